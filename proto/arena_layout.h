@@ -1,7 +1,7 @@
 // The layout of a replica's arena; the daemon and the client both compute it.
 //
 // control memory  = control page with its tables; always host memory
-// snapshot memory = slot 0 | slot 1 | … | inbox buffer 0 | inbox buffer 1, each 4096-aligned
+// snapshot memory = slot 0 | slot 1 | … | inbox buffer 0 | inbox buffer 1 | …, each 4096-aligned
 // slot, inbox buffer = one SegmentPlace after another, 128-byte aligned:
 //           wire data | zeros to a multiple of 1,024 | seal word | one checksum for every block
 // So one transfer moves data and checksums together.
@@ -70,15 +70,24 @@ struct SegmentPlace {
   }
 };
 
+// The most replicas from which one segment is pulled in a round (RunConfig.peers).
+constexpr uint32_t kPeersMax = 4;
+// The pulls from the nth peer (from 0) land in inbox buffers 2n and 2n + 1.
+constexpr uint32_t kBuffersPerPeer = 2;
+
 // The whole arena. Sizes in bytes.
 struct ArenaLayout {
   uint64_t control_bytes = 0;   // of the control memory
   uint64_t snapshot_bytes = 0;  // of one slot, and also of one inbox buffer
   uint32_t slots = 0;
+  uint32_t peers = 1;
   uint64_t snapshot_memory_bytes = 0;
   std::vector<SegmentPlace> segments;
 
   uint64_t arena_bytes() const { return control_bytes + snapshot_memory_bytes; }
+  uint32_t inbox_buffers() const { return kBuffersPerPeer * peers; }
+  // Rows of each table of the control page: one for each pull of a round.
+  size_t rows() const { return peers * segments.size(); }
   // From the start of the snapshot memory.
   uint64_t SlotOffset(uint32_t slot) const { return slot * snapshot_bytes; }
   uint64_t InboxOffset(uint32_t buffer) const {
@@ -97,12 +106,13 @@ inline std::vector<uint64_t> EqualSegmentBounds(uint64_t parameters, uint64_t se
 }
 
 // REQUIRES: `bounds` ascends strictly from 0 to the number of parameters, and control_bytes is
-// control_page::ControlPageBytes(bounds.size() - 1).
+// control_page::ControlPageBytes(peers × segments).
 inline ArenaLayout MakeArenaLayout(const std::vector<uint64_t>& bounds, WireFormat wire,
-                                   uint32_t slots, uint64_t control_bytes) {
+                                   uint32_t slots, uint64_t control_bytes, uint32_t peers = 1) {
   ArenaLayout layout;
   layout.control_bytes = AlignUp(control_bytes, kRegionAlignment);
   layout.slots = slots;
+  layout.peers = peers;
   uint64_t offset = 0;
   for (size_t k = 0; k + 1 < bounds.size(); ++k) {
     SegmentPlace place;
@@ -118,7 +128,7 @@ inline ArenaLayout MakeArenaLayout(const std::vector<uint64_t>& bounds, WireForm
     layout.segments.push_back(place);
   }
   layout.snapshot_bytes = AlignUp(offset, kRegionAlignment);
-  layout.snapshot_memory_bytes = (slots + 2) * layout.snapshot_bytes;
+  layout.snapshot_memory_bytes = (slots + layout.inbox_buffers()) * layout.snapshot_bytes;
   return layout;
 }
 

@@ -146,6 +146,7 @@ struct AttachRequest {
   SnapshotMemory snapshot_memory = SnapshotMemory::kHost;
   std::string gpu_uuid;  // kCuda: the kGpuUuidBytes bytes of cuDeviceGetUuid; otherwise not written
   uint32_t weights_on_gpu = 0;  // 1: the trainer's weights are on a GPU; for people only
+  uint32_t peers = 1;           // part of RunConfig
 };
 
 // The payload of kArena. The trainer compares the sizes with the layout that it has computed, and
@@ -220,11 +221,14 @@ inline std::string Encode(const AttachRequest& request) {
   out.U32(request.slots);
   out.U32(request.joins);
   const bool asks_for_gpu = request.snapshot_memory != SnapshotMemory::kHost;
-  const bool uses_gpu = asks_for_gpu || request.weights_on_gpu != 0;
-  if (request.replicas_max != 0 || uses_gpu) out.U32(request.replicas_max);
-  if (uses_gpu) out.U32(static_cast<uint32_t>(request.snapshot_memory));
+  const bool writes_peers = request.peers != 1;
+  const bool writes_on_gpu = request.weights_on_gpu != 0 || writes_peers;
+  const bool writes_memory = asks_for_gpu || writes_on_gpu;
+  if (request.replicas_max != 0 || writes_memory) out.U32(request.replicas_max);
+  if (writes_memory) out.U32(static_cast<uint32_t>(request.snapshot_memory));
   if (asks_for_gpu) out.Text(request.gpu_uuid);
-  if (request.weights_on_gpu != 0) out.U32(request.weights_on_gpu);
+  if (writes_on_gpu) out.U32(request.weights_on_gpu);
+  if (writes_peers) out.U32(request.peers);
   return out.Take();
 }
 
@@ -269,11 +273,13 @@ inline bool Decode(std::string_view payload, AttachRequest* request) {
   const bool on_gpu = request->snapshot_memory == SnapshotMemory::kCuda;
   request->gpu_uuid = on_gpu ? in.Text() : "";
   request->weights_on_gpu = in.AtEnd() ? 0 : in.U32();
+  request->peers = in.AtEnd() ? 1 : in.U32();
   const auto within = [](auto value, auto last) {
     return static_cast<uint32_t>(value) >= 1 &&
            static_cast<uint32_t>(value) <= static_cast<uint32_t>(last);
   };
   return in.ok() && request->joins <= 1 && request->weights_on_gpu <= 1 &&
+         within(request->peers, kPeersMax) &&
          within(request->schedule, ScheduleKind::kExponential) &&
          within(request->mode, Mode::kAsync) && within(request->wire, WireFormat::kInt8) &&
          within(request->snapshot_memory, SnapshotMemory::kCuda) &&

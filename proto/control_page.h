@@ -71,7 +71,7 @@ static_assert(sizeof(Scalar) == 40);
 struct CollectedSegment {
   uint32_t delivered;  // 1: inbox buffer `buffer` holds a segment to verify and mix
   uint32_t outcome;    // Outcome, when not delivered
-  uint32_t buffer;     // 0 or 1
+  uint32_t buffer;     // below ArenaLayout::inbox_buffers
   uint32_t reserved;
   uint64_t source_round;  // round of the delivered snapshot
   uint64_t source_high;   // replica_id of its publisher: part of the checksums' key
@@ -109,6 +109,9 @@ struct alignas(64) ControlPage {
   // 1: the replica stood still while the run continued. The daemon ends the attachment, and the
   // trainer joins the run again at once.
   std::atomic<uint64_t> rejoins;
+  // A double: the mixing weight of each pull of collected_round. Older daemons leave it 0, which
+  // means RunConfig.alpha.
+  std::atomic<uint64_t> alpha_bits;
 
   // Trainer -> daemon.
   alignas(
@@ -137,13 +140,14 @@ static_assert(offsetof(ControlPage, commands) == 384);
 static_assert(offsetof(ControlPage, scalars) == 2432);
 static_assert(sizeof(ControlPage) == 3072);
 
-// The tables follow the page: CollectedSegment[segments], then MixedSegment[segments].
+// The tables follow the page: CollectedSegment[rows], then MixedSegment[rows]. Each pull of a round
+// has a row: that of a segment from its nth peer (from 0) is nth × segments + segment.
 constexpr uint64_t CollectedOffset() { return sizeof(ControlPage); }
-constexpr uint64_t MixedOffset(uint64_t segments) {
-  return (CollectedOffset() + segments * sizeof(CollectedSegment) + 63) / 64 * 64;
+constexpr uint64_t MixedOffset(uint64_t rows) {
+  return (CollectedOffset() + rows * sizeof(CollectedSegment) + 63) / 64 * 64;
 }
-constexpr uint64_t ControlPageBytes(uint64_t segments) {
-  return MixedOffset(segments) + segments * sizeof(MixedSegment);
+constexpr uint64_t ControlPageBytes(uint64_t rows) {
+  return MixedOffset(rows) + rows * sizeof(MixedSegment);
 }
 
 }  // namespace weightmesh::control_page

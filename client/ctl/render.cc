@@ -37,6 +37,11 @@ std::string RunStateWord(const v1::Run& run) {
   return absl::StrCat("waiting: ", run.replicas(), " of ", run.founding().config().replicas_min());
 }
 
+std::string ScheduleText(const v1::RunConfig& config) {
+  const std::string name = EnumWord(v1::Schedule_Name(config.schedule()), "SCHEDULE_");
+  return config.peers() > 1 ? absl::StrCat(name, ", ", config.peers(), " peers") : name;
+}
+
 }  // namespace
 
 std::string RenderTopology(const v1::Topology& topology) {
@@ -126,8 +131,7 @@ std::string RenderRuns(const v1::RunList& runs) {
     const v1::RunConfig& config = run.founding().config();
     table.AddRow({run.run_id(), RunStateWord(run), absl::StrCat(run.newest_round()),
                   absl::StrCat(run.replicas()), absl::StrCat(run.live_replicas()),
-                  absl::StrCat(run.local_replicas()),
-                  EnumWord(v1::Schedule_Name(config.schedule()), "SCHEDULE_"), ModeText(config),
+                  absl::StrCat(run.local_replicas()), ScheduleText(config), ModeText(config),
                   EnumWord(v1::WireFormat_Name(config.wire()), "WIRE_FORMAT_"),
                   FormatNumber(config.alpha()),
                   FormatMicroseconds(1e3 * static_cast<double>(config.round_deadline_ms())),

@@ -32,21 +32,26 @@ std::string RenderScheduleMatrix(const std::vector<v1::ScheduleTable>& tables) {
   for (const v1::ScheduleTable& table : tables) {
     columns.push_back({absl::StrCat("S", table.segment()), Align::kRight});
   }
-  std::map<std::string, int> numbers;  // by replica_id
+  std::map<std::string, size_t> numbers;        // by replica_id
+  std::vector<std::vector<std::string>> cells;  // by number
   const v1::ScheduleTable& first = tables.front();
-  for (int k = 0; k < first.assignments_size(); ++k) {
-    numbers[first.assignments(k).reader()] = k;
+  for (const v1::Assignment& assignment : first.assignments()) {
+    if (!numbers.emplace(assignment.reader(), cells.size()).second) continue;
+    cells.push_back({absl::StrCat(cells.size()), assignment.reader_name()});
+  }
+  for (const v1::ScheduleTable& table : tables) {
+    for (std::vector<std::string>& row : cells) row.emplace_back();
+    for (const v1::Assignment& assignment : table.assignments()) {
+      const auto reader = numbers.find(assignment.reader());
+      if (reader == numbers.end()) continue;
+      const auto source = numbers.find(assignment.source());
+      std::string& cell = cells[reader->second].back();
+      absl::StrAppend(&cell, cell.empty() ? "" : ",",
+                      source == numbers.end() ? "-" : absl::StrCat(source->second));
+    }
   }
   Table rows(std::move(columns));
-  for (int k = 0; k < first.assignments_size(); ++k) {
-    std::vector<std::string> cells = {absl::StrCat(k), first.assignments(k).reader_name()};
-    for (const v1::ScheduleTable& table : tables) {
-      if (k >= table.assignments_size()) continue;
-      const auto number = numbers.find(table.assignments(k).source());
-      cells.push_back(number == numbers.end() ? "-" : absl::StrCat(number->second));
-    }
-    rows.AddRow(cells);
-  }
+  for (const std::vector<std::string>& row : cells) rows.AddRow(row);
   return absl::StrCat(Title(first), "; each cell: the number of the replica pulled from\n\n",
                       rows.ToText());
 }

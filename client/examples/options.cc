@@ -18,6 +18,7 @@ constexpr int64_t kRoundsMax = 10'000'000;
 constexpr int64_t kMillisecondsMax = 3'600'000;
 constexpr int64_t kRoundDeadlineMsMin = 10;
 constexpr int64_t kSegmentsMax = 65536;
+constexpr int64_t kPeersMax = 4;
 constexpr int64_t kStalenessRoundsMax = 1024;
 
 const std::map<std::string, Method> kMethods = {
@@ -126,6 +127,10 @@ void AddMeshOptions(CLI::App& app, Options* options, Words* words) {
                  "Parts of the model; each is pulled from another replica [18]")
       ->check(CLI::Range(int64_t{1}, kSegmentsMax))
       ->group(group);
+  app.add_option("--peers", mesh.peers, "Replicas from which each segment is pulled in a round")
+      ->check(CLI::Range(int64_t{1}, kPeersMax))
+      ->group(group)
+      ->capture_default_str();
   app.add_option("--staleness-rounds-max", mesh.staleness_rounds_max,
                  "With --mode async: how many rounds old the weights of a peer may be [8]")
       ->check(CLI::Range(int64_t{1}, kStalenessRoundsMax))

@@ -51,6 +51,10 @@ Status TakeArena(std::string_view payload, attach::SnapshotMemory wanted,
                                   " descriptors instead of " +
                                   std::to_string(attach::kDescriptorCount));
   }
+  if (layout.peers > 1 && offer.snapshot_bytes == layout.InboxOffset(kBuffersPerPeer)) {
+    return Refused("weightmeshd at " + channel.socket_path() +
+                   " is too old for more than one peer: update it, or leave options.peers 0");
+  }
   if (offer.control_bytes != layout.control_bytes ||
       offer.snapshot_bytes != layout.snapshot_memory_bytes) {
     return Unfitting(channel, "laid out an arena of " + std::to_string(offer.control_bytes) +

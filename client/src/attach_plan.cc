@@ -129,6 +129,7 @@ Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
       bad(status =
               Choose("round_deadline_ms", options.round_deadline_ms, kRoundDeadlineMinMs,
                      kRoundDeadlineMaxMs, kRoundDeadlineDefaultMs, &request.round_deadline_ms)) ||
+      bad(status = Choose("peers", options.peers, 1, kPeersMax, 1, &request.peers)) ||
       bad(status = PlanRejoin(options, plan)) ||
       bad(status = Choose("slots", options.slots, kSlotsMin, control_page::kSlotsMax,
                           control_page::kSlotsDefault, &request.slots)) ||
@@ -163,7 +164,6 @@ Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
     }
     request.snapshot_memory = attach::SnapshotMemory::kCuda;
   }
-  if (options.reserved != 0) return Invalid("options.reserved is not 0: leave it 0");
   if (options.allow_different_init > 2) {
     return Invalid("options.allow_different_init is " +
                    std::to_string(options.allow_different_init) + ": give 0, 1 or 2");

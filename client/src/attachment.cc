@@ -43,8 +43,9 @@ Status Attachment::Prepare(const weightmesh_options* options, const weightmesh_t
   progress().Set(plan_.progress, plan_.progress_context);
   attach::AttachRequest& request = plan_.request;
   model_.wire = request.wire;
+  const size_t rows = request.peers * (request.segment_bounds.size() - 1);
   model_.arena = MakeArenaLayout(request.segment_bounds, model_.wire, request.slots,
-                                 control_page::ControlPageBytes(request.segment_bounds.size() - 1));
+                                 control_page::ControlPageBytes(rows), request.peers);
   model_.pieces = PieceMap(plan_.tensor_parameters, model_.arena, model_.wire);
   for (const attach::Tensor& tensor : request.tensors) {
     model_.is_statistic.push_back(tensor.kind == attach::TensorKind::kStatistic);

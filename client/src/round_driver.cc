@@ -2,6 +2,7 @@
 #include "client/src/round_driver.h"
 
 #include <algorithm>
+#include <bit>
 #include <cassert>
 
 namespace weightmesh::client {
@@ -151,7 +152,7 @@ void RoundDriver::Agree(double distance) {
   if (!agreement_.has_value()) {
     agreement_ = Agreement{};
     has_healed_ = false;
-    rounds_without_help_ = 0;
+    mixes_without_help_ = 0;
   }
   agreement_->distance = distance;
 }
@@ -199,20 +200,23 @@ Status RoundDriver::Mix(const Weights& weights, weightmesh_round* result) {
   // it.
   if (wake == Wake::kRung &&
       arena_->page().collected_round.load(std::memory_order_acquire) == round) {
-    if (Status status = MixCollected(weights, result); !status.ok()) return status;
+    for (uint32_t nth = 0; nth < model_->arena.peers; ++nth) {
+      if (Status status = MixCollected(nth, weights, result); !status.ok()) return status;
+    }
     // No ring is needed: the next publish comes soon, and rings.
     commands_.Post(CommandKind::kMixed, round, pending_.slot);
   } else {
     // Give the round up. The next publish tells the daemon.
-    result->segments = arena_->segments();
+    result->segments = static_cast<uint32_t>(model_->arena.rows());
     result->pulls[WEIGHTMESH_LATE] = result->segments;
   }
   pending_ = {};
   return {};
 }
 
-void RoundDriver::ReadCollected(size_t segment) {
-  const volatile control_page::CollectedSegment& entry = arena_->collected()[segment];
+void RoundDriver::ReadCollected(uint32_t nth, size_t segment) {
+  const volatile control_page::CollectedSegment& entry =
+      arena_->collected()[nth * mixes_.size() + segment];
   const uint32_t delivered = entry.delivered;
   const uint32_t outcome = entry.outcome;
   const uint32_t buffer = entry.buffer;
@@ -229,33 +233,36 @@ void RoundDriver::ReadCollected(size_t segment) {
   // The own term is the snapshot of this round. Without it the segment cannot be mixed.
   const uint64_t own_word =
       arena_->page().slot_words[pending_.slot].load(std::memory_order_acquire);
-  if (buffer <= 1 && SlotWordRound(own_word) == pending_.round) {
+  if (buffer < model_->arena.inbox_buffers() && SlotWordRound(own_word) == pending_.round) {
     deliveries_[segment].snapshot = arena_->Inbox(buffer);
     return;
   }
   mix.outcome = Outcome::kCorrupt;
   mix.blocks_bad = static_cast<uint32_t>(model_->arena.segments[segment].blocks);
-  WriteMixed(segment);
+  WriteMixed(nth, segment);
 }
 
-void RoundDriver::WriteMixed(size_t segment) {
+void RoundDriver::WriteMixed(uint32_t nth, size_t segment) {
   const SegmentMix& mix = mixes_[segment];
-  arena_->mixed()[segment] = {static_cast<uint32_t>(mix.outcome), mix.blocks_bad,
-                              mix.difference_squared};
+  arena_->mixed()[nth * mixes_.size() + segment] = {static_cast<uint32_t>(mix.outcome),
+                                                    mix.blocks_bad, mix.difference_squared};
 }
 
-Status RoundDriver::MixCollected(const Weights& weights, weightmesh_round* result) {
-  for (size_t segment = 0; segment < mixes_.size(); ++segment) ReadCollected(segment);
+Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmesh_round* result) {
+  for (size_t segment = 0; segment < mixes_.size(); ++segment) ReadCollected(nth, segment);
+  const auto told =
+      std::bit_cast<double>(arena_->page().alpha_bits.load(std::memory_order_acquire));
+  const float alpha = told > 0 && told <= 1 ? static_cast<float>(told) : settings_.alpha;
   // The steps of int8 are so large that the difference of two snapshots stays above a small epsilon
   // for ever. So an agreement mixes from the weights themselves, and ends at one step.
   const bool from_weights = agreement_.has_value() && model_->wire == WireFormat::kInt8;
   const std::byte* const own_slot = from_weights ? nullptr : arena_->Slot(pending_.slot);
-  Status status = processor_->Mix(deliveries_, settings_.alpha, own_slot, weights, mixes_);
+  Status status = processor_->Mix(deliveries_, alpha, own_slot, weights, mixes_);
   if (status.ok() && agreement_.has_value()) status = Heal(weights);
   if (!status.ok()) return status;
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {
     const SegmentMix& mix = mixes_[segment];
-    if (deliveries_[segment].snapshot != nullptr) WriteMixed(segment);
+    if (deliveries_[segment].snapshot != nullptr) WriteMixed(nth, segment);
     if (mix.outcome == Outcome::kNone) continue;
     ++result->segments;
     ++result->pulls[static_cast<uint32_t>(mix.outcome)];

@@ -66,7 +66,9 @@ class RoundDriver {
   // agreement do this.
   bool has_healed() const { return has_healed_; }
   // Whether such a segment cannot be replaced, because for many rounds no peer had a finite one.
-  bool CannotHeal() const { return rounds_without_help_ >= kRoundsWithoutHelpMax; }
+  bool CannotHeal() const {
+    return mixes_without_help_ >= kRoundsWithoutHelpMax * model_->arena.peers;
+  }
   // Sets `*finite` to whether all weights are.
   Status AreFinite(const Weights& weights, bool* finite);
 
@@ -86,7 +88,7 @@ class RoundDriver {
  private:
   // In each round, another replica reads a finite segment. So the number of replicas that have it
   // doubles, and after 32 rounds every replica has it.
-  static constexpr int kRoundsWithoutHelpMax = 32;
+  static constexpr uint32_t kRoundsWithoutHelpMax = 32;
 
   // The round that was published or skipped, and is not mixed yet.
   struct Pending {
@@ -113,12 +115,13 @@ class RoundDriver {
   bool TryTakeSlot(uint64_t round, uint32_t* slot);
   // Waits until the daemon has frozen `round`, at most collect_wait.
   Wake AwaitCollected(uint64_t round, weightmesh_round* result);
-  Status MixCollected(const Weights& weights, weightmesh_round* result);
+  // Mixes what came from the nth peer of each segment.
+  Status MixCollected(uint32_t nth, const Weights& weights, weightmesh_round* result);
   // Sets deliveries_[segment] if the segment was delivered and can be mixed, otherwise
   // mixes_[segment].
-  void ReadCollected(size_t segment);
+  void ReadCollected(uint32_t nth, size_t segment);
   // Tells the daemon how the mix of a delivered segment ended.
-  void WriteMixed(size_t segment);
+  void WriteMixed(uint32_t nth, size_t segment);
   // Replaces segments that are not finite by the peers' segments that were just mixed, where there
   // are any.
   Status Heal(const Weights& weights);
@@ -130,7 +133,7 @@ class RoundDriver {
   DaemonLink* const link_;
   Processor* const processor_;
   CommandRing commands_;
-  // Of the round being mixed, one for each segment.
+  // Of the mix that runs, one for each segment.
   std::vector<Delivery> deliveries_;
   std::vector<SegmentMix> mixes_;
   Pending pending_;
@@ -139,8 +142,8 @@ class RoundDriver {
   std::vector<Health> health_;       // of each segment, in rounds of an agreement
   std::vector<uint8_t> non_finite_;  // the same
   bool has_healed_ = false;
-  // Rounds in a row in which a segment was not finite and no peer had a finite one.
-  int rounds_without_help_ = 0;
+  // Mixes in a row in which a segment was not finite and its peer had no finite one.
+  uint32_t mixes_without_help_ = 0;
   uint64_t newest_round_;  // published or skipped
   uint64_t newest_published_ = 0;
   bool gone_ = false;

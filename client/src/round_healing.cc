@@ -38,7 +38,7 @@ void RoundDriver::CountHealed() {
     without_help |= health_[segment] == Health::kNotFinite &&
                     (outcome == Outcome::kRefused || outcome == Outcome::kNone);
   }
-  rounds_without_help_ = without_help ? rounds_without_help_ + 1 : 0;
+  mixes_without_help_ = without_help ? mixes_without_help_ + 1 : 0;
 }
 
 Status RoundDriver::AreFinite(const Weights& weights, bool* finite) {

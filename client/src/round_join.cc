@@ -34,7 +34,7 @@ Status RoundDriver::KeepDelivered(std::vector<SealKey>* taken) {
   Status status = processor_->Keep(deliveries_, arena_->Slot(kKeepSlot), mixes_);
   for (size_t segment = 0; status.ok() && segment < deliveries_.size(); ++segment) {
     if (deliveries_[segment].snapshot == nullptr) continue;
-    WriteMixed(segment);
+    WriteMixed(/*nth=*/0, segment);
     if (mixes_[segment].outcome == Outcome::kArrived) {
       (*taken)[segment] = deliveries_[segment].key;
     }

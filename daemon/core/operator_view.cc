@@ -142,11 +142,13 @@ absl::StatusOr<ScheduleSnapshot> OperatorView::ScheduleOf(absl::string_view run_
   const std::shared_ptr<const RoundView> view = run->ViewOf(snapshot.round);
   for (uint32_t rank = 0; rank < view->size(); ++rank) {
     const uint32_t number = view->NumberOf(rank);
-    const Partners partners = run->PartnersOf(*view, snapshot.round, segment, number);
     const ReplicaInfo& reader = run->MemberAt(number).info;
-    const ReplicaInfo& source = run->MemberAt(partners.source).info;
-    snapshot.assignments.push_back(
-        AssignmentSnapshot{reader.replica_id, reader.name, source.replica_id, source.name});
+    for (uint32_t nth = 0; nth < run->PeersIn(*view); ++nth) {
+      const Partners partners = run->PartnersOf(*view, snapshot.round, segment, number, nth);
+      const ReplicaInfo& source = run->MemberAt(partners.source).info;
+      snapshot.assignments.push_back(
+          AssignmentSnapshot{reader.replica_id, reader.name, source.replica_id, source.name});
+    }
   }
   return snapshot;
 }

@@ -19,7 +19,7 @@ void InitialisePage(std::byte* memory, const ArenaLayout& layout) {
   page->version = control_page::kVersion;
   page->segments = static_cast<uint32_t>(layout.segments.size());
   page->slots = layout.slots;
-  page->page_bytes = control_page::ControlPageBytes(layout.segments.size());
+  page->page_bytes = control_page::ControlPageBytes(layout.rows());
   for (uint32_t slot = 0; slot < layout.slots; ++slot) {
     page->slot_words[slot].store(control_page::SlotWord(0, control_page::SlotState::kReadable),
                                  std::memory_order_release);
@@ -36,7 +36,8 @@ absl::StatusOr<ArenaLayout> LayOutArena(const ArenaSpec& spec) {
   }
   WEIGHTMESH_CHECK(spec.bounds.size() >= 2, "an arena needs a checked schema");
   return MakeArenaLayout(spec.bounds, spec.wire, spec.slots,
-                         control_page::ControlPageBytes(spec.bounds.size() - 1));
+                         control_page::ControlPageBytes(spec.peers * (spec.bounds.size() - 1)),
+                         spec.peers);
 }
 
 absl::StatusOr<std::unique_ptr<Arena>> Arena::Create(const ArenaSpec& spec, Device* device,
@@ -73,9 +74,7 @@ Arena::Arena(ArenaLayout layout, std::unique_ptr<DeviceMemory> control,
 
 Arena::~Arena() { budget_->Return(host_bytes_); }
 
-uint64_t Arena::control_bytes() const {
-  return control_page::ControlPageBytes(layout_.segments.size());
-}
+uint64_t Arena::control_bytes() const { return control_page::ControlPageBytes(layout_.rows()); }
 
 MemoryRegion Arena::SegmentAt(uint64_t snapshot_offset, SegmentId segment) const {
   WEIGHTMESH_CHECK(Value(segment) < layout_.segments.size(), "no such segment in the arena");
@@ -89,7 +88,7 @@ MemoryRegion Arena::SlotSegment(SlotId slot, SegmentId segment) const {
 }
 
 MemoryRegion Arena::InboxSegment(uint32_t buffer, SegmentId segment) const {
-  WEIGHTMESH_CHECK(buffer < kInboxBuffers, "no such inbox buffer in the arena");
+  WEIGHTMESH_CHECK(buffer < layout_.inbox_buffers(), "no such inbox buffer in the arena");
   return SegmentAt(layout_.InboxOffset(buffer), segment);
 }
 
@@ -100,13 +99,13 @@ control_page::ControlPage* Arena::page() const {
 absl::Span<control_page::CollectedSegment> Arena::collected() const {
   return absl::MakeSpan(reinterpret_cast<control_page::CollectedSegment*>(
                             control() + control_page::CollectedOffset()),
-                        layout_.segments.size());
+                        layout_.rows());
 }
 
 absl::Span<const control_page::MixedSegment> Arena::mixed() const {
   return absl::MakeConstSpan(reinterpret_cast<const control_page::MixedSegment*>(
-                                 control() + control_page::MixedOffset(layout_.segments.size())),
-                             layout_.segments.size());
+                                 control() + control_page::MixedOffset(layout_.rows())),
+                             layout_.rows());
 }
 
 }  // namespace weightmesh

@@ -19,12 +19,12 @@
 namespace weightmesh {
 
 constexpr uint32_t kSlotsMin = 2;
-constexpr uint32_t kInboxBuffers = 2;
 
 struct ArenaSpec {
   std::vector<uint64_t> bounds;  // Schema::bounds
   WireFormat wire = WireFormat::kFp32;
   uint32_t slots = control_page::kSlotsDefault;
+  uint32_t peers = 1;  // 1 to kPeersMax
 };
 
 // The layout for a spec. InvalidArgument when `slots` is out of range; the message names the range.
@@ -59,11 +59,11 @@ class Arena {
   void FreeSnapshots() { snapshots_.reset(); }
 
   // The bytes that a pull moves: one segment with its seal word and checksums.
-  // REQUIRES: slot < slots, buffer < kInboxBuffers, segment < segments.
+  // REQUIRES: slot < slots, buffer < inbox_buffers(), segment < segments.
   MemoryRegion SlotSegment(SlotId slot, SegmentId segment) const;
   MemoryRegion InboxSegment(uint32_t buffer, SegmentId segment) const;
 
-  // The page and its tables, one row for each segment. The trainer can write all of it at any time.
+  // The page and its tables, one row for each pull. The trainer can write all of it at any time.
   control_page::ControlPage* page() const;
   absl::Span<control_page::CollectedSegment> collected() const;
   absl::Span<const control_page::MixedSegment> mixed() const;

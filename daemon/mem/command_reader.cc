@@ -54,8 +54,8 @@ MixedSegmentResult Sanitise(const control_page::MixedSegment& mixed) {
 CommandReader::CommandReader(AttachId attach, const Arena* arena)
     : attach_(attach),
       arena_(arena),
-      delivered_(arena->layout().segments.size()),
-      results_(arena->layout().segments.size()) {}
+      delivered_(arena->layout().rows()),
+      results_(arena->layout().rows()) {}
 
 absl::Status CommandReader::Drain(Sink sink) {
   ControlPage* const page = arena_->page();
@@ -102,8 +102,7 @@ void CommandReader::Take(const Command& command, Sink sink) {
 }
 
 void CommandReader::ExpectMixed(Round round, absl::Span<const FrozenSegment> segments) {
-  WEIGHTMESH_CHECK(segments.size() == delivered_.size(),
-                   "a collect must have a row for each segment");
+  WEIGHTMESH_CHECK(segments.size() == delivered_.size(), "a collect must have a row for each pull");
   delivered_round_ = round;
   for (size_t i = 0; i < delivered_.size(); ++i) delivered_[i] = segments[i].delivered;
 }

@@ -47,8 +47,8 @@ class CommandReader {
   uint64_t taken_ = 0;  // the trainer can overwrite the page's own count
   bool is_overwritten_ = false;
   Round delivered_round_{};
-  std::vector<bool> delivered_;              // by segment, of delivered_round_
-  std::vector<MixedSegmentResult> results_;  // by segment; reused by every Mixed
+  std::vector<bool> delivered_;              // by row, of delivered_round_
+  std::vector<MixedSegmentResult> results_;  // by row; reused by every Mixed
 };
 
 }  // namespace weightmesh

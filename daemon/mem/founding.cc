@@ -45,6 +45,7 @@ FoundingRecord ToFoundingRecord(const attach::AttachRequest& request, const Sche
   record.config.replicas_min = request.replicas_min;
   record.config.staleness_rounds_max = request.staleness_rounds_max;
   record.config.replicas_max = request.replicas_max;
+  record.config.peers = request.peers;
   record.schema_digest = schema.digest;
   if (request.allow_different_init == 0) {
     record.weights_digest = {request.weights_digest_high, request.weights_digest_low};
@@ -58,7 +59,7 @@ FoundingRecord ToFoundingRecord(const attach::AttachRequest& request, const Sche
 }
 
 ArenaSpec ToArenaSpec(const attach::AttachRequest& request, const Schema& schema) {
-  return {schema.bounds, request.wire, request.slots};
+  return {schema.bounds, request.wire, request.slots, request.peers};
 }
 
 absl::StatusOr<AttachRequested> ToAttachRequested(AttachId attach,

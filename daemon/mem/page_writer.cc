@@ -31,9 +31,10 @@ void PageWriter::Update(const UpdatePage& update) {
   page->next_round.store(Value(update.next_round), std::memory_order_release);
 }
 
-void PageWriter::WriteCollected(Round round, absl::Span<const FrozenSegment> segments) {
+void PageWriter::WriteCollected(Round round, absl::Span<const FrozenSegment> segments,
+                                double alpha) {
   const absl::Span<control_page::CollectedSegment> rows = arena_->collected();
-  WEIGHTMESH_CHECK(segments.size() == rows.size(), "a collect must have a row for each segment");
+  WEIGHTMESH_CHECK(segments.size() == rows.size(), "a collect must have a row for each pull");
   for (size_t i = 0; i < rows.size(); ++i) {
     const FrozenSegment& frozen = segments[i];
     rows[i] = {.delivered = frozen.delivered ? 1u : 0u,
@@ -44,6 +45,7 @@ void PageWriter::WriteCollected(Round round, absl::Span<const FrozenSegment> seg
                .source_high = frozen.source.high,
                .source_low = frozen.source.low};
   }
+  arena_->page()->alpha_bits.store(std::bit_cast<uint64_t>(alpha), std::memory_order_release);
   arena_->page()->collected_round.store(Value(round), std::memory_order_release);
 }
 

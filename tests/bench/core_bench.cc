@@ -30,7 +30,7 @@ void MeasureSchedule(const Options& options, Report* report) {
   const auto one_round = [&] {
     ++round;
     for (uint32_t k = 0; k < segments; ++k) {
-      sum += schedule->PartnersOf(view, Round{round}, SegmentId{k}, 5).source;
+      sum += schedule->PartnersOf(view, Round{round}, SegmentId{k}, 5, /*nth=*/0).source;
     }
   };
   const double seconds = BestOf(options.smoke ? 1 : 20, {one_round})[0];

@@ -65,7 +65,7 @@ TEST_F(AbiTest, WrongOptionsAreInvalidAndNamed) {
       {[](auto* o) { o->memory = 3; }, "options.memory is 3"},
       {[](auto* o) { o->snapshot_memory = 3; }, "options.snapshot_memory is 3"},
       {[](auto* o) { o->snapshot_memory = WEIGHTMESH_CUDA; }, "options.memory is not"},
-      {[](auto* o) { o->reserved = 1; }, "options.reserved"},
+      {[](auto* o) { o->peers = 5; }, "options.peers is 5: give 1 to 4"},
       {[](auto* o) { o->staleness_rounds_max = 8; }, "options.mode is not WEIGHTMESH_ASYNC"},
       {[](auto* o) { o->mode = WEIGHTMESH_OVERLAP, o->staleness_rounds_max = 8; },
        "options.staleness_rounds_max is 8 and options.mode is not WEIGHTMESH_ASYNC"},

@@ -27,6 +27,7 @@ FoundingRecord SampleFounding() {
   record.config.round_deadline = absl::Milliseconds(1500);
   record.config.replicas_min = 4;
   record.config.replicas_max = 9;
+  record.config.peers = 3;
   record.schema_digest = Digest{1, 2};
   record.weights_digest = Digest{3, 4};
   record.start_round = Round{10};

@@ -49,6 +49,7 @@ TEST(RunConfig, RangesAreChecked) {
          config->replicas_max = 2;
        },
        "RunConfig.replicas_max is 2; it must be between replicas_min, 3, and 4096, or 0"},
+      {[](RunConfig* config) { config->peers = 5; }, "RunConfig.peers is 5"},
       {[](RunConfig* config) { config->replicas_max = 4097; }, "RunConfig.replicas_max is 4097"},
       {[](RunConfig* config) { config->staleness_rounds_max = 8; },
        "RunConfig.staleness_rounds_max is 8 and RunConfig.mode is lockstep; it belongs to mode "
@@ -109,6 +110,8 @@ TEST(FoundingRecord, EveryFieldCountsAndIsNamed) {
        "RunConfig.round_deadline is 1.5s here and 5s in the run"},
       {[](FoundingRecord* r) { r->config.replicas_min = 5; },
        "RunConfig.replicas_min is 5 here and 4 in the run"},
+      {[](FoundingRecord* r) { r->config.peers = 2; },
+       "RunConfig.peers is 2 here and 1 in the run"},
       {[](FoundingRecord* r) { r->config.replicas_max = 6; },
        "RunConfig.replicas_max is 6 here and 0 in the run"},
       {[](FoundingRecord* r) { r->config.staleness_rounds_max = 8; },

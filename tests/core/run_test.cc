@@ -75,7 +75,7 @@ TEST_F(RunTest, AViewInUseDoesNotChange) {
   run_.Put(MemberOf(2, ReplicaState::kActive, 10));
   EXPECT_EQ(before->size(), 3u);
   EXPECT_EQ(before->RankOf(3), RoundView::kNoRank);
-  EXPECT_EQ(run_.PartnersOf(*before, Round{10}, SegmentId{0}, 3).source, 3u) << "itself";
+  EXPECT_EQ(run_.PartnersOf(*before, Round{10}, SegmentId{0}, 3, /*nth=*/0).source, 3u) << "itself";
   EXPECT_EQ(run_.ViewOf(Round{10})->size(), 4u);
 }
 

@@ -26,7 +26,8 @@ std::vector<uint32_t> Sources(Schedule& schedule, const View& view, uint64_t rou
                               uint32_t segment) {
   std::vector<uint32_t> sources;
   for (uint32_t rank = 0; rank < view.size(); ++rank) {
-    sources.push_back(schedule.PartnersOf(view, Round{round}, SegmentId{segment}, rank).source);
+    sources.push_back(
+        schedule.PartnersOf(view, Round{round}, SegmentId{segment}, rank, /*nth=*/0).source);
   }
   return sources;
 }
@@ -45,8 +46,8 @@ TEST_P(EverySchedule, GivesEachReplicaOneReaderAndItsSinkAgrees) {
         EXPECT_EQ(std::set<uint32_t>(sources.begin(), sources.end()).size(), n);
         for (uint32_t rank = 0; rank < n; ++rank) {
           ASSERT_NE(sources[rank], rank);
-          const Partners of_source =
-              schedule->PartnersOf(view, Round{round}, SegmentId{segment}, sources[rank]);
+          const Partners of_source = schedule->PartnersOf(view, Round{round}, SegmentId{segment},
+                                                          sources[rank], /*nth=*/0);
           ASSERT_EQ(of_source.sink, rank);
         }
       }
@@ -57,7 +58,7 @@ TEST_P(EverySchedule, GivesEachReplicaOneReaderAndItsSinkAgrees) {
 TEST_P(EverySchedule, AReplicaWithoutOthersIsItsOwnPartner) {
   const View view(Replicas(1));
   const Partners partners =
-      MakeSchedule(GetParam(), 42)->PartnersOf(view, Round{1}, SegmentId{0}, 0);
+      MakeSchedule(GetParam(), 42)->PartnersOf(view, Round{1}, SegmentId{0}, 0, /*nth=*/0);
   EXPECT_EQ(partners.source, 0u);
   EXPECT_EQ(partners.sink, 0u);
 }
@@ -162,7 +163,7 @@ void ExpectUniformSource(ScheduleKind kind) {
   const auto schedule = MakeSchedule(kind, 5);
   std::map<uint32_t, int> counts;
   for (uint64_t round = 1; round <= kRounds; ++round) {
-    ++counts[schedule->PartnersOf(view, Round{round}, SegmentId{0}, 0).source];
+    ++counts[schedule->PartnersOf(view, Round{round}, SegmentId{0}, 0, /*nth=*/0).source];
   }
   EXPECT_EQ(counts.count(0), 0u);
   const double expected = kRounds / (kReplicas - 1.0);

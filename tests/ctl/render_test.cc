@@ -107,12 +107,12 @@ TEST(Render, Runs) {
   waiting.founding.config.mode = Mode::kAsync;
   waiting.founding.config.staleness_rounds_max = 8;
   EXPECT_EQ(RenderRuns(ToProto(std::vector<RunSnapshot>{testing::SampleRun(), waiting})),
-            "RUN      STATE            ROUND  REPLICAS  LIVE  LOCAL  SCHEDULE     MODE     WIRE  "
-            "ALPHA  DEADLINE  PARAMETERS  SEGMENTS  SEED\n"
-            "letters  started            101         4     3      1  derangement  overlap  bf16   "
-            "0.25    1.50 s       12000         2    17\n"
-            "faces    waiting: 2 of 4    101         2     3      1  hash_cycle   async 8  bf16   "
-            "0.25    1.50 s       12000         2    17\n");
+            "RUN      STATE            ROUND  REPLICAS  LIVE  LOCAL  SCHEDULE              "
+            "MODE     WIRE  ALPHA  DEADLINE  PARAMETERS  SEGMENTS  SEED\n"
+            "letters  started            101         4     3      1  derangement, 3 peers  "
+            "overlap  bf16   0.25    1.50 s       12000         2    17\n"
+            "faces    waiting: 2 of 4    101         2     3      1  hash_cycle, 3 peers   "
+            "async 8  bf16   0.25    1.50 s       12000         2    17\n");
 }
 
 TEST(Render, NoRuns) {
@@ -155,12 +155,15 @@ TEST(Render, ScheduleMatrix) {
   second.set_segment(10);
   second.mutable_assignments(0)->set_source("00000000000000000000000000000001");  // unknown replica
   second.mutable_assignments()->RemoveLast();
+  v1::Assignment* second_peer = second.add_assignments();
+  second_peer->set_reader(first.assignments(1).reader());
+  second_peer->set_source(first.assignments(0).reader());
   EXPECT_EQ(RenderScheduleMatrix({first, second}),
             R"(run letters, round 7, derangement; each cell: the number of the replica pulled from
 
 #  READER   S0  S10
 0  node0/0   1    -
-1  node1/0   2    2
+1  node1/0   2  2,0
 2  node2/0   0
 )");
 }

@@ -52,7 +52,7 @@ void TakeRequest(const std::string& payload) {
   const SegmentPlace& last = layout->segments.back();
   WEIGHTMESH_CHECK(last.offset + last.total_bytes <= layout->snapshot_bytes,
                    "a segment beyond its slot");
-  WEIGHTMESH_CHECK(layout->InboxOffset(1) + layout->snapshot_bytes == layout->snapshot_memory_bytes,
+  WEIGHTMESH_CHECK(layout->InboxOffset(layout->inbox_buffers()) == layout->snapshot_memory_bytes,
                    "an inbox beyond the arena");
   GiveToCore(*event);
 }

@@ -124,7 +124,8 @@ class HostileTrainer {
     if (world_.deliveries() == deliveries_) return;
     deliveries_ = world_.deliveries();
     reader_.ExpectMixed(world_.delivered_round(), world_.delivered());
-    PageWriter(arena_.get()).WriteCollected(world_.delivered_round(), world_.delivered());
+    PageWriter(arena_.get())
+        .WriteCollected(world_.delivered_round(), world_.delivered(), /*alpha=*/0.5);
   }
 
   static void Check(Round round) {

@@ -41,7 +41,7 @@ TEST(ArenaTest, IsLaidOutAsTheContractSays) {
       EXPECT_EQ(memory.address, base + expected.SlotOffset(slot) + place.offset);
       EXPECT_EQ(memory.bytes, place.total_bytes);
     }
-    for (uint32_t buffer = 0; buffer < kInboxBuffers; ++buffer) {
+    for (uint32_t buffer = 0; buffer < expected.inbox_buffers(); ++buffer) {
       const MemoryRegion memory = (*arena)->InboxSegment(buffer, SegmentId{segment});
       EXPECT_EQ(memory.address, base + expected.InboxOffset(buffer) + place.offset);
       EXPECT_EQ(memory.bytes, place.total_bytes);

@@ -67,5 +67,15 @@ TEST(AttachFields, AnOfferNamesTheMemory) {
   EXPECT_FALSE(Decode(Encode(offer), &read));
 }
 
+TEST(AttachFields, ARequestHasOneToFourPeers) {
+  for (AttachRequest request : {AttachRequest(), GpuRequest()}) {
+    for (request.peers = 0; request.peers <= kPeersMax + 1; ++request.peers) {
+      AttachRequest read;
+      EXPECT_EQ(Decode(Encode(request), &read), request.peers >= 1 && request.peers <= kPeersMax);
+      EXPECT_EQ(read.peers, request.peers);
+    }
+  }
+}
+
 }  // namespace
 }  // namespace weightmesh::attach

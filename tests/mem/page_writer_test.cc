@@ -66,7 +66,7 @@ TEST(PageWriterTest, ATrainerThatSeesTheRoundSeesItsTable) {
     frozen.buffer = static_cast<uint32_t>(round % 2);
     frozen.source_round = Round{round};
     frozen.source = {3, 4};
-    writer.WriteCollected(Round{round}, std::vector<FrozenSegment>(3, frozen));
+    writer.WriteCollected(Round{round}, std::vector<FrozenSegment>(3, frozen), /*alpha=*/0.5);
   }
   trainer.join();
 }

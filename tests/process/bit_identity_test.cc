@@ -41,7 +41,8 @@ class BitIdentity : public testing::Test {
     for (int k = 0; k < run->options().replicas; ++k) {
       const TrainerResult result = run->Result(k, kRunLimit);
       ASSERT_EQ(result.exit_code, 0) << "trainer " << k;
-      EXPECT_EQ(result.Pulls(Outcome::kArrived), run->options().steps * run->options().segments)
+      EXPECT_EQ(result.Pulls(Outcome::kArrived),
+                run->options().steps * run->options().segments * run->options().peers)
           << result.DescribePulls() << " of replica " << k;
       ASSERT_EQ(result.weights.size(), expected[k].size());
       size_t different = 0;
@@ -115,6 +116,22 @@ TEST_F(BitIdentity, HalfOfTheReplicasOnGpus) {
     options.wire = wire;
     options.on_gpu_every = 2;
     options.run_id = Describe(options) + "-on-gpus";
+    SCOPED_TRACE(options.run_id);
+    GossipRun run(mesh_, options);
+    ExpectReference(&run);
+  }
+}
+
+TEST_F(BitIdentity, SeveralPeers) {
+  for (const auto& [peers, wire] : {std::pair(2, WireFormat::kFp32), {4, WireFormat::kInt8}}) {
+    GossipOptions options;
+    options.peers = peers;
+    options.wire = wire;
+    options.steps = 6;
+    options.parameters = 100'003;
+    options.stall_ms = 50;
+    options.on_gpu_every = *kGpuDouble == '\0' ? 0 : 4;
+    options.run_id = Describe(options) + "-peers";
     SCOPED_TRACE(options.run_id);
     GossipRun run(mesh_, options);
     ExpectReference(&run);

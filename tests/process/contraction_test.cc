@@ -95,7 +95,7 @@ double ComputedRatio(const GossipOptions& options) {
     for (uint64_t segment = 0; segment < kSegments; ++segment) {
       for (uint32_t rank = 0; rank < kReplicas; ++rank) {
         const Partners partners = schedule->PartnersOf(
-            view, Round{round}, SegmentId{static_cast<uint32_t>(segment)}, rank);
+            view, Round{round}, SegmentId{static_cast<uint32_t>(segment)}, rank, /*nth=*/0);
         const auto& peer = before[replica_of_rank[partners.source]];
         auto& own = after[replica_of_rank[rank]];
         for (uint64_t p = segment * kSegmentParameters; p < (segment + 1) * kSegmentParameters;

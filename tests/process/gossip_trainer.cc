@@ -156,6 +156,7 @@ int main(int argc, char** argv) {
   app.add_option("--schedule", settings.mesh.schedule);
   app.add_option("--wire", settings.mesh.wire);
   app.add_option("--mode", settings.mesh.mode);
+  app.add_option("--peers", settings.mesh.peers);
   app.add_option("--staleness-rounds-max", settings.mesh.staleness_rounds_max);
   app.add_option("--seed", settings.mesh.seed);
   app.add_option("--alpha", settings.mesh.alpha);

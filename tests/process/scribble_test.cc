@@ -68,8 +68,9 @@ uint64_t PullsFromScribbler(const GossipOptions& options, int reader, uint64_t r
   uint64_t pulls = 0;
   for (uint64_t round = 1; round <= rounds; ++round) {
     for (uint32_t segment = 0; segment < options.segments; ++segment) {
-      const Partners partners = schedule->PartnersOf(
-          view, Round{round}, SegmentId{segment}, *view.RankOf(ids[static_cast<size_t>(reader)]));
+      const Partners partners =
+          schedule->PartnersOf(view, Round{round}, SegmentId{segment},
+                               *view.RankOf(ids[static_cast<size_t>(reader)]), /*nth=*/0);
       pulls += view.replica(partners.source) == ids[kScribbler];
     }
   }

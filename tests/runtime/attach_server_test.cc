@@ -130,6 +130,7 @@ TEST_F(AttachServerTest, AnswersANewerTrainerInTheNewestVersionThatBothKnow) {
   optional_fields.U32(/*replicas_max=*/0);
   optional_fields.U32(static_cast<uint32_t>(attach::SnapshotMemory::kHost));
   optional_fields.U32(/*weights_on_gpu=*/0);
+  optional_fields.U32(/*peers=*/1);
   ASSERT_TRUE(trainer.SendBytes(
       TestTrainer::RequestOf(attach::kVersion, attach::kVersion + 3,
                              Request() + optional_fields.Take() + "a field of a later release")));

@@ -139,7 +139,7 @@ weightmesh_test(
 
 weightmesh_test(
   NAME sim_simulator_test
-  SOURCES simulator_test.cc
+  SOURCES peers_test.cc simulator_test.cc
   LIBRARIES weightmesh_sim
   LABELS core
   TIMEOUT 600

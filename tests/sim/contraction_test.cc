@@ -105,5 +105,19 @@ TEST(Exponential, AveragesExactlyAfterLog2Rounds) {
   }
 }
 
+// The mean of k + 1 values that are drawn without replacement from n.
+TEST(HashCycle, ContractsAsASampleOfAllItsPeers) {
+  constexpr double kReplicas = 64;
+  for (uint32_t peers = 2; peers <= kPeersMax; ++peers) {
+    SimOptions options = MeshOf(ScheduleKind::kHashCycle, kReplicas, 40, 12);
+    options.run.peers = peers;
+    Simulator simulator(options);
+    simulator.StartAll();
+    ASSERT_TRUE(simulator.RunToEnd());
+    const double expected = (kReplicas - peers - 1) / ((peers + 1) * (kReplicas - 1));
+    EXPECT_NEAR(MeanContraction(simulator.ledger(), options.segments) / expected, 1, 0.04) << peers;
+  }
+}
+
 }  // namespace
 }  // namespace weightmesh::sim

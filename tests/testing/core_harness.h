@@ -257,8 +257,8 @@ class CoreHarness {
     for (uint32_t founder : founders_) ids.push_back(ReplicaOf(founder));
     const View view(ids);
     const auto schedule = MakeSchedule(founding.config.schedule, founding.config.seed);
-    const Partners partners =
-        schedule->PartnersOf(view, Round{round}, SegmentId{segment}, *view.RankOf(ReplicaOf(k)));
+    const Partners partners = schedule->PartnersOf(view, Round{round}, SegmentId{segment},
+                                                   *view.RankOf(ReplicaOf(k)), /*nth=*/0);
     const ReplicaId wanted = view.replica(source ? partners.source : partners.sink);
     for (uint32_t founder : founders_) {
       if (ReplicaOf(founder) == wanted) return founder;

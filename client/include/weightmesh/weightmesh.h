@@ -242,7 +242,13 @@ typedef struct weightmesh_options {
    * It saves the way through host memory where the network can reach a GPU's memory (GPUDirect
    * RDMA). The daemon must allow it. Needs `memory` = WEIGHTMESH_CUDA. [WEIGHTMESH_HOST] */
   uint32_t snapshot_memory;
-  uint32_t reserved; /* 0 */
+
+  /* The same on all replicas of the run: from how many replicas each segment is pulled in a round,
+   * 1 to 4. A run with too few replicas uses fewer. With k peers each is mixed with the weight
+   * alpha / (1 + (k - 1)·alpha), so the default alpha gives the mean of all k + 1 values.
+   * Statistics are mixed with one peer after the other. A round moves k times the bytes, and the
+   * inbox takes 2k snapshots instead of 2. [1] */
+  uint32_t peers;
 } weightmesh_options;
 
 /* The result of weightmesh_exchange, _step, _publish or _mix. */

@@ -75,6 +75,7 @@ struct Options {
   bool allow_different_init = false;
   uint32_t staleness_rounds_max = 0;  // async only: 1 to 1024 [8]
   uint32_t replicas_max = 0;          // size of the job: keeps another job out of the run; 0: any
+  uint32_t peers = 1;                 // replicas from which each segment is pulled, 1 to 4
 
   // These may differ between replicas:
   uint32_t slots = 3;        // number of snapshots in memory, 2 to 8
@@ -317,6 +318,7 @@ class Replica {
     raw->staleness_rounds_max = options.staleness_rounds_max;
     raw->rejoin_timeout_ms = options.rejoin_timeout_ms;
     raw->replicas_max = options.replicas_max;
+    raw->peers = options.peers == 1 ? 0 : options.peers;  // older libraries take only 0
     raw->memory = options.memory;
     raw->snapshot_memory = options.snapshot_memory;
   }

@@ -93,7 +93,7 @@ class Options(_Sized):
         ("replicas_max", ctypes.c_uint32),
         ("memory", ctypes.c_uint32),
         ("snapshot_memory", ctypes.c_uint32),
-        ("reserved", ctypes.c_uint32),
+        ("peers", ctypes.c_uint32),
     ]
 
 

@@ -13,7 +13,7 @@ _NUMBERS = {
     "snapshot_memory": {"host": 1, "cuda": 2},
 }
 # What the Mesh sets itself, or does not offer.
-_OWN = {"struct_size", "progress", "progress_context", "memory", "reserved", "segment_bounds"}
+_OWN = {"struct_size", "progress", "progress_context", "memory", "segment_bounds"}
 _TEXTS = {"socket_path", "run_id", "replica_name"}
 
 

@@ -22,7 +22,7 @@ Status ArenaMapping::Map(int control_fd, int snapshot_fd) {
 
 Status ArenaMapping::CheckPage() const {
   const control_page::ControlPage& page = this->page();
-  const uint64_t page_bytes = control_page::ControlPageBytes(segments());
+  const uint64_t page_bytes = control_page::ControlPageBytes(layout_.rows());
   if (page.magic != control_page::kMagic) {
     return ArenaDiffers("control page magic", page.magic, control_page::kMagic);
   }

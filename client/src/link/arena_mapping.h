@@ -44,14 +44,14 @@ class ArenaMapping {
   control_page::ControlPage& page() const {
     return *reinterpret_cast<control_page::ControlPage*>(control_);
   }
-  // One entry for each segment. The daemon may write them at any time: copy an entry, then use it.
+  // One entry for each pull. The daemon may write them at any time: copy an entry, then use it.
   const volatile control_page::CollectedSegment* collected() const {
     return reinterpret_cast<const control_page::CollectedSegment*>(control_ +
                                                                    control_page::CollectedOffset());
   }
   control_page::MixedSegment* mixed() const {
-    return reinterpret_cast<control_page::MixedSegment*>(
-        control_ + control_page::MixedOffset(layout_.segments.size()));
+    return reinterpret_cast<control_page::MixedSegment*>(control_ +
+                                                         control_page::MixedOffset(layout_.rows()));
   }
   // Addresses in the snapshot memory, which may be that of a GPU.
   std::byte* Slot(uint32_t slot) const { return snapshots_ + layout_.SlotOffset(slot); }

@@ -224,6 +224,7 @@ absl::StatusOr<RunConfig> FromProto(const v1::RunConfig& proto) {
   config.replicas_min = proto.replicas_min();
   config.staleness_rounds_max = proto.staleness_rounds_max();
   config.replicas_max = proto.replicas_max();
+  if (proto.peers() != 0) config.peers = proto.peers();
   if (absl::Status valid = ValidateRunConfig(config); !valid.ok()) return valid;
   return config;
 }

@@ -67,6 +67,7 @@ v1::RunConfig ToProto(const RunConfig& config) {
   proto.set_replicas_min(config.replicas_min);
   proto.set_staleness_rounds_max(config.staleness_rounds_max);
   proto.set_replicas_max(config.replicas_max);
+  if (config.peers != 1) proto.set_peers(config.peers);
   return proto;
 }
 

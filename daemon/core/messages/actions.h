@@ -72,7 +72,8 @@ struct FrozenSegment {
 struct Deliver {
   AttachId attach{};
   Round round{};
-  absl::Span<const FrozenSegment> segments;  // valid until the next Step
+  absl::Span<const FrozenSegment> segments;  // one for each pull; valid until the next Step
+  double alpha = 0;                          // the mixing weight of each pull
 };
 struct FinishLeave {
   AttachId attach{};

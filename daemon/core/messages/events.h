@@ -78,7 +78,7 @@ struct MixedSegmentResult {
 struct Mixed {
   AttachId attach{};
   Round round{};
-  absl::Span<const MixedSegmentResult> segments;  // one for each; valid during Step
+  absl::Span<const MixedSegmentResult> segments;  // as in Deliver; valid during Step
 };
 
 // --- data plane (transport.h) ---

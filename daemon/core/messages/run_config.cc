@@ -23,6 +23,10 @@ absl::Status ValidateRunConfig(const RunConfig& config) {
         absl::StrCat("RunConfig.replicas_min is ", config.replicas_min,
                      "; it must be between 1 and ", kReplicasPerRunMax));
   }
+  if (config.peers < 1 || config.peers > kPeersMax) {
+    return absl::InvalidArgumentError(absl::StrCat("RunConfig.peers is ", config.peers,
+                                                   "; it must be between 1 and ", kPeersMax));
+  }
   const bool limited = config.replicas_max != 0;
   if (limited &&
       (config.replicas_max < config.replicas_min || config.replicas_max > kReplicasPerRunMax)) {
@@ -84,6 +88,7 @@ Digest FoundingDigest(const FoundingRecord& record) {
   out.U64(Value(record.start_round));
   out.U64(record.parameters);
   out.U32(record.segments);
+  if (record.config.peers != 1) out.U64(record.config.peers);  // as replicas_max
   return Hash128(out.Take());
 }
 
@@ -109,6 +114,7 @@ std::string DescribeDifference(const FoundingRecord& here, const FoundingRecord&
   }
   if (a.mode != b.mode) return differ("RunConfig.mode", ModeName(a.mode), ModeName(b.mode));
   if (a.wire != b.wire) return differ("RunConfig.wire", WireName(a.wire), WireName(b.wire));
+  if (a.peers != b.peers) return differ("RunConfig.peers", a.peers, b.peers);
   if (a.alpha != b.alpha) return differ("RunConfig.alpha", a.alpha, b.alpha);
   if (a.round_deadline != b.round_deadline) {
     return differ("RunConfig.round_deadline", absl::FormatDuration(a.round_deadline),

@@ -36,6 +36,7 @@ struct RunConfig {
   uint32_t replicas_min = 1;
   uint32_t staleness_rounds_max = 0;  // async only: 1 to kStalenessRoundsMax
   uint32_t replicas_max = 0;          // the most founders; 0: any number
+  uint32_t peers = 1;                 // 1 to kPeersMax
 };
 
 // InvalidArgument names the first field out of range, its value and its range.
@@ -44,6 +45,12 @@ absl::Status ValidateRunConfig(const RunConfig& config);
 // The oldest round whose snapshot answers a pull of `round`. That is `round` itself; in async it is
 // staleness_rounds_max older, but at least the first round.
 Round OldestRound(const RunConfig& config, Round round);
+
+// The mixing weight of each of `peers` pulls of a segment. Each peer's value weighs
+// alpha : (1 - alpha) against the replica's own, however many they are.
+inline double AlphaOfEach(double alpha, uint32_t peers) {
+  return alpha / (1 + (peers - 1) * alpha);
+}
 
 // FoundingRecord::weights_digest if all founders take the initial weights of the first of them.
 // Their trainers see to that, and need to know which founder they are.

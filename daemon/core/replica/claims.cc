@@ -2,6 +2,7 @@
 #include "daemon/core/replica/claims.h"
 
 #include <algorithm>
+#include <optional>
 #include <utility>
 
 namespace weightmesh {
@@ -10,22 +11,24 @@ Claims::Claims(Run* run, StepContext* context, PublishedSnapshots* snapshots, ui
     : run_(run),
       context_(context),
       snapshots_(snapshots),
-      times_(DeriveTimes(run->config(), absl::ZeroDuration())) {
-  for (SlotClaims& claims : slots_) claims.sinks.assign(segments, kNobody);
+      times_(DeriveTimes(run->config(), absl::ZeroDuration())),
+      segments_(segments) {
+  for (SlotClaims& claims : slots_) claims.sinks.reserve(size_t{run->config().peers} * segments);
 }
 
-bool Claims::Open(SlotId slot, Round round, std::shared_ptr<const RoundView> view,
-                  absl::Span<const Partners> partners, uint32_t own) {
+bool Claims::Open(SlotId slot, const RoundPlan& plan, uint32_t own) {
   own_ = own;
   ignored_until_.resize(run_->roster_size(), kNoRound);
+  asked_for_.resize(run_->roster_size(), kNoRound);
   SlotClaims& claims = slots_[Value(slot)];
-  claims.round = round;
-  claims.view = std::move(view);
+  claims.round = plan.round;
+  claims.view = plan.view;
   claims.opened_at = context_->now();
   claims.open = 0;
-  for (uint32_t segment = 0; segment < partners.size(); ++segment) {
-    claims.sinks[segment] = FindClaimant(claims, segment, partners[segment].sink);
-    claims.open += claims.sinks[segment] != kNobody;
+  claims.sinks.resize(plan.partners.size());
+  for (uint32_t row = 0; row < claims.sinks.size(); ++row) {
+    claims.sinks[row] = FindClaimant(claims, row, plan.partners[row].sink);
+    claims.open += claims.sinks[row] != kNobody;
   }
   if (claims.open == 0) return false;
   next_deadline_ = std::min(next_deadline_, context_->now() + times_.probe_timeout);
@@ -33,13 +36,15 @@ bool Claims::Open(SlotId slot, Round round, std::shared_ptr<const RoundView> vie
 }
 
 // Who gets the claim: `sink`, or if it is dead, the replica that is redirected here in its place.
-uint32_t Claims::FindClaimant(const SlotClaims& claims, uint32_t segment, uint32_t sink) const {
+uint32_t Claims::FindClaimant(const SlotClaims& claims, uint32_t row, uint32_t sink) const {
   for (uint32_t hops = 0; hops < claims.view->size() && sink != own_; ++hops) {
     const Member& member = run_->MemberAt(sink);
     if (IsLive(member.info.state)) {
       return context_->HasPath(member) && !IsIgnored(sink) ? sink : kNobody;
     }
-    sink = run_->PartnersOf(*claims.view, claims.round, SegmentId{segment}, sink).sink;
+    sink = run_->PartnersOf(*claims.view, claims.round, SegmentId{row % segments_}, sink,
+                            row / segments_)
+               .sink;
   }
   return kNobody;
 }
@@ -48,22 +53,43 @@ bool Claims::IsIgnored(uint32_t sink) const {
   return run_->MemberAt(sink).info.published_round < ignored_until_[sink];
 }
 
-void Claims::SinkAsked(uint32_t sink) {
-  if (sink < ignored_until_.size()) ignored_until_[sink] = kNoRound;
+// A sink leaves claims behind if it had another view of a round, and so other sources.
+void Claims::SinkAsked(uint32_t sink, Round round) {
+  if (sink >= ignored_until_.size()) return;
+  ignored_until_[sink] = kNoRound;
+  if (std::exchange(asked_for_[sink], round) == round) return;
+  for (uint32_t slot = 0; slot < slots_.size(); ++slot) {
+    const SlotClaims& claims = slots_[slot];
+    if (claims.round >= round) continue;
+    for (uint32_t row = 0; claims.open > 0 && row < claims.sinks.size(); ++row) {
+      if (claims.sinks[row] == sink) End(slot, row);
+    }
+  }
 }
 
-void Claims::SegmentRead(SlotId slot, SegmentId segment) { End(Value(slot), Value(segment)); }
+// A reader without a claim was redirected here in the place of a sink. If one of the sinks is known
+// to be out of reach, it is that one.
+void Claims::SegmentRead(SlotId slot, SegmentId segment, uint32_t reader) {
+  const std::vector<uint32_t>& sinks = slots_[Value(slot)].sinks;
+  std::optional<uint32_t> replaced;
+  for (uint32_t row = Value(segment); row < sinks.size(); row += segments_) {
+    if (sinks[row] == reader) return End(Value(slot), row);
+    if (sinks[row] == kNobody) continue;
+    if (!replaced.has_value() || !context_->HasPath(run_->MemberAt(sinks[row]))) replaced = row;
+  }
+  if (replaced.has_value()) End(Value(slot), *replaced);
+}
 
-void Claims::End(uint32_t slot, uint32_t segment) {
+void Claims::End(uint32_t slot, uint32_t row) {
   SlotClaims& claims = slots_[slot];
-  if (claims.open == 0 || claims.sinks[segment] == kNobody) return;
-  claims.sinks[segment] = kNobody;
+  if (claims.open == 0 || claims.sinks[row] == kNobody) return;
+  claims.sinks[row] = kNobody;
   if (--claims.open == 0) snapshots_->ClaimsEnded(SlotId{slot});
 }
 
 void Claims::EndAll() {
   for (uint32_t slot = 0; slot < slots_.size(); ++slot) {
-    for (uint32_t segment = 0; slots_[slot].open > 0; ++segment) End(slot, segment);
+    for (uint32_t row = 0; slots_[slot].open > 0; ++row) End(slot, row);
   }
 }
 
@@ -78,35 +104,34 @@ void Claims::Tick() {
   }
   // A sink that has just let a claim expire loses its claims to other rounds, too.
   for (uint32_t slot = 0; slot < slots_.size(); ++slot) {
-    for (uint32_t segment = 0; slots_[slot].open > 0 && segment < slots_[slot].sinks.size();
-         ++segment) {
-      const uint32_t sink = slots_[slot].sinks[segment];
-      if (sink != kNobody && IsIgnored(sink)) End(slot, segment);
+    for (uint32_t row = 0; slots_[slot].open > 0 && row < slots_[slot].sinks.size(); ++row) {
+      const uint32_t sink = slots_[slot].sinks[row];
+      if (sink != kNobody && IsIgnored(sink)) End(slot, row);
     }
   }
   ScheduleTick();
 }
 
 void Claims::Expire(uint32_t slot) {
-  for (uint32_t segment = 0; slots_[slot].open > 0; ++segment) {
-    const uint32_t sink = slots_[slot].sinks[segment];
+  for (uint32_t row = 0; slots_[slot].open > 0; ++row) {
+    const uint32_t sink = slots_[slot].sinks[row];
     if (sink != kNobody) ignored_until_[sink] = Next(slots_[slot].round);
-    End(slot, segment);
+    End(slot, row);
   }
 }
 
 // Passes on the claims of sinks that died, and asks silent ones for a sign of life.
 void Claims::CheckSinks(uint32_t slot) {
   SlotClaims& claims = slots_[slot];
-  for (uint32_t segment = 0; claims.open > 0 && segment < claims.sinks.size(); ++segment) {
-    if (claims.sinks[segment] == kNobody) continue;
-    const Member& sink = run_->MemberAt(claims.sinks[segment]);
+  for (uint32_t row = 0; claims.open > 0 && row < claims.sinks.size(); ++row) {
+    if (claims.sinks[row] == kNobody) continue;
+    const Member& sink = run_->MemberAt(claims.sinks[row]);
     if (!context_->HasPath(sink)) {
-      const uint32_t reader = FindClaimant(claims, segment, claims.sinks[segment]);
+      const uint32_t reader = FindClaimant(claims, row, claims.sinks[row]);
       if (reader == kNobody) {
-        End(slot, segment);
+        End(slot, row);
       } else {
-        claims.sinks[segment] = reader;
+        claims.sinks[row] = reader;
       }
     } else if (context_->now() - context_->HeardFrom(sink.node) >= times_.probe_timeout) {
       context_->AskForLife(sink.node, times_.probe_timeout);
@@ -125,8 +150,8 @@ void Claims::ScheduleTick() {
 
 void Claims::AddNames(std::set<std::string>* names) const {
   for (const SlotClaims& claims : slots_) {
-    for (uint32_t segment = 0; claims.open > 0 && segment < claims.sinks.size(); ++segment) {
-      const uint32_t sink = claims.sinks[segment];
+    for (uint32_t row = 0; claims.open > 0 && row < claims.sinks.size(); ++row) {
+      const uint32_t sink = claims.sinks[row];
       if (sink != kNobody) names->insert(run_->MemberAt(sink).info.name);
     }
   }

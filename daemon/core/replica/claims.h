@@ -15,8 +15,8 @@
 #include <vector>
 
 #include "absl/time/time.h"
-#include "absl/types/span.h"
 #include "daemon/core/replica/published_snapshots.h"
+#include "daemon/core/replica/round_plan.h"
 #include "daemon/core/replica/step_context.h"
 #include "daemon/core/run/run.h"
 
@@ -27,14 +27,13 @@ class Claims {
   // All pointers must outlive the claims. `snapshots` is told when the last claim to a slot ends.
   Claims(Run* run, StepContext* context, PublishedSnapshots* snapshots, uint32_t segments);
 
-  // Gives the sinks of `partners` (one row for each segment) their claims to `slot`, which holds
-  // `round`. `own` is this replica's number in the run's roster. Returns whether there is any
-  // claim.
-  bool Open(SlotId slot, Round round, std::shared_ptr<const RoundView> view,
-            absl::Span<const Partners> partners, uint32_t own);
-  void SegmentRead(SlotId slot, SegmentId segment);
-  // The sink asks for data, so it gets claims again.
-  void SinkAsked(uint32_t sink);
+  // Gives the sinks of `plan` their claims to `slot`, which holds its round. `own` is this
+  // replica's number in the run's roster. Returns whether there is any claim.
+  bool Open(SlotId slot, const RoundPlan& plan, uint32_t own);
+  // Ends one claim to the segment: that of `reader`, if it has one.
+  void SegmentRead(SlotId slot, SegmentId segment, uint32_t reader);
+  // The sink asks for data of `round`. So it gets claims again, and needs no earlier round.
+  void SinkAsked(uint32_t sink, Round round);
   void EndAll();
 
   // Ends claims whose time is over, and looks whether the other sinks still live.
@@ -50,14 +49,14 @@ class Claims {
   struct SlotClaims {
     Round round{};
     std::shared_ptr<const RoundView> view;  // of the round
-    std::vector<uint32_t> sinks;            // by segment: number in the roster, or kNobody
+    std::vector<uint32_t> sinks;            // by row: number in the roster, or kNobody
     uint32_t open = 0;
     absl::Time opened_at;
   };
 
-  uint32_t FindClaimant(const SlotClaims& claims, uint32_t segment, uint32_t sink) const;
+  uint32_t FindClaimant(const SlotClaims& claims, uint32_t row, uint32_t sink) const;
   bool IsIgnored(uint32_t sink) const;
-  void End(uint32_t slot, uint32_t segment);
+  void End(uint32_t slot, uint32_t row);
   void Expire(uint32_t slot);
   void CheckSinks(uint32_t slot);
   void ScheduleTick();
@@ -66,12 +65,14 @@ class Claims {
   StepContext* const context_;
   PublishedSnapshots* const snapshots_;
   const DerivedTimes times_;
+  const uint32_t segments_;
   uint32_t own_ = 0;
   std::array<SlotClaims, control_page::kSlotsMax> slots_;
   // By number in the roster. A sink that let a claim expire gets no new one until it asks again, or
   // has published this round: otherwise a stopped trainer would hold every slot for a whole
   // deadline. kNoRound: it gets claims.
   std::vector<Round> ignored_until_;
+  std::vector<Round> asked_for_;  // by number in the roster: the round of its last request
   absl::Time next_deadline_ = absl::InfiniteFuture();
 };
 

@@ -1,4 +1,4 @@
-// Inbox: the two buffers of each segment into which a replica's pulls land. Core thread.
+// Inbox: the two buffers of each row (round_plan.h) into which its pulls land. Core thread.
 //
 // The transport may still write into the buffer of a pull that is over for the core. Such a buffer
 // is in quarantine until the transport lets go of it; the next pull takes the other one.
@@ -18,23 +18,23 @@ namespace weightmesh {
 
 class Inbox {
  public:
-  explicit Inbox(size_t segments) : buffers_(segments) {}
+  explicit Inbox(size_t rows) : buffers_(rows) {}
 
-  // Takes a free buffer of `segment` for a pull from `peer`. Nothing if both are in use.
-  std::optional<uint32_t> Open(uint32_t segment, NodeId peer);
+  // Takes a free buffer of `row` for a pull from `peer`. Nothing if both are in use.
+  std::optional<uint32_t> Open(uint32_t row, NodeId peer);
   // Whether the pull that opened the buffer is not over yet.
-  bool IsOpen(uint32_t segment, uint32_t buffer) const;
+  bool IsOpen(uint32_t row, uint32_t buffer) const;
   // The pull is over, and its data may still come.
-  void Quarantine(uint32_t segment, uint32_t buffer, absl::Time now);
+  void Quarantine(uint32_t row, uint32_t buffer, absl::Time now);
   // The transport has let go of the buffer. It holds data to be mixed if the pull was not over and
   // has `landed`; otherwise it is free.
   struct Closed {
     NodeId peer;
     bool was_open = false;  // the pull was not over
   };
-  Closed Close(uint32_t segment, uint32_t buffer, bool landed);
+  Closed Close(uint32_t row, uint32_t buffer, bool landed);
   // The data in the buffer is not needed any more.
-  void Free(uint32_t segment, uint32_t buffer);
+  void Free(uint32_t row, uint32_t buffer);
 
   // Whether the transport writes into no buffer.
   bool IsIdle() const { return open_ == 0 && quarantined_ == 0; }

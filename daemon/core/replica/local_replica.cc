@@ -37,7 +37,6 @@ LocalReplica::LocalReplica(AttachId attach, ReplicaId replica, Run* run, StepCon
 
 void LocalReplica::Start() {
   own_ = *run_->NumberOf(replica_);
-  partners_.resize(segment_bytes_.size());
   statistics_.segments.resize(segment_bytes_.size());
   statistics_.sources.resize(run_->roster_size());
   sink_ =
@@ -54,12 +53,13 @@ void LocalReplica::Start() {
 void LocalReplica::CatchUp(Round round) {
   if (round <= caught_up_ || !run_->IsPlausible(context_->now(), round)) return;
   caught_up_ = round;
-  const std::shared_ptr<const RoundView> view = run_->ViewOf(Next(run_->newest_round()));
-  for (uint32_t segment = 0; view->size() > 0 && segment < partners_.size(); ++segment) {
+  plan_ = {round, RoundKind::kCatchUp, run_->ViewOf(Next(run_->newest_round())), {}};
+  const RoundView& view = *plan_.view;
+  for (uint32_t segment = 0; view.size() > 0 && segment < segment_bytes_.size(); ++segment) {
     const uint64_t draw = Hash64({replica_.high, replica_.low, Value(round), segment});
-    partners_[segment].source = view->NumberOf(static_cast<uint32_t>(draw % view->size()));
+    plan_.partners.push_back({view.NumberOf(static_cast<uint32_t>(draw % view.size())), own_});
   }
-  sink_->Begin(round, RoundKind::kCatchUp, view, partners_, times_);
+  sink_->Begin(plan_, times_);
   UpdateTrainer();
 }
 
@@ -154,14 +154,24 @@ void LocalReplica::Publish(Round round, SlotId slot) {
   last_publish_ = now;
   agreement_.Publish(now, round);
   run_->Observe(now, round);
-  const std::shared_ptr<const RoundView> view = run_->ViewOf(round);
-  for (uint32_t segment = 0; segment < partners_.size(); ++segment) {
-    partners_[segment] = run_->PartnersOf(*view, round, SegmentId{segment}, own_);
-  }
-  source_.Publish(round, slot, view, partners_, own_);
-  const RoundKind kind = agreement_.Covers(round) ? RoundKind::kAgreement : RoundKind::kTraining;
-  sink_->Begin(round, kind, view, partners_, times_);
+  PlanRound(round);
+  source_.Publish(slot, plan_, own_);
+  sink_->Begin(plan_, times_);
   UpdateTrainer();
+}
+
+void LocalReplica::PlanRound(Round round) {
+  plan_.round = round;
+  plan_.kind = agreement_.Covers(round) ? RoundKind::kAgreement : RoundKind::kTraining;
+  plan_.view = run_->ViewOf(round);
+  const uint32_t peers = run_->PeersIn(*plan_.view);
+  plan_.alpha = AlphaOfEach(run_->config().alpha, peers);
+  plan_.partners.clear();
+  for (uint32_t nth = 0; nth < peers; ++nth) {
+    for (uint32_t segment = 0; segment < segment_bytes_.size(); ++segment) {
+      plan_.partners.push_back(run_->PartnersOf(*plan_.view, round, SegmentId{segment}, own_, nth));
+    }
+  }
 }
 
 void LocalReplica::SkipPublish(Round round) {

@@ -11,6 +11,7 @@
 #include "daemon/core/messages/events.h"
 #include "daemon/core/replica/replica_sink.h"
 #include "daemon/core/replica/replica_source.h"
+#include "daemon/core/replica/round_plan.h"
 #include "daemon/core/replica/step_context.h"
 #include "daemon/core/run/agreement.h"
 #include "daemon/core/run/run.h"
@@ -103,6 +104,7 @@ class LocalReplica {
   bool CutOffIfStoodStill();
   bool ComeTo(Round round);
   bool HasEnded(Round round) const;
+  void PlanRound(Round round);
   void CatchUp(Round round);
   void UpdateTrainer();
   void TellAgreement(UpdatePage* page) const;
@@ -127,7 +129,7 @@ class LocalReplica {
   ReplicaStatistics statistics_;
   ReplicaSource source_;
   std::unique_ptr<ReplicaSink> sink_;  // from the start on
-  std::vector<Partners> partners_;
+  RoundPlan plan_;                     // of the newest round
   Agreement agreement_;
   Round caught_up_{};  // of a joining replica: names its last collect
   StandstillWatch standstill_;

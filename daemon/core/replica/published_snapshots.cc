@@ -89,7 +89,8 @@ bool PublishedSnapshots::HasRoomToCatchUp() const {
 
 bool PublishedSnapshots::HasReadEnough(SlotId slot, uint32_t reader) const {
   const std::vector<uint32_t>& reads = slots_[Value(slot)].reads;
-  const size_t reads_max = (kReadsPerSegmentMax + config_->staleness_rounds_max) * segments_;
+  const size_t reads_max =
+      (kReadsPerSegmentMax + config_->staleness_rounds_max) * config_->peers * segments_;
   return reader < reads.size() && reads[reader] >= reads_max;
 }
 

@@ -25,34 +25,33 @@ ReplicaSink::ReplicaSink(AttachId attach, uint32_t own, Run* run, StepContext* c
       context_(context),
       statistics_(statistics),
       segment_bytes_(std::move(segment_bytes)),
-      pulls_(segment_bytes_.size()),
-      frozen_segments_(segment_bytes_.size()),
-      inbox_(segment_bytes_.size()),
+      pulls_(run->config().peers * segment_bytes_.size()),
+      frozen_segments_(pulls_.size()),
+      inbox_(pulls_.size()),
       caught_up_(segment_bytes_.size()) {}
 
-void ReplicaSink::Begin(Round round, RoundKind kind, std::shared_ptr<const RoundView> view,
-                        absl::Span<const Partners> partners, const DerivedTimes& times) {
+void ReplicaSink::Begin(const RoundPlan& plan, const DerivedTimes& times) {
   GiveUpRound();
   phase_ = Phase::kPulling;
-  round_ = round;
-  kind_ = kind;
-  view_ = std::move(view);
+  round_ = plan.round;
+  kind_ = plan.kind;
+  view_ = plan.view;
+  alpha_ = plan.alpha;
   times_ = times;
   ends_at_ = context_->now() + times_.round_deadline;
   deadline_ = ends_at_;
   left_behind_ = false;
   late_sources_.resize(run_->roster_size());
   statistics_->sources.resize(run_->roster_size());
-  if (kind == RoundKind::kCatchUp) caught_up_.BeginPass(run_->newest_round());
-  // A joining replica is not in the view itself.
-  const bool has_sources = view_->size() > (kind == RoundKind::kCatchUp ? 0 : 1);
-  for (uint32_t segment = 0; segment < pulls_.size(); ++segment) {
-    SegmentPull& pull = pulls_[segment];
+  if (kind_ == RoundKind::kCatchUp) caught_up_.BeginPass(run_->newest_round());
+  for (uint32_t row = 0; row < pulls_.size(); ++row) {
+    SegmentPull& pull = pulls_[row];
     pull = SegmentPull{};
-    if (!has_sources || (kind == RoundKind::kCatchUp && !caught_up_.Needs(segment))) continue;
-    pull.source = partners[segment].source;
+    if (row >= plan.partners.size() || plan.partners[row].source == own_) continue;
+    if (kind_ == RoundKind::kCatchUp && !caught_up_.Needs(row)) continue;
+    pull.source = plan.partners[row].source;
     SetState(&pull, PullState::kDue);
-    Ask(segment);
+    Ask(row);
   }
 }
 
@@ -66,13 +65,13 @@ void ReplicaSink::GiveUpRound() {
   if (phase_ == Phase::kNone) return;
   AbandonAll(Outcome::kLate);
   const bool failures_are_counted = phase_ == Phase::kCollected || phase_ == Phase::kDelivered;
-  for (uint32_t segment = 0; segment < pulls_.size(); ++segment) {
-    SegmentPull& pull = pulls_[segment];
+  for (uint32_t row = 0; row < pulls_.size(); ++row) {
+    SegmentPull& pull = pulls_[row];
     if (pull.state == PullState::kLanded) {
-      inbox_.Free(segment, pull.buffer);
-      Count(segment, Outcome::kLate);
+      inbox_.Free(row, pull.buffer);
+      Count(row, Outcome::kLate);
     } else if (pull.state == PullState::kFailed && !failures_are_counted) {
-      Count(segment, pull.failure);
+      Count(row, pull.failure);
     }
   }
   phase_ = Phase::kNone;
@@ -86,38 +85,38 @@ void ReplicaSink::SetState(SegmentPull* pull, PullState state) {
 }
 
 // Requests the segment from the pull's source, or from the next one that can be reached.
-void ReplicaSink::Ask(uint32_t segment) {
-  SegmentPull& pull = pulls_[segment];
+void ReplicaSink::Ask(uint32_t row) {
+  SegmentPull& pull = pulls_[row];
   while (pull.source != own_ && pull.hops < view_->size() &&
          !context_->HasPath(run_->MemberAt(pull.source))) {
-    GoToNextSource(segment, Outcome::kDead);
+    GoToNextSource(row, Outcome::kDead);
   }
   if (pull.source == own_ || pull.hops >= view_->size()) return Fail(&pull, pull.first_failure);
   if (context_->now() >= ends_at_) return Fail(&pull, Outcome::kLate);
   const Member& source = run_->MemberAt(pull.source);
-  const std::optional<uint32_t> buffer = inbox_.Open(segment, source.node);
+  const std::optional<uint32_t> buffer = inbox_.Open(row, source.node);
   if (!buffer.has_value()) return Fail(&pull, Outcome::kLate);
 
   SetState(&pull, PullState::kAsked);
   pull.buffer = *buffer;
   pull.failure = Outcome::kNone;
   pull.asked_at = context_->now();
-  pull.request = context_->OpenRequest(attach_, source.node, SegmentId{segment}, *buffer);
+  pull.request = context_->OpenRequest(attach_, source.node, SegmentOf(row), BufferOf(row));
   context_->link(source.node).PullOpened(context_->now());
   WakeBy(pull.asked_at + times_.probe_timeout);
-  context_->Emit(StartPull{RequestFor(segment, source), attach_, *buffer});
+  context_->Emit(StartPull{RequestFor(row, source), attach_, BufferOf(row)});
 }
 
-PullRequest ReplicaSink::RequestFor(uint32_t segment, const Member& source) const {
+PullRequest ReplicaSink::RequestFor(uint32_t row, const Member& source) const {
   PullRequest request;
   request.peer = source.node;
-  request.request_id = pulls_[segment].request;
+  request.request_id = pulls_[row].request;
   request.run_key = run_->key();
   request.source = source.info.replica_id;
   request.reader = run_->MemberAt(own_).info.replica_id;
   request.round = round_;
   request.oldest_round = kind_ == RoundKind::kCatchUp ? Round{1} : kNoRound;
-  request.segment = SegmentId{segment};
+  request.segment = SegmentOf(row);
   request.remaining_ms = RemainingMs(ends_at_ - context_->now());
   request.newest_round = run_->newest_round();
   request.rounds_behind_max = Value(round_) - Value(OldestRound(run_->config(), round_));
@@ -128,12 +127,13 @@ PullRequest ReplicaSink::RequestFor(uint32_t segment, const Member& source) cons
 }
 
 // The next source is the source's own source: in hash_cycle that is the schedule without it.
-void ReplicaSink::GoToNextSource(uint32_t segment, Outcome failure) {
-  SegmentPull& pull = pulls_[segment];
+void ReplicaSink::GoToNextSource(uint32_t row, Outcome failure) {
+  SegmentPull& pull = pulls_[row];
   if (pull.first_failure == Outcome::kNone) pull.first_failure = failure;
   ++statistics_->redirects;
   ++pull.hops;
-  pull.source = run_->PartnersOf(*view_, round_, SegmentId{segment}, pull.source).source;
+  pull.source =
+      run_->PartnersOf(*view_, round_, SegmentOf(row), pull.source, row / segments()).source;
 }
 
 void ReplicaSink::Fail(SegmentPull* pull, Outcome outcome) {
@@ -143,24 +143,24 @@ void ReplicaSink::Fail(SegmentPull* pull, Outcome outcome) {
 }
 
 // Ends a pull whose data may still come.
-void ReplicaSink::Abandon(uint32_t segment, Outcome outcome) {
-  SegmentPull& pull = pulls_[segment];
-  inbox_.Quarantine(segment, pull.buffer, context_->now());
+void ReplicaSink::Abandon(uint32_t row, Outcome outcome) {
+  SegmentPull& pull = pulls_[row];
+  inbox_.Quarantine(row, pull.buffer, context_->now());
   context_->Emit(CancelPull{pull.request});
   WakeBy(context_->now() + 2 * times_.round_deadline);
   Fail(&pull, outcome);
 }
 
 void ReplicaSink::AbandonAll(Outcome outcome) {
-  for (uint32_t segment = 0; open_pulls_ > 0 && segment < pulls_.size(); ++segment) {
-    if (IsOpen(pulls_[segment].state)) Abandon(segment, outcome);
+  for (uint32_t row = 0; open_pulls_ > 0 && row < pulls_.size(); ++row) {
+    if (IsOpen(pulls_[row].state)) Abandon(row, outcome);
   }
 }
 
-void ReplicaSink::Answered(SegmentId segment_id, uint32_t buffer, const PullAnswer& answer) {
-  const uint32_t segment = Value(segment_id);
-  if (!inbox_.IsOpen(segment, buffer)) return;  // its pull is over
-  SegmentPull& pull = pulls_[segment];
+void ReplicaSink::Answered(SegmentId segment, uint32_t buffer, const PullAnswer& answer) {
+  const uint32_t row = RowOf(segment, buffer);
+  if (!inbox_.IsOpen(row, buffer % kBuffersPerPeer)) return;  // its pull is over
+  SegmentPull& pull = pulls_[row];
   // Data that was on its way before a cancel still lands. Other answers come too late.
   if (pull.state == PullState::kEnding && answer.verdict != wire::Verdict::kData) return;
   const auto ends = [this, &pull](Outcome failure) {
@@ -181,7 +181,7 @@ void ReplicaSink::Answered(SegmentId segment_id, uint32_t buffer, const PullAnsw
       pull.source_round = answer.round;
       WakeBy(context_->now() + times_.probe_timeout);
       if (kind_ != RoundKind::kCatchUp && late_sources_[pull.source] == answer.round) {
-        Abandon(segment, Outcome::kLate);
+        Abandon(row, Outcome::kLate);
       } else {
         late_sources_[pull.source].reset();
       }
@@ -202,17 +202,17 @@ void ReplicaSink::Answered(SegmentId segment_id, uint32_t buffer, const PullAnsw
   FinishCollect();
 }
 
-void ReplicaSink::Ended(SegmentId segment_id, uint32_t buffer, PullEnd end) {
-  const uint32_t segment = Value(segment_id);
-  const Inbox::Closed closed = inbox_.Close(segment, buffer, end == PullEnd::kLanded);
+void ReplicaSink::Ended(SegmentId segment, uint32_t buffer, PullEnd end) {
+  const uint32_t row = RowOf(segment, buffer);
+  const Inbox::Closed closed = inbox_.Close(row, buffer % kBuffersPerPeer, end == PullEnd::kLanded);
   LinkStatistics& link = context_->link(closed.peer);
   link.PullClosed(context_->now());
   if (!closed.was_open) return;
-  SegmentPull& pull = pulls_[segment];
+  SegmentPull& pull = pulls_[row];
   const bool is_final = pull.failure == Outcome::kGone || pull.failure == Outcome::kBusy;
   if (end == PullEnd::kLanded) {
     SetState(&pull, PullState::kLanded);
-    CountLanded(segment, pull, &link);
+    CountLanded(row, pull, &link);
   } else if (end == PullEnd::kNoRoom) {
     Fail(&pull, Outcome::kBusy);  // A limit of this daemon: it says nothing about the source.
   } else if (end == PullEnd::kNoData && is_final) {
@@ -223,14 +223,14 @@ void ReplicaSink::Ended(SegmentId segment_id, uint32_t buffer, PullEnd end) {
     if (broken) context_->PullFailed(closed.peer, times_.probe_timeout);
     ++statistics_->sources[pull.source].failed;
     SetState(&pull, PullState::kDue);
-    GoToNextSource(segment,
-                   broken || pull.failure == Outcome::kNone ? Outcome::kDead : pull.failure);
-    Ask(segment);
+    GoToNextSource(row, broken || pull.failure == Outcome::kNone ? Outcome::kDead : pull.failure);
+    Ask(row);
   }
   FinishCollect();
 }
 
-void ReplicaSink::CountLanded(uint32_t segment, const SegmentPull& pull, LinkStatistics* link) {
+void ReplicaSink::CountLanded(uint32_t row, const SegmentPull& pull, LinkStatistics* link) {
+  const uint32_t segment = Value(SegmentOf(row));
   const uint64_t bytes = segment_bytes_[segment];
   const uint64_t us = absl::ToInt64Microseconds(context_->now() - pull.asked_at);
   statistics_->bytes_received += bytes;

@@ -1,9 +1,9 @@
 // ReplicaSink: a local replica's pulls, their outcomes, and what its trainer gets to mix. Core
 // thread.
 //
-// Every segment of a round is pulled from the source that the schedule names. If that source is
+// Every segment of a round is pulled from the sources that the schedule names. If a source is
 // dead, silent or has skipped the round, the pull is redirected to the source's own source. When
-// the trainer collects the round, each segment gets one outcome and at most one inbox buffer, and
+// the trainer collects the round, each pull gets one outcome and at most one inbox buffer, and
 // both stay as they are until it has mixed (design.md section 4).
 #pragma once
 
@@ -18,19 +18,11 @@
 #include "daemon/core/messages/events.h"
 #include "daemon/core/replica/catch_up_progress.h"
 #include "daemon/core/replica/inbox.h"
+#include "daemon/core/replica/round_plan.h"
 #include "daemon/core/replica/step_context.h"
 #include "daemon/core/run/run.h"
 
 namespace weightmesh {
-
-// Why a replica pulls a round.
-enum class RoundKind : uint8_t {
-  kTraining,
-  kAgreement,  // without training, until the replicas agree: every pull is waited for, in any mode
-  // The replica joins and has no round yet: it pulls the newest snapshot of each source, and waits
-  // for every pull, in any mode.
-  kCatchUp,
-};
 
 class ReplicaSink {
  public:
@@ -39,11 +31,9 @@ class ReplicaSink {
   ReplicaSink(AttachId attach, uint32_t own, Run* run, StepContext* context,
               ReplicaStatistics* statistics, std::vector<uint64_t> segment_bytes);
 
-  // Starts the pulls of `round` among the replicas of `view`; `partners` has one row for each
-  // segment. If the trainer has not mixed the round before, that one is given up: its pulls count
-  // as LATE. For kCatchUp `round` only names the collect.
-  void Begin(Round round, RoundKind kind, std::shared_ptr<const RoundView> view,
-             absl::Span<const Partners> partners, const DerivedTimes& times);
+  // Starts the pulls of a round. If the trainer has not mixed the round before, that one is given
+  // up: its pulls count as LATE.
+  void Begin(const RoundPlan& plan, const DerivedTimes& times);
   // Gives up the round before like Begin, and pulls nothing.
   void Skip(Round round);
   // The trainer wants to mix `round`. TakeDelivery has it now, or when the last pull has ended, or
@@ -105,7 +95,7 @@ class ReplicaSink {
     PullState state = PullState::kNone;
     uint32_t source = 0;  // its number in the roster
     uint32_t hops = 0;    // redirects so far
-    uint32_t buffer = 0;
+    uint32_t buffer = 0;  // 0 or 1, among those of its row
     RequestId request{};
     Outcome failure = Outcome::kNone;        // kEnding: of this source; kFailed: the pull's outcome
     Outcome first_failure = Outcome::kNone;  // of the first source that failed
@@ -123,12 +113,22 @@ class ReplicaSink {
   }
   bool WaitsForAllPulls() const;
 
+  uint32_t segments() const { return static_cast<uint32_t>(segment_bytes_.size()); }
+  SegmentId SegmentOf(uint32_t row) const { return SegmentId{row % segments()}; }
+  // The arena's inbox buffer of the pull in `row`, and the way back.
+  uint32_t BufferOf(uint32_t row) const {
+    return row / segments() * kBuffersPerPeer + pulls_[row].buffer;
+  }
+  uint32_t RowOf(SegmentId segment, uint32_t buffer) const {
+    return buffer / kBuffersPerPeer * segments() + Value(segment);
+  }
+
   void SetState(SegmentPull* pull, PullState state);
-  void Ask(uint32_t segment);
-  PullRequest RequestFor(uint32_t segment, const Member& source) const;
-  void GoToNextSource(uint32_t segment, Outcome failure);
+  void Ask(uint32_t row);
+  PullRequest RequestFor(uint32_t row, const Member& source) const;
+  void GoToNextSource(uint32_t row, Outcome failure);
   void Fail(SegmentPull* pull, Outcome outcome);
-  void Abandon(uint32_t segment, Outcome outcome);
+  void Abandon(uint32_t row, Outcome outcome);
   void AbandonAll(Outcome outcome);
   void GiveUpRound();
 
@@ -141,8 +141,8 @@ class ReplicaSink {
 
   void FinishCollect();
   void Freeze();
-  void Count(uint32_t segment, Outcome outcome);
-  void CountLanded(uint32_t segment, const SegmentPull& pull, LinkStatistics* link);
+  void Count(uint32_t row, Outcome outcome);
+  void CountLanded(uint32_t row, const SegmentPull& pull, LinkStatistics* link);
   void WatchHeal(bool with_returned);
 
   const AttachId attach_;
@@ -157,12 +157,13 @@ class ReplicaSink {
   Round round_{};
   RoundKind kind_ = RoundKind::kTraining;
   std::shared_ptr<const RoundView> view_;
+  double alpha_ = 0;
   DerivedTimes times_;
-  absl::Time ends_at_;   // round_deadline after the begin
-  absl::Time deadline_;  // what is still open then is LATE; at most ends_at_
-  std::vector<SegmentPull> pulls_;
-  uint32_t open_pulls_ = 0;     // without an outcome
-  uint32_t waiting_pulls_ = 0;  // of these: kWaiting
+  absl::Time ends_at_;              // round_deadline after the begin
+  absl::Time deadline_;             // what is still open then is LATE; at most ends_at_
+  std::vector<SegmentPull> pulls_;  // by row, as in RoundPlan
+  uint32_t open_pulls_ = 0;         // without an outcome
+  uint32_t waiting_pulls_ = 0;      // of these: kWaiting
   std::vector<FrozenSegment> frozen_segments_;
 
   // What outlives a round.

@@ -1,5 +1,6 @@
 // What the trainer gets of a round: the collect, the delivery, and the mix.
 #include <algorithm>
+#include <numeric>
 #include <utility>
 
 #include "daemon/core/replica/replica_sink.h"
@@ -31,18 +32,18 @@ void ReplicaSink::FinishCollect() {
 void ReplicaSink::Freeze() {
   phase_ = Phase::kCollected;
   ++statistics_->rounds_collected;
-  for (uint32_t segment = 0; segment < pulls_.size(); ++segment) {
-    const SegmentPull& pull = pulls_[segment];
-    FrozenSegment& frozen = frozen_segments_[segment];
+  for (uint32_t row = 0; row < pulls_.size(); ++row) {
+    const SegmentPull& pull = pulls_[row];
+    FrozenSegment& frozen = frozen_segments_[row];
     frozen = FrozenSegment{};
     if (pull.state == PullState::kLanded) {
       frozen.delivered = true;
-      frozen.buffer = pull.buffer;
+      frozen.buffer = BufferOf(row);
       frozen.source_round = pull.source_round;
       frozen.source = run_->MemberAt(pull.source).info.replica_id;
     } else if (pull.state == PullState::kFailed) {
       frozen.outcome = pull.failure;
-      Count(segment, pull.failure);
+      Count(row, pull.failure);
       if (pull.failure == Outcome::kGone) left_behind_ = true;
     }
   }
@@ -51,7 +52,7 @@ void ReplicaSink::Freeze() {
 std::optional<Deliver> ReplicaSink::TakeDelivery() {
   if (phase_ != Phase::kCollected) return std::nullopt;
   phase_ = Phase::kDelivered;
-  return Deliver{attach_, round_, frozen_segments_};
+  return Deliver{attach_, round_, frozen_segments_, alpha_};
 }
 
 Deliver ReplicaSink::DeliverNothing(Round round) {
@@ -69,30 +70,29 @@ std::optional<double> ReplicaSink::Mixed(Round round,
   mixed_round_ = round;
   double difference_squared = 0;
   uint64_t bytes_mixed = 0;
-  uint64_t bytes_all = 0;
   bool with_returned = false;
-  for (uint32_t segment = 0; segment < pulls_.size(); ++segment) {
-    bytes_all += segment_bytes_[segment];
-    const SegmentPull& pull = pulls_[segment];
+  for (uint32_t row = 0; row < pulls_.size(); ++row) {
+    const SegmentPull& pull = pulls_[row];
     if (pull.state != PullState::kLanded) continue;
-    inbox_.Free(segment, pull.buffer);
+    inbox_.Free(row, pull.buffer);
     const Outcome outcome =
-        results[segment].outcome == Outcome::kNone ? Outcome::kLate : results[segment].outcome;
-    Count(segment, outcome);
+        results[row].outcome == Outcome::kNone ? Outcome::kLate : results[row].outcome;
+    Count(row, outcome);
     if (outcome != Outcome::kArrived) {
       ++statistics_->sources[pull.source].failed;
       continue;
     }
     ++statistics_->sources[pull.source].arrived;
-    if (kind_ == RoundKind::kCatchUp) caught_up_.Mixed(segment, pull.source_round);
+    if (kind_ == RoundKind::kCatchUp) caught_up_.Mixed(row, pull.source_round);
     with_returned = with_returned || run_->heal_watch().Awaits(pull.source);
     statistics_->staleness.Add(Value(round_) - std::min(Value(round_), Value(pull.source_round)));
-    difference_squared += results[segment].difference_squared;
-    bytes_mixed += segment_bytes_[segment];
+    difference_squared += results[row].difference_squared;
+    bytes_mixed += segment_bytes_[Value(SegmentOf(row))];
   }
   if (bytes_mixed == 0) return std::nullopt;
-  // paper.md: the free estimate (n-1)/(2n)·|x_i - x_source|², scaled up to the whole model where
-  // segments are missing.
+  // paper.md: the free estimate (n-1)/(2n)·|x_i - x_source|², scaled to one whole model.
+  const uint64_t bytes_all =
+      std::accumulate(segment_bytes_.begin(), segment_bytes_.end(), uint64_t{0});
   const double n = view_->size();
   statistics_->consensus_distance = ClampDistance((n - 1) / (2 * n) * difference_squared *
                                                   (static_cast<double>(bytes_all) / bytes_mixed));
@@ -101,9 +101,9 @@ std::optional<double> ReplicaSink::Mixed(Round round,
   return statistics_->consensus_distance;
 }
 
-void ReplicaSink::Count(uint32_t segment, Outcome outcome) {
+void ReplicaSink::Count(uint32_t row, Outcome outcome) {
   ++statistics_->pulls[static_cast<size_t>(outcome)];
-  ++statistics_->segments[segment].pulls[static_cast<size_t>(outcome)];
+  ++statistics_->segments[Value(SegmentOf(row))].pulls[static_cast<size_t>(outcome)];
 }
 
 // Logs how far the models had come apart, once the replicas that were away have been mixed again.

@@ -27,18 +27,16 @@ ReplicaSource::ReplicaSource(AttachId attach, ReplicaId replica, Run* run, StepC
       snapshots_(attach, &run->config(), &context->keeper(),
                  static_cast<uint32_t>(segment_bytes_.size()), sends_per_peer_max),
       claims_(run, context, &snapshots_, static_cast<uint32_t>(segment_bytes_.size())),
-      waiting_(segment_bytes_.size() * kWaitingPerSegmentMax),
+      waiting_(run->config().peers * segment_bytes_.size() * kWaitingPerSegmentMax),
       transfers_(attach, run, context, sends_per_peer_max,
-                 segment_bytes_.size() * kWaitingPerSegmentMax) {}
+                 run->config().peers * segment_bytes_.size() * kWaitingPerSegmentMax) {}
 
-void ReplicaSource::Publish(Round round, SlotId slot, std::shared_ptr<const RoundView> view,
-                            absl::Span<const Partners> partners, uint32_t own) {
-  if (round <= passed_round() || closed_) return;
+void ReplicaSource::Publish(SlotId slot, const RoundPlan& plan, uint32_t own) {
+  if (plan.round <= passed_round() || closed_) return;
   ++statistics_->rounds_published;
-  if (view->size() > 1) statistics_->segments_published += segment_bytes_.size();
-  const bool claimed = run_->config().mode == Mode::kLockstep &&
-                       claims_.Open(slot, round, std::move(view), partners, own);
-  snapshots_.Publish(slot, round, claimed, run_->roster_size());
+  for (const Partners& row : plan.partners) statistics_->segments_published += row.source != own;
+  const bool claimed = run_->config().mode == Mode::kLockstep && claims_.Open(slot, plan, own);
+  snapshots_.Publish(slot, plan.round, claimed, run_->roster_size());
   ServeWaiting();
 }
 
@@ -88,7 +86,7 @@ void ReplicaSource::Requested(const PullRequest& request) {
     ++statistics_->requests_late;
     return Answer(request, wire::Verdict::kDead);
   }
-  claims_.SinkAsked(reader->number);
+  claims_.SinkAsked(reader->number, request.round);
   if (!Serve(request, reader->number)) Wait(request);
 }
 
@@ -158,7 +156,9 @@ void ReplicaSource::SendEnded(SendId send_id, bool sent) {
     link.bytes_sent += ended->bytes;
     ++link.sends_ended;
     // A joining replica reads in addition to the sink, not in its place.
-    if (!CatchesUp(ended->request)) claims_.SegmentRead(ended->slot, ended->request.segment);
+    if (!CatchesUp(ended->request)) {
+      claims_.SegmentRead(ended->slot, ended->request.segment, ended->reader);
+    }
   }
   EndRead(*ended);
 }

@@ -9,15 +9,14 @@
 
 #include <algorithm>
 #include <cstdint>
-#include <memory>
 #include <string>
 #include <vector>
 
 #include "absl/time/time.h"
-#include "absl/types/span.h"
 #include "daemon/core/messages/pull.h"
 #include "daemon/core/replica/claims.h"
 #include "daemon/core/replica/published_snapshots.h"
+#include "daemon/core/replica/round_plan.h"
 #include "daemon/core/replica/step_context.h"
 #include "daemon/core/replica/transfers.h"
 #include "daemon/core/replica/waiting_requests.h"
@@ -33,11 +32,9 @@ class ReplicaSource {
                 ReplicaStatistics* statistics, std::vector<uint64_t> segment_bytes,
                 uint32_t sends_per_peer_max);
 
-  // `slot` holds `round`, in which the replicas of `view` take part; `partners` has one row for
-  // each segment; `own` is this replica's number in the run's roster. A round that is not newer
-  // than the last one is ignored. REQUIRES: run->started().
-  void Publish(Round round, SlotId slot, std::shared_ptr<const RoundView> view,
-               absl::Span<const Partners> partners, uint32_t own);
+  // `slot` holds the round of `plan`; `own` is this replica's number in the run's roster. A round
+  // that is not newer than the last one is ignored. REQUIRES: run->started().
+  void Publish(SlotId slot, const RoundPlan& plan, uint32_t own);
   // Nothing is published in `round`.
   void Skip(Round round);
 

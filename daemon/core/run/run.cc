@@ -183,10 +183,11 @@ std::shared_ptr<const RoundView> Run::ViewOf(Round round) const {
   return known.view;
 }
 
-Partners Run::PartnersOf(const RoundView& view, Round round, SegmentId segment, uint32_t number) {
+Partners Run::PartnersOf(const RoundView& view, Round round, SegmentId segment, uint32_t number,
+                         uint32_t nth) {
   const uint32_t rank = view.RankOf(number);
   if (rank == RoundView::kNoRank) return {number, number};
-  const Partners ranks = schedule_->PartnersOf(view.view(), round, segment, rank);
+  const Partners ranks = schedule_->PartnersOf(view.view(), round, segment, rank, nth);
   return {view.NumberOf(ranks.source), view.NumberOf(ranks.sink)};
 }
 

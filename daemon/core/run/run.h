@@ -2,6 +2,7 @@
 // and newest round. Core thread.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <limits>
 #include <map>
@@ -132,9 +133,14 @@ class Run {
   std::shared_ptr<const RoundView> ViewOf(Round round) const;
   // The view of the next round.
   const View& view() const { return ViewOf(Next(newest_round_))->view(); }
-  // The partners of a member, as numbers of the roster. A member that is not in the view gets
-  // itself.
-  Partners PartnersOf(const RoundView& view, Round round, SegmentId segment, uint32_t number);
+  // From how many peers each replica of `view` pulls a segment; at least 1.
+  uint32_t PeersIn(const RoundView& view) const {
+    return std::min(config().peers, schedule_->PeersMax(view.size()));
+  }
+  // The nth partners of a member, as numbers of the roster. A member that is not in the view gets
+  // itself. REQUIRES: nth < PeersIn(view).
+  Partners PartnersOf(const RoundView& view, Round round, SegmentId segment, uint32_t number,
+                      uint32_t nth);
   bool source_is_uniform() const { return schedule_->source_is_uniform(); }
 
   HealWatch& heal_watch() { return heal_watch_; }

@@ -17,13 +17,27 @@ namespace {
 
 // Orders the replicas by Mix64(h(replica_id) ^ h(seed, round, segment)). Each replica pulls from
 // its successor, so that all form one random cycle. One replica more or less changes one link of
-// the cycle.
+// the cycle. Further peers are the predecessor, the second successor, and so on.
 class HashCycle final : public Schedule {
  public:
   explicit HashCycle(uint64_t seed) : seed_(seed) {}
 
-  Partners PartnersOf(const View& view, Round round, SegmentId segment, uint32_t rank) override {
+  Partners PartnersOf(const View& view, Round round, SegmentId segment, uint32_t rank,
+                      uint32_t nth) override {
     const uint64_t salt = Hash64({seed_, Value(round), Value(segment)});
+    Partners partners = NeighboursOf(view, salt, rank);
+    for (uint32_t hop = 0; hop < nth / 2; ++hop) {
+      partners = {NeighboursOf(view, salt, partners.source).source,
+                  NeighboursOf(view, salt, partners.sink).sink};
+    }
+    return nth % 2 == 0 ? partners : Partners{partners.sink, partners.source};
+  }
+
+  bool source_is_uniform() const override { return true; }
+
+ private:
+  // The successor as the source, and the predecessor as the sink.
+  static Partners NeighboursOf(const View& view, uint64_t salt, uint32_t rank) {
     const auto hashes = view.replica_hashes();
     const uint64_t own = Mix64(hashes[rank] ^ salt);
     // The keys form a ring of 2^64. The successor has the smallest distance ahead, and the
@@ -47,29 +61,29 @@ class HashCycle final : public Schedule {
     return partners;
   }
 
-  bool source_is_uniform() const override { return true; }
-
- private:
   const uint64_t seed_;
 };
 
 // Draws a uniform random derangement: shuffles (Fisher-Yates, random numbers from a keyed counter)
-// until no replica is its own source. This takes e shuffles on average.
+// until no replica is its own source. This takes e shuffles on average. Each further peer has a
+// derangement of its own, so two peers may be the same replica.
 class Derangement final : public Schedule {
  public:
   explicit Derangement(uint64_t seed) : seed_(seed) {}
 
-  Partners PartnersOf(const View& view, Round round, SegmentId segment, uint32_t rank) override {
+  Partners PartnersOf(const View& view, Round round, SegmentId segment, uint32_t rank,
+                      uint32_t nth) override {
     if (view.size() == 1) return {rank, rank};
-    Draw(view, round, segment);
+    Draw(view, round, segment, nth);
     return {sources_[rank], sinks_[rank]};
   }
 
   bool source_is_uniform() const override { return true; }
 
  private:
-  void Draw(const View& view, Round round, SegmentId segment) {
-    const uint64_t key = Hash64({seed_, Value(round), Value(segment), view.digest()});
+  void Draw(const View& view, Round round, SegmentId segment, uint32_t nth) {
+    const uint64_t draw = uint64_t{nth} << 32 | Value(segment);
+    const uint64_t key = Hash64({seed_, Value(round), draw, view.digest()});
     if (key == drawn_key_ && sources_.size() == view.size()) return;
     drawn_key_ = key;
     sources_.resize(view.size());
@@ -97,15 +111,20 @@ class Derangement final : public Schedule {
   std::vector<uint32_t> sinks_;
 };
 
-// The one-peer exponential graph of SGP: in round r each replica pulls from the rank that is 2^k
-// ahead, with k = r mod ceil(log2 n).
+// The exponential graph of SGP (arXiv 1811.10792, appendix A): in round r the nth peer of a replica
+// is the rank that is 2^k ahead, with k = (r + nth) mod ceil(log2 n).
 class Exponential final : public Schedule {
  public:
-  Partners PartnersOf(const View& view, Round round, SegmentId, uint32_t rank) override {
+  uint32_t PeersMax(uint32_t replicas) const override {
+    return std::bit_width(std::max(replicas, 2u) - 1);
+  }
+
+  Partners PartnersOf(const View& view, Round round, SegmentId, uint32_t rank,
+                      uint32_t nth) override {
     const uint64_t n = view.size();
     if (n == 1) return {rank, rank};
     const uint64_t period = std::bit_width(n - 1);
-    const uint64_t hop = uint64_t{1} << (Value(round) % period);
+    const uint64_t hop = uint64_t{1} << ((Value(round) + nth) % period);
     return {static_cast<uint32_t>((rank + hop) % n), static_cast<uint32_t>((rank + n - hop) % n)};
   }
 

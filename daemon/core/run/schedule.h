@@ -2,6 +2,7 @@
 // compute the same. Pure.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <memory>
 
@@ -23,9 +24,14 @@ class Schedule {
  public:
   virtual ~Schedule() = default;
 
-  // The partners of the replica with this rank. Each replica has exactly one sink. In a view of two
-  // or more, no replica is its own source. REQUIRES: rank < view.size().
-  virtual Partners PartnersOf(const View& view, Round round, SegmentId segment, uint32_t rank) = 0;
+  // The most peers that a replica can have among `replicas`; at least 1.
+  virtual uint32_t PeersMax(uint32_t replicas) const { return std::max(replicas, 2u) - 1; }
+
+  // The nth partners (from 0) of the replica with this rank. Each replica is the nth source of
+  // exactly one sink. In a view of two or more, no replica is its own source.
+  // REQUIRES: rank < view.size(), nth < PeersMax(view.size()).
+  virtual Partners PartnersOf(const View& view, Round round, SegmentId segment, uint32_t rank,
+                              uint32_t nth) = 0;
 
   // Whether the source is uniformly random among the other replicas. Then (n-1)/(2n)·mean
   // |x_i - x_source|² estimates the consensus distance without bias. Otherwise it is only a bound.

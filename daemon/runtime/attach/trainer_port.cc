@@ -84,7 +84,7 @@ absl::Status TrainerPort::OnDoorbell(absl::FunctionRef<void(const Event&)> sink)
 
 void TrainerPort::Deliver(const ::weightmesh::Deliver& deliver) {
   reader_.ExpectMixed(deliver.round, deliver.segments);
-  writer_.WriteCollected(deliver.round, deliver.segments);
+  writer_.WriteCollected(deliver.round, deliver.segments, deliver.alpha);
   RingTrainer();
 }
 

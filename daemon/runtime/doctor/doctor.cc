@@ -20,7 +20,7 @@
 namespace weightmesh {
 namespace {
 
-constexpr size_t kPeersMax = 64;
+constexpr size_t kPeersExaminedMax = 64;
 // How long a call to another daemon may take. That one tries two ports of this one meanwhile, each
 // for PortTrials::kPatience.
 constexpr absl::Duration kCallPatience = absl::Seconds(5);
@@ -148,7 +148,7 @@ Doctor::Start Doctor::MakeStart() const {
   if (peers.empty()) {
     for (const std::string& seed : options_.config->seeds()) peers.push_back({{}, 0, seed, ""});
   }
-  if (peers.size() > kPeersMax) peers.resize(kPeersMax);
+  if (peers.size() > kPeersExaminedMax) peers.resize(kPeersExaminedMax);
   return start;
 }
 

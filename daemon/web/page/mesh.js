@@ -29,10 +29,14 @@ export function readNodes({topology, links}) {
       nodes.sort((a, b) => compareNames(a.address, b.address)).map((node) => [node.id, node]));
 }
 
-// Which replica pulls from which, by replica_id.
+// The sources of each replica, by replica_id.
 function readSources(schedule, runId) {
-  if (schedule === null || schedule.run_id !== runId) return new Map();
-  return new Map(schedule.assignments.map(({reader, source}) => [reader, source]));
+  const sources = new Map();
+  if (schedule === null || schedule.run_id !== runId) return sources;
+  for (const {reader, source} of schedule.assignments) {
+    sources.set(reader, [...sources.get(reader) ?? [], source]);
+  }
+  return sources;
 }
 
 // What this daemon's replicas have pulled from each replica, by its replica_id.
@@ -48,8 +52,7 @@ function readGiven(stats, runId) {
   return given;
 }
 
-// The replicas of a run in the order of their names. `source`: the replica_id from which it pulls,
-// or undefined.
+// The replicas of a run in the order of their names. `sources`: the ids from which it pulls.
 export function readReplicas({topology, stats, schedule}, runId, nodes) {
   const sources = readSources(schedule, runId);
   const given = readGiven(stats, runId);
@@ -64,7 +67,7 @@ export function readReplicas({topology, stats, schedule}, runId, nodes) {
              leftAt: Number(info.left_at),
              reachable,
              isLocal: nodeId === topology.self,
-             source: sources.get(info.replica_id),
+             sources: sources.get(info.replica_id) ?? [],
              given: given.get(info.replica_id) ?? null,
            }))
       .sort((a, b) => compareNames(a.name, b.name) || compareNames(a.id, b.id));

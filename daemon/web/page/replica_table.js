@@ -42,7 +42,7 @@ export function showReplicaTable({replicas}, selected) {
       setText(state, replica.condition.word);
       setClass(state, `state ${replica.condition.tone}`);
       setText(round, replica.round > 0 ? formatCount(replica.round) : '–');
-      setText(source, nameOf.get(replica.source) ?? '–');
+      setText(source, replica.sources.map((id) => nameOf.get(id) ?? '–').join(', ') || '–');
       setText(given, givenText(replica.given));
       setClass(row, replica.id === selected ? 'selected' : '');
     },

@@ -39,12 +39,14 @@ function drawPulls(replicas, {places, centre}, selected) {
   const crowded = replicas.length > LABELS_MAX;
   const pulls = [];
   replicas.forEach((replica, k) => {
-    const source = placeOf.get(replica.source);
-    if (source === undefined || source.replica === replica) return;
-    const kind = highlighted(replica, source.replica, selected);
-    const head = kind === '' && crowded ? null : `url(#head-${kind || 'plain'})`;
-    const path = arc(source.place, places[k], centre, crowded ? 5 : 10);
-    pulls.push({kind, drawn: shape('path', {class: `pull ${kind}`, d: path, 'marker-end': head})});
+    for (const source of replica.sources.map((id) => placeOf.get(id))) {
+      if (source === undefined || source.replica === replica) continue;
+      const kind = highlighted(replica, source.replica, selected);
+      const head = kind === '' && crowded ? null : `url(#head-${kind || 'plain'})`;
+      const path = arc(source.place, places[k], centre, crowded ? 5 : 10);
+      pulls.push(
+          {kind, drawn: shape('path', {class: `pull ${kind}`, d: path, 'marker-end': head})});
+    }
   });
   // The highlighted ones lie on top.
   return pulls.sort((a, b) => (a.kind !== '') - (b.kind !== '')).map((pull) => pull.drawn);
@@ -56,8 +58,8 @@ function labelledOf(replicas, selected) {
   const isChosen = ({id, isLocal}) => (selected === null ? isLocal : id === selected);
   const chosen = replicas.filter(isChosen);
   if (chosen.length > LABELLED_PULLS_MAX) return new Set();
-  const readers = replicas.filter((replica) => selected !== null && replica.source === selected);
-  return new Set([...chosen, ...readers].flatMap(({id, source}) => [id, source]));
+  const readers = replicas.filter((replica) => replica.sources.includes(selected));
+  return new Set([...chosen, ...readers].flatMap(({id, sources}) => [id, ...sources]));
 }
 
 function drawReplica(replica, place, crowded, selected) {

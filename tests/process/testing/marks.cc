@@ -30,8 +30,8 @@ class Sources {
   }
 
   uint32_t Of(int reader, uint64_t round, uint32_t segment) const {
-    const Partners partners =
-        schedule_->PartnersOf(view_, Round{round}, SegmentId{segment}, rank_of_replica_[reader]);
+    const Partners partners = schedule_->PartnersOf(view_, Round{round}, SegmentId{segment},
+                                                    rank_of_replica_[reader], /*nth=*/0);
     return replica_of_rank_[partners.source];
   }
 

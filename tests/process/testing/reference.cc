@@ -59,14 +59,18 @@ class Reference {
   }
 
   void Mix(uint64_t round) {
+    for (uint32_t nth = 0; nth < options_.peers; ++nth) MixPeer(round, nth);
+  }
+
+  void MixPeer(uint64_t round, uint32_t nth) {
     for (uint32_t rank = 0; rank < view_.size(); ++rank) {
       const int reader = replica_of_rank_[rank];
       for (uint32_t segment = 0; segment < options_.segments; ++segment) {
         const Partners partners =
-            schedule_->PartnersOf(view_, Round{round}, SegmentId{segment}, rank);
+            schedule_->PartnersOf(view_, Round{round}, SegmentId{segment}, rank, nth);
         const uint64_t first = bounds_[segment];
         const uint64_t offset = first * parameter_bytes_;
-        client::MixWeights(wire_, 0.5f,
+        client::MixWeights(wire_, 1.0f / static_cast<float>(options_.peers + 1),
                            snapshots_[replica_of_rank_[partners.source]].data() + offset,
                            snapshots_[reader].data() + offset, bounds_[segment + 1] - first,
                            weights_[reader].data() + first);

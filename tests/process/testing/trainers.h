@@ -22,6 +22,7 @@ struct GossipOptions {
   int replicas = 8;
   uint64_t steps = 20;  // 0: train until Stop
   uint64_t segments = 18;
+  uint64_t peers = 1;
   uint64_t parameters = 400'003;
   attach::ScheduleKind schedule = attach::ScheduleKind::kHashCycle;
   WireFormat wire = WireFormat::kFp32;

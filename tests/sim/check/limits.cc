@@ -15,7 +15,6 @@ namespace {
 
 // What may go to one peer at once of small segments, as daemon/core/replica/transfers.cc has it.
 constexpr uint64_t kSmallSendsMax = 64;
-constexpr uint64_t kInboxBuffers = 2;  // of each segment
 // One sync with a peer at the address, and one with a seed at the same address.
 constexpr uint64_t kSyncsPerAddress = 2;
 // One probe at the current address of a node, and one at the address in the members file.
@@ -94,13 +93,13 @@ void Limits::Asked(uint32_t node, const Action& action) {
     } else if constexpr (std::is_same_v<A, StartPull>) {
       const Key key{node, Kind::kPull, Value(a.attach), Value(a.request.segment)};
       pulls_[{node, a.request.request_id}] = key;
-      Open(key, kInboxBuffers);
+      Open(key, kBuffersPerPeer * options_.peers);
     } else if constexpr (std::is_same_v<A, StartSend>) {
       const Key key{node, Kind::kSend, Value(a.attach), NumberOf(a.answer.peer)};
       sends_[{node, a.send_id}] = key;
       Open(key, std::max<uint64_t>(options_.sends_per_peer_max, kSmallSendsMax));
     } else if constexpr (std::is_same_v<A, Deliver>) {
-      if (a.segments.size() != options_.segments) {
+      if (a.segments.size() != options_.peers * options_.segments) {
         ledger_->Violate(absl::StrCat("node ", node, " delivers ", a.segments.size(), " segments"));
       }
     }

@@ -15,6 +15,7 @@ namespace weightmesh::sim {
 struct LimitsOptions {
   uint32_t segments = 0;
   uint32_t sends_per_peer_max = 0;
+  uint32_t peers = 1;
 };
 
 class Limits final : public Observer {

@@ -62,8 +62,8 @@ struct SimArena {
 
   const ReplicaId replica;
   std::vector<uint64_t> words;
-  std::vector<std::vector<SimSegment>> snapshots;  // by slot and segment
-  std::vector<std::array<InboxBuffer, 2>> inbox;
+  std::vector<std::vector<SimSegment>> snapshots;                           // by slot and segment
+  std::vector<std::array<InboxBuffer, kBuffersPerPeer * kPeersMax>> inbox;  // by segment
   bool freed = false;  // the daemon's transport must not use it any more
 
   // The daemon's words of the control page.
@@ -77,6 +77,7 @@ struct SimArena {
   double agreed_distance = 0;
   Round collected_round{};
   std::vector<FrozenSegment> collected;
+  double alpha = 0;
 };
 
 }  // namespace weightmesh::sim

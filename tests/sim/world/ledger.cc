@@ -46,8 +46,9 @@ void Ledger::Mixed(uint32_t trainer, Round round, absl::Span<const MixedRow> row
     record.reads.assign(trainers_ * segments_, 0);
     record.unmixed.assign(segments_, 0);
   }
-  for (uint32_t segment = 0; segment < segments_; ++segment) {
-    const MixedRow& row = rows[segment];
+  for (uint32_t pull = 0; pull < rows.size(); ++pull) {
+    const uint32_t segment = pull % segments_;
+    const MixedRow& row = rows[pull];
     ++record.outcomes[static_cast<size_t>(row.outcome)];
     // A replica without others has no pulls.
     if (row.outcome != Outcome::kNone) ++outcomes_[trainer][static_cast<size_t>(row.outcome)];
@@ -56,7 +57,7 @@ void Ledger::Mixed(uint32_t trainer, Round round, absl::Span<const MixedRow> row
       ++staleness_[row.staleness];
     }
     record.values[trainer * segments_ + segment] = values[segment];
-    record.unmixed[segment] += unmixed[segment];
+    if (pull == segment) record.unmixed[segment] += unmixed[segment];
     Trace({trainer, Value(round), segment, static_cast<uint64_t>(row.outcome),
            std::bit_cast<uint64_t>(values[segment])});
   }

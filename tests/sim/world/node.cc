@@ -235,16 +235,19 @@ void SimNode::Run(const Deliver& action) {
   if (arena == nullptr) return world_->ledger.Violate("a delivery without an arena");
   CheckDeliver(action);
   arena->collected.assign(action.segments.begin(), action.segments.end());
+  arena->alpha = action.alpha;
   arena->collected_round = action.round;
   if (AttachedTrainer* trainer = Trainer(action.attach)) trainer->OnDoorbell();
 }
 
 void SimNode::CheckDeliver(const Deliver& action) const {
-  const bool sized = action.segments.size() == world_->options.segments;
-  const bool sound =
-      std::all_of(action.segments.begin(), action.segments.end(), [](const FrozenSegment& segment) {
-        return segment.delivered ? segment.outcome == Outcome::kNone && segment.buffer < 2
-                                 : segment.outcome != Outcome::kArrived;
+  const uint32_t peers = world_->options.run.peers;
+  const bool sized = action.segments.size() == peers * world_->options.segments;
+  const bool sound = std::all_of(
+      action.segments.begin(), action.segments.end(), [&](const FrozenSegment& segment) {
+        return segment.delivered
+                   ? segment.outcome == Outcome::kNone && segment.buffer < kBuffersPerPeer * peers
+                   : segment.outcome != Outcome::kArrived;
       });
   if (!sized || !sound) {
     world_->ledger.Violate(

@@ -24,7 +24,7 @@ Simulator::Simulator(SimOptions options)
           Complete(options), options.nodes * options.replicas_per_node + options.spare_rows)),
       leased_slots_(&world_->ledger),
       pulls_end_once_(&world_->ledger),
-      limits_({options.segments, options.sends_per_peer_max}, &world_->ledger),
+      limits_({options.segments, options.sends_per_peer_max, options.run.peers}, &world_->ledger),
       waits_(&world_->ledger) {
   for (Observer* check :
        std::initializer_list<Observer*>{&leased_slots_, &pulls_end_once_, &limits_, &waits_}) {

@@ -128,7 +128,7 @@ class SimTrainer final : public AttachedTrainer {
   void FinishMix(const std::vector<SimArena::InboxBuffer>& seen);
   double Add(double weight, double change) const;
   void Update();
-  MixedRow MixRow(uint32_t segment, const SimArena::InboxBuffer& seen, MixedSegmentResult* result);
+  MixedRow MixRow(uint32_t pull, const SimArena::InboxBuffer& seen, MixedSegmentResult* result);
   void AfterMix();
   void NextStep();
   void GoOnAgreeing();

@@ -26,7 +26,7 @@ void SimTrainer::CatchUp() {
 }
 
 void SimTrainer::TakeOver() {
-  std::vector<MixedSegmentResult> results(weights_.size());
+  std::vector<MixedSegmentResult> results(arena_->collected.size());
   for (uint32_t segment = 0; segment < weights_.size(); ++segment) {
     const FrozenSegment& frozen = arena_->collected[segment];
     if (!frozen.delivered) continue;

@@ -134,24 +134,22 @@ void SimTrainer::GiveUpCollect() {
 
 // Reads the inbox at the beginning and at the end, because nothing may land there meanwhile.
 void SimTrainer::Mix() {
-  std::vector<SimArena::InboxBuffer> seen(weights_.size());
-  for (uint32_t segment = 0; segment < weights_.size(); ++segment) {
-    const FrozenSegment& frozen = arena_->collected[segment];
-    if (frozen.delivered) seen[segment] = arena_->inbox[segment][frozen.buffer];
+  std::vector<SimArena::InboxBuffer> seen(arena_->collected.size());
+  for (uint32_t pull = 0; pull < seen.size(); ++pull) {
+    const FrozenSegment& frozen = arena_->collected[pull];
+    if (frozen.delivered) seen[pull] = arena_->inbox[pull % weights_.size()][frozen.buffer];
   }
   process_.PostToSelf(world_->options.mix_time,
                       [this, seen = std::move(seen)] { FinishMix(seen); });
 }
 
 void SimTrainer::FinishMix(const std::vector<SimArena::InboxBuffer>& seen) {
-  std::vector<MixedSegmentResult> results(weights_.size());
-  std::vector<MixedRow> rows(weights_.size());
-  for (uint32_t segment = 0; segment < weights_.size(); ++segment) {
-    rows[segment] = MixRow(segment, seen[segment], &results[segment]);
+  std::vector<MixedSegmentResult> results(seen.size());
+  std::vector<MixedRow> rows(seen.size());
+  for (uint32_t pull = 0; pull < seen.size(); ++pull) {
+    rows[pull] = MixRow(pull, seen[pull], &results[pull]);
     // A replica without others has no pulls.
-    if (rows[segment].outcome != Outcome::kNone) {
-      ++outcomes_[static_cast<size_t>(rows[segment].outcome)];
-    }
+    if (rows[pull].outcome != Outcome::kNone) ++outcomes_[static_cast<size_t>(rows[pull].outcome)];
   }
   world_->ledger.Mixed(index_, pending_.round, rows, weights_, unmixed_);
   node_->process().PostToSelf(
@@ -164,9 +162,10 @@ void SimTrainer::FinishMix(const std::vector<SimArena::InboxBuffer>& seen) {
 
 // Verifies and mixes as client/src/weights/segment_passes.cc does. Then checks the result with the
 // ledger.
-MixedRow SimTrainer::MixRow(uint32_t segment, const SimArena::InboxBuffer& seen,
+MixedRow SimTrainer::MixRow(uint32_t pull, const SimArena::InboxBuffer& seen,
                             MixedSegmentResult* result) {
-  const FrozenSegment& frozen = arena_->collected[segment];
+  const uint32_t segment = pull % world_->options.segments;
+  const FrozenSegment& frozen = arena_->collected[pull];
   MixedRow row;
   row.outcome = frozen.outcome;
   if (!frozen.delivered) return row;
@@ -205,7 +204,7 @@ MixedRow SimTrainer::MixRow(uint32_t segment, const SimArena::InboxBuffer& seen,
   }
   const double own = arena_->snapshots[pending_.slot][segment][0].value;
   const double difference = Add(value, -own);
-  weights_[segment] = Add(weights_[segment], options_.founding.config.alpha * difference);
+  weights_[segment] = Add(weights_[segment], arena_->alpha * difference);
   row.outcome = result->outcome = Outcome::kArrived;
   result->difference_squared = difference * difference;
   row.source = world_->TrainerOf(frozen.source);

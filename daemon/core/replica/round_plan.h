@@ -1,0 +1,31 @@
+// RoundPlan: from whom a local replica pulls in one round, and who pulls from it; plain data.
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <vector>
+
+#include "daemon/core/run/run.h"
+
+namespace weightmesh {
+
+// Why a replica pulls a round.
+enum class RoundKind : uint8_t {
+  kTraining,
+  kAgreement,  // without training, until the replicas agree: every pull is waited for, in any mode
+  // The replica joins and has no round yet: it pulls the newest snapshot of each source, and waits
+  // for every pull, in any mode.
+  kCatchUp,
+};
+
+struct RoundPlan {
+  Round round{};  // for kCatchUp it only names the collect
+  RoundKind kind = RoundKind::kTraining;
+  std::shared_ptr<const RoundView> view;
+  // As numbers in the run's roster; the replica's own number means nobody. The row of a segment's
+  // nth partners is nth × segments + segment.
+  std::vector<Partners> partners;
+  double alpha = 0;  // the mixing weight of each pull
+};
+
+}  // namespace weightmesh
