@@ -47,12 +47,15 @@ enum class CommandKind : uint32_t {
   // The next publish, in `round`, has no training before it: the replicas exchange until their
   // consensus distance is at most `distance_bits`.
   kAgree = 6,
+  // Before each round of an agreement, and after the last one: the trainer waits until the daemon
+  // has raised `meetings`, which takes at most round_deadline. Only if `answers_meetings` is 1.
+  kMeet = 7,
 };
 
 struct Command {
   uint64_t round;
   uint32_t kind;      // CommandKind
-  uint32_t slot;      // kPublish; kAgree: 1 in the first round of an agreement, then 0
+  uint32_t slot;      // kPublish; kAgree, kMeet: 1 for the first of an agreement, then 0
   uint64_t reserved;  // ignored; older trainers write a time here
   // kAgree: a double, the largest consensus distance to stop at; infinity: any. 0 otherwise.
   uint64_t distance_bits;
@@ -94,6 +97,7 @@ struct alignas(64) ControlPage {
   uint32_t segments;
   uint32_t slots;
   uint64_t page_bytes;
+  uint32_t answers_meetings;  // 1; older daemons do not know kMeet, and leave it 0
 
   // Daemon -> trainer.
   alignas(64) std::atomic<uint64_t> next_round;  // the round that the next publish must carry
@@ -112,6 +116,7 @@ struct alignas(64) ControlPage {
   // A double: the mixing weight of each pull of collected_round. Older daemons leave it 0, which
   // means RunConfig.alpha.
   std::atomic<uint64_t> alpha_bits;
+  std::atomic<uint64_t> meetings;  // how many kMeet the daemon has answered
 
   // Trainer -> daemon.
   alignas(

@@ -40,6 +40,7 @@ Status Attachment::Consensus(const weightmesh_weights* given, double epsilon, ui
   const auto last_call =
       deadline + kCollectsWaited * std::chrono::microseconds(arena_.page().collect_wait_us.load());
   double wanted = epsilon;
+  rounds_->Meet(deadline);
   do {
     // A replica that gives up says so, and goes on until the others know.
     const bool gives_up = Clock::now() >= deadline || rounds_->CannotHeal();
@@ -50,6 +51,7 @@ Status Attachment::Consensus(const weightmesh_weights* given, double epsilon, ui
       rounds_->Agree(wanted);
       status = ExchangeOnce(weights, &round);
     }
+    if (status.ok()) rounds_->Meet(last_call);
     if (round.round == 0) continue;
     ++result->rounds;
     result->last_round = round.round;

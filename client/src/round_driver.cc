@@ -157,6 +157,17 @@ void RoundDriver::Agree(double distance) {
   agreement_->distance = distance;
 }
 
+void RoundDriver::Meet(Clock::time_point deadline) {
+  const control_page::ControlPage& page = arena_->page();
+  if (page.answers_meetings != 1 || !commands_.HasRoomForRound()) return;
+  commands_.Post(CommandKind::kMeet, newest_round_ + 1, agreement_.has_value() ? 0 : 1);
+  link_->Ring();
+  ++meetings_;
+  while (page.meetings.load(std::memory_order_acquire) < meetings_ && Clock::now() < deadline) {
+    if (link_->Wait(deadline) != Wake::kRung) return;
+  }
+}
+
 // agreed_at may still be that of the previous agreement, which is before first_round.
 bool RoundDriver::HasAgreed() const {
   const uint64_t end = arena_->page().agreed_at.load(std::memory_order_acquire);

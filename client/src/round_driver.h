@@ -59,6 +59,9 @@ class RoundDriver {
   // `distance`. Infinity: this replica gives up. It goes on until the others know that. The first
   // call begins an agreement, EndAgreement ends it.
   void Agree(double distance);
+  // Call it before the first Agree, and after each round of an agreement. Waits until the daemon
+  // knows how the replicas go on, at most until `deadline`. A failure shows in the next round.
+  void Meet(Clock::time_point deadline);
   // Whether this replica may stop, because all agree or because it has given up.
   bool HasAgreed() const;
   void EndAgreement() { agreement_.reset(); }
@@ -138,6 +141,7 @@ class RoundDriver {
   std::vector<SegmentMix> mixes_;
   Pending pending_;
   std::optional<Agreement> agreement_;
+  uint64_t meetings_ = 0;  // that were posted
   enum class Health : uint8_t { kFinite, kHealed, kNotFinite };
   std::vector<Health> health_;       // of each segment, in rounds of an agreement
   std::vector<uint8_t> non_finite_;  // the same

@@ -28,6 +28,7 @@ add_library(weightmesh_core STATIC
   mesh/unread_reports.cc
   run/agreement.cc
   run/describe_run.cc
+  run/exact_graph.cc
   run/founding_guard.cc
   run/heal_watch.cc
   run/run.cc
@@ -37,6 +38,7 @@ add_library(weightmesh_core STATIC
   run/view.cc
   replica/awaited_arenas.cc
   replica/claims.cc
+  replica/exact_agreement.cc
   replica/inbox.cc
   replica/local_replica.cc
   replica/local_replicas.cc

@@ -26,8 +26,6 @@ class NodeContext : public StepContext {
   // A replica here has changed. Tells the daemons of all replicas at once, and all other daemons
   // through the failure detector.
   virtual void SpreadNews() = 0;
-  // Tells only the daemons of all replicas.
-  virtual void TellHosts() = 0;
   // All local replicas are to leave, and no trainer may attach.
   virtual bool is_draining() const = 0;
   // This process was stopped for `time`, or its machine was. Short times are ignored.

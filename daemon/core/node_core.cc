@@ -132,6 +132,13 @@ void NodeCore::Impl::On(const AgreementWanted& event) {
   if (replica != nullptr) replica->WantAgreement(event.round, event.distance, event.first);
 }
 
+void NodeCore::Impl::On(const MeetingRequested& event) {
+  LocalReplica* replica = replicas_.FindStarted(event.attach);
+  if (replica == nullptr) return;
+  replica->Meet(event.first);
+  replicas_.EndMeetings();
+}
+
 void NodeCore::Impl::On(const Mixed& event) {
   LocalReplica* replica = replicas_.FindStarted(event.attach);
   if (replica != nullptr && replica->Mixed(event.round, event.segments)) SpreadNews();
@@ -250,6 +257,7 @@ void NodeCore::Impl::TellHosts() {
 
 void NodeCore::Impl::RunsReported(const NodeInfo& from, const std::vector<RunState>& runs) {
   for (const RunState& state : runs) run_merging_.Merge(from, state);
+  replicas_.EndMeetings();
 }
 
 // No process speaks for a founder that no node has claimed, or whose node has a new process.

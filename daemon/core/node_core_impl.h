@@ -92,6 +92,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   void On(const PublishSkipped& event);
   void On(const CollectRequested& event);
   void On(const AgreementWanted& event);
+  void On(const MeetingRequested& event);
   void On(const Mixed& event);
   // Events of the data plane.
   void On(const PullRequested& event);

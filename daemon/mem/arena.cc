@@ -19,6 +19,7 @@ void InitialisePage(std::byte* memory, const ArenaLayout& layout) {
   page->version = control_page::kVersion;
   page->segments = static_cast<uint32_t>(layout.segments.size());
   page->slots = layout.slots;
+  page->answers_meetings = 1;
   page->page_bytes = control_page::ControlPageBytes(layout.rows());
   for (uint32_t slot = 0; slot < layout.slots; ++slot) {
     page->slot_words[slot].store(control_page::SlotWord(0, control_page::SlotState::kReadable),

@@ -95,6 +95,8 @@ void CommandReader::Take(const Command& command, Sink sink) {
       if (std::isnan(distance) || distance < 0 || command.slot > 1) break;
       return sink(AgreementWanted{attach_, round, distance, command.slot == 1});
     }
+    case CommandKind::kMeet:
+      return sink(MeetingRequested{attach_, command.slot == 1});
     case CommandKind::kMixed:
       ReadMixed(round);
       return sink(Mixed{attach_, round, results_});

@@ -29,6 +29,7 @@ void PageWriter::Update(const UpdatePage& update) {
   page->agreed_at.store(Value(update.agreed_at), std::memory_order_release);
   page->rejoins.store(update.rejoins ? 1 : 0, std::memory_order_release);
   page->next_round.store(Value(update.next_round), std::memory_order_release);
+  page->meetings.store(update.meetings, std::memory_order_release);
 }
 
 void PageWriter::WriteCollected(Round round, absl::Span<const FrozenSegment> segments,

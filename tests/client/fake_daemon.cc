@@ -294,6 +294,7 @@ void FakeDaemon::Take(const Command& command) {
     case CommandKind::kMixed:
     case CommandKind::kCaughtUp:
     case CommandKind::kAgree:
+    case CommandKind::kMeet:
       break;
   }
   if (on_command) on_command(command);

@@ -283,5 +283,73 @@ TEST_P(AgreementTest, ItsRoundsWaitForAllPulls) {
   EXPECT_EQ(harness_.All<Deliver>().size(), 1u);
 }
 
+// Three replicas have followed the finite-time graph in rounds 1 and 2, and checked it in round 3.
+// This one waits for the votes of the others.
+class ExactAgreementTest : public AgreementTest {
+ protected:
+  void SetUp() override {
+    harness_.StartRun(2);
+    Meet(/*first=*/true);
+    Votes(1, 0);
+    ASSERT_EQ(page_.meetings, 0u) << "one proposal is missing";
+    Votes(2, 0);
+    for (uint64_t round = 1; round <= 3; ++round) {
+      ASSERT_EQ(page_.meetings, round);
+      Agree(round, kNear / 2);
+      Meet();
+    }
+    ASSERT_EQ(page_.meetings, 3u);
+  }
+  void ReadPage() {
+    for (const UpdatePage& page : harness_.All<UpdatePage>()) page_ = page;
+  }
+  void Meet(bool first = false) {
+    harness_.Step(MeetingRequested{CoreHarness::kAttach, first});
+    ReadPage();
+  }
+  void Votes(uint32_t k, uint64_t exact_at, uint64_t all_exact_at = 0) {
+    SyncMessage message = harness_.MessageOf(k, ReplicaState::kActive, {0, 1, 2}, true);
+    ReplicaInfo& info = message.runs[0].replicas[0];
+    info.exact_from = Round{1};
+    info.exact_at = Round{exact_at};
+    info.all_exact_at = Round{all_exact_at};
+    harness_.Step(SyncReceived{message});
+    ReadPage();
+  }
+  // The votes come after the deadline, when this replica has mixed one more round.
+  Round EndAfterLateVotes(double distance) {
+    harness_.now += harness_.founding.config.round_deadline;
+    Votes(1, 3);
+    EXPECT_EQ(page_.meetings, 4u);
+    Agree(4, distance);
+    Votes(2, 3);
+    Meet();
+    return page_.agreed_at;
+  }
+};
+INSTANTIATE_TEST_SUITE_P(Modes, ExactAgreementTest,
+                         testing::Values(Mode::kLockstep, Mode::kOverlap));
+
+TEST_P(ExactAgreementTest, EndsWithTheLastVote) {
+  Votes(1, 3);
+  EXPECT_EQ(page_.agreed_at, kNoRound);
+  Votes(2, 3);
+  EXPECT_EQ(page_.agreed_at, Round{3});
+  EXPECT_EQ(Own().all_exact_at, Round{3});
+}
+
+TEST_P(ExactAgreementTest, EndsIfAnotherReplicaHasAllVotes) {
+  Votes(1, 3, /*all_exact_at=*/3);
+  EXPECT_EQ(page_.agreed_at, Round{3});
+}
+
+TEST_P(ExactAgreementTest, LateVotesCountWhileTheReplicaHoldsTheMean) {
+  EXPECT_EQ(EndAfterLateVotes(kNear / 2), Round{3});
+}
+
+TEST_P(ExactAgreementTest, LateVotesDoNotCountAfterNewWeightsWereMixed) {
+  EXPECT_EQ(EndAfterLateVotes(1), kNoRound);
+}
+
 }  // namespace
 }  // namespace weightmesh

@@ -103,8 +103,9 @@ class HostileTrainer {
       Check(skipped->round);
     } else if (const auto* collect = std::get_if<CollectRequested>(&event)) {
       Check(collect->round);
-    } else if (std::holds_alternative<CaughtUp>(event)) {
-      // This event has no other data than the attach.
+    } else if (std::holds_alternative<CaughtUp>(event) ||
+               std::holds_alternative<MeetingRequested>(event)) {
+      // These events have no data that could be wrong.
     } else if (const auto* wish = std::get_if<AgreementWanted>(&event)) {
       Check(wish->round);
       WEIGHTMESH_CHECK(wish->distance >= 0, "a distance below 0, or none");

@@ -170,5 +170,31 @@ TEST(ConsensusInInt8, ReplicasAgreeToAStepAndMayJoin) {
   }
 }
 
+TEST(ConsensusAfterTheSameRound, ReachesTheExactMeanInLog2RoundsAndOneMore) {
+  DaemonMesh mesh(4);
+  for (const auto& [replicas, rounds] : {std::pair(8, 3u + 1), {12, 4u + 1}}) {
+    GossipOptions options;
+    options.run_id = "exact-" + std::to_string(replicas);
+    options.replicas = replicas;
+    options.steps = 2;
+    options.parameters = 20'000;
+    options.own_start = true;
+    options.deadline_ms = 30'000;
+    options.consensus = 1e-6;
+    GossipRun run(&mesh, options);
+    std::vector<double> mean(options.parameters);
+    for (const std::vector<float>& trained : ReferenceWeights(options)) {
+      for (size_t i = 0; i < mean.size(); ++i) mean[i] += double{trained[i]} / replicas;
+    }
+    for (int k = 0; k < replicas; ++k) {
+      const TrainerResult result = run.Result(k, kLimit);
+      EXPECT_TRUE(result.agreed);
+      EXPECT_EQ(result.agreement_rounds, rounds) << "replica " << k << " of " << replicas;
+      ASSERT_EQ(result.weights.size(), mean.size());
+      for (size_t i = 0; i < mean.size(); ++i) ASSERT_NEAR(result.weights[i], mean[i], 2e-7) << i;
+    }
+  }
+}
+
 }  // namespace
 }  // namespace weightmesh

@@ -212,9 +212,9 @@ void AttachWorld::Attach(Player* player, uint32_t value, bool joins) {
 void AttachWorld::PostCommand(Player* player, uint32_t value) {
   ControlPage* const page = player->page;
   if (page == nullptr) return;
-  const uint32_t kind = 1 + value % 6;
-  const uint32_t slot = value / 6 % 3;
-  const uint64_t round = page->next_round.load() + value / 18 % 3;
+  const uint32_t kind = 1 + value % 7;
+  const uint32_t slot = value / 7 % 3;
+  const uint64_t round = page->next_round.load() + value / 21 % 3;
   const uint64_t posted = page->commands_posted.load();
   if (static_cast<control_page::CommandKind>(kind) == control_page::CommandKind::kPublish) {
     const bool lockstep = options_.mode == attach::Mode::kLockstep;

@@ -238,9 +238,10 @@ typedef struct weightmesh_options {
    * [WEIGHTMESH_HOST] */
   uint32_t memory;
   /* May differ between replicas: where the snapshots of this replica are, a weightmesh_memory.
-   * WEIGHTMESH_CUDA: on the GPU of the weights, where they take slots + 2 times the model's memory.
-   * It saves the way through host memory where the network can reach a GPU's memory (GPUDirect
-   * RDMA). The daemon must allow it. Needs `memory` = WEIGHTMESH_CUDA. [WEIGHTMESH_HOST] */
+   * WEIGHTMESH_CUDA: on the GPU of the weights, where they take the memory of slots + 2·peers
+   * models. It saves the way through host memory where the network can reach a GPU's memory
+   * (GPUDirect RDMA). The daemon must allow it. Needs `memory` = WEIGHTMESH_CUDA. [WEIGHTMESH_HOST]
+   */
   uint32_t snapshot_memory;
 
   /* The same on all replicas of the run: from how many replicas each segment is pulled in a round,
@@ -410,6 +411,11 @@ typedef struct weightmesh_agreement {
  *
  * All replicas must call this function, each when it gets there. The others exchange rounds until
  * the last one has called. All stop after the same round. Replicas may join and leave meanwhile.
+ *
+ * If all n replicas call it after the same round, and at most round_deadline_ms apart, they reach
+ * the exact mean in ceil(log2 n) rounds, and one more round checks it. Otherwise, and always in
+ * async, each round about halves the distance. So it is, too, while a replica is missing from a
+ * run whose schedule is not WEIGHTMESH_HASH_CYCLE.
  *
  * After WEIGHTMESH_OK all weights are finite. The call replaces NaN and infinity by the values of
  * other replicas. If no replica has finite values, all get WEIGHTMESH_NO_CONSENSUS.

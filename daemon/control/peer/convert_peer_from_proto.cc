@@ -267,6 +267,9 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   status.Update(CheckRound("left_at", proto.left_at(), kRoundMax));
   status.Update(CheckRound("content_at", proto.content_at(), kRoundMax));
   status.Update(CheckRound("stops_after", proto.stops_after(), kRoundMax));
+  status.Update(CheckRound("exact_from", proto.exact_from(), kRoundMax));
+  status.Update(CheckRound("exact_at", proto.exact_at(), kRoundMax));
+  status.Update(CheckRound("all_exact_at", proto.all_exact_at(), kRoundMax));
   if (!status.ok()) return status;
   if (*id != MakeReplicaId(run_id, proto.name())) {
     return Wrong("replica_id ", id->ToString(), " is not that of \"", proto.name(), "\" in run \"",
@@ -282,6 +285,9 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   replica.left_at = Round{proto.left_at()};
   replica.content_at = Round{proto.content_at()};
   replica.stops_after = Round{proto.stops_after()};
+  replica.exact_from = Round{proto.exact_from()};
+  replica.exact_at = Round{proto.exact_at()};
+  replica.all_exact_at = Round{proto.all_exact_at()};
   replica.consensus_distance = ClampDistance(proto.consensus_distance());
   return replica;
 }

@@ -86,6 +86,9 @@ v1::ReplicaInfo ToProto(const ReplicaInfo& replica) {
   v1::ReplicaInfo proto;
   *proto.mutable_replica_id() = ToProto(replica.replica_id);
   SetAllButId(replica, &proto);
+  proto.set_exact_from(Value(replica.exact_from));
+  proto.set_exact_at(Value(replica.exact_at));
+  proto.set_all_exact_at(Value(replica.all_exact_at));
   return proto;
 }
 

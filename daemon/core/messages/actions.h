@@ -60,6 +60,7 @@ struct UpdatePage {
   Round agreed_at{};           // all replicas agree, and stop after this round; kNoRound: not known
   double agreed_distance = 0;  // the consensus distance, once agreed
   bool rejoins = false;        // CutOff follows
+  uint64_t meetings = 0;       // how many MeetingRequested are answered; a change wakes the trainer
 };
 // One segment's result of a round. It does not change any more.
 struct FrozenSegment {

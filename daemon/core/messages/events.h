@@ -69,6 +69,12 @@ struct AgreementWanted {
   double distance = 0;  // the consensus distance, >= 0; infinity: any distance will do
   bool first = false;   // whether this is the first such round
 };
+// The trainer waits before a round of an agreement, until the daemon knows how the replicas go on
+// (core/replica/exact_agreement.h). Answered by UpdatePage::meetings.
+struct MeetingRequested {
+  AttachId attach{};
+  bool first = false;  // the agreement begins
+};
 // How the trainer's mix of one delivered segment ended.
 struct MixedSegmentResult {
   Outcome outcome =
@@ -220,6 +226,6 @@ using Event =
                  SyncAnswered, SyncFailed, SyncRefused, ProbeAnswered, ProbeFailed, GossipReceived,
                  IndirectProbeReceived, GossipAnswered, GossipFailed, IndirectProbeAnswered,
                  IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed, SeedsFound,
-                 DrainRequested, TimerFired, ArenaReady>;
+                 DrainRequested, TimerFired, ArenaReady, MeetingRequested>;
 
 }  // namespace weightmesh

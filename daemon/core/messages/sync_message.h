@@ -59,6 +59,11 @@ struct ReplicaInfo {
   Round content_at{};
   Round stops_after{};
   double consensus_distance = 0;  // its estimate of (1/n)·Σ‖xᵢ − x̄‖² at that time
+  // Of its newest exact agreement (core/replica/exact_agreement.h): the round that it has proposed,
+  // unless it has withdrawn that; and the last round in which it found the mean reached.
+  Round exact_from{};
+  Round exact_at{};
+  Round all_exact_at{};  // the last exact_at that it has heard from all others, too
 };
 
 // Larger than every real distance, and small enough that a sum of thousands stays finite.

@@ -22,6 +22,7 @@ bool Claims::Open(SlotId slot, const RoundPlan& plan, uint32_t own) {
   asked_for_.resize(run_->roster_size(), kNoRound);
   SlotClaims& claims = slots_[Value(slot)];
   claims.round = plan.round;
+  claims.kind = plan.kind;
   claims.view = plan.view;
   claims.opened_at = context_->now();
   claims.open = 0;
@@ -42,6 +43,7 @@ uint32_t Claims::FindClaimant(const SlotClaims& claims, uint32_t row, uint32_t s
     if (IsLive(member.info.state)) {
       return context_->HasPath(member) && !IsIgnored(sink) ? sink : kNobody;
     }
+    if (claims.kind == RoundKind::kExact) break;
     sink = run_->PartnersOf(*claims.view, claims.round, SegmentId{row % segments_}, sink,
                             row / segments_)
                .sink;
@@ -67,15 +69,15 @@ void Claims::SinkAsked(uint32_t sink, Round round) {
   }
 }
 
-// A reader without a claim was redirected here in the place of a sink. If one of the sinks is known
-// to be out of reach, it is that one.
+// A reader without a claim was redirected here in the place of a sink. Among several sinks, that
+// can only be told of one that is out of reach.
 void Claims::SegmentRead(SlotId slot, SegmentId segment, uint32_t reader) {
   const std::vector<uint32_t>& sinks = slots_[Value(slot)].sinks;
   std::optional<uint32_t> replaced;
   for (uint32_t row = Value(segment); row < sinks.size(); row += segments_) {
     if (sinks[row] == reader) return End(Value(slot), row);
     if (sinks[row] == kNobody) continue;
-    if (!replaced.has_value() || !context_->HasPath(run_->MemberAt(sinks[row]))) replaced = row;
+    if (sinks.size() == segments_ || !context_->HasPath(run_->MemberAt(sinks[row]))) replaced = row;
   }
   if (replaced.has_value()) End(Value(slot), *replaced);
 }

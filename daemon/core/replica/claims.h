@@ -30,7 +30,7 @@ class Claims {
   // Gives the sinks of `plan` their claims to `slot`, which holds its round. `own` is this
   // replica's number in the run's roster. Returns whether there is any claim.
   bool Open(SlotId slot, const RoundPlan& plan, uint32_t own);
-  // Ends one claim to the segment: that of `reader`, if it has one.
+  // Ends the claim of `reader` to the segment, or that of the sink in whose place it has read.
   void SegmentRead(SlotId slot, SegmentId segment, uint32_t reader);
   // The sink asks for data of `round`. So it gets claims again, and needs no earlier round.
   void SinkAsked(uint32_t sink, Round round);
@@ -48,6 +48,7 @@ class Claims {
   static constexpr uint32_t kNobody = std::numeric_limits<uint32_t>::max();
   struct SlotClaims {
     Round round{};
+    RoundKind kind = RoundKind::kTraining;
     std::shared_ptr<const RoundView> view;  // of the round
     std::vector<uint32_t> sinks;            // by row: number in the roster, or kNobody
     uint32_t open = 0;

@@ -30,6 +30,7 @@ LocalReplica::LocalReplica(AttachId attach, ReplicaId replica, Run* run, StepCon
       start_deadline_(start_deadline),
       source_(attach, replica, run, context, &statistics_, segment_bytes_, sends_per_peer_max),
       agreement_(replica, run),
+      exact_(replica, run, context),
       standstill_(run->config()),
       times_(DeriveTimes(run->config(), absl::ZeroDuration())) {
   page_.attach = attach;
@@ -154,6 +155,7 @@ void LocalReplica::Publish(Round round, SlotId slot) {
   last_publish_ = now;
   agreement_.Publish(now, round);
   run_->Observe(now, round);
+  run_->MemberAt(own_).info.published_round = round;
   PlanRound(round);
   source_.Publish(slot, plan_, own_);
   sink_->Begin(plan_, times_);
@@ -164,6 +166,7 @@ void LocalReplica::PlanRound(Round round) {
   plan_.round = round;
   plan_.kind = agreement_.Covers(round) ? RoundKind::kAgreement : RoundKind::kTraining;
   plan_.view = run_->ViewOf(round);
+  if (exact_.Publish(&plan_)) return;
   const uint32_t peers = run_->PeersIn(*plan_.view);
   plan_.alpha = AlphaOfEach(run_->config().alpha, peers);
   plan_.partners.clear();
@@ -198,10 +201,34 @@ void LocalReplica::WantAgreement(Round round, double distance, bool first) {
   UpdateTrainer();
 }
 
+void LocalReplica::Meet(bool first) {
+  ++meetings_;
+  standstill_.WaitBegins(context_->now());
+  if (!first || !Accepts(page_.next_round)) return;
+  agreement_.Close();
+  exact_.Propose(page_.next_round);
+}
+
+void LocalReplica::EndMeetingIfDecided() {
+  if (!is_meeting()) return;
+  if (TakesPart(state_)) {
+    exact_.Decide();
+    if (exact_.waits()) return;
+  }
+  standstill_.WaitEnds(context_->now());
+  UpdateTrainer();
+  page_.meetings = meetings_;
+  context_->Emit(page_);
+}
+
 bool LocalReplica::Mixed(Round round, absl::Span<const MixedSegmentResult> results) {
   if (sink_ == nullptr) return false;
-  const std::optional<double> distance = sink_->Mixed(round, results);
-  return IsLive(state_) && agreement_.Mixed(round, distance);
+  const MixSummary mix = sink_->Mixed(round, results);
+  if (!IsLive(state_)) return false;
+  const bool is_near =
+      mix.all_finite && mix.distance.has_value() && agreement_.IsNear(*mix.distance);
+  exact_.Mixed(round, mix, is_near);
+  return agreement_.Mixed(round, mix.distance);
 }
 
 void LocalReplica::Answered(SegmentId segment, uint32_t buffer, const PullAnswer& answer) {
@@ -242,6 +269,7 @@ void LocalReplica::UpdateTrainer() {
   const bool waits_for_all = lockstep || joining || agreement_.is_wanted();
   UpdatePage page = page_;
   page.next_round = couple ? std::max(Next(own), run_->newest_round()) : Next(own);
+  if (exact_.first_round() != kNoRound) page.next_round = std::max(Next(own), exact_.first_round());
   page.newest_round = run_->newest_round();
   page.view_replicas = run_->view().size();
   page.publish_wait = times_.publish_wait;
@@ -261,7 +289,8 @@ void LocalReplica::UpdateTrainer() {
 }
 
 void LocalReplica::TellAgreement(UpdatePage* page) const {
-  const std::optional<Agreement::End> end = agreement_.end();
+  const std::optional<Agreement::End> end =
+      exact_.end().has_value() ? exact_.end() : agreement_.end();
   // Replicas that have stopped may train again at once, and then they do not agree any more. This
   // replica must stop after the same round all the same. So an end that the run has reached stays.
   const bool is_reached = page_.agreed_at != kNoRound && run_->newest_round() >= page_.agreed_at;
@@ -279,6 +308,7 @@ void LocalReplica::TellAgreement(UpdatePage* page) const {
 void LocalReplica::NewestRoundChanged() {
   const bool follows = TakesPart(state_) || state_ == ReplicaState::kJoining;
   if (follows && started() && !CutOffIfStoodStill()) UpdateTrainer();
+  EndMeetingIfDecided();
 }
 
 void LocalReplica::SetState(ReplicaState state) {
@@ -350,6 +380,7 @@ void LocalReplica::Tick() {
   source_.Tick();
   if (!started()) return;
   sink_->Tick();
+  EndMeetingIfDecided();
   DeliverIfReady();
   FinishLeaveWhenIdle();
 }
@@ -357,6 +388,7 @@ void LocalReplica::Tick() {
 absl::Time LocalReplica::next_deadline() const {
   absl::Time next = source_.next_deadline();
   if (started()) next = std::min(next, sink_->next_deadline());
+  if (is_meeting()) next = std::min(next, exact_.next_deadline());
   if (leaving_ && TakesPart(state_)) next = std::min(next, leave_deadline_);
   return next;
 }

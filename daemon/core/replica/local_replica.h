@@ -9,6 +9,7 @@
 
 #include "absl/time/time.h"
 #include "daemon/core/messages/events.h"
+#include "daemon/core/replica/exact_agreement.h"
 #include "daemon/core/replica/replica_sink.h"
 #include "daemon/core/replica/replica_source.h"
 #include "daemon/core/replica/round_plan.h"
@@ -50,6 +51,10 @@ class LocalReplica {
   // The trainer exchanges `round`, which it publishes next, without training, to agree within
   // `distance` (Agreement::Want).
   void WantAgreement(Round round, double distance, bool first);
+  // The trainer waits before a round of an agreement (MeetingRequested). EndMeetingIfDecided lets
+  // it go on, in any state of the replica.
+  void Meet(bool first);
+  void EndMeetingIfDecided();
   // Returns true if the others must hear now that this replica agrees.
   bool Mixed(Round round, absl::Span<const MixedSegmentResult> results);
   // Stays until nobody reads a snapshot or has a claim to one, at most round_deadline. Emits
@@ -103,6 +108,7 @@ class LocalReplica {
   void WarnIfFarAhead(Round round);
   bool CutOffIfStoodStill();
   bool ComeTo(Round round);
+  bool is_meeting() const { return page_.meetings != meetings_ && !gone_; }
   bool HasEnded(Round round) const;
   void PlanRound(Round round);
   void CatchUp(Round round);
@@ -131,7 +137,9 @@ class LocalReplica {
   std::unique_ptr<ReplicaSink> sink_;  // from the start on
   RoundPlan plan_;                     // of the newest round
   Agreement agreement_;
-  Round caught_up_{};  // of a joining replica: names its last collect
+  ExactAgreement exact_;
+  uint64_t meetings_ = 0;  // that the trainer has asked for
+  Round caught_up_{};      // of a joining replica: names its last collect
   StandstillWatch standstill_;
   DerivedTimes times_;  // by the rounds so far
   bool warned_far_ahead_ = false;

@@ -157,6 +157,10 @@ void LocalReplicas::TellNewestRound(const Run& run) {
   }
 }
 
+void LocalReplicas::EndMeetings() {
+  for (auto& [attach, replica] : replicas_) replica->EndMeetingIfDecided();
+}
+
 void LocalReplicas::DaemonStoodStill(absl::Duration time) {
   for (auto& [attach, replica] : replicas_) {
     if (replica->started() && !replica->gone()) replica->DaemonStoodStill(time);

@@ -130,6 +130,10 @@ PullRequest ReplicaSink::RequestFor(uint32_t row, const Member& source) const {
 void ReplicaSink::GoToNextSource(uint32_t row, Outcome failure) {
   SegmentPull& pull = pulls_[row];
   if (pull.first_failure == Outcome::kNone) pull.first_failure = failure;
+  if (kind_ == RoundKind::kExact) {
+    pull.source = own_;
+    return;
+  }
   ++statistics_->redirects;
   ++pull.hops;
   pull.source =

@@ -41,9 +41,8 @@ class ReplicaSink {
   void Collect(Round round);
   // What a collect has brought; once for each round. Its rows live until the next round begins.
   std::optional<Deliver> TakeDelivery();
-  // The trainer has mixed `round`. Returns its estimate of the consensus distance, if at least half
-  // of the model was mixed.
-  std::optional<double> Mixed(Round round, absl::Span<const MixedSegmentResult> results);
+  // The trainer has mixed `round`.
+  MixSummary Mixed(Round round, absl::Span<const MixedSegmentResult> results);
 
   // From the transport, for the request of `segment` into `buffer`.
   void Answered(SegmentId segment, uint32_t buffer, const PullAnswer& answer);

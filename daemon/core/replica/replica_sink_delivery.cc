@@ -61,35 +61,38 @@ Deliver ReplicaSink::DeliverNothing(Round round) {
   return Deliver{attach_, round, frozen_segments_};
 }
 
-std::optional<double> ReplicaSink::Mixed(Round round,
-                                         absl::Span<const MixedSegmentResult> results) {
+MixSummary ReplicaSink::Mixed(Round round, absl::Span<const MixedSegmentResult> results) {
   if (round != round_ || phase_ != Phase::kDelivered || results.size() != pulls_.size()) {
-    return std::nullopt;
+    return {};
   }
   phase_ = Phase::kNone;
   mixed_round_ = round;
+  MixSummary mix{std::nullopt, /*all_landed=*/true, /*all_finite=*/true};
   double difference_squared = 0;
   uint64_t bytes_mixed = 0;
   bool with_returned = false;
   for (uint32_t row = 0; row < pulls_.size(); ++row) {
     const SegmentPull& pull = pulls_[row];
+    if (pull.state == PullState::kFailed) mix.all_landed = false;
     if (pull.state != PullState::kLanded) continue;
     inbox_.Free(row, pull.buffer);
     const Outcome outcome =
         results[row].outcome == Outcome::kNone ? Outcome::kLate : results[row].outcome;
     Count(row, outcome);
     if (outcome != Outcome::kArrived) {
+      (outcome == Outcome::kRefused ? mix.all_finite : mix.all_landed) = false;
       ++statistics_->sources[pull.source].failed;
       continue;
     }
     ++statistics_->sources[pull.source].arrived;
+    mix.any_mixed = true;
     if (kind_ == RoundKind::kCatchUp) caught_up_.Mixed(row, pull.source_round);
     with_returned = with_returned || run_->heal_watch().Awaits(pull.source);
     statistics_->staleness.Add(Value(round_) - std::min(Value(round_), Value(pull.source_round)));
     difference_squared += results[row].difference_squared;
     bytes_mixed += segment_bytes_[Value(SegmentOf(row))];
   }
-  if (bytes_mixed == 0) return std::nullopt;
+  if (bytes_mixed == 0 || kind_ == RoundKind::kExact) return mix;
   // paper.md: the free estimate (n-1)/(2n)·|x_i - x_source|², scaled to one whole model.
   const uint64_t bytes_all =
       std::accumulate(segment_bytes_.begin(), segment_bytes_.end(), uint64_t{0});
@@ -97,8 +100,9 @@ std::optional<double> ReplicaSink::Mixed(Round round,
   statistics_->consensus_distance = ClampDistance((n - 1) / (2 * n) * difference_squared *
                                                   (static_cast<double>(bytes_all) / bytes_mixed));
   if (kind_ != RoundKind::kCatchUp) WatchHeal(with_returned);
-  if (bytes_mixed < bytes_all / 2) return std::nullopt;
-  return statistics_->consensus_distance;
+  const uint64_t bytes_pulled = run_->PeersIn(*view_) * bytes_all;
+  if (bytes_mixed >= bytes_pulled / 2) mix.distance = statistics_->consensus_distance;
+  return mix;
 }
 
 void ReplicaSink::Count(uint32_t row, Outcome outcome) {

@@ -49,6 +49,9 @@ class StepContext {
   virtual void PullUnanswered(NodeId node, absl::Time asked_at, absl::Duration timeout,
                               absl::Duration patience) = 0;
 
+  // A replica here has changed. Syncs with the daemons of all replicas at once.
+  virtual void TellHosts() = 0;
+
   // Breaks the link to the node by force, and makes a new one.
   virtual void CutLink(NodeId node) = 0;
 

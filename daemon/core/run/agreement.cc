@@ -29,6 +29,11 @@ void Agreement::Forget() {
   own.consensus_distance = 0;
 }
 
+void Agreement::Close() {
+  wanted_ = kNoRound;
+  Forget();
+}
+
 void Agreement::Want(Round round, double distance, bool first) {
   if (first || !is_wanted()) {
     Forget();
@@ -44,10 +49,7 @@ void Agreement::Want(Round round, double distance, bool first) {
 
 void Agreement::Publish(absl::Time now, Round round) {
   if (!is_wanted()) return;
-  if (round != wanted_) {
-    wanted_ = kNoRound;
-    return Forget();
-  }
+  if (round != wanted_) return Close();
   absl::Time& published_at = published_at_[publishes_ % kRoundsTimed];
   if (publishes_ >= kRoundsTimed) pace_ = std::min(pace_, (now - published_at) / kRoundsTimed);
   published_at = now;

@@ -36,12 +36,16 @@ class Agreement {
   // The replica publishes `round`. Any other round than that of Want means that the trainer trains
   // again, so the agreement ends.
   void Publish(absl::Time now, Round round);
+  // Ends the agreement, and takes back what this replica has announced.
+  void Close();
   // The replica has mixed `round`. `distance` is its estimate of the consensus distance, if enough
   // segments arrived for one. Returns true when the replica has just announced its last round, so
   // that all others must hear of it now.
   bool Mixed(Round round, std::optional<double> distance);
 
   bool is_wanted() const { return wanted_ != kNoRound; }
+  // Whether `distance` is as small as the trainer wants it. Never if the trainer has given up.
+  bool IsNear(double distance) const { return !gives_up() && distance <= distance_; }
   // Whether `round` is exchanged without training.
   bool Covers(Round round) const { return is_wanted() && round == wanted_; }
   // Where all stop, once that is known.

@@ -82,6 +82,11 @@ absl::Status TrainerPort::OnDoorbell(absl::FunctionRef<void(const Event&)> sink)
   return drained;
 }
 
+void TrainerPort::Update(const UpdatePage& update) {
+  writer_.Update(update);
+  if (std::exchange(meetings_, update.meetings) != update.meetings) RingTrainer();
+}
+
 void TrainerPort::Deliver(const ::weightmesh::Deliver& deliver) {
   reader_.ExpectMixed(deliver.round, deliver.segments);
   writer_.WriteCollected(deliver.round, deliver.segments, deliver.alpha);

@@ -57,7 +57,7 @@ class TrainerPort {
   absl::Status OnDoorbell(absl::FunctionRef<void(const Event&)> sink);
 
   // Run the core's actions of the same names. Deliver also rings the trainer.
-  void Update(const UpdatePage& update) { writer_.Update(update); }
+  void Update(const UpdatePage& update);
   void Deliver(const ::weightmesh::Deliver& deliver);
   // Rings the trainer's doorbell. Does not block.
   void RingTrainer();
@@ -79,6 +79,7 @@ class TrainerPort {
   const FileDescriptor trainer_doorbell_;
   CommandReader reader_;
   PageWriter writer_;
+  uint64_t meetings_ = 0;  // of the last Update
   SlotWords slot_words_;
   bool draining_ = false;
 };

@@ -75,6 +75,7 @@ struct SimArena {
   Round leaves_at{};
   Round agreed_at{};
   double agreed_distance = 0;
+  uint64_t meetings = 0;
   Round collected_round{};
   std::vector<FrozenSegment> collected;
   double alpha = 0;

@@ -228,6 +228,8 @@ void SimNode::Run(const UpdatePage& action) {
   arena->leaves_at = action.leaves_at;
   arena->agreed_at = action.agreed_at;
   arena->agreed_distance = action.agreed_distance;
+  if (std::exchange(arena->meetings, action.meetings) == action.meetings) return;
+  if (AttachedTrainer* trainer = Trainer(action.attach)) trainer->OnDoorbell();
 }
 
 void SimNode::Run(const Deliver& action) {

@@ -45,7 +45,9 @@ struct SimOptions {
   RunConfig run;  // with replicas_min 0 the run waits for all replicas
   uint32_t segments = 18;
   uint32_t slots = 3;
-  uint64_t rounds = 100;  // steps that each trainer takes before it leaves
+  uint64_t rounds = 100;     // steps that each trainer takes before it leaves
+  uint64_t agree_after = 0;  // steps after which each trainer begins a consensus; 0: never
+  double epsilon = 1e-12;    // of that consensus
   absl::Duration start_timeout = absl::Minutes(10);
 
   // --- the data plane ---

@@ -115,6 +115,7 @@ void SimTrainer::JoinAgain() {
   if (wait_ != Wait::kNothing) WaitIsOver();
   Tell(ProcessChange::kKilled);
   ++rejoins_;
+  meetings_ = 0;
   outcomes_ = {};  // the core counts from 0 again
   pending_ = Pending{};
   taken_.clear();
@@ -152,6 +153,9 @@ void SimTrainer::OnDoorbell() {
     if (wait_ == Wait::kSlot && TryTakeSlot()) {
       WaitIsOver();
       WriteSnapshot();
+    } else if (wait_ == Wait::kMeeting && arena_->meetings >= meetings_) {
+      WaitIsOver();
+      GoOnAgreeing();
     } else if (wait_ == Wait::kCollected && arena_->collected_round >= pending_.round) {
       WaitIsOver();
       if (state_ == TrainerState::kJoining) {
@@ -180,9 +184,9 @@ void SimTrainer::Await(Wait wait, absl::Duration limit, absl::Duration promise,
                        void (SimTrainer::*expired)()) {
   wait_ = wait;
   wait_expired_ = expired;
-  TellWait(wait == Wait::kSlot        ? WaitKind::kSlot
-           : wait == Wait::kCollected ? WaitKind::kCollect
-                                      : WaitKind::kFirstRound,
+  TellWait(wait == Wait::kSlot         ? WaitKind::kSlot
+           : wait == Wait::kFirstRound ? WaitKind::kFirstRound
+                                       : WaitKind::kCollect,
            promise, limit);
   ExpireAt(world_->queue.now() + limit);
 }

@@ -100,7 +100,7 @@ class SimTrainer final : public AttachedTrainer {
 
  private:
   // The current wait. A token cancels the time limits of earlier waits.
-  enum class Wait { kNothing, kSlot, kCollected, kFirstRound };
+  enum class Wait { kNothing, kSlot, kCollected, kFirstRound, kMeeting };
   struct Pending {
     Round round{};
     uint32_t slot = 0;
@@ -131,6 +131,7 @@ class SimTrainer final : public AttachedTrainer {
   MixedRow MixRow(uint32_t pull, const SimArena::InboxBuffer& seen, MixedSegmentResult* result);
   void AfterMix();
   void NextStep();
+  void Meet();
   void GoOnAgreeing();
   void LeaveRun();
   void Detach();
@@ -187,6 +188,7 @@ class SimTrainer final : public AttachedTrainer {
   uint64_t skipped_ = 0;
   uint64_t abandoned_ = 0;
   uint64_t rejoins_ = 0;
+  uint64_t meetings_ = 0;
   bool scatters_ = false;
   std::optional<Agreement> agreement_;
   OutcomeCounts outcomes_{};

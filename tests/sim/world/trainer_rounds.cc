@@ -215,11 +215,20 @@ void SimTrainer::AfterMix() {
   const bool waited = Waits();
   if (pending_.agrees) ++agreement_->rounds;
   pending_ = Pending{};
-  waited ? NextStep() : Publish();
+  if (waited) return NextStep();
+  agreement_.has_value() ? Meet() : Publish();
 }
 
 void SimTrainer::Agree(double epsilon, absl::Duration timeout) {
   agreement_ = Agreement{epsilon, world_->queue.now() + timeout};
+}
+
+void SimTrainer::Meet() {
+  if (pending_.published) return Collect();
+  ++meetings_;
+  Ring(MeetingRequested{attach_, agreement_->first_round == kNoRound});
+  const absl::Duration promise = options_.founding.config.round_deadline;
+  Await(Wait::kMeeting, 2 * promise, promise, &SimTrainer::GoOnAgreeing);
 }
 
 void SimTrainer::GoOnAgreeing() {
@@ -231,13 +240,14 @@ void SimTrainer::GoOnAgreeing() {
     return LeaveRun();
   }
   exchange_begun_ = world_->queue.now();
-  IsLockstep() || !pending_.published ? Publish() : Collect();
+  Publish();
 }
 
 void SimTrainer::NextStep() {
   longest_exchange_ = std::max(longest_exchange_, world_->queue.now() - exchange_begun_);
   ++steps_;
-  if (agreement_.has_value()) return GoOnAgreeing();
+  if (steps_ == world_->options.agree_after) Agree(world_->options.epsilon, absl::Minutes(2));
+  if (agreement_.has_value()) return Meet();
   if (steps_ < rounds_) return Compute();
   LeaveRun();
 }
