@@ -5,14 +5,16 @@ pkg_check_modules(OPENBLAS REQUIRED IMPORTED_TARGET openblas)
 # Everything but main(), for the tests.
 add_library(letter_training STATIC
   dataset.cc
+  group.cc
   json.cc
   lars.cc
   learner.cc
   mlp.cc
   options.cc
   training.cc
+  unfair_gossip.cc
   weights_file.cc)
-target_link_libraries(letter_training PUBLIC weightmesh PRIVATE PkgConfig::OPENBLAS CLI11::CLI11)
+target_link_libraries(letter_training PUBLIC weightmesh PRIVATE Threads::Threads PkgConfig::OPENBLAS CLI11::CLI11)
 set_source_files_properties(options.cc PROPERTIES COMPILE_DEFINITIONS
   WEIGHTMESH_LETTER_DATA="${CMAKE_CURRENT_SOURCE_DIR}/data/letter-recognition.data")
 

@@ -1,6 +1,8 @@
 // The LARS step.
 #include "client/examples/lars.h"
 
+#include <cblas.h>
+
 #include <algorithm>
 #include <cmath>
 #include <utility>
@@ -12,9 +14,8 @@ constexpr double kWarmUpShare = 36.0 / 90.0;
 constexpr double kDecayPower = 2.2;
 
 double Norm(std::span<const float> values) {
-  double sum = 0;
-  for (const float value : values) sum += static_cast<double>(value) * value;
-  return std::sqrt(sum);
+  return std::sqrt(
+      cblas_dsdot(static_cast<blasint>(values.size()), values.data(), 1, values.data(), 1));
 }
 
 }  // namespace

@@ -14,10 +14,10 @@ std::vector<size_t> LayerEnds(const Mlp& model) {
 
 Mlp MakeModel(uint64_t seed) { return Mlp({kFeatures, 128, 64, 64, kClasses}, seed); }
 
-Learner::Learner(const Rows* train, size_t replica, size_t replicas, uint64_t seed)
-    : batch_size_(kGlobalBatch / replicas),
-      sampler_(train, ShardRows(train->size(), replica, replicas, seed),
-               SeededGenerator(seed, "batches", replica)),
+Learner::Learner(const Rows* train, size_t worker, size_t workers, uint64_t seed)
+    : batch_size_(kGlobalBatch / workers),
+      sampler_(train, ShardRows(train->size(), worker, workers, seed),
+               SeededGenerator(seed, "batches", worker)),
       model_(MakeModel(seed)),
       optimizer_(LarsOptions{}, LayerEnds(model_)),
       gradient_(model_.parameters().size()) {}

@@ -1,5 +1,5 @@
-// Learner: the model, the optimizer and the shard of one replica. It does not know other replicas;
-// the loops in training.h connect them.
+// Learner: the model, the optimizer and the shard of one worker. It does not know other workers;
+// group.h and training.h connect them.
 #pragma once
 
 #include <cstddef>
@@ -21,9 +21,9 @@ Mlp MakeModel(uint64_t seed);
 
 class Learner {
  public:
-  // Each batch has kGlobalBatch / replicas rows of the replica's own shard of `train`, which must
-  // outlive the learner. REQUIRES: replica < replicas <= kGlobalBatch.
-  Learner(const Rows* train, size_t replica, size_t replicas, uint64_t seed);
+  // Each batch has kGlobalBatch / workers rows of the worker's own shard of `train`, which must
+  // outlive the learner. REQUIRES: worker < workers <= kGlobalBatch.
+  Learner(const Rows* train, size_t worker, size_t workers, uint64_t seed);
 
   // Skips the batches of `rounds` rounds, which others trained before this replica joined.
   void SkipBatches(size_t rounds);

@@ -19,6 +19,7 @@ namespace {
 
 constexpr int kExitFailed = 1;
 constexpr int kExitNothingToJoin = 3;
+constexpr size_t kSegmentsDefault = 18;  // as in weightmesh_options
 
 // By weightmesh_outcome.
 constexpr std::array<const char*, WEIGHTMESH_OUTCOME_COUNT> kOutcomeNames = {
@@ -31,6 +32,8 @@ const char* MethodName(Method method) {
       return "mesh";
     case Method::kAllReduce:
       return "allreduce";
+    case Method::kUnfair:
+      return "unfair";
     case Method::kNone:
       return "none";
   }
@@ -53,6 +56,7 @@ JsonObject ResultHead(const Options& options) {
   JsonObject json;
   json.Add("method", JsonString(MethodName(options.method)))
       .Add("replicas", JsonNumber(static_cast<double>(training.replicas)))
+      .Add("workers", std::to_string(training.workers))
       .Add("seed", std::to_string(training.seed))
       .Add("rounds", JsonNumber(static_cast<double>(training.rounds)))
       .Add("learning_rate", JsonNumber(training.peak_learning_rate))
@@ -91,7 +95,7 @@ std::string ResultJson(const Options& options, const TrainingResult& result) {
                          .text());
   }
   JsonObject json = ResultHead(options);
-  if (options.method != Method::kAllReduce) {
+  if (options.method != Method::kAllReduce && options.method != Method::kUnfair) {
     json.Add("replica", std::to_string(options.training.replica));
   }
   json.Add("accuracy", JsonNumber(result.accuracy))
@@ -146,6 +150,9 @@ TrainingResult Train(const Options& options, const Split& split) {
       return TrainOnMesh(split, options.training, options.mesh);
     case Method::kAllReduce:
       return TrainAllReduce(split, options.training);
+    case Method::kUnfair:
+      return TrainUnfairly(split, options.training,
+                           options.mesh.segments == 0 ? kSegmentsDefault : options.mesh.segments);
     case Method::kNone:
       break;
   }

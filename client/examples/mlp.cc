@@ -116,7 +116,10 @@ double Mlp::Gradient(const Rows& batch, double label_smoothing, std::span<float>
              {&parameters_[layer.weight_begin], layer.outputs, CblasTrans}, batch.size(),
              layer.inputs, layer.outputs, 0.0F, upstream_.data());
     std::vector<float>& below = activations_[l - 1];
-    for (size_t i = 0; i < below.size(); ++i) below[i] = below[i] > 0.0F ? upstream_[i] : 0.0F;
+    for (size_t i = 0; i < below.size(); ++i) {
+      const float derivative = upstream_[i];  // read in any case, so that the loop has no branch
+      below[i] = below[i] > 0.0F ? derivative : 0.0F;
+    }
   }
   return loss;
 }

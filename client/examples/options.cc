@@ -21,8 +21,10 @@ constexpr int64_t kSegmentsMax = 65536;
 constexpr int64_t kPeersMax = 4;
 constexpr int64_t kStalenessRoundsMax = 1024;
 
-const std::map<std::string, Method> kMethods = {
-    {"mesh", Method::kMesh}, {"allreduce", Method::kAllReduce}, {"none", Method::kNone}};
+const std::map<std::string, Method> kMethods = {{"mesh", Method::kMesh},
+                                                {"allreduce", Method::kAllReduce},
+                                                {"unfair", Method::kUnfair},
+                                                {"none", Method::kNone}};
 const std::map<std::string, weightmesh_mode> kModes = {{"lockstep", WEIGHTMESH_LOCKSTEP},
                                                        {"overlap", WEIGHTMESH_OVERLAP},
                                                        {"async", WEIGHTMESH_ASYNC}};
@@ -47,16 +49,22 @@ struct Words {
 void AddTrainingOptions(CLI::App& app, Options* options, Words* words) {
   TrainingOptions& training = options->training;
   const CLI::Range milliseconds(int64_t{0}, kMillisecondsMax);
-  app.add_option("--method", words->method,
-                 "mesh: one replica, which weightmesh connects with the others; allreduce: all "
-                 "replicas in this process, with the exact mean of their gradients; none: no "
-                 "communication")
+  app.add_option(
+         "--method", words->method,
+         "mesh: one replica, which weightmesh connects with the others; allreduce: all "
+         "replicas in this process, with the exact mean of their gradients; unfair: all replicas "
+         "in this process, with gossip in which each draws its own sources; none: no communication")
       ->check(CLI::IsMember(kMethods))
       ->capture_default_str();
   app.add_option("--replica", training.replica,
                  "Number of this replica, from 0. Without it, --method none trains all replicas")
       ->check(CLI::Range(int64_t{0}, static_cast<int64_t>(kGlobalBatch) - 1));
   app.add_option("--replicas", training.replicas, "Replicas that share the global batch of 2048")
+      ->check(CLI::Range(int64_t{1}, static_cast<int64_t>(kGlobalBatch)))
+      ->capture_default_str();
+  app.add_option("--workers", training.workers,
+                 "Workers of each replica: threads that average their gradients, and share one "
+                 "optimizer (the hierarchical mode)")
       ->check(CLI::Range(int64_t{1}, static_cast<int64_t>(kGlobalBatch)))
       ->capture_default_str();
   app.add_option("--rounds", training.rounds, "Optimizer steps")
@@ -66,7 +74,7 @@ void AddTrainingOptions(CLI::App& app, Options* options, Words* words) {
       ->check(CLI::Range(int64_t{0}, std::numeric_limits<int64_t>::max()))
       ->capture_default_str();
   app.add_option("--lr", training.peak_learning_rate,
-                 "Peak learning rate of LARS [mesh 8, allreduce 4, none 3]")
+                 "Peak learning rate of LARS [mesh and unfair 8, allreduce 4, none 3]")
       ->check(CLI::PositiveNumber);
   app.add_option("--pace-ms", words->pace_ms, "Least time of a round")
       ->check(milliseconds)
@@ -169,6 +177,17 @@ std::string Conflict(const CLI::App& app, const Options& options) {
   if (options.method == Method::kAllReduce && replica_given) {
     return "--method allreduce trains all replicas in one process: leave --replica out";
   }
+  if (options.method == Method::kUnfair && (replica_given || replicas < 2)) {
+    return "--method unfair trains all replicas in one process: give --replicas 2 or more, and "
+           "leave --replica out";
+  }
+  if (replicas * options.training.workers > kGlobalBatch) {
+    return "--replicas times --workers is more than the " + std::to_string(kGlobalBatch) +
+           " rows of a batch: use fewer";
+  }
+  if (app.count("--peers") > 0 && options.method != Method::kMesh) {
+    return "--peers needs --method mesh: choose that method, or leave the option out";
+  }
   if (options.method == Method::kMesh && replicas > 1 && !replica_given) {
     return "--method mesh trains one replica of " + std::to_string(replicas) +
            ": choose it with --replica, from 0 to " + std::to_string(replicas - 1);
@@ -224,6 +243,7 @@ std::string ModeName(weightmesh_mode mode) {
 double DefaultLearningRate(Method method) {
   switch (method) {
     case Method::kMesh:
+    case Method::kUnfair:
       return 8;
     case Method::kAllReduce:
       return 4;

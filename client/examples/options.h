@@ -13,6 +13,7 @@ namespace letter {
 enum class Method {
   kMesh,       // one replica; weightmesh connects it with the others
   kAllReduce,  // all replicas in this process, with the exact mean of their gradients
+  kUnfair,     // all replicas in this process, with gossip without fair peer selection
   kNone,       // no communication: one replica, or all replicas one after the other
 };
 

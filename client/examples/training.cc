@@ -2,13 +2,15 @@
 #include "client/examples/training.h"
 
 #include <algorithm>
+#include <deque>
 #include <random>
 #include <span>
 #include <thread>
 #include <utility>
 
+#include "client/examples/group.h"
 #include "client/examples/lars.h"
-#include "client/examples/learner.h"
+#include "client/examples/unfair_gossip.h"
 
 namespace letter {
 namespace {
@@ -66,6 +68,10 @@ class RoundLog {
   Clock::time_point round_start_;
   TrainingResult result_;
 };
+
+GroupOptions GroupOf(const TrainingOptions& options, size_t replica) {
+  return {replica, options.replicas, options.workers, options.seed};
+}
 
 // Describes the model for the mesh. The pointers are valid as long as the model.
 std::vector<weightmesh::Tensor> TensorsOf(Mlp& model) {
@@ -130,8 +136,8 @@ class RoundCount {
 }  // namespace
 
 TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, MeshOptions mesh) {
-  Learner learner(&split.train, options.replica, options.replicas, options.seed);
-  const std::vector<weightmesh::Tensor> tensors = TensorsOf(learner.model());
+  Group group(&split.train, GroupOf(options, options.replica));
+  const std::vector<weightmesh::Tensor> tensors = TensorsOf(group.model());
 
   // Attach: the constructor waits until all replicas of the run are there. Join copies the weights
   // of a run that has started.
@@ -151,14 +157,13 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
   // Continue with the learning rate and the data of the run's current round.
   log.result().first_round = std::max<size_t>(1, replica.first_round());
   RoundCount rounds(log.result().first_round - 1, lockstep || mesh.keep_up);
-  learner.SkipBatches(rounds.next());
+  group.SkipBatches(rounds.next());
   while (rounds.next() < options.rounds) {
     const size_t round = rounds.next();
     const double learning_rate = log.Begin(round);
 
-    // Train: one batch, and one step of the optimizer.
-    const double loss = learner.ComputeGradient();
-    learner.Step(learning_rate);
+    // Train: one batch of each worker, and one step of the optimizer.
+    const double loss = group.Train(learning_rate);
 
     // Exchange: publish these weights, and mix in those of other replicas.
     exchanged = lockstep ? replica.Exchange(tensors) : replica.Step(tensors);
@@ -166,7 +171,7 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
     rounds.Advance(exchanged, &replica);
 
     if (log.IsReportDue(round)) {
-      const double accuracy = learner.model().Accuracy(split.score);
+      const double accuracy = group.model().Accuracy(split.score);
       replica.Report("loss", loss);
       replica.Report("accuracy", accuracy);
       replica.Report("learning_rate", learning_rate);
@@ -187,59 +192,56 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
     Count(exchanged, &log.result());
     NoticeAlone(replica, exchanged, options, &log.result());
   }
-  TrainingResult result = log.Finish(learner.model(), split.score);
+  TrainingResult result = log.Finish(group.model(), split.score);
   replica.Leave();
   return result;
 }
 
 TrainingResult TrainAlone(const Split& split, const TrainingOptions& options) {
-  Learner learner(&split.train, options.replica, options.replicas, options.seed);
+  Group group(&split.train, GroupOf(options, options.replica));
   RoundLog log(options);
   for (size_t round = 0; round < options.rounds; ++round) {
     const double learning_rate = log.Begin(round);
-    const double loss = learner.ComputeGradient();
-    learner.Step(learning_rate);
+    const double loss = group.Train(learning_rate);
     if (log.IsReportDue(round)) {
-      log.Report({round + 1, loss, learner.model().Accuracy(split.score), learning_rate});
+      log.Report({round + 1, loss, group.model().Accuracy(split.score), learning_rate});
     }
     log.End(round, loss);
   }
-  return log.Finish(learner.model(), split.score);
+  return log.Finish(group.model(), split.score);
 }
 
 TrainingResult TrainAllReduce(const Split& split, const TrainingOptions& options) {
-  std::vector<Learner> learners;
+  TrainingOptions one_group = options;
+  one_group.replica = 0;
+  one_group.replicas = 1;
+  one_group.workers = options.replicas * options.workers;
+  return TrainAlone(split, one_group);
+}
+
+TrainingResult TrainUnfairly(const Split& split, const TrainingOptions& options, size_t segments) {
+  std::deque<Group> groups;
+  std::vector<std::span<float>> models;
   for (size_t k = 0; k < options.replicas; ++k) {
-    learners.emplace_back(&split.train, k, options.replicas, options.seed);
+    models.push_back(groups.emplace_back(&split.train, GroupOf(options, k)).model().parameters());
   }
-  Learner& first = learners.front();
-  const float share = 1.0F / static_cast<float>(options.replicas);
+  std::mt19937_64 generator = SeededGenerator(options.seed, "sources");
+  const auto replicas = static_cast<double>(options.replicas);
   RoundLog log(options);
   for (size_t round = 0; round < options.rounds; ++round) {
     const double learning_rate = log.Begin(round);
-
-    // Compute the mean gradient in the first learner.
     double loss = 0;
-    for (Learner& learner : learners) loss += learner.ComputeGradient() * share;
-    const std::span<float> mean = first.gradient();
-    for (size_t i = 0; i < mean.size(); ++i) {
-      for (size_t k = 1; k < learners.size(); ++k) mean[i] += learners[k].gradient()[i];
-      mean[i] *= share;
-    }
-
-    // All weights are equal, so compute one step and copy the result.
-    first.Step(learning_rate);
-    const std::span<const float> stepped = first.model().parameters();
-    for (size_t k = 1; k < learners.size(); ++k) {
-      std::copy(stepped.begin(), stepped.end(), learners[k].model().parameters().begin());
-    }
-
+    for (Group& group : groups) loss += group.Train(learning_rate) / replicas;
+    MixUnfairly(models, segments, generator);
     if (log.IsReportDue(round)) {
-      log.Report({round + 1, loss, first.model().Accuracy(split.score), learning_rate});
+      log.Report({round + 1, loss, groups.front().model().Accuracy(split.score), learning_rate});
     }
     log.End(round, loss);
   }
-  return log.Finish(first.model(), split.score);
+  TrainingResult result = log.Finish(groups.front().model(), split.score);
+  result.accuracy = 0;
+  for (Group& group : groups) result.accuracy += group.model().Accuracy(split.score) / replicas;
+  return result;
 }
 
 }  // namespace letter

@@ -1,5 +1,5 @@
-// The training loops: one replica on the mesh, one replica alone, and several replicas with the
-// exact mean of their gradients. Read TrainOnMesh to learn how a trainer uses weightmesh.
+// The training loops: one replica on the mesh, and three ways without the mesh to compare it
+// with. Read TrainOnMesh to learn how a trainer uses weightmesh.
 #pragma once
 
 #include <array>
@@ -27,6 +27,7 @@ struct Progress {
 struct TrainingOptions {
   size_t replica = 0;
   size_t replicas = 1;
+  size_t workers = 1;  // of each replica: see group.h
   size_t rounds = 280;
   uint64_t seed = 1;  // of weights, shards and batches
   double peak_learning_rate = 4;
@@ -84,5 +85,9 @@ TrainingResult TrainAlone(const Split& split, const TrainingOptions& options);
 // Trains all `options.replicas` in this process as all-reduce does: their weights are equal, and
 // each step uses the mean of their gradients. Ignores `options.replica`.
 TrainingResult TrainAllReduce(const Split& split, const TrainingOptions& options);
+
+// Trains all `options.replicas` (at least 2) in this process, with the gossip of unfair_gossip.h.
+// The final accuracy is the mean of all replicas; progress and weights are those of the first one.
+TrainingResult TrainUnfairly(const Split& split, const TrainingOptions& options, size_t segments);
 
 }  // namespace letter

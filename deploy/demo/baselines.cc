@@ -33,12 +33,12 @@ absl::Status Baselines::Start(const std::vector<std::string>& weights_files) {
   absl::Status status = StartTrainer("evaluation", evaluate, File("evaluation.json"));
   if (!status.ok() || !options_.baselines) return status;
   for (const char* method : {"allreduce", "none"}) {
-    status =
-        StartTrainer(method,
-                     {"--method", method, "--replicas", absl::StrCat(options_.nodes), "--rounds",
-                      absl::StrCat(options_.rounds), "--seed", absl::StrCat(options_.seed),
-                      "--result", File(absl::StrCat(method, ".json"))},
-                     "");
+    status = StartTrainer(
+        method,
+        {"--method", method, "--replicas", absl::StrCat(options_.nodes), "--workers",
+         absl::StrCat(options_.workers), "--rounds", absl::StrCat(options_.rounds), "--seed",
+         absl::StrCat(options_.seed), "--result", File(absl::StrCat(method, ".json"))},
+        "");
     if (!status.ok()) return status;
   }
   return absl::OkStatus();

@@ -74,10 +74,14 @@ absl::Status Demo::Run() {
                                : "";
   const std::string chaos =
       options_.chaos.has_value() ? absl::StrCat(", chaos of seed ", *options_.chaos) : "";
+  const auto several = [](uint64_t count, const char* what) {
+    return count > 1 ? absl::StrCat(", ", count, what) : "";
+  };
   screen_->Say(absl::StrCat("Starting daemons and trainers, ", options_.nodes, " each (",
                             options_.schedule, ", ", options_.mode, ", wire ", options_.wire, ", ",
-                            options_.segments, " segments", pace, slow, chaos, "); logs in ",
-                            work_dir_));
+                            options_.segments, " segments", several(options_.peers, " peers"),
+                            several(options_.workers, " workers in each trainer"), pace, slow,
+                            chaos, "); logs in ", work_dir_));
   if (absl::Status status = cluster_.StartDaemons(); !status.ok()) return status;
   if (absl::Status status = cluster_.StartTrainers(); !status.ok()) return status;
   Watch watch(cluster_.addresses());

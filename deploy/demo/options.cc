@@ -15,6 +15,8 @@ namespace {
 constexpr int kExitUsage = 2;
 constexpr int64_t kRoundsMax = 10'000'000;
 constexpr int64_t kSegmentsMax = 4096;
+constexpr int64_t kWorkersMax = 16;
+constexpr int64_t kPeersOfASegmentMax = 4;
 constexpr int64_t kPaceMsMax = 60'000;
 
 constexpr char kDescription[] =
@@ -56,6 +58,14 @@ void AddTraining(CLI::App* app, Options* options) {
   app->add_option("--segments", options->segments,
                   "Parts of the model; each is pulled from another replica")
       ->check(CLI::Range(int64_t{1}, kSegmentsMax))
+      ->capture_default_str();
+  app->add_option("--workers", options->workers,
+                  "Threads of each trainer, which average their gradients (the hierarchical mode)")
+      ->check(CLI::Range(int64_t{1}, kWorkersMax))
+      ->capture_default_str();
+  app->add_option("--peers", options->peers,
+                  "Replicas from which each segment is pulled in a round")
+      ->check(CLI::Range(int64_t{1}, kPeersOfASegmentMax))
       ->capture_default_str();
   app->add_option("--schedule", options->schedule,
                   "How each round pairs the replicas: hash_cycle, derangement or exponential")

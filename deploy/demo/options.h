@@ -39,6 +39,8 @@ struct Options {
   int nodes = 4;
   uint64_t rounds = 280;
   uint64_t segments = 18;
+  uint64_t workers = 1;  // of each trainer
+  uint64_t peers = 1;
   std::string schedule = "hash_cycle";
   std::string wire = "fp32";
   std::string mode = "lockstep";

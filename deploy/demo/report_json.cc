@@ -34,6 +34,8 @@ void FillOptions(const Options& options, Struct* object) {
   Set("nodes", static_cast<uint64_t>(options.nodes), object);
   Set("rounds", options.rounds, object);
   Set("segments", options.segments, object);
+  Set("workers", options.workers, object);
+  Set("peers", options.peers, object);
   Set("schedule", options.schedule, object);
   Set("wire", options.wire, object);
   Set("mode", options.mode, object);

@@ -10,6 +10,7 @@
 
 #include "client/examples/lars.h"
 #include "client/examples/learner.h"
+#include "client/examples/unfair_gossip.h"
 #include "tests/examples/letter_data.h"
 
 namespace letter {
@@ -111,6 +112,27 @@ TEST(TrainOnMesh, WithoutADaemonTrainsOnAlone) {
     EXPECT_EQ(result.rounds_published, 0U);
     EXPECT_EQ(result.weights, TrainAlone(Letter(), options).weights);
   }
+}
+
+// Model k holds the value k, so each result shows its source.
+TEST(MixUnfairly, LeavesAboutAThirdOfTheSnapshotsUnread) {
+  constexpr size_t kReplicas = 64, kSegments = 50;
+  std::vector<std::vector<float>> models;
+  for (size_t k = 0; k < kReplicas; ++k) models.emplace_back(kSegments, static_cast<float>(k));
+  std::mt19937_64 generator(1);
+  MixUnfairly({models.begin(), models.end()}, kSegments, generator);
+  double unread = 0;
+  for (size_t segment = 0; segment < kSegments; ++segment) {
+    std::vector<int> reads(kReplicas);
+    for (size_t k = 0; k < kReplicas; ++k) {
+      const size_t source = static_cast<size_t>(2 * models[k][segment]) - k;
+      ASSERT_EQ(2 * models[k][segment], static_cast<float>(k + source));
+      ASSERT_NE(source, k);
+      ++reads.at(source);
+    }
+    unread += static_cast<double>(std::count(reads.begin(), reads.end(), 0));
+  }
+  EXPECT_NEAR(unread / (kReplicas * kSegments), 0.365, 0.02);  // (1 - 1/63)^63
 }
 
 }  // namespace

@@ -154,6 +154,7 @@ foreach(name IN ITEMS alone letter)
     PRIVATE LETTER_TRAINER="$<TARGET_FILE:letter_trainer>")
   add_dependencies(process_${name}_test letter_trainer)
 endforeach()
+target_link_libraries(process_letter_test PRIVATE letter_training)
 
 # WEIGHTMESH_LEAK_ATTACHES, WEIGHTMESH_LEAK_KILLS and WEIGHTMESH_LEAK_PEERS set the number of cycles.
 weightmesh_test(NAME process_leak_trainers_test

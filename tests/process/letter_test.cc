@@ -10,8 +10,13 @@
 #include <iterator>
 #include <memory>
 #include <string>
+#include <thread>
 #include <vector>
+#include <weightmesh/weightmesh.hpp>
 
+#include "client/examples/learner.h"
+#include "client/examples/weights_file.h"
+#include "tests/examples/letter_data.h"
 #include "tests/process/testing/mesh.h"
 
 namespace weightmesh {
@@ -170,6 +175,73 @@ TEST_F(Letter, InInt8ItLearnsAsWellAsInFp32) {
 
 TEST_F(Letter, TheExitCodeShowsThatThereIsNoRunToJoin) {
   EXPECT_EQ(Start(0, {"--join", "--start-timeout-ms=300"})->Wait(kLimit), 3);
+}
+
+constexpr size_t kGroups = 8;
+constexpr size_t kWorkersInAGroup = 8;
+constexpr size_t kGroupRounds = 6;
+
+// One replica with one thread and one model. It steps with the mean gradient of the group's
+// batches.
+std::vector<float> TrainOnAveragedGradients(size_t group, const std::string& socket) {
+  std::vector<letter::Learner> shards;
+  for (size_t k = 0; k < kWorkersInAGroup; ++k) {
+    shards.emplace_back(&letter::Letter().train, group * kWorkersInAGroup + k,
+                        kGroups * kWorkersInAGroup, /*seed=*/1);
+  }
+  letter::Learner learner = shards.front();
+  const std::span<float> weights = learner.model().parameters();
+  const std::vector<Tensor> tensors = {{"all", {weights.size()}, weights.data()}};
+  Options options;
+  options.socket_path = socket;
+  options.run_id = "letter";
+  options.replica_name = "replica-" + std::to_string(group);
+  options.replicas_min = kGroups;
+  options.seed = 1;
+  options.round_deadline_ms = 30'000;
+  Replica replica(options, tensors);
+  for (size_t round = 0; round < kGroupRounds; ++round) {
+    std::vector<float> sum(weights.size());
+    for (letter::Learner& shard : shards) {
+      std::copy(weights.begin(), weights.end(), shard.model().parameters().begin());
+      shard.ComputeGradient();
+      for (size_t i = 0; i < sum.size(); ++i) sum[i] += shard.gradient()[i];
+    }
+    for (size_t i = 0; i < sum.size(); ++i) learner.gradient()[i] = sum[i] / kWorkersInAGroup;
+    learner.Step(letter::LearningRate(8, round, kGroupRounds));
+    replica.Exchange(tensors);
+  }
+  replica.Leave();
+  return {weights.begin(), weights.end()};
+}
+
+TEST_F(Letter, SixtyFourWorkersInEightGroupsEqualEightReplicasOnTheAveragedGradients) {
+  DaemonMesh other_mesh(1);  // both runs have one name, and so one schedule
+  const auto weights_file = [this](size_t k) {
+    return absl::StrCat(mesh_.Folder(), "/weights", k);
+  };
+  std::vector<std::unique_ptr<Child>> groups;
+  for (size_t k = 0; k < kGroups; ++k) {
+    groups.push_back(std::make_unique<Child>(
+        std::vector<std::string>{
+            LETTER_TRAINER, "--socket=" + mesh_.socket(k % 2), absl::StrCat("--replicas=", kGroups),
+            absl::StrCat("--replica=", k), absl::StrCat("--workers=", kWorkersInAGroup),
+            absl::StrCat("--rounds=", kGroupRounds), "--round-deadline-ms=30000",
+            "--weights=" + weights_file(k)},
+        mesh_.Folder() + "/letter.log"));
+  }
+  std::vector<std::vector<float>> expected(kGroups);
+  std::vector<std::thread> replicas;
+  for (size_t k = 0; k < kGroups; ++k) {
+    replicas.emplace_back(
+        [&, k] { expected[k] = TrainOnAveragedGradients(k, other_mesh.socket(0)); });
+  }
+  for (std::thread& replica : replicas) replica.join();
+  EXPECT_NE(expected[0], expected[1]);
+  for (size_t k = 0; k < kGroups; ++k) {
+    ASSERT_EQ(groups[k]->Wait(kLimit), 0);
+    EXPECT_TRUE(letter::ReadWeights(weights_file(k)) == expected[k]) << "group " << k;
+  }
 }
 
 }  // namespace
