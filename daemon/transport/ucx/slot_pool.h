@@ -10,24 +10,26 @@ namespace weightmesh {
 template <typename Slot>
 class SlotPool {
  public:
-  explicit SlotPool(size_t slots_max) : slots_(slots_max) {
+  // A slot is made when it is first needed, so the pages of the others take no memory.
+  explicit SlotPool(size_t slots_max) : slots_max_(slots_max) {
+    slots_.reserve(slots_max);
     free_.reserve(slots_max);
-    for (size_t i = slots_max; i > 0; --i) free_.push_back(&slots_[i - 1]);
   }
 
   // Null when all are in use.
   Slot* Acquire() {
-    if (free_.empty()) return nullptr;
+    if (free_.empty()) return slots_.size() < slots_max_ ? &slots_.emplace_back() : nullptr;
     Slot* slot = free_.back();
     free_.pop_back();
     return slot;
   }
   void Release(Slot* slot) { free_.push_back(slot); }
 
-  // All slots, in use or not.
+  // All slots that were ever in use.
   std::vector<Slot>& slots() { return slots_; }
 
  private:
+  const size_t slots_max_;
   std::vector<Slot> slots_;
   std::vector<Slot*> free_;
 };
