@@ -3,6 +3,7 @@
 #include <string>
 #include <utility>
 
+#include "absl/strings/str_format.h"
 #include "absl/time/clock.h"
 #include "tests/netns/network_test.h"
 
@@ -113,6 +114,33 @@ TEST_F(Lossy, FivePercentOfLossDoNotCountAsADeath) {
     EXPECT_EQ(result.AllPulls(), result.due);
     EXPECT_GT(result.Pulls(Outcome::kArrived), result.due / 2) << result.DescribePulls();
   }
+}
+
+// Trainers with local steps are silent for minutes. Meanwhile a router forgets the data
+// connections: it drops their packets, and lets new connections through.
+TEST_F(Lossy, AnExchangeArrivesAfterItsIdleConnectionWasDropped) {
+  const DaemonMeshOptions sites = MeshOf(2);
+  DaemonMesh mesh(2, sites);
+  GossipOptions options = EndlessRun(2);
+  options.paced = true;
+  options.deadline_ms = 5000;
+  GossipRun run(&mesh, options);
+  ASSERT_TRUE(run.StepTogether(1, kLimit));
+  const std::string drop_data_connections = absl::StrFormat(
+      "sh -c 'ss -Htn state established \"sport != :%1$d and dport != :%1$d\" | "
+      "while read _ _ here there; do "
+      "iptables -w -A INPUT -p tcp --sport ${there##*:} --dport ${here##*:} -j DROP; done'",
+      sites.sites[0].port);
+  for (int k : {0, 1}) ASSERT_TRUE(network().RunIn(k, drop_data_connections));
+  const auto has_noticed = [&] {
+    return mesh.DaemonLog(0).find("answers again") != std::string::npos ||
+           mesh.DaemonLog(1).find("answers again") != std::string::npos;
+  };
+  ASSERT_TRUE(DaemonMesh::Await(has_noticed, kLimit)) << mesh.Logs();
+  // The daemons now exchange new addresses and tokens. The trainers are silent a little longer.
+  absl::SleepFor(kDetectionTarget);
+  EXPECT_TRUE(run.StepTogether(2, kLimit)) << mesh.Logs();
+  ExpectOneModel(&run);
 }
 
 }  // namespace

@@ -19,6 +19,7 @@ add_library(weightmesh_transport_ucx STATIC
   slot_pool.h
   tcp_guard.cc
   tcp_guard.h
+  tcp_timeout.h
   token_table.h
   ucx_settings.cc
   ucx_settings.h

@@ -17,6 +17,7 @@
 #include "absl/algorithm/container.h"
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_split.h"
+#include "daemon/transport/ucx/tcp_timeout.h"
 
 namespace weightmesh {
 namespace {
@@ -116,6 +117,7 @@ extern "C" int bind(int socket, const sockaddr* address, socklen_t size) noexcep
   if (watch == nullptr) return next(socket, address, size);
   const int yes = 1;
   setsockopt(socket, SOL_SOCKET, SO_REUSEADDR, &yes, sizeof yes);
+  weightmesh::SetTcpTimeout(socket);
   const int bound = next(socket, address, size);
   if (bound == 0) watch->OnBound(socket);
   return bound;

@@ -20,7 +20,7 @@ namespace weightmesh {
 absl::StatusOr<uint16_t> FindFreePort(const PortRange& range, absl::string_view devices);
 
 // While it lives, this thread's sockets can bind ports with connections in TIME_WAIT, and their
-// addresses are recorded.
+// addresses are recorded. They get the timeout of tcp_timeout.h.
 class ListenerWatch {
  public:
   ListenerWatch();

@@ -1,5 +1,5 @@
-// epoll_wait and recv of the whole program: the C library's, but for threads that are guarded.
-// Shared libraries, UCX's among them, find the program's own before the C library's.
+// connect, epoll_wait and recv of the whole program: the C library's, but for threads that are
+// guarded. Shared libraries, UCX's among them, find the program's own before the C library's.
 #include "daemon/transport/ucx/tcp_guard.h"
 
 #include <dlfcn.h>
@@ -8,6 +8,8 @@
 
 #include <cstdint>
 #include <cstring>
+
+#include "daemon/transport/ucx/tcp_timeout.h"
 
 namespace weightmesh {
 namespace {
@@ -55,6 +57,12 @@ size_t BytesToTake(const char* data, size_t size) {
 void GuardTcp(size_t receive_segment) { guard = {true, false, receive_segment}; }
 
 }  // namespace weightmesh
+
+extern "C" int connect(int socket, const sockaddr* address, socklen_t size) {
+  static const auto next = reinterpret_cast<decltype(&connect)>(dlsym(RTLD_NEXT, "connect"));
+  if (weightmesh::guard.on) weightmesh::SetTcpTimeout(socket);
+  return next(socket, address, size);
+}
 
 extern "C" int epoll_wait(int epoll, epoll_event* events, int events_max, int timeout_ms) {
   const int ready = epoll_pwait(epoll, events, events_max, timeout_ms, nullptr);

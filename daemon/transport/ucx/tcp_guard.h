@@ -17,11 +17,12 @@
 
 namespace weightmesh {
 
-// Changes two functions of the C library on the calling thread. epoll_wait reports a socket that is
-// ready for reading and for writing as ready for one of them, in turns. UCX asks for
+// Changes three functions of the C library on the calling thread. epoll_wait reports a socket that
+// is ready for reading and for writing as ready for one of them, in turns. UCX asks for
 // level-triggered events, so the next call reports the other one if the socket is still open. Where
 // UCX asks recv for as much as there is, recv ends with the first message after which UCX may lose
 // the rest. UCX then asks for `receive_segment` bytes (its TCP_RX_SEG_SIZE) and a header.
+// connect sets the timeout of tcp_timeout.h.
 void GuardTcp(size_t receive_segment);
 
 }  // namespace weightmesh
