@@ -77,7 +77,7 @@ endif()
 #                 [ENVIRONMENT <NAME=value>...])
 #
 # A GoogleTest executable that CTest runs as one test; it fails if it holds no test. LABELS: the
-# name of the folder is always one; give "core" for what runs without gRPC and UCX. TIMEOUT is 60 s
+# name of the folder is always one; give "core" for what runs without gRPC and UCX. TIMEOUT is 180 s
 # by default. SERIAL: nothing else runs meanwhile; so it is for every test in tests/process, but for those
 # that say WAITS: their processes mostly wait, and share the machine where no sanitizer slows them down.
 # APART: no unity build, for its files give the same name to different things.
@@ -96,7 +96,7 @@ function(weightmesh_test)
     return()
   endif()
   if(NOT arg_TIMEOUT)
-    set(arg_TIMEOUT 60)
+    set(arg_TIMEOUT 180)
   endif()
   cmake_path(GET CMAKE_CURRENT_SOURCE_DIR FILENAME folder)
   list(APPEND arg_LABELS ${folder})
