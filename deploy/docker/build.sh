@@ -2,9 +2,9 @@
 # Builds the container images of weightmesh with docker or podman.
 #
 # Usage: deploy/docker/build.sh [OPTION]...
-#   --gpu               also build weightmesh:VERSION-gpu, whose UCX knows CUDA; needs --binaries. That UCX
-#                       comes from PyPI and has no RDMA
-#   --ucx FOLDER        with --gpu: take the UCX installed in FOLDER, which may have both
+#   --gpu               also build weightmesh:VERSION-gpu, whose UCX has CUDA and RDMA. Needs --binaries, and
+#                       micromamba, which fetches that UCX from conda-forge
+#   --ucx FOLDER        with --gpu: take the UCX installed in FOLDER instead
 #   --binaries FOLDER   take the programs of a build on this machine (build/release), which must be
 #                       Debian 12, instead of compiling them in a container
 #   --push REGISTRY     push the images there, and write their names and digests into
@@ -48,6 +48,9 @@ if [ "$gpu" = yes ] && [ -z "$binaries" ]; then
   die 2 "--gpu needs --binaries: the CUDA Toolkit, which compiles the kernels, is not in the build container"
 fi
 [ -z "$ucx" ] || [ "$gpu" = yes ] || die 2 "--ucx needs --gpu"
+if [ "$gpu" = yes ] && [ -z "$ucx" ] && ! command -v micromamba >/dev/null; then
+  die 1 "--gpu needs micromamba; install it (https://mamba.readthedocs.io), or name a UCX of yours with --ucx"
+fi
 
 tool=${CONTAINER_TOOL:-}
 for candidate in docker podman; do
@@ -78,14 +81,27 @@ collect() {
   compiled=(--build-context "build=build/docker/$1")
 }
 
+# fetch_ucx FOLDER: installs the UCX of conda-forge there, with its licences.
+fetch_ucx() {
+  local name unpacked
+  rm -rf "$1"
+  # The libraries find their drivers by paths that the installation writes into them. In the image that is /usr.
+  micromamba create --quiet --yes --override-channels --channel conda-forge --prefix "$1" --relocate-prefix /usr \
+    --file deploy/docker/gpu_packages.txt || die 1 "could not fetch UCX from conda-forge"
+  mkdir -p "$1/share/licenses"
+  for name in ucx rdma-core libnl; do
+    unpacked=$(sed -n 's/.*"extracted_package_dir": "\([^"]*\)".*/\1/p' "$1/conda-meta/$name"-*.json)
+    cp -r "$unpacked/info/licenses" "$1/share/licenses/${unpacked##*/}"
+  done
+}
+
 [ -z "$binaries" ] || collect debian
 build weightmesh "weightmesh:$version"
 build trainer "weightmesh-trainer:$version"
 if [ "$gpu" = yes ]; then
   if [ -z "$ucx" ]; then
-    python3 -m pip install --quiet --root-user-action=ignore --no-deps --upgrade --target build/docker/pypi \
-      --requirement deploy/docker/gpu_requirements.txt
-    ucx=build/docker/pypi/libucx
+    ucx=$PWD/build/docker/ucx
+    fetch_ucx "$ucx"
   fi
   collect gpu --ucx "$ucx"
   build weightmesh "weightmesh:$version-gpu"

@@ -3,7 +3,7 @@
 # libraries. Runs on Debian 12, where the programs were built.
 #
 # Usage: deploy/docker/collect.sh [--ucx FOLDER] BUILD OUT
-#   --ucx FOLDER   take UCX from PyPI's libucx in FOLDER instead of Debian's
+#   --ucx FOLDER   take the UCX installed in FOLDER instead of Debian's. It must have CUDA and RDMA
 #   BUILD          the build folder, for example build/release
 #   OUT            gets the folders weightmesh, trainer and empty
 #
@@ -16,19 +16,18 @@ die() { printf 'collect.sh: %s\n' "$1" >&2; exit 1; }
 ucx=
 if [ "${1:-}" = --ucx ]; then
   ucx=$(realpath "$2")
-  [ -e "$ucx/lib/libucp.so.0" ] || die "there is no lib/libucp.so.0 in $ucx; give the folder of libucx"
-  # Packages from PyPI bring some libraries in a folder beside them.
-  ucx_libraries=$ucx/lib$(find "$ucx/.." -maxdepth 1 -name '*.libs' -printf ':%p'):
+  for file in bin/ucx_info lib/libucp.so.0 lib/ucx/libuct_cuda.so.0 lib/ucx/libuct_ib.so.0; do
+    [ -e "$ucx/$file" ] || die "there is no $file in $ucx; give a UCX built --with-cuda and --with-verbs"
+  done
   shift 2
 fi
 [ $# = 2 ] || die "needs BUILD and OUT; see the top of this file"
 build=$(realpath "$1")
-export LD_LIBRARY_PATH=${ucx_libraries:-}$build/lib
 mkdir -p "$2"
 out=$(realpath "$2")
 source=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 libraries=usr/lib/$(gcc -print-multiarch)
-# The driver of a GPU brings these; UCX leaves out a module whose library is missing.
+# These must fit the GPU driver of the node, so the container runtime brings them. Without them UCX leaves CUDA out.
 brought_by_driver='libcuda\.so\.1|libnvidia-ml\.so\.1'
 
 # Prints the package that owns a library. Packages write /lib or /usr/lib, which is one folder. Fails if no
@@ -60,12 +59,13 @@ add_libraries() {
   local root=$1 told name path package added=yes
   while [ "$added" = yes ]; do
     added=no
-    told=$(find "$root/usr" -type f \( -path '*/bin/*' -o -name '*.so*' \) -exec ldd {} + 2>/dev/null || true)
-    if grep 'not found' <<<"$told" | grep -vE "$brought_by_driver" >&2; then
+    told=$(find "$root/usr" -type f \( -path '*/bin/*' -o -name '*.so*' \) \
+      -exec env LD_LIBRARY_PATH="$root/usr/lib:$build/lib" ldd {} + 2>/dev/null | grep -vE "$brought_by_driver" || true)
+    if grep 'not found' <<<"$told" >&2; then
       die "these libraries are missing on this machine; install their packages"
     fi
     while read -r name path; do
-      [ ! -e "$root/$libraries/$name" ] || continue
+      if [ -e "$root/$libraries/$name" ] || [ -e "$root/usr/lib/$name" ]; then continue; fi
       added=yes
       path=$(realpath "$path")
       if package=$(owner_of "$path"); then
@@ -78,6 +78,23 @@ add_libraries() {
     done < <(sed -n 's/^[[:space:]]*\([^ ]*\) => \(\/[^ ]*\) .*/\1 \2/p' <<<"$told" | sort -u)
   done
 }
+
+# Copies the UCX in $ucx to /usr, with the RDMA libraries and drivers that it brings. UCX's hooks for cudaMalloc
+# (libucm_cuda) are left out: they need the CUDA runtime, which the daemon does not use.
+add_ucx() (
+  local root=$1 file
+  cd "$ucx"
+  for file in bin/ucx_info lib/libuc[mpst].so.* lib/ucx/libuct_*.so.* etc/ucx share/licenses \
+      lib/lib{ibverbs,rdmacm,nl-3,nl-route-3}.so.* lib/libibverbs etc/libibverbs.d; do
+    [ ! -e "$file" ] || cp -R --no-dereference --parents "$file" "$root/usr"
+  done
+  # Some drivers are links to a library, such as libmlx5.
+  for file in lib/libibverbs/*; do
+    [ -L "$file" ] || continue
+    file=$(realpath "$file")
+    cp --no-dereference "${file%.so.*}".so.* "$root/usr/lib"
+  done
+)
 
 # Begins an image: one user, and the files by which scanners and GPU runtimes know Debian.
 begin() {
@@ -110,15 +127,9 @@ root=$out/weightmesh
 begin "$root"
 for program in weightmeshd weightmeshctl; do strip -o "$root/usr/bin/$program" "$build/bin/$program"; done
 cp /usr/bin/install "$root/usr/bin/"   # makes the folder of the attach socket on a Kubernetes node
-if [ -n "$ucx" ]; then
-  mkdir "$root/$libraries/ucx"
-  cp "$ucx"/lib/ucx/libuc[mt]_*.so.0 "$root/$libraries/ucx/"
-  find "$ucx/.." -path '*ucx*.dist-info/licenses/*' -type f -exec cp {} "$root/usr/share/doc/weightmesh/ucx" \;
-  for module in libuct_cuda libuct_ib; do
-    [ -e "$root/$libraries/ucx/$module.so.0" ] || echo "weightmesh: this UCX has no $module: see README.md"
-  done
-fi
-add_package "$root" ibverbs-providers  # libibverbs opens them at run time
+[ -z "$ucx" ] || add_ucx "$root"
+# libibverbs opens the drivers of RDMA devices at run time, and only those of its own version.
+[ -d "$root/usr/lib/libibverbs" ] || add_package "$root" ibverbs-providers
 add_libraries "$root"
 finish "$root"
 
