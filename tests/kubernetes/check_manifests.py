@@ -9,10 +9,11 @@ import sys
 import kubernetes_validate
 import yaml
 
-from manifests import pods_of, render
+from manifests import expand, pods_of, render
 
 FOLDER = pathlib.Path(__file__).resolve().parents[2] / "deploy/kubernetes"
-KUSTOMIZATIONS = ["overlays/tcp", "overlays/tls", "overlays/rdma", "overlays/gpu", "sidecar", "trainers"]
+KUSTOMIZATIONS = ["overlays/tcp", "overlays/tls", "overlays/ipv6", "overlays/rdma", "overlays/gpu", "sidecar",
+                  "trainers"]
 # What may differ between the daemon of a DaemonSet and that of a sidecar.
 OWN = ["resources", "restartPolicy"]
 # Its objects have no schema here.
@@ -25,6 +26,27 @@ def daemon_of(objects):
     return {key: value for key, value in found[0].items() if key not in OWN}
 
 
+def daemon_set_faults(objects):
+    """What the schemas allow in a DaemonSet, but harms its users."""
+    priorities = {entry["metadata"]["name"]: entry["value"] for entry in objects if entry["kind"] == "PriorityClass"}
+    for entry in objects:
+        if entry["kind"] != "DaemonSet":
+            continue
+        pod = pods_of([entry], nodes=1)[0]
+        pod.ip = "10.0.0.1"
+        daemon = pod.spec["containers"][0]
+        environment = pod.environment(daemon)
+        words = [expand(argument, environment) for argument in daemon["args"]] + list(environment.values())
+        if any("$(" in word for word in words):
+            yield "a variable is used before it is set; a patch may have changed their order"
+        if pod.spec.get("hostNetwork") and f"--http={pod.ip}:7475" not in words:
+            yield "HTTP is open on all networks of the node"
+        if priorities.get(pod.spec.get("priorityClassName"), 0) <= 0:
+            yield "the daemon has no priority, so trainers can take its room on a node"
+        if not entry["spec"].get("minReadySeconds"):
+            yield "an update gives the replicas of one node no time to join again before it stops the next daemon"
+
+
 def main():
     out, versions = pathlib.Path(sys.argv[1]), sys.argv[2:]
     out.mkdir(parents=True, exist_ok=True)
@@ -32,6 +54,7 @@ def main():
     faults = []
     for name, entries in objects.items():
         (out / f"{name.replace('/', '-')}.yaml").write_text(yaml.safe_dump_all(entries))
+        faults += [f"{name}: {fault}" for fault in daemon_set_faults(entries)]
         for entry in entries:
             if entry["apiVersion"].startswith(FOREIGN):
                 continue

@@ -1,6 +1,6 @@
 """Runs the pods of kustomizations without a cluster: each container by podman with the manifest's settings.
 
-Usage: run_pods.py [--nodes N] [--daemon-image IMAGE] KUSTOMIZATION...
+Usage: run_pods.py [--nodes N] [--ipv6] [--daemon-image IMAGE] KUSTOMIZATION...
 
 For example: run_pods.py deploy/kubernetes/sidecar
              run_pods.py deploy/kubernetes/overlays/tcp deploy/kubernetes/trainers
@@ -51,7 +51,7 @@ class Cluster:
         self.folder.chmod(0o755)
         self.containers = []
         self.certificates = PodCertificates(self.folder)
-        self.network = PodNetwork(self.pods)
+        self.network = PodNetwork(self.pods, options.ipv6)
         self.network.apply([entry for entry in objects if entry["kind"] == "NetworkPolicy"], self.pods)
         self.hosts = [f"{entry['metadata']['name']}:{pod.ip}" for entry in objects if entry["kind"] == "Service"
                       for pod in self.pods if matches(entry["spec"]["selector"], pod.labels)]
@@ -109,7 +109,7 @@ class Cluster:
         probe = container[kind]["httpGet"]
         port = next(p["containerPort"] for p in container["ports"] if p["name"] == probe["port"])
         for _ in range(tries):
-            status, text = self.network.get(f"http://{pod.ip}:{port}{probe['path']}")
+            status, text = self.network.get(pod, port, probe["path"])
             if 200 <= status < 400:
                 return
             time.sleep(0.5)
@@ -156,6 +156,7 @@ def arrived(daemon):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, default=2, help="nodes of the cluster [2]")
+    parser.add_argument("--ipv6", action="store_true", help="the pods have only IPv6")
     parser.add_argument("--daemon-image", help="image of weightmeshd [that of build.sh]")
     parser.add_argument("kustomization", nargs="+")
     options = parser.parse_args()
@@ -169,6 +170,9 @@ def main():
         for pod, container, _ in daemons:
             cluster.probe(pod, container, "readinessProbe", tries=20)
             cluster.probe(pod, container, "livenessProbe", tries=1)
+            status, text = cluster.network.get_forwarded(pod, 7475, "/")
+            if status != 200 and not pod.spec.get("hostNetwork"):
+                sys.exit(f"{pod.name}: `kubectl port-forward` does not reach the page: {status} {text}")
         print(f"{len(daemons)} daemons are ready, {len(trainers)} trainers run")
         for name in trainers:
             if run(*PODMAN, "wait", name) != "0":

@@ -4,6 +4,8 @@ kind: DaemonSet
 metadata:
   name: weightmesh
 spec:
+  # An update waits so long before it stops the next daemon. Meanwhile the replicas of this node join again.
+  minReadySeconds: 30
   selector:
     matchLabels: {app.kubernetes.io/name: weightmesh}
   template:
@@ -13,6 +15,7 @@ spec:
         app.kubernetes.io/part-of: weightmesh
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "7475"}
     spec:
+      priorityClassName: weightmesh
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 30  # trainers leave in order first, within 10 s
       tolerations:
@@ -44,17 +47,19 @@ spec:
           image: weightmesh
           imagePullPolicy: Always
           args:
-            - --listen=$(POD_IP):7473
+            - --listen=$(POD_HOST):7473
             - --seed=weightmesh:7473
             - --data-ports=7474
-            - --http=$(POD_IP):7475
+            - --http=$(HTTP_HOST):7475
             - --attach-group=65532
             - --insecure-plaintext
             - --insecure-http
           env:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
-            - {name: WEIGHTMESH_DAEMON, value: "$(POD_IP):7473"}  # for weightmeshctl
+            - {name: POD_HOST, value: "$(POD_IP)"}
+            - {name: HTTP_HOST, value: "0.0.0.0"}  # includes loopback, which `kubectl port-forward` needs
+            - {name: WEIGHTMESH_DAEMON, value: "$(POD_HOST):7473"}  # for weightmeshctl
           ports:
             - {name: control, containerPort: 7473}
             - {name: data, containerPort: 7474}

@@ -2,5 +2,5 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: weightmesh
-resources: [namespace.yaml, daemonset.yaml]
+resources: [namespace.yaml, priority.yaml, daemonset.yaml]
 components: [../mesh]

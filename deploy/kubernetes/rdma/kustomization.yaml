@@ -18,3 +18,8 @@ patches:
               - name: weightmeshd
                 resources:
                   limits: {rdma/hca_shared_devices_a: 1}
+  # A node may have public addresses, too. So HTTP listens only on its address in the cluster.
+  - target: {kind: DaemonSet, name: weightmesh}
+    patch: |
+      - {op: test, path: /spec/template/spec/containers/0/args/3, value: "--http=$(HTTP_HOST):7475"}
+      - {op: replace, path: /spec/template/spec/containers/0/args/3, value: "--http=$(POD_HOST):7475"}

@@ -31,17 +31,19 @@ spec:
           imagePullPolicy: Always
           restartPolicy: Always
           args:
-            - --listen=$(POD_IP):7473
+            - --listen=$(POD_HOST):7473
             - --seed=weightmesh:7473
             - --data-ports=7474
-            - --http=$(POD_IP):7475
+            - --http=$(HTTP_HOST):7475
             - --attach-group=65532
             - --insecure-plaintext
             - --insecure-http
           env:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
-            - {name: WEIGHTMESH_DAEMON, value: "$(POD_IP):7473"}  # for weightmeshctl
+            - {name: POD_HOST, value: "$(POD_IP)"}
+            - {name: HTTP_HOST, value: "0.0.0.0"}  # includes loopback, which `kubectl port-forward` needs
+            - {name: WEIGHTMESH_DAEMON, value: "$(POD_HOST):7473"}  # for weightmeshctl
           ports:
             - {name: control, containerPort: 7473}
             - {name: data, containerPort: 7474}
