@@ -88,6 +88,7 @@ fetch_ucx() {
   # The libraries find their drivers by paths that the installation writes into them. In the image that is /usr.
   micromamba create --quiet --yes --override-channels --channel conda-forge --prefix "$1" --relocate-prefix /usr \
     --file deploy/docker/gpu_packages.txt || die 1 "could not fetch UCX from conda-forge"
+  rm -rf "$1/share/licenses"  # of packages that the image does not hold
   mkdir -p "$1/share/licenses"
   for name in ucx rdma-core libnl; do
     unpacked=$(sed -n 's/.*"extracted_package_dir": "\([^"]*\)".*/\1/p' "$1/conda-meta/$name"-*.json)
