@@ -40,8 +40,9 @@ export class Activity {
   }
 
   // What happened after `from` (in milliseconds, as Date.now), and how many seconds that covers.
+  // A step that began earlier counts, too. Otherwise answers that are far apart would give nothing.
   after(from) {
-    const steps = this.#steps.filter((step) => step.from >= from);
+    const steps = this.#steps.filter((step) => step.to > from);
     const seconds = steps.reduce((sum, step) => sum + (step.to - step.from) / 1000, 0);
     const rounds = steps.reduce((sum, step) => sum + step.rounds, 0);
     return {seconds, rounds, grown: addUp(steps.map((step) => step.grown))};

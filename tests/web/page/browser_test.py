@@ -100,6 +100,13 @@ class PageTest(unittest.TestCase):
             server.silent = False
             expect(page.get_by_role("alert")).to_be_empty()
 
+    def test_shows_the_speed_when_answers_are_far_apart(self):
+        with self.open(self.serve(FakeMesh(4)).url) as page:
+            # With this clock half a minute passes between two answers, as in a tab that the browser slows down.
+            page.add_init_script("let now = Date.now(); Date.now = () => (now += 30_000);")
+            page.reload()
+            expect(page.locator("#figures")).to_contain_text("iB/s")
+
     def test_replicas_come_and_go(self):
         server = self.serve(FakeMesh(4))
         with self.open(server.url) as page:
