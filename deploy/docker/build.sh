@@ -13,7 +13,7 @@
 #   -h, --help          this text
 #
 # Images: weightmesh:VERSION (weightmeshd and weightmeshctl) and weightmesh-trainer:VERSION (the example job).
-# The same commit and the same Debian packages give the same digests. CONTAINER_TOOL names the tool, if there
+# The same sources and the same Debian packages give the same digests. CONTAINER_TOOL names the tool, if there
 # are several.
 # Exit status: 0 built, 1 failed, 2 usage.
 set -euo pipefail
@@ -59,7 +59,8 @@ done
 [ -n "$tool" ] || die 1 "neither docker nor podman works here; install podman, or start docker"
 
 version=$(sed -n 's/^project(weightmesh VERSION \([0-9.]*\).*/\1/p' CMakeLists.txt)
-SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct)}
+# The time is fixed, because podman reuses layers of earlier commits with the time that they had.
+SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-0}
 export SOURCE_DATE_EPOCH
 options+=(--build-arg "SOURCE_DATE_EPOCH=$SOURCE_DATE_EPOCH")
 # docker takes the time of an image from that argument.
