@@ -3,6 +3,8 @@
 #
 # Usage: tests/run.sh [OPTION]...
 #   --all                   every check that there is, as CI does: see below
+#   --minutes N             with --all: compile no further check after so many minutes. The release and its
+#                           tests always run. The summary names the checks that were left out
 #   --no-install            do not install packages
 #   --preset NAME           build and test that preset (dev release debug clang asan tsan fuzz)
 #                           instead of release
@@ -39,6 +41,7 @@ repeat_bit_identity=no
 fuzz_seconds=
 fuzz_target=
 gpu=no
+minutes=
 jobs=$(nproc)
 while [ $# -gt 0 ]; do
   case "$1" in
@@ -46,12 +49,13 @@ while [ $# -gt 0 ]; do
     --all) all=yes ;;
     --repeat-bit-identity) repeat_bit_identity=yes ;;
     --gpu) gpu=yes ;;
-    --preset|--label|--jobs|--fuzz|--fuzz-target)
+    --preset|--label|--jobs|--minutes|--fuzz|--fuzz-target)
       [ $# -ge 2 ] || usage_error "$1 needs a value"
       case "$1" in
         --preset) preset=$2 ;;
         --label) label=$2 ;;
         --jobs) jobs=$2 ;;
+        --minutes) minutes=$2 ;;
         --fuzz) fuzz_seconds=$2 ;;
         --fuzz-target) fuzz_target=$2 ;;
       esac
@@ -72,6 +76,8 @@ if [ "$all" = yes ] && [ -n "$preset$label$fuzz_seconds" ]; then
   usage_error "--all runs everything; give it without --preset, --label and --fuzz"
 fi
 [[ "$jobs" =~ ^[1-9][0-9]*$ ]] || usage_error "--jobs needs a number, not '$jobs'"
+[[ "$minutes" =~ ^([1-9][0-9]*)?$ ]] || usage_error "--minutes needs a number, not '$minutes'"
+[ -z "$minutes" ] || [ "$all" = yes ] || usage_error "--minutes needs --all"
 [[ "$fuzz_seconds" =~ ^([1-9][0-9]*)?$ ]] || usage_error "--fuzz needs seconds, not '$fuzz_seconds'"
 [ -z "$fuzz_target" ] || [ -n "$fuzz_seconds" ] || usage_error "--fuzz-target needs --fuzz"
 [ -d "tests/fuzz/corpus/$fuzz_target" ] ||
@@ -82,17 +88,20 @@ export NINJA_STATUS='[%f/%t %es] '
 started=$SECONDS
 steps=()
 failed=()
+unfinished=()
+compiles_until=  # in $SECONDS; empty: no limit
 
 # step NAME COMMAND...: runs the command under a heading, and records its time and whether it failed.
 step() {
   local name=$1 before=$SECONDS result=passed
   shift
   printf '\n=== %s\n' "$name"
+  out_of_time=no
   if ! "$@"; then
     result=FAILED
-    failed+=("$name")
+    if [ "$out_of_time" = yes ]; then result="NOT RUN"; unfinished+=("$name"); else failed+=("$name"); fi
   fi
-  steps+=("$(printf '%-6s %5d s  %s' "$result" $((SECONDS - before)) "$name")")
+  steps+=("$(printf '%-7s %5d s  %s' "$result" $((SECONDS - before)) "$name")")
   printf '=== %s: %s, %d s\n' "$name" "$result" $((SECONDS - before))
   [ "$result" = passed ]
 }
@@ -109,7 +118,7 @@ sources() {
 install_packages() {
   local sections=("build and run" "test")
   if [ "$all" = yes ] || [ -n "$fuzz_seconds" ] || [[ "$preset" =~ ^(clang|fuzz)$ ]]; then
-    sections+=("every check")
+    sections+=("every check" paper)
   fi
   deploy/install_packages.sh "${sections[@]}" && { [ "$all" = no ] || unpack_promtool; }
 }
@@ -136,10 +145,22 @@ check_format() {
   return 1
 }
 
+# compile ARGUMENT...: cmake --build, within the time that is left. The compiler cache keeps what it has done.
+compile() {
+  local command=(cmake --build "$@" --parallel "$jobs") status=124
+  [ -n "$compiles_until" ] || { "${command[@]}"; return; }
+  if [ "$SECONDS" -lt "$compiles_until" ]; then
+    timeout $((compiles_until - SECONDS)) "${command[@]}"
+    status=$?
+  fi
+  [ "$status" -ne 124 ] || out_of_time=yes
+  return "$status"
+}
+
 # build PRESET [TARGET]
 build() {
   cmake --preset "$1" -DWEIGHTMESH_BUILD_TESTS=ON >/dev/null &&
-    cmake --build --preset "$1" --parallel "$jobs" ${2:+--target "$2"}
+    compile --preset "$1" ${2:+--target "$2"}
 }
 
 run_tests() {
@@ -177,11 +198,16 @@ print_summary() {
   printf '\n'
   printf '%s\n' "${steps[@]}"
   printf 'tests/run.sh: %d s in all; ' $((SECONDS - started))
+  local list others=
+  if [ "${#unfinished[@]}" -gt 0 ]; then
+    printf -v list '%s; ' "${unfinished[@]}"
+    printf 'NOT RUN for lack of time, with their tests: %s' "$list"
+    others="other "
+  fi
   if [ "${#failed[@]}" -eq 0 ]; then
-    echo "every step passed"
+    echo "every ${others}step passed"
     exit 0
   fi
-  local list
   printf -v list '%s, ' "${failed[@]}"
   echo "FAILED: ${list%, }"
   exit 1
@@ -211,7 +237,7 @@ test_ucx_with_cuda() {
     python3 -m pip install --quiet --no-deps --target "$ucx" libucx-cu12==1.22.0 || return 1
   cmake --preset release -B build/release-ucx -DWEIGHTMESH_BUILD_TESTS=ON \
         -Ducx_DIR="$ucx/libucx/lib/cmake/ucx" >/dev/null &&
-    cmake --build build/release-ucx --parallel "$jobs" --target "${tests[@]}" &&
+    compile build/release-ucx --target "${tests[@]}" &&
     ctest --test-dir build/release-ucx --output-on-failure --no-tests=error -R "^($(IFS='|'; echo "${tests[*]}"))\$"
 }
 
@@ -250,6 +276,8 @@ fi
 #            that has CUDA, what happens to snapshots on GPUs between daemons
 step "clang-format" check_format
 step "Kubernetes manifests" tests/kubernetes/check.sh
+step "build: release" build release && step "tests: release" run_tests release
+[ -z "$minutes" ] || compiles_until=$((started + 60 * minutes))
 step "build: clang, core" build clang && step "tests: clang, core" run_tests clang -LE '^sim$' -E '^(client_rejoin|runtime_race)_test$'
 step "clang-tidy: daemon/core, daemon/mem" build clang tidy
 step "build: asan" build asan &&
@@ -258,6 +286,5 @@ step "build: asan" build asan &&
     -E '^(sim_(agreement|async|contraction|draining|failures|founding|lockstep|overlap|partition|promises|swarm|swim)|process_(async|contraction|lossless|mean|overlap)|process_leak_.*)_test$'
 step "build: tsan" build tsan && step "tests: tsan" run_tests tsan
 step "build: fuzz" build fuzz && step "fuzz: 30 s each" fuzz 30
-step "build: release" build release && step "tests: release" run_tests release &&
-  step "tests: release, UCX with CUDA" test_ucx_with_cuda
+step "tests: release, UCX with CUDA" test_ucx_with_cuda
 print_summary
