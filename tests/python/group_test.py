@@ -2,7 +2,6 @@
 import multiprocessing
 import os
 import signal
-import tempfile
 import unittest
 
 try:
@@ -11,42 +10,12 @@ try:
 except ImportError:
     raise SystemExit(77)  # left out
 
-from meshes import MeshTest
+from groups import GroupsTest
 
 STEPS = 4
 
 
-class GroupTest(MeshTest):
-    def run_groups(self, work, groups, workers=2, **options):
-        """Runs work(self, group, rank) in a process for each worker. Returns the results by group."""
-        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
-        self.addCleanup(folder.cleanup)
-        context = multiprocessing.get_context("fork")
-
-        def run(group, rank, pipe):
-            try:
-                torch.set_num_threads(1)
-                if workers > 1:
-                    store = f"file://{folder.name}/{group}"
-                    dist.init_process_group("gloo", store, rank=rank, world_size=workers)
-                pipe.send(work(group, rank))
-            except BaseException as error:  # the test shows it
-                pipe.send(error)
-
-        pipes = {}
-        for group in range(groups):
-            for rank in range(workers):
-                pipes[group, rank], end = context.Pipe()
-                process = context.Process(target=run, args=(group, rank, end))
-                process.start()
-                self.addCleanup(process.join)
-                end.close()
-        results = {place: pipe.recv() for place, pipe in pipes.items()}
-        errors = [result for result in results.values() if isinstance(result, BaseException)]
-        if errors:
-            raise errors[0]
-        return [[results[group, rank] for rank in range(workers)] for group in range(groups)]
-
+class GroupTest(GroupsTest):
     def test_groups_train_like_replicas_with_the_mean_gradient_of_each(self):
         def gradient(model, worker, step):
             numbers = torch.Generator().manual_seed(100 * worker + step)
@@ -124,6 +93,31 @@ class GroupTest(MeshTest):
         status = [seen[1] for seen in groups[0][1][1]]
         self.assertEqual(status, ["training"] * 3 + ["alone", "left"])
         self.assertEqual(groups[0][0][1][0][-1], groups[1][0][1][0][-1], "the initial weights")
+
+    def test_all_ranks_of_a_late_group_get_master_weights_and_schedule(self):
+        trains, is_done = multiprocessing.Event(), multiprocessing.Event()
+
+        def work(group, rank):
+            model = torch.nn.Linear(2, 2, bias=False).bfloat16()
+            master = torch.full((2, 2), 1 + 2**-12 if group == 0 else 5.0)
+            schedule = torch.optim.lr_scheduler.StepLR(torch.optim.SGD([master], 1), 1000)
+            options = dict(master_weights=lambda _: master, state={"schedule": schedule})
+            if group == 1:
+                trains.wait(60)
+                try:
+                    with self.mesh(model, "late", group=dist.group.WORLD, **options) as mesh:
+                        return master.unique().item(), schedule.last_epoch - mesh.steps
+                finally:
+                    is_done.set()
+            if rank == 0:
+                with self.mesh(model, "first", **options) as mesh:
+                    while not is_done.is_set():
+                        schedule.optimizer.step()
+                        schedule.step()
+                        mesh.step()
+                        trains.set()
+
+        self.assertEqual(self.run_groups(work, groups=2)[1], [(1 + 2**-12, 0)] * 2)
 
     def test_an_error_of_rank_0_reaches_all_ranks(self):
         def work(group, rank):

@@ -174,7 +174,8 @@ class ComingAndGoing(MeshTest):
         until = threading.Event()
         trainer = self.go_on(first, until)
         joined = self.mesh({"w": start()}, "late", **self.OPTIONS)
-        for slow, velocity in zip(joined._local._outer.slow, joined._local._outer.velocity):
+        outer = joined._training._local._outer
+        for slow, velocity in zip(outer.slow, outer.velocity):
             numpy.testing.assert_array_equal(slow, 7)
             numpy.testing.assert_array_equal(velocity, 0)
         rounds = [joined.step() for _ in range(20)]
@@ -201,15 +202,15 @@ class ComingAndGoing(MeshTest):
         stands = meshes[1]
         for _ in range(60):
             stands.step()
-        stands._local._outer.velocity[0][:] = 5
-        began, newest = time.monotonic(), meshes[0]._local._round
-        while time.monotonic() < began + 1.5 or meshes[0]._local._round < newest + 40:
+        stands._training._local._outer.velocity[0][:] = 5
+        began, newest = time.monotonic(), meshes[0]._training._round
+        while time.monotonic() < began + 1.5 or meshes[0]._training._round < newest + 40:
             time.sleep(0.01)  # the standstill
-        while not stands.step().rejoined:
+        while not (back := stands.step()).rejoined:
             pass
-        self.assertEqual(float(abs(stands._local._outer.velocity[0]).max()), 0)
-        rounds = [stands.step() for _ in range(10)]
-        self.assertEqual([r.segments > 0 for r in rounds], [False] * 9 + [True])
+        self.assertEqual(float(abs(stands._training._local._outer.velocity[0]).max()), 0)
+        rounds = [stands.step() for _ in range(5 if back.arrived else 10)]
+        self.assertEqual([r.segments > 0 for r in rounds], [False] * (len(rounds) - 1) + [True])
         until.set()
         stands.leave()
         trainer.join()
@@ -245,7 +246,6 @@ class Disagreeing(MeshTest):
 class Mistakes(MeshTest):
     def test_the_message_names_the_argument(self):
         cases = [
-            (dict(local_steps=30), "needs local_steps_from"),
             (dict(local_steps_from=30), "set local_steps, too"),
             (dict(local_steps=30, local_steps_from=0, mode="overlap"), "mode='lockstep'"),
             (dict(local_steps=30, local_steps_from=0, mode="async"), "mode='lockstep'"),

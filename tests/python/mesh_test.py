@@ -155,7 +155,7 @@ class Shared(unittest.TestCase):
         values = {"parts": [{"milestones": {10: 1, 20: 2}}, {"rate": 0.5}], "name": "x"}
         own = {"parts": [{"milestones": {5: 1}}, {"rate": 1.0}], "name": "y"}
         receiver = Counter(own)
-        State({"c": receiver}).load(State({"c": Counter(values)}).dump(0, 0))
+        State({"c": receiver}).load(State({"c": Counter(values)}).dump({}, False), 0, False)
         self.assertEqual(receiver.values, values)
 
 

@@ -1,4 +1,5 @@
 """A real daemon for the tests of the Python package, and replicas on threads."""
+import contextlib
 import os
 import pathlib
 import subprocess
@@ -60,6 +61,23 @@ class MeshTest(unittest.TestCase):
         options = {"run_id": self.id(), "socket_path": self.daemon.socket, **options}
         options.setdefault("start_timeout_ms", 60_000)
         return weightmesh.Mesh(model, replica_name=name, **options)
+
+    @contextlib.contextmanager
+    def meanwhile(self, step):
+        """Calls step() again and again on another thread."""
+        stop = threading.Event()
+
+        def run():
+            while not stop.is_set():
+                step()
+
+        thread = threading.Thread(target=run)
+        thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join()
 
     def train(self, models, work, **options):
         """Runs work(mesh, model) for each model on a thread of its own; returns the results."""

@@ -196,6 +196,7 @@ class Training(MeshTest):
             for _ in range(3):
                 optimizer.step()
                 schedule.step()
+            for _ in range(3):  # the scheduler counts epochs, so it stands still here
                 mesh.step()
             late = linear(9.0)
             late_optimizer, late_schedule = optimizer_of(late)

@@ -31,6 +31,12 @@ class ArrayWeights(Weights):
                 _check(tensor.name, array)
             addresses[k] = interface["data"][0]
 
+    def _zeros(self, count):
+        import numpy
+
+        zeros = numpy.zeros(count, numpy.float32)
+        return zeros, zeros.ctypes.data
+
     def _value(self, k):
         return self._arrays[self.tensors[k].name]
 

@@ -6,8 +6,10 @@ import torch
 from ._layout import is_dense
 
 
-def make_copy(tensor):
+def make_copy(tensor, master):
     """None if the tensor is float32 without gaps. Otherwise a copy with `load` and `store`."""
+    if master is not None:
+        return _Mastered(tensor, master)
     if tensor.dtype == torch.float32:
         return None if is_dense(tensor) else _Gathered(tensor)
     if tensor.dtype in (torch.bfloat16, torch.float16):
@@ -45,8 +47,11 @@ class _Rounded:
 
     def load(self):
         kept = self.copy - self.copy.to(self._tensor.dtype)  # what the last store has rounded off
-        kept = torch.nan_to_num(kept, nan=0.0, posinf=0.0, neginf=0.0)
-        torch.add(kept, self._tensor, out=self.copy)
+        # If the trainer has set a much smaller value, the old remainder is no rounding error of it.
+        limits = torch.finfo(self._tensor.dtype)
+        self.copy.copy_(self._tensor)
+        fits = kept.abs() <= (self.copy.abs() + limits.tiny) * limits.eps
+        self.copy += kept.masked_fill_(~fits, 0)
         return self.copy.data_ptr()
 
     def store(self):
@@ -67,7 +72,32 @@ class _Widened:
         return self.copy.data_ptr()
 
     def store(self):
-        self._tensor.add_(self.copy - self._before)
+        moved = self._tensor + (self.copy.double() - self._before)
+        # The values of other replicas may have replaced NaN.
+        self._tensor.copy_(torch.where(self._before.isfinite(), moved, self.copy.double()))
+
+
+class _Mastered:
+    """A tensor that the optimizer overwrites in each step, from a float32 copy of its own."""
+
+    def __init__(self, tensor, master):
+        if master.shape != tensor.shape or master.dtype != torch.float32:
+            raise ValueError(
+                f"master_weights gave {master.dtype} of shape {tuple(master.shape)} for a parameter of "
+                f"shape {tuple(tensor.shape)}; it must give float32 of the parameter's shape"
+            )
+        self._tensor = tensor.detach()
+        self._master = master.detach()
+        is_alike = master.device == tensor.device and master.stride() == tensor.stride()
+        self.copy = self._master if is_alike and is_dense(master) else _like(tensor)
+
+    def load(self):
+        self.copy.copy_(self._master)
+        return self.copy.data_ptr()
+
+    def store(self):
+        self._master.copy_(self.copy)
+        self._tensor.copy_(self.copy)
 
 
 def _like(tensor):

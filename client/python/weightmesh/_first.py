@@ -21,7 +21,6 @@ def take_first_weights(call, handle, weights, founder: int, seconds: float) -> t
     not OK, the replica has its own weights again. Raises RuntimeError if no weights arrived within
     `seconds`.
     """
-    described = weights.load()
     loaded = weights.all()
     own = [_copy(value) for value in loaded]
     if founder > 1:
@@ -35,7 +34,7 @@ def take_first_weights(call, handle, weights, founder: int, seconds: float) -> t
             status = call(
                 library().weightmesh_consensus,
                 handle,
-                described,
+                weights.loaded,
                 _EPSILON,
                 _ATTEMPT_MS,
                 ctypes.byref(agreement),

@@ -49,10 +49,10 @@ class Group:
         except BaseException as raised:  # Ctrl-C, too: the others wait
             error = raised
         self._told = float("inf")
-        self._send((True, result, _portable(error), news(), self._weights.changed))
+        self._send((True, result, portable(error), news(), self._weights.changed))
         if self._weights.changed:
             self._weights.changed = False
-            self._broadcast([value for _, value in self._weights.mixed()])
+            self._broadcast(self._weights.mixed())
         if error is not None:
             raise error
         return result
@@ -64,7 +64,7 @@ class Group:
             is_done, result, error, news, has_changed = self._send(None)
         learn(news)
         if has_changed:
-            self._broadcast([value for _, value in self._weights.mixed()])
+            self._broadcast(self._weights.mixed())
             self._weights.received()
         if error is not None:
             raise error
@@ -87,23 +87,26 @@ class Group:
         return box[0]
 
     def _broadcast(self, tensors):
-        whole = [value if value.is_contiguous() else value.contiguous() for value in tensors]
-        pending = [
-            dist.broadcast(value, self._source, self._group, async_op=True) for value in whole
-        ]
-        for work in pending:
-            work.wait()
-        if self.rank > 0:
-            for value, received in zip(tensors, whole):
-                if received is not value:
-                    value.copy_(received)
+        broadcast(tensors, self._group)
 
 
-def _portable(error):
-    """What the other ranks raise. An exception of rank 0 may hold what cannot be sent."""
+def broadcast(tensors, group):
+    """Gives all ranks of the group the values of its rank 0."""
+    source = dist.distributed_c10d.get_global_rank(group, 0)
+    whole = [value if value.is_contiguous() else value.contiguous() for value in tensors]
+    as_bytes = [value.view(-1).view(torch.uint8) for value in whole]  # older gloo has no bfloat16
+    for work in [dist.broadcast(value, source, group, async_op=True) for value in as_bytes]:
+        work.wait()
+    for value, received in zip(tensors, whole):
+        if received is not value:
+            value.copy_(received)
+
+
+def portable(error):
+    """What the other ranks raise. An exception may hold what cannot be sent."""
     if error is None:
         return None
     for kind in (ValueError, TypeError, InterruptedError, RuntimeError):
         if isinstance(error, kind):
             return kind(str(error))
-    return InterruptedError(f"rank 0 of the group was ended by {type(error).__name__}")
+    return InterruptedError(f"another rank of the group was ended by {type(error).__name__}")

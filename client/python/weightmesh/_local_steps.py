@@ -4,17 +4,17 @@ from __future__ import annotations
 import logging
 
 from . import _library
+from ._beginning import Beginning
 from ._outer_optimizer import OuterOptimizer
+from ._pace import Pace
 
 _log = logging.getLogger("weightmesh")
 
-_MODE_LOCKSTEP = 1
-_DEADLINE_MS = 5000  # the library's default
 # Between so few steps the replicas hardly part, and less momentum is better.
 _FEW_STEPS = 10
 
 
-def make_local_steps(steps, begin, momentum, rate, options):
+def make_local_steps(steps, begin, momentum, rate, mode, weights, common):
     """None if `steps` is None: then every step exchanges, without an outer optimizer."""
     if steps is None:
         for name, value in (
@@ -27,18 +27,12 @@ def make_local_steps(steps, begin, momentum, rate, options):
         return None
     if int(steps) != steps or steps < 1:
         raise ValueError(f"local_steps is {steps!r}; it must be a whole number, 1 or more")
-    if options.mode not in (0, _MODE_LOCKSTEP):
+    if mode not in (0, _library.LOCKSTEP):
         raise ValueError(
             "local_steps needs mode='lockstep': in the other modes an exchange returns before the "
             "weights of the others are there, so there is no average for the outer optimizer"
         )
-    if begin is None:
-        raise ValueError(
-            "local_steps needs local_steps_from, the step at which the learning rate's warm-up and "
-            "the steep first part of the loss are over. Until then every step exchanges, because "
-            "early local steps would spoil the model. Give 0 for a model that is already trained"
-        )
-    if int(begin) != begin or begin < 0:
+    if begin is not None and (int(begin) != begin or begin < 0):
         raise ValueError(f"local_steps_from is {begin!r}; it must be a whole number, 0 or more")
     momentum = (0.5 if steps <= _FEW_STEPS else 0.8) if momentum is None else float(momentum)
     rate = 0.7 if rate is None else float(rate)
@@ -46,102 +40,120 @@ def make_local_steps(steps, begin, momentum, rate, options):
         raise ValueError(f"outer_momentum is {momentum}; it must be at least 0 and less than 1")
     if not 0 < rate <= 2:
         raise ValueError(f"outer_rate is {rate}; it must be more than 0 and at most 2")
-    return LocalSteps(int(steps), int(begin), OuterOptimizer(momentum, rate), options)
+    beginning = Beginning(None if begin is None else int(begin))
+    return LocalSteps(int(steps), beginning, OuterOptimizer(momentum, rate), weights, common)
 
 
 class LocalSteps:
     """Says which steps exchange, and applies the outer optimizer to what an exchange brings.
 
     All replicas must meet at the exchanges. What they have in common is the number of the round, so
-    that alone decides: after the rounds before `begin` a replica takes one step, and after later
-    ones `steps`. So a replica that joins, comes back or has missed rounds needs to know nothing else.
+    that alone decides: the run does one step after each round before the beginning, and `steps`
+    after each later one. `common` is Replica.common.
     """
 
-    def __init__(self, steps: int, begin: int, outer: OuterOptimizer, options):
+    def __init__(self, steps: int, beginning: Beginning, outer: OuterOptimizer, weights, common):
+        self.beginning = beginning
+        self.has_begun = False
         self._steps = steps
-        self._begin = begin
         self._outer = outer
-        self._options = options
-        self._round = 0  # the last one
-        self._rounds_before = 0  # rounds before the training began
-        self._taken = 0  # steps since then
-        self._due = 1  # the next exchange is at this step
-        self._told_late = False
+        self._weights = weights
+        self._common = common
+        self._pace = Pace()
+        self._length = 1  # steps of the run from the last exchange to the next one
+        self._passed = 0  # how many of them are over
+        self._share = 1  # how many of them this replica has time for
+        self._taken = 0  # how many of them it has taken
+        self._told_slow = False
+        # The daemons compare the names of the tensors, so they refuse a replica with other settings.
+        weights.add_flags(
+            f"(local_steps={steps}, local_steps_from={beginning.step}, "
+            f"outer_momentum={outer.momentum:g}, outer_rate={outer.rate:g})",
+            Beginning.FLAGS + Pace.FLAGS,
+        )
+        weights.watch_checkpoints()
 
-    def label(self, tensors) -> None:
-        """Lets the daemons compare what must be equal on all replicas: they compare the names."""
-        shortest = min(tensors, key=lambda tensor: len(tensor.name))
-        shortest.name += (
-            f" (local_steps_from={self._begin}, outer_momentum={self._outer.momentum:g}, "
-            f"outer_rate={self._outer.rate:g})"
-        ).encode()
+    def count_step(self, steps_max: int) -> int:
+        """Counts a step of the trainer. Returns for how many steps of the run it stands: more than 1
+        on a slow replica, but at most `steps_max`."""
+        self._taken += 1
+        wanted = min(self._taken * self._length // self._share, self._length) - self._passed
+        steps = max(min(wanted, steps_max), 1)
+        self._passed += steps
+        if steps > 1 and not self._told_slow:
+            self._told_slow = True
+            _log.warning(
+                "this replica is slower than others, so it takes %d of %d local steps. mesh.steps and "
+                "the schedulers in `state` skip the rest; any other schedule must follow mesh.steps",
+                self._share,
+                self._length,
+            )
+        return steps
 
     def is_due(self) -> bool:
-        """Counts a step of the trainer. True if it must exchange."""
-        self._taken += 1
-        return self._taken >= self._due
+        return self._passed >= self._length
 
-    def entered(self, in_mesh: bool, first_round: int, rounds_before: int, weights) -> None:
-        """The replica has founded or joined the run, or is alone. It has the weights of the run."""
-        self._outer.forget()
-        self._rounds_before = rounds_before
-        self._round = first_round - 1 if first_round else self._options.start_round + rounds_before
-        self._wait_for_next(in_mesh)
-        if in_mesh and self._has_begun():
-            self._outer.begin(weights.averaged())
+    def steps_between(self, first: int, last: int) -> int:
+        """The steps that the run does from the end of round `first` to the end of round `last`."""
+        begin = self.beginning.round
+        long_rounds = 0 if begin is None else max(last - max(begin, first), 0)
+        return last - first + (self._steps - 1) * long_rounds
 
-    def exchanged(self, in_mesh: bool, result, weights) -> None:
-        """To be called after an exchange, before the weights are stored."""
-        # A round without a number is one that this replica had to skip.
-        self._round = result.round or self._round + 1
-        self._wait_for_next(in_mesh)
-        if not in_mesh or result.rejoined or not result.segments:
+    def before_exchange(self, round: int) -> None:
+        flags = self.beginning.flags()
+        if self.has_begun:
+            self._weights.wait()
+            self._pace.stop(self._taken)
+            flags += [Beginning.FLAGS + flag for flag in self._pace.flags(round)]
+        self._weights.raise_flags(flags)
+        self._heed_checkpoint()
+
+    def hear(self, round: int) -> None:
+        """Reads what the other replicas have told in this round."""
+        flags = self._weights.raised_flags()
+        self.beginning.hear([flag for flag in flags if flag < Beginning.FLAGS], round)
+        self.beginning.round = self._common(self.beginning.round)
+        self._pace.hear([flag - Beginning.FLAGS for flag in flags if flag >= Beginning.FLAGS], round)
+
+    def after_exchange(self, result, round: int, is_early: bool) -> None:
+        """`is_early`: the others are still taking their steps before this round, so the replica
+        meets them at the next one."""
+        self._plan(result.in_mesh, round, 2 if is_early else 1)
+        if not result.in_mesh or result.rejoined or not result.segments:
             self._outer.forget()  # there was no average
-        if not in_mesh or not self._has_begun():
-            return
-        if result.rejoined:
-            # It came back while the others began their steps for this round. It has exchanged
-            # already, so it meets them at the round after this one.
-            self._due *= 2
-        if result.rejoined or result.segments:
-            self._outer.step(weights.averaged())
-        if result.pulls[_library.LATE] and not result.rejoined:
-            self._tell_late(result)
+        if self.has_begun and (result.rejoined or result.segments):
+            self._outer.step(self._weights.averaged())
+        self._pace.start()
 
-    def before_consensus(self, weights) -> None:
+    def before_consensus(self) -> None:
         """The replicas agree on the outer optimizer's weights. It is linear, so it may come before
         the average as well as after it."""
+        self._weights.raise_flags(self.beginning.flags())
+        self._heed_checkpoint()
         if self._taken and self._outer.slow is not None:
-            self._outer.step(weights.averaged())
+            self._outer.step(self._weights.averaged())
 
-    def after_consensus(self, in_mesh: bool, agreement, weights) -> None:
-        self._round = agreement.last_round or self._round
-        self._wait_for_next(in_mesh)
-        if not in_mesh or agreement.rejoined:
+    def go_on_from(self, result, round: int) -> None:
+        """The replica has the weights of the run, by its entry or by a consensus, or it is alone."""
+        self._plan(result.in_mesh, round, 1)
+        if not result.in_mesh or result.rejoined:
             self._outer.forget()
         if self._outer.slow is not None:
-            self._outer.take(weights.averaged())
-        elif in_mesh and self._has_begun():
-            self._outer.begin(weights.averaged())
+            self._outer.take(self._weights.averaged())
+        elif self.has_begun:
+            self._outer.begin(self._weights.averaged())
+        self._pace.start()
 
-    def _has_begun(self) -> bool:
-        return self._round - self._rounds_before >= self._begin
+    def _heed_checkpoint(self) -> None:
+        """The outer optimizer would take the jump to a checkpoint for progress, and continue it."""
+        if self._weights.has_loaded_checkpoint():
+            self._outer.forget()
 
-    def _wait_for_next(self, in_mesh: bool) -> None:
+    def _plan(self, in_mesh: bool, round: int, rounds: int) -> None:
         """A replica that is alone looks for its run at every step, which costs next to nothing."""
-        self._taken = 0
-        self._due = self._steps if in_mesh and self._has_begun() else 1
-
-    def _tell_late(self, result) -> None:
-        if self._told_late:
-            return
-        self._told_late = True
-        _log.warning(
-            "in round %d, %d of %d parts of the model came too late: others reached the exchange, or "
-            "their weights arrived, more than round_deadline_ms=%d after this replica was there. Give "
-            "all replicas a longer round_deadline_ms, and slower machines fewer local_steps",
-            result.round,
-            result.pulls[_library.LATE],
-            result.segments,
-            self._options.round_deadline_ms or _DEADLINE_MS,
-        )
+        plan = self.beginning.round, self._pace.share_of(self._steps)
+        self.beginning.round, share = self._common(plan)
+        self.has_begun = in_mesh and self.beginning.is_over(round)
+        self._taken = self._passed = 0
+        self._length = rounds * self._steps if self.has_begun else 1
+        self._share = rounds * share if self.has_begun else 1

@@ -1,40 +1,17 @@
 """Mesh: the replica of a model in a run."""
 from __future__ import annotations
 
-import ctypes
-import logging
-import os
-import time
-import weakref
 import zlib
-from typing import Mapping, NamedTuple
+from typing import Callable, Iterator, Mapping, NamedTuple
 
-from . import _library
 from ._arrays import ArrayWeights
-from ._first import take_first_weights
-from ._library import library
 from ._local_steps import make_local_steps
 from ._options import make_options
+from ._replica import Replica
 from ._state import State
+from ._symptoms import Symptoms
+from ._training import Training
 from ._waiting import Waiting
-
-_log = logging.getLogger("weightmesh")
-
-# A replica that is alone tries to join its run this often, and waits this long for the weights.
-_RETRY_SECONDS = 60
-_RETRY_TIMEOUT_MS = 30_000
-# The replica has taken part in rounds, even if they brought nothing.
-_IN_MESH = (_library.OK, _library.NO_CONSENSUS, _library.INTERRUPTED)
-
-# A trainer may start a little before its daemon.
-_DAEMON_SECONDS = 60
-_DAEMON_PAUSE_SECONDS = 1
-
-# The default of start_timeout_ms.
-_START_SECONDS = 600
-
-# By wire format: the square of the relative error of a rounded weight, in the mean.
-_ROUNDING = {2: 2**-18}  # bf16
 
 # The values of weightmesh_options.allow_different_init.
 _INIT = {"equal": 0, "own": 1, "first": 2}
@@ -62,7 +39,7 @@ class Mesh:
 
     Args:
       model: a torch.nn.Module, or a mapping from names to float32 NumPy arrays. The mesh changes it
-        in place.
+        in place. If it is sharded by FSDP2, all of its ranks make the Mesh, and are one replica.
       run_id: names the training job; no other job may use it. Default: WEIGHTMESH_RUN_ID, or the
         job's name from Slurm or torchrun.
       replica_name: unique in the run. Default: the host's name and LOCAL_RANK.
@@ -73,15 +50,20 @@ class Mesh:
         seed or file, which is checked. "own": each replica keeps its own.
       state: a mapping from names to objects with `state_dict` and `load_state_dict`, such as a
         learning rate scheduler. A replica that comes later gets their state, too.
+      start_step: the step of the checkpoint from which a run resumes. Load the model and `state`
+        first, then make the Mesh.
+      master_weights: for an optimizer that keeps float32 copies of half-precision parameters: a
+        function that returns the copy of a parameter, or None while it has none.
       group: a torch.distributed.ProcessGroup whose ranks are one replica, such as the processes of
         DistributedDataParallel inside a node. Rank 0 exchanges, and all ranks get its weights, equal
         bit for bit. All of them make the Mesh, and call `step` and `consensus`.
       frozen: also mix parameters that do not require gradients. By default they must be equal on all
         replicas, which is checked at the start.
       local_steps: exchange only after so many steps, for slow networks. 30 is good, with mode lockstep.
-        An outer optimizer makes up for the rarer exchanges. A slower machine may have a smaller number.
-      local_steps_from: until this step every step exchanges. Choose the end of the learning rate's
-        warm-up and of the steep first part of the loss, and 0 for a trained model.
+        An outer optimizer makes up for the rarer exchanges. See `until` for slower machines.
+      local_steps_from: until this step every step exchanges. Give 0 for a trained model. By default
+        local steps begin when the loss that `step` gets has left its steep part, and no scheduler in
+        `state` warms up. Without a loss they begin soon after step 1000.
       outer_momentum, outer_rate: of the outer optimizer. Default: 0.8 and 0.7; for local_steps up to
         10, 0.5 and 0.7.
       options: any other field of weightmesh_options in weightmesh.h by its name, such as
@@ -112,6 +94,8 @@ class Mesh:
         replicas_min: int = 1,
         init: str = "first",
         state: Mapping | None = None,
+        start_step: int = 0,
+        master_weights: Callable | None = None,
         group=None,
         frozen: bool = False,
         local_steps: int | None = None,
@@ -120,134 +104,107 @@ class Mesh:
         outer_rate: float | None = None,
         **options,
     ):
+        if int(start_step) != start_step or start_step < 0:
+            raise ValueError(f"start_step is {start_step!r}; it must be a whole number, 0 or more")
         self.status = "new"
-        self.steps = 0
         self.run_id = ""
         self.replica_name = ""
-        self._weights = _read_weights(model, frozen, group is not None)
+        self._steps = int(start_step)
+        self._stop = 0  # of the loop over `until`; 0: the trainer counts its steps itself
+        self._replicas = 0
+        self._weights = _read_weights(model, frozen, group, master_weights)
+        self._untraced_step = self._weights.untraced(Mesh._step)
         self._state = State(state)
-        self._received_state = None  # what `state` got from another replica
-        self._shares_state = True
-        self._rounds_before = 0  # rounds of the run before its training began
         self._waiting = Waiting()
-        self._handle = None
-        self._close = lambda: None
-        self._retry_at = float("inf")  # when to look for a daemon; only while alone
+        self._replica = self._training = None  # in a group only rank 0 has them
         self._group = None
-        if group is not None:
+        rank = self._weights.shard or 0
+        if group is not None and self._weights.shard is None:
             from ._group import Group
 
             self._group = Group(group, self._weights)
             self._group.equalize()
             self._waiting.each_second = self._group.show_life
+            rank = self._group.rank
         options.update(run_id=run_id, replica_name=replica_name, replicas_min=replicas_min)
         local = local_steps, local_steps_from, outer_momentum, outer_rate
         self._together(lambda: self._start(init, local, options))
-        rank = 0 if self._group is None else self._group.rank
         self.seed = zlib.crc32(f"{self.run_id} {self.replica_name} {rank} {self.steps}".encode())
 
-    def _start(self, init, local_steps, options):
+    def _start(self, init, local_steps, given):
         if init not in _INIT:
             raise ValueError(f"init is {init!r}; it may be {' or '.join(_INIT)}")
-        options.setdefault("allow_different_init", _INIT[init])
-        self._options = make_options(options, self._weights.memory, self._waiting.callback)
-        self._local = make_local_steps(*local_steps, self._options)
-        in_lockstep = self._options.mode in (0, 1)
-        self._exchange = library().weightmesh_exchange if in_lockstep else library().weightmesh_step
-        self.run_id = self._options.run_id.decode()
-        self.replica_name = self._options.replica_name.decode()
-        self._settle(self._enter_with_daemon())
+        given.setdefault("allow_different_init", _INIT[init])
+        options = make_options(given, self._weights.memory, self._waiting.callback)
+        if self._weights.shard is None:
+            self._replica = Replica(options, self._weights, self._waiting)
+        else:
+            from ._shards import ShardedReplica
 
-    def step(self) -> Round:
+            self._replica = ShardedReplica(options, self._weights, self._waiting)
+        self.run_id = options.run_id.decode()
+        self.replica_name = options.replica_name.decode()
+        local = make_local_steps(*local_steps, options.mode, self._weights, self._replica.common)
+        self._training = Training(self._replica, self._weights, self._state, local, Symptoms(options))
+        self._training.enter(self._steps)
+
+    @property
+    def steps(self) -> int:
+        return self._steps
+
+    def step(self, loss=None) -> Round:
         """Call it after each optimizer step: publishes the weights, and mixes those that arrived.
 
-        With local_steps most calls do nothing, and return Round 0.
+        With local_steps most calls do nothing, and return Round 0. `loss` is the step's training
+        loss, a number or a tensor with one element. It tells when local steps can begin.
 
         Raises ValueError if the model has changed so that it does not fit the run any more.
         """
-        return self._together(self._step)
+        return self._untraced_step(self, loss)
 
-    def _step(self) -> Round:
-        if time.monotonic() >= self._retry_at:
-            self._join_again()
-        if self._local and not self._local.is_due():
-            self.steps += 1
-            return Round(0, 0, 0, False, 0.0)
-        weights = self._weights.load()
-        result = _library.Round()
-        status = self._call(self._exchange, self._handle, weights, ctypes.byref(result))
-        if self._local:
-            self._local.exchanged(status in _IN_MESH, result, self._weights)
-        self._weights.store()
-        self.steps += 1
-        self._settle(status)
-        if result.blob:
-            self._receive_state(result)
-        if self._shares_state and status == _library.OK:
-            self._share_state()
-        return Round(
-            result.round,
-            result.segments,
-            result.pulls[_library.ARRIVED],
-            bool(result.rejoined),
-            result.wait_seconds,
-        )
+    def _step(self, loss) -> Round:
+        self._state.watch()
+        done = self._together(lambda: self._training.step(loss, self._stop - self._steps))
+        return Round(done.round, done.segments, done.arrived, done.rejoined, done.wait_seconds)
+
+    def until(self, stop: int) -> Iterator[int]:
+        """Yields `steps` until the run has done `stop` steps: `for step in mesh.until(10_000)`.
+
+        All replicas end such a loop together, also those that came late. With local_steps a slower
+        replica skips some numbers, so the others need not wait for it. The schedulers in `state`
+        skip with it. Only `step` moves the count on.
+        """
+        try:
+            while self._steps < stop:
+                self._stop = stop
+                yield self._steps
+        finally:
+            self._stop = 0
 
     def consensus(self, epsilon: float | None = None, timeout: float = 60.0) -> bool:
         """Makes the weights of all replicas equal: call it on each of them before saving the model.
 
         Equal means that the mean squared distance to the average model is at most `epsilon`. By
         default that is 1e-6, or what the rounding of `wire` leaves, if that is more. Returns
-        False if the replicas did not agree within `timeout` seconds, or if there are no others.
+        False if the replicas did not agree within `timeout` seconds, or if this one is "alone".
         """
-        return self._together(lambda: self._agree(epsilon, timeout))
-
-    def _agree(self, epsilon, timeout) -> bool:
-        weights = self._weights.load()
-        if epsilon is None:
-            epsilon = 1e-6
-            if self._options.wire in _ROUNDING:
-                squares = sum(float((value**2).sum()) for value in self._weights.all())
-                epsilon = max(epsilon, _ROUNDING[self._options.wire] * squares)
-        agreement = _library.Agreement()
-        if self._local:
-            self._local.before_consensus(self._weights)
-        status = self._call(
-            library().weightmesh_consensus,
-            self._handle,
-            weights,
-            epsilon,
-            int(timeout * 1000),
-            ctypes.byref(agreement),
-        )
-        if self._local:
-            self._local.after_consensus(status in _IN_MESH, agreement, self._weights)
-        self._weights.store()
-        if status == _library.NO_CONSENSUS:
-            _log.warning("no consensus: %s", _library.message(self._handle))
-        else:
-            self._settle(status)
-        return status == _library.OK
+        return self._together(lambda: self._training.agree(epsilon, timeout))
 
     def report(self, name: str, value: float) -> None:
-        """Shows a number, such as the loss, in `weightmeshctl stats`. In a group rank 0's counts."""
-        if self._group is not None and self._group.rank > 0:
-            return
-        status = library().weightmesh_report(self._handle, name.encode(), value)
-        if status == _library.INVALID:
-            raise ValueError(_library.message(self._handle))
+        """Shows a number in `weightmeshctl stats`. In a group rank 0's counts. The name "loss" also
+        serves as the argument of `step` does."""
+        if self._training is not None:
+            self._training.report(name, value)
 
     def replicas(self) -> int:
         """The number of replicas in the run, this one included; 0 while it trains alone."""
-        if self._group is not None and self._group.rank > 0:
-            return self._replicas
-        totals = _library.Totals()
-        library().weightmesh_stats(self._handle, ctypes.byref(totals))
-        return totals.replicas
+        return self._replica.replicas() if self._group is None else self._replicas
 
     def leave(self) -> None:
         """Leaves the run in order, so that no other replica loses a part. The model stays as it is."""
-        self._close()
+        if self._replica is not None:
+            self._replica.leave()
+        self._weights.release()
         self.status = "left"
         self._replicas = 0
 
@@ -257,179 +214,46 @@ class Mesh:
     def __exit__(self, *unused) -> None:
         self.leave()
 
-    # --- a group ---
-
     def _together(self, act):
         """Returns act(). In a group only rank 0 acts, and all ranks get the result and its weights."""
-        if self._group is None:
-            return act()
-        if self._group.rank == 0:
-            return self._group.lead(act, self._tell)
-        return self._group.follow(self._learn)
+        if self.status == "left":
+            raise ValueError("the replica has left its run: make a new Mesh")
+        if self._group is not None and self._group.rank > 0:
+            return self._group.follow(self._learn)
+        try:
+            return act() if self._group is None else self._group.lead(act, self._tell)
+        finally:
+            if self._training is not None:
+                self.status, self._steps = self._replica.status, self._training.steps
+            self._state.changes.clear()
 
     def _tell(self):
-        state, self._received_state = self._received_state, None
-        replicas = self.replicas() if self._handle else 0
-        return self.status, self.steps, self.run_id, self.replica_name, replicas, state
+        if self._training is None:  # an argument was wrong
+            return None
+        self._replicas = self._replica.replicas()
+        progress = self._replica.status, self._training.steps, self._replicas
+        return progress, self.run_id, self.replica_name, self._state.changes
 
     def _learn(self, news):
-        self.status, self.steps, self.run_id, self.replica_name, self._replicas, state = news
-        if state is not None:
-            self._state.load(state)
-
-    # --- the daemon ---
-
-    def _enter(self, function) -> int:
-        """Attaches or joins by `function`. If that fails, an earlier handle stays as it is."""
-        joined = _library.Joined()
-        handle = ctypes.c_void_p()
-        try:
-            status = self._call(
-                function,
-                ctypes.byref(self._options),
-                self._describe(),
-                self._weights.load(),
-                ctypes.byref(joined),
-                ctypes.byref(handle),
-            )
-        except BaseException:  # Ctrl-C
-            library().weightmesh_detach(handle)
-            raise
-        if status not in (_library.OK, _library.ALONE) or (status and self._handle):
-            why = _library.message(handle)
-            library().weightmesh_detach(handle)
-            self._raise(status, why)
-        self._close()
-        self._handle = handle
-        # Runs at the end of the program, too. The callback in `_waiting` must live as long as the handle.
-        self._close = weakref.finalize(self, _leave, handle, os.getpid(), self._waiting)
-        if joined.blob:
-            self._receive_state(joined)
-        if joined.founder and joined.replicas > 1:
-            status = self._take_first_weights(joined.founder)
-        if self._local:
-            in_mesh = status == _library.OK
-            self._local.entered(in_mesh, joined.round, self._rounds_before, self._weights)
-        self._weights.store()
-        if joined.round:
-            _log.warning(
-                "%s joins run %s, which has %d replicas, and takes over their weights",
-                self.replica_name,
-                self.run_id,
-                joined.replicas,
-            )
-        return status
-
-    def _enter_with_daemon(self) -> int:
-        """Founds or joins the run. The daemon may come up a little later. If the run needs several
-        replicas, this one waits for it, because the others cannot start without this one."""
-        status = self._enter(library().weightmesh_enter)
-        if status != _library.ALONE or self._options.replicas_min <= 1:
-            return status
-        _log.warning("%s; trying for %d s", _library.message(self._handle), _DAEMON_SECONDS)
-        end = time.monotonic() + _DAEMON_SECONDS
-        while status == _library.ALONE and time.monotonic() < end:
-            time.sleep(_DAEMON_PAUSE_SECONDS)
-            self._waiting.each_second()
-            self._close()
-            self._handle = None
-            status = self._enter(library().weightmesh_enter)
-        return status
-
-    def _receive_state(self, result):
-        self._received_state = ctypes.string_at(result.blob, result.blob_bytes)
-        self.steps, self._rounds_before = self._state.load(self._received_state)
-
-    def _describe(self):
-        tensors = self._weights.describe()
-        if self._local:
-            self._local.label(tensors)
-        return tensors
-
-    def _take_first_weights(self, founder):
-        seconds = self._options.start_timeout_ms / 1000 or _START_SECONDS
-        try:
-            status, last_round = take_first_weights(
-                self._call, self._handle, self._weights, founder, seconds
-            )
-        except BaseException:  # Ctrl-C as well
-            self._close()
-            raise
-        self._rounds_before = max(last_round - self._options.start_round, 0)
-        self._share_state()
-        return status
-
-    def _join_again(self):
-        """While the replica is alone, its daemon may have come up, or have been replaced."""
-        began = time.monotonic()
-        timeout, self._options.start_timeout_ms = self._options.start_timeout_ms, _RETRY_TIMEOUT_MS
-        try:
-            self._enter(library().weightmesh_join)
-        except (RuntimeError, InterruptedError) as error:
-            _log.info("still alone: %s", error)
-        finally:
-            self._options.start_timeout_ms = timeout
-        # If looking takes long, it must not slow the training down.
-        ended = time.monotonic()
-        self._retry_at = ended + max(_RETRY_SECONDS, 10 * (ended - began))
-
-    def _call(self, function, *arguments):
-        with self._waiting:
-            return function(*arguments)
-
-    def _settle(self, status):
-        """Notes what a call says of the mesh, and tells the user when that changes."""
-        if status in (_library.OK, _library.INTERRUPTED):
-            now = "training"
-        elif status == _library.ALONE:
-            now = "alone" if self.status != "drained" else "drained"
-        elif status == _library.DRAINED:
-            now = "drained"
-        else:
-            self._raise(status, _library.message(self._handle))
-        if now == self.status:
-            return
-        self._retry_at = float("inf") if now == "training" else time.monotonic() + _RETRY_SECONDS
-        if now != "training":
-            _log.warning("%s: %s", now, _library.message(self._handle))
-        elif self.status != "new":
-            _log.warning("%s trains with the others again", self.replica_name)
-        self.status = now
-
-    def _raise(self, status, why):
-        if status == _library.INVALID:
-            raise ValueError(why)
-        if status == _library.INTERRUPTED:
-            raise InterruptedError("a signal ended the wait for the run")
-        raise RuntimeError(why)
-
-    def _share_state(self):
-        try:
-            state = self._state.dump(self.steps, self._rounds_before)
-        except (TypeError, ValueError) as error:
-            self._shares_state = False
-            _log.warning("replicas that join from now on get old state: %s", error)
-            return
-        library().weightmesh_set_blob(self._handle, state, len(state))
+        if news is not None:
+            (self.status, self._steps, self._replicas), self.run_id, self.replica_name, changes = news
+            self._state.repeat(changes)
 
 
-def _read_weights(model, frozen, in_group):
+def _read_weights(model, frozen, group, master_weights):
     if isinstance(model, Mapping):
+        if master_weights is not None:
+            raise TypeError("master_weights is for a torch.nn.Module, not for NumPy arrays")
         return ArrayWeights(model)
     if hasattr(model, "named_parameters"):
-        from ._module import ModuleWeights  # needs PyTorch
+        from ._module import ModuleWeights, unwrap  # these need PyTorch
+        from ._sharded_module import ShardWeights, is_sharded
 
-        return ModuleWeights(model, frozen, in_group)
+        module = unwrap(model, group is not None)
+        if is_sharded(module):
+            return ShardWeights(module, frozen, master_weights, group)
+        return ModuleWeights(module, frozen, master_weights)
     raise TypeError(
         f"the model is a {type(model).__name__}; Mesh takes a torch.nn.Module, or a mapping from "
         "names to NumPy arrays"
     )
-
-
-def _leave(handle, process, waiting):
-    """Ends a handle. A fork of the process must not: the replica is its parent's."""
-    if os.getpid() != process:
-        return
-    with waiting:
-        library().weightmesh_leave(handle)
-    library().weightmesh_detach(handle)

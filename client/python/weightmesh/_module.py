@@ -2,12 +2,14 @@
 from __future__ import annotations
 
 import logging
+import operator
 
 import torch
 
 from . import _library
 from ._copies import make_copy
 from ._layout import memory_order
+from ._undoing import Undoing
 from ._weights import Tensor, Weights
 
 _log = logging.getLogger("weightmesh")
@@ -24,8 +26,14 @@ class ModuleWeights(Weights):
     are mixed as such; other buffers stay local, and a warning says so if one of them changes.
     """
 
-    def __init__(self, module: torch.nn.Module, frozen: bool, in_group: bool):
-        self._module = _unwrap(module, in_group)
+    def __init__(self, module: torch.nn.Module, frozen: bool, master_weights):
+        if master_weights is not None and not callable(master_weights):
+            raise TypeError("master_weights must be a function from a parameter to its float32 copy")
+        self._module = module
+        self._find_master = master_weights
+        self._undoing = Undoing()
+        self._checkpoints = _Checkpoints()
+        self._hooks = []
         self.changed = False  # since a group has given the values to all of its ranks
         self._includes_frozen = frozen
         self._nothing = None
@@ -50,24 +58,45 @@ class ModuleWeights(Weights):
             for name, value in buffers.items()
             if name.rpartition(".")[2] in _STATISTICS and value is not None
         }
-        self._names = [*mixed, *self._statistics]
-        self._values = [*mixed.values(), *self._statistics.values()]
+        own = self._select({**mixed, **self._statistics})
+        self._names = list(own)
+        self._owners = list(own.values())  # as the module holds them
+        self._values = [self._local_part(value) for value in self._owners]
         # What _has_changed compares: the sizes of the dictionaries of all submodules, and their values.
-        self._sizes = []
-        self._members = []
+        self._dictionaries = []
+        members = []
         self._local = {}  # buffers that each replica keeps, with their versions
         for path, module in self._module.named_modules():
-            for members in (module._parameters, module._modules):
-                self._sizes.append((members, len(members)))
-            self._members += [(module._parameters, *item) for item in module._parameters.items()]
+            for dictionary in (module._parameters, module._modules):
+                self._dictionaries.append(dictionary)
+                members += [(dictionary, *item) for item in dictionary.items()]
             for name, value in module._buffers.items():
                 if name in _STATISTICS:
-                    self._members.append((module._buffers, name, value))
+                    members.append((module._buffers, name, value))
                 elif value is not None and value.is_floating_point():
                     self._local[f"{path}.{name}"] = module._buffers, name, value, value._version
+        self._sizes = list(map(len, self._dictionaries))
+        self._members = list(zip(*members))
         self._places = None
         self._marks = []
         self._copies = {}
+
+    def _select(self, tensors):
+        """Those of the named tensors that this process exchanges."""
+        return tensors
+
+    def _local_part(self, tensor):
+        """The part of the tensor that this process holds."""
+        return tensor
+
+    def _masters(self, parameters):
+        """For each of them the optimizer's float32 copy, or None."""
+        masters = [None] * len(parameters)
+        for k, value in enumerate(parameters):
+            if self._find_master is not None and value.requires_grad:
+                master = self._find_master(value)
+                masters[k] = None if master is None or master is value else self._local_part(master)
+        return masters
 
     def _describe(self):
         tensors = []
@@ -79,28 +108,33 @@ class ModuleWeights(Weights):
         if self._frozen:
             # All replicas need the same frozen parameters. A name that holds their digest lets the
             # daemon compare them.
-            tensors.append(Tensor(f"frozen parameters, digest {_digest(self._frozen)}", ()))
+            digest = _digest({name: self._local_part(value) for name, value in self._frozen.items()})
+            tensors.append(Tensor(f"frozen parameters, digest {digest}", ()))
         return tensors
 
     def _has_changed(self):
         """Whether parameters, buffers or submodules were added, removed or replaced."""
-        for members, size in self._sizes:
-            if len(members) != size:
-                return True
-        for members, name, value in self._members:
-            if members.get(name) is not value:
-                return True
-        return False
+        if list(map(len, self._dictionaries)) != self._sizes:
+            return True
+        dictionaries, names, values = self._members
+        try:
+            return any(map(operator.is_not, map(operator.getitem, dictionaries, names), values))
+        except KeyError:
+            return True
 
     def _read_again(self):
         self._read()
         described = self._describe()
         if described != self.tensors:
+            self._sizes = None  # the next call must fail, too
             odd = {tensor.name for tensor in described} ^ {tensor.name for tensor in self.tensors}
             names = ", ".join(sorted(odd)[:3]) or "the shape of a parameter"
             raise ValueError(f"the model has changed since the Mesh was made ({names}): {_NEW_MESH}")
 
     # --- each step ---
+
+    def untraced(self, function):
+        return torch.compiler.disable(function) if hasattr(torch, "compiler") else function
 
     def _fill(self, addresses):
         if self._has_changed():
@@ -114,15 +148,20 @@ class ModuleWeights(Weights):
                 )
         # Every training step pays for this, so it is one pass that compares lists.
         places = [value.data_ptr() for value in self._values], [v.stride() for v in self._values]
+        if self._find_master is not None:
+            places += ([m is not None and m.data_ptr() for m in self._masters(self._owners)],)
         if places != self._places:
             self._copies = {}
+            masters = self._masters(self._owners)
             for k, value in enumerate(self._values):
-                self._place(k, value)
+                self._place(k, value, masters[k])
+            self._undoing.watch([v for v, master in zip(self._values, masters) if master is None])
             addresses[: len(places[0])] = places[0]
             self._places = places
             self._marks = [value.detach().unsqueeze(0)[:0] for value in self._values]
         for k, copy in self._copies.items():
             addresses[k] = copy.load()
+        self._undoing.before_mix()
         if self._frozen:
             addresses[len(self._values)] = self._zero().data_ptr()
         if self.memory != _library.CUDA:
@@ -134,7 +173,7 @@ class ModuleWeights(Weights):
             return None
         return self._copies[k].copy if k in self._copies else self._values[k].detach()
 
-    def _place(self, k, value):
+    def _place(self, k, value, master):
         """Decides whether the library can work on the tensor itself, or needs a copy of it."""
         if value.device != self._device:
             raise ValueError(
@@ -147,15 +186,38 @@ class ModuleWeights(Weights):
                 f"{self._names[k]} has another shape or order of memory than when the Mesh was made: "
                 + _NEW_MESH
             )
-        copy = make_copy(value)
+        copy = make_copy(value, master)
         if copy is not None:
             self._copies[k] = copy
 
     def _zero(self):
         """The value behind the digest of the frozen parameters: nothing that could be mixed."""
         if self._nothing is None:
-            self._nothing = torch.zeros(1, device=self._device)
+            self._nothing = self._zeros(1)[0]
         return self._nothing
+
+    # --- for local steps ---
+
+    def _zeros(self, count):
+        zeros = torch.zeros(count, dtype=torch.float32, device=self._device)
+        return zeros, zeros.data_ptr()
+
+    def wait(self):
+        if self.memory == _library.CUDA:
+            torch.cuda.current_stream(self._device).synchronize()
+
+    def watch_checkpoints(self):
+        for module in self._module.modules():
+            if module._parameters:
+                self._hooks.append(module.register_load_state_dict_post_hook(self._checkpoints))
+
+    def has_loaded_checkpoint(self):
+        was_loaded, self._checkpoints.was_loaded = self._checkpoints.was_loaded, False
+        return was_loaded
+
+    def release(self):
+        while self._hooks:
+            self._hooks.pop().remove()
 
     # --- for a group ---
 
@@ -165,10 +227,11 @@ class ModuleWeights(Weights):
         return [(name, value.detach()) for name, value in named]
 
     def mixed(self):
-        """The names and values of what the mesh changes."""
+        """The tensors that the mesh changes."""
         if self._has_changed():
             self._read_again()
-        return [(name, value.detach()) for name, value in zip(self._names, self._values)]
+        values = [*self._values, *self._masters(self._owners)]
+        return [value.detach() for value in values if value is not None]
 
     def received(self):
         """Called when the values have come from another rank."""
@@ -178,6 +241,7 @@ class ModuleWeights(Weights):
         self.changed = True
         for copy in self._copies.values():
             copy.store()
+        self._undoing.after_mix()
         _tell_autograd(self._marks)
         for path, (buffers, name, value, version) in list(self._local.items()):
             if buffers.get(name) is not value or value._version != version:
@@ -189,7 +253,16 @@ class ModuleWeights(Weights):
                 )
 
 
-def _unwrap(module, in_group):
+class _Checkpoints:
+    """A hook of load_state_dict. It refers to nothing, so the model can still be copied."""
+
+    was_loaded = False
+
+    def __call__(self, *unused):
+        self.was_loaded = True
+
+
+def unwrap(module, in_group):
     """The user's own module, without wrappers, which rename the parameters."""
     if isinstance(module, torch.nn.parallel.DistributedDataParallel):
         if not in_group:
@@ -197,15 +270,9 @@ def _unwrap(module, in_group):
                 "the model is wrapped in DistributedDataParallel, so its ranks are one replica: give "
                 "Mesh their process group (group=torch.distributed.group.WORLD), or the plain module"
             )
-        return _unwrap(module.module, in_group)
+        return unwrap(module.module, in_group)
     if hasattr(module, "_orig_mod"):  # torch.compile
-        return _unwrap(module._orig_mod, in_group)
-    sharded = [type(part).__name__ == "FullyShardedDataParallel" for part in module.modules()]
-    if any(sharded) or any(hasattr(value, "placements") for value in module.parameters()):
-        raise TypeError(
-            "the parameters are sharded (FSDP, DTensor), and a Mesh needs whole ones: use "
-            "DistributedDataParallel inside the node, and give Mesh its process group (group=)"
-        )
+        return unwrap(module._orig_mod, in_group)
     return module
 
 

@@ -2,16 +2,18 @@
 from __future__ import annotations
 
 import json
+import logging
 from typing import Mapping
 
 from . import _library
+from ._encoding import decode, encode
+from ._schedules import Schedule, apply_learning_rate
+
+_log = logging.getLogger("weightmesh")
 
 
 class State:
-    """Turns objects with `state_dict` and `load_state_dict` into the bytes that joiners receive.
-
-    The bytes are JSON: they come from other machines, and must not be able to run code.
-    """
+    """Turns objects with `state_dict` and `load_state_dict` into the bytes that joiners receive."""
 
     def __init__(self, parts: Mapping | None):
         self._parts = dict(parts or {})
@@ -21,71 +23,76 @@ class State:
                     f"state[{name!r}] is a {type(part).__name__}; it needs the methods state_dict and "
                     "load_state_dict, as a learning rate scheduler has them"
                 )
-        self.dump(0, 0)
+        self._schedules = {k: Schedule(part) for k, part in self._parts.items() if Schedule.fits(part)}
+        self._unfit = set()  # the names of parts that could not be sent
+        self.changes = []  # the calls of `load` and `skip`, which the other ranks of a group repeat
+        self.dump({}, in_step=False, is_strict=True)
 
-    def dump(self, steps: int, rounds_before: int) -> bytes:
-        """TypeError or ValueError if the state of a part is not fit for that."""
-        parts = {name: _simplify(part.state_dict()) for name, part in self._parts.items()}
-        try:
-            state = {"steps": steps, "rounds_before": rounds_before, "parts": parts}
-            text = json.dumps(state, default=_to_list).encode()
-        except TypeError as error:
-            raise TypeError(
-                "the state for replicas that join must be numbers, strings, lists and dictionaries: "
-                f"{error}"
-            ) from error
-        if len(text) > _library.BLOB_BYTES_MAX:
-            raise ValueError(
-                f"the state for replicas that join has {len(text)} bytes, more than "
-                f"{_library.BLOB_BYTES_MAX}: give Mesh less in `state`"
-            )
-        return text
+    def dump(self, progress: dict, in_step: bool, is_strict: bool = False) -> bytes:
+        """The parts and `progress`. A part that cannot be sent is left out with a warning, or raises
+        TypeError or ValueError if `is_strict`. `in_step`: the caller is Mesh.step."""
+        schedules = {k: [s.moves, s.lag if in_step else 0] for k, s in self._schedules.items()}
+        state = {"progress": progress, "schedules": schedules, "parts": {}}
+        room = _library.BLOB_BYTES_MAX - len(json.dumps(state))
+        for name, part in self._parts.items():
+            if name in self._unfit:
+                continue
+            try:
+                encoded = {name: encode(part.state_dict())}
+                size = len(json.dumps(encoded))
+                if size > room:
+                    raise ValueError(f"it has {size} bytes, and there is room for {room}")
+            except (TypeError, ValueError) as error:
+                why = f"replicas that join cannot get state[{name!r}]: {error}"
+                if is_strict:
+                    raise type(error)(why) from error
+                self._unfit.add(name)
+                _log.warning("%s", why)
+                continue
+            room -= size
+            state["parts"].update(encoded)
+        return json.dumps(state).encode()
 
-    def load(self, text: bytes) -> tuple[int, int]:
-        """Gives each part its state. Returns the steps that the run has done, and `rounds_before`."""
+    def load(self, text: bytes, steps_since: int, in_step: bool) -> None:
+        """Gives each part its state. The run has done `steps_since` steps since the dump."""
+        self.changes.append((State.load, text, steps_since, in_step))
         received = json.loads(text)
         for name, part in self._parts.items():
-            if name in received["parts"]:
-                part.load_state_dict(_restore(received["parts"][name], part.state_dict()))
-                _apply_learning_rate(part)
-        return received["steps"], received["rounds_before"]
+            if name not in received["parts"]:
+                _log.warning("the other replicas did not send state[%r], so it stays as it is", name)
+                continue
+            part.load_state_dict(decode(received["parts"][name]))
+            apply_learning_rate(part)
+            if name in self._schedules and name in received["schedules"]:
+                schedule = self._schedules[name]
+                moves, lag = received["schedules"][name]
+                schedule.moves = moves or schedule.moves
+                schedule.skip(steps_since + lag - (schedule.lag if in_step else 0))
+
+    def watch(self) -> None:
+        """Call it in each step."""
+        for schedule in self._schedules.values():
+            schedule.watch()
+
+    def skip(self, steps: int) -> None:
+        """The replica leaves out so many steps of the run."""
+        self.changes.append((State.skip, steps))
+        for schedule in self._schedules.values():
+            schedule.skip(steps)
+
+    def repeat(self, changes) -> None:
+        """Makes the `changes` of another rank."""
+        for method, *arguments in changes:
+            method(self, *arguments)
+        self.changes.clear()
+
+    def is_warming_up(self) -> bool:
+        return any([schedule.is_warming_up() for schedule in self._schedules.values()])
 
 
-def _to_list(value):
-    """A tensor or NumPy number, which JSON does not know."""
-    if hasattr(value, "tolist"):
-        return value.tolist()
-    raise TypeError(f"there is a {type(value).__name__}")
-
-
-def _simplify(state):
-    """Drops functions, which each replica has itself. JSON has only texts as keys, so a dictionary
-    with other keys, such as the milestones of MultiStepLR, becomes a list of pairs."""
-    if isinstance(state, dict):
-        kept = {key: _simplify(value) for key, value in state.items() if not callable(value)}
-        return list(kept.items()) if _has_other_keys(state) else kept
-    if isinstance(state, (list, tuple)):
-        return [_simplify(value) for value in state]
-    return state
-
-
-def _restore(state, own):
-    """Undoes _simplify. `own` is the state of the part that receives it, which has the right types."""
-    if _has_other_keys(own):
-        return type(own)(dict(state))
-    if isinstance(own, dict):
-        return {key: _restore(value, own.get(key)) for key, value in state.items()}
-    if isinstance(own, (list, tuple)) and len(own) == len(state):
-        return [_restore(value, one) for value, one in zip(state, own)]
-    return state
-
-
-def _has_other_keys(value):
-    return isinstance(value, dict) and any(not isinstance(key, str) for key in value)
-
-
-def _apply_learning_rate(part):
-    """A scheduler's load_state_dict leaves the optimizer with the learning rate of its first step."""
-    optimizer = getattr(part, "optimizer", None)
-    for group, rate in zip(getattr(optimizer, "param_groups", ()), getattr(part, "_last_lr", ())):
-        group["lr"] = rate
+def read_progress(text: bytes) -> dict | None:
+    """The `progress` of a dump. None if the bytes are not from this package."""
+    try:
+        return json.loads(text)["progress"]
+    except (ValueError, TypeError, KeyError):
+        return None

@@ -1,0 +1,66 @@
+"""The learning rate schedulers in a Mesh's `state`. They follow when the replica skips steps."""
+from __future__ import annotations
+
+import warnings
+
+
+class Schedule:
+    """Watches one scheduler, because only the trainer knows whether it counts steps or epochs."""
+
+    def __init__(self, scheduler):
+        self._scheduler = scheduler
+        self._seen = scheduler.last_epoch
+        self._rate = 0.0
+        self._rated = None  # the scheduler's count when it had that rate
+        self._is_rising = False
+        # Steps in which the scheduler has moved, less those in which it has not.
+        self.moves = 0
+        # 1: the trainer calls the scheduler after mesh.step(); 0: before. None: not known yet.
+        self.lag = None
+
+    @staticmethod
+    def fits(part) -> bool:
+        # ReduceLROnPlateau has `patience`. It needs a measurement for each of its steps.
+        names = "last_epoch", "step", "optimizer"
+        return all(hasattr(part, name) for name in names) and not hasattr(part, "patience")
+
+    def watch(self) -> None:
+        """Call it in each step."""
+        has_moved = self._scheduler.last_epoch != self._seen
+        self._seen = self._scheduler.last_epoch
+        if self.lag is None:
+            self.lag = 0 if has_moved else 1
+            self.moves += int(has_moved)
+        else:
+            self.moves += 1 if has_moved else -1
+
+    def is_warming_up(self) -> bool:
+        """Whether the scheduler's last move raised the learning rate. Call it in each step."""
+        if self._seen != self._rated:
+            rate = float(self._scheduler.optimizer.param_groups[0]["lr"])
+            self._is_rising = self._rated is not None and rate > self._rate
+            self._rate, self._rated = rate, self._seen
+        return self._is_rising
+
+    def skip(self, steps: int) -> None:
+        """Moves a scheduler that counts steps."""
+        if self.moves > 0:
+            # OneCycleLR raises an error beyond its end.
+            end = getattr(self._scheduler, "total_steps", None)
+            if end is not None:
+                steps = min(steps, end - self._scheduler.last_epoch)
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # PyTorch misses the optimizer's step before it
+                for _ in range(steps):
+                    self._scheduler.step()
+        self._seen = self._scheduler.last_epoch
+
+
+def apply_learning_rate(part) -> None:
+    """A scheduler's load_state_dict leaves the optimizer with the learning rate of its first step."""
+    optimizer = getattr(part, "optimizer", None)
+    for group, rate in zip(getattr(optimizer, "param_groups", ()), getattr(part, "_last_lr", ())):
+        if hasattr(group["lr"], "fill_"):  # a compiled optimizer keeps the tensor's address
+            group["lr"].fill_(float(rate))
+        else:
+            group["lr"] = rate

@@ -1,0 +1,42 @@
+"""Groups of processes for tests, each a world of torch.distributed's gloo."""
+import multiprocessing
+import tempfile
+import traceback
+
+import torch
+import torch.distributed as dist
+
+from meshes import MeshTest
+
+
+class GroupsTest(MeshTest):
+    def run_groups(self, work, groups, workers=2, **options):
+        """Runs work(group, rank) in a process for each worker. Returns the results by group."""
+        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
+        self.addCleanup(folder.cleanup)
+        context = multiprocessing.get_context("fork")
+
+        def run(group, rank, pipe):
+            try:
+                torch.set_num_threads(1)
+                if workers > 1:
+                    store = f"file://{folder.name}/{group}"
+                    dist.init_process_group("gloo", store, rank=rank, world_size=workers)
+                pipe.send(work(group, rank))
+            except BaseException as error:  # the test shows it
+                traceback.print_exc()
+                pipe.send(error)
+
+        pipes = {}
+        for group in range(groups):
+            for rank in range(workers):
+                pipes[group, rank], end = context.Pipe()
+                process = context.Process(target=run, args=(group, rank, end))
+                process.start()
+                self.addCleanup(process.join)
+                end.close()
+        results = {place: pipe.recv() for place, pipe in pipes.items()}
+        errors = [result for result in results.values() if isinstance(result, BaseException)]
+        if errors:
+            raise errors[0]
+        return [[results[group, rank] for rank in range(workers)] for group in range(groups)]
