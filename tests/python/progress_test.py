@@ -151,7 +151,7 @@ class Joining(MeshTest):
         self.assert_joins_in_step(10, local_steps=5)
 
     def test_while_local_steps_begin_at_a_given_step(self):
-        self.assert_joins_in_step(10, local_steps=5, local_steps_from=200)
+        self.assert_joins_in_step(10, local_steps=5, local_steps_from=40)
 
     def test_the_state_is_not_sent_at_every_step(self):
         with self.mesh(models(1)[0], "r") as mesh, mock.patch.object(Replica, "share") as share:

@@ -39,6 +39,9 @@ class Loops(MeshTest):
         def work(mesh, model):
             optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
             scaler = torch.cuda.amp.GradScaler(enabled=torch.cuda.is_available())
+            if hasattr(torch.amp, "GradScaler"):  # it scales on a CPU, too; r0 skips its steps
+                scale = float("inf") if mesh.replica_name == "r0" else 2.0**16
+                scaler = torch.amp.GradScaler("cpu", init_scale=scale)
             loader = torch.utils.data.DataLoader(data(mesh.seed), batch_size=8)
             for k, (points, wanted) in enumerate(loader):
                 with torch.autocast("cpu", dtype=torch.bfloat16):

@@ -1,6 +1,7 @@
 """Weights that are the parameters and running statistics of a PyTorch module."""
 from __future__ import annotations
 
+import functools
 import logging
 import operator
 
@@ -78,7 +79,7 @@ class ModuleWeights(Weights):
         self._sizes = list(map(len, self._dictionaries))
         self._members = list(zip(*members))
         self._places = None
-        self._marks = []
+        self._tell_autograd = _autograd_teller(self._values)
         self._copies = {}
 
     def _select(self, tensors):
@@ -147,9 +148,9 @@ class ModuleWeights(Weights):
                     + _NEW_MESH
                 )
         # Every training step pays for this, so it is one pass that compares lists.
-        places = [value.data_ptr() for value in self._values], [v.stride() for v in self._values]
+        places = [list(map(ask, self._values)) for ask in (torch.Tensor.data_ptr, torch.Tensor.stride)]
         if self._find_master is not None:
-            places += ([m is not None and m.data_ptr() for m in self._masters(self._owners)],)
+            places.append([m is not None and m.data_ptr() for m in self._masters(self._owners)])
         if places != self._places:
             self._copies = {}
             masters = self._masters(self._owners)
@@ -158,7 +159,7 @@ class ModuleWeights(Weights):
             self._undoing.watch([v for v, master in zip(self._values, masters) if master is None])
             addresses[: len(places[0])] = places[0]
             self._places = places
-            self._marks = [value.detach().unsqueeze(0)[:0] for value in self._values]
+            self._tell_autograd = _autograd_teller(self._values)
         for k, copy in self._copies.items():
             addresses[k] = copy.load()
         self._undoing.before_mix()
@@ -235,14 +236,14 @@ class ModuleWeights(Weights):
 
     def received(self):
         """Called when the values have come from another rank."""
-        _tell_autograd([value.detach().unsqueeze(0)[:0] for value in self._values])
+        self._tell_autograd()
 
     def store(self):
         self.changed = True
         for copy in self._copies.values():
             copy.store()
         self._undoing.after_mix()
-        _tell_autograd(self._marks)
+        self._tell_autograd()
         for path, (buffers, name, value, version) in list(self._local.items()):
             if buffers.get(name) is not value or value._version != version:
                 del self._local[path]
@@ -301,9 +302,10 @@ def _digest(tensors):
     return f"{total % (1 << 64):016x}"
 
 
-def _tell_autograd(marks):
-    """Makes a backward pass an error if the values have changed since its forward pass.
-
-    `marks` are empty views of the values. To write to a view raises the version of the whole tensor.
-    """
-    torch._foreach_zero_(marks)
+def _autograd_teller(values):
+    """A function that raises the versions of the values. A backward pass is then an error if its
+    forward pass came before."""
+    if torch.__version__ >= (2, 6):
+        return functools.partial(torch.autograd.graph.increment_version, values)
+    # To write to an empty view raises the version of the whole tensor.
+    return functools.partial(torch._foreach_zero_, [v.detach().unsqueeze(0)[:0] for v in values])

@@ -2,9 +2,11 @@
 from __future__ import annotations
 
 import logging
-import signal
 import threading
 import time
+
+# The module `signal` only adds enums to this one, and that costs more than the calls themselves.
+import _signal as signal
 
 from . import _library
 
