@@ -81,7 +81,8 @@ def train(method, options, learn, test):
             run_id="char-gpt",
             replicas_min=REPLICAS,
             local_steps=options.local_steps,
-            local_steps_from=options.steps // 4 if options.local_steps else None,
+            local_steps_from=options.local_steps_from,
+            wire=options.wire,
         )
     optimizer = torch.optim.AdamW(model.parameters(), options.lr, (0.9, 0.99), weight_decay=0.1)
     schedule = torch.optim.lr_scheduler.LambdaLR(
@@ -96,7 +97,7 @@ def train(method, options, learn, test):
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         if mesh:
-            mesh.step()  # (3)
+            mesh.step(loss)  # (3)
         schedule.step()
         if RANK == 0 and step % 100 == 0:
             print(f"{method}: step {step}, loss {loss.item():.3f}", flush=True)
@@ -115,6 +116,8 @@ def main():
     parser.add_argument("--lr", type=float, default=8e-3, help="highest learning rate")
     parser.add_argument("--seed", type=int, default=1, help="of the order of the extracts")
     parser.add_argument("--local-steps", type=int, help="exchange only after so many steps")
+    parser.add_argument("--local-steps-from", type=int, help="default: when the loss flattens")
+    parser.add_argument("--wire", default="fp32", choices=["fp32", "bf16", "int8"])
     parser.add_argument("--compare", action="store_true", help="train with DDP, too")
     options = parser.parse_args()
     learn, test = read_texts()
