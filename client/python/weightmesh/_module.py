@@ -305,7 +305,7 @@ def _digest(tensors):
 def _autograd_teller(values):
     """A function that raises the versions of the values. A backward pass is then an error if its
     forward pass came before."""
-    if torch.__version__ >= (2, 6):
+    if [int(number) for number in torch.__version__.split(".")[:2]] >= [2, 6]:
         return functools.partial(torch.autograd.graph.increment_version, values)
     # To write to an empty view raises the version of the whole tensor.
     return functools.partial(torch._foreach_zero_, [v.detach().unsqueeze(0)[:0] for v in values])
