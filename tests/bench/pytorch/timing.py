@@ -18,7 +18,8 @@ from machines import Machines, address
 
 HERE = pathlib.Path(__file__).resolve().parent
 BUILD = pathlib.Path(os.environ.get("WEIGHTMESH_BUILD", HERE.parents[2] / "build/release"))
-METHODS = "alone mesh mesh-local mesh-local-int8 ddp torchft torchft-local hivemind-local".split()
+METHODS = "alone mesh mesh-local mesh-local-int8 ddp".split()
+METHODS += "torchft torchft-ddp torchft-local hivemind-local".split()
 REPLICAS = 4
 WAIT_SECONDS_MAX = 300
 Step = collections.namedtuple("Step", "time bytes replicas")

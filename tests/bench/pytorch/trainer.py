@@ -88,6 +88,12 @@ def torchft(model, optimizer):
         with LocalSGD(manager, model, optimizer, sync_every=LOCAL_STEPS):
             for _ in alone(model, optimizer):
                 yield manager.num_participants()
+    if method == "torchft-ddp":
+        step = 0
+        for _ in alone(ft.DistributedDataParallel(manager, model), ft.Optimizer(manager, optimizer)):
+            if manager.current_step() > step:  # otherwise torchft has thrown the step away
+                step = manager.current_step()
+                yield manager.num_participants()
     # The DistributedDataParallel of torchft 0.2.0 can raise AssertionError when a peer dies. So this
     # loop calls the manager itself.
     while True:
