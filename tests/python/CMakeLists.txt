@@ -6,5 +6,5 @@ foreach(name IN ITEMS group library mesh module local_steps examples pitfalls pr
   add_test(NAME python_${name}_test
     COMMAND ${WEIGHTMESH_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/${name}_test.py)
   set_tests_properties(python_${name}_test PROPERTIES
-    TIMEOUT 120 LABELS python SKIP_RETURN_CODE 77 ENVIRONMENT WEIGHTMESH_BUILD=${CMAKE_BINARY_DIR})
+    TIMEOUT 300 LABELS python SKIP_RETURN_CODE 77 ENVIRONMENT WEIGHTMESH_BUILD=${CMAKE_BINARY_DIR})
 endforeach()

@@ -44,6 +44,27 @@ class Averaging(MeshTest):
             numpy.testing.assert_array_equal(model["w"], 0.5)
             numpy.testing.assert_array_equal(model["b"], 0.5)
 
+    def test_two_peers_give_the_mean_of_three(self):
+        models = [arrays(0.0), arrays(3.0), arrays(9.0)]
+        rounds = self.train(models, lambda mesh, model: mesh.step(), init="own", peers=2)
+        self.assertEqual([done.arrived for done in rounds], [2 * 18] * 3)
+        for model in models:
+            numpy.testing.assert_allclose(model["w"], 4, rtol=1e-6)
+
+    def test_four_peers_with_few_replicas_and_one_consensus_after_another(self):
+        def work(mesh, model):
+            for _ in range(2):
+                model["w"] += int(mesh.replica_name[1:])
+                mesh.step()
+                self.assertTrue(mesh.consensus() and mesh.consensus())
+
+        for schedule in ("hash_cycle", "derangement", "exponential"):
+            for count in (1, 2, 5, 9):
+                models = [arrays() for _ in range(count)]
+                self.train(models, work, peers=4, schedule=schedule, run_id=f"{schedule}-{count}")
+                for model in models:
+                    numpy.testing.assert_allclose(model["w"], count - 1, rtol=1e-5)
+
     def test_one_replicas_initial_weights_win(self):
         for wire in ("fp32", "bf16"):
             models = [arrays(float(k)) for k in range(4)]

@@ -83,6 +83,7 @@ def train(method, options, learn, test):
             local_steps=options.local_steps,
             local_steps_from=options.local_steps_from,
             wire=options.wire,
+            peers=options.peers,
         )
     optimizer = torch.optim.AdamW(model.parameters(), options.lr, (0.9, 0.99), weight_decay=0.1)
     schedule = torch.optim.lr_scheduler.LambdaLR(
@@ -118,6 +119,7 @@ def main():
     parser.add_argument("--local-steps", type=int, help="exchange only after so many steps")
     parser.add_argument("--local-steps-from", type=int, help="default: when the loss flattens")
     parser.add_argument("--wire", default="fp32", choices=["fp32", "bf16", "int8"])
+    parser.add_argument("--peers", type=int, default=1, help="to pull each segment from")
     parser.add_argument("--compare", action="store_true", help="train with DDP, too")
     options = parser.parse_args()
     learn, test = read_texts()

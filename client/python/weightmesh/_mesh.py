@@ -67,7 +67,8 @@ class Mesh:
       outer_momentum, outer_rate: of the outer optimizer. Default: 0.8 and 0.7; for local_steps up to
         10, 0.5 and 0.7.
       options: any other field of weightmesh_options in weightmesh.h by its name, such as
-        mode="overlap", wire="int8", replicas_max=4, round_deadline_ms=5000 or start_timeout_ms=600000.
+        mode="overlap", wire="int8", peers=2, replicas_max=4, round_deadline_ms=5000 or
+        start_timeout_ms=600000.
 
     Attributes:
       status: "training" with the mesh, "alone" without it, "drained" by its daemon, or "left".
