@@ -34,3 +34,10 @@ if(TARGET weightmeshd AND TARGET letter_trainer)
     add_dependencies(demo_chaos_test weightmesh_demo)
   endif()
 endif()
+
+# Left out where Debian's Python has no SciPy or no Matplotlib.
+if(NOT WEIGHTMESH_SANITIZER)
+  add_test(NAME demo_paper_test COMMAND /usr/bin/python3 -B ${CMAKE_CURRENT_SOURCE_DIR}/paper_test.py)
+  set_tests_properties(demo_paper_test PROPERTIES
+    TIMEOUT 180 LABELS demo SKIP_RETURN_CODE 77 ENVIRONMENT WEIGHTMESH_BUILD=${CMAKE_BINARY_DIR})
+endif()
