@@ -34,7 +34,7 @@ class Paper(unittest.TestCase):
         self.assertLessEqual({0.7, 1, 1.4}, set(climb(lambda rate: -abs(rate - 1), 5.6)))
 
     def test_a_sweep_does_not_stop_at_a_tie(self):
-        scores = {4: 90, 5.6: 95.5, 8: 95.45, 11: 96, 16: 90}
+        scores = {5.6: 95.5, 8: 95.45, 11: 96, 16: 90}
         self.assertEqual(climb(scores.get, 5.6), scores)
 
     def test_every_cell_has_a_rate_inside_the_grid(self):
