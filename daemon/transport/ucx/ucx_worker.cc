@@ -275,7 +275,7 @@ absl::Status UcxWorker::CheckGpuSupport() const {
   const std::string tls = ValueOf(settings_, "UCX_TLS");
   return absl::FailedPreconditionError(absl::StrCat(
       "UCX ", version_, has_cuda_ ? " is too old to move it" : " has no CUDA here",
-      "; build weightmeshd with UCX 1.21 or newer with CUDA, as in PyPI's libucx-cu12",
+      "; build weightmeshd with UCX 1.21 or newer with CUDA, such as that of conda-forge",
       has_cuda_ || tls.empty()
           ? ""
           : absl::StrCat(", or let ", Describe(settings_, "UCX_TLS"), " include cuda_copy")));
