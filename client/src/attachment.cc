@@ -353,6 +353,19 @@ Status Attachment::SetBlob(const void* blob, size_t bytes) {
   return status;
 }
 
+Status Attachment::FetchBlob(const void** blob, size_t* bytes) {
+  if (blob == nullptr || bytes == nullptr) {
+    return Invalid("blob or bytes is null: pass the places for the result");
+  }
+  if (Status status = CheckAttached(); !status.ok()) return status;
+  (void)link_.channel().HasHungUp();  // drops the reply to a call that was interrupted
+  Status status = AskForBlob(&link_.channel(), &fetched_blob_);
+  if (status.code == WEIGHTMESH_ALONE) LoseDaemon(status.message);
+  *blob = fetched_blob_.empty() ? nullptr : fetched_blob_.data();
+  *bytes = fetched_blob_.size();
+  return status;
+}
+
 Status Attachment::Report(const char* name, double value) {
   if (name == nullptr || *name == '\0') return Invalid("name is empty: name the scalar");
   const size_t bytes = strnlen(name, control_page::kScalarNameBytesMax);

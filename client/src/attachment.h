@@ -43,6 +43,7 @@ class Attachment {
   Status Consensus(const weightmesh_weights* given, double epsilon, uint64_t timeout_ms,
                    weightmesh_agreement* result);
   Status SetBlob(const void* blob, size_t bytes);
+  Status FetchBlob(const void** blob, size_t* bytes);
   Status Report(const char* name, double value);
   Status Stats(weightmesh_totals* totals);
   Status Leave();
@@ -112,8 +113,9 @@ class Attachment {
   std::unique_ptr<Processor> processor_;
   ArenaMapping arena_;
   std::unique_ptr<RoundDriver> rounds_;
-  std::string blob_;         // of this replica, for replicas that join
-  std::string joined_blob_;  // of another replica, received by Join
+  std::string blob_;          // of this replica, for replicas that join
+  std::string joined_blob_;   // of another replica, received by Join
+  std::string fetched_blob_;  // of another replica, received by FetchBlob
   std::vector<std::string> scalar_names_;
   weightmesh_totals totals_ = {};
 };

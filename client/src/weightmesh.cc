@@ -192,6 +192,14 @@ weightmesh_status weightmesh_set_blob(weightmesh_handle* handle, const void* blo
                  [&](client::Attachment& attachment) { return attachment.SetBlob(blob, bytes); });
 }
 
+weightmesh_status weightmesh_fetch_blob(weightmesh_handle* handle, const void** blob,
+                                        size_t* bytes) {
+  if (blob != nullptr) *blob = nullptr;
+  if (bytes != nullptr) *bytes = 0;
+  return Guarded(handle, kForDaemon,
+                 [&](client::Attachment& attachment) { return attachment.FetchBlob(blob, bytes); });
+}
+
 weightmesh_status weightmesh_consensus(weightmesh_handle* handle, const weightmesh_weights* weights,
                                        double epsilon, uint64_t timeout_ms,
                                        weightmesh_agreement* result) {

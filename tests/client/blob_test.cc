@@ -1,4 +1,4 @@
-// weightmesh_set_blob, which sets the bytes that a joining replica gets.
+// weightmesh_set_blob and _fetch_blob: the bytes that replicas give each other.
 #include <gtest/gtest.h>
 
 #include <cstring>
@@ -14,6 +14,7 @@ namespace {
 class BlobTest : public testing::Test {
  protected:
   BlobTest() : model_({30, 5}, 1) {
+    daemon_.gives_blob = "step 9";
     weightmesh_options options = WEIGHTMESH_INIT(weightmesh_options);
     options.socket_path = daemon_.socket_path().c_str();
     options.run_id = "run";
@@ -53,6 +54,18 @@ TEST_F(BlobTest, WhatIsTooLargeOrMissingIsRefused) {
 TEST_F(BlobTest, AReplicaThatHasLeftIsAlone) {
   ASSERT_EQ(weightmesh_leave(handle_), WEIGHTMESH_OK);
   EXPECT_EQ(Set("step 8"), WEIGHTMESH_ALONE);
+}
+
+TEST_F(BlobTest, FetchesTheBlobOfAnotherReplicaWhileItIsAttached) {
+  const void* blob = nullptr;
+  size_t bytes = 0;
+  EXPECT_EQ(weightmesh_fetch_blob(handle_, &blob, nullptr), WEIGHTMESH_INVALID);
+  ASSERT_EQ(weightmesh_fetch_blob(handle_, &blob, &bytes), WEIGHTMESH_OK);
+  EXPECT_EQ(std::string(static_cast<const char*>(blob), bytes), "step 9");
+  ASSERT_EQ(weightmesh_leave(handle_), WEIGHTMESH_OK);
+  EXPECT_EQ(weightmesh_fetch_blob(handle_, &blob, &bytes), WEIGHTMESH_ALONE);
+  EXPECT_EQ(blob, nullptr);
+  EXPECT_EQ(bytes, 0);
 }
 
 }  // namespace

@@ -391,6 +391,14 @@ WEIGHTMESH_API weightmesh_status weightmesh_mix(weightmesh_handle* handle,
 WEIGHTMESH_API weightmesh_status weightmesh_set_blob(weightmesh_handle* handle, const void* blob,
                                                      size_t bytes);
 
+/* Fetches the blob that another replica of the run has stored now. The blob of a join is from
+ * before the wait for the first round, so use this call to learn what happened meanwhile. `*blob`
+ * is valid until the next weightmesh_fetch_blob or the detach. It is NULL and `*bytes` is 0 if no
+ * replica gave one, or if the call fails. The daemon asks up to three others, and waits a second
+ * for each that is silent. So do not call it in every round. */
+WEIGHTMESH_API weightmesh_status weightmesh_fetch_blob(weightmesh_handle* handle, const void** blob,
+                                                       size_t* bytes);
+
 /* The result of weightmesh_consensus. */
 typedef struct weightmesh_agreement {
   size_t struct_size;

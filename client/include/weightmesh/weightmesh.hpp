@@ -213,6 +213,14 @@ class Replica {
     Check(weightmesh_set_blob(handle_, bytes.data(), bytes.size()));
   }
 
+  // The bytes that another replica has stored now; empty if there are none. May take 3 s.
+  std::string FetchBlob() {
+    const void* blob = nullptr;
+    size_t bytes = 0;
+    Check(weightmesh_fetch_blob(handle_, &blob, &bytes));
+    return blob != nullptr ? std::string(static_cast<const char*>(blob), bytes) : std::string();
+  }
+
   // Totals since the attach.
   weightmesh_totals Stats() {
     weightmesh_totals totals = WEIGHTMESH_INIT(weightmesh_totals);

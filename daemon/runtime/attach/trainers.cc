@@ -173,8 +173,10 @@ absl::StatusOr<std::string> Trainers::BlobFor(const std::string& run_id) const {
 void Trainers::OnBlobRequest(AttachId id) {
   const auto model = models_.find(id);
   if (model == models_.end()) return;
-  const absl::StatusOr<std::string> here = BlobFor(model->second.run_id);
-  if (here.ok()) return AnswerBlobRequest(id, *here);
+  for (const auto& [other_id, other] : models_) {
+    const bool is_peer = other_id != id && other.run_id == model->second.run_id;
+    if (is_peer && !other.blob.empty()) return AnswerBlobRequest(id, other.blob);
+  }
   // The answer to one question serves all requests that the trainer sends meanwhile.
   if (++model->second.blobs_owed > 1) return;
   ask_blob_(model->second.run_id, [this, id](const std::string& blob) {
