@@ -203,8 +203,8 @@ class ComingAndGoing(MeshTest):
         for _ in range(60):
             stands.step()
         stands._training._local._outer.velocity[0][:] = 5
-        began, newest = time.monotonic(), meshes[0]._training._round
-        while time.monotonic() < began + 1.5 or meshes[0]._training._round < newest + 40:
+        began, newest = time.monotonic(), meshes[0]._training.progress.round
+        while time.monotonic() < began + 1.5 or meshes[0]._training.progress.round < newest + 40:
             time.sleep(0.01)  # the standstill
         while not (back := stands.step()).rejoined:
             pass

@@ -7,6 +7,7 @@ import sys
 import tempfile
 import threading
 import unittest
+from unittest import mock
 
 BUILD = pathlib.Path(os.environ["WEIGHTMESH_BUILD"])
 if not os.environ.get("WEIGHTMESH_TEST_INSTALLED"):  # set it to test a wheel that is installed
@@ -43,6 +44,25 @@ class Daemon:
         self._process.wait()
         self._reader.join()
         self._process.stderr.close()
+
+
+class Scheduler:
+    """Has what the mesh uses of PyTorch's schedulers."""
+
+    def __init__(self, warm_up=0):
+        self.last_epoch = 0
+        self.optimizer = mock.Mock(param_groups=[{"lr": 0}])
+        self._warm_up = warm_up
+
+    def step(self):
+        self.last_epoch += 1
+        self.optimizer.param_groups[0]["lr"] = min(self.last_epoch, self._warm_up)
+
+    def state_dict(self):
+        return {"last_epoch": self.last_epoch}
+
+    def load_state_dict(self, state):
+        self.__dict__.update(state)
 
 
 class MeshTest(unittest.TestCase):

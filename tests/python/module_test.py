@@ -166,6 +166,13 @@ class Changing(MeshTest):
         self.assertIn("codebook", logged.output[0])
 
 
+    def test_a_buffer_from_inference_mode_has_no_version(self):
+        model = linear()
+        with torch.inference_mode():
+            model.register_buffer("cache", torch.ones(3))
+        with self.mesh(model, "r") as mesh:
+            self.assertEqual(mesh.step().round, 1)
+
     def test_a_buffer_that_is_replaced_at_each_step_leaves_the_rest_alone(self):
         def one():
             module = linear().to(torch.bfloat16)

@@ -11,7 +11,7 @@ try:
 except ImportError:
     raise SystemExit(77)  # left out
 
-from meshes import MeshTest
+from meshes import MeshTest, Scheduler
 
 from weightmesh._loss_curve import LossCurve
 from weightmesh._pace import Pace
@@ -26,25 +26,6 @@ def models(count):
 
 def falling(step, length=30):
     return 2 + 3 * math.exp(-step / length)
-
-
-class Scheduler:
-    """Has what the mesh uses of PyTorch's schedulers."""
-
-    def __init__(self, warm_up=0):
-        self.last_epoch = 0
-        self.optimizer = mock.Mock(param_groups=[{"lr": 0}])
-        self._warm_up = warm_up
-
-    def step(self):
-        self.last_epoch += 1
-        self.optimizer.param_groups[0]["lr"] = min(self.last_epoch, self._warm_up)
-
-    def state_dict(self):
-        return {"last_epoch": self.last_epoch}
-
-    def load_state_dict(self, state):
-        self.__dict__.update(state)
 
 
 class Curves(unittest.TestCase):
@@ -155,7 +136,7 @@ class Joining(MeshTest):
 
     def test_the_state_is_not_sent_at_every_step(self):
         with self.mesh(models(1)[0], "r") as mesh, mock.patch.object(Replica, "share") as share:
-            with mock.patch("weightmesh._training.monotonic", lambda: mesh.steps / 100):
+            with mock.patch("weightmesh._progress.monotonic", lambda: mesh.steps / 100):
                 for _ in range(220):
                     mesh.step()
         self.assertEqual(share.call_count, 2 + 4)

@@ -144,6 +144,25 @@ class Shards(GroupsTest):
 
         self.beside_a_running_group(late)
 
+    def test_shards_that_joined_with_the_offsets_from_before_a_consensus_join_again(self):
+        def work(group, rank):
+            with self.mesh(shard(network(group)), f"r{group}", replicas_min=2, **PATIENT) as mesh:
+                mesh.step()
+                if group == 0:
+                    while mesh._replica.common(not is_done.is_set()):
+                        mesh.step()
+                    return None
+                try:
+                    mesh._replica._has_joined = True
+                    mesh._replica._offset += rank
+                    mesh._replica.fetch()
+                    return mesh._replica.status, mesh.step().rejoined, mesh.status
+                finally:
+                    is_done.set()
+
+        is_done = multiprocessing.Event()
+        self.assertEqual(self.run_groups(work, groups=2)[1], [("alone", True, "training")] * 2)
+
     def test_shards_with_copies_are_refused(self):
         def work(group, rank):
             devices = init_device_mesh("cpu", (2, 1), mesh_dim_names=("copies", "shards"))

@@ -183,6 +183,7 @@ _FUNCTIONS = {
         ctypes.POINTER(Agreement),
     ],
     "weightmesh_set_blob": [_HANDLE, ctypes.c_char_p, ctypes.c_size_t],
+    "weightmesh_fetch_blob": [_HANDLE, ctypes.POINTER(ctypes.c_void_p), ctypes.POINTER(ctypes.c_size_t)],
     "weightmesh_report": [_HANDLE, ctypes.c_char_p, ctypes.c_double],
     "weightmesh_stats": [_HANDLE, ctypes.POINTER(Totals)],
     "weightmesh_leave": [_HANDLE],

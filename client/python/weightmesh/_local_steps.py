@@ -64,6 +64,7 @@ class LocalSteps:
         self._passed = 0  # how many of them are over
         self._share = 1  # how many of them this replica has time for
         self._taken = 0  # how many of them it has taken
+        self._early = 0  # how many of them come before the end of the last round
         self._told_slow = False
         # The daemons compare the names of the tensors, so they refuse a replica with other settings.
         weights.add_flags(
@@ -90,13 +91,18 @@ class LocalSteps:
             )
         return steps
 
+    @property
+    def passed(self) -> int:
+        """The steps of the run since the end of the last round; negative if that is still to come."""
+        return self._passed - self._early
+
     def is_due(self) -> bool:
         return self._passed >= self._length
 
     def steps_between(self, first: int, last: int) -> int:
         """The steps that the run does from the end of round `first` to the end of round `last`."""
         begin = self.beginning.round
-        long_rounds = 0 if begin is None else max(last - max(begin, first), 0)
+        long_rounds = 0 if begin is None else max(last, begin) - max(first, begin)
         return last - first + (self._steps - 1) * long_rounds
 
     def before_exchange(self, round: int) -> None:
@@ -115,12 +121,12 @@ class LocalSteps:
         self.beginning.round = self._common(self.beginning.round)
         self._pace.hear([flag - Beginning.FLAGS for flag in flags if flag >= Beginning.FLAGS], round)
 
-    def after_exchange(self, result, round: int, is_early: bool) -> None:
-        """`is_early`: the others are still taking their steps before this round, so the replica
-        meets them at the next one."""
-        self._plan(result.in_mesh, round, 2 if is_early else 1)
-        if not result.in_mesh or result.rejoined or not result.segments:
-            self._outer.forget()  # there was no average
+    def after_exchange(self, result, round: int, early: int) -> None:
+        """`early`: the replica has joined, and the others still take so many steps before this round
+        ends. It takes these steps too, and meets the others at the next round."""
+        self._plan(result.in_mesh, round, early)
+        if not result.in_mesh or result.rejoined or result.fell_behind or not result.segments:
+            self._outer.forget()  # there was no average of weights of one age
         if self.has_begun and (result.rejoined or result.segments):
             self._outer.step(self._weights.averaged())
         self._pace.start()
@@ -133,9 +139,9 @@ class LocalSteps:
         if self._taken and self._outer.slow is not None:
             self._outer.step(self._weights.averaged())
 
-    def go_on_from(self, result, round: int) -> None:
+    def go_on_from(self, result, round: int, early: int) -> None:
         """The replica has the weights of the run, by its entry or by a consensus, or it is alone."""
-        self._plan(result.in_mesh, round, 1)
+        self._plan(result.in_mesh, round, early)
         if not result.in_mesh or result.rejoined:
             self._outer.forget()
         if self._outer.slow is not None:
@@ -149,11 +155,12 @@ class LocalSteps:
         if self._weights.has_loaded_checkpoint():
             self._outer.forget()
 
-    def _plan(self, in_mesh: bool, round: int, rounds: int) -> None:
+    def _plan(self, in_mesh: bool, round: int, early: int) -> None:
         """A replica that is alone looks for its run at every step, which costs next to nothing."""
         plan = self.beginning.round, self._pace.share_of(self._steps)
         self.beginning.round, share = self._common(plan)
         self.has_begun = in_mesh and self.beginning.is_over(round)
         self._taken = self._passed = 0
-        self._length = rounds * self._steps if self.has_begun else 1
-        self._share = rounds * share if self.has_begun else 1
+        self._early = early if self.has_begun else 0
+        self._length = early + self._steps if self.has_begun else 1
+        self._share = self._length * share // self._steps if self.has_begun else 1

@@ -49,7 +49,8 @@ class Mesh:
         those of the others when the run starts, as in DDP. "equal": they are equal already, from one
         seed or file, which is checked. "own": each replica keeps its own.
       state: a mapping from names to objects with `state_dict` and `load_state_dict`, such as a
-        learning rate scheduler. A replica that comes later gets their state, too.
+        learning rate scheduler. A replica that comes later gets their state, too. Leave random
+        generators out, or it would read the same batches as another replica: see `seed`.
       start_step: the step of the checkpoint from which a run resumes. Load the model and `state`
         first, then make the Mesh.
       master_weights: for an optimizer that keeps float32 copies of half-precision parameters: a
@@ -111,7 +112,8 @@ class Mesh:
         self.run_id = ""
         self.replica_name = ""
         self._steps = int(start_step)
-        self._stop = 0  # of the loop over `until`; 0: the trainer counts its steps itself
+        self._stop = None  # of the loop over `until`; None: the trainer counts its steps itself
+        self._reached = None  # the stop of the last such loop, until the next step
         self._replicas = 0
         self._weights = _read_weights(model, frozen, group, master_weights)
         self._untraced_step = self._weights.untraced(Mesh._step)
@@ -165,22 +167,24 @@ class Mesh:
 
     def _step(self, loss) -> Round:
         self._state.watch()
-        done = self._together(lambda: self._training.step(loss, self._stop - self._steps))
+        self._reached = None
+        done = self._together(lambda: self._training.step(loss, self._stop))
         return Round(done.round, done.segments, done.arrived, done.rejoined, done.wait_seconds)
 
     def until(self, stop: int) -> Iterator[int]:
         """Yields `steps` until the run has done `stop` steps: `for step in mesh.until(10_000)`.
 
-        All replicas end such a loop together, also those that came late. With local_steps a slower
-        replica skips some numbers, so the others need not wait for it. The schedulers in `state`
-        skip with it. Only `step` moves the count on.
+        In lockstep all replicas end such a loop together, also those that came late or paused. With
+        local_steps a slower replica skips some numbers, so the others need not wait for it. The
+        schedulers in `state` skip with it. Only `step` moves the count on.
         """
         try:
             while self._steps < stop:
                 self._stop = stop
                 yield self._steps
+            self._reached = stop
         finally:
-            self._stop = 0
+            self._stop = None
 
     def consensus(self, epsilon: float | None = None, timeout: float = 60.0) -> bool:
         """Makes the weights of all replicas equal: call it on each of them before saving the model.
@@ -188,8 +192,10 @@ class Mesh:
         Equal means that the mean squared distance to the average model is at most `epsilon`. By
         default that is 1e-6, or what the rounding of `wire` leaves, if that is more. Returns
         False if the replicas did not agree within `timeout` seconds, or if this one is "alone".
+        After `until(stop)` it returns False at once if the others have had that consensus already.
         """
-        return self._together(lambda: self._training.agree(epsilon, timeout))
+        stop = self._reached if self._stop is None else self._steps
+        return self._together(lambda: self._training.agree(epsilon, timeout, stop))
 
     def report(self, name: str, value: float) -> None:
         """Shows a number in `weightmeshctl stats`. In a group rank 0's counts. The name "loss" also
@@ -225,14 +231,14 @@ class Mesh:
             return act() if self._group is None else self._group.lead(act, self._tell)
         finally:
             if self._training is not None:
-                self.status, self._steps = self._replica.status, self._training.steps
+                self.status, self._steps = self._replica.status, self._training.progress.steps
             self._state.changes.clear()
 
     def _tell(self):
         if self._training is None:  # an argument was wrong
             return None
         self._replicas = self._replica.replicas()
-        progress = self._replica.status, self._training.steps, self._replicas
+        progress = self._replica.status, self._training.progress.steps, self._replicas
         return progress, self.run_id, self.replica_name, self._state.changes
 
     def _learn(self, news):

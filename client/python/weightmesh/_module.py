@@ -74,7 +74,7 @@ class ModuleWeights(Weights):
             for name, value in module._buffers.items():
                 if name in _STATISTICS:
                     members.append((module._buffers, name, value))
-                elif value is not None and value.is_floating_point():
+                elif value is not None and value.is_floating_point() and not value.is_inference():
                     self._local[f"{path}.{name}"] = module._buffers, name, value, value._version
         self._sizes = list(map(len, self._dictionaries))
         self._members = list(zip(*members))

@@ -43,6 +43,7 @@ class Result(NamedTuple):
     wait_seconds: float = 0.0
     newest: int = 0  # the round that an exchange has published; 0: none
     agreed: bool = False  # only of a consensus
+    fell_behind: bool = False  # the others may have trained while this replica has not
 
 
 class Replica:
@@ -114,13 +115,13 @@ class Replica:
         """All founders call it, and get the weights of the one whose `founder` is 1."""
         seconds = self._options.start_timeout_ms / 1000 or _START_SECONDS
         try:
-            status, last_round = take_first_weights(
+            status, last_round, has_failed = take_first_weights(
                 self._call, self._handle, self._weights, founder, seconds
             )
         except BaseException:  # Ctrl-C as well
             self.leave()
             raise
-        return Result(self._settle(status), last_round)
+        return Result(self._settle(status), last_round, fell_behind=has_failed)
 
     def join_again(self, timeout_ms: int) -> Result:
         """While the replica is alone, its daemon may have come up, or have been replaced."""
@@ -178,8 +179,8 @@ class Replica:
         )
         if status == _library.NO_CONSENSUS:
             _log.warning("no consensus: %s", _library.message(self._handle))
-        in_mesh = self._settle(status)
-        return Result(in_mesh, done.last_round, bool(done.rejoined), agreed=status == _library.OK)
+        in_mesh, agreed = self._settle(status), status == _library.OK
+        return Result(in_mesh, done.last_round, bool(done.rejoined), agreed=agreed, fell_behind=not agreed)
 
     def common(self, value):
         """The value that all processes of the replica use. Here there is only one process."""
@@ -188,6 +189,12 @@ class Replica:
     def share(self, blob: bytes) -> None:
         """Stores bytes for replicas that join."""
         library().weightmesh_set_blob(self._handle, blob, len(blob))
+
+    def fetch(self) -> bytes:
+        """What another replica has shared last; empty if there is nothing."""
+        blob, size = ctypes.c_void_p(), ctypes.c_size_t()
+        self._call(library().weightmesh_fetch_blob, self._handle, blob, size)
+        return ctypes.string_at(blob, size.value)
 
     def report(self, name: str, value: float) -> None:
         if library().weightmesh_report(self._handle, name.encode(), value) == _library.INVALID:

@@ -17,6 +17,8 @@ class Schedule:
         self.moves = 0
         # 1: the trainer calls the scheduler after mesh.step(); 0: before. None: not known yet.
         self.lag = None
+        # Steps that were skipped before it was known whether the scheduler counts steps.
+        self.owed = 0
 
     @staticmethod
     def fits(part) -> bool:
@@ -33,6 +35,9 @@ class Schedule:
             self.moves += int(has_moved)
         else:
             self.moves += 1 if has_moved else -1
+        if self.owed and self.moves:
+            owed, self.owed = self.owed, 0
+            self.skip(owed)
 
     def is_warming_up(self) -> bool:
         """Whether the scheduler's last move raised the learning rate. Call it in each step."""
@@ -44,7 +49,9 @@ class Schedule:
 
     def skip(self, steps: int) -> None:
         """Moves a scheduler that counts steps."""
-        if self.moves > 0:
+        if self.moves == 0:
+            self.owed += steps
+        elif self.moves > 0:
             # OneCycleLR raises an error beyond its end.
             end = getattr(self._scheduler, "total_steps", None)
             if end is not None:

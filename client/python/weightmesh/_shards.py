@@ -45,6 +45,7 @@ class ShardedReplica:
         self._in_lockstep = options.mode in (0, _library.LOCKSTEP)
         self._shard = Replica(own, weights, waiting)
         self._offset = 0  # a round of shard 0, less the round of this shard at the same step
+        self._has_joined = False  # so the offset is from another replica
         self._retry_at = 0.0
 
     def enter(self) -> Result:
@@ -94,7 +95,19 @@ class ShardedReplica:
         return box[0]
 
     def share(self, blob: bytes) -> None:
-        self._shard.share(blob if self._weights.shard == 0 else _OFFSET.pack(self._offset))
+        self._shard.share(_OFFSET.pack(self._offset) if blob and self._weights.shard else blob)
+
+    def fetch(self) -> bytes:
+        """Also finds out whether a consensus has changed the offsets while the shards were joining.
+        Then they are in different steps, so they leave, and the next exchange joins again."""
+        if self.status != "training":
+            return b""
+        (first, _), *others = self._on_all(lambda: (self._shard.fetch(), _OFFSET.pack(self._offset)))
+        if self._has_joined and any(theirs not in (own, b"") for theirs, own in others):
+            _log.warning("the run had a consensus while this replica joined, so it joins once more")
+            self.status = "alone"
+            self.leave()
+        return first
 
     def report(self, name: str, value: float) -> None:
         if self.status == "training":
@@ -128,7 +141,9 @@ class ShardedReplica:
     def _count_from(self, results) -> Result:
         """The shards are at the same step after these rounds."""
         self._offset = results[0].round - results[self._weights.shard].round
-        return Result(all(one.in_mesh for one in results), results[0].round)
+        self._has_joined = False
+        fell_behind = any(one.fell_behind for one in results)
+        return Result(all(one.in_mesh for one in results), results[0].round, fell_behind=fell_behind)
 
     def _exchange(self) -> Result:
         def act():
@@ -152,6 +167,7 @@ class ShardedReplica:
     def _join(self, timeout_ms: int) -> Result:
         """If any shard fails, all keep the weights that they had."""
         self.leave()
+        self._has_joined = True
         kept = [value.to("cpu", copy=True) for value in self._weights.all()]
         result = _ALONE
         try:

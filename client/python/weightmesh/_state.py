@@ -67,6 +67,7 @@ class State:
                 schedule = self._schedules[name]
                 moves, lag = received["schedules"][name]
                 schedule.moves = moves or schedule.moves
+                schedule.owed = 0
                 schedule.skip(steps_since + lag - (schedule.lag if in_step else 0))
 
     def watch(self) -> None:

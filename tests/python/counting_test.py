@@ -1,0 +1,176 @@
+"""All replicas are at one step in each round, whatever happens while one of them joins or pauses."""
+import threading
+import time
+import unittest
+from unittest import mock
+
+try:
+    import numpy
+except ImportError:
+    raise SystemExit(77)  # left out
+
+from meshes import MeshTest, Scheduler
+
+from weightmesh._replica import Replica
+
+FOR_EVER = 10**12
+
+
+class Trainer:
+    """Notes its step and its scheduler's in each round."""
+
+    def __init__(self, test, name, **options):
+        self.scheduler = Scheduler()
+        options = {"round_deadline_ms": 30_000, "state": {"s": self.scheduler}, **options}
+        self.mesh = test.mesh({"w": numpy.ones(9000, numpy.float32)}, name, **options)
+        test.addCleanup(self.mesh.leave)
+        self.seen = {}
+
+    def step(self):
+        self.scheduler.step()
+        done = self.mesh.step()
+        if done.arrived:
+            self.seen[done.round] = self.mesh.steps, self.scheduler.last_epoch
+        return done
+
+    def take(self, steps):
+        for _ in zip(range(steps), self.mesh.until(FOR_EVER)):
+            self.step()
+
+
+class Counting(MeshTest):
+    def assert_in_step(self, first, late):
+        rounds = first.seen.keys() & late.seen.keys()
+        self.assertGreater(len(rounds), 2)
+        for round in rounds:
+            self.assertEqual(late.seen[round], first.seen[round])
+
+    def join_across_a_consensus(self, old_answers, **options):
+        """The join's own blob and so many later answers are from before the consensus."""
+        first = Trainer(self, "first", **options)
+        with mock.patch.object(Replica, "share") as share:
+            first.take(10)
+        (old,) = share.call_args.args
+        first.mesh.consensus()
+        answers, fetch = [old] * old_answers, Replica.fetch
+        with mock.patch("weightmesh._replica._blob", lambda _: old), self.meanwhile(first.step):
+            with mock.patch.object(Replica, "fetch", lambda me: answers.pop() if answers else fetch(me)):
+                late = Trainer(self, "late", **options)
+                with late.mesh:
+                    late.take(15)
+                    late.seen.clear()
+                    late.take(50)
+        self.assert_in_step(first, late)
+
+    def test_a_consensus_during_the_join_is_no_step(self):
+        self.join_across_a_consensus(old_answers=0)
+
+    def test_a_consensus_between_the_join_and_the_first_round_is_no_step(self):
+        self.join_across_a_consensus(old_answers=1, local_steps=5, local_steps_from=0)
+
+    def test_a_restarted_trainer_does_not_wait_for_the_checkpoints_that_it_missed(self):
+        def checkpoints(trainer):
+            for stop in (5, 10):
+                for _ in trainer.mesh.until(stop):
+                    trainer.step()
+                yield trainer.mesh.consensus(timeout=2)
+
+        first = Trainer(self, "first")
+        self.assertEqual(list(checkpoints(first)), [True, True])
+        with self.meanwhile(first.step), self.assertLogs("weightmesh") as logged:
+            late = Trainer(self, "late")
+            with late.mesh:
+                self.assertEqual(list(checkpoints(late)), [False, False])
+                late.take(10)
+        self.assert_in_step(first, late)
+        self.assertIn("that of step 10 already", str(logged.output))
+
+    def test_a_joiner_takes_part_in_the_consensus_that_is_going_on(self):
+        def work():
+            nonlocal agreed
+            with mock.patch.object(first.mesh._replica, "agree", agree_when_both_are_there):
+                agreed = first.mesh.consensus()
+
+        def agree_when_both_are_there(*arguments):
+            while first.mesh.replicas() < 2 or not has_joined.is_set():
+                first.mesh._replica.exchange()
+            return Replica.agree(first.mesh._replica, *arguments)
+
+        first, agreed, has_joined = Trainer(self, "first"), False, threading.Event()
+        first.take(10)
+        thread = threading.Thread(target=work, daemon=True)
+        thread.start()
+        late = Trainer(self, "late")
+        has_joined.set()
+        self.assertIsNone(next(late.mesh.until(10), None))
+        self.assertTrue(late.mesh.consensus())
+        thread.join()
+        self.assertEqual((agreed, late.mesh.steps, late.scheduler.last_epoch), (True, 10, 10))
+
+    def test_the_others_train_during_a_consensus_that_fails(self):
+        first = Trainer(self, "first", round_deadline_ms=1000)
+        with self.meanwhile(first.step):
+            late = Trainer(self, "late", round_deadline_ms=1000)
+            with late.mesh:
+                for _ in late.mesh.until(late.mesh.steps + 5):
+                    late.step()
+                self.assertFalse(late.mesh.consensus(timeout=0.2))
+                late.take(10)
+        self.assert_in_step(first, late)
+
+    def pause(self, rounds, then):
+        first = Trainer(self, "first", round_deadline_ms=200)
+        with self.meanwhile(first.step):
+            late = Trainer(self, "late", round_deadline_ms=200)
+            late.take(5)
+        first.take(rounds)
+        then(first, late)
+        with self.meanwhile(first.step), late.mesh:
+            late.take(30)
+        self.assert_in_step(first, late)
+
+    def test_a_replica_that_paused_skips_the_steps_of_the_others(self):
+        self.pause(8, lambda first, late: late.take(3))
+
+    def test_a_replica_that_comes_back_in_a_consensus_gets_the_step(self):
+        def then(first, late):
+            with self.meanwhile(first.step):
+                time.sleep(1.5)  # the daemon cuts off only a replica that has stood still for a time
+                late.mesh.consensus(timeout=0.2)
+            self.assertGreater(late.mesh.steps, max(late.seen.values())[0] + 40)
+
+        self.pause(40, then)
+
+    def test_a_joiner_begins_in_the_middle_of_a_long_round(self):
+        options = dict(local_steps=10, local_steps_from=0, round_deadline_ms=300)
+        with mock.patch("weightmesh._progress._SHARE_SECONDS", 0):
+            first = Trainer(self, "first", **options)
+            first.take(13)
+            late = Trainer(self, "late", **options)
+        self.assertEqual((late.mesh.steps, late.scheduler.last_epoch), (13, 13))
+        with self.meanwhile(first.step), late.mesh:
+            while len(late.seen) < 10:
+                late.step()
+        self.assert_in_step(first, late)
+
+    def test_a_scheduler_catches_up_once_it_is_known_to_count_steps(self):
+        first = Trainer(self, "first", round_deadline_ms=300)
+        first.mesh.consensus()  # publishes weights without a step
+        late = Trainer(self, "late", round_deadline_ms=300)
+        self.assertGreater(late.mesh.steps, 0)
+        late.step()
+        self.assertEqual(late.scheduler.last_epoch, late.mesh.steps)
+
+    def test_a_run_that_was_started_anew_is_reported(self):
+        old = Trainer(self, "old", start_step=10**9)
+        self.daemon.kill()
+        old.step()
+        self.daemon.start()
+        with self.meanwhile(Trainer(self, "new").step), old.mesh, self.assertLogs("weightmesh") as logged:
+            while not old.step().rejoined:
+                pass
+        self.assertIn("had reached step 1000000000", str(logged.output))
+
+
+if __name__ == "__main__":
+    unittest.main()
