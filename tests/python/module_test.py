@@ -129,13 +129,17 @@ class Changing(MeshTest):
         def shrink(model):
             model.weight.data = torch.ones(2, 8)
 
+        def transpose(model):
+            model.weight.data = model.weight.data.view(8, 4).t()  # same address, same shape
+
         def grow(model):
             model.register_parameter("scale", torch.nn.Parameter(torch.ones(1)))
 
         def unfreeze(model):
             model.bias.requires_grad_(True)
 
-        for change, text in ((shrink, "another shape"), (grow, "scale"), (unfreeze, "bias was frozen")):
+        changes = {shrink: "another shape", transpose: "order", grow: "scale", unfreeze: "bias was frozen"}
+        for change, text in changes.items():
             model = linear()
             model.bias.requires_grad_(False)
             with self.subTest(text), self.mesh(model, "r", run_id=text) as mesh:

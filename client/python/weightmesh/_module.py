@@ -63,7 +63,7 @@ class ModuleWeights(Weights):
         self._names = list(own)
         self._owners = list(own.values())  # as the module holds them
         self._values = [self._local_part(value) for value in self._owners]
-        # What _has_changed compares: the sizes of the dictionaries of all submodules, and their values.
+        # What _has_changed compares: the size of the dictionaries of all submodules, and their values.
         self._dictionaries = []
         members = []
         self._local = {}  # buffers that each replica keeps, with their versions
@@ -76,7 +76,7 @@ class ModuleWeights(Weights):
                     members.append((module._buffers, name, value))
                 elif value is not None and value.is_floating_point() and not value.is_inference():
                     self._local[f"{path}.{name}"] = module._buffers, name, value, value._version
-        self._sizes = list(map(len, self._dictionaries))
+        self._size = sum(map(len, self._dictionaries))
         self._members = list(zip(*members))
         self._places = None
         self._tell_autograd = _autograd_teller(self._values)
@@ -115,7 +115,7 @@ class ModuleWeights(Weights):
 
     def _has_changed(self):
         """Whether parameters, buffers or submodules were added, removed or replaced."""
-        if list(map(len, self._dictionaries)) != self._sizes:
+        if sum(map(len, self._dictionaries)) != self._size:
             return True
         dictionaries, names, values = self._members
         try:
@@ -127,7 +127,7 @@ class ModuleWeights(Weights):
         self._read()
         described = self._describe()
         if described != self.tensors:
-            self._sizes = None  # the next call must fail, too
+            self._size = None  # the next call must fail, too
             odd = {tensor.name for tensor in described} ^ {tensor.name for tensor in self.tensors}
             names = ", ".join(sorted(odd)[:3]) or "the shape of a parameter"
             raise ValueError(f"the model has changed since the Mesh was made ({names}): {_NEW_MESH}")
@@ -148,7 +148,9 @@ class ModuleWeights(Weights):
                     + _NEW_MESH
                 )
         # Every training step pays for this, so it is one pass that compares lists.
-        places = [list(map(ask, self._values)) for ask in (torch.Tensor.data_ptr, torch.Tensor.stride)]
+        places = [list(map(torch.Tensor.data_ptr, self._values))]
+        if not all(map(torch.Tensor.is_contiguous, self._values)):
+            places.append(list(map(torch.Tensor.stride, self._values)))
         if self._find_master is not None:
             places.append([m is not None and m.data_ptr() for m in self._masters(self._owners)])
         if places != self._places:

@@ -59,6 +59,7 @@ class Replica:
         self._close = lambda: None
         self._retry_at = float("inf")  # when to look for a daemon; only while alone
         self._why_alone = ""
+        self._done = _library.Round()  # the library overwrites these two in each call
         self._totals = _library.Totals()
         in_lockstep = self._in_lockstep = options.mode in (0, _library.LOCKSTEP)
         self._exchange = library().weightmesh_exchange if in_lockstep else library().weightmesh_step
@@ -143,7 +144,7 @@ class Replica:
         if began >= self._retry_at:
             joined = self.join_again(self._options.rejoin_timeout_ms)
             self._retry_at = next_try(began, _RETRY_SECONDS)
-        done = _library.Round()
+        done = self._done
         status = self._call(self._exchange, self._handle, self._weights.loaded, done)
         newest = done.round
         if done.published and not self._in_lockstep:  # it has mixed an earlier round

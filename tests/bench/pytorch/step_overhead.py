@@ -4,6 +4,9 @@
 
 It counts the processor time of the trainer's thread, not its waits. The exchange empties the
 processor's caches. With WIDTH 8 the tensors are so small that the caches stay warm.
+
+For comparison it times the least that any wrapper must do after the same exchange: read the address
+of each tensor, and raise its version for autograd.
 """
 import os
 import statistics
@@ -22,14 +25,21 @@ def main():
     state = {"schedule": torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 1000)}
     replicas = int(os.environ["WORLD_SIZE"])
     with weightmesh.Mesh(model, "overhead", replicas_min=replicas, init="own", state=state) as mesh:
-        inside, whole = [], []
-        mesh._replica._exchange = timed(mesh._replica._exchange, inside)
+        inside, whole, least = [], [], []
+        replica, weights = mesh._replica, mesh._weights
+        exchange, values = replica._exchange, list(model.parameters())
+        replica._exchange = timed(exchange, inside)
         step = timed(mesh.step, whole)
         for _ in range(100):
             step()
+        bare = timed(lambda: (list(map(torch.Tensor.data_ptr, values)), weights.received()), least)
+        for _ in range(30):
+            exchange(replica._handle, weights.loaded, replica._done)
+            bare()
     if os.environ["RANK"] == "0":
         beyond = statistics.median(a - b for a, b in zip(whole, inside))
         print(f"median: publish and mix {statistics.median(inside):.1f} ms, the rest {beyond:.3f} ms")
+        print(f"addresses and versions alone: {statistics.median(least):.3f} ms")
 
 
 def timed(function, milliseconds):
