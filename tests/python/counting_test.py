@@ -1,4 +1,5 @@
 """All replicas are at one step in each round, whatever happens while one of them joins or pauses."""
+import tempfile
 import threading
 import time
 import unittest
@@ -9,7 +10,7 @@ try:
 except ImportError:
     raise SystemExit(77)  # left out
 
-from meshes import MeshTest, Scheduler
+from meshes import Daemon, MeshTest, Scheduler
 
 from weightmesh._replica import Replica
 
@@ -33,7 +34,7 @@ class Trainer:
             self.seen[done.round] = self.mesh.steps, self.scheduler.last_epoch
         return done
 
-    def take(self, steps):
+    def take(self, steps=1):
         for _ in zip(range(steps), self.mesh.until(FOR_EVER)):
             self.step()
 
@@ -53,7 +54,7 @@ class Counting(MeshTest):
         (old,) = share.call_args.args
         first.mesh.consensus()
         answers, fetch = [old] * old_answers, Replica.fetch
-        with mock.patch("weightmesh._replica._blob", lambda _: old), self.meanwhile(first.step):
+        with mock.patch("weightmesh._replica._blob", lambda _: old), self.meanwhile(first.take):
             with mock.patch.object(Replica, "fetch", lambda me: answers.pop() if answers else fetch(me)):
                 late = Trainer(self, "late", **options)
                 with late.mesh:
@@ -77,7 +78,7 @@ class Counting(MeshTest):
 
         first = Trainer(self, "first")
         self.assertEqual(list(checkpoints(first)), [True, True])
-        with self.meanwhile(first.step), self.assertLogs("weightmesh") as logged:
+        with self.meanwhile(first.take), self.assertLogs("weightmesh") as logged:
             late = Trainer(self, "late")
             with late.mesh:
                 self.assertEqual(list(checkpoints(late)), [False, False])
@@ -109,7 +110,7 @@ class Counting(MeshTest):
 
     def test_the_others_train_during_a_consensus_that_fails(self):
         first = Trainer(self, "first", round_deadline_ms=1000)
-        with self.meanwhile(first.step):
+        with self.meanwhile(first.take):
             late = Trainer(self, "late", round_deadline_ms=1000)
             with late.mesh:
                 for _ in late.mesh.until(late.mesh.steps + 5):
@@ -120,12 +121,12 @@ class Counting(MeshTest):
 
     def pause(self, rounds, then):
         first = Trainer(self, "first", round_deadline_ms=200)
-        with self.meanwhile(first.step):
+        with self.meanwhile(first.take):
             late = Trainer(self, "late", round_deadline_ms=200)
             late.take(5)
         first.take(rounds)
         then(first, late)
-        with self.meanwhile(first.step), late.mesh:
+        with self.meanwhile(first.take), late.mesh:
             late.take(30)
         self.assert_in_step(first, late)
 
@@ -134,7 +135,7 @@ class Counting(MeshTest):
 
     def test_a_replica_that_comes_back_in_a_consensus_gets_the_step(self):
         def then(first, late):
-            with self.meanwhile(first.step):
+            with self.meanwhile(first.take):
                 time.sleep(1.5)  # the daemon cuts off only a replica that has stood still for a time
                 late.mesh.consensus(timeout=0.2)
             self.assertGreater(late.mesh.steps, max(late.seen.values())[0] + 40)
@@ -148,7 +149,7 @@ class Counting(MeshTest):
             first.take(13)
             late = Trainer(self, "late", **options)
         self.assertEqual((late.mesh.steps, late.scheduler.last_epoch), (13, 13))
-        with self.meanwhile(first.step), late.mesh:
+        with self.meanwhile(first.take), late.mesh:
             while len(late.seen) < 10:
                 late.step()
         self.assert_in_step(first, late)
@@ -160,6 +161,45 @@ class Counting(MeshTest):
         self.assertGreater(late.mesh.steps, 0)
         late.step()
         self.assertEqual(late.scheduler.last_epoch, late.mesh.steps)
+
+    def test_a_check_prefers_a_replica_on_another_machine(self):
+        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
+        self.addCleanup(folder.cleanup)
+        other = Daemon(folder.name, f"--seed={self.daemon.address}")
+        other.start()
+        self.addCleanup(other.kill)
+        trainers = {}
+
+        def enter(name, daemon):
+            trainers[name] = Trainer(self, name, replicas_min=3, socket_path=daemon.socket)
+            trainers[name].mesh._replica.share(name.encode())
+            for _ in range(2):  # meanwhile the daemon reads the blob
+                trainers[name].mesh._replica.exchange()
+
+        places = {"asks": self.daemon, "near": self.daemon, "far": other}
+        threads = [threading.Thread(target=enter, args=place) for place in places.items()]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        self.assertEqual(trainers["asks"].mesh._replica.fetch(), b"far")
+        other.kill()
+        self.assertEqual(trainers["asks"].mesh._replica.fetch(), b"near")
+        self.daemon.kill()  # so nobody waits when it leaves
+
+    def test_a_skip_stops_one_step_before_the_consensus_of_the_others(self):
+        def then(first, late):
+            first.mesh._training.progress.share(in_step=False, in_consensus=True)
+            before = late.mesh.steps
+            for step in late.mesh.until(FOR_EVER):
+                if step > before + 4:
+                    break
+                late.step()
+            self.assertEqual(step, first.mesh.steps - 1)
+            first.mesh._training.progress.share(in_step=False)
+            late.seen.clear()
+
+        self.pause(10, then)
 
     def test_a_run_that_was_started_anew_is_reported(self):
         old = Trainer(self, "old", start_step=10**9)

@@ -2,6 +2,7 @@
 import contextlib
 import os
 import pathlib
+import re
 import subprocess
 import sys
 import tempfile
@@ -18,13 +19,14 @@ if not os.environ.get("WEIGHTMESH_TEST_INSTALLED"):  # set it to test a wheel th
 class Daemon:
     """weightmeshd on loopback, in a folder of its own."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, *options):
         self.socket = f"{folder}/attach.sock"
         self._command = [
             BUILD / "bin/weightmeshd",
             "--listen=127.0.0.1:0",
             f"--state-directory={folder}/state",
             f"--attach-socket={self.socket}",
+            *options,
         ]
         self._process = None
 
@@ -32,6 +34,7 @@ class Daemon:
         self._process = subprocess.Popen(self._command, stderr=subprocess.PIPE, text=True)
         for line in self._process.stderr:
             if " serves at " in line:
+                self.address = re.search(r" serves at ([\d.:]+\d)", line)[1]
                 break
         else:
             raise RuntimeError("weightmeshd has ended")

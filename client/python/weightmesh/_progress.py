@@ -44,14 +44,16 @@ class Progress:
         self._asks_until = 0.0
         self._has_state = True  # False: the replica has joined, and nobody has told it the step yet
         self._own_consensus = self._last_consensus = -1  # steps: of this replica, and of the run
+        self._has_agreed = False  # in the last consensus of the run
 
     def skip(self, steps: int) -> None:
         if steps > 0:
             self.steps += steps
             self._state.skip(steps)
 
-    def end_consensus(self, round: int) -> None:
-        self.round = self.counted_from = round or self.round
+    def end_consensus(self, result) -> None:
+        self.round = self.counted_from = result.round or self.round
+        self._has_agreed = result.agreed
         self._own_consensus = self._last_consensus = self.steps
 
     # --- telling others ---
@@ -62,7 +64,8 @@ class Progress:
             "round": None if in_consensus else self.round,
             "passed": self._local.passed if self._local else 0,  # steps since the end of the round
             "consensus": self._last_consensus,
-            "checked": self._doubt is not _Doubt.JOINED,
+            "agreed": self._has_agreed,
+            "doubt": self._doubt and self._doubt.name,
         }
         if self._local:
             beginning = self._local.beginning
@@ -113,31 +116,37 @@ class Progress:
     def check(self, result, in_step: bool, may_skip: bool) -> None:
         """Call it at the end of a round. `may_skip`: the trainer's loop follows `steps`."""
         if self._doubt is _Doubt.BEHIND and not may_skip:
-            self._doubt = None
+            if in_step:  # otherwise such a loop may still follow
+                self._end_doubt()
+            return
         if self._doubt is None or not result.in_mesh:
             return
         blob = self._replica.fetch()
         told = read_progress(blob)
-        if told is not None and self._has_state and not told["checked"]:
+        if told is not None and self._has_state and told["doubt"] == _Doubt.JOINED.name:
             told = None  # two joiners could confirm each other's mistake
-        is_right = told is not None and self._correct(blob, told, in_step) and told["checked"]
+        is_right = told is not None and self._correct(blob, told, in_step) and not told["doubt"]
         if told is not None and told["round"] is None:
             self._begin_doubt(self._doubt)  # nobody knows yet in which round the consensus ends
         elif (is_right and result.arrived) or self._replica.common(monotonic() > self._asks_until):
-            self._doubt = None
-            self._has_state = True
-            self.share_soon()
+            self._end_doubt()
 
     def has_missed_consensus(self, step: int) -> bool:
         """Whether the others have had their consensus of this step without this replica."""
         told = read_progress(self._replica.fetch())
-        if told is None or (told["round"] is None and told["steps"] <= step):
+        if told is None:
             return False
-        return told["consensus"] >= step > self._own_consensus
+        have_gone_on = told["steps"] > step or (told["agreed"] and told["round"] is not None)
+        return have_gone_on and told["consensus"] >= step > self._own_consensus
 
     def _begin_doubt(self, doubt) -> None:
         self._doubt = doubt
         self._asks_until = monotonic() + _ASK_SECONDS
+        self.share_soon()
+
+    def _end_doubt(self) -> None:
+        self._doubt = None
+        self._has_state = True
         self.share_soon()
 
     def _correct(self, blob, told, in_step) -> bool:
@@ -146,7 +155,10 @@ class Progress:
             self._take_beginning(told)
         since = self._steps_since(told)
         missing = told["steps"] + since - self.steps
-        if self._has_state and (missing >= 0 or self._doubt is _Doubt.BEHIND):
+        if self._has_state and in_step and told["round"] is None:
+            self.skip(missing - 1)  # the trainer's loop must see the step that leads to the consensus
+            return False
+        if self._has_state and (missing >= 0 or self._doubt is _Doubt.BEHIND or told["doubt"]):
             self.skip(missing)
             return True
         if since >= 0:
@@ -172,7 +184,7 @@ class Progress:
     def _load(self, blob, told, since, in_step) -> None:
         self.counted_from = self.round if told["round"] is None else told["round"]
         self.steps = told["steps"] + since
-        self._last_consensus = told["consensus"]
+        self._last_consensus, self._has_agreed = told["consensus"], told["agreed"]
         self._state.load(blob, since, in_step)
         self._has_state = True
 

@@ -31,7 +31,7 @@ class State:
     def dump(self, progress: dict, in_step: bool, is_strict: bool = False) -> bytes:
         """The parts and `progress`. A part that cannot be sent is left out with a warning, or raises
         TypeError or ValueError if `is_strict`. `in_step`: the caller is Mesh.step."""
-        schedules = {k: [s.moves, s.lag if in_step else 0] for k, s in self._schedules.items()}
+        schedules = {k: [s.moves, s.owed + (s.lag if in_step else 0)] for k, s in self._schedules.items()}
         state = {"progress": progress, "schedules": schedules, "parts": {}}
         room = _library.BLOB_BYTES_MAX - len(json.dumps(state))
         for name, part in self._parts.items():

@@ -72,9 +72,9 @@ class Training:
         result = self._replica.agree(epsilon, seconds)
         if local and result.in_mesh:
             local.hear(progress.round + 1)
-        progress.end_consensus(result.round)
+        progress.end_consensus(result)
         early = 0
-        if result.fell_behind:
+        if result.fell_behind or result.rejoined:
             progress.fall_behind()
         if result.fell_behind and result.rejoined:
             early = progress.take_over(result, in_step=False)

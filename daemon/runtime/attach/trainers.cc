@@ -173,17 +173,20 @@ absl::StatusOr<std::string> Trainers::BlobFor(const std::string& run_id) const {
 void Trainers::OnBlobRequest(AttachId id) {
   const auto model = models_.find(id);
   if (model == models_.end()) return;
+  std::string here;
   for (const auto& [other_id, other] : models_) {
-    const bool is_peer = other_id != id && other.run_id == model->second.run_id;
-    if (is_peer && !other.blob.empty()) return AnswerBlobRequest(id, other.blob);
+    if (here.empty() && other_id != id && other.run_id == model->second.run_id) here = other.blob;
   }
+  // A trainer that has a blob wants to check it. Trainers of one machine often pause or restart
+  // together, so the blob of another machine is worth more then.
+  if (!here.empty() && model->second.blob.empty()) return AnswerBlobRequest(id, here);
   // The answer to one question serves all requests that the trainer sends meanwhile.
   if (++model->second.blobs_owed > 1) return;
-  ask_blob_(model->second.run_id, [this, id](const std::string& blob) {
+  ask_blob_(model->second.run_id, [this, id, here](const std::string& blob) {
     const auto asking = models_.find(id);
     if (asking == models_.end()) return;  // the trainer is gone
     for (size_t owed = std::exchange(asking->second.blobs_owed, 0); owed > 0; --owed) {
-      AnswerBlobRequest(id, blob);
+      AnswerBlobRequest(id, blob.empty() ? here : blob);
     }
   });
 }
