@@ -1,6 +1,7 @@
 """How fast four replicas train over slow links, and while one of them is killed. Run it as root.
 
-    timing.py links alone mesh-local-int8 ddp    # the time of a step at 100 Mbit/s
+    timing.py links alone mesh-local-int8 ddp    # the time of a step at 100 Mbit/s, for a model of 10 MB
+    timing.py gpt alone mesh-local ddp           # the same for the GPT of the examples
     timing.py kills mesh torchft                 # the steps of the others, with kills and without
 
 "local" in a method's name means 30 steps between two exchanges. trainer.py has the methods.
@@ -75,10 +76,10 @@ class Job:
             return self._machines.start(rank, command, stdout=log, stderr=log)
 
 
-def links(method, folder):
-    count = 120 if "local" in method or method == "alone" else 20
+def links(method, folder, width=500, times=1):
+    count = times * (120 if "local" in method or method == "alone" else 20)
     with Machines(REPLICAS, mbit=100) as machines:
-        job = Job(machines, method, 500, folder)
+        job = Job(machines, method, width, folder)
         first = max(len(job.steps(rank)) for rank in range(REPLICAS))
         if "local" in method:
             first += 45 - first % 30  # in the middle between two exchanges
@@ -87,7 +88,11 @@ def links(method, folder):
     seconds = statistics.mean(run[-1].time - run[0].time for run in runs) / count
     sent = statistics.mean(run[-1].bytes - run[0].bytes for run in runs) / count
     partial = sum(step.replicas != REPLICAS for run in runs for step in run)
-    return f"{1000 * seconds:.0f} ms and {sent / 1000:.0f} kB a step; {partial} steps without all four"
+    return f"{1000 * seconds:.1f} ms and {sent / 1000:.0f} kB a step; {partial} steps without all four"
+
+
+def gpt(method, folder):
+    return links(method, folder, width=0, times=2)
 
 
 def kills(method, folder):
@@ -119,10 +124,12 @@ def kills(method, folder):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("row", choices=["links", "kills"])
+    rows = {row.__name__: row for row in (links, gpt, kills)}
+    parser.add_argument("row", choices=rows)
     parser.add_argument("methods", nargs="+", choices=METHODS)
     options = parser.parse_args()
-    paths = [str(HERE.parents[2] / "client/python"), *filter(None, [os.environ.get("PYTHONPATH")])]
+    package = HERE.parents[2] / "client/python"
+    paths = [str(package), str(package / "examples"), *filter(None, [os.environ.get("PYTHONPATH")])]
     os.environ.update(
         WEIGHTMESH_LIBRARY=str(BUILD / "lib/libweightmesh.so"),
         PYTHONPATH=":".join(paths),
@@ -130,7 +137,7 @@ def main():
         OMP_NUM_THREADS="1",
         UCX_TLS="tcp",  # shared memory would bypass the links
     )
-    measure = links if options.row == "links" else kills
+    measure = rows[options.row]
     for method in options.methods:
         with tempfile.TemporaryDirectory(prefix="weightmesh-") as folder:
             print(f"{method:18}{measure(method, pathlib.Path(folder))}", flush=True)

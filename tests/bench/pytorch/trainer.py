@@ -2,6 +2,8 @@
 
 Usage: trainer.py METHOD RANK WIDTH FOLDER
 
+WIDTH 0 trains the GPT of the examples instead, on the processor and without a sleep.
+
 After each step it appends the time, the bytes sent and the number of replicas to FOLDER/steps-RANK.
 """
 import datetime
@@ -13,21 +15,28 @@ import time
 import torch
 import torch.distributed as dist
 
+import char_gpt
 from machines import address
 
-STEP_SECONDS = 0.2
 REPLICAS = 4
 LOCAL_STEPS = 30
 method, rank, width = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 folder = pathlib.Path(sys.argv[4])
 is_local = "local" in method
+STEP_SECONDS = 0.2 if width else 0
+
+
+def loss_of(model):
+    if width:
+        return model(torch.randn(1, width)).square().mean()
+    return model(*torch.randint(char_gpt.SYMBOLS, (2, 12, char_gpt.LENGTH)))
 
 
 def learn(model, optimizer):
     """The sleep fills the step up. So transfers within backward() or step() overlap with it."""
     end = time.monotonic() + STEP_SECONDS
     optimizer.zero_grad()
-    model(torch.randn(1, width)).square().mean().backward()
+    loss_of(model).backward()
     optimizer.step()
     time.sleep(max(end - time.monotonic(), 0))
 
@@ -100,7 +109,7 @@ def torchft(model, optimizer):
         end = time.monotonic() + STEP_SECONDS
         manager.start_quorum()
         optimizer.zero_grad()
-        model(torch.randn(1, width)).square().mean().backward()
+        loss_of(model).backward()
         gradients = [value.grad for value in model.parameters()]
         flat = torch.nn.utils.parameters_to_vector(gradients)
         manager.allreduce(flat).wait()
@@ -144,7 +153,8 @@ def hivemind(model, optimizer):
 
 def main():
     torch.manual_seed(1)
-    model = torch.nn.Sequential(*(torch.nn.Linear(width, width) for _ in range(10)))
+    layers = (torch.nn.Linear(width, width) for _ in range(10))
+    model = torch.nn.Sequential(*layers) if width else char_gpt.GPT()
     torch.manual_seed(2 + rank)
     train = {f.__name__: f for f in (alone, mesh, ddp, torchft, hivemind)}[method.split("-")[0]]
     sent = pathlib.Path("/sys/class/net/wire/statistics/tx_bytes")
