@@ -85,7 +85,8 @@ def train(method, options, learn, test):
             wire=options.wire,
             peers=options.peers,
         )
-    optimizer = torch.optim.AdamW(model.parameters(), options.lr, (0.9, 0.99), weight_decay=0.1)
+    rate = options.lr if mesh else options.ddp_lr  # each method at its best one
+    optimizer = torch.optim.AdamW(model.parameters(), rate, (0.9, 0.99), weight_decay=0.1)
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda step: learning_rate(step / options.steps)
     )
@@ -112,9 +113,10 @@ def train(method, options, learn, test):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--steps", type=int, default=480)
+    parser.add_argument("--steps", type=int, default=960)
     parser.add_argument("--batch", type=int, default=12, help="extracts a replica reads in a step")
-    parser.add_argument("--lr", type=float, default=8e-3, help="highest learning rate")
+    parser.add_argument("--lr", type=float, help="highest learning rate [0.012; local steps: 0.008]")
+    parser.add_argument("--ddp-lr", type=float, default=0.005, help="the same for DDP")
     parser.add_argument("--seed", type=int, default=1, help="of the order of the extracts")
     parser.add_argument("--local-steps", type=int, help="exchange only after so many steps")
     parser.add_argument("--local-steps-from", type=int, help="default: when the loss flattens")
@@ -122,6 +124,8 @@ def main():
     parser.add_argument("--peers", type=int, default=1, help="to pull each segment from")
     parser.add_argument("--compare", action="store_true", help="train with DDP, too")
     options = parser.parse_args()
+    if options.lr is None:
+        options.lr = 0.008 if options.local_steps else 0.012
     learn, test = read_texts()
     results = {"mesh": train("mesh", options, learn, test)}
     if options.compare:
