@@ -82,6 +82,7 @@ if(WEIGHTMESH_CCACHE AND (NOT CMAKE_CXX_COMPILER_LAUNCHER
                           OR CMAKE_CXX_COMPILER_LAUNCHER STREQUAL "ccache"))
   set(ccache_launcher
       ${CMAKE_COMMAND} -E env CCACHE_BASEDIR=${CMAKE_SOURCE_DIR} CCACHE_NOHASHDIR=1
+      CCACHE_DEPEND=1 CCACHE_INODECACHE=1  # a miss needs no second run of the preprocessor
       CCACHE_SLOPPINESS=pch_defines,time_macros,include_file_mtime,include_file_ctime
       ${WEIGHTMESH_CCACHE})
   set(CMAKE_C_COMPILER_LAUNCHER ${ccache_launcher})
