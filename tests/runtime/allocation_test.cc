@@ -75,11 +75,11 @@ TEST_P(Allocations, NoneForAPull) {
   for (std::thread& trainer : trainers) trainer.join();
 
   EXPECT_GT(std::accumulate(arrived.begin(), arrived.end(), uint64_t{0}), 0u);
-  // A queue may still grow if threads are delayed in a new way. But if a pull allocated, there
-  // would be at least one allocation for each of these.
+  // A queue may still grow if threads are delayed in a new way. The first late round alone doubles
+  // six queues seven times each. But if a pull allocated, it would do so in every round.
   constexpr uint64_t kPulls = kReplicas * kCountedRounds * kSegments;
-  EXPECT_LT(AllocationsCounted(), kPulls / 500) << "in " << kPulls << " pulls; the first:\n"
-                                                << FirstAllocations();
+  EXPECT_LT(AllocationsCounted(), kCountedRounds) << "in " << kPulls << " pulls; the first:\n"
+                                                  << FirstAllocations();
 }
 
 INSTANTIATE_TEST_SUITE_P(Modes, Allocations,
