@@ -204,8 +204,10 @@ void AwaitEnd(Node* node, const v1::DaemonConfig& config, const std::atomic<bool
   const auto deadline = absl::Milliseconds(static_cast<int64_t>(config.drain_deadline_ms()));
   notifier->Stopping(kStopLimit + (drains ? deadline : absl::ZeroDuration())).IgnoreError();
   if (drains) {
-    spdlog::info("signal {}: the replicas leave within {}; another signal ends the daemon at once",
-                 first, absl::FormatDuration(deadline));
+    spdlog::info(
+        "signal {}: the replicas leave within {}{}; another signal ends the daemon at once", first,
+        absl::FormatDuration(deadline),
+        config.drain_follows_progress() ? " of their last transfer" : "");
     node->Drain(deadline, [] { kill(getpid(), SIGTERM); });
     WaitForEnd(signals);
   }

@@ -132,4 +132,11 @@ inline ArenaLayout MakeArenaLayout(const std::vector<uint64_t>& bounds, WireForm
   return layout;
 }
 
+// Where the first weights of a run lie while they are copied: in fp32, whatever the wire is, as
+// slot 0 of this layout. No round has begun then, and every arena has at least four snapshots of
+// more than one byte a weight. So the copy fits into the snapshot memory.
+inline ArenaLayout FirstCopyLayout(const std::vector<uint64_t>& bounds) {
+  return MakeArenaLayout(bounds, WireFormat::kFp32, /*slots=*/1, /*control_bytes=*/0, /*peers=*/0);
+}
+
 }  // namespace weightmesh

@@ -132,7 +132,7 @@ struct AttachRequest {
   uint64_t weights_digest_high = 0;  // of the initial weights: client/src/weights/weights_digest.h
   uint64_t weights_digest_low = 0;
   // 1: initial weights are not compared. 2: the same, and AttachReply::founder numbers the
-  // founders.
+  // founders. 3: the daemons copy those of one founder to the others (control_page::CopyTask).
   uint32_t allow_different_init = 0;
   uint64_t start_round = 0;  // the first round is start_round + 1
   // Settings of this replica alone.
@@ -147,6 +147,8 @@ struct AttachRequest {
   std::string gpu_uuid;  // kCuda: the kGpuUuidBytes bytes of cuDeviceGetUuid; otherwise not written
   uint32_t weights_on_gpu = 0;  // 1: the trainer's weights are on a GPU; for people only
   uint32_t peers = 1;           // part of RunConfig
+  // 1: the trainer has given no round deadline, so this replica's waits go on while data moves.
+  uint32_t follows_progress = 0;
 };
 
 // The payload of kArena. The trainer compares the sizes with the layout that it has computed, and
@@ -221,7 +223,7 @@ inline std::string Encode(const AttachRequest& request) {
   out.U32(request.slots);
   out.U32(request.joins);
   const bool asks_for_gpu = request.snapshot_memory != SnapshotMemory::kHost;
-  const bool writes_peers = request.peers != 1;
+  const bool writes_peers = request.peers != 1 || request.follows_progress != 0;
   const bool writes_on_gpu = request.weights_on_gpu != 0 || writes_peers;
   const bool writes_memory = asks_for_gpu || writes_on_gpu;
   if (request.replicas_max != 0 || writes_memory) out.U32(request.replicas_max);
@@ -229,6 +231,7 @@ inline std::string Encode(const AttachRequest& request) {
   if (asks_for_gpu) out.Text(request.gpu_uuid);
   if (writes_on_gpu) out.U32(request.weights_on_gpu);
   if (writes_peers) out.U32(request.peers);
+  if (request.follows_progress != 0) out.U32(request.follows_progress);
   return out.Take();
 }
 
@@ -274,6 +277,7 @@ inline bool Decode(std::string_view payload, AttachRequest* request) {
   request->gpu_uuid = on_gpu ? in.Text() : "";
   request->weights_on_gpu = in.AtEnd() ? 0 : in.U32();
   request->peers = in.AtEnd() ? 1 : in.U32();
+  request->follows_progress = in.AtEnd() ? 0 : in.U32();
   const auto within = [](auto value, auto last) {
     return static_cast<uint32_t>(value) >= 1 &&
            static_cast<uint32_t>(value) <= static_cast<uint32_t>(last);

@@ -39,18 +39,37 @@ constexpr uint64_t SlotWordRound(uint64_t word) { return word >> 2; }
 constexpr SlotState SlotWordState(uint64_t word) { return static_cast<SlotState>(word & 3); }
 
 enum class CommandKind : uint32_t {
-  kPublish = 1,   // `round` is readable in `slot`
-  kSkip = 2,      // nothing is published in `round`: no slot became free in time
-  kCollect = 3,   // freeze `round`; overlap, async: open transfers first get overlap_grace to end
+  kPublish = 1,  // `round` is readable in `slot`
+  kSkip = 2,     // nothing is published in `round`: no slot became free in time
+  // Freeze `round`. Overlap, async: open transfers first get overlap_grace to end. If some go on
+  // and `slot` is 1, the daemon may raise `deferrals` instead; the trainer asks again after its
+  // next step.
+  kCollect = 3,
   kMixed = 4,     // `round` is mixed: the MixedSegment table is valid, the inbox is free again
   kCaughtUp = 5,  // a joining replica has collected all segments
   // The next publish, in `round`, has no training before it: the replicas exchange until their
   // consensus distance is at most `distance_bits`.
   kAgree = 6,
   // Before each round of an agreement, and after the last one: the trainer waits until the daemon
-  // has raised `meetings`, which takes at most round_deadline. Only if `answers_meetings` is 1.
+  // has raised `meetings`, which takes about a round. Only if `answers_meetings` is 1.
   kMeet = 7,
+  kCopyTaskDone = 8,  // `round` is the word `copy_task`
 };
+
+// What a founder's trainer does while the first weights are copied (FirstCopyLayout). The word
+// `copy_task` is the task's number << 2 | CopyTask.
+enum class CopyTask : uint64_t {
+  kNone = 0,
+  kOffer = 1,  // write the own weights into the arena
+  // Verify the weights in the arena, and fill in the MixedSegment table. If all segments are good,
+  // they replace the own weights.
+  kTake = 2,
+  kEnd = 3,  // all founders have equal weights; this needs no answer
+};
+constexpr uint64_t NextCopyTaskWord(uint64_t word, CopyTask task) {
+  return ((word >> 2) + 1) << 2 | static_cast<uint64_t>(task);
+}
+constexpr CopyTask CopyTaskOf(uint64_t word) { return static_cast<CopyTask>(word & 3); }
 
 struct Command {
   uint64_t round;
@@ -97,7 +116,8 @@ struct alignas(64) ControlPage {
   uint32_t segments;
   uint32_t slots;
   uint64_t page_bytes;
-  uint32_t answers_meetings;  // 1; older daemons do not know kMeet, and leave it 0
+  uint32_t answers_meetings;      // 1; older daemons do not know kMeet, and leave it 0
+  uint32_t copies_first_weights;  // 1; older daemons do not know CopyTask, and leave it 0
 
   // Daemon -> trainer.
   alignas(64) std::atomic<uint64_t> next_round;  // the round that the next publish must carry
@@ -116,7 +136,10 @@ struct alignas(64) ControlPage {
   // A double: the mixing weight of each pull of collected_round. Older daemons leave it 0, which
   // means RunConfig.alpha.
   std::atomic<uint64_t> alpha_bits;
-  std::atomic<uint64_t> meetings;  // how many kMeet the daemon has answered
+  std::atomic<uint64_t> meetings;   // how many kMeet the daemon has answered
+  std::atomic<uint64_t> deferrals;  // how many kCollect it has deferred
+  std::atomic<uint64_t> copy_task;
+  std::atomic<uint64_t> copy_tag;  // names the weights of copy_task: the key of their checksums
 
   // Trainer -> daemon.
   alignas(
@@ -126,6 +149,14 @@ struct alignas(64) ControlPage {
 
   // Daemon -> trainer.
   alignas(64) std::atomic<uint64_t> commands_taken;
+  // Grows about twice a second while the daemon works for a long wait of the trainer. The next
+  // three words are as new as this one.
+  std::atomic<uint64_t> pulses;
+  std::atomic<uint64_t> bytes_due;      // of all pulls of the present round, pass or copy
+  std::atomic<uint64_t> bytes_landed;   // of these
+  std::atomic<uint64_t> moving_pulses;  // how many pulses have seen data on its way
+  std::atomic<uint64_t> transfer_us;    // what the pulls of a round take at the measured rate
+  std::atomic<uint64_t> shortfall;      // ShortfallWord (shortfall.h)
 
   // Both sides write these. The trainer: kReadable -> kWriting -> kHeld (lockstep) or kReadable.
   // The daemon: kReadable -> kHeld -> kReadable.

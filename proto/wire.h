@@ -4,6 +4,10 @@
 // source answers at once with a PullAnswerFrame. If its verdict is kData, the segment is in the
 // same active message, sent by rendezvous. After kQueued and kWaiting a second answer follows
 // later, with kData or another final verdict.
+//
+// A rendezvous lets RDMA read the segment. Over TCP it only costs round trips, and its messages
+// wait behind the data of the other direction. So there the source *pushes*, if the reader takes
+// that: PushFrames in place of the answer kData, to which the reader replies with one PushEndFrame.
 #pragma once
 
 #include <cstddef>
@@ -15,12 +19,22 @@ namespace weightmesh::wire {
 constexpr uint32_t kMagic = 0x31444d57;  // "WMD1"
 constexpr uint16_t kVersion = 3;
 
+// PullRequestFrame::oldest_round of a request for the first weights of a run. Its `round` is their
+// tag (ReplicaInfo.weights_tag in peer.proto).
+constexpr uint64_t kFirstWeights = ~uint64_t{0};
+
+// A bit of PullRequestFrame::remaining_ms. Earlier releases never set it, and read it as a long
+// time.
+constexpr uint32_t kTakesPush = uint32_t{1} << 31;
+
 // Active-message ids; also FrameHeader::type.
 enum class FrameType : uint16_t {
   kPullRequest = 1,
   kPullAnswer = 2,
   kPullCancel = 3,
   kIdleClose = 4,
+  kPush = 5,
+  kPushEnd = 6,
 };
 
 // A source's answer to a request.
@@ -78,6 +92,22 @@ struct IdleCloseFrame {
   FrameHeader header;
 };
 
+// The next piece of a segment, which is the data of the same active message. The first piece is
+// sent at once; it is empty if other segments go first.
+struct PushFrame {
+  PullAnswerFrame answer;  // kData, with the bytes of the whole segment
+  uint64_t offset;         // of this piece
+  uint64_t ticket;         // chosen by the source
+};
+
+struct PushEndFrame {
+  FrameHeader header;
+  uint64_t request_id;
+  uint64_t ticket;
+  uint64_t landed;  // 1: the reader has all bytes. 0: it wants no more of them.
+};
+
+static_assert(sizeof(PushFrame) == 80 && sizeof(PushEndFrame) == 40);
 static_assert(sizeof(FrameHeader) == 16 && offsetof(FrameHeader, token) == 8);
 static_assert(sizeof(PullRequestFrame) == 96 && offsetof(PullRequestFrame, segment) == 88);
 static_assert(sizeof(PullAnswerFrame) == 64 && offsetof(PullAnswerFrame, verdict) == 56);

@@ -23,8 +23,8 @@ namespace {
 constexpr int kAnswerBytesMax = 256 * 1024 * 1024;
 constexpr size_t kReasonBytesMax = 1024;
 constexpr std::chrono::milliseconds kGoOnInterval(50);
-constexpr absl::Duration kExaminationMax = absl::Seconds(30);
-constexpr absl::Duration kHandshakeLimit = absl::Seconds(2);
+constexpr absl::Duration kExaminationMax = absl::Seconds(100);
+constexpr absl::Duration kHandshakeLimit = absl::Seconds(3);
 
 // Runs the operations of a gRPC stream one after the other, and waits for each.
 class OneAtATime {

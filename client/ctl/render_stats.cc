@@ -9,6 +9,7 @@
 #include "client/ctl/render.h"
 #include "client/ctl/table.h"
 #include "client/ctl/units.h"
+#include "daemon/core/base/clean_text.h"
 
 namespace weightmesh::ctl {
 namespace {
@@ -161,6 +162,12 @@ std::string RenderStats(const v1::Stats& stats, const StatsParts& parts) {
                                   FormatMicroseconds(1e3 * static_cast<double>(stats.uptime_ms())),
                                   ", ", Refused(stats), "; ~ marks a median\n\n",
                                   RoundsTable(stats), "\n", PullsTable(stats));
+  for (const v1::ReplicaStats& replica : stats.replicas()) {
+    if (replica.shortfall().empty()) continue;
+    const std::string line =
+        absl::StrCat(replica.name(), " of run ", replica.run_id(), ": ", replica.shortfall());
+    absl::StrAppend(&text, "\n", CleanText(line, line.size()), "\n");
+  }
   if (parts.sources) absl::StrAppend(&text, "\n", SourcesTable(stats));
   if (parts.segments) absl::StrAppend(&text, "\n", SegmentsTable(stats));
   return text;

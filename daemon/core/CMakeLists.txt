@@ -3,6 +3,7 @@ add_library(weightmesh_core STATIC
   base/clean_text.cc
   base/hash.cc
   base/ids.cc
+  base/rate_meter.cc
   messages/run_config.cc
   messages/swim_message.cc
   messages/topology_change.cc
@@ -29,6 +30,7 @@ add_library(weightmesh_core STATIC
   run/agreement.cc
   run/describe_run.cc
   run/exact_graph.cc
+  run/first_weights.cc
   run/founding_guard.cc
   run/heal_watch.cc
   run/run.cc
@@ -36,13 +38,18 @@ add_library(weightmesh_core STATIC
   run/schedule.cc
   run/standstill_watch.cc
   run/view.cc
+  replica/arrival_watch.cc
   replica/awaited_arenas.cc
   replica/claims.cc
+  replica/distance_sweep.cc
   replica/exact_agreement.cc
+  replica/first_copy.cc
   replica/inbox.cc
   replica/local_replica.cc
+  replica/local_replica_page.cc
   replica/local_replicas.cc
   replica/published_snapshots.cc
+  replica/pull_window.cc
   replica/replica_sink.cc
   replica/replica_sink_deadlines.cc
   replica/replica_sink_delivery.cc

@@ -165,13 +165,14 @@ void Attaching::AddReplica(const AttachRequested& event, Run* run, ReplicaState 
   member.info.name = event.replica_name;
   member.info.state = state;
   member.info.life = Value(event.attach);
+  member.info.weights_tag = event.weights_tag;
+  member.info.copies = event.weights_tag != 0;
   member.node = context_->self().node_id;
   member.session = context_->self().session;
   member.confirmed = run->started();
   run->Put(member);
-  auto replica = std::make_unique<LocalReplica>(
-      event.attach, replica_id, run, context_, event.segment_bytes,
-      context_->now() + event.start_timeout, options_.sends_per_peer_max);
+  auto replica =
+      std::make_unique<LocalReplica>(event, replica_id, run, context_, options_.sends_per_peer_max);
   if (state == ReplicaState::kJoining) replica->Join();
   replicas_->Add(std::move(replica));
   context_->SpreadNews();

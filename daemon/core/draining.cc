@@ -19,10 +19,12 @@ void Draining::Begin(const DrainRequested& event) {
   Drain drain;
   drain.deadline = context_->now() + event.deadline;
   drain.leaves_mesh = event.leaves_mesh;
+  if (event.follows_progress) drain.patience = event.deadline;
   // A daemon that is about to end still ends, and not later than it was to.
   if (drain_.has_value() && drain_->leaves_mesh && !drain_->done) {
     drain.leaves_mesh = true;
     drain.deadline = std::min(drain.deadline, drain_->deadline);
+    drain.patience = std::min(drain.patience, drain_->patience);
     drain.farewell_ends = drain_->farewell_ends;
   }
   drain_ = drain;
@@ -52,12 +54,21 @@ bool Draining::HasReplicas() const {
 void Draining::Continue() {
   if (!drain_.has_value() || drain_->done) return;
   if (HasReplicas()) {
+    if (context_->now() >= drain_->deadline) FollowProgress();
     if (context_->now() < drain_->deadline) return;
     EndOverdue();
   }
   if (drain_->leaves_mesh && !HasLeftMesh()) return;
   drain_->done = true;
   context_->Emit(Drained{});
+}
+
+// This ends, because each replica has only a few rounds left.
+void Draining::FollowProgress() {
+  for (const auto& [attach, replica] : *replicas_) {
+    if (!TakesPart(replica->state()) || replica->gone()) continue;
+    drain_->deadline = std::max(drain_->deadline, replica->moved_at() + drain_->patience);
+  }
 }
 
 void Draining::EndOverdue() {

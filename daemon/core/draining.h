@@ -33,12 +33,14 @@ class Draining {
  private:
   struct Drain {
     absl::Time deadline;
+    absl::Duration patience;  // after the last transfer; zero: the deadline is a hard limit
     bool leaves_mesh = false;
     absl::Time farewell_ends = absl::InfiniteFuture();  // finite: this daemon says that it leaves
     bool done = false;
   };
 
   bool HasReplicas() const;
+  void FollowProgress();
   void EndOverdue();
   bool HasLeftMesh();
 

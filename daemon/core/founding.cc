@@ -37,8 +37,9 @@ void Founding::TryStart(Run* run) {
   });
   // But a daemon that has refused a trainer may be the only one that knows of that trainer.
   if (!decides && !run->founding_guard().has_refused()) return;
-  const bool settles =
-      run->founding().weights_digest == kWeightsOfFirst && !context_->mesh().peers().empty();
+  const Digest& weights = run->founding().weights_digest;
+  const bool settles = (weights == kWeightsOfFirst || weights == kWeightsCopied) &&
+                       !context_->mesh().peers().empty();
   const FoundingGuard::Verdict verdict =
       run->founding_guard().Judge(context_->now(), waiting, settles);
   if (verdict == FoundingGuard::Verdict::kTooMany) {

@@ -41,6 +41,7 @@ std::vector<ReplicaStatsSnapshot> NodeCore::Stats(absl::string_view run_id) cons
 std::vector<RunSnapshot> NodeCore::Runs() const { return impl_->operator_view().Runs(); }
 std::vector<LinkSnapshot> NodeCore::Links() const { return impl_->mesh().Links(); }
 absl::Duration NodeCore::detection_time() const { return impl_->mesh().detection_time(); }
+absl::Duration NodeCore::LongestCallTimeout() const { return impl_->mesh().LongestCallTimeout(); }
 uint64_t NodeCore::nodes_lost() const { return impl_->mesh().nodes_lost(); }
 bool NodeCore::is_draining() const { return impl_->is_draining(); }
 bool NodeCore::HasRun(absl::string_view run_id) const { return impl_->HasRun(run_id); }
@@ -124,7 +125,7 @@ void NodeCore::Impl::On(const PublishSkipped& event) {
 
 void NodeCore::Impl::On(const CollectRequested& event) {
   LocalReplica* replica = replicas_.FindStarted(event.attach);
-  if (replica != nullptr) replica->Collect(event.round);
+  if (replica != nullptr) replica->Collect(event.round, event.may_defer);
 }
 
 void NodeCore::Impl::On(const AgreementWanted& event) {
@@ -142,6 +143,13 @@ void NodeCore::Impl::On(const MeetingRequested& event) {
 void NodeCore::Impl::On(const Mixed& event) {
   LocalReplica* replica = replicas_.FindStarted(event.attach);
   if (replica != nullptr && replica->Mixed(event.round, event.segments)) SpreadNews();
+}
+
+void NodeCore::Impl::On(const CopyTaskDone& event) {
+  LocalReplica* replica = replicas_.FindStarted(event.attach);
+  if (replica == nullptr) return;
+  replica->CopyTaskDone(event.segments);
+  replicas_.EndMeetings();
 }
 
 // --- data plane ---
@@ -162,18 +170,12 @@ void NodeCore::Impl::On(const PullRequested& event) {
   ObserveRound(request.run_key, request.newest_round, request.peer);
   LocalReplica* replica = replicas_.FindSource(request.source);
   if (replica == nullptr || replica->run().key() != request.run_key) {
-    PullAnswer answer;
-    answer.peer = request.peer;
-    answer.request_id = request.request_id;
-    answer.run_key = request.run_key;
-    answer.verdict = wire::Verdict::kDead;
-    answer.segment = request.segment;
-    return Emit(AnswerPull{answer});
+    return Emit(AnswerPull{AnswerTo(request, wire::Verdict::kDead)});
   }
-  if (!replica->run().IsPlausible(now_, request.round)) {
+  if (!CopiesFirstWeights(request) && !replica->run().IsPlausible(now_, request.round)) {
     return RequestRefused(request.peer, RequestRefusal::kImplausibleRound);
   }
-  replica->source().Requested(request);
+  replica->Requested(request);
 }
 
 void NodeCore::Impl::On(const PullCancelled& event) {

@@ -71,6 +71,8 @@ class NodeCore {
   bool HasRun(absl::string_view run_id) const;
   // How long it takes until all nodes know that one has died (swim::ExpectedDetection).
   absl::Duration detection_time() const;
+  // How long a call to the farthest daemon that answers may take.
+  absl::Duration LongestCallTimeout() const;
   // How often another node has stopped answering, or has left.
   uint64_t nodes_lost() const;
   // Whether the replicas of this node leave, and new trainers are refused.

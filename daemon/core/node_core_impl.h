@@ -54,6 +54,8 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   bool IsReachable(const Member& member) const override;
   bool HasPath(const Member& member) const override;
   absl::Time HeardFrom(NodeId node) const override { return mesh_.HeardFrom(node); }
+  absl::Duration CallTimeout(NodeId node) const override { return mesh_.CallTimeout(node); }
+  absl::Duration LeastRoundTrip(NodeId node) const override { return mesh_.LeastRoundTrip(node); }
   void AskForLife(NodeId node, absl::Duration timeout) override { mesh_.AskForLife(node, timeout); }
   void PullFailed(NodeId node, absl::Duration timeout) override { mesh_.PullFailed(node, timeout); }
   void PullUnanswered(NodeId node, absl::Time asked_at, absl::Duration timeout,
@@ -94,6 +96,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   void On(const AgreementWanted& event);
   void On(const MeetingRequested& event);
   void On(const Mixed& event);
+  void On(const CopyTaskDone& event);
   // Events of the data plane.
   void On(const PullRequested& event);
   void On(const PullCancelled& event);

@@ -84,6 +84,7 @@ std::vector<ReplicaStatsSnapshot> OperatorView::Stats(absl::string_view run_id) 
     snapshot.info.published_round = replica->published_round();
     snapshot.info.mixed_round = replica->mixed_round();
     snapshot.statistics = replica->statistics();
+    snapshot.shortfall = replica->ShortfallText();
     for (uint32_t number = 0; number < run.roster_size(); ++number) {
       snapshot.source_names.push_back(run.MemberAt(number).info.name);
       snapshot.source_ids.push_back(run.MemberAt(number).info.replica_id);

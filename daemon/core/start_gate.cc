@@ -1,12 +1,15 @@
 // Waiting for links, and starting replicas.
 #include "daemon/core/start_gate.h"
 
+#include <algorithm>
+
 #include "absl/strings/str_cat.h"
 
 namespace weightmesh {
 
 void StartGate::StartWhenLinked(Run* run) {
-  run->awaits_links_until = context_->now() + kLinkWait;
+  run->awaits_links_until =
+      context_->now() + std::max(kLinkWait, context_->mesh().LongestCallTimeout());
   TryStartReplicas(run);
 }
 

@@ -20,6 +20,7 @@ void InitialisePage(std::byte* memory, const ArenaLayout& layout) {
   page->segments = static_cast<uint32_t>(layout.segments.size());
   page->slots = layout.slots;
   page->answers_meetings = 1;
+  page->copies_first_weights = 1;
   page->page_bytes = control_page::ControlPageBytes(layout.rows());
   for (uint32_t slot = 0; slot < layout.slots; ++slot) {
     page->slot_words[slot].store(control_page::SlotWord(0, control_page::SlotState::kReadable),
@@ -57,13 +58,15 @@ absl::StatusOr<std::unique_ptr<Arena>> Arena::Create(const ArenaSpec& spec, Devi
     budget->Return(host_bytes);
     return snapshots.status();
   }
-  return std::unique_ptr<Arena>(new Arena(*std::move(layout), *std::move(control),
-                                          *std::move(snapshots), host_bytes, budget));
+  return std::unique_ptr<Arena>(new Arena(*std::move(layout), FirstCopyLayout(spec.bounds),
+                                          *std::move(control), *std::move(snapshots), host_bytes,
+                                          budget));
 }
 
-Arena::Arena(ArenaLayout layout, std::unique_ptr<DeviceMemory> control,
+Arena::Arena(ArenaLayout layout, ArenaLayout first_copy, std::unique_ptr<DeviceMemory> control,
              std::unique_ptr<DeviceMemory> snapshots, uint64_t host_bytes, ArenaBudget* budget)
     : layout_(std::move(layout)),
+      first_copy_(std::move(first_copy)),
       control_(std::move(control)),
       snapshots_(std::move(snapshots)),
       host_bytes_(host_bytes),
@@ -91,6 +94,12 @@ MemoryRegion Arena::SlotSegment(SlotId slot, SegmentId segment) const {
 MemoryRegion Arena::InboxSegment(uint32_t buffer, SegmentId segment) const {
   WEIGHTMESH_CHECK(buffer < layout_.inbox_buffers(), "no such inbox buffer in the arena");
   return SegmentAt(layout_.InboxOffset(buffer), segment);
+}
+
+MemoryRegion Arena::FirstCopySegment(SegmentId segment) const {
+  WEIGHTMESH_CHECK(Value(segment) < first_copy_.segments.size(), "no such segment in the arena");
+  const SegmentPlace& place = first_copy_.segments[Value(segment)];
+  return PartOf(snapshot_memory(), place.offset, place.total_bytes);
 }
 
 control_page::ControlPage* Arena::page() const {

@@ -62,6 +62,7 @@ class Arena {
   // REQUIRES: slot < slots, buffer < inbox_buffers(), segment < segments.
   MemoryRegion SlotSegment(SlotId slot, SegmentId segment) const;
   MemoryRegion InboxSegment(uint32_t buffer, SegmentId segment) const;
+  MemoryRegion FirstCopySegment(SegmentId segment) const;
 
   // The page and its tables, one row for each pull. The trainer can write all of it at any time.
   control_page::ControlPage* page() const;
@@ -69,12 +70,13 @@ class Arena {
   absl::Span<const control_page::MixedSegment> mixed() const;
 
  private:
-  Arena(ArenaLayout layout, std::unique_ptr<DeviceMemory> control,
+  Arena(ArenaLayout layout, ArenaLayout first_copy, std::unique_ptr<DeviceMemory> control,
         std::unique_ptr<DeviceMemory> snapshots, uint64_t host_bytes, ArenaBudget* budget);
   MemoryRegion SegmentAt(uint64_t snapshot_offset, SegmentId segment) const;
   std::byte* control() const { return HostBytes(control_->region()).data(); }
 
   const ArenaLayout layout_;
+  const ArenaLayout first_copy_;
   const std::unique_ptr<DeviceMemory> control_;
   std::unique_ptr<DeviceMemory> snapshots_;
   const uint64_t host_bytes_;  // of the budget

@@ -87,7 +87,7 @@ void CommandReader::Take(const Command& command, Sink sink) {
     case CommandKind::kSkip:
       return sink(PublishSkipped{attach_, round});
     case CommandKind::kCollect:
-      return sink(CollectRequested{attach_, round});
+      return sink(CollectRequested{attach_, round, command.slot == 1});
     case CommandKind::kCaughtUp:
       return sink(CaughtUp{attach_});
     case CommandKind::kAgree: {
@@ -97,6 +97,11 @@ void CommandReader::Take(const Command& command, Sink sink) {
     }
     case CommandKind::kMeet:
       return sink(MeetingRequested{attach_, command.slot == 1});
+    case CommandKind::kCopyTaskDone:
+      for (size_t i = 0; i < results_.size(); ++i) {
+        results_[i] = Sanitise(CopyOnce(arena_->mixed()[i]));
+      }
+      return sink(CopyTaskDone{attach_, results_});
     case CommandKind::kMixed:
       ReadMixed(round);
       return sink(Mixed{attach_, round, results_});

@@ -51,6 +51,8 @@ FoundingRecord ToFoundingRecord(const attach::AttachRequest& request, const Sche
     record.weights_digest = {request.weights_digest_high, request.weights_digest_low};
   } else if (request.allow_different_init == 2) {
     record.weights_digest = kWeightsOfFirst;
+  } else if (request.allow_different_init == 3) {
+    record.weights_digest = kWeightsCopied;
   }
   record.start_round = Round{request.start_round};
   record.parameters = schema.parameters;
@@ -93,6 +95,13 @@ absl::StatusOr<AttachRequested> ToAttachRequested(AttachId attach,
   }
   event.start_timeout = start_timeout;
   event.joins = request.joins != 0;
+  event.follows_progress = request.follows_progress != 0;
+  if (event.founding.weights_digest == kWeightsCopied && !event.joins) {
+    event.weights_tag = request.weights_digest_low % Value(kRoundMax) + 1;  // it travels as a round
+    for (const SegmentPlace& place : FirstCopyLayout(schema.bounds).segments) {
+      event.copy_segment_bytes.push_back(place.total_bytes);
+    }
+  }
   return event;
 }
 

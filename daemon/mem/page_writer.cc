@@ -30,6 +30,15 @@ void PageWriter::Update(const UpdatePage& update) {
   page->rejoins.store(update.rejoins ? 1 : 0, std::memory_order_release);
   page->next_round.store(Value(update.next_round), std::memory_order_release);
   page->meetings.store(update.meetings, std::memory_order_release);
+  page->transfer_us.store(CeilMicroseconds(update.transfer_time), std::memory_order_release);
+  page->shortfall.store(ShortfallWord(update.shortfall), std::memory_order_release);
+  page->bytes_due.store(update.bytes_due, std::memory_order_release);
+  page->bytes_landed.store(update.bytes_landed, std::memory_order_release);
+  page->moving_pulses.store(update.moving_pulses, std::memory_order_release);
+  page->pulses.store(update.pulses, std::memory_order_release);
+  page->copy_tag.store(update.copy_tag, std::memory_order_release);
+  page->copy_task.store(update.copy_task, std::memory_order_release);
+  page->deferrals.store(update.deferrals, std::memory_order_release);
 }
 
 void PageWriter::WriteCollected(Round round, absl::Span<const FrozenSegment> segments,

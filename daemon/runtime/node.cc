@@ -71,7 +71,7 @@ class Node::Impl final : public ActionHandler {
   void Drain(absl::Duration deadline, std::function<void()> done) {
     const bool posted = executor_->Post([this, deadline, done] {
       on_drained_ = done;
-      Feed(DrainRequested{deadline, /*leaves_mesh=*/true});
+      Feed(DrainRequested{deadline, /*leaves_mesh=*/true, config_.drain_follows_progress()});
     });
     if (!posted) done();  // the core has ended already
   }
@@ -132,6 +132,10 @@ class Node::Impl final : public ActionHandler {
 
   void AskForBlob(const std::string& run_id, std::function<void(std::string)> done);
 
+  // `timeout`, or as long as a call to the farthest daemon may take.
+  absl::Duration ForDistance(absl::Duration timeout) const {
+    return std::max(timeout, loop_->core().LongestCallTimeout());
+  }
   void Feed(const Event& event) { loop_->Feed(event); }
   // Logs a message of another thread.
   void PostLog(bool is_warning, std::string text) {
@@ -250,7 +254,7 @@ absl::Status Node::Impl::OpenDoctor() {
                         executor_.get(), peers_.get(),   nullptr};
   options.link = [this](NodeId node, const std::string& address,
                         std::function<void(absl::Status)> done) {
-    LinkTo(node, address, absl::Seconds(2),
+    LinkTo(node, address, ForDistance(absl::Seconds(2)),
            [done = std::move(done)](const absl::StatusOr<SessionId>& linked) {
              done(linked.status());
            });
@@ -326,15 +330,19 @@ void Node::Impl::Stop() {
 }
 
 void Node::Impl::Run(const StartPull& action) {
-  data_plane_->Pull(
-      action.request,
-      trainers_->arena(action.attach).InboxSegment(action.buffer, action.request.segment));
+  const Arena& arena = trainers_->arena(action.attach);
+  const SegmentId segment = action.request.segment;
+  data_plane_->Pull(action.request, CopiesFirstWeights(action.request)
+                                        ? arena.FirstCopySegment(segment)
+                                        : arena.InboxSegment(action.buffer, segment));
 }
 
 void Node::Impl::Run(const StartSend& action) {
-  data_plane_->Send(action.answer,
-                    trainers_->arena(action.attach).SlotSegment(action.slot, action.answer.segment),
-                    action.send_id);
+  const Arena& arena = trainers_->arena(action.attach);
+  const SegmentId segment = action.answer.segment;
+  const MemoryRegion data = action.slot == kFirstCopySlot ? arena.FirstCopySegment(segment)
+                                                          : arena.SlotSegment(action.slot, segment);
+  data_plane_->Send(action.answer, data, action.send_id);
 }
 
 void Node::Impl::Run(const ForgetNode& action) {
@@ -365,7 +373,7 @@ void Node::Impl::Run(const Sync& action) {
 void Node::Impl::AskForSchema(const std::string& address, SchemaQuery query, absl::Duration timeout,
                               std::function<void(absl::StatusOr<SchemaPart>)> done) {
   query.self = self_;
-  peers_->GetSchema(address, query, timeout,
+  peers_->GetSchema(address, query, ForDistance(timeout),
                     [this, done = std::move(done)](absl::StatusOr<SchemaPart> part) {
                       executor_->Post([done, part = std::move(part)] { done(part); });
                     });
@@ -376,7 +384,7 @@ void Node::Impl::AskForBlob(const std::string& run_id, std::function<void(std::s
   options.addresses = BlobHosts(loop_->core().Topology(Executor::Now(), run_id), run_id);
   options.ask = [this, run_id](const std::string& address, absl::Duration timeout,
                                std::function<void(absl::StatusOr<std::string>)> answered) {
-    peers_->GetBlob(address, self_, run_id, timeout,
+    peers_->GetBlob(address, self_, run_id, ForDistance(timeout),
                     [this, answered = std::move(answered)](absl::StatusOr<std::string> blob) {
                       executor_->Post([answered, blob = std::move(blob)] { answered(blob); });
                     });

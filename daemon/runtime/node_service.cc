@@ -132,11 +132,13 @@ void NodeService::Trace(uint64_t after, Done<v1::TraceReply> done) {
 }
 
 void NodeService::Drain(absl::Duration deadline, Done<std::vector<ReplicaSnapshot>> done) {
+  DrainRequested drain{deadline};
   if (deadline == absl::ZeroDuration()) {
-    deadline = absl::Milliseconds(static_cast<int64_t>(config_.drain_deadline_ms()));
+    drain.deadline = absl::Milliseconds(static_cast<int64_t>(config_.drain_deadline_ms()));
+    drain.follows_progress = config_.drain_follows_progress();
   }
-  Ask<std::vector<ReplicaSnapshot>>(std::move(done), [this, deadline] {
-    loop_->Feed(DrainRequested{deadline});
+  Ask<std::vector<ReplicaSnapshot>>(std::move(done), [this, drain] {
+    loop_->Feed(drain);
     TopologySnapshot topology = loop_->core().Topology(Executor::Now(), "");
     std::erase_if(topology.replicas, [&](const ReplicaSnapshot& replica) {
       return replica.node != topology.self || !IsLive(replica.info.state);

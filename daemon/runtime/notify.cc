@@ -30,9 +30,12 @@ absl::Status Notifier::Starting(absl::string_view text) {
                            "\nEXTEND_TIMEOUT_USEC=30000000\n"));
 }
 
-absl::Status Notifier::Alive() { return Send("WATCHDOG=1\n"); }
+absl::Status Notifier::Alive() {
+  return Send(is_stopping_ ? "WATCHDOG=1\nEXTEND_TIMEOUT_USEC=30000000\n" : "WATCHDOG=1\n");
+}
 
 absl::Status Notifier::Stopping(absl::Duration limit) {
+  is_stopping_ = true;
   return Send(
       absl::StrCat("STOPPING=1\nEXTEND_TIMEOUT_USEC=", absl::ToInt64Microseconds(limit), "\n"));
 }

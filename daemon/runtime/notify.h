@@ -4,6 +4,7 @@
 
 #include <sys/types.h>
 
+#include <atomic>
 #include <string>
 
 #include "absl/status/status.h"
@@ -24,7 +25,8 @@ class Notifier {
   absl::Status Ready(absl::string_view listening);
   // The daemon is still starting; `text` tells people why. Asks the manager to wait another 30 s.
   absl::Status Starting(absl::string_view text);
-  // The daemon works. The manager wants to hear this every AliveInterval.
+  // The daemon works. The manager wants to hear this every AliveInterval. After Stopping it also
+  // asks for another 30 s, because a drain goes on as long as data moves.
   absl::Status Alive();
   // The daemon has begun to stop, and needs at most `limit` for it.
   absl::Status Stopping(absl::Duration limit);
@@ -36,6 +38,7 @@ class Notifier {
 
   const std::string socket_;
   FileDescriptor descriptor_;
+  std::atomic<bool> is_stopping_{false};
 };
 
 // How often to call Notifier::Alive: three times in the interval after which the manager would kill

@@ -10,6 +10,12 @@ namespace {
 using wire::FrameType;
 using wire::Verdict;
 
+template <typename Frame>
+const wire::FrameHeader& HeaderIn(const Frame& frame) {
+  return frame.header;
+}
+const wire::FrameHeader& HeaderIn(const wire::PushFrame& frame) { return frame.answer.header; }
+
 // The frame, if its size and header fit its active-message id.
 template <typename Frame>
 std::optional<Frame> ReadAs(const ArrivedMessage& message) {
@@ -17,7 +23,7 @@ std::optional<Frame> ReadAs(const ArrivedMessage& message) {
   Frame frame;
   if (message.header_bytes != sizeof frame) return std::nullopt;
   std::memcpy(&frame, message.header, sizeof frame);
-  const wire::FrameHeader& common = frame.header;
+  const wire::FrameHeader& common = HeaderIn(frame);
   if (common.magic != wire::kMagic || common.version != wire::kVersion ||
       common.type != static_cast<uint16_t>(message.type)) {
     return std::nullopt;
@@ -46,6 +52,16 @@ std::optional<ReceivedFrame> ReadAnswer(const ArrivedMessage& message) {
   return frame;
 }
 
+std::optional<ReceivedFrame> ReadPush(const ArrivedMessage& message) {
+  const auto frame = ReadAs<wire::PushFrame>(message);
+  if (!frame.has_value() || message.rendezvous) return std::nullopt;
+  const uint64_t bytes = frame->answer.bytes;
+  const bool is_within = frame->offset <= bytes && message.data_bytes <= bytes - frame->offset;
+  if (!is_within || frame->answer.verdict != static_cast<uint32_t>(Verdict::kData))
+    return std::nullopt;
+  return frame;
+}
+
 }  // namespace
 
 std::optional<ReceivedFrame> ReadFrame(const ArrivedMessage& message) {
@@ -58,12 +74,16 @@ std::optional<ReceivedFrame> ReadFrame(const ArrivedMessage& message) {
       return ReadAlone<wire::PullCancelFrame>(message);
     case FrameType::kIdleClose:
       return ReadAlone<wire::IdleCloseFrame>(message);
+    case FrameType::kPush:
+      return ReadPush(message);
+    case FrameType::kPushEnd:
+      return ReadAlone<wire::PushEndFrame>(message);
   }
   return std::nullopt;
 }
 
 uint64_t TokenOf(const ReceivedFrame& frame) {
-  return std::visit([](const auto& kind) { return kind.header.token; }, frame);
+  return std::visit([](const auto& kind) { return HeaderIn(kind).token; }, frame);
 }
 
 PullRequest ToPullRequest(NodeId peer, const wire::PullRequestFrame& frame) {
@@ -76,7 +96,8 @@ PullRequest ToPullRequest(NodeId peer, const wire::PullRequestFrame& frame) {
   request.round = Round{frame.round};
   request.oldest_round = Round{frame.oldest_round};
   request.segment = SegmentId{frame.segment};
-  request.remaining_ms = frame.remaining_ms;
+  request.remaining_ms = frame.remaining_ms & ~wire::kTakesPush;
+  request.takes_push = (frame.remaining_ms & wire::kTakesPush) != 0;
   request.newest_round = Round{frame.newest_round};
   return request;
 }

@@ -15,8 +15,9 @@
 
 namespace weightmesh {
 
-using ReceivedFrame = std::variant<wire::PullRequestFrame, wire::PullAnswerFrame,
-                                   wire::PullCancelFrame, wire::IdleCloseFrame>;
+using ReceivedFrame =
+    std::variant<wire::PullRequestFrame, wire::PullAnswerFrame, wire::PullCancelFrame,
+                 wire::IdleCloseFrame, wire::PushFrame, wire::PushEndFrame>;
 
 // One active message: its id, its header (at any alignment), the size of its data, and whether the
 // data comes by rendezvous.
@@ -30,7 +31,7 @@ struct ArrivedMessage {
 
 // The frame, or nullopt if the message is malformed: size, magic, version and type must fit its id,
 // the verdict must exist, and only an answer kData may have data, by rendezvous and of the
-// announced size.
+// announced size; or a push, whose piece must lie within that size.
 std::optional<ReceivedFrame> ReadFrame(const ArrivedMessage& message);
 
 // The token of a frame, which identifies the sender.

@@ -58,6 +58,9 @@ const ReplicaMetric kReplicaMetrics[] = {
     {"weightmesh_view_agreement_ratio", "gauge",
      "Share of the run's reachable daemons that know the same replicas as this one.",
      [](const ReplicaStatsSnapshot& r) { return r.view_agreement; }},
+    {"weightmesh_shortfall", "gauge",
+     "1 while little of the other replicas' weights arrives; weightmeshctl stats says why.",
+     [](const ReplicaStatsSnapshot& r) { return r.shortfall.empty() ? 0.0 : 1.0; }},
 };
 
 struct HistogramMetric {

@@ -24,6 +24,16 @@ groups:
             The replicas mix less, and drift apart. `weightmeshctl stats` shows how the pulls end. If most are
             LATE, the round deadline is too short for the network, or a machine is slower than the others.
 
+      - alert: WeightmeshReplicaShortfall
+        expr: weightmesh_shortfall == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Little arrives at replica {{ $labels.replica }} of run {{ $labels.run }}"
+          description: >-
+            It trains nearly alone. `weightmeshctl stats` on that node and the trainer's log give the measured
+            cause and the cure.
+
       - alert: WeightmeshNodeFlapping
         expr: max by (peer, peer_id) (changes(weightmesh_link_up[15m])) >= 4
         labels: {severity: warning}

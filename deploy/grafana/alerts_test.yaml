@@ -2,6 +2,23 @@
 rule_files: [alerts.yaml]
 evaluation_interval: 1m
 tests:
+  - name: little arrives at one replica
+    interval: 1m
+    input_series:
+      - {series: 'weightmesh_shortfall{run="r", replica="far"}', values: "0x4 1x10"}
+      - {series: 'weightmesh_shortfall{run="r", replica="near"}', values: "0x20"}
+    alert_rule_test:
+      - {eval_time: 6m, alertname: WeightmeshReplicaShortfall}
+      - eval_time: 8m
+        alertname: WeightmeshReplicaShortfall
+        exp_alerts:
+          - exp_labels: {severity: warning, run: r, replica: far}
+            exp_annotations:
+              summary: Little arrives at replica far of run r
+              description: >-
+                It trains nearly alone. `weightmeshctl stats` on that node and the trainer's log give the measured
+                cause and the cure.
+
   - name: one of four replicas is alone, and a run of one replica is no fault
     interval: 1m
     input_series:

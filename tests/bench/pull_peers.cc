@@ -52,6 +52,7 @@ void ServeSegments(const Segments& segments, Transport* transport, QueuedSink* s
     const PullRequest& request = event.request;
     if (request.peer.IsZero()) return;
     PullAnswer answer;
+    answer.takes_push = request.takes_push;
     answer.peer = request.peer;
     answer.request_id = request.request_id;
     answer.run_key = request.run_key;
@@ -79,6 +80,7 @@ double PullSegments(Segments* segments, Transport* transport, QueuedSink* sink, 
   };
   const auto pull = [&](uint64_t segment) {
     PullRequest request;
+    request.takes_push = true;
     request.peer = kSourceNode;
     request.request_id = RequestId{++begun};
     request.round = request.newest_round = Round{1};

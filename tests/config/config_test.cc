@@ -41,6 +41,7 @@ transport {
 }
 drain_deadline_ms: 10000
 gpu_snapshots: GPU_SNAPSHOTS_OFF
+drain_follows_progress: true
 )");
   EXPECT_TRUE(ValidateConfig(config).ok()) << ValidateConfig(config);
   EXPECT_TRUE(ValidateConfig(ApplyDefaults({})).ok());

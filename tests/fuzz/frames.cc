@@ -70,6 +70,11 @@ class Frames {
       Answered(ToPullAnswer(peer, *answer));
     } else if (const auto* cancel = std::get_if<wire::PullCancelFrame>(&*frame)) {
       world_.Step(PullCancelled{peer, RequestId{cancel->request_id}});
+    } else if (const auto* push = std::get_if<wire::PushFrame>(&*frame)) {
+      const uint64_t end = push->offset + how / 2u;
+      WEIGHTMESH_CHECK(end >= push->offset && end <= push->answer.bytes,
+                       "a piece beyond its segment");
+      Answered(ToPullAnswer(peer, push->answer));
     }
   }
 

@@ -18,10 +18,12 @@ add_library(weightmesh_sim STATIC
   world/golden_script.cc
   world/golden_trace.cc
   world/ledger.cc
+  world/network.cc
   world/node.cc
   world/simulator.cc
   world/swim_world.cc
   world/trainer.cc
+  world/trainer_first_copy.cc
   world/trainer_joining.cc
   world/trainer_rounds.cc
 )
@@ -31,6 +33,14 @@ target_precompile_headers(weightmesh_sim REUSE_FROM weightmesh_pch)
 weightmesh_test(
   NAME sim_lockstep_test
   SOURCES lockstep_test.cc
+  LIBRARIES weightmesh_sim
+  LABELS core
+  TIMEOUT 900
+)
+
+weightmesh_test(
+  NAME sim_links_test
+  SOURCES links_test.cc first_copy_test.cc
   LIBRARIES weightmesh_sim
   LABELS core
   TIMEOUT 900

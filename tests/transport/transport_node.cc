@@ -130,6 +130,7 @@ RequestId TransportNode::PullFrom(NodeId peer, absl::Span<std::byte> landing, ui
   request.peer = peer;
   request.request_id = RequestId{++last_request_};
   request.run_key = 7;
+  request.takes_push = std::getenv("WEIGHTMESH_TEST_PUSH") != nullptr;
   request.source = {peer.high, 1};
   request.reader = {id_.high, 2};
   request.round = Round{11};
@@ -145,7 +146,7 @@ RequestId TransportNode::PullFrom(NodeId peer, absl::Span<std::byte> landing, ui
 SendId TransportNode::Send(const PullRequest& request, absl::Span<const std::byte> data) {
   const SendId send_id{++last_send_};
   transport_->Send({request.peer, request.request_id, request.run_key, wire::Verdict::kData,
-                    request.segment, request.round, Round{13}},
+                    request.segment, request.round, Round{13}, request.takes_push},
                    HostRegion(data), send_id);
   return send_id;
 }

@@ -14,7 +14,9 @@ namespace {
 
 constexpr int kBackoffFirstMs = 100;
 constexpr int kBackoffMaxMs = 1000;
-constexpr int kConnectTimeoutMs = 1000;
+// TCP, TLS and HTTP/2 take four round trips together, which may be long. TCP repeats a lost first
+// packet after 1, 3 and 7 s, so a longer limit would notice late that a network is back.
+constexpr int kConnectTimeoutMs = 7000;
 // If the network drops all packets, the channel opens a new connection after the sum of both. TCP
 // alone would wait longer and longer between its own attempts.
 constexpr int kKeepaliveIntervalMs = 5000;

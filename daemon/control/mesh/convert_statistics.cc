@@ -86,6 +86,7 @@ void FillReplica(const ReplicaStatsReport& report, bool with_segments, v1::Repli
   AddCounters(snapshot.statistics, proto);
   proto->set_consensus_distance_is_bound(snapshot.consensus_distance_is_bound);
   proto->set_view_agreement(snapshot.view_agreement);
+  proto->set_shortfall(snapshot.shortfall);
   for (const ReportedScalar& scalar : report.scalars) {
     v1::Scalar* row = proto->add_scalars();
     row->set_name(CleanText(scalar.name, control_page::kScalarNameBytesMax));

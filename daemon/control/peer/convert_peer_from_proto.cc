@@ -270,6 +270,7 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   status.Update(CheckRound("exact_from", proto.exact_from(), kRoundMax));
   status.Update(CheckRound("exact_at", proto.exact_at(), kRoundMax));
   status.Update(CheckRound("all_exact_at", proto.all_exact_at(), kRoundMax));
+  status.Update(CheckRound("weights_tag", proto.weights_tag(), kRoundMax));
   if (!status.ok()) return status;
   if (*id != MakeReplicaId(run_id, proto.name())) {
     return Wrong("replica_id ", id->ToString(), " is not that of \"", proto.name(), "\" in run \"",
@@ -288,6 +289,8 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   replica.exact_from = Round{proto.exact_from()};
   replica.exact_at = Round{proto.exact_at()};
   replica.all_exact_at = Round{proto.all_exact_at()};
+  replica.weights_tag = proto.weights_tag();
+  replica.copies = proto.copies();
   replica.consensus_distance = ClampDistance(proto.consensus_distance());
   return replica;
 }

@@ -89,6 +89,8 @@ v1::ReplicaInfo ToProto(const ReplicaInfo& replica) {
   proto.set_exact_from(Value(replica.exact_from));
   proto.set_exact_at(Value(replica.exact_at));
   proto.set_all_exact_at(Value(replica.all_exact_at));
+  proto.set_weights_tag(replica.weights_tag);
+  proto.set_copies(replica.copies);
   return proto;
 }
 

@@ -15,6 +15,8 @@ constexpr absl::Duration kSyncTimeoutMin = absl::Seconds(2);
 // Syncs that may be open at once with nodes that do not answer. A liar may tell of nodes that do
 // not exist; syncs with them must not delay those with real ones.
 constexpr size_t kUnheardSyncsMax = 128;
+// A call may take so many times as long as an earlier one has been open.
+constexpr int kOverdueFactor = 3;
 // Swim is told that a node lives at most this often.
 constexpr absl::Duration kSwimNewsInterval = absl::Milliseconds(100);
 
@@ -263,6 +265,12 @@ std::vector<NodeId> Membership::SyncAnswered(absl::Time now, absl::string_view a
     WakeForSeed(now, seed);
   }
   for (Peer* peer : At(address)) {
+    // The answer of a silent node has waited for the node to wake up, not for the network.
+    if (peer->sync_open && !peer->silent()) {
+      peer->round_trip.Add(now - peer->synced_at);
+      usual_round_trip_.Add(now - peer->synced_at);
+    }
+    peer->sync_is_unanswered = false;
     EndSync(peer);
     if (peer->info.node_id != from.node_id) displaced.push_back(peer->info.node_id);
   }
@@ -280,9 +288,32 @@ std::vector<NodeId> Membership::SyncFailed(absl::Time now, absl::string_view add
   for (Peer* peer : At(address)) {
     if (!peer->sync_open) continue;
     EndSync(peer);
+    peer->sync_has_failed = true;
     if (peer->heard_at <= peer->synced_at) unheard.push_back(peer->info.node_id);
   }
   return unheard;
+}
+
+// In a large mesh it takes minutes to sync with everybody. Until then the others stand in.
+const RoundTrip& Membership::RoundTripTo(const Peer& peer) const {
+  return peer.round_trip.is_measured() ? peer.round_trip : usual_round_trip_;
+}
+
+absl::Duration Membership::CallTimeout(NodeId node) const {
+  const Peer* peer = Find(node);
+  if (peer == nullptr) return absl::ZeroDuration();
+  const bool is_first = !peer->round_trip.is_measured() && !peer->sync_has_failed && !is_large();
+  if (is_first) return kFirstCallTimeout;
+  // Messages of the node still come, but not the answer to the last sync. So a queue has filled.
+  const absl::Duration overdue = peer->sync_is_unanswered && peer->heard_at > peer->synced_at
+                                     ? peer->heard_at - peer->synced_at
+                                     : absl::ZeroDuration();
+  return std::clamp(kOverdueFactor * overdue, RoundTripTo(*peer).timeout(), RoundTrip::kTimeoutMax);
+}
+
+absl::Duration Membership::LeastRoundTrip(NodeId node) const {
+  const Peer* peer = Find(node);
+  return peer == nullptr ? absl::ZeroDuration() : RoundTripTo(*peer).least();
 }
 
 void Membership::ProbeEnded(NodeId node) {
@@ -300,7 +331,7 @@ void Membership::ProbeNow(absl::Time now, NodeId node, absl::Duration timeout, A
   if (peer == nullptr || peer->probe_open) return;
   peer->probe_open = true;
   peer->probed_at = now;
-  actions->push_back(Probe{node, peer->info.control_address, timeout});
+  actions->push_back(Probe{node, peer->info.control_address, std::max(timeout, CallTimeout(node))});
 }
 
 void Membership::SyncSoon(absl::Time now, absl::FunctionRef<std::set<NodeId>()> concerned) {
@@ -348,13 +379,14 @@ void Membership::SetDue(Peer* peer) {
 }
 
 void Membership::BeginSync(absl::Time now, Peer* peer, Actions* actions) {
-  peer->sync_open = true;
+  const absl::Duration timeout =
+      std::max(SyncTimeout(options_.sync_interval), CallTimeout(peer->info.node_id));
+  peer->sync_open = peer->sync_is_unanswered = true;
   peer->sync_unheard = !peer->Answers();
   unheard_syncs_ += peer->sync_unheard;
   peer->synced_at = now;
   SetDue(peer);
-  actions->push_back(
-      Sync{peer->info.control_address, SyncTimeout(options_.sync_interval), peer->info.node_id});
+  actions->push_back(Sync{peer->info.control_address, timeout, peer->info.node_id});
 }
 
 void Membership::EndSync(Peer* peer) {

@@ -22,6 +22,7 @@
 #include "absl/strings/string_view.h"
 #include "absl/time/time.h"
 #include "daemon/core/base/ids.h"
+#include "daemon/core/base/round_trip.h"
 #include "daemon/core/mesh/tenure.h"
 #include "daemon/core/messages/actions.h"
 #include "daemon/core/messages/sync_message.h"
@@ -87,6 +88,9 @@ struct Peer {
   bool sync_unheard = false;  // the open sync began while it did not answer
   bool probe_open = false;
   bool connect_open = false;
+  bool sync_is_unanswered = false;              // the last one is open, or has failed
+  bool sync_has_failed = false;                 // ever
+  RoundTrip round_trip;                         // of syncs
   absl::Time synced_at = absl::InfinitePast();  // when the last sync began
   absl::Time next_sync;
   absl::Time due = absl::InfiniteFuture();      // its place in Membership::due_; infinite: none
@@ -113,7 +117,10 @@ struct SignOfLife {
   absl::Duration path_was_lost_for;
 };
 
-// A daemon that takes longer to answer a sync is silent. Longer than every interval.
+// The first call to a daemon may take this long: it opens a connection, over any distance.
+constexpr absl::Duration kFirstCallTimeout = absl::Seconds(5);
+
+// A near daemon that takes longer to answer a sync is silent. Longer than every interval.
 absl::Duration SyncTimeout(absl::Duration sync_interval);
 
 // Time between two syncs with the same one of `peers` others, so that this node syncs with
@@ -204,6 +211,11 @@ class Membership {
 
   // --- calls ---
 
+  // How long a call to the node may take, by the syncs with it. Each call waits at least so long.
+  absl::Duration CallTimeout(NodeId node) const;
+  // The round trip to the node with empty queues; zero if it is not known.
+  absl::Duration LeastRoundTrip(NodeId node) const;
+
   // Ends of Sync and Probe. The first returns the nodes that were known at `address`, where now
   // `from` answers.
   std::vector<NodeId> SyncAnswered(absl::Time now, absl::string_view address, const NodeInfo& from);
@@ -286,6 +298,7 @@ class Membership {
   void SetHeard(Peer* peer, absl::Time now);
   void BeginSync(absl::Time now, Peer* peer, Actions* actions);
   void EndSync(Peer* peer);
+  const RoundTrip& RoundTripTo(const Peer& peer) const;
   void SyncPeerBy(absl::Time time, Peer* peer);
   void SetDue(Peer* peer);
 
@@ -297,7 +310,8 @@ class Membership {
   size_t answering_ = 0;                                // peers that answer
   size_t silent_ = 0;
   uint64_t nodes_lost_ = 0;
-  size_t unheard_syncs_ = 0;  // open syncs with peers that did not answer when they began
+  size_t unheard_syncs_ = 0;    // open syncs with peers that did not answer when they began
+  RoundTrip usual_round_trip_;  // of the syncs with all peers
   std::vector<Seed> seeds_;
   absl::Time next_seed_;
   std::vector<NodeInfo> displaced_;  // by MakeRoom, since the last ForgetSilent

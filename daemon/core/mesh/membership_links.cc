@@ -9,7 +9,7 @@ namespace weightmesh {
 namespace {
 
 constexpr absl::Duration kConnectRetry = absl::Milliseconds(500);
-constexpr absl::Duration kConnectTimeout = absl::Seconds(2);
+constexpr absl::Duration kConnectTimeoutMin = absl::Seconds(2);
 
 }  // namespace
 
@@ -18,7 +18,8 @@ void Membership::ConnectNow(absl::Time now, NodeId node, Actions* actions) {
   if (peer == nullptr || peer->linked_session == peer->info.session) return;
   if (peer->connect_open || now < peer->next_connect) return;
   peer->connect_open = true;
-  actions->push_back(Connect{node, peer->info.control_address, kConnectTimeout});
+  actions->push_back(
+      Connect{node, peer->info.control_address, std::max(kConnectTimeoutMin, CallTimeout(node))});
 }
 
 void Membership::LinkReady(NodeId node, SessionId session) {

@@ -39,7 +39,8 @@ void Membership::AskSeeds(absl::Time now, Actions* actions) {
   for (Seed* seed : due) {
     seed->open = true;
     seed->tried_at = now;
-    actions->push_back(Sync{seed->address, SyncTimeout(options_.sync_interval)});
+    actions->push_back(
+        Sync{seed->address, std::max(kFirstCallTimeout, SyncTimeout(options_.sync_interval))});
   }
   next_seed_ = absl::InfiniteFuture();
   for (const Seed& seed : seeds_) WakeForSeed(now, seed);

@@ -25,7 +25,7 @@ Mesh::Mesh(const MeshOptions& options, MeshHost* host, absl::Time now)
           MembershipOptions{options.self, options.seeds, options.sync_interval, options.nodes_max},
           now),
       last_members_(options.self.node_id, options.last_members, options.sync_interval, now),
-      swim_(swim_options_, options.self, now) {}
+      swim_(swim_options_, options.self, now, [this](NodeId node) { return CallTimeout(node); }) {}
 
 void Mesh::Warn(std::string text) {
   host_->actions()->push_back(Log{LogLevel::kWarning, std::move(text)});

@@ -84,6 +84,11 @@ class Mesh {
   bool HasPath(NodeId node, SessionId session) const;
   // InfinitePast: never.
   absl::Time HeardFrom(NodeId node) const;
+  // As in Membership.
+  absl::Duration CallTimeout(NodeId node) const { return membership_.CallTimeout(node); }
+  absl::Duration LeastRoundTrip(NodeId node) const { return membership_.LeastRoundTrip(node); }
+  // The longest CallTimeout among the nodes that answer.
+  absl::Duration LongestCallTimeout() const;
   // Whether the data plane is connected to the node's present process.
   bool IsLinked(NodeId node) const { return membership_.IsLinked(node); }
   // All that is known of another node; null when it is not known.

@@ -4,6 +4,7 @@
 // out where it can. Any sign of life ends both at once, and tells the node to refute. After a node
 // has left, delayed messages of its process are no signs of life: only another process brings it
 // back.
+#include <algorithm>
 #include <utility>
 
 #include "absl/strings/str_cat.h"
@@ -12,7 +13,7 @@
 namespace weightmesh {
 namespace {
 
-// Timeout of a gossip call that carries the whole member table.
+// Least timeout of a gossip call that carries the whole member table.
 constexpr absl::Duration kIntroductionTimeout = absl::Seconds(2);
 
 }  // namespace
@@ -117,8 +118,9 @@ void Mesh::Introduce(const NodeInfo& node) {
   if (peer == nullptr || peer->info != node) return;
   const swim::Member* known = swim_.Find(node.node_id);
   if (known != nullptr && known->MayLive() && known->info.session == node.session) return;
-  host_->actions()->push_back(Gossip{
-      node.control_address, kIntroductionTimeout, {}, WithSender(swim_.Whole(), node.node_id)});
+  const absl::Duration timeout = std::max(kIntroductionTimeout, CallTimeout(node.node_id));
+  host_->actions()->push_back(
+      Gossip{node.control_address, timeout, {}, WithSender(swim_.Whole(), node.node_id)});
 }
 
 // --- what Swim finds out ---

@@ -34,6 +34,14 @@ absl::Time Mesh::HeardFrom(NodeId node) const {
   return peer == nullptr ? absl::InfinitePast() : peer->heard_at;
 }
 
+absl::Duration Mesh::LongestCallTimeout() const {
+  absl::Duration longest;
+  for (const auto& [node, peer] : peers()) {
+    if (peer.Answers()) longest = std::max(longest, CallTimeout(node));
+  }
+  return longest;
+}
+
 // --- signs of life ---
 
 void Mesh::Heard(NodeId node) { HandleSignOfLife(node, membership_.Heard(now(), node)); }
@@ -142,7 +150,10 @@ bool Mesh::LinkReady(NodeId node, SessionId session) {
 }
 
 void Mesh::CutLink(NodeId node, absl::string_view reason) {
-  ++links_[node].cuts;
+  LinkStatistics& link = links_[node];
+  ++link.cuts;
+  link.inbound.ForgetRate();
+  link.outbound.ForgetRate();
   const Peer* peer = Find(node);
   Warn(absl::StrCat("the link to node ", node.ToString(), " at ",
                     peer == nullptr ? "no known address" : peer->info.control_address,

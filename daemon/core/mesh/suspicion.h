@@ -23,6 +23,7 @@ class Suspicion {
   // This node stood still for so long, and could not hear a refutation.
   void PushBack(absl::Duration stalled) { began_at_ += stalled; }
 
+  absl::Time began_at() const { return began_at_; }
   absl::Time deadline() const;
   uint32_t confirmations() const { return confirmations_; }
   const std::vector<NodeId>& accusers() const { return accusers_; }

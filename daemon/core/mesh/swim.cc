@@ -51,9 +51,11 @@ const char* NoticeKindName(NoticeKind kind) {
   return "unknown";
 }
 
-Swim::Swim(const SwimOptions& options, const NodeInfo& self, absl::Time now)
+Swim::Swim(const SwimOptions& options, const NodeInfo& self, absl::Time now,
+           CallTimeout call_timeout)
     : options_(options),
       self_(self.node_id),
+      call_timeout_(std::move(call_timeout)),
       table_(options, self),
       rng_(KeyOf(self, 0)),
       order_(KeyOf(self, 1)),
@@ -72,6 +74,16 @@ Swim::Swim(const SwimOptions& options, const NodeInfo& self, absl::Time now)
 }
 
 // --- time ---
+
+absl::Duration Swim::TimeoutFor(NodeId node, absl::Duration least) const {
+  return call_timeout_ == nullptr ? least : std::max(least, call_timeout_(node));
+}
+
+// A refutation takes two calls: one tells the suspect, and one tells this node.
+absl::Time Swim::DeadlineOf(NodeId node, const Suspicion& suspicion) const {
+  return std::max(suspicion.deadline(),
+                  suspicion.began_at() + 2 * TimeoutFor(node, absl::ZeroDuration()));
+}
 
 // If this process stood still, it could not hear answers, so silence of others says nothing.
 // Lifeguard infers that from missing answers; here the node's own late timer shows it.
@@ -93,7 +105,7 @@ void Swim::Tick(absl::Time now, SwimActions* actions) {
   NoticeStall(now);
   std::vector<NodeId> overdue;
   for (const auto& [node, suspicion] : suspicions_) {
-    if (suspicion.deadline() <= now) overdue.push_back(node);
+    if (DeadlineOf(node, suspicion) <= now) overdue.push_back(node);
   }
   for (NodeId node : overdue) {
     MarkGone(now, table_.Find(node), MemberState::kDead, self_, actions);
@@ -151,7 +163,7 @@ void Swim::Schedule(absl::Time now) {
   }
   if (order_.size() > 0 && !queue_.empty()) next_deadline_ = std::min(next_deadline_, next_gossip_);
   for (const auto& [node, suspicion] : suspicions_) {
-    next_deadline_ = std::min(next_deadline_, suspicion.deadline());
+    next_deadline_ = std::min(next_deadline_, DeadlineOf(node, suspicion));
   }
   for (const auto& [id, probe] : probes_) next_deadline_ = std::min(next_deadline_, probe.deadline);
   next_deadline_ = std::max(next_deadline_, now);
@@ -269,13 +281,14 @@ MemberUpdate Swim::MakeUpdate(const Member& member) const {
 
 void Swim::SendGossip(const Member& to, SessionId session, SwimActions* actions) {
   actions->push_back(Gossip{to.info.node_id, to.info.control_address,
-                            kCallTimeout * options_.probe_interval,
+                            TimeoutFor(to.info.node_id, kCallTimeout * options_.probe_interval),
                             MakeMessage(to.info.node_id, session)});
 }
 
 void Swim::SendPushPull(const Member& to, Message message, SwimActions* actions) {
   actions->push_back(PushPull{to.info.node_id, to.info.control_address,
-                              kCallTimeout * options_.probe_interval, std::move(message)});
+                              TimeoutFor(to.info.node_id, kCallTimeout * options_.probe_interval),
+                              std::move(message)});
 }
 
 // Tells a node that this one suspects it, holds it for dead, or knows another process of it. At

@@ -12,6 +12,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <map>
 #include <string>
 #include <vector>
@@ -36,8 +37,13 @@ constexpr size_t kRelaysMax = 64;
 
 class Swim {
  public:
+  // How long a call to a node may take. For a far node this replaces the shorter times of the
+  // options. Null: all nodes are near.
+  using CallTimeout = std::function<absl::Duration(NodeId)>;
+
   // REQUIRES: self.node_id is not zero.
-  Swim(const SwimOptions& options, const NodeInfo& self, absl::Time now);
+  Swim(const SwimOptions& options, const NodeInfo& self, absl::Time now,
+       CallTimeout call_timeout = nullptr);
 
   // --- what this node believes ---
 
@@ -111,6 +117,8 @@ class Swim {
   };
 
   // swim.cc
+  absl::Duration TimeoutFor(NodeId node, absl::Duration least) const;
+  absl::Time DeadlineOf(NodeId node, const Suspicion& suspicion) const;
   void NoticeStall(absl::Time now);
   void Schedule(absl::Time now);
   void Reap(absl::Time now, SwimActions* actions);
@@ -151,6 +159,7 @@ class Swim {
 
   const SwimOptions options_;
   const NodeId self_;
+  const CallTimeout call_timeout_;
   MemberTable table_;
   CounterRng rng_;
   ProbeOrder order_;  // the other nodes that may live

@@ -24,12 +24,14 @@ void Swim::StartProbe(absl::Time now, const Member& member, SwimActions* actions
   const ProbeId id{++last_probe_};
   OpenProbe probe;
   probe.node = node;
-  probe.deadline = now + ScaledByHealth(options_.probe_interval, health_.score());
+  const absl::Duration near = ScaledByHealth(options_.probe_timeout, health_.score());
+  const absl::Duration timeout = TimeoutFor(node, near);
+  // The direct and the indirect probe both take longer to a far node.
+  probe.deadline =
+      now + ScaledByHealth(options_.probe_interval, health_.score()) + 2 * (timeout - near);
   probes_.emplace(id, probe);
   probe_of_.emplace(node, id);
-  actions->push_back(Probe{id, node, member.info.control_address,
-                           ScaledByHealth(options_.probe_timeout, health_.score()),
-                           MakeMessage(node, 0)});
+  actions->push_back(Probe{id, node, member.info.control_address, timeout, MakeMessage(node, 0)});
 }
 
 void Swim::ProbeAnswered(absl::Time now, ProbeId id, const Message& answer, SwimActions* actions) {
@@ -96,7 +98,8 @@ void Swim::IndirectProbeAsked(absl::Time now, CallId call, const NodeInfo& targe
   }
   const ProbeId id{++last_probe_};
   relays_.emplace(id, Relay{call, target.node_id});
-  const absl::Duration timeout_max = options_.health_max * options_.probe_interval;
+  const absl::Duration timeout_max =
+      TimeoutFor(target.node_id, options_.health_max * options_.probe_interval);
   actions->push_back(Probe{id, target.node_id, member->info.control_address,
                            RelayTimeout(std::clamp(timeout, absl::ZeroDuration(), timeout_max)),
                            MakeMessage(target.node_id, 0)});

@@ -16,6 +16,7 @@
 #include "daemon/core/messages/swim_actions.h"
 #include "proto/attach.h"
 #include "proto/outcome.h"
+#include "proto/shortfall.h"
 
 namespace weightmesh {
 
@@ -60,7 +61,19 @@ struct UpdatePage {
   Round agreed_at{};           // all replicas agree, and stop after this round; kNoRound: not known
   double agreed_distance = 0;  // the consensus distance, once agreed
   bool rejoins = false;        // CutOff follows
-  uint64_t meetings = 0;       // how many MeetingRequested are answered; a change wakes the trainer
+  uint64_t meetings = 0;       // how many MeetingRequested are answered
+  uint64_t deferrals = 0;      // how many CollectRequested were deferred
+  uint64_t copy_task = 0;
+  uint64_t copy_tag = 0;
+  uint64_t pulses = 0;
+  uint64_t bytes_due = 0;
+  uint64_t bytes_landed = 0;
+  uint64_t moving_pulses = 0;
+  absl::Duration transfer_time = {};
+  Shortfall shortfall = {};
+
+  // Grows with each change for which the trainer must be woken.
+  uint64_t answers() const { return meetings + deferrals + copy_task; }
 };
 // One segment's result of a round. It does not change any more.
 struct FrozenSegment {
@@ -91,7 +104,8 @@ struct FreeArena {
 
 // --- data plane ---
 
-// Transport::Pull into inbox buffer `buffer` of `attach`, segment request.segment.
+// Transport::Pull into inbox buffer `buffer` of `attach`, segment request.segment. The first
+// weights (CopiesFirstWeights) have a place of their own.
 struct StartPull {
   PullRequest request;
   AttachId attach{};
@@ -103,6 +117,8 @@ struct CancelPull {
 struct AnswerPull {
   PullAnswer answer;
 };
+// Stands for the place of the first weights in the arena.
+constexpr SlotId kFirstCopySlot{~uint32_t{0}};
 // Transport::Send of segment answer.segment out of slot `slot` of `attach`.
 struct StartSend {
   PullAnswer answer;

@@ -29,6 +29,12 @@ struct AttachRequested {
   // True: the run has started; the replica catches up from the others, and takes part later. False:
   // the replica wants to be one of the founders.
   bool joins = false;
+  // True: the replica's waits go on while data moves. False: round_deadline is a hard limit.
+  bool follows_progress = false;
+  // Of a founder of a run with kWeightsCopied: ReplicaInfo::weights_tag, and the bytes that the
+  // copy of each segment moves. Otherwise 0 and empty.
+  uint64_t weights_tag = 0;
+  std::vector<uint64_t> copy_segment_bytes = {};
 };
 // Trainer and transport can use the arena of an admitted replica. From now on the replica waits for
 // the start of its run, or catches up. Answered by StartReplica or RefuseAttach.
@@ -53,9 +59,11 @@ struct PublishSkipped {
   AttachId attach{};
   Round round{};
 };
+// Answered by Deliver, or by UpdatePage::deferrals.
 struct CollectRequested {
   AttachId attach{};
   Round round{};
+  bool may_defer = false;  // overlap, async: the round may go on during the next step
 };
 // A joining replica has taken over all segments, so it may take part.
 struct CaughtUp {
@@ -85,6 +93,11 @@ struct Mixed {
   AttachId attach{};
   Round round{};
   absl::Span<const MixedSegmentResult> segments;  // as in Deliver; valid during Step
+};
+// The trainer has done UpdatePage::copy_task.
+struct CopyTaskDone {
+  AttachId attach{};
+  absl::Span<const MixedSegmentResult> segments;  // after kTake: by segment; valid during Step
 };
 
 // --- data plane (transport.h) ---
@@ -212,8 +225,9 @@ struct SeedsFound {
 // Drained. A later request replaces an earlier one. But a daemon that is to leave the mesh still
 // leaves it, and not later.
 struct DrainRequested {
-  absl::Duration deadline;   // after it, trainers are not waited for any longer
-  bool leaves_mesh = false;  // the daemon ends, so it also leaves the mesh
+  absl::Duration deadline;        // after it, trainers are not waited for any longer
+  bool leaves_mesh = false;       // the daemon ends, so it also leaves the mesh
+  bool follows_progress = false;  // the deadline counts from the last transfer of a replica
 };
 
 // NodeCore::next_deadline() has come.
@@ -226,6 +240,6 @@ using Event =
                  SyncAnswered, SyncFailed, SyncRefused, ProbeAnswered, ProbeFailed, GossipReceived,
                  IndirectProbeReceived, GossipAnswered, GossipFailed, IndirectProbeAnswered,
                  IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed, SeedsFound,
-                 DrainRequested, TimerFired, ArenaReady, MeetingRequested>;
+                 DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone>;
 
 }  // namespace weightmesh

@@ -24,6 +24,7 @@ struct PullRequest {
   // Reader's side only: how far from `round` the data's round may be. Both are 0 except in async.
   uint64_t rounds_behind_max = 0;
   uint64_t rounds_ahead_max = 0;
+  bool takes_push = false;  // the source may send the data without a rendezvous (proto/wire.h)
 };
 
 // The answer of a source.
@@ -35,10 +36,23 @@ struct PullAnswer {
   SegmentId segment{};
   Round round{};  // kData: the data's round; otherwise the source's newest published round
   Round newest_round{};
+  bool takes_push = false;  // source's side only: that of the request
 };
+
+// An answer that tells no rounds.
+inline PullAnswer AnswerTo(const PullRequest& request, wire::Verdict verdict) {
+  return {request.peer, request.request_id, request.run_key, verdict, request.segment, {},
+          {},           request.takes_push};
+}
+
+// Whether the request is for the first weights of the run, which its `round` names.
+inline bool CopiesFirstWeights(const PullRequest& request) {
+  return request.oldest_round == Round{wire::kFirstWeights};
+}
 
 // Whether data of `round` is what `request` asked for.
 inline bool Accepts(const PullRequest& request, Round round) {
+  if (CopiesFirstWeights(request)) return round == request.round;
   if (request.oldest_round != kNoRound) return round >= request.oldest_round;
   return round <= request.round ? Value(request.round) - Value(round) <= request.rounds_behind_max
                                 : Value(round) - Value(request.round) <= request.rounds_ahead_max;
@@ -74,7 +88,7 @@ constexpr const char* FrameRefusalName(FrameRefusal refusal) {
 enum class PullEnd {
   kLanded,     // all bytes are in the landing memory
   kNoData,     // the source answered with a final verdict instead
-  kCancelled,  // cancelled before the data began
+  kCancelled,  // cancelled before all data had come
   kFailed,     // the link broke, or the data did not fit
   kNoRoom,     // a limit of this daemon's transport was reached, so no request was sent
 };

@@ -94,9 +94,13 @@ Digest FoundingDigest(const FoundingRecord& record) {
 
 namespace {
 
+constexpr char kOtherRelease[] =
+    " (the defaults differ between languages and releases: install one release on all machines)";
+
 // weightmesh_options.allow_different_init, which led to this digest.
 int AllowDifferentInit(const Digest& weights_digest) {
   if (weights_digest == kWeightsOfFirst) return 2;
+  if (weights_digest == kWeightsCopied) return 3;
   return weights_digest.IsZero() ? 1 : 0;
 }
 
@@ -133,7 +137,9 @@ std::string DescribeDifference(const FoundingRecord& here, const FoundingRecord&
     return differ("the number of parameters", here.parameters, in_the_run.parameters);
   }
   if (here.segments != in_the_run.segments) {
-    return differ("the number of segments", here.segments, in_the_run.segments);
+    const bool one_is_default = here.segments == 18 || in_the_run.segments == 18;
+    return differ("the number of segments", here.segments, in_the_run.segments) +
+           (one_is_default ? kOtherRelease : "");
   }
   if (here.schema_digest != in_the_run.schema_digest) {
     return differ("the schema (tensor names, shapes, kinds, ties, order, segment bounds)",
@@ -146,7 +152,9 @@ std::string DescribeDifference(const FoundingRecord& here, const FoundingRecord&
     const int allowed_here = AllowDifferentInit(here.weights_digest);
     const int allowed_in_the_run = AllowDifferentInit(in_the_run.weights_digest);
     if (allowed_here != allowed_in_the_run) {
-      return differ("allow_different_init", allowed_here, allowed_in_the_run);
+      const bool both_take_first = std::min(allowed_here, allowed_in_the_run) >= 2;
+      return differ("allow_different_init", allowed_here, allowed_in_the_run) +
+             (both_take_first ? kOtherRelease : "");
     }
     return "the initial weights differ from the run's (start all replicas from one seed or "
            "checkpoint, or set allow_different_init)";

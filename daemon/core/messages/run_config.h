@@ -55,12 +55,14 @@ inline double AlphaOfEach(double alpha, uint32_t peers) {
 // FoundingRecord::weights_digest if all founders take the initial weights of the first of them.
 // Their trainers see to that, and need to know which founder they are.
 constexpr Digest kWeightsOfFirst{0, 1};
+// The same, but the daemons copy the weights (core/replica/first_copy.h).
+constexpr Digest kWeightsCopied{0, 2};
 
 // Everything that must be equal among the founders of a run.
 struct FoundingRecord {
   RunConfig config;
   Digest schema_digest;
-  Digest weights_digest;  // zero when the initial weights may differ; or kWeightsOfFirst
+  Digest weights_digest;  // zero when the initial weights may differ; or one of the two above
   Round start_round{};    // the first round is the next one
   uint64_t parameters = 0;
   uint32_t segments = 0;

@@ -42,6 +42,7 @@ struct ReplicaStatsSnapshot {
   std::vector<ReplicaId> source_ids;      // by rank
   bool consensus_distance_is_bound = false;
   double view_agreement = 0;
+  std::string shortfall;  // why little arrives, and the cure; empty if enough does
 };
 
 struct RunSnapshot {

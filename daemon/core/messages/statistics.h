@@ -9,6 +9,7 @@
 
 #include "absl/time/time.h"
 #include "daemon/core/base/ids.h"
+#include "daemon/core/base/rate_meter.h"
 #include "daemon/core/messages/pull.h"
 #include "proto/outcome.h"
 
@@ -98,6 +99,8 @@ struct LinkStatistics {
   uint64_t cuts = 0;
   Histogram pull_time_us;
   uint64_t busy_us = 0;  // time with at least one open pull; counted when the last of them ends
+  RateMeter inbound;
+  RateMeter outbound;
 
   void PullOpened(absl::Time now) {
     if (open_pulls_++ == 0) busy_since_ = now;

@@ -64,6 +64,10 @@ struct ReplicaInfo {
   Round exact_from{};
   Round exact_at{};
   Round all_exact_at{};  // the last exact_at that it has heard from all others, too
+  // Of a founder that begins with a copy (core/replica/first_copy.h): a hash of the initial weights
+  // that it has now, and whether it still takes part in the copy.
+  uint64_t weights_tag = 0;
+  bool copies = false;
 };
 
 // Larger than every real distance, and small enough that a sum of thousands stays finite.

@@ -7,12 +7,14 @@
 
 namespace weightmesh {
 
-Claims::Claims(Run* run, StepContext* context, PublishedSnapshots* snapshots, uint32_t segments)
+Claims::Claims(Run* run, StepContext* context, PublishedSnapshots* snapshots, uint32_t segments,
+               bool follows_progress)
     : run_(run),
       context_(context),
       snapshots_(snapshots),
       times_(DeriveTimes(run->config(), absl::ZeroDuration())),
-      segments_(segments) {
+      segments_(segments),
+      follows_progress_(follows_progress) {
   for (SlotClaims& claims : slots_) claims.sinks.reserve(size_t{run->config().peers} * segments);
 }
 
@@ -24,7 +26,7 @@ bool Claims::Open(SlotId slot, const RoundPlan& plan, uint32_t own) {
   claims.round = plan.round;
   claims.kind = plan.kind;
   claims.view = plan.view;
-  claims.opened_at = context_->now();
+  claims.expires_at = context_->now() + times_.round_deadline;
   claims.open = 0;
   claims.sinks.resize(plan.partners.size());
   for (uint32_t row = 0; row < claims.sinks.size(); ++row) {
@@ -72,6 +74,7 @@ void Claims::SinkAsked(uint32_t sink, Round round) {
 // A reader without a claim was redirected here in the place of a sink. Among several sinks, that
 // can only be told of one that is out of reach.
 void Claims::SegmentRead(SlotId slot, SegmentId segment, uint32_t reader) {
+  if (follows_progress_) slots_[Value(slot)].expires_at = context_->now() + times_.round_deadline;
   const std::vector<uint32_t>& sinks = slots_[Value(slot)].sinks;
   std::optional<uint32_t> replaced;
   for (uint32_t row = Value(segment); row < sinks.size(); row += segments_) {
@@ -95,10 +98,15 @@ void Claims::EndAll() {
   }
 }
 
-void Claims::Tick() {
+void Claims::Tick(Round pulled_round) {
   for (uint32_t slot = 0; slot < slots_.size(); ++slot) {
-    if (slots_[slot].open == 0) continue;
-    if (context_->now() >= slots_[slot].opened_at + times_.round_deadline) {
+    SlotClaims& claims = slots_[slot];
+    if (claims.open == 0) continue;
+    const bool is_in_use = claims.round == pulled_round || snapshots_->IsRead(SlotId{slot});
+    if (follows_progress_ && is_in_use && context_->now() >= claims.expires_at) {
+      claims.expires_at = context_->now() + times_.probe_timeout;
+    }
+    if (context_->now() >= claims.expires_at) {
       Expire(slot);
     } else {
       CheckSinks(slot);
@@ -145,8 +153,8 @@ void Claims::ScheduleTick() {
   next_deadline_ = absl::InfiniteFuture();
   for (const SlotClaims& claims : slots_) {
     if (claims.open == 0) continue;
-    next_deadline_ = std::min({next_deadline_, claims.opened_at + times_.round_deadline,
-                               std::max(context_->now(), claims.opened_at) + times_.probe_timeout});
+    next_deadline_ =
+        std::min({next_deadline_, claims.expires_at, context_->now() + times_.probe_timeout});
   }
 }
 

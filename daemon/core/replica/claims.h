@@ -25,7 +25,9 @@ namespace weightmesh {
 class Claims {
  public:
   // All pointers must outlive the claims. `snapshots` is told when the last claim to a slot ends.
-  Claims(Run* run, StepContext* context, PublishedSnapshots* snapshots, uint32_t segments);
+  // With `follows_progress` the deadline counts from the last read of the slot.
+  Claims(Run* run, StepContext* context, PublishedSnapshots* snapshots, uint32_t segments,
+         bool follows_progress);
 
   // Gives the sinks of `plan` their claims to `slot`, which holds its round. `own` is this
   // replica's number in the run's roster. Returns whether there is any claim.
@@ -37,7 +39,9 @@ class Claims {
   void EndAll();
 
   // Ends claims whose time is over, and looks whether the other sinks still live.
-  void Tick();
+  // `pulled_round`: the round whose pulls still run; kNoRound: none. The trainer does not need that
+  // round's slot yet.
+  void Tick(Round pulled_round);
   // May be early.
   absl::Time next_deadline() const { return next_deadline_; }
 
@@ -52,7 +56,7 @@ class Claims {
     std::shared_ptr<const RoundView> view;  // of the round
     std::vector<uint32_t> sinks;            // by row: number in the roster, or kNobody
     uint32_t open = 0;
-    absl::Time opened_at;
+    absl::Time expires_at;
   };
 
   uint32_t FindClaimant(const SlotClaims& claims, uint32_t row, uint32_t sink) const;
@@ -67,6 +71,7 @@ class Claims {
   PublishedSnapshots* const snapshots_;
   const DerivedTimes times_;
   const uint32_t segments_;
+  const bool follows_progress_;
   uint32_t own_ = 0;
   std::array<SlotClaims, control_page::kSlotsMax> slots_;
   // By number in the roster. A sink that let a claim expire gets no new one until it asks again, or

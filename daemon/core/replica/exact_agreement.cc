@@ -29,7 +29,7 @@ void ExactAgreement::Enter(Phase phase) {
     context_->TellHosts();
   }
   if (phase != Phase::kProposed && phase != Phase::kChecked) return;
-  deadline_ = context_->now() + run_->config().round_deadline;
+  deadline_ = context_->now() + run_->config().round_deadline + lag_max_;
   context_->TellHosts();
 }
 
@@ -106,6 +106,14 @@ ExactAgreement::Vote ExactAgreement::CountVotes() const {
   return all;
 }
 
+absl::Duration ExactAgreement::SyncTimeMax() const {
+  absl::Duration time = DeriveTimes(run_->config(), absl::ZeroDuration()).probe_timeout;
+  for (uint32_t rank = 0; rank < view_->size(); ++rank) {
+    time = std::max(time, context_->CallTimeout(run_->MemberAt(view_->NumberOf(rank)).node));
+  }
+  return time;
+}
+
 void ExactAgreement::Decide() {
   if (phase_ != Phase::kProposed && phase_ != Phase::kChecked) return;
   const Vote all = CountVotes();
@@ -121,8 +129,7 @@ void ExactAgreement::Decide() {
     // Another replica has published the round, and may wait for this one. A sync shows whether it
     // trains or follows the graph.
     others_have_begun_ = true;
-    const DerivedTimes times = DeriveTimes(run_->config(), absl::ZeroDuration());
-    deadline_ = std::min(deadline_, context_->now() + times.probe_timeout);
+    deadline_ = std::min(deadline_, context_->now() + SyncTimeMax());
     context_->TellHosts();
   }
 }

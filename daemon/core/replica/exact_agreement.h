@@ -33,6 +33,8 @@ class ExactAgreement {
   ExactAgreement(ReplicaId replica, Run* run, StepContext* context)
       : replica_(replica), run_(run), context_(context) {}
 
+  // The others may end a round so much later than this replica, beyond round_deadline.
+  void set_lag_max(absl::Duration lag) { lag_max_ = lag; }
   // The trainer begins a consensus, and publishes `round` next.
   void Propose(Round round);
   // The replica publishes the round of `plan`, whose partners are not set yet. Returns true if the
@@ -65,10 +67,12 @@ class ExactAgreement {
   void SetPartners(RoundPlan* plan) const;
   void Enter(Phase phase);
   void Withdraw();
+  absl::Duration SyncTimeMax() const;
 
   const ReplicaId replica_;
   Run* const run_;
   StepContext* const context_;
+  absl::Duration lag_max_;
   Phase phase_ = Phase::kNone;
   absl::Time deadline_ = absl::InfiniteFuture();
 

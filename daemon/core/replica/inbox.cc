@@ -38,12 +38,13 @@ Inbox::Closed Inbox::Close(uint32_t row, uint32_t index, bool landed) {
 
 void Inbox::Free(uint32_t row, uint32_t buffer) { buffers_[row][buffer].state = State::kFree; }
 
-std::set<NodeId> Inbox::FindStuck(absl::Time now, absl::Duration patience) {
+std::set<NodeId> Inbox::FindStuck(absl::Time now, Patience patience) {
   std::set<NodeId> stuck;
   if (quarantined_ == 0) return stuck;
   for (auto& of_row : buffers_) {
     for (Buffer& buffer : of_row) {
-      if (buffer.state != State::kQuarantine || now - buffer.quarantined_at < patience) continue;
+      if (buffer.state != State::kQuarantine) continue;
+      if (now - buffer.quarantined_at < patience(buffer.peer)) continue;
       buffer.quarantined_at = now;
       stuck.insert(buffer.peer);
     }
@@ -51,13 +52,13 @@ std::set<NodeId> Inbox::FindStuck(absl::Time now, absl::Duration patience) {
   return stuck;
 }
 
-absl::Time Inbox::NextStuck(absl::Duration patience) const {
+absl::Time Inbox::NextStuck(Patience patience) const {
   absl::Time next = absl::InfiniteFuture();
   if (quarantined_ == 0) return next;
   for (const auto& of_row : buffers_) {
     for (const Buffer& buffer : of_row) {
       if (buffer.state == State::kQuarantine) {
-        next = std::min(next, buffer.quarantined_at + patience);
+        next = std::min(next, buffer.quarantined_at + patience(buffer.peer));
       }
     }
   }

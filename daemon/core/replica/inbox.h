@@ -11,6 +11,7 @@
 #include <set>
 #include <vector>
 
+#include "absl/functional/function_ref.h"
 #include "absl/time/time.h"
 #include "daemon/core/base/ids.h"
 
@@ -39,11 +40,12 @@ class Inbox {
   // Whether the transport writes into no buffer.
   bool IsIdle() const { return open_ == 0 && quarantined_ == 0; }
 
+  using Patience = absl::FunctionRef<absl::Duration(NodeId)>;
   // The peers whose transfers have been in quarantine for `patience`. Names each again only after
   // the same time.
-  std::set<NodeId> FindStuck(absl::Time now, absl::Duration patience);
+  std::set<NodeId> FindStuck(absl::Time now, Patience patience);
   // When the next transfer will have been in quarantine for `patience`.
-  absl::Time NextStuck(absl::Duration patience) const;
+  absl::Time NextStuck(Patience patience) const;
 
  private:
   enum class State : uint8_t {

@@ -1,8 +1,8 @@
-// A local replica's states and what it tells its trainer.
+// A local replica's states, and the way of each event to its parts.
 #include "daemon/core/replica/local_replica.h"
 
 #include <algorithm>
-#include <tuple>
+#include <utility>
 
 #include "absl/strings/str_cat.h"
 #include "daemon/core/base/hash.h"
@@ -10,43 +10,71 @@
 namespace weightmesh {
 namespace {
 
-// How long after the deadline of a collect the trainer gives up on its daemon.
-constexpr absl::Duration kCollectSlack = absl::Seconds(1);
 // How far beyond the newest known round a trainer may publish: its daemon may not have heard of
 // some rounds yet.
 constexpr uint64_t kRoundsAheadMax = 16;
 
 }  // namespace
 
-LocalReplica::LocalReplica(AttachId attach, ReplicaId replica, Run* run, StepContext* context,
-                           std::vector<uint64_t> segment_bytes, absl::Time start_deadline,
-                           uint32_t sends_per_peer_max)
-    : attach_(attach),
+LocalReplica::LocalReplica(const AttachRequested& request, ReplicaId replica, Run* run,
+                           StepContext* context, uint32_t sends_per_peer_max)
+    : attach_(request.attach),
       replica_(replica),
       run_(run),
       context_(context),
-      segment_bytes_(std::move(segment_bytes)),
+      segment_bytes_(request.segment_bytes),
       waits_since_(context->now()),
-      start_deadline_(start_deadline),
-      source_(attach, replica, run, context, &statistics_, segment_bytes_, sends_per_peer_max),
+      start_deadline_(context->now() + request.start_timeout),
+      follows_progress_(request.follows_progress),
+      source_(attach_, replica, run, context, &statistics_, segment_bytes_, sends_per_peer_max,
+              follows_progress_),
       agreement_(replica, run),
       exact_(replica, run, context),
       standstill_(run->config()),
       times_(DeriveTimes(run->config(), absl::ZeroDuration())) {
-  page_.attach = attach;
+  page_.attach = attach_;
+  if (request.weights_tag == 0) return;
+  copy_ = std::make_unique<FirstCopy>(attach_, replica, run, context, request.copy_segment_bytes,
+                                      sends_per_peer_max);
 }
 
 void LocalReplica::Start() {
   own_ = *run_->NumberOf(replica_);
   statistics_.segments.resize(segment_bytes_.size());
   statistics_.sources.resize(run_->roster_size());
-  sink_ =
-      std::make_unique<ReplicaSink>(attach_, own_, run_, context_, &statistics_, segment_bytes_);
+  sink_ = std::make_unique<ReplicaSink>(attach_, own_, run_, context_, &statistics_, segment_bytes_,
+                                        follows_progress_);
   const bool founds = state_ == ReplicaState::kWaiting;
   if (founds) SetState(ReplicaState::kActive);
   UpdateTrainer();
   const bool is_numbered = founds && run_->founding().weights_digest == kWeightsOfFirst;
   context_->Emit(StartReplica{attach_, is_numbered ? own_ + 1 : 0});
+  if (copy_ != nullptr) copy_->Start();
+  ContinueFirstCopy();
+}
+
+void LocalReplica::CopyTaskDone(absl::Span<const MixedSegmentResult> results) {
+  if (copy_ != nullptr) copy_->TaskDone(results);
+}
+
+void LocalReplica::ContinueFirstCopy() {
+  if (copy_ == nullptr) return;
+  if (!IsLive(state_)) copy_->Close();
+  copy_->Continue();
+  uint64_t task = copy_->task();
+  page_.copy_tag = copy_->tag();
+  if (copy_->must_join() && !is_cut_off()) {
+    CutOff(absl::StrCat("run ", run_->run_id(), " has begun before replica ",
+                        run_->MemberAt(own_).info.name,
+                        " had the first weights: it joins the others"));
+  }
+  if (copy_->is_over()) {
+    copy_.reset();
+    task = control_page::NextCopyTaskWord(task, control_page::CopyTask::kEnd);
+  }
+  if (task == page_.copy_task || !started() || gone_ || is_cut_off()) return;
+  page_.copy_task = task;
+  context_->Emit(page_);
 }
 
 // One pass over all segments. Each segment's donor is drawn by replica and round, so that replicas
@@ -84,7 +112,7 @@ Round LocalReplica::mixed_round() const {
 
 // A trainer may only go forward, and not far beyond the newest round: the others would follow it.
 bool LocalReplica::Accepts(Round round) const {
-  if (!TakesPart(state_) || leaving_ || is_cut_off()) return false;
+  if (!TakesPart(state_) || leaving_ || is_cut_off() || copy_ != nullptr) return false;
   return round > source_.passed_round() && round >= run_->MemberAt(own_).info.active_from &&
          !HasEnded(round) && !IsFarAhead(round);
 }
@@ -118,16 +146,18 @@ bool LocalReplica::CutOffIfStoodStill() {
            context_->IsReachable(entry.second);
   };
   if (std::none_of(run_->members().begin(), run_->members().end(), trains)) return false;
+  CutOff(absl::StrCat("replica ", run_->Find(replica_)->info.name, " of run ", run_->run_id(),
+                      " stood still after round ", Value(source_.passed_round()),
+                      " while the run went on to round ", Value(run_->newest_round()),
+                      ": it takes the others' weights over, and joins again"));
+  return true;
+}
+
+void LocalReplica::CutOff(std::string reason) {
   page_.rejoins = true;
   context_->Emit(page_);
-  std::string reason =
-      absl::StrCat("replica ", run_->Find(replica_)->info.name, " of run ", run_->run_id(),
-                   " stood still after round ", Value(source_.passed_round()),
-                   " while the run went on to round ", Value(run_->newest_round()),
-                   ": it takes the others' weights over, and joins again");
   context_->Emit(Log{LogLevel::kWarning, reason});
-  context_->Emit(CutOff{attach_, std::move(reason)});
-  return true;
+  context_->Emit(weightmesh::CutOff{attach_, std::move(reason)});
 }
 
 // The trainer comes to publish or to skip `round`. Returns false if the replica stood still before.
@@ -159,6 +189,7 @@ void LocalReplica::Publish(Round round, SlotId slot) {
   PlanRound(round);
   source_.Publish(slot, plan_, own_);
   sink_->Begin(plan_, times_);
+  TellShortfall();
   UpdateTrainer();
 }
 
@@ -184,19 +215,20 @@ void LocalReplica::SkipPublish(Round round) {
   UpdateTrainer();
 }
 
-void LocalReplica::Collect(Round round) {
+void LocalReplica::Collect(Round round, bool may_defer) {
   if (!started() || gone_) return;
   if (HasEnded(round)) return context_->Emit(sink_->DeliverNothing(round));
   if (state_ == ReplicaState::kJoining) CatchUp(round);
   const bool collects = TakesPart(state_) || state_ == ReplicaState::kJoining;
   if (!collects || leaving_) return;
   standstill_.WaitBegins(context_->now());
-  sink_->Collect(round);
+  sink_->Collect(round, may_defer);
   DeliverIfReady();
 }
 
 void LocalReplica::WantAgreement(Round round, double distance, bool first) {
   if (!Accepts(round)) return;
+  if (first) sink_->ForgetDistances();
   agreement_.Want(round, distance, first);
   UpdateTrainer();
 }
@@ -204,6 +236,7 @@ void LocalReplica::WantAgreement(Round round, double distance, bool first) {
 void LocalReplica::Meet(bool first) {
   ++meetings_;
   standstill_.WaitBegins(context_->now());
+  if (follows_progress_) exact_.set_lag_max(2 * sink_->TransferTime());
   if (!first || !Accepts(page_.next_round)) return;
   agreement_.Close();
   exact_.Propose(page_.next_round);
@@ -228,81 +261,67 @@ bool LocalReplica::Mixed(Round round, absl::Span<const MixedSegmentResult> resul
   const bool is_near =
       mix.all_finite && mix.distance.has_value() && agreement_.IsNear(*mix.distance);
   exact_.Mixed(round, mix, is_near);
-  return agreement_.Mixed(round, mix.distance);
+  return agreement_.Mixed(round, mix.swept_distance);
 }
 
+void LocalReplica::Requested(const PullRequest& request) {
+  if (!CopiesFirstWeights(request)) return source_.Requested(request);
+  if (copy_ != nullptr) return copy_->Requested(request);
+  context_->Emit(AnswerPull{AnswerTo(request, wire::Verdict::kDead)});
+}
+
+void LocalReplica::Cancelled(NodeId peer, RequestId request_id) {
+  source_.Cancelled(peer, request_id);
+  if (copy_ != nullptr) copy_->Cancelled(peer, request_id);
+}
+
+// No round begins before the copy is over. So all transfers belong to the copy while there is one.
 void LocalReplica::Answered(SegmentId segment, uint32_t buffer, const PullAnswer& answer) {
+  if (copy_ != nullptr) return copy_->Answered(segment, buffer, answer);
   sink_->Answered(segment, buffer, answer);
   DeliverIfReady();
 }
 
 void LocalReplica::PullEnded(SegmentId segment, uint32_t buffer, enum PullEnd end) {
+  if (end == PullEnd::kLanded) moved_at_ = context_->now();
+  if (copy_ != nullptr) {
+    copy_->PullEnded(segment, buffer, end);
+    return ContinueFirstCopy();
+  }
   sink_->Ended(segment, buffer, end);
   DeliverIfReady();
 }
 
+bool LocalReplica::IsMoving() const {
+  if (!started()) return false;
+  if (copy_ != nullptr) return copy_->is_sending() || copy_->sink()->is_receiving();
+  return source_.is_sending() || sink_->is_receiving();
+}
+
 void LocalReplica::SendEnded(SendId send_id, bool sent) {
+  if (sent) moved_at_ = context_->now();
+  if (copy_ != nullptr) {
+    copy_->SendEnded(send_id, sent);
+    return ContinueFirstCopy();
+  }
   source_.SendEnded(send_id, sent);
+  if (sent) sink_->SegmentWasSent();
   FinishLeaveWhenIdle();
 }
 
 // The delivery wakes the trainer, which reads the next round from the page. So the page comes
 // first.
 void LocalReplica::DeliverIfReady() {
+  if (sink_->TakeDeferral()) {
+    standstill_.RoundGoesOn(context_->now());
+    ++page_.deferrals;
+    return context_->Emit(page_);
+  }
   std::optional<Deliver> delivery = sink_->TakeDelivery();
   if (!delivery.has_value()) return;
   standstill_.WaitEnds(context_->now());
   UpdateTrainer();
   context_->Emit(*delivery);
-}
-
-// Writes what the trainer must know into its control page, if it has changed. The next round is
-// that of the fastest replica, if this one has fallen behind (design.md section 4, "Round numbers
-// are coupled").
-void LocalReplica::UpdateTrainer() {
-  const bool joining = state_ == ReplicaState::kJoining;
-  const Round active_from = run_->MemberAt(own_).info.active_from;
-  Round own = std::max({source_.passed_round(), run_->founding().start_round, caught_up_});
-  if (active_from > Next(own)) own = Round{Value(active_from) - 1};
-  const bool lockstep = run_->config().mode == Mode::kLockstep;
-  const bool couple = !lockstep || sink_->left_behind() || joining;
-  const bool waits_for_all = lockstep || joining || agreement_.is_wanted();
-  UpdatePage page = page_;
-  page.next_round = couple ? std::max(Next(own), run_->newest_round()) : Next(own);
-  if (exact_.first_round() != kNoRound) page.next_round = std::max(Next(own), exact_.first_round());
-  page.newest_round = run_->newest_round();
-  page.view_replicas = run_->view().size();
-  page.publish_wait = times_.publish_wait;
-  page.collect_wait =
-      kCollectSlack + (waits_for_all ? times_.round_deadline : times_.overlap_grace);
-  page.active_from = joining ? kNoRound : std::max(active_from, Next(run_->founding().start_round));
-  // After EndDrain the replica takes part in no round any more, whatever round was announced.
-  page.leaves_at = IsLive(state_) ? run_->MemberAt(own_).info.left_at : Round{1};
-  if (IsLive(state_)) TellAgreement(&page);
-  const auto words = [](const UpdatePage& p) {
-    return std::tuple(p.next_round, p.newest_round, p.view_replicas, p.publish_wait, p.collect_wait,
-                      p.active_from, p.leaves_at, p.agreed_at, p.agreed_distance);
-  };
-  if (words(page) == words(page_)) return;
-  page_ = page;
-  context_->Emit(page);
-}
-
-void LocalReplica::TellAgreement(UpdatePage* page) const {
-  const std::optional<Agreement::End> end =
-      exact_.end().has_value() ? exact_.end() : agreement_.end();
-  // Replicas that have stopped may train again at once, and then they do not agree any more. This
-  // replica must stop after the same round all the same. So an end that the run has reached stays.
-  const bool is_reached = page_.agreed_at != kNoRound && run_->newest_round() >= page_.agreed_at;
-  if (!end.has_value() && is_reached) return;
-  page->agreed_at = end.has_value() ? end->round : kNoRound;
-  page->agreed_distance = end.has_value() ? end->distance : 0;
-  if (page->agreed_at == page_.agreed_at || !end.has_value()) return;
-  context_->Emit(
-      Log{LogLevel::kInfo,
-          absl::StrCat("replica ", run_->Find(replica_)->info.name, " of run ", run_->run_id(),
-                       " stops exchanging after round ", Value(end->round),
-                       ": the consensus distance is ", end->distance)});
 }
 
 void LocalReplica::NewestRoundChanged() {
@@ -336,7 +355,8 @@ void LocalReplica::Leave() {
   if (state_ == ReplicaState::kLeft) context_->Emit(FinishLeave{attach_});  // EndDrain
   if (!TakesPart(state_) || leaving_) return;
   leaving_ = true;
-  leave_deadline_ = context_->now() + run_->config().round_deadline;
+  // Without a deadline the leave ends all the same: claims expire, and stuck transfers are cut.
+  if (!follows_progress_) leave_deadline_ = context_->now() + run_->config().round_deadline;
   sink_->Cancel();
   FinishLeaveWhenIdle();
 }
@@ -371,30 +391,33 @@ void LocalReplica::Die() {
   if (gone_) return;
   gone_ = true;
   if (started()) sink_->Cancel();
-  if (state_ == ReplicaState::kLeft) return;
-  SetState(ReplicaState::kDead);
+  if (state_ != ReplicaState::kLeft) SetState(ReplicaState::kDead);
   source_.Close();
+  ContinueFirstCopy();
 }
 
 void LocalReplica::Tick() {
-  source_.Tick();
+  source_.Tick(started() ? sink_->pulled_round() : kNoRound);
+  ContinueFirstCopy();
   if (!started()) return;
   sink_->Tick();
   EndMeetingIfDecided();
   DeliverIfReady();
   FinishLeaveWhenIdle();
+  Pulse();
 }
 
 absl::Time LocalReplica::next_deadline() const {
   absl::Time next = source_.next_deadline();
   if (started()) next = std::min(next, sink_->next_deadline());
+  if (copy_ != nullptr) next = std::min(next, copy_->next_deadline());
   if (is_meeting()) next = std::min(next, exact_.next_deadline());
   if (leaving_ && TakesPart(state_)) next = std::min(next, leave_deadline_);
   return next;
 }
 
 bool LocalReplica::Free() {
-  if (freed_ || !gone_) return false;
+  if (freed_ || !gone_ || copy_ != nullptr) return false;
   if (!source_.IsIdle() || (started() && !sink_->IsIdle())) return false;
   freed_ = true;
   context_->Emit(FreeArena{attach_});

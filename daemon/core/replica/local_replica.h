@@ -10,6 +10,7 @@
 #include "absl/time/time.h"
 #include "daemon/core/messages/events.h"
 #include "daemon/core/replica/exact_agreement.h"
+#include "daemon/core/replica/first_copy.h"
 #include "daemon/core/replica/replica_sink.h"
 #include "daemon/core/replica/replica_source.h"
 #include "daemon/core/replica/round_plan.h"
@@ -23,8 +24,7 @@ namespace weightmesh {
 class LocalReplica {
  public:
   // `run` and `context` must outlive the replica.
-  LocalReplica(AttachId attach, ReplicaId replica, Run* run, StepContext* context,
-               std::vector<uint64_t> segment_bytes, absl::Time start_deadline,
+  LocalReplica(const AttachRequested& request, ReplicaId replica, Run* run, StepContext* context,
                uint32_t sends_per_peer_max);
 
   AttachId attach() const { return attach_; }
@@ -47,7 +47,10 @@ class LocalReplica {
   // From the trainer; ignored unless active.
   void Publish(Round round, SlotId slot);
   void SkipPublish(Round round);
-  void Collect(Round round);
+  void Collect(Round round, bool may_defer);
+  // Of the copy of the first weights; ignored when that is over.
+  void CopyTaskDone(absl::Span<const MixedSegmentResult> results);
+  void ContinueFirstCopy();
   // The trainer exchanges `round`, which it publishes next, without training, to agree within
   // `distance` (Agreement::Want).
   void WantAgreement(Round round, double distance, bool first);
@@ -57,8 +60,8 @@ class LocalReplica {
   void EndMeetingIfDecided();
   // Returns true if the others must hear now that this replica agrees.
   bool Mixed(Round round, absl::Span<const MixedSegmentResult> results);
-  // Stays until nobody reads a snapshot or has a claim to one, at most round_deadline. Emits
-  // FinishLeave then.
+  // Stays until nobody reads a snapshot or has a claim to one, at most for a round deadline that
+  // the trainer gave. Emits FinishLeave then.
   void Leave();
   // Announces the first round in which the replica takes no part any more. Its trainer goes on
   // until then, and leaves. Ignored unless active.
@@ -70,7 +73,10 @@ class LocalReplica {
   // The trainer is gone. The replica is dead, unless it had left.
   void Die();
 
-  // From the transport. REQUIRES: started.
+  // From the transport.
+  void Requested(const PullRequest& request);
+  void Cancelled(NodeId peer, RequestId request_id);
+  // The same. REQUIRES: started.
   void Answered(SegmentId segment, uint32_t buffer, const PullAnswer& answer);
   void PullEnded(SegmentId segment, uint32_t buffer, PullEnd end);
   void SendEnded(SendId send_id, bool sent);
@@ -101,6 +107,10 @@ class LocalReplica {
   const DerivedTimes& Times() const { return times_; }
   Round published_round() const;
   Round mixed_round() const;
+  // When data last came or went, or was on its way; InfinitePast if never.
+  absl::Time moved_at() const { return IsMoving() ? context_->now() : moved_at_; }
+  // Why little arrives, and the cure; empty if enough arrives.
+  std::string ShortfallText() const;
 
  private:
   bool Accepts(Round round) const;
@@ -112,11 +122,17 @@ class LocalReplica {
   bool HasEnded(Round round) const;
   void PlanRound(Round round);
   void CatchUp(Round round);
-  void UpdateTrainer();
-  void TellAgreement(UpdatePage* page) const;
+  void CutOff(std::string reason);
+  bool IsMoving() const;
   void DeliverIfReady();
   void SetState(ReplicaState state);
   void FinishLeaveWhenIdle();
+
+  // local_replica_page.cc
+  void UpdateTrainer();
+  void TellAgreement(UpdatePage* page) const;
+  void TellShortfall();
+  void Pulse();
 
   const AttachId attach_;
   const ReplicaId replica_;
@@ -125,6 +141,7 @@ class LocalReplica {
   const std::vector<uint64_t> segment_bytes_;
   const absl::Time waits_since_;
   const absl::Time start_deadline_;
+  const bool follows_progress_;
 
   ReplicaState state_ = ReplicaState::kWaiting;
   bool gone_ = false;
@@ -135,6 +152,7 @@ class LocalReplica {
   ReplicaStatistics statistics_;
   ReplicaSource source_;
   std::unique_ptr<ReplicaSink> sink_;  // from the start on
+  std::unique_ptr<FirstCopy> copy_;    // of a founder that copies, until that is over
   RoundPlan plan_;                     // of the newest round
   Agreement agreement_;
   ExactAgreement exact_;
@@ -144,6 +162,8 @@ class LocalReplica {
   DerivedTimes times_;  // by the rounds so far
   bool warned_far_ahead_ = false;
   absl::Time last_publish_ = absl::InfinitePast();
+  absl::Time moved_at_ = absl::InfinitePast();
+  absl::Time pulsed_at_ = absl::InfinitePast();
   UpdatePage page_;
 };
 

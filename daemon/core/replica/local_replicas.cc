@@ -122,7 +122,7 @@ void LocalReplicas::SendEnded(SendId send, bool sent) {
 
 void LocalReplicas::PullCancelled(NodeId peer, RequestId request) {
   for (auto& [attach, replica] : replicas_) {
-    if (!replica->freed()) replica->source().Cancelled(peer, request);
+    if (!replica->freed()) replica->Cancelled(peer, request);
   }
   FreeIdle();
 }
@@ -158,7 +158,10 @@ void LocalReplicas::TellNewestRound(const Run& run) {
 }
 
 void LocalReplicas::EndMeetings() {
-  for (auto& [attach, replica] : replicas_) replica->EndMeetingIfDecided();
+  for (auto& [attach, replica] : replicas_) {
+    replica->ContinueFirstCopy();
+    replica->EndMeetingIfDecided();
+  }
 }
 
 void LocalReplicas::DaemonStoodStill(absl::Duration time) {

@@ -74,7 +74,8 @@ class LocalReplicas {
   void FreeIdle();
   // The newest round of `run` has changed: tells its trainers.
   void TellNewestRound(const Run& run);
-  // A replica here or elsewhere has said something that trainers in a meeting may wait for.
+  // A replica here or elsewhere has said something that trainers may wait for: in a meeting, or
+  // for the first weights.
   void EndMeetings();
   // This daemon stood still for `time`.
   void DaemonStoodStill(absl::Duration time);

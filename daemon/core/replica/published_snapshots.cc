@@ -14,12 +14,8 @@ constexpr size_t kReadsPerSegmentMax = 2;
 }  // namespace
 
 PublishedSnapshots::PublishedSnapshots(AttachId attach, const RunConfig* config, SlotKeeper* keeper,
-                                       uint32_t segments, uint32_t catch_ups_max)
-    : attach_(attach),
-      config_(config),
-      keeper_(keeper),
-      segments_(segments),
-      catch_ups_max_(catch_ups_max) {}
+                                       uint32_t segments)
+    : attach_(attach), config_(config), keeper_(keeper), segments_(segments) {}
 
 void PublishedSnapshots::Publish(SlotId slot_id, Round round, bool claimed, uint32_t roster_size) {
   passed_round_ = round;
@@ -66,9 +62,8 @@ PublishedSnapshots::Choice PublishedSnapshots::ChooseRound(Round round,
 // has a newer one after it, and a skipped round has neighbours.
 PublishedSnapshots::Choice PublishedSnapshots::ChooseNewest(const PullRequest& request,
                                                             Round round_being_read) const {
-  if (CatchesUp(request) && !HasRoomToCatchUp()) return {wire::Verdict::kWaiting};
-  const Round oldest =
-      CatchesUp(request) ? request.oldest_round : OldestRound(*config_, request.round);
+  Round oldest = allows_stale_ ? OldestRound(*config_, request.round) : request.round;
+  if (CatchesUp(request)) oldest = request.oldest_round;
   Choice newest{wire::Verdict::kWaiting};
   for (uint32_t k = 0; k < slots_.size(); ++k) {
     const Round round = slots_[k].round;
@@ -80,11 +75,10 @@ PublishedSnapshots::Choice PublishedSnapshots::ChooseNewest(const PullRequest& r
   return newest;
 }
 
-// All joining replicas together get as many transfers as one more peer of a round. They all read
-// the newest round, so that they take at most one slot from the trainer.
-bool PublishedSnapshots::HasRoomToCatchUp() const {
+// Joining replicas all read the newest round, so that they take at most one slot from the trainer.
+bool PublishedSnapshots::HasRoomToCatchUp(uint64_t catch_ups_max) const {
   if (catch_ups_ == 0) return true;
-  return catch_ups_ < catch_ups_max_ && catch_up_round_ == published_round_;
+  return catch_ups_ < catch_ups_max && catch_up_round_ == published_round_;
 }
 
 bool PublishedSnapshots::HasReadEnough(SlotId slot, uint32_t reader) const {

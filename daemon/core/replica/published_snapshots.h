@@ -31,18 +31,22 @@ class PublishedSnapshots {
     SlotId slot{};
   };
 
-  // `config` and `keeper` must outlive this object. At most `catch_ups_max` transfers go to joining
-  // replicas at once.
+  // `config` and `keeper` must outlive this object.
   PublishedSnapshots(AttachId attach, const RunConfig* config, SlotKeeper* keeper,
-                     uint32_t segments, uint32_t catch_ups_max);
+                     uint32_t segments);
 
   // `slot` holds `round`, which must be newer than passed_round(). `claimed`: sinks have claims to
   // it; the slot stays HELD until ClaimsEnded. `roster_size`: all who may read it now.
   void Publish(SlotId slot, Round round, bool claimed, uint32_t roster_size);
+  // Async: whether a request takes an older snapshot than that of its round. While the replicas
+  // agree it must not, because the distance to old weights says nothing about the present ones.
+  void AllowStale(bool allows) { allows_stale_ = allows; }
   // The replica publishes nothing in `round`.
   void Skip(Round round) { passed_round_ = round; }
   void ClaimsEnded(SlotId slot);
 
+  // Whether one more transfer may go to a joining replica, if `catch_ups_max` may at once.
+  bool HasRoomToCatchUp(uint64_t catch_ups_max) const;
   // What `request` gets. Its reader is named by its number in the run's roster, here and below.
   Choice Choose(const PullRequest& request, uint32_t reader) const;
   // A transfer is to read `slot` for `request`. Returns false if the trainer has begun to overwrite
@@ -52,6 +56,7 @@ class PublishedSnapshots {
   bool EndRead(SlotId slot, const PullRequest& request, uint32_t reader);
 
   Round RoundIn(SlotId slot) const { return slots_[Value(slot)].round; }
+  bool IsRead(SlotId slot) const { return slots_[Value(slot)].transfers > 0; }
   // Newest round published or skipped.
   Round passed_round() const { return passed_round_; }
   Round published_round() const { return published_round_; }
@@ -77,7 +82,6 @@ class PublishedSnapshots {
   Choice ChooseRound(Round round, Round round_being_read) const;
   Choice ChooseNewest(const PullRequest& request, Round round_being_read) const;
   bool HasReadEnough(SlotId slot, uint32_t reader) const;
-  bool HasRoomToCatchUp() const;
   Round RoundReadBy(uint32_t reader) const;
   wire::Verdict VerdictWithoutSlot(Round round) const;
   void ReleaseIfUnused(SlotId slot);
@@ -86,7 +90,6 @@ class PublishedSnapshots {
   const RunConfig* const config_;
   SlotKeeper* const keeper_;
   const uint32_t segments_;
-  const uint32_t catch_ups_max_;
 
   std::array<Slot, control_page::kSlotsMax> slots_;
   std::vector<Reader> readers_;
@@ -96,6 +99,7 @@ class PublishedSnapshots {
   Round published_round_{};
   uint32_t catch_ups_ = 0;  // transfers to joining replicas, all of catch_up_round_
   Round catch_up_round_{};
+  bool allows_stale_ = true;
 };
 
 }  // namespace weightmesh

@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <limits>
+#include <numeric>
 #include <utility>
 
 #include "daemon/core/base/check.h"
@@ -18,16 +19,20 @@ uint32_t RemainingMs(absl::Duration left) {
 }  // namespace
 
 ReplicaSink::ReplicaSink(AttachId attach, uint32_t own, Run* run, StepContext* context,
-                         ReplicaStatistics* statistics, std::vector<uint64_t> segment_bytes)
+                         ReplicaStatistics* statistics, std::vector<uint64_t> segment_bytes,
+                         bool follows_progress)
     : attach_(attach),
       own_(own),
       run_(run),
       context_(context),
       statistics_(statistics),
       segment_bytes_(std::move(segment_bytes)),
+      model_bytes_(std::accumulate(segment_bytes_.begin(), segment_bytes_.end(), uint64_t{0})),
+      follows_progress_(follows_progress),
       pulls_(run->config().peers * segment_bytes_.size()),
       frozen_segments_(pulls_.size()),
       inbox_(pulls_.size()),
+      window_(run, context, &segment_bytes_),
       caught_up_(segment_bytes_.size()) {}
 
 void ReplicaSink::Begin(const RoundPlan& plan, const DerivedTimes& times) {
@@ -38,20 +43,38 @@ void ReplicaSink::Begin(const RoundPlan& plan, const DerivedTimes& times) {
   view_ = plan.view;
   alpha_ = plan.alpha;
   times_ = times;
-  ends_at_ = context_->now() + times_.round_deadline;
-  deadline_ = ends_at_;
+  began_at_ = progress_at_ = context_->now();
+  collected_at_ = absl::InfiniteFuture();
+  hard_deadline_ = HardDeadline();
+  ran_out_of_time_ = false;
+  last_was_deferred_ = std::exchange(was_deferred_, false);
+  bytes_due_ = bytes_landed_ = 0;
   left_behind_ = false;
   late_sources_.resize(run_->roster_size());
   statistics_->sources.resize(run_->roster_size());
   if (kind_ == RoundKind::kCatchUp) caught_up_.BeginPass(run_->newest_round());
-  for (uint32_t row = 0; row < pulls_.size(); ++row) {
-    SegmentPull& pull = pulls_[row];
-    pull = SegmentPull{};
-    if (row >= plan.partners.size() || plan.partners[row].source == own_) continue;
-    if (kind_ == RoundKind::kCatchUp && !caught_up_.Needs(row)) continue;
-    pull.source = plan.partners[row].source;
-    SetState(&pull, PullState::kDue);
-    Ask(row);
+  if (kind_ == RoundKind::kTraining) arrivals_.RoundBegins(began_at_, window_.rate());
+  std::fill(pulls_.begin(), pulls_.end(), SegmentPull{});
+  window_.Begin(hard_deadline_);
+  sweep_.Begin(plan);
+  if (kind_ == RoundKind::kAgreement) StartPulls(plan, /*of_sweep=*/true);
+  StartPulls(plan, /*of_sweep=*/false);
+}
+
+// Starts the pulls that the sweep needs, or all others, in the order of the round.
+void ReplicaSink::StartPulls(const RoundPlan& plan, bool of_sweep) {
+  const size_t rows = std::min(pulls_.size(), plan.partners.size());
+  const uint32_t first = FirstSegmentOf(round_, segments());
+  for (uint32_t place = 0; place < segments(); ++place) {
+    const uint32_t segment = (first + place) % segments();
+    for (uint32_t row = segment; row < rows; row += segments()) {
+      if (sweep_.Needs(row) != of_sweep || plan.partners[row].source == own_) continue;
+      if (kind_ == RoundKind::kCatchUp && !caught_up_.Needs(row)) continue;
+      pulls_[row].source = of_sweep ? sweep_.SourceOf(row) : plan.partners[row].source;
+      bytes_due_ += segment_bytes_[segment];
+      SetState(&pulls_[row], PullState::kDue);
+      Route(row);
+    }
   }
 }
 
@@ -77,22 +100,41 @@ void ReplicaSink::GiveUpRound() {
   phase_ = Phase::kNone;
 }
 
+PullWindow::Use ReplicaSink::UseOf(PullState state) {
+  if (!IsOpen(state) || state == PullState::kDue) return PullWindow::Use::kNone;
+  const bool waits = state == PullState::kWaiting || state == PullState::kRenewing;
+  return waits ? PullWindow::Use::kWaiting : PullWindow::Use::kInFlight;
+}
+
 void ReplicaSink::SetState(SegmentPull* pull, PullState state) {
   open_pulls_ = open_pulls_ + IsOpen(state) - IsOpen(pull->state);
-  waiting_pulls_ =
-      waiting_pulls_ + (state == PullState::kWaiting) - (pull->state == PullState::kWaiting);
+  if (UseOf(state) != UseOf(pull->state)) {
+    const auto row = static_cast<uint32_t>(pull - pulls_.data());
+    window_.Change(row, pull->source, UseOf(pull->state), UseOf(state));
+  }
   pull->state = state;
 }
 
-// Requests the segment from the pull's source, or from the next one that can be reached.
-void ReplicaSink::Ask(uint32_t row) {
+// Asks the pull's source, or the next one that can be reached, when the window has room.
+void ReplicaSink::Route(uint32_t row) {
   SegmentPull& pull = pulls_[row];
   while (pull.source != own_ && pull.hops < view_->size() &&
          !context_->HasPath(run_->MemberAt(pull.source))) {
     GoToNextSource(row, Outcome::kDead);
   }
   if (pull.source == own_ || pull.hops >= view_->size()) return Fail(&pull, pull.first_failure);
-  if (context_->now() >= ends_at_) return Fail(&pull, Outcome::kLate);
+  if (window_.Admit(row, pull.source)) Ask(row);
+}
+
+void ReplicaSink::AskQueued() {
+  while (const std::optional<uint32_t> row = window_.TakeNext()) {
+    context_->HasPath(run_->MemberAt(pulls_[*row].source)) ? Ask(*row) : Route(*row);
+  }
+}
+
+void ReplicaSink::Ask(uint32_t row) {
+  SegmentPull& pull = pulls_[row];
+  if (context_->now() >= hard_deadline_) return Fail(&pull, Outcome::kLate);
   const Member& source = run_->MemberAt(pull.source);
   const std::optional<uint32_t> buffer = inbox_.Open(row, source.node);
   if (!buffer.has_value()) return Fail(&pull, Outcome::kLate);
@@ -116,8 +158,11 @@ PullRequest ReplicaSink::RequestFor(uint32_t row, const Member& source) const {
   request.reader = run_->MemberAt(own_).info.replica_id;
   request.round = round_;
   request.oldest_round = kind_ == RoundKind::kCatchUp ? Round{1} : kNoRound;
+  if (kind_ == RoundKind::kFirstCopy) request.oldest_round = Round{wire::kFirstWeights};
   request.segment = SegmentOf(row);
-  request.remaining_ms = RemainingMs(ends_at_ - context_->now());
+  request.takes_push = true;
+  request.remaining_ms =
+      RemainingMs(std::min(hard_deadline_ - context_->now(), times_.round_deadline));
   request.newest_round = run_->newest_round();
   request.rounds_behind_max = Value(round_) - Value(OldestRound(run_->config(), round_));
   if (run_->config().mode == Mode::kAsync) {  // as much as Run::IsPlausible allows
@@ -130,7 +175,7 @@ PullRequest ReplicaSink::RequestFor(uint32_t row, const Member& source) const {
 void ReplicaSink::GoToNextSource(uint32_t row, Outcome failure) {
   SegmentPull& pull = pulls_[row];
   if (pull.first_failure == Outcome::kNone) pull.first_failure = failure;
-  if (kind_ == RoundKind::kExact) {
+  if (kind_ == RoundKind::kExact || kind_ == RoundKind::kFirstCopy) {
     pull.source = own_;
     return;
   }
@@ -142,20 +187,39 @@ void ReplicaSink::GoToNextSource(uint32_t row, Outcome failure) {
 
 void ReplicaSink::Fail(SegmentPull* pull, Outcome outcome) {
   WEIGHTMESH_CHECK(IsOpen(pull->state), "a pull ended twice");
+  if (outcome == Outcome::kLate && window_.IsWaitingFor(pull->source)) {
+    pull->why_late = ShortfallCause::kLateSource;
+  } else if (context_->now() >= hard_deadline_) {
+    pull->why_late = ShortfallCause::kDeadline;
+  } else if (!WaitsForAllPulls() && !may_defer_) {
+    pull->why_late = ShortfallCause::kShortSteps;
+  }
   SetState(pull, PullState::kFailed);
   pull->failure = outcome;
 }
 
-// Ends a pull whose data may still come.
-void ReplicaSink::Abandon(uint32_t row, Outcome outcome) {
-  SegmentPull& pull = pulls_[row];
-  inbox_.Quarantine(row, pull.buffer, context_->now());
-  context_->Emit(CancelPull{pull.request});
+void ReplicaSink::FailQueued(uint32_t source, Outcome outcome) {
+  while (const std::optional<uint32_t> row = window_.TakeQueued(source)) {
+    Fail(&pulls_[*row], outcome);
+  }
+}
+
+// Ends a request whose data may still come.
+void ReplicaSink::Quarantine(uint32_t row) {
+  inbox_.Quarantine(row, pulls_[row].buffer, context_->now());
+  context_->Emit(CancelPull{pulls_[row].request});
   WakeBy(context_->now() + 2 * times_.round_deadline);
-  Fail(&pull, outcome);
+}
+
+void ReplicaSink::Abandon(uint32_t row, Outcome outcome) {
+  Quarantine(row);
+  Fail(&pulls_[row], outcome);
 }
 
 void ReplicaSink::AbandonAll(Outcome outcome) {
+  grace_ends_at_ = absl::InfiniteFuture();
+  if (open_pulls_ == 0) return;
+  for (uint32_t source : window_.sources()) FailQueued(source, outcome);
   for (uint32_t row = 0; open_pulls_ > 0 && row < pulls_.size(); ++row) {
     if (IsOpen(pulls_[row].state)) Abandon(row, outcome);
   }
@@ -163,10 +227,14 @@ void ReplicaSink::AbandonAll(Outcome outcome) {
 
 void ReplicaSink::Answered(SegmentId segment, uint32_t buffer, const PullAnswer& answer) {
   const uint32_t row = RowOf(segment, buffer);
+  if (answer.verdict == wire::Verdict::kData) {
+    window_.TransferBegan(row, buffer % kBuffersPerPeer, &context_->link(answer.peer));
+  }
   if (!inbox_.IsOpen(row, buffer % kBuffersPerPeer)) return;  // its pull is over
   SegmentPull& pull = pulls_[row];
   // Data that was on its way before a cancel still lands. Other answers come too late.
-  if (pull.state == PullState::kEnding && answer.verdict != wire::Verdict::kData) return;
+  const bool is_cancelled = pull.state == PullState::kEnding || pull.state == PullState::kRenewing;
+  if (is_cancelled && answer.verdict != wire::Verdict::kData) return;
   const auto ends = [this, &pull](Outcome failure) {
     SetState(&pull, PullState::kEnding);
     pull.failure = failure;
@@ -185,6 +253,7 @@ void ReplicaSink::Answered(SegmentId segment, uint32_t buffer, const PullAnswer&
       pull.source_round = answer.round;
       WakeBy(context_->now() + times_.probe_timeout);
       if (kind_ != RoundKind::kCatchUp && late_sources_[pull.source] == answer.round) {
+        FailQueued(pull.source, Outcome::kLate);
         Abandon(row, Outcome::kLate);
       } else {
         late_sources_[pull.source].reset();
@@ -203,6 +272,7 @@ void ReplicaSink::Answered(SegmentId segment, uint32_t buffer, const PullAnswer&
       ends(Outcome::kDead);
       break;
   }
+  AskQueued();
   FinishCollect();
 }
 
@@ -211,32 +281,52 @@ void ReplicaSink::Ended(SegmentId segment, uint32_t buffer, PullEnd end) {
   const Inbox::Closed closed = inbox_.Close(row, buffer % kBuffersPerPeer, end == PullEnd::kLanded);
   LinkStatistics& link = context_->link(closed.peer);
   link.PullClosed(context_->now());
+  window_.TransferEnded(row, buffer % kBuffersPerPeer, end == PullEnd::kLanded, &link);
   if (!closed.was_open) return;
   SegmentPull& pull = pulls_[row];
-  const bool is_final = pull.failure == Outcome::kGone || pull.failure == Outcome::kBusy;
+  const uint32_t source = pull.source;
   if (end == PullEnd::kLanded) {
     SetState(&pull, PullState::kLanded);
+    window_.Landed(source);
     CountLanded(row, pull, &link);
   } else if (end == PullEnd::kNoRoom) {
     Fail(&pull, Outcome::kBusy);  // A limit of this daemon: it says nothing about the source.
-  } else if (end == PullEnd::kNoData && is_final) {
-    ++statistics_->sources[pull.source].failed;
-    Fail(&pull, pull.failure);
-  } else {
-    const bool broken = end == PullEnd::kFailed;
-    if (broken) context_->PullFailed(closed.peer, times_.probe_timeout);
-    ++statistics_->sources[pull.source].failed;
-    SetState(&pull, PullState::kDue);
-    GoToNextSource(row, broken || pull.failure == Outcome::kNone ? Outcome::kDead : pull.failure);
+  } else if (end == PullEnd::kFailed) {
+    context_->PullFailed(closed.peer, times_.probe_timeout);
+    Refused(row, Outcome::kDead);
+  } else if (pull.state == PullState::kRenewing || pull.state == PullState::kMoving) {
+    // kMoving: the data had just begun to come when the request was cancelled.
     Ask(row);
+  } else {
+    const Outcome verdict = pull.failure == Outcome::kNone ? Outcome::kDead : pull.failure;
+    Refused(row, verdict);
+    // The source would say the same of its other segments, unless it is only busy.
+    while (verdict != Outcome::kBusy && end == PullEnd::kNoData) {
+      const std::optional<uint32_t> queued = window_.TakeQueued(source);
+      if (!queued.has_value()) break;
+      Refused(*queued, verdict);
+    }
   }
+  AskQueued();
   FinishCollect();
+}
+
+// The pull's source does not send the segment.
+void ReplicaSink::Refused(uint32_t row, Outcome verdict) {
+  SegmentPull& pull = pulls_[row];
+  ++statistics_->sources[pull.source].failed;
+  if (verdict == Outcome::kGone || verdict == Outcome::kBusy) return Fail(&pull, verdict);
+  SetState(&pull, PullState::kDue);
+  GoToNextSource(row, verdict);
+  Route(row);
 }
 
 void ReplicaSink::CountLanded(uint32_t row, const SegmentPull& pull, LinkStatistics* link) {
   const uint32_t segment = Value(SegmentOf(row));
   const uint64_t bytes = segment_bytes_[segment];
   const uint64_t us = absl::ToInt64Microseconds(context_->now() - pull.asked_at);
+  progress_at_ = context_->now();
+  bytes_landed_ += bytes;
   statistics_->bytes_received += bytes;
   statistics_->pull_time_us.Add(us);
   statistics_->segments[segment].bytes_received += bytes;

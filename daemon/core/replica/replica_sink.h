@@ -5,19 +5,26 @@
 // dead, silent or has skipped the round, the pull is redirected to the source's own source. When
 // the trainer collects the round, each pull gets one outcome and at most one inbox buffer, and
 // both stay as they are until it has mixed (design.md section 4).
+//
+// A round deadline that the trainer gave is a hard limit. Without one the round *follows progress*:
+// replica_sink_deadlines.cc has the rules.
 #pragma once
 
 #include <algorithm>
 #include <cstdint>
 #include <memory>
 #include <optional>
+#include <utility>
 #include <vector>
 
 #include "absl/time/time.h"
 #include "absl/types/span.h"
 #include "daemon/core/messages/events.h"
+#include "daemon/core/replica/arrival_watch.h"
 #include "daemon/core/replica/catch_up_progress.h"
+#include "daemon/core/replica/distance_sweep.h"
 #include "daemon/core/replica/inbox.h"
+#include "daemon/core/replica/pull_window.h"
 #include "daemon/core/replica/round_plan.h"
 #include "daemon/core/replica/step_context.h"
 #include "daemon/core/run/run.h"
@@ -29,7 +36,8 @@ class ReplicaSink {
   // All pointers must outlive the sink; `own` is this replica's number in the run's roster;
   // `segment_bytes` has one row for each segment. REQUIRES: run->started().
   ReplicaSink(AttachId attach, uint32_t own, Run* run, StepContext* context,
-              ReplicaStatistics* statistics, std::vector<uint64_t> segment_bytes);
+              ReplicaStatistics* statistics, std::vector<uint64_t> segment_bytes,
+              bool follows_progress);
 
   // Starts the pulls of a round. If the trainer has not mixed the round before, that one is given
   // up: its pulls count as LATE.
@@ -37,12 +45,19 @@ class ReplicaSink {
   // Gives up the round before like Begin, and pulls nothing.
   void Skip(Round round);
   // The trainer wants to mix `round`. TakeDelivery has it now, or when the last pull has ended, or
-  // at the deadline.
-  void Collect(Round round);
+  // at the deadline. With `may_defer`, in overlap and async, a round whose pulls still run goes on
+  // instead: TakeDeferral is true then, once, and the trainer collects again after its next step.
+  void Collect(Round round, bool may_defer);
+  bool TakeDeferral() { return std::exchange(has_deferral_, false); }
   // What a collect has brought; once for each round. Its rows live until the next round begins.
   std::optional<Deliver> TakeDelivery();
   // The trainer has mixed `round`.
   MixSummary Mixed(Round round, absl::Span<const MixedSegmentResult> results);
+
+  // An agreement begins: distances from before it do not count.
+  void ForgetDistances() { sweep_.Reset(); }
+  // Another replica has read a segment of this one. It may publish only when it has them all.
+  void SegmentWasSent() { progress_at_ = context_->now(); }
 
   // From the transport, for the request of `segment` into `buffer`.
   void Answered(SegmentId segment, uint32_t buffer, const PullAnswer& answer);
@@ -62,6 +77,17 @@ class ReplicaSink {
 
   // Whether the transport writes into no inbox buffer.
   bool IsIdle() const { return inbox_.IsIdle(); }
+  // The round that has pulls without an outcome; kNoRound: there is none.
+  Round pulled_round() const { return open_pulls_ > 0 ? round_ : kNoRound; }
+  // Whether data is on its way.
+  bool is_receiving() const { return window_.is_receiving(); }
+  // Of the present round.
+  uint64_t bytes_due() const { return bytes_due_; }
+  uint64_t bytes_landed() const { return bytes_landed_; }
+  // The bytes of a whole round, and their time at the measured rate; zero before that is known.
+  uint64_t round_bytes() const { return run_->config().peers * model_bytes_; }
+  absl::Duration TransferTime() const;
+  const Shortfall& shortfall() const { return arrivals_.shortfall(); }
   // Whether a pull of the last collected round ended GONE: the others are far ahead of this
   // replica.
   bool left_behind() const { return left_behind_; }
@@ -70,7 +96,7 @@ class ReplicaSink {
 
  private:
   // The life of a round. Each phase follows from the one before; Begin and Skip start anew from
-  // any.
+  // any, and a deferral goes back to kPulling.
   enum class Phase : uint8_t {
     kNone,        // nothing to collect or to mix
     kPulling,     // Begin: the pulls run, and the trainer computes
@@ -80,15 +106,16 @@ class ReplicaSink {
   };
   // The life of one segment's pull.
   enum class PullState : uint8_t {
-    kNone,     // there is nothing to pull, or it is mixed
-    kDue,      // the next source is to be asked, at once
-    kAsked,    // the source has not answered yet
-    kWaiting,  // the source has no snapshot yet that will do
-    kQueued,   // the source will send the data after other transfers
-    kMoving,   // the data is coming
-    kEnding,   // this source will not send it; the transport has yet to let go of the buffer
-    kLanded,   // the data is in the inbox
-    kFailed,   // no source has sent it
+    kNone,      // there is nothing to pull, or it is mixed
+    kDue,       // its source is to be asked when the window has room
+    kAsked,     // the source has not answered yet
+    kWaiting,   // the source has no snapshot yet that will do
+    kQueued,    // the source will send the data after other transfers
+    kMoving,    // the data is coming
+    kEnding,    // this source will not send it; the transport has yet to let go of the buffer
+    kRenewing,  // as kEnding, but the source is asked again: it forgets a request that waits long
+    kLanded,    // the data is in the inbox
+    kFailed,    // no source has sent it
   };
   struct SegmentPull {
     PullState state = PullState::kNone;
@@ -100,6 +127,7 @@ class ReplicaSink {
     Outcome first_failure = Outcome::kNone;  // of the first source that failed
     Round source_round{};  // kWaiting: the newest one published; from kMoving on: the data's
     absl::Time asked_at;
+    ShortfallCause why_late = ShortfallCause::kSlowSource;
   };
 
   // Whether the pull has no outcome yet.
@@ -110,6 +138,7 @@ class ReplicaSink {
   static bool IsPromised(PullState state) {
     return state == PullState::kWaiting || state == PullState::kQueued;
   }
+  static PullWindow::Use UseOf(PullState state);
   bool WaitsForAllPulls() const;
 
   uint32_t segments() const { return static_cast<uint32_t>(segment_bytes_.size()); }
@@ -123,7 +152,13 @@ class ReplicaSink {
   }
 
   void SetState(SegmentPull* pull, PullState state);
+  void StartPulls(const RoundPlan& plan, bool of_sweep);
+  void Route(uint32_t row);
+  void AskQueued();
   void Ask(uint32_t row);
+  void Refused(uint32_t row, Outcome verdict);
+  void FailQueued(uint32_t source, Outcome outcome);
+  void Quarantine(uint32_t row);
   PullRequest RequestFor(uint32_t row, const Member& source) const;
   void GoToNextSource(uint32_t row, Outcome failure);
   void Fail(SegmentPull* pull, Outcome outcome);
@@ -131,15 +166,24 @@ class ReplicaSink {
   void AbandonAll(Outcome outcome);
   void GiveUpRound();
 
+  absl::Time SilentSince(const SegmentPull& pull) const;
   bool SourceIsSilent(const SegmentPull& pull);
   bool SourceWasLate(const SegmentPull& pull) const;
   void LeaveSilentSources();
+  absl::Time HardDeadline() const;
+  absl::Time EndOfPatience();
+  absl::Time StragglersBeginAt() const;
+  bool GoesOnAfterStep();
+  absl::Duration StuckAfter(NodeId peer) const;
   void MeetDeadline();
   void WakeBy(absl::Time deadline) { next_deadline_ = std::min(next_deadline_, deadline); }
   void ScheduleTick();
 
   void FinishCollect();
+  void EndGrace();
   void Freeze();
+  bool HasPathToMost() const;
+  std::optional<double> Sweep(absl::Span<const MixedSegmentResult> results);
   void Count(uint32_t row, Outcome outcome);
   void CountLanded(uint32_t row, const SegmentPull& pull, LinkStatistics* link);
   void WatchHeal(bool with_returned);
@@ -150,6 +194,8 @@ class ReplicaSink {
   StepContext* const context_;
   ReplicaStatistics* const statistics_;
   const std::vector<uint64_t> segment_bytes_;
+  const uint64_t model_bytes_;
+  const bool follows_progress_;
 
   // The round.
   Phase phase_ = Phase::kNone;
@@ -158,15 +204,27 @@ class ReplicaSink {
   std::shared_ptr<const RoundView> view_;
   double alpha_ = 0;
   DerivedTimes times_;
-  absl::Time ends_at_;              // round_deadline after the begin
-  absl::Time deadline_;             // what is still open then is LATE; at most ends_at_
+  absl::Time began_at_;
+  absl::Time collected_at_;   // first; InfiniteFuture until then
+  absl::Time progress_at_;    // when a segment last came or went
+  absl::Time hard_deadline_;  // InfiniteFuture if the round follows progress
+  absl::Time grace_ends_at_ = absl::InfiniteFuture();  // overlap, async: of the present collect
+  bool may_defer_ = false;
+  bool has_deferral_ = false;
+  bool was_deferred_ = false;
+  bool last_was_deferred_ = false;  // the round before
+  bool ran_out_of_time_ = false;    // the deadline has ended transfers that made progress
+  uint64_t bytes_due_ = 0;
+  uint64_t bytes_landed_ = 0;
   std::vector<SegmentPull> pulls_;  // by row, as in RoundPlan
   uint32_t open_pulls_ = 0;         // without an outcome
-  uint32_t waiting_pulls_ = 0;      // of these: kWaiting
   std::vector<FrozenSegment> frozen_segments_;
 
   // What outlives a round.
   Inbox inbox_;
+  PullWindow window_;
+  DistanceSweep sweep_;
+  ArrivalWatch arrivals_;
   CatchUpProgress caught_up_;
   bool left_behind_ = false;
   Round mixed_round_{};

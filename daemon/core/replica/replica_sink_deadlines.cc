@@ -1,9 +1,21 @@
-// What ends a pull without an answer: a silent source, or the deadline.
+// What ends a pull without an answer: a silent source, the deadline, or the end of progress.
+//
+// A round that follows progress ends when nothing has come or gone for round_deadline, or for as
+// long as the links explain. It also ends when only stragglers are left: sources that need several
+// times as long as the median source.
 #include <algorithm>
 
 #include "daemon/core/replica/replica_sink.h"
 
 namespace weightmesh {
+namespace {
+
+// A source that takes so many times as long as the median source is a straggler.
+constexpr int kStragglerFactor = 3;
+// A source may publish so many transfer times late, because it still pulls its round before.
+constexpr int kTransfersBehindMax = 2;
+
+}  // namespace
 
 void ReplicaSink::Tick() {
   if (context_->now() < next_deadline_) return;
@@ -12,35 +24,54 @@ void ReplicaSink::Tick() {
   if (context_->now() - next_deadline_ >= times_.probe_timeout) awake_since_ = context_->now();
   LeaveSilentSources();
   MeetDeadline();
-  // A transfer that is in quarantine for two deadlines never ends by itself.
-  for (NodeId peer : inbox_.FindStuck(context_->now(), 2 * times_.round_deadline)) {
-    context_->CutLink(peer);
-  }
+  if (context_->now() >= grace_ends_at_) EndGrace();
+  const auto stuck_after = [this](NodeId peer) { return StuckAfter(peer); };
+  for (NodeId peer : inbox_.FindStuck(context_->now(), stuck_after)) context_->CutLink(peer);
+  AskQueued();
   FinishCollect();
   ScheduleTick();
 }
 
+// A transfer that is in quarantine for so long never ends by itself.
+absl::Duration ReplicaSink::StuckAfter(NodeId peer) const {
+  return std::max(2 * times_.round_deadline, context_->LinkPatience(peer));
+}
+
 void ReplicaSink::LeaveSilentSources() {
-  for (SegmentPull& pull : pulls_) {
-    if (!SourceIsSilent(pull)) continue;
-    SetState(&pull, PullState::kEnding);
-    pull.failure = Outcome::kDead;
-    context_->Emit(CancelPull{pull.request});
+  for (uint32_t row = 0; open_pulls_ > 0 && row < pulls_.size(); ++row) {
+    SegmentPull& pull = pulls_[row];
+    const bool is_silent = SourceIsSilent(pull);
+    const bool is_forgotten = follows_progress_ && pull.state == PullState::kWaiting &&
+                              context_->now() - pull.asked_at >= times_.round_deadline;
+    if (is_silent && pull.state == PullState::kMoving) {
+      Quarantine(row);
+      Refused(row, Outcome::kDead);
+    } else if (is_silent || is_forgotten) {
+      SetState(&pull, is_silent ? PullState::kEnding : PullState::kRenewing);
+      pull.failure = Outcome::kDead;
+      context_->Emit(CancelPull{pull.request});
+    }
   }
 }
 
-// A source is silent if it has not answered for probe_timeout. One that has promised data may take
-// longer, as long as its node gives signs of life.
+absl::Time ReplicaSink::SilentSince(const SegmentPull& pull) const {
+  return std::max({pull.asked_at, awake_since_, window_.LandedAt(pull.source)});
+}
+
+// A source is silent if it has not answered for probe_timeout, and its link does not explain that.
+// One that has promised data may take longer, as long as its node gives signs of life.
 bool ReplicaSink::SourceIsSilent(const SegmentPull& pull) {
-  if (pull.state == PullState::kAsked) {
-    const absl::Time since = std::max(pull.asked_at, awake_since_);
-    if (context_->now() - since < times_.probe_timeout) return false;
-    context_->PullUnanswered(run_->MemberAt(pull.source).node, since, times_.probe_timeout,
+  const bool is_asked = pull.state == PullState::kAsked;
+  const bool is_moving = pull.state == PullState::kMoving && follows_progress_;
+  if (!is_asked && !is_moving && !IsPromised(pull.state)) return false;
+  const Member& source = run_->MemberAt(pull.source);
+  const absl::Duration silence = context_->now() - SilentSince(pull);
+  if ((is_asked || is_moving) && silence < times_.probe_timeout) return false;
+  if (is_asked && silence >= context_->LinkPatience(source.node)) {
+    context_->PullUnanswered(source.node, SilentSince(pull), times_.probe_timeout,
                              2 * times_.round_deadline);
     return true;
   }
-  if (!IsPromised(pull.state)) return false;
-  const Member& source = run_->MemberAt(pull.source);
   if (!context_->HasPath(source)) return true;
   if (context_->now() - context_->HeardFrom(source.node) >= times_.probe_timeout) {
     context_->AskForLife(source.node, times_.probe_timeout);
@@ -48,13 +79,54 @@ bool ReplicaSink::SourceIsSilent(const SegmentPull& pull) {
   return false;
 }
 
+absl::Duration ReplicaSink::TransferTime() const {
+  if (window_.rate() == 0) return absl::ZeroDuration();
+  return absl::Seconds(static_cast<double>(round_bytes()) / window_.rate());
+}
+
+// An agreement and the first copy need every segment, so they have no stragglers.
+absl::Time ReplicaSink::StragglersBeginAt() const {
+  if (kind_ != RoundKind::kTraining && kind_ != RoundKind::kCatchUp) return absl::InfiniteFuture();
+  return began_at_ + kStragglerFactor * (window_.median_source_ended_at() - began_at_);
+}
+
+// If the model does not fit the deadline, all rounds are equally long. A replica that has fallen
+// behind would stay there, and the others could never read it. So it shortens its round to catch
+// up.
+absl::Time ReplicaSink::HardDeadline() const {
+  if (follows_progress_) return absl::InfiniteFuture();
+  const absl::Time full = began_at_ + times_.round_deadline;
+  if (!ran_out_of_time_ || kind_ == RoundKind::kCatchUp || run_->newest_round() < round_)
+    return full;
+  const absl::Time half = began_at_ + times_.round_deadline / 2;
+  if (run_->newest_round() > round_) return half;
+  return std::clamp(run_->newest_round_at() + times_.round_deadline, half, full);
+}
+
+// When the open pulls are LATE, unless more data moves until then.
+absl::Time ReplicaSink::EndOfPatience() {
+  if (!follows_progress_) return hard_deadline_;
+  absl::Duration patience = times_.round_deadline;
+  absl::Duration for_stragglers = times_.round_deadline;
+  for (uint32_t source : window_.sources()) {
+    if (!window_.HasPulls(source)) continue;
+    const NodeId node = run_->MemberAt(source).node;
+    patience = std::max(patience, context_->LinkPatience(node));
+    for_stragglers = std::max(for_stragglers, context_->CallTimeout(node));
+  }
+  patience += kTransfersBehindMax * TransferTime();
+  const absl::Time waits_since = std::max(collected_at_, awake_since_);
+  return std::min(std::max(waits_since, progress_at_) + patience,
+                  std::max(waits_since, StragglersBeginAt()) + for_stragglers);
+}
+
 // At the deadline every open pull is LATE. If a source was late for a whole round, the next pulls
 // do not wait for it.
 void ReplicaSink::MeetDeadline() {
-  if (open_pulls_ == 0 || context_->now() < deadline_) return;
-  const bool round_is_over = context_->now() >= ends_at_;
+  if (open_pulls_ == 0 || context_->now() < EndOfPatience()) return;
+  ran_out_of_time_ = bytes_landed_ > 0 && 2 * TransferTime() > times_.round_deadline;
   for (const SegmentPull& pull : pulls_) {
-    if (round_is_over && SourceWasLate(pull)) late_sources_[pull.source] = pull.source_round;
+    if (SourceWasLate(pull)) late_sources_[pull.source] = pull.source_round;
   }
   AbandonAll(Outcome::kLate);
 }
@@ -62,23 +134,37 @@ void ReplicaSink::MeetDeadline() {
 // Whether the source had no snapshot that was new enough. In async, a source within
 // staleness_rounds_max has one; then the pull waited for this replica's other transfers from it.
 bool ReplicaSink::SourceWasLate(const SegmentPull& pull) const {
-  if (pull.state != PullState::kWaiting || kind_ == RoundKind::kCatchUp) return false;
+  const bool has_round = kind_ != RoundKind::kCatchUp && kind_ != RoundKind::kFirstCopy;
+  if (UseOf(pull.state) != PullWindow::Use::kWaiting || !has_round) return false;
   return run_->config().mode != Mode::kAsync ||
          pull.source_round < OldestRound(run_->config(), round_);
+}
+
+// Overlap, async: whether the round is worth another step. If rounds take several steps, the
+// replicas begin them some steps apart, so a source that has not published yet gets that time.
+bool ReplicaSink::GoesOnAfterStep() {
+  if (!may_defer_) return false;
+  if (window_.has_pulls_in_flight()) return true;
+  if (!was_deferred_ && !last_was_deferred_) return false;
+  return std::any_of(window_.sources().begin(), window_.sources().end(), [this](uint32_t source) {
+    const absl::Duration apart =
+        TransferTime() + context_->CallTimeout(run_->MemberAt(source).node);
+    return window_.HasPulls(source) &&
+           context_->now() < std::min(began_at_ + apart, StragglersBeginAt());
+  });
 }
 
 // next_deadline_ may belong to a pull that has ended since. Then Tick runs once too early, and this
 // sets the right time.
 void ReplicaSink::ScheduleTick() {
-  next_deadline_ = inbox_.NextStuck(2 * times_.round_deadline);
+  next_deadline_ = inbox_.NextStuck([this](NodeId peer) { return StuckAfter(peer); });
   if (open_pulls_ == 0) return;
-  WakeBy(deadline_);
+  const absl::Time now = context_->now();
+  WakeBy(std::min({EndOfPatience(), grace_ends_at_, now + times_.probe_timeout}));
   for (const SegmentPull& pull : pulls_) {
-    if (pull.state == PullState::kAsked) {
-      WakeBy(std::max(pull.asked_at, awake_since_) + times_.probe_timeout);
-    } else if (IsPromised(pull.state)) {
-      WakeBy(context_->now() + times_.probe_timeout);
-    }
+    if (pull.state != PullState::kAsked) continue;
+    const absl::Duration patience = context_->LinkPatience(run_->MemberAt(pull.source).node);
+    WakeBy(SilentSince(pull) + std::max(times_.probe_timeout, patience));
   }
 }
 

@@ -1,6 +1,5 @@
 // What the trainer gets of a round: the collect, the delivery, and the mix.
 #include <algorithm>
-#include <numeric>
 #include <utility>
 
 #include "daemon/core/replica/replica_sink.h"
@@ -11,26 +10,43 @@ bool ReplicaSink::WaitsForAllPulls() const {
   return run_->config().mode == Mode::kLockstep || kind_ != RoundKind::kTraining;
 }
 
-void ReplicaSink::Collect(Round round) {
+void ReplicaSink::Collect(Round round, bool may_defer) {
   if (round != round_ || phase_ != Phase::kPulling) return;
+  const absl::Time now = context_->now();
   phase_ = Phase::kCollecting;
+  collected_at_ = std::min(collected_at_, now);
+  may_defer_ = may_defer;
   if (!WaitsForAllPulls()) {
-    deadline_ = std::min(deadline_, context_->now() + times_.overlap_grace);
+    // The grace is a share of a round. If a round takes several steps, that is too long for a step.
+    const bool spans_steps = may_defer && (was_deferred_ || last_was_deferred_);
+    grace_ends_at_ = spans_steps ? now : now + times_.overlap_grace;
+    if (spans_steps) EndGrace();
   }
-  WakeBy(deadline_);
+  WakeBy(std::min(hard_deadline_, grace_ends_at_));
   FinishCollect();
 }
 
 // Freezes the round if the trainer waits for it and no pull has to be waited for.
 void ReplicaSink::FinishCollect() {
   if (phase_ != Phase::kCollecting) return;
-  const bool nothing_comes = open_pulls_ == waiting_pulls_;
-  if (!WaitsForAllPulls() && nothing_comes) AbandonAll(Outcome::kLate);
+  if (!WaitsForAllPulls() && !window_.has_pulls_in_flight()) EndGrace();
   if (open_pulls_ == 0) Freeze();
+}
+
+// Overlap, async: the trainer waits no longer. The round ends, or goes on during the next step.
+void ReplicaSink::EndGrace() {
+  if (open_pulls_ == 0 || !GoesOnAfterStep()) return AbandonAll(Outcome::kLate);
+  if (context_->now() >= StragglersBeginAt()) {  // they may only end what they have begun
+    for (uint32_t source : window_.sources()) FailQueued(source, Outcome::kLate);
+  }
+  phase_ = Phase::kPulling;
+  grace_ends_at_ = absl::InfiniteFuture();
+  has_deferral_ = was_deferred_ = true;
 }
 
 void ReplicaSink::Freeze() {
   phase_ = Phase::kCollected;
+  grace_ends_at_ = absl::InfiniteFuture();
   ++statistics_->rounds_collected;
   for (uint32_t row = 0; row < pulls_.size(); ++row) {
     const SegmentPull& pull = pulls_[row];
@@ -67,7 +83,7 @@ MixSummary ReplicaSink::Mixed(Round round, absl::Span<const MixedSegmentResult> 
   }
   phase_ = Phase::kNone;
   mixed_round_ = round;
-  MixSummary mix{std::nullopt, /*all_landed=*/true, /*all_finite=*/true};
+  MixSummary mix{std::nullopt, Sweep(results), /*all_landed=*/true, /*all_finite=*/true};
   double difference_squared = 0;
   uint64_t bytes_mixed = 0;
   bool with_returned = false;
@@ -94,18 +110,49 @@ MixSummary ReplicaSink::Mixed(Round round, absl::Span<const MixedSegmentResult> 
   }
   if (bytes_mixed == 0 || kind_ == RoundKind::kExact) return mix;
   // paper.md: the free estimate (n-1)/(2n)·|x_i - x_source|², scaled to one whole model.
-  const uint64_t bytes_all =
-      std::accumulate(segment_bytes_.begin(), segment_bytes_.end(), uint64_t{0});
   const double n = view_->size();
-  statistics_->consensus_distance = ClampDistance((n - 1) / (2 * n) * difference_squared *
-                                                  (static_cast<double>(bytes_all) / bytes_mixed));
+  statistics_->consensus_distance = ClampDistance(
+      (n - 1) / (2 * n) * difference_squared * (static_cast<double>(model_bytes_) / bytes_mixed));
   if (kind_ != RoundKind::kCatchUp) WatchHeal(with_returned);
-  const uint64_t bytes_pulled = run_->PeersIn(*view_) * bytes_all;
+  const uint64_t bytes_pulled = run_->PeersIn(*view_) * model_bytes_;
   if (bytes_mixed >= bytes_pulled / 2) mix.distance = statistics_->consensus_distance;
   return mix;
 }
 
+// Whether data comes from more than half of the replicas that take part. Any two replicas of which
+// that is true share a source, so they cannot agree on two different models.
+bool ReplicaSink::HasPathToMost() const {
+  int surplus = 0;
+  for (uint32_t rank = 0; rank < view_->size(); ++rank) {
+    const Member& member = run_->MemberAt(view_->NumberOf(rank));
+    if (IsLive(member.info.state) && !member.host_gone)
+      surplus += context_->HasPath(member) ? 1 : -1;
+  }
+  return surplus > 0;
+}
+
+// Adds the round to the sweep. Returns the consensus distance if that ends the sweep.
+std::optional<double> ReplicaSink::Sweep(absl::Span<const MixedSegmentResult> results) {
+  if (kind_ != RoundKind::kAgreement) return std::nullopt;
+  const bool redirects_count = HasPathToMost();
+  for (uint32_t row = 0; row < pulls_.size(); ++row) {
+    const SegmentPull& pull = pulls_[row];
+    const Outcome outcome = pull.state == PullState::kLanded ? results[row].outcome : pull.failure;
+    const bool is_detour = pull.first_failure == Outcome::kDead && !redirects_count;
+    if (outcome == Outcome::kArrived && !is_detour) {
+      sweep_.Measured(row, results[row].difference_squared);
+    } else if (outcome == Outcome::kRefused || (outcome == Outcome::kDead && !is_detour)) {
+      sweep_.ReplaceSource(row);
+    }
+  }
+  const std::optional<double> sum = sweep_.TakeSum();
+  if (!sum.has_value()) return std::nullopt;
+  const double n = view_->size();
+  return ClampDistance((n - 1) / (2 * n) * *sum / run_->PeersIn(*view_));
+}
+
 void ReplicaSink::Count(uint32_t row, Outcome outcome) {
+  if (kind_ == RoundKind::kTraining) arrivals_.Count(outcome, pulls_[row].why_late);
   ++statistics_->pulls[static_cast<size_t>(outcome)];
   ++statistics_->segments[Value(SegmentOf(row))].pulls[static_cast<size_t>(outcome)];
 }

@@ -18,15 +18,17 @@ constexpr size_t kWaitingPerSegmentMax = 16;
 
 ReplicaSource::ReplicaSource(AttachId attach, ReplicaId replica, Run* run, StepContext* context,
                              ReplicaStatistics* statistics, std::vector<uint64_t> segment_bytes,
-                             uint32_t sends_per_peer_max)
+                             uint32_t sends_per_peer_max, bool follows_progress)
     : replica_(replica),
       run_(run),
       context_(context),
       statistics_(statistics),
       segment_bytes_(std::move(segment_bytes)),
+      sends_per_peer_max_(sends_per_peer_max),
       snapshots_(attach, &run->config(), &context->keeper(),
-                 static_cast<uint32_t>(segment_bytes_.size()), sends_per_peer_max),
-      claims_(run, context, &snapshots_, static_cast<uint32_t>(segment_bytes_.size())),
+                 static_cast<uint32_t>(segment_bytes_.size())),
+      claims_(run, context, &snapshots_, static_cast<uint32_t>(segment_bytes_.size()),
+              follows_progress),
       waiting_(run->config().peers * segment_bytes_.size() * kWaitingPerSegmentMax),
       transfers_(attach, run, context, sends_per_peer_max,
                  run->config().peers * segment_bytes_.size() * kWaitingPerSegmentMax) {}
@@ -37,6 +39,7 @@ void ReplicaSource::Publish(SlotId slot, const RoundPlan& plan, uint32_t own) {
   for (const Partners& row : plan.partners) statistics_->segments_published += row.source != own;
   const bool claimed = run_->config().mode == Mode::kLockstep && claims_.Open(slot, plan, own);
   snapshots_.Publish(slot, plan.round, claimed, run_->roster_size());
+  snapshots_.AllowStale(plan.kind == RoundKind::kTraining);
   ServeWaiting();
 }
 
@@ -107,8 +110,19 @@ bool ReplicaSource::TakesPartIn(const PullRequest& request) {
          (own_->info.state != ReplicaState::kJoining && request.round >= own_->info.active_from);
 }
 
+// All joining replicas together get as many transfers as one more peer of a round: a few, and as
+// many more as the distance needs.
+bool ReplicaSource::HasRoomToCatchUp(const PullRequest& request) const {
+  const RateMeter& meter = context_->link(request.peer).outbound;
+  const uint64_t for_distance = meter.WindowBytes(context_->LeastRoundTrip(request.peer)) -
+                                meter.WindowBytes(absl::ZeroDuration());
+  return snapshots_.HasRoomToCatchUp(sends_per_peer_max_ +
+                                     for_distance / segment_bytes_[Value(request.segment)]);
+}
+
 // Starts the transfer, or answers why there is none. Returns false if the request must wait.
 bool ReplicaSource::Serve(const PullRequest& request, uint32_t reader) {
+  if (CatchesUp(request) && !HasRoomToCatchUp(request)) return false;
   PublishedSnapshots::Choice choice = snapshots_.Choose(request, reader);
   if (choice.verdict == wire::Verdict::kWaiting) return false;
   if (choice.verdict == wire::Verdict::kData && !transfers_.HasRoom(request.peer)) {
@@ -147,14 +161,11 @@ void ReplicaSource::ServeWaiting() {
 }
 
 void ReplicaSource::SendEnded(SendId send_id, bool sent) {
-  const std::optional<Transfer> ended = transfers_.End(send_id);
+  const std::optional<Transfer> ended = transfers_.End(send_id, sent);
   if (!ended.has_value()) return;
   if (sent) {
     statistics_->bytes_sent += ended->bytes;
     ++statistics_->segments_read;
-    LinkStatistics& link = context_->link(ended->request.peer);
-    link.bytes_sent += ended->bytes;
-    ++link.sends_ended;
     // A joining replica reads in addition to the sink, not in its place.
     if (!CatchesUp(ended->request)) {
       claims_.SegmentRead(ended->slot, ended->request.segment, ended->reader);
@@ -187,11 +198,11 @@ void ReplicaSource::Close() {
   claims_.EndAll();
 }
 
-void ReplicaSource::Tick() {
+void ReplicaSource::Tick(Round pulled_round) {
   if (context_->now() < next_deadline()) return;
   transfers_.Tick();
   waiting_.Tick(context_->now());
-  claims_.Tick();
+  claims_.Tick(pulled_round);
 }
 
 void ReplicaSource::Refuse(const PullRequest& request, RequestRefusal reason,
@@ -201,12 +212,7 @@ void ReplicaSource::Refuse(const PullRequest& request, RequestRefusal reason,
 }
 
 void ReplicaSource::Answer(const PullRequest& request, wire::Verdict verdict) {
-  PullAnswer answer;
-  answer.peer = request.peer;
-  answer.request_id = request.request_id;
-  answer.run_key = run_->key();
-  answer.verdict = verdict;
-  answer.segment = request.segment;
+  PullAnswer answer = AnswerTo(request, verdict);
   answer.round = published_round();
   answer.newest_round = run_->newest_round();
   context_->Emit(AnswerPull{answer});

@@ -30,7 +30,7 @@ class ReplicaSource {
   // started the run before this one, and its requests wait for the first publish.
   ReplicaSource(AttachId attach, ReplicaId replica, Run* run, StepContext* context,
                 ReplicaStatistics* statistics, std::vector<uint64_t> segment_bytes,
-                uint32_t sends_per_peer_max);
+                uint32_t sends_per_peer_max, bool follows_progress);
 
   // `slot` holds the round of `plan`; `own` is this replica's number in the run's roster. A round
   // that is not newer than the last one is ignored. REQUIRES: run->started().
@@ -48,7 +48,8 @@ class ReplicaSource {
   // Answers DEAD to all requests that wait and to all that come. Transfers under way go on.
   void Close();
 
-  void Tick();
+  // `pulled_round`: as in Claims::Tick.
+  void Tick(Round pulled_round);
   // May be early.
   absl::Time next_deadline() const {
     return std::min(
@@ -57,6 +58,7 @@ class ReplicaSource {
 
   // Whether nobody reads a slot, or has a claim to one.
   bool IsIdle() const { return snapshots_.IsIdle(); }
+  bool is_sending() const { return !transfers_.IsIdle(); }
   // Newest round published or skipped.
   Round passed_round() const { return snapshots_.passed_round(); }
   Round published_round() const { return snapshots_.published_round(); }
@@ -64,6 +66,7 @@ class ReplicaSource {
  private:
   const Member* FindReader(const PullRequest& request) const;
   bool TakesPartIn(const PullRequest& request);
+  bool HasRoomToCatchUp(const PullRequest& request) const;
   bool Serve(const PullRequest& request, uint32_t reader);
   void Wait(const PullRequest& request);
   void ServeWaiting();
@@ -77,6 +80,7 @@ class ReplicaSource {
   StepContext* const context_;
   ReplicaStatistics* const statistics_;
   const std::vector<uint64_t> segment_bytes_;
+  const uint32_t sends_per_peer_max_;
 
   PublishedSnapshots snapshots_;
   Claims claims_;

@@ -19,10 +19,11 @@ enum class RoundKind : uint8_t {
   // The replica joins and has no round yet: it pulls the newest snapshot of each source, and waits
   // for every pull, in any mode.
   kCatchUp,
+  kFirstCopy,  // one pass of first_copy.h: every pull is waited for, and there are no redirects
 };
 
 struct RoundPlan {
-  Round round{};  // for kCatchUp it only names the collect
+  Round round{};  // for kCatchUp it only names the collect; kFirstCopy: the weights' tag
   RoundKind kind = RoundKind::kTraining;
   std::shared_ptr<const RoundView> view;
   // As numbers in the run's roster; the replica's own number means nobody. The row of a segment's
@@ -35,6 +36,8 @@ struct MixSummary {
   // The estimate of the consensus distance, if at least half of the pulled bytes were mixed. The
   // finite-time graph gives none, because its sources are not random.
   std::optional<double> distance;
+  // In an agreement: the same estimate from every segment, when a DistanceSweep has just ended.
+  std::optional<double> swept_distance;
   bool all_landed = false;  // the data of every pull came, and was intact
   bool all_finite = false;  // no pull was REFUSED
   bool any_mixed = false;

@@ -39,6 +39,16 @@ class StepContext {
   virtual bool HasPath(const Member& member) const = 0;
   // When the node was last heard from; InfinitePast if never.
   virtual absl::Time HeardFrom(NodeId node) const = 0;
+  // How long a call to the node may take, and the round trip to it with empty queues.
+  virtual absl::Duration CallTimeout(NodeId node) const = 0;
+  virtual absl::Duration LeastRoundTrip(NodeId node) const = 0;
+  // How long a working data link to the node may bring nothing. A frame waits behind the transfers
+  // in both directions, and the first one opens a connection in each direction.
+  absl::Duration LinkPatience(NodeId node) {
+    const LinkStatistics& load = link(node);
+    return 2 * CallTimeout(node) + load.inbound.QueueTimeMax(now()) +
+           load.outbound.QueueTimeMax(now());
+  }
   // Asks the node for a sign of life. If none comes within `timeout`, the node counts as silent.
   virtual void AskForLife(NodeId node, absl::Duration timeout) = 0;
   // A pull from the node has failed. The node counts as silent until it answers a probe, which is

@@ -5,13 +5,6 @@
 #include <set>
 
 namespace weightmesh {
-namespace {
-
-// How many small transfers, and how many bytes of them, go to one peer beyond per_peer_max.
-constexpr uint32_t kSmallSendsMax = 64;
-constexpr uint64_t kSmallSendsBytes = 128 << 10;
-
-}  // namespace
 
 Transfers::Transfers(AttachId attach, const Run* run, StepContext* context, uint32_t per_peer_max,
                      size_t queued_max)
@@ -27,12 +20,15 @@ bool Transfers::HasRoom(NodeId peer) const {
   return found == peers_.end() || found->second.queue.size() < queued_max_;
 }
 
-// Large transfers share the link: with more of them at once each takes longer, and none ends
-// sooner. A small one is over before it would get its turn.
+// The reader's window sets the pace, so this one is wider. It holds back a reader that asks for
+// everything at once, as earlier releases do: a transfer that has begun cannot be cancelled.
 bool Transfers::MayStart(const Peer& peer, const Transfer& transfer) const {
-  return peer.under_way < per_peer_max_ ||
-         (peer.under_way < kSmallSendsMax &&
-          peer.bytes_under_way + transfer.bytes <= kSmallSendsBytes);
+  if (peer.under_way < per_peer_max_) return true;
+  if (peer.under_way >= kSendsInWindowMax) return false;
+  const uint64_t bytes = peer.bytes_under_way + transfer.bytes;
+  const NodeId node = transfer.request.peer;
+  return bytes <= kWindowBytesMin ||
+         bytes <= context_->link(node).outbound.WindowBytes(2 * context_->LeastRoundTrip(node));
 }
 
 bool Transfers::Add(const Transfer& transfer) {
@@ -50,24 +46,27 @@ void Transfers::Start(Peer* peer, const Transfer& transfer) {
   ++peer->under_way;
   peer->bytes_under_way += transfer.bytes;
   const SendId id = context_->OpenSend(attach_);
-  sends_.emplace(id, Send{transfer, peer, context_->now()});
+  RateMeter& meter = context_->link(transfer.request.peer).outbound;
+  sends_.emplace(id, Send{transfer, peer, meter.Begin(context_->now(), transfer.bytes),
+                          context_->now(), patience_});
   next_deadline_ = std::min(next_deadline_, context_->now() + patience_);
-  PullAnswer answer;
-  answer.peer = transfer.request.peer;
-  answer.request_id = transfer.request.request_id;
-  answer.run_key = run_->key();
-  answer.verdict = wire::Verdict::kData;
-  answer.segment = transfer.request.segment;
+  PullAnswer answer = AnswerTo(transfer.request, wire::Verdict::kData);
   answer.round = transfer.round;
   answer.newest_round = run_->newest_round();
   context_->Emit(StartSend{answer, attach_, transfer.slot, id});
 }
 
-std::optional<Transfer> Transfers::End(SendId id) {
+std::optional<Transfer> Transfers::End(SendId id, bool sent) {
   const auto found = sends_.find(id);
   if (found == sends_.end()) return std::nullopt;
   Peer* peer = found->second.peer;
   std::optional<Transfer> ended = found->second.transfer;
+  LinkStatistics& link = context_->link(ended->request.peer);
+  link.outbound.End(context_->now(), found->second.mark, ended->bytes, sent);
+  if (sent) {
+    link.bytes_sent += ended->bytes;
+    ++link.sends_ended;
+  }
   sends_.erase(found);
   --peer->under_way;
   peer->bytes_under_way -= ended->bytes;
@@ -102,17 +101,20 @@ void Transfers::Forget(NodeId peer) {
   if (found->second.under_way == 0 && found->second.queue.empty()) peers_.erase(found);
 }
 
-// A transfer that is still under way after two deadlines never ends by itself, because its reader
-// is stopped. It would keep its slot from the trainer, and in the end the arena from being freed.
+// A transfer that takes two deadlines, and longer than its link explains, never ends by itself. It
+// would keep its slot from the trainer, and in the end the arena from being freed.
 void Transfers::Tick() {
   next_deadline_ = absl::InfiniteFuture();
   std::set<NodeId> stuck;
   for (auto& [id, send] : sends_) {
-    if (context_->now() - send.started_at >= patience_) {
-      send.started_at = context_->now();
-      stuck.insert(send.transfer.request.peer);
+    const NodeId peer = send.transfer.request.peer;
+    send.patience = std::max(send.patience, context_->LinkPatience(peer));
+    if (context_->now() - send.waited_from >= send.patience) {
+      send.waited_from = context_->now();
+      stuck.insert(peer);
     }
-    next_deadline_ = std::min(next_deadline_, send.started_at + patience_);
+    next_deadline_ =
+        std::min({next_deadline_, send.waited_from + send.patience, context_->now() + patience_});
   }
   for (NodeId peer : stuck) context_->CutLink(peer);
 }

@@ -28,20 +28,25 @@ struct Transfer {
   uint64_t bytes = 0;
 };
 
+// However small they are, no more transfers go from one replica to one peer at once.
+constexpr uint32_t kSendsInWindowMax = 1024;
+
 class Transfers {
  public:
   // `run` and `context` must outlive this object. `per_peer_max` transfers go to one peer at once,
-  // and more if they are small; up to `queued_max` more are queued for each peer.
+  // and more as far as the link's window allows; up to `queued_max` more are queued for each peer.
   Transfers(AttachId attach, const Run* run, StepContext* context, uint32_t per_peer_max,
             size_t queued_max);
 
   // Whether the peer's queue takes one more.
   bool HasRoom(NodeId peer) const;
+  // Whether no transfer is under way.
+  bool IsIdle() const { return sends_.empty(); }
   // Starts the transfer. Returns false if it is queued behind others to the same peer.
   bool Add(const Transfer& transfer);
   // The transport has ended a transfer: starts the next ones to its peer. Returns the transfer;
   // nothing if `id` is not known here.
-  std::optional<Transfer> End(SendId id);
+  std::optional<Transfer> End(SendId id, bool sent);
 
   std::optional<Transfer> CancelQueued(NodeId peer, RequestId request_id);
   std::vector<Transfer> CancelAllQueued();
@@ -62,7 +67,9 @@ class Transfers {
   struct Send {
     Transfer transfer;
     Peer* peer = nullptr;
-    absl::Time started_at;
+    RateMeter::Mark mark;
+    absl::Time waited_from;   // its start, or the last cut of its link
+    absl::Duration patience;  // the longest that its link has explained so far
   };
 
   bool MayStart(const Peer& peer, const Transfer& transfer) const;
@@ -73,7 +80,7 @@ class Transfers {
   StepContext* const context_;
   const uint32_t per_peer_max_;
   const size_t queued_max_;
-  const absl::Duration patience_;  // with a transfer that does not end
+  const absl::Duration patience_;  // with a transfer that does not end, at least
   std::map<NodeId, Peer> peers_;
   absl::flat_hash_map<SendId, Send> sends_;  // under way
   absl::Time next_deadline_ = absl::InfiniteFuture();

@@ -38,9 +38,9 @@ class Agreement {
   void Publish(absl::Time now, Round round);
   // Ends the agreement, and takes back what this replica has announced.
   void Close();
-  // The replica has mixed `round`. `distance` is its estimate of the consensus distance, if enough
-  // segments arrived for one. Returns true when the replica has just announced its last round, so
-  // that all others must hear of it now.
+  // The replica has mixed `round`. `distance` is its estimate of the consensus distance, if every
+  // segment has arrived for a new one. Returns true when the replica has just announced its last
+  // round, so that all others must hear of it now.
   bool Mixed(Round round, std::optional<double> distance);
 
   bool is_wanted() const { return wanted_ != kNoRound; }

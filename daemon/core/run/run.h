@@ -154,6 +154,8 @@ class Run {
 
   // The newest published round that this node knows of.
   Round newest_round() const { return newest_round_; }
+  // When this node heard of it.
+  absl::Time newest_round_at() const { return newest_round_at_; }
   // The newest round that the run can have reached.
   Round NewestPossible(absl::Time now) const;
   bool IsPlausible(absl::Time now, Round round) const {

@@ -33,6 +33,11 @@ void StandstillWatch::RoundBegins(absl::Time now, absl::Duration slot_wait) {
   if (IsPause(now - last_at_ - waited_ - slot_wait)) pause_ended_at_ = now;
 }
 
+void StandstillWatch::RoundGoesOn(absl::Time now) {
+  RoundBegins(now, absl::ZeroDuration());
+  waited_ = now - last_at_;
+}
+
 void StandstillWatch::RoundPublished(absl::Time now, Round round) {
   if (last_round_ != kNoRound) {
     lengths_.Add(now - last_at_);

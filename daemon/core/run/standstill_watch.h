@@ -35,6 +35,8 @@ class StandstillWatch {
   // The replica is about to publish its next round, or to skip it. Before that it may have waited
   // for a free slot, `slot_wait` at most.
   void RoundBegins(absl::Time now, absl::Duration slot_wait);
+  // The trainer has done a step, and its round goes on. That step was no pause, unless it was long.
+  void RoundGoesOn(absl::Time now);
   // The replica has published or skipped `round`.
   void RoundPublished(absl::Time now, Round round);
   // The replica's daemon stood still for `time`, as its timer or the clocks of other daemons show.

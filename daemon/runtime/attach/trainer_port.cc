@@ -84,7 +84,7 @@ absl::Status TrainerPort::OnDoorbell(absl::FunctionRef<void(const Event&)> sink)
 
 void TrainerPort::Update(const UpdatePage& update) {
   writer_.Update(update);
-  if (std::exchange(meetings_, update.meetings) != update.meetings) RingTrainer();
+  if (std::exchange(answers_, update.answers()) != update.answers()) RingTrainer();
 }
 
 void TrainerPort::Deliver(const ::weightmesh::Deliver& deliver) {

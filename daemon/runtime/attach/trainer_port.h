@@ -79,7 +79,7 @@ class TrainerPort {
   const FileDescriptor trainer_doorbell_;
   CommandReader reader_;
   PageWriter writer_;
-  uint64_t meetings_ = 0;  // of the last Update
+  uint64_t answers_ = 0;  // of the last Update
   SlotWords slot_words_;
   bool draining_ = false;
 };

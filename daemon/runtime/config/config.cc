@@ -261,7 +261,10 @@ v1::DaemonConfig ApplyDefaults(v1::DaemonConfig config, uint64_t arena_bytes_def
   if (membership.detection_target_ms() == 0) {
     membership.set_detection_target_ms(kDetectionTargetDefaultMs);
   }
-  if (config.drain_deadline_ms() == 0) config.set_drain_deadline_ms(kDrainDeadlineDefaultMs);
+  if (config.drain_deadline_ms() == 0) {
+    config.set_drain_deadline_ms(kDrainDeadlineDefaultMs);
+    config.set_drain_follows_progress(true);
+  }
   if (config.gpu_snapshots() == v1::GPU_SNAPSHOTS_UNSPECIFIED) {
     config.set_gpu_snapshots(v1::GPU_SNAPSHOTS_OFF);
   }

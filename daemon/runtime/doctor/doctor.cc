@@ -24,8 +24,9 @@ constexpr size_t kPeersExaminedMax = 64;
 // How long a call to another daemon may take. That one tries two ports of this one meanwhile, each
 // for PortTrials::kPatience.
 constexpr absl::Duration kCallPatience = absl::Seconds(5);
-// A link that needs longer for a piece carries no training.
-constexpr absl::Duration kPiecePatience = absl::Seconds(5);
+// How long a source may take to answer a pull, and then its data: a piece at 2 Mbit/s.
+constexpr absl::Duration kAnswerPatience = absl::Seconds(5);
+constexpr absl::Duration kPiecePatience = absl::Seconds(35);
 constexpr int kPieces = 8;
 // A slow link is measured with fewer pieces.
 constexpr absl::Duration kMeasuringMax = absl::Seconds(3);
@@ -103,7 +104,8 @@ void Doctor::TryBack(const v1::TryBackRequest& request, Done<v1::TryBackReply> d
   };
   const std::string& address = request.self().control_address();
   options_.peers->Probe(
-      address, options_.core->self(), PortTrials::kPatience,
+      address, options_.core->self(),
+      std::clamp(options_.core->LongestCallTimeout(), PortTrials::kPatience, kCallPatience),
       [this, request, address, tried](const absl::StatusOr<NodeInfo>& caller) {
         std::string control = caller.ok() ? "" : Reason(caller.status(), address);
         if (caller.ok() && caller->node_id != NodeIdOf(request.self().node_id())) {
@@ -221,13 +223,14 @@ void Doctor::Examine(Done<v1::Examination> done) {
 
 template <typename T>
 std::optional<T> Doctor::Await(absl::Duration limit,
-                               std::function<void(std::function<void(T)> done)> start) {
+                               std::function<void(std::function<void(T)> done)> start,
+                               std::function<bool()> goes_on) {
   const auto answer = std::make_shared<std::promise<T>>();
   std::future<T> future = answer->get_future();
   options_.executor->Post(
       [start, answer] { start([answer](T value) { answer->set_value(std::move(value)); }); });
-  const absl::Time end = Executor::Now() + limit;
-  while (!stopping_ && Executor::Now() < end) {
+  const absl::Time began = Executor::Now();
+  while (!stopping_ && Executor::Now() - began < (goes_on && goes_on() ? kPiecePatience : limit)) {
     if (future.wait_for(std::chrono::milliseconds(50)) == std::future_status::ready) {
       return future.get();
     }
@@ -296,10 +299,12 @@ std::string Doctor::PullPieces(NodeId source, std::shared_ptr<TestMemory> landin
       pull->set_bytes(0);
     }
     const std::optional<std::string> problem = Await<std::string>(
-        kPiecePatience, [=, this](auto done) { pulls_->Pull(source, landing, std::move(done)); });
+        kAnswerPatience, [=, this](auto done) { pulls_->Pull(source, landing, std::move(done)); },
+        [this] { return pulls_->is_receiving(); });
     if (!problem.has_value()) {
       options_.executor->Post([this] { pulls_->Cancel(); });
-      return absl::StrCat("8 MiB did not come within ", absl::FormatDuration(kPiecePatience));
+      const absl::Duration waited = pulls_->is_receiving() ? kPiecePatience : kAnswerPatience;
+      return absl::StrCat("8 MiB did not come within ", absl::FormatDuration(waited));
     }
     if (!problem->empty()) return *problem;
     pull->set_bytes(pull->bytes() + kTestPieceBytes);

@@ -91,9 +91,11 @@ class Doctor {
   std::string PullPieces(NodeId source, std::shared_ptr<TestMemory> landing, v1::TestPull* pull);
   // Runs `start` on the executor's thread, and waits until it has called `done`. nullopt if the
   // daemon stops, or after `limit`; then `start` may still run, so it must own what it uses.
+  // While `goes_on` returns true, the limit is kPiecePatience.
   template <typename T>
   std::optional<T> Await(absl::Duration limit,
-                         std::function<void(std::function<void(T)> done)> start);
+                         std::function<void(std::function<void(T)> done)> start,
+                         std::function<bool()> goes_on = nullptr);
 
   const DoctorOptions options_;
   PortTrials ports_;

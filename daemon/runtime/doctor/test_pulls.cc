@@ -34,7 +34,9 @@ bool TestPulls::ServeIfTest(const Event& event) {
 void TestPulls::Observe(const Event& event) {
   if (const auto* answered = std::get_if<PullAnswered>(&event)) {
     const auto pull = open_.find(answered->answer.request_id);
-    if (pull != open_.end()) pull->second.verdict = answered->answer.verdict;
+    if (pull == open_.end()) return;
+    pull->second.verdict = answered->answer.verdict;
+    is_receiving_ = answered->answer.verdict == wire::Verdict::kData;
   } else if (const auto* ended = std::get_if<PullEnded>(&event)) {
     if (Value(ended->request_id) > kFirstId) OnPullEnded(ended->request_id, ended->end);
   } else if (const auto* sent = std::get_if<SendEnded>(&event)) {
@@ -55,6 +57,7 @@ void TestPulls::Pull(NodeId source, std::shared_ptr<TestMemory> landing, Done do
   request.round = kTestRound;
   const MemoryRegion region = landing->region();
   open_[request.request_id] = OpenPull{std::move(landing), std::move(done)};
+  is_receiving_ = false;
   data_plane_->Pull(request, region);
 }
 

@@ -2,6 +2,7 @@
 // segments. Used on the executor's thread.
 #pragma once
 
+#include <atomic>
 #include <cstdint>
 #include <functional>
 #include <map>
@@ -34,6 +35,8 @@ class TestPulls {
   // Pulls one piece from `source`, out of memory of the same kind as `landing`. Calls `done` once,
   // unless the data plane stops before. A silent source may never answer.
   void Pull(NodeId source, std::shared_ptr<TestMemory> landing, Done done);
+  // Whether the data of the last pull has begun to come. Any thread.
+  bool is_receiving() const { return is_receiving_; }
   // Cancels all pulls. Their memory lives on until no data can land there any more.
   void Cancel();
 
@@ -68,6 +71,7 @@ class TestPulls {
   DataPlane* const data_plane_;
   std::map<RequestId, OpenPull> open_;
   uint64_t last_request_ = kFirstId;
+  std::atomic<bool> is_receiving_{false};
 
   // As a source: the memory that `reader_` pulls from; null between two readers.
   std::shared_ptr<TestMemory> memory_;

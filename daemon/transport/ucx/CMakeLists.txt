@@ -14,6 +14,7 @@ add_library(weightmesh_transport_ucx STATIC
   network_device.cc
   network_device.h
   path_report.cc
+  pushes.cc
   path_report.h
   printed_by_ucx.h
   slot_pool.h

@@ -35,6 +35,8 @@ UcxDataThread::UcxDataThread(std::unique_ptr<UcxWorker> worker, const UcxOptions
       frames_(options.frames_max) {
   // A table with twice the room never grows again, however many pulls come and go.
   pulls_by_id_.reserve(2 * options.pulls_max);
+  pushes_.reserve(options.sends_max);
+  push_replies_.reserve(options.pulls_max);
   path_facts_.rdma_devices = RdmaDevices();
   path_facts_.network_devices = ValueOf(worker_->settings(), "UCX_NET_DEVICES");
   path_facts_.transports = ValueOf(worker_->settings(), "UCX_TLS");
@@ -88,6 +90,7 @@ void UcxDataThread::Run() {
     if (!gpu.has_value() && worker_->gpu() != nullptr) gpu.emplace(worker_->gpu());
     bool moved = HandleCommands();
     for (int i = 0; i < kProgressBurst && worker_->Progress(); ++i) moved = true;
+    if (ContinuePushes()) moved = true;
     if (HandleEndpoints()) moved = true;
     sink_->OnBatchEnded();
     if (moved || !commands_.FallAsleep()) continue;
@@ -213,7 +216,7 @@ void UcxDataThread::On(const CancelCommand& command) {
   const auto found = pulls_by_id_.find(command.request_id);
   // If data is already arriving, OnReceived ends the pull.
   if (found == pulls_by_id_.end() || found->second->receiving) return;
-  SendCancel(*found->second);
+  if (!found->second->ticket.has_value()) SendCancel(*found->second);
   EndPull(found->second, PullEnd::kCancelled);
 }
 
@@ -238,6 +241,7 @@ void UcxDataThread::On(const SendCommand& command) {
   send->id = command.send_id;
   send->endpoint = endpoint;
   send->open = true;
+  send->push.reset();
   ++endpoint->open_transfers;
   SendData(*link, send, command, *memory);
 }

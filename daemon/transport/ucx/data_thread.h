@@ -12,6 +12,7 @@
 #include <cstdint>
 #include <map>
 #include <memory>
+#include <optional>
 #include <string>
 #include <thread>
 #include <vector>
@@ -76,6 +77,16 @@ class UcxDataThread {
     ucp_mem_h memory;
     bool receiving;  // UCX writes to the landing memory until OnReceived
     uint32_t waits;  // answers so far that were not final
+    std::optional<uint64_t> ticket = std::nullopt;  // of the push, once it has begun
+    uint64_t pushed_bytes = 0;
+  };
+  struct Push {
+    wire::PushFrame frame;  // of the last piece; UCX may read it until OnPieceSent
+    MemoryRegion data;
+    ucp_mem_h memory;
+    uint64_t pushed_bytes = 0;
+    bool has_piece = false;                   // UCX still reads a piece
+    std::optional<bool> sent = std::nullopt;  // the result, which waits for that
   };
   struct SendSlot {
     UcxDataThread* owner;
@@ -83,6 +94,7 @@ class UcxDataThread {
     UcxEndpoint* endpoint;
     wire::PullAnswerFrame frame;  // UCX may read it until OnSent
     bool open = false;
+    std::optional<Push> push;  // none: a rendezvous
   };
   struct FrameSlot {
     UcxDataThread* owner;
@@ -164,8 +176,20 @@ class UcxDataThread {
   bool MakeVisible(const MemoryRegion& landing);
   void EndPull(PullSlot* pull, PullEnd end);
   void EndSend(SendSlot* send, bool sent);
-  // Ends the pulls over `endpoint` whose data has not begun to arrive; UCX does not know of them.
+  // Ends the pulls over `endpoint` that have no rendezvous; UCX does not know of them.
   void EndWaitingPulls(const UcxEndpoint* endpoint);
+
+  // pushes.cc: segments over TCP.
+  void BeginPush(SendSlot* send, const MemoryRegion& data, ucp_mem_h memory);
+  // Sends pieces and the replies to pushes. Returns whether there were any.
+  bool ContinuePushes();
+  void SendPiece(SendSlot* send);
+  static void OnPieceSent(void* request, ucs_status_t status, void* slot);
+  void EndPush(SendSlot* send, bool sent);
+  void EndPushes(const UcxEndpoint* endpoint);
+  ucs_status_t Take(NodeId peer, const wire::PushFrame& frame, const Received& received);
+  ucs_status_t Take(NodeId peer, const wire::PushEndFrame& frame, const Received& received);
+  void ReplyToPush(NodeId peer, RequestId request_id, uint64_t ticket, bool landed);
 
   const UcxOptions options_;
   TokenTable tokens_;
@@ -192,7 +216,9 @@ class UcxDataThread {
   size_t frames_open_ = 0;                         // frames that are being sent
   absl::flat_hash_map<NodeId, size_t> frames_to_;  // the same by peer, without zeros
   absl::flat_hash_map<RequestId, PullSlot*> pulls_by_id_;
-  std::array<FrameHandler, 5> handlers_;  // by FrameType; 0: unknown types
+  std::array<FrameHandler, 7> handlers_;  // by FrameType; 0: unknown types
+  std::vector<SendSlot*> pushes_;         // with pieces left to send, the oldest first
+  std::vector<std::pair<NodeId, wire::PushEndFrame>> push_replies_;  // of this turn
   RemoteWrites remote_writes_;
   std::string gpu_failure_;  // the last one that was reported
   bool stopping_ = false;

@@ -30,6 +30,9 @@ struct UcxEndpoint {
   // Pulls and sends that use it. Unless this is 0, the endpoint is neither idle nor gone.
   size_t open_transfers = 0;
   uint64_t last_use = 0;
+  // Pushes with pieces left to send, and whether UCX still has the last piece.
+  size_t pushes = 0;
+  bool has_piece = false;
 
   // A connection of the peer whose other end is not this endpoint (see OpenPaired).
   ucp_ep_h not_paired_with = nullptr;

@@ -98,7 +98,9 @@ void UcxDataThread::SendRequest(const Link& link, PullSlot* pull) {
   frame.oldest_round = Value(request.oldest_round);
   frame.newest_round = Value(request.newest_round);
   frame.segment = Value(request.segment);
-  frame.remaining_ms = request.remaining_ms;
+  const bool takes_push = request.takes_push && pull->landing.kind == MemoryKind::kHost;
+  frame.remaining_ms =
+      std::min(request.remaining_ms, ~wire::kTakesPush) | (takes_push ? wire::kTakesPush : 0);
   // REPLY tells the source by which connection the request came (see OpenPaired).
   const FrameOut out = SendFrameBytes(pull->endpoint, FrameType::kPullRequest, &frame, sizeof frame,
                                       UCP_AM_SEND_FLAG_EAGER | UCP_AM_SEND_FLAG_REPLY);
@@ -125,13 +127,17 @@ void UcxDataThread::SendIdleClose(const Link& link) {
   SendFrameBytes(link.endpoint, FrameType::kIdleClose, &frame, sizeof frame);
 }
 
-// Sends by rendezvous even if the segment is small: so the reader accepts or declines before any
-// data moves, and the source learns the result.
+// Unless it pushes, sends by rendezvous even if the segment is small: so the reader accepts or
+// declines before any data moves, and the source learns the result.
 void UcxDataThread::SendData(const Link& link, SendSlot* send, const SendCommand& command,
                              ucp_mem_h memory) {
   PullAnswer answer = command.answer;
   answer.verdict = Verdict::kData;
   send->frame = AnswerFrame(link.peer.send_token, answer, command.data.bytes);
+  const bool is_tcp = send->endpoint->lane.transport == "tcp";
+  if (answer.takes_push && is_tcp && command.data.kind == MemoryKind::kHost) {
+    return BeginPush(send, command.data, memory);
+  }
   ucp_request_param_t params{};
   params.op_attr_mask = UCP_OP_ATTR_FIELD_FLAGS | UCP_OP_ATTR_FIELD_CALLBACK |
                         UCP_OP_ATTR_FIELD_USER_DATA | UCP_OP_ATTR_FIELD_MEMORY_TYPE |
@@ -212,7 +218,7 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PullAnswerFrame& frame
   const PullAnswer answer = ToPullAnswer(peer, frame);
   const auto found = pulls_by_id_.find(answer.request_id);
   if (found == pulls_by_id_.end() || found->second->request.peer != peer ||
-      found->second->receiving) {
+      found->second->receiving || found->second->ticket.has_value()) {
     return Decline(received);
   }
   PullSlot* pull = found->second;
@@ -284,6 +290,8 @@ bool UcxDataThread::MakeVisible(const MemoryRegion& landing) {
 
 void UcxDataThread::EndPull(PullSlot* pull, PullEnd end) {
   const RequestId id = pull->request.request_id;
+  if (pull->ticket.has_value())
+    ReplyToPush(pull->request.peer, id, *pull->ticket, end == PullEnd::kLanded);
   --pull->endpoint->open_transfers;
   pulls_by_id_.erase(id);
   pulls_.Release(pull);

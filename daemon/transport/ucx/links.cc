@@ -84,6 +84,7 @@ void UcxDataThread::OnEndpointFailed(UcxEndpoint* endpoint) {
     endpoint->report_down = !found->second.draining && !idle_close;
   }
   endpoint->reason = ucs_status_string(endpoint->failure.load());
+  EndPushes(endpoint);
   EndWaitingPulls(endpoint);
   endpoints_.CloseNow(endpoint);
 }
@@ -114,6 +115,7 @@ void UcxDataThread::CutOff(Link* link) {
   } else {
     endpoints_.Abandon(endpoint);
   }
+  EndPushes(endpoint);
 }
 
 void UcxDataThread::ForgetDrained() {

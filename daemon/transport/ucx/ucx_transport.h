@@ -4,8 +4,8 @@
 // One data thread owns the UCX worker and all endpoints. The methods of Transport post commands to
 // it, and it calls the sink. For a pull, the reader sends an active message without data. The
 // source answers with the data, which goes by rendezvous from its registered memory directly into
-// the landing memory. A daemon answers over its own endpoint to the peer, never over UCX's
-// automatic reply endpoint.
+// the landing memory; over TCP it is pushed in pieces (pushes.cc). A daemon answers over its own
+// endpoint to the peer, never over UCX's automatic reply endpoint.
 #pragma once
 
 #include <cstddef>

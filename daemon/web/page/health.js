@@ -61,6 +61,12 @@ function pullNotes(grown) {
   return [{tone: 'warn', text}];
 }
 
+// `local`: the statistics of this daemon's replicas. The daemon renews its text every 10 s at most.
+function shortfallNotes(local) {
+  return local.filter(({shortfall}) => shortfall)
+      .map(({name, shortfall}) => ({tone: 'bad', text: `${name}: ${shortfall}`}));
+}
+
 // `disagreeMs`: for how long some daemon has known other replicas than this one.
 function viewNotes(disagreeMs) {
   if (disagreeMs < DISAGREEMENT_MS_MIN) return [];
@@ -69,10 +75,10 @@ function viewNotes(disagreeMs) {
 
 // What needs attention, worst first: [{tone, text}]. Screen readers read each new text, so it holds
 // no figures that change all the time.
-export function notesOf({nodes, replicas, lastMinute, disagreeMs}) {
+export function notesOf({nodes, replicas, local, lastMinute, disagreeMs}) {
   const notes = [
-    ...nodeNotes(nodes), ...replicaNotes(replicas), ...pullNotes(lastMinute),
-    ...viewNotes(disagreeMs)
+    ...nodeNotes(nodes), ...replicaNotes(replicas), ...shortfallNotes(local),
+    ...pullNotes(lastMinute), ...viewNotes(disagreeMs)
   ];
   return notes.sort((a, b) => (b.tone === 'bad') - (a.tone === 'bad'));
 }

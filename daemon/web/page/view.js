@@ -1,6 +1,6 @@
 // All that the page shows at one moment, from the daemon's answers and from what the page
 // remembers.
-import {conditionOf} from './condition.js';
+import {conditionOf, usualRoundMs} from './condition.js';
 import {headlineOf, notesOf} from './health.js';
 import {Steady} from './memory.js';
 import {chooseRun, readNodes, readReplicas} from './mesh.js';
@@ -30,14 +30,15 @@ export class Viewer {
     const nodes = readNodes(answers);
     const run = chooseRun(answers.runs.runs, runId);
     const replicas = run === null ? [] : readReplicas(answers, run.run_id, nodes);
+    const local = answers.stats.replicas.filter((row) => row.run_id === run?.run_id);
+    const roundMs = usualRoundMs(local);
     for (const replica of replicas) {
       const stillMs = this.#steady.since(replica.id, replica.round, answers.time);
-      replica.condition =
-          conditionOf(replica, {newest: Number(run.newest_round), stillMs, nodes: nodes.size});
+      replica.condition = conditionOf(
+          replica, {newest: Number(run.newest_round), stillMs, roundMs, nodes: nodes.size});
     }
     this.#steady.keepOnly(new Set([VIEWS, ...replicas.map((replica) => replica.id)]));
     const history = run === null ? null : this.#histories.get(run.run_id);
-    const local = answers.stats.replicas.filter((row) => row.run_id === run?.run_id);
     const lastMinute = history?.activity.after(answers.time - 60_000) ?? {grown: {}};
     return {
       time: answers.time,
@@ -57,6 +58,7 @@ export class Viewer {
       notes: notesOf({
         nodes,
         replicas,
+        local,
         lastMinute: lastMinute.grown,
         disagreeMs: this.#disagreeMs(local, answers.time),
       }),

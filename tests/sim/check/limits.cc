@@ -9,12 +9,11 @@
 #include "daemon/core/base/hash.h"
 #include "daemon/core/mesh/swim.h"
 #include "daemon/core/mesh/swim_policy.h"
+#include "daemon/core/replica/transfers.h"
 
 namespace weightmesh::sim {
 namespace {
 
-// What may go to one peer at once of small segments, as daemon/core/replica/transfers.cc has it.
-constexpr uint64_t kSmallSendsMax = 64;
 // One sync with a peer at the address, and one with a seed at the same address.
 constexpr uint64_t kSyncsPerAddress = 2;
 // One probe at the current address of a node, and one at the address in the members file.
@@ -97,7 +96,7 @@ void Limits::Asked(uint32_t node, const Action& action) {
     } else if constexpr (std::is_same_v<A, StartSend>) {
       const Key key{node, Kind::kSend, Value(a.attach), NumberOf(a.answer.peer)};
       sends_[{node, a.send_id}] = key;
-      Open(key, std::max<uint64_t>(options_.sends_per_peer_max, kSmallSendsMax));
+      Open(key, std::max<uint64_t>(options_.sends_per_peer_max, kSendsInWindowMax));
     } else if constexpr (std::is_same_v<A, Deliver>) {
       if (a.segments.size() != options_.peers * options_.segments) {
         ledger_->Violate(absl::StrCat("node ", node, " delivers ", a.segments.size(), " segments"));

@@ -53,7 +53,22 @@ struct SimArena {
       : replica(replica_id),
         words(slot_count, control_page::SlotWord(0, control_page::SlotState::kReadable)),
         snapshots(slot_count, std::vector<SimSegment>(segments)),
-        inbox(segments) {}
+        inbox(segments),
+        first_copy(segments) {}
+
+  // Whether the trainer leaves `slot` alone. Its first publish overwrites the first copy.
+  bool IsHeld(SlotId slot, Round round) const {
+    if (slot == kFirstCopySlot) return control_page::SlotWordRound(words[0]) == 0;
+    return words[Value(slot)] ==
+           control_page::SlotWord(Value(round), control_page::SlotState::kHeld);
+  }
+  const SimSegment& Snapshot(SlotId slot, uint32_t segment) const {
+    return slot == kFirstCopySlot ? first_copy[segment].blocks : snapshots[Value(slot)][segment];
+  }
+  InboxBuffer& Landing(const PullRequest& request, uint32_t buffer) {
+    const uint32_t segment = Value(request.segment);
+    return CopiesFirstWeights(request) ? first_copy[segment] : inbox[segment][buffer];
+  }
 
   bool IsWhole(SlotId slot, Round round, uint32_t segment) const {
     const SimSegment& blocks = snapshots[Value(slot)][segment];
@@ -64,6 +79,7 @@ struct SimArena {
   std::vector<uint64_t> words;
   std::vector<std::vector<SimSegment>> snapshots;                           // by slot and segment
   std::vector<std::array<InboxBuffer, kBuffersPerPeer * kPeersMax>> inbox;  // by segment
+  std::vector<InboxBuffer> first_copy;                                      // by segment
   bool freed = false;  // the daemon's transport must not use it any more
 
   // The daemon's words of the control page.
@@ -75,7 +91,7 @@ struct SimArena {
   Round leaves_at{};
   Round agreed_at{};
   double agreed_distance = 0;
-  uint64_t meetings = 0;
+  UpdatePage page;  // the last one, with all other words
   Round collected_round{};
   std::vector<FrozenSegment> collected;
   double alpha = 0;

@@ -18,6 +18,15 @@ std::optional<uint32_t> ControlPlane::IndexOf(const World& world, const std::str
   return index;
 }
 
+// TCP, TLS and HTTP/2 each take a round trip before the first call.
+absl::Duration ControlPlane::TimeToConnect(uint32_t from, uint32_t to) {
+  if (!world_->network.exists()) return absl::ZeroDuration();
+  const absl::Time now = world_->queue.now();
+  const auto [entry, is_new] = connected_at_.try_emplace({from, to});
+  if (is_new) entry->second = now + 3 * (Delay(from, to) + Delay(to, from));
+  return std::max(entry->second, now) - now;
+}
+
 // Frees the messages of a call when it has ended and no node will serve it any more, and not only
 // at its timeout. With thousands of nodes there are many calls within a timeout.
 void ControlPlane::Start(Call new_call) {
@@ -45,20 +54,24 @@ void ControlPlane::Start(Call new_call) {
   SimNode* const callee = world_->nodes[*call->callee];
   if (!Passes(call->caller, *call->callee)) return;
   if (!callee->process().is_up()) {
-    caller->process().PostToSelf(Delay(), [fail] { fail("connection refused"); });
+    caller->process().PostToSelf(Delay(*call->callee, call->caller),
+                                 [fail] { fail("connection refused"); });
     return;
   }
   const auto reply = [this, call, end, caller,
                       life = caller->process().generation()](Event answer) {
     if (caller->process().generation() != life) return;  // its connection is closed
     if (!Passes(*call->callee, call->caller)) return;
-    caller->process().PostToSelf(Delay(), [call, end, answer = std::move(answer)] {
-      if (!call->ended) end(answer);
-    });
+    caller->process().PostToSelf(Delay(*call->callee, call->caller),
+                                 [call, end, answer = std::move(answer)] {
+                                   if (!call->ended) end(answer);
+                                 });
   };
   call->unserved = world_->Chance(world_->options.control_duplicate) ? 2 : 1;
   for (int copy = 0, copies = call->unserved; copy < copies; ++copy) {
-    callee->process().PostToSelf(Delay(), [call, reply, let_go] {
+    const absl::Duration delay =
+        TimeToConnect(call->caller, *call->callee) + Delay(call->caller, *call->callee);
+    callee->process().PostToSelf(delay, [call, reply, let_go] {
       call->serve(reply);
       --call->unserved;
       let_go();

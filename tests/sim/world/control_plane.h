@@ -48,9 +48,11 @@ class ControlPlane {
   };
   void Start(Call call);
   void End(swim::CallId call, const absl::StatusOr<swim::Message>& answer, bool ack);
-  absl::Duration Delay() {
-    return world_->Draw(world_->options.control_delay, world_->options.control_jitter);
+  absl::Duration Delay(uint32_t from, uint32_t to) {
+    return world_->network.PacketDelay(from, to) +
+           world_->Draw(world_->options.control_delay, world_->options.control_jitter);
   }
+  absl::Duration TimeToConnect(uint32_t from, uint32_t to);
   bool Passes(uint32_t from, uint32_t to) {
     return !world_->Chance(world_->options.control_loss) && !(blocked_ && blocked_(from, to));
   }
@@ -61,6 +63,8 @@ class ControlPlane {
   std::function<bool(uint32_t, uint32_t)> blocked_;
   // Calls of the failure detector without an answer yet.
   std::map<swim::CallId, std::function<void(const absl::StatusOr<swim::Message>&, bool ack)>> fed_;
+  // By caller and callee: when their connection is open, if the simulation has links.
+  std::map<std::pair<uint32_t, uint32_t>, absl::Time> connected_at_;
   uint64_t last_call_ = 0;
 };
 

@@ -63,6 +63,7 @@ void DataPlane::BreakLink(uint32_t a, uint32_t b, uint64_t number) {
 }
 
 void DataPlane::Unlink(uint32_t a, uint32_t b) {
+  world_->network.Drop(a, b);
   links_.erase({a, b});
   links_.erase({b, a});
 }
@@ -130,6 +131,7 @@ void DataPlane::PostFrame(uint32_t from, uint32_t to, EventQueue::Task arrive,
     if (lose) sender->process().PostToSelf(world_->options.loss_detected, std::move(lose));
     return;
   }
+  if (world_->network.exists()) return SendOverLink(from, to, 0, std::move(arrive));
   const absl::Time now = world_->queue.now();
   absl::Duration delay = world_->Draw(world_->options.frame_delay, world_->options.frame_jitter);
   const SimFaults& faults = world_->options.faults;
@@ -150,6 +152,22 @@ void DataPlane::PostFrame(uint32_t from, uint32_t to, EventQueue::Task arrive,
           if (stands && hung_.count(number) == 0) arrive();
         }
       });
+}
+
+// `arrive` runs in the receiver's process, unless the link breaks or hangs until then.
+void DataPlane::SendOverLink(uint32_t from, uint32_t to, uint64_t bytes, EventQueue::Task arrive,
+                             std::function<bool()> is_cancelled) {
+  const auto link = links_.find({from, to});
+  if (link == links_.end()) return;
+  auto receive = [this, from, to, number = link->second, arrive = std::move(arrive)] {
+    if (Works(from, to) && links_.at({from, to}) == number) arrive();
+  };
+  world_->network.Send(
+      from, to, bytes,
+      [this, to, receive = std::move(receive)]() mutable {
+        world_->nodes[to]->process().Post(absl::ZeroDuration(), std::move(receive));
+      },
+      std::move(is_cancelled));
 }
 
 // --- ends of transfers: recorded at once, and posted as an event ---
@@ -173,7 +191,8 @@ void DataPlane::StartPull(uint32_t node, const struct StartPull& action) {
   if (arena == nullptr) world_->ledger.Violate("a pull into an arena that is not there");
   for (auto other = pulls_.lower_bound({node, RequestId{0}});
        other != pulls_.end() && other->first.first == node; ++other) {
-    if (other->second.attach == action.attach && other->second.buffer == action.buffer &&
+    if (other->second.attach == action.attach &&
+        (other->second.buffer == action.buffer || CopiesFirstWeights(other->second.request)) &&
         other->second.request.segment == action.request.segment) {
       world_->ledger.Violate("two pulls into one inbox buffer");
     }
@@ -213,7 +232,7 @@ void DataPlane::CancelPull(uint32_t node, RequestId request_id) {
         world_->nodes[peer]->Step(PullCancelled{self, request_id});
       },
       nullptr);
-  if (!found->second.moving) EndPull(found->first, PullEnd::kCancelled);
+  if (!found->second.moving || Pushes(peer, node)) EndPull(found->first, PullEnd::kCancelled);
 }
 
 void DataPlane::AnswerPull(uint32_t node, const PullAnswer& answer) {
@@ -245,12 +264,11 @@ void DataPlane::StartSend(uint32_t node, const struct StartSend& action) {
   Send send{action.answer, action.attach, action.slot, puller, {}};
   send.answer.peer = World::NodeIdOf(node);
   const auto arena = world_->nodes[node]->FindArena(action.attach);
-  const uint64_t held =
-      control_page::SlotWord(Value(action.answer.round), control_page::SlotState::kHeld);
-  if (arena == nullptr || arena->words[Value(action.slot)] != held) {
+  if (arena == nullptr || !arena->IsHeld(action.slot, action.answer.round)) {
     world_->ledger.Violate(absl::StrCat("node ", node, " sends round ", Value(action.answer.round),
                                         " out of a slot that does not hold it"));
-  } else if (!arena->IsWhole(action.slot, action.answer.round, segment)) {
+  } else if (action.slot != kFirstCopySlot &&
+             !arena->IsWhole(action.slot, action.answer.round, segment)) {
     world_->ledger.Violate("a snapshot is sent before it is whole");
   }
   sends_[key] = send;
@@ -259,6 +277,17 @@ void DataPlane::StartSend(uint32_t node, const struct StartSend& action) {
       node, puller,
       [this, puller, node, id = action.send_id, send] { ArriveData(puller, node, id, send); },
       [this, key] { EndSend(key, false); });
+  if (Pushes(node, puller)) Push(key, {puller, send.answer.request_id});
+}
+
+void DataPlane::Push(SendKey send, PullKey pull) {
+  const auto arrive = [=, this] {
+    const auto found = pulls_.find(pull);
+    if (found == pulls_.end()) return EndSend(send, false);
+    if (!found->second.stopped) FinishAtSource(pull.first, send.first, send.second);
+  };
+  SendOverLink(send.first, pull.first, world_->options.segment_bytes, arrive,
+               [=, this] { return !pulls_.contains(pull); });
 }
 
 // The header has arrived. The puller accepts the data or declines it.
@@ -280,7 +309,7 @@ void DataPlane::ArriveData(uint32_t node, uint32_t source, SendId send_id, const
   const auto slots = world_->nodes[source]->FindArena(send.attach);
   if (sending == sends_.end() || slots == nullptr) return;
   const uint32_t segment = Value(send.answer.segment);
-  const SimSegment& snapshot = slots->snapshots[Value(send.slot)][segment];
+  const SimSegment& snapshot = slots->Snapshot(send.slot, segment);
   sending->second.first_half = snapshot[0];
   found->second.moving = true;
   if (node != source && world_->Hits(world_->options.faults.stop, &seen_.stopped)) {
@@ -288,12 +317,13 @@ void DataPlane::ArriveData(uint32_t node, uint32_t source, SendId send_id, const
     found->second.stopped = true;
     found->second.rest = snapshot[1];
     if (const auto arena = world_->nodes[node]->FindArena(found->second.attach)) {
-      SimArena::InboxBuffer& buffer = arena->inbox[segment][found->second.buffer];
+      SimArena::InboxBuffer& buffer = arena->Landing(found->second.request, found->second.buffer);
       buffer = SimArena::InboxBuffer{{snapshot[0], buffer.blocks[1]}, true};
     }
     return world_->nodes[node]->Step(PullAnswered{send.answer});
   }
   world_->nodes[node]->Step(PullAnswered{send.answer});
+  if (Pushes(source, node)) return;
   const absl::Duration time =
       node == source ? kLocalDelay
                      : world_->Draw(world_->options.transfer, world_->options.transfer_jitter);
@@ -311,13 +341,11 @@ void DataPlane::FinishAtSource(uint32_t puller, uint32_t source, SendId send_id)
   const Send send = found->second;
   SimSegment data{send.first_half, {}};
   const auto arena = world_->nodes[source]->FindArena(send.attach);
-  const uint64_t held =
-      control_page::SlotWord(Value(send.answer.round), control_page::SlotState::kHeld);
-  if (arena == nullptr || arena->words[Value(send.slot)] != held) {
+  if (arena == nullptr || !arena->IsHeld(send.slot, send.answer.round)) {
     world_->ledger.Violate(absl::StrCat("a torn read: round ", Value(send.answer.round),
                                         " of node ", source, " was overwritten while it was sent"));
   } else {
-    data[1] = arena->snapshots[Value(send.slot)][Value(send.answer.segment)][1];
+    data[1] = arena->Snapshot(send.slot, Value(send.answer.segment))[1];
   }
   world_->nodes[puller]->process().PostToSelf(
       absl::ZeroDuration(), [=, this] { LandAtPuller(puller, source, send_id, send, data); });
@@ -333,15 +361,15 @@ void DataPlane::LandAtPuller(uint32_t puller, uint32_t source, SendId send_id, c
   if (arena == nullptr) {
     world_->ledger.Violate("data landed in an arena that was freed");
   } else {
-    SimArena::InboxBuffer& buffer = arena->inbox[Value(send.answer.segment)][pull.buffer];
+    SimArena::InboxBuffer& buffer = arena->Landing(pull.request, pull.buffer);
     SimArena::InboxBuffer landed{data, false};
     Damage(&landed, buffer);
     buffer = landed;
   }
   EndPull(key, PullEnd::kLanded);
-  world_->nodes[source]->process().PostToSelf(world_->options.frame_delay, [this, source, send_id] {
-    EndSend({source, send_id}, true);
-  });
+  const auto acknowledge = [this, source, send_id] { EndSend({source, send_id}, true); };
+  if (Pushes(source, puller)) return SendOverLink(puller, source, 0, acknowledge);
+  world_->nodes[source]->process().PostToSelf(world_->options.frame_delay, acknowledge);
 }
 
 void DataPlane::Damage(SimArena::InboxBuffer* landed, const SimArena::InboxBuffer& former) {
@@ -370,7 +398,7 @@ void DataPlane::Damage(SimArena::InboxBuffer* landed, const SimArena::InboxBuffe
 void DataPlane::LandRest(uint32_t puller, const Pull& pull) {
   const auto arena = world_->nodes[puller]->FindArena(pull.attach);
   if (arena == nullptr) return world_->ledger.Violate("data landed in an arena that was freed");
-  arena->inbox[Value(pull.request.segment)][pull.buffer].blocks[1] = pull.rest;
+  arena->Landing(pull.request, pull.buffer).blocks[1] = pull.rest;
 }
 
 }  // namespace weightmesh::sim

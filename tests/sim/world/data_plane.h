@@ -82,6 +82,13 @@ class DataPlane {
   using SendKey = std::pair<uint32_t, SendId>;
 
   void PostFrame(uint32_t from, uint32_t to, EventQueue::Task arrive, EventQueue::Task lose);
+  void SendOverLink(uint32_t from, uint32_t to, uint64_t bytes, EventQueue::Task arrive,
+                    std::function<bool()> is_cancelled = nullptr);
+  // Over the links of a Network segments are pushed, as over TCP.
+  bool Pushes(uint32_t source, uint32_t puller) const {
+    return source != puller && world_->network.exists();
+  }
+  void Push(SendKey send, PullKey pull);
   void ArriveAnswer(uint32_t node, PullAnswer answer, uint32_t from);
   void ArriveData(uint32_t node, uint32_t source, SendId send_id, const Send& send);
   void FinishAtSource(uint32_t puller, uint32_t source, SendId send_id);

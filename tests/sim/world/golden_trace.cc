@@ -20,6 +20,8 @@ const char* StateName(TrainerState state) {
       return "is new";
     case TrainerState::kAttaching:
       return "attaches";
+    case TrainerState::kCopying:
+      return "copying";
     case TrainerState::kJoining:
       return "catches up";
     case TrainerState::kTraining:

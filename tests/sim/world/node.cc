@@ -228,7 +228,7 @@ void SimNode::Run(const UpdatePage& action) {
   arena->leaves_at = action.leaves_at;
   arena->agreed_at = action.agreed_at;
   arena->agreed_distance = action.agreed_distance;
-  if (std::exchange(arena->meetings, action.meetings) == action.meetings) return;
+  if (std::exchange(arena->page, action).answers() == action.answers()) return;
   if (AttachedTrainer* trainer = Trainer(action.attach)) trainer->OnDoorbell();
 }
 

@@ -6,6 +6,7 @@
 
 #include "absl/time/time.h"
 #include "daemon/core/messages/run_config.h"
+#include "daemon/core/node_core.h"
 
 namespace weightmesh::sim {
 
@@ -28,6 +29,13 @@ struct SimFaults {
   Fault stop;  // data stops half-way; the rest lands when the link is cut
 };
 
+// A node's link to the network (network.h), the same in both directions.
+struct SimLink {
+  double bytes_a_second = 0;
+  absl::Duration delay;      // a quarter of the round trip between two such nodes
+  absl::Duration queue_max;  // what its router buffers
+};
+
 struct SimOptions {
   // The seed of all random numbers, except those of the schedule, which RunConfig.seed sets.
   uint64_t seed = 1;
@@ -39,19 +47,25 @@ struct SimOptions {
   uint32_t seeds = 1;       // this many nodes, from the first one on, are seeds of all
   uint32_t wave = 0;        // this many nodes start at once, the next ones a second later; 0: all
   absl::Duration sync_interval = absl::Seconds(1);
-  uint32_t sends_per_peer_max = 4;
+  uint32_t sends_per_peer_max = NodeCoreOptions{}.sends_per_peer_max;
 
   // --- the run ---
   RunConfig run;  // with replicas_min 0 the run waits for all replicas
   uint32_t segments = 18;
+  uint64_t segment_bytes = sizeof(double);  // for the core and the network; no such bytes exist
   uint32_t slots = 3;
-  uint64_t rounds = 100;     // steps that each trainer takes before it leaves
-  uint64_t agree_after = 0;  // steps after which each trainer begins a consensus; 0: never
-  double epsilon = 1e-12;    // of that consensus
+  bool follows_progress = false;  // the trainers give no round deadline
+  bool lets_pulls_run = false;    // overlap, async: a round may take several steps
+  bool copies_first = false;      // the run begins with a copy of the first weights
+  uint32_t equal_trainers = 0;    // so many trainers, from the first one on, have equal weights
+  uint64_t rounds = 100;          // steps that each trainer takes before it leaves
+  uint64_t agree_after = 0;       // steps after which each trainer begins a consensus; 0: never
+  double epsilon = 1e-12;         // of that consensus
   absl::Duration start_timeout = absl::Minutes(10);
 
   // --- the data plane ---
-  absl::Duration frame_delay = absl::Microseconds(50);   // least delay of a small message
+  std::vector<SimLink> links;                           // by node; they replace the next four times
+  absl::Duration frame_delay = absl::Microseconds(50);  // least delay of a small message
   absl::Duration frame_jitter = absl::Microseconds(50);  // random extra delay; keeps the order
   absl::Duration transfer = absl::Microseconds(300);     // least time for one segment
   absl::Duration transfer_jitter = absl::Microseconds(300);

@@ -49,6 +49,7 @@ TrainerOptions Simulator::DefaultTrainer(uint32_t index) const {
   options.founding.parameters = world_->options.segments;
   options.founding.segments = world_->options.segments;
   options.founding.schema_digest = Digest{1, 2};
+  if (world_->options.copies_first) options.founding.weights_digest = kWeightsCopied;
   options.rounds = world_->options.rounds;
   options.start_timeout = world_->options.start_timeout;
   return options;

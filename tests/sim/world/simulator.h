@@ -69,6 +69,7 @@ class Simulator {
   const Ledger& ledger() const { return world_->ledger; }
   Ledger& ledger() { return world_->ledger; }
   ControlPlane& control() { return *control_; }
+  Network& network() { return world_->network; }
   DataPlane& data() { return *data_; }
   absl::Duration elapsed() const { return world_->queue.now() - absl::UnixEpoch(); }
   uint64_t tasks_run() const { return world_->queue.tasks_run(); }

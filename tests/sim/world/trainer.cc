@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <functional>
+#include <numeric>
 #include <utility>
 
 namespace weightmesh::sim {
@@ -25,6 +26,7 @@ SimTrainer::SimTrainer(uint32_t index, World* world, SimNode* node, TrainerOptio
   for (uint32_t k = 0; k < world_->options.segments; ++k) {
     weights_.push_back(Add(0, 2 * rng_.Unit() - 1));
   }
+  if (index < world_->options.equal_trainers) std::iota(weights_.begin(), weights_.end(), 1.0);
   initial_weights_ = weights_;
   unmixed_.assign(weights_.begin(), weights_.end());
 }
@@ -65,7 +67,12 @@ void SimTrainer::Start() {
   request.run_id = options_.run_id;
   request.replica_name = options_.name;
   request.founding = options_.founding;
-  request.segment_bytes.assign(world_->options.segments, sizeof(double));
+  request.segment_bytes.assign(world_->options.segments, world_->options.segment_bytes);
+  request.follows_progress = world_->options.follows_progress;
+  if (world_->options.copies_first && !joins()) {
+    request.weights_tag = WeightsTag();
+    request.copy_segment_bytes = request.segment_bytes;
+  }
   request.start_timeout = options_.start_timeout;
   request.joins = joins();
   join_deadline_ = world_->queue.now() + options_.start_timeout;
@@ -90,6 +97,10 @@ void SimTrainer::OnStarted() {
   process_.PostToSelf(world_->options.doorbell, [this] {
     if (state_ != TrainerState::kAttaching) return;
     WaitIsOver();
+    if (world_->options.copies_first && !joins()) {
+      state_ = TrainerState::kCopying;
+      return DoCopyTask();
+    }
     state_ = joins() ? TrainerState::kJoining : TrainerState::kTraining;
     joins() ? CatchUp() : Compute();
   });
@@ -107,7 +118,7 @@ void SimTrainer::OnRefused(attach::ReplyCode code, const std::string& message) {
 // Does what client/src/attachment.cc does.
 void SimTrainer::OnCutOff() {
   process_.PostToSelf(world_->options.doorbell, [this] {
-    if (state_ == TrainerState::kTraining) JoinAgain();
+    if (state_ == TrainerState::kTraining || state_ == TrainerState::kCopying) JoinAgain();
   });
 }
 
@@ -148,12 +159,15 @@ void SimTrainer::OnDaemonGone() {
 }
 
 void SimTrainer::OnDoorbell() {
+  if (state_ == TrainerState::kCopying) {
+    return process_.PostToSelf(world_->options.publish_time, [this] { DoCopyTask(); });
+  }
   if (wait_ == Wait::kNothing) return;
   process_.PostToSelf(world_->options.doorbell, [this] {
     if (wait_ == Wait::kSlot && TryTakeSlot()) {
       WaitIsOver();
       WriteSnapshot();
-    } else if (wait_ == Wait::kMeeting && arena_->meetings >= meetings_) {
+    } else if (wait_ == Wait::kMeeting && arena_->page.meetings >= meetings_) {
       WaitIsOver();
       GoOnAgreeing();
     } else if (wait_ == Wait::kCollected && arena_->collected_round >= pending_.round) {
@@ -163,11 +177,18 @@ void SimTrainer::OnDoorbell() {
       } else {
         arena_->collected_round == pending_.round ? Mix() : GiveUpCollect();
       }
+    } else if (wait_ == Wait::kCollected && arena_->page.deferrals > deferrals_) {
+      WaitIsOver();
+      NextStep();
     }
   });
 }
 
 void SimTrainer::TellWait(WaitKind kind, absl::Duration promise, absl::Duration limit) {
+  const bool needs_data =
+      kind == WaitKind::kLeave ||
+      (kind == WaitKind::kCollect && promise >= options_.founding.config.round_deadline);
+  if (world_->options.follows_progress && needs_data) promise = limit = absl::InfiniteDuration();
   for (Observer* observer : world_->observers) {
     observer->OnWait(world_->queue.now(), node_->index(), attach_, kind, promise, limit);
   }
@@ -184,6 +205,8 @@ void SimTrainer::Await(Wait wait, absl::Duration limit, absl::Duration promise,
                        void (SimTrainer::*expired)()) {
   wait_ = wait;
   wait_expired_ = expired;
+  deferrals_ = arena_->page.deferrals;
+  pulses_ = arena_->page.pulses;
   TellWait(wait == Wait::kSlot         ? WaitKind::kSlot
            : wait == Wait::kFirstRound ? WaitKind::kFirstRound
                                        : WaitKind::kCollect,
@@ -197,6 +220,11 @@ void SimTrainer::ExpireAt(absl::Time due) {
   const uint64_t token = ++wait_token_;
   process_.PostToSelf(due - world_->queue.now(), [this, token] {
     if (wait_ == Wait::kNothing || token != wait_token_) return;
+    const bool daemon_works = std::exchange(pulses_, arena_->page.pulses) != arena_->page.pulses;
+    const bool needs_data = wait_ == Wait::kCollected || wait_ == Wait::kMeeting;
+    if (world_->options.follows_progress && needs_data && daemon_works) {
+      return ExpireAt(world_->queue.now() + arena_->collect_wait);
+    }
     WaitIsOver();
     std::invoke(wait_expired_, *this);
   });

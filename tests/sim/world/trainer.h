@@ -29,6 +29,7 @@ struct TrainerOptions {
 enum class TrainerState {
   kNew,
   kAttaching,
+  kCopying,  // the first weights
   kJoining,  // catches up
   kTraining,
   kLeaving,
@@ -62,8 +63,8 @@ class SimTrainer final : public AttachedTrainer {
   TrainerState state() const { return state_; }
   bool IsDone() const {
     return state_ != TrainerState::kNew && state_ != TrainerState::kAttaching &&
-           state_ != TrainerState::kJoining && state_ != TrainerState::kTraining &&
-           state_ != TrainerState::kLeaving;
+           state_ != TrainerState::kCopying && state_ != TrainerState::kJoining &&
+           state_ != TrainerState::kTraining && state_ != TrainerState::kLeaving;
   }
   bool is_to_finish() const { return rounds_ == 0; }
   const std::string& name() const { return options_.name; }
@@ -138,6 +139,11 @@ class SimTrainer final : public AttachedTrainer {
   void JoinAgain();
   void End(TrainerState state);
 
+  // trainer_first_copy.cc
+  uint64_t WeightsTag() const;
+  void DoCopyTask();
+  std::vector<MixedSegmentResult> TakeFirstWeights(Round tag);
+
   // trainer_joining.cc
   void CatchUp();
   void TakeOver();
@@ -189,6 +195,9 @@ class SimTrainer final : public AttachedTrainer {
   uint64_t abandoned_ = 0;
   uint64_t rejoins_ = 0;
   uint64_t meetings_ = 0;
+  uint64_t deferrals_ = 0;  // of the page, when the wait began
+  uint64_t pulses_ = 0;     // of the page, at the last look
+  uint64_t copy_task_ = 0;  // the last one that is done
   bool scatters_ = false;
   std::optional<Agreement> agreement_;
   OutcomeCounts outcomes_{};

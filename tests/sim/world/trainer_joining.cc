@@ -76,7 +76,8 @@ void SimTrainer::EndCatchUp() {
   }
   unmixed_.assign(weights_.begin(), weights_.end());
   Ring(CaughtUp{attach_});
-  const absl::Duration patience = kDeadlinesWaited * arena_->collect_wait;
+  const absl::Duration patience =
+      kDeadlinesWaited * (arena_->collect_wait + arena_->page.transfer_time);
   Await(Wait::kFirstRound, patience, patience, &SimTrainer::BeginTraining);
   LookForFirstRound();
 }

@@ -121,7 +121,8 @@ void SimTrainer::Skip() {
 void SimTrainer::AfterPublish() { Waits() && pending_.published ? Collect() : NextStep(); }
 
 void SimTrainer::Collect() {
-  Ring(CollectRequested{attach_, pending_.round});
+  const bool may_defer = world_->options.lets_pulls_run && !agreement_.has_value();
+  Ring(CollectRequested{attach_, pending_.round, may_defer});
   // In the other modes it is overlap_grace, which is at most a tenth of the deadline.
   const absl::Duration promise = options_.founding.config.round_deadline / (Waits() ? 1 : 10);
   Await(Wait::kCollected, arena_->collect_wait, promise, &SimTrainer::GiveUpCollect);

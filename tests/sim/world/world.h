@@ -13,6 +13,7 @@
 #include "daemon/core/base/ids.h"
 #include "tests/sim/world/event_queue.h"
 #include "tests/sim/world/ledger.h"
+#include "tests/sim/world/network.h"
 #include "tests/sim/world/observer.h"
 #include "tests/sim/world/options.h"
 
@@ -28,6 +29,7 @@ struct World {
 
   SimOptions options;  // the faults may change during the simulation
   EventQueue queue;
+  Network network{&queue, options.links};
   Ledger ledger;
   CounterRng rng;  // for the network
   std::vector<Observer*> observers;

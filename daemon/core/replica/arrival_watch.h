@@ -1,0 +1,35 @@
+// ArrivalWatch: notices that little of a replica's pulls arrives, and finds the most frequent
+// cause. Core thread.
+#pragma once
+
+#include <array>
+#include <cstdint>
+
+#include "absl/time/time.h"
+#include "proto/outcome.h"
+#include "proto/shortfall.h"
+
+namespace weightmesh {
+
+class ArrivalWatch {
+ public:
+  // A verdict covers at least so much time, and so many rounds.
+  static constexpr absl::Duration kSpan = absl::Seconds(10);
+  static constexpr uint32_t kRoundsMin = 2;
+
+  // A pull has its outcome. `why_late` counts only for LATE.
+  void Count(Outcome outcome, ShortfallCause why_late);
+  // A round begins. `rate`: of the transfers, in bytes a second.
+  void RoundBegins(absl::Time now, double rate);
+
+  // The last verdict.
+  const Shortfall& shortfall() const { return shortfall_; }
+
+ private:
+  std::array<uint64_t, kShortfallCauseCount> pulls_{};  // by cause; kNone: they have arrived
+  absl::Time span_began_at_;
+  uint32_t rounds_ = 0;
+  Shortfall shortfall_;
+};
+
+}  // namespace weightmesh

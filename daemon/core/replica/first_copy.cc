@@ -1,0 +1,201 @@
+// The steps of the copy, and the requests of the other founders.
+#include "daemon/core/replica/first_copy.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+
+namespace weightmesh {
+namespace {
+
+using control_page::CopyTask;
+
+// How many requests may wait, and be queued for one peer, for each segment.
+constexpr size_t kRequestsPerSegmentMax = 64;
+// A pass may fail at once. The next one begins no sooner than this after it.
+constexpr absl::Duration kPassInterval = absl::Milliseconds(200);
+
+}  // namespace
+
+FirstCopy::FirstCopy(AttachId attach, ReplicaId replica, Run* run, StepContext* context,
+                     std::vector<uint64_t> segment_bytes, uint32_t sends_per_peer_max)
+    : attach_(attach),
+      replica_(replica),
+      run_(run),
+      context_(context),
+      segment_bytes_(std::move(segment_bytes)),
+      waiting_(segment_bytes_.size() * kRequestsPerSegmentMax),
+      transfers_(attach, run, context, sends_per_peer_max,
+                 segment_bytes_.size() * kRequestsPerSegmentMax),
+      in_arena_(segment_bytes_.size()) {}
+
+void FirstCopy::Start() {
+  statistics_.segments.resize(segment_bytes_.size());
+  sink_ = std::make_unique<ReplicaSink>(attach_, *run_->NumberOf(replica_), run_, context_,
+                                        &statistics_, segment_bytes_, /*follows_progress=*/true);
+  began_at_ = progress_at_ = next_pass_at_ = context_->now();
+}
+
+absl::Time FirstCopy::next_deadline() const {
+  const absl::Time next = std::min(waiting_.next_deadline(), transfers_.next_deadline());
+  return sink_ == nullptr ? next : std::min(next, sink_->next_deadline());
+}
+
+void FirstCopy::Continue() {
+  if (context_->now() >= waiting_.next_deadline()) waiting_.Tick(context_->now());
+  if (context_->now() >= transfers_.next_deadline()) transfers_.Tick();
+  if (sink_ == nullptr) return;
+  sink_->Tick();
+  if (closed_ || awaits_trainer_) return;
+  const FirstWeights weights = ChooseFirstWeights(*run_, *run_->Find(replica_));
+  switch (weights.verdict) {
+    case FirstWeights::Verdict::kCopy:
+      return Copy(weights);
+    case FirstWeights::Verdict::kEqual:
+      return Finish();
+    case FirstWeights::Verdict::kJoin:
+      must_join_ = true;
+      return Close();
+    case FirstWeights::Verdict::kWait:
+      return;
+  }
+}
+
+void FirstCopy::Copy(const FirstWeights& weights) {
+  if (weights.tag != tag_) {  // at first, and when the winner has died
+    tag_ = 0;
+    sink_->Cancel();
+    if (!IsIdle()) return;
+    tag_ = weights.tag;
+    in_arena_.assign(in_arena_.size(), false);
+    passes_ = 0;
+  }
+  const absl::Time now = context_->now();
+  const bool is_whole = std::find(in_arena_.begin(), in_arena_.end(), false) == in_arena_.end();
+  if (own().weights_tag != tag_) {
+    // A segment has only one place, so no pass begins while a transfer of the last one may write.
+    if (!sink_->IsIdle()) return;
+    if (is_whole) return Assign(CopyTask::kTake);
+    if (now >= next_pass_at_) BeginPass(weights);
+  } else if (!is_whole) {
+    Assign(CopyTask::kOffer);
+  } else if (IsIdle() && now - progress_at_ >= kPatienceMin + 2 * (progress_at_ - began_at_)) {
+    context_->Emit(
+        Log{LogLevel::kWarning,
+            absl::StrCat(
+                "replica ", run_->MemberAt(weights.takers[0]).info.name, " of run ", run_->run_id(),
+                " does not take the first weights: the others begin, and it has to join them")});
+    Finish();
+  }
+}
+
+void FirstCopy::BeginPass(const FirstWeights& weights) {
+  const uint32_t number = *run_->NumberOf(replica_);
+  RoundPlan plan{Round{tag_}, RoundKind::kFirstCopy, run_->ViewOf(Next(run_->newest_round())), {}};
+  for (uint32_t segment = 0; segment < in_arena_.size(); ++segment) {
+    const uint32_t source = FirstWeightsSource(weights, number, segment, passes_);
+    plan.partners.push_back({in_arena_[segment] ? number : source, number});
+  }
+  ++passes_;
+  next_pass_at_ = context_->now() + kPassInterval;
+  // The run's deadline is for its rounds, and may be shorter than a trainer needs for its task.
+  sink_->Begin(plan, DeriveTimes(RunConfig{}, absl::ZeroDuration()));
+  sink_->Collect(plan.round, /*may_defer=*/false);
+}
+
+void FirstCopy::Assign(CopyTask task) {
+  task_ = control_page::NextCopyTaskWord(task_, task);
+  awaits_trainer_ = true;
+}
+
+void FirstCopy::TaskDone(absl::Span<const MixedSegmentResult> results) {
+  if (closed_ || results.size() < in_arena_.size() || !std::exchange(awaits_trainer_, false))
+    return;
+  progress_at_ = context_->now();
+  const bool has_offered = control_page::CopyTaskOf(task_) == CopyTask::kOffer;
+  bool is_whole = true;
+  for (size_t segment = 0; segment < in_arena_.size(); ++segment) {
+    in_arena_[segment] = has_offered || results[segment].outcome == Outcome::kArrived;
+    is_whole = is_whole && in_arena_[segment];
+  }
+  if (has_offered) return ServeWaiting();
+  if (!is_whole) return;
+  own().weights_tag = tag_;
+  context_->TellHosts();
+}
+
+void FirstCopy::Finish() {
+  own().copies = false;
+  context_->TellHosts();
+  Close();
+}
+
+void FirstCopy::Close() {
+  closed_ = true;
+  if (sink_ != nullptr) sink_->Cancel();
+  ServeWaiting();
+  for (const Transfer& queued : transfers_.CancelAllQueued()) {
+    Answer(queued.request, wire::Verdict::kDead);
+  }
+}
+
+void FirstCopy::Answered(SegmentId segment, uint32_t buffer, const PullAnswer& answer) {
+  sink_->Answered(segment, buffer, answer);
+}
+
+void FirstCopy::PullEnded(SegmentId segment, uint32_t buffer, PullEnd end) {
+  sink_->Ended(segment, buffer, end);
+  if (end != PullEnd::kLanded) return;
+  in_arena_[Value(segment)] = true;
+  progress_at_ = context_->now();
+  ServeWaiting();
+}
+
+void FirstCopy::Requested(const PullRequest& request) {
+  if (Value(request.segment) >= in_arena_.size()) {
+    context_->RequestRefused(request.peer, RequestRefusal::kUnknownSegment);
+    return Answer(request, wire::Verdict::kDead);
+  }
+  if (Serve(request)) return;
+  const bool waits = waiting_.Add(request, context_->now() + RunConfig{}.round_deadline);
+  Answer(request, waits ? wire::Verdict::kWaiting : wire::Verdict::kBusy);
+}
+
+// Starts the transfer, or answers why there is none. Returns false if the request must wait.
+bool FirstCopy::Serve(const PullRequest& request) {
+  const uint32_t segment = Value(request.segment);
+  const bool is_there = tag_ != 0 && Value(request.round) == tag_ && in_arena_[segment];
+  if (!closed_ && !is_there) return false;
+  const Member* reader = run_->Find(request.reader);
+  if (closed_ || reader == nullptr || reader->node != request.peer) {
+    Answer(request, wire::Verdict::kDead);
+  } else if (!transfers_.HasRoom(request.peer)) {
+    Answer(request, wire::Verdict::kBusy);
+  } else if (!transfers_.Add({request, reader->number, kFirstCopySlot, request.round,
+                              segment_bytes_[segment]})) {
+    Answer(request, wire::Verdict::kQueued);
+  }
+  return true;
+}
+
+void FirstCopy::ServeWaiting() {
+  waiting_.TakeIf([this](const PullRequest& request) { return Serve(request); });
+}
+
+void FirstCopy::Cancelled(NodeId peer, RequestId request_id) {
+  waiting_.Cancel(peer, request_id);
+  transfers_.CancelQueued(peer, request_id);
+}
+
+void FirstCopy::SendEnded(SendId send_id, bool sent) {
+  if (!transfers_.End(send_id, sent).has_value() || !sent) return;
+  progress_at_ = context_->now();
+  sink_->SegmentWasSent();
+}
+
+void FirstCopy::Answer(const PullRequest& request, wire::Verdict verdict) {
+  context_->Emit(AnswerPull{AnswerTo(request, verdict)});
+}
+
+}  // namespace weightmesh

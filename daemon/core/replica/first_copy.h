@@ -1,0 +1,103 @@
+// FirstCopy: a founder's part in giving all founders the same initial weights, bit for bit, before
+// the first round. Core thread.
+//
+//   1. Each founder reports a hash of its weights, their *tag*. If all tags are equal, that is all.
+//   2. The trainers that have the winning weights (core/run/first_weights.h) write them into their
+//      arenas.
+//   3. The other founders pull them, and serve each segment as soon as it has landed. The checksums
+//      are keyed with the tag, so it does not matter who passes a segment on.
+//   4. A trainer verifies and takes the whole copy. Then its replica reports the winning tag, too.
+//
+// The copy lies where the rounds have their slots. So a founder stays until all have the weights.
+// One that the others have left behind joins the run instead.
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <vector>
+
+#include "absl/time/time.h"
+#include "absl/types/span.h"
+#include "daemon/core/replica/replica_sink.h"
+#include "daemon/core/replica/transfers.h"
+#include "daemon/core/replica/waiting_requests.h"
+#include "daemon/core/run/first_weights.h"
+#include "proto/control_page.h"
+
+namespace weightmesh {
+
+class FirstCopy {
+ public:
+  // A founder that has the weights waits at least so long for others that make no progress.
+  static constexpr absl::Duration kPatienceMin = absl::Seconds(30);
+
+  // `run` and `context` must outlive this. It exists from the attach on, because other daemons may
+  // start the run sooner.
+  FirstCopy(AttachId attach, ReplicaId replica, Run* run, StepContext* context,
+            std::vector<uint64_t> segment_bytes, uint32_t sends_per_peer_max);
+
+  // REQUIRES: the run has started with this replica.
+  void Start();
+  // Looks at the time and at what the others report, and takes the next step. Call it after news,
+  // several times a second, and at next_deadline().
+  void Continue();
+  absl::Time next_deadline() const;
+  // Pulls and serves nothing more.
+  void Close();
+
+  // The trainer has done task(). `results`: by segment, after kTake.
+  void TaskDone(absl::Span<const MixedSegmentResult> results);
+
+  // From the transport.
+  void Requested(const PullRequest& request);
+  void Cancelled(NodeId peer, RequestId request_id);
+  void SendEnded(SendId send_id, bool sent);
+  void Answered(SegmentId segment, uint32_t buffer, const PullAnswer& answer);
+  void PullEnded(SegmentId segment, uint32_t buffer, PullEnd end);
+
+  // For the control page: the word copy_task, and the weights that it is about.
+  uint64_t task() const { return task_; }
+  uint64_t tag() const { return tag_; }
+  // Null before Start.
+  const ReplicaSink* sink() const { return sink_.get(); }
+  bool is_sending() const { return !transfers_.IsIdle(); }
+  // Whether the others train without this replica.
+  bool must_join() const { return must_join_; }
+  // Whether it is closed, and no transfer touches the arena any more.
+  bool is_over() const { return closed_ && IsIdle(); }
+
+ private:
+  ReplicaInfo& own() const { return run_->Find(replica_)->info; }
+  bool IsIdle() const { return transfers_.IsIdle() && (sink_ == nullptr || sink_->IsIdle()); }
+  void Copy(const FirstWeights& weights);
+  void BeginPass(const FirstWeights& weights);
+  void Assign(control_page::CopyTask task);
+  void Finish();
+  bool Serve(const PullRequest& request);
+  void ServeWaiting();
+  void Answer(const PullRequest& request, wire::Verdict verdict);
+
+  const AttachId attach_;
+  const ReplicaId replica_;
+  Run* const run_;
+  StepContext* const context_;
+  const std::vector<uint64_t> segment_bytes_;
+
+  WaitingRequests waiting_;
+  Transfers transfers_;
+  ReplicaStatistics statistics_;  // the sink needs them; the copy is no round, so nobody shows them
+  std::unique_ptr<ReplicaSink> sink_;
+
+  uint64_t tag_ = 0;            // of the weights in the arena
+  std::vector<bool> in_arena_;  // by segment
+  uint32_t passes_ = 0;         // for this tag
+  uint64_t task_ = 0;
+  bool awaits_trainer_ = false;
+  bool must_join_ = false;
+  bool closed_ = false;
+  absl::Time began_at_;
+  absl::Time progress_at_;
+  absl::Time next_pass_at_;
+};
+
+}  // namespace weightmesh

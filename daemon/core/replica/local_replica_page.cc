@@ -1,0 +1,103 @@
+// What a local replica tells its trainer through the control page.
+#include <algorithm>
+#include <tuple>
+
+#include "absl/strings/str_cat.h"
+#include "daemon/core/replica/local_replica.h"
+
+namespace weightmesh {
+namespace {
+
+// How long after the deadline of a collect the trainer gives up on its daemon.
+constexpr absl::Duration kCollectSlack = absl::Seconds(1);
+// Shorter than kCollectSlack, so that the trainer sees a pulse before it gives up.
+constexpr absl::Duration kPulseInterval = absl::Milliseconds(400);
+
+}  // namespace
+
+// Writes what the trainer must know into its control page, if it has changed. The next round is
+// that of the fastest replica, if this one has fallen behind (design.md section 4, "Round numbers
+// are coupled").
+void LocalReplica::UpdateTrainer() {
+  const bool joining = state_ == ReplicaState::kJoining;
+  const Round active_from = run_->MemberAt(own_).info.active_from;
+  Round own = std::max({source_.passed_round(), run_->founding().start_round, caught_up_});
+  if (active_from > Next(own)) own = Round{Value(active_from) - 1};
+  const bool lockstep = run_->config().mode == Mode::kLockstep;
+  const bool couple = !lockstep || sink_->left_behind() || joining;
+  const bool waits_for_all = lockstep || joining || agreement_.is_wanted();
+  UpdatePage page = page_;
+  page.next_round = couple ? std::max(Next(own), run_->newest_round()) : Next(own);
+  if (exact_.first_round() != kNoRound) page.next_round = std::max(Next(own), exact_.first_round());
+  page.newest_round = run_->newest_round();
+  page.view_replicas = run_->view().size();
+  page.publish_wait = times_.publish_wait;
+  page.collect_wait =
+      kCollectSlack + (waits_for_all ? times_.round_deadline : times_.overlap_grace);
+  page.active_from = joining ? kNoRound : std::max(active_from, Next(run_->founding().start_round));
+  // After EndDrain the replica takes part in no round any more, whatever round was announced.
+  page.leaves_at = IsLive(state_) ? run_->MemberAt(own_).info.left_at : Round{1};
+  if (IsLive(state_)) TellAgreement(&page);
+  const auto words = [](const UpdatePage& p) {
+    return std::tuple(p.next_round, p.newest_round, p.view_replicas, p.publish_wait, p.collect_wait,
+                      p.active_from, p.leaves_at, p.agreed_at, p.agreed_distance);
+  };
+  if (words(page) == words(page_)) return;
+  page.transfer_time = sink_->TransferTime();
+  page_ = page;
+  context_->Emit(page);
+}
+
+void LocalReplica::TellAgreement(UpdatePage* page) const {
+  const std::optional<Agreement::End> end =
+      exact_.end().has_value() ? exact_.end() : agreement_.end();
+  // Replicas that have stopped may train again at once, and then they do not agree any more. This
+  // replica must stop after the same round all the same. So an end that the run has reached stays.
+  const bool is_reached = page_.agreed_at != kNoRound && run_->newest_round() >= page_.agreed_at;
+  if (!end.has_value() && is_reached) return;
+  page->agreed_at = end.has_value() ? end->round : kNoRound;
+  page->agreed_distance = end.has_value() ? end->distance : 0;
+  if (page->agreed_at == page_.agreed_at || !end.has_value()) return;
+  context_->Emit(
+      Log{LogLevel::kInfo,
+          absl::StrCat("replica ", run_->Find(replica_)->info.name, " of run ", run_->run_id(),
+                       " stops exchanging after round ", Value(end->round),
+                       ": the consensus distance is ", end->distance)});
+}
+
+// Shows a trainer that waits long that its daemon works, and how far it has come.
+void LocalReplica::Pulse() {
+  const bool works = copy_ != nullptr || sink_->pulled_round() != kNoRound || is_meeting() ||
+                     (leaving_ && TakesPart(state_));
+  const absl::Time now = context_->now();
+  if (!works || gone_ || now < std::max(pulsed_at_, last_publish_) + kPulseInterval) return;
+  const ReplicaSink& sink = copy_ != nullptr ? *copy_->sink() : *sink_;
+  ++page_.pulses;
+  page_.moving_pulses += moved_at() > pulsed_at_ ? 1 : 0;
+  page_.bytes_due = sink.bytes_due();
+  page_.bytes_landed = sink.bytes_landed();
+  pulsed_at_ = now;
+  context_->Emit(page_);
+}
+
+std::string LocalReplica::ShortfallText() const {
+  if (!started() || !TakesPart(state_)) return "";
+  return DescribeShortfall(page_.shortfall, sink_->round_bytes(),
+                           absl::ToInt64Milliseconds(run_->config().round_deadline));
+}
+
+// The log gets a line only when the cause changes.
+void LocalReplica::TellShortfall() {
+  if (sink_->shortfall() == page_.shortfall) return;
+  const bool is_news = sink_->shortfall().cause != page_.shortfall.cause;
+  page_.shortfall = sink_->shortfall();
+  context_->Emit(page_);
+  if (!is_news) return;
+  const std::string text = ShortfallText();
+  context_->Emit(
+      Log{text.empty() ? LogLevel::kInfo : LogLevel::kWarning,
+          absl::StrCat("replica ", run_->MemberAt(own_).info.name, " of run ", run_->run_id(), ": ",
+                       text.empty() ? "the others' weights arrive again" : text)});
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,38 @@
+// Whose initial weights the founders of a run take, and from whom each pulls them; pure.
+//
+// The founder with the lowest name wins. Names, unlike replica ids, have the same order in every
+// run, so the shards of one model choose the same winner. If it dies, the next one wins.
+#pragma once
+
+#include <cstdint>
+#include <vector>
+
+#include "daemon/core/run/run.h"
+
+namespace weightmesh {
+
+// What follows for one founder from the others' reports. Replicas are numbers in the run's roster.
+struct FirstWeights {
+  enum class Verdict : uint8_t {
+    kCopy,   // some founders lack the weights `tag`
+    kEqual,  // this founder may train
+    kWait,   // most founders are out of reach, and may choose other weights
+    kJoin,   // others train already, from other weights
+  };
+
+  Verdict verdict = Verdict::kWait;
+  uint64_t tag = 0;
+  std::vector<uint32_t> holders;  // kCopy: who has those weights; at least one
+  std::vector<uint32_t> takers;   // kCopy: who lacks them; at least one
+};
+
+// REQUIRES: the run has started, and `own` is a live member of it that copies.
+FirstWeights ChooseFirstWeights(const Run& run, const Member& own);
+
+// From whom the taker `own` pulls `segment` in its `pass` (from 0). In the first pass one taker
+// pulls a segment from a holder, and all others from that taker. So no link carries more than one
+// model, however many takers there are. Later passes fetch what is missing from the holders.
+uint32_t FirstWeightsSource(const FirstWeights& weights, uint32_t own, uint32_t segment,
+                            uint32_t pass);
+
+}  // namespace weightmesh

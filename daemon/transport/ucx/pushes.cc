@@ -1,0 +1,154 @@
+// UcxDataThread: pushes segments over TCP, and receives them (proto/wire.h).
+//
+// UCX gets one piece of an endpoint at a time. So requests and answers overtake the segments that
+// wait here, and a push that its reader has cancelled stops. The reader copies each piece out of
+// UCX's buffer, as UCX itself does in a rendezvous over TCP.
+#include <algorithm>
+#include <cstring>
+
+#include "daemon/transport/received_frame.h"
+#include "daemon/transport/ucx/data_thread.h"
+
+namespace weightmesh {
+namespace {
+
+// With its headers a piece fits the smallest TCP segment of UCX, 64 KiB, so UCX need not assemble
+// it.
+constexpr uint64_t kPieceBytes = uint64_t{63} << 10;
+// After so many pieces the thread looks at what has come.
+constexpr int kPiecesPerTurn = 16;
+
+}  // namespace
+
+// The source.
+
+void UcxDataThread::BeginPush(SendSlot* send, const MemoryRegion& data, ucp_mem_h memory) {
+  const auto ticket = static_cast<uint64_t>(send - sends_.slots().data());
+  Push& push = send->push.emplace(Push{{send->frame, 0, ticket}, data, memory});
+  push.frame.answer.header.type = static_cast<uint16_t>(wire::FrameType::kPush);
+  UcxEndpoint* endpoint = send->endpoint;
+  const bool must_wait = endpoint->pushes++ > 0 || endpoint->has_piece;
+  pushes_.push_back(send);
+  if (!must_wait) return SendPiece(send);
+  SendFrameBytes(endpoint, wire::FrameType::kPush, &push.frame, sizeof push.frame);
+}
+
+bool UcxDataThread::ContinuePushes() {
+  const bool replies = !push_replies_.empty();
+  for (auto& [peer, frame] : push_replies_) {
+    const auto link = links_.find(peer);
+    if (link == links_.end() || link->second.endpoint == nullptr) continue;
+    frame.header.token = link->second.peer.send_token;
+    SendFrameBytes(link->second.endpoint, wire::FrameType::kPushEnd, &frame, sizeof frame);
+  }
+  push_replies_.clear();
+  int pieces = 0;
+  for (size_t next = 0; next < pushes_.size() && pieces < kPiecesPerTurn;) {
+    const UcxEndpoint& endpoint = *pushes_[next]->endpoint;
+    if (endpoint.has_piece || endpoint.failure.load() != UCS_OK) {
+      ++next;
+    } else {
+      SendPiece(pushes_[next]);  // its last piece takes it out of pushes_
+      ++pieces;
+    }
+  }
+  return replies || pieces > 0;
+}
+
+void UcxDataThread::SendPiece(SendSlot* send) {
+  Push& push = *send->push;
+  const uint64_t bytes = std::min(kPieceBytes, push.data.bytes - push.pushed_bytes);
+  push.frame.offset = push.pushed_bytes;
+  push.pushed_bytes += bytes;
+  if (push.pushed_bytes == push.data.bytes) send->endpoint->pushes -= std::erase(pushes_, send);
+  ucp_request_param_t params{};
+  params.op_attr_mask = UCP_OP_ATTR_FIELD_FLAGS | UCP_OP_ATTR_FIELD_CALLBACK |
+                        UCP_OP_ATTR_FIELD_USER_DATA | UCP_OP_ATTR_FIELD_MEMORY_TYPE |
+                        UCP_OP_ATTR_FIELD_MEMH;
+  params.flags = UCP_AM_SEND_FLAG_EAGER;
+  params.cb.send = OnPieceSent;
+  params.user_data = send;
+  params.memory_type = UCS_MEMORY_TYPE_HOST;
+  params.memh = push.memory;
+  ucs_status_ptr_t request = ucp_am_send_nbx(
+      send->endpoint->handle, static_cast<unsigned>(wire::FrameType::kPush), &push.frame,
+      sizeof push.frame, HostBytes(push.data).data() + push.frame.offset, bytes, &params);
+  push.has_piece = send->endpoint->has_piece = UCS_PTR_IS_PTR(request);
+  if (UCS_PTR_IS_ERR(request)) Fail(send->endpoint, UCS_PTR_STATUS(request));
+}
+
+void UcxDataThread::OnPieceSent(void* request, ucs_status_t status, void* slot) {
+  auto* send = static_cast<SendSlot*>(slot);
+  send->push->has_piece = send->endpoint->has_piece = false;
+  if (status != UCS_OK) Fail(send->endpoint, status);
+  if (send->push->sent.has_value()) send->owner->EndSend(send, *send->push->sent);
+  ucp_request_free(request);
+}
+
+ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushEndFrame& frame,
+                                 const Received& /*received*/) {
+  if (frame.ticket >= sends_.slots().size()) return UCS_OK;
+  SendSlot* send = &sends_.slots()[frame.ticket];
+  if (!send->open || !send->push.has_value()) return UCS_OK;
+  if (send->endpoint->node != peer || send->frame.request_id != frame.request_id) return UCS_OK;
+  const bool sent = frame.landed == 1 && send->push->pushed_bytes == send->push->data.bytes;
+  if (sent) MarkPathWorks(send->endpoint);
+  EndPush(send, sent);
+  return UCS_OK;
+}
+
+void UcxDataThread::EndPush(SendSlot* send, bool sent) {
+  send->endpoint->pushes -= std::erase(pushes_, send);
+  send->push->sent = sent;
+  if (!send->push->has_piece) EndSend(send, sent);
+}
+
+void UcxDataThread::EndPushes(const UcxEndpoint* endpoint) {
+  for (SendSlot& send : sends_.slots()) {
+    if (send.open && send.endpoint == endpoint && send.push.has_value()) EndPush(&send, false);
+  }
+}
+
+// The reader.
+
+ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushFrame& frame,
+                                 const Received& received) {
+  const PullAnswer answer = ToPullAnswer(peer, frame.answer);
+  const auto found = pulls_by_id_.find(answer.request_id);
+  PullSlot* pull = found == pulls_by_id_.end() ? nullptr : found->second;
+  const bool is_wanted = pull != nullptr && pull->request.peer == peer && !pull->receiving &&
+                         pull->ticket.value_or(frame.ticket) == frame.ticket;
+  if (!is_wanted) {
+    if (frame.offset > 0) return UCS_OK;  // the source has its reply
+    ReplyToPush(peer, answer.request_id, frame.ticket, false);
+    return Decline(received);
+  }
+  const bool begins = !pull->ticket.has_value();
+  pull->ticket = frame.ticket;
+  if (!Fits(answer, pull->request) || pull->landing.kind != MemoryKind::kHost ||
+      frame.answer.bytes != pull->landing.bytes || frame.offset != pull->pushed_bytes) {
+    EndPull(pull, PullEnd::kFailed);
+    return Refuse(received, peer, FrameRefusal::kUnfitting);
+  }
+  if (begins) {
+    pull->endpoint->answered = true;
+    MarkPathWorks(pull->endpoint);
+    sink_->OnPullAnswer(answer);
+  }
+  if (received.data_bytes > 0) {
+    std::memcpy(HostBytes(pull->landing).data() + frame.offset, received.data, received.data_bytes);
+  }
+  pull->pushed_bytes += received.data_bytes;
+  if (pull->pushed_bytes == pull->landing.bytes) EndPull(pull, PullEnd::kLanded);
+  return UCS_OK;
+}
+
+// The reply leaves after UCX's callback, because a failed send would close the connection under it.
+void UcxDataThread::ReplyToPush(NodeId peer, RequestId request_id, uint64_t ticket, bool landed) {
+  const wire::FrameHeader header{wire::kMagic, wire::kVersion,
+                                 static_cast<uint16_t>(wire::FrameType::kPushEnd), /*token=*/0};
+  push_replies_.emplace_back(
+      peer, wire::PushEndFrame{header, Value(request_id), ticket, landed ? 1U : 0U});
+}
+
+}  // namespace weightmesh

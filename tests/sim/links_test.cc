@@ -1,0 +1,278 @@
+// Models of any size over links of any rate and distance: the link decides, not a fixed time.
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <algorithm>
+#include <cmath>
+#include <cstdlib>
+
+#include "tests/sim/linked_mesh.h"
+
+namespace weightmesh::sim {
+namespace {
+
+using testing::HasSubstr;
+using testing::IsEmpty;
+
+constexpr double kEpsilon = 1e-6;
+
+// Runs until each of the first `trainers` has published so many more rounds.
+bool RunRounds(Simulator* sim, uint64_t rounds, absl::Duration limit,
+               uint32_t trainers = UINT32_MAX) {
+  const Round last{Value(sim->trainer(0).newest_round()) + rounds};
+  return RunUntilAll(
+      sim, limit, [last](const SimTrainer& one) { return one.newest_round() >= last; }, trainers);
+}
+
+// How often the trainer has mixed its rarest and its most frequent segment.
+std::pair<uint64_t, uint64_t> MixesOfSegments(const Simulator& sim, uint32_t trainer) {
+  std::vector<uint64_t> counts;
+  for (const SegmentStatistics& segment : sim.StatisticsOf(trainer).segments) {
+    counts.push_back(segment.pulls[static_cast<size_t>(Outcome::kArrived)]);
+  }
+  std::sort(counts.begin(), counts.end());
+  return {counts.front(), counts.back()};
+}
+
+double TrueDistance(Simulator* sim) {
+  double sum = 0;
+  for (uint32_t segment = 0; segment < sim->options().segments; ++segment) {
+    double mean = 0;
+    for (uint32_t k = 0; k < sim->trainers(); ++k) mean += sim->trainer(k).weights()[segment];
+    mean /= sim->trainers();
+    for (uint32_t k = 0; k < sim->trainers(); ++k) {
+      sum += std::pow(sim->trainer(k).weights()[segment] - mean, 2);
+    }
+  }
+  return sum / sim->trainers();
+}
+
+// Returns how many trainers were told that all agree.
+uint32_t AgreeAll(Simulator* sim, absl::Duration timeout) {
+  for (uint32_t k = 0; k < sim->trainers(); ++k) sim->trainer(k).Agree(kEpsilon, timeout);
+  EXPECT_TRUE(RunUntilAll(sim, 2 * timeout, &SimTrainer::IsDone));
+  uint32_t agreed = 0;
+  for (uint32_t k = 0; k < sim->trainers(); ++k) agreed += sim->trainer(k).has_agreed() ? 1 : 0;
+  return agreed;
+}
+
+std::string ShortfallAt(Simulator* sim, uint32_t node) {
+  return sim->node(node).core().Stats("").front().shortfall;
+}
+
+// The run starts, every segment keeps mixing, nobody is avoided, and the consensus is one.
+void ExpectTraining(const Setting& setting, SimOptions options) {
+  SCOPED_TRACE(absl::StrCat(
+      "seed ", options.seed, ": ", setting.replicas, " replicas, ", setting.model_bytes,
+      " bytes in ", options.segments, " segments, ", setting.mbit, " Mbit/s, round trip ",
+      absl::FormatDuration(setting.round_trip), ", ", ModeName(setting.mode)));
+  options.copies_first = true;
+  options.noise = 1e-4;
+  options.step_jitter = 0.1;
+  options.step = std::max(options.step, setting.model_time() / 30);
+  const absl::Duration round = 2 * setting.model_time() + 8 * setting.round_trip + 2 * options.step;
+  Warnings warnings;
+  Simulator sim(options);
+  sim.Watch(&warnings);
+  sim.StartAll();
+  ASSERT_TRUE(RunUntilAll(&sim, absl::Seconds(3) + 40 * setting.round_trip + 2 * round, Trains));
+  ASSERT_TRUE(RunRounds(&sim, 5, 6 * round));
+  EXPECT_GE(sim.ledger().ArrivedShare(0, sim.trainers()),
+            setting.mode == Mode::kLockstep ? 1 : 0.8);
+  for (uint32_t k = 0; k < sim.trainers(); ++k) {
+    EXPECT_GE(MixesOfSegments(sim, k).first, 2U);
+    // In overlap a replica may skip a round to keep up, which redirects its readers.
+    EXPECT_TRUE(setting.mode == Mode::kOverlap || sim.StatisticsOf(k).redirects == 0);
+  }
+  EXPECT_EQ(AgreeAll(&sim, absl::Minutes(1) + 50 * round), sim.trainers());
+  EXPECT_LE(TrueDistance(&sim), kEpsilon);
+  EXPECT_THAT(warnings.lines(), IsEmpty());
+  EXPECT_EQ(sim.Audit(), "");
+}
+
+// WEIGHTMESH_LINK_SEEDS=1000 runs more seeds.
+TEST(LinksTest, AnyModelTrainsOverAnyLink) {
+  const char* wanted = std::getenv("WEIGHTMESH_LINK_SEEDS");  // NOLINT(concurrency-mt-unsafe)
+  const uint64_t seeds = wanted == nullptr ? 24 : std::strtoull(wanted, nullptr, 10);
+  for (uint64_t seed = 1; seed <= seeds; ++seed) {
+    CounterRng rng(seed);
+    const auto between = [&rng](double low, double high) {
+      return low * std::pow(high / low, rng.Unit());
+    };
+    Setting setting;
+    setting.replicas = static_cast<uint32_t>(between(2, 10));
+    setting.model_bytes = between(1e3, 30e9);
+    // The daemons' small talk makes virtual hours slow to simulate. The corners have those.
+    setting.mbit = between(std::max(5.0, setting.model_bytes * 8e-6 / 120), 100e3);
+    setting.round_trip = absl::Milliseconds(600) * std::pow(rng.Unit(), 3);
+    setting.mode = static_cast<Mode>(1 + seed % 3);
+    SimOptions options = OptionsOf(setting);
+    options.seed = options.run.seed = seed;
+    const absl::Duration queue_max = absl::Seconds(between(0.005, 1.5));
+    for (SimLink& link : options.links) link.queue_max = queue_max;
+    ExpectTraining(setting, options);
+  }
+}
+
+TEST(LinksTest, TheCornersTrain) {
+  for (double bytes : {1e3, 30e9}) {
+    for (double mbit : {5.0, 100e3}) {
+      for (int64_t ms : {0, 600}) {
+        const Setting setting{2, bytes, mbit, absl::Milliseconds(ms)};
+        if (setting.model_time() < absl::Hours(1)) ExpectTraining(setting, OptionsOf(setting));
+      }
+    }
+  }
+}
+
+// The last corner.
+TEST(LinksTest, ARoundMayTakeHalfADay) {
+  const Setting setting{2, 30e9, 5, absl::Milliseconds(600)};
+  Warnings warnings;
+  Simulator sim(OptionsOf(setting));
+  sim.Watch(&warnings);
+  sim.StartAll();
+  ASSERT_TRUE(RunRounds(&sim, 2, 1.5 * setting.model_time()));
+  EXPECT_EQ(sim.ledger().ArrivedShare(0, 2), 1);
+  EXPECT_THAT(warnings.lines(), IsEmpty());
+}
+
+TEST(LinksTest, ASegmentMayTakeLongerThanTheDeadline) {
+  const Setting setting{4, 500e6, 20};
+  SimOptions options = OptionsOf(setting);
+  options.segments = 18;
+  options.segment_bytes = 500'000'000 / 18;
+  ExpectTraining(setting, options);
+}
+
+TEST(LinksTest, TheWindowFillsAFarLink) {
+  const Setting setting{4, 100e6, 100, absl::Milliseconds(150)};
+  Simulator sim(OptionsOf(setting));
+  sim.StartAll();
+  ASSERT_TRUE(RunRounds(&sim, 2, absl::Minutes(1)));
+  EXPECT_TRUE(RunRounds(&sim, 3, 3 * 1.2 * setting.model_time()));
+}
+
+TEST(LinksTest, ALinkMayBecomeTenTimesSlower) {
+  Warnings warnings;
+  Simulator sim(OptionsOf({3, 100e6, 100}));
+  sim.Watch(&warnings);
+  sim.StartAll();
+  sim.RunFor(absl::Seconds(12));
+  for (uint32_t node = 0; node < 3; ++node) sim.network().SetRate(node, 10e6 / 8);
+  ASSERT_TRUE(RunRounds(&sim, 3, absl::Minutes(5)));
+  EXPECT_EQ(sim.ledger().ArrivedShare(0, 3), 1);
+  EXPECT_THAT(warnings.lines(), IsEmpty());
+}
+
+TEST(LinksTest, ADeadPeerCostsAFewSeconds) {
+  const Setting setting{4, 100e6, 20, absl::Milliseconds(50)};
+  Simulator sim(OptionsOf(setting));
+  sim.StartAll();
+  ASSERT_TRUE(RunRounds(&sim, 3, absl::Minutes(3)));
+  const absl::Duration usual = sim.trainer(0).longest_exchange();
+  sim.RunFor(setting.model_time() / 2);
+  sim.node(3).Stop();
+  ASSERT_TRUE(RunRounds(&sim, 2, absl::Minutes(3), 3));
+  EXPECT_LE(sim.trainer(0).longest_exchange(), usual + absl::Seconds(4));
+  EXPECT_EQ(sim.ledger().ArrivedShare(0, 3), 1);
+}
+
+TEST(LinksTest, AStoppedTrainerIsWaitedForOnce) {
+  Simulator sim(OptionsOf({2, 1e6, 100}));
+  sim.StartAll();
+  ASSERT_TRUE(RunRounds(&sim, 3, absl::Minutes(1)));
+  sim.trainer(1).Stop();
+  EXPECT_TRUE(RunRounds(&sim, 20, absl::Seconds(9), 1));
+  sim.RunFor(absl::Seconds(20));
+  EXPECT_THAT(ShortfallAt(&sim, 0), HasSubstr("late for the exchange"));
+  sim.trainer(1).Resume();
+  sim.RunFor(absl::Seconds(30));
+  EXPECT_EQ(ShortfallAt(&sim, 0), "");
+}
+
+TEST(LinksTest, ATricklingPeerDoesNotHoldTheRest) {
+  for (Mode mode : {Mode::kLockstep, Mode::kOverlap, Mode::kAsync}) {
+    SCOPED_TRACE(ModeName(mode));
+    const Setting setting{4, 100e6, 1000, absl::Milliseconds(1), mode};
+    SimOptions options = OptionsOf(setting);
+    options.links[3].bytes_a_second /= 200;  // its third of a round would take 160 s
+    Simulator sim(options);
+    sim.StartAll();
+    EXPECT_TRUE(RunRounds(&sim, 20, 20 * 5 * setting.model_time(), 3));
+    EXPECT_GE(MixesOfSegments(sim, 0).first, 4U);
+    EXPECT_THAT(ShortfallAt(&sim, 0), HasSubstr("% of the others' weights arrive"));
+    EXPECT_EQ(sim.Audit(), "");
+  }
+}
+
+TEST(LinksTest, UnderAHardDeadlineTheSegmentsTakeTurnsAndTheConsensusCoversAll) {
+  for (const Setting& setting : {Setting{2, 14e6, 20}, Setting{5, 40e6, 20},
+                                 Setting{3, 40e6, 20, absl::Milliseconds(100), Mode::kOverlap}}) {
+    SCOPED_TRACE(setting.replicas);
+    SimOptions options = OptionsOf(setting);
+    options.follows_progress = false;
+    Simulator sim(options);
+    sim.StartAll();
+    ASSERT_TRUE(RunRounds(&sim, 30, 31 * absl::Seconds(5.3)));
+    const auto [rarest, most] = MixesOfSegments(sim, 0);
+    EXPECT_GE(rarest, 4U);
+    EXPECT_LE(most, rarest + 8);
+    if (setting.replicas > 2) {
+      EXPECT_THAT(ShortfallAt(&sim, 0), HasSubstr("Mbit/s, and round_deadline_ms is 5000"));
+    }
+    for (uint32_t k = 0; k < sim.trainers(); ++k) sim.trainer(k).Scatter();
+    ASSERT_TRUE(RunRounds(&sim, 1, absl::Minutes(1)));
+    EXPECT_EQ(AgreeAll(&sim, absl::Hours(1)), sim.trainers());
+    EXPECT_LE(TrueDistance(&sim), kEpsilon);
+    EXPECT_EQ(sim.Audit(), "");
+  }
+}
+
+// Each site's replicas become equal, and see only each other.
+TEST(LinksTest, TwoSitesWithoutDataBetweenThemDoNotAgree) {
+  SimOptions options = OptionsOf({2, 1e9, 0.01});
+  options.replicas_per_node = 3;
+  options.segments = 18;
+  options.follows_progress = false;
+  options.run.round_deadline = absl::Milliseconds(200);
+  Simulator sim(options);
+  sim.StartAll();
+  ASSERT_TRUE(RunRounds(&sim, 2, absl::Minutes(1)));
+  EXPECT_EQ(AgreeAll(&sim, absl::Minutes(1)), 0U);
+  EXPECT_GT(TrueDistance(&sim), 0.1);
+}
+
+TEST(LinksTest, StepsDoNotWaitForASlowLink) {
+  for (Mode mode : {Mode::kOverlap, Mode::kAsync}) {
+    const Setting setting{2, 8e6, 10, absl::Milliseconds(20), mode};
+    Simulator sim(OptionsOf(setting));
+    sim.StartAll();
+    sim.RunFor(absl::Seconds(25));
+    EXPECT_GE(sim.trainer(0).steps(), 230U);
+    EXPECT_EQ(MixesOfSegments(sim, 0).first, 3U);
+  }
+}
+
+TEST(LinksTest, AJoinAndADrainTakeAsLongAsTheLinkNeeds) {
+  const Setting setting{3, 100e6, 10, absl::Milliseconds(100)};
+  SimOptions options = OptionsOf(setting);
+  options.run.replicas_min = 2;
+  Simulator sim(options);
+  sim.StartNodes();
+  sim.trainer(0).Start();
+  sim.trainer(1).Start();
+  sim.RunFor(1.5 * setting.model_time());
+  SimTrainer& joiner = sim.AddTrainer(2, 2, [](TrainerOptions* trainer) { trainer->joins = true; });
+  joiner.Start();
+  ASSERT_TRUE(sim.RunUntil([&] { return joiner.steps() == 2; }, 12 * setting.model_time()));
+  sim.node(2).Post(absl::ZeroDuration(), DrainRequested{absl::Seconds(10), false, true});
+  ASSERT_TRUE(sim.RunUntil([&] { return joiner.IsDone(); }, 4 * setting.model_time()));
+  ASSERT_TRUE(RunRounds(&sim, 2, 3 * setting.model_time(), 2));
+  EXPECT_EQ(sim.ledger().ArrivedShare(0, 3), 1);
+  EXPECT_EQ(sim.StatisticsOf(0).redirects, 0U);
+  EXPECT_EQ(sim.Audit(), "");
+}
+
+}  // namespace
+}  // namespace weightmesh::sim

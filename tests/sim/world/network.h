@@ -1,0 +1,69 @@
+// Network: links with a rate, a delay and a queue. Each node has one link to a central switch.
+//
+// The data from one node to another is one stream, as over TCP: a small frame waits behind the
+// segments that the socket has taken. Streams share the links fairly. Calls have connections of
+// their own, so they wait only in the routers' queues.
+#pragma once
+
+#include <cstdint>
+#include <deque>
+#include <functional>
+#include <map>
+#include <utility>
+#include <vector>
+
+#include "absl/time/time.h"
+#include "tests/sim/world/event_queue.h"
+#include "tests/sim/world/options.h"
+
+namespace weightmesh::sim {
+
+class Network {
+ public:
+  // `queue` must outlive the network. `links`: by node.
+  Network(EventQueue* queue, std::vector<SimLink> links)
+      : queue_(queue), links_(std::move(links)) {}
+
+  // False: the simulation has no links, and its transfers take SimOptions::transfer.
+  bool exists() const { return !links_.empty(); }
+  void SetRate(uint32_t node, double bytes_a_second);
+
+  // Runs `arrive` when the last of `bytes` has reached `to`. If `is_cancelled` returns true when
+  // their turn comes, the bytes are left out.
+  void Send(uint32_t from, uint32_t to, uint64_t bytes, EventQueue::Task arrive,
+            std::function<bool()> is_cancelled);
+  // Drops what the two nodes have not sent each other yet.
+  void Drop(uint32_t a, uint32_t b);
+  // How long a packet of another connection takes now.
+  absl::Duration PacketDelay(uint32_t from, uint32_t to) const;
+
+  uint64_t bytes_sent() const { return bytes_sent_; }
+
+ private:
+  struct Message {
+    double bytes_left = 0;
+    EventQueue::Task arrive;
+    std::function<bool()> is_cancelled;  // null for a frame
+  };
+  struct Stream {
+    std::deque<Message> messages;  // never empty
+    double bytes_left = 0;
+    double rate = 0;
+  };
+
+  absl::Duration Distance(uint32_t from, uint32_t to) const {
+    return links_[from].delay + links_[to].delay;
+  }
+  void Advance();
+  void ShareLinks();
+  void Schedule();
+
+  EventQueue* const queue_;
+  std::vector<SimLink> links_;
+  std::map<std::pair<uint32_t, uint32_t>, Stream> streams_;  // by sender and receiver
+  absl::Time advanced_at_;
+  uint64_t schedule_ = 0;  // counts them; only the newest is valid
+  uint64_t bytes_sent_ = 0;
+};
+
+}  // namespace weightmesh::sim
