@@ -16,8 +16,10 @@ add_library(weightmesh_client_objects OBJECT
   src/link/fork_lock.cc
   src/link/fork_safe_socket.cc
   src/link/progress_caller.cc
+  src/link/transfer_report.cc
   src/make_processor.cc
   src/round_driver.cc
+  src/round_first_copy.cc
   src/round_healing.cc
   src/round_join.cc
   src/weightmesh.cc

@@ -116,6 +116,7 @@ __device__ __forceinline__ float SquareOf(float difference) {
 // from 0, with own term 0 and alpha 1: so -0 becomes 0, as on the CPU.
 __device__ __forceinline__ float MixOne(float value, float peer, float own, float alpha,
                                         MixMode mode, float* sum) {
+  if (mode == MixMode::kCopy) return peer;
   if (mode == MixMode::kReplace) return __fadd_rn(0.0f, peer);
   const float difference = __fsub_rn(peer, own);
   *sum += SquareOf(difference);

@@ -56,8 +56,9 @@ struct Segment {
 // What mix does with a block whose checksum is right.
 enum class MixMode : uint32_t {
   kMix = 1,      // x += alpha · (peer - own)
-  kReplace = 2,  // x = peer
+  kReplace = 2,  // x = 0 + peer
   kVerify = 3,   // nothing
+  kCopy = 4,     // x = peer, with the sign of a zero
 };
 
 }  // namespace weightmesh::gpu

@@ -112,10 +112,10 @@ void AddMeshOptions(CLI::App& app, Options* options, Words* words) {
       ->check(CLI::NonNegativeNumber)
       ->group(group);
   app.add_option("--start-timeout-ms", mesh.start_timeout_ms,
-                 "Longest wait for the other replicas, or with --join for a run to join")
+                 "Longest wait for the other replicas, or with --join for a run to join [10 "
+                 "minutes without progress]")
       ->check(CLI::Range(int64_t{1}, kMillisecondsMax))
-      ->group(group)
-      ->capture_default_str();
+      ->group(group);
   app.add_option("--mode", words->mode,
                  "lockstep: each round waits for its pulls; overlap: train while segments arrive, "
                  "and mix them in the next round; async: as overlap, but take the newest weights "
@@ -143,10 +143,10 @@ void AddMeshOptions(CLI::App& app, Options* options, Words* words) {
                  "With --mode async: how many rounds old the weights of a peer may be [8]")
       ->check(CLI::Range(int64_t{1}, kStalenessRoundsMax))
       ->group(group);
-  app.add_option("--round-deadline-ms", mesh.round_deadline_ms, "Longest wait of a round")
+  app.add_option("--round-deadline-ms", mesh.round_deadline_ms,
+                 "Longest wait of a round [as long as data arrives]")
       ->check(CLI::Range(kRoundDeadlineMsMin, kMillisecondsMax))
-      ->group(group)
-      ->capture_default_str();
+      ->group(group);
 }
 
 void AddFileOptions(CLI::App& app, Options* options, Words* words) {

@@ -38,7 +38,7 @@ Status Unfitting(const AttachChannel& channel, const std::string& what) {
 }
 
 // Handles kArena: takes the memory and the doorbells that came with it, and sends kArenaReady.
-Status TakeArena(std::string_view payload, attach::SnapshotMemory wanted,
+Status TakeArena(std::string_view payload, const attach::AttachRequest& request,
                  Clock::time_point deadline, DaemonLink* link, ArenaMapping* arena,
                  AttachedId* id) {
   const ArenaLayout& layout = arena->layout();
@@ -63,7 +63,7 @@ Status TakeArena(std::string_view payload, attach::SnapshotMemory wanted,
                                   std::to_string(layout.control_bytes) + " and " +
                                   std::to_string(layout.snapshot_memory_bytes));
   }
-  if (offer.snapshot_memory != wanted) {
+  if (offer.snapshot_memory != request.snapshot_memory) {
     return Refused(
         "weightmeshd at " + channel.socket_path() +
         " gives other snapshot memory than options.snapshot_memory asks for: it is too old "
@@ -72,6 +72,12 @@ Status TakeArena(std::string_view payload, attach::SnapshotMemory wanted,
   const Status mapped = arena->Map(descriptors[attach::kControlDescriptor].get(),
                                    descriptors[attach::kSnapshotDescriptor].get());
   if (!mapped.ok()) return mapped;
+  const bool copies = request.allow_different_init == WEIGHTMESH_COPY_FIRST && request.joins == 0;
+  if (copies && arena->page().copies_first_weights != 1) {
+    return Refused("weightmeshd at " + channel.socket_path() +
+                   " is too old to copy the first weights: update it, or start all replicas with "
+                   "equal weights (allow_different_init = 0; in Python init=\"equal\")");
+  }
   link->SetDoorbells(std::move(descriptors[attach::kDaemonDoorbellDescriptor]),
                      std::move(descriptors[attach::kTrainerDoorbellDescriptor]));
   *id = {offer.replica_high, offer.replica_low};
@@ -100,7 +106,7 @@ Status AwaitReply(const AttachPlan& plan, Clock::time_point deadline, DaemonLink
       continue;
     }
     if (type == MessageType::kArena) {
-      status = TakeArena(payload, plan.request.snapshot_memory, deadline, link, arena, id);
+      status = TakeArena(payload, plan.request, deadline, link, arena, id);
       if (!status.ok()) return status;
       continue;
     }
@@ -163,13 +169,16 @@ Status AskForBlob(AttachChannel* channel, std::string* blob) {
   return status.code == WEIGHTMESH_INTERRUPTED ? status : Alone(status.message);
 }
 
-Status LeaveMesh(AttachChannel* channel, Clock::time_point deadline) {
-  Status status = channel->Send(MessageType::kLeave, {}, deadline);
+Status LeaveMesh(AttachChannel* channel, const control_page::ControlPage& page,
+                 Clock::duration patience) {
+  Status status = channel->Send(MessageType::kLeave, {}, Clock::now() + patience);
   while (status.ok()) {
     MessageType type;
     std::string payload;
-    status = channel->Receive(deadline, &type, &payload);
+    const uint64_t pulses = page.pulses.load();
+    status = channel->Receive(Clock::now() + patience, &type, &payload);
     if (status.ok() && type == MessageType::kLeaveReply) return status;
+    if (status.code == WEIGHTMESH_START_TIMEOUT && page.pulses.load() != pulses) status = {};
   }
   return status.code == WEIGHTMESH_INTERRUPTED ? status : Alone(status.message);
 }

@@ -34,8 +34,9 @@ Status GiveBlob(AttachChannel* channel, std::string_view blob);
 // daemon is gone, or does not answer.
 Status AskForBlob(AttachChannel* channel, std::string* blob);
 
-// Sends kLeave and waits for kLeaveReply until `deadline`. ALONE: the daemon is gone, or does not
-// answer.
-Status LeaveMesh(AttachChannel* channel, Clock::time_point deadline);
+// Sends kLeave and waits for kLeaveReply for `patience`, and again as long as `page` shows pulses.
+// ALONE: the daemon is gone, or does not answer.
+Status LeaveMesh(AttachChannel* channel, const control_page::ControlPage& page,
+                 Clock::duration patience);
 
 }  // namespace weightmesh::client

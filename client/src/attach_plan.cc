@@ -13,6 +13,7 @@
 #include "client/src/base/version.h"
 #include "client/src/caller_struct.h"
 #include "client/src/weights/kernels.h"
+#include "proto/automatic_segments.h"
 #include "proto/control_page.h"
 
 namespace weightmesh::client {
@@ -116,6 +117,10 @@ Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
   attach::AttachRequest& request = plan->request;
   request.seed = options.seed;
   request.start_round = options.start_round;
+  request.follows_progress = options.round_deadline_ms == 0 ? 1 : 0;
+  plan->start_timeout_is_hard = options.start_timeout_ms != 0;
+  plan->rejoin_timeout_is_hard = options.rejoin_timeout_ms != 0;
+  uint64_t start_patience_ms = 0;
   const auto bad = [](const Status& status) { return !status.ok(); };
   Status status;
   if (bad(status = Choose("schedule", options.schedule, WEIGHTMESH_HASH_CYCLE,
@@ -135,8 +140,10 @@ Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
                           control_page::kSlotsDefault, &request.slots)) ||
       bad(status = Choose("mix_threads", options.mix_threads, 1, kMixThreadsMax, 1,
                           &plan->mix_threads)) ||
+      bad(status = Choose("start_patience_ms", options.start_patience_ms, 1, kStartTimeoutMaxMs,
+                          kStartTimeoutDefaultMs, &start_patience_ms)) ||
       bad(status = Choose("start_timeout_ms", options.start_timeout_ms, 1, kStartTimeoutMaxMs,
-                          kStartTimeoutDefaultMs, &request.start_timeout_ms)) ||
+                          start_patience_ms, &request.start_timeout_ms)) ||
       bad(status = PlanReplicasMax(options, &request)) ||
       bad(status = PlanStaleness(options, &request))) {
     return status;
@@ -164,9 +171,10 @@ Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
     }
     request.snapshot_memory = attach::SnapshotMemory::kCuda;
   }
-  if (options.allow_different_init > 2) {
+  if (options.allow_different_init > WEIGHTMESH_COPY_FIRST) {
     return Invalid("options.allow_different_init is " +
-                   std::to_string(options.allow_different_init) + ": give 0, 1 or 2");
+                   std::to_string(options.allow_different_init) +
+                   ": give 0, 1, 2 or WEIGHTMESH_COPY_FIRST");
   }
   request.allow_different_init = options.allow_different_init;
   // A slot word keeps 62 bits of the round.
@@ -266,6 +274,14 @@ Status PlanSegments(const weightmesh_options& options, uint64_t parameters, Atta
     return Invalid(
         "options.segment_bounds is given and options.segments is 0: set segments to the "
         "number of bounds less one");
+  }
+  if (segments == WEIGHTMESH_SEGMENTS_AUTO) {
+    if (options.segment_bounds != nullptr) {
+      return Invalid(
+          "options.segment_bounds is given and options.segments is WEIGHTMESH_SEGMENTS_AUTO: give "
+          "only one of them");
+    }
+    segments = AutomaticSegments(plan->request.wire, parameters);
   }
   if (segments == 0) segments = parameters < kSegmentsDefault ? parameters : kSegmentsDefault;
   if (segments > parameters) {

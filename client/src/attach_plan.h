@@ -42,6 +42,9 @@ struct AttachPlan {
   uint32_t mix_threads = 1;
   weightmesh_memory memory = WEIGHTMESH_HOST;            // where the trainer's weights are
   uint32_t rejoin_timeout_ms = kRejoinTimeoutDefaultMs;  // WEIGHTMESH_NEVER_REJOIN: never
+  // Whether the trainer has given these two timeouts. Otherwise they count from the last progress.
+  bool start_timeout_is_hard = false;
+  bool rejoin_timeout_is_hard = false;
   ProgressCaller::Callback progress = nullptr;
   void* progress_context = nullptr;
 };

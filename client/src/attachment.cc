@@ -5,6 +5,7 @@
 #include <bit>
 #include <cstring>
 #include <thread>
+#include <utility>
 
 #include "client/src/make_processor.h"
 #include "proto/control_page.h"
@@ -41,6 +42,9 @@ Status Attachment::Prepare(const weightmesh_options* options, const weightmesh_t
   Status status = MakeAttachPlan(options, tensors, given, &plan_, weights);
   if (!status.ok()) return status;
   progress().Set(plan_.progress, plan_.progress_context);
+  progress().SetDetails([this] {
+    return arena_.mapped() ? transfer_report_.Describe(arena_.page(), Clock::now()) : "";
+  });
   attach::AttachRequest& request = plan_.request;
   model_.wire = request.wire;
   const size_t rows = request.peers * (request.segment_bounds.size() - 1);
@@ -73,6 +77,8 @@ Status Attachment::Enter(Entry entry, const weightmesh_options* options,
   if (status.ok()) {
     status = entry == Entry::kJoin ? JoinReplica() : FoundReplica(entry == Entry::kEither);
   }
+  const bool copies = plan_.request.allow_different_init == WEIGHTMESH_COPY_FIRST;
+  if (status.ok() && copies && plan_.request.joins == 0) status = CopyFirstWeights(weights);
   if (status.code == WEIGHTMESH_ALONE) {
     BecomeAlone(status.message);
   } else if (!status.ok()) {
@@ -96,7 +102,8 @@ void Attachment::Refuse(std::string why) {
 
 void Attachment::MakeRounds() {
   const RoundSettings settings = {plan_.request.mode, static_cast<float>(plan_.request.alpha),
-                                  plan_.request.start_round, id_};
+                                  plan_.request.start_round, id_,
+                                  plan_.request.follows_progress != 0};
   rounds_ = std::make_unique<RoundDriver>(settings, &model_, &arena_, &link_, processor_.get());
   state_ = State::kAttached;
 }
@@ -115,11 +122,27 @@ Status Attachment::FoundReplica(bool may_join) {
   return JoinReplica();
 }
 
+Status Attachment::CopyFirstWeights(const Weights& weights) {
+  ModelLayout layout;
+  layout.arena = FirstCopyLayout(plan_.request.segment_bounds);
+  layout.pieces = PieceMap(plan_.tensor_parameters, layout.arena, layout.wire);
+  layout.is_statistic = model_.is_statistic;
+  layout.marks_non_finite = false;
+  MakeRounds();
+  progress().TellLater("waits until all founders have the first weights");
+  const Status status = rounds_->CopyFirstWeights(layout, weights, StartLimit());
+  const bool must_join = rounds_->is_gone() && !link_.channel().in_child() && rounds_->is_cut_off();
+  rounds_.reset();
+  if (!must_join) return status;
+  link_.channel().Close();
+  return JoinReplica();
+}
+
 // The daemon may have started after the run, and may not know the run yet. So ask until the
 // deadline.
 Status Attachment::JoinReplica() {
   plan_.request.joins = 1;
-  const Clock::time_point deadline = JoinDeadline();
+  const Clock::time_point deadline = StartLimit().end();
   for (;;) {
     attach::AttachReply reply;
     Status status = AttachReplica(plan_, &link_, &arena_, &id_, &reply);
@@ -132,7 +155,8 @@ Status Attachment::JoinReplica() {
 }
 
 Status Attachment::CatchUp(const Weights& weights, weightmesh_joined* joined) {
-  const Status status = rounds_->CatchUp(weights, JoinDeadline(), &joined->round);
+  progress().TellLater("waits for the weights of the other replicas, to join them");
+  const Status status = rounds_->CatchUp(weights, StartLimit(), &joined->round);
   if (status.ok()) {
     joined_blob_ = rounds_->blob();
     joined->blob = joined_blob_.empty() ? nullptr : joined_blob_.data();
@@ -145,8 +169,9 @@ Status Attachment::CatchUp(const Weights& weights, weightmesh_joined* joined) {
   return status;
 }
 
-Clock::time_point Attachment::JoinDeadline() const {
-  return begun_ + std::chrono::milliseconds(plan_.request.start_timeout_ms);
+WaitLimit Attachment::StartLimit() const {
+  return {begun_, std::chrono::milliseconds(plan_.request.start_timeout_ms),
+          plan_.start_timeout_is_hard};
 }
 
 void Attachment::BecomeAlone(std::string why) {
@@ -180,8 +205,9 @@ bool Attachment::Rejoin(const Weights& weights, weightmesh_round* result) {
     MakeRounds();
     scalar_names_.clear();
     uint64_t first_round = 0;
-    status = rounds_->CatchUp(weights, now + std::chrono::milliseconds(plan.rejoin_timeout_ms),
-                              &first_round);
+    const WaitLimit limit(now, std::chrono::milliseconds(plan.rejoin_timeout_ms),
+                          plan.rejoin_timeout_is_hard);
+    status = rounds_->CatchUp(weights, limit, &first_round);
     result->rejoined = rounds_->filled_in() ? 1 : 0;
     joined_blob_ = rounds_->blob();
     result->blob = joined_blob_.empty() ? nullptr : joined_blob_.data();
@@ -268,13 +294,23 @@ Status Attachment::PublishRound(const Weights& weights, RingDaemon ring, weightm
   return status;
 }
 
-Status Attachment::MixRound(const Weights& weights, weightmesh_round* result) {
-  Status status = rounds_->Mix(weights, result);
+Status Attachment::MixRound(const Weights& weights, weightmesh_round* result,
+                            OpenPulls open_pulls) {
+  Status status = rounds_->Mix(weights, open_pulls, result);
   HandleFailure(status);
   if (!status.ok()) return status;
   if (result->round != 0) ++totals_.rounds_mixed;
   for (uint32_t k = 0; k < WEIGHTMESH_OUTCOME_COUNT; ++k) totals_.pulls[k] += result->pulls[k];
+  WarnOfShortfall(result);
   return status;
+}
+
+void Attachment::WarnOfShortfall(weightmesh_round* result) {
+  const Shortfall shortfall = ShortfallOfWord(arena_.page().shortfall.load());
+  if (std::exchange(warned_of_, shortfall.cause) == shortfall.cause) return;
+  warning_ = DescribeShortfall(shortfall, model_.arena.peers * model_.arena.snapshot_bytes,
+                               plan_.request.round_deadline_ms);
+  if (!warning_.empty()) result->warning = warning_.c_str();
 }
 
 Status Attachment::Exchange(const weightmesh_weights* given, weightmesh_round* result) {
@@ -312,8 +348,9 @@ Status Attachment::Step(const weightmesh_weights* given, weightmesh_round* resul
   Status status = EnterRound(given, &weights, result);
   if (status.ok()) status = CheckMode(false, "weightmesh_step");
   if (!status.ok()) return status;
-  if (rounds_->HasPendingRound()) status = MixRound(weights, result);
-  if (status.ok()) status = PublishRound(weights, RingDaemon::kNow, result);
+  if (rounds_->HasPendingRound()) status = MixRound(weights, result, OpenPulls::kLetRun);
+  if (status.ok() && result->in_flight == 0)
+    status = PublishRound(weights, RingDaemon::kNow, result);
   if (!RejoinsAtOnce(status, weights, result)) return status;
   return PublishRound(weights, RingDaemon::kNow, result);
 }
@@ -410,8 +447,8 @@ Status Attachment::Leave() {
   if (Status status = CheckAttached(); !status.ok()) return status;
   rounds_->RingForLast();
   const Status status =
-      LeaveMesh(&link_.channel(), Clock::now() + kLeaveGrace +
-                                      std::chrono::milliseconds(plan_.request.round_deadline_ms));
+      LeaveMesh(&link_.channel(), arena_.page(),
+                kLeaveGrace + std::chrono::milliseconds(plan_.request.round_deadline_ms));
   BecomeAlone("the replica has left the run: attach again to take part");
   return status;
 }

@@ -11,9 +11,11 @@
 #include "client/src/attach.h"
 #include "client/src/attach_plan.h"
 #include "client/src/base/status.h"
+#include "client/src/link/transfer_report.h"
 #include "client/src/round_driver.h"
 #include "client/src/weights/processor.h"
 #include "client/src/weights/segment_passes.h"
+#include "proto/shortfall.h"
 
 namespace weightmesh::client {
 
@@ -61,7 +63,9 @@ class Attachment {
   Status JoinReplica();
   // Copies the newest weights of the others into `weights`, and waits for the first round.
   Status CatchUp(const Weights& weights, weightmesh_joined* joined);
-  Clock::time_point JoinDeadline() const;
+  // Gives all founders equal weights. If the others have begun meanwhile, attaches to join them.
+  Status CopyFirstWeights(const Weights& weights);
+  WaitLimit StartLimit() const;
   enum class State { kNew, kAttached, kAlone, kRefused };
 
   // OK if the replica is attached. Otherwise ALONE or INVALID, with the reason.
@@ -79,7 +83,10 @@ class Attachment {
   Status CheckMode(bool waits, const char* call) const;
   // The two halves of a round. They also update the totals.
   Status PublishRound(const Weights& weights, RingDaemon ring, weightmesh_round* result);
-  Status MixRound(const Weights& weights, weightmesh_round* result);
+  Status MixRound(const Weights& weights, weightmesh_round* result,
+                  OpenPulls open_pulls = OpenPulls::kEnd);
+  // Sets result->warning if the daemon has found a new cause why little arrives.
+  void WarnOfShortfall(weightmesh_round* result);
   // A whole round. REQUIRES: no round is pending.
   Status ExchangeOnce(const Weights& weights, weightmesh_round* result);
   // Reacts to the status of a round if the daemon is gone or drains, or if the GPU has failed.
@@ -117,6 +124,9 @@ class Attachment {
   std::string joined_blob_;   // of another replica, received by Join
   std::string fetched_blob_;  // of another replica, received by FetchBlob
   std::vector<std::string> scalar_names_;
+  TransferReport transfer_report_;
+  ShortfallCause warned_of_ = ShortfallCause::kNone;
+  std::string warning_;
   weightmesh_totals totals_ = {};
 };
 

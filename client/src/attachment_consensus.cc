@@ -13,6 +13,31 @@ constexpr uint64_t kTimeoutMsMax = 86'400'000;
 // After the timeout, the daemon has this many times the longest collect to say whether all agreed.
 constexpr int kCollectsWaited = 2;
 
+// Whether the rounds of a consensus make progress. Data alone is none: it also comes from replicas
+// that still train, and will never agree.
+class Approach {
+ public:
+  // Returns whether `round` was progress.
+  bool Add(const weightmesh_round& round) {
+    const double arrived = round.pulls[WEIGHTMESH_ARRIVED];
+    if (arrived == 0) return false;
+    rounds_ += arrived / round.segments;
+    const double difference = round.difference_squared / arrived;
+    if (difference < least_difference_ / 2) {
+      least_difference_ = difference;
+      rounds_ = 0;
+    }
+    return rounds_ < kRoundsNoCloserMax;
+  }
+
+ private:
+  // Enough for the rounds that replicas need to end together, after they have become equal.
+  static constexpr double kRoundsNoCloserMax = 16;
+
+  double least_difference_ = std::numeric_limits<double>::infinity();  // of a segment, in the mean
+  double rounds_ = 0;  // since then; a round counts as far as it has arrived
+};
+
 }  // namespace
 
 Status Attachment::Consensus(const weightmesh_weights* given, double epsilon, uint64_t timeout_ms,
@@ -25,8 +50,9 @@ Status Attachment::Consensus(const weightmesh_weights* given, double epsilon, ui
     return Invalid("timeout_ms is " + std::to_string(timeout_ms) + ": at most " +
                    std::to_string(kTimeoutMsMax) + ", a day");
   }
-  const Clock::time_point deadline =
-      Clock::now() + std::chrono::milliseconds(timeout_ms != 0 ? timeout_ms : kTimeoutMsDefault);
+  WaitLimit limit(Clock::now(),
+                  std::chrono::milliseconds(timeout_ms != 0 ? timeout_ms : kTimeoutMsDefault),
+                  /*is_hard=*/timeout_ms != 0);
   weightmesh_round round = {};
   Weights weights;
   Status status = EnterRound(given, &weights, &round);
@@ -37,31 +63,40 @@ Status Attachment::Consensus(const weightmesh_weights* given, double epsilon, ui
   result->rejoined = round.rejoined;
   if (!status.ok()) return status;
 
-  const auto last_call =
-      deadline + kCollectsWaited * std::chrono::microseconds(arena_.page().collect_wait_us.load());
+  limit.NoteProgress();
+  rounds_->FollowProgressUntil(limit.hard_end());
+  Approach approach;
+  const auto afterwards =
+      kCollectsWaited * std::chrono::microseconds(arena_.page().collect_wait_us.load());
   double wanted = epsilon;
-  rounds_->Meet(deadline);
+  rounds_->Meet(limit.end());
+  limit.NoteProgress();
   do {
     // A replica that gives up says so, and goes on until the others know.
-    const bool gives_up = Clock::now() >= deadline || rounds_->CannotHeal();
+    const bool gives_up = limit.IsOver() || rounds_->CannotHeal();
     if (gives_up) wanted = std::numeric_limits<double>::infinity();
     rounds_->Agree(wanted);
     status = ExchangeOnce(weights, &round);
     if (RejoinsAtOnce(status, weights, &round)) {
+      rounds_->FollowProgressUntil(limit.hard_end());
       rounds_->Agree(wanted);
       status = ExchangeOnce(weights, &round);
     }
-    if (status.ok()) rounds_->Meet(last_call);
+    const bool is_progress = wanted == epsilon && approach.Add(round);
+    if (is_progress) limit.NoteProgress();
+    if (status.ok()) rounds_->Meet(limit.end() + afterwards);
+    if (is_progress) limit.NoteProgress();  // the meeting has waited for the others' transfers
     if (round.round == 0) continue;
     ++result->rounds;
     result->last_round = round.round;
-  } while (status.ok() && !rounds_->HasAgreed() && Clock::now() < last_call &&
+  } while (status.ok() && !rounds_->HasAgreed() && Clock::now() < limit.end() + afterwards &&
            !progress().EndsWait());
   const bool has_healed = rounds_ != nullptr && rounds_->has_healed();
   result->rejoined = has_healed || round.rejoined != 0 ? 1 : 0;
   if (rounds_ == nullptr) return status;  // the replica is alone
   const bool agreed = status.ok() && rounds_->HasAgreed() && wanted == epsilon;
   rounds_->EndAgreement();
+  rounds_->FollowProgressUntil(Clock::time_point::max());
   if (!status.ok()) return status;
   const control_page::ControlPage& page = arena_.page();
   result->replicas = page.view_replicas.load(std::memory_order_acquire);

@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <bit>
 #include <cassert>
+#include <utility>
 
 namespace weightmesh::client {
 namespace {
@@ -157,15 +158,33 @@ void RoundDriver::Agree(double distance) {
   agreement_->distance = distance;
 }
 
+template <typename IsDone, typename Deadline>
+Wake RoundDriver::AwaitDaemon(const IsDone& is_done, const Deadline& deadline) {
+  const control_page::ControlPage& page = arena_->page();
+  uint64_t pulses = page.pulses.load();
+  Clock::time_point prolonged;
+  while (!is_done()) {
+    const Clock::time_point now = Clock::now();
+    const uint64_t before = std::exchange(pulses, page.pulses.load());
+    if (settings_.follows_progress && pulses != before) {
+      prolonged = std::min(follows_until_, now + Microseconds(page.collect_wait_us.load()));
+    }
+    const Clock::time_point end = std::max(deadline(), prolonged);
+    if (now >= end) return Wake::kTimeout;
+    const Wake wake = link_->Wait(end);
+    if (wake == Wake::kGone || (wake == Wake::kInterrupted && !is_done())) return wake;
+  }
+  return Wake::kRung;
+}
+
 void RoundDriver::Meet(Clock::time_point deadline) {
   const control_page::ControlPage& page = arena_->page();
   if (page.answers_meetings != 1 || !commands_.HasRoomForRound()) return;
   commands_.Post(CommandKind::kMeet, newest_round_ + 1, agreement_.has_value() ? 0 : 1);
   link_->Ring();
   ++meetings_;
-  while (page.meetings.load(std::memory_order_acquire) < meetings_ && Clock::now() < deadline) {
-    if (link_->Wait(deadline) != Wake::kRung) return;
-  }
+  AwaitDaemon([&] { return page.meetings.load(std::memory_order_acquire) >= meetings_; },
+              [deadline] { return deadline; });
 }
 
 // agreed_at may still be that of the previous agreement, which is before first_round.
@@ -181,20 +200,16 @@ Wake RoundDriver::AwaitCollected(uint64_t round, weightmesh_round* result) {
   const auto deadline = [&] {
     return begun + Microseconds(page.collect_wait_us.load(std::memory_order_acquire));
   };
-  Wake wake = Wake::kRung;
-  bool collected = page.collected_round.load(std::memory_order_acquire) >= round;
-  while (!collected && wake == Wake::kRung) {
-    wake = link_->Wait(deadline());
-    if (wake == Wake::kGone) return wake;
-    collected = page.collected_round.load(std::memory_order_acquire) >= round;
-    if (wake == Wake::kInterrupted) break;
-    wake = Clock::now() >= deadline() ? Wake::kTimeout : Wake::kRung;
-  }
+  const auto is_answered = [&] {
+    return page.collected_round.load(std::memory_order_acquire) >= round ||
+           page.deferrals.load(std::memory_order_acquire) > deferrals_;
+  };
+  const Wake wake = AwaitDaemon(is_answered, deadline);
   result->wait_seconds += SecondsSince(begun);
-  return collected ? Wake::kRung : wake;
+  return wake;
 }
 
-Status RoundDriver::Mix(const Weights& weights, weightmesh_round* result) {
+Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh_round* result) {
   assert(HasPendingRound());
   if (link_->IsGone()) return Gone();
   if (!pending_.published) {  // a skipped round mixes nothing
@@ -202,10 +217,17 @@ Status RoundDriver::Mix(const Weights& weights, weightmesh_round* result) {
     return {};
   }
   const uint64_t round = pending_.round;
-  commands_.Post(CommandKind::kCollect, round);
+  const control_page::ControlPage& page = arena_->page();
+  const bool may_defer = open_pulls == OpenPulls::kLetRun;
+  deferrals_ = may_defer ? page.deferrals.load(std::memory_order_acquire) : UINT64_MAX;
+  commands_.Post(CommandKind::kCollect, round, may_defer ? 1 : 0);
   link_->Ring();
   const Wake wake = AwaitCollected(round, result);
   if (wake == Wake::kGone) return Gone();
+  if (wake == Wake::kRung && page.collected_round.load(std::memory_order_acquire) < round) {
+    result->in_flight = 1;
+    return {};
+  }
   result->round = round;
   // The table is valid only if collected_round is this round. Otherwise the daemon may still write
   // it.

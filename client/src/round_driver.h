@@ -13,6 +13,7 @@
 #include "client/src/link/arena_mapping.h"
 #include "client/src/link/command_ring.h"
 #include "client/src/link/daemon_link.h"
+#include "client/src/link/wait_limit.h"
 #include "client/src/weights/processor.h"
 
 namespace weightmesh::client {
@@ -22,10 +23,13 @@ struct RoundSettings {
   float alpha = 0.5f;
   uint64_t start_round = 0;
   AttachedId replica;
+  bool follows_progress = false;  // the trainer has given no round deadline
 };
 
 // When to wake the daemon after a publish: now, or together with the collect that follows at once.
 enum class RingDaemon { kNow, kWithCollect };
+// What a mix does with a round of overlap or async whose pulls are still on their way.
+enum class OpenPulls { kEnd, kLetRun };
 
 class RoundDriver {
  public:
@@ -35,12 +39,17 @@ class RoundDriver {
 
   // Every function that gets weights may return GPU_FAILED. The replica must then leave the run.
 
+  // For a founder with WEIGHTMESH_COPY_FIRST, before all other calls. Does the daemon's tasks until
+  // all founders have equal weights. `layout` has the arena of FirstCopyLayout. The statuses are
+  // those of CatchUp; with is_cut_off() the replica must join the run.
+  Status CopyFirstWeights(const ModelLayout& layout, const Weights& weights, WaitLimit limit);
+
   // For a replica that joins, before all other calls. Copies the newest weights of the others into
   // `weights`, and waits until shortly before the first round of this replica, `*first_round`.
-  // START_TIMEOUT: some segments did not arrive by `deadline`. REFUSED: the trainer has overwritten
-  // the arena. ALONE: the daemon is gone. INTERRUPTED: options.progress ended the wait. After a
-  // failure filled_in() says whether `weights` were replaced.
-  Status CatchUp(const Weights& weights, Clock::time_point deadline, uint64_t* first_round);
+  // START_TIMEOUT: some segments did not arrive within `limit`. REFUSED: the trainer has
+  // overwritten the arena. ALONE: the daemon is gone. INTERRUPTED: options.progress ended the wait.
+  // After a failure filled_in() says whether `weights` were replaced.
+  Status CatchUp(const Weights& weights, WaitLimit limit, uint64_t* first_round);
 
   // Whether a round was published, or skipped, and is not mixed yet.
   bool HasPendingRound() const { return pending_.round != 0; }
@@ -53,14 +62,18 @@ class RoundDriver {
 
   // Waits for the pulls of the pending round, and mixes the segments that arrived into `weights`.
   // OK even if none arrived. ALONE: the daemon is gone. REQUIRES: HasPendingRound().
-  Status Mix(const Weights& weights, weightmesh_round* result);
+  // With kLetRun the round may stay pending; then result->in_flight is 1.
+  Status Mix(const Weights& weights, OpenPulls open_pulls, weightmesh_round* result);
+  // From `end` on, progress no longer prolongs a wait. time_point::max(): it always does.
+  void FollowProgressUntil(Clock::time_point end) { follows_until_ = end; }
 
   // Announces that the following rounds are without training, until all replicas agree within
   // `distance`. Infinity: this replica gives up. It goes on until the others know that. The first
   // call begins an agreement, EndAgreement ends it.
   void Agree(double distance);
   // Call it before the first Agree, and after each round of an agreement. Waits until the daemon
-  // knows how the replicas go on, at most until `deadline`. A failure shows in the next round.
+  // knows how the replicas go on, until `deadline` or while it works. A failure shows in the next
+  // round.
   void Meet(Clock::time_point deadline);
   // Whether this replica may stop, because all agree or because it has given up.
   bool HasAgreed() const;
@@ -116,7 +129,12 @@ class RoundDriver {
   // belongs to the trainer. kTimeout: no slot came free.
   Wake TakeSlot(uint64_t round, uint32_t* slot, weightmesh_round* result);
   bool TryTakeSlot(uint64_t round, uint32_t* slot);
-  // Waits until the daemon has frozen `round`, at most collect_wait.
+  // Verifies the copy of the first weights, and takes it if it `*is_good`.
+  Status TakeFirstWeights(Processor* copier, const Weights& weights, bool* is_good);
+  // Waits until `is_done`: until `deadline()`, and after it while the daemon shows that it works.
+  template <typename IsDone, typename Deadline>
+  Wake AwaitDaemon(const IsDone& is_done, const Deadline& deadline);
+  // Waits until the daemon has frozen `round`, or has deferred it.
   Wake AwaitCollected(uint64_t round, weightmesh_round* result);
   // Mixes what came from the nth peer of each segment.
   Status MixCollected(uint32_t nth, const Weights& weights, weightmesh_round* result);
@@ -141,7 +159,9 @@ class RoundDriver {
   std::vector<SegmentMix> mixes_;
   Pending pending_;
   std::optional<Agreement> agreement_;
-  uint64_t meetings_ = 0;  // that were posted
+  uint64_t meetings_ = 0;            // that were posted
+  uint64_t deferrals_ = UINT64_MAX;  // of the page, before a collect that may be deferred
+  Clock::time_point follows_until_ = Clock::time_point::max();
   enum class Health : uint8_t { kFinite, kHealed, kNotFinite };
   std::vector<Health> health_;       // of each segment, in rounds of an agreement
   std::vector<uint8_t> non_finite_;  // the same

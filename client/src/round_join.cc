@@ -17,8 +17,8 @@ constexpr uint32_t kKeepSlot = 1;
 // Pause between two looks at the control page, and after a pass that did not bring all segments.
 constexpr std::chrono::milliseconds kLook{20};
 // The replica waits for its first round as long as the others make progress. If they make none for
-// this many deadlines, it starts. To publish early does no harm, but that round then brings
-// nothing.
+// this many deadlines and transfers, it starts. To publish early does no harm, but that round then
+// brings nothing.
 constexpr int kDeadlinesWaited = 2;
 
 }  // namespace
@@ -56,14 +56,15 @@ Status RoundDriver::CatchUpOnce(uint64_t round, std::vector<SealKey>* taken, Wak
   return status;
 }
 
-Status RoundDriver::CatchUp(const Weights& weights, Clock::time_point deadline,
-                            uint64_t* first_round) {
+Status RoundDriver::CatchUp(const Weights& weights, WaitLimit limit, uint64_t* first_round) {
   const control_page::ControlPage& page = arena_->page();
   std::vector<SealKey> taken(arena_->segments());  // round 0: nothing yet
   const auto round_is = [](uint64_t round) {
     return [round](const SealKey& key) { return key.round == round; };
   };
   const auto older = [](const SealKey& a, const SealKey& b) { return a.round < b.round; };
+  auto missing = static_cast<ptrdiff_t>(taken.size());
+  FollowProgressUntil(limit.hard_end());
   uint64_t pass = 0;  // the round number under which the pass is collected
   for (int refreshes = 0; refreshes <= kRefreshesMax;) {
     if (link_->channel().progress().EndsWait()) return Interrupted();
@@ -75,11 +76,13 @@ Status RoundDriver::CatchUp(const Weights& weights, Clock::time_point deadline,
     if (wake == Wake::kGone) return Gone();
     const uint64_t oldest = std::min_element(taken.begin(), taken.end(), older)->round;
     const uint64_t newest = page.mesh_newest_round.load(std::memory_order_acquire);
-    const bool late = Clock::now() >= deadline;
+    const auto missed =
+        std::exchange(missing, std::count_if(taken.begin(), taken.end(), round_is(0)));
+    if (missing < missed) limit.NoteProgress();
+    const bool late = limit.IsOver();
     if (oldest != 0 && (oldest + 1 >= newest || late)) break;
     if (oldest != 0) ++refreshes;
     if (late) {
-      const auto missing = std::count_if(taken.begin(), taken.end(), round_is(0));
       return {WEIGHTMESH_START_TIMEOUT,
               std::to_string(missing) + " of " + std::to_string(taken.size()) +
                   " segments did not arrive from the other replicas in time: look at their "
@@ -87,6 +90,7 @@ Status RoundDriver::CatchUp(const Weights& weights, Clock::time_point deadline,
     }
     if (oldest == 0 && link_->Wait(Clock::now() + kLook) == Wake::kGone) return Gone();
   }
+  FollowProgressUntil(Clock::time_point::max());
   // Ask before the others expect this replica: the daemon may have to ask several other daemons.
   const Status asked = AskForBlob(&link_->channel(), &blob_);
   if (asked.code == WEIGHTMESH_INTERRUPTED) return asked;
@@ -95,7 +99,8 @@ Status RoundDriver::CatchUp(const Weights& weights, Clock::time_point deadline,
   commands_.Post(CommandKind::kCaughtUp, pass);
   link_->Ring();
   if (Status status = FillIn(taken, weights); !status.ok()) return status;
-  return AwaitFirstRound(deadline, first_round);
+  limit.NoteProgress();
+  return AwaitFirstRound(limit.end(), first_round);
 }
 
 // Verifies again what was kept, because the trainer can write into the arena, too.
@@ -118,7 +123,8 @@ Status RoundDriver::FillIn(const std::vector<SealKey>& taken, const Weights& wei
 Status RoundDriver::AwaitFirstRound(Clock::time_point deadline, uint64_t* first_round) {
   const control_page::ControlPage& page = arena_->page();
   const auto from_now = [&page] {
-    return Clock::now() + kDeadlinesWaited * std::chrono::microseconds(page.collect_wait_us.load());
+    return Clock::now() + kDeadlinesWaited * std::chrono::microseconds(page.collect_wait_us.load() +
+                                                                       page.transfer_us.load());
   };
   uint64_t newest = page.mesh_newest_round.load(std::memory_order_acquire);
   Clock::time_point patience = from_now();

@@ -15,6 +15,9 @@
  * Failures of the mesh do not stop the trainer. A segment that did not arrive keeps its own value.
  * Without a daemon the trainer trains on alone.
  *
+ * Waits: a time limit that is left 0 follows progress. The wait goes on while data arrives, however
+ * large the model and slow the link are. A time limit that the trainer gives is a hard limit.
+ *
  * Tied weights: tensors that share all of their memory (often an embedding and an output layer) are
  * one parameter with several names. It is published and mixed once. All replicas must tie the same
  * tensors, in every call. Tensors that share only a part of their memory are WEIGHTMESH_INVALID.
@@ -155,6 +158,12 @@ typedef enum weightmesh_memory { WEIGHTMESH_HOST = 1, WEIGHTMESH_CUDA = 2 } weig
 /* For weightmesh_options.rejoin_timeout_ms. */
 #define WEIGHTMESH_NEVER_REJOIN 0xffffffffu
 
+/* For weightmesh_options.segments: as many as suit the size of the model, 18 to 1024. */
+#define WEIGHTMESH_SEGMENTS_AUTO UINT64_MAX
+
+/* For weightmesh_options.allow_different_init. */
+#define WEIGHTMESH_COPY_FIRST 3u
+
 /* Describes one tensor of the model. The same on all replicas of the run. */
 typedef struct weightmesh_tensor {
   const char* name;      /* not empty, unique in the model */
@@ -186,30 +195,36 @@ typedef struct weightmesh_options {
   const char* replica_name; /* unique in the run [<hostname>/<LOCAL_RANK or 0>] */
 
   /* These must be the same on all replicas of the run: */
-  uint64_t seed;              /* of the schedule */
-  uint32_t schedule;          /* weightmesh_schedule [WEIGHTMESH_HASH_CYCLE] */
-  uint32_t mode;              /* weightmesh_mode [WEIGHTMESH_LOCKSTEP] */
-  uint32_t wire;              /* weightmesh_format [WEIGHTMESH_FP32] */
-  uint32_t replicas_min;      /* replicas to wait for before the first round [1] */
-  double alpha;               /* mixing weight, in (0, 1] [0.5] */
-  uint64_t round_deadline_ms; /* longest wait of a round [5000] */
-  uint64_t segments; /* number of equal slices of the flattened model, which holds tied weights once
-                        [18, or the number of parameters if that is smaller] */
+  uint64_t seed;         /* of the schedule */
+  uint32_t schedule;     /* weightmesh_schedule [WEIGHTMESH_HASH_CYCLE] */
+  uint32_t mode;         /* weightmesh_mode [WEIGHTMESH_LOCKSTEP] */
+  uint32_t wire;         /* weightmesh_format [WEIGHTMESH_FP32] */
+  uint32_t replicas_min; /* replicas to wait for before the first round [1] */
+  double alpha;          /* mixing weight, in (0, 1] [0.5] */
+  /* Longest wait of a round. [A round ends when no data has moved for about 5 s, or when only
+   * sources are left that need over three times as long as the others. Such a replica fits a run
+   * with 5000.] */
+  uint64_t round_deadline_ms;
+  /* Number of equal slices of the flattened model, which holds tied weights once. Give
+   * WEIGHTMESH_SEGMENTS_AUTO. [18, or the number of parameters if that is smaller] */
+  uint64_t segments;
   const uint64_t* segment_bounds; /* for slices that are not equal: segments + 1 ascending parameter
                                      indices, from 0 to the number of parameters [NULL] */
   uint64_t start_round; /* the first round is start_round + 1; set it to resume a run [0] */
   /* 1: the initial weights of the replicas may differ. 2: they may differ, and the trainers make
-   * them equal after the start, before they train: see weightmesh_joined.founder. [0] */
+   * them equal after the start, before they train: see weightmesh_joined.founder.
+   * WEIGHTMESH_COPY_FIRST: the attach replaces them by those of the founder with the lowest
+   * replica_name, bit for bit, whatever `wire` is. Equal weights are not transferred. [0] */
   uint32_t allow_different_init;
 
   /* These may differ between replicas: */
   uint32_t slots;            /* number of snapshots in memory, 2 to 8 [3] */
   uint32_t mix_threads;      /* threads that publish and mix, 1 to 64 [1] */
-  uint64_t start_timeout_ms; /* longest wait for the founders [600000] */
+  uint64_t start_timeout_ms; /* longest attach or join [see start_patience_ms] */
   /* While a call on the handle waits, it calls `progress` about once a second. `message` says what
-   * the call waits for; it is valid until `progress` returns. If `progress` returns 0, the wait
-   * goes on. Otherwise the wait ends at once, and the call returns WEIGHTMESH_INTERRUPTED.
-   * `progress` must stay valid as long as the handle. May be NULL. */
+   * the call waits for, with bytes, rate and time left; it is valid until `progress` returns. If
+   * `progress` returns 0, the wait goes on. Otherwise the wait ends at once, and the call returns
+   * WEIGHTMESH_INTERRUPTED. `progress` must stay valid as long as the handle. May be NULL. */
   int (*progress)(const char* message, void* progress_context);
   void* progress_context;
 
@@ -222,7 +237,8 @@ typedef struct weightmesh_options {
    * join the run again. They do this when the daemon had died or drained and is back, and when this
    * replica stood still while the others trained on; a long evaluation is enough. The weights of
    * the other replicas then replace its own, as in weightmesh_join, and weightmesh_round.rejoined
-   * is 1. WEIGHTMESH_NEVER_REJOIN: the replica stays alone in all these cases. [30000] */
+   * is 1. WEIGHTMESH_NEVER_REJOIN: the replica stays alone in all these cases. [no limit while
+   * segments arrive; 30 s without one] */
   uint32_t rejoin_timeout_ms;
 
   /* The same on all replicas of the run: the largest number of founders, replicas_min to 4096, or 0
@@ -250,6 +266,10 @@ typedef struct weightmesh_options {
    * Statistics are mixed with one peer after the other. A round moves k times the bytes, and the
    * inbox takes 2k snapshots instead of 2. [1] */
   uint32_t peers;
+
+  /* May differ between replicas. If start_timeout_ms is 0: how long an attach or join waits for the
+   * founders or the run, and then for the next data. [600000] */
+  uint64_t start_patience_ms;
 } weightmesh_options;
 
 /* The result of weightmesh_exchange, _step, _publish or _mix. */
@@ -269,6 +289,12 @@ typedef struct weightmesh_round {
   const void* blob;  /* with rejoined: the blob of another replica, as in weightmesh_joined, valid
                         until the next call; NULL: there is none */
   size_t blob_bytes;
+  /* 1: weightmesh_step has neither mixed nor published, because the pulls of the last round are
+   * still on their way. */
+  uint64_t in_flight;
+  /* Not NULL: little has arrived for 10 s or more, and this is the measured cause with its cure.
+   * Show it to the user. It comes once for each new cause, and is valid until the next call. */
+  const char* warning;
 } weightmesh_round;
 
 /* Totals since the attach. */
@@ -367,8 +393,9 @@ WEIGHTMESH_API weightmesh_status weightmesh_exchange(weightmesh_handle* handle,
                                                      weightmesh_round* result);
 
 /* One round in overlap or async: mixes the segments that the last step pulled, publishes the mixed
- * weights, starts the pulls of this round, and returns. After the last step of a training call
- * weightmesh_mix, which mixes the pulls of that step. */
+ * weights, starts the pulls of this round, and returns. If the link needs longer than a step, the
+ * round goes on, and a later step mixes it (weightmesh_round.in_flight). After the last step of a
+ * training call weightmesh_mix, which ends the round and mixes what has arrived. */
 WEIGHTMESH_API weightmesh_status weightmesh_step(weightmesh_handle* handle,
                                                  const weightmesh_weights* weights,
                                                  weightmesh_round* result);
@@ -425,17 +452,19 @@ typedef struct weightmesh_agreement {
  * async, each round about halves the distance. So it is, too, while a replica is missing from a
  * run whose schedule is not WEIGHTMESH_HASH_CYCLE.
  *
- * After WEIGHTMESH_OK all weights are finite. The call replaces NaN and infinity by the values of
- * other replicas. If no replica has finite values, all get WEIGHTMESH_NO_CONSENSUS.
+ * After WEIGHTMESH_OK every segment was compared, and all weights are finite. The call replaces NaN
+ * and infinity by the values of other replicas. If no replica has finite values, all get
+ * WEIGHTMESH_NO_CONSENSUS.
  *
  * In overlap and async the call first mixes the pulls of the last step. Rounding limits how close
  * the replicas can get: with bf16 on the wire, to one step of bf16. With int8 they agree when no
  * weight differs by more than about 1/126 of its range; the consensus distance does not count what
  * is less.
  *
- * WEIGHTMESH_NO_CONSENSUS: not all replicas agreed within `timeout_ms` (0: 60000); `weights` hold
- * the result of the rounds so far. WEIGHTMESH_ALONE and _DRAINED are as in weightmesh_exchange.
- * `result` may be NULL. */
+ * WEIGHTMESH_NO_CONSENSUS: not all replicas agreed within `timeout_ms`; `weights` hold the result
+ * of the rounds so far. With 0 the call goes on while the replicas come closer. It gives up 60 s
+ * after the last data, or after 16 whole rounds that brought them no closer and 60 s.
+ * WEIGHTMESH_ALONE and _DRAINED are as in weightmesh_exchange. `result` may be NULL. */
 WEIGHTMESH_API weightmesh_status weightmesh_consensus(weightmesh_handle* handle,
                                                       const weightmesh_weights* weights,
                                                       double epsilon, uint64_t timeout_ms,

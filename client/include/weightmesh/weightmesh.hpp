@@ -65,10 +65,10 @@ struct Options {
   weightmesh_schedule schedule = WEIGHTMESH_HASH_CYCLE;
   weightmesh_mode mode = WEIGHTMESH_LOCKSTEP;
   weightmesh_format wire = WEIGHTMESH_FP32;
-  uint32_t replicas_min = 1;  // replicas to wait for before the first round
-  double alpha = 0.5;         // mixing weight, in (0, 1]
-  uint64_t round_deadline_ms = 5000;
-  uint64_t segments = 0;  // number of equal slices of the flattened model [18]
+  uint32_t replicas_min = 1;       // replicas to wait for before the first round
+  double alpha = 0.5;              // mixing weight, in (0, 1]
+  uint64_t round_deadline_ms = 0;  // a hard limit; 0: a round goes on while data arrives
+  uint64_t segments = 0;           // equal slices of the model: best WEIGHTMESH_SEGMENTS_AUTO [18]
   std::vector<uint64_t>
       segment_bounds;        // for slices that are not equal: ascending indices, 0 first
   uint64_t start_round = 0;  // the first round is start_round + 1; set it to resume
@@ -78,10 +78,10 @@ struct Options {
   uint32_t peers = 1;                 // replicas from which each segment is pulled, 1 to 4
 
   // These may differ between replicas:
-  uint32_t slots = 3;        // number of snapshots in memory, 2 to 8
-  uint32_t mix_threads = 1;  // threads that publish and mix, 1 to 64
-  uint64_t start_timeout_ms = 600000;
-  uint32_t rejoin_timeout_ms = 30000;  // longest time to join the run again [30000]
+  uint32_t slots = 3;              // number of snapshots in memory, 2 to 8
+  uint32_t mix_threads = 1;        // threads that publish and mix, 1 to 64
+  uint64_t start_timeout_ms = 0;   // a hard limit; 0: 10 minutes without progress
+  uint32_t rejoin_timeout_ms = 0;  // the same to join the run again; 0: 30 s without progress
   // WEIGHTMESH_CUDA: every Tensor::data is an address on one GPU, and the trainer changes the
   // values on `stream` (cudaStream_t; null: the default stream). Replica::SetStream changes it
   // later.
@@ -92,6 +92,9 @@ struct Options {
   // the call waits for. If `progress` returns true, the wait ends at once, and the call throws
   // Error with WEIGHTMESH_INTERRUPTED. Must not throw.
   std::function<bool(const char* message)> progress;
+  // The same on all replicas: the initial weights of the founder with the lowest name replace the
+  // others'.
+  bool copy_first_weights = false;
 };
 
 // The result of Exchange, Step, Publish or Mix.
@@ -105,6 +108,8 @@ struct RoundResult {
   double wait_seconds = 0;        // spent waiting for a slot and for pulls
   bool rejoined = false;          // the others' weights have replaced the replica's own
   std::string blob;               // then: what another replica gave to SetBlob
+  bool in_flight = false;         // Step did nothing, because the last round still goes on
+  std::string warning = {};       // not empty: little arrives; the cause and the cure, for the user
 };
 
 // The result of Consensus.
@@ -182,8 +187,7 @@ class Replica {
 
   // Exchanges rounds without training until all replicas agree within `epsilon`. The weights of any
   // replica are then the model. All replicas must call it: see weightmesh_consensus.
-  Agreement Consensus(const std::vector<Tensor>& tensors, double epsilon,
-                      uint64_t timeout_ms = 60000) {
+  Agreement Consensus(const std::vector<Tensor>& tensors, double epsilon, uint64_t timeout_ms = 0) {
     const weightmesh_weights weights = Point(tensors);
     weightmesh_agreement raw = WEIGHTMESH_INIT(weightmesh_agreement);
     const weightmesh_status status =
@@ -320,6 +324,7 @@ class Replica {
     }
     raw->start_round = options.start_round;
     raw->allow_different_init = options.allow_different_init ? 1 : 0;
+    if (options.copy_first_weights) raw->allow_different_init = WEIGHTMESH_COPY_FIRST;
     raw->slots = options.slots;
     raw->mix_threads = options.mix_threads;
     raw->start_timeout_ms = options.start_timeout_ms;
@@ -361,6 +366,8 @@ class Replica {
     result.alone = alone_;
     result.round = raw.round;
     result.segments = raw.segments;
+    result.in_flight = raw.in_flight != 0;
+    if (raw.warning != nullptr) result.warning = raw.warning;
     result.published = raw.published != 0;
     for (size_t k = 0; k < result.pulls.size(); ++k) result.pulls[k] = raw.pulls[k];
     result.difference_squared = raw.difference_squared;

@@ -28,6 +28,8 @@ CUDA = 2
 
 LOCKSTEP = 1
 NEVER_REJOIN = 0xFFFFFFFF
+SEGMENTS_AUTO = 2**64 - 1
+COPY_FIRST = 3
 
 ARRIVED = 1
 LATE = 2
@@ -97,6 +99,7 @@ class Options(_Sized):
         ("memory", ctypes.c_uint32),
         ("snapshot_memory", ctypes.c_uint32),
         ("peers", ctypes.c_uint32),
+        ("start_patience_ms", ctypes.c_uint64),
     ]
 
 
@@ -115,6 +118,8 @@ class Round(_Sized):
         ("reserved", ctypes.c_uint32),
         ("blob", ctypes.c_void_p),
         ("blob_bytes", ctypes.c_size_t),
+        ("in_flight", ctypes.c_uint64),
+        ("warning", ctypes.c_char_p),
     ]
 
 

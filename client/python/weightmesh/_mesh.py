@@ -5,6 +5,7 @@ import zlib
 from typing import Callable, Iterator, Mapping, NamedTuple
 
 from ._arrays import ArrayWeights
+from ._library import COPY_FIRST
 from ._local_steps import make_local_steps
 from ._options import make_options
 from ._replica import Replica
@@ -14,7 +15,7 @@ from ._training import Training
 from ._waiting import Waiting
 
 # The values of weightmesh_options.allow_different_init.
-_INIT = {"equal": 0, "own": 1, "first": 2}
+_INIT = {"equal": 0, "own": 1, "first": COPY_FIRST}
 
 
 class Round(NamedTuple):
@@ -45,9 +46,9 @@ class Mesh:
       replica_name: unique in the run. Default: the host's name and LOCAL_RANK.
       replicas_min: training starts when so many replicas are there. A replica that comes later, or
         comes back, takes over the newest weights of the others.
-      init: whose initial weights the replicas begin with. "first": one replica's weights replace
-        those of the others when the run starts, as in DDP. "equal": they are equal already, from one
-        seed or file, which is checked. "own": each replica keeps its own.
+      init: whose initial weights the replicas begin with. "first": those of the replica with the lowest
+        name are copied to the others when the run starts, unless they are equal already. "equal": they
+        are, from one seed or file, which is checked. "own": each replica keeps its own.
       state: a mapping from names to objects with `state_dict` and `load_state_dict`, such as a
         learning rate scheduler. A replica that comes later gets their state, too. Leave random
         generators out, or it would read the same batches as another replica: see `seed`.
@@ -68,8 +69,8 @@ class Mesh:
       outer_momentum, outer_rate: of the outer optimizer. Default: 0.8 and 0.7; for local_steps up to
         10, 0.5 and 0.7.
       options: any other field of weightmesh_options in weightmesh.h by its name, such as
-        mode="overlap", wire="int8", peers=2, replicas_max=4, round_deadline_ms=5000 or
-        start_timeout_ms=600000.
+        mode="overlap", wire="int8", peers=2, or replicas_max=4. Waits go on while data arrives;
+        round_deadline_ms and start_timeout_ms set hard limits.
 
     Attributes:
       status: "training" with the mesh, "alone" without it, "drained" by its daemon, or "left".
@@ -158,8 +159,9 @@ class Mesh:
     def step(self, loss=None) -> Round:
         """Call it after each optimizer step: publishes the weights, and mixes those that arrived.
 
-        With local_steps most calls do nothing, and return Round 0. `loss` is the step's training
-        loss, a number or a tensor with one element. It tells when local steps can begin.
+        With local_steps most calls do nothing, and return Round 0. So do calls in overlap and async
+        while the last round is still on its way. `loss` is the step's training loss, a number or a
+        tensor with one element. It tells when local steps can begin.
 
         Raises ValueError if the model has changed so that it does not fit the run any more.
         """
@@ -186,12 +188,13 @@ class Mesh:
         finally:
             self._stop = None
 
-    def consensus(self, epsilon: float | None = None, timeout: float = 60.0) -> bool:
+    def consensus(self, epsilon: float | None = None, timeout: float | None = None) -> bool:
         """Makes the weights of all replicas equal: call it on each of them before saving the model.
 
         Equal means that the mean squared distance to the average model is at most `epsilon`. By
         default that is 1e-6, or what the rounding of `wire` leaves, if that is more. Returns
         False if the replicas did not agree within `timeout` seconds, or if this one is "alone".
+        Without a timeout it goes on while the replicas come closer, and a minute longer.
         After `until(stop)` it returns False at once if the others have had that consensus already.
         """
         stop = self._reached if self._stop is None else self._steps

@@ -20,7 +20,7 @@ _TEXTS = {"socket_path", "run_id", "replica_name"}
 def make_options(given: dict, memory: int, progress) -> _library.Options:
     """TypeError or ValueError names the option and what it may be."""
     known = {name: kind for name, kind in _library.Options._fields_ if name not in _OWN}
-    options = _library.Options(memory=memory, progress=progress)
+    options = _library.Options(memory=memory, progress=progress, segments=_library.SEGMENTS_AUTO)
     for name, value in given.items():
         if name not in known:
             raise TypeError(f"Mesh has no option {name!r}; it has {', '.join(sorted(known))}")
@@ -35,6 +35,8 @@ def make_options(given: dict, memory: int, progress) -> _library.Options:
         else:
             value = _check_number(name, value, known[name])
         setattr(options, name, value)
+    if options.allow_different_init == 2:  # "the trainer makes the weights equal", and Mesh is the trainer
+        options.allow_different_init = _library.COPY_FIRST
     options.run_id = options.run_id or _names.run_id().encode()
     options.replica_name = options.replica_name or _names.replica_name().encode()
     return options

@@ -9,21 +9,17 @@ import weakref
 from typing import NamedTuple
 
 from . import _library
-from ._first import take_first_weights
 from ._library import library
 
 _log = logging.getLogger("weightmesh")
 
-# A replica that is alone tries to join its run this often, and waits this long for the weights.
+# A replica that is alone tries to join its run this often, and waits this long for the next data.
 _RETRY_SECONDS = 60
-_RETRY_TIMEOUT_MS = 30_000
+RETRY_PATIENCE_MS = 30_000
 
 # A trainer may start a little before its daemon.
 _DAEMON_SECONDS = 60
 _DAEMON_PAUSE_SECONDS = 1
-
-# The default of start_timeout_ms.
-_START_SECONDS = 600
 
 # By wire format: the square of the relative error of a rounded weight, in the mean.
 _ROUNDING = {2: 2**-18}  # bf16
@@ -44,6 +40,7 @@ class Result(NamedTuple):
     newest: int = 0  # the round that an exchange has published; 0: none
     agreed: bool = False  # only of a consensus
     fell_behind: bool = False  # the others may have trained while this replica has not
+    in_flight: bool = False  # the last round goes on, so nothing was mixed or published
 
 
 class Replica:
@@ -51,7 +48,6 @@ class Replica:
 
     def __init__(self, options, weights, waiting):
         self.status = "new"
-        self.founder = 0  # as weightmesh_joined.founder; 0 if there are no other founders
         self._options = options
         self._weights = weights
         self._waiting = waiting
@@ -67,7 +63,14 @@ class Replica:
     def enter(self) -> Result:
         """Founds or joins the run."""
         result = self.attach_patiently()
-        return self.take_first_weights(self.founder) if self.founder else result
+        has_copied = self._options.allow_different_init == _library.COPY_FIRST and not result.rejoined
+        if has_copied and self.replicas() > 1 and any((value != value).any() for value in self._weights.all()):
+            self.leave()
+            raise RuntimeError(
+                "the initial weights hold NaN. They are those of the replica with the lowest name: "
+                "look at its checkpoint or its initialization, and start the replicas again"
+            )
+        return result
 
     def attach_patiently(self) -> Result:
         """The daemon may come up a little later. If the run needs several replicas, this one waits
@@ -108,26 +111,15 @@ class Replica:
         self._handle = handle
         # Runs at the end of the program, too. The callback in `_waiting` must live as long as the handle.
         self._close = weakref.finalize(self, _leave, handle, os.getpid(), self._waiting)
-        self.founder = joined.founder if joined.replicas > 1 else 0
         before = joined.round - 1 if joined.round else self._options.start_round
         return Result(status == _library.OK, before, bool(joined.round), _blob(joined))
 
-    def take_first_weights(self, founder: int) -> Result:
-        """All founders call it, and get the weights of the one whose `founder` is 1."""
-        seconds = self._options.start_timeout_ms / 1000 or _START_SECONDS
-        try:
-            status, last_round, has_failed = take_first_weights(
-                self._call, self._handle, self._weights, founder, seconds
-            )
-        except BaseException:  # Ctrl-C as well
-            self.leave()
-            raise
-        return Result(self._settle(status), last_round, fell_behind=has_failed)
-
-    def join_again(self, timeout_ms: int) -> Result:
-        """While the replica is alone, its daemon may have come up, or have been replaced."""
-        kept = self._options.start_timeout_ms
-        self._options.start_timeout_ms = timeout_ms or _RETRY_TIMEOUT_MS
+    def join_again(self, timeout_ms: int, patience_ms: int) -> Result:
+        """While the replica is alone, its daemon may have come up, or have been replaced. The
+        arguments are start_timeout_ms and start_patience_ms."""
+        options = self._options
+        kept = options.start_timeout_ms, options.start_patience_ms
+        options.start_timeout_ms, options.start_patience_ms = timeout_ms, patience_ms
         try:
             return self._attach(library().weightmesh_join)
         except (RuntimeError, InterruptedError) as error:
@@ -136,16 +128,19 @@ class Replica:
                 _log.warning("cannot join the run: %s", error)
             return Result(False)
         finally:
-            self._options.start_timeout_ms = kept
+            options.start_timeout_ms, options.start_patience_ms = kept
 
     def exchange(self) -> Result:
         joined = Result(False)
         began = time.monotonic()
         if began >= self._retry_at:
-            joined = self.join_again(self._options.rejoin_timeout_ms)
+            joined = self.join_again(self._options.rejoin_timeout_ms, RETRY_PATIENCE_MS)
             self._retry_at = next_try(began, _RETRY_SECONDS)
         done = self._done
         status = self._call(self._exchange, self._handle, self._weights.loaded, done)
+        if done.warning:
+            _log.warning("%s", done.warning.decode())
+        self._waiting.note_round(done.wait_seconds)
         newest = done.round
         if done.published and not self._in_lockstep:  # it has mixed an earlier round
             library().weightmesh_stats(self._handle, self._totals)
@@ -161,9 +156,10 @@ class Replica:
             done.difference_squared,
             done.wait_seconds,
             newest,
+            in_flight=bool(done.in_flight),
         )
 
-    def agree(self, epsilon: float | None, seconds: float) -> Result:
+    def agree(self, epsilon: float | None, seconds: float | None) -> Result:
         if epsilon is None:
             epsilon = 1e-6
             if self._options.wire in _ROUNDING:
@@ -175,7 +171,7 @@ class Replica:
             self._handle,
             self._weights.loaded,
             epsilon,
-            int(seconds * 1000),
+            int((seconds or 0) * 1000),
             done,
         )
         if status == _library.NO_CONSENSUS:

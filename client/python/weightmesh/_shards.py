@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from . import _library
 from ._group import portable
-from ._replica import Replica, Result, next_try
+from ._replica import RETRY_PATIENCE_MS, Replica, Result, next_try
 
 _log = logging.getLogger("weightmesh")
 
@@ -36,7 +36,7 @@ class ShardedReplica:
         self._weights = weights
         self._group = weights.group
         self._rejoin_timeout_ms = options.rejoin_timeout_ms
-        self._start_timeout_ms = options.start_timeout_ms or 600_000
+        self._start_limits = options.start_timeout_ms, options.start_patience_ms
         options.run_id, options.replica_name = self.common((options.run_id, options.replica_name))
         self._given = options  # keeps alive what the copy points to
         own = type(options).from_buffer_copy(options)
@@ -53,7 +53,7 @@ class ShardedReplica:
         result = self._found()
         if result.rejoined:  # the run has started, so all shards must join it at once
             for _ in range(_JOINS_MAX):
-                result = self._join(self._start_timeout_ms)
+                result = self._join(*self._start_limits)
                 if result.in_mesh:
                     break
             else:
@@ -69,7 +69,7 @@ class ShardedReplica:
         began = time.monotonic()
         if self._rejoin_timeout_ms == _library.NEVER_REJOIN or self.common(began < self._retry_at):
             return _ALONE
-        joined = self._join(self._rejoin_timeout_ms)
+        joined = self._join(self._rejoin_timeout_ms, RETRY_PATIENCE_MS)
         if not joined.in_mesh:
             self._retry_at = next_try(began, _RETRY_SECONDS)
             return _ALONE
@@ -120,7 +120,7 @@ class ShardedReplica:
         self._shard.leave()
 
     def _found(self) -> Result:
-        attach = self._shard.attach_patiently
+        attach = self._shard.enter
         is_first = self._weights.shard == 0
         try:
             first = self._on_all(lambda: attach() if is_first else None)[0]
@@ -129,10 +129,6 @@ class ShardedReplica:
             results = self._on_all(lambda: first if is_first else attach())
             if any(one.rejoined for one in results):
                 return first._replace(rejoined=True)
-            # Each run numbers its founders in another order. The order of shard 0 counts for all.
-            founder = self.common(self._shard.founder)
-            if founder and all(one.in_mesh for one in results):
-                results = self._on_all(lambda: self._shard.take_first_weights(founder))
             return self._count_from(results)
         except BaseException:  # Ctrl-C as well
             self.leave()
@@ -164,14 +160,14 @@ class ShardedReplica:
         }
         return results[0]._replace(wait_seconds=max(one.wait_seconds for one in results), **sums)
 
-    def _join(self, timeout_ms: int) -> Result:
+    def _join(self, timeout_ms: int, patience_ms: int) -> Result:
         """If any shard fails, all keep the weights that they had."""
         self.leave()
         self._has_joined = True
         kept = [value.to("cpu", copy=True) for value in self._weights.all()]
         result = _ALONE
         try:
-            joined = self._on_all(lambda: self._join_shard(timeout_ms))
+            joined = self._on_all(lambda: self._join_shard(timeout_ms, patience_ms))
             if all(one.in_mesh for one in joined):
                 last = max(one.round for one in joined)
                 own = joined[self._weights.shard]
@@ -184,11 +180,11 @@ class ShardedReplica:
                     value.copy_(before)
         return result
 
-    def _join_shard(self, timeout_ms: int) -> Result:
+    def _join_shard(self, timeout_ms: int, patience_ms: int) -> Result:
         """The runs admit their shards in different rounds. The other replicas wait for a shard that is
         in, and cannot reach the round of the next one. So it exchanges until all shards are in."""
         try:
-            result = self._shard.join_again(timeout_ms)
+            result = self._shard.join_again(timeout_ms, patience_ms)
         finally:
             mark = torch.zeros(1, device=self._weights.group_device)
             all_are_in = dist.all_reduce(mark, group=self._group, async_op=True)

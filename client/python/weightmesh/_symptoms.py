@@ -2,12 +2,15 @@
 from __future__ import annotations
 
 import logging
+import time
 
 from . import _library
 
 _log = logging.getLogger("weightmesh")
 
-_DEADLINE_MS = 5000  # the library's default
+# In overlap and async: a round of so many steps, and at least so many seconds, is worth a line.
+_LONG_ROUND_STEPS = 10
+_LONG_ROUND_SECONDS = 5
 # A warm-up or a GradScaler may leave the weights as they are in the first steps.
 _EQUAL_ROUNDS = 30
 
@@ -18,6 +21,8 @@ class Symptoms:
         self._replicas = 0
         self._equal_rounds = 0  # None: the weights have differed
         self._tells_late = options.mode in (0, _library.LOCKSTEP)  # other modes do not wait
+        self._steps_in_flight = 0  # None: the user has been told of long rounds
+        self._in_flight_since = 0.0
 
     def look(self, result, replicas: int) -> None:
         """Call it after the entry and after each exchange."""
@@ -33,6 +38,8 @@ class Symptoms:
         self._replicas = replicas
         if result.late and self._tells_late and not result.rejoined:
             self._tell_late(result)
+        if self._steps_in_flight is not None:
+            self._count_steps_in_flight(result)
         if result.arrived and self._equal_rounds is not None:
             self._equal_rounds = None if result.difference_squared else self._equal_rounds + 1
             if self._equal_rounds == _EQUAL_ROUNDS:
@@ -42,15 +49,37 @@ class Symptoms:
                     _EQUAL_ROUNDS,
                 )
 
+    def _count_steps_in_flight(self, result) -> None:
+        self._steps_in_flight = self._steps_in_flight + 1 if result.in_flight else 0
+        if self._steps_in_flight == 1:
+            self._in_flight_since = time.monotonic()
+        if self._steps_in_flight < _LONG_ROUND_STEPS:
+            return
+        seconds = time.monotonic() - self._in_flight_since
+        if seconds >= _LONG_ROUND_SECONDS:
+            _log.warning(
+                "the link is slower than the training: one exchange takes more than %d steps (%.0f s), "
+                'and the replicas mix only that often. wire="bf16" halves the time, and mode="lockstep" '
+                "with local_steps makes up for rare exchanges",
+                self._steps_in_flight,
+                seconds,
+            )
+            self._steps_in_flight = None
+
     def _tell_late(self, result) -> None:
         self._tells_late = False
+        deadline = self._options.round_deadline_ms
+        cause = (
+            "others reached the exchange, or their weights arrived, more than "
+            f"round_deadline_ms={deadline} after this replica was there"
+            if deadline
+            else "another replica was over 5 s late for the exchange, or its link is far slower than the rest"
+        )
         _log.warning(
-            "in round %d, %d of %d parts of the model came too late: others reached the exchange, or "
-            "their weights arrived, more than round_deadline_ms=%d after this replica was there. Give "
-            "all replicas a longer round_deadline_ms. With local steps, a loop over mesh.until() lets "
-            "slower machines keep up",
+            "in round %d, %d of %d parts of the model came too late: %s. Give all replicas a longer "
+            "round_deadline_ms. With local steps, a loop over mesh.until() lets slower machines keep up",
             result.round,
             result.late,
             result.segments,
-            self._options.round_deadline_ms or _DEADLINE_MS,
+            cause,
         )

@@ -32,8 +32,6 @@ class Training:
         result = self._replica.enter()
         progress.round = progress.counted_from = result.round
         early = progress.take_over(result, in_step=False) if result.rejoined else 0
-        if result.fell_behind:
-            progress.fall_behind()
         if self._local:
             self._consider_local_steps(result)
             self._local.go_on_from(result, progress.round, early)
@@ -97,7 +95,8 @@ class Training:
         if local:
             local.before_exchange(expected)
         result = self._replica.exchange()
-        progress.round = result.newest or expected  # a round that it had to skip counts, too
+        if not result.in_flight:
+            progress.round = result.newest or expected  # a round that it had to skip counts, too
         early = progress.take_over(result, in_step=True) if result.rejoined else 0
         if result.round > expected:  # only in lockstep: other modes mix an earlier round
             result = result._replace(fell_behind=True)

@@ -1,7 +1,6 @@
 """What a call does while it waits for others: it tells the user, and it heeds Ctrl-C."""
 from __future__ import annotations
 
-import logging
 import threading
 import time
 
@@ -9,11 +8,8 @@ import time
 import _signal as signal
 
 from . import _library
+from ._wait_line import WaitLine
 
-_log = logging.getLogger("weightmesh")
-
-# A shorter wait is not worth a line.
-_QUIET_SECONDS = 5
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
@@ -32,13 +28,13 @@ class Waiting:
         self._received = []
         self._handlers = {}
         self._began = 0.0
-        self._told = None
+        self._line = WaitLine()
+        self.note_round = self._line.note_round
 
     def __enter__(self):
         self._received = []
         self._handlers = {}
         self._began = time.monotonic()
-        self._told = None
         if threading.current_thread() is threading.main_thread():
             for number in _SIGNALS:
                 handler = signal.getsignal(number)
@@ -48,6 +44,7 @@ class Waiting:
         return self
 
     def __exit__(self, *unused):
+        self._line.end()
         for number, handler in self._handlers.items():
             signal.signal(number, handler)
         received, self._received = self._received, []
@@ -59,9 +56,6 @@ class Waiting:
         self._received.append((number, frame))
 
     def _progress(self, message, _context):
-        text = message.decode(errors="replace")
-        if text != self._told and time.monotonic() - self._began >= _QUIET_SECONDS:
-            self._told = text
-            _log.warning("%s", text)
+        self._line.show(message.decode(errors="replace"), time.monotonic() - self._began)
         self.each_second()
         return 1 if self._received else 0

@@ -26,6 +26,8 @@ class GpuProcessor : public Processor {
       mapper_ = std::make_unique<PinnedMapper>(gpu_.get());
     }
   }
+  GpuProcessor(const GpuProcessor& first, const ModelLayout* model)
+      : gpu_(first.gpu_), model_(model), mapper_(first.mapper_) {}
   ~GpuProcessor() override {
     if (own_stream_ == nullptr) return;
     const Gpu::Current current(*gpu_);
@@ -37,6 +39,7 @@ class GpuProcessor : public Processor {
 
   SnapshotMapper* mapper() override { return mapper_.get(); }
   std::string gpu_uuid() const override { return gpu_->uuid(); }
+  Status ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) override;
   Status Check(const Weights& weights) override;
   Status Digest(const Weights& weights, const std::vector<uint64_t>& tensor_parameters,
                 WeightsDigest* digest) override;
@@ -65,9 +68,9 @@ class GpuProcessor : public Processor {
   // `blocks`, copies the segments back, and waits.
   Status Run(CUfunction kernel, size_t blocks, void** arguments, CUstream stream, const char* what);
 
-  const std::unique_ptr<Gpu> gpu_;
+  const std::shared_ptr<Gpu> gpu_;
   const ModelLayout* const model_;
-  std::unique_ptr<GpuMapper> mapper_;
+  std::shared_ptr<GpuMapper> mapper_;
   CUstream own_stream_ = nullptr;  // for work that does not touch the weights
   size_t blocks_count_ = 0;
   GpuArray<gpu::Block> blocks_{gpu_.get()};
@@ -106,6 +109,13 @@ Status GpuProcessor::Prepare() {
   if (status.ok()) status = host_segments_.Allocate(segments());
   if (status.ok()) status = tensors_.Allocate(tensors());
   if (status.ok()) status = segments_.Allocate(segments());
+  return status;
+}
+
+Status GpuProcessor::ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) {
+  auto made = std::make_unique<GpuProcessor>(*this, model);
+  Status status = made->Prepare();
+  *other = std::move(made);
   return status;
 }
 
@@ -204,7 +214,8 @@ Status GpuProcessor::Publish(const SealKey& key, const Weights& weights, std::by
     segment.seed = SegmentSeed(segment_key);
     segment.seal = place.seal_offset;
     segment.seal_word = MakeSealWord(segment_key, 0);
-    segment.seal_word_non_finite = MakeSealWord(segment_key, kSealNonFinite);
+    segment.seal_word_non_finite =
+        MakeSealWord(segment_key, model_->marks_non_finite ? kSealNonFinite : 0);
     segment.blocks = static_cast<uint32_t>(place.blocks);
   }
   const gpu::Block* first_block = blocks_.get();
@@ -290,7 +301,9 @@ Status GpuProcessor::Keep(std::span<const Delivery> deliveries, std::byte* slot,
 
 Status GpuProcessor::Replace(std::span<const Delivery> deliveries, const Weights& weights) {
   SetTensors(weights);
-  return MixAll(deliveries, weights, nullptr, 1, gpu::MixMode::kReplace, {}, "copying weights");
+  const auto mode =
+      model_->wire == WireFormat::kFp32 ? gpu::MixMode::kCopy : gpu::MixMode::kReplace;
+  return MixAll(deliveries, weights, nullptr, 1, mode, {}, "copying weights");
 }
 
 Status GpuProcessor::FindNonFinite(const Weights& weights, std::span<uint8_t> found) {

@@ -26,7 +26,10 @@ void ProgressCaller::Tell(std::string message) {
 
 bool ProgressCaller::EndsWait() {
   if (!ends_wait_ && callback_ != nullptr && Clock::now() >= due_) {
-    Call(message_.empty() ? waits_for_ : message_.c_str());
+    std::string text = message_.empty() ? waits_for_ : message_;
+    const std::string details = details_ == nullptr ? "" : details_();
+    if (!details.empty()) text += " [" + details + "]";
+    Call(text.c_str());
   }
   return ends_wait_;
 }

@@ -8,6 +8,11 @@
 
 namespace weightmesh::client {
 
+Status HostProcessor::ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) {
+  *other = std::make_unique<HostProcessor>(model, /*threads=*/1);
+  return {};
+}
+
 Status HostProcessor::Check(const Weights& weights) {
   if (weights.stream == nullptr) return {};
   return Invalid(

@@ -13,6 +13,7 @@ class HostProcessor : public Processor {
   HostProcessor(const ModelLayout* model, uint32_t threads) : model_(model), pool_(threads) {}
 
   SnapshotMapper* mapper() override { return &mapper_; }
+  Status ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) override;
   Status Check(const Weights& weights) override;
   Status Digest(const Weights& weights, const std::vector<uint64_t>& tensor_parameters,
                 WeightsDigest* digest) override;

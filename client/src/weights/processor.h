@@ -7,6 +7,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <memory>
 #include <span>
 #include <string>
 #include <vector>
@@ -40,6 +41,10 @@ class Processor {
 
   // Maps snapshot memory so that this processor can use it. Lives as long as the processor.
   virtual SnapshotMapper* mapper() = 0;
+
+  // A processor for another layout of the same weights, in the memory of mapper(). `model` and this
+  // processor must outlive it.
+  virtual Status ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) = 0;
 
   // The 16 bytes that name the GPU; empty for the CPU.
   virtual std::string gpu_uuid() const { return ""; }

@@ -3,6 +3,7 @@
 
 #include <bit>
 #include <cstdint>
+#include <cstring>
 
 namespace weightmesh::client {
 namespace {
@@ -30,10 +31,12 @@ bool SegmentIsFinite(const ModelLayout& model, size_t segment, const float* cons
   return true;
 }
 
-// Copies by mixing with alpha 1 into weights of zero. This works for every wire format.
+// Copies by mixing with alpha 1 into weights of zero. This works for every wire format, but it
+// loses the sign of a zero. So fp32 is copied as it is.
 void CopySegment(const ModelLayout& model, const Kernels& kernels, size_t segment,
                  const std::byte* snapshot, float* const* weights) {
-  ClearSegment(model, segment, weights);
+  const bool is_fp32 = model.wire == WireFormat::kFp32;
+  if (!is_fp32) ClearSegment(model, segment, weights);
   const SegmentPlace& place = model.arena.segments[segment];
   const uint64_t parameter_bytes = WireBytesPerParameter(model.wire);
   DifferenceLanes ignored;
@@ -48,7 +51,11 @@ void CopySegment(const ModelLayout& model, const Kernels& kernels, size_t segmen
         run.own = from;
         run.peer_range = RangeOf(model, place, block, piece, data);
       }
-      kernels.mix(model.wire, run, 1.0f, &ignored);
+      if (is_fp32) {
+        std::memcpy(weights[piece.tensor] + piece.offset, from, piece.parameters * sizeof(float));
+      } else {
+        kernels.mix(model.wire, run, 1.0f, &ignored);
+      }
       from += piece.parameters * parameter_bytes;
     }
   }

@@ -100,7 +100,7 @@ void PublishSegment(const ModelLayout& model, const Kernels& kernels, const Seal
     StoreWord(seal + 8 * (1 + block),
               kernels.checksum(data, bytes, BlockSeed(segment_seed, block)));
   }
-  StoreWord(seal, MakeSealWord(key, finite ? 0 : kSealNonFinite));
+  StoreWord(seal, MakeSealWord(key, finite || !model.marks_non_finite ? 0 : kSealNonFinite));
 }
 
 void ClearSegment(const ModelLayout& model, size_t segment, float* const* weights) {

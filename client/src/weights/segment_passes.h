@@ -22,6 +22,7 @@ struct ModelLayout {
   PieceMap pieces;
   std::vector<bool> is_statistic;  // of each tensor; empty: no tensor is one
   WireFormat wire = WireFormat::kFp32;
+  bool marks_non_finite = true;  // false: readers take NaN and infinity like any other value
 };
 
 // In int8: the range of `piece`, from the wire data of its block at `data`.

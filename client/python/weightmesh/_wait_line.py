@@ -1,0 +1,56 @@
+"""The line that tells the user what a long wait is for, and how far it has come."""
+from __future__ import annotations
+
+import logging
+import shutil
+import sys
+
+_log = logging.getLogger("weightmesh")
+
+# A shorter wait is not worth a line.
+_QUIET_SECONDS = 5.0
+# Nor is one within this factor of the usual round.
+_USUAL_FACTOR = 2.0
+# After an unusually long round, each further round leaves this share of it as "usual".
+_USUAL_DECAY = 0.8
+# A log file gets new figures this rarely.
+_LOG_SECONDS = 60.0
+
+
+class WaitLine:
+    """A terminal gets one line that is rewritten in place. A log gets a line for each reason."""
+
+    def __init__(self) -> None:
+        self._usual_seconds = 0.0
+        self._reason = ""  # that was logged in this wait
+        self._logged_at = 0.0
+        self._is_on_screen = False
+
+    def note_round(self, seconds: float) -> None:
+        """A round has waited so long."""
+        self._usual_seconds = max(seconds, _USUAL_DECAY * self._usual_seconds)
+
+    def show(self, message: str, seconds: float) -> None:
+        """The library's message after `seconds` of a wait. It may end with figures in square brackets."""
+        if seconds < max(_QUIET_SECONDS, _USUAL_FACTOR * self._usual_seconds):
+            return
+        reason, _, figures = message.rpartition(" [") if message.endswith("]") else (message, "", "")
+        if figures and _goes_to_a_terminal():
+            line = f"weightmesh: {figures[:-1]}; {reason}"[: shutil.get_terminal_size().columns - 1]
+            print(f"\r{line}\x1b[K", end="", file=sys.stderr, flush=True)
+            self._is_on_screen = True
+        elif reason != self._reason or (figures and seconds >= self._logged_at + _LOG_SECONDS):
+            self.end()
+            self._reason, self._logged_at = reason, seconds
+            _log.warning("%s", message)
+
+    def end(self) -> None:
+        """The wait is over."""
+        self._reason = ""
+        if self._is_on_screen:
+            self._is_on_screen = False
+            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+
+
+def _goes_to_a_terminal() -> bool:
+    return sys.stderr is not None and sys.stderr.isatty() and _log.isEnabledFor(logging.WARNING)
