@@ -27,9 +27,10 @@ class ArrayWeights(Weights):
             if interface["shape"] != tensor.shape or interface["strides"] is not None:
                 _check(tensor.name, array)
                 raise ValueError(f"{tensor.name} has shape {array.shape} now and had {tensor.shape}")
-            if interface["typestr"] != "<f4":
+            address, is_read_only = interface["data"]
+            if interface["typestr"] != "<f4" or is_read_only or address % 4:
                 _check(tensor.name, array)
-            addresses[k] = interface["data"][0]
+            addresses[k] = address
 
     def _zeros(self, count):
         import numpy
@@ -52,3 +53,8 @@ def _check(name, array):
         )
     if interface["data"][1]:
         raise ValueError(f"{name} is read-only; copy it")
+    if interface["data"][0] % 4:
+        raise ValueError(
+            f"{name} is not aligned to 4 bytes, as can happen to a view of a file or of a buffer. "
+            f"Train a copy: model[{name!r}] = model[{name!r}].copy()"
+        )

@@ -3,15 +3,15 @@ from __future__ import annotations
 
 import torch
 
-from ._layout import is_dense
+from ._layout import is_aligned, is_dense
 
 
 def make_copy(tensor, master):
-    """None if the tensor is float32 without gaps. Otherwise a copy with `load` and `store`."""
+    """None if the tensor is aligned float32 without gaps. Otherwise a copy with `load` and `store`."""
     if master is not None:
         return _Mastered(tensor, master)
     if tensor.dtype == torch.float32:
-        return None if is_dense(tensor) else _Gathered(tensor)
+        return None if is_dense(tensor) and is_aligned(tensor) else _Gathered(tensor)
     if tensor.dtype in (torch.bfloat16, torch.float16):
         return _Rounded(tensor)
     if tensor.dtype == torch.float64:
@@ -20,11 +20,11 @@ def make_copy(tensor, master):
 
 
 class _Gathered:
-    """A tensor with gaps between its elements."""
+    """A tensor with gaps between its elements, or an unaligned one that cannot move."""
 
     def __init__(self, tensor):
         self._tensor = tensor.detach()
-        self.copy = torch.empty(tensor.shape, dtype=torch.float32, device=tensor.device)
+        self.copy = _like(tensor)
 
     def load(self):
         self.copy.copy_(self._tensor)
@@ -89,7 +89,8 @@ class _Mastered:
         self._tensor = tensor.detach()
         self._master = master.detach()
         is_alike = master.device == tensor.device and master.stride() == tensor.stride()
-        self.copy = self._master if is_alike and is_dense(master) else _like(tensor)
+        is_usable = is_alike and is_dense(master) and is_aligned(master)
+        self.copy = self._master if is_usable else _like(tensor)
 
     def load(self):
         self.copy.copy_(self._master)

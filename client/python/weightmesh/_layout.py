@@ -1,6 +1,8 @@
 """The order in which the elements of a PyTorch tensor lie in memory."""
 from __future__ import annotations
 
+import torch
+
 
 def memory_order(tensor):
     """The shape of the tensor with its slowest dimension first, and that order if it is unusual.
@@ -24,3 +26,8 @@ def is_dense(tensor) -> bool:
                 return False
             expected *= size
     return True
+
+
+def is_aligned(tensor: torch.Tensor) -> bool:
+    """Whether the address is a multiple of an element's size. In a mapped file it may not be."""
+    return tensor.data_ptr() % tensor.element_size() == 0

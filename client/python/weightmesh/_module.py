@@ -10,6 +10,7 @@ import torch
 from . import _library
 from ._copies import make_copy
 from ._layout import memory_order
+from ._mapped import move_mapped
 from ._undoing import Undoing
 from ._weights import Tensor, Weights
 
@@ -38,6 +39,7 @@ class ModuleWeights(Weights):
         self.changed = False  # since a group has given the values to all of its ranks
         self._includes_frozen = frozen
         self._nothing = None
+        self._first_names = {name for name, _ in module.named_parameters()}
         self._read()
         super().__init__(self._describe())
         self._device = _only_device(self._values)
@@ -48,7 +50,7 @@ class ModuleWeights(Weights):
 
     def _read(self):
         """Lists the tensors to mix, and what must stay as it is."""
-        parameters = dict(self._module.named_parameters())
+        parameters = self._parameters()
         self._frozen = {} if self._includes_frozen else {
             name: value for name, value in parameters.items() if not value.requires_grad
         }
@@ -62,6 +64,7 @@ class ModuleWeights(Weights):
         own = self._select({**mixed, **self._statistics})
         self._names = list(own)
         self._owners = list(own.values())  # as the module holds them
+        move_mapped(self._owners, self._module)
         self._values = [self._local_part(value) for value in self._owners]
         # What _has_changed compares: the size of the dictionaries of all submodules, and their values.
         self._dictionaries = []
@@ -81,6 +84,20 @@ class ModuleWeights(Weights):
         self._places = None
         self._tell_autograd = _autograd_teller(self._values)
         self._copies = {}
+
+    def _parameters(self):
+        """By name. load_state_dict(assign=True) turns a tied parameter into two parameters with the
+        same memory. The second one is left out, so the model stays the same for the run."""
+        parameters = dict(self._module.named_parameters())
+        known = {name: value for name, value in parameters.items() if name in self._first_names}
+        if len(known) == len(parameters):
+            return parameters
+        views = {_view(self._local_part(value)) for value in known.values()}
+        return {
+            name: value
+            for name, value in parameters.items()
+            if name in known or _view(self._local_part(value)) not in views
+        }
 
     def _select(self, tensors):
         """Those of the named tensors that this process exchanges."""
@@ -154,6 +171,8 @@ class ModuleWeights(Weights):
         if self._find_master is not None:
             places.append([m is not None and m.data_ptr() for m in self._masters(self._owners)])
         if places != self._places:
+            move_mapped(self._owners, self._module)  # the trainer may have assigned to `data`
+            places[0] = list(map(torch.Tensor.data_ptr, self._values))
             self._copies = {}
             masters = self._masters(self._owners)
             for k, value in enumerate(self._values):
@@ -277,6 +296,11 @@ def unwrap(module, in_group):
     if hasattr(module, "_orig_mod"):  # torch.compile
         return unwrap(module._orig_mod, in_group)
     return module
+
+
+def _view(tensor):
+    """Equal for tensors that consist of the same elements."""
+    return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
 def _only_device(values):
