@@ -12,13 +12,13 @@ import os
 import pathlib
 import statistics
 import sys
-import tempfile
 import time
 
-from machines import Machines, address
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3] / "client/python/examples"))
+
+from machines import BUILD, Machines
 
 HERE = pathlib.Path(__file__).resolve().parent
-BUILD = pathlib.Path(os.environ.get("WEIGHTMESH_BUILD", HERE.parents[2] / "build/release"))
 METHODS = "alone mesh mesh-local mesh-local-int8 ddp".split()
 METHODS += "torchft torchft-ddp torchft-local hivemind-local".split()
 REPLICAS = 4
@@ -29,8 +29,9 @@ Step = collections.namedtuple("Step", "time bytes replicas")
 class Job:
     """Starts all replicas, and waits until they train together."""
 
-    def __init__(self, machines, method, width, folder):
-        self._machines, self._method, self._width, self._folder = machines, method, width, folder
+    def __init__(self, machines, method, width):
+        self._machines, self._method, self._width = machines, method, width
+        self._folder = machines.folder
         self._trainers = {}
         if method.startswith("torchft"):
             lighthouse = pathlib.Path(sys.executable).with_name("torchft_lighthouse")
@@ -41,15 +42,7 @@ class Job:
 
     def start(self, rank):
         if self._method.startswith("mesh"):
-            self._run(
-                rank,
-                BUILD / "bin/weightmeshd",
-                f"--listen={address(rank)}:7473",
-                f"--seed={address(0)}:7473",
-                "--insecure-plaintext",
-                f"--state-directory={self._folder}/state-{rank}",
-                f"--attach-socket={self._folder}/socket-{rank}",
-            )
+            self._machines.start_daemon(rank)
         arguments = self._method, rank, self._width, self._folder
         self._trainers[rank] = self._run(rank, sys.executable, HERE / "trainer.py", *arguments)
 
@@ -76,10 +69,10 @@ class Job:
             return self._machines.start(rank, command, stdout=log, stderr=log)
 
 
-def links(method, folder, width=500, times=1):
+def links(method, width=500, times=1):
     count = times * (120 if "local" in method or method == "alone" else 20)
-    with Machines(REPLICAS, mbit=100) as machines:
-        job = Job(machines, method, width, folder)
+    with Machines(REPLICAS, mbit=100, queue_ms=50) as machines:
+        job = Job(machines, method, width)
         first = max(len(job.steps(rank)) for rank in range(REPLICAS))
         if "local" in method:
             first += 45 - first % 30  # in the middle between two exchanges
@@ -91,15 +84,15 @@ def links(method, folder, width=500, times=1):
     return f"{1000 * seconds:.1f} ms and {sent / 1000:.0f} kB a step; {partial} steps without all four"
 
 
-def gpt(method, folder):
-    return links(method, folder, width=0, times=2)
+def gpt(method):
+    return links(method, width=0, times=2)
 
 
-def kills(method, folder):
+def kills(method):
     """A quiet minute. Then ten times: the last machine dies, and starts again after 10 of 30 s."""
     victim = REPLICAS - 1
     with Machines(REPLICAS, mbit=0) as machines:
-        job = Job(machines, method, 160, folder)
+        job = Job(machines, method, 160)
         began = time.monotonic()
         time.sleep(60)
         middle = time.monotonic()
@@ -135,12 +128,10 @@ def main():
         PYTHONPATH=":".join(paths),
         GLOO_SOCKET_IFNAME="wire",
         OMP_NUM_THREADS="1",
-        UCX_TLS="tcp",  # shared memory would bypass the links
     )
     measure = rows[options.row]
     for method in options.methods:
-        with tempfile.TemporaryDirectory(prefix="weightmesh-") as folder:
-            print(f"{method:18}{measure(method, pathlib.Path(folder))}", flush=True)
+        print(f"{method:18}{measure(method)}", flush=True)
 
 
 if __name__ == "__main__":
