@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds and runs the benchmarks: a table for people, one JSON file for programs. Below 10 minutes.
+# Builds and runs the benchmarks: a table for people, one JSON file for programs. About 20 minutes.
 #
 # Usage: tests/bench/run.sh [OPTION]...
 #   --only NAME         only rows whose name begins with NAME (mix, pull, round-latency, ...)
@@ -64,12 +64,13 @@ declare -A rows_of=(
   [churn_bench]="churn"
   [join_bench]="join-time join-donors"
   [mesh_bench]="round-fp32 round-bf16 slow-link"
+  [model_bench]="size far"
 )
 benchmarks=()
 gpu=
 if ldconfig -p | grep -q 'libcuda\.so\.1'; then gpu=gpu_bench; fi  # only where there is a driver
 for benchmark in $gpu memory_bench core_bench pull_bench link_bench process_bench overlap_pace \
-                 membership_bench churn_bench join_bench mesh_bench; do
+                 membership_bench churn_bench join_bench mesh_bench model_bench; do
   for beginning in ${rows_of[$benchmark]}; do
     if [[ "$beginning" == "$only"* || "$only" == "$beginning"* ]]; then
       benchmarks+=("$benchmark")
@@ -103,6 +104,7 @@ build_benchmarks() (
     # The others measure functions within their own process.
     case "$benchmark" in
       memory_bench|core_bench|pull_bench|link_bench) ;;
+      model_bench) targets+=(weightmeshd weightmesh) ;;
       *) targets+=(weightmeshd gossip_trainer) ;;
     esac
   done
@@ -116,6 +118,18 @@ trap 'rm -rf "$rows"' EXIT
 failed=()
 json=${json:-$build/bench.json}
 
+# measure ROOT BENCHMARK FILE: appends the rows of the tree at ROOT to FILE, if it has the benchmark.
+measure() {
+  local options=(--only "$only" --json "$3")
+  if [ "$2" = model_bench ]; then
+    # This tree's script measures both revisions. The other revision may be unable to do a row.
+    [ "$1" = . ] || options+=(--failures "$rows/failures")
+    /usr/bin/python3 -B tests/bench/links/model_bench.py --checkout "$1" --build "$1/$build" "${options[@]}"
+  elif [ "$1" = . ] || [ -x "$1/$build/bin/$2" ]; then
+    (cd "$1" && "$build/bin/$2" "${options[@]}")
+  fi
+}
+
 if [ -n "$against" ]; then
   other=build/against/${commit:0:12}
   [ -e "$other/.git" ] || git worktree add --quiet --force --detach "$other" "$commit" || exit 1
@@ -126,9 +140,7 @@ if [ -n "$against" ]; then
       for side in old new; do
         root=.
         if [ "$side" = old ]; then root=$other; fi
-        [ -x "$root/$build/bin/$benchmark" ] || continue
-        (cd "$root" && "$build/bin/$benchmark" --only "$only" --json "$rows/$side.$turn") >>"$rows/log" ||
-          failed+=("$side $benchmark")
+        measure "$root" "$benchmark" "$rows/$side.$turn" >>"$rows/log" || failed+=("$side $benchmark")
       done
     done
   done
@@ -140,13 +152,14 @@ fi
 
 printf '\n%-28s %10s %-8s %-10s %-7s %s\n' row figure unit bar '' measured
 for benchmark in "${benchmarks[@]}"; do
-  "$build"/bin/"$benchmark" --only "$only" --json "$rows/new" || failed+=("$benchmark")
+  measure . "$benchmark" "$rows/new" || failed+=("$benchmark")
 done
 touch "$rows/new"
 { printf '[\n'; sed '$!s/$/,/' "$rows/new"; printf ']\n'; } >"$json"
 
 count=$(wc -l <"$rows/new")
-[ "$count" -gt 0 ] || usage_error "no row's name begins with '$only', or none could be measured here"
+[ "$count" -gt 0 ] || [ "${#failed[@]}" -gt 0 ] ||
+  usage_error "no row's name begins with '$only', or none could be measured here"
 printf '\n%d rows, of which %d miss their bar; %s\n' \
   "$count" "$(grep -c '"holds": false' "$rows/new")" "$json"
 [ "${#failed[@]}" -eq 0 ] || { printf 'FAILED: %s\n' "${failed[*]}"; exit 1; }

@@ -1,0 +1,75 @@
+"""Two machines with delay and loss between them, and the speed of plain TCP on that link.
+
+Some kernels lack netem. So the packets pass through VDE's wirefilter, between two tap devices:
+
+    machine 0 - bridge "hub" - tap0 - wirefilter - vde_switch - tap1 - bridge "far" - machine 1
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+
+from machines import Machines, address, becomes_ready, configure
+
+PROGRAMS = "vde_switch", "wirefilter", "iperf3"
+
+_QUEUE_PACKETS = 10_000  # so long that the tap devices and VDE's sockets drop nothing
+_IPERF_SECONDS_MAX = 40
+
+
+class FarMachines(Machines):
+    """`loss_percent` applies to each direction. TCP uses BBR, which finds the link's rate soon."""
+
+    def __init__(self, mbit: int, round_trip_ms: int, loss_percent: int) -> None:
+        super().__init__(2, mbit, queue_ms=200)
+        self._faults = "-d", round_trip_ms // 2, "-l", loss_percent
+
+    def _shape(self) -> None:
+        ip = f"ip -n {self._hub}"
+        configure(
+            f"ip netns exec {self._hub} sysctl -q net.unix.max_dgram_qlen={_QUEUE_PACKETS}",
+            f"{ip} link add name far up type bridge",
+            f"{ip} link set port1 master far",
+        )
+        for tap, bridge in ("tap0", "hub"), ("tap1", "far"):
+            configure(
+                f"{ip} tuntap add {tap} mode tap",
+                f"{ip} link set {tap} master {bridge} txqueuelen {_QUEUE_PACKETS} up",
+            )
+        sockets = self.folder / "switch"
+        switch = self._start_relay("vde_switch", "--hub", "--tap", "tap1", "--sock", sockets)
+        if not becomes_ready(switch, (sockets / "ctl").exists):
+            raise RuntimeError("vde_switch did not start")
+        wire = self._start_relay("wirefilter", "-v", f"{sockets}:tap://tap0", *self._faults)
+        show = f"{ip} link show tap0".split()
+        if not becomes_ready(wire, lambda: b"state UP" in subprocess.check_output(show)):
+            raise RuntimeError("wirefilter did not start")
+        # The queues are in the network, as on the internet, so a sender cannot see them.
+        for device in "port0", "tap0":
+            self._limit(self._hub, device, burst_kb=32)
+        for k, name in enumerate(self._names):
+            configure(f"ip -n {name} route add {address(1 - k)} dev wire congctl bbr")
+
+    def _start_relay(self, *command: object) -> subprocess.Popen[bytes]:
+        """A relay has priority, or busy cores would add delay. It ends when its input closes."""
+        return self._start_in(
+            self._hub,
+            ["nice", "-n", "-10", *command],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
+
+
+def iperf_mbit(machines: Machines) -> float:
+    """The slower direction while both send, without TCP's start. RuntimeError if iperf3 fails."""
+    server = "iperf3", "--server", "--one-off", "--forceflush", "--bind", address(1)
+    machines.start_server(1, server, ready="listening")
+    command = "iperf3", "--client", address(1), "--bidir", "--omit=3", "--time=6", "--json"
+    client = machines.start(0, ["timeout", _IPERF_SECONDS_MAX, *command], stdout=subprocess.PIPE)
+    report = json.loads(client.communicate()[0] or "{}")
+    if client.returncode != 0 or "error" in report:
+        raise RuntimeError(f"iperf3 failed: {report.get('error', client.returncode)}")
+    there, back = report["end"]["sum_received"], report["end"]["sum_received_bidir_reverse"]
+    return float(min(there["bits_per_second"], back["bits_per_second"])) / 1e6
