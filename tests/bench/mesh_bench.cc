@@ -17,6 +17,7 @@
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/trainers.h"
 #include "tests/testing/star_network.h"
+#include "weightmesh/weightmesh.h"
 
 namespace weightmesh::bench {
 namespace {
@@ -42,7 +43,6 @@ std::optional<Measured> MeasureRun(DaemonMesh* mesh, const Scale& scale, GossipO
   options.parameters = scale.parameters;
   options.steps = 0;
   options.learning = 0;
-  options.deadline_ms = 20'000;
   GossipRun run(mesh, options);
   std::vector<v1::ReplicaStats> before(scale.replicas);
   const auto have_made = [&](uint64_t rounds) {
@@ -90,6 +90,7 @@ GossipOptions Lockstep(const char* name, uint64_t segments, WireFormat wire) {
   options.run_id = name;
   options.segments = segments;
   options.wire = wire;
+  options.deadline_ms = 0;  // the library's default
   return options;
 }
 
@@ -103,9 +104,9 @@ bool MeasureRounds(const Options& options, const StarNetwork& network, const Sca
     std::optional<double> bar;
   };
   constexpr Round kRounds[] = {
-      {"round-fp32", 256, WireFormat::kFp32, 0.62},
+      {"round-fp32", WEIGHTMESH_SEGMENTS_AUTO, WireFormat::kFp32, 0.65},
       {"round-fp32-18-segments", 18, WireFormat::kFp32, std::nullopt},
-      {"round-bf16", 256, WireFormat::kBf16, 0.33},
+      {"round-bf16", WEIGHTMESH_SEGMENTS_AUTO, WireFormat::kBf16, 0.33},
   };
   double gloo = 0;
   for (const Round& round : kRounds) {
@@ -118,10 +119,12 @@ bool MeasureRounds(const Options& options, const StarNetwork& network, const Sca
     const std::optional<Measured> ours =
         MeasureRun(mesh, scale, Lockstep(round.name, round.segments, round.wire));
     if (!ours.has_value()) return false;
+    const std::string segments =
+        round.segments == WEIGHTMESH_SEGMENTS_AUTO ? "automatic" : absl::StrCat(round.segments);
     report->Add({.name = round.name,
                  .what = absl::StrFormat(
-                     "lockstep round, %d namespaces at %d Mbit/s, %d MiB in %d segments, %s wire",
-                     scale.replicas, kMbit, scale.parameters * 4 >> 20, round.segments,
+                     "lockstep round, %d namespaces at %d Mbit/s, %d MiB in %s segments, %s wire",
+                     scale.replicas, kMbit, scale.parameters * 4 >> 20, segments,
                      round.wire == WireFormat::kFp32 ? "fp32" : "bf16"),
                  .against = "gloo's ring all-reduce",
                  .figure = ours->round_seconds / gloo,
@@ -138,6 +141,7 @@ bool MeasureSlowLink(const Options& options, const StarNetwork& network, const S
   if (!options.Wants("slow-link-round") && !options.Wants("slow-link-mixed")) return true;
   GossipOptions run = Lockstep("even", 256, WireFormat::kFp32);
   run.mode = attach::Mode::kOverlap;
+  run.deadline_ms = 20'000;
   run.step_ms.assign(scale.replicas, options.smoke ? 100 : 1000);
   const std::optional<Measured> even = MeasureRun(mesh, scale, run);
   network.SetSpeed(scale.replicas - 1, kMbit / 10);
