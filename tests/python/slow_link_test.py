@@ -1,0 +1,124 @@
+"""weightmesh.Mesh over links on which a model takes seconds. Needs root; asserts no speed."""
+
+import multiprocessing
+import os
+import pathlib
+import sys
+import time
+import unittest
+
+import numpy
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "client/python"))
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "client/python/examples"))
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "tests/bench/links"))
+
+from machines import BUILD, Machines, why_unavailable
+from replicas import run_replicas
+
+import weightmesh
+
+os.environ["WEIGHTMESH_LIBRARY"] = str(BUILD / "lib/libweightmesh.so")
+
+MBIT = 16
+# Only a test that fails reaches these limits.
+RUN_SECONDS_MAX = 60
+MIXING_SECONDS_MAX = 25
+
+
+def initial_weights(k, link_seconds):
+    """Random weights that take so long over a link. No value is near to one of another k."""
+    count = int(link_seconds * MBIT * 1e6 / 32)
+    return numpy.random.default_rng(k).random(count, numpy.float32) + 2 * k
+
+
+class SlowLink(unittest.TestCase):
+    def train(self, models, work, **options):
+        """Returns work(mesh, weights) for each replica. `models` has their weights by name."""
+        names = list(models)
+
+        def run(k):
+            weights = models[names[k]]
+            with weightmesh.Mesh(
+                {f"w{index}": part for index, part in enumerate(numpy.split(weights, 20))},
+                run_id="slow",
+                replica_name=names[k],
+                replicas_min=len(names),
+                socket_path=machines.socket(k),
+                **options,
+            ) as mesh:
+                return work(mesh, weights)
+
+        with Machines(len(names), MBIT) as machines:
+            machines.start_daemons()
+            results = run_replicas(run, len(names), RUN_SECONDS_MAX)
+            self.sent_bytes = sum(map(machines.sent_bytes, range(len(names))))
+        return results
+
+    def assert_every_weight_gets_mixed(self, **options):
+        # A replica that is done trains on, because the other one still pulls from it.
+        done = {name: multiprocessing.Event() for name in "ab"}
+
+        def work(mesh, weights):
+            first = weights.copy()
+            end = time.monotonic() + MIXING_SECONDS_MAX
+            while time.monotonic() < end and not all(each.is_set() for each in done.values()):
+                time.sleep(0.01)  # stands for the computation of a step
+                if mesh.step().rejoined:
+                    return "replaced, not mixed"
+                if (weights != first).all():
+                    done[mesh.replica_name].set()
+            return float((weights != first).mean())
+
+        models = {name: initial_weights(k, link_seconds=2) for k, name in enumerate("ab")}
+        mixed_shares = self.train(models, work, init="own", **options)
+        self.assertEqual(mixed_shares, [1, 1])
+
+    def test_the_start_is_an_exact_copy_and_a_whole_round_arrives(self):
+        # The replica with the lowest name neither starts first nor is at the seed.
+        models = {name: initial_weights(k, link_seconds=7) for k, name in enumerate("bac")}
+        expected = models["a"].tobytes()
+
+        def work(mesh, weights):
+            is_copy = weights.tobytes() == expected
+            weights += ord(mesh.replica_name)
+            return is_copy, mesh.step()
+
+        for is_copy, done in self.train(models, work):
+            self.assertTrue(is_copy)
+            self.assertGreater(done.segments, 0)
+            self.assertEqual(done.arrived, done.segments)
+
+    def test_equal_initial_weights_are_not_sent(self):
+        weights = initial_weights(0, link_seconds=3)
+        statuses = self.train({"a": weights, "b": weights}, lambda mesh, _: mesh.status)
+        self.assertEqual(statuses, ["training", "training"])
+        self.assertLess(self.sent_bytes, weights.nbytes / 20)
+
+    def test_a_short_deadline_starves_no_weight(self):
+        self.assert_every_weight_gets_mixed(round_deadline_ms=800)
+
+    def test_a_consensus_under_a_short_deadline_means_equal_models(self):
+        # Only the last weights differ, so a round may see nothing but equal segments.
+        models = {name: initial_weights(0, link_seconds=2) for name in "ab"}
+        models["b"][-1000:] += 1
+        (a_agreed, a), (b_agreed, b) = self.train(
+            models,
+            lambda mesh, weights: (mesh.consensus(epsilon=1e-6, timeout=15), weights),
+            init="own",
+            round_deadline_ms=1600,
+        )
+        if a_agreed or b_agreed:
+            # Each model is at most the root of epsilon away from the average.
+            self.assertLessEqual(numpy.linalg.norm(a - b), 2e-3)
+
+    def test_async_mixes_pulls_that_outlive_many_steps(self):
+        # A segment takes 0.5 s, which is up to 50 steps.
+        self.assert_every_weight_gets_mixed(mode="async", segments=4)
+
+
+if __name__ == "__main__":
+    if reason := why_unavailable():
+        print(f"skipped, because {reason}")
+        sys.exit(77)
+    unittest.main()
