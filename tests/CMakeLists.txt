@@ -55,6 +55,10 @@ elseif(WEIGHTMESH_SANITIZER STREQUAL "thread")
   set(sanitizer_environment TSAN_OPTIONS=suppressions=${suppressions}/thread.txt)
 endif()
 
+# The folder of the packages from PyPI. It exists once python/environment.sh has run.
+execute_process(COMMAND bash ${CMAKE_CURRENT_SOURCE_DIR}/python/environment.sh --print
+                OUTPUT_VARIABLE python_environment OUTPUT_STRIP_TRAILING_WHITESPACE)
+
 # The folder with the test double of CUDA's driver, see gpu_double/. Empty where it is not built:
 # without the CUDA Toolkit, and under ThreadSanitizer, which cannot follow its stacks.
 set(WEIGHTMESH_GPU_DOUBLE "")
