@@ -59,13 +59,20 @@ endif()
 execute_process(COMMAND bash ${CMAKE_CURRENT_SOURCE_DIR}/python/environment.sh --print
                 OUTPUT_VARIABLE python_environment OUTPUT_STRIP_TRAILING_WHITESPACE)
 
+# weightmesh_left_out(<name> <reason>): stands for tests that cannot be built here. CTest reports a skip.
+function(weightmesh_left_out name reason)
+  message(STATUS "Left out: ${name} (${reason})")
+  add_test(NAME ${name} COMMAND ${CMAKE_COMMAND} -E echo "Left out: ${reason}")
+  set_tests_properties(${name} PROPERTIES SKIP_REGULAR_EXPRESSION "Left out")
+endfunction()
+
 # The folder with the test double of CUDA's driver, see gpu_double/. Empty where it is not built:
 # without the CUDA Toolkit, and under ThreadSanitizer, which cannot follow its stacks.
 set(WEIGHTMESH_GPU_DOUBLE "")
 if(WEIGHTMESH_HAS_CUDA AND NOT WEIGHTMESH_SANITIZER MATCHES "^(thread|fuzzer)$")
   set(WEIGHTMESH_GPU_DOUBLE ${CMAKE_BINARY_DIR}/gpu_double)
-else()
-  message(STATUS "Left out: tests with the GPU double (it needs the CUDA Toolkit, and no ThreadSanitizer)")
+elseif(NOT WEIGHTMESH_SANITIZER)
+  weightmesh_left_out(gpu_tests "there is no CUDA Toolkit")
 endif()
 option(WEIGHTMESH_TEST_ON_GPU "Run the tests that need a GPU on this machine's, not on the double" OFF)
 set(gpu_label gpu_double)
@@ -76,8 +83,20 @@ if(WEIGHTMESH_TEST_ON_GPU AND WEIGHTMESH_GPU_DOUBLE)
   file(MAKE_DIRECTORY ${WEIGHTMESH_GPU_DOUBLE})
 endif()
 
+# The libraries of a UCX that moves GPU memory: those of this build if it can, else those from PyPI. UCX keeps
+# its binary interface, and the daemon asks for the version at run time. So another UCX needs no second build.
+set(ucx_with_cuda "")
+if(EXISTS ${ucx_DIR}/../../ucx/libuct_cuda.so)
+  set(ucx_with_cuda ${ucx_DIR}/../..)
+elseif(NOT WEIGHTMESH_SANITIZER AND NOT WEIGHTMESH_CORE_ONLY)
+  file(GLOB ucx_with_cuda ${python_environment}/lib/python3*/site-packages/libucx/lib)
+  if(WEIGHTMESH_GPU_DOUBLE AND NOT ucx_with_cuda)
+    weightmesh_left_out(gpu_ucx_tests "no UCX with CUDA, which tests/python/environment.sh installs")
+  endif()
+endif()
+
 # weightmesh_test(NAME <name> SOURCES <file>... [LIBRARIES <target>...] [LABELS <label>...]
-#                 [TIMEOUT <seconds>] [SERIAL | WAITS] [APART] [GPU | GPU_DOUBLE]
+#                 [TIMEOUT <seconds>] [SERIAL | WAITS] [APART] [GPU | GPU_DOUBLE] [UCX_WITH_CUDA]
 #                 [ENVIRONMENT <NAME=value>...])
 #
 # A GoogleTest executable that CTest runs as one test; it fails if it holds no test. LABELS: the
@@ -87,8 +106,10 @@ endif()
 # APART: no unity build, for its files give the same name to different things.
 # GPU: needs a GPU. Runs with the test double of CUDA's driver, and is left out where there is none; with
 # WEIGHTMESH_TEST_ON_GPU it runs on a real one. GPU_DOUBLE: needs the double, for its faults or settings.
+# UCX_WITH_CUDA: the test and its daemons load that UCX.
 function(weightmesh_test)
-  cmake_parse_arguments(PARSE_ARGV 0 arg "SERIAL;WAITS;APART;GPU;GPU_DOUBLE" "NAME;TIMEOUT" "SOURCES;LIBRARIES;LABELS;ENVIRONMENT")
+  cmake_parse_arguments(PARSE_ARGV 0 arg "SERIAL;WAITS;APART;GPU;GPU_DOUBLE;UCX_WITH_CUDA"
+                        "NAME;TIMEOUT" "SOURCES;LIBRARIES;LABELS;ENVIRONMENT")
   if(arg_UNPARSED_ARGUMENTS OR NOT arg_NAME OR NOT arg_SOURCES)
     message(FATAL_ERROR "weightmesh_test needs NAME and SOURCES; not understood: "
                         "'${arg_UNPARSED_ARGUMENTS}'")
@@ -129,6 +150,10 @@ function(weightmesh_test)
     add_dependencies(${arg_NAME} gpu_double)
     set_tests_properties(${arg_NAME} PROPERTIES
       ENVIRONMENT_MODIFICATION LD_LIBRARY_PATH=path_list_prepend:${WEIGHTMESH_GPU_DOUBLE})
+  endif()
+  if(arg_UCX_WITH_CUDA)
+    set_property(TEST ${arg_NAME} APPEND PROPERTY
+      ENVIRONMENT_MODIFICATION LD_LIBRARY_PATH=path_list_prepend:${ucx_with_cuda})
   endif()
   if(arg_SERIAL OR (folder STREQUAL "process" AND (WEIGHTMESH_SANITIZER OR NOT arg_WAITS)))
     set_tests_properties(${arg_NAME} PROPERTIES RUN_SERIAL ON)

@@ -57,11 +57,11 @@ weightmesh_test(NAME process_bit_identity_test
 )
 
 # The daemon refuses GPU snapshots if its UCX has no CUDA, which is so on most machines.
-if(EXISTS ${ucx_DIR}/../../ucx/libuct_cuda.so)
+if(ucx_with_cuda)
   weightmesh_test(NAME process_gpu_snapshots_test
     SOURCES gpu_failure_test.cc gpu_snapshots_test.cc
     LIBRARIES weightmesh_process_testing
-    GPU
+    GPU UCX_WITH_CUDA
   )
   if(TARGET process_gpu_snapshots_test)
     target_compile_definitions(process_gpu_snapshots_test PRIVATE WEIGHTMESHCTL="$<TARGET_FILE:weightmeshctl>")

@@ -22,7 +22,7 @@ constexpr int kHit = 1;  // this daemon, and the replicas of both runs there
 
 // CUDA's driver, where the call with the number `fault` returns an error.
 std::vector<std::string> GpuWith(const std::string& fault) {
-  return {std::string("LD_LIBRARY_PATH=") + kGpuDouble, "WEIGHTMESH_GPU_DOUBLE_FAULTS=" + fault};
+  return {"WEIGHTMESH_GPU_DOUBLE_FAULTS=" + fault};
 }
 
 // Two replicas that do not learn, so the weights of both must stay those of the start.

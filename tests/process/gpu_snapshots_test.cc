@@ -19,8 +19,7 @@ constexpr absl::Duration kRunLimit = absl::Seconds(60);
 DaemonMeshOptions WithGpus() {
   return {.config = "gpu_snapshots: GPU_SNAPSHOTS_ANY_NETWORK",
           .config_of = {},
-          .environment = {std::string("LD_LIBRARY_PATH=") + kGpuDouble,
-                          "WEIGHTMESH_GPU_DOUBLE_STRICT=1"}};
+          .environment = {"WEIGHTMESH_GPU_DOUBLE_STRICT=1"}};
 }
 
 class GpuSnapshotsTest : public testing::Test {

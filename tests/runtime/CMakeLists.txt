@@ -99,14 +99,13 @@ if(NOT WEIGHTMESH_CORE_ONLY)
     LIBRARIES weightmesh_runtime
   )
 
-  # The system's UCX has no CUDA on most machines; build with -Ducx_DIR=... for one that has.
-  if(EXISTS ${ucx_DIR}/../../ucx/libuct_cuda.so)
+  if(ucx_with_cuda)
     weightmesh_test(
       NAME runtime_gpu_ucx_test
       SOURCES gpu_ucx_test.cc mini_mesh.cc mini_mesh.h snapshot_trainer.cc snapshot_trainer.h
               test_trainer.h
       LIBRARIES weightmesh_edges weightmesh_fault_transport weightmesh_transport_ucx weightmesh_cuda_driver
-      GPU
+      GPU UCX_WITH_CUDA
       ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_DEVICES=2
     )
   endif()
