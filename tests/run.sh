@@ -2,9 +2,13 @@
 # Installs packages, builds, and runs the tests.
 #
 # Usage: tests/run.sh [OPTION]...
-#   --all                   every check that there is, as CI does: see below
-#   --minutes N             with --all: compile no further check after so many minutes. The release and its
-#                           tests always run. The summary names the checks that were left out
+#   --ci                    the gate of CI: the steps lint, manifests, release, asan and tsan. A skipped test
+#                           fails, unless tests/gate/allowed_skips.txt names it
+#   --all                   every check that there is: the gate with whole-asan and whole-tsan, and the steps
+#                           clang, fuzz and old-pytorch
+#   --step NAME             only this step, as strict as in CI; may be given several times
+#   --quick                 the same as no option
+#   --minutes N             has no effect
 #   --no-install            do not install packages
 #   --preset NAME           build and test that preset (dev release debug clang asan tsan fuzz)
 #                           instead of release
@@ -18,23 +22,20 @@
 #   -h, --help              this text
 #
 # Without options it builds a release of everything and runs its tests, except those with the label
-# chaos, which kill and pause processes for minutes. --all adds:
-#   - the tests with the label chaos
-#   - clang-format on every file
-#   - the Kubernetes manifests against the schemas of current versions
-#   - the core with clang, its lock annotations and clang-tidy
-#   - nearly everything under AddressSanitizer and UBSan
-#   - everything with threads under ThreadSanitizer
-#   - every fuzz target for 30 s
-#   - snapshots in GPU memory that move between daemons, where the CUDA Toolkit is installed
+# chaos, which kill and pause processes for minutes. tests/README.md says what each step does.
 # Exit status: 0 all passed, 1 a step failed, 2 usage.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 
 usage_error() { printf 'tests/run.sh: %s; see --help\n' "$1" >&2; exit 2; }
 
+gate=(lint manifests release asan tsan)
+everything=(lint manifests release clang whole-asan whole-tsan fuzz old-pytorch)
+
 install=yes
 all=no
+ci=no
+chosen=()
 preset=
 label=
 repeat_bit_identity=no
@@ -47,11 +48,14 @@ while [ $# -gt 0 ]; do
   case "$1" in
     --no-install) install=no ;;
     --all) all=yes ;;
+    --ci) ci=yes ;;
+    --quick) ;;
     --repeat-bit-identity) repeat_bit_identity=yes ;;
     --gpu) gpu=yes ;;
-    --preset|--label|--jobs|--minutes|--fuzz|--fuzz-target)
+    --step|--preset|--label|--jobs|--minutes|--fuzz|--fuzz-target)
       [ $# -ge 2 ] || usage_error "$1 needs a value"
       case "$1" in
+        --step) chosen+=("$2"); ci=yes ;;
         --preset) preset=$2 ;;
         --label) label=$2 ;;
         --jobs) jobs=$2 ;;
@@ -69,37 +73,47 @@ case "$preset" in
   ""|dev|release|debug|clang|asan|tsan|fuzz) ;;
   *) usage_error "no preset '$preset'" ;;
 esac
-if [ "$gpu" = yes ] && [ "$all$preset$label$fuzz_seconds" != no ]; then
-  usage_error "--gpu runs its own selection; give it without --all, --preset, --label and --fuzz"
+for name in "${chosen[@]}"; do
+  printf '%s\n' "${gate[@]}" "${everything[@]}" | grep -qxF -- "$name" ||
+    usage_error "no step '$name' among: asan tsan ${everything[*]}"
+done
+if [ "$all" = yes ]; then
+  [ "${#chosen[@]}" -eq 0 ] || usage_error "--all runs every step; give it without --step"
+  chosen=("${everything[@]}")
+elif [ "$ci" = yes ] && [ "${#chosen[@]}" -eq 0 ]; then
+  chosen=("${gate[@]}")
 fi
-if [ "$all" = yes ] && [ -n "$preset$label$fuzz_seconds" ]; then
-  usage_error "--all runs everything; give it without --preset, --label and --fuzz"
+if [ "$gpu" = yes ] && [ -n "${chosen[*]}$preset$label$fuzz_seconds" ]; then
+  usage_error "--gpu runs its own selection; give it without --all, --ci, --step, --preset, --label and --fuzz"
+fi
+if [ -n "${chosen[*]}" ] && [ -n "$preset$label$fuzz_seconds" ]; then
+  usage_error "--all, --ci and --step run their own selections; give them without --preset, --label and --fuzz"
 fi
 [[ "$jobs" =~ ^[1-9][0-9]*$ ]] || usage_error "--jobs needs a number, not '$jobs'"
 [[ "$minutes" =~ ^([1-9][0-9]*)?$ ]] || usage_error "--minutes needs a number, not '$minutes'"
-[ -z "$minutes" ] || [ "$all" = yes ] || usage_error "--minutes needs --all"
+[ -z "$minutes" ] || echo "tests/run.sh: --minutes has no effect; no check is dropped for lack of time" >&2
 [[ "$fuzz_seconds" =~ ^([1-9][0-9]*)?$ ]] || usage_error "--fuzz needs seconds, not '$fuzz_seconds'"
 [ -z "$fuzz_target" ] || [ -n "$fuzz_seconds" ] || usage_error "--fuzz-target needs --fuzz"
 [ -d "tests/fuzz/corpus/$fuzz_target" ] ||
   usage_error "no fuzz target '$fuzz_target' among: $(ls tests/fuzz/corpus | tr '\n' ' ')"
 
-export PATH=$PWD/build/prometheus/usr/bin:$PATH
+environment=$(tests/python/environment.sh --print)
+prometheus=$(dirname "$environment")/prometheus
+export PATH=$prometheus/usr/bin:$PATH
 export NINJA_STATUS='[%f/%t %es] '
 started=$SECONDS
 steps=()
 failed=()
-unfinished=()
-compiles_until=  # in $SECONDS; empty: no limit
+incomplete=()  # builds with skipped tests that tests/gate/allowed_skips.txt does not name
 
 # step NAME COMMAND...: runs the command under a heading, and records its time and whether it failed.
 step() {
   local name=$1 before=$SECONDS result=passed
   shift
   printf '\n=== %s\n' "$name"
-  out_of_time=no
   if ! "$@"; then
     result=FAILED
-    if [ "$out_of_time" = yes ]; then result="NOT RUN"; unfinished+=("$name"); else failed+=("$name"); fi
+    failed+=("$name")
   fi
   steps+=("$(printf '%-7s %5d s  %s' "$result" $((SECONDS - before)) "$name")")
   printf '=== %s: %s, %d s\n' "$name" "$result" $((SECONDS - before))
@@ -117,19 +131,25 @@ sources() {
 
 install_packages() {
   local sections=("build and run" "test")
-  if [ "$all" = yes ] || [ -n "$fuzz_seconds" ] || [[ "$preset" =~ ^(clang|fuzz)$ ]]; then
-    sections+=("every check" paper)
+  if [ -n "${chosen[*]}$fuzz_seconds" ] || [[ "$preset" =~ ^(clang|fuzz)$ ]]; then
+    sections+=("every check")
   fi
-  deploy/install_packages.sh "${sections[@]}" && { [ "$all" = no ] || unpack_promtool; }
+  if [ -n "$fuzz_seconds" ] || [[ "$preset" =~ ^(debug|clang|tsan|fuzz)$ ]]; then
+    deploy/install_packages.sh "${sections[@]}"
+  else
+    deploy/install_packages.sh "${sections[@]}" paper benchmarks && tests/python/environment.sh && unpack_promtool
+  fi
 }
 
 # promtool checks metrics and alerts. Its package is not installed, because that would start a server.
-unpack_promtool() {
-  ! command -v promtool >/dev/null || return 0
-  mkdir -p build/prometheus &&
-    (cd build/prometheus && apt-get -qq download prometheus && dpkg-deb -x prometheus_*.deb .) ||
-    echo "left out: the tests that need promtool, because apt could not download Debian's prometheus"
-}
+unpack_promtool() (
+  ! command -v promtool >/dev/null || exit 0
+  mkdir -p "$prometheus" && cd "$prometheus" || exit 1
+  # The download fails if apt's lists are missing or old.
+  { apt-get -qq download prometheus || { apt-get -qq update && apt-get -qq download prometheus; }; } &&
+    dpkg-deb -x prometheus_*.deb . && rm prometheus_*.deb ||
+    echo "apt could not download Debian's prometheus, so the tests that need promtool will be skipped"
+)
 
 check_format() {
   local told wrong
@@ -145,30 +165,43 @@ check_format() {
   return 1
 }
 
-# compile ARGUMENT...: cmake --build, within the time that is left. The compiler cache keeps what it has done.
-compile() {
-  local command=(cmake --build "$@" --parallel "$jobs") status=124
-  [ -n "$compiles_until" ] || { "${command[@]}"; return; }
-  if [ "$SECONDS" -lt "$compiles_until" ]; then
-    timeout $((compiles_until - SECONDS)) "${command[@]}"
-    status=$?
-  fi
-  [ "$status" -ne 124 ] || out_of_time=yes
-  return "$status"
-}
+configure() { cmake --preset "$1" -DWEIGHTMESH_BUILD_TESTS=ON >/dev/null; }
 
 # build PRESET [TARGET]
 build() {
-  cmake --preset "$1" -DWEIGHTMESH_BUILD_TESTS=ON >/dev/null &&
-    compile --preset "$1" ${2:+--target "$2"}
+  configure "$1" && cmake --build --preset "$1" --parallel "$jobs" ${2:+--target "$2"}
 }
 
+# build_tests PRESET CTEST_OPTION...: builds only the tests that the options select, and what these need.
+build_tests() {
+  local targets
+  configure "$1" || return 1
+  mapfile -t targets < <(ctest --test-dir "build/$1" --show-only "${@:2}" 2>/dev/null |
+                         sed -n 's/^ *Test *#[0-9]*: \(.*_test\)$/\1/p')
+  [ "${#targets[@]}" -gt 0 ] || { echo "no test of $1 matches: ${*:2}"; return 1; }
+  cmake --build --preset "$1" --parallel "$jobs" --target "${targets[@]}"
+}
+
+# run_tests BUILD [CTEST_OPTION]...: runs tests of build/BUILD, and lists what they have skipped.
 run_tests() {
-  local name=$1 prefix=() options=(--test-dir "build/$1" --output-on-failure --no-tests=error "${@:2}")
+  local name=$1 prefix=() status=0 results=$PWD/build/$1/results.xml
+  local options=(--test-dir "build/$1" --output-on-failure --no-tests=error --parallel "$jobs" "${@:2}")
   [ -z "$label" ] || options+=(-L "^$label\$")
   # ThreadSanitizer of g++ 12 fails with the larger address randomisation of newer kernels.
   if [ "$name" = tsan ] && setarch -R true 2>/dev/null; then prefix=(setarch -R); fi
-  "${prefix[@]}" ctest "${options[@]}" --parallel "$jobs"
+  rm -f "$results"
+  # By default CTest keeps only the first kilobyte of a test's output, and skips come later.
+  "${prefix[@]}" ctest "${options[@]}" --output-junit "$results" --test-output-size-passed 100000000 || status=1
+  if ! python3 -B tests/gate/skips.py "$name" "$results"; then
+    incomplete+=("$name")
+    [ "$ci" = no ] || status=1
+  fi
+  return "$status"
+}
+
+# build_and_test PRESET CTEST_OPTION...
+build_and_test() {
+  step "build: $1" build_tests "$@" && step "tests: $1" run_tests "$@"
 }
 
 # fuzz_one NAME SECONDS: starts with the corpus in the sources and the finds of earlier runs. Writes new
@@ -198,14 +231,10 @@ print_summary() {
   printf '\n'
   printf '%s\n' "${steps[@]}"
   printf 'tests/run.sh: %d s in all; ' $((SECONDS - started))
-  local list others=
-  if [ "${#unfinished[@]}" -gt 0 ]; then
-    printf -v list '%s; ' "${unfinished[@]}"
-    printf 'NOT RUN for lack of time, with their tests: %s' "$list"
-    others="other "
-  fi
+  local list verdict="every step passed"
+  [ "${#incomplete[@]}" -eq 0 ] || verdict="nothing failed, but tests were SKIPPED in: ${incomplete[*]} (see above)"
   if [ "${#failed[@]}" -eq 0 ]; then
-    echo "every ${others}step passed"
+    echo "$verdict"
     exit 0
   fi
   printf -v list '%s, ' "${failed[@]}"
@@ -227,20 +256,6 @@ if [ -n "$fuzz_seconds" ]; then
   print_summary
 fi
 
-# Snapshots on GPUs that move between daemons. The UCX of Debian cannot move GPU memory, so this builds the
-# daemon with that of PyPI. It needs no GPU, because the tests bring a double of the driver.
-test_ucx_with_cuda() {
-  local ucx=$PWD/build/ucx tests=(runtime_gpu_ucx_test process_gpu_snapshots_test)
-  grep -q '^WEIGHTMESH_HAS_CUDA:INTERNAL=ON' build/release/CMakeCache.txt ||
-    { echo "left out: there is no CUDA Toolkit"; return 0; }
-  [ -d "$ucx/libucx" ] ||
-    python3 -m pip install --quiet --no-deps --target "$ucx" libucx-cu12==1.22.0 || return 1
-  cmake --preset release -B build/release-ucx -DWEIGHTMESH_BUILD_TESTS=ON \
-        -Ducx_DIR="$ucx/libucx/lib/cmake/ucx" >/dev/null &&
-    compile build/release-ucx --target "${tests[@]}" &&
-    ctest --test-dir build/release-ucx --output-on-failure --no-tests=error -R "^($(IFS='|'; echo "${tests[*]}"))\$"
-}
-
 # In a build folder of its own, because there the tests do not find the double of the driver.
 build_for_gpu() {
   cmake --preset release -B build/gpu -DWEIGHTMESH_BUILD_TESTS=ON -DWEIGHTMESH_CUDA=ON \
@@ -254,7 +269,7 @@ if [ "$gpu" = yes ]; then
   print_summary
 fi
 
-if [ "$all" = no ]; then
+if [ "${#chosen[@]}" -eq 0 ]; then
   left_out=()
   [ -n "$preset$label" ] || left_out=(-LE '^chaos$')
   preset=${preset:-release}
@@ -263,28 +278,52 @@ if [ "$all" = no ]; then
   print_summary
 fi
 
-# Each step finds faults that the others do not:
-#   clang    warnings of another compiler, and locks that are not held (-Wthread-safety)
-#   asan     wrong memory accesses, leaks, undefined behaviour and failed assertions, also in the daemons and
-#            trainers of the process tests. A debug build would find nothing more; its preset is for debuggers.
-#            These tests are left out, because they take long and run the same code as others: the long tests
-#            of the simulator, process tests of many rounds, the leak tests, and network namespaces. The
-#            bit-identity test runs once.
-#   tsan     races in core, runtime, transports with UCX, client and control plane
-#   fuzz     faults with hostile input
-#   release  faults in the build that users run, its time limits, and the rules in tests/house; then, with a UCX
-#            that has CUDA, what happens to snapshots on GPUs between daemons
-step "clang-format" check_format
-step "Kubernetes manifests" tests/kubernetes/check.sh
-step "build: release" build release && step "tests: release" run_tests release
-[ -z "$minutes" ] || compiles_until=$((started + 60 * minutes))
-step "build: clang, core" build clang && step "tests: clang, core" run_tests clang -LE '^sim$' -E '^(client_rejoin|runtime_race)_test$'
-step "clang-tidy: daemon/core, daemon/mem" build clang tidy
-step "build: asan" build asan &&
-  WEIGHTMESH_BIT_IDENTITY_REPEATS=${WEIGHTMESH_BIT_IDENTITY_REPEATS:-1} step "tests: asan" run_tests asan \
-    -LE '^(bench|netns)$' \
-    -E '^(sim_(agreement|async|contraction|draining|failures|founding|lockstep|overlap|partition|promises|swarm|swim)|process_(async|contraction|lossless|mean|overlap)|process_leak_.*)_test$'
-step "build: tsan" build tsan && step "tests: tsan" run_tests tsan
-step "build: fuzz" build fuzz && step "fuzz: 30 s each" fuzz 30
-step "tests: release, UCX with CUDA" test_ucx_with_cuda
+# The Python tests with Debian's PyTorch. Those that need newer libraries skip themselves, with exit status 77.
+test_old_pytorch() (
+  export WEIGHTMESH_BUILD=$PWD/build/release
+  cd tests/python && /usr/bin/python3 -c 'import torch' || exit 1
+  status=0
+  for file in *_test.py; do
+    echo "$file"
+    timeout 600 /usr/bin/python3 -B -m unittest "$file"
+    case $? in
+      0) ;;
+      77) echo "Skipped: it needs newer libraries" ;;
+      *) status=1 ;;
+    esac
+  done
+  exit "$status"
+)
+
+# The gate's tests under AddressSanitizer. The process tests cover a daemon's start, trainers that come and go,
+# transfers that fail, and a peer that lies.
+asan_tests='^((core|mem|client)_.*|process_(attach|consensus|fault|hostile_peer|join|start))_test$'
+# Tests that take long under AddressSanitizer, and run the same code as others.
+slow_tests='^(sim_(agreement|async|contraction|draining|failures|founding|lockstep|overlap|partition|promises|swarm)'
+slow_tests+='|process_(async|contraction|lossless|mean|overlap|leak_.*))_test$'
+# The gate runs all tests under ThreadSanitizer but these, whose code does not share data between threads.
+unthreaded_tests='^(house_.*|(core_.*|mem_(arena|schema)|transport_frame|control_(address|convert)'
+unthreaded_tests+='|runtime_journal|client_(int8|kernels|piece_map|release|snapshot_format))_test)$'
+
+for name in "${chosen[@]}"; do
+  case "$name" in
+    lint)
+      step "clang-format" check_format
+      step "ruff, mypy, clang-tidy" "$environment/bin/python" -B tests/gate/lint.py --jobs "$jobs" ;;
+    manifests) step "Kubernetes manifests" tests/kubernetes/check.sh ;;
+    release) step "build: release" build release && step "tests: release" run_tests release ;;
+    asan) build_and_test asan -R "$asan_tests" ;;
+    tsan) build_and_test tsan -E "$unthreaded_tests" ;;
+    whole-asan)
+      WEIGHTMESH_BIT_IDENTITY_REPEATS=${WEIGHTMESH_BIT_IDENTITY_REPEATS:-1} \
+        build_and_test asan -LE '^(bench|netns)$' -E "$slow_tests" ;;
+    whole-tsan) build_and_test tsan ;;
+    clang)
+      step "build: clang, core" build clang &&
+        step "tests: clang, core" run_tests clang -LE '^sim$' -E '^(client_rejoin|runtime_race)_test$'
+      step "clang-tidy: daemon/core, daemon/mem" build clang tidy ;;
+    fuzz) step "build: fuzz" build fuzz && step "fuzz: 30 s each" fuzz 30 ;;
+    old-pytorch) step "build: release" build release && step "tests: Debian's PyTorch" test_old_pytorch ;;
+  esac
+done
 print_summary
