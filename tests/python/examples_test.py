@@ -5,11 +5,15 @@ import pathlib
 import re
 import subprocess
 import sys
+import tempfile
 import unittest
 
 if importlib.util.find_spec("torch") is None:
     raise SystemExit(77)  # left out
 
+import numpy
+
+WATCHER = pathlib.Path(__file__).with_name("watched_example.py")
 FOLDER = pathlib.Path(__file__).parents[2] / "client/python/examples"
 
 
@@ -22,16 +26,33 @@ def run(*arguments):
 
 class Examples(unittest.TestCase):
     def run_example(self, name, *options):
-        table = run(name, "--steps=16", "--compare", *options)[-3:]
+        """Returns the results of the mesh and of DDP, and the distances between the two replicas."""
+        with tempfile.TemporaryDirectory() as folder:
+            table = run(WATCHER, folder, FOLDER / name, "--steps=16", "--compare", *options)[-3:]
+            with numpy.load(f"{folder}/0.npz") as first, numpy.load(f"{folder}/1.npz") as second:
+                apart = {when: numpy.linalg.norm(first[when] - second[when], axis=-1) for when in first}
         self.assertRegex(table[0], "^2 replicas, 16 steps")
         self.assertRegex(table[1], r"^mesh +\d")
         self.assertRegex(table[2], r"^DDP +\d")
+        return float(table[1].split()[1]), float(table[2].split()[1]), apart
 
     def test_char_gpt(self):
-        self.run_example("char_gpt.py", "--local-steps=3", "--local-steps-from=4", "--wire=int8")
+        options = "--local-steps=3", "--local-steps-from=4", "--wire=int8"
+        loss, ddp_loss, apart = self.run_example("char_gpt.py", *options)
+        # In the first and the last exchange the distance is little more than the rounding of int8.
+        mixed = numpy.flatnonzero(apart["after"] < 0.5 * apart["before"]) + 1
+        self.assertGreaterEqual(sum(mixed <= 4), 2, apart)
+        self.assertIn(sum(mixed > 4), (2, 3, 4), apart)
+        self.assertLess(apart["final"], 0.2 * apart["before"].max(), apart)
+        self.assertLess(loss, 3.5)  # guessing gives 4.85
+        self.assertLess(loss, ddp_loss + 0.1)
 
     def test_small_resnet(self):
-        self.run_example("small_resnet.py")
+        correct, ddp_correct, apart = self.run_example("small_resnet.py")
+        # On a busy machine a round may miss its deadline.
+        self.assertGreaterEqual(numpy.sum(apart["after"] < 0.01 * apart["before"]), 14, apart)
+        self.assertLess(apart["final"], 0.1 * apart["before"].max(), apart)
+        self.assertGreater(correct, ddp_correct - 3)
 
     def run_callback(self, package):
         """Both replicas count optimizer steps, not batches, and end with one model."""

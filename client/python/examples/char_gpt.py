@@ -49,7 +49,9 @@ class GPT(nn.Module):
         block = nn.TransformerEncoderLayer(
             width, heads, 4 * width, dropout=0, activation="gelu", batch_first=True, norm_first=True
         )
-        self.blocks = nn.TransformerEncoder(block, layers, nn.LayerNorm(width))
+        self.blocks = nn.TransformerEncoder(
+            block, layers, nn.LayerNorm(width), enable_nested_tensor=False
+        )
         self.output = nn.Linear(width, SYMBOLS, bias=False)
         self.output.weight = self.letters.weight
         nn.init.normal_(self.letters.weight, std=0.02)
