@@ -7,7 +7,6 @@
 #include <gmock/gmock.h>
 #include <sys/stat.h>
 
-#include <algorithm>
 #include <cstdio>
 #include <cstdlib>
 #include <filesystem>
@@ -25,7 +24,7 @@ using ::testing::HasSubstr;
 
 constexpr absl::Duration kLong = absl::Minutes(10);
 constexpr double kPointsLostMax = 0.5;
-constexpr int kPairsMax = 5;
+constexpr int kTrainingSeeds = 3;
 
 uint64_t FromEnvironment(const char* name, uint64_t otherwise) {
   const char* text = std::getenv(name);
@@ -53,11 +52,10 @@ class DemoChaosTest : public LauncherTest {
     const auto& chaos = report.fields().at("chaos").struct_value().fields();
     const auto count = [&](const char* what) { return chaos.at(what).number_value(); };
     const double gone = count("trainers_killed") + count("daemons_killed") + count("drains");
-    const double aborted = count("daemons_aborted");  // by UCX, at any time
+    EXPECT_EQ(count("daemons_aborted"), 0) << told;
     EXPECT_GT(gone, 0) << told;
     EXPECT_GT(count("trainers_paused") + count("daemons_paused"), 0) << told;
-    EXPECT_GE(count("joins") + count("rejoins"), gone - aborted) << told;
-    EXPECT_LE(count("joins") + count("rejoins"), gone + aborted) << told;
+    EXPECT_EQ(count("joins") + count("rejoins"), gone) << told;
     EXPECT_EQ(count("away_at_end"), 0) << told;
     EXPECT_THAT(told, HasSubstr("takes part again, after"));
     EXPECT_THAT(told, HasSubstr("daemon 0: daemon "));
@@ -65,8 +63,8 @@ class DemoChaosTest : public LauncherTest {
       EXPECT_FALSE(replica.struct_value().fields().at("alone").bool_value()) << told;
     }
 
-    std::printf("seed %s: %g gone, %g joins, %g rejoins, %g aborted, %g redirects\n",
-                absl::StrCat(seed_).c_str(), gone, count("joins"), count("rejoins"), aborted,
+    std::printf("seed %s: %g gone, %g joins, %g rejoins, %g redirects\n",
+                absl::StrCat(seed_).c_str(), gone, count("joins"), count("rejoins"),
                 count("redirects"));
   }
 
@@ -77,27 +75,26 @@ class DemoChaosTest : public LauncherTest {
 };
 
 // Another rounding alone moves the accuracy of one training by up to 0.3 points. So the bar is for
-// the mean: while that misses it, the test adds a pair of trainings with another seed.
+// the mean over a fixed set of seeds.
 TEST_F(DemoChaosTest, AllComeBackAndReachTheUsualAccuracy) {
   std::map<std::string, double> points_lost = {{"mean_accuracy", 0}, {"mean_model_accuracy", 0}};
-  double mean_lost = 100;
-  for (int pairs = 1; pairs <= kPairsMax && mean_lost > kPointsLostMax; ++pairs) {
-    const std::string training = absl::StrCat("--seed=", pairs);
+  for (int seed = 1; seed <= kTrainingSeeds; ++seed) {
+    const std::string training = absl::StrCat("--seed=", seed);
     const auto quiet = Train({training});
     const auto report =
         Train({training, "--chaos", absl::StrCat(seed_), "--pace-ms", absl::StrCat(pace_ms_)});
     ASSERT_FALSE(HasFailure());
     ExpectAllCameBack(report);
-    mean_lost = 0;
     for (auto& [what, lost] : points_lost) {
       const double without = 100 * quiet.fields().at(what).number_value();
       const double with = 100 * report.fields().at(what).number_value();
       std::printf("%s: %.2f %% with chaos, %.2f %% without\n", what.c_str(), with, without);
-      lost += without - with;
-      mean_lost = std::max(mean_lost, lost / pairs);
+      lost += (without - with) / kTrainingSeeds;
     }
   }
-  EXPECT_LE(mean_lost, kPointsLostMax) << Errors();
+  for (const auto& [what, lost] : points_lost) {
+    EXPECT_LE(lost, kPointsLostMax) << what << "\n" << Errors();
+  }
 }
 
 // If a trainer cannot join, the demo fails and names its log.
