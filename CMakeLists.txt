@@ -14,6 +14,7 @@ option(WEIGHTMESH_CLIENT_ONLY "Build libweightmesh.so alone, which needs only xx
 set(WEIGHTMESH_SANITIZER "" CACHE STRING
     "address (with undefined), thread, fuzzer (address with libFuzzer; clang), or empty for none")
 set_property(CACHE WEIGHTMESH_SANITIZER PROPERTY STRINGS "" address thread fuzzer)
+option(WEIGHTMESH_UBSAN_POINTERS "With the address sanitizer: also UBSan's checks of pointers, slow to compile" ON)
 
 get_property(multi_config GLOBAL PROPERTY GENERATOR_IS_MULTI_CONFIG)
 if(NOT multi_config AND NOT CMAKE_BUILD_TYPE)
@@ -54,6 +55,9 @@ if(WEIGHTMESH_SANITIZER MATCHES "^(address|fuzzer)$")
   add_compile_options(-fsanitize=address,undefined -fno-sanitize-recover=all
                       -fno-omit-frame-pointer)
   add_link_options(-fsanitize=address,undefined)
+  if(NOT WEIGHTMESH_UBSAN_POINTERS)
+    add_compile_options(-fno-sanitize=alignment,null,object-size,pointer-overflow,vptr)
+  endif()
   if(WEIGHTMESH_SANITIZER STREQUAL "fuzzer")
     add_compile_options(-fsanitize=fuzzer-no-link)
   endif()

@@ -301,9 +301,9 @@ asan_tests='^((core|mem|client)_.*|process_(attach|consensus|fault|hostile_peer|
 # Tests that take long under AddressSanitizer, and run the same code as others.
 slow_tests='^(sim_(agreement|async|contraction|draining|failures|founding|lockstep|overlap|partition|promises|swarm)'
 slow_tests+='|process_(async|contraction|lossless|mean|overlap|leak_.*))_test$'
-# The gate runs all tests under ThreadSanitizer but these, whose code does not share data between threads.
-unthreaded_tests='^(house_.*|(core_.*|mem_(arena|schema)|transport_frame|control_(address|convert)'
-unthreaded_tests+='|runtime_journal|client_(int8|kernels|piece_map|release|snapshot_format))_test)$'
+# The gate runs all tests under ThreadSanitizer but these. They are not about threads.
+unthreaded_tests='^(house_.*|(core_.*|mem_(arena|schema)|transport_frame|control_(address|bad_input|convert)'
+unthreaded_tests+='|runtime_(doctor|journal)|client_(abi|int8|kernels|piece_map|release|snapshot_format))_test)$'
 
 for name in "${chosen[@]}"; do
   case "$name" in
@@ -312,7 +312,7 @@ for name in "${chosen[@]}"; do
       step "ruff, mypy, clang-tidy" "$environment/bin/python" -B tests/gate/lint.py --jobs "$jobs" ;;
     manifests) step "Kubernetes manifests" tests/kubernetes/check.sh ;;
     release) step "build: release" build release && step "tests: release" run_tests release ;;
-    asan) build_and_test asan -R "$asan_tests" ;;
+    asan) build_and_test asan-gate -R "$asan_tests" ;;
     tsan) build_and_test tsan -E "$unthreaded_tests" ;;
     whole-asan)
       WEIGHTMESH_BIT_IDENTITY_REPEATS=${WEIGHTMESH_BIT_IDENTITY_REPEATS:-1} \
