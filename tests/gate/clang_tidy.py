@@ -13,8 +13,8 @@ from pathlib import Path
 LANGUAGES = {
     ".c": ["-xc", "-std=c11"],
     ".cc": ["-xc++", "-std=c++20"],
-    ".h": ["-xc++-header", "-std=c++20"],
-    ".hpp": ["-xc++-header", "-std=c++20"],
+    ".h": ["-xc++", "-std=c++20", "-Wno-pragma-once-outside-header"],
+    ".hpp": ["-xc++", "-std=c++20", "-Wno-pragma-once-outside-header"],
 }
 # Holds an empty file for each text that has passed. All clones share it.
 PASSED = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "weightmesh/tidy")
