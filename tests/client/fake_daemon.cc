@@ -295,6 +295,7 @@ void FakeDaemon::Take(const Command& command) {
     case CommandKind::kCaughtUp:
     case CommandKind::kAgree:
     case CommandKind::kMeet:
+    case CommandKind::kCopyTaskDone:
       break;
   }
   if (on_command) on_command(command);
