@@ -1,0 +1,97 @@
+"""Checkpoints: a model, its step and its state, written all or nothing.
+
+Format 1. Every later release must read it; tests/python/checkpoints holds samples. A checkpoint has
+these entries:
+
+  format  1. A release refuses a higher number.
+  run_id  the run that wrote it.
+  step    the steps that the run had done.
+  model   the model's state_dict.
+  state   for each name of Mesh's `state`, that part's state_dict.
+  types   only if needed. `model` and `state` hold nothing but None, bool, int, float, str, list,
+          tuple, dict and tensors. Any other value is stored as the nearest of these, and `types`
+          says what it was: see _checkpoint_values.py.
+
+They are stored in one of three ways:
+
+  A module: one dictionary, written by torch.save, with all tensors on the CPU. `torch.load(path)`
+    reads it.
+  NumPy arrays: an .npz archive. `numpy.load(path)` reads it. It has "format", "run_id", "step",
+    "model.NAME" for each array, and "state.PATH" for each array of the state. "outline" is a JSON
+    text with all entries, in which a name stands for each array.
+  A module under FSDP2: a symbolic link to a folder of torch.distributed.checkpoint beside it.
+    `dcp.load({"model": model.state_dict()}, checkpoint_id=path)` reads it, with any number of
+    ranks. The folder also holds weightmesh.json. Its first line is the CRC-32 of the second one.
+    The second has "format", "run_id", "step", "outline", and in "files" each other file's CRC-32.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any, Callable, Mapping
+
+from ._checkpoint_entries import Checkpoint, Header, Storage
+
+__all__ = ["Checkpoint", "read_checkpoint", "write_checkpoint"]
+
+
+def write_checkpoint(
+    path: str | os.PathLike[str],
+    model: Any,
+    step: int,
+    state: dict[str, Any],
+    run_id: str,
+    since: float,
+) -> bool:
+    """Replaces the checkpoint at `path`. Several processes may do so at once.
+
+    `model` is an unwrapped torch.nn.Module, or a mapping from names to NumPy arrays. Under FSDP2
+    all ranks call this, and get the same result. They must all see the folder.
+
+    Returns False and keeps the checkpoint if another replica is ahead: the checkpoint has the same
+    `run_id` and a later step, and was written after `since`, a value of time.time().
+
+    Raises ValueError if a weight is NaN, TypeError if `state` holds what cannot be stored, and
+    OSError if the disk refuses. The earlier checkpoint then stays.
+    """
+    try:
+        return _storage(model).write(Path(path), Header(run_id, int(step)), state, since)
+    except OSError as error:
+        text = (
+            f"cannot write the checkpoint {os.fspath(path)}: {error.strerror or error}. An earlier "
+            "one there is unchanged. Its folder must be writable, and have room for a second one"
+        )
+        raise (OSError(error.errno, text) if error.errno else OSError(text)) from error
+
+
+def read_checkpoint(
+    path: str | os.PathLike[str],
+    model: Any,
+    state_now: Callable[[], dict[str, Any]] | None = None,
+) -> Checkpoint | None:
+    """Loads the weights into `model`, in place. Returns None if nothing is at `path`.
+
+    Under FSDP2 all ranks call this. The state's tensors are on the CPU, but DTensors are sharded
+    over the model's devices. `state_now` is not called: a checkpoint describes its own tensors.
+
+    Raises ValueError if the checkpoint is damaged, foreign, of a later format or of another model.
+    The model is then unchanged.
+    """
+    return _storage(model).read(Path(path))
+
+
+def _storage(model: Any) -> Storage:
+    if isinstance(model, Mapping):
+        from ._checkpoint_files import ArrayFile
+
+        return ArrayFile(model)
+    if any(hasattr(value, "placements") for value in model.state_dict().values()) or any(
+        kind.__name__ == "FSDPModule" for part in model.modules() for kind in type(part).__mro__
+    ):
+        from ._checkpoint_shards import ShardFolder
+
+        return ShardFolder(model)
+    from ._checkpoint_module import ModuleFile
+
+    return ModuleFile(model)

@@ -1,0 +1,132 @@
+"""The entries of a checkpoint and their checks, however they are stored. See _checkpoint.py."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import Any, Iterator, Mapping, NamedTuple, Protocol
+
+from ._checkpoint_values import Simplifier, is_array, is_tensor, restore
+
+FORMAT = 1
+
+
+class Checkpoint(NamedTuple):
+    """What a checkpoint holds beside the weights."""
+
+    step: int
+    state: dict[str, Any]  # for each name, what that part's state_dict() returned
+
+
+class Header(NamedTuple):
+    """Which run wrote a checkpoint, and when."""
+
+    run_id: str
+    step: int
+
+    def is_ahead_of(self, other: Header) -> bool:
+        return self.run_id == other.run_id and self.step > other.step
+
+
+class Storage(Protocol):
+    """One way to store a model. The methods are write_checkpoint and read_checkpoint."""
+
+    def write(self, path: Path, header: Header, state: dict[str, Any], since: float) -> bool: ...
+
+    def read(self, path: Path) -> Checkpoint | None: ...
+
+
+class UnfitCheckpoint(ValueError):
+    """A checkpoint cannot be used. The message has its path, the cause and the cure."""
+
+
+def make_entries(
+    header: Header, weights: Mapping[str, Any], state: dict[str, Any], uses_torch: bool
+) -> dict[str, Any]:
+    simplifier = Simplifier(uses_torch)
+    entries = {"format": FORMAT, "run_id": str(header.run_id), "step": header.step}
+    entries["model"] = simplifier.simplify(dict(weights), "model")
+    entries["state"] = simplifier.simplify(state, "state")
+    if simplifier.types:
+        entries["types"] = simplifier.types
+    return entries
+
+
+def restore_entries(entries: Mapping[str, Any]) -> tuple[dict[str, Any], Checkpoint]:
+    """Undoes make_entries: the weights, and the rest."""
+    weights, state = restore([entries["model"], entries["state"]], entries.get("types", {}))
+    return dict(weights), Checkpoint(entries["step"], dict(state))
+
+
+def read_header(path: Path, entries: Any) -> Header:
+    """Raises UnfitCheckpoint if `entries` are foreign or of a later format."""
+    if not isinstance(entries, Mapping) or not isinstance(entries.get("format"), int):
+        raise foreign(path, "it has no number of a format")
+    if entries["format"] > FORMAT:
+        raise UnfitCheckpoint(
+            f"the checkpoint {path} has format {entries['format']}, and this release of weightmesh "
+            f"reads formats up to {FORMAT}. Install a later release"
+        )
+    run_id, step = entries.get("run_id"), entries.get("step")
+    if not isinstance(run_id, str) or not isinstance(step, int) or step < 0:
+        raise foreign(path, "it has no run_id or no step")
+    return Header(run_id, step)
+
+
+def check_for_nan(path: Path, weights: Mapping[str, Any]) -> None:
+    for name, value in weights.items():
+        if is_tensor(value):
+            part = value.to_local() if hasattr(value, "placements") else value
+            has_nan = (part.is_floating_point() or part.is_complex()) and part.isnan().any()
+        else:
+            has_nan = is_array(value) and (value != value).any()
+        if has_nan:
+            raise ValueError(
+                f"{name} holds NaN, so the checkpoint {path} is not written, and an earlier one "
+                "stays. The training has diverged: resume with a lower learning rate"
+            )
+
+
+def check_model(path: Path, saved: Mapping[str, Any], own: Mapping[str, Any]) -> None:
+    """Raises UnfitCheckpoint unless both have the same names and shapes."""
+    faults = [f"it lacks {name}" for name in own if name not in saved]
+    for name, value in saved.items():
+        if name not in own:
+            faults.append(f"it has {name}, which the model lacks")
+        elif _shape(value) != _shape(own[name]):
+            faults.append(f"its {name} has shape {_shape(value)}, not {_shape(own[name])}")
+    if faults:
+        more = f" (the first of {len(faults)} differences)" if len(faults) > 1 else ""
+        raise UnfitCheckpoint(
+            f"the checkpoint {path} is of another model: {faults[0]}{more}. Build the model that "
+            "it was saved from, or name another path"
+        )
+
+
+def foreign(path: Path, cause: str) -> UnfitCheckpoint:
+    return UnfitCheckpoint(
+        f"{path} is not a checkpoint of Mesh.save for this kind of model: {cause}. Name another "
+        "path. To begin with its weights, load them yourself before you make the Mesh"
+    )
+
+
+def damaged(path: Path, cause: str) -> UnfitCheckpoint:
+    return UnfitCheckpoint(
+        f"the checkpoint {path} is damaged: {cause}. Replace it by a copy from another replica. "
+        "Or delete it: the replica then takes the others' weights, or begins anew if there are none"
+    )
+
+
+@contextlib.contextmanager
+def parsing(path: Path) -> Iterator[None]:
+    """Reports errors as damage. The parsers of zip, pickle and JSON raise many kinds of them."""
+    try:
+        yield
+    except (UnfitCheckpoint, MemoryError, PermissionError):
+        raise
+    except Exception as error:
+        raise damaged(path, f"{type(error).__name__}: {error}") from error
+
+
+def _shape(value: Any) -> tuple[int, ...] | None:
+    return tuple(value.shape) if hasattr(value, "shape") else None

@@ -1,0 +1,162 @@
+"""Checkpoints that are one zip file, and those of NumPy arrays among them. See _checkpoint.py."""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+import json
+import os
+import zipfile
+from pathlib import Path
+from typing import IO, Any, Mapping
+
+from ._checkpoint_entries import (
+    Checkpoint,
+    Header,
+    UnfitCheckpoint,
+    check_for_nan,
+    check_model,
+    damaged,
+    foreign,
+    make_entries,
+    parsing,
+    read_header,
+    restore_entries,
+)
+from ._checkpoint_values import from_outline, to_outline
+from ._draft import Draft
+
+_ZIP_START = b"PK\x03\x04"
+_DOS_FOLDER = 0x10  # in the attributes of a zip file's member
+
+
+class ZipCheckpoint(abc.ABC):
+    """Writes and checks the file. A subclass knows the model, and what is inside the file."""
+
+    _uses_torch: bool
+
+    def write(self, path: Path, header: Header, state: dict[str, Any], since: float) -> bool:
+        weights = self._weights()
+        check_for_nan(path, weights)
+        entries = make_entries(header, weights, state, self._uses_torch)
+        target = Path(os.path.realpath(path))  # a symbolic link stays
+        if target.exists() and not target.is_file():
+            raise ValueError(f"{path} is a folder or a device. Name a file for the checkpoint")
+        if self._is_superseded(target, header, since):
+            return False
+        with contextlib.closing(Draft(target)) as draft:
+            with open(draft.location, "r+b") as file:
+                self._dump(entries, file)
+            return draft.commit(lambda: self._is_superseded(target, header, since))
+
+    def read(self, path: Path) -> Checkpoint | None:
+        if path.exists() and not path.is_file():
+            raise foreign(path, "it is not a file; only a model under FSDP2 is saved as a folder")
+        try:
+            file = open(path, "rb")  # noqa: SIM115
+        except FileNotFoundError:
+            return None
+        with file, parsing(path):
+            archive = _open_whole_archive(path, file)
+            read_header(path, self._peek(path, archive))
+            file.seek(0)
+            weights, checkpoint = restore_entries(self._parse(path, file))
+        check_model(path, weights, self._weights())
+        self._assign(weights)
+        return checkpoint
+
+    def _is_superseded(self, path: Path, header: Header, since: float) -> bool:
+        try:
+            with parsing(path), open(path, "rb") as file:
+                if os.fstat(file.fileno()).st_mtime <= since:
+                    return False
+                found = read_header(path, self._peek(path, zipfile.ZipFile(file)))
+                return found.is_ahead_of(header)
+        except (UnfitCheckpoint, PermissionError):
+            return False
+
+    @abc.abstractmethod
+    def _weights(self) -> Mapping[str, Any]: ...
+
+    @abc.abstractmethod
+    def _assign(self, weights: dict[str, Any]) -> None: ...
+
+    @abc.abstractmethod
+    def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None: ...
+
+    @abc.abstractmethod
+    def _peek(self, path: Path, archive: zipfile.ZipFile) -> Any:
+        """The entries, without reading any tensor."""
+
+    @abc.abstractmethod
+    def _parse(self, path: Path, file: IO[bytes]) -> Any:
+        """The entries."""
+
+
+class ArrayFile(ZipCheckpoint):
+    """The checkpoint of a mapping from names to NumPy arrays."""
+
+    _uses_torch = False
+
+    def __init__(self, arrays: Mapping[str, Any]) -> None:
+        self._arrays = arrays
+
+    def _weights(self) -> Mapping[str, Any]:
+        return self._arrays
+
+    def _assign(self, weights: dict[str, Any]) -> None:
+        for name, value in weights.items():
+            self._arrays[name][...] = value
+
+    def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:
+        import numpy
+
+        members = {name: entries[name] for name in ("format", "run_id", "step")}
+
+        def add(name: str, array: Any) -> str:
+            while name in members:  # the keys 1 and "1" give one name
+                name += "_"
+            members[name] = array
+            return name
+
+        members["outline"] = json.dumps(to_outline(entries, add))
+        with zipfile.ZipFile(file, "w") as archive:  # numpy.savez may leave it open after an error
+            for name, value in members.items():
+                with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
+                    numpy.save(member, value, allow_pickle=False)
+
+    def _peek(self, path: Path, archive: zipfile.ZipFile) -> Any:
+        import numpy
+
+        if not {"format.npy", "run_id.npy", "step.npy"} <= set(archive.namelist()):
+            raise foreign(path, "it lacks the arrays format, run_id and step")
+        return {
+            name: numpy.load(archive.open(f"{name}.npy"), allow_pickle=False).item()
+            for name in ("format", "run_id", "step")
+        }
+
+    def _parse(self, path: Path, file: IO[bytes]) -> Any:
+        import numpy
+
+        with numpy.load(file, allow_pickle=False) as members:
+            return from_outline(json.loads(members["outline"].item()), members.__getitem__)
+
+
+def _open_whole_archive(path: Path, file: IO[bytes]) -> zipfile.ZipFile:
+    """Compares every member with its CRC, which torch.load does not."""
+    start = file.read(len(_ZIP_START))
+    if not start:
+        raise damaged(path, "it is empty")
+    if not _ZIP_START.startswith(start):
+        raise foreign(path, "it does not begin like a zip file, so it may also be damaged")
+    if not zipfile.is_zipfile(file):
+        raise damaged(path, "its end is missing")
+    archive = zipfile.ZipFile(file)
+    # No CRC covers the attributes, and PyTorch leaves a tensor unread if it is marked as a folder.
+    for member in archive.infolist():
+        if member.external_attr & _DOS_FOLDER and member.file_size:
+            raise damaged(path, f"its part {member.filename} is marked as a folder")
+    wrong = archive.testzip()
+    if wrong is not None:
+        raise damaged(path, f"its part {wrong} does not match its checksum")
+    return archive

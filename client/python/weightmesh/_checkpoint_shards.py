@@ -1,0 +1,268 @@
+"""The checkpoint of a module under FSDP2: a folder that all ranks write. See _checkpoint.py."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import pickle
+import zlib
+from pathlib import Path
+from typing import Any, Callable, Iterator, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch.distributed import tensor as dtensor
+from torch.distributed.checkpoint.api import CheckpointException
+from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
+from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
+from torch.distributed.checkpoint.state_dict_loader import load
+from torch.distributed.checkpoint.state_dict_saver import save
+
+from ._checkpoint_entries import (
+    FORMAT,
+    Checkpoint,
+    Header,
+    UnfitCheckpoint,
+    check_for_nan,
+    check_model,
+    damaged,
+    foreign,
+    make_entries,
+    parsing,
+    read_header,
+    restore_entries,
+)
+from ._checkpoint_module import with_versions
+from ._checkpoint_values import from_outline, to_outline, torch_dtype
+from ._draft import Draft, find_folder
+
+_T = TypeVar("_T")
+
+_MANIFEST = "weightmesh.json"
+_METADATA = ".metadata"
+_READ_BYTES = 1 << 22
+# Another replica may replace the folder while this one reads it.
+_READ_ATTEMPTS_MAX = 5
+
+
+class ShardFolder:
+    """All ranks call each method. They all return the same, or all raise the same error."""
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        self._module = module
+        for part in module.modules():  # a forward pass may have left gathered parameters
+            if any(kind.__name__ == "FSDPModule" for kind in type(part).__mro__):
+                part.reshard()  # type: ignore[operator]
+        self._weights = module.state_dict()
+        shards = (value for value in self._weights.values() if isinstance(value, dtensor.DTensor))
+        self._devices = next(shards).device_mesh
+        self._group = self._devices.get_group()
+        self._rank, self._ranks = dist.get_rank(self._group), dist.get_world_size(self._group)
+
+    def write(self, path: Path, header: Header, state: dict[str, Any], since: float) -> bool:
+        path = Path(os.path.realpath(path.parent), path.name)
+        entries: dict[str, Any] = {}
+        drafts: list[Draft] = []
+
+        def prepare() -> None:
+            check_for_nan(path, self._weights)
+            entries.update(make_entries(header, self._weights, state, uses_torch=True))
+
+        def begin() -> Path | None:
+            if path.is_dir() and not (path / _MANIFEST).exists() and any(path.iterdir()):
+                raise ValueError(f"the folder {path} holds other files. Name a new path")
+            if _is_superseded(path, header, since):
+                return None
+            drafts.append(Draft(path, is_folder=True))
+            return drafts[0].location
+
+        def finish(files: dict[str, int]) -> bool:
+            outline = to_outline(entries, _about)
+            manifest = {"format": FORMAT, **header._asdict(), "files": files, "outline": outline}
+            _write_manifest(drafts[0].location, manifest)
+            return drafts[0].commit(lambda: _is_superseded(path, header, since))
+
+        self._on_all(prepare)
+        try:
+            folder = self._on_first(begin)
+            if folder is None:
+                return False
+            if not all(self._on_all(folder.is_dir)):
+                raise ValueError(f"not all ranks see {path.parent}. Name a folder that they share")
+            stored = {name: value for name, value in entries.items() if name != "types"}
+            with _first_error():
+                save(stored, storage_writer=FileSystemWriter(folder), process_group=self._group)
+            names = self._on_first(lambda: [_METADATA, *(f.name for f in folder.glob("*.distcp"))])
+            files = self._checksums(folder, names)
+            return self._on_first(lambda: finish(files))
+        finally:
+            for draft in drafts:
+                draft.close()
+
+    def read(self, path: Path) -> Checkpoint | None:
+        folder = self._on_first(lambda: find_folder(path))
+        for _ in range(_READ_ATTEMPTS_MAX - 1):
+            try:
+                return None if folder is None else self._read(path, folder)
+            except UnfitCheckpoint:
+                tried, folder = folder, self._on_first(lambda: find_folder(path))
+                if folder == tried:
+                    raise
+        return None if folder is None else self._read(path, folder)
+
+    def _read(self, path: Path, folder: Path) -> Checkpoint:
+        manifest = self._on_first(lambda: _read_manifest(path, folder))
+        with parsing(path):
+            found = self._checksums(folder, sorted(manifest["files"]))
+        for name, checksum in manifest["files"].items():
+            if found[name] != checksum:
+                raise damaged(path, f"its file {name} does not match its checksum")
+        tensors: dict[str, torch.Tensor] = {}  # what to read, by its name in the folder
+        entries: dict[str, Any] = {}
+
+        def make_tensor(about: dict[str, Any]) -> torch.Tensor:
+            return tensors.setdefault(about["name"], self._destination(about))
+
+        def prepare() -> None:
+            with parsing(path):
+                entries.update(from_outline(manifest["outline"], make_tensor))
+                check_model(path, restore_entries(entries)[0], self._weights)
+                stored = _DataReader(folder).read_metadata().state_dict_metadata
+                for name in tensors:  # any other kind of item would be unpickled
+                    if not isinstance(stored.get(name), TensorStorageMetadata):
+                        raise damaged(path, f"it has no tensor {name}")
+
+        self._on_all(prepare)
+        with parsing(path), _first_error():
+            load(tensors, storage_reader=_DataReader(folder), process_group=self._group)
+        weights, checkpoint = restore_entries(entries)
+        self._module.load_state_dict(with_versions(weights, self._module))
+        return checkpoint
+
+    def _destination(self, about: dict[str, Any]) -> torch.Tensor:
+        """The weights are read in place, because a device may have no room for a second copy."""
+        entry, _, name = about["name"].partition(".")
+        own = self._weights.get(name) if entry == "model" else None
+        if isinstance(own, torch.Tensor) and list(own.shape) == about["shape"]:
+            return own
+        dtype = torch_dtype(about["dtype"])
+        if "cut" not in about:
+            return torch.empty(about["shape"], dtype=dtype)
+        cut = dtensor.Replicate() if about["cut"] is None else dtensor.Shard(about["cut"])
+        shape = about["shape"]
+        return dtensor.empty(shape, dtype=dtype, device_mesh=self._devices, placements=[cut])
+
+    def _checksums(self, folder: Path, names: list[str]) -> dict[str, int]:
+        own = names[self._rank :: self._ranks]
+        parts = self._on_all(lambda: {name: _checksum(folder / name) for name in own})
+        return {name: checksum for part in parts for name, checksum in part.items()}
+
+    def _on_all(self, act: Callable[[], _T]) -> list[_T]:
+        """The results of all ranks. If one raises an error, all do."""
+        try:
+            outcome: tuple[Any, Exception | None] = act(), None
+        except Exception as error:
+            outcome = None, error
+        outcomes: list[Any] = [None] * self._ranks
+        dist.all_gather_object(outcomes, outcome, group=self._group)
+        outcomes[self._rank] = outcome  # with its traceback
+        for _, failure in outcomes:
+            if failure is not None:
+                raise failure
+        return [result for result, _ in outcomes]
+
+    def _on_first(self, act: Callable[[], _T]) -> _T:
+        results: list[Any] = self._on_all(act if self._rank == 0 else lambda: None)
+        first: _T = results[0]
+        return first
+
+
+class _DataReader(FileSystemReader):
+    """PyTorch's reader unpickles the metadata without any limit."""
+
+    def read_metadata(self, *unused: Any, **unused_too: Any) -> Metadata:
+        with open(Path(self.path, _METADATA), "rb") as file:
+            metadata: Metadata = _MetadataUnpickler(file).load()
+        return metadata
+
+
+class _MetadataUnpickler(pickle.Unpickler):
+    """Imports only the records that describe a folder's tensors."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module == Metadata.__module__ and "." not in name:
+            found = super().find_class(module, name)
+            if isinstance(found, type) and found.__module__ == module:
+                return found
+        elif module == "torch" and name != "Size":
+            return torch_dtype(name)
+        elif (module, name) == ("builtins", "getattr"):  # some releases of Python store enums so
+            return lambda kind, member: kind.__members__[member]
+        elif name == "PosixPath":  # its module differs between the releases of Python
+            return Path
+        elif (module, name) in (
+            ("torch", "Size"),
+            ("torch.serialization", "_get_layout"),
+            (FileSystemReader.__module__, "_StorageInfo"),
+        ):
+            return super().find_class(module, name)
+        raise pickle.UnpicklingError(f"its metadata holds {module}.{name}, which could run code")
+
+
+def _about(name: str, tensor: torch.Tensor) -> dict[str, Any]:
+    """A tensor in the outline. A DTensor has "cut": its sharded dimension, or None."""
+    about: dict[str, Any] = {"name": name, "shape": list(tensor.shape), "dtype": str(tensor.dtype)}
+    if isinstance(tensor, dtensor.DTensor):
+        about["cut"] = getattr(tensor.placements[0], "dim", None)
+    return about
+
+
+def _write_manifest(folder: Path, manifest: dict[str, Any]) -> None:
+    text = json.dumps(manifest).encode()
+    with open(folder / _MANIFEST, "wb") as file:
+        file.write(b"%d\n%s" % (zlib.crc32(text), text))
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def _read_manifest(path: Path, folder: Path) -> dict[str, Any]:
+    if not folder.exists():
+        raise damaged(path, f"it is a link to {folder}, which is missing")
+    if not (folder / _MANIFEST).exists():
+        raise foreign(path, f"it is not a folder with the file {_MANIFEST}")
+    with parsing(path):
+        checksum, _, text = (folder / _MANIFEST).read_bytes().partition(b"\n")
+        if checksum != b"%d" % zlib.crc32(text):
+            raise damaged(path, f"its file {_MANIFEST} does not match its checksum")
+        manifest: dict[str, Any] = json.loads(text)
+        read_header(path, manifest)
+    return manifest
+
+
+def _is_superseded(path: Path, header: Header, since: float) -> bool:
+    try:
+        found = read_header(path, _read_manifest(path, path))
+        return found.is_ahead_of(header) and path.stat().st_mtime > since
+    except (UnfitCheckpoint, OSError):
+        return False
+
+
+def _checksum(path: Path) -> int:
+    checksum = 0
+    with open(path, "rb") as file:
+        while block := file.read(_READ_BYTES):
+            checksum = zlib.crc32(block, checksum)
+    return checksum
+
+
+@contextlib.contextmanager
+def _first_error() -> Iterator[None]:
+    """Raises the first rank's own error. PyTorch's wrapper is not even an Exception."""
+    try:
+        yield
+    except CheckpointException as wrapper:
+        error = wrapper.failures[min(wrapper.failures)][0]
+        if isinstance(error, RuntimeError) and "unexpected pos" in str(error):
+            raise OSError("a write was cut short, as on a full disk") from wrapper
+        raise error from wrapper

@@ -1,0 +1,240 @@
+"""Turns state_dicts into values that load without running code, and back.
+
+Plain values are None, bool, int, float, str, list, tuple, dict, and either tensors or NumPy arrays.
+Any other value is stored as the nearest plain one: a Counter as a dict, a NumPy scalar as a number.
+So code that does not know weightmesh can use the result. `types` says what such values were. Its
+keys count all values from 0, each container after its items, and each key before its value.
+
+An outline is a plain value as JSON, for stores that hold only named tensors.
+"""
+
+from __future__ import annotations
+
+import collections
+import itertools
+import pathlib
+import sys
+from typing import Any, Callable, Iterable, Mapping
+
+# NumPy's types that every supported PyTorch has too.
+_TENSOR_TYPES = {"|b1", "|u1", "|i1", "<i2", "<i4", "<i8", "<f2", "<f4", "<f8", "<c8", "<c16"}
+
+# The names in `types` that need neither NumPy nor PyTorch.
+_MAKERS: dict[str, Callable[..., Any]] = {
+    "Counter": collections.Counter,
+    "OrderedDict": collections.OrderedDict,
+    "deque": collections.deque,
+    "tuple": tuple,
+    "set": set,
+    "frozenset": frozenset,
+    "range": lambda numbers: range(*numbers),
+    "complex": lambda parts: complex(*parts),
+    "bytes": lambda text: text.encode("latin-1"),
+    "bytearray": lambda text: bytearray(text, "latin-1"),
+    "Path": pathlib.Path,
+}
+
+
+def is_tensor(value: Any) -> bool:
+    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
+
+
+def is_array(value: Any) -> bool:
+    return "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].ndarray)
+
+
+class Simplifier:
+    """Makes values plain, and collects their `types`. With `uses_torch` arrays become tensors."""
+
+    def __init__(self, uses_torch: bool) -> None:
+        self.types: dict[int, tuple[Any, ...]] = {}
+        self._uses_torch = uses_torch
+        self._numbers = itertools.count()
+        self._on_cpu: dict[tuple[Any, ...], Any] = {}  # keeps tied weights tied
+
+    def simplify(self, value: Any, place: str) -> Any:
+        """Drops functions from dictionaries, because each replica has them itself. Raises a
+        TypeError that names the place of what cannot be stored."""
+        plain, *kind = self._convert(value, place)
+        number = next(self._numbers)
+        if kind:
+            self.types[number] = tuple(kind)
+        return plain
+
+    def _convert(self, value: Any, place: str) -> tuple[Any, ...]:
+        """The plain value, followed by its entry in `types`."""
+        if is_tensor(value):
+            if self._uses_torch:
+                return (self._to_cpu(value.detach()),)
+            return value.detach().cpu().numpy(), "torch.Tensor"
+        if "numpy" in sys.modules and (
+            is_array(value) or isinstance(value, sys.modules["numpy"].generic)
+        ):
+            return self._convert_numpy(value, place)
+        if value is None or isinstance(value, bool):
+            return (value,)
+        if isinstance(value, str):
+            return (str.__str__(value),)  # str() gives the name of an enumeration's member
+        if isinstance(value, (int, float)):
+            return (int(value) if isinstance(value, int) else float(value),)
+        if isinstance(value, Mapping):
+            return self._convert_mapping(value, place)
+        if isinstance(value, (list, tuple, set, frozenset, collections.deque)):
+            return self._convert_collection(value, place)
+        if isinstance(value, (bytes, bytearray)):
+            return value.decode("latin-1"), "bytes" if isinstance(value, bytes) else "bytearray"
+        if isinstance(value, complex):
+            return self._simplify_all((value.real, value.imag), place), "complex"
+        if isinstance(value, range):
+            return self._simplify_all((value.start, value.stop, value.step), place), "range"
+        if isinstance(value, pathlib.Path):
+            return str(value), "Path"
+        if _full_name(value) in ("torch.dtype", "torch.device"):
+            return str(value), _full_name(value)
+        raise _unfit(place, type(value).__name__)
+
+    def _simplify_all(self, items: Iterable[Any], place: str) -> tuple[Any, ...]:
+        return tuple(self.simplify(item, f"{place}[{k}]") for k, item in enumerate(items))
+
+    def _convert_mapping(self, mapping: Mapping[Any, Any], place: str) -> tuple[Any, ...]:
+        plain = {}
+        for key, item in mapping.items():
+            if not callable(item):
+                plain_key = self.simplify(key, f"a key of {place}")
+                if _may_hold_tensors(plain_key) or plain_key in plain:
+                    raise _unfit(f"a key of {place}", type(key).__name__)
+                plain[plain_key] = self.simplify(item, f"{place}[{key!r}]")
+        for kind in collections.Counter, collections.OrderedDict:
+            if isinstance(mapping, kind):
+                return plain, kind.__name__
+        return (plain,)
+
+    def _convert_collection(self, collection: Any, place: str) -> tuple[Any, ...]:
+        items = self._simplify_all(collection, place)
+        if isinstance(collection, list):
+            return (list(items),)
+        if isinstance(collection, collections.deque):
+            return list(items), "deque", collection.maxlen
+        if any(map(_may_hold_tensors, items)) and isinstance(collection, tuple):
+            return list(items), "tuple"  # torch.distributed.checkpoint does not look into tuples
+        if _full_name(collection) == "torch.Size":
+            return items, "torch.Size"
+        if isinstance(collection, tuple):
+            return (items,)
+        return items, "set" if isinstance(collection, set) else "frozenset"
+
+    def _convert_numpy(self, value: Any, place: str) -> tuple[Any, ...]:
+        dtype = value.dtype
+        is_simple = dtype.kind in "SU" or dtype.kind in "biuf" and dtype.itemsize <= 8
+        if not is_simple and dtype.str not in _TENSOR_TYPES:
+            raise _unfit(place, f"NumPy value of type {dtype}")
+        if not is_array(value):
+            plain = self._convert(value.item(), place)
+            return plain[0], "numpy.generic", dtype.str, *plain[1:]
+        if not self._uses_torch:
+            return (value,)
+        if dtype.str in _TENSOR_TYPES:
+            plain = sys.modules["torch"].from_numpy(value.copy())
+        else:
+            plain = self._simplify_all(value.ravel().tolist(), place)
+        return plain, "numpy.ndarray", dtype.str, value.shape
+
+    def _to_cpu(self, tensor: Any) -> Any:
+        if tensor.device.type == "cpu" or hasattr(tensor, "placements"):
+            return tensor
+        if tensor.is_sparse:
+            return tensor.cpu()
+        key = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+        if key not in self._on_cpu:
+            self._on_cpu[key] = tensor.cpu()
+        return self._on_cpu[key]
+
+
+def restore(values: list[Any], types: Mapping[int, tuple[Any, ...]]) -> list[Any]:
+    """Undoes the calls of one Simplifier, whose results are `values`."""
+    numbers = itertools.count()
+
+    def visit(value: Any) -> Any:
+        if isinstance(value, dict):
+            value = {visit(key): visit(item) for key, item in value.items()}
+        elif isinstance(value, (list, tuple)):
+            value = type(value)(map(visit, value))
+        kind = types.get(next(numbers))
+        return value if kind is None else _make(value, *kind)
+
+    return [visit(value) for value in values]
+
+
+def to_outline(value: Any, describe: Callable[[str, Any], Any], name: str = "") -> Any:
+    """A container becomes [type, items], and a tensor ["tensor", describe(its dotted name, it)]."""
+    prefix = f"{name}." if name else ""
+    if isinstance(value, dict):
+        pairs = [
+            [to_outline(key, describe), to_outline(item, describe, f"{prefix}{key}")]
+            for key, item in value.items()
+        ]
+        return ["dict", pairs]
+    if isinstance(value, (list, tuple)):
+        items = [to_outline(item, describe, f"{prefix}{k}") for k, item in enumerate(value)]
+        return [type(value).__name__, items]
+    return ["tensor", describe(name, value)] if is_tensor(value) or is_array(value) else value
+
+
+def from_outline(outline: Any, fetch: Callable[[Any], Any]) -> Any:
+    """Undoes to_outline. `fetch` returns the tensor for what `describe` has returned."""
+    if not isinstance(outline, list):
+        return outline
+    kind, items = outline
+    if kind == "tensor":
+        return fetch(items)
+    if kind == "dict":
+        return {from_outline(key, fetch): from_outline(item, fetch) for key, item in items}
+    return {"list": list, "tuple": tuple}[kind](from_outline(item, fetch) for item in items)
+
+
+def torch_dtype(name: str) -> Any:
+    """The type whose str() is `name`."""
+    import torch
+
+    dtype = vars(torch)[name.rpartition(".")[2]]
+    if not isinstance(dtype, torch.dtype):
+        raise ValueError(f"{name} is no type of tensors")
+    return dtype
+
+
+def _make(plain: Any, kind: str, *details: Any) -> Any:
+    if kind in _MAKERS:
+        return _MAKERS[kind](plain, *details)
+    if kind == "numpy.generic":
+        import numpy
+
+        return numpy.array(_make(plain, *details[1:]) if details[1:] else plain, details[0])[()]
+    if kind == "numpy.ndarray":
+        import numpy
+
+        dtype, shape = details
+        return plain.numpy() if is_tensor(plain) else numpy.array(plain, dtype).reshape(shape)
+    import torch
+
+    makers: dict[str, Callable[[Any], Any]] = {
+        "torch.Tensor": torch.from_numpy,
+        "torch.Size": torch.Size,
+        "torch.device": torch.device,
+        "torch.dtype": torch_dtype,
+    }
+    return makers[kind](plain)
+
+
+def _may_hold_tensors(plain: Any) -> bool:
+    return isinstance(plain, (list, dict)) or is_tensor(plain) or is_array(plain)
+
+
+def _full_name(value: Any) -> str:
+    return f"{type(value).__module__}.{type(value).__name__}"
+
+
+def _unfit(place: str, kind: str) -> TypeError:
+    return TypeError(
+        f"a checkpoint cannot hold {place}, which is a {kind}. Let state_dict() return only "
+        "numbers, texts, tensors, arrays, and containers of them"
+    )

@@ -1,0 +1,206 @@
+"""Replaces a file or a folder all or nothing, while other processes may do the same."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import re
+import secrets
+import shutil
+import socket
+import time
+import zlib
+from pathlib import Path
+from typing import Callable, Iterator
+
+# A process that is paused in its turn delays the other writers of its path so long.
+_TURN_WAIT_SECONDS_MAX = 30
+# Some network file systems do not show the locks of other machines. So the draft of another machine
+# counts as abandoned only if it has not changed for so long.
+_DRAFT_IDLE_SECONDS_MAX = 600
+_HOLDER = ".holder"  # in the draft of a folder: the file that its writer locks
+
+
+class Draft:
+    """The next content of `path`, under a hidden name beside it. Write to `location`, then commit.
+
+    The writer holds a lock on its draft. A new Draft removes those of writers that have died.
+    A folder cannot be replaced in one step. So `path` becomes a symbolic link to the folder.
+    """
+
+    def __init__(self, path: Path, is_folder: bool = False) -> None:
+        self._path = path
+        self._is_folder = is_folder
+        self.location = _draft_name(path)
+        _make_folders(path.parent)
+        with _turn(path):
+            _remove_abandoned_drafts(path)
+            if is_folder:
+                self.location.mkdir()
+            held = self.location / _HOLDER if is_folder else self.location
+            self._holder = os.open(held, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
+            _lock(self._holder)
+
+    def commit(self, is_superseded: Callable[[], bool]) -> bool:
+        """Puts the draft in its place, unless is_superseded(). No other writer acts between the
+        two. The files inside a folder must have been synced."""
+        now = time.time()
+        os.utime(self.location, (now, now))  # the file system's clock is coarse, or a server's
+        os.fsync(self._holder)
+        if self._is_folder:
+            _sync_folder(self.location)
+        with _turn(self._path):
+            if is_superseded():
+                return False
+            if self._is_folder:
+                self._link()
+            else:
+                os.replace(self.location, self._path)
+                _sync_folder(self._path.parent)
+        return True
+
+    def close(self) -> None:
+        """Removes the draft if it was not committed, and else the folder that it has replaced."""
+        os.close(self._holder)
+        _remove(self.location)
+
+    def _link(self) -> None:
+        """If the writer dies in here, a draft links to each folder that may be left over."""
+        path, aside = self._path, _aside_name(self._path)
+        earlier = _linked_folder(path, path)
+        folder = path.with_name(f"{path.name}.shards-{secrets.token_hex(8)}")
+        link, link_to_earlier = _draft_name(path), _draft_name(path)
+        link.symlink_to(folder.name)
+        if earlier is not None:
+            link_to_earlier.symlink_to(earlier.name)
+        self.location.rename(folder)
+        if path.is_dir() and not path.is_symlink():  # a copy that followed the link
+            _remove(aside)
+            path.rename(aside)
+        os.replace(link, path)
+        _sync_folder(path.parent)
+        with contextlib.suppress(OSError):
+            (earlier or aside).rename(self.location)
+        _remove(link_to_earlier)
+
+
+def find_folder(path: Path) -> Path | None:
+    """Where the content is that a Draft of a folder has put at `path`. None if nothing is there."""
+    for place in path, _aside_name(path):
+        if os.path.lexists(place):
+            return Path(os.path.realpath(place))
+    return None
+
+
+def _draft_name(path: Path) -> Path:
+    return path.with_name(f".{path.name}.draft-{_machine()}-{secrets.token_hex(6)}")
+
+
+def _aside_name(path: Path) -> Path:
+    return path.with_name(f".{path.name}.replaced")
+
+
+def _linked_folder(link: Path, path: Path) -> Path | None:
+    """The target of `link`, if that is a folder which a Draft has made for `path`."""
+    name = os.readlink(link) if link.is_symlink() else ""
+    is_own = re.fullmatch(rf"{re.escape(path.name)}\.shards-[0-9a-f]{{16}}", name)
+    return path.with_name(name) if is_own else None
+
+
+def _machine() -> str:
+    """Equal for processes that share a kernel, and so see each other's locks."""
+    try:
+        name = Path("/proc/sys/kernel/random/boot_id").read_bytes()
+    except OSError:
+        name = socket.gethostname().encode()
+    return f"{zlib.crc32(name):08x}"
+
+
+def _remove_abandoned_drafts(path: Path) -> None:
+    pattern = re.compile(rf"\.{re.escape(path.name)}\.draft-([0-9a-f]{{8}})-[0-9a-f]{{12}}")
+    for draft in path.parent.iterdir():
+        match = pattern.fullmatch(draft.name)
+        with contextlib.suppress(OSError):  # its writer has just removed it, or is another user
+            if match and _is_abandoned(draft, is_local=match[1] == _machine()):
+                folder = _linked_folder(draft, path)
+                if folder is not None and folder != _linked_folder(path, path):
+                    _remove(folder)
+                _remove(draft)
+
+
+def _is_abandoned(draft: Path, is_local: bool) -> bool:
+    if draft.is_symlink():  # only during its writer's turn
+        return is_local or time.time() - draft.lstat().st_mtime > _DRAFT_IDLE_SECONDS_MAX
+    is_free: bool | None = True
+    with contextlib.suppress(FileNotFoundError), open(
+        draft / _HOLDER if draft.is_dir() else draft, "r+b"
+    ) as held:
+        is_free = _lock(held.fileno())
+    if is_free is False or (is_free and is_local):
+        return is_free
+    files = [draft, *draft.iterdir()] if draft.is_dir() else [draft]
+    return time.time() - max(file.stat().st_mtime for file in files) > _DRAFT_IDLE_SECONDS_MAX
+
+
+@contextlib.contextmanager
+def _turn(path: Path) -> Iterator[None]:
+    """Keeps the other writers of `path` out, if the file system has locks."""
+    name = path.with_name(f".{path.name}.lock")
+    deadline = time.monotonic() + _TURN_WAIT_SECONDS_MAX
+    while True:
+        with open(name, "ab") as file:
+            # The last holder removes the file, so a lock on a removed file is worth nothing.
+            is_ours = _lock(file.fileno()) is not False and _is_at(file.fileno(), name)
+            if is_ours or time.monotonic() > deadline:
+                try:
+                    yield
+                finally:
+                    _remove(name)
+                return
+        time.sleep(0.005)
+
+
+def _lock(descriptor: int) -> bool | None:
+    """False if another process holds the lock. None if the file system has no locks."""
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    except OSError:
+        return None
+    return True
+
+
+def _is_at(descriptor: int, name: Path) -> bool:
+    try:
+        return os.path.samestat(os.fstat(descriptor), name.stat())
+    except OSError:
+        return False
+
+
+def _make_folders(folder: Path) -> None:
+    if not folder.is_dir():
+        _make_folders(folder.parent)
+        folder.mkdir(exist_ok=True)
+        _sync_folder(folder.parent)
+
+
+def _sync_folder(folder: Path) -> None:
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # not all file systems can
+            raise
+    finally:
+        os.close(descriptor)
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path, ignore_errors=True)
+    else:
+        with contextlib.suppress(OSError):
+            path.unlink()

@@ -1,0 +1,319 @@
+"""Checkpoints of modules and of NumPy arrays, without a daemon."""
+import errno
+import multiprocessing
+import os
+import pathlib
+import resource
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import unittest
+from unittest import mock
+
+try:
+    import numpy
+    import torch
+except ImportError:
+    raise SystemExit(77) from None  # left out
+
+import meshes  # noqa: F401
+from checkpoint_samples import FOLDER, assert_same, network, state_without_torch, values
+
+from weightmesh import _draft
+from weightmesh._checkpoint import read_checkpoint, write_checkpoint
+
+FORK = multiprocessing.get_context("fork")
+torch.set_num_threads(1)
+
+
+class MakesFolder:
+    """Unpickling it runs code."""
+
+    def __init__(self, path):
+        self.path = str(path)
+
+    def __reduce__(self):
+        return os.mkdir, (self.path,)
+
+
+class EitherKind:
+    """The tests for both kinds of files. A subclass has `model(value, width)` and `sample`."""
+
+    def setUp(self):
+        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
+        self.addCleanup(folder.cleanup)
+        self.folder = pathlib.Path(folder.name)
+        self.path = self.folder / "model.pt"
+
+    def write(self, step, state=None, run_id="run", since=0.0):
+        """All weights have the value `step`."""
+        return write_checkpoint(self.path, self.model(step), step, state or {}, run_id, since)
+
+    def assert_holds(self, step):
+        model = self.model(-1)
+        self.assertEqual(read_checkpoint(self.path, model).step, step)
+        self.assertEqual(values(model), {step})
+
+    def assert_refused(self, cause, width=2):
+        model = self.model(-1, width)
+        with self.assertRaisesRegex(ValueError, cause) as caught:
+            read_checkpoint(self.path, model)
+        self.assertIn(str(self.path), str(caught.exception))
+        self.assertEqual(values(model), {-1})
+
+    def test_a_missing_file_is_a_first_start_and_folders_are_made(self):
+        self.path = self.folder / "a/b/model"
+        self.assertIsNone(read_checkpoint(self.path, self.model(0)))
+        self.assertTrue(self.write(3))
+        self.assert_holds(3)
+        self.assertEqual(os.listdir(self.path.parent), ["model"])
+
+    def test_the_state_comes_back_with_its_types(self):
+        state = state_without_torch()
+        state["torch"] = {"x": (torch.ones(2), torch.Size([3]), torch.int8, torch.device("cpu"))}
+        self.write(1, {**state, "functions": {"rule": lambda: 0, "n": 1}})
+        found = read_checkpoint(self.path, self.model(0)).state
+        assert_same(found, {**state, "functions": {"n": 1}})
+
+    def test_format_1_still_opens(self):
+        model = self.model(0)
+        step, state = read_checkpoint(FOLDER / self.sample, model)
+        self.assertEqual((step, values(model)), (7, {7}))
+        assert_same(state, state_without_torch())
+
+    def test_what_cannot_be_stored_is_named(self):
+        with self.assertRaisesRegex(TypeError, r"state\['a'\]\['b'\]\[0\], which is a object"):
+            self.write(1, {"a": {"b": [object()]}})
+
+    def test_nan_replaces_nothing_and_infinity_is_stored(self):
+        self.write(1)
+        model = self.model(2)
+        bias = (model if isinstance(model, dict) else model.state_dict())["0.bias"]
+        bias[1] = float("nan")
+        with self.assertRaisesRegex(ValueError, "0.bias holds NaN"):
+            write_checkpoint(self.path, model, 2, {}, "run", 0)
+        self.assert_holds(1)
+        bias[1] = -float("inf")
+        self.assertTrue(write_checkpoint(self.path, model, 2, {}, "run", 0))
+
+    def test_only_a_later_step_of_this_run_and_of_this_start_is_kept(self):
+        since = time.time()
+        self.write(9)
+        self.assertFalse(self.write(8, since=since))
+        self.assert_holds(9)
+        self.assertTrue(self.write(9, since=since))
+        self.assertTrue(self.write(8, since=time.time()))
+        self.assertTrue(self.write(7, run_id="other", since=since))
+        self.assert_holds(7)
+
+    def test_a_writer_that_is_overtaken_keeps_the_later_step(self):
+        commit = _draft.Draft.commit
+
+        def overtake(draft, is_superseded):
+            with mock.patch.object(_draft.Draft, "commit", commit):
+                self.assertTrue(self.write(6))
+            self.assertTrue(draft.location.exists())
+            return commit(draft, is_superseded)
+
+        with mock.patch.object(_draft.Draft, "commit", overtake):
+            self.assertFalse(self.write(5))
+        self.assert_holds(6)
+        self.assertEqual(os.listdir(self.folder), ["model.pt"])
+
+    def test_many_writers_and_readers_at_once(self):
+        def work(first):
+            for step in range(first, 40, 4):
+                self.write(step)
+                model = self.model(-1)
+                found = read_checkpoint(self.path, model).step
+                self.assertGreaterEqual(found, step)
+                self.assertEqual(values(model), {found})
+
+        processes = [FORK.Process(target=work, args=(k,)) for k in range(4)]
+        for process in processes:
+            process.start()
+        for process in processes:
+            process.join()
+        self.assertEqual([process.exitcode for process in processes], [0] * 4)
+        self.assert_holds(39)
+        self.assertEqual(os.listdir(self.folder), ["model.pt"])
+
+    def test_killed_writers_leave_the_file_and_no_pile(self):
+        def die_while_writing():
+            with mock.patch("os.replace", lambda *unused: os.kill(os.getpid(), signal.SIGKILL)):
+                self.write(2)
+
+        self.write(1)
+        for _ in range(3):
+            process = FORK.Process(target=die_while_writing)
+            process.start()
+            process.join()
+            self.assertEqual(len(list(self.folder.glob(".*draft*"))), 1)
+            self.assert_holds(1)
+        self.write(3)
+        self.assertEqual(os.listdir(self.folder), ["model.pt"])
+
+    def test_the_draft_of_another_machine_is_removed_only_when_it_is_old(self):
+        draft = self.folder / f".model.pt.draft-{'0' * 8}-{'0' * 12}"
+        draft.touch()
+        self.write(1)
+        self.assertTrue(draft.exists())
+        os.utime(draft, (0, 0))
+        self.write(2)
+        self.assertFalse(draft.exists())
+
+    def test_a_paused_writer_or_a_disk_without_locks_stops_nobody(self):
+        with _draft._turn(self.path), mock.patch.object(_draft, "_TURN_WAIT_SECONDS_MAX", 0):
+            self.assertTrue(self.write(1))
+        with mock.patch("fcntl.flock", side_effect=OSError(errno.ENOLCK, "")):
+            self.assertTrue(self.write(2))
+        self.assert_holds(2)
+
+    def test_a_full_disk_keeps_the_file(self):
+        self.write(1)
+        limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, limits[1]))
+        try:
+            with self.assertRaisesRegex(OSError, "cannot write .*model.pt: File too large"):
+                self.write(2, {"large": {"x": numpy.ones(100_000)}})
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+        self.assert_holds(1)
+        self.assertEqual(os.listdir(self.folder), ["model.pt"])
+
+    def test_a_link_to_the_file_stays_and_a_folder_is_refused(self):
+        self.path.symlink_to("elsewhere")
+        self.write(1)
+        self.assertTrue(self.path.is_symlink() and (self.folder / "elsewhere").is_file())
+        self.path = self.folder
+        self.assert_refused("not a file")
+        with self.assertRaisesRegex(ValueError, "is a folder"):
+            self.write(1)
+
+    def test_broken_and_foreign_files_are_refused_and_can_be_replaced(self):
+        self.write(5)
+        whole = self.path.read_bytes()
+        other_kind = next(f for f in FOLDER.glob("format_1.*[zt]") if f.name != self.sample)
+        for content, cause in [
+            (b"", "damaged: it is empty"),
+            (whole[:-30], "damaged: its end is missing"),
+            (whole.replace(numpy.float32(5).tobytes(), bytes(4), 1), "damaged: .* checksum"),
+            (b"some text", "not a checkpoint"),
+            (other_kind.read_bytes(), "not a checkpoint"),
+        ]:
+            self.path.write_bytes(content)
+            self.assert_refused(cause)
+            self.assertTrue(self.write(5))
+
+    def test_no_changed_byte_gives_other_weights(self):
+        self.write(5)
+        whole, model = self.path.read_bytes(), self.model(-1)
+        directory = whole.index(b"PK\x01\x02")  # no checksum covers the zip file's directory
+        for place in [*range(0, directory, 29), *range(directory, len(whole))]:
+            changed = bytes([whole[place] ^ 0x10])
+            self.path.write_bytes(whole[:place] + changed + whole[place + 1 :])
+            try:
+                self.assertEqual(read_checkpoint(self.path, model), (5, {}), place)
+                self.assertEqual(values(model), {5}, place)
+            except ValueError as error:
+                self.assertIn(str(self.path), str(error))
+
+    def test_a_later_format_and_another_model_are_refused(self):
+        self.write(1)
+        self.assert_refused(r"another model: its 0.\w+ has shape \(2,.*not \(3,", width=3)
+        with mock.patch("weightmesh._checkpoint_entries.FORMAT", 2):
+            self.write(2)
+        self.assert_refused("has format 2.*later release")
+
+
+class Modules(EitherKind, unittest.TestCase):
+    model = staticmethod(network)
+    sample = "format_1.pt"
+
+    def test_plain_pytorch_resumes_from_it(self):
+        model = network(3)
+        optimizer = torch.optim.Adam(model.parameters(), lr=numpy.float64(0.5))
+        model(torch.randn(4, 2)).sum().backward()
+        optimizer.step()
+        state = {"adam": optimizer.state_dict(), **state_without_torch()}
+        write_checkpoint(self.path, model, 3, state, "run", 0)
+        found = torch.load(self.path)
+        self.assertEqual([found[name] for name in ("format", "run_id", "step")], [1, "run", 3])
+        assert_same(found["model"], model.state_dict())
+        fresh = torch.optim.Adam(network().parameters())
+        fresh.load_state_dict(found["state"]["adam"])
+        self.assertEqual(fresh.param_groups[0]["lr"], 0.5)
+        assert_same(fresh.state_dict()["state"][0], optimizer.state_dict()["state"][0])
+
+    def test_ties_half_precision_and_extra_state(self):
+        class Unusual(torch.nn.Module):
+            def __init__(self, note):
+                super().__init__()
+                self.a = self.b = torch.nn.Parameter(torch.randn(3).bfloat16())
+                self.normed = torch.nn.utils.spectral_norm(torch.nn.Linear(2, 2))
+                self.note = note
+
+            def get_extra_state(self):
+                return self.note
+
+            def set_extra_state(self, note):
+                self.note = note
+
+        saved, model = Unusual({numpy.int8(1)}), Unusual(None)
+        address = model.a.data_ptr()
+        write_checkpoint(self.path, saved, 1, {}, "run", 0)
+        read_checkpoint(self.path, model)
+        assert_same(model.state_dict(), saved.state_dict())
+        self.assertEqual((model.a.data_ptr(), model.b.data_ptr()), (address, address))
+
+    def test_missing_and_extra_tensors_are_named(self):
+        write_checkpoint(self.path, network(1)[:1], 1, {}, "run", 0)
+        self.assert_refused("another model: it lacks 1.weight")
+        write_checkpoint(self.path, network(1).append(torch.nn.PReLU()), 1, {}, "run", 0)
+        self.assert_refused("another model: it has 2.weight")
+
+    def test_other_files_of_pytorch_are_foreign_and_no_code_runs(self):
+        trap = MakesFolder(self.folder / "ran")
+        entries = {"format": 1, "run_id": "run", "step": 9, "model": network(9).state_dict()}
+        for content in network(9).state_dict(), network(9), {**entries, "state": {"a": trap}}:
+            torch.save(content, self.path)
+            self.assert_refused("not a checkpoint")
+            with mock.patch("weightmesh._checkpoint_module._SAFE_LOAD_FROM", (99,)):
+                self.assert_refused("not a checkpoint")
+            self.write(10)
+        self.assertEqual(os.listdir(self.folder), ["model.pt"])
+
+    def test_checksums_are_written_even_if_the_program_has_turned_them_off(self):
+        if hasattr(torch.serialization, "set_crc32_options"):
+            torch.serialization.set_crc32_options(False)
+            self.addCleanup(torch.serialization.set_crc32_options, True)
+        self.write(1)
+        self.assert_holds(1)
+
+
+class Arrays(EitherKind, unittest.TestCase):
+    sample = "format_1.npz"
+
+    @staticmethod
+    def model(value, width=2):
+        shapes = {"0.weight": (width, 2), "0.bias": width}
+        return {name: numpy.full(shape, value, numpy.float32) for name, shape in shapes.items()}
+
+    def test_plain_numpy_reads_it(self):
+        self.write(4, state_without_torch())
+        with numpy.load(self.path) as found:
+            self.assertEqual((found["step"], found["model.0.bias"].tolist()), (4, [4, 4]))
+
+    def test_pytorch_is_not_imported(self):
+        script = (
+            "import meshes, sys, checkpoint_samples as samples, weightmesh._checkpoint as c\n"
+            "c.write_checkpoint(sys.argv[1], {}, 1, samples.state_without_torch(), 'run', 0)\n"
+            "assert c.read_checkpoint(sys.argv[1], {}).step == 1 and 'torch' not in sys.modules"
+        )
+        subprocess.run([sys.executable, "-Bc", script, self.path], cwd=FOLDER.parent, check=True)
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,182 @@
+"""Checkpoints of models under FSDP2. Left out where PyTorch has no FSDP2."""
+import os
+import pathlib
+import pickle
+import resource
+import shutil
+import tempfile
+import time
+import unittest
+from unittest import mock
+
+try:
+    import torch
+    import torch._dynamo  # takes seconds, so do it once before the forks
+    import torch.distributed as dist
+    import torch.distributed.checkpoint as dcp
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+except ImportError:
+    raise SystemExit(77) from None  # left out
+
+from checkpoint_samples import FOLDER, assert_same, network, state_without_torch, values
+from groups import GroupsTest
+
+from weightmesh import _checkpoint_shards
+from weightmesh._checkpoint import read_checkpoint, write_checkpoint
+
+
+def sharded(value=None, width=3):
+    devices = init_device_mesh("cpu", (dist.get_world_size(),))
+    return fully_shard(network(value, width), mesh=devices)
+
+
+def on_first_rank(act):
+    dist.barrier()
+    if dist.get_rank() == 0:
+        act()
+    dist.barrier()
+
+
+class Shards(GroupsTest):
+    def setUp(self):  # no daemon
+        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
+        self.addCleanup(folder.cleanup)
+        self.folder = pathlib.Path(folder.name)
+        self.path = self.folder / "model"
+
+    def write(self, step, state=None, since=0.0):
+        return write_checkpoint(self.path, sharded(step), step, state or {}, "run", since)
+
+    def assert_holds(self, step):
+        model = sharded(-1)
+        self.assertEqual((read_checkpoint(self.path, model).step, values(model)), (step, {step}))
+
+    def assert_refused(self, cause, width=3):
+        model = sharded(-1, width)
+        with self.assertRaisesRegex(ValueError, cause):
+            read_checkpoint(self.path, model)
+        self.assertEqual(values(model), {-1})
+
+    def test_a_fresh_optimizer_trains_on_like_the_saved_one(self):
+        def learn(model, optimizer):
+            optimizer.zero_grad()
+            model(torch.arange(8.0).reshape(4, 2)).exp().sum().backward()
+            optimizer.step()
+            with torch.no_grad():
+                model(torch.ones(4, 2))  # leaves gathered parameters in the model
+
+        def work(group, rank):
+            models = sharded(), sharded()
+            saved, fresh = (torch.optim.Adam(model.parameters()) for model in models)
+            self.assertIsNone(read_checkpoint(self.path, models[1]))
+            learn(models[0], saved)
+            state = {"adam": saved.state_dict(), **state_without_torch()}
+            self.assertTrue(write_checkpoint(self.path, models[0], 1, state, "run", 0))
+            found = read_checkpoint(self.path, models[1]).state
+            assert_same(found, state)
+            fresh.load_state_dict(found["adam"])
+            learn(models[0], saved)
+            learn(models[1], fresh)
+            self.assertEqual(values(models[0]), values(models[1]))
+
+        self.run_groups(work, groups=1)
+
+    def test_format_1_opens_with_more_ranks_and_in_plain_pytorch(self):
+        def work(group, rank):
+            model = sharded(0)
+            step, state = read_checkpoint(FOLDER / "format_1.shards", model)
+            self.assertEqual((step, values(model)), (7, {7}))
+            assert_same(state, state_without_torch())
+            self.write(8)
+            plain = {"model": model.state_dict(), "step": 0}
+            dcp.load(plain, checkpoint_id=self.path)
+            self.assertEqual((plain["step"], values(model)), (8, {8}))
+
+        self.run_groups(work, groups=1, workers=3)
+
+    def test_two_replicas_write_and_read_one_path(self):
+        def work(group, rank):
+            for step in range(group, 6, 2):
+                self.write(step)
+            self.assertFalse(self.write(1))
+
+        self.run_groups(work, groups=2)
+        self.assertEqual(len(os.listdir(self.folder)), 2)  # the link and its folder
+        self.run_groups(lambda *unused: self.assert_holds(5), groups=1)
+
+    def test_a_reader_follows_a_replacement(self):
+        def work(group, rank):
+            self.write(1)
+            gone = [self.path.resolve()]
+            self.assertTrue(self.write(0, since=time.time()))
+            with mock.patch.object(_checkpoint_shards, "find_folder") as find:
+                find.side_effect = [*gone, self.path.resolve()]
+                self.assert_holds(0)
+
+        self.run_groups(work, groups=1)
+
+    def test_a_copy_without_the_link_is_replaced_and_other_folders_are_not(self):
+        def work(group, rank):
+            self.write(1)
+            original, self.path = self.path, self.folder / "copies/model"
+            on_first_rank(lambda: shutil.copytree(original, self.path))
+            self.assert_holds(1)
+            killed = mock.patch("os.replace", side_effect=OSError("as if killed"))
+            with killed, self.assertRaises(OSError):
+                self.write(2)
+            self.assert_holds(1)
+            self.write(3)
+            self.assert_holds(3)
+            self.path = self.folder
+            with self.assertRaisesRegex(ValueError, "holds other files"):
+                self.write(4)
+
+        self.run_groups(work, groups=1)
+        self.assertEqual(len(os.listdir(self.folder / "copies")), 2)
+
+    def test_all_ranks_raise_if_one_has_nan_or_a_full_disk(self):
+        def work(group, rank):
+            self.write(1)
+            model = sharded(2)
+            if rank == 1:
+                model.state_dict()["0.bias"].to_local().fill_(float("nan"))
+            with self.assertRaisesRegex(ValueError, "0.bias holds NaN"):
+                write_checkpoint(self.path, model, 2, {}, "run", 0)
+            limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+            if rank == 1:
+                resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, limits[1]))
+            try:
+                with self.assertRaisesRegex(OSError, "cannot write the checkpoint"):
+                    write_checkpoint(self.path, sharded(2, width=10_000), 2, {}, "run", 0)
+            finally:
+                resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+            self.assert_holds(1)
+
+        self.run_groups(work, groups=1)
+        self.assertEqual(len(os.listdir(self.folder)), 2)
+
+    def test_damage_and_another_model_are_refused(self):
+        def work(group, rank):
+            for name in "__1_0.distcp", ".metadata", "weightmesh.json":
+                self.write(1)
+                on_first_rank(lambda name=name: os.truncate(self.path / name, 100))
+                self.assert_refused(f"damaged: its file {name} does not match")
+            self.write(1)
+            self.assert_refused("another model: its 0.weight has shape", width=4)
+            on_first_rank((self.path / "__1_0.distcp").unlink)
+            self.assert_refused("damaged: .*__1_0.distcp")
+            on_first_rank(lambda: shutil.rmtree(self.path.resolve()))
+            self.assert_refused("damaged: it is a link")
+
+        self.run_groups(work, groups=1)
+
+    def test_the_metadata_cannot_name_code(self):
+        for code in os.mkdir, torch.load:
+            (self.folder / ".metadata").write_bytes(pickle.dumps(code))
+            with self.assertRaisesRegex(pickle.UnpicklingError, "could run code"):
+                _checkpoint_shards._DataReader(self.folder).read_metadata()
+
+
+if __name__ == "__main__":
+    unittest.main()
