@@ -1,0 +1,103 @@
+"""Trainers and daemons of release 0.1 train with this build.
+
+Each trainer begins with the weights 0 to 999. Four times it adds its VALUE to them, averages with
+the other trainer, and prints them: three times by an exchange, and then by a consensus.
+"""
+import itertools
+import os
+import pathlib
+import re
+import subprocess
+import sys
+import tempfile
+import threading
+import unittest
+
+RELEASE = pathlib.Path(os.environ["WEIGHTMESH_RELEASE"])  # the folder that build.sh has filled
+BUILDS = {"old": RELEASE / "build/release", "new": pathlib.Path(os.environ["WEIGHTMESH_BUILD"])}
+TRAINERS = {
+    "c": [RELEASE / "build/c_trainer"],
+    "cpp": [RELEASE / "build/cpp_trainer"],
+    "python": [sys.executable, "-B", pathlib.Path(__file__).with_name("trainer.py")],
+}
+PATIENCE_SECONDS = 90
+
+
+class Released(unittest.TestCase):
+    def start(self, command, **options):
+        process = subprocess.Popen(command, text=True, **options)
+        self.addCleanup(process.__exit__, None, None, None)
+        self.addCleanup(process.kill)
+        return process
+
+    def daemon(self, build, seed=None):
+        """Returns its socket and its address."""
+        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
+        self.addCleanup(folder.cleanup)
+        socket = f"{folder.name}/attach.sock"
+        command = [BUILDS[build] / "bin/weightmeshd", "--listen=127.0.0.1:0", "--http=none"]
+        command += [f"--state-directory={folder.name}/state", f"--attach-socket={socket}"]
+        command += [f"--seed={seed}"] if seed else []
+        process = self.start(command, stderr=subprocess.PIPE)
+        line = next(line for line in process.stderr if " serves at " in line)
+        threading.Thread(target=process.stderr.read).start()  # the pipe must not fill up
+        return socket, re.search(r" serves at ([\d.:]+\d)", line)[1]
+
+    def trainer(self, language, library, *arguments):
+        environment = dict(
+            os.environ,
+            LD_LIBRARY_PATH=BUILDS[library] / "lib",
+            WEIGHTMESH_LIBRARY=BUILDS[library] / "lib/libweightmesh.so",
+            PYTHONPATH=RELEASE / "client/python",
+        )
+        command = [*TRAINERS[language], *arguments]
+        return self.start(command, env=environment, stdout=subprocess.PIPE)
+
+    def assert_adds(self, trainer, amounts):
+        """Each line that the trainer prints has the first weights plus one of the `amounts`."""
+        lines = trainer.communicate(timeout=PATIENCE_SECONDS)[0].splitlines()
+        self.assertEqual(trainer.returncode, 0)
+        added = [{float(text) - k for k, text in enumerate(line.split())} for line in lines]
+        self.assertEqual(added, [{amount} for amount in amounts])
+
+    def assert_train_together(self, language, libraries, sockets):
+        run = "-".join([language, *libraries])
+        first = self.trainer(language, libraries[0], sockets[0], run, "a", "1")
+        second = self.trainer(language, libraries[1], sockets[1], run, "b", "5")
+        for trainer in first, second:
+            self.assert_adds(trainer, [3, 6, 9, 12])
+
+    def assert_joins(self, libraries, sockets):
+        run = "-".join(["join", *libraries])
+        host = self.trainer("python", libraries[0], sockets[0], run, "a", "7", "host")
+        self.assertEqual(host.stdout.readline(), "training\n")
+        joiner = self.trainer("python", libraries[1], sockets[1], run, "b", "0", "join")
+        self.assert_adds(joiner, [7])
+        host.kill()
+
+    def test_released_trainers_train_with_the_new_daemon_and_either_library(self):
+        socket, _ = self.daemon("new")
+        for language in TRAINERS:
+            for libraries in itertools.combinations_with_replacement(BUILDS, 2):
+                with self.subTest(language=language, libraries=libraries):
+                    self.assert_train_together(language, libraries, [socket, socket])
+
+    def test_the_released_package_joins_a_run_with_the_new_daemon(self):
+        socket, _ = self.daemon("new")
+        for libraries in itertools.product(BUILDS, repeat=2):
+            with self.subTest(libraries=libraries):
+                self.assert_joins(libraries, [socket, socket])
+
+    def test_a_released_daemon_and_a_new_one_share_a_run(self):
+        for builds in itertools.permutations(BUILDS):
+            first, address = self.daemon(builds[0])
+            second, _ = self.daemon(builds[1], seed=address)
+            for language in TRAINERS:
+                with self.subTest(language=language, builds=builds):
+                    self.assert_train_together(language, builds, [first, second])
+            with self.subTest("a late trainer", builds=builds):
+                self.assert_joins(builds, [first, second])
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,36 @@
+"""A trainer for the Python package of release 0.1. released_test.py says what it does.
+
+Usage: trainer.py SOCKET RUN NAME VALUE [host | join]
+"""
+import sys
+
+import numpy
+import weightmesh
+
+socket_path, run_id, name, value, *role = sys.argv[1:]
+weights = numpy.arange(1000, dtype=numpy.float32)
+if role:
+    weights += float(value)
+mesh = weightmesh.Mesh(
+    {"weights": weights},
+    run_id,
+    replica_name=name,
+    socket_path=socket_path,
+    replicas_min=1 if role else 2,
+    round_deadline_ms=30_000,
+    start_step=1000 if role == ["host"] else 0,
+)
+if role == ["host"]:  # trains until it is killed
+    mesh.step()
+    print("training", flush=True)
+    while True:
+        mesh.step()
+if role == ["join"]:
+    assert mesh.steps > 1000, mesh.steps
+    print(*weights)
+else:
+    for step in range(4):
+        weights += float(value)
+        assert mesh.step().arrived if step < 3 else mesh.consensus()
+        print(*weights)
+mesh.leave()
