@@ -30,6 +30,7 @@
 
 #include "proto/arena_layout.h"
 #include "proto/byte_codec.h"
+#include "proto/step_record.h"
 
 namespace weightmesh::attach {
 
@@ -149,6 +150,18 @@ struct AttachRequest {
   uint32_t peers = 1;           // part of RunConfig
   // 1: the trainer has given no round deadline, so this replica's waits go on while data moves.
   uint32_t follows_progress = 0;
+
+  // 1: the trainer tells its steps. Only then are the following fields written. The first four are
+  // part of RunConfig.
+  uint32_t counts_steps = 0;
+  std::string settings;
+  uint32_t is_transfer = 0;
+  uint64_t guest = 0;
+  uint64_t step = 0;  // of the trainer's weights
+  // Of a trainer that returns with weights that it has trained: the lineage in which it last mixed,
+  // or kOwnLineage, and its step at that time. Otherwise 0.
+  uint64_t lineage = 0;
+  uint64_t shared_step = 0;
 };
 
 // The payload of kArena. The trainer compares the sizes with the layout that it has computed, and
@@ -223,7 +236,8 @@ inline std::string Encode(const AttachRequest& request) {
   out.U32(request.slots);
   out.U32(request.joins);
   const bool asks_for_gpu = request.snapshot_memory != SnapshotMemory::kHost;
-  const bool writes_peers = request.peers != 1 || request.follows_progress != 0;
+  const bool writes_progress = request.follows_progress != 0 || request.counts_steps != 0;
+  const bool writes_peers = request.peers != 1 || writes_progress;
   const bool writes_on_gpu = request.weights_on_gpu != 0 || writes_peers;
   const bool writes_memory = asks_for_gpu || writes_on_gpu;
   if (request.replicas_max != 0 || writes_memory) out.U32(request.replicas_max);
@@ -231,7 +245,14 @@ inline std::string Encode(const AttachRequest& request) {
   if (asks_for_gpu) out.Text(request.gpu_uuid);
   if (writes_on_gpu) out.U32(request.weights_on_gpu);
   if (writes_peers) out.U32(request.peers);
-  if (request.follows_progress != 0) out.U32(request.follows_progress);
+  if (writes_progress) out.U32(request.follows_progress);
+  if (request.counts_steps == 0) return out.Take();
+  out.U32(request.counts_steps);
+  out.Text(request.settings);
+  out.U32(request.is_transfer);
+  for (uint64_t word : {request.guest, request.step, request.lineage, request.shared_step}) {
+    out.U64(word);
+  }
   return out.Take();
 }
 
@@ -278,6 +299,14 @@ inline bool Decode(std::string_view payload, AttachRequest* request) {
   request->weights_on_gpu = in.AtEnd() ? 0 : in.U32();
   request->peers = in.AtEnd() ? 1 : in.U32();
   request->follows_progress = in.AtEnd() ? 0 : in.U32();
+  request->counts_steps = in.AtEnd() ? 0 : in.U32();
+  const bool counts = request->counts_steps != 0;
+  request->settings = counts ? in.Text() : "";
+  request->is_transfer = counts ? in.U32() : 0;
+  for (uint64_t* word :
+       {&request->guest, &request->step, &request->lineage, &request->shared_step}) {
+    *word = counts ? in.U64() : 0;
+  }
   const auto within = [](auto value, auto last) {
     return static_cast<uint32_t>(value) >= 1 &&
            static_cast<uint32_t>(value) <= static_cast<uint32_t>(last);

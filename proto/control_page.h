@@ -9,11 +9,13 @@
 //   trainer: mix      -> MixedSegment table, Command kMixed
 #pragma once
 
+#include <array>
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
 
 #include "proto/outcome.h"
+#include "proto/step_record.h"
 
 namespace weightmesh::control_page {
 
@@ -76,7 +78,8 @@ struct Command {
   uint32_t kind;      // CommandKind
   uint32_t slot;      // kPublish; kAgree, kMeet: 1 for the first of an agreement, then 0
   uint64_t reserved;  // ignored; older trainers write a time here
-  // kAgree: a double, the largest consensus distance to stop at; infinity: any. 0 otherwise.
+  // kAgree: a double, the largest consensus distance to stop at; infinity: any. kPublish in a run
+  // that counts steps: 1 if nobody may read the snapshot. 0 otherwise.
   uint64_t distance_bits;
 };
 static_assert(sizeof(Command) == 32);
@@ -118,6 +121,7 @@ struct alignas(64) ControlPage {
   uint64_t page_bytes;
   uint32_t answers_meetings;      // 1; older daemons do not know kMeet, and leave it 0
   uint32_t copies_first_weights;  // 1; older daemons do not know CopyTask, and leave it 0
+  uint32_t has_step_page;         // 1: the run counts steps; older daemons leave it 0
 
   // Daemon -> trainer.
   alignas(64) std::atomic<uint64_t> next_round;  // the round that the next publish must carry
@@ -184,6 +188,29 @@ constexpr uint64_t MixedOffset(uint64_t rows) {
 }
 constexpr uint64_t ControlPageBytes(uint64_t rows) {
   return MixedOffset(rows) + rows * sizeof(MixedSegment);
+}
+
+// Follows the tables, in a run that counts steps.
+struct alignas(64) StepPage {
+  // Daemon -> trainer. What the sources of collected_round have told, each field at its largest;
+  // `round` is 0 if none has. Before the replica's first round: where the run is at that round.
+  std::atomic<uint64_t> lineage;  // of this replica
+  std::atomic<uint64_t> round;
+  std::atomic<uint64_t> step;
+  std::array<std::atomic<uint64_t>, kMarks> marks;
+  // 1: the replica has asked to join, but its own weights are the most trained. It takes none.
+  std::atomic<uint64_t> keeps_weights;
+  // The RunConfig.seed of a transfer that waits for this replica as its guest; 0: there is none.
+  std::atomic<uint64_t> invitation;
+
+  // Trainer -> daemon, by slot; written before kPublish. Only step and marks count.
+  alignas(64) std::array<StepRecord, kSlotsMax> published;
+};
+static_assert(sizeof(StepPage) == 768);
+
+constexpr uint64_t StepPageOffset(uint64_t rows) { return (ControlPageBytes(rows) + 63) / 64 * 64; }
+constexpr uint64_t ControlMemoryBytes(uint64_t rows, bool counts_steps) {
+  return counts_steps ? StepPageOffset(rows) + sizeof(StepPage) : ControlPageBytes(rows);
 }
 
 }  // namespace weightmesh::control_page

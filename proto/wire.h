@@ -8,11 +8,16 @@
 // A rendezvous lets RDMA read the segment. Over TCP it only costs round trips, and its messages
 // wait behind the data of the other direction. So there the source *pushes*, if the reader takes
 // that: PushFrames in place of the answer kData, to which the reader replies with one PushEndFrame.
+//
+// In a run that counts steps, the sender's StepRecord follows each request, answer and push.
+// Daemons that would refuse such a frame do not take part in such a run.
 #pragma once
 
 #include <cstddef>
 #include <cstdint>
 #include <type_traits>
+
+#include "proto/step_record.h"
 
 namespace weightmesh::wire {
 
@@ -105,6 +110,15 @@ struct PushEndFrame {
   uint64_t request_id;
   uint64_t ticket;
   uint64_t landed;  // 1: the reader has all bytes. 0: it wants no more of them.
+};
+
+// A frame and the record that may follow it.
+template <typename Frame>
+struct WithRecord {
+  Frame frame;
+  StepRecord record;
+
+  size_t bytes() const { return record.lineage != 0 ? sizeof *this : sizeof frame; }
 };
 
 static_assert(sizeof(PushFrame) == 80 && sizeof(PushEndFrame) == 40);

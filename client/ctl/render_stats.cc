@@ -61,6 +61,7 @@ std::string RoundsTable(const v1::Stats& stats) {
                {"REPLICA"},
                {"STATE"},
                {"ROUND", Align::kRight},
+               {"STEP", Align::kRight, /*is_optional=*/true},
                {"SKIPPED", Align::kRight},
                {"ROUND TIME", Align::kRight},
                {"STALENESS", Align::kRight},
@@ -72,8 +73,8 @@ std::string RoundsTable(const v1::Stats& stats) {
     table.AddRow(
         {replica.run_id(), replica.name(),
          EnumWord(v1::ReplicaState_Name(replica.state()), "REPLICA_STATE_"),
-         absl::StrCat(replica.round()), absl::StrCat(replica.publishes_skipped()),
-         MedianTime(replica.round_time_us()),
+         absl::StrCat(replica.round()), replica.step() == 0 ? "-" : absl::StrCat(replica.step()),
+         absl::StrCat(replica.publishes_skipped()), MedianTime(replica.round_time_us()),
          replica.staleness().count() == 0 ? "-" : FormatNumber(Mean(replica.staleness())),
          Distance(replica), absl::StrCat(FormatNumber(100 * replica.view_agreement()), " %"),
          FormatShare(replica.segments_read(), replica.segments_published()), Scalars(replica)});

@@ -21,6 +21,7 @@ void AppendLine(const std::vector<std::string>& cells, const std::vector<Column>
                 const std::vector<size_t>& widths, std::string* text) {
   std::string line;
   for (size_t k = 0; k < cells.size(); ++k) {
+    if (widths[k] == 0 && columns[k].is_optional) continue;
     if (k > 0) line.append(kGap, ' ');
     const std::string padding(widths[k] - Width(cells[k]), ' ');
     line += columns[k].align == Align::kRight ? padding + cells[k] : cells[k] + padding;
@@ -48,6 +49,8 @@ std::string Table::ToText() const {
     titles.push_back(columns_[k].title);
     widths.push_back(Width(columns_[k].title));
     for (const auto& row : rows_) widths[k] = std::max(widths[k], Width(row[k]));
+    const auto is_blank = [k](const auto& row) { return row[k] == "-"; };
+    if (columns_[k].is_optional && std::all_of(rows_.begin(), rows_.end(), is_blank)) widths[k] = 0;
   }
   std::string text;
   AppendLine(titles, columns_, widths, &text);

@@ -12,6 +12,7 @@ enum class Align { kLeft, kRight };
 struct Column {
   std::string title;
   Align align = Align::kLeft;
+  bool is_optional = false;  // left out if all of its cells are "-"
 };
 
 class Table {

@@ -33,6 +33,7 @@ add_library(weightmesh_core STATIC
   run/first_weights.cc
   run/founding_guard.cc
   run/heal_watch.cc
+  run/lead.cc
   run/run.cc
   run/run_table.cc
   run/schedule.cc
@@ -47,6 +48,7 @@ add_library(weightmesh_core STATIC
   replica/inbox.cc
   replica/local_replica.cc
   replica/local_replica_page.cc
+  replica/local_replica_steps.cc
   replica/local_replicas.cc
   replica/published_snapshots.cc
   replica/pull_window.cc
@@ -65,6 +67,7 @@ add_library(weightmesh_core STATIC
   joining.cc
   lost_nodes.cc
   namesakes.cc
+  rivals.cc
   node_context.cc
   node_core.cc
   operator_view.cc

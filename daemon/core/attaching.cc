@@ -78,7 +78,9 @@ void Attaching::Check(const AttachRequested& event, bool arena_is_ready) {
   if (std::string limit = DescribeLimit(event); !limit.empty()) {
     return Refuse(event, attach::ReplyCode::kLimit, std::move(limit));
   }
-  if (event.joins) {
+  if (joining_->FoundsAgain(event)) {
+    FoundAgain(event, arena_is_ready);
+  } else if (event.joins) {
     AttachJoiner(event, arena_is_ready);
   } else {
     AttachFounder(event, arena_is_ready);
@@ -99,9 +101,28 @@ void Attaching::AttachJoiner(const AttachRequested& event, bool arena_is_ready) 
   if (const auto obstacle = joining_->FindObstacle(event)) return context_->Emit(*obstacle);
   if (!arena_is_ready) return AwaitArena(event);
   Run* run = runs_->Find(event.run_id);
-  AddReplica(event, run, ReplicaState::kJoining);
+  LocalReplica* replica = AddReplica(event, run, ReplicaState::kJoining);
   context_->Inform(absl::StrCat("replica ", event.replica_name, " joins run ", event.run_id));
+  if (run->config().counts_steps) joining_->ChooseWeights(event, replica);
   gate_->StartWhenLinked(run);
+}
+
+// A run lives in its trainers. One that returns founds it alone, without a wait for replicas_min.
+// Trainers that wait for the start join it then.
+void Attaching::FoundAgain(const AttachRequested& event, bool arena_is_ready) {
+  if (!arena_is_ready) return AwaitArena(event);
+  if (const Run* before = runs_->Find(event.run_id)) {
+    if (!before->started()) {
+      founding_->RefuseAll(*before, {{},
+                                     attach::ReplyCode::kTooLate,
+                                     absl::StrCat("run ", event.run_id, " goes on; join it")});
+    }
+    ended_runs_->Forget(event.run_id);
+  }
+  Run* run = runs_->Add(event.run_id, event.founding);
+  LocalReplica* replica = AddReplica(event, run, ReplicaState::kWaiting);
+  joining_->ChooseWeights(event, replica);
+  founding_->Start(run, {replica->replica()});
 }
 
 // A run of an earlier job under the same run_id does not keep the new job out, once the daemons
@@ -158,7 +179,7 @@ bool Attaching::NameWaits(const Run& run, const AttachRequested& event) const {
          context_->IsReachable(known->second);
 }
 
-void Attaching::AddReplica(const AttachRequested& event, Run* run, ReplicaState state) {
+LocalReplica* Attaching::AddReplica(const AttachRequested& event, Run* run, ReplicaState state) {
   const ReplicaId replica_id = MakeReplicaId(event.run_id, event.replica_name);
   Member member;
   member.info.replica_id = replica_id;
@@ -167,6 +188,8 @@ void Attaching::AddReplica(const AttachRequested& event, Run* run, ReplicaState 
   member.info.life = Value(event.attach);
   member.info.weights_tag = event.weights_tag;
   member.info.copies = event.weights_tag != 0;
+  if (state == ReplicaState::kWaiting)
+    member.info.first_step = member.info.record.step = event.step;
   member.node = context_->self().node_id;
   member.session = context_->self().session;
   member.confirmed = run->started();
@@ -177,6 +200,7 @@ void Attaching::AddReplica(const AttachRequested& event, Run* run, ReplicaState 
   replicas_->Add(std::move(replica));
   context_->SpreadNews();
   replicas_->FreeIdle();
+  return replicas_->Find(event.attach);
 }
 
 }  // namespace weightmesh

@@ -57,7 +57,8 @@ class Attaching {
   void ForgetStaleRun(const AttachRequested& event);
   bool NameWaits(const Run& run, const AttachRequested& event) const;
   void AwaitArena(const AttachRequested& event);
-  void AddReplica(const AttachRequested& event, Run* run, ReplicaState state);
+  void FoundAgain(const AttachRequested& event, bool arena_is_ready);
+  LocalReplica* AddReplica(const AttachRequested& event, Run* run, ReplicaState state);
   void Refuse(const AttachRequested& event, attach::ReplyCode code, std::string message);
 
   const NodeCoreOptions& options_;

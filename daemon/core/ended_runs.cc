@@ -9,6 +9,8 @@ namespace {
 
 // How long operators can still read the statistics of an ended run.
 constexpr absl::Duration kEndedRunKept = absl::Minutes(10);
+// A transfer has none that matter.
+constexpr absl::Duration kEndedTransferKept = absl::Seconds(2);
 
 }  // namespace
 
@@ -42,7 +44,9 @@ void EndedRuns::ForgetEndedFor(absl::Duration time) {
       continue;
     }
     if (!run->ended_at.has_value()) run->ended_at = context_->now();
-    if (context_->now() - *run->ended_at >= time) forgotten.push_back(run_id);
+    const absl::Duration kept =
+        run->config().is_transfer ? std::min(time, kEndedTransferKept) : time;
+    if (context_->now() - *run->ended_at >= kept) forgotten.push_back(run_id);
   }
   for (const std::string& run_id : forgotten) Forget(run_id);
 }

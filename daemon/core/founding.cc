@@ -39,7 +39,7 @@ void Founding::TryStart(Run* run) {
   if (!decides && !run->founding_guard().has_refused()) return;
   const Digest& weights = run->founding().weights_digest;
   const bool settles = (weights == kWeightsOfFirst || weights == kWeightsCopied) &&
-                       !context_->mesh().peers().empty();
+                       !context_->mesh().peers().empty() && !run->config().is_transfer;
   const FoundingGuard::Verdict verdict =
       run->founding_guard().Judge(context_->now(), waiting, settles);
   if (verdict == FoundingGuard::Verdict::kTooMany) {
@@ -49,8 +49,8 @@ void Founding::TryStart(Run* run) {
   if (waiting.size() >= run->config().replicas_min && AllAgree(*run, waiting)) Start(run, waiting);
 }
 
-void Founding::Start(Run* run, const std::vector<ReplicaId>& founders) {
-  run->Start(founders);
+void Founding::Start(Run* run, const std::vector<ReplicaId>& founders, uint64_t origin) {
+  run->Start(founders, origin);
   run->started_at = context_->now();
   run->LearnAge(context_->now(), absl::ZeroDuration());
   context_->Inform(DescribeStart(*run));

@@ -24,7 +24,7 @@ class Founding {
   // Starts `run` if the daemons agree on its founders. Does nothing once it has started.
   void TryStart(Run* run);
   // Starts `run` with `founders`, and refuses the replicas here that are not among them.
-  void Start(Run* run, const std::vector<ReplicaId>& founders);
+  void Start(Run* run, const std::vector<ReplicaId>& founders, uint64_t origin = 0);
   // Another daemon reports that the run has started `age` ago. Refuses the trainers here that have
   // come since then. One of them may have the name of a founder, because that founder's trainer has
   // died and was started again: it must join, or it would bring its initial weights.

@@ -8,6 +8,45 @@
 #include "daemon/core/founding_mismatch.h"
 
 namespace weightmesh {
+namespace {
+
+// A daemon that has just started, or has given a run up, hears of the living run within this time.
+constexpr absl::Duration kNewsTime = absl::Seconds(2);
+
+}  // namespace
+
+bool Joining::FoundsAgain(const AttachRequested& event) const {
+  if (!event.returns() || context_->now() < started_at_ + kNewsTime) return false;
+  const Run* run = runs_.Find(event.run_id);
+  if (run == nullptr) return true;
+  if (run->started() && replicas_.HasArenaOf(*run)) return false;
+  if (run->yielded_at.has_value()) return context_->now() >= *run->yielded_at + kNewsTime;
+  return run->config().counts_steps ? context_->LeadOf(*run).holders == 0
+                                    : !context_->HasReachableMember(*run);
+}
+
+void Joining::ChooseWeights(const AttachRequested& event, LocalReplica* replica) {
+  const Lead lead = context_->LeadOf(replica->run());
+  const Newcomer newcomer{event.step, event.lineage, event.shared_step};
+  if (lead.holders > 0 && !Outranks(newcomer, lead))
+    return replica->TakeWeightsOf(lead.lineage, newcomer);
+  replica->KeepWeights(NewLineage(context_->self().session, Value(event.attach)), event.step);
+  context_->Inform(absl::StrCat("replica ", event.replica_name,
+                                " has the most trained weights of run ", event.run_id,
+                                ", those of step ", event.step));
+}
+
+void Joining::TellInvitations() {
+  for (const auto& [attach, replica] : replicas_) {
+    if (!replica->run().config().counts_steps) continue;
+    uint64_t ticket = 0;
+    for (const auto& [run_id, run] : runs_) {
+      const bool invites = run->config().guest == replica->replica().low && !run->started();
+      if (ticket == 0 && invites && context_->HasReachableMember(*run)) ticket = run->config().seed;
+    }
+    replica->Invite(ticket);
+  }
+}
 
 std::optional<RefuseAttach> Joining::FindObstacle(const AttachRequested& event) const {
   const Run* run = runs_.Find(event.run_id);
@@ -15,7 +54,9 @@ std::optional<RefuseAttach> Joining::FindObstacle(const AttachRequested& event) 
   const auto trains = [this](const auto& entry) {
     return entry.second.info.state != ReplicaState::kJoining && context_->IsReachable(entry.second);
   };
-  if (run == nullptr || !run->started() ||
+  const Lead lead = run == nullptr ? Lead{} : context_->LeadOf(*run);
+  if (run == nullptr || !run->started() || run->yielded_at.has_value() ||
+      (run->config().counts_steps && lead.holders == 0) ||
       std::none_of(run->members().begin(), run->members().end(), trains)) {
     return RefuseAttach{event.attach, attach::ReplyCode::kNoRun,
                         absl::StrCat("run ", event.run_id,
@@ -23,15 +64,23 @@ std::optional<RefuseAttach> Joining::FindObstacle(const AttachRequested& event) 
                                      "to join; attach to it, or check the daemon's seeds",
                                      context_->mesh().unread_reports().Describe(event.run_id))};
   }
-  // The replica takes over the weights and the round of the others.
-  FoundingRecord founding = event.founding;
-  founding.weights_digest = run->founding().weights_digest;
-  founding.start_round = run->founding().start_round;
+  const auto known = run->members().find(MakeReplicaId(event.run_id, event.replica_name));
+  const bool is_known = known != run->members().end();
+  // The others may be about to leave, too. Then this trainer belongs to the next run of that name.
+  if (is_known && known->second.info.state == ReplicaState::kLeft && !event.returns() &&
+      lead.holders > 0 && known->second.info.record.lineage == lead.lineage &&
+      lead.step <= known->second.info.record.step) {
+    return RefuseAttach{
+        event.attach, attach::ReplyCode::kNoRun,
+        absl::StrCat(
+            "replica ", event.replica_name, " has left run ", event.run_id, " at step ",
+            known->second.info.record.step,
+            ", and waits until the others train on or leave; a new job needs a new run_id")};
+  }
+  const FoundingRecord founding = AsJoinerOf(run->founding(), event.founding);
   if (FoundingDigest(founding) != run->digest()) {
     return RefuseMismatch(event, founding, *run, *context_);
   }
-  const auto known = run->members().find(MakeReplicaId(event.run_id, event.replica_name));
-  const bool is_known = known != run->members().end();
   if (is_known && context_->IsReachable(known->second)) {
     return RefuseAttach{
         event.attach, attach::ReplyCode::kNameInUse,
@@ -54,6 +103,7 @@ void Joining::CaughtUp(AttachId attach) {
   context_->Inform(absl::StrCat("replica ", info.name, " has caught up with run ",
                                 replica->run().run_id(), ": it takes part from round ",
                                 Value(info.active_from)));
+  for (const auto& [id, other] : replicas_) other->FollowLead();
   context_->SpreadNews();
 }
 

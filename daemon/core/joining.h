@@ -23,11 +23,18 @@ class Joining {
   // Why the trainer may not join its run; nothing when it may. Then the run is known and has
   // started.
   std::optional<RefuseAttach> FindObstacle(const AttachRequested& event) const;
+  // Whether the trainer returns to a run that has no holder, so that it must found the run again.
+  bool FoundsAgain(const AttachRequested& event) const;
+  // Decides whether a replica that joins takes the run's weights, or the run takes the replica's.
+  void ChooseWeights(const AttachRequested& event, LocalReplica* replica);
+  // Tells each replica here of a transfer that waits for it.
+  void TellInvitations();
   // The replica has collected all segments: announces the round from which it takes part.
   void CaughtUp(AttachId attach);
 
  private:
   NodeContext* const context_;
+  const absl::Time started_at_ = context_->now();  // of this daemon
   const RunTable& runs_;
   const LocalReplicas& replicas_;
 };

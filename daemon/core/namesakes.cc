@@ -20,6 +20,7 @@ constexpr size_t kNamesakesMax = 16;
 
 bool IsSameRun(const Run& run, const NodeInfo& from, const RunState& state) {
   if (!run.started() || !state.started) return false;
+  if (run.origin() != 0 || state.origin != 0) return run.origin() == state.origin;
   if (run.founders().digest() == state.founders_digest) return true;
   return std::any_of(state.replicas.begin(), state.replicas.end(), [&](const ReplicaInfo& info) {
     const auto known = run.members().find(info.replica_id);

@@ -80,7 +80,10 @@ SyncMessage NodeCore::Impl::MakeSync(const SyncMessage* asked) {
 // --- trainers ---
 
 void NodeCore::Impl::On(const AttachRequested& event) { attaching_.Request(event); }
-void NodeCore::Impl::On(const ArenaReady& event) { attaching_.ArenaIsReady(event.attach); }
+void NodeCore::Impl::On(const ArenaReady& event) {
+  attaching_.ArenaIsReady(event.attach);
+  joining_.TellInvitations();
+}
 void NodeCore::Impl::On(const CaughtUp& event) { joining_.CaughtUp(event.attach); }
 void NodeCore::Impl::On(const DrainRequested& event) { draining_.Begin(event); }
 
@@ -114,7 +117,7 @@ void NodeCore::Impl::On(const Published& event) {
   LocalReplica* replica = replicas_.FindStarted(event.attach);
   if (replica == nullptr) return;
   const Round newest = replica->run().newest_round();
-  replica->Publish(event.round, event.slot);
+  replica->Publish(event);
   if (replica->run().newest_round() != newest) replicas_.TellNewestRound(replica->run());
 }
 
@@ -167,6 +170,9 @@ void NodeCore::Impl::ObserveRound(RunKey key, Round round, NodeId peer) {
 void NodeCore::Impl::On(const PullRequested& event) {
   const PullRequest& request = event.request;
   mesh_.FrameCame(request.peer);
+  if (Run* run = request.record.round != 0 ? runs_.Find(request.run_key) : nullptr) {
+    run->Hear(request.peer, request.reader, request.record);
+  }
   ObserveRound(request.run_key, request.newest_round, request.peer);
   LocalReplica* replica = replicas_.FindSource(request.source);
   if (replica == nullptr || replica->run().key() != request.run_key) {
@@ -229,6 +235,8 @@ void NodeCore::Impl::TickRuns() {
     start_gate_.TryStartReplicas(run.get());
     start_gate_.Reconnect(*run);
   }
+  for (auto& [attach, replica] : replicas_) replica->FollowLead();
+  joining_.TellInvitations();
   ended_runs_.ForgetOld();
   mesh_.ForgetAndRemember([this](NodeId node) { return runs_.HasMemberOn(node); });
 }
@@ -259,6 +267,7 @@ void NodeCore::Impl::TellHosts() {
 
 void NodeCore::Impl::RunsReported(const NodeInfo& from, const std::vector<RunState>& runs) {
   for (const RunState& state : runs) run_merging_.Merge(from, state);
+  joining_.TellInvitations();
   replicas_.EndMeetings();
 }
 

@@ -36,7 +36,9 @@ void RunMerging::Merge(const NodeInfo& from, const RunState& state) {
   if (!state.started) return founding_->TryStart(run);
   if (state.founders.empty()) return;
   founding_->RefuseLate(*run, state.age);
-  founding_->Start(run, state.founders);
+  founding_->Start(run, state.founders, state.origin);
+  // The start forgets replicas that have joined, but they may be the only holders.
+  if (state.origin != 0) MergeMembers(run, from, state);
 }
 
 // --- the founding record ---
@@ -51,9 +53,12 @@ Run* RunMerging::SettleRecord(const NodeInfo& from, const RunState& state) {
   // The run_id is used again: either the report or this node speaks of the earlier run.
   if (run != nullptr && !IsSameRun(*run, from, state)) {
     if (state.ended) return nullptr;
-    if (has_live && ended_runs_->IsOver(*run)) {
+    const bool is_rival = IsRival(*run, state);
+    if ((has_live && ended_runs_->IsOver(*run)) || (is_rival && rivals_->Meet(run, from, state))) {
       ended_runs_->Forget(state.run_id);
       run = nullptr;
+    } else if (is_rival) {
+      return nullptr;
     }
   }
   const Digest digest = FoundingDigest(state.founding);
@@ -144,6 +149,10 @@ void RunMerging::MergeMember(Run* run, const NodeInfo& from, const RunState& sta
     const bool has_ended = info.life == known->info.life && !IsLive(known->info.state);
     if (has_ended) member.info.state = known->info.state;
     member.host_gone = known->host_gone;
+    // A frame may have overtaken the report.
+    if (info.life == known->info.life && known->info.record.round > info.record.round) {
+      member.info.record = known->info.record;
+    }
   }
   run->Put(member);
 }

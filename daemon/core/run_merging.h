@@ -8,6 +8,7 @@
 #include "daemon/core/namesakes.h"
 #include "daemon/core/node_context.h"
 #include "daemon/core/replica/local_replicas.h"
+#include "daemon/core/rivals.h"
 #include "daemon/core/run/run_table.h"
 #include "daemon/core/start_gate.h"
 
@@ -17,7 +18,8 @@ class RunMerging {
  public:
   // All must outlive this. `runs_max` is the most runs that this node knows.
   RunMerging(uint32_t runs_max, NodeContext* context, RunTable* runs, LocalReplicas* replicas,
-             EndedRuns* ended_runs, Founding* founding, Namesakes* namesakes, StartGate* gate)
+             EndedRuns* ended_runs, Founding* founding, Namesakes* namesakes, Rivals* rivals,
+             StartGate* gate)
       : runs_max_(runs_max),
         context_(context),
         runs_(runs),
@@ -25,6 +27,7 @@ class RunMerging {
         ended_runs_(ended_runs),
         founding_(founding),
         namesakes_(namesakes),
+        rivals_(rivals),
         gate_(gate) {}
 
   // `from` reports this of a run. REQUIRES: it is no outdated report.
@@ -51,6 +54,7 @@ class RunMerging {
   EndedRuns* const ended_runs_;
   Founding* const founding_;
   Namesakes* const namesakes_;
+  Rivals* const rivals_;
   StartGate* const gate_;
 };
 

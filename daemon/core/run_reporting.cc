@@ -44,6 +44,9 @@ RunState RunReporting::ReportRun(const Run& run, const RunState* theirs, bool is
     state.waiting_digest = ViewDigest(context_.ReachableWaiting(run));
     return state;
   }
+  state.origin = run.origin();
+  if (run.origin() != 0 && !run.yielded_at.has_value())
+    state.holders = context_.LeadOf(run).holders;
   state.founders_digest = run.founders().digest();
   state.view_digest = run.view().digest();
   if (TellsFounders(run, theirs, is_answer)) {
@@ -76,7 +79,7 @@ std::vector<ReplicaInfo> RunReporting::LocalReplicasOf(const Run& run) const {
 // message tells them only while the start is news; a daemon that has missed that asks (RunMerging).
 bool RunReporting::TellsFounders(const Run& run, const RunState* theirs, bool is_answer) const {
   if (!is_answer) return context_.now() < run.started_at + kStartIsNews;
-  return theirs == nullptr || !theirs->started ||
+  return theirs == nullptr || !theirs->started || theirs->origin != run.origin() ||
          theirs->founders_digest != run.founders().digest();
 }
 

@@ -37,9 +37,10 @@ absl::StatusOr<ArenaLayout> LayOutArena(const ArenaSpec& spec) {
                                                    " (default ", control_page::kSlotsDefault, ")"));
   }
   WEIGHTMESH_CHECK(spec.bounds.size() >= 2, "an arena needs a checked schema");
-  return MakeArenaLayout(spec.bounds, spec.wire, spec.slots,
-                         control_page::ControlPageBytes(spec.peers * (spec.bounds.size() - 1)),
-                         spec.peers);
+  return MakeArenaLayout(
+      spec.bounds, spec.wire, spec.slots,
+      control_page::ControlMemoryBytes(spec.peers * (spec.bounds.size() - 1), spec.counts_steps),
+      spec.peers);
 }
 
 absl::StatusOr<std::unique_ptr<Arena>> Arena::Create(const ArenaSpec& spec, Device* device,
@@ -58,9 +59,15 @@ absl::StatusOr<std::unique_ptr<Arena>> Arena::Create(const ArenaSpec& spec, Devi
     budget->Return(host_bytes);
     return snapshots.status();
   }
-  return std::unique_ptr<Arena>(new Arena(*std::move(layout), FirstCopyLayout(spec.bounds),
-                                          *std::move(control), *std::move(snapshots), host_bytes,
-                                          budget));
+  std::unique_ptr<Arena> arena(new Arena(*std::move(layout), FirstCopyLayout(spec.bounds),
+                                         *std::move(control), *std::move(snapshots), host_bytes,
+                                         budget));
+  if (spec.counts_steps) {
+    std::byte* const place = arena->control() + control_page::StepPageOffset(arena->layout_.rows());
+    arena->step_page_ = new (place) control_page::StepPage();
+    arena->page()->has_step_page = 1;
+  }
+  return arena;
 }
 
 Arena::Arena(ArenaLayout layout, ArenaLayout first_copy, std::unique_ptr<DeviceMemory> control,

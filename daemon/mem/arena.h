@@ -25,6 +25,7 @@ struct ArenaSpec {
   WireFormat wire = WireFormat::kFp32;
   uint32_t slots = control_page::kSlotsDefault;
   uint32_t peers = 1;  // 1 to kPeersMax
+  bool counts_steps = false;
 };
 
 // The layout for a spec. InvalidArgument when `slots` is out of range; the message names the range.
@@ -68,6 +69,8 @@ class Arena {
   control_page::ControlPage* page() const;
   absl::Span<control_page::CollectedSegment> collected() const;
   absl::Span<const control_page::MixedSegment> mixed() const;
+  // Null unless the run counts steps.
+  control_page::StepPage* step_page() const { return step_page_; }
 
  private:
   Arena(ArenaLayout layout, ArenaLayout first_copy, std::unique_ptr<DeviceMemory> control,
@@ -81,6 +84,7 @@ class Arena {
   std::unique_ptr<DeviceMemory> snapshots_;
   const uint64_t host_bytes_;  // of the budget
   ArenaBudget* const budget_;
+  control_page::StepPage* step_page_ = nullptr;
 };
 
 }  // namespace weightmesh

@@ -83,7 +83,13 @@ void CommandReader::Take(const Command& command, Sink sink) {
   switch (static_cast<CommandKind>(command.kind)) {
     case CommandKind::kPublish:
       if (command.slot >= arena_->layout().slots) break;
-      return sink(Published{attach_, round, SlotId{command.slot}});
+      if (arena_->step_page() == nullptr)
+        return sink(Published{attach_, round, SlotId{command.slot}});
+      if (const StepRecord record = CopyOnce(arena_->step_page()->published[command.slot]);
+          record.step <= kStepMax) {
+        sink(Published{attach_, round, SlotId{command.slot}, record, command.distance_bits == 1});
+      }
+      break;
     case CommandKind::kSkip:
       return sink(PublishSkipped{attach_, round});
     case CommandKind::kCollect:

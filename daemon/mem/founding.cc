@@ -46,6 +46,10 @@ FoundingRecord ToFoundingRecord(const attach::AttachRequest& request, const Sche
   record.config.staleness_rounds_max = request.staleness_rounds_max;
   record.config.replicas_max = request.replicas_max;
   record.config.peers = request.peers;
+  record.config.counts_steps = request.counts_steps != 0;
+  record.config.settings = request.settings;
+  record.config.is_transfer = request.is_transfer != 0;
+  record.config.guest = request.guest;
   record.schema_digest = schema.digest;
   if (request.allow_different_init == 0) {
     record.weights_digest = {request.weights_digest_high, request.weights_digest_low};
@@ -61,7 +65,7 @@ FoundingRecord ToFoundingRecord(const attach::AttachRequest& request, const Sche
 }
 
 ArenaSpec ToArenaSpec(const attach::AttachRequest& request, const Schema& schema) {
-  return {schema.bounds, request.wire, request.slots, request.peers};
+  return {schema.bounds, request.wire, request.slots, request.peers, request.counts_steps != 0};
 }
 
 absl::StatusOr<AttachRequested> ToAttachRequested(AttachId attach,
@@ -73,6 +77,11 @@ absl::StatusOr<AttachRequested> ToAttachRequested(AttachId attach,
   if (Round{request.start_round} > kStartRoundMax) {
     return absl::InvalidArgumentError(absl::StrCat("start_round is ", request.start_round,
                                                    "; it must be at most ", Value(kStartRoundMax)));
+  }
+  if (std::max(request.step, request.shared_step) > kStepMax ||
+      (request.lineage != 0 && request.joins == 0)) {
+    return absl::InvalidArgumentError(absl::StrCat(
+        "a step must be at most ", kStepMax, ", and a trainer that returns must ask to join"));
   }
   const absl::Duration start_timeout = FromMilliseconds(request.start_timeout_ms);
   if (start_timeout <= absl::ZeroDuration() || start_timeout > kStartTimeoutMax) {
@@ -96,8 +105,14 @@ absl::StatusOr<AttachRequested> ToAttachRequested(AttachId attach,
   event.start_timeout = start_timeout;
   event.joins = request.joins != 0;
   event.follows_progress = request.follows_progress != 0;
-  if (event.founding.weights_digest == kWeightsCopied && !event.joins) {
-    event.weights_tag = request.weights_digest_low % Value(kRoundMax) + 1;  // it travels as a round
+  event.step = request.step;
+  event.lineage = request.lineage;
+  event.shared_step = request.shared_step;
+  const Digest& weights = event.founding.weights_digest;
+  if ((weights == kWeightsCopied || request.counts_steps != 0) && !event.joins) {
+    // Where weights may differ, those of one step count as equal. So only older ones are replaced.
+    const uint64_t tag = weights.IsZero() ? request.step : request.weights_digest_low;
+    event.weights_tag = tag % Value(kRoundMax) + 1;  // it travels as a round
     for (const SegmentPlace& place : FirstCopyLayout(schema.bounds).segments) {
       event.copy_segment_bytes.push_back(place.total_bytes);
     }

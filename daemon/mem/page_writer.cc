@@ -17,6 +17,16 @@ uint64_t CeilMicroseconds(absl::Duration duration) {
 }  // namespace
 
 void PageWriter::Update(const UpdatePage& update) {
+  if (control_page::StepPage* const steps = arena_->step_page()) {
+    for (size_t k = 0; k < kMarks; ++k) {
+      steps->marks[k].store(update.heard.marks[k], std::memory_order_release);
+    }
+    steps->lineage.store(update.heard.lineage, std::memory_order_release);
+    steps->step.store(update.heard.step, std::memory_order_release);
+    steps->round.store(update.heard.round, std::memory_order_release);
+    steps->keeps_weights.store(update.keeps_weights ? 1 : 0, std::memory_order_release);
+    steps->invitation.store(update.invitation, std::memory_order_release);
+  }
   control_page::ControlPage* const page = arena_->page();
   page->publish_wait_us.store(CeilMicroseconds(update.publish_wait), std::memory_order_release);
   page->collect_wait_us.store(CeilMicroseconds(update.collect_wait), std::memory_order_release);

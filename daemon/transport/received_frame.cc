@@ -21,7 +21,12 @@ template <typename Frame>
 std::optional<Frame> ReadAs(const ArrivedMessage& message) {
   static_assert(std::is_trivially_copyable_v<Frame>);
   Frame frame;
-  if (message.header_bytes != sizeof frame) return std::nullopt;
+  const bool may_have_record = message.type == FrameType::kPullRequest ||
+                               message.type == FrameType::kPullAnswer ||
+                               message.type == FrameType::kPush;
+  const bool has_record =
+      may_have_record && message.header_bytes == sizeof(wire::WithRecord<Frame>);
+  if (message.header_bytes != sizeof frame && !has_record) return std::nullopt;
   std::memcpy(&frame, message.header, sizeof frame);
   const wire::FrameHeader& common = HeaderIn(frame);
   if (common.magic != wire::kMagic || common.version != wire::kVersion ||

@@ -6,6 +6,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <cstring>
 #include <optional>
 #include <variant>
 
@@ -33,6 +34,16 @@ struct ArrivedMessage {
 // the verdict must exist, and only an answer kData may have data, by rendezvous and of the
 // announced size; or a push, whose piece must lie within that size.
 std::optional<ReceivedFrame> ReadFrame(const ArrivedMessage& message);
+
+// The record behind `frame`, which ReadFrame has read from `header`; empty if none follows.
+template <typename Frame>
+StepRecord RecordBehind(const Frame& frame, const void* header, size_t header_bytes) {
+  StepRecord record;
+  if (header_bytes == sizeof frame + sizeof record) {
+    std::memcpy(&record, static_cast<const std::byte*>(header) + sizeof frame, sizeof record);
+  }
+  return record;
+}
 
 // The token of a frame, which identifies the sender.
 uint64_t TokenOf(const ReceivedFrame& frame);

@@ -34,6 +34,8 @@ const ReplicaMetric kReplicaMetrics[] = {
      [](const ReplicaStatsSnapshot& r) {
        return static_cast<double>(Value(r.info.published_round));
      }},
+    {"weightmesh_replica_step", "gauge", "The trainer's step at that round; 0 if it tells none.",
+     [](const ReplicaStatsSnapshot& r) { return static_cast<double>(r.info.record.step); }},
     {"weightmesh_rounds_published_total", "counter", "Published rounds.",
      Statistic<&ReplicaStatistics::rounds_published>},
     {"weightmesh_rounds_collected_total", "counter", "Collected rounds.",

@@ -111,5 +111,24 @@ TEST_F(StandstillWatchTest, BeforeTheSecondRoundThereIsNoStandstill) {
   EXPECT_FALSE(StoodStill(1000));
 }
 
+TEST_F(StandstillWatchTest, WithLocalStepsTwoLongRoundsAreAStandstill) {
+  for (uint64_t step = 30; step <= 300; step += 30) {
+    Train(1, 1, absl::Seconds(3));
+    watch_.StepPublished(step, step - 30);
+  }
+  ComeAfter(absl::Seconds(5));
+  EXPECT_FALSE(watch_.HasPaused(now_));
+  ComeAfter(absl::Seconds(2));
+  EXPECT_TRUE(watch_.HasPaused(now_));
+  EXPECT_FALSE(watch_.MissedSteps(359));
+  EXPECT_TRUE(watch_.MissedSteps(360));
+}
+
+TEST_F(StandstillWatchTest, ASlowReplicaIsJudgedByTheStepsSinceItsLastRound) {
+  for (uint64_t step = 1; step <= 100; ++step) watch_.StepPublished(step, 3 * step);
+  EXPECT_FALSE(watch_.MissedSteps(347));
+  EXPECT_TRUE(watch_.MissedSteps(348));
+}
+
 }  // namespace
 }  // namespace weightmesh

@@ -156,6 +156,14 @@ weightmesh_test(
 )
 
 weightmesh_test(
+  NAME sim_steps_test
+  SOURCES steps_test.cc world/step_trainer.cc
+  LIBRARIES weightmesh_sim
+  LABELS core
+  TIMEOUT 600
+)
+
+weightmesh_test(
   NAME sim_swarm_test
   SOURCES swarm_test.cc
   LIBRARIES weightmesh_sim

@@ -83,6 +83,7 @@ void FillReplica(const ReplicaStatsReport& report, bool with_segments, v1::Repli
   proto->set_name(snapshot.info.name);
   proto->set_state(static_cast<v1::ReplicaState>(snapshot.info.state));
   proto->set_round(Value(snapshot.info.published_round));
+  proto->set_step(snapshot.info.record.step);
   AddCounters(snapshot.statistics, proto);
   proto->set_consensus_distance_is_bound(snapshot.consensus_distance_is_bound);
   proto->set_view_agreement(snapshot.view_agreement);

@@ -31,6 +31,7 @@ void SetAllButId(const ReplicaInfo& replica, Proto* proto) {
   proto->set_state(static_cast<v1::ReplicaState>(replica.state));
   proto->set_published_round(Value(replica.published_round));
   proto->set_mixed_round(Value(replica.mixed_round));
+  proto->set_step(replica.record.step);
   proto->set_life(replica.life);
   proto->set_active_from(Value(replica.active_from));
   proto->set_left_at(Value(replica.left_at));

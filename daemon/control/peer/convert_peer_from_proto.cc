@@ -225,6 +225,10 @@ absl::StatusOr<RunConfig> FromProto(const v1::RunConfig& proto) {
   config.staleness_rounds_max = proto.staleness_rounds_max();
   config.replicas_max = proto.replicas_max();
   if (proto.peers() != 0) config.peers = proto.peers();
+  config.counts_steps = proto.counts_steps();
+  config.settings = proto.settings();
+  config.is_transfer = proto.is_transfer();
+  config.guest = proto.guest();
   if (absl::Status valid = ValidateRunConfig(config); !valid.ok()) return valid;
   return config;
 }
@@ -291,6 +295,13 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   replica.all_exact_at = Round{proto.all_exact_at()};
   replica.weights_tag = proto.weights_tag();
   replica.copies = proto.copies();
+  replica.first_step = proto.first_step();
+  replica.record = {proto.lineage(), proto.step_round(), proto.step(), proto.previous_step()};
+  std::copy_n(proto.marks().begin(), std::min<size_t>(proto.marks_size(), kMarks),
+              replica.record.marks.begin());
+  if (!replica.record.IsInRange() || replica.first_step > kStepMax) {
+    return Wrong("a step is above ", kStepMax);
+  }
   replica.consensus_distance = ClampDistance(proto.consensus_distance());
   return replica;
 }
@@ -305,6 +316,8 @@ absl::StatusOr<RunState> FromProto(const v1::RunState& proto) {
   run.started = proto.started();
   run.ended = proto.started() && proto.ended();
   run.crowded = !proto.started() && proto.crowded();
+  run.origin = run.started && run.founding.config.counts_steps ? proto.origin() : 0;
+  run.holders = proto.holders();
   run.waiting_digest = proto.waiting_digest();
   run.view_digest = proto.view_digest();
   if (absl::Status s = CheckRound("newest_round", proto.newest_round(), kRoundMax); !s.ok()) {

@@ -22,6 +22,8 @@ v1::RunState RunToProto(const RunState& run) {
   proto.set_started(run.started);
   proto.set_ended(run.ended);
   proto.set_crowded(run.crowded);
+  proto.set_origin(run.origin);
+  proto.set_holders(run.holders);
   for (const ReplicaId& founder : run.founders) *proto.add_founders() = ToProto(founder);
   if (run.founders.empty()) proto.set_founders_digest(run.founders_digest);
   proto.set_waiting_digest(run.waiting_digest);
@@ -68,6 +70,10 @@ v1::RunConfig ToProto(const RunConfig& config) {
   proto.set_staleness_rounds_max(config.staleness_rounds_max);
   proto.set_replicas_max(config.replicas_max);
   if (config.peers != 1) proto.set_peers(config.peers);
+  proto.set_counts_steps(config.counts_steps);
+  proto.set_settings(config.settings);
+  proto.set_is_transfer(config.is_transfer);
+  proto.set_guest(config.guest);
   return proto;
 }
 
@@ -91,6 +97,12 @@ v1::ReplicaInfo ToProto(const ReplicaInfo& replica) {
   proto.set_all_exact_at(Value(replica.all_exact_at));
   proto.set_weights_tag(replica.weights_tag);
   proto.set_copies(replica.copies);
+  proto.set_first_step(replica.first_step);
+  const StepRecord& record = replica.record;
+  proto.set_lineage(record.lineage);
+  proto.set_step_round(record.round);
+  proto.set_previous_step(record.previous_step);
+  if (record.lineage != 0) proto.mutable_marks()->Assign(record.marks.begin(), record.marks.end());
   return proto;
 }
 

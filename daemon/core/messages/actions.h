@@ -71,6 +71,10 @@ struct UpdatePage {
   uint64_t moving_pulses = 0;
   absl::Duration transfer_time = {};
   Shortfall shortfall = {};
+  // control_page::StepPage
+  StepRecord heard = {};
+  bool keeps_weights = false;
+  uint64_t invitation = 0;
 
   // Grows with each change for which the trainer must be woken.
   uint64_t answers() const { return meetings + deferrals + copy_task; }

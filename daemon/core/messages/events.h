@@ -35,6 +35,13 @@ struct AttachRequested {
   // copy of each segment moves. Otherwise 0 and empty.
   uint64_t weights_tag = 0;
   std::vector<uint64_t> copy_segment_bytes = {};
+  // Of a run that counts steps, as in attach::AttachRequest.
+  uint64_t step = 0;
+  uint64_t lineage = 0;
+  uint64_t shared_step = 0;
+
+  // Whether the trainer has trained its weights, and has lost its run or its daemon.
+  bool returns() const { return lineage != 0; }
 };
 // Trainer and transport can use the arena of an admitted replica. From now on the replica waits for
 // the start of its run, or catches up. Answered by StartReplica or RefuseAttach.
@@ -54,6 +61,9 @@ struct Published {
   AttachId attach{};
   Round round{};
   SlotId slot{};
+  // Of a run that counts steps. Only step and marks are set.
+  StepRecord record = {};
+  bool is_withheld = false;  // the weights have jumped, so nobody may read them
 };
 struct PublishSkipped {
   AttachId attach{};

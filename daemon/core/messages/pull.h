@@ -4,6 +4,7 @@
 #include <cstdint>
 
 #include "daemon/core/base/ids.h"
+#include "proto/step_record.h"
 #include "proto/wire.h"
 
 namespace weightmesh {
@@ -25,6 +26,7 @@ struct PullRequest {
   uint64_t rounds_behind_max = 0;
   uint64_t rounds_ahead_max = 0;
   bool takes_push = false;  // the source may send the data without a rendezvous (proto/wire.h)
+  StepRecord record = {};   // of the reader
 };
 
 // The answer of a source.
@@ -37,6 +39,7 @@ struct PullAnswer {
   Round round{};  // kData: the data's round; otherwise the source's newest published round
   Round newest_round{};
   bool takes_push = false;  // source's side only: that of the request
+  StepRecord record = {};   // kData: of the snapshot; otherwise the source's newest, or none
 };
 
 // An answer that tells no rounds.

@@ -4,6 +4,7 @@
 #include <algorithm>
 
 #include "absl/strings/str_cat.h"
+#include "daemon/core/base/clean_text.h"
 #include "daemon/core/base/hash.h"
 
 namespace weightmesh {
@@ -45,6 +46,15 @@ absl::Status ValidateRunConfig(const RunConfig& config) {
     return absl::InvalidArgumentError(
         absl::StrCat("RunConfig.staleness_rounds_max is ", config.staleness_rounds_max,
                      "; in mode async it must be between 1 and ", kStalenessRoundsMax));
+  }
+  if (!config.counts_steps &&
+      (!config.settings.empty() || config.is_transfer || config.guest != 0)) {
+    return absl::InvalidArgumentError(
+        "RunConfig.settings, is_transfer and guest need counts_steps");
+  }
+  if (config.settings.size() > kSettingsBytesMax || !IsCleanText(config.settings)) {
+    return absl::InvalidArgumentError(absl::StrCat("RunConfig.settings must be at most ",
+                                                   kSettingsBytesMax, " bytes of printable UTF-8"));
   }
   return CheckDerivedTimes(DeriveTimes(config, absl::ZeroDuration()));
 }
@@ -89,6 +99,11 @@ Digest FoundingDigest(const FoundingRecord& record) {
   out.U64(record.parameters);
   out.U32(record.segments);
   if (record.config.peers != 1) out.U64(record.config.peers);  // as replicas_max
+  if (record.config.counts_steps) {
+    out.Text(record.config.settings);
+    out.U32(record.config.is_transfer ? 1 : 0);
+    out.U64(record.config.guest);
+  }
   return Hash128(out.Take());
 }
 
@@ -112,6 +127,17 @@ std::string DescribeDifference(const FoundingRecord& here, const FoundingRecord&
   };
   const RunConfig& a = here.config;
   const RunConfig& b = in_the_run.config;
+  if (a.counts_steps != b.counts_steps) {
+    return differ("RunConfig.counts_steps", a.counts_steps, b.counts_steps) + kOtherRelease;
+  }
+  if (a.settings != b.settings) {
+    return absl::StrCat("the trainer's settings are '", a.settings, "' here and '", b.settings,
+                        "' in the run");
+  }
+  if (a.is_transfer != b.is_transfer) {
+    return differ("RunConfig.is_transfer", a.is_transfer, b.is_transfer);
+  }
+  if (a.guest != b.guest) return differ("RunConfig.guest", a.guest, b.guest);
   if (a.seed != b.seed) return differ("RunConfig.seed", a.seed, b.seed);
   if (a.schedule != b.schedule) {
     return differ("RunConfig.schedule", ScheduleName(a.schedule), ScheduleName(b.schedule));

@@ -37,6 +37,10 @@ struct RunConfig {
   uint32_t staleness_rounds_max = 0;  // async only: 1 to kStalenessRoundsMax
   uint32_t replicas_max = 0;          // the most founders; 0: any number
   uint32_t peers = 1;                 // 1 to kPeersMax
+  bool counts_steps = false;
+  std::string settings = {};
+  bool is_transfer = false;
+  uint64_t guest = 0;
 };
 
 // InvalidArgument names the first field out of range, its value and its range.
@@ -70,6 +74,13 @@ struct FoundingRecord {
 
 // XXH3-128 of all fields. Equal records have equal digests on every machine.
 Digest FoundingDigest(const FoundingRecord& record);
+
+// `record` with the initial weights and the first round of `run`, which a joiner takes over.
+inline FoundingRecord AsJoinerOf(const FoundingRecord& run, FoundingRecord record) {
+  record.weights_digest = run.weights_digest;
+  record.start_round = run.start_round;
+  return record;
+}
 
 // For people: the first field that differs, as "RunConfig.seed is 7 here and 9 in the run". Empty
 // when the records are equal.

@@ -8,6 +8,7 @@
 #include "absl/time/time.h"
 #include "daemon/core/base/ids.h"
 #include "daemon/core/messages/run_config.h"
+#include "proto/step_record.h"
 
 namespace weightmesh {
 
@@ -68,6 +69,9 @@ struct ReplicaInfo {
   // that it has now, and whether it still takes part in the copy.
   uint64_t weights_tag = 0;
   bool copies = false;
+  // Of a run that counts steps: the step of those weights, and the record of the newest snapshot.
+  uint64_t first_step = 0;
+  StepRecord record = {};
 };
 
 // Larger than every real distance, and small enough that a sum of thousands stays finite.
@@ -102,6 +106,8 @@ struct RunState {
   // cannot read the first one.
   std::vector<ReplicaId> unread;
   std::string unread_reason;
+  uint64_t origin = 0;
+  uint32_t holders = 0;
 };
 
 // A part of a message that was left out, because this release cannot read it, or it is impossible.

@@ -12,8 +12,9 @@ bool Same(const NodeSnapshot& a, const NodeSnapshot& b) {
 }
 
 bool Same(const ReplicaSnapshot& a, const ReplicaSnapshot& b, bool with_rounds) {
-  const bool same_rounds =
-      a.info.published_round == b.info.published_round && a.info.mixed_round == b.info.mixed_round;
+  const bool same_rounds = a.info.published_round == b.info.published_round &&
+                           a.info.mixed_round == b.info.mixed_round &&
+                           a.info.record.step == b.info.record.step;
   return a.info.name == b.info.name && a.info.state == b.info.state && a.node == b.node &&
          a.rank == b.rank && a.reachable == b.reachable && (same_rounds || !with_rounds);
 }

@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "absl/strings/str_cat.h"
+#include "daemon/core/run/lead.h"
 
 namespace weightmesh {
 namespace {
@@ -121,12 +122,17 @@ void FirstCopy::TaskDone(absl::Span<const MixedSegmentResult> results) {
   }
   if (has_offered) return ServeWaiting();
   if (!is_whole) return;
+  own().first_step = FirstStepOf(*run_, tag_);
   own().weights_tag = tag_;
   context_->TellHosts();
 }
 
 void FirstCopy::Finish() {
   own().copies = false;
+  if (run_->config().counts_steps) {
+    const uint64_t step = own().first_step = FirstStepOf(*run_, own().weights_tag);
+    own().record = {NewLineage(run_->origin(), own().weights_tag), /*round=*/0, step, step};
+  }
   context_->TellHosts();
   Close();
 }

@@ -70,6 +70,8 @@ void LocalReplica::ContinueFirstCopy() {
   }
   if (copy_->is_over()) {
     copy_.reset();
+    lineage_ = run_->Find(replica_)->info.record.lineage;
+    if (started()) page_.heard = Heard();
     task = control_page::NextCopyTaskWord(task, control_page::CopyTask::kEnd);
   }
   if (task == page_.copy_task || !started() || gone_ || is_cut_off()) return;
@@ -83,6 +85,7 @@ void LocalReplica::CatchUp(Round round) {
   if (round <= caught_up_ || !run_->IsPlausible(context_->now(), round)) return;
   caught_up_ = round;
   plan_ = {round, RoundKind::kCatchUp, run_->ViewOf(Next(run_->newest_round())), {}};
+  plan_.record.lineage = lineage_;
   const RoundView& view = *plan_.view;
   for (uint32_t segment = 0; view.size() > 0 && segment < segment_bytes_.size(); ++segment) {
     const uint64_t draw = Hash64({replica_.high, replica_.low, Value(round), segment});
@@ -139,6 +142,7 @@ void LocalReplica::WarnIfFarAhead(Round round) {
 bool LocalReplica::CutOffIfStoodStill() {
   if (is_cut_off()) return true;
   if (state_ != ReplicaState::kActive || !started() || leaving_ || gone_) return false;
+  if (counts_steps()) return CutOffIfMissedSteps();
   if (!standstill_.StoodStill(context_->now(), run_->newest_round())) return false;
   // If nobody else trains any more, nobody has newer weights.
   const auto trains = [this](const auto& entry) {
@@ -154,6 +158,7 @@ bool LocalReplica::CutOffIfStoodStill() {
 }
 
 void LocalReplica::CutOff(std::string reason) {
+  if (is_cut_off() || gone_) return;
   page_.rejoins = true;
   context_->Emit(page_);
   context_->Emit(Log{LogLevel::kWarning, reason});
@@ -175,11 +180,13 @@ bool LocalReplica::HasEnded(Round round) const {
   return state_ == ReplicaState::kLeft || (left_at != kNoRound && round >= left_at);
 }
 
-void LocalReplica::Publish(Round round, SlotId slot) {
+void LocalReplica::Publish(const Published& event) {
+  const Round round = event.round;
   if (!Accepts(round)) return WarnIfFarAhead(round);
-  if (!ComeTo(round)) return;
+  if (CutOffIfBehind(event.record) || !ComeTo(round)) return;
+  if (counts_steps()) NoteStep(event);
   const absl::Time now = context_->now();
-  if (last_publish_ != absl::InfinitePast()) {
+  if (has_published()) {
     statistics_.round_time_us.Add(absl::ToInt64Microseconds(now - last_publish_));
   }
   last_publish_ = now;
@@ -187,7 +194,7 @@ void LocalReplica::Publish(Round round, SlotId slot) {
   run_->Observe(now, round);
   run_->MemberAt(own_).info.published_round = round;
   PlanRound(round);
-  source_.Publish(slot, plan_, own_);
+  withholds_ ? source_.Withhold(round) : source_.Publish(event.slot, plan_, own_);
   sink_->Begin(plan_, times_);
   TellShortfall();
   UpdateTrainer();

@@ -41,11 +41,21 @@ class LocalReplica {
   void Start();
   // The replica joins a run that has started. REQUIRES: !started().
   void Join() { SetState(ReplicaState::kJoining); }
+  // Before the start, in a run that counts steps: the replica takes the weights of `lineage`, or
+  // keeps its own, which begin it. A founder gets its lineage from the first copy instead.
+  void TakeWeightsOf(uint64_t lineage, const Newcomer& own);
+  void KeepWeights(uint64_t lineage, uint64_t step);
+  // Cuts the replica off if the lead has another lineage, or if nobody is left to give it weights.
+  void FollowLead();
+  // UpdatePage::invitation.
+  void Invite(uint64_t ticket);
+  // Ends the attachment, and tells the trainer to join the run again. Ignored if it has ended.
+  void CutOff(std::string reason);
   // The replica has caught up: it becomes active from a round that all others can hear of in time.
   void TakePart();
 
   // From the trainer; ignored unless active.
-  void Publish(Round round, SlotId slot);
+  void Publish(const Published& event);
   void SkipPublish(Round round);
   void Collect(Round round, bool may_defer);
   // Of the copy of the first weights; ignored when that is over.
@@ -122,11 +132,18 @@ class LocalReplica {
   bool HasEnded(Round round) const;
   void PlanRound(Round round);
   void CatchUp(Round round);
-  void CutOff(std::string reason);
   bool IsMoving() const;
   void DeliverIfReady();
   void SetState(ReplicaState state);
   void FinishLeaveWhenIdle();
+
+  // local_replica_steps.cc
+  bool counts_steps() const { return run_->config().counts_steps; }
+  bool has_published() const { return last_publish_ != absl::InfinitePast(); }
+  bool CutOffIfBehind(const StepRecord& record);
+  bool CutOffIfMissedSteps();
+  void NoteStep(const Published& event);
+  StepRecord Heard();
 
   // local_replica_page.cc
   void UpdateTrainer();
@@ -165,6 +182,13 @@ class LocalReplica {
   absl::Time moved_at_ = absl::InfinitePast();
   absl::Time pulsed_at_ = absl::InfinitePast();
   UpdatePage page_;
+
+  // In a run that counts steps.
+  uint64_t lineage_ = 0;
+  Newcomer newcomer_;  // what a replica that takes the run's weights gives up
+  absl::Time trains_since_ = absl::InfiniteFuture();  // when it could have begun its first step
+  uint64_t first_step_ = 0;                           // of the run at that time
+  bool withholds_ = false;
 };
 
 }  // namespace weightmesh

@@ -38,11 +38,12 @@ void LocalReplica::UpdateTrainer() {
   // After EndDrain the replica takes part in no round any more, whatever round was announced.
   page.leaves_at = IsLive(state_) ? run_->MemberAt(own_).info.left_at : Round{1};
   if (IsLive(state_)) TellAgreement(&page);
+  if (counts_steps()) page.heard = Heard();
   const auto words = [](const UpdatePage& p) {
     return std::tuple(p.next_round, p.newest_round, p.view_replicas, p.publish_wait, p.collect_wait,
                       p.active_from, p.leaves_at, p.agreed_at, p.agreed_distance);
   };
-  if (words(page) == words(page_)) return;
+  if (words(page) == words(page_) && page.heard == page_.heard) return;
   page.transfer_time = sink_->TransferTime();
   page_ = page;
   context_->Emit(page);

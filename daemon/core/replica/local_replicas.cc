@@ -160,6 +160,7 @@ void LocalReplicas::TellNewestRound(const Run& run) {
 void LocalReplicas::EndMeetings() {
   for (auto& [attach, replica] : replicas_) {
     replica->ContinueFirstCopy();
+    replica->FollowLead();
     replica->EndMeetingIfDecided();
   }
 }

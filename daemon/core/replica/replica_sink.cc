@@ -42,6 +42,8 @@ void ReplicaSink::Begin(const RoundPlan& plan, const DerivedTimes& times) {
   kind_ = plan.kind;
   view_ = plan.view;
   alpha_ = plan.alpha;
+  record_ = plan.record;
+  heard_ = {record_.lineage};
   times_ = times;
   began_at_ = progress_at_ = context_->now();
   collected_at_ = absl::InfiniteFuture();
@@ -161,6 +163,7 @@ PullRequest ReplicaSink::RequestFor(uint32_t row, const Member& source) const {
   if (kind_ == RoundKind::kFirstCopy) request.oldest_round = Round{wire::kFirstWeights};
   request.segment = SegmentOf(row);
   request.takes_push = true;
+  request.record = record_;
   request.remaining_ms =
       RemainingMs(std::min(hard_deadline_ - context_->now(), times_.round_deadline));
   request.newest_round = run_->newest_round();
@@ -232,6 +235,7 @@ void ReplicaSink::Answered(SegmentId segment, uint32_t buffer, const PullAnswer&
   }
   if (!inbox_.IsOpen(row, buffer % kBuffersPerPeer)) return;  // its pull is over
   SegmentPull& pull = pulls_[row];
+  run_->Hear(answer.peer, run_->MemberAt(pull.source).info.replica_id, answer.record);
   // Data that was on its way before a cancel still lands. Other answers come too late.
   const bool is_cancelled = pull.state == PullState::kEnding || pull.state == PullState::kRenewing;
   if (is_cancelled && answer.verdict != wire::Verdict::kData) return;
@@ -243,6 +247,7 @@ void ReplicaSink::Answered(SegmentId segment, uint32_t buffer, const PullAnswer&
     case wire::Verdict::kData:
       SetState(&pull, PullState::kMoving);
       pull.source_round = answer.round;
+      if (answer.record.IsInRange()) heard_.Raise(answer.record);
       return;
     case wire::Verdict::kQueued:
       SetState(&pull, PullState::kQueued);

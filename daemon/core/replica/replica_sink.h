@@ -91,6 +91,8 @@ class ReplicaSink {
   // Whether a pull of the last collected round ended GONE: the others are far ahead of this
   // replica.
   bool left_behind() const { return left_behind_; }
+  // The records of the present round's data, each field at its largest.
+  const StepRecord& heard() const { return heard_; }
   // Newest round that the trainer has mixed.
   Round mixed_round() const { return mixed_round_; }
 
@@ -203,6 +205,8 @@ class ReplicaSink {
   RoundKind kind_ = RoundKind::kTraining;
   std::shared_ptr<const RoundView> view_;
   double alpha_ = 0;
+  StepRecord record_;
+  StepRecord heard_;
   DerivedTimes times_;
   absl::Time began_at_;
   absl::Time collected_at_;   // first; InfiniteFuture until then

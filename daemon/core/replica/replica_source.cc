@@ -38,6 +38,8 @@ void ReplicaSource::Publish(SlotId slot, const RoundPlan& plan, uint32_t own) {
   ++statistics_->rounds_published;
   for (const Partners& row : plan.partners) statistics_->segments_published += row.source != own;
   const bool claimed = run_->config().mode == Mode::kLockstep && claims_.Open(slot, plan, own);
+  records_[Value(slot)] = plan.record;
+  newest_slot_ = slot;
   snapshots_.Publish(slot, plan.round, claimed, run_->roster_size());
   snapshots_.AllowStale(plan.kind == RoundKind::kTraining);
   ServeWaiting();
@@ -45,10 +47,14 @@ void ReplicaSource::Publish(SlotId slot, const RoundPlan& plan, uint32_t own) {
 
 void ReplicaSource::Skip(Round round) {
   if (round <= passed_round() || closed_) return;
+  Withhold(round);
+  LogSkip(round);
+}
+
+void ReplicaSource::Withhold(Round round) {
   ++statistics_->publishes_skipped;
   snapshots_.Skip(round);
   ServeWaiting();
-  LogSkip(round);
 }
 
 // Logs why no slot came free, when the reason changes.
@@ -125,7 +131,10 @@ bool ReplicaSource::Serve(const PullRequest& request, uint32_t reader) {
   if (CatchesUp(request) && !HasRoomToCatchUp(request)) return false;
   PublishedSnapshots::Choice choice = snapshots_.Choose(request, reader);
   if (choice.verdict == wire::Verdict::kWaiting) return false;
-  if (choice.verdict == wire::Verdict::kData && !transfers_.HasRoom(request.peer)) {
+  const StepRecord& record = records_[Value(choice.slot)];
+  if (choice.verdict == wire::Verdict::kData && record.lineage != request.record.lineage) {
+    choice.verdict = wire::Verdict::kDead;  // one of the two is about to join the other
+  } else if (choice.verdict == wire::Verdict::kData && !transfers_.HasRoom(request.peer)) {
     choice.verdict = wire::Verdict::kBusy;
   }
   if (choice.verdict == wire::Verdict::kBusy) {
@@ -135,7 +144,7 @@ bool ReplicaSource::Serve(const PullRequest& request, uint32_t reader) {
   } else if (!snapshots_.BeginRead(choice.slot, request, reader)) {
     return Serve(request, reader);  // with an older snapshot, or none
   } else if (!transfers_.Add(Transfer{request, reader, choice.slot, snapshots_.RoundIn(choice.slot),
-                                      segment_bytes_[Value(request.segment)]})) {
+                                      segment_bytes_[Value(request.segment)], record})) {
     Answer(request, wire::Verdict::kQueued);
   }
   return true;
@@ -215,6 +224,7 @@ void ReplicaSource::Answer(const PullRequest& request, wire::Verdict verdict) {
   PullAnswer answer = AnswerTo(request, verdict);
   answer.round = published_round();
   answer.newest_round = run_->newest_round();
+  answer.record = records_[Value(newest_slot_)];
   context_->Emit(AnswerPull{answer});
 }
 

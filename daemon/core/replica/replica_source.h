@@ -8,6 +8,7 @@
 #pragma once
 
 #include <algorithm>
+#include <array>
 #include <cstdint>
 #include <string>
 #include <vector>
@@ -35,8 +36,10 @@ class ReplicaSource {
   // `slot` holds the round of `plan`; `own` is this replica's number in the run's roster. A round
   // that is not newer than the last one is ignored. REQUIRES: run->started().
   void Publish(SlotId slot, const RoundPlan& plan, uint32_t own);
-  // Nothing is published in `round`.
+  // Nothing is published in `round`, because no slot came free, or because the trainer withholds
+  // it.
   void Skip(Round round);
+  void Withhold(Round round);
 
   // From the transport.
   void Requested(const PullRequest& request);
@@ -83,6 +86,8 @@ class ReplicaSource {
   const uint32_t sends_per_peer_max_;
 
   PublishedSnapshots snapshots_;
+  std::array<StepRecord, control_page::kSlotsMax> records_;  // by slot
+  SlotId newest_slot_{};
   Claims claims_;
   WaitingRequests waiting_;
   Transfers transfers_;

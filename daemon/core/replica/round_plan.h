@@ -30,6 +30,7 @@ struct RoundPlan {
   // nth partners is nth × segments + segment.
   std::vector<Partners> partners;
   double alpha = 0;  // the mixing weight of each pull
+  StepRecord record = {};
 };
 
 struct MixSummary {

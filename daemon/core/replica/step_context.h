@@ -7,11 +7,11 @@
 #include "daemon/core/base/ids.h"
 #include "daemon/core/messages/actions.h"
 #include "daemon/core/messages/statistics.h"
+#include "daemon/core/run/lead.h"
 
 namespace weightmesh {
 
 class SlotKeeper;
-struct Member;
 
 class StepContext {
  public:
@@ -35,6 +35,9 @@ class StepContext {
 
   // Whether `member` lives and its node answers.
   virtual bool IsReachable(const Member& member) const = 0;
+  Lead LeadOf(const Run& run) const {
+    return FindLead(run, [this](const Member& member) { return IsReachable(member); });
+  }
   // Whether data comes from it, too. If not, pulls are redirected around it.
   virtual bool HasPath(const Member& member) const = 0;
   // When the node was last heard from; InfinitePast if never.

@@ -52,6 +52,7 @@ void Transfers::Start(Peer* peer, const Transfer& transfer) {
   next_deadline_ = std::min(next_deadline_, context_->now() + patience_);
   PullAnswer answer = AnswerTo(transfer.request, wire::Verdict::kData);
   answer.round = transfer.round;
+  answer.record = transfer.record;
   answer.newest_round = run_->newest_round();
   context_->Emit(StartSend{answer, attach_, transfer.slot, id});
 }

@@ -26,6 +26,7 @@ struct Transfer {
   SlotId slot{};
   Round round{};  // of the snapshot
   uint64_t bytes = 0;
+  StepRecord record = {};  // of the snapshot
 };
 
 // However small they are, no more transfers go from one replica to one peer at once.

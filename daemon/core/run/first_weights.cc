@@ -1,7 +1,24 @@
 // The choice of the winner, and the tree along which its weights spread.
 #include "daemon/core/run/first_weights.h"
 
+#include <algorithm>
+
 namespace weightmesh {
+namespace {
+
+bool Precedes(const ReplicaInfo& a, const ReplicaInfo& b) {
+  return a.first_step != b.first_step ? a.first_step > b.first_step : a.name < b.name;
+}
+
+}  // namespace
+
+uint64_t FirstStepOf(const Run& run, uint64_t tag) {
+  uint64_t step = 0;
+  for (const auto& [replica, member] : run.members()) {
+    if (member.info.weights_tag == tag) step = std::max(step, member.info.first_step);
+  }
+  return step;
+}
 
 FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
   using Verdict = FirstWeights::Verdict;
@@ -16,12 +33,12 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
     if (!IsLive(info.state) || info.state == ReplicaState::kJoining) continue;
     const bool is_equal = info.weights_tag == own.info.weights_tag;
     all_equal &= is_equal;
-    if (info.name < first_of_all->info.name) first_of_all = &member;
+    if (Precedes(info, first_of_all->info)) first_of_all = &member;
     if (member.host_gone || member.node.IsZero()) {
       ++lost;
     } else if (info.copies) {
       present.push_back(&member);
-      if (info.name < winner->info.name) winner = &member;
+      if (Precedes(info, winner->info)) winner = &member;
     } else if (is_equal) {
       return {Verdict::kEqual, info.weights_tag, {}, {}};
     } else {

@@ -1,7 +1,8 @@
 // Whose initial weights the founders of a run take, and from whom each pulls them; pure.
 //
-// The founder with the lowest name wins. Names, unlike replica ids, have the same order in every
-// run, so the shards of one model choose the same winner. If it dies, the next one wins.
+// The founder with the highest step wins, and among equals the one with the lowest name. Names,
+// unlike replica ids, have the same order in every run, so the shards of one model choose the same
+// winner. If it dies, the next one wins.
 #pragma once
 
 #include <cstdint>
@@ -28,6 +29,9 @@ struct FirstWeights {
 
 // REQUIRES: the run has started, and `own` is a live member of it that copies.
 FirstWeights ChooseFirstWeights(const Run& run, const Member& own);
+
+// The highest step that a founder gives to the initial weights `tag`.
+uint64_t FirstStepOf(const Run& run, uint64_t tag);
 
 // From whom the taker `own` pulls `segment` in its `pass` (from 0). In the first pass one taker
 // pulls a segment from a holder, and all others from that taker. So no link carries more than one

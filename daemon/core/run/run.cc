@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "daemon/core/base/check.h"
+#include "daemon/core/base/hash.h"
 
 namespace weightmesh {
 namespace {
@@ -83,19 +84,22 @@ std::vector<ReplicaId> Run::Waiting() const {
   return waiting;
 }
 
-void Run::Start(const std::vector<ReplicaId>& founders) {
+void Run::Start(const std::vector<ReplicaId>& founders, uint64_t origin) {
   WEIGHTMESH_CHECK(!started_, "a run started twice");
   started_ = true;
   founders_ = View(founders);
   std::map<ReplicaId, Member> members;
+  uint64_t lives = 0;
   for (uint32_t rank = 0; rank < founders_.size(); ++rank) {
     const ReplicaId replica = founders_.replica(rank);
     Member& member = members[replica];
     if (const Member* known = Find(replica)) member = *known;
     member.info.replica_id = replica;
     member.number = rank;
+    lives = Hash64({lives, replica.low, member.session, member.info.life});
     if (member.info.state == ReplicaState::kWaiting) member.info.state = ReplicaState::kActive;
   }
+  if (config().counts_steps) origin_ = origin != 0 ? origin : lives | 1;
   members_ = std::move(members);
   roster_.clear();
   index_.clear();
@@ -130,6 +134,12 @@ void Run::MarkDead(ReplicaId replica) {
 bool Run::HasMemberOn(NodeId node) const {
   return std::any_of(members_.begin(), members_.end(),
                      [node](const auto& member) { return member.second.node == node; });
+}
+
+void Run::Hear(NodeId node, ReplicaId replica, const StepRecord& record) {
+  Member* member = record.lineage == 0 ? nullptr : Find(replica);
+  if (member == nullptr || member->node != node || !record.IsInRange()) return;
+  if (record.round > member->info.record.round) member->info.record = record;
 }
 
 void Run::SetHostGone(NodeId node, bool gone) {
@@ -244,7 +254,8 @@ absl::Duration Run::measured_round_time() const {
 Round Run::AnnouncedRound(absl::Duration each) const {
   if (each <= absl::ZeroDuration()) each = measured_round_time();
   if (each <= absl::ZeroDuration()) each = reported_round_time_;
-  if (each <= absl::ZeroDuration()) each = round_time_;
+  // Runs that count steps are often founded anew, and their first news comes all at once.
+  if (each <= absl::ZeroDuration() && !config().counts_steps) each = round_time_;
   each = each > absl::ZeroDuration() ? std::max(each, kRoundTimeMin) : kRoundTimeAssumed;
   const int64_t rounds = absl::Ceil(2 * kDisseminationTime, each) / each;
   return Round{Value(newest_round_) + static_cast<uint64_t>(rounds) + 1};

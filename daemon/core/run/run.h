@@ -104,6 +104,8 @@ class Run {
   // computed anew.
   void MemberChanged() { views_.clear(); }
   bool HasMemberOn(NodeId node) const;
+  // A frame from `node` has brought this record of `replica`.
+  void Hear(NodeId node, ReplicaId replica, const StepRecord& record);
   // Whether later views still contain dead replicas. This depends on the schedule. If they do, all
   // nodes must know of the same dead replicas.
   bool KeepsTheDead() const { return config().schedule != ScheduleKind::kHashCycle; }
@@ -117,8 +119,12 @@ class Run {
   const std::map<NodeId, RunReport>& reports() const { return reports_; }
 
   // Fixes the founders for good. All other replicas are forgotten. Founders that no node has
-  // claimed become members without a node.
-  void Start(const std::vector<ReplicaId>& founders);
+  // claimed become members without a node. `origin`: as another daemon reports it; 0: this one
+  // decides.
+  void Start(const std::vector<ReplicaId>& founders, uint64_t origin = 0);
+  // Tells runs apart that were founded under one name, even by replicas of the same names. 0 before
+  // the start, and if the run does not count steps.
+  uint64_t origin() const { return origin_; }
   bool started() const { return started_; }
   const View& founders() const { return founders_; }  // empty before the start
 
@@ -190,6 +196,8 @@ class Run {
   std::optional<absl::Time> awaits_links_until;
   // The time since which no replica of the run lives; EndedRuns forgets the run some time after it.
   std::optional<absl::Time> ended_at;
+  // When this node gave the run up for another one of its name (core/rivals.h).
+  std::optional<absl::Time> yielded_at;
 
  private:
   const std::string run_id_;
@@ -202,6 +210,7 @@ class Run {
   std::map<NodeId, RunReport> reports_;
   HealWatch heal_watch_;
   bool started_ = false;
+  uint64_t origin_ = 0;
   View founders_;
   std::vector<Member*> roster_;
   // Views that were computed lately. Each holds for the rounds in [first, end).

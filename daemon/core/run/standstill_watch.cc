@@ -9,16 +9,23 @@ namespace {
 // Joining again takes about one second, so after a shorter pause it is better to go on. Besides, on
 // a busy machine a process may stand still for many short rounds.
 constexpr absl::Duration kPauseMin = absl::Seconds(1);
+// To be one round behind is usual.
+constexpr uint64_t kLongRoundsMin = 2;
 
 }  // namespace
 
 StandstillWatch::StandstillWatch(const RunConfig& config)
     : rounds_(std::max<uint64_t>(kRoundsMin, uint64_t{config.staleness_rounds_max} + 1)) {}
 
+uint64_t StandstillWatch::RoundsOfStandstill() const {
+  const uint64_t stride = std::max<uint64_t>(1, own_strides_.Median());
+  return std::max(kLongRoundsMin, (rounds_ + stride - 1) / stride);
+}
+
 bool StandstillWatch::IsPause(absl::Duration time) const {
   if (time <= kPauseMin) return false;
   const absl::Duration usual = lengths_.Median();
-  return usual > absl::ZeroDuration() && time > static_cast<int64_t>(rounds_) * usual;
+  return usual > absl::ZeroDuration() && time > static_cast<int64_t>(RoundsOfStandstill()) * usual;
 }
 
 void StandstillWatch::WaitEnds(absl::Time now) {
@@ -48,13 +55,34 @@ void StandstillWatch::RoundPublished(absl::Time now, Round round) {
   waited_ = absl::ZeroDuration();
 }
 
+void StandstillWatch::StepPublished(uint64_t own, uint64_t newest) {
+  newest = std::max({own, newest, newest_step_});
+  if (own_step_.has_value() && own > *own_step_) {
+    own_strides_.Add(own - *own_step_);
+    run_strides_.Add(std::max(newest - newest_step_, own - *own_step_));
+  }
+  own_step_ = own;
+  newest_step_ = newest;
+}
+
+bool StandstillWatch::MissedSteps(uint64_t newest) const {
+  if (!own_step_.has_value() || newest <= newest_step_) return false;
+  const uint64_t stride = std::max<uint64_t>(1, run_strides_.Median());
+  return (newest - newest_step_) / stride >= RoundsOfStandstill();
+}
+
+bool StandstillWatch::BeginsTooLate(absl::Duration time, uint64_t stride, uint64_t own,
+                                    uint64_t newest) const {
+  return time > kPauseMin && newest >= own + std::max(rounds_, kLongRoundsMin * stride);
+}
+
 void StandstillWatch::DaemonStoodStill(absl::Time now, absl::Duration time) {
   if (IsPause(time)) pause_ended_at_ = now;
 }
 
 bool StandstillWatch::StoodStill(absl::Time now, Round newest) const {
   if (last_round_ == kNoRound || newest <= last_round_) return false;
-  if (now - pause_ended_at_ > kNewsTimeMax) return false;
+  if (!HasPaused(now)) return false;
   return Value(newest) - Value(last_round_) >= rounds_ * std::max<uint64_t>(1, advances_.Median());
 }
 

@@ -8,9 +8,13 @@
 // - Not long ago the replica published nothing for longer than kRoundsMin of its rounds take.
 // A slow replica does not meet the first condition. A replica that was cut off from the others does
 // not meet the second one, because it went on publishing.
+//
+// A run that counts steps is judged in steps: kRoundsMin steps take the place of so many rounds,
+// but at least two of the replica's rounds. The rounds of a consensus are no steps.
 #pragma once
 
 #include <cstdint>
+#include <optional>
 
 #include "absl/time/time.h"
 #include "daemon/core/base/ids.h"
@@ -39,17 +43,26 @@ class StandstillWatch {
   void RoundGoesOn(absl::Time now);
   // The replica has published or skipped `round`.
   void RoundPublished(absl::Time now, Round round);
+  // It has published its step `own`, and has heard of step `newest` of the run.
+  void StepPublished(uint64_t own, uint64_t newest);
   // The replica's daemon stood still for `time`, as its timer or the clocks of other daemons show.
   void DaemonStoodStill(absl::Time now, absl::Duration time);
 
   // Whether the replica stood still. `newest` is the newest round of its run.
   bool StoodStill(absl::Time now, Round newest) const;
+  // The same in steps. Only a replica that HasPaused can have missed any.
+  bool HasPaused(absl::Time now) const { return now - pause_ended_at_ <= kNewsTimeMax; }
+  bool MissedSteps(uint64_t newest) const;
+  // The same for a replica's first publish, at step `own`: it has taken `stride` steps in `time`.
+  bool BeginsTooLate(absl::Duration time, uint64_t stride, uint64_t own, uint64_t newest) const;
 
   // The median length of the replica's rounds; zero before the second round.
   absl::Duration round_time() const { return lengths_.Median(); }
 
  private:
   bool IsPause(absl::Duration time) const;
+  // How many of the replica's rounds a standstill lasts at least.
+  uint64_t RoundsOfStandstill() const;
 
   uint64_t rounds_;
   Round last_round_{};  // kNoRound: no round yet
@@ -59,6 +72,11 @@ class StandstillWatch {
   absl::Time pause_ended_at_ = absl::InfinitePast();
   RoundClock lengths_;
   RecentMedian<uint64_t> advances_;  // from each published round number to the next one
+  // Of the last publish, and from each publish to the next one.
+  std::optional<uint64_t> own_step_;
+  uint64_t newest_step_ = 0;
+  RecentMedian<uint64_t> own_strides_;
+  RecentMedian<uint64_t> run_strides_;
 };
 
 }  // namespace weightmesh

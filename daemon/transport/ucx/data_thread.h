@@ -81,7 +81,8 @@ class UcxDataThread {
     uint64_t pushed_bytes = 0;
   };
   struct Push {
-    wire::PushFrame frame;  // of the last piece; UCX may read it until OnPieceSent
+    wire::WithRecord<wire::PushFrame>
+        header;  // of the last piece; UCX may read it until OnPieceSent
     MemoryRegion data;
     ucp_mem_h memory;
     uint64_t pushed_bytes = 0;
@@ -92,14 +93,14 @@ class UcxDataThread {
     UcxDataThread* owner;
     SendId id;
     UcxEndpoint* endpoint;
-    wire::PullAnswerFrame frame;  // UCX may read it until OnSent
+    wire::WithRecord<wire::PullAnswerFrame> header;  // UCX may read it until OnSent
     bool open = false;
     std::optional<Push> push;  // none: a rendezvous
   };
   struct FrameSlot {
     UcxDataThread* owner;
     NodeId peer;
-    std::array<std::byte, sizeof(wire::PullRequestFrame)> bytes;
+    std::array<std::byte, sizeof(wire::WithRecord<wire::PullRequestFrame>)> bytes;
   };
   // What UCX passes to OnFrame for one type of frame.
   struct FrameHandler {

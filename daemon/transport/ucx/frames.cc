@@ -20,7 +20,8 @@ wire::FrameHeader HeaderOf(FrameType type, uint64_t token) {
   return {wire::kMagic, wire::kVersion, static_cast<uint16_t>(type), token};
 }
 
-wire::PullAnswerFrame AnswerFrame(uint64_t token, const PullAnswer& answer, size_t data_bytes) {
+wire::WithRecord<wire::PullAnswerFrame> AnswerFrame(uint64_t token, const PullAnswer& answer,
+                                                    size_t data_bytes) {
   wire::PullAnswerFrame frame{};
   frame.header = HeaderOf(FrameType::kPullAnswer, token);
   frame.request_id = Value(answer.request_id);
@@ -30,7 +31,7 @@ wire::PullAnswerFrame AnswerFrame(uint64_t token, const PullAnswer& answer, size
   frame.bytes = data_bytes;
   frame.verdict = static_cast<uint32_t>(answer.verdict);
   frame.segment = Value(answer.segment);
-  return frame;
+  return {frame, answer.record};
 }
 
 }  // namespace
@@ -101,9 +102,11 @@ void UcxDataThread::SendRequest(const Link& link, PullSlot* pull) {
   const bool takes_push = request.takes_push && pull->landing.kind == MemoryKind::kHost;
   frame.remaining_ms =
       std::min(request.remaining_ms, ~wire::kTakesPush) | (takes_push ? wire::kTakesPush : 0);
+  const wire::WithRecord<wire::PullRequestFrame> header{frame, request.record};
   // REPLY tells the source by which connection the request came (see OpenPaired).
-  const FrameOut out = SendFrameBytes(pull->endpoint, FrameType::kPullRequest, &frame, sizeof frame,
-                                      UCP_AM_SEND_FLAG_EAGER | UCP_AM_SEND_FLAG_REPLY);
+  const FrameOut out =
+      SendFrameBytes(pull->endpoint, FrameType::kPullRequest, &header, header.bytes(),
+                     UCP_AM_SEND_FLAG_EAGER | UCP_AM_SEND_FLAG_REPLY);
   if (out == FrameOut::kLeft) return;
   EndPull(pull, out == FrameOut::kNoRoom ? PullEnd::kNoRoom : PullEnd::kFailed);
 }
@@ -118,8 +121,8 @@ void UcxDataThread::SendCancel(const PullSlot& pull) {
 }
 
 void UcxDataThread::SendAnswer(const Link& link, UcxEndpoint* endpoint, const PullAnswer& answer) {
-  const wire::PullAnswerFrame frame = AnswerFrame(link.peer.send_token, answer, 0);
-  SendFrameBytes(endpoint, FrameType::kPullAnswer, &frame, sizeof frame);
+  const auto header = AnswerFrame(link.peer.send_token, answer, 0);
+  SendFrameBytes(endpoint, FrameType::kPullAnswer, &header, header.bytes());
 }
 
 void UcxDataThread::SendIdleClose(const Link& link) {
@@ -133,7 +136,7 @@ void UcxDataThread::SendData(const Link& link, SendSlot* send, const SendCommand
                              ucp_mem_h memory) {
   PullAnswer answer = command.answer;
   answer.verdict = Verdict::kData;
-  send->frame = AnswerFrame(link.peer.send_token, answer, command.data.bytes);
+  send->header = AnswerFrame(link.peer.send_token, answer, command.data.bytes);
   const bool is_tcp = send->endpoint->lane.transport == "tcp";
   if (answer.takes_push && is_tcp && command.data.kind == MemoryKind::kHost) {
     return BeginPush(send, command.data, memory);
@@ -148,8 +151,8 @@ void UcxDataThread::SendData(const Link& link, SendSlot* send, const SendCommand
   params.memory_type = UcxMemoryType(command.data.kind);
   params.memh = memory;
   const ucs_status_ptr_t request = ucp_am_send_nbx(
-      send->endpoint->handle, static_cast<unsigned>(FrameType::kPullAnswer), &send->frame,
-      sizeof send->frame, reinterpret_cast<const void*>(command.data.address), command.data.bytes,
+      send->endpoint->handle, static_cast<unsigned>(FrameType::kPullAnswer), &send->header,
+      send->header.bytes(), reinterpret_cast<const void*>(command.data.address), command.data.bytes,
       &params);
   if (UCS_PTR_IS_PTR(request)) return;
   if (UCS_PTR_IS_ERR(request)) Fail(send->endpoint, UCS_PTR_STATUS(request));
@@ -209,13 +212,16 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PullRequestFrame& fram
   const auto link = links_.find(peer);
   if (link != links_.end() && link->second.draining) return UCS_OK;
   if (received.connection != nullptr) newest_connections_[peer] = received.connection;
-  sink_->OnPullRequest(ToPullRequest(peer, frame));
+  PullRequest request = ToPullRequest(peer, frame);
+  request.record = RecordBehind(frame, received.header, received.header_bytes);
+  sink_->OnPullRequest(request);
   return UCS_OK;
 }
 
 ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PullAnswerFrame& frame,
                                  const Received& received) {
-  const PullAnswer answer = ToPullAnswer(peer, frame);
+  PullAnswer answer = ToPullAnswer(peer, frame);
+  answer.record = RecordBehind(frame, received.header, received.header_bytes);
   const auto found = pulls_by_id_.find(answer.request_id);
   if (found == pulls_by_id_.end() || found->second->request.peer != peer ||
       found->second->receiving || found->second->ticket.has_value()) {

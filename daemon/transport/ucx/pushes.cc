@@ -24,13 +24,14 @@ constexpr int kPiecesPerTurn = 16;
 
 void UcxDataThread::BeginPush(SendSlot* send, const MemoryRegion& data, ucp_mem_h memory) {
   const auto ticket = static_cast<uint64_t>(send - sends_.slots().data());
-  Push& push = send->push.emplace(Push{{send->frame, 0, ticket}, data, memory});
-  push.frame.answer.header.type = static_cast<uint16_t>(wire::FrameType::kPush);
+  Push& push = send->push.emplace(
+      Push{{{send->header.frame, 0, ticket}, send->header.record}, data, memory});
+  push.header.frame.answer.header.type = static_cast<uint16_t>(wire::FrameType::kPush);
   UcxEndpoint* endpoint = send->endpoint;
   const bool must_wait = endpoint->pushes++ > 0 || endpoint->has_piece;
   pushes_.push_back(send);
   if (!must_wait) return SendPiece(send);
-  SendFrameBytes(endpoint, wire::FrameType::kPush, &push.frame, sizeof push.frame);
+  SendFrameBytes(endpoint, wire::FrameType::kPush, &push.header, push.header.bytes());
 }
 
 bool UcxDataThread::ContinuePushes() {
@@ -58,7 +59,7 @@ bool UcxDataThread::ContinuePushes() {
 void UcxDataThread::SendPiece(SendSlot* send) {
   Push& push = *send->push;
   const uint64_t bytes = std::min(kPieceBytes, push.data.bytes - push.pushed_bytes);
-  push.frame.offset = push.pushed_bytes;
+  push.header.frame.offset = push.pushed_bytes;
   push.pushed_bytes += bytes;
   if (push.pushed_bytes == push.data.bytes) send->endpoint->pushes -= std::erase(pushes_, send);
   ucp_request_param_t params{};
@@ -71,8 +72,8 @@ void UcxDataThread::SendPiece(SendSlot* send) {
   params.memory_type = UCS_MEMORY_TYPE_HOST;
   params.memh = push.memory;
   ucs_status_ptr_t request = ucp_am_send_nbx(
-      send->endpoint->handle, static_cast<unsigned>(wire::FrameType::kPush), &push.frame,
-      sizeof push.frame, HostBytes(push.data).data() + push.frame.offset, bytes, &params);
+      send->endpoint->handle, static_cast<unsigned>(wire::FrameType::kPush), &push.header,
+      push.header.bytes(), HostBytes(push.data).data() + push.header.frame.offset, bytes, &params);
   push.has_piece = send->endpoint->has_piece = UCS_PTR_IS_PTR(request);
   if (UCS_PTR_IS_ERR(request)) Fail(send->endpoint, UCS_PTR_STATUS(request));
 }
@@ -90,7 +91,8 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushEndFrame& frame,
   if (frame.ticket >= sends_.slots().size()) return UCS_OK;
   SendSlot* send = &sends_.slots()[frame.ticket];
   if (!send->open || !send->push.has_value()) return UCS_OK;
-  if (send->endpoint->node != peer || send->frame.request_id != frame.request_id) return UCS_OK;
+  if (send->endpoint->node != peer || send->header.frame.request_id != frame.request_id)
+    return UCS_OK;
   const bool sent = frame.landed == 1 && send->push->pushed_bytes == send->push->data.bytes;
   if (sent) MarkPathWorks(send->endpoint);
   EndPush(send, sent);
@@ -113,7 +115,8 @@ void UcxDataThread::EndPushes(const UcxEndpoint* endpoint) {
 
 ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushFrame& frame,
                                  const Received& received) {
-  const PullAnswer answer = ToPullAnswer(peer, frame.answer);
+  PullAnswer answer = ToPullAnswer(peer, frame.answer);
+  answer.record = RecordBehind(frame, received.header, received.header_bytes);
   const auto found = pulls_by_id_.find(answer.request_id);
   PullSlot* pull = found == pulls_by_id_.end() ? nullptr : found->second;
   const bool is_wanted = pull != nullptr && pull->request.peer == peer && !pull->receiving &&

@@ -63,6 +63,7 @@ export function readReplicas({topology, stats, schedule}, runId, nodes) {
              node: nodes.get(nodeId) ?? null,
              state: enumWord(info.state, 'REPLICA_STATE_'),
              round: Number(info.published_round),
+             step: Number(info.step ?? 0),
              activeFrom: Number(info.active_from),
              leftAt: Number(info.left_at),
              reachable,

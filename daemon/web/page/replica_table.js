@@ -17,8 +17,8 @@ const byAttention = (replicas) => [...replicas].sort(
 
 function makeRow(replica) {
   const name = element('th', {scope: 'row'}, element('span'), element('small'));
-  const cells =
-      ['state', 'number', 'source', 'number wide'].map((kind) => element('td', {class: kind}));
+  const cells = ['state', 'number', 'number', 'source', 'number wide'].map(
+      (kind) => element('td', {class: kind}));
   return element('tr', {'data-replica': replica.id}, name, ...cells);
 }
 
@@ -34,7 +34,7 @@ export function showReplicaTable({replicas}, selected) {
     keyOf: (replica) => replica.id,
     make: makeRow,
     update: (row, replica) => {
-      const [name, state, round, source, given] = row.children;
+      const [name, state, round, step, source, given] = row.children;
       setText(name.firstChild, replica.name);
       setText(
           name.lastChild,
@@ -42,6 +42,7 @@ export function showReplicaTable({replicas}, selected) {
       setText(state, replica.condition.word);
       setClass(state, `state ${replica.condition.tone}`);
       setText(round, replica.round > 0 ? formatCount(replica.round) : '–');
+      setText(step, replica.step > 0 ? formatCount(replica.step) : '–');
       setText(source, replica.sources.map((id) => nameOf.get(id) ?? '–').join(', ') || '–');
       setText(given, givenText(replica.given));
       setClass(row, replica.id === selected ? 'selected' : '');

@@ -1,0 +1,103 @@
+// A local replica in a run that counts steps: its record, and when it must give up its weights.
+#include <algorithm>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+#include "daemon/core/replica/local_replica.h"
+#include "daemon/core/run/lead.h"
+
+namespace weightmesh {
+
+void LocalReplica::TakeWeightsOf(uint64_t lineage, const Newcomer& own) {
+  lineage_ = lineage;
+  newcomer_ = own;
+}
+
+void LocalReplica::KeepWeights(uint64_t lineage, uint64_t step) {
+  lineage_ = lineage;
+  run_->Find(replica_)->info.record = {lineage, /*round=*/0, step, step};
+  page_.keeps_weights = true;
+}
+
+void LocalReplica::Invite(uint64_t ticket) {
+  if (started() && !gone_ && std::exchange(page_.invitation, ticket) != ticket) {
+    context_->Emit(page_);
+  }
+}
+
+void LocalReplica::FollowLead() {
+  if (lineage_ == 0 || !started() || !IsLive(state_) || leaving_ || is_cut_off()) return;
+  // Until it takes part, a replica that keeps its weights is no holder.
+  if (page_.keeps_weights && state_ == ReplicaState::kJoining) return;
+  const Lead lead = context_->LeadOf(*run_);
+  const ReplicaInfo& own = run_->MemberAt(own_).info;
+  if (lead.lineage == 0 || (!has_published() && Outranks(newcomer_, lead))) {
+    CutOff(absl::StrCat("replica ", own.name, " of run ", run_->run_id(),
+                        " has lost the replicas whose weights it takes: it enters the run anew"));
+  } else if (lead.lineage != lineage_) {
+    CutOff(absl::StrCat("replica ", own.name, " of run ", run_->run_id(), " is at step ",
+                        own.record.step, ", and others have come with weights of step ", lead.step,
+                        ": it joins them"));
+  } else if (!CutOffIfStoodStill() && !has_published()) {
+    UpdateTrainer();
+  }
+}
+
+bool LocalReplica::CutOffIfMissedSteps() {
+  if (!standstill_.HasPaused(context_->now())) return false;
+  const uint64_t newest = context_->LeadOf(*run_).step;
+  if (!standstill_.MissedSteps(newest)) return false;
+  const ReplicaInfo& own = run_->MemberAt(own_).info;
+  CutOff(absl::StrCat("replica ", own.name, " of run ", run_->run_id(), " stood still after step ",
+                      own.record.step, " while the run went on to step ", newest,
+                      ": it takes the others' weights over, and joins again"));
+  return true;
+}
+
+// A first step may take minutes, for a compiler or the data. The others do not wait so long.
+bool LocalReplica::CutOffIfBehind(const StepRecord& record) {
+  if (!counts_steps() || has_published()) return false;
+  const uint64_t newest = context_->LeadOf(*run_).step;
+  const uint64_t stride = record.step - std::min(record.step, first_step_);
+  if (!standstill_.BeginsTooLate(context_->now() - trains_since_, stride, record.step, newest)) {
+    return false;
+  }
+  CutOff(absl::StrCat("replica ", run_->MemberAt(own_).info.name, " of run ", run_->run_id(),
+                      " begins with step ", record.step, ", and the run has gone on to step ",
+                      newest, ": it takes the others' weights over, and joins again"));
+  return true;
+}
+
+void LocalReplica::NoteStep(const Published& event) {
+  ReplicaInfo& own = run_->MemberAt(own_).info;
+  const uint64_t previous = has_published() ? own.record.step : page_.heard.step;
+  own.record = {lineage_, Value(event.round), event.record.step, previous, event.record.marks};
+  plan_.record = own.record;
+  standstill_.StepPublished(own.record.step, std::max(page_.heard.step, sink_->heard().step));
+  if (std::exchange(withholds_, event.is_withheld) || !event.is_withheld) return;
+  context_->Emit(
+      Log{LogLevel::kWarning,
+          absl::StrCat("the weights of replica ", own.name, " of run ", run_->run_id(),
+                       " have jumped far from the others' before step ", own.record.step,
+                       ": it takes theirs, and nobody gets its own until they are calm")});
+}
+
+StepRecord LocalReplica::Heard() {
+  if (has_published()) return sink_->heard();
+  const ReplicaInfo& own = run_->MemberAt(own_).info;
+  // A founder, and a replica that keeps its weights, begin at their own step.
+  const bool holds = own.record.lineage != 0;
+  const StepRecord heard =
+      holds ? own.record
+            : RecordBefore(*run_, lineage_, own.active_from,
+                           [this](const Member& member) { return context_->IsReachable(member); });
+  const bool may_begin =
+      holds || (own.active_from != kNoRound && heard.round + 1 >= Value(own.active_from));
+  if (may_begin && trains_since_ == absl::InfiniteFuture()) {
+    trains_since_ = context_->now();
+    first_step_ = heard.step;
+  }
+  return heard;
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,53 @@
+// Compares steps and lineages.
+#include "daemon/core/run/lead.h"
+
+#include <algorithm>
+
+#include "daemon/core/base/hash.h"
+
+namespace weightmesh {
+namespace {
+
+bool Holds(const Member& member, IsReachableMember is_reachable) {
+  return member.info.record.lineage != 0 && TakesPart(member.info.state) && is_reachable(member);
+}
+
+}  // namespace
+
+Lead FindLead(const Run& run, IsReachableMember is_reachable) {
+  Lead lead;
+  for (const auto& [replica, member] : run.members()) {
+    const StepRecord& record = member.info.record;
+    const bool is_ahead = lead.lineage == 0 || record.step > lead.step ||
+                          (record.step == lead.step && record.lineage < lead.lineage);
+    if (is_ahead && Holds(member, is_reachable)) lead = {record.lineage, record.step, 0};
+  }
+  for (const auto& [replica, member] : run.members()) {
+    if (member.info.record.lineage == lead.lineage && Holds(member, is_reachable)) ++lead.holders;
+  }
+  return lead;
+}
+
+StepRecord RecordBefore(const Run& run, uint64_t lineage, Round round,
+                        IsReachableMember is_reachable) {
+  StepRecord largest{lineage};
+  for (const auto& [replica, member] : run.members()) {
+    StepRecord record = member.info.record;
+    if (record.lineage != lineage || !Holds(member, is_reachable)) continue;
+    if (round != kNoRound && record.round >= Value(round)) record.step = record.previous_step;
+    largest.Raise(record);
+  }
+  return largest;
+}
+
+uint64_t NewLineage(uint64_t first, uint64_t second) {
+  return std::max(kOwnLineage + 1, Hash64({first, second}));
+}
+
+bool Outranks(const Newcomer& newcomer, const Lead& lead) {
+  const bool others_went_on =
+      newcomer.lineage == lead.lineage && lead.holders >= 2 && lead.step >= newcomer.shared_step;
+  return newcomer.step > lead.step && !others_went_on;
+}
+
+}  // namespace weightmesh

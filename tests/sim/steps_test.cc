@@ -1,0 +1,248 @@
+// Runs that count steps: the most trained weights survive kills, restarts, partitions and pauses.
+#include <gtest/gtest.h>
+
+#include <algorithm>
+#include <cmath>
+#include <cstdlib>
+#include <functional>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "absl/strings/str_cat.h"
+#include "absl/strings/str_join.h"
+#include "daemon/core/base/hash.h"
+#include "tests/sim/world/simulator.h"
+#include "tests/sim/world/step_trainer.h"
+
+namespace weightmesh::sim {
+namespace {
+
+constexpr absl::Duration kPollTime = absl::Milliseconds(40);
+constexpr absl::Duration kStepTime = absl::Milliseconds(120);
+
+// One daemon and one trainer on each machine.
+class Machines {
+ public:
+  Machines(uint64_t seed, uint32_t count, uint32_t replicas_min)
+      : sim_(OptionsOf(seed, count)), trainers_(count) {
+    founding_ = {sim_.options().run, Digest{1, 2}, kWeightsCopied, kNoRound, 2, 2};
+    founding_.config.replicas_min = replicas_min;
+    sim_.StartNodes();
+  }
+
+  Simulator& sim() { return sim_; }
+  uint32_t size() const { return sim_.nodes(); }
+  StepTrainer& trainer(uint32_t k) { return *trainers_[k]; }
+  // The highest step at which two replicas have mixed.
+  uint64_t run_step() const { return run_step_; }
+  const std::string& fault() const { return fault_; }
+
+  // Without a checkpoint the trainer has initial weights of its own.
+  void StartTrainer(uint32_t k, StepModel checkpoint = {}, absl::Duration step_time = kStepTime) {
+    if (checkpoint.step == 0) checkpoint.origin = std::ldexp(1, static_cast<int>(all_.size()));
+    trainers_[k] =
+        all_.emplace_back(std::make_unique<StepTrainer>(&sim_.node(k), absl::StrCat("machine ", k),
+                                                        founding_, checkpoint, step_time))
+            .get();
+  }
+  void StartTrainers() {
+    for (uint32_t k = 0; k < size(); ++k) StartTrainer(k);
+  }
+
+  // The highest step among the living trainers, except `left_out`.
+  uint64_t HighestStep(uint32_t left_out = UINT32_MAX) {
+    uint64_t step = 0;
+    for (uint32_t k = 0; k < size(); ++k) {
+      if (k != left_out && Lives(k)) step = std::max(step, trainer(k).model().step);
+    }
+    return step;
+  }
+  bool Lives(uint32_t k) { return trainers_[k] != nullptr && trainer(k).is_alive(); }
+
+  // Runs until `done`, or returns false after `limit`.
+  bool Run(
+      absl::Duration limit, const std::function<bool()>& done = [] { return false; }) {
+    for (const absl::Duration end = sim_.elapsed() + limit; sim_.elapsed() < end;) {
+      if (done()) return true;
+      sim_.RunFor(kPollTime);
+      for (uint32_t k = 0; k < size(); ++k) Poll(k);
+      if (HighestStep() < run_step_)
+        Fail(absl::StrCat("step ", run_step_, " became ", HighestStep()));
+    }
+    return false;
+  }
+  // Runs until all trainers have one lineage, and each has mixed since the call.
+  bool Reunite(absl::Duration limit) {
+    return Run(limit, [this, since = sim_.elapsed()] {
+      return std::all_of(trainers_.begin(), trainers_.end(), [&](const StepTrainer* each) {
+        return each->shared_at() > since && each->lineage() != 0 &&
+               each->lineage() == trainers_[0]->lineage();
+      });
+    });
+  }
+
+ private:
+  static SimOptions OptionsOf(uint64_t seed, uint32_t count) {
+    SimOptions options;
+    options.seed = seed;
+    options.nodes = options.seeds = count;
+    options.segments = 2;
+    options.keepalive = absl::Seconds(2);
+    options.run.counts_steps = true;
+    options.run.round_deadline = absl::Seconds(1);
+    return options;
+  }
+
+  void Poll(uint32_t k) {
+    if (!Lives(k)) return;
+    trainer(k).Poll(sim_.elapsed());
+    run_step_ = std::max(run_step_, trainer(k).shared_step());
+    // Initial values are powers of two, and the mean of two of them is none.
+    int exponent = 0;
+    if (std::frexp(trainer(k).model().origin, &exponent) != 0.5) Fail("two models were averaged");
+  }
+  void Fail(const std::string& what) {
+    if (fault_.empty())
+      fault_ = absl::StrCat("after ", absl::FormatDuration(sim_.elapsed()), ": ", what);
+  }
+
+  std::vector<std::unique_ptr<StepTrainer>> all_;
+  Simulator sim_;
+  FoundingRecord founding_;
+  std::vector<StepTrainer*> trainers_;
+  uint64_t run_step_ = 0;
+  std::string fault_;
+};
+
+TEST(Steps, TheFounderWithTheNewestCheckpointWins) {
+  for (uint32_t best = 0; best < 3; ++best) {
+    Machines machines(best + 1, 3, 3);
+    machines.StartTrainer(best, {300, 1024, 300});
+    machines.StartTrainer((best + 1) % 3, {200, 512, 200});
+    machines.StartTrainer((best + 2) % 3);
+    ASSERT_TRUE(machines.Reunite(absl::Seconds(5)));
+    for (uint32_t k = 0; k < 3; ++k) {
+      EXPECT_EQ(machines.trainer(k).model().origin, 1024);
+      EXPECT_EQ(machines.trainer(k).model().step, 301U);
+    }
+  }
+}
+
+TEST(Steps, AJoinerWithANewerCheckpointBringsItsWeights) {
+  Machines machines(1, 3, 2);
+  for (uint32_t k = 0; k < 2; ++k) machines.StartTrainer(k);
+  machines.Run(absl::Seconds(5));
+  machines.StartTrainer(2, {1000, 1024, 1000});
+  ASSERT_TRUE(machines.Reunite(absl::Seconds(10)));
+  for (uint32_t k = 0; k < 3; ++k) EXPECT_GE(machines.trainer(k).model().training, 1000);
+}
+
+TEST(Steps, TrainersFoundTheRunAgainSoonAfterAllDaemonsHaveRestarted) {
+  for (uint64_t seed = 1; seed <= 20; ++seed) {
+    Machines machines(seed, 5, 5);
+    machines.StartTrainers();
+    machines.Run(absl::Seconds(5));
+    for (uint32_t k = 0; k < 5; ++k) machines.sim().node(k).Kill();
+    machines.Run(absl::Seconds(3));
+    const uint64_t step = machines.HighestStep();
+    for (uint32_t k = 0; k < 5; ++k) machines.sim().node(k).Start();
+    ASSERT_TRUE(machines.Reunite(absl::Seconds(15))) << seed;
+    for (uint32_t k = 0; k < 5; ++k) EXPECT_GE(machines.trainer(k).model().step, step);
+  }
+}
+
+TEST(Steps, AFastLonerTakesTheWeightsOfThoseThatTrainedOnTogether) {
+  Machines machines(1, 3, 3);
+  machines.StartTrainer(0, {}, kPollTime);
+  for (uint32_t k = 1; k < 3; ++k) machines.StartTrainer(k);
+  machines.Run(absl::Seconds(5));
+  machines.sim().node(0).Kill();
+  machines.Run(absl::Seconds(30));
+  const uint64_t alone = machines.trainer(0).model().step;
+  ASSERT_GT(alone, 2 * machines.run_step());
+  machines.sim().node(0).Start();
+  ASSERT_TRUE(machines.Reunite(absl::Seconds(15)));
+  EXPECT_LT(machines.HighestStep(), alone);
+}
+
+TEST(Steps, AFounderWithALongFirstStepDoesNotMixItsInitialWeights) {
+  Machines machines(1, 3, 3);
+  machines.StartTrainers();
+  ASSERT_TRUE(machines.Run(absl::Seconds(5), [&] { return machines.trainer(0).lineage() != 0; }));
+  machines.trainer(0).PauseUntil(machines.sim().elapsed() + absl::Seconds(20));
+  machines.Run(absl::Seconds(19));
+  const double training = machines.trainer(1).model().training;
+  ASSERT_TRUE(machines.Reunite(absl::Seconds(10)));
+  for (uint32_t k = 0; k < 3; ++k) EXPECT_GE(machines.trainer(k).model().training, training);
+}
+
+// One fault or repair. The last trainer with the run's weights is never killed.
+void Disturb(Machines* machines, CounterRng* rng, std::vector<StepModel>* disks) {
+  Simulator& sim = machines->sim();
+  const auto below = [rng](uint32_t bound) { return static_cast<uint32_t>(rng->Unit() * bound); };
+  const uint32_t k = below(machines->size());
+  const bool is_needed = machines->HighestStep(k) < machines->run_step();
+  switch (below(8)) {
+    case 0:
+      if (machines->Lives(k) && !is_needed) machines->trainer(k).Kill();
+      break;
+    case 1:
+    case 2:
+      if (machines->Lives(k)) {
+        (*disks)[k] = machines->trainer(k).model();
+      } else {
+        machines->StartTrainer(k, below(2) == 0 ? (*disks)[k] : StepModel{});
+      }
+      break;
+    case 3:
+    case 4:
+      sim.node(k).process().is_up() ? sim.node(k).Kill() : sim.node(k).Start();
+      break;
+    case 5:
+      for (uint32_t node = 0; node < machines->size(); ++node) {
+        if (sim.node(node).process().is_up()) sim.node(node).Kill();
+        if (below(4) == 0) sim.node(node).LoseDisk();
+        if (below(4) != 0) sim.node(node).Start();
+      }
+      break;
+    case 6:
+      sim.Part([side = below(2) * below(1U << machines->size())](uint32_t a, uint32_t b) {
+        return (side >> a & 1) != (side >> b & 1);
+      });
+      break;
+    default:
+      if (machines->Lives(k))
+        machines->trainer(k).PauseUntil(sim.elapsed() + absl::Seconds(below(6)));
+  }
+}
+
+// WEIGHTMESH_SIM_SEED=7 runs one seed alone.
+TEST(Steps, TheRunsStepNeverGoesBack) {
+  const char* const only = std::getenv("WEIGHTMESH_SIM_SEED");  // NOLINT(concurrency-mt-unsafe)
+  const uint64_t first = only != nullptr ? std::stoull(only) : 1;
+  for (uint64_t seed = first; seed <= (only != nullptr ? first : 1000); ++seed) {
+    SCOPED_TRACE(absl::StrCat("seed ", seed));
+    CounterRng rng(seed);
+    const auto count = static_cast<uint32_t>(2 + seed % 3);
+    Machines machines(seed, count, static_cast<uint32_t>(1 + seed / 3 % count));
+    std::vector<StepModel> disks(count);
+    machines.StartTrainers();
+    machines.Run(absl::Seconds(4));
+    for (int fault = 0; fault < 14; ++fault) {
+      Disturb(&machines, &rng, &disks);
+      machines.Run(absl::Seconds(3 * rng.Unit()));
+    }
+    machines.sim().Part(nullptr);
+    for (uint32_t k = 0; k < count; ++k) {
+      if (!machines.sim().node(k).process().is_up()) machines.sim().node(k).Start();
+      if (!machines.Lives(k)) machines.StartTrainer(k);
+    }
+    EXPECT_TRUE(machines.Reunite(absl::Seconds(30)));
+    EXPECT_EQ(machines.fault(), "");
+    EXPECT_EQ(absl::StrJoin(machines.sim().ledger().violations(), "; "), "");
+  }
+}
+
+}  // namespace
+}  // namespace weightmesh::sim
