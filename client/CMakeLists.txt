@@ -7,6 +7,7 @@ add_library(weightmesh_client_objects OBJECT
   src/attach_plan.cc
   src/attachment.cc
   src/attachment_consensus.cc
+  src/attachment_entry.cc
   src/base/host_mapping.cc
   src/base/status.cc
   src/handle_table.cc
@@ -20,6 +21,7 @@ add_library(weightmesh_client_objects OBJECT
   src/make_processor.cc
   src/round_driver.cc
   src/round_first_copy.cc
+  src/round_guarding.cc
   src/round_healing.cc
   src/round_join.cc
   src/weightmesh.cc

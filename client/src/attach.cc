@@ -72,6 +72,11 @@ Status TakeArena(std::string_view payload, const attach::AttachRequest& request,
   const Status mapped = arena->Map(descriptors[attach::kControlDescriptor].get(),
                                    descriptors[attach::kSnapshotDescriptor].get());
   if (!mapped.ok()) return mapped;
+  if (request.counts_steps != 0 && arena->page().has_step_page != 1) {
+    return Refused("weightmeshd at " + channel.socket_path() +
+                   " is too old to count steps (options.counts_steps, which the Python package "
+                   "needs): update it");
+  }
   const bool copies = request.allow_different_init == WEIGHTMESH_COPY_FIRST && request.joins == 0;
   if (copies && arena->page().copies_first_weights != 1) {
     return Refused("weightmeshd at " + channel.socket_path() +

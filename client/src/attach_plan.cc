@@ -185,6 +185,36 @@ Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
   return {};
 }
 
+Status PlanSteps(const weightmesh_options& options, AttachPlan* plan) {
+  attach::AttachRequest& request = plan->request;
+  request.counts_steps = options.counts_steps;
+  request.settings = options.settings == nullptr ? "" : options.settings;
+  request.is_transfer = options.is_transfer;
+  request.step = options.start_step;
+  request.guest = options.guest;
+  request.lineage = options.lineage;
+  request.shared_step = options.shared_step;
+  plan->prepare_join = options.prepare_join;
+  if (options.counts_steps > 1 || options.is_transfer > 1) {
+    return Invalid("options.counts_steps or options.is_transfer is above 1: give 0 or 1");
+  }
+  const bool needs_steps = options.is_transfer != 0 || options.start_step != 0 ||
+                           options.guest != 0 || options.lineage != 0 ||
+                           !request.settings.empty() || options.prepare_join != nullptr;
+  if (needs_steps && options.counts_steps == 0) {
+    return Invalid("a field after options.counts_steps is set, and needs it: set counts_steps = 1");
+  }
+  if (options.counts_steps != 0 && options.allow_different_init == 2) {
+    return Invalid(
+        "options.allow_different_init is 2 with counts_steps: give WEIGHTMESH_COPY_FIRST");
+  }
+  if (request.settings.size() > kSettingsBytesMax) {
+    return Invalid("options.settings has " + std::to_string(request.settings.size()) +
+                   " bytes: at most " + std::to_string(kSettingsBytesMax) + "; give a hash");
+  }
+  return {};
+}
+
 Status PlanTensor(const weightmesh_tensor& tensor, size_t index, AttachPlan* plan) {
   std::string what = "tensors[" + std::to_string(index) + "]";
   if (Status status = CheckName(what + ".name", tensor.name); !status.ok()) return status;
@@ -371,6 +401,7 @@ Status MakeAttachPlan(const weightmesh_options* given, const weightmesh_tensor* 
   if (status.ok()) status = ReadStruct("options", given, &options);
   if (status.ok()) status = PlanNames(options, plan);
   if (status.ok()) status = PlanNumbers(options, plan);
+  if (status.ok()) status = PlanSteps(options, plan);
   if (status.ok()) status = ReadCallersWeights(given_weights, &callers);
   if (status.ok()) status = PlanTensors(tensors, callers.count, plan);
   if (status.ok()) status = CheckPointers(callers, plan->tensor_parameters.size());

@@ -47,6 +47,9 @@ struct AttachPlan {
   bool rejoin_timeout_is_hard = false;
   ProgressCaller::Callback progress = nullptr;
   void* progress_context = nullptr;
+  decltype(weightmesh_options::prepare_join) prepare_join = nullptr;
+
+  bool counts_steps() const { return request.counts_steps != 0; }
 };
 
 // Checks the arguments of weightmesh_attach, and fills `plan` and `weights` from them. Does not

@@ -4,7 +4,6 @@
 #include <algorithm>
 #include <bit>
 #include <cstring>
-#include <thread>
 #include <utility>
 
 #include "client/src/make_processor.h"
@@ -13,17 +12,27 @@
 namespace weightmesh::client {
 namespace {
 
-using attach::ReplyCode;
-
 // A leave waits for the daemon's reply until round_deadline, and this much longer.
 constexpr std::chrono::seconds kLeaveGrace{5};
-// Pause between the daemon's death and the first try to join again, and between two tries. It is at
-// least kRejoinPause times as long as the last try took, because a daemon that hangs must not delay
-// the trainer in every round.
-constexpr std::chrono::seconds kRejoinInterval{1};
-constexpr int kRejoinPause = 10;
-// Pause between the requests of a join, while the daemon does not know the run yet.
-constexpr std::chrono::milliseconds kJoinRetry{200};
+// An ailment that comes back sooner is not told again.
+constexpr std::chrono::seconds kAilmentQuiet{10};
+
+const char* DescribeAilment(Ailment ailment) {
+  switch (ailment) {
+    case Ailment::kNotFinite:
+      return "held NaN or infinity, so those of other replicas have replaced them: look for a bad "
+             "batch or an overflow";
+    case Ailment::kJumped:
+      return "jumped over 100 times as far as the replicas usually are apart, so those of other "
+             "replicas have replaced them: look for a bad batch, and clip the gradients";
+    case Ailment::kOtherIsFar:
+      return "are suddenly far from those of another replica, which are kept out for now. If that "
+             "replica has jumped, its log and its daemon's events name it";
+    case Ailment::kNone:
+      break;
+  }
+  return "";
+}
 
 }  // namespace
 
@@ -48,8 +57,9 @@ Status Attachment::Prepare(const weightmesh_options* options, const weightmesh_t
   attach::AttachRequest& request = plan_.request;
   model_.wire = request.wire;
   const size_t rows = request.peers * (request.segment_bounds.size() - 1);
-  model_.arena = MakeArenaLayout(request.segment_bounds, model_.wire, request.slots,
-                                 control_page::ControlPageBytes(rows), request.peers);
+  model_.arena =
+      MakeArenaLayout(request.segment_bounds, model_.wire, request.slots,
+                      control_page::ControlMemoryBytes(rows, plan_.counts_steps()), request.peers);
   model_.pieces = PieceMap(plan_.tensor_parameters, model_.arena, model_.wire);
   for (const attach::Tensor& tensor : request.tensors) {
     model_.is_statistic.push_back(tensor.kind == attach::TensorKind::kStatistic);
@@ -64,164 +74,10 @@ Status Attachment::Prepare(const weightmesh_options* options, const weightmesh_t
   if (request.snapshot_memory == attach::SnapshotMemory::kCuda) {
     request.gpu_uuid = processor_->gpu_uuid();
   }
+  steps_.Give({.step = request.step});
+  steps_.Continue(request.lineage, request.shared_step);
   arena_.Expect(model_.arena, processor_->mapper());
   return {};
-}
-
-Status Attachment::Enter(Entry entry, const weightmesh_options* options,
-                         const weightmesh_tensor* tensors, const weightmesh_weights* given,
-                         weightmesh_joined* joined) {
-  begun_ = Clock::now();
-  Weights weights;
-  Status status = Prepare(options, tensors, given, &weights);
-  if (status.ok()) {
-    status = entry == Entry::kJoin ? JoinReplica() : FoundReplica(entry == Entry::kEither);
-  }
-  const bool copies = plan_.request.allow_different_init == WEIGHTMESH_COPY_FIRST;
-  if (status.ok() && copies && plan_.request.joins == 0) status = CopyFirstWeights(weights);
-  if (status.code == WEIGHTMESH_ALONE) {
-    BecomeAlone(status.message);
-  } else if (!status.ok()) {
-    Refuse(status.message);
-  }
-  if (!status.ok()) return status;
-  MakeRounds();
-  if (plan_.request.joins != 0) status = CatchUp(weights, joined);
-  if (status.ok()) {
-    joined->replicas = arena_.page().view_replicas.load(std::memory_order_acquire);
-    joined->founder = founder_;
-  }
-  return status;
-}
-
-void Attachment::Refuse(std::string why) {
-  state_ = State::kRefused;
-  why_ = std::move(why);
-  link_.channel().Close();
-}
-
-void Attachment::MakeRounds() {
-  const RoundSettings settings = {plan_.request.mode, static_cast<float>(plan_.request.alpha),
-                                  plan_.request.start_round, id_,
-                                  plan_.request.follows_progress != 0};
-  rounds_ = std::make_unique<RoundDriver>(settings, &model_, &arena_, &link_, processor_.get());
-  state_ = State::kAttached;
-}
-
-Status Attachment::FoundReplica(bool may_join) {
-  attach::AttachReply reply;
-  const Status status = AttachReplica(plan_, &link_, &arena_, &id_, &reply);
-  founder_ = reply.founder;
-  if (status.ok() && founder_ == 0 && plan_.request.allow_different_init == 2) {
-    return Refused("weightmeshd at " + plan_.socket_path +
-                   " is too old for allow_different_init = 2: update it, or start all replicas "
-                   "with equal weights and leave the option 0");
-  }
-  if (!may_join || reply.code != ReplyCode::kTooLate) return status;
-  link_.channel().Close();
-  return JoinReplica();
-}
-
-Status Attachment::CopyFirstWeights(const Weights& weights) {
-  ModelLayout layout;
-  layout.arena = FirstCopyLayout(plan_.request.segment_bounds);
-  layout.pieces = PieceMap(plan_.tensor_parameters, layout.arena, layout.wire);
-  layout.is_statistic = model_.is_statistic;
-  layout.marks_non_finite = false;
-  MakeRounds();
-  progress().TellLater("waits until all founders have the first weights");
-  const Status status = rounds_->CopyFirstWeights(layout, weights, StartLimit());
-  const bool must_join = rounds_->is_gone() && !link_.channel().in_child() && rounds_->is_cut_off();
-  rounds_.reset();
-  if (!must_join) return status;
-  link_.channel().Close();
-  return JoinReplica();
-}
-
-// The daemon may have started after the run, and may not know the run yet. So ask until the
-// deadline.
-Status Attachment::JoinReplica() {
-  plan_.request.joins = 1;
-  const Clock::time_point deadline = StartLimit().end();
-  for (;;) {
-    attach::AttachReply reply;
-    Status status = AttachReplica(plan_, &link_, &arena_, &id_, &reply);
-    const Clock::time_point now = Clock::now();
-    if (status.code != WEIGHTMESH_START_TIMEOUT || now >= deadline) return status;
-    link_.channel().Close();
-    if (progress().EndsWait()) return Interrupted();
-    std::this_thread::sleep_for(std::min<Clock::duration>(kJoinRetry, deadline - now));
-  }
-}
-
-Status Attachment::CatchUp(const Weights& weights, weightmesh_joined* joined) {
-  progress().TellLater("waits for the weights of the other replicas, to join them");
-  const Status status = rounds_->CatchUp(weights, StartLimit(), &joined->round);
-  if (status.ok()) {
-    joined_blob_ = rounds_->blob();
-    joined->blob = joined_blob_.empty() ? nullptr : joined_blob_.data();
-    joined->blob_bytes = joined_blob_.size();
-  } else if (rounds_->is_gone()) {
-    LoseDaemon(status.message);
-  } else {
-    Refuse(status.message);
-  }
-  return status;
-}
-
-WaitLimit Attachment::StartLimit() const {
-  return {begun_, std::chrono::milliseconds(plan_.request.start_timeout_ms),
-          plan_.start_timeout_is_hard};
-}
-
-void Attachment::BecomeAlone(std::string why) {
-  state_ = State::kAlone;
-  why_ = std::move(why);
-  link_.channel().Close();
-}
-
-void Attachment::LoseDaemon(std::string why) {
-  const bool was_cut_off = rounds_->is_cut_off();
-  BecomeAlone(std::move(why));
-  AwaitDaemon(was_cut_off ? std::chrono::seconds(0) : kRejoinInterval);
-}
-
-void Attachment::AwaitDaemon(std::chrono::seconds pause) {
-  awaits_daemon_ = plan_.rejoin_timeout_ms != WEIGHTMESH_NEVER_REJOIN;
-  next_rejoin_ = Clock::now() + pause;
-}
-
-bool Attachment::Rejoin(const Weights& weights, weightmesh_round* result) {
-  const Clock::time_point now = Clock::now();
-  if (state_ != State::kAlone || !awaits_daemon_ || now < next_rejoin_) return false;
-  AttachPlan plan = plan_;
-  plan.request.joins = 1;
-  plan.request.start_timeout_ms = plan.rejoin_timeout_ms;
-  rounds_.reset();
-  arena_.Unmap();
-  attach::AttachReply reply;
-  Status status = AttachReplica(plan, &link_, &arena_, &id_, &reply);
-  if (status.ok()) {
-    MakeRounds();
-    scalar_names_.clear();
-    uint64_t first_round = 0;
-    const WaitLimit limit(now, std::chrono::milliseconds(plan.rejoin_timeout_ms),
-                          plan.rejoin_timeout_is_hard);
-    status = rounds_->CatchUp(weights, limit, &first_round);
-    result->rejoined = rounds_->filled_in() ? 1 : 0;
-    joined_blob_ = rounds_->blob();
-    result->blob = joined_blob_.empty() ? nullptr : joined_blob_.data();
-    result->blob_bytes = joined_blob_.size();
-    if (status.ok() && !blob_.empty()) status = GiveBlob(&link_.channel(), blob_);
-  }
-  if (status.ok()) {
-    awaits_daemon_ = false;
-    return true;
-  }
-  BecomeAlone(status.message + "; the replica will try to join again");
-  const Clock::time_point end = Clock::now();
-  next_rejoin_ = end + std::max<Clock::duration>(kRejoinInterval, kRejoinPause * (end - now));
-  return false;
 }
 
 Status Attachment::CheckAttached() const {
@@ -282,7 +138,7 @@ void Attachment::HandleFailure(const Status& status) {
   if (status.code != WEIGHTMESH_DRAINED) return;
   (void)Leave();
   why_ = status.message;
-  AwaitDaemon(kRejoinInterval);  // after an upgrade it comes back
+  AwaitDaemon(/*at_once=*/false);  // after an upgrade it comes back
 }
 
 Status Attachment::PublishRound(const Weights& weights, RingDaemon ring, weightmesh_round* result) {
@@ -301,8 +157,17 @@ Status Attachment::MixRound(const Weights& weights, weightmesh_round* result,
   if (!status.ok()) return status;
   if (result->round != 0) ++totals_.rounds_mixed;
   for (uint32_t k = 0; k < WEIGHTMESH_OUTCOME_COUNT; ++k) totals_.pulls[k] += result->pulls[k];
-  WarnOfShortfall(result);
+  rounds_->ailment() == Ailment::kNone ? WarnOfShortfall(result) : WarnOfAilment(result);
   return status;
+}
+
+void Attachment::WarnOfAilment(weightmesh_round* result) {
+  const Clock::time_point now = Clock::now();
+  const bool is_old = std::exchange(ailment_seen_at_, now) > now - kAilmentQuiet;
+  if (std::exchange(told_ailment_, rounds_->ailment()) == rounds_->ailment() && is_old) return;
+  warning_ = "in step " + std::to_string(steps_.own().step) + " the weights of replica " +
+             plan_.request.replica_name + " " + DescribeAilment(told_ailment_);
+  result->warning = warning_.c_str();
 }
 
 void Attachment::WarnOfShortfall(weightmesh_round* result) {
@@ -352,6 +217,7 @@ Status Attachment::Step(const weightmesh_weights* given, weightmesh_round* resul
   if (status.ok() && result->in_flight == 0)
     status = PublishRound(weights, RingDaemon::kNow, result);
   if (!RejoinsAtOnce(status, weights, result)) return status;
+  result->mixed = nullptr;  // it lay in the attachment that has ended
   return PublishRound(weights, RingDaemon::kNow, result);
 }
 
@@ -366,14 +232,26 @@ Status Attachment::Publish(const weightmesh_weights* given, weightmesh_round* re
 
 Status Attachment::Mix(const weightmesh_weights* given, weightmesh_round* result) {
   Weights weights;
+  const bool was_alone = state_ == State::kAlone;
   Status status = EnterRound(given, &weights, result);
   // After joining again no round is pending.
-  if (!status.ok() || result->rejoined != 0) return status;
+  if (!status.ok() || was_alone) return status;
   if (!rounds_->HasPendingRound()) {
     return Invalid("no published round is to be mixed: call weightmesh_publish first");
   }
   status = MixRound(weights, result);
   return RejoinsAtOnce(status, weights, result) ? Status{} : status;
+}
+
+Status Attachment::SetStep(uint64_t step, const uint64_t* marks) {
+  if (Status status = CheckAttached(); status.code == WEIGHTMESH_INVALID) return status;
+  if (!plan_.counts_steps())
+    return Invalid("options.counts_steps is 0: attach with 1 to tell steps");
+  if (step > kStepMax) return Invalid("step is " + std::to_string(step) + ": at most 2^61");
+  StepRecord given{.step = step};
+  if (marks != nullptr) std::copy_n(marks, kMarks, given.marks.begin());
+  steps_.Give(given);
+  return {};
 }
 
 Status Attachment::SetBlob(const void* blob, size_t bytes) {
@@ -435,9 +313,13 @@ Status Attachment::Report(const char* name, double value) {
 
 Status Attachment::Stats(weightmesh_totals* totals) {
   *totals = totals_;
+  if (plan_.counts_steps()) steps_.Describe(totals);
   Status status = CheckAttached();
-  if (status.ok()) {
-    totals->replicas = arena_.page().view_replicas.load(std::memory_order_acquire);
+  if (!status.ok()) return status;
+  totals->replicas = arena_.page().view_replicas.load(std::memory_order_acquire);
+  if (plan_.counts_steps()) {
+    totals->id = id_.low;
+    totals->invitation = arena_.step_page().invitation.load(std::memory_order_acquire);
   }
   return status;
 }

@@ -44,6 +44,7 @@ class Attachment {
   Status Mix(const weightmesh_weights* given, weightmesh_round* result);
   Status Consensus(const weightmesh_weights* given, double epsilon, uint64_t timeout_ms,
                    weightmesh_agreement* result);
+  Status SetStep(uint64_t step, const uint64_t* marks);
   Status SetBlob(const void* blob, size_t bytes);
   Status FetchBlob(const void** blob, size_t* bytes);
   Status Report(const char* name, double value);
@@ -58,15 +59,27 @@ class Attachment {
   void Cut(const ForkLock& lock) { link_.channel().Cut(lock); }
 
  private:
-  // Attaches as a founder. If `may_join` and the run has started, joins it instead.
-  Status FoundReplica(bool may_join);
-  Status JoinReplica();
-  // Copies the newest weights of the others into `weights`, and waits for the first round.
-  Status CatchUp(const Weights& weights, weightmesh_joined* joined);
-  // Gives all founders equal weights. If the others have begun meanwhile, attaches to join them.
-  Status CopyFirstWeights(const Weights& weights);
-  WaitLimit StartLimit() const;
   enum class State { kNew, kAttached, kAlone, kRefused };
+  // How the last try to get into the run has ended.
+  struct Try {
+    attach::ReplyCode reply = attach::ReplyCode::kOk;
+    bool joins = false;
+    bool was_interrupted_by_run = false;  // the daemon lives, and another try may succeed
+  };
+
+  // attachment_entry.cc
+  Status EnterPatiently(Entry entry, const Weights& weights, weightmesh_joined* joined);
+  // Returns false if the trainer has ended the wait.
+  bool PauseBeforeRetry(Clock::time_point deadline);
+  Status Attach(const AttachPlan& plan, Try* last, attach::AttachReply* reply);
+  // Attaches as a founder, and takes part in the copy of the first weights.
+  Status Found(const Weights& weights, Try* last, weightmesh_joined* joined);
+  // Attaches as a joiner, copies the newest weights of the others into `weights` unless its own
+  // win, and waits for the first round.
+  Status Join(AttachPlan plan, const Weights& weights, const WaitLimit& limit, Try* last,
+              weightmesh_joined* joined);
+  bool IsCutOff();
+  WaitLimit StartLimit() const;
 
   // OK if the replica is attached. Otherwise ALONE or INVALID, with the reason.
   Status CheckAttached() const;
@@ -85,8 +98,9 @@ class Attachment {
   Status PublishRound(const Weights& weights, RingDaemon ring, weightmesh_round* result);
   Status MixRound(const Weights& weights, weightmesh_round* result,
                   OpenPulls open_pulls = OpenPulls::kEnd);
-  // Sets result->warning if the daemon has found a new cause why little arrives.
+  // Set result->warning if there is a new cause why little arrives, or why weights were unusable.
   void WarnOfShortfall(weightmesh_round* result);
+  void WarnOfAilment(weightmesh_round* result);
   // A whole round. REQUIRES: no round is pending.
   Status ExchangeOnce(const Weights& weights, weightmesh_round* result);
   // Reacts to the status of a round if the daemon is gone or drains, or if the GPU has failed.
@@ -96,8 +110,8 @@ class Attachment {
   void Refuse(std::string why);
   // BecomeAlone because the daemon died. Later calls look for the daemon again.
   void LoseDaemon(std::string why);
-  // Calls after `pause` look for the daemon, and join the run again.
-  void AwaitDaemon(std::chrono::seconds pause);
+  // Later calls look for the daemon, and join the run again.
+  void AwaitDaemon(bool at_once);
   // If it is time to look for the daemon again, tries to join the run again. Returns
   // whether that worked. `result->rejoined` is 1 if the others' weights have replaced `weights`.
   // That may happen although joining failed, if the daemon died again just before the first round.
@@ -105,7 +119,6 @@ class Attachment {
   // Rejoin, if `status` is that of a round that failed because the daemon has cut off this replica,
   // which had stood still.
   bool RejoinsAtOnce(const Status& status, const Weights& weights, weightmesh_round* result);
-  void MakeRounds();
 
   State state_ = State::kNew;
   std::string why_;  // kAlone, kRefused: the reason, which every call returns
@@ -115,7 +128,7 @@ class Attachment {
   Clock::time_point next_rejoin_;
   ModelLayout model_;
   AttachedId id_;
-  uint32_t founder_ = 0;  // weightmesh_joined.founder
+  StepKeeper steps_;
   DaemonLink link_;
   std::unique_ptr<Processor> processor_;
   ArenaMapping arena_;
@@ -126,6 +139,8 @@ class Attachment {
   std::vector<std::string> scalar_names_;
   TransferReport transfer_report_;
   ShortfallCause warned_of_ = ShortfallCause::kNone;
+  Ailment told_ailment_ = Ailment::kNone;
+  Clock::time_point ailment_seen_at_;
   std::string warning_;
   weightmesh_totals totals_ = {};
 };

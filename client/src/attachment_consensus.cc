@@ -60,7 +60,8 @@ Status Attachment::Consensus(const weightmesh_weights* given, double epsilon, ui
     status = MixRound(weights, &round);
     if (RejoinsAtOnce(status, weights, &round)) status = {};
   }
-  result->rejoined = round.rejoined;
+  result->joined = result->rejoined = round.rejoined;
+  result->healed = round.healed;
   if (!status.ok()) return status;
 
   limit.NoteProgress();
@@ -82,6 +83,8 @@ Status Attachment::Consensus(const weightmesh_weights* given, double epsilon, ui
       rounds_->Agree(wanted);
       status = ExchangeOnce(weights, &round);
     }
+    result->joined |= round.rejoined;
+    result->healed |= round.healed;
     const bool is_progress = wanted == epsilon && approach.Add(round);
     if (is_progress) limit.NoteProgress();
     if (status.ok()) rounds_->Meet(limit.end() + afterwards);
@@ -92,7 +95,7 @@ Status Attachment::Consensus(const weightmesh_weights* given, double epsilon, ui
   } while (status.ok() && !rounds_->HasAgreed() && Clock::now() < limit.end() + afterwards &&
            !progress().EndsWait());
   const bool has_healed = rounds_ != nullptr && rounds_->has_healed();
-  result->rejoined = has_healed || round.rejoined != 0 ? 1 : 0;
+  result->rejoined = has_healed || result->joined != 0 || result->healed != 0 ? 1 : 0;
   if (rounds_ == nullptr) return status;  // the replica is alone
   const bool agreed = status.ok() && rounds_->HasAgreed() && wanted == epsilon;
   rounds_->EndAgreement();

@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <bit>
 #include <cassert>
+#include <cmath>
 #include <utility>
 
 namespace weightmesh::client {
@@ -35,9 +36,11 @@ RoundDriver::RoundDriver(const RoundSettings& settings, const ModelLayout* model
       arena_(arena),
       link_(link),
       processor_(processor),
+      steps_(settings.steps),
       commands_(&arena->page()),
       deliveries_(model->arena.segments.size()),
       mixes_(model->arena.segments.size()),
+      is_mixed_(model->arena.segments.size()),
       health_(model->arena.segments.size()),
       non_finite_(model->arena.segments.size()),
       newest_round_(settings.start_round) {}
@@ -47,8 +50,8 @@ Status RoundDriver::Gone() {
   pending_ = {};
   if (is_cut_off()) {
     return Alone(
-        "this replica stood still while the others trained on: it takes their weights over before "
-        "it takes part again");
+        "this replica stood still while the others trained on, or others have come with more "
+        "trained weights: it takes their weights over before it takes part again");
   }
   return Alone("weightmeshd at " + link_->channel().socket_path() +
                " is gone: training goes on alone until it is back");
@@ -132,18 +135,25 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
   Status status = processor_->Publish(key, weights, arena_->Slot(next.slot));
   if (!status.ok()) return status;
   // In lockstep the slot now belongs to the daemon, which keeps it until its sinks have read it.
-  const bool lockstep = settings_.mode == attach::Mode::kLockstep;
+  const bool is_withheld = guard_.is_sick() && !agreement_.has_value();
+  const bool is_held = settings_.mode == attach::Mode::kLockstep && !is_withheld;
+  if (steps_ != nullptr) {
+    arena_->step_page().published[next.slot] = steps_->own();
+    pending_.step = steps_->own().step;
+    guard_.BeginRound(pending_.step - std::min(pending_.step, newest_.step));
+  }
   arena_->page().slot_words[next.slot].store(
-      SlotWord(next.round, lockstep ? SlotState::kHeld : SlotState::kReadable),
+      SlotWord(next.round, is_held ? SlotState::kHeld : SlotState::kReadable),
       std::memory_order_release);
   if (agreement_.has_value()) {
     const bool first = agreement_->first_round == 0;
     if (first) agreement_->first_round = next.round;
     commands_.PostAgree(next.round, agreement_->distance, first);
   }
-  commands_.Post(CommandKind::kPublish, next.round, next.slot);
+  commands_.PostPublish(next.round, next.slot, is_withheld);
   if (ring == RingDaemon::kNow) link_->Ring();
   pending_.published = true;
+  previous_ = std::exchange(newest_, pending_);
   newest_published_ = next.round;
   result->published = 1;
   return {};
@@ -211,6 +221,8 @@ Wake RoundDriver::AwaitCollected(uint64_t round, weightmesh_round* result) {
 
 Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh_round* result) {
   assert(HasPendingRound());
+  ailment_ = Ailment::kNone;
+  if (steps_ != nullptr) steps_->Mixed({}, pending_.step);
   if (link_->IsGone()) return Gone();
   if (!pending_.published) {  // a skipped round mixes nothing
     pending_ = {};
@@ -233,9 +245,15 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
   // it.
   if (wake == Wake::kRung &&
       arena_->page().collected_round.load(std::memory_order_acquire) == round) {
+    std::fill(is_mixed_.begin(), is_mixed_.end(), 0);
+    finding_ = JumpGuard::Finding::kCalm;
+    largest_difference_ = 0;
     for (uint32_t nth = 0; nth < model_->arena.peers; ++nth) {
       if (Status status = MixCollected(nth, weights, result); !status.ok()) return status;
     }
+    result->mixed = is_mixed_.data();
+    result->mixed_count = is_mixed_.size();
+    if (steps_ != nullptr) EndGuardedRound(result);
     // No ring is needed: the next publish comes soon, and rings.
     commands_.Post(CommandKind::kMixed, round, pending_.slot);
   } else {
@@ -291,6 +309,7 @@ Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmes
   const bool from_weights = agreement_.has_value() && model_->wire == WireFormat::kInt8;
   const std::byte* const own_slot = from_weights ? nullptr : arena_->Slot(pending_.slot);
   Status status = processor_->Mix(deliveries_, alpha, own_slot, weights, mixes_);
+  if (status.ok() && steps_ != nullptr) status = Guard(weights);
   if (status.ok() && agreement_.has_value()) status = Heal(weights);
   if (!status.ok()) return status;
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {
@@ -299,7 +318,13 @@ Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmes
     if (mix.outcome == Outcome::kNone) continue;
     ++result->segments;
     ++result->pulls[static_cast<uint32_t>(mix.outcome)];
+    if (mix.outcome == Outcome::kRefused) continue;
     result->difference_squared += mix.difference_squared;
+    if (mix.outcome != Outcome::kArrived) continue;
+    is_mixed_[segment] = 1;
+    if (std::isfinite(mix.difference_squared)) {
+      largest_difference_ = std::max(largest_difference_, mix.difference_squared);
+    }
   }
   return {};
 }

@@ -10,10 +10,12 @@
 #include "client/include/weightmesh/weightmesh.h"
 #include "client/src/attach.h"
 #include "client/src/base/status.h"
+#include "client/src/jump_guard.h"
 #include "client/src/link/arena_mapping.h"
 #include "client/src/link/command_ring.h"
 #include "client/src/link/daemon_link.h"
 #include "client/src/link/wait_limit.h"
+#include "client/src/step_keeper.h"
 #include "client/src/weights/processor.h"
 
 namespace weightmesh::client {
@@ -24,7 +26,11 @@ struct RoundSettings {
   uint64_t start_round = 0;
   AttachedId replica;
   bool follows_progress = false;  // the trainer has given no round deadline
+  StepKeeper* steps = nullptr;    // null: the run does not count steps
 };
+
+// What was wrong with the weights of a round.
+enum class Ailment : uint8_t { kNone, kNotFinite, kJumped, kOtherIsFar };
 
 // When to wake the daemon after a publish: now, or together with the collect that follows at once.
 enum class RingDaemon { kNow, kWithCollect };
@@ -48,7 +54,8 @@ class RoundDriver {
   // `weights`, and waits until shortly before the first round of this replica, `*first_round`.
   // START_TIMEOUT: some segments did not arrive within `limit`. REFUSED: the trainer has
   // overwritten the arena. ALONE: the daemon is gone. INTERRUPTED: options.progress ended the wait.
-  // After a failure filled_in() says whether `weights` were replaced.
+  // After a failure filled_in() says whether `weights` were replaced. If keeps_weights(), it only
+  // waits until the daemon has named the round.
   Status CatchUp(const Weights& weights, WaitLimit limit, uint64_t* first_round);
 
   // Whether a round was published, or skipped, and is not mixed yet.
@@ -99,6 +106,13 @@ class RoundDriver {
   const std::string& blob() const { return blob_; }
   // Whether CatchUp has replaced the weights by those of the others.
   bool filled_in() const { return filled_in_; }
+  // Whether the replica has asked to join, and its own weights are the most trained.
+  bool keeps_weights() const {
+    return steps_ != nullptr &&
+           arena_->step_page().keeps_weights.load(std::memory_order_acquire) != 0;
+  }
+  // Of the last mixed round.
+  Ailment ailment() const { return ailment_; }
   uint64_t newest_published() const { return newest_published_; }
 
  private:
@@ -111,6 +125,7 @@ class RoundDriver {
     uint64_t round = 0;  // 0: none
     bool published = false;
     uint32_t slot = 0;
+    uint64_t step = 0;
   };
 
   struct Agreement {
@@ -148,16 +163,33 @@ class RoundDriver {
   Status Heal(const Weights& weights);
   void CountHealed();
 
+  // round_guarding.cc
+  // Takes the peers' values where the own are unusable, and undoes the mix where theirs are.
+  Status Guard(const Weights& weights);
+  Delivery OwnSnapshot(const Pending& round, size_t segment) const;
+  Status ExplainsDistance(const std::vector<Delivery>& far, double distance, const Weights& weights,
+                          bool* explains);
+  void EndGuardedRound(weightmesh_round* result);
+
   const RoundSettings settings_;
   const ModelLayout* const model_;
   ArenaMapping* const arena_;
   DaemonLink* const link_;
   Processor* const processor_;
+  StepKeeper* const steps_;
   CommandRing commands_;
   // Of the mix that runs, one for each segment.
   std::vector<Delivery> deliveries_;
   std::vector<SegmentMix> mixes_;
   Pending pending_;
+  Pending previous_;  // the round that was published before
+  Pending newest_;
+  JumpGuard guard_;
+  // Of the round that is mixed.
+  std::vector<uint8_t> is_mixed_;  // by segment
+  JumpGuard::Finding finding_ = JumpGuard::Finding::kCalm;
+  Ailment ailment_ = Ailment::kNone;
+  double largest_difference_ = 0;
   std::optional<Agreement> agreement_;
   uint64_t meetings_ = 0;            // that were posted
   uint64_t deferrals_ = UINT64_MAX;  // of the page, before a collect that may be deferred

@@ -58,6 +58,11 @@ Status RoundDriver::CatchUpOnce(uint64_t round, std::vector<SealKey>* taken, Wak
 
 Status RoundDriver::CatchUp(const Weights& weights, WaitLimit limit, uint64_t* first_round) {
   const control_page::ControlPage& page = arena_->page();
+  if (keeps_weights()) {
+    commands_.Post(CommandKind::kCaughtUp, 1);
+    link_->Ring();
+    return AwaitFirstRound(limit.end(), first_round);
+  }
   std::vector<SealKey> taken(arena_->segments());  // round 0: nothing yet
   const auto round_is = [](uint64_t round) {
     return [round](const SealKey& key) { return key.round == round; };
@@ -98,9 +103,16 @@ Status RoundDriver::CatchUp(const Weights& weights, WaitLimit limit, uint64_t* f
   // Post kCaughtUp before the weights are copied: the first round begins only some time later.
   commands_.Post(CommandKind::kCaughtUp, pass);
   link_->Ring();
-  if (Status status = FillIn(taken, weights); !status.ok()) return status;
   limit.NoteProgress();
-  return AwaitFirstRound(limit.end(), first_round);
+  if (steps_ == nullptr) {
+    const Status status = FillIn(taken, weights);
+    return status.ok() ? AwaitFirstRound(limit.end(), first_round) : status;
+  }
+  // If the run ends meanwhile, the replica stays as it was.
+  Status status = AwaitFirstRound(limit.end(), first_round);
+  if (status.ok()) status = FillIn(taken, weights);
+  if (filled_in_) steps_->Take(ReadHeard(arena_->step_page()));
+  return status;
 }
 
 // Verifies again what was kept, because the trainer can write into the arena, too.
@@ -126,14 +138,17 @@ Status RoundDriver::AwaitFirstRound(Clock::time_point deadline, uint64_t* first_
     return Clock::now() + kDeadlinesWaited * std::chrono::microseconds(page.collect_wait_us.load() +
                                                                        page.transfer_us.load());
   };
-  uint64_t newest = page.mesh_newest_round.load(std::memory_order_acquire);
+  // In a run that counts steps, the step of the round before the first one must be known.
+  const std::atomic<uint64_t>& newest_round =
+      steps_ != nullptr ? arena_->step_page().round : page.mesh_newest_round;
+  uint64_t newest = newest_round.load(std::memory_order_acquire);
   Clock::time_point patience = from_now();
   for (;;) {
     *first_round = page.active_from.load(std::memory_order_acquire);
-    const uint64_t before =
-        std::exchange(newest, page.mesh_newest_round.load(std::memory_order_acquire));
+    const uint64_t before = std::exchange(newest, newest_round.load(std::memory_order_acquire));
     if (newest > before) patience = from_now();
-    if (*first_round != 0 && (newest + 1 >= *first_round || Clock::now() >= patience)) {
+    const bool is_time = newest + 1 >= *first_round || Clock::now() >= patience || keeps_weights();
+    if (*first_round != 0 && is_time) {
       newest_round_ = std::max(newest_round_, *first_round - 1);
       return {};
     }

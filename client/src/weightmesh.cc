@@ -187,6 +187,12 @@ weightmesh_status weightmesh_mix(weightmesh_handle* handle, const weightmesh_wei
   return RunRound(handle, kForRound, &client::Attachment::Mix, weights, result);
 }
 
+weightmesh_status weightmesh_set_step(weightmesh_handle* handle, uint64_t step,
+                                      const uint64_t* marks) {
+  return Guarded(handle, kForDaemon,
+                 [&](client::Attachment& attachment) { return attachment.SetStep(step, marks); });
+}
+
 weightmesh_status weightmesh_set_blob(weightmesh_handle* handle, const void* blob, size_t bytes) {
   return Guarded(handle, kForDaemon,
                  [&](client::Attachment& attachment) { return attachment.SetBlob(blob, bytes); });

@@ -84,7 +84,7 @@ foreach(name IN ITEMS contraction lossless mean resources torn)
 endforeach()
 foreach(name IN ITEMS
     async attach bad_start consensus fail_over fault future_peer held_up join membership outcome overlap poison scribble
-    small_mesh standstill start)
+    small_mesh standstill start steps)
   weightmesh_test(NAME process_${name}_test
     SOURCES ${name}_test.cc
     LIBRARIES weightmesh_process_testing

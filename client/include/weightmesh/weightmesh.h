@@ -44,6 +44,15 @@
  *     with allow_different_init each starts from its own weights. While any replica of the run
  *     lives, weightmesh_attach returns WEIGHTMESH_REFUSED. weightmesh_enter does what fits.
  *
+ * Steps: with options.counts_steps the trainer tells its step (weightmesh_set_step), and the mesh
+ * never loses trained weights. Use it with weightmesh_enter.
+ *   - The most trained weights win: at the start, at a join, and when two runs of one name meet.
+ * The others get them as in a join, with weightmesh_round.rejoined. To go back, use a new run_id.
+ *   - A replica that is alone, for whatever cause, looks for its daemon. If the run is gone, it
+ * founds it again from its own weights. If two or more others have trained on, it takes theirs.
+ *   - A replica whose weights become NaN or infinite, or jump over 100 times as far as the replicas
+ *     usually are apart, takes those of the others, and nobody mixes its own.
+ *
  * Ctrl-C in Python: the interpreter handles signals only while it runs Python code. During a long
  * call it runs only options.progress. That callback cannot raise an exception, so a signal handler
  * has to remember the signal:
@@ -151,6 +160,9 @@ typedef enum weightmesh_outcome {
 
 /* The largest blob that weightmesh_set_blob takes. */
 #define WEIGHTMESH_BLOB_BYTES_MAX 65536
+
+/* The number of marks in weightmesh_set_step. */
+#define WEIGHTMESH_MARKS 6
 
 /* Where values are stored. */
 typedef enum weightmesh_memory { WEIGHTMESH_HOST = 1, WEIGHTMESH_CUDA = 2 } weightmesh_memory;
@@ -270,6 +282,29 @@ typedef struct weightmesh_options {
   /* May differ between replicas. If start_timeout_ms is 0: how long an attach or join waits for the
    * founders or the run, and then for the next data. [600000] */
   uint64_t start_patience_ms;
+
+  /* The same on all replicas of the run. 1: see "Steps" above. All later fields need it. With
+   * allow_different_init = 1, founders keep their weights unless others have a higher step; 2 is
+   * not allowed. [0] */
+  uint32_t counts_steps;
+  /* The same on all replicas. 1: the run is a *transfer*. It only copies other data than a model,
+   * by WEIGHTMESH_COPY_FIRST, so it starts without a pause and is forgotten soon. [0] */
+  uint32_t is_transfer;
+  uint64_t start_step; /* of the initial weights; may differ between replicas [0] */
+  /* The same on all replicas of a transfer: weightmesh_totals.id of a replica in another run. Until
+   * the transfer starts, that replica finds `seed` in weightmesh_totals.invitation. [0: nobody] */
+  uint64_t guest;
+  /* The same on all replicas: what else the trainers must agree on, as text of at most 255 bytes. A
+   * refusal shows both texts. [""] */
+  const char* settings;
+  /* For weightmesh_join by a trainer that does not rejoin on its handle: the fields of the same
+   * names in that handle's weightmesh_totals. Then the call does what a rejoin does. [0] */
+  uint64_t lineage;
+  uint64_t shared_step;
+  /* Called before a join or a rejoin pulls the weights, while no other replica waits for this one:
+   * the time to fetch large state by a transfer. `blob` is as in weightmesh_joined. If it returns
+   * another value than 0, the join begins again. It must not use the handle. May be NULL. */
+  int (*prepare_join)(const void* blob, size_t blob_bytes, void* progress_context);
 } weightmesh_options;
 
 /* The result of weightmesh_exchange, _step, _publish or _mix. */
@@ -292,9 +327,17 @@ typedef struct weightmesh_round {
   /* 1: weightmesh_step has neither mixed nor published, because the pulls of the last round are
    * still on their way. */
   uint64_t in_flight;
-  /* Not NULL: little has arrived for 10 s or more, and this is the measured cause with its cure.
-   * Show it to the user. It comes once for each new cause, and is valid until the next call. */
+  /* Not NULL: little has arrived for 10 s or more, or weights were unusable, and this is the cause
+   * with its cure. Show it to the user. It comes once for each new cause, and is valid until the
+   * next call. */
   const char* warning;
+  /* Not NULL: for each of the model's `mixed_count` segments, 1 if something was mixed into it.
+   * Valid until the next call. */
+  const uint8_t* mixed;
+  uint64_t mixed_count;
+  /* With counts_steps: 1 if the others' values have replaced some that were not finite or had
+   * jumped. The optimizer's state is probably unusable, too. */
+  uint64_t healed;
 } weightmesh_round;
 
 /* Totals since the attach. */
@@ -306,6 +349,16 @@ typedef struct weightmesh_totals {
   uint64_t pulls[WEIGHTMESH_OUTCOMES_MAX];
   uint64_t replicas;   /* number in the run, this one included; 0 when alone */
   uint64_t last_round; /* newest round that this replica published */
+
+  /* The rest needs options.counts_steps. */
+  uint64_t step; /* of the weights: the trainer's last, or that of the weights that replaced them */
+  /* The highest step among the snapshots of the last mixed round, if any arrived; otherwise 0. */
+  uint64_t heard_step;
+  uint64_t marks[WEIGHTMESH_MARKS]; /* the largest so far; a join replaces them by the run's */
+  uint64_t id;                      /* see options.guest */
+  uint64_t invitation;
+  uint64_t lineage; /* see options.lineage */
+  uint64_t shared_step;
 } weightmesh_totals;
 
 /* Initializes a struct of this header: sets struct_size, and all other fields to zero. */
@@ -357,6 +410,11 @@ typedef struct weightmesh_joined {
    * own with NaN, and all call weightmesh_consensus, which replaces NaN by the values of others.
    * Otherwise 0. */
   uint64_t founder;
+  /* With counts_steps, after a start: a number that is the same on all founders, and differs from
+   * start to start. 0 after a join. There `round` is 0 if the replica has kept its weights. */
+  uint64_t start_id;
+  /* With counts_steps: rounds that the others still exchange before `round`. Usually 0. */
+  uint64_t rounds_before;
 } weightmesh_joined;
 
 /* Joins a run that has started: for a trainer that starts late or comes back. Waits until the
@@ -410,6 +468,12 @@ WEIGHTMESH_API weightmesh_status weightmesh_mix(weightmesh_handle* handle,
                                                 const weightmesh_weights* weights,
                                                 weightmesh_round* result);
 
+/* With options.counts_steps, before each round and each consensus: the optimizer steps that have
+ * led to the weights, at most 2^61. `marks` is NULL, or WEIGHTMESH_MARKS numbers that travel with
+ * the weights. Every replica learns the largest that any has given, see weightmesh_totals.marks. */
+WEIGHTMESH_API weightmesh_status weightmesh_set_step(weightmesh_handle* handle, uint64_t step,
+                                                     const uint64_t* marks);
+
 /* Stores bytes for replicas that join later, which find them in weightmesh_joined.blob. Use it for
  * what a trainer needs besides the weights: step, learning rate, position in the data. Each trainer
  * may store its own; a joining replica gets one that is about as new as its weights. The call
@@ -437,6 +501,8 @@ typedef struct weightmesh_agreement {
   uint32_t rejoined; /* 1: values of the other replicas have replaced some of `weights`, which held
                         NaN or infinity, or were old as in weightmesh_round.rejoined */
   uint32_t reserved; /* 0 */
+  uint64_t healed;   /* as in weightmesh_round; then `rejoined` is 1, too */
+  uint64_t joined;   /* 1: the replica has joined the run again, as in weightmesh_round.rejoined */
 } weightmesh_agreement;
 
 /* Exchanges rounds without training until all replicas agree, in any mode. They agree when the

@@ -95,6 +95,10 @@ struct Options {
   // The same on all replicas: the initial weights of the founder with the lowest name replace the
   // others'.
   bool copy_first_weights = false;
+  // The same on all replicas: the trainer tells its steps by Replica::SetStep, and the mesh never
+  // loses trained weights. See weightmesh.h, "Steps". Make the replica by Replica::Enter.
+  bool counts_steps = false;
+  uint64_t start_step = 0;  // of the initial weights
 };
 
 // The result of Exchange, Step, Publish or Mix.
@@ -110,6 +114,7 @@ struct RoundResult {
   std::string blob;               // then: what another replica gave to SetBlob
   bool in_flight = false;         // Step did nothing, because the last round still goes on
   std::string warning = {};       // not empty: little arrives; the cause and the cure, for the user
+  bool healed = false;  // the others' values have replaced unusable ones: reset the optimizer
 };
 
 // The result of Consensus.
@@ -206,6 +211,17 @@ class Replica {
 
   // For WEIGHTMESH_CUDA: the stream on which the trainer changes the weights from now on.
   void SetStream(void* stream) { stream_ = stream; }
+
+  // With Options::counts_steps, before each exchange: the optimizer steps that have led to the
+  // weights.
+  void SetStep(uint64_t step) {
+    if (weightmesh_set_step(handle_, step, nullptr) != WEIGHTMESH_OK) Check(WEIGHTMESH_INVALID);
+  }
+  // The step from which to go on, after the entry and after a rejoin.
+  uint64_t RunStep() {
+    const weightmesh_totals totals = Stats();
+    return totals.heard_step > totals.step ? totals.heard_step : totals.step;
+  }
 
   // Shows `value` as `name` in the statistics of the daemon. At most 16 names of at most 31 bytes.
   void Report(const char* name, double value) { Check(weightmesh_report(handle_, name, value)); }
@@ -334,6 +350,8 @@ class Replica {
     raw->peers = options.peers == 1 ? 0 : options.peers;  // older libraries take only 0
     raw->memory = options.memory;
     raw->snapshot_memory = options.snapshot_memory;
+    raw->counts_steps = options.counts_steps ? 1 : 0;
+    raw->start_step = options.start_step;
   }
 
   // The result is valid until the next call of Point.
@@ -373,6 +391,7 @@ class Replica {
     result.difference_squared = raw.difference_squared;
     result.wait_seconds = raw.wait_seconds;
     result.rejoined = raw.rejoined != 0;
+    result.healed = raw.healed != 0;
     if (raw.blob != nullptr) {
       result.blob.assign(static_cast<const char*>(raw.blob), raw.blob_bytes);
     }

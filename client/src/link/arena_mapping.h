@@ -53,6 +53,11 @@ class ArenaMapping {
     return reinterpret_cast<control_page::MixedSegment*>(control_ +
                                                          control_page::MixedOffset(layout_.rows()));
   }
+  // REQUIRES: page().has_step_page.
+  control_page::StepPage& step_page() const {
+    return *reinterpret_cast<control_page::StepPage*>(control_ +
+                                                      control_page::StepPageOffset(layout_.rows()));
+  }
   // Addresses in the snapshot memory, which may be that of a GPU.
   std::byte* Slot(uint32_t slot) const { return snapshots_ + layout_.SlotOffset(slot); }
   const std::byte* Inbox(uint32_t buffer) const { return snapshots_ + layout_.InboxOffset(buffer); }

@@ -31,6 +31,10 @@ class CommandRing {
   void Post(control_page::CommandKind kind, uint64_t round, uint32_t slot = 0) {
     Put({round, static_cast<uint32_t>(kind), slot, 0, 0});
   }
+  void PostPublish(uint64_t round, uint32_t slot, bool is_withheld) {
+    Put({round, static_cast<uint32_t>(control_page::CommandKind::kPublish), slot, 0,
+         is_withheld ? 1u : 0u});
+  }
   // Posts kAgree. REQUIRES: distance >= 0.
   void PostAgree(uint64_t round, double distance, bool first) {
     Put({round, static_cast<uint32_t>(control_page::CommandKind::kAgree), first ? 1u : 0u, 0,

@@ -1,0 +1,233 @@
+// How a replica gets into its run, loses it, and gets back: the only place that decides when to
+// try.
+#include <algorithm>
+#include <chrono>
+#include <thread>
+#include <utility>
+
+#include "client/src/attachment.h"
+
+namespace weightmesh::client {
+namespace {
+
+using attach::ReplyCode;
+
+// A daemon that hangs must not delay the trainer in every round. So the pause between two tries to
+// join again is kRejoinPause times as long as the last try took, within these limits.
+constexpr std::chrono::seconds kRejoinPauseMin{1};
+constexpr std::chrono::seconds kRejoinPauseMax{10};
+constexpr int kRejoinPause = 10;
+// Pause between the requests of a join, while the daemon does not know the run yet.
+constexpr std::chrono::milliseconds kJoinRetry{200};
+// Within this time the daemons learn that a replica or a run of the same name is gone.
+constexpr std::chrono::seconds kNewsTime{4};
+
+}  // namespace
+
+Status Attachment::Enter(Entry entry, const weightmesh_options* options,
+                         const weightmesh_tensor* tensors, const weightmesh_weights* given,
+                         weightmesh_joined* joined) {
+  begun_ = Clock::now();
+  Weights weights;
+  Status status = Prepare(options, tensors, given, &weights);
+  if (status.ok() && entry != Entry::kJoin && plan_.request.lineage != 0) {
+    status = Invalid("options.lineage is set: it is for weightmesh_join");
+  }
+  if (status.ok()) status = EnterPatiently(entry, weights, joined);
+  if (status.ok()) {
+    joined->replicas = arena_.page().view_replicas.load(std::memory_order_acquire);
+  } else if (status.code != WEIGHTMESH_ALONE) {
+    Refuse(status.message);
+  } else {
+    BecomeAlone(status.message);
+    if (plan_.counts_steps() || rounds_ != nullptr) AwaitDaemon(/*at_once=*/false);
+  }
+  return status;
+}
+
+// The daemon may have started after the run, and may not know the run yet. The run may also end
+// while the replica joins it. So try until the deadline.
+Status Attachment::EnterPatiently(Entry entry, const Weights& weights, weightmesh_joined* joined) {
+  const Clock::time_point deadline = StartLimit().end();
+  for (;;) {
+    Try last;
+    Status status;
+    if (entry != Entry::kJoin) status = Found(weights, &last, joined);
+    const bool is_late = last.reply == ReplyCode::kTooLate && entry == Entry::kEither;
+    if (entry == Entry::kJoin || is_late || last.was_interrupted_by_run) {
+      status = Join(plan_, weights, StartLimit(), &last, joined);
+      if (entry == Entry::kFound || !plan_.counts_steps()) entry = Entry::kJoin;
+    }
+    const Clock::time_point now = Clock::now();
+    const bool name_may_come_free = last.reply == ReplyCode::kNameInUse && last.joins &&
+                                    plan_.counts_steps() && now < begun_ + kNewsTime;
+    const bool is_worth_more = last.reply == ReplyCode::kNoRun || name_may_come_free ||
+                               (last.was_interrupted_by_run && plan_.counts_steps());
+    if (status.ok() || !is_worth_more) return status;
+    if (now >= deadline && last.was_interrupted_by_run) {
+      return {WEIGHTMESH_START_TIMEOUT, "the join did not end in time: " + status.message};
+    }
+    if (now >= deadline) return status;
+    if (last.reply == ReplyCode::kNoRun && plan_.counts_steps())
+      progress().TellLater(status.message);
+    if (!PauseBeforeRetry(deadline)) return Interrupted();
+  }
+}
+
+bool Attachment::PauseBeforeRetry(Clock::time_point deadline) {
+  link_.channel().Close();
+  if (progress().EndsWait()) return false;
+  std::this_thread::sleep_for(std::min<Clock::duration>(kJoinRetry, deadline - Clock::now()));
+  return true;
+}
+
+Status Attachment::Attach(const AttachPlan& plan, Try* last, attach::AttachReply* reply) {
+  link_.channel().Close();
+  rounds_.reset();
+  arena_.Unmap();
+  Status status = AttachReplica(plan, &link_, &arena_, &id_, reply);
+  *last = {reply->code, plan.request.joins != 0};
+  if (!status.ok()) return status;
+  const RoundSettings settings = {plan_.request.mode,
+                                  static_cast<float>(plan_.request.alpha),
+                                  plan_.request.start_round,
+                                  id_,
+                                  plan_.request.follows_progress != 0,
+                                  plan_.counts_steps() ? &steps_ : nullptr};
+  rounds_ = std::make_unique<RoundDriver>(settings, &model_, &arena_, &link_, processor_.get());
+  state_ = State::kAttached;
+  scalar_names_.clear();
+  return status;
+}
+
+bool Attachment::IsCutOff() {
+  return rounds_ != nullptr && rounds_->is_gone() && !link_.channel().in_child() &&
+         rounds_->is_cut_off();
+}
+
+Status Attachment::Found(const Weights& weights, Try* last, weightmesh_joined* joined) {
+  attach::AttachReply reply;
+  Status status = Attach(plan_, last, &reply);
+  if (!status.ok()) return status;
+  joined->founder = reply.founder;
+  if (reply.founder == 0 && plan_.request.allow_different_init == 2) {
+    return Refused("weightmeshd at " + plan_.socket_path +
+                   " is too old for allow_different_init = 2: update it, or start all replicas "
+                   "with equal weights and leave the option 0");
+  }
+  if (plan_.request.allow_different_init != WEIGHTMESH_COPY_FIRST && !plan_.counts_steps()) {
+    return status;
+  }
+  ModelLayout layout;
+  layout.arena = FirstCopyLayout(plan_.request.segment_bounds);
+  layout.pieces = PieceMap(plan_.tensor_parameters, layout.arena, layout.wire);
+  layout.is_statistic = model_.is_statistic;
+  layout.marks_non_finite = false;
+  progress().TellLater("waits until all founders have the first weights");
+  status = rounds_->CopyFirstWeights(layout, weights, StartLimit());
+  last->was_interrupted_by_run = IsCutOff();
+  if (status.ok() && plan_.counts_steps()) {
+    const StepRecord first = ReadHeard(arena_.step_page());
+    steps_.Take(first);
+    joined->start_id = first.lineage;
+  }
+  return status;
+}
+
+Status Attachment::Join(AttachPlan plan, const Weights& weights, const WaitLimit& limit, Try* last,
+                        weightmesh_joined* joined) {
+  plan.request.joins = 1;
+  attach::AttachReply reply;
+  Status status = Attach(plan, last, &reply);
+  if (!status.ok()) return status;
+  if (plan_.prepare_join != nullptr && !rounds_->keeps_weights()) {
+    status = AskForBlob(&link_.channel(), &joined_blob_);
+    if (status.code == WEIGHTMESH_INTERRUPTED) return status;
+    if (status.ok() &&
+        plan_.prepare_join(joined_blob_.data(), joined_blob_.size(), plan_.progress_context) != 0) {
+      last->was_interrupted_by_run = true;
+      return Alone("the trainer has not got the state of the run from another replica");
+    }
+  }
+  progress().TellLater("waits for the weights of the other replicas, to join them");
+  WaitLimit from_now = limit;
+  from_now.NoteProgress();
+  uint64_t first_round = 0;
+  status = rounds_->CatchUp(weights, from_now, &first_round);
+  last->was_interrupted_by_run = IsCutOff();
+  if (!rounds_->filled_in()) return status;
+  joined->round = first_round;
+  joined_blob_ = rounds_->blob();
+  joined->blob = joined_blob_.empty() ? nullptr : joined_blob_.data();
+  joined->blob_bytes = joined_blob_.size();
+  if (plan_.counts_steps()) {
+    joined->rounds_before = first_round - std::min(first_round, steps_.own().round + 1);
+    blob_.clear();  // it belongs to the weights that are gone
+  }
+  return status;
+}
+
+WaitLimit Attachment::StartLimit() const {
+  return {begun_, std::chrono::milliseconds(plan_.request.start_timeout_ms),
+          plan_.start_timeout_is_hard};
+}
+
+void Attachment::Refuse(std::string why) {
+  state_ = State::kRefused;
+  why_ = std::move(why);
+  link_.channel().Close();
+}
+
+void Attachment::BecomeAlone(std::string why) {
+  state_ = State::kAlone;
+  why_ = std::move(why);
+  link_.channel().Close();
+}
+
+void Attachment::LoseDaemon(std::string why) {
+  const bool was_cut_off = rounds_->is_cut_off();
+  BecomeAlone(std::move(why));
+  AwaitDaemon(/*at_once=*/was_cut_off);
+}
+
+void Attachment::AwaitDaemon(bool at_once) {
+  awaits_daemon_ = plan_.rejoin_timeout_ms != WEIGHTMESH_NEVER_REJOIN;
+  next_rejoin_ = Clock::now() + (at_once ? std::chrono::seconds(0) : kRejoinPauseMin);
+}
+
+bool Attachment::Rejoin(const Weights& weights, weightmesh_round* result) {
+  const Clock::time_point begun = Clock::now();
+  if (state_ != State::kAlone || !awaits_daemon_ || begun < next_rejoin_) return false;
+  AttachPlan plan = plan_;
+  plan.request.start_timeout_ms = plan.rejoin_timeout_ms;
+  if (plan.counts_steps()) steps_.DescribeReturn(&plan.request);
+  const WaitLimit limit(begun, std::chrono::milliseconds(plan.rejoin_timeout_ms),
+                        plan.rejoin_timeout_is_hard);
+  // The daemon of a replica that was cut off is there, and only needs a moment.
+  const bool insists = plan.counts_steps() && rounds_ != nullptr && rounds_->is_cut_off();
+  const Clock::time_point deadline = insists ? std::min(limit.end(), begun + kNewsTime) : begun;
+  weightmesh_joined joined = {};
+  Status status;
+  Try last;
+  do {
+    status = Join(plan, weights, limit, &last, &joined);
+  } while (!status.ok() && Clock::now() < deadline &&
+           (last.reply == ReplyCode::kNoRun || last.reply == ReplyCode::kNameInUse ||
+            last.was_interrupted_by_run) &&
+           PauseBeforeRetry(deadline));
+  result->rejoined = rounds_ != nullptr && rounds_->filled_in() ? 1 : 0;
+  result->blob = joined.blob;
+  result->blob_bytes = joined.blob_bytes;
+  if (status.ok() && !blob_.empty()) status = GiveBlob(&link_.channel(), blob_);
+  if (status.ok()) {
+    awaits_daemon_ = false;
+    return true;
+  }
+  BecomeAlone(status.message + "; the replica will try to join again");
+  const Clock::time_point end = Clock::now();
+  next_rejoin_ = end + std::clamp<Clock::duration>(kRejoinPause * (end - begun), kRejoinPauseMin,
+                                                   kRejoinPauseMax);
+  return false;
+}
+
+}  // namespace weightmesh::client

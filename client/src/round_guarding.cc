@@ -1,0 +1,94 @@
+// The part of RoundDriver that keeps unusable weights out of a run that counts steps. It looks at
+// the differences that the mix has measured anyway, so a healthy round costs nothing.
+#include <algorithm>
+#include <cmath>
+#include <limits>
+#include <vector>
+
+#include "client/src/round_driver.h"
+
+namespace weightmesh::client {
+
+Status RoundDriver::Guard(const Weights& weights) {
+  const auto is_suspect = [this](const SegmentMix& mix) {
+    return mix.outcome == Outcome::kArrived &&
+           (!std::isfinite(mix.difference_squared) || guard_.IsFar(mix.difference_squared));
+  };
+  if (std::none_of(mixes_.begin(), mixes_.end(), is_suspect)) return {};
+  if (Status status = processor_->FindNonFinite(weights, non_finite_); !status.ok()) return status;
+  std::vector<Delivery> healers(mixes_.size());
+  std::vector<Delivery> own(mixes_.size());  // of the segments that are finite, but far
+  double distance = 0;
+  for (size_t segment = 0; segment < mixes_.size(); ++segment) {
+    if (!is_suspect(mixes_[segment])) continue;
+    if (non_finite_[segment] != 0) {
+      healers[segment] = deliveries_[segment];
+      ailment_ = Ailment::kNotFinite;
+    } else if (guard_.IsFar(mixes_[segment].difference_squared)) {
+      own[segment] = OwnSnapshot(pending_, segment);
+      distance += mixes_[segment].difference_squared;
+    }
+  }
+  // One bad value of a gradient may leave NaN in some segments, and huge values in others.
+  bool is_own = ailment_ != Ailment::kNone || guard_.is_sick();
+  Status status;
+  if (distance != 0 && !is_own) status = ExplainsDistance(own, distance, weights, &is_own);
+  if (distance != 0 && !is_own) {
+    finding_ = JumpGuard::Finding::kOtherIsFar;
+    for (size_t segment = 0; segment < own.size(); ++segment) {
+      if (own[segment].snapshot != nullptr) mixes_[segment].outcome = Outcome::kRefused;
+    }
+    return status.ok() ? processor_->Replace(own, weights) : status;
+  }
+  if (distance != 0) {
+    finding_ = JumpGuard::Finding::kOwnJump;
+    if (ailment_ == Ailment::kNone) ailment_ = Ailment::kJumped;
+  }
+  for (size_t segment = 0; segment < mixes_.size(); ++segment) {
+    if (distance != 0 && mixes_[segment].outcome == Outcome::kArrived) {
+      healers[segment] = deliveries_[segment];
+    }
+    // A consensus must not take the replica for near.
+    if (healers[segment].snapshot != nullptr) {
+      mixes_[segment].difference_squared = std::numeric_limits<double>::infinity();
+    }
+  }
+  return status.ok() ? processor_->Replace(healers, weights) : status;
+}
+
+Delivery RoundDriver::OwnSnapshot(const Pending& round, size_t segment) const {
+  return {arena_->Slot(round.slot),
+          {settings_.replica.high, settings_.replica.low, round.round, segment}};
+}
+
+// A mix with the weight 0 changes nothing, and measures the replica's move since its last round.
+Status RoundDriver::ExplainsDistance(const std::vector<Delivery>& far, double distance,
+                                     const Weights& weights, bool* explains) {
+  const uint64_t word = arena_->page().slot_words[previous_.slot].load(std::memory_order_acquire);
+  if (!previous_.published || control_page::SlotWordRound(word) != previous_.round) return {};
+  std::vector<Delivery> before(far.size());
+  for (size_t segment = 0; segment < far.size(); ++segment) {
+    if (far[segment].snapshot != nullptr) before[segment] = OwnSnapshot(previous_, segment);
+  }
+  std::vector<SegmentMix> moves(far.size());
+  Status status = processor_->Mix(before, /*alpha=*/0, arena_->Slot(pending_.slot), weights, moves);
+  double move = 0;
+  for (size_t segment = 0; segment < far.size(); ++segment) {
+    if (before[segment].snapshot != nullptr) move += moves[segment].difference_squared;
+  }
+  *explains = JumpGuard::Explains(move, distance);
+  return status;
+}
+
+void RoundDriver::EndGuardedRound(weightmesh_round* result) {
+  steps_->Mixed(ReadHeard(arena_->step_page()), pending_.step);
+  guard_.EndRound(finding_, largest_difference_);
+  if (ailment_ != Ailment::kNone) {
+    result->healed = 1;
+    has_healed_ = true;
+  } else if (finding_ == JumpGuard::Finding::kOtherIsFar) {
+    ailment_ = Ailment::kOtherIsFar;
+  }
+}
+
+}  // namespace weightmesh::client

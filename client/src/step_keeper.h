@@ -1,0 +1,83 @@
+// StepKeeper: the step, marks and lineage of a replica's weights, in a run that counts steps. It
+// outlives the replica's attachments. Used by the handle's thread.
+#pragma once
+
+#include <algorithm>
+#include <atomic>
+#include <cstdint>
+
+#include "client/include/weightmesh/weightmesh.h"
+#include "proto/attach.h"
+#include "proto/control_page.h"
+#include "proto/step_record.h"
+
+namespace weightmesh::client {
+
+static_assert(WEIGHTMESH_MARKS == kMarks);
+
+// The daemon's words of the page.
+inline StepRecord ReadHeard(const control_page::StepPage& page) {
+  StepRecord heard;
+  heard.round = page.round.load(std::memory_order_acquire);
+  heard.step = std::min(kStepMax, page.step.load(std::memory_order_acquire));
+  heard.lineage = page.lineage.load(std::memory_order_acquire);
+  for (size_t k = 0; k < kMarks; ++k) {
+    heard.marks[k] = page.marks[k].load(std::memory_order_acquire);
+  }
+  return heard;
+}
+
+class StepKeeper {
+ public:
+  // The trainer tells this step and these marks.
+  void Give(const StepRecord& given) {
+    own_.Raise(given);
+    own_.step = given.step;
+  }
+  // The trainer comes from another handle.
+  void Continue(uint64_t lineage, uint64_t shared_step) {
+    lineage_ = std::max(kOwnLineage, lineage);
+    shared_step_ = shared_step;
+  }
+  // Weights of the run have replaced the replica's own.
+  void Take(const StepRecord& run) {
+    own_ = run;
+    heard_step_ = 0;
+    shared_step_ = std::min(shared_step_, run.step);
+  }
+  // A round is mixed, for which this replica has published `published_step`.
+  void Mixed(const StepRecord& heard, uint64_t published_step) {
+    heard_step_ = heard.step;
+    if (heard.round == 0) return;
+    const uint64_t step = own_.step;
+    own_.Raise(heard);
+    own_.step = step;
+    lineage_ = heard.lineage;
+    shared_step_ = published_step;
+  }
+
+  // Only step and marks count.
+  const StepRecord& own() const { return own_; }
+
+  // Makes `request` that of a trainer that returns with trained weights.
+  void DescribeReturn(attach::AttachRequest* request) const {
+    request->step = own_.step;
+    request->lineage = lineage_;
+    request->shared_step = shared_step_;
+  }
+  void Describe(weightmesh_totals* totals) const {
+    totals->step = own_.step;
+    totals->heard_step = heard_step_;
+    std::copy(own_.marks.begin(), own_.marks.end(), totals->marks);
+    totals->lineage = lineage_;
+    totals->shared_step = shared_step_;
+  }
+
+ private:
+  StepRecord own_;
+  uint64_t heard_step_ = 0;
+  uint64_t lineage_ = kOwnLineage;  // in which the replica has last mixed
+  uint64_t shared_step_ = 0;
+};
+
+}  // namespace weightmesh::client
