@@ -299,7 +299,7 @@ test_old_pytorch() (
 # transfers that fail, and a peer that lies.
 asan_tests='^((core|mem|client)_.*|process_(attach|consensus|fault|hostile_peer|join|start))_test$'
 # Tests that take long under AddressSanitizer, and run the same code as others.
-slow_tests='^(sim_(agreement|async|contraction|draining|failures|founding|lockstep|overlap|partition|promises|swarm)'
+slow_tests='^(sim_(agreement|async|contraction|draining|failures|founding|lockstep|overlap|partition|promises|steps|swarm)'
 slow_tests+='|process_(async|contraction|lossless|mean|overlap|leak_.*))_test$'
 # The gate runs all tests under ThreadSanitizer but these. They are not about threads.
 unthreaded_tests='^(house_.*|(core_.*|mem_(arena|schema)|transport_frame|control_(address|bad_input|convert)'

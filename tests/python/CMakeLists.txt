@@ -18,5 +18,6 @@ foreach(file IN LISTS files)
     TIMEOUT 600 LABELS python SKIP_RETURN_CODE 77 FAIL_REGULAR_EXPRESSION "Ran 0 tests"
     ENVIRONMENT WEIGHTMESH_BUILD=${CMAKE_BINARY_DIR})
 endforeach()
-# Its replicas keep two cores busy.
-set_tests_properties(python_examples_test PROPERTIES RUN_SERIAL ON)
+# Their replicas keep two cores busy.
+set_tests_properties(python_examples_test python_chaos_test PROPERTIES RUN_SERIAL ON)
+set_property(TEST python_chaos_test APPEND PROPERTY LABELS chaos)

@@ -1,4 +1,5 @@
 """All replicas are at one step in each round, whatever happens while one of them joins or pauses."""
+import json
 import tempfile
 import threading
 import time
@@ -12,6 +13,7 @@ except ImportError:
 
 from meshes import Daemon, MeshTest, Scheduler
 
+from weightmesh._progress import Progress
 from weightmesh._replica import Replica
 
 FOR_EVER = 10**12
@@ -46,28 +48,27 @@ class Counting(MeshTest):
         for round in rounds:
             self.assertEqual(late.seen[round], first.seen[round])
 
-    def join_across_a_consensus(self, old_answers, **options):
-        """The join's own blob and so many later answers are from before the consensus."""
+    def join_across_consensuses(self, **options):
+        """The first replica has a consensus of its own after each step, until the other one is in."""
         first = Trainer(self, "first", **options)
-        with mock.patch.object(Replica, "share") as share:
-            first.take(10)
-        (old,) = share.call_args.args
-        first.mesh.consensus()
-        answers, fetch = [old] * old_answers, Replica.fetch
-        with mock.patch("weightmesh._replica._blob", lambda _: old), self.meanwhile(first.take):
-            with mock.patch.object(Replica, "fetch", lambda me: answers.pop() if answers else fetch(me)):
-                late = Trainer(self, "late", **options)
-                with late.mesh:
-                    late.take(15)
-                    late.seen.clear()
-                    late.take(50)
+
+        def go_on():
+            first.take()
+            if first.mesh.replicas() == 1:
+                first.mesh.consensus(timeout=0.2)
+
+        with self.meanwhile(go_on):
+            late = Trainer(self, "late", **options)
+            with late.mesh:
+                while sum(round in first.seen for round in list(late.seen)[-50:]) < 50:
+                    late.take()
         self.assert_in_step(first, late)
 
     def test_a_consensus_during_the_join_is_no_step(self):
-        self.join_across_a_consensus(old_answers=0)
+        self.join_across_consensuses()
 
     def test_a_consensus_between_the_join_and_the_first_round_is_no_step(self):
-        self.join_across_a_consensus(old_answers=1, local_steps=5, local_steps_from=0)
+        self.join_across_consensuses(local_steps=5, local_steps_from=0)
 
     def test_a_restarted_trainer_does_not_wait_for_the_checkpoints_that_it_missed(self):
         def checkpoints(trainer):
@@ -92,10 +93,10 @@ class Counting(MeshTest):
             with mock.patch.object(first.mesh._replica, "agree", agree_when_both_are_there):
                 agreed = first.mesh.consensus()
 
-        def agree_when_both_are_there(*arguments):
+        def agree_when_both_are_there(progress, *arguments):
             while first.mesh.replicas() < 2 or not has_joined.is_set():
-                first.mesh._replica.exchange()
-            return Replica.agree(first.mesh._replica, *arguments)
+                first.mesh._replica.exchange(progress)
+            return Replica.agree(first.mesh._replica, progress, *arguments)
 
         first, agreed, has_joined = Trainer(self, "first"), False, threading.Event()
         first.take(10)
@@ -144,7 +145,7 @@ class Counting(MeshTest):
 
     def test_a_joiner_begins_in_the_middle_of_a_long_round(self):
         options = dict(local_steps=10, local_steps_from=0, round_deadline_ms=300)
-        with mock.patch("weightmesh._progress._SHARE_SECONDS", 0):
+        with mock.patch("weightmesh._training._SHARE_SECONDS", 0):
             first = Trainer(self, "first", **options)
             first.take(13)
             late = Trainer(self, "late", **options)
@@ -156,7 +157,9 @@ class Counting(MeshTest):
 
     def test_a_scheduler_catches_up_once_it_is_known_to_count_steps(self):
         first = Trainer(self, "first", round_deadline_ms=300)
-        first.mesh.consensus()  # publishes weights without a step
+        first.mesh._training.progress.step = 7
+        first.mesh.consensus()  # publishes weights, and the scheduler has not been watched yet
+        first.mesh._replica.share(b'{"id": 1, "step": 0, "state": %s}' % json.dumps(first.mesh._state.dump(False)).encode())
         late = Trainer(self, "late", round_deadline_ms=300)
         self.assertGreater(late.mesh.steps, 0)
         late.step()
@@ -174,7 +177,7 @@ class Counting(MeshTest):
             trainers[name] = Trainer(self, name, replicas_min=3, socket_path=daemon.socket)
             trainers[name].mesh._replica.share(name.encode())
             for _ in range(2):  # meanwhile the daemon reads the blob
-                trainers[name].mesh._replica.exchange()
+                trainers[name].mesh._replica.exchange(Progress())
 
         places = {"asks": self.daemon, "near": self.daemon, "far": other}
         threads = [threading.Thread(target=enter, args=place) for place in places.items()]
@@ -188,28 +191,23 @@ class Counting(MeshTest):
         self.daemon.kill()  # so nobody waits when it leaves
 
     def test_a_skip_stops_one_step_before_the_consensus_of_the_others(self):
-        def then(first, late):
-            first.mesh._training.progress.share(in_step=False, in_consensus=True)
-            before = late.mesh.steps
-            for step in late.mesh.until(FOR_EVER):
-                if step > before + 4:
-                    break
-                late.step()
-            self.assertEqual(step, first.mesh.steps - 1)
-            first.mesh._training.progress.share(in_step=False)
-            late.seen.clear()
-
-        self.pause(10, then)
-
-    def test_a_run_that_was_started_anew_is_reported(self):
-        old = Trainer(self, "old", start_step=10**9)
-        self.daemon.kill()
-        old.step()
-        self.daemon.start()
-        with self.meanwhile(Trainer(self, "new").step), old.mesh, self.assertLogs("weightmesh") as logged:
-            while not old.step().rejoined:
-                pass
-        self.assertIn("had reached step 1000000000", str(logged.output))
+        first = Trainer(self, "first", round_deadline_ms=200)
+        with self.meanwhile(first.take):
+            late = Trainer(self, "late", round_deadline_ms=200)
+            late.take(5)
+        first.take(10)
+        thread = threading.Thread(target=first.mesh.consensus)
+        thread.start()
+        while json.loads(late.mesh._replica.fetch())["marks"][0] == 0:
+            pass  # until the consensus has begun
+        stop, seen = first.mesh.steps, []
+        for step in late.mesh.until(stop):
+            seen.append(step)
+            late.step()
+        self.assertTrue(late.mesh.consensus())
+        thread.join()
+        self.assertEqual(seen[-1], stop - 1)
+        self.assertLess(len(seen), 10)
 
 
 if __name__ == "__main__":

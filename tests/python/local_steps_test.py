@@ -14,6 +14,9 @@ except ImportError:
 
 from meshes import MeshTest
 
+from weightmesh._arrays import ArrayWeights
+from weightmesh._outer_optimizer import OuterOptimizer
+
 SHAPE = (40, 16)
 
 
@@ -92,6 +95,17 @@ class Exchanging(MeshTest):
         for model in models:
             expected = start() - 0.7 * (change + 0.5 * change)
             numpy.testing.assert_allclose(model["w"], expected, atol=1e-5)
+
+    def test_the_momentum_ends_where_nothing_has_arrived(self):
+        model = {"a": numpy.zeros(5, numpy.float32), "b": numpy.zeros(7, numpy.float32)}
+        weights, outer = ArrayWeights(model), OuterOptimizer(momentum=0.5, rate=1)
+        weights.load()
+        outer.begin(weights.averaged())
+        for mixed in (b"", b"\1\0\1"):  # the second segment has the parameters 4 to 7
+            for value in model.values():
+                value += 2
+            outer.step(weights.averaged(), weights.gaps(mixed))
+        self.assertEqual([*model["a"], *model["b"]], [6.5] * 4 + [5] * 4 + [6.5] * 4)
 
     def test_a_replica_without_others_trains_as_without_a_mesh(self):
         weights = start()
@@ -203,8 +217,8 @@ class ComingAndGoing(MeshTest):
         for _ in range(60):
             stands.step()
         stands._training._local._outer.velocity[0][:] = 5
-        began, newest = time.monotonic(), meshes[0]._training.progress.round
-        while time.monotonic() < began + 1.5 or meshes[0]._training.progress.round < newest + 40:
+        began, newest = time.monotonic(), meshes[0].steps
+        while time.monotonic() < began + 1.5 or meshes[0].steps < newest + 200:
             time.sleep(0.01)  # the standstill
         while not (back := stands.step()).rejoined:
             pass

@@ -176,7 +176,7 @@ class Shared(unittest.TestCase):
         values = {"parts": [{"milestones": {10: 1, 20: 2}}, {"rate": 0.5}], "name": "x"}
         own = {"parts": [{"milestones": {5: 1}}, {"rate": 1.0}], "name": "y"}
         receiver = Counter(own)
-        State({"c": receiver}).load(State({"c": Counter(values)}).dump({}, False), 0, False)
+        State({"c": receiver}).load(State({"c": Counter(values)}).dump(False), {}, 0, False)
         self.assertEqual(receiver.values, values)
 
 
@@ -284,6 +284,7 @@ class Declarations(unittest.TestCase):
         "uint64_t": ctypes.c_uint64,
         "const char*": ctypes.c_char_p,
         "const uint64_t*": ctypes.POINTER(ctypes.c_uint64),
+        "const uint8_t*": ctypes.c_void_p,
         "const void*": ctypes.c_void_p,
         "void*": ctypes.c_void_p,
         "void* const*": ctypes.c_void_p,
@@ -292,6 +293,7 @@ class Declarations(unittest.TestCase):
     def test_the_structs_are_those_of_the_header(self):
         header = re.sub(r"/\*.*?\*/", "", HEADER.read_text(), flags=re.DOTALL)
         header = header.replace("WEIGHTMESH_OUTCOMES_MAX", str(_library.OUTCOMES_MAX))
+        header = header.replace("WEIGHTMESH_MARKS", str(_library.MARKS))
         for kind in (_library.Tensor, _library.Weights, _library.Options, _library.Round,
                      _library.Totals, _library.Joined, _library.Agreement):
             name = kind.__doc__
@@ -302,6 +304,8 @@ class Declarations(unittest.TestCase):
     def field(self, line):
         if "(*progress)" in line:
             return "progress", _library.PROGRESS
+        if "(*prepare_join)" in line:
+            return "prepare_join", _library.PREPARE_JOIN
         kind, name, count = re.fullmatch(r"\s*(.*?) (\w+)(?:\[(\d+)\])?", line).groups()
         return name, self.TYPES[kind] * int(count) if count else self.TYPES[kind]
 

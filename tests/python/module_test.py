@@ -81,7 +81,7 @@ class Mixing(MeshTest):
         self.assert_all(models[0][1].weight.data, 0.5)
         self.assertIs(models[0][1].weight, models[0][0].weight)
 
-    def test_running_statistics_are_mixed_and_integers_stay_local(self):
+    def test_running_statistics_are_mixed_and_integers_are_not(self):
         def normalized(value):
             model = torch.nn.BatchNorm1d(3)
             model.running_var.fill_(value)
@@ -148,15 +148,15 @@ class Changing(MeshTest):
                 with self.assertRaisesRegex(ValueError, text):
                     mesh.step()
 
-    def test_frozen_parameters_stay_and_must_be_equal(self):
+    def test_frozen_parameters_that_must_be_equal_are_checked(self):
         def frozen(bias):
             model = linear()
             model.bias.data.fill_(bias)
             model.bias.requires_grad_(False)
             return model
 
-        with self.assertRaisesRegex(RuntimeError, "frozen parameters, digest"):
-            self.train([frozen(0.0), frozen(1.0)], lambda mesh, model: None, start_timeout_ms=1000)
+        with self.assertRaisesRegex(RuntimeError, "differ from the run's in bias"):
+            self.train([frozen(0.0), frozen(1.0)], lambda mesh, model: None, init="equal")
         self.train([frozen(1.0), frozen(1.0)], lambda mesh, model: mesh.step(), run_id="equal")
 
     def test_a_buffer_that_changes_and_is_not_mixed_is_named_once(self):

@@ -1,5 +1,6 @@
 """Habits of training scripts that would spoil a run without a word."""
 import copy
+import json
 import random
 import unittest
 
@@ -151,7 +152,7 @@ class JoinersState(unittest.TestCase):
             first, late = [make(torch.optim.SGD(linear(0).parameters(), 1)) for _ in range(2)]
             sender, receiver = State({"s": first}), State({"s": late})
             list(rates(first, sender, 5))
-            receiver.load(sender.dump({}, in_step=True), steps_since=4, in_step=False)
+            receiver.load(sender.dump(in_step=True), {}, steps_since=4, in_step=False)
             self.assertEqual(list(rates(late, receiver, 6)), list(rates(first, sender, 10))[4:])
 
     def test_random_generators_and_an_optimizer_that_has_not_stepped_yet(self):
@@ -162,22 +163,23 @@ class JoinersState(unittest.TestCase):
         optimizers[0].step()
         numbers = Holder(a=random.getstate(), b=torch.get_rng_state(), c=numpy.random.get_state())
         received = Holder()
-        text = State({"o": optimizers[0], "n": numbers}).dump({}, False)
-        State({"o": optimizers[1], "n": received}).load(text, 0, False)
+        text = State({"o": optimizers[0], "n": numbers}).dump(False)
+        State({"o": optimizers[1], "n": received}).load(json.loads(json.dumps(text)), {}, 0, False)
         random.setstate(received.state["a"])
         torch.set_rng_state(received.state["b"])
         numpy.random.set_state(received.state["c"])
         optimizers[1].step()
         self.assertEqual(optimizers[1].state[models[1].weight]["step"], 2)
 
-    def test_a_part_that_grows_too_large_leaves_the_others_fresh(self):
+    def test_a_part_that_outgrows_the_blob_leaves_the_others_in_it(self):
         large, small, received = Holder(), Holder(), Holder()
         sender = State({"large": large, "small": small})
         large.state, small.state = {"x": torch.zeros(50_000)}, {"epoch": 3}
-        with self.assertLogs("weightmesh") as logged:
-            State({"large": Holder(), "small": received}).load(sender.dump({}, False), 0, False)
-        self.assertEqual(received.state, {"epoch": 3})
-        self.assertEqual(["'large'" in line for line in logged.output], [True, True])
+        dump, large_received = sender.dump(False), Holder()
+        self.assertEqual(dump["large"], ["large"])
+        receiver = State({"large": large_received, "small": received})
+        receiver.load(dump, sender.dicts(only_large=True), 0, False)
+        self.assertEqual((received.state, len(large_received.state["x"])), ({"epoch": 3}, 50_000))
 
 
 if __name__ == "__main__":

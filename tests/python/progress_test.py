@@ -15,6 +15,7 @@ from meshes import MeshTest, Scheduler
 
 from weightmesh._loss_curve import LossCurve
 from weightmesh._pace import Pace
+from weightmesh._progress import Mark, Progress
 from weightmesh._replica import Replica
 
 PATIENT = dict(round_deadline_ms=30_000)
@@ -136,7 +137,7 @@ class Joining(MeshTest):
 
     def test_the_state_is_not_sent_at_every_step(self):
         with self.mesh(models(1)[0], "r") as mesh, mock.patch.object(Replica, "share") as share:
-            with mock.patch("weightmesh._progress.monotonic", lambda: mesh.steps / 100):
+            with mock.patch("weightmesh._training.monotonic", lambda: mesh.steps / 100):
                 for _ in range(220):
                     mesh.step()
         self.assertEqual(share.call_count, 2 + 4)
@@ -177,15 +178,15 @@ class Speeds(MeshTest):
         self.assertEqual(self.race(lambda mesh: range(124)), [124, 124])
 
     def test_one_pause_is_no_slowness_and_a_fast_replica_that_left_is_forgotten(self):
-        pace, shares = Pace(), []
+        pace, progress, shares = Pace(30), Progress(), []
         for round in range(1, 18):
             pace.start()
             self.clocks[threading.get_ident()] += 500 if round == 3 else 30
-            pace.stop(30)
-            (own,) = pace.flags(round)
+            progress.step += 30
+            pace.tell(30, progress)
             if round == 5:
-                pace.hear([own - 8], round)  # twice as fast
-            shares.append(pace.share_of(30))
+                progress.marks[Mark.PACE] += 8  # another replica is twice as fast
+            shares.append(pace.share(progress))
         self.assertEqual(shares, [30] * 4 + [15] * 11 + [30] * 2)
 
 

@@ -14,6 +14,7 @@ except ImportError:
 
 from groups import GroupsTest
 
+from weightmesh._progress import Progress
 from weightmesh._replica import Result
 
 PATIENT = dict(round_deadline_ms=20_000)
@@ -99,10 +100,10 @@ class Shards(GroupsTest):
                     if rank == 1:  # as after a consensus that took longer in this run
                         mesh._weights.load()
                         for _ in range(7):
-                            mesh._replica._shard.exchange()
+                            mesh._replica._shard.exchange(Progress())
                     mesh.consensus()
                     trains.set()
-                    return run(mesh, lambda _: mesh._replica.common(not is_done.is_set()))
+                    return run(mesh, lambda _: mesh._replica.on_all(lambda: not is_done.is_set())[0])
             trains.wait(60)
             try:
                 with self.mesh(model, "late", **options, **PATIENT) as mesh:
@@ -125,8 +126,8 @@ class Shards(GroupsTest):
             with torch.no_grad():
                 lost = mock.patch.multiple(
                     mesh._replica._shard,
-                    exchange=lambda: Result(False),
-                    join_again=lambda _: Result(False),
+                    exchange=lambda _: Result(False),
+                    come_back=lambda *_: Result(False),
                 )
                 if rank == 1:
                     lost.start()
@@ -144,24 +145,30 @@ class Shards(GroupsTest):
 
         self.beside_a_running_group(late)
 
-    def test_shards_that_joined_with_the_offsets_from_before_a_consensus_join_again(self):
-        def work(group, rank):
-            with self.mesh(shard(network(group)), f"r{group}", replicas_min=2, **PATIENT) as mesh:
-                mesh.step()
-                if group == 0:
-                    while mesh._replica.common(not is_done.is_set()):
-                        mesh.step()
-                    return None
-                try:
-                    mesh._replica._has_joined = True
-                    mesh._replica._offset += rank
-                    mesh._replica.fetch()
-                    return mesh._replica.status, mesh.step().rejoined, mesh.status
-                finally:
-                    is_done.set()
+    def test_a_group_that_joins_gets_frozen_shards_and_the_sharded_optimizer(self):
+        trains, is_done = multiprocessing.Event(), multiprocessing.Event()
 
-        is_done = multiprocessing.Event()
-        self.assertEqual(self.run_groups(work, groups=2)[1], [("alone", True, "training")] * 2)
+        def work(group, rank):
+            model = network(group)
+            model[3].requires_grad_(False)
+            model = shard(model)
+            adam = torch.optim.Adam([p for p in model.parameters() if p.requires_grad], lr=0)
+            if group == 1:
+                trains.wait(60)
+            else:
+                model(torch.randn(16, 5)).square().mean().backward()
+                adam.step()
+            with self.mesh(model, f"r{group}", state={"adam": adam}, **PATIENT) as mesh:
+                trains.set()
+                while group == 0 and mesh._replica.on_all(lambda: not is_done.is_set())[0]:
+                    mesh.step()
+                is_done.set()
+            moments = [state["exp_avg"].full_tensor().tolist() for state in adam.state.values()]
+            return whole(model), moments
+
+        (first, _), late = self.run_groups(work, groups=2)
+        self.assertEqual(len(first[1]), 5)
+        self.assertEqual(late, [first] * 2)
 
     def test_shards_with_copies_are_refused(self):
         def work(group, rank):

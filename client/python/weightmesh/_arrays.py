@@ -10,7 +10,7 @@ class ArrayWeights(Weights):
     """A mapping from names to float32 arrays, which the mesh changes in place."""
 
     def __init__(self, arrays: Mapping):
-        self._arrays = arrays
+        self.model = self._arrays = arrays
         for name, array in arrays.items():
             _check(name, array)
         super().__init__([Tensor(name, array.shape) for name, array in arrays.items()])
@@ -32,11 +32,12 @@ class ArrayWeights(Weights):
                 _check(tensor.name, array)
             addresses[k] = address
 
-    def _zeros(self, count):
-        import numpy
+    def unmixed(self, with_mixed=False):
+        return dict(self._arrays) if with_mixed else {}
 
-        zeros = numpy.zeros(count, numpy.float32)
-        return zeros, zeros.ctypes.data
+    def take(self, values, may_differ=True, is_expected=False):
+        for name, value in values.items():
+            self._arrays[name][...] = value
 
     def _value(self, k):
         return self._arrays[self.tensors[k].name]

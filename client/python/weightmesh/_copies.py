@@ -6,12 +6,14 @@ import torch
 from ._layout import is_aligned, is_dense
 
 
-def make_copy(tensor, master):
+def make_copy(tensor, master, device):
     """None if the tensor is aligned float32 without gaps. Otherwise a copy with `load` and `store`."""
+    if tensor.device != device:  # a running statistic that FSDP's offloading has left on the GPU
+        return _Gathered(tensor, device)
     if master is not None:
         return _Mastered(tensor, master)
     if tensor.dtype == torch.float32:
-        return None if is_dense(tensor) and is_aligned(tensor) else _Gathered(tensor)
+        return None if is_dense(tensor) and is_aligned(tensor) else _Gathered(tensor, device)
     if tensor.dtype in (torch.bfloat16, torch.float16):
         return _Rounded(tensor)
     if tensor.dtype == torch.float64:
@@ -22,9 +24,9 @@ def make_copy(tensor, master):
 class _Gathered:
     """A tensor with gaps between its elements, or an unaligned one that cannot move."""
 
-    def __init__(self, tensor):
+    def __init__(self, tensor, device):
         self._tensor = tensor.detach()
-        self.copy = _like(tensor)
+        self.copy = _like(tensor).to(device)
 
     def load(self):
         self.copy.copy_(self._tensor)

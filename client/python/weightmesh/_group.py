@@ -1,15 +1,19 @@
 """Workers that are one replica: rank 0 of their group exchanges, and the others get its weights."""
 from __future__ import annotations
 
-import time
+import datetime
+import inspect
+import weakref
 from typing import Callable
 
 import torch
 import torch.distributed as dist
 
-# While rank 0 waits for other replicas, it tells its group so this often. The other ranks wait in a
-# collective call, which the process group ends after some minutes of silence.
-_SIGN_OF_LIFE_SECONDS = 20
+from ._transfer import TransferError
+
+# The other ranks wait in a collective call while rank 0 waits for other replicas.
+_TIMEOUT = datetime.timedelta(days=20)
+_gloo_groups = weakref.WeakKeyDictionary()
 
 
 class Group:
@@ -26,30 +30,27 @@ class Group:
         self.rank = dist.get_rank(group)
         if self.rank < 0:
             raise ValueError("this process is not in the group: make the Mesh on the ranks of the group")
-        self._group = group
         self._weights = weights
-        self._source = dist.distributed_c10d.get_global_rank(group, 0)
-        self._told = float("inf")  # when the others last heard of rank 0; only while they wait
+        self._channels = Channels(group)
+        self._broadcast = self._channels.broadcast
         self._check()
 
     def _check(self):
         """All ranks have the same model, or the broadcasts would mix up its tensors."""
         own = [(name, tuple(value.shape), value.dtype) for name, value in self._weights.everything()]
-        all_ranks = [None] * dist.get_world_size(self._group)
-        dist.all_gather_object(all_ranks, own, self._group)
+        all_ranks = [None] * dist.get_world_size(self._channels.for_objects)
+        dist.all_gather_object(all_ranks, own, self._channels.for_objects)
         if any(other != all_ranks[0] for other in all_ranks):
             raise ValueError("the ranks of the group have different models: build the same on each")
 
     def lead(self, act: Callable, news: Callable):
         """Rank 0: returns act(), and gives the others its result, news() and the weights."""
-        self._told = time.monotonic()
         result = error = None
         try:
             result = act()
         except BaseException as raised:  # Ctrl-C, too: the others wait
             error = raised
-        self._told = float("inf")
-        self._send((True, result, portable(error), news(), self._weights.changed))
+        self._send((result, portable(error), news(), self._weights.changed))
         if self._weights.changed:
             self._weights.changed = False
             self._broadcast(self._weights.mixed())
@@ -59,9 +60,7 @@ class Group:
 
     def follow(self, learn: Callable):
         """The other ranks: returns what rank 0 does, after learn(its news)."""
-        is_done = False
-        while not is_done:
-            is_done, result, error, news, has_changed = self._send(None)
+        result, error, news, has_changed = self._send(None)
         learn(news)
         if has_changed:
             self._broadcast(self._weights.mixed())
@@ -74,39 +73,56 @@ class Group:
         """Gives all ranks the parameters and buffers of rank 0, also those that are not mixed."""
         self._broadcast([value for _, value in self._weights.everything()])
 
-    def show_life(self):
-        """Rank 0, about once a second while it waits for other replicas."""
-        if time.monotonic() - self._told >= _SIGN_OF_LIFE_SECONDS:
-            self._told = time.monotonic()
-            self._send((False, None, None, None, False))
-
     def _send(self, message):
         """What rank 0 gives is returned on all ranks."""
         box = [message]
-        dist.broadcast_object_list(box, self._source, self._group)
+        dist.broadcast_object_list(box, self._channels.source, self._channels.for_objects)
         return box[0]
 
-    def _broadcast(self, tensors):
-        broadcast(tensors, self._group)
+
+class Channels:
+    """The ways between the ranks of a process group. All of them make it together.
+
+    NCCL sends objects through the current GPU, waits for that GPU, and gives up after ten minutes,
+    and it takes no tensors on the CPU. So all that goes by a gloo group of the same ranks.
+    """
+
+    def __init__(self, group):
+        self.source = dist.distributed_c10d.get_global_rank(group, 0)
+        self._group = group
+        if group not in _gloo_groups:
+            _gloo_groups[group] = _new_gloo_group(group)
+        self.for_objects = _gloo_groups[group]
+
+    def broadcast(self, tensors):
+        """Gives all ranks the values of rank 0."""
+        whole = [value if value.is_contiguous() else value.contiguous() for value in tensors]
+        works = []
+        for value in whole:
+            group = self.for_objects if value.device.type == "cpu" else self._group
+            as_bytes = value.view(-1).view(torch.uint8)  # older gloo has no bfloat16
+            works.append(dist.broadcast(as_bytes, self.source, group, async_op=True))
+        for work in works:
+            work.wait()
+        for value, received in zip(tensors, whole):
+            if received is not value:
+                value.copy_(received)
 
 
-def broadcast(tensors, group):
-    """Gives all ranks of the group the values of its rank 0."""
-    source = dist.distributed_c10d.get_global_rank(group, 0)
-    whole = [value if value.is_contiguous() else value.contiguous() for value in tensors]
-    as_bytes = [value.view(-1).view(torch.uint8) for value in whole]  # older gloo has no bfloat16
-    for work in [dist.broadcast(value, source, group, async_op=True) for value in as_bytes]:
-        work.wait()
-    for value, received in zip(tensors, whole):
-        if received is not value:
-            value.copy_(received)
+def _new_gloo_group(group):
+    ranks = [dist.distributed_c10d.get_global_rank(group, k) for k in range(dist.get_world_size(group))]
+    if len(ranks) == dist.get_world_size():
+        return dist.new_group(ranks, _TIMEOUT, "gloo")
+    if "use_local_synchronization" in inspect.signature(dist.new_group).parameters:
+        return dist.new_group(ranks, _TIMEOUT, "gloo", use_local_synchronization=True)
+    return group  # before PyTorch 2.1 the processes outside the group would have to take part
 
 
 def portable(error):
     """What the other ranks raise. An exception may hold what cannot be sent."""
     if error is None:
         return None
-    for kind in (ValueError, TypeError, InterruptedError, RuntimeError):
+    for kind in (ValueError, TypeError, InterruptedError, TransferError, RuntimeError, OSError):
         if isinstance(error, kind):
             return kind(str(error))
     return InterruptedError(f"another rank of the group was ended by {type(error).__name__}")

@@ -9,6 +9,7 @@ import pathlib
 VERSION = "0.1.0"
 
 PROGRESS = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)
+PREPARE_JOIN = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_void_p)
 
 OK = 0
 ALONE = 1
@@ -33,6 +34,8 @@ COPY_FIRST = 3
 
 ARRIVED = 1
 LATE = 2
+PEER_REFUSED = 8
+MARKS = 6
 OUTCOMES_MAX = 16
 BLOB_BYTES_MAX = 65536
 
@@ -100,6 +103,14 @@ class Options(_Sized):
         ("snapshot_memory", ctypes.c_uint32),
         ("peers", ctypes.c_uint32),
         ("start_patience_ms", ctypes.c_uint64),
+        ("counts_steps", ctypes.c_uint32),
+        ("is_transfer", ctypes.c_uint32),
+        ("start_step", ctypes.c_uint64),
+        ("guest", ctypes.c_uint64),
+        ("settings", ctypes.c_char_p),
+        ("lineage", ctypes.c_uint64),
+        ("shared_step", ctypes.c_uint64),
+        ("prepare_join", PREPARE_JOIN),
     ]
 
 
@@ -120,6 +131,9 @@ class Round(_Sized):
         ("blob_bytes", ctypes.c_size_t),
         ("in_flight", ctypes.c_uint64),
         ("warning", ctypes.c_char_p),
+        ("mixed", ctypes.c_void_p),
+        ("mixed_count", ctypes.c_uint64),
+        ("healed", ctypes.c_uint64),
     ]
 
 
@@ -134,6 +148,13 @@ class Totals(_Sized):
         ("pulls", ctypes.c_uint64 * OUTCOMES_MAX),
         ("replicas", ctypes.c_uint64),
         ("last_round", ctypes.c_uint64),
+        ("step", ctypes.c_uint64),
+        ("heard_step", ctypes.c_uint64),
+        ("marks", ctypes.c_uint64 * MARKS),
+        ("id", ctypes.c_uint64),
+        ("invitation", ctypes.c_uint64),
+        ("lineage", ctypes.c_uint64),
+        ("shared_step", ctypes.c_uint64),
     ]
 
 
@@ -147,6 +168,8 @@ class Joined(_Sized):
         ("blob", ctypes.c_void_p),
         ("blob_bytes", ctypes.c_size_t),
         ("founder", ctypes.c_uint64),
+        ("start_id", ctypes.c_uint64),
+        ("rounds_before", ctypes.c_uint64),
     ]
 
 
@@ -161,6 +184,8 @@ class Agreement(_Sized):
         ("consensus_distance", ctypes.c_double),
         ("rejoined", ctypes.c_uint32),
         ("reserved", ctypes.c_uint32),
+        ("healed", ctypes.c_uint64),
+        ("joined", ctypes.c_uint64),
     ]
 
 
@@ -175,6 +200,7 @@ _ENTER = [
 ]
 _ROUND = [_HANDLE, _WEIGHTS, ctypes.POINTER(Round)]
 _FUNCTIONS = {
+    "weightmesh_attach": [*_ENTER[:3], _ENTER[4]],
     "weightmesh_enter": _ENTER,
     "weightmesh_join": _ENTER,
     "weightmesh_exchange": _ROUND,
@@ -187,6 +213,7 @@ _FUNCTIONS = {
         ctypes.c_uint64,
         ctypes.POINTER(Agreement),
     ],
+    "weightmesh_set_step": [_HANDLE, ctypes.c_uint64, ctypes.POINTER(ctypes.c_uint64)],
     "weightmesh_set_blob": [_HANDLE, ctypes.c_char_p, ctypes.c_size_t],
     "weightmesh_fetch_blob": [_HANDLE, ctypes.POINTER(ctypes.c_void_p), ctypes.POINTER(ctypes.c_size_t)],
     "weightmesh_report": [_HANDLE, ctypes.c_char_p, ctypes.c_double],

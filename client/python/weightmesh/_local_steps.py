@@ -4,7 +4,7 @@ from __future__ import annotations
 import logging
 
 from . import _library
-from ._beginning import Beginning
+from ._loss_curve import LossCurve
 from ._outer_optimizer import OuterOptimizer
 from ._pace import Pace
 
@@ -12,9 +12,11 @@ _log = logging.getLogger("weightmesh")
 
 # Between so few steps the replicas hardly part, and less momentum is better.
 _FEW_STEPS = 10
+# A proposal to begin reaches twice as many replicas in each step. This is enough for the largest run.
+_LEAD_STEPS = 24
 
 
-def make_local_steps(steps, begin, momentum, rate, mode, weights, common):
+def make_local_steps(steps, begin, momentum, rate, mode, weights):
     """None if `steps` is None: then every step exchanges, without an outer optimizer."""
     if steps is None:
         for name, value in (
@@ -40,39 +42,44 @@ def make_local_steps(steps, begin, momentum, rate, mode, weights, common):
         raise ValueError(f"outer_momentum is {momentum}; it must be at least 0 and less than 1")
     if not 0 < rate <= 2:
         raise ValueError(f"outer_rate is {rate}; it must be more than 0 and at most 2")
-    beginning = Beginning(None if begin is None else int(begin))
-    return LocalSteps(int(steps), beginning, OuterOptimizer(momentum, rate), weights, common)
+    begin = None if begin is None else int(begin)
+    return LocalSteps(int(steps), begin, OuterOptimizer(momentum, rate), weights)
 
 
 class LocalSteps:
     """Says which steps exchange, and applies the outer optimizer to what an exchange brings.
 
-    All replicas must meet at the exchanges. What they have in common is the number of the round, so
-    that alone decides: the run does one step after each round before the beginning, and `steps`
-    after each later one. `common` is Replica.common.
+    Every step exchanges until `begin`, and after it every `steps`-th since the last exchange or
+    consensus. Without `begin` the loss decides.
     """
 
-    def __init__(self, steps: int, beginning: Beginning, outer: OuterOptimizer, weights, common):
-        self.beginning = beginning
+    def __init__(self, steps: int, begin: int | None, outer: OuterOptimizer, weights):
+        self.settings = (
+            f"local_steps={steps}, local_steps_from={begin}, "
+            f"outer_momentum={outer.momentum:g}, outer_rate={outer.rate:g}"
+        )
+        self.curve = LossCurve()
         self.has_begun = False
         self._steps = steps
+        self._begin = begin
         self._outer = outer
         self._weights = weights
-        self._common = common
-        self._pace = Pace()
-        self._length = 1  # steps of the run from the last exchange to the next one
+        self._pace = Pace(steps)
+        self._length = 1  # steps of the run until the next exchange, counted from the last plan
         self._passed = 0  # how many of them are over
         self._share = 1  # how many of them this replica has time for
         self._taken = 0  # how many of them it has taken
-        self._early = 0  # how many of them come before the end of the last round
         self._told_slow = False
-        # The daemons compare the names of the tensors, so they refuse a replica with other settings.
-        weights.add_flags(
-            f"(local_steps={steps}, local_steps_from={beginning.step}, "
-            f"outer_momentum={outer.momentum:g}, outer_rate={outer.rate:g})",
-            Beginning.FLAGS + Pace.FLAGS,
-        )
         weights.watch_checkpoints()
+
+    def follow(self, progress, on_all) -> None:
+        """Call it before all else. `on_all` is Replica.on_all."""
+        self._progress, self._on_all = progress, on_all
+
+    def note_loss(self, loss) -> None:
+        """To read a loss waits for the GPU, so it is read only while it matters."""
+        if loss is not None and self._first_step() is None:
+            self.curve.add(float(loss.item() if hasattr(loss, "item") else loss))
 
     def count_step(self, steps_max: int) -> int:
         """Counts a step of the trainer. Returns for how many steps of the run it stands: more than 1
@@ -91,76 +98,68 @@ class LocalSteps:
             )
         return steps
 
-    @property
-    def passed(self) -> int:
-        """The steps of the run since the end of the last round; negative if that is still to come."""
-        return self._passed - self._early
-
     def is_due(self) -> bool:
         return self._passed >= self._length
 
-    def steps_between(self, first: int, last: int) -> int:
-        """The steps that the run does from the end of round `first` to the end of round `last`."""
-        begin = self.beginning.round
-        long_rounds = 0 if begin is None else max(last, begin) - max(first, begin)
-        return last - first + (self._steps - 1) * long_rounds
-
-    def before_exchange(self, round: int) -> None:
-        flags = self.beginning.flags()
+    def before_exchange(self) -> None:
         if self.has_begun:
             self._weights.wait()
-            self._pace.stop(self._taken)
-            flags += [Beginning.FLAGS + flag for flag in self._pace.flags(round)]
-        self._weights.raise_flags(flags)
+            self._pace.tell(self._taken, self._progress)
         self._heed_checkpoint()
 
-    def hear(self, round: int) -> None:
-        """Reads what the other replicas have told in this round."""
-        flags = self._weights.raised_flags()
-        self.beginning.hear([flag for flag in flags if flag < Beginning.FLAGS], round)
-        self.beginning.round = self._common(self.beginning.round)
-        self._pace.hear([flag - Beginning.FLAGS for flag in flags if flag >= Beginning.FLAGS], round)
-
-    def after_exchange(self, result, round: int, early: int) -> None:
-        """`early`: the replica has joined, and the others still take so many steps before this round
-        ends. It takes these steps too, and meets the others at the next round."""
-        self._plan(result.in_mesh, round, early)
-        if not result.in_mesh or result.rejoined or result.fell_behind or not result.segments:
-            self._outer.forget()  # there was no average of weights of one age
+    def after_exchange(self, result, state) -> None:
+        had_begun = self.has_begun
+        self._plan(result, state)
+        if self.has_begun and not had_begun and self._begin is None:
+            _log.warning("local steps begin after step %d", self._progress.step)
+        if result.rejoined or result.fell_behind or result.healed or not result.arrived:
+            self.forget()  # there was no average of weights of one age
         if self.has_begun and (result.rejoined or result.segments):
-            self._outer.step(self._weights.averaged())
+            self._outer.step(self._weights.averaged(), self._weights.gaps(result.mixed))
         self._pace.start()
 
     def before_consensus(self) -> None:
         """The replicas agree on the outer optimizer's weights. It is linear, so it may come before
         the average as well as after it."""
-        self._weights.raise_flags(self.beginning.flags())
         self._heed_checkpoint()
         if self._taken and self._outer.slow is not None:
             self._outer.step(self._weights.averaged())
 
-    def go_on_from(self, result, round: int, early: int) -> None:
+    def go_on_from(self, result, state) -> None:
         """The replica has the weights of the run, by its entry or by a consensus, or it is alone."""
-        self._plan(result.in_mesh, round, early)
-        if not result.in_mesh or result.rejoined:
-            self._outer.forget()
+        self._plan(result, state)
+        if not result.in_mesh or result.rejoined or result.healed:
+            self.forget()
         if self._outer.slow is not None:
             self._outer.take(self._weights.averaged())
         elif self.has_begun:
             self._outer.begin(self._weights.averaged())
         self._pace.start()
 
+    def forget(self) -> None:
+        self._outer.forget()
+
     def _heed_checkpoint(self) -> None:
         """The outer optimizer would take the jump to a checkpoint for progress, and continue it."""
         if self._weights.has_loaded_checkpoint():
-            self._outer.forget()
+            self.forget()
 
-    def _plan(self, in_mesh: bool, round: int, early: int) -> None:
+    def _first_step(self) -> int | None:
+        return self._progress.local_steps_from if self._begin is None else self._begin
+
+    def _plan(self, result, state) -> None:
         """A replica that is alone looks for its run at every step, which costs next to nothing."""
-        plan = self.beginning.round, self._pace.share_of(self._steps)
-        self.beginning.round, share = self._common(plan)
-        self.has_begun = in_mesh and self.beginning.is_over(round)
+        progress, first = self._progress, self._first_step()
+        if first is None and result.in_mesh:
+            is_warming_up = state.is_warming_up()
+            if self.curve.has_flattened(progress.step) and not is_warming_up:
+                progress.propose_local_steps(progress.step + _LEAD_STEPS)
+        has_begun = result.in_mesh and first is not None and max(progress.step, result.heard) >= first
+        self.has_begun, share = self._on_all(lambda: (has_begun, self._pace.share(progress)))[0]
         self._taken = self._passed = 0
-        self._early = early if self.has_begun else 0
-        self._length = early + self._steps if self.has_begun else 1
-        self._share = self._length * share // self._steps if self.has_begun else 1
+        self._length = self._steps if self.has_begun else 1
+        if self.has_begun and result.rejoined and not result.round:
+            # The others may be in the middle of their local steps, or even some rounds before.
+            meeting = result.step + (1 + result.rounds_before) * self._steps
+            self._length = max(meeting - progress.step, 1)
+        self._share = max(self._length * share // self._steps, 1)

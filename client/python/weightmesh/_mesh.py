@@ -1,21 +1,37 @@
 """Mesh: the replica of a model in a run."""
 from __future__ import annotations
 
+import logging
+import os
+import threading
+import time
+import weakref
 import zlib
-from typing import Callable, Iterator, Mapping, NamedTuple
+from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
 from ._arrays import ArrayWeights
+from ._checkpoint import read_checkpoint, write_checkpoint
+from ._handover import Handover
 from ._library import COPY_FIRST
 from ._local_steps import make_local_steps
 from ._options import make_options
+from ._progress import STEP_MAX, Mark
 from ._replica import Replica
 from ._state import State
 from ._symptoms import Symptoms
 from ._training import Training
 from ._waiting import Waiting
 
+_log = logging.getLogger("weightmesh")
+
+# The meshes of this process, by thread, daemon and names.
+_meshes = weakref.WeakValueDictionary()
+
 # The values of weightmesh_options.allow_different_init.
 _INIT = {"equal": 0, "own": 1, "first": COPY_FIRST}
+# The attributes that the other ranks of a group get from rank 0.
+_TOLD = ("status", "run_id", "replica_name", "consensus_is_due", "should_stop", "best_score",
+         "_steps", "_replicas")
 
 
 class Round(NamedTuple):
@@ -44,23 +60,27 @@ class Mesh:
       run_id: names the training job; no other job may use it. Default: WEIGHTMESH_RUN_ID, or the
         job's name from Slurm or torchrun.
       replica_name: unique in the run. Default: the host's name and LOCAL_RANK.
-      replicas_min: training starts when so many replicas are there. A replica that comes later, or
-        comes back, takes over the newest weights of the others.
+      replicas_min: training starts when so many replicas are there. Whenever replicas meet, the most
+        trained weights win: one that comes later usually takes over those of the others.
       init: whose initial weights the replicas begin with. "first": those of the replica with the lowest
         name are copied to the others when the run starts, unless they are equal already. "equal": they
-        are, from one seed or file, which is checked. "own": each replica keeps its own.
-      state: a mapping from names to objects with `state_dict` and `load_state_dict`, such as a
-        learning rate scheduler. A replica that comes later gets their state, too. Leave random
-        generators out, or it would read the same batches as another replica: see `seed`.
-      start_step: the step of the checkpoint from which a run resumes. Load the model and `state`
-        first, then make the Mesh.
+        are, from one seed or file, which is checked. "own": each replica keeps its own. In each case
+        the weights of a higher step replace those of a lower one.
+      state: a mapping from names to objects with `state_dict` and `load_state_dict`, such as the
+        optimizer and its scheduler. A replica that takes over weights gets their state, too. Leave
+        random generators out, or it would read the same batches as another replica: see `seed`.
+      resume: the path of a checkpoint from `save`. It gives the model, `state` and the step. A missing
+        file means a first start, and a damaged one raises ValueError.
+      start_step: for checkpoints of another kind: their step. Load the model and `state` first.
       master_weights: for an optimizer that keeps float32 copies of half-precision parameters: a
         function that returns the copy of a parameter, or None while it has none.
       group: a torch.distributed.ProcessGroup whose ranks are one replica, such as the processes of
         DistributedDataParallel inside a node. Rank 0 exchanges, and all ranks get its weights, equal
         bit for bit. All of them make the Mesh, and call `step` and `consensus`.
-      frozen: also mix parameters that do not require gradients. By default they must be equal on all
-        replicas, which is checked at the start.
+      frozen: also mix parameters that do not require gradients. By default they are only made equal,
+        like buffers: at the start, at a join and in a consensus.
+      local: names of parameters, buffers or submodules that each replica keeps for itself. `*`
+        matches any text.
       local_steps: exchange only after so many steps, for slow networks. 30 is good, with mode lockstep.
         An outer optimizer makes up for the rarer exchanges. See `until` for slower machines.
       local_steps_from: until this step every step exchanges. Give 0 for a trained model. By default
@@ -79,13 +99,16 @@ class Mesh:
         after each restart. Replicas come and go, so do not cut the data into a part for each: examples
         would be lost. Let each shuffle all of it, with this seed.
       run_id, replica_name: the names in use.
+      consensus_is_due: other replicas wait in a consensus that this one has not been in.
+      should_stop: a replica of the run has called `request_stop`.
 
     Blocks until the run starts. Raises ValueError or TypeError if an argument is wrong, and
     RuntimeError if the daemon refuses the replica: the message names the reason and the cure. A mesh
     that cannot be reached is no error: the model trains alone, `status` says so, and the logger
     "weightmesh" says it once.
 
-    One thread at a time may use a Mesh. After a fork it belongs to the parent.
+    One thread at a time may use a Mesh. After a fork it belongs to the parent. A second Mesh of the same
+    names and an equal model, as from a notebook's cell, makes the first one leave.
     """
 
     def __init__(
@@ -105,20 +128,26 @@ class Mesh:
         local_steps_from: int | None = None,
         outer_momentum: float | None = None,
         outer_rate: float | None = None,
+        resume: str | os.PathLike | None = None,
+        local: Sequence[str] = (),
         **options,
     ):
-        if int(start_step) != start_step or start_step < 0:
-            raise ValueError(f"start_step is {start_step!r}; it must be a whole number, 0 or more")
+        if int(start_step) != start_step or not 0 <= start_step < STEP_MAX // 2:
+            raise ValueError(f"start_step is {start_step!r}; it must be a whole number from 0 to 2**46")
         self.status = "new"
         self.run_id = ""
         self.replica_name = ""
+        self.consensus_is_due = self.should_stop = False
+        self.best_score: float | None = None
+        self._why_left = "the replica has left its run: make a new Mesh"
+        self._made_at = time.time()
         self._steps = int(start_step)
         self._stop = None  # of the loop over `until`; None: the trainer counts its steps itself
         self._reached = None  # the stop of the last such loop, until the next step
         self._replicas = 0
-        self._weights = _read_weights(model, frozen, group, master_weights)
+        self._weights = _read_weights(model, frozen, group, master_weights, local)
         self._untraced_step = self._weights.untraced(Mesh._step)
-        self._state = State(state)
+        self._state = State(state, self._weights.device_mesh)
         self._waiting = Waiting()
         self._replica = self._training = None  # in a group only rank 0 has them
         self._group = None
@@ -127,30 +156,66 @@ class Mesh:
             from ._group import Group
 
             self._group = Group(group, self._weights)
-            self._group.equalize()
-            self._waiting.each_second = self._group.show_life
             rank = self._group.rank
+        if resume is not None:
+            self._together(lambda: self._resume(resume))
+        if self._group is not None:
+            self._group.equalize()
+        self._weights.note_buffers()
         options.update(run_id=run_id, replica_name=replica_name, replicas_min=replicas_min)
-        local = local_steps, local_steps_from, outer_momentum, outer_rate
-        self._together(lambda: self._start(init, local, options))
+        slow_link = local_steps, local_steps_from, outer_momentum, outer_rate
+        try:
+            self._together(lambda: self._start(init, slow_link, options))
+        except BaseException:  # Ctrl-C, too. The exception may keep this object alive.
+            self.leave()
+            raise
         self.seed = zlib.crc32(f"{self.run_id} {self.replica_name} {rank} {self.steps}".encode())
+
+    def _resume(self, path):
+        checkpoint = read_checkpoint(path, self._weights.model)
+        if checkpoint is not None:
+            self._steps = checkpoint.step
+            self._state.restore(checkpoint.state)
 
     def _start(self, init, local_steps, given):
         if init not in _INIT:
             raise ValueError(f"init is {init!r}; it may be {' or '.join(_INIT)}")
         given.setdefault("allow_different_init", _INIT[init])
-        options = make_options(given, self._weights.memory, self._waiting.callback)
+        options = make_options(given, self._weights.memory, self._waiting)
+        local = make_local_steps(*local_steps, options.mode, self._weights)
+        unmixed = "buffers or frozen parameters" if self._weights.has_unmixed else ""
+        options.settings = ", ".join(filter(None, [local and local.settings, unmixed])).encode()
         if self._weights.shard is None:
             self._replica = Replica(options, self._weights, self._waiting)
         else:
-            from ._shards import ShardedReplica
+            from ._shards import ShardedReplica, options_of_shard
 
-            self._replica = ShardedReplica(options, self._weights, self._waiting)
+            self._replica = ShardedReplica(options_of_shard(options, self._weights), self._weights, self._waiting)
         self.run_id = options.run_id.decode()
         self.replica_name = options.replica_name.decode()
-        local = make_local_steps(*local_steps, options.mode, self._weights, self._replica.common)
-        self._training = Training(self._replica, self._weights, self._state, local, Symptoms(options))
+        self._succeed(options.socket_path or os.environ.get("WEIGHTMESH_SOCKET", "").encode())
+        handover = Handover(self._replica.options, self._weights, self._state)
+        self._waiting.prepare_join = handover.prepare_join
+        self._training = Training(self._replica, self._weights, self._state, handover, local, Symptoms(options))
         self._training.enter(self._steps)
+
+    def _succeed(self, socket_path):
+        """Takes the place of this thread's earlier Mesh of the same names."""
+        key = os.getpid(), threading.get_ident(), socket_path, self.run_id, self.replica_name
+        earlier = _meshes.get(key)
+        if earlier is not None and earlier.status != "left":
+            if earlier._weights.tensors != self._weights.tensors:
+                raise RuntimeError(
+                    f"this process has another Mesh in run {self.run_id}, with another model: call its "
+                    "leave() first, or give each model a run_id of its own"
+                )
+            _log.warning("an earlier Mesh of this process leaves run %s for the new one", self.run_id)
+            earlier.leave()
+            earlier._why_left = (
+                f"a later Mesh of this process has taken this one's place in run {self.run_id}: use that "
+                "one, or give each model a run_id of its own"
+            )
+        _meshes[key] = self
 
     @property
     def steps(self) -> int:
@@ -169,6 +234,8 @@ class Mesh:
 
     def _step(self, loss) -> Round:
         self._state.watch()
+        if self._weights.optimizers is not None:
+            self._weights.optimizers.watch()
         self._reached = None
         done = self._together(lambda: self._training.step(loss, self._stop))
         return Round(done.round, done.segments, done.arrived, done.rejoined, done.wait_seconds)
@@ -196,9 +263,47 @@ class Mesh:
         False if the replicas did not agree within `timeout` seconds, or if this one is "alone".
         Without a timeout it goes on while the replicas come closer, and a minute longer.
         After `until(stop)` it returns False at once if the others have had that consensus already.
+        Buffers and frozen parameters become those of one replica.
         """
+        return self._agree(epsilon, timeout, saves=False)
+
+    def _agree(self, epsilon, timeout, saves):
         stop = self._reached if self._stop is None else self._steps
-        return self._together(lambda: self._training.agree(epsilon, timeout, stop))
+        return self._together(lambda: self._training.agree(epsilon, timeout, stop, saves))
+
+    def save(self, path: str | os.PathLike) -> bool:
+        """Writes a checkpoint for `resume`: the model, `steps` and `state`. Call it on each replica.
+
+        A consensus comes first, and the result says whether it succeeded. If not, or without a mesh,
+        the replica saves its own weights. The file is written all or nothing, and several replicas may
+        name the same one. `torch.load(path)["model"]` is the model's state_dict. Under FSDP2 `path` is
+        a folder of torch.distributed.checkpoint.
+
+        Raises ValueError if the weights hold NaN, and OSError; the earlier file stays then.
+        """
+        agreed = self.status != "left" and self._agree(None, None, saves=True)
+
+        def write():
+            model, state = self._weights.model, self._state.dicts()
+            if not write_checkpoint(path, model, self._steps, state, self.run_id, self._made_at):
+                _log.warning("%s stays as it is: another replica has saved a later step there", path)
+
+        self._together(write, needs_run=False)
+        return agreed
+
+    def take_best(self, score: float | None) -> bool:
+        """Gives all replicas the whole model of the one with the highest score; None ranks last.
+
+        Call it on each replica of the last consensus. Returns False if that had failed, or if a
+        replica is missing. After True, `best_score` is the winner's score.
+        """
+        return self._together(lambda: self._training.take_best(score))
+
+    def request_stop(self) -> None:
+        """Sets `should_stop` on all replicas, by the next exchanges or the next consensus."""
+        self.should_stop = True
+        if self._training is not None:
+            self._training.progress.raise_mark(Mark.STOP, 1)
 
     def report(self, name: str, value: float) -> None:
         """Shows a number in `weightmeshctl stats`. In a group rank 0's counts. The name "loss" also
@@ -224,36 +329,45 @@ class Mesh:
     def __exit__(self, *unused) -> None:
         self.leave()
 
-    def _together(self, act):
+    def _together(self, act, needs_run=True):
         """Returns act(). In a group only rank 0 acts, and all ranks get the result and its weights."""
-        if self.status == "left":
-            raise ValueError("the replica has left its run: make a new Mesh")
+        if self.status == "left" and needs_run:
+            raise ValueError(self._why_left)
         if self._group is not None and self._group.rank > 0:
             return self._group.follow(self._learn)
         try:
             return act() if self._group is None else self._group.lead(act, self._tell)
         finally:
-            if self._training is not None:
-                self.status, self._steps = self._replica.status, self._training.progress.steps
+            self._refresh()
             self._state.changes.clear()
+            self._weights.takes.clear()
+
+    def _refresh(self):
+        if self._training is not None and self.status != "left":
+            progress = self._training.progress
+            self.status, self._steps = self._replica.status, progress.step
+            self._replicas = self._replica.totals.replicas
+            self.consensus_is_due = progress.consensus_is_due
+            self.best_score = self._training.best_score
+            self.should_stop = bool(progress.marks[Mark.STOP])
 
     def _tell(self):
-        if self._training is None:  # an argument was wrong
-            return None
-        self._replicas = self._replica.replicas()
-        progress = self._replica.status, self._training.progress.steps, self._replicas
-        return progress, self.run_id, self.replica_name, self._state.changes
+        self._refresh()
+        return {name: getattr(self, name) for name in _TOLD}, self._state.changes, self._weights.takes
 
     def _learn(self, news):
-        if news is not None:
-            (self.status, self._steps, self._replicas), self.run_id, self.replica_name, changes = news
-            self._state.repeat(changes)
+        attributes, changes, takes = news
+        vars(self).update(attributes)
+        self._state.repeat(changes)
+        for values in takes:
+            self._weights.take(values, is_expected=True)
+        self._weights.takes.clear()
 
 
-def _read_weights(model, frozen, group, master_weights):
+def _read_weights(model, frozen, group, master_weights, local):
     if isinstance(model, Mapping):
-        if master_weights is not None:
-            raise TypeError("master_weights is for a torch.nn.Module, not for NumPy arrays")
+        if master_weights is not None or local:
+            raise TypeError("master_weights and local are for a torch.nn.Module, not for NumPy arrays")
         return ArrayWeights(model)
     if hasattr(model, "named_parameters"):
         from ._module import ModuleWeights, unwrap  # these need PyTorch
@@ -261,8 +375,8 @@ def _read_weights(model, frozen, group, master_weights):
 
         module = unwrap(model, group is not None)
         if is_sharded(module):
-            return ShardWeights(module, frozen, master_weights, group)
-        return ModuleWeights(module, frozen, master_weights)
+            return ShardWeights(module, frozen, master_weights, local, group)
+        return ModuleWeights(module, frozen, master_weights, local)
     raise TypeError(
         f"the model is a {type(model).__name__}; Mesh takes a torch.nn.Module, or a mapping from "
         "names to NumPy arrays"

@@ -11,7 +11,9 @@ from . import _library
 from ._copies import make_copy
 from ._layout import memory_order
 from ._mapped import move_mapped
+from ._optimizers import Optimizers
 from ._undoing import Undoing
+from ._unmixed import list_names, matches, read_values, write_values
 from ._weights import Tensor, Weights
 
 _log = logging.getLogger("weightmesh")
@@ -25,24 +27,34 @@ class ModuleWeights(Weights):
     """The weights of `module`, which the mesh changes in place.
 
     Trained parameters are mixed. Frozen ones are left out if `frozen` is False. Running statistics
-    are mixed as such; other buffers stay local, and a warning says so if one of them changes.
+    are mixed as such. The rest of state_dict() is `unmixed`, but for the names that match `local`.
     """
 
-    def __init__(self, module: torch.nn.Module, frozen: bool, master_weights):
+    def __init__(self, module: torch.nn.Module, frozen: bool, master_weights, local=()):
         if master_weights is not None and not callable(master_weights):
             raise TypeError("master_weights must be a function from a parameter to its float32 copy")
-        self._module = module
+        self.model = self._module = module
+        self._patterns = [local] if isinstance(local, str) else list(local)
+        named = [*module.named_parameters(), *module.named_buffers()]
+        for name, value in named:
+            if isinstance(value, torch.nn.parameter.UninitializedTensorMixin):
+                raise ValueError(f"{name} is not initialized yet: run the model once, then make the Mesh")
+        for pattern in self._patterns:
+            names = [name for name, _ in named] + [f"{path}._extra_state".lstrip(".") for path, _ in module.named_modules()]
+            if not any(matches(name, [pattern]) for name in names):
+                raise ValueError(f"local names {pattern!r}, and the model has no such tensor or submodule")
+        self.optimizers = Optimizers(module, master_weights is not None)
         self._find_master = master_weights
         self._undoing = Undoing()
         self._checkpoints = _Checkpoints()
         self._hooks = []
         self.changed = False  # since a group has given the values to all of its ranks
         self._includes_frozen = frozen
-        self._nothing = None
         self._first_names = {name for name, _ in module.named_parameters()}
         self._read()
         super().__init__(self._describe())
-        self._device = _only_device(self._values)
+        self._device = self._home
+        self.has_unmixed = bool(self.unmixed())
         if self._device.type == "cuda":
             self.memory = _library.CUDA
 
@@ -50,17 +62,20 @@ class ModuleWeights(Weights):
 
     def _read(self):
         """Lists the tensors to mix, and what must stay as it is."""
-        parameters = self._parameters()
+        parameters = {k: value for k, value in self._parameters().items() if not matches(k, self._patterns)}
         self._frozen = {} if self._includes_frozen else {
             name: value for name, value in parameters.items() if not value.requires_grad
         }
+        self.frozen_names = self._frozen.keys()
         mixed = {name: value for name, value in parameters.items() if name not in self._frozen}
         buffers = dict(self._module.named_buffers())
         self._statistics = {
             name: value
             for name, value in buffers.items()
-            if name.rpartition(".")[2] in _STATISTICS and value is not None
+            if name.rpartition(".")[2] in _STATISTICS and value is not None and not matches(name, self._patterns)
         }
+        self._mixed_names = {*mixed, *self._statistics}
+        self._home = _only_device(list(map(self._local_part, (mixed or self._statistics).values())))
         own = self._select({**mixed, **self._statistics})
         self._names = list(own)
         self._owners = list(own.values())  # as the module holds them
@@ -69,7 +84,7 @@ class ModuleWeights(Weights):
         # What _has_changed compares: the size of the dictionaries of all submodules, and their values.
         self._dictionaries = []
         members = []
-        self._local = {}  # buffers that each replica keeps, with their versions
+        self._local = {}  # buffers that are not mixed, with their versions
         for path, module in self._module.named_modules():
             for dictionary in (module._parameters, module._modules):
                 self._dictionaries.append(dictionary)
@@ -77,6 +92,8 @@ class ModuleWeights(Weights):
             for name, value in module._buffers.items():
                 if name in _STATISTICS:
                     members.append((module._buffers, name, value))
+                elif matches(f"{path}.{name}".lstrip("."), self._patterns):
+                    continue
                 elif value is not None and value.is_floating_point() and not value.is_inference():
                     self._local[f"{path}.{name}"] = module._buffers, name, value, value._version
         self._size = sum(map(len, self._dictionaries))
@@ -123,11 +140,6 @@ class ModuleWeights(Weights):
             # Equal shapes in another order of memory are other weights.
             label = f"{name} (memory order {order})" if order else name
             tensors.append(Tensor(label, shape, name in self._statistics))
-        if self._frozen:
-            # All replicas need the same frozen parameters. A name that holds their digest lets the
-            # daemon compare them.
-            digest = _digest({name: self._local_part(value) for name, value in self._frozen.items()})
-            tensors.append(Tensor(f"frozen parameters, digest {digest}", ()))
         return tensors
 
     def _has_changed(self):
@@ -184,20 +196,16 @@ class ModuleWeights(Weights):
         for k, copy in self._copies.items():
             addresses[k] = copy.load()
         self._undoing.before_mix()
-        if self._frozen:
-            addresses[len(self._values)] = self._zero().data_ptr()
         if self.memory != _library.CUDA:
             return None
         return torch.cuda.current_stream(self._device).cuda_stream
 
     def _value(self, k):
-        if k == len(self._values):  # the digest of the frozen parameters
-            return None
         return self._copies[k].copy if k in self._copies else self._values[k].detach()
 
     def _place(self, k, value, master):
         """Decides whether the library can work on the tensor itself, or needs a copy of it."""
-        if value.device != self._device:
+        if value.device != self._device and not self.tensors[k].is_statistic:
             raise ValueError(
                 f"the model is on {value.device} and was on {self._device} when the Mesh was made: "
                 "move the model first, then make the Mesh"
@@ -208,21 +216,36 @@ class ModuleWeights(Weights):
                 f"{self._names[k]} has another shape or order of memory than when the Mesh was made: "
                 + _NEW_MESH
             )
-        copy = make_copy(value, master)
+        copy = make_copy(value, master, self._device)
         if copy is not None:
             self._copies[k] = copy
 
-    def _zero(self):
-        """The value behind the digest of the frozen parameters: nothing that could be mixed."""
-        if self._nothing is None:
-            self._nothing = self._zeros(1)[0]
-        return self._nothing
+    # --- what is not mixed ---
+
+    def unmixed(self, with_mixed=False):
+        # Tied parameters that load_state_dict has made two are mixed under one name.
+        twins = dict(self._module.named_parameters()).keys() - self._parameters().keys()
+        left_out = twins if with_mixed else twins | self._mixed_names
+        return read_values(self._module, left_out, self._patterns, self._local_part)
+
+    def take(self, values, may_differ=True, is_expected=False):
+        if not values:
+            return
+        changed = write_values(self._module, self.unmixed(with_mixed=True), values, may_differ)
+        self.takes.append(values)
+        self.note_buffers()
+        if changed and not is_expected:
+            _log.warning("frozen parameters differed from the run's, which replace them: %s", list_names(changed))
+
+    def note_buffers(self):
+        now = {path: (buffers, name, buffers.get(name)) for path, (buffers, name, *_) in self._local.items()}
+        self._local = {
+            path: (*place, place[2]._version)
+            for path, place in now.items()
+            if place[2] is not None and not place[2].is_inference()
+        }
 
     # --- for local steps ---
-
-    def _zeros(self, count):
-        zeros = torch.zeros(count, dtype=torch.float32, device=self._device)
-        return zeros, zeros.data_ptr()
 
     def wait(self):
         if self.memory == _library.CUDA:
@@ -260,6 +283,7 @@ class ModuleWeights(Weights):
         self._tell_autograd()
 
     def store(self):
+        super().store()
         self.changed = True
         for copy in self._copies.values():
             copy.store()
@@ -269,8 +293,9 @@ class ModuleWeights(Weights):
             if buffers.get(name) is not value or value._version != version:
                 del self._local[path]
                 _log.warning(
-                    "the buffer %s changes during training and is not mixed: each replica keeps its "
-                    "own. If it is a running statistic, call it running_mean or running_var",
+                    "the buffer %s changes during training and is not mixed: a consensus gives all "
+                    "replicas that of one. If it is a running statistic, call it running_mean or "
+                    "running_var. If each replica is to keep its own, name it in `local`",
                     path.lstrip("."),
                 )
 
@@ -310,22 +335,10 @@ def _only_device(values):
             f"the model is on several devices ({', '.join(devices)}), and a Mesh takes one: make a "
             "Mesh for each part, with a run_id of its own"
         )
-    device = values[0].device
+    device = values[0].device if values else torch.device("cpu")
     if device.type not in ("cpu", "cuda"):
         raise ValueError(f"the model is on {device}; a Mesh takes weights on a CPU or an NVIDIA GPU")
     return device
-
-
-def _digest(tensors):
-    """A sum over the bits of all values that depends on their places; the same on every device."""
-    whole = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-    total = 0
-    for _, value in sorted(tensors.items()):
-        flat = value.detach().contiguous().view(-1)
-        for part in flat.view(whole[flat.element_size()]).split(1 << 24):
-            places = torch.arange(1, len(part) + 1, device=part.device)
-            total = total * 31 + int((part.to(torch.int64) * places).sum())
-    return f"{total % (1 << 64):016x}"
 
 
 def _autograd_teller(values):

@@ -13,14 +13,16 @@ _NUMBERS = {
     "snapshot_memory": {"host": 1, "cuda": 2},
 }
 # What the Mesh sets itself, or does not offer.
-_OWN = {"struct_size", "progress", "progress_context", "memory", "segment_bounds"}
+_OWN = {"struct_size", "progress", "progress_context", "memory", "segment_bounds", "prepare_join"}
+_OWN |= {"counts_steps", "is_transfer", "start_step", "guest", "settings", "lineage", "shared_step"}
 _TEXTS = {"socket_path", "run_id", "replica_name"}
 
 
-def make_options(given: dict, memory: int, progress) -> _library.Options:
+def make_options(given: dict, memory: int, waiting) -> _library.Options:
     """TypeError or ValueError names the option and what it may be."""
     known = {name: kind for name, kind in _library.Options._fields_ if name not in _OWN}
-    options = _library.Options(memory=memory, progress=progress, segments=_library.SEGMENTS_AUTO)
+    options = _library.Options(memory=memory, segments=_library.SEGMENTS_AUTO, counts_steps=1)
+    options.progress, options.prepare_join = waiting.callback, waiting.join_callback
     for name, value in given.items():
         if name not in known:
             raise TypeError(f"Mesh has no option {name!r}; it has {', '.join(sorted(known))}")

@@ -37,11 +37,15 @@ class OuterOptimizer:
         for slow, value in zip(self.slow, weights):
             slow[...] = value
 
-    def step(self, weights) -> None:
-        """Replaces the average by the new slow weights."""
+    def step(self, weights, gaps=()) -> None:
+        """Replaces the average by the new slow weights. `gaps` are from Weights.gaps: there is no
+        average there, so the weights stay as they are, and the momentum ends."""
         if self.slow is None:
             self.begin(weights)
             return
+        for k, part in gaps:
+            _flat(self.slow[k])[part] = _flat(weights[k])[part]
+            _flat(self.velocity[k])[part] = 0
         for value, slow, velocity in zip(weights, self.slow, self.velocity):
             change = slow - value
             velocity *= self.momentum
@@ -53,6 +57,11 @@ class OuterOptimizer:
             if self.momentum != 0:
                 value -= self.rate * self.momentum * velocity
             slow[...] = value
+
+
+def _flat(value):
+    """A view of the elements in the order of memory."""
+    return value.as_strided([value.numel()], [1]) if hasattr(value, "clone") else value.reshape(-1)
 
 
 def _copy(value):

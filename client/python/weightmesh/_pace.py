@@ -1,11 +1,15 @@
 """How many local steps a replica can take while the fastest replica takes all of them."""
+
 from __future__ import annotations
 
 import math
 from time import monotonic
 
-# The time of a step travels as one flag (see Weights.raise_flags), from 0.25 ms to an hour.
-_FLAGS_A_DOUBLING = 8
+from ._progress import Mark, Progress
+
+# The time of a step travels as a level, from 0.25 ms to hours.
+_LEVELS = 256
+_LEVELS_A_DOUBLING = 8
 _SECONDS_MIN = 2**-12
 # The fastest replica may leave or slow down. So the search for it starts anew after so many rounds.
 _SEARCH_ROUNDS = 8
@@ -14,39 +18,36 @@ _SLOWER_MIN = 1.2
 
 
 class Pace:
-    """Measures the steps of this replica, and passes on the shortest time that it has heard of."""
+    """Measures this replica's steps. Mark.PACE holds the number of a search, and its best level."""
 
-    FLAGS = 192
-
-    def __init__(self):
+    def __init__(self, local_steps: int) -> None:
+        self._steps = local_steps
         self._began = monotonic()
-        self._seconds = []  # of a step, before each of the last two exchanges
-        self._fastest = {}  # the lowest flag of this search and of the last one, by their numbers
+        self._seconds: list[float] = []  # of a step, before each of the last two exchanges
+        self._fastest: dict[int, int] = {}  # the level of this search and of the last one
 
     def start(self) -> None:
         """An exchange has ended."""
         self._began = monotonic()
 
-    def stop(self, steps: int) -> None:
-        """The replica has taken so many steps since `start`."""
-        self._seconds = [*self._seconds[-1:], max((monotonic() - self._began) / steps, _SECONDS_MIN)]
+    def tell(self, steps_taken: int, progress: Progress) -> None:
+        """An exchange begins. The replica has taken so many steps since `start`."""
+        seconds = max((monotonic() - self._began) / steps_taken, _SECONDS_MIN)
+        self._seconds = [*self._seconds[-1:], seconds]
+        level = round(_LEVELS_A_DOUBLING * math.log2(min(self._seconds) / _SECONDS_MIN))
+        search = progress.step // (_SEARCH_ROUNDS * self._steps)
+        progress.raise_mark(Mark.PACE, search * _LEVELS + max(_LEVELS - 1 - level, 1))
 
-    def flags(self, round_: int) -> list:
-        own = round(_FLAGS_A_DOUBLING * math.log2(min(self._seconds) / _SECONDS_MIN))
-        self.hear([min(own, self.FLAGS - 1)], round_)
-        return [self._fastest[round_ // _SEARCH_ROUNDS]]
-
-    def hear(self, flags, round_: int) -> None:
-        search = round_ // _SEARCH_ROUNDS
-        self._fastest = {k: flag for k, flag in self._fastest.items() if k >= search - 1}
-        for flag in flags:
-            self._fastest[search] = min(flag, self._fastest.get(search, flag))
-
-    def share_of(self, steps: int) -> int:
-        """How many of `steps` this replica should take. One long pause, such as an evaluation, does
-        not count as slowness."""
-        if len(self._seconds) < 2 or not self._fastest:
-            return steps
-        fastest = _SECONDS_MIN * 2 ** (min(self._fastest.values()) / _FLAGS_A_DOUBLING)
+    def share(self, progress: Progress) -> int:
+        """How many of the next local steps this replica should take. One long pause, such as an
+        evaluation, does not count as slowness."""
+        if not progress.marks[Mark.PACE]:
+            return self._steps
+        search, speed = divmod(progress.marks[Mark.PACE], _LEVELS)
+        self._fastest = {search - 1: self._fastest.get(search - 1, _LEVELS)}
+        self._fastest[search] = _LEVELS - 1 - speed
+        if len(self._seconds) < 2:
+            return self._steps
+        fastest: float = _SECONDS_MIN * 2 ** (min(self._fastest.values()) / _LEVELS_A_DOUBLING)
         slower = min(self._seconds) / fastest
-        return steps if slower < _SLOWER_MIN else max(round(steps / slower), 1)
+        return self._steps if slower < _SLOWER_MIN else max(round(self._steps / slower), 1)

@@ -3,6 +3,8 @@ from __future__ import annotations
 
 import warnings
 
+_WRAPPERS_MAX = 3
+
 
 class Schedule:
     """Watches one scheduler, because only the trainer knows whether it counts steps or epochs."""
@@ -19,6 +21,8 @@ class Schedule:
         self.lag = None
         # Steps that were skipped before it was known whether the scheduler counts steps.
         self.owed = 0
+        # How far it moves in a step. accelerate steps it once for each process.
+        self._stride = 1
 
     @staticmethod
     def fits(part) -> bool:
@@ -29,6 +33,8 @@ class Schedule:
     def watch(self) -> None:
         """Call it in each step."""
         has_moved = self._scheduler.last_epoch != self._seen
+        if has_moved and self.lag is not None:
+            self._stride = max(int(self._scheduler.last_epoch - self._seen), 1)
         self._seen = self._scheduler.last_epoch
         if self.lag is None:
             self.lag = 0 if has_moved else 1
@@ -52,6 +58,7 @@ class Schedule:
         if self.moves == 0:
             self.owed += steps
         elif self.moves > 0:
+            steps *= self._stride
             # OneCycleLR raises an error beyond its end.
             end = getattr(self._scheduler, "total_steps", None)
             if end is not None:
@@ -62,12 +69,42 @@ class Schedule:
                     self._scheduler.step()
         self._seen = self._scheduler.last_epoch
 
+    def dump(self, in_step: bool) -> list:
+        return [self.moves, self.owed + (self.lag if in_step else 0), self._stride]
 
-def apply_learning_rate(part) -> None:
-    """A scheduler's load_state_dict leaves the optimizer with the learning rate of its first step."""
-    optimizer = getattr(part, "optimizer", None)
-    for group, rate in zip(getattr(optimizer, "param_groups", ()), getattr(part, "_last_lr", ())):
+    def load(self, dumped: list, steps_since: int, in_step: bool) -> None:
+        """The scheduler has got the state that it had on another replica, `steps_since` steps ago."""
+        moves, lag, self._stride = dumped
+        self.moves = moves or self.moves
+        self.owed = 0
+        self.skip(steps_since + lag - (self.lag if in_step else 0))
+
+
+def unwrap(part):
+    """The scheduler inside wrappers, such as that of accelerate; otherwise `part`."""
+    level = [part]
+    for _ in range(_WRAPPERS_MAX + 1):
+        for each in level:
+            if "last_epoch" in getattr(each, "__dict__", ()) and hasattr(each, "optimizer"):
+                return each
+        inside = [value for each in level for value in getattr(each, "__dict__", {}).values()]
+        level = [value for value in inside if hasattr(type(value), "step")]
+    return part
+
+
+def get_rates(part) -> list:
+    return [float(group["lr"]) for group in _groups_of(part)]
+
+
+def set_rates(part, rates) -> None:
+    for group, rate in zip(_groups_of(part), rates):
         if hasattr(group["lr"], "fill_"):  # a compiled optimizer keeps the tensor's address
             group["lr"].fill_(float(rate))
         else:
             group["lr"] = rate
+
+
+def _groups_of(part) -> list:
+    """The parameter groups with a learning rate, of an optimizer or of a scheduler's optimizer."""
+    optimizer = getattr(unwrap(part), "optimizer", part)
+    return [group for group in getattr(optimizer, "param_groups", ()) if group.get("lr") is not None]

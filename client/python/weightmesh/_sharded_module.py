@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import torch.distributed as dist
 
-from ._group import broadcast
+from ._group import Channels
 from ._module import ModuleWeights
 
 
@@ -16,7 +16,7 @@ def is_sharded(module) -> bool:
 class ShardWeights(ModuleWeights):
     """Tensors that all ranks hold whole belong to shard 0, and `store` broadcasts them."""
 
-    def __init__(self, module, frozen, master_weights, group):
+    def __init__(self, module, frozen, master_weights, local, group):
         self._parts = _sharded_parts(module)
         self._reshard()
         devices = {value.device_mesh for value in module.parameters() if _is_distributed(value)}
@@ -26,14 +26,15 @@ class ShardWeights(ModuleWeights):
                 "inside each machine, and let each machine be a replica"
             )
         device_mesh = devices.pop()
+        self.device_mesh = device_mesh
         self.group = device_mesh.get_group()
-        self.group_device = device_mesh.device_type
         ranks = dist.get_process_group_ranks
         if group is not None and ranks(group) != ranks(self.group):
             raise ValueError("group is not the one over which the model is sharded: leave it out")
         self.shard = dist.get_rank(self.group)
         self.shards = dist.get_world_size(self.group)
-        super().__init__(module, frozen, master_weights)
+        self.channels = Channels(self.group)
+        super().__init__(module, frozen, master_weights, local)
 
     def _reshard(self):
         """After a forward pass without a backward pass, FSDP keeps gathered copies in the module.
@@ -61,10 +62,15 @@ class ShardWeights(ModuleWeights):
         self._values = [self._local_part(value) for value in self._owners]
         return super()._fill(addresses)
 
+    def unmixed(self, with_mixed=False):
+        self._reshard()
+        return super().unmixed(with_mixed)
+
     def store(self):
         super().store()
         whole = [*map(self._local_part, self._whole), *self._masters(self._whole)]
-        broadcast([value.detach() for value in whole if value is not None], self.group)
+        self.channels.broadcast([value.detach() for value in whole if value is not None])
+        self.wait()  # FSDP's next gather may wait only for an event from before these writes
 
 
 def _sharded_parts(module):

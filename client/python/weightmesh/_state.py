@@ -1,4 +1,4 @@
-"""What a replica that joins a run needs besides the weights: the step, the learning rate, and so on."""
+"""What a replica needs besides the model: the state of its optimizer, its scheduler, and so on."""
 from __future__ import annotations
 
 import json
@@ -7,68 +7,100 @@ from typing import Mapping
 
 from . import _library
 from ._encoding import decode, encode
-from ._schedules import Schedule, apply_learning_rate
+from ._schedules import Schedule, get_rates, set_rates, unwrap
 
 _log = logging.getLogger("weightmesh")
 
+# What the blob needs besides the parts.
+_ROOM = _library.BLOB_BYTES_MAX - 8192
+
 
 class State:
-    """Turns objects with `state_dict` and `load_state_dict` into the bytes that joiners receive."""
+    """The objects of Mesh's `state`, which have `state_dict` and `load_state_dict`."""
 
-    def __init__(self, parts: Mapping | None):
+    def __init__(self, parts: Mapping | None, device_mesh=None):
         self._parts = dict(parts or {})
+        self._device_mesh = device_mesh
         for name, part in self._parts.items():
             if not (hasattr(part, "state_dict") and hasattr(part, "load_state_dict")):
                 raise TypeError(
                     f"state[{name!r}] is a {type(part).__name__}; it needs the methods state_dict and "
                     "load_state_dict, as a learning rate scheduler has them"
                 )
-        self._schedules = {k: Schedule(part) for k, part in self._parts.items() if Schedule.fits(part)}
-        self._unfit = set()  # the names of parts that could not be sent
-        self.changes = []  # the calls of `load` and `skip`, which the other ranks of a group repeat
-        self.dump({}, in_step=False, is_strict=True)
+            try:
+                encode(part.state_dict(), lambda _: 0)
+            except TypeError as error:
+                raise TypeError(f"replicas that join cannot get state[{name!r}]: {error}") from error
+        inner = {name: unwrap(part) for name, part in self._parts.items()}
+        self._schedules = {k: Schedule(part) for k, part in inner.items() if Schedule.fits(part)}
+        self._large = []  # the names of parts that have outgrown the blob
+        self.is_empty = not self._parts
+        self.changes = []  # the calls that the other ranks of a group repeat
 
-    def dump(self, progress: dict, in_step: bool, is_strict: bool = False) -> bytes:
-        """The parts and `progress`. A part that cannot be sent is left out with a warning, or raises
-        TypeError or ValueError if `is_strict`. `in_step`: the caller is Mesh.step."""
-        schedules = {k: [s.moves, s.owed + (s.lag if in_step else 0)] for k, s in self._schedules.items()}
-        state = {"progress": progress, "schedules": schedules, "parts": {}}
-        room = _library.BLOB_BYTES_MAX - len(json.dumps(state))
-        for name, part in self._parts.items():
-            if name in self._unfit:
+    def dicts(self, only_large: bool = False) -> dict:
+        names = self._large if only_large else self._parts
+        return {name: self._parts[name].state_dict() for name in names}
+
+    def dump(self, in_step: bool) -> dict:
+        """The small parts for JSON, and the names of the others. `in_step`: the caller is Mesh.step."""
+        small, room = [], _ROOM
+        for name, part in list(self._parts.items()):
+            if name in self._large:
                 continue
             try:
-                encoded = {name: encode(part.state_dict())}
-                size = len(json.dumps(encoded))
-                if size > room:
-                    raise ValueError(f"it has {size} bytes, and there is room for {room}")
-            except (TypeError, ValueError) as error:
-                why = f"replicas that join cannot get state[{name!r}]: {error}"
-                if is_strict:
-                    raise type(error)(why) from error
-                self._unfit.add(name)
-                _log.warning("%s", why)
+                encoded = [name, encode(part.state_dict())]
+                room -= len(json.dumps(encoded))
+            except ValueError:
+                encoded = None
+            except TypeError as error:
+                del self._parts[name]
+                _log.warning("replicas that join cannot get state[%r]: %s", name, error)
                 continue
-            room -= size
-            state["parts"].update(encoded)
-        return json.dumps(state).encode()
+            if encoded is None or room < 0:
+                self._large.append(name)
+                return self.dump(in_step)
+            small.append(encoded)
+        return {
+            "small": small,
+            "large": self._large,
+            "rates": [[name, get_rates(part)] for name, part in self._parts.items()],
+            "schedules": [[name, each.dump(in_step)] for name, each in self._schedules.items()],
+        }
 
-    def load(self, text: bytes, steps_since: int, in_step: bool) -> None:
+    def load(self, dump: dict, large: dict, steps_since: int, in_step: bool) -> None:
         """Gives each part its state. The run has done `steps_since` steps since the dump."""
-        self.changes.append((State.load, text, steps_since, in_step))
-        received = json.loads(text)
+        self.changes.append((State.load, dump, large, steps_since, in_step))
+        small = {name: decode(encoded, None, self._device_mesh) for name, encoded in dump["small"]}
+        self._load({**large, **small})
+        for name, rates in dump["rates"]:
+            set_rates(self._parts.get(name), rates)
+        for name, dumped in dump["schedules"]:
+            if name in self._schedules:
+                self._schedules[name].load(dumped, steps_since, in_step)
+
+    def restore(self, dicts: dict) -> None:
+        """Gives each part its state, which is from between two steps."""
+        self.changes.append((State.restore, dicts))
+        self._load(dicts)
+        loaded = [part for name, part in self._parts.items() if name in dicts]
+        own_rates = [(part, get_rates(part)) for part in loaded if hasattr(part, "param_groups")]
+        for part in loaded:
+            # A scheduler's load_state_dict leaves the optimizer with the rate of its first step.
+            set_rates(part, getattr(unwrap(part), "_last_lr", ()))
+        for optimizer, rates in own_rates:  # of two schedulers only one knows the last rate
+            set_rates(optimizer, rates)
+        for schedule in self._schedules.values():
+            schedule.skip(0)
+
+    def _load(self, dicts) -> None:
         for name, part in self._parts.items():
-            if name not in received["parts"]:
-                _log.warning("the other replicas did not send state[%r], so it stays as it is", name)
+            if name not in dicts:
+                _log.warning("the run has no state[%r], so it stays as it is", name)
                 continue
-            part.load_state_dict(decode(received["parts"][name]))
-            apply_learning_rate(part)
-            if name in self._schedules and name in received["schedules"]:
-                schedule = self._schedules[name]
-                moves, lag = received["schedules"][name]
-                schedule.moves = moves or schedule.moves
-                schedule.owed = 0
-                schedule.skip(steps_since + lag - (schedule.lag if in_step else 0))
+            try:
+                part.load_state_dict(dicts[name])
+            except (ValueError, KeyError) as error:  # such as an optimizer with other groups
+                _log.warning("the run's state[%r] does not fit, so it stays as it is: %s", name, error)
 
     def watch(self) -> None:
         """Call it in each step."""
@@ -89,11 +121,3 @@ class State:
 
     def is_warming_up(self) -> bool:
         return any([schedule.is_warming_up() for schedule in self._schedules.values()])
-
-
-def read_progress(text: bytes) -> dict | None:
-    """The `progress` of a dump. None if the bytes are not from this package."""
-    try:
-        return json.loads(text)["progress"]
-    except (ValueError, TypeError, KeyError):
-        return None

@@ -24,14 +24,16 @@ class Symptoms:
         self._steps_in_flight = 0  # None: the user has been told of long rounds
         self._in_flight_since = 0.0
 
-    def look(self, result, replicas: int) -> None:
-        """Call it after the entry and after each exchange."""
+    def look(self, result, replicas: int, step_before: int, step: int) -> None:
+        """Call it after the entry, after each exchange and after a consensus."""
         if result.rejoined:
             _log.warning(
-                "%s joins run %s, which has %d replicas, and takes over their weights",
+                "%s joins run %s, which has %d replicas, and takes over their weights of step %d%s",
                 self._options.replica_name.decode(),
                 self._options.run_id.decode(),
                 replicas,
+                step,
+                f". It had reached step {step_before} alone" if step_before > step + 1 else "",
             )
         elif replicas and self._replicas and replicas != self._replicas:
             _log.warning("the number of replicas went from %d to %d", self._replicas, replicas)

@@ -2,146 +2,236 @@
 from __future__ import annotations
 
 import logging
+from time import monotonic
 
+from . import _library
+from ._handover import read_blob
 from ._progress import Progress
+from ._rates import Rates
 from ._replica import Result
+from ._transfer import TransferError
 
 _log = logging.getLogger("weightmesh")
 
 _NO_EXCHANGE = Result(True)
+# The blob is renewed at most this often. A join takes longer than that.
+_SHARE_SECONDS = 0.5
+# After two steps the state knows which schedulers count steps. So these are always shared.
+_FIRST_SHARES = 3
+_ENTRIES_MAX = 3
 
 
 class Training:
     """Does the work of a Mesh. `local` is its LocalSteps, or None.
 
     `stop` is the end of the trainer's loop over Mesh.until; None: the trainer counts steps itself.
+    `in_step` says that the caller is Mesh.step.
     """
 
-    def __init__(self, replica, weights, state, local, symptoms):
-        self.progress = Progress(replica, state, local)
+    def __init__(self, replica, weights, state, handover, local, symptoms):
+        self.progress = Progress()
         self._replica = replica
         self._weights = weights
         self._state = state
+        self._handover = handover
         self._local = local
         self._symptoms = symptoms
+        self._rates = Rates()
+        self._in_lockstep = replica.options.mode in (0, _library.LOCKSTEP)
+        self._has_joined = False  # and has heard no step since, so its own may be too low
+        self._equal_at = None  # the step at which the run has started with this replica
+        self._agreement = None  # the name and the size of the last consensus that succeeded
+        self._shares = 0
+        self._share_at = 0.0
+        if local:
+            local.follow(self.progress, replica.on_all)
 
-    def enter(self, steps: int) -> None:
-        progress = self.progress
-        progress.steps = steps
-        self._weights.load()
-        result = self._replica.enter()
-        progress.round = progress.counted_from = result.round
-        early = progress.take_over(result, in_step=False) if result.rejoined else 0
+    def enter(self, step: int) -> None:
+        self.progress.step = step
+        for entries_left in reversed(range(_ENTRIES_MAX)):
+            with self._weights.lent():
+                self._weights.hide_infinities()
+                result = self._replica.enter(self.progress)
+            try:
+                self._replica.on_all(lambda: self._start(result))
+                break
+            except TransferError as error:  # a founder was lost
+                self._replica.leave()
+                if not entries_left:
+                    raise RuntimeError(f"the founders could not copy their state: {error}") from None
+        self._follow(result, in_step=False, stop=None)
         if self._local:
-            self._consider_local_steps(result)
-            self._local.go_on_from(result, progress.round, early)
-        self._weights.store()
-        self._symptoms.look(result, self._replica.replicas())
-        progress.share(in_step=False)
+            with self._weights.lent():
+                self._local.go_on_from(result, self._state)
+        self._share(in_step=False)
+
+    def _start(self, result) -> None:
+        if not result.start_id:
+            return
+        own_step = self.progress.step
+        may_differ = bool(self._replica.options.allow_different_init)
+        with self._replica.waiting:
+            name, replicas = f"{result.start_id:x}", self._replica.replicas()
+            self._handover.start(name, replicas, own_step, result.step, may_differ)
+        if result.step > own_step:
+            _log.warning(
+                "this replica has come with step %d, and goes on from another's step %d", own_step, result.step
+            )
 
     def step(self, loss, stop: int | None) -> Result:
         """One step of the trainer. On a slow replica it may stand for several steps of the run."""
         progress, local = self.progress, self._local
-        steps_max = 1 if stop is None else stop - progress.steps
-        progress.steps += 1
+        steps_max = 1 if stop is None else stop - progress.step
+        progress.step += 1
         if local:
-            self._note_loss(loss)
-            progress.skip(local.count_step(steps_max) - 1)
-            if not local.is_due():
-                progress.share_between_exchanges()
-                return _NO_EXCHANGE
-        self._weights.load()
-        result = self._exchange(may_skip=stop is not None)
-        self._weights.store()
-        self._symptoms.look(result, self._replica.replicas())
+            local.note_loss(loss)
+            self._skip(local.count_step(steps_max) - 1)
+        if self._rates.is_due(progress.step) and self._weights.optimizers is not None:
+            self._rates.tell(self._weights.optimizers.rate(), progress)
+        if local and not local.is_due():
+            if monotonic() >= self._share_at:
+                self._replica.look()
+                self._share(in_step=True)
+            return _NO_EXCHANGE
+        with self._weights.lent():
+            if local:
+                local.before_exchange()
+            result = self._replica.exchange(progress)
+            self._follow(result, in_step=True, stop=stop)
+            if local:
+                local.after_exchange(result, self._state)
         if result.in_mesh:
-            progress.share_after_exchange()
+            self._rates.judge(progress)
+            totals = self._replica.totals
+            if self._shares < _FIRST_SHARES or totals.invitation or monotonic() >= self._share_at:
+                self._share(in_step=True)
         return result
 
-    def agree(self, epsilon, seconds, stop: int | None) -> bool:
+    def agree(self, epsilon, seconds, stop: int | None, saves: bool = False) -> bool:
         progress, local = self.progress, self._local
-        if stop is not None and progress.has_missed_consensus(stop):
+        is_past = stop is not None and stop < progress.step
+        if is_past and progress.step == self._equal_at and self._replica.options.allow_different_init != 1:
+            # the run has resumed behind this stop
+            return True
+        if stop is not None and not is_past:
+            self._ask_for_consensus()
+        if is_past or (stop is not None and progress.has_missed_consensus(stop)):
             _log.warning("no consensus: the other replicas have had that of step %d already", stop)
             return False
-        self._weights.load()
-        progress.share(in_step=False, in_consensus=True)
-        if local:
-            local.before_consensus()
-        result = self._replica.agree(epsilon, seconds)
-        if local and result.in_mesh:
-            local.hear(progress.round + 1)
-        progress.end_consensus(result)
-        early = 0
-        if result.fell_behind or result.rejoined:
-            progress.fall_behind()
-        if result.fell_behind and result.rejoined:
-            early = progress.take_over(result, in_step=False)
-        else:
-            progress.check(result, in_step=False, may_skip=stop is not None)
-        if local:
-            local.go_on_from(result, progress.round, early)
-        self._weights.store()
-        progress.share(in_step=False)
-        return result.agreed
+        told = Progress(progress.step, progress.marks[:])  # a replica that is alone tells nobody
+        told.begin_consensus()
+        self._share(in_step=False, progress=told)
+        with self._weights.lent():
+            if local:
+                local.before_consensus()
+            result = self._replica.agree(told, epsilon, seconds)
+            self._follow(result, in_step=False, stop=None)
+            if local:
+                local.go_on_from(result, self._state)
+        if not result.in_mesh:
+            if not saves:
+                _log.warning(
+                    "no consensus in step %d: this replica is alone. mesh.save writes a checkpoint all the same",
+                    progress.step,
+                )
+            return False
+        progress.end_consensus()
+        self._agreement = None
+        if result.agreed:
+            totals = self._replica.totals
+            self._agreement = f"{totals.lineage:x}-{totals.last_round}", totals.replicas
+        is_equal = result.agreed and self._among_all(self._handover.equalize)
+        self._share(in_step=False)
+        return is_equal
+
+    @property
+    def best_score(self) -> float | None:
+        return self._handover.best_score
+
+    def take_best(self, score: float | None) -> bool:
+        is_done = self._agreement is not None and self._among_all(self._handover.take_best, score)
+        if is_done and self._local:
+            self._local.forget()
+        return is_done
 
     def report(self, name: str, value) -> None:
-        self._replica.report(name, _number(value))
+        self._replica.report(name, float(value.item() if hasattr(value, "item") else value))
         if name == "loss" and self._local:
-            self._note_loss(value)
+            self._local.note_loss(value)
 
-    def _exchange(self, may_skip: bool) -> Result:
-        progress, local = self.progress, self._local
-        expected = progress.round + 1
-        if local:
-            local.before_exchange(expected)
-        result = self._replica.exchange()
-        if not result.in_flight:
-            progress.round = result.newest or expected  # a round that it had to skip counts, too
-        early = progress.take_over(result, in_step=True) if result.rejoined else 0
-        if result.round > expected:  # only in lockstep: other modes mix an earlier round
-            result = result._replace(fell_behind=True)
-            progress.fall_behind()
-        if local and result.in_mesh:
-            self._hear_of_local_steps()
-        if not result.rejoined:
-            progress.check(result, in_step=True, may_skip=may_skip)
-        if local:
-            self._plan_local_steps(result, early)
-        return result
+    def _among_all(self, transfer, *arguments) -> bool:
+        """A transfer among the replicas of the last consensus."""
+        name, replicas = self._agreement
+        self._agreement = name + "+", replicas
 
-    # --- local steps ---
+        def act():
+            with self._replica.waiting:
+                transfer(name, replicas, *arguments)
 
-    def _note_loss(self, loss) -> None:
-        """To read a loss waits for the GPU, so it is read only while it matters."""
-        beginning = self._local.beginning
-        if loss is not None and beginning.round is None and beginning.step is None:
-            beginning.curve.add(_number(loss))
+        try:
+            self._replica.on_all(act)
+        except TransferError as error:
+            _log.warning("the replicas' buffers may differ after the consensus: %s", error)
+            return False
+        return True
 
-    def _hear_of_local_steps(self) -> None:
-        """Local steps may have begun while this replica was joining. Then it has counted too few."""
-        progress, local = self.progress, self._local
-        proposed = local.beginning.round
-        counted = local.steps_between(progress.counted_from, progress.round)
-        local.hear(progress.round)
-        if local.beginning.round != proposed:
-            progress.skip(local.steps_between(progress.counted_from, progress.round) - counted)
-            progress.share_soon()
+    def _follow(self, result, in_step: bool, stop: int | None) -> None:
+        """Takes the step and the state that go with the weights after a call."""
+        progress = self.progress
+        step_before = progress.step
+        if result.in_mesh or result.rejoined:
+            progress.marks[:] = result.marks
+        if result.rejoined:
+            self._take_over(result, in_step)
+        elif result.start_id:
+            progress.step = self._equal_at = result.step
+        elif result.heard and self._in_lockstep and in_step:
+            target = result.heard if self._has_joined else min(result.heard, stop or 0)
+            if target > progress.step:
+                self._ask_for_consensus()
+            if progress.consensus_is_due and result.heard <= progress.consensus_step:
+                # The trainer's loop must see the step that leads to the consensus.
+                target = min(target, progress.consensus_step - 1)
+            self._skip(target - progress.step)
+            self._has_joined = False
+        if result.healed and self._weights.optimizers is not None:
+            self._weights.after_store.append(self._weights.optimizers.heal)
+        if result.refused:
+            self._weights.suspect_infinities()
+        self._symptoms.look(result, self._replica.totals.replicas, step_before, progress.step)
 
-    def _consider_local_steps(self, result) -> None:
-        progress, beginning = self.progress, self._local.beginning
-        if result.in_mesh and beginning.round is None:
-            beginning.consider(progress.round, progress.steps, self._state.is_warming_up())
-            if beginning.round is not None:
-                progress.share_soon()
+    def _take_over(self, result, in_step: bool) -> None:
+        progress = self.progress
+        # In a step the others may have gone on since the round. Otherwise a newer blob is better.
+        told = None if in_step else read_blob(self._replica.fetch())
+        told = told or read_blob(self._replica.blob)
+        step = max(result.step, result.heard, told["step"] if told and not in_step else 0)
+        progress.step = max(self._replica.on_all(lambda: step))
+        progress.own_consensus = min(progress.own_consensus, progress.consensus_step)
+        self._has_joined = not result.heard
+        self._replica.on_all(lambda: self._handover.take(told, progress.step, in_step))
+        if self._local and told and "curve" in told:
+            self._local.curve.load(told["curve"])
+        self._share_at = 0.0
 
-    def _plan_local_steps(self, result, early: int) -> None:
-        local = self._local
-        had_begun = local.has_begun
-        self._consider_local_steps(result)
-        local.after_exchange(result, self.progress.round, early)
-        if local.has_begun and not had_begun and local.beginning.step is None:
-            _log.warning("local steps begin after step %d", self.progress.steps)
+    def _skip(self, steps: int) -> None:
+        if steps > 0:
+            self.progress.step += steps
+            self._state.skip(steps)
 
+    def _ask_for_consensus(self) -> None:
+        """The others may have begun or ended one, and have not exchanged since. Then only a blob tells."""
+        for told in self._replica.on_all(lambda: read_blob(self._replica.fetch())):
+            if told is not None:
+                self.progress.merge(told.get("marks", [])[:1])
 
-def _number(value) -> float:
-    return float(value.item() if hasattr(value, "item") else value)
+    def _share(self, in_step: bool, progress: Progress | None = None) -> None:
+        """Renews the blob, and serves a replica that joins."""
+        totals, progress = self._replica.totals, progress or self.progress
+        told = {"id": totals.id, "step": progress.step, "marks": progress.marks}
+        if self._local:
+            told["curve"] = self._local.curve.dump()
+        self._replica.share(self._handover.blob(told, in_step))
+        self._handover.serve(totals.invitation, totals.id)
+        self._shares += 1
+        self._share_at = monotonic() + _SHARE_SECONDS

@@ -1,6 +1,7 @@
 """What a call does while it waits for others: it tells the user, and it heeds Ctrl-C."""
 from __future__ import annotations
 
+import ctypes
 import threading
 import time
 
@@ -14,17 +15,19 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 class Waiting:
-    """`with waiting:` surrounds a call of the library; `callback` is its options.progress.
+    """`with waiting:` surrounds a call of the library; `callback` is its options.progress, and
+    `join_callback` its options.prepare_join.
 
     Python runs signal handlers only between its own instructions, and an exception cannot pass
     through the library. So signals are noted during the call, which ends its wait, and get to their
-    handlers after it. `interrupted` then says whether there were any.
+    handlers after it. So does an exception of `prepare_join`.
     """
 
     def __init__(self):
-        self.each_second = lambda: None  # called while a call waits
+        self.prepare_join = lambda blob: True
         self.callback = _library.PROGRESS(self._progress)
-        self.interrupted = False
+        self.join_callback = _library.PREPARE_JOIN(self._prepare_join)
+        self._error = None
         self._received = []
         self._handlers = {}
         self._began = 0.0
@@ -48,14 +51,22 @@ class Waiting:
         for number, handler in self._handlers.items():
             signal.signal(number, handler)
         received, self._received = self._received, []
-        self.interrupted = bool(received)
+        error, self._error = self._error, None
         for number, frame in received:
             self._handlers[number](number, frame)
+        if error is not None:
+            raise error
 
     def _note(self, number, frame):
         self._received.append((number, frame))
 
     def _progress(self, message, _context):
         self._line.show(message.decode(errors="replace"), time.monotonic() - self._began)
-        self.each_second()
-        return 1 if self._received else 0
+        return 1 if self._received or self._error else 0
+
+    def _prepare_join(self, blob, size, _context):
+        try:
+            return 0 if self._error is None and self.prepare_join(ctypes.string_at(blob, size)) else 1
+        except Exception as error:
+            self._error = error
+            return 1

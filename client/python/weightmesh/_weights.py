@@ -1,8 +1,11 @@
 """What the library needs to know of a model's weights, wherever they are."""
 from __future__ import annotations
 
+import bisect
+import contextlib
 import ctypes
-from typing import NamedTuple, Sequence
+import math
+from typing import Mapping, NamedTuple, Sequence
 
 from . import _library
 
@@ -18,73 +21,127 @@ class Tensor(NamedTuple):
 class Weights:
     """The weights of one model. The subclasses are for NumPy arrays and for PyTorch modules.
 
-    `load` is called before each call of the library, and `store` after it.
+    `lent` surrounds each call of the library: `load` comes before it, and `store` after it.
     """
 
     memory = _library.HOST
     shard = None  # the number of this part of a sharded model
+    device_mesh = None  # of such a model
+    optimizers = None  # Optimizers, of a PyTorch module
+    has_unmixed = False
+    frozen_names = ()
 
     def __init__(self, tensors: Sequence[Tensor]):
         if not tensors:
             raise ValueError("the model has no weights that could be mixed")
         self.tensors = tensors
-        self._flags = None
-        self._flags_name = ""
-        self._addresses = (ctypes.c_void_p * (len(tensors) + 1))()  # the last one is for the flags
+        self.after_store = []  # functions to call then, once
+        self.takes = []  # the values of each `take`, for the other ranks of a group
+        self._masked = []  # the tensors that hold -inf
+        self._hidden = []
+        self._suspicions = 0
+        self._addresses = (ctypes.c_void_p * len(tensors))()
         # What the library's calls take, between `load` and `store`.
         self.loaded = _library.Weights(data=ctypes.addressof(self._addresses), count=len(tensors))
+
+    @contextlib.contextmanager
+    def lent(self):
+        self.load()
+        try:
+            yield
+        finally:
+            self.store()
+        while self.after_store:
+            self.after_store.pop()()
 
     def load(self) -> None:
         """Finds the present addresses of all tensors. ValueError if the model is no longer the same."""
         self.loaded.stream = self._fill(self._addresses)
+        self._hide(self._masked)
 
     def store(self) -> None:
         """Called when the library may have changed the values."""
+        while self._hidden:
+            value, mask = self._hidden.pop()
+            value[mask] = -math.inf
 
     def averaged(self) -> list:
         """The float32 values on which the library works, between `load` and `store`: NumPy arrays or
         tensors. Without running statistics; tied weights once."""
-        return self._loaded(lambda tensor: not tensor.is_statistic)
+        return list(map(self._value, self._own(False).values()))
 
     def all(self) -> list:
         """The same with running statistics."""
-        return self._loaded(lambda tensor: True)
+        return list(map(self._value, self._own(True).values()))
 
-    def _loaded(self, is_wanted):
-        values = {}
+    def _own(self, with_statistics):
+        """For each address, the first tensor that lies there."""
+        own = {}
         for k, tensor in enumerate(self.tensors):
-            if is_wanted(tensor) and self._addresses[k] not in values:
-                values[self._addresses[k]] = self._value(k)
-        return [value for value in values.values() if value is not None]
+            if with_statistics or not tensor.is_statistic:
+                own.setdefault(self._addresses[k], k)
+        return own
 
     def describe(self):
         """The array of weightmesh_tensor that an attach takes."""
-        tensors = list(self.tensors)
-        if self._flags is not None:
-            tensors.append(Tensor(self._flags_name, self._flags.shape))
-        described = (_library.Tensor * len(tensors))()
-        for place, tensor in zip(described, tensors):
+        described = (_library.Tensor * len(self.tensors))()
+        for place, tensor in zip(described, self.tensors):
             place.name = tensor.name.encode()
             place.shape = (ctypes.c_uint64 * len(tensor.shape))(*tensor.shape)
             place.rank = len(tensor.shape)
             place.kind = _library.STATISTIC if tensor.is_statistic else _library.WEIGHT
         return described
 
-    def add_flags(self, name: str, count: int) -> None:
-        """Adds a tensor by which replicas can tell each other something. Call it before the attach."""
-        self._flags_name = name
-        self._flags, self._addresses[len(self.tensors)] = self._zeros(count)
-        self.loaded.count += 1
+    def gaps(self, mixed: bytes) -> list:
+        """Pairs of an index into `averaged()` and a slice of that value's memory, for the segments
+        whose byte in `mixed` is 0."""
+        if all(mixed):
+            return []
+        values, averaged = self.all(), {address: k for k, address in enumerate(self._own(False))}
+        sizes = [_size(value) for value in values]
+        bounds = [sum(sizes) * k // len(mixed) for k in range(len(mixed) + 1)]
+        gaps, begin = [], 0
+        for address, size in zip(self._own(True), sizes):
+            first, end = bisect.bisect_right(bounds, begin) - 1, bisect.bisect_left(bounds, begin + size)
+            for k in range(first, end):
+                if address in averaged and not mixed[k]:
+                    gaps.append((averaged[address], slice(max(bounds[k] - begin, 0), bounds[k + 1] - begin)))
+            begin += size
+        return gaps
 
-    def raise_flags(self, flags) -> None:
-        """Sets these flags to 1 and all others to 0. Every wire format keeps 0 exactly. So a flag
-        that is not 0 after an exchange was raised by this replica or by its source."""
-        self._flags[...] = 0
-        for flag in flags:
-            self._flags[flag] = 1
+    # --- constant -inf, as in a mask: the library sees 0 in its place ---
 
-    def raised_flags(self) -> list:
-        return [flag for flag, value in enumerate(self._flags.tolist()) if value]
+    def hide_infinities(self) -> None:
+        """Looks for tensors with -inf, between `load` and `store`."""
+        values = {k: self._value(k) for k in self._own(True).values()}
+        found = [k for k, value in values.items() if k not in self._masked and _size(value) and value.min() == -math.inf]
+        self._masked += found
+        self._hide(found)
+
+    def suspect_infinities(self) -> None:
+        """Another replica's weights were not finite. The search is a pass, so it gets rarer."""
+        self._suspicions += 1
+        if self._suspicions & (self._suspicions - 1) == 0:
+            self.hide_infinities()
+
+    def _hide(self, tensors) -> None:
+        for value in map(self._value, tensors):
+            mask = value == -math.inf
+            value[mask] = 0
+            self._hidden.append((value, mask))
+
+    # --- what is not mixed ---
+
+    def unmixed(self, with_mixed: bool = False) -> dict:
+        """The rest of the model's state_dict(), by name."""
+        raise NotImplementedError
+
+    def take(self, values: Mapping, may_differ: bool = True, is_expected: bool = False) -> None:
+        """Takes such values of another replica. RuntimeError if they do not fit."""
+        raise NotImplementedError
+
+    def note_buffers(self) -> None:
+        """The mesh has set the buffers, so that is no change by the training."""
 
     def untraced(self, function):
         """The function, hidden from a compiler that traces the trainer's code."""
@@ -103,14 +160,14 @@ class Weights:
     def release(self) -> None:
         """Removes from the model what the mesh has added to it."""
 
-    def _zeros(self, count):
-        """A float32 vector where the model is, and its address."""
-        raise NotImplementedError
-
     def _value(self, k):
-        """The array or tensor at address k; None if there is nothing that is trained."""
+        """The array or tensor at address k."""
         raise NotImplementedError
 
     def _fill(self, addresses) -> int | None:
         """Writes the address of each tensor; returns the CUDA stream, or None."""
         raise NotImplementedError
+
+
+def _size(value) -> int:
+    return value.numel() if hasattr(value, "numel") else value.size

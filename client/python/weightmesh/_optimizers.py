@@ -1,0 +1,104 @@
+"""The PyTorch optimizers that train a model. Their state must fit the weights that the mesh sets."""
+
+from __future__ import annotations
+
+import gc
+import logging
+from typing import Any, Sequence
+
+import torch
+
+_log = logging.getLogger("weightmesh")
+
+# The steps of a replica after which it looks for optimizers, and for copies of the weights in them.
+_SEARCH_STEPS = (1, 64)
+_COPY_STEPS = (8, 64, 512)
+# State that is known to be no copy of the weights which the optimizer writes back.
+_MOMENTS = ("avg", "momentum", "sum", "acc_delta", "exp_inf", "grad", "ax")
+
+
+class Optimizers:
+    """The trainer does not name its optimizers, so they are found by the parameters they hold."""
+
+    def __init__(self, module: torch.nn.Module, has_masters: bool) -> None:
+        self._module = module
+        self._found: list[torch.optim.Optimizer] = []
+        self._steps = 0
+        self._looks_for_copies = not has_masters
+
+    def watch(self) -> None:
+        """Call it in each step."""
+        self._steps += 1
+        if self._steps in _SEARCH_STEPS and not self._found:
+            self._found = _find(self._module)
+        if self._steps in _COPY_STEPS and self._looks_for_copies:
+            self._look_for_copies()
+
+    def rate(self) -> float:
+        """The first learning rate; 0 if there is none, or if to read it would wait for a GPU."""
+        rates = [optimizer.param_groups[0].get("lr") for optimizer in self._found]
+        usable = [r for r in rates if r is not None and not getattr(r, "is_cuda", False)]
+        return max(map(float, usable), default=0.0)
+
+    @torch.no_grad()
+    def heal(self) -> None:
+        """The weights were unusable, and are replaced. The optimizer must not spoil them again."""
+        for optimizer in self._found:
+            for parameter, state in optimizer.state.items():
+                for name, value in state.items():
+                    if not _is_like(value, parameter):
+                        continue
+                    if not _is_moment(name) and not _local(value).isfinite().all():
+                        value.copy_(parameter)
+                    elif "momentum" in name or not _local(value).isfinite().all():
+                        value.zero_()
+
+    @torch.no_grad()
+    def _look_for_copies(self) -> None:
+        for optimizer in self._found:
+            trained = [value for value in optimizer.state if isinstance(value, torch.Tensor)]
+            if not trained:
+                continue
+            parameter = max(trained, key=torch.numel)
+            weights = _local(parameter).float()
+            for name, value in optimizer.state[parameter].items():
+                if _is_moment(name) or not _is_like(value, parameter):
+                    continue
+                if (_local(value).to(weights) - weights).norm() < 0.5 * weights.norm():
+                    self._looks_for_copies = False
+                    _log.warning(
+                        "the optimizer %s keeps weights of its own (%r), which are not mixed and "
+                        "undo what the mesh sets. If they are float32 copies, give Mesh "
+                        "master_weights. Otherwise use an optimizer without them, or give it in "
+                        "`state` and let it write its final weights before the consensus",
+                        type(optimizer).__name__,
+                        name,
+                    )
+                    return
+
+
+def _find(module: torch.nn.Module) -> list[torch.optim.Optimizer]:
+    own = set(map(id, module.parameters()))
+    # isinstance would wake lazy modules and proxies.
+    kinds = {type(each) for each in gc.get_objects()}
+    kinds = {kind for kind in kinds if torch.optim.Optimizer in kind.__mro__}
+    found: list[Any] = [each for each in gc.get_objects() if type(each) in kinds] if kinds else []
+    return [
+        each
+        for each in found
+        if any(id(p) in own for group in vars(each).get("param_groups", ()) for p in group["params"])
+    ]
+
+
+def _is_moment(name: object) -> bool:
+    return any(part in str(name) for part in _MOMENTS)
+
+
+def _is_like(value: Any, parameter: Any) -> bool:
+    is_float = isinstance(value, torch.Tensor) and value.is_floating_point()
+    return is_float and isinstance(parameter, torch.Tensor) and value.shape == parameter.shape
+
+
+def _local(tensor: Any) -> Any:
+    """Under FSDP2 the rank's own part, on which no call waits for other ranks."""
+    return getattr(tensor, "_local_tensor", tensor)

@@ -1,0 +1,56 @@
+"""Notices replicas that train at different learning rates in the same step."""
+
+from __future__ import annotations
+
+import logging
+import math
+
+from ._progress import Mark, Progress
+
+_log = logging.getLogger("weightmesh")
+
+_EVERY_STEPS = 4
+# A rate travels as a level. Both marks hold a step, and below it the level or its complement.
+_LEVELS = 2**16
+_LEVELS_A_DOUBLING = 64
+_APART_MIN = 1.2
+# At a milestone of a schedule, one step of difference changes the rate once.
+_TIMES = 3
+
+
+class Rates:
+    def __init__(self) -> None:
+        self._judged_step = -1
+        self._times = 0
+
+    def is_due(self, step: int) -> bool:
+        return step % _EVERY_STEPS == 0 and self._times < _TIMES
+
+    def tell(self, rate: float, progress: Progress) -> None:
+        if not 0 < rate < math.inf:
+            return
+        level = round(_LEVELS // 2 + _LEVELS_A_DOUBLING * math.log2(rate))
+        level = min(max(level, 0), _LEVELS - 1)
+        progress.raise_mark(Mark.RATE_HIGH, progress.step * _LEVELS + level)
+        progress.raise_mark(Mark.RATE_LOW, progress.step * _LEVELS + _LEVELS - 1 - level)
+
+    def judge(self, progress: Progress) -> None:
+        """Call it after an exchange."""
+        step, high = divmod(progress.marks[Mark.RATE_HIGH], _LEVELS)
+        if step in (0, self._judged_step) or self._times >= _TIMES:
+            return
+        self._judged_step = step
+        low = _LEVELS - 1 - progress.marks[Mark.RATE_LOW] % _LEVELS
+        self._times = self._times + 1 if _rate(high) >= _APART_MIN * _rate(low) else 0
+        if self._times == _TIMES:
+            _log.warning(
+                "in step %d the learning rates of the replicas range from %.2g to %.2g. Give Mesh "
+                "the scheduler in `state`, or compute the rate from mesh.steps",
+                step,
+                _rate(low),
+                _rate(high),
+            )
+
+
+def _rate(level: int) -> float:
+    return math.pow(2, (level - _LEVELS // 2) / _LEVELS_A_DOUBLING)

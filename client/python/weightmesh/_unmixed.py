@@ -1,0 +1,109 @@
+"""What a module's state_dict() holds and is not mixed: frozen parameters, buffers, extra state."""
+
+from __future__ import annotations
+
+import fnmatch
+from typing import Any, Callable, Container, Mapping, Sequence
+
+import torch
+
+from ._encoding import encode
+
+_EXTRA = "_extra_state"
+_NAMES_SHOWN = 3
+
+
+def matches(name: str, patterns: Sequence[str]) -> bool:
+    """A pattern is the name of a tensor or of a submodule, and may hold `*`."""
+    return any(fnmatch.fnmatchcase(name, p) or fnmatch.fnmatchcase(name, f"{p}.*") for p in patterns)
+
+
+def read_values(
+    module: torch.nn.Module,
+    left_out: Container[str],
+    patterns: Sequence[str],
+    local_part: Callable[[Any], Any],
+) -> dict[str, Any]:
+    """By the names of state_dict(). Tensors are the module's own, or this rank's part of them."""
+    values: dict[str, Any] = dict(module.named_parameters())
+    buffers = dict(module.named_buffers())
+    for path, part in module.named_modules():
+        prefix = f"{path}." if path else ""
+        for name in part._buffers.keys() - part._non_persistent_buffers_set:
+            if prefix + name in buffers:
+                values[prefix + name] = buffers[prefix + name]
+        if type(part).get_extra_state is not torch.nn.Module.get_extra_state:
+            values[prefix + _EXTRA] = (part.get_extra_state(),)
+    values = {k: v for k, v in values.items() if k not in left_out and not matches(k, patterns)}
+    values = {k: local_part(v).detach() if torch.is_tensor(v) else v for k, v in values.items()}
+    return {name: value for name, value in values.items() if _can_travel(value)}
+
+
+@torch.no_grad()
+def write_values(
+    module: torch.nn.Module, own: Mapping[str, Any], received: Mapping[str, Any], may_differ: bool
+) -> list[str]:
+    """Gives the module the values of another replica, or raises RuntimeError and changes nothing.
+
+    `own` is from read_values. Returns the parameters that have changed.
+    """
+    parameters = dict(module.named_parameters())
+    changed = []
+    for name, value in received.items():
+        path, _, leaf = name.rpartition(".")
+        if name not in parameters and _holds_state(module, path, leaf):
+            continue
+        mine = own.get(name)
+        if _describe(value) != _describe(mine):
+            raise RuntimeError(
+                f"{name} is {_describe(mine)} here and {_describe(value)} in the run: build the "
+                "same model on all replicas, or name the tensor in `local`"
+            )
+        if mine is not None and not torch.equal(mine.cpu(), value):
+            changed.append(name)
+    if changed and not may_differ:
+        raise RuntimeError(
+            f"the initial weights differ from the run's in {list_names(changed)}: start all "
+            'replicas from one seed or file, or leave init="first"'
+        )
+    for name, value in received.items():
+        if value is None:
+            continue
+        path, _, leaf = name.rpartition(".")
+        if leaf == _EXTRA:
+            module.get_submodule(path).set_extra_state(value[0])
+        elif _describe(value) == _describe(own.get(name)):
+            with torch.inference_mode(own[name].is_inference()):
+                own[name].copy_(value)
+        else:  # a buffer that has grown, or was None
+            device = own.get(name, next(iter(parameters.values()), value)).device
+            module.get_submodule(path)._buffers[leaf] = value.to(device)
+    return changed
+
+
+def list_names(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
+    return ", ".join(sorted(names)[:_NAMES_SHOWN]) + more
+
+
+def _holds_state(module: torch.nn.Module, path: str, leaf: str) -> bool:
+    """Whether the name is that of a buffer or of extra state, whose size may change."""
+    try:
+        return leaf == _EXTRA or leaf in module.get_submodule(path)._buffers
+    except AttributeError:
+        return False
+
+
+def _describe(tensor: Any) -> str:
+    return "missing" if tensor is None else f"{tensor.dtype} of shape {tuple(tensor.shape)}"
+
+
+def _can_travel(value: Any) -> bool:
+    if torch.is_tensor(value):
+        is_plain = value.layout == torch.strided and not value.is_quantized and not value.is_meta
+        return bool(is_plain and (value.data_ptr() or not value.numel()))
+    try:
+        encode(value, lambda _: 0)
+    except TypeError:
+        return False
+    return True

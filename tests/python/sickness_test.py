@@ -1,0 +1,91 @@
+"""Weights that are NaN, that jump, or that hold a constant -inf."""
+
+import math
+import unittest
+
+try:
+    import torch
+except ImportError:
+    raise SystemExit(77) from None  # left out
+
+from meshes import MeshTest
+
+torch.set_num_threads(1)
+
+
+class Sickness(MeshTest):
+    def train_with(self, accident, optimizer=torch.optim.SGD, **options):
+        """Three replicas learn weights near 1. accident(model) spoils a gradient of the third."""
+
+        def work(mesh, model):
+            numbers = torch.Generator().manual_seed(mesh.seed)
+            learner = optimizer(model.parameters(), lr=0.05)
+            worst = 0
+            for step in mesh.until(120):
+                noise = 0.1 * torch.randn(model.weight.shape, generator=numbers)
+                model.weight.grad = model.weight.detach() - 1 + noise
+                if step == 60 and mesh.replica_name == "r2":
+                    accident(model)
+                learner.step()
+                mesh.step()
+                if step >= 60:
+                    worst = max(worst, float((model.weight.data - 1).abs().max().nan_to_num(99)))
+            return worst, float((model.weight.data - 1).abs().max())
+
+        models = [torch.nn.Linear(40, 40, bias=False) for _ in range(3)]
+        with self.assertLogs("weightmesh") as logged:
+            found = self.train(models, work, round_deadline_ms=30_000, **options)
+        for worst, _ in found[:2]:
+            self.assertLess(worst, 1)
+        self.assertLess(found[2][1], 0.2)
+        return "\n".join(logged.output)
+
+    def test_nan_is_replaced_in_the_weights_and_in_the_optimizer(self):
+        said = self.train_with(lambda model: model.weight.grad[3].fill_(math.nan), torch.optim.Adam)
+        self.assertEqual(said.count("replica r2 held NaN"), 1)
+
+    def test_a_jump_reaches_no_other_replica(self):
+        def with_momentum(parameters, lr):
+            return torch.optim.SGD(parameters, lr, momentum=0.5)
+
+        accidents = {
+            "all": lambda model: model.weight.grad.mul_(1e8),
+            "one": lambda model: model.weight.grad[5, 5].fill_(1e30),
+        }
+        for wire in ("fp32", "int8"):
+            for name, accident in accidents.items():
+                with self.subTest(wire=wire, accident=name):
+                    said = self.train_with(accident, with_momentum, wire=wire, run_id=name + wire)
+                    self.assertIn("replica r2 jumped", said)
+                    self.assertNotRegex(said, "replica r[01] jumped")
+
+    def test_replicas_that_have_all_moved_far_still_mix(self):
+        def work(mesh, model):
+            sign = 1 if mesh.replica_name == "r0" else -1
+            for step in range(20):
+                model.weight.data += sign * (1000 if step == 10 else 0.001)
+                mesh.step()
+            return float(model.weight.data.abs().max())
+
+        for largest in self.train([torch.nn.Linear(4, 4) for _ in range(2)], work):
+            self.assertLess(largest, 1)
+
+    def test_a_constant_minus_infinity_stays_and_the_rest_is_mixed(self):
+        def work(mesh, model):
+            model.bias.data[0] = -math.inf  # after the start
+            for value in model.parameters():
+                value.data += int(mesh.replica_name[1])
+            for _ in range(3):
+                mesh.step()
+            return mesh.consensus(), model.weight.flatten().tolist(), model.bias.tolist()
+
+        models = [torch.nn.Linear(64, 64) for _ in range(2)]
+        for model in models:
+            model.weight.data.zero_()[0, 0] = -math.inf
+            model.bias.data.zero_()
+        expected = True, [-math.inf] + [0.5] * 4095, [-math.inf] + [0.5] * 63
+        self.assertEqual(self.train(models, work), [expected] * 2)
+
+
+if __name__ == "__main__":
+    unittest.main()
