@@ -112,20 +112,20 @@ TEST_P(AgreementTest, AReplicaNearEnoughAnnouncesWhereItMayStop) {
   EXPECT_DOUBLE_EQ(Own().consensus_distance, kNear) << "as it was when it gave it";
 }
 
-TEST(PartlyMixedAgreementTest, ARoundThatMixedLessThanHalfOfTheModelDoesNotCount) {
+TEST(PartlyMixedAgreementTest, NoEndIsAnnouncedBeforeEverySegmentWasCompared) {
   CoreHarness harness({}, /*segments=*/3);
   harness.founding.parameters = 300;
   harness.StartRun(2);
   for (uint64_t round = 1; round <= 8; ++round) {
-    const size_t arrive = round <= 6 ? 1 : 2;
     harness.Step(AgreementWanted{CoreHarness::kAttach, Round{round}, kNear, round == 1});
     harness.Publish(round, static_cast<uint32_t>(round % 3));
     std::vector<StartPull> pulls = harness.All<StartPull>();
     std::vector<MixedSegmentResult> results(3);
-    for (size_t k = 0; k < pulls.size(); ++k) {
-      const bool arrives = k < arrive;
-      arrives ? harness.Land(pulls[k]) : harness.Refuse(pulls[k], wire::Verdict::kBusy);
-      if (arrives) results[Value(pulls[k].request.segment)].outcome = Outcome::kArrived;
+    for (const StartPull& pull : pulls) {
+      // Six rounds bring two of the three segments. The later ones bring only the third.
+      const bool arrives = (pull.request.segment == SegmentId{2}) == (round >= 7);
+      arrives ? harness.Land(pull) : harness.Refuse(pull, wire::Verdict::kBusy);
+      if (arrives) results[Value(pull.request.segment)].outcome = Outcome::kArrived;
     }
     harness.Collect(round);
     harness.Step(Mixed{CoreHarness::kAttach, Round{round}, results});

@@ -147,11 +147,11 @@ TEST_F(JoiningTest, APassContinuesWhereTheLastOneEnded) {
     for (Outcome outcome : outcomes) results.push_back({outcome, 0});
     harness_.Step(Mixed{kJoiner, Round{pass}, results});
   };
-  EXPECT_EQ(asked(41), (std::vector<uint32_t>{0, 1, 2}));
+  ASSERT_EQ(asked(41), (std::vector<uint32_t>{2, 0, 1})) << "each pass has its own first segment";
   std::vector<StartPull> pulls = harness_.All<StartPull>();
-  land(pulls[0], 40);
-  land(pulls[2], 38);
-  harness_.Refuse(pulls[1], Verdict::kBusy);
+  land(pulls[1], 40);
+  land(pulls[0], 38);
+  harness_.Refuse(pulls[2], Verdict::kBusy);
   mixed(41, {Outcome::kArrived, Outcome::kNone, Outcome::kArrived});
   EXPECT_EQ(asked(42), (std::vector<uint32_t>{1})) << "what is missing comes first";
   land(harness_.Only<StartPull>(), 40);

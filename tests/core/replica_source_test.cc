@@ -311,6 +311,7 @@ TEST_F(ClaimTest, ASinkThatMissedAClaimGetsOneAfterItPublishedALaterRound) {
 
 TEST_F(ClaimTest, ASilentSinkIsProbedAndLosesItsClaim) {
   const uint32_t sink = harness_.SinkOf(0, 1);
+  harness_.Advance(absl::Milliseconds(300));  // the first syncs show that the others are near
   harness_.peers_answer_syncs = false;
   harness_.Publish(1, 0);
   harness_.Advance(absl::Milliseconds(200));

@@ -121,6 +121,7 @@ TEST_F(SilentLinkTest, IsTriedAtOnceWhenItsNodeReturnsFromSilence) {
 
 // After a standstill the answers of the others wait unread in its sockets.
 TEST_F(SinkTest, AfterItsOwnStandstillANodeTakesNoOtherForSilent) {
+  harness_.Advance(absl::Milliseconds(300));  // the first syncs show that the others are near
   const StartPull pull = Begin(1);
   harness_.now += absl::Milliseconds(700);
   harness_.Step(TimerFired{});

@@ -124,7 +124,7 @@ TEST(CommandLine, JoinsARun) {
   EXPECT_TRUE(options.mesh.join);
   EXPECT_EQ(options.mesh.start_timeout_ms, 3000U);
   EXPECT_FALSE(Parse({}).options.value().mesh.join);
-  EXPECT_EQ(Parse({}).options.value().mesh.start_timeout_ms, 600000U);
+  EXPECT_EQ(Parse({}).options.value().mesh.start_timeout_ms, 0U) << "follows progress";
   ExpectUsageError({"--method", "none", "--join"}, "--join needs --method mesh");
   EXPECT_TRUE(Parse({"--mode", "overlap", "--keep-up"}).options.value().mesh.keep_up);
   EXPECT_EQ(Parse({"--consensus", "1e-6"}).options.value().mesh.consensus, 1e-6);

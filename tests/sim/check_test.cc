@@ -112,12 +112,12 @@ TEST_F(Checks, OpenOperationsHaveALimit) {
   EXPECT_NE(Found(), "") << "three probes of one node";
   Step(&check, TimerFired{}, {PullOf(3)});
   EXPECT_NE(Found(), "") << "three pulls into two buffers";
-  for (uint64_t send = 0; send < 64; ++send) Step(&check, TimerFired{}, {SendOf(send, 0)});
+  for (uint64_t send = 0; send < 1024; ++send) Step(&check, TimerFired{}, {SendOf(send, 0)});
   EXPECT_EQ(Found(), "");
-  Step(&check, TimerFired{}, {SendOf(64, 0)});
-  EXPECT_NE(Found(), "") << "65 sends to one peer";
-  Step(&check, SendEnded{SendId{64}, true}, {});
-  Step(&check, SendEnded{SendId{63}, true}, {SendOf(65, 0)});
+  Step(&check, TimerFired{}, {SendOf(1024, 0)});
+  EXPECT_NE(Found(), "") << "1025 sends to one peer";
+  Step(&check, SendEnded{SendId{1024}, true}, {});
+  Step(&check, SendEnded{SendId{1023}, true}, {SendOf(1025, 0)});
   EXPECT_EQ(Found(), "");
 }
 
