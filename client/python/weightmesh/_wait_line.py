@@ -31,10 +31,12 @@ class WaitLine:
         self._usual_seconds = max(seconds, _USUAL_DECAY * self._usual_seconds)
 
     def show(self, message: str, seconds: float) -> None:
-        """The library's message after `seconds` of a wait. It may end with figures in square brackets."""
+        """The library's message after `seconds` of a wait. It may end with [figures]."""
         if seconds < max(_QUIET_SECONDS, _USUAL_FACTOR * self._usual_seconds):
             return
-        reason, _, figures = message.rpartition(" [") if message.endswith("]") else (message, "", "")
+        reason, figures = message, ""
+        if message.endswith("]"):
+            reason, _, figures = message.rpartition(" [")
         if figures and _goes_to_a_terminal():
             line = f"weightmesh: {figures[:-1]}; {reason}"[: shutil.get_terminal_size().columns - 1]
             print(f"\r{line}\x1b[K", end="", file=sys.stderr, flush=True)
