@@ -155,7 +155,7 @@ Status Attachment::JoinReplica() {
 }
 
 Status Attachment::CatchUp(const Weights& weights, weightmesh_joined* joined) {
-  progress().TellLater("waits for the weights of the other replicas, to join them");
+  progress().TellLater("waits for the newest weights of the other replicas, to join them");
   const Status status = rounds_->CatchUp(weights, StartLimit(), &joined->round);
   if (status.ok()) {
     joined_blob_ = rounds_->blob();
