@@ -2,8 +2,8 @@
 // Daemon and client library both put it into words.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
-#include <cstdio>
 #include <string>
 
 namespace weightmesh {
@@ -41,11 +41,17 @@ constexpr Shortfall ShortfallOfWord(uint64_t word) {
           static_cast<uint32_t>(word >> 32)};
 }
 
-// For people: "0.25", "4.2", "328".
+// For people: "0.25", "4.2", "328". The locale has no effect. REQUIRES: number >= 0.
 inline std::string RoundedNumber(double number) {
-  char text[32];
-  std::snprintf(text, sizeof text, number < 10 ? "%.2g" : "%.0f", number);
-  return text;
+  constexpr size_t kDecimalsMax = 6;
+  size_t decimals = 0;
+  for (; number < 10 && decimals < kDecimalsMax; ++decimals) number *= 10;
+  auto digits = (static_cast<uint64_t>(2 * std::min(1e18, number)) + 1) / 2;
+  for (; decimals > 0 && digits % 10 == 0; --decimals) digits /= 10;
+  std::string text = std::to_string(digits);
+  if (decimals == 0) return text;
+  if (text.size() <= decimals) text.insert(0, decimals + 1 - text.size(), '0');
+  return text.insert(text.size() - decimals, 1, '.');
 }
 
 // "a round's 100 MB take 8.4 s at the measured 95 Mbit/s"

@@ -44,16 +44,6 @@
  *     with allow_different_init each starts from its own weights. While any replica of the run
  *     lives, weightmesh_attach returns WEIGHTMESH_REFUSED. weightmesh_enter does what fits.
  *
- * Ctrl-C in Python: the interpreter handles signals only while it runs Python code. During a long
- * call it runs only options.progress. That callback cannot raise an exception, so a signal handler
- * has to remember the signal:
- *
- *   interrupts = []
- *   signal.signal(signal.SIGINT, lambda *_: interrupts.append(True))
- *   @ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)
- *   def progress(message, context): return len(interrupts)  # options.progress; keep it alive
- *   if lib.weightmesh_attach(...) == WEIGHTMESH_INTERRUPTED: raise KeyboardInterrupt
- *
  * Struct sizes: structs begin with struct_size. The caller sets it to sizeof the struct;
  * WEIGHTMESH_INIT does this. New fields are only added at the end, so the trainer and the library
  * may come from different releases. If the trainer's struct is shorter, the missing arguments have
@@ -256,8 +246,7 @@ typedef struct weightmesh_options {
   /* May differ between replicas: where the snapshots of this replica are, a weightmesh_memory.
    * WEIGHTMESH_CUDA: on the GPU of the weights, where they take the memory of slots + 2·peers
    * models. It saves the way through host memory where the network can reach a GPU's memory
-   * (GPUDirect RDMA). The daemon must allow it. Needs `memory` = WEIGHTMESH_CUDA. [WEIGHTMESH_HOST]
-   */
+   * (GPUDirect RDMA). Needs `memory` = WEIGHTMESH_CUDA and the daemon's consent. [the host] */
   uint32_t snapshot_memory;
 
   /* The same on all replicas of the run: from how many replicas each segment is pulled in a round,
@@ -266,7 +255,6 @@ typedef struct weightmesh_options {
    * Statistics are mixed with one peer after the other. A round moves k times the bytes, and the
    * inbox takes 2k snapshots instead of 2. [1] */
   uint32_t peers;
-
   /* May differ between replicas. If start_timeout_ms is 0: how long an attach or join waits for the
    * founders or the run, and then for the next data. [600000] */
   uint64_t start_patience_ms;
@@ -279,8 +267,7 @@ typedef struct weightmesh_round {
   uint32_t segments;  /* number of pulls in that round; 0 if the run has no other replica */
   uint32_t published; /* 1: this call published a snapshot; 0: it skipped that, or only mixed */
   uint32_t pulls[WEIGHTMESH_OUTCOMES_MAX]; /* number by outcome; the sum is `segments` */
-  double difference_squared;               /* sum of (peer - own)² over the mixed parameters; an
-                                              estimate */
+  double difference_squared;               /* estimated sum of (peer - own)² over what was mixed */
   double wait_seconds;                     /* spent waiting for a slot and for pulls */
   uint32_t rejoined; /* 1: the replica joined the run again, and the newest weights of the others
                         have replaced its own; with WEIGHTMESH_ALONE: the daemon then died again
@@ -387,7 +374,7 @@ WEIGHTMESH_API weightmesh_status weightmesh_enter(const weightmesh_options* opti
                                                   weightmesh_handle** handle);
 
 /* One round in lockstep: publishes `weights`, waits until every pull of the round has an outcome,
- * at most round_deadline_ms, and mixes in place. `result` may be NULL. */
+ * at most a given round_deadline_ms, and mixes in place. `result` may be NULL. */
 WEIGHTMESH_API weightmesh_status weightmesh_exchange(weightmesh_handle* handle,
                                                      const weightmesh_weights* weights,
                                                      weightmesh_round* result);
