@@ -94,7 +94,7 @@ void Count(const weightmesh::RoundResult& exchanged, TrainingResult* result) {
   for (size_t k = 0; k < result->pulls.size(); ++k) result->pulls[k] += exchanged.pulls[k];
 }
 
-// Reports when this replica loses its daemon, and when it has joined again.
+// Reports when this replica loses its daemon, when it has joined again, and when little arrives.
 void NoticeAlone(const weightmesh::Replica& replica, const weightmesh::RoundResult& exchanged,
                  const TrainingOptions& options, TrainingResult* result) {
   if (exchanged.rejoined && !exchanged.alone) {
@@ -102,6 +102,7 @@ void NoticeAlone(const weightmesh::Replica& replica, const weightmesh::RoundResu
     options.on_notice("the daemon is back, and this replica has joined the run again");
   }
   if (replica.alone() && !result->alone) options.on_notice(replica.message());
+  if (!exchanged.warning.empty()) options.on_notice(exchanged.warning);
   result->drained = replica.drained();
   result->alone = replica.alone() && !result->drained;
 }
