@@ -149,7 +149,7 @@ Status Attachment::Join(AttachPlan plan, const Weights& weights, const WaitLimit
       return Alone("the trainer has not got the state of the run from another replica");
     }
   }
-  progress().TellLater("waits for the weights of the other replicas, to join them");
+  progress().TellLater("waits for the newest weights of the other replicas, to join them");
   WaitLimit from_now = limit;
   from_now.NoteProgress();
   uint64_t first_round = 0;
