@@ -87,7 +87,7 @@ set_target_properties(weightmesh PROPERTIES
 include(CMakePackageConfigHelpers)
 install(TARGETS weightmesh EXPORT weightmesh
         LIBRARY COMPONENT library NAMELINK_COMPONENT development)
-install(FILES include/weightmesh/weightmesh.h include/weightmesh/weightmesh.hpp
+install(FILES include/weightmesh/constants.h include/weightmesh/weightmesh.h include/weightmesh/weightmesh.hpp
         DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/weightmesh COMPONENT development)
 set(cmake_folder ${CMAKE_INSTALL_LIBDIR}/cmake/weightmesh)
 install(EXPORT weightmesh NAMESPACE weightmesh:: FILE weightmesh-config.cmake

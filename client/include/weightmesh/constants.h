@@ -1,0 +1,93 @@
+/* constants.h: the status codes and the values of options in weightmesh.h, which includes it. */
+#ifndef WEIGHTMESH_CONSTANTS_H_
+#define WEIGHTMESH_CONSTANTS_H_
+
+#include <stdint.h>
+
+/* The result of a call. */
+typedef enum weightmesh_status {
+  WEIGHTMESH_OK = 0,
+  /* There is no daemon. Nothing was exchanged, the weights are unchanged, training can go on. */
+  WEIGHTMESH_ALONE = 1,
+  /* The arguments or the order of calls are wrong. The call did nothing. */
+  WEIGHTMESH_INVALID = 2,
+  /* The daemon refused the attach. weightmesh_message gives the reason and the remedy. */
+  WEIGHTMESH_REFUSED = 3,
+  /* The run did not start within start_timeout_ms, because founders were missing. */
+  WEIGHTMESH_START_TIMEOUT = 4,
+  /* The operating system refused memory or descriptors. */
+  WEIGHTMESH_RESOURCES = 5,
+  /* The daemon is draining, because it or its machine stops. This replica has mixed its last round
+   * and left the run. Save the model now. Later calls return WEIGHTMESH_ALONE until the daemon is
+   * back. */
+  WEIGHTMESH_DRAINED = 6,
+  /* weightmesh_consensus: the replicas did not all agree in time. */
+  WEIGHTMESH_NO_CONSENSUS = 7,
+  /* options.progress ended the wait. An attach or join has failed. In a round, the segments that
+   * had not arrived count as LATE, and later calls work as usual. */
+  WEIGHTMESH_INTERRUPTED = 8,
+  /* WEIGHTMESH_CUDA: the GPU or its driver has failed, often because of an earlier kernel of the
+   * trainer. `weights` may hold a part of a result. The replica has left the run; later calls
+   * return WEIGHTMESH_ALONE. */
+  WEIGHTMESH_GPU_FAILED = 9
+} weightmesh_status;
+
+typedef enum weightmesh_mode {
+  WEIGHTMESH_LOCKSTEP = 1,
+  WEIGHTMESH_OVERLAP = 2,
+  WEIGHTMESH_ASYNC = 3
+} weightmesh_mode;
+
+typedef enum weightmesh_schedule {
+  WEIGHTMESH_HASH_CYCLE = 1,
+  WEIGHTMESH_DERANGEMENT = 2,
+  WEIGHTMESH_EXPONENTIAL = 3
+} weightmesh_schedule;
+
+/* Number format, in the trainer's memory or on the wire. */
+typedef enum weightmesh_format {
+  WEIGHTMESH_FP32 = 1,
+  WEIGHTMESH_BF16 = 2,
+  /* Only on the wire: one byte for each weight, for slow links. Up to 4096 neighbours in a tensor
+   * share a range. Rounding changes a weight by at most 1/252 of that range; 0 stays 0. */
+  WEIGHTMESH_INT8 = 3
+} weightmesh_format;
+
+/* How a tensor is mixed with the tensor of a peer; alpha is options.alpha. */
+typedef enum weightmesh_kind {
+  /* x += alpha·(peer - own), where `own` is the value that this replica published. Updates since
+   * then are kept. */
+  WEIGHTMESH_WEIGHT = 1,
+  /* x += alpha·(peer - x). The result lies between the two values, so a running variance stays
+   * positive. For running statistics, such as those of batch normalization. */
+  WEIGHTMESH_STATISTIC = 2
+} weightmesh_kind;
+
+/* How a pull ended. An index into weightmesh_round.pulls. */
+typedef enum weightmesh_outcome {
+  WEIGHTMESH_NONE = 0,
+  WEIGHTMESH_ARRIVED = 1,
+  WEIGHTMESH_LATE = 2,
+  WEIGHTMESH_GONE = 3,
+  WEIGHTMESH_SKIPPED = 4,
+  WEIGHTMESH_BUSY = 5,
+  WEIGHTMESH_DEAD = 6,
+  WEIGHTMESH_CORRUPT = 7,
+  WEIGHTMESH_PEER_REFUSED = 8,
+  WEIGHTMESH_CANCELLED = 9,
+  WEIGHTMESH_OUTCOME_COUNT = 10
+} weightmesh_outcome;
+
+/* Where values are stored. */
+typedef enum weightmesh_memory { WEIGHTMESH_HOST = 1, WEIGHTMESH_CUDA = 2 } weightmesh_memory;
+
+/* For weightmesh_options.rejoin_timeout_ms. */
+#define WEIGHTMESH_NEVER_REJOIN 0xffffffffu
+
+/* For weightmesh_options.segments: as many as suit the size of the model, 18 to 1024. */
+#define WEIGHTMESH_SEGMENTS_AUTO UINT64_MAX
+
+/* For weightmesh_options.allow_different_init. */
+#define WEIGHTMESH_COPY_FIRST 3u
+
+#endif /* WEIGHTMESH_CONSTANTS_H_ */
