@@ -145,10 +145,13 @@ bool ReplicaSink::SourceWasLate(const SegmentPull& pull) const {
 bool ReplicaSink::GoesOnAfterStep() {
   if (!may_defer_) return false;
   if (window_.has_pulls_in_flight()) return true;
-  if (!was_deferred_ && !last_was_deferred_) return false;
   return std::any_of(window_.sources().begin(), window_.sources().end(), [this](uint32_t source) {
-    const absl::Duration apart =
-        TransferTime() + context_->CallTimeout(run_->MemberAt(source).node);
+    const NodeId node = run_->MemberAt(source).node;
+    // If the link takes most of a step here, it may take more than a step at the source.
+    const bool link_fills_step =
+        2 * (TransferTime() + context_->LeastRoundTrip(node)) > collected_at_ - began_at_;
+    if (!was_deferred_ && !last_was_deferred_ && !link_fills_step) return false;
+    const absl::Duration apart = TransferTime() + context_->CallTimeout(node);
     return window_.HasPulls(source) &&
            context_->now() < std::min(began_at_ + apart, StragglersBeginAt());
   });
