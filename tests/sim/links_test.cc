@@ -220,6 +220,8 @@ TEST(LinksTest, UnderAHardDeadlineTheSegmentsTakeTurnsAndTheConsensusCoversAll) 
     EXPECT_LE(most, rarest + 8);
     if (setting.replicas > 2) {
       EXPECT_THAT(ShortfallAt(&sim, 0), HasSubstr("Mbit/s, and round_deadline_ms is 5000"));
+      // The link has 20 Mbit/s. A rate above that would hide the cause.
+      EXPECT_THAT(ShortfallAt(&sim, 0), testing::ContainsRegex("measured (1[0-9]|2[01]) Mbit/s"));
     }
     for (uint32_t k = 0; k < sim.trainers(); ++k) sim.trainer(k).Scatter();
     ASSERT_TRUE(RunRounds(&sim, 1, absl::Minutes(1)));

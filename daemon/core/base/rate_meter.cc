@@ -1,8 +1,7 @@
-// The samples of a RateMeter, and the formulas for windows and waits.
+// The sums of a RateMeter, and the formulas for windows and waits.
 #include "daemon/core/base/rate_meter.h"
 
 #include <algorithm>
-#include <utility>
 
 namespace weightmesh {
 namespace {
@@ -11,11 +10,12 @@ namespace {
 // twice that, so that it grows while it is what limits the rate.
 constexpr int kWindowRoundTrips = 6;
 // The window also covers this much time, for which a busy machine may not run the daemon.
-constexpr absl::Duration kWindowSlack = absl::Milliseconds(20);
-// A router lets a short burst pass at any rate. So no sample counts as shorter than this, and a
-// window at most doubles with each sample.
-constexpr absl::Duration kSampleTimeMin = absl::Milliseconds(10);
-// The rate follows lower samples within so many windows.
+constexpr absl::Duration kWindowSlack = absl::Milliseconds(10);
+// A router lets a short burst pass at any rate, so the first bytes count for at least this time.
+constexpr double kSecondsMin = 0.01;
+// The rate is the mean over this time. A transport reports whole segments only, and those that
+// share a link may end together. So it also covers so many times the bytes that are under way.
+constexpr double kSecondsRemembered = 1;
 constexpr double kWindowsRemembered = 4;
 
 // In bytes a second: the rate for the first window, and the lowest one that is waited for.
@@ -29,45 +29,41 @@ constexpr absl::Duration kQueueRemembered = absl::Seconds(2);
 
 }  // namespace
 
-RateMeter::Mark RateMeter::Begin(absl::Time now, uint64_t bytes) {
-  peak_ = under_way_ == 0 ? bytes : std::max(peak_, under_way_ + bytes);
+void RateMeter::Begin(absl::Time now, uint64_t bytes) {
+  if (under_way_ == 0) {
+    peak_ = 0;
+    counted_until_ = now;
+  }
   under_way_ += bytes;
-  return {now, delivered_};
+  peak_ = std::max(peak_, under_way_);
 }
 
-void RateMeter::End(absl::Time now, const Mark& mark, uint64_t bytes, bool is_delivered) {
+void RateMeter::End(absl::Time now, uint64_t bytes, bool is_delivered) {
   // The meter of a forgotten node begins anew, and does not know the transfers from before.
   if (bytes > under_way_) return;
+  const double bytes_remembered = kWindowsRemembered * static_cast<double>(under_way_);
+  if (busy_seconds_ > kSecondsRemembered && delivered_ > bytes_remembered) {
+    const double kept = std::max(kSecondsRemembered / busy_seconds_, bytes_remembered / delivered_);
+    delivered_ *= kept;
+    busy_seconds_ *= kept;
+  }
   under_way_ -= bytes;
-  if (!is_delivered || mark.delivered > delivered_) return;
-  delivered_ += bytes;
-  ended_at_ = now;
-  const auto rate_since = [this, now](const Mark& since, absl::Duration time_min) {
-    const int64_t nanoseconds = absl::ToInt64Nanoseconds(std::max(now - since.at, time_min));
-    return 1e9 * static_cast<double>(delivered_ - since.delivered) /
-           static_cast<double>(nanoseconds);
-  };
-  if (now - newer_.at >= kSampleTimeMin) older_ = std::exchange(newer_, {now, delivered_});
-  latest_rate_ = rate_since(mark, absl::Milliseconds(1));
-  // Transfers that are shorter than a sample may follow each other without a gap.
-  const double sample =
-      std::max(rate_since(mark, kSampleTimeMin),
-               now - mark.at < kSampleTimeMin ? rate_since(older_, kSampleTimeMin) : 0);
-  const double weight =
-      static_cast<double>(bytes) / static_cast<double>(peak_ + 1) / kWindowsRemembered;
-  rate_ = std::max(sample, rate_ + weight * (sample - rate_));
+  delivered_ += is_delivered ? static_cast<double>(bytes) : 0;
+  busy_seconds_ += 1e-9 * static_cast<double>(absl::ToInt64Nanoseconds(now - counted_until_));
+  counted_until_ = now;
 }
+
+double RateMeter::rate() const { return delivered_ / std::max(busy_seconds_, kSecondsMin); }
 
 uint64_t RateMeter::WindowBytes(absl::Duration round_trip) const {
   const double seconds = absl::ToDoubleSeconds(kWindowRoundTrips * round_trip + kWindowSlack);
-  const double rate = rate_ > 0 ? rate_ : kRateAssumed;
-  return std::max(kWindowBytesMin, static_cast<uint64_t>(rate * seconds));
+  return std::max(kWindowBytesMin,
+                  static_cast<uint64_t>((delivered_ > 0 ? rate() : kRateAssumed) * seconds));
 }
 
 absl::Duration RateMeter::QueueTimeMax(absl::Time now) const {
-  if (under_way_ == 0 && now - ended_at_ > kQueueRemembered) return absl::ZeroDuration();
-  return absl::Seconds(static_cast<double>(peak_) /
-                       std::max(kRateMin, latest_rate_ / kSlowdownMax));
+  if (under_way_ == 0 && now - counted_until_ > kQueueRemembered) return absl::ZeroDuration();
+  return absl::Seconds(static_cast<double>(peak_) / std::max(kRateMin, rate() / kSlowdownMax));
 }
 
 }  // namespace weightmesh

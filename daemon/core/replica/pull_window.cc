@@ -24,7 +24,7 @@ PullWindow::PullWindow(const Run* run, StepContext* context,
     : run_(run),
       context_(context),
       segment_bytes_(segment_bytes),
-      transfers_(segment_bytes->size() * run->config().peers * kBuffersPerPeer),
+      is_moving_(segment_bytes->size() * run->config().peers * kBuffersPerPeer),
       queued_(segment_bytes->size() * run->config().peers) {}
 
 void PullWindow::Begin(absl::Time hard_deadline) {
@@ -119,20 +119,15 @@ void PullWindow::Change(uint32_t row, uint32_t source, Use before, Use after) {
 }
 
 void PullWindow::TransferBegan(uint32_t row, uint32_t buffer, LinkStatistics* link) {
-  Transfer& transfer = transfers_[row * kBuffersPerPeer + buffer];
-  if (transfer.is_moving) return;
-  const absl::Time now = context_->now();
-  const uint64_t bytes = BytesOf(row);
-  transfer = {link->inbound.Begin(now, bytes), meter_.Begin(now, bytes), true};
+  if (std::exchange(is_moving_[row * kBuffersPerPeer + buffer], 1) == 1) return;
+  link->inbound.Begin(context_->now(), BytesOf(row));
+  meter_.Begin(context_->now(), BytesOf(row));
 }
 
 void PullWindow::TransferEnded(uint32_t row, uint32_t buffer, bool landed, LinkStatistics* link) {
-  Transfer& transfer = transfers_[row * kBuffersPerPeer + buffer];
-  if (!std::exchange(transfer.is_moving, false)) return;
-  const absl::Time now = context_->now();
-  const uint64_t bytes = BytesOf(row);
-  link->inbound.End(now, transfer.of_link, bytes, landed);
-  meter_.End(now, transfer.of_all, bytes, landed);
+  if (std::exchange(is_moving_[row * kBuffersPerPeer + buffer], 0) == 0) return;
+  link->inbound.End(context_->now(), BytesOf(row), landed);
+  meter_.End(context_->now(), BytesOf(row), landed);
 }
 
 void PullWindow::Landed(uint32_t source) {

@@ -81,11 +81,6 @@ class PullWindow {
     uint32_t next = kNoRow;
     uint32_t place = 0;  // in the order of the round
   };
-  struct Transfer {
-    RateMeter::Mark of_link;
-    RateMeter::Mark of_all;
-    bool is_moving = false;
-  };
 
   uint64_t BytesOf(uint32_t row) const { return (*segment_bytes_)[row % segment_bytes_->size()]; }
   bool HasRoom(uint32_t row, uint32_t source);
@@ -95,7 +90,7 @@ class PullWindow {
   StepContext* const context_;
   const std::vector<uint64_t>* const segment_bytes_;
   RateMeter meter_;
-  std::vector<Transfer> transfers_;  // two for each row
+  std::vector<uint8_t> is_moving_;  // for both buffers of each row
 
   // The round.
   std::vector<Source> sources_;

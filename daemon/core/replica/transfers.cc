@@ -46,9 +46,8 @@ void Transfers::Start(Peer* peer, const Transfer& transfer) {
   ++peer->under_way;
   peer->bytes_under_way += transfer.bytes;
   const SendId id = context_->OpenSend(attach_);
-  RateMeter& meter = context_->link(transfer.request.peer).outbound;
-  sends_.emplace(id, Send{transfer, peer, meter.Begin(context_->now(), transfer.bytes),
-                          context_->now(), patience_});
+  context_->link(transfer.request.peer).outbound.Begin(context_->now(), transfer.bytes);
+  sends_.emplace(id, Send{transfer, peer, context_->now(), patience_});
   next_deadline_ = std::min(next_deadline_, context_->now() + patience_);
   PullAnswer answer = AnswerTo(transfer.request, wire::Verdict::kData);
   answer.round = transfer.round;
@@ -62,7 +61,7 @@ std::optional<Transfer> Transfers::End(SendId id, bool sent) {
   Peer* peer = found->second.peer;
   std::optional<Transfer> ended = found->second.transfer;
   LinkStatistics& link = context_->link(ended->request.peer);
-  link.outbound.End(context_->now(), found->second.mark, ended->bytes, sent);
+  link.outbound.End(context_->now(), ended->bytes, sent);
   if (sent) {
     link.bytes_sent += ended->bytes;
     ++link.sends_ended;

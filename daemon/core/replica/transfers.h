@@ -67,7 +67,6 @@ class Transfers {
   struct Send {
     Transfer transfer;
     Peer* peer = nullptr;
-    RateMeter::Mark mark;
     absl::Time waited_from;   // its start, or the last cut of its link
     absl::Duration patience;  // the longest that its link has explained so far
   };
