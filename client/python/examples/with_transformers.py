@@ -1,41 +1,15 @@
-"""A callback that takes the Trainer of transformers into the mesh. Copy MeshCallback into your project.
+"""The Trainer of transformers in the mesh. The callback is all that it needs.
 
     client/python/examples/run.sh -n 2 with_transformers.py
 """
 import os
-import secrets
 import tempfile
 
 import torch
 import transformers
 
-import weightmesh
 from char_gpt import LENGTH, SYMBOLS, draw_batch, read_texts
-
-
-class MeshCallback(transformers.TrainerCallback):
-    """Takes the arguments of weightmesh.Mesh. The processes of one Trainer are one replica.
-
-    A callback does not get the loss of each step. So with local_steps, give local_steps_from.
-    """
-
-    def __init__(self, **options):
-        self.options = options
-
-    def on_train_begin(self, args, state, control, model, lr_scheduler, **unused):
-        group = torch.distributed.group.WORLD if args.world_size > 1 else None
-        self.mesh = weightmesh.Mesh(
-            model, state={"lr": lr_scheduler}, group=group, start_step=state.global_step, **self.options
-        )
-
-    def on_step_end(self, args, state, control, **unused):
-        self.mesh.step()
-        if self.mesh.steps >= state.max_steps:  # a late replica ends with the others
-            control.should_training_stop = True
-            self.mesh.consensus()  # before the Trainer saves its last checkpoint
-
-    def on_train_end(self, args, state, control, **unused):
-        self.mesh.leave()
+from weightmesh.integrations.transformers import MeshCallback
 
 
 def main():
@@ -53,7 +27,6 @@ def main():
             max_steps=40,
             learning_rate=5e-3,
             gradient_accumulation_steps=2,
-            seed=secrets.randbits(31),  # with the default, all replicas would read the same batches
             disable_tqdm=True,
             report_to="none",
         )

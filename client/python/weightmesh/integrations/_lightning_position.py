@@ -1,0 +1,121 @@
+"""Where a Lightning Trainer is in its run. Only this file writes the counters of its loops."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+
+
+class Position(NamedTuple):
+    """The counts after a step. The last step of an epoch still belongs to that epoch."""
+
+    step: int  # of the run: an optimizer step, or under manual optimization a batch
+    global_step: int  # Lightning's, which counts the steps of all optimizers
+    epoch: int
+    batch: int  # batches done in this epoch
+    total_batch: int  # batches done in all epochs
+    accumulation: int  # batches in a step
+
+
+def read_position(trainer: Any) -> Position:
+    loop = trainer.fit_loop.epoch_loop
+    epochs, batches = trainer.fit_loop.epoch_progress.current, loop.batch_progress
+    # Between two epochs, as in most checkpoints, the count of batches is still the last epoch's.
+    is_inside = epochs.started > epochs.processed or (loop.restarting and not batches.is_last_batch)
+    is_automatic = trainer.lightning_module.automatic_optimization
+    return Position(
+        step=trainer.global_step if is_automatic else batches.total.processed,
+        global_step=trainer.global_step,
+        epoch=trainer.current_epoch,
+        batch=batches.current.processed if is_inside else 0,
+        total_batch=batches.total.processed,
+        accumulation=trainer.accumulate_grad_batches,
+    )
+
+
+def position_at(step: int, known: Position, epoch_batches: float) -> Position:
+    """Counts from `known` to `step`, forwards or backwards. `epoch_batches` may be infinite."""
+    steps, accumulation = step - known.step, known.accumulation
+    if steps == 0:
+        return known
+    if step == 0:
+        return Position(0, 0, 0, 0, 0, accumulation)
+    global_step = round(known.global_step * step / known.step) if known.step else step
+    if math.isinf(epoch_batches):
+        epochs, batches = 0, steps * accumulation
+        batch = max(known.batch + batches, 0)
+    else:
+        last = math.ceil(known.batch / accumulation) + steps - 1
+        epochs, last = divmod(last, math.ceil(epoch_batches / accumulation))
+        batch = min((last + 1) * accumulation, int(epoch_batches))
+        batches = epochs * int(epoch_batches) + batch - known.batch
+    epoch, total_batch = known.epoch + epochs, known.total_batch + batches
+    return Position(step, global_step, epoch, batch, total_batch, accumulation)
+
+
+def epochs_ended(position: Position, epoch_batches: float) -> int:
+    return position.epoch + (position.batch >= epoch_batches)
+
+
+def move(trainer: Any, target: Position, is_before_batch: bool) -> None:
+    """Call it in on_train_batch_start with `is_before_batch`, or else in on_train_batch_end."""
+    loop, batches = trainer.fit_loop.epoch_loop, trainer.num_training_batches
+    if is_before_batch and target.batch >= batches:
+        target = target._replace(epoch=target.epoch + 1, batch=0)
+    begin_epochs(trainer, last=target.epoch)
+    set_counts(trainer, target)
+    loop._batches_that_stepped = target.step - (not is_before_batch)  # the loggers' step
+    _set_tracker(loop.batch_progress.total, target.total_batch, is_before_batch)
+    if math.isinf(batches):  # a stream goes on from where it is
+        return
+    fetcher = trainer.fit_loop._data_fetcher
+    if target.batch + is_before_batch < fetcher.fetched:
+        iter(fetcher)  # the present pass over the data could end too early
+    _set_tracker(loop.batch_progress.current, target.batch, is_before_batch)
+    fetcher.fetched = target.batch + is_before_batch
+    fetcher.done = loop.batch_progress.is_last_batch = fetcher.fetched >= batches
+
+
+def set_counts(trainer: Any, target: Position) -> None:
+    """Sets trainer.global_step and trainer.current_epoch."""
+    loop = trainer.fit_loop.epoch_loop
+    if trainer.lightning_module.automatic_optimization:
+        steps = loop.automatic_optimization.optim_progress.optimizer.step.total
+    else:
+        steps = loop.manual_optimization.optim_step_progress.total
+    steps.ready = steps.completed = target.global_step
+    _set_epoch(trainer, target.epoch)
+
+
+def step_epoch_schedulers(trainer: Any, epochs: range) -> None:
+    """Lightning steps them in an epoch's last batch, which this replica has skipped."""
+    present = trainer.current_epoch
+    for epoch in epochs:
+        _set_epoch(trainer, epoch)
+        trainer.fit_loop.epoch_loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
+    _set_epoch(trainer, present)
+
+
+def begin_epochs(trainer: Any, last: int) -> None:
+    """Goes forward to epoch `last`. The hooks of a skipped epoch may unfreeze layers."""
+    module = trainer.lightning_module
+    hook, module._current_fx_name = module._current_fx_name, "on_train_epoch_start"  # for self.log
+    for epoch in range(trainer.current_epoch + 1, last + 1):
+        _set_epoch(trainer, epoch)
+        for callback in trainer.callbacks:
+            callback.on_train_epoch_start(trainer, module)
+        module.on_train_epoch_start()
+    module._current_fx_name = hook
+
+
+def _set_epoch(trainer: Any, epoch: int) -> None:
+    progress, jump = trainer.fit_loop.epoch_progress, epoch - trainer.current_epoch
+    for tracker in progress.total, progress.current:
+        for stage in "ready", "started", "processed", "completed":
+            setattr(tracker, stage, getattr(tracker, stage) + jump)
+
+
+def _set_tracker(tracker: Any, batches: int, is_before_batch: bool) -> None:
+    tracker.ready = batches + is_before_batch
+    tracker.started = tracker.processed = batches
+    tracker.completed = batches - (not is_before_batch)

@@ -1,0 +1,341 @@
+"""The callback that takes a Lightning Trainer into the mesh."""
+
+from __future__ import annotations
+
+import importlib.util
+import inspect
+import logging
+import math
+import os
+import sys
+import time
+from typing import TYPE_CHECKING, Any, Mapping
+
+import torch
+from torch.utils.data import DistributedSampler, RandomSampler
+
+from .._mesh import Mesh
+from . import _lightning_position as positions
+from ._lightning_position import Position
+from ._member import BEST_NAME, NO_STOP, Member, check_options, next_multiple
+
+# Lightning comes under two names, and their classes do not mix.
+if TYPE_CHECKING:
+    import lightning.pytorch as pl
+elif "lightning.pytorch" not in sys.modules and (
+    "pytorch_lightning" in sys.modules or importlib.util.find_spec("lightning") is None
+):
+    import pytorch_lightning as pl
+else:
+    import lightning.pytorch as pl
+
+__all__ = ["MeshCallback"]
+
+_log = logging.getLogger("weightmesh")
+
+
+class MeshCallback(pl.Callback):
+    """Makes a Trainer a replica. Takes the arguments of weightmesh.Mesh.
+
+        Trainer(callbacks=[MeshCallback(run_id="gpt-7", replicas_min=4)], ...)
+
+    The processes of one Trainer are one replica. The Trainer's step and epoch are the run's, and
+    it validates and saves the common model.
+
+    Attributes:
+      mesh: the Mesh, from the beginning of the training on.
+    """
+
+    mesh: Mesh
+
+    def __init__(self, run_id: str | None = None, **options: Any) -> None:
+        check_options(options)
+        self._options = {"run_id": run_id, **options}
+        self._training: _Training | None = None
+
+    def on_train_start(self, trainer: pl.Trainer, *unused: Any) -> None:
+        self._training = _Training(trainer, self._options)  # a checkpoint has been loaded by now
+        self.mesh = self._training.mesh
+
+    def on_train_batch_start(self, *unused: Any) -> None:
+        if self._training is not None:
+            self._training.follow_run(is_before_batch=True)
+
+    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *unused: Any) -> None:
+        if self._training is not None:
+            self._training.end_batch(outputs.get("loss") if isinstance(outputs, dict) else outputs)
+
+    def on_validation_start(self, *unused: Any) -> None:
+        if self._training is not None:
+            self._training.agree()
+
+    def on_train_epoch_end(self, *unused: Any) -> None:
+        if self._training is not None:
+            self._training.end_epoch()
+
+    def on_train_end(self, *unused: Any) -> None:
+        if self._training is not None:
+            self._training.finish()
+        self.on_exception()
+
+    def on_exception(self, *unused: Any) -> None:
+        training, self._training = self._training, None
+        if training is not None:
+            training.mesh.leave()
+
+
+class _Training:
+    """One call of Trainer.fit. It is itself a part of `state`, and tells joiners the position."""
+
+    def __init__(self, trainer: Any, options: dict[str, Any]) -> None:
+        self._trainer, self._module = trainer, trainer.lightning_module
+        self._savers = self._callbacks(pl.callbacks.ModelCheckpoint)
+        self._stoppers = self._callbacks(pl.callbacks.EarlyStopping)
+        self._deferred: list[_Deferred] = []
+        # `_own` is where the Trainer is. `_known` is where the schedulers are: at the same place,
+        # or where the replica was whose state has arrived.
+        self._own = self._known = positions.read_position(trainer)
+        self._has_stepped = False
+        state, step = self._state(), self._own.step
+        self._member = Member(self._module, options, state, step, trainer.world_size)
+        self.mesh = self._member.mesh
+        self._shuffle_apart()
+        if self._is_consensus_step():  # the others may be about to save
+            self._member.agree()
+        if self._has_run_ended():
+            target = self._target()
+            positions.set_counts(trainer, target._replace(epoch=self._epochs_ended(target)))
+            trainer.should_stop |= self.mesh.should_stop
+
+    def state_dict(self) -> dict[str, Any]:
+        return self._known._asdict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._known = Position(**state)
+
+    def end_batch(self, loss: Any) -> None:
+        position = positions.read_position(self._trainer)
+        if position.step != self._own.step:  # else the batch has only accumulated gradients
+            self._own = self._known = position
+            self._has_stepped = True
+            self._member.step(loss, self._next_stop(position))
+            if self._is_consensus_step():  # now, because a consensus may change the step
+                self._member.agree()
+            self.follow_run(is_before_batch=False)
+        if any(map(self._is_time_to_save, self._savers)):
+            self.agree()
+            self.follow_run(is_before_batch=False)
+
+    def end_epoch(self) -> None:
+        if self._agrees_after_epoch(self._trainer.current_epoch):
+            self.agree()
+
+    def agree(self) -> None:
+        if self._has_stepped:  # a resumed Trainer may repeat a validation, which no other one does
+            self._member.agree()
+            self._trainer.should_stop |= self.mesh.should_stop
+
+    def follow_run(self, is_before_batch: bool) -> None:
+        """Moves the Trainer to the run's step, if it is elsewhere."""
+        target = self._target()
+        waiting = [part for part in self._deferred if part.is_waiting]
+        if waiting:
+            self._load_at_known_position(waiting)
+        if target != self._own:
+            positions.move(self._trainer, target, is_before_batch)
+        for part in waiting:  # a large part may be from a later epoch than the position
+            part.load(is_last_try=True)
+        skipped = range(self._epochs_ended(self._known), self._epochs_ended(target))
+        positions.step_epoch_schedulers(self._trainer, skipped)
+        self._own = self._known = target
+        self._trainer.should_stop |= self.mesh.should_stop
+
+    def finish(self) -> None:
+        # A Timer also sets should_stop, but only for this replica.
+        has_triggered = self._trainer.should_stop and any(map(_has_triggered, self._stoppers))
+        if has_triggered and not self._has_run_ended():
+            self._member.stop_run()
+        self._member.agree()
+        whole = pl.strategies.SingleDeviceStrategy, pl.strategies.DDPStrategy
+        is_whole = isinstance(self._trainer.strategy, whole)
+        if is_whole and self._has_run_ended() and self._member.has_agreed:
+            for saver in self._savers:
+                if saver.monitor is not None and saver.save_top_k != 0:
+                    self._take_best(saver)
+
+    def _callbacks(self, kind: type) -> list[Any]:
+        return [each for each in self._trainer.callbacks if isinstance(each, kind)]
+
+    def _state(self) -> dict[str, Any]:
+        trainer, tuners = self._trainer, self._callbacks(pl.callbacks.BaseFinetuning)
+        state = {f"optimizer {k}": each for k, each in enumerate(trainer.optimizers)}
+        hook = type(self._module).on_train_epoch_start
+        if tuners or hook is not pl.LightningModule.on_train_epoch_start:
+            state.update({f"fine-tuning {k}": each for k, each in enumerate(tuners)})
+            state = {name: _Deferred(name, part) for name, part in state.items()}
+            self._deferred = list(state.values())
+        for k, config in enumerate(trainer.lr_scheduler_configs):
+            state[f"scheduler {k}"] = config.scheduler
+        return {**state, "position": self}
+
+    def _load_at_known_position(self, parts: list[_Deferred]) -> None:
+        """The mesh has moved the schedulers on from there already, so their rates stay."""
+        optimizers = [config.scheduler.optimizer for config in self._trainer.lr_scheduler_configs]
+        rates = [[group["lr"] for group in each.param_groups] for each in optimizers]
+        positions.begin_epochs(self._trainer, last=self._known.epoch - (self._known.batch == 0))
+        for part in parts:
+            part.load(is_last_try=False)
+        for optimizer, own_rates in zip(optimizers, rates):
+            for group, rate in zip(optimizer.param_groups, own_rates):
+                group["lr"] = rate
+
+    def _target(self) -> Position:
+        batches = self._trainer.num_training_batches
+        return positions.position_at(self._member.steps, self._known, batches)
+
+    def _epochs_ended(self, position: Position) -> int:
+        return positions.epochs_ended(position, self._trainer.num_training_batches)
+
+    def _has_run_ended(self) -> bool:
+        trainer, target = self._trainer, self._target()
+        epochs = max(self._epochs_ended(target), trainer.current_epoch)
+        is_over = 0 <= trainer.max_steps <= target.global_step or 0 <= trainer.max_epochs <= epochs
+        return is_over or self.mesh.should_stop
+
+    def _next_stop(self, now: Position) -> int:
+        """The first step from `now` on that Lightning must not skip."""
+        trainer = self._trainer
+        steps = [NO_STOP - now.step]  # from now
+        if not math.isinf(trainer.num_training_batches):
+            steps.append(math.ceil((trainer.num_training_batches - now.batch) / now.accumulation))
+        interval = trainer.val_check_batch
+        if trainer.enable_validation and interval is not None and not math.isinf(interval):
+            batch = now.total_batch if trainer.check_val_every_n_epoch is None else now.batch
+            steps.append((next_multiple(max(batch, 1), interval) - batch) // now.accumulation)
+        intervals = [saver._every_n_train_steps for saver in self._savers]
+        ends = [next_multiple(now.global_step, each) for each in intervals if each]
+        if trainer.max_steps >= 0:
+            ends.append(max(trainer.max_steps, now.global_step))
+        steps += [(end - now.global_step) * now.step // max(now.global_step, 1) for end in ends]
+        return now.step + min(steps)
+
+    def _is_consensus_step(self) -> bool:
+        """Whether Lightning saves or validates right after the run's step."""
+        trainer, now = self._trainer, self._target()
+        if now.batch == 0:
+            return False
+        if now.batch >= trainer.num_training_batches and self._agrees_after_epoch(now.epoch):
+            return True
+        if any(_divides(saver._every_n_train_steps, now.global_step) for saver in self._savers):
+            return True
+        if trainer.check_val_every_n_epoch is None:
+            validates = _divides(trainer.val_check_batch, now.total_batch)
+        else:
+            validates = _divides(trainer.check_val_every_n_epoch, now.epoch + 1)
+            validates &= _divides(trainer.val_check_batch, now.batch)
+        return validates and bool(trainer.enable_validation)
+
+    def _agrees_after_epoch(self, epoch: int) -> bool:
+        saves = any(_divides(saver.every_n_epochs, epoch + 1) for saver in self._savers)
+        return saves or any(stopper._check_on_train_epoch_end for stopper in self._stoppers)
+
+    def _is_time_to_save(self, saver: Any) -> bool:
+        if saver._train_time_interval is None or saver._last_time_checked is None:
+            return False
+        seconds = time.monotonic() - saver._last_time_checked
+        is_due = seconds >= saver._train_time_interval.total_seconds()
+        return bool(self._trainer.strategy.broadcast(is_due))
+
+    def _shuffle_apart(self) -> None:
+        """After seed_everything all replicas would read the same batches."""
+        loop, has_changed = self._trainer.fit_loop, False
+        for loader in loop._combined_loader.flattened:
+            sampler: Any = getattr(loader, "sampler", None)
+            if type(sampler) is RandomSampler and sampler.generator is None:
+                seed = (torch.initial_seed() + self.mesh.seed) % 2**62
+                sampler.generator = torch.Generator().manual_seed(seed)
+                has_changed = True
+            elif type(sampler) is DistributedSampler and sampler.shuffle:
+                sampler.seed += self._member.data_seed
+                has_changed = True
+        if has_changed:
+            iter(loop._data_fetcher)  # its workers have drawn the first order already
+
+    def _take_best(self, saver: Any) -> None:
+        """Gives a joiner a file with the run's best model. The module keeps the last weights."""
+        trainer, module = self._trainer, self._module
+        if self.mesh.replicas() < 2:
+            return
+        last = {
+            name: value.to("cpu", copy=True) if isinstance(value, torch.Tensor) else value
+            for name, value in module.state_dict().items()
+        }
+        try:
+            sign = 1 if saver.mode == "max" else -1
+            has_own = trainer.is_global_zero and self._load_best(saver)
+            own = sign * float(saver.best_model_score) if has_own else None
+            better = trainer.strategy.broadcast(self._member.take_best(own))
+            if better is not None:
+                name = f"{BEST_NAME}-{saver.monitor.replace('/', '-')}{saver.FILE_EXTENSION}"
+                saver.best_model_path = os.path.join(saver.dirpath, name)
+                saver.best_model_score = torch.tensor(sign * better)
+                trainer.save_checkpoint(saver.best_model_path, weights_only=True)
+        finally:
+            module.load_state_dict(last)
+
+    def _load_best(self, saver: Any) -> bool:
+        if saver.best_model_score is None or not saver.best_model_path:
+            return False
+        load = self._trainer.strategy.checkpoint_io.load_checkpoint
+        # The Trainer has written this file itself, and its hyperparameters may be any objects.
+        takes_flag = "weights_only" in inspect.signature(load).parameters
+        try:
+            found = load(saver.best_model_path, **({"weights_only": False} if takes_flag else {}))
+        except OSError as error:
+            _log.warning("the best checkpoint cannot be offered to the other replicas: %s", error)
+            return False
+        self._module.load_state_dict(found["state_dict"], strict=False)
+        return True
+
+
+class _Deferred:
+    """A part of `state` that is loaded only after the hooks of the skipped epochs have run. These
+    may add groups of parameters to an optimizer, and change learning rates."""
+
+    def __init__(self, name: str, part: Any) -> None:
+        self._name, self._part = name, part
+        self._waiting: Any = None
+
+    def state_dict(self) -> Any:
+        return self._part.state_dict() if self._waiting is None else self._waiting
+
+    def load_state_dict(self, state: Any) -> None:
+        self._waiting = state
+
+    @property
+    def is_waiting(self) -> bool:
+        return self._waiting is not None
+
+    def load(self, is_last_try: bool) -> None:
+        state, self._waiting = self._waiting, None
+        if state is None:
+            return
+        try:
+            self._part.load_state_dict(state)
+        except ValueError as error:  # an optimizer with other groups
+            if is_last_try:
+                _log.warning("this replica keeps its own state of %s: %s", self._name, error)
+            else:
+                self._waiting = state
+        if isinstance(self._part, pl.callbacks.BaseFinetuning):
+            self._part._restarting = False  # it has not come from a checkpoint
+
+
+def _has_triggered(stopper: Any) -> bool:
+    reason = getattr(stopper, "stopping_reason", None)  # from Lightning 2.6 on
+    return bool(stopper.stopped_epoch if reason is None else reason.value)
+
+
+def _divides(interval: float | None, count: int) -> bool:
+    """An interval of None or 0 is turned off."""
+    return bool(interval and count % interval == 0)

@@ -1,0 +1,245 @@
+"""The callback that takes the Trainer of transformers into the mesh."""
+
+from __future__ import annotations
+
+import inspect
+import math
+import os
+from typing import Any
+
+import transformers
+from transformers import TrainerControl, TrainerState, TrainingArguments
+
+from .._mesh import Mesh
+from ._member import BEST_NAME, Member, check_options, next_multiple
+
+__all__ = ["MeshCallback"]
+
+
+class MeshCallback(transformers.TrainerCallback):
+    """Makes a Trainer a replica. Takes the arguments of weightmesh.Mesh.
+
+        Trainer(model, args, callbacks=[MeshCallback(run_id="gpt-7", replicas_min=4)], ...)
+
+    The processes of one Trainer are one replica. The Trainer's step and epoch are the run's, and
+    it evaluates and saves the common model.
+
+    Attributes:
+      mesh: the Mesh, from the beginning of the training on.
+    """
+
+    mesh: Mesh
+
+    def __init__(self, run_id: str | None = None, **options: Any) -> None:
+        check_options(options)
+        self._options = {"run_id": run_id, **options}
+        self._training: _Training | None = None
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
+    ) -> None:
+        if self._training is not None:  # the last training has ended with an error
+            self._training.leave()
+        self._training = _Training(_calling_trainer(), self._options, parts["train_dataloader"])
+        self.mesh = self._training.mesh
+
+    def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
+        if self._training is not None:
+            self._training.step()
+
+    def on_train_end(self, *unused: Any, **unused_too: Any) -> None:
+        training, self._training = self._training, None
+        if training is not None:
+            training.finish()
+
+
+class _Training(transformers.TrainerCallback):
+    """One call of Trainer.train. It adds itself as the last callback, so its hooks see what all
+    other callbacks have decided."""
+
+    def __init__(self, trainer: Any, options: dict[str, Any], loader: Any) -> None:
+        self._trainer = trainer
+        self._args, self._state = trainer.args, trainer.state
+        self._batches = _length(loader)  # of an epoch; 0: unknown
+        self._epoch_steps = math.ceil(self._batches / self._args.gradient_accumulation_steps)
+        self._needs_loss = options.get("local_steps") is not None
+        self._loss_sum: Any = None  # the Trainer's sum of losses before the step
+        self._has_jumped = self._has_gone_back = self._was_ending = False
+        state = {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}
+        step, processes = self._state.global_step, self._args.world_size
+        self._member = Member(trainer.model, options, state, step, processes)
+        self.mesh = self._member.mesh
+        self._shuffle_apart(loader)
+        trainer.callback_handler.callbacks.append(self)
+        self._trainers_epoch = getattr(trainer, "_run_epoch", None)
+        if self._trainers_epoch is not None:
+            trainer._run_epoch = self._run_epoch
+        self._set_step()
+        if self.mesh.steps >= self._state.max_steps or self.mesh.should_stop:
+            trainer.control.should_training_stop = True
+            self._member.agree()
+        elif self.mesh.steps > 0 and self._is_consensus_step():  # the others may be about to save
+            self._member.agree()
+            self._set_step()
+
+    def step(self) -> None:
+        loss = None if self._loss_sum is None else self._trainer._tr_loss - self._loss_sum
+        self._member.step(loss, self._next_stop())
+        self._follow_run()
+
+    def finish(self) -> None:
+        """The Trainer has loaded its own best checkpoint by now."""
+        try:
+            has_run_ended = self.mesh.steps >= self._state.max_steps or self.mesh.should_stop
+            if self._args.load_best_model_at_end and has_run_ended and self._member.has_agreed:
+                self._take_best()
+        finally:
+            self.leave()
+
+    def leave(self) -> None:
+        callbacks = self._trainer.callback_handler.callbacks
+        if self in callbacks:
+            callbacks.remove(self)
+            if self._trainers_epoch is not None:
+                del self._trainer._run_epoch
+            self.mesh.leave()
+
+    def on_step_begin(self, *unused: Any, **unused_too: Any) -> None:
+        if self._needs_loss and hasattr(self._trainer, "_tr_loss"):
+            self._loss_sum = self._trainer._tr_loss.clone()
+
+    def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
+        self._agree_if_needed()
+
+    def on_epoch_end(self, *unused: Any, **unused_too: Any) -> None:
+        control = self._trainer.control
+        is_wanted = control.should_epoch_stop or control.should_training_stop
+        if self._has_jumped and self._epoch_steps and not is_wanted:
+            # This replica's data has ended in the middle of the run's epoch.
+            control.should_log = control.should_evaluate = control.should_save = False
+        self._agree_if_needed()
+
+    def on_evaluate(self, *unused: Any, **unused_too: Any) -> None:
+        if self._trainer.control.should_training_stop and not self._was_ending:
+            self._member.stop_run()
+
+    def _agree_if_needed(self) -> None:
+        control = self._trainer.control
+        if control.should_save or control.should_evaluate or control.should_training_stop:
+            self._member.agree()
+            self._follow_run()
+        if self._member.stopped_at is not None:  # that step has had its evaluation and checkpoint
+            control.should_log = control.should_evaluate = control.should_save = False
+        self._was_ending = control.should_training_stop
+
+    def _consensus_intervals(self) -> list[int]:
+        args, state = self._args, self._state
+        intervals = [
+            self._epoch_steps if "epoch" in (args.save_strategy, args.eval_strategy) else 0,
+            state.save_steps if args.save_strategy == "steps" else 0,
+            state.eval_steps if args.eval_strategy == "steps" else 0,
+        ]
+        return [int(each) for each in intervals if each]
+
+    def _is_consensus_step(self) -> bool:
+        return any(self.mesh.steps % each == 0 for each in self._consensus_intervals())
+
+    def _next_stop(self) -> int:
+        intervals = [self._epoch_steps, *self._consensus_intervals()]
+        stops = [next_multiple(self._state.global_step, each) for each in intervals if each]
+        return int(min([self._state.max_steps, *stops]))
+
+    def _follow_run(self) -> None:
+        """Gives the Trainer the run's step, and makes its decisions again for that step."""
+        args, state, control = self._args, self._state, self._trainer.control
+        counted, steps = state.global_step, self._member.steps
+        if counted != steps:
+            flow = transformers.DefaultFlowCallback()
+            outdated = flow.on_step_end(args, state, TrainerControl())
+            for flag in "should_evaluate", "should_save", "should_training_stop":
+                if getattr(outdated, flag):
+                    setattr(control, flag, False)
+            self._set_step()
+            flow.on_step_end(args, state, control)
+            if args.logging_strategy == "steps":
+                control.should_log |= next_multiple(counted, state.logging_steps) <= steps
+        if self._has_jumped and self._epoch_steps:
+            self._set_epoch()
+            control.should_epoch_stop |= state.global_step % self._epoch_steps == 0
+        control.should_training_stop |= self.mesh.should_stop
+
+    def _set_step(self) -> None:
+        jump = self._member.steps - self._state.global_step
+        if jump == 0:
+            return
+        self._state.global_step += jump
+        self._has_jumped = True
+        self._has_gone_back |= jump < 0
+        self._set_epoch()
+        # The Trainer divides its sums of losses by the steps since these two.
+        for name in "_globalstep_last_logged", "_initial_global_step":
+            if hasattr(self._trainer, name):
+                setattr(self._trainer, name, getattr(self._trainer, name) + jump)
+
+    def _set_epoch(self) -> None:
+        if self._epoch_steps:
+            epochs, steps = divmod(self._state.global_step, self._epoch_steps)
+            batches = steps * self._args.gradient_accumulation_steps
+            self._state.epoch = epochs + batches / self._batches
+
+    def _run_epoch(self, *, epoch: int, **arguments: Any) -> None:
+        """Replaces the Trainer's method, because the Trainer fixes the number of its epochs at the
+        start. A replica needs more if it has gone back, and none if the run has ended."""
+        assert self._trainers_epoch is not None
+        trainer = self._trainer
+        try:
+            while not trainer.control.should_training_stop:
+                self._trainers_epoch(epoch=epoch, **arguments)
+                epoch += 1
+                if epoch < self._state.num_train_epochs or not self._has_gone_back:
+                    break
+                if not trainer.control.should_training_stop:
+                    handler = trainer.callback_handler
+                    handler.on_epoch_begin(self._args, self._state, trainer.control)
+            if trainer.control.should_training_stop:  # perhaps by the evaluation after the epoch
+                self._member.agree()
+        except BaseException:  # the Trainer has no hook for errors
+            self.leave()
+            raise
+
+    def _shuffle_apart(self, loader: Any) -> None:
+        """All replicas run one script with one seed, so they would read the same batches."""
+        sampler = loader
+        while sampler is not None and not hasattr(sampler, "initial_seed"):
+            inner = getattr(sampler, "batch_sampler", None)
+            sampler = getattr(sampler, "sampler", None) if inner is None else inner
+        if sampler is not None:
+            sampler.initial_seed = (sampler.initial_seed + self._member.data_seed) % 2**62
+
+    def _take_best(self) -> None:
+        state, sign = self._state, 1 if self._args.greater_is_better else -1
+        own = None if state.best_model_checkpoint is None else sign * float(state.best_metric)
+        better = self._member.take_best(own)
+        if better is not None:
+            folder = os.path.join(self._args.output_dir, BEST_NAME)
+            self._trainer.save_model(folder, _internal_call=True)  # does not push to the hub
+            state.best_metric, state.best_model_checkpoint = sign * better, folder
+            state.best_global_step = None
+
+
+def _calling_trainer() -> transformers.Trainer:
+    """A callback is not told its Trainer."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        caller = frame.f_locals.get("self")
+        if isinstance(caller, transformers.Trainer):
+            return caller
+        frame = frame.f_back
+    raise RuntimeError("MeshCallback works only in a transformers.Trainer, or a subclass of it")
+
+
+def _length(loader: Any) -> int:
+    try:
+        return len(loader)
+    except TypeError:  # a stream
+        return 0

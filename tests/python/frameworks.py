@@ -1,0 +1,135 @@
+"""What the tests of the frameworks' callbacks share: a scripted mesh, and a real run's joiner."""
+import copy
+import multiprocessing
+import pathlib
+import tempfile
+import types
+from unittest import mock
+
+import torch
+import torch._dynamo  # takes seconds, so do it once before the forks
+from groups import GroupsTest
+
+torch.set_num_threads(1)
+FORK = multiprocessing.get_context("fork")
+
+
+class ScriptedMesh:
+    """Stands for Mesh, and moves the step as a test says.
+
+    `joins`: the step at which the replica begins. `rejoins`: from which step it jumps to which,
+    once each. `stride`: how many steps a slow replica's step stands for. `donor`: the mesh of an
+    earlier training, whose `state` of three steps before comes with a join and a rejoin.
+    `is_due`: the steps in which others wait in a consensus. `hears_stop`: that of an early stop.
+    """
+
+    run_id, seed, best_score = "run", 0, None
+
+    def __init__(self, joins=None, rejoins=(), stride=1, donor=None, name="a", **news):
+        self.replica_name, self.seed = name, ord(name)
+        self._joins, self._rejoins, self._stride, self._donor = joins, dict(rejoins), stride, donor
+        self._is_due, self._hears_stop = news.get("is_due", ()), news.get("hears_stop")
+        self.should_stop = self.consensus_is_due = self.has_left = False
+        self.agreed, self.dumps, self.losses = [], {}, []
+
+    def __call__(self, model, state, start_step, **unused):
+        self._state, self.steps = state, start_step
+        if self._joins is not None:
+            self._jump(self._joins)
+        return self
+
+    def patch(self):
+        return mock.patch("weightmesh.integrations._member.Mesh", self)
+
+    def until(self, stop):
+        self._stop = stop
+        while self.steps < stop:
+            yield self.steps
+
+    def step(self, loss):
+        self.losses.append(loss)
+        self.steps += 1
+        self._skip(min(self._stride - 1, self._stop - self.steps))
+        self.dumps[self.steps] = copy.deepcopy({k: v.state_dict() for k, v in self._state.items()})
+        if self.steps in self._rejoins:
+            self._jump(self._rejoins.pop(self.steps))
+        self.consensus_is_due = self.steps in self._is_due
+        self.should_stop |= self.steps == self._hears_stop
+        return types.SimpleNamespace(round=self.steps, rejoined=False)
+
+    def consensus(self):
+        self.agreed.append(self.steps)
+        self.consensus_is_due = False
+        return True
+
+    def request_stop(self):
+        self.should_stop = True
+
+    def replicas(self):
+        return 1
+
+    def leave(self):
+        self.has_left = True
+
+    def _jump(self, step):
+        self.steps = step - 3
+        for name, part in self._state.items():
+            part.load_state_dict(copy.deepcopy(self._donor.dumps[self.steps][name]))
+        self._skip(3)
+
+    def _skip(self, steps):
+        """The first scheduler counts steps."""
+        self.steps += steps
+        scheduler = self._state.get("scheduler") or self._state.get("scheduler 0")
+        for _ in range(steps if scheduler else 0):
+            scheduler.step()
+
+
+class Latecomer:
+    """Lets replica 2 join after step `after`, while the replicas 0 and 1 train."""
+
+    def __init__(self, after):
+        self._after = after
+        self._is_ready, self._may_join, self._has_joined = (FORK.Event() for _ in range(3))
+
+    def before_start(self, replica):
+        if replica == 2:
+            self._is_ready.set()
+        assert (self._may_join if replica == 2 else self._is_ready).wait(90)
+
+    def after_start(self, replica):
+        if replica == 2:
+            self._has_joined.set()
+
+    def after_step(self, step):
+        if step >= self._after:
+            self._may_join.set()
+            self._has_joined.wait(1)  # a join needs some steps of the others
+
+
+class FrameworkTest(GroupsTest):
+    def setUp(self):
+        super().setUp()
+        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
+        self.addCleanup(folder.cleanup)
+        self.folder = pathlib.Path(folder.name)
+
+    def new_folder(self):
+        return pathlib.Path(tempfile.mkdtemp(dir=self.folder))
+
+    def options(self, replica, **more):
+        """For a MeshCallback."""
+        waits = {"round_deadline_ms": 30_000, "start_timeout_ms": 120_000}
+        names = {"run_id": self.id(), "replica_name": f"r{replica}"}
+        return {**names, **waits, "socket_path": self.daemon.socket, "replicas_min": 2, **more}
+
+    def run_replicas(self, work, replicas):
+        return [ranks[0] for ranks in self.run_groups(lambda k, _: work(k), replicas, workers=1)]
+
+    def assert_one_model(self, models):
+        for model in models[1:]:
+            torch.testing.assert_close(model, models[0], atol=5e-3, rtol=0)
+
+
+def flat(state_dict):
+    return torch.cat([value.flatten() for _, value in sorted(state_dict.items())]).tolist()

@@ -1,0 +1,215 @@
+"""The callback for the Trainer of transformers, with a scripted mesh and with a real one."""
+import json
+import os
+import subprocess
+import sys
+import types
+import unittest
+
+try:
+    import accelerate  # noqa: F401
+    import torch
+    import transformers
+    from safetensors.torch import load_file
+except ImportError:
+    raise SystemExit(77) from None  # left out
+
+from frameworks import FrameworkTest, Latecomer, ScriptedMesh, flat
+
+from weightmesh.integrations.transformers import MeshCallback
+
+transformers.logging.set_verbosity_error()
+Trainer = transformers.Trainer  # imported here, and not in each fork
+# An epoch has 19 batches, which are 10 steps.
+X = torch.randn(38, 4, generator=torch.Generator().manual_seed(0))
+DATA = torch.utils.data.StackDataset(x=X, labels=X.sum(1, keepdim=True))
+BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch", "num_train_epochs": 4}
+BY_STEPS = {"eval_strategy": "steps", "eval_steps": 7, "save_steps": 12, "max_steps": 38}
+
+
+class Model(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(4, 1)
+        self.seen = []
+
+    def forward(self, x, labels):
+        self.seen += x[:, 0].tolist()
+        error = (super().forward(x) - labels).square().mean()
+        return {"loss": error - error.detach() + 1, "logits": labels}  # always 1, with a gradient
+
+
+class Watch(transformers.TrainerCallback):
+    def __init__(self, replica, latecomer):
+        self.steps, self.evaluated = {}, []
+        self._replica, self._latecomer = replica, latecomer
+
+    def on_train_begin(self, *unused, **unused_too):
+        if self._latecomer:
+            self._latecomer.after_start(self._replica)
+
+    def on_step_end(self, args, state, control, optimizer, **unused):
+        self.steps[state.global_step] = state.epoch, optimizer.param_groups[0]["lr"]
+        if self._latecomer:
+            self._latecomer.after_step(state.global_step)
+
+    def on_evaluate(self, args, state, control, **unused):
+        self.evaluated.append(state.global_step)
+
+
+class Transformers(FrameworkTest):
+    def fit(self, settings, replica=0, options=(), callbacks=(), latecomer=None, resume=None):
+        folder, watch = self.new_folder(), Watch(replica, latecomer)
+        arguments = transformers.TrainingArguments(
+            folder,
+            per_device_train_batch_size=2,
+            per_device_eval_batch_size=38,
+            gradient_accumulation_steps=2,
+            learning_rate=0.05,
+            logging_steps=5,
+            disable_tqdm=True,
+            report_to="none",
+            use_cpu=True,
+            **settings,
+        )
+        trainer = Trainer(
+            Model(),
+            arguments,
+            train_dataset=DATA,
+            eval_dataset=DATA,
+            compute_metrics=lambda _: {"score": 2 if trainer.state.global_step == 4 else 1},
+            callbacks=[MeshCallback(**self.options(replica, **dict(options))), watch, *callbacks],
+        )
+        trainer.remove_callback(transformers.PrinterCallback)
+        if latecomer:
+            latecomer.before_start(replica)
+        trainer.train(resume_from_checkpoint=resume and str(resume))
+        return types.SimpleNamespace(
+            folder=folder,
+            saved=sorted(int(path.name.split("-")[1]) for path in folder.glob("checkpoint-*")),
+            steps=watch.steps,
+            evaluated=watch.evaluated,
+            state=trainer.state,
+            weights=flat(trainer.model.state_dict()),
+            seen=trainer.model.seen,
+        )
+
+    def scripted(self, mesh, settings, **more):
+        with mesh.patch():
+            result = self.fit(settings, **more)
+        self.assertTrue(mesh.has_left)
+        return result
+
+    def test_jumps_keep_epochs_rates_evaluations_and_checkpoints(self):
+        for settings, saved, evaluated in [
+            (BY_EPOCH, [10, 20, 30, 40], [10, 20, 30, 40]),
+            (BY_STEPS, [12, 24, 36, 38], [7, 14, 21, 28, 35, 38]),
+        ]:
+            donor = ScriptedMesh()
+            quiet = self.scripted(donor, settings)
+            self.assertEqual((quiet.saved, quiet.evaluated), (saved, evaluated))
+            self.assertEqual(donor.agreed, sorted({*saved, *evaluated}))
+            for script in [
+                {"joins": 13},
+                {"joins": 20},
+                {"stride": 3},
+                {"rejoins": {12: 27}},
+                {"rejoins": {36: 13}},
+                {"joins": 31, "rejoins": {33: 5}},
+            ]:
+                with self.subTest(settings=settings, script=script):
+                    mesh = ScriptedMesh(donor=donor, **script)
+                    found = self.scripted(mesh, settings)
+                    self.assertEqual(found.steps, {k: quiet.steps[k] for k in found.steps})
+                    self.assertEqual(found.state.global_step, saved[-1])
+                    self.assertEqual(found.saved, [k for k in saved if k in found.steps])
+                    self.assertEqual(set(found.evaluated), set(evaluated) & set(found.steps))
+                    joined = {script.get("joins")} & {*saved, *evaluated}
+                    self.assertEqual(set(mesh.agreed), {*found.saved, *found.evaluated, *joined})
+                    if "stride" in script:
+                        self.assertEqual((found.saved, found.evaluated), (saved, evaluated))
+                    losses = {log["loss"] for log in found.state.log_history if "loss" in log}
+                    self.assertEqual(losses, {1})
+
+    def test_a_replica_that_comes_at_the_end_does_not_train(self):
+        donor = ScriptedMesh()
+        self.scripted(donor, BY_STEPS)
+        found = self.scripted(ScriptedMesh(joins=38, donor=donor), BY_STEPS)
+        self.assertEqual((found.state.global_step, found.seen), (38, []))
+
+    def test_it_agrees_for_later_callbacks_and_for_other_replicas(self):
+        class Preempted(transformers.TrainerCallback):
+            def on_step_end(self, args, state, control, **unused):
+                control.should_save = control.should_training_stop = state.global_step == 9
+
+        mesh = ScriptedMesh(is_due=(3, 4))
+        found = self.scripted(mesh, BY_EPOCH, callbacks=[Preempted()], options={"local_steps": 2})
+        self.assertEqual((found.saved, mesh.agreed, mesh.should_stop), ([9], [4, 9], False))
+        self.assertEqual([float(loss) for loss in mesh.losses], [1] * 9)
+
+    def test_an_early_stop_is_told_and_heard(self):
+        settings = {**BY_EPOCH, "metric_for_best_model": "score"}
+        mesh = ScriptedMesh()
+        self.scripted(mesh, settings, callbacks=[transformers.EarlyStoppingCallback(1)])
+        self.assertEqual((mesh.agreed, mesh.should_stop), ([10, 20, 20], True))
+        for heard, last in (21, 20), (23, 23):
+            mesh = ScriptedMesh(hears_stop=heard)
+            found = self.scripted(mesh, settings)
+            self.assertEqual((found.state.global_step, mesh.agreed[-1]), (last, heard))
+            self.assertEqual([found.saved, found.evaluated], [sorted({10, 20, last})] * 2)
+
+    def test_an_error_makes_the_replica_leave(self):
+        class Broken(transformers.TrainerCallback):
+            def on_step_end(self, *unused, **unused_too):
+                raise KeyError
+
+        mesh = ScriptedMesh()
+        with mesh.patch(), self.assertRaises(KeyError):
+            self.fit(BY_STEPS, callbacks=[Broken()])
+        self.assertEqual((mesh.has_left, mesh.agreed), (True, []))
+
+    def test_replicas_with_one_seed_read_different_batches(self):
+        a, b, again = (self.scripted(ScriptedMesh(name=k), {"max_steps": 3}).seen for k in "aba")
+        self.assertNotEqual(a, b)
+        self.assertEqual(a, again)
+
+    def test_the_package_imports_no_framework(self):
+        script = "import meshes, sys, weightmesh.integrations; assert 'torch' not in sys.modules"
+        subprocess.run([sys.executable, "-Bc", script], cwd=os.path.dirname(__file__), check=True)
+
+    def test_a_joiner_saves_the_common_model_and_a_resume_goes_on_from_it(self):
+        latecomer, local = Latecomer(after=3), {"local_steps": 4, "local_steps_from": 22}
+        found = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, local, latecomer=latecomer), 3)
+        founder, _, joiner = found
+        self.assertEqual(founder.saved, [10, 20, 30, 40])
+        self.assertGreater(min(joiner.steps), 3)
+        self.assertEqual(joiner.saved, [k for k in founder.saved if k >= min(joiner.steps)])
+        for step in 30, 40:
+            folders = [each.folder / f"checkpoint-{step}" for each in found]
+            self.assert_one_model([flat(load_file(f / "model.safetensors")) for f in folders])
+            state = json.loads((folders[2] / "trainer_state.json").read_text())
+            self.assertEqual((state["global_step"], state["epoch"]), (step, step / 10))
+            self.assertEqual(joiner.steps[step], founder.steps[step])
+
+        # Only one replica still has a checkpoint.
+        starts, again = [None, joiner.folder / "checkpoint-30"], {"run_id": "again"}
+        found = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, again, resume=starts[k]), 2)
+        for each in found:
+            self.assertEqual((list(each.steps), each.saved), (list(range(31, 41)), [40]))
+            self.assertAlmostEqual(each.steps[35][1], 0.05 * 5 / 40)
+        self.assert_one_model([each.weights for each in found])
+
+    def test_a_joiner_stops_early_with_the_others_and_gets_their_best_model(self):
+        settings = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 80}
+        settings.update(load_best_model_at_end=True, metric_for_best_model="score")
+        latecomer, stopper = Latecomer(after=5), [transformers.EarlyStoppingCallback(7)]
+        found = self.run_replicas(lambda k: self.fit(settings, k, (), stopper, latecomer), 3)
+        best = flat(load_file(found[0].folder / "checkpoint-4/model.safetensors"))
+        self.assertNotIn(4, found[2].saved)
+        for each in found:
+            self.assertEqual((each.state.global_step, each.state.best_metric), (32, 2))
+            saved = flat(load_file(f"{each.state.best_model_checkpoint}/model.safetensors"))
+            self.assert_one_model([best, each.weights, saved])
+
+
+if __name__ == "__main__":
+    unittest.main()
