@@ -268,6 +268,14 @@ class Modules(EitherKind, unittest.TestCase):
         assert_same(model.state_dict(), saved.state_dict())
         self.assertEqual((model.a.data_ptr(), model.b.data_ptr()), (address, address))
 
+    def test_a_buffer_that_has_grown_comes_back(self):
+        trained, fresh = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
+        trained.register_buffer("queue", torch.arange(5.0))
+        fresh.register_buffer("queue", torch.zeros(0))
+        write_checkpoint(self.path, trained, 3, {}, "run", 0)
+        read_checkpoint(self.path, fresh)
+        assert_same(fresh.state_dict(), trained.state_dict())
+
     def test_missing_and_extra_tensors_are_named(self):
         write_checkpoint(self.path, network(1)[:1], 1, {}, "run", 0)
         self.assert_refused("another model: it lacks 1.weight")

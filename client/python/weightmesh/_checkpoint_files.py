@@ -61,7 +61,7 @@ class ZipCheckpoint(abc.ABC):
             read_header(path, self._peek(path, archive))
             file.seek(0)
             weights, checkpoint = restore_entries(self._parse(path, file))
-        check_model(path, weights, self._weights())
+        check_model(path, weights, {**self._weights(), **self._grown(weights)})
         self._assign(weights)
         return checkpoint
 
@@ -74,6 +74,10 @@ class ZipCheckpoint(abc.ABC):
                 return found.is_ahead_of(header)
         except (UnfitCheckpoint, PermissionError):
             return False
+
+    def _grown(self, saved: Mapping[str, Any]) -> dict[str, Any]:
+        """The saved values that the model takes although its own have another shape."""
+        return {}
 
     @abc.abstractmethod
     def _weights(self) -> Mapping[str, Any]: ...

@@ -39,7 +39,18 @@ class ModuleFile(ZipCheckpoint):
     def _weights(self) -> Mapping[str, Any]:
         return self._module.state_dict()
 
+    def _grown(self, saved: Mapping[str, Any]) -> dict[str, Any]:
+        """Buffers may change their size in training, as queues and observers do."""
+        return {
+            name: saved[name]
+            for name, own in self._module.named_buffers()
+            if isinstance(saved.get(name), torch.Tensor) and saved[name].shape != own.shape
+        }
+
     def _assign(self, weights: dict[str, Any]) -> None:
+        for name, value in self._grown(weights).items():
+            own = self._module.get_buffer(name)
+            own.data = own.new_empty(value.shape)
         self._module.load_state_dict(with_versions(weights, self._module))
 
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:
