@@ -53,6 +53,14 @@ letters  node0/0       90  90.0 %  6 late, 4 dead          5   ~1.54 ms  3.00 Mi
 )");
 }
 
+TEST(Render, TheStepHasAColumnIfATrainerTellsIt) {
+  v1::Stats stats = ToProto(testing::SampleStats(), false);
+  stats.mutable_replicas(0)->set_step(3000);
+  const std::string text = RenderStats(stats, {});
+  EXPECT_NE(text.find("ROUND  STEP  SKIPPED"), std::string::npos) << text;
+  EXPECT_NE(text.find("  100  3000        1"), std::string::npos) << text;
+}
+
 TEST(Render, StatsWithSourcesAndSegments) {
   const std::string text = RenderStats(ToProto(testing::SampleStats(), true), {true, true});
   EXPECT_EQ(text.substr(text.find("RUN      REPLICA  PULLED")),

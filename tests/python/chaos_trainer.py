@@ -1,4 +1,4 @@
-"""The script that every machine of chaos_test.py runs: letters, with checkpoints on its own disk."""
+"""What every machine of chaos_test.py runs: letters, with checkpoints on its own disk."""
 
 import pathlib
 import time

@@ -178,7 +178,8 @@ class Optimizers(MeshTest):
 
         with self.assertLogs("weightmesh") as logged:
             self.train([torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)], work)
-        self.assertEqual(sum("rates of the replicas range from 1 to 2" in x for x in logged.output), 2)
+        warnings = [line for line in logged.output if "replicas range from 1 to 2" in line]
+        self.assertEqual(len(warnings), 2)
         self.assertEqual(sum("keeps weights of its own ('slow')" in x for x in logged.output), 1)
 
 

@@ -65,6 +65,18 @@ TEST(ReadFrame, RefusesAnotherSizeMagicVersionOrType) {
   EXPECT_FALSE(Read(static_cast<FrameType>(5), good).has_value());
 }
 
+TEST(ReadFrame, AStepRecordMayFollowARequest) {
+  const auto request = Make<wire::PullRequestFrame>(FrameType::kPullRequest);
+  const wire::WithRecord<wire::PullRequestFrame> both = {request, {.lineage = 2, .step = 7}};
+  EXPECT_TRUE(Read(FrameType::kPullRequest, both).has_value());
+  EXPECT_FALSE(Read(FrameType::kPullRequest, both, 0, false, sizeof both - 1).has_value());
+  EXPECT_EQ(RecordBehind(request, &both, sizeof both).step, 7u);
+  EXPECT_EQ(RecordBehind(request, &request, sizeof request), StepRecord{});
+  const auto cancel = Make<wire::PullCancelFrame>(FrameType::kPullCancel);
+  EXPECT_FALSE(Read(FrameType::kPullCancel, cancel, 0, false, sizeof cancel + sizeof(StepRecord))
+                   .has_value());
+}
+
 TEST(ReadFrame, OnlyAnAnswerBringsData) {
   const auto request = Make<wire::PullRequestFrame>(FrameType::kPullRequest);
   EXPECT_FALSE(Read(FrameType::kPullRequest, request, 1).has_value());

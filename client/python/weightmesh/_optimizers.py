@@ -1,10 +1,10 @@
-"""The PyTorch optimizers that train a model. Their state must fit the weights that the mesh sets."""
+"""The PyTorch optimizers of a model. Their state must fit the weights that the mesh sets."""
 
 from __future__ import annotations
 
 import gc
 import logging
-from typing import Any, Sequence
+from typing import Any
 
 import torch
 
@@ -86,7 +86,11 @@ def _find(module: torch.nn.Module) -> list[torch.optim.Optimizer]:
     return [
         each
         for each in found
-        if any(id(p) in own for group in vars(each).get("param_groups", ()) for p in group["params"])
+        if any(
+            id(value) in own
+            for group in vars(each).get("param_groups", ())
+            for value in group["params"]
+        )
     ]
 
 

@@ -15,7 +15,7 @@ _NAMES_SHOWN = 3
 
 def matches(name: str, patterns: Sequence[str]) -> bool:
     """A pattern is the name of a tensor or of a submodule, and may hold `*`."""
-    return any(fnmatch.fnmatchcase(name, p) or fnmatch.fnmatchcase(name, f"{p}.*") for p in patterns)
+    return any(fnmatch.fnmatchcase(name, each + rest) for each in patterns for rest in ("", ".*"))
 
 
 def read_values(
