@@ -37,6 +37,12 @@ ReplicaSink::ReplicaSink(AttachId attach, uint32_t own, Run* run, StepContext* c
 
 void ReplicaSink::Begin(const RoundPlan& plan, const DerivedTimes& times) {
   GiveUpRound();
+  if (plan.kind == RoundKind::kTraining) {
+    // The window's rate leaves out the time of each segment's first piece. A warning needs it all.
+    const double seconds = absl::ToDoubleSeconds(progress_at_ - began_at_);
+    const double mean = seconds > 0 ? static_cast<double>(bytes_landed_) / seconds : window_.rate();
+    arrivals_.RoundBegins(context_->now(), std::min(mean, window_.rate()));
+  }
   phase_ = Phase::kPulling;
   round_ = plan.round;
   kind_ = plan.kind;
@@ -53,7 +59,6 @@ void ReplicaSink::Begin(const RoundPlan& plan, const DerivedTimes& times) {
   late_sources_.resize(run_->roster_size());
   statistics_->sources.resize(run_->roster_size());
   if (kind_ == RoundKind::kCatchUp) caught_up_.BeginPass(run_->newest_round());
-  if (kind_ == RoundKind::kTraining) arrivals_.RoundBegins(began_at_, window_.rate());
   std::fill(pulls_.begin(), pulls_.end(), SegmentPull{});
   window_.Begin(hard_deadline_);
   sweep_.Begin(plan);
