@@ -126,7 +126,7 @@ class Shards(GroupsTest):
                 lost = mock.patch.multiple(
                     mesh._replica._shard,
                     exchange=lambda: Result(False),
-                    join_again=lambda _: Result(False),
+                    join_again=lambda *_: Result(False),
                 )
                 if rank == 1:
                     lost.start()
