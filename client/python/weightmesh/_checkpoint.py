@@ -29,7 +29,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Any, Callable, Mapping
+from typing import Any, Mapping
 
 from ._checkpoint_entries import Checkpoint, Header, Storage
 
@@ -65,15 +65,11 @@ def write_checkpoint(
         raise (OSError(error.errno, text) if error.errno else OSError(text)) from error
 
 
-def read_checkpoint(
-    path: str | os.PathLike[str],
-    model: Any,
-    state_now: Callable[[], dict[str, Any]] | None = None,
-) -> Checkpoint | None:
+def read_checkpoint(path: str | os.PathLike[str], model: Any) -> Checkpoint | None:
     """Loads the weights into `model`, in place. Returns None if nothing is at `path`.
 
     Under FSDP2 all ranks call this. The state's tensors are on the CPU, but DTensors are sharded
-    over the model's devices. `state_now` is not called: a checkpoint describes its own tensors.
+    over the model's devices.
 
     Raises ValueError if the checkpoint is damaged, foreign, of a later format or of another model.
     The model is then unchanged.
