@@ -5,7 +5,7 @@
 #   --ci                    the gate of CI: the steps lint, manifests, release, asan and tsan. A skipped test
 #                           fails, unless tests/gate/allowed_skips.txt names it
 #   --all                   every check that there is: the gate with whole-asan and whole-tsan, and the steps
-#                           clang, fuzz and old-pytorch
+#                           clang, fuzz, old-pytorch and released
 #   --step NAME             only this step, as strict as in CI; may be given several times
 #   --quick                 the same as no option
 #   --minutes N             has no effect
@@ -30,7 +30,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 usage_error() { printf 'tests/run.sh: %s; see --help\n' "$1" >&2; exit 2; }
 
 gate=(lint manifests release asan tsan)
-everything=(lint manifests release clang whole-asan whole-tsan fuzz old-pytorch)
+everything=(lint manifests release clang whole-asan whole-tsan fuzz old-pytorch released)
 
 install=yes
 all=no
@@ -271,7 +271,7 @@ fi
 
 if [ "${#chosen[@]}" -eq 0 ]; then
   left_out=()
-  [ -n "$preset$label" ] || left_out=(-LE '^chaos$')
+  [ -n "$preset$label" ] || left_out=(-LE '^(chaos|released)$')
   preset=${preset:-release}
   step "build: $preset" build "$preset" &&
     step "tests: $preset" run_tests "$preset" "${left_out[@]}"
@@ -311,7 +311,7 @@ for name in "${chosen[@]}"; do
       step "clang-format" check_format
       step "ruff, mypy, clang-tidy" "$environment/bin/python" -B tests/gate/lint.py --jobs "$jobs" ;;
     manifests) step "Kubernetes manifests" tests/kubernetes/check.sh ;;
-    release) step "build: release" build release && step "tests: release" run_tests release ;;
+    release) step "build: release" build release && step "tests: release" run_tests release -LE '^released$' ;;
     asan) build_and_test asan-gate -R "$asan_tests" ;;
     tsan) build_and_test tsan -E "$unthreaded_tests" ;;
     whole-asan)
@@ -324,6 +324,9 @@ for name in "${chosen[@]}"; do
       step "clang-tidy: daemon/core, daemon/mem" build clang tidy ;;
     fuzz) step "build: fuzz" build fuzz && step "fuzz: 30 s each" fuzz 30 ;;
     old-pytorch) step "build: release" build release && step "tests: Debian's PyTorch" test_old_pytorch ;;
+    released)
+      step "build: release" build release &&
+        CMAKE_BUILD_PARALLEL_LEVEL=$jobs step "tests: release 0.1" run_tests release -L '^released$' ;;
   esac
 done
 print_summary

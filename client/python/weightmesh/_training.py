@@ -131,7 +131,7 @@ class Training:
         if not result.in_mesh:
             if not saves:
                 _log.warning(
-                    "no consensus in step %d: this replica is alone. mesh.save writes a checkpoint all the same",
+                    "no consensus in step %d: this replica is alone. Save its own weights, as mesh.save does",
                     progress.step,
                 )
             return False
@@ -171,7 +171,7 @@ class Training:
         try:
             self._replica.on_all(act)
         except TransferError as error:
-            _log.warning("the replicas' buffers may differ after the consensus: %s", error)
+            _log.warning("the replicas could not copy one's model to all after the consensus: %s", error)
             return False
         return True
 
