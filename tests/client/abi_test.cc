@@ -84,7 +84,7 @@ TEST_F(AbiTest, WrongOptionsAreInvalidAndNamed) {
       {[](auto* o) { o->segments = 3, o->segment_bounds = kEmpty; }, "segment_bounds[2]"},
       {[](auto* o) { o->segments = 2, o->segment_bounds = kShort; }, "from 0 to 51"},
       {[](auto* o) { o->start_round = ~uint64_t{0}; }, "start_round"},
-      {[](auto* o) { o->allow_different_init = 3; }, "allow_different_init"},
+      {[](auto* o) { o->allow_different_init = 4; }, "allow_different_init"},
       {[](auto* o) { o->slots = 1; }, "slots"},
       {[](auto* o) { o->slots = 9; }, "slots"},
       {[](auto* o) { o->mix_threads = 65; }, "mix_threads"},
