@@ -289,9 +289,15 @@ class ModuleWeights(Weights):
             copy.store()
         self._undoing.after_mix()
         self._tell_autograd()
-        for path, (buffers, name, value, version) in list(self._local.items()):
-            if buffers.get(name) is not value or value._version != version:
-                del self._local[path]
+        changed = [
+            path
+            for path, (buffers, name, value, version) in self._local.items()
+            if buffers.get(name) is not value or value._version != version
+        ]
+        shared = self.unmixed() if changed else ()
+        for path in changed:
+            del self._local[path]
+            if path.lstrip(".") in shared:
                 _log.warning(
                     "the buffer %s changes during training and is not mixed: a consensus gives all "
                     "replicas that of one. If it is a running statistic, call it running_mean or "

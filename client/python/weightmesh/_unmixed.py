@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import bisect
 import fnmatch
-from typing import Any, Callable, Container, Mapping, Sequence
+import itertools
+from typing import Any, Callable, Container, Iterable, Mapping, Sequence
 
 import torch
 
@@ -26,7 +28,8 @@ def read_values(
 ) -> dict[str, Any]:
     """By the names of state_dict(). Tensors are the module's own, or this rank's part of them."""
     values: dict[str, Any] = dict(module.named_parameters())
-    buffers = dict(module.named_buffers())
+    is_view = _lies_in(map(local_part, values.values()))  # a view follows its parameter
+    buffers = {k: v for k, v in module.named_buffers() if not is_view(local_part(v))}
     for path, part in module.named_modules():
         prefix = f"{path}." if path else ""
         for name in part._buffers.keys() - part._non_persistent_buffers_set:
@@ -96,6 +99,18 @@ def _holds_state(module: torch.nn.Module, path: str, leaf: str) -> bool:
 
 def _describe(tensor: Any) -> str:
     return "missing" if tensor is None else f"{tensor.dtype} of shape {tuple(tensor.shape)}"
+
+
+def _lies_in(tensors: Iterable[Any]) -> Callable[[Any], bool]:
+    """A test of whether a tensor begins in the memory of one of `tensors`."""
+    spans = sorted(
+        (each.data_ptr(), each.data_ptr() + each.numel() * each.element_size())
+        for each in tensors
+        if _can_travel(each)
+    )
+    begins = [begin for begin, _ in spans]
+    ends = [0, *itertools.accumulate((end for _, end in spans), max)]
+    return lambda x: _can_travel(x) and x.data_ptr() < ends[bisect.bisect(begins, x.data_ptr())]
 
 
 def _can_travel(value: Any) -> bool:
