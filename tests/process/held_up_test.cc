@@ -21,6 +21,8 @@ constexpr uint64_t kDeadlineMs = 1000;
 constexpr absl::Duration kLimit = absl::Seconds(100);
 // Two deadlines, doubled because the machine may be busy.
 constexpr double kWaitSecondsMax = 2 * kDeadlineMs / 1000.0 * 2;
+// A link may become 32 times slower before it counts as hung: here 16 MB, on a busy machine.
+constexpr absl::Duration kPatienceMax = absl::Seconds(12);
 
 GossipOptions MarkedRun() {
   GossipOptions options;
@@ -74,8 +76,9 @@ TEST(HeldUp, APublisherWithoutASlotSkipsAndCountsIt) {
 }
 
 // The segments are far larger than the buffers of a socket, so a daemon that is stopped while it
-// reads one stops the transfer in the middle. The others train on, and cut the link after two
-// deadlines. When the daemon continues, none of the late bytes are mixed: all marks are whole.
+// reads one stops the transfer in the middle. The others train on, and cut the link when its rate
+// no longer explains the wait. When the daemon continues, none of the late bytes are mixed: all
+// marks are whole.
 TEST(HeldUp, AReaderThatStopsInTheMiddleDelaysNobodyForLong) {
   // A long detection target, so that the link is cut because of its transfer, and not because the
   // daemon counts as dead.
@@ -100,7 +103,7 @@ TEST(HeldUp, AReaderThatStopsInTheMiddleDelaysNobodyForLong) {
           cut = LinksCut(mesh, 0) + LinksCut(mesh, 2);
           return cut > 0;
         },
-        absl::Milliseconds(4 * kDeadlineMs));
+        kPatienceMax);
     mesh.daemon(1).Signal(SIGCONT);
     for (int k = 0; k < kReplicas; ++k) EXPECT_TRUE(AwaitRounds(run, k, 5)) << "replica " << k;
   }
