@@ -138,7 +138,7 @@ void RunMerging::MergeMember(Run* run, const NodeInfo& from, const RunState& sta
   if (known == nullptr) {
     const bool is_member = !run->started() || joined || founded_apart;
     if (!is_member || run->members().size() >= kReplicasPerRunMax) return;
-  } else if (IsClaimedByAnother(*run, *known, from, joined)) {
+  } else if (IsClaimedByAnother(*run, *known, from, joined, IsLive(info.state))) {
     if (!ResolveNameClash(run, from, state, info)) return;
   }
   Member member{info, from.node_id, from.session, state.started};
@@ -158,12 +158,14 @@ void RunMerging::MergeMember(Run* run, const NodeInfo& from, const RunState& sta
 }
 
 // Whether another daemon than `from`, or this one, hosts the replica `known`. A replica that has
-// left before the start of the run has given up its name.
+// left before the start of the run has given up its name. One that cannot be reached gives it to a
+// replica that joins: its machine may have been replaced, and nobody reports its end.
 bool RunMerging::IsClaimedByAnother(const Run& run, const Member& known, const NodeInfo& from,
-                                    bool joined) const {
+                                    bool joined, bool is_live) const {
   const bool is_claimed = IsLive(known.info.state) || (run.started() && !joined);
   if (!is_claimed || known.node.IsZero() || known.node == from.node_id) return false;
-  return context_->IsReachable(known) || known.confirmed || known.node == context_->self().node_id;
+  return context_->IsReachable(known) || (known.confirmed && !(joined && is_live)) ||
+         known.node == context_->self().node_id;
 }
 
 // Trainers have attached under one name on two daemons at once. Before the start, the daemon with

@@ -40,8 +40,8 @@ class RunMerging {
   void MergeMembers(Run* run, const NodeInfo& from, const RunState& state);
   void MergeMember(Run* run, const NodeInfo& from, const RunState& state, const ReplicaInfo& info,
                    bool is_founder);
-  bool IsClaimedByAnother(const Run& run, const Member& known, const NodeInfo& from,
-                          bool joined) const;
+  bool IsClaimedByAnother(const Run& run, const Member& known, const NodeInfo& from, bool joined,
+                          bool is_live) const;
   bool ResolveNameClash(Run* run, const NodeInfo& from, const RunState& state,
                         const ReplicaInfo& info);
   void RemoveMissing(Run* run, const NodeInfo& from, const RunState& state);

@@ -111,6 +111,8 @@ class Chaos(unittest.TestCase):
                 machine.kill_daemon()
         saved = [torch.load(machine.checkpoint) for machine in machines]
         self.assertEqual([each["step"] for each in saved], [chaos_trainer.STEPS] * MACHINES)
+        for each in saved[1:]:  # all were in the last consensus
+            torch.testing.assert_close(each["model"], saved[0]["model"], atol=5e-3, rtol=0)
         return [chaos_trainer.accuracy(each) for each in saved]
 
     def test_the_saved_model_is_as_good_as_that_of_a_quiet_run(self):
@@ -143,7 +145,6 @@ class Chaos(unittest.TestCase):
                 found = self.train(seed, [*events, everything, everything])
                 print(f"seed {seed}: {found}; quiet: {quiet:.2f}")
                 self.assertGreater(min(found), quiet - 1)
-                self.assertLess(max(found) - min(found), 0.1)
 
 
 if __name__ == "__main__":

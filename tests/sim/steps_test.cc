@@ -24,15 +24,15 @@ constexpr absl::Duration kStepTime = absl::Milliseconds(120);
 // One daemon and one trainer on each machine.
 class Machines {
  public:
-  Machines(uint64_t seed, uint32_t count, uint32_t replicas_min)
-      : sim_(OptionsOf(seed, count)), trainers_(count) {
+  Machines(uint64_t seed, uint32_t count, uint32_t replicas_min, uint32_t spares = 0)
+      : sim_(OptionsOf(seed, count + spares)), trainers_(count) {
     founding_ = {sim_.options().run, Digest{1, 2}, kWeightsCopied, kNoRound, 2, 2};
     founding_.config.replicas_min = replicas_min;
     sim_.StartNodes();
   }
 
   Simulator& sim() { return sim_; }
-  uint32_t size() const { return sim_.nodes(); }
+  uint32_t size() const { return static_cast<uint32_t>(trainers_.size()); }
   StepTrainer& trainer(uint32_t k) { return *trainers_[k]; }
   // The highest step at which two replicas have mixed.
   uint64_t run_step() const { return run_step_; }
@@ -40,11 +40,14 @@ class Machines {
 
   // Without a checkpoint the trainer has initial weights of its own.
   void StartTrainer(uint32_t k, StepModel checkpoint = {}, absl::Duration step_time = kStepTime) {
+    StartTrainerOn(k, k, checkpoint, step_time);
+  }
+  void StartTrainerOn(uint32_t node, uint32_t k, StepModel checkpoint, absl::Duration step_time) {
     if (checkpoint.step == 0) checkpoint.origin = std::ldexp(1, static_cast<int>(all_.size()));
-    trainers_[k] =
-        all_.emplace_back(std::make_unique<StepTrainer>(&sim_.node(k), absl::StrCat("machine ", k),
-                                                        founding_, checkpoint, step_time))
-            .get();
+    trainers_[k] = all_.emplace_back(std::make_unique<StepTrainer>(
+                                         &sim_.node(node), absl::StrCat("machine ", k), founding_,
+                                         checkpoint, step_time))
+                       .get();
   }
   void StartTrainers() {
     for (uint32_t k = 0; k < size(); ++k) StartTrainer(k);
@@ -72,12 +75,12 @@ class Machines {
     }
     return false;
   }
-  // Runs until all trainers have one lineage, and each has mixed since the call.
+  // Runs until all trainers have one lineage, count each other, and have mixed since the call.
   bool Reunite(absl::Duration limit) {
     return Run(limit, [this, since = sim_.elapsed()] {
       return std::all_of(trainers_.begin(), trainers_.end(), [&](const StepTrainer* each) {
         return each->shared_at() > since && each->lineage() != 0 &&
-               each->lineage() == trainers_[0]->lineage();
+               each->lineage() == trainers_[0]->lineage() && each->replicas() == size();
       });
     });
   }
@@ -177,6 +180,22 @@ TEST(Steps, AFounderWithALongFirstStepDoesNotMixItsInitialWeights) {
   for (uint32_t k = 0; k < 3; ++k) EXPECT_GE(machines.trainer(k).model().training, training);
 }
 
+TEST(Steps, ANewMachineTakesTheNameOfOneThatHasVanished) {
+  for (uint32_t seed = 1; seed <= 20; ++seed) {
+    SCOPED_TRACE(absl::StrCat("seed ", seed));
+    Machines machines(seed, 3, 3, /*spares=*/1);
+    machines.StartTrainers();
+    ASSERT_TRUE(machines.Reunite(absl::Seconds(5)));
+    machines.sim().node(2).Kill();
+    machines.trainer(2).Kill();
+    machines.Run(absl::Seconds(1 + seed / 2));
+    machines.StartTrainerOn(3, 2, {}, kStepTime);
+    machines.Run(absl::Seconds(10));
+    EXPECT_TRUE(machines.Reunite(absl::Seconds(1)));
+    EXPECT_EQ(machines.fault(), "");
+  }
+}
+
 // One fault or repair. The last trainer with the run's weights is never killed.
 void Disturb(Machines* machines, CounterRng* rng, std::vector<StepModel>* disks) {
   Simulator& sim = machines->sim();
@@ -197,6 +216,7 @@ void Disturb(Machines* machines, CounterRng* rng, std::vector<StepModel>* disks)
       break;
     case 3:
     case 4:
+      if (!sim.node(k).process().is_up() && below(3) == 0) sim.node(k).LoseDisk();
       sim.node(k).process().is_up() ? sim.node(k).Kill() : sim.node(k).Start();
       break;
     case 5:

@@ -38,6 +38,7 @@ class StepTrainer final : public AttachedTrainer {
   absl::Duration shared_at() const { return shared_at_; }
   // 0 while it is in no run.
   uint64_t lineage() const { return arena_ == nullptr ? 0 : arena_->page.heard.lineage; }
+  uint32_t replicas() const { return arena_ == nullptr ? 0 : arena_->page.view_replicas; }
 
   // AttachedTrainer.
   absl::Duration OnAdmitted(std::shared_ptr<SimArena> arena) override;
