@@ -12,7 +12,7 @@ _log = logging.getLogger("weightmesh")
 
 # The steps of a replica after which it looks for optimizers, and for copies of the weights in them.
 _SEARCH_STEPS = (1, 64)
-_COPY_STEPS = (8, 64, 512)
+_COPY_STEPS = (1, 8, 64, 512)
 # State that is known to be no copy of the weights which the optimizer writes back.
 _MOMENTS = ("avg", "momentum", "sum", "acc_delta", "exp_inf", "grad", "ax")
 

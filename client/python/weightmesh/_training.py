@@ -116,7 +116,8 @@ class Training:
         if stop is not None and not is_past:
             self._ask_for_consensus()
         if is_past or (stop is not None and progress.has_missed_consensus(stop)):
-            _log.warning("no consensus: the other replicas have had that of step %d already", stop)
+            if not (is_past and saves):
+                _log.warning("no consensus: the other replicas have had that of step %d already", stop)
             return False
         told = Progress(progress.step, progress.marks[:])  # a replica that is alone tells nobody
         told.begin_consensus()
