@@ -4,6 +4,8 @@
 
 #include <stdint.h>
 
+/* NOLINTBEGIN(modernize-use-using): this is C. */
+
 /* The result of a call. */
 typedef enum weightmesh_status {
   WEIGHTMESH_OK = 0,
@@ -89,5 +91,7 @@ typedef enum weightmesh_memory { WEIGHTMESH_HOST = 1, WEIGHTMESH_CUDA = 2 } weig
 
 /* For weightmesh_options.allow_different_init. */
 #define WEIGHTMESH_COPY_FIRST 3u
+
+/* NOLINTEND(modernize-use-using) */
 
 #endif /* WEIGHTMESH_CONSTANTS_H_ */
