@@ -109,7 +109,7 @@ v1::Machine LookAtMachine(const v1::DaemonConfig& config, absl::string_view lane
   for (const absl::string_view lane : absl::StrSplit(lanes, ", ", absl::SkipEmpty())) {
     *machine.add_devices() = LookAtDevice(lane);
   }
-  for (const std::string& device : RdmaDevices()) machine.add_rdma_devices(device);
+  for (const std::string& port : RdmaPorts()) machine.add_rdma_devices(port);
   std::ifstream("/sys/module/nvidia/version") >> *machine.mutable_nvidia_driver();
   if (config.has_tls()) *machine.mutable_certificate() = LookAtCertificate(config.tls());
   return machine;

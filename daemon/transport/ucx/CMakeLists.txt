@@ -11,6 +11,8 @@ add_library(weightmesh_transport_ucx STATIC
   endpoint.h
   frames.cc
   links.cc
+  network_choice.cc
+  network_choice.h
   network_device.cc
   network_device.h
   path_report.cc
@@ -22,6 +24,8 @@ add_library(weightmesh_transport_ucx STATIC
   tcp_guard.h
   tcp_timeout.h
   token_table.h
+  traits.cc
+  traits.h
   ucx_settings.cc
   ucx_settings.h
   ucx_transport.cc

@@ -81,7 +81,7 @@ void UcxDataThread::Unregister(const MemoryRegion& memory) {
 }
 
 void UcxDataThread::Run() {
-  GuardTcp(worker_->tcp_receive_segment());
+  GuardTcp(worker_->traits().tcp_receive_bytes);
   std::optional<GpuContext::Current> gpu;  // once there is GPU memory
   while (!stopping_) {
     turns_.store(turns() + 1, std::memory_order_relaxed);

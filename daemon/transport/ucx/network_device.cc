@@ -20,9 +20,13 @@
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_join.h"
 #include "absl/strings/str_split.h"
+#include "absl/strings/strip.h"
 
 namespace weightmesh {
 namespace {
+
+// The kernel's limit (MAX_NEST_DEV).
+constexpr int kStackedInterfacesMax = 8;
 
 // The 4 or 16 bytes of an address, without its scope; empty if `text` is not an address.
 std::string ParseAddress(const std::string& text) {
@@ -90,6 +94,59 @@ std::string FolderOfRdmaPort(const std::string& device, const std::string& sys_r
                       colon == std::string::npos ? "1" : device.substr(colon + 1));
 }
 
+void AddNew(const std::vector<std::string>& names, std::vector<std::string>* list) {
+  for (const std::string& name : names) {
+    if (!absl::c_linear_search(*list, name)) list->push_back(name);
+  }
+}
+
+// Empty if `device` is not an RDMA device.
+std::vector<std::string> PortsOfDevice(const std::string& device, const std::string& sys_root) {
+  std::vector<std::string> ports =
+      Entries(absl::StrCat(sys_root, "/class/infiniband/", device, "/ports"));
+  for (std::string& port : ports) port = absl::StrCat(device, ":", port);
+  return ports;
+}
+
+std::vector<std::string> PortsOnHardwareOf(const std::string& interface,
+                                           const std::string& sys_root) {
+  const std::string folder = sys_root + "/class/net/" + interface;
+  unsigned port = 0;  // of the hardware, counted from 0; RDMA counts from 1
+  std::ifstream(folder + "/dev_port") >> port;
+  std::vector<std::string> ports;
+  for (const std::string& device : Entries(folder + "/device/infiniband")) {
+    const std::string own = absl::StrCat(device, ":", port + 1);
+    const bool has_port = std::filesystem::exists(FolderOfRdmaPort(own, sys_root));
+    ports.push_back(has_port ? own : absl::StrCat(device, ":1"));
+  }
+  return ports;
+}
+
+// A RoCE port has a table of addresses. For each entry in use the kernel names the interface.
+std::vector<std::string> PortsWithAddressOf(const std::string& interface,
+                                            const std::string& sys_root) {
+  std::vector<std::string> ports = RdmaPorts(sys_root);
+  std::erase_if(ports, [&](const std::string& port) {
+    const std::string table = FolderOfRdmaPort(port, sys_root) + "/gid_attrs/ndevs/";
+    return absl::c_none_of(Entries(table), [&](const std::string& entry) {
+      std::string name;
+      std::ifstream(table + entry) >> name;
+      return name == interface;
+    });
+  });
+  return ports;
+}
+
+std::vector<std::string> InterfacesBelow(const std::string& interface,
+                                         const std::string& sys_root) {
+  std::vector<std::string> below;
+  for (const std::string& entry : Entries(sys_root + "/class/net/" + interface)) {
+    absl::string_view name = entry;
+    if (absl::ConsumePrefix(&name, "lower_")) below.emplace_back(name);
+  }
+  return below;
+}
+
 }  // namespace
 
 absl::StatusOr<std::string> NetworkDevicesOf(const std::string& control_ip,
@@ -144,7 +201,7 @@ absl::Status CheckNetworkDevices(absl::string_view devices, const std::string& s
 }
 
 std::string WhyDeviceIsNotReady(const std::string& device, const std::string& sys_root) {
-  if (absl::c_linear_search(RdmaDevices(sys_root), device.substr(0, device.find(':')))) {
+  if (IsRdmaDevice(device, sys_root)) {
     std::string state;  // "4: ACTIVE"
     std::getline(std::ifstream(FolderOfRdmaPort(device, sys_root) + "/state"), state);
     return state.empty() || absl::StrContains(state, "ACTIVE")
@@ -178,15 +235,40 @@ std::vector<std::string> RdmaDevices(const std::string& sys_root) {
   return Entries(sys_root + "/class/infiniband");
 }
 
-std::vector<std::string> RdmaPortsOf(const std::string& interface, const std::string& sys_root) {
-  const std::string folder = sys_root + "/class/net/" + interface;
-  unsigned port = 0;  // of the hardware, counted from 0; RDMA counts from 1
-  std::ifstream(folder + "/dev_port") >> port;
+std::vector<std::string> RdmaPorts(const std::string& sys_root) {
   std::vector<std::string> ports;
-  for (const std::string& device : Entries(folder + "/device/infiniband")) {
-    const std::string root = sys_root + "/class/infiniband/" + device + "/ports/";
-    const bool has_port = std::filesystem::exists(root + std::to_string(port + 1));
-    ports.push_back(absl::StrCat(device, ":", has_port ? port + 1 : 1));
+  for (const std::string& device : RdmaDevices(sys_root)) {
+    for (const std::string& port : PortsOfDevice(device, sys_root)) ports.push_back(port);
+  }
+  return ports;
+}
+
+bool IsRdmaDevice(const std::string& name, const std::string& sys_root) {
+  return absl::c_linear_search(RdmaDevices(sys_root), name.substr(0, name.find(':')));
+}
+
+std::string WithRdmaPorts(absl::string_view devices, const std::string& sys_root) {
+  std::vector<std::string> names;
+  for (const absl::string_view device : absl::StrSplit(devices, ',', absl::SkipEmpty())) {
+    std::vector<std::string> ports = PortsOfDevice(std::string(device), sys_root);
+    if (ports.empty()) ports.emplace_back(device);
+    AddNew(ports, &names);
+  }
+  return absl::StrJoin(names, ",");
+}
+
+std::vector<std::string> RdmaPortsOf(const std::string& interface, const std::string& sys_root) {
+  // An address with a label has the interface "eth0:label".
+  std::vector<std::string> level = {interface.substr(0, interface.find(':'))};
+  std::vector<std::string> ports;
+  for (int depth = 0; depth < kStackedInterfacesMax && ports.empty(); ++depth) {
+    std::vector<std::string> below;
+    for (const std::string& name : level) {
+      AddNew(PortsOnHardwareOf(name, sys_root), &ports);
+      AddNew(PortsWithAddressOf(name, sys_root), &ports);
+      AddNew(InterfacesBelow(name, sys_root), &below);
+    }
+    level = std::move(below);
   }
   return ports;
 }

@@ -29,9 +29,18 @@ std::string WhyDeviceIsNotReady(const std::string& device, const std::string& sy
 // may report any number.
 uint64_t SpeedOfDevice(const std::string& device, const std::string& sys_root = "/sys");
 
-// RDMA devices of this host ("mlx5_0"), sorted; and the ports on the hardware of an interface
-// ("mlx5_0:1").
+// RDMA devices of this host ("mlx5_0"), and their ports as UCX names them ("mlx5_0:1"); sorted.
 std::vector<std::string> RdmaDevices(const std::string& sys_root = "/sys");
+std::vector<std::string> RdmaPorts(const std::string& sys_root = "/sys");
+
+// Whether `name` is an RDMA device of this host, with or without a port.
+bool IsRdmaDevice(const std::string& name, const std::string& sys_root = "/sys");
+
+// The comma-separated list, with each RDMA device that lacks a port replaced by its ports.
+std::string WithRdmaPorts(absl::string_view devices, const std::string& sys_root = "/sys");
+
+// The RDMA ports that belong to an interface: those on its hardware, and those with one of its
+// addresses. If there are none, those of the interfaces below it, as for a bond, VLAN or bridge.
 std::vector<std::string> RdmaPortsOf(const std::string& interface,
                                      const std::string& sys_root = "/sys");
 

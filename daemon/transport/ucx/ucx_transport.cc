@@ -13,6 +13,8 @@
 #include "daemon/transport/ucx/command_queue.h"
 #include "daemon/transport/ucx/data_port.h"
 #include "daemon/transport/ucx/data_thread.h"
+#include "daemon/transport/ucx/network_choice.h"
+#include "daemon/transport/ucx/traits.h"
 #include "daemon/transport/ucx/ucx_settings.h"
 #include "daemon/transport/ucx/ucx_worker.h"
 #include "daemon/transport/ucx/wanted_devices.h"
@@ -77,6 +79,10 @@ class UcxTransportImpl final : public UcxTransport {
   uint64_t frames_refused() const override { return data_thread_.frames_refused(); }
   uint64_t answers_unasked() const override { return data_thread_.answers_unasked(); }
   uint64_t turns() const override { return data_thread_.turns(); }
+  std::string traits() const override { return FormatTraits(data_thread_.worker().traits()); }
+  std::string WhyUnfit(absl::string_view their_traits) const override {
+    return WhyTraitsDoNotFit(data_thread_.worker().traits(), their_traits);
+  }
   bool has_rdma() const override {
     return absl::c_any_of(data_thread_.worker().network_lanes(),
                           [](const UcxLane& lane) { return IsRdma(lane.transport); });
@@ -134,8 +140,9 @@ absl::StatusOr<AllowedPorts> AllowedPortsOf(const UcxOptions& options, const Ucx
 
 // Another program may take the port after FindFreePort has found it. Then this tries the next one.
 absl::StatusOr<std::unique_ptr<UcxWorker>> OpenWorker(const std::string& devices,
-                                                      const AllowedPorts& ports) {
-  if (ports.range.any()) return UcxWorker::New(devices);
+                                                      const AllowedPorts& ports,
+                                                      UcxNetwork network) {
+  if (ports.range.any() || network == UcxNetwork::kRdma) return UcxWorker::New(devices, 0, network);
   while (true) {
     const absl::StatusOr<uint16_t> port = FindFreePort(ports.range, devices);
     if (!port.ok()) {
@@ -143,7 +150,7 @@ absl::StatusOr<std::unique_ptr<UcxWorker>> OpenWorker(const std::string& devices
                           absl::StrCat(ports.setting, ": ", port.status().message(),
                                        "; stop what listens there, or allow other ports"));
     }
-    absl::StatusOr<std::unique_ptr<UcxWorker>> worker = UcxWorker::New(devices, *port);
+    absl::StatusOr<std::unique_ptr<UcxWorker>> worker = UcxWorker::New(devices, *port, network);
     if (worker.ok() || FindFreePort({*port, *port}, devices).ok()) return worker;
   }
 }
@@ -158,11 +165,13 @@ absl::StatusOr<NetworkReadiness> ReadinessOf(const UcxOptions& options) {
 
 absl::StatusOr<std::unique_ptr<UcxTransport>> NewUcxTransport(const UcxOptions& options) {
   const UcxSettings user = UserUcxSettings();
-  const absl::StatusOr<WantedDevices> wanted = FindWantedDevices(options, user);
+  absl::StatusOr<WantedDevices> wanted = FindWantedDevices(options, user);
+  if (wanted.ok()) wanted = DevicesFor(options.network, *std::move(wanted));
   if (!wanted.ok()) return wanted.status();
   const absl::StatusOr<AllowedPorts> ports = AllowedPortsOf(options, user);
   if (!ports.ok()) return ports.status();
-  absl::StatusOr<std::unique_ptr<UcxWorker>> worker = OpenWorker(wanted->list, *ports);
+  absl::StatusOr<std::unique_ptr<UcxWorker>> worker =
+      OpenWorker(wanted->list, *ports, options.network);
   if (!worker.ok()) return worker.status();
   const absl::Status in_use =
       CheckInUse(*wanted, (*worker)->network_lanes(), (*worker)->settings());

@@ -16,10 +16,19 @@
 #include <string>
 
 #include "absl/status/statusor.h"
+#include "absl/strings/string_view.h"
 #include "daemon/transport/port_range.h"
 #include "daemon/transport/transport.h"
 
 namespace weightmesh {
+
+// The lanes that a transport may use, among those that the user's settings allow. A process may
+// have one transport of each kind.
+enum class UcxNetwork {
+  kAny,   // UCX chooses for each peer
+  kTcp,   // no RDMA lane
+  kRdma,  // no TCP lane, and no TCP port
+};
 
 struct UcxOptions {
   // UCX devices to use, comma-separated, as in UCX_NET_DEVICES ("mlx5_0:1,eth0"). Empty: those of
@@ -47,6 +56,8 @@ struct UcxOptions {
   // Called on the data thread, once for each new reason, when received segments may not be visible
   // to a GPU; their pulls end as failed.
   std::function<void(const std::string& reason)> on_gpu_failed = {};
+
+  UcxNetwork network = UcxNetwork::kAny;
 };
 
 class UcxTransport : public Transport {
@@ -54,6 +65,14 @@ class UcxTransport : public Transport {
   // For people: "UCX version", "network" (transports and their devices), "data port" (addresses
   // where TCP listens), and each UCX_* setting of this transport or the user, with its origin.
   virtual const std::map<std::string, std::string>& settings() const = 0;
+
+  // What a peer must know of this transport for WhyUnfit: opaque text of less than 256 bytes.
+  virtual std::string traits() const = 0;
+
+  // Why this transport must not be connected to one with `their_traits`, for people; empty if the
+  // two work together. Both sides come to the same result. Empty traits are those of an earlier
+  // release, which always fit. Any thread.
+  virtual std::string WhyUnfit(absl::string_view their_traits) const = 0;
 
   // Whether UCX uses an RDMA device.
   virtual bool has_rdma() const = 0;
@@ -78,7 +97,8 @@ absl::StatusOr<NetworkReadiness> ReadinessOf(const UcxOptions& options);
 // Opens UCX on the chosen devices. NotFound: this host does not have a device or the control
 // address. ResourceExhausted: no data port is free. FailedPrecondition: UCX uses none of the
 // devices. InvalidArgument: UCX refuses a setting. Unavailable: UCX cannot start. The messages say
-// what to do.
+// what to do. Unimplemented: the host, or the user's choice of devices and transports, has nothing
+// of `options.network`; UCX was not opened.
 //
 // If the peer closes an idle endpoint, the link stays up, and OnLinkDown is not called. A
 // Disconnect without force still delivers the frames that were sent before.

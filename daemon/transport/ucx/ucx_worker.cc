@@ -19,6 +19,7 @@
 #include "daemon/core/base/check.h"
 #include "daemon/core/base/hash.h"
 #include "daemon/transport/ucx/data_port.h"
+#include "daemon/transport/ucx/network_choice.h"
 #include "daemon/transport/ucx/printed_by_ucx.h"
 #include "daemon/transport/ucx/wanted_devices.h"
 
@@ -125,9 +126,9 @@ ucs_memory_type_t UcxMemoryType(MemoryKind kind) {
 }
 
 absl::StatusOr<std::unique_ptr<UcxWorker>> UcxWorker::New(const std::string& network_devices,
-                                                          uint16_t data_port) {
+                                                          uint16_t data_port, UcxNetwork network) {
   std::unique_ptr<UcxWorker> worker(new UcxWorker);
-  absl::Status status = worker->OpenContext(network_devices, data_port);
+  absl::Status status = worker->OpenContext(network_devices, data_port, network);
   if (status.ok()) status = worker->OpenWorker();
   if (status.ok()) status = worker->OpenDescriptors();
   if (!status.ok()) return status;
@@ -150,7 +151,8 @@ void UcxWorker::CloseWorker() {
   worker_ = nullptr;
 }
 
-absl::Status UcxWorker::OpenContext(const std::string& network_devices, uint16_t data_port) {
+absl::Status UcxWorker::OpenContext(const std::string& network_devices, uint16_t data_port,
+                                    UcxNetwork network) {
   unsigned major = 0, minor = 0, release = 0;
   ucp_get_version(&major, &minor, &release);
   version_ = absl::StrCat(major, ".", minor, ".", release);
@@ -180,9 +182,17 @@ absl::Status UcxWorker::OpenContext(const std::string& network_devices, uint16_t
     }
     settings_[variable] = {setting.value, "weightmesh"};
   }
-  status =
-      ucs_str_to_memunits(ValueOf(settings_, "UCX_TCP_RX_SEG_SIZE").c_str(), &tcp_receive_segment_);
+  status = ucs_str_to_memunits(ValueOf(settings_, "UCX_TCP_RX_SEG_SIZE").c_str(),
+                               &traits_.tcp_receive_bytes);
   if (status != UCS_OK) return UcxError("UCX_TCP_RX_SEG_SIZE is not a size; unset it", status);
+  const absl::StatusOr<std::string> transports = TransportsFor(network, settings_);
+  if (!transports.ok()) return transports.status();
+  // settings_ keeps what the user has set, because messages ask to change that.
+  for (const Setting& narrowed : {Setting{"TLS", *transports}, {"NET_DEVICES", network_devices}}) {
+    if (narrowed.value.empty()) continue;
+    status = ucp_config_modify(config, narrowed.name, narrowed.value.c_str());
+    if (status != UCS_OK) return UcxError(absl::StrCat("UCX refuses ", narrowed.value), status);
+  }
 
   ucp_params_t params{};
   params.field_mask = UCP_PARAM_FIELD_FEATURES | UCP_PARAM_FIELD_MT_WORKERS_SHARED;
@@ -202,10 +212,15 @@ absl::Status UcxWorker::OpenContext(const std::string& network_devices, uint16_t
   }
   network_lanes_ =
       NetworkLanes(PrintedByUcx([&](FILE* stream) { ucp_context_print_info(context_, stream); }));
+  for (const UcxLane& lane : network_lanes_) {
+    if (lane.transport == "tcp") traits_.has_tcp = true;
+  }
   ucp_context_attr_t attributes{};
   attributes.field_mask = UCP_ATTR_FIELD_MEMORY_TYPES;
   has_cuda_ = ucp_context_query(context_, &attributes) == UCS_OK &&
               (attributes.memory_types & UCS_BIT(UCS_MEMORY_TYPE_CUDA)) != 0;
+  traits_.major = major;
+  traits_.minor = minor;
   is_new_enough_for_cuda_ = std::pair(major, minor) >= kFirstForGpuMemory;
   return absl::OkStatus();
 }

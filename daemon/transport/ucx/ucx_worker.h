@@ -18,7 +18,9 @@
 #include "cuda/gpu_context.h"
 #include "daemon/transport/transport.h"
 #include "daemon/transport/ucx/path_report.h"
+#include "daemon/transport/ucx/traits.h"
 #include "daemon/transport/ucx/ucx_settings.h"
+#include "daemon/transport/ucx/ucx_transport.h"
 
 namespace weightmesh {
 
@@ -28,9 +30,11 @@ absl::Status UcxError(absl::string_view what, ucs_status_t status);
 class UcxWorker {
  public:
   // `network_devices` as in UCX_NET_DEVICES; empty: UCX's default. `data_port`: the TCP port to
-  // listen on; 0: UCX chooses one. The user's settings win over all our other defaults.
+  // listen on; 0: UCX chooses one. These two replace the user's settings, and so must follow from
+  // them. The user's settings win over all our other defaults.
   static absl::StatusOr<std::unique_ptr<UcxWorker>> New(const std::string& network_devices,
-                                                        uint16_t data_port = 0);
+                                                        uint16_t data_port = 0,
+                                                        UcxNetwork network = UcxNetwork::kAny);
   // Destroys the worker and the context. Before that, call CloseWorker() and then unmap all memory.
   ~UcxWorker();
   UcxWorker(const UcxWorker&) = delete;
@@ -46,8 +50,7 @@ class UcxWorker {
   // The addresses where TCP listens: "10.0.0.1:7474".
   const std::vector<std::string>& listeners() const { return listeners_; }
   const std::string& version() const { return version_; }
-  // UCX_TCP_RX_SEG_SIZE, in bytes.
-  size_t tcp_receive_segment() const { return tcp_receive_segment_; }
+  const UcxTraits& traits() const { return traits_; }
 
   // Returns true if UCX has done any work.
   bool Progress() { return ucp_worker_progress(worker_) != 0; }
@@ -76,7 +79,8 @@ class UcxWorker {
   UcxWorker() = default;
   absl::Status CheckGpuSupport() const;
   absl::StatusOr<ucp_mem_h> MapAs(const MemoryRegion& memory, ucs_memory_type_t type);
-  absl::Status OpenContext(const std::string& network_devices, uint16_t data_port);
+  absl::Status OpenContext(const std::string& network_devices, uint16_t data_port,
+                           UcxNetwork network);
   absl::Status OpenWorker();
   absl::Status OpenDescriptors();
 
@@ -89,7 +93,7 @@ class UcxWorker {
   ucp_worker_h worker_ = nullptr;
   bool has_cuda_ = false;
   bool is_new_enough_for_cuda_ = false;
-  size_t tcp_receive_segment_ = 0;
+  UcxTraits traits_;
   std::atomic<const GpuContext*> gpu_{nullptr};  // owned
   int epoll_fd_ = -1;
   int wake_fd_ = -1;

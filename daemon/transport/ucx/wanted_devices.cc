@@ -54,6 +54,7 @@ absl::StatusOr<WantedDevices> FindWantedDevices(const UcxOptions& options, const
       wanted.names = Split(NetworkDevicesOf(options.control_ip, sys_root).value_or(""));
       return wanted;
     }
+    wanted.list = WithRdmaPorts(wanted.list, sys_root);
     wanted.names = Split(wanted.list);
     if (absl::Status there = CheckNetworkDevices(wanted.list, sys_root); !there.ok()) {
       return absl::Status(there.code(), absl::StrCat(wanted.setting, ": ", there.message(),
