@@ -7,6 +7,7 @@
 #include <filesystem>
 #include <fstream>
 #include <string>
+#include <vector>
 
 namespace weightmesh {
 namespace {
@@ -30,6 +31,12 @@ class NetworkDeviceTest : public testing::Test {
     std::ofstream(root_ + "/class/net/eth7/dev_port") << "1\n";
   }
   ~NetworkDeviceTest() override { std::filesystem::remove_all(root_); }
+
+  // Writes a file below the root, with its folders.
+  void Write(const std::string& file, const std::string& text = "") {
+    std::filesystem::create_directories(std::filesystem::path(root_ + file).parent_path());
+    std::ofstream(root_ + file) << text << "\n";
+  }
 
   std::string root_;
 };
@@ -77,6 +84,51 @@ TEST_F(NetworkDeviceTest, ChecksTheDevicesThatAUserNames) {
   EXPECT_EQ(wrong.code(), absl::StatusCode::kNotFound);
   EXPECT_THAT(std::string(wrong.message()), HasSubstr("'eth8'"));
   EXPECT_THAT(std::string(wrong.message()), HasSubstr("mlx5_3"));
+}
+
+TEST_F(NetworkDeviceTest, FindsAnRdmaPortByItsAddresses) {
+  Write("/class/infiniband/rxe0/ports/1/gid_attrs/ndevs/0", "eth1");
+  Write("/class/infiniband/rxe0/ports/1/gid_attrs/ndevs/1");
+  Write("/class/infiniband/rxe0/ports/1/gid_attrs/ndevs/2", "eth1.5");
+  Write("/class/infiniband/mlx5_3/ports/2/gid_attrs/ndevs/0", "eth7");
+  for (const char* interface : {"eth1", "eth1.5", "eth1:label"}) {
+    EXPECT_THAT(RdmaPortsOf(interface, root_), ElementsAre("rxe0:1")) << interface;
+  }
+  EXPECT_THAT(RdmaPortsOf("eth7", root_), ElementsAre("mlx5_3:2")) << "only once";
+  EXPECT_THAT(RdmaPortsOf("eth", root_), IsEmpty());
+}
+
+TEST_F(NetworkDeviceTest, FindsRdmaPortsBelowABridgeAVlanAndABond) {
+  Write("/class/net/br0/lower_bond0.5");
+  Write("/class/net/br0/lower_veth0");
+  Write("/class/net/bond0.5/lower_bond0");
+  Write("/class/net/bond0/lower_eth6");
+  Write("/class/net/bond0/lower_eth7");
+  Write("/class/net/eth6/device/infiniband/mlx5_0");
+  EXPECT_THAT(RdmaPortsOf("br0", root_), ElementsAre("mlx5_0:1", "mlx5_3:2"));
+  Write("/class/infiniband/mlx5_bond_0/ports/1/gid_attrs/ndevs/0", "bond0");
+  EXPECT_THAT(RdmaPortsOf("br0", root_), ElementsAre("mlx5_bond_0:1")) << "the nearest one";
+  Write("/class/net/loop/lower_loop");
+  EXPECT_THAT(RdmaPortsOf("loop", root_), IsEmpty());
+}
+
+TEST_F(NetworkDeviceTest, AnRdmaDeviceWithoutAPortMeansItsPorts) {
+  EXPECT_EQ(WithRdmaPorts("mlx5_0,eth7", root_), "mlx5_0:1,eth7");
+  EXPECT_EQ(WithRdmaPorts("mlx5_3:2,mlx5_3", root_), "mlx5_3:2,mlx5_3:1");
+  EXPECT_THAT(RdmaPorts(root_), ElementsAre("mlx5_0:1", "mlx5_3:1", "mlx5_3:2"));
+}
+
+TEST_F(NetworkDeviceTest, SaysWhyNoRdmaPortCanBeUsed) {
+  const auto check = [this](const std::vector<std::string>& ports) {
+    return CheckRdmaPorts(ports, root_, root_ + "/dev").ToString();
+  };
+  EXPECT_THAT(check({"mlx5_3:1"}), HasSubstr("ib_uverbs"));
+  Write("/class/infiniband_verbs/uverbs4/ibdev", "mlx5_3");
+  EXPECT_THAT(check({"mlx5_3:1"}), HasSubstr("/dev/infiniband/uverbs4: No such file"));
+  Write("/dev/infiniband/uverbs4");
+  Write("/class/infiniband/mlx5_3/ports/1/state", "1: DOWN");
+  EXPECT_THAT(check({"mlx5_3:1"}), HasSubstr("mlx5_3:1 is not active"));
+  EXPECT_EQ(check({"mlx5_3:1", "mlx5_3:2"}), "OK");
 }
 
 }  // namespace

@@ -12,6 +12,9 @@
 #include <utility>
 #include <vector>
 
+#include "daemon/transport/ucx/locked_memory.h"
+#include "daemon/transport/ucx/traits.h"
+#include "daemon/transport/ucx/ucx_defaults.h"
 #include "tests/transport/transport_node.h"
 
 namespace weightmesh {
@@ -229,6 +232,46 @@ TEST(UcxTransportTest, ManyTransportsComeAndGo) {
     PullOnce(*reader.node, *source.node, 0);
   }
   EXPECT_TRUE(Eventually([&] { return reader.transport->endpoints_open() <= 1; }));
+}
+
+TEST(UcxTransportTest, LoopbackHasTcpAndNoRdma) {
+  const auto tcp = NewUcxTransport(
+      {.network_devices = "", .control_ip = "127.0.0.1", .network = UcxNetwork::kTcp});
+  ASSERT_TRUE(tcp.ok()) << tcp.status();
+  EXPECT_EQ((*tcp)->settings().at("network"), "tcp/lo");
+  EXPECT_FALSE((*tcp)->has_rdma());
+  const auto rdma = NewUcxTransport(
+      {.network_devices = "", .control_ip = "127.0.0.1", .network = UcxNetwork::kRdma});
+  EXPECT_EQ(rdma.status().code(), absl::StatusCode::kUnimplemented);
+}
+
+TEST(UcxTransportTest, FitsItsLikeAndEarlierReleasesButNotLargerMessages) {
+  const UcxNode plain(1);
+  setenv("UCX_TCP_RX_SEG_SIZE", "2m", 1);
+  setenv("UCX_TCP_TX_SEG_SIZE", "2m", 1);
+  const UcxNode large(2);
+  unsetenv("UCX_TCP_RX_SEG_SIZE");
+  unsetenv("UCX_TCP_TX_SEG_SIZE");
+  EXPECT_EQ(plain.transport->WhyUnfit(plain.transport->traits()), "");
+  EXPECT_EQ(plain.transport->WhyUnfit(plain.transport->traits() + " later=word"), "");
+  EXPECT_EQ(plain.transport->WhyUnfit(""), "");
+  EXPECT_THAT(plain.transport->WhyUnfit("major=x"), HasSubstr("cannot be read"));
+  EXPECT_THAT(plain.transport->WhyUnfit(large.transport->traits()),
+              HasSubstr("messages of 2097152 bytes at the peer"));
+  EXPECT_THAT(large.transport->WhyUnfit(plain.transport->traits()),
+              HasSubstr("messages of 2097152 bytes here"));
+}
+
+TEST(LockedMemoryTest, NamesTheLimitTheNeedAndTheCure) {
+  constexpr uint64_t kMebibyte = uint64_t{1} << 20;
+  EXPECT_TRUE(CheckLockedMemory({0, 900 * kMebibyte}, 0).ok()) << "TCP locks nothing";
+  EXPECT_TRUE(CheckLockedMemory({2, 100 * kMebibyte}, 456 * kMebibyte).ok());
+  EXPECT_THAT(
+      CheckLockedMemory({2, 100 * kMebibyte}, 455 * kMebibyte).ToString(),
+      HasSubstr("is 455 MiB, and RDMA needs 256 MiB for UCX and 200 MiB for the snapshots"));
+  const absl::Status at_start = CheckLockedMemory({1, 0}, 65536);
+  EXPECT_EQ(at_start.code(), absl::StatusCode::kResourceExhausted);
+  EXPECT_THAT(at_start.ToString(), testing::AllOf(HasSubstr("64 KiB"), HasSubstr("ulimit -l")));
 }
 
 }  // namespace

@@ -8,6 +8,8 @@
 #include <fstream>
 #include <string>
 
+#include "daemon/transport/ucx/network_choice.h"
+
 namespace weightmesh {
 namespace {
 
@@ -41,6 +43,13 @@ class WantedDevicesTest : public testing::Test {
 
   NetworkReadiness ReadinessOfDevices(const std::string& devices) {
     return ReadinessOf(*FindWantedDevices(OptionsOf(devices), {}, root_), root_);
+  }
+
+  // The list for UCX, or the error.
+  std::string ListFor(UcxNetwork network, const std::string& devices) {
+    const auto wanted =
+        DevicesFor(network, *FindWantedDevices(OptionsOf(devices), {}, root_), root_);
+    return wanted.ok() ? wanted->list : wanted.status().ToString();
   }
 
   std::string root_;
@@ -116,6 +125,41 @@ TEST_F(WantedDevicesTest, IsRefusedWhenUcxUsesNoneOfThem) {
   const absl::Status none = CheckInUse({}, {}, Environment("UCX_TLS", "sm,self"));
   EXPECT_THAT(std::string(none.message()),
               AllOf(HasSubstr("no network"), HasSubstr("UCX_TLS=sm,self (environment)")));
+}
+
+TEST_F(WantedDevicesTest, EachNetworkTakesItsOwnDevices) {
+  EXPECT_EQ(ListFor(UcxNetwork::kAny, "mlx5_0:1,lo"), "mlx5_0:1,lo");
+  EXPECT_EQ(ListFor(UcxNetwork::kTcp, "mlx5_0,lo"), "lo");
+  EXPECT_EQ(ListFor(UcxNetwork::kRdma, "mlx5_0,lo"), "mlx5_0:1,mlx5_0:2");
+  EXPECT_EQ(ListFor(UcxNetwork::kRdma, "all"), "all");
+  EXPECT_EQ(ListFor(UcxNetwork::kTcp, "mlx5_0:1"),
+            "UNIMPLEMENTED: transport.devices (--device) names only RDMA devices");
+  EXPECT_THAT(ListFor(UcxNetwork::kRdma, ""),
+              AllOf(HasSubstr("UNIMPLEMENTED"), HasSubstr("127.0.0.1"), HasSubstr("mlx5_0:1")));
+  std::filesystem::remove_all(root_ + "/class/infiniband");
+  EXPECT_EQ(ListFor(UcxNetwork::kRdma, "all"), "UNIMPLEMENTED: no RDMA device on this host");
+}
+
+TEST(NetworkChoiceTest, NarrowsTheTransportsThatTheUserAllows) {
+  struct Case {
+    const char* users;
+    const char* for_tcp;
+    const char* for_rdma;
+  };
+  for (const Case& one :
+       {Case{"", "^sm,ib", "^sm,tcp"}, Case{"all", "^sm,ib", "^sm,tcp"},
+        Case{"^ud", "^ud,sm,ib", "^ud,sm,tcp"}, Case{"^ib", "^ib,sm,ib", "none"},
+        Case{"^tcp", "none", "^tcp,sm,tcp"},
+        Case{"rc_x,ud:aux,\\tcp,sm,gdr_copy", "\\tcp,gdr_copy", "rc_x,ud:aux,gdr_copy"},
+        Case{"ib,cuda", "none", "ib,cuda"}, Case{"tcp", "tcp", "none"},
+        Case{"posix", "self", "none"}}) {
+    const auto narrowed = [&](UcxNetwork network) -> std::string {
+      const auto transports = TransportsFor(network, Environment("UCX_TLS", one.users));
+      return absl::IsUnimplemented(transports.status()) ? "none" : transports.value();
+    };
+    EXPECT_EQ(narrowed(UcxNetwork::kTcp), one.for_tcp) << one.users;
+    EXPECT_EQ(narrowed(UcxNetwork::kRdma), one.for_rdma) << one.users;
+  }
 }
 
 }  // namespace

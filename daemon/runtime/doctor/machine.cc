@@ -16,12 +16,12 @@
 #include <utility>
 #include <vector>
 
-#include "absl/strings/numbers.h"
 #include "absl/strings/str_split.h"
 #include "absl/time/clock.h"
 #include "daemon/control/tls/tls_files.h"
 #include "daemon/mem/arena_budget.h"
 #include "daemon/mem/file_descriptor.h"
+#include "daemon/transport/ucx/locked_memory.h"
 #include "daemon/transport/ucx/network_device.h"
 
 namespace weightmesh {
@@ -31,19 +31,6 @@ uint64_t LimitOf(int resource) {
   rlimit limit{};
   if (getrlimit(resource, &limit) != 0 || limit.rlim_cur == RLIM_INFINITY) return UINT64_MAX;
   return limit.rlim_cur;
-}
-
-// Whether this process may lock any amount of memory. CAP_IPC_LOCK allows that, but not inside a
-// user namespace, as some containers have one. The first user namespace contains all users.
-bool MayLockAll() {
-  constexpr uint64_t kIpcLock = uint64_t{1} << 14;
-  uint64_t first = 1, outside = 0, users = 0, capabilities = 0;
-  std::ifstream("/proc/self/uid_map") >> first >> outside >> users;
-  std::ifstream status("/proc/self/status");
-  for (std::string word; status >> word;) {
-    if (word == "CapEff:" && status >> word && !absl::SimpleHexAtoi(word, &capabilities)) break;
-  }
-  return first == 0 && users == UINT32_MAX && (capabilities & kIpcLock) != 0;
 }
 
 uint64_t CountOpenFiles() {
@@ -97,7 +84,7 @@ v1::Machine LookAtMachine(const v1::DaemonConfig& config, absl::string_view lane
   machine.set_arena_bytes_max(config.limits().arena_bytes_max());
   machine.set_arena_bytes_max_origin(
       machine.arena_bytes_max() == by_system.bytes ? by_system.origin : "limits.arena_bytes_max");
-  machine.set_locked_bytes_max(MayLockAll() ? UINT64_MAX : LimitOf(RLIMIT_MEMLOCK));
+  machine.set_locked_bytes_max(LockedBytesMax());
   machine.set_files_open(CountOpenFiles());
   machine.set_files_open_max(LimitOf(RLIMIT_NOFILE));
   machine.set_state_directory(state_directory);

@@ -11,6 +11,8 @@ add_library(weightmesh_transport_ucx STATIC
   endpoint.h
   frames.cc
   links.cc
+  locked_memory.cc
+  locked_memory.h
   network_choice.cc
   network_choice.h
   network_device.cc
@@ -26,6 +28,8 @@ add_library(weightmesh_transport_ucx STATIC
   token_table.h
   traits.cc
   traits.h
+  ucx_defaults.cc
+  ucx_defaults.h
   ucx_settings.cc
   ucx_settings.h
   ucx_transport.cc
@@ -34,6 +38,8 @@ add_library(weightmesh_transport_ucx STATIC
   ucx_worker.h
   wanted_devices.cc
   wanted_devices.h
+  wireup_guard.cc
+  wireup_guard.h
 )
 target_link_libraries(weightmesh_transport_ucx
   PUBLIC weightmesh_transport

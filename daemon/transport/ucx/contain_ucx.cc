@@ -12,10 +12,14 @@
 #include <cstdlib>
 #include <cstring>
 
+#include "absl/strings/str_cat.h"
+
 namespace weightmesh {
 namespace {
 
 std::atomic<void (*)(const char*, bool)> sink{nullptr};
+std::atomic<void (*)(const char*)> warning_sink{nullptr};  // null after its one line
+thread_local std::string* watched_error = nullptr;
 
 // Whether the handler belongs to UCX's library.
 bool IsOfUcx(void (*handler)(int)) {
@@ -34,6 +38,15 @@ ucs_log_func_rc_t OnMessage(const char*, unsigned, const char*, ucs_log_level_t 
   if (log == nullptr || !is_ours) return UCS_LOG_FUNC_RC_CONTINUE;
   char text[1024];
   std::vsnprintf(text, sizeof text, format, values);
+  if (watched_error != nullptr && watched_error->empty() && level == UCS_LOG_LEVEL_ERROR) {
+    *watched_error = text;
+  }
+  if (std::strstr(text, "ulimit -l") != nullptr) {
+    if (void (*const warn)(const char*) = warning_sink.exchange(nullptr)) {
+      warn(text);
+      return UCS_LOG_FUNC_RC_STOP;
+    }
+  }
   // "cuMemcpyAsync(dst, src, length, *stream) failed: unspecified launch failure"
   log(text, std::strncmp(text, "cu", 2) == 0 && std::strstr(text, ") failed: ") != nullptr);
   return UCS_LOG_FUNC_RC_STOP;
@@ -41,7 +54,7 @@ ucs_log_func_rc_t OnMessage(const char*, unsigned, const char*, ucs_log_level_t 
 
 }  // namespace
 
-void ContainUcx(void (*log)(const char* line, bool gpu_failed)) {
+void ContainUcx(void (*log)(const char* line, bool gpu_failed), void (*warn)(const char* line)) {
   for (int number = 1; number < NSIG; ++number) {
     struct sigaction action {};
     if (sigaction(number, nullptr, &action) == 0 && IsOfUcx(action.sa_handler)) {
@@ -49,8 +62,17 @@ void ContainUcx(void (*log)(const char* line, bool gpu_failed)) {
     }
   }
   sink = log;
+  warning_sink = warn;
   std::atexit([] { sink = nullptr; });  // the log ends before UCX does
   ucs_log_push_handler(OnMessage);
+}
+
+UcxErrorWatch::UcxErrorWatch() { watched_error = &first_; }
+UcxErrorWatch::~UcxErrorWatch() { watched_error = nullptr; }
+
+absl::Status UcxErrorWatch::AddTo(const absl::Status& failure) const {
+  if (first_.empty()) return failure;
+  return {failure.code(), absl::StrCat(failure.message(), " (UCX says: ", first_, ")")};
 }
 
 }  // namespace weightmesh

@@ -3,6 +3,7 @@
 
 #include <utility>
 
+#include "daemon/transport/ucx/contain_ucx.h"
 #include "daemon/transport/ucx/printed_by_ucx.h"
 
 namespace weightmesh {
@@ -44,9 +45,10 @@ absl::StatusOr<UcxEndpoint*> UcxEndpoints::Create(NodeId node, absl::string_view
   params.err_mode = UCP_ERR_HANDLING_MODE_PEER;
   params.err_handler.cb = OnEndpointError;
   params.err_handler.arg = endpoint.get();
+  const UcxErrorWatch errors;
   const ucs_status_t status = ucp_ep_create(worker_->handle(), &params, &endpoint->handle);
   if (status != UCS_OK) {
-    return UcxError("UCX has no path to the peer; check the network devices of both", status);
+    return errors.AddTo(UcxError(WhyNoPath(errors.first()), status));
   }
   endpoint->lane =
       BulkLane(PrintedByUcx([&](FILE* stream) { ucp_ep_print_info(endpoint->handle, stream); }));
@@ -87,11 +89,16 @@ void UcxEndpoints::CloseNow(UcxEndpoint* endpoint) {
 }
 
 void UcxEndpoints::Abandon(UcxEndpoint* endpoint) {
-  if (leaving_ >= endpoints_max_) {
-    CloseNow(endpoint);
-  } else {
-    Leave(endpoint);
+  Leave(endpoint);
+  MarkUsed(endpoint);
+  UcxEndpoint* oldest = endpoint;
+  size_t waiting = 0;
+  for (const auto& other : endpoints_) {
+    if (!other->leaving || other->handle == nullptr) continue;
+    ++waiting;
+    if (other->last_use < oldest->last_use) oldest = other.get();
   }
+  if (waiting > endpoints_max_) CloseNow(oldest);
 }
 
 void UcxEndpoints::CloseAllNow() {

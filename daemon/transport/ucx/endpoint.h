@@ -34,8 +34,8 @@ struct UcxEndpoint {
   size_t pushes = 0;
   bool has_piece = false;
 
-  // A connection of the peer whose other end is not this endpoint (see OpenPaired).
-  ucp_ep_h not_paired_with = nullptr;
+  // OpenPaired has given up, and the peer has sent no request over this endpoint since.
+  bool unpaired = false;
 
   // The peer has answered a request that was sent over it.
   bool answered = false;
@@ -85,10 +85,11 @@ class UcxEndpoints {
   void CloseAfterFlush(UcxEndpoint* endpoint);
 
   void CloseAllNow();
-  // Stops using the endpoint, and closes it only when it fails. For two cases: the other end seems
+  // Stops using the endpoint, and closes it only when it fails. For three cases: the peer may still
+  // use it over RDMA; the other end seems
   // to be closed already, and closing this end would disturb the TCP connection of the next
-  // endpoint; or the endpoint may not be connected yet, and UCX 1.13 would abort in its close. If
-  // endpoints_max are closing already, closes it at once.
+  // endpoint; or the endpoint may not be connected yet, and UCX would not free all of it. If
+  // endpoints_max wait for their close already, closes the oldest of those.
   void Abandon(UcxEndpoint* endpoint);
 
   // Calls `failed` for each endpoint that UCX has marked as failed and that is not closing yet;

@@ -212,6 +212,8 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PullRequestFrame& fram
   const auto link = links_.find(peer);
   if (link != links_.end() && link->second.draining) return UCS_OK;
   if (received.connection != nullptr) newest_connections_[peer] = received.connection;
+  UcxEndpoint* const own = link == links_.end() ? nullptr : link->second.endpoint;
+  if (own != nullptr && own->handle == received.connection) own->unpaired = false;
   PullRequest request = ToPullRequest(peer, frame);
   request.record = RecordBehind(frame, received.header, received.header_bytes);
   sink_->OnPullRequest(request);

@@ -18,7 +18,7 @@ absl::StatusOr<UcxEndpoint*> UcxDataThread::EndpointOf(Link* link) {
   const auto found = newest_connections_.find(link->peer.node);
   const ucp_ep_h newest = found == newest_connections_.end() ? nullptr : found->second;
   if (link->endpoint != nullptr && newest != nullptr && link->endpoint->handle != newest &&
-      link->endpoint->not_paired_with != newest && link->endpoint->open_transfers == 0) {
+      !link->endpoint->unpaired && link->endpoint->open_transfers == 0) {
     endpoints_.Abandon(std::exchange(link->endpoint, nullptr));
   }
   if (link->endpoint == nullptr) {
@@ -45,13 +45,16 @@ absl::StatusOr<UcxEndpoint*> UcxDataThread::EndpointOf(Link* link) {
 // closed one. Then UCX silently drops what is sent over it, until its keepalive finds the error. So
 // this opens endpoints until one belongs to the connection by which the peer's newest request came.
 absl::StatusOr<UcxEndpoint*> UcxDataThread::OpenPaired(const Link& link, ucp_ep_h newest) {
-  constexpr int kTriesMax = 8;
+  // Over RDMA each endpoint costs both sides a queue pair and several round trips.
+  const int tries_max = options_.network == UcxNetwork::kRdma ? 2 : 8;
   for (int tries = 1;; ++tries) {
     const absl::StatusOr<UcxEndpoint*> opened = endpoints_.Open(
         link.peer.node, link.peer.address, [this](UcxEndpoint* idle) { MakeRoom(idle); });
     if (!opened.ok() || newest == nullptr || (*opened)->handle == newest) return opened;
-    if (tries == kTriesMax) {
-      (*opened)->not_paired_with = newest;  // this one has its own connection, which also works
+    if (tries == tries_max) {
+      // This one has its own connection, which also works. It stays when the peer opens others:
+      // else each side would follow the other for ever.
+      (*opened)->unpaired = true;
       return opened;
     }
     endpoints_.Abandon(*opened);
@@ -110,7 +113,10 @@ void UcxDataThread::CutOff(Link* link) {
   EndWaitingPulls(endpoint);
   const auto newest = newest_connections_.find(endpoint->node);
   const bool asked_over = newest != newest_connections_.end() && newest->second == endpoint->handle;
-  if (endpoint->answered || asked_over || endpoint->open_transfers > 0) {
+  // Over RDMA the peer is not told of a close. It would lose its own pulls, and cut the link in
+  // turn.
+  const bool peer_notices = !IsRdma(endpoint->lane.transport);
+  if (((endpoint->answered || asked_over) && peer_notices) || endpoint->open_transfers > 0) {
     endpoints_.CloseNow(endpoint);
   } else {
     endpoints_.Abandon(endpoint);

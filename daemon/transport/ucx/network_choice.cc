@@ -15,13 +15,25 @@
 namespace weightmesh {
 namespace {
 
-// The network of a word of UCX_TLS ("rc_x", "\tcp", "ud:aux"); kAny for shared memory and CUDA.
-UcxNetwork NetworkOf(absl::string_view word) {
+// The transport in a word of UCX_TLS ("rc_x", "\tcp", "ud:aux").
+absl::string_view TransportOf(absl::string_view word) {
   absl::ConsumePrefix(&word, "\\");
   absl::ConsumeSuffix(&word, ":aux");
-  if (word == "tcp") return UcxNetwork::kTcp;
-  const bool is_rdma = word == "ib" || (IsRdma(word) && word != "gdr_copy");
+  return word;
+}
+
+// kAny for shared memory and CUDA.
+UcxNetwork NetworkOf(absl::string_view word) {
+  const absl::string_view transport = TransportOf(word);
+  if (transport == "tcp") return UcxNetwork::kTcp;
+  const bool is_rdma = transport == "ib" || (IsRdma(transport) && transport != "gdr_copy");
   return is_rdma ? UcxNetwork::kRdma : UcxNetwork::kAny;
+}
+
+bool IsSharedMemory(absl::string_view word) {
+  constexpr absl::string_view kNames[] = {"sm",   "shm",   "mm",   "posix",
+                                          "sysv", "xpmem", "knem", "cma"};
+  return absl::c_linear_search(kNames, TransportOf(word));
 }
 
 }  // namespace
@@ -48,29 +60,29 @@ absl::StatusOr<WantedDevices> DevicesFor(UcxNetwork network, WantedDevices wante
 }
 
 absl::StatusOr<std::string> TransportsFor(UcxNetwork network, const UcxSettings& user) {
-  if (network == UcxNetwork::kAny) return "";
+  const bool narrows = network != UcxNetwork::kAny;
   const bool for_rdma = network == UcxNetwork::kRdma;
-  const absl::string_view other = for_rdma ? "tcp" : "ib";
-  const std::string users = ValueOf(user, "UCX_TLS");
-  if (users.empty() || users == "all") return absl::StrCat("^", other);
-
   const absl::Status excluded = absl::UnimplementedError(
       absl::StrCat(Describe(user, "UCX_TLS"), " excludes ", for_rdma ? "RDMA" : "TCP"));
-  absl::string_view list = users;
-  const bool denies = absl::ConsumePrefix(&list, "^");
+  const std::string users = ValueOf(user, "UCX_TLS");
+  absl::string_view list = users == "all" ? absl::string_view() : users;
+  const bool denies = list.empty() || absl::ConsumePrefix(&list, "^");
   std::vector<std::string> words = absl::StrSplit(list, ',', absl::SkipEmpty());
   if (denies) {
-    if (absl::c_linear_search(words, for_rdma ? "ib" : "tcp")) return excluded;
-    return absl::c_linear_search(words, other) ? "" : absl::StrCat(users, ",", other);
+    if (narrows && absl::c_linear_search(words, for_rdma ? "ib" : "tcp")) return excluded;
+    words.emplace_back("sm");
+    if (narrows) words.emplace_back(for_rdma ? "tcp" : "ib");
+    return absl::StrCat("^", absl::StrJoin(words, ","));
   }
   const size_t removed = std::erase_if(words, [&](const std::string& word) {
-    return NetworkOf(word) != network && NetworkOf(word) != UcxNetwork::kAny;
+    return narrows && NetworkOf(word) != network && NetworkOf(word) != UcxNetwork::kAny;
   });
   const bool remains =
       absl::c_any_of(words, [&](const std::string& word) { return NetworkOf(word) == network; });
   // A list without any network is a mistake. CheckInUse reports it for TCP.
   if (!remains && (for_rdma || removed > 0)) return excluded;
-  return absl::StrJoin(words, ",");
+  std::erase_if(words, IsSharedMemory);
+  return words.empty() ? "self" : absl::StrJoin(words, ",");
 }
 
 }  // namespace weightmesh

@@ -15,8 +15,9 @@ absl::StatusOr<WantedDevices> DevicesFor(UcxNetwork network, WantedDevices wante
                                          const std::string& sys_root = "/sys");
 
 // The value for UCX_TLS that allows what the user allows, except the transports of the other
-// network. Empty: the user's setting, or UCX's default, can stay. Unimplemented if the user allows
-// only the other network.
+// network and those of shared memory. Unimplemented if the user allows only the other network.
+//
+// Shared memory carries no messages with error handling, but would end the start if it is short.
 absl::StatusOr<std::string> TransportsFor(UcxNetwork network, const UcxSettings& user);
 
 }  // namespace weightmesh

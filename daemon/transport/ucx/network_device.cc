@@ -6,6 +6,7 @@
 #include <net/if.h>
 #include <netinet/in.h>
 #include <sys/socket.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <cerrno>
@@ -137,6 +138,23 @@ std::vector<std::string> PortsWithAddressOf(const std::string& interface,
   return ports;
 }
 
+// A container sees all devices in /sys, but has only the files in /dev that it was given.
+std::string WhyVerbsAreClosed(const std::string& port, const std::string& sys_root,
+                              const std::string& dev_root) {
+  const std::string folder = sys_root + "/class/infiniband_verbs/";
+  for (const std::string& entry : Entries(folder)) {
+    std::string device;
+    std::ifstream(folder + entry + "/ibdev") >> device;
+    if (device != port.substr(0, port.find(':'))) continue;
+    const std::string file = absl::StrCat(dev_root, "/infiniband/", entry);
+    if (access(file.c_str(), R_OK | W_OK) == 0) return "";
+    const int error = errno;
+    return absl::StrCat("needs ", file, ": ", strerror(error),
+                        "; give that device to this container or user");
+  }
+  return "is closed to programs; load the kernel module ib_uverbs";
+}
+
 std::vector<std::string> InterfacesBelow(const std::string& interface,
                                          const std::string& sys_root) {
   std::vector<std::string> below;
@@ -219,6 +237,19 @@ std::string WhyDeviceIsNotReady(const std::string& device, const std::string& sy
   if ((flags & IFF_UP) == 0) return "is down";
   if ((flags & IFF_RUNNING) == 0) return "has no carrier";
   return has_ip ? "" : "has no IP address";
+}
+
+absl::Status CheckRdmaPorts(const std::vector<std::string>& ports, const std::string& sys_root,
+                            const std::string& dev_root) {
+  std::vector<std::string> problems;
+  for (const std::string& port : ports) {
+    std::string problem = WhyDeviceIsNotReady(port, sys_root);
+    if (!problem.empty()) problem += "; connect it, and restart weightmeshd";
+    if (problem.empty()) problem = WhyVerbsAreClosed(port, sys_root, dev_root);
+    if (problem.empty()) return absl::OkStatus();
+    problems.push_back(absl::StrCat("RDMA port ", port, " ", problem));
+  }
+  return absl::FailedPreconditionError(absl::StrJoin(problems, ". "));
 }
 
 uint64_t SpeedOfDevice(const std::string& device, const std::string& sys_root) {

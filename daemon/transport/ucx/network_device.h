@@ -25,6 +25,12 @@ absl::Status CheckNetworkDevices(absl::string_view devices, const std::string& s
 // no known reason.
 std::string WhyDeviceIsNotReady(const std::string& device, const std::string& sys_root = "/sys");
 
+// FailedPrecondition, with cause and cure, if this process can use none of the RDMA ports: they are
+// not active, or their files in `dev_root` are missing or closed to it.
+absl::Status CheckRdmaPorts(const std::vector<std::string>& ports,
+                            const std::string& sys_root = "/sys",
+                            const std::string& dev_root = "/dev");
+
 // The speed that the device has negotiated, in Mbit/s. 0: unknown, as for virtual interfaces, which
 // may report any number.
 uint64_t SpeedOfDevice(const std::string& device, const std::string& sys_root = "/sys");

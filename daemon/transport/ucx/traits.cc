@@ -19,7 +19,7 @@ std::optional<UcxTraits> ParseTraits(absl::string_view text) {
         absl::StrSplit(word, absl::MaxSplits('=', 1)));
     if (name == "major") good &= absl::SimpleAtoi(value, &traits.major);
     if (name == "minor") good &= absl::SimpleAtoi(value, &traits.minor);
-    if (name == "tcp") good &= absl::SimpleAtob(value, &traits.has_tcp);
+    if (name == "sends") good &= absl::SimpleAtoi(value, &traits.tcp_send_bytes);
     if (name == "receives") good &= absl::SimpleAtoi(value, &traits.tcp_receive_bytes);
   }
   if (!good || traits.major == 0) return std::nullopt;
@@ -30,18 +30,21 @@ std::optional<UcxTraits> ParseTraits(absl::string_view text) {
 
 std::string FormatTraits(const UcxTraits& traits) {
   return absl::StrCat("major=", traits.major, " minor=", traits.minor,
-                      " tcp=", traits.has_tcp ? 1 : 0, " receives=", traits.tcp_receive_bytes);
+                      " sends=", traits.tcp_send_bytes, " receives=", traits.tcp_receive_bytes);
 }
 
 std::string WhyTraitsDoNotFit(const UcxTraits& ours, absl::string_view their_text) {
   if (their_text.empty()) return "";
   const std::optional<UcxTraits> theirs = ParseTraits(their_text);
   if (!theirs.has_value()) return "the peer's description of its UCX cannot be read";
-  if (!ours.has_tcp || !theirs->has_tcp) return "";
-  if (ours.tcp_receive_bytes != theirs->tcp_receive_bytes) {
-    return absl::StrCat("UCX has TCP segments of ", ours.tcp_receive_bytes, " bytes here and ",
-                        theirs->tcp_receive_bytes,
-                        " at the peer; give both the same UCX_TCP_RX_SEG_SIZE");
+  const bool too_large_here = theirs->tcp_send_bytes > ours.tcp_receive_bytes;
+  if (too_large_here || ours.tcp_send_bytes > theirs->tcp_receive_bytes) {
+    const UcxTraits& sender = too_large_here ? *theirs : ours;
+    const UcxTraits& receiver = too_large_here ? ours : *theirs;
+    return absl::StrCat("UCX sends messages of ", sender.tcp_send_bytes, " bytes ",
+                        too_large_here ? "at the peer" : "here", ", and takes only ",
+                        receiver.tcp_receive_bytes, too_large_here ? " here" : " at the peer",
+                        "; unset UCX_TCP_TX_SEG_SIZE and UCX_TCP_RX_SEG_SIZE on both");
   }
   return "";
 }

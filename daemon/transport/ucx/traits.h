@@ -11,10 +11,11 @@
 namespace weightmesh {
 
 struct UcxTraits {
-  size_t major = 0;  // of UCX's version
-  size_t minor = 0;
-  bool has_tcp = false;
-  size_t tcp_receive_bytes = 0;  // the largest message that it takes: UCX_TCP_RX_SEG_SIZE
+  unsigned major = 0;  // of UCX's version
+  unsigned minor = 0;
+  // The largest messages over TCP that it takes and sends; 0 for a worker without TCP.
+  size_t tcp_receive_bytes = 0;
+  size_t tcp_send_bytes = 0;
 };
 
 // "major=1 minor=13 ...". A later release may add words; an earlier one ignores them.

@@ -47,4 +47,13 @@ std::string Describe(const UcxSettings& settings, absl::string_view name) {
   return absl::StrCat(name, "=", found->second.value, " (", found->second.origin, ")");
 }
 
+std::string DescribeUsers(const UcxSettings& settings) {
+  std::string text;
+  for (const auto& [name, setting] : settings) {
+    if (setting.origin == "weightmesh") continue;
+    absl::StrAppend(&text, text.empty() ? "" : ", ", Describe(settings, name));
+  }
+  return text;
+}
+
 }  // namespace weightmesh

@@ -27,4 +27,7 @@ std::string ValueOf(const UcxSettings& settings, absl::string_view name);
 // "UCX_TLS=rc (environment)".
 std::string Describe(const UcxSettings& settings, absl::string_view name);
 
+// All that the user has set, as by Describe; empty if there is nothing.
+std::string DescribeUsers(const UcxSettings& settings);
+
 }  // namespace weightmesh

@@ -3,17 +3,19 @@
 
 #include <atomic>
 #include <mutex>
+#include <set>
 #include <utility>
 #include <vector>
 
-#include "absl/algorithm/container.h"
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_join.h"
 #include "daemon/core/base/check.h"
 #include "daemon/transport/ucx/command_queue.h"
 #include "daemon/transport/ucx/data_port.h"
 #include "daemon/transport/ucx/data_thread.h"
+#include "daemon/transport/ucx/locked_memory.h"
 #include "daemon/transport/ucx/network_choice.h"
+#include "daemon/transport/ucx/network_device.h"
 #include "daemon/transport/ucx/traits.h"
 #include "daemon/transport/ucx/ucx_settings.h"
 #include "daemon/transport/ucx/ucx_worker.h"
@@ -22,11 +24,25 @@
 namespace weightmesh {
 namespace {
 
+size_t CountRdmaPorts(const std::vector<UcxLane>& lanes) {
+  std::set<std::string> ports;
+  for (const UcxLane& lane : lanes) {
+    if (IsRdma(lane.transport)) ports.insert(lane.device);
+  }
+  return ports.size();
+}
+
+uint64_t LockedBytesOf(const MemoryRegion& memory) {
+  return memory.kind == MemoryKind::kHost ? memory.bytes : 0;
+}
+
 // Used on the core's thread; posts every call to the data thread.
 class UcxTransportImpl final : public UcxTransport {
  public:
   UcxTransportImpl(std::unique_ptr<UcxWorker> worker, const UcxOptions& options)
-      : settings_(SettingsToShow(*worker)), data_thread_(std::move(worker), options) {}
+      : rdma_ports_(CountRdmaPorts(worker->network_lanes())),
+        settings_(SettingsToShow(*worker)),
+        data_thread_(std::move(worker), options) {}
 
   ~UcxTransportImpl() override {
     if (state_ == State::kRunning) Stop();
@@ -46,7 +62,11 @@ class UcxTransportImpl final : public UcxTransport {
   }
 
   absl::Status Register(const MemoryRegion& memory) override {
-    absl::Status registered = data_thread_.Register(memory);
+    const uint64_t bytes = LockedBytesOf(memory);
+    absl::Status registered =
+        CheckLockedMemory({rdma_ports_, registered_bytes_ += bytes}, LockedBytesMax());
+    if (registered.ok()) registered = data_thread_.Register(memory);
+    if (!registered.ok()) registered_bytes_ -= bytes;
     if (registered.ok() && memory.kind == MemoryKind::kCuda && has_rdma()) {
       std::call_once(rdma_asked_,
                      [this] { rdma_reaches_gpus_ = data_thread_.worker().RdmaReachesGpus(); });
@@ -54,7 +74,10 @@ class UcxTransportImpl final : public UcxTransport {
     return registered;
   }
 
-  void Unregister(const MemoryRegion& memory) override { data_thread_.Unregister(memory); }
+  void Unregister(const MemoryRegion& memory) override {
+    data_thread_.Unregister(memory);
+    registered_bytes_ -= LockedBytesOf(memory);
+  }
 
   void Connect(const PeerLink& link) override {
     const uint64_t serial = data_thread_.tokens().Set(link.node, link.receive_token);
@@ -83,10 +106,7 @@ class UcxTransportImpl final : public UcxTransport {
   std::string WhyUnfit(absl::string_view their_traits) const override {
     return WhyTraitsDoNotFit(data_thread_.worker().traits(), their_traits);
   }
-  bool has_rdma() const override {
-    return absl::c_any_of(data_thread_.worker().network_lanes(),
-                          [](const UcxLane& lane) { return IsRdma(lane.transport); });
-  }
+  bool has_rdma() const override { return rdma_ports_ > 0; }
   bool rdma_reaches_gpus() const override { return rdma_reaches_gpus_; }
   size_t endpoints_open() const override { return data_thread_.endpoints_open(); }
   const std::map<std::string, std::string>& settings() const override { return settings_; }
@@ -114,6 +134,8 @@ class UcxTransportImpl final : public UcxTransport {
   }
 
   State state_ = State::kNew;
+  const size_t rdma_ports_;
+  std::atomic<uint64_t> registered_bytes_{0};  // of host memory
   std::once_flag rdma_asked_;
   std::atomic<bool> rdma_reaches_gpus_{true};
   const std::map<std::string, std::string> settings_;
@@ -136,6 +158,15 @@ absl::StatusOr<AllowedPorts> AllowedPortsOf(const UcxOptions& options, const Ucx
     return absl::InvalidArgumentError(absl::StrCat(setting, ": ", range.status().message()));
   }
   return AllowedPorts{*range, setting};
+}
+
+absl::Status CheckRdmaCanStart(const WantedDevices& wanted, const UcxSettings& user) {
+  const absl::StatusOr<std::string> transports = TransportsFor(UcxNetwork::kRdma, user);
+  if (!transports.ok()) return transports.status();
+  const std::vector<std::string> ports = wanted.names.empty() ? RdmaPorts() : wanted.names;
+  absl::Status usable = CheckRdmaPorts(ports);
+  if (!usable.ok()) return usable;
+  return CheckLockedMemory({.rdma_ports = ports.size()}, LockedBytesMax());
 }
 
 // Another program may take the port after FindFreePort has found it. Then this tries the next one.
@@ -168,6 +199,10 @@ absl::StatusOr<std::unique_ptr<UcxTransport>> NewUcxTransport(const UcxOptions& 
   absl::StatusOr<WantedDevices> wanted = FindWantedDevices(options, user);
   if (wanted.ok()) wanted = DevicesFor(options.network, *std::move(wanted));
   if (!wanted.ok()) return wanted.status();
+  if (options.network == UcxNetwork::kRdma) {
+    const absl::Status usable = CheckRdmaCanStart(*wanted, user);
+    if (!usable.ok()) return usable;
+  }
   const absl::StatusOr<AllowedPorts> ports = AllowedPortsOf(options, user);
   if (!ports.ok()) return ports.status();
   absl::StatusOr<std::unique_ptr<UcxWorker>> worker =

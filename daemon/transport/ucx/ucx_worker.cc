@@ -12,16 +12,16 @@
 #include <utility>
 #include <vector>
 
-#include "absl/strings/match.h"
-#include "absl/strings/numbers.h"
 #include "absl/strings/str_cat.h"
-#include "absl/strings/strip.h"
 #include "daemon/core/base/check.h"
 #include "daemon/core/base/hash.h"
+#include "daemon/transport/ucx/contain_ucx.h"
 #include "daemon/transport/ucx/data_port.h"
 #include "daemon/transport/ucx/network_choice.h"
 #include "daemon/transport/ucx/printed_by_ucx.h"
+#include "daemon/transport/ucx/ucx_defaults.h"
 #include "daemon/transport/ucx/wanted_devices.h"
+#include "daemon/transport/ucx/wireup_guard.h"
 
 namespace weightmesh {
 namespace {
@@ -30,46 +30,6 @@ namespace {
 // UCX's bytes, little endian.
 constexpr uint64_t kAddressMagic = 0x3158435544574d57;  // "WMWDUCX1"
 constexpr size_t kAddressPrefix = 3 * sizeof(uint64_t);
-
-struct Setting {
-  const char* name;   // without UCX_
-  std::string value;  // empty: not set by us
-};
-
-// Our defaults, each with its reason.
-std::vector<Setting> Defaults(const std::string& network_devices, unsigned major, unsigned minor) {
-  std::vector<Setting> defaults;
-  // UCX's cache of memory types is wrong when an address is used again for another type. We do not
-  // need it, as each operation names the type.
-  defaults.push_back({"MEMTYPE_CACHE", "n"});
-  defaults.push_back({"NET_DEVICES", network_devices});
-  // How soon UCX notices that a peer has lost its side of an idle endpoint. UCX's default is 20 s.
-  defaults.push_back({"KEEPALIVE_INTERVAL", "1s"});
-  // By default connect() blocks. If a peer does not answer, that takes minutes, and holds up the
-  // pulls from all other peers.
-  defaults.push_back({"TCP_CONN_NB", "y"});
-  // From 1.20 on, TCP with error handling moves 1.1 GiB/s in the default segments, 2.9 in 256k, 3.8
-  // in 512k and 3.6 in 1m (1.22, pull_bench, two segments of 4 MiB in flight); 1.13 needs none.
-  if (std::pair(major, minor) >= std::pair(1u, 20u)) {
-    defaults.push_back({"TCP_TX_SEG_SIZE", "512k"});
-    defaults.push_back({"TCP_RX_SEG_SIZE", "512k"});
-  } else {
-    defaults.push_back({"TCP_RX_SEG_SIZE", "64k"});  // UCX's own; tcp_guard.h must know it
-  }
-  // Newer releases do not use a bridge by default, even if it is the only interface with an
-  // address.
-  if (std::pair(major, minor) >= std::pair(1u, 16u) && !network_devices.empty()) {
-    defaults.push_back({"TCP_BRIDGE_ENABLE", "y"});
-  }
-  return defaults;
-}
-
-// The name of a setting for ucp_config_modify. Before 1.17 the settings of a transport must not
-// have the transport's prefix; with the prefix UCX ignores them.
-absl::string_view KeyOf(absl::string_view name, unsigned major, unsigned minor) {
-  if (std::pair(major, minor) < std::pair(1u, 17u)) absl::ConsumePrefix(&name, "TCP_");
-  return name;
-}
 
 // Earlier releases treat the memory of cuMemCreate as managed memory.
 constexpr std::pair kFirstForGpuMemory(1u, 21u);
@@ -128,10 +88,11 @@ ucs_memory_type_t UcxMemoryType(MemoryKind kind) {
 absl::StatusOr<std::unique_ptr<UcxWorker>> UcxWorker::New(const std::string& network_devices,
                                                           uint16_t data_port, UcxNetwork network) {
   std::unique_ptr<UcxWorker> worker(new UcxWorker);
+  const UcxErrorWatch errors;
   absl::Status status = worker->OpenContext(network_devices, data_port, network);
   if (status.ok()) status = worker->OpenWorker();
   if (status.ok()) status = worker->OpenDescriptors();
-  if (!status.ok()) return status;
+  if (!status.ok()) return errors.AddTo(status);
   return worker;
 }
 
@@ -151,11 +112,48 @@ void UcxWorker::CloseWorker() {
   worker_ = nullptr;
 }
 
+absl::Status UcxWorker::Configure(ucp_config_t* config, const std::string& network_devices,
+                                  uint16_t data_port, UcxNetwork network) {
+  const UcxVersion version(traits_.major, traits_.minor);
+  std::vector<UcxDefault> ours = UcxDefaults(version, network, network_devices);
+  std::erase_if(ours, [&](const UcxDefault& setting) {
+    return settings_.count(absl::StrCat("UCX_", setting.name)) > 0;
+  });
+  // This replaces the user's own range, if there is one: the port lies in it.
+  if (data_port != 0) ours.push_back({"TCP_PORT_RANGE", absl::StrCat(data_port)});
+  for (const UcxDefault& setting : ours) {
+    settings_[absl::StrCat("UCX_", setting.name)] = {setting.value, "weightmesh"};
+  }
+  // For these two settings_ keeps what the user has set, because messages ask to change that.
+  const absl::StatusOr<std::string> transports = TransportsFor(network, settings_);
+  if (!transports.ok()) return transports.status();
+  ours.push_back({"TLS", *transports});
+  if (!network_devices.empty()) ours.push_back({"NET_DEVICES", network_devices});
+  for (const UcxDefault& setting : ours) {
+    const ucs_status_t status = ucp_config_modify(
+        config, KeyOfSetting(setting.name, version).c_str(), setting.value.c_str());
+    if (status == UCS_OK) continue;
+    return UcxError(absl::StrCat("UCX ", version_, " refuses UCX_", setting.name, "=",
+                                 setting.value, "; set UCX_", setting.name, " in the environment"),
+                    status);
+  }
+  if (network == UcxNetwork::kRdma) return absl::OkStatus();
+  size_t send_segment = 0;
+  for (const auto& [name, bytes] : {std::pair("UCX_TCP_RX_SEG_SIZE", &traits_.tcp_receive_bytes),
+                                    std::pair("UCX_TCP_TX_SEG_SIZE", &send_segment)}) {
+    const ucs_status_t status = ucs_str_to_memunits(ValueOf(settings_, name).c_str(), bytes);
+    if (status != UCS_OK) return UcxError(absl::StrCat(name, " is not a size; unset it"), status);
+  }
+  traits_.tcp_send_bytes = TcpSendBytesMax(version, send_segment, traits_.tcp_receive_bytes);
+  return absl::OkStatus();
+}
+
 absl::Status UcxWorker::OpenContext(const std::string& network_devices, uint16_t data_port,
                                     UcxNetwork network) {
-  unsigned major = 0, minor = 0, release = 0;
-  ucp_get_version(&major, &minor, &release);
-  version_ = absl::StrCat(major, ".", minor, ".", release);
+  unsigned release = 0;
+  ucp_get_version(&traits_.major, &traits_.minor, &release);
+  version_ = absl::StrCat(traits_.major, ".", traits_.minor, ".", release);
+  if (UcxVersion(traits_.major, traits_.minor) <= UcxVersion(1, 13)) GuardWireup();
 
   ucp_config_t* config = nullptr;
   ucs_status_t status = ucp_config_read(nullptr, nullptr, &config);
@@ -165,34 +163,8 @@ absl::Status UcxWorker::OpenContext(const std::string& network_devices, uint16_t
   }
   const std::unique_ptr<ucp_config_t, void (*)(ucp_config_t*)> owner(config, ucp_config_release);
   settings_ = UserUcxSettings();
-  std::vector<Setting> ours = Defaults(network_devices, major, minor);
-  std::erase_if(ours, [&](const Setting& setting) {
-    return setting.value.empty() || settings_.count(absl::StrCat("UCX_", setting.name)) > 0;
-  });
-  // This replaces the user's own range, if there is one: the port lies in it.
-  if (data_port != 0) ours.push_back({"TCP_PORT_RANGE", absl::StrCat(data_port)});
-  for (const Setting& setting : ours) {
-    const std::string variable = absl::StrCat("UCX_", setting.name);
-    const std::string key(KeyOf(setting.name, major, minor));
-    status = ucp_config_modify(config, key.c_str(), setting.value.c_str());
-    if (status != UCS_OK) {
-      return UcxError(absl::StrCat("UCX ", version_, " refuses ", variable, "=", setting.value,
-                                   "; set ", variable, " in the environment"),
-                      status);
-    }
-    settings_[variable] = {setting.value, "weightmesh"};
-  }
-  status = ucs_str_to_memunits(ValueOf(settings_, "UCX_TCP_RX_SEG_SIZE").c_str(),
-                               &traits_.tcp_receive_bytes);
-  if (status != UCS_OK) return UcxError("UCX_TCP_RX_SEG_SIZE is not a size; unset it", status);
-  const absl::StatusOr<std::string> transports = TransportsFor(network, settings_);
-  if (!transports.ok()) return transports.status();
-  // settings_ keeps what the user has set, because messages ask to change that.
-  for (const Setting& narrowed : {Setting{"TLS", *transports}, {"NET_DEVICES", network_devices}}) {
-    if (narrowed.value.empty()) continue;
-    status = ucp_config_modify(config, narrowed.name, narrowed.value.c_str());
-    if (status != UCS_OK) return UcxError(absl::StrCat("UCX refuses ", narrowed.value), status);
-  }
+  absl::Status configured = Configure(config, network_devices, data_port, network);
+  if (!configured.ok()) return configured;
 
   ucp_params_t params{};
   params.field_mask = UCP_PARAM_FIELD_FEATURES | UCP_PARAM_FIELD_MT_WORKERS_SHARED;
@@ -212,16 +184,11 @@ absl::Status UcxWorker::OpenContext(const std::string& network_devices, uint16_t
   }
   network_lanes_ =
       NetworkLanes(PrintedByUcx([&](FILE* stream) { ucp_context_print_info(context_, stream); }));
-  for (const UcxLane& lane : network_lanes_) {
-    if (lane.transport == "tcp") traits_.has_tcp = true;
-  }
   ucp_context_attr_t attributes{};
   attributes.field_mask = UCP_ATTR_FIELD_MEMORY_TYPES;
   has_cuda_ = ucp_context_query(context_, &attributes) == UCS_OK &&
               (attributes.memory_types & UCS_BIT(UCS_MEMORY_TYPE_CUDA)) != 0;
-  traits_.major = major;
-  traits_.minor = minor;
-  is_new_enough_for_cuda_ = std::pair(major, minor) >= kFirstForGpuMemory;
+  is_new_enough_for_cuda_ = std::pair(traits_.major, traits_.minor) >= kFirstForGpuMemory;
   return absl::OkStatus();
 }
 
@@ -234,7 +201,8 @@ absl::Status UcxWorker::OpenWorker() {
   listeners_ = watch.addresses();
   if (status != UCS_OK) {
     worker_ = nullptr;
-    return UcxError("UCX cannot open a worker; raise the limits of open files and locked memory",
+    const std::string users = DescribeUsers(settings_);
+    return UcxError(absl::StrCat("UCX cannot open a worker", users.empty() ? "" : " with ", users),
                     status);
   }
   ucp_address_t* address = nullptr;
@@ -323,16 +291,18 @@ absl::StatusOr<ucp_mem_h> UcxWorker::MapAs(const MemoryRegion& memory, ucs_memor
   params.length = memory.bytes;
   params.memory_type = type;
   ucp_mem_h handle = nullptr;
+  const UcxErrorWatch errors;
   const ucs_status_t status = ucp_mem_map(context_, &params, &handle);
   if (status == UCS_OK) return handle;
-  return UcxError(absl::StrCat("UCX cannot register ", memory.bytes,
-                               memory.kind == MemoryKind::kHost
-                                   ? " bytes; raise the limit of locked memory (LimitMEMLOCK, "
-                                     "ulimit -l)"
-                                   : " bytes of GPU memory; keep the snapshots in host memory, or, "
-                                     "with RDMA, see whether the GPU's BAR1 memory is larger "
-                                     "(nvidia-smi -q) and what the kernel's log says"),
-                  status);
+  return errors.AddTo(
+      UcxError(absl::StrCat("UCX cannot register ", memory.bytes,
+                            memory.kind == MemoryKind::kHost
+                                ? " bytes; raise the limit of locked memory (LimitMEMLOCK, "
+                                  "ulimit -l)"
+                                : " bytes of GPU memory; keep the snapshots in host memory, or, "
+                                  "with RDMA, see whether the GPU's BAR1 memory is larger "
+                                  "(nvidia-smi -q) and what the kernel's log says"),
+               status));
 }
 
 bool UcxWorker::RdmaReachesGpus() const {

@@ -79,6 +79,8 @@ class UcxWorker {
   UcxWorker() = default;
   absl::Status CheckGpuSupport() const;
   absl::StatusOr<ucp_mem_h> MapAs(const MemoryRegion& memory, ucs_memory_type_t type);
+  absl::Status Configure(ucp_config_t* config, const std::string& network_devices,
+                         uint16_t data_port, UcxNetwork network);
   absl::Status OpenContext(const std::string& network_devices, uint16_t data_port,
                            UcxNetwork network);
   absl::Status OpenWorker();

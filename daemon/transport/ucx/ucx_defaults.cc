@@ -1,0 +1,85 @@
+// Each of our settings of UCX, with its reason.
+#include "daemon/transport/ucx/ucx_defaults.h"
+
+#include <algorithm>
+
+#include "absl/strings/string_view.h"
+#include "absl/strings/strip.h"
+
+namespace weightmesh {
+namespace {
+
+constexpr UcxVersion kFirstWithLargeSegments(1, 20);
+
+// A message over TCP must fit the receive segment of its receiver, or that process ends. The
+// smallest one in use is 64 KiB, so no daemon sends more.
+void AddForTcp(UcxVersion version, const std::string& devices, std::vector<UcxDefault>& defaults) {
+  // By default connect() blocks. If a peer does not answer, that takes minutes, and holds up the
+  // pulls from all other peers.
+  defaults.push_back({"TCP_CONN_NB", "y"});
+  if (version >= kFirstWithLargeSegments) {
+    // With these releases of UCX, release 0.1 of weightmesh sends messages of 512 KiB.
+    defaults.push_back({"TCP_RX_SEG_SIZE", "512k"});
+    defaults.push_back({"TCP_TX_SEG_SIZE", "64k"});
+    // This protocol sends messages as large as our own receive segment.
+    defaults.push_back({"PROTOS", "^rndv/am/zcopy"});
+  } else {
+    // UCX's own values. tcp_guard.h and traits.h must know them.
+    defaults.push_back({"TCP_RX_SEG_SIZE", "64k"});
+    defaults.push_back({"TCP_TX_SEG_SIZE", "8k"});
+    // The rendezvous by PUT of 1.18 brings no data to 1.22.
+    if (version > UcxVersion(1, 13)) defaults.push_back({"TCP_PUT_ENABLE", "n"});
+  }
+  // Newer releases do not use a bridge by default, even if it is the only interface with an
+  // address.
+  if (version >= UcxVersion(1, 16) && !devices.empty()) {
+    defaults.push_back({"TCP_BRIDGE_ENABLE", "y"});
+  }
+}
+
+void AddForRdma(UcxVersion version, std::vector<UcxDefault>& defaults) {
+  // UCX's caches keep memory locked after it is unregistered. We register each arena only once.
+  defaults.push_back({"RCACHE_ENABLE", "n"});
+  if (version < UcxVersion(1, 16)) defaults.push_back({"IB_RCACHE_MAX_UNRELEASED", "0"});
+  // A READ from a dead process gets no answer, and ends only after these tries. Soft-RoCE takes
+  // UCX's count of 7 to mean for ever.
+  defaults.push_back({"RC_RETRY_COUNT", "6"});
+  defaults.push_back({"RC_TIMEOUT", "500ms"});
+  // Older releases drop each datagram of RoCE over IPv4, unless the driver delivers its header as
+  // mlx5 does. The check only separates addresses of one port, and queue pairs do that, too.
+  if (version < UcxVersion(1, 19)) defaults.push_back({"UD_VERBS_ETH_DGID_CHECK", "n"});
+}
+
+}  // namespace
+
+std::vector<UcxDefault> UcxDefaults(UcxVersion version, UcxNetwork network,
+                                    const std::string& network_devices) {
+  std::vector<UcxDefault> defaults;
+  // UCX's cache of memory types is wrong when an address is used again for another type. We do not
+  // need it, as each operation names the type.
+  defaults.push_back({"MEMTYPE_CACHE", "n"});
+  if (!network_devices.empty()) defaults.push_back({"NET_DEVICES", network_devices});
+  // How soon UCX notices that a peer has lost its side of an idle endpoint. UCX's default is 20 s.
+  defaults.push_back({"KEEPALIVE_INTERVAL", "1s"});
+  if (network != UcxNetwork::kRdma) AddForTcp(version, network_devices, defaults);
+  if (network == UcxNetwork::kRdma) AddForRdma(version, defaults);
+  return defaults;
+}
+
+// Before 1.17 the settings of a transport must not have the transport's prefix; with the prefix UCX
+// ignores them.
+std::string KeyOfSetting(const std::string& name, UcxVersion version) {
+  if (version >= UcxVersion(1, 17)) return name;
+  absl::string_view key = name;
+  if (absl::ConsumePrefix(&key, "UD_VERBS_")) return "UD_" + std::string(key);
+  if (!absl::ConsumePrefix(&key, "TCP_")) absl::ConsumePrefix(&key, "IB_");
+  return std::string(key);
+}
+
+size_t TcpSendBytesMax(UcxVersion version, size_t send_segment, size_t receive_segment) {
+  constexpr size_t kPushedPieceMax = size_t{64} << 10;
+  if (version < kFirstWithLargeSegments) return receive_segment;
+  return std::max(send_segment, std::min(receive_segment, kPushedPieceMax));
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,38 @@
+// Replaces the function by which UCX discards a waiting message: UCX finds the program's own first.
+#include "daemon/transport/ucx/wireup_guard.h"
+
+#include <dlfcn.h>
+#include <ucp/api/ucp.h>
+
+#include <atomic>
+
+namespace weightmesh {
+
+// The beginning of UCX's uct_pending_req_t.
+struct WaitingMessage {
+  ucs_status_t (*send)(WaitingMessage* message);
+};
+
+namespace {
+
+using SendFunction = decltype(WaitingMessage::send);
+
+// The function of UCX that sends a waiting wireup message; null without the guard.
+std::atomic<SendFunction> send_wireup{nullptr};
+
+}  // namespace
+
+void GuardWireup() {
+  send_wireup = reinterpret_cast<SendFunction>(dlsym(RTLD_DEFAULT, "ucp_wireup_msg_progress"));
+}
+
+}  // namespace weightmesh
+
+// NOLINTNEXTLINE(readability-identifier-naming): UCX's name
+extern "C" void ucp_ep_err_pending_purge(weightmesh::WaitingMessage* message, void* status) {
+  static const auto next = reinterpret_cast<decltype(&ucp_ep_err_pending_purge)>(
+      dlsym(RTLD_NEXT, "ucp_ep_err_pending_purge"));
+  if (message->send != weightmesh::send_wireup.load()) return next(message, status);
+  // The lanes of a failed endpoint refuse everything. So sending fails, and frees the message.
+  message->send(message);
+}
