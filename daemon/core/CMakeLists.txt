@@ -27,6 +27,10 @@ add_library(weightmesh_core STATIC
   mesh/swim_probe.cc
   mesh/tenure.cc
   mesh/unread_reports.cc
+  paths/link_plan.cc
+  paths/path_choice.cc
+  paths/relay_pace.cc
+  paths/routes.cc
   run/agreement.cc
   run/describe_run.cc
   run/exact_graph.cc

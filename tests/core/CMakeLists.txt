@@ -2,7 +2,7 @@
 weightmesh_test(
   NAME core_values_test
   SOURCES clean_text_test.cc hash_test.cc ids_test.cc membership_large_test.cc
-          membership_test.cc request_queue_test.cc run_config_test.cc run_test.cc sample_nodes.h schedule_test.cc
+          membership_test.cc paths_test.cc request_queue_test.cc run_config_test.cc run_test.cc sample_nodes.h schedule_test.cc
           standstill_watch_test.cc statistics_test.cc topology_change_test.cc
   LIBRARIES weightmesh_core
   LABELS core

@@ -53,6 +53,7 @@ room() {
 room base
 room messages base
 room mesh base messages
+room paths base messages
 room run base messages
 room replica base messages run
 allow "daemon/core" daemon/core -- "$standard" '<xxhash\.h>' '"absl/[a-z_/]+\.h"' "$core" "$contract"
@@ -74,13 +75,14 @@ inner_room() {
   forbid "$parent/$name" "$parent/$name" "\"$parent/[a-z_]+\\.h\"" \
     "the files on top depend on the rooms, not the rooms on them"
 }
-runtime_room() { inner_room daemon/runtime "attach config doctor log loop state" "$@"; }
+runtime_room() { inner_room daemon/runtime "attach config doctor log loop reach state" "$@"; }
 control_room() { inner_room daemon/control "base tls channel access peer mesh watch" "$@"; }
 runtime_room config
 runtime_room log
 runtime_room loop
 runtime_room attach loop
-runtime_room doctor attach loop
+runtime_room reach loop
+runtime_room doctor attach loop reach
 runtime_room state loop
 
 allow "a plain contract (proto/*.h)" proto -- "$standard" '<xxhash\.h>' "$contract"
@@ -96,7 +98,7 @@ allow "cuda" cuda -- "$standard" '<[a-z_]+\.h>' '<sys/[a-z_]+\.h>' '"absl/[a-z_/
 allow "daemon/transport" daemon/transport -- "$standard" '<[a-z_]+\.h>' \
   '<(arpa|net|netinet|sys)/[a-z_]+\.h>' '<ucp/api/ucp\.h>' '<ucs/sys/string\.h>' \
   '<ucs/debug/(debug|log_def)\.h>' '"absl/[a-z_/]+\.h"' \
-  "$core" '"daemon/(transport|transport/ucx)/[a-z_]+\.h"' '"cuda/(gpu_context|memory_copier|memory_region|remote_writes)\.h"' "$contract"
+  "$core" '"daemon/(transport|transport/stream|transport/ucx)/[a-z_]+\.h"' '"cuda/(gpu_context|memory_copier|memory_region|remote_writes)\.h"' "$contract"
 for file in daemon/transport/*.h daemon/transport/*.cc; do
   forbid "$file" "$file" '(<uc[pst]/|"daemon/transport/ucx/)' "UCX stays inside daemon/transport/ucx"
 done
@@ -104,7 +106,7 @@ done
 allow "daemon/control" daemon/control -- "$standard" '<[a-z_]+\.h>' '<(arpa|netinet|sys)/[a-z_]+\.h>' \
   '<(grpc|grpcpp|google/protobuf|openssl)/[a-z_0-9/]+\.h>' '"absl/[a-z_/]+\.h"' "$core" \
   '"daemon/control/([a-z]+/)?[a-z_0-9]+\.h"' \
-  '"daemon/transport/transport\.h"' '"proto/weightmesh/v1/[a-z_]+(\.grpc)?\.pb\.h"' "$contract"
+  '"daemon/transport/(transport|stream/pipe)\.h"' '"proto/weightmesh/v1/[a-z_]+(\.grpc)?\.pb\.h"' "$contract"
 
 control_room base
 control_room tls base

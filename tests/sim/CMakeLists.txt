@@ -149,7 +149,7 @@ weightmesh_test(
 
 weightmesh_test(
   NAME sim_simulator_test
-  SOURCES exact_agreement_test.cc peers_test.cc simulator_test.cc
+  SOURCES exact_agreement_test.cc peers_test.cc routes_test.cc simulator_test.cc
   LIBRARIES weightmesh_sim
   LABELS core
   TIMEOUT 600

@@ -157,10 +157,11 @@ void Membership::SetHeard(Peer* peer, absl::Time now) {
   answering_ += peer->Answers();
 }
 
-std::vector<Peer*> Membership::At(absl::string_view address) {
+std::vector<Peer*> Membership::At(absl::string_view address, NodeId only) {
   std::vector<Peer*> there;
   const auto [begin, end] = by_address_.equal_range(Hash64(address));
   for (auto entry = begin; entry != end; ++entry) {
+    if (!only.IsZero() && entry->second != only) continue;
     Peer* peer = PeerOf(entry->second);
     if (peer->info.control_address == address) there.push_back(peer);
   }
@@ -254,7 +255,7 @@ std::vector<NodeInfo> Membership::ForgetSilent(absl::Time now,
 }
 
 std::vector<NodeId> Membership::SyncAnswered(absl::Time now, absl::string_view address,
-                                             const NodeInfo& from) {
+                                             const NodeInfo& from, NodeId called) {
   std::vector<NodeId> displaced;
   for (Seed& seed : seeds_) {
     if (seed.address != address) continue;
@@ -264,7 +265,7 @@ std::vector<NodeId> Membership::SyncAnswered(absl::Time now, absl::string_view a
     seed.next_try = now + options_.sync_interval;
     WakeForSeed(now, seed);
   }
-  for (Peer* peer : At(address)) {
+  for (Peer* peer : At(address, called)) {
     // The answer of a silent node has waited for the node to wake up, not for the network.
     if (peer->sync_open && !peer->silent()) {
       peer->round_trip.Add(now - peer->synced_at);
@@ -277,7 +278,8 @@ std::vector<NodeId> Membership::SyncAnswered(absl::Time now, absl::string_view a
   return displaced;
 }
 
-std::vector<NodeId> Membership::SyncFailed(absl::Time now, absl::string_view address) {
+std::vector<NodeId> Membership::SyncFailed(absl::Time now, absl::string_view address,
+                                           NodeId called) {
   std::vector<NodeId> unheard;
   for (Seed& seed : seeds_) {
     if (seed.address != address) continue;
@@ -285,7 +287,7 @@ std::vector<NodeId> Membership::SyncFailed(absl::Time now, absl::string_view add
     seed.next_try = now + options_.sync_interval;
     WakeForSeed(now, seed);
   }
-  for (Peer* peer : At(address)) {
+  for (Peer* peer : At(address, called)) {
     if (!peer->sync_open) continue;
     EndSync(peer);
     peer->sync_has_failed = true;
@@ -357,7 +359,7 @@ void Membership::Follow(absl::Time now, const NodeInfo& node, bool in_turn, Acti
   const absl::Time time = now + turn * FollowSpread(options_.sync_interval, peers_.size());
   if (known->info.session == node.session) return SyncPeerBy(time, known);
   // Usually this is the node's former process.
-  const std::vector<Peer*> there = At(node.control_address);
+  const std::vector<Peer*> there = At(node.control_address, node.node_id);
   for (Peer* peer : there) SyncPeerBy(time, peer);
   if (!there.empty()) return;
   actions->push_back(Sync{node.control_address, SyncTimeout(options_.sync_interval), node.node_id});

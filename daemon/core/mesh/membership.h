@@ -217,10 +217,12 @@ class Membership {
   absl::Duration LeastRoundTrip(NodeId node) const;
 
   // Ends of Sync and Probe. The first returns the nodes that were known at `address`, where now
-  // `from` answers.
-  std::vector<NodeId> SyncAnswered(absl::Time now, absl::string_view address, const NodeInfo& from);
+  // `from` answers. Unless `called` is zero, only that node is concerned: machines behind different
+  // routers may have the same private address.
+  std::vector<NodeId> SyncAnswered(absl::Time now, absl::string_view address, const NodeInfo& from,
+                                   NodeId called = {});
   // Returns the nodes at `address` that have said nothing since the sync began.
-  std::vector<NodeId> SyncFailed(absl::Time now, absl::string_view address);
+  std::vector<NodeId> SyncFailed(absl::Time now, absl::string_view address, NodeId called = {});
   void ProbeEnded(NodeId node);
   // Returns whether the node has said nothing since the probe began.
   bool ProbeFailed(NodeId node);
@@ -285,7 +287,7 @@ class Membership {
   void AskSeeds(absl::Time now, Actions* actions);
   void WakeForSeed(absl::Time now, const Seed& seed);
   Peer* PeerOf(NodeId node) const;
-  std::vector<Peer*> At(absl::string_view address);
+  std::vector<Peer*> At(absl::string_view address, NodeId only = {});
   bool is_large() const { return peers_.size() > kAllSyncMax; }
   void LearnNode(absl::Time now, const NodeInfo& info, bool first_hand);
   Peer* AddPeer(absl::Time now, const NodeInfo& info);

@@ -86,7 +86,8 @@ void Mesh::ForgetAndRemember(absl::FunctionRef<bool(NodeId)> is_needed) {
 void Mesh::On(const SyncReceived& event) { TakeInSync(event.message, ""); }
 
 void Mesh::On(const SyncAnswered& event) {
-  for (NodeId node : membership_.SyncAnswered(now(), event.address, event.message.self)) {
+  for (NodeId node :
+       membership_.SyncAnswered(now(), event.address, event.message.self, event.node)) {
     CallUnanswered(node, "another node answers at its address");
   }
   TakeInSync(event.message, event.address);
@@ -94,7 +95,7 @@ void Mesh::On(const SyncAnswered& event) {
 }
 
 void Mesh::On(const SyncFailed& event) {
-  for (NodeId node : membership_.SyncFailed(now(), event.address)) {
+  for (NodeId node : membership_.SyncFailed(now(), event.address, event.node)) {
     CallUnanswered(node, event.reason);
     if (event.is_another) membership_.Explain(node, event.reason);
   }
@@ -102,7 +103,7 @@ void Mesh::On(const SyncFailed& event) {
 
 // The daemon there has answered, so it is not silent.
 void Mesh::On(const SyncRefused& event) {
-  membership_.SyncFailed(now(), event.address);
+  membership_.SyncFailed(now(), event.address, event.node);
   identity_.Refused(event.reason, host_->Trains(), host_->actions());
 }
 

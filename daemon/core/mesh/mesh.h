@@ -225,8 +225,8 @@ class Mesh {
   UnreadReports unread_reports_;
   absl::node_hash_map<NodeId, LinkStatistics> links_;
   uint64_t last_sync_ = 0;
-  uint64_t news_ = 0;                    // how often SpreadNews was called
-  std::set<std::string> told_of_leave_;  // addresses that have not answered yet
+  uint64_t news_ = 0;                         // how often SpreadNews was called
+  std::multiset<std::string> told_of_leave_;  // addresses that have not answered yet
 };
 
 }  // namespace weightmesh

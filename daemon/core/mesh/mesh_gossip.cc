@@ -41,7 +41,7 @@ void Mesh::On(const IndirectProbeReceived& event) {
 
 // Another node than the probed one may answer at its address. Swim checks that.
 void Mesh::On(const GossipAnswered& event) {
-  told_of_leave_.erase(event.address);
+  told_of_leave_.extract(event.address);
   const bool is_probe = event.probe != swim::ProbeId{};
   swim::SwimActions actions;
   if (!TakeInSpeaker(event.message, event.address).ok()) {
@@ -55,7 +55,7 @@ void Mesh::On(const GossipAnswered& event) {
 }
 
 void Mesh::On(const GossipFailed& event) {
-  told_of_leave_.erase(event.address);
+  told_of_leave_.extract(event.address);
   if (event.refused) identity_.Refused(event.reason, host_->Trains(), host_->actions());
   if (event.probe == swim::ProbeId{}) return;
   swim::SwimActions actions;

@@ -78,8 +78,8 @@ void Mesh::PullFailed(NodeId node, absl::Duration timeout) {
   AskForLife(node, timeout);
 }
 
-// A node may answer calls while its link brings nothing. Either a firewall lets only calls through,
-// or packets were lost for some time and TCP tries again ever more rarely.
+// A node may answer calls while its link brings nothing. Either none of its paths carries data, or
+// packets were lost for some time and TCP tries again ever more rarely.
 void Mesh::PullUnanswered(NodeId node, absl::Time asked_at, absl::Duration timeout,
                           absl::Duration patience) {
   membership_.PathFailed(now(), node, asked_at);
@@ -99,9 +99,8 @@ void Mesh::PullUnanswered(NodeId node, absl::Time asked_at, absl::Duration timeo
 void Mesh::WarnIfOnlyCallsCome(NodeId node) {
   if (!membership_.ReportOnlyCallsOnce(node, kOnlyCallsPatience)) return;
   Warn(absl::StrCat(Describe(node),
-                    " answers calls, but no data comes from it: if there is a firewall between the "
-                    "two daemons, let the data ports of both through, too (transport.data_ports "
-                    "sets them, --data-ports)"));
+                    " answers calls, but no data comes from it; `weightmeshctl links` shows what "
+                    "each path has met, and `weightmeshctl doctor` looks for the cause"));
 }
 
 void Mesh::CallUnanswered(NodeId node, absl::string_view reason) {

@@ -153,16 +153,19 @@ struct SyncReceived {
 struct SyncAnswered {
   std::string address;
   SyncMessage message;
+  NodeId node = {};  // Sync::node
 };
 struct SyncFailed {
   std::string address;
   std::string reason;
   bool is_another = false;  // another daemon than Sync::node has answered
+  NodeId node = {};         // Sync::node
 };
 // The daemon at `address` knows another live process with this node_id, which started earlier.
 struct SyncRefused {
   std::string address;
   std::string reason;
+  NodeId node = {};  // Sync::node
 };
 struct ProbeAnswered {
   NodeId node;

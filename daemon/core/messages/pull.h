@@ -4,6 +4,7 @@
 #include <cstdint>
 
 #include "daemon/core/base/ids.h"
+#include "daemon/core/messages/data_path.h"
 #include "proto/step_record.h"
 #include "proto/wire.h"
 
@@ -27,6 +28,7 @@ struct PullRequest {
   uint64_t rounds_ahead_max = 0;
   bool takes_push = false;  // the source may send the data without a rendezvous (proto/wire.h)
   StepRecord record = {};   // of the reader
+  DataPath path = DataPath::kTcp;  // source's side only: the path by which it came
 };
 
 // The answer of a source.
@@ -38,14 +40,17 @@ struct PullAnswer {
   SegmentId segment{};
   Round round{};  // kData: the data's round; otherwise the source's newest published round
   Round newest_round{};
-  bool takes_push = false;  // source's side only: that of the request
-  StepRecord record = {};   // kData: of the snapshot; otherwise the source's newest, or none
+  bool takes_push = false;         // source's side only: that of the request
+  StepRecord record = {};          // kData: of the snapshot; otherwise the source's newest, or none
+  DataPath path = DataPath::kTcp;  // source's side only: that of the request
 };
 
 // An answer that tells no rounds.
 inline PullAnswer AnswerTo(const PullRequest& request, wire::Verdict verdict) {
-  return {request.peer, request.request_id, request.run_key, verdict, request.segment, {},
-          {},           request.takes_push};
+  return {request.peer, request.request_id, request.run_key,
+          verdict,      request.segment,    {},
+          {},           request.takes_push, {},
+          request.path};
 }
 
 // Whether the request is for the first weights of the run, which its `round` names.

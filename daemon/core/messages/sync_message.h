@@ -116,6 +116,12 @@ struct UnreadRun {
   std::string reason;
 };
 
+// What a daemon tells another about routes (core/paths/routes.h), as in SyncMessage of peer.proto.
+struct RouteHints {
+  bool asks_to_wait = false;
+  bool relays = false;
+};
+
 struct SyncMessage {
   NodeInfo self;
   // In a call: the only node that may answer. Zero: any node at the address may.
@@ -127,6 +133,7 @@ struct SyncMessage {
   uint64_t your_generation = 0;  // in an answer: the caller's, if it does not know its own yet
   std::vector<RunState> runs;
   std::vector<UnreadRun> unread;  // runs that were left out, or some of whose replicas were
+  RouteHints hints = {};
 };
 
 }  // namespace weightmesh

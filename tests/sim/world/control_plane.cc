@@ -83,16 +83,16 @@ void ControlPlane::Sync(uint32_t node, const struct Sync& action) {
   const auto callee = IndexOf(*world_, action.address);
   const auto message = std::make_shared<const SyncMessage>(world_->nodes[node]->core().MakeSync());
   Call call{node, callee, action.timeout, nullptr, nullptr};
-  call.serve = [this, callee, message, address = action.address](const Reply& reply) {
+  call.serve = [this, callee, message, action](const Reply& reply) {
     SimNode* const peer = world_->nodes[*callee];
     peer->Step(SyncReceived{*message});
     if (absl::Status known = peer->core().CheckCaller(message->self); !known.ok()) {
-      return reply(SyncRefused{address, std::string(known.message())});
+      return reply(SyncRefused{action.address, std::string(known.message()), action.node});
     }
-    reply(SyncAnswered{address, peer->core().MakeSync(message.get())});
+    reply(SyncAnswered{action.address, peer->core().MakeSync(message.get()), action.node});
   };
-  call.fail = [address = action.address](std::string reason) -> Event {
-    return SyncFailed{address, std::move(reason)};
+  call.fail = [action](std::string reason) -> Event {
+    return SyncFailed{action.address, std::move(reason), false, action.node};
   };
   Start(std::move(call));
 }

@@ -1,0 +1,118 @@
+// The states of a link's paths.
+#include "daemon/core/paths/path_choice.h"
+
+#include <algorithm>
+
+namespace weightmesh {
+
+PathChoice::PathChoice(ByPath<bool> allowed) {
+  for (const DataPath path : kDataPaths) {
+    states_[path].is_allowed = allowed[path];
+    if (allowed[path]) last_ = path;
+  }
+}
+
+DataPath PathChoice::best() const {
+  for (const DataPath path : kDataPaths) {
+    if (states_[path].works) return path;
+  }
+  return last_;
+}
+
+bool PathChoice::is_settled() const {
+  return std::ranges::all_of(kDataPaths, [this](DataPath path) {
+    return path >= best() || !states_[path].is_allowed || states_[path].was_tried;
+  });
+}
+
+void PathChoice::Asked(absl::Time now) {
+  is_wanted_ = true;
+  State& state = states_[best()];
+  state.unanswered_since = std::min(state.unanswered_since, now);
+}
+
+void PathChoice::Answered(absl::Time now, DataPath path) {
+  State& state = states_[path];
+  state.unanswered_since = absl::InfiniteFuture();
+  if (state.give_up_at != absl::InfiniteFuture()) state.give_up_at = now + state.patience;
+}
+
+// The first break is often the end of a connection, not of the path. So a trial follows at once.
+void PathChoice::Broke(absl::Time now, DataPath path) {
+  State& state = states_[path];
+  if (!state.works) return;
+  Fail(now, &state);
+  if (state.pause > kTrialPauseMin) return;
+  state.next_trial = now;
+  state.was_tried = false;
+}
+
+// A path that passes its trials and then fails again must not be taken every second.
+void PathChoice::Fail(absl::Time now, State* state) {
+  if (state->works && now - state->works_since >= kTrialPauseMax) state->pause = {};
+  state->works = false;
+  state->unanswered_since = absl::InfiniteFuture();
+  state->pause = std::clamp(2 * state->pause, kTrialPauseMin, kTrialPauseMax);
+  state->next_trial = now + state->pause;
+}
+
+void PathChoice::TrialPulls(absl::Time now, DataPath path, absl::Duration patience) {
+  states_[path].patience = patience;
+  states_[path].give_up_at = now + patience;
+}
+
+void PathChoice::TrialEnded(absl::Time now, DataPath path, Outcome outcome) {
+  State& state = states_[path];
+  state.is_in_trial = false;
+  state.was_tried = true;
+  state.give_up_at = state.unanswered_since = absl::InfiniteFuture();
+  switch (outcome) {
+    case Outcome::kCarried:
+      if (!state.works) state.works_since = now;
+      state.works = true;
+      break;
+    case Outcome::kFailed:
+      Fail(now, &state);
+      break;
+    case Outcome::kPeerSilent:
+      state.next_trial = now + kTrialPauseMin;
+      break;
+  }
+  if (is_settled()) is_wanted_ = false;
+}
+
+absl::Time PathChoice::TrialDueAt(DataPath path) const {
+  const State& state = states_[path];
+  if (!state.is_allowed || path == last_ || state.is_in_trial) return absl::InfiniteFuture();
+  if (state.works) return state.unanswered_since + kPathSilenceMax;
+  const bool better_comes_first = std::ranges::any_of(kDataPaths, [&](DataPath better) {
+    const State& other = states_[better];
+    return better < path && other.is_allowed && (other.works || !other.was_tried);
+  });
+  return is_wanted_ && !better_comes_first ? state.next_trial : absl::InfiniteFuture();
+}
+
+std::optional<PathChoice::Step> PathChoice::Next(absl::Time now) {
+  for (const DataPath path : kDataPaths) {
+    State& state = states_[path];
+    if (now >= state.give_up_at) {
+      state.give_up_at = absl::InfiniteFuture();
+      return Step{Step::kGiveUpTrial, path};
+    }
+    if (now >= TrialDueAt(path)) {
+      state.is_in_trial = true;
+      return Step{Step::kBeginTrial, path};
+    }
+  }
+  return std::nullopt;
+}
+
+absl::Time PathChoice::next_deadline() const {
+  absl::Time next = absl::InfiniteFuture();
+  for (const DataPath path : kDataPaths) {
+    next = std::min({next, states_[path].give_up_at, TrialDueAt(path)});
+  }
+  return next;
+}
+
+}  // namespace weightmesh

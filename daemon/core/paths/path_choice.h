@@ -1,0 +1,81 @@
+// PathChoice: which path the pulls from one daemon take, and when a path is tried. Pure.
+//
+// Pulls take the best path that has passed a trial. The last allowed path needs none, since nothing
+// is left to fall back on. A trial has two parts: a check by calls, which also shows that the
+// daemon lives, and a small pull. A path that has failed is tried again ever more rarely, and only
+// while the link is in use.
+#pragma once
+
+#include <optional>
+
+#include "absl/time/time.h"
+#include "daemon/core/messages/data_path.h"
+
+namespace weightmesh {
+
+// A path that brings no answer for so long is tried, and stays in use meanwhile.
+constexpr absl::Duration kPathSilenceMax = absl::Seconds(2);
+// The pause between two trials of a path doubles from the first to the second of these.
+constexpr absl::Duration kTrialPauseMin = absl::Seconds(1);
+constexpr absl::Duration kTrialPauseMax = absl::Seconds(60);
+
+class PathChoice {
+ public:
+  enum class Outcome {
+    kCarried,
+    kFailed,
+    kPeerSilent,  // the daemon answers no call, so the trial says nothing of the path
+  };
+  struct Step {
+    enum Kind { kBeginTrial, kGiveUpTrial } kind;
+    DataPath path;
+  };
+
+  // REQUIRES: at least one path is allowed.
+  explicit PathChoice(ByPath<bool> allowed);
+
+  DataPath best() const;
+  // Whether no better path than best() waits for the end of its first trial.
+  bool is_settled() const;
+
+  // The link will be used soon.
+  void Wanted() { is_wanted_ = true; }
+  // A pull has been sent over best().
+  void Asked(absl::Time now);
+  // An answer to a pull, other than a trial's, has come over `path`.
+  void Answered(absl::Time now, DataPath path);
+  // The link over `path` broke, or was cut.
+  void Broke(absl::Time now, DataPath path);
+
+  // The trial's check has passed, and its pull begins. The pull may take `patience`, counted from
+  // the last answer over that path: it may have to wait behind segments.
+  void TrialPulls(absl::Time now, DataPath path, absl::Duration patience);
+  void TrialEnded(absl::Time now, DataPath path, Outcome outcome);
+
+  // Call it until it returns nothing. Each step must lead to one call of TrialEnded.
+  std::optional<Step> Next(absl::Time now);
+  absl::Time next_deadline() const;
+
+ private:
+  struct State {
+    bool is_allowed = false;
+    bool works = false;
+    bool was_tried = false;
+    bool is_in_trial = false;
+    absl::Time next_trial = absl::InfinitePast();
+    absl::Duration pause;
+    absl::Time works_since;
+    absl::Time unanswered_since = absl::InfiniteFuture();
+    absl::Time give_up_at = absl::InfiniteFuture();  // of the trial's pull
+    absl::Duration patience;
+  };
+
+  absl::Time TrialDueAt(DataPath path) const;
+  static void Fail(absl::Time now, State* state);
+
+  ByPath<State> states_;
+  DataPath last_ = DataPath::kStream;
+  bool is_wanted_ = false;
+};
+
+}  // namespace weightmesh

@@ -1,0 +1,20 @@
+// One virtual clock for all flows.
+#include "daemon/core/paths/relay_pace.h"
+
+#include <algorithm>
+
+namespace weightmesh {
+namespace {
+
+// Timers are late. So much unused time may be made up for.
+constexpr absl::Duration kRelayBurst = absl::Milliseconds(10);
+
+}  // namespace
+
+absl::Time RelayPace::Passed(absl::Time now, uint64_t bytes, size_t flows) {
+  const absl::Duration cost = absl::Seconds(static_cast<double>(bytes) / bytes_per_second_);
+  free_at_ = std::max(free_at_, now - kRelayBurst) + cost;
+  return std::min(free_at_, now + cost * static_cast<int64_t>(flows));
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,276 @@
+// A search probes all routes that may help at once, and takes the first that answers. A better one
+// replaces it when it answers, too.
+#include "daemon/core/paths/routes.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+#include "daemon/core/base/hash.h"
+
+namespace weightmesh {
+namespace {
+
+// The direct route gets this head start. It is also the least time between two searches.
+constexpr absl::Duration kSearchDelay = absl::Milliseconds(200);
+// While a detour works, better routes are tried again after a pause that doubles.
+constexpr absl::Duration kDetourPauseMin = absl::Seconds(1);
+constexpr absl::Duration kDetourPauseMax = absl::Seconds(60);
+constexpr size_t kRelaysPerSearch = 3;
+constexpr absl::Duration kRouteSweepInterval = absl::Minutes(1);
+
+}  // namespace
+
+std::string Describe(const Route& route) {
+  if (route.kind == Route::kRelay) return absl::StrCat("relay ", route.via.address);
+  if (route.kind == Route::kSeed) return absl::StrCat("at ", route.via.address);
+  return route.kind == Route::kDirect ? "direct" : "dialed from there";
+}
+
+Routes::Entry* Routes::Find(const Callee& callee) {
+  const auto found = entries_.find(callee);
+  return found == entries_.end() ? nullptr : &found->second;
+}
+
+Routes::Entry* Routes::FindOrAdd(absl::Time now, const Callee& callee) {
+  Entry* entry = Find(callee);
+  if (entry == nullptr) {
+    if (entries_.size() >= kCalleesMax || callee.node.IsZero() || callee.node == self_) {
+      return nullptr;
+    }
+    entry = &entries_[callee];
+    entry->grace_until = now + kFirstRouteGrace;
+    next_sweep_ = std::min(next_sweep_, now + kRouteSweepInterval);
+  }
+  entry->used_at = now;
+  return entry;
+}
+
+// --- calls ---
+
+Route Routes::Use(absl::Time now, const Callee& callee) {
+  Entry* entry = FindOrAdd(now, callee);
+  if (entry == nullptr) return {};
+  if (!entry->works) SearchAt(now + kSearchDelay, callee, entry);
+  return entry->route;
+}
+
+void Routes::Answered(const Callee& callee, const Route& route, RouteActions* actions) {
+  Entry* entry = Find(callee);
+  if (entry != nullptr && entry->route == route) Works(callee, entry, route, actions);
+}
+
+bool Routes::Failed(absl::Time now, const Callee& callee, const Route& route,
+                    RouteActions* actions) {
+  Entry* entry = Find(callee);
+  if (entry == nullptr || entry->route != route) return false;
+  entry->works = false;
+  entry->pause = {};
+  if (!std::exchange(entry->has_failed, true)) Search(now, callee, entry, actions);
+  const bool may_come = now < entry->grace_until;
+  if (may_come) SearchAt(now + kSearchDelay, callee, entry);
+  entry->holds_calls = may_come || !entry->trials.empty();
+  return entry->holds_calls;
+}
+
+void Routes::TrialEnded(absl::Time now, const Callee& callee, const Route& route, bool answered,
+                        RouteActions* actions) {
+  Entry* entry = Find(callee);
+  if (entry == nullptr || entry->trials.erase(route) == 0) return;
+  if (answered && (!entry->works || route.kind < entry->route.kind)) {
+    Works(callee, entry, route, actions);
+  }
+  if (entry->trials.empty()) {
+    SearchIsOver(now, callee, entry, actions);
+  } else if (!entry->works && now < entry->grace_until) {
+    SearchAt(now + kSearchDelay, callee, entry);
+  }
+}
+
+void Routes::Works(const Callee& callee, Entry* entry, const Route& route, RouteActions* actions) {
+  const bool held_calls = std::exchange(entry->holds_calls, false);
+  if (std::exchange(entry->route, route) != route || held_calls) {
+    actions->push_back(RouteChanged{callee, route});
+  }
+  entry->works = true;
+  entry->has_failed = false;
+  entry->grace_until = absl::InfinitePast();
+  if (route.dials()) entry->guest_until = absl::InfinitePast();
+  if (route.kind == Route::kGuest) {
+    guests_.insert(callee);
+  } else {
+    guests_.erase(callee);
+  }
+  WaitIfAsked(callee, entry, actions);
+}
+
+void Routes::AnsweredAtSeed(absl::Time now, const Callee& callee, const std::string& address) {
+  Entry* entry = address == callee.address ? nullptr : FindOrAdd(now, callee);
+  if (entry != nullptr) entry->seed_address = address;
+}
+
+// --- searches ---
+
+void Routes::SearchAt(absl::Time time, const Callee& callee, Entry* entry) {
+  if (time >= entry->search_at) return;
+  searches_.erase({entry->search_at, callee});
+  entry->search_at = time;
+  searches_.emplace(time, callee);
+}
+
+// In a mesh where all daemons dial each other there is no guest and no relay, and so no candidate.
+std::vector<Route> Routes::Candidates(absl::Time now, const Callee& callee, const Entry& entry) {
+  std::vector<Route> relays;
+  for (const Callee& relay : relays_known_) {
+    const Route* to_relay = Working(relay);
+    if (relay.node == callee.node || to_relay == nullptr || to_relay->kind == Route::kRelay)
+      continue;
+    relays.push_back({Route::kRelay, relay});
+  }
+  // Each pair of daemons begins with other relays, which spreads their load.
+  const uint64_t salt = Hash64({self_.low, callee.node.low, ++searches_begun_});
+  std::ranges::sort(relays, {}, [salt](const Route& route) {
+    return Hash64({salt, route.via.node.high, route.via.node.low});
+  });
+  if (relays.size() > kRelaysPerSearch) relays.resize(kRelaysPerSearch);
+
+  std::vector<Route> routes = {Route{Route::kDirect}};
+  if (!entry.seed_address.empty()) routes.push_back({Route::kSeed, {{}, entry.seed_address}});
+  if (now < entry.guest_until) routes.push_back({Route::kGuest});
+  routes.insert(routes.end(), relays.begin(), relays.end());
+  if (entry.works) {
+    std::erase_if(routes, [&](const Route& route) { return route.kind >= entry.route.kind; });
+  } else if (routes.size() == 1 && entry.route.kind == Route::kDirect) {
+    routes.clear();  // the calls themselves try that route
+  }
+  return routes;
+}
+
+void Routes::Search(absl::Time now, const Callee& callee, Entry* entry, RouteActions* actions) {
+  for (const Route& route : Candidates(now, callee, *entry)) {
+    if (entry->trials.insert(route).second) actions->push_back(TryRoute{callee, route});
+  }
+}
+
+void Routes::SearchIsOver(absl::Time now, const Callee& callee, Entry* entry,
+                          RouteActions* actions) {
+  if (entry->works) {
+    if (entry->route.kind == Route::kDirect) return;
+    entry->pause = std::clamp(2 * entry->pause, kDetourPauseMin, kDetourPauseMax);
+    SearchAt(now + entry->pause, callee, entry);
+  } else if (now < entry->grace_until) {
+    SearchAt(now + kSearchDelay, callee, entry);
+  } else if (std::exchange(entry->holds_calls, false)) {
+    actions->push_back(SearchEnded{callee});
+  }
+}
+
+// --- hints ---
+
+RouteHints Routes::HintsFor(const Callee& callee) const {
+  const Route* route = Working(callee);
+  return {.asks_to_wait = route == nullptr || !route->dials(),
+          .relays = relays_ && !guests_.empty()};
+}
+
+void Routes::Hinted(absl::Time now, const Callee& from, RouteHints hints, RouteActions* actions) {
+  Entry* entry = FindOrAdd(now, from);
+  if (entry == nullptr) return;
+  if (hints.relays) {
+    relays_known_.insert(from);
+  } else {
+    relays_known_.erase(from);
+  }
+  entry->asks_to_wait = hints.asks_to_wait;
+  WaitIfAsked(from, entry, actions);
+}
+
+// --- waiting ---
+
+void Routes::WaitIfAsked(const Callee& host, Entry* entry, RouteActions* actions) {
+  const bool can_dial = entry->works && entry->route.dials();
+  if (!entry->asks_to_wait || !can_dial || !hosts_.insert(host).second) return;
+  actions->push_back(WaitAt{host});
+}
+
+void Routes::WaitEnded(const Callee& host, bool again, RouteActions* actions) {
+  Entry* entry = Find(host);
+  if (entry != nullptr && again) return actions->push_back(WaitAt{host});
+  hosts_.erase(host);
+  if (entry != nullptr) entry->asks_to_wait = false;
+}
+
+bool Routes::GuestWaits(absl::Time now, const Callee& guest) {
+  Entry* entry = FindOrAdd(now, guest);
+  if (entry == nullptr || (entry->works && entry->route.dials())) return false;
+  const bool is_new = now >= std::exchange(entry->guest_until, absl::InfiniteFuture());
+  if (is_new || !entry->works) {
+    SearchAt(entry->has_failed ? now : now + kSearchDelay, guest, entry);
+  }
+  return true;
+}
+
+void Routes::GuestStopped(absl::Time now, const Callee& guest) {
+  Entry* entry = Find(guest);
+  if (entry != nullptr) entry->guest_until = std::min(entry->guest_until, now + kGuestGrace);
+}
+
+// --- questions ---
+
+const Route* Routes::Working(const Callee& callee) const {
+  const auto found = entries_.find(callee);
+  return found != entries_.end() && found->second.works ? &found->second.route : nullptr;
+}
+
+Route Routes::RouteOf(const Callee& callee) const {
+  const auto found = entries_.find(callee);
+  return found == entries_.end() ? Route{} : found->second.route;
+}
+
+bool Routes::IsGuest(absl::Time now, const Callee& callee) const {
+  const auto found = entries_.find(callee);
+  return found != entries_.end() && now < found->second.guest_until;
+}
+
+std::vector<Callee> Routes::At(const std::string& address) const {
+  std::vector<Callee> there;
+  for (const auto& [callee, entry] : entries_) {
+    if (entry.works && callee.address == address) there.push_back(callee);
+  }
+  return there;
+}
+
+// --- time ---
+
+void Routes::Forget(const Callee& callee, RouteActions* actions) {
+  const Entry* entry = Find(callee);
+  if (entry == nullptr) return;
+  actions->push_back(CalleeForgotten{callee});
+  searches_.erase({entry->search_at, callee});
+  relays_known_.erase(callee);
+  guests_.erase(callee);
+  entries_.erase(callee);
+}
+
+void Routes::Tick(absl::Time now, RouteActions* actions) {
+  while (!searches_.empty() && searches_.begin()->first <= now) {
+    const Callee callee = searches_.extract(searches_.begin()).value().second;
+    Entry* entry = Find(callee);
+    entry->search_at = absl::InfiniteFuture();
+    Search(now, callee, entry, actions);
+    if (entry->trials.empty()) SearchIsOver(now, callee, entry, actions);
+  }
+  if (now < next_sweep_) return;
+  std::vector<Callee> unused;
+  for (const auto& [callee, entry] : entries_) {
+    if (now - entry.used_at >= kUnusedRouteKept) unused.push_back(callee);
+  }
+  for (const Callee& callee : unused) Forget(callee, actions);
+  next_sweep_ = entries_.empty() ? absl::InfiniteFuture() : now + kRouteSweepInterval;
+}
+
+absl::Time Routes::next_deadline() const {
+  return searches_.empty() ? next_sweep_ : std::min(next_sweep_, searches_.begin()->first);
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,162 @@
+// Routes: how calls get to each other daemon, and at which daemons this one waits for calls. Pure.
+//
+// A daemon dials another at its address if it can. If it cannot, it asks the other to *wait* at it,
+// as its guest: the guest keeps a call open, and dials a tunnel when it is told to. If neither can
+// dial the other, a third daemon relays the tunnel. Routes are found by probes, for each pair of
+// daemons, so nobody has to know what stands between them.
+#pragma once
+
+#include <compare>
+#include <cstddef>
+#include <cstdint>
+#include <map>
+#include <set>
+#include <string>
+#include <variant>
+#include <vector>
+
+#include "absl/time/time.h"
+#include "daemon/core/base/ids.h"
+#include "daemon/core/messages/sync_message.h"
+
+namespace weightmesh {
+
+// A daemon at an address. Both count: machines behind different routers may have the same private
+// address, and a copied state directory gives two machines the same node_id.
+struct Callee {
+  NodeId node;
+  std::string address;
+
+  friend auto operator<=>(const Callee&, const Callee&) = default;
+};
+
+struct Route {
+  // The best first. kSeed: the daemon has answered at a seed address that is not its own, as behind
+  // a port mapping that it does not know of.
+  enum Kind { kDirect, kSeed, kGuest, kRelay };
+  Kind kind = kDirect;
+  Callee via = {};  // kSeed: that address; kRelay: the relay
+
+  // Whether this daemon opens the connections, with no tunnel.
+  bool dials() const { return kind <= kSeed; }
+
+  friend auto operator<=>(const Route&, const Route&) = default;
+};
+
+// For people: "direct", "at 203.0.113.5:40001", "dialed from there", "relay 10.0.0.1:7473".
+std::string Describe(const Route& route);
+
+// Probe `callee` over `route`, and report the result by TrialEnded.
+struct TryRoute {
+  Callee callee;
+  Route route;
+};
+// Calls take another route from now on. Open calls should be repeated over it.
+struct RouteChanged {
+  Callee callee;
+  Route route;
+};
+// No route to `callee` is in sight. Calls that were held for one should fail now.
+struct SearchEnded {
+  Callee callee;
+};
+// Wait at `host`, and report the end of that by WaitEnded.
+struct WaitAt {
+  Callee host;
+};
+// `callee` is no longer known.
+struct CalleeForgotten {
+  Callee callee;
+};
+using RouteAction = std::variant<TryRoute, RouteChanged, SearchEnded, WaitAt, CalleeForgotten>;
+using RouteActions = std::vector<RouteAction>;
+
+// A daemon that was never reached gets so long to come and wait here.
+constexpr absl::Duration kFirstRouteGrace = absl::Seconds(1);
+// A guest counts for so long after its last wait has ended.
+constexpr absl::Duration kGuestGrace = absl::Seconds(3);
+constexpr absl::Duration kUnusedRouteKept = absl::Minutes(10);
+constexpr size_t kCalleesMax = 16384;
+
+class Routes {
+ public:
+  // `relays`: whether this daemon relays for others.
+  Routes(NodeId self, bool relays) : self_(self), relays_(relays) {}
+
+  // --- calls ---
+
+  // The route for a call that begins now.
+  Route Use(absl::Time now, const Callee& callee);
+  void Answered(const Callee& callee, const Route& route, RouteActions* actions);
+  // A call has not reached the daemon. True: hold it, until RouteChanged or SearchEnded.
+  bool Failed(absl::Time now, const Callee& callee, const Route& route, RouteActions* actions);
+  void TrialEnded(absl::Time now, const Callee& callee, const Route& route, bool answered,
+                  RouteActions* actions);
+
+  // `callee` has answered a call to a seed at `address`.
+  void AnsweredAtSeed(absl::Time now, const Callee& callee, const std::string& address);
+
+  // --- hints in syncs ---
+
+  RouteHints HintsFor(const Callee& callee) const;
+  void Hinted(absl::Time now, const Callee& from, RouteHints hints, RouteActions* actions);
+
+  // --- waiting ---
+
+  // `guest` waits here. Returns false if that is needless, or there is no room.
+  bool GuestWaits(absl::Time now, const Callee& guest);
+  void GuestStopped(absl::Time now, const Callee& guest);
+  // This daemon's wait has ended. `again`: the host has answered, and still wants it.
+  void WaitEnded(const Callee& host, bool again, RouteActions* actions);
+
+  // --- questions ---
+
+  // The route whose last call or probe was answered; null if there is none.
+  const Route* Working(const Callee& callee) const;
+  // The route that calls take, whether or not it works.
+  Route RouteOf(const Callee& callee) const;
+  bool IsGuest(absl::Time now, const Callee& callee) const;
+  // The daemons with this address that answer.
+  std::vector<Callee> At(const std::string& address) const;
+
+  void Forget(const Callee& callee, RouteActions* actions);
+  void Tick(absl::Time now, RouteActions* actions);
+  absl::Time next_deadline() const;
+
+ private:
+  struct Entry {
+    Route route;
+    bool works = false;
+    absl::Time used_at;
+    absl::Time grace_until;  // InfinitePast once it was reached
+    std::set<Route> trials;
+    bool has_failed = false;  // since it last worked
+    bool holds_calls = false;
+    absl::Time search_at = absl::InfiniteFuture();
+    absl::Duration pause;  // between searches for a better route
+    absl::Time guest_until = absl::InfinitePast();
+    bool asks_to_wait = false;
+    std::string seed_address;  // for kSeed
+  };
+
+  Entry* Find(const Callee& callee);
+  Entry* FindOrAdd(absl::Time now, const Callee& callee);
+  void SearchAt(absl::Time time, const Callee& callee, Entry* entry);
+  std::vector<Route> Candidates(absl::Time now, const Callee& callee, const Entry& entry);
+  void Search(absl::Time now, const Callee& callee, Entry* entry, RouteActions* actions);
+  void SearchIsOver(absl::Time now, const Callee& callee, Entry* entry, RouteActions* actions);
+  void Works(const Callee& callee, Entry* entry, const Route& route, RouteActions* actions);
+  void WaitIfAsked(const Callee& host, Entry* entry, RouteActions* actions);
+
+  const NodeId self_;
+  const bool relays_;
+  std::map<Callee, Entry> entries_;
+  std::set<std::pair<absl::Time, Callee>> searches_;  // by Entry::search_at
+  std::set<Callee> relays_known_;
+  std::set<Callee> guests_;  // whose route is kGuest
+  std::set<Callee> hosts_;   // at which this daemon waits
+  uint64_t searches_begun_ = 0;
+  absl::Time next_sweep_ = absl::InfiniteFuture();
+};
+
+}  // namespace weightmesh

@@ -1,0 +1,220 @@
+// Routes in virtual time: daemons that sync every second, in networks where only some can be
+// dialed.
+#include "daemon/core/paths/routes.h"
+
+#include <gtest/gtest.h>
+
+#include <functional>
+#include <map>
+#include <vector>
+
+#include "daemon/core/base/hash.h"
+
+namespace weightmesh {
+namespace {
+
+constexpr absl::Duration kHop = absl::Milliseconds(40);
+constexpr absl::Duration kUnanswered = absl::Seconds(2);
+
+class RouteWorld {
+ public:
+  // dials[a][b]: whether a can open connections to b.
+  RouteWorld(std::vector<std::vector<bool>> dials, uint64_t seed)
+      : dials_(std::move(dials)), lives_(dials_.size(), true), random_(seed) {
+    for (size_t k = 0; k < size(); ++k) routes_.emplace_back(CalleeOf(k).node, /*relays=*/true);
+    for (size_t a = 0; a < size(); ++a) {
+      for (size_t b = 0; b < size(); ++b) {
+        if (a != b) After(kHop * random_.Unit(), [=, this] { Sync(a, b); });
+      }
+    }
+  }
+
+  // All have the same private address.
+  static Callee CalleeOf(size_t k) { return {{1, k + 1}, "192.168.1.2:7473"}; }
+  size_t size() const { return dials_.size(); }
+  const Route* Working(size_t a, size_t b) const { return routes_[a].Working(CalleeOf(b)); }
+  void Kill(size_t k) { lives_[k] = false; }
+  void LetDial(size_t a, size_t b) { dials_[a][b] = true; }
+
+  void Run(absl::Duration time) {
+    for (const absl::Time end = now_ + time; now_ < end; now_ += absl::Milliseconds(10)) {
+      while (!events_.empty() && events_.begin()->first <= now_) {
+        events_.extract(events_.begin()).mapped()();
+      }
+      for (size_t k = 0; k < size(); ++k) {
+        if (now_ < routes_[k].next_deadline()) continue;
+        With(k, [this](Routes& routes, RouteActions* out) { routes.Tick(now_, out); });
+      }
+    }
+  }
+
+  // Whether a call over that route arrives, as Router makes tunnels.
+  bool Carries(size_t a, size_t b, const Route& route) const {
+    if (!lives_[a] || !lives_[b]) return false;
+    if (route.dials()) return dials_[a][b];
+    if (route.kind == Route::kGuest) return Hosts(a, b);
+    const size_t relay = IndexOf(route.via);
+    const Route first = routes_[a].RouteOf(route.via);
+    if (first.kind == Route::kRelay || !Carries(a, relay, first)) return false;
+    return Hosts(relay, b) || (dials_[relay][b] && Hosts(relay, a));
+  }
+
+  int trials = 0;
+  int held = 0;
+  int waits_open = 0;
+
+ private:
+  static size_t IndexOf(const Callee& callee) { return callee.node.low - 1; }
+  bool Hosts(size_t host, size_t guest) const {
+    return routes_[host].IsGuest(now_, CalleeOf(guest));
+  }
+  void After(absl::Duration time, std::function<void()> event) {
+    events_.emplace(now_ + time, std::move(event));
+  }
+  // A failure shows at once, or only by silence.
+  absl::Duration TimeOf(bool arrives) {
+    return arrives || random_.Below(2) == 0 ? kHop * (1 + random_.Unit()) : kUnanswered;
+  }
+
+  void With(size_t k, const std::function<void(Routes&, RouteActions*)>& step) {
+    if (!lives_[k]) return;
+    RouteActions actions;
+    step(routes_[k], &actions);
+    for (const RouteAction& action : actions) {
+      if (const auto* trial = std::get_if<TryRoute>(&action)) Try(k, *trial);
+      if (const auto* wait = std::get_if<WaitAt>(&action)) Wait(k, IndexOf(wait->host));
+    }
+  }
+
+  void Try(size_t a, const TryRoute& trial) {
+    ++trials;
+    const bool arrives = Carries(a, IndexOf(trial.callee), trial.route);
+    After(TimeOf(arrives), [=, this] {
+      With(a, [&](Routes& routes, RouteActions* out) {
+        routes.TrialEnded(now_, trial.callee, trial.route, arrives, out);
+      });
+    });
+  }
+
+  void Wait(size_t guest, size_t host) {
+    ++waits_open;
+    After(kHop, [=, this] {
+      const bool is_taken = lives_[host] && routes_[host].GuestWaits(now_, CalleeOf(guest));
+      After(is_taken ? absl::Seconds(5) : kHop, [=, this] {
+        --waits_open;
+        routes_[host].GuestStopped(now_, CalleeOf(guest));
+        With(guest, [&](Routes& routes, RouteActions* out) {
+          routes.WaitEnded(CalleeOf(host), is_taken && lives_[host], out);
+        });
+      });
+    });
+  }
+
+  void Hint(size_t from, size_t to) {
+    With(to, [&](Routes& routes, RouteActions* out) {
+      routes.Hinted(now_, CalleeOf(from), routes_[from].HintsFor(CalleeOf(to)), out);
+    });
+  }
+
+  void Sync(size_t a, size_t b) {
+    if (!lives_[a]) return;
+    const Route route = routes_[a].Use(now_, CalleeOf(b));
+    const bool arrives = Carries(a, b, route);
+    After(TimeOf(arrives), [=, this] {
+      if (arrives) Hint(a, b);
+      With(a, [&](Routes& routes, RouteActions* out) {
+        if (arrives) return routes.Answered(CalleeOf(b), route, out);
+        held += routes.Failed(now_, CalleeOf(b), route, out) ? 1 : 0;
+      });
+      if (arrives) Hint(b, a);
+      After(absl::Seconds(1), [=, this] { Sync(a, b); });
+    });
+  }
+
+  std::vector<std::vector<bool>> dials_;
+  std::vector<bool> lives_;
+  CounterRng random_;
+  absl::Time now_ = absl::UnixEpoch();
+  std::vector<Routes> routes_;
+  std::multimap<absl::Time, std::function<void()>> events_;
+};
+
+// The first `open` daemons can be dialed by all. Each other one is at one of three sites, and can
+// be dialed only from its own.
+std::vector<std::vector<bool>> RandomSites(size_t count, size_t open, CounterRng* random) {
+  std::vector<uint64_t> sites(count);
+  for (uint64_t& site : sites) site = random->Below(3);
+  std::vector<std::vector<bool>> dials(count, std::vector<bool>(count));
+  for (size_t a = 0; a < count; ++a) {
+    for (size_t b = 0; b < count; ++b) dials[a][b] = b < open || sites[a] == sites[b];
+  }
+  return dials;
+}
+
+void ExpectAllReachEachOther(const RouteWorld& world, size_t first) {
+  for (size_t a = first; a < world.size(); ++a) {
+    for (size_t b = first; b < world.size(); ++b) {
+      if (a == b) continue;
+      ASSERT_NE(world.Working(a, b), nullptr) << a << " to " << b;
+      EXPECT_TRUE(world.Carries(a, b, *world.Working(a, b))) << a << " to " << b;
+    }
+  }
+}
+
+TEST(RoutesSim, EveryPairGetsItsBestRouteAndOutlivesARelay) {
+  for (uint64_t seed = 1; seed <= 60; ++seed) {
+    SCOPED_TRACE(seed);
+    CounterRng random(seed);
+    const size_t count = 4 + random.Below(6);
+    const auto dials = RandomSites(count, 2 + random.Below(2), &random);
+    RouteWorld world(dials, seed);
+    world.Run(absl::Seconds(4));
+    ExpectAllReachEachOther(world, 0);
+    world.Run(absl::Seconds(10));
+    for (size_t a = 0; a < count; ++a) {
+      for (size_t b = 0; b < count; ++b) {
+        const Route::Kind best =
+            dials[a][b] ? Route::kDirect : (dials[b][a] ? Route::kGuest : Route::kRelay);
+        EXPECT_TRUE(a == b || world.Working(a, b)->kind == best) << a << " to " << b;
+      }
+    }
+    world.Kill(0);
+    world.Run(absl::Seconds(4));
+    ExpectAllReachEachOther(world, 1);
+  }
+}
+
+TEST(RoutesSim, WhereAllCanBeDialedNothingIsTriedAndADeathShowsAtOnce) {
+  CounterRng random(1);
+  RouteWorld world(RandomSites(8, 8, &random), 1);
+  world.Run(absl::Seconds(10));
+  EXPECT_EQ(world.waits_open, 0);
+  world.Kill(0);
+  world.Run(absl::Seconds(10));
+  EXPECT_EQ(world.trials, 0);
+  EXPECT_EQ(world.held, 0);
+}
+
+TEST(RoutesSim, APortThatOpensIsFoundAndTheWaitingEnds) {
+  RouteWorld world({{true, false}, {true, true}}, 1);
+  world.Run(absl::Minutes(5));
+  EXPECT_EQ(world.Working(0, 1)->kind, Route::kGuest);
+  EXPECT_LT(world.trials, 20) << "the direct route is tried ever more rarely";
+  world.LetDial(0, 1);
+  world.Run(absl::Seconds(70));
+  EXPECT_EQ(world.Working(0, 1)->kind, Route::kDirect);
+  EXPECT_EQ(world.waits_open, 0);
+}
+
+TEST(Routes, TheNumberOfCalleesIsLimitedAndUnusedOnesAreForgotten) {
+  Routes routes({1, 1}, /*relays=*/true);
+  const absl::Time now = absl::UnixEpoch();
+  for (uint64_t k = 0; k < kCalleesMax; ++k) ASSERT_TRUE(routes.GuestWaits(now, {{2, k}, "a:1"}));
+  EXPECT_FALSE(routes.GuestWaits(now, {{3, 3}, "a:1"}));
+  RouteActions actions;
+  routes.Tick(now + kUnusedRouteKept, &actions);
+  EXPECT_TRUE(routes.GuestWaits(now + kUnusedRouteKept, {{3, 3}, "a:1"}));
+}
+
+}  // namespace
+}  // namespace weightmesh
