@@ -1,4 +1,4 @@
-# The transports: the in-process one here, UCX in its own folder.
+# The transports: the in-process one and the stream here, UCX in its own folder.
 add_library(weightmesh_transport STATIC
   loopback.cc
   loopback.h
@@ -10,6 +10,14 @@ add_library(weightmesh_transport STATIC
   port_range.h
   received_frame.cc
   received_frame.h
+  sent_frame.cc
+  sent_frame.h
+  stream/pipe.h
+  stream/stream_links.cc
+  stream/stream_links.h
+  stream/stream_links_frames.cc
+  stream/stream_transport.cc
+  stream/stream_transport.h
   transport.h
 )
 target_link_libraries(weightmesh_transport PUBLIC weightmesh_core weightmesh_device Threads::Threads)

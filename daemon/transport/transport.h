@@ -31,6 +31,7 @@ struct PathReport {
   std::string transport;  // "tcp", "rc_mlx5", "loopback", …
   std::string device;     // "eth0", "mlx5_0:1", …
   std::string reason;     // why there is no path, or no faster one; empty if it is the fastest
+  bool encrypted = false;
 };
 
 // Most answers to one request that a transport accepts. A correct source sends at most three:

@@ -3,11 +3,17 @@ add_library(weightmesh_fault_transport STATIC fault_transport.cc fault_transport
 target_link_libraries(weightmesh_fault_transport PUBLIC weightmesh_transport)
 target_precompile_headers(weightmesh_fault_transport REUSE_FROM weightmesh_pch)
 
+# Each executable that links the suite instantiates it for its transports.
+add_library(weightmesh_conformance OBJECT conformance.h conformance_answers_test.cc
+            conformance_reconnect_test.cc conformance_test.cc transport_node.cc transport_node.h)
+target_link_libraries(weightmesh_conformance PUBLIC weightmesh_transport)
+set_target_properties(weightmesh_conformance PROPERTIES UNITY_BUILD OFF)
+weightmesh_compile_as_test(weightmesh_conformance)
+
 weightmesh_test(
   NAME transport_conformance_test
-  SOURCES conformance.h conformance_answers_test.cc conformance_loopback.cc
-          conformance_reconnect_test.cc conformance_test.cc transport_node.cc transport_node.h
-  LIBRARIES weightmesh_fault_transport
+  SOURCES conformance_loopback.cc
+  LIBRARIES weightmesh_conformance weightmesh_fault_transport
   LABELS core
   APART
   TIMEOUT 120
@@ -15,7 +21,7 @@ weightmesh_test(
 
 weightmesh_test(
   NAME transport_frame_test
-  SOURCES port_range_test.cc received_frame_test.cc
+  SOURCES port_range_test.cc received_frame_test.cc stream_links_test.cc
   LIBRARIES weightmesh_transport
   LABELS core
 )
@@ -53,9 +59,8 @@ if(NOT WEIGHTMESH_CORE_ONLY)
 
   weightmesh_test(
     NAME transport_ucx_conformance_test
-    SOURCES conformance.h conformance_answers_test.cc conformance_reconnect_test.cc
-            conformance_test.cc conformance_ucx.cc transport_node.cc transport_node.h
-    LIBRARIES weightmesh_transport_ucx
+    SOURCES conformance_ucx.cc
+    LIBRARIES weightmesh_conformance weightmesh_transport_ucx
     APART
     ENVIRONMENT ${ucx_environment}
     TIMEOUT 300

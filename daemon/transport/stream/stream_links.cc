@@ -1,0 +1,226 @@
+// StreamLinks: links, and the pipes that they use.
+#include "daemon/transport/stream/stream_links.h"
+
+#include <algorithm>
+
+#include "absl/strings/str_cat.h"
+
+namespace weightmesh {
+namespace {
+
+// After so many frames of one pipe the others get their turn.
+constexpr size_t kFramesPerFetch = 256;
+
+}  // namespace
+
+StreamLinks::StreamLinks(const StreamOptions* options, TransportSink* sink, Observer* observer)
+    : options_(*options), sink_(*sink), observer_(*observer) {}
+
+// --- links ---
+
+void StreamLinks::Connect(const PeerLink& peer) {
+  if (links_.contains(peer.node)) Disconnect(peer.node, /*force=*/true);
+  ReportPath(links_[peer.node] = Link{.peer = peer}, "not used yet");
+}
+
+void StreamLinks::Disconnect(NodeId node, bool force) {
+  const auto found = links_.find(node);
+  if (found == links_.end()) return;
+  observer_.PathChanged(node, std::nullopt);
+  found->second.is_draining = true;
+  if (!force) return ForgetIfDrained(node);
+  links_.erase(found);
+  for (const PipeId id : EndsOf(node)) Drop(id);
+}
+
+void StreamLinks::ForgetIfDrained(NodeId node) {
+  const auto found = links_.find(node);
+  if (found == links_.end() || !found->second.is_draining) return;
+  const std::vector<PipeId> ends = EndsOf(node);
+  if (std::ranges::any_of(ends, [this](PipeId id) { return FindEnd(id)->transfers > 0; })) return;
+  links_.erase(found);
+  for (const PipeId id : ends) Retire(FindEnd(id));
+}
+
+void StreamLinks::Stop() {
+  links_.clear();
+  while (!ends_.empty()) Drop(ends_.begin()->first);
+}
+
+StreamLinks::Link* StreamLinks::UsableLink(NodeId node) {
+  const auto found = links_.find(node);
+  return found == links_.end() || found->second.is_draining ? nullptr : &found->second;
+}
+
+void StreamLinks::SetDetour(NodeId node, const std::string& address, StreamDetour detour) {
+  if (detour.target.empty()) {
+    detours_.erase({node, address});
+  } else {
+    detours_[{node, address}] = std::move(detour);
+  }
+}
+
+const StreamDetour* StreamLinks::DetourOf(const Link& link) const {
+  if (detours_.empty()) return nullptr;
+  const auto found = detours_.find({link.peer.node, link.peer.address});
+  return found == detours_.end() ? nullptr : &found->second;
+}
+
+void StreamLinks::ReportPath(const Link& link, std::string reason) {
+  if (link.is_draining) return;
+  PathReport path{link.peer.node, "", "", std::move(reason)};
+  if (link.has_carried) {
+    const StreamDetour* detour = DetourOf(link);
+    path.transport = "stream";
+    path.device = detour == nullptr ? "direct" : detour->description;
+    path.encrypted = options_.encrypted;
+  }
+  observer_.PathChanged(link.peer.node, std::move(path));
+}
+
+void StreamLinks::MarkCarried(NodeId peer) {
+  Link* link = UsableLink(peer);
+  if (link != nullptr && !std::exchange(link->has_carried, true)) ReportPath(*link, "");
+}
+
+// --- pipes ---
+
+StreamLinks::End* StreamLinks::FindEnd(PipeId id) {
+  const auto found = ends_.find(id);
+  return found == ends_.end() ? nullptr : &found->second;
+}
+
+std::vector<StreamLinks::PipeId> StreamLinks::EndsOf(NodeId peer) const {
+  std::vector<PipeId> ids;
+  for (const auto& [id, end] : ends_) {
+    if (end.peer == peer) ids.push_back(id);
+  }
+  return ids;
+}
+
+StreamLinks::End* StreamLinks::AddEnd(NodeId peer, std::shared_ptr<Pipe> pipe) {
+  const PipeId id{++last_pipe_};
+  End& end = ends_[id];
+  end.id = id;
+  end.peer = peer;
+  end.pipe = std::move(pipe);
+  end.pipe->SetWake([observer = &observer_, id] { observer->Wake(id); });
+  observer_.Wake(id);
+  return &end;
+}
+
+void StreamLinks::Accept(NodeId peer, std::shared_ptr<Pipe> pipe) {
+  std::vector<PipeId> theirs = EndsOf(peer);
+  std::erase_if(theirs, [this](PipeId id) { return FindEnd(id)->dialed.has_value(); });
+  if (theirs.size() >= options_.accepted_per_peer_max) Drop(theirs.front());
+  if (ends_.size() - dialed_ < options_.accepted_max) AddEnd(peer, std::move(pipe));
+}
+
+StreamLinks::End* StreamLinks::OwnEnd(Link* link) {
+  const StreamDetour* detour = DetourOf(*link);
+  const std::string& target = detour == nullptr ? link->peer.address : detour->target;
+  End* end = FindEnd(link->own);
+  if (end != nullptr && (end->dialed != target || end->pipe->is_outdated())) Retire(end);
+  if (end == nullptr || end->is_retired) {
+    MakeRoomToDial();
+    end = AddEnd(link->peer.node, options_.dial(link->peer.node, target));
+    end->dialed = target;
+    ++dialed_;
+    link->own = end->id;
+    link->has_carried = false;
+  }
+  end->last_use = ++uses_;
+  return end;
+}
+
+StreamLinks::End* StreamLinks::AnswerEnd(Link* link) {
+  End* end = FindEnd(link->asked_over);
+  return end != nullptr && !end->is_closing ? end : OwnEnd(link);
+}
+
+// If all are busy, the limit of pulls bounds their number.
+void StreamLinks::MakeRoomToDial() {
+  if (dialed_ < options_.dialed_max) return;
+  End* oldest = nullptr;
+  for (auto& [id, end] : ends_) {
+    if (!end.dialed.has_value() || end.is_retired || end.transfers > 0) continue;
+    if (oldest == nullptr || end.last_use < oldest->last_use) oldest = &end;
+  }
+  if (oldest != nullptr) Retire(oldest);
+}
+
+void StreamLinks::Retire(End* end) {
+  end->is_retired = true;
+  CloseIfDone(end);
+}
+
+void StreamLinks::CloseIfDone(End* end) {
+  if (!end->is_retired || end->transfers > 0 || std::exchange(end->is_closing, true)) return;
+  end->pipe->Close(absl::OkStatus());
+}
+
+bool StreamLinks::Drop(PipeId id) {
+  const auto dropped = ends_.extract(id);
+  dialed_ -= dropped.mapped().dialed.has_value() ? 1 : 0;
+  if (dropped.mapped().transfers == 0) return false;
+  std::vector<RequestId> pulls;
+  for (const auto& [request_id, pull] : pulls_) {
+    if (pull.pipe == id) pulls.push_back(request_id);
+  }
+  std::ranges::sort(pulls);
+  for (const RequestId request_id : pulls) EndPull(request_id, PullEnd::kFailed);
+  std::vector<uint64_t> sends;
+  for (const auto& [ticket, send] : sends_) {
+    if (send.pipe == id) sends.push_back(ticket);
+  }
+  for (const uint64_t ticket : sends) EndSend(ticket, false);
+  ForgetIfDrained(dropped.mapped().peer);
+  return !pulls.empty();
+}
+
+// An idle pipe ends without notice. The next pull dials another.
+void StreamLinks::OnEnded(PipeId id, const std::string& reason) {
+  const NodeId peer = FindEnd(id)->peer;
+  const bool had_pulls = Drop(id);
+  Link* link = UsableLink(peer);
+  if (link == nullptr || !had_pulls) return;
+  link->has_carried = false;
+  ReportPath(*link, absl::StrCat("the stream broke: ", reason));
+  sink_.OnLinkDown(peer, reason);
+}
+
+StreamLinks::Arrival StreamLinks::Fetch(PipeId id) {
+  Arrival arrival{id, {}, std::nullopt};
+  const End* end = FindEnd(id);
+  if (end == nullptr) return arrival;
+  while (std::optional<PipeFrame> frame = end->pipe->Read()) {
+    arrival.frames.push_back(*std::move(frame));
+    if (arrival.frames.size() < kFramesPerFetch) continue;
+    observer_.Wake(id);
+    break;
+  }
+  arrival.end = end->pipe->end();
+  return arrival;
+}
+
+void StreamLinks::Handle(Arrival arrival) {
+  End* end = FindEnd(arrival.pipe);
+  if (end == nullptr) return;
+  // A pipe may outlive a certificate. Its open transfers may end, but it gets no new ones.
+  if (!arrival.frames.empty() && !end->is_retired && !end->pipe->is_trusted()) Retire(end);
+  for (const PipeFrame& frame : arrival.frames) Take(end, frame);
+  if (end->is_overrun) return OnEnded(arrival.pipe, "the other daemon does not read");
+  if (arrival.end.has_value()) return OnEnded(arrival.pipe, *arrival.end);
+  ContinuePushes(end);
+}
+
+void StreamLinks::Sweep() {
+  std::vector<PipeId> stuck;
+  for (auto& [id, end] : ends_) {
+    if (end.is_closing && std::exchange(end.was_swept_closing, true)) stuck.push_back(id);
+    if (end.dialed.has_value() && end.pipe->is_outdated()) Retire(&end);
+  }
+  for (const PipeId id : stuck) Drop(id);
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,266 @@
+// StreamLinks: sends and receives frames, and ends their pulls and sends.
+#include <algorithm>
+#include <cstring>
+#include <variant>
+
+#include "daemon/core/base/check.h"
+#include "daemon/transport/received_frame.h"
+#include "daemon/transport/sent_frame.h"
+#include "daemon/transport/stream/stream_links.h"
+
+namespace weightmesh {
+namespace {
+
+// Answers overtake the pieces that wait here, and a push that its reader has cancelled stops. So a
+// pipe gets only enough to stay busy.
+constexpr uint64_t kStreamPieceBytes = uint64_t{128} << 10;
+constexpr size_t kPiecesQueuedBytes = 2 * kStreamPieceBytes;
+
+MemoryRegion RegionOf(const std::string& bytes) {
+  return HostRegion({reinterpret_cast<const std::byte*>(bytes.data()), bytes.size()});
+}
+
+std::optional<ReceivedFrame> ReadPipeFrame(const PipeFrame& frame) {
+  wire::FrameHeader header{};
+  if (frame.head.size() < sizeof header) return std::nullopt;
+  std::memcpy(&header, frame.head.data(), sizeof header);
+  return ReadFrame({static_cast<wire::FrameType>(header.type), frame.head.data(), frame.head.size(),
+                    frame.data.size(), /*rendezvous=*/false});
+}
+
+template <typename Frame>
+StepRecord RecordIn(const Frame& frame, const PipeFrame& whole) {
+  return RecordBehind(frame, whole.head.data(), whole.head.size());
+}
+
+}  // namespace
+
+// --- sending ---
+
+void StreamLinks::Write(End* end, const void* head, size_t head_bytes, std::string data) {
+  if (end->pipe->unsent_bytes() <= options_.unsent_bytes_max) {
+    end->pipe->Write({std::string(static_cast<const char*>(head), head_bytes), std::move(data)});
+  } else if (!std::exchange(end->is_overrun, true)) {
+    observer_.Wake(end->id);
+  }
+}
+
+void StreamLinks::Pull(const PullRequest& request, const MemoryRegion& landing) {
+  Link* link = UsableLink(request.peer);
+  if (link == nullptr) return sink_.OnPullEnded(request.request_id, PullEnd::kFailed);
+  if (pulls_.size() >= options_.pulls_max) {
+    return sink_.OnPullEnded(request.request_id, PullEnd::kNoRoom);
+  }
+  End* end = OwnEnd(link);
+  const bool is_new =
+      pulls_.emplace(request.request_id, OpenPull{request, landing, end->id}).second;
+  WEIGHTMESH_CHECK(is_new, "a request id was used twice");
+  ++end->transfers;
+  const auto frame = MakeRequestFrame(link->peer.send_token, request, /*takes_push=*/true);
+  Write(end, &frame, frame.bytes());
+}
+
+void StreamLinks::Cancel(RequestId request_id) {
+  const auto found = pulls_.find(request_id);
+  if (found == pulls_.end()) return;
+  const auto link = links_.find(found->second.request.peer);
+  if (link != links_.end() && !found->second.ticket.has_value()) {
+    const wire::PullCancelFrame frame{
+        MakeHeader(wire::FrameType::kPullCancel, link->second.peer.send_token), Value(request_id)};
+    Write(FindEnd(found->second.pipe), &frame, sizeof frame);
+  }
+  EndPull(request_id, PullEnd::kCancelled);
+}
+
+void StreamLinks::Answer(const PullAnswer& answer) {
+  Link* link = UsableLink(answer.peer);
+  if (link == nullptr) return;
+  const auto frame = MakeAnswerFrame(link->peer.send_token, answer, 0);
+  Write(AnswerEnd(link), &frame, frame.bytes());
+}
+
+void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendId send_id) {
+  Link* link = UsableLink(answer.peer);
+  if (link == nullptr || sends_.size() >= options_.sends_max) {
+    return sink_.OnSendEnded(send_id, false);
+  }
+  End* end = AnswerEnd(link);
+  const uint64_t ticket = ++last_ticket_;
+  wire::PushFrame push{MakeAnswerFrame(link->peer.send_token, answer, data.bytes).frame, 0, ticket};
+  push.answer.header.type = static_cast<uint16_t>(wire::FrameType::kPush);
+  push.answer.verdict = static_cast<uint32_t>(wire::Verdict::kData);
+  const OpenSend& send = sends_[ticket] = OpenSend{send_id, end->id, {push, answer.record}, data};
+  ++end->transfers;
+  // The reader learns at once that the transfer has begun, even if others go first.
+  if (!end->pushes.empty() || end->pipe->unsent_bytes() >= kPiecesQueuedBytes) {
+    Write(end, &send.header, send.header.bytes());
+  }
+  end->pushes.push_back(ticket);
+  ContinuePushes(end);
+}
+
+void StreamLinks::ContinuePushes(End* end) {
+  while (!end->pushes.empty() && end->pipe->unsent_bytes() < kPiecesQueuedBytes) {
+    const uint64_t ticket = end->pushes.front();
+    OpenSend& send = sends_.at(ticket);
+    std::string piece(std::min(kStreamPieceBytes, send.data.bytes - send.pushed_bytes), '\0');
+    if (!Copy(PartOf(send.data, send.pushed_bytes, piece.size()), RegionOf(piece))) {
+      // The reader would wait for the rest. An impossible offset makes it end the pull.
+      send.header.frame.offset = send.data.bytes;
+      Write(end, &send.header, send.header.bytes());
+      EndSend(ticket, false);
+      continue;
+    }
+    send.header.frame.offset = send.pushed_bytes;
+    send.pushed_bytes += piece.size();
+    if (send.pushed_bytes == send.data.bytes) end->pushes.pop_front();
+    Write(end, &send.header, send.header.bytes(), std::move(piece));
+  }
+}
+
+bool StreamLinks::Copy(const MemoryRegion& from, const MemoryRegion& to) {
+  const absl::Status copied = copier_.Copy(from, to);
+  if (!copied.ok() && copied.message() != copy_failure_ && options_.on_copy_failed) {
+    copy_failure_ = std::string(copied.message());
+    options_.on_copy_failed(copy_failure_);
+  }
+  return copied.ok();
+}
+
+// It needs no token: only the pipe's other end knows the ticket.
+void StreamLinks::ReplyToPush(End* end, RequestId request_id, uint64_t ticket, bool landed) {
+  const wire::PushEndFrame frame{MakeHeader(wire::FrameType::kPushEnd, 0), Value(request_id),
+                                 ticket, landed ? 1U : 0U};
+  Write(end, &frame, sizeof frame);
+}
+
+// --- receiving ---
+
+void StreamLinks::Refuse(NodeId peer, FrameRefusal reason) {
+  observer_.FrameRefused();
+  sink_.OnFrameRefused(peer, reason);
+}
+
+// The token must be the one of the pipe's peer. So with TLS a frame is bound to a certificate.
+void StreamLinks::Take(End* end, const PipeFrame& frame) {
+  const std::optional<ReceivedFrame> read = ReadPipeFrame(frame);
+  if (!read.has_value()) return Refuse(end->peer, FrameRefusal::kMalformed);
+  const auto link = links_.find(end->peer);
+  const bool has_token = link != links_.end() && link->second.peer.receive_token == TokenOf(*read);
+  if (has_token || std::holds_alternative<wire::PushEndFrame>(*read)) {
+    return std::visit([&](const auto& kind) { Take(end, kind, frame); }, *read);
+  }
+  const auto* push = std::get_if<wire::PushFrame>(&*read);
+  if (push != nullptr && push->offset > 0) return;  // counted at its first piece
+  Refuse(end->peer, FrameRefusal::kUnknownToken);
+  if (push != nullptr) ReplyToPush(end, RequestId{push->answer.request_id}, push->ticket, false);
+}
+
+void StreamLinks::Take(End* end, const wire::PullRequestFrame& frame, const PipeFrame& whole) {
+  Link* link = UsableLink(end->peer);
+  if (link == nullptr || end->is_retired) return;
+  if (end->id > link->asked_over || FindEnd(link->asked_over) == nullptr)
+    link->asked_over = end->id;
+  PullRequest request = ToPullRequest(end->peer, frame);
+  request.record = RecordIn(frame, whole);
+  sink_.OnPullRequest(request);
+}
+
+void StreamLinks::Take(End* end, const wire::PullAnswerFrame& frame, const PipeFrame& whole) {
+  PullAnswer answer = ToPullAnswer(end->peer, frame);
+  answer.record = RecordIn(frame, whole);
+  const auto found = pulls_.find(answer.request_id);
+  if (found == pulls_.end() || found->second.request.peer != end->peer ||
+      found->second.ticket.has_value()) {
+    return observer_.AnswerUnasked();
+  }
+  MarkCarried(end->peer);
+  if (!Fits(answer, found->second.request)) return Refuse(end->peer, FrameRefusal::kUnfitting);
+  if (!IsFinal(answer.verdict) && ++found->second.waits >= kAnswersPerPullMax) {
+    return Refuse(end->peer, FrameRefusal::kTooMany);
+  }
+  sink_.OnPullAnswer(answer);
+  if (IsFinal(answer.verdict)) EndPull(answer.request_id, PullEnd::kNoData);
+}
+
+void StreamLinks::Take(End* end, const wire::PullCancelFrame& frame, const PipeFrame& /*whole*/) {
+  sink_.OnPullCancel(end->peer, RequestId{frame.request_id});
+}
+
+void StreamLinks::Take(End* end, const wire::IdleCloseFrame& /*frame*/,
+                       const PipeFrame& /*whole*/) {
+  Refuse(end->peer, FrameRefusal::kMalformed);  // only UCX has such frames
+}
+
+void StreamLinks::Take(End* end, const wire::PushFrame& frame, const PipeFrame& whole) {
+  PullAnswer answer = ToPullAnswer(end->peer, frame.answer);
+  answer.record = RecordIn(frame, whole);
+  const RequestId id = answer.request_id;
+  const auto found = pulls_.find(id);
+  OpenPull* pull = found == pulls_.end() ? nullptr : &found->second;
+  const bool begins = pull != nullptr && !pull->ticket.has_value();
+  const bool is_wanted = pull != nullptr && pull->request.peer == end->peer &&
+                         (begins || (pull->ticket == frame.ticket && pull->pipe == end->id));
+  if (!is_wanted) {
+    if (frame.offset > 0) return;  // the source has its reply
+    observer_.AnswerUnasked();
+    return ReplyToPush(end, id, frame.ticket, false);
+  }
+  if (begins) {
+    pull->ticket = frame.ticket;
+    ++end->transfers;
+    TransferEnded(std::exchange(pull->pipe, end->id));
+  }
+  if (!Fits(answer, pull->request) || frame.answer.bytes != pull->landing.bytes ||
+      frame.offset != pull->landed_bytes) {
+    Refuse(end->peer, FrameRefusal::kUnfitting);
+    return EndPull(id, PullEnd::kFailed);
+  }
+  if (begins) {
+    MarkCarried(end->peer);
+    sink_.OnPullAnswer(answer);
+  }
+  if (whole.data.empty()) return;
+  if (!Copy(RegionOf(whole.data), PartOf(pull->landing, frame.offset, whole.data.size()))) {
+    return EndPull(id, PullEnd::kFailed);
+  }
+  pull->landed_bytes += whole.data.size();
+  if (pull->landed_bytes == pull->landing.bytes) EndPull(id, PullEnd::kLanded);
+}
+
+void StreamLinks::Take(End* end, const wire::PushEndFrame& frame, const PipeFrame& /*whole*/) {
+  const auto found = sends_.find(frame.ticket);
+  if (found == sends_.end() || found->second.pipe != end->id) return;
+  const bool sent = frame.landed == 1 && found->second.pushed_bytes == found->second.data.bytes;
+  if (sent) MarkCarried(end->peer);
+  EndSend(frame.ticket, sent);
+}
+
+// --- ends ---
+
+void StreamLinks::EndPull(RequestId id, PullEnd how) {
+  const OpenPull pull = pulls_.extract(id).mapped();
+  if (End* end = FindEnd(pull.pipe); end != nullptr && pull.ticket.has_value()) {
+    ReplyToPush(end, id, *pull.ticket, how == PullEnd::kLanded);
+  }
+  TransferEnded(pull.pipe);
+  sink_.OnPullEnded(id, how);
+}
+
+void StreamLinks::EndSend(uint64_t ticket, bool sent) {
+  const OpenSend send = sends_.extract(ticket).mapped();
+  if (End* end = FindEnd(send.pipe); end != nullptr && send.pushed_bytes < send.data.bytes) {
+    std::erase(end->pushes, ticket);
+  }
+  TransferEnded(send.pipe);
+  sink_.OnSendEnded(send.id, sent);
+}
+
+void StreamLinks::TransferEnded(PipeId id) {
+  End* end = FindEnd(id);
+  if (end == nullptr || --end->transfers > 0) return;
+  CloseIfDone(end);
+  ForgetIfDrained(end->peer);
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,199 @@
+// The thread of the stream transport, and its mailbox.
+#include "daemon/transport/stream/stream_transport.h"
+
+#include <atomic>
+#include <chrono>
+#include <condition_variable>
+#include <map>
+#include <mutex>
+#include <set>
+#include <thread>
+#include <utility>
+#include <variant>
+#include <vector>
+
+#include "daemon/core/base/check.h"
+#include "daemon/core/base/mutex.h"
+#include "daemon/transport/memory_ranges.h"
+
+namespace weightmesh {
+namespace {
+
+constexpr std::chrono::seconds kPipeSweepInterval{10};
+
+class StreamTransportImpl final : public StreamTransport, private StreamLinks::Observer {
+ public:
+  explicit StreamTransportImpl(StreamOptions options) : options_(std::move(options)) {}
+  ~StreamTransportImpl() override {
+    if (thread_.joinable()) StreamTransportImpl::Stop();
+  }
+
+  absl::Status Start(TransportSink* sink) override {
+    sink_ = sink;
+    thread_ = std::thread([this] { Run(); });
+    return absl::OkStatus();
+  }
+
+  void Stop() override {
+    {
+      const MutexLock lock(&mutex_);
+      stopping_ = true;
+      wake_.notify_one();
+    }
+    thread_.join();
+  }
+
+  std::string address() const override { return options_.address; }
+  absl::Status CheckAddress(absl::string_view address) const override {
+    return address.empty() ? absl::InvalidArgumentError("the peer's stream has no address")
+                           : absl::OkStatus();
+  }
+
+  absl::Status Register(const MemoryRegion& memory) override {
+    if (memory_.Add(memory, true)) return absl::OkStatus();
+    return absl::InvalidArgumentError("the memory is empty, or overlaps registered memory");
+  }
+  void Unregister(const MemoryRegion& memory) override {
+    WEIGHTMESH_CHECK(memory_.Remove(memory).has_value(), "memory was not registered");
+  }
+
+  void Connect(const PeerLink& link) override {
+    Post([link](StreamLinks* links) { links->Connect(link); });
+  }
+  void Disconnect(NodeId node, bool force) override {
+    Post([node, force](StreamLinks* links) { links->Disconnect(node, force); });
+  }
+  void Pull(const PullRequest& request, const MemoryRegion& landing) override {
+    Post([this, request, landing](StreamLinks* links) {
+      if (memory_.Find(landing).has_value()) return links->Pull(request, landing);
+      sink_->OnPullEnded(request.request_id, PullEnd::kFailed);
+    });
+  }
+  void Cancel(RequestId request_id) override {
+    Post([request_id](StreamLinks* links) { links->Cancel(request_id); });
+  }
+  void Answer(const PullAnswer& answer) override {
+    Post([answer](StreamLinks* links) { links->Answer(answer); });
+  }
+  void Send(const PullAnswer& answer, const MemoryRegion& data, SendId send_id) override {
+    Post([this, answer, data, send_id](StreamLinks* links) {
+      if (memory_.Find(data).has_value()) return links->Send(answer, data, send_id);
+      sink_->OnSendEnded(send_id, false);
+    });
+  }
+  void Accept(NodeId peer, std::shared_ptr<Pipe> pipe) override {
+    Post([peer, pipe = std::move(pipe)](StreamLinks* links) { links->Accept(peer, pipe); });
+  }
+  void SetDetour(NodeId node, std::string address, StreamDetour detour) override {
+    Post([node, address = std::move(address), detour = std::move(detour)](StreamLinks* links) {
+      links->SetDetour(node, address, detour);
+    });
+  }
+
+  std::vector<PathReport> Paths() const override {
+    const MutexLock lock(&mutex_);
+    std::vector<PathReport> paths;
+    paths.reserve(paths_.size());
+    for (const auto& [node, path] : paths_) paths.push_back(path);
+    return paths;
+  }
+  uint64_t frames_refused() const override { return frames_refused_; }
+  uint64_t answers_unasked() const override { return answers_unasked_; }
+  uint64_t turns() const override { return turns_; }
+
+ private:
+  using Task = std::function<void(StreamLinks*)>;
+  using Clock = std::chrono::steady_clock;
+
+  // StreamLinks::Observer.
+  void Wake(StreamLinks::PipeId pipe) override {
+    const MutexLock lock(&mutex_);
+    woken_.insert(pipe);
+    wake_.notify_one();
+  }
+  void PathChanged(NodeId peer, std::optional<PathReport> path) override {
+    const MutexLock lock(&mutex_);
+    paths_.erase(peer);
+    if (path.has_value()) paths_.emplace(peer, *std::move(path));
+  }
+  void FrameRefused() override { ++frames_refused_; }
+  void AnswerUnasked() override { ++answers_unasked_; }
+
+  // A refused task is destroyed without the lock, because it may own a pipe.
+  void Post(Task task) {
+    const MutexLock lock(&mutex_);
+    if (stopping_) return;
+    tasks_.push_back(std::move(task));
+    wake_.notify_one();
+  }
+
+  // Waits for work or until `until`, and returns the pipes that have woken.
+  std::set<StreamLinks::PipeId> Await(std::optional<Clock::time_point> until) {
+    const MutexLock lock(&mutex_);
+    std::unique_lock<std::mutex> held(mutex_.native(), std::adopt_lock);
+    if (!stopping_ && tasks_.empty() && woken_.empty()) {
+      if (until.has_value()) {
+        wake_.wait_until(held, *until);
+      } else {
+        wake_.wait(held);  // NOLINT(bugprone-spuriously-wake-up-functions): Run loops
+      }
+    }
+    held.release();
+    return std::exchange(woken_, {});
+  }
+
+  // Returns false if these are the last tasks.
+  bool TakeTasks(std::vector<Task>* tasks) {
+    const MutexLock lock(&mutex_);
+    tasks->swap(tasks_);
+    return !stopping_;
+  }
+
+  void Run() {
+    StreamLinks links(&options_, sink_, this);
+    std::vector<Task> tasks;
+    std::vector<StreamLinks::Arrival> arrivals;
+    Clock::time_point next_sweep = Clock::now() + kPipeSweepInterval;
+    for (bool goes_on = true; goes_on;) {
+      for (const auto pipe : Await(links.has_pipes() ? std::optional(next_sweep) : std::nullopt)) {
+        arrivals.push_back(links.Fetch(pipe));
+      }
+      ++turns_;
+      sink_->OnBatchBegan();
+      goes_on = TakeTasks(&tasks);
+      for (const Task& task : tasks) task(&links);
+      for (StreamLinks::Arrival& arrival : arrivals) links.Handle(std::move(arrival));
+      tasks.clear();
+      arrivals.clear();
+      if (Clock::now() >= next_sweep) {
+        links.Sweep();
+        next_sweep = Clock::now() + kPipeSweepInterval;
+      }
+      if (!goes_on) links.Stop();
+      sink_->OnBatchEnded();
+    }
+  }
+
+  const StreamOptions options_;
+  TransportSink* sink_ = nullptr;
+  MemoryRanges<bool> memory_;
+  std::atomic<uint64_t> frames_refused_{0};
+  std::atomic<uint64_t> answers_unasked_{0};
+  std::atomic<uint64_t> turns_{0};
+
+  mutable Mutex mutex_;
+  std::condition_variable wake_;
+  std::vector<Task> tasks_ ABSL_GUARDED_BY(mutex_);
+  std::set<StreamLinks::PipeId> woken_ ABSL_GUARDED_BY(mutex_);
+  std::map<NodeId, PathReport> paths_ ABSL_GUARDED_BY(mutex_);
+  bool stopping_ ABSL_GUARDED_BY(mutex_) = false;
+  std::thread thread_;
+};
+
+}  // namespace
+
+std::unique_ptr<StreamTransport> NewStreamTransport(StreamOptions options) {
+  return std::make_unique<StreamTransportImpl>(std::move(options));
+}
+
+}  // namespace weightmesh
