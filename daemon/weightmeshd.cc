@@ -96,10 +96,11 @@ std::vector<LastMember> LastMembersIn(const std::string& state_directory) {
   return {};
 }
 
+bool IsOwnAddress(const std::string& ip) { return NetworkDevicesOf(ip).ok(); }
+
 // Looks up the host names in this daemon's own addresses.
 absl::StatusOr<OwnAddresses> LookUpOwnAddresses(const v1::DaemonConfig& config) {
-  const auto is_own = [](const std::string& ip) { return NetworkDevicesOf(ip).ok(); };
-  absl::StatusOr<OwnAddresses> own = FindOwnAddresses(config, HostNames{LookUpHost, is_own});
+  absl::StatusOr<OwnAddresses> own = FindOwnAddresses(config, HostNames{LookUpHost, IsOwnAddress});
   if (own.ok() && !own->warning.empty()) spdlog::warn("{}", own->warning);
   return own;
 }
@@ -134,19 +135,19 @@ absl::Status AwaitNetwork(const v1::DaemonConfig& config, const std::string& dat
   }
 }
 
-absl::StatusOr<RemoteTransport> OpenTransport(const v1::DaemonConfig& config,
-                                              const std::string& data_ip,
-                                              FaultInjector inject_faults) {
-  absl::StatusOr<RemoteTransport> remote = MakeRemoteTransport(config, data_ip);
+absl::StatusOr<RemotePaths> OpenTransport(const v1::DaemonConfig& config,
+                                          const std::string& data_ip, FaultInjector inject_faults) {
+  absl::StatusOr<RemotePaths> remote = MakeRemotePaths(config, data_ip);
   if (remote.ok() && config.transport().has_faults()) {
-    remote->transport = inject_faults(config.transport().faults(), std::move(remote->transport));
+    std::unique_ptr<Transport>& only = remote->paths[DataPath::kTcp].transport;
+    only = inject_faults(config.transport().faults(), std::move(only));
   }
   return remote;
 }
 
 // For --check, which does not wait: logs what the daemon would wait for, and continues without it.
-absl::StatusOr<RemoteTransport> CheckTransport(v1::DaemonConfig config, const std::string& data_ip,
-                                               FaultInjector inject_faults) {
+absl::StatusOr<RemotePaths> CheckTransport(v1::DaemonConfig config, const std::string& data_ip,
+                                           FaultInjector inject_faults) {
   const absl::StatusOr<std::string> awaited =
       WhyTransportMustWait(config, data_ip, absl::ZeroDuration());
   if (!awaited.ok()) return awaited.status();
@@ -164,10 +165,12 @@ void LogStart(const v1::DaemonConfig& config, NodeId node_id, const std::string&
                config.attach_socket());
   if (!http_address.empty()) spdlog::info("http://{} shows the mesh", http_address);
   if (!data_port.empty() && !IsLoopbackHost(ParseHostPort(address)->host)) {
-    spdlog::info("segments arrive at {}: a firewall must let that port through, too{}", data_port,
-                 config.transport().data_ports().empty()
-                     ? "; it changes at each start, unless transport.data_ports names it"
-                     : "");
+    spdlog::info(
+        "segments arrive at {}, or more slowly at the control port if that one is closed{}",
+        data_port,
+        config.transport().data_ports().empty()
+            ? "; it changes at each start, unless transport.data_ports names it"
+            : "");
   }
   if (certificate != nullptr) {
     const std::shared_ptr<const TlsMaterial> own = certificate->Get();
@@ -234,20 +237,24 @@ absl::Status Run(v1::DaemonConfig config, bool check, const sigset_t& signals,
   options.config = config;
   options.node_id = (*state)->node_id();
   options.version = WEIGHTMESH_VERSION;
+  options.is_translated = own->is_translated;
+  options.is_own = IsOwnAddress;
   std::string data_port;
   options.open_transport =
       [&](const std::string& address,
-          const NodeOptions::ReportWaiting& report_waiting) -> absl::StatusOr<RemoteTransport> {
+          const NodeOptions::ReportWaiting& report_waiting) -> absl::StatusOr<RemotePaths> {
     if (check) return CheckTransport(config, own->data_ip, inject_faults);
     const absl::Status ready =
         AwaitNetwork(config, own->data_ip, address, signals, report_waiting, &notifier);
     if (!ready.ok()) return ready;
-    absl::StatusOr<RemoteTransport> transport = OpenTransport(config, own->data_ip, inject_faults);
+    absl::StatusOr<RemotePaths> transport = OpenTransport(config, own->data_ip, inject_faults);
     if (!transport.ok()) return transport;
     for (const auto& [name, value] : transport->settings) {
       spdlog::info("transport: {}={}", name, value);
     }
-    data_port = transport->settings["data port"];
+    if (transport->paths[DataPath::kTcp].offer.problem.empty()) {
+      data_port = transport->settings["data port"];
+    }
     return transport;
   };
   MembersKeeper keeper((*state)->path());
@@ -330,7 +337,7 @@ int RunWeightmeshd(int argc, const char* const* argv, FaultInjector inject_fault
   absl::SetMutexDeadlockDetectionMode(absl::OnDeadlockCycle::kIgnore);
 #endif
   const sigset_t signals = BlockSignals();
-  ContainUcx(LogUcx);
+  ContainUcx(LogUcx, [](const char* line) { spdlog::warn("UCX: {}", line); });
   const CommandLineResult parsed = ParseCommandLine(argc, argv, WEIGHTMESH_VERSION);
   if (parsed.exit_code.has_value()) {
     std::fputs(parsed.text.c_str(), *parsed.exit_code == kExitGood ? stdout : stderr);

@@ -17,7 +17,7 @@ file(MAKE_DIRECTORY ${generated})
 set(precompiled ${CMAKE_CURRENT_BINARY_DIR}/CMakeFiles/weightmesh_grpc_pch.dir/cmake_pch.hxx)
 set(generated_sources)
 set(generated_headers)
-foreach(name run_config daemon_config doctor peer trace mesh perfetto)
+foreach(name run_config daemon_config doctor peer trace links mesh perfetto)
   set(base ${generated}/proto/weightmesh/v1/${name})
   add_custom_command(
     OUTPUT ${base}.pb.cc ${base}.pb.h ${base}.grpc.pb.cc ${base}.grpc.pb.h
@@ -28,7 +28,7 @@ foreach(name run_config daemon_config doctor peer trace mesh perfetto)
     COMMAND ${CMAKE_COMMAND} -E rm -f ${precompiled}.gch ${precompiled}.pch
     DEPENDS weightmesh/v1/run_config.proto weightmesh/v1/daemon_config.proto
             weightmesh/v1/doctor.proto weightmesh/v1/peer.proto weightmesh/v1/trace.proto
-            weightmesh/v1/mesh.proto weightmesh/v1/perfetto.proto
+            weightmesh/v1/links.proto weightmesh/v1/mesh.proto weightmesh/v1/perfetto.proto
     COMMENT "Generating proto/weightmesh/v1/${name}"
     VERBATIM)
   list(APPEND generated_sources ${base}.pb.cc ${base}.grpc.pb.cc)

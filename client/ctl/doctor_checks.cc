@@ -8,6 +8,7 @@
 #include <string>
 #include <utility>
 
+#include "absl/strings/match.h"
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_join.h"
 #include "absl/strings/str_split.h"
@@ -65,7 +66,8 @@ v1::Check Speed(const std::string& name, const v1::TestPull& pull) {
   }
   const std::string path = pull.transport().empty()
                                ? ""
-                               : absl::StrCat(" over ", pull.transport(), " (", pull.device(), ")");
+                               : absl::StrCat(" over ", pull.transport(), " (", pull.device(), ")",
+                                              pull.encrypted() ? ", encrypted" : "");
   return Good(name, absl::StrCat(rate, "/s from ", pull.source(), path));
 }
 
@@ -95,6 +97,55 @@ std::string PeersWith(const v1::Examination& found, const ProblemOf& problem_of)
                       more > 0 ? absl::StrCat(" and ", more, " more") : "");
 }
 
+bool AnyPeer(const v1::Examination& found, const std::function<bool(const v1::CalledPeer&)>& is) {
+  return std::any_of(found.peers().begin(), found.peers().end(), is);
+}
+
+// Then the data ports are of no use, whatever firewalls do.
+bool IsBehindTranslation(const v1::CalledPeer& peer) {
+  return peer.is_translated() || !peer.sees_this_as().empty() || !peer.detour().empty() ||
+         peer.calls_by_tunnel();
+}
+
+std::string CureForSilence(const v1::Examination& found) {
+  if (AnyPeer(found, [](auto& peer) { return peer.port_accepts(); })) {
+    return AnyPeer(found, [](auto& peer) { return !peer.packet_problem().empty(); })
+               ? "its port is open; see the check of packet sizes"
+               : "its port is open, so the daemon there is paused, or refuses this one (both logs "
+                 "say "
+                 "why), or its large packets vanish on the way here (run the doctor there)";
+  }
+  const std::string start =
+      AnyPeer(found, [](auto& peer) { return peer.port_refuses(); })
+          ? "its machine answers that nothing listens at that port: start weightmeshd there"
+          : "start weightmeshd there, and let its port through the firewall";
+  return start + (found.peers_known() == 0
+                      ? ", or correct the seeds"
+                      : "; a daemon that is gone for good is forgotten after 10 minutes");
+}
+
+v1::Check PacketSizes(const v1::Examination& found) {
+  for (const v1::CalledPeer& peer : found.peers()) {
+    if (peer.packet_problem().empty()) continue;
+    const std::pair<std::string, std::string> parts =
+        absl::StrSplit(peer.packet_problem(), absl::MaxSplits("; ", 1));
+    return Bad("packet sizes", absl::StrCat(peer.control_address(), ": ", parts.first),
+               parts.second);
+  }
+  return Good("packet sizes", "none was seen to vanish");
+}
+
+v1::Check Translation(const v1::Examination& found) {
+  const std::string peers = PeersWith(found, [](const v1::CalledPeer& peer) {
+    if (!peer.detour().empty()) return absl::StrCat("cannot be dialed from here: ", peer.detour());
+    if (!peer.sees_this_as().empty())
+      return absl::StrCat("sees this machine as ", peer.sees_this_as());
+    return std::string(peer.is_translated() ? "has a private address behind that one" : "");
+  });
+  return Good("address translation",
+              peers.empty() ? "none" : absl::StrCat("segments pass it by the stream: ", peers));
+}
+
 v1::Check Daemons(const v1::Examination& found) {
   if (found.peers().empty()) return Good("other daemons", "this daemon knows none");
   const std::string silent = PeersWith(found, [](auto& peer) { return peer.control_problem(); });
@@ -102,19 +153,17 @@ v1::Check Daemons(const v1::Examination& found) {
     return Good("other daemons", absl::StrCat("known: ", found.peers_known(),
                                               "; called: ", found.peers_size(), "; silent: 0"));
   }
-  return Bad(
-      "other daemons", absl::StrCat("no answer from ", silent),
-      found.peers_known() == 0
-          ? "start weightmeshd there, let its port through the firewall, or correct the seeds"
-          : "start weightmeshd there, and let its port through the firewall; a daemon that is "
-            "gone for good is forgotten after 10 minutes");
+  return Bad("other daemons", absl::StrCat("no answer from ", silent), CureForSilence(found));
 }
 
 v1::Check TheirDataPorts(const v1::Examination& found) {
-  const std::string closed = PeersWith(found, [](auto& peer) { return peer.data_problem(); });
-  if (closed.empty()) return Good("their data ports", "can be reached from here");
+  const std::string closed = PeersWith(
+      found, [](auto& peer) { return IsBehindTranslation(peer) ? "" : peer.data_problem(); });
+  if (closed.empty())
+    return Good("their data ports", "can be reached from here, or are not needed");
   return Bad("their data ports", absl::StrCat("cannot be reached from here: ", closed),
-             "let them through the firewall there; --data-ports 7474 gives a daemon a fixed one");
+             "let them through the firewall there; --data-ports 7474 gives a daemon a fixed one. "
+             "Until then segments take the slower stream");
 }
 
 v1::Check OwnControlPort(const v1::Examination& found) {
@@ -122,6 +171,21 @@ v1::Check OwnControlPort(const v1::Examination& found) {
       PeersWith(found, [](auto& peer) { return peer.control_back_problem(); });
   const std::string& address = found.control_address();
   if (failing.empty()) return Good("control port", absl::StrCat("others reach ", address));
+  if (!AnyPeer(found, [](auto& peer) {
+        return !peer.control_back_problem().empty() && !peer.calls_by_tunnel();
+      })) {
+    return Good("control port",
+                absl::StrCat("others cannot dial ", address,
+                             ", so they call over connections that this daemon opens"));
+  }
+  for (const v1::CalledPeer& peer : found.peers()) {
+    if (peer.control_back_problem().empty() || peer.sees_this_as().empty()) continue;
+    return Bad("control port",
+               absl::StrCat("others cannot reach ", address, ", and see this machine as ",
+                            peer.sees_this_as(), ": ", failing),
+               "it is behind address translation: update the other daemons, and give this one "
+               "certificates; or forward a port to it, and name that one by --advertise");
+  }
   return Bad("control port", absl::StrCat("others cannot reach ", address, ": ", failing),
              absl::StrCat("let TCP port ", PortOf(address),
                           " through the firewall here; if others "
@@ -129,15 +193,21 @@ v1::Check OwnControlPort(const v1::Examination& found) {
 }
 
 v1::Check OwnDataPort(const v1::Examination& found) {
-  const std::string failing = PeersWith(found, [](auto& peer) { return peer.data_back_problem(); });
+  const std::string failing = PeersWith(
+      found, [](auto& peer) { return IsBehindTranslation(peer) ? "" : peer.data_back_problem(); });
   const std::string address = absl::StrJoin(found.data_addresses(), ", ");
-  if (address.empty()) return Good("data port", "not needed, as no data goes over TCP");
+  if (address.empty()) return Good("data port", "not needed, as UCX sends no data over TCP");
+  if (failing.empty() && AnyPeer(found, IsBehindTranslation)) {
+    return Good("data port", absl::StrCat(address, "; not needed across address translation"));
+  }
   if (failing.empty()) return Good("data port", absl::StrCat("others reach ", address));
   return Bad("data port", absl::StrCat("others cannot reach ", address, ": ", failing),
-             absl::StrCat("let TCP port ", PortOf(address),
-                          " through the firewall here; "
-                          "--data-ports ",
-                          PortOf(address), " keeps that number after a restart"));
+             absl::StrCat(
+                 "let TCP port ", PortOf(address),
+                 " through the firewall here; "
+                 "--data-ports ",
+                 PortOf(address),
+                 " keeps that number after a restart. Until then segments take the slower stream"));
 }
 
 v1::Check Clock(const v1::Examination& found) {
@@ -178,14 +248,15 @@ bool UsesRdma(const v1::Machine& machine) {
                      [](const v1::NetworkDevice& device) { return device.transport() != "tcp"; });
 }
 
-v1::Check LockedMemory(const v1::Machine& machine) {
+v1::Check LockedMemory(const v1::Examination& found) {
+  const v1::Machine& machine = found.machine();
   const uint64_t most = machine.locked_bytes_max();
   if (most == UINT64_MAX) return Good("locked memory", "no limit");
   const std::string limit = absl::StrCat("at most ", Bytes(most));
-  if (!UsesRdma(machine)) {
+  if (!UsesRdma(machine) && !absl::StrContains(found.rdma_problem(), "locked memory")) {
     return Good("locked memory", absl::StrCat(limit, "; only RDMA needs more"));
   }
-  if (most >= machine.arena_bytes_max()) return Good("locked memory", limit);
+  if (most >= machine.arena_bytes_max() && UsesRdma(machine)) return Good("locked memory", limit);
   return Bad("locked memory", absl::StrCat(limit, ", and RDMA locks all snapshots"),
              "set LimitMEMLOCK=infinity in the systemd unit, or ulimit -l unlimited");
 }
@@ -233,13 +304,17 @@ v1::Check Certificate(const v1::Machine& machine) {
 }
 
 v1::Check Ucx(const v1::Examination& found) {
-  if (found.ucx_version().empty()) return Good("UCX", "not in use (transport.kind)");
+  if (found.ucx_version().empty())
+    return Good("UCX", "not in use (transport.kind, transport.paths)");
   std::vector<std::string> lanes;
   for (const v1::NetworkDevice& device : found.machine().devices()) {
     lanes.push_back(absl::StrCat(device.transport(), "/", device.name()));
   }
   std::string text = absl::StrCat(found.ucx_version(), ", ", absl::StrJoin(lanes, ", "));
-  if (!UsesRdma(found.machine()) && !found.machine().rdma_devices().empty()) {
+  if (found.machine().rdma_devices().empty()) return Good("UCX", text);
+  if (!found.rdma_problem().empty()) {
+    absl::StrAppend(&text, "; no RDMA: ", found.rdma_problem());
+  } else if (!UsesRdma(found.machine())) {
     absl::StrAppend(&text, "; --device would let it use RDMA: ",
                     absl::StrJoin(found.machine().rdma_devices(), ", "));
   }
@@ -257,14 +332,16 @@ std::vector<v1::Check> ChecksOf(const v1::Examination& found) {
   std::vector<v1::Check> checks = {Speed("host memory", found.host_memory()), GpuSpeed(found)};
   for (const v1::NetworkDevice& device : machine.devices()) checks.push_back(Device(device));
   checks.push_back(Daemons(found));
+  if (!found.peers().empty()) checks.push_back(PacketSizes(found));
   const bool any_answers = std::any_of(found.peers().begin(), found.peers().end(),
                                        [](auto& peer) { return peer.control_problem().empty(); });
   if (any_answers) {
-    for (const auto& check : {TheirDataPorts, OwnControlPort, OwnDataPort, Clock}) {
+    for (const auto& check : {Translation, TheirDataPorts, OwnControlPort, OwnDataPort, Clock}) {
       checks.push_back(check(found));
     }
   }
-  for (const auto& check : {LockedMemory, Snapshots, OpenFiles, StateDirectory, Certificate}) {
+  checks.push_back(LockedMemory(found));
+  for (const auto& check : {Snapshots, OpenFiles, StateDirectory, Certificate}) {
     checks.push_back(check(machine));
   }
   checks.push_back(Ucx(found));

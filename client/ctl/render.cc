@@ -77,6 +77,7 @@ std::string RenderLinks(const v1::LinkList& links) {
                {"ADDRESS"},
                {"TRANSPORT"},
                {"DEVICE"},
+               {"ENCRYPTED"},
                {"RECEIVED", Align::kRight},
                {"SENT", Align::kRight},
                {"PULLS", Align::kRight},
@@ -91,6 +92,7 @@ std::string RenderLinks(const v1::LinkList& links) {
     const bool measured = link.goodput_bytes_per_second() > 0;
     table.AddRow({ShortId(link.node_id()), link.control_address(),
                   link.transport().empty() ? "not connected" : link.transport(), link.device(),
+                  link.encrypted() ? "yes" : "no",
                   FormatBytes(static_cast<double>(link.bytes_received())),
                   FormatBytes(static_cast<double>(link.bytes_sent())),
                   absl::StrCat(link.pulls_landed()), absl::StrCat(link.sends_ended()),

@@ -51,9 +51,13 @@ add_library(weightmesh_control STATIC
   mesh/convert_mesh.h
   mesh/convert_statistics.cc
   mesh/mesh_source.h
+  peer/convert_links.cc
+  peer/convert_links.h
   peer/convert_peer.h
   peer/convert_peer_from_proto.cc
   peer/convert_peer_to_proto.cc
+  peer/dialed_pipe.cc
+  peer/dialed_pipe.h
   peer/field_checks.h
   peer/link_offer.h
   peer/lru_cache.h
@@ -62,9 +66,14 @@ add_library(weightmesh_control STATIC
   peer/peer_handler.h
   peer/peer_service.cc
   peer/peer_service.h
+  peer/pipe_call.cc
+  peer/pipe_call.h
+  peer/pipe_handler.h
   peer/protocol_version.cc
   peer/protocol_version.h
   peer/schema_part.h
+  peer/served_pipes.cc
+  peer/served_pipes.h
   watch/event_log.cc
   watch/event_log.h
   watch/watch_call.cc

@@ -15,6 +15,7 @@
 #include "daemon/control/base/message_limits.h"
 #include "daemon/control/mesh_service.h"
 #include "daemon/control/peer/peer_service.h"
+#include "daemon/control/peer/served_pipes.h"
 #include "daemon/control/watch/watches.h"
 #include "proto/weightmesh/v1/mesh.grpc.pb.h"
 #include "proto/weightmesh/v1/peer.grpc.pb.h"
@@ -26,7 +27,8 @@ namespace {
 constexpr int kPingIntervalMinMs = 1000;
 
 // A connection ends at this age, so that both sides show their newest certificates. No call fails:
-// the client connects again. A watch may go on for the second time, then the client must ask again.
+// the client connects again. A watch or a pipe may go on for the second time, then the client must
+// ask again.
 constexpr int kTlsConnectionAgeMs = 300'000;
 constexpr int kTlsWatchAgeMs = 3'600'000;
 
@@ -60,8 +62,9 @@ class ControlServer::Impl {
   Impl(MeshSource* source, PeerHandler* handler, const ServerOptions& options)
       : options_(options),
         watches_(source, options.watches),
+        pipes_(options.pipes, options.gatekeeper),
         mesh_(MakeMeshService(source, &watches_)),
-        peer_(MakePeerService(handler, options.gatekeeper)) {}
+        peer_(MakePeerService(handler, &pipes_, options.gatekeeper)) {}
 
   absl::Status Listen(const HostPort& listen) {
     grpc::EnableDefaultHealthCheckService(true);
@@ -97,6 +100,7 @@ class ControlServer::Impl {
     if (std::exchange(down_, true) || server_ == nullptr) return;
     server_->GetHealthCheckService()->Shutdown();  // answers NOT_SERVING from now on
     watches_.End();
+    pipes_.End();
     server_->Shutdown(std::chrono::system_clock::now() + absl::ToChronoMicroseconds(grace));
     server_->Wait();
   }
@@ -106,6 +110,7 @@ class ControlServer::Impl {
  private:
   const ServerOptions options_;
   Watches watches_;
+  ServedPipes pipes_;
   const std::unique_ptr<grpc::Service> mesh_;
   const std::unique_ptr<grpc::Service> peer_;
   std::unique_ptr<grpc::Server> server_;

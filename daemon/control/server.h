@@ -9,6 +9,7 @@
 #include "daemon/control/access/gatekeeper.h"
 #include "daemon/control/mesh/mesh_source.h"
 #include "daemon/control/peer/peer_handler.h"
+#include "daemon/control/peer/pipe_handler.h"
 #include "daemon/control/watch/watch_limits.h"
 
 namespace weightmesh {
@@ -22,6 +23,8 @@ struct ServerOptions {
   // With a gatekeeper the port speaks TLS, and each call needs a role (access.h). Null: plaintext,
   // and everybody who reaches the port may call everything.
   std::shared_ptr<Gatekeeper> gatekeeper;
+  // Gets the pipes of other daemons, and must outlive the server. Null: they are refused.
+  PipeHandler* pipes = nullptr;
 };
 
 // PeerService, MeshService, and the standard health and reflection services.
@@ -45,8 +48,8 @@ class ControlServer {
   // Sets the answer of the health service, for the server and each service.
   void SetServing(bool serving);
 
-  // Refuses new calls, ends all watches, waits at most `grace` for open calls and cancels the rest.
-  // Afterwards `source` and `handler` are not called any more. Idempotent.
+  // Refuses new calls, ends all watches and pipes, waits at most `grace` for open calls and cancels
+  // the rest. Afterwards `source` and `handler` are not called any more. Idempotent.
   void Shutdown(absl::Duration grace);
 
  private:

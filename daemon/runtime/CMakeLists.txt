@@ -17,6 +17,7 @@ add_library(weightmesh_edges STATIC
   loop/data_plane.cc
   loop/executor.cc
   loop/heartbeat.cc
+  loop/path_trials.cc
   loop/random.cc
   loop/timer.cc
   loop/tracer.cc
@@ -49,12 +50,20 @@ add_library(weightmesh_runtime STATIC
   config/own_address.cc
   doctor/doctor.cc
   doctor/machine.cc
-  doctor/port_trials.cc
   doctor/test_pulls.cc
   log/journal.cc
   log/log.cc
   log/log_file.cc
   log/stderr_sink.cc
+  reach/guests.cc
+  reach/lost_packets.cc
+  reach/path_check.cc
+  reach/port_trials.cc
+  reach/router.cc
+  reach/router_tunnels.cc
+  reach/socket_pipe.cc
+  reach/splicer.cc
+  reach/tunnel_sockets.cc
   state/created_files.cc
   state/durable_file.cc
   state/members_file.cc
@@ -65,6 +74,7 @@ add_library(weightmesh_runtime STATIC
   node_service.cc
   notify.cc
   part_options.cc
+  peer_calls.cc
   remote_transport.cc
   seed_resolver.cc
   tls_watch.cc

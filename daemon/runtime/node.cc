@@ -14,7 +14,6 @@
 #include "daemon/control/base/address.h"
 #include "daemon/control/peer/peer_client.h"
 #include "daemon/control/server.h"
-#include "daemon/runtime/attach/blob_fetch.h"
 #include "daemon/runtime/attach/trainers.h"
 #include "daemon/runtime/doctor/doctor.h"
 #include "daemon/runtime/http_server.h"
@@ -23,6 +22,8 @@
 #include "daemon/runtime/loop/random.h"
 #include "daemon/runtime/node_service.h"
 #include "daemon/runtime/part_options.h"
+#include "daemon/runtime/peer_calls.h"
+#include "daemon/runtime/reach/path_check.h"
 #include "daemon/runtime/seed_resolver.h"
 #include "daemon/runtime/tls_watch.h"
 
@@ -54,6 +55,8 @@ class Node::Impl final : public ActionHandler {
     self_.session = SessionAt(absl::Now());
     self_.version = std::move(options.version);
     certificate_ = std::move(options.certificate);
+    is_translated_ = options.is_translated;
+    is_own_ = std::move(options.is_own);
     open_transport_ = std::move(options.open_transport);
     last_members_ = std::move(options.last_members);
     on_members_ = std::move(options.on_members);
@@ -98,16 +101,13 @@ class Node::Impl final : public ActionHandler {
   void Run(const ForgetNode& action);
   void Run(const ReleaseName& action);
   // Actions for the control plane.
-  void Run(const Sync& action);
-  void Run(const Probe& action);
-  void Run(const Gossip& action);
+  void Run(const Sync& action) { calls_->Run(action); }
+  void Run(const Probe& action) { calls_->Run(action); }
+  void Run(const Gossip& action) { calls_->Run(action); }
   void Run(const AnswerGossip& action) { service_->Answer(action); }
-  void Run(const swim::IndirectProbe& action);
+  void Run(const swim::IndirectProbe& action) { calls_->Run(action); }
   void Run(const swim::AnswerIndirectProbe& action) { service_->Answer(action); }
-  void Run(const Connect& action);
-  // Exchanges tokens with a daemon, and opens the data link.
-  void LinkTo(NodeId node, const std::string& address, absl::Duration timeout,
-              std::function<void(absl::StatusOr<SessionId>)> done);
+  void Run(const Connect& action) { calls_->Run(action); }
   // Actions for the daemon itself.
   void Run(const KeepMembers& action) {
     if (on_members_) on_members_(action.members);
@@ -123,19 +123,13 @@ class Node::Impl final : public ActionHandler {
   }
   void Run(const Log& action);
 
+  absl::Status OpenDataPlane(RemotePaths remote);
+  absl::Status OpenRouter(StreamTransport* stream);
   absl::Status OpenDoctor();
   absl::Status StartHeartbeat();
   void FindSeeds();
   PeerClientOptions CallOptions();
-  void AskForSchema(const std::string& address, SchemaQuery query, absl::Duration timeout,
-                    std::function<void(absl::StatusOr<SchemaPart>)> done);
 
-  void AskForBlob(const std::string& run_id, std::function<void(std::string)> done);
-
-  // `timeout`, or as long as a call to the farthest daemon may take.
-  absl::Duration ForDistance(absl::Duration timeout) const {
-    return std::max(timeout, loop_->core().LongestCallTimeout());
-  }
   void Feed(const Event& event) { loop_->Feed(event); }
   // Logs a message of another thread.
   void PostLog(bool is_warning, std::string text) {
@@ -152,6 +146,8 @@ class Node::Impl final : public ActionHandler {
   NodeInfo self_;
   std::shared_ptr<OwnCertificate> certificate_;  // null: plaintext
   std::shared_ptr<Gatekeeper> gatekeeper_;       // null: plaintext
+  bool is_translated_ = false;
+  decltype(NodeOptions::is_own) is_own_;
   decltype(NodeOptions::open_transport) open_transport_;
   std::vector<LastMember> last_members_;
   std::function<void(std::vector<LastMember>)> on_members_;
@@ -173,6 +169,9 @@ class Node::Impl final : public ActionHandler {
   std::unique_ptr<TlsWatch> tls_watch_;
   std::unique_ptr<HttpPort> http_;  // null: none
   std::unique_ptr<PeerClient> peers_;
+  std::unique_ptr<Router> router_;
+  std::unique_ptr<PathCheck> path_check_;
+  std::unique_ptr<PeerCalls> calls_;
   std::unique_ptr<SeedResolver> seeds_;  // null if no seed is a host name
   std::thread core_thread_;
   bool stopped_ = false;
@@ -191,9 +190,10 @@ absl::Status Node::Impl::Open() {
   service_ = std::make_unique<NodeService>(std::move(effective), self_.version, executor_.get());
   if (http_ != nullptr) ServeSite(service_.get(), self_.version, http_.get());
   if (certificate_ != nullptr) gatekeeper_ = std::make_shared<Gatekeeper>(certificate_);
-  absl::StatusOr<std::unique_ptr<ControlServer>> server =
-      ControlServer::Start(config_.listen_address(), service_.get(), service_.get(),
-                           ServerOptionsOf(config_.limits(), gatekeeper_));
+  ServerOptions server_options = ServerOptionsOf(config_.limits(), gatekeeper_);
+  server_options.pipes = service_.get();
+  absl::StatusOr<std::unique_ptr<ControlServer>> server = ControlServer::Start(
+      config_.listen_address(), service_.get(), service_.get(), server_options);
   if (!server.ok()) return server.status();
   server_ = *std::move(server);
   self_.control_address =
@@ -218,25 +218,20 @@ absl::Status Node::Impl::Open() {
     return loop_->core().Topology(Executor::Now(), "").nodes.size() > 1;
   };
 
-  absl::StatusOr<RemoteTransport> transport =
+  absl::StatusOr<RemotePaths> transport =
       open_transport_(server_->address(), [this](const std::string& why) {
         service_->set_not_serving_reason(why);
         executor_->RunPostedSoFar();
       });
   if (!transport.ok()) return transport.status();
-  data_plane_ = std::make_unique<DataPlane>(self_, *std::move(transport), executor_.get(),
-                                            [this](const Event& event) {
-                                              if (!doctor_->Take(event)) Feed(event);
-                                            });
-  if (absl::Status started = data_plane_->Start(); !started.ok()) return started;
+  if (absl::Status opened = OpenDataPlane(*std::move(transport)); !opened.ok()) return opened;
 
   devices_ = std::make_unique<SnapshotDevices>(std::move(devices), data_plane_.get());
   trainers_ = std::make_unique<Trainers>(
       attach_options, SchemaLimitsOf(config_.limits()), ArenaLimitOf(config_.limits()),
       devices_.get(), executor_.get(), data_plane_.get(), feed,
-      [this](auto&&... asked) { AskForSchema(asked...); },
-      [this](auto&&... asked) { AskForBlob(asked...); });
-  peers_ = std::make_unique<PeerClient>(CallOptions());
+      [this](auto&&... asked) { calls_->AskForSchema(asked...); },
+      [this](auto&&... asked) { calls_->AskForBlob(asked...); });
   NodeCoreOptions core_options = CoreOptions(config_, self_);
   core_options.last_members = std::move(last_members_);
   core_options.generation = generation_;
@@ -244,20 +239,68 @@ absl::Status Node::Impl::Open() {
       CoreLoop::Create(std::move(core_options), trainers_.get(), executor_.get(), this);
   if (!loop.ok()) return loop.status();
   loop_ = *std::move(loop);
+  calls_ = std::make_unique<PeerCalls>(
+      PeerCallsOptions{self_, loop_.get(), data_plane_.get(), peers_.get(), router_.get(),
+                       [this](const std::string& address) { tls_watch_->Examine(address); }});
   if (absl::Status opened = OpenDoctor(); !opened.ok()) return opened;
   if (absl::Status started = StartHeartbeat(); !started.ok()) return started;
   return trainers_->Start(*std::move(attach_listener));
 }
 
+absl::Status Node::Impl::OpenDataPlane(RemotePaths remote) {
+  peers_ = std::make_unique<PeerClient>(CallOptions());
+  StreamTransport* stream = nullptr;
+  if (remote.offers_choice && remote.paths[DataPath::kStream].offer.problem.empty()) {
+    std::unique_ptr<StreamTransport> made =
+        NewStreamTransport(StreamOptionsOf(self_, peers_.get(), certificate_ != nullptr));
+    stream = made.get();
+    remote.paths[DataPath::kStream].transport = std::move(made);
+  }
+  if (is_translated_) {
+    remote.inner_address =
+        InnerAddress(server_->address(), remote.paths[DataPath::kTcp].offer.listeners);
+  }
+  PathHooks hooks;
+  hooks.check = [this](auto&&... asked) { path_check_->Check(asked...); };
+  hooks.log = [this](bool is_warning, std::string text) { PostLog(is_warning, std::move(text)); };
+  data_plane_ = std::make_unique<DataPlane>(
+      self_, std::move(remote), executor_.get(),
+      [this](const Event& event) {
+        if (!doctor_->Take(event)) Feed(event);
+      },
+      std::move(hooks));
+  if (absl::Status opened = OpenRouter(stream); !opened.ok()) return opened;
+  return data_plane_->Start();
+}
+
+absl::Status Node::Impl::OpenRouter(StreamTransport* stream) {
+  RouterOptions options;
+  options.self = self_;
+  options.listen_address = server_->address();
+  options.executor = executor_.get();
+  options.peers = peers_.get();
+  options.stream = stream;
+  options.relay_bytes_per_second = config_.limits().relay_mbit_max() * 1e6 / 8;
+  options.may_wait_at_other_machines = config_.has_tls() || config_.insecure_plaintext();
+  options.log = [this](bool is_warning, std::string text) { PostLog(is_warning, std::move(text)); };
+  absl::StatusOr<std::unique_ptr<Router>> router = Router::Create(std::move(options));
+  if (!router.ok()) return router.status();
+  router_ = *std::move(router);
+  path_check_ = std::make_unique<PathCheck>(
+      PathCheckOptions{self_, executor_.get(), peers_.get(), router_.get(), is_own_});
+  return absl::OkStatus();
+}
+
 absl::Status Node::Impl::OpenDoctor() {
   DoctorOptions options{&config_,        &loop_->core(), devices_.get(), data_plane_.get(),
-                        executor_.get(), peers_.get(),   nullptr};
+                        executor_.get(), peers_.get(),   router_.get(),  is_translated_,
+                        is_own_,         nullptr};
   options.link = [this](NodeId node, const std::string& address,
                         std::function<void(absl::Status)> done) {
-    LinkTo(node, address, ForDistance(absl::Seconds(2)),
-           [done = std::move(done)](const absl::StatusOr<SessionId>& linked) {
-             done(linked.status());
-           });
+    calls_->LinkTo({node, address}, calls_->ForDistance(absl::Seconds(2)),
+                   [done = std::move(done)](const absl::StatusOr<SessionId>& linked) {
+                     done(linked.status());
+                   });
   };
   absl::StatusOr<std::unique_ptr<Doctor>> doctor = Doctor::Create(std::move(options));
   if (!doctor.ok()) return doctor.status();
@@ -275,7 +318,7 @@ absl::Status Node::Impl::StartHeartbeat() {
 }
 
 void Node::Impl::Serve() {
-  service_->Serve(loop_.get(), data_plane_.get(), trainers_.get(), doctor_.get());
+  service_->Serve(loop_.get(), data_plane_.get(), trainers_.get(), doctor_.get(), router_.get());
   core_thread_ = std::thread([this] { executor_->RunUntilStopped(); });
   FindSeeds();
   WatchRefusedCallers(ParseHostPort(server_->address())->port, certificate_ != nullptr,
@@ -313,6 +356,7 @@ void Node::Impl::Stop() {
   seeds_.reset();
   if (tls_watch_ != nullptr) tls_watch_->Stop();
   IgnoreRefusedCallers();
+  if (core_thread_.joinable()) executor_->Post([this] { router_->Stop(); });
   if (server_ != nullptr) {
     server_->SetServing(false);
     server_->Shutdown(kShutdownGrace);
@@ -323,10 +367,10 @@ void Node::Impl::Stop() {
     executor_->Stop();
     core_thread_.join();
   }
-  peers_.reset();  // after the core, which uses it; later answers are not posted any more
   if (trainers_ != nullptr) trainers_->Stop();
   if (doctor_ != nullptr) doctor_->Stop();
   if (data_plane_ != nullptr) data_plane_->Stop();
+  peers_.reset();  // after the core and the stream, which use it; later answers are not posted
 }
 
 void Node::Impl::Run(const StartPull& action) {
@@ -347,107 +391,12 @@ void Node::Impl::Run(const StartSend& action) {
 
 void Node::Impl::Run(const ForgetNode& action) {
   data_plane_->Forget(action.node);
+  router_->Forget({action.node, action.address});
   peers_->Forget(action.address);
 }
 
 void Node::Impl::Run(const ReleaseName& action) {
   if (gatekeeper_ != nullptr) gatekeeper_->ReleaseName(action.node);
-}
-
-void Node::Impl::Run(const Sync& action) {
-  SyncMessage message = loop_->core().MakeSync();
-  message.meant_for = action.node;
-  peers_->Sync(action.address, message, action.timeout,
-               [this, address = action.address](absl::StatusOr<SyncMessage> answer) {
-                 if (answer.ok()) {
-                   PostEvent(SyncAnswered{address, *std::move(answer)});
-                 } else if (absl::IsAlreadyExists(answer.status())) {
-                   PostEvent(SyncRefused{address, std::string(answer.status().message())});
-                 } else {
-                   PostEvent(SyncFailed{address, std::string(answer.status().message()),
-                                        absl::IsNotFound(answer.status())});
-                 }
-               });
-}
-
-void Node::Impl::AskForSchema(const std::string& address, SchemaQuery query, absl::Duration timeout,
-                              std::function<void(absl::StatusOr<SchemaPart>)> done) {
-  query.self = self_;
-  peers_->GetSchema(address, query, ForDistance(timeout),
-                    [this, done = std::move(done)](absl::StatusOr<SchemaPart> part) {
-                      executor_->Post([done, part = std::move(part)] { done(part); });
-                    });
-}
-
-void Node::Impl::AskForBlob(const std::string& run_id, std::function<void(std::string)> done) {
-  BlobFetchOptions options;
-  options.addresses = BlobHosts(loop_->core().Topology(Executor::Now(), run_id), run_id);
-  options.ask = [this, run_id](const std::string& address, absl::Duration timeout,
-                               std::function<void(absl::StatusOr<std::string>)> answered) {
-    peers_->GetBlob(address, self_, run_id, ForDistance(timeout),
-                    [this, answered = std::move(answered)](absl::StatusOr<std::string> blob) {
-                      executor_->Post([answered, blob = std::move(blob)] { answered(blob); });
-                    });
-  };
-  FetchBlob(std::move(options), std::move(done));
-}
-
-void Node::Impl::Run(const Probe& action) {
-  peers_->Probe(
-      action.address, self_, action.timeout,
-      [this, node = action.node](absl::StatusOr<NodeInfo> answer) {
-        if (answer.ok() && answer->node_id == node) {
-          PostEvent(ProbeAnswered{node, answer->session});
-        } else {
-          PostEvent(ProbeFailed{node, answer.ok() ? "another daemon answers at its address"
-                                                  : std::string(answer.status().message())});
-        }
-      });
-}
-
-void Node::Impl::Run(const Gossip& action) {
-  peers_->Gossip(
-      action.address, action.message, action.timeout,
-      [this, address = action.address, probe = action.probe](absl::StatusOr<swim::Message> answer) {
-        if (answer.ok()) return PostEvent(GossipAnswered{address, probe, *answer});
-        PostEvent(GossipFailed{address, probe, std::string(answer.status().message()),
-                               absl::IsAlreadyExists(answer.status())});
-      });
-}
-
-void Node::Impl::Run(const swim::IndirectProbe& action) {
-  peers_->IndirectProbe(action.via_address,
-                        IndirectProbeQuery{action.message, action.target, action.timeout},
-                        [this, probe = action.id](absl::StatusOr<IndirectProbeResult> result) {
-                          if (!result.ok()) return PostEvent(IndirectProbeFailed{probe});
-                          PostEvent(IndirectProbeAnswered{probe, result->ack, result->message});
-                        });
-}
-
-void Node::Impl::Run(const Connect& action) {
-  LinkTo(action.node, action.address, action.timeout,
-         [this, node = action.node](const absl::StatusOr<SessionId>& linked) {
-           if (linked.ok()) return Feed(LinkReady{node, *linked});
-           Feed(LinkFailed{node, std::string(linked.status().message())});
-         });
-}
-
-void Node::Impl::LinkTo(NodeId node, const std::string& address, absl::Duration timeout,
-                        std::function<void(absl::StatusOr<SessionId>)> done) {
-  const auto linked = [this, node, done = std::move(done)](absl::StatusOr<LinkOffer> offer) {
-    executor_->Post([this, node, done, offer = std::move(offer)] {
-      absl::Status link = offer.status();
-      if (link.ok() && offer->self.node_id != node) {
-        link = absl::FailedPreconditionError("another daemon answers at its address");
-      }
-      if (link.ok()) link = data_plane_->Link(*offer);
-      if (!link.ok()) return done(link);
-      done(offer->self.session);
-    });
-  };
-  LinkOffer offer = data_plane_->OfferTo(node);
-  offer.meant_for = node;
-  peers_->Connect(address, offer, timeout, linked);
 }
 
 void Node::Impl::Run(const Log& action) {

@@ -1,8 +1,8 @@
 // Node: connects all parts of a daemon, and starts and stops them in order.
 //
 // Threads: the caller's (Open, Serve, Stop), the core's (executor, core, trainers), one for each
-// transport, one that looks up seeds, and gRPC's own. Everything runs on the core's thread, except
-// gRPC's callbacks and the transports' sinks.
+// transport, one that looks up seeds, one for tunnels, and gRPC's own. Everything runs on the
+// core's thread, except gRPC's callbacks and the transports' sinks.
 #pragma once
 
 #include <functional>
@@ -24,12 +24,15 @@ struct NodeOptions {
   NodeId node_id;
   std::string version;
   std::shared_ptr<OwnCertificate> certificate;  // null: the control plane speaks plaintext
+  bool is_translated = false;                   // as in config/own_address.h
+  // Whether an interface of this machine has the address.
+  std::function<bool(const std::string& ip)> is_own;
   // Called once, when the daemon listens at `address`. It may wait for the network. While it waits,
   // it must call `report_waiting` with the reason, again and again; callers of the daemon get that
   // reason. Open returns its error.
   using ReportWaiting = std::function<void(const std::string& why)>;
-  std::function<absl::StatusOr<RemoteTransport>(const std::string& address,
-                                                const ReportWaiting& report_waiting)>
+  std::function<absl::StatusOr<RemotePaths>(const std::string& address,
+                                            const ReportWaiting& report_waiting)>
       open_transport;
   // The last known members of an earlier process of this daemon.
   std::vector<LastMember> last_members;

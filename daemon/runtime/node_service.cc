@@ -24,11 +24,13 @@ NodeService::NodeService(v1::DaemonConfig config, std::string version, Executor*
       executor_(executor),
       started_at_(Executor::Now()) {}
 
-void NodeService::Serve(CoreLoop* loop, DataPlane* data_plane, Trainers* trainers, Doctor* doctor) {
+void NodeService::Serve(CoreLoop* loop, DataPlane* data_plane, Trainers* trainers, Doctor* doctor,
+                        Router* router) {
   loop_ = loop;
   data_plane_ = data_plane;
   trainers_ = trainers;
   doctor_ = doctor;
+  router_ = router;
 }
 
 template <typename T>
@@ -170,15 +172,16 @@ absl::Status NodeService::CheckCallee(NodeId callee) const {
 }
 
 void NodeService::OnSync(SyncMessage message, Done<SyncMessage> done) {
-  Ask<SyncMessage>(std::move(done),
-                   [this, message = std::move(message)]() -> absl::StatusOr<SyncMessage> {
-                     if (absl::Status here = CheckCallee(message.meant_for); !here.ok())
-                       return here;
-                     loop_->Feed(SyncReceived{message});
-                     if (absl::Status known = loop_->core().CheckCaller(message.self); !known.ok())
-                       return known;
-                     return loop_->core().MakeSync(&message);
-                   });
+  Ask<SyncMessage>(
+      std::move(done), [this, message = std::move(message)]() -> absl::StatusOr<SyncMessage> {
+        if (absl::Status here = CheckCallee(message.meant_for); !here.ok()) return here;
+        loop_->Feed(SyncReceived{message});
+        if (absl::Status known = loop_->core().CheckCaller(message.self); !known.ok()) return known;
+        router_->Synced(message.self, message.hints, "");
+        SyncMessage answer = loop_->core().MakeSync(&message);
+        answer.hints = router_->HintsFor({message.self.node_id, message.self.control_address});
+        return answer;
+      });
 }
 
 // The core answers by an action, perhaps later.
@@ -260,6 +263,23 @@ void NodeService::OnTryBack(v1::TryBackRequest request, Done<v1::TryBackReply> d
         if (absl::Status here = CheckCallee(callee); !here.ok()) return later(here);
         doctor_->TryBack(request, std::move(later));
       });
+}
+
+void NodeService::OnPipe(PipeRequest request, std::shared_ptr<Pipe> pipe, Greet greet) {
+  executor_->PostQuestion([this, request = std::move(request), pipe = std::move(pipe),
+                           greet = std::move(greet)]() mutable {
+    if (loop_ == nullptr) return;
+    const absl::Status here = CheckCallee(request.meant_for);
+    if (!here.ok()) return pipe->Close(here);
+    router_->OnPipe(request, std::move(pipe), greet);
+  });
+}
+
+void NodeService::OnAwaitTunnels(NodeInfo guest, NodeId meant_for, Done<TunnelTickets> done) {
+  AskLater<TunnelTickets>(std::move(done), [=, this](Done<TunnelTickets> later) {
+    if (absl::Status here = CheckCallee(meant_for); !here.ok()) return later(here);
+    router_->OnAwaitTunnels(guest, std::move(later));
+  });
 }
 
 }  // namespace weightmesh

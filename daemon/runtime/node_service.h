@@ -16,12 +16,13 @@
 #include "daemon/runtime/loop/core_loop.h"
 #include "daemon/runtime/loop/data_plane.h"
 #include "daemon/runtime/loop/executor.h"
+#include "daemon/runtime/reach/router.h"
 
 namespace weightmesh {
 
 // Any thread may call the methods; each one posts a task to the executor. Before Serve, the answer
 // is the reason why the daemon does not serve yet.
-class NodeService final : public MeshSource, public PeerHandler {
+class NodeService final : public MeshSource, public PeerHandler, public PipeHandler {
  public:
   template <typename T>
   using Done = std::function<void(absl::StatusOr<T>)>;
@@ -32,7 +33,8 @@ class NodeService final : public MeshSource, public PeerHandler {
   // Sets that reason. Call it on the thread that runs the executor.
   void set_not_serving_reason(std::string why) { not_serving_reason_ = std::move(why); }
   // The pointers must be valid as long as the executor runs.
-  void Serve(CoreLoop* loop, DataPlane* data_plane, Trainers* trainers, Doctor* doctor);
+  void Serve(CoreLoop* loop, DataPlane* data_plane, Trainers* trainers, Doctor* doctor,
+             Router* router);
 
   // The events for ListEvents. Use it on the core's thread.
   Journal& journal() { return journal_; }
@@ -61,6 +63,10 @@ class NodeService final : public MeshSource, public PeerHandler {
   void OnGetBlob(std::string run_id, Done<std::string> done) override;
   void OnTryBack(v1::TryBackRequest request, Done<v1::TryBackReply> done) override;
 
+  // PipeHandler.
+  void OnPipe(PipeRequest request, std::shared_ptr<Pipe> pipe, Greet greet) override;
+  void OnAwaitTunnels(NodeInfo guest, NodeId meant_for, Done<TunnelTickets> done) override;
+
   // Pass the core's answers to the callers. Called on the core's thread.
   void Answer(const AnswerGossip& action);
   void Answer(const swim::AnswerIndirectProbe& action);
@@ -84,6 +90,7 @@ class NodeService final : public MeshSource, public PeerHandler {
   DataPlane* data_plane_ = nullptr;
   Trainers* trainers_ = nullptr;
   Doctor* doctor_ = nullptr;
+  Router* router_ = nullptr;
   Journal journal_;
   // Calls that the core has not answered yet. Used on the core's thread.
   std::map<swim::CallId, Done<swim::Message>> gossip_;

@@ -1,8 +1,11 @@
 // One function for each part.
 #include "daemon/runtime/part_options.h"
 
+#include <spdlog/spdlog.h>
+
 #include <utility>
 
+#include "daemon/control/base/address.h"
 #include "daemon/runtime/seed_resolver.h"
 
 namespace weightmesh {
@@ -45,6 +48,30 @@ NodeCoreOptions CoreOptions(const v1::DaemonConfig& config, const NodeInfo& self
   options.nodes_max = config.limits().nodes_max();
   options.sends_per_peer_max = config.limits().sends_per_peer_max();
   return options;
+}
+
+StreamOptions StreamOptionsOf(const NodeInfo& self, PeerClient* peers, bool encrypted) {
+  StreamOptions options;
+  options.dial = [self, peers](NodeId node, const std::string& target) {
+    return peers->OpenPipe(target, PipeRequest{self, node});
+  };
+  options.address = self.control_address;
+  options.encrypted = encrypted;
+  options.on_copy_failed = [](const std::string& reason) {
+    spdlog::error("{}; if this goes on, look at nvidia-smi and restart weightmeshd", reason);
+  };
+  return options;
+}
+
+std::string InnerAddress(const std::string& listen_address,
+                         const std::vector<std::string>& data_listeners) {
+  HostPort inner = *ParseHostPort(listen_address);
+  for (const std::string& listener : data_listeners) {
+    const absl::StatusOr<HostPort> data = ParseHostPort(listener);
+    if (IsWildcardHost(inner.host) && data.ok() && !IsLoopbackHost(data->host))
+      inner.host = data->host;
+  }
+  return FormatHostPort(inner);
 }
 
 }  // namespace weightmesh

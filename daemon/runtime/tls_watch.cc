@@ -15,6 +15,7 @@
 #include "daemon/control/base/address.h"
 #include "daemon/control/tls/handshake.h"
 #include "daemon/core/base/mutex.h"
+#include "daemon/runtime/reach/lost_packets.h"
 
 namespace weightmesh {
 namespace {
@@ -96,13 +97,17 @@ class TlsWatch::Worker {
     const std::shared_ptr<const TlsMaterial> own =
         certificate_ == nullptr ? nullptr : certificate_->Get();
     HandshakeResult result = TryHandshake(*parsed, own.get(), kStepTimeout);
+    if (result.fault == HandshakeFault::kNone && !IsLoopbackHost(parsed->host)) {
+      const std::string lost = ExaminePort(*parsed, own != nullptr).packet_problem;
+      if (!lost.empty()) result.text = absl::StrCat("gets only small messages: ", lost);
+    }
     {
       MutexLock lock(&mutex_);
       Fault& fault = faults_[address];
       fault.next_try = absl::Now() + kExaminedAgain;
       if (std::exchange(fault.reported, result.text) == result.text) return;
     }
-    if (result.fault == HandshakeFault::kNone) return;
+    if (result.text.empty()) return;
     ReportUnlessEnded(true, absl::StrCat("the daemon at ", address, " ", result.text));
   }
 

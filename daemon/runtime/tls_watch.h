@@ -1,5 +1,6 @@
-// TlsWatch: takes over new certificates, and finds out whether certificates are why another daemon
-// cannot be reached. It has its own thread, because files and handshakes may block.
+// TlsWatch: takes over new certificates, and finds out whether certificates or the size of packets
+// are why another daemon cannot be reached. It has its own thread, because files and handshakes may
+// block.
 #pragma once
 
 #include <functional>
@@ -21,9 +22,9 @@ class TlsWatch {
   TlsWatch(const TlsWatch&) = delete;
   TlsWatch& operator=(const TlsWatch&) = delete;
 
-  // Tries a handshake with the daemon at `address` ("host:port") soon, unless it has done so in the
-  // last 30 seconds. Reports the fault if it is another one than before. Any thread; does not
-  // block.
+  // Tries a handshake and packets of several sizes with the daemon at `address` ("host:port") soon,
+  // unless it has done so in the last 30 seconds. Reports the fault if it is another one than
+  // before. Any thread; does not block.
   void Examine(const std::string& address);
 
   // Afterwards `report` is not called any more. Does not wait for a handshake. Idempotent.

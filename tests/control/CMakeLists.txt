@@ -43,6 +43,11 @@ weightmesh_test(NAME control_bad_input_test
   LIBRARIES weightmesh_fake_mesh
   TIMEOUT 120)
 
+weightmesh_test(NAME control_stream_test
+  SOURCES stream_daemon.h stream_test.cc
+  LIBRARIES weightmesh_conformance weightmesh_fake_mesh
+  TIMEOUT 120)
+
 # Not under ThreadSanitizer: it cannot see how OpenSSL, which is not built for it, orders its threads.
 if(NOT WEIGHTMESH_SANITIZER STREQUAL "thread")
   weightmesh_test(NAME control_tls_test
@@ -50,4 +55,8 @@ if(NOT WEIGHTMESH_SANITIZER STREQUAL "thread")
     LIBRARIES weightmesh_fake_mesh
     TIMEOUT 120
     APART)
+  weightmesh_test(NAME control_stream_tls_test
+    SOURCES stream_daemon.h stream_tls_test.cc
+    LIBRARIES weightmesh_conformance weightmesh_fake_mesh
+    TIMEOUT 120)
 endif()

@@ -8,6 +8,7 @@
 #include <fstream>
 #include <string>
 
+#include "daemon/control/peer/convert_links.h"
 #include "daemon/control/peer/convert_peer.h"
 #include "proto/attach.h"
 #include "proto/byte_codec.h"
@@ -166,6 +167,16 @@ void Peers() {
   offer.token = 4;
   Write("peer_messages", "connect", Raw({2}) + ToConnectRequest(offer).SerializeAsString());
   Write("peer_messages", "connected", Raw({3}) + ToConnectReply(offer).SerializeAsString());
+  offer.paths =
+      ByPath<PathOffer>{{PathOffer{"no device"}, PathOffer{"", "ucx", "1.13", {"10.0.0.1:7474"}},
+                         PathOffer{"", "node1:7070"}}};
+  offer.inner_address = "192.168.1.2:7473";
+  Write("peer_messages", "paths", Raw({2}) + ToConnectRequest(offer).SerializeAsString());
+  const PipeRequest tunnel{
+      harness.InfoOf(1), CoreHarness::NodeOf(0), {CoreHarness::NodeOf(2), "node2:7070"}, true};
+  Write("peer_messages", "hello", Raw({128}) + ToProto(tunnel).SerializeAsString());
+  Write("peer_messages", "tickets",
+        Raw({129}) + ToProto(TunnelTickets{{{7, true}}}).SerializeAsString());
   swim::Message gossip;
   gossip.from = harness.InfoOf(1);
   gossip.incarnation = 3;
@@ -187,6 +198,15 @@ void Peers() {
   Write("peer_messages", "probe_told", Raw({7}) + ToProto(result).SerializeAsString());
 }
 
+// The steps are those of stream_frames.cc.
+void StreamFrames() {
+  // A pull of 8 bytes lands in two pieces.
+  Write("stream_frames", "pull",
+        Raw({0, 7, 0, 3, 0, 0, 0, 7, 0, 0, 4, 0, 3, 0, 0, 0, 7, 4, 0, 4, 0}));
+  // A peer dials and asks, reads a segment of three pieces, and confirms it.
+  Write("stream_frames", "send", Raw({9, 0, 0, 5, 0, 0, 2, 150, 0, 0, 0, 8, 0, 8, 0, 6, 0, 0}));
+}
+
 }  // namespace
 }  // namespace weightmesh::fuzz
 
@@ -201,5 +221,6 @@ int main(int argc, char** argv) {
   weightmesh::fuzz::ControlPage();
   weightmesh::fuzz::Config();
   weightmesh::fuzz::Peers();
+  weightmesh::fuzz::StreamFrames();
   return 0;
 }

@@ -2,6 +2,7 @@
 //
 // The first byte chooses the kind of message. The rest are its bytes.
 #include "daemon/control/channel/grpc_log.h"
+#include "daemon/control/peer/convert_links.h"
 #include "daemon/control/peer/convert_peer.h"
 #include "tests/fuzz/core_world.h"
 #include "tests/fuzz/input.h"
@@ -82,8 +83,12 @@ void TakeIndirectProbeResult(const std::string& bytes) {
 }
 
 void Take(Input* input) {
-  const uint8_t kind = input->Byte() % 8;
+  const uint8_t first = input->Byte();
   const std::string bytes = input->Rest();
+  const auto back = [](const auto& value) { return ToProto(value); };
+  if (first == 128) return Checked<v1::PipeHello>(bytes, back).status().IgnoreError();
+  if (first == 129) return Checked<v1::AwaitTunnelsReply>(bytes, back).status().IgnoreError();
+  const uint8_t kind = first % 8;
   switch (kind) {
     case 0:
     case 1:

@@ -10,8 +10,8 @@
 #include <thread>
 #include <vector>
 
-#include "daemon/runtime/doctor/port_trials.h"
 #include "daemon/runtime/doctor/test_pulls.h"
+#include "daemon/runtime/reach/port_trials.h"
 #include "daemon/transport/loopback.h"
 
 namespace weightmesh {

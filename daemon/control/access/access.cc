@@ -40,6 +40,8 @@ WEIGHTMESH_DEMAND(Access::kMesh, PeerService, Connect);
 WEIGHTMESH_DEMAND(Access::kMesh, PeerService, GetSchema);
 WEIGHTMESH_DEMAND(Access::kMesh, PeerService, GetBlob);
 WEIGHTMESH_DEMAND(Access::kMesh, PeerService, TryBack);
+WEIGHTMESH_DEMAND(Access::kMesh, PeerService, OpenPipe);
+WEIGHTMESH_DEMAND(Access::kMesh, PeerService, AwaitTunnels);
 
 #undef WEIGHTMESH_DEMAND
 

@@ -30,6 +30,13 @@ constexpr size_t kTransportAddressBytesMax = 64 * 1024;
 // TryBackRequest.data_addresses.
 constexpr int kDataAddressesMax = 8;
 
+// ProbeReply.padding.
+constexpr size_t kProbePaddingBytesMax = size_t{64} << 10;
+
+// PipeMessage.frames, and the head and data of each.
+constexpr int kPipeFramesMax = 1024;
+constexpr size_t kPipeFrameBytesMax = size_t{1} << 20;
+
 // One gRPC message between daemons, or to a daemon, in bytes.
 constexpr int kControlMessageBytesMax = 16 * 1024 * 1024;
 

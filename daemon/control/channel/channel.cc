@@ -21,10 +21,12 @@ constexpr int kConnectTimeoutMs = 7000;
 // alone would wait longer and longer between its own attempts.
 constexpr int kKeepaliveIntervalMs = 5000;
 constexpr int kKeepaliveTimeoutMs = 5000;
+constexpr int kBulkKeepaliveTimeoutMs = 15000;
 
 // Adds the scheme, since gRPC would take part of a peer's address ("unix:7") for one.
 // Percent-encodes IPv6 addresses, as URIs require.
 std::string TargetUri(absl::string_view address) {
+  if (IsLocalSocket(address)) return absl::StrCat("unix-abstract:", address.substr(1));
   return absl::StrCat("dns:///",
                       absl::StrReplaceAll(address, {{"%", "%25"}, {"[", "%5B"}, {"]", "%5D"}}));
 }
@@ -32,14 +34,17 @@ std::string TargetUri(absl::string_view address) {
 }  // namespace
 
 std::shared_ptr<grpc::Channel> OpenChannel(absl::string_view address, int answer_bytes_max,
-                                           const TlsMaterial* tls) {
+                                           const TlsMaterial* tls, ChannelUse use) {
+  const bool is_bulk = use == ChannelUse::kBulk;
   grpc::ChannelArguments arguments;
   arguments.SetInt(GRPC_ARG_INITIAL_RECONNECT_BACKOFF_MS, kBackoffFirstMs);
   arguments.SetInt(GRPC_ARG_MAX_RECONNECT_BACKOFF_MS, kBackoffMaxMs);
   arguments.SetInt(GRPC_ARG_MIN_RECONNECT_BACKOFF_MS, kConnectTimeoutMs);
   arguments.SetInt(GRPC_ARG_DNS_MIN_TIME_BETWEEN_RESOLUTIONS_MS, kBackoffMaxMs);
   arguments.SetInt(GRPC_ARG_KEEPALIVE_TIME_MS, kKeepaliveIntervalMs);
-  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIMEOUT_MS, kKeepaliveTimeoutMs);
+  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIMEOUT_MS,
+                   is_bulk ? kBulkKeepaliveTimeoutMs : kKeepaliveTimeoutMs);
+  if (is_bulk) arguments.SetInt(GRPC_ARG_USE_LOCAL_SUBCHANNEL_POOL, 1);
   arguments.SetInt(GRPC_ARG_HTTP2_MAX_PINGS_WITHOUT_DATA, 0);  // no limit
   arguments.SetInt(GRPC_ARG_ENABLE_HTTP_PROXY, 0);
   arguments.SetInt(GRPC_ARG_SERVICE_CONFIG_DISABLE_RESOLUTION, 1);

@@ -189,6 +189,7 @@ v1::LinkList ToProto(const LinksReport& report) {
     if (found == paths.end()) continue;
     row->set_transport(found->second->transport);
     row->set_device(found->second->device);
+    row->set_encrypted(found->second->encrypted);
     row->set_reason(CleanText(found->second->reason, kReasonBytesMax));
   }
   for (const SnapshotPlaceReport& place : report.snapshots) {

@@ -159,26 +159,6 @@ absl::StatusOr<swim::MemberUpdate> UpdateFromProto(const v1::MemberUpdate& proto
   return update;
 }
 
-template <typename Proto>
-absl::StatusOr<LinkOffer> OfferFromProto(const Proto& proto, absl::string_view message) {
-  LinkOffer offer;
-  absl::StatusOr<NodeInfo> self = FromProto(proto.self());
-  if (!self.ok()) return Within(self.status(), message, ".self");
-  offer.self = *std::move(self);
-  absl::Status status = CheckText("transport_kind", proto.transport_kind(), kTransportKindBytesMax);
-  const size_t address_bytes = proto.transport_address().size();
-  if (address_bytes < 1 || address_bytes > kTransportAddressBytesMax) {
-    status.Update(Wrong("transport_address has ", address_bytes, " bytes; 1 to ",
-                        kTransportAddressBytesMax, " are allowed"));
-  }
-  if (proto.token() == 0) status.Update(Wrong("token is missing or zero"));
-  if (!status.ok()) return Within(status, message);
-  offer.transport_address = proto.transport_address();
-  offer.transport_kind = proto.transport_kind();
-  offer.token = proto.token();
-  return offer;
-}
-
 }  // namespace
 
 absl::StatusOr<NodeInfo> FromProto(const v1::NodeInfo& proto) {
@@ -346,6 +326,7 @@ absl::StatusOr<SyncMessage> FromProto(const v1::SyncMessage& proto) {
   message.your_generation = std::min(proto.your_generation(), kGenerationMax);
   message.meant_for = CalleeFromProto(proto.meant_for());
   message.uptime = Milliseconds(proto.uptime_ms());
+  message.hints = {proto.asks_to_wait(), proto.relays()};
   absl::Status count = CheckCount("SyncMessage.runs", proto.runs_size(), kRunsPerSyncMax);
   if (!count.ok()) return count;
   absl::flat_hash_set<absl::string_view> seen;
@@ -406,16 +387,6 @@ absl::StatusOr<IndirectProbeResult> FromProto(const v1::IndirectProbeReply& prot
   result.message = *std::move(message);
   result.ack = proto.ack();
   return result;
-}
-
-absl::StatusOr<LinkOffer> FromProto(const v1::ConnectRequest& proto) {
-  absl::StatusOr<LinkOffer> offer = OfferFromProto(proto, "ConnectRequest");
-  if (offer.ok()) offer->meant_for = CalleeFromProto(proto.meant_for());
-  return offer;
-}
-
-absl::StatusOr<LinkOffer> FromProto(const v1::ConnectReply& proto) {
-  return OfferFromProto(proto, "ConnectReply");
 }
 
 absl::StatusOr<SchemaQuery> FromProto(const v1::SchemaRequest& proto) {

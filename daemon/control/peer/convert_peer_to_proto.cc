@@ -5,16 +5,6 @@
 namespace weightmesh {
 namespace {
 
-template <typename Proto>
-Proto OfferToProto(const LinkOffer& offer) {
-  Proto proto;
-  *proto.mutable_self() = ToProto(offer.self);
-  proto.set_transport_address(offer.transport_address);
-  proto.set_transport_kind(offer.transport_kind);
-  proto.set_token(offer.token);
-  return proto;
-}
-
 v1::RunState RunToProto(const RunState& run) {
   v1::RunState proto;
   proto.set_run_id(run.run_id);
@@ -115,6 +105,8 @@ v1::SyncMessage ToProto(const SyncMessage& message) {
   proto.set_your_generation(message.your_generation);
   *proto.mutable_meant_for() = ToProto(message.meant_for);
   proto.set_uptime_ms(static_cast<uint64_t>(absl::ToInt64Milliseconds(message.uptime)));
+  proto.set_asks_to_wait(message.hints.asks_to_wait);
+  proto.set_relays(message.hints.relays);
   for (const RunState& run : message.runs) *proto.add_runs() = RunToProto(run);
   return proto;
 }
@@ -150,13 +142,6 @@ v1::IndirectProbeReply ToProto(const IndirectProbeResult& result) {
   return proto;
 }
 
-v1::ConnectRequest ToConnectRequest(const LinkOffer& offer) {
-  auto proto = OfferToProto<v1::ConnectRequest>(offer);
-  StampProtocolVersion(&proto);
-  *proto.mutable_meant_for() = ToProto(offer.meant_for);
-  return proto;
-}
-
 v1::SchemaRequest ToProto(const SchemaQuery& query) {
   v1::SchemaRequest proto;
   StampProtocolVersion(&proto);
@@ -182,10 +167,6 @@ v1::SchemaPart ToProto(const SchemaPart& part) {
   proto.set_tensors_count(part.tensors_count);
   proto.set_bounds_count(part.bounds_count);
   return proto;
-}
-
-v1::ConnectReply ToConnectReply(const LinkOffer& offer) {
-  return OfferToProto<v1::ConnectReply>(offer);
 }
 
 }  // namespace weightmesh

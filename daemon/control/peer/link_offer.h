@@ -2,9 +2,11 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <string>
 
 #include "daemon/core/messages/sync_message.h"
+#include "daemon/core/paths/link_plan.h"
 
 namespace weightmesh {
 
@@ -15,6 +17,9 @@ struct LinkOffer {
   std::string transport_kind;     // "ucx", "loopback"
   uint64_t token = 0;             // the peer puts it on every frame to the sender; not 0
   NodeId meant_for = {};          // in a call: as SyncMessage::meant_for
+  // None: the sender has only the transport of transport_address, as in earlier releases.
+  std::optional<ByPath<PathOffer>> paths = std::nullopt;
+  std::string inner_address = {};
 };
 
 }  // namespace weightmesh

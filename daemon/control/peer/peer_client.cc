@@ -9,6 +9,7 @@
 #include <mutex>
 #include <string>
 #include <utility>
+#include <vector>
 
 #include "absl/container/flat_hash_set.h"
 #include "absl/status/status.h"
@@ -18,7 +19,9 @@
 #include "daemon/control/base/address.h"
 #include "daemon/control/base/message_limits.h"
 #include "daemon/control/channel/channel.h"
+#include "daemon/control/peer/convert_links.h"
 #include "daemon/control/peer/convert_peer.h"
+#include "daemon/control/peer/dialed_pipe.h"
 #include "daemon/control/peer/lru_cache.h"
 #include "daemon/control/peer/protocol_version.h"
 #include "daemon/core/base/clean_text.h"
@@ -29,6 +32,13 @@ namespace weightmesh {
 namespace {
 
 using Stub = v1::PeerService::Stub;
+
+// A tunnel for calls shares the connection of other calls, unless that has so many users already.
+constexpr int kConnectionUsersMax = kCallsPerConnectionMax / 2;
+
+absl::Status CheckDialable(absl::string_view address) {
+  return IsLocalSocket(address) ? absl::OkStatus() : ParseHostPort(address).status();
+}
 
 // The open calls, so that the client can cancel them and wait for them.
 class OpenCalls {
@@ -141,9 +151,10 @@ class PeerClient::Impl {
   // `start(stub, call, callback)` starts the call; `read(response)` -> StatusOr<T>.
   template <typename T, typename Request, typename Response, typename Start, typename Read>
   void Make(absl::string_view name, absl::string_view address, Request request,
-            absl::Duration timeout, const Start& start, const Read& read, Done<T> done) {
-    if (absl::StatusOr<HostPort> parsed = ParseHostPort(address); !parsed.ok()) {
-      return done(WithAddress<T>(address, name, parsed.status()));
+            absl::Duration timeout, const Start& start, const Read& read, Done<T> done,
+            ChannelUse use = ChannelUse::kCalls) {
+    if (absl::Status dialable = CheckDialable(address); !dialable.ok()) {
+      return done(WithAddress<T>(address, name, dialable));
     }
     auto call = std::make_unique<Call<Request, Response>>();
     call->request = std::move(request);
@@ -152,7 +163,7 @@ class PeerClient::Impl {
     if (absl::Status added = calls_->Add(&call->context); !added.ok()) {
       return done(WithAddress<T>(address, name, added));
     }
-    call->connection = ConnectionTo(address);
+    call->connection = ConnectionTo(address, use);
     Call<Request, Response>* const started = call.release();
     start(started->connection->stub.get(), started,
           [this, calls = calls_, started, read, name = std::string(name),
@@ -164,16 +175,41 @@ class PeerClient::Impl {
                                            CleanText(status.error_message(), kReasonBytesMax));
             result = CheckSender(options_.gatekeeper.get(), ended->context, std::move(result));
             if (absl::IsUnavailable(result.status()) && options_.on_no_connection != nullptr &&
+                !IsLocalSocket(address) &&
                 ended->connection->channel->GetState(false) != GRPC_CHANNEL_READY) {
               options_.on_no_connection(address);
             }
             // The certificate of this connection has expired, or its authority is not trusted now.
             if (absl::IsUnauthenticated(result.status())) Forget(address);
             calls->Forget(&ended->context);
+            Retire(ended->connection);
             ended.reset();
             done(WithAddress<T>(address, name, std::move(result)));
             calls->Finish();
           });
+  }
+
+  std::shared_ptr<Pipe> OpenPipe(absl::string_view address, const PipeRequest& request) {
+    const absl::Status dialable = CheckDialable(address);
+    std::shared_ptr<Connection> connection;
+    if (dialable.ok() && request.is_tunnel() && !request.bulk) {
+      connection = ConnectionTo(address, ChannelUse::kCalls);
+    }
+    if (dialable.ok() && (connection == nullptr || connection.use_count() > kConnectionUsersMax)) {
+      connection = ConnectionTo(address, ChannelUse::kBulk);
+    }
+    DialedPipeOptions options;
+    options.stub = connection == nullptr ? nullptr : connection->stub.get();
+    options.gatekeeper = options_.gatekeeper;
+    options.on_begin = [calls = calls_, dialable](grpc::ClientContext* context) {
+      return dialable.ok() ? calls->Add(context) : dialable;
+    };
+    options.on_end = [this, connection](grpc::ClientContext* context) {
+      calls_->Forget(context);
+      Retire(connection);
+      return [calls = calls_] { calls->Finish(); };
+    };
+    return DialPipe(request, std::move(options));
   }
 
   void Forget(absl::string_view address) {
@@ -185,20 +221,30 @@ class PeerClient::Impl {
  private:
   using Connections = LruCache<std::shared_ptr<Connection>>;
 
-  std::shared_ptr<Connection> ConnectionTo(absl::string_view address) {
+  // The last channel of a process ends gRPC's threads, so it must not be destroyed on one of them.
+  // A connection whose call has ended lives until the next call begins.
+  void Retire(std::shared_ptr<Connection> connection) {
+    MutexLock lock(&mutex_);
+    retired_.push_back(std::move(connection));
+  }
+
+  std::shared_ptr<Connection> ConnectionTo(absl::string_view address, ChannelUse use) {
     const std::shared_ptr<const TlsMaterial> tls =
         options_.gatekeeper == nullptr ? nullptr : options_.gatekeeper->own();
+    const auto open = [&] {
+      auto channel = OpenChannel(address, kControlMessageBytesMax, tls.get(), use);
+      auto stub = v1::PeerService::NewStub(channel);
+      return std::make_shared<Connection>(Connection{std::move(channel), std::move(stub)});
+    };
     std::unique_ptr<Connections> closes_unlocked;
+    std::vector<std::shared_ptr<Connection>> retired;
     MutexLock lock(&mutex_);
+    retired.swap(retired_);
     if (std::exchange(tls_, tls) != tls) {
       closes_unlocked =
           std::exchange(connections_, std::make_unique<Connections>(options_.channels_max));
     }
-    return connections_->FindOrMake(address, [address, &tls] {
-      auto channel = OpenChannel(address, kControlMessageBytesMax, tls.get());
-      auto stub = v1::PeerService::NewStub(channel);
-      return std::make_shared<Connection>(Connection{std::move(channel), std::move(stub)});
-    });
+    return use == ChannelUse::kBulk ? open() : connections_->FindOrMake(address, open);
   }
 
   const PeerClientOptions options_;
@@ -206,6 +252,7 @@ class PeerClient::Impl {
   Mutex mutex_;
   std::shared_ptr<const TlsMaterial> tls_ ABSL_GUARDED_BY(mutex_);  // of all connections
   std::unique_ptr<Connections> connections_ ABSL_GUARDED_BY(mutex_);
+  std::vector<std::shared_ptr<Connection>> retired_ ABSL_GUARDED_BY(mutex_);
 };
 
 PeerClient::PeerClient(const PeerClientOptions& options) : impl_(std::make_unique<Impl>(options)) {}
@@ -299,6 +346,43 @@ void PeerClient::GetBlob(absl::string_view address, const NodeInfo& self, const 
         stub->async()->GetBlob(&call->context, &call->request, &call->response, std::move(ended));
       },
       [](const v1::BlobReply& answer) { return BlobFromProto(answer); }, std::move(done));
+}
+
+void PeerClient::Look(absl::string_view address, const NodeInfo& self, uint32_t padding_bytes,
+                      absl::Duration timeout, Done<v1::ProbeReply> done) {
+  v1::ProbeRequest request;
+  StampProtocolVersion(&request);
+  *request.mutable_self() = ToProto(self);
+  request.set_padding_bytes(padding_bytes);
+  impl_->Make<v1::ProbeReply, v1::ProbeRequest, v1::ProbeReply>(
+      "Probe", address, std::move(request), timeout,
+      [](Stub* stub, auto* call, auto ended) {
+        stub->async()->Probe(&call->context, &call->request, &call->response, std::move(ended));
+      },
+      [](v1::ProbeReply& answer) {
+        answer.set_caller_host(CleanText(answer.caller_host(), kControlAddressBytesMax));
+        return absl::StatusOr<v1::ProbeReply>(std::move(answer));
+      },
+      std::move(done), padding_bytes > 0 ? ChannelUse::kBulk : ChannelUse::kCalls);
+}
+
+void PeerClient::AwaitTunnels(absl::string_view address, const NodeInfo& self, NodeId host,
+                              Done<TunnelTickets> done) {
+  v1::AwaitTunnelsRequest request;
+  StampProtocolVersion(&request);
+  *request.mutable_self() = ToProto(self);
+  *request.mutable_meant_for() = ToProto(host);
+  impl_->Make<TunnelTickets, v1::AwaitTunnelsRequest, v1::AwaitTunnelsReply>(
+      "AwaitTunnels", address, std::move(request), 2 * kTunnelWait,
+      [](Stub* stub, auto* call, auto ended) {
+        stub->async()->AwaitTunnels(&call->context, &call->request, &call->response,
+                                    std::move(ended));
+      },
+      [](const v1::AwaitTunnelsReply& answer) { return FromProto(answer); }, std::move(done));
+}
+
+std::shared_ptr<Pipe> PeerClient::OpenPipe(absl::string_view address, const PipeRequest& request) {
+  return impl_->OpenPipe(address, request);
 }
 
 void PeerClient::TryBack(absl::string_view address, v1::TryBackRequest request,

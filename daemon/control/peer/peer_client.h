@@ -13,6 +13,7 @@
 #include "daemon/control/access/gatekeeper.h"
 #include "daemon/control/peer/indirect_probe.h"
 #include "daemon/control/peer/link_offer.h"
+#include "daemon/control/peer/pipe_handler.h"
 #include "daemon/control/peer/schema_part.h"
 #include "daemon/core/messages/sync_message.h"
 #include "proto/weightmesh/v1/peer.pb.h"
@@ -30,6 +31,8 @@ struct PeerClientOptions {
   std::function<void(const std::string& address)> on_no_connection = nullptr;
 };
 
+// An address is "host:port", or a local socket as channel.h describes it.
+//
 // Every method calls `done` exactly once: on a gRPC thread, or before it returns if the call cannot
 // start. Errors name the address. Their code is the peer's (FailedPrecondition: unknown protocol
 // version), or Unavailable: no daemon answers; DeadlineExceeded: `timeout` has passed; Cancelled:
@@ -71,6 +74,17 @@ class PeerClient {
   // release is too old.
   void TryBack(absl::string_view address, v1::TryBackRequest request, absl::Duration timeout,
                Done<v1::TryBackReply> done);
+
+  // Probe, for what its whole reply says of the way there. With `padding_bytes` it has a connection
+  // of its own, which large packets that vanish would block.
+  void Look(absl::string_view address, const NodeInfo& self, uint32_t padding_bytes,
+            absl::Duration timeout, Done<v1::ProbeReply> done);
+
+  void AwaitTunnels(absl::string_view address, const NodeInfo& self, NodeId host,
+                    Done<TunnelTickets> done);
+  // Does not block: a failure ends the pipe. A pipe for segments has a connection of its own. The
+  // destructor breaks off all pipes.
+  std::shared_ptr<Pipe> OpenPipe(absl::string_view address, const PipeRequest& request);
 
   // Closes the channel to `address`, after its open calls have ended. A later call opens a new one.
   void Forget(absl::string_view address);

@@ -3,17 +3,22 @@
 
 #include <grpcpp/grpcpp.h>
 
+#include <algorithm>
 #include <memory>
 #include <string>
 #include <utility>
 
 #include "absl/strings/str_cat.h"
+#include "absl/strings/str_replace.h"
 #include "absl/time/clock.h"
 #include "daemon/control/access/tls_port.h"
+#include "daemon/control/base/address.h"
 #include "daemon/control/base/message_limits.h"
 #include "daemon/control/base/unary_reply.h"
+#include "daemon/control/peer/convert_links.h"
 #include "daemon/control/peer/convert_peer.h"
 #include "daemon/control/peer/protocol_version.h"
+#include "daemon/control/peer/served_pipes.h"
 #include "daemon/core/base/clean_text.h"
 #include "proto/weightmesh/v1/peer.grpc.pb.h"
 
@@ -45,10 +50,18 @@ absl::Status CheckTryBack(const v1::TryBackRequest& request) {
   return FromProto(request.self()).status();
 }
 
+// "10.0.0.1" for gRPC's "ipv4:10.0.0.1:50000". Empty if that is no IP address.
+std::string HostOfCaller(const std::string& peer) {
+  const std::string address = absl::StrReplaceAll(peer.substr(peer.find(':') + 1),
+                                                  {{"%5B", "["}, {"%5D", "]"}, {"%25", "%"}});
+  const absl::StatusOr<HostPort> parsed = ParseHostPort(address);
+  return parsed.ok() ? parsed->host : "";
+}
+
 class PeerServiceImpl final : public v1::PeerService::CallbackService {
  public:
-  PeerServiceImpl(PeerHandler* handler, std::shared_ptr<Gatekeeper> gatekeeper)
-      : handler_(handler), gatekeeper_(std::move(gatekeeper)) {}
+  PeerServiceImpl(PeerHandler* handler, ServedPipes* pipes, std::shared_ptr<Gatekeeper> gatekeeper)
+      : handler_(handler), pipes_(pipes), gatekeeper_(std::move(gatekeeper)) {}
 
   grpc::ServerUnaryReactor* Sync(grpc::CallbackServerContext* context,
                                  const v1::SyncMessage* request,
@@ -77,9 +90,12 @@ class PeerServiceImpl final : public v1::PeerService::CallbackService {
       reply->Fail(
           absl::InvalidArgumentError(absl::StrCat("ProbeRequest.self: ", peer.status().message())));
     } else {
-      handler_->OnProbe(*std::move(peer), [reply](absl::StatusOr<NodeInfo> self) {
+      v1::ProbeReply answer;
+      answer.set_caller_host(HostOfCaller(context->peer()));
+      answer.mutable_padding()->resize(
+          std::min<size_t>(request->padding_bytes(), kProbePaddingBytesMax));
+      handler_->OnProbe(*std::move(peer), [reply, answer](absl::StatusOr<NodeInfo> self) mutable {
         if (!self.ok()) return reply->Fail(self.status());
-        v1::ProbeReply answer;
         *answer.mutable_self() = ToProto(*self);
         reply->Send(std::move(answer));
       });
@@ -192,6 +208,34 @@ class PeerServiceImpl final : public v1::PeerService::CallbackService {
     return reply->reactor();
   }
 
+  grpc::ServerBidiReactor<v1::PipeMessage, v1::PipeMessage>* OpenPipe(
+      grpc::CallbackServerContext* context) override {
+    return pipes_->Serve(context, [this, context](const v1::PipeHello& hello) {
+      return CheckSender(*context, hello);
+    });
+  }
+
+  grpc::ServerUnaryReactor* AwaitTunnels(grpc::CallbackServerContext* context,
+                                         const v1::AwaitTunnelsRequest* request,
+                                         v1::AwaitTunnelsReply* response) override {
+    const auto reply = std::make_shared<UnaryReply<v1::AwaitTunnelsReply>>(response);
+    if (absl::Status sender = CheckSender(*context, *request); !sender.ok()) {
+      reply->Fail(sender);
+    } else if (absl::StatusOr<NodeInfo> guest = FromProto(request->self()); !guest.ok()) {
+      reply->Fail(guest.status());
+    } else if (pipes_->handler() == nullptr) {
+      reply->Fail(absl::UnimplementedError("this daemon has no tunnels"));
+    } else {
+      const NodeId callee{request->meant_for().high(), request->meant_for().low()};
+      pipes_->handler()->OnAwaitTunnels(*std::move(guest), callee,
+                                        [reply](absl::StatusOr<TunnelTickets> tickets) {
+                                          if (!tickets.ok()) return reply->Fail(tickets.status());
+                                          reply->Send(ToProto(*tickets));
+                                        });
+    }
+    return reply->reactor();
+  }
+
  private:
   // Checks the protocol version, and that the certificate belongs to the node that calls.
   template <typename Request>
@@ -205,14 +249,15 @@ class PeerServiceImpl final : public v1::PeerService::CallbackService {
   }
 
   PeerHandler* const handler_;
+  ServedPipes* const pipes_;
   const std::shared_ptr<Gatekeeper> gatekeeper_;
 };
 
 }  // namespace
 
-std::unique_ptr<grpc::Service> MakePeerService(PeerHandler* handler,
+std::unique_ptr<grpc::Service> MakePeerService(PeerHandler* handler, ServedPipes* pipes,
                                                std::shared_ptr<Gatekeeper> gatekeeper) {
-  return std::make_unique<PeerServiceImpl>(handler, std::move(gatekeeper));
+  return std::make_unique<PeerServiceImpl>(handler, pipes, std::move(gatekeeper));
 }
 
 }  // namespace weightmesh

@@ -85,8 +85,9 @@ void AddOptions(CLI::App* app, CommandLine* flags, Words* words) {
                         "Address of the control plane (gRPC); port 0: any free port "
                         "[127.0.0.1:7473]"),
         kControl, "HOST:PORT");
-  group(app->add_option("--advertise", flags->advertise_address,
-                        "Address that other daemons are told [the listen address]"),
+  group(app->add_option(
+            "--advertise", flags->advertise_address,
+            "Address that other daemons are told; behind NAT the outer one [the listen address]"),
         kControl, "HOST:PORT");
   group(app->add_option("--seed", flags->seeds,
                         "Control address of another daemon, or a host name with several addresses; "
@@ -145,11 +146,28 @@ void AddOptions(CLI::App* app, CommandLine* flags, Words* words) {
                         "device of the control address]")
             ->allow_extra_args(false),
         kData, "NAME");
-  group(
-      app->add_option("--data-ports", flags->data_ports,
-                      "TCP port at which segments arrive, or a range, of which the daemon takes "
-                      "one; firewalls must let it through, like that of --listen [any free port]"),
-      kData, "PORT[-PORT]");
+  group(app->add_option(
+            "--data-ports", flags->data_ports,
+            "TCP port of the path tcp, or a range, of which the daemon takes one [any free "
+            "port]"),
+        kData, "PORT[-PORT]");
+  group(app->add_option("--paths", flags->paths,
+                        "Paths that segments may take; each link takes the first that works of "
+                        "rdma, tcp and stream (on the port of --listen) [all three]")
+            ->delimiter(',')
+            ->allow_extra_args(false),
+        kData, "NAME[,NAME]");
+  app->add_flag("--insecure-tcp-weights", flags->insecure_tcp_weights,
+                "With --tls, allow the path tcp, on which segments are not encrypted")
+      ->group(kData);
+  app->add_flag("--require-encryption", flags->require_encryption,
+                "Refuse every link whose segments would not be encrypted; needs --tls")
+      ->group(kData);
+  group(app->add_option("--relay-mbit-max", flags->relay_mbit_max,
+                        "Most that this daemon relays between daemons that cannot dial each other; "
+                        "0: nothing [1000]")
+            ->check(CLI::Range(int64_t{0}, int64_t{1'000'000})),
+        kData, "MBIT");
   group(app->add_option("--gpu-snapshots", words->gpu_snapshots,
                         "Whether trainers may have their snapshots in GPU memory: off, rdma, or "
                         "any-network; takes 0.4 to 0.6 GiB of each GPU [off]")
@@ -220,6 +238,12 @@ void ApplyFlags(const CommandLine& flags, v1::DaemonConfig* config) {
                                                            flags.devices.end());
   }
   if (flags.data_ports) config->mutable_transport()->set_data_ports(*flags.data_ports);
+  if (!flags.paths.empty()) {
+    config->mutable_transport()->mutable_paths()->Assign(flags.paths.begin(), flags.paths.end());
+  }
+  if (flags.insecure_tcp_weights) config->mutable_transport()->set_insecure_tcp_weights(true);
+  if (flags.require_encryption) config->mutable_transport()->set_require_encryption(true);
+  if (flags.relay_mbit_max) config->mutable_limits()->set_relay_mbit_max(*flags.relay_mbit_max);
   if (flags.gpu_snapshots) config->set_gpu_snapshots(*flags.gpu_snapshots);
   if (flags.log_level) config->mutable_log()->set_level(*flags.log_level);
   if (flags.log_format) config->mutable_log()->set_format(*flags.log_format);

@@ -34,6 +34,10 @@ struct CommandLine {
   std::optional<std::string> transport;
   std::vector<std::string> devices;
   std::optional<std::string> data_ports;
+  std::vector<std::string> paths;
+  bool insecure_tcp_weights = false;
+  bool require_encryption = false;
+  std::optional<uint32_t> relay_mbit_max;
   std::optional<v1::GpuSnapshots> gpu_snapshots;
   std::optional<v1::Log::Level> log_level;
   std::optional<v1::Log::Format> log_format;

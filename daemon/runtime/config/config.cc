@@ -11,6 +11,7 @@
 #include "daemon/control/base/address.h"
 #include "daemon/core/mesh/membership.h"
 #include "daemon/core/mesh/swim_policy.h"
+#include "daemon/core/messages/data_path.h"
 #include "daemon/transport/port_range.h"
 
 namespace weightmesh {
@@ -43,6 +44,7 @@ constexpr uint32_t kSegmentsDefault = 4096;
 constexpr uint32_t kNodesDefault = 4096;
 constexpr uint32_t kSendsPerPeerDefault = 2;
 constexpr uint32_t kWatchersDefault = 256;
+constexpr uint32_t kRelayMbitDefault = 1000;
 constexpr uint64_t kArenaBytesMin = uint64_t{1} << 20;
 
 absl::Status CheckNumber(const Number& number) {
@@ -61,6 +63,7 @@ absl::Status CheckNumbers(const v1::DaemonConfig& config) {
       {"limits.nodes_max", limits.nodes_max(), kNodesDefault, 1, 4096},
       {"limits.sends_per_peer_max", limits.sends_per_peer_max(), kSendsPerPeerDefault, 1, 64},
       {"limits.watchers_max", limits.watchers_max(), kWatchersDefault, 1, 4096},
+      {"limits.relay_mbit_max", limits.relay_mbit_max(), kRelayMbitDefault, 0, 1'000'000},
       {"membership.sync_interval_ms", config.membership().sync_interval_ms(),
        kSyncIntervalDefaultMs, 50, 60000},
       {"membership.detection_target_ms", config.membership().detection_target_ms(),
@@ -210,6 +213,27 @@ absl::Status CheckTransport(const v1::TransportConfig& transport) {
   return absl::OkStatus();
 }
 
+absl::Status CheckDataPaths(const v1::DaemonConfig& config) {
+  const v1::TransportConfig& transport = config.transport();
+  for (int i = 0; i < transport.paths_size(); ++i) {
+    if (PathNamed(transport.paths(i)).has_value()) continue;
+    return absl::InvalidArgumentError(absl::StrCat(
+        "transport.paths[", i, "] is \"", transport.paths(i), "\"; allowed: rdma, tcp, stream"));
+  }
+  if (!transport.require_encryption()) return absl::OkStatus();
+  if (!config.has_tls()) {
+    return absl::InvalidArgumentError(
+        "transport.require_encryption is true, but the daemon has no certificate; give it one "
+        "(tls, "
+        "--tls)");
+  }
+  if (transport.insecure_tcp_weights()) {
+    return absl::InvalidArgumentError(
+        "transport.insecure_tcp_weights is true, as is require_encryption; remove one of them");
+  }
+  return absl::OkStatus();
+}
+
 absl::Status CheckDataPorts(const v1::DaemonConfig& config) {
   const std::string& text = config.transport().data_ports();
   if (text.empty()) return absl::OkStatus();
@@ -256,6 +280,7 @@ v1::DaemonConfig ApplyDefaults(v1::DaemonConfig config, uint64_t arena_bytes_def
   if (limits.nodes_max() == 0) limits.set_nodes_max(kNodesDefault);
   if (limits.sends_per_peer_max() == 0) limits.set_sends_per_peer_max(kSendsPerPeerDefault);
   if (limits.watchers_max() == 0) limits.set_watchers_max(kWatchersDefault);
+  if (!limits.has_relay_mbit_max()) limits.set_relay_mbit_max(kRelayMbitDefault);
   v1::Membership& membership = *config.mutable_membership();
   if (membership.sync_interval_ms() == 0) membership.set_sync_interval_ms(kSyncIntervalDefaultMs);
   if (membership.detection_target_ms() == 0) {
@@ -286,6 +311,7 @@ absl::Status ValidateConfig(const v1::DaemonConfig& config) {
                      "(default GPU_SNAPSHOTS_OFF)"));
   }
   if (absl::Status status = CheckTransport(config.transport()); !status.ok()) return status;
+  if (absl::Status status = CheckDataPaths(config); !status.ok()) return status;
   return CheckDataPorts(config);
 }
 

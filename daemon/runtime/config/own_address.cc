@@ -79,9 +79,13 @@ absl::StatusOr<OwnAddresses> FindOwnAddresses(const v1::DaemonConfig& config,
   if (!found.ok()) return found.status();
   // In /etc/hosts a machine's own name often has a loopback address: on Debian 127.0.1.1.
   const bool only_here = IsLoopbackHost(found->ip) && !IsLoopbackHost(told_host);
+  own.is_translated = found->rank == Rank::kForeign && !only_here;
+  if (own.is_translated) {
+    own.advertise = config.advertise_address();
+    return own;
+  }
   if (!only_here || IsLoopbackHost(here->ip)) {
-    own.data_ip = found->ip;
-    if (found->rank != Rank::kForeign) told->host = found->ip;
+    own.data_ip = told->host = found->ip;
   } else if (!IsWildcardHost(here->ip)) {
     told->host = here->ip;
   } else {

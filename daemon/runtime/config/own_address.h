@@ -16,6 +16,7 @@ struct OwnAddresses {
   std::string advertise;  // advertise_address; empty if that is empty
   // The address whose network interface carries the segments. Empty: the transport chooses.
   std::string data_ip;
+  bool is_translated = false;  // the advertised address is on no interface of this machine
   std::string warning;  // why other machines may not reach this one, and what to do; empty: none
 };
 

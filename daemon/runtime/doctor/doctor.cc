@@ -12,10 +12,12 @@
 #include "absl/strings/str_split.h"
 #include "absl/time/clock.h"
 #include "daemon/control/base/message_limits.h"
+#include "daemon/control/channel/channel.h"
 #include "daemon/control/channel/connection_failure.h"
 #include "daemon/control/peer/convert_peer.h"
 #include "daemon/core/base/clean_text.h"
 #include "daemon/runtime/doctor/machine.h"
+#include "daemon/runtime/reach/lost_packets.h"
 
 namespace weightmesh {
 namespace {
@@ -28,6 +30,9 @@ constexpr absl::Duration kCallPatience = absl::Seconds(5);
 constexpr absl::Duration kAnswerPatience = absl::Seconds(5);
 constexpr absl::Duration kPiecePatience = absl::Seconds(35);
 constexpr int kPieces = 8;
+constexpr uint32_t kLargeReplyBytes = 10000;
+// Daemons to whose ports packets of several sizes are sent.
+constexpr size_t kPortsExaminedMax = 8;
 // A slow link is measured with fewer pieces.
 constexpr absl::Duration kMeasuringMax = absl::Seconds(3);
 
@@ -55,10 +60,8 @@ double ClockAheadMs(absl::Time asked_at, const v1::TryBackReply& reply) {
   return absl::ToDoubleMilliseconds((received - asked_at) + (replied - absl::Now())) / 2;
 }
 
-// Whether data can be pulled from it.
 bool CanBePulledFrom(const v1::CalledPeer& peer) {
-  return peer.control_problem().empty() && peer.data_problem().empty() &&
-         peer.data_back_problem().empty();
+  return peer.control_problem().empty() && peer.packet_problem().empty();
 }
 
 }  // namespace
@@ -94,6 +97,9 @@ void Doctor::TryBack(const v1::TryBackRequest& request, Done<v1::TryBackReply> d
   reply.set_received_unix_us(static_cast<uint64_t>(absl::ToUnixMicros(absl::Now())));
   *reply.mutable_node_id() = ToProto(options_.core->self().node_id);
   for (const std::string& address : DataAddresses()) reply.add_data_addresses(address);
+  reply.set_is_translated(options_.is_translated);
+  const Callee known{NodeIdOf(request.self().node_id()), request.self().control_address()};
+  reply.set_calls_by_tunnel(options_.router->RouteOf(known).kind != Route::kDirect);
   reply.set_has_gpu_memory(options_.devices->AnyGpu().ok());
   const auto tried = [reply, done = std::move(done)](std::string control, std::string data) {
     v1::TryBackReply answer = reply;
@@ -121,6 +127,7 @@ void Doctor::TryBack(const v1::TryBackRequest& request, Done<v1::TryBackReply> d
 // --- the examination, on the executor's thread ---
 
 std::vector<std::string> Doctor::DataAddresses() const {
+  if (!options_.data_plane->WhyNot(DataPath::kTcp).empty()) return {};
   std::vector<std::string> all =
       absl::StrSplit(SettingOf(*options_.data_plane, "data port"), ", ", absl::SkipEmpty());
   if (all.size() > kDataAddressesMax) all.resize(kDataAddressesMax);
@@ -135,6 +142,7 @@ Doctor::Start Doctor::MakeStart() const {
   start.found.set_version(self.version);
   for (const std::string& address : DataAddresses()) start.found.add_data_addresses(address);
   start.found.set_ucx_version(SettingOf(*options_.data_plane, "UCX version"));
+  start.found.set_rdma_problem(options_.data_plane->WhyNot(DataPath::kRdma));
 
   // Each daemon calls those that follow it in the order of node ids, and measures the first of
   // them. So daemons that are examined at the same time do not all measure the same one.
@@ -169,6 +177,8 @@ void Doctor::CallPeers(const std::vector<NodeInfo>& peers,
 
 void Doctor::CallPeer(const NodeInfo& called, std::function<void(v1::CalledPeer)> done) {
   const std::string address = called.control_address;
+  const Route route = options_.router->RouteOf({called.node_id, address});
+  const std::string dialed = options_.router->AddressOf({called.node_id, address});
   v1::TryBackRequest request;
   *request.mutable_meant_for() = ToProto(called.node_id);
   *request.mutable_self() = ToProto(options_.core->self());
@@ -176,6 +186,7 @@ void Doctor::CallPeer(const NodeInfo& called, std::function<void(v1::CalledPeer)
   const auto answered = [=, this, asked_at = absl::Now()](absl::StatusOr<v1::TryBackReply> reply) {
     v1::CalledPeer peer;
     peer.set_control_address(address);
+    if (route.kind != Route::kDirect) peer.set_detour(Describe(route));
     std::vector<std::string> data_addresses;
     if (reply.ok()) {
       peer.set_node_id(NodeIdOf(reply->node_id()).ToString());
@@ -183,21 +194,39 @@ void Doctor::CallPeer(const NodeInfo& called, std::function<void(v1::CalledPeer)
       peer.set_data_back_problem(CleanText(reply->data_problem(), kReasonBytesMax));
       peer.set_clock_ahead_ms(ClockAheadMs(asked_at, *reply));
       peer.set_has_gpu_memory(reply->has_gpu_memory());
+      peer.set_is_translated(reply->is_translated());
+      peer.set_calls_by_tunnel(reply->calls_by_tunnel());
       data_addresses.assign(reply->data_addresses().begin(), reply->data_addresses().end());
       if (data_addresses.size() > kDataAddressesMax) data_addresses.resize(kDataAddressesMax);
     } else {
-      peer.set_control_problem(Reason(reply.status(), address));
+      peer.set_control_problem(Reason(reply.status(), dialed));
     }
-    options_.executor->Post([=, this] {
-      ports_.Try(data_addresses, [=](const std::string& problem) mutable {
-        if (!problem.empty()) {
-          peer.set_data_problem(absl::StrCat(absl::StrJoin(data_addresses, ", "), ": ", problem));
-        }
-        done(std::move(peer));
-      });
+    options_.executor->Post([=, this] { FinishCall(peer, dialed, data_addresses, done); });
+  };
+  options_.peers->TryBack(dialed, std::move(request), kCallPatience, answered);
+}
+
+// Asks under which address the daemon sees this one, and tries its data port.
+void Doctor::FinishCall(v1::CalledPeer peer, const std::string& dialed,
+                        const std::vector<std::string>& data_addresses,
+                        const std::function<void(v1::CalledPeer)>& done) {
+  if (!peer.control_problem().empty() || IsLocalSocket(dialed)) return done(std::move(peer));
+  const auto try_port = [=, this](const std::string& seen_as) {
+    ports_.Try(data_addresses, [=, this](const std::string& problem) {
+      v1::CalledPeer all = peer;
+      if (!seen_as.empty() && !options_.is_own(seen_as)) all.set_sees_this_as(seen_as);
+      if (!problem.empty()) {
+        all.set_data_problem(absl::StrCat(absl::StrJoin(data_addresses, ", "), ": ", problem));
+      }
+      done(std::move(all));
     });
   };
-  options_.peers->TryBack(address, std::move(request), kCallPatience, answered);
+  options_.peers->Look(
+      dialed, options_.core->self(), 0, PortTrials::kPatience,
+      [this, try_port](const absl::StatusOr<v1::ProbeReply>& reply) {
+        options_.executor->Post(
+            [try_port, seen_as = reply.ok() ? reply->caller_host() : ""] { try_port(seen_as); });
+      });
 }
 
 void Doctor::Examine(Done<v1::Examination> done) {
@@ -244,13 +273,15 @@ v1::Examination Doctor::Run(Start start) {
       LookAtMachine(*options_.config, SettingOf(*options_.data_plane, "network"));
 
   using Peers = std::vector<v1::CalledPeer>;
-  const Peers peers = Await<Peers>(2 * kCallPatience, [this, called = start.peers](auto done) {
+  const Peers peers = Await<Peers>(3 * kCallPatience, [this, called = start.peers](auto done) {
                         CallPeers(called, std::move(done));
                       }).value_or(Peers{});
   for (const v1::CalledPeer& peer : peers) {
     if (peer.node_id() != found.node_id()) *found.add_peers() = peer;  // a seed may be this daemon
   }
+  ExaminePorts(&found);
   *found.mutable_host_memory() = Measure(ChooseSource(found, false), options_.devices->host());
+  LookForLostReplies(found.host_memory(), &found);
   if (options_.config->gpu_snapshots() == v1::GPU_SNAPSHOTS_OFF) return found;
   if (start.gpu.ok()) {
     *found.mutable_gpu_memory() = Measure(ChooseSource(found, true), *start.gpu);
@@ -258,6 +289,53 @@ v1::Examination Doctor::Run(Start start) {
     found.mutable_gpu_memory()->set_problem(std::string(start.gpu.status().message()));
   }
   return found;
+}
+
+// Silent daemons come first, since for them the findings decide the advice.
+void Doctor::ExaminePorts(v1::Examination* found) {
+  std::vector<v1::CalledPeer*> peers;
+  for (v1::CalledPeer& peer : *found->mutable_peers()) {
+    if (peer.detour().empty()) peers.push_back(&peer);
+  }
+  std::ranges::stable_partition(peers, [](auto* peer) { return !peer->control_problem().empty(); });
+  if (peers.size() > kPortsExaminedMax) peers.resize(kPortsExaminedMax);
+  std::vector<std::future<PortFindings>> findings;
+  for (const v1::CalledPeer* peer : peers) {
+    findings.push_back(std::async(std::launch::async | std::launch::deferred, ExaminePort,
+                                  *ParseHostPort(peer->control_address()),
+                                  options_.config->has_tls()));
+  }
+  for (size_t k = 0; k < peers.size(); ++k) {
+    const PortFindings port = findings[k].get();
+    peers[k]->set_packet_problem(port.packet_problem);
+    if (peers[k]->control_problem().empty()) continue;
+    peers[k]->set_port_accepts(port.accepts);
+    peers[k]->set_port_refuses(port.refuses);
+  }
+}
+
+// Large packets may vanish only on their way here. Then a small reply comes, and a large one does
+// not.
+void Doctor::LookForLostReplies(const v1::TestPull& pull, v1::Examination* found) {
+  if (pull.problem().empty()) return;
+  const auto comes = [&](uint32_t bytes) {
+    return Await<bool>(2 * kCallPatience,
+                       [this, bytes, address = pull.source()](auto done) {
+                         options_.peers->Look(address, options_.core->self(), bytes,
+                                              kCallPatience / 2,
+                                              [done](const auto& reply) { done(reply.ok()); });
+                       })
+        .value_or(false);
+  };
+  for (v1::CalledPeer& peer : *found->mutable_peers()) {
+    if (peer.control_address() != pull.source() || !peer.detour().empty()) continue;
+    if (comes(kLargeReplyBytes) || !comes(1)) return;
+    peer.set_packet_problem(
+        "large packets vanish on the way from there, while small ones arrive; the MTU of the path "
+        "is "
+        "smaller than that of its interface: lower that one, or run `sysctl "
+        "net.ipv4.tcp_mtu_probing=1` there");
+  }
 }
 
 v1::TestPull Doctor::Measure(const Source& source, Device* device) {
@@ -271,7 +349,7 @@ v1::TestPull Doctor::Measure(const Source& source, Device* device) {
     return pull;
   }
   if (!address.empty()) {
-    const absl::Status linked = Await<absl::Status>(kCallPatience, [this, source](auto done) {
+    const absl::Status linked = Await<absl::Status>(2 * kCallPatience, [this, source](auto done) {
                                   options_.link(source.node, source.address, std::move(done));
                                 }).value_or(absl::DeadlineExceededError(""));
     if (!linked.ok()) {
@@ -280,10 +358,13 @@ v1::TestPull Doctor::Measure(const Source& source, Device* device) {
     }
   }
   pull.set_problem(PullPieces(node, *std::move(landing), &pull));
-  for (const PathReport& path : options_.data_plane->Paths()) {
+  using Paths = std::vector<PathReport>;
+  const auto ask = [this](auto done) { done(options_.data_plane->Paths()); };
+  for (const PathReport& path : Await<Paths>(kCallPatience, ask).value_or(Paths{})) {
     if (path.peer != node || device->kind() != MemoryKind::kHost) continue;
     pull.set_transport(path.transport);
     pull.set_device(path.device);
+    pull.set_encrypted(path.encrypted);
   }
   return pull;
 }

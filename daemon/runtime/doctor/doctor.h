@@ -17,8 +17,9 @@
 #include "daemon/control/peer/peer_client.h"
 #include "daemon/core/node_core.h"
 #include "daemon/runtime/attach/snapshot_devices.h"
-#include "daemon/runtime/doctor/port_trials.h"
 #include "daemon/runtime/doctor/test_pulls.h"
+#include "daemon/runtime/reach/port_trials.h"
+#include "daemon/runtime/reach/router.h"
 #include "proto/weightmesh/v1/daemon_config.pb.h"
 #include "proto/weightmesh/v1/doctor.pb.h"
 
@@ -33,6 +34,9 @@ struct DoctorOptions {
   Executor* executor;
   // Used on the executor's thread only, so it may end before the doctor, but after the executor.
   PeerClient* peers;
+  Router* router;
+  bool is_translated;                                 // as in config/own_address.h
+  std::function<bool(const std::string& ip)> is_own;  // whether an interface here has the address
   // Opens the data link to another daemon, unless it is open already.
   std::function<void(NodeId, const std::string& address, std::function<void(absl::Status)> done)>
       link;
@@ -79,9 +83,14 @@ class Doctor {
   void CallPeers(const std::vector<NodeInfo>& peers,
                  std::function<void(std::vector<v1::CalledPeer>)> done);
   void CallPeer(const NodeInfo& called, std::function<void(v1::CalledPeer)> done);
+  void FinishCall(v1::CalledPeer peer, const std::string& dialed,
+                  const std::vector<std::string>& data_addresses,
+                  const std::function<void(v1::CalledPeer)>& done);
 
   // On the examination's thread.
   v1::Examination Run(Start start);
+  void ExaminePorts(v1::Examination* found);
+  void LookForLostReplies(const v1::TestPull& pull, v1::Examination* found);
   struct Source {
     NodeId node;
     std::string address;  // empty: this daemon itself

@@ -81,13 +81,8 @@ void TestPulls::OnPullEnded(RequestId request, PullEnd end) {
 // --- the source ---
 
 void TestPulls::Serve(const PullRequest& request) {
-  PullAnswer answer;
-  answer.peer = request.peer;
-  answer.request_id = request.request_id;
-  answer.run_key = kTestRun;
+  PullAnswer answer = AnswerTo(request, Prepare(request));
   answer.round = kTestRound;
-  answer.segment = request.segment;
-  answer.verdict = Prepare(request);
   if (answer.verdict != wire::Verdict::kData) return data_plane_->Answer(answer);
   reader_ = request.peer;
   sending_ = true;

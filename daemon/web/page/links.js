@@ -7,10 +7,13 @@ const SLOW_FACTOR = 3;
 const COMPARED_LINKS_MIN = 3;
 const COMPARED_PULLS_MIN = 100;
 
-// "tcp over eth0", or "" if there is none now.
+// "tcp over eth0, not encrypted", "stream (direct), encrypted", or "" if there is none now.
 function pathOf(link) {
   if (link === null || link.transport === '') return '';
-  return link.device === '' ? link.transport : `${link.transport} over ${link.device}`;
+  const device = link.transport === 'stream' ? ` (${link.device})` : ` over ${link.device}`;
+  const path = link.transport + (link.device === '' ? '' : device);
+  if (link.transport === 'local copy') return path;
+  return `${path}, ${link.encrypted ? '' : 'not '}encrypted`;
 }
 
 function middle(values) {

@@ -1,5 +1,5 @@
 // Opens connections without blocking.
-#include "daemon/runtime/doctor/port_trials.h"
+#include "daemon/runtime/reach/port_trials.h"
 
 #include <netdb.h>
 #include <sys/epoll.h>

@@ -1,0 +1,108 @@
+// The client's reactor of a pipe.
+#include "daemon/control/peer/dialed_pipe.h"
+
+#include <string>
+#include <utility>
+
+#include "absl/time/clock.h"
+#include "daemon/control/access/tls_port.h"
+#include "daemon/control/base/message_limits.h"
+#include "daemon/control/channel/connection_failure.h"
+#include "daemon/control/peer/convert_links.h"
+#include "daemon/control/peer/pipe_call.h"
+#include "daemon/control/peer/protocol_version.h"
+#include "daemon/core/base/clean_text.h"
+
+namespace weightmesh {
+namespace {
+
+// A port with TLS breaks off every call after an hour (server.cc).
+constexpr absl::Duration kPipeAgeMax = absl::Minutes(30);
+
+std::string WhyPipeEnded(const grpc::Status& status) {
+  if (status.ok() || status.error_code() == grpc::StatusCode::CANCELLED) {
+    return "the other daemon has closed it";
+  }
+  const std::string text = CleanText(status.error_message(), kReasonBytesMax);
+  return status.error_code() == grpc::StatusCode::UNAVAILABLE ? WhyNotConnected(text) : text;
+}
+
+class DialedPipe final : public PipeCall,
+                         private grpc::ClientBidiReactor<v1::PipeMessage, v1::PipeMessage> {
+ public:
+  DialedPipe(NodeId callee, DialedPipeOptions options)
+      : PipeCall(/*is_caller=*/true),
+        callee_(callee),
+        options_(std::move(options)),
+        own_(options_.gatekeeper == nullptr ? nullptr : options_.gatekeeper->own()) {}
+
+  void Dial(const PipeRequest& request) {
+    if (const absl::Status allowed = options_.on_begin(&context_); !allowed.ok()) {
+      return NeverBegins(std::string(allowed.message()));
+    }
+    options_.stub->async()->OpenPipe(&context_, this);
+    AddHold();  // until Release, since operations begin outside of reactions, too
+    Begin();
+    SendHello(ToProto(request));
+    StartCall();
+  }
+
+  bool is_trusted() const override {
+    const MutexLock lock(&shown_mutex_);
+    return !shown_.has_value() ||
+           options_.gatekeeper->CheckNode(*shown_, callee_, absl::Now()).ok();
+  }
+
+  bool is_outdated() const override {
+    if (own_ == nullptr) return false;
+    return own_ != options_.gatekeeper->own() || absl::Now() - dialed_at_ > kPipeAgeMax ||
+           !is_trusted();
+  }
+
+ private:
+  void BeginRead(v1::PipeMessage* message) override { StartRead(message); }
+  void BeginWrite(const v1::PipeMessage* message) override { StartWrite(message); }
+  void EndWrites() override { StartWritesDone(); }
+  void Cancel() override { context_.TryCancel(); }
+  void Release(const absl::Status& /*status*/) override { RemoveHold(); }
+
+  absl::Status OnHello(const v1::PipeHello& hello) override {
+    absl::Status version = CheckPeerProtocolVersion(
+        hello.protocol_version(), hello.oldest_protocol_version(), "the daemon that answers");
+    if (!version.ok()) return version;
+    const v1::Id& id = hello.self().node_id();
+    if (NodeId{id.high(), id.low()} != callee_) {
+      return absl::NotFoundError("another daemon answers at its address");
+    }
+    if (options_.gatekeeper == nullptr) return absl::OkStatus();
+    const MutexLock lock(&shown_mutex_);
+    shown_ = CertificateIn(*context_.auth_context());
+    return options_.gatekeeper->CheckNode(*shown_, callee_, absl::Now());
+  }
+
+  void OnReadDone(bool ok) override { ReadDone(ok); }
+  void OnWriteDone(bool ok) override { WriteDone(ok); }
+  void OnDone(const grpc::Status& status) override {
+    const std::function<void()> at_last = options_.on_end(&context_);
+    Done(WhyPipeEnded(status));  // may destroy this
+    at_last();
+  }
+
+  const NodeId callee_;
+  const DialedPipeOptions options_;
+  const std::shared_ptr<const TlsMaterial> own_;  // null: plaintext
+  const absl::Time dialed_at_ = absl::Now();
+  grpc::ClientContext context_;
+  mutable Mutex shown_mutex_;
+  std::optional<ShownCertificate> shown_ ABSL_GUARDED_BY(shown_mutex_);
+};
+
+}  // namespace
+
+std::shared_ptr<Pipe> DialPipe(const PipeRequest& request, DialedPipeOptions options) {
+  const auto call = std::make_shared<DialedPipe>(request.meant_for, std::move(options));
+  call->Dial(request);
+  return call->Hand();
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,30 @@
+// The caller's side of PeerService.OpenPipe. Any thread.
+//
+// Includes gRPC, so only .cc files may include it.
+#pragma once
+
+#include <grpcpp/grpcpp.h>
+
+#include <functional>
+#include <memory>
+
+#include "daemon/control/access/gatekeeper.h"
+#include "daemon/control/peer/pipe_handler.h"
+#include "proto/weightmesh/v1/peer.grpc.pb.h"
+
+namespace weightmesh {
+
+struct DialedPipeOptions {
+  v1::PeerService::Stub* stub = nullptr;   // must live until on_end
+  std::shared_ptr<Gatekeeper> gatekeeper;  // null: plaintext
+  // Called before the call begins. An error ends the pipe.
+  std::function<absl::Status(grpc::ClientContext*)> on_begin;
+  // Called on a gRPC thread when the call has ended, if on_begin has allowed it. The function that
+  // it returns is called last, when this thread no longer refers to the call.
+  std::function<std::function<void()>(grpc::ClientContext*)> on_end;
+};
+
+// No frame leaves before the callee has shown that it is request.meant_for.
+std::shared_ptr<Pipe> DialPipe(const PipeRequest& request, DialedPipeOptions options);
+
+}  // namespace weightmesh

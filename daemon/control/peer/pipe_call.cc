@@ -1,0 +1,240 @@
+// Each change of state ends in Pump, which starts the operations that have become possible.
+#include "daemon/control/peer/pipe_call.h"
+
+#include <utility>
+
+#include "daemon/control/base/message_limits.h"
+#include "daemon/control/peer/convert_links.h"
+
+namespace weightmesh {
+namespace {
+
+// gRPC reads on while the owner has less than this to take.
+constexpr size_t kReadAheadBytes = size_t{1} << 20;
+// Frames are joined into one message up to this size.
+constexpr size_t kJoinedBytes = size_t{256} << 10;
+
+// Empty frames take memory, too.
+size_t BytesOf(const PipeFrame& frame) {
+  return sizeof frame + frame.head.size() + frame.data.size();
+}
+
+}  // namespace
+
+std::shared_ptr<Pipe> PipeCall::Hand() {
+  return {this, [call = shared_from_this()](Pipe* /*pipe*/) mutable {
+            call->SetWake(nullptr);
+            call->Break("this daemon has dropped it");
+            call.reset();
+          }};
+}
+
+// --- the owner ---
+
+void PipeCall::Break(std::string reason) {
+  {
+    const MutexLock lock(&mutex_);
+    if (!broken_.has_value()) broken_ = std::move(reason);
+  }
+  Pump();
+}
+
+void PipeCall::SetWake(std::function<void()> wake) {
+  const MutexLock lock(&mutex_);
+  wake_ = std::move(wake);
+}
+
+std::optional<PipeFrame> PipeCall::Read() {
+  std::optional<PipeFrame> frame;
+  {
+    const MutexLock lock(&mutex_);
+    if (in_.empty()) return std::nullopt;
+    frame = std::move(in_.front());
+    in_.pop_front();
+    in_bytes_ -= BytesOf(*frame);
+  }
+  Pump();
+  return frame;
+}
+
+void PipeCall::Write(PipeFrame frame) {
+  {
+    const MutexLock lock(&mutex_);
+    if (closing_.has_value()) return;
+    out_bytes_ += BytesOf(frame);
+    out_.push_back(std::move(frame));
+  }
+  Pump();
+}
+
+size_t PipeCall::unsent_bytes() const {
+  const MutexLock lock(&mutex_);
+  return out_bytes_;
+}
+
+void PipeCall::Close(const absl::Status& reason) {
+  {
+    const MutexLock lock(&mutex_);
+    if (!closing_.has_value()) closing_ = reason;
+  }
+  Pump();
+}
+
+std::optional<std::string> PipeCall::end() const {
+  const MutexLock lock(&mutex_);
+  return in_.empty() ? ended_ : std::nullopt;
+}
+
+// --- the reactor ---
+
+void PipeCall::Begin() {
+  self_ = shared_from_this();
+  Pump();
+}
+
+void PipeCall::NeverBegins(std::string reason) {
+  const MutexLock lock(&mutex_);
+  is_released_ = true;
+  ended_ = std::move(reason);
+}
+
+void PipeCall::SendHello(v1::PipeHello hello) {
+  {
+    const MutexLock lock(&mutex_);
+    hello_ = std::move(hello);
+  }
+  Pump();
+}
+
+void PipeCall::ReadDone(bool ok) {
+  bool is_first = false;
+  {
+    const MutexLock lock(&mutex_);
+    is_first = !has_heard_hello_;
+  }
+  absl::Status good = ok ? CheckFrames(reading_) : absl::OkStatus();
+  if (ok && good.ok() && is_first) good = OnHello(reading_.hello());
+  {
+    const MutexLock lock(&mutex_);
+    is_reading_ = !good.ok();  // nothing more is read after a fault
+    reads_ended_ = !ok;
+    if (!good.ok() && is_first && !is_caller_) {
+      closing_ = good;
+    } else if (!good.ok()) {
+      broken_ = std::string(good.message());
+    } else if (ok) {
+      has_heard_hello_ = true;
+      for (v1::PipeFrame& frame : *reading_.mutable_frames()) {
+        in_.push_back({std::move(*frame.mutable_head()), std::move(*frame.mutable_data())});
+        in_bytes_ += BytesOf(in_.back());
+      }
+      Wake();
+    }
+  }
+  Pump();
+}
+
+void PipeCall::WriteDone(bool ok) {
+  {
+    const MutexLock lock(&mutex_);
+    is_writing_ = false;
+    writes_ended_ |= !ok;
+    writing_.clear_hello();
+  }
+  Pump();
+}
+
+void PipeCall::Done(std::string reason) {
+  const std::shared_ptr<PipeCall> last_use = std::move(self_);
+  const MutexLock lock(&mutex_);
+  ended_ = broken_.value_or(std::move(reason));
+  Wake();
+}
+
+// --- operations ---
+
+void PipeCall::Wake() {
+  if (wake_) wake_();
+}
+
+bool PipeCall::FillMessage() {
+  writing_.clear_frames();
+  if (hello_.has_value()) {
+    *writing_.mutable_hello() = *std::exchange(hello_, std::nullopt);
+    has_sent_hello_ = true;
+    return true;
+  }
+  if (!has_sent_hello_ || !has_heard_hello_ || out_.empty()) return false;
+  size_t bytes = 0;
+  while (!out_.empty() && bytes < kJoinedBytes && writing_.frames_size() < kPipeFramesMax) {
+    bytes += BytesOf(out_.front());
+    v1::PipeFrame* frame = writing_.add_frames();
+    frame->set_head(std::move(out_.front().head));
+    frame->set_data(std::move(out_.front().data));
+    out_.pop_front();
+  }
+  out_bytes_ -= bytes;
+  Wake();
+  return true;
+}
+
+PipeCall::Operation PipeCall::Next() {
+  if (is_released_) return Operation::kNone;
+  // A caller that has ended its side may not read, and then a write of the callee never ends.
+  const bool must_cancel = broken_.has_value() || (reads_ended_ && is_writing_ && !is_caller_);
+  if (must_cancel && !std::exchange(is_cancelled_, true)) return Operation::kCancel;
+  const bool is_over = is_cancelled_ || reads_ended_;
+  if (!is_over && !is_reading_ && in_bytes_ < kReadAheadBytes) {
+    is_reading_ = true;
+    return Operation::kRead;
+  }
+  if (is_writing_) return Operation::kNone;
+  if (!is_over && !writes_ended_ && FillMessage()) {
+    is_writing_ = true;
+    return Operation::kWrite;
+  }
+  const bool is_closed = closing_.has_value() && out_.empty();
+  if (is_over || (is_closed && !is_caller_)) {
+    is_released_ = true;
+    return Operation::kRelease;
+  }
+  if (is_closed && !std::exchange(writes_ended_, true)) return Operation::kEndWrites;
+  return Operation::kNone;
+}
+
+// Only one thread pumps. It looks at the state again after each operation, so the others may leave.
+void PipeCall::Pump() {
+  const std::shared_ptr<PipeCall> alive = shared_from_this();
+  for (bool is_mine = false;; is_mine = true) {
+    Operation operation = Operation::kNone;
+    absl::Status status;
+    {
+      const MutexLock lock(&mutex_);
+      if (is_pumping_ && !is_mine) return;
+      operation = Next();
+      is_pumping_ = operation != Operation::kNone;
+      if (operation == Operation::kRelease) status = closing_.value_or(absl::OkStatus());
+    }
+    switch (operation) {
+      case Operation::kNone:
+        return;
+      case Operation::kRead:
+        BeginRead(&reading_);
+        break;
+      case Operation::kWrite:
+        BeginWrite(&writing_);
+        break;
+      case Operation::kEndWrites:
+        EndWrites();
+        break;
+      case Operation::kCancel:
+        Cancel();
+        break;
+      case Operation::kRelease:
+        Release(status);
+        break;
+    }
+  }
+}
+
+}  // namespace weightmesh

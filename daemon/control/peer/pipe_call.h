@@ -1,0 +1,87 @@
+// PipeCall: a Pipe over one call of PeerService.OpenPipe. This part is the same on both sides; the
+// reactors of caller (dialed_pipe.cc) and callee (served_pipes.cc) derive from it. Thread-safe.
+#pragma once
+
+#include <cstddef>
+#include <deque>
+#include <functional>
+#include <memory>
+#include <optional>
+#include <string>
+
+#include "daemon/core/base/mutex.h"
+#include "daemon/transport/stream/pipe.h"
+#include "proto/weightmesh/v1/peer.pb.h"
+
+namespace weightmesh {
+
+class PipeCall : public Pipe, public std::enable_shared_from_this<PipeCall> {
+ public:
+  // The pipe for its owner. When the last copy is gone, the call is broken off. Called once.
+  std::shared_ptr<Pipe> Hand();
+  // Breaks the call off.
+  void Break(std::string reason);
+
+  void SetWake(std::function<void()> wake) override;
+  std::optional<PipeFrame> Read() override;
+  void Write(PipeFrame frame) override;
+  size_t unsent_bytes() const override;
+  void Close(const absl::Status& reason) override;
+  std::optional<std::string> end() const override;
+
+ protected:
+  // `is_caller`: frames wait for the other side's hello, and that side ends the call.
+  explicit PipeCall(bool is_caller) : is_caller_(is_caller) {}
+
+  // gRPC's operations. They are called one at a time, without a lock, and none after Release.
+  virtual void BeginRead(v1::PipeMessage* message) = 0;
+  virtual void BeginWrite(const v1::PipeMessage* message) = 0;
+  virtual void EndWrites() = 0;  // only for the caller
+  virtual void Cancel() = 0;
+  virtual void Release(const absl::Status& status) = 0;
+  // Judges the other side's hello. An error ends the call.
+  virtual absl::Status OnHello(const v1::PipeHello& hello) = 0;
+
+  // For the reactor. Until Done the call keeps itself alive.
+  void Begin();
+  void NeverBegins(std::string reason);
+  void SendHello(v1::PipeHello hello);
+  void ReadDone(bool ok);
+  void WriteDone(bool ok);
+  void Done(std::string reason);
+
+ private:
+  enum class Operation { kNone, kRead, kWrite, kEndWrites, kCancel, kRelease };
+
+  void Pump();
+  Operation Next() ABSL_EXCLUSIVE_LOCKS_REQUIRED(mutex_);
+  bool FillMessage() ABSL_EXCLUSIVE_LOCKS_REQUIRED(mutex_);
+  void Wake() ABSL_EXCLUSIVE_LOCKS_REQUIRED(mutex_);
+
+  const bool is_caller_;
+  v1::PipeMessage reading_;  // gRPC's while is_reading_
+  v1::PipeMessage writing_;  // gRPC's while is_writing_
+  std::shared_ptr<PipeCall> self_;
+
+  mutable Mutex mutex_;
+  std::function<void()> wake_ ABSL_GUARDED_BY(mutex_);
+  std::deque<PipeFrame> in_ ABSL_GUARDED_BY(mutex_);
+  std::deque<PipeFrame> out_ ABSL_GUARDED_BY(mutex_);
+  size_t in_bytes_ ABSL_GUARDED_BY(mutex_) = 0;
+  size_t out_bytes_ ABSL_GUARDED_BY(mutex_) = 0;
+  std::optional<v1::PipeHello> hello_ ABSL_GUARDED_BY(mutex_);   // still to be sent
+  std::optional<absl::Status> closing_ ABSL_GUARDED_BY(mutex_);  // Close was called
+  std::optional<std::string> broken_ ABSL_GUARDED_BY(mutex_);    // Break was called
+  std::optional<std::string> ended_ ABSL_GUARDED_BY(mutex_);
+  bool has_sent_hello_ ABSL_GUARDED_BY(mutex_) = false;
+  bool has_heard_hello_ ABSL_GUARDED_BY(mutex_) = false;
+  bool is_pumping_ ABSL_GUARDED_BY(mutex_) = false;
+  bool is_reading_ ABSL_GUARDED_BY(mutex_) = false;
+  bool is_writing_ ABSL_GUARDED_BY(mutex_) = false;
+  bool reads_ended_ ABSL_GUARDED_BY(mutex_) = false;
+  bool writes_ended_ ABSL_GUARDED_BY(mutex_) = false;
+  bool is_cancelled_ ABSL_GUARDED_BY(mutex_) = false;
+  bool is_released_ ABSL_GUARDED_BY(mutex_) = false;
+};
+
+}  // namespace weightmesh

@@ -1,0 +1,269 @@
+// Every change of a link ends in Advance, which does what its PathChoice asks for.
+#include "daemon/runtime/loop/path_trials.h"
+
+#include <algorithm>
+#include <utility>
+#include <variant>
+
+#include "absl/strings/match.h"
+#include "absl/strings/str_cat.h"
+
+namespace weightmesh {
+namespace {
+
+// More than three of the largest packets.
+constexpr uint64_t kTrialBytes = uint64_t{32} << 10;
+constexpr RunKey kTrialRun = 0;
+constexpr ReplicaId kTrialSource{0, 3};  // doctor/test_pulls.cc has the lower ones
+constexpr Round kTrialRound{1};
+// Above the core's ids, and below the doctor's.
+constexpr uint64_t kFirstTrialId = uint64_t{1} << 62;
+// A trial may take this long, and so many round trips: UCX opens its connection first.
+constexpr absl::Duration kTrialPatience = absl::Seconds(3);
+constexpr int kTrialRoundTrips = 10;
+// Open trials of one peer over one path. So it cannot use up the sends of the transport.
+constexpr int kTrialSendsMax = 16;
+
+bool IsTrialId(uint64_t id) { return id >= kFirstTrialId && id < 2 * kFirstTrialId; }
+
+}  // namespace
+
+absl::StatusOr<std::unique_ptr<PathTrials>> PathTrials::Create(PathTrialsOptions options,
+                                                               Executor* executor) {
+  std::unique_ptr<PathTrials> trials(new PathTrials(std::move(options), executor));
+  auto timer = Timer::Create(executor, [self = trials.get()] { self->OnTimer(); });
+  if (!timer.ok()) return timer.status();
+  trials->timer_ = *std::move(timer);
+  return trials;
+}
+
+// The memory has a landing place for each path, and then the zeros to send.
+PathTrials::PathTrials(PathTrialsOptions options, Executor* executor)
+    : options_(std::move(options)),
+      executor_(executor),
+      memory_((kDataPaths.size() + 1) * kTrialBytes),
+      last_id_(kFirstTrialId) {}
+
+// --- links ---
+
+PathTrials::Link* PathTrials::Find(NodeId peer) {
+  const auto found = links_.find(peer);
+  return found == links_.end() ? nullptr : &found->second;
+}
+
+void PathTrials::Add(const LinkOffer& theirs, const ByPath<std::string>& problems) {
+  Remove(theirs.self.node_id);
+  ByPath<bool> allowed;
+  for (const DataPath path : kDataPaths) allowed[path] = problems[path].empty();
+  links_.emplace(theirs.self.node_id, Link{theirs, PathChoice(allowed), ++last_id_, problems});
+}
+
+void PathTrials::Remove(NodeId peer) {
+  auto removed = links_.extract(peer);
+  if (removed.empty()) return;
+  for (auto& done : removed.mapped().settled) executor_->Post(std::move(done));
+}
+
+void PathTrials::Settle(NodeId peer, absl::Duration patience, std::function<void()> done) {
+  Link* link = Find(peer);
+  if (link == nullptr) return done();
+  link->choice.Wanted();
+  link->settled.push_back(std::move(done));
+  link->settle_until = std::min(link->settle_until, Executor::Now() + patience);
+  Advance(peer);
+}
+
+std::optional<DataPath> PathTrials::Ask(NodeId peer) {
+  Link* link = Find(peer);
+  if (link == nullptr) return std::nullopt;
+  const absl::Time now = Executor::Now();
+  if (!options_.why_blocked(link->choice.best()).empty())
+    link->choice.Broke(now, link->choice.best());
+  link->choice.Asked(now);
+  WakeAt(link->choice.next_deadline());
+  return link->choice.best();
+}
+
+void PathTrials::WasCut(NodeId peer) {
+  Link* link = Find(peer);
+  if (link != nullptr) link->choice.Broke(Executor::Now(), link->choice.best());
+}
+
+std::optional<PathTrials::Chosen> PathTrials::ChosenFor(NodeId peer) const {
+  const auto found = links_.find(peer);
+  if (found == links_.end()) return std::nullopt;
+  const Link& link = found->second;
+  ByPath<std::string> better;
+  for (const DataPath path : kDataPaths) {
+    if (path >= link.choice.best()) break;
+    better[path] = link.problems[path].empty() ? "it waits for its trial" : link.problems[path];
+  }
+  return Chosen{link.choice.best(), DescribeProblems(better)};
+}
+
+// --- trials ---
+
+void PathTrials::Advance(NodeId peer) {
+  Link* link = Find(peer);
+  if (link == nullptr) return;
+  const absl::Time now = Executor::Now();
+  while (const std::optional<PathChoice::Step> step = link->choice.Next(now)) {
+    if (step->kind == PathChoice::Step::kBeginTrial) {
+      Begin(link, step->path);
+    } else {
+      End(link, step->path,
+          absl::StrCat("calls are answered, but a trial of ", kTrialBytes >> 10,
+                       " KiB did not arrive in time; `weightmeshctl doctor` looks for the cause"));
+    }
+  }
+  if (link->choice.is_settled() || now >= link->settle_until) {
+    for (auto& done : std::exchange(link->settled, {})) executor_->Post(std::move(done));
+    link->settle_until = absl::InfiniteFuture();
+  }
+  WakeAt(std::min(link->choice.next_deadline(), link->settle_until));
+}
+
+void PathTrials::Begin(Link* link, DataPath path) {
+  if (std::string blocked = options_.why_blocked(path); !blocked.empty()) {
+    return End(link, path, std::move(blocked));
+  }
+  if (!options_.hooks.check) return Pull(link, path, kTrialPatience);
+  const NodeId peer = link->theirs.self.node_id;
+  options_.hooks.check(link->theirs, path, [=, this, serial = link->serial](CheckedPath checked) {
+    Link* same = Find(peer);
+    if (same == nullptr || same->serial != serial) return;
+    if (!checked.peer_answers) {
+      same->choice.TrialEnded(Executor::Now(), path, PathChoice::Outcome::kPeerSilent);
+    } else if (!checked.problem.empty()) {
+      End(same, path, std::move(checked.problem));
+    } else {
+      Pull(same, path, kTrialPatience + kTrialRoundTrips * checked.round_trip);
+    }
+    Advance(peer);
+  });
+}
+
+void PathTrials::Pull(Link* link, DataPath path, absl::Duration patience) {
+  PullRequest request;
+  request.peer = link->theirs.self.node_id;
+  request.request_id = link->pulls[path] = RequestId{++last_id_};
+  request.run_key = kTrialRun;
+  request.source = kTrialSource;
+  request.round = kTrialRound;
+  request.takes_push = true;
+  pulls_[request.request_id] = Trial{request.peer, path};
+  link->choice.TrialPulls(Executor::Now(), path, patience);
+  options_.transports[path]->Pull(
+      request, PartOf(memory(), static_cast<uint64_t>(path) * kTrialBytes, kTrialBytes));
+}
+
+// `problem` is empty if the trial has passed. A path that fails is cut if something may hang on it.
+void PathTrials::End(Link* link, DataPath path, std::string problem) {
+  const NodeInfo& peer = link->theirs.self;
+  const bool has_pull = std::exchange(link->pulls[path], RequestId{}) != RequestId{};
+  const bool failed = !problem.empty();
+  if (failed && (has_pull || link->choice.best() == path)) options_.cut(peer.node_id, path);
+  link->choice.TrialEnded(Executor::Now(), path,
+                          failed ? PathChoice::Outcome::kFailed : PathChoice::Outcome::kCarried);
+  if (link->problems[path] == problem) return;
+  if (options_.hooks.log) {
+    options_.hooks.log(failed, absl::StrCat("segments from node ", peer.node_id.ToString(), " at ",
+                                            peer.control_address, failed ? " cannot" : " can now",
+                                            " take the path ", std::string(PathName(path)),
+                                            failed ? ": " : "", problem));
+  }
+  link->problems[path] = std::move(problem);
+}
+
+void PathTrials::OnPullEnded(const PullEnded& event) {
+  const auto ended = pulls_.extract(event.request_id);
+  Link* link = ended.empty() ? nullptr : Find(ended.mapped().peer);
+  if (link == nullptr) return;
+  const Trial& trial = ended.mapped();
+  if (link->pulls[trial.path] != event.request_id) return;
+  link->pulls[trial.path] = RequestId{};
+  if (event.end == PullEnd::kLanded) {
+    End(link, trial.path, "");
+  } else if (trial.is_refused) {
+    End(link, trial.path, "the other daemon cannot use it now; its log says why");
+  } else if (event.end == PullEnd::kFailed) {
+    std::string problem = "its connection broke in the trial";
+    for (const PathReport& report : options_.transports[trial.path]->Paths()) {
+      const bool tells_why = report.peer == trial.peer && absl::StartsWith(report.reason, "UCX");
+      if (tells_why && report.transport.empty()) problem = report.reason;
+    }
+    End(link, trial.path, std::move(problem));
+  } else {
+    link->choice.TrialEnded(Executor::Now(), trial.path, PathChoice::Outcome::kPeerSilent);
+  }
+  Advance(trial.peer);
+}
+
+void PathTrials::Serve(DataPath path, const PullRequest& request) {
+  Link* link = Find(request.peer);
+  if (link == nullptr) return;
+  PullAnswer answer = AnswerTo(request, wire::Verdict::kData);
+  answer.round = kTrialRound;
+  Transport& transport = *options_.transports[path];
+  if (link->sends[path] >= kTrialSendsMax) return options_.cut(request.peer, path);
+  if (!options_.why_blocked(path).empty()) {
+    answer.verdict = wire::Verdict::kDead;
+    return transport.Answer(answer);
+  }
+  ++link->sends[path];
+  const SendId id{++last_id_};
+  sends_[id] = {request.peer, link->serial};
+  transport.Send(answer, PartOf(memory(), kDataPaths.size() * kTrialBytes, kTrialBytes), id);
+}
+
+// --- events ---
+
+bool PathTrials::Take(DataPath path, const Event& event) {
+  if (const auto* asked = std::get_if<PullRequested>(&event)) {
+    const PullRequest& request = asked->request;
+    if (request.run_key == kTrialRun && request.source == kTrialSource) {
+      Serve(path, request);
+      return true;
+    }
+    // No data could follow an answer. Without one, the reader soon tries the path.
+    return !options_.why_blocked(path).empty();
+  }
+  if (const auto* answered = std::get_if<PullAnswered>(&event)) {
+    const PullAnswer& answer = answered->answer;
+    if (IsTrialId(Value(answer.request_id))) {
+      pulls_.at(answer.request_id).is_refused = answer.verdict == wire::Verdict::kDead;
+      return true;
+    }
+    if (Link* link = Find(answer.peer)) link->choice.Answered(Executor::Now(), path);
+  } else if (const auto* ended = std::get_if<PullEnded>(&event)) {
+    if (!IsTrialId(Value(ended->request_id))) return false;
+    OnPullEnded(*ended);
+    return true;
+  } else if (const auto* sent = std::get_if<SendEnded>(&event)) {
+    if (!IsTrialId(Value(sent->send_id))) return false;
+    const auto [peer, serial] = sends_.extract(sent->send_id).mapped();
+    if (Link* link = Find(peer); link != nullptr && link->serial == serial) --link->sends[path];
+    return true;
+  } else if (const auto* down = std::get_if<LinkDown>(&event)) {
+    Link* link = Find(down->peer);
+    if (link == nullptr) return false;
+    if (path != link->choice.best()) return true;
+    link->choice.Broke(Executor::Now(), path);
+  }
+  return false;
+}
+
+// --- time ---
+
+void PathTrials::WakeAt(absl::Time time) {
+  if (time >= wake_at_) return;
+  wake_at_ = time;
+  timer_->Set(time);
+}
+
+void PathTrials::OnTimer() {
+  wake_at_ = absl::InfiniteFuture();
+  for (const auto& [peer, link] : links_) Advance(peer);
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,161 @@
+// Each call goes through the router, which gives it the address to dial.
+#include "daemon/runtime/peer_calls.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "daemon/runtime/attach/blob_fetch.h"
+
+namespace weightmesh {
+namespace {
+
+// How long a new link waits for the trial of its best path, at least and at most, and in round
+// trips. Then its first pulls take the next path.
+constexpr absl::Duration kBestPathWaitMin = absl::Seconds(1);
+constexpr absl::Duration kBestPathWaitMax = absl::Seconds(3);
+constexpr int kBestPathRoundTrips = 10;
+
+absl::Status AnotherAnswers() {
+  return absl::NotFoundError("another daemon answers at its address");
+}
+
+std::string ReasonOf(const absl::Status& status) { return std::string(status.message()); }
+
+}  // namespace
+
+absl::Duration PeerCalls::ForDistance(absl::Duration timeout) const {
+  return std::max(timeout, options_.loop->core().LongestCallTimeout());
+}
+
+void PeerCalls::Doubt(const Callee& callee) {
+  if (options_.router->RouteOf(callee).dials())
+    options_.on_doubt(options_.router->AddressOf(callee));
+}
+
+void PeerCalls::Run(const Sync& action) {
+  const Callee callee{action.node, action.address};
+  SyncMessage message = options_.loop->core().MakeSync();
+  message.meant_for = action.node;
+  message.hints = options_.router->HintsFor(callee);
+  options_.router->Call<SyncMessage>(
+      callee, action.timeout,
+      [this, message = std::move(message)](const std::string& address, absl::Duration timeout,
+                                           Done<SyncMessage> done) {
+        options_.peers->Sync(address, message, timeout, std::move(done));
+      },
+      [this, callee](absl::StatusOr<SyncMessage> answer) {
+        const auto& [node, address] = callee;
+        if (answer.ok()) {
+          options_.router->Synced(answer->self, answer->hints, node.IsZero() ? address : "");
+          return Feed(SyncAnswered{address, *std::move(answer), node});
+        }
+        const absl::Status& status = answer.status();
+        if (absl::IsAlreadyExists(status))
+          return Feed(SyncRefused{address, ReasonOf(status), node});
+        if (absl::IsDeadlineExceeded(status)) Doubt(callee);
+        Feed(SyncFailed{address, ReasonOf(status), absl::IsNotFound(status), node});
+      });
+}
+
+void PeerCalls::Run(const Probe& action) {
+  const NodeId node = action.node;
+  Doubt({node, action.address});
+  options_.router->Call<NodeInfo>(
+      {node, action.address}, action.timeout,
+      [this, node](const std::string& address, absl::Duration timeout, Done<NodeInfo> done) {
+        options_.peers->Probe(address, options_.self, timeout,
+                              [node, done = std::move(done)](absl::StatusOr<NodeInfo> answer) {
+                                if (answer.ok() && answer->node_id != node)
+                                  answer = AnotherAnswers();
+                                done(std::move(answer));
+                              });
+      },
+      [this, node](const absl::StatusOr<NodeInfo>& answer) {
+        if (answer.ok()) return Feed(ProbeAnswered{node, answer->session});
+        Feed(ProbeFailed{node, ReasonOf(answer.status())});
+      });
+}
+
+void PeerCalls::Run(const Gossip& action) {
+  options_.router->Call<swim::Message>(
+      {action.message.meant_for, action.address}, action.timeout,
+      [this, message = action.message](const std::string& address, absl::Duration timeout,
+                                       Done<swim::Message> done) {
+        options_.peers->Gossip(address, message, timeout, std::move(done));
+      },
+      [this, address = action.address, probe = action.probe](absl::StatusOr<swim::Message> answer) {
+        if (answer.ok()) return Feed(GossipAnswered{address, probe, *std::move(answer)});
+        Feed(GossipFailed{address, probe, ReasonOf(answer.status()),
+                          absl::IsAlreadyExists(answer.status())});
+      });
+}
+
+void PeerCalls::Run(const swim::IndirectProbe& action) {
+  options_.router->Call<IndirectProbeResult>(
+      {action.via, action.via_address}, action.timeout,
+      [this, query = IndirectProbeQuery{action.message, action.target, action.timeout}](
+          const std::string& address, absl::Duration /*timeout*/, Done<IndirectProbeResult> done) {
+        options_.peers->IndirectProbe(address, query, std::move(done));
+      },
+      [this, probe = action.id](const absl::StatusOr<IndirectProbeResult>& result) {
+        if (!result.ok()) return Feed(IndirectProbeFailed{probe});
+        Feed(IndirectProbeAnswered{probe, result->ack, result->message});
+      });
+}
+
+void PeerCalls::Run(const Connect& action) {
+  LinkTo({action.node, action.address}, action.timeout,
+         [this, node = action.node](const absl::StatusOr<SessionId>& linked) {
+           if (linked.ok()) return Feed(LinkReady{node, *linked});
+           Feed(LinkFailed{node, ReasonOf(linked.status())});
+         });
+}
+
+void PeerCalls::LinkTo(const Callee& callee, absl::Duration timeout, Done<SessionId> done) {
+  const NodeId node = callee.node;
+  LinkOffer offer = options_.data_plane->OfferTo(node);
+  offer.meant_for = node;
+  options_.router->Call<LinkOffer>(
+      callee, timeout,
+      [this, offer](const std::string& address, absl::Duration left, Done<LinkOffer> answered) {
+        options_.peers->Connect(address, offer, left, std::move(answered));
+      },
+      [this, node, done = std::move(done),
+       began = Executor::Now()](const absl::StatusOr<LinkOffer>& theirs) {
+        if (!theirs.ok()) return done(theirs.status());
+        if (theirs->self.node_id != node) return done(AnotherAnswers());
+        if (absl::Status link = options_.data_plane->Link(*theirs); !link.ok()) return done(link);
+        const absl::Duration wait = std::min(
+            kBestPathWaitMin + kBestPathRoundTrips * (Executor::Now() - began), kBestPathWaitMax);
+        options_.data_plane->AwaitPath(node, wait,
+                                       [done, session = theirs->self.session] { done(session); });
+      });
+}
+
+void PeerCalls::AskForSchema(const std::string& address, SchemaQuery query, absl::Duration timeout,
+                             Done<SchemaPart> done) {
+  query.self = options_.self;
+  options_.router->Ask<SchemaPart>(
+      address, ForDistance(timeout),
+      [this, query](const std::string& dialed, absl::Duration left, Done<SchemaPart> answered) {
+        options_.peers->GetSchema(dialed, query, left, std::move(answered));
+      },
+      std::move(done));
+}
+
+void PeerCalls::AskForBlob(const std::string& run_id, std::function<void(std::string)> done) {
+  BlobFetchOptions options;
+  options.addresses = BlobHosts(options_.loop->core().Topology(Executor::Now(), run_id), run_id);
+  options.ask = [this, run_id](const std::string& address, absl::Duration timeout,
+                               Done<std::string> answered) {
+    options_.router->Ask<std::string>(
+        address, ForDistance(timeout),
+        [this, run_id](const std::string& dialed, absl::Duration left, Done<std::string> got) {
+          options_.peers->GetBlob(dialed, options_.self, run_id, left, std::move(got));
+        },
+        std::move(answered));
+  };
+  FetchBlob(std::move(options), std::move(done));
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,226 @@
+// Router: calls, and the search for their routes.
+#include "daemon/runtime/reach/router.h"
+
+#include <algorithm>
+#include <variant>
+
+#include "absl/strings/str_cat.h"
+#include "absl/strings/str_replace.h"
+#include "daemon/core/mesh/membership.h"
+
+namespace weightmesh {
+namespace {
+
+constexpr int kAttemptsPerCallMax = 4;
+
+// Whether a call with this result has not got to its daemon.
+bool HasNotArrived(const absl::Status& status) {
+  return absl::IsUnavailable(status) || absl::IsDeadlineExceeded(status) ||
+         absl::IsNotFound(status) || absl::IsCancelled(status);
+}
+
+}  // namespace
+
+absl::StatusOr<std::unique_ptr<Router>> Router::Create(RouterOptions options) {
+  std::unique_ptr<Router> router(new Router(std::move(options)));
+  auto timer = Timer::Create(router->options_.executor, [self = router.get()] { self->OnTimer(); });
+  if (!timer.ok()) return timer.status();
+  router->timer_ = *std::move(timer);
+  return router;
+}
+
+Router::Router(RouterOptions options)
+    : options_(std::move(options)),
+      routes_(options_.self.node_id, options_.relay_bytes_per_second > 0),
+      guests_([this](const Callee& guest) { routes_.GuestStopped(Executor::Now(), guest); }) {}
+
+void Router::Stop() {
+  is_stopped_ = true;
+  guests_.Clear();
+  entrances_.clear();
+  splicer_.reset();
+}
+
+// --- calls ---
+
+void Router::Begin(OpenCall call) {
+  const uint64_t id = ++last_call_;
+  calls_.emplace(id, std::move(call));
+  MakeAttempt(id);
+  Perform({}, {});
+}
+
+void Router::MakeAttempt(uint64_t id) {
+  OpenCall& call = calls_.at(id);
+  const absl::Time now = Executor::Now();
+  call.route = routes_.Use(now, call.callee);
+  call.held = nullptr;
+  held_.erase(id);
+  const std::string address = AddressOf(call.callee, call.route);
+  // People do not know the entrance of a tunnel.
+  const std::string shown =
+      call.route.kind == Route::kDirect
+          ? ""
+          : absl::StrCat(call.callee.address, " (", Describe(call.route), ")");
+  call.attempt(address, call.deadline - now,
+               [=, this, executor = options_.executor, attempt = ++call.attempts,
+                route = call.route](absl::Status status, Deliver deliver) {
+                 if (!status.ok() && !shown.empty()) {
+                   status = absl::Status(status.code(),
+                                         absl::StrReplaceAll(status.message(), {{address, shown}}));
+                 }
+                 executor->Post([=, this, deliver = std::move(deliver)] {
+                   AttemptEnded(id, attempt, route, status, deliver);
+                 });
+               });
+}
+
+// The first attempt that gets an answer ends the call. Of the failures only the newest one's
+// counts.
+void Router::AttemptEnded(uint64_t id, int attempt, const Route& route, const absl::Status& status,
+                          const Deliver& deliver) {
+  const auto found = calls_.find(id);
+  if (found == calls_.end()) return;
+  OpenCall& call = found->second;
+  const Callee callee = call.callee;
+  const absl::Time now = Executor::Now();
+  RouteActions actions;
+  if (HasNotArrived(status)) {
+    if (attempt != call.attempts) return;
+    const bool may_hold = routes_.Failed(now, callee, route, &actions);
+    if (may_hold && now < call.deadline && call.attempts < kAttemptsPerCallMax) {
+      call.held = [deliver, status] { deliver(status); };
+      held_[id] = call.deadline;
+      return Perform(actions, callee);
+    }
+  } else if (status.ok()) {
+    routes_.Answered(callee, route, &actions);
+  }
+  calls_.erase(found);
+  held_.erase(id);
+  Perform(actions, callee);
+  deliver(status);
+}
+
+std::vector<uint64_t> Router::CallsTo(const Callee& callee) const {
+  std::vector<uint64_t> ids;
+  for (const auto& [id, call] : calls_) {
+    if (call.callee == callee) ids.push_back(id);
+  }
+  return ids;
+}
+
+// The caller may begin other calls, so it hears of the failure in a task of its own.
+void Router::FailIfHeld(uint64_t id) {
+  if (held_.erase(id) > 0) options_.executor->Post(std::move(calls_.extract(id).mapped().held));
+}
+
+// --- routes ---
+
+void Router::Synced(const NodeInfo& sender, RouteHints hints, const std::string& seed_address) {
+  const Callee callee{sender.node_id, sender.control_address};
+  if (!seed_address.empty()) routes_.AnsweredAtSeed(Executor::Now(), callee, seed_address);
+  RouteActions actions;
+  routes_.Hinted(Executor::Now(), callee, hints, &actions);
+  Perform(actions, callee);
+}
+
+void Router::Forget(const Callee& callee) {
+  RouteActions actions;
+  routes_.Forget(callee, &actions);
+  Perform(actions, callee);
+}
+
+void Router::Perform(const RouteActions& actions, const Callee& callee) {
+  for (const RouteAction& action : actions) {
+    std::visit([this](const auto& one) { Run(one); }, action);
+  }
+  const Route* route = routes_.Working(callee);
+  if (route != nullptr && route->dials()) guests_.Dismiss(callee);
+  absl::Time next = std::min(routes_.next_deadline(), guests_.next_deadline());
+  for (const auto& [id, deadline] : held_) next = std::min(next, deadline);
+  timer_->Set(next);
+}
+
+void Router::Run(const TryRoute& action) {
+  const auto ended = [this, action, executor = options_.executor](bool answered) {
+    executor->Post([this, action, answered] { TrialEnded(action, answered); });
+  };
+  if (const absl::Status opened = OpenEntrances(action.callee, action.route); !opened.ok()) {
+    WarnOnce(opened);
+    return ended(false);
+  }
+  options_.peers->Probe(AddressOf(action.callee, action.route), options_.self, kFirstCallTimeout,
+                        [ended, node = action.callee.node](const absl::StatusOr<NodeInfo>& answer) {
+                          ended(answer.ok() && answer->node_id == node);
+                        });
+}
+
+void Router::TrialEnded(const TryRoute& trial, bool answered) {
+  const auto& [callee, route] = trial;
+  RouteActions actions;
+  routes_.TrialEnded(Executor::Now(), callee, route, answered, &actions);
+  if (!route.dials() && entrances_.contains(callee)) entrances_[callee][route].is_in_trial = false;
+  // A channel that stays open dials again every second.
+  const bool is_dead_end = !answered && route.kind == Route::kDirect &&
+                           routes_.At(callee.address) == std::vector<Callee>{callee} &&
+                           RouteOf(callee).kind != Route::kDirect;
+  if (is_dead_end) options_.peers->Forget(callee.address);
+  Perform(actions, callee);
+  CloseUnusedEntrances(callee);
+}
+
+void Router::Run(const RouteChanged& action) {
+  const auto& [callee, route] = action;
+  for (const uint64_t id : CallsTo(callee)) {
+    const OpenCall& call = calls_.at(id);
+    const bool is_stranded = call.held != nullptr || call.route != route;
+    if (is_stranded && call.attempts < kAttemptsPerCallMax) MakeAttempt(id);
+  }
+  const auto known = detours_.find(callee);
+  if (route == (known == detours_.end() ? Route{} : known->second)) return;
+  const bool is_direct = route.kind == Route::kDirect;
+  if (is_direct) {
+    detours_.erase(known);
+  } else {
+    detours_[callee] = route;
+  }
+  if (options_.stream != nullptr) {
+    options_.stream->SetDetour(
+        callee.node, callee.address,
+        {is_direct ? "" : AddressOf(callee, route, /*bulk=*/true), Describe(route)});
+  }
+  options_.log(false, absl::StrCat("node ", callee.node.ToString(),
+                                   is_direct ? " answers" : " does not answer", " at ",
+                                   callee.address, "; the route to it is now: ", Describe(route)));
+}
+
+void Router::Run(const SearchEnded& action) {
+  for (const uint64_t id : CallsTo(action.callee)) FailIfHeld(id);
+}
+
+void Router::Run(const CalleeForgotten& action) {
+  const Callee& callee = action.callee;
+  Run(SearchEnded{callee});
+  guests_.Dismiss(callee);
+  if (entrances_.contains(callee)) {
+    for (auto& [route, entrances] : entrances_[callee]) entrances.is_in_trial = false;
+  }
+  CloseUnusedEntrances(callee);
+  if (detours_.erase(callee) > 0 && options_.stream != nullptr) {
+    options_.stream->SetDetour(callee.node, callee.address, {});
+  }
+}
+
+void Router::OnTimer() {
+  const absl::Time now = Executor::Now();
+  for (const auto& [id, deadline] : std::map(held_)) {
+    if (now >= deadline) FailIfHeld(id);
+  }
+  guests_.Tick(now);
+  RouteActions actions;
+  routes_.Tick(now, &actions);
+  Perform(actions, {});
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,183 @@
+// Router: gets calls to other daemons over the routes that core/paths/routes.h chooses, and makes
+// the tunnels for them. Used on the executor's thread.
+//
+// A tunnel carries the bytes of a whole gRPC connection. So TLS runs from end to end, and a relay
+// can neither read nor forge what it passes on.
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <map>
+#include <memory>
+#include <optional>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "absl/status/statusor.h"
+#include "absl/time/time.h"
+#include "daemon/control/peer/peer_client.h"
+#include "daemon/core/paths/routes.h"
+#include "daemon/runtime/loop/executor.h"
+#include "daemon/runtime/loop/timer.h"
+#include "daemon/runtime/reach/guests.h"
+#include "daemon/runtime/reach/splicer.h"
+#include "daemon/runtime/reach/tunnel_sockets.h"
+#include "daemon/transport/stream/stream_transport.h"
+
+namespace weightmesh {
+
+// All pointers must outlive the router.
+struct RouterOptions {
+  NodeInfo self;
+  std::string listen_address;
+  Executor* executor = nullptr;
+  PeerClient* peers = nullptr;
+  StreamTransport* stream = nullptr;  // null: there is none
+  double relay_bytes_per_second = 0;  // 0: this daemon relays nothing
+  // A daemon that waits at another machine can be called from there. So one that only this machine
+  // may reach must not.
+  bool may_wait_at_other_machines = false;
+  std::function<void(bool is_warning, std::string text)> log;
+};
+
+class Router {
+ public:
+  template <typename T>
+  using Done = std::function<void(absl::StatusOr<T>)>;
+  // Makes a call by PeerClient, to `address`.
+  template <typename T>
+  using Attempt = std::function<void(const std::string& address, absl::Duration timeout, Done<T>)>;
+
+  // ResourceExhausted when descriptors run out.
+  static absl::StatusOr<std::unique_ptr<Router>> Create(RouterOptions options);
+
+  // Makes a call to `callee`, whose node is zero for a seed. If the route changes meanwhile, the
+  // call is made again, so it may arrive twice. Calls `done` once, later, on the executor's thread.
+  // NotFound must mean that another daemon has answered.
+  template <typename T>
+  void Call(const Callee& callee, absl::Duration timeout, Attempt<T> attempt, Done<T> done);
+
+  // For questions that any daemon at `address` may answer: asks them in turn until one does. `done`
+  // as for Call.
+  template <typename T>
+  void Ask(const std::string& address, absl::Duration timeout, Attempt<T> attempt, Done<T> done);
+
+  RouteHints HintsFor(const Callee& callee) const { return routes_.HintsFor(callee); }
+  // A sync has come from `sender`. `seed_address`: where it has answered as a seed, or empty.
+  void Synced(const NodeInfo& sender, RouteHints hints, const std::string& seed_address);
+  Route RouteOf(const Callee& callee) const { return routes_.RouteOf(callee); }
+  // The address for PeerClient that leads to `callee` now.
+  std::string AddressOf(const Callee& callee) const { return AddressOf(callee, RouteOf(callee)); }
+  void Forget(const Callee& callee);
+
+  // As in PipeHandler.
+  void OnPipe(const PipeRequest& request, std::shared_ptr<Pipe> pipe,
+              const PipeHandler::Greet& greet);
+  void OnAwaitTunnels(const NodeInfo& guest, Done<TunnelTickets> done);
+
+  // Ends all tunnels and the waits of guests. Calls go on over direct routes.
+  void Stop();
+
+ private:
+  // The result of one attempt, and the function that gives it, or another status, to the caller.
+  using Deliver = std::function<void(const absl::Status&)>;
+  using Report = std::function<void(absl::Status, Deliver)>;
+  struct OpenCall {
+    Callee callee;
+    absl::Time deadline;
+    std::function<void(const std::string& address, absl::Duration timeout, Report)> attempt;
+    Route route = {};  // of the newest attempt
+    int attempts = 0;
+    std::function<void()> held = nullptr;  // delivers the failure, unless a route is found
+  };
+  // The entrances of one tunnelled route.
+  struct Entrances {
+    std::unique_ptr<Entrance> calls;
+    std::unique_ptr<Entrance> bulk;
+    bool is_in_trial = false;
+  };
+
+  explicit Router(RouterOptions options);
+
+  // router.cc: calls and routes.
+  void Begin(OpenCall call);
+  void MakeAttempt(uint64_t id);
+  void AttemptEnded(uint64_t id, int attempt, const Route& route, const absl::Status& status,
+                    const Deliver& deliver);
+  std::vector<uint64_t> CallsTo(const Callee& callee) const;
+  void FailIfHeld(uint64_t id);
+  // Executes `actions`, which concern `callee`, and sets the timer.
+  void Perform(const RouteActions& actions, const Callee& callee);
+  void Run(const TryRoute& action);
+  void Run(const RouteChanged& action);
+  void Run(const SearchEnded& action);
+  void Run(const CalleeForgotten& action);
+  void TrialEnded(const TryRoute& trial, bool answered);
+  void OnTimer();
+  template <typename T>
+  void AskNext(std::vector<std::string> addresses, absl::Duration timeout, Attempt<T> attempt,
+               Done<T> done);
+
+  // router_tunnels.cc: tunnels.
+  std::string AddressOf(const Callee& callee, const Route& route, bool bulk = false) const;
+  absl::Status OpenEntrances(const Callee& callee, const Route& route);
+  void CloseUnusedEntrances(const Callee& callee);
+  void Enter(const Callee& callee, const Route& route, bool bulk, FileDescriptor connection);
+  void Relay(const PipeRequest& request, std::shared_ptr<Pipe> pipe);
+  absl::Status LeadToOwnPort(std::shared_ptr<Pipe> pipe, NodeId owner);
+  void Run(const WaitAt& action);
+  absl::Status StartSplicer();
+  void WarnOnce(const absl::Status& problem);
+
+  const RouterOptions options_;
+  Routes routes_;
+  std::unique_ptr<Timer> timer_;
+  std::map<uint64_t, OpenCall> calls_;
+  std::map<uint64_t, absl::Time> held_;  // the deadlines of held calls
+  uint64_t last_call_ = 0;
+  std::unique_ptr<Splicer> splicer_;  // null until the first tunnel
+  Guests guests_;
+  std::map<Callee, std::map<Route, Entrances>> entrances_;
+  std::map<Callee, Route> detours_;  // as the log and the stream know them
+  std::string last_problem_;
+  bool is_stopped_ = false;
+};
+
+template <typename T>
+void Router::Call(const Callee& callee, absl::Duration timeout, Attempt<T> attempt, Done<T> done) {
+  const auto make = [attempt = std::move(attempt), done = std::move(done)](
+                        const std::string& address, absl::Duration left, Report report) {
+    attempt(address, left, [done, report = std::move(report)](absl::StatusOr<T> result) {
+      const auto kept = std::make_shared<absl::StatusOr<T>>(std::move(result));
+      report(kept->status(), [done, kept](const absl::Status& status) {
+        done(status.ok() ? std::move(*kept) : absl::StatusOr<T>(status));
+      });
+    });
+  };
+  Begin(OpenCall{callee, Executor::Now() + timeout, make});
+}
+
+template <typename T>
+void Router::Ask(const std::string& address, absl::Duration timeout, Attempt<T> attempt,
+                 Done<T> done) {
+  std::vector<std::string> addresses;
+  for (const Callee& callee : routes_.At(address)) addresses.push_back(AddressOf(callee));
+  if (addresses.empty()) addresses.push_back(address);
+  AskNext<T>(std::move(addresses), timeout, std::move(attempt), std::move(done));
+}
+
+template <typename T>
+void Router::AskNext(std::vector<std::string> addresses, absl::Duration timeout, Attempt<T> attempt,
+                     Done<T> done) {
+  const std::string next = std::move(addresses.back());
+  addresses.pop_back();
+  attempt(next, timeout, [=, this, executor = options_.executor](absl::StatusOr<T> result) {
+    executor->Post([=, this, result = std::move(result)] {
+      if (result.ok() || addresses.empty()) return done(result);
+      AskNext<T>(addresses, timeout, attempt, done);
+    });
+  });
+}
+
+}  // namespace weightmesh

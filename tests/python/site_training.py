@@ -1,0 +1,99 @@
+"""Trainers for the tests of sites. They train until the test ends them, and count their pulls."""
+
+import multiprocessing
+import os
+import pathlib
+import sys
+import time
+
+import numpy
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "client/python"))
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "client/python/examples"))
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "tests/bench/links"))
+
+from machines import BUILD
+
+import weightmesh
+
+os.environ["WEIGHTMESH_LIBRARY"] = str(BUILD / "lib/libweightmesh.so")
+
+# Only a test that fails waits so long.
+PATIENCE_SECONDS = 60
+# Half of each model has this value and keeps it, so that a capture would show it.
+MARK = numpy.float32(1234.5678)
+_FORK = multiprocessing.get_context("fork")
+
+
+def eventually(condition):
+    end = time.monotonic() + PATIENCE_SECONDS
+    while not condition():
+        if time.monotonic() > end:
+            return False
+        time.sleep(0.05)
+    return True
+
+
+class Training:
+    """A context manager. Each replica descends toward its own number, so only mixing unites them."""
+
+    def __init__(self, machines, members=None, parameters=100_000):
+        self.members = list(range(machines.count) if members is None else members)
+        self._counts = {k: _FORK.Array("q", 3) for k in self.members}
+        self._results = _FORK.Queue()
+        self._ending = _FORK.Event()
+        self._processes = {
+            k: _FORK.Process(target=self._train, args=(k, machines.socket(k), parameters))
+            for k in self.members
+        }
+
+    def __enter__(self):
+        for process in self._processes.values():
+            process.start()
+        return self
+
+    def __exit__(self, *unused):
+        for k in list(self.members):
+            self.kill(k)
+
+    def kill(self, k):
+        self._processes[k].kill()
+        self._processes[k].join()
+        self.members.remove(k)
+
+    def share_of_next(self, rounds):
+        """Waits for so many rounds of each replica. Returns the share of their pulls that arrived."""
+        before = {k: self._counts[k][:] for k in self.members}
+        if not eventually(lambda: all(self._counts[k][0] >= before[k][0] + rounds for k in before)):
+            return 0
+        _, due, arrived = sum(numpy.subtract(self._counts[k][:], before[k]) for k in before)
+        return arrived / max(due, 1)
+
+    def recovers(self):
+        """Whether, sooner or later, all pulls of ten rounds arrive."""
+        return eventually(lambda: self.share_of_next(10) == 1)
+
+    def final_models(self):
+        """Ends the training with a consensus."""
+        self._ending.set()
+        return [self._results.get(timeout=PATIENCE_SECONDS) for _ in self.members]
+
+    def _train(self, k, socket, parameters):
+        marked, trained = numpy.full((2, parameters // 2), MARK)
+        with weightmesh.Mesh(
+            {"marked": marked, "trained": trained},
+            run_id="between-sites",
+            replica_name=f"r{k}",
+            replicas_min=len(self._processes),
+            socket_path=socket,
+        ) as mesh:
+            while not self._ending.is_set():
+                trained += 0.1 * (k - trained)
+                done = mesh.step()
+                with self._counts[k].get_lock():
+                    self._counts[k][:] = numpy.add(
+                        self._counts[k][:], (1, max(done.segments, 1), done.arrived)
+                    )
+                time.sleep(0.01)
+            agreed = mesh.consensus(epsilon=1e-6, timeout=30)
+            self._results.put(float(trained.mean()) if agreed else None)
