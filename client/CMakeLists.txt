@@ -17,6 +17,7 @@ add_library(weightmesh_client_objects OBJECT
   src/link/fork_lock.cc
   src/link/fork_safe_socket.cc
   src/link/progress_caller.cc
+  src/link/socket_trouble.cc
   src/link/transfer_report.cc
   src/make_processor.cc
   src/round_driver.cc

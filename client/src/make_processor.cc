@@ -16,7 +16,9 @@ Status MakeProcessor(const AttachPlan& plan, const Weights& weights, const Model
     *processor = std::make_unique<HostProcessor>(model, plan.mix_threads);
   } catch (const std::system_error& error) {
     return Resources("the system gives no " + std::to_string(plan.mix_threads) +
-                     " mix_threads: " + error.what() + "; ask for fewer");
+                     " mix_threads: " + error.what() +
+                     "; ask for fewer, or raise the trainer's limit of threads (ulimit -u, "
+                     "pids.max) or, for their stacks, of address space (ulimit -v)");
   }
   return {};
 }

@@ -12,6 +12,7 @@
 #include <cstring>
 
 #include "client/src/base/version.h"
+#include "client/src/link/socket_trouble.h"
 
 namespace weightmesh::client {
 namespace {
@@ -25,8 +26,7 @@ Status ConnectError(const std::string& path, int error) {
     case ENOTDIR:
     case ECONNREFUSED:
       return Alone("no weightmeshd answers at " + path + " (" + ErrnoText(error) +
-                   "): start the daemon, or set socket_path or WEIGHTMESH_SOCKET; training goes on "
-                   "alone");
+                   "): " + WhyNobodyAnswers(path) + "; training goes on alone");
     case EAGAIN:
     case EINPROGRESS:
     case ETIMEDOUT:
@@ -35,10 +35,8 @@ Status ConnectError(const std::string& path, int error) {
                    " s: restart it if it hangs; training goes on alone");
     case EACCES:
     case EPERM:
-      return Refused(
-          "this user may not connect to " + path + " (" + ErrnoText(error) +
-          "): run the trainer as the daemon's user, or set attach_group of weightmeshd to a "
-          "group of this user");
+      return Refused("this user may not connect to " + path + " (" + ErrnoText(error) +
+                     "): " + WhyAccessIsDenied(path));
     case ENOMEM:
     case ENOBUFS:
       return Resources("connecting to " + path + " failed: " + ErrnoText(error));
@@ -132,6 +130,7 @@ Status AttachChannel::ReceiveBytes(Clock::time_point deadline, void* to, size_t 
       continue;
     }
     if (count < 0 && errno == EINTR) continue;
+    bool has_all_descriptors = (message.msg_flags & MSG_CTRUNC) == 0;
     for (cmsghdr* part_of = CMSG_FIRSTHDR(&message); count > 0 && part_of != nullptr;
          part_of = CMSG_NXTHDR(&message, part_of)) {
       if (part_of->cmsg_level != SOL_SOCKET || part_of->cmsg_type != SCM_RIGHTS) continue;
@@ -139,13 +138,13 @@ Status AttachChannel::ReceiveBytes(Clock::time_point deadline, void* to, size_t 
       for (size_t i = 0; i < descriptors; ++i) {
         int descriptor;
         std::memcpy(&descriptor, CMSG_DATA(part_of) + i * sizeof(int), sizeof descriptor);
-        descriptors_.emplace_back(descriptor);
+        descriptors_.emplace_back(AboveStandardStreams(descriptor));
+        has_all_descriptors = has_all_descriptors && descriptors_.back().valid();
       }
     }
-    if (count > 0 && (message.msg_flags & MSG_CTRUNC) != 0) {
-      return Resources(
-          "the system gives no descriptors for the arena: raise the limit of open files (ulimit "
-          "-n)");
+    if (count > 0 && !has_all_descriptors) {
+      descriptors_.clear();
+      return Resources("the system gives no descriptors for the arena: " + OpenFilesCure());
     }
     if (count <= 0) {
       return Alone("weightmeshd at " + socket_path_ +

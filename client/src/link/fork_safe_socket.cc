@@ -1,12 +1,29 @@
 // The list of open sockets, which a forked child closes.
 #include "client/src/link/fork_safe_socket.h"
 
+#include <fcntl.h>
+#include <sys/resource.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
 #include <cerrno>
 
 namespace weightmesh::client {
+
+int AboveStandardStreams(int fd) {
+  if (fd < 0 || fd > STDERR_FILENO) return fd;
+  const int moved = fcntl(fd, F_DUPFD_CLOEXEC, STDERR_FILENO + 1);
+  close(fd);
+  if (moved < 0) errno = EMFILE;
+  return moved;
+}
+
+std::string OpenFilesCure() {
+  rlimit files{};
+  getrlimit(RLIMIT_NOFILE, &files);
+  return "this trainer may have " + std::to_string(files.rlim_cur) +
+         " open files; close some, or raise its limit (ulimit -n)";
+}
 
 // The list of all sockets of the process; guarded by the ForkLock.
 struct SocketRegistry {
@@ -45,12 +62,14 @@ Status ForkSafeSocket::Open() {
   int error = 0;
   {
     const ForkLock lock;
-    fd_ = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
+    fd_ = AboveStandardStreams(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0));
     error = errno;
   }
   if (fd_ >= 0) return {};
-  return Resources("the system gives no socket for the attach: " + ErrnoText(error) +
-                   "; raise the limit of open files (ulimit -n)");
+  std::string text = "the system gives no socket for the attach: " + ErrnoText(error);
+  if (error == EMFILE) text += "; " + OpenFilesCure();
+  if (error == ENFILE) text += "; raise the machine's limit of open files (sysctl fs.file-max)";
+  return Resources(text);
 }
 
 void ForkSafeSocket::Close() {

@@ -4,10 +4,19 @@
 // If a child kept the socket open, the daemon would not notice the death of the parent.
 #pragma once
 
+#include <string>
+
 #include "client/src/base/status.h"
 #include "client/src/link/fork_lock.h"
 
 namespace weightmesh::client {
+
+// Returns `fd`, or moves it if it has the number of a standard stream. That happens if the trainer
+// was started with the stream closed, and its prints would then go there. -1: no number is free.
+int AboveStandardStreams(int fd);
+
+// Names this process's limit of open files, and how to raise it.
+std::string OpenFilesCure();
 
 class ForkSafeSocket {
  public:
