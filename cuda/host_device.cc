@@ -3,6 +3,7 @@
 
 #include <fcntl.h>
 #include <sys/mman.h>
+#include <sys/resource.h>
 #include <unistd.h>
 
 #include <cerrno>
@@ -13,6 +14,22 @@
 
 namespace weightmesh {
 namespace {
+
+// Address space that an allocation must leave. Without it the daemon's next thread or malloc fails.
+constexpr uint64_t kAddressRoomBytes = uint64_t{32} << 20;
+
+rlim_t LimitOf(__rlimit_resource resource) {
+  rlimit limit{RLIM_INFINITY, RLIM_INFINITY};
+  ::getrlimit(resource, &limit);
+  return limit.rlim_cur;
+}
+
+bool HasAddressRoom() {
+  if (LimitOf(RLIMIT_AS) == RLIM_INFINITY) return true;
+  void* const room =
+      ::mmap(nullptr, kAddressRoomBytes, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+  return room != MAP_FAILED && ::munmap(room, kAddressRoomBytes) == 0;
+}
 
 // Owns the memfd and its mapping.
 class HostMemory : public DeviceMemory {
@@ -29,7 +46,7 @@ class HostMemory : public DeviceMemory {
   bool Map(uint64_t bytes) {
     bytes_ = bytes;
     address_ = ::mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, file_, 0);
-    return address_ != MAP_FAILED;
+    return address_ != MAP_FAILED && HasAddressRoom();
   }
 
   MemoryRegion region() const override {
@@ -47,11 +64,25 @@ class HostMemory : public DeviceMemory {
 absl::Status Failure(absl::string_view call, int error, uint64_t bytes) {
   const std::string what = absl::StrCat("cannot allocate ", bytes, " bytes of host memory: ", call,
                                         ": ", std::strerror(error), "; ");
+  if (error == EFBIG && bytes > LimitOf(RLIMIT_FSIZE)) {
+    return absl::ResourceExhaustedError(
+        absl::StrCat(what, "the daemon's file size limit of ", LimitOf(RLIMIT_FSIZE),
+                     " bytes applies to shared memory, too: raise it (ulimit -f, LimitFSIZE=)"));
+  }
+  if (error == ENOMEM && call == "mmap" && LimitOf(RLIMIT_AS) != RLIM_INFINITY) {
+    return absl::ResourceExhaustedError(absl::StrCat(
+        what, "the daemon may have ", LimitOf(RLIMIT_AS),
+        " bytes of address space: raise that limit (ulimit -v, LimitAS=; not MemoryMax=), or "
+        "attach fewer replicas, fewer slots or bf16 on the wire"));
+  }
   switch (error) {
     case EMFILE:
+      return absl::ResourceExhaustedError(
+          absl::StrCat(what, "the daemon may have ", LimitOf(RLIMIT_NOFILE),
+                       " open files: raise its limit (ulimit -n, LimitNOFILE=)"));
     case ENFILE:
       return absl::ResourceExhaustedError(
-          absl::StrCat(what, "raise the limit of open files (ulimit -n, LimitNOFILE=)"));
+          absl::StrCat(what, "raise the machine's limit of open files (sysctl fs.file-max)"));
     case ENOMEM:
     case ENOSPC:
     case EFBIG:
@@ -59,7 +90,7 @@ absl::Status Failure(absl::string_view call, int error, uint64_t bytes) {
     case EAGAIN:
       return absl::ResourceExhaustedError(
           absl::StrCat(what,
-                       "raise the memory limit (MemoryMax=, the container's limit, ulimit -v), "
+                       "raise the memory limit (MemoryMax=, the container's limit), "
                        "or attach fewer replicas, fewer slots or bf16 on the wire"));
     default:
       return absl::FailedPreconditionError(

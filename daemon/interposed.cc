@@ -1,4 +1,4 @@
-// Replaces two functions that gRPC uses. Libraries find those of this executable before their own.
+// Replaces functions that gRPC and UCX use. Libraries find those of this executable first.
 //
 // accept4: gRPC's port must still work after descriptors have run out. accept4 fails while the
 // process has no free descriptor. After that, gRPC before 1.58 never accepts a connection again, so
@@ -6,17 +6,26 @@
 // returns EAGAIN instead, and gRPC tries again at the next connection. Until then the kernel keeps
 // the waiting connections.
 //
+// accept: the same for the data port, which UCX would close for good.
+//
 // X509_verify_cert: the log must say why a caller's certificate is refused. gRPC does not.
+//
+// pthread_create: if a thread cannot start, gRPC hangs or aborts, and does not say why.
 #include <dlfcn.h>
 #include <openssl/ssl.h>
 #include <openssl/x509_vfy.h>
+#include <pthread.h>
+#include <spdlog/spdlog.h>
 #include <sys/socket.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include <atomic>
 #include <cerrno>
 
 #include "daemon/control/access/refused_callers.h"
+#include "daemon/runtime/surroundings/failure.h"
+#include "daemon/runtime/surroundings/shortage.h"
 
 namespace {
 
@@ -32,7 +41,38 @@ bool IsLocal(int socket) {
   return domain == AF_UNIX;
 }
 
+// Logs that other daemons cannot connect, once a minute at most.
+void LogShortage(int error) {
+  constexpr time_t kSecondsBetween = 60;
+  static std::atomic<time_t> next{0};
+  timespec now{};
+  clock_gettime(CLOCK_MONOTONIC, &now);
+  if (now.tv_sec < next) return;
+  next = now.tv_sec + kSecondsBetween;
+  spdlog::warn("cannot accept connections of other daemons: {}",
+               weightmesh::DescribeDescriptorError(error));
+}
+
+// The size of the stack that a thread with `attributes` gets; null stands for the defaults.
+size_t StackBytes(const pthread_attr_t* attributes) {
+  pthread_attr_t defaults;
+  pthread_attr_init(&defaults);
+  size_t bytes = 0;
+  pthread_attr_getstacksize(attributes != nullptr ? attributes : &defaults, &bytes);
+  pthread_attr_destroy(&defaults);
+  return bytes + static_cast<size_t>(getpagesize());  // with its guard
+}
+
 }  // namespace
+
+extern "C" int pthread_create(pthread_t* thread, const pthread_attr_t* attributes,
+                              void* (*run)(void*), void* argument) noexcept {
+  static const auto create =
+      reinterpret_cast<decltype(&pthread_create)>(dlsym(RTLD_NEXT, "pthread_create"));
+  const int error = create(thread, attributes, run, argument);
+  if (error == EAGAIN) weightmesh::NoteNoThread(StackBytes(attributes));
+  return error;
+}
 
 extern "C" int accept4(int socket, sockaddr* address, socklen_t* address_bytes, int flags) {
   const auto accepted =
@@ -43,7 +83,21 @@ extern "C" int accept4(int socket, sockaddr* address, socklen_t* address_bytes, 
   }
   const int error = errno;
   const bool try_later = (IsShortage(error) || error == ECONNABORTED) && !IsLocal(socket);
+  if (try_later && IsShortage(error)) LogShortage(error);
   errno = try_later ? EAGAIN : error;
+  return -1;
+}
+
+extern "C" int accept(int socket, sockaddr* address, socklen_t* address_bytes) {
+  constexpr useconds_t kPauseMicroseconds = 1000;
+  const auto accepted = static_cast<int>(syscall(SYS_accept4, socket, address, address_bytes, 0));
+  if (accepted >= 0) return accepted;
+  const int error = errno;
+  if (IsShortage(error)) {
+    LogShortage(error);
+    usleep(kPauseMicroseconds);  // UCX calls again at once, as long as the connection waits
+  }
+  errno = IsShortage(error) || error == ECONNABORTED ? EAGAIN : error;
   return -1;
 }
 

@@ -36,6 +36,8 @@
 #include "daemon/runtime/state/members_file.h"
 #include "daemon/runtime/state/members_keeper.h"
 #include "daemon/runtime/state/state.h"
+#include "daemon/runtime/surroundings/failure.h"
+#include "daemon/runtime/surroundings/inherited.h"
 #include "daemon/transport/ucx/contain_ucx.h"
 #include "daemon/transport/ucx/network_device.h"
 
@@ -47,7 +49,8 @@ constexpr absl::Duration kStopLimit = absl::Seconds(15);
 constexpr size_t kThreadStackBytes = size_t{8} << 20;
 
 int Fail(const absl::Status& status, int exit_code) {
-  std::fprintf(stderr, "weightmeshd: %s\n", std::string(status.message()).c_str());
+  const absl::Status told = exit_code == kExitFailed ? NoteFailure(status) : status;
+  std::fprintf(stderr, "weightmeshd: %s\n", std::string(told.message()).c_str());
   return exit_code;
 }
 
@@ -330,6 +333,7 @@ void SetThreadStack() {
 }  // namespace
 
 int RunWeightmeshd(int argc, const char* const* argv, FaultInjector inject_faults) {
+  ResetInherited();
   SetThreadStack();
   AllowOnlyTls13();
 #ifdef NDEBUG
@@ -353,8 +357,10 @@ int RunWeightmeshd(int argc, const char* const* argv, FaultInjector inject_fault
     std::fputs((ToTextproto(*config) + DerivedAsComments(*config)).c_str(), stdout);
   }
   SetGrpcLogSink([](const char* line) { spdlog::debug("gRPC: {}", line); });
+  if (parsed.flags.print_config && !parsed.flags.check) return kExitGood;
+  ExplainFailures(parsed.flags.check ? "" : config->attach_socket());
+  if (absl::Status room = CheckRoomToStart(); !room.ok()) return Fail(room, kExitFailed);
   if (parsed.flags.check) return Check(*config, signals, inject_faults);
-  if (parsed.flags.print_config) return kExitGood;
 
   absl::StatusOr<std::shared_ptr<spdlog::logger>> logger = MakeLogger(config->log());
   if (!logger.ok()) return Fail(logger.status(), kExitFailed);

@@ -26,11 +26,21 @@ target_link_libraries(weightmesh_edges PUBLIC
   weightmesh_contracts
   weightmesh_core
   weightmesh_mem
+  weightmesh_surroundings
   weightmesh_transport
   spdlog::spdlog
   Threads::Threads
 )
 target_precompile_headers(weightmesh_edges REUSE_FROM weightmesh_pch)
+
+# What the process inherits, and what it can run out of.
+add_library(weightmesh_surroundings STATIC
+  surroundings/failure.cc
+  surroundings/inherited.cc
+  surroundings/shortage.cc
+)
+target_link_libraries(weightmesh_surroundings PUBLIC
+  weightmesh_contracts absl::status absl::strings spdlog::spdlog Threads::Threads)
 
 if(WEIGHTMESH_CORE_ONLY)
   return()

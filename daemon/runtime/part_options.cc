@@ -17,7 +17,9 @@ SchemaLimits SchemaLimitsOf(const v1::Limits& limits) {
 }
 
 ArenaLimit ArenaLimitOf(const v1::Limits& limits) {
-  if (limits.arena_bytes_max() == 0) return DefaultArenaLimit();
+  // The configuration holds the default as a number. A refusal must name the limit behind it.
+  ArenaLimit standard = DefaultArenaLimit();
+  if (limits.arena_bytes_max() == 0 || limits.arena_bytes_max() == standard.bytes) return standard;
   return ArenaLimit{limits.arena_bytes_max(), "limits.arena_bytes_max"};
 }
 

@@ -150,20 +150,20 @@ TEST_F(ResourcesTest, OutOfMemory) {
   const rlim_t former = Limit(daemon(), RLIMIT_AS, VirtualBytes(daemon()) + 64 * kMiB);
   const attach::AttachReply mapped = Attach(mesh_.socket(0), 64 * kMiB);
   EXPECT_EQ(mapped.code, ReplyCode::kLimit);
-  EXPECT_THAT(mapped.message, AllOf(HasSubstr("cannot allocate"), HasSubstr("MemoryMax=")));
+  EXPECT_THAT(mapped.message, AllOf(HasSubstr("cannot allocate"), HasSubstr("LimitAS=")));
   Limit(daemon(), RLIMIT_AS, former);
 
   // A limit on the size of files applies to arenas, too.
   const rlim_t file = Limit(daemon(), RLIMIT_FSIZE, 8 * kMiB);
   const attach::AttachReply sized = Attach(mesh_.socket(0), 16 * kMiB);
   EXPECT_EQ(sized.code, ReplyCode::kLimit);
-  EXPECT_THAT(sized.message, HasSubstr("cannot allocate"));
+  EXPECT_THAT(sized.message, AllOf(HasSubstr("cannot allocate"), HasSubstr("LimitFSIZE=")));
   Limit(daemon(), RLIMIT_FSIZE, file);
 
   // More memory than the machine has is refused before anything is allocated.
   const attach::AttachReply beyond = Attach(mesh_.socket(0), uint64_t{1} << 41);
   EXPECT_EQ(beyond.code, ReplyCode::kLimit);
-  EXPECT_THAT(beyond.message, HasSubstr("limits.arena_bytes_max"));
+  EXPECT_THAT(beyond.message, AllOf(HasSubstr("limits.arena_bytes_max"), HasSubstr("half of ")));
   EXPECT_TRUE(AwaitAttach(mesh_.socket(0)));
   ExpectUndisturbed();
 }

@@ -3,10 +3,12 @@
 
 #include <fcntl.h>
 #include <sys/file.h>
+#include <sys/inotify.h>
 #include <sys/socket.h>
 #include <sys/un.h>
 #include <unistd.h>
 
+#include <array>
 #include <cerrno>
 #include <cstring>
 #include <filesystem>
@@ -14,6 +16,8 @@
 #include <utility>
 
 #include "absl/strings/str_cat.h"
+#include "daemon/runtime/surroundings/shortage.h"
+#include "proto/failure_note.h"
 
 namespace weightmesh {
 namespace {
@@ -33,7 +37,14 @@ absl::Status Failure(absl::string_view what, const std::string& path, int error)
     case EMFILE:
     case ENFILE:
       return absl::ResourceExhaustedError(
-          absl::StrCat(text, "; raise the limit of open files (ulimit -n, LimitNOFILE=)"));
+          absl::StrCat(what, " ", path, ": ", DescribeDescriptorError(error)));
+    case EBUSY:
+      return absl::FailedPreconditionError(
+          absl::StrCat(text, "; the socket file itself is mounted here: mount its folder instead"));
+    case ENOSPC:
+    case EDQUOT:
+      return absl::ResourceExhaustedError(
+          absl::StrCat(text, "; free some space there, or give attach_socket another path"));
     default:
       return absl::FailedPreconditionError(absl::StrCat(text, "; give attach_socket another path"));
   }
@@ -56,13 +67,27 @@ FileDescriptor NewSocket() {
   return FileDescriptor(::socket(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
 }
 
+// Creates the missing folders above `path`. Whatever the umask is, everybody may pass through them
+// and only this user may change them: the socket's own mode decides who may connect.
 absl::Status CreateFolder(const std::string& path) {
-  const std::filesystem::path folder = std::filesystem::path(path).parent_path();
-  if (folder.empty()) return absl::OkStatus();
+  const std::string folder = std::filesystem::path(path).parent_path();
+  struct stat found {};
+  if (folder.empty() || ::stat(folder.c_str(), &found) == 0) return absl::OkStatus();
+  if (absl::Status above = CreateFolder(folder); !above.ok()) return above;
+  if (::mkdir(folder.c_str(), 0755) != 0) {
+    return errno == EEXIST ? absl::OkStatus() : Failure("cannot create the folder", folder, errno);
+  }
   std::error_code error;
-  std::filesystem::create_directories(folder, error);
-  if (error) return Failure("cannot create the folder", folder.string(), error.value());
-  return absl::OkStatus();
+  std::filesystem::permissions(
+      folder, std::filesystem::perms::group_exec | std::filesystem::perms::others_exec,
+      std::filesystem::perm_options::add, error);
+  return error ? Failure("cannot set the mode of", folder, error.value()) : absl::OkStatus();
+}
+
+bool IsFileAt(const std::string& path, const struct stat& file) {
+  struct stat found {};
+  return ::lstat(path.c_str(), &found) == 0 && found.st_dev == file.st_dev &&
+         found.st_ino == file.st_ino;
 }
 
 absl::StatusOr<FileDescriptor> LockPath(const std::string& path) {
@@ -80,6 +105,13 @@ absl::Status RemoveStale(const std::string& path) {
   struct stat found {};
   if (::lstat(path.c_str(), &found) != 0) {
     return errno == ENOENT ? absl::OkStatus() : Failure("cannot look at", path, errno);
+  }
+  if (S_ISDIR(found.st_mode)) {
+    return absl::FailedPreconditionError(absl::StrCat(
+        path,
+        " exists and is not a socket but a directory; remove it, or give attach_socket another "
+        "path. Docker makes such a directory if it is to mount a file that does not exist: mount "
+        "the socket's folder instead"));
   }
   if (!S_ISSOCK(found.st_mode)) {
     return absl::FailedPreconditionError(absl::StrCat(
@@ -121,6 +153,25 @@ absl::StatusOr<std::unique_ptr<AttachListener>> AttachListener::Listen(
   if (absl::Status folder = CreateFolder(path); !folder.ok()) return folder;
   absl::StatusOr<FileDescriptor> lock = LockPath(path);
   if (!lock.ok()) return lock.status();
+  return Bind(path, group, *std::move(lock));
+}
+
+absl::StatusOr<std::unique_ptr<AttachListener>> AttachListener::ListenAgainIfDeleted() const {
+  std::array<char, 4096> events{};
+  while (::read(changes_.get(), events.data(), events.size()) > 0) {
+  }
+  struct stat file {};
+  if (::lstat(path_.c_str(), &file) == 0 || errno != ENOENT) return nullptr;
+  if (::fstat(lock_.get(), &file) != 0 || !IsFileAt(path_ + ".lock", file)) {
+    return Listen(path_, group_);
+  }
+  FileDescriptor lock(::fcntl(lock_.get(), F_DUPFD_CLOEXEC, 0));
+  if (!lock.valid()) return Failure("cannot lock", path_, errno);
+  return Bind(path_, group_, std::move(lock));
+}
+
+absl::StatusOr<std::unique_ptr<AttachListener>> AttachListener::Bind(
+    const std::string& path, const std::optional<AttachGroup>& group, FileDescriptor lock) {
   if (absl::Status stale = RemoveStale(path); !stale.ok()) return stale;
 
   FileDescriptor socket = NewSocket();
@@ -140,23 +191,40 @@ absl::StatusOr<std::unique_ptr<AttachListener>> AttachListener::Listen(
   struct stat own {};
   if (::lstat(path.c_str(), &own) != 0) return Failure("cannot look at", path, errno);
   if (::listen(socket.get(), kBacklog) != 0) return Failure("cannot listen at", path, errno);
+  ::unlink((path + failure_note::kEnding).c_str());
   return std::unique_ptr<AttachListener>(
-      new AttachListener(path, *std::move(lock), std::move(socket), own));
+      new AttachListener(path, group, std::move(lock), std::move(socket), own));
 }
 
-AttachListener::AttachListener(std::string path, FileDescriptor lock, FileDescriptor socket,
-                               struct stat own)
-    : path_(std::move(path)), lock_(std::move(lock)), socket_(std::move(socket)), own_(own) {}
+AttachListener::AttachListener(std::string path, std::optional<AttachGroup> group,
+                               FileDescriptor lock, FileDescriptor socket, struct stat own)
+    : path_(std::move(path)),
+      group_(std::move(group)),
+      lock_(std::move(lock)),
+      socket_(std::move(socket)),
+      own_(own),
+      spare_(NewSocket()),
+      changes_(::inotify_init1(IN_NONBLOCK | IN_CLOEXEC)) {
+  // The open socket keeps the inode, so a deletion shows only as a change of its count of links.
+  ::inotify_add_watch(changes_.get(), path_.c_str(), IN_ATTRIB | IN_MOVE_SELF);
+}
 
 AttachListener::~AttachListener() {
-  struct stat found {};
-  if (::lstat(path_.c_str(), &found) == 0 && found.st_dev == own_.st_dev &&
-      found.st_ino == own_.st_ino) {
-    ::unlink(path_.c_str());
-  }
+  if (IsFileAt(path_, own_)) ::unlink(path_.c_str());
+}
+
+bool AttachListener::AcceptToRefuse(absl::FunctionRef<void(int socket)> refuse) {
+  spare_.Reset();
+  FileDescriptor accepted(::accept4(socket_.get(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC));
+  const bool is_refused = accepted.valid();
+  if (is_refused) refuse(accepted.get());
+  accepted.Reset();
+  spare_ = NewSocket();
+  return is_refused;
 }
 
 absl::StatusOr<FileDescriptor> AttachListener::Accept() {
+  if (!spare_.valid()) spare_ = NewSocket();
   while (true) {
     FileDescriptor accepted(
         ::accept4(socket_.get(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC));
@@ -169,8 +237,7 @@ absl::StatusOr<FileDescriptor> AttachListener::Accept() {
         return absl::UnavailableError("no trainer waits");
       default:
         return absl::ResourceExhaustedError(
-            absl::StrCat("cannot accept a trainer: ", std::strerror(errno),
-                         "; raise the limit of open files (ulimit -n, LimitNOFILE=)"));
+            absl::StrCat("cannot accept a trainer: ", DescribeDescriptorError(errno)));
     }
   }
 }

@@ -8,6 +8,7 @@
 #include <optional>
 #include <string>
 
+#include "absl/functional/function_ref.h"
 #include "absl/status/status.h"
 #include "absl/status/statusor.h"
 #include "daemon/mem/file_descriptor.h"
@@ -39,14 +40,33 @@ class AttachListener {
   // waits; ResourceExhausted: descriptors ran out.
   absl::StatusOr<FileDescriptor> Accept();
 
+  // For when descriptors have run out: accepts one connection in the place of a spare descriptor,
+  // passes it to `refuse`, and closes it. Returns false if even that is impossible.
+  bool AcceptToRefuse(absl::FunctionRef<void(int socket)> refuse);
+
+  // Has an edge when the socket's file may have been deleted. -1 if the system gives no inotify.
+  int changes() const { return changes_.get(); }
+
+  // A new listener at the same path if the file is gone, as after a cleaning of /tmp; otherwise
+  // null. Errors as for Listen.
+  absl::StatusOr<std::unique_ptr<AttachListener>> ListenAgainIfDeleted() const;
+
  private:
-  AttachListener(std::string path, FileDescriptor lock, FileDescriptor socket, struct stat own);
+  AttachListener(std::string path, std::optional<AttachGroup> group, FileDescriptor lock,
+                 FileDescriptor socket, struct stat own);
+
+  // REQUIRES: `lock` holds the path.
+  static absl::StatusOr<std::unique_ptr<AttachListener>> Bind(
+      const std::string& path, const std::optional<AttachGroup>& group, FileDescriptor lock);
 
   const std::string path_;
+  const std::optional<AttachGroup> group_;
   const FileDescriptor
       lock_;  // held by the owner of the path, so that two cannot replace one socket
   const FileDescriptor socket_;
   const struct stat own_;
+  FileDescriptor spare_;
+  const FileDescriptor changes_;
 };
 
 }  // namespace weightmesh

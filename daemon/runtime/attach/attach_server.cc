@@ -1,6 +1,7 @@
 // Connections of trainers: which messages each stage allows, and when a connection closes.
 #include "daemon/runtime/attach/attach_server.h"
 
+#include <spdlog/spdlog.h>
 #include <sys/epoll.h>
 #include <sys/socket.h>
 #include <unistd.h>
@@ -24,9 +25,21 @@ namespace {
 constexpr size_t kReadBytes = 64 * 1024;
 // Connections beyond attach_sockets_max that may stay open until the trainer has read the refusal.
 constexpr size_t kRefusalsMax = 16;
-// How long the server accepts nothing after descriptors ran out. Meanwhile trainers wait in the
-// kernel's queue.
+// How long the server accepts nothing if it has no descriptor even for a refusal. Meanwhile
+// trainers wait in the kernel's queue.
 constexpr absl::Duration kAcceptPause = absl::Milliseconds(250);
+// A deleted socket is made again after this time, so that a removal of its folder can finish.
+constexpr absl::Duration kRestorePause = absl::Milliseconds(500);
+
+// Sends a refusal if the socket takes it at once. The trainer can read it even after a close.
+void SendLimitReached(absl::string_view reason, int socket, MessageWriter* writer) {
+  attach::AttachReply reply;
+  reply.code = ReplyCode::kLimit;
+  reply.message = std::string(reason);
+  if (writer->Add(MessageType::kAttachReply, attach::Encode(reply), {}).ok()) {
+    writer->Flush(socket).IgnoreError();
+  }
+}
 
 // Whether an attached trainer may send this message.
 bool MayFollowAttach(MessageType type, uint32_t payload_bytes) {
@@ -59,7 +72,7 @@ AttachServer::AttachServer(AttachServerOptions options, Executor* executor, Atta
 
 AttachServer::~AttachServer() {
   for (auto& [id, connection] : connections_) executor_->Unwatch(connection.socket.get());
-  if (listener_) executor_->Unwatch(listener_->descriptor());
+  UnwatchListener();
 }
 
 absl::Status AttachServer::Start(std::unique_ptr<AttachListener> listener) {
@@ -70,14 +83,45 @@ absl::Status AttachServer::Start(std::unique_ptr<AttachListener> listener) {
   }
   absl::StatusOr<std::unique_ptr<Timer>> timer = Timer::Create(executor_, [this] { OnTimer(); });
   if (!timer.ok()) return timer.status();
+  timer_ = *std::move(timer);
+  return Use(std::move(listener));
+}
+
+absl::Status AttachServer::Use(std::unique_ptr<AttachListener> listener) {
   const int fd = listener->descriptor();
   if (absl::Status watched = executor_->Watch(fd, EPOLLIN, [this](uint32_t) { OnConnecting(); });
       !watched.ok()) {
     return watched;
   }
+  UnwatchListener();
   listener_ = std::move(listener);
-  timer_ = *std::move(timer);
-  return absl::OkStatus();
+  if (listener_->changes() < 0) return absl::OkStatus();
+  return executor_->Watch(listener_->changes(), EPOLLIN | EPOLLET, [this](uint32_t) {
+    restore_at_ = std::min(restore_at_, Executor::Now() + kRestorePause);
+    ResetTimer();
+  });
+}
+
+void AttachServer::UnwatchListener() {
+  if (listener_ == nullptr) return;
+  executor_->Unwatch(listener_->descriptor());
+  if (listener_->changes() >= 0) executor_->Unwatch(listener_->changes());
+}
+
+void AttachServer::RestoreSocket() {
+  restore_at_ = absl::InfiniteFuture();
+  absl::StatusOr<std::unique_ptr<AttachListener>> next = listener_->ListenAgainIfDeleted();
+  if (next.ok() && *next == nullptr) return;
+  const absl::Status restored = next.ok() ? Use(*std::move(next)) : next.status();
+  const std::string failure(restored.message());
+  if (restored.ok()) {
+    spdlog::warn("the attach socket {} was deleted; the daemon has made it again",
+                 options_.socket_path);
+  } else {
+    restore_at_ = Executor::Now() + kRestorePause;
+    if (failure != restore_failure_) spdlog::error("the attach socket was deleted: {}", failure);
+  }
+  restore_failure_ = failure;
 }
 
 // --- connecting ---
@@ -87,8 +131,13 @@ void AttachServer::OnConnecting() {
   absl::StatusOr<FileDescriptor> socket = listener_->Accept();
   if (socket.ok()) return Admit(*std::move(socket));
   if (absl::IsUnavailable(socket.status())) return;
-  PauseAccepting();
-  handler_->OnRefused(socket.status().message());
+  const absl::string_view reason = socket.status().message();
+  const bool is_told = listener_->AcceptToRefuse([reason](int accepted) {
+    MessageWriter writer;
+    SendLimitReached(reason, accepted, &writer);
+  });
+  if (!is_told) PauseAccepting();
+  handler_->OnRefused(reason);
 }
 
 void AttachServer::PauseAccepting() {
@@ -109,6 +158,8 @@ void AttachServer::Admit(FileDescriptor socket) {
   if (absl::Status watched =
           executor_->Watch(fd, EPOLLIN, [this, id](uint32_t events) { OnEvents(id, events); });
       !watched.ok()) {
+    MessageWriter writer;
+    SendLimitReached(watched.message(), fd, &writer);
     return handler_->OnRefused(watched.message());
   }
   Connection& connection = connections_[id];
@@ -257,9 +308,18 @@ void AttachServer::Send(AttachId id, MessageType type, absl::string_view payload
   Connection* const connection = Find(id);
   if (connection == nullptr || connection->stage == Stage::kLingering) return;
   if (absl::Status added = connection->writer.Add(type, payload, descriptors); !added.ok()) {
-    return Break(connection, std::string(added.message()));
+    return FailToSend(connection, added);
   }
   Flush(connection);
+}
+
+void AttachServer::FailToSend(Connection* connection, const absl::Status& reason) {
+  std::string text(reason.message());
+  if (absl::IsResourceExhausted(reason) && connection->writer.empty()) {
+    spdlog::warn("attach refused: {}", text);
+    SendLimitReached(text, connection->socket.get(), &connection->writer);
+  }
+  Break(connection, std::move(text));
 }
 
 void AttachServer::Break(Connection* connection, std::string reason) {
@@ -271,7 +331,7 @@ void AttachServer::Break(Connection* connection, std::string reason) {
 
 void AttachServer::Flush(Connection* connection) {
   if (absl::Status sent = connection->writer.Flush(connection->socket.get()); !sent.ok()) {
-    return Break(connection, std::string(sent.message()));
+    return FailToSend(connection, sent);
   }
   const bool all_sent = connection->writer.empty();
   if (all_sent && connection->stage == Stage::kLingering) {
@@ -347,6 +407,7 @@ void AttachServer::OnTimer() {
     accept_again_ = absl::InfiniteFuture();
     executor_->ChangeEvents(listener_->descriptor(), EPOLLIN);
   }
+  if (restore_at_ <= now) RestoreSocket();
   std::vector<AttachId> late;
   for (const auto& [id, connection] : connections_) {
     if (connection.deadline <= now) late.push_back(id);
@@ -359,7 +420,7 @@ void AttachServer::OnTimer() {
 }
 
 void AttachServer::ResetTimer() {
-  absl::Time next = accept_again_;
+  absl::Time next = std::min(accept_again_, restore_at_);
   for (const auto& [id, connection] : connections_) next = std::min(next, connection.deadline);
   timer_->Set(next);
 }

@@ -113,6 +113,11 @@ class AttachServer {
     std::string broken;  // not empty: the connection must close, for this reason
   };
 
+  // Makes `listener` the one at which trainers connect.
+  absl::Status Use(std::unique_ptr<AttachListener> listener);
+  void UnwatchListener();
+  void RestoreSocket();
+
   void OnConnecting();
   void PauseAccepting();
   void Admit(FileDescriptor socket);
@@ -129,6 +134,8 @@ class AttachServer {
   void Flush(Connection* connection);
   // Shuts the socket down; the loop then ends the connection, for `reason`.
   void Break(Connection* connection, std::string reason);
+  // Breaks the connection. If the daemon has run out of something, tells the trainer first.
+  void FailToSend(Connection* connection, const absl::Status& reason);
   // Sends the reason, then lingers.
   void Refuse(AttachId id, Connection* connection, attach::ReplyCode code, std::string message);
   void Linger(Connection* connection);
@@ -144,6 +151,8 @@ class AttachServer {
   std::unique_ptr<AttachListener> listener_;
   std::unique_ptr<Timer> timer_;
   absl::Time accept_again_ = absl::InfiniteFuture();  // finite while accepting is paused
+  absl::Time restore_at_ = absl::InfiniteFuture();    // finite while the socket's file may be gone
+  std::string restore_failure_;                       // the last logged one
   std::map<AttachId, Connection> connections_;
   uint64_t next_id_ = 1;
   uint64_t receiving_bytes_ = 0;

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "absl/strings/str_cat.h"
+#include "daemon/runtime/surroundings/shortage.h"
 
 namespace weightmesh {
 namespace {
@@ -58,9 +59,8 @@ absl::Status MessageWriter::Add(attach::MessageType type, absl::string_view payl
   for (int fd : descriptors) {
     message.descriptors.emplace_back(::fcntl(fd, F_DUPFD_CLOEXEC, 0));
     if (!message.descriptors.back().valid()) {
-      return absl::ResourceExhaustedError(
-          absl::StrCat("cannot duplicate a descriptor for the trainer: ", std::strerror(errno),
-                       "; raise the limit of open files (ulimit -n, LimitNOFILE=)"));
+      return absl::ResourceExhaustedError(absl::StrCat(
+          "cannot duplicate a descriptor for the trainer: ", DescribeDescriptorError(errno)));
     }
   }
   const attach::MessageHeader header = attach::MakeHeader(type, payload.size(), version_);
@@ -79,6 +79,12 @@ absl::Status MessageWriter::Flush(int socket) {
                                   message.descriptors);
     if (sent < 0) {
       if (errno == EAGAIN || errno == EWOULDBLOCK) return absl::OkStatus();
+      if (errno == ETOOMANYREFS) {  // nothing of this message has been sent
+        const std::string why = DescribeDescriptorError(errno);
+        messages_.clear();
+        unsent_bytes_ = 0;
+        return absl::ResourceExhaustedError("cannot pass descriptors to the trainer: " + why);
+      }
       return absl::UnavailableError(
           absl::StrCat("cannot send to the trainer: ", std::strerror(errno)));
     }

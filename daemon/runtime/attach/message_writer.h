@@ -30,7 +30,7 @@ class MessageWriter {
                    absl::Span<const int> descriptors);
 
   // Sends as much as `socket` takes without waiting. Does not raise SIGPIPE. Unavailable: the peer
-  // is gone.
+  // is gone. ResourceExhausted: the kernel passes no descriptors; the writer is empty then.
   absl::Status Flush(int socket);
 
   bool empty() const { return messages_.empty(); }

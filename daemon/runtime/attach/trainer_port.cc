@@ -6,10 +6,10 @@
 #include <unistd.h>
 
 #include <cerrno>
-#include <cstring>
 
 #include "absl/strings/str_cat.h"
 #include "daemon/core/base/check.h"
+#include "daemon/runtime/surroundings/shortage.h"
 
 namespace weightmesh {
 namespace {
@@ -18,8 +18,7 @@ absl::StatusOr<FileDescriptor> MakeDoorbell() {
   FileDescriptor doorbell(::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK));
   if (!doorbell.valid()) {
     return absl::ResourceExhaustedError(
-        absl::StrCat("cannot make a trainer's doorbell: ", std::strerror(errno),
-                     "; raise the limit of open files (ulimit -n, LimitNOFILE=)"));
+        absl::StrCat("cannot make a trainer's doorbell: ", DescribeDescriptorError(errno)));
   }
   return doorbell;
 }

@@ -1,6 +1,7 @@
 // Formats log lines as text or JSON, and opens the sinks.
 #include "daemon/runtime/log/log.h"
 
+#include <poll.h>
 #include <spdlog/details/log_msg.h>
 #include <spdlog/formatter.h>
 #include <spdlog/logger.h>
@@ -120,9 +121,9 @@ void ReportLostLines(const std::string& file, spdlog::logger* logger) {
       return;
     }
     told->store(now.tv_sec);
-    std::fprintf(stderr,
-                 "weightmeshd: the log file %s cannot be written (%s): lines are lost; free some "
-                 "space there\n",
+    pollfd room{STDERR_FILENO, POLLOUT, 0};
+    if (::poll(&room, 1, 0) <= 0) return;  // a full pipe would stop the daemon
+    std::fprintf(stderr, "weightmeshd: the log file %s cannot be written, so lines are lost: %s\n",
                  file.c_str(), reason.c_str());
   });
 }

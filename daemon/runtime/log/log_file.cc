@@ -5,10 +5,22 @@
 #include <unistd.h>
 
 #include <cerrno>
+#include <cstring>
+#include <string>
 
 #include "absl/strings/str_cat.h"
 
 namespace weightmesh {
+namespace {
+
+std::string DescribeLoss(int error) {
+  const char* cure = "give another file (log.file, --log-file)";
+  if (error == ENOSPC || error == EDQUOT) cure = "free some space there";
+  if (error == EFBIG) cure = "rotate it, or raise the file size limit (ulimit -f, LimitFSIZE=)";
+  return absl::StrCat(std::strerror(error), "; ", cure);
+}
+
+}  // namespace
 
 absl::Status LogFile::Reopen() {
   // Does not create the folder, since that would hide a misspelt path.
@@ -29,9 +41,12 @@ absl::Status LogFile::Reopen() {
 void LogFile::sink_it_(const spdlog::details::log_msg& message) {
   spdlog::memory_buf_t line;
   formatter_->format(message, line);
-  const ssize_t written = write(file_.get(), line.data(), line.size());
-  if (written == static_cast<ssize_t>(line.size())) return;
-  throw spdlog::spdlog_ex("a line is lost", written < 0 ? errno : ENOSPC);
+  for (size_t done = 0;
+       done < line.size();) {  // after a short write, the next one gives the reason
+    const ssize_t written = write(file_.get(), line.data() + done, line.size() - done);
+    if (written <= 0) throw spdlog::spdlog_ex(DescribeLoss(errno));
+    done += static_cast<size_t>(written);
+  }
 }
 
 }  // namespace weightmesh

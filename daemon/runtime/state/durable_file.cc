@@ -8,10 +8,19 @@
 
 #include "absl/strings/str_cat.h"
 #include "daemon/mem/file_descriptor.h"
+#include "daemon/runtime/surroundings/shortage.h"
 
 namespace weightmesh {
 
 absl::Status FileError(absl::string_view what, const std::string& path) {
+  if (errno == EMFILE || errno == ENFILE) {
+    return absl::ResourceExhaustedError(
+        absl::StrCat(what, " ", path, ": ", DescribeDescriptorError(errno)));
+  }
+  if (errno == EFBIG) {
+    return absl::ResourceExhaustedError(absl::StrCat(
+        what, " ", path, ": File too large; raise the file size limit (ulimit -f, LimitFSIZE=)"));
+  }
   const bool full = errno == ENOSPC || errno == EDQUOT;
   const absl::Status status = absl::ErrnoToStatus(errno, absl::StrCat(what, " ", path));
   return absl::Status(status.code(),
@@ -26,11 +35,12 @@ absl::Status ReplaceFile(const std::string& folder, const std::string& name,
   {
     const FileDescriptor file(open(draft.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600));
     if (!file.valid()) return FileError("cannot create", draft);
-    const ssize_t written = write(file.get(), text.data(), text.size());
-    if (written >= 0 && static_cast<size_t>(written) != text.size()) errno = ENOSPC;
-    if (written != static_cast<ssize_t>(text.size()) || fsync(file.get()) != 0) {
-      return FileError("cannot write", draft);
+    while (!text.empty()) {  // after a short write, the next one gives the reason
+      const ssize_t written = write(file.get(), text.data(), text.size());
+      if (written <= 0) return FileError("cannot write", draft);
+      text.remove_prefix(static_cast<size_t>(written));
     }
+    if (fsync(file.get()) != 0) return FileError("cannot write", draft);
   }
   if (rename(draft.c_str(), path.c_str()) != 0) return FileError("cannot write", path);
   const FileDescriptor directory(open(folder.c_str(), O_RDONLY | O_DIRECTORY | O_CLOEXEC));

@@ -40,9 +40,9 @@ absl::StatusOr<FileDescriptor> Lock(const std::string& folder) {
         absl::StripAsciiWhitespace(text), "); give this one its own with --state-directory"));
   }
   const std::string pid = absl::StrCat(getpid(), "\n");
-  if (ftruncate(file.get(), 0) != 0 || pwrite(file.get(), pid.data(), pid.size(), 0) < 0) {
-    return FileError("cannot write", path);
-  }
+  if (ftruncate(file.get(), 0) != 0) return FileError("cannot write", path);
+  // A full disk must not keep a daemon from starting again.
+  [[maybe_unused]] const ssize_t written = pwrite(file.get(), pid.data(), pid.size(), 0);
   return file;
 }
 

@@ -1,0 +1,64 @@
+// One function for each thing that a process inherits.
+#include "daemon/runtime/surroundings/inherited.h"
+
+#include <malloc.h>
+#include <sys/resource.h>
+#include <sys/stat.h>
+
+#include <algorithm>
+#include <cstdlib>
+
+#include "absl/strings/str_cat.h"
+#include "daemon/runtime/surroundings/shortage.h"
+
+namespace weightmesh {
+namespace {
+
+// A hard limit may be a billion, and UCX fails on descriptors from 1,000,000 on.
+constexpr rlim_t kOpenFilesEnough = rlim_t{1} << 19;
+// A daemon opens about this many before the first trainer comes.
+constexpr int kStartDescriptors = 32;
+
+// The soft limit is low only to protect programs that use select(). The daemon does not.
+void RaiseOpenFiles() {
+  rlimit files{};
+  if (::getrlimit(RLIMIT_NOFILE, &files) != 0) return;
+  files.rlim_cur = std::max(files.rlim_cur, std::min(files.rlim_max, kOpenFilesEnough));
+  ::setrlimit(RLIMIT_NOFILE, &files);
+}
+
+// glibc reserves 64 MiB of addresses for the heap of each thread, which is most of what the daemon
+// would need.
+void SaveAddressSpace() {
+  rlimit space{};
+  if (::getrlimit(RLIMIT_AS, &space) == 0 && space.rlim_cur != RLIM_INFINITY) {
+    ::mallopt(M_ARENA_MAX, 1);
+  }
+}
+
+// These are meant for the gRPC of another program, which may be of another release. The daemon's
+// gRPC aborts on a polling engine that it does not know, and daemon/interposed.cc relies on epoll.
+void RemoveGrpcTuning() {
+  for (const char* const name :
+       {"GRPC_POLL_STRATEGY", "GRPC_ENABLE_FORK_SUPPORT", "GRPC_EXPERIMENTS"}) {
+    ::unsetenv(name);
+  }
+}
+
+}  // namespace
+
+void ResetInherited() {
+  RaiseOpenFiles();
+  ::umask(::umask(0) & (S_IRWXG | S_IRWXO));
+  SaveAddressSpace();
+  RemoveGrpcTuning();
+}
+
+absl::Status CheckRoomToStart() {
+  const char* const shortage = DescriptorShortage(kStartDescriptors);
+  if (shortage == nullptr) return absl::OkStatus();
+  return absl::ResourceExhaustedError(absl::StrCat("a start takes ", kStartDescriptors,
+                                                   " descriptors, and fewer are free: ", shortage));
+}
+
+}  // namespace weightmesh
