@@ -135,6 +135,16 @@ if(NOT WEIGHTMESH_SANITIZER)
   )
 endif()
 
+# Not with a sanitizer: it needs /proc, descriptors and much address space itself.
+if(NOT WEIGHTMESH_SANITIZER)
+  weightmesh_test(NAME process_surroundings_test
+    SOURCES surroundings_test.cc trainer_surroundings_test.cc
+    LIBRARIES weightmesh_process_testing
+    TIMEOUT 300
+    WAITS
+  )
+endif()
+
 weightmesh_test(NAME process_draining_test
   SOURCES draining_test.cc
   LIBRARIES weightmesh_process_testing
