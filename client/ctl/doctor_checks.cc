@@ -19,6 +19,7 @@ namespace {
 
 // Files that a daemon should still be able to open: each other daemon and trainer takes some.
 constexpr uint64_t kFilesLeftMin = 256;
+constexpr uint64_t kFilesForCallsMin = 4;
 // The state directory holds a few KiB.
 constexpr uint64_t kStateBytesMin = uint64_t{16} << 20;
 constexpr uint64_t kMegabitsMin = 1000;
@@ -108,6 +109,15 @@ bool IsBehindTranslation(const v1::CalledPeer& peer) {
 }
 
 std::string CureForSilence(const v1::Examination& found) {
+  const v1::Machine& machine = found.machine();
+  if (machine.files_open() + kFilesForCallsMin > machine.files_open_max()) {
+    return "this daemon can open no connection; see the check of open files";
+  }
+  if (AnyPeer(found, [](auto& peer) { return peer.calls_by_tunnel(); })) {
+    return "this machine cannot be dialed. If that daemon runs and cannot be dialed either, the "
+           "two "
+           "need one that both reach and that relays (--relay-mbit-max above 0)";
+  }
   if (AnyPeer(found, [](auto& peer) { return peer.port_accepts(); })) {
     return AnyPeer(found, [](auto& peer) { return !peer.packet_problem().empty(); })
                ? "its port is open; see the check of packet sizes"
@@ -142,8 +152,8 @@ v1::Check Translation(const v1::Examination& found) {
       return absl::StrCat("sees this machine as ", peer.sees_this_as());
     return std::string(peer.is_translated() ? "has a private address behind that one" : "");
   });
-  return Good("address translation",
-              peers.empty() ? "none" : absl::StrCat("segments pass it by the stream: ", peers));
+  return Good("NAT", peers.empty() ? "no address is translated"
+                                   : absl::StrCat("segments pass it by the stream: ", peers));
 }
 
 v1::Check Daemons(const v1::Examination& found) {
@@ -273,7 +283,17 @@ v1::Check OpenFiles(const v1::Machine& machine) {
       absl::StrCat(machine.files_open(), " of ",
                    most == UINT64_MAX ? "any number" : absl::StrCat("at most ", most));
   if (machine.files_open() + kFilesLeftMin <= most) return Good("open files", found);
-  return Bad("open files", found, "set LimitNOFILE=65536 in the systemd unit, or ulimit -n 65536");
+  return Bad("open files", found,
+             "set LimitNOFILE=65536 in the systemd unit, or ulimit -n 65536; the daemon takes all "
+             "that the hard limit allows");
+}
+
+v1::Check ProcessLimits(const v1::Machine& machine) {
+  if (machine.process_limits().empty()) return Good("process limits", "none is in the way");
+  return Bad(
+      "process limits", absl::StrJoin(machine.process_limits(), ", "),
+      "set them to infinity in the systemd unit, or by ulimit (-f, -v, -t); if less memory for "
+      "snapshots is meant, say so by limits.arena_bytes_max");
 }
 
 v1::Check StateDirectory(const v1::Machine& machine) {
@@ -341,7 +361,7 @@ std::vector<v1::Check> ChecksOf(const v1::Examination& found) {
     }
   }
   checks.push_back(LockedMemory(found));
-  for (const auto& check : {Snapshots, OpenFiles, StateDirectory, Certificate}) {
+  for (const auto& check : {Snapshots, OpenFiles, ProcessLimits, StateDirectory, Certificate}) {
     checks.push_back(check(machine));
   }
   checks.push_back(Ucx(found));

@@ -10,7 +10,7 @@ groups:
           summary: "{{ $labels.instance }} reaches only one replica of run {{ $labels.run }}"
           description: >-
             It trains without the others. `weightmeshctl topology` on that node names those that cannot be
-            reached, and why. Often a firewall blocks one of the two ports.
+            reached, and why. `weightmeshctl doctor` looks for the cause.
 
       - alert: WeightmeshPullsNotArriving
         expr: >-

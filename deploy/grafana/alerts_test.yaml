@@ -38,7 +38,7 @@ tests:
               summary: a reaches only one replica of run r
               description: >-
                 It trains without the others. `weightmeshctl topology` on that node names those that cannot be
-                reached, and why. Often a firewall blocks one of the two ports.
+                reached, and why. `weightmeshctl doctor` looks for the cause.
 
   - name: a fifth of the pulls is late
     interval: 1m

@@ -64,7 +64,7 @@ declare -A rows_of=(
   [churn_bench]="churn"
   [join_bench]="join-time join-donors"
   [mesh_bench]="round-fp32 round-bf16 slow-link"
-  [model_bench]="size far"
+  [model_bench]="size far stream dead-path"
 )
 benchmarks=()
 gpu=
@@ -104,7 +104,7 @@ build_benchmarks() (
     # The others measure functions within their own process.
     case "$benchmark" in
       memory_bench|core_bench|pull_bench|link_bench) ;;
-      model_bench) targets+=(weightmeshd weightmesh) ;;
+      model_bench) targets+=(weightmeshd weightmeshctl weightmesh) ;;
       *) targets+=(weightmeshd gossip_trainer) ;;
     esac
   done

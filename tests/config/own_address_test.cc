@@ -46,7 +46,8 @@ TEST_F(OwnAddressTest, NumbersStayAsTheyAre) {
   ASSERT_TRUE(own.ok()) << own.status();
   EXPECT_EQ(own->listen, "10.0.0.7:7473");
   EXPECT_EQ(own->advertise, "192.0.2.1:80");
-  EXPECT_EQ(own->data_ip, "192.0.2.1");
+  EXPECT_TRUE(own->is_translated);
+  EXPECT_EQ(own->data_ip, "10.0.0.7");
   EXPECT_EQ(own->warning, "");
   EXPECT_EQ(Find("0.0.0.0:1", "127.0.0.1:1")->data_ip, "127.0.0.1");
 }
@@ -90,7 +91,8 @@ TEST_F(OwnAddressTest, AnotherMachinesNameStaysAName) {
   const auto own = Find("0.0.0.0:7473", "gateway:7473");
   ASSERT_TRUE(own.ok()) << own.status();
   EXPECT_EQ(own->advertise, "gateway:7473");
-  EXPECT_EQ(own->data_ip, "203.0.113.7") << "the transport says that it has no such interface";
+  EXPECT_TRUE(own->is_translated);
+  EXPECT_EQ(own->data_ip, "") << "no interface has the advertised address";
 }
 
 TEST_F(OwnAddressTest, NamesTheFieldOfAnUnknownName) {

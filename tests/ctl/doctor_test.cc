@@ -40,13 +40,16 @@ ok  host memory       1.95 GiB/s from 10.0.0.2:7473 over tcp (eth0)
 ok  GPU memory        holds no snapshots (gpu_snapshots is off)
 ok  device eth0       tcp, 25000 Mbit/s
 ok  other daemons     known: 2; called: 2; silent: 0
-ok  their data ports  can be reached from here
+ok  packet sizes      none was seen to vanish
+ok  NAT               no address is translated
+ok  their data ports  can be reached from here, or are not needed
 ok  control port      others reach 10.0.0.1:7473
 ok  data port         others reach 10.0.0.1:7474
 ok  clock             at most 500 µs from the others
 ok  locked memory     at most 8.00 MiB; only RDMA needs more
 ok  snapshot memory   at most 6.00 GiB (half of /sys/fs/cgroup/memory.max), by memfd: /dev/shm does not matter
 ok  open files        42 of at most 1024
+ok  process limits    none is in the way
 ok  state directory   /var/lib/weightmesh is writable, 20.0 GiB are free
 ok  certificate       none: calls are not encrypted
 ok  UCX               1.13.1, tcp/eth0
@@ -61,7 +64,7 @@ TEST(Doctor, AProblemStandsAboveItsCure) {
   found.mutable_peers(1)->set_data_back_problem("Connection refused");
   EXPECT_THAT(Render(found), HasSubstr(R"(
 PROBLEM  data port         others cannot reach 10.0.0.1:7474: 10.0.0.3:7473 (Connection refused)
-                           -> let TCP port 7474 through the firewall here; --data-ports 7474 keeps that number after a restart
+                           -> let TCP port 7474 through the firewall here; --data-ports 7474 keeps that number after a restart. Until then segments take the slower stream
 ok       clock )"));
   EXPECT_THAT(Render(found), HasSubstr("\nThere is 1 problem.\n"));
 }
@@ -90,6 +93,30 @@ TEST(Doctor, EachProblemHasItsCure) {
        "control port", "others cannot reach 10.0.0.1:7473: 10.0.0.2:7473", "TCP port 7473"},
       {[](auto* all) { all->mutable_peers(0)->set_data_back_problem("no answer within 2s"); },
        "data port", "others cannot reach 10.0.0.1:7474: 10.0.0.2:7473", "TCP port 7474"},
+      {[](auto* all) {
+         all->mutable_peers(0)->set_control_problem("no answer in time");
+         all->mutable_peers(0)->set_port_accepts(true);
+       },
+       "other daemons", "10.0.0.2:7473 (no answer in time)", "its port is open"},
+      {[](auto* all) {
+         all->mutable_peers(0)->set_control_problem("Connection refused");
+         all->mutable_peers(0)->set_port_refuses(true);
+       },
+       "other daemons", "10.0.0.2:7473", "nothing listens at that port"},
+      {[](auto* all) {
+         all->mutable_peers(0)->set_control_back_problem("no answer in time");
+         all->mutable_peers(0)->set_sees_this_as("203.0.113.9");
+       },
+       "control port", "see this machine as 203.0.113.9", "behind address translation"},
+      {[](auto* all) {
+         all->mutable_peers(0)->set_control_problem("no answer in time");
+         all->mutable_peers(1)->set_calls_by_tunnel(true);
+       },
+       "other daemons", "10.0.0.2:7473", "that relays"},
+      {[](auto* all) { all->mutable_peers(1)->set_packet_problem("1500 vanish; lower the MTU"); },
+       "packet sizes", "10.0.0.3:7473: 1500 vanish", "lower the MTU"},
+      {[](auto* all) { all->mutable_machine()->add_process_limits("LimitCPU=60"); },
+       "process limits", "LimitCPU=60", "infinity"},
       {[](auto* all) { all->mutable_peers(1)->set_clock_ahead_ms(-300'000); }, "clock",
        "10.0.0.3:7473 is 5.00 min behind", "NTP"},
       {[](auto* all) { all->mutable_machine()->mutable_devices(0)->set_problem("has no carrier"); },
@@ -127,6 +154,17 @@ TEST(Doctor, EachProblemHasItsCure) {
     EXPECT_THAT(problems[0].found(), HasSubstr(c.found));
     EXPECT_THAT(problems[0].cure(), HasSubstr(c.cure));
   }
+}
+
+TEST(Doctor, PortsThatCannotBeDialedAreNoProblemWhereTunnelsWork) {
+  v1::Examination found = testing::SampleExamination();
+  v1::CalledPeer& peer = *found.mutable_peers(0);
+  peer.set_sees_this_as("203.0.113.9");
+  peer.set_calls_by_tunnel(true);
+  peer.set_control_back_problem("no answer in time");
+  peer.set_data_back_problem("no answer within 2s");
+  EXPECT_TRUE(ProblemsOf(found).empty());
+  EXPECT_THAT(Render(found), HasSubstr("10.0.0.2:7473 (sees this machine as 203.0.113.9)"));
 }
 
 TEST(Doctor, ADaemonAloneIsWell) {

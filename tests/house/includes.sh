@@ -75,15 +75,16 @@ inner_room() {
   forbid "$parent/$name" "$parent/$name" "\"$parent/[a-z_]+\\.h\"" \
     "the files on top depend on the rooms, not the rooms on them"
 }
-runtime_room() { inner_room daemon/runtime "attach config doctor log loop reach state" "$@"; }
+runtime_room() { inner_room daemon/runtime "attach config doctor log loop reach state surroundings" "$@"; }
 control_room() { inner_room daemon/control "base tls channel access peer mesh watch" "$@"; }
+runtime_room surroundings
 runtime_room config
-runtime_room log
+runtime_room log surroundings
 runtime_room loop
-runtime_room attach loop
-runtime_room reach loop
-runtime_room doctor attach loop reach
-runtime_room state loop
+runtime_room attach loop surroundings
+runtime_room reach loop surroundings
+runtime_room doctor attach loop reach surroundings
+runtime_room state loop surroundings
 
 allow "a plain contract (proto/*.h)" proto -- "$standard" '<xxhash\.h>' "$contract"
 

@@ -121,10 +121,10 @@ TEST_F(FirstContact, OneOpenPortForTheDataIsEnough) {
   ExpectOneModel(&run);
 }
 
-// No data arrives. The log and `weightmeshctl links` must say why.
+// The stream is not allowed, so no data arrives. The log and `weightmeshctl links` must say why.
 TEST_F(FirstContact, AClosedDataPortIsReportedAndTheLinkHasNoPath) {
   if (!Filter(0, "-L INPUT")) GTEST_SKIP() << "no iptables here";
-  DaemonMeshOptions options = MeshOf(2);
+  DaemonMeshOptions options = MeshOf(2, "transport { paths: \"tcp\" }");
   for (int k : {0, 1}) {
     ASSERT_TRUE(Filter(k, absl::StrCat("-A INPUT -p tcp -s 10.78.0.0/25 -m multiport ! --ports ",
                                        options.sites[0].port, " -j DROP")));
@@ -134,7 +134,7 @@ TEST_F(FirstContact, AClosedDataPortIsReportedAndTheLinkHasNoPath) {
   for (int k : {0, 1}) {
     EXPECT_TRUE(DaemonMesh::Await(
         [&] {
-          return mesh.DaemonLog(k).find("transport.data_ports sets them") != std::string::npos;
+          return mesh.DaemonLog(k).find("answers calls, but no data comes") != std::string::npos;
         },
         kLimit))
         << mesh.DaemonLog(k);

@@ -58,11 +58,11 @@ TEST_F(Lossy, ALinkThatWorksOneWayDoesNotCountAsADeath) {
   ExpectOneModel(&run);
 }
 
-// A firewall between two nodes lets only calls through. Both know that the other one lives, and get
-// no data from it. This must not block any transport, and must not cost a probe timeout in every
-// round.
+// A firewall between two nodes lets only calls through, and they may not use the stream. Both know
+// that the other one lives, and get no data from it. This must not block any transport, and must
+// not cost a probe timeout in every round.
 TEST_F(Lossy, ABlockedDataPortDelaysNoOtherLink) {
-  DaemonMeshOptions options = MeshOf(3);
+  DaemonMeshOptions options = MeshOf(3, "transport { paths: \"tcp\" }");
   DaemonMesh mesh(3, options);
   const std::string control = std::to_string(options.sites[0].port);
   for (const auto& [from, to] : {std::pair(0, 2), std::pair(2, 0)}) {

@@ -35,7 +35,7 @@ def eventually(condition):
 
 
 class Training:
-    """A context manager. Each replica descends toward its own number, so only mixing unites them."""
+    """A context manager. Each replica descends toward its own number; only mixing unites them."""
 
     def __init__(self, machines, members=None, parameters=100_000):
         self.members = list(range(machines.count) if members is None else members)
@@ -62,7 +62,7 @@ class Training:
         self.members.remove(k)
 
     def share_of_next(self, rounds):
-        """Waits for so many rounds of each replica. Returns the share of their pulls that arrived."""
+        """Waits for so many rounds of each replica. Returns the share of pulls that arrived."""
         before = {k: self._counts[k][:] for k in self.members}
         if not eventually(lambda: all(self._counts[k][0] >= before[k][0] + rounds for k in before)):
             return 0

@@ -18,6 +18,7 @@
 #include "daemon/core/base/clean_text.h"
 #include "daemon/runtime/doctor/machine.h"
 #include "daemon/runtime/reach/lost_packets.h"
+#include "daemon/runtime/surroundings/shortage.h"
 
 namespace weightmesh {
 namespace {
@@ -271,6 +272,9 @@ v1::Examination Doctor::Run(Start start) {
   v1::Examination found = std::move(start.found);
   *found.mutable_machine() =
       LookAtMachine(*options_.config, SettingOf(*options_.data_plane, "network"));
+  for (const std::string& limit : TightLimits(found.machine().arena_bytes_max())) {
+    found.mutable_machine()->add_process_limits(limit);
+  }
 
   using Peers = std::vector<v1::CalledPeer>;
   const Peers peers = Await<Peers>(3 * kCallPatience, [this, called = start.peers](auto done) {

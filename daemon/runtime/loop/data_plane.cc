@@ -146,6 +146,13 @@ absl::Status DataPlane::Link(const LinkOffer& theirs) {
     }
   }
   for (const DataPath path : kDataPaths) Connect(link, path);
+  const std::string& against_tcp = remote_.paths[DataPath::kTcp].offer.problem;
+  if (!link.addresses[DataPath::kTcp].empty() && !against_tcp.empty() && hooks_.log) {
+    hooks_.log(true, absl::StrCat("the daemon at ", theirs.self.control_address,
+                                  " is of a release without the stream, so segments take the path "
+                                  "tcp although ",
+                                  against_tcp, "; update that daemon"));
+  }
   links_[peer] = std::move(link);
   trials_->Add(theirs, *problems);
   return absl::OkStatus();

@@ -6,6 +6,7 @@
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_join.h"
 #include "daemon/core/mesh/membership.h"
+#include "daemon/runtime/surroundings/shortage.h"
 
 namespace weightmesh {
 namespace {
@@ -78,6 +79,7 @@ void PathCheck::CheckDataPort(const LinkOffer& theirs, const v1::ProbeReply& rep
   const std::vector<std::string>& listeners = (*theirs.paths)[DataPath::kTcp].listeners;
   ports_.Try(listeners, [done, ports = absl::StrJoin(listeners, ", ")](const std::string& problem) {
     if (problem.empty()) return done({});
+    if (const char* shortage = DescriptorShortage(1)) return done({.problem = shortage});
     done({.problem = absl::StrCat("its control port answers, but its data port ", ports,
                                   " does not (", problem,
                                   "); let that port through the firewall "

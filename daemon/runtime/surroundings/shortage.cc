@@ -125,4 +125,17 @@ std::string DescribeDescriptorError(int error) {
   }
 }
 
+std::vector<std::string> TightLimits(uint64_t snapshot_bytes) {
+  std::vector<std::string> tight;
+  const auto look = [&tight](auto resource, const char* name, uint64_t needed) {
+    rlimit limit{};
+    if (getrlimit(resource, &limit) != 0 || limit.rlim_cur >= needed) return;
+    tight.push_back(std::string(name) + "=" + std::to_string(limit.rlim_cur));
+  };
+  look(RLIMIT_FSIZE, "LimitFSIZE", snapshot_bytes);
+  look(RLIMIT_AS, "LimitAS", snapshot_bytes);
+  look(RLIMIT_CPU, "LimitCPU", RLIM_INFINITY);
+  return tight;
+}
+
 }  // namespace weightmesh

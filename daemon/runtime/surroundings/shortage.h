@@ -3,7 +3,9 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 #include <string>
+#include <vector>
 
 namespace weightmesh {
 
@@ -19,5 +21,9 @@ const char* ThreadShortage(size_t stack_bytes);
 
 // The text of `error` from a call that makes a descriptor, with the limit behind it and the cure.
 std::string DescribeDescriptorError(int error);
+
+// The limits that the process would reach with `snapshot_bytes` of snapshots, or in a long life:
+// "LimitAS=4294967296".
+std::vector<std::string> TightLimits(uint64_t snapshot_bytes);
 
 }  // namespace weightmesh

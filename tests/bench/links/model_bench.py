@@ -3,7 +3,8 @@
 
 The rows size-* compare the start and a round with the time of one model on the link. The rows far-*
 compare rounds with iperf3 at a round trip of 150 ms; they need iperf3, vde-switch and
-vde-wirefilter. Exit status: 0 everything ran, whatever the figures; 1 a scenario failed.
+vde-wirefilter. stream_scenarios.py has the rows stream-* and dead-path.
+Exit status: 0 everything ran, whatever the figures; 1 a scenario failed.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from far_machines import PROGRAMS, FarMachines, iperf_mbit
 from machines import BUILD, CHECKOUT, Machines, why_unavailable
 from replicas import run_replicas
 from rows import Row
+from stream_scenarios import DeadPath, StreamOnLoopback, StreamOverLink
 
 TENSORS = 50
 ROUND_TRIP_MS = 150
@@ -166,7 +168,9 @@ class Far(Scenario):
         return [self._arrived_row(what, timing, 0.95), speed]
 
 
-SCENARIOS = (
+AnyScenario = Scenario | StreamOverLink | StreamOnLoopback | DeadPath
+
+SCENARIOS: tuple[AnyScenario, ...] = (
     Near("size-10mb", megabytes=10, mbit=100, rounds=10, round_bar=1.15, start_bar=3.5),
     Near("size-100mb", megabytes=100, mbit=100, rounds=3, round_bar=1.15, start_bar=3.5),
     Near("size-500mb", megabytes=500, mbit=1000, rounds=4, round_bar=1.4, start_bar=None),
@@ -174,6 +178,10 @@ SCENARIOS = (
     Far("far-4mb-lossy", megabytes=4, mbit=40, rounds=12, loss_percent=1),
     Far("far-40mb-clean", megabytes=40, mbit=40, rounds=3, loss_percent=0),
     Far("far-40mb-lossy", megabytes=40, mbit=40, rounds=3, loss_percent=1),
+    StreamOverLink("stream-near", round_trip_ms=0, megabytes=200, rounds=5, bar=0.9),
+    StreamOverLink("stream-far", round_trip_ms=150, megabytes=200, rounds=2, bar=0.8),
+    StreamOnLoopback("stream-loopback"),
+    DeadPath("dead-path"),
 )
 
 
@@ -193,7 +201,7 @@ def parse_command_line() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def report(scenario: Scenario, options: argparse.Namespace) -> bool:
+def report(scenario: AnyScenario, options: argparse.Namespace) -> bool:
     """Measures and prints the scenario's rows. False after a failure that counts as an error."""
     if options.failures and (options.failures / scenario.name).exists():
         return True

@@ -35,21 +35,34 @@ class Certified:
         self._machines = machines
         self._plaintext = plaintext
         self._build = build
-        self._listens: dict[int, str] = {}
+        self._places: dict[int, tuple[int, str]] = {}  # the machine and the listen address
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         peers = [f"--peer=node-{k}" for k in range(machines.count)]
-        command = [str(build / "bin/weightmeshctl"), "certificates", "new", f"{machines.folder}/tls"]
+        command = [
+            str(build / "bin/weightmeshctl"),
+            "certificates",
+            "new",
+            f"{machines.folder}/tls",
+        ]
         subprocess.run([*command, *peers, "--operator=me"], check=True, capture_output=True)
 
     def start(self, k: int, *flags: str, host: str = "", seed: str = "") -> None:
         """Returns when the daemon serves. By default machine 0 is the seed."""
+        listen = f"{host or address(k)}:{CONTROL_PORT}"
+        seed = seed or f"{address(0)}:{CONTROL_PORT}"
+        self._start(k, k, listen, f"--seed={seed}", f"--data-ports={DATA_PORT}", *flags)
+
+    def start_on_loopback(self, k: int, *flags: str) -> None:
+        """Starts daemon k on machine 0."""
+        listen = f"127.0.0.1:{CONTROL_PORT + k}"
+        self._start(k, 0, listen, f"--seed=127.0.0.1:{CONTROL_PORT}", *flags)
+
+    def _start(self, k: int, machine: int, listen: str, *flags: str) -> None:
         folder = self._machines.folder
-        self._listens[k] = f"{host or address(k)}:{CONTROL_PORT}"
+        self._places[k] = machine, listen
         command = [
             self._build / "bin/weightmeshd",
-            f"--listen={self._listens[k]}",
-            f"--seed={seed or f'{address(0)}:{CONTROL_PORT}'}",
-            f"--data-ports={DATA_PORT}",
+            f"--listen={listen}",
             "--insecure-plaintext" if self._plaintext else f"--tls={folder}/tls/peer/node-{k}",
             "--http=none",
             f"--state-directory={folder}/state-{k}",
@@ -57,7 +70,7 @@ class Certified:
             *flags,
         ]
         with (folder / f"daemon-{k}.log").open("w") as log:
-            self.processes[k] = self._machines.start(k, command, stdout=log, stderr=log)
+            self.processes[k] = self._machines.start(machine, command, stdout=log, stderr=log)
         if not becomes_ready(self.processes[k], lambda: " serves at " in self.log(k)):
             raise RuntimeError(f"daemon {k} did not start:\n{self.log(k)}")
 
@@ -65,10 +78,13 @@ class Certified:
         return (self._machines.folder / f"daemon-{k}.log").read_text()
 
     def ctl(self, k: int, *words: str) -> str:
-        """What weightmeshctl prints on machine k."""
+        """What weightmeshctl prints about daemon k."""
+        machine, listen = self._places[k]
         tls = [] if self._plaintext else [f"--tls={self._machines.folder}/tls/operator/me"]
-        command = [self._build / "bin/weightmeshctl", *tls, f"--daemon={self._listens[k]}", *words]
-        asked = self._machines.start(k, command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        command = [self._build / "bin/weightmeshctl", *tls, f"--daemon={listen}", *words]
+        asked = self._machines.start(
+            machine, command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+        )
         return asked.communicate()[0].decode()
 
     def links(self, k: int) -> list[dict[str, Any]]:
@@ -98,7 +114,9 @@ class Sites(Machines):
         """At the machine that has the public address of site k."""
         configure(f"ip netns exec {self._routers.get(k, self._names[k])} iptables {rule}")
 
-    def start_in_internet(self, command: Sequence[object], **options: Any) -> subprocess.Popen[bytes]:
+    def start_in_internet(
+        self, command: Sequence[object], **options: Any
+    ) -> subprocess.Popen[bytes]:
         return self._start_in(self._hub, command, **options)
 
     def _connect(self) -> None:

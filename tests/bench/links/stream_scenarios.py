@@ -1,0 +1,190 @@
+"""Scenarios of the stream with TLS, and of a link whose best path is dead. For model_bench.py."""
+
+from __future__ import annotations
+
+import os
+import statistics
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy
+from far_machines import PROGRAMS, FarMachines, iperf_mbit
+from machines import Machines, why_unavailable
+from replicas import run_replicas
+from rows import Row
+from sites import CONTROL_PORT, Certified, Site, Sites
+
+_RUN_SECONDS_MAX = 180
+_TENSORS = 50
+
+
+def _train(machines: Machines, run_id: str, megabytes: int, rounds: int) -> float:
+    """Two replicas do so many rounds. Returns the seconds from their attach to their end."""
+
+    def work(k: int) -> float:
+        import weightmesh  # from the checkout that the command line names
+
+        weights = numpy.zeros((_TENSORS, megabytes * 10**6 // 4 // _TENSORS), numpy.float32)
+        began = time.monotonic()
+        with weightmesh.Mesh(
+            {f"layer{index}": tensor for index, tensor in enumerate(weights)},
+            run_id=run_id,
+            replica_name=f"r{k}",
+            replicas_min=2,
+            socket_path=machines.socket(k),
+        ) as mesh:
+            for _ in range(rounds):
+                weights[:, ::4096] += k + 1
+                done = mesh.step()
+                if done.arrived < done.segments or done.segments == 0:
+                    raise RuntimeError(f"{done.arrived} of {done.segments} segments arrived")
+            return time.monotonic() - began
+
+    return max(run_replicas(work, 2, _RUN_SECONDS_MAX))
+
+
+def _processor_seconds(daemons: Certified) -> float:
+    ticks = 0
+    for process in daemons.processes.values():
+        fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
+        ticks += int(fields[11]) + int(fields[12])
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+@dataclass(frozen=True)
+class _Traffic:
+    mbit: float  # received by one daemon, while it has a pull open
+    processor_seconds_a_gigabyte: float  # of its source and its reader together
+
+
+def _traffic(
+    machines: Machines, daemons: Certified, transport: str, megabytes: int, rounds: int
+) -> _Traffic:
+    """A first run opens the connections, and does not count."""
+
+    def totals() -> tuple[float, float]:
+        links = [link for k in range(2) for link in daemons.links(k)]
+        if {link["transport"] for link in links} != {transport}:
+            raise RuntimeError(f"the links do not take the path {transport}: {links}")
+        received = [int(link["bytes_received"]) for link in links]
+        rates = [link["goodput_bytes_per_second"] for link in links]
+        return sum(received), sum(each / rate for each, rate in zip(received, rates))
+
+    _train(machines, "first", megabytes, 1)
+    (bytes_before, busy_before), used_before = totals(), _processor_seconds(daemons)
+    _train(machines, "second", megabytes, rounds)
+    (bytes_after, busy_after), used = totals(), _processor_seconds(daemons) - used_before
+    moved = bytes_after - bytes_before
+    return _Traffic(8e-6 * moved / (busy_after - busy_before), 1e9 * used / moved)
+
+
+@dataclass(frozen=True)
+class StreamOverLink:
+    """Two machines with certificates, at 1 Gbit/s."""
+
+    name: str
+    round_trip_ms: int
+    megabytes: int
+    rounds: int
+    bar: float
+
+    def why_left_out(self) -> str:
+        return why_unavailable(*PROGRAMS)
+
+    def measure(self, build: Path) -> list[Row]:
+        far = self.round_trip_ms > 0
+        with FarMachines(1000, self.round_trip_ms, 0) if far else Machines(2, 1000) as machines:
+            plain_mbit = iperf_mbit(machines)
+            daemons = Certified(machines, build=build)
+            for k in range(2):
+                daemons.start(k)
+            mbit = _traffic(machines, daemons, "stream", self.megabytes, self.rounds).mbit
+        row = Row(
+            name=self.name,
+            what=f"stream with TLS, 1 Gbit/s, round trip {self.round_trip_ms} ms: rate of pulls",
+            against="iperf3 in both directions at once",
+            figure=mbit / plain_mbit,
+            better="more",
+            bar=self.bar,
+            detail=f"{mbit:.0f} against {plain_mbit:.0f} Mbit/s",
+        )
+        return [row]
+
+
+@dataclass(frozen=True)
+class StreamOnLoopback:
+    """Both daemons in one namespace."""
+
+    name: str
+
+    def why_left_out(self) -> str:
+        return why_unavailable()
+
+    def measure(self, build: Path) -> list[Row]:
+        stream = self._measure(build, "stream")
+        tcp = self._measure(build, "tcp", "--insecure-tcp-weights")
+        speed = Row(
+            name=f"{self.name}-speed",
+            what="stream with TLS on loopback: rate of pulls",
+            against="UCX over TCP",
+            figure=stream.mbit / tcp.mbit,
+            better="more",
+            bar=None,
+            detail=f"{stream.mbit:.0f} against {tcp.mbit:.0f} Mbit/s, in each direction",
+        )
+        costs = stream.processor_seconds_a_gigabyte, tcp.processor_seconds_a_gigabyte
+        cost = Row(
+            name=f"{self.name}-processor",
+            what="stream with TLS on loopback: processor time of both daemons",
+            against="UCX over TCP",
+            figure=costs[0] / costs[1],
+            better="less",
+            bar=None,
+            detail=f"{costs[0]:.2f} against {costs[1]:.2f} s a gigabyte",
+        )
+        return [speed, cost]
+
+    def _measure(self, build: Path, transport: str, *flags: str) -> _Traffic:
+        with Machines(2, 0) as machines:
+            daemons = Certified(machines, build=build)
+            for k in range(2):
+                daemons.start_on_loopback(k, *flags)
+            return _traffic(machines, daemons, transport, megabytes=100, rounds=15)
+
+
+@dataclass(frozen=True)
+class DeadPath:
+    """Two machines without certificates. A firewall drops all but the control port."""
+
+    name: str
+
+    def why_left_out(self) -> str:
+        return why_unavailable("iptables")
+
+    def measure(self, build: Path) -> list[Row]:
+        usual, dead = (
+            statistics.median(self._first_round(build, is_dead) for _ in range(3))
+            for is_dead in (False, True)
+        )
+        row = Row(
+            name=self.name,
+            what="first round over a link whose best path is dead: how much later it ends",
+            figure=dead - usual,
+            unit="s",
+            better="less",
+            bar=5,
+            detail=f"{dead:.2f} against {usual:.2f} s from the attach",
+        )
+        return [row]
+
+    def _first_round(self, build: Path, is_dead: bool) -> float:
+        with Sites([Site.OPEN, Site.OPEN]) as sites:
+            daemons = Certified(sites, plaintext=True, build=build)
+            for k in range(2):
+                if is_dead:
+                    sites.iptables(
+                        k, f"-A INPUT -p tcp -m multiport ! --ports {CONTROL_PORT} -j DROP"
+                    )
+                daemons.start(k)
+            return _train(sites, "first", megabytes=1, rounds=1)
