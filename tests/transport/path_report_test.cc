@@ -83,11 +83,5 @@ TEST(PathReportTest, HasNoReasonForTheFastest) {
   EXPECT_EQ(WhyNotFaster({"posix", "memory"}, {}), "");
 }
 
-TEST(PathReportTest, BlamesTheRouteOnlyIfUcxDoes) {
-  EXPECT_THAT(WhyNoPath("no active messages transport to a: tcp/eth0 - no route to 10.0.1.2:0"),
-              testing::HasSubstr("several next hops"));
-  EXPECT_THAT(WhyNoPath(""), testing::HasSubstr("network devices of both"));
-}
-
 }  // namespace
 }  // namespace weightmesh

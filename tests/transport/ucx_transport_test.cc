@@ -262,6 +262,18 @@ TEST(UcxTransportTest, FitsItsLikeAndEarlierReleasesButNotLargerMessages) {
               HasSubstr("messages of 2097152 bytes here"));
 }
 
+TEST(UcxTraitsTest, TwoReleasesFitWithOurDefaultsButNotOverLoopback) {
+  constexpr size_t kKibibyte = 1024;
+  UcxTraits older{1, 13, 64 * kKibibyte, TcpSendBytesMax({1, 13}, 8 * kKibibyte, 64 * kKibibyte)};
+  UcxTraits newer{1, 22, 512 * kKibibyte,
+                  TcpSendBytesMax({1, 22}, 64 * kKibibyte, 512 * kKibibyte)};
+  EXPECT_EQ(WhyTraitsDoNotFit(older, FormatTraits(newer)), "");
+  EXPECT_EQ(WhyTraitsDoNotFit(newer, FormatTraits(older)), "");
+  older.on_loopback = newer.on_loopback = true;
+  EXPECT_THAT(WhyTraitsDoNotFit(older, FormatTraits(newer)), HasSubstr("1.13 here and 1.22"));
+  EXPECT_THAT(WhyTraitsDoNotFit(newer, FormatTraits(older)), HasSubstr("1.22 here and 1.13"));
+}
+
 TEST(LockedMemoryTest, NamesTheLimitTheNeedAndTheCure) {
   constexpr uint64_t kMebibyte = uint64_t{1} << 20;
   EXPECT_TRUE(CheckLockedMemory({0, 900 * kMebibyte}, 0).ok()) << "TCP locks nothing";

@@ -21,6 +21,8 @@ add_library(weightmesh_transport_ucx STATIC
   pushes.cc
   path_report.h
   printed_by_ucx.h
+  route_guard.cc
+  route_guard.h
   slot_pool.h
   tcp_guard.cc
   tcp_guard.h
@@ -45,4 +47,7 @@ target_link_libraries(weightmesh_transport_ucx
   PUBLIC weightmesh_transport
   PRIVATE ucx::ucp ucx::ucs absl::algorithm_container ${CMAKE_DL_LIBS}
 )
+# The guards replace these functions also in another release of UCX than that of the build.
+target_link_options(weightmesh_transport_ucx INTERFACE LINKER:--export-dynamic-symbol=ucs_netlink_is_best_route
+                    LINKER:--export-dynamic-symbol=ucp_ep_err_pending_purge)
 target_precompile_headers(weightmesh_transport_ucx REUSE_FROM weightmesh_pch)

@@ -33,9 +33,7 @@ class UcxErrorWatch {
   UcxErrorWatch(const UcxErrorWatch&) = delete;
   UcxErrorWatch& operator=(const UcxErrorWatch&) = delete;
 
-  // Empty if there was none.
-  const std::string& first() const { return first_; }
-  // `failure`, with that error at the end of its message.
+  // `failure`, with that error, if there was one, at the end of its message.
   absl::Status AddTo(const absl::Status& failure) const;
 
  private:

@@ -48,7 +48,8 @@ absl::StatusOr<UcxEndpoint*> UcxEndpoints::Create(NodeId node, absl::string_view
   const UcxErrorWatch errors;
   const ucs_status_t status = ucp_ep_create(worker_->handle(), &params, &endpoint->handle);
   if (status != UCS_OK) {
-    return errors.AddTo(UcxError(WhyNoPath(errors.first()), status));
+    return errors.AddTo(
+        UcxError("UCX has no path to the peer; check the network devices of both", status));
   }
   endpoint->lane =
       BulkLane(PrintedByUcx([&](FILE* stream) { ucp_ep_print_info(endpoint->handle, stream); }));

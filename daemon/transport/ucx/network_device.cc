@@ -123,17 +123,11 @@ std::vector<std::string> PortsOnHardwareOf(const std::string& interface,
   return ports;
 }
 
-// A RoCE port has a table of addresses. For each entry in use the kernel names the interface.
 std::vector<std::string> PortsWithAddressOf(const std::string& interface,
                                             const std::string& sys_root) {
   std::vector<std::string> ports = RdmaPorts(sys_root);
   std::erase_if(ports, [&](const std::string& port) {
-    const std::string table = FolderOfRdmaPort(port, sys_root) + "/gid_attrs/ndevs/";
-    return absl::c_none_of(Entries(table), [&](const std::string& entry) {
-      std::string name;
-      std::ifstream(table + entry) >> name;
-      return name == interface;
-    });
+    return !absl::c_linear_search(InterfacesOfRdmaPort(port, sys_root), interface);
   });
   return ports;
 }
@@ -286,6 +280,18 @@ std::string WithRdmaPorts(absl::string_view devices, const std::string& sys_root
     AddNew(ports, &names);
   }
   return absl::StrJoin(names, ",");
+}
+
+// A RoCE port has a table of addresses. For each entry in use the kernel names the interface.
+std::vector<std::string> InterfacesOfRdmaPort(const std::string& port,
+                                              const std::string& sys_root) {
+  const std::string table = FolderOfRdmaPort(port, sys_root) + "/gid_attrs/ndevs/";
+  std::vector<std::string> interfaces;
+  for (const std::string& entry : Entries(table)) {
+    std::string name;
+    if (std::ifstream(table + entry) >> name) AddNew({name}, &interfaces);
+  }
+  return interfaces;
 }
 
 std::vector<std::string> RdmaPortsOf(const std::string& interface, const std::string& sys_root) {

@@ -45,6 +45,10 @@ bool IsRdmaDevice(const std::string& name, const std::string& sys_root = "/sys")
 // The comma-separated list, with each RDMA device that lacks a port replaced by its ports.
 std::string WithRdmaPorts(absl::string_view devices, const std::string& sys_root = "/sys");
 
+// The interfaces whose addresses an RDMA port has; none for InfiniBand.
+std::vector<std::string> InterfacesOfRdmaPort(const std::string& port,
+                                              const std::string& sys_root = "/sys");
+
 // The RDMA ports that belong to an interface: those on its hardware, and those with one of its
 // addresses. If there are none, those of the interfaces below it, as for a bond, VLAN or bridge.
 std::vector<std::string> RdmaPortsOf(const std::string& interface,

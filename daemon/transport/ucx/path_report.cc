@@ -90,15 +90,6 @@ bool ReachesGpuMemory(absl::string_view print_info, const std::vector<UcxLane>& 
   });
 }
 
-std::string WhyNoPath(absl::string_view ucx_error) {
-  if (absl::StrContains(ucx_error, "no route to")) {
-    return "UCX knows no route to the peer over its network device: it ignores routes with several "
-           "next hops, and reads the routes only once; add a plain route over that device, and "
-           "restart weightmeshd";
-  }
-  return "UCX has no path to the peer; check the network devices of both";
-}
-
 std::string WhyNotFaster(const UcxLane& lane, const PathFacts& facts) {
   if (lane.transport.empty()) return "UCX did not tell which path it uses";
   if (lane.transport != "tcp") return "";

@@ -25,9 +25,6 @@ UcxLane BulkLane(absl::string_view print_info);
 // the memory is registered, and none of them is an RDMA device of `lanes`.
 bool ReachesGpuMemory(absl::string_view print_info, const std::vector<UcxLane>& lanes);
 
-// Why UCX could not open an endpoint, and the cure, for people. `ucx_error` is what it has logged.
-std::string WhyNoPath(absl::string_view ucx_error);
-
 // Facts that decide which paths UCX can use.
 struct PathFacts {
   std::vector<std::string> rdma_devices;  // of this host

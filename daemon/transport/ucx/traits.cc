@@ -19,6 +19,7 @@ std::optional<UcxTraits> ParseTraits(absl::string_view text) {
         absl::StrSplit(word, absl::MaxSplits('=', 1)));
     if (name == "major") good &= absl::SimpleAtoi(value, &traits.major);
     if (name == "minor") good &= absl::SimpleAtoi(value, &traits.minor);
+    if (name == "loopback") good &= absl::SimpleAtob(value, &traits.on_loopback);
     if (name == "sends") good &= absl::SimpleAtoi(value, &traits.tcp_send_bytes);
     if (name == "receives") good &= absl::SimpleAtoi(value, &traits.tcp_receive_bytes);
   }
@@ -30,13 +31,22 @@ std::optional<UcxTraits> ParseTraits(absl::string_view text) {
 
 std::string FormatTraits(const UcxTraits& traits) {
   return absl::StrCat("major=", traits.major, " minor=", traits.minor,
-                      " sends=", traits.tcp_send_bytes, " receives=", traits.tcp_receive_bytes);
+                      " sends=", traits.tcp_send_bytes, " receives=", traits.tcp_receive_bytes,
+                      " loopback=", traits.on_loopback ? 1 : 0);
 }
 
 std::string WhyTraitsDoNotFit(const UcxTraits& ours, absl::string_view their_text) {
   if (their_text.empty()) return "";
   const std::optional<UcxTraits> theirs = ParseTraits(their_text);
   if (!theirs.has_value()) return "the peer's description of its UCX cannot be read";
+  // One release then holds the other for unreachable, and aborts when that one connects.
+  if ((ours.on_loopback || theirs->on_loopback) &&
+      std::pair(ours.major, ours.minor) != std::pair(theirs->major, theirs->minor)) {
+    return absl::StrCat("UCX ", ours.major, ".", ours.minor, " here and ", theirs->major, ".",
+                        theirs->minor,
+                        " at the peer do not connect over loopback; "
+                        "use one release of UCX, or another address");
+  }
   const bool too_large_here = theirs->tcp_send_bytes > ours.tcp_receive_bytes;
   if (too_large_here || ours.tcp_send_bytes > theirs->tcp_receive_bytes) {
     const UcxTraits& sender = too_large_here ? *theirs : ours;

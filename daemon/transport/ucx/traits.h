@@ -16,6 +16,7 @@ struct UcxTraits {
   // The largest messages over TCP that it takes and sends; 0 for a worker without TCP.
   size_t tcp_receive_bytes = 0;
   size_t tcp_send_bytes = 0;
+  bool on_loopback = false;  // it has no other device
 };
 
 // "major=1 minor=13 ...". A later release may add words; an earlier one ignores them.

@@ -18,7 +18,9 @@
 #include "daemon/transport/ucx/contain_ucx.h"
 #include "daemon/transport/ucx/data_port.h"
 #include "daemon/transport/ucx/network_choice.h"
+#include "daemon/transport/ucx/network_device.h"
 #include "daemon/transport/ucx/printed_by_ucx.h"
+#include "daemon/transport/ucx/route_guard.h"
 #include "daemon/transport/ucx/ucx_defaults.h"
 #include "daemon/transport/ucx/wanted_devices.h"
 #include "daemon/transport/ucx/wireup_guard.h"
@@ -40,6 +42,15 @@ bool IsGpuMemory(ucp_mem_h memory) {
   attributes.field_mask = UCP_MEM_ATTR_FIELD_MEM_TYPE;
   return ucp_mem_query(memory, &attributes) == UCS_OK &&
          attributes.mem_type == UCS_MEMORY_TYPE_CUDA;
+}
+
+std::vector<std::string> InterfacesOf(const std::vector<UcxLane>& lanes) {
+  std::vector<std::string> interfaces;
+  for (const UcxLane& lane : lanes) {
+    if (!IsRdma(lane.transport)) interfaces.push_back(lane.device);
+    for (const std::string& name : InterfacesOfRdmaPort(lane.device)) interfaces.push_back(name);
+  }
+  return interfaces;
 }
 
 std::string PackAddress(absl::string_view ucx_address) {
@@ -184,6 +195,8 @@ absl::Status UcxWorker::OpenContext(const std::string& network_devices, uint16_t
   }
   network_lanes_ =
       NetworkLanes(PrintedByUcx([&](FILE* stream) { ucp_context_print_info(context_, stream); }));
+  GuardRoutes(InterfacesOf(network_lanes_));
+  traits_.on_loopback = network_lanes_.size() == 1 && network_lanes_[0].device == "lo";
   ucp_context_attr_t attributes{};
   attributes.field_mask = UCP_ATTR_FIELD_MEMORY_TYPES;
   has_cuda_ = ucp_context_query(context_, &attributes) == UCS_OK &&
