@@ -8,6 +8,7 @@
 #include "daemon/core/base/check.h"
 #include "daemon/core/base/fair_share.h"
 #include "daemon/transport/received_frame.h"
+#include "daemon/transport/sent_frame.h"
 #include "daemon/transport/ucx/data_thread.h"
 
 namespace weightmesh {
@@ -15,24 +16,6 @@ namespace {
 
 using wire::FrameType;
 using wire::Verdict;
-
-wire::FrameHeader HeaderOf(FrameType type, uint64_t token) {
-  return {wire::kMagic, wire::kVersion, static_cast<uint16_t>(type), token};
-}
-
-wire::WithRecord<wire::PullAnswerFrame> AnswerFrame(uint64_t token, const PullAnswer& answer,
-                                                    size_t data_bytes) {
-  wire::PullAnswerFrame frame{};
-  frame.header = HeaderOf(FrameType::kPullAnswer, token);
-  frame.request_id = Value(answer.request_id);
-  frame.run_key = answer.run_key;
-  frame.round = Value(answer.round);
-  frame.newest_round = Value(answer.newest_round);
-  frame.bytes = data_bytes;
-  frame.verdict = static_cast<uint32_t>(answer.verdict);
-  frame.segment = Value(answer.segment);
-  return {frame, answer.record};
-}
 
 }  // namespace
 
@@ -87,22 +70,8 @@ void UcxDataThread::ReleaseFrame(FrameSlot* slot) {
 
 void UcxDataThread::SendRequest(const Link& link, PullSlot* pull) {
   const PullRequest& request = pull->request;
-  wire::PullRequestFrame frame{};
-  frame.header = HeaderOf(FrameType::kPullRequest, link.peer.send_token);
-  frame.request_id = Value(request.request_id);
-  frame.run_key = request.run_key;
-  frame.source_high = request.source.high;
-  frame.source_low = request.source.low;
-  frame.reader_high = request.reader.high;
-  frame.reader_low = request.reader.low;
-  frame.round = Value(request.round);
-  frame.oldest_round = Value(request.oldest_round);
-  frame.newest_round = Value(request.newest_round);
-  frame.segment = Value(request.segment);
   const bool takes_push = request.takes_push && pull->landing.kind == MemoryKind::kHost;
-  frame.remaining_ms =
-      std::min(request.remaining_ms, ~wire::kTakesPush) | (takes_push ? wire::kTakesPush : 0);
-  const wire::WithRecord<wire::PullRequestFrame> header{frame, request.record};
+  const auto header = MakeRequestFrame(link.peer.send_token, request, takes_push);
   // REPLY tells the source by which connection the request came (see OpenPaired).
   const FrameOut out =
       SendFrameBytes(pull->endpoint, FrameType::kPullRequest, &header, header.bytes(),
@@ -115,18 +84,18 @@ void UcxDataThread::SendCancel(const PullSlot& pull) {
   const auto link = links_.find(pull.request.peer);
   if (link == links_.end() || link->second.endpoint != pull.endpoint) return;
   wire::PullCancelFrame frame{};
-  frame.header = HeaderOf(FrameType::kPullCancel, link->second.peer.send_token);
+  frame.header = MakeHeader(FrameType::kPullCancel, link->second.peer.send_token);
   frame.request_id = Value(pull.request.request_id);
   SendFrameBytes(pull.endpoint, FrameType::kPullCancel, &frame, sizeof frame);
 }
 
 void UcxDataThread::SendAnswer(const Link& link, UcxEndpoint* endpoint, const PullAnswer& answer) {
-  const auto header = AnswerFrame(link.peer.send_token, answer, 0);
+  const auto header = MakeAnswerFrame(link.peer.send_token, answer, 0);
   SendFrameBytes(endpoint, FrameType::kPullAnswer, &header, header.bytes());
 }
 
 void UcxDataThread::SendIdleClose(const Link& link) {
-  const wire::IdleCloseFrame frame{HeaderOf(FrameType::kIdleClose, link.peer.send_token)};
+  const wire::IdleCloseFrame frame{MakeHeader(FrameType::kIdleClose, link.peer.send_token)};
   SendFrameBytes(link.endpoint, FrameType::kIdleClose, &frame, sizeof frame);
 }
 
@@ -136,7 +105,7 @@ void UcxDataThread::SendData(const Link& link, SendSlot* send, const SendCommand
                              ucp_mem_h memory) {
   PullAnswer answer = command.answer;
   answer.verdict = Verdict::kData;
-  send->header = AnswerFrame(link.peer.send_token, answer, command.data.bytes);
+  send->header = MakeAnswerFrame(link.peer.send_token, answer, command.data.bytes);
   const bool is_tcp = send->endpoint->lane.transport == "tcp";
   if (answer.takes_push && is_tcp && command.data.kind == MemoryKind::kHost) {
     return BeginPush(send, command.data, memory);

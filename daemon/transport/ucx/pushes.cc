@@ -7,6 +7,7 @@
 #include <cstring>
 
 #include "daemon/transport/received_frame.h"
+#include "daemon/transport/sent_frame.h"
 #include "daemon/transport/ucx/data_thread.h"
 
 namespace weightmesh {
@@ -148,8 +149,7 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushFrame& frame,
 
 // The reply leaves after UCX's callback, because a failed send would close the connection under it.
 void UcxDataThread::ReplyToPush(NodeId peer, RequestId request_id, uint64_t ticket, bool landed) {
-  const wire::FrameHeader header{wire::kMagic, wire::kVersion,
-                                 static_cast<uint16_t>(wire::FrameType::kPushEnd), /*token=*/0};
+  const wire::FrameHeader header = MakeHeader(wire::FrameType::kPushEnd, /*token=*/0);
   push_replies_.emplace_back(
       peer, wire::PushEndFrame{header, Value(request_id), ticket, landed ? 1U : 0U});
 }

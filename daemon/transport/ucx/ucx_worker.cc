@@ -12,6 +12,7 @@
 #include <utility>
 #include <vector>
 
+#include "absl/strings/match.h"
 #include "absl/strings/str_cat.h"
 #include "daemon/core/base/check.h"
 #include "daemon/core/base/hash.h"
@@ -144,6 +145,12 @@ absl::Status UcxWorker::Configure(ucp_config_t* config, const std::string& netwo
     const ucs_status_t status = ucp_config_modify(
         config, KeyOfSetting(setting.name, version).c_str(), setting.value.c_str());
     if (status == UCS_OK) continue;
+    if (absl::StartsWith(setting.name, "RC_")) {  // only UCX's module for RDMA knows these
+      return absl::FailedPreconditionError(
+          absl::StrCat("UCX ", version_,
+                       " cannot load its module for RDMA; install a UCX that has "
+                       "libuct_ib.so, and libibverbs"));
+    }
     return UcxError(absl::StrCat("UCX ", version_, " refuses UCX_", setting.name, "=",
                                  setting.value, "; set UCX_", setting.name, " in the environment"),
                     status);
