@@ -168,7 +168,9 @@ void UcxDataThread::On(const ConnectCommand& command) {
   Link& link = links_[node];
   link.peer = command.link;
   link.serial = command.serial;
-  ReportPath(link, "not used yet");
+  const auto tried = silent_rdma_lanes_.find(node);
+  ReportPath(link,
+             tried == silent_rdma_lanes_.end() ? "not used yet" : NothingHasCome(tried->second));
 }
 
 void UcxDataThread::On(const DisconnectCommand& command) {

@@ -210,6 +210,8 @@ class UcxDataThread {
   // The connection by which each peer's newest request came. Only for comparison: UCX may have
   // deleted it.
   absl::flat_hash_map<NodeId, ucp_ep_h> newest_connections_;
+  // For links that were cut before anything had come over RDMA; at most endpoints_max.
+  absl::flat_hash_map<NodeId, UcxLane> silent_rdma_lanes_;
   UcxEndpoints endpoints_;
   SlotPool<PullSlot> pulls_;
   SlotPool<SendSlot> sends_;

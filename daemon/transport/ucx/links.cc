@@ -3,7 +3,6 @@
 #include <utility>
 #include <vector>
 
-#include "absl/strings/str_cat.h"
 #include "daemon/transport/ucx/data_thread.h"
 
 namespace weightmesh {
@@ -110,6 +109,10 @@ void UcxDataThread::CutOff(Link* link) {
   if (link->endpoint == nullptr) return;
   UcxEndpoint* endpoint = std::exchange(link->endpoint, nullptr);
   endpoint->report_down = false;
+  if (IsRdma(endpoint->lane.transport) && !endpoint->path_works) {
+    if (silent_rdma_lanes_.size() >= options_.endpoints_max) silent_rdma_lanes_.clear();
+    silent_rdma_lanes_[endpoint->node] = endpoint->lane;
+  }
   EndWaitingPulls(endpoint);
   const auto newest = newest_connections_.find(endpoint->node);
   const bool asked_over = newest != newest_connections_.end() && newest->second == endpoint->handle;
@@ -144,9 +147,7 @@ void UcxDataThread::ReportPath(const Link& link, std::string reason) {
   if (link.draining) return;
   PathReport report{link.peer.node, "", "", std::move(reason)};
   if (link.endpoint != nullptr && !link.endpoint->path_works) {
-    const UcxLane& lane = link.endpoint->lane;
-    report.reason =
-        absl::StrCat("nothing has come yet; tried: ", lane.transport, " over ", lane.device);
+    report.reason = NothingHasCome(link.endpoint->lane);
   } else if (link.endpoint != nullptr) {
     PathFacts facts = path_facts_;
     facts.same_host = link.endpoint->lane.device == "lo";
@@ -162,6 +163,7 @@ void UcxDataThread::ReportPath(const Link& link, std::string reason) {
 // moved.
 void UcxDataThread::MarkPathWorks(UcxEndpoint* endpoint) {
   if (std::exchange(endpoint->path_works, true)) return;
+  silent_rdma_lanes_.erase(endpoint->node);
   const auto link = links_.find(endpoint->node);
   if (link != links_.end() && link->second.endpoint == endpoint) ReportPath(link->second, "");
 }

@@ -90,6 +90,10 @@ bool ReachesGpuMemory(absl::string_view print_info, const std::vector<UcxLane>& 
   });
 }
 
+std::string NothingHasCome(const UcxLane& lane) {
+  return absl::StrCat("nothing has come yet; tried: ", lane.transport, " over ", lane.device);
+}
+
 std::string WhyNotFaster(const UcxLane& lane, const PathFacts& facts) {
   if (lane.transport.empty()) return "UCX did not tell which path it uses";
   if (lane.transport != "tcp") return "";

@@ -25,6 +25,9 @@ UcxLane BulkLane(absl::string_view print_info);
 // the memory is registered, and none of them is an RDMA device of `lanes`.
 bool ReachesGpuMemory(absl::string_view print_info, const std::vector<UcxLane>& lanes);
 
+// For people: the state of a link over whose `lane` no frame has arrived.
+std::string NothingHasCome(const UcxLane& lane);
+
 // Facts that decide which paths UCX can use.
 struct PathFacts {
   std::vector<std::string> rdma_devices;  // of this host
