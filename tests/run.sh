@@ -5,7 +5,7 @@
 #   --ci                    the gate of CI: the steps lint, manifests, release, asan and tsan. A skipped test
 #                           fails, unless tests/gate/allowed_skips.txt names it
 #   --all                   every check that there is: the gate with whole-asan and whole-tsan, and the steps
-#                           clang, fuzz, old-pytorch and released
+#                           clang, fuzz, old-pytorch, released and rdma
 #   --step NAME             only this step, as strict as in CI; may be given several times
 #   --quick                 the same as no option
 #   --minutes N             has no effect
@@ -15,6 +15,8 @@
 #   --label LABEL           only tests with this label (core, transport, process, house, ...)
 #   --gpu                   only the tests and benchmarks for GPUs, on a real one: needs the CUDA Toolkit
 #                           and a driver (tests/gpu_double/README.md)
+#   --rdma                  only the step rdma: software RDMA and two releases of UCX in virtual machines
+#                           (tests/rdma/README.md)
 #   --fuzz SECONDS          run only the fuzz targets, each for this long (tests/fuzz/README.md)
 #   --fuzz-target NAME      with --fuzz: run only this target
 #   --repeat-bit-identity   run only the bit-identity test, 20 times
@@ -30,7 +32,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 usage_error() { printf 'tests/run.sh: %s; see --help\n' "$1" >&2; exit 2; }
 
 gate=(lint manifests release asan tsan)
-everything=(lint manifests release clang whole-asan whole-tsan fuzz old-pytorch released)
+everything=(lint manifests release clang whole-asan whole-tsan fuzz old-pytorch released rdma)
 
 install=yes
 all=no
@@ -52,6 +54,7 @@ while [ $# -gt 0 ]; do
     --quick) ;;
     --repeat-bit-identity) repeat_bit_identity=yes ;;
     --gpu) gpu=yes ;;
+    --rdma) chosen+=(rdma); ci=yes ;;
     --step|--preset|--label|--jobs|--minutes|--fuzz|--fuzz-target)
       [ $# -ge 2 ] || usage_error "$1 needs a value"
       case "$1" in
@@ -131,6 +134,11 @@ sources() {
 
 install_packages() {
   local sections=("build and run" "test")
+  if [ "${chosen[*]}" = rdma ]; then
+    deploy/install_packages.sh "${sections[@]}" rdma
+    return
+  fi
+  [[ " ${chosen[*]} " != *" rdma "* ]] || sections+=(rdma)
   if [ -n "${chosen[*]}$fuzz_seconds" ] || [[ "$preset" =~ ^(clang|fuzz)$ ]]; then
     sections+=("every check")
   fi
@@ -295,6 +303,11 @@ test_old_pytorch() (
   exit "$status"
 )
 
+test_rdma() {
+  tests/rdma/download.sh >/dev/null &&
+    python3 -B -u -m unittest discover --verbose --start-directory tests/rdma --pattern '*_test.py'
+}
+
 # The gate's tests under AddressSanitizer. The process tests cover a daemon's start, trainers that come and go,
 # transfers that fail, and a peer that lies.
 asan_tests='^((core|mem|client)_.*|process_(attach|consensus|fault|hostile_peer|join|start))_test$'
@@ -324,6 +337,7 @@ for name in "${chosen[@]}"; do
       step "clang-tidy: daemon/core, daemon/mem" build clang tidy ;;
     fuzz) step "build: fuzz" build fuzz && step "fuzz: 30 s each" fuzz 30 ;;
     old-pytorch) step "build: release" build release && step "tests: Debian's PyTorch" test_old_pytorch ;;
+    rdma) step "build: release" build release rdma_programs && step "tests: RDMA" test_rdma ;;
     released)
       step "build: release" build release &&
         CMAKE_BUILD_PARALLEL_LEVEL=$jobs step "tests: release 0.1" run_tests release -L '^released$' ;;

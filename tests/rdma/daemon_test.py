@@ -1,0 +1,127 @@
+"""Daemons and trainers with Soft-RoCE: which path the segments take, and what is said about it."""
+
+from __future__ import annotations
+
+import subprocess
+
+from machines import Process, wait_for
+from scenario import BIN, MIB, NEW, OLD, SEGMENTS, Daemon, Scenario, pinned_bytes
+
+SEGMENT_KIB = 256
+BY_RDMA = r"rc_verbs +rxe0:1"
+BY_TCP = r"tcp +eth0"
+
+
+class DaemonTest(Scenario):
+    def mesh(self, options: str = "", versions: tuple[str, str] = (OLD, OLD)) -> list[Daemon]:
+        first = self.daemon(self.machines[0], None, options, ucx=versions[0])
+        return [first, self.daemon(self.machines[1], first, options, ucx=versions[1])]
+
+    def average_by_rdma(self, daemons: list[Daemon]) -> list[Process]:
+        """Trains until the packets prove it, and returns the trainers."""
+        trainers = self.train(daemons, SEGMENT_KIB)
+        self.average(trainers, rounds=1)
+        for daemon in daemons:
+            daemon.ask("links", BY_RDMA)
+        self.cable.reset()
+        # The first of the rounds may have begun before the counting.
+        self.average(trainers, rounds=5)
+        averaged = len(trainers) * 4 * SEGMENTS * SEGMENT_KIB * 1024
+        self.assertGreaterEqual(self.cable.bytes["read response"], averaged)
+        self.assertLess(self.cable.bytes["tcp"] + self.cable.bytes["other rdma"], averaged / 20)
+        return trainers
+
+    def test_segments_move_by_rdma_read_and_their_memory_is_unpinned_afterwards(self) -> None:
+        """With default settings, between the two releases of UCX."""
+        daemons = self.mesh(versions=(OLD, NEW))
+        trainers = self.average_by_rdma(daemons)
+        before = [pinned_bytes(daemon) for daemon in daemons]
+        self.stop(trainers)
+        for daemon, pinned in zip(daemons, before):
+            # An arena holds at least three copies of the model of 1 MiB.
+            wait_for(lambda d=daemon, p=pinned: pinned_bytes(d) <= p - 3 * MIB, "unpinned memory")
+        self.stop(daemons)
+
+    def test_rdma_is_taken_with_certificates_too(self) -> None:
+        daemons: list[Daemon] = []
+        folder = self.machines[0].folder.parent / "tls"
+        names = ["--peer", "0", "--peer", "1"]
+        subprocess.check_output([BIN / "weightmeshctl", "certificates", "new", folder, *names])
+        for number, machine in enumerate(self.machines):
+            (folder / f"peer/{number}").rename(machine.folder / "tls")
+            daemons.append(self.daemon(machine, next(iter(daemons), None), "--tls /mnt/tls"))
+            daemons[-1].ctl_options += " --tls /mnt/tls"
+        self.average_by_rdma(daemons)
+
+    def test_the_device_is_found_below_a_vlan(self) -> None:
+        for machine in self.machines:
+            self.change(
+                machine,
+                f"ip address del {machine.ip}/24 dev eth0 && "
+                "ip link add link eth0 name vlan5 type vlan id 5 && "
+                f"ip address add {machine.ip}/24 dev vlan5 && ip link set vlan5 up",
+                undo=f"ip link del vlan5 && ip address add {machine.ip}/24 dev eth0",
+            )
+        daemons = self.mesh()
+        self.stop(self.average_by_rdma(daemons))
+        self.stop(daemons)
+
+    def test_the_device_that_the_doctor_advises_works_with_and_without_its_port(self) -> None:
+        without = self.daemon(self.machines[0], None, "--device eth0")
+        without.wait_for("serves at")
+        without.ask("doctor", r"--device[^\n]* rxe0:1")
+        self.stop([without])
+        first = self.daemon(self.machines[0], None, "--device rxe0:1 --device eth0")
+        self.average_by_rdma([first, self.daemon(self.machines[1], first, "--device rxe0")])
+
+    def test_a_dead_path_gives_way_to_tcp_and_is_taken_again(self) -> None:
+        self.cable.lose_rdma()
+        daemons = self.mesh(versions=(OLD, NEW))
+        trainers = self.train(daemons)
+        self.average(trainers)
+        for daemon in daemons:
+            daemon.ask("links", BY_TCP + r"[^\n]*rdma: ")
+        self.cable.reset()
+        for daemon in daemons:
+            daemon.ask("links", BY_RDMA)
+        self.average(trainers)
+        self.cable.lose_rdma()
+        for daemon in daemons:
+            daemon.ask("links", BY_TCP + r"[^\n]*rdma: ")
+        self.average(trainers)
+        self.stop(trainers)
+        self.stop(daemons)
+
+    def test_with_rdma_alone_a_dead_path_carries_nothing(self) -> None:
+        self.cable.lose_rdma()
+        daemons = self.mesh("--paths rdma")
+        trainers = self.train(daemons)
+        for daemon in daemons:
+            daemon.wait_for("is cut")
+            daemon.ask("links", "nothing has come yet; tried: rc_verbs over rxe0:1")
+        for trainer in trainers:
+            trainer.wait_for("averaged 0")
+            self.assertNotRegex(trainer.output(), "averaged [1-9]")
+
+    def test_too_little_locked_memory_gives_way_to_tcp(self) -> None:
+        first = self.daemon(self.machines[0], ucx=OLD, locked_kib=64)
+        second = self.daemon(self.machines[1], first, ucx=NEW, locked_kib=8192)
+        trainers = self.train([first, second])
+        self.average(trainers)
+        first.ask("links", BY_TCP + r"[^\n]*locked memory is 64 KiB[^\n]*ulimit -l")
+        second.ask("links", BY_TCP + r"[^\n]*locked memory is 8 MiB[^\n]*ulimit -l")
+        self.stop(trainers)
+        self.stop([first, second])
+
+    def test_a_model_beyond_the_locked_memory_gives_way_to_tcp(self) -> None:
+        """The limit is enough for UCX and for a model of 1 MiB, but not for one of 4 MiB."""
+        first = self.daemon(self.machines[0], locked_kib=138 * 1024)
+        daemons = [first, self.daemon(self.machines[1], first)]
+        self.stop(self.average_by_rdma(daemons))
+        self.average(self.train(daemons, 4 * SEGMENT_KIB))
+        first.ask("links", BY_TCP + r"[^\n]*locked memory is 138 MiB[^\n]*MiB for the snapshots")
+
+    def test_with_rdma_alone_too_little_locked_memory_ends_the_start(self) -> None:
+        daemon = self.daemon(self.machines[0], None, "--paths rdma", locked_kib=8192)
+        self.assertEqual(daemon.wait(), 1)
+        self.assertRegex(daemon.output(), "locked memory is 8 MiB.*128 MiB.*ulimit -l")
