@@ -91,6 +91,16 @@ TEST(CommandLine, TlsNamesTheFilesOfAFolder) {
   EXPECT_EQ(config->tls().authority_file(), "/t/authority.pem");
 }
 
+TEST(CommandLine, PathsAreAListAndARelayLimitOfZeroStays) {
+  const auto config = ResolveConfig(
+      Parse({"--paths=rdma,stream", "--relay-mbit-max=0", "--tls=/t", "--require-encryption"})
+          .flags);
+  ASSERT_TRUE(config.ok()) << config.status();
+  EXPECT_THAT(config->transport().paths(), ElementsAre("rdma", "stream"));
+  EXPECT_TRUE(config->transport().require_encryption());
+  EXPECT_EQ(config->limits().relay_mbit_max(), 0u);
+}
+
 TEST(CommandLine, HttpMayBeTurnedOff) {
   const auto config = ResolveConfig(Parse({"--http", "none"}).flags);
   ASSERT_TRUE(config.ok()) << config.status();

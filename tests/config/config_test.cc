@@ -31,6 +31,7 @@ limits {
   nodes_max: 4096
   sends_per_peer_max: 2
   watchers_max: 256
+  relay_mbit_max: 1000
 }
 membership {
   sync_interval_ms: 1000
@@ -166,6 +167,15 @@ INSTANTIATE_TEST_SUITE_P(
         BadConfig{"DataPortOfControl",
                   [](auto* c) { c->mutable_transport()->set_data_ports("7473"); },
                   {"transport.data_ports", "7473", "listen_address"}},
+        BadConfig{"Paths",
+                  [](auto* c) { c->mutable_transport()->add_paths("udp"); },
+                  {"transport.paths[0]", "udp", "rdma, tcp, stream"}},
+        BadConfig{"EncryptionWithoutCertificate",
+                  [](auto* c) { c->mutable_transport()->set_require_encryption(true); },
+                  {"transport.require_encryption", "no certificate", "--tls"}},
+        BadConfig{"Relay",
+                  [](auto* c) { c->mutable_limits()->set_relay_mbit_max(1'000'001); },
+                  {"limits.relay_mbit_max", "1000001", "0 to 1000000"}},
         BadConfig{"Runs",
                   [](auto* c) { c->mutable_limits()->set_runs_max(1025); },
                   {"limits.runs_max", "1025", "1 to 1024"}},

@@ -94,11 +94,14 @@ letters  node0/0        0      -  -                    0          -       0 B   
 
 TEST(Render, Links) {
   EXPECT_EQ(RenderLinks(ToProto(testing::SampleLinks())),
-            "NODE      ADDRESS        TRANSPORT      DEVICE  RECEIVED      SENT  PULLS  SENDS  "
+            "NODE      ADDRESS        TRANSPORT      DEVICE  ENCRYPTED  RECEIVED      SENT  PULLS  "
+            "SENDS  "
             "PULL TIME     GOODPUT  FAILURES  REFUSED  WHY NOT FASTER\n"
-            "a0b1c2d1  10.0.0.2:7473  tcp            eth0    5.00 MiB  2.00 MiB     90     80    "
+            "a0b1c2d1  10.0.0.2:7473  tcp            eth0    no         5.00 MiB  2.00 MiB     90  "
+            "   80    "
             "~768 µs  2.50 MiB/s         1        7  no RDMA device\n"
-            "a0b1c2d2  10.0.0.3:7473  not connected               0 B       0 B      0      0    "
+            "a0b1c2d2  10.0.0.3:7473  not connected          no              0 B       0 B      0  "
+            "    0    "
             "      -           -         0        0\n"
             "\n"
             "RUN      REPLICA  SNAPSHOTS IN                              WHY\n"

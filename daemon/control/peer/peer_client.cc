@@ -214,7 +214,9 @@ class PeerClient::Impl {
 
   void Forget(absl::string_view address) {
     std::shared_ptr<Connection> closes_unlocked;
+    std::vector<std::shared_ptr<Connection>> retired;
     MutexLock lock(&mutex_);
+    retired.swap(retired_);
     closes_unlocked = connections_->Take(address);
   }
 
@@ -222,7 +224,7 @@ class PeerClient::Impl {
   using Connections = LruCache<std::shared_ptr<Connection>>;
 
   // The last channel of a process ends gRPC's threads, so it must not be destroyed on one of them.
-  // A connection whose call has ended lives until the next call begins.
+  // A connection whose call has ended lives until the next call, or Forget.
   void Retire(std::shared_ptr<Connection> connection) {
     MutexLock lock(&mutex_);
     retired_.push_back(std::move(connection));
