@@ -1,6 +1,7 @@
 // weightmeshd: reads the configuration, starts a node, waits for a signal, and stops the node.
 #include "daemon/weightmeshd.h"
 
+#include <malloc.h>
 #include <pthread.h>
 #include <signal.h>
 #include <spdlog/spdlog.h>
@@ -330,11 +331,19 @@ void SetThreadStack() {
   pthread_attr_destroy(&attributes);
 }
 
+// gRPC allocates and frees each message of a stream. By default glibc gives that memory back to the
+// kernel at once, which then clears every page of the next message.
+void KeepFreedMessages() {
+  mallopt(M_MMAP_THRESHOLD, 1 << 20);
+  mallopt(M_TRIM_THRESHOLD, 8 << 20);
+}
+
 }  // namespace
 
 int RunWeightmeshd(int argc, const char* const* argv, FaultInjector inject_faults) {
   ResetInherited();
   SetThreadStack();
+  KeepFreedMessages();
   AllowOnlyTls13();
 #ifdef NDEBUG
   // Debian builds Abseil for debugging: each lock that gRPC takes would search for deadlocks.
