@@ -101,10 +101,11 @@ class Averaging(MeshTest):
         both = threading.Barrier(2, timeout=60)
 
         def work(mesh, model):
-            for _ in range(5):
+            for step in range(5):
                 model["w"] += 1
                 both.wait()  # so that both publish equal weights in each round
-                mesh.step()
+                while not mesh.step().round and step > 0:
+                    pass  # the last round is still on its way, so nothing was published
             return mesh.consensus()
 
         self.assertEqual(self.train(models, work, mode="overlap"), [True, True])
