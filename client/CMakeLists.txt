@@ -26,13 +26,17 @@ add_library(weightmesh_client_objects OBJECT
   src/round_healing.cc
   src/round_join.cc
   src/weightmesh.cc
+  src/weights/fragment_plan.cc
   src/weights/host_processor.cc
+  src/weights/host_streamer.cc
   src/weights/kernel_choice.cc
   src/weights/kernels.cc
   src/weights/mix_pool.cc
   src/weights/piece_map.cc
   src/weights/segment_healing.cc
   src/weights/segment_passes.cc
+  src/weights/stream_kernels.cc
+  src/weights/stream_ledger.cc
   src/weights/tensor_memory.cc
   src/weights/weights_digest.cc)
 target_link_libraries(weightmesh_client_objects PUBLIC weightmesh_contracts Threads::Threads)
@@ -54,7 +58,7 @@ set_target_properties(weightmesh_client_objects PROPERTIES
 # Equal bits on every CPU target, see src/weights/kernels.h; -O3 for the vectorizer, where anything is
 # optimized at all.
 target_compile_options(weightmesh_client_objects PRIVATE -ffp-contract=off)
-set_source_files_properties(src/weights/kernels.cc PROPERTIES
+set_source_files_properties(src/weights/kernels.cc src/weights/stream_kernels.cc PROPERTIES
   COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3>)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "^(x86_64|AMD64)$")
   target_sources(weightmesh_client_objects PRIVATE src/weights/checksum_avx2.cc src/weights/checksum_avx512.cc)
@@ -63,6 +67,11 @@ if(CMAKE_SYSTEM_PROCESSOR MATCHES "^(x86_64|AMD64)$")
   set_source_files_properties(src/weights/checksum_avx512.cc PROPERTIES
     COMPILE_OPTIONS
       "-O3;-mavx512f;$<$<CXX_COMPILER_ID:GNU>:-Wno-uninitialized;-Wno-maybe-uninitialized>")
+  target_sources(weightmesh_client_objects PRIVATE
+    src/weights/stream_kernels_avx2.cc src/weights/stream_kernels_avx512.cc)
+  set_source_files_properties(src/weights/stream_kernels_avx2.cc PROPERTIES COMPILE_OPTIONS "-O3;-mavx2")
+  set_source_files_properties(src/weights/stream_kernels_avx512.cc PROPERTIES
+    COMPILE_OPTIONS "-O3;-mavx512f;-mavx512bw;-mavx512vl;-mavx512dq")
 endif()
 
 # What trainers link: target_link_libraries(trainer weightmesh), #include "weightmesh/weightmesh.hpp".

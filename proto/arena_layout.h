@@ -16,9 +16,14 @@
 namespace weightmesh {
 
 // How weights are written into a slot. Values are part of the contract.
-enum class WireFormat : uint32_t { kFp32 = 1, kBf16 = 2, kInt8 = 3 };
+enum class WireFormat : uint32_t { kFp32 = 1, kBf16 = 2, kInt8 = 3, kMod8 = 4, kMod4 = 5 };
 
-// Of a weight alone. In int8 the ranges of a block come on top.
+// Whether the wire has only the low bits of each weight, which a reader completes from its own.
+constexpr bool IsModulo(WireFormat wire) {
+  return wire == WireFormat::kMod8 || wire == WireFormat::kMod4;
+}
+
+// Of a weight alone. In int8 the ranges of a block come on top. REQUIRES: !IsModulo(wire).
 constexpr uint64_t WireBytesPerParameter(WireFormat wire) {
   return wire == WireFormat::kInt8 ? 1 : wire == WireFormat::kBf16 ? 2 : 4;
 }
@@ -28,17 +33,22 @@ constexpr uint64_t kBlockBytes = 64 * 1024;
 
 // Number of parameters in a whole block.
 constexpr uint64_t BlockParameters(WireFormat wire) {
-  return wire == WireFormat::kInt8 ? kInt8BlockParameters
-                                   : kBlockBytes / WireBytesPerParameter(wire);
+  if (wire == WireFormat::kMod4) return 2 * uint64_t{kInt8BlockParameters};
+  if (wire == WireFormat::kInt8 || wire == WireFormat::kMod8) return kInt8BlockParameters;
+  return kBlockBytes / WireBytesPerParameter(wire);
 }
 
-// Wire data of `parameters` parameters. In int8 this includes the room for their ranges: 1 byte for
-// 31 parameters, so 64 KiB for a whole block.
+// Wire data of `parameters` parameters. With 8 bits or fewer this includes the room for their
+// ranges: 1 byte for 31 bytes of weights, so 64 KiB for a whole block.
 constexpr uint64_t WireBytes(WireFormat wire, uint64_t parameters) {
-  return wire == WireFormat::kInt8 ? parameters + parameters / 31
-                                   : parameters * WireBytesPerParameter(wire);
+  if (wire == WireFormat::kFp32 || wire == WireFormat::kBf16) {
+    return parameters * WireBytesPerParameter(wire);
+  }
+  const uint64_t bytes = wire == WireFormat::kMod4 ? (parameters + 1) / 2 : parameters;
+  return bytes + bytes / 31;
 }
 static_assert(WireBytes(WireFormat::kInt8, kInt8BlockParameters) == kBlockBytes);
+static_assert(WireBytes(WireFormat::kMod4, BlockParameters(WireFormat::kMod4)) == kBlockBytes);
 
 // The size of a block is a multiple of this: zeros pad a segment's data, and the checksum includes
 // them. Within so many bytes XXH3 is a plain sum, so the threads of a GPU can share the work.
@@ -132,11 +142,31 @@ inline ArenaLayout MakeArenaLayout(const std::vector<uint64_t>& bounds, WireForm
   return layout;
 }
 
+// A run *streams* if a slot does not hold a copy of the model: it holds one of several fragments,
+// or only low bits. Its segments are those of one fragment, and round r carries fragment r mod
+// `fragments`. Exact weights go by transfers (client/src/side_run.h).
+constexpr uint32_t kFragmentsMax = 256;
+constexpr bool Streams(WireFormat wire, uint32_t fragments) {
+  return fragments != 0 || IsModulo(wire);
+}
+
+// The size of the longest fragment, and the first parameter of a fragment. A fragment may be one
+// parameter shorter than the longest. REQUIRES: fragments >= 1.
+constexpr uint64_t FragmentParameters(uint64_t parameters, uint32_t fragments) {
+  return (parameters + fragments - 1) / fragments;
+}
+constexpr uint64_t FragmentBegin(uint64_t parameters, uint32_t fragments, uint32_t fragment) {
+  return parameters * fragment / fragments;
+}
+
 // Where the first weights of a run lie while they are copied: in fp32, whatever the wire is, as
 // slot 0 of this layout. No round has begun then, and every arena has at least four snapshots of
-// more than one byte a weight. So the copy fits into the snapshot memory.
-inline ArenaLayout FirstCopyLayout(const std::vector<uint64_t>& bounds) {
-  return MakeArenaLayout(bounds, WireFormat::kFp32, /*slots=*/1, /*control_bytes=*/0, /*peers=*/0);
+// more than one byte a weight. So the copy fits into the snapshot memory. In a run that streams it
+// does not: the copy is empty, and only tells the founders who has the first weights.
+inline ArenaLayout FirstCopyLayout(const std::vector<uint64_t>& bounds, bool streams = false) {
+  const uint64_t segments = bounds.size() - 1;
+  return MakeArenaLayout(streams ? EqualSegmentBounds(segments, segments) : bounds,
+                         WireFormat::kFp32, /*slots=*/1, /*control_bytes=*/0, /*peers=*/0);
 }
 
 }  // namespace weightmesh

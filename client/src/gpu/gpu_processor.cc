@@ -40,6 +40,9 @@ class GpuProcessor : public Processor {
   SnapshotMapper* mapper() override { return mapper_.get(); }
   std::string gpu_uuid() const override { return gpu_->uuid(); }
   Status ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) override;
+  Status MakeStreamer(const FragmentedModel* model, std::unique_ptr<Streamer>* streamer) override;
+  Status CopyOut(const Weights& weights, const float* values, size_t count, float* to) override;
+  Status CopyIn(const Weights& weights, const float* from, size_t count, float* values) override;
   Status Check(const Weights& weights) override;
   Status Digest(const Weights& weights, const std::vector<uint64_t>& tensor_parameters,
                 WeightsDigest* digest) override;
@@ -58,6 +61,8 @@ class GpuProcessor : public Processor {
   CUfunction publish_kernel() const;
   CUfunction mix_kernel() const;
 
+  // Copies between host and GPU on the trainer's stream, and waits.
+  Status Copy(const Weights& weights, const float* from, size_t count, float* to);
   void SetTensors(const Weights& weights);
   void SetDeliveries(std::span<const Delivery> deliveries);
   // Runs a mix kernel over the deliveries, and reads the results unless `results` is empty.
@@ -117,6 +122,33 @@ Status GpuProcessor::ForLayout(const ModelLayout* model, std::unique_ptr<Process
   Status status = made->Prepare();
   *other = std::move(made);
   return status;
+}
+
+Status GpuProcessor::MakeStreamer(const FragmentedModel*, std::unique_ptr<Streamer>*) {
+  return Refused("weights on a GPU cannot stream: leave fragments out, and use another wire");
+}
+
+Status GpuProcessor::Copy(const Weights& weights, const float* from, size_t count, float* to) {
+  if (count == 0) return {};
+  const Gpu::Current current(*gpu_);
+  const auto stream = static_cast<CUstream>(weights.stream);
+  CUresult result = current.error();
+  if (result == CUDA_SUCCESS) {
+    result = gpu_->driver().MemcpyAsync(reinterpret_cast<CUdeviceptr>(to),
+                                        reinterpret_cast<CUdeviceptr>(from), count * sizeof(float),
+                                        stream);
+  }
+  if (result == CUDA_SUCCESS) result = gpu_->driver().StreamSynchronize(stream);
+  return gpu_->Check(result, "copying weights");
+}
+
+Status GpuProcessor::CopyOut(const Weights& weights, const float* values, size_t count, float* to) {
+  return Copy(weights, values, count, to);
+}
+
+Status GpuProcessor::CopyIn(const Weights& weights, const float* from, size_t count,
+                            float* values) {
+  return Copy(weights, from, count, values);
 }
 
 Status GpuProcessor::Check(const Weights& weights) {

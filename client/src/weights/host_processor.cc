@@ -1,8 +1,10 @@
 // Runs the functions of segment_passes.h for all segments.
 #include "client/src/weights/host_processor.h"
 
+#include <algorithm>
 #include <cstring>
 
+#include "client/src/weights/host_streamer.h"
 #include "client/src/weights/kernels.h"
 #include "client/src/weights/segment_healing.h"
 
@@ -10,6 +12,21 @@ namespace weightmesh::client {
 
 Status HostProcessor::ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) {
   *other = std::make_unique<HostProcessor>(model, /*threads=*/1);
+  return {};
+}
+
+Status HostProcessor::MakeStreamer(const FragmentedModel* model,
+                                   std::unique_ptr<Streamer>* streamer) {
+  return MakeHostStreamer(model, &BestKernels(), &pool_, streamer);
+}
+
+Status HostProcessor::CopyOut(const Weights&, const float* values, size_t count, float* to) {
+  std::copy_n(values, count, to);
+  return {};
+}
+
+Status HostProcessor::CopyIn(const Weights&, const float* from, size_t count, float* values) {
+  std::copy_n(from, count, values);
   return {};
 }
 

@@ -34,6 +34,9 @@ struct Delivery {
   SealKey key;
 };
 
+class Streamer;
+struct FragmentedModel;
+
 // Element k of each span belongs to segment k.
 class Processor {
  public:
@@ -45,6 +48,15 @@ class Processor {
   // A processor for another layout of the same weights, in the memory of mapper(). `model` and this
   // processor must outlive it.
   virtual Status ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) = 0;
+
+  // For the same weights and the memory of mapper(). `model` and this processor must outlive it.
+  // RESOURCES if there is no memory for its buffers.
+  virtual Status MakeStreamer(const FragmentedModel* model,
+                              std::unique_ptr<Streamer>* streamer) = 0;
+
+  // Copy `count` values between host memory and one tensor, in which they begin at `values`.
+  virtual Status CopyOut(const Weights& weights, const float* values, size_t count, float* to) = 0;
+  virtual Status CopyIn(const Weights& weights, const float* from, size_t count, float* values) = 0;
 
   // The 16 bytes that name the GPU; empty for the CPU.
   virtual std::string gpu_uuid() const { return ""; }

@@ -220,6 +220,10 @@ const char* WireName(WireFormat wire) {
       return "bf16";
     case WireFormat::kInt8:
       return "int8";
+    case WireFormat::kMod8:
+      return "mod8";
+    case WireFormat::kMod4:
+      return "mod4";
   }
   return "unknown";
 }

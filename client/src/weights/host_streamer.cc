@@ -1,0 +1,384 @@
+// HostStreamer: the passes over a fragment, block by block and range by range, so that each range
+// is still in cache for its next loop.
+#include "client/src/weights/host_streamer.h"
+
+#include <sys/mman.h>
+
+#include <algorithm>
+#include <bit>
+#include <cerrno>
+#include <cstring>
+#include <string>
+
+#include "client/src/weights/stream_kernels.h"
+#include "client/src/weights/stream_ledger.h"
+
+namespace weightmesh::client {
+namespace {
+
+// Floats whose pages cost nothing until they are written.
+class LazyFloats {
+ public:
+  LazyFloats() = default;
+  ~LazyFloats() {
+    if (values_ != nullptr) munmap(values_, bytes_);
+  }
+  LazyFloats(const LazyFloats&) = delete;
+  LazyFloats& operator=(const LazyFloats&) = delete;
+
+  // Call it once.
+  Status Allocate(uint64_t count) {
+    bytes_ = count * sizeof(float);
+    void* const address =
+        mmap(nullptr, bytes_, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    if (address == MAP_FAILED) {
+      return Resources("there are no " + std::to_string(bytes_) +
+                       " bytes of memory for the outer step: " + ErrnoText(errno) +
+                       "; raise the trainer's limit on memory");
+    }
+    // Both are only advice. A forked data loader would otherwise keep a copy of every page.
+    madvise(address, bytes_, MADV_WIPEONFORK);
+    madvise(address, bytes_, MADV_HUGEPAGE);
+    values_ = static_cast<float*>(address);
+    return {};
+  }
+
+  float* get() const { return values_; }
+
+ private:
+  float* values_ = nullptr;
+  size_t bytes_ = 0;
+};
+
+template <typename Value>
+Value ReadAt(const std::byte* from) {
+  Value value;
+  std::memcpy(&value, from, sizeof value);
+  return value;
+}
+
+// The range of one peer.
+struct PeerRange {
+  const std::byte* data = nullptr;  // of its block; null: it is not mixed
+  RangeHeader header = {};
+};
+
+// The arguments of one Apply.
+struct RoundEnd {
+  std::span<const Delivery> deliveries;
+  std::span<const SegmentMix> results;
+  StepFactors factors;
+  float* const* weights;
+};
+
+// What a thread needs for one range. A pull is a sum of Q(y) - Q(y_peer).
+struct alignas(64) RangeScratch {
+  float pulls[2][kStreamRangeParameters];
+  uint16_t own_wire[kStreamRangeParameters];
+};
+alignas(64) constexpr float kNoPull[kStreamRangeParameters] = {};
+
+class HostStreamer : public Streamer {
+ public:
+  HostStreamer(const FragmentedModel* model, const Kernels* kernels, MixPool* pool)
+      : model_(model),
+        bits_(WireBits(model->wire)),
+        kernels_(kernels),
+        loops_(&StreamKernelsFor(*kernels)),
+        pool_(pool),
+        ledger_(model) {}
+
+  Status Prepare() {
+    if (Status status = s_.Allocate(model_->parameters); !status.ok()) return status;
+    return y_.Allocate(FragmentParameters(model_->parameters, model_->fragments));
+  }
+
+  Status Restart(const Weights& weights) override { return CopyAll(weights, /*to_outer=*/true); }
+  Status Restore(const Weights& weights) override { return CopyAll(weights, /*to_outer=*/false); }
+  float* outer_buffer() override { return s_.get(); }
+  Status Publish(uint32_t fragment, const SealKey& key, const Weights& weights, std::byte* slot,
+                 Move* move) override;
+  Status Apply(std::span<const Delivery> deliveries, float alpha, const std::byte* own_slot,
+               const OuterStep& outer, const Weights& weights, std::span<SegmentMix> results,
+               ReachCount* reach) override;
+
+ private:
+  // y and s of the first parameter of a block.
+  float* YOf(const StreamBlock& block) const { return y_.get() + block.first; }
+  float* SOf(const StreamBlock& block) const {
+    return s_.get() + ledger_.plan().begin + block.first;
+  }
+  ModuloRun RunOf(const StreamBlock& block, const StreamRange& range, const OwnRange& own) const {
+    return {YOf(block) + range.first,     bits_, range.first, range.parameters, block.parameters,
+            GridOfScale(own.header.scale)};
+  }
+
+  Status CopyAll(const Weights& weights, bool to_outer);
+  void MeasureBlock(const StreamBlock& block, const float* const* weights);
+  void EncodeBlock(const StreamBlock& block, SealKey key, std::byte* slot);
+  void ApplyBlock(size_t number, const RoundEnd& end);
+  // Both compare range `number` with the peers, take those out that are not to be mixed, and return
+  // the pulls of the others.
+  const float* PullModulo(uint32_t number, const float* x, std::span<PeerRange> peers,
+                          RangeScratch* scratch);
+  const float* PullPlain(uint32_t number, std::span<const PeerRange> peers, RangeScratch* scratch);
+  PeerInterval IntervalOf(const StreamBlock& block, const PeerRange& peer, uint32_t i) const;
+  void StepStatistics(const StreamPiece& piece, std::span<const PeerRange> peers, float alpha,
+                      float* x);
+
+  const FragmentedModel* const model_;
+  const uint32_t bits_;
+  const Kernels* const kernels_;
+  const StreamKernels* const loops_;
+  MixPool* const pool_;
+  StreamLedger ledger_;
+  LazyFloats s_;
+  LazyFloats y_;
+};
+
+Status HostStreamer::CopyAll(const Weights& weights, bool to_outer) {
+  auto copy = [&](size_t fragment) {
+    const FragmentPlan& plan = ledger_.plans()[fragment];
+    for (const StreamPiece& piece : plan.pieces) {
+      float* const x = weights.data[piece.tensor] + piece.offset;
+      float* const s = s_.get() + plan.begin + plan.blocks[piece.block].first + piece.first;
+      std::memcpy(to_outer ? s : x, to_outer ? x : s, piece.parameters * sizeof(float));
+    }
+  };
+  pool_->Run(model_->fragments, copy);
+  ledger_.Forget();
+  return {};
+}
+
+void HostStreamer::MeasureBlock(const StreamBlock& block, const float* const* weights) {
+  const FragmentPlan& plan = ledger_.plan();
+  for (const StreamRange& range : std::span(plan.ranges).subspan(block.first_range, block.ranges)) {
+    for (uint32_t k = range.first_piece; k < range.first_piece + range.pieces; ++k) {
+      const StreamPiece& piece = plan.pieces[k];
+      float* const y = YOf(block) + piece.first;
+      PieceMeasure& measure = ledger_.measures()[k];
+      measure = loops_->measure(weights[piece.tensor] + piece.offset, SOf(block) + piece.first,
+                                piece.parameters, y);
+      if (model_->wire != WireFormat::kInt8) continue;
+      measure.extent = Int8ExtentOfNone();
+      kernels_->measure_int8(y, piece.parameters, &measure.extent);
+    }
+  }
+}
+
+void HostStreamer::EncodeBlock(const StreamBlock& block, SealKey key, std::byte* slot) {
+  std::byte* const data = slot + block.data;
+  ledger_.ChooseHeaders(block);
+  const size_t written = IsModulo(model_->wire) ? 0 : size_t{block.parameters} * bits_ / 8;
+  std::memset(data + written, 0, block.bytes - written);
+  if (bits_ > 8) kernels_->encode(model_->wire, YOf(block), block.parameters, data);
+  for (uint32_t k = 0; bits_ <= 8 && k < block.ranges; ++k) {
+    const StreamRange& range = ledger_.plan().ranges[block.first_range + k];
+    OwnRange& own = ledger_.own_ranges()[block.first_range + k];
+    if (model_->wire == WireFormat::kInt8) {
+      kernels_->encode_int8(std::bit_cast<Int8Range>(own.header), YOf(block) + range.first,
+                            range.parameters, reinterpret_cast<int8_t*>(data) + range.first);
+    } else if (own.is_finite != 0) {
+      own.header.check = loops_->encode(RunOf(block, range, own), data);
+    }
+    std::memcpy(data + block.headers + k * sizeof own.header, &own.header, sizeof own.header);
+  }
+  key.segment = block.segment;
+  const uint64_t checksum =
+      kernels_->checksum(data, block.bytes, BlockSeed(SegmentSeed(key), block.index));
+  std::memcpy(slot + block.checksum, &checksum, sizeof checksum);
+}
+
+Status HostStreamer::Publish(uint32_t fragment, const SealKey& key, const Weights& weights,
+                             std::byte* slot, Move* move) {
+  ledger_.Begin(fragment);
+  const std::vector<StreamBlock>& blocks = ledger_.plan().blocks;
+  // A unit depends on the move of a whole stretch, so a modulo wire needs a second pass.
+  auto measure = [&](size_t k) {
+    MeasureBlock(blocks[k], weights.data);
+    if (!IsModulo(model_->wire)) EncodeBlock(blocks[k], key, slot);
+  };
+  pool_->Run(blocks.size(), measure);
+  *move = ledger_.SumMeasures();
+  // Backwards, because the last blocks are still in cache.
+  auto encode = [&](size_t k) { EncodeBlock(blocks[blocks.size() - 1 - k], key, slot); };
+  if (IsModulo(model_->wire)) pool_->Run(blocks.size(), encode);
+  for (size_t k = 0; k < model_->arena.segments.size(); ++k) {
+    const uint64_t word = ledger_.SealWord({key.replica_high, key.replica_low, key.round, k});
+    std::memcpy(slot + model_->arena.segments[k].seal_offset, &word, sizeof word);
+  }
+  return {};
+}
+
+const float* HostStreamer::PullModulo(uint32_t number, const float* x, std::span<PeerRange> peers,
+                                      RangeScratch* scratch) {
+  const StreamRange& range = ledger_.plan().ranges[number];
+  const StreamBlock& block = ledger_.plan().blocks[range.block];
+  const ModuloRun run = RunOf(block, range, ledger_.own_ranges()[number]);
+  const auto next_y = reinterpret_cast<uintptr_t>(run.y + range.parameters);
+  FetchAhead ahead = {reinterpret_cast<uintptr_t>(SOf(block) + range.first),
+                      reinterpret_cast<uintptr_t>(x)};
+  const float* pull = kNoPull;
+  for (size_t nth = 0; nth < peers.size(); ++nth) {
+    PeerRange& peer = peers[nth];
+    if (peer.data == nullptr) continue;
+    const ModuloGrid grid = GridOfScale(peer.header.scale);
+    float* const after = scratch->pulls[pull == scratch->pulls[0] ? 1 : 0];
+    const ModuloDifferences found = loops_->compare(run, grid, peer.data, pull, after, ahead);
+    ahead = {next_y, next_y};
+    RangeVerdict verdict = RangeVerdict::kMixed;
+    if (found.check != peer.header.check) {
+      verdict = RangeVerdict::kOutOfReach;
+    } else if (IsOnlyRounding(run.own, grid, found.largest)) {
+      verdict = RangeVerdict::kOnlyRounding;
+    }
+    ledger_.comparisons()[size_t{number} * model_->arena.peers + nth] = {
+        verdict, peer.header.scale, found.largest, 4 * found.squared};
+    if (verdict == RangeVerdict::kMixed) {
+      pull = after;
+    } else {
+      peer.data = nullptr;
+    }
+  }
+  return pull;
+}
+
+const float* HostStreamer::PullPlain(uint32_t number, std::span<const PeerRange> peers,
+                                     RangeScratch* scratch) {
+  const auto is_there = [](const PeerRange& peer) { return peer.data != nullptr; };
+  if (std::none_of(peers.begin(), peers.end(), is_there)) return kNoPull;
+  const StreamRange& range = ledger_.plan().ranges[number];
+  const float* const y = YOf(ledger_.plan().blocks[range.block]) + range.first;
+  MixRun run = {scratch->pulls[0], scratch->own_wire, nullptr, range.parameters};
+  if (model_->wire == WireFormat::kInt8) {
+    run.own_range = std::bit_cast<Int8Range>(ledger_.own_ranges()[number].header);
+    kernels_->encode_int8(run.own_range, y, run.count,
+                          reinterpret_cast<int8_t*>(scratch->own_wire));
+  } else if (model_->wire == WireFormat::kBf16) {
+    kernels_->encode(model_->wire, y, run.count, scratch->own_wire);
+  } else {
+    run.own = y;
+  }
+  std::fill_n(run.weights, run.count, 0.0f);
+  for (size_t nth = 0; nth < peers.size(); ++nth) {
+    if (!is_there(peers[nth])) continue;
+    run.peer = peers[nth].data + size_t{range.first} * bits_ / 8;
+    run.peer_range = std::bit_cast<Int8Range>(peers[nth].header);
+    DifferenceLanes lanes;
+    kernels_->mix(model_->wire, run, -1, &lanes);
+    ledger_.comparisons()[size_t{number} * model_->arena.peers + nth] = {
+        RangeVerdict::kMixed, 0, 0, static_cast<float>(lanes.Total())};
+  }
+  return run.weights;
+}
+
+PeerInterval HostStreamer::IntervalOf(const StreamBlock& block, const PeerRange& peer,
+                                      uint32_t i) const {
+  if (model_->wire == WireFormat::kFp32) {
+    const auto value = ReadAt<float>(peer.data + i * sizeof(float));
+    return {value, value};
+  }
+  if (model_->wire == WireFormat::kBf16) {
+    return IntervalOfBf16(ReadAt<uint16_t>(peer.data + i * sizeof(uint16_t)));
+  }
+  if (model_->wire == WireFormat::kInt8) {
+    return IntervalOfInt8(std::bit_cast<Int8Range>(peer.header), ReadAt<int8_t>(peer.data + i));
+  }
+  const uint32_t place = CodePlace(bits_, i, block.parameters);
+  const uint32_t byte = ReadAt<uint8_t>(peer.data + place / 8);
+  const uint32_t code = byte >> place % 8 & ((1u << bits_) - 1);
+  const ModuloGrid grid = GridOfScale(peer.header.scale);
+  return IntervalOfWhole(grid, NearestWhole(grid, bits_, code, YOf(block)[i]));
+}
+
+void HostStreamer::StepStatistics(const StreamPiece& piece, std::span<const PeerRange> peers,
+                                  float alpha, float* x) {
+  const StreamBlock& block = ledger_.plan().blocks[piece.block];
+  const float* const y = YOf(block);
+  float* const s = SOf(block);
+  for (uint32_t i = piece.first; i < piece.first + piece.parameters; ++i) {
+    StatisticStep step(y[i], alpha);
+    for (const PeerRange& peer : peers) {
+      if (peer.data != nullptr) step.Add(IntervalOf(block, peer, i));
+    }
+    step.Finish(s + i, x + (i - piece.first));
+  }
+}
+
+void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
+  const FragmentPlan& plan = ledger_.plan();
+  const StreamBlock& block = plan.blocks[number];
+  const size_t segments = model_->arena.segments.size();
+  const size_t peers = end.deliveries.size() / segments;
+  const std::byte* intact[kPeersMax] = {};
+  for (size_t nth = 0; nth < peers; ++nth) {
+    const size_t row = nth * segments + block.segment;
+    const Delivery& delivery = end.deliveries[row];
+    if (delivery.snapshot == nullptr || end.results[row].outcome != Outcome::kArrived) continue;
+    const std::byte* const data = delivery.snapshot + block.data;
+    const uint64_t seed = BlockSeed(SegmentSeed(delivery.key), block.index);
+    const bool is_good = kernels_->checksum(data, block.bytes, seed) ==
+                         ReadAt<uint64_t>(delivery.snapshot + block.checksum);
+    ledger_.blocks_bad()[number * model_->arena.peers + nth] = is_good ? 0 : 1;
+    if (is_good) intact[nth] = data;
+  }
+  RangeScratch scratch;
+  for (uint32_t k = 0; k < block.ranges; ++k) {
+    const uint32_t index = block.first_range + k;
+    const StreamRange& range = plan.ranges[index];
+    PeerRange found[kPeersMax];
+    for (size_t nth = 0; nth < peers; ++nth) {
+      ledger_.comparisons()[size_t{index} * model_->arena.peers + nth] = {};
+      found[nth].data = intact[nth];
+      if (intact[nth] == nullptr || bits_ > 8) continue;
+      found[nth].header =
+          ReadAt<RangeHeader>(intact[nth] + block.headers + k * sizeof(RangeHeader));
+    }
+    if (ledger_.own_ranges()[index].is_finite == 0) continue;
+    const auto x_of = [&](const StreamPiece& piece) {
+      return end.weights[piece.tensor] + piece.offset;
+    };
+    const float* const pull =
+        IsModulo(model_->wire)
+            ? PullModulo(index, x_of(plan.pieces[range.first_piece]), {found, peers}, &scratch)
+            : PullPlain(index, {found, peers}, &scratch);
+    for (const StreamPiece& piece : plan.PiecesOf(range)) {
+      if (piece.is_statistic != 0) {
+        StepStatistics(piece, {found, peers}, end.factors.alpha, x_of(piece));
+      } else {
+        loops_->step(end.factors, YOf(block) + piece.first, pull + (piece.first - range.first),
+                     piece.parameters, SOf(block) + piece.first, x_of(piece));
+      }
+    }
+  }
+}
+
+// The own term comes from y, so the own slot is not read.
+Status HostStreamer::Apply(std::span<const Delivery> deliveries, float alpha, const std::byte*,
+                           const OuterStep& outer, const Weights& weights,
+                           std::span<SegmentMix> results, ReachCount* reach) {
+  for (size_t row = 0; row < deliveries.size(); ++row) {
+    const Delivery& delivery = deliveries[row];
+    if (delivery.snapshot == nullptr) continue;
+    const SegmentPlace& place = model_->arena.segments[row % model_->arena.segments.size()];
+    results[row] =
+        CheckSealWord(place, delivery.key, ReadAt<uint64_t>(delivery.snapshot + place.seal_offset));
+  }
+  const RoundEnd end = {deliveries, results, ledger_.Factors(alpha, outer), weights.data};
+  auto apply = [&](size_t block) { ApplyBlock(block, end); };
+  pool_->Run(ledger_.plan().blocks.size(), apply);
+  ledger_.End(deliveries, results, reach);
+  return {};
+}
+
+}  // namespace
+
+Status MakeHostStreamer(const FragmentedModel* model, const Kernels* kernels, MixPool* pool,
+                        std::unique_ptr<Streamer>* streamer) {
+  auto made = std::make_unique<HostStreamer>(model, kernels, pool);
+  if (Status status = made->Prepare(); !status.ok()) return status;
+  *streamer = std::move(made);
+  return {};
+}
+
+}  // namespace weightmesh::client

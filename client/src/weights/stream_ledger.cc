@@ -1,0 +1,135 @@
+// The loops over the tables of a fragment.
+#include "client/src/weights/stream_ledger.h"
+
+#include <algorithm>
+#include <bit>
+
+namespace weightmesh::client {
+namespace {
+
+bool IsFinite(const PieceMeasure& measure) { return measure.largest < kOrderedInfinity; }
+
+// The number with these MagnitudeBits, but at most the largest finite one.
+float FiniteMagnitude(int32_t bits) {
+  return std::bit_cast<float>(std::min(bits, kOrderedInfinity - 1));
+}
+
+}  // namespace
+
+StreamLedger::StreamLedger(const FragmentedModel* model)
+    : model_(model),
+      plans_(PlanFragments(*model)),
+      stretches_(plans_.back().end_stretch),
+      blocks_bad_(plans_.back().blocks.size() * model->arena.peers),
+      is_finite_(model->arena.segments.size()) {
+  size_t pieces = 0;
+  size_t ranges = 0;
+  for (const FragmentPlan& plan : plans_) {
+    pieces = std::max(pieces, plan.pieces.size());
+    ranges = std::max(ranges, plan.ranges.size());
+  }
+  measures_.resize(pieces);
+  own_ranges_.resize(ranges);
+  comparisons_.resize(ranges * model->arena.peers);
+}
+
+void StreamLedger::Forget() { std::fill(stretches_.begin(), stretches_.end(), StretchReach()); }
+
+Move StreamLedger::SumMeasures() {
+  const FragmentPlan& now = plan();
+  for (uint32_t k = now.first_stretch; k < now.end_stretch; ++k) stretches_[k].BeginRound();
+  std::fill(is_finite_.begin(), is_finite_.end(), true);
+  Move move;
+  for (size_t k = 0; k < now.pieces.size(); ++k) {
+    const StreamPiece& piece = now.pieces[k];
+    const PieceMeasure& measure = measures_[k];
+    if (!IsFinite(measure)) {
+      move.is_finite = false;
+      is_finite_[now.blocks[piece.block].segment] = false;
+      continue;
+    }
+    stretches_[piece.stretch].AddMove(FiniteMagnitude(measure.move));
+    if (piece.is_statistic == 0) move.squared += measure.squared;
+  }
+  return move;
+}
+
+OwnRange StreamLedger::ChooseHeader(const StreamRange& range) const {
+  int32_t largest = 0;
+  float wanted = 0;
+  Int8Extent extent = Int8ExtentOfNone();
+  for (uint32_t k = range.first_piece; k < range.first_piece + range.pieces; ++k) {
+    largest = std::max(largest, measures_[k].largest);
+    extent.low = std::min(extent.low, measures_[k].extent.low);
+    extent.high = std::max(extent.high, measures_[k].extent.high);
+    wanted = std::max(wanted, stretches_[plan().pieces[k].stretch].Unit(WireBits(model_->wire)));
+  }
+  OwnRange own = {{0, 0}, largest < kOrderedInfinity ? 1u : 0u};
+  if (model_->wire == WireFormat::kInt8) {
+    own.header = std::bit_cast<RangeHeader>(MakeInt8Range(extent));
+  } else if (IsModulo(model_->wire) && own.is_finite != 0) {
+    own.header.scale = ModuloScale(ModuloUnit(wanted, FiniteMagnitude(largest)),
+                                   measures_[range.first_piece].first);
+  }
+  return own;
+}
+
+void StreamLedger::ChooseHeaders(const StreamBlock& block) {
+  for (uint32_t k = block.first_range; k < block.first_range + block.ranges; ++k) {
+    own_ranges_[k] = ChooseHeader(plan().ranges[k]);
+  }
+}
+
+uint64_t StreamLedger::SealWord(const SealKey& key) const {
+  return MakeSealWord(key, is_finite_[key.segment] ? 0 : kSealNonFinite);
+}
+
+StepFactors StreamLedger::Factors(float alpha, const OuterStep& outer) const {
+  return {alpha, IsModulo(model_->wire) ? 2 * alpha : alpha, outer.rate, outer.lead,
+          outer.replaces ? 1u : 0u};
+}
+
+void StreamLedger::CountBlock(const StreamBlock& block, size_t nth, SegmentMix* result,
+                              ReachCount* reach) {
+  reach->parameters += block.parameters;
+  for (uint32_t k = block.first_range; k < block.first_range + block.ranges; ++k) {
+    const StreamRange& range = plan().ranges[k];
+    const RangeComparison& comparison = comparisons_[size_t{k} * model_->arena.peers + nth];
+    if (comparison.verdict == RangeVerdict::kMixed) {
+      result->difference_squared += comparison.squared;
+    } else if (comparison.verdict == RangeVerdict::kOutOfReach) {
+      reach->out_of_reach += range.parameters;
+    }
+    if (!IsModulo(model_->wire)) continue;
+    for (const StreamPiece& piece : plan().PiecesOf(range)) {
+      stretches_[piece.stretch].AddComparison(comparison, WireBits(model_->wire),
+                                              measures_[range.first_piece].first);
+    }
+  }
+}
+
+void StreamLedger::End(std::span<const Delivery> deliveries, std::span<SegmentMix> results,
+                       ReachCount* reach) {
+  const FragmentPlan& now = plan();
+  const size_t segments = model_->arena.segments.size();
+  *reach = {};
+  for (size_t nth = 0; nth < deliveries.size() / segments; ++nth) {
+    for (size_t k = 0; k < now.blocks.size(); ++k) {
+      const size_t row = nth * segments + now.blocks[k].segment;
+      if (deliveries[row].snapshot == nullptr || results[row].outcome != Outcome::kArrived)
+        continue;
+      if (blocks_bad_[k * model_->arena.peers + nth] != 0) {
+        ++results[row].blocks_bad;
+      } else {
+        CountBlock(now.blocks[k], nth, &results[row], reach);
+      }
+    }
+  }
+  for (size_t row = 0; row < deliveries.size(); ++row) {
+    if (deliveries[row].snapshot == nullptr || results[row].blocks_bad == 0) continue;
+    results[row].outcome = Outcome::kCorrupt;
+  }
+  for (uint32_t k = now.first_stretch; k < now.end_stretch; ++k) stretches_[k].EndRound();
+}
+
+}  // namespace weightmesh::client

@@ -1,0 +1,66 @@
+// StreamLedger: all that a Streamer decides and counts, apart from the passes over the weights. The
+// passes run on the CPU or on a GPU and fill its tables. Used by the handle's thread.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include "client/src/weights/fragment_plan.h"
+#include "client/src/weights/stretch_reach.h"
+
+namespace weightmesh::client {
+
+// A publish is: Begin, a pass that fills `measures`, SumMeasures, ChooseHeaders for each block, and
+// a pass that encodes. The round ends with a pass that fills `blocks_bad` and `comparisons`, and
+// with End. Only the constructor allocates.
+class StreamLedger {
+ public:
+  // `model` must outlive the ledger.
+  explicit StreamLedger(const FragmentedModel* model);
+
+  const std::vector<FragmentPlan>& plans() const { return plans_; }
+  // Of the last Begin.
+  uint32_t fragment() const { return fragment_; }
+  const FragmentPlan& plan() const { return plans_[fragment_]; }
+
+  // The tables have room for the largest fragment.
+  std::span<PieceMeasure> measures() { return measures_; }  // of each piece
+  std::span<OwnRange> own_ranges() { return own_ranges_; }  // of each range
+  // Element range · peers + nth.
+  std::span<RangeComparison> comparisons() { return comparisons_; }
+  // Element block · peers + nth. 1: the seal word is good, and the block's checksum is wrong.
+  std::span<uint32_t> blocks_bad() { return blocks_bad_; }
+
+  // Forgets what earlier rounds have seen.
+  void Forget();
+
+  void Begin(uint32_t fragment) { fragment_ = fragment; }
+  Move SumMeasures();
+  // Fills `own_ranges` for one block, but for the checks. Threads may call it for different blocks
+  // at once. With a wire that is not modulo, it needs only the measures of this block.
+  void ChooseHeaders(const StreamBlock& block);
+  // After SumMeasures.
+  uint64_t SealWord(const SealKey& key) const;
+
+  StepFactors Factors(float alpha, const OuterStep& outer) const;
+  // REQUIRES: for rows with a snapshot, `results` holds those of CheckSealWord.
+  void End(std::span<const Delivery> deliveries, std::span<SegmentMix> results, ReachCount* reach);
+
+ private:
+  OwnRange ChooseHeader(const StreamRange& range) const;
+  void CountBlock(const StreamBlock& block, size_t nth, SegmentMix* result, ReachCount* reach);
+
+  const FragmentedModel* const model_;
+  const std::vector<FragmentPlan> plans_;
+  uint32_t fragment_ = 0;
+  std::vector<StretchReach> stretches_;  // of the whole model
+  std::vector<PieceMeasure> measures_;
+  std::vector<OwnRange> own_ranges_;
+  std::vector<RangeComparison> comparisons_;
+  std::vector<uint32_t> blocks_bad_;
+  std::vector<bool> is_finite_;  // of each segment
+};
+
+}  // namespace weightmesh::client

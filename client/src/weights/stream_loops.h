@@ -1,0 +1,260 @@
+// The loops of stream_kernels.h, with the widest vectors that the including file is compiled for.
+// Everything here is static or always inlined, so the linker never mixes the targets.
+//
+// Sums of floats have 16 lanes whatever the width of a vector is, so their bits are equal.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <cstring>
+
+#include "client/src/weights/stream_kernels.h"
+
+namespace weightmesh::client::stream_loops {
+
+#if defined(__AVX512F__)
+static constexpr size_t kWidth = 16;
+#elif defined(__AVX2__)
+static constexpr size_t kWidth = 8;
+#else
+static constexpr size_t kWidth = 4;
+#endif
+static constexpr size_t kLanes = kModuloRowWords;
+static constexpr size_t kParts = kLanes / kWidth;  // vectors in 16 lanes
+
+using Floats [[gnu::vector_size(4 * kWidth)]] = float;
+using Words [[gnu::vector_size(4 * kWidth)]] = uint32_t;
+using Integers [[gnu::vector_size(4 * kWidth)]] = int32_t;
+
+#define WEIGHTMESH_LOOP [[gnu::always_inline]] static inline
+
+template <typename Vector>
+WEIGHTMESH_LOOP Vector Load(const void* from) {
+  Vector vector;
+  std::memcpy(&vector, from, sizeof vector);
+  return vector;
+}
+template <typename Vector>
+WEIGHTMESH_LOOP void Store(void* to, Vector vector) {
+  std::memcpy(to, &vector, sizeof vector);
+}
+template <typename To, typename From>
+WEIGHTMESH_LOOP To BitsAs(From from) {
+  return __builtin_bit_cast(To, from);
+}
+template <typename Value>
+WEIGHTMESH_LOOP Value Larger(Value a, Value b) {
+  return a > b ? a : b;
+}
+WEIGHTMESH_LOOP Integers Magnitudes(Floats values) { return BitsAs<Integers>(values) & 0x7fffffff; }
+
+WEIGHTMESH_LOOP int32_t LargestOf(Integers values) {
+  int32_t largest = 0;
+  for (size_t k = 0; k < kWidth; ++k) largest = Larger<int32_t>(largest, values[k]);
+  return largest;
+}
+WEIGHTMESH_LOOP float SumOf(const Floats (&parts)[kParts]) {
+  float lanes[kLanes];
+  std::memcpy(lanes, parts, sizeof lanes);
+  for (size_t k = 0; k < 8; ++k) lanes[k] += lanes[k + 8];
+  for (size_t k = 0; k < 4; ++k) lanes[k] += lanes[k + 4];
+  return (lanes[0] + lanes[2]) + (lanes[1] + lanes[3]);
+}
+
+struct CheckKeys {
+  uint32_t groups[kKeyGroups];
+  uint32_t lanes[kLanes];
+};
+static constexpr CheckKeys kKeys = [] {
+  CheckKeys keys = {};
+  for (uint32_t k = 0; k < kKeyGroups; ++k) keys.groups[k] = GroupKey(k);
+  for (uint32_t k = 0; k < kLanes; ++k) keys.lanes[k] = LaneKey(k);
+  return keys;
+}();
+
+// The check, from sums that lack the keys of the lanes.
+WEIGHTMESH_LOOP uint32_t CheckOf(const Words (&parts)[kParts]) {
+  Words sums = {};
+  for (size_t part = 0; part < kParts; ++part) {
+    sums += parts[part] * Load<Words>(kKeys.lanes + part * kWidth);
+  }
+  uint32_t check = 0;
+  for (size_t k = 0; k < kWidth; ++k) check += sums[k];
+  return check;
+}
+
+// The bits of 2^-63. A smaller move counts as 0 in the sum: subnormal squares are slow.
+static constexpr int32_t kSmallestMove = 0x20000000;
+
+static PieceMeasure Measure(const float* x, const float* s, size_t count, float* y) {
+  Integers largest = {};
+  Integers moves = {};
+  Floats squares[kParts] = {};
+  const size_t in_lanes = count - count % kLanes;
+  for (size_t i = 0; i < in_lanes; i += kLanes) {
+#pragma GCC unroll 4
+    for (size_t part = 0; part < kParts; ++part) {
+      const size_t at = i + part * kWidth;
+      const auto values = Load<Floats>(x + at);
+      Store(y + at, values);
+      const Integers move = Magnitudes(values - Load<Floats>(s + at));
+      largest = Larger(largest, Magnitudes(values));
+      moves = Larger(moves, move);
+      const auto counted = BitsAs<Floats>(move & (move >= kSmallestMove));
+      squares[part] += counted * counted;
+    }
+  }
+  PieceMeasure measure = {LargestOf(largest), LargestOf(moves), SumOf(squares), x[0], {}};
+  for (size_t i = in_lanes; i < count; ++i) {
+    y[i] = x[i];
+    const float move = x[i] - s[i];
+    measure.largest = Larger(measure.largest, MagnitudeBits(x[i]));
+    measure.move = Larger(measure.move, MagnitudeBits(move));
+    if (MagnitudeBits(move) >= kSmallestMove) measure.squared += move * move;
+  }
+  return measure;
+}
+
+// The whole rows of a run: from parameter `begin` of the run to `end`.
+struct WholeRows {
+  uint32_t begin;
+  uint32_t end;
+};
+template <uint32_t kBits>
+WEIGHTMESH_LOOP WholeRows RowsOf(const ModuloRun& run) {
+  constexpr uint32_t kRow = ModuloRowParameters(kBits);
+  const uint32_t before = (kRow - run.first % kRow) % kRow;
+  if (before >= run.parameters) return {run.parameters, run.parameters};
+  return {before, before + (run.parameters - before) / kRow * kRow};
+}
+
+// Encodes the parameters of the run from `begin` to `end`, one at a time.
+template <uint32_t kBits>
+WEIGHTMESH_LOOP uint32_t EncodeSingly(const ModuloRun& run, uint32_t begin, uint32_t end,
+                                      uint8_t* data) {
+  uint32_t check = 0;
+  for (uint32_t i = begin; i < end; ++i) {
+    const uint32_t whole = WholeOf(run.own, run.y[i]);
+    const uint32_t place = CodePlace(kBits, run.first + i, run.block_parameters);
+    data[place / 8] |= static_cast<uint8_t>(whole % (1u << kBits) << place % 8);
+    check += CheckTerm(kBits, run.first + i, whole);
+  }
+  return check;
+}
+
+template <uint32_t kBits>
+WEIGHTMESH_LOOP uint32_t EncodeRun(const ModuloRun run, uint8_t* data) {
+  const WholeRows rows = RowsOf<kBits>(run);
+  Words checks[kParts] = {};
+  for (size_t i = rows.begin; i < rows.end; i += ModuloRowParameters(kBits)) {
+    const uint32_t* const keys = kKeys.groups + (run.first + i) / kLanes % kKeyGroups;
+    uint8_t* const row = data + (run.first + i) * kBits / 8;
+#pragma GCC unroll 4
+    for (size_t part = 0; part < kParts; ++part) {
+      Words codes = {};
+#pragma GCC unroll 8
+      for (size_t field = 0; field < 32 / kBits; ++field) {
+        const auto y = Load<Floats>(run.y + i + field * kLanes + part * kWidth);
+        const auto wholes = BitsAs<Words>(y * run.own.per_unit + kWholeRounder);
+        codes = codes >> kBits | wholes << (32 - kBits);
+        checks[part] += (wholes >> kBits) * keys[field];
+      }
+      Store(row + part * sizeof codes, codes);
+    }
+  }
+  return CheckOf(checks) + EncodeSingly<kBits>(run, 0, rows.begin, data) +
+         EncodeSingly<kBits>(run, rows.end, run.parameters, data);
+}
+
+static uint32_t Encode(const ModuloRun& run, std::byte* data) {
+  auto* const bytes = reinterpret_cast<uint8_t*>(data);
+  return run.bits == 4 ? EncodeRun<4>(run, bytes) : EncodeRun<8>(run, bytes);
+}
+
+// Compares the parameters of the run from `begin` to `end`, one at a time.
+template <uint32_t kBits>
+WEIGHTMESH_LOOP void CompareSingly(const ModuloRun& run, const ModuloGrid& peer,
+                                   const uint8_t* data, uint32_t begin, uint32_t end,
+                                   const float* before, float* after, ModuloDifferences* found) {
+  for (uint32_t i = begin; i < end; ++i) {
+    const uint32_t place = CodePlace(kBits, run.first + i, run.block_parameters);
+    const uint32_t code = (uint32_t{data[place / 8]} >> place % 8) % (1u << kBits);
+    const uint32_t whole = NearestWhole(peer, kBits, code, run.y[i]);
+    const float pull = HalfValueOf(run.own, WholeOf(run.own, run.y[i])) - HalfValueOf(peer, whole);
+    after[i] = before[i] + pull;
+    found->check += CheckTerm(kBits, run.first + i, whole);
+    found->largest = Larger(found->largest, Larger(pull, -pull));
+    found->squared += pull * pull;
+  }
+}
+
+template <uint32_t kBits>
+WEIGHTMESH_LOOP ModuloDifferences CompareRun(const ModuloRun run, const ModuloGrid peer,
+                                             const uint8_t* data, const float* before, float* after,
+                                             const FetchAhead ahead) {
+  const WholeRows rows = RowsOf<kBits>(run);
+  Words checks[kParts] = {};
+  Floats squares[kParts] = {};
+  Integers largest = {};
+  for (size_t i = rows.begin; i < rows.end; i += ModuloRowParameters(kBits)) {
+    const uint32_t* const keys = kKeys.groups + (run.first + i) / kLanes % kKeyGroups;
+    Words codes[kParts];
+    std::memcpy(codes, data + (run.first + i) * kBits / 8, sizeof codes);
+    for (size_t field = 0; field < 32 / kBits; ++field) {
+      const size_t line = i + field * kLanes;
+      __builtin_prefetch(BitsAs<const void*>(ahead.one + line * sizeof(float)), 0, 2);
+      __builtin_prefetch(BitsAs<const void*>(ahead.other + line * sizeof(float)), 0, 2);
+#pragma GCC unroll 4
+      for (size_t part = 0; part < kParts; ++part) {
+        const size_t at = line + part * kWidth;
+        const auto y = Load<Floats>(run.y + at);
+        const Words code = codes[part] & ((1u << kBits) - 1);
+        codes[part] >>= kBits;
+        const Floats top = y * peer.per_unit + ReachInUnits(kBits);
+        const Words high = (BitsAs<Words>(top + kWholeRounder) - code) >> kBits;
+        checks[part] += high * keys[field];
+        const Floats theirs = BitsAs<Floats>(high << kBits | code) - kWholeRounder;
+        const Floats ours = (y * run.own.per_unit + kWholeRounder) - kWholeRounder;
+        const Floats pull = ours * run.own.half_unit - theirs * peer.half_unit;
+        Store(after + at, Load<Floats>(before + at) + pull);
+        largest = Larger(largest, Magnitudes(pull));
+        squares[part] += pull * pull;
+      }
+    }
+  }
+  ModuloDifferences found = {CheckOf(checks), BitsAs<float>(LargestOf(largest)), SumOf(squares)};
+  CompareSingly<kBits>(run, peer, data, 0, rows.begin, before, after, &found);
+  CompareSingly<kBits>(run, peer, data, rows.end, run.parameters, before, after, &found);
+  return found;
+}
+
+static ModuloDifferences Compare(const ModuloRun& run, const ModuloGrid& peer,
+                                 const std::byte* data, const float* before, float* after,
+                                 const FetchAhead& ahead) {
+  const auto* const bytes = reinterpret_cast<const uint8_t*>(data);
+  return run.bits == 4 ? CompareRun<4>(run, peer, bytes, before, after, ahead)
+                       : CompareRun<8>(run, peer, bytes, before, after, ahead);
+}
+
+template <bool kAverages, bool kReplaces>
+WEIGHTMESH_LOOP void StepAll(const StepFactors factors, const float* __restrict y,
+                             const float* __restrict pull, size_t count, float* __restrict s,
+                             float* __restrict x) {
+  for (size_t i = 0; i < count; ++i) {
+    StepWeight<kAverages, kReplaces>(factors, y[i], pull[i], s + i, x + i);
+  }
+}
+
+static void Step(const StepFactors& factors, const float* y, const float* pull, size_t count,
+                 float* s, float* x) {
+  if (factors.rate == 1) {
+    if (factors.replaces != 0) return StepAll<true, true>(factors, y, pull, count, s, x);
+    return StepAll<true, false>(factors, y, pull, count, s, x);
+  }
+  if (factors.replaces != 0) return StepAll<false, true>(factors, y, pull, count, s, x);
+  StepAll<false, false>(factors, y, pull, count, s, x);
+}
+
+static constexpr StreamKernels kLoops = {Measure, Encode, Compare, Step};
+
+}  // namespace weightmesh::client::stream_loops

@@ -1,0 +1,161 @@
+// The wire formats mod8 and mod4: the low b = 8 or 4 bits of each weight. CPUs and GPUs use the
+// same functions. The idea is modulo quantization (arXiv 2002.11787).
+//
+// At most 2,048 parameters form a range, which has one `unit`:
+//
+//   n(y) = y · (1 / unit), rounded to the nearest integer, and to an even one in the middle
+//   Q(y) = n(y) · unit;   code(y) = n(y) mod 2^b;   reach = 2^(b-1) · unit
+//
+// The source sends the codes. The reader takes, for each code, the integer with these low bits that
+// is nearest to its own y / unit. That is the source's n(y) if Q(y) is less than the reach away.
+//
+// The check shows whether it is. It is the sum, mod 2^32, of the high bits of each n(y) times an
+// odd key that depends on the parameter's place. One wrong integer always changes the sum. Several
+// leave it unchanged with a chance of about 2^-31. A range whose check is wrong is *out of reach*,
+// and is not mixed.
+//
+// A unit is 1, 1.25, 1.5 or 1.75 times a power of two, between 2^-58 and 2^124. It is at least
+// 2^-21 times the largest |y| of the range. So n(y) · unit never rounds, unless it is beyond fp32.
+// The functions compute with Q(y) / 2, which is always finite.
+//
+// A block is: codes | zeros to a multiple of 16 | headers of its ranges | zeros. The codes lie in
+// rows of 16 words of 32 bits, so that a vector unit needs only shifts: parameter i of a row lies
+// in word i mod 16, from bit b · (i / 16) on. The codes after the last whole row follow one
+// another. A range with NaN or infinity has only zeros, and its segment is marked (segment_seal.h).
+//
+// The source chooses the reach, once for each *stretch*: the part of a tensor in a segment. With
+// `move` the largest |y - s| of the stretch,
+//
+//   reach = move + seen + drift,   or 3 · move + drift until the first comparison
+//
+// and four times as much in mod8. The source learns `seen` and `drift` from what it reads itself:
+//
+// - All ranges were in reach: `seen` is the largest |Q(y_peer) - Q(y)|, but at least half of what
+//   it was, because the next peers may be farther away than these.
+// - A range was out of reach: `seen` is at least twice that range's reach. The factor is 4 at the
+//   next miss in a row, and 8 from then on. A header also holds the high bits of the range's first
+//   weight, and `seen` is at least 4 times the distance from that sample. So replicas that have
+//   nothing in common find their distance at once.
+// - Nothing has arrived: `drift` grows by the move. Beyond 16 moves it grows like a random walk.
+//   The next comparison ends it.
+//
+// A replica that was alone for long has a coarse unit, but a joiner is very near to it. A mix would
+// only add the rounding to both. So a range in reach is left out if one of the two units is more
+// than 4 times the other, and rounding alone explains every difference.
+#pragma once
+
+#include <cstdint>
+
+#include "proto/byte_ranges.h"
+
+namespace weightmesh {
+
+constexpr uint32_t kStreamRangeParameters = 2048;
+constexpr uint32_t kModuloRowWords = 16;
+constexpr float kLargestFp32 = 0x1.fffffep127f;
+
+// a · b, rounded by itself: nvcc would fuse it with a sum.
+WEIGHTMESH_ANYWHERE float RoundedProduct(float a, float b) {
+#ifdef __CUDA_ARCH__
+  return __fmul_rn(a, b);
+#else
+  return a * b;
+#endif
+}
+
+// An integer that compares as |value| does. Infinity and NaN lie beyond all finite numbers.
+WEIGHTMESH_ANYWHERE int32_t MagnitudeBits(float value) {
+  return static_cast<int32_t>(Fp32Bits(value) & 0x7fffffff);
+}
+
+// The 8 bytes of a range in a block. In int8 they are an Int8Range.
+struct RangeHeader {
+  uint32_t scale;  // bits 31 to 10: those of the first weight; 9 to 0: bits 30 to 21 of the unit
+  uint32_t check;
+};
+static_assert(sizeof(RangeHeader) == sizeof(Int8Range));
+
+constexpr uint32_t kUnitShift = 21;
+constexpr uint32_t kUnitMask = 0x3ff;
+
+// The smallest unit that is at least `wanted`, and fits weights up to `largest`.
+WEIGHTMESH_ANYWHERE float ModuloUnit(float wanted, float largest) {
+  const float floor = largest > 0x1p-37f ? largest * 0x1p-21f : 0x1p-58f;
+  const float unit = wanted < floor ? floor : wanted < 0x1p124f ? wanted : 0x1p124f;
+  return Fp32FromBits((Fp32Bits(unit) + (1u << kUnitShift) - 1) >> kUnitShift << kUnitShift);
+}
+WEIGHTMESH_ANYWHERE uint32_t ModuloScale(float unit, float first_weight) {
+  return (Fp32Bits(first_weight) & ~kUnitMask) | Fp32Bits(unit) >> kUnitShift;
+}
+WEIGHTMESH_ANYWHERE float UnitOfScale(uint32_t scale) {
+  return Fp32FromBits((scale & kUnitMask) << kUnitShift);
+}
+
+// What the loops need of a unit.
+struct ModuloGrid {
+  float per_unit;
+  float half_unit;
+};
+WEIGHTMESH_ANYWHERE ModuloGrid GridOfScale(uint32_t scale) {
+  const float unit = UnitOfScale(scale);
+  return {1 / unit, 0.5f * unit};
+}
+
+// The sum with this number has the rounded integer in its lowest bits. The *whole* of a weight is
+// the bits of that sum: n(y) + 0x4b400000. No float is converted to an integer, so a weight that is
+// too large for the unit only gives a wrong whole.
+constexpr float kWholeRounder = 0x1.8p23f;
+
+WEIGHTMESH_ANYWHERE uint32_t WholeOf(const ModuloGrid& grid, float weight) {
+  return Fp32Bits(RoundedProduct(weight, grid.per_unit) + kWholeRounder);
+}
+// Q / 2.
+WEIGHTMESH_ANYWHERE float HalfValueOf(const ModuloGrid& grid, uint32_t whole) {
+  return RoundedProduct(Fp32FromBits(whole) - kWholeRounder, grid.half_unit);
+}
+// Rounding y / unit plus this gives the largest integer in reach.
+WEIGHTMESH_ANYWHERE constexpr float ReachInUnits(uint32_t bits) {
+  return static_cast<float>(1u << (bits - 1)) - 0.5f;
+}
+WEIGHTMESH_ANYWHERE uint32_t NearestWhole(const ModuloGrid& grid, uint32_t bits, uint32_t code,
+                                          float own) {
+  const float top = RoundedProduct(own, grid.per_unit) + ReachInUnits(bits);
+  return (Fp32Bits(top + kWholeRounder) - code) >> bits << bits | code;
+}
+
+// The key of parameter i of a block is GroupKey(i / 16) · LaneKey(i mod 16).
+constexpr uint32_t kKeyGroups = kStreamRangeParameters / kModuloRowWords;
+WEIGHTMESH_ANYWHERE constexpr uint32_t OddKey(uint32_t number) {
+  uint32_t key = (number + 1) * 0x9e3779b1;
+  key = (key ^ key >> 16) * 0x85ebca77;
+  key = (key ^ key >> 13) * 0xc2b2ae3d;
+  return (key ^ key >> 16) | 1;
+}
+WEIGHTMESH_ANYWHERE constexpr uint32_t GroupKey(uint32_t group) {
+  return OddKey(group % kKeyGroups);
+}
+WEIGHTMESH_ANYWHERE constexpr uint32_t LaneKey(uint32_t lane) { return OddKey(kKeyGroups + lane); }
+WEIGHTMESH_ANYWHERE uint32_t CheckTerm(uint32_t bits, uint32_t parameter, uint32_t whole) {
+  return (whole >> bits) * GroupKey(parameter / kModuloRowWords) *
+         LaneKey(parameter % kModuloRowWords);
+}
+
+WEIGHTMESH_ANYWHERE constexpr uint32_t ModuloRowParameters(uint32_t bits) {
+  return kModuloRowWords * 32 / bits;
+}
+// Where the code of a parameter begins, in bits from the start of a block with `parameters`.
+WEIGHTMESH_ANYWHERE uint32_t CodePlace(uint32_t bits, uint32_t parameter, uint32_t parameters) {
+  const uint32_t in_row = parameter & (ModuloRowParameters(bits) - 1);
+  const uint32_t row_first = parameter - in_row;
+  if (row_first + ModuloRowParameters(bits) > parameters) return parameter * bits;
+  return row_first * bits + in_row % kModuloRowWords * 32 + in_row / kModuloRowWords * bits;
+}
+
+// Whether a range in reach is left out. `largest` is that of |Q(y_peer) - Q(y)| / 2.
+WEIGHTMESH_ANYWHERE bool IsOnlyRounding(const ModuloGrid& own, const ModuloGrid& peer,
+                                        float largest) {
+  const bool differ = own.half_unit > 4 * peer.half_unit || peer.half_unit > 4 * own.half_unit;
+  return differ && largest <= 0.5f * (own.half_unit + peer.half_unit);
+}
+
+}  // namespace weightmesh

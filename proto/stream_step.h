@@ -1,0 +1,155 @@
+// What CPUs and GPUs share in a run that streams: the tables that describe a fragment, and the
+// formulas for one parameter (client/src/weights/streamer.h).
+//
+// The formulas subtract a pull where they could add its opposite. So a pull of 0 changes no bit of
+// a weight, not even the sign of a zero.
+#pragma once
+
+#include <cstdint>
+
+#include "proto/byte_ranges.h"
+#include "proto/modulo_wire.h"
+
+namespace weightmesh {
+
+// A block of a segment. In the last one of a short fragment, `parameters` may be 0.
+struct StreamBlock {
+  uint64_t first;     // number of its first parameter in the fragment
+  uint64_t data;      // offset of its wire data in a slot or inbox buffer, in bytes
+  uint64_t checksum;  // offset of its checksum
+  uint32_t segment;
+  uint32_t index;  // in the segment
+  uint32_t parameters;
+  uint32_t bytes;    // with the padding
+  uint32_t headers;  // offset of the first RangeHeader from `data`; only with 8 bits or fewer
+  uint32_t first_range;
+  uint32_t ranges;
+};
+
+// Parameters of a block that share a header. No range crosses a multiple of kStreamRangeParameters.
+// It has one piece, unless its block has too little room for headers.
+struct StreamRange {
+  uint32_t block;
+  uint32_t first;  // number of its first parameter in the block
+  uint32_t parameters;
+  uint32_t first_piece;
+  uint32_t pieces;
+};
+
+// The part of a tensor in a range.
+struct StreamPiece {
+  uint64_t offset;  // of its first parameter, from the start of the tensor
+  uint32_t tensor;
+  uint32_t block;
+  uint32_t first;  // number of its first parameter in the block
+  uint32_t parameters;
+  uint32_t stretch;  // counted over the whole model
+  uint32_t is_statistic;
+};
+
+// What a publish finds in a piece.
+struct PieceMeasure {
+  int32_t largest;    // MagnitudeBits of y
+  int32_t move;       // MagnitudeBits of y - s
+  float squared;      // sum of (y - s)²
+  float first;        // the first y
+  Int8Extent extent;  // only in int8
+};
+
+// How the replica has published a range.
+struct OwnRange {
+  RangeHeader header;
+  uint32_t is_finite;  // 0: the round leaves the range as it is, so that s stays finite
+};
+
+enum class RangeVerdict : uint32_t { kAbsent = 0, kMixed, kOnlyRounding, kOutOfReach };
+
+// What a round finds in a range of one peer.
+struct RangeComparison {
+  RangeVerdict verdict;
+  uint32_t scale;  // of the peer's header
+  float largest;   // of |Q(y_peer) - Q(y)| / 2; only with a modulo wire
+  float squared;   // sum of (Q(y_peer) - Q(y))²
+};
+
+// The numbers of one round.
+struct StepFactors {
+  float alpha;
+  float per_pull;  // alpha; twice as much with a modulo wire, whose pulls are halves
+  float rate;
+  float lead;
+  uint32_t replaces;
+};
+
+// NaN stays NaN.
+WEIGHTMESH_ANYWHERE float Between(float low, float high, float value) {
+  const float raised = low > value ? low : value;
+  return high < raised ? high : raised;
+}
+
+// The round for one weight. `pull` is the sum over the peers of Q(y) - Q(y_peer). A weight at the
+// end of fp32's range stays finite. kAverages: the rate is 1.
+template <bool kAverages, bool kReplaces>
+WEIGHTMESH_ANYWHERE void StepWeight(const StepFactors& factors, float y, float pull, float* s,
+                                    float* x) {
+  const float w = Between(-kLargestFp32, kLargestFp32, y - RoundedProduct(factors.per_pull, pull));
+  const float behind = *s - w;
+  *s = kAverages ? w : *s - RoundedProduct(factors.rate, behind);
+  const float ahead = w - RoundedProduct(factors.lead, behind);
+  const float target = Between(-kLargestFp32, kLargestFp32, ahead);
+  *x = kReplaces ? target : *x - (y - target);
+}
+
+// The smallest and the largest weight that may have given a peer's wire data.
+struct PeerInterval {
+  float low;
+  float high;
+};
+WEIGHTMESH_ANYWHERE PeerInterval IntervalOfBf16(uint32_t bf16) {
+  const float value = Fp32FromBits(bf16 << 16);
+  const float magnitude = Fp32FromBits(bf16 << 16 & 0x7fffffff);
+  // The largest bf16 also stands for all finite numbers beyond it.
+  const float error = RoundedProduct(magnitude, 0x1p-8f) + 0x1p-134f;
+  return {value - error, value + error};
+}
+WEIGHTMESH_ANYWHERE PeerInterval IntervalOfInt8(const Int8Range& range, int8_t byte) {
+  const float value = Int8ValueOf(range, byte);
+  return {value - 0.5f * range.step, value + 0.5f * range.step};
+}
+WEIGHTMESH_ANYWHERE PeerInterval IntervalOfWhole(const ModuloGrid& grid, uint32_t whole) {
+  // Half a unit, and a quarter more because y · (1 / unit) is rounded twice.
+  const float error = RoundedProduct(grid.half_unit, 0.75f);
+  const float half = HalfValueOf(grid, whole);
+  return {2 * (half - error), 2 * (half + error)};
+}
+
+// The round for one running statistic. Each peer counts with the value of its interval that is
+// nearest to y, so a small variance next to a large one is not rounded to 0 or below.
+class StatisticStep {
+ public:
+  WEIGHTMESH_ANYWHERE StatisticStep(float y, float alpha)
+      : y_(y), alpha_(alpha), low_(y), high_(y) {}
+
+  WEIGHTMESH_ANYWHERE void Add(const PeerInterval& peer) {
+    const float value = Between(peer.low, peer.high, y_);
+    pull_ += RoundedProduct(alpha_, y_) - RoundedProduct(alpha_, value);
+    low_ = value < low_ ? value : low_;
+    high_ = value > high_ ? value : high_;
+  }
+
+  WEIGHTMESH_ANYWHERE void Finish(float* s, float* x) const {
+    const float w = Between(low_, high_, y_ - pull_);
+    const float old = *x;
+    *s = w;
+    *x = Between(w < old ? w : old, w > old ? w : old, old - (y_ - w));
+  }
+
+ private:
+  float y_;
+  float alpha_;
+  float low_;
+  float high_;
+  float pull_ = 0;
+};
+
+}  // namespace weightmesh

@@ -1,0 +1,127 @@
+// Replicas that stream in one process, without a daemon: weights, a Streamer and a slot for each.
+#pragma once
+
+#include <gtest/gtest.h>
+
+#include <cstring>
+#include <memory>
+#include <numeric>
+#include <random>
+#include <vector>
+
+#include "client/src/weights/host_streamer.h"
+
+namespace weightmesh::client {
+
+constexpr WireFormat kStreamWires[] = {WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8,
+                                       WireFormat::kMod8, WireFormat::kMod4};
+constexpr WireFormat kModuloWires[] = {WireFormat::kMod8, WireFormat::kMod4};
+constexpr OuterStep kUsualOuterStep = {0.55f, 0.40f, true};
+
+struct StreamShape {
+  std::vector<uint64_t> tensors;
+  std::vector<size_t> statistics = {};  // numbers of tensors
+  uint32_t fragments = 1;
+  uint32_t segments = 1;
+};
+
+inline FragmentedModel MakeFragmentedModel(const StreamShape& shape, WireFormat wire) {
+  FragmentedModel model;
+  model.tensor_parameters = shape.tensors;
+  model.is_statistic.resize(shape.tensors.size());
+  for (const size_t tensor : shape.statistics) model.is_statistic[tensor] = true;
+  model.parameters = std::accumulate(shape.tensors.begin(), shape.tensors.end(), uint64_t{0});
+  model.fragments = shape.fragments;
+  model.wire = wire;
+  const uint64_t longest = FragmentParameters(model.parameters, shape.fragments);
+  model.arena = MakeArenaLayout(EqualSegmentBounds(longest, shape.segments), wire, /*slots=*/1,
+                                /*control_bytes=*/0, /*peers=*/2);
+  return model;
+}
+
+// Adds a number between -size and size to each value.
+inline void AddNoise(float size, std::mt19937* random, std::span<float> values) {
+  for (float& value : values) {
+    const auto bits = static_cast<uint32_t>((*random)());
+    // The product of two gives a few large moves among many small ones.
+    const float one = static_cast<float>(bits >> 16) / 32768 - 1;
+    const float other = static_cast<float>(bits & 0xffff) / 65536;
+    value += size * one * other;
+  }
+}
+
+inline std::vector<float> NoiseOf(size_t count, float size, std::mt19937* random) {
+  std::vector<float> values(count);
+  AddNoise(size, random, values);
+  return values;
+}
+
+inline bool HaveEqualBits(std::span<const float> a, std::span<const float> b) {
+  return a.size() == b.size() && std::memcmp(a.data(), b.data(), a.size_bytes()) == 0;
+}
+
+// Where each tensor begins if they lie in `values` in their order. A tied one is null.
+inline std::vector<float*> TensorsIn(const FragmentedModel& model, float* values) {
+  std::vector<float*> tensors;
+  for (const uint64_t parameters : model.tensor_parameters) {
+    tensors.push_back(parameters == 0 ? nullptr : values);
+    values += parameters;
+  }
+  return tensors;
+}
+
+struct StreamReplica {
+  StreamReplica(const FragmentedModel* fragmented, uint64_t id, std::vector<float> weights,
+                const Kernels* kernels = &BestKernels(), uint32_t threads = 1)
+      : model(fragmented),
+        key{7, id, 0, 0},
+        x(std::move(weights)),
+        tensors(TensorsIn(*model, x.data())),
+        slot(model->arena.snapshot_bytes, std::byte{0xa5}),
+        pool(threads) {
+    EXPECT_TRUE(MakeHostStreamer(model, kernels, &pool, &streamer).ok());
+    EXPECT_TRUE(streamer->Restart({tensors.data()}).ok());
+  }
+
+  std::span<float> s() const { return {streamer->outer_buffer(), model->parameters}; }
+
+  Move Publish(uint32_t fragment = 0) {
+    ++key.round;
+    Move move;
+    EXPECT_TRUE(streamer->Publish(fragment, key, {tensors.data()}, slot.data(), &move).ok());
+    return move;
+  }
+
+  // All segments of each of `peers`, and none in the other rows.
+  std::vector<Delivery> DeliveriesOf(const std::vector<const StreamReplica*>& peers) const {
+    std::vector<Delivery> deliveries(model->arena.rows());
+    const size_t segments = model->arena.segments.size();
+    for (size_t row = 0; row < peers.size() * segments; ++row) {
+      deliveries[row] = {peers[row / segments]->slot.data(), peers[row / segments]->key};
+      deliveries[row].key.segment = row % segments;
+    }
+    return deliveries;
+  }
+
+  ReachCount Apply(const std::vector<const StreamReplica*>& peers, const OuterStep& outer = {}) {
+    results.assign(model->arena.rows(), {});
+    ReachCount reach;
+    const float alpha = 1 / static_cast<float>(peers.size() + 1);
+    EXPECT_TRUE(streamer
+                    ->Apply(DeliveriesOf(peers), alpha, slot.data(), outer, {tensors.data()},
+                            results, &reach)
+                    .ok());
+    return reach;
+  }
+
+  const FragmentedModel* model;
+  SealKey key;
+  std::vector<float> x;
+  std::vector<float*> tensors;
+  std::vector<std::byte> slot;
+  std::vector<SegmentMix> results;  // of the last Apply
+  MixPool pool;
+  std::unique_ptr<Streamer> streamer;
+};
+
+}  // namespace weightmesh::client
