@@ -8,8 +8,11 @@ add_library(weightmesh_client_objects OBJECT
   src/attachment.cc
   src/attachment_consensus.cc
   src/attachment_entry.cc
+  src/attachment_exact.cc
   src/base/host_mapping.cc
   src/base/status.cc
+  src/flat_weights.cc
+  src/fragment_stream.cc
   src/handle_table.cc
   src/link/arena_mapping.cc
   src/link/attach_channel.cc
@@ -25,8 +28,12 @@ add_library(weightmesh_client_objects OBJECT
   src/round_guarding.cc
   src/round_healing.cc
   src/round_join.cc
+  src/round_streaming.cc
+  src/rounding_watch.cc
+  src/side_run.cc
   src/weightmesh.cc
   src/weights/fragment_plan.cc
+  src/weights_sender.cc
   src/weights/host_processor.cc
   src/weights/host_streamer.cc
   src/weights/kernel_choice.cc
@@ -97,7 +104,8 @@ set_target_properties(weightmesh PROPERTIES
 include(CMakePackageConfigHelpers)
 install(TARGETS weightmesh EXPORT weightmesh
         LIBRARY COMPONENT library NAMELINK_COMPONENT development)
-install(FILES include/weightmesh/constants.h include/weightmesh/weightmesh.h include/weightmesh/weightmesh.hpp
+install(FILES include/weightmesh/arguments.h include/weightmesh/constants.h
+              include/weightmesh/weightmesh.h include/weightmesh/weightmesh.hpp
         DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/weightmesh COMPONENT development)
 set(cmake_folder ${CMAKE_INSTALL_LIBDIR}/cmake/weightmesh)
 install(EXPORT weightmesh NAMESPACE weightmesh:: FILE weightmesh-config.cmake

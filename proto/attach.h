@@ -114,6 +114,9 @@ enum class SnapshotMemory : uint32_t {
 };
 constexpr size_t kGpuUuidBytes = 16;
 
+// RunConfig.settings of a transfer by which a replica that joins asks its guest for exact weights.
+inline constexpr char kWeightsTransfer[] = "exact weights";
+
 struct AttachRequest {
   std::string client_version;
   std::string run_id;
@@ -162,6 +165,9 @@ struct AttachRequest {
   // or kOwnLineage, and its step at that time. Otherwise 0.
   uint64_t lineage = 0;
   uint64_t shared_step = 0;
+
+  // Part of RunConfig; written only if it is not 0. Then segment_bounds are those of one fragment.
+  uint32_t fragments = 0;
 };
 
 // The payload of kArena. The trainer compares the sizes with the layout that it has computed, and
@@ -236,7 +242,8 @@ inline std::string Encode(const AttachRequest& request) {
   out.U32(request.slots);
   out.U32(request.joins);
   const bool asks_for_gpu = request.snapshot_memory != SnapshotMemory::kHost;
-  const bool writes_progress = request.follows_progress != 0 || request.counts_steps != 0;
+  const bool writes_steps = request.counts_steps != 0 || request.fragments != 0;
+  const bool writes_progress = request.follows_progress != 0 || writes_steps;
   const bool writes_peers = request.peers != 1 || writes_progress;
   const bool writes_on_gpu = request.weights_on_gpu != 0 || writes_peers;
   const bool writes_memory = asks_for_gpu || writes_on_gpu;
@@ -246,13 +253,15 @@ inline std::string Encode(const AttachRequest& request) {
   if (writes_on_gpu) out.U32(request.weights_on_gpu);
   if (writes_peers) out.U32(request.peers);
   if (writes_progress) out.U32(request.follows_progress);
-  if (request.counts_steps == 0) return out.Take();
-  out.U32(request.counts_steps);
-  out.Text(request.settings);
-  out.U32(request.is_transfer);
-  for (uint64_t word : {request.guest, request.step, request.lineage, request.shared_step}) {
-    out.U64(word);
+  if (writes_steps) out.U32(request.counts_steps);
+  if (request.counts_steps != 0) {
+    out.Text(request.settings);
+    out.U32(request.is_transfer);
+    for (uint64_t word : {request.guest, request.step, request.lineage, request.shared_step}) {
+      out.U64(word);
+    }
   }
+  if (request.fragments != 0) out.U32(request.fragments);
   return out.Take();
 }
 
@@ -307,6 +316,7 @@ inline bool Decode(std::string_view payload, AttachRequest* request) {
        {&request->guest, &request->step, &request->lineage, &request->shared_step}) {
     *word = counts ? in.U64() : 0;
   }
+  request->fragments = in.AtEnd() ? 0 : in.U32();
   const auto within = [](auto value, auto last) {
     return static_cast<uint32_t>(value) >= 1 &&
            static_cast<uint32_t>(value) <= static_cast<uint32_t>(last);
@@ -314,7 +324,8 @@ inline bool Decode(std::string_view payload, AttachRequest* request) {
   return in.ok() && request->joins <= 1 && request->weights_on_gpu <= 1 &&
          within(request->peers, kPeersMax) &&
          within(request->schedule, ScheduleKind::kExponential) &&
-         within(request->mode, Mode::kAsync) && within(request->wire, WireFormat::kInt8) &&
+         within(request->mode, Mode::kAsync) && within(request->wire, WireFormat::kMod4) &&
+         request->fragments <= kFragmentsMax &&
          within(request->snapshot_memory, SnapshotMemory::kCuda) &&
          request->gpu_uuid.size() == (on_gpu ? kGpuUuidBytes : 0);
 }

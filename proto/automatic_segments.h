@@ -17,4 +17,12 @@ constexpr uint64_t AutomaticSegments(WireFormat wire, uint64_t parameters) {
                   std::clamp<uint64_t>(WireBytes(wire, parameters) / kSegmentBytes, 18, 1024));
 }
 
+// The same for one fragment of `parameters`. The fragments already cross over, so a small one has
+// few segments, whose padding costs little.
+constexpr uint64_t AutomaticFragmentSegments(WireFormat wire, uint64_t parameters) {
+  constexpr uint64_t kSegmentBytesMin = 16 << 10;
+  return std::clamp<uint64_t>(WireBytes(wire, parameters) / kSegmentBytesMin, 1,
+                              AutomaticSegments(wire, parameters));
+}
+
 }  // namespace weightmesh

@@ -78,11 +78,13 @@ struct Command {
   uint32_t kind;      // CommandKind
   uint32_t slot;      // kPublish; kAgree, kMeet: 1 for the first of an agreement, then 0
   uint64_t reserved;  // ignored; older trainers write a time here
-  // kAgree: a double, the largest consensus distance to stop at; infinity: any. kPublish in a run
-  // that counts steps: 1 if nobody may read the snapshot. 0 otherwise.
+  // kAgree: a double, the largest consensus distance to stop at; infinity: any. kPublish:
+  // kWithheld, or the most peers of this round << kPeersShift. 0 otherwise.
   uint64_t distance_bits;
 };
 static_assert(sizeof(Command) == 32);
+constexpr uint64_t kWithheld = 1;  // in a run that counts steps: nobody may read the snapshot
+constexpr int kPeersShift = 8;     // in a run with fragments; 0 peers: RunConfig.peers
 
 // A number that the trainer reports (weightmesh_report). The name is written once, before
 // scalar_count is raised over it.
@@ -122,6 +124,14 @@ struct alignas(64) ControlPage {
   uint32_t answers_meetings;      // 1; older daemons do not know kMeet, and leave it 0
   uint32_t copies_first_weights;  // 1; older daemons do not know CopyTask, and leave it 0
   uint32_t has_step_page;         // 1: the run counts steps; older daemons leave it 0
+  uint32_t has_side_runs;         // 1; older daemons leave it 0, and the next four words, too
+
+  // Daemon -> trainer, for side runs (client/src/side_run.h).
+  std::atomic<uint64_t> donor;  // while the replica joins: one that has the weights, as a guest
+  // The RunConfig.seed of an attach::kWeightsTransfer that waits for this replica; 0: none.
+  std::atomic<uint64_t> weights_invitation;
+  std::atomic<uint32_t> agreed_replicas;  // how many stop at agreed_at
+  std::atomic<uint32_t> all_have_met;     // 1: all replicas have begun this agreement together
 
   // Daemon -> trainer.
   alignas(64) std::atomic<uint64_t> next_round;  // the round that the next publish must carry
@@ -161,6 +171,8 @@ struct alignas(64) ControlPage {
   std::atomic<uint64_t> moving_pulses;  // how many pulses have seen data on its way
   std::atomic<uint64_t> transfer_us;    // what the pulls of a round take at the measured rate
   std::atomic<uint64_t> shortfall;      // ShortfallWord (shortfall.h)
+  // With fragments: for how long data of collected_round was on its way.
+  std::atomic<uint64_t> busy_us;
 
   // Both sides write these. The trainer: kReadable -> kWriting -> kHeld (lockstep) or kReadable.
   // The daemon: kReadable -> kHeld -> kReadable.

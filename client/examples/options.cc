@@ -32,8 +32,11 @@ const std::map<std::string, weightmesh_schedule> kSchedules = {
     {"hash_cycle", WEIGHTMESH_HASH_CYCLE},
     {"derangement", WEIGHTMESH_DERANGEMENT},
     {"exponential", WEIGHTMESH_EXPONENTIAL}};
-const std::map<std::string, weightmesh_format> kWires = {
-    {"fp32", WEIGHTMESH_FP32}, {"bf16", WEIGHTMESH_BF16}, {"int8", WEIGHTMESH_INT8}};
+const std::map<std::string, weightmesh_format> kWires = {{"fp32", WEIGHTMESH_FP32},
+                                                         {"bf16", WEIGHTMESH_BF16},
+                                                         {"int8", WEIGHTMESH_INT8},
+                                                         {"mod8", WEIGHTMESH_MOD8},
+                                                         {"mod4", WEIGHTMESH_MOD4}};
 
 // Options that still need to be converted.
 struct Words {

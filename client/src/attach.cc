@@ -77,6 +77,10 @@ Status TakeArena(std::string_view payload, const attach::AttachRequest& request,
                    " is too old to count steps (options.counts_steps, which the Python package "
                    "needs): update it");
   }
+  if (Streams(request.wire, request.fragments) && arena->page().has_side_runs != 1) {
+    return Refused("weightmeshd at " + channel.socket_path() +
+                   " is too old for fragments: update it");
+  }
   const bool copies = request.allow_different_init == WEIGHTMESH_COPY_FIRST && request.joins == 0;
   if (copies && arena->page().copies_first_weights != 1) {
     return Refused("weightmeshd at " + channel.socket_path() +
@@ -148,6 +152,10 @@ Status AttachReplica(const AttachPlan& plan, DaemonLink* link, ArenaMapping* are
   if (!status.ok() && !sent.ok() && !is_final) status = sent;
   if (status.ok()) *reply = received;
   if (status.ok() && received.code != ReplyCode::kOk) status = Refusal(plan.socket_path, received);
+  if (received.code == ReplyCode::kInvalid && plan.streams()) {
+    status.message +=
+        " (a daemon before release 0.2 knows no fragments and no modulo wire: update it)";
+  }
   if (status.ok() && !arena->mapped()) {
     status = Unfitting(channel, "started the replica without an arena");
   }

@@ -3,6 +3,7 @@
 
 #include <unistd.h>
 
+#include <algorithm>
 #include <climits>
 #include <cmath>
 #include <cstdlib>
@@ -127,7 +128,7 @@ Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
                           WEIGHTMESH_EXPONENTIAL, WEIGHTMESH_HASH_CYCLE, &request.schedule)) ||
       bad(status = Choose("mode", options.mode, WEIGHTMESH_LOCKSTEP, WEIGHTMESH_ASYNC,
                           WEIGHTMESH_LOCKSTEP, &request.mode)) ||
-      bad(status = Choose("wire", options.wire, WEIGHTMESH_FP32, WEIGHTMESH_INT8, WEIGHTMESH_FP32,
+      bad(status = Choose("wire", options.wire, WEIGHTMESH_FP32, WEIGHTMESH_MOD4, WEIGHTMESH_FP32,
                           &request.wire)) ||
       bad(status = Choose("replicas_min", options.replicas_min, 1, kReplicasMinMax, 1,
                           &request.replicas_min)) ||
@@ -297,6 +298,26 @@ Status PlanTies(const float* const* data, AttachPlan* plan, uint64_t* parameters
   return status;
 }
 
+Status PlanFragments(const weightmesh_options& options, uint64_t parameters, AttachPlan* plan) {
+  const uint64_t most = std::min<uint64_t>(kFragmentsMax, parameters);
+  if (options.fragments > most) return Invalid(OutOfRange("fragments", options.fragments, 1, most));
+  plan->request.fragments = static_cast<uint32_t>(options.fragments);
+  plan->touch = options.touch;
+  if (options.fragments != 0 && plan->request.mode != attach::Mode::kLockstep) {
+    return Invalid(
+        "options.fragments is set and options.mode is not lockstep: leave the mode 0, and "
+        "weightmesh_step still returns while a fragment is on its way");
+  }
+  if (options.fragments == 0 && options.touch != nullptr) {
+    return Invalid("options.touch is set, and needs options.fragments: set that, too");
+  }
+  if (plan->streams() && options.is_transfer != 0) {
+    return Invalid("options.is_transfer is set: give no fragments, and no modulo wire");
+  }
+  return {};
+}
+
+// `parameters`: of the model, or of a fragment.
 Status PlanSegments(const weightmesh_options& options, uint64_t parameters, AttachPlan* plan) {
   std::vector<uint64_t>& bounds = plan->request.segment_bounds;
   uint64_t segments = options.segments;
@@ -305,17 +326,20 @@ Status PlanSegments(const weightmesh_options& options, uint64_t parameters, Atta
         "options.segment_bounds is given and options.segments is 0: set segments to the "
         "number of bounds less one");
   }
-  if (segments == WEIGHTMESH_SEGMENTS_AUTO) {
+  const bool has_fragments = options.fragments != 0;
+  const std::string whole = has_fragments ? "a fragment" : "the model";
+  if (segments == WEIGHTMESH_SEGMENTS_AUTO || (segments == 0 && has_fragments)) {
     if (options.segment_bounds != nullptr) {
       return Invalid(
           "options.segment_bounds is given and options.segments is WEIGHTMESH_SEGMENTS_AUTO: give "
           "only one of them");
     }
-    segments = AutomaticSegments(plan->request.wire, parameters);
+    segments = has_fragments ? AutomaticFragmentSegments(plan->request.wire, parameters)
+                             : AutomaticSegments(plan->request.wire, parameters);
   }
   if (segments == 0) segments = parameters < kSegmentsDefault ? parameters : kSegmentsDefault;
   if (segments > parameters) {
-    return Invalid("options.segments is " + std::to_string(segments) + " and the model has " +
+    return Invalid("options.segments is " + std::to_string(segments) + " and " + whole + " has " +
                    std::to_string(parameters) + " parameters: give at most one segment for each");
   }
   if (segments > attach::kPayloadBytesMax / 8) {
@@ -329,7 +353,7 @@ Status PlanSegments(const weightmesh_options& options, uint64_t parameters, Atta
   bounds.assign(options.segment_bounds, options.segment_bounds + segments + 1);
   if (bounds.front() != 0 || bounds.back() != parameters) {
     return Invalid("options.segment_bounds runs from " + std::to_string(bounds.front()) + " to " +
-                   std::to_string(bounds.back()) + ": it must run from 0 to the model's " +
+                   std::to_string(bounds.back()) + ": it must run from 0 to " + whole + "'s " +
                    std::to_string(parameters) + " parameters, in which tied tensors count once");
   }
   for (size_t k = 0; k < segments; ++k) {
@@ -406,7 +430,9 @@ Status MakeAttachPlan(const weightmesh_options* given, const weightmesh_tensor* 
   if (status.ok()) status = PlanTensors(tensors, callers.count, plan);
   if (status.ok()) status = CheckPointers(callers, plan->tensor_parameters.size());
   if (status.ok()) status = PlanTies(DataOf(callers), plan, &parameters);
-  if (status.ok()) status = PlanSegments(options, parameters, plan);
+  if (status.ok()) status = PlanFragments(options, parameters, plan);
+  const uint64_t in_round = FragmentParameters(parameters, std::max(plan->request.fragments, 1u));
+  if (status.ok()) status = PlanSegments(options, in_round, plan);
   if (!status.ok()) return status;
   plan->progress = options.progress;
   plan->progress_context = options.progress_context;

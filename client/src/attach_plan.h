@@ -48,7 +48,11 @@ struct AttachPlan {
   ProgressCaller::Callback progress = nullptr;
   void* progress_context = nullptr;
   decltype(weightmesh_options::prepare_join) prepare_join = nullptr;
+  decltype(weightmesh_options::touch) touch = nullptr;
 
+  bool streams() const { return Streams(request.wire, request.fragments); }
+  // Whether a slot holds the weights themselves.
+  bool has_exact_slots() const { return request.wire == WireFormat::kFp32 && !streams(); }
   bool counts_steps() const { return request.counts_steps != 0; }
 };
 

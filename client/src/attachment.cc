@@ -4,8 +4,10 @@
 #include <algorithm>
 #include <bit>
 #include <cstring>
+#include <numeric>
 #include <utility>
 
+#include "client/src/caller_struct.h"
 #include "client/src/make_processor.h"
 #include "proto/control_page.h"
 
@@ -17,14 +19,15 @@ constexpr std::chrono::seconds kLeaveGrace{5};
 // An ailment that comes back sooner is not told again.
 constexpr std::chrono::seconds kAilmentQuiet{10};
 
-const char* DescribeAilment(Ailment ailment) {
+std::string DescribeAilment(Ailment ailment, bool streams) {
+  const std::string cure = streams ? "so those of the last exchanges have replaced them"
+                                   : "so those of other replicas have replaced them";
   switch (ailment) {
     case Ailment::kNotFinite:
-      return "held NaN or infinity, so those of other replicas have replaced them: look for a bad "
-             "batch or an overflow";
+      return "held NaN or infinity, " + cure + ": look for a bad batch or an overflow";
     case Ailment::kJumped:
-      return "jumped over 100 times as far as the replicas usually are apart, so those of other "
-             "replicas have replaced them: look for a bad batch, and clip the gradients";
+      return "jumped over 100 times as far as the replicas usually are apart, " + cure +
+             ": look for a bad batch, and clip the gradients";
     case Ailment::kOtherIsFar:
       return "are suddenly far from those of another replica, which are kept out for now. If that "
              "replica has jumped, its log and its daemon's events name it";
@@ -40,6 +43,8 @@ Attachment::~Attachment() {
   if (link_.channel().in_child()) {
     // A forked child has neither the mappings nor the threads nor the GPU of its parent.
     arena_.Abandon();
+    (void)sender_.release();
+    (void)stream_.release();
     (void)processor_.release();
     return;
   }
@@ -60,12 +65,7 @@ Status Attachment::Prepare(const weightmesh_options* options, const weightmesh_t
   model_.arena =
       MakeArenaLayout(request.segment_bounds, model_.wire, request.slots,
                       control_page::ControlMemoryBytes(rows, plan_.counts_steps()), request.peers);
-  model_.pieces = PieceMap(plan_.tensor_parameters, model_.arena, model_.wire);
-  for (const attach::Tensor& tensor : request.tensors) {
-    model_.is_statistic.push_back(tensor.kind == attach::TensorKind::kStatistic);
-  }
-  status = MakeProcessor(plan_, *weights, &model_, &processor_);
-  if (status.ok()) status = processor_->Check(*weights);
+  status = PrepareArithmetic(*weights);
   WeightsDigest digest;
   if (status.ok()) status = processor_->Digest(*weights, plan_.tensor_parameters, &digest);
   if (!status.ok()) return status;
@@ -78,6 +78,30 @@ Status Attachment::Prepare(const weightmesh_options* options, const weightmesh_t
   steps_.Continue(request.lineage, request.shared_step);
   arena_.Expect(model_.arena, processor_->mapper());
   return {};
+}
+
+Status Attachment::PrepareArithmetic(const Weights& weights) {
+  const uint64_t parameters =
+      std::reduce(plan_.tensor_parameters.begin(), plan_.tensor_parameters.end());
+  if (plan_.streams()) {
+    whole_.arena = FirstCopyLayout(EqualSegmentBounds(parameters, model_.arena.segments.size()));
+  }
+  ModelLayout& layout = plan_.streams() ? whole_ : model_;
+  layout.pieces = PieceMap(plan_.tensor_parameters, layout.arena, layout.wire);
+  for (const attach::Tensor& tensor : plan_.request.tensors) {
+    layout.is_statistic.push_back(tensor.kind == attach::TensorKind::kStatistic);
+  }
+  Status status = MakeProcessor(plan_, weights, &layout, &processor_);
+  if (status.ok()) status = processor_->Check(weights);
+  if (!status.ok()) return status;
+  flat_ = std::make_unique<FlatWeights>(&plan_, processor_.get());
+  if (model_.wire == WireFormat::kInt8) {
+    rounding_watch_ =
+        std::make_unique<RoundingWatch>(flat_.get(), std::max(plan_.request.fragments, 1u));
+  }
+  if (!plan_.streams()) return {};
+  stream_ = std::make_unique<FragmentStream>(plan_, model_.arena, flat_.get());
+  return stream_->Prepare(processor_.get());
 }
 
 Status Attachment::CheckAttached() const {
@@ -125,7 +149,7 @@ Status Attachment::EnterRound(const weightmesh_weights* given, Weights* weights,
 
 Status Attachment::CheckMode(bool waits, const char* call) const {
   const bool lockstep = plan_.request.mode == attach::Mode::kLockstep;
-  if (lockstep == waits) return {};
+  if (lockstep == waits || plan_.request.fragments != 0) return {};
   return Invalid(std::string(call) + " is for " +
                  (waits ? "mode lockstep" : "modes overlap and async") +
                  " and the replica attached with another: call " +
@@ -142,9 +166,13 @@ void Attachment::HandleFailure(const Status& status) {
 }
 
 Status Attachment::PublishRound(const Weights& weights, RingDaemon ring, weightmesh_round* result) {
+  if (rounding_watch_ != nullptr) rounding_warning_ += rounding_watch_->Before(weights);
   Status status = rounds_->Publish(weights, ring, result);
+  if (status.ok()) status = ServeJoiner(weights);
   HandleFailure(status);
   if (!status.ok()) return status;
+  if (rounding_watch_ != nullptr) rounding_watch_->After(weights, totals_.rounds_mixed);
+  if (rounds_->ailment() != Ailment::kNone) WarnOfAilment(result);
   totals_.last_round = rounds_->newest_published();
   ++(result->published != 0 ? totals_.rounds_published : totals_.publishes_skipped);
   return status;
@@ -152,13 +180,22 @@ Status Attachment::PublishRound(const Weights& weights, RingDaemon ring, weightm
 
 Status Attachment::MixRound(const Weights& weights, weightmesh_round* result,
                             OpenPulls open_pulls) {
+  if (rounding_watch_ != nullptr) rounding_warning_ += rounding_watch_->Before(weights);
   Status status = rounds_->Mix(weights, open_pulls, result);
   HandleFailure(status);
   if (!status.ok()) return status;
   if (result->round != 0) ++totals_.rounds_mixed;
   for (uint32_t k = 0; k < WEIGHTMESH_OUTCOME_COUNT; ++k) totals_.pulls[k] += result->pulls[k];
   rounds_->ailment() == Ailment::kNone ? WarnOfShortfall(result) : WarnOfAilment(result);
+  if (rounding_watch_ != nullptr) rounding_watch_->After(weights, totals_.rounds_mixed);
+  WarnOfRounding(result);
   return status;
+}
+
+void Attachment::WarnOfRounding(weightmesh_round* result) {
+  if (rounding_warning_.empty() || result->warning != nullptr || result->segments == 0) return;
+  warning_ = std::exchange(rounding_warning_, "");
+  result->warning = warning_.c_str();
 }
 
 void Attachment::WarnOfAilment(weightmesh_round* result) {
@@ -166,7 +203,7 @@ void Attachment::WarnOfAilment(weightmesh_round* result) {
   const bool is_old = std::exchange(ailment_seen_at_, now) > now - kAilmentQuiet;
   if (std::exchange(told_ailment_, rounds_->ailment()) == rounds_->ailment() && is_old) return;
   warning_ = "in step " + std::to_string(steps_.own().step) + " the weights of replica " +
-             plan_.request.replica_name + " " + DescribeAilment(told_ailment_);
+             plan_.request.replica_name + " " + DescribeAilment(told_ailment_, plan_.streams());
   result->warning = warning_.c_str();
 }
 
@@ -175,7 +212,7 @@ void Attachment::WarnOfShortfall(weightmesh_round* result) {
   if (std::exchange(warned_of_, shortfall.cause) == shortfall.cause) return;
   warning_ = DescribeShortfall(shortfall, model_.arena.peers * model_.arena.snapshot_bytes,
                                plan_.request.round_deadline_ms);
-  if (!warning_.empty()) result->warning = warning_.c_str();
+  result->warning = warning_.empty() ? nullptr : warning_.c_str();
 }
 
 Status Attachment::Exchange(const weightmesh_weights* given, weightmesh_round* result) {
@@ -213,7 +250,8 @@ Status Attachment::Step(const weightmesh_weights* given, weightmesh_round* resul
   Status status = EnterRound(given, &weights, result);
   if (status.ok()) status = CheckMode(false, "weightmesh_step");
   if (!status.ok()) return status;
-  if (rounds_->HasPendingRound()) status = MixRound(weights, result, OpenPulls::kLetRun);
+  const OpenPulls open_pulls = plan_.request.fragments != 0 ? OpenPulls::kEnd : OpenPulls::kLetRun;
+  if (rounds_->HasPendingRound()) status = MixRound(weights, result, open_pulls);
   if (status.ok() && result->in_flight == 0)
     status = PublishRound(weights, RingDaemon::kNow, result);
   if (!RejoinsAtOnce(status, weights, result)) return status;
@@ -252,6 +290,36 @@ Status Attachment::SetStep(uint64_t step, const uint64_t* marks) {
   if (marks != nullptr) std::copy_n(marks, kMarks, given.marks.begin());
   steps_.Give(given);
   return {};
+}
+
+Status Attachment::SetStreaming(const weightmesh_streaming* given) {
+  if (Status status = CheckAttached(); status.code == WEIGHTMESH_INVALID) return status;
+  if (given == nullptr) return Invalid("streaming is null: pass a weightmesh_streaming");
+  if (plan_.request.fragments == 0) {
+    return Invalid("options.fragments is 0: attach with fragments to have an outer step");
+  }
+  weightmesh_streaming settings;
+  const Status status = ReadStruct("streaming", given, &settings);
+  return status.ok() ? stream_->Set(settings) : status;
+}
+
+// A replica that is alone resets when it is back.
+Status Attachment::ResetOuter(const weightmesh_weights* given) {
+  Weights weights;
+  Status status = CheckRoundCall(given, &weights);
+  if (!status.ok() || stream_ == nullptr) return status;
+  status = stream_->Reset(weights);
+  HandleFailure(status);
+  return status;
+}
+
+Status Attachment::Serve(const weightmesh_weights* given) {
+  Weights weights;
+  Status status = CheckRoundCall(given, &weights);
+  if (!status.ok()) return status;
+  status = ServeJoiner(weights);
+  HandleFailure(status);
+  return status;
 }
 
 Status Attachment::SetBlob(const void* blob, size_t bytes) {
@@ -317,6 +385,7 @@ Status Attachment::Stats(weightmesh_totals* totals) {
   Status status = CheckAttached();
   if (!status.ok()) return status;
   totals->replicas = arena_.page().view_replicas.load(std::memory_order_acquire);
+  totals->is_awaited = IsAwaited() ? 1 : 0;
   if (plan_.counts_steps()) {
     totals->id = id_.low;
     totals->invitation = arena_.step_page().invitation.load(std::memory_order_acquire);

@@ -3,7 +3,9 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <memory>
+#include <span>
 #include <string>
 #include <vector>
 
@@ -13,17 +15,20 @@
 #include "client/src/base/status.h"
 #include "client/src/link/transfer_report.h"
 #include "client/src/round_driver.h"
+#include "client/src/rounding_watch.h"
 #include "client/src/weights/processor.h"
 #include "client/src/weights/segment_passes.h"
+#include "client/src/weights_sender.h"
 #include "proto/shortfall.h"
 
 namespace weightmesh::client {
 
 // How a replica gets into a run.
 enum class Entry {
-  kFound,  // as one of the replicas that start the run
-  kJoin,   // after the start
-  kEither  // as the run needs it
+  kFound,      // as one of the replicas that start the run
+  kJoin,       // after the start
+  kEither,     // as the run needs it
+  kFoundOnly,  // as kFound, but it fails if the others begin without it
 };
 
 // The methods are the functions of weightmesh.h, which describes them. A failure's Status carries
@@ -45,11 +50,17 @@ class Attachment {
   Status Consensus(const weightmesh_weights* given, double epsilon, uint64_t timeout_ms,
                    weightmesh_agreement* result);
   Status SetStep(uint64_t step, const uint64_t* marks);
+  Status SetStreaming(const weightmesh_streaming* given);
+  Status ResetOuter(const weightmesh_weights* given);
+  Status Serve(const weightmesh_weights* given);
   Status SetBlob(const void* blob, size_t bytes);
   Status FetchBlob(const void** blob, size_t* bytes);
   Status Report(const char* name, double value);
   Status Stats(weightmesh_totals* totals);
   Status Leave();
+
+  // RoundDriver::Salt. REQUIRES: Enter was OK.
+  void Salt(uint64_t salt) { rounds_->Salt(salt); }
 
   // Tells the trainer that a call waits.
   ProgressCaller& progress() { return link_.channel().progress(); }
@@ -78,14 +89,37 @@ class Attachment {
   // win, and waits for the first round.
   Status Join(AttachPlan plan, const Weights& weights, const WaitLimit& limit, Try* last,
               weightmesh_joined* joined);
+  Status CatchUp(const Weights& weights, WaitLimit limit, uint64_t* first_round);
   bool IsCutOff();
   WaitLimit StartLimit() const;
+
+  // attachment_consensus.cc
+  // Exchanges rounds until the replicas agree, or until all have called (agrees_by_roll_call).
+  Status Agree(const Weights& weights, double epsilon, WaitLimit* limit,
+               weightmesh_agreement* result);
+  // NO_CONSENSUS if the weights are not finite.
+  Status EndConsensus(const Weights& weights, uint64_t rounds);
+
+  // attachment_exact.cc
+  // Whether exact weights go by side runs. With an older daemon they stay rounded.
+  bool UsesSideRuns() const;
+  std::function<bool()> EndsSideRun(const WaitLimit& limit);
+  // For the founders of a run that streams. ALONE: this one still lacks the first weights.
+  Status ShareFirstWeights(const Weights& weights);
+  // For a replica that joins: fills `stage`. START_TIMEOUT: no replica has answered.
+  Status FetchExactWeights(std::span<float> stage, WaitLimit* limit);
+  bool IsAwaited() const;
+  Status ServeJoiner(const Weights& weights);
+  // After a roll call.
+  Status AverageExactly(const Weights& weights, double epsilon, WaitLimit* limit,
+                        weightmesh_agreement* result);
 
   // OK if the replica is attached. Otherwise ALONE or INVALID, with the reason.
   Status CheckAttached() const;
   // Checks the arguments of the attach, and prepares everything that does not need the daemon.
   Status Prepare(const weightmesh_options* options, const weightmesh_tensor* tensors,
                  const weightmesh_weights* given, Weights* weights);
+  Status PrepareArithmetic(const Weights& weights);
   // Checks the weights of a later call.
   Status TakeWeights(const weightmesh_weights* given, Weights* weights);
   // CheckAttached and TakeWeights.
@@ -101,6 +135,8 @@ class Attachment {
   // Set result->warning if there is a new cause why little arrives, or why weights were unusable.
   void WarnOfShortfall(weightmesh_round* result);
   void WarnOfAilment(weightmesh_round* result);
+  // The same for what was found outside a round, if the round has no warning of its own.
+  void WarnOfRounding(weightmesh_round* result);
   // A whole round. REQUIRES: no round is pending.
   Status ExchangeOnce(const Weights& weights, weightmesh_round* result);
   // Reacts to the status of a round if the daemon is gone or drains, or if the GPU has failed.
@@ -126,13 +162,19 @@ class Attachment {
   Clock::time_point begun_;     // when Enter was called
   bool awaits_daemon_ = false;  // kAlone: the daemon died or drained, and may come back
   Clock::time_point next_rejoin_;
-  ModelLayout model_;
+  ModelLayout model_;  // of the arena; if the run streams, it has no pieces
+  ModelLayout whole_;  // if the run streams: for processor_, which then publishes nothing
   AttachedId id_;
   StepKeeper steps_;
   DaemonLink link_;
   std::unique_ptr<Processor> processor_;
+  std::unique_ptr<FlatWeights> flat_;
+  std::unique_ptr<FragmentStream> stream_;         // if the run streams
+  std::unique_ptr<RoundingWatch> rounding_watch_;  // in int8
   ArenaMapping arena_;
   std::unique_ptr<RoundDriver> rounds_;
+  std::unique_ptr<WeightsSender> sender_;
+  uint64_t served_ticket_ = 0;
   std::string blob_;          // of this replica, for replicas that join
   std::string joined_blob_;   // of another replica, received by Join
   std::string fetched_blob_;  // of another replica, received by FetchBlob
@@ -142,6 +184,7 @@ class Attachment {
   Ailment told_ailment_ = Ailment::kNone;
   Clock::time_point ailment_seen_at_;
   std::string warning_;
+  std::string rounding_warning_;  // that is not told yet
   weightmesh_totals totals_ = {};
 };
 

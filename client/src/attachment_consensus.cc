@@ -2,6 +2,7 @@
 #include <bit>
 #include <cmath>
 #include <limits>
+#include <thread>
 
 #include "client/src/attachment.h"
 
@@ -12,6 +13,8 @@ constexpr uint64_t kTimeoutMsDefault = 60'000;
 constexpr uint64_t kTimeoutMsMax = 86'400'000;
 // After the timeout, the daemon has this many times the longest collect to say whether all agreed.
 constexpr int kCollectsWaited = 2;
+constexpr std::chrono::milliseconds kCollectPause{1};
+constexpr int kExactTriesMax = 3;
 
 // Whether the rounds of a consensus make progress. Data alone is none: it also comes from replicas
 // that still train, and will never agree.
@@ -56,46 +59,88 @@ Status Attachment::Consensus(const weightmesh_weights* given, double epsilon, ui
   weightmesh_round round = {};
   Weights weights;
   Status status = EnterRound(given, &weights, &round);
-  if (status.ok() && rounds_->HasPendingRound()) {
-    status = MixRound(weights, &round);
+  // Pulls that still move are not cut off: if only one side mixed them, the mean would move.
+  while (status.ok() && rounds_->HasPendingRound()) {
+    const bool lets_run =
+        plan_.request.mode != attach::Mode::kLockstep && !limit.IsOver() && !progress().EndsWait();
+    status = MixRound(weights, &round, lets_run ? OpenPulls::kLetRun : OpenPulls::kEnd);
     if (RejoinsAtOnce(status, weights, &round)) status = {};
+    if (status.ok() && rounds_->HasPendingRound()) std::this_thread::sleep_for(kCollectPause);
   }
   result->joined = result->rejoined = round.rejoined;
   result->healed = round.healed;
   if (!status.ok()) return status;
 
-  limit.NoteProgress();
-  rounds_->FollowProgressUntil(limit.hard_end());
+  for (int tries = 1;; ++tries) {
+    status = Agree(weights, epsilon, &limit, result);
+    if (!status.ok() || !rounds_->agrees_by_roll_call()) break;
+    status = AverageExactly(weights, epsilon, &limit, result);
+    if (status.ok() || status.code == WEIGHTMESH_GPU_FAILED) break;
+    // A replica may have left since the roll call. The next one is without it.
+    if (tries < kExactTriesMax && status.code != WEIGHTMESH_NO_CONSENSUS && !limit.IsOver() &&
+        !progress().EndsWait()) {
+      continue;
+    }
+    status = {WEIGHTMESH_NO_CONSENSUS,
+              "all replicas have called weightmesh_consensus, but their mean in fp32 has failed (" +
+                  status.message + "). All must have release 0.2 or later"};
+    break;
+  }
+  if (status.ok() || status.code == WEIGHTMESH_NO_CONSENSUS) {
+    if (Status ended = EndConsensus(weights, result->rounds); !ended.ok()) status = ended;
+  }
+  if (status.code == WEIGHTMESH_GPU_FAILED) HandleFailure(status);
+  return status;
+}
+
+// The weights may have become non-finite since the last publish.
+Status Attachment::EndConsensus(const Weights& weights, uint64_t rounds) {
+  flat_->Touch(flat_->all(), /*writes=*/false);
+  bool finite = false;
+  if (Status status = rounds_->AreFinite(weights, &finite); !status.ok()) return status;
+  if (finite) return stream_ != nullptr ? stream_->Reset(weights) : Status{};
+  return {WEIGHTMESH_NO_CONSENSUS,
+          "this replica's weights hold NaN or infinity, and after " + std::to_string(rounds) +
+              " rounds no other replica had finite ones to give in their place: go back to the "
+              "last checkpoint, and look for the step that made them so"};
+}
+
+Status Attachment::Agree(const Weights& weights, double epsilon, WaitLimit* limit,
+                         weightmesh_agreement* result) {
+  weightmesh_round round = {};
+  Status status;
+  limit->NoteProgress();
+  rounds_->FollowProgressUntil(limit->hard_end());
   Approach approach;
   const auto afterwards =
       kCollectsWaited * std::chrono::microseconds(arena_.page().collect_wait_us.load());
   double wanted = epsilon;
-  rounds_->Meet(limit.end());
-  limit.NoteProgress();
+  rounds_->Meet(limit->end());
+  limit->NoteProgress();
   do {
     // A replica that gives up says so, and goes on until the others know.
-    const bool gives_up = limit.IsOver() || rounds_->CannotHeal();
+    const bool gives_up = limit->IsOver() || rounds_->CannotHeal();
     if (gives_up) wanted = std::numeric_limits<double>::infinity();
     rounds_->Agree(wanted);
     status = ExchangeOnce(weights, &round);
     if (RejoinsAtOnce(status, weights, &round)) {
-      rounds_->FollowProgressUntil(limit.hard_end());
+      rounds_->FollowProgressUntil(limit->hard_end());
       rounds_->Agree(wanted);
       status = ExchangeOnce(weights, &round);
     }
     result->joined |= round.rejoined;
     result->healed |= round.healed;
     const bool is_progress = wanted == epsilon && approach.Add(round);
-    if (is_progress) limit.NoteProgress();
-    if (status.ok()) rounds_->Meet(limit.end() + afterwards);
-    if (is_progress) limit.NoteProgress();  // the meeting has waited for the others' transfers
+    if (is_progress) limit->NoteProgress();
+    if (status.ok()) rounds_->Meet(limit->end() + afterwards);
+    if (is_progress) limit->NoteProgress();  // the meeting has waited for the others' transfers
     if (round.round == 0) continue;
     ++result->rounds;
     result->last_round = round.round;
-  } while (status.ok() && !rounds_->HasAgreed() && Clock::now() < limit.end() + afterwards &&
+  } while (status.ok() && !rounds_->HasAgreed() && Clock::now() < limit->end() + afterwards &&
            !progress().EndsWait());
   const bool has_healed = rounds_ != nullptr && rounds_->has_healed();
-  result->rejoined = has_healed || result->joined != 0 || result->healed != 0 ? 1 : 0;
+  result->rejoined |= has_healed || result->joined != 0 || result->healed != 0 ? 1 : 0;
   if (rounds_ == nullptr) return status;  // the replica is alone
   const bool agreed = status.ok() && rounds_->HasAgreed() && wanted == epsilon;
   rounds_->EndAgreement();
@@ -104,19 +149,6 @@ Status Attachment::Consensus(const weightmesh_weights* given, double epsilon, ui
   const control_page::ControlPage& page = arena_.page();
   result->replicas = page.view_replicas.load(std::memory_order_acquire);
   result->consensus_distance = std::bit_cast<double>(page.agreed_distance_bits.load());
-  // The weights may have become non-finite since the last publish.
-  bool finite = false;
-  if (status = rounds_->AreFinite(weights, &finite); !status.ok()) {
-    HandleFailure(status);
-    return status;
-  }
-  if (!finite) {
-    return {WEIGHTMESH_NO_CONSENSUS,
-            "this replica's weights hold NaN or infinity, and after " +
-                std::to_string(result->rounds) +
-                " rounds no other replica had finite ones to give in their place: go back to the "
-                "last checkpoint, and look for the step that made them so"};
-  }
   if (agreed && result->consensus_distance <= epsilon) return {};
   return {WEIGHTMESH_NO_CONSENSUS,
           "after " + std::to_string(result->rounds) +

@@ -53,6 +53,7 @@ Status Attachment::EnterPatiently(Entry entry, const Weights& weights, weightmes
     Try last;
     Status status;
     if (entry != Entry::kJoin) status = Found(weights, &last, joined);
+    if (entry == Entry::kFoundOnly) return status;
     const bool is_late = last.reply == ReplyCode::kTooLate && entry == Entry::kEither;
     if (entry == Entry::kJoin || is_late || last.was_interrupted_by_run) {
       status = Join(plan_, weights, StartLimit(), &last, joined);
@@ -93,7 +94,10 @@ Status Attachment::Attach(const AttachPlan& plan, Try* last, attach::AttachReply
                                   plan_.request.start_round,
                                   id_,
                                   plan_.request.follows_progress != 0,
-                                  plan_.counts_steps() ? &steps_ : nullptr};
+                                  plan_.counts_steps() ? &steps_ : nullptr,
+                                  stream_.get(),
+                                  plan_.counts_steps() && plan_.request.is_transfer == 0,
+                                  UsesSideRuns()};
   rounds_ = std::make_unique<RoundDriver>(settings, &model_, &arena_, &link_, processor_.get());
   state_ = State::kAttached;
   scalar_names_.clear();
@@ -116,16 +120,23 @@ Status Attachment::Found(const Weights& weights, Try* last, weightmesh_joined* j
                    "with equal weights and leave the option 0");
   }
   if (plan_.request.allow_different_init != WEIGHTMESH_COPY_FIRST && !plan_.counts_steps()) {
-    return status;
+    return stream_ != nullptr ? stream_->Reset(weights) : status;
   }
   ModelLayout layout;
-  layout.arena = FirstCopyLayout(plan_.request.segment_bounds);
-  layout.pieces = PieceMap(plan_.tensor_parameters, layout.arena, layout.wire);
-  layout.is_statistic = model_.is_statistic;
-  layout.marks_non_finite = false;
+  if (stream_ == nullptr) {
+    layout.arena = FirstCopyLayout(plan_.request.segment_bounds);
+    layout.pieces = PieceMap(plan_.tensor_parameters, layout.arena, layout.wire);
+    layout.is_statistic = model_.is_statistic;
+    layout.marks_non_finite = false;
+  }
   progress().TellLater("waits until all founders have the first weights");
   status = rounds_->CopyFirstWeights(layout, weights, StartLimit());
   last->was_interrupted_by_run = IsCutOff();
+  if (status.ok() && stream_ != nullptr) {
+    status = ShareFirstWeights(weights);
+    last->was_interrupted_by_run = status.code == WEIGHTMESH_ALONE;
+    if (status.ok()) status = stream_->Reset(weights);
+  }
   if (status.ok() && plan_.counts_steps()) {
     const StepRecord first = ReadHeard(arena_.step_page());
     steps_.Take(first);
@@ -149,13 +160,11 @@ Status Attachment::Join(AttachPlan plan, const Weights& weights, const WaitLimit
       return Alone("the trainer has not got the state of the run from another replica");
     }
   }
-  progress().TellLater("waits for the newest weights of the other replicas, to join them");
-  WaitLimit from_now = limit;
-  from_now.NoteProgress();
   uint64_t first_round = 0;
-  status = rounds_->CatchUp(weights, from_now, &first_round);
+  status = CatchUp(weights, limit, &first_round);
   last->was_interrupted_by_run = IsCutOff();
-  if (!rounds_->filled_in()) return status;
+  if (!rounds_->filled_in())
+    return status.ok() && stream_ != nullptr ? stream_->Reset(weights) : status;
   joined->round = first_round;
   joined_blob_ = rounds_->blob();
   joined->blob = joined_blob_.empty() ? nullptr : joined_blob_.data();
@@ -165,6 +174,25 @@ Status Attachment::Join(AttachPlan plan, const Weights& weights, const WaitLimit
     blob_.clear();  // it belongs to the weights that are gone
   }
   return status;
+}
+
+Status Attachment::CatchUp(const Weights& weights, WaitLimit limit, uint64_t* first_round) {
+  limit.NoteProgress();
+  std::vector<float> exact;
+  if (UsesSideRuns() && !rounds_->keeps_weights()) {
+    if (stream_ == nullptr) exact.resize(flat_->size());
+    Status status = FetchExactWeights(stream_ == nullptr ? exact : stream_->stage(), &limit);
+    if (!status.ok() && (stream_ != nullptr || status.code != WEIGHTMESH_START_TIMEOUT))
+      return status;
+    if (!status.ok()) {
+      exact = std::vector<float>();
+      rounding_warning_ =
+          "this replica has joined with weights that the wire has rounded: " + status.message;
+      limit.NoteProgress();
+    }
+  }
+  progress().TellLater("waits for the newest weights of the other replicas, to join them");
+  return rounds_->CatchUp(weights, *flat_, exact, limit, first_round);
 }
 
 WaitLimit Attachment::StartLimit() const {

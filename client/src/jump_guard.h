@@ -11,6 +11,9 @@
 
 namespace weightmesh::client {
 
+// What was wrong with the weights of a round.
+enum class Ailment : uint8_t { kNone, kNotFinite, kJumped, kOtherIsFar };
+
 class JumpGuard {
  public:
   static constexpr uint32_t kRoundsKeptOut = 2;

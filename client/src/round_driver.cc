@@ -37,6 +37,7 @@ RoundDriver::RoundDriver(const RoundSettings& settings, const ModelLayout* model
       link_(link),
       processor_(processor),
       steps_(settings.steps),
+      stream_(settings.stream),
       commands_(&arena->page()),
       deliveries_(model->arena.segments.size()),
       mixes_(model->arena.segments.size()),
@@ -102,6 +103,7 @@ Wake RoundDriver::TakeSlot(uint64_t round, uint32_t* slot, weightmesh_round* res
 
 Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_round* result) {
   assert(!HasPendingRound());
+  ailment_ = Ailment::kNone;
   if (link_->IsGone()) return Gone();
   Pending next;
   next.round =
@@ -131,9 +133,13 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
     return {};
   }
 
-  const SealKey key = {settings_.replica.high, settings_.replica.low, next.round, 0};
-  Status status = processor_->Publish(key, weights, arena_->Slot(next.slot));
+  const SealKey key = {settings_.replica.high ^ salt_, settings_.replica.low, next.round, 0};
+  std::byte* const slot = arena_->Slot(next.slot);
+  const uint64_t step = steps_ != nullptr ? steps_->own().step : next.round;
+  Status status = stream_ != nullptr ? stream_->Publish(key, step, weights, slot, &ailment_)
+                                     : processor_->Publish(key, weights, slot);
   if (!status.ok()) return status;
+  if (ailment_ != Ailment::kNone) result->healed = 1;
   // In lockstep the slot now belongs to the daemon, which keeps it until its sinks have read it.
   const bool is_withheld = guard_.is_sick() && !agreement_.has_value();
   const bool is_held = settings_.mode == attach::Mode::kLockstep && !is_withheld;
@@ -150,7 +156,8 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
     if (first) agreement_->first_round = next.round;
     commands_.PostAgree(next.round, agreement_->distance, first);
   }
-  commands_.PostPublish(next.round, next.slot, is_withheld);
+  commands_.PostPublish(next.round, next.slot, is_withheld,
+                        stream_ != nullptr ? stream_->peers_max() : 0);
   if (ring == RingDaemon::kNow) link_->Ring();
   pending_.published = true;
   previous_ = std::exchange(newest_, pending_);
@@ -248,9 +255,11 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
     std::fill(is_mixed_.begin(), is_mixed_.end(), 0);
     finding_ = JumpGuard::Finding::kCalm;
     largest_difference_ = 0;
-    for (uint32_t nth = 0; nth < model_->arena.peers; ++nth) {
-      if (Status status = MixCollected(nth, weights, result); !status.ok()) return status;
+    Status status = stream_ != nullptr ? MixFragment(weights, result) : Status{};
+    for (uint32_t nth = 0; stream_ == nullptr && status.ok() && nth < model_->arena.peers; ++nth) {
+      status = MixCollected(nth, weights, result);
     }
+    if (!status.ok()) return status;
     result->mixed = is_mixed_.data();
     result->mixed_count = is_mixed_.size();
     if (steps_ != nullptr) EndGuardedRound(result);
@@ -272,7 +281,8 @@ void RoundDriver::ReadCollected(uint32_t nth, size_t segment) {
   const uint32_t outcome = entry.outcome;
   const uint32_t buffer = entry.buffer;
   deliveries_[segment].snapshot = nullptr;
-  deliveries_[segment].key = {entry.source_high, entry.source_low, entry.source_round, segment};
+  deliveries_[segment].key = {entry.source_high ^ salt_, entry.source_low, entry.source_round,
+                              segment};
   SegmentMix& mix = mixes_[segment];
   mix = {};
   if (delivered == 0) {
@@ -299,22 +309,35 @@ void RoundDriver::WriteMixed(uint32_t nth, size_t segment) {
                                                     mix.blocks_bad, mix.difference_squared};
 }
 
+// A roll call mixes only for the sake of replicas that may still train.
+float RoundDriver::Alpha() const {
+  const control_page::ControlPage& page = arena_->page();
+  if (is_roll_call() && page.all_have_met.load(std::memory_order_acquire) != 0) return 0;
+  const auto told = std::bit_cast<double>(page.alpha_bits.load(std::memory_order_acquire));
+  return told > 0 && told <= 1 ? static_cast<float>(told) : settings_.alpha;
+}
+
 Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmesh_round* result) {
   for (size_t segment = 0; segment < mixes_.size(); ++segment) ReadCollected(nth, segment);
-  const auto told =
-      std::bit_cast<double>(arena_->page().alpha_bits.load(std::memory_order_acquire));
-  const float alpha = told > 0 && told <= 1 ? static_cast<float>(told) : settings_.alpha;
+  const bool must_converge = agreement_.has_value() && !is_roll_call();
   // The steps of int8 are so large that the difference of two snapshots stays above a small epsilon
   // for ever. So an agreement mixes from the weights themselves, and ends at one step.
-  const bool from_weights = agreement_.has_value() && model_->wire == WireFormat::kInt8;
+  const bool from_weights = must_converge && model_->wire == WireFormat::kInt8;
   const std::byte* const own_slot = from_weights ? nullptr : arena_->Slot(pending_.slot);
-  Status status = processor_->Mix(deliveries_, alpha, own_slot, weights, mixes_);
-  if (status.ok() && steps_ != nullptr) status = Guard(weights);
-  if (status.ok() && agreement_.has_value()) status = Heal(weights);
-  if (!status.ok()) return status;
+  Status status = processor_->Mix(deliveries_, Alpha(), own_slot, weights, mixes_);
+  if (status.ok() && settings_.guards) status = Guard(weights);
+  if (status.ok() && must_converge) status = Heal(weights);
+  if (status.ok()) CountMixed(nth, result);
+  return status;
+}
+
+void RoundDriver::CountMixed(uint32_t nth, weightmesh_round* result) {
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {
-    const SegmentMix& mix = mixes_[segment];
-    if (deliveries_[segment].snapshot != nullptr) WriteMixed(nth, segment);
+    SegmentMix& mix = mixes_[segment];
+    if (deliveries_[segment].snapshot != nullptr) {
+      if (is_roll_call()) mix = {};  // it is enough that the source has answered
+      WriteMixed(nth, segment);
+    }
     if (mix.outcome == Outcome::kNone) continue;
     ++result->segments;
     ++result->pulls[static_cast<uint32_t>(mix.outcome)];
@@ -326,7 +349,6 @@ Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmes
       largest_difference_ = std::max(largest_difference_, mix.difference_squared);
     }
   }
-  return {};
 }
 
 }  // namespace weightmesh::client

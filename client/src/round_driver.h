@@ -4,12 +4,14 @@
 
 #include <cstdint>
 #include <optional>
+#include <span>
 #include <string>
 #include <vector>
 
 #include "client/include/weightmesh/weightmesh.h"
 #include "client/src/attach.h"
 #include "client/src/base/status.h"
+#include "client/src/fragment_stream.h"
 #include "client/src/jump_guard.h"
 #include "client/src/link/arena_mapping.h"
 #include "client/src/link/command_ring.h"
@@ -25,12 +27,13 @@ struct RoundSettings {
   float alpha = 0.5f;
   uint64_t start_round = 0;
   AttachedId replica;
-  bool follows_progress = false;  // the trainer has given no round deadline
-  StepKeeper* steps = nullptr;    // null: the run does not count steps
+  bool follows_progress = false;     // the trainer has given no round deadline
+  StepKeeper* steps = nullptr;       // null: the run does not count steps
+  FragmentStream* stream = nullptr;  // null: it does not stream
+  bool guards = false;               // round_guarding.cc judges the weights
+  // An agreement only waits until all replicas have begun it, because the slots are not exact.
+  bool agrees_by_roll_call = false;
 };
-
-// What was wrong with the weights of a round.
-enum class Ailment : uint8_t { kNone, kNotFinite, kJumped, kOtherIsFar };
 
 // When to wake the daemon after a publish: now, or together with the collect that follows at once.
 enum class RingDaemon { kNow, kWithCollect };
@@ -47,7 +50,8 @@ class RoundDriver {
 
   // For a founder with WEIGHTMESH_COPY_FIRST, before all other calls. Does the daemon's tasks until
   // all founders have equal weights. `layout` has the arena of FirstCopyLayout. The statuses are
-  // those of CatchUp; with is_cut_off() the replica must join the run.
+  // those of CatchUp; with is_cut_off() the replica must join the run. In a run that streams
+  // nothing is copied, and lacks_first_weights() says whether this founder needs them.
   Status CopyFirstWeights(const ModelLayout& layout, const Weights& weights, WaitLimit limit);
 
   // For a replica that joins, before all other calls. Copies the newest weights of the others into
@@ -55,8 +59,16 @@ class RoundDriver {
   // START_TIMEOUT: some segments did not arrive within `limit`. REFUSED: the trainer has
   // overwritten the arena. ALONE: the daemon is gone. INTERRUPTED: options.progress ended the wait.
   // After a failure filled_in() says whether `weights` were replaced. If keeps_weights(), it only
-  // waits until the daemon has named the round.
-  Status CatchUp(const Weights& weights, WaitLimit limit, uint64_t* first_round);
+  // waits until the daemon has named the round. In a run that streams, the weights come from
+  // FragmentStream::stage. Otherwise `exact` may hold older weights that are not rounded; they are
+  // taken as far as the newest ones agree with them.
+  Status CatchUp(const Weights& weights, const FlatWeights& flat, std::span<const float> exact,
+                 WaitLimit limit, uint64_t* first_round);
+
+  // ALONE if the daemon is gone.
+  Status CheckDaemon() { return link_->IsGone() ? Gone() : Status{}; }
+  // From now on only snapshots of replicas with the same salt pass the checksums.
+  void Salt(uint64_t salt) { salt_ = salt; }
 
   // Whether a round was published, or skipped, and is not mixed yet.
   bool HasPendingRound() const { return pending_.round != 0; }
@@ -111,7 +123,9 @@ class RoundDriver {
     return steps_ != nullptr &&
            arena_->step_page().keeps_weights.load(std::memory_order_acquire) != 0;
   }
-  // Of the last mixed round.
+  bool lacks_first_weights() const { return lacks_first_weights_; }
+  bool agrees_by_roll_call() const { return settings_.agrees_by_roll_call; }
+  // Of the last publish or mix.
   Ailment ailment() const { return ailment_; }
   uint64_t newest_published() const { return newest_published_; }
 
@@ -136,9 +150,12 @@ class RoundDriver {
   Status Gone();
   // Pulls all segments once, as round `round`. Sets the key in `taken` of each that arrived.
   Status CatchUpOnce(uint64_t round, std::vector<SealKey>* taken, Wake* wake);
+  // Pulls until all segments are there, and new. `*pass` names the last pass.
+  Status PullNewest(WaitLimit* limit, std::vector<SealKey>* taken, uint64_t* pass);
   // Keeps the delivered segments in a free slot. The weights change only after all have arrived.
   Status KeepDelivered(std::vector<SealKey>* taken);
-  Status FillIn(const std::vector<SealKey>& taken, const Weights& weights);
+  Status FillIn(const std::vector<SealKey>& taken, const FlatWeights& flat,
+                std::span<const float> exact, const Weights& weights);
   Status AwaitFirstRound(Clock::time_point deadline, uint64_t* first_round);
   // Takes a slot for `round`: CAS READABLE -> WRITING. Waits at most publish_wait. kRung: *slot now
   // belongs to the trainer. kTimeout: no slot came free.
@@ -151,6 +168,13 @@ class RoundDriver {
   Wake AwaitDaemon(const IsDone& is_done, const Deadline& deadline);
   // Waits until the daemon has frozen `round`, or has deferred it.
   Wake AwaitCollected(uint64_t round, weightmesh_round* result);
+  // The mixing weight of each pull of the collected round.
+  float Alpha() const;
+  bool is_roll_call() const { return agreement_.has_value() && settings_.agrees_by_roll_call; }
+  // round_streaming.cc
+  Status MixFragment(const Weights& weights, weightmesh_round* result);
+  // Tells the daemon and the trainer how the pulls from the nth peer have ended.
+  void CountMixed(uint32_t nth, weightmesh_round* result);
   // Mixes what came from the nth peer of each segment.
   Status MixCollected(uint32_t nth, const Weights& weights, weightmesh_round* result);
   // Sets deliveries_[segment] if the segment was delivered and can be mixed, otherwise
@@ -177,10 +201,15 @@ class RoundDriver {
   DaemonLink* const link_;
   Processor* const processor_;
   StepKeeper* const steps_;
+  FragmentStream* const stream_;
   CommandRing commands_;
   // Of the mix that runs, one for each segment.
   std::vector<Delivery> deliveries_;
   std::vector<SegmentMix> mixes_;
+  // The same for each pull of a fragment.
+  std::vector<Delivery> fragment_deliveries_;
+  std::vector<SegmentMix> fragment_mixes_;
+  uint64_t salt_ = 0;
   Pending pending_;
   Pending previous_;  // the round that was published before
   Pending newest_;
@@ -204,6 +233,7 @@ class RoundDriver {
   uint64_t newest_published_ = 0;
   bool gone_ = false;
   bool filled_in_ = false;
+  bool lacks_first_weights_ = false;
   std::string blob_;
 };
 

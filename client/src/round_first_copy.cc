@@ -24,7 +24,7 @@ Status RoundDriver::CopyFirstWeights(const ModelLayout& layout, const Weights& w
                                      WaitLimit limit) {
   const control_page::ControlPage& page = arena_->page();
   std::unique_ptr<Processor> copier;
-  Status status = processor_->ForLayout(&layout, &copier);
+  Status status = stream_ == nullptr ? processor_->ForLayout(&layout, &copier) : Status{};
   uint64_t done = 0;  // the last task
   uint64_t moving_pulses = 0;
   limit.NoteProgress();
@@ -34,9 +34,11 @@ Status RoundDriver::CopyFirstWeights(const ModelLayout& layout, const Weights& w
     if (task == CopyTask::kEnd) return {};
     if (std::exchange(done, word) != word) {
       bool is_good = true;
-      status = task == CopyTask::kOffer
-                   ? copier->Publish(FirstWeightsKey(page, 0), weights, arena_->Slot(0))
-                   : TakeFirstWeights(copier.get(), weights, &is_good);
+      if (task != CopyTask::kOffer) {
+        status = TakeFirstWeights(copier.get(), weights, &is_good);
+      } else if (stream_ == nullptr) {
+        status = copier->Publish(FirstWeightsKey(page, 0), weights, arena_->Slot(0));
+      }
       bad_takes += is_good ? 0 : 1;
       if (status.ok()) commands_.Post(control_page::CommandKind::kCopyTaskDone, word);
       link_->Ring();
@@ -63,6 +65,12 @@ Status RoundDriver::CopyFirstWeights(const ModelLayout& layout, const Weights& w
 }
 
 Status RoundDriver::TakeFirstWeights(Processor* copier, const Weights& weights, bool* is_good) {
+  if (stream_ != nullptr) {
+    lacks_first_weights_ = true;
+    std::fill_n(arena_->mixed(), mixes_.size(),
+                control_page::MixedSegment{static_cast<uint32_t>(Outcome::kArrived), 0, 0});
+    return {};
+  }
   for (size_t segment = 0; segment < deliveries_.size(); ++segment) {
     deliveries_[segment] = {arena_->Slot(0), FirstWeightsKey(arena_->page(), segment)};
   }

@@ -3,6 +3,7 @@
 #include <utility>
 
 #include "client/src/round_driver.h"
+#include "client/src/weights/kernels.h"
 
 namespace weightmesh::client {
 namespace {
@@ -20,6 +21,23 @@ constexpr std::chrono::milliseconds kLook{20};
 // this many deadlines and transfers, it starts. To publish early does no harm, but that round then
 // brings nothing.
 constexpr int kDeadlinesWaited = 2;
+
+// `weights` are rounded to bf16. Puts each value of `exact` in their place that rounds to the same.
+Status UnroundBf16(const FlatWeights& flat, std::span<const float> exact, const Weights& weights) {
+  constexpr size_t kAtOnce = 1 << 18;
+  std::vector<float> values;
+  std::vector<uint16_t> rounded(kAtOnce);
+  for (size_t first = 0; first < exact.size(); first += kAtOnce) {
+    values.resize(std::min(kAtOnce, exact.size() - first));
+    if (Status status = flat.Read(weights, first, values); !status.ok()) return status;
+    EncodeWeights(WireFormat::kBf16, &exact[first], values.size(), rounded.data());
+    for (size_t i = 0; i < values.size(); ++i) {
+      if (Fp32FromBits(uint32_t{rounded[i]} << 16) == values[i]) values[i] = exact[first + i];
+    }
+    if (Status status = flat.Write(weights, first, values); !status.ok()) return status;
+  }
+  return {};
+}
 
 }  // namespace
 
@@ -56,46 +74,55 @@ Status RoundDriver::CatchUpOnce(uint64_t round, std::vector<SealKey>* taken, Wak
   return status;
 }
 
-Status RoundDriver::CatchUp(const Weights& weights, WaitLimit limit, uint64_t* first_round) {
+Status RoundDriver::PullNewest(WaitLimit* limit, std::vector<SealKey>* taken, uint64_t* pass) {
   const control_page::ControlPage& page = arena_->page();
-  if (keeps_weights()) {
-    commands_.Post(CommandKind::kCaughtUp, 1);
-    link_->Ring();
-    return AwaitFirstRound(limit.end(), first_round);
-  }
-  std::vector<SealKey> taken(arena_->segments());  // round 0: nothing yet
   const auto round_is = [](uint64_t round) {
     return [round](const SealKey& key) { return key.round == round; };
   };
   const auto older = [](const SealKey& a, const SealKey& b) { return a.round < b.round; };
-  auto missing = static_cast<ptrdiff_t>(taken.size());
-  FollowProgressUntil(limit.hard_end());
-  uint64_t pass = 0;  // the round number under which the pass is collected
+  auto missing = static_cast<ptrdiff_t>(taken->size());
+  FollowProgressUntil(limit->hard_end());
   for (int refreshes = 0; refreshes <= kRefreshesMax;) {
     if (link_->channel().progress().EndsWait()) return Interrupted();
-    pass = std::max(page.next_round.load(std::memory_order_acquire), pass + 1);
+    *pass = std::max(page.next_round.load(std::memory_order_acquire), *pass + 1);
     Wake wake = Wake::kTimeout;
     if (commands_.HasRoomForRound()) {
-      if (Status status = CatchUpOnce(pass, &taken, &wake); !status.ok()) return status;
+      if (Status status = CatchUpOnce(*pass, taken, &wake); !status.ok()) return status;
     }
     if (wake == Wake::kGone) return Gone();
-    const uint64_t oldest = std::min_element(taken.begin(), taken.end(), older)->round;
+    const uint64_t oldest = std::min_element(taken->begin(), taken->end(), older)->round;
     const uint64_t newest = page.mesh_newest_round.load(std::memory_order_acquire);
     const auto missed =
-        std::exchange(missing, std::count_if(taken.begin(), taken.end(), round_is(0)));
-    if (missing < missed) limit.NoteProgress();
-    const bool late = limit.IsOver();
+        std::exchange(missing, std::count_if(taken->begin(), taken->end(), round_is(0)));
+    if (missing < missed) limit->NoteProgress();
+    const bool late = limit->IsOver();
     if (oldest != 0 && (oldest + 1 >= newest || late)) break;
     if (oldest != 0) ++refreshes;
     if (late) {
       return {WEIGHTMESH_START_TIMEOUT,
-              std::to_string(missing) + " of " + std::to_string(taken.size()) +
+              std::to_string(missing) + " of " + std::to_string(taken->size()) +
                   " segments did not arrive from the other replicas in time: look at their "
                   "daemons (weightmeshctl topology), or raise start_timeout_ms"};
     }
     if (oldest == 0 && link_->Wait(Clock::now() + kLook) == Wake::kGone) return Gone();
   }
   FollowProgressUntil(Clock::time_point::max());
+  return {};
+}
+
+Status RoundDriver::CatchUp(const Weights& weights, const FlatWeights& flat,
+                            std::span<const float> exact, WaitLimit limit, uint64_t* first_round) {
+  if (keeps_weights()) {
+    commands_.Post(CommandKind::kCaughtUp, 1);
+    link_->Ring();
+    return AwaitFirstRound(limit.end(), first_round);
+  }
+  std::vector<SealKey> taken(arena_->segments());  // round 0: nothing yet
+  // The round number under which the last pass is collected.
+  uint64_t pass = stream_ == nullptr ? 0 : 1;
+  if (stream_ == nullptr) {
+    if (Status status = PullNewest(&limit, &taken, &pass); !status.ok()) return status;
+  }
   // Ask before the others expect this replica: the daemon may have to ask several other daemons.
   const Status asked = AskForBlob(&link_->channel(), &blob_);
   if (asked.code == WEIGHTMESH_INTERRUPTED) return asked;
@@ -105,18 +132,23 @@ Status RoundDriver::CatchUp(const Weights& weights, WaitLimit limit, uint64_t* f
   link_->Ring();
   limit.NoteProgress();
   if (steps_ == nullptr) {
-    const Status status = FillIn(taken, weights);
+    const Status status = FillIn(taken, flat, exact, weights);
     return status.ok() ? AwaitFirstRound(limit.end(), first_round) : status;
   }
   // If the run ends meanwhile, the replica stays as it was.
   Status status = AwaitFirstRound(limit.end(), first_round);
-  if (status.ok()) status = FillIn(taken, weights);
+  if (status.ok()) status = FillIn(taken, flat, exact, weights);
   if (filled_in_) steps_->Take(ReadHeard(arena_->step_page()));
   return status;
 }
 
 // Verifies again what was kept, because the trainer can write into the arena, too.
-Status RoundDriver::FillIn(const std::vector<SealKey>& taken, const Weights& weights) {
+Status RoundDriver::FillIn(const std::vector<SealKey>& taken, const FlatWeights& flat,
+                           std::span<const float> exact, const Weights& weights) {
+  if (stream_ != nullptr) {
+    filled_in_ = true;
+    return stream_->TakeStaged(weights);
+  }
   for (size_t segment = 0; segment < taken.size(); ++segment) {
     deliveries_[segment] = {arena_->Slot(kKeepSlot), taken[segment]};
   }
@@ -127,9 +159,14 @@ Status RoundDriver::FillIn(const std::vector<SealKey>& taken, const Weights& wei
         "the received weights of the other replicas were overwritten in the arena: look for a "
         "write out of bounds in the trainer, and join again");
   }
-  Status status = processor_->Replace(deliveries_, weights);
   filled_in_ = true;
-  return status;
+  if (exact.empty() || model_->wire != WireFormat::kInt8) {
+    const Status status = processor_->Replace(deliveries_, weights);
+    return status.ok() ? UnroundBf16(flat, exact, weights) : status;
+  }
+  // This mix moves each weight to the nearest value that rounds to the peer's byte.
+  const Status status = flat.Write(weights, 0, exact);
+  return status.ok() ? processor_->Mix(deliveries_, 1, nullptr, weights, mixes_) : status;
 }
 
 Status RoundDriver::AwaitFirstRound(Clock::time_point deadline, uint64_t* first_round) {

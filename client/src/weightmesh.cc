@@ -24,6 +24,8 @@ static_assert(WEIGHTMESH_CORRUPT == static_cast<int>(weightmesh::Outcome::kCorru
 static_assert(WEIGHTMESH_CANCELLED == static_cast<int>(weightmesh::Outcome::kCancelled));
 static_assert(WEIGHTMESH_BF16 == static_cast<int>(weightmesh::WireFormat::kBf16));
 static_assert(WEIGHTMESH_INT8 == static_cast<int>(weightmesh::WireFormat::kInt8));
+static_assert(WEIGHTMESH_MOD8 == static_cast<int>(weightmesh::WireFormat::kMod8));
+static_assert(WEIGHTMESH_MOD4 == static_cast<int>(weightmesh::WireFormat::kMod4));
 static_assert(WEIGHTMESH_OVERLAP == static_cast<int>(weightmesh::attach::Mode::kOverlap));
 static_assert(WEIGHTMESH_ASYNC == static_cast<int>(weightmesh::attach::Mode::kAsync));
 static_assert(WEIGHTMESH_EXPONENTIAL ==
@@ -185,6 +187,24 @@ weightmesh_status weightmesh_publish(weightmesh_handle* handle, const weightmesh
 weightmesh_status weightmesh_mix(weightmesh_handle* handle, const weightmesh_weights* weights,
                                  weightmesh_round* result) {
   return RunRound(handle, kForRound, &client::Attachment::Mix, weights, result);
+}
+
+weightmesh_status weightmesh_set_streaming(weightmesh_handle* handle,
+                                           const weightmesh_streaming* streaming) {
+  return Guarded(handle, kForDaemon, [&](client::Attachment& attachment) {
+    return attachment.SetStreaming(streaming);
+  });
+}
+
+weightmesh_status weightmesh_reset_outer(weightmesh_handle* handle,
+                                         const weightmesh_weights* weights) {
+  return Guarded(handle, kForDaemon,
+                 [&](client::Attachment& attachment) { return attachment.ResetOuter(weights); });
+}
+
+weightmesh_status weightmesh_serve(weightmesh_handle* handle, const weightmesh_weights* weights) {
+  return Guarded(handle, kForDaemon,
+                 [&](client::Attachment& attachment) { return attachment.Serve(weights); });
 }
 
 weightmesh_status weightmesh_set_step(weightmesh_handle* handle, uint64_t step,

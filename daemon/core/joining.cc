@@ -38,13 +38,16 @@ void Joining::ChooseWeights(const AttachRequested& event, LocalReplica* replica)
 
 void Joining::TellInvitations() {
   for (const auto& [attach, replica] : replicas_) {
-    if (!replica->run().config().counts_steps) continue;
     uint64_t ticket = 0;
+    uint64_t weights_ticket = 0;
     for (const auto& [run_id, run] : runs_) {
-      const bool invites = run->config().guest == replica->replica().low && !run->started();
-      if (ticket == 0 && invites && context_->HasReachableMember(*run)) ticket = run->config().seed;
+      const RunConfig& config = run->config();
+      const bool invites = config.guest == replica->replica().low && !run->started();
+      if (!invites || !context_->HasReachableMember(*run)) continue;
+      uint64_t& first = config.settings == attach::kWeightsTransfer ? weights_ticket : ticket;
+      if (first == 0) first = config.seed;
     }
-    replica->Invite(ticket);
+    replica->Invite(ticket, weights_ticket);
   }
 }
 

@@ -21,6 +21,7 @@ void InitialisePage(std::byte* memory, const ArenaLayout& layout) {
   page->slots = layout.slots;
   page->answers_meetings = 1;
   page->copies_first_weights = 1;
+  page->has_side_runs = 1;
   page->page_bytes = control_page::ControlPageBytes(layout.rows());
   for (uint32_t slot = 0; slot < layout.slots; ++slot) {
     page->slot_words[slot].store(control_page::SlotWord(0, control_page::SlotState::kReadable),
@@ -59,9 +60,9 @@ absl::StatusOr<std::unique_ptr<Arena>> Arena::Create(const ArenaSpec& spec, Devi
     budget->Return(host_bytes);
     return snapshots.status();
   }
-  std::unique_ptr<Arena> arena(new Arena(*std::move(layout), FirstCopyLayout(spec.bounds),
-                                         *std::move(control), *std::move(snapshots), host_bytes,
-                                         budget));
+  std::unique_ptr<Arena> arena(
+      new Arena(*std::move(layout), FirstCopyLayout(spec.bounds, spec.streams), *std::move(control),
+                *std::move(snapshots), host_bytes, budget));
   if (spec.counts_steps) {
     std::byte* const place = arena->control() + control_page::StepPageOffset(arena->layout_.rows());
     arena->step_page_ = new (place) control_page::StepPage();

@@ -26,6 +26,7 @@ struct ArenaSpec {
   uint32_t slots = control_page::kSlotsDefault;
   uint32_t peers = 1;  // 1 to kPeersMax
   bool counts_steps = false;
+  bool streams = false;
 };
 
 // The layout for a spec. InvalidArgument when `slots` is out of range; the message names the range.

@@ -81,15 +81,18 @@ void CommandReader::Take(const Command& command, Sink sink) {
   const Round round{command.round};
   if (round == kNoRound || round > kRoundMax) return;
   switch (static_cast<CommandKind>(command.kind)) {
-    case CommandKind::kPublish:
+    case CommandKind::kPublish: {
       if (command.slot >= arena_->layout().slots) break;
-      if (arena_->step_page() == nullptr)
-        return sink(Published{attach_, round, SlotId{command.slot}});
-      if (const StepRecord record = CopyOnce(arena_->step_page()->published[command.slot]);
-          record.step <= kStepMax) {
-        sink(Published{attach_, round, SlotId{command.slot}, record, command.distance_bits == 1});
+      Published published{attach_, round, SlotId{command.slot}};
+      published.peers_max =
+          static_cast<uint8_t>(command.distance_bits >> control_page::kPeersShift);
+      if (arena_->step_page() != nullptr) {
+        published.record = CopyOnce(arena_->step_page()->published[command.slot]);
+        published.is_withheld = command.distance_bits == control_page::kWithheld;
       }
+      if (published.record.step <= kStepMax) sink(published);
       break;
+    }
     case CommandKind::kSkip:
       return sink(PublishSkipped{attach_, round});
     case CommandKind::kCollect:

@@ -50,6 +50,7 @@ FoundingRecord ToFoundingRecord(const attach::AttachRequest& request, const Sche
   record.config.settings = request.settings;
   record.config.is_transfer = request.is_transfer != 0;
   record.config.guest = request.guest;
+  record.config.fragments = request.fragments;
   record.schema_digest = schema.digest;
   if (request.allow_different_init == 0) {
     record.weights_digest = {request.weights_digest_high, request.weights_digest_low};
@@ -65,7 +66,12 @@ FoundingRecord ToFoundingRecord(const attach::AttachRequest& request, const Sche
 }
 
 ArenaSpec ToArenaSpec(const attach::AttachRequest& request, const Schema& schema) {
-  return {schema.bounds, request.wire, request.slots, request.peers, request.counts_steps != 0};
+  return {schema.bounds,
+          request.wire,
+          request.slots,
+          request.peers,
+          request.counts_steps != 0,
+          Streams(request.wire, request.fragments)};
 }
 
 absl::StatusOr<AttachRequested> ToAttachRequested(AttachId attach,
@@ -113,7 +119,8 @@ absl::StatusOr<AttachRequested> ToAttachRequested(AttachId attach,
     // Where weights may differ, those of one step count as equal. So only older ones are replaced.
     const uint64_t tag = weights.IsZero() ? request.step : request.weights_digest_low;
     event.weights_tag = tag % Value(kRoundMax) + 1;  // it travels as a round
-    for (const SegmentPlace& place : FirstCopyLayout(schema.bounds).segments) {
+    const bool streams = Streams(request.wire, request.fragments);
+    for (const SegmentPlace& place : FirstCopyLayout(schema.bounds, streams).segments) {
       event.copy_segment_bytes.push_back(place.total_bytes);
     }
   }

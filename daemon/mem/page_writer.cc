@@ -36,6 +36,11 @@ void PageWriter::Update(const UpdatePage& update) {
   page->leaves_at.store(Value(update.leaves_at), std::memory_order_release);
   page->agreed_distance_bits.store(std::bit_cast<uint64_t>(update.agreed_distance),
                                    std::memory_order_release);
+  page->agreed_replicas.store(update.agreed_replicas, std::memory_order_release);
+  page->all_have_met.store(update.all_have_met ? 1 : 0, std::memory_order_release);
+  page->donor.store(update.donor, std::memory_order_release);
+  page->weights_invitation.store(update.weights_invitation, std::memory_order_release);
+  page->busy_us.store(CeilMicroseconds(update.busy_time), std::memory_order_release);
   page->agreed_at.store(Value(update.agreed_at), std::memory_order_release);
   page->rejoins.store(update.rejoins ? 1 : 0, std::memory_order_release);
   page->next_round.store(Value(update.next_round), std::memory_order_release);

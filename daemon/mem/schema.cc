@@ -186,8 +186,8 @@ absl::StatusOr<Schema> MakeSchema(const attach::AttachRequest& request,
                                   const SchemaLimits& limits) {
   const absl::StatusOr<uint64_t> parameters = CheckTensors(request.tensors, limits);
   if (!parameters.ok()) return parameters.status();
-  if (absl::Status bounds = CheckBounds(request.segment_bounds, *parameters, limits);
-      !bounds.ok()) {
+  const uint64_t covered = FragmentParameters(*parameters, std::max(request.fragments, 1u));
+  if (absl::Status bounds = CheckBounds(request.segment_bounds, covered, limits); !bounds.ok()) {
     return bounds;
   }
   Schema schema;

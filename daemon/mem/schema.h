@@ -24,7 +24,8 @@ struct SchemaLimits {
 // tied tensors, which do not count as parameters.
 struct Schema {
   std::vector<attach::Tensor> tensors;
-  std::vector<uint64_t> bounds;  // of the segments, in parameters: 0, …, all parameters
+  std::vector<uint64_t>
+      bounds;  // of the segments, in parameters: 0, …, all of the model or fragment
   uint64_t parameters = 0;
   Digest digest;  // XXH3-128 of tensors and bounds; the same on all machines
 

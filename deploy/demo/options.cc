@@ -71,10 +71,10 @@ void AddTraining(CLI::App* app, Options* options) {
                   "How each round pairs the replicas: hash_cycle, derangement or exponential")
       ->check(CLI::IsMember({"hash_cycle", "derangement", "exponential"}))
       ->capture_default_str();
-  app->add_option(
-         "--wire", options->wire,
-         "Format of weights on the network: fp32, bf16 (half the bytes) or int8 (a quarter)")
-      ->check(CLI::IsMember({"fp32", "bf16", "int8"}))
+  app->add_option("--wire", options->wire,
+                  "Format of weights on the network: fp32, bf16 (half the bytes), int8 or mod8 (a "
+                  "quarter), or mod4 (an eighth)")
+      ->check(CLI::IsMember({"fp32", "bf16", "int8", "mod8", "mod4"}))
       ->capture_default_str();
   app->add_option("--mode", options->mode,
                   "lockstep: each round waits for its pulls; overlap: train while segments arrive, "

@@ -52,7 +52,11 @@ typedef enum weightmesh_format {
   WEIGHTMESH_BF16 = 2,
   /* Only on the wire: one byte for each weight, for slow links. Up to 4096 neighbours in a tensor
    * share a range. Rounding changes a weight by at most 1/252 of that range; 0 stays 0. */
-  WEIGHTMESH_INT8 = 3
+  WEIGHTMESH_INT8 = 3,
+  /* Only on the wire: the low 8 or 4 bits of each weight, which the reader completes from its own.
+   * Their precision follows the distance between the replicas, so they suit fine-tuning, too. */
+  WEIGHTMESH_MOD8 = 4,
+  WEIGHTMESH_MOD4 = 5
 } weightmesh_format;
 
 /* How a tensor is mixed with the tensor of a peer; alpha is options.alpha. */
@@ -86,7 +90,8 @@ typedef enum weightmesh_memory { WEIGHTMESH_HOST = 1, WEIGHTMESH_CUDA = 2 } weig
 /* For weightmesh_options.rejoin_timeout_ms. */
 #define WEIGHTMESH_NEVER_REJOIN 0xffffffffu
 
-/* For weightmesh_options.segments: as many as suit the size of the model, 18 to 1024. */
+/* For weightmesh_options.segments: as many as suit the size of the model or fragment, up to 1024.
+ */
 #define WEIGHTMESH_SEGMENTS_AUTO UINT64_MAX
 
 /* For weightmesh_options.allow_different_init. */

@@ -53,6 +53,12 @@
  *   - A replica whose weights become NaN or infinite, or jump over 100 times as far as the replicas
  *     usually are apart, takes those of the others, and nobody mixes its own.
  *
+ * Streaming: with options.fragments, round r carries only fragment r mod fragments. Call
+ * weightmesh_step after every few optimizer steps: it waits for the fragment in flight, applies it,
+ * and publishes the next. So the link works while the trainer computes. weightmesh_set_streaming
+ * adds an outer step. With fragments or a modulo wire the library keeps an outer buffer, 4 bytes a
+ * parameter in host memory. Weights that become NaN or jump go back to it.
+ *
  * Struct sizes: structs begin with struct_size. The caller sets it to sizeof the struct;
  * WEIGHTMESH_INIT does this. New fields are only added at the end, so the trainer and the library
  * may come from different releases. If the trainer's struct is shorter, the missing arguments have
@@ -65,6 +71,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "arguments.h"
 #include "constants.h"
 
 #ifdef __cplusplus
@@ -81,135 +88,6 @@ extern "C" {
 
 /* The number of marks in weightmesh_set_step. */
 #define WEIGHTMESH_MARKS 6
-
-/* Describes one tensor of the model. The same on all replicas of the run. */
-typedef struct weightmesh_tensor {
-  const char* name;      /* not empty, unique in the model */
-  const uint64_t* shape; /* row-major extents; may be NULL if rank is 0 */
-  size_t rank;           /* 0: a scalar */
-  uint32_t format;       /* of the values: 0 or WEIGHTMESH_FP32 */
-  uint32_t kind;         /* weightmesh_kind [WEIGHTMESH_WEIGHT] */
-  uint64_t reserved[4];  /* 0 */
-} weightmesh_tensor;
-
-/* The values of all tensors, in the order of weightmesh_attach. Calls that only publish do not
- * change them. */
-typedef struct weightmesh_weights {
-  size_t struct_size;
-  void* const* data; /* data[i]: the first value of tensor i */
-  size_t count;      /* number of tensors */
-  /* WEIGHTMESH_CUDA: the CUDA stream (cudaStream_t or CUstream) on which the trainer changes the
-   * values; NULL is the default stream. The call waits until the work that is already in the stream
-   * has ended. WEIGHTMESH_HOST: NULL. */
-  void* stream;
-  uint64_t flags; /* 0 */
-} weightmesh_weights;
-
-/* Options of an attach. 0 or NULL selects the default, which is given in brackets. */
-typedef struct weightmesh_options {
-  size_t struct_size;
-  const char* socket_path;  /* of the daemon [$WEIGHTMESH_SOCKET, or /run/weightmesh/attach.sock] */
-  const char* run_id;       /* names the training job; required */
-  const char* replica_name; /* unique in the run [<hostname>/<LOCAL_RANK or 0>] */
-
-  /* These must be the same on all replicas of the run: */
-  uint64_t seed;         /* of the schedule */
-  uint32_t schedule;     /* weightmesh_schedule [WEIGHTMESH_HASH_CYCLE] */
-  uint32_t mode;         /* weightmesh_mode [WEIGHTMESH_LOCKSTEP] */
-  uint32_t wire;         /* weightmesh_format [WEIGHTMESH_FP32] */
-  uint32_t replicas_min; /* replicas to wait for before the first round [1] */
-  double alpha;          /* mixing weight, in (0, 1] [0.5] */
-  /* Longest wait of a round. [A round ends when no data has moved for about 5 s, or when only
-   * sources are left that need over three times as long as the others. Such a replica fits a run
-   * with 5000.] */
-  uint64_t round_deadline_ms;
-  /* Number of equal slices of the flattened model, which holds tied weights once. Give
-   * WEIGHTMESH_SEGMENTS_AUTO. [18, or the number of parameters if that is smaller] */
-  uint64_t segments;
-  const uint64_t* segment_bounds; /* for slices that are not equal: segments + 1 ascending parameter
-                                     indices, from 0 to the number of parameters [NULL] */
-  uint64_t start_round; /* the first round is start_round + 1; set it to resume a run [0] */
-  /* 1: the initial weights of the replicas may differ. 2: they may differ, and the trainers make
-   * them equal after the start, before they train: see weightmesh_joined.founder.
-   * WEIGHTMESH_COPY_FIRST: the attach replaces them by those of the founder with the lowest
-   * replica_name, bit for bit, whatever `wire` is. Equal weights are not transferred. [0] */
-  uint32_t allow_different_init;
-
-  /* These may differ between replicas: */
-  uint32_t slots;            /* number of snapshots in memory, 2 to 8 [3] */
-  uint32_t mix_threads;      /* threads that publish and mix, 1 to 64 [1] */
-  uint64_t start_timeout_ms; /* longest attach or join [see start_patience_ms] */
-  /* While a call on the handle waits, it calls `progress` about once a second. `message` says what
-   * the call waits for, with bytes, rate and time left; it is valid until `progress` returns. If
-   * `progress` returns 0, the wait goes on. Otherwise the wait ends at once, and the call returns
-   * WEIGHTMESH_INTERRUPTED. `progress` must stay valid as long as the handle. May be NULL. */
-  int (*progress)(const char* message, void* progress_context);
-  void* progress_context;
-
-  /* Only in mode WEIGHTMESH_ASYNC; the same on all replicas of the run. A replica takes snapshots
-   * of peers that are at most this many rounds older than its own round, 1 to 1024. If a peer is k
-   * times slower than the fastest replica, its newest snapshot is up to about k rounds old. [8] */
-  uint32_t staleness_rounds_max;
-
-  /* May differ between replicas: the longest time that weightmesh_exchange, _step or _mix takes to
-   * join the run again. They do this when the daemon had died or drained and is back, and when this
-   * replica stood still while the others trained on; a long evaluation is enough. The weights of
-   * the other replicas then replace its own, as in weightmesh_join, and weightmesh_round.rejoined
-   * is 1. WEIGHTMESH_NEVER_REJOIN: the replica stays alone in all these cases. [no limit while
-   * segments arrive; 30 s without one] */
-  uint32_t rejoin_timeout_ms;
-
-  /* The same on all replicas of the run: the largest number of founders, replicas_min to 4096, or 0
-   * for any number. If two jobs use the same run_id by mistake, the mesh takes them for one run,
-   * and they train one model together. To prevent this, set replicas_max to the size of the job. If
-   * more replicas attach, the run does not start, and every attach returns WEIGHTMESH_REFUSED.
-   * Replicas that join later do not count. [0] */
-  uint32_t replicas_max;
-
-  /* May differ between replicas: where the values of all tensors are, a weightmesh_memory.
-   * WEIGHTMESH_CUDA: every weightmesh_weights.data[i] is an address on one NVIDIA GPU. The GPU
-   * publishes and mixes there. The weights become the same, bit for bit, as on a CPU.
-   * [WEIGHTMESH_HOST] */
-  uint32_t memory;
-  /* May differ between replicas: where the snapshots of this replica are, a weightmesh_memory.
-   * WEIGHTMESH_CUDA: on the GPU of the weights, where they take the memory of slots + 2·peers
-   * models. It saves the way through host memory where the network can reach a GPU's memory
-   * (GPUDirect RDMA). Needs `memory` = WEIGHTMESH_CUDA and the daemon's consent. [the host] */
-  uint32_t snapshot_memory;
-
-  /* The same on all replicas of the run: from how many replicas each segment is pulled in a round,
-   * 1 to 4. A run with too few replicas uses fewer. With k peers each is mixed with the weight
-   * alpha / (1 + (k - 1)·alpha), so the default alpha gives the mean of all k + 1 values.
-   * Statistics are mixed with one peer after the other. A round moves k times the bytes, and the
-   * inbox takes 2k snapshots instead of 2. [1] */
-  uint32_t peers;
-  /* May differ between replicas. If start_timeout_ms is 0: how long an attach or join waits for the
-   * founders or the run, and then for the next data. [600000] */
-  uint64_t start_patience_ms;
-
-  /* The same on all replicas of the run. 1: see "Steps" above. All later fields need it. With
-   * allow_different_init = 1, founders keep their weights unless others have a higher step; 2 is
-   * not allowed. [0] */
-  uint32_t counts_steps;
-  /* The same on all replicas. 1: the run is a *transfer*. It only copies other data than a model,
-   * by WEIGHTMESH_COPY_FIRST, so it starts without a pause and is forgotten soon. [0] */
-  uint32_t is_transfer;
-  uint64_t start_step; /* of the initial weights; may differ between replicas [0] */
-  /* The same on all replicas of a transfer: weightmesh_totals.id of a replica in another run. Until
-   * the transfer starts, that replica finds `seed` in weightmesh_totals.invitation. [0: nobody] */
-  uint64_t guest;
-  /* The same on all replicas: what else the trainers must agree on, as text of at most 255 bytes. A
-   * refusal shows both texts. [""] */
-  const char* settings;
-  /* For weightmesh_join by a trainer that does not rejoin on its handle: the fields of the same
-   * names in that handle's weightmesh_totals. Then the call does what a rejoin does. [0] */
-  uint64_t lineage;
-  uint64_t shared_step;
-  /* Called before a join or a rejoin pulls the weights, while no other replica waits for this one:
-   * the time to fetch large state by a transfer. `blob` is as in weightmesh_joined. If it returns
-   * another value than 0, the join begins again. It must not use the handle. May be NULL. */
-  int (*prepare_join)(const void* blob, size_t blob_bytes, void* progress_context);
-} weightmesh_options;
 
 /* The result of weightmesh_exchange, _step, _publish or _mix. */
 typedef struct weightmesh_round {
@@ -241,6 +119,10 @@ typedef struct weightmesh_round {
   /* With counts_steps: 1 if the others' values have replaced some that were not finite or had
    * jumped. The optimizer's state is probably unusable, too. */
   uint64_t healed;
+  /* With a modulo wire: the share of the arrived weights that were out of reach, and not mixed. */
+  double out_of_reach;
+  /* With fragments: for how long data of the mixed round was on its way. */
+  double transfer_seconds;
 } weightmesh_round;
 
 /* Totals since the attach. */
@@ -253,7 +135,7 @@ typedef struct weightmesh_totals {
   uint64_t replicas;   /* number in the run, this one included; 0 when alone */
   uint64_t last_round; /* newest round that this replica published */
 
-  /* The rest needs options.counts_steps. */
+  /* These need options.counts_steps. */
   uint64_t step; /* of the weights: the trainer's last, or that of the weights that replaced them */
   /* The highest step among the snapshots of the last mixed round, if any arrived; otherwise 0. */
   uint64_t heard_step;
@@ -262,6 +144,8 @@ typedef struct weightmesh_totals {
   uint64_t invitation;
   uint64_t lineage; /* see options.lineage */
   uint64_t shared_step;
+
+  uint64_t is_awaited; /* 1: weightmesh_serve has something to do; needs no counts_steps */
 } weightmesh_totals;
 
 /* Initializes a struct of this header: sets struct_size, and all other fields to zero. */
@@ -322,8 +206,11 @@ typedef struct weightmesh_joined {
 
 /* Joins a run that has started: for a trainer that starts late or comes back. Waits until the
  * daemon knows the run, copies the newest weights of the other replicas into `weights`, and returns
- * shortly before the first round of this replica. All of this takes at most start_timeout_ms. The
- * weights come as they travel: with bf16 or int8 on the wire they are rounded.
+ * shortly before the first round of this replica. All of this takes at most start_timeout_ms.
+ *
+ * The weights are exact with every wire. Except in fp32 without fragments, the other trainers send
+ * them in their next calls. If none makes a call for about 15 s, a join in bf16 or int8 without
+ * fragments takes the rounded weights, and its first round has a warning.
  *
  * replica_name must not belong to a live replica. If a replica of this name has died, this one
  * succeeds it. The options that are the same on all replicas must be those of the run. `joined` may
@@ -353,10 +240,11 @@ WEIGHTMESH_API weightmesh_status weightmesh_exchange(weightmesh_handle* handle,
                                                      const weightmesh_weights* weights,
                                                      weightmesh_round* result);
 
-/* One round in overlap or async: mixes the segments that the last step pulled, publishes the mixed
- * weights, starts the pulls of this round, and returns. If the link needs longer than a step, the
- * round goes on, and a later step mixes it (weightmesh_round.in_flight). After the last step of a
- * training call weightmesh_mix, which ends the round and mixes what has arrived. */
+/* One round in overlap or async, or with fragments: mixes the segments that the last step pulled,
+ * publishes the mixed weights, starts the pulls of this round, and returns. If the link needs
+ * longer than a step, the round goes on, and a later step mixes it (weightmesh_round.in_flight);
+ * with fragments the call waits instead. After the last step of a training call weightmesh_mix,
+ * which ends the round and mixes what has arrived. */
 WEIGHTMESH_API weightmesh_status weightmesh_step(weightmesh_handle* handle,
                                                  const weightmesh_weights* weights,
                                                  weightmesh_round* result);
@@ -370,6 +258,21 @@ WEIGHTMESH_API weightmesh_status weightmesh_publish(weightmesh_handle* handle,
 WEIGHTMESH_API weightmesh_status weightmesh_mix(weightmesh_handle* handle,
                                                 const weightmesh_weights* weights,
                                                 weightmesh_round* result);
+
+/* With options.fragments: sets the outer step and the peers of the next rounds. */
+WEIGHTMESH_API weightmesh_status weightmesh_set_streaming(weightmesh_handle* handle,
+                                                          const weightmesh_streaming* streaming);
+
+/* Call it after the trainer has replaced `weights`, as from a checkpoint. The outer buffer becomes
+ * `weights`, and the round in flight will not change them. Does nothing without an outer buffer. */
+WEIGHTMESH_API weightmesh_status weightmesh_reset_outer(weightmesh_handle* handle,
+                                                        const weightmesh_weights* weights);
+
+/* Begins to send a part of `weights` to a replica that joins, if one waits for it. Every publish
+ * does that, too. A trainer that publishes rarely may call this between its rounds, when
+ * weightmesh_totals.is_awaited is 1. It does not wait. */
+WEIGHTMESH_API weightmesh_status weightmesh_serve(weightmesh_handle* handle,
+                                                  const weightmesh_weights* weights);
 
 /* With options.counts_steps, before each round and each consensus: the optimizer steps that have
  * led to the weights, at most 2^61. `marks` is NULL, or WEIGHTMESH_MARKS numbers that travel with
@@ -425,10 +328,9 @@ typedef struct weightmesh_agreement {
  * and infinity by the values of other replicas. If no replica has finite values, all get
  * WEIGHTMESH_NO_CONSENSUS.
  *
- * In overlap and async the call first mixes the pulls of the last step. Rounding limits how close
- * the replicas can get: with bf16 on the wire, to one step of bf16. With int8 they agree when no
- * weight differs by more than about 1/126 of its range; the consensus distance does not count what
- * is less.
+ * The call first mixes a round that is in flight. The result is exact with every wire: except in
+ * fp32 without fragments, the rounds only wait until all have called. The replicas then average in
+ * fp32, a part of the model at a time. `rounds` does not count that.
  *
  * WEIGHTMESH_NO_CONSENSUS: not all replicas agreed within `timeout_ms`; `weights` hold the result
  * of the rounds so far. With 0 the call goes on while the replicas come closer. It gives up 60 s

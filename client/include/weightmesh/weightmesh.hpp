@@ -99,6 +99,9 @@ struct Options {
   // loses trained weights. See weightmesh.h, "Steps". Make the replica by Replica::Enter.
   bool counts_steps = false;
   uint64_t start_step = 0;  // of the initial weights
+  // The same on all replicas: a round carries one of so many fragments. Call Replica::Step after
+  // every few optimizer steps. See weightmesh.h, "Streaming".
+  uint32_t fragments = 0;
 };
 
 // The result of Exchange, Step, Publish or Mix.
@@ -114,7 +117,9 @@ struct RoundResult {
   std::string blob;               // then: what another replica gave to SetBlob
   bool in_flight = false;         // Step did nothing, because the last round still goes on
   std::string warning = {};       // not empty: little arrives; the cause and the cure, for the user
-  bool healed = false;  // the others' values have replaced unusable ones: reset the optimizer
+  bool healed = false;      // the others' values have replaced unusable ones: reset the optimizer
+  double out_of_reach = 0;  // modulo wires: the share of the arrived weights that was not mixed
+  double transfer_seconds = 0;  // with fragments: for how long data was on its way
 };
 
 // The result of Consensus.
@@ -181,8 +186,8 @@ class Replica {
   RoundResult Exchange(const std::vector<Tensor>& tensors) {
     return Call(tensors, weightmesh_exchange);
   }
-  // One round in overlap or async: mixes the pulls of the last step into `tensors`, publishes, and
-  // starts the pulls of this round.
+  // One round in overlap or async, or with fragments: mixes the pulls of the last step into
+  // `tensors`, publishes, and starts the pulls of this round.
   RoundResult Step(const std::vector<Tensor>& tensors) { return Call(tensors, weightmesh_step); }
   // The two halves of a round.
   RoundResult Publish(const std::vector<Tensor>& tensors) {
@@ -207,6 +212,19 @@ class Replica {
     result.consensus_distance = raw.consensus_distance;
     result.rejoined = raw.rejoined != 0;
     return result;
+  }
+
+  // With Options::fragments: the outer step of the next rounds, see weightmesh_streaming.
+  void SetOuterStep(double rate = 0.55, double momentum = 0.85) {
+    weightmesh_streaming streaming = WEIGHTMESH_INIT(weightmesh_streaming);
+    streaming.outer_rate = rate;
+    streaming.outer_momentum = momentum;
+    if (weightmesh_set_streaming(handle_, &streaming) != WEIGHTMESH_OK) Check(WEIGHTMESH_INVALID);
+  }
+  // Call it after loading a checkpoint into `tensors`: see weightmesh_reset_outer.
+  void ResetOuter(const std::vector<Tensor>& tensors) {
+    const weightmesh_weights weights = Point(tensors);
+    Check(weightmesh_reset_outer(handle_, &weights));
   }
 
   // For WEIGHTMESH_CUDA: the stream on which the trainer changes the weights from now on.
@@ -352,6 +370,7 @@ class Replica {
     raw->snapshot_memory = options.snapshot_memory;
     raw->counts_steps = options.counts_steps ? 1 : 0;
     raw->start_step = options.start_step;
+    raw->fragments = options.fragments;
   }
 
   // The result is valid until the next call of Point.
@@ -392,6 +411,8 @@ class Replica {
     result.wait_seconds = raw.wait_seconds;
     result.rejoined = raw.rejoined != 0;
     result.healed = raw.healed != 0;
+    result.out_of_reach = raw.out_of_reach;
+    result.transfer_seconds = raw.transfer_seconds;
     if (raw.blob != nullptr) {
       result.blob.assign(static_cast<const char*>(raw.blob), raw.blob_bytes);
     }

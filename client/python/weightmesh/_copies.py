@@ -7,7 +7,7 @@ from ._layout import is_aligned, is_dense
 
 
 def make_copy(tensor, master, device):
-    """None if the tensor is aligned float32 without gaps. Otherwise a copy with `load` and `store`."""
+    """None if the tensor is aligned float32 without gaps. Otherwise an object with `copy`, `load` and `store`."""
     if tensor.device != device:  # a running statistic that FSDP's offloading has left on the GPU
         return _Gathered(tensor, device)
     if master is not None:
@@ -30,7 +30,6 @@ class _Gathered:
 
     def load(self):
         self.copy.copy_(self._tensor)
-        return self.copy.data_ptr()
 
     def store(self):
         self._tensor.copy_(self.copy)
@@ -54,7 +53,6 @@ class _Rounded:
         self.copy.copy_(self._tensor)
         fits = kept.abs() <= (self.copy.abs() + limits.tiny) * limits.eps
         self.copy += kept.masked_fill_(~fits, 0)
-        return self.copy.data_ptr()
 
     def store(self):
         self._tensor.copy_(self.copy)
@@ -71,7 +69,6 @@ class _Widened:
     def load(self):
         self.copy.copy_(self._tensor)
         self._before.copy_(self.copy)
-        return self.copy.data_ptr()
 
     def store(self):
         moved = self._tensor + (self.copy.double() - self._before)
@@ -96,7 +93,6 @@ class _Mastered:
 
     def load(self):
         self.copy.copy_(self._master)
-        return self.copy.data_ptr()
 
     def store(self):
         self._master.copy_(self.copy)

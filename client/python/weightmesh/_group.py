@@ -50,20 +50,20 @@ class Group:
             result = act()
         except BaseException as raised:  # Ctrl-C, too: the others wait
             error = raised
-        self._send((result, portable(error), news(), self._weights.changed))
-        if self._weights.changed:
-            self._weights.changed = False
-            self._broadcast(self._weights.mixed())
+        changed, self._weights.changed = self._weights.changed, False
+        self._send((result, portable(error), news(), changed))
+        if changed:
+            self._broadcast(self._weights.mixed(changed))
         if error is not None:
             raise error
         return result
 
     def follow(self, learn: Callable):
         """The other ranks: returns what rank 0 does, after learn(its news)."""
-        result, error, news, has_changed = self._send(None)
+        result, error, news, changed = self._send(None)
         learn(news)
-        if has_changed:
-            self._broadcast(self._weights.mixed())
+        if changed:
+            self._broadcast(self._weights.mixed(changed))
             self._weights.received()
         if error is not None:
             raise error

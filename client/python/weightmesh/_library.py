@@ -10,6 +10,7 @@ VERSION = "0.1.0"
 
 PROGRESS = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)
 PREPARE_JOIN = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_void_p)
+TOUCH = ctypes.CFUNCTYPE(None, ctypes.c_uint64, ctypes.c_uint64, ctypes.c_int, ctypes.c_void_p)
 
 OK = 0
 ALONE = 1
@@ -28,6 +29,10 @@ HOST = 1
 CUDA = 2
 
 LOCKSTEP = 1
+FP32 = 1
+MOD8 = 4
+MOD4 = 5
+WIRES = {FP32: "fp32", 2: "bf16", 3: "int8", MOD8: "mod8", MOD4: "mod4"}
 NEVER_REJOIN = 0xFFFFFFFF
 SEGMENTS_AUTO = 2**64 - 1
 COPY_FIRST = 3
@@ -111,6 +116,19 @@ class Options(_Sized):
         ("lineage", ctypes.c_uint64),
         ("shared_step", ctypes.c_uint64),
         ("prepare_join", PREPARE_JOIN),
+        ("fragments", ctypes.c_uint64),
+        ("touch", TOUCH),
+    ]
+
+
+class Streaming(_Sized):
+    """weightmesh_streaming"""
+
+    _fields_ = [
+        ("struct_size", ctypes.c_size_t),
+        ("outer_rate", ctypes.c_double),
+        ("outer_momentum", ctypes.c_double),
+        ("peers", ctypes.c_uint64),
     ]
 
 
@@ -134,6 +152,8 @@ class Round(_Sized):
         ("mixed", ctypes.c_void_p),
         ("mixed_count", ctypes.c_uint64),
         ("healed", ctypes.c_uint64),
+        ("out_of_reach", ctypes.c_double),
+        ("transfer_seconds", ctypes.c_double),
     ]
 
 
@@ -155,6 +175,7 @@ class Totals(_Sized):
         ("invitation", ctypes.c_uint64),
         ("lineage", ctypes.c_uint64),
         ("shared_step", ctypes.c_uint64),
+        ("is_awaited", ctypes.c_uint64),
     ]
 
 
@@ -213,6 +234,9 @@ _FUNCTIONS = {
         ctypes.c_uint64,
         ctypes.POINTER(Agreement),
     ],
+    "weightmesh_set_streaming": [_HANDLE, ctypes.POINTER(Streaming)],
+    "weightmesh_reset_outer": [_HANDLE, _WEIGHTS],
+    "weightmesh_serve": [_HANDLE, _WEIGHTS],
     "weightmesh_set_step": [_HANDLE, ctypes.c_uint64, ctypes.POINTER(ctypes.c_uint64)],
     "weightmesh_set_blob": [_HANDLE, ctypes.c_char_p, ctypes.c_size_t],
     "weightmesh_fetch_blob": [_HANDLE, ctypes.POINTER(ctypes.c_void_p), ctypes.POINTER(ctypes.c_size_t)],

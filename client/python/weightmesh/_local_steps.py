@@ -4,9 +4,11 @@ from __future__ import annotations
 import logging
 
 from . import _library
+from ._interval import Interval
 from ._loss_curve import LossCurve
 from ._outer_optimizer import OuterOptimizer
 from ._pace import Pace
+from ._streaming import AUTO, Streaming
 
 _log = logging.getLogger("weightmesh")
 
@@ -16,34 +18,37 @@ _FEW_STEPS = 10
 _LEAD_STEPS = 24
 
 
-def make_local_steps(steps, begin, momentum, rate, mode, weights):
+def make_local_steps(steps, begin, momentum, rate, options, weights):
     """None if `steps` is None: then every step exchanges, without an outer optimizer."""
     if steps is None:
         for name, value in (
             ("local_steps_from", begin),
             ("outer_momentum", momentum),
             ("outer_rate", rate),
+            ("fragments", options.fragments or None),
         ):
             if value is not None:
                 raise ValueError(f"{name} is for training with local steps: set local_steps, too")
         return None
-    if int(steps) != steps or steps < 1:
-        raise ValueError(f"local_steps is {steps!r}; it must be a whole number, 1 or more")
-    if mode not in (0, _library.LOCKSTEP):
+    if steps != AUTO and (isinstance(steps, str) or int(steps) != steps or steps < 1):
+        raise ValueError(f"local_steps is {steps!r}; it must be a whole number, 1 or more, or {AUTO!r}")
+    if options.mode not in (0, _library.LOCKSTEP):
         raise ValueError(
             "local_steps needs mode='lockstep': in the other modes an exchange returns before the "
             "weights of the others are there, so there is no average for the outer optimizer"
         )
     if begin is not None and (int(begin) != begin or begin < 0):
         raise ValueError(f"local_steps_from is {begin!r}; it must be a whole number, 0 or more")
-    momentum = (0.5 if steps <= _FEW_STEPS else 0.8) if momentum is None else float(momentum)
-    rate = 0.7 if rate is None else float(rate)
-    if not 0 <= momentum < 1:
-        raise ValueError(f"outer_momentum is {momentum}; it must be at least 0 and less than 1")
-    if not 0 < rate <= 2:
-        raise ValueError(f"outer_rate is {rate}; it must be more than 0 and at most 2")
     begin = None if begin is None else int(begin)
-    return LocalSteps(int(steps), begin, OuterOptimizer(momentum, rate), weights)
+    momentum, rate = (None if value is None else float(value) for value in (momentum, rate))
+    if momentum is not None and not 0 <= momentum < 1:
+        raise ValueError(f"outer_momentum is {momentum}; it must be at least 0 and less than 1")
+    if rate is not None and not 0 < rate <= 2:
+        raise ValueError(f"outer_rate is {rate}; it must be more than 0 and at most 2")
+    if options.fragments:
+        return Streaming(None if steps == AUTO else int(steps), begin, momentum, rate, options, weights)
+    momentum = (0.5 if steps <= _FEW_STEPS else 0.8) if momentum is None else momentum
+    return LocalSteps(int(steps), begin, OuterOptimizer(momentum, rate or 0.7), weights)
 
 
 class LocalSteps:
@@ -65,47 +70,38 @@ class LocalSteps:
         self._outer = outer
         self._weights = weights
         self._pace = Pace(steps)
-        self._length = 1  # steps of the run until the next exchange, counted from the last plan
-        self._passed = 0  # how many of them are over
-        self._share = 1  # how many of them this replica has time for
-        self._taken = 0  # how many of them it has taken
-        self._told_slow = False
-        weights.watch_checkpoints()
+        self.interval = Interval()
 
-    def follow(self, progress, on_all) -> None:
-        """Call it before all else. `on_all` is Replica.on_all."""
-        self._progress, self._on_all = progress, on_all
+    def follow(self, progress, replica) -> None:
+        """Call it before all else."""
+        self._progress, self._on_all = progress, replica.on_all
+
+    @property
+    def steps(self) -> int:
+        """From one exchange of a weight to its next."""
+        return self._steps if self.has_begun else 1
+
+    def dump(self) -> dict:
+        """For the blob, and `load` on a replica that joins."""
+        return {"curve": self.curve.dump()}
+
+    def load(self, told: dict) -> None:
+        if "curve" in told:
+            self.curve.load(told["curve"])
 
     def note_loss(self, loss) -> None:
         """To read a loss waits for the GPU, so it is read only while it matters."""
         if loss is not None and self._first_step() is None:
             self.curve.add(float(loss.item() if hasattr(loss, "item") else loss))
 
-    def count_step(self, steps_max: int) -> int:
-        """Counts a step of the trainer. Returns for how many steps of the run it stands: more than 1
-        on a slow replica, but at most `steps_max`."""
-        self._taken += 1
-        wanted = min(self._taken * self._length // self._share, self._length) - self._passed
-        steps = max(min(wanted, steps_max), 1)
-        self._passed += steps
-        if steps > 1 and not self._told_slow:
-            self._told_slow = True
-            _log.warning(
-                "this replica is slower than others, so it takes %d of %d local steps. mesh.steps and "
-                "the schedulers in `state` skip the rest; any other schedule must follow mesh.steps",
-                self._share,
-                self._length,
-            )
-        return steps
-
-    def is_due(self) -> bool:
-        return self._passed >= self._length
+    def step_after(self, heard: int) -> int:
+        """Where the run is when a round ends that was published at step `heard`."""
+        return heard
 
     def before_exchange(self) -> None:
         if self.has_begun:
             self._weights.wait()
-            self._pace.tell(self._taken, self._progress)
-        self._heed_checkpoint()
+            self._pace.tell(self.interval.taken, self._progress)
 
     def after_exchange(self, result, state) -> None:
         had_begun = self.has_begun
@@ -121,8 +117,7 @@ class LocalSteps:
     def before_consensus(self) -> None:
         """The replicas agree on the outer optimizer's weights. It is linear, so it may come before
         the average as well as after it."""
-        self._heed_checkpoint()
-        if self._taken and self._outer.slow is not None:
+        if self.interval.taken and self._outer.slow is not None:
             self._outer.step(self._weights.averaged())
 
     def go_on_from(self, result, state) -> None:
@@ -139,11 +134,6 @@ class LocalSteps:
     def forget(self) -> None:
         self._outer.forget()
 
-    def _heed_checkpoint(self) -> None:
-        """The outer optimizer would take the jump to a checkpoint for progress, and continue it."""
-        if self._weights.has_loaded_checkpoint():
-            self.forget()
-
     def _first_step(self) -> int | None:
         return self._progress.local_steps_from if self._begin is None else self._begin
 
@@ -156,10 +146,9 @@ class LocalSteps:
                 progress.propose_local_steps(progress.step + _LEAD_STEPS)
         has_begun = result.in_mesh and first is not None and max(progress.step, result.heard) >= first
         self.has_begun, share = self._on_all(lambda: (has_begun, self._pace.share(progress)))[0]
-        self._taken = self._passed = 0
-        self._length = self._steps if self.has_begun else 1
+        length = self.steps
         if self.has_begun and result.rejoined and not result.round:
             # The others may be in the middle of their local steps, or even some rounds before.
             meeting = result.step + (1 + result.rounds_before) * self._steps
-            self._length = max(meeting - progress.step, 1)
-        self._share = max(self._length * share // self._steps, 1)
+            length = max(meeting - progress.step, 1)
+        self.interval.begin(length, length * share // self._steps)

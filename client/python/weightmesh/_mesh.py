@@ -18,6 +18,7 @@ from ._options import make_options
 from ._progress import STEP_MAX, Mark
 from ._replica import Replica
 from ._state import State
+from ._streaming import AUTO, AUTO_OPTIONS
 from ._symptoms import Symptoms
 from ._training import Training
 from ._waiting import Waiting
@@ -31,7 +32,7 @@ _meshes = weakref.WeakValueDictionary()
 _INIT = {"equal": 0, "own": 1, "first": COPY_FIRST}
 # The attributes that the other ranks of a group get from rank 0.
 _TOLD = ("status", "run_id", "replica_name", "consensus_is_due", "should_stop", "best_score",
-         "_steps", "_replicas")
+         "local_steps", "out_of_reach", "_steps", "_replicas")
 
 
 class Round(NamedTuple):
@@ -81,15 +82,20 @@ class Mesh:
         like buffers: at the start, at a join and in a consensus.
       local: names of parameters, buffers or submodules that each replica keeps for itself. `*`
         matches any text.
-      local_steps: exchange only after so many steps, for slow networks. 30 is good, with mode lockstep.
-        An outer optimizer makes up for the rarer exchanges. See `until` for slower machines.
-      local_steps_from: until this step every step exchanges. Give 0 for a trained model. By default
-        local steps begin when the loss that `step` gets has left its steep part, and no scheduler in
-        `state` warms up. Without a loss they begin soon after step 1000.
-      outer_momentum, outer_rate: of the outer optimizer. Default: 0.8 and 0.7; for local_steps up to
-        10, 0.5 and 0.7.
+      local_steps: exchange each weight only after so many steps, for slow networks. An outer optimizer
+        makes up for that. "auto" takes the fewest that hide the transfer, and follows the link; it sets
+        fragments=10, wire="mod4" and peers=2 unless they are given. See `until` for slower machines.
+      fragments: with local_steps: one of so many parts of the model is always on its way while the
+        trainer computes. Without it the trainer waits for each exchange of the whole model.
+      local_steps_from: the end of the start; give 0 for a trained model. With fragments the start has
+        no outer step, and as few local steps as the link allows. It lasts 240 steps, or four times the
+        warm-up of a scheduler in `state`. Without fragments every step of the start exchanges. It ends
+        when the loss that `step` gets has left its steep part, and no scheduler warms up; without a
+        loss soon after step 1000.
+      outer_momentum, outer_rate: of the outer optimizer. With fragments: 0.85 and 0.55 by default.
+        Without: 0.8 and 0.7. For local_steps up to 10 the momentum is 0.7, or 0.5 without fragments.
       options: any other field of weightmesh_options in weightmesh.h by its name, such as
-        mode="overlap", wire="int8", peers=2, or replicas_max=4. Waits go on while data arrives;
+        mode="overlap", wire="mod8", peers=2, or replicas_max=4. Waits go on while data arrives;
         round_deadline_ms and start_timeout_ms set hard limits.
 
     Attributes:
@@ -99,6 +105,9 @@ class Mesh:
         after each restart. Replicas come and go, so do not cut the data into a part for each: examples
         would be lost. Let each shuffle all of it, with this seed.
       run_id, replica_name: the names in use.
+      local_steps: the steps from one exchange of a weight to its next, at present.
+      out_of_reach: with wire mod8 or mod4: the share of the last round's weights that was too far from
+        this replica's to be read. It falls by itself.
       consensus_is_due: other replicas wait in a consensus that this one has not been in.
       should_stop: a replica of the run has called `request_stop`.
 
@@ -124,7 +133,7 @@ class Mesh:
         master_weights: Callable | None = None,
         group=None,
         frozen: bool = False,
-        local_steps: int | None = None,
+        local_steps: int | str | None = None,
         local_steps_from: int | None = None,
         outer_momentum: float | None = None,
         outer_rate: float | None = None,
@@ -139,6 +148,7 @@ class Mesh:
         self.replica_name = ""
         self.consensus_is_due = self.should_stop = False
         self.best_score: float | None = None
+        self.local_steps, self.out_of_reach = 1, 0.0
         self._why_left = "the replica has left its run: make a new Mesh"
         self._made_at = time.time()
         self._steps = int(start_step)
@@ -181,8 +191,11 @@ class Mesh:
         if init not in _INIT:
             raise ValueError(f"init is {init!r}; it may be {' or '.join(_INIT)}")
         given.setdefault("allow_different_init", _INIT[init])
+        if local_steps[0] == AUTO:
+            given.update({name: given.get(name) or value for name, value in AUTO_OPTIONS.items()})
+        self._waiting.touch = self._weights.touch
         options = make_options(given, self._weights.memory, self._waiting)
-        local = make_local_steps(*local_steps, options.mode, self._weights)
+        local = make_local_steps(*local_steps, options, self._weights)
         unmixed = "buffers or frozen parameters" if self._weights.has_unmixed else ""
         options.settings = ", ".join(filter(None, [local and local.settings, unmixed])).encode()
         if self._weights.shard is None:
@@ -258,8 +271,8 @@ class Mesh:
     def consensus(self, epsilon: float | None = None, timeout: float | None = None) -> bool:
         """Makes the weights of all replicas equal: call it on each of them before saving the model.
 
-        Equal means that the mean squared distance to the average model is at most `epsilon`. By
-        default that is 1e-6, or what the rounding of `wire` leaves, if that is more. Returns
+        Equal means that the mean squared distance to the average model is at most `epsilon`, by
+        default 1e-6. The average is exact with every `wire`. Returns
         False if the replicas did not agree within `timeout` seconds, or if this one is "alone".
         Without a timeout it goes on while the replicas come closer, and a minute longer.
         After `until(stop)` it returns False at once if the others have had that consensus already.
@@ -349,6 +362,7 @@ class Mesh:
             self._replicas = self._replica.totals.replicas
             self.consensus_is_due = progress.consensus_is_due
             self.best_score = self._training.best_score
+            self.local_steps, self.out_of_reach = self._training.local_steps, self._training.out_of_reach
             self.should_stop = bool(progress.marks[Mark.STOP])
 
     def _tell(self):

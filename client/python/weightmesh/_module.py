@@ -48,7 +48,8 @@ class ModuleWeights(Weights):
         self._undoing = Undoing()
         self._checkpoints = _Checkpoints()
         self._hooks = []
-        self.changed = False  # since a group has given the values to all of its ranks
+        # Since a group has given the values to all of its ranks: True for all, or parts for `mixed`.
+        self.changed = False
         self._includes_frozen = frozen
         self._first_names = {name for name, _ in module.named_parameters()}
         self._read()
@@ -191,14 +192,18 @@ class ModuleWeights(Weights):
                 self._place(k, value, masters[k])
             self._undoing.watch([v for v, master in zip(self._values, masters) if master is None])
             addresses[: len(places[0])] = places[0]
+            for k, copy in self._copies.items():
+                addresses[k] = copy.copy.data_ptr()
             self._places = places
             self._tell_autograd = _autograd_teller(self._values)
-        for k, copy in self._copies.items():
-            addresses[k] = copy.load()
         self._undoing.before_mix()
         if self.memory != _library.CUDA:
             return None
         return torch.cuda.current_stream(self._device).cuda_stream
+
+    def _load_copies(self, tensors):
+        for k in self._copies if tensors is None else self._copies.keys() & tensors:
+            self._copies[k].load()
 
     def _value(self, k):
         return self._copies[k].copy if k in self._copies else self._values[k].detach()
@@ -271,12 +276,19 @@ class ModuleWeights(Weights):
         named = [*self._module.named_parameters(), *self._module.named_buffers()]
         return [(name, value.detach()) for name, value in named]
 
-    def mixed(self):
-        """The tensors that the mesh changes."""
+    def mixed(self, changed=True):
+        """The tensors that the mesh changes, or views of the parts that rank 0 has `changed`."""
         if self._has_changed():
             self._read_again()
-        values = [*self._values, *self._masters(self._owners)]
-        return [value.detach() for value in values if value is not None]
+        parts = [(k,) for k in range(len(self._values))] if changed is True else changed
+        views = []
+        for k, *bounds in parts:
+            value = self._values[k].detach()
+            if bounds:
+                views.append(value.as_strided([value.numel()], [1])[slice(*bounds)])
+            else:
+                views += [value, *(m.detach() for m in self._masters([self._owners[k]]) if m is not None)]
+        return views
 
     def received(self):
         """Called when the values have come from another rank."""
@@ -284,9 +296,14 @@ class ModuleWeights(Weights):
 
     def store(self):
         super().store()
-        self.changed = True
-        for copy in self._copies.values():
-            copy.store()
+        if self.written is None:
+            self.changed, stored = True, self._copies
+        else:
+            stored = self._copies.keys() & {k for k, _, _ in self.written}
+            parts = {(k,) if k in stored else (k, begin, end) for k, begin, end in self.written}
+            self.changed = sorted(parts)
+        for k in stored:
+            self._copies[k].store()
         self._undoing.after_mix()
         self._tell_autograd()
         changed = [

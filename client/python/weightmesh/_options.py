@@ -8,13 +8,13 @@ from . import _library, _names
 # Options that have names here and numbers in weightmesh.h.
 _NUMBERS = {
     "mode": {"lockstep": 1, "overlap": 2, "async": 3},
-    "wire": {"fp32": 1, "bf16": 2, "int8": 3},
+    "wire": {name: number for number, name in _library.WIRES.items()},
     "schedule": {"hash_cycle": 1, "derangement": 2, "exponential": 3},
     "snapshot_memory": {"host": 1, "cuda": 2},
 }
 # What the Mesh sets itself, or does not offer.
 _OWN = {"struct_size", "progress", "progress_context", "memory", "segment_bounds", "prepare_join"}
-_OWN |= {"counts_steps", "is_transfer", "start_step", "guest", "settings", "lineage", "shared_step"}
+_OWN |= {"counts_steps", "is_transfer", "start_step", "guest", "settings", "lineage", "shared_step", "touch"}
 _TEXTS = {"socket_path", "run_id", "replica_name"}
 
 
@@ -39,6 +39,8 @@ def make_options(given: dict, memory: int, waiting) -> _library.Options:
         setattr(options, name, value)
     if options.allow_different_init == 2:  # "the trainer makes the weights equal", and Mesh is the trainer
         options.allow_different_init = _library.COPY_FIRST
+    if options.fragments:
+        options.touch = waiting.touch_callback
     options.run_id = options.run_id or _names.run_id().encode()
     options.replica_name = options.replica_name or _names.replica_name().encode()
     return options

@@ -32,8 +32,11 @@ class Pace:
 
     def tell(self, steps_taken: int, progress: Progress) -> None:
         """An exchange begins. The replica has taken so many steps since `start`."""
-        seconds = max((monotonic() - self._began) / steps_taken, _SECONDS_MIN)
-        self._seconds = [*self._seconds[-1:], seconds]
+        self.note((monotonic() - self._began) / steps_taken, progress)
+
+    def note(self, seconds: float, progress: Progress) -> None:
+        """A step has taken so long, in the mean of about `local_steps` steps."""
+        self._seconds = [*self._seconds[-1:], max(seconds, _SECONDS_MIN)]
         level = round(_LEVELS_A_DOUBLING * math.log2(min(self._seconds) / _SECONDS_MIN))
         search = progress.step // (_SEARCH_ROUNDS * self._steps)
         progress.raise_mark(Mark.PACE, search * _LEVELS + max(_LEVELS - 1 - level, 1))

@@ -14,7 +14,7 @@ STEP_MAX = 2**47
 
 class Mark(enum.IntEnum):
     CONSENSUS = 0  # 2 · (its step + 1), plus 1 when it is over
-    LOCAL_STEPS = 1  # STEP_MAX less the step after which they begin: the earliest proposal wins
+    LOCAL_STEPS = 1  # STEP_MAX less the step after which they begin; with fragments a Cadence
     PACE = 2  # see _pace.py
     RATE_HIGH = 3  # see _rates.py
     RATE_LOW = 4

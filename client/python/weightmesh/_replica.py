@@ -22,9 +22,6 @@ _DAEMON_PAUSE_SECONDS = 1
 # A replica that stays alone says so again after this time, if the reason has changed.
 _ALONE_SECONDS = 20
 
-# By wire format: the square of the relative error of a rounded weight, in the mean.
-_ROUNDING = {2: 2**-18}  # bf16
-
 
 class Result(NamedTuple):
     """What a call of a Replica did."""
@@ -49,6 +46,8 @@ class Result(NamedTuple):
     difference_squared: float = 0.0
     wait_seconds: float = 0.0
     in_flight: bool = False  # the last round goes on, so nothing was mixed or published
+    out_of_reach: float = 0.0  # the share of the arrived weights that a modulo wire could not read
+    transfer_seconds: float = 0.0  # with fragments: for how long data was on its way
     # Of a consensus.
     agreed: bool = False
 
@@ -71,7 +70,8 @@ class Replica:
         self._marks = (ctypes.c_uint64 * _library.MARKS)()
         self._done = _library.Round()  # the library overwrites it in each call
         self._in_lockstep = options.mode in (0, _library.LOCKSTEP)
-        self._exchange = library().weightmesh_exchange if self._in_lockstep else library().weightmesh_step
+        waits = self._in_lockstep and not options.fragments
+        self._exchange = library().weightmesh_exchange if waits else library().weightmesh_step
 
     def enter(self, progress) -> Result:
         """Founds or joins the run. The daemon may come up a little later. If the run needs several
@@ -137,10 +137,12 @@ class Replica:
             rounds_before=joined.rounds_before,
         )
 
-    def exchange(self, progress) -> Result:
+    def exchange(self, progress, is_idle: bool = False) -> Result:
+        """`is_idle`: no training follows, so in lockstep no fragment stays in flight."""
         done = self._done
+        call = library().weightmesh_exchange if is_idle and self._in_lockstep else self._exchange
         with self.waiting:
-            status = self._exchange(self._handle, self._give(progress), done)
+            status = call(self._handle, self._give(progress), done)
         if done.warning:
             _log.warning("%s", done.warning.decode())
         self.waiting.note_round(done.wait_seconds)
@@ -168,14 +170,13 @@ class Replica:
             difference_squared=done.difference_squared,
             wait_seconds=done.wait_seconds,
             in_flight=bool(done.in_flight),
+            out_of_reach=done.out_of_reach,
+            transfer_seconds=done.transfer_seconds,
         )
 
     def agree(self, progress, epsilon: float | None, seconds: float | None) -> Result:
         if epsilon is None:
             epsilon = 1e-6
-            if self.options.wire in _ROUNDING:
-                squares = sum(float((value**2).sum()) for value in self._weights.all())
-                epsilon = max(epsilon, _ROUNDING[self.options.wire] * squares)
         done = _library.Agreement()
         with self.waiting:
             status = library().weightmesh_consensus(
@@ -197,6 +198,21 @@ class Replica:
             healed=bool(done.rejoined and not done.joined),
             agreed=agreed,
         )
+
+    def set_streaming(self, streaming: _library.Streaming) -> None:
+        """For the next rounds of fragments."""
+        library().weightmesh_set_streaming(self._handle, streaming)
+
+    def reset_outer(self) -> None:
+        """The trainer has replaced the weights. A failure shows in the next round."""
+        with self.waiting:
+            library().weightmesh_reset_outer(self._handle, self._weights.loaded)
+
+    def serve(self) -> None:
+        """Between two rounds: sends weights to a replica that joins, if one waits."""
+        if self.look().is_awaited and self._handle is not None:
+            with self._weights.shown(by_touch=bool(self.options.fragments)), self.waiting:
+                library().weightmesh_serve(self._handle, self._weights.loaded)
 
     def on_all(self, act) -> list:
         """The results of act() in all processes of the replica. Here there is only one."""

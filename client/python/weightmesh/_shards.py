@@ -55,6 +55,7 @@ class ShardedReplica:
         self.options, self.totals, self.waiting = options, shard.totals, waiting
         self.share, self.fetch, self.look = shard.share, shard.fetch, shard.look
         self.replicas, self.leave = shard.replicas, shard.leave
+        self.set_streaming, self.reset_outer, self.serve = shard.set_streaming, shard.reset_outer, shard.serve
 
     @property
     def blob(self) -> bytes:
@@ -137,6 +138,7 @@ class ShardedReplica:
     def _join(self, progress, timeout_ms: int, patience_ms: int) -> Result:
         """All shards take the run's weights, or all keep theirs. Otherwise they stay alone, as they were."""
         self.leave()
+        self._weights.touch()
         kept = [value.to("cpu", copy=True) for value in self._weights.all()]
         result = _ALONE
         try:
@@ -170,7 +172,7 @@ class ShardedReplica:
 
     def _idle(self, joined: Result) -> Result:
         """Takes part in one round without training."""
-        done = self._shard.exchange(_progress_of(joined))
+        done = self._shard.exchange(_progress_of(joined), is_idle=True)
         if not done.arrived:  # the others are not there yet
             return joined._replace(in_mesh=done.in_mesh, rounds_before=joined.rounds_before + 1)
         return joined._replace(step=max(joined.step, done.heard), marks=done.marks, rounds_before=0)
@@ -196,7 +198,7 @@ def _position(joined: Result) -> tuple:
 
 def _combine(results) -> Result:
     """Rounds are those of shard 0: a consensus takes more of them in one run than in another."""
-    largest = ("step", "heard", "fell_behind", "healed", "wait_seconds")
+    largest = ("step", "heard", "fell_behind", "healed", "wait_seconds", "out_of_reach", "transfer_seconds")
     summed = ("segments", "arrived", "late", "refused", "difference_squared")
     return results[0]._replace(
         marks=[max(values) for values in zip(*(one.marks for one in results))],

@@ -42,7 +42,7 @@ class Symptoms:
             self._tell_late(result)
         if self._steps_in_flight is not None:
             self._count_steps_in_flight(result)
-        if result.arrived and self._equal_rounds is not None:
+        if result.arrived and not result.out_of_reach and self._equal_rounds is not None:
             self._equal_rounds = None if result.difference_squared else self._equal_rounds + 1
             if self._equal_rounds == _EQUAL_ROUNDS:
                 _log.warning(

@@ -22,7 +22,7 @@ _ENTRIES_MAX = 3
 
 
 class Training:
-    """Does the work of a Mesh. `local` is its LocalSteps, or None.
+    """Does the work of a Mesh. `local` is its LocalSteps or Streaming, or None.
 
     `stop` is the end of the trainer's loop over Mesh.until; None: the trainer counts steps itself.
     `in_step` says that the caller is Mesh.step.
@@ -30,6 +30,7 @@ class Training:
 
     def __init__(self, replica, weights, state, handover, local, symptoms):
         self.progress = Progress()
+        self.out_of_reach = 0.0
         self._replica = replica
         self._weights = weights
         self._state = state
@@ -43,8 +44,18 @@ class Training:
         self._agreement = None  # the name and the size of the last consensus that succeeded
         self._shares = 0
         self._share_at = 0.0
+        options = replica.options
+        self._by_touch = bool(options.fragments)
+        self._serves = self._by_touch or options.wire not in (0, _library.FP32)
+        self._is_replaced = False  # the weights, and no outer buffer knows that yet
+        if local or options.wire in (_library.MOD8, _library.MOD4):
+            weights.watch_checkpoints()
         if local:
-            local.follow(self.progress, replica.on_all)
+            local.follow(self.progress, replica)
+
+    @property
+    def local_steps(self) -> int:
+        return self._local.steps if self._local else 1
 
     def enter(self, step: int) -> None:
         self.progress.step = step
@@ -85,23 +96,30 @@ class Training:
         progress.step += 1
         if local:
             local.note_loss(loss)
-            self._skip(local.count_step(steps_max) - 1)
+            self._skip(local.interval.count_step(steps_max) - 1)
         if self._rates.is_due(progress.step) and self._weights.optimizers is not None:
             self._rates.tell(self._weights.optimizers.rate(), progress)
-        if local and not local.is_due():
+        if local and not local.interval.is_over():
+            if self._serves:
+                self._replica.serve()
             if monotonic() >= self._share_at:
                 self._replica.look()
                 self._share(in_step=True)
             return _NO_EXCHANGE
-        with self._weights.lent():
+        with self._weights.lent(self._by_touch):
+            self._heed_replacement()
             if local:
                 local.before_exchange()
             result = self._replica.exchange(progress)
+            if local and result.heard:
+                result = result._replace(heard=local.step_after(result.heard))
             self._follow(result, in_step=True, stop=stop)
             if local:
                 local.after_exchange(result, self._state)
         if result.in_mesh:
             self._rates.judge(progress)
+            if result.arrived:
+                self.out_of_reach = result.out_of_reach
             totals = self._replica.totals
             if self._shares < _FIRST_SHARES or totals.invitation or monotonic() >= self._share_at:
                 self._share(in_step=True)
@@ -123,6 +141,7 @@ class Training:
         told.begin_consensus()
         self._share(in_step=False, progress=told)
         with self._weights.lent():
+            self._heed_replacement()
             if local:
                 local.before_consensus()
             result = self._replica.agree(told, epsilon, seconds)
@@ -151,14 +170,21 @@ class Training:
 
     def take_best(self, score: float | None) -> bool:
         is_done = self._agreement is not None and self._among_all(self._handover.take_best, score)
-        if is_done and self._local:
-            self._local.forget()
+        self._is_replaced |= is_done
         return is_done
 
     def report(self, name: str, value) -> None:
         self._replica.report(name, float(value.item() if hasattr(value, "item") else value))
         if name == "loss" and self._local:
             self._local.note_loss(value)
+
+    def _heed_replacement(self) -> None:
+        """An outer step would take the jump to a checkpoint for progress, and continue it."""
+        if self._weights.has_loaded_checkpoint() or self._is_replaced:
+            self._is_replaced = False
+            self._replica.reset_outer()
+            if self._local:
+                self._local.forget()
 
     def _among_all(self, transfer, *arguments) -> bool:
         """A transfer among the replicas of the last consensus."""
@@ -211,8 +237,8 @@ class Training:
         progress.own_consensus = min(progress.own_consensus, progress.consensus_step)
         self._has_joined = not result.heard
         self._replica.on_all(lambda: self._handover.take(told, progress.step, in_step))
-        if self._local and told and "curve" in told:
-            self._local.curve.load(told["curve"])
+        if self._local and told:
+            self._local.load(told)
         self._share_at = 0.0
 
     def _skip(self, steps: int) -> None:
@@ -231,7 +257,7 @@ class Training:
         totals, progress = self._replica.totals, progress or self.progress
         told = {"id": totals.id, "step": progress.step, "marks": progress.marks}
         if self._local:
-            told["curve"] = self._local.curve.dump()
+            told.update(self._local.dump())
         self._replica.share(self._handover.blob(told, in_step))
         self._handover.serve(totals.invitation, totals.id)
         self._shares += 1

@@ -15,16 +15,18 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 class Waiting:
-    """`with waiting:` surrounds a call of the library; `callback` is its options.progress, and
-    `join_callback` its options.prepare_join.
+    """`with waiting:` surrounds a call of the library; `callback` is its options.progress,
+    `join_callback` its options.prepare_join, and `touch_callback` its options.touch.
 
     Python runs signal handlers only between its own instructions, and an exception cannot pass
     through the library. So signals are noted during the call, which ends its wait, and get to their
-    handlers after it. So does an exception of `prepare_join`.
+    handlers after it. So does an exception of `prepare_join` or `touch`.
     """
 
     def __init__(self):
         self.prepare_join = lambda blob: True
+        self.touch = lambda first, count, writes: None
+        self.touch_callback = _library.TOUCH(self._touch)
         self.callback = _library.PROGRESS(self._progress)
         self.join_callback = _library.PREPARE_JOIN(self._prepare_join)
         self._error = None
@@ -63,6 +65,12 @@ class Waiting:
     def _progress(self, message, _context):
         self._line.show(message.decode(errors="replace"), time.monotonic() - self._began)
         return 1 if self._received or self._error else 0
+
+    def _touch(self, first, count, writes, _context):
+        try:
+            self.touch(first, count, bool(writes))
+        except Exception as error:
+            self._error = error
 
     def _prepare_join(self, blob, size, _context):
         try:

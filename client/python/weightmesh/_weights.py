@@ -4,6 +4,7 @@ from __future__ import annotations
 import bisect
 import contextlib
 import ctypes
+import itertools
 import math
 from typing import Mapping, NamedTuple, Sequence
 
@@ -21,7 +22,8 @@ class Tensor(NamedTuple):
 class Weights:
     """The weights of one model. The subclasses are for NumPy arrays and for PyTorch modules.
 
-    `lent` surrounds each call of the library: `load` comes before it, and `store` after it.
+    `lent` surrounds each call of the library: `load` comes before it, and `store` after it. A
+    round of one fragment lends *by touch*: only tensors that the library names are loaded and stored.
     """
 
     memory = _library.HOST
@@ -39,14 +41,17 @@ class Weights:
         self.takes = []  # the values of each `take`, for the other ranks of a group
         self._masked = []  # the tensors that hold -inf
         self._hidden = []
+        self._touched = None  # by touch: the tensors that are loaded; None: all are
+        self.written = None  # by touch: (tensor, begin, end) of what the library writes; None: all
+        self._flat = None  # the tensors of the flattened model, and where each ends
         self._suspicions = 0
         self._addresses = (ctypes.c_void_p * len(tensors))()
         # What the library's calls take, between `load` and `store`.
         self.loaded = _library.Weights(data=ctypes.addressof(self._addresses), count=len(tensors))
 
     @contextlib.contextmanager
-    def lent(self):
-        self.load()
+    def lent(self, by_touch: bool = False):
+        self.load(by_touch)
         try:
             yield
         finally:
@@ -54,10 +59,40 @@ class Weights:
         while self.after_store:
             self.after_store.pop()()
 
-    def load(self) -> None:
+    @contextlib.contextmanager
+    def shown(self, by_touch: bool):
+        """As `lent`, for a call that changes nothing. No other rank has to take part."""
+        self.load(by_touch)
+        try:
+            yield
+        finally:
+            Weights.store(self)
+
+    def load(self, by_touch: bool = False) -> None:
         """Finds the present addresses of all tensors. ValueError if the model is no longer the same."""
         self.loaded.stream = self._fill(self._addresses)
-        self._hide(self._masked)
+        self._touched, self.written = (set(), []) if by_touch else (None, None)
+        if not by_touch:
+            self._load_copies(None)
+            self._hide(self._masked)
+
+    def touch(self, first: int = 0, count: float = math.inf, writes: bool = True) -> None:
+        """The library is about to use these parameters of the flattened model."""
+        if self._touched is None:
+            return
+        if self._flat is None:
+            own = list(self._own(True).values())
+            self._flat = own, [0, *itertools.accumulate(math.prod(self.tensors[k].shape) for k in own)]
+        own, bounds = self._flat
+        end = min(first + count, bounds[-1])
+        places = range(bisect.bisect_right(bounds, first) - 1, bisect.bisect_left(bounds, end))
+        new = {own[place] for place in places} - self._touched
+        self._touched |= new
+        self._load_copies(new)
+        self._hide(new.intersection(self._masked))
+        for place in places if writes else ():
+            begin = bounds[place]
+            self.written.append((own[place], max(first - begin, 0), min(end, bounds[place + 1]) - begin))
 
     def store(self) -> None:
         """Called when the library may have changed the values."""
@@ -113,6 +148,7 @@ class Weights:
 
     def hide_infinities(self) -> None:
         """Looks for tensors with -inf, between `load` and `store`."""
+        self.touch(writes=False)
         values = {k: self._value(k) for k in self._own(True).values()}
         found = [k for k, value in values.items() if k not in self._masked and _size(value) and value.min() == -math.inf]
         self._masked += found
@@ -163,6 +199,9 @@ class Weights:
     def _value(self, k):
         """The array or tensor at address k."""
         raise NotImplementedError
+
+    def _load_copies(self, tensors) -> None:
+        """Renews the float32 copies of a set of tensors, or of all for None."""
 
     def _fill(self, addresses) -> int | None:
         """Writes the address of each tensor; returns the CUDA stream, or None."""

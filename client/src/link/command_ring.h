@@ -31,9 +31,9 @@ class CommandRing {
   void Post(control_page::CommandKind kind, uint64_t round, uint32_t slot = 0) {
     Put({round, static_cast<uint32_t>(kind), slot, 0, 0});
   }
-  void PostPublish(uint64_t round, uint32_t slot, bool is_withheld) {
+  void PostPublish(uint64_t round, uint32_t slot, bool is_withheld, uint64_t peers_max) {
     Put({round, static_cast<uint32_t>(control_page::CommandKind::kPublish), slot, 0,
-         is_withheld ? 1u : 0u});
+         is_withheld ? control_page::kWithheld : peers_max << control_page::kPeersShift});
   }
   // Posts kAgree. REQUIRES: distance >= 0.
   void PostAgree(uint64_t round, double distance, bool first) {

@@ -25,6 +25,8 @@ static_assert(static_cast<int>(Mode::kAsync) == v1::MODE_ASYNC);
 static_assert(static_cast<int>(WireFormat::kFp32) == v1::WIRE_FORMAT_FP32);
 static_assert(static_cast<int>(WireFormat::kBf16) == v1::WIRE_FORMAT_BF16);
 static_assert(static_cast<int>(WireFormat::kInt8) == v1::WIRE_FORMAT_INT8);
+static_assert(static_cast<int>(WireFormat::kMod8) == v1::WIRE_FORMAT_MOD8);
+static_assert(static_cast<int>(WireFormat::kMod4) == v1::WIRE_FORMAT_MOD4);
 static_assert(static_cast<int>(ReplicaState::kWaiting) == v1::REPLICA_STATE_WAITING);
 static_assert(static_cast<int>(ReplicaState::kActive) == v1::REPLICA_STATE_ACTIVE);
 static_assert(static_cast<int>(ReplicaState::kLeft) == v1::REPLICA_STATE_LEFT);
@@ -186,7 +188,7 @@ absl::StatusOr<RunConfig> FromProto(const v1::RunConfig& proto) {
   absl::Status status = CheckNoNewFields("RunConfig", proto);
   status.Update(CheckEnum("RunConfig.schedule", proto.schedule(), ScheduleKind::kExponential));
   status.Update(CheckEnum("RunConfig.mode", proto.mode(), Mode::kAsync));
-  status.Update(CheckEnum("RunConfig.wire", proto.wire(), WireFormat::kInt8));
+  status.Update(CheckEnum("RunConfig.wire", proto.wire(), WireFormat::kMod4));
   if (!status.ok()) return status;
   // Checked before the conversion, which could overflow.
   if (proto.round_deadline_ms() > uint64_t(absl::ToInt64Milliseconds(kRoundDeadlineMax))) {
@@ -209,6 +211,7 @@ absl::StatusOr<RunConfig> FromProto(const v1::RunConfig& proto) {
   config.settings = proto.settings();
   config.is_transfer = proto.is_transfer();
   config.guest = proto.guest();
+  config.fragments = proto.fragments();
   if (absl::Status valid = ValidateRunConfig(config); !valid.ok()) return valid;
   return config;
 }

@@ -75,6 +75,12 @@ struct UpdatePage {
   StepRecord heard = {};
   bool keeps_weights = false;
   uint64_t invitation = 0;
+  // For side runs, and for the pace of fragments.
+  uint64_t donor = 0;
+  uint64_t weights_invitation = 0;
+  uint32_t agreed_replicas = 0;
+  bool all_have_met = false;
+  absl::Duration busy_time = {};
 
   // Grows with each change for which the trainer must be woken.
   uint64_t answers() const { return meetings + deferrals + copy_task; }

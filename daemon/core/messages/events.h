@@ -64,6 +64,7 @@ struct Published {
   // Of a run that counts steps. Only step and marks are set.
   StepRecord record = {};
   bool is_withheld = false;  // the weights have jumped, so nobody may read them
+  uint32_t peers_max = 0;    // of this round, in a run with fragments; 0: as the run has it
 };
 struct PublishSkipped {
   AttachId attach{};

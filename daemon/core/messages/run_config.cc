@@ -47,6 +47,12 @@ absl::Status ValidateRunConfig(const RunConfig& config) {
         absl::StrCat("RunConfig.staleness_rounds_max is ", config.staleness_rounds_max,
                      "; in mode async it must be between 1 and ", kStalenessRoundsMax));
   }
+  if (config.fragments > kFragmentsMax ||
+      (config.fragments != 0 && config.mode != Mode::kLockstep)) {
+    return absl::InvalidArgumentError(absl::StrCat(
+        "RunConfig.fragments is ", config.fragments, " in mode ", ModeName(config.mode),
+        "; it must be at most ", kFragmentsMax, ", and needs lockstep"));
+  }
   if (!config.counts_steps &&
       (!config.settings.empty() || config.is_transfer || config.guest != 0)) {
     return absl::InvalidArgumentError(
@@ -104,6 +110,7 @@ Digest FoundingDigest(const FoundingRecord& record) {
     out.U32(record.config.is_transfer ? 1 : 0);
     out.U64(record.config.guest);
   }
+  if (record.config.fragments != 0) out.U32(record.config.fragments);
   return Hash128(out.Take());
 }
 
@@ -144,6 +151,7 @@ std::string DescribeDifference(const FoundingRecord& here, const FoundingRecord&
   }
   if (a.mode != b.mode) return differ("RunConfig.mode", ModeName(a.mode), ModeName(b.mode));
   if (a.wire != b.wire) return differ("RunConfig.wire", WireName(a.wire), WireName(b.wire));
+  if (a.fragments != b.fragments) return differ("RunConfig.fragments", a.fragments, b.fragments);
   if (a.peers != b.peers) return differ("RunConfig.peers", a.peers, b.peers);
   if (a.alpha != b.alpha) return differ("RunConfig.alpha", a.alpha, b.alpha);
   if (a.round_deadline != b.round_deadline) {

@@ -41,6 +41,10 @@ struct RunConfig {
   std::string settings = {};
   bool is_transfer = false;
   uint64_t guest = 0;
+  uint32_t fragments = 0;  // 0: none
+
+  // The rounds in which every parameter has one turn.
+  uint32_t cycle_rounds() const { return fragments == 0 ? 1 : fragments; }
 };
 
 // InvalidArgument names the first field out of range, its value and its range.

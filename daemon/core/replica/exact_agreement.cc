@@ -136,7 +136,7 @@ void ExactAgreement::Decide() {
 
 std::optional<Agreement::End> ExactAgreement::end() const {
   if (phase_ != Phase::kAgreed) return std::nullopt;
-  return Agreement::End{check_, distance_};
+  return Agreement::End{check_, distance_, view_->size()};
 }
 
 }  // namespace weightmesh

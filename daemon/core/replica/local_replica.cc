@@ -193,19 +193,22 @@ void LocalReplica::Publish(const Published& event) {
   agreement_.Publish(now, round);
   run_->Observe(now, round);
   run_->MemberAt(own_).info.published_round = round;
-  PlanRound(round);
+  PlanRound(round, event.peers_max);
   withholds_ ? source_.Withhold(round) : source_.Publish(event.slot, plan_, own_);
   sink_->Begin(plan_, times_);
   TellShortfall();
   UpdateTrainer();
 }
 
-void LocalReplica::PlanRound(Round round) {
+void LocalReplica::PlanRound(Round round, uint32_t peers_max) {
   plan_.round = round;
   plan_.kind = agreement_.Covers(round) ? RoundKind::kAgreement : RoundKind::kTraining;
   plan_.view = run_->ViewOf(round);
   if (exact_.Publish(&plan_)) return;
-  const uint32_t peers = run_->PeersIn(*plan_.view);
+  uint32_t peers = run_->PeersIn(*plan_.view);
+  if (peers_max != 0 && run_->config().fragments != 0 && plan_.kind == RoundKind::kTraining) {
+    peers = std::min(peers, peers_max);
+  }
   plan_.alpha = AlphaOfEach(run_->config().alpha, peers);
   plan_.partners.clear();
   for (uint32_t nth = 0; nth < peers; ++nth) {
@@ -328,6 +331,10 @@ void LocalReplica::DeliverIfReady() {
   if (!delivery.has_value()) return;
   standstill_.WaitEnds(context_->now());
   UpdateTrainer();
+  if (run_->config().fragments != 0) {
+    page_.busy_time = sink_->busy_time();
+    context_->Emit(page_);
+  }
   context_->Emit(*delivery);
 }
 

@@ -47,8 +47,8 @@ class LocalReplica {
   void KeepWeights(uint64_t lineage, uint64_t step);
   // Cuts the replica off if the lead has another lineage, or if nobody is left to give it weights.
   void FollowLead();
-  // UpdatePage::invitation.
-  void Invite(uint64_t ticket);
+  // UpdatePage::invitation and weights_invitation.
+  void Invite(uint64_t ticket, uint64_t weights_ticket);
   // Ends the attachment, and tells the trainer to join the run again. Ignored if it has ended.
   void CutOff(std::string reason);
   // The replica has caught up: it becomes active from a round that all others can hear of in time.
@@ -130,7 +130,7 @@ class LocalReplica {
   bool ComeTo(Round round);
   bool is_meeting() const { return page_.meetings != meetings_ && !gone_; }
   bool HasEnded(Round round) const;
-  void PlanRound(Round round);
+  void PlanRound(Round round, uint32_t peers_max);
   void CatchUp(Round round);
   bool IsMoving() const;
   void DeliverIfReady();
@@ -147,6 +147,7 @@ class LocalReplica {
 
   // local_replica_page.cc
   void UpdateTrainer();
+  uint64_t ChooseDonor() const;
   void TellAgreement(UpdatePage* page) const;
   void TellShortfall();
   void Pulse();

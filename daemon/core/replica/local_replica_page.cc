@@ -1,8 +1,10 @@
 // What a local replica tells its trainer through the control page.
 #include <algorithm>
 #include <tuple>
+#include <vector>
 
 #include "absl/strings/str_cat.h"
+#include "daemon/core/base/hash.h"
 #include "daemon/core/replica/local_replica.h"
 
 namespace weightmesh {
@@ -12,6 +14,8 @@ namespace {
 constexpr absl::Duration kCollectSlack = absl::Seconds(1);
 // Shorter than kCollectSlack, so that the trainer sees a pulse before it gives up.
 constexpr absl::Duration kPulseInterval = absl::Milliseconds(400);
+// A replica that joins gets another donor this often, so one that does not answer is passed over.
+constexpr absl::Duration kDonorTime = absl::Seconds(5);
 
 }  // namespace
 
@@ -38,15 +42,45 @@ void LocalReplica::UpdateTrainer() {
   // After EndDrain the replica takes part in no round any more, whatever round was announced.
   page.leaves_at = IsLive(state_) ? run_->MemberAt(own_).info.left_at : Round{1};
   if (IsLive(state_)) TellAgreement(&page);
+  page.donor = ChooseDonor();
+  page.all_have_met = exact_.first_round() != kNoRound;
   if (counts_steps()) page.heard = Heard();
   const auto words = [](const UpdatePage& p) {
     return std::tuple(p.next_round, p.newest_round, p.view_replicas, p.publish_wait, p.collect_wait,
-                      p.active_from, p.leaves_at, p.agreed_at, p.agreed_distance);
+                      p.active_from, p.leaves_at, p.agreed_at, p.agreed_distance, p.agreed_replicas,
+                      p.all_have_met, p.donor);
   };
   if (words(page) == words(page_) && page.heard == page_.heard) return;
   page.transfer_time = sink_->TransferTime();
   page_ = page;
   context_->Emit(page);
+}
+
+void LocalReplica::Invite(uint64_t ticket, uint64_t weights_ticket) {
+  if (!started() || gone_) return;
+  const uint64_t donor = ChooseDonor();
+  const auto words = std::tie(page_.invitation, page_.weights_invitation, page_.donor);
+  if (words == std::tie(ticket, weights_ticket, donor)) return;
+  page_.invitation = ticket;
+  page_.weights_invitation = weights_ticket;
+  page_.donor = donor;
+  context_->Emit(page_);
+}
+
+// 0 if the replica needs none, or if no replica has the weights. Donors take turns, which also
+// spreads the load of a large model.
+uint64_t LocalReplica::ChooseDonor() const {
+  const RunConfig& config = run_->config();
+  const bool slots_are_exact = config.wire == WireFormat::kFp32 && config.fragments == 0;
+  if (state_ != ReplicaState::kJoining || slots_are_exact) return 0;
+  std::vector<uint64_t> holders;
+  for (const auto& [replica, member] : run_->members()) {
+    const bool holds = TakesPart(member.info.state) && member.info.record.lineage == lineage_;
+    if (holds && context_->IsReachable(member)) holders.push_back(replica.low);
+  }
+  if (holders.empty()) return 0;
+  const auto turn = static_cast<uint64_t>((context_->now() - waits_since_) / kDonorTime);
+  return holders[(Hash64({replica_.low, Value(attach_)}) + turn) % holders.size()];
 }
 
 void LocalReplica::TellAgreement(UpdatePage* page) const {
@@ -58,6 +92,7 @@ void LocalReplica::TellAgreement(UpdatePage* page) const {
   if (!end.has_value() && is_reached) return;
   page->agreed_at = end.has_value() ? end->round : kNoRound;
   page->agreed_distance = end.has_value() ? end->distance : 0;
+  page->agreed_replicas = end.has_value() ? end->replicas : 0;
   if (page->agreed_at == page_.agreed_at || !end.has_value()) return;
   context_->Emit(
       Log{LogLevel::kInfo,

@@ -19,12 +19,6 @@ void LocalReplica::KeepWeights(uint64_t lineage, uint64_t step) {
   page_.keeps_weights = true;
 }
 
-void LocalReplica::Invite(uint64_t ticket) {
-  if (started() && !gone_ && std::exchange(page_.invitation, ticket) != ticket) {
-    context_->Emit(page_);
-  }
-}
-
 void LocalReplica::FollowLead() {
   if (lineage_ == 0 || !started() || !IsLive(state_) || leaving_ || is_cut_off()) return;
   // Until it takes part, a replica that keeps its weights is no holder.

@@ -32,6 +32,7 @@ void PullWindow::Begin(absl::Time hard_deadline) {
   active_.clear();
   sources_.resize(run_->roster_size());
   next_place_ = sources_ended_ = 0;
+  busy_time_ = absl::ZeroDuration();
   hard_deadline_ = hard_deadline;
   median_source_ended_at_ = absl::InfiniteFuture();
 }
@@ -104,7 +105,7 @@ void PullWindow::Change(uint32_t row, uint32_t source, Use before, Use after) {
   } else if (before == Use::kWaiting) {
     --from.waiting;
   } else {
-    --in_flight_;
+    if (--in_flight_ == 0) busy_time_ += context_->now() - busy_since_;
     bytes_in_flight_ -= bytes;
   }
   if (after == Use::kNone) {
@@ -113,7 +114,7 @@ void PullWindow::Change(uint32_t row, uint32_t source, Use before, Use after) {
   } else if (after == Use::kWaiting) {
     ++from.waiting;
   } else {
-    ++in_flight_;
+    if (in_flight_++ == 0) busy_since_ = context_->now();
     bytes_in_flight_ += bytes;
   }
 }

@@ -63,6 +63,8 @@ class PullWindow {
   bool is_receiving() const { return meter_.is_busy(); }
   // When half of the sources had sent all their segments; InfiniteFuture until then.
   absl::Time median_source_ended_at() const { return median_source_ended_at_; }
+  // For how long pulls of this round were in flight. Waits for a publish do not count.
+  absl::Duration busy_time() const { return busy_time_; }
   // Of all sources together, in bytes a second; 0: not measured yet.
   double rate() const { return meter_.rate(); }
 
@@ -103,6 +105,8 @@ class PullWindow {
   uint32_t sources_with_pulls_ = 0;
   uint32_t sources_ended_ = 0;
   std::optional<absl::Duration> longest_round_trip_;  // among active_
+  absl::Time busy_since_;                             // while pulls are in flight
+  absl::Duration busy_time_;
   absl::Time hard_deadline_;
   absl::Time median_source_ended_at_;
 };

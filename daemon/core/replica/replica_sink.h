@@ -87,6 +87,7 @@ class ReplicaSink {
   // The bytes of a whole round, and their time at the measured rate; zero before that is known.
   uint64_t round_bytes() const { return run_->config().peers * model_bytes_; }
   absl::Duration TransferTime() const;
+  absl::Duration busy_time() const { return window_.busy_time(); }
   const Shortfall& shortfall() const { return arrivals_.shortfall(); }
   // Whether a pull of the last collected round ended GONE: the others are far ahead of this
   // replica.

@@ -111,8 +111,9 @@ MixSummary ReplicaSink::Mixed(Round round, absl::Span<const MixedSegmentResult> 
   if (bytes_mixed == 0 || kind_ == RoundKind::kExact) return mix;
   // paper.md: the free estimate (n-1)/(2n)·|x_i - x_source|², scaled to one whole model.
   const double n = view_->size();
-  statistics_->consensus_distance = ClampDistance(
-      (n - 1) / (2 * n) * difference_squared * (static_cast<double>(model_bytes_) / bytes_mixed));
+  const double scale =
+      static_cast<double>(model_bytes_ * run_->config().cycle_rounds()) / bytes_mixed;
+  statistics_->consensus_distance = ClampDistance((n - 1) / (2 * n) * difference_squared * scale);
   if (kind_ != RoundKind::kCatchUp) WatchHeal(with_returned);
   const uint64_t bytes_pulled = run_->PeersIn(*view_) * model_bytes_;
   if (bytes_mixed >= bytes_pulled / 2) mix.distance = statistics_->consensus_distance;

@@ -94,17 +94,16 @@ std::optional<Agreement::End> Agreement::end() const {
     if (IsContent(member.info)) end.round = std::max(end.round, member.info.stops_after);
   }
   bool all_content = true;
-  uint32_t content = 0;
   for (const auto& [replica, member] : run_->members()) {
     if (!IsPresentIn(member, end.round)) continue;
     if (IsContent(member.info) && member.info.stops_after != kNoRound) {
       end.distance += member.info.consensus_distance;
-      ++content;
+      ++end.replicas;
     } else {
       all_content = false;
     }
   }
-  if (content > 0) end.distance /= content;
+  if (end.replicas > 0) end.distance /= end.replicas;
   if (all_content) return end;
   if (!gives_up() || mixed_ < own.stops_after) return std::nullopt;
   end.round = own.stops_after;

@@ -24,6 +24,7 @@ class Agreement {
   struct End {
     Round round{};        // all replicas stop after it
     double distance = 0;  // (1/n)·Σ‖xᵢ − x̄‖²: the mean of what the replicas announced
+    uint32_t replicas = 0;  // that stop there
   };
 
   // `run` must outlive this. All methods below require that `replica` is a member of the run.

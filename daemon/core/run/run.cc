@@ -197,6 +197,10 @@ Partners Run::PartnersOf(const RoundView& view, Round round, SegmentId segment, 
                          uint32_t nth) {
   const uint32_t rank = view.RankOf(number);
   if (rank == RoundView::kNoRank) return {number, number};
+  // The exponential graph hops by the round, and each fragment must meet all of its hops.
+  if (config().schedule == ScheduleKind::kExponential && config().fragments > 1) {
+    round = Round{Value(round) / config().fragments + 1};
+  }
   const Partners ranks = schedule_->PartnersOf(view.view(), round, segment, rank, nth);
   return {view.NumberOf(ranks.source), view.NumberOf(ranks.sink)};
 }

@@ -9,17 +9,19 @@ namespace {
 // Joining again takes about one second, so after a shorter pause it is better to go on. Besides, on
 // a busy machine a process may stand still for many short rounds.
 constexpr absl::Duration kPauseMin = absl::Seconds(1);
-// To be one round behind is usual.
-constexpr uint64_t kLongRoundsMin = 2;
+// To be one exchange of the whole model behind is usual.
+constexpr uint64_t kCyclesMin = 2;
 
 }  // namespace
 
 StandstillWatch::StandstillWatch(const RunConfig& config)
-    : rounds_(std::max<uint64_t>(kRoundsMin, uint64_t{config.staleness_rounds_max} + 1)) {}
+    : long_rounds_min_(kCyclesMin * config.cycle_rounds()),
+      rounds_(std::max({kRoundsMin, uint64_t{config.staleness_rounds_max} + 1, long_rounds_min_})) {
+}
 
 uint64_t StandstillWatch::RoundsOfStandstill() const {
   const uint64_t stride = std::max<uint64_t>(1, own_strides_.Median());
-  return std::max(kLongRoundsMin, (rounds_ + stride - 1) / stride);
+  return std::max(long_rounds_min_, (rounds_ + stride - 1) / stride);
 }
 
 bool StandstillWatch::IsPause(absl::Duration time) const {
@@ -73,7 +75,7 @@ bool StandstillWatch::MissedSteps(uint64_t newest) const {
 
 bool StandstillWatch::BeginsTooLate(absl::Duration time, uint64_t stride, uint64_t own,
                                     uint64_t newest) const {
-  return time > kPauseMin && newest >= own + std::max(rounds_, kLongRoundsMin * stride);
+  return time > kPauseMin && newest >= own + std::max(rounds_, long_rounds_min_ * stride);
 }
 
 void StandstillWatch::DaemonStoodStill(absl::Time now, absl::Duration time) {

@@ -10,7 +10,7 @@
 // not meet the second one, because it went on publishing.
 //
 // A run that counts steps is judged in steps: kRoundsMin steps take the place of so many rounds,
-// but at least two of the replica's rounds. The rounds of a consensus are no steps.
+// but at least two turns of each fragment. The rounds of a consensus are no steps.
 #pragma once
 
 #include <cstdint>
@@ -64,6 +64,7 @@ class StandstillWatch {
   // How many of the replica's rounds a standstill lasts at least.
   uint64_t RoundsOfStandstill() const;
 
+  uint64_t long_rounds_min_;  // of a standstill, however many steps a round has
   uint64_t rounds_;
   Round last_round_{};  // kNoRound: no round yet
   absl::Time last_at_;

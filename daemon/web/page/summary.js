@@ -21,9 +21,10 @@ function showRuns({runs, run}) {
 
 // "letter: lockstep, hash cycle, fp32, 18 segments, 19,000 parameters"
 function factsOf({run_id: id, founding}) {
-  const {mode, schedule, wire} = founding.config;
+  const {mode, schedule, wire, fragments} = founding.config;
   const words =
       [enumWord(mode, 'MODE_'), enumWord(schedule, 'SCHEDULE_'), enumWord(wire, 'WIRE_FORMAT_')];
+  if (fragments) words.push(formatCounted(fragments, 'fragment'));
   words.push(
       formatCounted(founding.segments, 'segment'),
       formatCounted(Number(founding.parameters), 'parameter'));

@@ -1,0 +1,169 @@
+/* arguments.h: the structs that a trainer gives to the functions of weightmesh.h, which includes
+ * it. */
+#ifndef WEIGHTMESH_ARGUMENTS_H_
+#define WEIGHTMESH_ARGUMENTS_H_
+
+#include <stddef.h>
+#include <stdint.h>
+
+/* NOLINTBEGIN(modernize-use-using): this is C. */
+
+/* Describes one tensor of the model. The same on all replicas of the run. */
+typedef struct weightmesh_tensor {
+  const char* name;      /* not empty, unique in the model */
+  const uint64_t* shape; /* row-major extents; may be NULL if rank is 0 */
+  size_t rank;           /* 0: a scalar */
+  uint32_t format;       /* of the values: 0 or WEIGHTMESH_FP32 */
+  uint32_t kind;         /* weightmesh_kind [WEIGHTMESH_WEIGHT] */
+  uint64_t reserved[4];  /* 0 */
+} weightmesh_tensor;
+
+/* The values of all tensors, in the order of weightmesh_attach. Calls that only publish do not
+ * change them. */
+typedef struct weightmesh_weights {
+  size_t struct_size;
+  void* const* data; /* data[i]: the first value of tensor i */
+  size_t count;      /* number of tensors */
+  /* WEIGHTMESH_CUDA: the CUDA stream (cudaStream_t or CUstream) on which the trainer changes the
+   * values; NULL is the default stream. The call waits until the work that is already in the stream
+   * has ended. WEIGHTMESH_HOST: NULL. */
+  void* stream;
+  uint64_t flags; /* 0 */
+} weightmesh_weights;
+
+/* Options of an attach. 0 or NULL selects the default, which is given in brackets. */
+typedef struct weightmesh_options {
+  size_t struct_size;
+  const char* socket_path;  /* of the daemon [$WEIGHTMESH_SOCKET, or /run/weightmesh/attach.sock] */
+  const char* run_id;       /* names the training job; required */
+  const char* replica_name; /* unique in the run [<hostname>/<LOCAL_RANK or 0>] */
+
+  /* These must be the same on all replicas of the run: */
+  uint64_t seed;         /* of the schedule */
+  uint32_t schedule;     /* weightmesh_schedule [WEIGHTMESH_HASH_CYCLE] */
+  uint32_t mode;         /* weightmesh_mode [WEIGHTMESH_LOCKSTEP] */
+  uint32_t wire;         /* weightmesh_format [WEIGHTMESH_FP32] */
+  uint32_t replicas_min; /* replicas to wait for before the first round [1] */
+  double alpha;          /* mixing weight, in (0, 1] [0.5] */
+  /* Longest wait of a round. [A round ends when no data has moved for about 5 s, or when only
+   * sources are left that need over three times as long as the others. Such a replica fits a run
+   * with 5000.] */
+  uint64_t round_deadline_ms;
+  /* Number of equal slices of the flattened model, which holds tied weights once. Give
+   * WEIGHTMESH_SEGMENTS_AUTO. [18, or the number of parameters if that is smaller] */
+  uint64_t segments;
+  const uint64_t* segment_bounds; /* for slices that are not equal: segments + 1 ascending parameter
+                                     indices, from 0 to the number of parameters [NULL] */
+  uint64_t start_round; /* the first round is start_round + 1; set it to resume a run [0] */
+  /* 1: the initial weights of the replicas may differ. 2: they may differ, and the trainers make
+   * them equal after the start, before they train: see weightmesh_joined.founder.
+   * WEIGHTMESH_COPY_FIRST: the attach replaces them by those of the founder with the lowest
+   * replica_name, bit for bit, whatever `wire` is. Equal weights are not transferred. [0] */
+  uint32_t allow_different_init;
+
+  /* These may differ between replicas: */
+  uint32_t slots;            /* number of snapshots in memory, 2 to 8 [3] */
+  uint32_t mix_threads;      /* threads that publish and mix, 1 to 64 [1] */
+  uint64_t start_timeout_ms; /* longest attach or join [see start_patience_ms] */
+  /* While a call on the handle waits, it calls `progress` about once a second. `message` says what
+   * the call waits for, with bytes, rate and time left; it is valid until `progress` returns. If
+   * `progress` returns 0, the wait goes on. Otherwise the wait ends at once, and the call returns
+   * WEIGHTMESH_INTERRUPTED. `progress` must stay valid as long as the handle. May be NULL. */
+  int (*progress)(const char* message, void* progress_context);
+  void* progress_context;
+
+  /* Only in mode WEIGHTMESH_ASYNC; the same on all replicas of the run. A replica takes snapshots
+   * of peers that are at most this many rounds older than its own round, 1 to 1024. If a peer is k
+   * times slower than the fastest replica, its newest snapshot is up to about k rounds old. [8] */
+  uint32_t staleness_rounds_max;
+
+  /* May differ between replicas: the longest time that weightmesh_exchange, _step or _mix takes to
+   * join the run again. They do this when the daemon had died or drained and is back, and when this
+   * replica stood still while the others trained on; a long evaluation is enough. The weights of
+   * the other replicas then replace its own, as in weightmesh_join, and weightmesh_round.rejoined
+   * is 1. WEIGHTMESH_NEVER_REJOIN: the replica stays alone in all these cases. [no limit while
+   * segments arrive; 30 s without one] */
+  uint32_t rejoin_timeout_ms;
+
+  /* The same on all replicas of the run: the largest number of founders, replicas_min to 4096, or 0
+   * for any number. If two jobs use the same run_id by mistake, the mesh takes them for one run,
+   * and they train one model together. To prevent this, set replicas_max to the size of the job. If
+   * more replicas attach, the run does not start, and every attach returns WEIGHTMESH_REFUSED.
+   * Replicas that join later do not count. [0] */
+  uint32_t replicas_max;
+
+  /* May differ between replicas: where the values of all tensors are, a weightmesh_memory.
+   * WEIGHTMESH_CUDA: every weightmesh_weights.data[i] is an address on one NVIDIA GPU. The GPU
+   * publishes and mixes there. The weights become the same, bit for bit, as on a CPU.
+   * [WEIGHTMESH_HOST] */
+  uint32_t memory;
+  /* May differ between replicas: where the snapshots of this replica are, a weightmesh_memory.
+   * WEIGHTMESH_CUDA: on the GPU of the weights, where they take the memory of slots + 2·peers
+   * models. It saves the way through host memory where the network can reach a GPU's memory
+   * (GPUDirect RDMA). Needs `memory` = WEIGHTMESH_CUDA and the daemon's consent. [the host] */
+  uint32_t snapshot_memory;
+
+  /* The same on all replicas of the run: from how many replicas each segment is pulled in a round,
+   * 1 to 4. A run with too few replicas uses fewer. With k peers each is mixed with the weight
+   * alpha / (1 + (k - 1)·alpha), so the default alpha gives the mean of all k + 1 values.
+   * Statistics are mixed with one peer after the other. A round moves k times the bytes, and the
+   * inbox takes 2k snapshots instead of 2. [1] */
+  uint32_t peers;
+  /* May differ between replicas. If start_timeout_ms is 0: how long an attach or join waits for the
+   * founders or the run, and then for the next data. [600000] */
+  uint64_t start_patience_ms;
+
+  /* The same on all replicas of the run. 1: see "Steps" in weightmesh.h. The fields up to
+   * prepare_join need it. With allow_different_init = 1, founders keep their weights unless others
+   * have a higher step; 2 is not allowed. [0] */
+  uint32_t counts_steps;
+  /* The same on all replicas. 1: the run is a *transfer*. It only copies other data than a model,
+   * by WEIGHTMESH_COPY_FIRST, so it starts without a pause and is forgotten soon. [0] */
+  uint32_t is_transfer;
+  uint64_t start_step; /* of the initial weights; may differ between replicas [0] */
+  /* The same on all replicas of a transfer: weightmesh_totals.id of a replica in another run. Until
+   * the transfer starts, that replica finds `seed` in weightmesh_totals.invitation. [0: nobody] */
+  uint64_t guest;
+  /* The same on all replicas: what else the trainers must agree on, as text of at most 255 bytes. A
+   * refusal shows both texts. [""] */
+  const char* settings;
+  /* For weightmesh_join by a trainer that does not rejoin on its handle: the fields of the same
+   * names in that handle's weightmesh_totals. Then the call does what a rejoin does. [0] */
+  uint64_t lineage;
+  uint64_t shared_step;
+  /* Called before a join or a rejoin pulls the weights, while no other replica waits for this one:
+   * the time to fetch large state by a transfer. `blob` is as in weightmesh_joined. If it returns
+   * another value than 0, the join begins again. It must not use the handle. May be NULL. */
+  int (*prepare_join)(const void* blob, size_t blob_bytes, void* progress_context);
+
+  /* The same on all replicas; needs lockstep, but not counts_steps. Cuts the flattened model into
+   * this many equal fragments, 1 to 256: see "Streaming" in weightmesh.h. `segments` and
+   * `segment_bounds` then cut one fragment, of ceil(parameters / fragments) parameters, and
+   * `segments` = 0 means WEIGHTMESH_SEGMENTS_AUTO. [0: a round carries the whole model] */
+  uint64_t fragments;
+  /* With fragments; may be NULL. A round calls it before it reads or writes `count` parameters of
+   * the flattened model. So a trainer that keeps fp32 copies of its tensors need only renew those.
+   * The addresses must not change. It must not use the handle. */
+  void (*touch)(uint64_t first_parameter, uint64_t count, int writes, void* progress_context);
+} weightmesh_options;
+
+/* How the next rounds of a run with options.fragments end. The same on all replicas in a round.
+ *
+ * With y a fragment as it was published, w its average with the peers' fragments, and s the outer
+ * buffer, which begins as the weights x:
+ *
+ *   e = w - s;   s += outer_rate·e;   x = w + (outer_momentum + outer_rate - 1)·e
+ *
+ * That drops the fragment's steps since the publish, which costs less than to keep them. They are
+ * kept, by x += … - y, with fewer than 6 fragments, and without an outer step. */
+typedef struct weightmesh_streaming {
+  size_t struct_size;
+  /* For 30 local steps 0.55 and 0.85 are good. With the defaults there is no outer step. */
+  double outer_rate;     /* in (0, 2] [1] */
+  double outer_momentum; /* in [0, 1) [0] */
+  uint64_t peers;        /* of the next publishes: at most options.peers [that] */
+} weightmesh_streaming;
+
+/* NOLINTEND(modernize-use-using) */
+
+#endif /* WEIGHTMESH_ARGUMENTS_H_ */

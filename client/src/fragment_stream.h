@@ -1,0 +1,65 @@
+// FragmentStream: which fragment of a replica is in flight, how its round ends, and whether its
+// weights are fit to be published. It outlives the replica's attachments. Used by the handle's
+// thread.
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <span>
+#include <vector>
+
+#include "client/include/weightmesh/weightmesh.h"
+#include "client/src/attach_plan.h"
+#include "client/src/flat_weights.h"
+#include "client/src/jump_guard.h"
+#include "client/src/weights/streamer.h"
+
+namespace weightmesh::client {
+
+class FragmentStream {
+ public:
+  // `flat` must outlive this.
+  FragmentStream(const AttachPlan& plan, const ArenaLayout& arena, const FlatWeights* flat);
+
+  // Call it once, before all others. `processor` must outlive this.
+  Status Prepare(Processor* processor) { return processor->MakeStreamer(&model_, &streamer_); }
+
+  // INVALID names a value that is out of range.
+  Status Set(const weightmesh_streaming& settings);
+  uint64_t peers_max() const { return peers_max_; }
+
+  // The weights have changed, and not by training. The round in flight will leave them alone.
+  Status Reset(const Weights& weights);
+  // Room for the whole model. TakeStaged makes it the weights; Reset gives it up.
+  std::span<float> stage() { return {streamer_->outer_buffer(), flat_->size()}; }
+  Status TakeStaged(const Weights& weights);
+
+  // Publishes the fragment of key.round. If it is not finite or has jumped, all weights go back to
+  // the outer buffer first, and `*ailment` says why. `step`: of the trainer, or the round.
+  Status Publish(const SealKey& key, uint64_t step, const Weights& weights, std::byte* slot,
+                 Ailment* ailment);
+  // Ends that round, as Streamer::Apply. `has_outer_step` is false if nothing has arrived, and in a
+  // consensus.
+  Status Apply(std::span<const Delivery> deliveries, float alpha, const std::byte* own_slot,
+               bool has_outer_step, const Weights& weights, std::span<SegmentMix> results,
+               ReachCount* reach);
+
+ private:
+  // What the earlier turns of one fragment have shown.
+  struct History {
+    JumpGuard guard;
+    uint64_t step = 0;
+  };
+
+  const FlatWeights* const flat_;
+  const uint32_t peers_;
+  FragmentedModel model_;
+  std::unique_ptr<Streamer> streamer_;
+  OuterStep outer_;
+  uint64_t peers_max_ = 0;
+  std::vector<History> histories_;
+  std::optional<uint32_t> in_flight_;
+};
+
+}  // namespace weightmesh::client
