@@ -1,6 +1,7 @@
 # weightmesh: the build. Options, compiler settings and the folders; each folder lists its sources.
 cmake_minimum_required(VERSION 3.25)
-project(weightmesh VERSION 0.1.0 LANGUAGES C CXX
+# The only place of the version. Programs, packages and images take it from this line.
+project(weightmesh VERSION 0.2.0 LANGUAGES C CXX
         DESCRIPTION "Shares the weights of data-parallel replicas by segment-wise gossip")
 if(NOT CMAKE_SYSTEM_NAME STREQUAL "Linux")
   message(FATAL_ERROR "weightmesh runs on Linux only, and this builds for ${CMAKE_SYSTEM_NAME}")
@@ -113,14 +114,33 @@ if(WEIGHTMESH_CLIENT_ONLY)
   endforeach()
   return()
 endif()
+
+# The minimal versions are those of Debian 12. tests/README.md lists them, too.
+function(weightmesh_require name found minimal)
+  if(found AND found VERSION_LESS minimal)
+    message(FATAL_ERROR "The daemon needs ${name} ${minimal} or newer, and this machine has ${found}. Build on "
+                        "Debian 12 or 13, or install the wheels, which need no build (deploy/wheel/README.md)")
+  endif()
+endfunction()
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+  weightmesh_require(g++ "${CMAKE_CXX_COMPILER_VERSION}" 12)
+elseif(CMAKE_CXX_COMPILER_ID STREQUAL "Clang")
+  weightmesh_require(clang++ "${CMAKE_CXX_COMPILER_VERSION}" 14)
+endif()
 find_package(absl CONFIG REQUIRED)
+weightmesh_require(Abseil "${absl_VERSION}" 20220623)
 find_package(spdlog CONFIG REQUIRED)
+weightmesh_require(spdlog "${spdlog_VERSION}" 1.10)
 if(NOT WEIGHTMESH_CORE_ONLY)
   find_package(Protobuf REQUIRED)
+  weightmesh_require(Protobuf "${Protobuf_VERSION}" 3.21)
   find_package(gRPC CONFIG REQUIRED)
+  weightmesh_require(gRPC "${gRPC_VERSION}" 1.51)
   find_package(OpenSSL 3 REQUIRED)
-  find_package(ucx CONFIG REQUIRED)
   find_package(CLI11 CONFIG REQUIRED)
+  weightmesh_require(CLI11 "${CLI11_VERSION}" 2.1)
+  include(daemon/transport/ucx/find_ucx.cmake)
+  weightmesh_require(UCX "${ucx_VERSION}" 1.13)
 endif()
 
 # Precompiled headers that nearly every file includes. A target uses them by

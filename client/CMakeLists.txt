@@ -10,6 +10,7 @@ add_library(weightmesh_client_objects OBJECT
   src/attachment_entry.cc
   src/base/host_mapping.cc
   src/base/status.cc
+  src/base/version.cc
   src/handle_table.cc
   src/link/arena_mapping.cc
   src/link/attach_channel.cc
@@ -48,6 +49,8 @@ else()
   target_sources(weightmesh_client_objects PRIVATE src/gpu/no_gpu_processor.cc)
 endif()
 target_include_directories(weightmesh_client_objects PUBLIC include)
+set_source_files_properties(src/base/version.cc PROPERTIES
+  COMPILE_DEFINITIONS WEIGHTMESH_VERSION="${PROJECT_VERSION}")
 set_target_properties(weightmesh_client_objects PROPERTIES
   POSITION_INDEPENDENT_CODE ON CXX_VISIBILITY_PRESET hidden VISIBILITY_INLINES_HIDDEN ON
   UNITY_BUILD OFF)
@@ -103,16 +106,14 @@ install(FILES ${CMAKE_CURRENT_BINARY_DIR}/weightmesh.pc
         DESTINATION ${CMAKE_INSTALL_LIBDIR}/pkgconfig COMPONENT development)
 
 # The Python package, with a library of its own. The wheel (python/pyproject.toml) is made from the same files.
-file(STRINGS python/weightmesh/_library.py python_version REGEX "^VERSION = ")
-if(NOT python_version STREQUAL "VERSION = \"${PROJECT_VERSION}\"")
-  message(FATAL_ERROR "client/python/weightmesh/_library.py says '${python_version}', and the project's version "
-                      "is ${PROJECT_VERSION}: make them equal")
-endif()
 set(WEIGHTMESH_PYTHON_FOLDER lib/python3/dist-packages CACHE STRING "Folder of Python packages")
 install(DIRECTORY python/weightmesh DESTINATION ${WEIGHTMESH_PYTHON_FOLDER} COMPONENT python
         FILES_MATCHING PATTERN "*.py" PATTERN py.typed)
 install(FILES $<TARGET_FILE:weightmesh> DESTINATION ${WEIGHTMESH_PYTHON_FOLDER}/weightmesh
         RENAME libweightmesh.so COMPONENT python)
+file(CONFIGURE OUTPUT version.txt CONTENT "${PROJECT_VERSION}\n")
+install(FILES ${CMAKE_CURRENT_BINARY_DIR}/version.txt DESTINATION ${WEIGHTMESH_PYTHON_FOLDER}/weightmesh
+        COMPONENT python)
 if(SKBUILD)
   install(FILES ${CMAKE_SOURCE_DIR}/LICENSE ${CMAKE_SOURCE_DIR}/deploy/debian/copyright
           DESTINATION ${SKBUILD_METADATA_DIR}/licenses COMPONENT python)

@@ -86,8 +86,8 @@ endif()
 # The libraries of a UCX that moves GPU memory: those of this build if it can, else those from PyPI. UCX keeps
 # its binary interface, and the daemon asks for the version at run time. So another UCX needs no second build.
 set(ucx_with_cuda "")
-if(EXISTS ${ucx_DIR}/../../ucx/libuct_cuda.so)
-  set(ucx_with_cuda ${ucx_DIR}/../..)
+if(EXISTS ${ucx_library_folder}/ucx/libuct_cuda.so)
+  set(ucx_with_cuda ${ucx_library_folder})
 elseif(NOT WEIGHTMESH_SANITIZER AND NOT WEIGHTMESH_CORE_ONLY)
   file(GLOB ucx_with_cuda ${python_environment}/lib/python3*/site-packages/libucx/lib)
   if(WEIGHTMESH_GPU_DOUBLE AND NOT ucx_with_cuda)

@@ -1,7 +1,7 @@
 // Joining: a replica that comes after the start of its run; core thread.
 //
-// It catches up from the others, and takes part from a round that is announced ahead (design.md
-// section 5).
+// It catches up from the others, and takes part from a round that is announced ahead
+// (daemon/RULES.md, "Joining").
 #pragma once
 
 #include <optional>

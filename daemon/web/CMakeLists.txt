@@ -1,7 +1,7 @@
 # The HTTP server: metrics, health, JSON and the page.
 find_package(PkgConfig REQUIRED)
 # By pkg-config, because its flags change the size of httplib's classes.
-pkg_check_modules(cpp_httplib REQUIRED IMPORTED_TARGET GLOBAL cpp-httplib)
+pkg_check_modules(cpp_httplib REQUIRED IMPORTED_TARGET GLOBAL cpp-httplib>=0.11)
 
 # The files of the page, in the folder page/; index.html is served at "/".
 set(page

@@ -63,9 +63,24 @@ class HttpPort::Parser : public httplib::Server {
         });
   }
 
-  void Answer(ClientStream* client) {
+  // A template, so that only the call which this release of httplib has is compiled. Newer
+  // releases do not ask the stream for its addresses, and site.cc needs the local one.
+  template <typename Stream>
+  void Answer(Stream* client) {
+    constexpr bool kCloseConnection = true;
     bool ignored = false;
-    process_request(*client, /*close_connection=*/true, ignored, RemoveWishes);
+    if constexpr (requires { process_request(*client, kCloseConnection, ignored, RemoveWishes); }) {
+      process_request(*client, kCloseConnection, ignored, RemoveWishes);
+    } else {
+      std::string remote_host;
+      std::string local_host;
+      int remote_port = 0;
+      int local_port = 0;
+      client->get_remote_ip_and_port(remote_host, remote_port);
+      client->get_local_ip_and_port(local_host, local_port);
+      process_request(*client, remote_host, remote_port, local_host, local_port, kCloseConnection,
+                      ignored, RemoveWishes);
+    }
   }
 };
 

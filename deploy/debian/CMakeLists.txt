@@ -47,14 +47,8 @@ install(FILES ${systemd}/README.md ${CMAKE_SOURCE_DIR}/proto/weightmesh/v1/daemo
         DESTINATION ${CMAKE_INSTALL_DATADIR}/doc/weightmesh COMPONENT service EXCLUDE_FROM_ALL)
 
 # Every package has its changelog and copyright.
-file(STRINGS changelog newest LIMIT_COUNT 1)
-if(NOT newest MATCHES "\\(${PROJECT_VERSION}\\)")
-  message(FATAL_ERROR "deploy/debian/changelog begins with '${newest}', and the project's version is "
-                      "${PROJECT_VERSION}: add an entry")
-endif()
-execute_process(COMMAND ${WEIGHTMESH_GZIP} -9nc ${CMAKE_CURRENT_SOURCE_DIR}/changelog
-                OUTPUT_FILE ${manual}/changelog.gz)
-set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS changelog)
+configure_file(changelog.in changelog @ONLY)
+execute_process(COMMAND ${WEIGHTMESH_GZIP} -9nc ${manual}/changelog OUTPUT_FILE ${manual}/changelog.gz)
 foreach(part service:weightmesh library:libweightmesh0 development:libweightmesh-dev)
   string(REGEX MATCH "(.*):(.*)" part ${part})
   install(FILES copyright ${manual}/changelog.gz DESTINATION ${CMAKE_INSTALL_DATADIR}/doc/${CMAKE_MATCH_2}

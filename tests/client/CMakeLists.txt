@@ -42,6 +42,7 @@ target_include_directories(client_hpp_header PRIVATE ${CMAKE_SOURCE_DIR}/client/
 weightmesh_test(NAME client_abi_test
   SOURCES abi_test.cc fake_daemon.cc $<TARGET_OBJECTS:client_c_header>
   LIBRARIES weightmesh_client_objects LABELS core)
+set_source_files_properties(abi_test.cc PROPERTIES COMPILE_DEFINITIONS WEIGHTMESH_VERSION="${PROJECT_VERSION}")
 
 # released/ holds the weightmesh.h of each release. These files never change.
 add_library(client_released_trainer OBJECT released/trainer.c)

@@ -239,7 +239,7 @@ TEST_F(AbiTest, ReportsReachTheControlPageUpToTheirLimit) {
 TEST_F(AbiTest, NamesAndVersion) {
   EXPECT_STREQ(weightmesh_status_name(WEIGHTMESH_START_TIMEOUT), "START_TIMEOUT");
   EXPECT_STREQ(weightmesh_status_name(static_cast<weightmesh_status>(77)), "UNKNOWN");
-  EXPECT_STREQ(weightmesh_version(), "0.1.0");
+  EXPECT_STREQ(weightmesh_version(), WEIGHTMESH_VERSION);
   EXPECT_EQ(weightmesh_header_is_c99(), 1);
 }
 

@@ -30,6 +30,7 @@
 #include "absl/strings/str_cat.h"
 #include "tests/runtime/mini_mesh.h"
 #include "tests/runtime/test_trainer.h"
+#include "tests/testing/hex.h"
 
 namespace weightmesh {
 namespace {
@@ -126,7 +127,7 @@ class RecordedTrainer {
 std::string Bytes(std::istringstream* line) {
   std::string digits;
   for (std::string part; *line >> part;) digits += part;
-  return absl::HexStringToBytes(digits);
+  return BytesOfHex(digits);
 }
 
 void Play(const std::filesystem::path& record) {

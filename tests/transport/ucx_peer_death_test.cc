@@ -16,6 +16,7 @@
 #include "absl/strings/escaping.h"
 #include "absl/strings/str_cat.h"
 #include "daemon/transport/ucx/ucx_transport.h"
+#include "tests/testing/hex.h"
 #include "tests/transport/transport_node.h"
 
 namespace weightmesh {
@@ -45,7 +46,7 @@ class SourceProcess {
     close(from_child[1]);
     in_ = fdopen(to_child[1], "w");
     out_ = fdopen(from_child[0], "r");
-    address_ = absl::HexStringToBytes(ReadLine());
+    address_ = BytesOfHex(ReadLine());
   }
   ~SourceProcess() {
     Signal(SIGKILL);

@@ -25,6 +25,7 @@
 #include "absl/strings/escaping.h"
 #include "daemon/core/base/mutex.h"
 #include "daemon/transport/ucx/ucx_transport.h"
+#include "tests/testing/hex.h"
 
 namespace weightmesh {
 namespace {
@@ -102,7 +103,7 @@ int Run(int signal_at_first_send) {
     PeerLink link;
     words >> verb >> link.node.high >> link.node.low >> link.send_token >> link.receive_token >>
         address;
-    link.address = absl::HexStringToBytes(address);
+    link.address = BytesOfHex(address);
     MutexLock lock(&transport_mutex);
     (*transport)->Connect(link);
     std::cout << "connected" << std::endl;

@@ -471,7 +471,7 @@ WEIGHTMESH_API const char* weightmesh_message(const weightmesh_handle* handle);
 /* "OK", "ALONE", …, or "UNKNOWN" if `status` is none of the enum. Static storage. */
 WEIGHTMESH_API const char* weightmesh_status_name(weightmesh_status status);
 
-/* "0.1.0". Static storage. */
+/* The release of the library, as "MAJOR.MINOR.PATCH". Static storage. */
 WEIGHTMESH_API const char* weightmesh_version(void);
 
 #ifdef __cplusplus

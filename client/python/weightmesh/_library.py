@@ -5,8 +5,7 @@ import ctypes
 import os
 import pathlib
 
-# The release of this package. The library must not be older.
-VERSION = "0.1.0"
+from ._version import VERSION
 
 PROGRESS = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)
 PREPARE_JOIN = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_void_p)

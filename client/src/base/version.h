@@ -3,6 +3,6 @@
 
 namespace weightmesh::client {
 
-inline constexpr char kClientVersion[] = "0.1.0";
+extern const char kClientVersion[];
 
 }  // namespace weightmesh::client

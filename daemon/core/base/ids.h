@@ -39,8 +39,7 @@ using Digest = Id128<struct DigestTag>;
 absl::StatusOr<NodeId> ParseNodeId(absl::string_view text);
 absl::StatusOr<ReplicaId> ParseReplicaId(absl::string_view text);
 
-// replica_id of design.md section 2: XXH3-128 over the length of run_id (u64, little endian),
-// run_id and replica_name.
+// XXH3-128 over the length of run_id (u64, little endian), run_id and replica_name.
 ReplicaId MakeReplicaId(absl::string_view run_id, absl::string_view replica_name);
 
 // One process of a node. Each start gives a new one; a later start gives a higher one, as far as

@@ -3,7 +3,8 @@
 //
 // A sink may come late, so the trainer cannot reuse a slot while a claim to it is open. A claim
 // ends when any replica has read the segment, at the latest after round_deadline. If a sink dies,
-// its claim passes to the replica that is redirected here in its place (design.md section 4).
+// its claim passes to the replica that is redirected here in its place
+// (daemon/RULES.md, "A round").
 #pragma once
 
 #include <array>

@@ -16,8 +16,7 @@ constexpr absl::Duration kPulseInterval = absl::Milliseconds(400);
 }  // namespace
 
 // Writes what the trainer must know into its control page, if it has changed. The next round is
-// that of the fastest replica, if this one has fallen behind (design.md section 4, "Round numbers
-// are coupled").
+// that of the fastest replica, if this one has fallen behind (daemon/RULES.md, "A round").
 void LocalReplica::UpdateTrainer() {
   const bool joining = state_ == ReplicaState::kJoining;
   const Round active_from = run_->MemberAt(own_).info.active_from;

@@ -4,7 +4,7 @@
 // Every segment of a round is pulled from the sources that the schedule names. If a source is
 // dead, silent or has skipped the round, the pull is redirected to the source's own source. When
 // the trainer collects the round, each pull gets one outcome and at most one inbox buffer, and
-// both stay as they are until it has mixed (design.md section 4).
+// both stay as they are until it has mixed (daemon/RULES.md, "A round").
 //
 // A round deadline that the trainer gave is a hard limit. Without one the round *follows progress*:
 // replica_sink_deadlines.cc has the rules.

@@ -109,7 +109,7 @@ MixSummary ReplicaSink::Mixed(Round round, absl::Span<const MixedSegmentResult> 
     bytes_mixed += segment_bytes_[Value(SegmentOf(row))];
   }
   if (bytes_mixed == 0 || kind_ == RoundKind::kExact) return mix;
-  // paper.md: the free estimate (n-1)/(2n)·|x_i - x_source|², scaled to one whole model.
+  // The estimate (n-1)/(2n)·|x_i - x_source|² (daemon/RULES.md, "Mixing"), scaled to one model.
   const double n = view_->size();
   statistics_->consensus_distance = ClampDistance(
       (n - 1) / (2 * n) * difference_squared * (static_cast<double>(model_bytes_) / bytes_mixed));

@@ -249,8 +249,8 @@ absl::Duration Run::measured_round_time() const {
                                             : std::min(round_time_, kRoundTimeMax);
 }
 
-// The formula is from design.md section 5: newest known + ceil(2 x dissemination time / round
-// time). One more round is added, because a round may be published while this is computed.
+// Newest known + ceil(2 x dissemination time / round time), see daemon/RULES.md, "Joining". One
+// more round is added, because a round may be published while this is computed.
 Round Run::AnnouncedRound(absl::Duration each) const {
   if (each <= absl::ZeroDuration()) each = measured_round_time();
   if (each <= absl::ZeroDuration()) each = reported_round_time_;
