@@ -64,7 +64,7 @@ declare -A rows_of=(
   [churn_bench]="churn"
   [join_bench]="join-time join-donors"
   [mesh_bench]="round-fp32 round-bf16 slow-link"
-  [model_bench]="size far stream dead-path"
+  [model_bench]="size far stream dead-path fragments"
 )
 benchmarks=()
 gpu=

@@ -84,7 +84,7 @@ foreach(name IN ITEMS contraction lossless mean resources torn)
 endforeach()
 foreach(name IN ITEMS
     async attach bad_start consensus fail_over fault future_peer held_up join membership outcome overlap poison scribble
-    small_mesh standstill start steps)
+    small_mesh standstill start steps streaming)
   weightmesh_test(NAME process_${name}_test
     SOURCES ${name}_test.cc
     LIBRARIES weightmesh_process_testing
@@ -92,6 +92,14 @@ foreach(name IN ITEMS
     WAITS
   )
 endforeach()
+if(WEIGHTMESH_GPU_DOUBLE)
+  weightmesh_test(NAME process_streaming_gpu_test
+    SOURCES $<TARGET_OBJECTS:process_streaming_test>
+    LIBRARIES weightmesh_process_testing weightmesh_weights_on_gpu
+    TIMEOUT 300
+    GPU
+  )
+endif()
 
 weightmesh_test(NAME process_watch_test
   SOURCES watch_test.cc

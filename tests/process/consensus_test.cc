@@ -135,7 +135,7 @@ TEST_P(Consensus, AReplicaGivesUpIfTheOthersDoNotAgreeInTime) {
 }
 
 // With two replicas, the differences of their snapshots would only change the sign for ever.
-TEST(ConsensusInInt8, ReplicasAgreeToAStepAndMayJoin) {
+TEST(ConsensusInInt8, ReplicasAgreeExactlyAndMayJoin) {
   constexpr int kPair = 2;
   DaemonMesh mesh(kPair);
   GossipOptions options;
@@ -164,9 +164,8 @@ TEST(ConsensusInInt8, ReplicasAgreeToAStepAndMayJoin) {
   EXPECT_TRUE(one.agreed) << one.agreement_rounds << " rounds: " << one.consensus_distance;
   EXPECT_TRUE(other.agreed) << other.agreement_rounds << " rounds: " << other.consensus_distance;
   ASSERT_EQ(one.weights.size(), other.weights.size());
-  const auto [low, high] = std::minmax_element(one.weights.begin(), one.weights.end());
   for (size_t k = 0; k < one.weights.size(); ++k) {
-    ASSERT_NEAR(one.weights[k], other.weights[k], (*high - *low) / 120) << k;
+    ASSERT_NEAR(one.weights[k], other.weights[k], 1e-6) << k;
   }
 }
 

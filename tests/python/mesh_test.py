@@ -292,11 +292,11 @@ class Declarations(unittest.TestCase):
     }
 
     def test_the_structs_are_those_of_the_header(self):
-        header = re.sub(r"/\*.*?\*/", "", HEADER.read_text(), flags=re.DOTALL)
+        header = re.sub(r"/\*.*?\*/", "", HEADER.read_text() + HEADER.with_name("arguments.h").read_text(), flags=re.DOTALL)
         header = header.replace("WEIGHTMESH_OUTCOMES_MAX", str(_library.OUTCOMES_MAX))
         header = header.replace("WEIGHTMESH_MARKS", str(_library.MARKS))
         for kind in (_library.Tensor, _library.Weights, _library.Options, _library.Round,
-                     _library.Totals, _library.Joined, _library.Agreement):
+                     _library.Totals, _library.Joined, _library.Agreement, _library.Streaming):
             name = kind.__doc__
             body = re.search(r"struct %s \{(.*?)\n\} %s;" % (name, name), header, re.DOTALL)[1]
             declared = [self.field(line) for line in body.split(";") if line.strip()]
@@ -307,6 +307,8 @@ class Declarations(unittest.TestCase):
             return "progress", _library.PROGRESS
         if "(*prepare_join)" in line:
             return "prepare_join", _library.PREPARE_JOIN
+        if "(*touch)" in line:
+            return "touch", _library.TOUCH
         kind, name, count = re.fullmatch(r"\s*(.*?) (\w+)(?:\[(\d+)\])?", line).groups()
         return name, self.TYPES[kind] * int(count) if count else self.TYPES[kind]
 

@@ -157,7 +157,7 @@ weightmesh_test(
 
 weightmesh_test(
   NAME sim_steps_test
-  SOURCES steps_test.cc world/step_trainer.cc
+  SOURCES steps_test.cc streaming_test.cc world/step_trainer.cc world/streaming_trainer.cc
   LIBRARIES weightmesh_sim
   LABELS core
   TIMEOUT 600

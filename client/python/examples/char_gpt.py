@@ -84,6 +84,7 @@ def train(method, options, learn, test):
             replicas_min=REPLICAS,
             local_steps=options.local_steps,
             local_steps_from=options.local_steps_from,
+            fragments=options.fragments,
             wire=options.wire,
             peers=options.peers,
         )
@@ -113,21 +114,31 @@ def train(method, options, learn, test):
         return model(*draw_batch(test, 1000, torch.Generator().manual_seed(5))).item(), seconds
 
 
-def main():
+def number_or_auto(word):
+    return word if word == "auto" else int(word)
+
+
+def parse_options(arguments=None):
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--steps", type=int, default=960)
     parser.add_argument("--batch", type=int, default=12, help="extracts a replica reads in a step")
     parser.add_argument("--lr", type=float, help="highest learning rate [0.012; local steps: 0.008]")
     parser.add_argument("--ddp-lr", type=float, default=0.005, help="the same for DDP")
     parser.add_argument("--seed", type=int, default=1, help="of the order of the extracts")
-    parser.add_argument("--local-steps", type=int, help="exchange only after so many steps")
+    parser.add_argument("--local-steps", type=number_or_auto, help="steps between exchanges, or auto")
+    parser.add_argument("--fragments", type=int, help="one of so many is always in flight")
     parser.add_argument("--local-steps-from", type=int, help="default: when the loss flattens")
-    parser.add_argument("--wire", default="fp32", choices=["fp32", "bf16", "int8"])
-    parser.add_argument("--peers", type=int, default=1, help="to pull each segment from")
+    parser.add_argument("--wire", choices=["fp32", "bf16", "int8", "mod8", "mod4"])
+    parser.add_argument("--peers", type=int, help="to pull each segment from")
     parser.add_argument("--compare", action="store_true", help="train with DDP, too")
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     if options.lr is None:
         options.lr = 0.008 if options.local_steps else 0.012
+    return options
+
+
+def main():
+    options = parse_options()
     learn, test = read_texts()
     results = {"mesh": train("mesh", options, learn, test)}
     if options.compare:

@@ -3,7 +3,8 @@
 
 The rows size-* compare the start and a round with the time of one model on the link. The rows far-*
 compare rounds with iperf3 at a round trip of 150 ms; they need iperf3, vde-switch and
-vde-wirefilter. stream_scenarios.py has the rows stream-* and dead-path.
+vde-wirefilter. stream_scenarios.py has the rows stream-* and dead-path, and
+streaming_scenarios.py the rows fragments-*.
 Exit status: 0 everything ran, whatever the figures; 1 a scenario failed.
 """
 
@@ -26,6 +27,7 @@ from machines import BUILD, CHECKOUT, Machines, why_unavailable
 from replicas import run_replicas
 from rows import Row
 from stream_scenarios import DeadPath, StreamOnLoopback, StreamOverLink
+from streaming_scenarios import HiddenTransfer, StreamingMemory
 
 TENSORS = 50
 ROUND_TRIP_MS = 150
@@ -168,7 +170,7 @@ class Far(Scenario):
         return [self._arrived_row(what, timing, 0.95), speed]
 
 
-AnyScenario = Scenario | StreamOverLink | StreamOnLoopback | DeadPath
+AnyScenario = Scenario | StreamOverLink | StreamOnLoopback | DeadPath | HiddenTransfer | StreamingMemory
 
 SCENARIOS: tuple[AnyScenario, ...] = (
     Near("size-10mb", megabytes=10, mbit=100, rounds=10, round_bar=1.15, start_bar=3.5),
@@ -182,6 +184,10 @@ SCENARIOS: tuple[AnyScenario, ...] = (
     StreamOverLink("stream-far", round_trip_ms=150, megabytes=200, rounds=2, bar=0.8),
     StreamOnLoopback("stream-loopback"),
     DeadPath("dead-path"),
+    HiddenTransfer("fragments-100mb", megabytes=100, step_seconds=0.1, steps=300),
+    HiddenTransfer("fragments-500mb", 500, 0.5, steps=90, options={"local_steps": "auto"}),
+    StreamingMemory("fragments-memory-100mb", megabytes=100),
+    StreamingMemory("fragments-memory-1gb", megabytes=1000),
 )
 
 

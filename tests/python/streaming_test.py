@@ -1,0 +1,234 @@
+"""Mesh(local_steps=..., fragments=...) and the wires of low bits, with NumPy."""
+
+import tempfile
+import threading
+import time
+import unittest
+
+try:
+    import numpy
+except ImportError:
+    raise SystemExit(77) from None  # left out
+
+from meshes import MeshTest, Scheduler
+
+SIZE = 20_011
+STREAMS = {"local_steps": 30, "fragments": 10, "local_steps_from": 0}
+
+
+def start(seed=1, size=SIZE):
+    return numpy.random.default_rng(seed).standard_normal(size, numpy.float32)
+
+
+def update(replica, step):
+    return 1e-3 * numpy.random.default_rng([replica, step]).standard_normal(SIZE, numpy.float32)
+
+
+def number(mesh):
+    return int(mesh.replica_name[1:])
+
+
+def train(mesh, model, stop):
+    """Returns the steps after which a round was mixed."""
+    mixed = []
+    for step in mesh.until(stop):
+        model["w"] += update(number(mesh), step)
+        if mesh.step().round:
+            mixed.append(mesh.steps)
+    return mixed
+
+
+def distance(models):
+    return float(numpy.std([model["w"] for model in models], axis=0).mean())
+
+
+class Arithmetic(MeshTest):
+    def test_the_weights_follow_the_formula_and_the_start_has_no_outer_step(self):
+        every, fragments, first, steps = 6, 6, 8, 40
+        models = [{"w": start()}, {"w": start()}]
+        options = {"local_steps": every, "fragments": fragments, "local_steps_from": first}
+        self.train(models, lambda *both: train(*both, steps), outer_momentum=0.85, **options)
+
+        x = numpy.stack([start(), start()]).astype(float)
+        s, flying = x[0].copy(), None
+        for step in range(1, steps + 1):
+            x += [update(k, step - 1) for k in range(2)]
+            if flying is not None:
+                part, y = flying
+                w = y.mean(0)
+                e = w - s[part]
+                if step < first:
+                    s[part], x[:, part] = w, x[:, part] + w - y
+                else:
+                    s[part], x[:, part] = s[part] + 0.55 * e, w + 0.40 * e
+            turn = step % fragments
+            part = slice(SIZE * turn // fragments, SIZE * (turn + 1) // fragments)
+            flying = part, x[:, part].copy()
+        numpy.testing.assert_allclose([model["w"] for model in models], x, atol=1e-5)
+
+    def test_rounds_are_spread_evenly_over_the_local_steps(self):
+        models = [{"w": start()}, {"w": start()}]
+        options = {**STREAMS, "local_steps": 10, "fragments": 4}
+        for mixed in self.train(models, lambda *both: train(*both, 20), **options):
+            self.assertEqual(mixed, [5, 8, 10, 13, 15, 18, 20])
+
+    def test_low_bits_keep_replicas_as_close_as_fp32_and_int8_warns(self):
+        def run(wire):
+            models = [{"w": 100 * start()} for _ in range(3)]
+            self.train(models, lambda *both: train(*both, 300), run_id=wire, wire=wire, **STREAMS)
+            return distance(models)
+
+        exact = run("fp32")
+        self.assertLess(run("mod8"), 1.1 * exact)
+        self.assertLess(run("mod4"), 1.3 * exact)
+        with self.assertLogs("weightmesh") as logs:
+            run("int8")
+        self.assertEqual(sum("use the wire mod8" in line for line in logs.output), 3)
+
+    def test_the_reach_widens_until_replicas_that_were_far_apart_meet(self):
+        def work(mesh, _model):
+            shares = []
+            for _ in mesh.until(300):
+                mesh.step()
+                shares.append(mesh.out_of_reach)
+            return shares
+
+        models = [{"w": start(1)}, {"w": start(2)}]
+        options = {**STREAMS, "local_steps": 10, "outer_rate": 1, "outer_momentum": 0}
+        for shares in self.train(models, work, wire="mod4", init="own", **options):
+            self.assertGreater(max(shares), 0.9)
+            self.assertEqual(shares[-1], 0)
+        self.assertLess(distance(models), 1e-3)
+
+    def test_wrong_settings_name_the_cure(self):
+        for options, text in (
+            ({"fragments": 4}, "set local_steps"),
+            ({"fragments": 40, "local_steps": 30}, "at most as many fragments"),
+            ({"local_steps": "fast"}, "or 'auto'"),
+            ({"local_steps": "auto", "mode": "overlap"}, "lockstep"),
+            ({"local_steps": 600, "fragments": 300}, "give 1 to 256"),
+        ):
+            with self.assertRaisesRegex(ValueError, text):
+                self.mesh({"w": start()}, "r", **options)
+
+
+class ComingAndGoing(MeshTest):
+    def test_a_replica_joins_with_exact_weights_and_falls_into_step(self):
+        size = 3_100_001  # so that the weights go in several windows
+        first, late = {"w": start(1, size)}, {"w": start(2, size)}
+        options = {"wire": "mod4", **STREAMS}
+        seen = {}
+
+        def step():
+            time.sleep(0.002)
+            done = running.step()
+            seen[done.round] = running.steps
+
+        with self.mesh(first, "r0", **options) as running, self.meanwhile(step):
+            with self.mesh(late, "r1", **options) as joiner:
+                self.assertEqual(late["w"].tobytes(), start(1, size).tobytes())
+                found = [(joiner.step(), joiner.steps) for _ in range(30)]
+        rounds = [(done, steps) for done, steps in found if done.round][1:]
+        self.assertGreater(len(rounds), 6)
+        for done, steps in rounds:
+            self.assertEqual((steps, done.arrived), (seen[done.round], done.segments))
+
+    def test_training_goes_on_after_a_restart_of_the_daemon(self):
+        both = threading.Barrier(2, timeout=60)
+
+        def work(mesh, model):
+            train(mesh, model, 60)
+            if both.wait() == 0:
+                self.daemon.kill()
+                self.daemon.start()
+            both.wait()
+            statuses, end = set(), time.monotonic() + 60
+            while ("alone" not in statuses or mesh.replicas() < 2) and time.monotonic() < end:
+                time.sleep(0.005)
+                model["w"] += update(number(mesh), mesh.steps)
+                mesh.step()
+                statuses.add(mesh.status)
+            train(mesh, model, (mesh.steps + 1500) // 1000 * 1000)
+            return statuses, mesh.consensus()
+
+        models = [{"w": start()}, {"w": start()}]
+        results = self.train(models, work, wire="mod8", **STREAMS)
+        self.assertEqual(results, [({"alone", "training"}, True)] * 2)
+        self.assertLess(distance(models), 1e-6)
+
+    def test_a_checkpoint_holds_one_model_and_training_goes_on_from_it(self):
+        folder = tempfile.TemporaryDirectory()
+        self.addCleanup(folder.cleanup)
+        path = f"{folder.name}/model.npz"
+
+        def work(mesh, model):
+            train(mesh, model, 50)  # a fragment is in flight
+            self.assertTrue(mesh.save(path))
+            return model["w"].copy(), train(mesh, model, 62)
+
+        models = [{"w": start()}, {"w": start()}]
+        (one, mixed), (other, _) = self.train(models, work, wire="mod4", **STREAMS)
+        numpy.testing.assert_allclose(one, other, atol=1e-6, rtol=0)
+        self.assertEqual(mixed, [54, 57, 60])
+        resumed = {"w": start(2)}
+        with self.mesh(resumed, "r0", run_id="again", resume=path, wire="mod4", **STREAMS) as mesh:
+            self.assertEqual(mesh.steps, 50)
+        numpy.testing.assert_allclose(resumed["w"], one, atol=1e-6, rtol=0)
+
+    def test_the_best_model_is_not_taken_for_a_jump(self):
+        def work(mesh, model):
+            train(mesh, model, 150)
+            self.assertTrue(mesh.consensus())
+            model["w"] += 5 * number(mesh)
+            self.assertTrue(mesh.take_best(number(mesh)))
+            train(mesh, model, 210)
+
+        models = [{"w": start()}, {"w": start()}]
+        self.train(models, work, wire="mod8", **STREAMS)
+        numpy.testing.assert_allclose(models[0]["w"], start() + 5, atol=0.2)
+
+    def test_a_slow_replica_skips_steps_and_ends_with_the_others(self):
+        def work(mesh, _model):
+            taken = 0
+            for _ in mesh.until(180):
+                time.sleep(0.03 if number(mesh) else 0.002)
+                mesh.step()
+                taken += 1
+            return taken, mesh.steps, mesh.consensus()
+
+        fast, slow = self.train([{"w": start()}, {"w": start()}], work, **STREAMS)
+        self.assertEqual((fast[1:], slow[1:]), ((180, True), (180, True)))
+        self.assertLess(slow[0], 140)
+
+
+class Choosing(MeshTest):
+    def test_auto_takes_the_fewest_local_steps_on_all_replicas_at_once(self):
+        def work(mesh, model):
+            found = []
+            for step in mesh.until(50):
+                time.sleep(0.1)
+                model["w"] += update(number(mesh), step)
+                mesh.step()
+                found.append(mesh.local_steps)
+            return found
+
+        with self.assertLogs("weightmesh") as logs:
+            one, other = self.train([{"w": start()}, {"w": start()}], work, local_steps="auto")
+        self.assertEqual(one, other)
+        self.assertEqual((one[0], one[-1]), (30, 10))
+        told = "takes 10 local steps from step 30 on, with 10 fragments, wire mod4 and 1 peer"
+        self.assertEqual(sum(told in line for line in logs.output), 2)
+
+    def test_the_start_lasts_four_warm_ups(self):
+        scheduler = Scheduler(warm_up=100)
+        with self.mesh({"w": start()}, "r0", state={"s": scheduler}, local_steps="auto") as mesh:
+            starting = []
+            for _ in mesh.until(450):
+                scheduler.step()
+                mesh.step()
+                starting.append(mesh._training._local._is_starting())
+        self.assertAlmostEqual(sum(starting), 400, delta=12)
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,167 @@
+"""Fragments with PyTorch: half precision, checkpoints, groups and shards."""
+
+import multiprocessing
+import unittest
+from unittest import mock
+
+try:
+    import torch
+    import torch.distributed as dist
+except ImportError:
+    raise SystemExit(77) from None  # left out
+
+from groups import GroupsTest
+
+from weightmesh import _copies, _group
+
+try:
+    import torch._dynamo  # takes seconds, so do it once before the forks
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+except ImportError:
+    fully_shard = None
+
+STREAMS = {"local_steps": 16, "fragments": 8, "local_steps_from": 0, "wire": "mod8"}
+
+
+def network(seed=1):
+    torch.manual_seed(seed)
+    layers = [torch.nn.Linear(16, 16) for _ in range(8)]
+    return torch.nn.Sequential(*layers, torch.nn.BatchNorm1d(16))
+
+
+def whole(model):
+    values = [value for value in model.state_dict().values() if value.is_floating_point()]
+    values = [value.full_tensor() if hasattr(value, "full_tensor") else value for value in values]
+    return torch.cat([value.flatten() for value in values]).tolist()
+
+
+def train(mesh, model, stop, seed):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    numbers = torch.Generator().manual_seed(seed)
+    for _ in mesh.until(stop):
+        optimizer.zero_grad()
+        model(torch.randn(8, 16, generator=numbers))[:, 0].abs().mean().backward()
+        optimizer.step()
+        mesh.step()
+
+
+class Modules(GroupsTest):
+    def test_only_the_tensors_of_a_fragment_are_converted(self):
+        def work(group, _rank):
+            model = network().bfloat16()
+            with self.mesh(model, f"r{group}", replicas_min=2, **STREAMS) as mesh:
+                with torch.no_grad():
+                    for value in model.parameters():
+                        value.fill_(group)
+                mesh._training._is_replaced = True
+                for _ in mesh.until(4):
+                    mesh.step()
+                load = mock.patch.object(
+                    _copies._Rounded, "load", autospec=True, side_effect=_copies._Rounded.load
+                )
+                with load as loads:
+                    for _ in mesh.until(20):
+                        mesh.step()
+                for _ in mesh.until(600):
+                    mesh.step()
+            return loads.call_count, [value.float().mean().item() for value in model.parameters()]
+
+        ((loads, one),), ((_, other),) = self.run_groups(work, groups=2, workers=1)
+        self.assertLess(loads, 3 * 20)  # a cycle has 8 rounds, and the model 20 tensors
+        torch.testing.assert_close(one, other, atol=0.01, rtol=0)
+
+    def test_a_checkpoint_replaces_the_fragment_in_flight_too(self):
+        def work(group, _rank):
+            model = network()
+            with self.mesh(model, f"r{group}", replicas_min=2, **STREAMS) as mesh:
+                train(mesh, model, 81, group)
+                model.load_state_dict(network(2).state_dict())
+                for _ in mesh.until(130):
+                    mesh.step()
+            return whole(model)
+
+        for (found,) in self.run_groups(work, groups=2, workers=1):
+            self.assertEqual(found, whole(network(2)))
+
+
+class Groups(GroupsTest):
+    def test_the_ranks_stay_equal_and_rank_0_sends_only_fragments(self):
+        def work(group, rank):
+            model = torch.nn.parallel.DistributedDataParallel(network(group))
+            options = {"replicas_min": 2, "group": dist.group.WORLD, **STREAMS}
+            sizes, broadcast = [], _group.Channels.broadcast
+
+            def count(channels, tensors):
+                sizes.append(sum(value.numel() for value in tensors))
+                broadcast(channels, tensors)
+
+            with mock.patch.object(_group.Channels, "broadcast", count):
+                with self.mesh(model, f"r{group}", **options) as mesh:
+                    sizes.clear()
+                    train(mesh, model, 40, 2 * group + rank)
+                    trained = [value.tolist() for value in model.parameters()], sizes[:]
+                    self.assertTrue(mesh.consensus())
+            return trained, whole(model)
+
+        groups = self.run_groups(work, groups=2)
+        for first, second in groups:
+            self.assertEqual(first, second)
+            self.assertEqual(first[0][1], [len(first[1]) // 8] * 19)
+        self.assertNotEqual(groups[0][0][0], groups[1][0][0])
+        torch.testing.assert_close(groups[0][0][1], groups[1][0][1], atol=1e-6, rtol=0)
+
+
+@unittest.skipIf(fully_shard is None, "this PyTorch has no FSDP2")
+class Shards(GroupsTest):
+    @staticmethod
+    def sharded(seed):
+        return fully_shard(network(seed), mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+
+    def test_shards_stream_and_agree(self):
+        def work(group, _rank):
+            model = self.sharded(group)
+            with self.mesh(model, f"r{group}", replicas_min=2, **STREAMS) as mesh:
+                self.assertEqual(whole(model), whole(network(0)))
+                train(mesh, model, 40, group)
+                trained = whole(model)
+                self.assertTrue(mesh.consensus())
+            return trained, whole(model)
+
+        ((one, agreed), _), ((other, agreed_too), _) = self.run_groups(work, groups=2)
+        self.assertNotEqual(one, other)
+        torch.testing.assert_close(agreed, agreed_too, atol=1e-6, rtol=0)
+
+    def test_all_shards_join_exactly_and_in_step(self):
+        trains, is_done = multiprocessing.Event(), multiprocessing.Event()
+
+        def run(mesh, goes_on):
+            seen = {}
+            while goes_on(seen):
+                done = mesh.step()
+                if done.round:
+                    seen[done.round] = mesh.steps, done.segments - done.arrived
+            return seen
+
+        def work(group, _rank):
+            model = self.sharded(group)
+            if group == 0:
+                with self.mesh(model, "first", **STREAMS) as mesh:
+                    trains.set()
+                    return run(mesh, lambda _: not mesh._replica.on_all(is_done.is_set)[0])
+            trains.wait(60)
+            try:
+                with self.mesh(model, "late", **STREAMS) as mesh:
+                    self.assertEqual(whole(model), whole(network(0)))
+                    return run(mesh, lambda seen: len(seen) < 10)
+            finally:
+                is_done.set()
+
+        (first, _), ranks = self.run_groups(work, groups=2)
+        self.assertEqual(ranks[0], ranks[1])
+        for number, found in list(ranks[0].items())[1:]:
+            self.assertEqual(found, (first[number][0], 0))
+
+
+if __name__ == "__main__":
+    unittest.main()

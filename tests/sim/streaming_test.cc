@@ -1,0 +1,170 @@
+// Runs with fragments, over slow links and in virtual time.
+#include <gtest/gtest.h>
+
+#include <algorithm>
+#include <functional>
+#include <memory>
+#include <set>
+#include <vector>
+
+#include "absl/strings/str_cat.h"
+#include "tests/sim/world/simulator.h"
+#include "tests/sim/world/streaming_trainer.h"
+
+namespace weightmesh::sim {
+namespace {
+
+constexpr uint32_t kReplicas = 4;
+constexpr uint32_t kFragments = 10;
+constexpr uint32_t kSegments = 10;
+// A tenth of 100 MB in mod4, which takes 0.1 s at 100 Mbit/s.
+constexpr uint64_t kFragmentBytes = 1'250'000;
+constexpr absl::Duration kStride = absl::Milliseconds(300);
+
+// Replica k begins with the weights k. One more machine has no replica yet.
+class StreamingRun {
+ public:
+  explicit StreamingRun(uint32_t peers, ScheduleKind schedule = ScheduleKind::kHashCycle)
+      : sim_(OptionsOf(peers, schedule)) {
+    sim_.StartNodes();
+    for (uint32_t k = 0; k < kReplicas; ++k) Add(k, Request(k));
+  }
+
+  AttachRequested Request(uint32_t k) const {
+    AttachRequested request;
+    request.run_id = "run";
+    request.replica_name = absl::StrCat("replica ", k);
+    request.founding = {sim_.options().run, Digest{1, 2}, Digest{}, kNoRound, 1000, kSegments};
+    request.segment_bytes.assign(kSegments, kFragmentBytes / kSegments);
+    request.start_timeout = absl::Minutes(10);
+    request.follows_progress = true;
+    return request;
+  }
+  StreamingTrainer& Add(uint32_t node, const AttachRequested& request) {
+    return *trainers_.emplace_back(
+        std::make_unique<StreamingTrainer>(&sim_.node(node), request, node, kStride));
+  }
+
+  // Returns false if `done` is not true within `limit`.
+  bool Run(absl::Duration limit, const std::function<bool()>& done) {
+    for (const absl::Duration end = sim_.elapsed() + limit; !done();) {
+      if (sim_.elapsed() >= end) return false;
+      sim_.RunFor(absl::Milliseconds(2));
+      for (const auto& trainer : trainers_) trainer->Poll(sim_.elapsed());
+    }
+    return true;
+  }
+  // Until each founder has mixed so many rounds.
+  bool RunTo(uint64_t rounds) {
+    return Run(absl::Minutes(2), [&] {
+      return std::all_of(trainers_.begin(), trainers_.begin() + kReplicas,
+                         [rounds](const auto& trainer) { return trainer->rounds() >= rounds; });
+    });
+  }
+
+  Simulator& sim() { return sim_; }
+  StreamingTrainer& trainer(uint32_t k) { return *trainers_[k]; }
+
+ private:
+  static SimOptions OptionsOf(uint32_t peers, ScheduleKind schedule) {
+    SimOptions options;
+    options.nodes = options.seeds = kReplicas + 1;
+    options.segments = kSegments;
+    options.links.assign(options.nodes,
+                         {100e6 / 8, absl::Microseconds(250), absl::Milliseconds(30)});
+    options.run.replicas_min = kReplicas;
+    options.run.fragments = kFragments;
+    options.run.wire = WireFormat::kMod4;
+    options.run.peers = peers;
+    options.run.schedule = schedule;
+    return options;
+  }
+
+  std::vector<std::unique_ptr<StreamingTrainer>> trainers_;
+  Simulator sim_;
+};
+
+TEST(Streaming, TheLinkWorksWhileTheTrainersCompute) {
+  StreamingRun run(/*peers=*/2);
+  ASSERT_TRUE(run.RunTo(10));
+  const absl::Duration begun = run.sim().elapsed();
+  ASSERT_TRUE(run.RunTo(30));
+  EXPECT_LT(run.sim().elapsed() - begun, 20 * kStride * 1.03);
+  for (uint32_t k = 0; k < kReplicas; ++k) {
+    EXPECT_EQ(run.trainer(k).arrived(), run.trainer(k).rounds() * 2 * kSegments);
+    EXPECT_GT(run.trainer(k).page().busy_time, absl::Milliseconds(190));
+    EXPECT_LT(run.trainer(k).page().busy_time, kStride);
+  }
+}
+
+TEST(Streaming, ARoundMayTakeFewerPeersThanTheRunHas) {
+  StreamingRun run(/*peers=*/2);
+  for (uint32_t k = 0; k < kReplicas; ++k) run.trainer(k).UsePeers(1);
+  ASSERT_TRUE(run.RunTo(12));
+  for (uint32_t k = 0; k < kReplicas; ++k) {
+    EXPECT_EQ(run.trainer(k).arrived(), run.trainer(k).rounds() * kSegments);
+    EXPECT_LT(run.trainer(k).page().busy_time, absl::Milliseconds(190));
+  }
+}
+
+// The exponential graph of four replicas has two hops, and the number of fragments is even.
+TEST(Streaming, EveryFragmentReachesTheMeanInEverySchedule) {
+  for (const ScheduleKind schedule :
+       {ScheduleKind::kHashCycle, ScheduleKind::kDerangement, ScheduleKind::kExponential}) {
+    StreamingRun run(/*peers=*/1, schedule);
+    ASSERT_TRUE(run.RunTo(uint64_t{14} * kFragments));
+    for (uint32_t k = 0; k < kReplicas; ++k) {
+      for (const double weight : run.trainer(k).weights()) {
+        ASSERT_NEAR(weight, 1.5, 0.1) << ScheduleName(schedule);
+      }
+    }
+  }
+}
+
+// The others wait for one deadline, and then go on.
+TEST(Streaming, OnlyAPauseOfTwoCyclesIsAStandstill) {
+  for (const int missed : {17, 40}) {
+    StreamingRun run(/*peers=*/1);
+    ASSERT_TRUE(run.RunTo(12));
+    run.trainer(0).PauseUntil(absl::InfiniteDuration());
+    ASSERT_TRUE(run.Run(absl::Minutes(2), [&] { return run.trainer(1).rounds() >= 12U + missed; }));
+    run.trainer(0).PauseUntil(absl::ZeroDuration());
+    const bool is_cut_off = run.Run(absl::Seconds(3), [&] { return run.trainer(0).was_cut_off(); });
+    EXPECT_EQ(is_cut_off, missed > 20) << missed;
+  }
+}
+
+TEST(Streaming, AReplicaThatJoinsGetsLivingDonorsInTurnAndCanInviteOne) {
+  StreamingRun run(/*peers=*/1);
+  ASSERT_TRUE(run.RunTo(3));
+  run.sim().node(3).Kill();
+  run.Run(absl::Seconds(15), [] { return false; });
+  AttachRequested join = run.Request(kReplicas);
+  join.joins = true;
+  const StreamingTrainer& joiner = run.Add(kReplicas, join);
+  ASSERT_TRUE(run.Run(absl::Seconds(10), [&] { return joiner.has_started(); }));
+  std::set<uint64_t> donors;
+  run.Run(absl::Seconds(16), [&] {
+    donors.insert(joiner.page().donor);
+    return false;
+  });
+  EXPECT_EQ(donors, (std::set{run.trainer(0).replica().low, run.trainer(1).replica().low,
+                              run.trainer(2).replica().low}));
+
+  AttachRequested side = run.Request(kReplicas);
+  side.run_id = "side";
+  RunConfig& config = side.founding.config = {};
+  config.replicas_min = 2;
+  config.counts_steps = config.is_transfer = true;
+  config.settings = attach::kWeightsTransfer;
+  config.guest = run.trainer(1).replica().low;
+  config.seed = 77;
+  run.Add(kReplicas, side);
+  ASSERT_TRUE(
+      run.Run(absl::Seconds(2), [&] { return run.trainer(1).page().weights_invitation == 77; }));
+  EXPECT_EQ(run.trainer(1).page().invitation, 0U);
+  EXPECT_EQ(run.trainer(0).page().weights_invitation, 0U);
+}
+
+}  // namespace
+}  // namespace weightmesh::sim

@@ -1,0 +1,68 @@
+// StreamingTrainer: a simulated trainer that keeps one fragment in flight while it computes. It has
+// no tasks of its own: the test polls it.
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "tests/sim/world/node.h"
+
+namespace weightmesh::sim {
+
+class StreamingTrainer final : public AttachedTrainer {
+ public:
+  // `request` has all but its attach. `node` must outlive the trainer, and the trainer the node's
+  // process. Every weight begins as `value`; there is one for each segment of each fragment.
+  StreamingTrainer(SimNode* node, AttachRequested request, double value, absl::Duration stride);
+
+  // Does what is due. `now` counts from any fixed time. A replica that joins only attaches.
+  void Poll(absl::Duration now);
+  void PauseUntil(absl::Duration end) { computes_until_ = end; }
+  void UsePeers(uint32_t peers) { peers_max_ = peers; }
+
+  const std::vector<double>& weights() const { return weights_; }
+  // REQUIRES: has_started().
+  const UpdatePage& page() const { return arena_->page; }
+  ReplicaId replica() const { return MakeReplicaId(request_.run_id, request_.replica_name); }
+  bool has_started() const { return has_started_; }
+  bool was_cut_off() const { return was_cut_off_; }
+  uint64_t rounds() const { return rounds_; }
+  uint64_t arrived() const { return arrived_; }
+
+  // AttachedTrainer.
+  absl::Duration OnAdmitted(std::shared_ptr<SimArena> arena) override;
+  void OnProgress(const std::string& /*message*/) override {}
+  void OnStarted() override { has_started_ = true; }
+  void OnRefused(attach::ReplyCode code, const std::string& message) override;
+  void OnLeaveFinished() override {}
+  void OnDoorbell() override {}
+  void OnDaemonGone() override { has_started_ = false; }
+  void OnClockJump(absl::Duration /*jump*/) override {}
+  void OnCutOff() override { was_cut_off_ = true; }
+
+ private:
+  void Publish();
+  void Mix();
+  double& Weight(uint32_t segment);
+  void Ring(Event event) { node_->Post(absl::ZeroDuration(), std::move(event)); }
+
+  SimNode* const node_;
+  AttachRequested request_;
+  const absl::Duration stride_;
+  std::vector<double> weights_;
+  std::shared_ptr<SimArena> arena_;
+  bool has_started_ = false;
+  bool was_cut_off_ = false;
+  bool is_in_flight_ = false;
+  bool is_collecting_ = false;
+  uint32_t peers_max_ = 0;
+  uint32_t slot_ = 0;
+  Round round_{};
+  uint64_t rounds_ = 0;
+  uint64_t arrived_ = 0;
+  absl::Duration computes_until_;
+};
+
+}  // namespace weightmesh::sim
