@@ -31,8 +31,8 @@ def number(mesh):
 def train(mesh, model, stop):
     """Returns the steps after which a round was mixed."""
     mixed = []
-    for step in mesh.until(stop):
-        model["w"] += update(number(mesh), step)
+    while mesh.steps < stop:  # with `until` the result would depend on the time of a step
+        model["w"] += update(number(mesh), mesh.steps)
         if mesh.step().round:
             mixed.append(mesh.steps)
     return mixed
@@ -88,7 +88,7 @@ class Arithmetic(MeshTest):
     def test_the_reach_widens_until_replicas_that_were_far_apart_meet(self):
         def work(mesh, _model):
             shares = []
-            for _ in mesh.until(300):
+            for _ in range(300):
                 mesh.step()
                 shares.append(mesh.out_of_reach)
             return shares
@@ -134,7 +134,7 @@ class ComingAndGoing(MeshTest):
             self.assertEqual((steps, done.arrived), (seen[done.round], done.segments))
 
     def test_training_goes_on_after_a_restart_of_the_daemon(self):
-        both = threading.Barrier(2, timeout=60)
+        both, stops = threading.Barrier(2, timeout=60), []
 
         def work(mesh, model):
             train(mesh, model, 60)
@@ -148,7 +148,9 @@ class ComingAndGoing(MeshTest):
                 model["w"] += update(number(mesh), mesh.steps)
                 mesh.step()
                 statuses.add(mesh.status)
-            train(mesh, model, (mesh.steps + 1500) // 1000 * 1000)
+            stops.append(mesh.steps + 600)
+            for _ in mesh.until(stops[0]):
+                mesh.step()
             return statuses, mesh.consensus()
 
         models = [{"w": start()}, {"w": start()}]

@@ -39,7 +39,7 @@ def whole(model):
 def train(mesh, model, stop, seed):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     numbers = torch.Generator().manual_seed(seed)
-    for _ in mesh.until(stop):
+    for _ in range(stop):
         optimizer.zero_grad()
         model(torch.randn(8, 16, generator=numbers))[:, 0].abs().mean().backward()
         optimizer.step()
@@ -55,15 +55,15 @@ class Modules(GroupsTest):
                     for value in model.parameters():
                         value.fill_(group)
                 mesh._training._is_replaced = True
-                for _ in mesh.until(4):
+                for _ in range(4):
                     mesh.step()
                 load = mock.patch.object(
                     _copies._Rounded, "load", autospec=True, side_effect=_copies._Rounded.load
                 )
                 with load as loads:
-                    for _ in mesh.until(20):
+                    for _ in range(16):
                         mesh.step()
-                for _ in mesh.until(600):
+                for _ in range(580):
                     mesh.step()
             return loads.call_count, [value.float().mean().item() for value in model.parameters()]
 
@@ -77,7 +77,7 @@ class Modules(GroupsTest):
             with self.mesh(model, f"r{group}", replicas_min=2, **STREAMS) as mesh:
                 train(mesh, model, 81, group)
                 model.load_state_dict(network(2).state_dict())
-                for _ in mesh.until(130):
+                for _ in range(50):
                     mesh.step()
             return whole(model)
 
