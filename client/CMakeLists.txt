@@ -44,6 +44,7 @@ if(WEIGHTMESH_HAS_CUDA)
   target_sources(weightmesh_client_objects PRIVATE
     src/gpu/gpu.cc
     src/gpu/gpu_processor.cc
+    src/gpu/gpu_streamer.cc
     src/gpu/gpu_tables.cc
     src/gpu/pinned_mapper.cc
     src/gpu/shared_gpu_mapper.cc)

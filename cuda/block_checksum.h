@@ -16,6 +16,17 @@ __device__ __forceinline__ uint32_t FirstWord() {
   return threadIdx.x / kThreadsPerKib * kWordsPerKib + threadIdx.x % kThreadsPerKib;
 }
 
+// Reads the wire data of a block. Words from its end on are 0.
+__device__ __forceinline__ void ReadWords(const uint8_t* data, uint32_t bytes,
+                                          uint4 (&words)[kWords]) {
+  const uint4* const from = reinterpret_cast<const uint4*>(data);
+#pragma unroll
+  for (uint32_t i = 0; i < kWords; ++i) {
+    const uint32_t word = FirstWord() + kThreadsPerKib * i;
+    words[i] = word * sizeof(uint4) < bytes ? __ldcs(from + word) : uint4{0, 0, 0, 0};
+  }
+}
+
 // XXH3-64 with a seed, for whole KiB (xxHash's specification, "XXH3 Algorithm (for long inputs)").
 //
 // Each KiB has 16 stripes of 64 bytes, and each stripe 8 lanes. Inside a KiB a lane's accumulator

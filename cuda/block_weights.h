@@ -106,6 +106,15 @@ __device__ __forceinline__ bool IsFinite(const float4& four) {
   return IsFinite(four.x) && IsFinite(four.y) && IsFinite(four.z) && IsFinite(four.w);
 }
 
+// Rounds to nearest even. NaN stays NaN, and what is finite stays finite.
+__device__ __forceinline__ uint32_t RoundToBf16(float value) {
+  const uint32_t bits = __float_as_uint(value);
+  const uint32_t magnitude = bits & kFp32Magnitude;
+  if (magnitude > kFp32Exponent) return bits >> 16 | 0x0040;
+  const uint32_t nearest_even = (bits + 0x7fff + (bits >> 16 & 1)) >> 16;
+  return nearest_even - (magnitude >= 0x7f7f8000 && magnitude < kFp32Exponent ? 1 : 0);
+}
+
 // The square as in DifferenceLanes: differences below 2^-63 count as 0.
 __device__ __forceinline__ float SquareOf(float difference) {
   const bool counts = (__float_as_uint(difference) & kFp32Magnitude) >= 0x20000000;

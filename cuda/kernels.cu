@@ -11,6 +11,8 @@
 #include "cuda/block_weights.h"
 #include "cuda/byte_blocks.h"
 #include "cuda/kernel_tables.h"
+#include "cuda/stream_apply.h"
+#include "cuda/stream_publish.h"
 
 namespace weightmesh::gpu {
 namespace {
@@ -32,17 +34,9 @@ struct Fp32 {
 struct Bf16 {
   static constexpr uint32_t kFours = 2;
 
-  // Rounds to nearest even. NaN stays NaN, and what is finite stays finite.
-  __device__ static __forceinline__ uint32_t Round(float value) {
-    const uint32_t bits = __float_as_uint(value);
-    const uint32_t magnitude = bits & kFp32Magnitude;
-    if (magnitude > kFp32Exponent) return bits >> 16 | 0x0040;
-    const uint32_t nearest_even = (bits + 0x7fff + (bits >> 16 & 1)) >> 16;
-    return nearest_even - (magnitude >= 0x7f7f8000 && magnitude < kFp32Exponent ? 1 : 0);
-  }
   __device__ static __forceinline__ void Encode(const float4& values, uint32_t four, uint4* word) {
-    const uint32_t low = Round(values.x) | Round(values.y) << 16;
-    const uint32_t high = Round(values.z) | Round(values.w) << 16;
+    const uint32_t low = RoundToBf16(values.x) | RoundToBf16(values.y) << 16;
+    const uint32_t high = RoundToBf16(values.z) | RoundToBf16(values.w) << 16;
     (four == 0 ? word->x : word->z) = low;
     (four == 0 ? word->y : word->w) = high;
   }
@@ -60,17 +54,6 @@ __device__ __forceinline__ uint32_t FirstParameter(uint32_t word, uint32_t four)
 }
 
 struct Int8 {};  // cuda/byte_blocks.h
-
-// Reads the wire data of a block. Words from its end on are 0.
-__device__ __forceinline__ void ReadWords(const uint8_t* data, uint32_t bytes,
-                                          uint4 (&words)[kWords]) {
-  const uint4* const from = reinterpret_cast<const uint4*>(data);
-#pragma unroll
-  for (uint32_t i = 0; i < kWords; ++i) {
-    const uint32_t word = FirstWord() + kThreadsPerKib * i;
-    words[i] = word * sizeof(uint4) < bytes ? __ldcs(from + word) : uint4{0, 0, 0, 0};
-  }
-}
 
 // Encodes the weights of a block. Returns whether those of this thread are finite.
 template <typename Wire>
@@ -293,6 +276,39 @@ extern "C" __global__ void __launch_bounds__(kThreads, 2)
     finite &= IsFinite(weights.Load(first));
   }
   if (!finite) atomicOr(&segments[block.segment].non_finite, 1);
+}
+
+// The kernels of a run that streams. A wire has w bytes a parameter.
+
+// For each piece: reads the weights (4) and s (4), writes y (4).
+extern "C" __global__ void __launch_bounds__(kRangeThreads, 4)
+    weightmesh_stream_measure(StreamCall call) {
+  MeasurePiece(call);
+}
+
+// For each range: reads y (4).
+extern "C" __global__ void __launch_bounds__(kRangeThreads, 4)
+    weightmesh_stream_check(StreamCall call) {
+  CheckRange(call);
+}
+
+// For each block: reads y (4), writes the slot (w).
+extern "C" __global__ void __launch_bounds__(kThreads, 1)
+    weightmesh_stream_encode(StreamCall call) {
+  EncodeStreamBlock(call);
+}
+
+// For each block and peer: reads the inbox (w).
+extern "C" __global__ void __launch_bounds__(kThreads, 2)
+    weightmesh_stream_verify(StreamCall call) {
+  VerifyStreamBlock(call);
+}
+
+// For each range: reads the inboxes (w each), y (4), s (4) and the weights (4), writes s (4) and
+// the weights (4).
+extern "C" __global__ void __launch_bounds__(kRangeThreads, 2)
+    weightmesh_stream_apply(StreamCall call) {
+  ApplyRange(call);
 }
 
 }  // namespace weightmesh::gpu

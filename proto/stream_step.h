@@ -56,6 +56,10 @@ struct PieceMeasure {
   Int8Extent extent;  // only in int8
 };
 
+WEIGHTMESH_ANYWHERE Int8Range Int8RangeOf(const RangeHeader& header) {
+  return {Fp32FromBits(header.scale), Fp32FromBits(header.check)};
+}
+
 // How the replica has published a range.
 struct OwnRange {
   RangeHeader header;
@@ -71,6 +75,21 @@ struct RangeComparison {
   float largest;   // of |Q(y_peer) - Q(y)| / 2; only with a modulo wire
   float squared;   // sum of (Q(y_peer) - Q(y))²
 };
+
+// Of the pulls of one peer in a range: (Q(y) - Q(y_peer)) / 2.
+struct ModuloDifferences {
+  uint32_t check;
+  float largest;
+  float squared;  // sum of their squares
+};
+
+WEIGHTMESH_ANYWHERE RangeComparison CompareModulo(const ModuloGrid& own, const RangeHeader& peer,
+                                                  const ModuloDifferences& found) {
+  if (found.check != peer.check) return {RangeVerdict::kOutOfReach, peer.scale, 0, 0};
+  const bool is_left_out = IsOnlyRounding(own, GridOfScale(peer.scale), found.largest);
+  return {is_left_out ? RangeVerdict::kOnlyRounding : RangeVerdict::kMixed, peer.scale,
+          found.largest, 4 * found.squared};
+}
 
 // The numbers of one round.
 struct StepFactors {
@@ -88,16 +107,15 @@ WEIGHTMESH_ANYWHERE float Between(float low, float high, float value) {
 }
 
 // The round for one weight. `pull` is the sum over the peers of Q(y) - Q(y_peer). A weight at the
-// end of fp32's range stays finite. kAverages: the rate is 1.
-template <bool kAverages, bool kReplaces>
-WEIGHTMESH_ANYWHERE void StepWeight(const StepFactors& factors, float y, float pull, float* s,
-                                    float* x) {
+// end of fp32's range stays finite. `averages`: the rate is 1.
+WEIGHTMESH_ANYWHERE void StepWeight(const StepFactors& factors, bool averages, bool replaces,
+                                    float y, float pull, float* s, float* x) {
   const float w = Between(-kLargestFp32, kLargestFp32, y - RoundedProduct(factors.per_pull, pull));
   const float behind = *s - w;
-  *s = kAverages ? w : *s - RoundedProduct(factors.rate, behind);
+  *s = averages ? w : *s - RoundedProduct(factors.rate, behind);
   const float ahead = w - RoundedProduct(factors.lead, behind);
   const float target = Between(-kLargestFp32, kLargestFp32, ahead);
-  *x = kReplaces ? target : *x - (y - target);
+  *x = replaces ? target : *x - (y - target);
 }
 
 // The smallest and the largest weight that may have given a peer's wire data.
@@ -121,6 +139,17 @@ WEIGHTMESH_ANYWHERE PeerInterval IntervalOfWhole(const ModuloGrid& grid, uint32_
   const float error = RoundedProduct(grid.half_unit, 0.75f);
   const float half = HalfValueOf(grid, whole);
   return {2 * (half - error), 2 * (half + error)};
+}
+
+// `code` is the peer's wire data of one parameter, and `own` the replica's y.
+WEIGHTMESH_ANYWHERE PeerInterval IntervalOfCode(uint32_t bits, bool is_modulo,
+                                                const RangeHeader& header, uint32_t code,
+                                                float own) {
+  if (bits == 32) return {Fp32FromBits(code), Fp32FromBits(code)};
+  if (bits == 16) return IntervalOfBf16(code);
+  if (!is_modulo) return IntervalOfInt8(Int8RangeOf(header), static_cast<int8_t>(code));
+  const ModuloGrid grid = GridOfScale(header.scale);
+  return IntervalOfWhole(grid, NearestWhole(grid, bits, code, own));
 }
 
 // The round for one running statistic. Each peer counts with the value of its interval that is

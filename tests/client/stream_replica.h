@@ -39,6 +39,22 @@ inline FragmentedModel MakeFragmentedModel(const StreamShape& shape, WireFormat 
   return model;
 }
 
+// Shapes that reach every path: whole and short blocks, rows in part, tied tensors, statistics,
+// ranges that small tensors share, short fragments with an empty segment, and empty fragments.
+inline std::vector<StreamShape> AwkwardShapes() {
+  StreamShape crowded = {{}, {}, 1, 2};
+  for (uint64_t k = 0; k < 700; ++k) {
+    crowded.tensors.push_back(k == 300 ? 3001 : 1 + k % 11);
+    if (k % 5 == 0) crowded.statistics.push_back(k);
+  }
+  return {{{5, 0, 129001, 300, 2500, 0}, {3}, 1, 1},
+          {{4100, 7, 0, 6001}, {1}, 3, 2},
+          {{1980}, {}, 1, 1},
+          {{4, 3}, {1}, 2, 4},
+          {{2}, {}, 3, 1},
+          crowded};
+}
+
 // Adds a number between -size and size to each value.
 inline void AddNoise(float size, std::mt19937* random, std::span<float> values) {
   for (float& value : values) {

@@ -29,7 +29,9 @@ const Kernel* FindKernel(const std::string& name) {
       GPU_DOUBLE_KERNEL(weightmesh_publish_fp32),    GPU_DOUBLE_KERNEL(weightmesh_publish_bf16),
       GPU_DOUBLE_KERNEL(weightmesh_publish_int8),    GPU_DOUBLE_KERNEL(weightmesh_mix_fp32),
       GPU_DOUBLE_KERNEL(weightmesh_mix_bf16),        GPU_DOUBLE_KERNEL(weightmesh_mix_int8),
-      GPU_DOUBLE_KERNEL(weightmesh_find_non_finite),
+      GPU_DOUBLE_KERNEL(weightmesh_find_non_finite), GPU_DOUBLE_KERNEL(weightmesh_stream_measure),
+      GPU_DOUBLE_KERNEL(weightmesh_stream_check),    GPU_DOUBLE_KERNEL(weightmesh_stream_encode),
+      GPU_DOUBLE_KERNEL(weightmesh_stream_verify),   GPU_DOUBLE_KERNEL(weightmesh_stream_apply),
   };
   for (const Kernel& kernel : *kernels) {
     if (kernel.name == name) return &kernel;

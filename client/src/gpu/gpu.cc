@@ -130,6 +130,11 @@ Status Gpu::LoadKernels() {
       {"weightmesh_mix_bf16", &kernels_.mix_bf16},
       {"weightmesh_mix_int8", &kernels_.mix_int8},
       {"weightmesh_find_non_finite", &kernels_.find_non_finite},
+      {"weightmesh_stream_measure", &kernels_.stream_measure},
+      {"weightmesh_stream_check", &kernels_.stream_check},
+      {"weightmesh_stream_encode", &kernels_.stream_encode},
+      {"weightmesh_stream_verify", &kernels_.stream_verify},
+      {"weightmesh_stream_apply", &kernels_.stream_apply},
   };
   if (result != CUDA_SUCCESS) module_ = nullptr;
   for (const auto& [name, function] : functions) {

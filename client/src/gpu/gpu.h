@@ -36,6 +36,7 @@ class Gpu {
     CUfunction publish_fp32, publish_bf16, publish_int8;
     CUfunction mix_fp32, mix_bf16, mix_int8;
     CUfunction find_non_finite;
+    CUfunction stream_measure, stream_check, stream_encode, stream_verify, stream_apply;
   };
   const Kernels& kernels() const { return kernels_; }
 

@@ -9,6 +9,7 @@
 
 #include "client/src/gpu/gpu.h"
 #include "client/src/gpu/gpu_memory.h"
+#include "client/src/gpu/gpu_streamer.h"
 #include "client/src/gpu/gpu_tables.h"
 #include "client/src/gpu/pinned_mapper.h"
 #include "client/src/gpu/shared_gpu_mapper.h"
@@ -124,8 +125,9 @@ Status GpuProcessor::ForLayout(const ModelLayout* model, std::unique_ptr<Process
   return status;
 }
 
-Status GpuProcessor::MakeStreamer(const FragmentedModel*, std::unique_ptr<Streamer>*) {
-  return Refused("weights on a GPU cannot stream: leave fragments out, and use another wire");
+Status GpuProcessor::MakeStreamer(const FragmentedModel* model,
+                                  std::unique_ptr<Streamer>* streamer) {
+  return MakeGpuStreamer(gpu_.get(), mapper_.get(), model, own_stream_, streamer);
 }
 
 Status GpuProcessor::Copy(const Weights& weights, const float* from, size_t count, float* to) {

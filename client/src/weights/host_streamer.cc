@@ -5,7 +5,6 @@
 #include <sys/mman.h>
 
 #include <algorithm>
-#include <bit>
 #include <cerrno>
 #include <cstring>
 #include <string>
@@ -122,7 +121,8 @@ class HostStreamer : public Streamer {
   const float* PullModulo(uint32_t number, const float* x, std::span<PeerRange> peers,
                           RangeScratch* scratch);
   const float* PullPlain(uint32_t number, std::span<const PeerRange> peers, RangeScratch* scratch);
-  PeerInterval IntervalOf(const StreamBlock& block, const PeerRange& peer, uint32_t i) const;
+  // The wire data of one parameter of the block at `data`.
+  uint32_t CodeOf(const StreamBlock& block, const std::byte* data, uint32_t parameter) const;
   void StepStatistics(const StreamPiece& piece, std::span<const PeerRange> peers, float alpha,
                       float* x);
 
@@ -176,8 +176,8 @@ void HostStreamer::EncodeBlock(const StreamBlock& block, SealKey key, std::byte*
     const StreamRange& range = ledger_.plan().ranges[block.first_range + k];
     OwnRange& own = ledger_.own_ranges()[block.first_range + k];
     if (model_->wire == WireFormat::kInt8) {
-      kernels_->encode_int8(std::bit_cast<Int8Range>(own.header), YOf(block) + range.first,
-                            range.parameters, reinterpret_cast<int8_t*>(data) + range.first);
+      kernels_->encode_int8(Int8RangeOf(own.header), YOf(block) + range.first, range.parameters,
+                            reinterpret_cast<int8_t*>(data) + range.first);
     } else if (own.is_finite != 0) {
       own.header.check = loops_->encode(RunOf(block, range, own), data);
     }
@@ -226,15 +226,9 @@ const float* HostStreamer::PullModulo(uint32_t number, const float* x, std::span
     float* const after = scratch->pulls[pull == scratch->pulls[0] ? 1 : 0];
     const ModuloDifferences found = loops_->compare(run, grid, peer.data, pull, after, ahead);
     ahead = {next_y, next_y};
-    RangeVerdict verdict = RangeVerdict::kMixed;
-    if (found.check != peer.header.check) {
-      verdict = RangeVerdict::kOutOfReach;
-    } else if (IsOnlyRounding(run.own, grid, found.largest)) {
-      verdict = RangeVerdict::kOnlyRounding;
-    }
-    ledger_.comparisons()[size_t{number} * model_->arena.peers + nth] = {
-        verdict, peer.header.scale, found.largest, 4 * found.squared};
-    if (verdict == RangeVerdict::kMixed) {
+    const RangeComparison comparison = CompareModulo(run.own, peer.header, found);
+    ledger_.comparisons()[size_t{number} * model_->arena.peers + nth] = comparison;
+    if (comparison.verdict == RangeVerdict::kMixed) {
       pull = after;
     } else {
       peer.data = nullptr;
@@ -251,7 +245,7 @@ const float* HostStreamer::PullPlain(uint32_t number, std::span<const PeerRange>
   const float* const y = YOf(ledger_.plan().blocks[range.block]) + range.first;
   MixRun run = {scratch->pulls[0], scratch->own_wire, nullptr, range.parameters};
   if (model_->wire == WireFormat::kInt8) {
-    run.own_range = std::bit_cast<Int8Range>(ledger_.own_ranges()[number].header);
+    run.own_range = Int8RangeOf(ledger_.own_ranges()[number].header);
     kernels_->encode_int8(run.own_range, y, run.count,
                           reinterpret_cast<int8_t*>(scratch->own_wire));
   } else if (model_->wire == WireFormat::kBf16) {
@@ -263,7 +257,7 @@ const float* HostStreamer::PullPlain(uint32_t number, std::span<const PeerRange>
   for (size_t nth = 0; nth < peers.size(); ++nth) {
     if (!is_there(peers[nth])) continue;
     run.peer = peers[nth].data + size_t{range.first} * bits_ / 8;
-    run.peer_range = std::bit_cast<Int8Range>(peers[nth].header);
+    run.peer_range = Int8RangeOf(peers[nth].header);
     DifferenceLanes lanes;
     kernels_->mix(model_->wire, run, -1, &lanes);
     ledger_.comparisons()[size_t{number} * model_->arena.peers + nth] = {
@@ -272,23 +266,11 @@ const float* HostStreamer::PullPlain(uint32_t number, std::span<const PeerRange>
   return run.weights;
 }
 
-PeerInterval HostStreamer::IntervalOf(const StreamBlock& block, const PeerRange& peer,
-                                      uint32_t i) const {
-  if (model_->wire == WireFormat::kFp32) {
-    const auto value = ReadAt<float>(peer.data + i * sizeof(float));
-    return {value, value};
-  }
-  if (model_->wire == WireFormat::kBf16) {
-    return IntervalOfBf16(ReadAt<uint16_t>(peer.data + i * sizeof(uint16_t)));
-  }
-  if (model_->wire == WireFormat::kInt8) {
-    return IntervalOfInt8(std::bit_cast<Int8Range>(peer.header), ReadAt<int8_t>(peer.data + i));
-  }
-  const uint32_t place = CodePlace(bits_, i, block.parameters);
-  const uint32_t byte = ReadAt<uint8_t>(peer.data + place / 8);
-  const uint32_t code = byte >> place % 8 & ((1u << bits_) - 1);
-  const ModuloGrid grid = GridOfScale(peer.header.scale);
-  return IntervalOfWhole(grid, NearestWhole(grid, bits_, code, YOf(block)[i]));
+uint32_t HostStreamer::CodeOf(const StreamBlock& block, const std::byte* data,
+                              uint32_t parameter) const {
+  const uint32_t place =
+      IsModulo(model_->wire) ? CodePlace(bits_, parameter, block.parameters) : parameter * bits_;
+  return ReadAt<uint32_t>(data + place / 32 * sizeof(uint32_t)) >> place % 32 & ~0u >> (32 - bits_);
 }
 
 void HostStreamer::StepStatistics(const StreamPiece& piece, std::span<const PeerRange> peers,
@@ -299,7 +281,9 @@ void HostStreamer::StepStatistics(const StreamPiece& piece, std::span<const Peer
   for (uint32_t i = piece.first; i < piece.first + piece.parameters; ++i) {
     StatisticStep step(y[i], alpha);
     for (const PeerRange& peer : peers) {
-      if (peer.data != nullptr) step.Add(IntervalOf(block, peer, i));
+      if (peer.data == nullptr) continue;
+      step.Add(IntervalOfCode(bits_, IsModulo(model_->wire), peer.header,
+                              CodeOf(block, peer.data, i), y[i]));
     }
     step.Finish(s + i, x + (i - piece.first));
   }
@@ -354,9 +338,10 @@ void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
 }
 
 // The own term comes from y, so the own slot is not read.
-Status HostStreamer::Apply(std::span<const Delivery> deliveries, float alpha, const std::byte*,
-                           const OuterStep& outer, const Weights& weights,
-                           std::span<SegmentMix> results, ReachCount* reach) {
+Status HostStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
+                           const std::byte* /*own_slot*/, const OuterStep& outer,
+                           const Weights& weights, std::span<SegmentMix> results,
+                           ReachCount* reach) {
   for (size_t row = 0; row < deliveries.size(); ++row) {
     const Delivery& delivery = deliveries[row];
     if (delivery.snapshot == nullptr) continue;

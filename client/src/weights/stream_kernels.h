@@ -27,12 +27,6 @@ struct FetchAhead {
   uintptr_t other = 0;
 };
 
-struct ModuloDifferences {
-  uint32_t check = 0;
-  float largest = 0;  // of the halves
-  float squared = 0;  // sum of the squares of the halves
-};
-
 // One CPU target's build of the loops.
 struct StreamKernels {
   // Copies x to y, and measures it. Leaves the extent out.

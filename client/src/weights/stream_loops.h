@@ -241,7 +241,7 @@ WEIGHTMESH_LOOP void StepAll(const StepFactors factors, const float* __restrict 
                              const float* __restrict pull, size_t count, float* __restrict s,
                              float* __restrict x) {
   for (size_t i = 0; i < count; ++i) {
-    StepWeight<kAverages, kReplaces>(factors, y[i], pull[i], s + i, x + i);
+    StepWeight(factors, kAverages, kReplaces, y[i], pull[i], s + i, x + i);
   }
 }
 

@@ -1,0 +1,259 @@
+// GpuStreamer: launches the kernels of cuda/stream_publish.h and cuda/stream_apply.h on the
+// trainer's stream. They fill the tables of a StreamLedger, which decides on the host.
+//
+// A publish waits for the stream twice, and the end of a round once.
+#include "client/src/gpu/gpu_streamer.h"
+
+#include <algorithm>
+#include <bit>
+#include <span>
+#include <vector>
+
+#include "client/src/gpu/gpu_memory.h"
+#include "client/src/weights/stream_ledger.h"
+#include "cuda/stream_call.h"
+
+namespace weightmesh::client {
+namespace {
+
+static_assert(gpu::kStreamPeersMax == kPeersMax);
+
+// Work on a stream. After the first failure it queues no more.
+class QueuedWork {
+ public:
+  QueuedWork(const Gpu& gpu, void* stream)
+      : gpu_(gpu),
+        current_(gpu),
+        stream_(static_cast<CUstream>(stream)),
+        result_(current_.error()) {}
+
+  // Either side may be on the GPU. Both must stay until Wait has returned.
+  template <typename Element>
+  void Copy(const Element* from, size_t count, Element* to) {
+    if (result_ != CUDA_SUCCESS || count == 0) return;
+    result_ = gpu_.driver().MemcpyAsync(reinterpret_cast<CUdeviceptr>(to),
+                                        reinterpret_cast<CUdeviceptr>(from),
+                                        count * sizeof(Element), stream_);
+  }
+
+  void Launch(CUfunction kernel, size_t blocks, uint32_t threads, gpu::StreamCall call) {
+    if (result_ != CUDA_SUCCESS || blocks == 0) return;
+    void* arguments[] = {&call};
+    result_ = gpu_.driver().LaunchKernel(kernel, static_cast<unsigned int>(blocks), 1, 1, threads,
+                                         1, 1, 0, stream_, arguments, nullptr);
+  }
+
+  // Waits also after a failure: nothing may still run when the call returns.
+  Status Wait(const char* what) {
+    if (current_.error() != CUDA_SUCCESS) return gpu_.Check(current_.error(), what);
+    const CUresult ended = gpu_.driver().StreamSynchronize(stream_);
+    return gpu_.Check(result_ != CUDA_SUCCESS ? result_ : ended, what);
+  }
+
+ private:
+  const Gpu& gpu_;
+  const Gpu::Current current_;
+  CUstream stream_;
+  CUresult result_;
+};
+
+class GpuStreamer : public Streamer {
+ public:
+  GpuStreamer(const Gpu* gpu, const GpuMapper* mapper, const FragmentedModel* model)
+      : gpu_(gpu),
+        mapper_(mapper),
+        model_(model),
+        ledger_(model),
+        host_rows_(model->arena.rows()) {}
+
+  // Call it once.
+  Status Prepare(CUstream stream);
+
+  Status Restart(const Weights& weights) override { return CopyAll(weights, /*to_outer=*/true); }
+  Status Restore(const Weights& weights) override { return CopyAll(weights, /*to_outer=*/false); }
+  float* outer_buffer() override { return s_.get(); }
+  Status Publish(uint32_t fragment, const SealKey& key, const Weights& weights, std::byte* slot,
+                 Move* move) override;
+  Status Apply(std::span<const Delivery> deliveries, float alpha, const std::byte* own_slot,
+               const OuterStep& outer, const Weights& weights, std::span<SegmentMix> results,
+               ReachCount* reach) override;
+
+ private:
+  size_t segments() const { return model_->arena.segments.size(); }
+  size_t tensors() const { return model_->tensor_parameters.size(); }
+  Status Allocate(size_t ranges, size_t pieces);
+  Status CopyAll(const Weights& weights, bool to_outer);
+  // For the fragment of the ledger.
+  gpu::StreamCall MakeCall() const;
+
+  const Gpu* const gpu_;
+  const GpuMapper* const mapper_;
+  const FragmentedModel* const model_;
+  StreamLedger ledger_;
+  std::vector<gpu::Segment> host_rows_;
+  PinnedArray<float> s_{gpu_};
+  CUdeviceptr s_for_gpu_ = 0;
+  GpuArray<float> y_{gpu_};
+  // The plans of all fragments, one after another, and where each begins.
+  GpuArray<StreamBlock> blocks_{gpu_};
+  GpuArray<StreamRange> ranges_{gpu_};
+  GpuArray<StreamPiece> pieces_{gpu_};
+  std::vector<size_t> first_range_ = {0};
+  std::vector<size_t> first_piece_ = {0};
+  // The tables of one call.
+  GpuArray<float*> tensors_{gpu_};
+  GpuArray<gpu::Segment> rows_{gpu_};
+  GpuArray<PieceMeasure> measures_{gpu_};
+  GpuArray<OwnRange> own_ranges_{gpu_};
+  GpuArray<RangeComparison> comparisons_{gpu_};
+  GpuArray<uint32_t> blocks_bad_{gpu_};
+};
+
+Status GpuStreamer::Allocate(size_t ranges, size_t pieces) {
+  Status status = y_.Allocate(FragmentParameters(model_->parameters, model_->fragments));
+  if (status.ok()) status = blocks_.Allocate(model_->fragments * ledger_.plan().blocks.size());
+  if (status.ok()) status = ranges_.Allocate(ranges);
+  if (status.ok()) status = pieces_.Allocate(pieces);
+  if (status.ok()) status = tensors_.Allocate(tensors());
+  if (status.ok()) status = rows_.Allocate(host_rows_.size());
+  if (status.ok()) status = measures_.Allocate(ledger_.measures().size());
+  if (status.ok()) status = own_ranges_.Allocate(ledger_.own_ranges().size());
+  if (status.ok()) status = comparisons_.Allocate(ledger_.comparisons().size());
+  if (status.ok()) status = blocks_bad_.Allocate(ledger_.blocks_bad().size());
+  if (status.ok()) status = s_.Allocate(model_->parameters);
+  if (!status.ok()) return status;
+  const Gpu::Current current(*gpu_);
+  return gpu_->Check(gpu_->driver().MemHostGetDevicePointer(&s_for_gpu_, s_.get(), 0),
+                     "mapping the outer buffer");
+}
+
+Status GpuStreamer::Prepare(CUstream stream) {
+  for (const FragmentPlan& plan : ledger_.plans()) {
+    first_range_.push_back(first_range_.back() + plan.ranges.size());
+    first_piece_.push_back(first_piece_.back() + plan.pieces.size());
+  }
+  if (Status status = Allocate(first_range_.back(), first_piece_.back()); !status.ok()) {
+    return status;
+  }
+  QueuedWork work(*gpu_, stream);
+  for (size_t k = 0; k < model_->fragments; ++k) {
+    const FragmentPlan& plan = ledger_.plans()[k];
+    work.Copy(plan.blocks.data(), plan.blocks.size(), blocks_.get() + k * plan.blocks.size());
+    work.Copy(plan.ranges.data(), plan.ranges.size(), ranges_.get() + first_range_[k]);
+    work.Copy(plan.pieces.data(), plan.pieces.size(), pieces_.get() + first_piece_[k]);
+  }
+  return work.Wait("copying the tables of the fragments");
+}
+
+Status GpuStreamer::CopyAll(const Weights& weights, bool to_outer) {
+  QueuedWork work(*gpu_, weights.stream);
+  float* s = s_.get();
+  for (size_t i = 0; i < tensors(); ++i) {
+    float* const x = weights.data[i];
+    work.Copy(to_outer ? x : s, model_->tensor_parameters[i], to_outer ? s : x);
+    s += model_->tensor_parameters[i];
+  }
+  ledger_.Forget();
+  return work.Wait("copying the outer buffer");
+}
+
+gpu::StreamCall GpuStreamer::MakeCall() const {
+  const uint32_t fragment = ledger_.fragment();
+  gpu::StreamCall call = {};
+  call.blocks = blocks_.get() + fragment * ledger_.plan().blocks.size();
+  call.ranges = ranges_.get() + first_range_[fragment];
+  call.pieces = pieces_.get() + first_piece_[fragment];
+  call.tensors = tensors_.get();
+  call.rows = rows_.get();
+  call.measures = measures_.get();
+  call.own_ranges = own_ranges_.get();
+  call.comparisons = comparisons_.get();
+  call.blocks_bad = blocks_bad_.get();
+  call.y = y_.get();
+  call.s = std::bit_cast<float*>(s_for_gpu_) + ledger_.plan().begin;
+  call.segments = static_cast<uint32_t>(segments());
+  call.peers = model_->arena.peers;
+  call.bits = WireBits(model_->wire);
+  call.is_modulo = IsModulo(model_->wire) ? 1 : 0;
+  return call;
+}
+
+Status GpuStreamer::Publish(uint32_t fragment, const SealKey& key, const Weights& weights,
+                            std::byte* slot, Move* move) {
+  ledger_.Begin(fragment);
+  const FragmentPlan& plan = ledger_.plan();
+  const Gpu::Kernels& kernels = gpu_->kernels();
+  gpu::StreamCall call = MakeCall();
+  call.slot = reinterpret_cast<uint8_t*>(mapper_->ForGpu(slot));
+  QueuedWork work(*gpu_, weights.stream);
+  work.Copy(weights.data, tensors(), tensors_.get());
+  work.Launch(kernels.stream_measure, plan.pieces.size(), gpu::kRangeThreads, call);
+  work.Copy(measures_.get(), plan.pieces.size(), ledger_.measures().data());
+  if (Status status = work.Wait("measuring a fragment"); !status.ok()) return status;
+
+  *move = ledger_.SumMeasures();
+  for (const StreamBlock& block : plan.blocks) ledger_.ChooseHeaders(block);
+  for (size_t k = 0; k < segments(); ++k) {
+    const SealKey segment_key = {key.replica_high, key.replica_low, key.round, k};
+    host_rows_[k] = {};
+    host_rows_[k].seed = SegmentSeed(segment_key);
+    host_rows_[k].seal = model_->arena.segments[k].seal_offset;
+    host_rows_[k].seal_word = ledger_.SealWord(segment_key);
+  }
+  work.Copy(host_rows_.data(), segments(), rows_.get());
+  work.Copy(ledger_.own_ranges().data(), plan.ranges.size(), own_ranges_.get());
+  if (IsModulo(model_->wire)) {
+    work.Launch(kernels.stream_check, plan.ranges.size(), gpu::kRangeThreads, call);
+  }
+  work.Launch(kernels.stream_encode, plan.blocks.size(), gpu::kThreads, call);
+  return work.Wait("publishing a fragment");
+}
+
+// The own term comes from y, so the own slot is not read.
+Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
+                          const std::byte* /*own_slot*/, const OuterStep& outer,
+                          const Weights& weights, std::span<SegmentMix> results,
+                          ReachCount* reach) {
+  std::fill(host_rows_.begin(), host_rows_.end(), gpu::Segment{});
+  for (size_t row = 0; row < deliveries.size(); ++row) {
+    const Delivery& delivery = deliveries[row];
+    if (delivery.snapshot == nullptr) continue;
+    host_rows_[row].seed = SegmentSeed(delivery.key);
+    host_rows_[row].seal = model_->arena.segments[row % segments()].seal_offset;
+    host_rows_[row].seal_word = MakeSealWord(delivery.key, 0);
+    host_rows_[row].peer = reinterpret_cast<const uint8_t*>(mapper_->ForGpu(delivery.snapshot));
+  }
+  const FragmentPlan& plan = ledger_.plan();
+  gpu::StreamCall call = MakeCall();
+  call.factors = ledger_.Factors(alpha, outer);
+  const std::span<uint32_t> blocks_bad = ledger_.blocks_bad();
+  QueuedWork work(*gpu_, weights.stream);
+  work.Copy(weights.data, tensors(), tensors_.get());
+  work.Copy(host_rows_.data(), host_rows_.size(), rows_.get());
+  work.Launch(gpu_->kernels().stream_verify, blocks_bad.size(), gpu::kThreads, call);
+  work.Launch(gpu_->kernels().stream_apply, plan.ranges.size(), gpu::kRangeThreads, call);
+  work.Copy(rows_.get(), host_rows_.size(), host_rows_.data());
+  work.Copy(blocks_bad_.get(), blocks_bad.size(), blocks_bad.data());
+  work.Copy(comparisons_.get(), plan.ranges.size() * call.peers, ledger_.comparisons().data());
+  if (Status status = work.Wait("mixing a fragment"); !status.ok()) return status;
+
+  for (size_t row = 0; row < deliveries.size(); ++row) {
+    if (deliveries[row].snapshot == nullptr) continue;
+    results[row] = CheckSealWord(model_->arena.segments[row % segments()], deliveries[row].key,
+                                 host_rows_[row].found_seal_word);
+  }
+  ledger_.End(deliveries, results, reach);
+  return {};
+}
+
+}  // namespace
+
+Status MakeGpuStreamer(const Gpu* gpu, const GpuMapper* mapper, const FragmentedModel* model,
+                       CUstream stream, std::unique_ptr<Streamer>* streamer) {
+  auto made = std::make_unique<GpuStreamer>(gpu, mapper, model);
+  if (Status status = made->Prepare(stream); !status.ok()) return status;
+  *streamer = std::move(made);
+  return {};
+}
+
+}  // namespace weightmesh::client

@@ -1,0 +1,18 @@
+// The Streamer for weights on a GPU. It keeps y and its tables there, and s in page-locked host
+// memory.
+#pragma once
+
+#include <memory>
+
+#include "client/src/gpu/gpu.h"
+#include "client/src/gpu/gpu_mapper.h"
+#include "client/src/weights/streamer.h"
+
+namespace weightmesh::client {
+
+// `gpu`, `mapper` and `model` must outlive the streamer. `stream` is used only during this call.
+// RESOURCES if there is no memory.
+Status MakeGpuStreamer(const Gpu* gpu, const GpuMapper* mapper, const FragmentedModel* model,
+                       CUstream stream, std::unique_ptr<Streamer>* streamer);
+
+}  // namespace weightmesh::client

@@ -1,0 +1,171 @@
+// Publishes a fragment, with the bits of client/src/weights/host_streamer.cc. Device code for
+// kernels.cu.
+//
+// The host chooses the headers of the ranges between MeasurePiece and the other two kernels.
+#pragma once
+
+#include "cuda/block_checksum.h"
+#include "cuda/block_weights.h"
+#include "cuda/byte_blocks.h"
+#include "cuda/stream_threads.h"
+
+namespace weightmesh::gpu {
+
+// Copies piece blockIdx.x to y, and measures it.
+__device__ __forceinline__ void MeasurePiece(const StreamCall& call) {
+  const StreamPiece piece = ReadElement(call.pieces + blockIdx.x);
+  const uint64_t first = ReadElement(&call.blocks[piece.block].first) + piece.first;
+  const float* const x = WeightsOf(call, piece);
+  RangeTotals totals = NoTotals();
+#pragma unroll 4
+  for (uint32_t i = threadIdx.x; i < piece.parameters; i += kRangeThreads) {
+    const float y = __ldcs(x + i);
+    const float move = __fsub_rn(y, __ldcs(call.s + first + i));
+    __stcs(call.y + first + i, y);
+    const Int8Extent extent =
+        IsFinite(y) ? Int8Extent{OrderedBits(y), OrderedBits(y)} : Int8ExtentOfNone();
+    AddTotals({0, MagnitudeBits(y), MagnitudeBits(move), SquareOf(move), extent}, &totals);
+  }
+  totals = TotalsOfThreads(totals);
+  if (threadIdx.x != 0) return;
+  WriteElement(call.measures + blockIdx.x,
+               PieceMeasure{totals.largest, totals.move, totals.squared, __ldcs(x), totals.extent});
+}
+
+// Puts the check into the header of range blockIdx.x. Only for a modulo wire.
+__device__ __forceinline__ void CheckRange(const StreamCall& call) {
+  const StreamRange range = ReadElement(call.ranges + blockIdx.x);
+  OwnRange* const own = call.own_ranges + blockIdx.x;
+  if (__ldcs(&own->is_finite) == 0) return;
+  const ModuloGrid grid = GridOfScale(__ldcs(&own->header.scale));
+  const float* const y = call.y + ReadElement(&call.blocks[range.block].first);
+  RangeTotals totals = NoTotals();
+  for (uint32_t i = range.first + threadIdx.x; i < range.first + range.parameters;
+       i += kRangeThreads) {
+    totals.check += CheckTerm(call.bits, i, WholeOf(grid, __ldcs(y + i)));
+  }
+  totals = TotalsOfThreads(totals);
+  if (threadIdx.x == 0) __stcs(&own->header.check, totals.check);
+}
+
+// The ranges of a block, in shared memory.
+struct BlockRanges {
+  uint32_t ends[kInt8RangesMax];  // number of the parameter after each
+  OwnRange own[kInt8RangesMax];
+};
+
+// Gives one thread the wire data of a block, 32 bits at a time.
+class BlockEncoder {
+ public:
+  __device__ __forceinline__ BlockEncoder(const StreamCall& call, const StreamBlock& block,
+                                          const BlockRanges* ranges)
+      : y_(call.y + block.first),
+        bits_(call.bits),
+        is_modulo_(call.is_modulo != 0),
+        parameters_(block.parameters),
+        first_header_word_(block.headers / 4),
+        ranges_count_(block.ranges),
+        ranges_(ranges) {}
+
+  __device__ __forceinline__ uint32_t Word(uint32_t number) {
+    if (bits_ <= 8 && number >= first_header_word_) {
+      const uint32_t range = (number - first_header_word_) / 2;
+      if (range >= ranges_count_) return 0;
+      const RangeHeader& header = ranges_->own[range].header;
+      return number % 2 == 0 ? header.scale : header.check;
+    }
+    const uint32_t fields = 32 / bits_;
+    const uint32_t row_first = number / kModuloRowWords * kModuloRowWords * fields;
+    const bool in_row = is_modulo_ && row_first + kModuloRowWords * fields <= parameters_;
+    uint32_t parameter = in_row ? row_first + number % kModuloRowWords : number * fields;
+    uint32_t word = 0;
+#pragma unroll 1
+    for (uint32_t field = 0; field < fields && parameter < parameters_; ++field) {
+      word |= Code(parameter) << field * bits_;
+      parameter += in_row ? kModuloRowWords : 1;
+    }
+    return word;
+  }
+
+ private:
+  __device__ __forceinline__ uint32_t Code(uint32_t parameter) {
+    const float y = __ldcs(y_ + parameter);
+    if (bits_ == 32) return Fp32Bits(y);
+    if (bits_ == 16) return RoundToBf16(y);
+    if (parameter < begin_ || parameter >= end_) FindRange(parameter);
+    if (!is_modulo_) return static_cast<uint8_t>(Int8ByteOf(encoder_, y));
+    return is_finite_ ? WholeOf(grid_, y) & ((1u << bits_) - 1) : 0;
+  }
+
+  __device__ __forceinline__ void FindRange(uint32_t parameter) {
+    uint32_t low = 0;
+    for (uint32_t high = ranges_count_ - 1; low < high;) {
+      const uint32_t middle = (low + high) / 2;
+      if (parameter < ranges_->ends[middle]) {
+        high = middle;
+      } else {
+        low = middle + 1;
+      }
+    }
+    begin_ = low == 0 ? 0 : ranges_->ends[low - 1];
+    end_ = ranges_->ends[low];
+    const OwnRange& own = ranges_->own[low];
+    is_finite_ = own.is_finite != 0;
+    if (is_modulo_) {
+      grid_ = GridOfScale(own.header.scale);
+    } else {
+      encoder_ = MakeInt8Encoder(Int8RangeOf(own.header));
+    }
+  }
+
+  const float* const y_;
+  const uint32_t bits_;
+  const bool is_modulo_;
+  const uint32_t parameters_;
+  const uint32_t first_header_word_;
+  const uint32_t ranges_count_;
+  const BlockRanges* const ranges_;
+  // Of the range of the last parameter.
+  uint32_t begin_ = 0;
+  uint32_t end_ = 0;
+  bool is_finite_ = false;
+  ModuloGrid grid_ = {};
+  Int8Encoder encoder_ = {};
+};
+
+// Writes block blockIdx.x into the slot, with its checksum. The first block of a segment also
+// writes the seal word.
+__device__ __forceinline__ void EncodeStreamBlock(const StreamCall& call) {
+  __shared__ HashMemory memory;
+  __shared__ BlockRanges ranges;
+  const StreamBlock block = ReadElement(call.blocks + blockIdx.x);
+  if (call.bits <= 8 && threadIdx.x < block.ranges) {
+    const StreamRange range = ReadElement(call.ranges + block.first_range + threadIdx.x);
+    ranges.ends[threadIdx.x] = range.first + range.parameters;
+    ranges.own[threadIdx.x] = ReadElement(call.own_ranges + block.first_range + threadIdx.x);
+  }
+  __syncthreads();
+  BlockEncoder encoder(call, block, &ranges);
+  uint4 words[kWords];
+#pragma unroll
+  for (uint32_t i = 0; i < kWords; ++i) {
+    const uint32_t word = FirstWord() + kThreadsPerKib * i;
+    words[i] = uint4{0, 0, 0, 0};
+    if (word * sizeof(uint4) >= block.bytes) continue;
+#pragma unroll 1
+    for (uint32_t four = 0; four < 4; ++four) {
+      SetFourBytes(&words[i], four, encoder.Word(4 * word + four));
+    }
+    __stcs(reinterpret_cast<uint4*>(call.slot + block.data) + word, words[i]);
+  }
+  const Segment* const segment = call.rows + block.segment;
+  const uint64_t seed = ReadElement(&segment->seed) + block.index * kSeedStep;
+  const uint64_t checksum = Checksum(words, block.bytes, seed, &memory);
+  if (threadIdx.x != 0) return;
+  __stcs(reinterpret_cast<unsigned long long*>(call.slot + block.checksum), checksum);
+  if (block.index != 0) return;
+  __stcs(reinterpret_cast<unsigned long long*>(call.slot + ReadElement(&segment->seal)),
+         ReadElement(&segment->seal_word));
+}
+
+}  // namespace weightmesh::gpu

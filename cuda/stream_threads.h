@@ -1,0 +1,77 @@
+// What the kernels for a run that streams share: access to their tables, and sums over the threads
+// of a range. Device code for kernels.cu.
+#pragma once
+
+#include "cuda/stream_call.h"
+
+namespace weightmesh::gpu {
+
+// Reads and writes an element of a table, 32 bits at a time.
+template <typename Element>
+__device__ __forceinline__ Element ReadElement(const Element* address) {
+  uint32_t words[sizeof(Element) / 4];
+#pragma unroll
+  for (uint32_t k = 0; k < sizeof(Element) / 4; ++k) {
+    words[k] = __ldcs(reinterpret_cast<const uint32_t*>(address) + k);
+  }
+  Element element;
+  memcpy(&element, words, sizeof words);
+  return element;
+}
+template <typename Element>
+__device__ __forceinline__ void WriteElement(Element* address, const Element& element) {
+  uint32_t words[sizeof(Element) / 4];
+  memcpy(words, &element, sizeof words);
+#pragma unroll
+  for (uint32_t k = 0; k < sizeof(Element) / 4; ++k) {
+    __stcs(reinterpret_cast<uint32_t*>(address) + k, words[k]);
+  }
+}
+
+// The first weight of a piece.
+__device__ __forceinline__ float* WeightsOf(const StreamCall& call, const StreamPiece& piece) {
+  return ReadElement(call.tensors + piece.tensor) + piece.offset;
+}
+
+__device__ __forceinline__ int32_t LargerOf(int32_t a, int32_t b) { return a > b ? a : b; }
+
+// What threads find out together. Each kernel uses some of the members.
+struct RangeTotals {
+  uint32_t check;
+  int32_t largest;
+  int32_t move;
+  float squared;
+  Int8Extent extent;
+};
+__device__ __forceinline__ RangeTotals NoTotals() { return {0, 0, 0, 0, Int8ExtentOfNone()}; }
+
+__device__ __forceinline__ void AddTotals(const RangeTotals& more, RangeTotals* totals) {
+  totals->check += more.check;
+  totals->largest = LargerOf(totals->largest, more.largest);
+  totals->move = LargerOf(totals->move, more.move);
+  totals->squared += more.squared;
+  if (more.extent.low < totals->extent.low) totals->extent.low = more.extent.low;
+  if (more.extent.high > totals->extent.high) totals->extent.high = more.extent.high;
+}
+
+// All kRangeThreads threads must call it, and all get the result.
+__device__ __forceinline__ RangeTotals TotalsOfThreads(const RangeTotals& own) {
+  constexpr uint32_t kGroups = 8;
+  __shared__ RangeTotals of_threads[kRangeThreads];
+  __shared__ RangeTotals of_groups[kGroups];
+  of_threads[threadIdx.x] = own;
+  __syncthreads();
+  if (threadIdx.x < kGroups) {
+    RangeTotals group = NoTotals();
+    for (uint32_t k = threadIdx.x; k < kRangeThreads; k += kGroups) {
+      AddTotals(of_threads[k], &group);
+    }
+    of_groups[threadIdx.x] = group;
+  }
+  __syncthreads();
+  RangeTotals all = NoTotals();
+  for (const RangeTotals& group : of_groups) AddTotals(group, &all);
+  return all;
+}
+
+}  // namespace weightmesh::gpu
