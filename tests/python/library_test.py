@@ -41,6 +41,10 @@ class Loading(unittest.TestCase):
         old = self.library('const char* weightmesh_version(void) { return "0.0.9"; }')
         self.assertIn(f"{old} is libweightmesh 0.0.9 and older than the Python package", self.version(old))
 
+    def test_an_installed_package_knows_its_release(self):
+        (self.folder / "weightmesh/version.txt").write_text("999.0.0\n")
+        self.assertIn("older than the Python package (999.0.0)", self.version(LIBRARY))
+
     def test_any_other_library_is_refused(self):
         self.assertIn("undefined symbol: weightmesh_version. Install the wheel", self.version(self.library("int x;")))
 
