@@ -1,6 +1,7 @@
 // The functions of weightmesh.h: each calls a method of Attachment. No exception leaves them.
 #include "client/include/weightmesh/weightmesh.h"
 
+#include <cstdint>
 #include <exception>
 #include <new>
 #include <string>
@@ -33,6 +34,18 @@ namespace {
 
 constexpr char kDetachedMeanwhile[] =
     "the handle was detached while this call was under way: attach again, and use the new handle";
+
+constexpr char kEarlyCaller[] =
+    "this program was built with a weightmesh.h from before release 0.1, whose functions have "
+    "other arguments: port it as client/COMPATIBILITY.md says, and build it again";
+
+// Before release 0.1, attach and join took the number of tensors as their fourth argument. Today
+// that is a pointer, and no program has its data in the first MiB of addresses.
+bool IsTensorCount(const void* fourth_argument) {
+  constexpr uintptr_t kLowestAddress = 1 << 20;
+  return fourth_argument != nullptr &&
+         reinterpret_cast<uintptr_t>(fourth_argument) < kLowestAddress;
+}
 
 // Why the last call of this thread was not let in; empty if it was. Not kept in the handle, because
 // another thread may be using the handle, or it may be gone.
@@ -130,6 +143,9 @@ weightmesh_status Enter(client::Entry entry, const char* waits_for,
                         const weightmesh_options* options, const weightmesh_tensor* tensors,
                         const weightmesh_weights* weights, weightmesh_joined* joined,
                         weightmesh_handle** handle) {
+  if (IsTensorCount(handle) || IsTensorCount(joined)) {
+    return Refuse(WEIGHTMESH_INVALID, nullptr, kEarlyCaller);
+  }
   if (handle == nullptr) {
     return Refuse(WEIGHTMESH_INVALID, nullptr,
                   "handle is null: pass a pointer to a weightmesh_handle*");
@@ -239,6 +255,7 @@ weightmesh_status weightmesh_detach(weightmesh_handle* handle) {
 }
 
 const char* weightmesh_message(const weightmesh_handle* handle) {
+  if (last_refusal.message == kEarlyCaller) return kEarlyCaller;  // its handle was never set
   if (last_refusal.message != nullptr && last_refusal.handle == handle) return last_refusal.message;
   client::HandleCall entered(handle);
   if (entered.refusal() != nullptr) return entered.refusal();

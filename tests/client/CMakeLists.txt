@@ -44,10 +44,11 @@ weightmesh_test(NAME client_abi_test
   LIBRARIES weightmesh_client_objects LABELS core)
 set_source_files_properties(abi_test.cc PROPERTIES COMPILE_DEFINITIONS WEIGHTMESH_VERSION="${PROJECT_VERSION}")
 
-# released/ holds the weightmesh.h of each release. These files never change.
+# released/ holds the weightmesh.h of each release, and one from before the first. These files never change.
 add_library(client_released_trainer OBJECT released/trainer.c)
 target_compile_definitions(client_released_trainer PRIVATE
   RELEASED_HEADER="tests/client/released/weightmesh_0_1.h")
+target_sources(client_released_trainer PRIVATE released/early_trainer.c)
 target_include_directories(client_released_trainer PRIVATE ${CMAKE_SOURCE_DIR})
 weightmesh_test(NAME client_release_test
   SOURCES release_test.cc fake_daemon.cc $<TARGET_OBJECTS:client_released_trainer>

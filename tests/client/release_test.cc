@@ -11,6 +11,8 @@
 #include "tests/client/test_model.h"
 
 extern "C" int train_as_released(const char* socket_path);  // released/trainer.c
+// released/early_trainer.c
+extern "C" const char* enter_as_early(int how, weightmesh_handle* handle);
 
 namespace weightmesh::client {
 namespace {
@@ -66,6 +68,19 @@ TEST_F(ReleaseTest, ATrainerOfRelease01IsServed) {
     return true;
   };
   EXPECT_EQ(train_as_released(daemon_.socket_path().c_str()), 0);
+}
+
+TEST_F(ReleaseTest, ATrainerFromBeforeRelease01IsToldWhatToDo) {
+  auto* const rubbish = reinterpret_cast<weightmesh_handle*>(&options_);
+  for (const int how : {0, 1, 2}) {
+    for (weightmesh_handle* const handle : {handle_, rubbish}) {
+      const char* const told = enter_as_early(how, handle);
+      ASSERT_NE(told, nullptr) << how;
+      EXPECT_NE(std::strstr(told, "before release 0.1"), nullptr) << told;
+      EXPECT_NE(std::strstr(told, "client/COMPATIBILITY.md"), nullptr) << told;
+    }
+  }
+  EXPECT_EQ(Attach(&options_), WEIGHTMESH_OK) << message();
 }
 
 TEST_F(ReleaseTest, OptionsThatAnEarlierReleaseLackedHaveTheirDefaults) {
