@@ -26,8 +26,8 @@ if(NOT WEIGHTMESH_HAS_CUDA)
   message(STATUS "No CUDA Toolkit: trainers whose weights are on a GPU will be refused")
 else()
   # Machine code for those of today's architectures that this nvcc knows, and PTX for later ones. The
-  # code for 80 also runs on 86 and 89, and so on.
-  set(WEIGHTMESH_CUDA_ARCHITECTURES 75 80 90 100 120 CACHE STRING
+  # code for 80 also runs on 86 and 89, and so on. CUDA 13 does not know 70, the V100.
+  set(WEIGHTMESH_CUDA_ARCHITECTURES 70 75 80 90 100 120 CACHE STRING
       "Compute capabilities to compile the kernels for")
   execute_process(COMMAND ${WEIGHTMESH_NVCC} --list-gpu-code OUTPUT_VARIABLE known)
   set(generate "")
@@ -42,11 +42,12 @@ else()
   endif()
   list(GET generate 1 oldest)
   string(REGEX REPLACE ".*sm_" "compute_" oldest ${oldest})
+  # The image needs a driver of this Toolkit's major release or a later one: 525 for CUDA 12, 580 for CUDA 13.
   # Without --compress-mode: drivers older than 550 cannot load what it compresses.
   set(image ${CMAKE_CURRENT_BINARY_DIR}/kernels.fatbin)
   add_custom_command(
     OUTPUT ${image}
-    COMMAND ${WEIGHTMESH_NVCC} -fatbin -std=c++17 ${generate} -gencode
+    COMMAND ${WEIGHTMESH_NVCC} -fatbin -std=c++17 -Wno-deprecated-gpu-targets ${generate} -gencode
             arch=${oldest},code=${oldest} -I${CMAKE_SOURCE_DIR} -o ${image}
             ${CMAKE_CURRENT_SOURCE_DIR}/kernels.cu
     DEPENDS kernels.cu block_checksum.h block_weights.h byte_blocks.h kernel_tables.h

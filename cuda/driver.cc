@@ -40,7 +40,8 @@ Opened Open() {
 #undef WEIGHTMESH_CUDA_FIND
   if (missing != nullptr) {
     opened.problem = std::string("the CUDA driver has no ") + missing +
-                     ": install a driver for CUDA 11.4 or newer";
+                     ": install a driver for CUDA " + std::to_string(CUDA_VERSION / 1000) +
+                     " or newer";
     return opened;
   }
   driver.CtxGetId = reinterpret_cast<decltype(driver.CtxGetId)>(dlsym(library, "cuCtxGetId"));

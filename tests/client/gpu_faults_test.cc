@@ -63,7 +63,15 @@ TEST_F(GpuFaultsTest, AModelOnTwoGpusIsRefused) {
 TEST_F(GpuFaultsTest, HostMemoryThatCannotBeLocked) {
   SetFaults("cuMemHostRegister:1=2");
   EXPECT_EQ(trainer_.Attach(weights_), WEIGHTMESH_RESOURCES);
-  EXPECT_HAS(trainer_.message(), "--ulimit memlock=-1");
+  EXPECT_HAS(trainer_.message(), "raise its limit (in a container: --memory)");
+}
+
+TEST_F(GpuFaultsTest, ADriverThatIsOlderThanTheKernelsIsNamed) {
+  ::setenv("WEIGHTMESH_GPU_DOUBLE_DRIVER", "10020", 1);
+  EXPECT_EQ(trainer_.Attach(weights_), WEIGHTMESH_REFUSED);
+  ::unsetenv("WEIGHTMESH_GPU_DOUBLE_DRIVER");
+  EXPECT_HAS(trainer_.message(), "kernels are from CUDA " + std::to_string(CUDA_VERSION / 1000));
+  EXPECT_HAS(trainer_.message(), "the driver is for CUDA 10.2");
 }
 
 // The first call that meets the error says so, and ends the replica's part in the run.

@@ -188,13 +188,26 @@ TEST_F(DoubleTest, MemoryRunsOut) {
 TEST_F(DoubleTest, KernelsNeedAGpuThatTheyWereCompiledFor) {
   CUmodule module = nullptr;
   {
-    const Setting capability("CAPABILITY", "70");
+    const Setting capability("CAPABILITY", CUDA_VERSION < 13000 ? "61" : "70");
     EXPECT_EQ(cuda_.ModuleLoadData(&module, weightmesh_kernel_image), CUDA_ERROR_NO_BINARY_FOR_GPU);
   }
   const Setting capability("CAPABILITY", "130");  // not known yet: from PTX
   const Setting driver("DRIVER", "11040");
   EXPECT_EQ(cuda_.ModuleLoadData(&module, weightmesh_kernel_image),
             CUDA_ERROR_UNSUPPORTED_PTX_VERSION);
+}
+
+TEST_F(DoubleTest, MachineCodeNeedsADriverOfItsMajorRelease) {
+  constexpr int kFirstOfMajor = CUDA_VERSION / 1000 * 1000;
+  CUmodule module = nullptr;
+  {
+    const Setting driver("DRIVER", std::to_string(kFirstOfMajor - 910).c_str());  // 12.9 for 13
+    EXPECT_EQ(cuda_.ModuleLoadData(&module, weightmesh_kernel_image), CUDA_ERROR_INVALID_IMAGE);
+  }
+  const Setting driver("DRIVER", std::to_string(kFirstOfMajor).c_str());
+  const Setting oldest("CAPABILITY", CUDA_VERSION < 13000 ? "70" : "75");
+  ASSERT_EQ(cuda_.ModuleLoadData(&module, weightmesh_kernel_image), CUDA_SUCCESS);
+  EXPECT_EQ(cuda_.ModuleUnload(module), CUDA_SUCCESS);
 }
 
 // As the daemon makes snapshot memory, and the trainer maps it.

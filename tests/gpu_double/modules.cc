@@ -37,33 +37,43 @@ struct ImageEntry {
   uint16_t version;
   uint32_t header_bytes;
   uint64_t bytes;
-  uint32_t unused[3];
+  uint32_t unused[2];
+  uint16_t minor;  // of PTX: 8.7 is that of CUDA 12.8
+  uint16_t major;
   uint32_t architecture;  // 90 for sm_90
 };
 constexpr uint32_t kImageMagic = 0xba55ed50;
 
-// Whether a GPU of this compute capability runs one of the image's kernels.
-CUresult CheckImage(const char* image, int capability) {
+// The first CUDA that knows the PTX of `entry`, as cuDriverGetVersion writes it. PTX 7 is CUDA 11.
+int CudaOfPtx(const ImageEntry& entry) {
+  const int skipped = entry.major == 8 && entry.minor >= 6 ? 1 : 0;  // CUDA 12.6 has PTX 8.5
+  return (entry.major + 4) * 1000 + (entry.minor + skipped) * 10;
+}
+
+// Whether a GPU of this compute capability, with this driver, runs one of the image's kernels.
+// Machine code needs a driver of the Toolkit's major release, and PTX one of its minor release. The
+// PTX tells which Toolkit has made the image, which need not be that of the double.
+CUresult CheckImage(const char* image, int capability, int driver) {
   ImageHeader header;
   std::memcpy(&header, image, sizeof header);
   if (header.magic != kImageMagic) return Misuse(CUDA_ERROR_INVALID_IMAGE, "not made by nvcc");
   const char* next = image + header.header_bytes;
   const char* const end = next + header.bytes;
+  bool has_code = false;
   bool has_ptx = false;
+  int toolkit = CUDA_VERSION;
   while (next < end) {
     ImageEntry entry;
     std::memcpy(&entry, next, sizeof entry);
     const int built_for = static_cast<int>(entry.architecture);
-    if (entry.kind == 2 && built_for / 10 == capability / 10 && built_for <= capability) {
-      return CUDA_SUCCESS;
-    }
+    has_code |= entry.kind == 2 && built_for / 10 == capability / 10 && built_for <= capability;
     has_ptx |= entry.kind == 1 && built_for <= capability;
+    if (entry.kind == 1) toolkit = CudaOfPtx(entry);
     next += entry.header_bytes + entry.bytes;
   }
+  if (has_code) return driver / 1000 < toolkit / 1000 ? CUDA_ERROR_INVALID_IMAGE : CUDA_SUCCESS;
   if (!has_ptx) return CUDA_ERROR_NO_BINARY_FOR_GPU;
-  // An older driver does not know the PTX of a newer Toolkit.
-  const bool is_old = NumberSetting("DRIVER", CUDA_VERSION) < CUDA_VERSION / 1000 * 1000;
-  return is_old ? CUDA_ERROR_UNSUPPORTED_PTX_VERSION : CUDA_SUCCESS;
+  return driver < toolkit ? CUDA_ERROR_UNSUPPORTED_PTX_VERSION : CUDA_SUCCESS;
 }
 
 std::vector<std::unique_ptr<CUmod_st>>& Modules() {
@@ -114,7 +124,8 @@ extern "C" {
 CUresult cuModuleLoadData(CUmodule* module, const void* image) {
   GPU_DOUBLE_UNSAFE_CALL(kContext)
   const int capability = static_cast<int>(NumberSetting("CAPABILITY", 90));
-  const CUresult error = CheckImage(static_cast<const char*>(image), capability);
+  const int driver = static_cast<int>(NumberSetting("DRIVER", CUDA_VERSION));
+  const CUresult error = CheckImage(static_cast<const char*>(image), capability, driver);
   if (error != CUDA_SUCCESS) return error;
   Modules().push_back(std::make_unique<CUmod_st>());
   *module = Modules().back().get();

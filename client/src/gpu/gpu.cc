@@ -68,6 +68,11 @@ Status FindPlace(const CudaDriver& driver, const void* address, Place* place) {
       "pointers, or set options.memory to WEIGHTMESH_HOST");
 }
 
+// "12.8" for 12080.
+std::string CudaRelease(int version) {
+  return std::to_string(version / 1000) + "." + std::to_string(version % 1000 / 10);
+}
+
 }  // namespace
 
 Status Gpu::Open(const void* address, std::unique_ptr<Gpu>* opened) {
@@ -138,10 +143,14 @@ Status Gpu::LoadKernels() {
   if (result == CUDA_SUCCESS) return {};
   char name[256] = "the GPU";
   (void)driver_->DeviceGetName(name, sizeof name, device_);
-  return Refused("libweightmesh has no kernels that " + std::string(name) +
-                 " with this driver runs (" + driver_->Describe(result) +
-                 "): update the GPU's driver, or build libweightmesh for this GPU "
-                 "(WEIGHTMESH_CUDA_ARCHITECTURES)");
+  int driver_version = 0;
+  (void)driver_->DriverGetVersion(&driver_version);
+  return Refused(
+      "libweightmesh has no kernels that " + std::string(name) + " with this driver runs (" +
+      driver_->Describe(result) + "). The kernels are from CUDA " + CudaRelease(CUDA_VERSION) +
+      ", and the driver is for CUDA " + CudaRelease(driver_version) +
+      ": update the driver (CUDA 12 needs 525, CUDA 13 needs 580), or build libweightmesh "
+      "with a Toolkit for this driver and GPU (WEIGHTMESH_NVCC, WEIGHTMESH_CUDA_ARCHITECTURES)");
 }
 
 std::string Gpu::uuid() const {

@@ -26,8 +26,9 @@ Status PinnedMapper::Map(int descriptor, uint64_t bytes, std::byte** address) {
   return Resources(
       "the CUDA driver cannot lock " + std::to_string(bytes) +
       " bytes of snapshot memory for the GPU: " + driver.Describe(result) +
-      "; raise the limits of the trainer on memory and on locked memory (in a container: "
-      "--memory, --ulimit memlock=-1), or use fewer slots or bf16 on the wire");
+      "; all of them count as memory of the trainer, so raise its limit (in a container: "
+      "--memory), "
+      "or use fewer slots or bf16 on the wire. Linux 6.11 may refuse more than 2 GiB at once");
 }
 
 void PinnedMapper::Unmap(std::byte* address, uint64_t bytes) {
