@@ -13,7 +13,7 @@ from manifests import expand, pods_of, render
 
 FOLDER = pathlib.Path(__file__).resolve().parents[2] / "deploy/kubernetes"
 KUSTOMIZATIONS = ["overlays/tcp", "overlays/tls", "overlays/ipv6", "overlays/rdma", "overlays/gpu", "sidecar",
-                  "trainers"]
+                  "trainers", "pytorch"]
 # What may differ between the daemon of a DaemonSet and that of a sidecar.
 OWN = ["resources", "restartPolicy"]
 # Its objects have no schema here.
@@ -41,10 +41,30 @@ def daemon_set_faults(objects):
             yield "a variable is used before it is set; a patch may have changed their order"
         if pod.spec.get("hostNetwork") and f"--http={pod.ip}:7475" not in words:
             yield "HTTP is open on all networks of the node"
+        has_rdma = any(name.startswith("rdma/") for name in daemon["resources"]["limits"])
+        if has_rdma and not any(word.startswith("--device=") for word in words):
+            yield "no --device: the daemon takes the card that has the node's address, which may have no RDMA"
+        selector = pod.spec.get("nodeSelector", {})
+        if len(selector) < has_rdma + ("runtimeClassName" in pod.spec):
+            yield "a pod on a node without the device never starts, and stops every update: select the nodes"
         if priorities.get(pod.spec.get("priorityClassName"), 0) <= 0:
             yield "the daemon has no priority, so trainers can take its room on a node"
         if not entry["spec"].get("minReadySeconds"):
             yield "an update gives the replicas of one node no time to join again before it stops the next daemon"
+
+
+def job_faults(objects):
+    """Settings of a Job with which one lost pod ends the training, or a pod finds no daemon."""
+    for spec in (entry["spec"] for entry in objects if entry["kind"] == "Job"):
+        if "backoffLimit" in spec or "maxFailedIndexes" in spec or not spec.get("backoffLimitPerIndex"):
+            yield "pods that fail end all others: give only backoffLimitPerIndex"
+        ignored = [condition["type"] for rule in spec.get("podFailurePolicy", {}).get("rules", [])
+                   if rule["action"] == "Ignore" for condition in rule.get("onPodConditions", [])]
+        if "DisruptionTarget" not in ignored:
+            yield "a pod whose node is taken away counts as a failure"
+        pod = spec["template"]["spec"]
+        if any("hostPath" in volume for volume in pod["volumes"]) and "podAffinity" not in pod.get("affinity", {}):
+            yield "a pod may come to a node that has no daemon"
 
 
 def main():
@@ -54,7 +74,7 @@ def main():
     faults = []
     for name, entries in objects.items():
         (out / f"{name.replace('/', '-')}.yaml").write_text(yaml.safe_dump_all(entries))
-        faults += [f"{name}: {fault}" for fault in daemon_set_faults(entries)]
+        faults += [f"{name}: {fault}" for fault in (*daemon_set_faults(entries), *job_faults(entries))]
         for entry in entries:
             if entry["apiVersion"].startswith(FOREIGN):
                 continue

@@ -11,6 +11,8 @@ patches:
         template:
           spec:
             runtimeClassName: nvidia
+            # NVIDIA's GPU Operator sets this label. Other nodes lack the runtime.
+            nodeSelector: {nvidia.com/gpu.present: "true"}
             containers:
               - name: weightmeshd
                 image: weightmesh-gpu

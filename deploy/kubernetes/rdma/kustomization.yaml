@@ -1,5 +1,5 @@
-# RDMA for the daemons. `rdma/hca_shared_devices_a` is the name in the example of NVIDIA's
-# k8s-rdma-shared-dev-plugin: write the name that your nodes offer.
+# RDMA for the daemons. Two names below must be those of your nodes: the card `mlx5_0`, and the resource
+# `rdma/hca_shared_devices_a`, which is from the example of NVIDIA's k8s-rdma-shared-dev-plugin.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
@@ -11,6 +11,8 @@ patches:
       spec:
         template:
           spec:
+            # On a node without the resource a pod never starts, and that would stop every update.
+            nodeSelector: {weightmesh/rdma: "true"}
             # The addresses of an RDMA device belong to the node's network.
             hostNetwork: true
             dnsPolicy: ClusterFirstWithHostNet
@@ -23,3 +25,7 @@ patches:
     patch: |
       - {op: test, path: /spec/template/spec/containers/0/args/3, value: "--http=$(HTTP_HOST):7475"}
       - {op: replace, path: /spec/template/spec/containers/0/args/3, value: "--http=$(POD_HOST):7475"}
+  # Without this the daemon takes the card that has the node's address, which often has no RDMA.
+  - target: {kind: DaemonSet, name: weightmesh}
+    patch: |
+      - {op: add, path: /spec/template/spec/containers/0/args/-, value: --device=mlx5_0}

@@ -8,7 +8,13 @@ spec:
   completionMode: Indexed
   completions: 4
   parallelism: 4
-  backoffLimit: 0
+  # A pod that fails is replaced, and joins the run again. The other pods train on.
+  backoffLimitPerIndex: 6
+  podFailurePolicy:
+    rules:
+      # A pod that is evicted, or whose node is lost, is replaced any number of times.
+      - action: Ignore
+        onPodConditions: [{type: DisruptionTarget, status: "True"}]
   template:
     metadata:
       labels:

@@ -7,7 +7,13 @@ spec:
   completionMode: Indexed
   completions: 4
   parallelism: 4
-  backoffLimit: 0
+  # A pod that fails is replaced, and joins the run again. The other pods train on.
+  backoffLimitPerIndex: 6
+  podFailurePolicy:
+    rules:
+      # A pod that is evicted, or whose node is lost, is replaced any number of times.
+      - action: Ignore
+        onPodConditions: [{type: DisruptionTarget, status: "True"}]
   template:
     metadata:
       labels:
@@ -16,6 +22,13 @@ spec:
     spec:
       automountServiceAccountToken: false
       restartPolicy: Never
+      # Only nodes that have a daemon.
+      affinity:
+        podAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: weightmesh}
       # Spreads the replicas over the nodes.
       topologySpreadConstraints:
         - maxSkew: 1

@@ -1,0 +1,57 @@
+"""A small network learns to tell two spirals apart. Every pod of job.yaml runs this script.
+
+A pod that replaces a lost one runs it, too. It takes the model, the optimizer's state and the step
+from the other replicas, and ends together with them.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+
+import torch
+from torch import nn
+
+import weightmesh
+
+STEPS = int(os.environ.get("STEPS", "3000"))
+DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
+
+
+def draw(size: int, numbers: torch.Generator) -> tuple[torch.Tensor, torch.Tensor]:
+    """Points (size, 2), and the spiral on which each lies."""
+    spiral = torch.randint(2, (size,), generator=numbers)
+    radius = 0.2 + 2 * torch.rand(size, generator=numbers)
+    angle = 4 * radius + math.pi * spiral
+    points = radius[:, None] * torch.stack([angle.cos(), angle.sin()], dim=1)
+    points += 0.05 * torch.randn(size, 2, generator=numbers)
+    return points.to(DEVICE), spiral.to(DEVICE)
+
+
+def main() -> None:
+    torch.set_num_threads(1)  # PyTorch counts the node's cores, not the pod's
+    model = nn.Sequential(
+        nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 2)
+    ).to(DEVICE)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
+    replicas = int(os.environ["REPLICAS"])
+    with weightmesh.Mesh(model, replicas_min=replicas, state={"optimizer": optimizer}) as mesh:
+        print(f"begins at step {mesh.steps}", flush=True)
+        numbers = torch.Generator().manual_seed(mesh.seed)  # each replica has its own data
+        for step in mesh.until(STEPS):
+            points, spiral = draw(64, numbers)
+            loss = nn.functional.cross_entropy(model(points), spiral)
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            mesh.step(loss)
+            if step % 500 == 0:
+                print(f"step {step}: loss {loss.item():.4f}, {mesh.status}", flush=True)
+        mesh.consensus()  # all replicas get one common model
+    points, spiral = draw(5000, torch.Generator().manual_seed(0))
+    correct = (model(points).argmax(1) == spiral).float().mean().item()
+    print(f"{100 * correct:.1f} % correct")
+
+
+if __name__ == "__main__":
+    main()
