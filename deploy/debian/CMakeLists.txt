@@ -37,7 +37,7 @@ install(FILES weightmesh.zsh DESTINATION ${CMAKE_INSTALL_DATADIR}/zsh/vendor-com
         COMPONENT daemon)
 
 set(systemd ${CMAKE_SOURCE_DIR}/deploy/systemd)
-install(FILES ${systemd}/weightmeshd.service DESTINATION lib/systemd/system
+install(FILES ${systemd}/weightmeshd.service ${systemd}/weightmeshd-nvidia.service DESTINATION lib/systemd/system
         COMPONENT service EXCLUDE_FROM_ALL)
 install(FILES ${systemd}/weightmeshd-rdma.conf ${systemd}/weightmeshd-gpu.conf
         DESTINATION ${CMAKE_INSTALL_DATADIR}/weightmesh COMPONENT service EXCLUDE_FROM_ALL)

@@ -24,6 +24,13 @@ check_unit() {
   printf '%s\n' "$(tail -n 1 <<<"$told") $*"
 }
 check_unit 20
+cp "$source/weightmeshd-nvidia.service" "$work"
+told=$(systemd-analyze verify --man=no "$work/weightmeshd-nvidia.service" 2>&1) && [ -z "$told" ] ||
+  complain "weightmeshd-nvidia.service: $told"
+for key in Wants After; do
+  grep -qxF "$key=weightmeshd-nvidia.service" "$source/weightmeshd-gpu.conf" ||
+    complain "with weightmeshd-gpu.conf the daemon may start before the GPU's devices exist: $key is missing"
+done
 check_unit 20 weightmeshd-rdma.conf weightmeshd-gpu.conf
 
 config=$source/weightmeshd.textproto
