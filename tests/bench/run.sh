@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds and runs the benchmarks: a table for people, one JSON file for programs. About 20 minutes.
+# Builds and runs the benchmarks: a table for people, one JSON file for programs. About 25 minutes.
 #
 # Usage: tests/bench/run.sh [OPTION]...
 #   --only NAME         only rows whose name begins with NAME (mix, pull, round-latency, ...)
