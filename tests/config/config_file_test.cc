@@ -4,6 +4,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include "absl/strings/str_replace.h"
 #include "tests/testing/temporary_folder.h"
 
 namespace weightmesh {
@@ -38,6 +39,17 @@ TEST(ConfigFile, TextAndJsonSayTheSame) {
   EXPECT_EQ(text->DebugString(), json->DebugString());
   EXPECT_EQ(text->seeds(1), "10.0.0.2:7473");
   EXPECT_EQ(text->limits().arena_bytes_max(), 5000000000u);
+}
+
+TEST(ConfigFile, EveryKindOfLineEndEndsAComment) {
+  const std::string expected = ParseConfig("a.textproto", kText)->DebugString();
+  for (const char* const end : {"\r", "\r\n"}) {
+    const auto config = ParseConfig("a.textproto", absl::StrReplaceAll(kText, {{"\n", end}}));
+    ASSERT_TRUE(config.ok()) << config.status();
+    EXPECT_EQ(config->DebugString(), expected);
+    EXPECT_THAT(ErrorOf("a.textproto", absl::StrReplaceAll("# a\n\nno: 1\n", {{"\n", end}})),
+                StartsWith("a.textproto:3:"));
+  }
 }
 
 TEST(ConfigFile, FirstCharacterChoosesTheFormatWithoutAnExtension) {

@@ -17,6 +17,7 @@
 #include "absl/strings/numbers.h"
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_join.h"
+#include "absl/strings/str_replace.h"
 #include "absl/strings/str_split.h"
 #include "absl/strings/strip.h"
 
@@ -91,12 +92,17 @@ class FirstError : public google::protobuf::io::ErrorCollector {
   std::string text_;
 };
 
+// For protobuf's parser only LF ends a line. A comment in a file with CR would hide all the rest.
+std::string WithLineFeeds(absl::string_view text) {
+  return absl::StrReplaceAll(text, {{"\r\n", "\n"}, {"\r", "\n"}});
+}
+
 absl::StatusOr<v1::DaemonConfig> ParseTextproto(absl::string_view name, const std::string& text) {
   v1::DaemonConfig config;
   FirstError error(name);
   google::protobuf::TextFormat::Parser parser;
   parser.RecordErrorsTo(&error);
-  if (parser.ParseFromString(text, &config)) return config;
+  if (parser.ParseFromString(WithLineFeeds(text), &config)) return config;
   return absl::InvalidArgumentError(error.text());
 }
 
@@ -263,7 +269,7 @@ std::string PlaceOfField(const std::string& path, absl::string_view field) {
   FirstError ignored(path);
   parser.RecordErrorsTo(&ignored);
   parser.WriteLocationsTo(&places);
-  if (!parser.ParseFromString(*text, &config)) return "";
+  if (!parser.ParseFromString(WithLineFeeds(*text), &config)) return "";
   const google::protobuf::TextFormat::ParseInfoTree* tree = &places;
   for (size_t k = 0; k + 1 < steps.size(); ++k) {
     tree = tree->GetTreeForNested(steps[k].field, steps[k].index);
