@@ -99,8 +99,9 @@ void AddMeshOptions(CLI::App& app, Options* options, Words* words) {
       ->group(group)
       ->capture_default_str();
   app.add_flag("--join", mesh.join,
-               "Join a run that has started: copy the weights of the others, and train from the "
-               "run's current round to --rounds")
+               "Never start a run. With or without this, a trainer joins a run that has started: "
+               "it copies "
+               "the weights of the others, and trains from the run's current round to --rounds")
       ->group(group);
   app.add_flag("--keep-up", mesh.keep_up,
                "With --mode overlap or async: if this trainer was held up, skip the rounds that it "

@@ -36,7 +36,7 @@ std::optional<Options> ParseCommandLine(int argc, const char* const* argv, int* 
 // The mode as --mode takes it: "lockstep" and so on.
 std::string ModeName(weightmesh_mode mode);
 
-// The default peak learning rate; README.md says how it was chosen.
+// The default peak learning rate; deploy/demo/paper/README.md says how it was chosen.
 double DefaultLearningRate(Method method);
 
 }  // namespace letter

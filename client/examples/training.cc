@@ -140,16 +140,16 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
   Group group(&split.train, GroupOf(options, options.replica));
   const std::vector<weightmesh::Tensor> tensors = TensorsOf(group.model());
 
-  // Attach: the constructor waits until all replicas of the run are there. Join copies the weights
-  // of a run that has started.
+  // Enter waits until all replicas of a new run are there, or copies the weights of a run that has
+  // started. Join does only the latter.
   mesh.replica_name = "replica-" + std::to_string(options.replica);
   mesh.replicas_min = static_cast<uint32_t>(options.replicas);
   mesh.progress = [&options, told = std::string()](const char* message) mutable {
     if (told != message) options.on_notice(told = message);
     return false;
   };
-  weightmesh::Replica replica =
-      mesh.join ? weightmesh::Replica::Join(mesh, tensors) : weightmesh::Replica(mesh, tensors);
+  weightmesh::Replica replica = mesh.join ? weightmesh::Replica::Join(mesh, tensors)
+                                          : weightmesh::Replica::Enter(mesh, tensors);
 
   RoundLog log(options);
   weightmesh::RoundResult exchanged;

@@ -41,7 +41,7 @@ struct TrainingOptions {
 
 // Options of TrainOnMesh. run_id is required; TrainOnMesh sets replicas_min and replica_name.
 struct MeshOptions : weightmesh::Options {
-  bool join = false;  // join a run that has started, instead of starting it with all replicas
+  bool join = false;  // only join a run that has started; never start one
   // Overlap and async: a replica that was held up skips the rounds that it missed, and ends with
   // the others. Without keep_up it trains all its rounds, and ends later.
   bool keep_up = false;
@@ -72,7 +72,7 @@ struct TrainingResult {
 };
 
 // Trains replica `options.replica`, and exchanges weights over the mesh in `mesh.mode`. Starts when
-// all `options.replicas` are there. With `mesh.join` it joins a run that has started: training goes
+// all `options.replicas` are there. If the run has started, it joins: training goes
 // on from the run's current round, with its learning rate, to the same last round.
 //
 // While there is no daemon, it trains on alone and reports that by on_notice. Throws

@@ -117,6 +117,19 @@ TEST_F(Letter, ATrainerThatJoinsGoesOnFromTheRoundOfTheRun) {
   EXPECT_GE(Number(reports.values(last).struct_value(), "round"), first + 19);
 }
 
+// As Kubernetes replaces a pod.
+TEST_F(Letter, ATrainerThatIsStartedAgainWithTheSameOptionsJoins) {
+  const auto stays = Start(0);
+  auto comes = Start(1);
+  ASSERT_TRUE(AwaitRounds(1, 20));
+  comes->Signal(SIGKILL);
+  comes->Wait(kLimit);
+  const uint64_t killed_at = Stats(1).round();
+  comes = Start(1);
+  ASSERT_TRUE(AwaitRounds(1, 20));
+  EXPECT_GT(Number(Drain(1, comes.get()), "first_round"), killed_at);
+}
+
 TEST_F(Letter, ATrainerJoinsAgainWhenItsDaemonIsBack) {
   const auto stays = Start(0);
   const auto comes = Start(1);
