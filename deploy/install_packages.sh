@@ -2,7 +2,8 @@
 # Installs sections of deploy/packages.txt with apt, skipping what is there already.
 #
 # Usage: deploy/install_packages.sh [--print] [SECTION]...
-#   SECTION   "build and run", "test", "every check", "rdma", "paper", "benchmarks" or "containers"; by default the first two
+#   SECTION   "build and run", "test", "every check", "rdma", "bare root", "paper", "benchmarks" or "containers";
+#             by default the first two
 #   --print   print the names and install nothing (for container images and other machines)
 #
 # Exit status: 0 everything is installed, 1 apt failed or is missing, 2 usage.
@@ -17,7 +18,7 @@ sections=()
 for argument in "$@"; do
   case "$argument" in
     --print) print_only=yes ;;
-    -h|--help) sed -n '2,8s/^# \{0,1\}//p' "$0"; exit 0 ;;
+    -h|--help) sed -n '2,9s/^# \{0,1\}//p' "$0"; exit 0 ;;
     -*) die 2 "unknown option '$argument'; see --help" ;;
     *)
       grep -qxF "[$argument]" "$list" || die 2 "no section '$argument' in $list"

@@ -5,9 +5,9 @@
 #   --ci                    the gate of CI: the steps lint, manifests, release, asan and tsan. A skipped test
 #                           fails, unless tests/gate/allowed_skips.txt names it
 #   --all                   every check that there is: the gate with whole-asan and whole-tsan, and the steps
-#                           clang, fuzz, old-pytorch, released and rdma
+#                           clang, fuzz, old-pytorch, released, rdma and debian-13
 #   --step NAME             only this step, as strict as in CI; may be given several times
-#   --quick                 the same as no option
+#   --quick                 the release build and its tests, as without options
 #   --minutes N             has no effect
 #   --no-install            do not install packages
 #   --preset NAME           build and test that preset (dev release debug clang asan tsan fuzz)
@@ -32,7 +32,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 usage_error() { printf 'tests/run.sh: %s; see --help\n' "$1" >&2; exit 2; }
 
 gate=(lint manifests release asan tsan)
-everything=(lint manifests release clang whole-asan whole-tsan fuzz old-pytorch released rdma)
+everything=(lint manifests release clang whole-asan whole-tsan fuzz old-pytorch released rdma debian-13)
 
 install=yes
 all=no
@@ -139,6 +139,7 @@ install_packages() {
     return
   fi
   [[ " ${chosen[*]} " != *" rdma "* ]] || sections+=(rdma)
+  [[ " ${chosen[*]} " != *" debian-13 "* ]] || sections+=("bare root")
   if [ -n "${chosen[*]}$fuzz_seconds" ] || [[ "$preset" =~ ^(clang|fuzz)$ ]]; then
     sections+=("every check")
   fi
@@ -338,6 +339,7 @@ for name in "${chosen[@]}"; do
     fuzz) step "build: fuzz" build fuzz && step "fuzz: 30 s each" fuzz 30 ;;
     old-pytorch) step "build: release" build release && step "tests: Debian's PyTorch" test_old_pytorch ;;
     rdma) step "build: release" build release rdma_programs && step "tests: RDMA" test_rdma ;;
+    debian-13) step "Debian 13" tests/package/debian_13.sh --jobs "$jobs" ;;
     released)
       step "build: release" build release &&
         CMAKE_BUILD_PARALLEL_LEVEL=$jobs step "tests: release 0.1" run_tests release -L '^released$' ;;

@@ -1,0 +1,41 @@
+#!/usr/bin/env bash
+# Builds the tree on a bare Debian 13, and runs the tests of what differs there. Needs root and debootstrap.
+#
+# Usage: tests/package/debian_13.sh [--jobs N] [CMAKE_OPTION]...
+#
+# The root and its build stay in ~/.cache/weightmesh/debian-13 (or under $XDG_CACHE_HOME), so a second run is fast.
+# It sees the sources read-only. DEBIAN_MIRROR names another mirror than debootstrap's.
+set -euo pipefail
+sources=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
+root=${XDG_CACHE_HOME:-$HOME/.cache}/weightmesh/debian-13
+
+jobs=$(nproc)
+if [ "${1:-}" = --jobs ]; then jobs=$2; shift 2; fi
+[ "$(id -u)" -eq 0 ] || { echo "debian_13.sh: needs root, for debootstrap and chroot" >&2; exit 1; }
+
+if [ ! -e "$root/complete" ]; then
+  rm -rf --one-file-system "$root"
+  mkdir -p "$root"
+  debootstrap --variant=minbase trixie "$root" ${DEBIAN_MIRROR:+"$DEBIAN_MIRROR"} >/dev/null
+  touch "$root/complete"
+fi
+cp /etc/resolv.conf /etc/hosts "$root/etc"
+mkdir -p "$root/src"
+
+# inside COMMAND...: runs it in the root. The mounts are its own, and end with it.
+inside() {
+  # shellcheck disable=SC2016 # the inner shell expands these
+  unshare --mount bash -ec '
+    mount --bind -o ro "$1" "$0/src"
+    mount -t proc proc "$0/proc"
+    mount --rbind /dev "$0/dev"
+    mount --rbind /sys "$0/sys"
+    exec chroot "$0" env -i --chdir=/src PATH=/usr/sbin:/usr/bin HOME=/root "${@:2}"' "$root" "$sources" "$@"
+}
+
+inside deploy/install_packages.sh
+inside cmake --preset release -B /build --log-level=WARNING "$@"
+inside cmake --build /build --parallel "$jobs"
+# Debian 13 has another UCX, httplib, Abseil and OpenSSL.
+inside ctest --test-dir /build --output-on-failure --no-tests=error \
+  -R '^(config|control_(stream_)?tls|examples|transport_ucx.*|web_.*|process_(http|letter|small_mesh|tls))_test$'
