@@ -8,7 +8,8 @@ house_test(files ${CMAKE_SOURCE_DIR})
 house_test(includes ${CMAKE_SOURCE_DIR})
 house_test(names ${CMAKE_SOURCE_DIR})
 add_test(NAME house_page COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/page.py ${CMAKE_SOURCE_DIR})
-set_tests_properties(house_page PROPERTIES TIMEOUT 60 LABELS house)
+add_test(NAME house_links COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/links.py ${CMAKE_SOURCE_DIR})
+set_tests_properties(house_page house_links PROPERTIES TIMEOUT 60 LABELS house)
 
 # Not with a sanitizer, which adds symbols and libraries.
 if(NOT WEIGHTMESH_SANITIZER)
