@@ -2,7 +2,7 @@
 # Installs sections of deploy/packages.txt with apt, skipping what is there already.
 #
 # Usage: deploy/install_packages.sh [--print] [SECTION]...
-#   SECTION   "build and run", "test", "every check", "rdma", "paper", "benchmarks" or "containers"; by default the first two
+#   SECTION   "build and run", "test", or another heading of that file; by default the first two
 #   --print   print the names and install nothing (for container images and other machines)
 #
 # Exit status: 0 everything is installed, 1 apt failed or is missing, 2 usage.

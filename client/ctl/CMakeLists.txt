@@ -18,6 +18,8 @@ add_library(weightmesh_ctl STATIC
   render_doctor.cc
   render_schedule.cc
   render_stats.cc
+  secret_authority.cc
+  secret_authority.h
   table.cc
   table.h
   trace.cc

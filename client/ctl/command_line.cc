@@ -104,6 +104,11 @@ void AddNewCertificates(CLI::App* app, CommandLine* line) {
   made->add_option("--days", wanted.days, "How long the certificates are valid")
       ->check(CLI::Range(1, 3650))
       ->capture_default_str();
+  made->add_option("--secret-file", wanted.secret_file,
+                   "File with a token of `weightmesh run`. It is the authority's key, so the "
+                   "certificates belong to that job's mesh; the folder gets no authority")
+      ->type_name("FILE")
+      ->check([](const std::string& path) { return path.empty() ? "the name is empty" : ""; });
 }
 
 void AddTrace(CLI::App* trace, CommandLine* line, Raw* raw) {

@@ -15,6 +15,7 @@
 
 #include "absl/status/status.h"
 #include "absl/strings/str_cat.h"
+#include "client/ctl/secret_authority.h"
 #include "daemon/control/tls/new_certificates.h"
 #include "daemon/control/tls/tls_files.h"
 
@@ -130,7 +131,9 @@ absl::StatusOr<std::string> MakeCertificates(const NewCertificates& wanted, absl
   }
   std::string report;
   const absl::StatusOr<Authority> authority =
-      LoadOrMakeAuthority(wanted.folder + "/authority", now, &report);
+      wanted.secret_file.empty()
+          ? LoadOrMakeAuthority(wanted.folder + "/authority", now, &report)
+          : AuthorityOfSecret(wanted.secret_file, {now - kClocksDiffer, now + kAuthorityLife});
   if (!authority.ok()) return authority.status();
   for (const Identity& identity : identities) {
     const absl::Status made =

@@ -16,6 +16,7 @@ struct NewCertificates {
   std::vector<std::string> viewers;
   std::string domain = "weightmesh";
   int days = 365;
+  std::string secret_file;  // if not empty, the authority is that of this secret, and is not stored
 };
 
 // Writes folder/ROLE/NAME with certificate.pem, private_key.pem and authority.pem for each name,

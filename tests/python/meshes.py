@@ -2,8 +2,6 @@
 import contextlib
 import os
 import pathlib
-import re
-import subprocess
 import sys
 import tempfile
 import threading
@@ -15,38 +13,14 @@ if not os.environ.get("WEIGHTMESH_TEST_INSTALLED"):  # set it to test a wheel th
     os.environ["WEIGHTMESH_LIBRARY"] = str(BUILD / "lib/libweightmesh.so")
     sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "client/python"))
 
+from weightmesh.launcher import daemon  # noqa: E402
 
-class Daemon:
-    """weightmeshd on loopback, in a folder of its own."""
+
+class Daemon(daemon.Daemon):
+    """weightmeshd of the build on loopback, in a folder of its own."""
 
     def __init__(self, folder, *options):
-        self.socket = f"{folder}/attach.sock"
-        self._command = [
-            BUILD / "bin/weightmeshd",
-            "--listen=127.0.0.1:0",
-            f"--state-directory={folder}/state",
-            f"--attach-socket={self.socket}",
-            *options,
-        ]
-        self._process = None
-
-    def start(self):
-        self._process = subprocess.Popen(self._command, stderr=subprocess.PIPE, text=True)
-        for line in self._process.stderr:
-            if " serves at " in line:
-                self.address = re.search(r" serves at ([\d.:]+\d)", line)[1]
-                break
-        else:
-            raise RuntimeError("weightmeshd has ended")
-        # The pipe must not fill up.
-        self._reader = threading.Thread(target=self._process.stderr.read)
-        self._reader.start()
-
-    def kill(self):
-        self._process.kill()
-        self._process.wait()
-        self._reader.join()
-        self._process.stderr.close()
+        super().__init__(BUILD / "bin/weightmeshd", folder, *options)
 
 
 class Scheduler:

@@ -1,8 +1,8 @@
 """Fine-tunes distilgpt2 on a text, together with a second replica that has another text.
 
-    python3 fine_tune.py OWN.txt TEST.txt OUTPUT_FOLDER
+    weightmesh run --replicas 2 fine_tune.py OWN.txt TEST.txt OUTPUT_FOLDER
 
-Start it on two machines that each have a daemon. fine_tune_demo.py does that on one machine.
+That prints the line for the second machine. fine_tune_demo.py runs both on one machine.
 The three lines for the mesh are marked (1), (2) and (3).
 """
 
@@ -43,7 +43,7 @@ def main() -> None:
     own, test = read_tokens(options.own), read_tokens(options.test)
     model = AutoModelForCausalLM.from_pretrained(MODEL)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
-    mesh = weightmesh.Mesh(model, run_id="fine-tune", replicas_min=2)  # (2)
+    mesh = weightmesh.Mesh(model)  # (2)
 
     before = evaluate(model, test)
     model.train()

@@ -15,10 +15,11 @@ import sys
 import time
 from pathlib import Path
 
-from machines import BUILD, Machines, why_unavailable
+from machines import BUILD, Machines, address, why_unavailable
 
 HERE = Path(__file__).resolve().parent
 TEXTS = HERE / "texts/soup.txt", HERE / "texts/probe.txt"
+WEIGHTMESH = sys.executable, "-m", "weightmesh"  # the command, before it is installed
 MBIT = 200
 # The loss on the other's text must fall below this share. A replica that trains alone misses that.
 LOSS_SHARE_MAX = 0.8
@@ -39,13 +40,15 @@ def start_trainer(machines: Machines, k: int, output: Path) -> subprocess.Popen[
         **os.environ,
         "HF_HUB_OFFLINE": "1",
         "HF_HUB_DISABLE_PROGRESS_BARS": "1",
-        "LOCAL_RANK": str(k),  # gives different names to replicas that have the same host name
         "PYTHONPATH": os.pathsep.join(sys.path),
         "WEIGHTMESH_LIBRARY": str(BUILD / "lib/libweightmesh.so"),
-        "WEIGHTMESH_SOCKET": machines.socket(k),
+        "WEIGHTMESH_PROGRAMS": str(BUILD / "bin"),
+        "TMPDIR": str(machines.folder),
     }
-    command = sys.executable, HERE / "fine_tune.py", TEXTS[k], TEXTS[1 - k], output
-    return machines.start(k, command, env=environment)
+    role = f"--join={address(0)}" if k else f"--replicas={machines.count}"
+    launcher = *WEIGHTMESH, "run", f"--token-file={machines.folder}/token", role
+    script = HERE / "fine_tune.py", TEXTS[k], TEXTS[1 - k], output
+    return machines.start(k, (*launcher, *script), env=environment)
 
 
 def all_succeed(trainers: list[subprocess.Popen[bytes]]) -> bool:
@@ -86,7 +89,7 @@ def main() -> None:
     except ModuleNotFoundError as error:
         sys.exit(f"{error}: {sys.executable} -m pip install torch transformers")
     with Machines(len(TEXTS), MBIT) as machines:
-        machines.start_daemons()
+        subprocess.run([*WEIGHTMESH, "token", machines.folder / "token"], cwd=HERE.parent, check=True)
         outputs = [machines.folder / text.stem for text in TEXTS]
         trainers = [start_trainer(machines, k, output) for k, output in enumerate(outputs)]
         faults = check(outputs) if all_succeed(trainers) else ["a trainer ended with an error"]

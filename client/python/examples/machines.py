@@ -7,6 +7,8 @@ namespace has a route to the outside.
 from __future__ import annotations
 
 import contextlib
+import functools
+import importlib.util
 import json
 import os
 import shutil
@@ -16,10 +18,19 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import Any, Callable, Iterable
+from typing import TYPE_CHECKING, Any, Callable, Iterable
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 BUILD = Path(os.environ.get("WEIGHTMESH_BUILD", CHECKOUT / "build/release")).resolve()
+
+if TYPE_CHECKING:
+    from weightmesh.launcher.daemon import Daemon
+else:  # not imported, because a benchmark may want the package of another checkout
+    _file = CHECKOUT / "client/python/weightmesh/launcher/daemon.py"
+    _spec = importlib.util.spec_from_file_location("launcher_daemon", _file)
+    _module = importlib.util.module_from_spec(_spec)
+    _spec.loader.exec_module(_module)
+    Daemon = _module.Daemon
 
 _READY_SECONDS_MAX = 30
 _ENDING_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
@@ -99,18 +110,19 @@ class Machines:
 
     def start_daemon(self, machine: int, build: Path = BUILD) -> None:
         """Returns when the daemon serves at `socket(machine)`. Machine 0 is the seed."""
-        command = [
-            "env",
-            "UCX_TLS=tcp",  # shared memory would bypass the links
+        folder = self.folder / f"daemon-{machine}"
+        folder.mkdir(exist_ok=True)
+        daemon = Daemon(
             build / "bin/weightmeshd",
-            f"--listen={address(machine)}:7473",
+            folder,
             f"--seed={address(0)}:7473",
             "--insecure-plaintext",
             "--http=none",
-            f"--state-directory={self.folder}/state-{machine}",
-            f"--attach-socket={self.socket(machine)}",
-        ]
-        self.start_server(machine, command, ready=" serves at ")
+            listen=f"{address(machine)}:7473",
+            socket_path=self.socket(machine),
+        )
+        environment = {**os.environ, "UCX_TLS": "tcp"}  # shared memory would bypass the links
+        daemon.start(functools.partial(self.start, machine), env=environment)
 
     def start_daemons(self, build: Path = BUILD) -> None:
         for machine in range(self.count):

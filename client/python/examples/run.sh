@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tries an example on this machine: starts a daemon and some replicas, and stops the daemon afterwards.
+# Tries an example on this machine: `weightmesh run --local REPLICAS --ranks`, also before the package is installed.
 #
 # Usage: run.sh [-n REPLICAS] EXAMPLE.py [option of the example]...     (4 replicas by default)
 #
@@ -15,33 +15,11 @@ example=$1
 shift
 [ -f "$example" ] || example=$here/$example
 
-daemon=weightmeshd
 if [ -x "$build/bin/weightmeshd" ]; then
-  daemon=$build/bin/weightmeshd
-  export WEIGHTMESH_LIBRARY=$build/lib/libweightmesh.so PYTHONPATH=$here/..${PYTHONPATH:+:$PYTHONPATH}
+  export WEIGHTMESH_PROGRAMS=$build/bin WEIGHTMESH_LIBRARY=$build/lib/libweightmesh.so
+  export PYTHONPATH=$here/..${PYTHONPATH:+:$PYTHONPATH}
 fi
 
-folder=$(mktemp -d)
-trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$folder"' EXIT
-export WEIGHTMESH_SOCKET=$folder/attach.sock
-: >"$folder/log"
-"$daemon" --listen=127.0.0.1:0 --state-directory="$folder/state" --attach-socket="$WEIGHTMESH_SOCKET" \
-  2>>"$folder/log" &
-until grep -q " serves at " "$folder/log"; do
-  kill -0 $! 2>/dev/null || { cat "$folder/log" >&2; exit 1; }
-  sleep 0.1
-done
-
-# The same variables as torchrun sets them. The port is for DistributedDataParallel alone.
-python=${PYTHON:-python3}
-port=$("$python" -c 'import socket; s = socket.create_server(("127.0.0.1", 0)); print(s.getsockname()[1])')
-export WORLD_SIZE=$replicas MASTER_ADDR=127.0.0.1 MASTER_PORT=$port GLOO_SOCKET_IFNAME=lo
+# The ranks are for the comparison with DistributedDataParallel.
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
-trainers=()
-for ((k = 0; k < replicas; k++)); do
-  RANK=$k LOCAL_RANK=$k "$python" "$example" "$@" &
-  trainers+=($!)
-done
-failed=0
-for trainer in "${trainers[@]}"; do wait "$trainer" || failed=1; done
-exit $failed
+exec "${PYTHON:-python3}" -m weightmesh run --local "$replicas" --ranks "$example" "$@"

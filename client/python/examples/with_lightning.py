@@ -1,6 +1,6 @@
 """A Lightning Trainer in the mesh. The callback is all that it needs.
 
-    client/python/examples/run.sh -n 2 with_lightning.py
+    weightmesh run --local 2 with_lightning.py
 """
 import os
 
@@ -27,11 +27,11 @@ class Writer(lightning.LightningModule):
 
 def main():
     # Each replica is a Trainer of its own, so Lightning must not see the ranks that run.sh sets.
-    rank, replicas = os.environ.pop("RANK", "0"), int(os.environ.pop("WORLD_SIZE", 1))
-    os.environ.pop("LOCAL_RANK", None)
+    for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE"):
+        os.environ.pop(name, None)
     learn, test = read_texts()
     extracts = learn.unfold(0, LENGTH + 1, LENGTH)
-    callback = MeshCallback(run_id="lightning", replica_name=rank, replicas_min=replicas)
+    callback = MeshCallback()
     trainer = lightning.Trainer(
         max_steps=40, accumulate_grad_batches=2, callbacks=[callback], devices=1, barebones=True
     )

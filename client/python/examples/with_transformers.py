@@ -1,6 +1,6 @@
 """The Trainer of transformers in the mesh. The callback is all that it needs.
 
-    client/python/examples/run.sh -n 2 with_transformers.py
+    weightmesh run --local 2 with_transformers.py
 """
 import os
 import tempfile
@@ -14,13 +14,13 @@ from weightmesh.integrations.transformers import MeshCallback
 
 def main():
     # Each replica is a Trainer of its own, so transformers must not see the ranks that run.sh sets.
-    rank, replicas = os.environ.pop("RANK", "0"), int(os.environ.pop("WORLD_SIZE", 1))
-    os.environ.pop("LOCAL_RANK", None)
+    for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE"):
+        os.environ.pop(name, None)
     learn, test = read_texts()
     extracts = learn.unfold(0, LENGTH, LENGTH).long()
     shape = dict(vocab_size=SYMBOLS, n_positions=LENGTH, n_embd=64, n_layer=2, n_head=2)
     model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**shape, bos_token_id=0, eos_token_id=0))
-    callback = MeshCallback(run_id="transformers", replica_name=rank, replicas_min=replicas)
+    callback = MeshCallback()
     with tempfile.TemporaryDirectory() as folder:
         arguments = transformers.TrainingArguments(
             folder,

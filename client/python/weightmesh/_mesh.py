@@ -117,7 +117,7 @@ class Mesh:
         run_id: str | None = None,
         *,
         replica_name: str | None = None,
-        replicas_min: int = 1,
+        replicas_min: int | None = None,
         init: str = "first",
         state: Mapping | None = None,
         start_step: int = 0,

@@ -1,4 +1,4 @@
-"""The names of a run and a replica, as the job's launcher gives them."""
+"""The names of a run and a replica, and the size of the run, as the job's launcher gives them."""
 from __future__ import annotations
 
 import os
@@ -44,6 +44,15 @@ def _torchrun_id(environment) -> str:
 
 
 def replica_name() -> str:
-    """`<host name>/<number of the process on this host>`."""
+    """`<host name>/<number of the process on this host>`. `weightmesh run` replaces the host name by
+    one that is unique in the job."""
     number = os.environ.get("LOCAL_RANK") or os.environ.get("SLURM_LOCALID") or "0"
-    return f"{socket.gethostname()}/{number}"
+    return f"{os.environ.get('WEIGHTMESH_REPLICA_PREFIX') or socket.gethostname()}/{number}"
+
+
+def replicas_min() -> int:
+    """For how many replicas the job waits. ValueError if its environment has a wrong number."""
+    text = os.environ.get("WEIGHTMESH_REPLICAS_MIN") or "1"
+    if not text.isdecimal() or not 1 <= int(text) < 2**32:
+        raise ValueError(f"WEIGHTMESH_REPLICAS_MIN is {text!r}; it must be a whole number, 1 or more")
+    return int(text)

@@ -41,6 +41,8 @@ def make_options(given: dict, memory: int, waiting) -> _library.Options:
         options.allow_different_init = _library.COPY_FIRST
     options.run_id = options.run_id or _names.run_id().encode()
     options.replica_name = options.replica_name or _names.replica_name().encode()
+    if given.get("replicas_min") is None:
+        options.replicas_min = _names.replicas_min()
     return options
 
 

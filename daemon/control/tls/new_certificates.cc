@@ -68,7 +68,9 @@ absl::Status Finish(const std::vector<Extension>& extensions, X509* issuer, EVP_
       return OpensslFailed(absl::StrCat("write \"", one.value, "\" into a certificate"));
     }
   }
-  if (X509_sign(draft, issuer_key, EVP_sha256()) == 0) return OpensslFailed("sign a certificate");
+  // Ed25519 has a digest of its own.
+  const EVP_MD* const digest = EVP_PKEY_is_a(issuer_key, "ED25519") == 1 ? nullptr : EVP_sha256();
+  if (X509_sign(draft, issuer_key, digest) == 0) return OpensslFailed("sign a certificate");
   return absl::OkStatus();
 }
 

@@ -1,0 +1,78 @@
+"""Addresses and ports of this machine. Nothing here sends a packet, except to look up a name."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import ipaddress
+import re
+import socket
+import struct
+from pathlib import Path
+from typing import NamedTuple
+
+LOOPBACK = "127.0.0.1"
+CONTROL_PORT = 7473
+PAGE_PORT = 7475
+_SIOCGIFADDR = 0x8915
+
+
+class Address(NamedTuple):
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+def parse_address(text: str, default_port: int) -> Address:
+    """Reads HOST, HOST:PORT or [IPV6]:PORT. The ValueError does not quote a possible token."""
+    found = re.fullmatch(r"(?:\[([0-9a-fA-F:.]+)\]|([\w.-]+))(?::(\d{1,5}))?", text, re.ASCII)
+    if found is None or not 0 < int(found[3] or 1) < 2**16:
+        raise ValueError("write HOST:PORT or [IPV6]:PORT, with a port from 1 to 65535")
+    host = found[1] or found[2]
+    if not all(0 < len(label) < 64 for label in host.rstrip(".").split(".")):
+        raise ValueError("that is no host's name; a token needs @HOST:PORT behind it")
+    return Address(host, int(found[3] or default_port))
+
+
+def is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def try_port(host: str, port: int) -> int:
+    """`port`, or for 0 any free port, if a server could listen there now. Otherwise 0."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with contextlib.suppress(OSError), socket.socket(family) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.bind((host, port))
+        return int(probe.getsockname()[1])
+    return 0
+
+
+def address_of_interface(name: str) -> str | None:
+    """Its IPv4 address, if there is such an interface and it has one."""
+    with contextlib.suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
+        answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("40s", name.encode()))
+        return socket.inet_ntoa(answer[20:24])
+    return None
+
+
+def address_of_host_name() -> str | None:
+    """What this machine's name stands for, if that is an address of its own beyond loopback."""
+    with contextlib.suppress(OSError, UnicodeError):
+        host = socket.gethostbyname(socket.gethostname())
+        if not is_loopback(host) and try_port(host, 0):
+            return host
+    return None
+
+
+def routed_address() -> str | None:
+    """The IPv4 address of the interface with the default route, or else with any route."""
+    rows = [line.split() for line in Path("/proc/net/route").read_text().splitlines()[1:]]
+    rows.sort(key=lambda row: (int(row[7], 16) != 0, int(row[6])))  # by mask, then by metric
+    hosts = (address_of_interface(row[0]) for row in rows)
+    return next((host for host in hosts if host and not is_loopback(host)), None)

@@ -1,0 +1,68 @@
+"""Makes sure that no process outlives the launch, also none that a trainer has started."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import signal
+import time
+from pathlib import Path
+from typing import Callable, Collection
+
+GRACE_SECONDS = 5  # from SIGTERM to SIGKILL
+_KILL_SECONDS_MAX = 30  # a process that waits for a dead disk or GPU does not end at all
+_PAUSE_SECONDS = 0.02
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
+_libc = ctypes.CDLL(None)
+
+
+def _prctl(option: int, value: int) -> None:
+    _libc.prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))
+
+
+def adopt_orphans() -> None:
+    """From now on a descendant whose parent ends becomes a child of this process."""
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+
+
+def ends_with_parent(signal_number: int) -> Callable[[], None]:
+    """For Popen's preexec_fn: the child gets the signal when the calling thread ends."""
+    return lambda: _prctl(_PR_SET_PDEATHSIG, signal_number)
+
+
+def list_children() -> set[int]:
+    children = set()
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError, IndexError):  # it has just ended
+            after_name = Path("/proc", name, "stat").read_bytes().rpartition(b")")[2]
+            if int(after_name.split()[1]) == os.getpid():
+                children.add(int(name))
+    return children
+
+
+def reap_orphans(spared: Collection[int]) -> None:
+    """Removes children that have ended. Those in `spared` are left to their Popen objects."""
+    with contextlib.suppress(ChildProcessError):
+        while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            if ended.si_pid in spared:
+                return
+            os.waitpid(ended.si_pid, 0)
+
+
+def end_children(spared: Collection[int] = ()) -> None:
+    """Ends all other children, and then their children. Requires adopt_orphans()."""
+    began = time.monotonic()
+    warned: set[int] = set()
+    while children := list_children().difference(spared):
+        waited = time.monotonic() - began
+        if waited > _KILL_SECONDS_MAX:
+            return
+        for child in children:
+            with contextlib.suppress(OSError):  # such as a child of another user, by sudo
+                if waited > GRACE_SECONDS or child not in warned:
+                    os.kill(child, signal.SIGKILL if waited > GRACE_SECONDS else signal.SIGTERM)
+                os.waitpid(child, os.WNOHANG)
+        warned |= children
+        time.sleep(_PAUSE_SECONDS)

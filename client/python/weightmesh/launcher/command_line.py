@@ -1,0 +1,189 @@
+"""Reads the command line and the environment into a Request."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import os
+import re
+from typing import Callable, Mapping, Sequence
+
+from . import job_token
+from .addresses import CONTROL_PORT, Address, parse_address
+from .job_token import Token
+from .slurm import SlurmTask
+
+_REPLICAS_MAX = 4096
+_LOCAL_MAX = 64  # what a daemon takes by default
+_EXAMPLES = """examples:
+  weightmesh run --local 4 train.py               four replicas on this machine
+  weightmesh run --replicas 3 train.py            first machine; prints the line for the others
+  weightmesh run --join TOKEN@HOST:PORT train.py  every other machine, now or later
+  srun weightmesh run train.py                    Slurm: one replica for each task
+
+The exit code is that of the first trainer that fails, or 128 + the signal that has ended it.
+The launcher's own are 1: it has failed, 2: wrong usage, 126 and 127: the command cannot start."""
+
+
+@dataclasses.dataclass
+class Request:
+    """What `weightmesh run` is to do. The options say what each field means."""
+
+    command: list[str]
+    local: int
+    replicas: int | None
+    members: list[Address]  # of --join
+    token: Token | None
+    token_file: str | None
+    shows_token: bool  # the token is on the command line
+    slurm: SlurmTask | None
+    address: Address | None  # port 0: that of the daemon
+    port: int | None
+    join_seconds: int
+    ranks: bool
+    daemon_options: list[str]
+    log_file: str | None
+
+
+def _number_up_to(most: int) -> Callable[[str], int]:
+    def read(text: str) -> int:
+        if not re.fullmatch("[0-9]{1,9}", text) or not 1 <= int(text) <= most:
+            raise argparse.ArgumentTypeError(f"give a whole number from 1 to {most}")
+        return int(text)
+
+    return read
+
+
+def _add_run_options(run: argparse.ArgumentParser) -> None:
+    add = run.add_argument
+    add(
+        "--local",
+        type=_number_up_to(_LOCAL_MAX),
+        default=1,
+        metavar="N",
+        help="start the command N times on this machine [1]",
+    )
+    role = run.add_mutually_exclusive_group()
+    role.add_argument(
+        "--replicas",
+        type=_number_up_to(_REPLICAS_MAX),
+        metavar="N",
+        help="let other machines join; training starts when there are N replicas in all",
+    )
+    role.add_argument(
+        "--join",
+        metavar="[TOKEN@]HOST:PORT",
+        help="join the job through any of its machines; commas separate several",
+    )
+    add("--token-file", metavar="FILE", help=f"holds the token [{job_token.VARIABLE}]")
+    add(
+        "--address",
+        metavar="HOST[:PORT]",
+        help="where other machines reach this one, or the name of an interface [by the routes]",
+    )
+    add(
+        "--port",
+        type=_number_up_to(65535),
+        help=f"the daemon's TCP port [{CONTROL_PORT}, or any if that is in use]",
+    )
+    add(
+        "--join-seconds",
+        type=_number_up_to(10**6),
+        default=300,
+        metavar="S",
+        help="how long to wait for a machine of the job to answer [300]",
+    )
+    add(
+        "--ranks",
+        action="store_true",
+        help="set RANK, WORLD_SIZE and the like for this machine's trainers, as torchrun does",
+    )
+    add(
+        "--daemon-option",
+        action="append",
+        default=[],
+        metavar="OPTION",
+        help="for weightmeshd, as in --daemon-option=--require-encryption; may be repeated",
+    )
+    add("--log-file", metavar="FILE", help="keep the daemon's log there")
+    add("command", nargs=argparse.REMAINDER, help="a Python script or any program, with arguments")
+
+
+def parse(arguments: Sequence[str], version: str) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="weightmesh", allow_abbrev=False)
+    parser.add_argument("--version", action="version", version=f"weightmesh {version}")
+    actions = parser.add_subparsers(dest="action", required=True)
+    about = "Runs a training script with a daemon of its own."
+    run = actions.add_parser(
+        "run",
+        help=about,
+        description=about,
+        usage="weightmesh run [OPTION]... COMMAND [ARGUMENT]...",
+        epilog=_EXAMPLES,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    _add_run_options(run)
+    about = "Makes a token for a new job, so that all of its machines can start at once."
+    token = actions.add_parser("token", help=about, description=about)
+    token.add_argument("file", nargs="?", help="a new file that only you can read [print it]")
+    return parser.parse_args(arguments)
+
+
+def _address(option: str, text: str, default_port: int) -> Address:
+    try:
+        return parse_address(text, default_port)
+    except ValueError as error:
+        raise ValueError(f"{option} has a wrong address: {error}") from None
+
+
+def _find_token(in_join: str, file: str | None, environment: Mapping[str, str]) -> Token | None:
+    if in_join and file is not None:
+        raise ValueError("--join has a token, and --token-file names one: give only one of them")
+    if in_join:
+        return Token(in_join, "--join")
+    if file is not None:
+        return Token.read(file)
+    text = environment.get(job_token.VARIABLE)
+    return Token(text, job_token.VARIABLE) if text else None
+
+
+def make_request(options: argparse.Namespace, environment: Mapping[str, str]) -> Request:
+    """ValueError says what is wrong, and the cure."""
+    command = options.command[1:] if options.command[:1] == ["--"] else options.command
+    if not command:
+        raise ValueError("the command is missing, as in: weightmesh run --local 4 train.py")
+    joins = options.join is not None
+    in_join, _, hosts = (options.join or "").rpartition("@")
+    members = [_address("--join", each, CONTROL_PORT) for each in hosts.split(",") if joins]
+    token = _find_token(in_join, options.token_file, environment)
+    if joins and token is None:
+        raise ValueError(
+            "--join needs the job's token: write TOKEN@HOST:PORT as the first machine has printed "
+            f"it, or give --token-file, or set {job_token.VARIABLE}"
+        )
+    if options.replicas is not None and options.replicas < options.local:
+        raise ValueError(
+            f"--replicas {options.replicas} is less than --local {options.local}: it counts the "
+            "replicas of all machines"
+        )
+    slurm = None if joins else SlurmTask.find(environment)
+    is_open = joins or slurm is not None or options.replicas is not None
+    if options.address is not None and not is_open:
+        raise ValueError("--address is for a job that other machines join: add --replicas N")
+    return Request(
+        command=command,
+        local=options.local,
+        replicas=options.replicas or (slurm.count * options.local if slurm else None),
+        members=members,
+        token=token,
+        token_file=options.token_file and os.path.abspath(options.token_file),
+        shows_token=bool(in_join),
+        slurm=slurm,
+        address=None if options.address is None else _address("--address", options.address, 0),
+        port=options.port,
+        join_seconds=options.join_seconds,
+        ranks=options.ranks,
+        daemon_options=options.daemon_option,
+        log_file=options.log_file,
+    )

@@ -1,0 +1,106 @@
+"""Daemon: one weightmeshd as a child process. The launcher, the examples and the tests use it.
+
+This file imports nothing else of the package, so that a benchmark can load it beside another
+release of the package.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import subprocess
+import time
+from pathlib import Path
+from typing import Any, Callable
+
+_READY_SECONDS_MAX = 60
+_PAUSE_SECONDS = 0.05
+_MESSAGE_BYTES_MAX = 4096
+_LOG_BYTES_SHOWN = 2000
+
+
+class Daemon:
+    """Keeps its state, its socket and its log in `folder`, which must exist.
+
+    `options` are further ones of weightmeshd. After an end, start() starts the same node again.
+    """
+
+    def __init__(
+        self,
+        program: str | os.PathLike[str],
+        folder: str | os.PathLike[str],
+        *options: str,
+        listen: str = "127.0.0.1:0",
+        socket_path: str | None = None,
+        log_path: str | None = None,
+    ) -> None:
+        self.socket = socket_path or f"{folder}/attach.sock"
+        self.log = Path(log_path or f"{folder}/daemon.log")
+        self.address = ""  # where it serves, from the first start on
+        self._notify_path = Path(folder, "notify.sock")
+        self._command = [
+            os.fspath(program),
+            f"--listen={listen}",
+            f"--state-directory={folder}/state",
+            f"--attach-socket={self.socket}",
+            *options,
+        ]
+
+    def start(
+        self, spawn: Callable[..., subprocess.Popen[bytes]] = subprocess.Popen, **options: Any
+    ) -> None:
+        """Calls spawn(command, **options), and returns when the daemon serves.
+
+        If it does not, raises RuntimeError with the last line of its log, and leaves no process.
+        """
+        self._notify_path.unlink(missing_ok=True)
+        environment = {**options.pop("env", os.environ), "NOTIFY_SOCKET": str(self._notify_path)}
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify, self.log.open("ab") as log:
+            notify.bind(str(self._notify_path))
+            options.update(env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self._process = spawn(self._command, **options)
+            try:
+                self.address = self._await_address(notify)
+            except BaseException:
+                self.kill()
+                raise
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    def poll(self) -> int | None:
+        """As Popen.poll."""
+        return self._process.poll()
+
+    def drain(self) -> None:
+        """Lets the replicas leave in order. The daemon ends afterwards; this does not wait."""
+        self._process.terminate()
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+    def _await_address(self, notify: socket.socket) -> str:
+        notify.settimeout(_PAUSE_SECONDS)
+        end = time.monotonic() + _READY_SECONDS_MAX
+        while self.poll() is None:
+            if time.monotonic() > end:
+                raise self._failure(f"is not ready after {_READY_SECONDS_MAX} s")
+            try:
+                told = notify.recv(_MESSAGE_BYTES_MAX).decode(errors="replace")
+            except socket.timeout:
+                continue
+            if found := re.search("^WEIGHTMESH_LISTENING=(.+)$", told, re.MULTILINE):
+                return found[1]
+        raise self._failure(f"has ended at its start, with status {self.poll()}")
+
+    def _failure(self, what: str) -> RuntimeError:
+        with self.log.open("rb") as log:
+            log.seek(max(0, self.log.stat().st_size - _LOG_BYTES_SHOWN))
+            text = log.read().decode(errors="replace").strip()
+        # The daemon's last words begin with its name, and may have several lines.
+        _, name, last_words = text.rpartition("weightmeshd: ")
+        reason = last_words if name else text.rpartition("\n")[2]
+        return RuntimeError(f"weightmeshd {what}: {reason or 'its log is empty'}")

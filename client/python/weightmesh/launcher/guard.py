@@ -1,0 +1,62 @@
+"""Splits the launcher into two processes, so that one cleans up if the other is killed.
+
+The outer process is the one that the user has started. It only passes signals on. The inner one
+does the work, in a session of its own, where signals of the terminal do not reach it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from typing import Callable
+
+from .children import adopt_orphans, end_children, list_children
+from .messages import describe_end, say
+from .signals import Signals, passed_on
+
+
+def run_guarded(work: Callable[[Signals], int], clean_up: Callable[[], None]) -> int:
+    """Returns the exit code, in both processes. Both call clean_up() when all children are gone."""
+    with contextlib.ExitStack() as stack:
+        stack.callback(clean_up)
+        strangers = list_children()  # of a shell that has replaced itself by the launcher
+        reader, writer = os.pipe()
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # with SIG_IGN exit codes would be lost
+        signal.pthread_sigmask(signal.SIG_BLOCK, passed_on())
+        inner = os.fork()
+        adopt_orphans()
+        if inner == 0:
+            os.close(writer)
+            os.setsid()
+            signals = Signals(reader)
+            signal.pthread_sigmask(signal.SIG_SETMASK, [])
+            stack.callback(end_children)
+            return work(signals)
+        os.close(reader)
+        _pass_signals_to(writer)
+        status = _wait_for(inner)
+        if os.WIFEXITED(status):
+            return os.WEXITSTATUS(status)
+        say(f"the launcher's second process {describe_end(-os.WTERMSIG(status))}; the job ends here")
+        end_children(spared=strangers)
+        return 128 + os.WTERMSIG(status)
+
+
+def _pass_signals_to(pipe: int) -> None:
+    def pass_on(number: int, _frame: object) -> None:
+        with contextlib.suppress(OSError):  # the inner process has ended
+            os.write(pipe, bytes([number]))
+        if number == signal.SIGTSTP:
+            os.kill(os.getpid(), signal.SIGSTOP)
+
+    for number in passed_on():
+        signal.signal(number, pass_on)
+    signal.pthread_sigmask(signal.SIG_SETMASK, [])
+
+
+def _wait_for(child: int) -> int:
+    while True:
+        ended, status = os.wait()
+        if ended == child:
+            return status

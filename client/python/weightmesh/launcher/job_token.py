@@ -1,0 +1,46 @@
+"""Token: the secret of one job. It is the private key of the mesh's authority."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+
+VARIABLE = "WEIGHTMESH_TOKEN"
+_BYTES = 32
+_FILE_BYTES_MAX = 4096
+
+
+class Token:
+    """Only `digits` shows the secret. Errors and repr() do not."""
+
+    def __init__(self, text: str, origin: str) -> None:
+        """ValueError names `origin` if `text` is no token."""
+        self.digits = text.strip().lower()
+        if not re.fullmatch(f"[0-9a-f]{{{2 * _BYTES}}}", self.digits):
+            raise ValueError(
+                f"the token in {origin} is damaged: a token is {2 * _BYTES} hexadecimal digits, "
+                f"and this text has {len(self.digits)} characters. Copy it again from the first "
+                "machine, or make one for a new job with `weightmesh token`"
+            )
+
+    @classmethod
+    def draw(cls) -> Token:
+        return cls(secrets.token_hex(_BYTES), "the random numbers")
+
+    @classmethod
+    def read(cls, path: str) -> Token:
+        """The file holds TOKEN or TOKEN@HOST:PORT."""
+        try:
+            with open(path, encoding="ascii", errors="replace") as file:
+                text = file.read(_FILE_BYTES_MAX)
+        except OSError as error:
+            raise ValueError(
+                f"cannot read the token in {path}: {error.strerror}. For a new job, make the file "
+                "with `weightmesh token FILE`"
+            ) from None
+        return cls(text.partition("@")[0], path)
+
+    def run_id(self) -> str:
+        """The job's public name, which says nothing about the token."""
+        return "job-" + hashlib.sha256(f"run id {self.digits}".encode()).hexdigest()[:12]

@@ -1,0 +1,75 @@
+"""The entry of the command `weightmesh`."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from pathlib import Path
+
+from .._library import VERSION
+from . import command_line, job_token
+from .folder import PrivateFolder
+from .guard import run_guarded
+from .job_token import Token
+from .launch import launch
+from .messages import say
+from .programs import Programs
+from .trainers import CannotStart, resolve_command
+
+
+def _write_token(path: str | None) -> None:
+    if path is None:
+        print(Token.draw().digits)
+        return
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    except FileExistsError:
+        raise RuntimeError(f"{path} exists: remove it if its job has ended") from None
+    with open(descriptor, "w") as file:
+        print(Token.draw().digits, file=file)
+
+
+def _start_again_without(token: Token) -> None:
+    """Moves the token into the environment, because all users can read a command line."""
+    words = Path("/proc/self/cmdline").read_bytes().split(b"\0")[:-1]
+    k = next(k for k, word in enumerate(words) if token.digits.encode() in word.lower())
+    option = b"--join=" if words[k].startswith(b"--join=") else b""
+    words[k] = option + words[k].rpartition(b"@")[2]
+    words[0] = os.fsencode(sys.executable)
+    os.execve(words[0], words, {**os.environ, job_token.VARIABLE: token.digits})
+
+
+def _run(request: command_line.Request) -> int:
+    if request.token is not None and request.shows_token:
+        _start_again_without(request.token)
+    os.environ.pop(job_token.VARIABLE, None)  # no child needs it
+    command = resolve_command(request.command)
+    programs = Programs.find()
+    folder = PrivateFolder()
+
+    def clean_up() -> None:
+        folder.remove()
+        if request.slurm is not None:
+            request.slurm.withdraw()
+
+    return run_guarded(functools.partial(launch, request, command, programs, folder.path), clean_up)
+
+
+def main() -> int:
+    """Returns the exit code."""
+    options = command_line.parse(sys.argv[1:], VERSION)
+    try:
+        if options.action == "token":
+            _write_token(options.file)
+            return 0
+        return _run(command_line.make_request(options, os.environ))
+    except CannotStart as error:
+        say(str(error))
+        return error.exit_code
+    except ValueError as error:
+        say(str(error))
+        return 2
+    except (RuntimeError, OSError) as error:
+        say(str(error))
+        return 1

@@ -1,0 +1,35 @@
+"""Finds weightmeshd and weightmeshctl."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import shutil
+from pathlib import Path
+from typing import NamedTuple
+
+VARIABLE = "WEIGHTMESH_PROGRAMS"
+
+
+class Programs(NamedTuple):
+    daemon: Path
+    ctl: Path
+
+    @classmethod
+    def find(cls) -> Programs:
+        """In the folder of WEIGHTMESH_PROGRAMS, or else in the daemon's wheel, or else in PATH."""
+        folder = os.environ.get(VARIABLE) or None
+        wheel = importlib.util.find_spec("weightmesh_daemon")
+        if folder is None and wheel is not None and wheel.origin is not None:
+            folder = str(Path(wheel.origin).with_name("bin"))
+        paths = []
+        for name in ("weightmeshd", "weightmeshctl"):
+            path = shutil.which(name, path=folder)
+            if path is None:
+                raise RuntimeError(
+                    f"there is no program {name} in {folder or 'PATH'}. Install the daemon's wheel "
+                    f"(pip install 'weightmesh[daemon]'), or set {VARIABLE} to the folder bin of "
+                    "a build"
+                )
+            paths.append(Path(path).absolute())
+        return cls(*paths)

@@ -1,0 +1,78 @@
+"""Signals: how the inner process hears of the signals that the user sends to the outer one."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import select
+import signal
+from typing import Iterator
+
+ENDING = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
+_OTHERS = signal.SIGUSR1, signal.SIGUSR2, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH
+_BYTES_MAX = 4096
+
+
+def passed_on() -> list[signal.Signals]:
+    """A signal that is ignored, as under nohup, stays ignored."""
+    return [each for each in ENDING + _OTHERS if signal.getsignal(each) != signal.SIG_IGN]
+
+
+def _do_nothing(_number: int, _frame: object) -> None:
+    """Unlike SIG_IGN, children do not inherit it."""
+
+
+class Signals:
+    """Reads `pipe`, which has one byte for each signal. The pipe's end counts as SIGTERM.
+
+    Signals that are sent to the inner process itself have no effect. Otherwise a signal to all
+    processes of a job would count twice.
+    """
+
+    def __init__(self, pipe: int) -> None:
+        self.is_orphaned = False  # the outer process has been killed
+        self._pipe = pipe
+        self._wakeups, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+        for number in (*passed_on(), signal.SIGCHLD, signal.SIGIO):
+            signal.signal(number, _do_nothing)
+        fcntl.fcntl(pipe, fcntl.F_SETOWN, os.getpid())
+        fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC | os.O_NONBLOCK)
+
+    def wait(self, seconds: float) -> list[int]:
+        """Returns the new signals. Returns early if there are any, or if a child has ended."""
+        poll = select.poll()
+        for each in [self._wakeups] if self.is_orphaned else [self._wakeups, self._pipe]:
+            poll.register(each, select.POLLIN)
+        poll.poll(1000 * seconds)
+        with contextlib.suppress(BlockingIOError):
+            os.read(self._wakeups, _BYTES_MAX)
+        return self._take()
+
+    @contextlib.contextmanager
+    def interrupting(self) -> Iterator[None]:
+        """In this block an ending signal raises SystemExit, and other signals are dropped."""
+
+        def check(*_: object) -> None:
+            for number in self._take():
+                if number in ENDING:
+                    signal.signal(signal.SIGIO, _do_nothing)
+                    raise SystemExit(128 + number)
+
+        signal.signal(signal.SIGIO, check)
+        try:
+            check()
+            yield
+        finally:
+            signal.signal(signal.SIGIO, _do_nothing)
+
+    def _take(self) -> list[int]:
+        if self.is_orphaned:
+            return []
+        try:
+            numbers = list(os.read(self._pipe, _BYTES_MAX))
+        except BlockingIOError:
+            return []
+        self.is_orphaned = not numbers
+        return numbers or [signal.SIGTERM]
