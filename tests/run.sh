@@ -2,10 +2,10 @@
 # Installs packages, builds, and runs the tests.
 #
 # Usage: tests/run.sh [OPTION]...
-#   --ci                    the gate of CI: the steps lint, manifests, release, asan and tsan. A skipped test
+#   --ci                    the gate of CI: the steps lint, manifests, release, wheels, asan and tsan. A skipped test
 #                           fails, unless tests/gate/allowed_skips.txt names it
 #   --all                   every check that there is: the gate with whole-asan and whole-tsan, and the steps
-#                           clang, fuzz, old-pytorch, released and rdma
+#                           bare-wheels, clang, fuzz, old-pytorch, released and rdma
 #   --step NAME             only this step, as strict as in CI; may be given several times
 #   --quick                 the same as no option
 #   --minutes N             has no effect
@@ -31,8 +31,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 
 usage_error() { printf 'tests/run.sh: %s; see --help\n' "$1" >&2; exit 2; }
 
-gate=(lint manifests release asan tsan)
-everything=(lint manifests release clang whole-asan whole-tsan fuzz old-pytorch released rdma)
+gate=(lint manifests release wheels asan tsan)
+everything=(lint manifests release wheels bare-wheels clang whole-asan whole-tsan fuzz old-pytorch released rdma)
 
 install=yes
 all=no
@@ -142,6 +142,8 @@ install_packages() {
   if [ -n "${chosen[*]}$fuzz_seconds" ] || [[ "$preset" =~ ^(clang|fuzz)$ ]]; then
     sections+=("every check")
   fi
+  [[ "${chosen[*]}" != *wheels* ]] || sections+=(wheels)
+  [[ "${chosen[*]}" != *bare-wheels* ]] || sections+=("bare root")
   if [ -n "$fuzz_seconds" ] || [[ "$preset" =~ ^(debug|clang|tsan|fuzz)$ ]]; then
     deploy/install_packages.sh "${sections[@]}"
   else
@@ -325,6 +327,11 @@ for name in "${chosen[@]}"; do
       step "ruff, mypy, clang-tidy" "$environment/bin/python" -B tests/gate/lint.py --jobs "$jobs" ;;
     manifests) step "Kubernetes manifests" tests/kubernetes/check.sh ;;
     release) step "build: release" build release && step "tests: release" run_tests release -LE '^released$' ;;
+    wheels) step "build: release" build release && step "wheels: --local 2" tests/wheel/installed.sh build/release ;;
+    bare-wheels)
+      step "build: wheels" deploy/wheel/build.sh "$(uname -m)" daemon &&
+        step "wheels: bare Debian 12 and 13" python3 -B tests/wheel/bare_roots.py build/wheels
+      step "wheels: from git" tests/wheel/installed.sh --git ;;
     asan) build_and_test asan-gate -R "$asan_tests" ;;
     tsan) build_and_test tsan -E "$unthreaded_tests" ;;
     whole-asan)

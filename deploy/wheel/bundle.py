@@ -114,7 +114,9 @@ class Bundle:
     def _add_debian_licences(self) -> None:
         # Packages write /lib or /usr/lib, which is one folder.
         patterns = [re.sub("^(/usr)?", "*", str(library)) for library in self._of_debian]
-        owners = {line.split(":")[0] for line in _output("dpkg-query", "-S", *patterns).splitlines()}
+        owners = {
+            line.split(":")[0] for line in _output("dpkg-query", "-S", *patterns).splitlines()
+        }
         for package in sorted(owners):
             text = Path("/usr/share/doc", package, "copyright").read_text(encoding="utf-8")
             (self._licences / package).mkdir()

@@ -146,7 +146,9 @@ def build_wheel(
         for licence in ("LICENSE", "deploy/debian/copyright"):
             shutil.copy(ROOT / licence, info / "licenses")
         for name in PROGRAMS:
-            subprocess.run(["strip", "-o", package / "bin" / name, build / "bin" / name], check=True)
+            subprocess.run(
+                ["strip", "-o", package / "bin" / name, build / "bin" / name], check=True
+            )
         must_be_portable = settings.get("portable") == "yes"
         where = _add_libraries(package, info / "licenses", Path(work, "ucx"), must_be_portable)
         _write_metadata(info, f"py3-none-{where}")

@@ -23,12 +23,18 @@ def report(event, **facts):
     os.write(1, (json.dumps({"event": event, "at": time.monotonic(), **facts}) + "\n").encode())
 
 
+def seconds_since_start():
+    with open("/proc/self/stat") as file:
+        ticks = int(file.read().rpartition(")")[2].split()[19])
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+
+
 def main(steps=float("inf")):
     asked = [True]
     signal.signal(signal.SIGUSR1, lambda *_: asked.append(True))
     target = random.random()
     weights = numpy.full(100_000, target, numpy.float32)
-    report("ready", pid=os.getpid())
+    report("ready", pid=os.getpid(), own_start=seconds_since_start())
     with weightmesh.Mesh({"w": weights}) as mesh:
         while mesh.steps < steps:
             weights += 0.1 * (target - weights)

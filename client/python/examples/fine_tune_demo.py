@@ -89,7 +89,9 @@ def main() -> None:
     except ModuleNotFoundError as error:
         sys.exit(f"{error}: {sys.executable} -m pip install torch transformers")
     with Machines(len(TEXTS), MBIT) as machines:
-        subprocess.run([*WEIGHTMESH, "token", machines.folder / "token"], cwd=HERE.parent, check=True)
+        subprocess.run(
+            [*WEIGHTMESH, "token", machines.folder / "token"], cwd=HERE.parent, check=True
+        )
         outputs = [machines.folder / text.stem for text in TEXTS]
         trainers = [start_trainer(machines, k, output) for k, output in enumerate(outputs)]
         faults = check(outputs) if all_succeed(trainers) else ["a trainer ended with an error"]

@@ -45,10 +45,10 @@ class Request:
     log_file: str | None
 
 
-def _number_up_to(most: int) -> Callable[[str], int]:
+def _number_up_to(most: int, least: int = 1) -> Callable[[str], int]:
     def read(text: str) -> int:
-        if not re.fullmatch("[0-9]{1,9}", text) or not 1 <= int(text) <= most:
-            raise argparse.ArgumentTypeError(f"give a whole number from 1 to {most}")
+        if not re.fullmatch("[0-9]{1,9}", text) or not least <= int(text) <= most:
+            raise argparse.ArgumentTypeError(f"give a whole number from {least} to {most}")
         return int(text)
 
     return read
@@ -83,8 +83,8 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
     )
     add(
         "--port",
-        type=_number_up_to(65535),
-        help=f"the daemon's TCP port [{CONTROL_PORT}, or any if that is in use]",
+        type=_number_up_to(65535, least=0),
+        help=f"the daemon's TCP port; 0: any [{CONTROL_PORT}, or any if that is in use]",
     )
     add(
         "--join-seconds",

@@ -46,7 +46,10 @@ def _remove_if_abandoned(path: Path) -> None:
         folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:
             # On a shared file system the lock of another machine may be invisible.
-            if os.fstat(folder).st_uid == os.getuid() and (path / _LOCKED).read_text() == _boot_id():
+            if (
+                os.fstat(folder).st_uid == os.getuid()
+                and (path / _LOCKED).read_text() == _boot_id()
+            ):
                 fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 shutil.rmtree(path)
         finally:

@@ -38,7 +38,9 @@ def run_guarded(work: Callable[[Signals], int], clean_up: Callable[[], None]) ->
         status = _wait_for(inner)
         if os.WIFEXITED(status):
             return os.WEXITSTATUS(status)
-        say(f"the launcher's second process {describe_end(-os.WTERMSIG(status))}; the job ends here")
+        say(
+            f"the launcher's second process {describe_end(-os.WTERMSIG(status))}; the job ends here"
+        )
         end_children(spared=strangers)
         return 128 + os.WTERMSIG(status)
 

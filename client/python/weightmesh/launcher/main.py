@@ -33,7 +33,8 @@ def _write_token(path: str | None) -> None:
 def _start_again_without(token: Token) -> None:
     """Moves the token into the environment, because all users can read a command line."""
     words = Path("/proc/self/cmdline").read_bytes().split(b"\0")[:-1]
-    k = next(k for k, word in enumerate(words) if token.digits.encode() in word.lower())
+    heads = [word.rpartition(b"@")[0].lower() for word in words]
+    k = next(k for k, head in enumerate(heads) if token.digits.encode() in head)
     option = b"--join=" if words[k].startswith(b"--join=") else b""
     words[k] = option + words[k].rpartition(b"@")[2]
     words[0] = os.fsencode(sys.executable)

@@ -61,11 +61,13 @@ class Node:
     ) -> None:
         outer_port = request.address.port if request.address else 0
         fixed_port = request.port or (addresses.CONTROL_PORT if outer_port else 0)
+        is_private = request.address is None and addresses.is_loopback(hosts.listen)
+        usual_port = 0 if request.port == 0 or is_private else addresses.CONTROL_PORT
         given = {each.partition("=")[0] for each in request.daemon_options}
         if not given & _OPTIONS_FOR_UCX and not Path("/dev/infiniband").exists():
             options = [*options, "--paths=stream"]  # closes UCX's port, which has no TLS
         for attempt in range(1, _STARTS_MAX + 1):
-            port = fixed_port or _choose_port(hosts.listen, addresses.CONTROL_PORT, attempt)
+            port = fixed_port or _choose_port(hosts.listen, usual_port, attempt)
             page = Address(LOOPBACK, _choose_port(LOOPBACK, addresses.PAGE_PORT, attempt))
             self.address = Address(hosts.told, outer_port or port)
             is_everywhere = hosts.listen in ("::", "0.0.0.0")
@@ -86,7 +88,8 @@ class Node:
                 self._start()
                 break
             except RuntimeError as error:
-                if attempt == _STARTS_MAX or "in use" not in str(error):
+                is_fixed = fixed_port and not try_port(hosts.listen, fixed_port)
+                if is_fixed or attempt == _STARTS_MAX or "in use" not in str(error):
                     raise
         self._pause_seconds = 0.0
         self._restart_at: float | None = None

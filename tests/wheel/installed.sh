@@ -1,0 +1,47 @@
+#!/usr/bin/env bash
+# Installs weightmesh into a new virtual environment outside the checkout, and trains with `weightmesh run`.
+#
+# Usage: installed.sh BUILD   from wheels that are packed from that build
+#        installed.sh --git   from a git URL of the last commit; pip compiles everything
+set -euo pipefail
+root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
+[ $# = 1 ] || { sed -n '2,5s/^# \{0,1\}//p' "$0" >&2; exit 2; }
+
+fail() { printf 'installed.sh: %s\n' "$1" >&2; exit 1; }
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+unset PYTHONPATH LD_LIBRARY_PATH "${!WEIGHTMESH_@}"
+/usr/bin/python3 -m venv "$work/venv"
+install=("$work/venv/bin/pip" install --quiet --disable-pip-version-check)
+"${install[@]}" --no-compile "$(grep '^numpy==' "$root/tests/python/requirements.txt")"
+if [ "$1" = --git ]; then
+  url=git+file://$root@$(git -C "$root" rev-parse HEAD)
+  # With the options of the preset release, the compiler cache has most files.
+  CMAKE_ARGS=-DWEIGHTMESH_WERROR=ON "${install[@]}" "$url#subdirectory=client/python" "$url#subdirectory=deploy/wheel"
+else
+  "$root/deploy/wheel/build.sh" --from "$1"
+  "${install[@]}" --no-index --find-links "$1/wheels" 'weightmesh[daemon]'
+fi
+
+cd "$work"
+cp "$root/tests/python/launched_trainer.py" train.py
+PATH=$work/venv/bin:$PATH
+weightmesh --version
+weightmeshd --version
+weightmeshctl --version
+timeout 300 weightmesh run --local 2 train.py 20 | tee output
+[ "$(grep -c '"event": "mixed"' output)" = 2 ] || fail "not both replicas have mixed"
+[ "$(grep -c '"agreed": true' output)" = 2 ] || fail "not both replicas have agreed"
+
+package=$(echo venv/lib/python3*/site-packages/weightmesh_daemon)
+if [ ! -d "$package/lib" ]; then
+  echo "The daemon's wheel has no libraries, because micromamba could not fetch UCX. The step bare-wheels tests them."
+  exit 0
+fi
+# UCX opens its modules at run time, and is silent if one cannot be loaded. The loader tells what it has loaded.
+LD_DEBUG=files timeout 300 weightmeshd --check --listen 127.0.0.1:0 --http none --state-directory state \
+  --attach-socket attach.sock >loaded 2>&1 || fail "weightmeshd --check fails: $(grep -v '^ *[0-9]*:' loaded)"
+for library in libucp libuct_ib libuct_ib_mlx5 libibverbs libmlx5 librxe-rdmav libssl libgrpc; do
+  grep -q "calling init: .*/weightmesh_daemon/.*/$library[.0-9]" loaded || fail "$library is not loaded from the wheel"
+done
