@@ -329,7 +329,9 @@ for name in "${chosen[@]}"; do
     release) step "build: release" build release && step "tests: release" run_tests release -LE '^released$' ;;
     wheels) step "build: release" build release && step "wheels: --local 2" tests/wheel/installed.sh build/release ;;
     bare-wheels)
-      step "build: wheels" deploy/wheel/build.sh "$(uname -m)" daemon &&
+      # With the options of the preset release, the compiler cache has the daemon's files.
+      step "build: the package's wheel" deploy/wheel/build.sh "$(uname -m)" &&
+        CMAKE_ARGS=-DWEIGHTMESH_WERROR=ON step "build: the daemon's wheel" deploy/wheel/build.sh daemon &&
         step "wheels: bare Debian 12 and 13" python3 -B tests/wheel/bare_roots.py build/wheels
       step "wheels: from git" tests/wheel/installed.sh --git ;;
     asan) build_and_test asan-gate -R "$asan_tests" ;;
