@@ -26,9 +26,11 @@
 // The source chooses the reach, once for each *stretch*: the part of a tensor in a segment. With
 // `move` the largest |y - s| of the stretch,
 //
-//   reach = move + seen + drift,   or 3 · move + drift until the first comparison
+//   reach = seen + max(move, seen / 2) + drift,   or 3 · move + drift while nothing is seen yet
 //
-// and four times as much in mod8. The source learns `seen` and `drift` from what it reads itself:
+// and four times as much in mod8. The margin of seen / 2 is for a stretch that only the others
+// move, such as a sparse embedding. A tighter reach does not pay: a miss is mostly one-sided, so it
+// shifts the mean of the replicas. The source learns `seen` and `drift` from what it reads itself:
 //
 // - All ranges were in reach: `seen` is the largest |Q(y_peer) - Q(y)|, but at least half of what
 //   it was, because the next peers may be farther away than these.
@@ -41,7 +43,7 @@
 //
 // A replica that was alone for long has a coarse unit, but a joiner is very near to it. A mix would
 // only add the rounding to both. So a range in reach is left out if one of the two units is more
-// than 4 times the other, and rounding alone explains every difference.
+// than 4 times the other, and no difference exceeds 3/4 of the coarse one.
 #pragma once
 
 #include <cstdint>
@@ -155,7 +157,8 @@ WEIGHTMESH_ANYWHERE uint32_t CodePlace(uint32_t bits, uint32_t parameter, uint32
 WEIGHTMESH_ANYWHERE bool IsOnlyRounding(const ModuloGrid& own, const ModuloGrid& peer,
                                         float largest) {
   const bool differ = own.half_unit > 4 * peer.half_unit || peer.half_unit > 4 * own.half_unit;
-  return differ && largest <= 0.5f * (own.half_unit + peer.half_unit);
+  const float coarse = own.half_unit > peer.half_unit ? own.half_unit : peer.half_unit;
+  return differ && largest <= 0.75f * coarse;
 }
 
 }  // namespace weightmesh

@@ -98,6 +98,7 @@ struct StepFactors {
   float rate;
   float lead;
   uint32_t replaces;
+  float limit;  // kLargestFp32. With a constant, g++ does not use the vector minimum and maximum.
 };
 
 // NaN stays NaN.
@@ -110,11 +111,12 @@ WEIGHTMESH_ANYWHERE float Between(float low, float high, float value) {
 // end of fp32's range stays finite. `averages`: the rate is 1.
 WEIGHTMESH_ANYWHERE void StepWeight(const StepFactors& factors, bool averages, bool replaces,
                                     float y, float pull, float* s, float* x) {
-  const float w = Between(-kLargestFp32, kLargestFp32, y - RoundedProduct(factors.per_pull, pull));
+  const float w =
+      Between(-factors.limit, factors.limit, y - RoundedProduct(factors.per_pull, pull));
   const float behind = *s - w;
   *s = averages ? w : *s - RoundedProduct(factors.rate, behind);
   const float ahead = w - RoundedProduct(factors.lead, behind);
-  const float target = Between(-kLargestFp32, kLargestFp32, ahead);
+  const float target = Between(-factors.limit, factors.limit, ahead);
   *x = replaces ? target : *x - (y - target);
 }
 
@@ -126,13 +128,15 @@ struct PeerInterval {
 WEIGHTMESH_ANYWHERE PeerInterval IntervalOfBf16(uint32_t bf16) {
   const float value = Fp32FromBits(bf16 << 16);
   const float magnitude = Fp32FromBits(bf16 << 16 & 0x7fffffff);
-  // The largest bf16 also stands for all finite numbers beyond it.
-  const float error = RoundedProduct(magnitude, 0x1p-8f) + 0x1p-134f;
+  // A little more than half a step: the largest bf16 stands for all finite numbers beyond it.
+  const float error = RoundedProduct(magnitude, 0x1.02p-8f) + 0x1p-134f;
   return {value - error, value + error};
 }
 WEIGHTMESH_ANYWHERE PeerInterval IntervalOfInt8(const Int8Range& range, int8_t byte) {
   const float value = Int8ValueOf(range, byte);
-  return {value - 0.5f * range.step, value + 0.5f * range.step};
+  // The last value before infinity stands for all finite numbers beyond it.
+  return {value - range.step < -kLargestFp32 ? -kLargestFp32 : value - 0.5f * range.step,
+          value + range.step > kLargestFp32 ? kLargestFp32 : value + 0.5f * range.step};
 }
 WEIGHTMESH_ANYWHERE PeerInterval IntervalOfWhole(const ModuloGrid& grid, uint32_t whole) {
   // Half a unit, and a quarter more because y · (1 / unit) is rounded twice.

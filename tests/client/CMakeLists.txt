@@ -1,5 +1,10 @@
 # Tests of the client library, with a fake daemon in the test's own process.
-foreach(name int8 kernels piece_map segment_passes snapshot_format mix_pool streamer)
+foreach(name int8 kernels piece_map segment_passes snapshot_format mix_pool)
+  weightmesh_test(NAME client_${name}_test SOURCES ${name}_test.cc
+    LIBRARIES weightmesh_client_objects LABELS core)
+endforeach()
+
+foreach(name modulo_wire stream_reach streamer)
   weightmesh_test(NAME client_${name}_test SOURCES ${name}_test.cc
     LIBRARIES weightmesh_client_objects LABELS core)
 endforeach()

@@ -85,8 +85,12 @@ uint64_t StreamLedger::SealWord(const SealKey& key) const {
 }
 
 StepFactors StreamLedger::Factors(float alpha, const OuterStep& outer) const {
-  return {alpha, IsModulo(model_->wire) ? 2 * alpha : alpha, outer.rate, outer.lead,
-          outer.replaces ? 1u : 0u};
+  return {alpha,
+          IsModulo(model_->wire) ? 2 * alpha : alpha,
+          outer.rate,
+          outer.lead,
+          outer.replaces ? 1u : 0u,
+          kLargestFp32};
 }
 
 void StreamLedger::CountBlock(const StreamBlock& block, size_t nth, SegmentMix* result,

@@ -17,7 +17,8 @@ class StretchReach {
 
   // The unit that gives the wanted reach with codes of `bits` bits.
   float Unit(uint32_t bits) const {
-    const double reach = round_.move + drift_ + (has_compared_ ? seen_ : 2 * round_.move);
+    const double reach =
+        drift_ + (knows_distance_ ? seen_ + std::max(round_.move, seen_ / 2) : 3 * round_.move);
     // 8 bits have 128 units to each side. Three quarters of them are to spare.
     const double unit = reach / (bits == 4 ? 8 : 32);
     return static_cast<float>(std::min<double>(unit, kLargestFp32));
@@ -27,6 +28,7 @@ class StretchReach {
   void AddComparison(const RangeComparison& comparison, uint32_t bits, float own_first) {
     if (comparison.verdict == RangeVerdict::kAbsent) return;
     round_.has_compared = true;
+    round_.knows_distance |= comparison.verdict != RangeVerdict::kOnlyRounding;
     if (comparison.verdict == RangeVerdict::kMixed) {
       round_.seen = std::max(round_.seen, 2.0 * comparison.largest);
     } else if (comparison.verdict == RangeVerdict::kOutOfReach) {
@@ -46,7 +48,7 @@ class StretchReach {
     seen_ = std::max(round_.seen, round_.has_missed ? seen_ + drift_ : seen_ / 2);
     misses_ = round_.has_missed ? std::min(misses_ + 1, kMissesMax) : 0;
     drift_ = 0;
-    has_compared_ = true;
+    knows_distance_ |= round_.knows_distance;
   }
 
  private:
@@ -65,6 +67,7 @@ class StretchReach {
     double move = 0;
     double seen = 0;
     bool has_compared = false;
+    bool knows_distance = false;
     bool has_missed = false;
   };
 
@@ -72,7 +75,7 @@ class StretchReach {
   double seen_ = 0;
   double drift_ = 0;
   uint32_t misses_ = 0;  // rounds in a row
-  bool has_compared_ = false;
+  bool knows_distance_ = false;
 };
 
 }  // namespace weightmesh::client
