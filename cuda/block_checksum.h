@@ -2,6 +2,7 @@
 // kernels.cu.
 #pragma once
 
+#include "cuda/device_language.h"
 #include "cuda/kernel_tables.h"
 
 namespace weightmesh::gpu {

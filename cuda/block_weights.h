@@ -1,6 +1,7 @@
 // The weights of a block, and the mix of one of them. Device code for kernels.cu.
 #pragma once
 
+#include "cuda/device_language.h"
 #include "cuda/kernel_tables.h"
 
 namespace weightmesh::gpu {

@@ -2,6 +2,7 @@
 // of a range. Device code for kernels.cu.
 #pragma once
 
+#include "cuda/device_language.h"
 #include "cuda/stream_call.h"
 
 namespace weightmesh::gpu {

@@ -1,0 +1,34 @@
+// Declares CUDA's additions to C++ for tools that read a header of device code by itself, such as
+// clang-tidy. It is empty for nvcc and for the test double, which define them.
+#pragma once
+
+#if !defined(__CUDACC__) && !defined(__device__)
+#include <cstdint>
+
+#define __device__
+#define __constant__
+#define __forceinline__ inline
+#define __shared__ static
+
+struct float4 {
+  float x, y, z, w;
+};
+struct uint4 {
+  uint32_t x, y, z, w;
+};
+extern const uint4 threadIdx;
+extern const uint4 blockIdx;
+
+void __syncthreads();
+uint64_t __umul64hi(uint64_t a, uint64_t b);
+uint32_t __float_as_uint(float value);
+float __fadd_rn(float a, float b);
+float __fsub_rn(float a, float b);
+float __fmul_rn(float a, float b);
+int atomicMin(int* address, int value);
+int atomicMax(int* address, int value);
+template <typename Value>
+Value __ldcs(const Value* address);
+template <typename Value, typename From>
+void __stcs(Value* address, From value);
+#endif
