@@ -21,6 +21,9 @@ endfunction()
 weightmesh_benchmark(memory_bench
   SOURCES memory_bench.cc stream_kernels.cc stream_kernels.h
   LIBRARIES weightmesh_client_objects)
+weightmesh_benchmark(fragment_bench
+  SOURCES fragment_bench.cc stream_kernels.cc stream_kernels.h
+  LIBRARIES weightmesh_client_objects)
 # What a user would otherwise run, at its best. (g++ 12 crashes on target_clones after a precompiled
 # header.)
 set_source_files_properties(stream_kernels.cc PROPERTIES

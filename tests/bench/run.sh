@@ -54,6 +54,7 @@ fi
 # The benchmarks, and how the names of their rows begin.
 declare -A rows_of=(
   [memory_bench]="publish mix"
+  [fragment_bench]="fragment"
   [gpu_bench]="gpu"
   [core_bench]="schedule core-steps"
   [pull_bench]="pull"
@@ -69,8 +70,8 @@ declare -A rows_of=(
 benchmarks=()
 gpu=
 if ldconfig -p | grep -q 'libcuda\.so\.1'; then gpu=gpu_bench; fi  # only where there is a driver
-for benchmark in $gpu memory_bench core_bench pull_bench link_bench process_bench overlap_pace \
-                 membership_bench churn_bench join_bench mesh_bench model_bench; do
+for benchmark in $gpu memory_bench fragment_bench core_bench pull_bench link_bench process_bench \
+                 overlap_pace membership_bench churn_bench join_bench mesh_bench model_bench; do
   for beginning in ${rows_of[$benchmark]}; do
     if [[ "$beginning" == "$only"* || "$only" == "$beginning"* ]]; then
       benchmarks+=("$benchmark")
@@ -103,7 +104,7 @@ build_benchmarks() (
     if [ -f "tests/bench/$benchmark.cc" ]; then targets+=("$benchmark"); fi
     # The others measure functions within their own process.
     case "$benchmark" in
-      memory_bench|core_bench|pull_bench|link_bench) ;;
+      memory_bench|fragment_bench|core_bench|pull_bench|link_bench) ;;
       model_bench) targets+=(weightmeshd weightmeshctl weightmesh) ;;
       *) targets+=(weightmeshd gossip_trainer) ;;
     esac

@@ -58,4 +58,35 @@ WEIGHTMESH_CLONES void StreamMix8(const int8_t* __restrict a, const int8_t* __re
   for (size_t i = 0; i < count; ++i) to[i] += 0.5f * static_cast<float>(a[i] - b[i]);
 }
 
+// Both take turns between the weights and the wire data, so that each array is passed once.
+constexpr size_t kTurnParameters = 256;
+
+WEIGHTMESH_CLONES void StreamFragmentPublish(const float* __restrict x, const float* __restrict s,
+                                             size_t count, float* __restrict y,
+                                             uint32_t* __restrict wire, size_t wire_bytes) {
+  const size_t words = wire_bytes / 4 * kTurnParameters / count;
+  for (size_t first = 0; first + kTurnParameters <= count; first += kTurnParameters) {
+    for (size_t i = first; i < first + kTurnParameters; ++i) y[i] = x[i] - s[i];
+    for (size_t i = 0; i < words; ++i) wire[i] = static_cast<uint32_t>(first + i);
+    wire += words;
+  }
+}
+
+WEIGHTMESH_CLONES void StreamFragmentMix(const float* __restrict y, const uint32_t* __restrict a,
+                                         const uint32_t* __restrict b, size_t wire_bytes,
+                                         size_t count, float* __restrict s, float* __restrict x) {
+  const size_t words = wire_bytes / 4 * kTurnParameters / count;
+  for (size_t first = 0; first + kTurnParameters <= count; first += kTurnParameters) {
+    uint32_t sum = 0;
+    for (size_t i = 0; i < words; ++i) sum += a[i] ^ b[i];
+    a += words;
+    b += words;
+    const float pull = static_cast<float>(sum & 1);
+    for (size_t i = first; i < first + kTurnParameters; ++i) {
+      s[i] = 0.5f * (s[i] + y[i]);
+      x[i] = s[i] + pull;
+    }
+  }
+}
+
 }  // namespace weightmesh::bench

@@ -17,4 +17,13 @@ void StreamMix(const float* a, const float* b, size_t count, float* to);
 void StreamMix16(const uint16_t* a, const uint16_t* b, size_t count, float* to);
 void StreamMix8(const int8_t* a, const int8_t* b, size_t count, float* to);
 
+// The traffic of a run that streams. `wire_bytes` is a multiple of 4.
+//
+// Reads x and s, writes y and the wire data.
+void StreamFragmentPublish(const float* x, const float* s, size_t count, float* y, uint32_t* wire,
+                           size_t wire_bytes);
+// Reads y, s and the wire data of two peers, writes s and x.
+void StreamFragmentMix(const float* y, const uint32_t* a, const uint32_t* b, size_t wire_bytes,
+                       size_t count, float* s, float* x);
+
 }  // namespace weightmesh::bench

@@ -112,7 +112,18 @@ WEIGHTMESH_INLINE bool MeasureBody(const float* __restrict weights, size_t count
 WEIGHTMESH_INLINE void EncodeInt8Body(const Int8Range& range, const float* __restrict weights,
                                       size_t count, int8_t* __restrict wire_data) {
   const Int8Encoder encoder = MakeInt8Encoder(range);
-  for (size_t i = 0; i < count; ++i) wire_data[i] = Int8ByteOf(encoder, weights[i]);
+  constexpr size_t kRow = 64;
+  size_t first = 0;
+  for (; first + kRow <= count; first += kRow) {
+    // This loop only computes, and the measure of the next range only reads. So that range is
+    // fetched meanwhile.
+    for (size_t i = first; i < first + kRow; i += 16) {
+      __builtin_prefetch(reinterpret_cast<const char*>(weights + i) + count * sizeof(float), 0, 2);
+    }
+    for (size_t i = 0; i < kRow; ++i)
+      wire_data[first + i] = Int8ByteOf(encoder, weights[first + i]);
+  }
+  for (size_t i = first; i < count; ++i) wire_data[i] = Int8ByteOf(encoder, weights[i]);
 }
 
 // The value of one parameter in the wire data. Only int8 has a range.

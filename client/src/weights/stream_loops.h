@@ -42,6 +42,10 @@ template <typename To, typename From>
 WEIGHTMESH_LOOP To BitsAs(From from) {
   return __builtin_bit_cast(To, from);
 }
+// Brings a line into the second cache. The address need not be valid.
+WEIGHTMESH_LOOP void Fetch(uintptr_t address) {
+  __builtin_prefetch(BitsAs<const void*>(address), 0, 2);
+}
 template <typename Value>
 WEIGHTMESH_LOOP Value Larger(Value a, Value b) {
   return a > b ? a : b;
@@ -154,7 +158,9 @@ WEIGHTMESH_LOOP uint32_t EncodeRun(const ModuloRun run, uint8_t* data) {
       Words codes = {};
 #pragma GCC unroll 8
       for (size_t field = 0; field < 32 / kBits; ++field) {
-        const auto y = Load<Floats>(run.y + i + field * kLanes + part * kWidth);
+        const float* const from = run.y + i + field * kLanes + part * kWidth;
+        if (part == 0) Fetch(BitsAs<uintptr_t>(from) + kStreamRangeParameters * sizeof(float));
+        const auto y = Load<Floats>(from);
         const auto wholes = BitsAs<Words>(y * run.own.per_unit + kWholeRounder);
         codes = codes >> kBits | wholes << (32 - kBits);
         checks[part] += (wholes >> kBits) * keys[field];
@@ -199,11 +205,18 @@ WEIGHTMESH_LOOP ModuloDifferences CompareRun(const ModuloRun run, const ModuloGr
   for (size_t i = rows.begin; i < rows.end; i += ModuloRowParameters(kBits)) {
     const uint32_t* const keys = kKeys.groups + (run.first + i) / kLanes % kKeyGroups;
     Words codes[kParts];
-    std::memcpy(codes, data + (run.first + i) * kBits / 8, sizeof codes);
+    const uint8_t* const row = data + (run.first + i) * kBits / 8;
+#pragma GCC unroll 4
+    for (size_t part = 0; part < kParts; ++part)
+      codes[part] = Load<Words>(row + part * sizeof(Words));
+    // For the checksum of the next block.
+    Fetch(BitsAs<uintptr_t>(row) + kBlockBytes);
+    // Unrolled, this loop needs more registers than there are.
+#pragma GCC unroll 1
     for (size_t field = 0; field < 32 / kBits; ++field) {
       const size_t line = i + field * kLanes;
-      __builtin_prefetch(BitsAs<const void*>(ahead.one + line * sizeof(float)), 0, 2);
-      __builtin_prefetch(BitsAs<const void*>(ahead.other + line * sizeof(float)), 0, 2);
+      Fetch(ahead.one + line * sizeof(float));
+      Fetch(ahead.other + line * sizeof(float));
 #pragma GCC unroll 4
       for (size_t part = 0; part < kParts; ++part) {
         const size_t at = line + part * kWidth;
