@@ -84,7 +84,8 @@ TEST(ConvertPeer, EveryEnumValueSurvives) {
   for (ScheduleKind schedule :
        {ScheduleKind::kHashCycle, ScheduleKind::kDerangement, ScheduleKind::kExponential}) {
     for (Mode mode : {Mode::kLockstep, Mode::kOverlap, Mode::kAsync}) {
-      for (WireFormat wire : {WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8}) {
+      for (WireFormat wire :
+           {WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8, WireFormat::kMod4}) {
         RunConfig config = testing::SampleFounding().config;
         config.schedule = schedule;
         config.mode = mode;
@@ -178,8 +179,8 @@ TEST(ConvertPeer, RefusesWrongRunConfigs) {
           config->set_staleness_rounds_max(1025);
         }},
        {"RunConfig.wire is 0", [](auto* config) { config->clear_wire(); }},
-       {"RunConfig.wire is 4",
-        [](auto* config) { config->set_wire(static_cast<v1::WireFormat>(4)); }},
+       {"RunConfig.wire is 6",
+        [](auto* config) { config->set_wire(static_cast<v1::WireFormat>(6)); }},
        {"RunConfig.alpha is 0", [](auto* config) { config->set_alpha(0); }},
        {"RunConfig.alpha is 1.5", [](auto* config) { config->set_alpha(1.5); }},
        {"RunConfig.alpha is nan",

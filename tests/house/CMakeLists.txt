@@ -18,6 +18,7 @@ if(NOT WEIGHTMESH_SANITIZER)
   endif()
   if(WEIGHTMESH_HAS_CUDA)
     house_test(kernels ${CMAKE_SOURCE_DIR} ${WEIGHTMESH_NVCC})
+    set_tests_properties(house_kernels PROPERTIES TIMEOUT 300)  # it compiles all kernels
   endif()
   if(TARGET weightmesh)
     house_test(client_library $<TARGET_FILE:weightmesh> ${CMAKE_NM} ${CMAKE_READELF}

@@ -70,6 +70,7 @@ class StreamingRun {
     SimOptions options;
     options.nodes = options.seeds = kReplicas + 1;
     options.segments = kSegments;
+    options.segment_bytes = kFragmentBytes / kSegments;
     options.links.assign(options.nodes,
                          {100e6 / 8, absl::Microseconds(250), absl::Milliseconds(30)});
     options.run.replicas_min = kReplicas;
