@@ -146,7 +146,7 @@ class Machine:
         self._keyboard.close()
 
 
-def make_initramfs(debian: Path, folder: Path, module_names: tuple[str, ...], init: Path) -> None:
+def make_initramfs(debian: Path, folder: Path) -> None:
     modules = next(debian.glob("lib/modules/*"))
     needs = dict(line.split(":") for line in (modules / "modules.dep").read_text().splitlines())
     by_name = {Path(file).stem: file for file in needs}
@@ -160,11 +160,11 @@ def make_initramfs(debian: Path, folder: Path, module_names: tuple[str, ...], in
                 add(needed)
             order.append(Path(shutil.copy(modules / file, root)).name)
 
-    for name in module_names:
+    for name in MODULES + MORE_MODULES:
         add(by_name[name])
     (root / "modules").write_text("".join(f"{name}\n" for name in order))
     shutil.copy(debian / "bin/busybox", root)
-    Path(shutil.copy(init, root / "init")).chmod(0o755)
+    Path(shutil.copy(HERE / "init.sh", root / "init")).chmod(0o755)
     archive = subprocess.run(
         [debian / "bin/busybox", "cpio", "-o", "-H", "newc"],
         cwd=root,
@@ -178,5 +178,5 @@ def make_initramfs(debian: Path, folder: Path, module_names: tuple[str, ...], in
 
 def boot(debian: Path, folder: Path, cable: Cable) -> list[Machine]:
     """The caller turns the machines off, and calls set_up before it uses them."""
-    make_initramfs(debian, folder, MODULES + MORE_MODULES, HERE / "init.sh")
+    make_initramfs(debian, folder)
     return [Machine(number, folder, debian, plug) for number, plug in enumerate(cable.plugs, 1)]
