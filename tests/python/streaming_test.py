@@ -124,10 +124,10 @@ class ComingAndGoing(MeshTest):
             done = running.step()
             seen[done.round] = running.steps
 
-        with self.mesh(first, "r0", **options) as running, self.meanwhile(step):
-            with self.mesh(late, "r1", **options) as joiner:
-                self.assertEqual(late["w"].tobytes(), start(1, size).tobytes())
-                found = [(joiner.step(), joiner.steps) for _ in range(30)]
+        running = self.mesh(first, "r0", **options)
+        with running, self.meanwhile(step), self.mesh(late, "r1", **options) as joiner:
+            self.assertTrue(numpy.array_equal(late["w"], start(1, size)))
+            found = [(joiner.step(), joiner.steps) for _ in range(30)]
         rounds = [(done, steps) for done, steps in found if done.round][1:]
         self.assertGreater(len(rounds), 6)
         for done, steps in rounds:

@@ -12,7 +12,7 @@ except ImportError:
 
 from groups import GroupsTest
 
-from weightmesh import _copies, _group
+from weightmesh import _copies
 
 try:
     import torch._dynamo  # takes seconds, so do it once before the forks
@@ -90,18 +90,17 @@ class Groups(GroupsTest):
         def work(group, rank):
             model = torch.nn.parallel.DistributedDataParallel(network(group))
             options = {"replicas_min": 2, "group": dist.group.WORLD, **STREAMS}
-            sizes, broadcast = [], _group.Channels.broadcast
+            sizes = []
 
-            def count(channels, tensors):
+            def count(tensors):
                 sizes.append(sum(value.numel() for value in tensors))
-                broadcast(channels, tensors)
+                mesh._group._channels.broadcast(tensors)
 
-            with mock.patch.object(_group.Channels, "broadcast", count):
-                with self.mesh(model, f"r{group}", **options) as mesh:
-                    sizes.clear()
-                    train(mesh, model, 40, 2 * group + rank)
-                    trained = [value.tolist() for value in model.parameters()], sizes[:]
-                    self.assertTrue(mesh.consensus())
+            with self.mesh(model, f"r{group}", **options) as mesh:
+                mesh._group._broadcast = count
+                train(mesh, model, 40, 2 * group + rank)
+                trained = [value.tolist() for value in model.parameters()], sizes[:]
+                self.assertTrue(mesh.consensus())
             return trained, whole(model)
 
         groups = self.run_groups(work, groups=2)

@@ -177,7 +177,10 @@ class Streaming:
         if progress.step >= cadence.until:
             peers = min(self._peers, max(self._replica.totals.replicas - 1, 1))
             fewest = 1 if self._steps is None else peers
-            ended, cadence = cadence, cadence.following(progress.step, self._fragments, (fewest, peers), most)
+            ended, cadence = (
+                cadence,
+                cadence.following(progress.step, self._fragments, (fewest, peers), most),
+            )
             if self._steps is None and ended.level and cadence.plan != self._told_plan:
                 self._tell(cadence.plan, 1 if cadence.plan.has_one_peer else peers, ended.need)
         elif self._needs:

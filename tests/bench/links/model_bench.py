@@ -170,7 +170,9 @@ class Far(Scenario):
         return [self._arrived_row(what, timing, 0.95), speed]
 
 
-AnyScenario = Scenario | StreamOverLink | StreamOnLoopback | DeadPath | HiddenTransfer | StreamingMemory
+AnyScenario = (
+    Scenario | StreamOverLink | StreamOnLoopback | DeadPath | HiddenTransfer | StreamingMemory
+)
 
 SCENARIOS: tuple[AnyScenario, ...] = (
     Near("size-10mb", megabytes=10, mbit=100, rounds=10, round_bar=1.15, start_bar=3.5),

@@ -56,7 +56,9 @@ def scratch(steps: int, batch: int, seeds: int) -> None:
     for seed in range(1, seeds + 1):
         common = [f"--steps={steps}", f"--batch={batch}", f"--seed={seed}"]
         streaming, sent = from_scratch(common + STREAMING)
-        print(f"seed {seed}: {streaming:.4f} with 1/{ddp_bytes / sent:.0f} of DDP's bytes", flush=True)
+        print(
+            f"seed {seed}: {streaming:.4f} with 1/{ddp_bytes / sent:.0f} of DDP's bytes", flush=True
+        )
         blocking, _ = from_scratch(common + BLOCKING)
         print(f"seed {seed}: {blocking:.4f} with local steps in fp32", flush=True)
         differences.append(streaming - blocking)

@@ -125,7 +125,10 @@ def main(method: str, kind: str, rank: int, folder: Path) -> None:
             sent = int(Path("/sys/class/net/wire/statistics/tx_bytes").read_text())
             memory = (resident_bytes(daemon) - before) / parameters
             seconds = time.monotonic() - began
-            print(json.dumps({"seconds": seconds, "loss": loss, "sent": sent, "memory": memory}), file=file)
+            print(
+                json.dumps({"seconds": seconds, "loss": loss, "sent": sent, "memory": memory}),
+                file=file,
+            )
     time.sleep(5)  # the others may still need this replica
 
 
