@@ -7,7 +7,7 @@ import os
 import sys
 from pathlib import Path
 
-from .._library import VERSION
+from .._version import VERSION
 from . import command_line, job_token
 from .folder import PrivateFolder
 from .guard import run_guarded
