@@ -61,8 +61,9 @@ class Mesh:
       run_id: names the training job; no other job may use it. Default: WEIGHTMESH_RUN_ID, or the
         job's name from Slurm or torchrun.
       replica_name: unique in the run. Default: the host's name and LOCAL_RANK.
-      replicas_min: training starts when so many replicas are there. Whenever replicas meet, the most
-        trained weights win: one that comes later usually takes over those of the others.
+      replicas_min: training starts when so many replicas are there. Default: WEIGHTMESH_REPLICAS_MIN,
+        or 1. Whenever replicas meet, the most trained weights win: one that comes later usually takes
+        over those of the others.
       init: whose initial weights the replicas begin with. "first": those of the replica with the lowest
         name are copied to the others when the run starts, unless they are equal already. "equal": they
         are, from one seed or file, which is checked. "own": each replica keeps its own. In each case
