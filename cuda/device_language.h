@@ -4,18 +4,19 @@
 
 #if !defined(__CUDACC__) && !defined(__device__)
 #include <cstdint>
+#include <initializer_list>
 
 #define __device__
 #define __constant__
 #define __forceinline__ inline
 #define __shared__ static
 
-struct float4 {
-  float x, y, z, w;
+template <typename Value>
+struct FourOf {
+  Value x, y, z, w;
 };
-struct uint4 {
-  uint32_t x, y, z, w;
-};
+using float4 = FourOf<float>;
+using uint4 = FourOf<uint32_t>;
 extern const uint4 threadIdx;
 extern const uint4 blockIdx;
 

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <cstdint>
+#include <initializer_list>
 
 #include "cuda/kernel_tables.h"
 #include "proto/stream_step.h"

@@ -47,6 +47,7 @@
 #pragma once
 
 #include <cstdint>
+#include <initializer_list>
 
 #include "proto/byte_ranges.h"
 

@@ -6,6 +6,7 @@
 #pragma once
 
 #include <cstdint>
+#include <initializer_list>
 
 #include "proto/byte_ranges.h"
 #include "proto/modulo_wire.h"

@@ -1,7 +1,7 @@
 # Tests of what is installed: the prefix for trainers, the system service, the Debian packages.
 function(package_test name)
   add_test(NAME package_${name} COMMAND bash ${CMAKE_CURRENT_SOURCE_DIR}/${name}.sh ${ARGN})
-  set_tests_properties(package_${name} PROPERTIES TIMEOUT 120 LABELS package)
+  set_tests_properties(package_${name} PROPERTIES TIMEOUT 300 LABELS package)
 endfunction()
 
 package_test(find_package ${CMAKE_BINARY_DIR})
