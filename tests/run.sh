@@ -319,7 +319,8 @@ slow_tests='^(sim_(agreement|async|contraction|draining|failures|founding|lockst
 slow_tests+='|process_(async|contraction|lossless|mean|overlap|leak_.*))_test$'
 # The gate runs all tests under ThreadSanitizer but these. They are not about threads.
 unthreaded_tests='^(house_.*|(core_.*|mem_(arena|schema)|transport_frame|control_(address|bad_input|convert)'
-unthreaded_tests+='|runtime_(doctor|journal)|client_(abi|int8|kernels|piece_map|release|snapshot_format))_test)$'
+unthreaded_tests+='|runtime_(doctor|journal)|client_(abi|int8|kernels|piece_map|release|snapshot_format)'
+unthreaded_tests+='|client_(modulo_wire|stream_reach))_test)$'
 
 for name in "${chosen[@]}"; do
   case "$name" in

@@ -16,6 +16,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "client/python/exam
 from machines import BUILD, CHECKOUT, Machines
 
 HERE = Path(__file__).resolve().parent
+LIGHTHOUSE = CHECKOUT / "build/slow_link/bin/torchft_lighthouse"  # slow_link.sh installs it
 REPLICAS = 4
 TITLES = {
     "ddp": "DistributedDataParallel",
@@ -42,8 +43,7 @@ def run(method: str, model: str, mbit: int, seconds: float) -> list[Steps]:
             if method == "mesh":
                 machines.start_daemons()
             if method == "torchft":
-                serve = "from torchft._torchft import lighthouse_main as main; main()"
-                lighthouse = [sys.executable, "-c", serve, f"--min_replicas={REPLICAS}"]
+                lighthouse = [sys.executable, LIGHTHOUSE, f"--min_replicas={REPLICAS}"]
                 machines.start(0, lighthouse, stdout=log, stderr=log)
             command = sys.executable, "-B", HERE / "slow_link_trainer.py", method, model
             trainers = [
