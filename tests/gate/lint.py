@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -17,6 +18,7 @@ GATE = Path("tests/gate")
 BUILD = Path("build/lint")
 PACKAGE = Path("client/python/weightmesh")
 FOLDERS = ("client", "cuda", "daemon", "deploy", "proto", "tests")
+NEED_CUDA = (Path("client/src/gpu"), Path("tests/gpu_double"))
 PARTLY_TYPED_LIBRARIES = ("lightning", "torch", "transformers")
 
 
@@ -63,6 +65,9 @@ def main() -> int:
     files = sorted({file for folder in FOLDERS for file in Path(folder).rglob("*")} - unlinted)
     python = [file for file in files if file.suffix == ".py"]
     compiled = [file for file in files if file.suffix in clang_tidy.LANGUAGES]
+    if not shutil.which("nvcc") and not Path("/usr/local/cuda").exists():
+        print("Without the CUDA Toolkit, clang-tidy leaves out the code that needs cuda.h")
+        compiled = [file for file in compiled if file.parent not in NEED_CUDA]
     print(f"Files to check: {len(python)} in Python, {len(compiled)} in C or C++", flush=True)
     passed = run_module("ruff", "check", "--no-cache", "--config", GATE / "ruff.toml", *python)
     passed &= check_types([file for file in python if not is_test(file)], unlinted)
