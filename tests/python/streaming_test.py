@@ -133,6 +133,19 @@ class ComingAndGoing(MeshTest):
         for done, steps in rounds:
             self.assertEqual((steps, done.arrived), (seen[done.round], done.segments))
 
+    def test_a_replica_that_is_one_round_behind_in_steps_catches_up(self):
+        def work(mesh, model):
+            train(mesh, model, 12)
+            mesh._training.progress.step -= 3 * number(mesh)  # as after a join within a step
+            seen = {}
+            for _ in mesh.until(30):
+                done = mesh.step()
+                seen[done.round] = mesh.steps
+            return max(seen.items())
+
+        one, other = self.train([{"w": start()}, {"w": start()}], work, **STREAMS)
+        self.assertEqual((one, other), ((9, 30), (9, 30)))
+
     def test_training_goes_on_after_a_restart_of_the_daemon(self):
         both, stops = threading.Barrier(2, timeout=60), []
 
