@@ -1,25 +1,22 @@
-"""Runs clang-tidy on single files, headers too, without a build. Remembers what has passed."""
+"""Runs clang-tidy on sources and headers, without a build. Remembers what has passed."""
 
 from __future__ import annotations
 
 import hashlib
 import json
 import os
+import re
 import shlex
 import subprocess
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-LANGUAGES = {
-    ".c": ["-xc", "-std=c11"],
-    ".cc": ["-xc++", "-std=c++20"],
-    ".h": ["-xc++", "-std=c++20", "-Wno-pragma-once-outside-header"],
-    ".hpp": ["-xc++", "-std=c++20", "-Wno-pragma-once-outside-header"],
-}
+CPP = ["-xc++", "-std=c++20", "-Wno-pragma-once-outside-header"]
+LANGUAGES = {".c": ["-xc", "-std=c11"], ".cc": CPP, ".h": CPP, ".hpp": CPP}
 # Holds an empty file for each text that has passed. All clones share it.
 PASSED = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "weightmesh/tidy")
-# A header is checked as a file of its own, so findings in included files are not reported.
-COMMAND = ["clang-tidy", "--quiet", "--header-filter=^$"]
+COMMAND = ["clang-tidy", "--quiet", "--config-file=.clang-tidy"]
 
 
 def configure(build: Path) -> dict[str, list[str]]:
@@ -49,19 +46,39 @@ def flags_of(file: Path, commands: dict[str, list[str]]) -> list[str]:
     return [*LANGUAGES[file.suffix], *sorted(includes), *macros]
 
 
-def check_file(file: Path, flags: list[str], rules: bytes) -> bool:
-    expanded = subprocess.run(["clang", "-E", *flags, str(file)], stdout=subprocess.PIPE)
+def findings(files: list[Path], flags: list[str], rules: bytes) -> str:
+    """Checks the files as one unit. Findings in other headers are not reported."""
+    main = str(files[0])
+    if len(files) > 1:
+        main = os.devnull
+        flags = flags + [f"--include={file.resolve()}" for file in files]
+    expanded = subprocess.run(["clang", "-E", *flags, main], capture_output=True)
     if expanded.returncode != 0:
-        return False
-    text = file.read_bytes() + expanded.stdout.replace(os.getcwdb(), b"")
+        return expanded.stderr.decode()
+    text = b"".join(map(Path.read_bytes, files)) + expanded.stdout.replace(os.getcwdb(), b"")
     mark = PASSED / hashlib.sha256(rules + text).hexdigest()
-    if not mark.exists():
-        found = subprocess.run([*COMMAND, str(file), "--", *flags], capture_output=True, text=True)
-        if found.returncode != 0:
-            print(found.stdout or found.stderr, flush=True)
-            return False
-        mark.touch()
-    return True
+    if mark.exists():
+        return ""
+    names = "|".join(re.escape(str(file)) for file in files)
+    command = [*COMMAND, f"--header-filter=/({names})$", main, "--", *flags]
+    found = subprocess.run(command, capture_output=True, text=True)
+    if found.returncode != 0:
+        return found.stdout or found.stderr or f"{main}: clang-tidy ended with {found.returncode}"
+    mark.touch()
+    return ""
+
+
+def check_together(files: list[Path], flags: list[str], rules: bytes) -> bool:
+    """Files may fail together and pass alone, if they give one name to different things."""
+    found = findings(files, flags, rules)
+    if not found:
+        return True
+    if len(files) == 1:
+        print(found, flush=True)
+        return False
+    half = len(files) // 2
+    first = check_together(files[:half], flags, rules)
+    return check_together(files[half:], flags, rules) and first
 
 
 def check(files: list[Path], build: Path, jobs: int) -> bool:
@@ -72,6 +89,13 @@ def check(files: list[Path], build: Path, jobs: int) -> bool:
     rules = subprocess.check_output(["clang-tidy", "--version"])
     rules += Path(".clang-tidy").read_bytes() + Path(__file__).read_bytes()
     PASSED.mkdir(parents=True, exist_ok=True)
+    # Nearly all of clang-tidy's time goes into the libraries' headers, so files share a run.
+    groups = defaultdict(list)
+    for file in files:
+        groups[file.parent.parts[:2], tuple(flags_of(file, commands))].append(file)
     with ThreadPoolExecutor(jobs) as pool:
-        runs = [pool.submit(check_file, file, flags_of(file, commands), rules) for file in files]
+        runs = [
+            pool.submit(check_together, group, list(flags), rules)
+            for (_, flags), group in groups.items()
+        ]
     return all(run.result() for run in runs)
