@@ -322,13 +322,35 @@ unthreaded_tests='^(house_.*|(core_.*|mem_(arena|schema)|transport_frame|control
 unthreaded_tests+='|runtime_(doctor|journal)|client_(abi|int8|kernels|piece_map|release|snapshot_format)'
 unthreaded_tests+='|client_(modulo_wire|stream_reach))_test)$'
 
+# Most tests wait for timers and sockets. So the sanitizers' builds begin beside those of the release, and get only
+# the processor time that these leave idle. The sanitizers' own steps build again, and report what fails.
+compile_ahead() {
+  [ "${chosen[*]}" = "${gate[*]}" ] || return 0
+  export -f configure build_tests
+  # Linux may share the processor between sessions first. Then only the session's own priority counts.
+  # shellcheck disable=SC2016 # the inner shell expands these
+  jobs=$jobs setsid chrt --idle 0 bash -c 'echo 19 >/proc/self/autogroup
+    build_tests asan-gate -R "$0"; build_tests tsan -E "$1"' "$asan_tests" "$unthreaded_tests" &>/dev/null &
+  ahead=$!
+  trap 'kill -- "-$ahead" 2>/dev/null' EXIT
+}
+
+finish_compiling_ahead() {
+  wait "$ahead"
+  trap - EXIT
+}
+
+ahead=
 for name in "${chosen[@]}"; do
   case "$name" in
     lint)
       step "clang-format" check_format
+      step "tests: the linter" /usr/bin/python3 -B tests/gate/clang_tidy_test.py
       step "ruff, mypy, clang-tidy" "$environment/bin/python" -B tests/gate/lint.py --jobs "$jobs" ;;
     manifests) step "Kubernetes manifests" tests/kubernetes/check.sh ;;
-    release) step "build: release" build release && step "tests: release" run_tests release -LE '^released$' ;;
+    release)
+      step "build: release" build release && compile_ahead &&
+        step "tests: release" run_tests release -LE '^released$' ;;
     wheels) step "build: release" build release && step "wheels: --local 2" tests/wheel/installed.sh build/release ;;
     bare-wheels)
       # With the options of the preset release, the compiler cache has the daemon's files.
@@ -336,7 +358,9 @@ for name in "${chosen[@]}"; do
         CMAKE_ARGS=-DWEIGHTMESH_WERROR=ON step "build: the daemon's wheel" deploy/wheel/build.sh daemon &&
         step "wheels: bare Debian 12 and 13" python3 -B tests/wheel/bare_roots.py build/wheels
       step "wheels: from git" tests/wheel/installed.sh --git ;;
-    asan) build_and_test asan-gate -R "$asan_tests" ;;
+    asan)
+      [ -z "$ahead" ] || step "build: asan-gate and tsan, the rest" finish_compiling_ahead
+      build_and_test asan-gate -R "$asan_tests" ;;
     tsan) build_and_test tsan -E "$unthreaded_tests" ;;
     whole-asan)
       WEIGHTMESH_BIT_IDENTITY_REPEATS=${WEIGHTMESH_BIT_IDENTITY_REPEATS:-1} \
