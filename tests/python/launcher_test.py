@@ -39,6 +39,22 @@ signal.signal(signal.SIGTERM, signal.SIG_IGN)
 tell("ready", pid=os.getpid())
 time.sleep(600)
 """
+# One worker of DDP. All workers of one torchrun are a replica, which has random weights.
+IN_A_GROUP = """
+import torch, weightmesh
+torch.distributed.init_process_group("gloo")
+layer = torch.nn.Linear(100, 1)
+model = torch.nn.parallel.DistributedDataParallel(layer)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+with weightmesh.Mesh(model, group=torch.distributed.group.WORLD) as mesh:
+    for step in mesh.until(10):
+        optimizer.zero_grad()
+        (model(torch.randn(8, 100) / 10) - 100 * torch.rand(1)).square().mean().backward()
+        optimizer.step()
+        mesh.step()
+    tell("end", agreed=mesh.consensus(), weight=layer.bias.item(), run_id=mesh.run_id)
+torch.distributed.destroy_process_group()
+"""
 
 
 def python(code):
@@ -112,6 +128,32 @@ class Jobs(LauncherTest):
         self.assert_one_model(tasks)
         self.assertNotRegex(tasks[1].errors(), "[0-9a-f]{64}")  # others can read Slurm's output
         self.assertEqual(list(home.iterdir()), [])
+
+    @unittest.skipUnless(importlib.util.find_spec("torch"), "there is no PyTorch")
+    def test_torchrun_makes_one_replica_of_its_workers_on_each_machine(self):
+        torchrun = sys.executable, "-m", "torch.distributed.run", "--standalone"
+        words = "--nproc_per_node=2", "--no_python", *python(IN_A_GROUP)
+        first = self.launch(*FIRST, *torchrun, *words, WEIGHTMESH_TOKEN=TOKEN)
+        member = first.says(r"--join (\S+) ")[1]
+        second = self.launch(f"--join={TOKEN}@{member}", *torchrun, *words)
+        ends = []
+        for launch in (first, second):
+            self.assert_ends(launch, 0)
+            ends += launch.events("end", 2)
+        self.assertTrue(ends[0]["agreed"] and ends[0]["weight"] > 10, ends)
+        self.assertEqual(ends, [ends[0]] * 4)
+
+    def test_the_usual_variables_of_a_cluster_do_no_harm(self):
+        proxy = self.enterContext(socket.socket())  # it refuses every connection
+        proxy.bind(("127.0.0.1", 0))
+        url = f"http://127.0.0.1:{proxy.getsockname()[1]}"
+        scratch = self.folder / ("scratch" * 20)
+        scratch.mkdir()
+        cluster = {f"{name}_proxy": url for name in ("grpc", "http", "https")}
+        cluster.update(no_proxy="", TMPDIR=str(scratch), HOME="/nonexistent", LC_ALL="C")
+        cluster.update(UCX_TLS="rc_x,cuda_ipc", UCX_NET_DEVICES="mlx5_9:1")
+        first = self.launch(*FIRST, TRAINER, 10, **cluster)
+        self.assert_one_model([first, self.weightmesh(*first.line_for_others()[1:], **cluster)])
 
     def test_a_task_without_a_shared_folder_names_the_cure(self):
         job = {"SLURM_STEP_NUM_TASKS": "2", "SLURM_PROCID": "1", "HOME": str(self.folder)}

@@ -120,7 +120,6 @@ class Translation(SitesTest):
         with Training(self.sites) as training:
             self.assert_all_arrives(training)
             self.daemons.processes[2].kill()
-            self.daemons.processes[2].wait()
             self.sites.start_at_site(self.daemons, 2)
             self.assertTrue(training.recovers(), self.logs())
 

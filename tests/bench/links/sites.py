@@ -7,12 +7,13 @@ router has the same private network behind it, so all machines there have the sa
 from __future__ import annotations
 
 import enum
+import functools
 import json
 import subprocess
 from pathlib import Path
 from typing import Any, Sequence
 
-from machines import BUILD, Machines, address, becomes_ready, configure
+from machines import BUILD, Daemon, Machines, address, configure
 
 PRIVATE = "192.168.1.2"
 CONTROL_PORT = 7473
@@ -36,7 +37,7 @@ class Certified:
         self._plaintext = plaintext
         self._build = build
         self._places: dict[int, tuple[int, str]] = {}  # the machine and the listen address
-        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        self.processes: dict[int, Daemon] = {}
         peers = [f"--peer=node-{k}" for k in range(machines.count)]
         command = [
             str(build / "bin/weightmeshctl"),
@@ -60,22 +61,21 @@ class Certified:
     def _start(self, k: int, machine: int, listen: str, *flags: str) -> None:
         folder = self._machines.folder
         self._places[k] = machine, listen
-        command = [
+        own = folder / f"daemon-{k}"
+        own.mkdir(exist_ok=True)
+        self.processes[k] = Daemon(
             self._build / "bin/weightmeshd",
-            f"--listen={listen}",
+            own,
             "--insecure-plaintext" if self._plaintext else f"--tls={folder}/tls/peer/node-{k}",
             "--http=none",
-            f"--state-directory={folder}/state-{k}",
-            f"--attach-socket={self._machines.socket(k)}",
             *flags,
-        ]
-        with (folder / f"daemon-{k}.log").open("w") as log:
-            self.processes[k] = self._machines.start(machine, command, stdout=log, stderr=log)
-        if not becomes_ready(self.processes[k], lambda: " serves at " in self.log(k)):
-            raise RuntimeError(f"daemon {k} did not start:\n{self.log(k)}")
+            listen=listen,
+            socket_path=self._machines.socket(k),
+        )
+        self.processes[k].start(functools.partial(self._machines.start, machine))
 
     def log(self, k: int) -> str:
-        return (self._machines.folder / f"daemon-{k}.log").read_text()
+        return self.processes[k].log.read_text()
 
     def ctl(self, k: int, *words: str) -> str:
         """What weightmeshctl prints about daemon k."""
