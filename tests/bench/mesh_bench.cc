@@ -45,16 +45,16 @@ std::optional<Measured> MeasureRun(DaemonMesh* mesh, const Scale& scale, GossipO
   options.learning = 0;
   GossipRun run(mesh, options);
   std::vector<v1::ReplicaStats> before(scale.replicas);
-  const auto have_made = [&](uint64_t rounds) {
+  const auto have_made = [&](uint64_t more) {
     for (int k = 0; k < scale.replicas; ++k) {
-      if (run.Stats(k).rounds_published() < rounds) return false;
+      if (run.Stats(k).rounds_published() < before[k].rounds_published() + more) return false;
     }
     return true;
   };
   // The first rounds warm the caches, open connections, and do not begin at the same time.
   if (!DaemonMesh::Await([&] { return have_made(3); }, absl::Seconds(120))) return std::nullopt;
   for (int k = 0; k < scale.replicas; ++k) before[k] = run.Stats(k);
-  if (!DaemonMesh::Await([&] { return have_made(3 + scale.rounds); }, absl::Seconds(200)))
+  if (!DaemonMesh::Await([&] { return have_made(scale.rounds); }, absl::Seconds(200)))
     return std::nullopt;
   std::vector<double> seconds, shares;
   for (int k = 0; k < scale.replicas; ++k) {

@@ -58,6 +58,9 @@ TEST(HeldUp, APublisherWithoutASlotSkipsAndCountsIt) {
   options.segments = 18;
   options.parameters = 40'000;
   options.slots = 2;
+  // A claim lasts as long as a trainer waits for its slot. With steps that take no time, both end
+  // at once, and chance decides whether the others skip a round, too.
+  options.step_ms = {20};
   GossipRun run(&mesh, options);
   EXPECT_TRUE(DaemonMesh::Await([&] { return run.Stats(0).publishes_skipped() > 0; }, kLimit));
   EXPECT_TRUE(DaemonMesh::Await([&] { return LinksCut(mesh, 0) > 0; }, kLimit));
