@@ -106,6 +106,10 @@ void AddMeshOptions(CLI::App& app, Options* options, Words* words) {
                "it copies "
                "the weights of the others, and trains from the run's current round to --rounds")
       ->group(group);
+  app.add_flag("--count-steps", mesh.counts_steps,
+               "Tell the mesh the round, so that the run goes on after all its daemons were gone. "
+               "Give it to all replicas")
+      ->group(group);
   app.add_flag("--keep-up", mesh.keep_up,
                "With --mode overlap or async: if this trainer was held up, skip the rounds that it "
                "missed, so that it ends with the others. Not for a trainer that is always slower")

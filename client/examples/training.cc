@@ -100,6 +100,8 @@ void NoticeAlone(const weightmesh::Replica& replica, const weightmesh::RoundResu
   if (exchanged.rejoined && !exchanged.alone) {
     ++result->rejoins;
     options.on_notice("the daemon is back, and this replica has joined the run again");
+  } else if (result->alone && !replica.alone()) {
+    options.on_notice("the daemon is back");
   }
   if (replica.alone() && !result->alone) options.on_notice(replica.message());
   if (!exchanged.warning.empty()) options.on_notice(exchanged.warning);
@@ -111,8 +113,9 @@ void NoticeAlone(const weightmesh::Replica& replica, const weightmesh::RoundResu
 class RoundCount {
  public:
   // With `follows` the replica takes the number of the run after every round. In lockstep the two
-  // differ only if the replica was left behind.
-  RoundCount(size_t next, bool follows) : next_(next), follows_(follows) {}
+  // differ only if the replica was left behind. With `counts_steps` the run's number is its step.
+  RoundCount(size_t next, bool follows, bool counts_steps)
+      : next_(next), follows_(follows), counts_steps_(counts_steps) {}
 
   // From 0.
   size_t next() const { return next_; }
@@ -120,6 +123,10 @@ class RoundCount {
   // Call it after round next(), with the result of its exchange.
   void Advance(const weightmesh::RoundResult& exchanged, weightmesh::Replica* replica) {
     ++next_;
+    if (counts_steps_) {
+      if (exchanged.rejoined || follows_) next_ = replica->RunStep();
+      return;
+    }
     rejoined_ = rejoined_ || exchanged.rejoined;
     if (!exchanged.published || (!rejoined_ && !follows_)) return;
     const size_t of_the_run = replica->Stats().last_round;
@@ -131,6 +138,7 @@ class RoundCount {
  private:
   size_t next_;
   const bool follows_;
+  const bool counts_steps_;
   bool rejoined_ = false;  // joined again, and has not published since
 };
 
@@ -156,8 +164,9 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
   NoticeAlone(replica, exchanged, options, &log.result());
   const bool lockstep = mesh.mode == WEIGHTMESH_LOCKSTEP;
   // Continue with the learning rate and the data of the run's current round.
-  log.result().first_round = std::max<size_t>(1, replica.first_round());
-  RoundCount rounds(log.result().first_round - 1, lockstep || mesh.keep_up);
+  log.result().first_round =
+      mesh.counts_steps ? replica.RunStep() + 1 : std::max<size_t>(1, replica.first_round());
+  RoundCount rounds(log.result().first_round - 1, lockstep || mesh.keep_up, mesh.counts_steps);
   group.SkipBatches(rounds.next());
   while (rounds.next() < options.rounds) {
     const size_t round = rounds.next();
@@ -167,6 +176,7 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
     const double loss = group.Train(learning_rate);
 
     // Exchange: publish these weights, and mix in those of other replicas.
+    if (mesh.counts_steps) replica.SetStep(round + 1);
     exchanged = lockstep ? replica.Exchange(tensors) : replica.Step(tensors);
     Count(exchanged, &log.result());
     rounds.Advance(exchanged, &replica);

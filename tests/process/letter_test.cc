@@ -92,6 +92,22 @@ class Letter : public testing::Test {
   DaemonMesh mesh_{2};
 };
 
+TEST_F(Letter, TrainersThatCountStepsGoOnTogetherAfterAllDaemonsWereGone) {
+  const auto first = Start(0, {"--count-steps"});
+  auto second = Start(1, {"--count-steps"});
+  ASSERT_TRUE(AwaitRounds(1, 200));
+  for (int k : {0, 1}) mesh_.Kill(k);
+  for (int k : {0, 1}) mesh_.Restart(k);
+  ASSERT_TRUE(DaemonMesh::Await([&] { return CountOf(Stats(1), v1::OUTCOME_ARRIVED); }, kLimit));
+  ASSERT_TRUE(AwaitRounds(0, 5));
+  EXPECT_GT(LearningRate(0), 200 * kRatePerRound);
+
+  second.reset();
+  second = Start(1, {"--count-steps"});
+  ASSERT_TRUE(AwaitRounds(0, 20) && AwaitRounds(1, 20));
+  EXPECT_GT(Number(Drain(1, second.get()), "first_round"), 200);
+}
+
 TEST_F(Letter, ATrainerThatJoinsGoesOnFromTheRoundOfTheRun) {
   const auto stays = Start(0);
   auto comes = Start(1);
