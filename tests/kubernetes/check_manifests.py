@@ -65,6 +65,9 @@ def job_faults(objects):
         pod = spec["template"]["spec"]
         if any("hostPath" in volume for volume in pod["volumes"]) and "podAffinity" not in pod.get("affinity", {}):
             yield "a pod may come to a node that has no daemon"
+        host_paths = [volume["hostPath"]["type"] for volume in pod["volumes"] if "hostPath" in volume]
+        if host_paths and "Socket" not in host_paths:
+            yield "a pod may start before the daemon of its node, and train alone"
 
 
 def main():

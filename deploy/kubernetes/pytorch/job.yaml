@@ -64,6 +64,7 @@ spec:
             limits: {cpu: "1", memory: 2Gi}  # for a GPU add nvidia.com/gpu: 1
           volumeMounts:
             - {name: attach, mountPath: /run/weightmesh, readOnly: true}
+            - {name: daemon-started, mountPath: /run/daemon-started, readOnly: true}
             - {name: script, mountPath: /job, readOnly: true}
             - {name: scratch, mountPath: /tmp}
       volumes:
@@ -73,3 +74,6 @@ spec:
           emptyDir: {sizeLimit: 1Gi}
         - name: attach
           hostPath: {path: /run/weightmesh, type: Directory}
+        # Holds the pod back until the node's daemon has made its socket. Without a daemon it would train alone.
+        - name: daemon-started
+          hostPath: {path: /run/weightmesh/attach.sock, type: Socket}

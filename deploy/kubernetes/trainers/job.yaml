@@ -50,6 +50,7 @@ spec:
             - --run-id=letters
             - --replica=$(REPLICA)
             - --replicas=4
+            - --count-steps
             - --start-timeout-ms=600000
           env:
             - name: REPLICA
@@ -63,6 +64,10 @@ spec:
             limits: {cpu: "1", memory: 512Mi}
           volumeMounts:
             - {name: attach, mountPath: /run/weightmesh, readOnly: true}
+            - {name: daemon-started, mountPath: /run/daemon-started, readOnly: true}
       volumes:
         - name: attach
           hostPath: {path: /run/weightmesh, type: Directory}
+        # Holds the pod back until the node's daemon has made its socket. Without a daemon it would train alone.
+        - name: daemon-started
+          hostPath: {path: /run/weightmesh/attach.sock, type: Socket}
