@@ -5,7 +5,7 @@
 #   --ci                    the gate of CI: the steps lint, manifests, release, wheels, asan and tsan. A skipped test
 #                           fails, unless tests/gate/allowed_skips.txt names it
 #   --all                   every check that there is: the gate with whole-asan and whole-tsan, and the steps
-#                           bare-wheels, clang, fuzz, old-pytorch, released, rdma and debian-13
+#                           bare-wheels, clang, fuzz, old-pytorch, released, rdma, kubelet and debian-13
 #   --step NAME             only this step, as strict as in CI; may be given several times
 #   --quick                 the release build and its tests, as without options
 #   --minutes N             has no effect
@@ -32,7 +32,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 usage_error() { printf 'tests/run.sh: %s; see --help\n' "$1" >&2; exit 2; }
 
 gate=(lint manifests release wheels asan tsan)
-everything=(lint manifests release wheels bare-wheels clang whole-asan whole-tsan fuzz old-pytorch released rdma debian-13)
+everything=(lint manifests release wheels bare-wheels clang whole-asan whole-tsan fuzz old-pytorch released rdma
+            kubelet debian-13)
 
 install=yes
 all=no
@@ -139,6 +140,7 @@ install_packages() {
     return
   fi
   [[ " ${chosen[*]} " != *" rdma "* ]] || sections+=(rdma)
+  [[ " ${chosen[*]} " != *" kubelet "* ]] || sections+=(rdma containers)
   [[ " ${chosen[*]} " != *" debian-13 "* ]] || sections+=("bare root")
   if [ -n "${chosen[*]}$fuzz_seconds" ] || [[ "$preset" =~ ^(clang|fuzz)$ ]]; then
     sections+=("every check")
@@ -373,6 +375,10 @@ for name in "${chosen[@]}"; do
     fuzz) step "build: fuzz" build fuzz && step "fuzz: 30 s each" fuzz 30 ;;
     old-pytorch) step "build: release" build release && step "tests: Debian's PyTorch" test_old_pytorch ;;
     rdma) step "build: release" build release rdma_programs && step "tests: RDMA" test_rdma ;;
+    kubelet)
+      step "build: release" build release &&
+        step "build: images" env CONTAINER_TOOL=podman deploy/docker/build.sh --binaries build/release &&
+        step "tests: kubelet" /usr/bin/python3 -B -u tests/kubernetes/kubelet_test.py --verbose ;;
     debian-13) step "Debian 13" tests/package/debian_13.sh --jobs "$jobs" ;;
     released)
       step "build: release" build release &&

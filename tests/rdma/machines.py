@@ -1,182 +1,33 @@
-"""Two emulated machines with Debian's kernel and Soft-RoCE, joined only by a Cable."""
+"""An emulated machine with Soft-RoCE. Its only network is a Cable."""
 
 from __future__ import annotations
 
-import itertools
-import shutil
 import socket
-import subprocess
-import time
+import sys
 from pathlib import Path
-from typing import Callable
 
-from cable import Cable
+sys.path.append(str(Path(__file__).resolve().parents[1] / "vm"))
+from virtual_machine import Process, VirtualMachine, wait_for  # noqa: E402
 
-HERE = Path(__file__).resolve().parent
+__all__ = ["Machine", "Process", "wait_for"]
+
 # Soft-RoCE asks for crc32_generic only when it makes a device.
-MODULES = ("virtio_pci", "virtio_net", "9pnet_virtio", "9p", "crc32_generic", "rdma_rxe")
-MORE_MODULES = ("ib_uverbs", "8021q")
-# A test that waits this long has failed, even on a loaded host.
-PATIENCE_S = 120
+MODULES = ("virtio_net", "crc32_generic", "rdma_rxe", "ib_uverbs", "8021q")
 
 
-def wait_for(condition: Callable[[], object], what: str, pause_s: float = 0.1) -> None:
-    end = time.monotonic() + PATIENCE_S
-    while not condition():
-        if time.monotonic() > end:
-            raise AssertionError(f"waited in vain for {what}")
-        time.sleep(pause_s)
+class Machine(VirtualMachine):
+    """After set_up its eth0 has the address `ip` and the RDMA device rxe0."""
 
-
-def read(file: Path) -> str:
-    return file.read_text(errors="replace") if file.exists() else ""
-
-
-class Process:
-    """A command of bash that runs in a machine. Its output goes to a file of the host."""
-
-    _numbers = itertools.count(1)
-
-    def __init__(self, machine: Machine, command: str) -> None:
-        self.machine = machine
-        self.command = command
-        self.name = f"process{next(self._numbers)}"
-        files = f"/mnt/{self.name}"
-        machine.type(
-            f"(({command}) &>{files}.log & echo $! >{files}.pid; wait $!; echo $? >{files}.exit) &"
-        )
-
-    def _file(self, ending: str) -> str:
-        return read(self.machine.folder / f"{self.name}.{ending}")
-
-    def output(self) -> str:
-        return self._file("log")
-
-    def ended(self) -> bool:
-        return self._file("exit").endswith("\n")
-
-    def pid(self) -> int:
-        wait_for(lambda: self._file("pid").endswith("\n"), f"the start of {self.command}")
-        return int(self._file("pid"))
-
-    def wait(self) -> int:
-        wait_for(self.ended, f"the end of {self.command}")
-        return int(self._file("exit"))
-
-    def wait_for(self, text: str, more: int = 1, after: int = 0) -> None:
-        """Waits until the output from position `after` on holds `text` `more` times."""
-
-        def printed() -> bool:
-            return self.output().count(text, after) >= more
-
-        wait_for(lambda: self.ended() or printed(), f"'{text}' from {self.command}")
-        if not printed():
-            raise AssertionError(f"{self.command} ended with {self.wait()} before '{text}'")
-
-    def wait_for_new(self, text: str, more: int = 1) -> None:
-        self.wait_for(text, more, after=len(self.output()))
-
-    def stop(self, signal: str = "TERM") -> int:
-        """REQUIRES: the command has replaced its shell, by exec."""
-        if not self.ended():
-            self.machine.type(f"kill -{signal} {self.pid()}")
-        return self.wait()
-
-
-class Machine:
-    """Its eth0 has the address `ip` and the RDMA device rxe0. It sees `folder` as /mnt."""
-
-    def __init__(self, number: int, folder: Path, debian: Path, plug: socket.socket) -> None:
+    def __init__(self, number: int, folder: Path, plug: socket.socket) -> None:
         self.ip = f"192.0.2.{number}"
-        self.folder = folder / f"machine{number}"
-        self.folder.mkdir()
-        self._keyboard, serial = socket.socketpair()
-        share = "local,security_model=none,multidevs=remap"
-        options = {
-            "-m": ["2048"],
-            "-display": ["none"],
-            "-kernel": [str(next(debian.glob("boot/vmlinuz-*")))],
-            "-initrd": [str(folder / "initramfs")],
-            # The self-tests of the ciphers take many seconds in an emulator.
-            "-append": [
-                f"console=ttyS0 quiet panic=-1 mitigations=off cryptomgr.notests number={number}"
-            ],
-            "-chardev": [f"socket,id=keyboard,fd={serial.fileno()}"],
-            "-serial": [f"file:{self.folder}/console", "chardev:keyboard"],
-            "-virtfs": [
-                f"{share},mount_tag=host,path=/,readonly=on",
-                f"{share},mount_tag=folder,path={self.folder}",
-            ],
-            "-netdev": [f"socket,id=cable,fd={plug.fileno()}"],
-            "-device": [f"virtio-net-pci,netdev=cable,romfile=,mac=02:00:00:00:00:0{number}"],
-        }
-        words = [word for name, many in options.items() for one in many for word in (name, one)]
-        self._qemu = subprocess.Popen(
-            ["qemu-system-x86_64", "-nodefaults", "-no-reboot", *words],
-            stdin=subprocess.DEVNULL,
-            pass_fds=(serial.fileno(), plug.fileno()),
-        )
-        serial.close()
+        card = f"virtio-net-pci,netdev=cable,romfile=,mac=02:00:00:00:00:0{number}"
+        hardware = ["-m", "2048", "-netdev", f"socket,id=cable,fd={plug.fileno()}", "-device", card]
+        super().__init__(number, folder, MODULES, hardware, [plug.fileno()])
         plug.close()
 
     def set_up(self) -> None:
-        booted = self.folder / "booted"
-        wait_for(lambda: booted.exists() or self._qemu.poll() is not None, "the boot")
-        if not booted.exists():
-            raise AssertionError(f"the machine did not boot:\n{read(self.folder / 'console')}")
+        self.wait_for_boot()
         self.run(
-            f"ip link set lo up && ip address add {self.ip}/24 dev eth0 && "
-            "ip link set eth0 mtu 4200 up && rdma link add rxe0 type rxe netdev eth0 && "
-            "chmod 666 /dev/infiniband/uverbs0"
+            f"ip address add {self.ip}/24 dev eth0 && ip link set eth0 mtu 4200 up && "
+            "rdma link add rxe0 type rxe netdev eth0 && chmod 666 /dev/infiniband/uverbs0"
         )
-
-    def type(self, line: str) -> None:
-        self._keyboard.sendall(f"{line}\n".encode())
-
-    def run(self, command: str) -> str:
-        """Returns the output of a command that must succeed."""
-        process = Process(self, command)
-        if process.wait() != 0:
-            raise AssertionError(f"{command} failed:\n{process.output()}")
-        return process.output()
-
-    def turn_off(self) -> None:
-        self._qemu.kill()
-        self._qemu.wait()
-        self._keyboard.close()
-
-
-def make_initramfs(debian: Path, folder: Path) -> None:
-    modules = next(debian.glob("lib/modules/*"))
-    needs = dict(line.split(":") for line in (modules / "modules.dep").read_text().splitlines())
-    by_name = {Path(file).stem: file for file in needs}
-    root = folder / "root"
-    (root / "host").mkdir(parents=True)
-    order: list[str] = []
-
-    def add(file: str) -> None:
-        if Path(file).name not in order:
-            for needed in needs[file].split():
-                add(needed)
-            order.append(Path(shutil.copy(modules / file, root)).name)
-
-    for name in MODULES + MORE_MODULES:
-        add(by_name[name])
-    (root / "modules").write_text("".join(f"{name}\n" for name in order))
-    shutil.copy(debian / "bin/busybox", root)
-    Path(shutil.copy(HERE / "init.sh", root / "init")).chmod(0o755)
-    archive = subprocess.run(
-        [debian / "bin/busybox", "cpio", "-o", "-H", "newc"],
-        cwd=root,
-        input="\n".join(file.name for file in root.iterdir()).encode(),
-        capture_output=True,
-        check=True,
-    )
-    (folder / "initramfs").write_bytes(archive.stdout)
-    shutil.rmtree(root)
-
-
-def boot(debian: Path, folder: Path, cable: Cable) -> list[Machine]:
-    """The caller turns the machines off, and calls set_up before it uses them."""
-    make_initramfs(debian, folder)
-    return [Machine(number, folder, debian, plug) for number, plug in enumerate(cable.plugs, 1)]

@@ -14,8 +14,9 @@ import unittest
 from pathlib import Path
 
 from cable import Cable
-from machines import HERE, Machine, Process, boot, wait_for
+from machines import Machine, Process, wait_for
 
+HERE = Path(__file__).resolve().parent
 BIN = Path(os.environ.get("WEIGHTMESH_BUILD", HERE.parents[1] / "build/release")).resolve() / "bin"
 # UCX of Debian, and of the image for GPUs.
 OLD, NEW = "1.13", "1.22"
@@ -34,7 +35,7 @@ def booted() -> tuple[Cable, list[Machine]]:
     folder = Path(tempfile.mkdtemp(prefix="weightmesh-rdma-"))
     atexit.register(shutil.rmtree, folder)
     cable = Cable()
-    machines = boot(cache() / "debian", folder, cable)
+    machines = [Machine(number, folder, plug) for number, plug in enumerate(cable.plugs, 1)]
     for machine in machines:
         atexit.register(machine.turn_off)
     for machine in machines:

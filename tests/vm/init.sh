@@ -13,5 +13,5 @@ options=trans=virtio,version=9p2000.L,msize=262144
 /busybox mkdir -m 1777 /host/dev/shm
 /busybox hostname "machine$number"
 export PATH=/usr/sbin:/usr/bin
-exec /busybox chroot /host /bin/bash -c \
+exec /busybox switch_root /host /bin/bash -c \
   'exec </dev/ttyS1; stty raw -echo; : >/mnt/booted; while read -r line; do eval "$line" </dev/null; done'

@@ -1,0 +1,113 @@
+"""The manifests under a real kubelet, scheduler and controllers.
+
+Needs the images of deploy/docker/build.sh in podman. `tests/run.sh --step kubelet` makes them.
+"""
+
+import json
+import re
+import tempfile
+import unittest
+from pathlib import Path
+
+from cluster import Cluster
+
+INDEX = "batch.kubernetes.io/job-completion-index"
+
+
+def slowly(trainer):
+    trainer["args"].append("--pace-ms=300")
+
+
+class KubeletTest(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        folder = cls.enterClassContext(tempfile.TemporaryDirectory(prefix="weightmesh-kubelet-"))
+        cls.cluster = Cluster(Path(folder))
+        cls.addClassCleanup(cls.cluster.machine.turn_off)
+        cls.cluster.start(["weightmesh", "weightmesh-trainer"])
+
+    def use(self, namespace):
+        self.namespace = namespace
+
+    def tearDown(self):
+        self.kubectl("delete jobs,daemonsets --all")
+        self.cluster.wait(lambda: not self.get("pods")["items"], "the end of all pods")
+
+    def kubectl(self, words):
+        return self.cluster.kubectl(f"--namespace {self.namespace} {words}")
+
+    def get(self, words):
+        return self.cluster.get(f"--namespace {self.namespace} {words}")
+
+    def pods(self, phase):
+        """The names of the job's pods in this phase, by their replica."""
+        pods = self.get(f"pods --selector {INDEX} --field-selector status.phase={phase}")["items"]
+        return {int(pod["metadata"]["labels"][INDEX]): pod["metadata"]["name"] for pod in pods}
+
+    def log(self, pod):
+        return self.kubectl(f"logs {pod} --container trainer")
+
+    def wait_for_training(self, sign):
+        self.cluster.wait(lambda: len(self.pods("Running")) == 4, "four pods")
+        pods = self.pods("Running")
+        self.cluster.wait(lambda: all(sign in self.log(pod) for pod in pods.values()), "training")
+        return pods
+
+    def wait_for_end(self, job):
+        """Returns the pod that has finished each replica."""
+        self.cluster.wait(lambda: self.get(f"job/{job}")["status"].get("conditions"), "the end")
+        pods = self.pods("Succeeded")
+        self.assertEqual(sorted(pods), [0, 1, 2, 3], self.kubectl("get pods"))
+        return pods
+
+    def wait_for_refusal(self, reason):
+        self.cluster.wait(lambda: reason in json.dumps(self.get("pods")), f"a pod with '{reason}'")
+
+    def evict(self, pod):
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
+        path = f"/api/v1/namespaces/{self.namespace}/pods/{pod}/eviction"
+        self.kubectl(f"create --raw {path} --filename - <<<'{json.dumps(eviction)}'")
+
+    def assert_has_learned(self, pod):
+        """Alone a replica stays below 94 %."""
+        log = self.log(pod)
+        ended = re.search(r"accuracy ([\d.]+) % after 280 rounds in [\d.]+ s\n", log)
+        self.assertTrue(ended and float(ended[1]) > 94, log)
+
+    def test_an_evicted_pod_and_a_killed_one_are_replaced_and_join_the_run(self):
+        self.use("letters")
+        self.cluster.apply("sidecar", slowly)
+        before = self.wait_for_training("round 20/")
+        self.evict(before[1])
+        self.cluster.machine.run("pkill -KILL --full 'letter_traine[r].*--replica=2'")
+        after = self.wait_for_end("letters")
+        self.assertEqual([k for k in range(4) if after[k] != before[k]], [1, 2])
+        for replica, pod in after.items():
+            self.assert_has_learned(pod)
+            self.assertEqual("round 10/" in self.log(pod), replica in (0, 3))
+
+    def test_trainers_wait_for_the_daemon_of_their_node_and_outlive_it(self):
+        self.use("weightmesh")
+        self.cluster.apply("overlays/tcp")
+        self.cluster.apply("trainers", slowly)
+        before = self.wait_for_training("round 20/")
+        self.assertNotIn("alone", "".join(map(self.log, before.values())))
+        self.cluster.machine.run("pkill -KILL --exact weightmeshd")
+        self.assertEqual(self.wait_for_end("letters"), before)
+        for pod in before.values():
+            self.assert_has_learned(pod)
+            self.assertIn("the daemon is back", self.log(pod))
+        self.assertIn("alive", self.kubectl("exec ds/weightmesh -- weightmeshctl topology").lower())
+
+    def test_only_labelled_nodes_get_a_daemon_with_rdma_and_trainers_wait_for_one(self):
+        self.use("weightmesh")
+        self.cluster.apply("overlays/rdma")
+        self.cluster.apply("trainers")
+        self.wait_for_refusal("pod affinity rules")
+        self.assertEqual(self.get("ds/weightmesh")["status"]["desiredNumberScheduled"], 0)
+        self.kubectl("label nodes --all weightmesh/rdma=true")
+        self.wait_for_refusal("Insufficient rdma/")  # this node has no card
+
+
+if __name__ == "__main__":
+    unittest.main()
