@@ -1,9 +1,9 @@
 // Makes the certificate of an authority whose key is given.
 #include "client/ctl/secret_authority.h"
 
+#include <openssl/crypto.h>
 #include <openssl/err.h>
 
-#include <algorithm>
 #include <array>
 #include <cerrno>
 #include <cstddef>
@@ -12,7 +12,6 @@
 #include <utility>
 
 #include "absl/status/status.h"
-#include "absl/strings/ascii.h"
 #include "absl/strings/escaping.h"
 #include "absl/strings/str_cat.h"
 #include "daemon/control/tls/certificate.h"
@@ -34,12 +33,16 @@ absl::StatusOr<std::string> ReadSecret(const std::string& path) {
   std::string digits;
   char more = 0;
   file >> std::setw(2 * kSecretBytes) >> digits;
-  if (digits.size() != 2 * kSecretBytes || file >> more ||
-      !std::all_of(digits.begin(), digits.end(), absl::ascii_isxdigit)) {
+  std::string secret(kSecretBytes, '\0');
+  size_t size = 0;
+  if (file >> more ||
+      OPENSSL_hexstr2buf_ex(reinterpret_cast<unsigned char*>(secret.data()), secret.size(), &size,
+                            digits.c_str(), '\0') != 1 ||
+      size != kSecretBytes) {
     return absl::InvalidArgumentError(absl::StrCat(
         path, " must hold 64 hexadecimal digits and nothing else; `weightmesh token` prints such"));
   }
-  return absl::HexStringToBytes(digits);
+  return secret;
 }
 
 // Names the authority after its public key, as subject and as issuer.

@@ -6,6 +6,7 @@ import os
 import pathlib
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -268,6 +269,19 @@ class Tokens(LauncherTest):
             second.says("does not answer")
             first = self.launch(f"--token-file={file}", *FIRST, f"--port={port}", TRAINER, 10)
             self.assert_one_model([first, second])
+
+    def test_a_secret_always_gives_the_same_authority_and_a_damaged_one_none(self):
+        def certify(secret):
+            command = [BUILD / "bin/weightmeshctl", "certificates", "new", self.folder / "tls"]
+            command += ["--peer=a", "--secret-file=/dev/stdin"]
+            return subprocess.run(command, input=secret, capture_output=True, text=True)
+
+        good = "0aF3" * 16
+        for secret in ("", good[1:], good[2:], good + "0", good[1:] + "g", good + " x"):
+            self.assertIn("64 hexadecimal digits", certify(secret).stderr, secret)
+        self.assertEqual(certify(good + "\r\n").returncode, 0)
+        authority = ssl.PEM_cert_to_DER_cert(read_text(self.folder / "tls/peer/a/authority.pem"))
+        self.assertIn(b"weightmesh authority e8c22a8929faa286", authority)
 
     def test_a_daemon_without_tls_is_named(self):
         daemon = Daemon(self.folder, "--http=none")
