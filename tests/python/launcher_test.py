@@ -172,6 +172,9 @@ class Jobs(LauncherTest):
         (mixed,) = third.events("mixed")
         self.assertEqual(mixed["run_id"], run_id)
         self.assertGreater(mixed["step"], 1)
+        third.process.terminate()
+        self.assert_ends(third, 128 + signal.SIGTERM)
+        self.assertNotIn("attach refused", third.errors())
 
     def test_a_dead_daemon_starts_again(self):
         launch = self.launch("--local=2", TRAINER)

@@ -126,6 +126,8 @@ class Node:
         for line in lines.decode(errors="replace").splitlines():
             if found := re.search(r"(http://\S+) shows the mesh", line):
                 self.page = found[1]
+            if " attach refused: " in line:  # usual before a join; the trainer tells real refusals
+                continue
             if found := re.fullmatch(r"\S+ ((?:warning|error) .*)|weightmeshd: (.*)", line):
                 say(found[1] or found[2], speaker="weightmeshd")
 
