@@ -30,6 +30,9 @@ function(weightmesh_compile_as_test target)
   endif()
   target_link_libraries(${target} PRIVATE GTest::gtest GTest::gmock)
   target_compile_options(${target} PRIVATE ${test_optimization})
+  # A precompiled header needs the macros that it was made with. On Debian 13 gRPC brings some.
+  target_compile_options(${target} PRIVATE $<TARGET_PROPERTY:${pch},INTERFACE_COMPILE_OPTIONS>)
+  target_compile_definitions(${target} PRIVATE $<TARGET_PROPERTY:${pch},INTERFACE_COMPILE_DEFINITIONS>)
   target_precompile_headers(${target} REUSE_FROM ${pch})
 endfunction()
 

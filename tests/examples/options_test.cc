@@ -38,6 +38,12 @@ void ExpectUsageError(const std::vector<const char*>& arguments, const std::stri
   EXPECT_THAT(parsed.error, HasSubstr(message));
 }
 
+// The versions of CLI11 write "1 to 2" or "[1 - 2]".
+void ExpectOutOfRange(const char* option, const char* value, const std::string& range) {
+  ExpectUsageError({option, value}, std::string(option) + ": Value " + value + " not in range ");
+  EXPECT_THAT(Parse({option, value}).error, ::testing::ContainsRegex("range \\[?" + range));
+}
+
 TEST(CommandLine, HasDefaults) {
   const Options options = Parse({}).options.value();
   EXPECT_EQ(options.method, Method::kMesh);
@@ -153,10 +159,10 @@ TEST(CommandLine, AsyncHasALimitOfItsOwn) {
 
 TEST(CommandLine, ErrorsNameTheOptionAndTheCure) {
   ExpectUsageError({"--mode", "fast"}, "--mode: fast not in {async,lockstep,overlap}");
-  ExpectUsageError({"--rounds", "0"}, "--rounds: Value 0 not in range 1 to");
+  ExpectOutOfRange("--rounds", "0", "1 (to|-) ");
   ExpectUsageError({"--rounds", "many"}, "--rounds");
-  ExpectUsageError({"--seed", "-1"}, "--seed: Value -1 not in range 0 to");
-  ExpectUsageError({"--replicas", "2049"}, "--replicas: Value 2049 not in range 1 to 2048");
+  ExpectOutOfRange("--seed", "-1", "0 (to|-) ");
+  ExpectOutOfRange("--replicas", "2049", "1 (to|-) 2048");
   ExpectUsageError({"--segments", "0"}, "--segments");
   ExpectUsageError({"--segments", "65537"}, "--segments");
   ExpectUsageError({"--round-deadline-ms", "9"}, "--round-deadline-ms");
