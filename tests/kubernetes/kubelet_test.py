@@ -97,7 +97,8 @@ class KubeletTest(unittest.TestCase):
         for pod in before.values():
             self.assert_has_learned(pod)
             self.assertIn("the daemon is back", self.log(pod))
-        self.assertIn("alive", self.kubectl("exec ds/weightmesh -- weightmeshctl topology").lower())
+        topology = self.kubectl("exec ds/weightmesh -- weightmeshctl topology")
+        self.assertIn("1 daemon, 4 replicas", topology)
 
     def test_only_labelled_nodes_get_a_daemon_with_rdma_and_trainers_wait_for_one(self):
         self.use("weightmesh")
