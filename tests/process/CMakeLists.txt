@@ -92,6 +92,7 @@ foreach(name IN ITEMS
     WAITS
   )
 endforeach()
+set_tests_properties(process_held_up_test PROPERTIES TIMEOUT 1200)  # it may need many tries
 if(WEIGHTMESH_GPU_DOUBLE)
   weightmesh_test(NAME process_streaming_gpu_test
     SOURCES $<TARGET_OBJECTS:process_streaming_test>

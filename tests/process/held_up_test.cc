@@ -96,9 +96,9 @@ TEST(HeldUp, AReaderThatStopsInTheMiddleDelaysNobodyForLong) {
   GossipRun run(&mesh, options);
   for (int k = 0; k < kReplicas; ++k) ASSERT_TRUE(AwaitRounds(run, k, 5)) << "replica " << k;
 
-  // Repeat until the stop has hit a transfer.
+  // Repeat until the stop has hit a transfer, which about one in three does.
   uint64_t cut = 0;
-  for (int tries = 0; tries < 8 && cut == 0; ++tries) {
+  for (int tries = 0; tries < 32 && cut == 0; ++tries) {
     mesh.daemon(1).Signal(SIGSTOP);
     for (int k : {0, 2}) EXPECT_TRUE(AwaitRounds(run, k, 5)) << "replica " << k;
     DaemonMesh::Await(

@@ -143,7 +143,10 @@ class Translation(SitesTest):
             self.assert_all_arrives(training, rounds=8)
             sent, seconds = self.sites.sent_bytes(0) - before, time.monotonic() - began
         self.assertLess(sent, 1.1 * 2e6 * seconds + 10**6)
-        self.assertNotIn(" is silent", self.logs(), "calls wait behind segments")
+        for k in range(3):
+            # Before the run's start a daemon may still look for its route.
+            _, while_training = self.daemons.log(k).split("run between-sites starts")
+            self.assertNotIn(" is silent", while_training, "calls wait behind segments")
 
 
 class Paths(SitesTest):
