@@ -42,6 +42,18 @@ uint64_t LinksCut(const DaemonMesh& mesh, int k) {
   return cut;
 }
 
+// Returns when daemon k has received more, or after a second.
+void AwaitBytes(const DaemonMesh& mesh, int k) {
+  const auto received = [&] {
+    uint64_t bytes = 0;
+    const v1::LinkList links = mesh.Links(k);
+    for (const v1::Link& link : links.links()) bytes += link.bytes_received();
+    return bytes;
+  };
+  const uint64_t before = received();
+  DaemonMesh::Await([&] { return received() > before; }, absl::Seconds(1));
+}
+
 bool AwaitRounds(const GossipRun& run, int k, uint64_t more) {
   const uint64_t round = run.Stats(k).round() + more;
   return DaemonMesh::Await([&] { return run.Stats(k).round() >= round; }, kLimit);
@@ -96,9 +108,11 @@ TEST(HeldUp, AReaderThatStopsInTheMiddleDelaysNobodyForLong) {
   GossipRun run(&mesh, options);
   for (int k = 0; k < kReplicas; ++k) ASSERT_TRUE(AwaitRounds(run, k, 5)) << "replica " << k;
 
-  // Repeat until the stop has hit a transfer, which about one in three does.
+  // Repeat until the stop has hit a transfer.
   uint64_t cut = 0;
   for (int tries = 0; tries < 32 && cut == 0; ++tries) {
+    // A daemon that has just continued reads nothing yet. So stop it while its bytes are counted.
+    for (int k = 0; k < 8; ++k) AwaitBytes(mesh, 1);
     mesh.daemon(1).Signal(SIGSTOP);
     for (int k : {0, 2}) EXPECT_TRUE(AwaitRounds(run, k, 5)) << "replica " << k;
     DaemonMesh::Await(
