@@ -67,10 +67,10 @@ TEST(Tls, AnAuthorityIsReplacedWithoutALostPull) {
   GossipOptions options;
   options.run_id = "rotation";
   options.replicas = kDaemons;
-  options.steps = 0;
+  options.steps = 300;  // at least twice as long as the three replacements
   options.segments = 4;
   options.parameters = 20'000;
-  options.step_ms.assign(kDaemons, 5);
+  options.step_ms.assign(kDaemons, 20);
   GossipRun run(&mesh, options);
 
   size_t replaced = 0;
@@ -85,16 +85,12 @@ TEST(Tls, AnAuthorityIsReplacedWithoutALostPull) {
   replace(old_one, both);
   replace(new_one, both);
   replace(new_one, new_one.pair().certificate);
-  run.Stop();
   for (int k = 0; k < kDaemons; ++k) {
-    const TrainerResult result = run.Result(k, kLimit);
+    const TrainerResult result = run.Result(k, absl::Minutes(2));
     EXPECT_EQ(result.exit_code, 0);
-    EXPECT_GT(result.steps, 100u);
+    EXPECT_EQ(result.steps, options.steps);
     EXPECT_EQ(result.alone, 0u);
-    // A trainer that the stop reaches last may take one more step, after the others have left.
-    const bool was_last = result.Pulls(Outcome::kDead) == options.segments;
-    EXPECT_EQ(result.Pulls(Outcome::kArrived), result.due - (was_last ? options.segments : 0))
-        << result.DescribePulls();
+    EXPECT_EQ(result.Pulls(Outcome::kArrived), result.due) << result.DescribePulls();
     EXPECT_EQ(CountOf(mesh.DaemonLog(k), "silent"), 0u) << mesh.DaemonLog(k);
   }
 }
