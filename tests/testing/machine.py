@@ -21,7 +21,12 @@ def _lack(need):
     return done.stdout.strip()
 
 
+def lack(*names):
+    """Why the first unmet need is not met. Empty if all are met."""
+    return next(filter(None, map(_lack, names)), "")
+
+
 def needs(*names):
     """A decorator for a test or its class. Besides those of machine.sh, "module:NAME" is a need."""
-    reason = next(filter(None, map(_lack, names)), "")
+    reason = lack(*names)
     return unittest.skipIf(reason, reason)
