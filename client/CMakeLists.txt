@@ -64,11 +64,10 @@ target_include_directories(weightmesh_client_objects PUBLIC include)
 set_source_files_properties(src/base/version.cc PROPERTIES
   COMPILE_DEFINITIONS WEIGHTMESH_VERSION="${PROJECT_VERSION}")
 set_target_properties(weightmesh_client_objects PROPERTIES
-  POSITION_INDEPENDENT_CODE ON CXX_VISIBILITY_PRESET hidden VISIBILITY_INLINES_HIDDEN ON
-  UNITY_BUILD OFF)
+  POSITION_INDEPENDENT_CODE ON CXX_VISIBILITY_PRESET hidden VISIBILITY_INLINES_HIDDEN ON)
 # Equal bits on every CPU target, see src/weights/kernels.h; -O3 for the vectorizer, where anything is
 # optimized at all.
-target_compile_options(weightmesh_client_objects PRIVATE -ffp-contract=off)
+target_compile_options(weightmesh_client_objects PRIVATE -ffp-contract=off ${weightmesh_most_optimized})
 set_source_files_properties(src/weights/kernels.cc src/weights/stream_kernels.cc PROPERTIES
   COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3>)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "^(x86_64|AMD64)$")

@@ -49,7 +49,7 @@ void LogShortage(int error) {
   clock_gettime(CLOCK_MONOTONIC, &now);
   if (now.tv_sec < next) return;
   next = now.tv_sec + kSecondsBetween;
-  spdlog::warn("cannot accept connections of other daemons: {}",
+  spdlog::warn("cannot accept connections of other daemons: " +
                weightmesh::DescribeDescriptorError(error));
 }
 

@@ -15,26 +15,30 @@ file(MAKE_DIRECTORY ${generated})
 # Delete an old precompiled header before it is built again: otherwise the compiler, or its cache,
 # uses the old one, since it finds it beside the header.
 set(precompiled ${CMAKE_CURRENT_BINARY_DIR}/CMakeFiles/weightmesh_grpc_pch.dir/cmake_pch.hxx)
-set(generated_sources)
-set(generated_headers)
-foreach(name run_config daemon_config doctor peer trace links mesh perfetto)
-  set(base ${generated}/proto/weightmesh/v1/${name})
-  add_custom_command(
-    OUTPUT ${base}.pb.cc ${base}.pb.h ${base}.grpc.pb.cc ${base}.grpc.pb.h
-    COMMAND protobuf::protoc --proto_path=${CMAKE_SOURCE_DIR}
-            --cpp_out=${generated} --grpc_out=${generated}
-            --plugin=protoc-gen-grpc=$<TARGET_FILE:gRPC::grpc_cpp_plugin>
-            ${CMAKE_SOURCE_DIR}/proto/weightmesh/v1/${name}.proto
-    COMMAND ${CMAKE_COMMAND} -E rm -f ${precompiled}.gch ${precompiled}.pch
-    DEPENDS weightmesh/v1/run_config.proto weightmesh/v1/daemon_config.proto
-            weightmesh/v1/doctor.proto weightmesh/v1/peer.proto weightmesh/v1/trace.proto
-            weightmesh/v1/links.proto weightmesh/v1/mesh.proto weightmesh/v1/perfetto.proto
-    COMMENT "Generating proto/weightmesh/v1/${name}"
-    VERBATIM)
-  list(APPEND generated_sources ${base}.pb.cc ${base}.grpc.pb.cc)
-  list(APPEND generated_headers ${base}.pb.h ${base}.grpc.pb.h)
+set(messages run_config daemon_config doctor peer trace links mesh perfetto)
+set(services peer mesh)
+list(TRANSFORM messages REPLACE ".+" "${CMAKE_CURRENT_SOURCE_DIR}/weightmesh/v1/\\0.proto" OUTPUT_VARIABLE protos)
+list(TRANSFORM services APPEND .grpc)
+# All generated sources are compiled as one. protoc gives two of its tables the same names in every file.
+set(outputs "")
+set(united "")
+foreach(name IN LISTS messages services)
+  set(base proto/weightmesh/v1/${name}.pb)
+  list(APPEND outputs ${generated}/${base}.cc ${generated}/${base}.h)
+  string(MAKE_C_IDENTIFIER ${name} suffix)
+  string(APPEND united "#define schemas schemas_${suffix}\n#define file_default_instances instances_${suffix}\n"
+                       "#include <${base}.cc>\n#undef schemas\n#undef file_default_instances\n")
 endforeach()
-add_custom_target(weightmesh_generate DEPENDS ${generated_sources} ${generated_headers})
+file(CONFIGURE OUTPUT ${generated}/protos.cc CONTENT "${united}")
+add_custom_command(
+  OUTPUT ${outputs}
+  COMMAND protobuf::protoc --proto_path=${CMAKE_SOURCE_DIR} --cpp_out=${generated} --grpc_out=${generated}
+          --plugin=protoc-gen-grpc=$<TARGET_FILE:gRPC::grpc_cpp_plugin> ${protos}
+  COMMAND ${CMAKE_COMMAND} -E rm -f ${precompiled}.gch ${precompiled}.pch
+  DEPENDS ${protos}
+  COMMENT "Generating proto/weightmesh/v1"
+  VERBATIM)
+add_custom_target(weightmesh_generate DEPENDS ${outputs})
 
 # gRPC's headers cost seconds a file. A target that includes them says
 #   target_precompile_headers(<target> REUSE_FROM weightmesh_grpc_pch)
@@ -51,10 +55,9 @@ set(weightmesh_grpc_headers ${weightmesh_grpc_headers} PARENT_SCOPE)
 target_precompile_headers(weightmesh_grpc_pch PRIVATE
   ${weightmesh_common_headers} ${weightmesh_grpc_headers})
 
-add_library(weightmesh_proto STATIC ${generated_sources})
+add_library(weightmesh_proto STATIC ${generated}/protos.cc)
 target_include_directories(weightmesh_proto SYSTEM PUBLIC ${generated})
 target_link_libraries(weightmesh_proto PUBLIC
   gRPC::grpc++ gRPC::grpc++_reflection protobuf::libprotobuf)
 target_precompile_headers(weightmesh_proto REUSE_FROM weightmesh_grpc_pch)
-# protoc uses the same names in every file.
-set_target_properties(weightmesh_proto PROPERTIES UNITY_BUILD OFF)
+set_source_files_properties(${generated}/protos.cc PROPERTIES OBJECT_DEPENDS "${outputs}")

@@ -38,8 +38,7 @@ add_library(weightmesh_ctl STATIC
   watched_mesh.h
 )
 set_source_files_properties(command_line.cc PROPERTIES
-  COMPILE_DEFINITIONS WEIGHTMESH_VERSION="${PROJECT_VERSION}"
-  SKIP_PRECOMPILE_HEADERS ON)
+  COMPILE_DEFINITIONS WEIGHTMESH_VERSION="${PROJECT_VERSION}" ${weightmesh_runs_once})
 target_link_libraries(weightmesh_ctl
   PUBLIC weightmesh_channel weightmesh_core weightmesh_proto absl::str_format absl::time
   PRIVATE CLI11::CLI11)

@@ -15,7 +15,8 @@ add_library(letter_training STATIC
   unfair_gossip.cc
   weights_file.cc)
 target_link_libraries(letter_training PUBLIC weightmesh PRIVATE Threads::Threads PkgConfig::OPENBLAS CLI11::CLI11)
-set_source_files_properties(options.cc PROPERTIES COMPILE_DEFINITIONS
+target_compile_options(letter_training PRIVATE ${weightmesh_most_optimized})
+set_source_files_properties(options.cc PROPERTIES ${weightmesh_runs_once} COMPILE_DEFINITIONS
   WEIGHTMESH_LETTER_DATA="${CMAKE_CURRENT_SOURCE_DIR}/data/letter-recognition.data")
 
 add_executable(letter_trainer letter_trainer.cc)

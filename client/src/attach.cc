@@ -15,7 +15,7 @@ using attach::ReplyCode;
 constexpr std::chrono::seconds kBlobWait{10};
 
 // Turns a refusal of the daemon into a status. REQUIRES: reply.code is not kOk.
-Status Refusal(const std::string& socket_path, const AttachReply& reply) {
+Status StatusOfRefusal(const std::string& socket_path, const AttachReply& reply) {
   const std::string message = "weightmeshd at " + socket_path + " says: " + reply.message;
   switch (reply.code) {
     case ReplyCode::kNoRun:  // Attachment::JoinReplica tries again
@@ -151,7 +151,7 @@ Status AttachReplica(const AttachPlan& plan, DaemonLink* link, ArenaMapping* are
   const bool is_final = status.code == WEIGHTMESH_REFUSED || status.code == WEIGHTMESH_INTERRUPTED;
   if (!status.ok() && !sent.ok() && !is_final) status = sent;
   if (status.ok()) *reply = received;
-  if (status.ok() && received.code != ReplyCode::kOk) status = Refusal(plan.socket_path, received);
+  if (status.ok() && received.code != ReplyCode::kOk) status = StatusOfRefusal(plan.socket_path, received);
   if (received.code == ReplyCode::kInvalid && plan.streams()) {
     status.message +=
         " (a daemon before release 0.2 knows no fragments and no modulo wire: update it)";

@@ -11,7 +11,7 @@ namespace {
 
 static_assert(sizeof(weightmesh_handle*) == sizeof(uint64_t), "a ticket is 64 bits");
 
-enum class SlotState : uint64_t {
+enum class HandleState : uint64_t {
   kFree = 0,
   kIdle = 1,
   kInCall = 2,
@@ -20,11 +20,11 @@ enum class SlotState : uint64_t {
 
 // (generation << 2) | state. Each new handle in a slot has a new generation. The ticket of slot k
 // in generation g is g · kHandlesMax + k. Generations begin with 1, so no ticket is null.
-constexpr uint64_t Word(uint64_t generation, SlotState state) {
+constexpr uint64_t Word(uint64_t generation, HandleState state) {
   return generation << 2 | static_cast<uint64_t>(state);
 }
 constexpr uint64_t GenerationOf(uint64_t word) { return word >> 2; }
-constexpr SlotState StateOf(uint64_t word) { return static_cast<SlotState>(word & 3); }
+constexpr HandleState StateOf(uint64_t word) { return static_cast<HandleState>(word & 3); }
 
 struct Slot {
   std::atomic<uint64_t> word{0};
@@ -63,7 +63,7 @@ const char* WhyNot(uintptr_t ticket, uint64_t word) {
   if (ticket == 0) return kNull;
   const uint64_t generation = ticket / kHandlesMax;
   if (generation == 0 || generation > GenerationOf(word)) return kForeign;
-  const bool ended = StateOf(word) == SlotState::kFree || StateOf(word) == SlotState::kEnding;
+  const bool ended = StateOf(word) == HandleState::kFree || StateOf(word) == HandleState::kEnding;
   return generation < GenerationOf(word) || ended ? kDetached : nullptr;
 }
 
@@ -73,7 +73,7 @@ void FreeSlot(Slot* slot) {
   ForkLock lock;
   slot->handle = nullptr;
   const uint64_t generation = GenerationOf(slot->word.load(std::memory_order_relaxed));
-  slot->word.store(Word(generation, SlotState::kFree), std::memory_order_release);
+  slot->word.store(Word(generation, HandleState::kFree), std::memory_order_release);
   lock.NotifyAll();
 }
 
@@ -91,14 +91,14 @@ HandleCall::HandleCall(const weightmesh_handle* ticket)
       refusal_ = kForked;
       return;
     }
-    if (StateOf(word) == SlotState::kInCall) {
+    if (StateOf(word) == HandleState::kInCall) {
       refusal_ = kBusy;
       for (const HandleCall* call = innermost_call; call != nullptr; call = call->outer_) {
         if (call->ticket_ == ticket_) refusal_ = kNested;
       }
       return;
     }
-  } while (!slot.word.compare_exchange_weak(word, Word(GenerationOf(word), SlotState::kInCall),
+  } while (!slot.word.compare_exchange_weak(word, Word(GenerationOf(word), HandleState::kInCall),
                                             std::memory_order_acquire));
   Enter();
 }
@@ -115,11 +115,11 @@ HandleCall::HandleCall() {
       const size_t index = slot_to_try++ % kHandlesMax;
       Slot& slot = slots[index];
       const uint64_t word = slot.word.load(std::memory_order_relaxed);
-      if (StateOf(word) != SlotState::kFree) continue;
+      if (StateOf(word) != HandleState::kFree) continue;
       const uint64_t generation = GenerationOf(word) + 1;
       slot.handle = opened;
       slot.forks.store(ForkLock::forks(), std::memory_order_relaxed);
-      slot.word.store(Word(generation, SlotState::kInCall), std::memory_order_release);
+      slot.word.store(Word(generation, HandleState::kInCall), std::memory_order_release);
       ticket_ = generation * kHandlesMax + index;
     }
   }
@@ -143,8 +143,8 @@ bool HandleCall::End() {
   innermost_call = outer_;
   Slot& slot = SlotOf(ticket_);
   const uint64_t generation = ticket_ / kHandlesMax;
-  uint64_t in_call = Word(generation, SlotState::kInCall);
-  if (slot.word.compare_exchange_strong(in_call, Word(generation, SlotState::kIdle),
+  uint64_t in_call = Word(generation, HandleState::kInCall);
+  if (slot.word.compare_exchange_strong(in_call, Word(generation, HandleState::kIdle),
                                         std::memory_order_release)) {
     return true;
   }
@@ -161,20 +161,20 @@ const char* DetachHandle(weightmesh_handle* handle) {
   for (const HandleCall* call = innermost_call; call != nullptr; call = call->outer_) {
     is_own_call |= call->ticket_ == ticket;
   }
-  const uint64_t ending = Word(ticket / kHandlesMax, SlotState::kEnding);
+  const uint64_t ending = Word(ticket / kHandlesMax, HandleState::kEnding);
   {
     ForkLock lock;
     uint64_t word = slot.word.load(std::memory_order_acquire);
     do {
       if (const char* why_not = WhyNot(ticket, word); why_not != nullptr) return why_not;
     } while (!slot.word.compare_exchange_weak(word, ending, std::memory_order_acq_rel));
-    if (StateOf(word) == SlotState::kInCall) {
+    if (StateOf(word) == HandleState::kInCall) {
       const bool forked = slot.forks.load(std::memory_order_relaxed) != ForkLock::forks();
       if (forked && !is_own_call) {
         // The thread in the call does not exist in this process, and has left the handle in an
         // unknown state. So do not free its memory.
         slot.handle = nullptr;
-        slot.word.store(Word(ticket / kHandlesMax, SlotState::kFree), std::memory_order_release);
+        slot.word.store(Word(ticket / kHandlesMax, HandleState::kFree), std::memory_order_release);
         return nullptr;
       }
       slot.handle->attachment.Cut(lock);

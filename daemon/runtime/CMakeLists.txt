@@ -90,6 +90,7 @@ add_library(weightmesh_runtime STATIC
   tls_watch.cc
   trace_reply.cc
 )
+set_source_files_properties(config/command_line.cc PROPERTIES ${weightmesh_runs_once})
 target_link_libraries(weightmesh_runtime PUBLIC
   weightmesh_config
   weightmesh_control

@@ -11,8 +11,9 @@ mkdir -p "$build"
 echo "Building a release in $build (log: $log)" >&2
 build_all() {
   # A tree that the tests configured stays as it is; else leave out what needs GoogleTest.
-  [ -f "$build/build.ninja" ] || cmake --preset release -DWEIGHTMESH_BUILD_TESTS=OFF
-  cmake --build "$build" --target "$@"
+  [ -f "$build/build.ninja" ] ||
+    cmake --preset release -DWEIGHTMESH_BUILD_TESTS=OFF -DWEIGHTMESH_CUDA_ARCHITECTURES=native
+  cmake --build "$build" --parallel "$(nproc)" --target "$@"
 }
 # One step a line into the log; on a terminal the last one is shown in place.
 export NINJA_STATUS='[%f/%t] '

@@ -52,7 +52,7 @@ uint64_t Sum(const Counts& counts) {
   return std::accumulate(counts.begin(), counts.end(), uint64_t{0});
 }
 
-v1::DerivedTimes ToProto(const RunSnapshot& run) {
+v1::DerivedTimes TimesToProto(const RunSnapshot& run) {
   v1::DerivedTimes proto;
   proto.set_run_id(run.run_id);
   proto.set_round_deadline_ms(absl::ToDoubleMilliseconds(run.times.round_deadline));
@@ -62,7 +62,7 @@ v1::DerivedTimes ToProto(const RunSnapshot& run) {
   return proto;
 }
 
-v1::Link ToProto(const LinkSnapshot& link) {
+v1::Link LinkToProto(const LinkSnapshot& link) {
   v1::Link proto;
   proto.set_node_id(IdText(link.peer.node_id));
   proto.set_control_address(link.peer.control_address);
@@ -182,7 +182,7 @@ v1::LinkList ToProto(const LinksReport& report) {
   v1::LinkList proto;
   for (const LinkSnapshot& link : report.links) {
     v1::Link* row = proto.add_links();
-    *row = ToProto(link);
+    *row = LinkToProto(link);
     const auto refused = report.frames_refused.find(link.peer.node_id);
     if (refused != report.frames_refused.end()) row->set_frames_refused(Sum(refused->second));
     const auto found = paths.find(link.peer.node_id);
@@ -209,7 +209,7 @@ v1::EffectiveConfig ToProto(const ConfigReport& report) {
   for (const auto& [name, value] : report.transport_settings) {
     (*proto.mutable_transport_settings())[name] = value;
   }
-  for (const RunSnapshot& run : report.runs) *proto.add_derived_times() = ToProto(run);
+  for (const RunSnapshot& run : report.runs) *proto.add_derived_times() = TimesToProto(run);
   proto.set_detection_ms(absl::ToDoubleMilliseconds(report.detection_time));
   return proto;
 }

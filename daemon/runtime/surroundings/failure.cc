@@ -148,7 +148,7 @@ void NoteNoThread(size_t stack_bytes) {
     SayLast(kWhat, cause);
     ::_exit(1);
   }
-  if (thread_shortage.exchange(cause) != cause) spdlog::warn("{}{}", kWhat, cause);
+  if (thread_shortage.exchange(cause) != cause) spdlog::warn(absl::StrCat(kWhat, cause));
 }
 
 }  // namespace weightmesh
