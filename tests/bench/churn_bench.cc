@@ -146,7 +146,7 @@ class Churn {
     victim_ = kSurvivors + static_cast<int>(rng_.Below(scale_.replicas - kSurvivors));
     mesh_.Kill(victim_);
     if (rng_.Below(2) == 0) {
-      DaemonMesh::Await([&] { return mesh_.ViewSize(0, kRun) < scale_.replicas; }, kLimit);
+      Await([&] { return mesh_.ViewSize(0, kRun) < scale_.replicas; }, kLimit);
     }
     mesh_.Restart(victim_);
   }
@@ -161,7 +161,7 @@ class Churn {
       }
       return true;
     };
-    if (!DaemonMesh::Await(is_one, kLimit)) return false;
+    if (!Await(is_one, kLimit)) return false;
     for (int k = 0; k < scale_.replicas; ++k) wanted.push_back(run_.Stats(k).round() + 5);
     const auto exchange = [&] {
       for (int k = 0; k < scale_.replicas; ++k) {
@@ -169,7 +169,7 @@ class Churn {
       }
       return true;
     };
-    return DaemonMesh::Await(exchange, kLimit);
+    return Await(exchange, kLimit);
   }
 
   const Scale scale_;

@@ -35,7 +35,7 @@ absl::Status MeasureIdleDaemon(Length length, Report* report) {
   const auto settling = std::chrono::milliseconds(smoke ? 0 : 3000);
   const auto watched = std::chrono::milliseconds(smoke ? 500 : 10'000);
   DaemonMesh mesh(kDaemons);
-  if (!DaemonMesh::Await([&] { return HaveMet(mesh); }, absl::Seconds(30))) {
+  if (!Await([&] { return HaveMet(mesh); }, absl::Seconds(30))) {
     return absl::InternalError("the daemons do not find each other");
   }
   std::this_thread::sleep_for(settling);

@@ -73,7 +73,7 @@ std::optional<Joined> MeasureJoin(DaemonMesh* mesh, const Scale& scale) {
   GossipRun run(mesh, options);
   const auto await_rounds = [&](uint64_t more) {
     const uint64_t wanted = run.Stats(0).round() + more;
-    return DaemonMesh::Await([&] { return run.Stats(0).round() >= wanted; }, kLimit);
+    return Await([&] { return run.Stats(0).round() >= wanted; }, kLimit);
   };
   // The first rounds warm the caches and open connections.
   if (!await_rounds(3)) return std::nullopt;
@@ -86,11 +86,11 @@ std::optional<Joined> MeasureJoin(DaemonMesh* mesh, const Scale& scale) {
   };
   const absl::Time asked = absl::Now();
   run.Join(donors);
-  if (!DaemonMesh::Await(state_is(v1::REPLICA_STATE_JOINING), kLimit)) return std::nullopt;
+  if (!Await(state_is(v1::REPLICA_STATE_JOINING), kLimit)) return std::nullopt;
   const absl::Time attached = absl::Now();
-  if (!DaemonMesh::Await(state_is(v1::REPLICA_STATE_ACTIVE), kLimit)) return std::nullopt;
+  if (!Await(state_is(v1::REPLICA_STATE_ACTIVE), kLimit)) return std::nullopt;
   const absl::Time has_model = absl::Now();
-  if (!DaemonMesh::Await([&] { return run.Stats(donors).rounds_published() > 0; }, kLimit)) {
+  if (!Await([&] { return run.Stats(donors).rounds_published() > 0; }, kLimit)) {
     return std::nullopt;
   }
   joined.seconds = absl::ToDoubleSeconds(has_model - attached);

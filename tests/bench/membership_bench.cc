@@ -79,7 +79,7 @@ void DetectHere(const Options& options, Report* report) {
   std::vector<double> seconds;
   for (int death = 0; death < deaths; ++death) {
     for (int k = 0; k < daemons; ++k) {
-      if (!DaemonMesh::Await([&] { return answer_to(k) == daemons; }, kLimit)) std::abort();
+      if (!Await([&] { return answer_to(k) == daemons; }, kLimit)) std::abort();
     }
     const int victim = 1 + death % (daemons - 1);
     mesh.Kill(victim);
@@ -94,7 +94,7 @@ void DetectHere(const Options& options, Report* report) {
       }
       return std::count(knows.begin(), knows.end(), true) == daemons;
     };
-    if (!DaemonMesh::Await(all_know, kLimit)) std::abort();
+    if (!Await(all_know, kLimit)) std::abort();
     mesh.Restart(victim);
   }
   AddDetection("real daemons", static_cast<size_t>(daemons), static_cast<size_t>(deaths), seconds,
@@ -240,8 +240,7 @@ void MeasureDeath(const Options& options, Report* report) {
     GossipRun run(&mesh, run_options);
     const auto await_rounds = [&](uint64_t more) {
       const uint64_t from = run.Stats(0).round();
-      if (!DaemonMesh::Await([&] { return run.Stats(0).round() >= from + more; }, kLimit))
-        std::abort();
+      if (!Await([&] { return run.Stats(0).round() >= from + more; }, kLimit)) std::abort();
     };
     await_rounds(20);
     const int victim = run_options.replicas - 1;

@@ -52,10 +52,9 @@ std::optional<Measured> MeasureRun(DaemonMesh* mesh, const Scale& scale, GossipO
     return true;
   };
   // The first rounds warm the caches, open connections, and do not begin at the same time.
-  if (!DaemonMesh::Await([&] { return have_made(3); }, absl::Seconds(120))) return std::nullopt;
+  if (!Await([&] { return have_made(3); }, absl::Seconds(120))) return std::nullopt;
   for (int k = 0; k < scale.replicas; ++k) before[k] = run.Stats(k);
-  if (!DaemonMesh::Await([&] { return have_made(scale.rounds); }, absl::Seconds(200)))
-    return std::nullopt;
+  if (!Await([&] { return have_made(scale.rounds); }, absl::Seconds(200))) return std::nullopt;
   std::vector<double> seconds, shares;
   for (int k = 0; k < scale.replicas; ++k) {
     const v1::ReplicaStats after = run.Stats(k);

@@ -31,13 +31,13 @@ double StepsPerSecond(DaemonMesh* mesh, const Settings& settings, const std::str
   options.mode = attach::Mode::kOverlap;
   options.parameters = 20'000;
   options.steps = 0;
+  options.deadline_ms = 5000;
   options.step_ms.assign(settings.replicas, settings.step_ms);
   options.step_ms.back() = last_ms;
   GossipRun run(mesh, options);
   std::vector<double> rates;
   for (int k = 0; k + 1 < settings.replicas; ++k) {
-    DaemonMesh::Await([&] { return run.Stats(k).rounds_published() > settings.steps; },
-                      absl::Seconds(300));
+    Await([&] { return run.Stats(k).rounds_published() > settings.steps; }, absl::Seconds(300));
     const v1::Histogram times = run.Stats(k).round_time_us();
     rates.push_back(1e6 * static_cast<double>(times.count()) / static_cast<double>(times.sum()));
   }

@@ -97,7 +97,7 @@ bool AwaitPulls(const DaemonMesh& mesh, const std::string& run_id, uint64_t roun
     return stats.replicas_size() == 1 &&
            stats.replicas(0).pull_time_us().count() >= rounds * kSegments;
   };
-  return DaemonMesh::Await([&] { return landed(0) && landed(1); }, absl::Seconds(60));
+  return Await([&] { return landed(0) && landed(1); }, absl::Seconds(60));
 }
 
 struct Times {

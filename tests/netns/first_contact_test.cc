@@ -1,10 +1,15 @@
-// Daemons that start while their network has no carrier, or behind a firewall.
+// Daemons that start while their network has no carrier, or behind a firewall, and the ports that
+// a daemon opens.
 #include <gmock/gmock.h>
 
+#include <fstream>
+#include <sstream>
+
+#include "absl/strings/match.h"
 #include "absl/strings/str_cat.h"
 #include "client/include/weightmesh/weightmesh.h"
 #include "tests/netns/network_test.h"
-#include "tests/process/testing/lone_daemon.h"
+#include "tests/process/testing/daemon.h"
 #include "tests/process/testing/programs.h"
 #include "tests/testing/temporary_folder.h"
 
@@ -35,26 +40,24 @@ TEST_F(FirstContact, ADaemonWaitsForTheCarrierAndSaysSo) {
   const TemporaryFolder folder;
   const std::string ip = StarNetwork::IpOf(0);
   const std::vector<std::string> arguments = {"--insecure-plaintext", "--listen=" + ip + ":7473"};
-  const std::vector<std::string> program = {"/usr/bin/env",           "ip",        "netns", "exec",
-                                            network().NamespaceOf(0), kWeightmeshd};
+  const std::vector<std::string> program = InNamespace(0);
   ASSERT_TRUE(SetCarrier(0, false));
-  LoneDaemon early(folder.path() + "/early", arguments, program);
+  Daemon early(folder.path() + "/early", arguments, program);
   ASSERT_TRUE(early.AwaitLog("network device wire has no carrier")) << early.Log();
   EXPECT_THAT(early.Log(), Not(HasSubstr("trainers attach at")));
   // The daemon tells every caller, too.
-  std::vector<std::string> ask = program;
-  ask.back() = WEIGHTMESHCTL;
+  std::vector<std::string> ask = InNamespace(0, kWeightmeshctl);
   ask.insert(ask.end(), {"--daemon", ip + ":7473", "topology"});
   Child asked(ask, folder.path() + "/asked.log");
-  EXPECT_EQ(asked.Wait(kLimit), 1);
+  EXPECT_EQ(asked.Wait(), 1);
   EXPECT_THAT(ReadFile(folder.path() + "/asked.log"),
               AllOf(HasSubstr("weightmeshd at 10.78.0.1:7473: the daemon is not ready yet"),
                     HasSubstr("wire has no carrier"), HasSubstr("look at the cable")));
 
   const std::vector<std::string> check = {"--insecure-plaintext", "--listen=" + ip + ":0",
                                           "--check"};
-  LoneDaemon checked(folder.path() + "/check", check, program);
-  EXPECT_EQ(checked.child().Wait(kLimit), 0) << checked.Log();
+  Daemon checked(folder.path() + "/check", check, program);
+  EXPECT_EQ(checked.AwaitEnd(), 0) << checked.Log();
   EXPECT_THAT(checked.Log(), HasSubstr("would wait"));
 
   ASSERT_TRUE(SetCarrier(0, true));
@@ -65,10 +68,9 @@ TEST_F(FirstContact, ADaemonWaitsForTheCarrierAndSaysSo) {
 TEST_F(FirstContact, ATrainerWaitsWithItsDaemonForTheCarrier) {
   const TemporaryFolder folder;
   ASSERT_TRUE(SetCarrier(0, false));
-  LoneDaemon daemon(
-      folder.path() + "/daemon",
-      {"--insecure-plaintext", "--listen=" + StarNetwork::IpOf(0) + ":7473"},
-      {"/usr/bin/env", "ip", "netns", "exec", network().NamespaceOf(0), kWeightmeshd});
+  Daemon daemon(folder.path() + "/daemon",
+                {"--insecure-plaintext", "--listen=" + StarNetwork::IpOf(0) + ":7473"},
+                InNamespace(0));
   ASSERT_TRUE(daemon.AwaitLog("has no carrier")) << daemon.Log();
 
   std::vector<float> weights(100, 1.0F);
@@ -96,17 +98,15 @@ TEST_F(FirstContact, ATrainerWaitsWithItsDaemonForTheCarrier) {
 TEST_F(FirstContact, ASignalEndsADaemonThatWaits) {
   const TemporaryFolder folder;
   ASSERT_TRUE(SetCarrier(0, false));
-  LoneDaemon daemon(
-      folder.path() + "/daemon",
-      {"--insecure-plaintext", "--listen=" + StarNetwork::IpOf(0) + ":7473"},
-      {"/usr/bin/env", "ip", "netns", "exec", network().NamespaceOf(0), kWeightmeshd});
+  Daemon daemon(folder.path() + "/daemon",
+                {"--insecure-plaintext", "--listen=" + StarNetwork::IpOf(0) + ":7473"},
+                InNamespace(0));
   ASSERT_TRUE(daemon.AwaitLog("has no carrier")) << daemon.Log();
-  daemon.child().Signal(SIGTERM);
-  EXPECT_EQ(daemon.child().Wait(kLimit), 0);
+  EXPECT_EQ(daemon.Kill(SIGTERM), 0);
 }
 
 TEST_F(FirstContact, OneOpenPortForTheDataIsEnough) {
-  if (!Filter(0, "-L INPUT")) GTEST_SKIP() << "no iptables here";
+  WEIGHTMESH_NEEDS("iptables");
   DaemonMeshOptions options =
       MeshOf(2, absl::StrCat("transport { data_ports: \"", kDataPort, "\" }"));
   const std::string open = absl::StrCat(options.sites[0].port, ",", kDataPort);
@@ -116,14 +116,14 @@ TEST_F(FirstContact, OneOpenPortForTheDataIsEnough) {
   }
   DaemonMesh mesh(2, options);
   GossipRun run(&mesh, EndlessRun(2));
-  EXPECT_TRUE(DaemonMesh::Await([&] { return ArrivedFrom(run, 0, 1) > 0; }, kLimit));
-  EXPECT_TRUE(DaemonMesh::Await([&] { return ArrivedFrom(run, 1, 0) > 0; }, kLimit));
-  ExpectOneModel(&run);
+  EXPECT_TRUE(Await([&] { return ArrivedFrom(run, 0, 1) > 0; }));
+  EXPECT_TRUE(Await([&] { return ArrivedFrom(run, 1, 0) > 0; }));
+  run.ExpectStartWeights();
 }
 
 // The stream is not allowed, so no data arrives. The log and `weightmeshctl links` must say why.
 TEST_F(FirstContact, AClosedDataPortIsReportedAndTheLinkHasNoPath) {
-  if (!Filter(0, "-L INPUT")) GTEST_SKIP() << "no iptables here";
+  WEIGHTMESH_NEEDS("iptables");
   DaemonMeshOptions options = MeshOf(2, "transport { paths: \"tcp\" }");
   for (int k : {0, 1}) {
     ASSERT_TRUE(Filter(k, absl::StrCat("-A INPUT -p tcp -s 10.78.0.0/25 -m multiport ! --ports ",
@@ -132,12 +132,9 @@ TEST_F(FirstContact, AClosedDataPortIsReportedAndTheLinkHasNoPath) {
   DaemonMesh mesh(2, options);
   GossipRun run(&mesh, EndlessRun(2));
   for (int k : {0, 1}) {
-    EXPECT_TRUE(DaemonMesh::Await(
-        [&] {
-          return mesh.DaemonLog(k).find("answers calls, but no data comes") != std::string::npos;
-        },
-        kLimit))
-        << mesh.DaemonLog(k);
+    EXPECT_TRUE(Await([&] {
+      return mesh.daemon(k).Log().find("answers calls, but no data comes") != std::string::npos;
+    })) << mesh.daemon(k).Log();
   }
   const v1::LinkList links = mesh.Links(0);
   EXPECT_GT(links.links_size(), 0);
@@ -147,8 +144,43 @@ TEST_F(FirstContact, AClosedDataPortIsReportedAndTheLinkHasNoPath) {
     EXPECT_NE(link.reason(), "") << "nothing has come, or the link is anew";
   }
   Heal();
-  EXPECT_TRUE(DaemonMesh::Await([&] { return ArrivedFrom(run, 0, 1) > 0; }, kLimit));
-  ExpectOneModel(&run);
+  EXPECT_TRUE(Await([&] { return ArrivedFrom(run, 0, 1) > 0; }));
+  run.ExpectStartWeights();
+}
+
+// The local addresses at which somebody listens in the network namespace of `pid`, as in
+// /proc/net: "0100007F:1D31".
+std::vector<std::string> ListeningAt(pid_t pid) {
+  constexpr char kListens[] = "0A";
+  constexpr char kUnconnected[] = "07";  // of UDP
+  std::vector<std::string> addresses;
+  for (const std::string protocol : {"tcp", "tcp6", "udp", "udp6"}) {
+    std::ifstream table(absl::StrCat("/proc/", pid, "/net/", protocol));
+    std::string line;
+    std::getline(table, line);  // the titles
+    while (std::getline(table, line)) {
+      std::istringstream fields(line);
+      std::string number, local, remote, state;
+      fields >> number >> local >> remote >> state;
+      if (state == (protocol[0] == 't' ? kListens : kUnconnected)) addresses.push_back(local);
+    }
+  }
+  return addresses;
+}
+
+bool IsLoopback(const std::string& address) {
+  const std::string host = address.substr(0, address.find(':'));
+  const bool is_v4 = host.size() == 8 || absl::StartsWith(host, "0000000000000000FFFF0000");
+  return is_v4 ? absl::EndsWith(host, "7F") : host == "00000000000000000000000001000000";
+}
+
+TEST_F(FirstContact, ADefaultStartOpensNoPortToOtherMachines) {
+  const TemporaryFolder folder;
+  const Daemon daemon(folder.path(), {"--listen=", "--http="}, InNamespace(0));
+  ASSERT_NE(daemon.Address(), "");
+  const std::vector<std::string> all = ListeningAt(daemon.pid());
+  EXPECT_FALSE(all.empty());
+  for (const std::string& address : all) EXPECT_TRUE(IsLoopback(address)) << address;
 }
 
 }  // namespace

@@ -15,14 +15,14 @@ constexpr absl::Duration kDetectionTarget = absl::Seconds(3);  // the default
 class Lossy : public NetworkTest {
  protected:
   void SetUp() override {
+    WEIGHTMESH_NEEDS("iptables");
     NetworkTest::SetUp();
-    if (!IsSkipped() && !Filter(0, "-L INPUT")) GTEST_SKIP() << "no iptables here";
   }
 
   static void ExpectNobodyWasBuried(const DaemonMesh& mesh) {
     for (int k = 0; k < mesh.size(); ++k) {
-      EXPECT_EQ(mesh.DaemonLog(k).find(" is dead"), std::string::npos) << "by daemon " << k;
-      EXPECT_EQ(Reachable(mesh, k), mesh.size()) << "to daemon " << k;
+      EXPECT_EQ(mesh.daemon(k).Log().find(" is dead"), std::string::npos) << "by daemon " << k;
+      EXPECT_EQ(mesh.Reachable(k), mesh.size()) << "to daemon " << k;
     }
   }
 };
@@ -41,10 +41,10 @@ uint64_t FailedFrom(const GossipRun& run, int k, int source) {
 TEST_F(Lossy, ALinkThatWorksOneWayDoesNotCountAsADeath) {
   DaemonMesh mesh(kNodes, MeshOf(kNodes));
   GossipRun run(&mesh, EndlessRun(kNodes));
-  ASSERT_TRUE(AwaitRounds(run, 10));
+  ASSERT_TRUE(run.AwaitRounds(10));
   ASSERT_TRUE(Block(0, 1, "DROP"));
   const absl::Time until = absl::Now() + 2 * kDetectionTarget;
-  while (absl::Now() < until) ASSERT_TRUE(AwaitRounds(run, 5));
+  while (absl::Now() < until) ASSERT_TRUE(run.AwaitRounds(5));
   for (int k = 0; k < kNodes; ++k) {
     EXPECT_TRUE(AwaitView(mesh, run, k, kNodes)) << "daemon " << k;
   }
@@ -52,10 +52,10 @@ TEST_F(Lossy, ALinkThatWorksOneWayDoesNotCountAsADeath) {
 
   Heal();
   EXPECT_TRUE(AwaitOneMesh(mesh, {0, 1, 2, 3}));
-  EXPECT_TRUE(DaemonMesh::Await([&] { return ArrivedFrom(run, 1, 0) > arrived; }, kLimit));
+  EXPECT_TRUE(Await([&] { return ArrivedFrom(run, 1, 0) > arrived; }));
   EXPECT_TRUE(AwaitCoupled(run));
   ExpectNobodyWasBuried(mesh);
-  ExpectOneModel(&run);
+  run.ExpectStartWeights();
 }
 
 // A firewall between two nodes lets only calls through, and they may not use the stream. Both know
@@ -70,46 +70,44 @@ TEST_F(Lossy, ABlockedDataPortDelaysNoOtherLink) {
                                " -m multiport ! --ports " + control + " -j DROP"));
   }
   GossipRun run(&mesh, EndlessRun(3));
-  ASSERT_TRUE(AwaitRounds(run, 5));
+  ASSERT_TRUE(run.AwaitRounds(5));
   for (const auto& [reader, source] :
        {std::pair(0, 1), std::pair(1, 0), std::pair(1, 2), std::pair(2, 1)}) {
     const uint64_t arrived = ArrivedFrom(run, reader, source);
-    EXPECT_TRUE(
-        DaemonMesh::Await([&] { return ArrivedFrom(run, reader, source) > arrived + 5; }, kLimit))
+    EXPECT_TRUE(Await([&] { return ArrivedFrom(run, reader, source) > arrived + 5; }))
         << reader << " from " << source;
   }
   EXPECT_EQ(ArrivedFrom(run, 0, 2), 0u);
   // Without avoiding the peer, half of the 18 segments would fail in each round.
   constexpr int kRounds = 50;
   const uint64_t failed[] = {FailedFrom(run, 0, 2), FailedFrom(run, 2, 0)};
-  ASSERT_TRUE(AwaitRounds(run, kRounds));
+  ASSERT_TRUE(run.AwaitRounds(kRounds));
   EXPECT_LT(FailedFrom(run, 0, 2) - failed[0], kRounds * 9 / 3u);
   EXPECT_LT(FailedFrom(run, 2, 0) - failed[1], kRounds * 9 / 3u);
   for (int k : {0, 2}) {
-    EXPECT_NE(mesh.DaemonLog(k).find("answers no pull"), std::string::npos) << "daemon " << k;
+    EXPECT_NE(mesh.daemon(k).Log().find("answers no pull"), std::string::npos) << "daemon " << k;
   }
   Heal();
-  EXPECT_TRUE(DaemonMesh::Await([&] { return ArrivedFrom(run, 0, 2) > 0; }, kLimit));
-  ExpectOneModel(&run);
+  EXPECT_TRUE(Await([&] { return ArrivedFrom(run, 0, 2) > 0; }));
+  run.ExpectStartWeights();
 }
 
 // iptables drops every twentieth packet at random, so that the test does not need netem.
 TEST_F(Lossy, FivePercentOfLossDoNotCountAsADeath) {
   DaemonMesh mesh(kNodes, MeshOf(kNodes));
   GossipRun run(&mesh, EndlessRun(kNodes));
-  ASSERT_TRUE(AwaitRounds(run, 10));
+  ASSERT_TRUE(run.AwaitRounds(10));
   for (int k = 0; k < kNodes; ++k) {
-    if (!Filter(k, "-A INPUT -i wire -m statistic --mode random --probability 0.05 -j DROP")) {
-      GTEST_SKIP() << "the kernel has no statistic match for iptables";
-    }
+    ASSERT_TRUE(
+        Filter(k, "-A INPUT -i wire -m statistic --mode random --probability 0.05 -j DROP"));
   }
   const absl::Time until = absl::Now() + 2 * kDetectionTarget;
-  while (absl::Now() < until) ASSERT_TRUE(AwaitRounds(run, 5));
+  while (absl::Now() < until) ASSERT_TRUE(run.AwaitRounds(5));
   ExpectNobodyWasBuried(mesh);
   Heal();
   run.Stop();
   for (int k = 0; k < kNodes; ++k) {
-    const TrainerResult result = run.Result(k, kLimit);
+    const TrainerResult result = run.Result(k);
     EXPECT_EQ(result.exit_code, 0) << "replica " << k;
     EXPECT_EQ(result.AllPulls(), result.due);
     EXPECT_GT(result.Pulls(Outcome::kArrived), result.due / 2) << result.DescribePulls();
@@ -125,7 +123,7 @@ TEST_F(Lossy, AnExchangeArrivesAfterItsIdleConnectionWasDropped) {
   options.paced = true;
   options.deadline_ms = 5000;
   GossipRun run(&mesh, options);
-  ASSERT_TRUE(run.StepTogether(1, kLimit));
+  ASSERT_TRUE(run.StepTogether(1));
   const std::string drop_data_connections = absl::StrFormat(
       "sh -c 'ss -Htn state established \"sport != :%1$d and dport != :%1$d\" | "
       "while read _ _ here there; do "
@@ -133,14 +131,14 @@ TEST_F(Lossy, AnExchangeArrivesAfterItsIdleConnectionWasDropped) {
       sites.sites[0].port);
   for (int k : {0, 1}) ASSERT_TRUE(network().RunIn(k, drop_data_connections));
   const auto has_noticed = [&] {
-    return mesh.DaemonLog(0).find("answers again") != std::string::npos ||
-           mesh.DaemonLog(1).find("answers again") != std::string::npos;
+    return mesh.daemon(0).Log().find("answers again") != std::string::npos ||
+           mesh.daemon(1).Log().find("answers again") != std::string::npos;
   };
-  ASSERT_TRUE(DaemonMesh::Await(has_noticed, kLimit)) << mesh.Logs();
+  ASSERT_TRUE(Await(has_noticed));
   // The daemons now exchange new addresses and tokens. The trainers are silent a little longer.
   absl::SleepFor(kDetectionTarget);
-  EXPECT_TRUE(run.StepTogether(2, kLimit)) << mesh.Logs();
-  ExpectOneModel(&run);
+  EXPECT_TRUE(run.StepTogether(2));
+  run.ExpectStartWeights();
 }
 
 }  // namespace

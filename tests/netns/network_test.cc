@@ -16,14 +16,13 @@ constexpr uint64_t kCoupledWithin = 2;
 std::unique_ptr<StarNetwork> NetworkTest::network_;
 
 void NetworkTest::SetUp() {
+  WEIGHTMESH_NEEDS("networks");
   if (network_ == nullptr) {
     network_ = std::make_unique<StarNetwork>(std::vector<int>(kNodes, 0), kFarFrom);
     // Do this before gRPC starts threads.
     if (network_->made()) EnterNetwork(network_->hub());
   }
-  if (!network_->made()) {
-    GTEST_SKIP() << "network namespaces cannot be made: that takes root and iproute2";
-  }
+  ASSERT_TRUE(network_->made());
 }
 
 DaemonMeshOptions NetworkTest::MeshOf(int daemons, const std::string& config) {
@@ -61,47 +60,23 @@ void NetworkTest::Heal() {
   for (int k = 0; k < kNodes; ++k) Filter(k, "-F INPUT");
 }
 
-int NetworkTest::Reachable(const DaemonMesh& mesh, int k) {
-  const v1::Topology topology = mesh.Topology(k, "");
-  int count = 0;
-  for (const v1::Node& node : topology.nodes()) count += node.reachable();
-  return count;
-}
-
 bool NetworkTest::AwaitOneMesh(const DaemonMesh& mesh, const std::vector<int>& daemons) {
   return std::all_of(daemons.begin(), daemons.end(), [&](int k) {
-    return DaemonMesh::Await([&] { return Reachable(mesh, k) == static_cast<int>(daemons.size()); },
-                             kLimit);
+    return Await([&] { return mesh.Reachable(k) == static_cast<int>(daemons.size()); });
   });
 }
 
 bool NetworkTest::AwaitView(const DaemonMesh& mesh, const GossipRun& run, int k, int size) {
-  return DaemonMesh::Await([&] { return mesh.ViewSize(k, run.options().run_id) == size; }, kLimit);
-}
-
-bool NetworkTest::AwaitRounds(const GossipRun& run, uint64_t more, int without) {
-  std::vector<uint64_t> wanted;
-  for (int k = 0; k < run.options().replicas; ++k) {
-    wanted.push_back(k == without ? 0 : run.Stats(k).round() + more);
-  }
-  const auto have_come = [&] {
-    for (int k = 0; k < run.options().replicas; ++k) {
-      if (k != without && run.Stats(k).round() < wanted[k]) return false;
-    }
-    return true;
-  };
-  return DaemonMesh::Await(have_come, kLimit);
+  return Await([&] { return mesh.ViewSize(k, run.options().run_id) == size; });
 }
 
 bool NetworkTest::AwaitCoupled(const GossipRun& run) {
-  return DaemonMesh::Await(
-      [&] {
-        std::vector<uint64_t> rounds;
-        for (int k = 0; k < run.options().replicas; ++k) rounds.push_back(run.Stats(k).round());
-        const auto [least, most] = std::minmax_element(rounds.begin(), rounds.end());
-        return *least > 0 && *most - *least <= kCoupledWithin;
-      },
-      kLimit);
+  return Await([&] {
+    std::vector<uint64_t> rounds;
+    for (int k = 0; k < run.options().replicas; ++k) rounds.push_back(run.Stats(k).round());
+    const auto [least, most] = std::minmax_element(rounds.begin(), rounds.end());
+    return *least > 0 && *most - *least <= kCoupledWithin;
+  });
 }
 
 uint64_t NetworkTest::ArrivedFrom(const GossipRun& run, int k, int source) {
@@ -110,17 +85,6 @@ uint64_t NetworkTest::ArrivedFrom(const GossipRun& run, int k, int source) {
     if (row.name() == ReplicaName(source)) return row.arrived();
   }
   return 0;
-}
-
-void NetworkTest::ExpectOneModel(GossipRun* run) {
-  const std::vector<float> start = StartWeights(run->options())[0];
-  run->Stop();
-  for (int k = 0; k < run->options().replicas; ++k) {
-    const TrainerResult result = run->Result(k, kLimit);
-    EXPECT_EQ(result.exit_code, 0) << "replica " << k;
-    EXPECT_EQ(result.AllPulls(), result.due) << "replica " << k << ": " << result.DescribePulls();
-    EXPECT_TRUE(result.weights == start) << "replica " << k << " ends with other weights";
-  }
 }
 
 }  // namespace weightmesh

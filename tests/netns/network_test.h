@@ -11,16 +11,14 @@
 #include <string>
 #include <vector>
 
-#include "absl/time/time.h"
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/trainers.h"
+#include "tests/testing/machine.h"
 #include "tests/testing/star_network.h"
 
 namespace weightmesh {
 
-constexpr absl::Duration kLimit = absl::Seconds(60);
-
-class NetworkTest : public testing::Test {
+class NetworkTest : public ::testing::Test {
  public:
   static constexpr int kNodes = 4;
   // The namespaces from this one on are on the other side of the trunk.
@@ -36,26 +34,25 @@ class NetworkTest : public testing::Test {
   // The trainers do not learn, so all weights must stay the same, whatever is mixed.
   static GossipOptions EndlessRun(int replicas);
 
+  // The command that runs `program` in namespace k.
+  static std::vector<std::string> InNamespace(int k, const std::string& program = kWeightmeshd) {
+    return {"/usr/bin/env", "ip", "netns", "exec", network().NamespaceOf(k), program};
+  }
+
   static const StarNetwork& network() { return *network_; }
-  // Runs iptables in namespace k. Returns false if iptables is missing; then skip the test.
+  // Runs iptables in namespace k. The test needs "iptables" then.
   static bool Filter(int k, const std::string& rule);
   // Applies `target` ("DROP") to all packets from node `from` to node `to`.
   static bool Block(int from, int to, const std::string& target);
   static void Heal();
 
-  // Number of daemons that daemon k can reach, itself included.
-  static int Reachable(const DaemonMesh& mesh, int k);
   static bool AwaitOneMesh(const DaemonMesh& mesh, const std::vector<int>& daemons);
   // Waits until daemon k has `size` replicas in its view.
   static bool AwaitView(const DaemonMesh& mesh, const GossipRun& run, int k, int size);
-  // Waits until each replica, except `without`, has published `more` rounds.
-  static bool AwaitRounds(const GossipRun& run, uint64_t more, int without = -1);
   // Waits until the replicas differ by one or two rounds only.
   static bool AwaitCoupled(const GossipRun& run);
   // Number of segments that replica k has pulled from replica `source`.
   static uint64_t ArrivedFrom(const GossipRun& run, int k, int source);
-  // Expects that all trainers end well, with the weights that the run began with.
-  static void ExpectOneModel(GossipRun* run);
 
  private:
   static std::unique_ptr<StarNetwork> network_;  // lives until the program ends

@@ -19,8 +19,8 @@ TEST_F(Start, ASeedThatStartsLaterConnectsTheDaemonsThatWaitForIt) {
   DaemonMesh mesh(3, options);
   // They have called the seed more than once, and know no other daemon.
   for (int k : {1, 2}) {
-    EXPECT_TRUE(DaemonMesh::Await([&] { return mesh.Stats(k, "").uptime_ms() > 2500; }, kLimit));
-    EXPECT_EQ(Reachable(mesh, k), 1);
+    EXPECT_TRUE(Await([&] { return mesh.Stats(k, "").uptime_ms() > 2500; }));
+    EXPECT_EQ(mesh.Reachable(k), 1);
   }
   mesh.Restart(0);
   EXPECT_TRUE(AwaitOneMesh(mesh, {0, 1, 2}));

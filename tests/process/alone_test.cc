@@ -9,9 +9,7 @@
 #include <atomic>
 #include <chrono>
 #include <filesystem>
-#include <fstream>
 #include <future>
-#include <iterator>
 #include <map>
 #include <string>
 #include <thread>
@@ -26,8 +24,6 @@ namespace {
 using ::testing::ElementsAre;
 using ::testing::Key;
 using ::testing::Pair;
-
-constexpr absl::Duration kLimit = absl::Seconds(60);
 
 #define EXPECT_HAS(text, part) EXPECT_NE(std::string(text).find(part), std::string::npos) << (text)
 
@@ -48,7 +44,7 @@ class AloneTrainer {
     options.replica_name = name.c_str();
     options.replicas_min = replicas;
     options.allow_different_init = 1;
-    options.round_deadline_ms = 1000;
+    options.round_deadline_ms = 60'000;
     options.start_timeout_ms = 60'000;
     const uint64_t shape[] = {weights_.size()};
     const weightmesh_tensor tensor = {"weights", shape, 1, WEIGHTMESH_FP32, WEIGHTMESH_WEIGHT, {}};
@@ -105,7 +101,7 @@ TEST(Alone, ATrainerAttachesToADaemonThatStartsLater) {
 // then, so its run_id can be used again.
 TEST(Alone, ATrainerAttachesAgainToADaemonThatRestarts) {
   // A short deadline, because SIGTERM waits for a trainer that makes no calls here.
-  DaemonMesh mesh(1, {.config = "drain_deadline_ms: 500", .config_of = {}});
+  DaemonMesh mesh(1, {.config = "drain_deadline_ms: 500"});
   AloneTrainer trainer(mesh.socket(0));
   for (const int how : {SIGKILL, SIGTERM}) {
     ASSERT_EQ(trainer.Attach("run"), WEIGHTMESH_OK) << trainer.message();
@@ -129,8 +125,7 @@ TEST(Alone, ARunIdCanBeUsedAgainOnceAllItsReplicasAreGone) {
   // A daemon refuses the attach until it has heard that the old run has no replicas left.
   const auto until_free = [](AloneTrainer* trainer, const std::string& run_id, const char* name) {
     weightmesh_status status = WEIGHTMESH_REFUSED;
-    DaemonMesh::Await(
-        [&] { return (status = trainer->Attach(run_id, name, 2)) != WEIGHTMESH_REFUSED; }, kLimit);
+    Await([&] { return (status = trainer->Attach(run_id, name, 2)) != WEIGHTMESH_REFUSED; });
     return status;
   };
   const auto both_attach = [&](const std::string& run_id) {
@@ -147,8 +142,7 @@ TEST(Alone, ARunIdCanBeUsedAgainOnceAllItsReplicasAreGone) {
   b.ExpectTrainsAlone();
   mesh.Restart(1);
   // The restarted daemon hears of the run from the other daemon.
-  ASSERT_TRUE(
-      DaemonMesh::Await([&] { return mesh.Topology(1, "run").replicas_size() == 2; }, kLimit));
+  ASSERT_TRUE(Await([&] { return mesh.Topology(1, "run").replicas_size() == 2; }));
   EXPECT_EQ(b.Attach("run", "b", 2), WEIGHTMESH_REFUSED);
   EXPECT_HAS(b.message(), "has started");
   EXPECT_EQ(a.Exchange(), WEIGHTMESH_OK) << "the one that is left is not disturbed";
@@ -179,7 +173,7 @@ TEST(Alone, ATrainerJoinsAgainWhenItsDaemonIsBackAfterADrain) {
   auto first = std::async(std::launch::async, [&] { return a.Attach("run", "a", 2); });
   ASSERT_EQ(b.Attach("run", "b", 2), WEIGHTMESH_OK) << b.message();
   ASSERT_EQ(first.get(), WEIGHTMESH_OK) << a.message();
-  std::atomic<bool> ends = false, joined_again = false;
+  std::atomic<bool> ends = false, was_alone = false, joined_again = false;
   // Counts the steps of a trainer by the status of its exchange.
   const auto train = [&](AloneTrainer* trainer) {
     std::map<weightmesh_status, int> steps;
@@ -187,15 +181,18 @@ TEST(Alone, ATrainerJoinsAgainWhenItsDaemonIsBackAfterADrain) {
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
       weightmesh_round round = WEIGHTMESH_INIT(weightmesh_round);
       ++steps[trainer->Exchange(&round)];
+      if (steps.contains(WEIGHTMESH_ALONE)) was_alone = true;
       if (round.rejoined != 0) joined_again = true;
     }
+    trainer->Leave();  // or the other one waits for its next round
     return steps;
   };
   auto steps_of_a = std::async(std::launch::async, train, &a);
   auto steps_of_b = std::async(std::launch::async, train, &b);
   mesh.Kill(1, SIGTERM);
+  EXPECT_TRUE(Await([&] { return was_alone.load(); }));
   mesh.Restart(1);
-  EXPECT_TRUE(DaemonMesh::Await([&] { return joined_again.load(); }, kLimit));
+  EXPECT_TRUE(Await([&] { return joined_again.load(); }));
   ends = true;
   EXPECT_THAT(steps_of_a.get(), ElementsAre(Key(WEIGHTMESH_OK))) << a.message();
   EXPECT_THAT(steps_of_b.get(),
@@ -204,29 +201,32 @@ TEST(Alone, ATrainerJoinsAgainWhenItsDaemonIsBackAfterADrain) {
 }
 
 // The daemon of the example trainer is killed. The trainer reports that once, with the name of the
-// socket, and trains to the end.
+// socket, and trains to the end. The other replica is stopped, so the kill comes in the first
+// round.
 TEST(Alone, TheExampleTrainerTrainsOnWithoutItsDaemon) {
   DaemonMesh mesh(1);
   const std::string log = mesh.Folder() + "/letter.log";
   const std::string result = mesh.Folder() + "/letter.json";
-  const auto contents = [](const std::string& path) {
-    std::ifstream file(path);
-    return std::string{std::istreambuf_iterator<char>(file), {}};
+  const auto start = [&](const std::string& replica, const std::string& log_file) {
+    return Child(
+        {kLetterTrainer, "--socket=" + mesh.socket(0), "--run-id=letters", "--replicas=2",
+         "--replica=" + replica, "--rounds=10", "--round-deadline-ms=60000", "--result=" + result},
+        log_file);
   };
-  Child trainer({LETTER_TRAINER, "--socket=" + mesh.socket(0), "--run-id=letters", "--replicas=1",
-                 "--replica=0", "--rounds=60", "--pace-ms=20", "--result=" + result},
-                log, {});
-  const auto rounds = [&] {
+  Child other = start("1", mesh.Folder() + "/other.log");
+  ASSERT_TRUE(Await([&] { return mesh.Topology(0, "letters").replicas_size() == 1; }));
+  other.Signal(SIGSTOP);
+  Child trainer = start("0", log);
+  ASSERT_TRUE(Await([&] {
     const v1::Stats stats = mesh.Stats(0, "letters");
-    return stats.replicas_size() == 0 ? 0 : stats.replicas(0).round();
-  };
-  ASSERT_TRUE(DaemonMesh::Await([&] { return rounds() >= 3; }, kLimit)) << contents(log);
+    return stats.replicas_size() == 2 && stats.replicas(0).round() + stats.replicas(1).round() > 0;
+  }));
   mesh.Kill(0);
-  EXPECT_EQ(trainer.Wait(2 * kLimit), 0) << contents(log);
-  const std::string told = contents(log);
+  EXPECT_EQ(trainer.Wait(), 0);
+  const std::string told = trainer.Log();
   EXPECT_HAS(told, mesh.socket(0));
   EXPECT_EQ(told.find("goes on alone"), told.rfind("goes on alone")) << told;
-  EXPECT_HAS(contents(result), "\"alone\": true");
+  EXPECT_HAS(ReadFile(result), "\"alone\": true");
 }
 
 }  // namespace

@@ -12,7 +12,7 @@
 #include "tests/process/testing/trainers.h"
 #include "tests/runtime/test_trainer.h"
 
-namespace weightmesh {
+namespace weightmesh::attach_test {
 namespace {
 
 using attach::MessageType;
@@ -20,8 +20,6 @@ using attach::ReplyCode;
 using ::testing::AllOf;
 using ::testing::HasSubstr;
 using ::testing::Not;
-
-constexpr absl::Duration kLimit = absl::Seconds(60);
 
 // A request for a run that never starts, because it waits for more replicas than there are.
 attach::AttachRequest WaitingRequest(const std::string& name) {
@@ -65,7 +63,7 @@ attach::AttachReply Attach(const std::string& socket, const attach::AttachReques
   return Ask(socket, request)->AwaitStart();
 }
 
-class AttachTest : public testing::Test {
+class AttachTest : public ::testing::Test {
  protected:
   static DaemonMeshOptions Options() {
     DaemonMeshOptions options;
@@ -79,8 +77,7 @@ class AttachTest : public testing::Test {
   void Found(const attach::AttachRequest& request = WaitingRequest("founder")) {
     founder_ = Ask(mesh_.socket(0), request);
     ASSERT_TRUE(founder_->TakeArena());
-    ASSERT_TRUE(
-        DaemonMesh::Await([&] { return mesh_.Topology(1, "run").replicas_size() == 1; }, kLimit));
+    ASSERT_TRUE(Await([&] { return mesh_.Topology(1, "run").replicas_size() == 1; }));
   }
 
   DaemonMesh mesh_{2, Options()};
@@ -130,16 +127,16 @@ TEST_F(AttachTest, ADifferentSchemaIsRefusedByTheNameOfTheFirstTensorThatDiffers
   }
 }
 
-// The schema has several megabytes, and only the last tensor differs.
-TEST_F(AttachTest, AHundredThousandTensorsAreComparedAcrossDaemons) {
-  Found(WithTensors(100'000));
-  attach::AttachRequest request = WithTensors(100'000);
+// The schema comes in several parts of 1 MiB, and only the last tensor differs.
+TEST_F(AttachTest, ALargeSchemaIsComparedAcrossDaemons) {
+  Found(WithTensors(40'000));
+  attach::AttachRequest request = WithTensors(40'000);
   request.replica_name = "other";
   request.tensors.back().name = "model.head.weight";
   const attach::AttachReply reply = Attach(mesh_.socket(1), request);
   EXPECT_EQ(reply.code, ReplyCode::kMismatch);
-  EXPECT_THAT(reply.message, HasSubstr("tensor 99999 is 'model.head.weight' [2] here and "
-                                       "'model.layers.99999.weight' [2] in the run"));
+  EXPECT_THAT(reply.message, HasSubstr("tensor 39999 is 'model.head.weight' [2] here and "
+                                       "'model.layers.39999.weight' [2] in the run"));
 }
 
 TEST_F(AttachTest, TheDigestsAreNamedIfTheOtherDaemonDoesNotAnswer) {
@@ -194,12 +191,10 @@ TEST_F(AttachTest, ARequestBeyondALimitIsRefusedByTheNameOfTheLimit) {
   EXPECT_THAT(too_many.message, AllOf(HasSubstr("3 replicas"), HasSubstr("limits.replicas_max")));
   // The other trainers keep their places. When one leaves, another one can attach.
   good.pop_back();
-  EXPECT_TRUE(DaemonMesh::Await(
-      [&] {
-        auto next = Ask(mesh_.socket(0), LoneRequest("run4"));
-        return next->AwaitStart().code == ReplyCode::kOk;
-      },
-      kLimit));
+  EXPECT_TRUE(Await([&] {
+    auto next = Ask(mesh_.socket(0), LoneRequest("run4"));
+    return next->AwaitStart().code == ReplyCode::kOk;
+  }));
 }
 
 TEST_F(AttachTest, AHundredThousandTensorsAttach) {
@@ -229,7 +224,7 @@ TEST(AttachNoiseTest, GarbageAndSilentConnectionsDisturbNoRun) {
   options.parameters = 20'000;
   GossipRun run(&mesh, options);
   for (int k = 0; k < 2; ++k) {
-    const TrainerResult result = run.Result(k, kLimit);
+    const TrainerResult result = run.Result(k);
     EXPECT_EQ(result.exit_code, 0);
     EXPECT_EQ(result.alone, 0u);
     EXPECT_EQ(result.Pulls(Outcome::kArrived), options.steps * options.segments)
@@ -241,4 +236,4 @@ TEST(AttachNoiseTest, GarbageAndSilentConnectionsDisturbNoRun) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::attach_test

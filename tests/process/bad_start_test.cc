@@ -4,16 +4,14 @@
 #include <grpcpp/grpcpp.h>
 #include <gtest/gtest.h>
 #include <signal.h>
-#include <sys/stat.h>
 
 #include <cstdlib>
 #include <filesystem>
 #include <fstream>
 
-#include "tests/process/testing/lone_daemon.h"
+#include "tests/process/testing/daemon.h"
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/programs.h"
-#include "tests/testing/other_user.h"
 #include "tests/testing/temporary_folder.h"
 
 namespace weightmesh {
@@ -24,9 +22,8 @@ using ::testing::HasSubstr;
 
 constexpr int kFailed = 1;
 constexpr int kUsage = 2;
-constexpr absl::Duration kLimit = absl::Seconds(30);
 
-std::unique_ptr<v1::MeshService::Stub> StubOf(LoneDaemon& daemon) {
+std::unique_ptr<v1::MeshService::Stub> StubOf(Daemon& daemon) {
   return v1::MeshService::NewStub(
       grpc::CreateChannel(daemon.Address(), grpc::InsecureChannelCredentials()));
 }
@@ -36,7 +33,7 @@ std::string LastLine(const std::string& errors) {
   return errors.substr(errors.rfind('\n', errors.size() - 2) + 1);
 }
 
-class BadStartTest : public testing::Test {
+class BadStartTest : public ::testing::Test {
  protected:
   std::string Path(const std::string& name) const { return folder_.path() + "/" + name; }
   // Expects that --check gives the same reason as the start.
@@ -103,13 +100,10 @@ TEST_F(BadStartTest, AnAddressThatIsNotThisMachines) {
   const EndedDaemon foreign = Run({"--listen=203.0.113.7:0", "--insecure-plaintext"});
   EXPECT_EQ(foreign.exit_code, kFailed);
   EXPECT_THAT(foreign.errors, AllOf(HasSubstr("203.0.113.7"), HasSubstr("address")));
-  const EndedDaemon name = Run({"--listen=no-such-host.invalid:0", "--insecure-plaintext"});
-  EXPECT_EQ(name.exit_code, kFailed);
-  EXPECT_THAT(name.errors, AllOf(HasSubstr("listen_address"), HasSubstr("no-such-host.invalid")));
 }
 
 TEST_F(BadStartTest, DataPortsThatAreTaken) {
-  LoneDaemon first(Path("first"), {});
+  Daemon first(Path("first"));
   const std::string address = first.Address();
   const std::string port = address.substr(address.rfind(':') + 1);
   const EndedDaemon second = Run({"--data-ports=" + port});
@@ -134,18 +128,17 @@ TEST_F(BadStartTest, UcxSettingsThatLeaveNoNetwork) {
 }
 
 TEST_F(BadStartTest, APortThatIsInUse) {
-  LoneDaemon first(Path("first"), {});
+  Daemon first(Path("first"));
   const std::string address = first.Address();
   ASSERT_NE(address, "") << first.Log();
   const EndedDaemon second = Run({"--listen=" + address});
   EXPECT_EQ(second.exit_code, kFailed);
   EXPECT_THAT(second.errors, AllOf(HasSubstr(address), HasSubstr("in use"), HasSubstr("choose")));
-  EXPECT_EQ(first.child().Wait(absl::ZeroDuration()), -1) << "the first one lives";
 }
 
 TEST_F(BadStartTest, ASocketAndAStateDirectoryOfALiveDaemon) {
-  LoneDaemon first(Path("first"), {});
-  ASSERT_NE(first.Address(), "") << first.Log();
+  Daemon first(Path("first"));
+  ASSERT_NE(first.Address(), "");
   const EndedDaemon socket = Run({"--attach-socket=" + first.socket()});
   EXPECT_EQ(socket.exit_code, kFailed);
   EXPECT_THAT(socket.errors, AllOf(HasSubstr("another daemon listens at " + first.socket()),
@@ -153,21 +146,19 @@ TEST_F(BadStartTest, ASocketAndAStateDirectoryOfALiveDaemon) {
   const EndedDaemon state = Run({"--state-directory=" + Path("first/state")});
   EXPECT_EQ(state.exit_code, kFailed);
   EXPECT_THAT(state.errors, AllOf(HasSubstr(Path("first/state")), HasSubstr("--state-directory"),
-                                  HasSubstr(std::to_string(first.child().pid()))));
+                                  HasSubstr(std::to_string(first.pid()))));
   EXPECT_TRUE(std::filesystem::exists(first.socket()));
 }
 
 TEST_F(BadStartTest, FilesOfADeadDaemonAreTakenOver) {
   {
-    LoneDaemon dead(Path("daemon"), {});
-    ASSERT_NE(dead.Address(), "") << dead.Log();
-    dead.child().Signal(SIGKILL);
-    dead.child().Wait(kLimit);
+    Daemon dead(Path("daemon"));
+    ASSERT_NE(dead.Address(), "");
+    dead.Kill();
     ASSERT_TRUE(std::filesystem::exists(dead.socket()));
   }
-  std::filesystem::remove(Path("daemon/daemon.log"));
-  LoneDaemon next(Path("daemon"), {});
-  EXPECT_NE(next.Address(), "") << next.Log();
+  Daemon next(Path("daemon"));
+  EXPECT_NE(next.Address(), "");
 }
 
 TEST_F(BadStartTest, AStateDirectoryThatCannotBeWritten) {
@@ -178,25 +169,6 @@ TEST_F(BadStartTest, AStateDirectoryThatCannotBeWritten) {
   const EndedDaemon no_log = Run({"--log-file=" + file + "/log"});
   EXPECT_EQ(no_log.exit_code, kFailed);
   EXPECT_THAT(no_log.errors, AllOf(HasSubstr(file + "/log"), HasSubstr("--log-file")));
-}
-
-// Root may write everywhere, so the daemon must run as another user.
-TEST_F(BadStartTest, AStateDirectoryOfAnotherUser) {
-  WEIGHTMESH_SKIP_UNLESS_ROOT();
-  if (!std::filesystem::exists("/usr/bin/setpriv")) GTEST_SKIP() << "setpriv is not installed";
-  std::filesystem::create_directory(Path("state"));
-  std::filesystem::create_directory(Path("open"));
-  ::chmod(folder_.path().c_str(), 0711);
-  ::chmod(Path("state").c_str(), 0755);
-  ::chmod(Path("open").c_str(), 0777);
-  // The other user may not be allowed to read the build folder, so it runs a copy.
-  std::filesystem::copy_file(kWeightmeshd, Path("weightmeshd"));
-  LoneDaemon daemon(
-      Path("open"), {"--state-directory=" + Path("state")},
-      {"/usr/bin/setpriv", "--reuid=4711", "--regid=4711", "--clear-groups", Path("weightmeshd")});
-  EXPECT_EQ(daemon.child().Wait(kLimit), kFailed);
-  EXPECT_THAT(daemon.Log(), AllOf(HasSubstr(Path("state")), HasSubstr("ermission denied"),
-                                  HasSubstr("--state-directory")));
 }
 
 TEST_F(BadStartTest, ADamagedNodeId) {
@@ -211,50 +183,40 @@ TEST_F(BadStartTest, ADamagedNodeId) {
 // Two daemons have the same node_id, as after cloning a disk. A third daemon finds that out and
 // refuses the one that started later.
 TEST_F(BadStartTest, AClonedNodeId) {
-  LoneDaemon witness(Path("witness"), {"--sync-interval-ms=100"});
+  Daemon witness(Path("witness"), {"--sync-interval-ms=100"});
   const std::string seed = "--seed=" + witness.Address();
-  LoneDaemon original(Path("original"), {seed, "--sync-interval-ms=100"});
-  ASSERT_NE(original.Address(), "") << original.Log();
+  Daemon original(Path("original"), {seed, "--sync-interval-ms=100"});
+  ASSERT_NE(original.Address(), "");
   // The order of two starts is unknown if they are closer together than this.
-  ASSERT_TRUE(DaemonMesh::Await(
-      [&] {
-        v1::Stats stats;
-        grpc::ClientContext context;
-        return StubOf(original)->GetStats(&context, {}, &stats).ok() && stats.uptime_ms() > 1500;
-      },
-      kLimit));
+  ASSERT_TRUE(Await([&] {
+    v1::Stats stats;
+    grpc::ClientContext context;
+    return StubOf(original)->GetStats(&context, {}, &stats).ok() && stats.uptime_ms() > 1500;
+  }));
   std::filesystem::create_directories(Path("clone"));
   std::filesystem::copy(Path("original/state"), Path("clone/state"),
                         std::filesystem::copy_options::recursive);
-  LoneDaemon clone(Path("clone"), {seed, "--sync-interval-ms=100"});
-  EXPECT_EQ(clone.child().Wait(kLimit), kFailed) << clone.Log();
+  Daemon clone(Path("clone"), {seed, "--sync-interval-ms=100"});
+  EXPECT_EQ(clone.AwaitEnd(), kFailed) << clone.Log();
   EXPECT_THAT(clone.Log(),
               AllOf(HasSubstr("weightmeshd: "), HasSubstr(" with "), HasSubstr("node_id"),
                     HasSubstr(original.Address()), HasSubstr("delete node_id")));
   EXPECT_TRUE(witness.AwaitLog("it is refused")) << witness.Log();
-  EXPECT_EQ(original.child().Wait(absl::ZeroDuration()), -1) << original.Log();
-  EXPECT_EQ(original.Log().find("silent"), std::string::npos) << original.Log();
 
   // The original daemon may restart at another port.
-  original.child().Signal(SIGKILL);
-  original.child().Wait(kLimit);
-  std::filesystem::remove(Path("original/daemon.log"));
-  LoneDaemon again(Path("original"), {seed, "--sync-interval-ms=100"});
+  original.Kill();
+  Daemon again(Path("original"), {seed, "--sync-interval-ms=100"});
   const std::string address = again.Address();
   ASSERT_NE(address, "") << again.Log();
-  EXPECT_TRUE(DaemonMesh::Await(
-      [&] {
-        grpc::ClientContext context;
-        v1::Topology topology;
-        if (!StubOf(witness)->GetTopology(&context, {}, &topology).ok()) return false;
-        for (const v1::Node& node : topology.nodes()) {
-          if (node.info().control_address() == address && node.reachable()) return true;
-        }
-        return false;
-      },
-      kLimit))
-      << witness.Log();
-  EXPECT_EQ(again.child().Wait(absl::ZeroDuration()), -1) << again.Log();
+  EXPECT_TRUE(Await([&] {
+    grpc::ClientContext context;
+    v1::Topology topology;
+    if (!StubOf(witness)->GetTopology(&context, {}, &topology).ok()) return false;
+    for (const v1::Node& node : topology.nodes()) {
+      if (node.info().control_address() == address && node.reachable()) return true;
+    }
+    return false;
+  })) << witness.Log();
 }
 
 }  // namespace

@@ -8,19 +8,17 @@
 #include <string>
 #include <vector>
 
-#include "absl/time/clock.h"
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/programs.h"
 #include "tests/process/testing/trainers.h"
 
-namespace weightmesh {
+namespace weightmesh::consensus_test {
 namespace {
 
 constexpr int kReplicas = 5;
 constexpr double kEpsilon = 1e-5;
-constexpr absl::Duration kLimit = absl::Seconds(90);
 
-class Consensus : public testing::TestWithParam<attach::Mode> {
+class Consensus : public ::testing::TestWithParam<attach::Mode> {
  protected:
   GossipOptions EndlessRun() const {
     GossipOptions options;
@@ -34,10 +32,6 @@ class Consensus : public testing::TestWithParam<attach::Mode> {
     options.step_ms = {20};
     options.consensus = kEpsilon;
     return options;
-  }
-  static bool AwaitRounds(const GossipRun& run, int k, uint64_t more) {
-    const uint64_t from = run.Stats(k).round();
-    return DaemonMesh::Await([&] { return run.Stats(k).round() >= from + more; }, kLimit);
   }
   // The consensus distance (1/n)·Σ‖xᵢ − x̄‖².
   static double Distance(const std::vector<std::vector<float>>& weights) {
@@ -54,7 +48,7 @@ class Consensus : public testing::TestWithParam<attach::Mode> {
     std::vector<std::vector<float>> weights;
     std::set<uint64_t> last_rounds;
     for (int k : replicas) {
-      const TrainerResult result = run->Result(k, kLimit);
+      const TrainerResult result = run->Result(k);
       ASSERT_EQ(result.exit_code, 0) << "replica " << k;
       EXPECT_TRUE(result.agreed) << "replica " << k << " after " << result.agreement_rounds
                                  << " rounds: " << result.consensus_distance;
@@ -77,8 +71,8 @@ class Consensus : public testing::TestWithParam<attach::Mode> {
   DaemonMesh mesh_{kReplicas};
 };
 INSTANTIATE_TEST_SUITE_P(Modes, Consensus,
-                         testing::Values(attach::Mode::kLockstep, attach::Mode::kOverlap,
-                                         attach::Mode::kAsync),
+                         ::testing::Values(attach::Mode::kLockstep, attach::Mode::kOverlap,
+                                           attach::Mode::kAsync),
                          [](const auto& info) {
                            if (info.param == attach::Mode::kLockstep) return "lockstep";
                            return info.param == attach::Mode::kOverlap ? "overlap" : "async";
@@ -87,7 +81,7 @@ INSTANTIATE_TEST_SUITE_P(Modes, Consensus,
 TEST_P(Consensus, AllStopTogetherAlthoughTheirTrainingEndsAtDifferentTimes) {
   GossipRun run(&mesh_, EndlessRun());
   for (int k = 0; k < kReplicas; ++k) {
-    ASSERT_TRUE(AwaitRounds(run, k, 5)) << mesh_.Logs();
+    ASSERT_TRUE(run.AwaitRounds(5, {k}));
     run.trainer(k).HangUp();  // the others train on for a while
   }
   ExpectAgreement(&run, {0, 1, 2, 3, 4}, /*undisturbed=*/true);
@@ -97,9 +91,9 @@ TEST_P(Consensus, AReplicaWithoutOthersAgreesAtOnce) {
   GossipOptions options = EndlessRun();
   options.replicas = 1;
   GossipRun run(&mesh_, options);
-  ASSERT_TRUE(AwaitRounds(run, 0, 5)) << mesh_.Logs();
+  ASSERT_TRUE(run.AwaitRounds(5, {0}));
   run.trainer(0).HangUp();
-  const TrainerResult result = run.Result(0, kLimit);
+  const TrainerResult result = run.Result(0);
   EXPECT_EQ(result.exit_code, 0);
   EXPECT_TRUE(result.agreed);
   EXPECT_EQ(result.consensus_distance, 0);
@@ -107,31 +101,31 @@ TEST_P(Consensus, AReplicaWithoutOthersAgreesAtOnce) {
 
 TEST_P(Consensus, ReplicasMayLeaveAndJoinMeanwhile) {
   GossipRun run(&mesh_, EndlessRun());
-  for (int k = 0; k < kReplicas; ++k) ASSERT_TRUE(AwaitRounds(run, k, 5)) << mesh_.Logs();
+  ASSERT_TRUE(run.AwaitRounds(5));
   for (int k = 0; k < 3; ++k) run.trainer(k).HangUp();
   run.trainer(4).Signal(SIGKILL);
-  run.trainer(4).Wait(kLimit);
+  run.trainer(4).Wait();
   run.Join(5);
-  ASSERT_TRUE(AwaitRounds(run, 5, 5)) << mesh_.Logs();
+  ASSERT_TRUE(run.AwaitRounds(5, {5}));
   run.trainer(5).HangUp();
   run.trainer(3).HangUp();
   ExpectAgreement(&run, {0, 1, 2, 3, 5}, /*undisturbed=*/false);
-  EXPECT_EQ(run.Result(5, kLimit).blob.substr(0, 5), "step-") << "who joins is given a blob";
+  EXPECT_EQ(run.Result(5).blob.substr(0, 5), "step-") << "who joins is given a blob";
 }
 
 TEST_P(Consensus, AReplicaGivesUpIfTheOthersDoNotAgreeInTime) {
   GossipOptions options = EndlessRun();
   options.consensus_timeout_ms = 1000;
   GossipRun run(&mesh_, options);
-  for (int k = 0; k < kReplicas; ++k) ASSERT_TRUE(AwaitRounds(run, k, 5)) << mesh_.Logs();
+  ASSERT_TRUE(run.AwaitRounds(5));
   run.trainer(0).HangUp();
-  const TrainerResult result = run.Result(0, kLimit);
+  const TrainerResult result = run.Result(0);
   EXPECT_EQ(result.exit_code, 0);
   EXPECT_FALSE(result.agreed);
   EXPECT_GT(result.agreement_rounds, 0u);
-  for (int k = 1; k < kReplicas; ++k) EXPECT_TRUE(AwaitRounds(run, k, 5)) << "replica " << k;
+  for (int k = 1; k < kReplicas; ++k) EXPECT_TRUE(run.AwaitRounds(5, {k})) << "replica " << k;
   run.Stop();
-  for (int k = 1; k < kReplicas; ++k) EXPECT_EQ(run.Result(k, kLimit).exit_code, 0);
+  for (int k = 1; k < kReplicas; ++k) EXPECT_EQ(run.Result(k).exit_code, 0);
 }
 
 // With two replicas, the differences of their snapshots would only change the sign for ever.
@@ -149,18 +143,14 @@ TEST(ConsensusInInt8, ReplicasAgreeExactlyAndMayJoin) {
   options.consensus = kEpsilon;
   options.on_gpu_every = *kGpuDouble == '\0' ? 0 : 2;
   GossipRun run(&mesh, options);
-  const auto trains = [&run](int k) {
-    const uint64_t from = run.Stats(k).round();
-    return DaemonMesh::Await([&] { return run.Stats(k).round() >= from + 5; }, kLimit);
-  };
-  for (int k = 0; k < kPair; ++k) ASSERT_TRUE(trains(k)) << mesh.Logs();
+  ASSERT_TRUE(run.AwaitRounds(5));
   run.trainer(1).Signal(SIGKILL);
-  run.trainer(1).Wait(kLimit);
+  run.trainer(1).Wait();
   run.Join(1);
-  ASSERT_TRUE(trains(1)) << mesh.Logs();
+  ASSERT_TRUE(run.AwaitRounds(5, {1}));
   for (int k = 0; k < kPair; ++k) run.trainer(k).HangUp();
-  const TrainerResult one = run.Result(0, kLimit);
-  const TrainerResult other = run.Result(1, kLimit);
+  const TrainerResult one = run.Result(0);
+  const TrainerResult other = run.Result(1);
   EXPECT_TRUE(one.agreed) << one.agreement_rounds << " rounds: " << one.consensus_distance;
   EXPECT_TRUE(other.agreed) << other.agreement_rounds << " rounds: " << other.consensus_distance;
   ASSERT_EQ(one.weights.size(), other.weights.size());
@@ -178,7 +168,6 @@ TEST(ConsensusAfterTheSameRound, ReachesTheExactMeanInLog2RoundsAndOneMore) {
     options.steps = 2;
     options.parameters = 20'000;
     options.own_start = true;
-    options.deadline_ms = 30'000;
     options.consensus = 1e-6;
     GossipRun run(&mesh, options);
     std::vector<double> mean(options.parameters);
@@ -186,7 +175,7 @@ TEST(ConsensusAfterTheSameRound, ReachesTheExactMeanInLog2RoundsAndOneMore) {
       for (size_t i = 0; i < mean.size(); ++i) mean[i] += double{trained[i]} / replicas;
     }
     for (int k = 0; k < replicas; ++k) {
-      const TrainerResult result = run.Result(k, kLimit);
+      const TrainerResult result = run.Result(k);
       EXPECT_TRUE(result.agreed);
       EXPECT_EQ(result.agreement_rounds, rounds) << "replica " << k << " of " << replicas;
       ASSERT_EQ(result.weights.size(), mean.size());
@@ -196,4 +185,4 @@ TEST(ConsensusAfterTheSameRound, ReachesTheExactMeanInLog2RoundsAndOneMore) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::consensus_test

@@ -8,14 +8,13 @@
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/trainers.h"
 
-namespace weightmesh {
+namespace weightmesh::draining_test {
 namespace {
 
 constexpr int kReplicas = 3;
 constexpr int kLeaver = 1;
-constexpr absl::Duration kLimit = absl::Seconds(60);
 
-class Draining : public testing::TestWithParam<attach::Mode> {
+class Draining : public ::testing::TestWithParam<attach::Mode> {
  protected:
   GossipOptions EndlessRun() const {
     GossipOptions options;
@@ -26,10 +25,6 @@ class Draining : public testing::TestWithParam<attach::Mode> {
     options.mode = GetParam();
     options.step_ms = {10};
     return options;
-  }
-  static bool AwaitRounds(const GossipRun& run, int k, uint64_t more) {
-    const uint64_t from = run.Stats(k).round();
-    return DaemonMesh::Await([&] { return run.Stats(k).round() >= from + more; }, kLimit);
   }
   static void ExpectItEndedWell(const TrainerResult& result) {
     EXPECT_EQ(result.exit_code, 0);
@@ -46,48 +41,47 @@ class Draining : public testing::TestWithParam<attach::Mode> {
   }
   // Expects that the drained replica has left, and that the others train on and lose nothing.
   void ExpectTheOthersTrainOn(GossipRun* run) const {
-    const TrainerResult left = run->Result(kLeaver, kLimit);
+    const TrainerResult left = run->Result(kLeaver);
     EXPECT_TRUE(left.drained);
     ExpectItEndedWell(left);
     if (GetParam() == attach::Mode::kLockstep) {
       EXPECT_EQ(left.Pulls(Outcome::kArrived), left.due) << left.DescribePulls();
     }
     for (int k : {0, 2}) {
-      EXPECT_TRUE(AwaitRounds(*run, k, 20));
+      EXPECT_TRUE(run->AwaitRounds(20, {k}));
       ExpectNothingLost(run->Stats(k));
     }
     run->Stop();
     for (int k : {0, 2}) {
-      const TrainerResult result = run->Result(k, kLimit);
+      const TrainerResult result = run->Result(k);
       EXPECT_FALSE(result.drained);
       ExpectItEndedWell(result);
     }
   }
 };
 INSTANTIATE_TEST_SUITE_P(Modes, Draining,
-                         testing::Values(attach::Mode::kLockstep, attach::Mode::kOverlap),
+                         ::testing::Values(attach::Mode::kLockstep, attach::Mode::kOverlap),
                          [](const auto& info) {
                            return info.param == attach::Mode::kLockstep ? "lockstep" : "overlap";
                          });
 
 TEST_P(Draining, WeightmeshctlDrainsADaemonAndWaits) {
-  DaemonMesh mesh(kReplicas);
+  DaemonMesh mesh(kReplicas, {.config = "drain_deadline_ms: 60000"});
   GossipRun run(&mesh, EndlessRun());
-  for (int k = 0; k < kReplicas; ++k) ASSERT_TRUE(AwaitRounds(run, k, 10));
-  Child ctl({WEIGHTMESHCTL, "--daemon=" + mesh.address(kLeaver), "drain"},
+  ASSERT_TRUE(run.AwaitRounds(10));
+  Child ctl({kWeightmeshctl, "--daemon=" + mesh.address(kLeaver), "drain"},
             mesh.Folder() + "/ctl.log");
   std::string said;
-  for (char c = ctl.Hear(kLimit); c != 0; c = ctl.Hear(kLimit)) said += c;
-  EXPECT_EQ(ctl.Wait(kLimit), 0);
-  EXPECT_THAT(said, testing::HasSubstr("leaves: it takes no part from round "));
-  EXPECT_THAT(said, testing::HasSubstr(" has left\ndrained: 1 replica; "));
+  for (char c = ctl.Hear(); c != 0; c = ctl.Hear()) said += c;
+  EXPECT_EQ(ctl.Wait(), 0);
+  EXPECT_THAT(said, ::testing::HasSubstr("leaves: it takes no part from round "));
+  EXPECT_THAT(said, ::testing::HasSubstr(" has left\ndrained: 1 replica; "));
   ExpectTheOthersTrainOn(&run);
-  EXPECT_EQ(mesh.daemon(kLeaver).Wait(absl::ZeroDuration()), -1) << "the daemon itself stays";
-  Child events({WEIGHTMESHCTL, "--daemon=" + mesh.address(kLeaver), "events"},
+  Child events({kWeightmeshctl, "--daemon=" + mesh.address(kLeaver), "events"},
                mesh.Folder() + "/ctl.log");
   std::string told;
-  for (char c = events.Hear(kLimit); c != 0; c = events.Hear(kLimit)) told += c;
-  EXPECT_EQ(events.Wait(kLimit), 0);
+  for (char c = events.Hear(); c != 0; c = events.Hear()) told += c;
+  EXPECT_EQ(events.Wait(), 0);
   const size_t started = told.find("run emptied starts with 3 replicas");
   const size_t leaves = told.find("leaves: it takes no part from round ");
   EXPECT_NE(started, std::string::npos) << told;
@@ -96,16 +90,15 @@ TEST_P(Draining, WeightmeshctlDrainsADaemonAndWaits) {
 }
 
 TEST_P(Draining, ADaemonThatEndsLetsItsReplicasLeaveFirst) {
-  DaemonMesh mesh(kReplicas);
+  DaemonMesh mesh(kReplicas, {.config = "drain_deadline_ms: 60000"});
   GossipRun run(&mesh, EndlessRun());
-  for (int k = 0; k < kReplicas; ++k) ASSERT_TRUE(AwaitRounds(run, k, 10));
-  mesh.daemon(kLeaver).Signal(SIGTERM);
-  EXPECT_EQ(mesh.daemon(kLeaver).Wait(kLimit), 0);
+  ASSERT_TRUE(run.AwaitRounds(10));
+  EXPECT_EQ(mesh.Kill(kLeaver, SIGTERM), 0);
   ExpectTheOthersTrainOn(&run);
   for (int k : {0, 2}) {
-    EXPECT_THAT(mesh.DaemonLog(k), testing::HasSubstr(" has left the mesh")) << mesh.Logs();
-    EXPECT_THAT(mesh.DaemonLog(k), testing::Not(testing::HasSubstr(" is dead")));
-    EXPECT_THAT(mesh.DaemonLog(k), testing::Not(testing::HasSubstr(" is silent")));
+    EXPECT_THAT(mesh.daemon(k).Log(), ::testing::HasSubstr(" has left the mesh"));
+    EXPECT_THAT(mesh.daemon(k).Log(), ::testing::Not(::testing::HasSubstr(" is dead")));
+    EXPECT_THAT(mesh.daemon(k).Log(), ::testing::Not(::testing::HasSubstr(" is silent")));
   }
 }
 
@@ -114,21 +107,16 @@ TEST_P(Draining, AnotherSignalEndsTheDaemonAtOnce) {
   options.config = "drain_deadline_ms: 3600000\n";
   DaemonMesh mesh(kReplicas, options);
   GossipRun run(&mesh, EndlessRun());
-  for (int k = 0; k < kReplicas; ++k) ASSERT_TRUE(AwaitRounds(run, k, 10));
+  ASSERT_TRUE(run.AwaitRounds(10));
   run.trainer(kLeaver).Signal(SIGSTOP);
   mesh.daemon(kLeaver).Signal(SIGTERM);
-  const auto says = [&] {
-    return mesh.DaemonLog(kLeaver).find("another signal ends the daemon at once") !=
-           std::string::npos;
-  };
-  ASSERT_TRUE(DaemonMesh::Await(says, kLimit));
-  EXPECT_EQ(mesh.daemon(kLeaver).Wait(absl::Seconds(1)), -1) << "its trainer is waited for";
-  mesh.daemon(kLeaver).Signal(SIGTERM);
-  EXPECT_EQ(mesh.daemon(kLeaver).Wait(kLimit), 0);
+  ASSERT_TRUE(mesh.daemon(kLeaver).AwaitLog("another signal ends the daemon at once"));
+  EXPECT_EQ(mesh.daemon(kLeaver).child().Wait(absl::Seconds(1)), -1) << "it waits for its trainer";
+  EXPECT_EQ(mesh.Kill(kLeaver, SIGTERM), 0);
   run.trainer(kLeaver).Signal(SIGCONT);
   run.Stop();
-  for (int k = 0; k < kReplicas; ++k) EXPECT_EQ(run.Result(k, kLimit).exit_code, 0);
+  for (int k = 0; k < kReplicas; ++k) EXPECT_EQ(run.Result(k).exit_code, 0);
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::draining_test

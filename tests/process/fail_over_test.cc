@@ -11,8 +11,8 @@
 #include <vector>
 
 #include "absl/strings/match.h"
-#include "tests/process/testing/lone_daemon.h"
-#include "tests/process/testing/mesh.h"
+#include "proto/weightmesh/v1/mesh.grpc.pb.h"
+#include "tests/process/testing/daemon.h"
 #include "tests/testing/temporary_folder.h"
 
 namespace weightmesh {
@@ -21,9 +21,7 @@ namespace {
 using ::testing::HasSubstr;
 using ::testing::Not;
 
-constexpr absl::Duration kLimit = absl::Seconds(60);
-
-class FailOverTest : public testing::Test {
+class FailOverTest : public ::testing::Test {
  protected:
   FailOverTest() : witness_(Path("witness"), {kSyncsOften}) {}
 
@@ -50,47 +48,45 @@ class FailOverTest : public testing::Test {
     return false;
   }
   bool AwaitReached(const std::string& address) {
-    return DaemonMesh::Await([&] { return WitnessReaches(address); }, kLimit);
+    return Await([&] { return WitnessReaches(address); });
   }
 
   static constexpr char kSyncsOften[] = "--sync-interval-ms=100";
   TemporaryFolder folder_;
-  LoneDaemon witness_;
+  Daemon witness_;
 };
 
 TEST_F(FailOverTest, AProcessThatComesBackGivesWayToItsSuccessor) {
-  LoneDaemon former(Path("former"), Arguments());
+  Daemon former(Path("former"), Arguments());
   ASSERT_TRUE(AwaitReached(former.Address())) << witness_.Log();
-  former.child().Signal(SIGSTOP);
+  former.Signal(SIGSTOP);
   CopyState("former", "successor");
-  LoneDaemon successor(Path("successor"), Arguments());
+  Daemon successor(Path("successor"), Arguments());
   const std::string address = successor.Address();
   ASSERT_TRUE(AwaitReached(address)) << witness_.Log();
-  EXPECT_TRUE(DaemonMesh::Await(
-      [&] { return std::filesystem::exists(Path("successor/state/generation")); }, kLimit));
+  EXPECT_TRUE(Await([&] { return std::filesystem::exists(Path("successor/state/generation")); }));
 
-  former.child().Signal(SIGCONT);
-  EXPECT_EQ(former.child().Wait(kLimit), 1) << former.Log();
+  former.Signal(SIGCONT);
+  EXPECT_EQ(former.AwaitEnd(), 1) << former.Log();
   EXPECT_THAT(former.Log(), HasSubstr("has taken over while the one at"));
-  EXPECT_EQ(successor.child().Wait(absl::ZeroDuration()), -1) << successor.Log();
   EXPECT_TRUE(WitnessReaches(address)) << witness_.Log();
 }
 
 TEST_F(FailOverTest, OfCopiedDisksThatStartAtOnceOneStays) {
   {
-    LoneDaemon original(Path("original"), Arguments());
+    Daemon original(Path("original"), Arguments());
     ASSERT_TRUE(AwaitReached(original.Address())) << witness_.Log();
   }
   const std::vector<std::string> arguments = Arguments();
   for (const char* name : {"one", "other"}) CopyState("original", name);
-  LoneDaemon one(Path("one"), arguments);
-  LoneDaemon other(Path("other"), arguments);
-  const auto ended = [](LoneDaemon& daemon) {
-    return daemon.child().Wait(absl::ZeroDuration()) != -1;
-  };
-  EXPECT_TRUE(DaemonMesh::Await([&] { return ended(one) || ended(other); }, kLimit));
-  LoneDaemon& stays = ended(one) ? other : one;
-  LoneDaemon& goes = ended(one) ? one : other;
+  Daemon one(Path("one"), arguments);
+  Daemon other(Path("other"), arguments);
+  one.ExpectEnd();
+  other.ExpectEnd();
+  const auto ended = [](Daemon& daemon) { return daemon.child().HasEnded(); };
+  EXPECT_TRUE(Await([&] { return ended(one) || ended(other); }));
+  Daemon& stays = ended(one) ? other : one;
+  Daemon& goes = ended(one) ? one : other;
   EXPECT_THAT(goes.Log(), HasSubstr("delete node_id"));
   EXPECT_TRUE(AwaitReached(stays.Address())) << witness_.Log();
   EXPECT_FALSE(ended(stays)) << stays.Log();
@@ -100,13 +96,12 @@ TEST_F(FailOverTest, OfCopiedDisksThatStartAtOnceOneStays) {
 TEST_F(FailOverTest, AnAddressThatPassesToAnotherMeshDoesNotJoinTheTwoMeshes) {
   std::string address;
   {
-    LoneDaemon former(Path("former"), Arguments());
+    Daemon former(Path("former"), Arguments());
     address = former.Address();
     ASSERT_TRUE(AwaitReached(address)) << witness_.Log();
-    former.child().Signal(SIGKILL);
-    former.child().Wait(kLimit);
+    former.Kill();
   }
-  LoneDaemon stranger(Path("stranger"), {"--listen=" + address, kSyncsOften});
+  Daemon stranger(Path("stranger"), {"--listen=" + address, kSyncsOften});
   ASSERT_EQ(stranger.Address(), address) << stranger.Log();
   const auto has_asked_there = [&] {
     const v1::Topology topology = Topology();
@@ -115,7 +110,7 @@ TEST_F(FailOverTest, AnAddressThatPassesToAnotherMeshDoesNotJoinTheTwoMeshes) {
     }
     return false;
   };
-  EXPECT_TRUE(DaemonMesh::Await(has_asked_there, kLimit)) << witness_.Log();
+  EXPECT_TRUE(Await(has_asked_there)) << witness_.Log();
   EXPECT_FALSE(WitnessReaches(address)) << witness_.Log();
   EXPECT_THAT(stranger.Log(), Not(HasSubstr("is in the mesh"))) << witness_.Log();
 }

@@ -13,7 +13,7 @@
 #include "google/protobuf/unknown_field_set.h"
 #include "proto/weightmesh/v1/mesh.grpc.pb.h"
 #include "proto/weightmesh/v1/peer.grpc.pb.h"
-#include "tests/process/testing/lone_daemon.h"
+#include "tests/process/testing/daemon.h"
 #include "tests/testing/temporary_folder.h"
 
 namespace weightmesh {
@@ -78,9 +78,9 @@ v1::RunState* AddRun(const std::string& run_id, v1::SyncMessage* sync) {
   return &run;
 }
 
-class FuturePeerTest : public testing::Test {
+class FuturePeerTest : public ::testing::Test {
  protected:
-  FuturePeerTest() : daemon_(folder_.path() + "/daemon", {}) {
+  FuturePeerTest() : daemon_(folder_.path() + "/daemon") {
     const auto channel = grpc::CreateChannel(daemon_.Address(), grpc::InsecureChannelCredentials());
     peers_ = v1::PeerService::NewStub(channel);
     mesh_ = v1::MeshService::NewStub(channel);
@@ -102,7 +102,7 @@ class FuturePeerTest : public testing::Test {
   }
 
   TemporaryFolder folder_;
-  LoneDaemon daemon_;
+  Daemon daemon_;
   std::unique_ptr<v1::PeerService::Stub> peers_;
   std::unique_ptr<v1::MeshService::Stub> mesh_;
 };

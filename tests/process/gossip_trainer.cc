@@ -9,6 +9,7 @@
 #include <CLI/CLI.hpp>
 #include <algorithm>
 #include <chrono>
+#include <csignal>
 #include <cstdio>
 #include <fstream>
 #include <limits>
@@ -91,6 +92,7 @@ int Train(const TrainerSettings& settings) {
     ++summary.steps;
     if (settings.trace) WriteWeights(weights, &trace);
     replica.SetBlob("step-" + std::to_string(step));
+    if (step == settings.stop_step) std::raise(SIGSTOP);
     if (settings.paced && write(STDOUT_FILENO, "s", 1) != 1) break;
     if (replica.drained()) {
       summary.drained = true;
@@ -169,6 +171,7 @@ int main(int argc, char** argv) {
   app.add_option("--learning", settings.learning);
   app.add_flag("--own-start", settings.own_start);
   app.add_option("--poison-step", settings.poison_step);
+  app.add_option("--stop-step", settings.stop_step);
   app.add_option("--stall-ms", settings.stall_ms_max);
   app.add_option("--step-ms", settings.step_ms);
   app.add_flag("--join", settings.join);

@@ -12,12 +12,11 @@
 #include "tests/process/testing/programs.h"
 #include "tests/process/testing/trainers.h"
 
-namespace weightmesh {
+namespace weightmesh::gpu_failure_test {
 namespace {
 
 using ::testing::HasSubstr;
 
-constexpr absl::Duration kLimit = absl::Seconds(60);
 constexpr int kHit = 1;  // this daemon, and the replicas of both runs there
 
 // CUDA's driver, where the call with the number `fault` returns an error.
@@ -40,37 +39,27 @@ GossipOptions EndlessRun(const std::string& run_id, bool on_gpu) {
   return options;
 }
 
-class GpuFailureTest : public testing::Test {
+class GpuFailureTest : public ::testing::Test {
  protected:
-  static bool AwaitRounds(const GossipRun& run, int k, uint64_t more) {
-    const uint64_t from = run.Stats(k).round();
-    return DaemonMesh::Await([&] { return run.Stats(k).round() >= from + more; }, kLimit);
-  }
   static bool AwaitActive(const GossipRun& run) {
-    return DaemonMesh::Await([&] { return run.Stats(kHit).state() == v1::REPLICA_STATE_ACTIVE; },
-                             kLimit);
+    return run.AwaitState(kHit, v1::REPLICA_STATE_ACTIVE);
   }
   static void ExpectStartWeights(GossipRun* run) {
-    run->Stop();
-    for (int k = 0; k < 2; ++k) {
-      const TrainerResult result = run->Result(k, kLimit);
-      EXPECT_EQ(result.exit_code, 0) << ReplicaName(k);
-      EXPECT_TRUE(result.weights == StartWeights(run->options())[0]) << ReplicaName(k);
-      EXPECT_EQ(result.alone > 0, k == kHit) << result.alone;
-    }
+    const std::vector<TrainerResult> results = run->ExpectStartWeights();
+    for (int k = 0; k < 2; ++k) EXPECT_EQ(results[k].alone > 0, k == kHit) << results[k].alone;
   }
 
   // Both runs train until the GPU fails, and daemon kHit has ended.
   void TrainUntilTheGpuFails() {
-    ASSERT_TRUE(AwaitRounds(beside_, kHit, 10)) << mesh_.Logs();
+    ASSERT_TRUE(beside_.AwaitRounds(10, {kHit}));
+    mesh_.daemon(kHit).ExpectEnd();
     on_gpu_ = std::make_unique<GossipRun>(&mesh_, EndlessRun("on-gpu", true));
-    EXPECT_EQ(mesh_.daemon(kHit).Wait(kLimit), 128 + SIGABRT) << mesh_.Logs();
-    EXPECT_THAT(mesh_.DaemonLog(kHit), HasSubstr("a GPU fails: UCX says cuMemcpyAsync"));
+    EXPECT_EQ(mesh_.daemon(kHit).AwaitEnd(), 128 + SIGABRT);
+    EXPECT_THAT(mesh_.daemon(kHit).Log(), HasSubstr("a GPU fails: UCX says cuMemcpyAsync"));
   }
 
   DaemonMesh mesh_{2,
                    {.config = "gpu_snapshots: GPU_SNAPSHOTS_ANY_NETWORK",
-                    .config_of = {},
                     .environment = GpuWith("cuMemcpyAsync:500=719")}};
   GossipRun beside_{&mesh_, EndlessRun("beside", false)};
   std::unique_ptr<GossipRun> on_gpu_;
@@ -81,8 +70,8 @@ TEST_F(GpuFailureTest, AllRunsGoOnWhenTheDaemonIsBack) {
   mesh_.SetEnvironment(GpuWith(""));
   mesh_.Restart(kHit);
   for (GossipRun* run : {&beside_, on_gpu_.get()}) {
-    ASSERT_TRUE(AwaitActive(*run)) << mesh_.Logs();
-    for (int k = 0; k < 2; ++k) EXPECT_TRUE(AwaitRounds(*run, k, 10)) << mesh_.Logs();
+    ASSERT_TRUE(AwaitActive(*run));
+    for (int k = 0; k < 2; ++k) EXPECT_TRUE(run->AwaitRounds(10, {k}));
   }
   EXPECT_THAT(on_gpu_->Stats(kHit).snapshot_memory(), HasSubstr("GPU-"));
   EXPECT_EQ(on_gpu_->Stats(0).snapshot_memory(), "host memory");
@@ -96,13 +85,13 @@ TEST_F(GpuFailureTest, TheOtherRunsGoOnIfTheGpuStaysBroken) {
   TrainUntilTheGpuFails();
   mesh_.SetEnvironment(GpuWith("cuMemsetD8Async:1=719"));
   mesh_.Restart(kHit);
-  ASSERT_TRUE(AwaitActive(beside_)) << mesh_.Logs();
-  for (int k = 0; k < 2; ++k) EXPECT_TRUE(AwaitRounds(beside_, k, 10)) << mesh_.Logs();
-  EXPECT_THAT(mesh_.DaemonLog(kHit), HasSubstr("no snapshots on GPU-"));
+  ASSERT_TRUE(AwaitActive(beside_));
+  for (int k = 0; k < 2; ++k) EXPECT_TRUE(beside_.AwaitRounds(10, {k}));
+  EXPECT_THAT(mesh_.daemon(kHit).Log(), HasSubstr("no snapshots on GPU-"));
   EXPECT_EQ(on_gpu_->Stats(kHit).round(), 0u);
   ExpectStartWeights(&beside_);
   ExpectStartWeights(on_gpu_.get());
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::gpu_failure_test

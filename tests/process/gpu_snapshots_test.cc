@@ -10,19 +10,17 @@
 #include "tests/process/testing/programs.h"
 #include "tests/process/testing/trainers.h"
 
-namespace weightmesh {
+namespace weightmesh::gpu_snapshots_test {
 namespace {
 
 constexpr int kReplicas = 4;
-constexpr absl::Duration kRunLimit = absl::Seconds(60);
 
 DaemonMeshOptions WithGpus() {
   return {.config = "gpu_snapshots: GPU_SNAPSHOTS_ANY_NETWORK",
-          .config_of = {},
           .environment = {"WEIGHTMESH_GPU_DOUBLE_STRICT=1"}};
 }
 
-class GpuSnapshotsTest : public testing::Test {
+class GpuSnapshotsTest : public ::testing::Test {
  protected:
   GpuSnapshotsTest() : mesh_(1, WithGpus()) {
     options_.replicas = kReplicas;
@@ -33,7 +31,7 @@ class GpuSnapshotsTest : public testing::Test {
     GossipRun run(&mesh_, options_);
     const std::vector<std::vector<float>> expected = ReferenceWeights(options_);
     for (int k = 0; k < kReplicas; ++k) {
-      const TrainerResult result = run.Result(k, kRunLimit);
+      const TrainerResult result = run.Result(k);
       ASSERT_EQ(result.exit_code, 0) << "trainer " << k << mesh_.Logs();
       EXPECT_EQ(result.Pulls(Outcome::kArrived), options_.steps * options_.segments)
           << result.DescribePulls() << " of replica " << k;
@@ -49,7 +47,6 @@ TEST_F(GpuSnapshotsTest, AllOnGpus) {
   options_.run_id = "all";
   options_.on_gpu_every = 1;
   ExpectReference();
-  EXPECT_EQ(mesh_.daemon(0).Wait(absl::ZeroDuration()), -1) << "the daemon has ended";
 }
 
 TEST_F(GpuSnapshotsTest, HalfOnGpus) {
@@ -65,18 +62,18 @@ TEST_F(GpuSnapshotsTest, TheDaemonEndsInOrder) {
   options_.on_gpu_every = 1;
   options_.steps = 2;
   ExpectReference();
-  mesh_.daemon(0).Signal(SIGTERM);
-  EXPECT_EQ(mesh_.daemon(0).Wait(kRunLimit), 0) << mesh_.DaemonLog(0);
+  EXPECT_EQ(mesh_.Kill(0, SIGTERM), 0) << mesh_.daemon(0).Log();
 }
 
 TEST(GpuDoctor, MeasuresGpuMemoryOfAnotherDaemon) {
   const DaemonMesh mesh(2, WithGpus());
-  ASSERT_TRUE(DaemonMesh::Await([&] { return mesh.Topology(0, "").nodes_size() == 2; }, kRunLimit));
-  const Examined examined = Examine(WEIGHTMESHCTL, mesh.address(0));
+  ASSERT_TRUE(Await([&] { return mesh.Topology(0, "").nodes_size() == 2; }));
+  const Examined examined = Examine(mesh.address(0));
   EXPECT_EQ(examined.exit_code, 0) << examined.text << mesh.Logs();
-  EXPECT_THAT(examined.text, testing::ContainsRegex("host memory .*B/s from .* over tcp \\(lo\\)"));
-  EXPECT_THAT(examined.text, testing::ContainsRegex("GPU memory .*B/s from " + mesh.address(1)));
+  EXPECT_THAT(examined.text,
+              ::testing::ContainsRegex("host memory .*B/s from .* over tcp \\(lo\\)"));
+  EXPECT_THAT(examined.text, ::testing::ContainsRegex("GPU memory .*B/s from " + mesh.address(1)));
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::gpu_snapshots_test

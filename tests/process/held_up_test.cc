@@ -3,7 +3,8 @@
 //
 // An exchange waits at most publish_wait for a slot, and at most round_deadline for its pulls. In
 // lockstep publish_wait is round_deadline, so the limit is two deadlines. After two deadlines a
-// link with a hanging transfer is cut, too, which frees the slot or the inbox buffer.
+// link with a hanging transfer is cut, too, which frees the slot or the inbox buffer. A real
+// machine may add any time to these waits, so only tests/sim measures them.
 #include <gtest/gtest.h>
 #include <signal.h>
 
@@ -13,16 +14,10 @@
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/trainers.h"
 
-namespace weightmesh {
+namespace weightmesh::held_up_test {
 namespace {
 
 constexpr int kReplicas = 3;
-constexpr uint64_t kDeadlineMs = 1000;
-constexpr absl::Duration kLimit = absl::Seconds(100);
-// Two deadlines, doubled because the machine may be busy.
-constexpr double kWaitSecondsMax = 2 * kDeadlineMs / 1000.0 * 2;
-// A link may become 32 times slower before it counts as hung: here 16 MB, on a busy machine.
-constexpr absl::Duration kPatienceMax = absl::Seconds(12);
 
 GossipOptions MarkedRun() {
   GossipOptions options;
@@ -31,7 +26,7 @@ GossipOptions MarkedRun() {
   options.steps = 0;
   options.marked = true;
   options.alpha = 1;
-  options.deadline_ms = kDeadlineMs;
+  options.deadline_ms = 1000;
   return options;
 }
 
@@ -40,23 +35,6 @@ uint64_t LinksCut(const DaemonMesh& mesh, int k) {
   const v1::LinkList links = mesh.Links(k);
   for (const v1::Link& link : links.links()) cut += link.cuts();
   return cut;
-}
-
-// Returns when daemon k has received more, or after a second.
-void AwaitBytes(const DaemonMesh& mesh, int k) {
-  const auto received = [&] {
-    uint64_t bytes = 0;
-    const v1::LinkList links = mesh.Links(k);
-    for (const v1::Link& link : links.links()) bytes += link.bytes_received();
-    return bytes;
-  };
-  const uint64_t before = received();
-  DaemonMesh::Await([&] { return received() > before; }, absl::Seconds(1));
-}
-
-bool AwaitRounds(const GossipRun& run, int k, uint64_t more) {
-  const uint64_t round = run.Stats(k).round() + more;
-  return DaemonMesh::Await([&] { return run.Stats(k).round() >= round; }, kLimit);
 }
 
 // Both slots of the smallest arena are held by transfers that never end. The publisher skips
@@ -70,73 +48,63 @@ TEST(HeldUp, APublisherWithoutASlotSkipsAndCountsIt) {
   options.segments = 18;
   options.parameters = 40'000;
   options.slots = 2;
-  // A claim lasts as long as a trainer waits for its slot. With steps that take no time, both end
-  // at once, and chance decides whether the others skip a round, too.
-  options.step_ms = {20};
   GossipRun run(&mesh, options);
-  EXPECT_TRUE(DaemonMesh::Await([&] { return run.Stats(0).publishes_skipped() > 0; }, kLimit));
-  EXPECT_TRUE(DaemonMesh::Await([&] { return LinksCut(mesh, 0) > 0; }, kLimit));
-  for (int k = 0; k < kReplicas; ++k) EXPECT_TRUE(AwaitRounds(run, k, 5)) << "replica " << k;
-  EXPECT_NE(mesh.DaemonLog(0).find("is not published"), std::string::npos)
+  EXPECT_TRUE(Await([&] { return run.Stats(0).publishes_skipped() > 0; }));
+  EXPECT_TRUE(Await([&] { return LinksCut(mesh, 0) > 0; }));
+  EXPECT_TRUE(run.AwaitRounds(5));
+  EXPECT_NE(mesh.daemon(0).Log().find("is not published"), std::string::npos)
       << "the log does not say which reader holds the slots";
   run.Stop();
   for (int k = 0; k < kReplicas; ++k) {
-    const TrainerResult result = run.Result(k, kLimit);
+    const TrainerResult result = run.Result(k);
     EXPECT_EQ(result.exit_code, 0);
-    EXPECT_EQ(result.skipped > 0, k == 0) << "replica " << k;
+    EXPECT_TRUE(k != 0 || result.skipped > 0) << "the trainer is not told of its skips";
     EXPECT_EQ(result.AllPulls(), result.due);
-    EXPECT_LE(result.wait_seconds_max, kWaitSecondsMax) << "replica " << k;
   }
   ExpectWholeSnapshots(run, /*from_scheduled=*/false);
 }
 
-// The segments are far larger than the buffers of a socket, so a daemon that is stopped while it
-// reads one stops the transfer in the middle. The others train on, and cut the link when its rate
-// no longer explains the wait. When the daemon continues, none of the late bytes are mixed: all
-// marks are whole.
-TEST(HeldUp, AReaderThatStopsInTheMiddleDelaysNobodyForLong) {
+// The daemon of replica 1 stops when its 15th segment has begun to come. A segment is far larger
+// than the buffers of a socket, so its source cannot finish the transfer. The others train on, and
+// cut the link when its rate no longer explains the wait. When the daemon continues, none of the
+// late bytes are mixed: all marks are whole.
+TEST(HeldUp, AReaderThatStopsInTheMiddleIsCutOff) {
   // A long detection target, so that the link is cut because of its transfer, and not because the
   // daemon counts as dead.
   const char* config = "membership { sync_interval_ms: 200 detection_target_ms: 60000 }";
-  DaemonMesh mesh(kReplicas, {.config = config, .config_of = {}});
+  DaemonMesh mesh(kReplicas, {.config = config,
+                              .config_of = {"", "transport { paths: \"tcp\" faults {} }"},
+                              .environment = {"WEIGHTMESH_FREEZE_AT_TRANSFER=15"},
+                              .weightmeshd = kWeightmeshdWithFaults});
   GossipOptions options = MarkedRun();
   options.segments = 3;
   options.parameters = 6'000'000;
-  // If the stop hits no transfer, replica 1 must not count as one that stood still.
+  // Replica 1 must not count as one that stood still.
   options.mode = attach::Mode::kAsync;
   options.staleness_rounds_max = 1024;
+  options.step_ms = {50};
   GossipRun run(&mesh, options);
-  for (int k = 0; k < kReplicas; ++k) ASSERT_TRUE(AwaitRounds(run, k, 5)) << "replica " << k;
-
-  // Repeat until the stop has hit a transfer.
-  uint64_t cut = 0;
-  for (int tries = 0; tries < 32 && cut == 0; ++tries) {
-    // A daemon that has just continued reads nothing yet. So stop it while its bytes are counted.
-    for (int k = 0; k < 8; ++k) AwaitBytes(mesh, 1);
-    mesh.daemon(1).Signal(SIGSTOP);
-    for (int k : {0, 2}) EXPECT_TRUE(AwaitRounds(run, k, 5)) << "replica " << k;
-    DaemonMesh::Await(
-        [&] {
-          cut = LinksCut(mesh, 0) + LinksCut(mesh, 2);
-          return cut > 0;
-        },
-        kPatienceMax);
-    mesh.daemon(1).Signal(SIGCONT);
-    for (int k = 0; k < kReplicas; ++k) EXPECT_TRUE(AwaitRounds(run, k, 5)) << "replica " << k;
-  }
-  EXPECT_GT(cut, 0u) << "no transfer was cut off: none was stopped in the middle";
+  ASSERT_TRUE(Await([&] { return mesh.daemon(1).child().IsStopped(); }));
+  EXPECT_TRUE(run.AwaitRounds(5, {0, 2}));
+  EXPECT_TRUE(Await([&] {
+    const std::string logs = mesh.daemon(0).Log() + mesh.daemon(2).Log();
+    return logs.find(mesh.address(1) + " is cut: a transfer over it has hung") != logs.npos;
+  }));
+  EXPECT_GT(LinksCut(mesh, 0) + LinksCut(mesh, 2), 0u);
+  mesh.daemon(1).Signal(SIGCONT);
+  const uint64_t arrived = CountOf(run.Stats(1), v1::OUTCOME_ARRIVED);
+  EXPECT_TRUE(Await([&] { return CountOf(run.Stats(1), v1::OUTCOME_ARRIVED) > arrived + 6; }));
+  EXPECT_TRUE(run.AwaitRounds(5));
   run.Stop();
   for (int k = 0; k < kReplicas; ++k) {
-    const TrainerResult result = run.Result(k, kLimit);
+    const TrainerResult result = run.Result(k);
     EXPECT_EQ(result.exit_code, 0);
     EXPECT_EQ(result.alone, 0u) << "replica " << k;
     EXPECT_EQ(result.AllPulls(), result.due);
     EXPECT_EQ(result.Pulls(Outcome::kCorrupt), 0u) << "replica " << k;
-    if (k == 1) continue;
-    EXPECT_LE(result.wait_seconds_max, kWaitSecondsMax) << "replica " << k;
   }
   ExpectWholeSnapshots(run, /*from_scheduled=*/false);
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::held_up_test

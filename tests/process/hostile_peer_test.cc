@@ -27,7 +27,6 @@ namespace {
 using wire::FrameType;
 using wire::Verdict;
 
-constexpr absl::Duration kLimit = absl::Seconds(100);
 constexpr uint64_t kOwnToken = 77;  // the daemon must put it on its frames to the hostile peer
 constexpr int kFlood = 5000;
 // How many nodes a daemon keeps. The daemon calls each of them, which is slow under
@@ -78,11 +77,10 @@ class Liar {
   const std::unique_ptr<v1::PeerService::Stub> peers_;
 };
 
-class HostilePeerTest : public testing::Test {
+class HostilePeerTest : public ::testing::Test {
  protected:
   HostilePeerTest()
-      : mesh_(2,
-              {.config = absl::StrCat("limits { nodes_max: ", kNodesMax, " }"), .config_of = {}}),
+      : mesh_(2, {.config = absl::StrCat("limits { nodes_max: ", kNodesMax, " }")}),
         run_(&mesh_, Options()),
         liar_(mesh_.address(0)) {}
 
@@ -93,20 +91,13 @@ class HostilePeerTest : public testing::Test {
     options.segments = 4;
     options.parameters = 50'000;
     options.steps = 0;
-    options.deadline_ms = 20'000;
     options.step_ms = {1, 1};
     return options;
   }
 
-  void AwaitRound(uint64_t round) {
-    EXPECT_TRUE(DaemonMesh::Await([&] { return run_.Stats(0).round() >= round; }, kLimit));
-  }
   v1::Stats StatsOfVictim() const { return mesh_.Stats(0, ""); }
   v1::Link LinkToLiar() const {
-    const auto stub = StubTo<v1::MeshService>(mesh_.address(0));
-    grpc::ClientContext context;
-    v1::LinkList links;
-    EXPECT_TRUE(stub->ListLinks(&context, {}, &links).ok());
+    const v1::LinkList links = mesh_.Links(0);
     for (const v1::Link& link : links.links()) {
       if (absl::StartsWith(link.node_id(), "0000000000000bad")) return link;
     }
@@ -114,10 +105,10 @@ class HostilePeerTest : public testing::Test {
   }
   // Expects that both trainers trained to the end, and that all their pulls arrived.
   void ExpectNothingLost() {
-    AwaitRound(run_.Stats(0).round() + 20);
+    EXPECT_TRUE(run_.AwaitRounds(20));
     run_.Stop();
     for (int k = 0; k < 2; ++k) {
-      const TrainerResult result = run_.Result(k, kLimit);
+      const TrainerResult result = run_.Result(k);
       EXPECT_EQ(result.exit_code, 0);
       EXPECT_EQ(result.alone, 0u);
       // In the last round the other trainer may have left already.
@@ -138,7 +129,7 @@ class HostilePeerTest : public testing::Test {
 };
 
 TEST_F(HostilePeerTest, FalseFramesDoNoHarm) {
-  AwaitRound(10);
+  ASSERT_TRUE(run_.AwaitRounds(10));
   auto worker = UcxWorker::New("lo");
   ASSERT_TRUE(worker.ok()) << worker.status();
   v1::ConnectReply reply;
@@ -197,7 +188,7 @@ TEST_F(HostilePeerTest, FalseFramesDoNoHarm) {
   EXPECT_EQ(refused[v1::FRAME_REFUSAL_MALFORMED], 3u * kFlood / 100);
   EXPECT_EQ(refused[v1::FRAME_REFUSAL_UNKNOWN_TOKEN], 1u * kFlood / 100);
   EXPECT_EQ(stats.frames_refused(), 4u * kFlood / 100);
-  EXPECT_TRUE(DaemonMesh::Await([&] { return LinkToLiar().requests_refused() >= kFlood; }, kLimit))
+  EXPECT_TRUE(Await([&] { return LinkToLiar().requests_refused() >= kFlood; }))
       << LinkToLiar().DebugString();
   if (kResidentMemoryIsOwn) {
     EXPECT_LE(FootprintOf(mesh_.daemon(0).pid()).resident_kb, resident_kib + kGrowthKiBMax);
@@ -210,7 +201,7 @@ TEST_F(HostilePeerTest, FalseFramesDoNoHarm) {
 
 // Connects and syncs with false claims about the peer itself and about both real daemons.
 TEST_F(HostilePeerTest, FalseCallsDoNoHarm) {
-  AwaitRound(10);
+  ASSERT_TRUE(run_.AwaitRounds(10));
   auto worker = UcxWorker::New("lo");
   ASSERT_TRUE(worker.ok()) << worker.status();
   const std::string address = (*worker)->address();

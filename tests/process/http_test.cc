@@ -2,21 +2,16 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 #include <httplib.h>
-#include <sys/resource.h>
 
 #include <cstdio>
-#include <filesystem>
-#include <fstream>
-#include <iterator>
-#include <memory>
 #include <string>
 #include <vector>
 
-#include "absl/strings/match.h"
 #include "absl/strings/str_cat.h"
-#include "tests/process/testing/lone_daemon.h"
+#include "tests/process/testing/daemon.h"
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/trainers.h"
+#include "tests/testing/machine.h"
 #include "tests/testing/temporary_folder.h"
 
 namespace weightmesh {
@@ -25,16 +20,17 @@ namespace {
 using ::testing::HasSubstr;
 using ::testing::Not;
 
-constexpr absl::Duration kLimit = absl::Seconds(30);
-
 // "http://ADDRESS shows the mesh" in the log.
-std::string HttpAddressIn(const std::string& log) {
+std::string HttpAddressOf(const Daemon& daemon) {
+  EXPECT_TRUE(daemon.AwaitLog(" shows the mesh")) << daemon.Log();
+  const std::string log = daemon.Log();
   const size_t begin = log.find("http://");
   return begin == std::string::npos ? "" : log.substr(begin, log.find(' ', begin) - begin);
 }
 
 httplib::Response Get(const std::string& address, const std::string& path) {
   httplib::Client client(address);
+  client.set_read_timeout(60);
   const httplib::Result result = client.Get(path);
   return result ? *result : httplib::Response();
 }
@@ -53,17 +49,16 @@ std::string OutputOf(const std::string& command) {
 }
 
 TEST(Http, ShowsARunAndItsDrain) {
-  DaemonMesh mesh(2, {.config = "http_address: \"127.0.0.1:0\"", .config_of = {}});
+  DaemonMesh mesh(2, {.arguments = {"--http=127.0.0.1:0"}});
   GossipOptions options;
   options.run_id = "shown";
   options.replicas = 2;
   options.steps = 0;
   options.parameters = 50'000;
   GossipRun run(&mesh, options);
-  const std::string http = HttpAddressIn(mesh.DaemonLog(0));
-  ASSERT_NE(http, "") << mesh.DaemonLog(0);
+  const std::string http = HttpAddressOf(mesh.daemon(0));
 
-  ASSERT_TRUE(DaemonMesh::Await([&] { return run.Stats(0).round() >= 5; }, kLimit));
+  ASSERT_TRUE(run.AwaitRounds(5));
   const std::string metrics = Get(http, "/metrics").body;
   EXPECT_THAT(metrics, HasSubstr("\nweightmesh_ready 1\n"));
   EXPECT_THAT(metrics, HasSubstr("\nweightmesh_nodes_reachable 2\n"));
@@ -74,7 +69,7 @@ TEST(Http, ShowsARunAndItsDrain) {
   EXPECT_THAT(metrics, Not(HasSubstr(absl::StrCat(pulls, "\"arrived\"} 0\n"))));
   EXPECT_THAT(metrics, HasSubstr(absl::StrCat("\nweightmesh_link_up{peer=\"", mesh.address(1))));
 
-  const std::string ctl = absl::StrCat(WEIGHTMESHCTL, " --daemon ", mesh.address(0), " ");
+  const std::string ctl = absl::StrCat(kWeightmeshctl, " --daemon ", mesh.address(0), " ");
   const std::string config = ConfigIn(Get(http, "/api/config").body);
   EXPECT_THAT(config, HasSubstr("\"http_address\""));
   EXPECT_EQ(config, ConfigIn(OutputOf(ctl + "--output json config")));
@@ -87,51 +82,28 @@ TEST(Http, ShowsARunAndItsDrain) {
 
 // `ulimit -s unlimited` gives threads small stacks, and httplib reads this header by recursion.
 TEST(Http, SurvivesALongHeaderWhereTheStackIsUnlimited) {
-  rlimit stack;
-  ASSERT_EQ(getrlimit(RLIMIT_STACK, &stack), 0);
-  if (stack.rlim_max != RLIM_INFINITY) GTEST_SKIP() << "`ulimit -Hs` is limited";
-  const rlimit unlimited = {RLIM_INFINITY, RLIM_INFINITY};
-  setrlimit(RLIMIT_STACK, &unlimited);
+  WEIGHTMESH_NEEDS("unlimited-stack");
   const TemporaryFolder folder;
-  LoneDaemon daemon(folder.path(), {"--http=127.0.0.1:0"});
-  ASSERT_TRUE(daemon.AwaitLog(" shows the mesh"));
-  setrlimit(RLIMIT_STACK, &stack);
-  const std::string http = HttpAddressIn(daemon.Log());
+  const Daemon daemon(folder.path(), {"--http=127.0.0.1:0"},
+                      {"/bin/sh", "-ec", "ulimit -s unlimited; exec \"$@\"", "sh", kWeightmeshd});
+  const std::string http = HttpAddressOf(daemon);
   httplib::Client(http).Get("/livez", {{"Range", "bytes=" + std::string(7900, '1') + "-1"}});
   EXPECT_EQ(Get(http, "/livez").status, 200) << daemon.Log();
 }
 
 TEST(Http, OnlyTheDefaultPortMayBeTaken) {
-  const std::string folder = ::testing::TempDir() + "weightmesh_http";
-  LoneDaemon first(folder + "/1", {"--http=127.0.0.1:0"});
-  ASSERT_NE(first.Address(), "");
-  ASSERT_TRUE(first.AwaitLog(" shows the mesh"));
-  const std::string taken = HttpAddressIn(first.Log()).substr(7);
-  const EndedDaemon second = RunToItsEnd(folder + "/2", {"--http=" + taken});
+  const TemporaryFolder folder;
+  const Daemon first(folder / "1", {"--http=127.0.0.1:0"});
+  const std::string taken = HttpAddressOf(first).substr(7);
+  const EndedDaemon second = RunToItsEnd(folder / "2", {"--http=" + taken});
   EXPECT_EQ(second.exit_code, 1);
   EXPECT_THAT(second.errors, HasSubstr("http_address: cannot listen on " + taken));
 
   // Two daemons want the default port. Another process on this machine may have it, too.
-  const auto start = [&folder](const std::string& name) {
-    const std::string own = folder + "/" + name;
-    std::filesystem::create_directories(own);
-    return std::make_unique<Child>(
-        std::vector<std::string>{kWeightmeshd, "--listen=127.0.0.1:0", "--state-directory=" + own,
-                                 "--attach-socket=" + own + "/attach.sock"},
-        own + "/daemon.log");
-  };
-  const auto log = [&folder](const std::string& name) {
-    std::ifstream file(folder + "/" + name + "/daemon.log");
-    return std::string(std::istreambuf_iterator<char>(file), {});
-  };
-  const auto third = start("3");
-  const auto fourth = start("4");
-  const auto serves = [&log](const std::string& name) {
-    return DaemonMesh::Await([&] { return absl::StrContains(log(name), " serves at "); }, kLimit);
-  };
-  EXPECT_TRUE(serves("3") && serves("4")) << log("3") << log("4");
-  EXPECT_THAT(log("3") + log("4"), HasSubstr("there is no HTTP server: cannot listen on"));
-  std::filesystem::remove_all(folder);
+  const Daemon third(folder / "3", {"--http="});
+  const Daemon fourth(folder / "4", {"--http="});
+  EXPECT_NE(third.Address(), fourth.Address());
+  EXPECT_THAT(third.Log() + fourth.Log(), HasSubstr("there is no HTTP server: cannot listen on"));
 }
 
 }  // namespace

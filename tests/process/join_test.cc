@@ -8,13 +8,12 @@
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/trainers.h"
 
-namespace weightmesh {
+namespace weightmesh::join_test {
 namespace {
 
 constexpr int kReplicas = 3;
-constexpr absl::Duration kLimit = absl::Seconds(60);
 
-class Join : public testing::TestWithParam<attach::Mode> {
+class Join : public ::testing::TestWithParam<attach::Mode> {
  protected:
   // Without learning, so all weights stay the same, and a trainer that joins must get them, too.
   GossipOptions EndlessRun(const std::string& run_id) const {
@@ -29,30 +28,15 @@ class Join : public testing::TestWithParam<attach::Mode> {
     return options;
   }
 
-  static bool AwaitRounds(const GossipRun& run, int k, uint64_t more) {
-    const uint64_t from = run.Stats(k).round();
-    return DaemonMesh::Await([&] { return run.Stats(k).round() >= from + more; }, kLimit);
-  }
-  static bool AwaitState(const GossipRun& run, int k, v1::ReplicaState state) {
-    return DaemonMesh::Await([&] { return run.Stats(k).state() == state; }, kLimit);
-  }
-
-  // Expects that all trainers end well, with the weights that the run began with.
-  static void ExpectOneModel(GossipRun* run, int replicas) {
-    const std::vector<float> start = StartWeights(run->options())[0];
-    run->Stop();
-    for (int k = 0; k < replicas; ++k) {
-      const TrainerResult result = run->Result(k, kLimit);
-      EXPECT_EQ(result.exit_code, 0) << "replica " << k;
+  static void ExpectOneModel(GossipRun* run) {
+    for (const TrainerResult& result : run->ExpectStartWeights()) {
       EXPECT_EQ(result.alone, 0u);
-      EXPECT_EQ(result.AllPulls(), result.due) << result.DescribePulls();
-      EXPECT_GT(result.Pulls(Outcome::kArrived), 0u) << "replica " << k;
-      EXPECT_TRUE(result.weights == start) << "replica " << k << " ends with other weights";
+      EXPECT_GT(result.Pulls(Outcome::kArrived), 0u);
     }
   }
 };
 INSTANTIATE_TEST_SUITE_P(Modes, Join,
-                         testing::Values(attach::Mode::kLockstep, attach::Mode::kOverlap),
+                         ::testing::Values(attach::Mode::kLockstep, attach::Mode::kOverlap),
                          [](const auto& info) {
                            return info.param == attach::Mode::kLockstep ? "lockstep" : "overlap";
                          });
@@ -60,48 +44,44 @@ INSTANTIATE_TEST_SUITE_P(Modes, Join,
 TEST_P(Join, AKilledTrainerComesBackUnderItsName) {
   DaemonMesh mesh(kReplicas);
   GossipRun run(&mesh, EndlessRun("comes-back"));
-  for (int k = 0; k < kReplicas; ++k) ASSERT_TRUE(AwaitRounds(run, k, 10));
+  ASSERT_TRUE(run.AwaitRounds(10));
   run.trainer(1).Signal(SIGKILL);
-  ASSERT_TRUE(AwaitState(run, 1, v1::REPLICA_STATE_DEAD));
-  ASSERT_TRUE(
-      DaemonMesh::Await([&] { return mesh.ViewSize(0, "comes-back") == kReplicas - 1; }, kLimit));
-  ASSERT_TRUE(AwaitRounds(run, 0, 20));
+  ASSERT_TRUE(run.AwaitState(1, v1::REPLICA_STATE_DEAD));
+  ASSERT_TRUE(Await([&] { return mesh.ViewSize(0, "comes-back") == kReplicas - 1; }));
+  ASSERT_TRUE(run.AwaitRounds(20, {0}));
 
   run.Join(1);
-  ASSERT_TRUE(AwaitState(run, 1, v1::REPLICA_STATE_ACTIVE)) << mesh.Logs();
+  ASSERT_TRUE(run.AwaitState(1, v1::REPLICA_STATE_ACTIVE));
   for (int k = 0; k < kReplicas; ++k) {
-    EXPECT_TRUE(
-        DaemonMesh::Await([&] { return mesh.ViewSize(k, "comes-back") == kReplicas; }, kLimit));
-    EXPECT_TRUE(AwaitRounds(run, k, 20)) << "replica " << k;
+    EXPECT_TRUE(Await([&] { return mesh.ViewSize(k, "comes-back") == kReplicas; }));
+    EXPECT_TRUE(run.AwaitRounds(20, {k})) << "replica " << k;
   }
-  ExpectOneModel(&run, kReplicas);
+  ExpectOneModel(&run);
 }
 
 TEST_P(Join, OneMoreTrainerJoins) {
   DaemonMesh mesh(kReplicas + 1);
   GossipRun run(&mesh, EndlessRun("one-more"));
-  for (int k = 0; k < kReplicas; ++k) ASSERT_TRUE(AwaitRounds(run, k, 10));
+  ASSERT_TRUE(run.AwaitRounds(10));
   run.Join(kReplicas);
-  ASSERT_TRUE(
-      DaemonMesh::Await([&] { return mesh.ViewSize(0, "one-more") == kReplicas + 1; }, kLimit))
-      << mesh.Logs();
-  for (int k = 0; k <= kReplicas; ++k) EXPECT_TRUE(AwaitRounds(run, k, 20)) << "replica " << k;
-  ExpectOneModel(&run, kReplicas + 1);
+  ASSERT_TRUE(Await([&] { return mesh.ViewSize(0, "one-more") == kReplicas + 1; }));
+  for (int k = 0; k <= kReplicas; ++k) EXPECT_TRUE(run.AwaitRounds(20, {k})) << "replica " << k;
+  ExpectOneModel(&run);
 }
 
 TEST_P(Join, TheTrainerOfARestartedDaemonComesBack) {
   DaemonMesh mesh(kReplicas);
   GossipRun run(&mesh, EndlessRun("restarted"));
-  for (int k = 0; k < kReplicas; ++k) ASSERT_TRUE(AwaitRounds(run, k, 10));
+  ASSERT_TRUE(run.AwaitRounds(10));
   mesh.Kill(1);
   run.trainer(1).HangUp();
-  EXPECT_EQ(run.Result(1, kLimit).exit_code, 0) << "alone, it trains on and ends in order";
+  EXPECT_EQ(run.Result(1).exit_code, 0) << "alone, it trains on and ends in order";
   mesh.Restart(1);
   run.Join(1);  // even if the daemon has not heard of the run yet
-  ASSERT_TRUE(AwaitState(run, 1, v1::REPLICA_STATE_ACTIVE)) << mesh.Logs();
-  for (int k = 0; k < kReplicas; ++k) EXPECT_TRUE(AwaitRounds(run, k, 20)) << "replica " << k;
-  ExpectOneModel(&run, kReplicas);
+  ASSERT_TRUE(run.AwaitState(1, v1::REPLICA_STATE_ACTIVE));
+  EXPECT_TRUE(run.AwaitRounds(20));
+  ExpectOneModel(&run);
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::join_test

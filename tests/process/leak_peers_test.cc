@@ -7,20 +7,21 @@
 #include <signal.h>
 
 #include <atomic>
-#include <cstdlib>
 #include <memory>
 #include <string>
 #include <vector>
 
+#include "absl/strings/str_cat.h"
 #include "daemon/control/peer/peer_client.h"
 #include "daemon/core/mesh/membership.h"
 #include "daemon/transport/ucx/ucx_transport.h"
 #include "tests/control/await.h"
 #include "tests/process/testing/footprint.h"
 #include "tests/process/testing/mesh.h"
+#include "tests/testing/environment.h"
 #include "weightmesh/weightmesh.hpp"
 
-namespace weightmesh {
+namespace weightmesh::leak_peers_test {
 namespace {
 
 constexpr absl::Duration kPatience = absl::Seconds(60);
@@ -30,11 +31,6 @@ constexpr absl::Duration kCallLimit = absl::Seconds(20);
 // arena of the allocator. That is far less than one thread for each peer.
 constexpr GrowthLimit kGrowth = {
     .descriptors = 2, .threads = 12, .mappings = 64, .resident_kb = 8192};
-
-int CountFrom(const char* variable, int by_default) {
-  const char* const text = std::getenv(variable);
-  return text == nullptr ? by_default : std::atoi(text);
-}
 
 // Waits for the end of one pull.
 class OnePullSink final : public TransportSink {
@@ -68,7 +64,7 @@ void ComeAndGo(const std::string& daemon, uint64_t number) {
   NodeInfo self;
   self.node_id = NodeId{0xfeed, number};
   self.session = number + 1;
-  self.control_address = "127.0.0.1:" + std::to_string(1 + number % 1000);
+  self.control_address = absl::StrCat("127.1.", number / 250 % 250, ".", 1 + number % 250, ":1");
   self.version = "test";
   PeerClient client{PeerClientOptions{}};
   SyncMessage hello;
@@ -98,7 +94,7 @@ void ComeAndGo(const std::string& daemon, uint64_t number) {
     request.run_key = 1;  // 0 asks for test data
     request.remaining_ms = 1000;
     (*transport)->Pull(request, HostRegion(landing));
-    EXPECT_TRUE(DaemonMesh::Await([&] { return sink.ended(); }, kPatience));
+    EXPECT_TRUE(Await([&] { return sink.ended(); }, kPatience));
     EXPECT_EQ(sink.end(), PullEnd::kNoData);
     EXPECT_TRUE(sink.dead());
   }
@@ -106,7 +102,7 @@ void ComeAndGo(const std::string& daemon, uint64_t number) {
 }
 
 TEST(LeakPeers, PeersThatComeLinkAndGo) {
-  const int peers = CountFrom("WEIGHTMESH_LEAK_PEERS", 200);
+  const auto peers = static_cast<int>(FromEnvironment("WEIGHTMESH_LEAK_PEERS", 200));
   DaemonMesh mesh(1);
   const pid_t daemon = mesh.daemon(0).pid();
   uint64_t number = 0;
@@ -115,12 +111,12 @@ TEST(LeakPeers, PeersThatComeLinkAndGo) {
     ASSERT_NO_FATAL_FAILURE(ComeAndGo(mesh.address(0), number++));
   const auto remembers = [&] { return mesh.Topology(0, "").nodes_size(); };
   const int most = static_cast<int>(kSilentPeersMax) + 1;
-  ASSERT_TRUE(DaemonMesh::Await([&] { return remembers() <= most; }, kPatience)) << remembers();
+  ASSERT_TRUE(Await([&] { return remembers() <= most; }, kPatience)) << remembers();
   const Footprint before = FootprintOf(daemon);
   for (int k = 0; k < peers; ++k) ASSERT_NO_FATAL_FAILURE(ComeAndGo(mesh.address(0), number++));
-  EXPECT_TRUE(DaemonMesh::Await([&] { return remembers() <= most; }, kPatience)) << remembers();
+  EXPECT_TRUE(Await([&] { return remembers() <= most; }, kPatience)) << remembers();
   EXPECT_EQ(AwaitReturnTo(before, daemon, kGrowth, kPatience), "");
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::leak_peers_test

@@ -10,26 +10,21 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include <cstdlib>
 #include <string>
 #include <vector>
 
 #include "tests/process/testing/footprint.h"
 #include "tests/process/testing/mesh.h"
+#include "tests/testing/environment.h"
 #include "weightmesh/weightmesh.hpp"
 
-namespace weightmesh {
+namespace weightmesh::leak_trainers_test {
 namespace {
 
 constexpr absl::Duration kPatience = absl::Seconds(60);
 // The daemon remembers 64 runs that have ended (limits.runs_max). So the first measurement comes
 // after more runs than that.
 constexpr int kWarmUp = 150;
-
-int CountFrom(const char* variable, int by_default) {
-  const char* const text = std::getenv(variable);
-  return text == nullptr ? by_default : std::atoi(text);
-}
 
 struct Model {
   std::vector<float> weights = std::vector<float>(4096, 0.5f);
@@ -65,7 +60,7 @@ void LiveOnce(const DaemonMesh& mesh, int number) {
 }
 
 TEST(LeakTrainers, AttachAndDetach) {
-  const int cycles = CountFrom("WEIGHTMESH_LEAK_ATTACHES", 2000);
+  const auto cycles = static_cast<int>(FromEnvironment("WEIGHTMESH_LEAK_ATTACHES", 2000));
   DaemonMesh mesh(1);
   for (int k = 0; k < kWarmUp; ++k) LiveOnce(mesh, k);
   const Footprint daemon_before = FootprintOf(mesh.daemon(0).pid());
@@ -147,7 +142,7 @@ void DieTogether(const DaemonMesh& mesh, int number) {
 }
 
 TEST(LeakTrainers, KilledTrainers) {
-  const int deaths = CountFrom("WEIGHTMESH_LEAK_KILLS", 500);
+  const auto deaths = static_cast<int>(FromEnvironment("WEIGHTMESH_LEAK_KILLS", 500));
   DaemonMesh mesh(2);
   for (int k = 0; k < 80; ++k) DieTogether(mesh, k);
   std::vector<Footprint> before;
@@ -159,4 +154,4 @@ TEST(LeakTrainers, KilledTrainers) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::leak_trainers_test

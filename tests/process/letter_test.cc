@@ -6,8 +6,6 @@
 #include <gtest/gtest.h>
 #include <signal.h>
 
-#include <fstream>
-#include <iterator>
 #include <memory>
 #include <string>
 #include <thread>
@@ -19,25 +17,24 @@
 #include "tests/examples/letter_data.h"
 #include "tests/process/testing/mesh.h"
 
-namespace weightmesh {
+namespace weightmesh::letter_test {
 namespace {
 
-constexpr absl::Duration kLimit = absl::Seconds(60);
 // More rounds than are ever trained: a trainer ends when its daemon is drained.
 constexpr int kRounds = 1'000'000;
 // During warm-up the learning rate grows by this in each round.
 constexpr double kRatePerRound = 8 / (0.4 * kRounds);
 
-class Letter : public testing::Test {
+class Letter : public ::testing::Test {
  protected:
   std::unique_ptr<Child> Start(int k, std::vector<std::string> more = {}, int rounds = kRounds) {
-    std::vector<std::string> arguments = {LETTER_TRAINER,
+    std::vector<std::string> arguments = {kLetterTrainer,
                                           "--socket=" + mesh_.socket(k),
                                           "--replicas=2",
                                           "--replica=" + std::to_string(k),
                                           "--rounds=" + std::to_string(rounds),
                                           "--report-every=1",
-                                          "--round-deadline-ms=2000",
+                                          "--round-deadline-ms=60000",
                                           "--pace-ms=10",
                                           "--result=" + ResultFile(k)};
     arguments.insert(arguments.end(), more.begin(), more.end());
@@ -57,7 +54,7 @@ class Letter : public testing::Test {
       if (from == 0) from = stats.round();
       return from > 0 && stats.round() >= from + more;
     };
-    return DaemonMesh::Await(trained, kLimit);
+    return Await(trained);
   }
   double LearningRate(int k) const {
     const v1::ReplicaStats stats = Stats(k);
@@ -69,17 +66,15 @@ class Letter : public testing::Test {
 
   // The result file of trainer k.
   google::protobuf::Struct Result(int k) const {
-    std::ifstream file(ResultFile(k));
-    const std::string text{std::istreambuf_iterator<char>(file), {}};
+    const std::string text = ReadFile(ResultFile(k));
     google::protobuf::Struct result;
     EXPECT_TRUE(google::protobuf::util::JsonStringToMessage(text, &result).ok()) << text;
     return result;
   }
   // Drains daemon k, and returns the result file of its trainer.
   google::protobuf::Struct Drain(int k, Child* trainer) {
-    mesh_.daemon(k).Signal(SIGTERM);
-    EXPECT_EQ(mesh_.daemon(k).Wait(kLimit), 0);
-    EXPECT_EQ(trainer->Wait(kLimit), 0);
+    EXPECT_EQ(mesh_.Kill(k, SIGTERM), 0);
+    EXPECT_EQ(trainer->Wait(), 0);
     return Result(k);
   }
   static double Number(const google::protobuf::Struct& result, const std::string& key) {
@@ -98,7 +93,7 @@ TEST_F(Letter, TrainersThatCountStepsGoOnTogetherAfterAllDaemonsWereGone) {
   ASSERT_TRUE(AwaitRounds(1, 200));
   for (int k : {0, 1}) mesh_.Kill(k);
   for (int k : {0, 1}) mesh_.Restart(k);
-  ASSERT_TRUE(DaemonMesh::Await([&] { return CountOf(Stats(1), v1::OUTCOME_ARRIVED); }, kLimit));
+  ASSERT_TRUE(Await([&] { return CountOf(Stats(1), v1::OUTCOME_ARRIVED); }));
   ASSERT_TRUE(AwaitRounds(0, 5));
   EXPECT_GT(LearningRate(0), 200 * kRatePerRound);
 
@@ -113,7 +108,7 @@ TEST_F(Letter, ATrainerThatJoinsGoesOnFromTheRoundOfTheRun) {
   auto comes = Start(1);
   ASSERT_TRUE(AwaitRounds(1, 20));
   comes->Signal(SIGKILL);
-  comes->Wait(kLimit);
+  comes->Wait();
   const uint64_t killed_at = Stats(1).round();
   comes = Start(1, {"--join"});
   ASSERT_TRUE(AwaitRounds(1, 20));
@@ -139,7 +134,7 @@ TEST_F(Letter, ATrainerThatIsStartedAgainWithTheSameOptionsJoins) {
   auto comes = Start(1);
   ASSERT_TRUE(AwaitRounds(1, 20));
   comes->Signal(SIGKILL);
-  comes->Wait(kLimit);
+  comes->Wait();
   const uint64_t killed_at = Stats(1).round();
   comes = Start(1);
   ASSERT_TRUE(AwaitRounds(1, 20));
@@ -174,8 +169,8 @@ TEST_F(Letter, ATrainerJoinsAgainWhenItsDaemonIsBack) {
 TEST_F(Letter, ReplicasThatAgreeEndWithOneModel) {
   const auto one = Start(0, {"--consensus=1e-9"}, /*rounds=*/30);
   const auto other = Start(1, {"--consensus=1e-9"}, /*rounds=*/30);
-  EXPECT_EQ(one->Wait(kLimit), 0);
-  EXPECT_EQ(other->Wait(kLimit), 0);
+  EXPECT_EQ(one->Wait(), 0);
+  EXPECT_EQ(other->Wait(), 0);
   for (int k : {0, 1}) {
     EXPECT_TRUE(Bool(Result(k), "agreed")) << "replica " << k;
     EXPECT_GT(Number(Result(k), "agreement_rounds"), 0);
@@ -192,8 +187,8 @@ TEST_F(Letter, InInt8ItLearnsAsWellAsInFp32) {
                                            "--consensus=1e-3"};
     const auto one = Start(0, more, kRoundsOfBoth);
     const auto other = Start(1, more, kRoundsOfBoth);
-    EXPECT_EQ(one->Wait(kLimit), 0);
-    EXPECT_EQ(other->Wait(kLimit), 0);
+    EXPECT_EQ(one->Wait(), 0);
+    EXPECT_EQ(other->Wait(), 0);
     EXPECT_TRUE(Bool(Result(0), "agreed")) << wire;
     accuracy[wire == "int8"] = Number(Result(0), "accuracy");
   }
@@ -203,7 +198,7 @@ TEST_F(Letter, InInt8ItLearnsAsWellAsInFp32) {
 }
 
 TEST_F(Letter, TheExitCodeShowsThatThereIsNoRunToJoin) {
-  EXPECT_EQ(Start(0, {"--join", "--start-timeout-ms=300"})->Wait(kLimit), 3);
+  EXPECT_EQ(Start(0, {"--join", "--start-timeout-ms=300"})->Wait(), 3);
 }
 
 constexpr size_t kGroups = 8;
@@ -227,7 +222,7 @@ std::vector<float> TrainOnAveragedGradients(size_t group, const std::string& soc
   options.replica_name = "replica-" + std::to_string(group);
   options.replicas_min = kGroups;
   options.seed = 1;
-  options.round_deadline_ms = 30'000;
+  options.round_deadline_ms = 60'000;
   Replica replica(options, tensors);
   for (size_t round = 0; round < kGroupRounds; ++round) {
     std::vector<float> sum(weights.size());
@@ -253,9 +248,9 @@ TEST_F(Letter, SixtyFourWorkersInEightGroupsEqualEightReplicasOnTheAveragedGradi
   for (size_t k = 0; k < kGroups; ++k) {
     groups.push_back(std::make_unique<Child>(
         std::vector<std::string>{
-            LETTER_TRAINER, "--socket=" + mesh_.socket(k % 2), absl::StrCat("--replicas=", kGroups),
+            kLetterTrainer, "--socket=" + mesh_.socket(k % 2), absl::StrCat("--replicas=", kGroups),
             absl::StrCat("--replica=", k), absl::StrCat("--workers=", kWorkersInAGroup),
-            absl::StrCat("--rounds=", kGroupRounds), "--round-deadline-ms=30000",
+            absl::StrCat("--rounds=", kGroupRounds), "--round-deadline-ms=60000",
             "--weights=" + weights_file(k)},
         mesh_.Folder() + "/letter.log"));
   }
@@ -268,10 +263,10 @@ TEST_F(Letter, SixtyFourWorkersInEightGroupsEqualEightReplicasOnTheAveragedGradi
   for (std::thread& replica : replicas) replica.join();
   EXPECT_NE(expected[0], expected[1]);
   for (size_t k = 0; k < kGroups; ++k) {
-    ASSERT_EQ(groups[k]->Wait(kLimit), 0);
+    ASSERT_EQ(groups[k]->Wait(), 0);
     EXPECT_TRUE(letter::ReadWeights(weights_file(k)) == expected[k]) << "group " << k;
   }
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::letter_test

@@ -9,11 +9,10 @@
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/trainers.h"
 
-namespace weightmesh {
+namespace weightmesh::outcome_test {
 namespace {
 
 constexpr int kReplicas = 4;
-constexpr absl::Duration kLimit = absl::Seconds(100);
 
 std::string Faults(int seed) {
   std::string text = "transport { faults { seed: " + std::to_string(seed) + " delay_ms_max: 2 ";
@@ -25,7 +24,7 @@ std::string Faults(int seed) {
   return text + "stop_pull { rate: 0.001 } stop_send { rate: 0.001 } } }";
 }
 
-class OneOutcome : public testing::TestWithParam<attach::Mode> {};
+class OneOutcome : public ::testing::TestWithParam<attach::Mode> {};
 
 TEST_P(OneOutcome, ForEveryPullDespiteAllFaults) {
   DaemonMeshOptions mesh_options;
@@ -46,7 +45,7 @@ TEST_P(OneOutcome, ForEveryPullDespiteAllFaults) {
   GossipRun run(&mesh, options);
   TrainerResult all;
   for (int k = 0; k < kReplicas; ++k) {
-    const TrainerResult result = run.Result(k, kLimit);
+    const TrainerResult result = run.Result(k);
     ASSERT_EQ(result.exit_code, 0);
     EXPECT_EQ(result.alone, 0u);
     EXPECT_EQ(result.AllPulls(), result.due) << result.DescribePulls();
@@ -56,9 +55,9 @@ TEST_P(OneOutcome, ForEveryPullDespiteAllFaults) {
       const v1::ReplicaStats stats = run.Stats(k);
       return PullsOf(stats) == stats.rounds_published() * options.segments;
     };
-    EXPECT_TRUE(DaemonMesh::Await(counted, kLimit))
-        << PullsOf(run.Stats(k)) << " outcomes of " << run.Stats(k).rounds_published()
-        << " rounds of " << options.segments << " pulls";
+    EXPECT_TRUE(Await(counted)) << PullsOf(run.Stats(k)) << " outcomes of "
+                                << run.Stats(k).rounds_published() << " rounds of "
+                                << options.segments << " pulls";
     EXPECT_EQ(run.Stats(k).rounds_published(), result.steps - result.skipped);
   }
   std::printf("%s: %s\n", ModeName(GetParam()), all.DescribePulls().c_str());
@@ -69,9 +68,9 @@ TEST_P(OneOutcome, ForEveryPullDespiteAllFaults) {
 }
 
 INSTANTIATE_TEST_SUITE_P(Modes, OneOutcome,
-                         testing::Values(attach::Mode::kLockstep, attach::Mode::kOverlap,
-                                         attach::Mode::kAsync),
+                         ::testing::Values(attach::Mode::kLockstep, attach::Mode::kOverlap,
+                                           attach::Mode::kAsync),
                          [](const auto& info) { return std::string(ModeName(info.param)); });
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::outcome_test

@@ -8,15 +8,14 @@
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/trainers.h"
 
-namespace weightmesh {
+namespace weightmesh::poison_test {
 namespace {
 
 constexpr int kReplicas = 4;
 constexpr int kPoisoned = 2;
 constexpr uint64_t kPoisonedSegments = 2;  // the first holds NaN, the last one infinity
-constexpr absl::Duration kLimit = absl::Seconds(60);
 
-class Poison : public testing::TestWithParam<WireFormat> {};
+class Poison : public ::testing::TestWithParam<WireFormat> {};
 
 TEST_P(Poison, SegmentsThatAreNotFiniteAreRefused) {
   DaemonMesh mesh(kReplicas);
@@ -32,7 +31,7 @@ TEST_P(Poison, SegmentsThatAreNotFiniteAreRefused) {
   const uint64_t poisoned_rounds = options.steps - options.poison_step + 1;
   uint64_t refused = 0;
   for (int k = 0; k < kReplicas; ++k) {
-    const TrainerResult result = run.Result(k, kLimit);
+    const TrainerResult result = run.Result(k);
     ASSERT_EQ(result.exit_code, 0);
     EXPECT_EQ(result.Pulls(Outcome::kArrived) + result.Pulls(Outcome::kRefused),
               options.steps * options.segments)
@@ -49,8 +48,8 @@ TEST_P(Poison, SegmentsThatAreNotFiniteAreRefused) {
 }
 
 INSTANTIATE_TEST_SUITE_P(Wires, Poison,
-                         testing::Values(WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8),
+                         ::testing::Values(WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8),
                          [](const auto& info) { return std::string(WireName(info.param)); });
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::poison_test

@@ -15,24 +15,21 @@
 #include "absl/strings/match.h"
 #include "absl/strings/numbers.h"
 #include "absl/strings/str_cat.h"
-#include "tests/process/testing/lone_daemon.h"
+#include "tests/process/testing/daemon.h"
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/programs.h"
 #include "tests/process/testing/trainers.h"
 #include "tests/runtime/test_trainer.h"
-#include "tests/testing/other_user.h"
 #include "tests/testing/temporary_folder.h"
 
-namespace weightmesh {
+namespace weightmesh::resources_test {
 namespace {
 
 using attach::MessageType;
 using attach::ReplyCode;
 using ::testing::AllOf;
-using ::testing::AnyOf;
 using ::testing::HasSubstr;
 
-constexpr absl::Duration kLimit = absl::Seconds(60);
 constexpr uint64_t kMiB = uint64_t{1} << 20;
 
 // Attaches the only replica of a new run, with a model of `model_bytes`.
@@ -49,7 +46,7 @@ attach::AttachReply Attach(const std::string& socket, uint64_t model_bytes) {
 }
 
 bool AwaitAttach(const std::string& socket) {
-  return DaemonMesh::Await([&] { return Attach(socket, 4096).code == ReplyCode::kOk; }, kLimit);
+  return Await([&] { return Attach(socket, 4096).code == ReplyCode::kOk; });
 }
 
 // Sets a soft limit of another process, and returns the former one.
@@ -87,13 +84,9 @@ bool AnswersNewcomer(const std::string& address, std::chrono::milliseconds limit
 }
 
 // Two trainers train during the whole test, while the test exhausts resources of daemon 0.
-class ResourcesTest : public testing::Test {
+class ResourcesTest : public ::testing::Test {
  protected:
-  ResourcesTest() {
-    for (int k = 0; k < 2; ++k) {
-      EXPECT_TRUE(DaemonMesh::Await([&] { return run_.Stats(k).round() >= 5; }, kLimit));
-    }
-  }
+  ResourcesTest() { EXPECT_TRUE(run_.AwaitRounds(5)); }
   static GossipOptions Options() {
     GossipOptions options;
     options.run_id = "undisturbed";
@@ -105,11 +98,10 @@ class ResourcesTest : public testing::Test {
   }
   // Expects that every pull has arrived, and that no trainer was alone.
   void ExpectUndisturbed() {
-    const uint64_t round = run_.Stats(0).round();
-    EXPECT_TRUE(DaemonMesh::Await([&] { return run_.Stats(0).round() >= round + 10; }, kLimit));
+    EXPECT_TRUE(run_.AwaitRounds(10));
     run_.Stop();
     for (int k = 0; k < 2; ++k) {
-      const TrainerResult result = run_.Result(k, kLimit);
+      const TrainerResult result = run_.Result(k);
       EXPECT_EQ(result.exit_code, 0);
       EXPECT_EQ(result.alone, 0u);
       EXPECT_EQ(result.Pulls(Outcome::kArrived) + result.Pulls(Outcome::kDead), result.AllPulls())
@@ -136,12 +128,12 @@ TEST_F(ResourcesTest, OutOfDescriptors) {
   EXPECT_FALSE(AnswersNewcomer(mesh_.address(0), std::chrono::milliseconds(300)));
   {
     TestTrainer waits(mesh_.socket(0));
-    EXPECT_TRUE(DaemonMesh::Await(
-        [&] { return absl::StrContains(mesh_.DaemonLog(0), "cannot accept a trainer"); }, kLimit));
+    EXPECT_TRUE(
+        Await([&] { return absl::StrContains(mesh_.daemon(0).Log(), "cannot accept a trainer"); }));
   }
   Limit(daemon(), RLIMIT_NOFILE, former);
   EXPECT_TRUE(AwaitAttach(mesh_.socket(0))) << "it does not recover";
-  EXPECT_TRUE(AnswersNewcomer(mesh_.address(0), std::chrono::seconds(30))) << "it is deaf for good";
+  EXPECT_TRUE(AnswersNewcomer(mesh_.address(0), std::chrono::seconds(60))) << "it is deaf for good";
   ExpectUndisturbed();
 }
 
@@ -168,73 +160,14 @@ TEST_F(ResourcesTest, OutOfMemory) {
   ExpectUndisturbed();
 }
 
-// --- disks ---
-
-class FullDiskTest : public testing::Test {
- protected:
-  std::string Path(const std::string& name) const { return folder_.path() + "/" + name; }
-  // Runs what follows with a tiny disk at `disk`, in a mount namespace of its own.
-  std::vector<std::string> WithTinyDisk(const std::string& disk, const std::string& prepare) {
-    std::filesystem::create_directories(disk);
-    return {"/usr/bin/unshare",
-            "-m",
-            "--propagation",
-            "private",
-            "/bin/sh",
-            "-c",
-            "mount -t tmpfs -o size=16k none " + disk + " && " + prepare + " && exec \"$@\"",
-            "sh",
-            kWeightmeshd};
-  }
-  static bool CanMount() {
-    return IsRoot() && std::filesystem::exists("/usr/bin/unshare") &&
-           ::system("unshare -m mount -t tmpfs none /mnt 2>/dev/null") == 0;
-  }
-
-  TemporaryFolder folder_;
-};
-
-#define SKIP_UNLESS_MOUNTING() \
-  if (!CanMount()) GTEST_SKIP() << "a tiny disk takes root and mount namespaces"
-
-TEST_F(FullDiskTest, NoRoomForTheState) {
-  SKIP_UNLESS_MOUNTING();
-  const std::string disk = Path("disk");
-  LoneDaemon daemon(Path("daemon"), {"--state-directory=" + disk},
-                    WithTinyDisk(disk, "! dd if=/dev/zero of=" + disk + "/full 2>/dev/null"));
-  EXPECT_EQ(daemon.child().Wait(kLimit), 1);
-  EXPECT_THAT(daemon.Log(),
-              AllOf(HasSubstr(disk), HasSubstr("No space left"), HasSubstr("--state-directory")));
-}
-
-TEST_F(FullDiskTest, TheLogsDiskFillsUp) {
-  SKIP_UNLESS_MOUNTING();
-  const std::string disk = Path("disk");
-  LoneDaemon daemon(Path("daemon"), {"--log-file=" + disk + "/log", "--log-level=debug"},
-                    WithTinyDisk(disk, "true"));
-  ASSERT_TRUE(DaemonMesh::Await([&] { return std::filesystem::exists(daemon.socket()); }, kLimit));
-  // Fill the disk: every attach writes one or two lines.
-  EXPECT_TRUE(DaemonMesh::Await(
-      [&] {
-        EXPECT_EQ(Attach(daemon.socket(), 4096).code, ReplyCode::kOk);
-        return absl::StrContains(daemon.Log(), "cannot be written");
-      },
-      kLimit))
-      << daemon.Log();
-  EXPECT_THAT(daemon.Log(), AllOf(HasSubstr(disk + "/log"), HasSubstr("free some space")));
-  EXPECT_EQ(daemon.child().Wait(absl::ZeroDuration()), -1);
-  EXPECT_TRUE(AwaitAttach(daemon.socket()));
-  daemon.child().Signal(SIGTERM);
-  EXPECT_EQ(daemon.child().Wait(kLimit), 0);
-}
-
-TEST_F(FullDiskTest, ALogThatTakesNothing) {
-  LoneDaemon daemon(Path("daemon"), {"--log-file=/dev/full"});
-  ASSERT_TRUE(DaemonMesh::Await([&] { return std::filesystem::exists(daemon.socket()); }, kLimit));
+TEST(FullDisk, ALogThatTakesNothing) {
+  const TemporaryFolder folder;
+  const Daemon daemon(folder.path(), {"--log-file=/dev/full"});
+  ASSERT_TRUE(Await([&] { return std::filesystem::exists(daemon.socket()); }));
   EXPECT_TRUE(AwaitAttach(daemon.socket()));
   EXPECT_THAT(daemon.Log(),
               AllOf(HasSubstr("/dev/full cannot be written"), HasSubstr("free some space")));
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::resources_test

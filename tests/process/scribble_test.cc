@@ -17,10 +17,9 @@
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/trainers.h"
 
-namespace weightmesh {
+namespace weightmesh::scribble_test {
 namespace {
 
-constexpr absl::Duration kLimit = absl::Seconds(60);
 constexpr int kReplicas = 4;
 constexpr int kScribbler = 3;
 // Enough to hit every word of the page many times, at every moment of a round.
@@ -87,13 +86,11 @@ TEST(Scribble, ATrainerThatOverwritesItsControlPageHarmsOnlyItself) {
   options.deadline_ms = 500;
   options.step_ms.assign(kReplicas, 2);
   GossipRun run(&mesh, options);
-  for (int k = 0; k < kReplicas; ++k) {
-    ASSERT_TRUE(DaemonMesh::Await([&] { return run.Stats(k).round() >= 5; }, kLimit)) << k;
-  }
+  ASSERT_TRUE(run.AwaitRounds(5));
   const ino_t file = ControlMemoryOf(run.trainer(kScribbler).pid());
   ASSERT_NE(file, 0u);
   const FileDescriptor control = OpenMemory(mesh.daemon(1).pid(), file);
-  if (!control.valid()) GTEST_SKIP() << "another process's memory cannot be opened here";
+  ASSERT_TRUE(control.valid());
 
   struct stat size {};
   ASSERT_EQ(::fstat(control.get(), &size), 0);
@@ -120,19 +117,18 @@ TEST(Scribble, ATrainerThatOverwritesItsControlPageHarmsOnlyItself) {
     }
   };
   int bursts = 0;
-  DaemonMesh::Await([&] { return scribble(), ++bursts >= kBursts; }, kLimit);
+  Await([&] { return scribble(), ++bursts >= kBursts; });
 
   // The others go on.
   spare_count = false;
   for (int k = 0; k < kScribbler; ++k) {
     const uint64_t round = run.Stats(k).round();
-    EXPECT_TRUE(
-        DaemonMesh::Await([&] { return scribble(), run.Stats(k).round() >= round + 20; }, kLimit))
+    EXPECT_TRUE(Await([&] { return scribble(), run.Stats(k).round() >= round + 20; }))
         << "replica " << k << " is held up";
   }
   run.Stop();
   for (int k = 0; k < kScribbler; ++k) {
-    const TrainerResult result = run.Result(k, kLimit);
+    const TrainerResult result = run.Result(k);
     EXPECT_EQ(result.exit_code, 0) << k;
     EXPECT_EQ(result.alone, 0u) << k;
     const uint64_t lost = result.AllPulls() - result.Pulls(Outcome::kArrived);
@@ -143,11 +139,8 @@ TEST(Scribble, ATrainerThatOverwritesItsControlPageHarmsOnlyItself) {
       ASSERT_TRUE(std::isfinite(weight) && std::fabs(weight) < 100) << "replica " << k;
     }
   }
-  for (int k = 0; k < 2; ++k) {
-    EXPECT_EQ(mesh.daemon(k).Wait(absl::ZeroDuration()), -1) << "daemon " << k << " has ended";
-  }
   ::munmap(at, bytes);
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::scribble_test

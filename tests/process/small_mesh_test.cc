@@ -9,10 +9,8 @@
 #include "tests/process/testing/trainers.h"
 #include "weightmesh/weightmesh.h"
 
-namespace weightmesh {
+namespace weightmesh::small_mesh_test {
 namespace {
-
-constexpr absl::Duration kLimit = absl::Seconds(60);
 
 GossipOptions SmallRun(const std::string& run_id, int replicas) {
   GossipOptions options;
@@ -25,7 +23,7 @@ GossipOptions SmallRun(const std::string& run_id, int replicas) {
 void ExpectReference(GossipRun* run) {
   const std::vector<std::vector<float>> expected = ReferenceWeights(run->options());
   for (int k = 0; k < run->options().replicas; ++k) {
-    const TrainerResult result = run->Result(k, kLimit);
+    const TrainerResult result = run->Result(k);
     EXPECT_EQ(result.exit_code, 0);
     EXPECT_EQ(result.weights, expected[k]) << "replica " << k;
   }
@@ -36,7 +34,7 @@ TEST(SmallMesh, OneReplicaTrainsByItself) {
   GossipOptions options = SmallRun("one", 1);
   options.segments = 1;
   GossipRun run(&mesh, options);
-  const TrainerResult result = run.Result(0, kLimit);
+  const TrainerResult result = run.Result(0);
   EXPECT_EQ(result.exit_code, 0);
   EXPECT_EQ(result.alone, 0u);
   EXPECT_EQ(run.Stats(0).rounds_published(), options.steps);
@@ -68,15 +66,15 @@ TEST(SmallMesh, AnAttachAfterTheStartIsRefusedWithTheReason) {
   GossipOptions options = SmallRun("founded", 2);
   options.steps = 0;
   GossipRun run(&mesh, options);
-  ASSERT_TRUE(DaemonMesh::Await([&] { return run.Stats(0).round() >= 1; }, kLimit));
+  ASSERT_TRUE(run.AwaitRounds(1));
   Child late({kGossipTrainer, "--socket=" + mesh.socket(0), "--run-id=founded", "--name=late",
               "--replicas=2", "--segments=18", "--schedule=1", "--wire=1", "--mode=1", "--seed=7",
-              "--parameters=40000", "--result=" + mesh.Folder() + "/late"},
+              "--deadline-ms=60000", "--parameters=40000", "--result=" + mesh.Folder() + "/late"},
              mesh.Folder() + "/late.log");
-  EXPECT_EQ(late.Wait(kLimit), 10 + WEIGHTMESH_REFUSED);
+  EXPECT_EQ(late.Wait(), 10 + WEIGHTMESH_REFUSED);
   EXPECT_NE(mesh.Logs().find("run founded has started"), std::string::npos);
   run.Stop();
-  for (int k = 0; k < 2; ++k) EXPECT_EQ(run.Result(k, kLimit).exit_code, 0);
+  for (int k = 0; k < 2; ++k) EXPECT_EQ(run.Result(k).exit_code, 0);
 }
 
 TEST(SmallMesh, AModelThatDiffersIsRefusedNamingTheTensor) {
@@ -84,16 +82,16 @@ TEST(SmallMesh, AModelThatDiffersIsRefusedNamingTheTensor) {
   GossipOptions options = SmallRun("other-model", 1);
   options.steps = 0;
   GossipRun run(&mesh, options);
-  ASSERT_TRUE(DaemonMesh::Await([&] { return run.Stats(0).round() >= 1; }, kLimit));
+  ASSERT_TRUE(run.AwaitRounds(1));
   Child other({kGossipTrainer, "--socket=" + mesh.socket(0), "--run-id=other-model", "--name=other",
                "--replicas=1", "--segments=18", "--schedule=1", "--wire=1", "--mode=1", "--seed=7",
-               "--parameters=40001", "--result=" + mesh.Folder() + "/other"},
+               "--deadline-ms=60000", "--parameters=40001", "--result=" + mesh.Folder() + "/other"},
               mesh.Folder() + "/other.log");
-  EXPECT_EQ(other.Wait(kLimit), 10 + WEIGHTMESH_REFUSED);
-  EXPECT_NE(mesh.Logs().find("'tensor3' [38988] here"), std::string::npos) << mesh.Logs();
+  EXPECT_EQ(other.Wait(), 10 + WEIGHTMESH_REFUSED);
+  EXPECT_NE(mesh.Logs().find("'tensor3' [38988] here"), std::string::npos);
   run.Stop();
-  EXPECT_EQ(run.Result(0, kLimit).exit_code, 0);
+  EXPECT_EQ(run.Result(0).exit_code, 0);
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::small_mesh_test

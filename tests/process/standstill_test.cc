@@ -11,21 +11,16 @@
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/trainers.h"
 
-namespace weightmesh {
+namespace weightmesh::standstill_test {
 namespace {
 
 constexpr int kReplicas = 3;
 constexpr int kStill = 1;
-constexpr absl::Duration kLimit = absl::Seconds(60);
 
 enum class What { kMachine, kTrainer };
 
-class Standstill : public testing::TestWithParam<std::tuple<attach::Mode, What>> {
+class Standstill : public ::testing::TestWithParam<std::tuple<attach::Mode, What>> {
  protected:
-  static bool AwaitRounds(const GossipRun& run, int k, uint64_t more) {
-    const uint64_t from = run.Stats(k).round();
-    return DaemonMesh::Await([&] { return run.Stats(k).round() >= from + more; }, kLimit);
-  }
   static uint64_t Rejoins(const GossipRun& run, int k) {
     const std::vector<RoundDelay> rounds = run.Delays(k);
     return std::count_if(rounds.begin(), rounds.end(),
@@ -38,9 +33,9 @@ class Standstill : public testing::TestWithParam<std::tuple<attach::Mode, What>>
   }
 };
 INSTANTIATE_TEST_SUITE_P(All, Standstill,
-                         testing::Combine(testing::Values(attach::Mode::kLockstep,
-                                                          attach::Mode::kOverlap),
-                                          testing::Values(What::kMachine, What::kTrainer)),
+                         ::testing::Combine(::testing::Values(attach::Mode::kLockstep,
+                                                              attach::Mode::kOverlap),
+                                            ::testing::Values(What::kMachine, What::kTrainer)),
                          [](const auto& info) {
                            const bool lockstep = std::get<0>(info.param) == attach::Mode::kLockstep;
                            const bool machine = std::get<1>(info.param) == What::kMachine;
@@ -60,26 +55,27 @@ TEST_P(Standstill, AReplicaThatStoodStillTakesTheWeightsOfTheOthers) {
   options.mode = std::get<0>(GetParam());
   options.learning = 0;
   options.own_start = true;
-  options.step_ms = {50};
+  options.step_ms = {20};
+  options.stopped = kStill;
+  options.stop_step = 5;
   options.deadline_ms = 1000;
   options.trace = true;
   options.delays = true;
   GossipRun run(&mesh, options);
   const bool machine = std::get<1>(GetParam()) == What::kMachine;
-  ASSERT_TRUE(AwaitRounds(run, kStill, 3)) << mesh.Logs();
-  run.trainer(kStill).Signal(SIGSTOP);
+  ASSERT_TRUE(Await([&] { return run.trainer(kStill).IsStopped(); }));
   if (machine) mesh.daemon(kStill).Signal(SIGSTOP);
-  ASSERT_TRUE(AwaitRounds(run, 0, 200)) << mesh.Logs();
+  ASSERT_TRUE(run.AwaitRounds(100, {0}));
   const std::vector<float> others = run.Trace(0).back();
   EXPECT_GT(Distance(others, run.Trace(kStill).back()), 1e-4);
 
   if (machine) mesh.daemon(kStill).Signal(SIGCONT);
   run.trainer(kStill).Signal(SIGCONT);
-  ASSERT_TRUE(DaemonMesh::Await([&] { return Rejoins(run, kStill) > 0; }, kLimit)) << mesh.Logs();
-  for (int k = 0; k < kReplicas; ++k) EXPECT_TRUE(AwaitRounds(run, k, 20)) << mesh.Logs();
+  ASSERT_TRUE(Await([&] { return Rejoins(run, kStill) > 0; }));
+  EXPECT_TRUE(run.AwaitRounds(20));
   run.Stop();
   for (int k = 0; k < kReplicas; ++k) {
-    const TrainerResult result = run.Result(k, kLimit);
+    const TrainerResult result = run.Result(k);
     EXPECT_EQ(result.exit_code, 0) << "replica " << k;
     ASSERT_EQ(result.weights.size(), options.parameters);
     EXPECT_LT(Distance(others, result.weights), 1e-5) << "replica " << k;
@@ -88,4 +84,4 @@ TEST_P(Standstill, AReplicaThatStoodStillTakesTheWeightsOfTheOthers) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::standstill_test

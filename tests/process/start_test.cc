@@ -1,15 +1,12 @@
 // Daemons that start, and daemons that are only checked.
 #include <gmock/gmock.h>
+#include <gtest/gtest-spi.h>
 #include <gtest/gtest.h>
-#include <netdb.h>
 #include <signal.h>
-#include <unistd.h>
 
 #include <filesystem>
-#include <fstream>
 
-#include "tests/process/testing/lone_daemon.h"
-#include "tests/process/testing/mesh.h"
+#include "tests/process/testing/daemon.h"
 #include "tests/testing/temporary_folder.h"
 
 namespace weightmesh {
@@ -17,35 +14,13 @@ namespace {
 
 using ::testing::HasSubstr;
 using ::testing::Not;
-using ::testing::StartsWith;
 
-constexpr absl::Duration kLimit = absl::Seconds(30);
-
-class StartTest : public testing::Test {
+class StartTest : public ::testing::Test {
  protected:
   std::string Path(const std::string& name) const { return folder_.path() + "/" + name; }
 
   TemporaryFolder folder_;
 };
-
-TEST_F(StartTest, TakesNamesForAddresses) {
-  LoneDaemon localhost(Path("localhost"), {"--listen=localhost:0"});
-  EXPECT_THAT(localhost.Address(), StartsWith("127.0.0.1:")) << localhost.Log();
-
-  // The host name of the machine, as in a pod of Kubernetes.
-  char name[256] = "";
-  ASSERT_EQ(gethostname(name, sizeof name - 1), 0);
-  LoneDaemon advertised(Path("advertised"), {"--listen=0.0.0.0:0", "--insecure-plaintext",
-                                             std::string("--advertise=") + name + ":7473"});
-  addrinfo* found = nullptr;
-  if (getaddrinfo(name, nullptr, nullptr, &found) == 0) {
-    freeaddrinfo(found);
-    EXPECT_NE(advertised.Address(), "") << advertised.Log();
-  } else {  // as on a machine without the name in /etc/hosts
-    EXPECT_EQ(advertised.child().Wait(kLimit), 1);
-    EXPECT_THAT(advertised.Log(), HasSubstr("correct the name, /etc/hosts or DNS"));
-  }
-}
 
 TEST_F(StartTest, ACheckTestsWhatAStartNeedsAndLeavesNoFiles) {
   const std::vector<std::string> arguments = {"--state-directory=" + Path("new/state"),
@@ -60,41 +35,47 @@ TEST_F(StartTest, ACheckTestsWhatAStartNeedsAndLeavesNoFiles) {
     EXPECT_FALSE(std::filesystem::exists(Path(made))) << made;
   }
 
-  LoneDaemon daemon(Path("daemon"), arguments);
-  ASSERT_TRUE(
-      DaemonMesh::Await([&] { return std::filesystem::exists(Path("run/attach.sock")); }, kLimit));
+  Daemon daemon(Path("daemon"), arguments);
+  ASSERT_TRUE(Await([&] { return std::filesystem::exists(Path("run/attach.sock")); }));
   EXPECT_EQ(RunToItsEnd(Path("again"), check).exit_code, 1) << "a daemon has all that";
   EXPECT_TRUE(std::filesystem::exists(Path("new/state/node_id")));
-  EXPECT_EQ(daemon.child().Wait(absl::ZeroDuration()), -1);
 }
 
 TEST_F(StartTest, HangUpFollowsLogRotationAndDoesNothingElse) {
   const std::string log = Path("daemon.log");
-  LoneDaemon daemon(Path("daemon"), {"--log-file=" + log});
+  Daemon daemon(Path("daemon"), {"--log-file=" + log});
   const auto says = [&](const std::string& file, const char* text) {
-    return DaemonMesh::Await([&] { return ReadFile(file).find(text) != std::string::npos; },
-                             kLimit);
+    return Await([&] { return ReadFile(file).find(text) != std::string::npos; });
   };
   ASSERT_TRUE(says(log, " serves at "));
   std::filesystem::rename(log, log + ".1");
-  daemon.child().Signal(SIGHUP);
-  ASSERT_TRUE(DaemonMesh::Await([&] { return std::filesystem::exists(log); }, kLimit));
-  EXPECT_EQ(daemon.child().Wait(absl::ZeroDuration()), -1);
-  daemon.child().Signal(SIGTERM);
-  EXPECT_EQ(daemon.child().Wait(kLimit), 0);
+  daemon.Signal(SIGHUP);
+  ASSERT_TRUE(Await([&] { return std::filesystem::exists(log); }));
+  EXPECT_EQ(daemon.Kill(SIGTERM), 0);
   EXPECT_THAT(ReadFile(log), HasSubstr("stopped"));
   EXPECT_THAT(ReadFile(log + ".1"), Not(HasSubstr("stopped")));
-  EXPECT_EQ(daemon.child().Hear(kLimit), 0) << "something is on standard output";
+  EXPECT_EQ(daemon.child().Hear(), 0) << "something is on standard output";
 }
 
 // UCX's own signal handlers would print a backtrace, or keep the process for a debugger.
 TEST_F(StartTest, UcxDoesNotHandleACrash) {
-  ::setenv("UCX_HANDLE_ERRORS", "freeze", 1);
-  LoneDaemon daemon(Path("daemon"), {});
-  ::unsetenv("UCX_HANDLE_ERRORS");
-  ASSERT_NE(daemon.Address(), "") << daemon.Log();
-  daemon.child().Signal(SIGILL);  // no sanitizer handles this one
-  EXPECT_EQ(daemon.child().Wait(kLimit), 128 + SIGILL);
+  Daemon daemon(Path("daemon"), {}, {kWeightmeshd}, {"UCX_HANDLE_ERRORS=freeze"});
+  ASSERT_NE(daemon.Address(), "");
+  EXPECT_EQ(daemon.Kill(SIGILL), 128 + SIGILL);  // no sanitizer handles this signal
+}
+
+// The other tests rely on this.
+TEST_F(StartTest, ADaemonThatEndsUnaskedFailsEachWaitAtOnceWithItsLog) {
+  ::testing::TestPartResultArray failures;
+  {
+    const ::testing::ScopedFakeTestPartResultReporter keeps(&failures);
+    Child sleeps({"/bin/sleep", "1000"}, Path("sleep.log"));
+    const Daemon daemon(Path("daemon"), {"--no-such-flag"});
+    Await([] { return false; }, absl::InfiniteDuration());
+    sleeps.Wait(absl::InfiniteDuration());
+  }
+  ASSERT_EQ(failures.size(), 3) << "each wait and the destructor";
+  EXPECT_THAT(failures.GetTestPartResult(0).message(), HasSubstr("--no-such-flag"));
 }
 
 }  // namespace

@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "absl/time/clock.h"
-#include "tests/process/testing/lone_daemon.h"
+#include "tests/process/testing/daemon.h"
 #include "tests/testing/temporary_folder.h"
 #include "weightmesh/weightmesh.hpp"
 
@@ -52,14 +52,13 @@ class CountingTrainer {
 TEST(Steps, TheSurvivorGivesItsWeightsToARunThatWasStartedAnew) {
   constexpr uint64_t kTrained = 1'000'000'000;
   const TemporaryFolder folder;
-  const std::vector<std::string> arguments = {"--listen=127.0.0.1:0", "--http=none"};
-  auto daemon = std::make_unique<LoneDaemon>(folder.path(), arguments);
+  auto daemon = std::make_unique<Daemon>(folder.path());
   ASSERT_NE(daemon->Address(), "");
   CountingTrainer survivor(daemon->socket(), "survivor", 7, kTrained);
   EXPECT_FALSE(survivor.Train().alone);
   daemon.reset();
   EXPECT_TRUE(survivor.Train().alone);
-  daemon = std::make_unique<LoneDaemon>(folder.path(), arguments);
+  daemon = std::make_unique<Daemon>(folder.path());
   ASSERT_NE(daemon->Address(), "");
   CountingTrainer fresh(daemon->socket(), "fresh", 0, 0);
 

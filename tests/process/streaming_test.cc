@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "tests/client/test_model.h"
-#include "tests/process/testing/lone_daemon.h"
+#include "tests/process/testing/daemon.h"
 #include "tests/testing/temporary_folder.h"
 #include "weightmesh/weightmesh.hpp"
 
@@ -39,7 +39,7 @@ struct StreamedModel {
   std::vector<float> values;
 };
 
-class StreamingTest : public testing::Test {
+class StreamingTest : public ::testing::Test {
  protected:
   void SetUp() override { ASSERT_NE(daemon_.Address(), ""); }
 
@@ -52,6 +52,7 @@ class StreamingTest : public testing::Test {
     options.copy_first_weights = true;
     options.fragments = fragments;
     options.wire = wire;
+    options.round_deadline_ms = 60'000;
     return options;
   }
 
@@ -74,7 +75,7 @@ class StreamingTest : public testing::Test {
 
  private:
   const TemporaryFolder folder_;
-  LoneDaemon daemon_{folder_.path(), {"--listen=127.0.0.1:0", "--http=none"}};
+  Daemon daemon_{folder_.path()};
 };
 
 TEST_F(StreamingTest, TheWeightsFollowTheFormula) {
@@ -129,15 +130,15 @@ TEST_F(StreamingTest, WeightsThatBecomeNaNGoBackToTheOuterBuffer) {
 }
 
 class EveryWire : public StreamingTest,
-                  public testing::WithParamInterface<std::tuple<weightmesh_format, uint32_t>> {
+                  public ::testing::WithParamInterface<std::tuple<weightmesh_format, uint32_t>> {
  protected:
   EveryWire() { std::tie(wire, fragments) = GetParam(); }
 };
 INSTANTIATE_TEST_SUITE_P(Streaming, EveryWire,
-                         testing::Combine(testing::Values(WEIGHTMESH_FP32, WEIGHTMESH_BF16,
-                                                          WEIGHTMESH_INT8, WEIGHTMESH_MOD8,
-                                                          WEIGHTMESH_MOD4),
-                                          testing::Values(0U, 4U)));
+                         ::testing::Combine(::testing::Values(WEIGHTMESH_FP32, WEIGHTMESH_BF16,
+                                                              WEIGHTMESH_INT8, WEIGHTMESH_MOD8,
+                                                              WEIGHTMESH_MOD4),
+                                            ::testing::Values(0U, 4U)));
 
 TEST_P(EveryWire, AStartAndAConsensusAreExact) {
   std::vector<StreamedModel> models = {StreamedModel(1), StreamedModel(2), StreamedModel(3)};

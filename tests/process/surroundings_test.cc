@@ -14,9 +14,9 @@
 #include <vector>
 
 #include "absl/strings/str_cat.h"
-#include "tests/process/testing/lone_daemon.h"
+#include "tests/process/testing/daemon.h"
 #include "tests/process/testing/lone_trainer.h"
-#include "tests/process/testing/mesh.h"
+#include "tests/testing/machine.h"
 #include "tests/testing/other_user.h"
 #include "tests/testing/temporary_folder.h"
 
@@ -27,11 +27,9 @@ using ::testing::AllOf;
 using ::testing::HasSubstr;
 using ::testing::StartsWith;
 
-class SurroundingsTest : public testing::Test {
+class SurroundingsTest : public ::testing::Test {
  protected:
-  static constexpr absl::Duration kLimit = absl::Seconds(30);
-
-  void SetUp() override { WEIGHTMESH_SKIP_UNLESS_ROOT(); }
+  void SetUp() override { WEIGHTMESH_NEEDS("mounts other-users"); }
 
   // Starts a daemon from a shell that runs `prepare` first, in mount and IPC namespaces of its own.
   // `$D` is the daemon's folder there.
@@ -48,7 +46,7 @@ class SurroundingsTest : public testing::Test {
         absl::StrCat("ulimit -c 0; D=", home_, "; ", prepare, "; exec \"$@\""),
         "bash"};
     command.insert(command.end(), program.begin(), program.end());
-    daemon_ = std::make_unique<LoneDaemon>(home_, arguments, command);
+    daemon_ = std::make_unique<Daemon>(home_, arguments, command);
   }
 
   // Runs a copy of the daemon as a user that has no other processes.
@@ -65,18 +63,18 @@ class SurroundingsTest : public testing::Test {
     return LoneTrainer(daemon_->socket(), parameters).Outcome();
   }
   bool AwaitAttach() {
-    return DaemonMesh::Await([&] { return Attach() == "OK"; }, kLimit);
+    return Await([&] { return Attach() == "OK"; });
   }
   std::string Proc(const std::string& name) {
-    return absl::StrCat("/proc/", daemon_->child().pid(), "/", name);
+    return absl::StrCat("/proc/", daemon_->pid(), "/", name);
   }
 
   // Sets a soft limit of the daemon, and returns the former one.
   rlim_t Limit(__rlimit_resource resource, rlim_t value) {
     rlimit former{};
-    EXPECT_EQ(::prlimit(daemon_->child().pid(), resource, nullptr, &former), 0);
+    EXPECT_EQ(::prlimit(daemon_->pid(), resource, nullptr, &former), 0);
     const rlimit next{value, former.rlim_max};
-    EXPECT_EQ(::prlimit(daemon_->child().pid(), resource, &next, nullptr), 0);
+    EXPECT_EQ(::prlimit(daemon_->pid(), resource, &next, nullptr), 0);
     return former.rlim_cur;
   }
 
@@ -93,7 +91,7 @@ class SurroundingsTest : public testing::Test {
 
   // Expects that the daemon ends, and that its last line and the trainer's message name `cure`.
   void ExpectFailure(int exit_code, const std::string& cure) {
-    EXPECT_EQ(daemon_->child().Wait(kLimit), exit_code) << daemon_->Log();
+    EXPECT_EQ(daemon_->AwaitEnd(), exit_code) << daemon_->Log();
     const std::string log = daemon_->Log();
     EXPECT_THAT(log.substr(log.rfind('\n', log.size() - 2) + 1), HasSubstr(cure));
     EXPECT_THAT(Attach(), AllOf(StartsWith("ALONE"), HasSubstr(cure)));
@@ -102,7 +100,7 @@ class SurroundingsTest : public testing::Test {
   TemporaryFolder folder_;
   std::string home_;
   int starts_ = 0;
-  std::unique_ptr<LoneDaemon> daemon_;
+  std::unique_ptr<Daemon> daemon_;
 };
 
 TEST_F(SurroundingsTest, ItWorksAllTheSame) {
@@ -121,8 +119,7 @@ TEST_F(SurroundingsTest, ItWorksAllTheSame) {
        }) {
     Start(prepare);
     EXPECT_TRUE(AwaitAttach()) << prepare << "\n" << daemon_->Log();
-    daemon_->child().Signal(SIGTERM);
-    EXPECT_EQ(daemon_->child().Wait(kLimit), 0) << prepare;
+    EXPECT_EQ(daemon_->Kill(SIGTERM), 0) << prepare;
   }
 }
 
@@ -140,9 +137,41 @@ TEST_F(SurroundingsTest, AUmaskLocksNobodyOut) {
 
   const std::string socket = folder_ / "new/folders/attach.sock";
   Start("umask 077", {"--attach-socket=" + socket, "--attach-group=4712"});
-  ASSERT_NE(daemon_->Address(), "") << daemon_->Log();
+  ASSERT_NE(daemon_->Address(), "");
   const OtherUser member(4711, 4712, {});
   EXPECT_EQ(LoneTrainer(socket).Outcome(), "OK");
+}
+
+// Root may write everywhere, so the daemon must run as another user.
+TEST_F(SurroundingsTest, AStateDirectoryOfAnotherUser) {
+  Start("chmod 777 $D; mkdir -m 755 $D/state", {}, AsOtherUser());
+  EXPECT_EQ(daemon_->AwaitEnd(), 1);
+  EXPECT_THAT(daemon_->Log(), AllOf(HasSubstr(home_ + "/state"), HasSubstr("ermission denied"),
+                                    HasSubstr("--state-directory")));
+}
+
+TEST_F(SurroundingsTest, NoRoomForTheState) {
+  Start(
+      "mkdir $D/state; mount -t tmpfs -o size=16k none $D/state; ! cat /dev/zero 2>&- > "
+      "$D/state/full");
+  EXPECT_EQ(daemon_->AwaitEnd(), 1);
+  EXPECT_THAT(daemon_->Log(), AllOf(HasSubstr(home_ + "/state"), HasSubstr("No space left"),
+                                    HasSubstr("--state-directory")));
+}
+
+TEST_F(SurroundingsTest, TheLogsDiskFillsUp) {
+  const std::string disk = folder_ / "disk";
+  Start(absl::StrCat("mkdir ", disk, "; mount -t tmpfs -o size=16k none ", disk),
+        {"--log-file=" + disk + "/log", "--log-level=debug"});
+  ASSERT_TRUE(AwaitAttach());
+  // Fill the disk: every attach writes some lines.
+  EXPECT_TRUE(Await([&] {
+    EXPECT_EQ(Attach(), "OK");
+    return daemon_->Log().find("cannot be written") != std::string::npos;
+  }));
+  EXPECT_THAT(daemon_->Log(), AllOf(HasSubstr(disk + "/log"), HasSubstr("free some space")));
+  EXPECT_EQ(Attach(), "OK");
+  EXPECT_EQ(daemon_->Kill(SIGTERM), 0);
 }
 
 TEST_F(SurroundingsTest, ItStartsAgainOnAFullDisk) {
@@ -182,33 +211,33 @@ TEST_F(SurroundingsTest, TooFewThreads) {
 TEST_F(SurroundingsTest, OnlyTheLastFailureIsQuoted) {
   Start("ulimit -n 8");
   ExpectFailure(1, "LimitNOFILE=");
-  LoneDaemon next(home_, {});
-  ASSERT_NE(next.Address(), "") << next.Log();
+  Daemon next(home_);
+  ASSERT_NE(next.Address(), "");
   // This one fails beside a daemon that lives, which is nothing to tell trainers.
   EXPECT_EQ(RunToItsEnd(folder_ / "rival", {"--attach-socket=" + next.socket()}).exit_code, 1);
-  next.child().Signal(SIGKILL);
-  next.child().Wait(kLimit);
+  next.Kill();
   EXPECT_THAT(Attach(), HasSubstr("was killed or has crashed"));
 }
 
 TEST_F(SurroundingsTest, AnEndAtALimitSaysSo) {
   Start("ulimit -t 1000");
-  ASSERT_NE(daemon_->Address(), "") << daemon_->Log();
+  ASSERT_NE(daemon_->Address(), "");
   EXPECT_EQ(Limit(RLIMIT_CPU, 999), 999U) << "at the hard limit the kernel would kill it unwarned";
-  daemon_->child().Signal(SIGXCPU);
+  daemon_->Kill(SIGXCPU);
   ExpectFailure(128 + SIGXCPU, "LimitCPU=");
 
   // As gRPC does when malloc fails.
   Start("true");
-  ASSERT_NE(daemon_->Address(), "") << daemon_->Log();
+  ASSERT_NE(daemon_->Address(), "");
+  daemon_->ExpectEnd();
   Limit(RLIMIT_AS, 1 << 20);
-  daemon_->child().Signal(SIGABRT);
+  daemon_->Signal(SIGABRT);
   ExpectFailure(128 + SIGABRT, "LimitAS=");
 }
 
 TEST_F(SurroundingsTest, AnArenaBeyondALimit) {
   Start("ulimit -f 1000");
-  ASSERT_NE(daemon_->Address(), "") << daemon_->Log();
+  ASSERT_NE(daemon_->Address(), "");
   EXPECT_THAT(Attach(1 << 20), AllOf(StartsWith("REFUSED"), HasSubstr("LimitFSIZE=")));
   Limit(RLIMIT_AS, std::stoul(ReadFile(Proc("statm"))) * ::getpagesize() + (8 << 20));
   EXPECT_THAT(Attach(), AllOf(StartsWith("REFUSED"), HasSubstr("LimitAS=")));
@@ -217,21 +246,21 @@ TEST_F(SurroundingsTest, AnArenaBeyondALimit) {
 // The descriptors end at the accept, at each part of the arena, and while they are passed.
 TEST_F(SurroundingsTest, WhereverDescriptorsEndTheTrainerIsTold) {
   Start("true");
-  ASSERT_NE(daemon_->Address(), "") << daemon_->Log();
+  ASSERT_NE(daemon_->Address(), "");
   const rlim_t idle = LimitThatLeaves(9);
   for (int left = 0; left < 9; ++left) {
     const rlim_t former = Limit(RLIMIT_NOFILE, LimitThatLeaves(left));
     EXPECT_THAT(Attach(), AllOf(StartsWith("REFUSED"), HasSubstr("LimitNOFILE="))) << left;
     Limit(RLIMIT_NOFILE, former);
     const auto is_idle = [&] { return LimitThatLeaves(9) <= idle; };
-    ASSERT_TRUE(DaemonMesh::Await(is_idle, kLimit)) << left;
+    ASSERT_TRUE(Await(is_idle)) << left;
   }
   EXPECT_EQ(Attach(), "OK");
 }
 
 TEST_F(SurroundingsTest, TheDataPortOutlivesAShortageOfDescriptors) {
   Start("true");
-  ASSERT_NE(daemon_->Address(), "") << daemon_->Log();
+  ASSERT_NE(daemon_->Address(), "");
   const std::string log = daemon_->Log();
   const std::string mark = "data port=127.0.0.1:";
   ASSERT_THAT(log, HasSubstr(mark));
@@ -254,13 +283,13 @@ TEST_F(SurroundingsTest, TheDataPortOutlivesAShortageOfDescriptors) {
 TEST_F(SurroundingsTest, ADeletedSocketIsMadeAgain) {
   const std::string socket = folder_ / "run/attach.sock";
   Start("true", {"--attach-socket=" + socket});
-  ASSERT_NE(daemon_->Address(), "") << daemon_->Log();
+  ASSERT_NE(daemon_->Address(), "");
   for (const std::string& deleted : {socket, folder_ / "run", socket}) {
-    daemon_->child().Signal(SIGSTOP);
+    daemon_->Signal(SIGSTOP);
     std::filesystem::remove_all(deleted);
     EXPECT_THAT(LoneTrainer(socket).Outcome(), HasSubstr("a daemon listens under that name"));
-    daemon_->child().Signal(SIGCONT);
-    EXPECT_TRUE(DaemonMesh::Await([&] { return LoneTrainer(socket).Outcome() == "OK"; }, kLimit));
+    daemon_->Signal(SIGCONT);
+    EXPECT_TRUE(Await([&] { return LoneTrainer(socket).Outcome() == "OK"; }));
   }
   EXPECT_THAT(RunToItsEnd(folder_ / "rival", {"--attach-socket=" + socket}).errors,
               HasSubstr("another daemon listens"));

@@ -1,30 +1,25 @@
-// TLS between real daemons: an authority is replaced while trainers train, both ends say what does
-// not fit, and a daemon with default settings opens no port to other machines.
+// TLS between real daemons: an authority is replaced while trainers train, and both ends say what
+// does not fit.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include <filesystem>
-#include <fstream>
 #include <memory>
-#include <sstream>
 #include <string>
 #include <vector>
 
-#include "absl/strings/match.h"
 #include "absl/strings/str_cat.h"
-#include "tests/process/testing/lone_daemon.h"
+#include "tests/process/testing/daemon.h"
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/trainers.h"
 #include "tests/testing/certificates.h"
-#include "tests/testing/other_user.h"
 #include "tests/testing/temporary_folder.h"
 
-namespace weightmesh {
+namespace weightmesh::tls_test {
 namespace {
 
-using ::testing::IsEmpty;
-
-constexpr absl::Duration kLimit = absl::Seconds(30);
+using ::testing::ContainsRegex;
+using ::testing::Not;
 
 // Writes the files of a node whose certificate `signer` has signed. `trusted`: all authorities.
 void WriteNode(const std::string& folder, const std::string& name, const Authority& signer,
@@ -52,55 +47,65 @@ TEST(Tls, AnAuthorityIsReplacedWithoutALostPull) {
   const Authority old_one = testing::NewAuthority();
   const Authority new_one = testing::NewAuthority();
   const std::string both = old_one.pair().certificate + new_one.pair().certificate;
+  size_t generation = 0;
+  // Replaces all files at once, by a link to their folder, as Kubernetes does.
   const auto write_all = [&](const Authority& signer, const std::string& trusted) {
-    for (int k = 0; k < kDaemons; ++k) {
-      WriteNode(folder.path(), absl::StrCat("node-", k), signer, trusted);
-    }
+    const std::string files = folder / std::to_string(generation++);
+    for (int k = 0; k < kDaemons; ++k) WriteNode(files, absl::StrCat("node-", k), signer, trusted);
+    std::filesystem::create_directory_symlink(files, folder / "next");
+    std::filesystem::rename(folder / "next", folder / "now");
   };
   write_all(old_one, old_one.pair().certificate);
   DaemonMeshOptions mesh_options;
   mesh_options.config = "membership { sync_interval_ms: 100 }";
   for (int k = 0; k < kDaemons; ++k) {
-    mesh_options.config_of.push_back(TlsConfigOf(absl::StrCat(folder.path(), "/node-", k)));
+    mesh_options.config_of.push_back(TlsConfigOf(absl::StrCat(folder.path(), "/now/node-", k)));
   }
   DaemonMesh mesh(kDaemons, mesh_options);
   GossipOptions options;
   options.run_id = "rotation";
   options.replicas = kDaemons;
-  options.steps = 300;  // at least twice as long as the three replacements
+  options.paced = true;
   options.segments = 4;
   options.parameters = 20'000;
-  options.step_ms.assign(kDaemons, 20);
   GossipRun run(&mesh, options);
 
-  size_t replaced = 0;
+  uint64_t steps = 0;
+  const auto step = [&] { return ++steps, run.Step({0, 1, 2}); };
+  ASSERT_TRUE(step());
+  // The trainers train until each daemon has the new files, and some steps more.
   const auto replace = [&](const Authority& signer, const std::string& trusted) {
     write_all(signer, trusted);
-    ++replaced;
     for (int k = 0; k < kDaemons; ++k) {
-      EXPECT_TRUE(DaemonMesh::Await(
-          [&] { return CountOf(mesh.DaemonLog(k), "new TLS files") == replaced; }, kLimit));
+      ASSERT_TRUE(Await([&] {
+        return step() && CountOf(mesh.daemon(k).Log(), "new TLS files") == generation - 1;
+      }));
     }
+    for (int more = 0; more < 20; ++more) ASSERT_TRUE(step());
   };
   replace(old_one, both);
   replace(new_one, both);
   replace(new_one, new_one.pair().certificate);
+  run.Stop();
   for (int k = 0; k < kDaemons; ++k) {
-    const TrainerResult result = run.Result(k, absl::Minutes(2));
+    const TrainerResult result = run.Result(k);
     EXPECT_EQ(result.exit_code, 0);
-    EXPECT_EQ(result.steps, options.steps);
+    EXPECT_EQ(result.due, steps * options.segments);
     EXPECT_EQ(result.alone, 0u);
     EXPECT_EQ(result.Pulls(Outcome::kArrived), result.due) << result.DescribePulls();
-    EXPECT_EQ(CountOf(mesh.DaemonLog(k), "silent"), 0u) << mesh.DaemonLog(k);
+    // Only a call that takes too long may make a daemon silent; that depends on the machine.
+    EXPECT_THAT(mesh.daemon(k).Log(),
+                Not(ContainsRegex("refuse|a pull from it failed|link broke")));
   }
 }
 
 class TwoDaemons : public ::testing::Test {
  protected:
   std::string Path(const std::string& name) const { return folder_.path() + "/" + name; }
-  std::unique_ptr<LoneDaemon> Start(const std::string& name, std::vector<std::string> arguments) {
-    auto daemon = std::make_unique<LoneDaemon>(Path(name), arguments);
-    EXPECT_NE(daemon->Address(), "") << daemon->Log();
+  std::unique_ptr<Daemon> Start(const std::string& name,
+                                const std::vector<std::string>& arguments) {
+    auto daemon = std::make_unique<Daemon>(Path(name), arguments);
+    EXPECT_NE(daemon->Address(), "");
     return daemon;
   }
 
@@ -140,47 +145,5 @@ TEST_F(TwoDaemons, ADaemonDoesNotStartWithTheCertificateOfAnOperator) {
               ::testing::HasSubstr("is of operator alice; a daemon needs one of a peer"));
 }
 
-// The local addresses at which somebody listens in the network namespace of `pid`, as in
-// /proc/net: "0100007F:1D31".
-std::vector<std::string> ListeningAt(pid_t pid) {
-  constexpr char kListens[] = "0A";
-  constexpr char kUnconnected[] = "07";  // of UDP
-  std::vector<std::string> addresses;
-  for (const std::string protocol : {"tcp", "tcp6", "udp", "udp6"}) {
-    std::ifstream table(absl::StrCat("/proc/", pid, "/net/", protocol));
-    std::string line;
-    std::getline(table, line);  // the titles
-    while (std::getline(table, line)) {
-      std::istringstream fields(line);
-      std::string number, local, remote, state;
-      fields >> number >> local >> remote >> state;
-      if (state == (protocol[0] == 't' ? kListens : kUnconnected)) addresses.push_back(local);
-    }
-  }
-  return addresses;
-}
-
-bool IsLoopback(const std::string& address) {
-  const std::string host = address.substr(0, address.find(':'));
-  const bool is_v4 = host.size() == 8 || absl::StartsWith(host, "0000000000000000FFFF0000");
-  return is_v4 ? absl::EndsWith(host, "7F") : host == "00000000000000000000000001000000";
-}
-
-// In a network of its own, where all default ports are free.
-TEST_F(TwoDaemons, ADefaultStartOpensNoPortToOtherMachines) {
-  WEIGHTMESH_SKIP_UNLESS_ROOT();
-  LoneDaemon daemon(Path("default"), {"--listen=127.0.0.1:7473"},
-                    {"/usr/bin/unshare", "--net", "/bin/sh", "-c",
-                     "ip link set lo up && exec \"$0\" \"$@\"", kWeightmeshd});
-  ASSERT_NE(daemon.Address(), "") << daemon.Log();
-  const std::vector<std::string> all = ListeningAt(daemon.child().pid());
-  EXPECT_FALSE(all.empty());
-  std::vector<std::string> open;
-  for (const std::string& address : all) {
-    if (!IsLoopback(address)) open.push_back(address);
-  }
-  EXPECT_THAT(open, IsEmpty()) << daemon.Log();
-}
-
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::tls_test

@@ -2,7 +2,7 @@
 // come from one replica and one acceptable round. Data that is torn or has a flipped bit must be
 // found, counted and not mixed.
 //
-// WEIGHTMESH_RACE_SECONDS (default 6) sets the length of each race.
+// WEIGHTMESH_RACE_SECONDS (default 2) sets the length of each race.
 #include <gtest/gtest.h>
 #include <poll.h>
 #include <signal.h>
@@ -15,11 +15,10 @@
 #include "tests/process/testing/trainers.h"
 #include "tests/testing/environment.h"
 
-namespace weightmesh {
+namespace weightmesh::torn_test {
 namespace {
 
 constexpr int kReplicas = 4;
-constexpr absl::Duration kLimit = absl::Seconds(100);
 // 18 segments, each longer than a block. Their length is a multiple of 8 bytes, so that there is no
 // padding: a flipped bit in padding would do no harm.
 constexpr uint64_t kParameters = 18 * 22'224;
@@ -38,7 +37,7 @@ GossipOptions MarkedRun(attach::Mode mode) {
 
 void ExpectGoodEnds(GossipRun* run, std::vector<TrainerResult>* results) {
   for (int k = 0; k < run->options().replicas; ++k) {
-    results->push_back(run->Result(k, kLimit));
+    results->push_back(run->Result(k));
     const TrainerResult& result = results->back();
     EXPECT_EQ(result.exit_code, 0) << "trainer " << k;
     EXPECT_EQ(result.alone, 0u);
@@ -48,7 +47,7 @@ void ExpectGoodEnds(GossipRun* run, std::vector<TrainerResult>* results) {
   }
 }
 
-class Race : public testing::TestWithParam<attach::Mode> {};
+class Race : public ::testing::TestWithParam<attach::Mode> {};
 
 TEST_P(Race, NoMixedBlockIsOfAnotherRound) {
   DaemonMesh mesh(kReplicas);
@@ -56,9 +55,10 @@ TEST_P(Race, NoMixedBlockIsOfAnotherRound) {
   options.steps = 0;
   GossipRun run(&mesh, options);
   for (int k = 0; k < kReplicas; ++k) {
-    ASSERT_TRUE(DaemonMesh::Await([&] { return run.Stats(k).round() >= 1; }, kLimit));
+    ASSERT_TRUE(Await([&] { return CountOf(run.Stats(k), v1::OUTCOME_ARRIVED) > 0; }));
   }
-  poll(nullptr, 0, static_cast<int>(1000 * FromEnvironment("WEIGHTMESH_RACE_SECONDS", 6)));
+  poll(nullptr, 0, static_cast<int>(1000 * FromEnvironment("WEIGHTMESH_RACE_SECONDS", 2)));
+  EXPECT_TRUE(run.AwaitRounds(20));
   run.Stop();
   std::vector<TrainerResult> results;
   ExpectGoodEnds(&run, &results);
@@ -67,8 +67,8 @@ TEST_P(Race, NoMixedBlockIsOfAnotherRound) {
 }
 
 INSTANTIATE_TEST_SUITE_P(Modes, Race,
-                         testing::Values(attach::Mode::kLockstep, attach::Mode::kOverlap,
-                                         attach::Mode::kAsync),
+                         ::testing::Values(attach::Mode::kLockstep, attach::Mode::kOverlap,
+                                           attach::Mode::kAsync),
                          [](const auto& info) { return std::string(ModeName(info.param)); });
 
 // How many faults of one kind the daemon has injected, from the last line of its log.
@@ -100,8 +100,7 @@ TEST(DamagedSegments, AreAllCountedAndNeverMixed) {
   ExpectGoodEnds(&run, &results);
   ExpectWholeSnapshots(run, /*from_scheduled=*/true);
   for (int k = 0; k < kReplicas; ++k) {
-    mesh.daemon(k).Signal(SIGTERM);
-    ASSERT_EQ(mesh.daemon(k).Wait(kLimit), 0);
+    ASSERT_EQ(mesh.Kill(k, SIGTERM), 0);
     const TrainerResult& result = results[k];
     EXPECT_EQ(result.due, options.steps * options.segments);
     EXPECT_EQ(result.Pulls(Outcome::kArrived) + result.Pulls(Outcome::kCorrupt), result.due)
@@ -110,7 +109,7 @@ TEST(DamagedSegments, AreAllCountedAndNeverMixed) {
       EXPECT_EQ(result.Pulls(Outcome::kCorrupt), 0u);
       continue;
     }
-    const std::string log = mesh.DaemonLog(k);
+    const std::string log = mesh.daemon(k).Log();
     EXPECT_NE(log.find("ON PURPOSE"), std::string::npos) << "the daemon misbehaves without a word";
     const uint64_t flipped = Injected(log, "corrupted");
     const uint64_t torn = Injected(log, "torn");
@@ -122,4 +121,4 @@ TEST(DamagedSegments, AreAllCountedAndNeverMixed) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::torn_test

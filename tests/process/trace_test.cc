@@ -3,8 +3,6 @@
 #include <gtest/gtest.h>
 #include <signal.h>
 
-#include <fstream>
-#include <iterator>
 #include <map>
 #include <set>
 #include <string>
@@ -16,20 +14,13 @@
 #include "tests/process/testing/trainers.h"
 #include "tests/testing/perfetto_slices.h"
 
-namespace weightmesh {
+namespace weightmesh::trace_test {
 namespace {
 
-using ::testing::HasSubstr;
 using testing::PerfettoSlice;
 
-constexpr absl::Duration kLimit = absl::Seconds(30);
 constexpr int kReplicas = 4;
 constexpr uint64_t kSegments = 4;
-
-std::string ReadAll(const std::string& path) {
-  std::ifstream file(path, std::ios::binary);
-  return {std::istreambuf_iterator<char>(file), {}};
-}
 
 // The replica's track: "daemon HOST:PORT/NAME of run traced".
 std::string ReplicaOf(const PerfettoSlice& slice) {
@@ -47,26 +38,23 @@ TEST(Trace, ShowsAllDaemonsOnOneAxis) {
   options.parameters = 50'000;
   options.step_ms.assign(kReplicas, 10);
   GossipRun run(&mesh, options);
-  const auto await_round = [&](uint64_t round) {
-    return DaemonMesh::Await([&] { return run.Stats(kReplicas - 1).round() >= round; }, kLimit);
-  };
-  ASSERT_TRUE(await_round(2));
+  ASSERT_TRUE(run.AwaitRounds(2));
   const std::string path = mesh.Folder() + "/trace";
   const std::string log = mesh.Folder() + "/ctl.log";
-  Child ctl({WEIGHTMESHCTL, "--daemon", mesh.address(1), "trace", "--seconds", "60",
+  Child ctl({kWeightmeshctl, "--daemon", mesh.address(1), "trace", "--seconds", "60",
              "--output-file", path},
             log);
-  ASSERT_TRUE(DaemonMesh::Await([&] { return absl::StrContains(ReadAll(log), "Ctrl-C"); }, kLimit));
-  ASSERT_TRUE(await_round(run.Stats(kReplicas - 1).round() + 20));
+  ASSERT_TRUE(Await([&] { return absl::StrContains(ReadFile(log), "Ctrl-C"); }));
+  ASSERT_TRUE(run.AwaitRounds(20));
   ctl.Signal(SIGINT);
-  ASSERT_EQ(ctl.Wait(kLimit), 0) << ReadAll(log);
+  ASSERT_EQ(ctl.Wait(), 0) << ReadFile(log);
 
   using RoundKey = std::pair<std::string, uint64_t>;  // a replica's track, and a round
   std::map<RoundKey, PerfettoSlice> rounds;
   std::map<uint64_t, PerfettoSlice> pulls;  // by arrow
   std::map<uint64_t, PerfettoSlice> transfers;
   std::set<std::string> replicas;
-  for (const PerfettoSlice& slice : testing::ReadPerfettoSlices(ReadAll(path))) {
+  for (const PerfettoSlice& slice : testing::ReadPerfettoSlices(ReadFile(path))) {
     if (absl::EndsWith(slice.track, "/pulls")) {
       pulls[slice.arrow] = slice;
     } else if (absl::EndsWith(slice.track, "/transfers")) {
@@ -101,4 +89,4 @@ TEST(Trace, ShowsAllDaemonsOnOneAxis) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::trace_test

@@ -14,8 +14,9 @@
 #include <string>
 #include <thread>
 
-#include "tests/process/testing/lone_daemon.h"
+#include "tests/process/testing/daemon.h"
 #include "tests/process/testing/lone_trainer.h"
+#include "tests/testing/machine.h"
 #include "tests/testing/other_user.h"
 #include "tests/testing/temporary_folder.h"
 
@@ -26,18 +27,17 @@ using ::testing::AllOf;
 using ::testing::HasSubstr;
 using ::testing::StartsWith;
 
-class TrainerSurroundingsTest : public testing::Test {
+class TrainerSurroundingsTest : public ::testing::Test {
  protected:
   void SetUp() override {
-    WEIGHTMESH_SKIP_UNLESS_ROOT();
+    WEIGHTMESH_NEEDS("mounts other-users");
     StartDaemon();
   }
 
   void StartDaemon() {
     daemon_.reset();
-    std::filesystem::remove(folder_ / "run/daemon.log");
-    daemon_ = std::make_unique<LoneDaemon>(folder_ / "run", std::vector<std::string>{});
-    ASSERT_NE(daemon_->Address(), "") << daemon_->Log();
+    daemon_ = std::make_unique<Daemon>(folder_ / "run");
+    ASSERT_NE(daemon_->Address(), "");
   }
 
   // Runs `work` on a thread that has a mount namespace of its own, with `from` mounted at `to`.
@@ -54,7 +54,7 @@ class TrainerSurroundingsTest : public testing::Test {
   static std::string Attach(const std::string& socket) { return LoneTrainer(socket).Outcome(); }
 
   TemporaryFolder folder_;
-  std::unique_ptr<LoneDaemon> daemon_;
+  std::unique_ptr<Daemon> daemon_;
 };
 
 TEST_F(TrainerSurroundingsTest, TheSocketFileIsMounted) {

@@ -7,9 +7,6 @@
 
 #include <algorithm>
 #include <atomic>
-#include <filesystem>
-#include <fstream>
-#include <iterator>
 #include <limits>
 #include <memory>
 #include <string>
@@ -22,7 +19,7 @@
 #include "tests/process/testing/mesh.h"
 #include "tests/process/testing/trainers.h"
 
-namespace weightmesh {
+namespace weightmesh::watch_test {
 namespace {
 
 using ::testing::AllOf;
@@ -31,7 +28,6 @@ using testing::StatsStream;
 using testing::TopologyStream;
 
 constexpr int kReplicas = 4;
-constexpr absl::Duration kLimit = absl::Seconds(60);
 
 GossipOptions EndlessRun(const std::string& run_id) {
   GossipOptions options;
@@ -55,22 +51,6 @@ v1::WatchTopologyRequest TopologyRequest() {
   request.set_interval_ms(100);
   request.set_with_rounds(true);
   return request;
-}
-
-int DescriptorsOf(pid_t pid) {
-  std::error_code ignored;
-  const std::filesystem::directory_iterator all("/proc/" + std::to_string(pid) + "/fd", ignored);
-  return static_cast<int>(std::distance(begin(all), end(all)));
-}
-
-// Resident memory (VmRSS).
-uint64_t ResidentKib(pid_t pid) {
-  std::ifstream file("/proc/" + std::to_string(pid) + "/status");
-  for (std::string word; file >> word;) {
-    uint64_t kib = 0;
-    if (word == "VmRSS:" && file >> kib) return kib;
-  }
-  return 0;
 }
 
 // Reads a watch in a thread of its own until the stream ends.
@@ -112,21 +92,15 @@ using TopologyReader = Reader<TopologyStream, v1::WatchTopologyRequest>;
 TEST(Watch, AHundredWatchersDisturbNoRun) {
   DaemonMesh mesh(2);
   GossipRun run(&mesh, EndlessRun("watched"));
-  const auto await_rounds = [&](uint64_t more) {
-    for (int k = 0; k < kReplicas; ++k) {
-      const uint64_t round = run.Stats(k).round() + more;
-      ASSERT_TRUE(DaemonMesh::Await([&] { return run.Stats(k).round() >= round; }, kLimit));
-    }
-  };
-  await_rounds(10);
-  Child& daemon = mesh.daemon(0);
-  const int descriptors = DescriptorsOf(daemon.pid());
+  ASSERT_TRUE(run.AwaitRounds(10));
+  const Daemon& daemon = mesh.daemon(0);
+  const int descriptors = FootprintOf(daemon.pid()).descriptors;
 
   // 20 are weightmeshctl programs, 40 streams are read, and 40 are not.
   std::vector<std::unique_ptr<Child>> programs;
   for (int k = 0; k < 20; ++k) {
     programs.push_back(std::make_unique<Child>(
-        std::vector<std::string>{WEIGHTMESHCTL, "--daemon=" + mesh.address(0), "--output=json",
+        std::vector<std::string>{kWeightmeshctl, "--daemon=" + mesh.address(0), "--output=json",
                                  "--watch", "--interval-ms=100", k % 2 == 0 ? "topology" : "stats"},
         mesh.Folder() + "/ctl.log"));
   }
@@ -140,22 +114,22 @@ TEST(Watch, AHundredWatchersDisturbNoRun) {
     unread.push_back(std::make_unique<StatsStream>(stub.get(), StatsRequest()));
     unread.push_back(std::make_unique<StatsStream>(stub.get(), StatsRequest()));
   }
-  for (const auto& program : programs) ASSERT_EQ(program->Hear(kLimit), '{');
+  for (const auto& program : programs) ASSERT_EQ(program->Hear(), '{');
   const auto all_have = [&](uint64_t events) {
     const auto has = [events](const auto& reader) { return reader->events() >= events; };
     return std::all_of(stats.begin(), stats.end(), has) &&
            std::all_of(topology.begin(), topology.end(), has);
   };
-  ASSERT_TRUE(DaemonMesh::Await([&] { return all_have(1); }, kLimit));
-  const uint64_t resident = ResidentKib(daemon.pid());
+  ASSERT_TRUE(Await([&] { return all_have(1); }));
+  const long resident = FootprintOf(daemon.pid()).resident_kb;
 
   // Kill half of the programs and stop the others, so that these do not read either.
   for (int k = 0; k < 10; ++k) programs[k]->Signal(SIGKILL);
   for (int k = 10; k < 20; ++k) programs[k]->Signal(SIGSTOP);
-  await_rounds(100);
-  EXPECT_TRUE(DaemonMesh::Await([&] { return all_have(20); }, kLimit));
+  ASSERT_TRUE(run.AwaitRounds(101));
+  EXPECT_TRUE(Await([&] { return all_have(20); }));
   if (kResidentMemoryIsOwn) {
-    EXPECT_LT(ResidentKib(daemon.pid()), resident + 64 * 1024);
+    EXPECT_LT(FootprintOf(daemon.pid()).resident_kb, resident + 64 * 1024);
   }
 
   // Events that were not read are still there, or are reported as lost.
@@ -174,19 +148,18 @@ TEST(Watch, AHundredWatchersDisturbNoRun) {
   stats.clear();
   topology.clear();
   programs.clear();
-  EXPECT_TRUE(
-      DaemonMesh::Await([&] { return DescriptorsOf(daemon.pid()) <= descriptors + 8; }, kLimit))
-      << DescriptorsOf(daemon.pid()) << " descriptors, " << descriptors << " before";
+  EXPECT_TRUE(Await([&] { return FootprintOf(daemon.pid()).descriptors <= descriptors + 8; }))
+      << FootprintOf(daemon.pid()).descriptors << " descriptors, " << descriptors << " before";
   // Read the statistics while all train. When they stop, the last one trains a step without the
   // others.
   for (int k = 0; k < kReplicas; ++k) {
     const v1::ReplicaStats counted = run.Stats(k);
-    EXPECT_GT(PullsOf(counted), 110 * run.options().segments) << "replica " << k;
+    EXPECT_GE(PullsOf(counted), 110 * run.options().segments) << "replica " << k;
     EXPECT_EQ(CountOf(counted, v1::OUTCOME_ARRIVED), PullsOf(counted)) << "replica " << k;
   }
   run.Stop();
   for (int k = 0; k < kReplicas; ++k) {
-    const TrainerResult result = run.Result(k, kLimit);
+    const TrainerResult result = run.Result(k);
     EXPECT_EQ(result.exit_code, 0);
     EXPECT_EQ(result.alone + result.skipped, 0u);
     EXPECT_EQ(result.AllPulls(), result.due) << result.DescribePulls();
@@ -200,20 +173,18 @@ TEST(Watch, ADaemonThatStopsEndsItsWatches) {
   StatsReader stats(stub.get(), StatsRequest());
   TopologyReader topology(stub.get(), TopologyRequest());
   StatsStream unread(stub.get(), StatsRequest());
-  Child ctl({WEIGHTMESHCTL, "--daemon=" + mesh.address(0), "--output=json", "--watch", "topology"},
+  Child ctl({kWeightmeshctl, "--daemon=" + mesh.address(0), "--output=json", "--watch", "topology"},
             mesh.Folder() + "/ctl.log");
-  ASSERT_EQ(ctl.Hear(kLimit), '{');
-  ASSERT_TRUE(
-      DaemonMesh::Await([&] { return stats.events() >= 2 && topology.events() >= 1; }, kLimit));
-  mesh.daemon(0).Signal(SIGTERM);
-  EXPECT_EQ(mesh.daemon(0).Wait(kLimit), 0);
+  ASSERT_EQ(ctl.Hear(), '{');
+  ASSERT_TRUE(Await([&] { return stats.events() >= 2 && topology.events() >= 1; }));
+  EXPECT_EQ(mesh.Kill(0, SIGTERM), 0);
   for (const grpc::Status& status : {stats.status(), topology.status()}) {
     EXPECT_EQ(status.error_code(), grpc::StatusCode::UNAVAILABLE);
     EXPECT_THAT(status.error_message(), HasSubstr("the daemon is stopping"));
   }
   EXPECT_EQ(unread.Finish().error_code(), grpc::StatusCode::UNAVAILABLE);
   ctl.Signal(SIGINT);
-  EXPECT_EQ(ctl.Wait(kLimit), 0);
+  EXPECT_EQ(ctl.Wait(), 0);
 }
 
 // A real core must give the same answers as the fakes.
@@ -222,12 +193,12 @@ TEST(Watch, HugeNumbersAndUnknownNames) {
   GossipOptions options = EndlessRun("huge");
   options.replicas = 2;
   GossipRun run(&mesh, options);
-  ASSERT_TRUE(DaemonMesh::Await([&] { return run.Stats(0).round() >= 1; }, kLimit));
+  ASSERT_TRUE(run.AwaitRounds(1));
   const auto stub = v1::MeshService::NewStub(OpenChannel(mesh.address(0), 1 << 24));
   const auto schedule = [&](const std::string& run_id, uint64_t round, uint32_t segment,
                             v1::ScheduleTable* table) {
     grpc::ClientContext context;
-    context.set_deadline(std::chrono::system_clock::now() + std::chrono::seconds(20));
+    context.set_deadline(std::chrono::system_clock::now() + std::chrono::seconds(60));
     v1::GetScheduleRequest request;
     request.set_run_id(run_id);
     request.set_round(round);
@@ -253,8 +224,8 @@ TEST(Watch, HugeNumbersAndUnknownNames) {
     EXPECT_THAT(status.error_message(), AllOf(HasSubstr("\"hug\""), HasSubstr("knows \"huge\"")));
   }
   run.Stop();
-  for (int k = 0; k < 2; ++k) EXPECT_EQ(run.Result(k, kLimit).exit_code, 0);
+  for (int k = 0; k < 2; ++k) EXPECT_EQ(run.Result(k).exit_code, 0);
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::watch_test

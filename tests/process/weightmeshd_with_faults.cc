@@ -1,10 +1,12 @@
-// weightmeshd with fault injection: the same daemon, but it also takes transport.faults.
+// weightmeshd with fault injection: the same daemon, but it also takes transport.faults. With
+// these, WEIGHTMESH_FREEZE_AT_TRANSFER sets FaultOptions::freeze_at_transfer.
 #include <spdlog/spdlog.h>
 
 #include <utility>
 
 #include "daemon/weightmeshd.h"
 #include "tests/process/fault_config.h"
+#include "tests/testing/environment.h"
 
 namespace weightmesh {
 namespace {
@@ -23,7 +25,9 @@ std::unique_ptr<Transport> InjectFaults(const v1::FaultConfig& config,
                                         std::unique_ptr<Transport> transport) {
   spdlog::warn("transport.faults: this daemon loses, delays or damages data ON PURPOSE: {}",
                config.ShortDebugString());
-  return std::make_unique<LoggedFaults>(std::move(transport), FaultOptionsOf(config));
+  FaultOptions options = FaultOptionsOf(config);
+  options.freeze_at_transfer = FromEnvironment("WEIGHTMESH_FREEZE_AT_TRANSFER", 0);
+  return std::make_unique<LoggedFaults>(std::move(transport), options);
 }
 
 }  // namespace

@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <array>
+#include <csignal>
 
 #include "daemon/core/base/check.h"
 #include "daemon/core/base/hash.h"
@@ -389,6 +390,9 @@ void FaultTransport::OnPullCancel(NodeId peer, RequestId request_id) {
 
 void FaultTransport::OnPullAnswer(const PullAnswer& answer) {
   MutexLock lock(&sink_mutex_);
+  if (answer.verdict == wire::Verdict::kData && ++transfers_ == options_.freeze_at_transfer) {
+    std::raise(SIGSTOP);
+  }
   sink_->OnPullAnswer(answer);
 }
 

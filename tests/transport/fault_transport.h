@@ -61,6 +61,9 @@ struct FaultOptions {
   FaultRule stop_pull = {};
   // The same at the source: its reader never says that it has all; Send ends as not sent, likewise.
   FaultRule stop_send = {};
+  // The whole process stops by SIGSTOP when the data of so many pulls has begun to come, and before
+  // the last of them has landed. 0: never.
+  uint64_t freeze_at_transfer = 0;
 
   // Each Pull, Answer and Send waits a time drawn evenly from [min, max]; never overtaking an
   // earlier one to the same peer. Cancels are not delayed.
@@ -226,6 +229,7 @@ class FaultTransport : public Transport, private TransportSink {
   uint64_t sends_ ABSL_GUARDED_BY(mutex_) = 0;
   uint64_t requests_ ABSL_GUARDED_BY(mutex_) = 0;
   uint64_t cancels_ ABSL_GUARDED_BY(mutex_) = 0;
+  uint64_t transfers_ ABSL_GUARDED_BY(sink_mutex_) = 0;
   uint64_t delays_ ABSL_GUARDED_BY(mutex_) = 0;
   FaultCounts counts_ ABSL_GUARDED_BY(mutex_);
   std::thread thread_;

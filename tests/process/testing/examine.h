@@ -4,21 +4,22 @@
 #include <string>
 
 #include "tests/process/testing/child.h"
+#include "tests/process/testing/programs.h"
 #include "tests/testing/temporary_folder.h"
 
 namespace weightmesh {
 
 struct Examined {
-  int exit_code = -1;  // -1 after 60 s
+  int exit_code = -1;
   std::string text;
 };
 
-// `weightmeshctl`: the program. `address`: the daemon to examine.
-inline Examined Examine(const std::string& weightmeshctl, const std::string& address) {
+// `address`: the daemon to examine.
+inline Examined Examine(const std::string& address) {
   const TemporaryFolder folder;
   const std::string file = folder.path() + "/doctor.txt";
-  Child ctl({"/bin/sh", "-c", weightmeshctl + " --daemon " + address + " doctor >&2"}, file);
-  const int exit_code = ctl.Wait(absl::Seconds(60));
+  Child ctl({"/bin/sh", "-c", kWeightmeshctl + " --daemon " + address + " doctor >&2"}, file);
+  const int exit_code = ctl.Wait();
   return {exit_code, ReadFile(file)};
 }
 

@@ -7,7 +7,7 @@
 #include <sstream>
 
 #include "absl/strings/str_cat.h"
-#include "tests/process/testing/mesh.h"
+#include "tests/process/testing/child.h"
 
 namespace weightmesh {
 namespace {
@@ -63,7 +63,7 @@ Footprint FootprintOf(pid_t pid) {
 std::string AwaitReturnTo(const Footprint& before, pid_t pid, const GrowthLimit& limit,
                           absl::Duration patience) {
   Footprint now;
-  const bool returned = DaemonMesh::Await(
+  const bool returned = Await(
       [&] {
         now = FootprintOf(pid);
         const int pool_grew_by = std::max(0, now.pool_threads - before.pool_threads);

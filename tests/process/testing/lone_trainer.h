@@ -20,7 +20,7 @@ class LoneTrainer {
     options.socket_path = socket.c_str();
     options.run_id = run_id.c_str();
     options.replica_name = "a";
-    options.start_timeout_ms = 30'000;
+    options.start_timeout_ms = 60'000;
     const weightmesh_tensor tensor = {"w", &parameters, 1, WEIGHTMESH_FP32, WEIGHTMESH_WEIGHT, {}};
     void* const data[] = {weights_.data()};
     const weightmesh_weights weights = {sizeof weights, data, 1, nullptr, 0};

@@ -2,19 +2,14 @@
 // socket of its own. Also gives access to their statistics.
 #pragma once
 
-#include <signal.h>
-
-#include <functional>
 #include <memory>
 #include <string>
 #include <utility>
 #include <vector>
 
-#include "absl/time/time.h"
-#include "daemon/mem/file_descriptor.h"
 #include "proto/weightmesh/v1/mesh.grpc.pb.h"
-#include "tests/process/testing/child.h"
-#include "tests/process/testing/programs.h"
+#include "tests/process/testing/daemon.h"
+#include "tests/testing/temporary_folder.h"
 
 namespace weightmesh {
 
@@ -27,15 +22,17 @@ struct DaemonSite {
 
 struct DaemonMeshOptions {
   // DaemonConfig of all daemons, as textproto. DaemonMesh sets addresses, folders and seeds.
-  std::string config;
+  std::string config = "";
   // More textproto for daemon k alone.
-  std::vector<std::string> config_of;
+  std::vector<std::string> config_of = {};
   // Where daemon k runs; empty: all run on loopback. Trainers always run where the test does.
   std::vector<DaemonSite> sites = {};
   // The seeds of daemon k. Their sites must have a port. Empty: daemon 0 is the seed of all others.
   std::vector<std::vector<int>> seeds_of = {};
   // Daemons that do not run until Restart.
   std::vector<int> absent = {};
+  // More arguments for every daemon.
+  std::vector<std::string> arguments = {};
   // "NAME=value" for every daemon.
   std::vector<std::string> environment = {};
   // The program of every daemon.
@@ -51,15 +48,14 @@ class DaemonMesh {
   DaemonMesh(const DaemonMesh&) = delete;
   DaemonMesh& operator=(const DaemonMesh&) = delete;
 
-  int size() const { return static_cast<int>(daemons_.size()); }
-  Child& daemon(int k) { return *daemons_[k].child; }
-  std::string socket(int k) const { return Folder() + "/" + std::to_string(k) + "/attach.sock"; }
-  const std::string& address(int k) const { return daemons_[k].address; }
+  int size() const { return static_cast<int>(members_.size()); }
+  Daemon& daemon(int k) const { return *members_[k].daemon; }
+  std::string socket(int k) const { return folder_ / std::to_string(k) + "/attach.sock"; }
+  const std::string& address(int k) const { return members_[k].address; }
   // The folder of the logs. The destructor deletes it.
-  const std::string& Folder() const { return folder_; }
+  const std::string& Folder() const { return folder_.path(); }
 
-  // Sends a signal to daemon k, and waits until it has ended.
-  void Kill(int k, int signal_number = SIGKILL);
+  int Kill(int k, int signal_number = SIGKILL) { return daemon(k).Kill(signal_number); }
   // Starts daemon k again with its state and its socket. Its address changes unless its site has a
   // port, so do not do this to the seed of the others.
   void Restart(int k);
@@ -74,22 +70,19 @@ class DaemonMesh {
   v1::Stats Stats(int k, const std::string& run_id) const;
   v1::Topology Topology(int k, const std::string& run_id) const;
   v1::LinkList Links(int k) const;
+  // Number of daemons that daemon k can reach, itself included.
+  int Reachable(int k) const;
   // Number of replicas in the view of daemon k.
   int ViewSize(int k, const std::string& run_id) const;
   // Number of frames that the daemons have refused; 0 without faults.
   uint64_t FramesRefused() const;
 
-  // Calls `holds` again and again until it returns true. Returns false after `limit`.
-  static bool Await(const std::function<bool()>& holds, absl::Duration limit);
-
-  std::string DaemonLog(int k) const;
   // All logs, for the message of a failed test.
   std::string Logs() const;
 
  private:
-  struct Daemon {
-    std::unique_ptr<Child> child;
-    FileDescriptor notify;
+  struct Member {
+    std::unique_ptr<Daemon> daemon;
     std::string address;
     std::unique_ptr<v1::MeshService::Stub> stub;
   };
@@ -98,8 +91,8 @@ class DaemonMesh {
   std::vector<std::string> SeedsOf(int k) const;
 
   DaemonMeshOptions options_;
-  std::string folder_;
-  std::vector<Daemon> daemons_;
+  const TemporaryFolder folder_;
+  std::vector<Member> members_;
 };
 
 // Number of pulls that ended with `outcome`.

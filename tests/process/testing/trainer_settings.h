@@ -23,6 +23,7 @@ struct TrainerSettings {
   bool own_start = false;  // initial weights differ among replicas
   uint64_t poison_step =
       0;  // in this step the first weight becomes NaN and the last infinite; 0: never
+  uint64_t stop_step = 0;  // after this step the trainer sends itself SIGSTOP; 0: never
   uint64_t stall_ms_max = 0;
   uint64_t step_ms = 0;
   bool join = false;  // join a run that has started

@@ -1,8 +1,12 @@
 // Starts trainers and reads their results.
 #include "tests/process/testing/trainers.h"
 
+#include <gtest/gtest.h>
+
+#include <algorithm>
 #include <filesystem>
 #include <fstream>
+#include <map>
 #include <utility>
 
 #include "tests/process/testing/gossip_model.h"
@@ -99,6 +103,7 @@ std::vector<std::string> GossipRun::Arguments(int k) const {
       flag("peers", options_.peers),
       flag("staleness-rounds-max", options_.staleness_rounds_max),
       flag("poison-step", k == options_.poisoned ? options_.poison_step : 0),
+      flag("stop-step", k == options_.stopped ? options_.stop_step : 0),
       "--alpha=" + std::to_string(options_.alpha),
       "--learning=" + std::to_string(options_.learning),
   };
@@ -123,18 +128,54 @@ void GossipRun::Stop() {
   for (auto& trainer : trainers_) trainer->HangUp();
 }
 
-bool GossipRun::StepTogether(uint64_t step, absl::Duration limit) {
-  for (auto& trainer : trainers_) {
-    if (!trainer->Tell('g')) return false;
+std::vector<int> GossipRun::Founders() const {
+  std::vector<int> replicas(options_.replicas);
+  std::iota(replicas.begin(), replicas.end(), 0);
+  return replicas;
+}
+
+bool GossipRun::Step(const std::vector<int>& replicas) {
+  return std::ranges::all_of(replicas, [this](int k) { return trainer(k).Tell('g'); }) &&
+         std::ranges::all_of(replicas, [this](int k) { return trainer(k).Hear() == 's'; });
+}
+
+bool GossipRun::AwaitLanded(int k, uint64_t rounds) const {
+  return Await([&] { return Stats(k).pull_time_us().count() == rounds * options_.segments; });
+}
+
+bool GossipRun::StepTogether(uint64_t step) {
+  return Step(Founders()) &&
+         std::ranges::all_of(Founders(), [&](int k) { return AwaitLanded(k, step); });
+}
+
+bool GossipRun::AwaitRounds(uint64_t more, std::vector<int> replicas) const {
+  if (replicas.empty()) replicas = Founders();
+  std::map<int, uint64_t> before;
+  for (int k : replicas) before[k] = Stats(k).rounds_published();
+  return std::ranges::all_of(replicas, [&](int k) {
+    return Await([&] {
+      const uint64_t published = Stats(k).rounds_published();
+      if (published < before[k]) before[k] = 0;  // the replica has joined again
+      return published >= before[k] + more;
+    });
+  });
+}
+
+bool GossipRun::AwaitState(int k, v1::ReplicaState state) const {
+  return Await([&] { return Stats(k).state() == state; });
+}
+
+std::vector<TrainerResult> GossipRun::ExpectStartWeights() {
+  const std::vector<float> start = StartWeights(options_)[0];
+  Stop();
+  std::vector<TrainerResult> results;
+  for (int k = 0; k < static_cast<int>(trainers_.size()); ++k) {
+    const TrainerResult& result = results.emplace_back(Result(k));
+    EXPECT_EQ(result.exit_code, 0) << "replica " << k;
+    EXPECT_EQ(result.AllPulls(), result.due) << "replica " << k << ": " << result.DescribePulls();
+    EXPECT_TRUE(result.weights == start) << "replica " << k << " ends with other weights";
   }
-  for (auto& trainer : trainers_) {
-    if (trainer->Hear(limit) != 's') return false;
-  }
-  for (int k = 0; k < options_.replicas; ++k) {
-    const auto landed = [&] { return Stats(k).pull_time_us().count() == step * options_.segments; };
-    if (!DaemonMesh::Await(landed, limit)) return false;
-  }
-  return true;
+  return results;
 }
 
 TrainerResult GossipRun::Result(int k, absl::Duration limit) {

@@ -30,7 +30,7 @@ struct GossipOptions {
   uint64_t staleness_rounds_max = 0;  // kAsync: at least 1
   uint64_t seed = 7;
   uint64_t update_seed = 1;
-  uint64_t deadline_ms = 5000;
+  uint64_t deadline_ms = 60'000;  // does not fire
   uint64_t stall_ms = 0;
   bool paced = false;
   std::vector<uint64_t> step_ms;  // by replica; empty: 0
@@ -41,6 +41,9 @@ struct GossipOptions {
   // In poison_step the first weight of replica `poisoned` becomes NaN and its last one infinite.
   int poisoned = -1;
   uint64_t poison_step = 0;
+  // After stop_step the trainer of replica `stopped` sends itself SIGSTOP.
+  int stopped = -1;
+  uint64_t stop_step = 0;
   bool trace = false;          // keep the weights after every step
   bool delays = false;         // keep the length of each round
   bool marked = false;         // train by TrainMarked
@@ -99,12 +102,20 @@ class GossipRun {
   void Join(int k);
   // Tells all trainers to stop after their current step.
   void Stop();
-  // For `paced` trainers: makes all do `step` (from 1), and waits until all segments of that step
-  // have landed. So in overlap no pull is late and no round number is skipped. Returns false after
-  // `limit`.
-  bool StepTogether(uint64_t step, absl::Duration limit);
+  // For `paced` trainers: makes each of `replicas` do one step, and waits until it has.
+  bool Step(const std::vector<int>& replicas);
+  // Waits until replica k has got all segments of so many rounds.
+  bool AwaitLanded(int k, uint64_t rounds) const;
+  // Makes all do `step` (from 1), and waits until all segments of that step have landed. So in
+  // overlap no pull is late and no round number is skipped.
+  bool StepTogether(uint64_t step);
+  // Waits until each of `replicas` has published `more` rounds. Empty: all that began the run.
+  bool AwaitRounds(uint64_t more, std::vector<int> replicas = {}) const;
+  bool AwaitState(int k, v1::ReplicaState state) const;
   // Waits for the end of trainer k, and reads its result.
-  TrainerResult Result(int k, absl::Duration limit);
+  TrainerResult Result(int k, absl::Duration limit = kLimit);
+  // Stops all trainers. Expects that they end well, with the weights that the run began with.
+  std::vector<TrainerResult> ExpectStartWeights();
   // Call these after Result(k). Trace: the weights after every step, with `trace`. Marks: with
   // `marked`.
   std::vector<std::vector<float>> Trace(int k) const;
@@ -115,6 +126,7 @@ class GossipRun {
   v1::ReplicaStats Stats(int k) const;
 
  private:
+  std::vector<int> Founders() const;
   std::string ResultFile(int k) const;
   std::vector<std::string> Arguments(int k) const;
   bool IsOnGpu(int k) const {

@@ -1,0 +1,169 @@
+// Chaos: real daemons and trainers, of which one is killed, paused, drained or started again each
+// second, as a seed decides. At the end all come back and must form one mesh.
+//
+// The trainers do not change their weights, and a trainer that joins begins with NaN. So the final
+// weights must equal the initial ones exactly; a torn or wrong segment would show.
+//
+// WEIGHTMESH_CHAOS_SEED and WEIGHTMESH_CHAOS_SECONDS (10, in each mode) set the seed and the
+// length. The test prints all that happens.
+#pragma once
+
+#include <gtest/gtest.h>
+#include <signal.h>
+
+#include <algorithm>
+#include <cstdio>
+#include <string>
+#include <vector>
+
+#include "absl/time/clock.h"
+#include "daemon/core/base/hash.h"
+#include "tests/process/testing/mesh.h"
+#include "tests/process/testing/trainers.h"
+#include "tests/testing/environment.h"
+
+namespace weightmesh {
+
+class Chaos {
+ public:
+  static constexpr int kReplicas = 8;
+
+  // Each mode has a seed of its own. With WEIGHTMESH_CHAOS_SEED=1 each seed gives every kind of
+  // strike.
+  explicit Chaos(attach::Mode mode)
+      : seed_(FromEnvironment("WEIGHTMESH_CHAOS_SEED", 1) + static_cast<uint64_t>(mode)),
+        run_(&mesh_, Run(mode)) {
+    std::printf("plan %llu\n", static_cast<unsigned long long>(seed_));
+    EXPECT_TRUE(run_.AwaitRounds(5));
+  }
+
+  // Strikes, and brings all back. With `settles` a replica that comes back trains again before the
+  // next strike. Then the seed alone decides what happens, and no daemon dies on a new connection,
+  // where UCX before 1.14 may abort its peer.
+  void StrikeAndHeal(bool settles) {
+    const uint64_t seconds = FromEnvironment("WEIGHTMESH_CHAOS_SECONDS", 10);
+    for (uint64_t second = 0; second < seconds && !::testing::Test::HasFailure(); ++second) {
+      OneSecond(settles);
+    }
+    for (int k = 0; k < kReplicas; ++k) {
+      if (away_[k]) BringBack(k);
+    }
+    for (int k = 0; k < kReplicas; ++k) {
+      EXPECT_TRUE(run_.AwaitState(k, v1::REPLICA_STATE_ACTIVE)) << "replica " << k;
+      EXPECT_TRUE(Await([&] { return mesh_.ViewSize(k, "chaos") == kReplicas; })) << "daemon " << k;
+    }
+    EXPECT_TRUE(run_.AwaitRounds(10));
+  }
+
+  // The daemon that is never killed.
+  pid_t seed_daemon() const { return mesh_.daemon(0).pid(); }
+  GossipRun& run() { return run_; }
+
+ private:
+  static constexpr int kAwayMax = 3;  // at once
+  static constexpr absl::Duration kPauseMax = absl::Milliseconds(1500);
+
+  // Five rounds a second.
+  static GossipOptions Run(attach::Mode mode) {
+    GossipOptions options;
+    options.run_id = "chaos";
+    options.replicas = kReplicas;
+    options.steps = 0;
+    options.parameters = 20'000;
+    options.mode = mode;
+    options.staleness_rounds_max = mode == attach::Mode::kAsync ? 8 : 0;
+    options.learning = 0;
+    options.deadline_ms = 2000;
+    options.step_ms = {200};
+    return options;
+  }
+
+  // A strike against replica k or its daemon. Replica 0 and its daemon are only paused, because
+  // that daemon is the seed of the others.
+  enum class Blow { kKillTrainer, kKillDaemon, kDrain, kPauseTrainer, kPauseDaemon };
+  static const char* NameOf(Blow blow) {
+    switch (blow) {
+      case Blow::kKillTrainer:
+        return "trainer killed";
+      case Blow::kKillDaemon:
+        return "daemon killed";
+      case Blow::kDrain:
+        return "daemon drained";
+      case Blow::kPauseTrainer:
+        return "trainer paused";
+      case Blow::kPauseDaemon:
+        return "daemon paused";
+    }
+    return "?";
+  }
+
+  void Strike(int k, Blow blow) {
+    std::printf("%6.1f s  replica %d: %s\n", absl::ToDoubleSeconds(absl::Now() - begun_), k,
+                NameOf(blow));
+    switch (blow) {
+      case Blow::kKillTrainer:
+        run_.trainer(k).Signal(SIGKILL);
+        run_.trainer(k).Wait();
+        trainer_runs_[k] = false;
+        away_[k] = true;
+        return;
+      case Blow::kKillDaemon:  // the trainer trains on, and joins again when the daemon is back
+        mesh_.Kill(k);
+        mesh_has_[k] = false;
+        away_[k] = true;
+        return;
+      case Blow::kDrain:
+        EXPECT_EQ(mesh_.Kill(k, SIGTERM), 0) << "daemon " << k;
+        EXPECT_TRUE(run_.Result(k).drained) << "replica " << k;
+        mesh_has_[k] = trainer_runs_[k] = false;
+        away_[k] = true;
+        return;
+      case Blow::kPauseTrainer:
+        return Pause(&run_.trainer(k));
+      case Blow::kPauseDaemon:
+        return Pause(&mesh_.daemon(k).child());
+    }
+  }
+
+  void Pause(Child* child) {
+    child->Signal(SIGSTOP);
+    absl::SleepFor(kPauseMax * rng_.Unit());
+    child->Signal(SIGCONT);
+  }
+
+  void BringBack(int k) {
+    std::printf("%6.1f s  replica %d: back\n", absl::ToDoubleSeconds(absl::Now() - begun_), k);
+    if (!mesh_has_[k]) mesh_.Restart(k);
+    if (!trainer_runs_[k]) run_.Join(k);
+    mesh_has_[k] = trainer_runs_[k] = true;
+    away_[k] = false;
+  }
+
+  void OneSecond(bool settles) {
+    const absl::Time until = absl::Now() + absl::Seconds(1);
+    const auto away = std::count(away_.begin(), away_.end(), true);
+    const int k = static_cast<int>(rng_.Below(kReplicas));
+    if (away_[k]) {
+      BringBack(k);
+      EXPECT_TRUE(!settles || run_.AwaitRounds(5, {k})) << "replica " << k;
+    } else {
+      EXPECT_TRUE(!settles || run_.AwaitState(k, v1::REPLICA_STATE_ACTIVE)) << "replica " << k;
+      const bool only_pauses = k == 0 || away >= kAwayMax || !IsActive(k);
+      Strike(k, static_cast<Blow>(only_pauses ? 3 + rng_.Below(2) : rng_.Below(5)));
+    }
+    absl::SleepFor(until - absl::Now());
+  }
+
+  bool IsActive(int k) const { return run_.Stats(k).state() == v1::REPLICA_STATE_ACTIVE; }
+
+  const uint64_t seed_;
+  CounterRng rng_{seed_};
+  DaemonMesh mesh_{kReplicas};
+  GossipRun run_;
+  absl::Time begun_ = absl::Now();
+  std::vector<bool> away_ = std::vector<bool>(kReplicas, false);
+  std::vector<bool> trainer_runs_ = std::vector<bool>(kReplicas, true);
+  std::vector<bool> mesh_has_ = std::vector<bool>(kReplicas, true);
+};
+
+}  // namespace weightmesh
