@@ -1,7 +1,7 @@
-"""What every machine of chaos_test.py runs: letters, with checkpoints on its own disk."""
+"""What every machine of chaos.py runs: letters, with checkpoints on its own disk."""
 
+import itertools
 import pathlib
-import time
 
 import torch
 
@@ -9,7 +9,7 @@ import weightmesh
 
 DATA = pathlib.Path(__file__).parents[2] / "client/examples/data/letter-recognition.data"
 STEPS = 3000
-STOPS = range(250, STEPS + 1, 250)
+CHECKPOINT_STEPS = 250
 
 _rows = [line.split(",") for line in DATA.read_text().split()]
 FEATURES = (torch.tensor([[float(value) for value in row[1:]] for row in _rows]) - 7.5) / 3
@@ -31,22 +31,22 @@ def accuracy(checkpoint):
     return 100 * float((guesses == LETTERS[LEARNED:]).float().mean())
 
 
-def train(path, seed, tell_step, **options):
+def train(path, seed, after_step, **options):
+    """Ends at the first checkpoint after a request to stop."""
     torch.manual_seed(seed)
     model = network()
     adam = torch.optim.Adam(model.parameters(), 0.01)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(adam, STEPS)
     state = {"adam": adam, "schedule": schedule}
     with weightmesh.Mesh(model, state=state, resume=path, **options) as mesh:
-        for stop in STOPS:
-            for step in mesh.until(stop):
+        for stop in itertools.count(CHECKPOINT_STEPS, CHECKPOINT_STEPS):
+            for _ in mesh.until(stop):
                 rows = torch.randint(LEARNED, (64,))
                 adam.zero_grad()
                 torch.nn.functional.cross_entropy(model(FEATURES[rows]), LETTERS[rows]).backward()
                 adam.step()
                 schedule.step()
-                mesh.step()
-                tell_step(step)
-                if mesh.replicas() < 3:
-                    time.sleep(0.02)  # stands for a real step, beside which a restart is short
+                after_step(mesh, mesh.step())
             mesh.save(path)
+            if mesh.should_stop:
+                break

@@ -1,23 +1,17 @@
-"""Checkpoints of models under FSDP2. Left out where PyTorch has no FSDP2."""
+"""Checkpoints of models under FSDP2."""
 import os
-import pathlib
 import pickle
 import resource
 import shutil
-import tempfile
 import time
 import unittest
 from unittest import mock
 
-try:
-    import torch
-    import torch._dynamo  # takes seconds, so do it once before the forks
-    import torch.distributed as dist
-    import torch.distributed.checkpoint as dcp
-    from torch.distributed.device_mesh import init_device_mesh
-    from torch.distributed.fsdp import fully_shard
-except ImportError:
-    raise SystemExit(77) from None  # left out
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 from checkpoint_samples import FOLDER, assert_same, network, state_without_torch, values
 from groups import GroupsTest
@@ -40,9 +34,7 @@ def on_first_rank(act):
 
 class Shards(GroupsTest):
     def setUp(self):  # no daemon
-        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
-        self.addCleanup(folder.cleanup)
-        self.folder = pathlib.Path(folder.name)
+        self.folder = self.new_folder()
         self.path = self.folder / "model"
 
     def write(self, step, state=None, since=0.0):

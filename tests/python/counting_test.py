@@ -1,17 +1,13 @@
 """All replicas are at one step in each round, whatever happens while one of them joins or pauses."""
 import json
-import tempfile
 import threading
 import time
 import unittest
 from unittest import mock
 
-try:
-    import numpy
-except ImportError:
-    raise SystemExit(77)  # left out
+import numpy
 
-from meshes import Daemon, MeshTest, Scheduler
+from meshes import MeshTest, Scheduler, in_threads
 
 from weightmesh._progress import Progress
 from weightmesh._replica import Replica
@@ -24,9 +20,10 @@ class Trainer:
 
     def __init__(self, test, name, **options):
         self.scheduler = Scheduler()
-        options = {"round_deadline_ms": 30_000, "state": {"s": self.scheduler}, **options}
+        options = {"state": {"s": self.scheduler}, **options}
         self.mesh = test.mesh({"w": numpy.ones(9000, numpy.float32)}, name, **options)
         test.addCleanup(self.mesh.leave)
+        test.addCleanup(test.daemon.kill)  # so nobody waits when it leaves
         self.seen = {}
 
     def step(self):
@@ -42,11 +39,26 @@ class Trainer:
 
 
 class Counting(MeshTest):
+    def found(self, **options):
+        """Two founders that have taken five steps."""
+
+        def enter(name):
+            trainer = Trainer(self, name, replicas_min=2, **options)
+            trainer.take(5)
+            return trainer
+
+        return in_threads(enter, "first", "late")
+
     def assert_in_step(self, first, late):
         rounds = first.seen.keys() & late.seen.keys()
         self.assertGreater(len(rounds), 2)
         for round in rounds:
             self.assertEqual(late.seen[round], first.seen[round])
+
+    def assert_go_on_in_step(self, first, late):
+        with self.meanwhile(first.take), late.mesh:
+            self.repeat(late.take, until=lambda _: len(set(first.seen) & set(late.seen)) >= 30)
+        self.assert_in_step(first, late)
 
     def join_across_consensuses(self, **options):
         """The first replica has a consensus of its own after each step, until the other one is in."""
@@ -75,7 +87,7 @@ class Counting(MeshTest):
             for stop in (5, 10):
                 for _ in trainer.mesh.until(stop):
                     trainer.step()
-                yield trainer.mesh.consensus(timeout=2)
+                yield trainer.mesh.consensus()
 
         first = Trainer(self, "first")
         self.assertEqual(list(checkpoints(first)), [True, True])
@@ -110,9 +122,9 @@ class Counting(MeshTest):
         self.assertEqual((agreed, late.mesh.steps, late.scheduler.last_epoch), (True, 10, 10))
 
     def test_the_others_train_during_a_consensus_that_fails(self):
-        first = Trainer(self, "first", round_deadline_ms=1000)
+        first = Trainer(self, "first")
         with self.meanwhile(first.take):
-            late = Trainer(self, "late", round_deadline_ms=1000)
+            late = Trainer(self, "late")
             with late.mesh:
                 for _ in late.mesh.until(late.mesh.steps + 5):
                     late.step()
@@ -120,40 +132,38 @@ class Counting(MeshTest):
                 late.take(10)
         self.assert_in_step(first, late)
 
-    def pause(self, rounds, then):
-        first = Trainer(self, "first", round_deadline_ms=200)
-        with self.meanwhile(first.take):
-            late = Trainer(self, "late", round_deadline_ms=200)
-            late.take(5)
-        first.take(rounds)
-        then(first, late)
-        with self.meanwhile(first.take), late.mesh:
-            late.take(30)
-        self.assert_in_step(first, late)
+    def pause(self, steps, then):
+        """One replica stands still for so many steps, so the other one's rounds must time out."""
+        began = time.monotonic()
+        first, late = self.found(round_deadline_ms=100)
+        round_seconds_max = (time.monotonic() - began) / 2  # of their median
+        first.take(steps)
+        first.seen.clear()
+        then(first, late, round_seconds_max)
+        self.assert_go_on_in_step(first, late)
 
     def test_a_replica_that_paused_skips_the_steps_of_the_others(self):
-        self.pause(8, lambda first, late: late.take(3))
+        self.pause(8, lambda first, late, _: late.take(3))
 
     def test_a_replica_that_comes_back_in_a_consensus_gets_the_step(self):
-        def then(first, late):
+        def then(first, late, round_seconds_max):
+            # The daemon cuts off a replica that has stood still for a second and for 16 rounds.
+            time.sleep(max(1.5, 16 * round_seconds_max))
             with self.meanwhile(first.take):
-                time.sleep(1.5)  # the daemon cuts off only a replica that has stood still for a time
                 late.mesh.consensus(timeout=0.2)
-            self.assertGreater(late.mesh.steps, max(late.seen.values())[0] + 40)
+            self.assertGreaterEqual(late.mesh.steps, 5 + 20)
 
-        self.pause(40, then)
+        self.pause(20, then)
 
     def test_a_joiner_begins_in_the_middle_of_a_long_round(self):
+        # A join beside a replica that stands still ends only after two deadlines.
         options = dict(local_steps=10, local_steps_from=0, round_deadline_ms=300)
         with mock.patch("weightmesh._training._SHARE_SECONDS", 0):
             first = Trainer(self, "first", **options)
             first.take(13)
             late = Trainer(self, "late", **options)
         self.assertEqual((late.mesh.steps, late.scheduler.last_epoch), (13, 13))
-        with self.meanwhile(first.take), late.mesh:
-            while len(late.seen) < 10:
-                late.step()
-        self.assert_in_step(first, late)
+        self.assert_go_on_in_step(first, late)
 
     def test_a_scheduler_catches_up_once_it_is_known_to_count_steps(self):
         first = Trainer(self, "first", round_deadline_ms=300)
@@ -161,53 +171,40 @@ class Counting(MeshTest):
         first.mesh.consensus()  # publishes weights, and the scheduler has not been watched yet
         first.mesh._replica.share(b'{"id": 1, "step": 0, "state": %s}' % json.dumps(first.mesh._state.dump(False)).encode())
         late = Trainer(self, "late", round_deadline_ms=300)
-        self.assertGreater(late.mesh.steps, 0)
+        self.assertEqual(late.mesh.steps, 7)
         late.step()
         self.assertEqual(late.scheduler.last_epoch, late.mesh.steps)
 
     def test_a_check_prefers_a_replica_on_another_machine(self):
-        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
-        self.addCleanup(folder.cleanup)
-        other = Daemon(folder.name, f"--seed={self.daemon.address}")
-        other.start()
-        self.addCleanup(other.kill)
-        trainers = {}
+        other = self.start_daemon(f"--seed={self.daemon.address}")
 
-        def enter(name, daemon):
-            trainers[name] = Trainer(self, name, replicas_min=3, socket_path=daemon.socket)
-            trainers[name].mesh._replica.share(name.encode())
+        def enter(name):
+            daemon = other if name == "far" else self.daemon
+            replica = Trainer(self, name, replicas_min=3, socket_path=daemon.socket).mesh._replica
+            replica.share(name.encode())
             for _ in range(2):  # meanwhile the daemon reads the blob
-                trainers[name].mesh._replica.exchange(Progress())
+                replica.exchange(Progress())
+            return replica
 
-        places = {"asks": self.daemon, "near": self.daemon, "far": other}
-        threads = [threading.Thread(target=enter, args=place) for place in places.items()]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        self.assertEqual(trainers["asks"].mesh._replica.fetch(), b"far")
+        asks, _, _ = in_threads(enter, "asks", "near", "far")
+        self.assertEqual(asks.fetch(), b"far")
         other.kill()
-        self.assertEqual(trainers["asks"].mesh._replica.fetch(), b"near")
-        self.daemon.kill()  # so nobody waits when it leaves
+        self.assertEqual(asks.fetch(), b"near")
 
     def test_a_skip_stops_one_step_before_the_consensus_of_the_others(self):
-        first = Trainer(self, "first", round_deadline_ms=200)
-        with self.meanwhile(first.take):
-            late = Trainer(self, "late", round_deadline_ms=200)
-            late.take(5)
-        first.take(10)
-        thread = threading.Thread(target=first.mesh.consensus)
+        first, late = self.found()
+        first.mesh._training.progress.step += 10  # as if the other replica had paused
+        thread = threading.Thread(target=first.mesh.consensus, daemon=True)
         thread.start()
-        while json.loads(late.mesh._replica.fetch())["marks"][0] == 0:
-            pass  # until the consensus has begun
-        stop, seen = first.mesh.steps, []
-        for step in late.mesh.until(stop):
+        has_begun = lambda blob: blob and json.loads(blob)["marks"][0]
+        self.repeat(late.mesh._replica.fetch, until=has_begun)
+        seen = []
+        for step in late.mesh.until(15):
             seen.append(step)
             late.step()
         self.assertTrue(late.mesh.consensus())
         thread.join()
-        self.assertEqual(seen[-1], stop - 1)
-        self.assertLess(len(seen), 10)
+        self.assertEqual(seen, [5, 14])
 
 
 if __name__ == "__main__":

@@ -1,5 +1,4 @@
 """The examples of the Python package run, with the mesh and with DistributedDataParallel."""
-import importlib.util
 import os
 import pathlib
 import re
@@ -8,10 +7,8 @@ import sys
 import tempfile
 import unittest
 
-if importlib.util.find_spec("torch") is None:
-    raise SystemExit(77)  # left out
-
 import numpy
+from machine import needs
 
 WATCHER = pathlib.Path(__file__).with_name("watched_example.py")
 FOLDER = pathlib.Path(__file__).parents[2] / "client/python/examples"
@@ -19,7 +16,7 @@ FOLDER = pathlib.Path(__file__).parents[2] / "client/python/examples"
 
 def run(*arguments):
     """The lines that two replicas of an example print."""
-    environment = dict(os.environ, PYTHON=sys.executable, PYTHONDONTWRITEBYTECODE="1")
+    environment = dict(os.environ, PYTHON=sys.executable, PYTHONDONTWRITEBYTECODE="1", WEIGHTMESH_RUN_ID="example")
     command = [FOLDER / "run.sh", "-n", "2", *arguments]
     return subprocess.check_output(command, env=environment, text=True).splitlines()
 
@@ -39,34 +36,32 @@ class Examples(unittest.TestCase):
     def test_char_gpt(self):
         options = "--local-steps=3", "--local-steps-from=4", "--wire=int8"
         loss, ddp_loss, apart = self.run_example("char_gpt.py", *options)
-        # In the first and the last exchange the distance is little more than the rounding of int8.
+        # In the first exchange the distance is little more than the rounding of int8.
         mixed = numpy.flatnonzero(apart["after"] < 0.5 * apart["before"]) + 1
-        self.assertGreaterEqual(sum(mixed <= 4), 2, apart)
-        self.assertIn(sum(mixed > 4), (2, 3, 4), apart)
+        self.assertEqual(mixed.tolist(), [2, 3, 4, 7, 10, 13], apart)
         self.assertLess(apart["final"], 0.2 * apart["before"].max(), apart)
         self.assertLess(loss, 3.5)  # guessing gives 4.85
         self.assertLess(loss, ddp_loss + 0.1)
 
     def test_small_resnet(self):
         correct, ddp_correct, apart = self.run_example("small_resnet.py")
-        # On a busy machine a round may miss its deadline.
-        self.assertGreaterEqual(numpy.sum(apart["after"] < 0.01 * apart["before"]), 14, apart)
+        self.assertTrue(all(apart["after"] < 0.01 * apart["before"]), apart)
         self.assertLess(apart["final"], 0.1 * apart["before"].max(), apart)
         self.assertGreater(correct, ddp_correct - 3)
 
     def run_callback(self, package):
         """Both replicas count optimizer steps, not batches, and end with one model."""
-        if importlib.util.find_spec(package) is None:
-            self.skipTest(f"{package} is not installed")
         found = re.findall(r"(\d+) steps, test loss (\d\.\d{3})", " ".join(run(f"with_{package}.py")))
         self.assertEqual([steps for steps, _ in found], ["40", "40"])
         first, second = (float(loss) for _, loss in found)
         self.assertAlmostEqual(first, second, delta=0.0015)
         self.assertLess(first, 3.5)
 
+    @needs("module:lightning")
     def test_lightning(self):
         self.run_callback("lightning")
 
+    @needs("module:transformers", "module:accelerate")
     def test_transformers(self):
         self.run_callback("transformers")
 

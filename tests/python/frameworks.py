@@ -1,14 +1,13 @@
 """What the tests of the frameworks' callbacks share: a scripted mesh, and a real run's joiner."""
 import copy
 import multiprocessing
-import pathlib
-import tempfile
+import time
 import types
 from unittest import mock
 
 import torch
-import torch._dynamo  # takes seconds, so do it once before the forks
 from groups import GroupsTest
+from meshes import PATIENT, SECONDS_MAX, on_each_wait
 
 torch.set_num_threads(1)
 FORK = multiprocessing.get_context("fork")
@@ -86,16 +85,21 @@ class ScriptedMesh:
 
 
 class Latecomer:
-    """Lets replica 2 join after step `after`, while the replicas 0 and 1 train."""
+    """Lets replica 2 join after step `after`, while the replicas 0 and 1 train.
+
+    A join needs some steps of the others. They take one each time that replica 2 has to wait.
+    """
 
     def __init__(self, after):
         self._after = after
         self._is_ready, self._may_join, self._has_joined = (FORK.Event() for _ in range(3))
+        self._waits = FORK.RawValue("q")
 
     def before_start(self, replica):
         if replica == 2:
+            on_each_wait(self._count_wait).start()  # until this fork ends
             self._is_ready.set()
-        assert (self._may_join if replica == 2 else self._is_ready).wait(90)
+        assert (self._may_join if replica == 2 else self._is_ready).wait(2 * SECONDS_MAX)
 
     def after_start(self, replica):
         if replica == 2:
@@ -103,25 +107,21 @@ class Latecomer:
 
     def after_step(self, step):
         if step >= self._after:
+            waits, end = self._waits.value, time.monotonic() + SECONDS_MAX
             self._may_join.set()
-            self._has_joined.wait(1)  # a join needs some steps of the others
+            while not self._has_joined.is_set() and self._waits.value == waits:
+                assert time.monotonic() < end, "replica 2 does not come"
+                time.sleep(0.01)
+
+    def _count_wait(self):
+        self._waits.value += 1
 
 
 class FrameworkTest(GroupsTest):
-    def setUp(self):
-        super().setUp()
-        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
-        self.addCleanup(folder.cleanup)
-        self.folder = pathlib.Path(folder.name)
-
-    def new_folder(self):
-        return pathlib.Path(tempfile.mkdtemp(dir=self.folder))
-
     def options(self, replica, **more):
         """For a MeshCallback."""
-        waits = {"round_deadline_ms": 30_000, "start_timeout_ms": 120_000}
         names = {"run_id": self.id(), "replica_name": f"r{replica}"}
-        return {**names, **waits, "socket_path": self.daemon.socket, "replicas_min": 2, **more}
+        return {**names, **PATIENT, "socket_path": self.daemon.socket, "replicas_min": 2, **more}
 
     def run_replicas(self, work, replicas):
         return [ranks[0] for ranks in self.run_groups(lambda k, _: work(k), replicas, workers=1)]

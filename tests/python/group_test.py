@@ -4,11 +4,8 @@ import os
 import signal
 import unittest
 
-try:
-    import torch
-    import torch.distributed as dist
-except ImportError:
-    raise SystemExit(77)  # left out
+import torch
+import torch.distributed as dist
 
 from groups import GroupsTest
 
@@ -79,13 +76,14 @@ class GroupTest(GroupsTest):
                 look(mesh, mesh.consensus())
                 dist.barrier()
                 if group == rank == 0:
-                    os.kill(self.daemon._process.pid, signal.SIGKILL)
+                    os.kill(self.daemon.pid, signal.SIGKILL)
                 while mesh.status == "training":
                     mesh.step()
                 look(mesh, "without a daemon")
             look(mesh, "left")
             return seeds, seen
 
+        self.daemon.expect_end()
         groups = self.run_groups(work, groups=2)
         for ranks in groups:
             self.assertEqual(ranks[0][1], ranks[1][1])

@@ -1,6 +1,7 @@
 """Groups of processes for tests, each a world of torch.distributed's gloo."""
+import contextlib
 import multiprocessing
-import tempfile
+import os
 import traceback
 
 import torch
@@ -8,19 +9,23 @@ import torch.distributed as dist
 
 from meshes import MeshTest
 
+with contextlib.suppress(ImportError):
+    import torch._dynamo  # an optimizer needs it, and it takes seconds: so do it before the forks
+
+os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+
 
 class GroupsTest(MeshTest):
-    def run_groups(self, work, groups, workers=2, **options):
+    def run_groups(self, work, groups, workers=2):
         """Runs work(group, rank) in a process for each worker. Returns the results by group."""
-        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
-        self.addCleanup(folder.cleanup)
+        folder = self.new_folder()
         context = multiprocessing.get_context("fork")
 
         def run(group, rank, pipe):
             try:
                 torch.set_num_threads(1)
                 if workers > 1:
-                    store = f"file://{folder.name}/{group}"
+                    store = f"file://{folder}/{group}"
                     dist.init_process_group("gloo", store, rank=rank, world_size=workers)
                 pipe.send(work(group, rank))
             except BaseException as error:  # the test shows it
@@ -34,6 +39,7 @@ class GroupsTest(MeshTest):
                 process = context.Process(target=run, args=(group, rank, end))
                 process.start()
                 self.addCleanup(process.join)
+                self.addCleanup(process.kill)
                 end.close()
         results = {place: pipe.recv() for place, pipe in pipes.items()}
         errors = [result for result in results.values() if isinstance(result, BaseException)]

@@ -6,13 +6,10 @@ import types
 import unittest
 import warnings
 
-try:
-    import lightning
-    import torch
-    from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, ModelCheckpoint
-    from lightning.pytorch.plugins.environments import LightningEnvironment
-except ImportError:
-    raise SystemExit(77) from None  # left out
+import lightning
+import torch
+from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, ModelCheckpoint
+from lightning.pytorch.plugins.environments import LightningEnvironment
 
 from frameworks import FrameworkTest, Latecomer, ScriptedMesh, flat
 

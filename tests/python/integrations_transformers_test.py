@@ -6,13 +6,9 @@ import sys
 import types
 import unittest
 
-try:
-    import accelerate  # noqa: F401
-    import torch
-    import transformers
-    from safetensors.torch import load_file
-except ImportError:
-    raise SystemExit(77) from None  # left out
+import torch
+import transformers
+from safetensors.torch import load_file
 
 from frameworks import FrameworkTest, Latecomer, ScriptedMesh, flat
 

@@ -1,6 +1,5 @@
 """`weightmesh run` with real daemons on loopback: jobs, tokens, signals, and what stays behind."""
 
-import importlib.util
 import json
 import os
 import pathlib
@@ -9,16 +8,12 @@ import socket
 import ssl
 import subprocess
 import sys
-import tempfile
 import unittest
 import urllib.request
 from unittest import mock
 
-if importlib.util.find_spec("numpy") is None:
-    raise SystemExit(77)  # left out
-
+from daemons import BUILD, DaemonTest
 from launches import TRAINER, Launch, eventually, lives, read_process, read_text, state_and_parent
-from meshes import BUILD, Daemon
 
 import weightmesh
 from weightmesh import _names
@@ -40,22 +35,6 @@ signal.signal(signal.SIGTERM, signal.SIG_IGN)
 tell("ready", pid=os.getpid())
 time.sleep(600)
 """
-# One worker of DDP. All workers of one torchrun are a replica, which has random weights.
-IN_A_GROUP = """
-import torch, weightmesh
-torch.distributed.init_process_group("gloo")
-layer = torch.nn.Linear(100, 1)
-model = torch.nn.parallel.DistributedDataParallel(layer)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-with weightmesh.Mesh(model, group=torch.distributed.group.WORLD) as mesh:
-    for step in mesh.until(10):
-        optimizer.zero_grad()
-        (model(torch.randn(8, 100) / 10) - 100 * torch.rand(1)).square().mean().backward()
-        optimizer.step()
-        mesh.step()
-    tell("end", agreed=mesh.consensus(), weight=layer.bias.item(), run_id=mesh.run_id)
-torch.distributed.destroy_process_group()
-"""
 
 
 def python(code):
@@ -67,11 +46,9 @@ def default_signals():
         signal.signal(number, signal.SIG_DFL)
 
 
-class LauncherTest(unittest.TestCase):
+class LauncherTest(DaemonTest):
     def setUp(self):
-        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
-        self.addCleanup(folder.cleanup)
-        self.folder = pathlib.Path(folder.name)
+        self.folder = self.new_folder()
         self.temporary = self.folder / "tmp"
         self.temporary.mkdir()
 
@@ -130,20 +107,6 @@ class Jobs(LauncherTest):
         self.assertNotRegex(tasks[1].errors(), "[0-9a-f]{64}")  # others can read Slurm's output
         self.assertEqual(list(home.iterdir()), [])
 
-    @unittest.skipUnless(importlib.util.find_spec("torch"), "there is no PyTorch")
-    def test_torchrun_makes_one_replica_of_its_workers_on_each_machine(self):
-        torchrun = sys.executable, "-m", "torch.distributed.run", "--standalone"
-        words = "--nproc_per_node=2", "--no_python", *python(IN_A_GROUP)
-        first = self.launch(*FIRST, *torchrun, *words, WEIGHTMESH_TOKEN=TOKEN)
-        member = first.says(r"--join (\S+) ")[1]
-        second = self.launch(f"--join={TOKEN}@{member}", *torchrun, *words)
-        ends = []
-        for launch in (first, second):
-            self.assert_ends(launch, 0)
-            ends += launch.events("end", 2)
-        self.assertTrue(ends[0]["agreed"] and ends[0]["weight"] > 10, ends)
-        self.assertEqual(ends, [ends[0]] * 4)
-
     def test_the_usual_variables_of_a_cluster_do_no_harm(self):
         proxy = self.enterContext(socket.socket())  # it refuses every connection
         proxy.bind(("127.0.0.1", 0))
@@ -180,6 +143,7 @@ class Jobs(LauncherTest):
         launch = self.launch("--local=2", TRAINER)
         launch.events("mixed", 2)
         dead = launch.daemon()
+        launch.daemon_may_end = True
         os.kill(dead, signal.SIGKILL)
         launch.says("the daemon was ended by signal 9")
         launch.process.send_signal(signal.SIGUSR1)
@@ -287,10 +251,7 @@ class Tokens(LauncherTest):
         self.assertIn(b"weightmesh authority e8c22a8929faa286", authority)
 
     def test_a_daemon_without_tls_is_named(self):
-        daemon = Daemon(self.folder, "--http=none")
-        daemon.start()
-        self.addCleanup(daemon.kill)
-        launch = self.launch(f"--join={TOKEN}@{daemon.address}", "true")
+        launch = self.launch(f"--join={TOKEN}@{self.start_daemon().address}", "true")
         self.assert_ends(launch, 1, "speaks no TLS")
 
 

@@ -51,6 +51,7 @@ class Launch:
     def __init__(self, folder, command, spawn=subprocess.Popen, **options):
         own = pathlib.Path(tempfile.mkdtemp(dir=folder))
         self._output, self._errors = own / "output", own / "errors"
+        self.daemon_may_end = False
         self.began = time.monotonic()
         options.setdefault("stdin", subprocess.DEVNULL)
         with self._output.open("w") as output, self._errors.open("w") as errors:
@@ -80,7 +81,7 @@ class Launch:
         return self._await(find)
 
     def wait(self):
-        eventually(lambda: self.process.poll() is not None, self.__str__)
+        self._await(lambda: self.process.poll() is not None)
         return self.process.returncode
 
     def descendants(self):
@@ -108,6 +109,8 @@ class Launch:
         def find_while_it_runs():
             has_ended = self.process.poll() is not None
             found = find()
+            if not self.daemon_may_end and re.search("the daemon (has|was) ended", self.errors()):
+                raise AssertionError(f"the daemon has ended unasked: {self}")
             if has_ended and not found:
                 raise AssertionError(f"the launcher has ended: {self}")
             return found

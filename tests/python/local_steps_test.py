@@ -3,16 +3,9 @@ import threading
 import time
 import unittest
 
-try:
-    import numpy
-except ImportError:
-    raise SystemExit(77)  # left out
-try:
-    import torch
-except ImportError:
-    torch = None
+import numpy
 
-from meshes import MeshTest
+from meshes import MeshTest, in_threads
 
 from weightmesh._arrays import ArrayWeights
 from weightmesh._outer_optimizer import OuterOptimizer
@@ -120,64 +113,16 @@ class Exchanging(MeshTest):
         self.assertEqual(weights.tobytes(), expected.tobytes())
 
 
-@unittest.skipIf(torch is None, "there is no PyTorch")
-class Modules(MeshTest):
-    def test_every_kind_of_weight_is_right(self):
-        """One replica adds 1 to all weights, the other nothing. So the average has changed by 0.5, and
-        the outer optimizer makes 0.7 · (0.5 + 0.5 · 0.5) of it."""
-
-        def make():
-            torch.manual_seed(1)
-            module = torch.nn.Module()
-            module.plain = torch.nn.Linear(3, 5)
-            module.tied = torch.nn.Linear(3, 5)
-            module.tied.weight = module.plain.weight
-            module.same_memory = torch.nn.Linear(3, 5)
-            module.same_memory.bias.data = module.plain.bias.data
-            module.half = torch.nn.Linear(3, 5).bfloat16()
-            module.double = torch.nn.Linear(3, 5).double()
-            module.last = torch.nn.Conv2d(3, 5, 2).to(memory_format=torch.channels_last)
-            module.frozen = torch.nn.Linear(3, 5).requires_grad_(False)
-            module.norm = torch.nn.BatchNorm1d(5)
-            return module
-
-        modules = [make(), make()]
-
-        def work(mesh, module):
-            if module is modules[1]:
-                with torch.no_grad():
-                    for value in {p.data_ptr(): p for p in module.parameters()}.values():
-                        value += value.requires_grad
-                    module.norm.running_mean += 1
-            mesh.step()
-
-        options = dict(local_steps=1, local_steps_from=0, outer_momentum=0.5, outer_rate=0.7)
-        self.train(modules, work, **options)
-        before = make().state_dict()
-        for module in modules:
-            for name, value in module.state_dict().items():
-                change = 0.0 if "frozen" in name or "num_batches" in name else 0.525
-                change = {"norm.running_mean": 0.5, "norm.running_var": 0.0}.get(name, change)
-                close = 0.02 if value.dtype == torch.bfloat16 else 1e-5
-                expected = before[name] + change
-                torch.testing.assert_close(value, expected.to(value.dtype), atol=close, rtol=0, msg=name)
-
-
 class ComingAndGoing(MeshTest):
     OPTIONS = dict(local_steps=5, local_steps_from=3)
 
-    def go_on(self, mesh, until):
-        """Steps on a thread of its own, until the event."""
-
-        def work():
-            while not until.is_set():
-                mesh.step()
-
-        trainer = threading.Thread(target=work)
-        trainer.start()
-        self.addCleanup(trainer.join)
-        self.addCleanup(until.set)
-        return trainer
+    def assert_exchanges_with_the_others(self, mesh):
+        """They exchange after step 3, and then after every fifth. Returns four more rounds."""
+        self.repeat(mesh.step, until=lambda done: done.segments)
+        self.assertEqual(mesh.steps % 5, 3)
+        rounds = [mesh.step() for _ in range(20)]
+        self.assertEqual([r.segments > 0 for r in rounds], [False, False, False, False, True] * 4)
+        return rounds[4::5]
 
     def test_a_replica_that_joins_meets_the_others_at_their_exchanges(self):
         weights = {"w": start()}
@@ -185,49 +130,33 @@ class ComingAndGoing(MeshTest):
         for _ in range(20):
             first.step()
         weights["w"][:] = 7
-        until = threading.Event()
-        trainer = self.go_on(first, until)
-        joined = self.mesh({"w": start()}, "late", **self.OPTIONS)
-        outer = joined._training._local._outer
-        for slow, velocity in zip(outer.slow, outer.velocity):
-            numpy.testing.assert_array_equal(slow, 7)
-            numpy.testing.assert_array_equal(velocity, 0)
-        rounds = [joined.step() for _ in range(20)]
-        self.assertEqual([r.arrived > 0 for r in rounds], [False, False, False, False, True] * 4)
-        self.assertEqual([r.arrived for r in rounds], [r.segments for r in rounds])
-        until.set()
-        joined.leave()
-        trainer.join()
+        with first, self.meanwhile(first.step), self.mesh({"w": start()}, "late", **self.OPTIONS) as joined:
+            outer = joined._training._local._outer
+            for slow, velocity in zip(outer.slow, outer.velocity):
+                numpy.testing.assert_array_equal(slow, 7)
+                numpy.testing.assert_array_equal(velocity, 0)
+            for done in self.assert_exchanges_with_the_others(joined):
+                self.assertEqual(done.arrived, done.segments)
 
     def test_after_a_standstill_it_begins_again_with_the_weights_of_the_others(self):
-        options = dict(self.OPTIONS, round_deadline_ms=200, replicas_min=2)
-        meshes = [None, None]
+        def enter(name):
+            mesh = self.mesh({"w": start()}, name, replicas_min=2, round_deadline_ms=100, **self.OPTIONS)
+            for _ in range(18):
+                mesh.step()
+            return mesh
 
-        def enter(k):
-            meshes[k] = self.mesh({"w": start()}, f"r{k}", **options)
-
-        threads = [threading.Thread(target=enter, args=(k,)) for k in range(2)]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        until = threading.Event()
-        trainer = self.go_on(meshes[0], until)
-        stands = meshes[1]
-        for _ in range(60):
-            stands.step()
-        stands._training._local._outer.velocity[0][:] = 5
-        began, newest = time.monotonic(), meshes[0].steps
-        while time.monotonic() < began + 1.5 or meshes[0].steps < newest + 200:
-            time.sleep(0.01)  # the standstill
-        while not (back := stands.step()).rejoined:
-            pass
-        self.assertEqual(float(abs(stands._training._local._outer.velocity[0]).max()), 0)
-        rounds = [stands.step() for _ in range(5 if back.arrived else 10)]
-        self.assertEqual([r.segments > 0 for r in rounds], [False] * (len(rounds) - 1) + [True])
-        until.set()
-        stands.leave()
-        trainer.join()
+        began = time.monotonic()
+        first, stands = in_threads(enter, "first", "stands")
+        # The daemon cuts off a replica that has stood still for a second and for 16 steps.
+        time.sleep(1.5 + 2 * (time.monotonic() - began))
+        for _ in range(40):
+            first.step()
+        outer = stands._training._local._outer
+        outer.velocity[0][:] = 5
+        with first, self.meanwhile(first.step), stands:
+            self.repeat(stands.step, until=lambda done: done.rejoined)
+            numpy.testing.assert_array_equal(outer.velocity[0], 0)
+            self.assert_exchanges_with_the_others(stands)
 
 
 class Disagreeing(MeshTest):

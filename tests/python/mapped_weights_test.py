@@ -6,7 +6,6 @@ import tempfile
 import unittest
 import warnings
 
-import numpy
 import torch
 import transformers
 from meshes import MeshTest
@@ -23,9 +22,7 @@ def step(mesh, model):
 class MappedWeights(MeshTest):
     def setUp(self):
         super().setUp()
-        folder = tempfile.TemporaryDirectory()
-        self.addCleanup(folder.cleanup)
-        self.folder = pathlib.Path(folder.name)
+        self.folder = self.new_folder()
 
     def expect_unchanged(self, file):
         before = file.read_bytes()
@@ -172,21 +169,6 @@ class MappedWeights(MeshTest):
         self.train(models, step)
         torch.testing.assert_close(models[0].state_dict(), models[1].state_dict(), rtol=0, atol=0)
         self.assertIs(models[1].lm_head.weight, models[1].transformer.wte.weight)
-
-    def test_an_unaligned_array_is_refused_with_a_cure(self):
-        array = numpy.frombuffer(bytearray(49), numpy.float32, offset=1)
-        cure = r"w is not aligned .* model\['w'\]\.copy\(\)"
-        self.assertRaisesRegex(ValueError, cure, self.mesh, {"w": array}, "r0")
-        model = {"w": array.copy()}
-        with self.mesh(model, "r0") as mesh:
-            model["w"] = array
-            self.assertRaisesRegex(ValueError, cure, mesh.step)
-
-    def test_an_array_that_becomes_read_only_is_refused(self):
-        model = {"w": numpy.zeros(12, numpy.float32)}
-        with self.mesh(model, "r0") as mesh:
-            model["w"] = numpy.frombuffer(bytes(48), numpy.float32)
-            self.assertRaisesRegex(ValueError, "w is read-only", mesh.step)
 
 
 if __name__ == "__main__":

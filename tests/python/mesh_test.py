@@ -8,17 +8,12 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 import unittest
 
-try:
-    import numpy
-except ImportError:
-    raise SystemExit(77)  # left out
+import numpy
 
 from meshes import MeshTest
 
-import weightmesh
 from weightmesh import _library, _names
 from weightmesh._state import State
 
@@ -32,11 +27,14 @@ def arrays(value=0.0):
 class Averaging(MeshTest):
     def test_two_replicas_meet_at_their_mean(self):
         models = [arrays(0.0), arrays(1.0)]
+        both = threading.Barrier(2, timeout=60)
 
         def work(mesh, model):
             rounds = [mesh.step() for _ in range(3)]
             self.assertEqual([r.arrived for r in rounds], [r.segments for r in rounds])
-            return mesh.status, mesh.replicas(), mesh.steps
+            found = mesh.status, mesh.replicas(), mesh.steps
+            both.wait()  # before one of them leaves
+            return found
 
         results = self.train(models, work, allow_different_init=1)
         self.assertEqual(results, [("training", 2, 3)] * 2)
@@ -76,10 +74,7 @@ class Averaging(MeshTest):
                 numpy.testing.assert_array_equal(model["b"], winner)
 
     def test_different_initial_weights_can_be_an_error(self):
-        with self.assertRaisesRegex(RuntimeError, "initial weights differ"):
-            self.train(
-                [arrays(0.0), arrays(1.0)], lambda mesh, model: 0, init="equal", start_timeout_ms=1000
-            )
+        self.assertIn("initial weights differ", self.refusal([arrays(0.0), arrays(1.0)], init="equal"))
 
     def test_a_consensus_makes_the_models_equal(self):
         models = [arrays(float(k)) for k in range(3)]
@@ -119,18 +114,8 @@ class ComingAndGoing(MeshTest):
         mesh = self.mesh(first, "first", state={"counter": Counter({3: "x"})})
         first["w"][:] = 7
         mesh.step()
-        stop = threading.Event()
-
-        def go_on():
-            while not stop.is_set():
-                mesh.step()
-
-        trainer = threading.Thread(target=go_on)
-        trainer.start()
-        self.addCleanup(trainer.join)
-        self.addCleanup(stop.set)
         counter = Counter({0: ""})
-        with self.mesh(late, "late", state={"counter": counter}) as joined:
+        with mesh, self.meanwhile(mesh.step), self.mesh(late, "late", state={"counter": counter}) as joined:
             self.assertGreater(joined.steps, 0)
         numpy.testing.assert_array_equal(late["w"], 7)
         self.assertEqual(counter.values, {3: "x"})
@@ -158,12 +143,12 @@ class ComingAndGoing(MeshTest):
             target=lambda: found.extend(self.train([arrays(), arrays()], work))
         )
         trainers.start()
-        self.assertTrue(told.wait(30))
+        self.assertTrue(told.wait(60))
         self.daemon.start()
         trainers.join()
         self.assertEqual(found, ["training", "training"])
 
-    def test_it_trains_with_the_others_again_when_the_daemon_is_back(self):
+    def test_it_trains_alone_when_the_daemon_dies(self):
         mesh = self.mesh(arrays(), "r")
         mesh.step()
         self.daemon.kill()
@@ -217,26 +202,40 @@ class Mistakes(MeshTest):
             with self.assertRaisesRegex(ValueError, "has shape"):
                 mesh.step()
 
+    def test_an_unaligned_array_is_refused_with_a_cure(self):
+        array = numpy.frombuffer(bytearray(49), numpy.float32, offset=1)
+        cure = r"w is not aligned .* model\['w'\]\.copy\(\)"
+        self.assertRaisesRegex(ValueError, cure, self.mesh, {"w": array}, "r0")
+        model = {"w": array.copy()}
+        with self.mesh(model, "r0") as mesh:
+            model["w"] = array
+            self.assertRaisesRegex(ValueError, cure, mesh.step)
+
+    def test_an_array_that_becomes_read_only_is_refused(self):
+        model = {"w": numpy.zeros(12, numpy.float32)}
+        with self.mesh(model, "r0") as mesh:
+            model["w"] = numpy.frombuffer(bytes(48), numpy.float32)
+            self.assertRaisesRegex(ValueError, "w is read-only", mesh.step)
+
 
 class Interrupting(MeshTest):
     def test_ctrl_c_ends_the_wait_for_other_replicas(self):
         script = (
             "import meshes, numpy, weightmesh\n"
-            "print('waits', flush=True)\n"
+            "meshes.on_each_wait(lambda: print('waits', flush=True)).start()\n"
             f"weightmesh.Mesh({{'w': numpy.zeros(9, numpy.float32)}}, 'r', replicas_min=2,"
             f" socket_path={self.daemon.socket!r})\n"
         )
-        trainer = subprocess.Popen(
-            [sys.executable, "-c", script],
+        trainer = self.start_process(
+            [sys.executable, "-Bc", script],
             cwd=pathlib.Path(__file__).parent,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
         )
         self.assertEqual(trainer.stdout.readline(), "waits\n")
-        time.sleep(0.5)  # Ctrl-C before the call would end the trainer without our doing
         trainer.send_signal(signal.SIGINT)
-        _, errors = trainer.communicate(timeout=30)
+        _, errors = trainer.communicate(timeout=60)
         self.assertIn("KeyboardInterrupt", errors)
         self.assertEqual(trainer.returncode, -signal.SIGINT)
 

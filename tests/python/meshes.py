@@ -1,26 +1,53 @@
-"""A real daemon for the tests of the Python package, and replicas on threads."""
+"""Replicas on threads, with a real daemon, a clock that the test moves, and a fixed seed."""
 import contextlib
-import os
-import pathlib
+import copy
 import sys
-import tempfile
 import threading
-import unittest
+import time
 from unittest import mock
 
-BUILD = pathlib.Path(os.environ["WEIGHTMESH_BUILD"])
-if not os.environ.get("WEIGHTMESH_TEST_INSTALLED"):  # set it to test a wheel that is installed
-    os.environ["WEIGHTMESH_LIBRARY"] = str(BUILD / "lib/libweightmesh.so")
-    sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "client/python"))
+from daemons import DaemonTest
 
-from weightmesh.launcher import daemon  # noqa: E402
+import weightmesh
+from weightmesh._wait_line import WaitLine
+
+# Only a test that fails reaches these limits.
+SECONDS_MAX = 60
+PATIENT = {"round_deadline_ms": 1000 * SECONDS_MAX, "start_timeout_ms": 1000 * SECONDS_MAX}
 
 
-class Daemon(daemon.Daemon):
-    """weightmeshd of the build on loopback, in a folder of its own."""
+def in_threads(work, *arguments):
+    """Calls work(argument) on a thread for each argument, and returns the results."""
+    results, errors = [None] * len(arguments), []
 
-    def __init__(self, folder, *options):
-        super().__init__(BUILD / "bin/weightmeshd", folder, *options)
+    def run(k):
+        try:
+            results[k] = work(arguments[k])
+        except Exception as error:  # the test shows it
+            errors.append(error)
+
+    threads = [threading.Thread(target=run, args=[k], daemon=True) for k in range(len(arguments))]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    if errors:
+        raise type(errors[0])("; ".join(map(str, errors))) from errors[0]
+    return results
+
+
+def on_each_wait(act):
+    """A patch. Calls act() about once a second while a Mesh of this process waits for others."""
+    return mock.patch.object(WaitLine, "show", lambda *unused: act())
+
+
+class Clock(threading.local):
+    """The time by which a replica measures its steps. Each thread has its own."""
+
+    seconds = 0.0
+
+    def __call__(self):
+        return self.seconds
 
 
 class Scheduler:
@@ -42,22 +69,28 @@ class Scheduler:
         self.__dict__.update(state)
 
 
-class MeshTest(unittest.TestCase):
+class MeshTest(DaemonTest):
     """Each test has a daemon."""
 
     def setUp(self):
-        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
-        self.addCleanup(folder.cleanup)
-        self.daemon = Daemon(folder.name)
-        self.daemon.start()
-        self.addCleanup(self.daemon.kill)
+        self.daemon = self.start_daemon()
+        self.clock = Clock()
+        for module in ("_pace", "_streaming"):
+            self.enterContext(mock.patch(f"weightmesh.{module}.monotonic", self.clock))
+        if "torch" in sys.modules:
+            sys.modules["torch"].manual_seed(1)
 
     def mesh(self, model, name, **options):
-        import weightmesh
-
-        options = {"run_id": self.id(), "socket_path": self.daemon.socket, **options}
-        options.setdefault("start_timeout_ms", 60_000)
+        options = {"run_id": self.id(), "socket_path": self.daemon.socket, **PATIENT, **options}
         return weightmesh.Mesh(model, replica_name=name, **options)
+
+    def repeat(self, act, until):
+        """Calls act() until until(its result) is true. Returns all results."""
+        results, end = [act()], time.monotonic() + SECONDS_MAX
+        while not until(results[-1]):
+            self.assertLess(time.monotonic(), end, results[-1])
+            results.append(act())
+        return results
 
     @contextlib.contextmanager
     def meanwhile(self, step):
@@ -68,7 +101,7 @@ class MeshTest(unittest.TestCase):
             while not stop.is_set():
                 step()
 
-        thread = threading.Thread(target=run)
+        thread = threading.Thread(target=run, daemon=True)
         thread.start()
         try:
             yield
@@ -78,21 +111,22 @@ class MeshTest(unittest.TestCase):
 
     def train(self, models, work, **options):
         """Runs work(mesh, model) for each model on a thread of its own; returns the results."""
-        results = [None] * len(models)
 
         def run(k):
-            try:
-                with self.mesh(models[k], f"r{k}", replicas_min=len(models), **options) as mesh:
-                    results[k] = work(mesh, models[k])
-            except Exception as error:  # the test shows it
-                results[k] = error
+            with self.mesh(models[k], f"r{k}", replicas_min=len(models), **options) as mesh:
+                return work(mesh, models[k])
 
-        threads = [threading.Thread(target=run, args=(k,)) for k in range(len(models))]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        errors = [result for result in results if isinstance(result, Exception)]
-        if errors:
-            raise type(errors[0])("; ".join(map(str, errors)))
-        return results
+        return in_threads(run, *range(len(models)))
+
+    def refusal(self, models, **options):
+        """Why the later of two founders is refused. It then comes with the other one's model."""
+
+        def enter(k):
+            try:
+                self.mesh(models[k], f"r{k}", replicas_min=2, **options).leave()
+            except RuntimeError as error:
+                self.mesh(copy.deepcopy(models[1 - k]), "again", replicas_min=2, **options).leave()
+                return str(error)
+
+        (reason,) = filter(None, in_threads(enter, 0, 1))
+        return reason

@@ -2,14 +2,10 @@
 import copy
 import unittest
 
-try:
-    import torch
-except ImportError:
-    raise SystemExit(77)  # left out
+import torch
 
 from meshes import MeshTest
 
-import weightmesh
 from weightmesh._layout import memory_order
 
 
@@ -111,8 +107,7 @@ class Mixing(MeshTest):
         models = [torch.nn.Conv2d(3, 3, 3) for _ in range(2)]
         models[1].load_state_dict(models[0].state_dict())
         models[1].to(memory_format=torch.channels_last)
-        with self.assertRaisesRegex(RuntimeError, "memory order 0231"):
-            self.exchange(models, start_timeout_ms=1000)
+        self.assertIn("memory order 0231", self.refusal(models, init="own"))
 
 
 class Changing(MeshTest):
@@ -211,23 +206,9 @@ class Training(MeshTest):
                 mesh.step()
             late = linear(9.0)
             late_optimizer, late_schedule = optimizer_of(late)
-            trains = [True]
-
-            def go_on():
-                while trains:
-                    mesh.step()
-
-            import threading
-
-            trainer = threading.Thread(target=go_on)
-            trainer.start()
-            try:
-                with self.mesh(late, "late", state={"schedule": late_schedule}):
-                    self.assertAlmostEqual(late_optimizer.param_groups[0]["lr"], 0.1)
-                    self.assertIn(100, late_schedule.milestones)
-            finally:
-                trains.clear()
-                trainer.join()
+            with self.meanwhile(mesh.step), self.mesh(late, "late", state={"schedule": late_schedule}):
+                self.assertAlmostEqual(late_optimizer.param_groups[0]["lr"], 0.1)
+                self.assertIn(100, late_schedule.milestones)
         torch.testing.assert_close(late.weight, first.weight)
 
     def test_replicas_learn_together(self):
@@ -251,6 +232,48 @@ class Training(MeshTest):
         for loss in self.train(models, work):
             self.assertLess(loss, 0.02)
         torch.testing.assert_close(models[0][0].weight, models[1][0].weight, atol=1e-3, rtol=0)
+
+
+class OuterOptimizer(MeshTest):
+    def test_every_kind_of_weight_is_right(self):
+        """One replica adds 1 to all weights, the other nothing. So the average has changed by 0.5, and
+        the outer optimizer makes 0.7 · (0.5 + 0.5 · 0.5) of it."""
+
+        def make():
+            torch.manual_seed(1)
+            module = torch.nn.Module()
+            module.plain = torch.nn.Linear(3, 5)
+            module.tied = torch.nn.Linear(3, 5)
+            module.tied.weight = module.plain.weight
+            module.same_memory = torch.nn.Linear(3, 5)
+            module.same_memory.bias.data = module.plain.bias.data
+            module.half = torch.nn.Linear(3, 5).bfloat16()
+            module.double = torch.nn.Linear(3, 5).double()
+            module.last = torch.nn.Conv2d(3, 5, 2).to(memory_format=torch.channels_last)
+            module.frozen = torch.nn.Linear(3, 5).requires_grad_(False)
+            module.norm = torch.nn.BatchNorm1d(5)
+            return module
+
+        modules = [make(), make()]
+
+        def work(mesh, module):
+            if module is modules[1]:
+                with torch.no_grad():
+                    for value in {p.data_ptr(): p for p in module.parameters()}.values():
+                        value += value.requires_grad
+                    module.norm.running_mean += 1
+            mesh.step()
+
+        options = dict(local_steps=1, local_steps_from=0, outer_momentum=0.5, outer_rate=0.7)
+        self.train(modules, work, **options)
+        before = make().state_dict()
+        for module in modules:
+            for name, value in module.state_dict().items():
+                change = 0.0 if "frozen" in name or "num_batches" in name else 0.525
+                change = {"norm.running_mean": 0.5, "norm.running_var": 0.0}.get(name, change)
+                close = 0.02 if value.dtype == torch.bfloat16 else 1e-5
+                expected = before[name] + change
+                torch.testing.assert_close(value, expected.to(value.dtype), atol=close, rtol=0, msg=name)
 
 
 class Layout(unittest.TestCase):

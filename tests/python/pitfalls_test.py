@@ -4,11 +4,8 @@ import json
 import random
 import unittest
 
-try:
-    import numpy
-    import torch
-except ImportError:
-    raise SystemExit(77)  # left out
+import numpy
+import torch
 
 from meshes import MeshTest
 

@@ -1,15 +1,10 @@
 """When local steps begin, how slow replicas keep up, and at which step a joiner goes on."""
-import collections
 import math
 import random
-import threading
 import unittest
 from unittest import mock
 
-try:
-    import numpy
-except ImportError:
-    raise SystemExit(77)  # left out
+import numpy
 
 from meshes import MeshTest, Scheduler
 
@@ -17,8 +12,6 @@ from weightmesh._loss_curve import LossCurve
 from weightmesh._pace import Pace
 from weightmesh._progress import Mark, Progress
 from weightmesh._replica import Replica
-
-PATIENT = dict(round_deadline_ms=30_000)
 
 
 def models(count):
@@ -64,7 +57,7 @@ class Beginning(MeshTest):
             return [mesh.steps for _ in range(240) if mesh.step(loss()).round][-5:]
 
         for wire in ("fp32", "int8"):
-            found = self.train(models(4), work, local_steps=5, wire=wire, run_id=wire, **PATIENT)
+            found = self.train(models(4), work, local_steps=5, wire=wire, run_id=wire)
             self.assertEqual(found, [[223, 224, 229, 234, 239]] * 4)
 
     def test_without_a_loss_it_begins_late_and_says_so(self):
@@ -89,7 +82,7 @@ class Beginning(MeshTest):
             mesh.consensus()
             return self.last_single_step(mesh, mesh.step)
 
-        options = dict(local_steps=5, local_steps_from=5040, start_step=5000, **PATIENT)
+        options = dict(local_steps=5, local_steps_from=5040, start_step=5000)
         self.assertEqual(self.train(models(2), work, **options), [5040] * 2)
 
 
@@ -100,7 +93,7 @@ class Joining(MeshTest):
 
         def enter(name):
             state = {"before": Scheduler(), "after": Scheduler(), "epochs": Scheduler()}
-            mesh = self.mesh(models(1)[0], name, state=state, **options, **PATIENT)
+            mesh = self.mesh(models(1)[0], name, state=state, **options)
 
             def step():
                 state["before"].step()
@@ -117,9 +110,8 @@ class Joining(MeshTest):
         with first, self.meanwhile(step):
             late, step_late = enter("late")
             with late:
-                for _ in range(300):
-                    step_late()
-        self.assertGreater(len(seen["late"]), 50)
+                end = late.steps + 300
+                self.repeat(step_late, until=lambda _: late.steps >= end and len(seen["late"]) > 50)
         for round, progress in seen["late"].items():
             self.assertEqual(progress, seen["first"][round])
 
@@ -144,24 +136,16 @@ class Joining(MeshTest):
 
 
 class Speeds(MeshTest):
-    def setUp(self):
-        """Each thread has a clock that only the test moves."""
-        super().setUp()
-        self.clocks = collections.Counter()
-        clock = mock.patch("weightmesh._pace.monotonic", lambda: self.clocks[threading.get_ident()])
-        clock.start()
-        self.addCleanup(clock.stop)
-
     def race(self, loop):
         """The last replica is three times slower. Returns the steps that each has taken."""
 
         def work(outer, model):
             scheduler, taken, exchanges = Scheduler(), 0, []
-            options = dict(local_steps=12, local_steps_from=0, state={"s": scheduler}, **PATIENT)
+            options = dict(local_steps=12, local_steps_from=0, state={"s": scheduler})
             with self.mesh(model, outer.replica_name, run_id="race", replicas_min=2, **options) as mesh:
                 for step in loop(mesh):
                     self.assertEqual(scheduler.last_epoch, step)
-                    self.clocks[threading.get_ident()] += 3 if mesh.replica_name == "r1" else 1
+                    self.clock.seconds += 3 if mesh.replica_name == "r1" else 1
                     taken += 1
                     if mesh.step().arrived:
                         exchanges.append(mesh.steps)
@@ -181,7 +165,7 @@ class Speeds(MeshTest):
         pace, progress, shares = Pace(30), Progress(), []
         for round in range(1, 18):
             pace.start()
-            self.clocks[threading.get_ident()] += 500 if round == 3 else 30
+            self.clock.seconds += 500 if round == 3 else 30
             progress.step += 30
             pace.tell(30, progress)
             if round == 5:

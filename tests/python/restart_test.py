@@ -1,44 +1,18 @@
 """The most trained weights win, whoever restarts."""
 
-import tempfile
 import threading
-import time
 import unittest
 
-try:
-    import numpy
-except ImportError:
-    raise SystemExit(77) from None  # left out
+import numpy
 
-from meshes import Daemon, MeshTest, Scheduler
-
-SECONDS_MAX = 120
+from meshes import SECONDS_MAX, MeshTest, Scheduler, in_threads, on_each_wait
 
 
 def model(value):
     return {"w": numpy.full(5000, value, numpy.float32)}
 
 
-def in_threads(*works):
-    results = [None] * len(works)
-
-    def run(k):
-        results[k] = works[k]()
-
-    threads = [threading.Thread(target=run, args=(k,)) for k in range(len(works))]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    return results
-
-
 class Restarts(MeshTest):
-    def step_until(self, mesh, is_done):
-        end = time.monotonic() + SECONDS_MAX
-        while not is_done(mesh.step()):
-            self.assertLess(time.monotonic(), end)
-
     def test_the_founder_with_the_newest_checkpoint_gives_weights_step_and_state(self):
         def resume(name, step, init):
             weights, scheduler = model(step), Scheduler()
@@ -49,7 +23,7 @@ class Restarts(MeshTest):
 
         for init in ("first", "own"):
             places = ("a", 0), ("b", 300), ("c", 200)
-            found = in_threads(*(lambda p=place, i=init: resume(*p, i) for place in places))
+            found = in_threads(lambda place, init=init: resume(*place, init), *places)
             self.assertEqual(found, [(300, 300, {300})] * 3)
 
     def test_a_joiner_with_a_newer_checkpoint_gives_its_weights_to_the_run(self):
@@ -57,7 +31,7 @@ class Restarts(MeshTest):
         with self.mesh(young, "young") as first:
             first.step()
             with self.mesh(trained, "trained", start_step=10**9) as late, self.meanwhile(late.step):
-                self.step_until(first, lambda done: done.rejoined)
+                self.repeat(first.step, until=lambda done: done.rejoined)
                 first.leave()
         self.assertGreater(first.steps, 10**9)
         self.assertEqual(set(young["w"].tolist()) | set(trained["w"].tolist()), {7})
@@ -69,20 +43,15 @@ class Restarts(MeshTest):
             survivor.step()
             self.daemon.start()
             with self.mesh(fresh, "fresh") as restarted, self.meanwhile(survivor.step):
-                self.step_until(restarted, lambda done: done.rejoined)
+                self.repeat(restarted.step, until=lambda done: done.rejoined)
                 restarted.leave()
         self.assertEqual(set(fresh["w"].tolist()) | set(trained["w"].tolist()), {7})
 
     def test_trainers_meet_again_after_all_daemons_have_restarted(self):
-        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
-        self.addCleanup(folder.cleanup)
-        other = Daemon(folder.name, f"--seed={self.daemon.address}")
-        other.start()
-        self.addCleanup(other.kill)
-        models = [model(1), model(2)]
+        other = self.start_daemon(f"--seed={self.daemon.address}")
+        models, sockets = [model(1), model(2)], [self.daemon.socket, other.socket]
         first, second = in_threads(
-            lambda: self.mesh(models[0], "a", replicas_min=2),
-            lambda: self.mesh(models[1], "b", replicas_min=2, socket_path=other.socket),
+            lambda k: self.mesh(models[k], f"r{k}", replicas_min=2, socket_path=sockets[k]), 0, 1
         )
         with first, second:
             for daemon in (self.daemon, other):
@@ -90,10 +59,9 @@ class Restarts(MeshTest):
             models[1]["w"] += 5
             second._training.progress.step = 10**9
             self.daemon.start()
-            other._command[-1] = f"--seed={self.daemon.address}"
-            other.start()
+            self.start_daemon(f"--seed={self.daemon.address}", folder=other.log.parent)
             with self.meanwhile(second.step):
-                self.step_until(first, lambda done: done.arrived)
+                self.repeat(first.step, until=lambda done: done.arrived)
                 first.leave()
         self.assertEqual(set(models[0]["w"].tolist()), {6})
 
@@ -101,7 +69,7 @@ class Restarts(MeshTest):
         self.daemon.kill()
         with self.mesh(model(1), "r") as mesh:
             self.daemon.start()
-            self.step_until(mesh, lambda _: mesh.status == "training")
+            self.repeat(mesh.step, until=lambda _: mesh.status == "training")
 
     def test_a_run_that_has_ended_hands_nothing_to_the_next_one(self):
         def job(name, value):
@@ -118,11 +86,11 @@ class Restarts(MeshTest):
         def jobs(name):
             first = job(name, 0)
             if name == "fast":
-                threading.Timer(1, has_waited.set).start()
+                self.enterContext(on_each_wait(has_waited.set))
             return first, job(name, 100)
 
         has_waited = threading.Event()
-        found = in_threads(lambda: jobs("fast"), lambda: jobs("slow"))
+        found = in_threads(jobs, "fast", "slow")
         self.assertEqual(found, [((0, {0}), (0, {100}))] * 2)
 
     def test_a_resumed_run_passes_earlier_stops_at_once(self):

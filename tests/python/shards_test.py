@@ -1,23 +1,19 @@
-"""Models under FSDP2: each rank exchanges its shard. Left out where PyTorch has no FSDP2."""
+"""Models under FSDP2: each rank exchanges its shard."""
 import multiprocessing
 import unittest
 from unittest import mock
 
-try:
-    import torch
-    import torch._dynamo  # takes seconds, so do it once before the forks
-    import torch.distributed as dist
-    from torch.distributed.device_mesh import init_device_mesh
-    from torch.distributed.fsdp import fully_shard
-except ImportError:
-    raise SystemExit(77)  # left out
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 from groups import GroupsTest
+from streaming_torch_test import STREAMS, train, whole
+from streaming_torch_test import network as deep_network
 
 from weightmesh._progress import Progress
 from weightmesh._replica import Result
-
-PATIENT = dict(round_deadline_ms=20_000)
 
 
 def network(seed):
@@ -33,18 +29,12 @@ def shard(model):
     return fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
 
 
-def whole(model):
-    values = [value for value in model.state_dict().values() if value.is_floating_point()]
-    values = [value.full_tensor() if hasattr(value, "full_tensor") else value for value in values]
-    return torch.cat([value.flatten() for value in values]).tolist()
-
-
 class Shards(GroupsTest):
     def assert_trains_like_whole_models(self, **options):
         def work(group, rank):
             model = shard(network(1)) if dist.is_initialized() else network(1)
             optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-            with self.mesh(model, f"r{group}", replicas_min=2, **options, **PATIENT) as mesh:
+            with self.mesh(model, f"r{group}", replicas_min=2, **options) as mesh:
                 torch.manual_seed(group)
                 for _ in range(7):
                     optimizer.zero_grad()
@@ -96,7 +86,7 @@ class Shards(GroupsTest):
         def work(group, rank):
             model = shard(network(group))
             if group == 0:
-                with self.mesh(model, "first", **options, **PATIENT) as mesh:
+                with self.mesh(model, "first", **options) as mesh:
                     if rank == 1:  # as after a consensus that took longer in this run
                         mesh._weights.load()
                         for _ in range(7):
@@ -106,7 +96,7 @@ class Shards(GroupsTest):
                     return run(mesh, lambda _: mesh._replica.on_all(lambda: not is_done.is_set())[0])
             trains.wait(60)
             try:
-                with self.mesh(model, "late", **options, **PATIENT) as mesh:
+                with self.mesh(model, "late", **options) as mesh:
                     late(mesh, model, rank)
                     self.assertEqual(whole(model), whole(network(0)))
                     return run(mesh, lambda seen: len(seen) < 10)
@@ -158,7 +148,7 @@ class Shards(GroupsTest):
             else:
                 model(torch.randn(16, 5)).square().mean().backward()
                 adam.step()
-            with self.mesh(model, f"r{group}", state={"adam": adam}, **PATIENT) as mesh:
+            with self.mesh(model, f"r{group}", state={"adam": adam}) as mesh:
                 trains.set()
                 while group == 0 and mesh._replica.on_all(lambda: not is_done.is_set())[0]:
                     mesh.step()
@@ -177,6 +167,52 @@ class Shards(GroupsTest):
                 self.mesh(fully_shard(network(1), mesh=devices), "r")
 
         self.run_groups(work, groups=1)
+
+
+class Fragments(GroupsTest):
+    def test_shards_stream_and_agree(self):
+        def work(group, _rank):
+            model = shard(deep_network(group))
+            with self.mesh(model, f"r{group}", replicas_min=2, **STREAMS) as mesh:
+                self.assertEqual(whole(model), whole(deep_network(0)))
+                train(mesh, model, 40, group)
+                trained = whole(model)
+                self.assertTrue(mesh.consensus())
+            return trained, whole(model)
+
+        ((one, agreed), _), ((other, agreed_too), _) = self.run_groups(work, groups=2)
+        self.assertNotEqual(one, other)
+        torch.testing.assert_close(agreed, agreed_too, atol=1e-6, rtol=0)
+
+    def test_all_shards_join_exactly_and_in_step(self):
+        trains, is_done = multiprocessing.Event(), multiprocessing.Event()
+
+        def run(mesh, goes_on):
+            seen = {}
+            while goes_on(seen):
+                done = mesh.step()
+                if done.round:
+                    seen[done.round] = mesh.steps, done.segments - done.arrived
+            return seen
+
+        def work(group, _rank):
+            model = shard(deep_network(group))
+            if group == 0:
+                with self.mesh(model, "first", **STREAMS) as mesh:
+                    trains.set()
+                    return run(mesh, lambda _: not mesh._replica.on_all(is_done.is_set)[0])
+            trains.wait(60)
+            try:
+                with self.mesh(model, "late", **STREAMS) as mesh:
+                    self.assertEqual(whole(model), whole(deep_network(0)))
+                    return run(mesh, lambda seen: len(seen) < 10)
+            finally:
+                is_done.set()
+
+        (first, _), ranks = self.run_groups(work, groups=2)
+        self.assertEqual(ranks[0], ranks[1])
+        for number, found in list(ranks[0].items())[1:]:
+            self.assertEqual(found, (first[number][0], 0))
 
 
 if __name__ == "__main__":

@@ -3,10 +3,7 @@
 import math
 import unittest
 
-try:
-    import torch
-except ImportError:
-    raise SystemExit(77) from None  # left out
+import torch
 
 from meshes import MeshTest
 
@@ -34,7 +31,7 @@ class Sickness(MeshTest):
 
         models = [torch.nn.Linear(40, 40, bias=False) for _ in range(3)]
         with self.assertLogs("weightmesh") as logged:
-            found = self.train(models, work, round_deadline_ms=30_000, **options)
+            found = self.train(models, work, **options)
         for worst, _ in found[:2]:
             self.assertLess(worst, 1)
         self.assertLess(found[2][1], 0.2)

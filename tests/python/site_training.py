@@ -1,22 +1,16 @@
 """Trainers for the tests of sites. They train until the test ends them, and count their pulls."""
 
 import multiprocessing
-import os
-import pathlib
 import sys
 import time
 
 import numpy
-
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "client/python"))
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "client/python/examples"))
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "tests/bench/links"))
-
-from machines import BUILD
+from daemons import CHECKOUT
 
 import weightmesh
 
-os.environ["WEIGHTMESH_LIBRARY"] = str(BUILD / "lib/libweightmesh.so")
+sys.path.insert(0, str(CHECKOUT / "client/python/examples"))
+sys.path.insert(0, str(CHECKOUT / "tests/bench/links"))
 
 # Only a test that fails waits so long.
 PATIENCE_SECONDS = 60
@@ -69,9 +63,9 @@ class Training:
         _, due, arrived = sum(numpy.subtract(self._counts[k][:], before[k]) for k in before)
         return arrived / max(due, 1)
 
-    def recovers(self):
-        """Whether, sooner or later, all pulls of ten rounds arrive."""
-        return eventually(lambda: self.share_of_next(10) == 1)
+    def recovers(self, rounds=10):
+        """Whether, sooner or later, all pulls of so many rounds in a row arrive."""
+        return eventually(lambda: self.share_of_next(rounds) == 1)
 
     def final_models(self):
         """Ends the training with a consensus."""
@@ -95,5 +89,5 @@ class Training:
                         self._counts[k][:], (1, max(done.segments, 1), done.arrived)
                     )
                 time.sleep(0.01)
-            agreed = mesh.consensus(epsilon=1e-6, timeout=30)
+            agreed = mesh.consensus(epsilon=1e-6, timeout=PATIENCE_SECONDS)
             self._results.put(float(trained.mean()) if agreed else None)

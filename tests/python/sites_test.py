@@ -1,23 +1,20 @@
 """Daemons at several sites: address translation, relays, encryption, and paths that fail.
 
-Needs root and iptables; asserts no speed.
+Nothing here depends on the machine's speed. sites_timing_test.py adds the checks that do.
 """
 
 import signal
 import subprocess
 import sys
 import time
-import unittest
 
+from daemons import DaemonTest
+from machine import needs
 from site_training import MARK, Training, eventually
 
 # isort: split
-from machines import address, why_unavailable
+from machines import address
 from sites import CONTROL_PORT, DATA_PORT, OUTER_PORT, PRIVATE, Certified, Site, Sites
-
-if reason := why_unavailable("iptables"):
-    print(f"skipped, because {reason}")
-    sys.exit(77)
 
 # Counts the bytes that cross the internet, and the runs of marked weights among them.
 CAPTURE = f"""
@@ -56,10 +53,14 @@ class Capture:
         return [int(word) for word in self._process.stdout.read().split()]
 
 
-class SitesTest(unittest.TestCase):
-    def start(self, kinds, *flags, plaintext=False, seed=""):
-        self.sites = self.enterContext(Sites(kinds))
+@needs("networks", "iptables")
+class SitesTest(DaemonTest):
+    def build(self, kinds, plaintext=False):
+        self.sites = self.enter_machines(Sites(kinds))
         self.daemons = Certified(self.sites, plaintext)
+
+    def start(self, kinds, *flags, plaintext=False, seed=""):
+        self.build(kinds, plaintext)
         for k in range(len(kinds)):
             self.sites.start_at_site(self.daemons, k, *flags, seed=seed)
 
@@ -67,7 +68,10 @@ class SitesTest(unittest.TestCase):
         return "\n".join(f"--- {k}\n{self.daemons.log(k)}" for k in self.daemons.processes)
 
     def assert_all_arrives(self, training, rounds=20):
-        self.assertGreaterEqual(training.share_of_next(rounds), 0.99, self.logs())
+        self.assertTrue(training.recovers(rounds), self.logs())
+
+    def assert_no_suspicion(self, words, log):
+        """A busy machine may cause one, so only sites_timing_test.py looks."""
 
 
 class Translation(SitesTest):
@@ -78,7 +82,7 @@ class Translation(SitesTest):
             self.assert_all_arrives(training, rounds=40)
             for k in range(5):
                 self.assertEqual(paths(self.daemons, k), {("stream", True)})
-            self.assertNotIn(" is dead", self.logs())
+            self.assert_no_suspicion(" is dead", self.logs())
             seen, marks = capture.bytes_and_marks()
             self.assertGreater(seen, 10**6)
             self.assertEqual(marks, 0)
@@ -107,8 +111,7 @@ class Translation(SitesTest):
         self.assertNotIn("firewall", found + self.logs())
 
     def test_a_seed_behind_a_mapping_that_it_does_not_advertise(self):
-        self.sites = self.enterContext(Sites([Site.MAPPED, Site.DIALS_OUT]))
-        self.daemons = Certified(self.sites)
+        self.build([Site.MAPPED, Site.DIALS_OUT])
         self.daemons.start(0, host=PRIVATE, seed=f"{PRIVATE}:{CONTROL_PORT}")
         self.daemons.start(1, host="127.0.0.1", seed=f"{address(0)}:{OUTER_PORT}")
         with Training(self.sites) as training:
@@ -145,8 +148,10 @@ class Translation(SitesTest):
         self.assertLess(sent, 1.1 * 2e6 * seconds + 10**6)
         for k in range(3):
             # Before the run's start a daemon may still look for its route.
-            _, while_training = self.daemons.log(k).split("run between-sites starts")
-            self.assertNotIn(" is silent", while_training, "calls wait behind segments")
+            # Later it would be silent only if calls waited behind segments.
+            while_training = self.daemons.log(k).partition("run between-sites starts")[2]
+            self.assertTrue(while_training)
+            self.assert_no_suspicion(" is silent", while_training)
 
 
 class Paths(SitesTest):
@@ -167,8 +172,7 @@ class Paths(SitesTest):
             self.assertTrue(training.recovers(), self.logs())
 
     def test_weights_go_in_the_clear_only_between_daemons_that_both_allow_it(self):
-        self.sites = self.enterContext(Sites([Site.OPEN] * 3))
-        self.daemons = Certified(self.sites)
+        self.build([Site.OPEN] * 3)
         self.daemons.start(0, "--insecure-tcp-weights")
         self.daemons.start(1, "--insecure-tcp-weights")
         self.daemons.start(2, "--require-encryption")

@@ -1,29 +1,25 @@
-"""weightmesh.Mesh over links on which a model takes seconds. Needs root; asserts no speed."""
+"""weightmesh.Mesh over links on which a model takes seconds. It asserts no speed."""
 
 import multiprocessing
-import os
-import pathlib
 import sys
 import time
-import unittest
 
 import numpy
-
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "client/python"))
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "client/python/examples"))
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "tests/bench/links"))
-
-from machines import BUILD, Machines, why_unavailable
-from replicas import run_replicas
+from daemons import CHECKOUT, DaemonTest
+from machine import needs
 
 import weightmesh
 
-os.environ["WEIGHTMESH_LIBRARY"] = str(BUILD / "lib/libweightmesh.so")
+sys.path.insert(0, str(CHECKOUT / "client/python/examples"))
+sys.path.insert(0, str(CHECKOUT / "tests/bench/links"))
+
+from machines import Machines  # noqa: E402
+from replicas import run_replicas  # noqa: E402
 
 MBIT = 16
 # Only a test that fails reaches these limits.
-RUN_SECONDS_MAX = 60
-MIXING_SECONDS_MAX = 25
+RUN_SECONDS_MAX = 120
+MIXING_SECONDS_MAX = 60
 
 
 def initial_weights(k, link_seconds):
@@ -32,7 +28,8 @@ def initial_weights(k, link_seconds):
     return numpy.random.default_rng(k).random(count, numpy.float32) + 2 * k
 
 
-class SlowLink(unittest.TestCase):
+@needs("networks")
+class SlowLink(DaemonTest):
     def train(self, models, work, **options):
         """Returns work(mesh, weights) for each replica. `models` has their weights by name."""
         names = list(models)
@@ -49,10 +46,10 @@ class SlowLink(unittest.TestCase):
             ) as mesh:
                 return work(mesh, weights)
 
-        with Machines(len(names), MBIT) as machines:
-            machines.start_daemons()
-            results = run_replicas(run, len(names), RUN_SECONDS_MAX)
-            self.sent_bytes = sum(map(machines.sent_bytes, range(len(names))))
+        machines = self.enter_machines(Machines(len(names), MBIT))
+        machines.start_daemons()
+        results = run_replicas(run, len(names), RUN_SECONDS_MAX)
+        self.sent_bytes = sum(map(machines.sent_bytes, range(len(names))))
         return results
 
     def assert_every_weight_gets_mixed(self, **options):
@@ -104,21 +101,14 @@ class SlowLink(unittest.TestCase):
         models["b"][-1000:] += 1
         (a_agreed, a), (b_agreed, b) = self.train(
             models,
-            lambda mesh, weights: (mesh.consensus(epsilon=1e-6, timeout=15), weights),
+            lambda mesh, weights: (mesh.consensus(epsilon=1e-6, timeout=60), weights),
             init="own",
             round_deadline_ms=1600,
         )
-        if a_agreed or b_agreed:
-            # Each model is at most the root of epsilon away from the average.
-            self.assertLessEqual(numpy.linalg.norm(a - b), 2e-3)
+        self.assertEqual((a_agreed, b_agreed), (True, True))
+        # Each model is at most the root of epsilon away from the average.
+        self.assertLessEqual(numpy.linalg.norm(a - b), 2e-3)
 
     def test_async_mixes_pulls_that_outlive_many_steps(self):
         # A segment takes 0.5 s, which is up to 50 steps.
         self.assert_every_weight_gets_mixed(mode="async", segments=4)
-
-
-if __name__ == "__main__":
-    if reason := why_unavailable():
-        print(f"skipped, because {reason}")
-        sys.exit(77)
-    unittest.main()

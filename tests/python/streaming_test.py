@@ -1,14 +1,10 @@
 """Mesh(local_steps=..., fragments=...) and the wires of low bits, with NumPy."""
 
-import tempfile
 import threading
 import time
 import unittest
 
-try:
-    import numpy
-except ImportError:
-    raise SystemExit(77) from None  # left out
+import numpy
 
 from meshes import MeshTest, Scheduler
 
@@ -31,7 +27,7 @@ def number(mesh):
 def train(mesh, model, stop):
     """Returns the steps after which a round was mixed."""
     mixed = []
-    while mesh.steps < stop:  # with `until` the result would depend on the time of a step
+    while mesh.steps < stop:
         model["w"] += update(number(mesh), mesh.steps)
         if mesh.step().round:
             mixed.append(mesh.steps)
@@ -42,7 +38,21 @@ def distance(models):
     return float(numpy.std([model["w"] for model in models], axis=0).mean())
 
 
-class Arithmetic(MeshTest):
+class StreamingTest(MeshTest):
+    def train(self, models, work, **options):
+        """Replicas that leave at once, with a fragment in flight, may wait for each other until the
+        deadline. So a consensus comes last, and the models get their own weights back after it."""
+
+        def work_and_agree(mesh, model):
+            result, trained = work(mesh, model), model["w"].copy()
+            self.assertTrue(mesh.consensus())
+            model["w"][:] = trained
+            return result
+
+        return super().train(models, work_and_agree, **options)
+
+
+class Arithmetic(StreamingTest):
     def test_the_weights_follow_the_formula_and_the_start_has_no_outer_step(self):
         every, fragments, first, steps = 6, 6, 8, 40
         models = [{"w": start()}, {"w": start()}]
@@ -112,7 +122,7 @@ class Arithmetic(MeshTest):
                 self.mesh({"w": start()}, "r", **options)
 
 
-class ComingAndGoing(MeshTest):
+class ComingAndGoing(StreamingTest):
     def test_a_replica_joins_with_exact_weights_and_falls_into_step(self):
         size = 3_100_001  # so that the weights go in several windows
         first, late = {"w": start(1, size)}, {"w": start(2, size)}
@@ -120,17 +130,17 @@ class ComingAndGoing(MeshTest):
         seen = {}
 
         def step():
-            time.sleep(0.002)
             done = running.step()
             seen[done.round] = running.steps
 
         running = self.mesh(first, "r0", **options)
         with running, self.meanwhile(step), self.mesh(late, "r1", **options) as joiner:
             self.assertTrue(numpy.array_equal(late["w"], start(1, size)))
-            found = [(joiner.step(), joiner.steps) for _ in range(30)]
-        rounds = [(done, steps) for done, steps in found if done.round][1:]
-        self.assertGreater(len(rounds), 6)
-        for done, steps in rounds:
+            rounds = []
+            while len(rounds) < 8:
+                done = self.repeat(joiner.step, until=lambda done: done.round)[-1]
+                rounds.append((done, joiner.steps))
+        for done, steps in rounds[1:]:
             self.assertEqual((steps, done.arrived), (seen[done.round], done.segments))
 
     def test_a_replica_that_is_one_round_behind_in_steps_catches_up(self):
@@ -147,34 +157,32 @@ class ComingAndGoing(MeshTest):
         self.assertEqual((one, other), ((9, 30), (9, 30)))
 
     def test_training_goes_on_after_a_restart_of_the_daemon(self):
-        both, stops = threading.Barrier(2, timeout=60), []
+        has_died = threading.Barrier(2, action=self.daemon.kill, timeout=60)
+        is_back = threading.Barrier(2, action=self.daemon.start, timeout=60)
 
         def work(mesh, model):
-            train(mesh, model, 60)
-            if both.wait() == 0:
-                self.daemon.kill()
-                self.daemon.start()
-            both.wait()
-            statuses, end = set(), time.monotonic() + 60
-            while ("alone" not in statuses or mesh.replicas() < 2) and time.monotonic() < end:
-                time.sleep(0.005)
+            def step():
+                time.sleep(0.005)  # leaves the processor to the daemon
                 model["w"] += update(number(mesh), mesh.steps)
-                mesh.step()
-                statuses.add(mesh.status)
+                return mesh.step()
+
+            train(mesh, model, 60)
+            has_died.wait()
+            self.repeat(step, until=lambda _: mesh.status == "alone")
+            is_back.wait()
+            self.repeat(step, until=lambda done: done.arrived and not done.rejoined)
             stops.append(mesh.steps + 600)
             for _ in mesh.until(stops[0]):
                 mesh.step()
-            return statuses, mesh.consensus()
+            return mesh.status, mesh.consensus()
 
-        models = [{"w": start()}, {"w": start()}]
+        models, stops = [{"w": start()}, {"w": start()}], []
         results = self.train(models, work, wire="mod8", **STREAMS)
-        self.assertEqual(results, [({"alone", "training"}, True)] * 2)
+        self.assertEqual(results, [("training", True)] * 2)
         self.assertLess(distance(models), 1e-6)
 
     def test_a_checkpoint_holds_one_model_and_training_goes_on_from_it(self):
-        folder = tempfile.TemporaryDirectory()
-        self.addCleanup(folder.cleanup)
-        path = f"{folder.name}/model.npz"
+        path = self.new_folder() / "model.npz"
 
         def work(mesh, model):
             train(mesh, model, 50)  # a fragment is in flight
@@ -206,22 +214,21 @@ class ComingAndGoing(MeshTest):
         def work(mesh, _model):
             taken = 0
             for _ in mesh.until(180):
-                time.sleep(0.03 if number(mesh) else 0.002)
+                self.clock.seconds += 3 if number(mesh) else 1
                 mesh.step()
                 taken += 1
             return taken, mesh.steps, mesh.consensus()
 
         fast, slow = self.train([{"w": start()}, {"w": start()}], work, **STREAMS)
-        self.assertEqual((fast[1:], slow[1:]), ((180, True), (180, True)))
-        self.assertLess(slow[0], 140)
+        self.assertEqual((fast, slow), ((180, 180, True), (100, 180, True)))
 
 
-class Choosing(MeshTest):
+class Choosing(StreamingTest):
     def test_auto_takes_the_fewest_local_steps_on_all_replicas_at_once(self):
         def work(mesh, model):
             found = []
             for step in mesh.until(50):
-                time.sleep(0.1)
+                self.clock.seconds += 1000  # beside such a step every transfer is short
                 model["w"] += update(number(mesh), step)
                 mesh.step()
                 found.append(mesh.local_steps)
@@ -242,7 +249,7 @@ class Choosing(MeshTest):
                 scheduler.step()
                 mesh.step()
                 starting.append(mesh._training._local._is_starting())
-        self.assertAlmostEqual(sum(starting), 400, delta=12)
+        self.assertEqual(sum(starting), 4 * 102 - 1)  # the round of step 102 sees the last rise
 
 
 if __name__ == "__main__":

@@ -1,25 +1,14 @@
-"""Fragments with PyTorch: half precision, checkpoints, groups and shards."""
+"""Fragments with PyTorch: half precision, checkpoints and groups."""
 
-import multiprocessing
 import unittest
 from unittest import mock
 
-try:
-    import torch
-    import torch.distributed as dist
-except ImportError:
-    raise SystemExit(77) from None  # left out
+import torch
+import torch.distributed as dist
 
 from groups import GroupsTest
 
 from weightmesh import _copies
-
-try:
-    import torch._dynamo  # takes seconds, so do it once before the forks
-    from torch.distributed.device_mesh import init_device_mesh
-    from torch.distributed.fsdp import fully_shard
-except ImportError:
-    fully_shard = None
 
 STREAMS = {"local_steps": 16, "fragments": 8, "local_steps_from": 0, "wire": "mod8"}
 
@@ -65,7 +54,9 @@ class Modules(GroupsTest):
                         mesh.step()
                 for _ in range(580):
                     mesh.step()
-            return loads.call_count, [value.float().mean().item() for value in model.parameters()]
+                means = [value.float().mean().item() for value in model.parameters()]
+                mesh.consensus()  # with a fragment in flight both might wait long to leave
+            return loads.call_count, means
 
         ((loads, one),), ((_, other),) = self.run_groups(work, groups=2, workers=1)
         self.assertLess(loads, 3 * 20)  # a cycle has 8 rounds, and the model 20 tensors
@@ -79,7 +70,9 @@ class Modules(GroupsTest):
                 model.load_state_dict(network(2).state_dict())
                 for _ in range(50):
                     mesh.step()
-            return whole(model)
+                found = whole(model)
+                mesh.consensus()  # with a fragment in flight both might wait long to leave
+            return found
 
         for (found,) in self.run_groups(work, groups=2, workers=1):
             self.assertEqual(found, whole(network(2)))
@@ -109,57 +102,6 @@ class Groups(GroupsTest):
             self.assertEqual(first[0][1], [len(first[1]) // 8] * 19)
         self.assertNotEqual(groups[0][0][0], groups[1][0][0])
         torch.testing.assert_close(groups[0][0][1], groups[1][0][1], atol=1e-6, rtol=0)
-
-
-@unittest.skipIf(fully_shard is None, "this PyTorch has no FSDP2")
-class Shards(GroupsTest):
-    @staticmethod
-    def sharded(seed):
-        return fully_shard(network(seed), mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
-
-    def test_shards_stream_and_agree(self):
-        def work(group, _rank):
-            model = self.sharded(group)
-            with self.mesh(model, f"r{group}", replicas_min=2, **STREAMS) as mesh:
-                self.assertEqual(whole(model), whole(network(0)))
-                train(mesh, model, 40, group)
-                trained = whole(model)
-                self.assertTrue(mesh.consensus())
-            return trained, whole(model)
-
-        ((one, agreed), _), ((other, agreed_too), _) = self.run_groups(work, groups=2)
-        self.assertNotEqual(one, other)
-        torch.testing.assert_close(agreed, agreed_too, atol=1e-6, rtol=0)
-
-    def test_all_shards_join_exactly_and_in_step(self):
-        trains, is_done = multiprocessing.Event(), multiprocessing.Event()
-
-        def run(mesh, goes_on):
-            seen = {}
-            while goes_on(seen):
-                done = mesh.step()
-                if done.round:
-                    seen[done.round] = mesh.steps, done.segments - done.arrived
-            return seen
-
-        def work(group, _rank):
-            model = self.sharded(group)
-            if group == 0:
-                with self.mesh(model, "first", **STREAMS) as mesh:
-                    trains.set()
-                    return run(mesh, lambda _: not mesh._replica.on_all(is_done.is_set)[0])
-            trains.wait(60)
-            try:
-                with self.mesh(model, "late", **STREAMS) as mesh:
-                    self.assertEqual(whole(model), whole(network(0)))
-                    return run(mesh, lambda seen: len(seen) < 10)
-            finally:
-                is_done.set()
-
-        (first, _), ranks = self.run_groups(work, groups=2)
-        self.assertEqual(ranks[0], ranks[1])
-        for number, found in list(ranks[0].items())[1:]:
-            self.assertEqual(found, (first[number][0], 0))
 
 
 if __name__ == "__main__":

@@ -1,14 +1,9 @@
 """What users do in their training loops, with weightmesh.Mesh in them."""
 import copy
-import pathlib
-import tempfile
 import threading
 import unittest
 
-try:
-    import torch
-except ImportError:
-    raise SystemExit(77)  # left out
+import torch
 
 from meshes import MeshTest
 
@@ -30,9 +25,16 @@ def distance(first, second):
 
 
 class Loops(MeshTest):
-    def assert_trained_together(self, models, results):
-        for replicas, status in results:
-            self.assertEqual((replicas, status), (2, "training"))
+    def assert_train_together(self, work):
+        def run(mesh, model):
+            work(mesh, model)
+            self.assertTrue(mesh.consensus())
+            found = mesh.replicas(), mesh.status
+            both.wait()  # before one of them leaves
+            return found
+
+        models, both = [network(), network()], threading.Barrier(2, timeout=60)
+        self.assertEqual(self.train(models, run), [(2, "training")] * 2)
         self.assertLess(distance(*models), 1e-3)
 
     def test_mixed_precision_and_gradient_accumulation(self):
@@ -52,11 +54,8 @@ class Loops(MeshTest):
                     scaler.update()
                     optimizer.zero_grad()
                     mesh.step()
-            self.assertTrue(mesh.consensus())
-            return mesh.replicas(), mesh.status
 
-        models = [network(), network()]
-        self.assert_trained_together(models, self.train(models, work))
+        self.assert_train_together(work)
 
     def test_forked_workers_load_the_data(self):
         """Their end must not look like that of the trainer."""
@@ -69,11 +68,8 @@ class Loops(MeshTest):
                     (model(points) - wanted).square().mean().backward()
                     optimizer.step()
                     self.assertEqual(mesh.step().arrived, mesh.step().segments)
-            self.assertTrue(mesh.consensus())
-            return mesh.replicas(), mesh.status
 
-        models = [network(), network()]
-        self.assert_trained_together(models, self.train(models, work))
+        self.assert_train_together(work)
 
     def test_a_process_trains_several_models(self):
         def work(mesh, model):
@@ -84,16 +80,13 @@ class Loops(MeshTest):
                     second.step()
                 self.assertTrue(second.consensus())
             others.append(other)
-            self.assertTrue(mesh.consensus())
-            return mesh.replicas(), mesh.status
 
         others = []
-        models = [network(), network()]
-        self.assert_trained_together(models, self.train(models, work))
+        self.assert_train_together(work)
         self.assertLess(distance(*others), 1e-3)
 
     def test_a_checkpoint_goes_on_with_another_number_of_replicas(self):
-        file = pathlib.Path(tempfile.mkdtemp(dir=pathlib.Path(self.daemon.socket).parent), "model.pt")
+        file = self.new_folder() / "model.pt"
         saved = []
 
         def work(mesh, model):
@@ -137,22 +130,11 @@ class Loops(MeshTest):
                 self.epoch = state["epoch"]
 
         position = Position()
-        trains = threading.Event()
-        trains.set()
         mesh = self.mesh(network(), "first", state={"data": position})
         position.epoch = 7
         mesh.step()
-
-        def go_on():
-            while trains.is_set():
-                mesh.step()
-
-        trainer = threading.Thread(target=go_on)
-        trainer.start()
-        self.addCleanup(trainer.join)
-        self.addCleanup(trains.clear)
         late = Position()
-        with self.mesh(network(), "late", state={"data": late}) as joined:
+        with mesh, self.meanwhile(mesh.step), self.mesh(network(), "late", state={"data": late}) as joined:
             self.assertEqual(late.epoch, 7)
             self.assertGreater(joined.steps, 0)
             self.assertNotEqual(joined.seed, mesh.seed)

@@ -3,7 +3,7 @@
 Usage: watched_example.py FOLDER EXAMPLE.py [option of the example]...
 
 Each replica writes FOLDER/<rank>.npz: its weights "before" and "after" each Mesh.step, and its
-"final" ones. Running statistics count as weights.
+"final" ones. Running statistics count as weights. Rounds wait for a replica that is held up.
 """
 
 import os
@@ -28,7 +28,7 @@ def weights():
 class WatchedMesh(weightmesh.Mesh):
     def __init__(self, model, **options):
         models.append(model)
-        super().__init__(model, **options)
+        super().__init__(model, round_deadline_ms=60_000, **options)
 
     def step(self, *arguments):
         record["before"].append(weights())

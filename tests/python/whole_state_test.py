@@ -1,12 +1,8 @@
 """All of state_dict() and `state` is equal after a start, a join, a consensus and a resume."""
 
-import tempfile
 import unittest
 
-try:
-    import torch
-except ImportError:
-    raise SystemExit(77) from None  # left out
+import torch
 
 from meshes import MeshTest
 
@@ -97,9 +93,7 @@ class WholeModel(MeshTest):
 class Checkpoints(MeshTest):
     def setUp(self):
         super().setUp()
-        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
-        self.addCleanup(folder.cleanup)
-        self.path = f"{folder.name}/run/last.pt"
+        self.path = f"{self.new_folder()}/run/last.pt"
 
     def test_replicas_save_their_mean_and_a_machine_without_the_file_resumes_too(self):
         def work(mesh, model):

@@ -6,15 +6,16 @@ the other trainer, and prints them: three times by an exchange, and then by a co
 import itertools
 import os
 import pathlib
-import re
 import subprocess
 import sys
-import tempfile
-import threading
 import unittest
 
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "python"))
+
+from daemons import BUILD, DaemonTest  # noqa: E402
+
 RELEASE = pathlib.Path(os.environ["WEIGHTMESH_RELEASE"])  # the folder that build.sh has filled
-BUILDS = {"old": RELEASE / "build/release", "new": pathlib.Path(os.environ["WEIGHTMESH_BUILD"])}
+BUILDS = {"old": RELEASE / "build/release", "new": BUILD}
 TRAINERS = {
     "c": [RELEASE / "build/c_trainer"],
     "cpp": [RELEASE / "build/cpp_trainer"],
@@ -23,25 +24,9 @@ TRAINERS = {
 PATIENCE_SECONDS = 90
 
 
-class Released(unittest.TestCase):
-    def start(self, command, **options):
-        process = subprocess.Popen(command, text=True, **options)
-        self.addCleanup(process.__exit__, None, None, None)
-        self.addCleanup(process.kill)
-        return process
-
-    def daemon(self, build, seed=None):
-        """Returns its socket and its address."""
-        folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
-        self.addCleanup(folder.cleanup)
-        socket = f"{folder.name}/attach.sock"
-        command = [BUILDS[build] / "bin/weightmeshd", "--listen=127.0.0.1:0", "--http=none"]
-        command += [f"--state-directory={folder.name}/state", f"--attach-socket={socket}"]
-        command += [f"--seed={seed}"] if seed else []
-        process = self.start(command, stderr=subprocess.PIPE)
-        line = next(line for line in process.stderr if " serves at " in line)
-        threading.Thread(target=process.stderr.read).start()  # the pipe must not fill up
-        return socket, re.search(r" serves at ([\d.:]+\d)", line)[1]
+class Released(DaemonTest):
+    def daemon(self, build, *options):
+        return self.start_daemon(*options, programs=BUILDS[build] / "bin")
 
     def trainer(self, language, library, *arguments):
         environment = dict(
@@ -51,7 +36,7 @@ class Released(unittest.TestCase):
             PYTHONPATH=RELEASE / "client/python",
         )
         command = [*TRAINERS[language], *arguments]
-        return self.start(command, env=environment, stdout=subprocess.PIPE)
+        return self.start_process(command, env=environment, stdout=subprocess.PIPE, text=True)
 
     def assert_adds(self, trainer, amounts):
         """Each line that the trainer prints has the first weights plus one of the `amounts`."""
@@ -76,27 +61,27 @@ class Released(unittest.TestCase):
         host.kill()
 
     def test_released_trainers_train_with_the_new_daemon_and_either_library(self):
-        socket, _ = self.daemon("new")
+        socket = self.daemon("new").socket
         for language in TRAINERS:
             for libraries in itertools.combinations_with_replacement(BUILDS, 2):
                 with self.subTest(language=language, libraries=libraries):
                     self.assert_train_together(language, libraries, [socket, socket])
 
     def test_the_released_package_joins_a_run_with_the_new_daemon(self):
-        socket, _ = self.daemon("new")
+        socket = self.daemon("new").socket
         for libraries in itertools.product(BUILDS, repeat=2):
             with self.subTest(libraries=libraries):
                 self.assert_joins(libraries, [socket, socket])
 
     def test_a_released_daemon_and_a_new_one_share_a_run(self):
         for builds in itertools.permutations(BUILDS):
-            first, address = self.daemon(builds[0])
-            second, _ = self.daemon(builds[1], seed=address)
+            first = self.daemon(builds[0])
+            sockets = first.socket, self.daemon(builds[1], f"--seed={first.address}").socket
             for language in TRAINERS:
                 with self.subTest(language=language, builds=builds):
-                    self.assert_train_together(language, builds, [first, second])
+                    self.assert_train_together(language, builds, sockets)
             with self.subTest("a late trainer", builds=builds):
-                self.assert_joins(builds, [first, second])
+                self.assert_joins(builds, sockets)
 
 
 if __name__ == "__main__":

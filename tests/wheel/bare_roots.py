@@ -15,11 +15,11 @@ import subprocess
 import sys
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-for folder in ("client/python/examples", "tests/bench/links", "tests/python"):
+for folder in ("client/python/examples", "tests/bench/links", "tests/python", "tests/testing"):
     sys.path.insert(0, str(ROOT / folder))
 
 from launches import TRAINER, Launch, lives  # noqa: E402
-from machines import why_unavailable  # noqa: E402
+from machine import lack  # noqa: E402
 from sites import Site, Sites  # noqa: E402
 
 CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or pathlib.Path.home() / ".cache")
@@ -143,7 +143,7 @@ def replace_the_first(user):
 
 
 def main(wheels, *suites):
-    if reason := why_unavailable("debootstrap", "iptables"):
+    if reason := lack("networks", "iptables", "program:debootstrap"):
         sys.exit(f"bare_roots.py cannot run, because {reason}")
     slowest = 0
     for suite in suites or ("bookworm", "trixie"):

@@ -15,7 +15,7 @@ import sys
 import time
 from pathlib import Path
 
-from machines import BUILD, Machines, address, why_unavailable
+from machines import BUILD, Machines, address
 
 HERE = Path(__file__).resolve().parent
 TEXTS = HERE / "texts/soup.txt", HERE / "texts/probe.txt"
@@ -81,8 +81,10 @@ def check(outputs: list[Path]) -> list[str]:
 
 def main() -> None:
     argparse.ArgumentParser(description=__doc__).parse_args()
-    if reason := why_unavailable(str(BUILD / "bin/weightmeshd")):
-        sys.exit(f"The demo cannot run, because {reason}")
+    if not (BUILD / "bin/weightmeshd").exists():
+        sys.exit(f"The demo needs a build in {BUILD}")
+    if subprocess.run(["sh", "-c", "unshare --net tc qdisc show"], check=False).returncode != 0:
+        sys.exit("The demo needs iproute2, and root to make network namespaces")
     sys.path.insert(0, str(HERE.parent))  # the package weightmesh of this checkout
     try:
         download_model()

@@ -40,15 +40,6 @@ def address(machine: int) -> str:
     return f"10.79.0.{machine + 1}"
 
 
-def why_unavailable(*programs: str) -> str:
-    """Empty if namespaces can be made, and `programs` are installed."""
-    probe = subprocess.run(["unshare", "--net", "true"], capture_output=True, check=False)
-    if probe.returncode != 0:
-        return "network namespaces cannot be made (this needs root)"
-    missing = [name for name in ("ip", "tc", *programs) if not shutil.which(name)]
-    return f"these programs are missing: {', '.join(missing)}" if missing else ""
-
-
 def configure(*commands: str) -> None:
     """Runs commands whose words contain no spaces. Raises CalledProcessError if one fails."""
     for command in commands:
@@ -64,6 +55,7 @@ class Machines:
 
     def __init__(self, count: int, mbit: int, queue_ms: int = 30) -> None:
         self.count = count
+        self.make_daemon: Callable[..., Daemon] = Daemon  # a test may watch its daemons
         self._hub = f"weightmesh{os.getpid()}"
         self._names = [f"{self._hub}-{k}" for k in range(count)]
         self._mbit = mbit
@@ -112,7 +104,7 @@ class Machines:
         """Returns when the daemon serves at `socket(machine)`. Machine 0 is the seed."""
         folder = self.folder / f"daemon-{machine}"
         folder.mkdir(exist_ok=True)
-        daemon = Daemon(
+        daemon = self.make_daemon(
             build / "bin/weightmeshd",
             folder,
             f"--seed={address(0)}:7473",

@@ -35,6 +35,7 @@ def main():
     trainer = lightning.Trainer(
         max_steps=40, accumulate_grad_batches=2, callbacks=[callback], devices=1, barebones=True
     )
+    torch.manual_seed(1)
     model = Writer()
     trainer.fit(model, torch.utils.data.DataLoader(extracts, 6, shuffle=True))
     loss = model.gpt(*draw_batch(test, 100, torch.Generator().manual_seed(5))).item()

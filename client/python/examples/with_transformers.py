@@ -19,6 +19,7 @@ def main():
     learn, test = read_texts()
     extracts = learn.unfold(0, LENGTH, LENGTH).long()
     shape = dict(vocab_size=SYMBOLS, n_positions=LENGTH, n_embd=64, n_layer=2, n_head=2)
+    torch.manual_seed(1)
     model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**shape, bos_token_id=0, eos_token_id=0))
     callback = MeshCallback()
     with tempfile.TemporaryDirectory() as folder:

@@ -12,7 +12,7 @@ import subprocess
 
 from machines import Machines, address, becomes_ready, configure
 
-PROGRAMS = "vde_switch", "wirefilter", "iperf3"
+FAR_NEEDS = "networks", "program:vde_switch", "program:wirefilter", "program:iperf3"
 
 _QUEUE_PACKETS = 10_000  # so long that the tap devices and VDE's sockets drop nothing
 _IPERF_SECONDS_MAX = 40

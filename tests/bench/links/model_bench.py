@@ -21,9 +21,11 @@ from pathlib import Path
 import numpy
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "client/python/examples"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "testing"))
 
-from far_machines import PROGRAMS, FarMachines, iperf_mbit
-from machines import BUILD, CHECKOUT, Machines, why_unavailable
+from far_machines import FAR_NEEDS, FarMachines, iperf_mbit
+from machine import lack
+from machines import BUILD, CHECKOUT, Machines
 from replicas import run_replicas
 from rows import Row
 from stream_scenarios import DeadPath, StreamOnLoopback, StreamOverLink
@@ -57,8 +59,7 @@ class Scenario:
     def link_seconds(self) -> float:
         return self.megabytes * 8 / self.mbit
 
-    def why_left_out(self) -> str:
-        return why_unavailable()
+    needs = ("networks",)
 
     def measure(self, build: Path) -> list[Row]:
         """Raises RuntimeError if the trainers fail, take too long, or receive nothing."""
@@ -146,8 +147,7 @@ class Far(Scenario):
 
     loss_percent: int
 
-    def why_left_out(self) -> str:
-        return why_unavailable(*PROGRAMS)
+    needs = FAR_NEEDS
 
     def measure(self, build: Path) -> list[Row]:
         with FarMachines(self.mbit, ROUND_TRIP_MS, self.loss_percent) as machines:
@@ -213,7 +213,7 @@ def report(scenario: AnyScenario, options: argparse.Namespace) -> bool:
     """Measures and prints the scenario's rows. False after a failure that counts as an error."""
     if options.failures and (options.failures / scenario.name).exists():
         return True
-    if reason := scenario.why_left_out():
+    if reason := lack(*scenario.needs):
         print(f"{scenario.name}-*: left out, because {reason}", flush=True)
         return True
     try:

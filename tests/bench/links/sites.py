@@ -63,7 +63,7 @@ class Certified:
         self._places[k] = machine, listen
         own = folder / f"daemon-{k}"
         own.mkdir(exist_ok=True)
-        self.processes[k] = Daemon(
+        self.processes[k] = self._machines.make_daemon(
             self._build / "bin/weightmeshd",
             own,
             "--insecure-plaintext" if self._plaintext else f"--tls={folder}/tls/peer/node-{k}",

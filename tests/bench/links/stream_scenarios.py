@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import numpy
-from far_machines import PROGRAMS, FarMachines, iperf_mbit
-from machines import Machines, why_unavailable
+from far_machines import FAR_NEEDS, FarMachines, iperf_mbit
+from machines import Machines
 from replicas import run_replicas
 from rows import Row
 from sites import CONTROL_PORT, Certified, Site, Sites
@@ -89,8 +89,7 @@ class StreamOverLink:
     rounds: int
     bar: float
 
-    def why_left_out(self) -> str:
-        return why_unavailable(*PROGRAMS)
+    needs = FAR_NEEDS
 
     def measure(self, build: Path) -> list[Row]:
         far = self.round_trip_ms > 0
@@ -118,8 +117,7 @@ class StreamOnLoopback:
 
     name: str
 
-    def why_left_out(self) -> str:
-        return why_unavailable()
+    needs = ("networks",)
 
     def measure(self, build: Path) -> list[Row]:
         stream = self._measure(build, "stream")
@@ -159,8 +157,7 @@ class DeadPath:
 
     name: str
 
-    def why_left_out(self) -> str:
-        return why_unavailable("iptables")
+    needs = "networks", "iptables"
 
     def measure(self, build: Path) -> list[Row]:
         usual, dead = (

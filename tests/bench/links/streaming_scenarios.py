@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy
-from machines import Machines, why_unavailable
+from machines import Machines
 from replicas import run_replicas
 from resident import daemon_of, resident_bytes
 from rows import Row
@@ -61,8 +61,7 @@ class HiddenTransfer:
     steps: int
     options: dict[str, Any] = field(default_factory=lambda: STREAMS)
 
-    def why_left_out(self) -> str:
-        return why_unavailable()
+    needs = ("networks",)
 
     def measure(self, build: Path) -> list[Row]:
         with Machines(4, 100) as machines:
@@ -110,8 +109,7 @@ class StreamingMemory:
     name: str
     megabytes: int
 
-    def why_left_out(self) -> str:
-        return why_unavailable()
+    needs = ("networks",)
 
     def measure(self, build: Path) -> list[Row]:
         with Machines(2, 0) as machines:

@@ -7,6 +7,7 @@ WEIGHTMESH_PROGRAMS: the folder of the built programs. Without it no real daemon
 
 import contextlib
 import os
+import pathlib
 import shutil
 import sys
 import unittest
@@ -15,9 +16,12 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect, sync_playwright
 
 from fake_mesh import FakeMesh
-from real_mesh import RealMesh
 from server import PageServer
 from states import STATES
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "python"))
+
+from daemons import DaemonTest
 
 expect.set_options(timeout=20_000)  # for busy machines
 
@@ -25,7 +29,7 @@ SCREEN = {"width": 1360, "height": 900}
 PHONE = {"width": 375, "height": 740}
 
 
-class PageTest(unittest.TestCase):
+class PageTest(DaemonTest):
     @classmethod
     def setUpClass(cls):
         cls.playwright = sync_playwright().start()
@@ -137,9 +141,7 @@ class PageTest(unittest.TestCase):
 
     @unittest.skipUnless("WEIGHTMESH_PROGRAMS" in os.environ, "WEIGHTMESH_PROGRAMS names no folder")
     def test_a_real_daemon(self):
-        mesh = RealMesh(os.environ["WEIGHTMESH_PROGRAMS"])
-        self.addCleanup(mesh.stop)
-        with self.open(mesh.url) as page:
+        with self.open(self.start_letter_mesh(os.environ["WEIGHTMESH_PROGRAMS"])) as page:
             expect(page.locator("#headline")).to_have_text("2 replicas are training")
             expect(page.locator("#ring .pull")).to_have_count(2)
             expect(page.locator("#charts")).to_contain_text("loss")
