@@ -4,7 +4,7 @@
 // The trainers do not change their weights, and a trainer that joins begins with NaN. So the final
 // weights must equal the initial ones exactly; a torn or wrong segment would show.
 //
-// WEIGHTMESH_CHAOS_SEED and WEIGHTMESH_CHAOS_SECONDS (10, in each mode) set the seed and the
+// WEIGHTMESH_CHAOS_SEED and WEIGHTMESH_CHAOS_SECONDS (10) set the seed and the
 // length. The test prints all that happens.
 #pragma once
 
