@@ -3,14 +3,17 @@ import contextlib
 import json
 import os
 import pathlib
-import re
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from typing import NamedTuple
 
 from methods import ALL_REDUCE, Method
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3] / "client/python"))
+from weightmesh.launcher.daemon import Daemon
 
 _REPORT_EVERY = 10
 _MODEL_BYTES = 4 * 16_282  # MLP 16-128-64-64-26 in fp32
@@ -84,14 +87,14 @@ def _train_in_one_process(training, processes):
 
 
 def _train_on_mesh(training, processes, daemons):
-    addresses = []
+    started = []
     for k in range(daemons):
-        addresses.append(processes.start_daemon(k, seeds=addresses[:1]))
+        started.append(processes.start_daemon(k, seeds=started[:1]))
     reports = processes.train(
         [
             *training.arguments(),
             f"--replica={k}",
-            f"--socket={processes.socket(k % daemons)}",
+            f"--socket={started[k % daemons].socket}",
             f"--round-deadline-ms={_DEADLINE_MS}",
             _reports_every(training, k == 0),
         ]
@@ -99,7 +102,7 @@ def _train_on_mesh(training, processes, daemons):
     )
     for report in reports:
         check_undisturbed(report, training.rounds)
-    received = sum(map(processes.bytes_received, addresses))
+    received = sum(processes.bytes_received(daemon.address) for daemon in started)
     return reports, received / training.replicas / training.rounds
 
 
@@ -121,25 +124,21 @@ class _Processes(contextlib.ExitStack):
         super().__init__()
         self._programs = programs
         self._folder = folder
-
-    def socket(self, daemon):
-        return self._folder / f"{daemon}.sock"
+        # The user's settings are for the user's own mesh.
+        self._environment = {k: v for k, v in os.environ.items() if not k.startswith(("UCX_", "WEIGHTMESH_"))}
+        self._environment["OPENBLAS_NUM_THREADS"] = "1"
 
     def start_daemon(self, k, seeds):
-        """Returns its address when it serves."""
-        name = f"daemon-{k}"
-        arguments = [
-            "--listen=127.0.0.1:0",
-            f"--state-directory={self._folder / name}",
-            f"--attach-socket={self.socket(k)}",
-            *(f"--seed={seed}" for seed in seeds),
-        ]
-        daemon = self._start(name, "weightmeshd", arguments)
-        while not (serves := re.search(r" serves at (\S+);", self._log(name).read_text())):
-            if daemon.poll() is not None:
-                raise self._failure(name, daemon)
-            time.sleep(_POLL_SECONDS)
-        return serves[1]
+        """Returns the Daemon when it serves. `seeds` are other Daemons."""
+        folder = self._folder / f"daemon-{k}"
+        folder.mkdir()
+        daemon = Daemon(self._programs / "weightmeshd", folder, *(f"--seed={seed.address}" for seed in seeds))
+        try:
+            daemon.start(env=self._environment)
+        except RuntimeError as error:
+            raise TrainingFailed(str(error)) from None
+        self.callback(daemon.kill)
+        return daemon
 
     def train(self, command_lines):
         """Runs a trainer for each command line, all at once. Returns their result files."""
@@ -167,12 +166,9 @@ class _Processes(contextlib.ExitStack):
         return self._folder / f"{name}.log"
 
     def _start(self, name, program, arguments):
-        # The user's settings are for the user's own mesh.
-        environment = {k: v for k, v in os.environ.items() if not k.startswith(("UCX_", "WEIGHTMESH_"))}
-        environment["OPENBLAS_NUM_THREADS"] = "1"
         with self._log(name).open("w") as log:
             command = [self._programs / program, *arguments]
-            process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
+            process = subprocess.Popen(command, stdout=log, stderr=log, env=self._environment)
         self.callback(process.wait)
         self.callback(process.kill)
         return process

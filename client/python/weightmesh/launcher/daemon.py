@@ -65,6 +65,8 @@ class Daemon:
             except BaseException:
                 self.kill()
                 raise
+            finally:
+                self._notify_path.unlink(missing_ok=True)
 
     @property
     def pid(self) -> int:
