@@ -1,5 +1,4 @@
 """deploy/demo/paper: its statistics, its sweep, and a short run with real daemons."""
-import importlib.util
 import os
 import pathlib
 import subprocess
@@ -8,8 +7,7 @@ import tempfile
 import unittest
 import xml.etree.ElementTree
 
-if not all(map(importlib.util.find_spec, ("scipy", "matplotlib"))):
-    raise SystemExit(77)  # left out
+from machine import needs
 
 PAPER = pathlib.Path(__file__).resolve().parents[2] / "deploy/demo/paper"
 PROGRAMS = pathlib.Path(os.environ["WEIGHTMESH_BUILD"]) / "bin"
@@ -17,12 +15,14 @@ sys.path.insert(0, str(PAPER))
 
 from methods import CROSSOVER, FOUR_PEERS, METHODS, WORKERS
 from rates import RATES, Rates, climb
-from tables import paired_difference
 from training import Training, TrainingFailed, check_undisturbed, train
 
 
 class Paper(unittest.TestCase):
+    @needs("module:scipy")
     def test_the_interval_of_students_sleep_data(self):
+        from tables import paired_difference
+
         first = [0.7, -1.6, -0.2, -1.2, -0.1, 3.4, 3.7, 0.8, 0.0, 2.0]
         second = [1.9, 0.8, 1.1, 0.1, -0.1, 4.4, 5.5, 1.6, 4.6, 3.4]
         mean, margin = paired_difference(second, first)
@@ -59,6 +59,7 @@ class Paper(unittest.TestCase):
         crossover = train(Training(CROSSOVER, 8, 1, 8, 5), PROGRAMS, 1)
         self.assertTrue(0.9 < one.round_bytes / crossover.round_bytes <= 1)
 
+    @needs("module:scipy", "module:matplotlib")
     def test_a_second_start_trains_only_what_is_missing(self):
         with tempfile.TemporaryDirectory() as folder:
             command = [sys.executable, "-B", PAPER, "--workers=8", "--seeds=2", "--rounds=3"]
@@ -70,7 +71,3 @@ class Paper(unittest.TestCase):
         self.assertIn("17 of 18 trainings are done already", second.stderr)
         self.assertEqual(first.stdout, second.stdout)
         self.assertRegex(first.stdout, r"\| SGP, 2 peers +\| +\d+\.\d\d \(75\.30\) \| 131 ")
-
-
-if __name__ == "__main__":
-    unittest.main()

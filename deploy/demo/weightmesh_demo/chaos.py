@@ -1,0 +1,151 @@
+"""Chaos: kills, stops and drains daemons and trainers as a ChaosPlan says, and brings them back."""
+
+from __future__ import annotations
+
+import signal
+from typing import Any, Mapping
+
+from . import watch
+from .chaos_plan import Blow, ChaosPlan, Presence
+from .child import Child
+from .cluster import Cluster, Node
+from .options import Options
+from .screen import Screen
+from .track import MeshTrack
+
+_ROUNDS_BEFORE = 5
+_STRIKE_SECONDS = 1
+_PATIENCE_SECONDS = 90  # a replica that needs longer to leave or to come back hangs
+
+
+class Chaos:
+    def __init__(self, options: Options, cluster: Cluster, mesh: MeshTrack, screen: Screen) -> None:
+        assert options.chaos is not None
+        names = *(blow.value for blow in Blow), "daemons_aborted", "joins", "rejoins"
+        self.counts = dict.fromkeys(names, 0)
+        self.presence = [Presence.HERE] * options.nodes
+        self.paused: dict[int, tuple[Child, float]] = {}  # by node: who is stopped, and until when
+        self._cluster = cluster
+        self._mesh = mesh
+        self._screen = screen
+        self._plan = ChaosPlan(options.chaos, options.nodes)
+        self._quiet_from = options.rounds - options.quiet_rounds()
+        self._since = [0.0] * options.nodes  # when its presence has changed
+        self._has_new_trainer = [False] * options.nodes  # else the old one rejoins by itself
+        self._numbers: dict[str, int] = {}  # of the daemons, by node_id
+        self._has_begun = False
+        self._now = self._begun_at = self._strike_due = 0.0
+
+    def look(self, now: float, answers: Mapping[int, Any]) -> None:
+        """Continues what is under way, and strikes when it is due. Call it after each update."""
+        self._now = now
+        self._show_events(answers)
+        nodes = self._cluster.nodes
+        for node in nodes:
+            self._advance(node)
+        if not self._has_begun:
+            self._has_begun = self._mesh.round >= _ROUNDS_BEFORE
+            self._begun_at = self._strike_due = now
+        elif self._mesh.newest_round >= self._quiet_from:
+            for node in nodes:
+                is_over = node.has_finished() or self._cluster.came_too_late(node)
+                if self.presence[node.k] is Presence.AWAY and not is_over:
+                    self._bring_back(node)
+        elif now >= self._strike_due:
+            self._strike_due = max(self._strike_due + _STRIKE_SECONDS, now)
+            strike = self._plan.next(self.presence, self.paused)
+            if strike and strike.blow:
+                self._strike(nodes[strike.node], strike.blow, strike.pause_seconds)
+            elif strike:
+                self._bring_back(nodes[strike.node])
+
+    def _show_events(self, answers: Mapping[int, Any]) -> None:
+        self._numbers.update({answer["node_id"]: k for k, answer in answers.items()})
+        for text in watch.new_events(self._cluster.nodes[0]) if 0 in answers else []:
+            if self._has_begun:
+                self._screen.say(f"          daemon 0: {watch.name_nodes(text, self._numbers)}")
+
+    def _strike(self, node: Node, blow: Blow, pause_seconds: float) -> None:
+        k = node.k
+        self.counts[blow.value] += 1
+        if blow is Blow.KILL_TRAINER:
+            node.trainer.kill()
+            self._move(k, Presence.AWAY, "trainer killed", f"trainer {k} killed")
+        elif blow is Blow.KILL_DAEMON:
+            node.daemon.kill()
+            told = f"daemon {k} killed; its trainer trains on alone"
+            self._move(k, Presence.AWAY, "daemon killed", told)
+        elif blow is Blow.DRAIN:
+            node.drain()
+            self._move(k, Presence.LEAVING, "draining", f"daemon {k} drains")
+        else:
+            child = node.daemon if blow is Blow.PAUSE_DAEMON else node.trainer
+            child.send(signal.SIGSTOP)
+            self.paused[k] = child, self._now + pause_seconds
+            self._tell(f"{child.name} stopped for {pause_seconds:.1f} s")
+            if self.presence[k] is Presence.HERE:
+                self._mesh.replicas[k].mark(f"{child.name.split()[0]} stopped")
+
+    def _bring_back(self, node: Node) -> None:
+        needs_daemon = not node.daemon.is_running
+        needs_trainer = self._has_new_trainer[node.k] = not node.trainer.is_running
+        who = node.daemon.name if needs_daemon else node.trainer.name
+        who += " and its trainer" if needs_daemon and needs_trainer else ""
+        self._move(node.k, Presence.COMING, "joining", f"{who} started again")
+        if needs_daemon:
+            self._cluster.start_daemon(node)
+        if needs_trainer:
+            node.start_trainer(joins=True)
+
+    def _advance(self, node: Node) -> None:
+        k, presence = node.k, self.presence[node.k]
+        if presence is not Presence.AWAY and node.is_aborted_by_ucx() and not node.has_finished():
+            self._lose_daemon(node)
+        elif k in self.paused:
+            if self._now >= self.paused[k][1]:
+                self.paused.pop(k)[0].send(signal.SIGCONT)
+                if presence is Presence.HERE:
+                    self._mesh.replicas[k].mark("")
+        elif presence is Presence.LEAVING:
+            if node.daemon.is_running or node.trainer.is_running:
+                self._wait_for(node, "did not leave")
+            else:
+                told = f"daemon {k} has drained, and its trainer has left"
+                self._move(k, Presence.AWAY, "drained", told)
+        elif presence is Presence.COMING:
+            self._await_return(node)
+
+    def _lose_daemon(self, node: Node) -> None:
+        self.counts["daemons_aborted"] += 1
+        if self.paused.pop(node.k, None):
+            node.trainer.send(signal.SIGCONT)
+        if self.presence[node.k] is Presence.COMING and self._has_new_trainer[node.k]:
+            node.trainer.kill()  # it may have given up looking for a daemon
+        told = f"daemon {node.k} was aborted by UCX (openucx/ucx#8175)"
+        self._move(node.k, Presence.AWAY, "daemon aborted", told)
+
+    def _await_return(self, node: Node) -> None:
+        k = node.k
+        is_active, is_new = self._mesh.replicas[k].is_active, self._has_new_trainer[k]
+        if not is_active and node.trainer.is_running:
+            self._wait_for(node, "was started again, and did not train")
+        elif self._cluster.came_too_late(node) or not (is_active or is_new):
+            self._move(k, Presence.AWAY, "too late", f"replica {k} came too late: the run is over")
+        else:  # a new trainer that has ended already has trained, too
+            self.counts["joins" if is_new else "rejoins"] += 1
+            told = f"replica {k} takes part again, after {self._now - self._since[k]:.1f} s"
+            self._move(k, Presence.HERE, "", told)
+
+    def _wait_for(self, node: Node, complaint: str) -> None:
+        if self._now >= self._since[node.k] + _PATIENCE_SECONDS:
+            raise node.failure(f"{complaint} within {_PATIENCE_SECONDS} s")
+
+    def _move(self, k: int, presence: Presence, mark: str, told: str) -> None:
+        self.presence[k] = presence
+        self._since[k] = self._now
+        self._mesh.replicas[k].mark(mark)
+        self._tell(told)
+
+    def _tell(self, what: str) -> None:
+        seconds = self._now - self._begun_at
+        self._screen.say(f"{seconds:6.1f} s, round {self._mesh.newest_round}: {what}")

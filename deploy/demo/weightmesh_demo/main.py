@@ -1,0 +1,55 @@
+"""The entry of weightmesh_demo: its folder, its signals and its exit code."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import sys
+import tempfile
+from pathlib import Path
+from typing import Sequence
+
+from weightmesh.launcher.messages import say
+from weightmesh.launcher.signals import ENDING
+
+from .child import Failure
+from .demo import Demo
+from .options import PROGRAM, UsageError, parse
+
+
+def _interrupt(_number: int, _frame: object) -> None:
+    for number in ENDING:  # a second signal must not cut the cleaning up short
+        signal.signal(number, signal.SIG_IGN)
+    raise KeyboardInterrupt
+
+
+def _make_folder(wanted: str) -> Path:
+    try:
+        folder = Path(wanted or tempfile.mkdtemp(prefix="weightmesh-demo-"))
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        name = f"the folder {wanted}" if wanted else "a temporary folder (see --work-dir)"
+        raise Failure(f"cannot create {name}: {error.strerror}") from None
+    return folder.absolute()
+
+
+def main(words: Sequence[str], programs: Path) -> int:
+    """Returns the exit code. `programs` is the default folder of the daemon and the trainer."""
+    with contextlib.suppress(OSError):
+        Path("/proc/self/comm").write_text(PROGRAM)  # ps and pkill would see only "python3"
+    for number in ENDING:
+        signal.signal(number, _interrupt)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # with SIG_IGN exit codes would be lost
+    where = ""
+    try:
+        options = parse(words, programs)
+        folder = _make_folder(options.work_dir)
+        where = f"\nAll logs are in {folder}"
+        Demo(options, folder, sys.stdout.buffer, sys.stderr.buffer).run()
+    except UsageError as error:
+        say(f"{error}\nRun with --help for more information.", PROGRAM)
+        return 2
+    except (Failure, OSError, KeyboardInterrupt) as error:
+        say(f"{str(error) or 'interrupted'}{where}", PROGRAM)
+        return 1
+    return 0

@@ -1,0 +1,121 @@
+"""The report of a demo: the document of --output json, and the same as tables for people."""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter
+from typing import Any, Dict, Iterable, Iterator, Sequence
+
+from .options import Options
+
+Document = Dict[str, Any]
+
+_SETTINGS = "nodes", "rounds", "segments", "workers", "peers", "schedule", "wire", "mode", "pace_ms"
+_COMMANDS = "topology", "stats", "links", "runs", "schedule --round 1 --segment 0"
+_FATES = {
+    "daemon_killed": "   its daemon was killed",
+    "away": "   it was away at the end",
+    "alone": "   it ended alone",
+}
+_CHAOS = """\
+Chaos (seed {seed}): killed {trainers_killed} trainers and {daemons_killed} daemons, drained \
+{drains} daemons, stopped {trainers_paused} trainers and {daemons_paused} daemons
+  for a moment; {joins} joins, {rejoins} rejoins, {away_at_end} away at the end"""
+_ABORTS = "  UCX aborted {} daemons, as it may before 1.14 when a peer dies (openucx/ucx#8175)"
+
+
+def survivors(replicas: Sequence[Document]) -> list[Document]:
+    """The replicas that took part until the end, so that their models count."""
+    return [each for each in replicas if not each["daemon_killed"] and not each["away"]]
+
+
+def summarize(
+    options: Options, replicas: Sequence[Document], chaos: dict[str, int] | None
+) -> Document:
+    """The document without scores and folder. Seeds are strings: a JSON number has only 53 bits."""
+    settings = {**{name: getattr(options, name) for name in _SETTINGS}, "seed": str(options.seed)}
+    if options.slow:
+        settings["slow"] = options.slow._asdict()
+    if options.kill:
+        settings["kill"] = options.kill._asdict()
+    counted = survivors(replicas) or replicas
+    report = {
+        "options": settings,
+        "replicas": replicas,
+        "mean_accuracy": sum(each.get("accuracy", 0) for each in counted) / len(counted),
+        "training_seconds": max(each.get("seconds", 0) for each in replicas),
+    }
+    if chaos is not None:
+        away, redirects = (sum(each[key] for each in replicas) for key in ("away", "redirects"))
+        seed = str(options.chaos)
+        report["chaos"] = {"seed": seed, **chaos, "away_at_end": away, "redirects": redirects}
+    return report
+
+
+def as_text(report: Document, options: Options) -> str:
+    lines = ["", *_accuracies(report, options), "", *_matrix(report["replicas"]), ""]
+    lines += _pulls(report, options)
+    if "chaos" in report:
+        lines.append(_CHAOS.format(**report["chaos"]))
+        if aborted := report["chaos"]["daemons_aborted"]:
+            lines.append(_ABORTS.format(aborted))
+    lines.append(f"Logs, results and weights: {report['work_dir']}")
+    if options.keep_running:
+        lines.append("The daemons still run. Look at them with")
+    else:
+        lines.append("With --keep-running the daemons stay up, and you can look at them with")
+    for replica in survivors(report["replicas"])[:1]:
+        ctl = f"{shlex.quote(options.weightmeshctl)} --daemon {replica['daemon_address']}"
+        lines += [f"  {ctl} {command}" for command in _COMMANDS]
+    return "\n".join(lines)
+
+
+def _row(name: str, share: float | None, remark: str = "") -> str:
+    return f"  {name:20} {'     -  ' if share is None else f'{100 * share:6.2f} %'}{remark}"
+
+
+def _accuracies(report: Document, options: Options) -> Iterator[str]:
+    yield "Test accuracy, rows 16,001-20,000 of UCI Letter"
+    for k, replica in enumerate(report["replicas"]):
+        remark = next((text for fate, text in _FATES.items() if replica[fate]), "")
+        if options.slowness(k) > 1:
+            remark += f"   {options.slowness(k):g} times slower, {options.rounds_of(k)} rounds"
+        yield _row(f"replica {k}", replica.get("accuracy"), remark)
+    some_lost = 0 < len(survivors(report["replicas"])) < len(report["replicas"])
+    yield _row("mean of the others" if some_lost else "mean of these", report["mean_accuracy"])
+    yield _row("their mean model" if some_lost else "the mean model", report["mean_model_accuracy"])
+    if "all_reduce" in report:
+        remark = "   all gradients averaged in each round"
+        yield _row("exact averaging", report["all_reduce"]["accuracy"], remark)
+        shares = report["no_communication"]["accuracies"]
+        spread = f"{100 * min(shares):.2f} to {100 * max(shares):.2f}"
+        remark = f"   mean of {len(shares)}, each on its own shard ({spread})"
+        yield _row("no communication", report["no_communication"]["mean_accuracy"], remark)
+
+
+def _matrix(replicas: Sequence[Document]) -> Iterator[str]:
+    yield "Segments that each replica (row) pulled from the others (column)"
+    yield "  replica " + "".join(f"{k:8}" for k in range(len(replicas)))
+    for k, replica in enumerate(replicas):
+        cells = ("-" if source == k else n for source, n in enumerate(replica["arrived_from"]))
+        yield f"  {k:7} " + "".join(f"{cell:>8}" for cell in cells)
+
+
+def _outcomes(replicas: Iterable[Document]) -> str:
+    counts: Counter[str] = sum((Counter(each["pulls"]) for each in replicas), Counter())
+    total = sum(counts.values())
+    shares = (f"{name} {n} ({100 * n / total:.2f} %)" for name, n in sorted(counts.items()))
+    return " ".join(shares) or "none"
+
+
+def _pulls(report: Document, options: Options) -> Iterator[str]:
+    replicas = report["replicas"]
+    yield (
+        f"Pulls: {_outcomes(replicas)}; {sum(each['redirects'] for each in replicas)} redirects; "
+        f"{sum(each['bytes_received'] for each in replicas) / 1e6:.1f} MB moved; "
+        f"trained {report['training_seconds']:.1f} s"
+    )
+    if options.slow:
+        slow = replicas[options.slow.trainer]
+        yield f"  of the slow replica: {_outcomes([slow])}"
+        yield f"  of the others: {_outcomes(each for each in replicas if each is not slow)}"

@@ -1,0 +1,35 @@
+"""Scores the mean of the final models, and trains the same model without the mesh to compare."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, Sequence
+
+from .options import Options
+from .trainer import Trainer, flags
+
+
+def score(options: Options, folder: Path, weights: Sequence[Path]) -> dict[str, Any]:
+    """Returns these parts of the report. Raises Failure."""
+    names = "evaluation", *(("allreduce", "none") if options.baselines else ())
+    trainers = [Trainer(options, n, folder / f"{n}.log", folder / f"{n}.json") for n in names]
+    evaluation, *baselines = trainers
+    evaluation.start("--evaluate", *map(str, weights), prints_result=True)
+    for trainer in baselines:
+        trainer.start(
+            *flags(method=trainer.name, replicas=options.nodes, workers=options.workers),
+            *flags(rounds=options.rounds, seed=options.seed, result=trainer.result),
+        )
+    for trainer in trainers:
+        trainer.wait()
+    scores = evaluation.read("mean_model_accuracy")
+    if baselines:
+        exact, alone = baselines
+        if options.nodes == 1:  # the trainer then writes another format
+            accuracy = alone.read("accuracy")["accuracy"]
+            apart = {"accuracies": [accuracy], "mean_model_accuracy": accuracy}
+        else:
+            apart = alone.read("accuracies", "mean_model_accuracy")
+        apart["mean_accuracy"] = sum(each / options.nodes for each in apart["accuracies"])
+        scores.update(all_reduce=exact.read("accuracy"), no_communication=apart)
+    return scores
