@@ -59,6 +59,7 @@ class DaemonTest(unittest.TestCase):
 
     def run(self, result=None):
         def fail(*unused):
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)  # another must not interrupt the cleanup
             if result is not None:
                 result.stop()  # the trainers on other threads may never end
             self.fail("SIGTERM has ended the test. If a daemon is the cause, its log is above")
