@@ -66,6 +66,7 @@ TEST_F(BitIdentity, LockstepWithStallingTrainers) {
         GossipOptions options;
         options.schedule = schedule;
         options.wire = wire;
+        options.steps = 10;
         options.stall_ms = 50;
         options.seed = 100 + repeat;
         options.update_seed = 200 + repeat;
@@ -89,6 +90,7 @@ TEST_F(BitIdentity, OverlapAtOnePace) {
     options.mode = attach::Mode::kOverlap;
     options.wire = wire;
     options.paced = true;
+    options.steps = 10;
     options.run_id = Describe(options);
     SCOPED_TRACE(options.run_id);
     GossipRun run(&mesh_, options);

@@ -4,7 +4,7 @@
 // The trainers do not change their weights, and a trainer that joins begins with NaN. So the final
 // weights must equal the initial ones exactly; a torn or wrong segment would show.
 //
-// WEIGHTMESH_CHAOS_SEED and WEIGHTMESH_CHAOS_SECONDS (10) set the seed and the
+// WEIGHTMESH_CHAOS_SEED (8) and WEIGHTMESH_CHAOS_SECONDS (10) set the seed and the
 // length. The test prints all that happens.
 #pragma once
 
@@ -28,10 +28,9 @@ class Chaos {
  public:
   static constexpr int kReplicas = 8;
 
-  // Each mode has a seed of its own. With WEIGHTMESH_CHAOS_SEED=1 each seed gives every kind of
-  // strike.
+  // Each mode has a seed of its own. By default each seed gives every kind of strike.
   explicit Chaos(attach::Mode mode)
-      : seed_(FromEnvironment("WEIGHTMESH_CHAOS_SEED", 1) + static_cast<uint64_t>(mode)),
+      : seed_(FromEnvironment("WEIGHTMESH_CHAOS_SEED", 8) + static_cast<uint64_t>(mode)),
         run_(&mesh_, Run(mode)) {
     std::printf("plan %llu\n", static_cast<unsigned long long>(seed_));
     EXPECT_TRUE(run_.AwaitRounds(5));
