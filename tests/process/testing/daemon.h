@@ -20,9 +20,9 @@ class Daemon {
   // Starts the daemon, and does not wait for it. Its log, state directory and attach socket are in
   // `folder`. It listens at a free port of loopback, and has no HTTP server. `arguments` may change
   // all that; a flag without a value ("--http=") leaves the daemon its own default.
-  Daemon(std::string folder, const std::vector<std::string>& arguments = {},
-         std::vector<std::string> program = {kWeightmeshd},
-         const std::vector<std::string>& environment = {});
+  explicit Daemon(std::string folder, const std::vector<std::string>& arguments = {},
+                  std::vector<std::string> program = {kWeightmeshd},
+                  const std::vector<std::string>& environment = {});
 
   // Waits until the daemon serves, and returns its control address. If it does not serve, the test
   // fails, and the address is empty.
