@@ -4,15 +4,15 @@
 # Usage: tests/run.sh [OPTION]...
 #   --ci                    the gate of CI: the steps lint, manifests, release, wheels, asan and tsan. A skipped test
 #                           fails, unless tests/gate/allowed_skips.txt names it
-#   --all                   every check that there is: the gate with whole-asan and whole-tsan, and the steps
-#                           bare-wheels, clang, fuzz, old-pytorch, released, rdma, kubelet and debian-13
+#   --all                   every check that there is: the gate with whole-asan and whole-tsan, and the steps long,
+#                           new-seeds, bare-wheels, clang, fuzz, old-pytorch, released, rdma, kubelet and debian-13
 #   --step NAME             only this step, as strict as in CI; may be given several times
-#   --quick                 the release build and its tests, as without options
+#   --quick                 the quick tests, as without options
 #   --minutes N             has no effect
 #   --no-install            do not install packages
 #   --preset NAME           build and test that preset (dev release debug clang asan tsan fuzz)
-#                           instead of release
-#   --label LABEL           only tests with this label (core, transport, process, house, ...)
+#                           instead of release, with the tests of CI
+#   --label LABEL           only tests with this label, of any tier (core, transport, process, house, ...)
 #   --gpu                   only the tests and benchmarks for GPUs, on a real one: needs the CUDA Toolkit
 #                           and a driver (tests/gpu_double/README.md)
 #   --rdma                  only the step rdma: software RDMA and two releases of UCX in virtual machines
@@ -23,8 +23,7 @@
 #   --jobs N                compile and test N at a time (default: the number of cores)
 #   -h, --help              this text
 #
-# Without options it builds a release of everything and runs its tests, except those with the label
-# chaos, which kill and pause processes for minutes. tests/README.md says what each step does.
+# Without options it runs the quick tests, which need neither root nor PyTorch. tests/README.md has the tiers.
 # Exit status: 0 all passed, 1 a step failed, 2 usage.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
@@ -32,8 +31,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 usage_error() { printf 'tests/run.sh: %s; see --help\n' "$1" >&2; exit 2; }
 
 gate=(lint manifests release wheels asan tsan)
-everything=(lint manifests release wheels bare-wheels clang whole-asan whole-tsan fuzz old-pytorch released rdma
-            kubelet debian-13)
+everything=(lint manifests release long new-seeds wheels bare-wheels clang whole-asan whole-tsan fuzz old-pytorch
+            released rdma kubelet debian-13)
 
 install=yes
 all=no
@@ -107,22 +106,26 @@ export PATH=$prometheus/usr/bin:$PATH
 export NINJA_STATUS='[%f/%t %es] '
 started=$SECONDS
 steps=()
-failed=()
-incomplete=()  # builds with skipped tests that tests/gate/allowed_skips.txt does not name
+summary=()  # the arguments of tests/gate/results.py
+checks_passed=0
+[ "$ci" = no ] || summary+=(--strict)
 
-# step NAME COMMAND...: runs the command under a heading, and records its time and whether it failed.
-step() {
+# timed NAME COMMAND...: runs the command under a heading, and records its time.
+timed() {
   local name=$1 before=$SECONDS result=passed
   shift
   printf '\n=== %s\n' "$name"
-  if ! "$@"; then
-    result=FAILED
-    failed+=("$name")
-  fi
+  "$@" || result=FAILED
   steps+=("$(printf '%-7s %5d s  %s' "$result" $((SECONDS - before)) "$name")")
   printf '=== %s: %s, %d s\n' "$name" "$result" $((SECONDS - before))
   [ "$result" = passed ]
 }
+
+# step NAME COMMAND...: the same, and a failure counts as that of a test.
+step() { timed "$@" || { summary+=("--failed=$1"); return 1; }; }
+
+# check NAME COMMAND...: a step that is a test outside CTest.
+check() { step "$@" && checks_passed=$((checks_passed + 1)); }
 
 # sources FOLDERS PATTERN...: paths of all files in the folders whose names match a pattern.
 sources() {
@@ -133,25 +136,22 @@ sources() {
   find $root -type f \( "${expression[@]:1}" \) | LC_ALL=C sort
 }
 
+has_step() { [[ " ${chosen[*]} " =~ \ ($1)\  ]]; }
+
 install_packages() {
   local sections=("build and run" "test")
-  if [ "${chosen[*]}" = rdma ]; then
-    deploy/install_packages.sh "${sections[@]}" rdma
-    return
+  has_step 'rdma|kubelet' && sections+=(rdma)
+  has_step kubelet && sections+=(containers)
+  has_step 'debian-13|bare-wheels' && sections+=("bare root")
+  has_step 'wheels|bare-wheels' && sections+=(wheels)
+  if has_step 'long|old-pytorch' || [[ "$label" =~ ^(bench|demo|python)$ ]]; then sections+=(paper benchmarks); fi
+  [ -z "${chosen[*]}$preset$label$fuzz_seconds" ] || sections+=("every check")
+  deploy/install_packages.sh "${sections[@]}" || return 1
+  if has_step 'lint|release|long|released' || [ "$gpu" = yes ] || [[ "$preset" =~ ^(dev|release)$ ]] ||
+     [ -n "$label" ]; then
+    tests/python/environment.sh || return 1
   fi
-  [[ " ${chosen[*]} " != *" rdma "* ]] || sections+=(rdma)
-  [[ " ${chosen[*]} " != *" kubelet "* ]] || sections+=(rdma containers)
-  [[ " ${chosen[*]} " != *" debian-13 "* ]] || sections+=("bare root")
-  if [ -n "${chosen[*]}$fuzz_seconds" ] || [[ "$preset" =~ ^(clang|fuzz)$ ]]; then
-    sections+=("every check")
-  fi
-  [[ "${chosen[*]}" != *wheels* ]] || sections+=(wheels)
-  [[ "${chosen[*]}" != *bare-wheels* ]] || sections+=("bare root")
-  if [ -n "$fuzz_seconds" ] || [[ "$preset" =~ ^(debug|clang|tsan|fuzz)$ ]]; then
-    deploy/install_packages.sh "${sections[@]}"
-  else
-    deploy/install_packages.sh "${sections[@]}" paper benchmarks && tests/python/environment.sh && unpack_promtool
-  fi
+  [ -z "${chosen[*]}$preset$label" ] || unpack_promtool
 }
 
 # promtool checks metrics and alerts. Its package is not installed, because that would start a server.
@@ -178,44 +178,39 @@ check_format() {
   return 1
 }
 
-configure() { cmake --preset "$1" -DWEIGHTMESH_BUILD_TESTS=ON >/dev/null; }
-
-# build PRESET [TARGET]
-build() {
-  configure "$1" && cmake --build --preset "$1" --parallel "$jobs" ${2:+--target "$2"}
+configure() {
+  cmake --preset "$1" -DWEIGHTMESH_BUILD_TESTS=ON -DWEIGHTMESH_CUDA_ARCHITECTURES=native \
+        -DWEIGHTMESH_TEST_PYTHON="${WEIGHTMESH_TEST_PYTHON:-}" >/dev/null
 }
 
-# build_tests PRESET CTEST_OPTION...: builds only the tests that the options select, and what these need.
+# build PRESET [TARGET]...
+build() { configure "$1" && cmake --build --preset "$1" --parallel "$jobs" ${2:+--target} "${@:2}"; }
+
+# build_tests PRESET CTEST_OPTION...: builds only what the tests need that the options select.
 build_tests() {
   local targets
   configure "$1" || return 1
-  mapfile -t targets < <(ctest --test-dir "build/$1" --show-only "${@:2}" 2>/dev/null |
-                         sed -n 's/^ *Test *#[0-9]*: \(.*_test\)$/\1/p')
-  [ "${#targets[@]}" -gt 0 ] || { echo "no test of $1 matches: ${*:2}"; return 1; }
-  cmake --build --preset "$1" --parallel "$jobs" --target "${targets[@]}"
+  mapfile -t targets < <(ctest --test-dir "build/$1" --print-labels "${@:2}" | sed -n 's/^ *builds://p')
+  [ "${#targets[@]}" -eq 0 ] || cmake --build --preset "$1" --parallel "$jobs" --target "${targets[@]}"
 }
 
-# run_tests BUILD [CTEST_OPTION]...: runs tests of build/BUILD, and lists what they have skipped.
+# run_tests BUILD CTEST_OPTION...: runs tests of build/BUILD. $run names the results, if it is set.
 run_tests() {
-  local name=$1 prefix=() status=0 results=$PWD/build/$1/results.xml
-  local options=(--test-dir "build/$1" --output-on-failure --no-tests=error --parallel "$jobs" "${@:2}")
-  [ -z "$label" ] || options+=(-L "^$label\$")
+  local name=${run:-$1} prefix=()
+  local results=$PWD/build/$1/$name.xml
   # ThreadSanitizer of g++ 12 fails with the larger address randomisation of newer kernels.
-  if [ "$name" = tsan ] && setarch -R true 2>/dev/null; then prefix=(setarch -R); fi
+  if [ "$1" = tsan ] && setarch -R true 2>/dev/null; then prefix=(setarch -R); fi
   rm -f "$results"
-  # By default CTest keeps only the first kilobyte of a test's output, and skips come later.
-  "${prefix[@]}" ctest "${options[@]}" --output-junit "$results" --test-output-size-passed 100000000 || status=1
-  if ! python3 -B tests/gate/skips.py "$name" "$results"; then
-    incomplete+=("$name")
-    [ "$ci" = no ] || status=1
-  fi
-  return "$status"
+  summary+=("$results")
+  # Many tests mostly wait, so more run than there are cores. By default CTest keeps only the first kilobyte of a
+  # test's output, and skips come later.
+  timed "tests: $name" "${prefix[@]}" ctest --test-dir "build/$1" --output-on-failure --no-label-summary \
+    --parallel $((jobs + 1)) --output-junit "$results" --test-output-size-passed 100000000 \
+    --test-output-size-failed 100000000 "${@:2}"
 }
 
 # build_and_test PRESET CTEST_OPTION...
-build_and_test() {
-  step "build: $1" build_tests "$@" && step "tests: $1" run_tests "$@"
-}
+build_and_test() { step "build: $1" build_tests "$@" && run_tests "$@"; }
 
 # fuzz_one NAME SECONDS: starts with the corpus in the sources and the finds of earlier runs. Writes new
 # inputs, the log and crashes to build/fuzz, and nothing into the sources.
@@ -243,70 +238,46 @@ fuzz() {
 print_summary() {
   printf '\n'
   printf '%s\n' "${steps[@]}"
-  printf 'tests/run.sh: %d s in all; ' $((SECONDS - started))
-  local list verdict="every step passed"
-  [ "${#incomplete[@]}" -eq 0 ] || verdict="nothing failed, but tests were SKIPPED in: ${incomplete[*]} (see above)"
-  if [ "${#failed[@]}" -eq 0 ]; then
-    echo "$verdict"
-    exit 0
-  fi
-  printf -v list '%s, ' "${failed[@]}"
-  echo "FAILED: ${list%, }"
-  exit 1
+  printf 'tests/run.sh: %d s in all\n' $((SECONDS - started))
+  python3 -B tests/gate/results.py --passed "$checks_passed" "${summary[@]}" || exit 1
+  exit 0
 }
 
 if [ "$install" = yes ]; then
-  step "packages" install_packages || print_summary
+  step "packages" install_packages || exit 1
 fi
 
 if [ "$repeat_bit_identity" = yes ]; then
-  export WEIGHTMESH_BIT_IDENTITY_REPEATS=20
-  label=bit_identity
+  build_and_test release -R '^process_bit_identity_test$' --repeat until-fail:20
+  print_summary
 fi
 
 if [ -n "$fuzz_seconds" ]; then
-  step "build: fuzz" build fuzz && step "fuzz: $fuzz_seconds s each" fuzz "$fuzz_seconds"
+  step "build: fuzz" build fuzz && check "fuzz: $fuzz_seconds s each" fuzz "$fuzz_seconds"
   print_summary
 fi
 
 # In a build folder of its own, because there the tests do not find the double of the driver.
 build_for_gpu() {
   cmake --preset release -B build/gpu -DWEIGHTMESH_BUILD_TESTS=ON -DWEIGHTMESH_CUDA=ON \
-        -DWEIGHTMESH_TEST_ON_GPU=ON >/dev/null &&
+        -DWEIGHTMESH_CUDA_ARCHITECTURES=native -DWEIGHTMESH_TEST_ON_GPU=ON >/dev/null &&
     cmake --build build/gpu --parallel "$jobs"
 }
 if [ "$gpu" = yes ]; then
   step "build: gpu" build_for_gpu &&
-    step "tests: gpu" ctest --test-dir build/gpu --output-on-failure --no-tests=error -L '^(gpu|bit_identity)$' &&
-    step "benchmarks: gpu" build/gpu/bin/gpu_bench
+    run_tests gpu -L '^gpu$' && run=bit_identity run_tests gpu -R '^process_bit_identity_test$' &&
+    check "benchmarks: gpu" build/gpu/bin/gpu_bench
   print_summary
 fi
 
+up_to_ci=(-L '^tier:(quick|ci)$')
 if [ "${#chosen[@]}" -eq 0 ]; then
-  left_out=()
-  [ -n "$preset$label" ] || left_out=(-LE '^(chaos|released)$')
-  preset=${preset:-release}
-  step "build: $preset" build "$preset" &&
-    step "tests: $preset" run_tests "$preset" "${left_out[@]}"
+  selection=(-L '^tier:quick$')
+  [ -z "$preset" ] || selection=("${up_to_ci[@]}")
+  [ -z "$label" ] || selection=(-L "^$label\$")
+  build_and_test "${preset:-release}" "${selection[@]}"
   print_summary
 fi
-
-# The Python tests with Debian's PyTorch. Those that need newer libraries skip themselves, with exit status 77.
-test_old_pytorch() (
-  export WEIGHTMESH_BUILD=$PWD/build/release
-  cd tests/python && /usr/bin/python3 -c 'import torch' || exit 1
-  status=0
-  for file in *_test.py; do
-    echo "$file"
-    timeout 600 /usr/bin/python3 -B -m unittest "$file"
-    case $? in
-      0) ;;
-      77) echo "Skipped: it needs newer libraries" ;;
-      *) status=1 ;;
-    esac
-  done
-  exit "$status"
-)
 
 test_rdma() {
   tests/rdma/download.sh >/dev/null &&
@@ -317,12 +288,14 @@ test_rdma() {
 # transfers that fail, and a peer that lies.
 asan_tests='^((core|mem|client)_.*|process_(attach|consensus|fault|hostile_peer|join|start))_test$'
 # Tests that take long under AddressSanitizer, and run the same code as others.
-slow_tests='^(sim_(agreement|async|contraction|draining|failures|founding|lockstep|overlap|partition|promises|steps|swarm)'
-slow_tests+='|process_(async|contraction|lossless|mean|overlap|leak_.*))_test$'
+slow_tests='^sim_(agreement|async|contraction|draining|failures|founding|lockstep|overlap|partition|promises|steps|'
+slow_tests+='streaming|swarm|swim)_test$'
 # The gate runs all tests under ThreadSanitizer but these. They are not about threads.
-unthreaded_tests='^(house_.*|(core_.*|mem_(arena|schema)|transport_frame|control_(address|bad_input|convert)'
-unthreaded_tests+='|runtime_(doctor|journal)|client_(abi|int8|kernels|piece_map|release|snapshot_format)'
-unthreaded_tests+='|client_(modulo_wire|stream_reach))_test)$'
+unthreaded_tests='^(house_.*|(core_.*|mem_(arena.*|attach_fields|founding|host_device|schema)|control_(address|bad_input)'
+unthreaded_tests+='|control_convert_.*|runtime_(attach_sequences|doctor|journal)|client_(abi|int8|kernels|modulo_wire|piece_map)'
+unthreaded_tests+='|client_(release|snapshot_format|stream_reach))_test)$'
+# The tests that take a seed from WEIGHTMESH_TEST_SEED.
+seeded_tests='^(sim_swarm|client_handle|control_(bad_input|event_log))_test$'
 
 # Most tests wait for timers and sockets. So the sanitizers' builds begin beside those of the release, and get only
 # the processor time that these leave idle. The sanitizers' own steps build again, and report what fails.
@@ -342,47 +315,50 @@ finish_compiling_ahead() {
   trap - EXIT
 }
 
+programs=(weightmeshd weightmeshctl weightmesh letter_trainer)
 ahead=
 for name in "${chosen[@]}"; do
   case "$name" in
     lint)
-      step "clang-format" check_format
-      step "tests: the linter" /usr/bin/python3 -B tests/gate/clang_tidy_test.py
-      step "ruff, mypy, clang-tidy" "$environment/bin/python" -B tests/gate/lint.py --jobs "$jobs" ;;
-    manifests) step "Kubernetes manifests" tests/kubernetes/check.sh ;;
+      check "clang-format" check_format
+      check "tests: the linter" /usr/bin/python3 -B tests/gate/clang_tidy_test.py
+      check "ruff, mypy, clang-tidy" "$environment/bin/python" -B tests/gate/lint.py --jobs "$jobs" ;;
+    manifests) check "Kubernetes manifests" tests/kubernetes/check.sh ;;
     release)
-      step "build: release" build release && compile_ahead &&
-        step "tests: release" run_tests release -LE '^released$' ;;
-    wheels) step "build: release" build release && step "wheels: --local 2" tests/wheel/installed.sh build/release ;;
+      step "build: release" build_tests release "${up_to_ci[@]}" && compile_ahead && run_tests release "${up_to_ci[@]}" ;;
+    long) step "build: release" build release && run=long run_tests release -L '^tier:all$' -LE '^released$' ;;
+    new-seeds)
+      seed=${WEIGHTMESH_TEST_SEED:-$((RANDOM + 2))}
+      echo "To repeat this: WEIGHTMESH_TEST_SEED=$seed tests/run.sh --step new-seeds"
+      WEIGHTMESH_TEST_SEED=$seed run=new-seeds build_and_test release -R "$seeded_tests" ;;
+    wheels)
+      step "build: release" build release "${programs[@]}" &&
+        check "wheels: --local 2" tests/wheel/installed.sh build/release ;;
     bare-wheels)
       # With the options of the preset release, the compiler cache has the daemon's files.
       step "build: the package's wheel" deploy/wheel/build.sh "$(uname -m)" &&
         CMAKE_ARGS=-DWEIGHTMESH_WERROR=ON step "build: the daemon's wheel" deploy/wheel/build.sh daemon &&
-        step "wheels: bare Debian 12 and 13" python3 -B tests/wheel/bare_roots.py build/wheels
-      step "wheels: from git" tests/wheel/installed.sh --git ;;
+        check "wheels: bare Debian 12 and 13" python3 -B tests/wheel/bare_roots.py build/wheels
+      check "wheels: from git" tests/wheel/installed.sh --git ;;
     asan)
-      [ -z "$ahead" ] || step "build: asan-gate and tsan, the rest" finish_compiling_ahead
+      [ -z "$ahead" ] || timed "build: asan-gate and tsan, the rest" finish_compiling_ahead
       build_and_test asan-gate -R "$asan_tests" ;;
     tsan) build_and_test tsan -E "$unthreaded_tests" ;;
-    whole-asan)
-      WEIGHTMESH_BIT_IDENTITY_REPEATS=${WEIGHTMESH_BIT_IDENTITY_REPEATS:-1} \
-        build_and_test asan -LE '^(bench|netns)$' -E "$slow_tests" ;;
+    whole-asan) build_and_test asan "${up_to_ci[@]}" -LE '^netns$' -E "$slow_tests" ;;
     whole-tsan) build_and_test tsan ;;
     clang)
-      step "build: clang, core" build clang &&
-        step "tests: clang, core" run_tests clang -LE '^sim$' -E '^(client_rejoin|runtime_race)_test$'
-      step "clang-tidy: daemon/core, daemon/mem" build clang tidy ;;
-    fuzz) step "build: fuzz" build fuzz && step "fuzz: 30 s each" fuzz 30 ;;
-    old-pytorch) step "build: release" build release && step "tests: Debian's PyTorch" test_old_pytorch ;;
-    rdma) step "build: release" build release rdma_programs && step "tests: RDMA" test_rdma ;;
+      build_and_test clang -LE '^sim$'
+      check "clang-tidy: daemon/core, daemon/mem" build clang all tidy ;;
+    fuzz) step "build: fuzz" build fuzz && check "fuzz: 30 s each" fuzz 30 ;;
+    old-pytorch)
+      WEIGHTMESH_TEST_PYTHON=/usr/bin/python3 run=old-pytorch build_and_test release -L '^python$' "${up_to_ci[@]}" ;;
+    rdma) step "build: release" build release rdma_programs && check "tests: RDMA" test_rdma ;;
     kubelet)
-      step "build: release" build release &&
+      step "build: release" build release "${programs[@]}" manual_of_weightmeshd manual_of_weightmeshctl &&
         step "build: images" env CONTAINER_TOOL=podman deploy/docker/build.sh --binaries build/release &&
-        step "tests: kubelet" /usr/bin/python3 -B -u tests/kubernetes/kubelet_test.py --verbose ;;
-    debian-13) step "Debian 13" tests/package/debian_13.sh --jobs "$jobs" ;;
-    released)
-      step "build: release" build release &&
-        CMAKE_BUILD_PARALLEL_LEVEL=$jobs step "tests: release 0.1" run_tests release -L '^released$' ;;
+        check "tests: kubelet" /usr/bin/python3 -B -u tests/kubernetes/kubelet_test.py --verbose ;;
+    debian-13) check "Debian 13" tests/package/debian_13.sh --jobs "$jobs" ;;
+    released) CMAKE_BUILD_PARALLEL_LEVEL=$jobs run=released build_and_test release -L '^released$' ;;
   esac
 done
 print_summary

@@ -34,7 +34,8 @@ void GetAddress(int socket, NameOf name_of, std::string* ip, int* port) {
 
 }  // namespace
 
-ClientStream::ClientStream(FileDescriptor socket) : socket_(std::move(socket)) {}
+ClientStream::ClientStream(FileDescriptor socket, std::chrono::seconds request_time_max)
+    : socket_(std::move(socket)), request_time_max_(request_time_max) {}
 
 void ClientStream::Cut() { ::shutdown(socket_.get(), SHUT_RDWR); }
 
@@ -50,7 +51,7 @@ void ClientStream::Enter(Phase phase) {
 
 bool ClientStream::Await(short events) {
   const auto phase_ends =
-      phase_began_.load() + (phase_ == Phase::kAnswer ? kAnswerTimeMax : kRequestTimeMax);
+      phase_began_.load() + (phase_ == Phase::kAnswer ? kAnswerTimeMax : request_time_max_);
   waits_ = true;
   int ready = 0;
   while (ready == 0) {

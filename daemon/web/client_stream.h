@@ -16,14 +16,13 @@ namespace weightmesh {
 // One thread reads and writes. Any thread may call Cut and has_waited.
 class ClientStream final : public httplib::Stream {
  public:
-  // A client may take so long to send its request, and then to read the answer.
-  static constexpr std::chrono::seconds kRequestTimeMax{5};
+  // A client may take so long to read the answer.
   static constexpr std::chrono::seconds kAnswerTimeMax{30};
   // The longest request, headers included.
   static constexpr size_t kRequestBytesMax = 16 * 1024;
 
-  // `socket` must not block.
-  explicit ClientStream(FileDescriptor socket);
+  // `socket` must not block. The client may take `request_time_max` to send its request.
+  ClientStream(FileDescriptor socket, std::chrono::seconds request_time_max);
 
   // Ends the connection, so that the thread that waits for the client becomes free.
   void Cut();
@@ -51,6 +50,7 @@ class ClientStream final : public httplib::Stream {
   bool Await(short events);
 
   const FileDescriptor socket_;
+  const std::chrono::seconds request_time_max_;
   std::atomic<bool> waits_{false};
   std::atomic<Clock::time_point> phase_began_{};
   Phase phase_ = Phase::kNone;

@@ -104,7 +104,8 @@ HttpPort::HttpPort(std::unique_ptr<Parser> parser, FileDescriptor listener, std:
 
 HttpPort::~HttpPort() { Stop(); }
 
-void HttpPort::Serve(Handler handler) {
+void HttpPort::Serve(Handler handler, std::chrono::seconds request_time_max) {
+  request_time_max_ = request_time_max;
   parser_->SetHandler(std::move(handler));
   threads_ = std::make_unique<httplib::ThreadPool>(kThreads);
   accepting_ = std::thread([this] { AcceptClients(); });
@@ -137,7 +138,7 @@ void HttpPort::AcceptOne(int patience_ms) {
   if (::poll(&listener, 1, patience_ms) <= 0) return;
   FileDescriptor socket(::accept4(listener_.get(), nullptr, nullptr, SOCK_CLOEXEC | SOCK_NONBLOCK));
   if (!socket.valid()) return Pause();
-  const auto client = std::make_shared<ClientStream>(std::move(socket));
+  const auto client = std::make_shared<ClientStream>(std::move(socket), request_time_max_);
   {
     MutexLock lock(&mutex_);
     if (stopping_) return;

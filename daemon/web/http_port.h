@@ -4,6 +4,7 @@
 // because its own server lets slow clients hold all threads, and ends when descriptors run out.
 #pragma once
 
+#include <chrono>
 #include <functional>
 #include <list>
 #include <memory>
@@ -47,8 +48,9 @@ class HttpPort {
   // The address with the port that was taken.
   const std::string& address() const { return address_; }
 
-  // Begins to answer. Called at most once.
-  void Serve(Handler handler);
+  // Begins to answer. Called at most once. A client may take `request_time_max` to send its
+  // request.
+  void Serve(Handler handler, std::chrono::seconds request_time_max = std::chrono::seconds(5));
 
   // Cuts all clients. Afterwards the handler is not called any more. Idempotent.
   void Stop();
@@ -68,6 +70,7 @@ class HttpPort {
   const std::unique_ptr<Parser> parser_;
   const FileDescriptor listener_;
   const std::string address_;
+  std::chrono::seconds request_time_max_{};
   std::unique_ptr<httplib::ThreadPool> threads_;
   std::thread accepting_;
 

@@ -5,7 +5,7 @@ add_library(weightmesh_bench STATIC
 target_link_libraries(weightmesh_bench
   PUBLIC absl::strings absl::str_format weightmesh_star_network
   PRIVATE CLI11::CLI11)
-weightmesh_compile_as_test(weightmesh_bench)
+set_source_files_properties(options.cc PROPERTIES ${weightmesh_runs_once})
 
 # weightmesh_benchmark(<name> SOURCES <file>... LIBRARIES <target>...): an executable, and its smoke
 # test.
@@ -13,9 +13,7 @@ function(weightmesh_benchmark name)
   cmake_parse_arguments(PARSE_ARGV 1 arg "" "" "SOURCES;LIBRARIES")
   add_executable(${name} ${arg_SOURCES})
   target_link_libraries(${name} PRIVATE weightmesh_bench ${arg_LIBRARIES})
-  weightmesh_compile_as_test(${name})
-  add_test(NAME bench_${name}_smoke COMMAND ${name} --smoke)
-  set_tests_properties(bench_${name}_smoke PROPERTIES TIMEOUT 120 LABELS bench RUN_SERIAL ON)
+  weightmesh_script_test(NAME bench_${name}_smoke TIER ALL BUILDS ${name} COMMAND $<TARGET_FILE:${name}> --smoke)
 endfunction()
 
 weightmesh_benchmark(memory_bench
@@ -24,10 +22,8 @@ weightmesh_benchmark(memory_bench
 weightmesh_benchmark(fragment_bench
   SOURCES fragment_bench.cc stream_kernels.cc stream_kernels.h
   LIBRARIES weightmesh_client_objects)
-# What a user would otherwise run, at its best. (g++ 12 crashes on target_clones after a precompiled
-# header.)
-set_source_files_properties(stream_kernels.cc PROPERTIES
-  COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3> SKIP_PRECOMPILE_HEADERS ON)
+# What a user would otherwise run, at its best.
+set_source_files_properties(stream_kernels.cc PROPERTIES COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3>)
 
 weightmesh_benchmark(core_bench SOURCES core_bench.cc LIBRARIES weightmesh_sim)
 
@@ -42,7 +38,8 @@ if(WEIGHTMESH_GPU_DOUBLE)
   weightmesh_benchmark(gpu_bench
     SOURCES gpu_bench.cc gpu_exchange.cc gpu_exchange.h
     LIBRARIES weightmesh_process_testing weightmesh_device weightmesh_cuda_driver)
-  set_tests_properties(bench_gpu_bench_smoke PROPERTIES LABELS "bench;${gpu_label}"
+  set_property(TEST bench_gpu_bench_smoke APPEND PROPERTY LABELS ${gpu_label})
+  set_tests_properties(bench_gpu_bench_smoke PROPERTIES
     ENVIRONMENT_MODIFICATION LD_LIBRARY_PATH=path_list_prepend:${WEIGHTMESH_GPU_DOUBLE})
 endif()
 

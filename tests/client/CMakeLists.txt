@@ -1,34 +1,4 @@
 # Tests of the client library, with a fake daemon in the test's own process.
-foreach(name int8 kernels piece_map segment_passes snapshot_format mix_pool)
-  weightmesh_test(NAME client_${name}_test SOURCES ${name}_test.cc
-    LIBRARIES weightmesh_client_objects LABELS core)
-endforeach()
-
-foreach(name modulo_wire stream_reach streamer)
-  weightmesh_test(NAME client_${name}_test SOURCES ${name}_test.cc
-    LIBRARIES weightmesh_client_objects LABELS core)
-endforeach()
-
-foreach(name attach blob consensus round draining fork handle join progress rejoin tied_weights)
-  weightmesh_test(NAME client_${name}_test SOURCES ${name}_test.cc fake_daemon.cc
-    LIBRARIES weightmesh_client_objects LABELS core)
-endforeach()
-
-# The same tests with the weights on a GPU.
-if(WEIGHTMESH_GPU_DOUBLE)
-  foreach(name attach blob consensus round draining fork handle join progress rejoin tied_weights)
-    weightmesh_test(NAME client_${name}_gpu_test SOURCES $<TARGET_OBJECTS:client_${name}_test>
-      LIBRARIES weightmesh_client_objects weightmesh_weights_on_gpu GPU)
-  endforeach()
-  # The driver has descriptors of its own.
-  set_property(TEST client_attach_gpu_test APPEND PROPERTY
-    ENVIRONMENT GTEST_FILTER=-AttachTest.LeavesNoDescriptorToAnExecOrAfterDetach)
-  weightmesh_test(NAME client_gpu_trainer_test SOURCES gpu_trainer_test.cc fake_daemon.cc
-    LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU)
-  weightmesh_test(NAME client_gpu_faults_test SOURCES gpu_faults_test.cc fake_daemon.cc
-    LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU_DOUBLE
-    ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_DEVICES=2)
-endif()
 
 # Compiles weightmesh.h as C99, the oldest C that it supports.
 add_library(client_c_header OBJECT c_header.c)
@@ -44,17 +14,31 @@ set_target_properties(client_hpp_header PROPERTIES
 target_compile_options(client_hpp_header PRIVATE -pedantic-errors -Werror)
 target_include_directories(client_hpp_header PRIVATE ${CMAKE_SOURCE_DIR}/client/include)
 
-weightmesh_test(NAME client_abi_test
-  SOURCES abi_test.cc fake_daemon.cc $<TARGET_OBJECTS:client_c_header>
-  LIBRARIES weightmesh_client_objects LABELS core)
-set_source_files_properties(abi_test.cc PROPERTIES COMPILE_DEFINITIONS WEIGHTMESH_VERSION="${PROJECT_VERSION}")
-
 # released/ holds the weightmesh.h of each release, and one from before the first. These files never change.
 add_library(client_released_trainer OBJECT released/trainer.c)
 target_compile_definitions(client_released_trainer PRIVATE
   RELEASED_HEADER="tests/client/released/weightmesh_0_1.h")
 target_sources(client_released_trainer PRIVATE released/early_trainer.c)
 target_include_directories(client_released_trainer PRIVATE ${CMAKE_SOURCE_DIR})
-weightmesh_test(NAME client_release_test
-  SOURCES release_test.cc fake_daemon.cc $<TARGET_OBJECTS:client_released_trainer>
-  LIBRARIES weightmesh_client_objects LABELS core)
+
+add_library(weightmesh_fake_daemon STATIC fake_daemon.cc)
+target_link_libraries(weightmesh_fake_daemon PUBLIC weightmesh_client_objects)
+weightmesh_compile_as_test(weightmesh_fake_daemon)
+set(with_daemon weightmesh_fake_daemon weightmesh_client_objects)
+
+weightmesh_tests(client
+  QUICK abi int8 kernels mix_pool modulo_wire piece_map release segment_passes snapshot_format stream_reach streamer
+  SOURCES $<TARGET_OBJECTS:client_c_header> $<TARGET_OBJECTS:client_released_trainer>
+  LIBRARIES ${with_daemon} LABELS core)
+target_compile_definitions(client_tests PRIVATE WEIGHTMESH_VERSION="${PROJECT_VERSION}")
+
+# These run with the weights on the host, and on a GPU.
+set(calls attach blob consensus draining fork handle join progress rejoin round tied_weights)
+weightmesh_tests(client_calls QUICK ${calls} LIBRARIES ${with_daemon} LABELS core)
+weightmesh_tests(client_calls_gpu QUICK ${calls} OBJECTS_OF client_calls
+  LIBRARIES ${with_daemon} weightmesh_weights_on_gpu GPU
+  ENVIRONMENT GTEST_FILTER=-AttachTest.LeavesNoDescriptorToAnExecOrAfterDetach)  # the driver has its own
+
+weightmesh_tests(client_gpu_trainer QUICK gpu_trainer LIBRARIES ${with_daemon} weightmesh_cuda_driver GPU)
+weightmesh_tests(client_gpu_faults QUICK gpu_faults LIBRARIES ${with_daemon} weightmesh_cuda_driver GPU_DOUBLE
+  ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_DEVICES=2)

@@ -80,7 +80,7 @@ class AttachTest : public Test {
   weightmesh_handle* handle_ = nullptr;
 };
 
-#define EXPECT_HAS(text, part) EXPECT_NE((text).find(part), std::string::npos) << (text)
+#define EXPECT_HAS(text, part) EXPECT_NE(std::string(text).find(part), std::string::npos) << (text)
 
 TEST_F(AttachTest, SendsDefaultsAndMapsTheArena) {
   unsetenv("LOCAL_RANK");

@@ -13,7 +13,7 @@
 #include "tests/client/fake_daemon.h"
 #include "tests/client/test_model.h"
 
-namespace weightmesh::client {
+namespace weightmesh::client::consensus_test {
 namespace {
 
 using control_page::Command;
@@ -25,7 +25,6 @@ constexpr double kEpsilon = 0.25;
 class ConsensusTest : public testing::TestWithParam<weightmesh_mode> {
  protected:
   ConsensusTest() : model_({300, 5, 201}, 1), peer_(SeededValues(model_.Parameters(), 77)) {
-    daemon_.collect_wait_us = 200'000;
     daemon_.on_collect = [this](uint64_t round) {
       // Read this first: it makes the test's earlier writes visible.
       const bool settles = round == settled_in_;
@@ -38,7 +37,10 @@ class ConsensusTest : public testing::TestWithParam<weightmesh_mode> {
         daemon_.page().agreed_distance_bits = std::bit_cast<uint64_t>(distance_.load());
         daemon_.page().agreed_at = agreed_at_.load();
       }
-      return round != hangs_in_;
+      if (round != hangs_in_) return true;
+      daemon_.page().collect_wait_us = 2000;
+      daemon_.RingTrainer();
+      return false;
     };
     weightmesh_options options = WEIGHTMESH_INIT(weightmesh_options);
     options.socket_path = daemon_.socket_path().c_str();
@@ -165,6 +167,7 @@ TEST_P(ConsensusTest, AReplicaThatLearnsOfTheStopTooLateStopsAtOnce) {
 }
 
 TEST_P(ConsensusTest, AReplicaGivesUpAtItsTimeoutAndSaysWhy) {
+  daemon_.page().collect_wait_us = 200'000;  // it waits so long for the last word
   const weightmesh_status status = Agree(kEpsilon, 50);
   EXPECT_EQ(status, WEIGHTMESH_NO_CONSENSUS);
   EXPECT_STREQ(weightmesh_status_name(status), "NO_CONSENSUS");
@@ -191,7 +194,7 @@ TEST_P(ConsensusTest, ADaemonThatDiesLeavesItAlone) {
 
 TEST_P(ConsensusTest, ARoundThatIsNotAnsweredIsGivenUpAfterTheDaemonsWait) {
   hangs_in_ = 2;
-  Settle(3, 4);
+  Settle(1, 4);
   EXPECT_EQ(Agree(), WEIGHTMESH_OK);
   EXPECT_EQ(result_.last_round, 4u);
 }
@@ -223,4 +226,4 @@ TEST_P(ConsensusTest, WrongArgumentsAreRefusedAndNothingIsPosted) {
 }
 
 }  // namespace
-}  // namespace weightmesh::client
+}  // namespace weightmesh::client::consensus_test

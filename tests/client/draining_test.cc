@@ -9,7 +9,7 @@
 #include "tests/client/fake_daemon.h"
 #include "tests/client/test_model.h"
 
-namespace weightmesh::client {
+namespace weightmesh::client::draining_test {
 namespace {
 
 constexpr uint32_t kSegments = 3;
@@ -78,4 +78,4 @@ TEST_P(DrainingTest, AReplicaThatMissedItsLastRoundLeavesAtOnce) {
 }
 
 }  // namespace
-}  // namespace weightmesh::client
+}  // namespace weightmesh::client::draining_test

@@ -17,6 +17,7 @@
 #include "client/src/handle_table.h"
 #include "tests/client/fake_daemon.h"
 #include "tests/client/test_model.h"
+#include "tests/testing/environment.h"
 
 namespace weightmesh::client {
 namespace {
@@ -275,7 +276,7 @@ TEST_F(HandleTest, ProgressMayDetachItsHandleAndNothingElse) {
 TEST_F(HandleTest, ManyThreadsMayDoAnythingToAFewHandles) {
   constexpr int kThreads = 4;
   constexpr int kCallsOfEach = 3000;
-  const uint64_t seed = std::random_device()();
+  const uint64_t seed = TestSeed();
   SCOPED_TRACE("seed " + std::to_string(seed));
   ASSERT_EQ(Attach(&handle_), WEIGHTMESH_OK) << weightmesh_message(handle_);
   std::vector<std::atomic<weightmesh_handle*>> shared(3);

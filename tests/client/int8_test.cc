@@ -12,7 +12,7 @@
 #include "tests/client/plain_int8.h"
 #include "tests/client/test_model.h"
 
-namespace weightmesh::client {
+namespace weightmesh::client::int8_test {
 namespace {
 
 constexpr float kLargest = std::numeric_limits<float>::max();
@@ -257,4 +257,4 @@ TEST(Int8, TakesALittleMoreThanOneByteForEachWeight) {
 }
 
 }  // namespace
-}  // namespace weightmesh::client
+}  // namespace weightmesh::client::int8_test

@@ -16,7 +16,7 @@
 #include "tests/client/fake_daemon.h"
 #include "tests/client/test_model.h"
 
-namespace weightmesh::client {
+namespace weightmesh::client::join_test {
 namespace {
 
 using attach::MessageType;
@@ -335,4 +335,4 @@ TEST_F(JoinTest, InBf16ItTakesTheWeightsAsTheyWerePublished) {
 }
 
 }  // namespace
-}  // namespace weightmesh::client
+}  // namespace weightmesh::client::join_test

@@ -12,7 +12,7 @@
 #include "tests/client/fake_daemon.h"
 #include "tests/client/test_model.h"
 
-namespace weightmesh::client {
+namespace weightmesh::client::rejoin_test {
 namespace {
 
 using attach::MessageType;
@@ -208,4 +208,4 @@ TEST_P(RejoinTest, AReplicaWhoseDaemonDrainedJoinsAgain) {
 }
 
 }  // namespace
-}  // namespace weightmesh::client
+}  // namespace weightmesh::client::rejoin_test

@@ -15,7 +15,7 @@
 #include "tests/client/fake_daemon.h"
 #include "tests/client/test_model.h"
 
-namespace weightmesh::client {
+namespace weightmesh::client::round_test {
 namespace {
 
 using control_page::Command;
@@ -480,4 +480,4 @@ TEST_F(RoundTest, ADaemonThatTakesNoCommandsNeverBlocksTheTrainer) {
 }
 
 }  // namespace
-}  // namespace weightmesh::client
+}  // namespace weightmesh::client::round_test

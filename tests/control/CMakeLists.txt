@@ -19,44 +19,14 @@ if(WEIGHTMESH_SANITIZER STREQUAL "thread")
     INTERFACE weightmesh_visible_grpc $<TARGET_OBJECTS:weightmesh_visible_grpc>)
 endif()
 
-weightmesh_test(NAME control_convert_test
-  SOURCES convert_mesh_test.cc convert_peer_test.cc event_log_test.cc grpc_log_test.cc
-          watched_state_test.cc
+weightmesh_tests(control
+  QUICK address bad_input convert_mesh convert_peer event_log grpc_log peer_client server services watch watch_feed
+        watch_limits watched_state
   LIBRARIES weightmesh_fake_mesh)
-
-weightmesh_test(NAME control_address_test
-  SOURCES address_test.cc
-  LIBRARIES weightmesh_control)
-
-weightmesh_test(NAME control_services_test
-  SOURCES await.h peer_client_test.cc server_test.cc services_test.cc
-  LIBRARIES weightmesh_fake_mesh
-  TIMEOUT 120)
-
-weightmesh_test(NAME control_watch_test
-  SOURCES event_stream.h watch_feed_test.cc watch_limits_test.cc watch_test.cc
-  LIBRARIES weightmesh_fake_mesh
-  TIMEOUT 120)
-
-weightmesh_test(NAME control_bad_input_test
-  SOURCES bad_input_test.cc
-  LIBRARIES weightmesh_fake_mesh
-  TIMEOUT 120)
-
-weightmesh_test(NAME control_stream_test
-  SOURCES stream_daemon.h stream_test.cc
-  LIBRARIES weightmesh_conformance weightmesh_fake_mesh
-  TIMEOUT 120)
+weightmesh_tests(control_stream SOURCES stream_test.cc LIBRARIES weightmesh_conformance weightmesh_fake_mesh)
 
 # Not under ThreadSanitizer: it cannot see how OpenSSL, which is not built for it, orders its threads.
 if(NOT WEIGHTMESH_SANITIZER STREQUAL "thread")
-  weightmesh_test(NAME control_tls_test
-    SOURCES tls_access_test.cc tls_test.cc
-    LIBRARIES weightmesh_fake_mesh
-    TIMEOUT 120
-    APART)
-  weightmesh_test(NAME control_stream_tls_test
-    SOURCES stream_daemon.h stream_tls_test.cc
-    LIBRARIES weightmesh_conformance weightmesh_fake_mesh
-    TIMEOUT 120)
+  weightmesh_tests(control_tls QUICK tls tls_access LIBRARIES weightmesh_fake_mesh)
+  weightmesh_tests(control_stream_tls SOURCES stream_tls_test.cc LIBRARIES weightmesh_conformance weightmesh_fake_mesh)
 endif()

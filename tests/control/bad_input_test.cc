@@ -26,6 +26,7 @@
 #include "proto/weightmesh/v1/peer.grpc.pb.h"
 #include "tests/control/fake_mesh.h"
 #include "tests/control/samples.h"
+#include "tests/testing/environment.h"
 
 namespace weightmesh {
 namespace {
@@ -191,7 +192,7 @@ TEST_F(BadInput, InvalidMessages) {
 
 // The server closes connections with another protocol. Silent connections do no harm.
 TEST_F(BadInput, GarbageOnThePort) {
-  const uint32_t seed = std::random_device()();
+  const uint32_t seed = TestSeed();
   SCOPED_TRACE(seed);
   std::mt19937 random(seed);
   std::string noise(1 << 16, '\0');

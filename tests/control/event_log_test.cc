@@ -6,6 +6,8 @@
 #include <random>
 #include <string>
 
+#include "tests/testing/environment.h"
+
 namespace weightmesh {
 namespace {
 
@@ -88,7 +90,7 @@ TEST(EventLog, BytesAreLimitedAndTheNewestEventStays) {
 
 // At any reading speed the only gaps in the sequence are lost events, and the others come in order.
 TEST(EventLog, LostAndReadAddUp) {
-  const uint32_t seed = std::random_device()();
+  const uint32_t seed = TestSeed();
   SCOPED_TRACE(seed);
   std::mt19937 random(seed);
   EventLog log(8, 64);

@@ -16,6 +16,7 @@
 #include "tests/control/await.h"
 #include "tests/control/fake_mesh.h"
 #include "tests/control/samples.h"
+#include "tests/testing/machine.h"
 
 namespace weightmesh {
 namespace {
@@ -293,10 +294,11 @@ TEST(PeerClient, AChannelThatTheCacheDropsServesItsCallsToTheEnd) {
 }
 
 TEST(PeerClient, ReachesIpv6) {
+  WEIGHTMESH_NEEDS("ipv6");
   testing::FakePeerHandler handler;
   testing::FakeMeshSource source;
   const auto server = ControlServer::Start("[::1]:0", &source, &handler);
-  if (!server.ok()) GTEST_SKIP() << "no IPv6 here: " << server.status();
+  ASSERT_TRUE(server.ok()) << server.status();
   PeerClient client({});
   const auto alive = Probe(&client, (*server)->address());
   EXPECT_TRUE(alive.ok()) << alive.status();

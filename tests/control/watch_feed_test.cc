@@ -50,7 +50,7 @@ class QuickState final : public WatchedState {
   }
 };
 
-class WatchFeedTest : public testing::Test {
+class WatchFeedTest : public ::testing::Test {
  protected:
   static void SetUpTestSuite() { grpc_init(); }  // otherwise a server calls this
   static void TearDownTestSuite() { grpc_shutdown(); }

@@ -10,7 +10,7 @@
 #include "daemon/core/replica/replica_source.h"
 #include "tests/testing/core_harness.h"
 
-namespace weightmesh {
+namespace weightmesh::async_test {
 namespace {
 
 using testing_support::CoreHarness;
@@ -281,4 +281,4 @@ TEST_F(AsyncSink, TheNextRoundIsTheNewestKnown) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::async_test

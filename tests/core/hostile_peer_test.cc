@@ -11,7 +11,7 @@
 #include "daemon/core/run/run.h"
 #include "tests/testing/core_harness.h"
 
-namespace weightmesh {
+namespace weightmesh::hostile_peer_test {
 namespace {
 
 using testing::HasSubstr;
@@ -284,4 +284,4 @@ TEST(FairShare, LeavesRoomForPeersThatAskForLittle) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::hostile_peer_test

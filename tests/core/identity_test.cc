@@ -9,7 +9,7 @@
 #include "daemon/core/mesh/membership.h"
 #include "tests/testing/core_harness.h"
 
-namespace weightmesh {
+namespace weightmesh::identity_test {
 namespace {
 
 using testing::AllOf;
@@ -342,4 +342,4 @@ TEST(IdentityOfActiveTest, ADaemonThatIsRefusedRunsOnWhileItsTrainersTrain) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::identity_test

@@ -10,7 +10,7 @@
 
 #include "tests/testing/core_harness.h"
 
-namespace weightmesh {
+namespace weightmesh::last_members_test {
 namespace {
 
 using testing_support::CoreHarness;
@@ -148,4 +148,4 @@ TEST_F(LastMembersTest, TheListHasALimitAndPrefersNodesThatAnswer) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::last_members_test

@@ -6,7 +6,7 @@
 #include <algorithm>
 #include <set>
 
-namespace weightmesh::swim {
+namespace weightmesh::swim::probe_order_test {
 namespace {
 
 NodeId Node(uint64_t k) { return NodeId{1, k}; }
@@ -86,4 +86,4 @@ TEST(ProbeOrder, SampleHasNoRepetitionsAndFindsMatchingNodes) {
 }
 
 }  // namespace
-}  // namespace weightmesh::swim
+}  // namespace weightmesh::swim::probe_order_test

@@ -4,7 +4,7 @@
 
 #include <gtest/gtest.h>
 
-namespace weightmesh {
+namespace weightmesh::standstill_watch_test {
 namespace {
 
 constexpr absl::Duration kStep = absl::Milliseconds(100);
@@ -131,4 +131,4 @@ TEST_F(StandstillWatchTest, ASlowReplicaIsJudgedByTheStepsSinceItsLastRound) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::standstill_watch_test

@@ -5,7 +5,7 @@
 
 #include "tests/testing/core_harness.h"
 
-namespace weightmesh {
+namespace weightmesh::stopped_transfer_test {
 namespace {
 
 using testing_support::CoreHarness;
@@ -54,4 +54,4 @@ TEST(StoppedTransfer, LeavesQuarantineWhenTheLinkWasCut) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::stopped_transfer_test

@@ -18,6 +18,7 @@
 #include "google/protobuf/util/json_util.h"
 #include "proto/weightmesh/v1/mesh.pb.h"
 #include "tests/control/fake_mesh.h"
+#include "tests/testing/paths.h"
 #include "tests/testing/temporary_folder.h"
 
 namespace weightmesh {
@@ -36,7 +37,7 @@ struct Result {
 // Runs `weightmeshctl <arguments>` in a shell, with `environment` ("NAME=value ...") set.
 Result RunCtl(const std::string& arguments, const std::string& environment = "") {
   const std::string command = absl::StrCat("unset WEIGHTMESH_DAEMON; ", environment, " timeout 30 ",
-                                           WEIGHTMESHCTL, " ", arguments, " 2>&1");
+                                           BuildPath("bin/weightmeshctl"), " ", arguments, " 2>&1");
   Result result;
   FILE* const pipe = popen(command.c_str(), "r");
   if (pipe == nullptr) return result;

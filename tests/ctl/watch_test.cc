@@ -18,6 +18,7 @@
 #include "proto/weightmesh/v1/mesh.pb.h"
 #include "tests/control/asked_mesh.h"
 #include "tests/control/samples.h"
+#include "tests/testing/paths.h"
 
 namespace weightmesh {
 namespace {
@@ -40,8 +41,10 @@ class CtlProcess {
  public:
   explicit CtlProcess(const std::string& arguments) {
     // The shell prints its process id, and then becomes weightmeshctl.
-    pipe_ =
-        popen(absl::StrCat("echo $$; exec ", WEIGHTMESHCTL, " ", arguments, " 2>&1").c_str(), "r");
+    pipe_ = popen(
+        absl::StrCat("echo $$; exec ", BuildPath("bin/weightmeshctl"), " ", arguments, " 2>&1")
+            .c_str(),
+        "r");
     ReadUntil("\n");
     pid_ = std::atoi(out_.c_str());
     out_.clear();

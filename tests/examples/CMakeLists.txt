@@ -1,11 +1,2 @@
 # Tests of client/examples.
-weightmesh_test(NAME examples_test
-  SOURCES
-    dataset_test.cc
-    json_test.cc
-    lars_test.cc
-    mlp_test.cc
-    options_test.cc
-    training_test.cc
-    weights_file_test.cc
-  LIBRARIES letter_training)
+weightmesh_tests(examples QUICK dataset json lars mlp options training weights_file LIBRARIES letter_training)

@@ -3,10 +3,8 @@
 
 # fuzz_target(<name> <library>...)
 function(fuzz_target name)
-  weightmesh_test(NAME fuzz_${name}_test SOURCES ${name}.cc replay_test.cc LIBRARIES ${ARGN})
-  target_compile_definitions(fuzz_${name}_test PRIVATE
-    FUZZ_CORPUS="${CMAKE_CURRENT_SOURCE_DIR}/corpus/${name}"
-    FUZZ_REGRESSIONS="${CMAKE_CURRENT_SOURCE_DIR}/regressions/${name}")
+  weightmesh_tests(fuzz_${name} SOURCES ${name}.cc replay_test.cc LIBRARIES ${ARGN})
+  target_compile_definitions(fuzz_${name}_tests PRIVATE FUZZ_TARGET="${name}")
   if(WEIGHTMESH_SANITIZER STREQUAL "fuzzer")
     add_executable(fuzz_${name} ${name}.cc)
     target_link_options(fuzz_${name} PRIVATE -fsanitize=fuzzer)

@@ -10,12 +10,15 @@
 #include <string>
 #include <vector>
 
+#include "tests/testing/paths.h"
+
 extern "C" int LLVMFuzzerTestOneInput(const uint8_t* data, size_t size);
 
 namespace weightmesh::fuzz {
 namespace {
 
-std::vector<std::filesystem::path> FilesIn(const char* folder) {
+std::vector<std::filesystem::path> FilesIn(const std::string& kind) {
+  const std::string folder = SourcePath("tests/fuzz/" + kind + "/" FUZZ_TARGET);
   std::vector<std::filesystem::path> files;
   if (!std::filesystem::exists(folder)) return files;
   for (const auto& entry : std::filesystem::directory_iterator(folder)) {
@@ -34,8 +37,8 @@ void Replay(const std::filesystem::path& path) {
 }
 
 TEST(Corpus, IsTakenWhole) {
-  const auto files = FilesIn(FUZZ_CORPUS);
-  ASSERT_FALSE(files.empty()) << "no corpus in " << FUZZ_CORPUS;
+  const auto files = FilesIn("corpus");
+  ASSERT_FALSE(files.empty()) << "no corpus for " FUZZ_TARGET;
   for (const auto& file : files) Replay(file);
 }
 
@@ -45,7 +48,7 @@ class Regression : public testing::TestWithParam<std::filesystem::path> {};
 TEST_P(Regression, IsTaken) { Replay(GetParam()); }
 
 GTEST_ALLOW_UNINSTANTIATED_PARAMETERIZED_TEST(Regression);
-INSTANTIATE_TEST_SUITE_P(Once, Regression, testing::ValuesIn(FilesIn(FUZZ_REGRESSIONS)),
+INSTANTIATE_TEST_SUITE_P(Once, Regression, testing::ValuesIn(FilesIn("regressions")),
                          [](const auto& info) {
                            std::string name = info.param.filename().string();
                            std::replace_if(

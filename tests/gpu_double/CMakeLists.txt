@@ -39,11 +39,5 @@ set_target_properties(gpu_double_nvml PROPERTIES
   OUTPUT_NAME nvidia-ml SOVERSION 1 LIBRARY_OUTPUT_DIRECTORY ${folder})
 add_dependencies(gpu_double gpu_double_nvml)
 
-weightmesh_test(NAME gpu_kernels_test SOURCES kernels_test.cc
-  LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU)
-weightmesh_test(NAME gpu_streamer_test SOURCES streamer_test.cc
-  LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU)
-weightmesh_test(NAME gpu_double_test SOURCES double_test.cc fibers.cc
-  LIBRARIES weightmesh_cuda_driver GPU_DOUBLE)
-weightmesh_test(NAME gpu_double_rules_test SOURCES rules_test.cc
-  LIBRARIES weightmesh_cuda_driver GPU_DOUBLE)
+weightmesh_tests(gpu_kernels QUICK kernels streamer LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU)
+weightmesh_tests(gpu_double QUICK double rules SOURCES fibers.cc LIBRARIES weightmesh_cuda_driver GPU_DOUBLE)

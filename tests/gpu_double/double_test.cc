@@ -199,13 +199,13 @@ TEST_F(DoubleTest, KernelsNeedAGpuThatTheyWereCompiledFor) {
 
 TEST_F(DoubleTest, MachineCodeNeedsADriverOfItsMajorRelease) {
   constexpr int kFirstOfMajor = CUDA_VERSION / 1000 * 1000;
+  const Setting oldest("CAPABILITY", CUDA_VERSION < 13000 ? "70" : "75");
   CUmodule module = nullptr;
   {
     const Setting driver("DRIVER", std::to_string(kFirstOfMajor - 910).c_str());  // 12.9 for 13
     EXPECT_EQ(cuda_.ModuleLoadData(&module, weightmesh_kernel_image), CUDA_ERROR_INVALID_IMAGE);
   }
   const Setting driver("DRIVER", std::to_string(kFirstOfMajor).c_str());
-  const Setting oldest("CAPABILITY", CUDA_VERSION < 13000 ? "70" : "75");
   ASSERT_EQ(cuda_.ModuleLoadData(&module, weightmesh_kernel_image), CUDA_SUCCESS);
   EXPECT_EQ(cuda_.ModuleUnload(module), CUDA_SUCCESS);
 }

@@ -13,7 +13,7 @@
 #include "tests/gpu_double/gpu.h"
 #include "tests/gpu_double/stream_capture.h"
 
-namespace weightmesh {
+namespace weightmesh::rules_test {
 namespace {
 
 constexpr int kStrictExit = 88;  // as in report.h
@@ -347,4 +347,4 @@ TEST(RulesTest, WhatIsLeftIsReported) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::rules_test

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Checks that every source file has at most 500 lines, and begins with a comment that says what it is.
+# Checks that every source file has at most 500 lines, and begins with a comment that says what it is. Checks
+# that every test has a tier.
 #
 # Usage: files.sh ROOT
 set -euo pipefail
@@ -29,6 +30,14 @@ while IFS= read -r file; do
 done < <(find proto daemon client cuda deploy tests CMakeLists.txt -type f \
            \( -name '*.cc' -o -name '*.h' -o -name '*.hpp' -o -name '*.c' -o -name '*.cu' \
               -o -name '*.js' -o -name '*.css' -o -name '*.py' -o -name '*.sh' -o -name '*.proto' -o -name CMakeLists.txt \) | sort)
+
+# A test that its folder's CMakeLists.txt does not name would never run. tests/run.sh runs those left out here.
+for file in tests/*/*_test.{cc,py}; do
+  case "$file" in tests/rdma/* | tests/kubernetes/* | tests/gate/clang_tidy_test.py) continue ;; esac
+  name=$(basename "$file")
+  grep -v '^ *#' "$(dirname "$file")/CMakeLists.txt" | grep -E "[ (]${name%_test.*}(_test\.cc)?([ )]|\$)" >/dev/null ||
+    complain "$file: give it a tier in CMakeLists.txt"
+done
 
 if [ "$files" -lt 20 ]; then complain "only $files files found under $1; is that the root?"; fi
 echo "$files files looked at, $bad complaints"

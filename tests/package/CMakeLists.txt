@@ -1,15 +1,8 @@
 # Tests of what is installed: the prefix for trainers, the system service, the Debian packages.
-function(package_test name)
-  add_test(NAME package_${name} COMMAND bash ${CMAKE_CURRENT_SOURCE_DIR}/${name}.sh ${ARGN})
-  set_tests_properties(package_${name} PROPERTIES TIMEOUT 300 LABELS package)
-endfunction()
-
-package_test(find_package ${CMAKE_BINARY_DIR})
-package_test(service ${CMAKE_SOURCE_DIR} $<TARGET_FILE:weightmeshd>)
-find_program(WEIGHTMESH_LINTIAN lintian)
-mark_as_advanced(WEIGHTMESH_LINTIAN)
-if(WEIGHTMESH_LINTIAN)
-  package_test(debian ${CMAKE_BINARY_DIR})
-else()
-  weightmesh_left_out(package_debian "there is no lintian")
-endif()
+set(installed weightmesh manual_of_weightmeshd manual_of_weightmeshctl)
+weightmesh_script_test(NAME package_find_package TIER CI BUILDS ${installed}
+  COMMAND bash ${CMAKE_CURRENT_SOURCE_DIR}/find_package.sh ${CMAKE_BINARY_DIR})
+weightmesh_script_test(NAME package_service TIER CI NEEDS program:systemd-analyze BUILDS weightmeshd
+  COMMAND bash ${CMAKE_CURRENT_SOURCE_DIR}/service.sh ${CMAKE_SOURCE_DIR} $<TARGET_FILE:weightmeshd>)
+weightmesh_script_test(NAME package_debian TIER CI NEEDS program:lintian BUILDS ${installed}
+  COMMAND bash ${CMAKE_CURRENT_SOURCE_DIR}/debian.sh ${CMAKE_BINARY_DIR})

@@ -38,4 +38,4 @@ inside cmake --preset release -B /build --log-level=WARNING "$@"
 inside cmake --build /build --parallel "$jobs" -- -k 0
 # Debian 13 has another UCX, httplib, Abseil and OpenSSL.
 inside ctest --test-dir /build --output-on-failure --no-tests=error \
-  -R '^(config|control_(stream_)?tls|examples|transport_ucx.*|web_.*|process_(http|letter|small_mesh|tls))_test$'
+  -R '^(config_.*|control_(stream_)?tls.*|examples_.*|transport_ucx.*|web_.*|process_(http|letter|small_mesh|tls))_test$'

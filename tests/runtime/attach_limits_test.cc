@@ -99,9 +99,8 @@ TEST_F(AttachServerTest, ClosesTheSilentAndTheSlow) {
   TestTrainer silent(path_);
   EXPECT_FALSE(silent.Receive().has_value());
   EXPECT_THAT(handler_.Next(), HasSubstr("no complete attach request"));
-  TestTrainer half(path_);
-  EXPECT_TRUE(
-      half.SendBytes(TestTrainer::Frame(MessageType::kAttachRequest, Request()).substr(0, 30)));
+  TestTrainer half =
+      ConnectWith(TestTrainer::Frame(MessageType::kAttachRequest, Request()).substr(0, 30));
   EXPECT_FALSE(half.Receive().has_value());
   EXPECT_THAT(handler_.Next(), HasSubstr("no complete attach request"));
 }
@@ -110,8 +109,9 @@ TEST_F(AttachServerTest, GivesTheAttachedAllTheTimeTheyNeed) {
   AttachServerOptions options;
   options.hello_timeout = absl::Milliseconds(20);
   Start(options);
-  TestTrainer attached(path_);
-  const AttachId id = Attach(&attached);
+  TestTrainer attached = ConnectWith(TestTrainer::Frame(MessageType::kAttachRequest, Request()));
+  AttachId id{};
+  EXPECT_EQ(handler_.Next(&id), "attach host/0");
   TestTrainer silent(path_);  // when the server closes it, the deadline has passed
   EXPECT_FALSE(silent.Receive().has_value());
   EXPECT_THAT(handler_.Next(), HasSubstr("no complete attach request"));
@@ -127,8 +127,9 @@ TEST_F(AttachServerTest, CutsOffARefusedTrainerThatNeverCloses) {
   AttachServerOptions options;
   options.hello_timeout = absl::Milliseconds(20);
   Start(options);
-  TestTrainer trainer(path_);
-  const AttachId id = Attach(&trainer);
+  TestTrainer trainer = ConnectWith(TestTrainer::Frame(MessageType::kAttachRequest, Request()));
+  AttachId id{};
+  EXPECT_EQ(handler_.Next(&id), "attach host/0");
   OnLoop([&] { server_->Close(id); });
   EXPECT_FALSE(trainer.Receive().has_value());
   AwaitNoConnections();

@@ -8,6 +8,7 @@
 #include <sys/stat.h>
 
 #include "tests/runtime/attach_server_fixture.h"
+#include "tests/testing/machine.h"
 #include "tests/testing/other_user.h"
 
 namespace weightmesh {
@@ -72,7 +73,7 @@ TEST(AttachPolicyTest, KnowsThePeersUser) {
 }
 
 TEST(AttachPolicyTest, KnowsThePeersGroups) {
-  WEIGHTMESH_SKIP_UNLESS_ROOT();
+  WEIGHTMESH_NEEDS("other-users");
   int ends[2];
   {
     const OtherUser stranger(kStranger, kStrangersGroup, {kTrainers, 4243, 4244});
@@ -113,7 +114,7 @@ class AttachPolicyServerTest : public AttachServerTest {
 };
 
 TEST_F(AttachPolicyServerTest, WithoutAGroupOthersCannotEvenConnect) {
-  WEIGHTMESH_SKIP_UNLESS_ROOT();
+  WEIGHTMESH_NEEDS("other-users");
   StartFor(std::nullopt);
   EXPECT_EQ(SocketMode(), 0600u);
   FileDescriptor socket;
@@ -122,7 +123,7 @@ TEST_F(AttachPolicyServerTest, WithoutAGroupOthersCannotEvenConnect) {
 }
 
 TEST_F(AttachPolicyServerTest, AMemberOfTheGroupAttachesAndAStrangerDoesNot) {
-  WEIGHTMESH_SKIP_UNLESS_ROOT();
+  WEIGHTMESH_NEEDS("other-users");
   StartFor(AttachGroup{kTrainers, "trainers"});
   EXPECT_EQ(SocketMode(), 0660u);
   {
@@ -143,7 +144,7 @@ TEST_F(AttachPolicyServerTest, AMemberOfTheGroupAttachesAndAStrangerDoesNot) {
 // The daemon refuses other users even if the mode of the socket file lets everybody connect, for
 // example after a chmod or in a bind mount.
 TEST_F(AttachPolicyServerTest, TheRefusalNamesWhoMayAttach) {
-  WEIGHTMESH_SKIP_UNLESS_ROOT();
+  WEIGHTMESH_NEEDS("other-users");
   StartFor(AttachGroup{kTrainers, "trainers"});
   ASSERT_EQ(::chmod(path_.c_str(), 0666), 0);
   std::unique_ptr<TestTrainer> stranger;
@@ -159,7 +160,7 @@ TEST_F(AttachPolicyServerTest, TheRefusalNamesWhoMayAttach) {
 }
 
 TEST(AttachPolicyListenerTest, AGroupThatTheDaemonCannotGiveIsNamed) {
-  WEIGHTMESH_SKIP_UNLESS_ROOT();
+  WEIGHTMESH_NEEDS("other-users");
   TemporaryFolder folder;
   ASSERT_EQ(::chmod((folder / "").c_str(), 0777), 0);
   const OtherUser daemon(kStranger, kStrangersGroup, {4243});

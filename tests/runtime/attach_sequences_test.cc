@@ -16,7 +16,7 @@
 #include "absl/strings/numbers.h"
 #include "tests/runtime/attach_world.h"
 
-namespace weightmesh {
+namespace weightmesh::attach_sequences_test {
 namespace {
 
 using Kind = AttachStep::Kind;
@@ -113,4 +113,4 @@ TEST(AttachSequencesTest, ATrainerThatAsksForManyBlobsCausesOneCall) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::attach_sequences_test

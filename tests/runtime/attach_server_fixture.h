@@ -10,6 +10,7 @@
 #include <future>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <string>
 #include <thread>
 #include <utility>
@@ -111,6 +112,13 @@ class AttachServerTest : public testing::Test {
     AttachId id{};
     EXPECT_EQ(handler_.Next(&id), "attach host/0");
     return id;
+  }
+
+  // The server finds `bytes` when it accepts the trainer, so before any timeout.
+  TestTrainer ConnectWith(const std::string& bytes) {
+    std::optional<TestTrainer> trainer;
+    OnLoop([&] { EXPECT_TRUE(trainer.emplace(path_).SendBytes(bytes)); });
+    return *std::move(trainer);
   }
 
   // Waits until the server has closed all sockets.

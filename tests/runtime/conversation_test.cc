@@ -31,6 +31,7 @@
 #include "tests/runtime/mini_mesh.h"
 #include "tests/runtime/test_trainer.h"
 #include "tests/testing/hex.h"
+#include "tests/testing/paths.h"
 
 namespace weightmesh {
 namespace {
@@ -171,7 +172,7 @@ void Play(const std::filesystem::path& record) {
 TEST(Conversation, TrainersOfEveryVersionThatTheDaemonSpeaksAreServed) {
   for (uint16_t version = attach::kVersionMin; version <= attach::kVersion; ++version) {
     const std::filesystem::path record =
-        std::filesystem::path(WEIGHTMESH_CONVERSATIONS) / absl::StrCat("attach_", version, ".txt");
+        SourcePath(absl::StrCat("tests/runtime/conversations/attach_", version, ".txt"));
     ASSERT_TRUE(std::filesystem::exists(record))
         << "record a conversation of the release that speaks version " << version;
     Play(record);

@@ -8,7 +8,7 @@
 #include <variant>
 #include <vector>
 
-namespace weightmesh {
+namespace weightmesh::data_events_test {
 namespace {
 
 constexpr NodeId kFlooder{1, 1};
@@ -115,4 +115,4 @@ TEST_F(DataEventsTest, PeersBeyondTheLimitAreCountedTogether) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::data_events_test

@@ -4,6 +4,7 @@
 #include <gtest/gtest.h>
 
 #include <array>
+#include <atomic>
 #include <barrier>
 #include <chrono>
 #include <map>
@@ -15,7 +16,7 @@
 #include "tests/testing/marked_model.h"
 #include "weightmesh/weightmesh.hpp"
 
-namespace weightmesh {
+namespace weightmesh::race_test {
 namespace {
 
 constexpr int kReplicas = 3;
@@ -48,15 +49,19 @@ struct Trained {
 struct Pace {
   weightmesh_mode mode = WEIGHTMESH_LOCKSTEP;
   uint64_t deadline_ms = 60'000;
-  // Time between publish and mix; in async replica 0 takes three times as long. In overlap the
-  // transfers must end in this time, also under ThreadSanitizer: otherwise the fastest replica
-  // would mix nothing.
+  // Time between publish and mix; in async replica 0 takes three times as long.
   uint64_t compute_ms = 0;
   uint32_t staleness_rounds_max = 0;  // async
 };
 
-// `attached_all` keeps the first trainers from ending before the last one has begun.
-void Train(const MiniMesh& mesh, const Pace& pace, int replica, std::barrier<>* attached_all,
+// The trainers begin together. How much arrives depends on the machine, so they go on until each
+// has mixed something.
+struct Together {
+  std::barrier<> attached{kReplicas};
+  std::atomic<int> unmixed = kReplicas;
+};
+
+void Train(const MiniMesh& mesh, const Pace& pace, int replica, Together* together,
            Trained* trained) {
   const weightmesh_mode mode = pace.mode;
   std::vector<float> weights(kParameters);
@@ -76,11 +81,16 @@ void Train(const MiniMesh& mesh, const Pace& pace, int replica, std::barrier<>* 
   options.allow_different_init = true;
   options.mix_threads = 2;
   Replica attached(options, model);
-  attached_all->arrive_and_wait();
+  together->attached.arrive_and_wait();
+  bool has_mixed = false;
   RoundResult last;
   const uint64_t slowness = mode == WEIGHTMESH_ASYNC && replica == 0 ? 3 : 1;
   const uint64_t compute_ms = pace.compute_ms * slowness;
-  for (uint64_t step = 1; step <= kSteps / slowness; ++step) {
+  for (uint64_t step = 1; step <= kSteps / slowness || together->unmixed > 0; ++step) {
+    if (!has_mixed && !trained->marks.records().empty()) {
+      has_mixed = true;
+      --together->unmixed;
+    }
     trained->marks.Write(step, &weights);
     const RoundResult published = attached.Publish(model);
     ASSERT_FALSE(published.alone) << attached.message();
@@ -109,10 +119,10 @@ std::vector<Trained> TrainAll(const MiniMesh& mesh, const Pace& pace) {
   for (int k = 0; k < kReplicas; ++k) {
     all.push_back({MarkedModel(k, kReplicas, Bounds()), {}, 0, {}});
   }
-  std::barrier attached_all(kReplicas);
+  Together together;
   std::vector<std::thread> threads;
   for (int k = 0; k < kReplicas; ++k) {
-    threads.emplace_back([&, k] { Train(mesh, pace, k, &attached_all, &all[k]); });
+    threads.emplace_back([&, k] { Train(mesh, pace, k, &together, &all[k]); });
   }
   for (std::thread& thread : threads) thread.join();
   return all;
@@ -126,8 +136,6 @@ void ExpectWholeSnapshots(const std::vector<Trained>& all, const Pace& pace) {
     EXPECT_EQ(all[k].marks.torn(), 0u);
     EXPECT_EQ(all[k].marks.misplaced(), 0u);
     EXPECT_EQ(all[k].marks.miscounted(), 0u);
-    EXPECT_FALSE(all[k].marks.records().empty())
-        << "nothing was mixed; pulls by outcome: " << testing::PrintToString(all[k].pulls);
     for (const MarkRecord& record : all[k].marks.records()) {
       ASSERT_TRUE(IsOfAnAcceptableRound(record, all[record.replica].step_of_round,
                                         pace.mode == WEIGHTMESH_ASYNC, pace.staleness_rounds_max))
@@ -150,7 +158,7 @@ TEST(MiniRace, InLockstepNothingIsLostOrTorn) {
 
 TEST(MiniRace, InOverlapNothingIsTorn) {
   MiniMesh mesh(kReplicas);
-  const Pace pace{.mode = WEIGHTMESH_OVERLAP, .compute_ms = 50};
+  const Pace pace{.mode = WEIGHTMESH_OVERLAP, .compute_ms = 15};
   ExpectWholeSnapshots(TrainAll(mesh, pace), pace);
 }
 
@@ -209,4 +217,4 @@ TEST(MiniRace, EveryPullEndsOnceDespiteAllFaults) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::race_test

@@ -9,7 +9,7 @@
 #include "daemon/core/messages/run_config.h"
 #include "tests/sim/world/simulator.h"
 
-namespace weightmesh::sim {
+namespace weightmesh::sim::agreement_test {
 namespace {
 
 constexpr uint32_t kNodes = 8;
@@ -168,4 +168,4 @@ TEST_P(AgreementSim, AReplicaGivesUpIfAnotherOneGoesOnTraining) {
 }
 
 }  // namespace
-}  // namespace weightmesh::sim
+}  // namespace weightmesh::sim::agreement_test

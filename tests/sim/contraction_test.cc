@@ -7,7 +7,7 @@
 
 #include "tests/sim/world/simulator.h"
 
-namespace weightmesh::sim {
+namespace weightmesh::sim::contraction_test {
 namespace {
 
 // With more than 16 replicas several share a node. Syncs among a thousand daemons would take too
@@ -120,4 +120,4 @@ TEST(HashCycle, ContractsAsASampleOfAllItsPeers) {
 }
 
 }  // namespace
-}  // namespace weightmesh::sim
+}  // namespace weightmesh::sim::contraction_test

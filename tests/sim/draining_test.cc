@@ -3,7 +3,7 @@
 
 #include "tests/sim/world/simulator.h"
 
-namespace weightmesh::sim {
+namespace weightmesh::sim::draining_test {
 namespace {
 
 constexpr uint32_t kNodes = 8;
@@ -98,4 +98,4 @@ TEST(Draining, AStoppedTrainerIsWaitedForUntilTheDeadline) {
 }
 
 }  // namespace
-}  // namespace weightmesh::sim
+}  // namespace weightmesh::sim::draining_test

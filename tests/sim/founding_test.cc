@@ -12,7 +12,7 @@
 #include "tests/sim/check/one_reader.h"
 #include "tests/sim/world/simulator.h"
 
-namespace weightmesh::sim {
+namespace weightmesh::sim::founding_test {
 namespace {
 
 SimOptions Mesh(uint32_t nodes, uint64_t seed) {
@@ -395,4 +395,4 @@ TEST(Founding, AHundredNodes) {
 }
 
 }  // namespace
-}  // namespace weightmesh::sim
+}  // namespace weightmesh::sim::founding_test

@@ -13,6 +13,7 @@
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_split.h"
 #include "tests/sim/world/golden_script.h"
+#include "tests/testing/paths.h"
 
 namespace weightmesh::sim {
 namespace {
@@ -54,7 +55,7 @@ std::string Difference(const std::string& before, const std::string& after) {
 TEST(Golden, ScenariosGiveTheReviewedResults) {
   const bool updates = std::getenv("WEIGHTMESH_GOLDEN_UPDATE") != nullptr;
   std::vector<std::filesystem::path> files;
-  for (const auto& entry : std::filesystem::directory_iterator(WEIGHTMESH_GOLDEN_FOLDER)) {
+  for (const auto& entry : std::filesystem::directory_iterator(SourcePath("tests/sim/golden"))) {
     files.push_back(entry.path());
   }
   std::sort(files.begin(), files.end());

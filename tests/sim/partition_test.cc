@@ -11,7 +11,7 @@
 
 #include "tests/sim/world/simulator.h"
 
-namespace weightmesh::sim {
+namespace weightmesh::sim::partition_test {
 namespace {
 
 constexpr uint32_t kNodes = 8;
@@ -177,4 +177,4 @@ TEST_P(Partition, NoNodeIsDeclaredDeadIfOneDirectionIsLost) {
 }
 
 }  // namespace
-}  // namespace weightmesh::sim
+}  // namespace weightmesh::sim::partition_test

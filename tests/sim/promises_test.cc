@@ -8,7 +8,7 @@
 
 #include "tests/sim/world/simulator.h"
 
-namespace weightmesh::sim {
+namespace weightmesh::sim::promises_test {
 namespace {
 
 SimOptions Mesh(Mode mode, uint32_t nodes, uint32_t segments, uint64_t rounds) {
@@ -160,4 +160,4 @@ TEST(Poison, IsRefusedByAllOthers) {
 }
 
 }  // namespace
-}  // namespace weightmesh::sim
+}  // namespace weightmesh::sim::promises_test

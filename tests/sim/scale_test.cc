@@ -16,7 +16,7 @@
 #include "tests/sim/check/one_reader.h"
 #include "tests/sim/world/simulator.h"
 
-namespace weightmesh::sim {
+namespace weightmesh::sim::scale_test {
 namespace {
 
 // Number of daemons with a trainer.
@@ -114,4 +114,4 @@ TEST(Scale, ALargeMeshFormsAndTrainsAndDetectsADeath) {
 }
 
 }  // namespace
-}  // namespace weightmesh::sim
+}  // namespace weightmesh::sim::scale_test

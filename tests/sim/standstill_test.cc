@@ -7,7 +7,7 @@
 
 #include "tests/sim/world/simulator.h"
 
-namespace weightmesh::sim {
+namespace weightmesh::sim::standstill_test {
 namespace {
 
 constexpr uint32_t kNodes = 8;
@@ -146,4 +146,4 @@ TEST_P(Publishing, TheHalvesOfASplitMeshKeepTheirWeights) {
 }
 
 }  // namespace
-}  // namespace weightmesh::sim
+}  // namespace weightmesh::sim::standstill_test

@@ -11,7 +11,7 @@
 #include "tests/sim/world/simulator.h"
 #include "tests/sim/world/streaming_trainer.h"
 
-namespace weightmesh::sim {
+namespace weightmesh::sim::streaming_test {
 namespace {
 
 constexpr uint32_t kReplicas = 4;
@@ -168,4 +168,4 @@ TEST(Streaming, AReplicaThatJoinsGetsLivingDonorsInTurnAndCanInviteOne) {
 }
 
 }  // namespace
-}  // namespace weightmesh::sim
+}  // namespace weightmesh::sim::streaming_test

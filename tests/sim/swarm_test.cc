@@ -1,7 +1,7 @@
 // Random meshes with random faults, drawn from a seed. All checks in tests/sim/check must always
 // hold, and after the faults the mesh must work as before.
 //
-// WEIGHTMESH_SIM_SEEDS=10000 tries this many new seeds, for example in a night.
+// WEIGHTMESH_SIM_SEEDS=10000 tries this many more seeds, for example in a night.
 // WEIGHTMESH_SIM_SEED=7 runs one seed alone.
 #include <gtest/gtest.h>
 
@@ -23,12 +23,13 @@
 #include "tests/sim/check/resurrection.h"
 #include "tests/sim/check/views.h"
 #include "tests/sim/world/chaos.h"
+#include "tests/testing/environment.h"
 
 namespace weightmesh::sim {
 namespace {
 
 constexpr uint64_t kFixedSeeds = 50;
-constexpr uint64_t kFreshSeeds = 3;
+constexpr uint64_t kMoreSeeds = 3;
 
 // Number of rounds that are checked after the healing.
 constexpr uint64_t kHealedRounds = 20;
@@ -43,25 +44,13 @@ constexpr absl::Duration kLook = absl::Milliseconds(200);
 // round at first, and the last few take some more rounds.
 constexpr uint64_t ApartMax(size_t trainers) { return std::bit_width(trainers) + 3; }
 
-uint64_t NumberFrom(const char* variable, uint64_t otherwise) {
-  const char* text = std::getenv(variable);
-  uint64_t number = 0;
-  return text != nullptr && absl::SimpleAtoi(text, &number) ? number : otherwise;
-}
-
-// The fixed seeds 1, 2, 3, …, and a few new ones.
+// The fixed seeds 1, 2, 3, …, and a few that follow from the test's seed.
 std::vector<uint64_t> Seeds() {
-  if (const uint64_t one = NumberFrom("WEIGHTMESH_SIM_SEED", 0); one != 0) return {one};
+  if (const uint64_t one = FromEnvironment("WEIGHTMESH_SIM_SEED", 0); one != 0) return {one};
   std::vector<uint64_t> seeds;
   for (uint64_t seed = 1; seed <= kFixedSeeds; ++seed) seeds.push_back(seed);
-  std::random_device device;
-  const uint64_t fresh = NumberFrom("WEIGHTMESH_SIM_SEEDS", kFreshSeeds);
-  for (uint64_t k = 0; k < fresh; ++k) seeds.push_back(1'000'000 + device());
-  if (fresh <= kFreshSeeds) {
-    std::printf("fresh seeds:");
-    for (uint64_t k = kFixedSeeds; k < seeds.size(); ++k) std::printf(" %lu", seeds[k]);
-    std::printf("\n");
-  }
+  const uint64_t more = FromEnvironment("WEIGHTMESH_SIM_SEEDS", kMoreSeeds);
+  for (uint64_t k = 0; k < more; ++k) seeds.push_back(1'000'000 * TestSeed() + k);
   return seeds;
 }
 

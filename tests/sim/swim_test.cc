@@ -12,7 +12,6 @@
 #include <numeric>
 
 #include "absl/strings/numbers.h"
-#include "absl/strings/str_split.h"
 #include "tests/sim/world/swim_world.h"
 
 namespace weightmesh::sim {
@@ -105,13 +104,7 @@ size_t Crashes(size_t otherwise) { return FromEnvironment("WEIGHTMESH_SWIM_CRASH
 TEST(SwimSim, DeathIsKnownInTimeAmong8) { CheckDetection({8, Crashes(300), 3, 5, 10e3}); }
 TEST(SwimSim, DeathIsKnownInTimeAmong64) { CheckDetection({64, Crashes(100), 3, 5, 10e3}); }
 TEST(SwimSim, DeathIsKnownInTimeAmongMany) {
-  const char* sizes = std::getenv("WEIGHTMESH_SWIM_NODES");
-  if (sizes == nullptr) GTEST_SKIP() << "set WEIGHTMESH_SWIM_NODES, for example to 1024";
-  for (absl::string_view text : absl::StrSplit(sizes, ',')) {
-    uint64_t nodes = 0;
-    ASSERT_TRUE(absl::SimpleAtoi(text, &nodes)) << text;
-    CheckDetection({nodes, Crashes(10), 6, 9, 20e3});
-  }
+  CheckDetection({FromEnvironment("WEIGHTMESH_SWIM_NODES", 128), Crashes(10), 6, 9, 20e3});
 }
 
 TEST(SwimSim, AQuietMeshHasLittleTraffic) {

@@ -14,4 +14,7 @@ inline uint64_t FromEnvironment(const char* name, uint64_t otherwise) {
   return value > 0 ? value : otherwise;
 }
 
+// The seed of a test's random numbers. `tests/run.sh --all` sets a new one.
+inline uint64_t TestSeed() { return FromEnvironment("WEIGHTMESH_TEST_SEED", 1); }
+
 }  // namespace weightmesh

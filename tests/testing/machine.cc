@@ -6,11 +6,13 @@
 #include <array>
 #include <cstdio>
 
+#include "tests/testing/paths.h"
+
 namespace weightmesh {
 
 std::string MachineLacks(const std::string& needs) {
   constexpr int kNotMet = 77;
-  const std::string command = "bash '" WEIGHTMESH_MACHINE_SH "' " + needs;
+  const std::string command = "bash '" + SourcePath("tests/testing/machine.sh") + "' " + needs;
   FILE* const output = ::popen(command.c_str(), "re");
   if (output == nullptr) {
     ADD_FAILURE() << "cannot run: " << command;

@@ -1,9 +1,10 @@
 """Skips a test that needs more than this machine allows. machine.sh has the names of the needs."""
 
 import functools
-import importlib.util
+import os
 import pathlib
 import subprocess
+import sys
 import unittest
 
 _NOT_MET = 77
@@ -11,11 +12,9 @@ _NOT_MET = 77
 
 @functools.lru_cache(maxsize=None)
 def _lack(need):
-    if need.startswith("module:"):
-        name = need.partition(":")[2]
-        return "" if importlib.util.find_spec(name) else f"this Python has no module {name}"
     script = pathlib.Path(__file__).with_name("machine.sh")
-    done = subprocess.run(["bash", script, need], stdout=subprocess.PIPE, text=True, check=False)
+    environment = {**os.environ, "PYTHON": sys.executable}
+    done = subprocess.run(["bash", script, need], env=environment, capture_output=True, text=True)
     if done.returncode != _NOT_MET:
         done.check_returncode()
     return done.stdout.strip()
@@ -27,6 +26,6 @@ def lack(*names):
 
 
 def needs(*names):
-    """A decorator for a test or its class. Besides those of machine.sh, "module:NAME" is a need."""
+    """A decorator for a test or its class."""
     reason = lack(*names)
     return unittest.skipIf(reason, reason)

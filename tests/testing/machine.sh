@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Finds out what this machine allows a test, by trying it. machine.h and machine.py call this.
 #
-# Usage: tests/testing/machine.sh NEED...
-# Exit status: 0 all needs are met; 77 one is not, and a line says why; 2 there is no such need.
+# Usage: tests/testing/machine.sh NEED... [-- COMMAND...]
+# Exit status: 77 a need is not met, and a line says why; 2 there is no such need; else that of the command, or 0.
 set -u
 PATH=$PATH:/usr/sbin:/sbin
 
@@ -14,8 +14,11 @@ try() {
   exit 77
 }
 
-for need in "$@"; do
+while [ $# -gt 0 ]; do
+  need=$1
+  shift
   case "$need" in
+    --) exec "$@" ;;
     other-users)
       try "acting as another user" setpriv --reuid=4711 --regid=4711 --clear-groups true ;;
     mounts)
@@ -31,14 +34,15 @@ for need in "$@"; do
     iptables)
       try "iptables in a network namespace" unshare --net \
         iptables -A INPUT -m statistic --mode random --probability 0.5 -j DROP ;;
-    own-name)
-      try "looking up its own name" getent ahostsv4 "$(uname -n)" ;;
     ipv6)
       try "IPv6 on loopback" grep -q '^0\{31\}1 ' /proc/net/if_inet6 ;;
     unlimited-stack)
       try "a stack without a limit" ulimit -s unlimited ;;
     program:*)
       command -v "${need#*:}" >/dev/null || { echo "there is no program ${need#*:}"; exit 77; } ;;
+    module:*)
+      "${PYTHON:-python3}" -B -c 'import importlib.util, sys; sys.exit(not importlib.util.find_spec(sys.argv[1]))' \
+        "${need#*:}" 2>/dev/null || { echo "this Python has no module ${need#*:}"; exit 77; } ;;
     *)
       echo "machine.sh: there is no need '$need'" >&2
       exit 2 ;;

@@ -12,12 +12,6 @@
 
 namespace weightmesh {
 
-inline bool IsRoot() { return ::geteuid() == 0; }
-
-// Skips a test that needs another user when root is missing.
-#define WEIGHTMESH_SKIP_UNLESS_ROOT() \
-  if (!::weightmesh::IsRoot()) GTEST_SKIP() << "only root can act as another user: run it as root"
-
 class OtherUser {
  public:
   OtherUser(uid_t user, gid_t group, const std::vector<gid_t>& groups) {

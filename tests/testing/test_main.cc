@@ -1,11 +1,35 @@
-// main() of every test executable: runs GoogleTest, and fails if no test ran.
+// main() of every test program: runs GoogleTest, and fails if no test ran.
+//
+// Besides GoogleTest's flags it takes the name of a source file, and then runs only the tests in
+// it.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include <cstdio>
+#include <string>
+#include <string_view>
+
+namespace {
+
+void LeaveOutOtherFiles(const std::string& file) {
+  std::string& filter = testing::GTEST_FLAG(filter);
+  if (filter.find('-') == std::string::npos) filter += '-';
+  const testing::UnitTest& all = *testing::UnitTest::GetInstance();
+  for (int s = 0; s < all.total_test_suite_count(); ++s) {
+    const testing::TestSuite& suite = *all.GetTestSuite(s);
+    for (int t = 0; t < suite.total_test_count(); ++t) {
+      const testing::TestInfo& test = *suite.GetTestInfo(t);
+      if (std::string_view(test.file()).ends_with("/" + file)) continue;
+      filter.append(":").append(suite.name()).append(".").append(test.name());
+    }
+  }
+}
+
+}  // namespace
 
 int main(int argc, char** argv) {
   testing::InitGoogleMock(&argc, argv);
+  if (argc > 1) LeaveOutOtherFiles(argv[1]);
   const int result = RUN_ALL_TESTS();
   const testing::UnitTest& all = *testing::UnitTest::GetInstance();
   if (!testing::GTEST_FLAG(list_tests) && all.test_to_run_count() == 0) {

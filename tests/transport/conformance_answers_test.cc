@@ -8,7 +8,7 @@
 #include "tests/transport/conformance.h"
 #include "tests/transport/transport_node.h"
 
-namespace weightmesh {
+namespace weightmesh::conformance_answers_test {
 namespace {
 
 using wire::Verdict;
@@ -149,4 +149,4 @@ TEST_P(TransportConformance, IgnoresAVerdictThatDoesNotFitItsRequest) {
 }
 
 }  // namespace
-}  // namespace weightmesh
+}  // namespace weightmesh::conformance_answers_test

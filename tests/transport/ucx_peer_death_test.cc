@@ -17,6 +17,7 @@
 #include "absl/strings/str_cat.h"
 #include "daemon/transport/ucx/ucx_transport.h"
 #include "tests/testing/hex.h"
+#include "tests/testing/paths.h"
 #include "tests/transport/transport_node.h"
 
 namespace weightmesh {
@@ -37,10 +38,10 @@ class SourceProcess {
     posix_spawn_file_actions_init(&actions);
     posix_spawn_file_actions_adddup2(&actions, to_child[0], STDIN_FILENO);
     posix_spawn_file_actions_adddup2(&actions, from_child[1], STDOUT_FILENO);
-    std::string name = UCX_PEER_PROCESS;
+    std::string name = BuildPath("bin/transport_ucx_peer_process");
     std::string argument = absl::StrCat(signal_at_first_send);
     char* arguments[] = {name.data(), argument.data(), nullptr};
-    EXPECT_EQ(posix_spawn(&pid_, UCX_PEER_PROCESS, &actions, nullptr, arguments, environ), 0);
+    EXPECT_EQ(posix_spawn(&pid_, name.c_str(), &actions, nullptr, arguments, environ), 0);
     posix_spawn_file_actions_destroy(&actions);
     close(to_child[0]);
     close(from_child[1]);

@@ -6,12 +6,13 @@
 #include <string>
 
 #include "daemon/web/page_files.h"
+#include "tests/testing/paths.h"
 
 namespace weightmesh {
 namespace {
 
 std::string Read(const std::string& name) {
-  std::ifstream file(std::string(EMBEDDED_FOLDER) + "/" + name, std::ios::binary);
+  std::ifstream file(SourcePath("tests/web/embedded/" + name), std::ios::binary);
   return {std::istreambuf_iterator<char>(file), {}};
 }
 

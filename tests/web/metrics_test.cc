@@ -13,6 +13,8 @@
 
 #include "daemon/web/metrics_text.h"
 #include "tests/control/samples.h"
+#include "tests/testing/machine.h"
+#include "tests/testing/paths.h"
 
 namespace weightmesh {
 namespace {
@@ -44,17 +46,16 @@ std::string Check(const std::string& text) {
 
 TEST(Metrics, AreAsRecorded) {
   const std::string metrics = SampleMetrics();
-  if (std::getenv("WEIGHTMESH_GOLDEN_UPDATE") != nullptr) std::ofstream(METRICS_GOLDEN) << metrics;
-  std::ifstream file(METRICS_GOLDEN);
+  const std::string golden = SourcePath("tests/web/metrics.txt");
+  if (std::getenv("WEIGHTMESH_GOLDEN_UPDATE") != nullptr) std::ofstream(golden) << metrics;
+  std::ifstream file(golden);
   EXPECT_EQ(metrics, std::string(std::istreambuf_iterator<char>(file), {}))
       << "dashboards and alerts use these names; if the change is right: "
          "WEIGHTMESH_GOLDEN_UPDATE=1";
 }
 
 TEST(Metrics, PleasePromtool) {
-  if (std::system("command -v promtool > /dev/null") != 0) {
-    GTEST_SKIP() << "promtool is missing; Debian's package prometheus has it";
-  }
+  WEIGHTMESH_NEEDS("program:promtool");
   EXPECT_EQ(Check(SampleMetrics()), "status 0\n");
   EXPECT_EQ(Check(Metrics("0.1.0", false, nullptr, kUsage)), "status 0\n");
 }

@@ -22,9 +22,10 @@ class SiteFixture : public ::testing::Test {
     auto port = HttpPort::Listen("127.0.0.1:0");
     ASSERT_TRUE(port.ok()) << port.status();
     port_ = *std::move(port);
-    port_->Serve([this](const httplib::Request& request, httplib::Response* answer) {
+    const auto handler = [this](const httplib::Request& request, httplib::Response* answer) {
       Site(source(), "1.2.3", page_).Answer(request, answer);
-    });
+    };
+    port_->Serve(handler, /*request_time_max=*/std::chrono::hours(1));
   }
 
   virtual MeshSource* source() { return &source_; }

@@ -10,7 +10,7 @@ namespace weightmesh::sim {
 namespace {
 
 constexpr absl::Duration kJoinTimeout = absl::Seconds(1);
-constexpr absl::Duration kJoinRetry = absl::Seconds(1);
+constexpr absl::Duration kSeedRetry = absl::Seconds(1);
 constexpr uint64_t kIdHigh = 7;
 // Bytes of an indirect probe that describe its target.
 constexpr size_t kTargetBytes = 70;
@@ -125,7 +125,7 @@ void SwimWorld::Join(size_t node) {
              },
              [] {}});
   }
-  queue_.After(kJoinRetry, [this, node] { OnNode(node, [this, node] { Join(node); }); });
+  queue_.After(kSeedRetry, [this, node] { OnNode(node, [this, node] { Join(node); }); });
 }
 
 void SwimWorld::Crash(size_t node) {
