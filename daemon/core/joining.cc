@@ -6,14 +6,9 @@
 #include "absl/strings/str_cat.h"
 #include "daemon/core/attach_limits.h"
 #include "daemon/core/founding_mismatch.h"
+#include "daemon/core/rivals.h"
 
 namespace weightmesh {
-namespace {
-
-// A daemon that has just started, or has given a run up, hears of the living run within this time.
-constexpr absl::Duration kNewsTime = absl::Seconds(2);
-
-}  // namespace
 
 bool Joining::FoundsAgain(const AttachRequested& event) const {
   if (!event.returns() || context_->now() < started_at_ + kNewsTime) return false;

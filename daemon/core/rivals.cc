@@ -60,4 +60,9 @@ bool Rivals::Meet(Run* run, const NodeInfo& from, const RunState& state) {
   return false;
 }
 
+bool Rivals::HasYieldedInVain(const Run& run, const RunState& state) const {
+  return run.yielded_at.has_value() && context_->now() >= *run.yielded_at + kNewsTime &&
+         state.origin == run.origin() && state.holders > 0 && !replicas_->HasArenaOf(run);
+}
+
 }  // namespace weightmesh

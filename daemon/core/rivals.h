@@ -5,12 +5,16 @@
 // come to the other one. Whose weights win is decided then, as at every join (core/run/lead.h).
 #pragma once
 
+#include "absl/time/time.h"
 #include "daemon/core/messages/sync_message.h"
 #include "daemon/core/namesakes.h"
 #include "daemon/core/node_context.h"
 #include "daemon/core/replica/local_replicas.h"
 
 namespace weightmesh {
+
+// A daemon that has just started, or has given a run up, hears of the living run within this time.
+inline constexpr absl::Duration kNewsTime = absl::Seconds(2);
 
 // Whether `state` reports a rival of `run`. It must be a run that the replicas of `run` can join.
 bool IsRival(const Run& run, const RunState& state);
@@ -23,6 +27,9 @@ class Rivals {
 
   // `from` reports a rival of `run`. Returns true if `run` has yielded and can be forgotten now.
   bool Meet(Run* run, const NodeInfo& from, const RunState& state);
+  // Whether `run` has yielded here, and other daemons still train in it: its rival has yielded,
+  // too. Then it must be forgotten, or no trainer could ever join it here.
+  bool HasYieldedInVain(const Run& run, const RunState& state) const;
 
  private:
   bool Yields(Run* run, const NodeInfo& from, const RunState& state);

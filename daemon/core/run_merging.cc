@@ -50,6 +50,10 @@ Run* RunMerging::SettleRecord(const NodeInfo& from, const RunState& state) {
   const bool has_live =
       std::any_of(state.replicas.begin(), state.replicas.end(),
                   [](const ReplicaInfo& replica) { return IsLive(replica.state); });
+  if (run != nullptr && rivals_->HasYieldedInVain(*run, state)) {
+    ended_runs_->Forget(state.run_id);
+    run = nullptr;
+  }
   // The run_id is used again: either the report or this node speaks of the earlier run.
   if (run != nullptr && !IsSameRun(*run, from, state)) {
     if (state.ended) return nullptr;
