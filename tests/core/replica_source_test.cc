@@ -268,9 +268,9 @@ TEST_F(ClaimTest, AFailedTransferDoesNotEndTheClaim) {
   EXPECT_FALSE(harness_.keeper.HasReleased(Round{1}));
 }
 
-TEST_F(ClaimTest, AClaimEndsAtTheDeadline) {
+TEST_F(ClaimTest, AClaimEndsBeforeTheTrainersWaitForItsSlot) {
   harness_.Publish(1, 0);
-  harness_.Advance(absl::Milliseconds(999));
+  harness_.Advance(absl::Milliseconds(899));
   EXPECT_FALSE(harness_.keeper.HasReleased(Round{1}));
   harness_.Advance(absl::Milliseconds(1));
   EXPECT_TRUE(harness_.keeper.HasReleased(Round{1}));
@@ -334,7 +334,7 @@ TEST_F(ClaimTest, TheClaimOfADeadSinkPassesToItsOwnSink) {
   const uint32_t reader = harness_.SinkOf(sink, 1);
   harness_.Hear(sink, ReplicaState::kDead);
   harness_.Publish(1, 0);
-  harness_.Advance(absl::Milliseconds(900));
+  harness_.Advance(absl::Milliseconds(899));
   EXPECT_FALSE(harness_.keeper.HasReleased(Round{1}));
   harness_.Step(PullRequested{harness_.RequestFrom(reader, 1, 1)});
   harness_.Step(SendEnded{harness_.Only<StartSend>().send_id, true});
@@ -345,12 +345,12 @@ TEST_F(ClaimTest, TheClaimOfASinkThatDiesPassesToItsOwnSink) {
   const uint32_t sink = harness_.SinkOf(0, 1);
   harness_.Publish(1, 0);
   harness_.Hear(sink, ReplicaState::kDead);
-  harness_.Advance(absl::Milliseconds(900));
+  harness_.Advance(absl::Milliseconds(899));
   EXPECT_FALSE(harness_.keeper.HasReleased(Round{1}));
   harness_.Hear(harness_.SinkOf(sink, 1), ReplicaState::kDead);
   harness_.Publish(2, 1);
-  harness_.Advance(absl::Milliseconds(100));
-  EXPECT_TRUE(harness_.keeper.HasReleased(Round{1})) << "at the deadline";
+  harness_.Advance(absl::Milliseconds(1));
+  EXPECT_TRUE(harness_.keeper.HasReleased(Round{1})) << "after claim_time";
 }
 
 TEST_F(ClaimTest, WithAllOthersDeadThereAreNoClaims) {
@@ -364,13 +364,14 @@ TEST_F(ClaimTest, LeaveWaitsUntilTheLastClaimEnds) {
   harness_.Publish(1, 0);
   harness_.Step(LeaveRequested{CoreHarness::kAttach});
   EXPECT_TRUE(harness_.All<FinishLeave>().empty());
-  const std::vector<CancelPull> cancelled = harness_.All<CancelPull>();
-  EXPECT_EQ(cancelled.size(), 1u) << "its own pull is over";
-  harness_.Step(PullEnded{cancelled[0].request_id, PullEnd::kCancelled});
-  EXPECT_EQ(harness_.Outcomes(Outcome::kCancelled), 1u);
+  EXPECT_TRUE(harness_.All<CancelPull>().empty()) << "its source may leave, too, and wait for it";
   harness_.Step(PullRequested{harness_.RequestFrom(sink, 1, 1)});
   harness_.Step(SendEnded{harness_.Only<StartSend>().send_id, true});
   EXPECT_EQ(harness_.All<FinishLeave>().size(), 1u);
+  const std::vector<CancelPull> cancelled = harness_.All<CancelPull>();
+  ASSERT_EQ(cancelled.size(), 1u) << "its own pull is over";
+  harness_.Step(PullEnded{cancelled[0].request_id, PullEnd::kCancelled});
+  EXPECT_EQ(harness_.Outcomes(Outcome::kCancelled), 1u);
   harness_.Step(PullRequested{harness_.RequestFrom(sink, 2, 2)});
   EXPECT_EQ(harness_.Only<AnswerPull>().answer.verdict, Verdict::kDead);
   harness_.Step(TrainerGone{CoreHarness::kAttach});
@@ -378,10 +379,10 @@ TEST_F(ClaimTest, LeaveWaitsUntilTheLastClaimEnds) {
   EXPECT_EQ(harness_.core().Stats("run")[0].info.state, ReplicaState::kLeft);
 }
 
-TEST_F(ClaimTest, LeaveWaitsForADeadlineAtMost) {
+TEST_F(ClaimTest, LeaveWaitsUntilTheClaimsExpireAtMost) {
   harness_.Publish(1, 0);
   harness_.Step(LeaveRequested{CoreHarness::kAttach});
-  harness_.Advance(absl::Milliseconds(990));
+  harness_.Advance(absl::Milliseconds(890));
   EXPECT_TRUE(harness_.All<FinishLeave>().empty());
   harness_.Advance(absl::Milliseconds(10));
   EXPECT_EQ(harness_.All<FinishLeave>().size(), 1u);

@@ -70,10 +70,6 @@ class StreamingTest : public ::testing::Test {
     }
   }
 
-  // Ends the round of the last step, on a copy of the weights. Replicas that leave together with
-  // open pulls wait for each other's claims.
-  static void EndRound(StreamedModel copy, Replica* replica) { replica->Mix(copy.Tensors()); }
-
   uint32_t fragments = 0;
   weightmesh_format wire = WEIGHTMESH_FP32;
 
@@ -93,7 +89,6 @@ TEST_F(StreamingTest, TheWeightsFollowTheFormula) {
       models[k].Train(k, round);
       EXPECT_EQ(replica->Step(models[k].Tensors()).round, round - 1);
     }
-    EndRound(models[k], replica);
   });
 
   std::vector<float> s = x[0].values;
@@ -128,7 +123,6 @@ TEST_F(StreamingTest, WeightsThatBecomeNaNGoBackToTheOuterBuffer) {
       EXPECT_EQ(done.healed, is_sick);
       EXPECT_EQ(done.pulls[WEIGHTMESH_ARRIVED], done.segments);
     }
-    EndRound(models[k], replica);
   });
   for (size_t i = 0; i < kStreamedParameters; ++i) {
     ASSERT_NEAR(models[0].values[i], models[1].values[i], 2e-3) << i;

@@ -38,21 +38,7 @@ def distance(models):
     return float(numpy.std([model["w"] for model in models], axis=0).mean())
 
 
-class StreamingTest(MeshTest):
-    def train(self, models, work, **options):
-        """Replicas that leave at once, with a fragment in flight, may wait for each other until the
-        deadline. So a consensus comes last, and the models get their own weights back after it."""
-
-        def work_and_agree(mesh, model):
-            result, trained = work(mesh, model), model["w"].copy()
-            self.assertTrue(mesh.consensus())
-            model["w"][:] = trained
-            return result
-
-        return super().train(models, work_and_agree, **options)
-
-
-class Arithmetic(StreamingTest):
+class Arithmetic(MeshTest):
     def test_the_weights_follow_the_formula_and_the_start_has_no_outer_step(self):
         every, fragments, first, steps = 6, 6, 8, 40
         models = [{"w": start()}, {"w": start()}]
@@ -122,7 +108,7 @@ class Arithmetic(StreamingTest):
                 self.mesh({"w": start()}, "r", **options)
 
 
-class ComingAndGoing(StreamingTest):
+class ComingAndGoing(MeshTest):
     def test_a_replica_joins_with_exact_weights_and_falls_into_step(self):
         size = 3_100_001  # so that the weights go in several windows
         first, late = {"w": start(1, size)}, {"w": start(2, size)}
@@ -223,7 +209,7 @@ class ComingAndGoing(StreamingTest):
         self.assertEqual((fast, slow), ((180, 180, True), (100, 180, True)))
 
 
-class Choosing(StreamingTest):
+class Choosing(MeshTest):
     def test_auto_takes_the_fewest_local_steps_on_all_replicas_at_once(self):
         def work(mesh, model):
             found = []

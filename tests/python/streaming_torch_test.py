@@ -55,7 +55,6 @@ class Modules(GroupsTest):
                 for _ in range(580):
                     mesh.step()
                 means = [value.float().mean().item() for value in model.parameters()]
-                mesh.consensus()  # with a fragment in flight both might wait long to leave
             return loads.call_count, means
 
         ((loads, one),), ((_, other),) = self.run_groups(work, groups=2, workers=1)
@@ -71,7 +70,6 @@ class Modules(GroupsTest):
                 for _ in range(50):
                     mesh.step()
                 found = whole(model)
-                mesh.consensus()  # with a fragment in flight both might wait long to leave
             return found
 
         for (found,) in self.run_groups(work, groups=2, workers=1):

@@ -7,7 +7,7 @@
 
 #include "tests/sim/world/simulator.h"
 
-namespace weightmesh::sim {
+namespace weightmesh::sim::failures_test {
 namespace {
 
 SimOptions Mesh(uint32_t nodes, Mode mode = Mode::kLockstep) {
@@ -251,6 +251,11 @@ TEST(Failures, AHungLinkIsCutAndComesBack) {
     const uint64_t newest = NewestRound(simulator);
     ASSERT_TRUE(simulator.RunToEnd());
     EXPECT_EQ(simulator.Audit(), "");
+    for (uint32_t k = 0; k < 4; ++k) {
+      EXPECT_LE(simulator.trainer(k).longest_exchange(), 2 * options.run.round_deadline) << k;
+      if (mode != Mode::kLockstep || k < 2) continue;
+      EXPECT_EQ(simulator.trainer(k).skipped(), 0u) << "the links of " << k << " work";
+    }
     for (const auto& [round, record] : simulator.ledger().rounds()) {
       if (mode != Mode::kLockstep || Value(round) < newest + 5) continue;
       for (uint32_t reads : record.reads) ASSERT_EQ(reads, 1u) << "round " << Value(round);
@@ -369,4 +374,4 @@ TEST(Failures, ARestartedDaemonFindsTheMeshByItsMembersFile) {
 }
 
 }  // namespace
-}  // namespace weightmesh::sim
+}  // namespace weightmesh::sim::failures_test

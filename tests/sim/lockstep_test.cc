@@ -104,6 +104,28 @@ TEST(Lockstep, TwoSlotsLoseNothing) {
   EXPECT_EQ(simulator.ledger().ArrivedShare(0, 8), 1.0);
 }
 
+// Steps take no time, so a trainer begins to wait for a slot just after the slot's claims began.
+TEST(Lockstep, TheClaimOfAStoppedSinkCostsNoRound) {
+  for (uint64_t seed = 1; seed <= 20; ++seed) {
+    SimOptions options = Lockstep(ScheduleKind::kHashCycle, 8, 1);
+    options.run.seed = seed;
+    options.run.round_deadline = absl::Seconds(1);
+    options.slots = 2;
+    options.step = absl::ZeroDuration();
+    options.timer_delay = absl::Milliseconds(20);
+    options.rounds = 1000;
+    Simulator simulator(options);
+    simulator.StartAll();
+    ASSERT_TRUE(simulator.RunUntil([&] { return simulator.ledger().rounds().size() >= 10; },
+                                   absl::Minutes(1)));
+    simulator.trainer(0).Stop();
+    simulator.RunFor(absl::Seconds(5));
+    for (uint32_t k = 1; k < 8; ++k) {
+      EXPECT_EQ(simulator.trainer(k).skipped(), 0u) << "seed " << seed << ", replica " << k;
+    }
+  }
+}
+
 TEST(Lockstep, HundredsOfReplicas) {
   SimOptions options = Lockstep(ScheduleKind::kHashCycle, 50, 2);
   options.replicas_per_node = 5;

@@ -247,6 +247,7 @@ DerivedTimes DeriveTimes(const RunConfig& config, absl::Duration median_round) {
     times.overlap_grace = std::min(times.overlap_grace, median_round / 10);
   }
   times.publish_wait = config.mode == Mode::kLockstep ? times.round_deadline : times.overlap_grace;
+  times.claim_time = times.round_deadline - times.round_deadline / 10;
   return times;
 }
 

@@ -101,6 +101,7 @@ struct DerivedTimes {
       probe_timeout;  // clamp(round_deadline / 5, 100 ms, 1 s), and never beyond the deadline
   absl::Duration overlap_grace;  // min(round_deadline / 10, a tenth of the median round)
   absl::Duration publish_wait;   // lockstep: round_deadline; overlap, async: overlap_grace
+  absl::Duration claim_time;     // nine tenths of round_deadline, so less than publish_wait
 };
 
 // `median_round` zero: not measured yet.

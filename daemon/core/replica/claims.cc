@@ -26,7 +26,7 @@ bool Claims::Open(SlotId slot, const RoundPlan& plan, uint32_t own) {
   claims.round = plan.round;
   claims.kind = plan.kind;
   claims.view = plan.view;
-  claims.expires_at = context_->now() + times_.round_deadline;
+  claims.expires_at = context_->now() + times_.claim_time;
   claims.open = 0;
   claims.sinks.resize(plan.partners.size());
   for (uint32_t row = 0; row < claims.sinks.size(); ++row) {
@@ -74,7 +74,7 @@ void Claims::SinkAsked(uint32_t sink, Round round) {
 // A reader without a claim was redirected here in the place of a sink. Among several sinks, that
 // can only be told of one that is out of reach.
 void Claims::SegmentRead(SlotId slot, SegmentId segment, uint32_t reader) {
-  if (follows_progress_) slots_[Value(slot)].expires_at = context_->now() + times_.round_deadline;
+  if (follows_progress_) slots_[Value(slot)].expires_at = context_->now() + times_.claim_time;
   const std::vector<uint32_t>& sinks = slots_[Value(slot)].sinks;
   std::optional<uint32_t> replaced;
   for (uint32_t row = Value(segment); row < sinks.size(); row += segments_) {

@@ -2,9 +2,8 @@
 // thread.
 //
 // A sink may come late, so the trainer cannot reuse a slot while a claim to it is open. A claim
-// ends when any replica has read the segment, at the latest after round_deadline. If a sink dies,
-// its claim passes to the replica that is redirected here in its place
-// (daemon/RULES.md, "A round").
+// ends when any replica has read the segment, at the latest after claim_time. If a sink dies, its
+// claim passes to the replica that is redirected here in its place (daemon/RULES.md, "A round").
 #pragma once
 
 #include <array>
@@ -26,7 +25,7 @@ namespace weightmesh {
 class Claims {
  public:
   // All pointers must outlive the claims. `snapshots` is told when the last claim to a slot ends.
-  // With `follows_progress` the deadline counts from the last read of the slot.
+  // With `follows_progress` claim_time counts from the last read of the slot.
   Claims(Run* run, StepContext* context, PublishedSnapshots* snapshots, uint32_t segments,
          bool follows_progress);
 

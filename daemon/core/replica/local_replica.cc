@@ -371,7 +371,7 @@ void LocalReplica::Leave() {
   leaving_ = true;
   // Without a deadline the leave ends all the same: claims expire, and stuck transfers are cut.
   if (!follows_progress_) leave_deadline_ = context_->now() + run_->config().round_deadline;
-  sink_->Cancel();
+  // The open pulls go on meanwhile. Otherwise two that leave together would wait for each other.
   FinishLeaveWhenIdle();
 }
 
@@ -396,6 +396,7 @@ void LocalReplica::EndDrain() {
 void LocalReplica::FinishLeaveWhenIdle() {
   if (!leaving_ || !TakesPart(state_)) return;
   if (!source_.IsIdle() && context_->now() < leave_deadline_) return;
+  sink_->Cancel();
   SetState(ReplicaState::kLeft);
   source_.Close();
   context_->Emit(FinishLeave{attach_});

@@ -128,7 +128,7 @@ void SimNode::ArmTimer() {
   const absl::Time due = core_->next_deadline();
   if (due >= timer_due_ || due == absl::InfiniteFuture()) return;
   timer_due_ = due;
-  process_.PostToSelf(due - now(), [this, due] { OnTimer(due); });
+  process_.PostToSelf(due - now() + world_->options.timer_delay, [this, due] { OnTimer(due); });
 }
 
 void SimNode::OnTimer(absl::Time due) {

@@ -47,6 +47,7 @@ struct SimOptions {
   uint32_t seeds = 1;       // this many nodes, from the first one on, are seeds of all
   uint32_t wave = 0;        // this many nodes start at once, the next ones a second later; 0: all
   absl::Duration sync_interval = absl::Seconds(1);
+  absl::Duration timer_delay;  // a daemon's timer fires this late, as on a busy machine
   uint32_t sends_per_peer_max = NodeCoreOptions{}.sends_per_peer_max;
 
   // --- the run ---
