@@ -105,6 +105,7 @@ prometheus=$(dirname "$environment")/prometheus
 export PATH=$prometheus/usr/bin:$PATH
 export NINJA_STATUS='[%f/%t %es] '
 started=$SECONDS
+programs=(weightmeshd weightmeshctl weightmesh letter_trainer)
 steps=()
 summary=()  # the arguments of tests/gate/results.py
 checks_passed=0
@@ -149,7 +150,10 @@ install_packages() {
   deploy/install_packages.sh "${sections[@]}" || return 1
   if has_step 'lint|release|long|released' || [ "$gpu" = yes ] || [[ "$preset" =~ ^(dev|release)$ ]] ||
      [ -n "$label" ]; then
-    tests/python/environment.sh || return 1
+    tests/python/environment.sh &
+    # pip keeps one core busy. The step release reports what fails in this build.
+    ! has_step release || build release "${programs[@]}" >/dev/null
+    wait $! || return 1
   fi
   [ -z "${chosen[*]}$preset$label" ] || unpack_promtool
 }
@@ -315,7 +319,6 @@ finish_compiling_ahead() {
   trap - EXIT
 }
 
-programs=(weightmeshd weightmeshctl weightmesh letter_trainer)
 ahead=
 for name in "${chosen[@]}"; do
   case "$name" in

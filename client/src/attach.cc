@@ -151,7 +151,8 @@ Status AttachReplica(const AttachPlan& plan, DaemonLink* link, ArenaMapping* are
   const bool is_final = status.code == WEIGHTMESH_REFUSED || status.code == WEIGHTMESH_INTERRUPTED;
   if (!status.ok() && !sent.ok() && !is_final) status = sent;
   if (status.ok()) *reply = received;
-  if (status.ok() && received.code != ReplyCode::kOk) status = StatusOfRefusal(plan.socket_path, received);
+  if (status.ok() && received.code != ReplyCode::kOk)
+    status = StatusOfRefusal(plan.socket_path, received);
   if (received.code == ReplyCode::kInvalid && plan.streams()) {
     status.message +=
         " (a daemon before release 0.2 knows no fragments and no modulo wire: update it)";

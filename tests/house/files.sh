@@ -13,12 +13,14 @@ complain() { printf '%s\n' "$1"; bad=$((bad + 1)); }
 
 while IFS= read -r file; do
   files=$((files + 1))
-  lines=$(wc -l <"$file")
+  mapfile -t text <"$file"
+  lines=${#text[@]}
   if [ "$lines" -gt "$lines_max" ]; then
     complain "$file: $lines lines, at most $lines_max; split it by concept"
   fi
   # The first line, or the second after an interpreter's line.
-  first=$(awk 'NR == 1 && /^#!/ { next } { print; exit }' "$file")
+  first=${text[0]:-}
+  [[ "$first" != '#!'* ]] || first=${text[1]:-}
   # A line that begins with '#' is a comment where it is one in that language, not in C and C++.
   case "$file" in
     *.sh | *.py | CMakeLists.txt | */CMakeLists.txt) begin='#|"""' ;;

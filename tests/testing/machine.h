@@ -11,7 +11,8 @@ namespace weightmesh {
 std::string MachineLacks(const std::string& needs);
 
 // For the body of a test, or for SetUp.
-#define WEIGHTMESH_NEEDS(needs) \
-  if (const std::string lack = ::weightmesh::MachineLacks(needs); !lack.empty()) GTEST_SKIP() << lack
+#define WEIGHTMESH_NEEDS(needs)                                                  \
+  if (const std::string lack = ::weightmesh::MachineLacks(needs); !lack.empty()) \
+  GTEST_SKIP() << lack
 
 }  // namespace weightmesh

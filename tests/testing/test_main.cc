@@ -11,25 +11,27 @@
 
 namespace {
 
-void LeaveOutOtherFiles(const std::string& file) {
-  std::string& filter = testing::GTEST_FLAG(filter);
-  if (filter.find('-') == std::string::npos) filter += '-';
+// Keeps what the filter leaves out, and replaces what it selects.
+void SelectFile(const std::string& file) {
+  std::string names = ":";
   const testing::UnitTest& all = *testing::UnitTest::GetInstance();
   for (int s = 0; s < all.total_test_suite_count(); ++s) {
     const testing::TestSuite& suite = *all.GetTestSuite(s);
     for (int t = 0; t < suite.total_test_count(); ++t) {
       const testing::TestInfo& test = *suite.GetTestInfo(t);
-      if (std::string_view(test.file()).ends_with("/" + file)) continue;
-      filter.append(":").append(suite.name()).append(".").append(test.name());
+      if (!std::string_view(test.file()).ends_with("/" + file)) continue;
+      names.append(suite.name()).append(".").append(test.name()).append(":");
     }
   }
+  std::string& filter = testing::GTEST_FLAG(filter);
+  filter.replace(0, filter.find('-'), names);
 }
 
 }  // namespace
 
 int main(int argc, char** argv) {
   testing::InitGoogleMock(&argc, argv);
-  if (argc > 1) LeaveOutOtherFiles(argv[1]);
+  if (argc > 1) SelectFile(argv[1]);
   const int result = RUN_ALL_TESTS();
   const testing::UnitTest& all = *testing::UnitTest::GetInstance();
   if (!testing::GTEST_FLAG(list_tests) && all.test_to_run_count() == 0) {
