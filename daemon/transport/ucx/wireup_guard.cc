@@ -6,6 +6,10 @@
 
 #include <atomic>
 
+#ifdef __SANITIZE_ADDRESS__
+#include <sanitizer/lsan_interface.h>
+#endif
+
 namespace weightmesh {
 
 // The beginning of UCX's uct_pending_req_t.
@@ -34,5 +38,9 @@ extern "C" void ucp_ep_err_pending_purge(weightmesh::WaitingMessage* message, vo
       dlsym(RTLD_NEXT, "ucp_ep_err_pending_purge"));
   if (message->send != weightmesh::send_wireup.load()) return next(message, status);
   // The lanes of a failed endpoint refuse everything. So sending fails, and frees the message.
-  message->send(message);
+  // Only when the whole worker is destroyed may it wait on. UCX has no function to free it then.
+  [[maybe_unused]] const bool stays = message->send(message) == UCS_ERR_NO_RESOURCE;
+#ifdef __SANITIZE_ADDRESS__
+  if (stays) __lsan_ignore_object(message);
+#endif
 }
