@@ -71,11 +71,7 @@ else()
   # For the client library too, so it links no Abseil.
   add_library(weightmesh_cuda_driver STATIC
     driver.cc
-    driver.h
     kernel_image.cc
-    kernel_image.h
-    kernel_tables.h
-    snapshot_allocation.h
   )
   set_source_files_properties(kernel_image.cc PROPERTIES
     OBJECT_DEPENDS ${image} COMPILE_DEFINITIONS WEIGHTMESH_KERNEL_IMAGE="${image}")
@@ -92,14 +88,7 @@ endif()
 
 # Memory for arenas.
 add_library(weightmesh_device STATIC
-  cuda_device.h
-  device.h
-  gpu_context.h
   host_device.cc
-  host_device.h
-  memory_copier.h
-  memory_region.h
-  remote_writes.h
 )
 target_include_directories(weightmesh_device PUBLIC ${CMAKE_SOURCE_DIR})
 target_link_libraries(weightmesh_device PUBLIC

@@ -56,23 +56,13 @@ add_custom_command(
 
 add_library(weightmesh_web STATIC
   api.cc
-  api.h
   client_stream.cc
-  client_stream.h
   http_port.cc
-  http_port.h
   mesh_metrics.cc
-  mesh_metrics.h
   metrics.cc
-  metrics.h
   metrics_text.cc
-  metrics_text.h
-  page_files.h
   process_usage.cc
-  process_usage.h
-  question.h
   site.cc
-  site.h
   ${page_files}
 )
 target_link_libraries(weightmesh_web

@@ -1,13 +1,9 @@
 # Tests of the control plane: conversion, and the services over real gRPC on loopback.
 add_library(weightmesh_fake_mesh STATIC
   asked_mesh.cc
-  asked_mesh.h
   fake_mesh.cc
-  fake_mesh.h
   samples.cc
-  samples.h
   stalling_proxy.cc
-  stalling_proxy.h
 )
 target_link_libraries(weightmesh_fake_mesh PUBLIC weightmesh_control)
 weightmesh_compile_as_test(weightmesh_fake_mesh)

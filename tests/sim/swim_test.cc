@@ -1,7 +1,7 @@
 // The failure detector in virtual time: how soon a death is known, how often a live node is
 // declared dead, how much traffic that costs, and whether all nodes agree.
 //
-// WEIGHTMESH_SWIM_NODES=1024,4096 adds meshes of these sizes. WEIGHTMESH_SWIM_CRASHES sets the
+// WEIGHTMESH_SWIM_NODES sets the size of the largest mesh. WEIGHTMESH_SWIM_CRASHES sets the
 // number of crashes in each mesh, WEIGHTMESH_SWIM_MINUTES the length of the test for false deaths,
 // and WEIGHTMESH_SIM_SEED the seed.
 #include <gtest/gtest.h>
