@@ -22,7 +22,6 @@ add_library(weightmesh_sim STATIC
   world/node.cc
   world/simulator.cc
   world/step_trainer.cc
-  world/streaming_trainer.cc
   world/swim_world.cc
   world/trainer.cc
   world/trainer_first_copy.cc
@@ -35,7 +34,7 @@ target_precompile_headers(weightmesh_sim REUSE_FROM weightmesh_pch)
 weightmesh_tests(sim
   QUICK agreement async check contraction draining exact_agreement failures first_copy founding golden links lockstep
         overlap partition peers promises routes scale simulator standstill steps streaming swarm swim
-  LIBRARIES weightmesh_sim LABELS core)
+  SOURCES world/streaming_trainer.cc LIBRARIES weightmesh_sim LABELS core)
 # The linker takes the simulator's inline functions from these files, so they must be optimized, too.
 target_compile_options(sim_tests PRIVATE -O1)
 set_target_properties(sim_tests PROPERTIES DISABLE_PRECOMPILE_HEADERS ON)
