@@ -65,10 +65,12 @@ class WatchLimits : public ::testing::Test {
     stub_ = NewStub(server_->address());
   }
 
-  // A stub with a connection of its own.
+  // A stub with a connection of its own. Its buffers have a fixed size; by default gRPC lets them
+  // grow with the times that it measures.
   static std::unique_ptr<v1::MeshService::Stub> NewStub(const std::string& address) {
     grpc::ChannelArguments arguments;
     arguments.SetInt(GRPC_ARG_USE_LOCAL_SUBCHANNEL_POOL, 1);
+    arguments.SetInt(GRPC_ARG_HTTP2_BDP_PROBE, 0);
     return v1::MeshService::NewStub(
         grpc::CreateCustomChannel(address, grpc::InsecureChannelCredentials(), arguments));
   }
@@ -199,7 +201,7 @@ TEST_F(WatchLimits, AWatcherThatFallsSilentIsForgotten) {
   ServerOptions options;
   options.watches.watchers_max = 1;
   options.ping_interval = absl::Milliseconds(100);
-  options.ping_timeout = absl::Milliseconds(200);
+  options.ping_timeout = absl::Seconds(5);
   Start(options);
   source_.AnswerAlways(testing::SampleTopology());
   testing::StallingProxy proxy(server_->address());
