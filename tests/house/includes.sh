@@ -98,7 +98,7 @@ allow "cuda" cuda -- "$standard" '<[a-z_]+\.h>' '<sys/[a-z_]+\.h>' '"absl/[a-z_/
 # Only ucx/ knows UCX; the rest is built without it.
 allow "daemon/transport" daemon/transport -- "$standard" '<[a-z_]+\.h>' \
   '<(arpa|net|netinet|sys)/[a-z_]+\.h>' '<ucp/api/ucp\.h>' '<ucs/sys/string\.h>' \
-  '<ucs/debug/(debug|log_def)\.h>' '"absl/[a-z_/]+\.h"' \
+  '<ucs/debug/(debug|log_def)\.h>' '<sanitizer/lsan_interface\.h>' '"absl/[a-z_/]+\.h"' \
   "$core" '"daemon/(transport|transport/stream|transport/ucx)/[a-z_]+\.h"' '"cuda/(gpu_context|memory_copier|memory_region|remote_writes)\.h"' "$contract"
 for file in daemon/transport/*.h daemon/transport/*.cc; do
   forbid "$file" "$file" '(<uc[pst]/|"daemon/transport/ucx/)' "UCX stays inside daemon/transport/ucx"
