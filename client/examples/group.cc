@@ -15,6 +15,16 @@ size_t ThreadsFor(size_t workers) {
   return openblas_get_parallel() == OPENBLAS_SEQUENTIAL ? 1 : std::min(workers, kGroupThreadsMax);
 }
 
+Learner MakeWorker(const Rows* train, const GroupOptions& options, size_t k) {
+  const size_t all_workers = options.replicas * options.workers;
+  if (options.name.empty()) {
+    return {train, options.replica * options.workers + k, all_workers, options.seed};
+  }
+  return {BatchSampler(train, ShardRows(train->size(), k, options.workers, options.seed),
+                       SeededGenerator(options.seed, "batches of " + options.name, k)),
+          kGlobalBatch / all_workers, options.seed};
+}
+
 }  // namespace
 
 Group::Group(const Rows* train, const GroupOptions& options)
@@ -22,8 +32,7 @@ Group::Group(const Rows* train, const GroupOptions& options)
       thread_count_(ThreadsFor(options.workers)),
       barrier_(static_cast<ptrdiff_t>(thread_count_)) {
   for (size_t k = 0; k < options.workers; ++k) {
-    workers_.emplace_back(train, options.replica * options.workers + k,
-                          options.replicas * options.workers, options.seed);
+    workers_.push_back(MakeWorker(train, options, k));
   }
   for (size_t thread = 1; thread < thread_count_; ++thread) {
     threads_.emplace_back(&Group::Work, this, thread);

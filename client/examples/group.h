@@ -7,6 +7,7 @@
 #include <barrier>
 #include <cstddef>
 #include <cstdint>
+#include <string>
 #include <thread>
 #include <vector>
 
@@ -22,11 +23,13 @@ struct GroupOptions {
   size_t replicas = 1;
   size_t workers = 1;  // of each replica
   uint64_t seed = 1;
+  std::string name;  // see TrainingOptions::name
 };
 
 class Group {
  public:
   // Worker k has the shard replica × workers + k of `train`, which must outlive the group.
+  // With a name, the workers of this group share all of `train`.
   // REQUIRES: replica < replicas, 1 <= replicas × workers <= kGlobalBatch.
   Group(const Rows* train, const GroupOptions& options);
   ~Group();

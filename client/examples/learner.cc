@@ -1,6 +1,8 @@
 // Connects model, optimizer and shard.
 #include "client/examples/learner.h"
 
+#include <utility>
+
 namespace letter {
 namespace {
 
@@ -15,9 +17,13 @@ std::vector<size_t> LayerEnds(const Mlp& model) {
 Mlp MakeModel(uint64_t seed) { return Mlp({kFeatures, 128, 64, 64, kClasses}, seed); }
 
 Learner::Learner(const Rows* train, size_t worker, size_t workers, uint64_t seed)
-    : batch_size_(kGlobalBatch / workers),
-      sampler_(train, ShardRows(train->size(), worker, workers, seed),
-               SeededGenerator(seed, "batches", worker)),
+    : Learner(BatchSampler(train, ShardRows(train->size(), worker, workers, seed),
+                           SeededGenerator(seed, "batches", worker)),
+              kGlobalBatch / workers, seed) {}
+
+Learner::Learner(BatchSampler sampler, size_t batch_size, uint64_t seed)
+    : batch_size_(batch_size),
+      sampler_(std::move(sampler)),
       model_(MakeModel(seed)),
       optimizer_(LarsOptions{}, LayerEnds(model_)),
       gradient_(model_.parameters().size()) {}

@@ -24,6 +24,8 @@ class Learner {
   // Each batch has kGlobalBatch / workers rows of the worker's own shard of `train`, which must
   // outlive the learner. REQUIRES: worker < workers <= kGlobalBatch.
   Learner(const Rows* train, size_t worker, size_t workers, uint64_t seed);
+  // Each batch has `batch_size` rows of `sampler`.
+  Learner(BatchSampler sampler, size_t batch_size, uint64_t seed);
 
   // Skips the batches of `rounds` rounds, which others trained before this replica joined.
   void SkipBatches(size_t rounds);

@@ -1,7 +1,12 @@
 // letter_trainer: trains on UCI Letter as one replica of a mesh, or without a mesh for comparison.
 // To see how a trainer uses weightmesh, start with TrainOnMesh in training.cc.
+#include <fcntl.h>
+#include <sys/file.h>
+#include <unistd.h>
+
 #include <cerrno>
 #include <cstdio>
+#include <cstdlib>
 #include <cstring>
 #include <exception>
 #include <fstream>
@@ -95,7 +100,9 @@ std::string ResultJson(const Options& options, const TrainingResult& result) {
                          .text());
   }
   JsonObject json = ResultHead(options);
-  if (options.method != Method::kAllReduce && options.method != Method::kUnfair) {
+  if (!options.training.name.empty()) {
+    json.Add("replica_name", JsonString(options.training.name));
+  } else if (options.method != Method::kAllReduce && options.method != Method::kUnfair) {
     json.Add("replica", std::to_string(options.training.replica));
   }
   json.Add("accuracy", JsonNumber(result.accuracy))
@@ -159,13 +166,41 @@ TrainingResult Train(const Options& options, const Split& split) {
   return TrainAlone(split, options.training);
 }
 
+// The replicas of one launch share a terminal, so their lines begin with their names.
+std::string LineHead(const TrainingOptions& training) {
+  return training.name.empty() ? "" : training.name + ": ";
+}
+
+// The replicas of one launch have the same command line. A lock on a file lets them write one after
+// the other, so the files are whole and from one replica. The writes report a wrong path.
+class WritersTurn {
+ public:
+  explicit WritersTurn(const std::string& path)
+      : descriptor_(open(path.c_str(), O_WRONLY | O_CREAT | O_CLOEXEC, 0666)) {
+    if (descriptor_ >= 0) flock(descriptor_, LOCK_EX);
+  }
+  ~WritersTurn() {
+    if (descriptor_ >= 0) close(descriptor_);
+  }
+  WritersTurn(const WritersTurn&) = delete;
+  WritersTurn& operator=(const WritersTurn&) = delete;
+
+ private:
+  const int descriptor_;
+};
+
 void TrainOne(const Options& options, const Split& split) {
   const TrainingResult result = Train(options, split);
-  std::printf("accuracy %.2f %% after %zu rounds in %.1f s%s\n", 100 * result.accuracy,
-              result.rounds, result.seconds,
+  std::printf("%saccuracy %.2f %% after %zu rounds in %.1f s%s\n",
+              LineHead(options.training).c_str(), 100 * result.accuracy, result.rounds,
+              result.seconds,
               result.drained ? ", drained"
               : result.alone ? ", alone"
                              : "");
+  std::optional<WritersTurn> turn;
+  if (!options.training.name.empty()) {
+    turn.emplace(options.weights_file.empty() ? options.result_file : options.weights_file);
+  }
   if (!options.weights_file.empty()) WriteWeights(options.weights_file, result.weights);
   WriteResult(options.result_file, ResultJson(options, result));
 }
@@ -191,13 +226,18 @@ void PrintEvaluation(const Options& options, const Split& split) {
 
 void Run(Options options) {
   const size_t rounds = options.training.rounds;
-  options.training.on_progress = [rounds](const Progress& progress) {
-    std::printf("round %zu/%zu  loss %.4f  accuracy %.2f %%  learning rate %.3f\n", progress.round,
-                rounds, progress.loss, 100 * progress.accuracy, progress.learning_rate);
+  options.training.on_progress = [rounds,
+                                  head = LineHead(options.training)](const Progress& progress) {
+    std::printf("%sround %zu/%zu  loss %.4f  accuracy %.2f %%  learning rate %.3f\n", head.c_str(),
+                progress.round, rounds, progress.loss, 100 * progress.accuracy,
+                progress.learning_rate);
     std::fflush(stdout);
   };
-  options.training.on_notice = [replica = options.training.replica](const std::string& notice) {
-    std::fprintf(stderr, "letter_trainer: replica %zu: %s\n", replica, notice.c_str());
+  const std::string replica = options.training.name.empty()
+                                  ? std::to_string(options.training.replica)
+                                  : options.training.name;
+  options.training.on_notice = [replica](const std::string& notice) {
+    std::fprintf(stderr, "letter_trainer: replica %s: %s\n", replica.c_str(), notice.c_str());
   };
   const Split split = LoadLetter(options.data_file, options.score_on);
   if (!options.evaluate.empty()) {
@@ -210,12 +250,24 @@ void Run(Options options) {
   }
 }
 
+std::string Variable(const char* name, const char* fallback = "") {
+  const char* const value = std::getenv(name);
+  return value != nullptr && *value != '\0' ? value : fallback;
+}
+
+JobVariables ReadJobVariables() {
+  const std::string prefix = Variable("WEIGHTMESH_REPLICA_PREFIX");
+  return {Variable("WEIGHTMESH_RUN_ID"), Variable("WEIGHTMESH_REPLICAS_MIN"),
+          prefix.empty() ? "" : prefix + "/" + Variable("LOCAL_RANK", "0")};
+}
+
 }  // namespace
 }  // namespace letter
 
 int main(int argc, char** argv) {
   int exit_code = 0;
-  const std::optional<letter::Options> options = letter::ParseCommandLine(argc, argv, &exit_code);
+  const std::optional<letter::Options> options =
+      letter::ParseCommandLine(argc, argv, &exit_code, letter::ReadJobVariables());
   if (!options) return exit_code;
   try {
     letter::Run(*options);

@@ -2,6 +2,7 @@
 #include "client/examples/options.h"
 
 #include <CLI/CLI.hpp>
+#include <charconv>
 #include <chrono>
 #include <cstdint>
 #include <iostream>
@@ -59,12 +60,15 @@ void AddTrainingOptions(CLI::App& app, Options* options, Words* words) {
          "in this process, with gossip in which each draws its own sources; none: no communication")
       ->check(CLI::IsMember(kMethods))
       ->capture_default_str();
-  app.add_option("--replica", training.replica,
-                 "Number of this replica, from 0. Without it, --method none trains all replicas")
+  app.add_option(
+         "--replica", training.replica,
+         "Number of this replica and of its shard, from 0. Without it, --method none trains all "
+         "replicas, and a replica of `weightmesh run` shuffles all rows in its own way")
       ->check(CLI::Range(int64_t{0}, static_cast<int64_t>(kGlobalBatch) - 1));
-  app.add_option("--replicas", training.replicas, "Replicas that share the global batch of 2048")
-      ->check(CLI::Range(int64_t{1}, static_cast<int64_t>(kGlobalBatch)))
-      ->capture_default_str();
+  app.add_option("--replicas", training.replicas,
+                 "Replicas that share the global batch of 2048 [on the mesh "
+                 "$WEIGHTMESH_REPLICAS_MIN, or 1]")
+      ->check(CLI::Range(int64_t{1}, static_cast<int64_t>(kGlobalBatch)));
   app.add_option("--workers", training.workers,
                  "Workers of each replica: threads that average their gradients, and share one "
                  "optimizer (the hierarchical mode)")
@@ -98,17 +102,19 @@ void AddMeshOptions(CLI::App& app, Options* options, Words* words) {
   app.add_option("--socket", mesh.socket_path,
                  "Attach socket of the daemon [$WEIGHTMESH_SOCKET, or /run/weightmesh/attach.sock]")
       ->group(group);
-  app.add_option("--run-id", mesh.run_id, "Name of the training job, the same for all replicas")
-      ->group(group)
-      ->capture_default_str();
+  app.add_option(
+         "--run-id", mesh.run_id,
+         "Name of the training job, the same for all replicas [$WEIGHTMESH_RUN_ID, or letter]")
+      ->group(group);
   app.add_flag("--join", mesh.join,
                "Never start a run. With or without this, a trainer joins a run that has started: "
                "it copies "
                "the weights of the others, and trains from the run's current round to --rounds")
       ->group(group);
-  app.add_flag("--count-steps", mesh.counts_steps,
-               "Tell the mesh the round, so that the run goes on after all its daemons were gone. "
-               "Give it to all replicas")
+  app.add_flag(
+         "--count-steps", mesh.counts_steps,
+         "Tell the mesh the round, so that the run goes on after all its daemons were gone. "
+         "Give it to all replicas. A replica of `weightmesh run` without --replica always does")
       ->group(group);
   app.add_flag("--keep-up", mesh.keep_up,
                "With --mode overlap or async: if this trainer was held up, skip the rounds that it "
@@ -196,9 +202,11 @@ std::string Conflict(const CLI::App& app, const Options& options) {
   if (app.count("--peers") > 0 && options.method != Method::kMesh) {
     return "--peers needs --method mesh: choose that method, or leave the option out";
   }
-  if (options.method == Method::kMesh && replicas > 1 && !replica_given) {
+  if (options.method == Method::kMesh && replicas > 1 && !replica_given &&
+      options.training.name.empty()) {
     return "--method mesh trains one replica of " + std::to_string(replicas) +
-           ": choose it with --replica, from 0 to " + std::to_string(replicas - 1);
+           ": choose it with --replica, from 0 to " + std::to_string(replicas - 1) +
+           ", or start the trainers by `weightmesh run`";
   }
   if (options.training.replica >= replicas) {
     return "--replica " + std::to_string(options.training.replica) + " is not below --replicas " +
@@ -239,6 +247,31 @@ void Interpret(const Words& words, const CLI::App& app, Options* options) {
   }
 }
 
+// Throws CLI::ValidationError.
+size_t ReplicasOfJob(const std::string& text) {
+  size_t replicas = 0;
+  const char* const end = text.data() + text.size();
+  if (std::from_chars(text.data(), end, replicas).ptr == end && replicas >= 1 &&
+      replicas <= kGlobalBatch) {
+    return replicas;
+  }
+  throw CLI::ValidationError("WEIGHTMESH_REPLICAS_MIN is '" + text +
+                             "': give a whole number from 1 to " + std::to_string(kGlobalBatch) +
+                             ", or --replicas");
+}
+
+// Takes from the launcher what the command line leaves out.
+void TakeFromJob(const JobVariables& job, const CLI::App& app, Options* options) {
+  if (app.count("--run-id") == 0 && !job.run_id.empty()) options->mesh.run_id = job.run_id;
+  if (app.count("--replicas") == 0 && !job.replicas_min.empty()) {
+    options->training.replicas = ReplicasOfJob(job.replicas_min);
+  }
+  if (app.count("--replica") == 0 && !job.replica_name.empty()) {
+    options->training.name = job.replica_name;
+    options->mesh.counts_steps = true;  // the launcher restarts a daemon, which may be the only one
+  }
+}
+
 }  // namespace
 
 std::string ModeName(weightmesh_mode mode) {
@@ -261,7 +294,8 @@ double DefaultLearningRate(Method method) {
   return 0;
 }
 
-std::optional<Options> ParseCommandLine(int argc, const char* const* argv, int* exit_code) {
+std::optional<Options> ParseCommandLine(int argc, const char* const* argv, int* exit_code,
+                                        const JobVariables& job) {
   Options options;
   options.mesh.run_id = "letter";
   options.data_file = WEIGHTMESH_LETTER_DATA;
@@ -278,6 +312,7 @@ std::optional<Options> ParseCommandLine(int argc, const char* const* argv, int* 
   try {
     app.parse(argc, argv);
     Interpret(words, app, &options);
+    if (options.method == Method::kMesh) TakeFromJob(job, app, &options);
     const std::string conflict = Conflict(app, options);
     if (!conflict.empty()) throw CLI::ValidationError(conflict);
   } catch (const CLI::ParseError& error) {

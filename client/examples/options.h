@@ -29,9 +29,19 @@ struct Options {
   std::vector<std::string> evaluate;  // weights files to score instead of training
 };
 
+// What `weightmesh run` tells its trainers by their environment. Empty: not set.
+struct JobVariables {
+  std::string run_id;        // WEIGHTMESH_RUN_ID
+  std::string replicas_min;  // WEIGHTMESH_REPLICAS_MIN
+  std::string replica_name;  // <WEIGHTMESH_REPLICA_PREFIX>/<LOCAL_RANK or 0>, as in the library
+};
+
+// With --method mesh, `job` has the defaults of --run-id, --replicas and --replica.
+//
 // Returns nullopt after printing the help, or an error that names the option and the cure. Then the
 // process should end with `*exit_code`.
-std::optional<Options> ParseCommandLine(int argc, const char* const* argv, int* exit_code);
+std::optional<Options> ParseCommandLine(int argc, const char* const* argv, int* exit_code,
+                                        const JobVariables& job = {});
 
 // The mode as --mode takes it: "lockstep" and so on.
 std::string ModeName(weightmesh_mode mode);

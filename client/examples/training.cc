@@ -22,7 +22,7 @@ class RoundLog {
  public:
   explicit RoundLog(const TrainingOptions& options)
       : options_(options),
-        generator_(SeededGenerator(options.seed, "stalls", options.replica)),
+        generator_(SeededGenerator(options.seed, "stalls" + options.name, options.replica)),
         start_(Clock::now()),
         round_start_(start_) {}
 
@@ -70,7 +70,7 @@ class RoundLog {
 };
 
 GroupOptions GroupOf(const TrainingOptions& options, size_t replica) {
-  return {replica, options.replicas, options.workers, options.seed};
+  return {replica, options.replicas, options.workers, options.seed, options.name};
 }
 
 // Describes the model for the mesh. The pointers are valid as long as the model.
@@ -149,8 +149,9 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
   const std::vector<weightmesh::Tensor> tensors = TensorsOf(group.model());
 
   // Enter waits until all replicas of a new run are there, or copies the weights of a run that has
-  // started. Join does only the latter.
-  mesh.replica_name = "replica-" + std::to_string(options.replica);
+  // started. Join does only the latter. The library takes a name that is left empty from the
+  // launcher.
+  if (options.name.empty()) mesh.replica_name = "replica-" + std::to_string(options.replica);
   mesh.replicas_min = static_cast<uint32_t>(options.replicas);
   mesh.progress = [&options, told = std::string()](const char* message) mutable {
     if (told != message) options.on_notice(told = message);

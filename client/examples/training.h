@@ -26,6 +26,10 @@ struct Progress {
 
 struct TrainingOptions {
   size_t replica = 0;
+  // Not empty: the replica has this name from `weightmesh run`, and no number. Machines come and go
+  // there, so the data has no fixed shards. The replica draws from all rows, in an order that
+  // follows from its name.
+  std::string name;
   size_t replicas = 1;
   size_t workers = 1;  // of each replica: see group.h
   size_t rounds = 280;
@@ -39,7 +43,7 @@ struct TrainingOptions {
   std::function<void(const std::string&)> on_notice = [](const std::string&) {};  // messages
 };
 
-// Options of TrainOnMesh. run_id is required; TrainOnMesh sets replicas_min and replica_name.
+// Options of TrainOnMesh. TrainOnMesh sets replicas_min, and the name of a replica with a number.
 struct MeshOptions : weightmesh::Options {
   bool join = false;  // only join a run that has started; never start one
   // Overlap and async: a replica that was held up skips the rounds that it missed, and ends with

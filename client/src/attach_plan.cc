@@ -4,6 +4,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <charconv>
 #include <climits>
 #include <cmath>
 #include <cstdlib>
@@ -52,38 +53,65 @@ Status CheckName(const std::string& what, const char* name) {
   return {};
 }
 
-std::string DefaultReplicaName() {
+std::string_view Text(const char* text) { return text == nullptr ? "" : text; }
+
+// Empty if the variable is not set.
+std::string Variable(const char* name) { return std::string(Text(std::getenv(name))); }
+
+std::string HostName() {
   char hostname[HOST_NAME_MAX + 1] = {};
-  if (gethostname(hostname, sizeof hostname - 1) != 0 || *hostname == '\0') {
-    std::strcpy(hostname, "localhost");
-  }
-  const char* local_rank = std::getenv("LOCAL_RANK");
-  const bool given = local_rank != nullptr && *local_rank != '\0';
-  return std::string(hostname) + "/" + (given ? local_rank : "0");
+  if (gethostname(hostname, sizeof hostname - 1) != 0 || *hostname == '\0') return "localhost";
+  return hostname;
 }
 
 std::string SocketPath(const char* given) {
-  if (given != nullptr && *given != '\0') return given;
-  const char* from_environment = std::getenv("WEIGHTMESH_SOCKET");
-  if (from_environment != nullptr && *from_environment != '\0') return from_environment;
-  return kSocketPathDefault;
+  if (!Text(given).empty()) return given;
+  const std::string from_environment = Variable("WEIGHTMESH_SOCKET");
+  return from_environment.empty() ? kSocketPathDefault : from_environment;
+}
+
+Status PlanRunId(const char* given, std::string* run_id) {
+  const bool is_given = !Text(given).empty();
+  *run_id = is_given ? given : Variable("WEIGHTMESH_RUN_ID");
+  if (run_id->empty()) {
+    return Invalid(
+        "options.run_id is empty, and WEIGHTMESH_RUN_ID is not set: give all trainers of one job "
+        "the same run_id, or start them by `weightmesh run`");
+  }
+  return CheckName(is_given ? "options.run_id" : "WEIGHTMESH_RUN_ID", run_id->c_str());
+}
+
+Status PlanReplicaName(const char* given, std::string* name) {
+  if (!Text(given).empty()) {
+    *name = given;
+    return CheckName("options.replica_name", given);
+  }
+  const std::string prefix = Variable("WEIGHTMESH_REPLICA_PREFIX");
+  const std::string local_rank = Variable("LOCAL_RANK");
+  *name = (prefix.empty() ? HostName() : prefix) + "/" + (local_rank.empty() ? "0" : local_rank);
+  const std::string source = prefix.empty() ? "hostname" : "WEIGHTMESH_REPLICA_PREFIX";
+  return CheckName("the default replica_name (<" + source + ">/<LOCAL_RANK>)", name->c_str());
 }
 
 Status PlanNames(const weightmesh_options& options, AttachPlan* plan) {
-  if (options.run_id == nullptr || *options.run_id == '\0') {
-    return Invalid("options.run_id is empty: give all trainers of one job the same run_id");
-  }
-  if (Status status = CheckName("options.run_id", options.run_id); !status.ok()) return status;
-  plan->request.run_id = options.run_id;
-  const bool named = options.replica_name != nullptr && *options.replica_name != '\0';
-  const std::string name = named ? options.replica_name : DefaultReplicaName();
-  const std::string what =
-      named ? "options.replica_name" : "the default replica_name (<hostname>/<LOCAL_RANK>)";
-  if (Status status = CheckName(what, name.c_str()); !status.ok()) return status;
-  plan->request.replica_name = name;
   plan->socket_path = SocketPath(options.socket_path);
   plan->request.client_version = kClientVersion;
-  return {};
+  if (Status status = PlanRunId(options.run_id, &plan->request.run_id); !status.ok()) return status;
+  return PlanReplicaName(options.replica_name, &plan->request.replica_name);
+}
+
+// The variable is the size of the job, so a transfer ignores it.
+Status PlanReplicasMin(const weightmesh_options& options, uint32_t* replicas) {
+  const std::string text = Variable("WEIGHTMESH_REPLICAS_MIN");
+  if (options.replicas_min != 0 || options.is_transfer != 0 || text.empty()) {
+    return Choose("replicas_min", options.replicas_min, 1, kReplicasMinMax, 1, replicas);
+  }
+  const char* const end = text.data() + text.size();
+  const std::from_chars_result read = std::from_chars(text.data(), end, *replicas);
+  const bool is_number = read.ec == std::errc() && read.ptr == end;
+  if (is_number && *replicas >= 1 && *replicas <= kReplicasMinMax) return {};
+  return Invalid("WEIGHTMESH_REPLICAS_MIN is '" + text + "': give a whole number from 1 to " +
+                 std::to_string(kReplicasMinMax) + ", or set options.replicas_min");
 }
 
 // Only async uses staleness_rounds_max. In another mode a value is a mistake: refuse it.
@@ -130,8 +158,7 @@ Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
                           WEIGHTMESH_LOCKSTEP, &request.mode)) ||
       bad(status = Choose("wire", options.wire, WEIGHTMESH_FP32, WEIGHTMESH_MOD4, WEIGHTMESH_FP32,
                           &request.wire)) ||
-      bad(status = Choose("replicas_min", options.replicas_min, 1, kReplicasMinMax, 1,
-                          &request.replicas_min)) ||
+      bad(status = PlanReplicasMin(options, &request.replicas_min)) ||
       bad(status =
               Choose("round_deadline_ms", options.round_deadline_ms, kRoundDeadlineMinMs,
                      kRoundDeadlineMaxMs, kRoundDeadlineDefaultMs, &request.round_deadline_ms)) ||
@@ -417,7 +444,7 @@ Status ReadWeights(const weightmesh_weights* given, AttachPlan* plan, Weights* w
 
 Status MakeAttachPlan(const weightmesh_options* given, const weightmesh_tensor* tensors,
                       const weightmesh_weights* given_weights, AttachPlan* plan, Weights* weights) {
-  if (given == nullptr) return Invalid("options is null: pass options with at least run_id set");
+  if (given == nullptr) return Invalid("options is null: pass a weightmesh_options");
   weightmesh_options options;
   weightmesh_weights callers;
   uint64_t parameters = 0;

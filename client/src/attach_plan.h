@@ -1,5 +1,5 @@
 // AttachPlan: the checked request of one attach, with the defaults filled in. Pure, except for the
-// environment (WEIGHTMESH_SOCKET, LOCAL_RANK, WEIGHTMESH_CPU) and the hostname.
+// environment (the variables of `weightmesh run`, LOCAL_RANK, WEIGHTMESH_CPU) and the hostname.
 #pragma once
 
 #include <cstddef>

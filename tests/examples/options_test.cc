@@ -19,13 +19,13 @@ struct Parsed {
   std::string error;
 };
 
-Parsed Parse(std::vector<const char*> arguments) {
+Parsed Parse(std::vector<const char*> arguments, const JobVariables& job = {}) {
   arguments.insert(arguments.begin(), "letter_trainer");
   Parsed parsed;
   ::testing::internal::CaptureStdout();
   ::testing::internal::CaptureStderr();
-  parsed.options =
-      ParseCommandLine(static_cast<int>(arguments.size()), arguments.data(), &parsed.exit_code);
+  parsed.options = ParseCommandLine(static_cast<int>(arguments.size()), arguments.data(),
+                                    &parsed.exit_code, job);
   parsed.out = ::testing::internal::GetCapturedStdout();
   parsed.error = ::testing::internal::GetCapturedStderr();
   return parsed;
@@ -139,6 +139,35 @@ TEST(CommandLine, JoinsARun) {
   ExpectUsageError({"--consensus", "0", "--method", "none"}, "--consensus needs --method mesh");
   ExpectUsageError({"--keep-up"}, "--keep-up needs --mode overlap or async");
   ExpectUsageError({"--start-timeout-ms", "0"}, "--start-timeout-ms");
+}
+
+TEST(CommandLine, TakesFromTheLauncherWhatItLeavesOut) {
+  const JobVariables job = {"job-7", "4", "node.2/0"};
+  const Options launched = Parse({}, job).options.value();
+  EXPECT_EQ(launched.mesh.run_id, "job-7");
+  EXPECT_EQ(launched.training.replicas, 4U);
+  EXPECT_EQ(launched.training.name, "node.2/0");
+  EXPECT_TRUE(launched.mesh.counts_steps);
+
+  const Options given =
+      Parse({"--run-id=mine", "--replicas=2", "--replica=1"}, job).options.value();
+  EXPECT_EQ(given.mesh.run_id, "mine");
+  EXPECT_EQ(given.training.replicas, 2U);
+  EXPECT_EQ(given.training.name, "");
+  EXPECT_FALSE(given.mesh.counts_steps);
+
+  const Options without_mesh = Parse({"--method=none"}, job).options.value();
+  EXPECT_EQ(without_mesh.training.replicas, 1U);
+  EXPECT_EQ(without_mesh.training.name, "");
+  EXPECT_EQ(Parse({}).options.value().mesh.run_id, "letter");
+}
+
+TEST(CommandLine, NamesAWrongVariableOfTheLauncher) {
+  for (const std::string text : {"0", "2049", "-1", "four", "4x", "99999999999999999999"}) {
+    const Parsed parsed = Parse({}, {"job", text, "node/0"});
+    EXPECT_EQ(parsed.exit_code, 2) << text;
+    EXPECT_THAT(parsed.error, HasSubstr("WEIGHTMESH_REPLICAS_MIN is '" + text + "': give"));
+  }
 }
 
 TEST(CommandLine, TakesSeveralFilesToEvaluate) {

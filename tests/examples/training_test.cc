@@ -96,6 +96,15 @@ TEST(TrainAlone, ReplicasDifferByTheirShards) {
   EXPECT_NE(TrainAlone(Letter(), options).weights, first.weights);
 }
 
+TEST(TrainAlone, ReplicasWithoutANumberDifferByTheirNames) {
+  TrainingOptions options = Short(2);
+  options.name = "node.0/0";
+  const TrainingResult first = TrainAlone(Letter(), options);
+  EXPECT_EQ(TrainAlone(Letter(), options).weights, first.weights);
+  options.name = "node.1/0";
+  EXPECT_NE(TrainAlone(Letter(), options).weights, first.weights);
+}
+
 // Without a daemon TrainOnMesh trains alone, reports that once, and does not fail.
 TEST(TrainOnMesh, WithoutADaemonTrainsOnAlone) {
   for (const weightmesh_mode mode : {WEIGHTMESH_LOCKSTEP, WEIGHTMESH_OVERLAP}) {

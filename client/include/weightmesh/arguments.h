@@ -31,19 +31,21 @@ typedef struct weightmesh_weights {
   uint64_t flags; /* 0 */
 } weightmesh_weights;
 
-/* Options of an attach. 0 or NULL selects the default, which is given in brackets. */
+/* Options of an attach. 0 or NULL selects the default, which is given in brackets.
+ * `weightmesh run` sets the variables $WEIGHTMESH_…, so a trainer that it starts needs no names. */
 typedef struct weightmesh_options {
   size_t struct_size;
-  const char* socket_path;  /* of the daemon [$WEIGHTMESH_SOCKET, or /run/weightmesh/attach.sock] */
-  const char* run_id;       /* names the training job; required */
-  const char* replica_name; /* unique in the run [<hostname>/<LOCAL_RANK or 0>] */
+  const char* socket_path; /* of the daemon [$WEIGHTMESH_SOCKET, or /run/weightmesh/attach.sock] */
+  const char* run_id; /* names the training job [$WEIGHTMESH_RUN_ID; one of them is required] */
+  /* Unique in the run. [<$WEIGHTMESH_REPLICA_PREFIX or hostname>/<$LOCAL_RANK or 0>] */
+  const char* replica_name;
 
   /* These must be the same on all replicas of the run: */
   uint64_t seed;         /* of the schedule */
   uint32_t schedule;     /* weightmesh_schedule [WEIGHTMESH_HASH_CYCLE] */
   uint32_t mode;         /* weightmesh_mode [WEIGHTMESH_LOCKSTEP] */
   uint32_t wire;         /* weightmesh_format [WEIGHTMESH_FP32] */
-  uint32_t replicas_min; /* replicas to wait for before the first round [1] */
+  uint32_t replicas_min; /* the first round waits for so many [$WEIGHTMESH_REPLICAS_MIN, or 1] */
   double alpha;          /* mixing weight, in (0, 1] [0.5] */
   /* Longest wait of a round. [A round ends when no data has moved for about 5 s, or when only
    * sources are left that need over three times as long as the others. Such a replica fits a run

@@ -55,17 +55,19 @@ struct Tensor {
 };
 
 // weightmesh_options. Empty or 0 selects the default, which is given in brackets.
+// `weightmesh run` sets the variables $WEIGHTMESH_…, so a trainer that it starts needs no names.
 struct Options {
-  std::string socket_path;   // of the daemon [$WEIGHTMESH_SOCKET, or /run/weightmesh/attach.sock]
-  std::string run_id;        // names the training job; required
-  std::string replica_name;  // unique in the run [<hostname>/<LOCAL_RANK or 0>]
+  std::string socket_path;  // of the daemon [$WEIGHTMESH_SOCKET, or /run/weightmesh/attach.sock]
+  std::string run_id;       // names the training job [$WEIGHTMESH_RUN_ID; one of them is required]
+  // Unique in the run. [<$WEIGHTMESH_REPLICA_PREFIX or hostname>/<$LOCAL_RANK or 0>]
+  std::string replica_name;
 
   // These must be the same on all replicas of the run:
   uint64_t seed = 0;
   weightmesh_schedule schedule = WEIGHTMESH_HASH_CYCLE;
   weightmesh_mode mode = WEIGHTMESH_LOCKSTEP;
   weightmesh_format wire = WEIGHTMESH_FP32;
-  uint32_t replicas_min = 1;       // replicas to wait for before the first round
+  uint32_t replicas_min = 0;       // the start waits for so many [$WEIGHTMESH_REPLICAS_MIN, or 1]
   double alpha = 0.5;              // mixing weight, in (0, 1]
   uint64_t round_deadline_ms = 0;  // a hard limit; 0: a round goes on while data arrives
   uint64_t segments = 0;           // equal slices of the model: best WEIGHTMESH_SEGMENTS_AUTO [18]
