@@ -25,9 +25,10 @@ absl::StatusOr<std::unique_ptr<HttpPort>> ListenForHttp(const v1::DaemonConfig& 
   return nullptr;
 }
 
-void ServeSite(MeshSource* source, const std::string& version, HttpPort* port) {
-  port->Serve([site = Site(source, version, PageFiles())](const httplib::Request& request,
-                                                          httplib::Response* answer) {
+void ServeSite(MeshSource* source, CurveRecorder* curves, const std::string& version,
+               HttpPort* port) {
+  port->Serve([site = Site(source, curves, version, PageFiles())](const httplib::Request& request,
+                                                                  httplib::Response* answer) {
     site.Answer(request, answer);
   });
 }

@@ -6,6 +6,7 @@
 
 #include "absl/status/statusor.h"
 #include "daemon/control/mesh/mesh_source.h"
+#include "daemon/web/curve_recorder.h"
 #include "daemon/web/http_port.h"
 #include "proto/weightmesh/v1/daemon_config.pb.h"
 
@@ -15,7 +16,8 @@ namespace weightmesh {
 // wanted, or because the default port is in use. Only an address that was asked for must be free.
 absl::StatusOr<std::unique_ptr<HttpPort>> ListenForHttp(const v1::DaemonConfig& config);
 
-// Answers clients of `port`. `source` must outlive the port.
-void ServeSite(MeshSource* source, const std::string& version, HttpPort* port);
+// Answers clients of `port`. `source` and `curves` must outlive the port.
+void ServeSite(MeshSource* source, CurveRecorder* curves, const std::string& version,
+               HttpPort* port);
 
 }  // namespace weightmesh

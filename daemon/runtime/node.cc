@@ -130,7 +130,7 @@ class Node::Impl final : public ActionHandler {
   void FindSeeds();
   PeerClientOptions CallOptions();
 
-  void Feed(const Event& event) { loop_->Feed(event); }
+  void Feed(const Event& event);
   // Logs a message of another thread.
   void PostLog(bool is_warning, std::string text) {
     executor_->Post([this, is_warning, text = std::move(text)] {
@@ -167,7 +167,8 @@ class Node::Impl final : public ActionHandler {
   std::unique_ptr<NodeService> service_;
   std::unique_ptr<ControlServer> server_;
   std::unique_ptr<TlsWatch> tls_watch_;
-  std::unique_ptr<HttpPort> http_;  // null: none
+  std::unique_ptr<CurveRecorder> curves_;  // null without http_
+  std::unique_ptr<HttpPort> http_;         // null: none
   std::unique_ptr<PeerClient> peers_;
   std::unique_ptr<Router> router_;
   std::unique_ptr<PathCheck> path_check_;
@@ -188,7 +189,10 @@ absl::Status Node::Impl::Open() {
   v1::DaemonConfig effective = config_;
   effective.set_http_address(http_address());
   service_ = std::make_unique<NodeService>(std::move(effective), self_.version, executor_.get());
-  if (http_ != nullptr) ServeSite(service_.get(), self_.version, http_.get());
+  if (http_ != nullptr) {
+    curves_ = std::make_unique<CurveRecorder>(service_.get());
+    ServeSite(service_.get(), curves_.get(), self_.version, http_.get());
+  }
   if (certificate_ != nullptr) gatekeeper_ = std::make_shared<Gatekeeper>(certificate_);
   ServerOptions server_options = ServerOptionsOf(config_.limits(), gatekeeper_);
   server_options.pipes = service_.get();
@@ -334,6 +338,16 @@ PeerClientOptions Node::Impl::CallOptions() {
   options.gatekeeper = gatekeeper_;
   options.on_no_connection = [this](const std::string& address) { tls_watch_->Examine(address); };
   return options;
+}
+
+void Node::Impl::Feed(const Event& event) {
+  if (curves_ != nullptr && std::holds_alternative<AttachRequested>(event)) {
+    curves_->BeforeAttach(loop_->core().Stats(""));
+  }
+  loop_->Feed(event);
+  if (curves_ != nullptr && std::holds_alternative<Published>(event)) {
+    curves_->OnPublished(Executor::Now());
+  }
 }
 
 void Node::Impl::FindSeeds() {

@@ -57,6 +57,8 @@ add_custom_command(
 add_library(weightmesh_web STATIC
   api.cc
   client_stream.cc
+  curve_log.cc
+  curve_recorder.cc
   http_port.cc
   mesh_metrics.cc
   metrics.cc

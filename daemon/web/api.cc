@@ -111,9 +111,9 @@ absl::StatusOr<std::string> AnswerApi(absl::string_view command, const Parameter
     return Json(
         Question<ConfigReport>([&](auto done) { source->Config(std::move(done)); }).Await());
   }
-  return absl::NotFoundError(
-      absl::StrCat("there is no /api/", command,
-                   "; there are topology, stats, links, runs, config, events and schedule"));
+  return absl::NotFoundError(absl::StrCat(
+      "there is no /api/", command,
+      "; there are topology, stats, links, runs, config, events, schedule and curves"));
 }
 
 }  // namespace weightmesh

@@ -96,7 +96,8 @@ absl::StatusOr<Site::Content> Site::Find(const std::string& path,
   if (path == "/metrics") return ShowMetrics();
   absl::string_view name = path;
   if (absl::ConsumePrefix(&name, "/api/")) {
-    absl::StatusOr<std::string> json = AnswerApi(name, parameters, source_);
+    absl::StatusOr<std::string> json =
+        name == "curves" ? curves_->Json() : AnswerApi(name, parameters, source_);
     if (!json.ok()) return json.status();
     return Content{"application/json", *std::move(json)};
   }
@@ -107,7 +108,7 @@ absl::StatusOr<Site::Content> Site::Find(const std::string& path,
   }
   return absl::NotFoundError(
       "nothing is here; there are /, /metrics, /livez, /readyz, and /api/topology, stats, links, "
-      "runs, config, events and schedule");
+      "runs, config, events, schedule and curves");
 }
 
 // Any answer shows that the loop turns, except for that to a full queue.

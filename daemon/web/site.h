@@ -3,7 +3,7 @@
 //   /livez     200 while the core's loop turns
 //   /readyz    200, or 503 with the reason why trainers cannot attach
 //   /metrics   for Prometheus
-//   /api/...   JSON for programs (api.h)
+//   /api/...   JSON for programs (api.h, curve_recorder.h)
 //   /          the page for people
 #pragma once
 
@@ -13,6 +13,7 @@
 #include "absl/types/span.h"
 #include "daemon/control/mesh/mesh_source.h"
 #include "daemon/web/api.h"
+#include "daemon/web/curve_recorder.h"
 #include "daemon/web/page_files.h"
 
 namespace httplib {
@@ -22,13 +23,14 @@ struct Response;
 
 namespace weightmesh {
 
-// Has no state of its own; all data comes from the MeshSource. Any thread, several at the same
-// time. Methods wait for the core, but at most for some seconds.
+// Has no state of its own; all data comes from the MeshSource and the recorder. Any thread, several
+// at the same time. Methods wait for the core, but at most for some seconds.
 class Site {
  public:
-  // `source` must outlive the site. `version`: weightmeshd --version.
-  Site(MeshSource* source, std::string version, absl::Span<const PageFile> page)
-      : source_(source), version_(std::move(version)), page_(page) {}
+  // `source` and `curves` must outlive the site. `version`: weightmeshd --version.
+  Site(MeshSource* source, CurveRecorder* curves, std::string version,
+       absl::Span<const PageFile> page)
+      : source_(source), curves_(curves), version_(std::move(version)), page_(page) {}
 
   // Fills in the answer, errors included.
   void Answer(const httplib::Request& request, httplib::Response* answer) const;
@@ -45,6 +47,7 @@ class Site {
   absl::StatusOr<Content> ShowMetrics() const;
 
   MeshSource* const source_;
+  CurveRecorder* const curves_;
   const std::string version_;
   const absl::Span<const PageFile> page_;
 };

@@ -1,5 +1,5 @@
 # Tests of the Python package, most with a real daemon.
-weightmesh_python_tests(QUICK cadence launched_example library)
+weightmesh_python_tests(QUICK cadence curves launched_example library)
 weightmesh_python_tests(
   QUICK checkpoint_file counting launcher local_steps mesh progress restart streaming
   CI sites slow_link

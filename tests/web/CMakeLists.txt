@@ -1,5 +1,6 @@
 # Tests of the HTTP server: real requests on loopback, with a fake core behind it.
-weightmesh_tests(web QUICK http_port metrics site LIBRARIES weightmesh_fake_mesh weightmesh_web PkgConfig::cpp_httplib)
+weightmesh_tests(web QUICK curves http_port metrics site
+  LIBRARIES weightmesh_fake_mesh weightmesh_web PkgConfig::cpp_httplib)
 
 # Files are embedded as they are for the page.
 set(embedded ${CMAKE_CURRENT_BINARY_DIR}/embedded.cc)

@@ -6,6 +6,7 @@
 #include <httplib.h>
 
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -22,8 +23,9 @@ class SiteFixture : public ::testing::Test {
     auto port = HttpPort::Listen("127.0.0.1:0");
     ASSERT_TRUE(port.ok()) << port.status();
     port_ = *std::move(port);
+    curves_.emplace(source());
     const auto handler = [this](const httplib::Request& request, httplib::Response* answer) {
-      Site(source(), "1.2.3", page_).Answer(request, answer);
+      Site(source(), &*curves_, "1.2.3", page_).Answer(request, answer);
     };
     port_->Serve(handler, /*request_time_max=*/std::chrono::hours(1));
   }
@@ -45,6 +47,7 @@ class SiteFixture : public ::testing::Test {
   FakeMeshSource source_;
   const std::vector<PageFile> page_ = {{"index.html", "text/html; charset=utf-8", "<p>mesh"},
                                        {"mesh.js", "text/javascript; charset=utf-8", "let a;"}};
+  std::optional<CurveRecorder> curves_;
   std::unique_ptr<HttpPort> port_;
 };
 

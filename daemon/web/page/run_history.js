@@ -1,4 +1,4 @@
-// What the page has seen of one run since it was opened.
+// What the page has seen of one run since it was opened, and the curves from before that.
 import {Activity} from './activity.js';
 import {Curve} from './curve.js';
 
@@ -14,9 +14,18 @@ export class RunHistory {
     this.activity.add(replicas, Number(run.newest_round), now);
     for (const replica of replicas) {
       const round = Number(replica.round);
+      if (round === 0) continue;  // it waits or joins
       for (const {name, value} of replica.scalars)
         this.#curve(name, replica).add(round, Number(value));
-      if (round > 0) this.#curve(DISTANCE, replica).add(round, replica.consensus_distance);
+      this.#curve(DISTANCE, replica).add(round, replica.consensus_distance);
+    }
+  }
+
+  // `curves`: those of this run that the daemon has kept. There the distance has no name.
+  addEarlier(curves) {
+    for (const curve of curves) {
+      if (curve.points.length === 0) continue;
+      this.#curve(curve.name || DISTANCE, curve).prepend(curve.points.map(([x, y]) => ({x, y})));
     }
   }
 

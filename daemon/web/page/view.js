@@ -14,14 +14,16 @@ export class Viewer {
   #steady = new Steady();
 
   // Remembers the answers. To be called for each of them, also while the page shows none.
-  remember({time, runs, stats}) {
+  remember({time, runs, stats, curves}) {
     const known = new Set(runs.runs.map((run) => run.run_id));
     for (const id of this.#histories.keys())
       if (!known.has(id)) this.#histories.delete(id);
     for (const run of runs.runs) {
       if (!this.#histories.has(run.run_id)) this.#histories.set(run.run_id, new RunHistory());
       const replicas = stats.replicas.filter((replica) => replica.run_id === run.run_id);
-      this.#histories.get(run.run_id).add(run, replicas, time);
+      const history = this.#histories.get(run.run_id);
+      history.add(run, replicas, time);
+      history.addEarlier(curves?.filter((curve) => curve.run_id === run.run_id) ?? []);
     }
   }
 

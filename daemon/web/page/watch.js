@@ -9,7 +9,8 @@ const BUSY_SHARE_MAX = 0.25;
 // These change seldom: every how many turns they are asked.
 const TURNS = {
   links: 3,
-  config: 30
+  config: 30,
+  curves: 30  // only until they have come once
 };
 
 // The newest events that the page keeps.
@@ -34,10 +35,18 @@ async function askForSchedule({run, segment}) {
   }
 }
 
+// The curves from before the page was opened. Null: not in this turn. This answer is the largest,
+// so a slow link may lose it alone, and the page then works without it.
+async function askForCurves(turn, before) {
+  const isFirst = before.time === undefined;
+  if (before.hasCurves || !(isFirst || turn % TURNS.curves === 0)) return null;
+  return ask('curves').then((answer) => answer.curves, () => null);
+}
+
 async function askAll(turn, before, choice) {
   const again = (question) =>
       before[question] && turn % TURNS[question] !== 0 ? before[question] : ask(question);
-  const [topology, stats, runs, links, config, events, schedule] = await Promise.all([
+  const [topology, stats, runs, links, config, events, schedule, curves] = await Promise.all([
     ask('topology'),
     ask('stats'),
     ask('runs'),
@@ -45,8 +54,11 @@ async function askAll(turn, before, choice) {
     again('config'),
     askForEvents(before.events),
     askForSchedule(choice()),
+    askForCurves(turn, before),
   ]);
-  return {time: Date.now(), topology, stats, runs, links, config, events, schedule};
+  const time = Date.now();
+  const hasCurves = before.hasCurves || curves !== null;
+  return {time, topology, stats, runs, links, config, events, schedule, curves, hasCurves};
 }
 
 const sleep = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));

@@ -6,27 +6,36 @@ WEIGHTMESH_PROGRAMS: the folder of the built programs. Without it no real daemon
 """
 
 import contextlib
+import json
 import os
 import pathlib
+import re
 import shutil
 import sys
 import unittest
+import urllib.request
 
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect, sync_playwright
 
-from fake_mesh import FakeMesh
+from fake_mesh import RUN, FakeMesh
 from server import PageServer
 from states import STATES
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "python"))
 
 from daemons import DaemonTest
+from launches import eventually
 
 expect.set_options(timeout=20_000)  # for busy machines
 
 SCREEN = {"width": 1360, "height": 900}
 PHONE = {"width": 375, "height": 740}
+
+
+def newest_round(url):
+    with urllib.request.urlopen(url + "api/runs") as answer:
+        return max((int(run["newest_round"]) for run in json.load(answer)["runs"]), default=0)
 
 
 class PageTest(DaemonTest):
@@ -71,6 +80,21 @@ class PageTest(DaemonTest):
             expect(page.locator("#pulls-rows")).to_contain_text("arrived")
             expect(page.locator("#daemon-rows")).to_contain_text("UCX found no RDMA path")
             expect(page.locator("#event-list li")).to_have_count(3)
+
+    def test_curves_begin_at_the_start_of_the_run(self):
+        with self.open(self.serve(FakeMesh(4)).url) as page:  # its run is an hour old
+            expect(page.locator("#charts").get_by_text("round 1", exact=True)).to_have_count(4)
+
+    def test_works_while_the_earlier_curves_do_not_come(self):
+        mesh = FakeMesh(4)
+        mesh.curves = lambda: None
+        with self.open(self.serve(mesh).url) as page:
+            expect(page.locator("#charts figure")).to_have_count(4)
+            expect(page.locator("#charts").get_by_text("round 1", exact=True)).to_have_count(0)
+            # Without its pauses the page soon reaches the turn in which it asks again.
+            page.evaluate("() => { const later = setTimeout; window.setTimeout = (call) => later(call, 0); }")
+            del mesh.curves
+            expect(page.locator("#charts").get_by_text("round 1", exact=True)).to_have_count(4)
 
     def test_shows_what_needs_attention(self):
         with self.open(self.serve(STATES["large"]()).url) as page:
@@ -126,8 +150,11 @@ class PageTest(DaemonTest):
     def test_names_are_only_text(self):
         mesh = FakeMesh(3)
         mesh.names[1] = "<img src=x onerror=alert(1)>"
+        mesh.curves = lambda: {"curves": [{"run_id": RUN, "replica_id": mesh.ids[0], "name": "<img src=y>",
+                                           "points": [[1, 2], [3, 4]]}]}
         with self.open(self.serve(mesh).url) as page:
             expect(page.locator("#replica-rows")).to_contain_text("<img src=x")
+            expect(page.locator("#charts")).to_contain_text("<img src=y>")
             expect(page.locator("img")).to_have_count(0)
 
     def test_the_keyboard_reaches_all_controls(self):
@@ -141,7 +168,10 @@ class PageTest(DaemonTest):
 
     @unittest.skipUnless("WEIGHTMESH_PROGRAMS" in os.environ, "WEIGHTMESH_PROGRAMS names no folder")
     def test_a_real_daemon(self):
-        with self.open(self.start_letter_mesh(os.environ["WEIGHTMESH_PROGRAMS"])) as page:
+        url = self.start_letter_mesh(os.environ["WEIGHTMESH_PROGRAMS"])
+        eventually(lambda: newest_round(url) > 30, lambda: "the run has no round 30")
+        with self.open(url) as page:
+            expect(page.locator("#charts").get_by_text(re.compile("^round [12]$"))).to_have_count(1)  # the distance
             expect(page.locator("#headline")).to_have_text("2 replicas are training")
             expect(page.locator("#ring .pull")).to_have_count(2)
             expect(page.locator("#charts")).to_contain_text("loss")

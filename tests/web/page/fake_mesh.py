@@ -105,6 +105,17 @@ class FakeMesh:
         return {"node_id": identity(self.addresses[0]), "uptime_ms": uptime, "replicas": rows, "frames_refused": "0",
                 "frame_refusals": [], "answers_unasked": "0"}
 
+    def curves(self):
+        """Of what stats() reports, from round 1 on."""
+        rounds = range(1, self.round(), 100)
+        rows = []
+        for replica in self.stats()["replicas"] if self.started else []:
+            values = {scalar["name"]: scalar["value"] for scalar in replica["scalars"]}
+            for name, now in {"": replica["consensus_distance"], **values}.items():
+                points = [[x, now * (x / self.round()) ** (-0.1 if name == "loss" else 0.1)] for x in rounds]
+                rows.append({"run_id": RUN, "replica_id": replica["replica_id"], "name": name, "points": points})
+        return {"curves": rows}
+
     def links(self):
         rows = []
         for k in range(1, self.nodes):
