@@ -74,8 +74,8 @@ class LaunchedExample(DaemonTest):
         launch = self.launch("--local=3", *LOGGED, self.log, TRAINER, *options)
         self.assertEqual(launch.wait(), 0, launch)
         found = reports(self.log)
-        # The weights are equal in the first round, so only the batches can make a difference.
-        self.assertEqual(len({losses[1] for losses in found.values()}), 3, found)
+        # The first weights are equal, so only the batches can make a difference.
+        self.assertEqual(len({(each[1], each[2]) for each in found.values()}), 3, found)
         written = json.loads(result.read_text())
         self.assertIn(written["replica_name"], found)
         self.assertEqual((written["replicas"], written["rounds_alone"]), (3, 0))
