@@ -6,6 +6,23 @@
 #include "absl/strings/str_cat.h"
 
 namespace weightmesh {
+namespace {
+
+// A daemon that has met one member of the mesh has learnt of all others within this time.
+constexpr absl::Duration kLearnsOfAllWithin = absl::Seconds(1);
+
+// Whether this daemon has come after the start of `run`, and has heard from all others since then.
+// Founders that none of them has claimed have died before.
+bool HasHeardAll(const NodeContext& context, const Run& run) {
+  const absl::Duration known_for = context.now() - run.started_at;
+  return known_for >= kLearnsOfAllWithin &&
+         run.Age(context.now()) >= known_for + kLearnsOfAllWithin &&
+         std::ranges::all_of(context.mesh().peers(), [](const auto& entry) {
+           return entry.second.silent() || entry.second.Answers();
+         });
+}
+
+}  // namespace
 
 void StartGate::StartWhenLinked(Run* run) {
   run->awaits_links_until =
@@ -25,7 +42,7 @@ bool StartGate::HasAllLinks(const Run& run) {
     const bool is_redirected_around = member.host_gone || (peer != nullptr && peer->silent());
     if (is_redirected_around) continue;
     if (member.node.IsZero()) {
-      has_all = false;
+      has_all = has_all && HasHeardAll(*context_, run);
     } else if (needs_links) {
       context_->mesh().Connect(member.node);
       has_all &= context_->mesh().IsLinked(member.node);
