@@ -104,6 +104,8 @@ void AddNewCertificates(CLI::App* app, CommandLine* line) {
   made->add_option("--days", wanted.days, "How long the certificates are valid")
       ->check(CLI::Range(1, 3650))
       ->capture_default_str();
+  made->add_flag("--any-date", wanted.any_date,
+                 "With --secret-file: valid at any date, so that no clock matters");
   made->add_option("--secret-file", wanted.secret_file,
                    "File with a token of `weightmesh run`. It is the authority's key, so the "
                    "certificates belong to that job's mesh; the folder gets no authority")

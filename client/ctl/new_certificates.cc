@@ -26,6 +26,8 @@ constexpr absl::Duration kDay = absl::Hours(24);
 constexpr absl::Duration kAuthorityLife = absl::Hours(24 * 3650);
 // Certificates are valid at once on machines whose clock is late.
 constexpr absl::Duration kClocksDiffer = kDay;
+// From 1970 to the end of 9999, which RFC 5280 names for a certificate without an end.
+constexpr ValidTime kAnyDate{absl::UnixEpoch(), absl::FromUnixSeconds(253402300799)};
 constexpr mode_t kPrivate = 0600;
 constexpr mode_t kPublic = 0644;
 
@@ -91,12 +93,11 @@ absl::StatusOr<Authority> LoadOrMakeAuthority(const std::string& folder, absl::T
 }
 
 absl::Status MakeOne(const Authority& authority, const Identity& identity, const std::string& root,
-                     absl::Time now, int days, std::string* report) {
+                     ValidTime valid, std::string* report) {
   const std::string folder = absl::StrCat(root, "/", RoleWord(identity.role), "/", identity.name);
   const TlsFiles files = TlsFilesIn(folder);
   const bool is_renewed = std::filesystem::exists(files.certificate);
-  const absl::StatusOr<KeyPair> pair =
-      authority.Sign(identity, {now - kClocksDiffer, now + days * kDay});
+  const absl::StatusOr<KeyPair> pair = authority.Sign(identity, valid);
   if (!pair.ok()) return pair.status();
   absl::Status done = MakeFolder(folder);
   if (done.ok()) done = WriteFile(files.private_key, pair->private_key, kPrivate, true);
@@ -129,15 +130,20 @@ absl::StatusOr<std::string> MakeCertificates(const NewCertificates& wanted, absl
     if (!valid.ok()) return valid.status();
     if (*valid != identity) return absl::InvalidArgumentError("--domain must not hold a \"/\"");
   }
+  if (wanted.any_date && wanted.secret_file.empty()) {
+    return absl::InvalidArgumentError("--any-date needs --secret-file; otherwise give --days");
+  }
+  const auto valid_for = [&](absl::Duration life) {
+    return wanted.any_date ? kAnyDate : ValidTime{now - kClocksDiffer, now + life};
+  };
   std::string report;
   const absl::StatusOr<Authority> authority =
-      wanted.secret_file.empty()
-          ? LoadOrMakeAuthority(wanted.folder + "/authority", now, &report)
-          : AuthorityOfSecret(wanted.secret_file, {now - kClocksDiffer, now + kAuthorityLife});
+      wanted.secret_file.empty() ? LoadOrMakeAuthority(wanted.folder + "/authority", now, &report)
+                                 : AuthorityOfSecret(wanted.secret_file, valid_for(kAuthorityLife));
   if (!authority.ok()) return authority.status();
   for (const Identity& identity : identities) {
     const absl::Status made =
-        MakeOne(*authority, identity, wanted.folder, now, wanted.days, &report);
+        MakeOne(*authority, identity, wanted.folder, valid_for(wanted.days * kDay), &report);
     if (!made.ok()) return made;
   }
   return report;

@@ -17,6 +17,7 @@ struct NewCertificates {
   std::string domain = "weightmesh";
   int days = 365;
   std::string secret_file;  // if not empty, the authority is that of this secret, and is not stored
+  bool any_date = false;    // with a secret: instead of `days`
 };
 
 // Writes folder/ROLE/NAME with certificate.pem, private_key.pem and authority.pem for each name,

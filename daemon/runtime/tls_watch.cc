@@ -23,6 +23,8 @@ namespace {
 constexpr std::chrono::milliseconds kRefreshInterval(500);
 constexpr absl::Duration kStepTimeout = absl::Seconds(1);
 constexpr absl::Duration kExaminedAgain = absl::Seconds(30);
+// A new daemon at a closed port learns from the handshake that another mesh still calls there.
+constexpr absl::Duration kClosedExaminedAgain = absl::Seconds(2);
 // Beyond this number, those are forgotten that could be examined again.
 constexpr size_t kAddressesMax = 4096;
 
@@ -97,14 +99,15 @@ class TlsWatch::Worker {
     const std::shared_ptr<const TlsMaterial> own =
         certificate_ == nullptr ? nullptr : certificate_->Get();
     HandshakeResult result = TryHandshake(*parsed, own.get(), kStepTimeout);
-    if (result.fault == HandshakeFault::kNone && !IsLoopbackHost(parsed->host)) {
+    if (result.fault == HandshakeFault::kNone && !result.is_closed &&
+        !IsLoopbackHost(parsed->host)) {
       const std::string lost = ExaminePort(*parsed, own != nullptr).packet_problem;
       if (!lost.empty()) result.text = absl::StrCat("gets only small messages: ", lost);
     }
     {
       MutexLock lock(&mutex_);
       Fault& fault = faults_[address];
-      fault.next_try = absl::Now() + kExaminedAgain;
+      fault.next_try = absl::Now() + (result.is_closed ? kClosedExaminedAgain : kExaminedAgain);
       if (std::exchange(fault.reported, result.text) == result.text) return;
     }
     if (result.text.empty()) return;

@@ -22,6 +22,8 @@
 namespace weightmesh {
 namespace {
 
+constexpr absl::Duration kSecondTryAfter = absl::Milliseconds(200);
+
 // OpenSSL writes to sockets without MSG_NOSIGNAL. This keeps SIGPIPE from the process.
 class NoSigpipe {
  public:
@@ -143,7 +145,7 @@ HandshakeResult Judge(SSL* connection, const TlsMaterial* own) {
   if (!speaks_tls) {
     const bool is_plaintext =
         ERR_GET_LIB(error) == ERR_LIB_SSL && ERR_GET_REASON(error) == SSL_R_WRONG_VERSION_NUMBER;
-    if (own == nullptr || !is_plaintext) return {};
+    if (own == nullptr || !is_plaintext) return {HandshakeFault::kNone, "", errno != EAGAIN};
     return {
         HandshakeFault::kSpeaksPlaintext,
         "speaks plaintext, and this side TLS; all daemons of a mesh need certificates, or none"};
@@ -165,17 +167,10 @@ HandshakeResult Judge(SSL* connection, const TlsMaterial* own) {
                    "that daemon says which")};
 }
 
-}  // namespace
-
-HandshakeResult TryHandshake(const HostPort& address, const TlsMaterial* own,
-                             absl::Duration timeout) {
-  const NoSigpipe guard;
-  if (own == nullptr) {
-    const Socket plain(address, timeout);
-    if (!plain.is_connected() || SpeaksPlaintext(plain.descriptor())) return {};
-  }
+HandshakeResult ShakeHands(const HostPort& address, const TlsMaterial* own,
+                           absl::Duration timeout) {
   const Socket socket(address, timeout);
-  if (!socket.is_connected()) return {};
+  if (!socket.is_connected()) return {HandshakeFault::kNone, "", /*is_closed=*/true};
   const OpensslPtr<SSL_CTX> context(SSL_CTX_new(TLS_client_method()));
   SSL_CTX_set_min_proto_version(context.get(), TLS1_3_VERSION);
   const OpensslPtr<SSL> connection(SSL_new(context.get()));
@@ -186,6 +181,22 @@ HandshakeResult TryHandshake(const HostPort& address, const TlsMaterial* own,
   const HandshakeResult result = Judge(connection.get(), own);
   ERR_clear_error();
   return result;
+}
+
+}  // namespace
+
+HandshakeResult TryHandshake(const HostPort& address, const TlsMaterial* own,
+                             absl::Duration timeout) {
+  const NoSigpipe guard;
+  if (own == nullptr) {
+    const Socket plain(address, timeout);
+    if (!plain.is_connected() || SpeaksPlaintext(plain.descriptor())) return {};
+  }
+  HandshakeResult result = ShakeHands(address, own, timeout);
+  if (result.fault != HandshakeFault::kOwnCertificate) return result;
+  // A daemon that ends closes the connection, too. But it does not accept a second one.
+  absl::SleepFor(kSecondTryAfter);
+  return ShakeHands(address, own, timeout);
 }
 
 }  // namespace weightmesh

@@ -21,6 +21,7 @@ enum class HandshakeFault {
 struct HandshakeResult {
   HandshakeFault fault = HandshakeFault::kNone;
   std::string text;  // the cause and the cure, after "the daemon at ADDRESS "; empty for kNone
+  bool is_closed = false;  // no connection was made, or the port has closed it at once
 };
 
 // Connects to `address` and tries a handshake with `own`, or for a side without TLS with null. Each
