@@ -11,6 +11,7 @@
 #include <cerrno>
 #include <cstdio>
 #include <cstdlib>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -28,6 +29,7 @@
 #include "daemon/runtime/config/config.h"
 #include "daemon/runtime/config/config_file.h"
 #include "daemon/runtime/config/own_address.h"
+#include "daemon/runtime/launcher_link.h"
 #include "daemon/runtime/log/log.h"
 #include "daemon/runtime/node.h"
 #include "daemon/runtime/notify.h"
@@ -68,11 +70,17 @@ sigset_t BlockSignals() {
   sigaddset(&signals, SIGINT);
   sigaddset(&signals, SIGTERM);
   sigaddset(&signals, SIGHUP);
+  sigaddset(&signals, SIGRTMIN);
   pthread_sigmask(SIG_BLOCK, &signals, nullptr);
   signal(SIGPIPE, SIG_IGN);
+  signal(SIGUSR1, SIG_IGN);  // Slurm warns all processes of a job with these
+  signal(SIGUSR2, SIG_IGN);
   signal(SIGXFSZ, SIG_IGN);  // a write beyond the file size limit then returns an error
   return signals;
 }
+
+// Ends one WaitForEnd. Any thread.
+void SignalEnd() { kill(getpid(), SIGRTMIN); }
 
 // Returns the signal that ends the daemon, or 0 after `limit`. SIGHUP does not end it, but opens
 // the log file again.
@@ -211,11 +219,13 @@ void AwaitEnd(Node* node, const v1::DaemonConfig& config, const std::atomic<bool
   const auto deadline = absl::Milliseconds(static_cast<int64_t>(config.drain_deadline_ms()));
   notifier->Stopping(kStopLimit + (drains ? deadline : absl::ZeroDuration())).IgnoreError();
   if (drains) {
-    spdlog::info(
-        "signal {}: the replicas leave within {}{}; another signal ends the daemon at once", first,
-        absl::FormatDuration(deadline),
-        config.drain_follows_progress() ? " of their last transfer" : "");
-    node->Drain(deadline, [] { kill(getpid(), SIGTERM); });
+    const bool is_ordered = first == SIGRTMIN;
+    spdlog::info("{}: the replicas leave within {}{}{}",
+                 is_ordered ? "the launch ends" : absl::StrCat("signal ", first),
+                 absl::FormatDuration(deadline),
+                 config.drain_follows_progress() ? " of their last transfer" : "",
+                 is_ordered ? "" : "; another signal ends the daemon at once");
+    node->Drain(deadline, SignalEnd);
     WaitForEnd(signals);
   }
   node->Stop();
@@ -223,7 +233,7 @@ void AwaitEnd(Node* node, const v1::DaemonConfig& config, const std::atomic<bool
 
 // Starts the daemon and runs it until a signal. Everything that can fail comes before Node::Serve,
 // and `check` ends there.
-absl::Status Run(v1::DaemonConfig config, bool check, const sigset_t& signals,
+absl::Status Run(v1::DaemonConfig config, bool check, const Launch& launch, const sigset_t& signals,
                  FaultInjector inject_faults) {
   const absl::StatusOr<std::unique_ptr<StateDirectory>> state =
       StateDirectory::Open(config.state_directory());
@@ -243,6 +253,8 @@ absl::Status Run(v1::DaemonConfig config, bool check, const sigset_t& signals,
   options.version = WEIGHTMESH_VERSION;
   options.is_translated = own->is_translated;
   options.is_own = IsOwnAddress;
+  options.launch = launch;
+  options.on_job = LauncherLink::Tell;
   std::string data_port;
   options.open_transport =
       [&](const std::string& address,
@@ -273,7 +285,7 @@ absl::Status Run(v1::DaemonConfig config, bool check, const sigset_t& signals,
   options.on_end = [&must_end, &drains](std::string reason) {
     must_end = std::move(reason);
     drains = false;
-    kill(getpid(), SIGTERM);
+    SignalEnd();
   };
   options.on_alive = [&notifier] { notifier.Alive().IgnoreError(); };
   options.alive_interval =
@@ -283,6 +295,11 @@ absl::Status Run(v1::DaemonConfig config, bool check, const sigset_t& signals,
   if (!node.ok() || check) return node.status();
 
   (*node)->Serve();
+  std::optional<LauncherLink> launcher;
+  if (launch.machine != 0) {
+    launcher.emplace([&node](Launch changed) { (*node)->ChangeLaunch(std::move(changed)); },
+                     SignalEnd);
+  }
   LogStart(config, (*state)->node_id(), (*node)->address(), (*node)->http_address(), data_port,
            certificate->get());
   AwaitEnd(node->get(), config, drains, signals, &notifier);
@@ -316,7 +333,7 @@ int Check(const v1::DaemonConfig& config, const sigset_t& signals, FaultInjector
   v1::Log warnings;  // to standard error
   warnings.set_level(v1::Log::LEVEL_WARNING);
   spdlog::set_default_logger(*MakeLogger(warnings));
-  const absl::Status done = Run(config, /*check=*/true, signals, inject_faults);
+  const absl::Status done = Run(config, /*check=*/true, {}, signals, inject_faults);
   return done.ok() ? kExitGood : Fail(done, kExitFailed);
 }
 
@@ -349,7 +366,7 @@ int RunWeightmeshd(int argc, const char* const* argv, FaultInjector inject_fault
   // Debian builds Abseil for debugging: each lock that gRPC takes would search for deadlocks.
   absl::SetMutexDeadlockDetectionMode(absl::OnDeadlockCycle::kIgnore);
 #endif
-  const sigset_t signals = BlockSignals();
+  sigset_t signals = BlockSignals();
   ContainUcx(LogUcx, [](const char* line) { spdlog::warn("UCX: {}", line); });
   const CommandLineResult parsed = ParseCommandLine(argc, argv, WEIGHTMESH_VERSION);
   if (parsed.exit_code.has_value()) {
@@ -374,7 +391,16 @@ int RunWeightmeshd(int argc, const char* const* argv, FaultInjector inject_fault
   absl::StatusOr<std::shared_ptr<spdlog::logger>> logger = MakeLogger(config->log());
   if (!logger.ok()) return Fail(logger.status(), kExitFailed);
   spdlog::set_default_logger(*logger);
-  if (absl::Status served = Run(*config, /*check=*/false, signals, inject_faults); !served.ok()) {
+  absl::StatusOr<Launch> launch = Launch{};
+  if (parsed.flags.launched) {
+    // A signal to all processes of a job is meant for the trainers. They need the daemon to save.
+    sigdelset(&signals, SIGINT);
+    sigdelset(&signals, SIGTERM);
+    launch = LauncherLink::ReadFirst();
+    if (!launch.ok()) return Fail(launch.status(), kExitUsage);
+  }
+  const absl::Status served = Run(*config, /*check=*/false, *launch, signals, inject_faults);
+  if (!served.ok()) {
     spdlog::error("{}", std::string(served.message()));
     return Fail(served, kExitFailed);
   }

@@ -2,6 +2,8 @@
 // try.
 #include <algorithm>
 #include <chrono>
+#include <cstdlib>
+#include <string_view>
 #include <thread>
 #include <utility>
 
@@ -21,6 +23,13 @@ constexpr int kRejoinPause = 10;
 constexpr std::chrono::milliseconds kJoinRetry{200};
 // Within this time the daemons learn that a replica or a run of the same name is gone.
 constexpr std::chrono::seconds kNewsTime{4};
+
+// The launcher says so if the job may have trained already. To begin alone would train a second
+// model.
+bool MustJoin() {
+  const char* const value = std::getenv("WEIGHTMESH_MUST_JOIN");
+  return value != nullptr && std::string_view(value) == "1";
+}
 
 }  // namespace
 
@@ -49,13 +58,18 @@ Status Attachment::Enter(Entry entry, const weightmesh_options* options,
 // while the replica joins it. So try until the deadline.
 Status Attachment::EnterPatiently(Entry entry, const Weights& weights, weightmesh_joined* joined) {
   const Clock::time_point deadline = StartLimit().end();
+  const auto awaits_daemon = [this](const Status& status) {
+    return status.code == WEIGHTMESH_ALONE && plan_.request.is_transfer == 0 &&
+           plan_.request.lineage == 0 && MustJoin();
+  };
   for (;;) {
     Try last;
     Status status;
     if (entry != Entry::kJoin) status = Found(weights, &last, joined);
-    if (entry == Entry::kFoundOnly) return status;
+    if (entry == Entry::kFoundOnly && !awaits_daemon(status)) return status;
     const bool is_late = last.reply == ReplyCode::kTooLate && entry == Entry::kEither;
-    if (entry == Entry::kJoin || is_late || last.was_interrupted_by_run) {
+    if (entry == Entry::kJoin || is_late ||
+        (last.was_interrupted_by_run && entry != Entry::kFoundOnly)) {
       status = Join(plan_, weights, StartLimit(), &last, joined);
       if (entry == Entry::kFound || !plan_.counts_steps()) entry = Entry::kJoin;
     }
@@ -63,14 +77,16 @@ Status Attachment::EnterPatiently(Entry entry, const Weights& weights, weightmes
     const bool name_may_come_free = last.reply == ReplyCode::kNameInUse && last.joins &&
                                     plan_.counts_steps() && now < begun_ + kNewsTime;
     const bool is_worth_more = last.reply == ReplyCode::kNoRun || name_may_come_free ||
+                               awaits_daemon(status) ||
                                (last.was_interrupted_by_run && plan_.counts_steps());
     if (status.ok() || !is_worth_more) return status;
-    if (now >= deadline && last.was_interrupted_by_run) {
+    if (now >= deadline && (last.was_interrupted_by_run || awaits_daemon(status))) {
       return {WEIGHTMESH_START_TIMEOUT, "the join did not end in time: " + status.message};
     }
     if (now >= deadline) return status;
     if (last.reply == ReplyCode::kNoRun && plan_.counts_steps())
       progress().TellLater(status.message);
+    if (awaits_daemon(status)) progress().TellLater("waits for the daemon of its launcher");
     if (!PauseBeforeRetry(deadline)) return Interrupted();
   }
 }

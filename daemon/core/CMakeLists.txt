@@ -68,6 +68,8 @@ add_library(weightmesh_core STATIC
   ended_runs.cc
   founding.cc
   founding_mismatch.cc
+  job.cc
+  job_founding.cc
   joining.cc
   lost_nodes.cc
   namesakes.cc

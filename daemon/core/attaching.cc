@@ -78,6 +78,11 @@ void Attaching::Check(const AttachRequested& event, bool arena_is_ready) {
   if (std::string limit = DescribeLimit(event); !limit.empty()) {
     return Refuse(event, attach::ReplyCode::kLimit, std::move(limit));
   }
+  if (!event.returns()) {
+    job_->Tick();
+    std::string refusal = job_->Refusal(event.run_id, event.founding.config);
+    if (!refusal.empty()) return Refuse(event, attach::ReplyCode::kLimit, std::move(refusal));
+  }
   if (joining_->FoundsAgain(event)) {
     FoundAgain(event, arena_is_ready);
   } else if (event.joins) {

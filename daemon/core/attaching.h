@@ -27,7 +27,7 @@ class Attaching {
   // All must outlive this.
   Attaching(const NodeCoreOptions* options, NodeContext* context, RunTable* runs,
             LocalReplicas* replicas, EndedRuns* ended_runs, Founding* founding, Joining* joining,
-            StartGate* gate)
+            StartGate* gate, Job* job)
       : options_(*options),
         context_(context),
         runs_(runs),
@@ -35,7 +35,8 @@ class Attaching {
         ended_runs_(ended_runs),
         founding_(founding),
         joining_(joining),
-        gate_(gate) {}
+        gate_(gate),
+        job_(job) {}
 
   void Request(const AttachRequested& event);
   void ArenaIsReady(AttachId attach);
@@ -69,6 +70,7 @@ class Attaching {
   Founding* const founding_;
   Joining* const joining_;
   StartGate* const gate_;
+  Job* const job_;
   AwaitedArenas awaited_arenas_;
 };
 

@@ -87,6 +87,8 @@ void Draining::EndOverdue() {
 // Tells the others once. Returns true when all of them have heard, or the time for that is over.
 bool Draining::HasLeftMesh() {
   if (drain_->farewell_ends == absl::InfiniteFuture()) {
+    drain_->stays_for_job = job_->MustStay();
+    if (drain_->stays_for_job) return false;
     drain_->farewell_ends = context_->now() + kFarewell;
     context_->mesh().Leave();
   }
@@ -94,7 +96,7 @@ bool Draining::HasLeftMesh() {
 }
 
 absl::Time Draining::next_deadline() const {
-  if (!drain_.has_value() || drain_->done) return absl::InfiniteFuture();
+  if (!drain_.has_value() || drain_->done || drain_->stays_for_job) return absl::InfiniteFuture();
   return drain_->farewell_ends == absl::InfiniteFuture() ? drain_->deadline : drain_->farewell_ends;
 }
 

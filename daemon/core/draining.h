@@ -19,8 +19,13 @@ namespace weightmesh {
 class Draining {
  public:
   // All must outlive this.
-  Draining(NodeContext* context, LocalReplicas* replicas, Attaching* attaching, Founding* founding)
-      : context_(context), replicas_(replicas), attaching_(attaching), founding_(founding) {}
+  Draining(NodeContext* context, LocalReplicas* replicas, Attaching* attaching, Founding* founding,
+           Job* job)
+      : context_(context),
+        replicas_(replicas),
+        attaching_(attaching),
+        founding_(founding),
+        job_(job) {}
 
   // Begins to drain, or changes the deadline.
   void Begin(const DrainRequested& event);
@@ -36,6 +41,7 @@ class Draining {
     absl::Duration patience;  // after the last transfer; zero: the deadline is a hard limit
     bool leaves_mesh = false;
     absl::Time farewell_ends = absl::InfiniteFuture();  // finite: this daemon says that it leaves
+    bool stays_for_job = false;
     bool done = false;
   };
 
@@ -48,6 +54,7 @@ class Draining {
   LocalReplicas* const replicas_;
   Attaching* const attaching_;
   Founding* const founding_;
+  Job* const job_;
   std::optional<Drain> drain_;
 };
 

@@ -37,6 +37,10 @@ void Founding::TryStart(Run* run) {
   });
   // But a daemon that has refused a trainer may be the only one that knows of that trainer.
   if (!decides && !run->founding_guard().has_refused()) return;
+  if (std::string refusal = decides ? job_->Refusal(run->run_id(), run->config()) : "";
+      !refusal.empty()) {
+    return RefuseAll(*run, {{}, attach::ReplyCode::kLimit, std::move(refusal)});
+  }
   const Digest& weights = run->founding().weights_digest;
   const bool settles = (weights == kWeightsOfFirst || weights == kWeightsCopied) &&
                        !context_->mesh().peers().empty() && !run->config().is_transfer;
@@ -46,7 +50,11 @@ void Founding::TryStart(Run* run) {
     return RefuseTooMany(run, /*is_told_by_others=*/false);
   }
   if (verdict == FoundingGuard::Verdict::kWait || !decides) return;
-  if (waiting.size() >= run->config().replicas_min && AllAgree(*run, waiting)) Start(run, waiting);
+  if (waiting.size() < job_->FoundersNeeded(*run, waiting)) return;
+  if (const std::string obstacle = job_->Obstacle(*run, waiting); !obstacle.empty()) {
+    return Tell(*run, absl::StrCat("run ", run->run_id(), " ", obstacle));
+  }
+  if (AllAgree(*run, waiting)) Start(run, waiting);
 }
 
 void Founding::Start(Run* run, const std::vector<ReplicaId>& founders, uint64_t origin) {
@@ -140,8 +148,13 @@ void Founding::Forget(AttachId attach) {
 // --- people ---
 
 std::string Founding::DescribeWaiting(const Run& run) const {
+  const std::vector<ReplicaId> waiting = context_->ReachableWaiting(run);
+  const std::string obstacle = job_->Obstacle(run, waiting);
+  if (!obstacle.empty() && waiting.size() >= job_->FoundersNeeded(run, waiting)) {
+    return absl::StrCat("run ", run.run_id(), " ", obstacle, ". The job may have ended");
+  }
   std::vector<std::string> names;
-  for (ReplicaId replica : context_->ReachableWaiting(run)) {
+  for (ReplicaId replica : waiting) {
     names.push_back(run.members().find(replica)->second.info.name);
   }
   std::vector<std::string> silent;
@@ -159,11 +172,15 @@ std::string Founding::DescribeWaiting(const Run& run) const {
 void Founding::TellProgress(const Run& run) {
   if (run.started()) return;
   const size_t waiting = context_->ReachableWaiting(run).size();
+  told_.clear();
+  Tell(run, absl::StrCat("run ", run.run_id(), " waits for its founders: ", waiting, " of ",
+                         run.config().replicas_min));
+}
+
+void Founding::Tell(const Run& run, const std::string& text) {
+  if (std::exchange(told_[run.key()], text) == text) return;
   for (const auto& [attach, replica] : *replicas_) {
-    if (&replica->run() != &run || replica->gone()) continue;
-    context_->Emit(ReportProgress{
-        attach, absl::StrCat("run ", run.run_id(), " waits for its founders: ", waiting, " of ",
-                             run.config().replicas_min)});
+    if (&replica->run() == &run && !replica->gone()) context_->Emit(ReportProgress{attach, text});
   }
 }
 

@@ -4,9 +4,11 @@
 // has reported exactly the same set. A daemon reports what it has started, and the others follow.
 #pragma once
 
+#include <map>
 #include <string>
 #include <vector>
 
+#include "daemon/core/job.h"
 #include "daemon/core/messages/actions.h"
 #include "daemon/core/node_context.h"
 #include "daemon/core/replica/local_replicas.h"
@@ -18,8 +20,8 @@ namespace weightmesh {
 class Founding {
  public:
   // All must outlive this.
-  Founding(NodeContext* context, LocalReplicas* replicas, StartGate* gate)
-      : context_(context), replicas_(replicas), gate_(gate) {}
+  Founding(NodeContext* context, LocalReplicas* replicas, StartGate* gate, Job* job)
+      : context_(context), replicas_(replicas), gate_(gate), job_(job) {}
 
   // Starts `run` if the daemons agree on its founders. Does nothing once it has started.
   void TryStart(Run* run);
@@ -49,10 +51,14 @@ class Founding {
  private:
   bool AllAgree(const Run& run, const std::vector<ReplicaId>& waiting) const;
   std::string DescribeWaiting(const Run& run) const;
+  // Tells the trainers that wait for `run`, unless that was the last thing that they were told.
+  void Tell(const Run& run, const std::string& text);
 
   NodeContext* const context_;
   LocalReplicas* const replicas_;
   StartGate* const gate_;
+  Job* const job_;
+  std::map<RunKey, std::string> told_;
 };
 
 }  // namespace weightmesh

@@ -74,6 +74,7 @@ SyncMessage NodeCore::Impl::MakeSync(const SyncMessage* asked) {
   SyncMessage message;
   mesh_.FillSender(asked, &message);
   message.runs = run_reporting_.Report(asked);
+  message.job = job_.Record();
   return message;
 }
 
@@ -217,6 +218,23 @@ void NodeCore::Impl::On(const LinkReady& event) {
   for (auto& [run_id, run] : runs_) start_gate_.TryStartReplicas(run.get());
 }
 
+// --- syncs ---
+
+void NodeCore::Impl::On(const SyncReceived& event) {
+  if (job_.Admit(event.message)) mesh_.On(event);
+}
+
+void NodeCore::Impl::On(const SyncAnswered& event) {
+  if (job_.Admit(event.message)) return mesh_.On(event);
+  mesh_.On(SyncFailed{event.address, "it belongs to another job", false, event.node});
+}
+
+// A machine that has lost its state directory, or has a new launcher, comes back as another node.
+void NodeCore::Impl::On(const SyncFailed& event) {
+  mesh_.On(event);
+  if (event.is_another) mesh_.AskSuccessor(event.node, job_.Recalls(event.node));
+}
+
 // --- time ---
 
 void NodeCore::Impl::On(const TimerFired&) {
@@ -228,6 +246,7 @@ void NodeCore::Impl::On(const TimerFired&) {
 
 void NodeCore::Impl::TickRuns() {
   next_run_tick_ = now_ + kRunTick;
+  job_.Tick();
   founding_.RefuseOverdue();
   attaching_.RefuseOverdue();
   for (auto& [run_id, run] : runs_) {

@@ -11,6 +11,7 @@
 #include "daemon/core/draining.h"
 #include "daemon/core/ended_runs.h"
 #include "daemon/core/founding.h"
+#include "daemon/core/job.h"
 #include "daemon/core/joining.h"
 #include "daemon/core/lost_nodes.h"
 #include "daemon/core/mesh/mesh.h"
@@ -106,6 +107,11 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   void On(const LinkOffered& event);
   void On(const LinkReady& event);
   void On(const DrainRequested& event);
+  void On(const LaunchChanged& event) { job_.LaunchChanged(event.launch); }
+  // Syncs, as far as the job decides on them.
+  void On(const SyncReceived& event);
+  void On(const SyncAnswered& event);
+  void On(const SyncFailed& event);
   void On(const TimerFired& event);
   // Mesh alone handles all other events.
   template <typename MeshEvent>
@@ -129,13 +135,14 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   LocalReplicas replicas_;
 
   // What happens to them.
+  Job job_{options_.launch, this, &runs_};
   EndedRuns ended_runs_{this, &runs_, &replicas_};
   StartGate start_gate_{this, &replicas_};
-  Founding founding_{this, &replicas_, &start_gate_};
+  Founding founding_{this, &replicas_, &start_gate_, &job_};
   Joining joining_{this, &runs_, &replicas_};
-  Attaching attaching_{&options_,    this,       &runs_,    &replicas_,
-                       &ended_runs_, &founding_, &joining_, &start_gate_};
-  Draining draining_{this, &replicas_, &attaching_, &founding_};
+  Attaching attaching_{&options_,  this,      &runs_,       &replicas_, &ended_runs_,
+                       &founding_, &joining_, &start_gate_, &job_};
+  Draining draining_{this, &replicas_, &attaching_, &founding_, &job_};
   LostNodes lost_nodes_{this, &runs_, &replicas_};
   Namesakes namesakes_{this};
   Rivals rivals_{this, &replicas_, &namesakes_};

@@ -80,6 +80,7 @@ add_library(weightmesh_runtime STATIC
   state/members_keeper.cc
   state/state.cc
   http_server.cc
+  launcher_link.cc
   node.cc
   node_service.cc
   notify.cc

@@ -62,6 +62,8 @@ class Node::Impl final : public ActionHandler {
     on_members_ = std::move(options.on_members);
     generation_ = options.generation;
     on_generation_ = std::move(options.on_generation);
+    launch_ = std::move(options.launch);
+    on_job_ = std::move(options.on_job);
     on_end_ = std::move(options.on_end);
     on_alive_ = std::move(options.on_alive);
     alive_interval_ = options.alive_interval;
@@ -78,6 +80,7 @@ class Node::Impl final : public ActionHandler {
     });
     if (!posted) done();  // the core has ended already
   }
+  void ChangeLaunch(Launch launch) { PostEvent(LaunchChanged{std::move(launch)}); }
   void Stop();
   const std::string& address() const { return server_->address(); }
   std::string http_address() const { return http_ == nullptr ? "" : http_->address(); }
@@ -115,6 +118,7 @@ class Node::Impl final : public ActionHandler {
   void Run(const KeepGeneration& action) {
     if (on_generation_) on_generation_(action.generation);
   }
+  void Run(const TellLauncher& action) { on_job_(action.state); }
   void Run(const Drained&) {
     if (on_drained_) std::exchange(on_drained_, nullptr)();
   }
@@ -153,6 +157,8 @@ class Node::Impl final : public ActionHandler {
   std::function<void(std::vector<LastMember>)> on_members_;
   uint64_t generation_ = 0;  // at the start
   std::function<void(uint64_t)> on_generation_;
+  Launch launch_;  // at the start
+  std::function<void(const JobState&)> on_job_;
   std::function<void(std::string)> on_end_;
   std::function<void()> on_alive_;
   absl::Duration alive_interval_;
@@ -239,6 +245,7 @@ absl::Status Node::Impl::Open() {
   NodeCoreOptions core_options = CoreOptions(config_, self_);
   core_options.last_members = std::move(last_members_);
   core_options.generation = generation_;
+  core_options.launch = std::move(launch_);
   absl::StatusOr<std::unique_ptr<CoreLoop>> loop =
       CoreLoop::Create(std::move(core_options), trainers_.get(), executor_.get(), this);
   if (!loop.ok()) return loop.status();
@@ -441,6 +448,7 @@ std::string Node::http_address() const { return impl_->http_address(); }
 void Node::Drain(absl::Duration deadline, std::function<void()> done) {
   impl_->Drain(deadline, std::move(done));
 }
+void Node::ChangeLaunch(Launch launch) { impl_->ChangeLaunch(std::move(launch)); }
 void Node::Stop() { impl_->Stop(); }
 
 }  // namespace weightmesh

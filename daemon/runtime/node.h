@@ -13,6 +13,7 @@
 #include "absl/status/statusor.h"
 #include "daemon/control/tls/own_certificate.h"
 #include "daemon/core/base/ids.h"
+#include "daemon/core/messages/job_record.h"
 #include "daemon/core/messages/last_member.h"
 #include "daemon/runtime/loop/data_plane.h"
 #include "proto/weightmesh/v1/daemon_config.pb.h"
@@ -42,6 +43,9 @@ struct NodeOptions {
   // when this process gets a higher one.
   uint64_t generation = 0;
   std::function<void(uint64_t generation)> on_generation;
+  // Of a daemon that a launcher has started. on_job is called on the core's thread.
+  Launch launch;
+  std::function<void(const JobState& state)> on_job;
   // Called at most once, on the core's thread, when the daemon must stop. `reason` also says what
   // to do.
   std::function<void(std::string reason)> on_end;
@@ -66,6 +70,9 @@ class Node {
   const std::string& address() const;
   // That of the HTTP server; empty: there is none.
   std::string http_address() const;
+
+  // Passes on what the launcher says. Any thread.
+  void ChangeLaunch(Launch launch);
 
   // Makes the replicas of this daemon leave in order, each at a round that is announced ahead; then
   // the daemon leaves the mesh. Calls `done` once, on the core's thread, when that is finished or

@@ -32,9 +32,9 @@ target_link_libraries(weightmesh_sim PUBLIC weightmesh_core)
 target_precompile_headers(weightmesh_sim REUSE_FROM weightmesh_pch)
 
 weightmesh_tests(sim
-  QUICK agreement async check contraction draining exact_agreement failures first_copy founding golden links lockstep
+  QUICK agreement async check contraction draining exact_agreement failures first_copy founding golden job links lockstep
         overlap partition peers promises routes scale simulator standstill steps streaming swarm swim
-  SOURCES world/streaming_trainer.cc LIBRARIES weightmesh_sim LABELS core)
+  SOURCES world/launched_machines.cc world/streaming_trainer.cc LIBRARIES weightmesh_sim LABELS core)
 # The linker takes the simulator's inline functions from these files, so they must be optimized, too.
 target_compile_options(sim_tests PRIVATE -O1)
 set_target_properties(sim_tests PROPERTIES DISABLE_PRECOMPILE_HEADERS ON)

@@ -8,6 +8,7 @@
 #include "absl/container/flat_hash_set.h"
 #include "daemon/control/base/address.h"
 #include "daemon/control/base/message_limits.h"
+#include "daemon/control/peer/convert_job.h"
 #include "daemon/control/peer/convert_peer.h"
 #include "daemon/control/peer/field_checks.h"
 #include "daemon/core/run/view.h"
@@ -330,6 +331,7 @@ absl::StatusOr<SyncMessage> FromProto(const v1::SyncMessage& proto) {
   message.meant_for = CalleeFromProto(proto.meant_for());
   message.uptime = Milliseconds(proto.uptime_ms());
   message.hints = {proto.asks_to_wait(), proto.relays()};
+  message.job = FromProto(proto.job());
   absl::Status count = CheckCount("SyncMessage.runs", proto.runs_size(), kRunsPerSyncMax);
   if (!count.ok()) return count;
   absl::flat_hash_set<absl::string_view> seen;

@@ -1,4 +1,5 @@
 // Messages between daemons: the core's form to protobuf.
+#include "daemon/control/peer/convert_job.h"
 #include "daemon/control/peer/convert_peer.h"
 #include "daemon/control/peer/protocol_version.h"
 
@@ -108,6 +109,7 @@ v1::SyncMessage ToProto(const SyncMessage& message) {
   proto.set_uptime_ms(static_cast<uint64_t>(absl::ToInt64Milliseconds(message.uptime)));
   proto.set_asks_to_wait(message.hints.asks_to_wait);
   proto.set_relays(message.hints.relays);
+  if (message.job.machine != 0) *proto.mutable_job() = ToProto(message.job);
   for (const RunState& run : message.runs) *proto.add_runs() = RunToProto(run);
   return proto;
 }

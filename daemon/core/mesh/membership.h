@@ -269,6 +269,10 @@ class Membership {
   // The names among the seeds stand for `addresses` now, and no longer for earlier ones.
   void FindSeeds(absl::Time now, const std::vector<std::string>& addresses);
 
+  // Another daemon has answered at the address of `node`, so `node` is gone. Syncs with that daemon
+  // if it `is_wanted`, or if the address is a seed. Otherwise it may be of another mesh.
+  void AskSuccessor(absl::Time now, NodeId node, bool is_wanted, Actions* actions);
+
   void Tick(absl::Time now, Actions* actions);
   absl::Time next_deadline() const;
 

@@ -46,6 +46,21 @@ void Membership::AskSeeds(absl::Time now, Actions* actions) {
   for (const Seed& seed : seeds_) WakeForSeed(now, seed);
 }
 
+void Membership::AskSuccessor(absl::Time now, NodeId node, bool is_wanted, Actions* actions) {
+  Peer* gone = PeerOf(node);
+  if (gone == nullptr || !gone->silent()) return;
+  const std::string& address = gone->info.control_address;
+  if (std::ranges::any_of(At(address), [](const Peer* peer) { return peer->Answers(); })) {
+    // The successor is known. Each restart leaves such a node behind, so these are asked seldom.
+    gone->next_sync = now + kSeedAskedAgain;
+    return SetDue(gone);
+  }
+  const auto is_there = [&address](const Seed& seed) { return seed.address == address; };
+  if (is_wanted || std::ranges::any_of(seeds_, is_there)) {
+    actions->push_back(Sync{address, kFirstCallTimeout});
+  }
+}
+
 void Membership::AddSeed(absl::Time now, const std::string& address, bool is_found) {
   if (address == options_.self.control_address) return;
   Seed seed;

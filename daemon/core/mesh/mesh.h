@@ -132,6 +132,10 @@ class Mesh {
   void On(const IndirectProbeAnswered& event);
   void On(const IndirectProbeFailed& event);
   void On(const SeedsFound& event);
+  // As in Membership.
+  void AskSuccessor(NodeId node, bool is_wanted) {
+    membership_.AskSuccessor(now(), node, is_wanted, host_->actions());
+  }
 
   // --- news ---
 

@@ -10,6 +10,7 @@
 #include "absl/time/time.h"
 #include "absl/types/span.h"
 #include "daemon/core/base/ids.h"
+#include "daemon/core/messages/job_record.h"
 #include "daemon/core/messages/last_member.h"
 #include "daemon/core/messages/pull.h"
 #include "daemon/core/messages/run_config.h"
@@ -205,6 +206,11 @@ struct EndDaemon {
   std::string reason;  // with the cure
 };
 
+// The state of the job has changed (core/job.h).
+struct TellLauncher {
+  JobState state;
+};
+
 // --- people ---
 
 enum class LogLevel { kDebug, kInfo, kWarning };
@@ -213,11 +219,12 @@ struct Log {
   std::string text;
 };
 
-using Action = std::variant<AdmitReplica, RefuseAttach, ReportProgress, StartReplica, UpdatePage,
-                            Deliver, FinishLeave, CutOff, FreeArena, StartPull, CancelPull,
-                            AnswerPull, StartSend, CutLink, ForgetNode, ReleaseName, Sync, Probe,
-                            Gossip, AnswerGossip, swim::IndirectProbe, swim::AnswerIndirectProbe,
-                            Connect, KeepMembers, KeepGeneration, Drained, EndDaemon, Log>;
+using Action =
+    std::variant<AdmitReplica, RefuseAttach, ReportProgress, StartReplica, UpdatePage, Deliver,
+                 FinishLeave, CutOff, FreeArena, StartPull, CancelPull, AnswerPull, StartSend,
+                 CutLink, ForgetNode, ReleaseName, Sync, Probe, Gossip, AnswerGossip,
+                 swim::IndirectProbe, swim::AnswerIndirectProbe, Connect, KeepMembers,
+                 KeepGeneration, Drained, EndDaemon, Log, TellLauncher>;
 using Actions = std::vector<Action>;
 
 }  // namespace weightmesh

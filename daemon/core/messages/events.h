@@ -244,6 +244,11 @@ struct DrainRequested {
   bool follows_progress = false;  // the deadline counts from the last transfer of a replica
 };
 
+// The launcher of this daemon tells what has become of its trainers.
+struct LaunchChanged {
+  Launch launch;
+};
+
 // NodeCore::next_deadline() has come.
 struct TimerFired {};
 
@@ -254,6 +259,7 @@ using Event =
                  SyncAnswered, SyncFailed, SyncRefused, ProbeAnswered, ProbeFailed, GossipReceived,
                  IndirectProbeReceived, GossipAnswered, GossipFailed, IndirectProbeAnswered,
                  IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed, SeedsFound,
-                 DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone>;
+                 DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
+                 LaunchChanged>;
 
 }  // namespace weightmesh

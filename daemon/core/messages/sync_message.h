@@ -7,6 +7,7 @@
 
 #include "absl/time/time.h"
 #include "daemon/core/base/ids.h"
+#include "daemon/core/messages/job_record.h"
 #include "daemon/core/messages/run_config.h"
 #include "proto/step_record.h"
 
@@ -134,6 +135,7 @@ struct SyncMessage {
   std::vector<RunState> runs;
   std::vector<UnreadRun> unread;  // runs that were left out, or some of whose replicas were
   RouteHints hints = {};
+  JobRecord job = {};
 };
 
 }  // namespace weightmesh

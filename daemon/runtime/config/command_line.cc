@@ -80,6 +80,10 @@ void AddOptions(CLI::App* app, CommandLine* flags, Words* words) {
   app->add_flag("--check", flags->check,
                 "Check whether the daemon could start now, here and as this user, and exit")
       ->group(kConfiguration);
+  app->add_flag(
+         "--launched", flags->launched,
+         "For `weightmesh run`: take orders on standard input, and ignore SIGINT and SIGTERM")
+      ->group(kConfiguration);
 
   group(app->add_option("--listen", flags->listen_address,
                         "Address of the control plane (gRPC); port 0: any free port "

@@ -47,6 +47,7 @@ struct CommandLine {
   std::optional<uint64_t> drain_deadline_ms;
   bool print_config = false;  // print the effective configuration and exit
   bool check = false;         // check whether the daemon could start, and exit
+  bool launched = false;      // runtime/launcher_link.h
 };
 
 // Flags to run with, or a text to print and an exit code.

@@ -7,15 +7,28 @@
 #include "tests/sim/world/node.h"
 
 namespace weightmesh::sim {
+namespace {
 
-// No node answers at a former address.
+constexpr char kAnother[] = "another daemon answers at its address";
+
+// A daemon refuses a call that is meant for another node.
+bool IsAnother(NodeId meant_for, const SimNode* callee) {
+  return !meant_for.IsZero() && meant_for != callee->id();
+}
+
+}  // namespace
+
+// No node answers at a former address, unless another one has moved there.
 std::optional<uint32_t> ControlPlane::IndexOf(const World& world, const std::string& address) {
   uint32_t index = 0;
   const absl::string_view name = absl::string_view(address).substr(0, address.find(':'));
   const bool known = absl::SimpleAtoi(absl::StripPrefix(name, "node"), &index) &&
                      index < world.nodes.size() && world.nodes[index]->address() == address;
-  if (!known) return std::nullopt;
-  return index;
+  if (known && world.nodes[index]->process().is_up()) return index;
+  for (SimNode* const node : world.nodes) {
+    if (node->address() == address && node->process().is_up()) return node->index();
+  }
+  return known ? std::optional(index) : std::nullopt;
 }
 
 // TCP, TLS and HTTP/2 each take a round trip before the first call.
@@ -85,6 +98,9 @@ void ControlPlane::Sync(uint32_t node, const struct Sync& action) {
   Call call{node, callee, action.timeout, nullptr, nullptr};
   call.serve = [this, callee, message, action](const Reply& reply) {
     SimNode* const peer = world_->nodes[*callee];
+    if (IsAnother(action.node, peer)) {
+      return reply(SyncFailed{action.address, kAnother, /*is_another=*/true, action.node});
+    }
     peer->Step(SyncReceived{*message});
     if (absl::Status known = peer->core().CheckCaller(message->self); !known.ok()) {
       return reply(SyncRefused{action.address, std::string(known.message()), action.node});
@@ -102,7 +118,7 @@ void ControlPlane::Probe(uint32_t node, const struct Probe& action) {
   Call call{node, callee, action.timeout, nullptr, nullptr};
   call.serve = [this, callee, id = action.node](const Reply& reply) {
     const NodeInfo& self = world_->nodes[*callee]->core().self();
-    if (self.node_id != id) return reply(ProbeFailed{id, "another daemon answers at its address"});
+    if (self.node_id != id) return reply(ProbeFailed{id, kAnother});
     reply(ProbeAnswered{self.node_id, self.session});
   };
   call.fail = [id = action.node](std::string reason) -> Event {
@@ -115,6 +131,9 @@ void ControlPlane::Gossip(uint32_t node, const struct Gossip& action) {
   const auto callee = IndexOf(*world_, action.address);
   Call call{node, callee, action.timeout, nullptr, nullptr};
   call.serve = [this, callee, action](const Reply& reply) {
+    if (IsAnother(action.message.meant_for, world_->nodes[*callee])) {
+      return reply(GossipFailed{action.address, action.probe, kAnother});
+    }
     const swim::CallId id{++last_call_};
     fed_[id] = [action, reply](const absl::StatusOr<swim::Message>& answer, bool) {
       if (answer.ok()) return reply(GossipAnswered{action.address, action.probe, *answer});
@@ -133,6 +152,7 @@ void ControlPlane::IndirectProbe(uint32_t node, const swim::IndirectProbe& actio
   const auto callee = IndexOf(*world_, action.via_address);
   Call call{node, callee, action.timeout, nullptr, nullptr};
   call.serve = [this, callee, action](const Reply& reply) {
+    if (IsAnother(action.via, world_->nodes[*callee])) return reply(IndirectProbeFailed{action.id});
     const swim::CallId id{++last_call_};
     fed_[id] = [probe = action.id, reply](const absl::StatusOr<swim::Message>& answer, bool ack) {
       if (!answer.ok()) return reply(IndirectProbeFailed{probe});
@@ -154,8 +174,9 @@ void ControlPlane::End(swim::CallId call, const absl::StatusOr<swim::Message>& a
 void ControlPlane::Connect(uint32_t node, const struct Connect& action) {
   const auto callee = IndexOf(*world_, action.address);
   Call call{node, callee, action.timeout, nullptr, nullptr};
-  call.serve = [this, node, callee,
+  call.serve = [this, node, callee, id = action.node,
                 life = world_->nodes[node]->process().generation()](const Reply& reply) {
+    if (IsAnother(id, world_->nodes[*callee])) return reply(LinkFailed{id, kAnother});
     const NodeInfo& self = world_->nodes[*callee]->core().self();
     SimProcess& caller = world_->nodes[node]->process();
     if (caller.is_up() && caller.generation() == life) data_->Link(node, *callee);

@@ -33,6 +33,7 @@ void SimNode::Start() {
   for (uint32_t seed = 0; seeds_.empty() && seed < world_->options.seeds; ++seed) {
     options.seeds.push_back(World::AddressOf(seed));
   }
+  options.launch = launch_;
   options.last_members = kept_members_;
   options.generation = kept_generation_;
   options.sync_interval = world_->options.sync_interval;
@@ -43,6 +44,11 @@ void SimNode::Start() {
   ends_when_drained_ = false;
   Tell(ProcessChange::kStarted);
   ArmTimer();
+}
+
+void SimNode::SetLaunch(const Launch& launch) {
+  launch_ = launch;
+  if (process_.is_up()) Post(absl::ZeroDuration(), LaunchChanged{launch});
 }
 
 void SimNode::Kill() {

@@ -59,6 +59,10 @@ class SimNode final : public SlotKeeper {
   const std::string& address() const { return address_; }
   // Sets the seeds of the next process. Without this the seeds of all nodes apply.
   void SetSeeds(std::vector<std::string> seeds) { seeds_ = std::move(seeds); }
+  // A launcher starts the next process; or, if the daemon runs, tells it of a change.
+  void SetLaunch(const Launch& launch);
+  // What the daemon has last told its launcher.
+  const JobState& job() const { return job_; }
   // The reason why the core ended its daemon; empty if it did not.
   const std::string& end_reason() const { return end_reason_; }
   // Drains the daemon. With `ends` the process ends afterwards, as after SIGTERM. REQUIRES: the
@@ -127,6 +131,7 @@ class SimNode final : public SlotKeeper {
   void Run(const KeepGeneration& action) { kept_generation_ = action.generation; }
   void Run(const Drained& action);
   void Run(const EndDaemon& action);
+  void Run(const TellLauncher& action) { job_ = action.state; }
   void Run(const Log& action);
   absl::Time now() const { return world_->queue.now() + clock_ahead_; }
   void Tell(ProcessChange change);
@@ -142,6 +147,8 @@ class SimNode final : public SlotKeeper {
   uint32_t identity_;  // the node with this index has the same node_id; usually this node itself
   std::string address_;
   std::vector<std::string> seeds_;
+  Launch launch_;
+  JobState job_;
   std::string end_reason_;
   bool drained_ = false;
   std::vector<LastMember> kept_members_;  // on disk

@@ -24,8 +24,9 @@ SimSegment Sealed(ReplicaId replica, Round round, uint32_t segment, double value
 }  // namespace
 
 StepTrainer::StepTrainer(SimNode* node, std::string name, FoundingRecord founding, StepModel model,
-                         absl::Duration step_time)
+                         absl::Duration step_time, std::string run_id)
     : node_(node),
+      run_id_(std::move(run_id)),
       name_(std::move(name)),
       founding_(std::move(founding)),
       step_time_(step_time),
@@ -67,7 +68,7 @@ void StepTrainer::Enter() {
   keeper_.DescribeReturn(&returning);
   AttachRequested request;
   request.attach = attach_ = node_->OpenAttach(this);
-  request.run_id = "run";
+  request.run_id = run_id_;
   request.replica_name = name_;
   request.founding = founding_;
   request.segment_bytes.assign(founding_.segments, sizeof(double));

@@ -24,13 +24,14 @@ class StepTrainer final : public AttachedTrainer {
  public:
   // `node` must outlive the trainer, and the trainer the node's process.
   StepTrainer(SimNode* node, std::string name, FoundingRecord founding, StepModel model,
-              absl::Duration step_time);
+              absl::Duration step_time, std::string run_id = "run");
 
   // Does what is due. `now` counts from any fixed time.
   void Poll(absl::Duration now);
   void Kill();
   void PauseUntil(absl::Duration end) { paused_until_ = end; }
 
+  bool has_entered() const { return has_entered_; }
   bool is_alive() const { return phase_ != Phase::kDead; }
   const StepModel& model() const { return model_; }
   // The step and the time at which it last mixed another replica's weights.
@@ -78,6 +79,7 @@ class StepTrainer final : public AttachedTrainer {
   void Ring(Event event) { node_->Post(absl::ZeroDuration(), std::move(event)); }
 
   SimNode* const node_;
+  const std::string run_id_;
   const std::string name_;
   const FoundingRecord founding_;
   const absl::Duration step_time_;

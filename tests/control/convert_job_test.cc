@@ -1,0 +1,35 @@
+// The job's record in a sync: whole if it is sound, and cut to its limits if it is not.
+#include "daemon/control/peer/convert_job.h"
+
+#include <gtest/gtest.h>
+
+#include <cstdint>
+#include <string>
+
+#include "daemon/core/base/clean_text.h"
+#include "daemon/core/messages/sync_message.h"
+
+namespace weightmesh::convert_job_test {
+
+TEST(ConvertJob, ARecordComesBackAsItWasSent) {
+  const JobRecord record{1, true, 2, 3, 4, 5, {6, 7}, 8, {9}, true, "text", 10, absl::Seconds(11)};
+  EXPECT_EQ(FromProto(ToProto(record)), record);
+}
+
+TEST(ConvertJob, ARecordOfAPeerIsCutToItsLimits) {
+  v1::JobRecord proto;
+  for (uint64_t k = 0; k <= kFinishedMachinesMax; ++k) {
+    proto.add_runs(k);
+    proto.add_finished(k);
+  }
+  proto.set_failure("\x1b[2J" + std::string(2 * kFailureBytesMax, 'x'));
+  proto.set_failure_age_ms(UINT64_MAX);
+  const JobRecord record = FromProto(proto);
+  EXPECT_EQ(record.runs.size(), kJobRunsMax);
+  EXPECT_EQ(record.finished.size(), kFinishedMachinesMax);
+  EXPECT_LE(record.failure.size(), kFailureBytesMax);
+  EXPECT_TRUE(IsCleanText(record.failure));
+  EXPECT_EQ(record.failure_age, kRunAgeMax);
+}
+
+}  // namespace weightmesh::convert_job_test

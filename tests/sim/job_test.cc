@@ -1,0 +1,334 @@
+// Jobs of launchers: machines come back, come too late, fail before the start, and begin next jobs.
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <algorithm>
+#include <cstdint>
+#include <functional>
+#include <string>
+#include <vector>
+
+#include "absl/strings/str_cat.h"
+#include "daemon/core/base/hash.h"
+#include "tests/sim/world/launched_machines.h"
+
+namespace weightmesh::sim::job_test {
+
+using End = SimLaunch::End;
+using ::testing::Contains;
+using ::testing::HasSubstr;
+
+constexpr absl::Duration kSecond = absl::Seconds(1);
+constexpr absl::Duration kComesBackWithin = absl::Seconds(10);
+
+double OriginOf(const SimLaunch& launch) { return launch.trainer()->model().origin; }
+uint64_t StepOf(const SimLaunch& launch) { return launch.trainer()->model().step; }
+
+std::function<bool()> AreGone(std::vector<SimLaunch*> launches) {
+  return [launches = std::move(launches)] {
+    return std::ranges::all_of(launches, &SimLaunch::is_gone);
+  };
+}
+
+// Starts `count` machines with the same line, and waits until they train together.
+std::vector<SimLaunch*> Train(LaunchedMachines* machines, uint32_t count, Line line) {
+  std::vector<SimLaunch*> all;
+  for (; line.machine < count; ++line.machine) all.push_back(&machines->Start(line));
+  EXPECT_TRUE(machines->Mix(all, 15 * kSecond));
+  return all;
+}
+
+TEST(Job, EachMachineComesBackAsANewNodeHoweverLongItWasAway) {
+  for (const uint32_t replicas : {1U, 3U}) {
+    for (const absl::Duration away : {absl::ZeroDuration(), 20 * kSecond, absl::Minutes(11)}) {
+      SCOPED_TRACE(absl::StrCat(replicas, " replicas, away for ", absl::FormatDuration(away)));
+      LaunchedMachines machines(replicas);
+      std::vector<SimLaunch*> all = Train(&machines, 3, {.replicas = replicas});
+      const double origin = OriginOf(*all[1]);
+      for (const uint32_t machine : {0U, 2U}) {
+        all[machine]->Kill();
+        machines.Run(machine == 0 ? away : kSecond);
+        const uint64_t step = StepOf(*all[1]);
+        SimLaunch& again = machines.Start({.machine = machine, .replicas = replicas});
+        all[machine] = &again;
+        ASSERT_TRUE(machines.Run(kComesBackWithin, [&] { return again.has_trained(); }));
+        EXPECT_GE(StepOf(again), step);
+        EXPECT_EQ(OriginOf(again), origin);
+        ASSERT_TRUE(machines.Mix(all, kComesBackWithin));
+      }
+    }
+  }
+}
+
+TEST(Job, AMachineComesBackAlthoughTheOneInItsLineIsGone) {
+  LaunchedMachines machines(1);
+  const std::vector<SimLaunch*> all = Train(&machines, 3, {.replicas = 3});
+  all[0]->Kill();
+  all[2]->Kill();
+  machines.Run(30 * kSecond);
+  EXPECT_TRUE(
+      machines.Mix({all[1], &machines.Start({.machine = 2, .replicas = 3})}, kComesBackWithin));
+}
+
+// Any other address may belong to another mesh by now.
+TEST(Job, WithoutALauncherOnlyASeedComesBackAsANewNode) {
+  for (const uint32_t lost : {0U, 1U}) {
+    SimOptions options;
+    options.nodes = 4;
+    Simulator sim(options);
+    for (uint32_t k = 0; k < 3; ++k) sim.node(k).Start();
+    sim.RunFor(3 * kSecond);
+    sim.node(lost).Kill();
+    sim.node(3).MoveTo(World::AddressOf(lost));
+    sim.node(3).SetSeeds({World::AddressOf(lost)});
+    sim.node(3).Start();
+    sim.RunFor(3 * kSecond);
+    EXPECT_EQ(sim.node(2).core().Knows(sim.node(3).id()), lost == 0);
+  }
+}
+
+TEST(Job, AMachineThatJoinsWaitsForTheTrainerOfTheFirstOne) {
+  LaunchedMachines machines(1);
+  SimLaunch& first = machines.Start({.model = {500, 1024, 500}, .before = 30 * kSecond});
+  SimLaunch& quick = machines.Start({.machine = 1});
+  EXPECT_FALSE(machines.Run(29 * kSecond, [&] { return quick.has_trained(); }));
+  ASSERT_TRUE(machines.Mix({&first, &quick}, 10 * kSecond));
+  EXPECT_EQ(OriginOf(quick), 1024);
+}
+
+// It comes at each moment from before the last step until the first machine has gone.
+TEST(Job, AMachineThatComesAsTheJobEndsNeverTrainsAlone) {
+  int too_late = 0;
+  for (const StepModel checkpoint : {StepModel{}, StepModel{10, 1, 10}}) {
+    for (int tenths = 0; tenths < 80; tenths += 3) {
+      SCOPED_TRACE(absl::StrCat("step ", checkpoint.step, ", ", tenths, " tenths"));
+      LaunchedMachines machines(1);
+      SimLaunch& first = machines.Start({.steps = 30, .after = 3 * kSecond});
+      machines.Run(10 * kSecond, [&] { return first.has_trained() && StepOf(first) >= 15; });
+      SimLaunch& late = machines.Start(
+          {.machine = 1, .steps = 30, .model = checkpoint, .before = tenths * kSecond / 10});
+      ASSERT_TRUE(machines.Run(20 * kSecond, AreGone({&first, &late})));
+      EXPECT_EQ(late.end(), late.has_trained() ? End::kFinished : End::kOver);
+      EXPECT_TRUE(!late.has_trained() || late.trainer()->model().training >= 15);
+      too_late += late.end() == End::kOver;
+    }
+  }
+  EXPECT_GT(too_late, 30);
+}
+
+TEST(Job, AMachineThatWasLostShortlyBeforeTheEndIsToldOfItAndRunsNoTrainer) {
+  for (const uint32_t lost : {0U, 1U}) {
+    LaunchedMachines machines(1);
+    const std::vector<SimLaunch*> all = Train(&machines, 2, {.steps = 60});
+    machines.Run(20 * kSecond, [&] { return StepOf(*all[0]) >= 55; });
+    all[lost]->Kill();
+    SimLaunch& last = *all[1 - lost];
+    machines.Run(8 * kSecond);
+    ASSERT_EQ(last.end(), End::kFinished);
+    EXPECT_EQ(last.node().job().opener_is_lost, lost == 0);
+    SimLaunch& again = machines.Start({.machine = lost});
+    ASSERT_TRUE(machines.Run(6 * kSecond, AreGone({&last, &again})));
+    EXPECT_EQ(again.end(), End::kOver);
+    EXPECT_FALSE(again.has_trained());
+    EXPECT_EQ(again.has_started_trainer(), lost == 0);
+  }
+}
+
+// Each machine runs three experiments in a loop, and one of them evaluates for a while after each.
+TEST(Job, JobsThatFollowEachOtherShareNothing) {
+  constexpr uint32_t kMachines = 3;
+  constexpr uint32_t kJobs = 3;
+  for (uint32_t slow = 0; slow < kMachines; ++slow) {
+    for (const uint32_t replicas : {1U, kMachines}) {
+      SCOPED_TRACE(absl::StrCat("machine ", slow, " is slow; ", replicas, " replicas"));
+      LaunchedMachines machines(slow + 1);
+      std::vector<std::vector<SimLaunch*>> launches(kMachines);
+      ASSERT_TRUE(machines.Run(absl::Minutes(3), [&] {
+        bool are_done = true;
+        for (uint32_t machine = 0; machine < kMachines; ++machine) {
+          std::vector<SimLaunch*>& own = launches[machine];
+          const bool is_idle = own.empty() || own.back()->is_gone();
+          are_done &= is_idle && own.size() == kJobs;
+          if (!is_idle || own.size() == kJobs) continue;
+          own.push_back(&machines.Start({.machine = machine,
+                                         .replicas = replicas,
+                                         .steps = 100,
+                                         .model = {0, static_cast<double>(1U << own.size()), 0},
+                                         .after = (machine == slow ? 6 : 0) * kSecond}));
+        }
+        return are_done;
+      }));
+      for (const std::vector<SimLaunch*>& own : launches) {
+        for (uint32_t job = 0; job < kJobs; ++job) {
+          ASSERT_EQ(own[job]->end(), End::kFinished) << "job " << job;
+          EXPECT_EQ(OriginOf(*own[job]), 1U << job);
+          EXPECT_GT(own[job]->trainer()->shared_step(), 0U);
+        }
+      }
+    }
+  }
+}
+
+TEST(Job, TheFirstMachinesNextJobStaysApartFromOneThatGoesOn) {
+  LaunchedMachines machines(1);
+  SimLaunch& first = machines.Start({.replicas = 2, .steps = 20});
+  SimLaunch& other = machines.Start({.machine = 1, .replicas = 2});
+  ASSERT_TRUE(machines.Run(20 * kSecond, AreGone({&first})));
+  SimLaunch& next = machines.Start({});
+  machines.Run(30 * kSecond);
+  ASSERT_TRUE(next.trains());
+  EXPECT_EQ(next.trainer()->shared_step(), 0U);
+  EXPECT_NE(OriginOf(next), OriginOf(other));
+}
+
+TEST(Job, AMachineThatHasHelpedForAWhileMayHelpAgain) {
+  LaunchedMachines machines(1);
+  SimLaunch& first = machines.Start({});
+  SimLaunch& helper = machines.Start({.machine = 1, .steps = 30});
+  ASSERT_TRUE(machines.Run(20 * kSecond, AreGone({&helper})));
+  EXPECT_TRUE(machines.Mix({&first, &machines.Start({.machine = 1})}, kComesBackWithin));
+}
+
+TEST(Job, TheMachinesThatAreLeftResumeFromACheckpointButNotFromNothing) {
+  LaunchedMachines machines(1);
+  const std::vector<SimLaunch*> all = Train(&machines, 3, {.replicas = 3});
+  all[0]->Kill();
+  for (const uint32_t k : {1U, 2U}) all[k]->RestartTrainer({}, kSecond);
+  EXPECT_FALSE(machines.Run(30 * kSecond, [&] { return all[1]->trains() || all[2]->trains(); }));
+  all[2]->RestartTrainer({40, 1024, 40}, kSecond);
+  ASSERT_TRUE(machines.Mix({all[1], all[2]}, kComesBackWithin));
+  EXPECT_EQ(OriginOf(*all[1]), 1024);
+}
+
+TEST(Job, ATrainerThatFailsBeforeTheStartEndsTheWaitOfAll) {
+  for (uint32_t failing = 0; failing < 4; ++failing) {
+    LaunchedMachines machines(failing + 1);
+    std::vector<SimLaunch*> all;
+    for (uint32_t k = 0; k < 4; ++k) {
+      all.push_back(&machines.Start({.machine = k,
+                                     .replicas = 4,
+                                     .before = (k == failing ? 0 : 2 * k) * kSecond,
+                                     .fails = k == failing}));
+    }
+    ASSERT_TRUE(machines.Run(15 * kSecond, AreGone(all))) << failing;
+    for (const SimLaunch* launch : all) {
+      if (launch == all[failing]) continue;
+      EXPECT_EQ(launch->end(), End::kHopeless);
+      EXPECT_THAT(launch->hopeless(), HasSubstr(absl::StrCat("machine ", failing)));
+    }
+  }
+}
+
+TEST(Job, AFailureCountsNoMoreIfItsMachineIsBackOrNotNeeded) {
+  for (const uint32_t replicas : {1U, 3U}) {
+    LaunchedMachines machines(1);
+    SimLaunch& first = machines.Start({.replicas = replicas, .before = 5 * kSecond});
+    SimLaunch& failed = machines.Start({.machine = 1, .replicas = replicas, .fails = true});
+    ASSERT_TRUE(machines.Run(3 * kSecond, AreGone({&failed})));
+    std::vector<SimLaunch*> all = {&first};
+    if (replicas > 1) all.push_back(&machines.Start({.machine = 1, .replicas = replicas}));
+    machines.Run(20 * kSecond);
+    all.push_back(&machines.Start({.machine = 2, .replicas = replicas}));
+    EXPECT_TRUE(machines.Mix(all, kComesBackWithin));
+  }
+}
+
+TEST(Job, AMachineThatDiesBeforeTheStartEndsTheWaitOnlyIfNoneCanReplaceIt) {
+  for (const bool is_fixed : {false, true}) {
+    LaunchedMachines machines(1);
+    SimLaunch& first = machines.Start({.replicas = 2, .is_fixed = is_fixed});
+    SimLaunch& other =
+        machines.Start({.machine = 1, .replicas = 2, .before = 9 * kSecond, .is_fixed = is_fixed});
+    machines.Run(3 * kSecond);
+    other.Kill();
+    machines.Run(15 * kSecond);
+    EXPECT_EQ(first.end(), is_fixed ? End::kHopeless : End::kNone);
+  }
+}
+
+TEST(Job, MachinesThatWaitInDifferentRunsAreTold) {
+  for (const uint32_t replicas : {1U, 2U}) {
+    LaunchedMachines machines(1);
+    SimLaunch& first = machines.Start({.replicas = replicas, .run_id = "monday"});
+    SimLaunch& other = machines.Start({.machine = 1, .replicas = replicas, .run_id = "tuesday"});
+    machines.Run(10 * kSecond);
+    EXPECT_FALSE(other.has_trained());
+    EXPECT_THAT(other.node().log(), Contains(HasSubstr("waits in run tuesday, but launch")));
+    if (replicas == 1) continue;
+    EXPECT_THAT(first.node().log(), Contains(HasSubstr("is in run tuesday")));
+  }
+}
+
+// A supervisor on each machine repeats its line after a kill. One holder of the weights is spared.
+class Supervised {
+ public:
+  static constexpr uint32_t kMachines = 4;
+  static constexpr uint64_t kSteps = 250;
+
+  explicit Supervised(uint64_t seed)
+      : machines_(seed), random_(seed), replicas_(seed % 2 == 0 ? 1 : kMachines) {
+    all_ = Train(&machines_, kMachines, {.replicas = replicas_, .steps = kSteps});
+    origin_ = OriginOf(*all_[0]);
+  }
+
+  void RunToEnd() {
+    ASSERT_TRUE(machines_.Run(absl::Minutes(5), [this] {
+      Check();
+      Disturb();
+      return ::testing::Test::HasFailure() ||
+             std::ranges::all_of(all_, [](const SimLaunch* launch) {
+               return launch->is_gone() && launch->end() != End::kKilled;
+             });
+    }));
+    EXPECT_GE(step_, kSteps);
+  }
+
+ private:
+  void Check() {
+    uint64_t highest = 0;
+    for (const SimLaunch* launch : all_) {
+      if (!launch->has_trained()) continue;
+      EXPECT_EQ(OriginOf(*launch), origin_);
+      highest = std::max(highest, StepOf(*launch));
+      step_ = std::max(step_, std::min(launch->trainer()->shared_step(), StepOf(*launch)));
+      if (launch->end() == End::kFinished) step_ = kSteps;
+    }
+    EXPECT_GE(highest + 1, step_);
+  }
+
+  void Disturb() {
+    const auto machine = static_cast<uint32_t>(random_.Below(kMachines));
+    SimLaunch*& launch = all_[machine];
+    if (launch->end() == End::kKilled) {
+      if (random_.Unit() > 0.2) return;
+      launch = &machines_.Start({.machine = machine,
+                                 .replicas = replicas_,
+                                 .steps = kSteps,
+                                 .before = 3 * random_.Unit() * kSecond});
+      return;
+    }
+    const bool is_spared = std::ranges::none_of(all_, [&](const SimLaunch* other) {
+      return other != launch && other->trains() && StepOf(*other) + 1 >= step_;
+    });
+    const bool has_room = machines_.launches().size() + kMachines < LaunchedMachines::kLaunchesMax;
+    if (launch->end() != End::kNone || is_spared || !has_room || random_.Unit() > 0.02) return;
+    if (random_.Unit() < 0.5) return launch->Kill();
+    launch->RestartTrainer({}, 3 * random_.Unit() * kSecond);
+  }
+
+  LaunchedMachines machines_;
+  CounterRng random_;
+  const uint32_t replicas_;
+  std::vector<SimLaunch*> all_;
+  double origin_ = 0;
+  uint64_t step_ = 0;  // that two replicas have shared
+};
+
+TEST(Job, UnderASupervisorThereIsOneModelAndItsStepNeverGoesBack) {
+  for (uint64_t seed = 1; seed <= 40 && !HasFailure(); ++seed) {
+    SCOPED_TRACE(absl::StrCat("seed ", seed));
+    Supervised(seed).RunToEnd();
+  }
+}
+
+}  // namespace weightmesh::sim::job_test

@@ -1,0 +1,92 @@
+// LaunchedMachines: machines on which a simulated `weightmesh run` starts a daemon and one trainer.
+//
+// Each launch has a new node id and an empty disk, at the address of its machine.
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "tests/sim/world/simulator.h"
+#include "tests/sim/world/step_trainer.h"
+
+namespace weightmesh::sim {
+
+// A command line. Machine 0 is the first one, and all others join through it.
+struct Line {
+  uint32_t machine = 0;
+  uint32_t replicas = 1;
+  uint64_t steps = UINT64_MAX;  // the trainer finishes at this step
+  StepModel model = {};         // with origin 0 each launch gets initial weights of its own
+  absl::Duration before = {};   // from the trainer's start to its entry into the run
+  absl::Duration after = {};    // from its last step to its end
+  bool fails = false;           // instead of its entry
+  bool is_fixed = false;
+  std::string run_id = "run";
+};
+
+class SimLaunch {
+ public:
+  enum class End : uint8_t { kNone, kFinished, kOver, kFailed, kHopeless, kKilled };
+
+  SimLaunch(SimNode* node, Line line, FoundingRecord founding);
+
+  void Poll(absl::Duration now);
+  // As a power cut.
+  void Kill();
+  // The trainer dies, and the launcher starts it again.
+  void RestartTrainer(StepModel checkpoint, absl::Duration before);
+
+  SimNode& node() const { return *node_; }
+  End end() const { return end_; }
+  const std::string& hopeless() const { return hopeless_; }  // the reason for End::kHopeless
+  bool is_gone() const { return !node_->process().is_up(); }
+  bool has_started_trainer() const { return enters_at_.has_value(); }
+  bool trains() const { return trainer() != nullptr && trainer()->is_alive() && has_trained(); }
+  bool has_trained() const { return trainer() != nullptr && trainer()->has_entered(); }
+  // Null before its entry.
+  const StepTrainer* trainer() const { return trainer_; }
+
+ private:
+  void Leave(End end);
+
+  SimNode* const node_;
+  Line line_;
+  const FoundingRecord founding_;
+  Launch launch_;
+  End end_ = End::kNone;
+  std::string hopeless_;
+  absl::Duration now_;
+  std::optional<absl::Duration> enters_at_;
+  std::optional<absl::Duration> ends_at_;
+  std::vector<std::unique_ptr<StepTrainer>> trainers_;
+  StepTrainer* trainer_ = nullptr;
+};
+
+class LaunchedMachines {
+ public:
+  static constexpr absl::Duration kStepTime = absl::Milliseconds(120);
+  static constexpr uint32_t kLaunchesMax = 40;
+
+  explicit LaunchedMachines(uint64_t seed);
+
+  // REQUIRES: no daemon runs on that machine.
+  SimLaunch& Start(Line line);
+  // Runs until `done`, or returns false after `limit`.
+  bool Run(
+      absl::Duration limit, const std::function<bool()>& done = [] { return false; });
+  // Runs until the trainers of `launches` count each other, and have mixed since the call.
+  bool Mix(const std::vector<SimLaunch*>& launches, absl::Duration limit);
+
+  Simulator& sim() { return sim_; }
+  const std::vector<std::unique_ptr<SimLaunch>>& launches() const { return launches_; }
+
+ private:
+  std::vector<std::unique_ptr<SimLaunch>> launches_;
+  Simulator sim_;
+};
+
+}  // namespace weightmesh::sim
