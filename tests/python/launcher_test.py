@@ -52,7 +52,8 @@ class LauncherTest(DaemonTest):
         self.temporary = self.folder / "tmp"
         self.temporary.mkdir()
 
-    def weightmesh(self, *words, **variables):
+    def weightmesh(self, *words, inside=(), before=(), cwd=None, **variables):
+        """`inside` stands before Python in the command, and `before` between it and `-m`."""
         environment = {
             **{k: v for k, v in os.environ.items() if not k.startswith(("SLURM", "RANK"))},
             "PYTHONPATH": str(pathlib.Path(weightmesh.__file__).parents[1]),
@@ -61,8 +62,8 @@ class LauncherTest(DaemonTest):
             "WEIGHTMESH_PROGRAMS": str(BUILD / "bin"),
             **variables,
         }
-        command = sys.executable, "-m", "weightmesh", *words
-        launch = Launch(self.folder, command, env=environment, preexec_fn=default_signals)
+        command = *inside, sys.executable, *before, "-m", "weightmesh", *words
+        launch = Launch(self.folder, command, env=environment, cwd=cwd, preexec_fn=default_signals)
         self.addCleanup(launch.kill)
         return launch
 

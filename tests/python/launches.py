@@ -63,6 +63,9 @@ class Launch:
     def errors(self):
         return self._errors.read_text()
 
+    def output(self):
+        return self._output.read_text()
+
     def says(self, pattern):
         """Waits until standard error has the pattern, and returns the match."""
         return self._await(lambda: re.search(pattern, self.errors(), re.MULTILINE))

@@ -12,10 +12,14 @@ training script into the mesh:
 A machine that dies, is slow or comes back never stops the others. `help(weightmesh.Mesh)` has all
 options. The logger "weightmesh" tells when the mesh is lost or found.
 """
-from . import _library
+import logging
+
+from . import _library, _once
 from ._mesh import Mesh, Round
 
 __all__ = ["Mesh", "Round", "version"]
+
+logging.getLogger("weightmesh").addFilter(_once.is_news)
 
 
 def version() -> str:

@@ -9,12 +9,13 @@ import re
 import socket
 import struct
 from pathlib import Path
-from typing import NamedTuple
+from typing import Iterable, NamedTuple
 
 LOOPBACK = "127.0.0.1"
 CONTROL_PORT = 7473
 PAGE_PORT = 7475
 _SIOCGIFADDR = 0x8915
+_TEMPORARY, _UNUSABLE = 0x01, 0x08 | 0x20  # flags of an IPv6 address: a duplicate, or deprecated
 
 
 class Address(NamedTuple):
@@ -54,10 +55,35 @@ def try_port(host: str, port: int) -> int:
 
 
 def address_of_interface(name: str) -> str | None:
-    """Its IPv4 address, if there is such an interface and it has one."""
+    """Its IPv4 address, or else its IPv6 address, if there is such an interface and it has one."""
     with contextlib.suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
         answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("40s", name.encode()))
         return socket.inet_ntoa(answer[20:24])
+    return _ipv6_addresses().get(name)
+
+
+def _rows(table: str) -> list[list[str]]:
+    with contextlib.suppress(OSError):  # the kernel may lack IPv6
+        return [line.split() for line in Path("/proc/net", table).read_text().splitlines()]
+    return []
+
+
+def _ipv6_addresses() -> dict[str, str]:
+    """A global one for each interface, if possible one that does not change."""
+    rows = [row for row in _rows("if_inet6") if row[3] == "00" and not int(row[4], 16) & _UNUSABLE]
+    rows.sort(key=lambda row: not int(row[4], 16) & _TEMPORARY)
+    return {row[5]: str(ipaddress.IPv6Address(int(row[0], 16))) for row in rows}
+
+
+def address_towards(members: Iterable[Address]) -> str | None:
+    """This machine's address on the way to the first member to which it has a route."""
+    for member in members:
+        with contextlib.suppress(OSError):
+            found = socket.getaddrinfo(*member, type=socket.SOCK_DGRAM)
+            for family, kind, _, _, address in sorted(found, key=lambda each: each[0]):
+                with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
+                    probe.connect(address)
+                    return str(probe.getsockname()[0])
     return None
 
 
@@ -71,8 +97,12 @@ def address_of_host_name() -> str | None:
 
 
 def routed_address() -> str | None:
-    """The IPv4 address of the interface with the default route, or else with any route."""
-    rows = [line.split() for line in Path("/proc/net/route").read_text().splitlines()[1:]]
-    rows.sort(key=lambda row: (int(row[7], 16) != 0, int(row[6])))  # by mask, then by metric
-    hosts = (address_of_interface(row[0]) for row in rows)
+    """The address of the interface with the default route, or else with any route. IPv4 first."""
+    # Whether the route is no default route, whether it is for IPv6, its metric and its interface.
+    routes = [(int(row[7], 16) != 0, False, int(row[6]), row[0]) for row in _rows("route")[1:]]
+    routes += [(row[1] != "00", True, int(row[5], 16), row[9]) for row in _rows("ipv6_route")]
+    hosts = (
+        _ipv6_addresses().get(name) if is_ipv6 else address_of_interface(name)
+        for _, is_ipv6, _, name in sorted(routes)
+    )
     return next((host for host in hosts if host and not is_loopback(host)), None)

@@ -8,13 +8,14 @@ import os
 import signal
 import time
 from pathlib import Path
-from typing import Callable, Collection
+from typing import Callable, Collection, Iterator
 
 GRACE_SECONDS = 5  # from SIGTERM to SIGKILL
 _KILL_SECONDS_MAX = 30  # a process that waits for a dead disk or GPU does not end at all
 _PAUSE_SECONDS = 0.02
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
+_PARENT, _TERMINAL = 1, 4
 _libc = ctypes.CDLL(None)
 
 
@@ -29,17 +30,36 @@ def adopt_orphans() -> None:
 
 def ends_with_parent(signal_number: int) -> Callable[[], None]:
     """For Popen's preexec_fn: the child gets the signal when the calling thread ends."""
-    return lambda: _prctl(_PR_SET_PDEATHSIG, signal_number)
+
+    def prepare() -> None:
+        _prctl(_PR_SET_PDEATHSIG, signal_number)
+        signal.pthread_sigmask(signal.SIG_SETMASK, [])
+
+    return prepare
+
+
+def _status(pid: int, field: int) -> int:
+    """A number of /proc/PID/stat, counted from the state on. 0 if the process has ended."""
+    try:
+        return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[field])
+    except (OSError, IndexError):
+        return 0
+
+
+def has_terminal(pid: int) -> bool:
+    return _status(pid, _TERMINAL) != 0
+
+
+def ancestors() -> Iterator[int]:
+    pid = os.getppid()
+    while pid != 0:
+        yield pid
+        pid = _status(pid, _PARENT)
 
 
 def list_children() -> set[int]:
-    children = set()
-    for name in filter(str.isdigit, os.listdir("/proc")):
-        with contextlib.suppress(OSError, IndexError):  # it has just ended
-            after_name = Path("/proc", name, "stat").read_bytes().rpartition(b")")[2]
-            if int(after_name.split()[1]) == os.getpid():
-                children.add(int(name))
-    return children
+    pids = map(int, filter(str.isdigit, os.listdir("/proc")))
+    return {pid for pid in pids if _status(pid, _PARENT) == os.getpid()}
 
 
 def reap_orphans(spared: Collection[int]) -> None:

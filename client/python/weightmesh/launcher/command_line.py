@@ -19,10 +19,11 @@ _EXAMPLES = """examples:
   weightmesh run --local 4 train.py               four replicas on this machine
   weightmesh run --replicas 3 train.py            first machine; prints the line for the others
   weightmesh run --join TOKEN@HOST:PORT train.py  every other machine, now or later
-  srun weightmesh run train.py                    Slurm: one replica for each task
+  srun --no-kill -K0 --wait=0 weightmesh run train.py       Slurm: one replica for each task
 
 The exit code is that of the first trainer that fails, or 128 + the signal that has ended it.
-The launcher's own are 1: it has failed, 2: wrong usage, 126 and 127: the command cannot start."""
+The launcher's own are 1: it has failed, 2: wrong usage, 126 and 127: the command cannot start,
+and 80: the job is over, so a supervisor should not start this line again."""
 
 
 @dataclasses.dataclass
@@ -36,11 +37,14 @@ class Request:
     token: Token | None
     token_file: str | None
     shows_token: bool  # the token is on the command line
-    slurm: SlurmTask | None
+    task: SlurmTask | None
+    slurm: SlurmTask | None  # `task`, if the tasks find each other by themselves
+    is_open: bool  # other machines take part
     address: Address | None  # port 0: that of the daemon
     port: int | None
     join_seconds: int
     ranks: bool
+    restarts_max: int
     daemon_options: list[str]
     log_file: str | None
 
@@ -94,6 +98,13 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
         help="how long to wait for a machine of the job to answer [300]",
     )
     add(
+        "--max-restarts",
+        type=_number_up_to(10**6, least=0),
+        default=0,
+        metavar="N",
+        help="start a trainer that fails again, at most N times [0]",
+    )
+    add(
         "--ranks",
         action="store_true",
         help="set RANK, WORLD_SIZE and the like for this machine's trainers, as torchrun does",
@@ -106,6 +117,7 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
         help="for weightmeshd, as in --daemon-option=--require-encryption; may be repeated",
     )
     add("--log-file", metavar="FILE", help="keep the daemon's log there")
+    add("-m", dest="module", nargs=argparse.REMAINDER, help="a Python module, with arguments")
     add("command", nargs=argparse.REMAINDER, help="a Python script or any program, with arguments")
 
 
@@ -127,6 +139,8 @@ def parse(arguments: Sequence[str], version: str) -> argparse.Namespace:
     about = "Makes a token for a new job, so that all of its machines can start at once."
     token = actions.add_parser("token", help=about, description=about)
     token.add_argument("file", nargs="?", help="a new file that only you can read [print it]")
+    about = "Shows the jobs that run on this machine."
+    actions.add_parser("status", help=about, description=about)
     return parser.parse_args(arguments)
 
 
@@ -151,10 +165,13 @@ def _find_token(in_join: str, file: str | None, environment: Mapping[str, str]) 
 def make_request(options: argparse.Namespace, environment: Mapping[str, str]) -> Request:
     """ValueError says what is wrong, and the cure."""
     command = options.command[1:] if options.command[:1] == ["--"] else options.command
+    if options.module is not None:
+        # argparse ends the module's arguments at "--".
+        command = ["-m", *options.module, *options.command] if options.module else []
     if not command:
         raise ValueError("the command is missing, as in: weightmesh run --local 4 train.py")
     joins = options.join is not None
-    in_join, _, hosts = (options.join or "").rpartition("@")
+    in_join, _, hosts = job_token.unquoted(options.join or "").rpartition("@")
     members = [_address("--join", each, CONTROL_PORT) for each in hosts.split(",") if joins]
     token = _find_token(in_join, options.token_file, environment)
     if joins and token is None:
@@ -167,7 +184,8 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
             f"--replicas {options.replicas} is less than --local {options.local}: it counts the "
             "replicas of all machines"
         )
-    slurm = None if joins else SlurmTask.find(environment)
+    task = SlurmTask.find(environment)
+    slurm = None if joins else task
     is_open = joins or slurm is not None or options.replicas is not None
     if options.address is not None and not is_open:
         raise ValueError("--address is for a job that other machines join: add --replicas N")
@@ -179,11 +197,14 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
         token=token,
         token_file=options.token_file and os.path.abspath(options.token_file),
         shows_token=bool(in_join),
+        task=task,
         slurm=slurm,
+        is_open=is_open,
         address=None if options.address is None else _address("--address", options.address, 0),
         port=options.port,
         join_seconds=options.join_seconds,
         ranks=options.ranks,
+        restarts_max=options.max_restarts,
         daemon_options=options.daemon_option,
         log_file=options.log_file,
     )

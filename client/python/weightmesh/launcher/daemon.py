@@ -58,7 +58,8 @@ class Daemon:
         environment = {**options.pop("env", os.environ), "NOTIFY_SOCKET": str(self._notify_path)}
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify, self.log.open("ab") as log:
             notify.bind(str(self._notify_path))
-            options.update(env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            options.setdefault("stdin", subprocess.DEVNULL)
+            options.update(env=environment, stdout=log, stderr=log)
             self._process = spawn(self._command, **options)
             try:
                 self.address = self._await_address(notify)

@@ -30,7 +30,6 @@ def run_guarded(work: Callable[[Signals], int], clean_up: Callable[[], None]) ->
             os.close(writer)
             os.setsid()
             signals = Signals(reader)
-            signal.pthread_sigmask(signal.SIG_SETMASK, [])
             stack.callback(end_children)
             return work(signals)
         os.close(reader)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import re
 import secrets
@@ -11,12 +12,17 @@ _BYTES = 32
 _FILE_BYTES_MAX = 4096
 
 
+def unquoted(text: str) -> str:
+    """Without what editors and files of variables leave around it."""
+    return text.strip(" \t\r\n\ufeff'\"")
+
+
 class Token:
     """Only `digits` shows the secret. Errors and repr() do not."""
 
     def __init__(self, text: str, origin: str) -> None:
         """ValueError names `origin` if `text` is no token."""
-        self.digits = text.strip().lower()
+        self.digits = unquoted(text).lower()
         if not re.fullmatch(f"[0-9a-f]{{{2 * _BYTES}}}", self.digits):
             raise ValueError(
                 f"the token in {origin} is damaged: a token is {2 * _BYTES} hexadecimal digits, "
@@ -32,13 +38,15 @@ class Token:
     def read(cls, path: str) -> Token:
         """The file holds TOKEN or TOKEN@HOST:PORT."""
         try:
-            with open(path, encoding="ascii", errors="replace") as file:
-                text = file.read(_FILE_BYTES_MAX)
+            with open(path, "rb") as file:
+                content = file.read(_FILE_BYTES_MAX)
         except OSError as error:
             raise ValueError(
                 f"cannot read the token in {path}: {error.strerror}. For a new job, make the file "
                 "with `weightmesh token FILE`"
             ) from None
+        is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # PowerShell's
+        text = content.decode("utf-16" if is_wide else "utf-8", errors="replace")
         return cls(text.partition("@")[0], path)
 
     def run_id(self) -> str:

@@ -1,173 +1,211 @@
-"""One launch, step by step: find the job, start the daemon and the trainers, watch, drain."""
+"""One launch, step by step: start the daemon, meet the job, run the trainers, leave."""
 
 from __future__ import annotations
 
-import dataclasses
+import hashlib
 import os
 import re
 import secrets
 import shlex
-import signal
 import socket
 import time
 from pathlib import Path
-from typing import Callable
 
-from . import job_token
-from .addresses import Address
-from .children import GRACE_SECONDS, end_children, reap_orphans
+from .. import _once
+from . import ended_job, job_token, ports, slurm
+from .addresses import CONTROL_PORT
+from .children import end_children
 from .command_line import Request
 from .ctl import Ctl
+from .job_link import JobLink
 from .job_token import Token
-from .members import find_member, peer_name
-from .messages import say
-from .node import Node, choose_hosts
+from .meeting import Meeting
+from .members import Handshakes, peer_name
+from .messages import JOB_IS_OVER, Stop, say
+from .node import Node
 from .programs import Programs
 from .signals import ENDING, Signals
-from .trainers import Trainers, trainer_environments
+from .tickets import Ticket, Tickets
+from .trainers import Trainers
+from .watch import TOO_LATE, Watch
 
-_WATCH_SECONDS = 0.5
-_MEETING_PAUSE_SECONDS = 0.05
+_PAUSE_SECONDS = 0.25
 _DRAIN_SECONDS_MAX = 60
-_SIGNALS_UNTIL_KILL = 3
 
 
-@dataclasses.dataclass(frozen=True)
-class _Job:
-    token: Token
-    replicas: int
-    machine: str  # this one's name, unique in the job
-    seeds: list[Address]
-    ctl: Ctl
-    node: Node
+class Launch:
+    def __init__(self, request: Request, programs: Programs, folder: Path) -> None:
+        self._request = request
+        self._programs = programs
+        self._folder = folder
+        self._task = task = request.slurm
+        self._tickets = task and Tickets(task, request.command)
+        self._opens = not request.members and not (task and task.number)
+        self._token = request.token or Token.draw()
+        self._job = JobLink()
+        self._node: Node | None = None
+        self._watch: Watch | None = None
+        host = re.sub(r"[^A-Za-z0-9_-]", "_", socket.gethostname().partition(".")[0]) or "machine"
+        self._title = f"task {task.number} on {host}" if task else host
+        # Containers and clones may have the same name.
+        self._machine = f"{host}-{secrets.token_hex(3)}" if request.is_open else host
 
+    def run(self, signals: Signals) -> int:
+        """Returns the exit code."""
+        failure = ""
+        code = 1
+        try:
+            with signals.interrupting():
+                node, replicas = self._enter()
+            code = self._train(node, replicas, signals)
+        except Stop as stop:
+            say(str(stop))
+            code, failure = stop.exit_code, str(stop)
+        except (RuntimeError, OSError) as error:
+            say(str(error))
+            failure = str(error)
+        finally:
+            self._leave(code, failure, signals)
+        return code
 
-def launch(
-    request: Request, command: list[str], programs: Programs, folder: Path, signals: Signals
-) -> int:
-    """Returns the trainers' exit code. RuntimeError: they have not been started."""
-    with signals.interrupting():
-        job = _start_node(request, programs, folder)
-        if job.seeds:
-            _await_meeting(job, request.join_seconds)
-        elif request.slurm is not None:
-            request.slurm.invite(job.token, job.node.address)
-    run_id = os.environ.get("WEIGHTMESH_RUN_ID") or job.token.run_id()
-    _announce(request, job, run_id)
-    common = {
-        **os.environ,
-        "WEIGHTMESH_SOCKET": job.node.daemon.socket,
-        "WEIGHTMESH_RUN_ID": run_id,
-        "WEIGHTMESH_REPLICAS_MIN": str(job.replicas),
-    }
-    environments = trainer_environments(common, job.machine, request.local, request.ranks)
-    trainers = Trainers(command, environments)
-    is_closed = not job.seeds and request.replicas is None
-    _watch(trainers, job.node, signals, lambda: is_closed and _waits_for_start(job))
-    end_children(spared=[job.node.daemon.pid])
-    _drain(job.node, signals)
-    return trainers.exit_code
-
-
-def _start_node(request: Request, programs: Programs, folder: Path) -> _Job:
-    token, seeds = request.token or Token.draw(), request.members
-    if request.slurm is not None and request.slurm.number > 0:
-        token, first = request.slurm.await_invitation(request.join_seconds)
-        seeds = [first]
-    ctl = Ctl(programs.ctl, folder / "tls", token)
-    routed, replicas = None, request.replicas or request.local
-    if seeds:
-        routed, replicas = find_member(seeds, ctl.user_certificate, request.join_seconds)
-    machine = re.sub(r"[^A-Za-z0-9_-]", "_", socket.gethostname().partition(".")[0]) or "machine"
-    if seeds or request.replicas is not None:
-        machine += f"-{secrets.token_hex(3)}"  # containers and clones may have the same name
-    options = [f"--tls={ctl.certify('peer', peer_name(machine, replicas))}"]
-    options += [f"--seed={seed}" for seed in seeds]
-    node = Node(programs.daemon, folder, request, choose_hosts(request, routed), options)
-    return _Job(token, replicas, machine, seeds, ctl, node)
-
-
-def _await_meeting(job: _Job, seconds: int) -> None:
-    """A trainer that came before that could found a second run."""
-    end = time.monotonic() + seconds
-    while len(job.ctl.ask(job.node.inner_address, "topology", "nodes")) < 2:
-        job.node.show_warnings()
-        job.node.watch()
-        if time.monotonic() > end:
-            raise RuntimeError(
-                f"the token is right, but after {seconds} s this machine's daemon has met no other "
-                "one. The job may just have ended; if not, --log-file keeps the daemon's reasons"
-            )
-        time.sleep(_MEETING_PAUSE_SECONDS)
-
-
-def _announce(request: Request, job: _Job, run_id: str) -> None:
-    if request.slurm is not None and request.slurm.number > 0:
-        return
-    say(f"run {run_id} starts when it has {job.replicas} replica{'s' * (job.replicas > 1)}")
-    if job.node.page is not None:
-        say(f"{job.node.page} shows the mesh")
-    say(f"to ask the daemon: {job.ctl.line_for_user(job.node.inner_address)} topology")
-    if job.seeds:
-        say(f"joined; with the same token others can join here, too: --join {job.node.address}")
-    elif request.replicas is not None:
-        say(_invitation(request, job))
-
-
-def _invitation(request: Request, job: _Job) -> str:
-    """Shows the token only if the user cannot have it from elsewhere."""
-    file = str(request.slurm.file) if request.slurm else request.token_file
-    join = ["--join", str(job.node.address)]
-    if file is not None:
-        how, options = "with a copy of the token's file", ["--token-file", file, *join]
-    elif request.token is not None:
-        how, options = f"with the same {job_token.VARIABLE}", join
-    else:
-        how, options = "keep the token secret", ["--join", f"{job.token.digits}@{job.node.address}"]
-    if request.local > 1:
-        options += ["--local", str(request.local)]
-    line = shlex.join(["weightmesh", "run", *options, *request.command])
-    return f"on each other machine ({how}):\n\n    {line}\n"
-
-
-def _waits_for_start(job: _Job) -> bool:
-    """Whether no run has started, and one waits for all replicas of the job."""
-    runs = job.ctl.ask(job.node.inner_address, "runs", "runs")
-    wanted = (run.get("founding", {}).get("config", {}).get("replicas_min") for run in runs)
-    return job.replicas in wanted and not any(run.get("started") for run in runs)
-
-
-def _watch(trainers: Trainers, node: Node, signals: Signals, is_stuck: Callable[[], bool]) -> None:
-    """Returns when all trainers have ended. If one fails, the others train on."""
-    endings = 0
-    kill_at = float("inf")
-    while trainers.running:
-        for number in signals.wait(_WATCH_SECONDS):
-            endings += number in ENDING
-            trainers.send(number)
-            if number in ENDING and endings == _SIGNALS_UNTIL_KILL - 1:
-                say("the next such signal kills the trainers")
-        if signals.is_orphaned:
-            kill_at = min(kill_at, time.monotonic() + GRACE_SECONDS)
-        if endings >= _SIGNALS_UNTIL_KILL or time.monotonic() > kill_at:
-            trainers.send(signal.SIGKILL)
-        trainers.poll()
+    def _enter(self) -> tuple[Node, int]:
+        """Returns the daemon, and the number of replicas with which the job begins."""
+        request, tickets = self._request, self._tickets
+        if self._opens and request.is_open and request.token_file:
+            ended_job.heed_end(request.token_file, self._token)
+        earlier = tickets.of_earlier_launch() if tickets else None
+        ticket = tickets.take(request.join_seconds) if tickets and not self._opens else earlier
+        self._token = ticket.token if ticket else self._token
+        members = [ticket.address] if ticket and not self._opens else request.members
+        ctl = Ctl(self._programs.ctl, self._folder / "tls", self._token)
+        handshakes = Handshakes(ctl.user_certificate)
+        meeting = Meeting(members, handshakes, request.join_seconds) if members else None
+        replicas = meeting.replicas if meeting else request.replicas or request.local
+        hosts = ports.choose_hosts(request, meeting.own_host if meeting else None)
+        may_return = request.is_open and (earlier if tickets else request.token) is not None
+        if may_return and not tickets and (self._opens or ports.fixed_port(request)):
+            ports.await_predecessor(request, hosts, handshakes)
+        place = f"{socket.gethostname()} {hosts.told} {request.task and request.task.number}"
+        self._job = JobLink(
+            machine=str(int(hashlib.sha256(place.encode()).hexdigest()[:16], 16) or 1),
+            opens=self._opens,
+            replicas=replicas if request.is_open else 0,
+            is_fixed=tickets is not None or not request.is_open,
+            may_return=may_return,
+            trainers=request.local,
+        )
+        options = [f"--tls={ctl.certify('peer', peer_name(self._machine, replicas))}"]
+        options += [f"--seed={member}" for member in members]
+        former = earlier.address.port if earlier and self._opens else 0
+        free = ports.ports_to_try(request, hosts, self._token, former)
+        node = Node(self._programs.daemon, self._folder, request, hosts, free, options, self._job)
+        self._node = node
+        if meeting:
+            meeting.await_job(node, self._job)
+            replicas = self._job.replicas or meeting.replicas
+        elif tickets:
+            tickets.give(Ticket(self._token, node.address))
+        if self._job.says("is_over"):
+            raise Stop(TOO_LATE, JOB_IS_OVER)
         node.show_warnings()
-        # Slurm's SIGTERM reaches the daemon, too.
-        if trainers.running and not (endings and node.daemon.poll() == 0):
-            node.watch()
-        reap_orphans([node.daemon.pid, *(each.pid for each in trainers.running.values())])
-        if 0 < len(trainers.running) < trainers.count and kill_at == float("inf") and is_stuck():
-            say("a trainer has ended before the run's start, so the others would wait for ever")
-            trainers.send(signal.SIGTERM)
-            kill_at = time.monotonic() + GRACE_SECONDS
+        if not (self._task and self._task.number):
+            self._announce(node, ctl, hosts, replicas)
+        return node, replicas
 
+    @property
+    def _run_id(self) -> str:
+        return os.environ.get("WEIGHTMESH_RUN_ID") or self._token.run_id()
 
-def _drain(node: Node, signals: Signals) -> None:
-    """Tells the other machines that this one leaves. An ending signal cuts that short."""
-    node.daemon.drain()
-    end = time.monotonic() + _DRAIN_SECONDS_MAX
-    while node.daemon.poll() is None and time.monotonic() < end:
-        if any(number in ENDING for number in signals.wait(_WATCH_SECONDS)):
-            break
-    node.daemon.kill()
+    def _announce(self, node: Node, ctl: Ctl, hosts: ports.Hosts, replicas: int) -> None:
+        request = self._request
+        say(f"run {self._run_id} starts when it has {replicas} replica{'s' * (replicas > 1)}")
+        if node.page is not None:
+            say(f"{node.page} shows the mesh, and so does `weightmesh status`")
+        say(f"to ask the daemon: {ctl.line_for_user(node.inner_address)} topology")
+        if not request.is_open:
+            if request.task is None and (unused := slurm.describe_unused_nodes(os.environ)):
+                say(unused)
+            return
+        port = node.inner_address.port
+        if self._opens and request.port is None and port != CONTROL_PORT and not request.task:
+            say(f"port {CONTROL_PORT} is in use, so this job has port {port}: name it in --join")
+        if reach := ports.describe_reach(request, hosts):
+            say(reach)
+        if self._opens:
+            say(self._invitation(node))
+        else:
+            say(f"joined; with the same token others can join here, too: --join {node.address}")
+
+    def _invitation(self, node: Node) -> str:
+        """Shows the token only if the user cannot have it from elsewhere."""
+        request = self._request
+        file = str(self._tickets.kept) if self._tickets else request.token_file
+        options = ["--join", str(node.address)]
+        if file is not None:
+            how, options = "with a copy of the token's file", ["--token-file", file, *options]
+        elif request.token is not None:
+            how = f"with the same {job_token.VARIABLE}"
+        else:
+            how, options[1] = "keep the token secret", f"{self._token.digits}@{node.address}"
+        options += ["--local", str(request.local)] * (request.local > 1)
+        options += ["--ranks"] * request.ranks
+        options += ["--max-restarts", str(request.restarts_max)] * (request.restarts_max > 0)
+        line = shlex.join(["weightmesh", "run", *options, *request.command])
+        return f"on each other machine ({how}):\n\n    {line}\n"
+
+    def _train(self, node: Node, replicas: int, signals: Signals) -> int:
+        request = self._request
+        common = {
+            **os.environ,
+            "WEIGHTMESH_SOCKET": node.daemon.socket,
+            "WEIGHTMESH_RUN_ID": self._run_id,
+            "WEIGHTMESH_REPLICAS_MIN": str(replicas),
+            "WEIGHTMESH_MUST_JOIN": str(int(request.is_open)),
+        }
+        if request.local > 1:
+            (said := self._folder / "said").mkdir()
+            common[_once.VARIABLE] = str(said)
+        trainers = Trainers(request, common, self._machine)
+        late_at = time.monotonic() + request.join_seconds
+
+        def absent() -> str:
+            tasks = self._tickets.untaken() if self._tickets and time.monotonic() > late_at else []
+            return f"task {tasks[0]} has not come within {request.join_seconds} s" if tasks else ""
+
+        self._watch = Watch(trainers, node, self._job, signals, self._title, absent)
+        return self._watch.run()
+
+    def _leave(self, code: int, failure: str, signals: Signals) -> None:
+        """Tells the other machines how this launch has ended."""
+        watch, job = self._watch, self._job
+        is_stopped = watch.is_stopped if watch else not failure
+        has_finished = code == JOB_IS_OVER or (code == 0 and not is_stopped)
+        if watch is None and failure and not has_finished:
+            job.tell(failure=f"the launcher of {self._title} has failed ({failure})")
+        if self._tickets:
+            reason = failure or (watch.failure if watch else "") or "task 0 has finished"
+            self._tickets.withdraw("" if is_stopped and not failure else reason)
+        if self._node is not None:
+            end_children(spared=[self._node.daemon.pid])
+            job.tell(trainers=0, has_finished=has_finished, leaves=True)
+            self._await_daemon(self._node, signals)
+        # Only the daemon's last state is sure to show a run that has just started.
+        if self._tickets and (has_finished or is_stopped or not job.has_begun):
+            self._tickets.kept.unlink(missing_ok=True)
+        is_lost = not has_finished if self._opens else job.says("opener_is_lost")
+        if job.says("is_over") and is_lost and self._request.token_file and not self._tickets:
+            ended_job.note_end(self._request.token_file, self._token)
+
+    def _await_daemon(self, node: Node, signals: Signals) -> None:
+        """An ending signal cuts that short."""
+        end = time.monotonic() + _DRAIN_SECONDS_MAX
+        has_told = False
+        while node.daemon.poll() is None and time.monotonic() < end:
+            if any(number in ENDING for number in signals.wait(_PAUSE_SECONDS)):
+                break
+            self._job.poll()
+            if self._job.says("awaits_lost") and not has_told:
+                has_told = True
+                say("staying a few seconds, to tell a lost machine that the job has ended")
+        self._job.poll()
+        node.daemon.kill()

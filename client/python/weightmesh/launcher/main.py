@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import sys
 from pathlib import Path
@@ -12,10 +11,11 @@ from . import command_line, job_token
 from .folder import PrivateFolder
 from .guard import run_guarded
 from .job_token import Token
-from .launch import launch
-from .messages import say
+from .launch import Launch
+from .messages import Stop, say
 from .programs import Programs
-from .trainers import CannotStart, resolve_command
+from .status import show_status
+from .trainers import resolve_command
 
 
 def _write_token(path: str | None) -> None:
@@ -45,16 +45,11 @@ def _run(request: command_line.Request) -> int:
     if request.token is not None and request.shows_token:
         _start_again_without(request.token)
     os.environ.pop(job_token.VARIABLE, None)  # no child needs it
-    command = resolve_command(request.command)
+    if request.slurm is None:  # a task must first meet the others, to tell them
+        resolve_command(request.command)
     programs = Programs.find()
     folder = PrivateFolder()
-
-    def clean_up() -> None:
-        folder.remove()
-        if request.slurm is not None:
-            request.slurm.withdraw()
-
-    return run_guarded(functools.partial(launch, request, command, programs, folder.path), clean_up)
+    return run_guarded(Launch(request, programs, folder.path).run, folder.remove)
 
 
 def main() -> int:
@@ -64,8 +59,11 @@ def main() -> int:
         if options.action == "token":
             _write_token(options.file)
             return 0
+        if options.action == "status":
+            show_status(Programs.find().ctl)
+            return 0
         return _run(command_line.make_request(options, os.environ))
-    except CannotStart as error:
+    except Stop as error:
         say(str(error))
         return error.exit_code
     except ValueError as error:

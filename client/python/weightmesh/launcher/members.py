@@ -1,97 +1,91 @@
-"""The first contact with a member of a job: a TLS handshake with its daemon, and nothing more.
-
-The handshake proves that both sides have the same token. The member's certificate also tells for
-how many replicas the job waits, so a newcomer need not wait for that member's trainer.
-"""
+"""A TLS handshake with the daemon of another machine. It tells why that one cannot be met."""
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import re
 import socket
 import ssl
-import time
 from pathlib import Path
-from typing import Any, NamedTuple, Sequence
+from typing import Any, NamedTuple
 
-from .addresses import Address
-from .messages import say
+from .addresses import CONTROL_PORT, Address
 
-_ANSWER_SECONDS_MAX = 10
-_PAUSE_SECONDS = 0.25
+_ANSWER_SECONDS_MAX = 2
 _WRONG_TIME = 9, 10  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
 
 
 class Contact(NamedTuple):
-    own_host: str  # this machine's address on the way to the member
-    replicas: int
+    """What a handshake has shown."""
+
+    problem: str = ""  # with the cure; empty: the member has the same token
+    is_final: bool = False  # waiting will not help
+    is_closed: bool = False  # the machine answers, and nothing listens at the port
+    own_host: str | None = None  # this machine's address on the way to the member
+    replicas: int = 0  # as the member's certificate names them
 
 
 def peer_name(machine: str, replicas: int) -> str:
-    """The name in the certificate of a launcher's daemon."""
-    return f"{machine}.of-{replicas}"
+    """The name in a daemon's certificate. Launchers of release 0.2 read `replicas` from it."""
+    return f"{machine}.of-{replicas}" if replicas else f"{machine}.joins"
 
 
-def find_member(members: Sequence[Address], certificate: Path, seconds: int) -> Contact:
-    """Tries `members` until one answers. RuntimeError: all refuse, or none answers in time."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False  # the authority vouches for a member at any address
-    context.set_alpn_protocols(["h2"])
-    context.load_verify_locations(certificate / "authority.pem")
-    context.load_cert_chain(certificate / "certificate.pem", certificate / "private_key.pem")
-    end = time.monotonic() + seconds
-    refused: dict[Address, str] = {}
-    silent: dict[Address, str] = {}
-    while True:
-        for member in (each for each in members if each not in refused):
-            try:
-                return _shake_hands(member, context, min(seconds, _ANSWER_SECONDS_MAX))
-            except RuntimeError as error:
-                refused[member] = str(error)
-            except OSError as error:
-                reason = f"{member} does not answer ({error.strerror or error})"
-                if member not in silent:
-                    say(f"{reason}; trying for {seconds} s")
-                silent[member] = reason
-        if refused.keys() == set(members):
-            raise RuntimeError(". ".join(refused.values()))
-        if time.monotonic() > end:
-            raise RuntimeError(
-                f"{'. '.join({**silent, **refused}.values())}. Check that the job still runs "
-                "there, and that no firewall blocks the port. Any other machine of the job will "
-                "do, too"
+class Handshakes:
+    def __init__(self, certificate: Path) -> None:
+        self._context = context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.check_hostname = False  # the authority vouches for a member at any address
+        context.set_alpn_protocols(["h2"])
+        context.load_verify_locations(certificate / "authority.pem")
+        context.load_cert_chain(certificate / "certificate.pem", certificate / "private_key.pem")
+
+    def contact(self, member: Address) -> Contact:
+        try:
+            return self._shake_hands(member)
+        except ssl.SSLCertVerificationError as error:
+            return Contact(_explain_refusal(member, error.verify_code), is_final=True)
+        except OSError as error:
+            if isinstance(error, ssl.SSLError) and error.reason == "WRONG_VERSION_NUMBER":
+                text = f"the server at {member} speaks no TLS, so `weightmesh run` has not"
+                return Contact(f"{text} started it: check the port", is_final=True)
+            return Contact(
+                f"{member} does not answer: {_explain_silence(error)}",
+                is_closed=isinstance(error, ConnectionRefusedError),
             )
-        time.sleep(_PAUSE_SECONDS)
 
-
-def _shake_hands(member: Address, context: ssl.SSLContext, seconds: int) -> Contact:
-    """RuntimeError is final. After OSError another try may succeed."""
-    try:
-        with socket.create_connection(member, seconds) as plain, context.wrap_socket(plain) as tls:
+    def _shake_hands(self, member: Address) -> Contact:
+        plain = socket.create_connection(member, _ANSWER_SECONDS_MAX)
+        with plain, self._context.wrap_socket(plain) as tls:
             certificate: Any = tls.getpeercert()
             own_host = tls.getsockname()[0]
             with contextlib.suppress(OSError):
                 tls.recv(1)  # the daemon greets when it has checked this side's certificate
-    except ssl.SSLCertVerificationError as error:
-        if error.verify_code in _WRONG_TIME:
-            raise RuntimeError(
-                f"the clocks of this machine and of {member} differ by more than a day: set them"
-            ) from None
-        raise RuntimeError(
-            f"the token is refused: {member} belongs to a job with another token. Copy the token "
-            "and the address again from the job's first machine"
-        ) from None
-    except ssl.SSLError as error:
-        if error.reason != "WRONG_VERSION_NUMBER":
-            raise
-        raise RuntimeError(
-            f"the server at {member} speaks no TLS, so `weightmesh run` has not started it: "
-            "check the port"
-        ) from None
-    for _, name in certificate.get("subjectAltName", ()):
-        if found := re.fullmatch(r"spiffe://.*/peer/.*\.of-(\d+)", name):
-            return Contact(own_host, int(found[1]))
-    raise RuntimeError(
-        f"`weightmesh run` has not started the daemon at {member}: join through another machine"
-    )
+        for _, name in certificate.get("subjectAltName", ()):
+            if found := re.fullmatch(r"spiffe://.*/peer/.*\.(?:of-(\d+)|joins)", name):
+                return Contact(own_host=own_host, replicas=int(found[1] or 0))
+        return Contact(
+            f"`weightmesh run` has not started the daemon at {member}: join through another one",
+            is_final=True,
+        )
+
+
+def _explain_refusal(member: Address, verify_code: int) -> str:
+    if verify_code in _WRONG_TIME:
+        return f"the clocks of this machine and of {member} differ by more than a day: set them"
+    cure = "Check the token, and the address and port that the job's first machine has printed"
+    if member.port == CONTROL_PORT:
+        cure += ": it takes another port if another job has this one"
+    return f"the token is refused: {member} belongs to a job with another token. {cure}"
+
+
+def _explain_silence(error: OSError) -> str:
+    if isinstance(error, socket.gaierror):
+        return f"the name is not found ({error.strerror}); give the address instead"
+    if isinstance(error, ConnectionRefusedError):
+        return "its machine refuses the connection, as if nothing listens at that port"
+    if error.errno in (errno.ENETUNREACH, errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):
+        return "this machine has no route to that address, or no address of its kind (IPv4, IPv6)"
+    if isinstance(error, socket.timeout) or error.errno == errno.EHOSTUNREACH:
+        return "the machine is off or busy, or NAT or a firewall is in the way"
+    return f"the handshake has failed ({error.strerror or error})"

@@ -6,6 +6,17 @@ import contextlib
 import os
 import signal
 
+# The launcher's exit code if there is no job to join. Programs rarely use this number.
+JOB_IS_OVER = 80
+
+
+class Stop(RuntimeError):
+    """The launch cannot go on. The text has the cause and the cure."""
+
+    def __init__(self, text: str, exit_code: int = 1) -> None:
+        super().__init__(text)
+        self.exit_code = exit_code
+
 
 def say(text: str, speaker: str = "weightmesh") -> None:
     """Never fails: the launcher must clean up, also when its terminal is gone."""

@@ -1,19 +1,22 @@
-"""Node: the daemon of one launch. It gets its ports here, and starts again when it dies."""
+"""Node: the daemon of one launch. It starts again when it dies."""
 
 from __future__ import annotations
 
+import itertools
 import re
 import signal
 import time
 from pathlib import Path
-from typing import NamedTuple, Sequence
+from typing import Iterable, Sequence
 
-from . import addresses
-from .addresses import LOOPBACK, Address, try_port
+from .. import _once
+from .addresses import LOOPBACK, PAGE_PORT, Address, try_port
 from .children import ends_with_parent
 from .command_line import Request
 from .daemon import Daemon
+from .job_link import JobLink
 from .messages import describe_end, say
+from .ports import Hosts
 
 _STARTS_MAX = 5  # another launcher may take a port between its choice and the daemon's start
 _RESTART_PAUSE_SECONDS_MAX = 30.0
@@ -28,56 +31,39 @@ _OPTIONS_FOR_UCX = {
 }
 
 
-class Hosts(NamedTuple):
-    listen: str
-    told: str  # to other machines
-
-
-def choose_hosts(request: Request, routed: str | None) -> Hosts:
-    """`routed` is this machine's address on the way to a member, if it joins."""
-    if request.address is not None:
-        host = addresses.address_of_interface(request.address.host) or request.address.host
-        if try_port(host, 0):
-            return Hosts(host, host)
-    elif routed is None and request.replicas is None:
-        host = LOOPBACK
-    else:
-        # The nodes of a cluster know each other by name. Their default routes may lead elsewhere.
-        named = addresses.address_of_host_name() if request.slurm and not routed else None
-        host = routed or named or addresses.routed_address() or ""
-        if not host:
-            say("this machine has no IPv4 network, so no other one can join; see --address")
-            host = LOOPBACK
-    if addresses.is_loopback(host):
-        return Hosts(host, host)
-    return Hosts("::" if ":" in host else "0.0.0.0", host)
-
-
 class Node:
-    """Starts the daemon with further `options`. RuntimeError: it does not start."""
+    """Starts the daemon at one of `ports`, with further `options`. RuntimeError: it does not."""
 
     def __init__(
-        self, program: Path, folder: Path, request: Request, hosts: Hosts, options: Sequence[str]
+        self,
+        program: Path,
+        folder: Path,
+        request: Request,
+        hosts: Hosts,
+        ports: Iterable[int],
+        options: Sequence[str],
+        job: JobLink,
     ) -> None:
-        outer_port = request.address.port if request.address else 0
-        fixed_port = request.port or (addresses.CONTROL_PORT if outer_port else 0)
-        is_private = request.address is None and addresses.is_loopback(hosts.listen)
-        usual_port = 0 if request.port == 0 or is_private else addresses.CONTROL_PORT
+        self._job = job
+        self._request = request
+        self._pause_seconds = 0.0
+        self._restart_at: float | None = None
+        self._said_at: dict[str, float] = {}
+        self.page: str | None = None
         given = {each.partition("=")[0] for each in request.daemon_options}
         if not given & _OPTIONS_FOR_UCX and not Path("/dev/infiniband").exists():
             options = [*options, "--paths=stream"]  # closes UCX's port, which has no TLS
-        for attempt in range(1, _STARTS_MAX + 1):
-            port = fixed_port or _choose_port(hosts.listen, usual_port, attempt)
-            page = Address(LOOPBACK, _choose_port(LOOPBACK, addresses.PAGE_PORT, attempt))
-            self.address = Address(hosts.told, outer_port or port)
-            is_everywhere = hosts.listen in ("::", "0.0.0.0")
-            self.inner_address = Address(LOOPBACK if is_everywhere else hosts.listen, port)
-            self.page: str | None = None
+        failure = RuntimeError("no port is free")
+        for attempt, port in enumerate(itertools.islice(ports, _STARTS_MAX)):
+            page = try_port(LOOPBACK, PAGE_PORT) if attempt == 0 else 0
+            self.address = Address(hosts.told, (request.address and request.address.port) or port)
+            self.inner_address = Address(hosts.inner, port)
             self.daemon = Daemon(
                 program,
                 folder,
+                "--launched",
                 f"--advertise={self.address}",
-                *([] if "--http" in given else [f"--http={page}"]),
+                *([] if "--http" in given else [f"--http={LOOPBACK}:{page}"]),
                 *options,
                 *request.daemon_options,
                 listen=str(Address(hosts.listen, port)),
@@ -86,14 +72,12 @@ class Node:
             self._log_read = self.daemon.log.stat().st_size if self.daemon.log.exists() else 0
             try:
                 self._start()
-                break
+                return
             except RuntimeError as error:
-                is_fixed = fixed_port and not try_port(hosts.listen, fixed_port)
-                if is_fixed or attempt == _STARTS_MAX or "in use" not in str(error):
-                    raise
-        self._pause_seconds = 0.0
-        self._restart_at: float | None = None
-        self.show_warnings()
+                failure = error
+                if "in use" not in str(error):
+                    break
+        raise failure
 
     def watch(self) -> None:
         """Starts a dead daemon again: at once, or ever more slowly if it keeps dying."""
@@ -109,6 +93,7 @@ class Node:
             say(f"the daemon {describe_end(code)}. It starts again; until then trainers are alone")
         if now >= self._restart_at:
             self._restart_at = None
+            self._job.tell(may_return=self._request.is_open)
             try:
                 self._start()
             except RuntimeError as error:
@@ -129,12 +114,30 @@ class Node:
             if " attach refused: " in line:  # usual before a join; the trainer tells real refusals
                 continue
             if found := re.fullmatch(r"\S+ ((?:warning|error) .*)|weightmeshd: (.*)", line):
-                say(found[1] or found[2], speaker="weightmeshd")
+                self._show(found[1] or found[2])
+
+    def _show(self, warning: str) -> None:
+        if re.match(rf"warning node \w+ at {re.escape(str(self.address))} ", warning):
+            return  # this machine's launch before a restart
+        if re.search("a caller was refused: .* authority", warning):
+            warning = "a machine with another token calls at this port"
+            if self._request.token is None and self._request.slurm is None:
+                warning += (
+                    ". It may be of an earlier job that still runs: this start has drawn a new "
+                    "token, so it is a new job. To come back into a job after a restart, give the "
+                    "first machine a --token-file"
+                )
+        elif self._request.local == 1 or "replica " not in warning:
+            say(warning, speaker="weightmeshd")
+            return
+        now = time.monotonic()
+        self._said_at = {kind: at for kind, at in self._said_at.items() if now < at + _once.SECONDS}
+        if self._said_at.setdefault(_once.kind_of(warning), now) == now:
+            say(warning, speaker="weightmeshd")
 
     def _start(self) -> None:
         self._started_at = time.monotonic()
-        self.daemon.start(start_new_session=True, preexec_fn=ends_with_parent(signal.SIGKILL))
-
-
-def _choose_port(host: str, usual: int, attempt: int) -> int:
-    return (attempt == 1 and try_port(host, usual)) or try_port(host, 0)
+        with self._job.open() as link:
+            self.daemon.start(
+                stdin=link, start_new_session=True, preexec_fn=ends_with_parent(signal.SIGKILL)
+            )

@@ -7,10 +7,16 @@ import fcntl
 import os
 import select
 import signal
+import time
 from typing import Iterator
 
+from .children import ancestors, has_terminal
+
 ENDING = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
-_OTHERS = signal.SIGUSR1, signal.SIGUSR2, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH
+WARNING = signal.SIGUSR1, signal.SIGUSR2
+_OTHERS = *WARNING, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH
+# A signal to all processes of a job reaches all within this time.
+_SPREAD_SECONDS = 0.3
 _BYTES_MAX = 4096
 
 
@@ -26,8 +32,8 @@ def _do_nothing(_number: int, _frame: object) -> None:
 class Signals:
     """Reads `pipe`, which has one byte for each signal. The pipe's end counts as SIGTERM.
 
-    Signals that are sent to the inner process itself have no effect. Otherwise a signal to all
-    processes of a job would count twice.
+    A signal that is sent to the inner process itself does not count. It only shows that all
+    processes of the job have got it.
     """
 
     def __init__(self, pipe: int) -> None:
@@ -37,6 +43,9 @@ class Signals:
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
         for number in (*passed_on(), signal.SIGCHLD, signal.SIGIO):
             signal.signal(number, _do_nothing)
+        self._witnessed = [each for each in passed_on() if each in ENDING + WARNING]
+        self._reached_at: dict[int, float] = {}
+        signal.pthread_sigmask(signal.SIG_SETMASK, self._witnessed)
         fcntl.fcntl(pipe, fcntl.F_SETOWN, os.getpid())
         fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC | os.O_NONBLOCK)
 
@@ -48,7 +57,30 @@ class Signals:
         poll.poll(1000 * seconds)
         with contextlib.suppress(BlockingIOError):
             os.read(self._wakeups, _BYTES_MAX)
+        while self._witness(0):
+            pass
         return self._take()
+
+    def has_reached_all(self, number: int) -> bool:
+        """Whether the sender of this new signal, such as Slurm, has sent it to the trainers."""
+        now = time.monotonic()
+        end = now + _SPREAD_SECONDS * (number in self._witnessed)
+        while self._reached_at.get(number, -1) < now - 2 * _SPREAD_SECONDS:
+            if not self._witness(max(0, end - time.monotonic())):
+                return False
+        del self._reached_at[number]
+        return True
+
+    def _witness(self, seconds: float) -> bool:
+        """Takes one signal that was sent to this process. False: none has come."""
+        sent = signal.sigtimedwait(self._witnessed, seconds)
+        if sent is None:
+            return False
+        # A user's `pkill` or `kill` may hit the launcher alone. 0 is outside this container.
+        sender = sent.si_pid
+        if sender == 0 or (sender in ancestors() and not has_terminal(sender)):
+            self._reached_at[sent.si_signo] = time.monotonic()
+        return True
 
     @contextlib.contextmanager
     def interrupting(self) -> Iterator[None]:

@@ -1,75 +1,102 @@
-"""SlurmTask: the tasks of one srun find each other by a file in a folder that they share."""
+"""What Slurm's variables say of a launch: whether it is a task of srun, and its share of a node."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
 import os
-import time
+import re
 from pathlib import Path
 from typing import Mapping
 from urllib.parse import quote
 
-from .addresses import CONTROL_PORT, Address, parse_address
-from .job_token import Token
+from .children import ancestors
 
-VARIABLE = "WEIGHTMESH_SHARED_FOLDER"
 _NAME_PARTS = "SLURM_CLUSTER_NAME", "SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_RESTART_COUNT"
-_PAUSE_SECONDS = 0.1
-_CURE = f"set {VARIABLE} to a folder that all nodes share, and in which you can write"
+
+
+def _number(environment: Mapping[str, str], name: str) -> int:
+    text = environment.get(name, "")
+    return int(text) if text.isdecimal() else 0
 
 
 @dataclasses.dataclass(frozen=True)
 class SlurmTask:
-    """Task 0 writes TOKEN@HOST:PORT into `file`, which only the user can read."""
-
     number: int
     count: int
-    file: Path
+    step: str  # the same for all tasks of one srun, and for no others
+    on_node: int  # its number among the tasks of its node
+    count_on_node: int
 
     @classmethod
     def find(cls, environment: Mapping[str, str]) -> SlurmTask | None:
-        """None unless srun has started several tasks. A batch script itself is no such task."""
-        count = environment.get("SLURM_STEP_NUM_TASKS", "")
-        number = environment.get("SLURM_PROCID", "")
-        if not count.isdecimal() or not number.isdecimal() or int(count) < 2:
+        """None unless srun has started several tasks, and this process belongs to one of them."""
+        count = _number(environment, "SLURM_STEP_NUM_TASKS")
+        if count < 2 or "SLURM_PROCID" not in environment or _only_inherits(environment):
             return None
-        name = ".".join(quote(environment.get(part, "0"), safe="") for part in _NAME_PARTS)
-        folder = environment.get(VARIABLE) or os.path.expanduser("~")
-        return cls(int(number), int(count), Path(folder, f".weightmesh-job.{name}").absolute())
+        step = ".".join(quote(environment.get(part, "0"), safe="") for part in _NAME_PARTS)
+        on_node = _number(environment, "SLURM_LOCALID")
+        count_on_node = max(on_node + 1, _tasks_on_node(environment))
+        return cls(_number(environment, "SLURM_PROCID"), count, step, on_node, count_on_node)
 
-    def invite(self, token: Token, address: Address) -> None:
-        try:
-            self.withdraw()
-            with open(os.open(self.file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-                print(f"{token.digits}@{address}", file=file)
-        except OSError as error:
-            raise RuntimeError(f"cannot write {self.file}: {error.strerror}; {_CURE}") from None
 
-    def await_invitation(self, seconds: int) -> tuple[Token, Address]:
-        end = time.monotonic() + seconds
-        while not (line := self._read()).endswith("\n"):
-            if time.monotonic() > end:
-                raise RuntimeError(
-                    f"after {seconds} s there is no file {self.file} from task 0. If that task has "
-                    f"not failed, {_CURE}"
-                )
-            time.sleep(_PAUSE_SECONDS)
-        token, _, address = line.strip().partition("@")
-        return Token(token, str(self.file)), parse_address(address, CONTROL_PORT)
+def _tasks_on_node(environment: Mapping[str, str]) -> int:
+    """SLURM_STEP_TASKS_PER_NODE has a form like 2(x3),1."""
+    node = _number(environment, "SLURM_NODEID")
+    told = environment.get("SLURM_STEP_TASKS_PER_NODE", "")
+    for tasks, nodes in re.findall(r"(\d+)(?:\(x(\d+)\))?", told):
+        node -= int(nodes or 1)
+        if node < 0:
+            return int(tasks)
+    return environment.get("SLURM_GTIDS", "").count(",") + 1
 
-    def withdraw(self) -> None:
-        if self.number == 0:
-            with contextlib.suppress(OSError):
-                self.file.unlink()
 
-    def _read(self) -> str:
-        try:
-            # NFS remembers that a file is missing, until the folder is opened again.
-            os.close(os.open(self.file.parent, os.O_RDONLY))
-            with self.file.open(errors="replace") as file:
-                if os.fstat(file.fileno()).st_uid != os.getuid():
-                    raise RuntimeError(f"{self.file} belongs to another user; {_CURE} alone")
-                return file.readline()
-        except OSError:
-            return ""
+def _only_inherits(environment: Mapping[str, str]) -> bool:
+    """Whether the variables are of an interactive shell, or of the task that called sbatch."""
+    for ancestor in ancestors():
+        with contextlib.suppress(OSError):
+            title = Path(f"/proc/{ancestor}/cmdline").read_bytes()
+            if re.match(rb"slurmstepd: \[\d+\.(batch|interactive|extern)", title):
+                return True
+    if "SLURM_PTY_PORT" not in environment or _number(environment, "SLURM_PROCID") > 0:
+        return False
+    # An interactive shell gives each command a process group of its own.
+    task = _number(environment, "SLURM_TASK_PID")
+    try:
+        return task == 0 or os.getpgid(task) != os.getpgrp()
+    except OSError:
+        return True
+
+
+def describe_unused_nodes(environment: Mapping[str, str]) -> str:
+    """For a launch that is no task: what else the allocation has. May be empty."""
+    nodes = _number(environment, "SLURM_JOB_NUM_NODES")
+    if nodes < 2 or _number(environment, "SLURM_STEP_NUM_TASKS") == 1:
+        return ""
+    return (
+        f"Slurm's job has {nodes} nodes, but srun has not started this launch as a task, so it "
+        "trains on this node alone. For all nodes, write `srun weightmesh run`"
+    )
+
+
+def cores_of_task(environment: Mapping[str, str], task: SlurmTask | None) -> int:
+    """Slurm may grant fewer cores than it lets a process use."""
+    allowed = len(os.sched_getaffinity(0))
+    tasks = task.count_on_node if task else 1
+    granted = _number(environment, "SLURM_CPUS_PER_TASK") if task else 0
+    on_node = _number(environment, "SLURM_CPUS_ON_NODE") or allowed
+    return max(1, min(allowed, granted or on_node // tasks))
+
+
+def shares_gpus(environment: Mapping[str, str], visible: int) -> bool:
+    """Whether the other tasks of the node see the same GPUs. Slurm can also give each its own."""
+    per_task = environment.get("SLURM_GPUS_PER_TASK", "").rpartition(":")[2]
+    return visible >= _number(environment, "SLURM_GPUS_ON_NODE") and per_task != str(visible)
+
+
+def hide_tasks(environment: Mapping[str, str]) -> dict[str, str]:
+    """Lightning takes Slurm's tasks for the ranks of one DDP job, unless the job has this name."""
+    if "SLURM_NTASKS" not in environment:
+        return {}
+    name = environment.get("SLURM_JOB_NAME", "")
+    return {"SLURM_JOB_NAME": "interactive", "WEIGHTMESH_SLURM_JOB_NAME": name}

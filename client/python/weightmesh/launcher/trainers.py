@@ -3,114 +3,93 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
-import re
 import shutil
 import signal
 import subprocess
 import sys
-from typing import Mapping, Sequence
+import time
+from typing import Callable, Mapping, Sequence
 
-from .addresses import LOOPBACK, try_port
 from .children import ends_with_parent
-from .messages import describe_end, say
+from .command_line import Request
+from .environments import trainer_environments
+from .messages import Stop, describe_end, say
 
 # `kill` sends these to one process. A trainer that saves a checkpoint then still has its workers.
 _NOT_FOR_GROUPS = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
-
-
-class CannotStart(RuntimeError):
-    """The user's command cannot start. The exit codes are those of a shell."""
-
-    def __init__(self, text: str, exit_code: int) -> None:
-        super().__init__(text)
-        self.exit_code = exit_code
+# Trainers that end in the same way within this time get one line.
+_TOGETHER_SECONDS = 1.0
 
 
 def resolve_command(command: Sequence[str]) -> list[str]:
-    """A Python script runs in the launcher's own Python, which has the package."""
+    """A Python script or module runs in the launcher's own Python, which has the package.
+
+    The exit codes of a failure are those of a shell.
+    """
     first = command[0]
-    if first.endswith(".py") and os.path.isfile(first):
+    if first == "-m" or (first.endswith(".py") and os.path.isfile(first)):
         return [sys.executable, *command]
     if shutil.which(first):
         return list(command)
     if os.path.isfile(first):
-        raise CannotStart(
+        raise Stop(
             f"{first} is no Python script (.py) and no program in PATH: make it executable and "
             "write its folder before it, or name its interpreter",
             126,
         )
-    raise CannotStart(f"there is no script or program {first}: check the name and the folder", 127)
-
-
-def visible_gpus(environment: Mapping[str, str]) -> list[str]:
-    """As CUDA_VISIBLE_DEVICES names them."""
-    if "CUDA_VISIBLE_DEVICES" in environment:
-        return [name for name in environment["CUDA_VISIBLE_DEVICES"].split(",") if name]
-    devices = [name for name in os.listdir("/dev") if re.fullmatch(r"nvidia\d+", name)]
-    return [str(k) for k in range(len(devices))]
-
-
-def trainer_environments(
-    common: Mapping[str, str], machine: str, count: int, ranks: bool
-) -> list[dict[str, str]]:
-    """One for each of `count` trainers. They share the cores and the GPUs.
-
-    Frameworks take RANK and WORLD_SIZE as an order to use all-reduce, so only `ranks` sets them.
-    """
-    shared = dict(common)
-    if count > 1:
-        shared.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // count)))
-    if ranks:
-        shared.update(WORLD_SIZE=str(count), LOCAL_WORLD_SIZE=str(count))
-        shared.update(MASTER_ADDR=LOOPBACK, MASTER_PORT=str(try_port(LOOPBACK, 0)))
-        shared.setdefault("GLOO_SOCKET_IFNAME", "lo")
-    gpus = visible_gpus(common)
-    environments = []
-    for k in range(count):
-        own = {**shared, "WEIGHTMESH_LOCAL_REPLICA": str(k)}
-        own["WEIGHTMESH_REPLICA_PREFIX"] = f"{machine}.{k}" if count > 1 else machine
-        if ranks:
-            own.update(RANK=str(k), LOCAL_RANK=str(k))
-        elif count > 1 and len(gpus) > 1:
-            own["CUDA_VISIBLE_DEVICES"] = ",".join(gpus[k % len(gpus) :: count])
-        environments.append(own)
-    return environments
+    raise Stop(f"there is no script or program {first}: check the name and the folder", 127)
 
 
 class Trainers:
-    """Starts them, each in a session of its own. The first one gets the standard input."""
+    """Starts them, each in a session of its own. The first one gets the standard input.
 
-    def __init__(self, command: Sequence[str], environments: Sequence[Mapping[str, str]]) -> None:
-        self.exit_code = 0  # of the first one that has failed
-        self.count = len(environments)
+    A trainer that fails may start again. With --ranks all start again with it, because they form a
+    process group.
+    """
+
+    def __init__(self, request: Request, common: Mapping[str, str], machine: str) -> None:
+        self._command = resolve_command(request.command)
+        self._make_environments = functools.partial(
+            trainer_environments, common, machine, request.local, request.ranks, request.task
+        )
+        self._environments = self._make_environments()
+        self._ranks = request.ranks
+        self._restarts_max = request.restarts_max
+        self._restarts = [0] * len(self._environments)
+        self._untold: dict[str, list[int]] = {}  # by what is to be said of them
+        self._tell_at = 0.0
         self.running: dict[int, subprocess.Popen[bytes]] = {}
-        for k, environment in enumerate(environments):
-            try:
-                self.running[k] = subprocess.Popen(
-                    command,
-                    env=environment,
-                    stdin=subprocess.DEVNULL if k else None,
-                    start_new_session=True,
-                    preexec_fn=ends_with_parent(signal.SIGTERM),
-                )
-            except OSError as error:
-                raise CannotStart(
-                    f"cannot start {command[0]}: {error.strerror}. If it is a script, check its "
-                    "first line",
-                    126,
-                ) from None
+        self.ended: dict[int, int] = {}  # for good, in that order: Popen.returncode
+        for k in range(len(self._environments)):
+            self._start(k)
 
-    def poll(self) -> None:
-        """Updates `running` and `exit_code`."""
-        for k, process in list(self.running.items()):
-            code = process.poll()
+    def name(self, *numbers: int) -> str:
+        if len(self._environments) == 1:
+            return "the trainer"
+        return ", ".join(f"trainer {k}" for k in sorted(numbers))
+
+    def poll(self, may_restart: Callable[[], bool]) -> None:
+        """Updates `running` and `ended`."""
+        for k in list(self.running):
+            code = self.running[k].poll()
             if code is None:
                 continue
-            del self.running[k]
+            process = self.running.pop(k)
+            text = describe_end(code)
+            if code != 0 and self._restarts[k] < self._restarts_max and may_restart():
+                text += f"; restart {self._restarts[k] + 1} of {self._restarts_max}"
+                self._restart(k, process)
+            else:
+                self.ended[k] = code
             if code != 0:
-                say(f"{f'trainer {k}' if self.count > 1 else 'the trainer'} {describe_end(code)}")
-                self.exit_code = self.exit_code or (code if code > 0 else 128 - code)
+                self._tell_at = self._tell_at or time.monotonic() + _TOGETHER_SECONDS
+                self._untold.setdefault(text, []).append(k)
+        if len(self._environments) == 1 or not self.running or time.monotonic() > self._tell_at:
+            for text, numbers in self._untold.items():
+                say(f"{self.name(*numbers)}{': each' * (len(numbers) > 1)} {text}")
+            self._untold, self._tell_at = {}, 0.0
 
     def send(self, number: int) -> None:
         # The kernel drops SIGTSTP for a process without a terminal.
@@ -118,3 +97,32 @@ class Trainers:
         for process in self.running.values():
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 (os.kill if number in _NOT_FOR_GROUPS else os.killpg)(process.pid, number)
+
+    def _restart(self, k: int, failed: subprocess.Popen[bytes]) -> None:
+        others = list(self.running.values()) if self._ranks else []
+        for process in (failed, *others):  # its workers may hold GPUs and the daemon's socket
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+        if self._ranks:
+            self._environments = self._make_environments()
+            self.ended.clear()
+        for each in range(len(self._environments)) if self._ranks else [k]:
+            self._restarts[each] += 1
+            self._start(each)
+
+    def _start(self, k: int) -> None:
+        try:
+            self.running[k] = subprocess.Popen(
+                self._command,
+                env={**self._environments[k], "WEIGHTMESH_RESTART_COUNT": str(self._restarts[k])},
+                stdin=subprocess.DEVNULL if k else None,
+                start_new_session=True,
+                preexec_fn=ends_with_parent(signal.SIGTERM),
+            )
+        except OSError as error:
+            raise Stop(
+                f"cannot start {self._command[0]}: {error.strerror}. If it is a script, check its "
+                "first line",
+                126,
+            ) from None

@@ -1,0 +1,39 @@
+"""Lets only one of the trainers of `weightmesh run --local` say what all of them have to say."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import logging
+import os
+import re
+import time
+
+VARIABLE = "WEIGHTMESH_SAID_FOLDER"
+# Trainers that say the same within this time say it for the same reason.
+SECONDS = 30.0
+
+
+def kind_of(text: str) -> str:
+    """The same for texts that differ only in numbers, such as those in the names of replicas."""
+    return hashlib.sha256(re.sub(r"\d[\d.e+-]*", "0", text).encode(errors="replace")).hexdigest()
+
+
+def is_news(record: logging.LogRecord) -> bool:
+    """A filter for the logger. A file for each kind of text names the trainer that has said it."""
+    folder = os.environ.get(VARIABLE)
+    if not folder:
+        return True
+    own = str(os.getpid())
+    try:
+        with open(os.path.join(folder, kind_of(record.getMessage())), "a+") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            file.seek(0)
+            speaker, _, said_at = file.read().partition(" ")
+            if speaker not in ("", own) and time.monotonic() < float(said_at) + SECONDS:
+                return False
+            file.truncate(0)
+            file.write(f"{own} {time.monotonic()}")
+    except (OSError, ValueError):  # the folder may be hidden from a container
+        pass
+    return True

@@ -1,0 +1,68 @@
+"""JobLink: tells the daemon how the launch goes, and hears from it how the job goes.
+
+The daemon decides what follows from that. proto/weightmesh/v1/job.proto describes both messages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+from typing import Any
+
+_STATE_BYTES_MAX = 256 << 10
+
+
+class JobLink:
+    """`launch` has the fields of the message Launch. says() reads the flags of JobState."""
+
+    def __init__(self, **launch: object) -> None:
+        self._launch = launch
+        self._state: dict[str, Any] = {}
+        self._socket: socket.socket | None = None
+
+    def open(self) -> socket.socket:
+        """The standard input of a new daemon, which gets what the one before it has known."""
+        self.poll()
+        self.close()
+        self._socket, daemons_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self._socket.setblocking(False)
+        self._send({**self._launch, "known": self._state})
+        return daemons_end
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+    def tell(self, **changes: object) -> None:
+        if any(self._launch.get(name) != value for name, value in changes.items()):
+            self._launch.update(changes)
+            self._send(self._launch)
+
+    def poll(self) -> None:
+        """Reads the daemon's news."""
+        with contextlib.suppress(OSError):
+            while self._socket is not None and (packet := self._socket.recv(_STATE_BYTES_MAX)):
+                self._state = json.loads(packet)
+
+    def says(self, flag: str) -> bool:
+        return bool(self._state.get(flag))
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(self._state.get("record", {}).get("runs"))
+
+    @property
+    def replicas(self) -> int:
+        """With how many the job begins. 0: not known."""
+        return int(self._state.get("record", {}).get("replicas", 0))
+
+    @property
+    def hopeless(self) -> str:
+        return str(self._state.get("hopeless", ""))
+
+    def _send(self, message: dict[str, object]) -> None:
+        if self._socket is not None:
+            with contextlib.suppress(OSError):  # the daemon has died; the next one is told all
+                self._socket.send(json.dumps(message).encode())

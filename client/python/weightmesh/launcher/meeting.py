@@ -1,0 +1,90 @@
+"""Meeting: how a machine that was told to join waits for its job, and why it gives up."""
+
+from __future__ import annotations
+
+import time
+from typing import Sequence
+
+from .addresses import Address, address_towards
+from .job_link import JobLink
+from .members import Contact, Handshakes
+from .messages import JOB_IS_OVER, Stop, say
+from .node import Node
+
+_PAUSE_SECONDS = 0.05
+_HANDSHAKE_PAUSE_SECONDS = 1
+# If this machine has been in the job, the others call it within this time.
+_CALLED_SECONDS = 5
+
+
+class Meeting:
+    """Tries `members` once. The daemon meets the job; the handshakes only explain a failure."""
+
+    def __init__(self, members: Sequence[Address], handshakes: Handshakes, seconds: int) -> None:
+        self._members = members
+        self._handshakes = handshakes
+        self._seconds = seconds
+        self._began = time.monotonic()
+        self._contacts: dict[Address, Contact] = {}
+        self._told: set[Address] = set()
+        self._try_members()
+
+    @property
+    def own_host(self) -> str | None:
+        """This machine's address on the way to a member."""
+        hosts = [contact.own_host for contact in self._contacts.values()]
+        return next(filter(None, hosts), None) or address_towards(self._members)
+
+    @property
+    def replicas(self) -> int:
+        return max(contact.replicas for contact in self._contacts.values())
+
+    def await_job(self, node: Node, job: JobLink) -> None:
+        """Returns when the daemon has met the job, or knows that it is over. Else raises Stop."""
+        began = tried_at = time.monotonic()
+        awaits_next = False
+        while not (job.says("has_met") and (job.replicas or self.replicas)):
+            time.sleep(_PAUSE_SECONDS)
+            node.watch()
+            job.poll()
+            now = time.monotonic()
+            if job.says("awaits_next_job") and not awaits_next:
+                awaits_next = True
+                say("this machine has finished the job that it finds there; it waits for the next")
+            is_refused = all(self._contacts.get(each, Contact()).is_final for each in self._members)
+            if is_refused and now > began + min(_CALLED_SECONDS, self._seconds):
+                raise Stop(self._problems())
+            if now > max(self._began + self._seconds, began + 1):
+                raise self._give_up(awaits_next)
+            if now > tried_at + _HANDSHAKE_PAUSE_SECONDS:
+                self._try_members()
+                tried_at = time.monotonic()
+
+    def _try_members(self) -> None:
+        for member in self._members:
+            contact = self._contacts[member] = self._handshakes.contact(member)
+            if not contact.problem:
+                return
+            if not contact.is_final and member not in self._told:
+                self._told.add(member)
+                say(f"{contact.problem}. Trying for {self._seconds} s")
+
+    def _problems(self) -> str:
+        return ". ".join(each.problem for each in self._contacts.values() if each.problem)
+
+    def _give_up(self, awaits_next: bool) -> Stop:
+        contacts = self._contacts.values()
+        if awaits_next:
+            return Stop(f"the job has ended, and no other began in {self._seconds} s", JOB_IS_OVER)
+        if all(contact.is_closed for contact in contacts):
+            return Stop(
+                f"{self._problems()}. The job has ended, or has not begun within "
+                f"{self._seconds} s. If it runs, check the port, or name another of its machines",
+                JOB_IS_OVER,
+            )
+        if all(contact.problem for contact in contacts):
+            return Stop(f"{self._problems()}. The job may have ended; if not, any machine will do")
+        return Stop(
+            f"the token is right, but after {self._seconds} s this machine's daemon has not met "
+            "the job's first machine or one that knows it. --log-file keeps the daemon's reasons"
+        )

@@ -1,0 +1,91 @@
+"""Where the daemon of a launch listens, and what other machines are told."""
+
+from __future__ import annotations
+
+import ipaddress
+import time
+from typing import Iterator, NamedTuple
+
+from . import addresses
+from .addresses import CONTROL_PORT, LOOPBACK, Address, try_port
+from .command_line import Request
+from .job_token import Token
+from .members import Handshakes
+from .messages import say
+
+# A launcher that was killed has ended its trainers and its daemon within this time.
+_PREDECESSOR_SECONDS = 10
+_PAUSE_SECONDS = 0.2
+# Below the ports that Linux gives to outgoing connections.
+_SPARE_PORTS = range(20000, 30000)
+_PRIVATE = "10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"
+
+
+class Hosts(NamedTuple):
+    listen: str
+    told: str  # to other machines
+
+    @property
+    def inner(self) -> str:
+        return LOOPBACK if self.listen in ("::", "0.0.0.0") else self.listen
+
+
+def choose_hosts(request: Request, routed: str | None) -> Hosts:
+    """`routed` is this machine's address on the way to a member, if it joins."""
+    if request.address is not None:
+        host = addresses.address_of_interface(request.address.host) or request.address.host
+        if try_port(host, 0):
+            return Hosts(host, host)
+    elif not request.is_open:
+        host = LOOPBACK
+    else:
+        # The nodes of a cluster know each other by name. Their default routes may lead elsewhere.
+        named = addresses.address_of_host_name() if request.slurm and not routed else None
+        host = routed or named or addresses.routed_address() or ""
+        if not host:
+            say("this machine has no network, so no other one can reach it; see --address")
+            host = LOOPBACK
+    if addresses.is_loopback(host):
+        return Hosts(host, host)
+    return Hosts("::" if ":" in host else "0.0.0.0", host)
+
+
+def describe_reach(request: Request, hosts: Hosts) -> str:
+    """Who cannot use the address that the launcher has chosen, and the cure. May be empty."""
+    if request.address is not None or request.slurm is not None:
+        return ""
+    address = ipaddress.ip_address(hosts.told.partition("%")[0])
+    if any(address in ipaddress.ip_network(network) for network in _PRIVATE):
+        return (
+            f"{address} is a private address. Machines outside its network cannot reach it: for "
+            "them, give the public address of its NAT or container host with --address"
+        )
+    return f"{address} can be reached only by machines with IPv6" if address.version == 6 else ""
+
+
+def fixed_port(request: Request) -> int:
+    """The only port that will do, or 0."""
+    is_mapped = request.address is not None and request.address.port != 0
+    return request.port or (CONTROL_PORT if is_mapped else 0)
+
+
+def ports_to_try(request: Request, hosts: Hosts, token: Token, former: int) -> Iterator[int]:
+    """A restart with the same token gets the same port if it can, because others call it there."""
+    wanted = []
+    if request.port != 0 and (request.address or not addresses.is_loopback(hosts.listen)):
+        spare = _SPARE_PORTS[int(token.run_id()[-8:], 16) % len(_SPARE_PORTS)]
+        wanted = [port for port in (former, CONTROL_PORT, spare) if port]
+    while True:
+        free = (try_port(hosts.listen, port) for port in (*wanted, 0))
+        yield fixed_port(request) or next(filter(None, free), 0)
+
+
+def await_predecessor(request: Request, hosts: Hosts, handshakes: Handshakes) -> None:
+    """Waits while an earlier launch of the same job, which is ending, holds the port."""
+    port = fixed_port(request) or (CONTROL_PORT if request.port is None else 0)
+    if not port or try_port(hosts.listen, port):
+        return
+    contact = handshakes.contact(Address(hosts.inner, port))
+    end = time.monotonic() + (0 if contact.is_final else _PREDECESSOR_SECONDS)
+    while not try_port(hosts.listen, port) and time.monotonic() < end:
+        time.sleep(_PAUSE_SECONDS)

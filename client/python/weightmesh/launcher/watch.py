@@ -1,0 +1,127 @@
+"""Watch: passes signals on to the running trainers, and tells the daemon of their ends."""
+
+from __future__ import annotations
+
+import math
+import signal
+import time
+from typing import Callable
+
+from .children import GRACE_SECONDS, reap_orphans
+from .job_link import JobLink
+from .messages import JOB_IS_OVER, Stop, describe_end, say
+from .node import Node
+from .signals import ENDING, WARNING, Signals
+from .trainers import Trainers
+
+_WATCH_SECONDS = 0.25
+_SIGNALS_UNTIL_KILL = 3
+# A trainer that ends so soon after a warning has saved and stopped. It has not finished.
+_WARNED_SECONDS = 300
+TOO_LATE = "the job has ended: its other trainers have finished, so nothing is left to join"
+
+
+class Watch:
+    """`machine` is for people. absent() names a trainer of another machine that will not come."""
+
+    def __init__(
+        self,
+        trainers: Trainers,
+        node: Node,
+        job: JobLink,
+        signals: Signals,
+        machine: str,
+        absent: Callable[[], str],
+    ) -> None:
+        self._trainers = trainers
+        self._node = node
+        self._job = job
+        self._signals = signals
+        self._machine = machine
+        self._absent = absent
+        self._endings = 0
+        self._warned_at = -math.inf
+        self._kill_at = math.inf
+        self._seen: set[int] = set()
+        self._finished = 0
+        self._exit_code = 0  # of the first trainer that has failed
+        self._stop: Stop | None = None  # why the launcher has ended the trainers
+        self.failure = ""  # the first trainer that has ended without finishing the job
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether somebody has told the trainers to stop."""
+        return self._endings > 0 or time.monotonic() < self._warned_at + _WARNED_SECONDS
+
+    def run(self) -> int:
+        """Returns the exit code when all trainers have ended. If one fails, the others train on."""
+        trainers = self._trainers
+        while trainers.running:
+            self._pass_signals_on()
+            trainers.poll(self._may_restart)
+            self._job.poll()  # afterwards, so that it has the reason if the daemon refused one
+            self._heed_job()
+            self._tell_ends()
+            self._node.show_warnings()
+            if trainers.running:
+                self._node.watch()
+            reap_orphans([self._node.daemon.pid, *(each.pid for each in trainers.running.values())])
+        if self._stop is None or (self._finished and self._stop.exit_code == JOB_IS_OVER):
+            return self._exit_code
+        raise Stop(str(self._stop), self._exit_code or self._stop.exit_code)
+
+    def _may_restart(self) -> bool:
+        self._job.poll()
+        return not (self._endings or self._stop or self._job.says("is_over"))
+
+    def _pass_signals_on(self) -> None:
+        for number in self._signals.wait(_WATCH_SECONDS):
+            self._endings += number in ENDING
+            if number in WARNING:
+                self._warned_at = time.monotonic()
+            if not self._signals.has_reached_all(number):
+                self._trainers.send(number)
+            if number in ENDING and self._endings == _SIGNALS_UNTIL_KILL - 1:
+                say("the next such signal kills the trainers")
+        if self._signals.is_orphaned:
+            self._kill_at = min(self._kill_at, time.monotonic() + GRACE_SECONDS)
+        if self._endings >= _SIGNALS_UNTIL_KILL or time.monotonic() > self._kill_at:
+            self._trainers.send(signal.SIGKILL)
+
+    def _heed_job(self) -> None:
+        job = self._job
+        if self._stop is not None or self._endings:
+            return
+        if job.says("is_over") and not job.says("has_trained"):
+            self._end_trainers(Stop(TOO_LATE, JOB_IS_OVER))
+        elif job.says("has_refused"):  # the others here may still save their model
+            self._stop = Stop(TOO_LATE, JOB_IS_OVER)
+        elif job.hopeless:
+            text = f"{job.hopeless} before the run's start, so the others would wait for ever"
+            self._end_trainers(Stop(text))
+        elif not job.has_begun and not self.failure and (absent := self._absent()):
+            self.failure = absent
+            job.tell(failure=absent)
+
+    def _end_trainers(self, stop: Stop) -> None:
+        self._stop = stop
+        self._endings += 1
+        self._trainers.send(signal.SIGTERM)
+        self._kill_at = time.monotonic() + GRACE_SECONDS
+
+    def _tell_ends(self) -> None:
+        self._seen.intersection_update(self._trainers.ended)
+        for k, code in self._trainers.ended.items():
+            if k in self._seen:
+                continue
+            self._seen.add(k)
+            self._finished += code == 0 and not self.is_stopped
+            if self._stop is None:
+                self._exit_code = self._exit_code or (code if code >= 0 else 128 - code)
+            if self._stop is None and not self.failure and (code or not self._job.has_begun):
+                self.failure = f"{self._trainers.name(k)} of {self._machine} {describe_end(code)}"
+        # A supervisor may start again what it has stopped.
+        failure = {} if self._endings else {"failure": self.failure}
+        self._job.tell(
+            trainers=len(self._trainers.running), trainers_finished=self._finished, **failure
+        )
