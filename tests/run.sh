@@ -5,7 +5,7 @@
 #   --ci                    the gate of CI: the steps lint, manifests, release, wheels, asan and tsan. A skipped test
 #                           fails, unless tests/gate/allowed_skips.txt names it
 #   --all                   every check that there is: the gate with whole-asan and whole-tsan, and the steps long,
-#                           new-seeds, bare-wheels, clang, fuzz, old-pytorch, released, rdma, kubelet and debian-13
+#                           new-seeds, bare-wheels, clang, fuzz, old-pytorch, released, slurm, rdma, kubelet and debian-13
 #   --step NAME             only this step, as strict as in CI; may be given several times
 #   --quick                 the quick tests, as without options
 #   --minutes N             has no effect
@@ -32,7 +32,7 @@ usage_error() { printf 'tests/run.sh: %s; see --help\n' "$1" >&2; exit 2; }
 
 gate=(lint manifests release wheels asan tsan)
 everything=(lint manifests release long new-seeds wheels bare-wheels clang whole-asan whole-tsan fuzz old-pytorch
-            released rdma kubelet debian-13)
+            released slurm rdma kubelet debian-13)
 
 install=yes
 all=no
@@ -142,13 +142,14 @@ has_step() { [[ " ${chosen[*]} " =~ \ ($1)\  ]]; }
 install_packages() {
   local sections=("build and run" "test")
   has_step 'rdma|kubelet' && sections+=(rdma)
+  has_step slurm && sections+=(slurm)
   has_step kubelet && sections+=(containers)
   has_step 'debian-13|bare-wheels' && sections+=("bare root")
   has_step 'wheels|bare-wheels' && sections+=(wheels)
   if has_step 'long|old-pytorch' || [[ "$label" =~ ^(bench|demo|python)$ ]]; then sections+=(paper benchmarks); fi
   [ -z "${chosen[*]}$preset$label$fuzz_seconds" ] || sections+=("every check")
   deploy/install_packages.sh "${sections[@]}" || return 1
-  if has_step 'lint|release|long|released' || [ "$gpu" = yes ] || [[ "$preset" =~ ^(dev|release)$ ]] ||
+  if has_step 'lint|release|long|released|slurm' || [ "$gpu" = yes ] || [[ "$preset" =~ ^(dev|release)$ ]] ||
      [ -n "$label" ]; then
     tests/python/environment.sh &
     # pip keeps one core busy. The step release reports what fails in this build.
@@ -292,14 +293,14 @@ test_rdma() {
 # transfers that fail, and a peer that lies.
 asan_tests='^((core|mem|client)_.*|process_(attach|consensus|fault|hostile_peer|join|start))_test$'
 # Tests that take long under AddressSanitizer, and run the same code as others.
-slow_tests='^sim_(agreement|async|contraction|draining|failures|founding|lockstep|overlap|partition|promises|steps|'
+slow_tests='^sim_(agreement|async|contraction|draining|failures|founding|job|lockstep|overlap|partition|promises|steps|'
 slow_tests+='streaming|swarm|swim)_test$'
 # The gate runs all tests under ThreadSanitizer but these. They are not about threads.
 unthreaded_tests='^(house_.*|(core_.*|mem_(arena.*|attach_fields|founding|host_device|schema)|control_(address|bad_input)'
 unthreaded_tests+='|control_convert_.*|runtime_(attach_sequences|doctor|journal)|client_(abi|int8|kernels|modulo_wire|piece_map)'
 unthreaded_tests+='|client_(release|snapshot_format|stream_reach))_test)$'
 # The tests that take a seed from WEIGHTMESH_TEST_SEED.
-seeded_tests='^(sim_swarm|client_handle|control_(bad_input|event_log))_test$'
+seeded_tests='^(sim_swarm|python_launcher_supervisor|client_handle|control_(bad_input|event_log))_test$'
 
 # Most tests wait for timers and sockets. So the sanitizers' builds begin beside those of the release, and get only
 # the processor time that these leave idle. The sanitizers' own steps build again, and report what fails.
@@ -329,7 +330,7 @@ for name in "${chosen[@]}"; do
     manifests) check "Kubernetes manifests" tests/kubernetes/check.sh ;;
     release)
       step "build: release" build_tests release "${up_to_ci[@]}" && compile_ahead && run_tests release "${up_to_ci[@]}" ;;
-    long) step "build: release" build release && run=long run_tests release -L '^tier:all$' -LE '^released$' ;;
+    long) step "build: release" build release && run=long run_tests release -L '^tier:all$' -LE '^(released|slurm)$' ;;
     new-seeds)
       seed=${WEIGHTMESH_TEST_SEED:-$((RANDOM + 2))}
       echo "To repeat this: WEIGHTMESH_TEST_SEED=$seed tests/run.sh --step new-seeds"
@@ -355,6 +356,7 @@ for name in "${chosen[@]}"; do
     fuzz) step "build: fuzz" build fuzz && check "fuzz: 30 s each" fuzz 30 ;;
     old-pytorch)
       WEIGHTMESH_TEST_PYTHON=/usr/bin/python3 run=old-pytorch build_and_test release -L '^python$' "${up_to_ci[@]}" ;;
+    slurm) run=slurm build_and_test release -L '^slurm$' ;;
     rdma) step "build: release" build release rdma_programs && check "tests: RDMA" test_rdma ;;
     kubelet)
       step "build: release" build release "${programs[@]}" manual_of_weightmeshd manual_of_weightmeshctl &&
