@@ -54,10 +54,9 @@ Job::Job(const Launch& launch, NodeContext* context, const RunTable* runs)
       runs_(*runs),
       started_at_(context->now()),
       launch_(launch),
-      record_(launch.known.record),
+      record_(launch.known),
       end_heard_at_(started_at_),
       failed_at_(started_at_) {
-  state_.has_trained = launch.known.has_trained;
   record_.machine = launch.machine;
   record_.opens = launch.opens;
   record_.trainers = launch.trainers;
@@ -73,7 +72,7 @@ Job::Job(const Launch& launch, NodeContext* context, const RunTable* runs)
 void Job::LaunchChanged(const Launch& launch) {
   if (!is_launched()) return;
   NoteRuns();
-  if (state_.has_trained && launch.trainers_finished > launch_.trainers_finished) {
+  if (record_.has_trained && launch.trainers_finished > launch_.trainers_finished) {
     uint64_t progress = 0;
     for (const auto& [run_id, run] : runs_) {
       if (IsTraining(*run)) progress = std::max(progress, Progress(*run, context_->self().node_id));
@@ -115,7 +114,7 @@ void Job::TellLauncherOfChange() {
   const std::map<NodeId, const Other*> present = Present();
   const bool seems_over = record_.ends_at != 0 && !Trains();
   state_.is_over =
-      seems_over && (state_.has_trained || context_->now() >= end_heard_at_ + kHearsAllWithin);
+      seems_over && (record_.has_trained || context_->now() >= end_heard_at_ + kHearsAllWithin);
   const bool has_heard =
       std::ranges::any_of(present, [](const auto& entry) { return entry.second != nullptr; });
   state_.has_met = state_.is_over || (has_heard && !seems_over);
@@ -189,6 +188,7 @@ bool Job::Admit(const SyncMessage& message) {
       .machine = theirs.machine,
       .opens = theirs.opens,
       .trainers = theirs.trainers,
+      .has_trained = theirs.has_trained,
       .has_finished = theirs.trainers == 0 && theirs.finished.contains(theirs.machine),
       .knows_all = knows_end && (record_.failure.empty() || !theirs.failure.empty())};
   return true;
@@ -260,8 +260,8 @@ void Job::NoteRuns() {
   for (const auto& [run_id, run] : runs_) {
     if (!IsTraining(*run)) continue;
     AddUpTo(kJobRunsMax, {run->key()}, &record_.runs);
-    state_.has_trained =
-        state_.has_trained || std::ranges::any_of(run->members(), [this](const auto& entry) {
+    record_.has_trained =
+        record_.has_trained || std::ranges::any_of(run->members(), [this](const auto& entry) {
           const Member& member = entry.second;
           const bool has_joined = member.info.active_from != kNoRound;
           return member.node == context_->self().node_id &&

@@ -60,6 +60,7 @@ class Job {
     MachineId machine = 0;  // 0: that daemon has no launcher
     bool opens = false;
     uint32_t trainers = 0;
+    bool has_trained = false;
     bool has_finished = false;
     bool knows_all = false;  // that this launch has told of its own end
   };

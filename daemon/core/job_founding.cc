@@ -13,6 +13,8 @@ constexpr absl::Duration kCalledWithin = absl::Seconds(5);
 constexpr absl::Duration kCalledSoonWithin = absl::Seconds(2);
 // A daemon that its launcher starts again is back within this time.
 constexpr absl::Duration kLostAfter = absl::Seconds(10);
+// After this time a launch that has never trained may be one that runs no trainer.
+constexpr absl::Duration kTrainerAwaited = absl::Seconds(10);
 // The processes of a group come to their runs within this time.
 constexpr absl::Duration kWarnsAfter = absl::Seconds(3);
 
@@ -32,7 +34,7 @@ bool AwaitsStart(const Run& run) { return !run.started() && !run.config().is_tra
 
 std::string Job::Refusal(const std::string& run_id, const RunConfig& config) {
   if (!state_.is_over || config.is_transfer) return "";
-  if (launch_.opens && state_.has_trained && !record_.runs.contains(MakeRunKey(run_id))) return "";
+  if (launch_.opens && record_.has_trained && !record_.runs.contains(MakeRunKey(run_id))) return "";
   state_.has_refused = true;
   TellLauncherOfChange();
   return absl::StrCat("the job has ended: another trainer has finished it, and no replica of run ",
@@ -47,17 +49,20 @@ std::string Job::Obstacle(const Run& run, const std::vector<ReplicaId>& waiting)
     return "listens whether the job is running already";
   }
   const bool has_run = record_.runs.contains(run.key());
-  if (record_.ends_at != 0 && (has_run || !state_.has_trained))
+  if (record_.ends_at != 0 && (has_run || !record_.has_trained))
     return "waits for the end of the job";
 
-  const bool waits_here = IsOn(run, waiting, context_->self().node_id);
-  bool has_opener = launch_.opens && waits_here;
+  const bool is_patient = context_->now() < waits_since_ + kTrainerAwaited;
+  bool has_opener = launch_.opens && IsOn(run, waiting, context_->self().node_id);
   std::string absent;
   for (const auto& [node, other] : present) {
     if (IsOn(run, waiting, node)) {
       has_opener |= other != nullptr && (other->opens || other->machine == 0);
-    } else if (other == nullptr || other->trainers > 0) {
+    } else if (other == nullptr || (other->trainers > 0 && (other->has_trained || is_patient))) {
       absent = context_->mesh().Find(node)->info.control_address;
+    } else if (other->opens && other->trainers > 0) {
+      // The first machine has asked for so many replicas, and only relays.
+      has_opener |= !has_begun() && run.config().replicas_min > 1;
     }
   }
   if (has_opener && !has_run) return "";

@@ -12,7 +12,8 @@
 namespace weightmesh::convert_job_test {
 
 TEST(ConvertJob, ARecordComesBackAsItWasSent) {
-  const JobRecord record{1, true, 2, 3, 4, 5, {6, 7}, 8, {9}, true, "text", 10, absl::Seconds(11)};
+  const JobRecord record{1,      true, 2,   true, 3,      4,  5,
+                         {6, 7}, 8,    {9}, true, "text", 10, absl::Seconds(11)};
   EXPECT_EQ(FromProto(ToProto(record)), record);
 }
 

@@ -96,6 +96,18 @@ TEST(Job, AMachineThatJoinsWaitsForTheTrainerOfTheFirstOne) {
   EXPECT_EQ(OriginOf(quick), 1024);
 }
 
+TEST(Job, AFirstMachineMayOnlyRelayForOthers) {
+  LaunchedMachines machines(1);
+  machines.Start({.replicas = 2, .before = absl::Hours(1)});
+  const std::vector<SimLaunch*> all = {&machines.Start({.machine = 1, .replicas = 2}),
+                                       &machines.Start({.machine = 2, .replicas = 2})};
+  ASSERT_TRUE(machines.Mix(all, 15 * kSecond));
+  for (SimLaunch* launch : all) launch->RestartTrainer({}, kSecond);
+  EXPECT_FALSE(machines.Mix(all, 30 * kSecond));
+  all[0]->RestartTrainer({40, 1024, 40}, kSecond);
+  EXPECT_TRUE(machines.Mix(all, 15 * kSecond));
+}
+
 // It comes at each moment from before the last step until the first machine has gone.
 TEST(Job, AMachineThatComesAsTheJobEndsNeverTrainsAlone) {
   int too_late = 0;

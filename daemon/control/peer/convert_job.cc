@@ -22,6 +22,7 @@ v1::JobRecord ToProto(const JobRecord& record) {
   proto.set_machine(record.machine);
   proto.set_opens(record.opens);
   proto.set_trainers(record.trainers);
+  proto.set_has_trained(record.has_trained);
   proto.set_id(record.id);
   proto.set_opener(record.opener);
   proto.set_replicas(record.replicas);
@@ -38,7 +39,6 @@ v1::JobRecord ToProto(const JobRecord& record) {
 v1::JobState ToProto(const JobState& state) {
   v1::JobState proto;
   *proto.mutable_record() = ToProto(state.record);
-  proto.set_has_trained(state.has_trained);
   proto.set_has_met(state.has_met);
   proto.set_awaits_next_job(state.awaits_next_job);
   proto.set_is_over(state.is_over);
@@ -53,6 +53,7 @@ JobRecord FromProto(const v1::JobRecord& proto) {
   return {.machine = proto.machine(),
           .opens = proto.opens(),
           .trainers = proto.trainers(),
+          .has_trained = proto.has_trained(),
           .id = proto.id(),
           .opener = proto.opener(),
           .replicas = proto.replicas(),
@@ -76,8 +77,7 @@ Launch FromProto(const v1::Launch& proto) {
           .trainers_finished = proto.trainers_finished(),
           .has_finished = proto.has_finished(),
           .failure = CleanText(proto.failure(), kFailureBytesMax),
-          .known = {.record = FromProto(proto.known().record()),
-                    .has_trained = proto.known().has_trained()}};
+          .known = FromProto(proto.known())};
 }
 
 }  // namespace weightmesh

@@ -23,6 +23,7 @@ struct JobRecord {
   MachineId machine = 0;  // 0: no launcher has started the sender, so there is no record
   bool opens = false;
   uint32_t trainers = 0;
+  bool has_trained = false;
   // Of the job.
   uint64_t id = 0;
   MachineId opener = 0;
@@ -41,7 +42,6 @@ struct JobRecord {
 // What the other daemons need not know of a launch.
 struct JobState {
   JobRecord record = {};
-  bool has_trained = false;
   bool has_met = false;
   bool awaits_next_job = false;
   bool is_over = false;
@@ -63,7 +63,7 @@ struct Launch {
   uint32_t trainers_finished = 0;
   bool has_finished = false;
   std::string failure = {};
-  JobState known = {};
+  JobRecord known = {};
 };
 
 }  // namespace weightmesh

@@ -46,7 +46,7 @@ void SimLaunch::Poll(absl::Duration now) {
   now_ = now;
   if (end_ != End::kNone) return;
   const JobState& job = node_->job();
-  if (job.is_over && (!job.has_trained || job.has_refused)) return Leave(End::kOver);
+  if (job.is_over && (!job.record.has_trained || job.has_refused)) return Leave(End::kOver);
   hopeless_ = job.hopeless;
   if (!hopeless_.empty()) return Leave(End::kHopeless);
   if (!enters_at_.has_value() && (launch_.opens || job.has_met)) enters_at_ = now + line_.before;

@@ -27,7 +27,7 @@ class JobLink:
         self.close()
         self._socket, daemons_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._socket.setblocking(False)
-        self._send({**self._launch, "known": self._state})
+        self._send({**self._launch, "known": self._record})
         return daemons_end
 
     def close(self) -> None:
@@ -50,13 +50,25 @@ class JobLink:
         return bool(self._state.get(flag))
 
     @property
+    def _record(self) -> dict[str, Any]:
+        return dict(self._state.get("record", {}))
+
+    @property
     def has_begun(self) -> bool:
-        return bool(self._state.get("record", {}).get("runs"))
+        return bool(self._record.get("runs"))
+
+    @property
+    def has_trained(self) -> bool:
+        return bool(self._record.get("has_trained"))
+
+    @property
+    def is_ending(self) -> bool:
+        return int(self._record.get("ends_at", 0)) > 0
 
     @property
     def replicas(self) -> int:
         """With how many the job begins. 0: not known."""
-        return int(self._state.get("record", {}).get("replicas", 0))
+        return int(self._record.get("replicas", 0))
 
     @property
     def hopeless(self) -> str:

@@ -119,6 +119,8 @@ class Node:
     def _show(self, warning: str) -> None:
         if re.match(rf"warning node \w+ at {re.escape(str(self.address))} ", warning):
             return  # this machine's launch before a restart
+        if " has left the mesh" in warning and self._job.is_ending:
+            return
         if re.search("a caller was refused: .* authority", warning):
             warning = "a machine with another token calls at this port"
             if self._request.token is None and self._request.slurm is None:

@@ -92,7 +92,7 @@ class Watch:
         job = self._job
         if self._stop is not None or self._endings:
             return
-        if job.says("is_over") and not job.says("has_trained"):
+        if job.says("is_over") and not job.has_trained:
             self._end_trainers(Stop(TOO_LATE, JOB_IS_OVER))
         elif job.says("has_refused"):  # the others here may still save their model
             self._stop = Stop(TOO_LATE, JOB_IS_OVER)
