@@ -166,8 +166,10 @@ struct AttachRequest {
   uint64_t lineage = 0;
   uint64_t shared_step = 0;
 
-  // Part of RunConfig; written only if it is not 0. Then segment_bounds are those of one fragment.
+  // Part of RunConfig; if it is not 0, segment_bounds are those of one fragment.
   uint32_t fragments = 0;
+  // 1: the wire is mod8 or mod4, and its reach allows for sites. Written only if it is not 0.
+  uint32_t reaches_sites = 0;
 };
 
 // The payload of kArena. The trainer compares the sizes with the layout that it has computed, and
@@ -242,7 +244,8 @@ inline std::string Encode(const AttachRequest& request) {
   out.U32(request.slots);
   out.U32(request.joins);
   const bool asks_for_gpu = request.snapshot_memory != SnapshotMemory::kHost;
-  const bool writes_steps = request.counts_steps != 0 || request.fragments != 0;
+  const bool writes_fragments = request.fragments != 0 || request.reaches_sites != 0;
+  const bool writes_steps = request.counts_steps != 0 || writes_fragments;
   const bool writes_progress = request.follows_progress != 0 || writes_steps;
   const bool writes_peers = request.peers != 1 || writes_progress;
   const bool writes_on_gpu = request.weights_on_gpu != 0 || writes_peers;
@@ -261,7 +264,8 @@ inline std::string Encode(const AttachRequest& request) {
       out.U64(word);
     }
   }
-  if (request.fragments != 0) out.U32(request.fragments);
+  if (writes_fragments) out.U32(request.fragments);
+  if (request.reaches_sites != 0) out.U32(request.reaches_sites);
   return out.Take();
 }
 
@@ -317,6 +321,7 @@ inline bool Decode(std::string_view payload, AttachRequest* request) {
     *word = counts ? in.U64() : 0;
   }
   request->fragments = in.AtEnd() ? 0 : in.U32();
+  request->reaches_sites = in.AtEnd() ? 0 : in.U32();
   const auto within = [](auto value, auto last) {
     return static_cast<uint32_t>(value) >= 1 &&
            static_cast<uint32_t>(value) <= static_cast<uint32_t>(last);

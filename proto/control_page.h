@@ -96,10 +96,10 @@ static_assert(sizeof(Scalar) == 40);
 
 // Written by the daemon when it freezes a round; valid for the round in collected_round.
 struct CollectedSegment {
-  uint32_t delivered;  // 1: inbox buffer `buffer` holds a segment to verify and mix
-  uint32_t outcome;    // Outcome, when not delivered
-  uint32_t buffer;     // below ArenaLayout::inbox_buffers
-  uint32_t reserved;
+  uint32_t delivered;     // 1: inbox buffer `buffer` holds a segment to verify and mix
+  uint32_t outcome;       // Outcome, when not delivered
+  uint32_t buffer;        // below ArenaLayout::inbox_buffers
+  uint32_t source_site;   // SourceSite; older daemons leave it 0
   uint64_t source_round;  // round of the delivered snapshot
   uint64_t source_high;   // replica_id of its publisher: part of the checksums' key
   uint64_t source_low;

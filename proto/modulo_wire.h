@@ -40,6 +40,8 @@
 //   nothing in common find their distance at once.
 // - Nothing has arrived: `drift` grows by the move. Beyond 16 moves it grows like a random walk.
 //   The next comparison ends it.
+// - With sites, few rounds bring the stretch from another site. So those rounds have a `seen` of
+//   their own, which the rounds between them leave alone, and the larger of the two counts.
 //
 // A replica that was alone for long has a coarse unit, but a joiner is very near to it. A mix would
 // only add the rounding to both. So a range in reach is left out if one of the two units is more

@@ -281,6 +281,7 @@ void RoundDriver::ReadCollected(uint32_t nth, size_t segment) {
   const uint32_t outcome = entry.outcome;
   const uint32_t buffer = entry.buffer;
   deliveries_[segment].snapshot = nullptr;
+  deliveries_[segment].source_site = static_cast<SourceSite>(entry.source_site);
   deliveries_[segment].key = {entry.source_high ^ salt_, entry.source_low, entry.source_round,
                               segment};
   SegmentMix& mix = mixes_[segment];

@@ -41,6 +41,7 @@ add_library(weightmesh_core STATIC
   run/run.cc
   run/run_table.cc
   run/schedule.cc
+  run/sites.cc
   run/standstill_watch.cc
   run/view.cc
   replica/arrival_watch.cc
@@ -60,6 +61,7 @@ add_library(weightmesh_core STATIC
   replica/replica_sink_deadlines.cc
   replica/replica_sink_delivery.cc
   replica/replica_source.cc
+  replica/site_distance.cc
   replica/transfers.cc
   replica/waiting_requests.cc
   attach_limits.cc
@@ -85,6 +87,7 @@ target_link_libraries(weightmesh_core PUBLIC
   weightmesh_contracts
   absl::btree
   absl::flat_hash_map
+  absl::int128
   absl::raw_logging_internal
   absl::span
   absl::status

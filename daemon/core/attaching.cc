@@ -190,6 +190,8 @@ LocalReplica* Attaching::AddReplica(const AttachRequested& event, Run* run, Repl
   member.info.replica_id = replica_id;
   member.info.name = event.replica_name;
   member.info.state = state;
+  member.info.site = options_.site;
+  member.info.knows_sites = event.knows_sites;
   member.info.life = Value(event.attach);
   member.info.weights_tag = event.weights_tag;
   member.info.copies = event.weights_tag != 0;

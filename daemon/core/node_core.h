@@ -27,6 +27,7 @@ namespace weightmesh {
 // Limits and settings. proto/weightmesh/v1/daemon_config.proto has their meanings and ranges.
 struct NodeCoreOptions {
   NodeInfo self;
+  std::string site;
   std::vector<std::string> seeds;
   std::vector<LastMember> last_members;  // the last KeepMembers of an earlier process of this node
   uint64_t generation = 0;               // its last KeepGeneration

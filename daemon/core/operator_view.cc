@@ -8,6 +8,7 @@
 
 #include "absl/status/status.h"
 #include "absl/strings/str_cat.h"
+#include "daemon/core/run/sites.h"
 
 namespace weightmesh {
 
@@ -24,8 +25,11 @@ TopologySnapshot OperatorView::Topology(absl::Time now, absl::string_view run_id
   }
   for (const auto& [name, run] : runs_) {
     if (!run_id.empty() && name != run_id) continue;
+    const std::string reason =
+        run->started() ? WhySitesAreIgnored(*run, *run->ViewOf(Next(run->newest_round()))) : "";
     for (const auto& [replica, member] : run->members()) {
       topology.replicas.push_back(SnapshotOf(*run, member));
+      topology.replicas.back().sites_ignored_reason = reason;
     }
   }
   return topology;

@@ -41,6 +41,7 @@ std::vector<std::string> SeedsOf(const v1::DaemonConfig& config, bool named) {
 NodeCoreOptions CoreOptions(const v1::DaemonConfig& config, const NodeInfo& self) {
   NodeCoreOptions options;
   options.self = self;
+  options.site = config.site();
   options.seeds = SeedsOf(config, /*named=*/false);
   options.sync_interval = absl::Milliseconds(config.membership().sync_interval_ms());
   options.detection_target = absl::Milliseconds(config.membership().detection_target_ms());

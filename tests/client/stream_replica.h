@@ -115,6 +115,9 @@ struct StreamReplica {
     for (size_t row = 0; row < peers.size() * segments; ++row) {
       deliveries[row] = {peers[row / segments]->slot.data(), peers[row / segments]->key};
       deliveries[row].key.segment = row % segments;
+      if (site == 0) continue;
+      const bool is_own = peers[row / segments]->site == site;
+      deliveries[row].source_site = is_own ? SourceSite::kOwn : SourceSite::kOther;
     }
     return deliveries;
   }
@@ -132,6 +135,7 @@ struct StreamReplica {
 
   const FragmentedModel* model;
   SealKey key;
+  int site = 0;  // 0: the run has none
   std::vector<float> x;
   std::vector<float*> tensors;
   std::vector<std::byte> slot;

@@ -33,6 +33,8 @@ TEST(CommandLine, EveryFlagReachesTheConfig) {
                                           "/a",
                                           "--attach-group",
                                           "trainers",
+                                          "--site",
+                                          "north",
                                           "--insecure-plaintext",
                                           "--http",
                                           "10.0.0.2:8",
@@ -68,6 +70,7 @@ TEST(CommandLine, EveryFlagReachesTheConfig) {
   EXPECT_EQ(config->state_directory(), "/s");
   EXPECT_EQ(config->attach_socket(), "/a");
   EXPECT_EQ(config->attach_group(), "trainers");
+  EXPECT_EQ(config->site(), "north");
   EXPECT_TRUE(config->insecure_plaintext());
   EXPECT_EQ(config->http_address(), "10.0.0.2:8");
   EXPECT_TRUE(config->insecure_http());

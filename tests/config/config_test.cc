@@ -48,6 +48,22 @@ drain_follows_progress: true
   EXPECT_TRUE(ValidateConfig(ApplyDefaults({})).ok());
 }
 
+TEST(ConfigSite, IsANameThatKubernetesAllowsForAZone) {
+  const auto check = [](const std::string& site) {
+    v1::DaemonConfig config = ApplyDefaults({});
+    config.set_site(site);
+    return std::string(ValidateConfig(config).message());
+  };
+  for (const std::string& site :
+       {std::string("eu-west-1a"), {"1"}, {"Rack_7.b"}, std::string(63, 'a')}) {
+    EXPECT_EQ(check(site), "");
+  }
+  for (const std::string& site :
+       {std::string("new york"), {"--tls"}, {"$(ZONE)"}, {"a\n"}, std::string(64, 'a')}) {
+    EXPECT_THAT(check(site), HasSubstr("allowed: a letter or digit")) << site;
+  }
+}
+
 TEST(ConfigDefaults, KeepValuesThatAreSet) {
   v1::DaemonConfig config;
   config.mutable_limits()->set_runs_max(3);

@@ -3,6 +3,7 @@
 
 #include <gtest/gtest.h>
 
+#include <array>
 #include <bit>
 #include <map>
 #include <set>
@@ -228,6 +229,58 @@ TEST(Schedule, OnlyRandomSchedulesEstimateTheConsensusDistance) {
   EXPECT_TRUE(MakeSchedule(ScheduleKind::kHashCycle, 0)->source_is_uniform());
   EXPECT_TRUE(MakeSchedule(ScheduleKind::kDerangement, 0)->source_is_uniform());
   EXPECT_FALSE(MakeSchedule(ScheduleKind::kExponential, 0)->source_is_uniform());
+}
+
+// --- sites ---
+
+TEST(HashCycleWithSites, IsTheUsualCycleWithoutNamesAndWithOneSite) {
+  const View plain(Replicas(7));
+  const auto schedule = MakeSchedule(ScheduleKind::kHashCycle, 42);
+  for (const absl::string_view name : {"", "north"}) {
+    const View view = plain.WithSites(std::vector(7, name));
+    EXPECT_FALSE(view.has_sites());
+    EXPECT_EQ(view.digest(), plain.digest());
+    EXPECT_EQ(Sources(*schedule, view, 3, 5), Sources(*schedule, plain, 3, 5));
+  }
+}
+
+TEST(HashCycleWithSites, EntersEachSiteOnceAndClosesOverAReplicaThatIsGone) {
+  const auto schedule = MakeSchedule(ScheduleKind::kHashCycle, 42);
+  CounterRng rng(7);
+  for (uint64_t round = 1; round <= 200; ++round) {
+    const View plain(Replicas(4 + rng.Below(20)));
+    std::vector<absl::string_view> names = {"a", "b"};
+    while (names.size() < plain.size())
+      names.push_back(std::array{"a", "b", "c", ""}[rng.Below(4)]);
+    const View view = plain.WithSites(names);
+    const uint32_t gone = view.size() - 1;
+    std::vector<ReplicaId> others;
+    for (uint32_t rank = 0; rank < gone; ++rank) others.push_back(view.replica(rank));
+    const View smaller = View(others).WithSites(absl::MakeSpan(names).first(gone));
+    for (uint32_t nth = 0; nth < 3; ++nth) {
+      const auto partners = [&](const View& of, uint32_t rank) {
+        return schedule->PartnersOf(of, Round{round}, SegmentId{1}, rank, nth);
+      };
+      std::multiset<uint64_t> entered;
+      for (uint32_t rank = 0; rank < view.size(); ++rank) {
+        const uint32_t source = partners(view, rank).source;
+        ASSERT_EQ(partners(view, source).sink, rank);
+        const uint64_t site = view.site_hashes()[rank];
+        if (view.site_hashes()[source] != site) entered.insert(site);
+        if (rank == gone) continue;
+        ASSERT_EQ(partners(smaller, rank).source,
+                  source == gone ? partners(view, gone).source : source);
+      }
+      ASSERT_EQ(entered.size(), view.sites());
+      ASSERT_EQ(std::set(entered.begin(), entered.end()).size(), view.sites());
+    }
+  }
+}
+
+TEST(HashCycleWithSites, HasTheSameSourcesOnEveryMachine) {
+  const View view = View(Replicas(7)).WithSites({"a", "b", "a", "", "b", "a", "c"});
+  EXPECT_EQ(Sources(*MakeSchedule(ScheduleKind::kHashCycle, 42), view, 3, 5),
+            (std::vector<uint32_t>{5, 4, 0, 1, 6, 3, 2}));
 }
 
 }  // namespace

@@ -134,6 +134,7 @@ TEST_F(AttachServerTest, AnswersANewerTrainerInTheNewestVersionThatBothKnow) {
   optional_fields.U32(/*follows_progress=*/0);
   optional_fields.U32(/*counts_steps=*/0);
   optional_fields.U32(/*fragments=*/0);
+  optional_fields.U32(/*reaches_sites=*/0);
   ASSERT_TRUE(trainer.SendBytes(
       TestTrainer::RequestOf(attach::kVersion, attach::kVersion + 3,
                              Request() + optional_fields.Take() + "a field of a later release")));

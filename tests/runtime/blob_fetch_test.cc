@@ -63,6 +63,16 @@ class BlobFetchTest : public ::testing::Test {
   std::vector<std::string> asked_;
 };
 
+TEST_F(BlobFetchTest, AsksTheOwnSiteFirstUnlessItIsBehind) {
+  Add(0, 0, ReplicaState::kJoining);
+  Add(1, 20);
+  Add(2, 5);
+  Add(3, 22);
+  Add(4, 19);
+  for (const size_t k : {0, 1, 2}) topology_.replicas[k].info.site = "north";
+  EXPECT_THAT(Hosts(), ElementsAre("node1", "node3", "node4"));
+}
+
 TEST_F(BlobFetchTest, ActiveReplicasWithTheNewestRoundsAreAskedFirst) {
   EXPECT_THAT(Hosts(), IsEmpty());
   Add(0, 99);  // this daemon

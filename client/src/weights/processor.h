@@ -17,6 +17,7 @@
 #include "client/src/weights/segment_passes.h"
 #include "client/src/weights/weights_digest.h"
 #include "proto/segment_seal.h"
+#include "proto/source_site.h"
 
 namespace weightmesh::client {
 
@@ -32,6 +33,7 @@ struct Delivery {
   // out.
   const std::byte* snapshot = nullptr;
   SealKey key;
+  SourceSite source_site = SourceSite::kNoSites;
 };
 
 class Streamer;

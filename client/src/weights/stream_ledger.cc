@@ -93,8 +93,8 @@ StepFactors StreamLedger::Factors(float alpha, const OuterStep& outer) const {
           kLargestFp32};
 }
 
-void StreamLedger::CountBlock(const StreamBlock& block, size_t nth, SegmentMix* result,
-                              ReachCount* reach) {
+void StreamLedger::CountBlock(const StreamBlock& block, size_t nth, SourceSite site,
+                              SegmentMix* result, ReachCount* reach) {
   reach->parameters += block.parameters;
   for (uint32_t k = block.first_range; k < block.first_range + block.ranges; ++k) {
     const StreamRange& range = plan().ranges[k];
@@ -107,7 +107,7 @@ void StreamLedger::CountBlock(const StreamBlock& block, size_t nth, SegmentMix* 
     if (!IsModulo(model_->wire)) continue;
     for (const StreamPiece& piece : plan().PiecesOf(range)) {
       stretches_[piece.stretch].AddComparison(comparison, WireBits(model_->wire),
-                                              measures_[range.first_piece].first);
+                                              measures_[range.first_piece].first, site);
     }
   }
 }
@@ -125,7 +125,7 @@ void StreamLedger::End(std::span<const Delivery> deliveries, std::span<SegmentMi
       if (blocks_bad_[k * model_->arena.peers + nth] != 0) {
         ++results[row].blocks_bad;
       } else {
-        CountBlock(now.blocks[k], nth, &results[row], reach);
+        CountBlock(now.blocks[k], nth, deliveries[row].source_site, &results[row], reach);
       }
     }
   }

@@ -50,7 +50,8 @@ class StreamLedger {
 
  private:
   OwnRange ChooseHeader(const StreamRange& range) const;
-  void CountBlock(const StreamBlock& block, size_t nth, SegmentMix* result, ReachCount* reach);
+  void CountBlock(const StreamBlock& block, size_t nth, SourceSite site, SegmentMix* result,
+                  ReachCount* reach);
 
   const FragmentedModel* const model_;
   const std::vector<FragmentPlan> plans_;

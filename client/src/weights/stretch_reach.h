@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <cstdint>
 
+#include "proto/source_site.h"
 #include "proto/stream_step.h"
 
 namespace weightmesh::client {
@@ -17,36 +18,33 @@ class StretchReach {
 
   // The unit that gives the wanted reach with codes of `bits` bits.
   float Unit(uint32_t bits) const {
+    const double seen = std::max(any_.seen, far_.seen);
     const double reach =
-        drift_ + (knows_distance_ ? seen_ + std::max(round_.move, seen_ / 2) : 3 * round_.move);
+        drift_ + (knows_distance_ ? seen + std::max(round_.move, seen / 2) : 3 * round_.move);
     // 8 bits have 128 units to each side. Three quarters of them are to spare.
     const double unit = reach / (bits == 4 ? 8 : 32);
     return static_cast<float>(std::min<double>(unit, kLargestFp32));
   }
 
   // `own_first` is the replica's first y in the range.
-  void AddComparison(const RangeComparison& comparison, uint32_t bits, float own_first) {
+  void AddComparison(const RangeComparison& comparison, uint32_t bits, float own_first,
+                     SourceSite site) {
     if (comparison.verdict == RangeVerdict::kAbsent) return;
-    round_.has_compared = true;
     round_.knows_distance |= comparison.verdict != RangeVerdict::kOnlyRounding;
-    if (comparison.verdict == RangeVerdict::kMixed) {
-      round_.seen = std::max(round_.seen, 2.0 * comparison.largest);
-    } else if (comparison.verdict == RangeVerdict::kOutOfReach) {
-      const double reach = double{UnitOfScale(comparison.scale)} * (1u << (bits - 1));
-      round_.seen = std::max({round_.seen, reach * (2u << misses_),
-                              kSampleFactor * SampleDistance(comparison.scale, own_first)});
-      round_.has_missed = true;
-    }
+    round_.has_sites |= site != SourceSite::kNoSites;
+    round_.any.Add(comparison, bits, own_first, any_.misses);
+    if (site == SourceSite::kOther) round_.far.Add(comparison, bits, own_first, far_.misses);
   }
 
   void EndRound() {
-    if (!round_.has_compared) {
+    if (!round_.any.has_compared) {
       const double straight = kStraightMoves * round_.move;
       drift_ += drift_ <= straight ? round_.move : round_.move * straight / drift_;
       return;
     }
-    seen_ = std::max(round_.seen, round_.has_missed ? seen_ + drift_ : seen_ / 2);
-    misses_ = round_.has_missed ? std::min(misses_ + 1, kMissesMax) : 0;
+    any_.Learn(round_.any, drift_);
+    if (round_.far.has_compared) far_.Learn(round_.far, drift_);
+    if (!round_.has_sites) far_ = {};
     drift_ = 0;
     knows_distance_ |= round_.knows_distance;
   }
@@ -63,18 +61,46 @@ class StretchReach {
     return std::max({0.0, std::min(one_end, other_end) - own, own - std::max(one_end, other_end)});
   }
 
-  struct Findings {
-    double move = 0;
+  // What the comparisons of one round have shown.
+  struct Sighting {
     double seen = 0;
     bool has_compared = false;
-    bool knows_distance = false;
     bool has_missed = false;
+
+    void Add(const RangeComparison& comparison, uint32_t bits, float own_first, uint32_t misses) {
+      has_compared = true;
+      if (comparison.verdict == RangeVerdict::kMixed) {
+        seen = std::max(seen, 2.0 * comparison.largest);
+      } else if (comparison.verdict == RangeVerdict::kOutOfReach) {
+        const double reach = double{UnitOfScale(comparison.scale)} * (1u << (bits - 1));
+        seen = std::max({seen, reach * (2u << misses),
+                         kSampleFactor * SampleDistance(comparison.scale, own_first)});
+        has_missed = true;
+      }
+    }
+  };
+  // What those of earlier rounds have shown.
+  struct Memory {
+    double seen = 0;
+    uint32_t misses = 0;  // sightings in a row
+
+    void Learn(const Sighting& sighting, double drift) {
+      seen = std::max(sighting.seen, sighting.has_missed ? seen + drift : seen / 2);
+      misses = sighting.has_missed ? std::min(misses + 1, kMissesMax) : 0;
+    }
+  };
+  struct Findings {
+    double move = 0;
+    Sighting any;
+    Sighting far;  // of the sources at other sites
+    bool knows_distance = false;
+    bool has_sites = false;
   };
 
   Findings round_;
-  double seen_ = 0;
+  Memory any_;
+  Memory far_;
   double drift_ = 0;
-  uint32_t misses_ = 0;  // rounds in a row
   bool knows_distance_ = false;
 };
 

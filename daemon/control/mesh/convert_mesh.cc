@@ -95,6 +95,7 @@ void FillReplica(const ReplicaSnapshot& replica, v1::Replica* row) {
   row->set_node_id(IdText(replica.node));
   row->set_rank(replica.rank);
   row->set_reachable(replica.reachable);
+  row->set_sites_ignored_reason(replica.sites_ignored_reason);
 }
 
 }  // namespace

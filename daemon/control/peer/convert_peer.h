@@ -38,6 +38,10 @@ void SetAllButId(const ReplicaInfo& replica, Proto* proto) {
   proto->set_content_at(Value(replica.content_at));
   proto->set_stops_after(Value(replica.stops_after));
   proto->set_consensus_distance(replica.consensus_distance);
+  proto->set_site(replica.site);
+  proto->set_bytes_from_own_site(replica.site_traffic.from_own_site);
+  proto->set_bytes_from_other_sites(replica.site_traffic.from_other_sites);
+  proto->set_bytes_to_other_sites(replica.site_traffic.to_other_sites);
 }
 
 v1::NodeInfo ToProto(const NodeInfo& node);

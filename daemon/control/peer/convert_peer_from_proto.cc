@@ -259,6 +259,8 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   status.Update(CheckRound("exact_at", proto.exact_at(), kRoundMax));
   status.Update(CheckRound("all_exact_at", proto.all_exact_at(), kRoundMax));
   status.Update(CheckRound("weights_tag", proto.weights_tag(), kRoundMax));
+  status.Update(CheckRound("uniform_from", proto.uniform_from(), kRoundMax));
+  if (!proto.site().empty()) status.Update(CheckText("site", proto.site(), kSiteBytesMax));
   if (!status.ok()) return status;
   if (*id != MakeReplicaId(run_id, proto.name())) {
     return Wrong("replica_id ", id->ToString(), " is not that of \"", proto.name(), "\" in run \"",
@@ -280,6 +282,11 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   replica.weights_tag = proto.weights_tag();
   replica.copies = proto.copies();
   replica.first_step = proto.first_step();
+  replica.site = proto.site();
+  replica.knows_sites = proto.knows_sites();
+  replica.uniform_from = Round{proto.uniform_from()};
+  replica.site_traffic = {proto.bytes_from_own_site(), proto.bytes_from_other_sites(),
+                          proto.bytes_to_other_sites()};
   replica.record = {proto.lineage(), proto.step_round(), proto.step(), proto.previous_step()};
   std::copy_n(proto.marks().begin(), std::min<size_t>(proto.marks_size(), kMarks),
               replica.record.marks.begin());

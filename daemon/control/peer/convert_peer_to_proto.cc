@@ -90,6 +90,8 @@ v1::ReplicaInfo ToProto(const ReplicaInfo& replica) {
   proto.set_weights_tag(replica.weights_tag);
   proto.set_copies(replica.copies);
   proto.set_first_step(replica.first_step);
+  proto.set_knows_sites(replica.knows_sites);
+  proto.set_uniform_from(Value(replica.uniform_from));
   const StepRecord& record = replica.record;
   proto.set_lineage(record.lineage);
   proto.set_step_round(record.round);

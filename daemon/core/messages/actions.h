@@ -18,6 +18,7 @@
 #include "proto/attach.h"
 #include "proto/outcome.h"
 #include "proto/shortfall.h"
+#include "proto/source_site.h"
 
 namespace weightmesh {
 
@@ -93,6 +94,7 @@ struct FrozenSegment {
   uint32_t buffer = 0;
   Round source_round{};
   ReplicaId source;
+  SourceSite source_site = SourceSite::kNoSites;
 };
 struct Deliver {
   AttachId attach{};

@@ -25,6 +25,7 @@ struct ReplicaSnapshot {
   NodeId node;
   int32_t rank = -1;  // -1: not in the view
   bool reachable = true;
+  std::string sites_ignored_reason = {};  // of its run
 };
 
 struct TopologySnapshot {

@@ -42,6 +42,15 @@ constexpr bool IsLive(ReplicaState state) {
   return state != ReplicaState::kLeft && state != ReplicaState::kDead;
 }
 
+constexpr size_t kSiteBytesMax = 63;  // of a site's name
+
+// The bytes of segments that a replica has moved. A transfer counts if either end names a site.
+struct SiteTraffic {
+  uint64_t from_own_site = 0;
+  uint64_t from_other_sites = 0;
+  uint64_t to_other_sites = 0;
+};
+
 struct ReplicaInfo {
   ReplicaId replica_id;
   std::string name;
@@ -73,6 +82,13 @@ struct ReplicaInfo {
   // Of a run that counts steps: the step of those weights, and the record of the newest snapshot.
   uint64_t first_step = 0;
   StepRecord record = {};
+  // The site of its daemon (core/run/sites.h); empty: none is named.
+  std::string site = {};
+  // False: its daemon or its trainer is of a release without sites.
+  bool knows_sites = false;
+  // In an agreement: the round from which the replica is ready to ignore the sites.
+  Round uniform_from{};
+  SiteTraffic site_traffic = {};
 };
 
 // Larger than every real distance, and small enough that a sum of thousands stays finite.

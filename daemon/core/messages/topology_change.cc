@@ -16,6 +16,7 @@ bool Same(const ReplicaSnapshot& a, const ReplicaSnapshot& b, bool with_rounds) 
                            a.info.mixed_round == b.info.mixed_round &&
                            a.info.record.step == b.info.record.step;
   return a.info.name == b.info.name && a.info.state == b.info.state && a.node == b.node &&
+         a.info.site == b.info.site && a.sites_ignored_reason == b.sites_ignored_reason &&
          a.rank == b.rank && a.reachable == b.reachable && (same_rounds || !with_rounds);
 }
 

@@ -6,7 +6,8 @@
 namespace weightmesh {
 
 void DistanceSweep::Begin(const RoundPlan& plan) {
-  if (plan.kind != RoundKind::kAgreement || plan.view->size() < 2) return Reset();
+  const bool is_fair_sample = plan.view->size() >= 2 && !plan.view->view().has_sites();
+  if (plan.kind != RoundKind::kAgreement || !is_fair_sample) return Reset();
   if (rows_.size() != plan.partners.size()) {
     rows_.assign(plan.partners.size(), Row{});
     sum_ = 0;

@@ -20,7 +20,8 @@ class DistanceSweep {
  public:
   // Forgets what was measured.
   void Reset() { rows_.clear(); }
-  // A round begins. Any other round than one of an agreement ends the sweep.
+  // A round begins. Any other round than one of an agreement ends the sweep, and so does one that
+  // follows sites.
   void Begin(const RoundPlan& plan);
 
   // Whether the sweep still needs `row`, and from which source. REQUIRES for SourceOf: it does.

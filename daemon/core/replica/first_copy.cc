@@ -6,6 +6,7 @@
 
 #include "absl/strings/str_cat.h"
 #include "daemon/core/run/lead.h"
+#include "daemon/core/run/sites.h"
 
 namespace weightmesh {
 namespace {
@@ -94,9 +95,10 @@ void FirstCopy::Copy(const FirstWeights& weights) {
 void FirstCopy::BeginPass(const FirstWeights& weights) {
   const uint32_t number = *run_->NumberOf(replica_);
   RoundPlan plan{Round{tag_}, RoundKind::kFirstCopy, run_->ViewOf(Next(run_->newest_round())), {}};
-  for (uint32_t segment = 0; segment < in_arena_.size(); ++segment) {
-    const uint32_t source = FirstWeightsSource(weights, number, segment, passes_);
-    plan.partners.push_back({in_arena_[segment] ? number : source, number});
+  const auto segments = static_cast<uint32_t>(in_arena_.size());
+  const auto sources = FirstWeightsSources(weights, *plan.view, number, segments, passes_);
+  for (uint32_t segment = 0; segment < segments; ++segment) {
+    plan.partners.push_back({in_arena_[segment] ? number : sources[segment], number});
   }
   ++passes_;
   next_pass_at_ = context_->now() + kPassInterval;
@@ -195,7 +197,9 @@ void FirstCopy::Cancelled(NodeId peer, RequestId request_id) {
 }
 
 void FirstCopy::SendEnded(SendId send_id, bool sent) {
-  if (!transfers_.End(send_id, sent).has_value() || !sent) return;
+  const std::optional<Transfer> ended = transfers_.End(send_id, sent);
+  if (!ended.has_value() || !sent) return;
+  CountSentBySite(run_->MemberAt(ended->reader).info, ended->bytes, &own());
   progress_at_ = context_->now();
   sink_->SegmentWasSent();
 }

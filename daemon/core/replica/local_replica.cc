@@ -6,6 +6,7 @@
 
 #include "absl/strings/str_cat.h"
 #include "daemon/core/base/hash.h"
+#include "daemon/core/run/sites.h"
 
 namespace weightmesh {
 namespace {
@@ -80,16 +81,21 @@ void LocalReplica::ContinueFirstCopy() {
 }
 
 // One pass over all segments. Each segment's donor is drawn by replica and round, so that replicas
-// that join together, and later passes, ask other donors.
+// that join together, and later passes, ask other donors. It is one of the own site, unless the
+// pass before has brought nothing new.
 void LocalReplica::CatchUp(Round round) {
   if (round <= caught_up_ || !run_->IsPlausible(context_->now(), round)) return;
   caught_up_ = round;
   plan_ = {round, RoundKind::kCatchUp, run_->ViewOf(Next(run_->newest_round())), {}};
   plan_.record.lineage = lineage_;
   const RoundView& view = *plan_.view;
+  const std::vector<uint32_t> near = DonorsAtOwnSite();
   for (uint32_t segment = 0; view.size() > 0 && segment < segment_bytes_.size(); ++segment) {
     const uint64_t draw = Hash64({replica_.high, replica_.low, Value(round), segment});
-    plan_.partners.push_back({view.NumberOf(static_cast<uint32_t>(draw % view.size())), own_});
+    const bool stays = !near.empty() && !sink_->caught_up().HasFailed(segment);
+    plan_.partners.push_back({stays ? near[draw % near.size()]
+                                    : view.NumberOf(static_cast<uint32_t>(draw % view.size())),
+                              own_});
   }
   sink_->Begin(plan_, times_);
   UpdateTrainer();
@@ -203,8 +209,12 @@ void LocalReplica::Publish(const Published& event) {
 void LocalReplica::PlanRound(Round round, uint32_t peers_max) {
   plan_.round = round;
   plan_.kind = agreement_.Covers(round) ? RoundKind::kAgreement : RoundKind::kTraining;
-  plan_.view = run_->ViewOf(round);
+  const std::shared_ptr<const RoundView> before = std::exchange(plan_.view, run_->ViewOf(round));
+  if (plan_.view != before) TellSites();
   if (exact_.Publish(&plan_)) return;
+  if (plan_.view->view().has_sites() && agreement_.HasUniformSources(round)) {
+    plan_.view = plan_.view->WithoutSites();
+  }
   uint32_t peers = run_->PeersIn(*plan_.view);
   if (peers_max != 0 && run_->config().fragments != 0 && plan_.kind == RoundKind::kTraining) {
     peers = std::min(peers, peers_max);
@@ -270,8 +280,11 @@ bool LocalReplica::Mixed(Round round, absl::Span<const MixedSegmentResult> resul
   if (!IsLive(state_)) return false;
   const bool is_near =
       mix.all_finite && mix.distance.has_value() && agreement_.IsNear(*mix.distance);
+  const bool is_exact = exact_.first_round() != kNoRound;
   exact_.Mixed(round, mix, is_near);
-  return agreement_.Mixed(round, mix.swept_distance);
+  const bool by_sites = plan_.view != nullptr && plan_.view->view().has_sites();
+  const bool has_asked = by_sites && !is_exact && agreement_.AskForUniformSources();
+  return agreement_.Mixed(round, mix.swept_distance) || has_asked;
 }
 
 void LocalReplica::Requested(const PullRequest& request) {

@@ -147,7 +147,9 @@ class LocalReplica {
 
   // local_replica_page.cc
   void UpdateTrainer();
+  std::vector<uint32_t> DonorsAtOwnSite() const;
   uint64_t ChooseDonor() const;
+  void TellSites();
   void TellAgreement(UpdatePage* page) const;
   void TellShortfall();
   void Pulse();

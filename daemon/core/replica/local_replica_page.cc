@@ -6,6 +6,7 @@
 #include "absl/strings/str_cat.h"
 #include "daemon/core/base/hash.h"
 #include "daemon/core/replica/local_replica.h"
+#include "daemon/core/run/sites.h"
 
 namespace weightmesh {
 namespace {
@@ -16,6 +17,8 @@ constexpr absl::Duration kCollectSlack = absl::Seconds(1);
 constexpr absl::Duration kPulseInterval = absl::Milliseconds(400);
 // A replica that joins gets another donor this often, so one that does not answer is passed over.
 constexpr absl::Duration kDonorTime = absl::Seconds(5);
+// A donor at the own site is not preferred if it is so far behind the run, and two rounds more.
+constexpr absl::Duration kDonorLagMax = absl::Seconds(15);
 
 }  // namespace
 
@@ -66,6 +69,22 @@ void LocalReplica::Invite(uint64_t ticket, uint64_t weights_ticket) {
   context_->Emit(page_);
 }
 
+// As numbers in the run's roster.
+std::vector<uint32_t> LocalReplica::DonorsAtOwnSite() const {
+  const ReplicaInfo& own = run_->MemberAt(own_).info;
+  const Round newest = run_->newest_round();
+  const auto lag_max = static_cast<uint64_t>(kDonorLagMax / run_->UsualRoundTime()) + 2;
+  std::vector<uint32_t> donors;
+  for (const auto& [replica, member] : run_->members()) {
+    const ReplicaInfo& info = member.info;
+    const bool holds = TakesPart(info.state) && info.record.lineage == lineage_ &&
+                       info.active_from <= Next(newest) &&
+                       Value(info.published_round) + lag_max >= Value(newest);
+    if (holds && ShareSite(info, own) && context_->HasPath(member)) donors.push_back(member.number);
+  }
+  return donors;
+}
+
 // 0 if the replica needs none, or if no replica has the weights. Donors take turns, which also
 // spreads the load of a large model.
 uint64_t LocalReplica::ChooseDonor() const {
@@ -77,9 +96,26 @@ uint64_t LocalReplica::ChooseDonor() const {
     const bool holds = TakesPart(member.info.state) && member.info.record.lineage == lineage_;
     if (holds && context_->IsReachable(member)) holders.push_back(replica.low);
   }
+  if (const std::vector<uint32_t> near = DonorsAtOwnSite(); !near.empty()) {
+    holders.clear();
+    for (uint32_t number : near) holders.push_back(run_->MemberAt(number).info.replica_id.low);
+  }
   if (holders.empty()) return 0;
   const auto turn = static_cast<uint64_t>((context_->now() - waits_since_) / kDonorTime);
   return holders[(Hash64({replica_.low, Value(attach_)}) + turn) % holders.size()];
+}
+
+// The log gets a line when the run begins to follow its sites, or to ignore them.
+void LocalReplica::TellSites() {
+  if (run_->config().is_transfer) return;
+  const std::string reason = WhySitesAreIgnored(*run_, *plan_.view);
+  std::string text;
+  if (plan_.view->view().has_sites()) text = "follows its sites";
+  if (!reason.empty())
+    text = absl::StrCat("ignores its sites, so more crosses between them: ", reason);
+  if (std::exchange(run_->sites_told, text) == text || text.empty()) return;
+  context_->Emit(Log{reason.empty() ? LogLevel::kInfo : LogLevel::kWarning,
+                     absl::StrCat("run ", run_->run_id(), " ", text)});
 }
 
 void LocalReplica::TellAgreement(UpdatePage* page) const {

@@ -27,20 +27,25 @@ PullWindow::PullWindow(const Run* run, StepContext* context,
       is_moving_(segment_bytes->size() * run->config().peers * kBuffersPerPeer),
       queued_(segment_bytes->size() * run->config().peers) {}
 
-void PullWindow::Begin(absl::Time hard_deadline) {
+void PullWindow::Begin(absl::Time hard_deadline, const RoundView* view, uint32_t own) {
+  view_ = view;
+  own_ = own;
+  has_sites_ = view->SiteOf(own, own) != SourceSite::kNoSites;
   for (uint32_t source : active_) sources_[source] = Source{};
   active_.clear();
   sources_.resize(run_->roster_size());
-  next_place_ = sources_ended_ = 0;
+  next_place_ = 0;
   busy_time_ = absl::ZeroDuration();
   hard_deadline_ = hard_deadline;
-  median_source_ended_at_ = absl::InfiniteFuture();
+  near_ = far_ = {};
 }
 
 bool PullWindow::Admit(uint32_t row, uint32_t source) {
   Source& from = sources_[source];
   if (!std::exchange(from.is_active, true)) {
     active_.push_back(source);
+    from.is_far = view_->SiteOf(source, own_) == SourceSite::kOther;
+    ++GroupOf(from).active;
     longest_round_trip_.reset();
   }
   if (from.first == kNoRow && HasRoom(row, source)) return true;
@@ -98,23 +103,26 @@ absl::Duration PullWindow::LongestRoundTrip() {
 
 void PullWindow::Change(uint32_t row, uint32_t source, Use before, Use after) {
   Source& from = sources_[source];
+  Group& group = GroupOf(from);
   const uint64_t bytes = BytesOf(row);
   if (before == Use::kNone) {
-    sources_with_pulls_ += from.pulls++ == 0;
+    group.with_pulls += from.pulls++ == 0;
     from.bytes += bytes;
   } else if (before == Use::kWaiting) {
     --from.waiting;
   } else {
     if (--in_flight_ == 0) busy_time_ += context_->now() - busy_since_;
+    if (--group.in_flight == 0) group.busy_time += context_->now() - group.busy_since;
     bytes_in_flight_ -= bytes;
   }
   if (after == Use::kNone) {
-    sources_with_pulls_ -= --from.pulls == 0;
+    group.with_pulls -= --from.pulls == 0;
     from.bytes -= bytes;
   } else if (after == Use::kWaiting) {
     ++from.waiting;
   } else {
     if (in_flight_++ == 0) busy_since_ = context_->now();
+    if (group.in_flight++ == 0) group.busy_since = context_->now();
     bytes_in_flight_ += bytes;
   }
 }
@@ -135,9 +143,16 @@ void PullWindow::Landed(uint32_t source) {
   Source& from = sources_[source];
   from.landed_at = context_->now();
   if (from.pulls > 0 || from.first != kNoRow) return;
-  if (++sources_ended_ >= sources_with_pulls_) {
-    median_source_ended_at_ = std::min(median_source_ended_at_, from.landed_at);
+  Group& group = GroupOf(from);
+  if (++group.ended >= group.with_pulls) {
+    group.median_ended_at = std::min(group.median_ended_at, from.landed_at);
   }
+}
+
+absl::Time PullWindow::median_source_ended_at() const {
+  if (!has_sites_) return near_.median_ended_at;
+  if (near_.active == 0) return far_.median_ended_at;
+  return std::max(near_.median_ended_at, far_.median_ended_at);
 }
 
 }  // namespace weightmesh

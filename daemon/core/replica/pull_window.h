@@ -36,8 +36,8 @@ class PullWindow {
   PullWindow(const Run* run, StepContext* context, const std::vector<uint64_t>* segment_bytes);
 
   // A round begins. Pulls that cannot end by `hard_deadline` are held back. REQUIRES: no pull of
-  // the round before is queued or uses the window.
-  void Begin(absl::Time hard_deadline);
+  // the round before is queued or uses the window. `view` must live until the next Begin.
+  void Begin(absl::Time hard_deadline, const RoundView* view, uint32_t own);
   // Returns true if `row` may be asked of `source` at once. Otherwise it is queued.
   bool Admit(uint32_t row, uint32_t source);
   // Takes the next row out of the queues for which there is room.
@@ -61,10 +61,13 @@ class PullWindow {
   absl::Time LandedAt(uint32_t source) const { return sources_[source].landed_at; }
   bool has_pulls_in_flight() const { return in_flight_ > 0; }
   bool is_receiving() const { return meter_.is_busy(); }
-  // When half of the sources had sent all their segments; InfiniteFuture until then.
-  absl::Time median_source_ended_at() const { return median_source_ended_at_; }
+  // When half of the sources had sent all their segments; InfiniteFuture until then. With sites it
+  // is half of the sources at other sites, too, because the uplink sets the pace of a round.
+  absl::Time median_source_ended_at() const;
   // For how long pulls of this round were in flight. Waits for a publish do not count.
   absl::Duration busy_time() const { return busy_time_; }
+  // The same for the pulls from other sites.
+  absl::Duration far_busy_time() const { return far_.busy_time; }
   // Of all sources together, in bytes a second; 0: not measured yet.
   double rate() const { return meter_.rate(); }
 
@@ -77,7 +80,18 @@ class PullWindow {
     uint32_t waiting = 0;  // of these
     uint64_t bytes = 0;    // of `pulls`
     bool is_active = false;
+    bool is_far = false;  // at another site
     absl::Time landed_at = absl::InfinitePast();
+  };
+  // The sources at other sites, or all other sources.
+  struct Group {
+    uint32_t active = 0;
+    uint32_t with_pulls = 0;
+    uint32_t ended = 0;
+    absl::Time median_ended_at = absl::InfiniteFuture();
+    uint32_t in_flight = 0;
+    absl::Time busy_since;
+    absl::Duration busy_time;
   };
   struct QueuedRow {
     uint32_t next = kNoRow;
@@ -85,6 +99,7 @@ class PullWindow {
   };
 
   uint64_t BytesOf(uint32_t row) const { return (*segment_bytes_)[row % segment_bytes_->size()]; }
+  Group& GroupOf(const Source& source) { return source.is_far ? far_ : near_; }
   bool HasRoom(uint32_t row, uint32_t source);
   absl::Duration LongestRoundTrip();
 
@@ -95,6 +110,9 @@ class PullWindow {
   std::vector<uint8_t> is_moving_;  // for both buffers of each row
 
   // The round.
+  const RoundView* view_ = nullptr;
+  uint32_t own_ = 0;
+  bool has_sites_ = false;
   std::vector<Source> sources_;
   std::vector<uint32_t> active_;
   std::vector<QueuedRow> queued_;  // by row
@@ -102,13 +120,12 @@ class PullWindow {
   uint32_t next_place_ = 0;
   uint32_t in_flight_ = 0;
   uint64_t bytes_in_flight_ = 0;
-  uint32_t sources_with_pulls_ = 0;
-  uint32_t sources_ended_ = 0;
+  Group near_;
+  Group far_;
   std::optional<absl::Duration> longest_round_trip_;  // among active_
   absl::Time busy_since_;                             // while pulls are in flight
   absl::Duration busy_time_;
   absl::Time hard_deadline_;
-  absl::Time median_source_ended_at_;
 };
 
 }  // namespace weightmesh

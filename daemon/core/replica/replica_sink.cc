@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "daemon/core/base/check.h"
+#include "daemon/core/run/sites.h"
 
 namespace weightmesh {
 namespace {
@@ -37,6 +38,7 @@ ReplicaSink::ReplicaSink(AttachId attach, uint32_t own, Run* run, StepContext* c
 
 void ReplicaSink::Begin(const RoundPlan& plan, const DerivedTimes& times) {
   GiveUpRound();
+  MeasureUplink();
   if (plan.kind == RoundKind::kTraining) {
     // The window's rate leaves out the time of each segment's first piece. A warning needs it all.
     const double seconds = absl::ToDoubleSeconds(progress_at_ - began_at_);
@@ -62,7 +64,7 @@ void ReplicaSink::Begin(const RoundPlan& plan, const DerivedTimes& times) {
   statistics_->sources.resize(run_->roster_size());
   if (kind_ == RoundKind::kCatchUp) caught_up_.BeginPass(run_->newest_round());
   std::fill(pulls_.begin(), pulls_.end(), SegmentPull{});
-  window_.Begin(hard_deadline_);
+  window_.Begin(hard_deadline_, view_.get(), own_);
   sweep_.Begin(plan);
   if (kind_ == RoundKind::kAgreement) StartPulls(plan, /*of_sweep=*/true);
   StartPulls(plan, /*of_sweep=*/false);
@@ -341,6 +343,7 @@ void ReplicaSink::CountLanded(uint32_t row, const SegmentPull& pull, LinkStatist
   statistics_->pull_time_us.Add(us);
   statistics_->segments[segment].bytes_received += bytes;
   statistics_->sources[pull.source].bytes += bytes;
+  CountReceivedBySite(run_->MemberAt(pull.source).info, bytes, &run_->MemberAt(own_).info);
   link->bytes_received += bytes;
   link->pull_time_us.Add(us);
   ++link->pulls_landed;

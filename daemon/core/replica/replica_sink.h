@@ -26,6 +26,7 @@
 #include "daemon/core/replica/inbox.h"
 #include "daemon/core/replica/pull_window.h"
 #include "daemon/core/replica/round_plan.h"
+#include "daemon/core/replica/site_distance.h"
 #include "daemon/core/replica/step_context.h"
 #include "daemon/core/run/run.h"
 
@@ -96,6 +97,8 @@ class ReplicaSink {
   const StepRecord& heard() const { return heard_; }
   // Newest round that the trainer has mixed.
   Round mixed_round() const { return mixed_round_; }
+
+  const CatchUpProgress& caught_up() const { return caught_up_; }
 
  private:
   // The life of a round. Each phase follows from the one before; Begin and Skip start anew from
@@ -173,6 +176,7 @@ class ReplicaSink {
   bool SourceIsSilent(const SegmentPull& pull);
   bool SourceWasLate(const SegmentPull& pull) const;
   void LeaveSilentSources();
+  void MeasureUplink();
   absl::Time HardDeadline() const;
   absl::Time EndOfPatience();
   absl::Time StragglersBeginAt() const;
@@ -229,8 +233,12 @@ class ReplicaSink {
   Inbox inbox_;
   PullWindow window_;
   DistanceSweep sweep_;
+  SiteDistance site_distance_;
   ArrivalWatch arrivals_;
   CatchUpProgress caught_up_;
+  // With sites: how long the uplink needs for a round, and how many replicas share it.
+  absl::Duration uplink_time_;
+  uint32_t site_size_ = 0;
   bool left_behind_ = false;
   Round mixed_round_{};
   // By number in the roster: the newest round that a source had published when this replica missed

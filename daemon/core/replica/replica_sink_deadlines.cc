@@ -14,6 +14,10 @@ namespace {
 constexpr int kStragglerFactor = 3;
 // A source may publish so many transfer times late, because it still pulls its round before.
 constexpr int kTransfersBehindMax = 2;
+// Others may pull more segments over the uplink than this replica, and need so many times as long.
+constexpr int kUplinkFactor = 2;
+// A long time of the uplink fades by this factor with each shorter one.
+constexpr double kUplinkTimeKept = 0.8;
 
 }  // namespace
 
@@ -79,9 +83,24 @@ bool ReplicaSink::SourceIsSilent(const SegmentPull& pull) {
   return false;
 }
 
+// Learns from the round that has just ended.
+void ReplicaSink::MeasureUplink() {
+  if (view_ == nullptr || kind_ != RoundKind::kTraining) return;
+  const bool has_sites = view_->SiteOf(own_, own_) != SourceSite::kNoSites;
+  site_size_ = has_sites ? view_->view().SiteSize(view_->RankOf(own_)) : 0;
+  const absl::Duration busy = window_.far_busy_time();
+  if (busy > absl::ZeroDuration() || !has_sites) {
+    uplink_time_ =
+        has_sites ? std::max(kUplinkFactor * busy, uplink_time_ * kUplinkTimeKept) : busy;
+  }
+}
+
+// With sites, a replica's own rate says little: its sources may need the uplink while it does not.
 absl::Duration ReplicaSink::TransferTime() const {
   if (window_.rate() == 0) return absl::ZeroDuration();
-  return absl::Seconds(static_cast<double>(round_bytes()) / window_.rate());
+  const bool all_may_cross = kind_ == RoundKind::kExact || kind_ == RoundKind::kAgreement;
+  return std::max(absl::Seconds(static_cast<double>(round_bytes()) / window_.rate()),
+                  uplink_time_ * (all_may_cross ? site_size_ : 1));
 }
 
 // An agreement and the first copy need every segment, so they have no stragglers.

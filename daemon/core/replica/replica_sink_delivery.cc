@@ -57,6 +57,7 @@ void ReplicaSink::Freeze() {
       frozen.buffer = BufferOf(row);
       frozen.source_round = pull.source_round;
       frozen.source = run_->MemberAt(pull.source).info.replica_id;
+      frozen.source_site = view_->SiteOf(pull.source, own_);
     } else if (pull.state == PullState::kFailed) {
       frozen.outcome = pull.failure;
       Count(row, pull.failure);
@@ -87,6 +88,8 @@ MixSummary ReplicaSink::Mixed(Round round, absl::Span<const MixedSegmentResult> 
   double difference_squared = 0;
   uint64_t bytes_mixed = 0;
   bool with_returned = false;
+  const bool by_sites = kind_ != RoundKind::kExact && view_->SiteOf(own_, own_) == SourceSite::kOwn;
+  if (!by_sites) site_distance_ = {};
   for (uint32_t row = 0; row < pulls_.size(); ++row) {
     const SegmentPull& pull = pulls_[row];
     if (pull.state == PullState::kFailed) mix.all_landed = false;
@@ -105,15 +108,19 @@ MixSummary ReplicaSink::Mixed(Round round, absl::Span<const MixedSegmentResult> 
     if (kind_ == RoundKind::kCatchUp) caught_up_.Mixed(row, pull.source_round);
     with_returned = with_returned || run_->heal_watch().Awaits(pull.source);
     statistics_->staleness.Add(Value(round_) - std::min(Value(round_), Value(pull.source_round)));
+    const uint64_t bytes = segment_bytes_[Value(SegmentOf(row))];
     difference_squared += results[row].difference_squared;
-    bytes_mixed += segment_bytes_[Value(SegmentOf(row))];
+    bytes_mixed += bytes;
+    if (by_sites)
+      site_distance_.Add(*view_, own_, pull.source, results[row].difference_squared, bytes);
   }
   if (bytes_mixed == 0 || kind_ == RoundKind::kExact) return mix;
   // The estimate (n-1)/(2n)·|x_i - x_source|² (daemon/RULES.md, "Mixing"), scaled to one model.
   const double n = view_->size();
-  const double scale =
-      static_cast<double>(model_bytes_ * run_->config().cycle_rounds()) / bytes_mixed;
-  statistics_->consensus_distance = ClampDistance((n - 1) / (2 * n) * difference_squared * scale);
+  const auto whole_bytes = static_cast<double>(model_bytes_ * run_->config().cycle_rounds());
+  statistics_->consensus_distance = ClampDistance(
+      by_sites ? site_distance_.EndRound(*view_) * whole_bytes
+               : (n - 1) / (2 * n) * difference_squared * (whole_bytes / bytes_mixed));
   if (kind_ != RoundKind::kCatchUp) WatchHeal(with_returned);
   const uint64_t bytes_pulled = run_->PeersIn(*view_) * model_bytes_;
   if (bytes_mixed >= bytes_pulled / 2) mix.distance = statistics_->consensus_distance;

@@ -6,6 +6,7 @@
 
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_join.h"
+#include "daemon/core/run/sites.h"
 
 namespace weightmesh {
 namespace {
@@ -175,6 +176,7 @@ void ReplicaSource::SendEnded(SendId send_id, bool sent) {
   if (sent) {
     statistics_->bytes_sent += ended->bytes;
     ++statistics_->segments_read;
+    CountSentBySite(run_->MemberAt(ended->reader).info, ended->bytes, &run_->Find(replica_)->info);
     // A joining replica reads in addition to the sink, not in its place.
     if (!CatchesUp(ended->request)) {
       claims_.SegmentRead(ended->slot, ended->request.segment, ended->reader);

@@ -25,7 +25,7 @@ bool Agreement::gives_up() const { return std::isinf(distance_); }
 
 void Agreement::Forget() {
   ReplicaInfo& own = info();
-  own.content_at = own.stops_after = kNoRound;
+  own.content_at = own.stops_after = own.uniform_from = kNoRound;
   own.consensus_distance = 0;
 }
 
@@ -81,6 +81,22 @@ bool Agreement::Mixed(Round round, std::optional<double> distance) {
   if (announced || !(measured || alone || gives_up())) return false;
   own.stops_after = alone ? round : run_->AnnouncedRound(measured ? pace_ : absl::ZeroDuration());
   return true;
+}
+
+bool Agreement::AskForUniformSources() {
+  if (!is_wanted() || info().uniform_from != kNoRound || pace_ == absl::InfiniteDuration()) {
+    return false;
+  }
+  info().uniform_from = run_->AnnouncedRound(pace_);
+  return true;
+}
+
+bool Agreement::HasUniformSources(Round round) const {
+  const auto is_ready = [round](const auto& entry) {
+    const Round from = entry.second.info.uniform_from;
+    return !IsPresentIn(entry.second, round) || (from != kNoRound && from <= round);
+  };
+  return Covers(round) && std::all_of(run_->members().begin(), run_->members().end(), is_ready);
 }
 
 // An announced round counts even if its replica is gone since. Others may have heard the

@@ -7,6 +7,10 @@
 //
 // A replica stops before the others only when it gives up, or when it hears of an announcement too
 // late. Then the others have one LATE round, and nothing worse happens.
+//
+// In a round that follows sites, a replica may see only its own site. So such rounds make nobody
+// content. Each replica announces a round from which it is ready for uniformly random sources, and
+// from the last of these rounds on all ignore the sites.
 #pragma once
 
 #include <array>
@@ -43,6 +47,12 @@ class Agreement {
   // segment has arrived for a new one. Returns true when the replica has just announced its last
   // round, so that all others must hear of it now.
   bool Mixed(Round round, std::optional<double> distance);
+
+  // The replica has mixed a round that follows sites. Returns true when it has just announced that
+  // it is ready to ignore them, so that all others must hear of it now.
+  bool AskForUniformSources();
+  // Whether all replicas ignore the sites in `round`.
+  bool HasUniformSources(Round round) const;
 
   bool is_wanted() const { return wanted_ != kNoRound; }
   // Whether `distance` is as small as the trainer wants it. Never if the trainer has given up.

@@ -2,9 +2,31 @@
 #include "daemon/core/run/first_weights.h"
 
 #include <algorithm>
+#include <map>
 
 namespace weightmesh {
 namespace {
+
+// After so many passes the own site has failed, and any holder will do.
+constexpr uint32_t kPassesBySite = 3;
+
+// Those of one site.
+struct Founders {
+  std::vector<uint32_t> holders;
+  std::vector<uint32_t> takers;
+
+  // The taker by which `segment` enters the site.
+  uint32_t EntryOf(uint32_t segment) const { return takers[segment % takers.size()]; }
+};
+
+uint32_t SourceAmong(const std::vector<uint32_t>& holders, const std::vector<uint32_t>& takers,
+                     uint32_t own, uint32_t segment, uint32_t pass) {
+  if (pass > 0 || holders.size() >= takers.size()) {
+    return holders[(segment + own + pass) % holders.size()];
+  }
+  const uint32_t relay = takers[segment % takers.size()];
+  return relay == own ? holders[(segment / takers.size() + own) % holders.size()] : relay;
+}
 
 bool Precedes(const ReplicaInfo& a, const ReplicaInfo& b) {
   return a.first_step != b.first_step ? a.first_step > b.first_step : a.name < b.name;
@@ -59,13 +81,31 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
   return weights;
 }
 
-uint32_t FirstWeightsSource(const FirstWeights& weights, uint32_t own, uint32_t segment,
-                            uint32_t pass) {
-  const size_t takers = weights.takers.size();
-  const size_t holders = weights.holders.size();
-  if (pass > 0 || holders >= takers) return weights.holders[(segment + own + pass) % holders];
-  const uint32_t relay = weights.takers[segment % takers];
-  return relay == own ? weights.holders[(segment / takers + own) % holders] : relay;
+std::vector<uint32_t> FirstWeightsSources(const FirstWeights& weights, const RoundView& view,
+                                          uint32_t own, uint32_t segments, uint32_t pass) {
+  const auto site_of = [&view, pass](uint32_t number) -> uint64_t {
+    const bool by_site = pass < kPassesBySite && view.SiteOf(number, number) == SourceSite::kOwn;
+    return by_site ? view.view().site_hashes()[view.RankOf(number)] : 0;
+  };
+  std::map<uint64_t, Founders> sites;
+  for (uint32_t holder : weights.holders) sites[site_of(holder)].holders.push_back(holder);
+  for (uint32_t taker : weights.takers) sites[site_of(taker)].takers.push_back(taker);
+  const Founders& here = sites[site_of(own)];
+  std::vector<uint32_t> sources;
+  for (uint32_t segment = 0; segment < segments; ++segment) {
+    if (!here.holders.empty()) {
+      sources.push_back(SourceAmong(here.holders, here.takers, own, segment, pass));
+    } else if (here.EntryOf(segment) != own) {
+      sources.push_back(here.EntryOf(segment));
+    } else {
+      std::vector<uint32_t> entries;
+      for (const auto& [hash, site] : sites) {
+        if (site.holders.empty()) entries.push_back(site.EntryOf(segment));
+      }
+      sources.push_back(SourceAmong(weights.holders, entries, own, segment, pass));
+    }
+  }
+  return sources;
 }
 
 }  // namespace weightmesh

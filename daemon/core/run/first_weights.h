@@ -33,10 +33,13 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own);
 // The highest step that a founder gives to the initial weights `tag`.
 uint64_t FirstStepOf(const Run& run, uint64_t tag);
 
-// From whom the taker `own` pulls `segment` in its `pass` (from 0). In the first pass one taker
+// From whom the taker `own` pulls each segment in its `pass` (from 0). In the first pass one taker
 // pulls a segment from a holder, and all others from that taker. So no link carries more than one
 // model, however many takers there are. Later passes fetch what is missing from the holders.
-uint32_t FirstWeightsSource(const FirstWeights& weights, uint32_t own, uint32_t segment,
-                            uint32_t pass);
+//
+// If `view` has sites, the first passes keep to them. A site with a holder serves itself. Any other
+// site has one taker for each segment that pulls it from outside, and passes it on.
+std::vector<uint32_t> FirstWeightsSources(const FirstWeights& weights, const RoundView& view,
+                                          uint32_t own, uint32_t segments, uint32_t pass);
 
 }  // namespace weightmesh

@@ -8,6 +8,7 @@
 
 #include "daemon/core/base/check.h"
 #include "daemon/core/base/hash.h"
+#include "daemon/core/run/sites.h"
 
 namespace weightmesh {
 namespace {
@@ -55,6 +56,19 @@ RoundView::RoundView(View view, std::vector<uint32_t> number_of_rank, size_t ros
       number_of_rank_(std::move(number_of_rank)),
       rank_of_number_(roster, kNoRank) {
   for (uint32_t rank = 0; rank < size(); ++rank) rank_of_number_[number_of_rank_[rank]] = rank;
+}
+
+SourceSite RoundView::SiteOf(uint32_t source, uint32_t reader) const {
+  if (!view_.has_sites() || RankOf(source) == kNoRank || RankOf(reader) == kNoRank) {
+    return SourceSite::kNoSites;
+  }
+  const auto sites = view_.site_hashes();
+  return sites[RankOf(source)] == sites[RankOf(reader)] ? SourceSite::kOwn : SourceSite::kOther;
+}
+
+std::shared_ptr<const RoundView> RoundView::WithoutSites() const {
+  return std::make_shared<const RoundView>(view_.WithSites({}), number_of_rank_,
+                                           rank_of_number_.size());
 }
 
 Run::Run(std::string run_id, FoundingRecord founding)
@@ -117,7 +131,8 @@ void Run::Put(const Member& member) {
   entry->second.number = added ? roster_size() : former.number;
   if (started_ && added) roster_.push_back(&entry->second);
   const auto decides = [](const Member& m) {
-    return std::tuple(m.info.state, m.info.active_from, m.info.left_at, m.host_gone);
+    return std::tie(m.info.state, m.info.active_from, m.info.left_at, m.host_gone, m.info.site,
+                    m.info.knows_sites);
   };
   if (added || decides(former) != decides(member)) views_.clear();
 }
@@ -186,8 +201,9 @@ std::shared_ptr<const RoundView> Run::ViewOf(Round round) const {
     replicas.push_back(replica);
     numbers.push_back(member.number);
   }
-  known.view = std::make_shared<const RoundView>(View(std::move(replicas)), std::move(numbers),
-                                                 roster_.size());
+  View view = View(std::move(replicas)).WithSites(SitesToFollow(*this, numbers));
+  known.view =
+      std::make_shared<const RoundView>(std::move(view), std::move(numbers), roster_.size());
   if (views_.size() >= kViewsKept) views_.erase(views_.begin());
   views_.push_back(known);
   return known.view;
@@ -253,14 +269,18 @@ absl::Duration Run::measured_round_time() const {
                                             : std::min(round_time_, kRoundTimeMax);
 }
 
-// Newest known + ceil(2 x dissemination time / round time), see daemon/RULES.md, "Joining". One
-// more round is added, because a round may be published while this is computed.
-Round Run::AnnouncedRound(absl::Duration each) const {
-  if (each <= absl::ZeroDuration()) each = measured_round_time();
+absl::Duration Run::UsualRoundTime() const {
+  absl::Duration each = measured_round_time();
   if (each <= absl::ZeroDuration()) each = reported_round_time_;
   // Runs that count steps are often founded anew, and their first news comes all at once.
   if (each <= absl::ZeroDuration() && !config().counts_steps) each = round_time_;
-  each = each > absl::ZeroDuration() ? std::max(each, kRoundTimeMin) : kRoundTimeAssumed;
+  return each > absl::ZeroDuration() ? std::max(each, kRoundTimeMin) : kRoundTimeAssumed;
+}
+
+// Newest known + ceil(2 x dissemination time / round time), see daemon/RULES.md, "Joining". One
+// more round is added, because a round may be published while this is computed.
+Round Run::AnnouncedRound(absl::Duration each) const {
+  each = each > absl::ZeroDuration() ? std::max(each, kRoundTimeMin) : UsualRoundTime();
   const int64_t rounds = absl::Ceil(2 * kDisseminationTime, each) / each;
   return Round{Value(newest_round_) + static_cast<uint64_t>(rounds) + 1};
 }

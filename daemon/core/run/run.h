@@ -21,6 +21,7 @@
 #include "daemon/core/run/heal_watch.h"
 #include "daemon/core/run/schedule.h"
 #include "daemon/core/run/view.h"
+#include "proto/source_site.h"
 
 namespace weightmesh {
 
@@ -73,6 +74,9 @@ class RoundView {
   uint32_t RankOf(uint32_t number) const {
     return number < rank_of_number_.size() ? rank_of_number_[number] : kNoRank;
   }
+  // Where the member `source` is for the member `reader`. kNoSites if either takes no part.
+  SourceSite SiteOf(uint32_t source, uint32_t reader) const;
+  std::shared_ptr<const RoundView> WithoutSites() const;
 
  private:
   View view_;
@@ -135,7 +139,8 @@ class Run {
   const Member& MemberAt(uint32_t number) const { return *roster_[number]; }
   std::optional<uint32_t> NumberOf(ReplicaId replica) const;
 
-  // The replicas that take part in `round`, as far as this node knows now. REQUIRES: started.
+  // The replicas that take part in `round`, as far as this node knows now, with their sites if the
+  // schedule follows them (core/run/sites.h). REQUIRES: started.
   std::shared_ptr<const RoundView> ViewOf(Round round) const;
   // The view of the next round.
   const View& view() const { return ViewOf(Next(newest_round_))->view(); }
@@ -179,8 +184,10 @@ class Run {
   absl::Duration measured_round_time() const;
   // Another daemon reports the mean time of a round. It is used until this daemon has measured it.
   void LearnRoundTime(absl::Duration round_time) { reported_round_time_ = round_time; }
+  // The time of a round: as measured, or as others have reported, or else a guess.
+  absl::Duration UsualRoundTime() const;
   // The first round from which a replica may join or leave, so that all others hear of it in time.
-  // `each` is the time of a round; zero: as measured, or as others have reported.
+  // `each` is the time of a round; zero: the usual one.
   Round AnnouncedRound(absl::Duration each = absl::ZeroDuration()) const;
 
   FoundingGuard& founding_guard() { return founding_guard_; }
@@ -190,6 +197,7 @@ class Run {
   absl::Time tells_too_many_until = absl::InfinitePast();
   // Other runs of this name that the log has warned of, by the digest of their founders.
   std::set<uint64_t> namesakes;
+  std::string sites_told;  // what the log has last said about the run's sites
 
   absl::Time started_at = absl::InfinitePast();  // when this node heard of the start
   // While trainers of this daemon that may start are held back for data links: until when at most.

@@ -9,6 +9,7 @@
 #include <utility>
 #include <vector>
 
+#include "absl/numeric/int128.h"
 #include "daemon/core/base/check.h"
 #include "daemon/core/base/hash.h"
 
@@ -18,15 +19,20 @@ namespace {
 // Orders the replicas by Mix64(h(replica_id) ^ h(seed, round, segment)). Each replica pulls from
 // its successor, so that all form one random cycle. One replica more or less changes one link of
 // the cycle. Further peers are the predecessor, the second successor, and so on.
+//
+// With sites the order is first by the same function of the site's hash. So each site is one arc of
+// the cycle, and a segment enters it once. A second successor would enter it twice, so the third
+// and the fourth peer come from another cycle, and may be the same replicas as the first two.
 class HashCycle final : public Schedule {
  public:
   explicit HashCycle(uint64_t seed) : seed_(seed) {}
 
   Partners PartnersOf(const View& view, Round round, SegmentId segment, uint32_t rank,
                       uint32_t nth) override {
-    const uint64_t salt = Hash64({seed_, Value(round), Value(segment)});
+    const uint64_t cycle = view.has_sites() ? nth / 2 : 0;
+    const uint64_t salt = Hash64({seed_, Value(round), cycle << 32 | Value(segment)});
     Partners partners = NeighboursOf(view, salt, rank);
-    for (uint32_t hop = 0; hop < nth / 2; ++hop) {
+    for (uint32_t hop = 0; !view.has_sites() && hop < nth / 2; ++hop) {
       partners = {NeighboursOf(view, salt, partners.source).source,
                   NeighboursOf(view, salt, partners.sink).sink};
     }
@@ -36,19 +42,31 @@ class HashCycle final : public Schedule {
   bool source_is_uniform() const override { return true; }
 
  private:
-  // The successor as the source, and the predecessor as the sink.
   static Partners NeighboursOf(const View& view, uint64_t salt, uint32_t rank) {
-    const auto hashes = view.replica_hashes();
-    const uint64_t own = Mix64(hashes[rank] ^ salt);
-    // The keys form a ring of 2^64. The successor has the smallest distance ahead, and the
-    // predecessor has the largest. Mix64 is a bijection, so two keys are equal only if the ids have
-    // equal hashes (probability 2^-64).
+    const auto replica_key = [hashes = view.replica_hashes(), salt](uint32_t of) {
+      return Mix64(hashes[of] ^ salt);
+    };
+    if (!view.has_sites()) return NeighboursBy(replica_key, view.size(), rank);
+    const auto key = [&replica_key, sites = view.site_hashes(), salt](uint32_t of) {
+      return absl::MakeUint128(Mix64(sites[of] ^ salt), replica_key(of));
+    };
+    return NeighboursBy(key, view.size(), rank);
+  }
+
+  // The successor as the source, and the predecessor as the sink.
+  template <typename KeyOf>
+  static Partners NeighboursBy(const KeyOf& key_of, uint32_t replicas, uint32_t rank) {
+    using Key = decltype(key_of(rank));
+    const Key own = key_of(rank);
+    // The keys form a ring. The successor has the smallest distance ahead, and the predecessor has
+    // the largest. Mix64 is a bijection, so two keys are equal only if the ids have equal hashes
+    // (probability 2^-64).
     Partners partners{rank, rank};
-    uint64_t smallest = std::numeric_limits<uint64_t>::max();
-    uint64_t largest = 0;
-    for (uint32_t other = 0; other < hashes.size(); ++other) {
+    Key smallest = std::numeric_limits<Key>::max();
+    Key largest = 0;
+    for (uint32_t other = 0; other < replicas; ++other) {
       if (other == rank) continue;
-      const uint64_t ahead = Mix64(hashes[other] ^ salt) - own;
+      const Key ahead = key_of(other) - own;
       if (ahead < smallest) {
         smallest = ahead;
         partners.source = other;

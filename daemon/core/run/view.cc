@@ -2,6 +2,7 @@
 #include "daemon/core/run/view.h"
 
 #include <algorithm>
+#include <map>
 
 #include "daemon/core/base/hash.h"
 
@@ -23,6 +24,25 @@ std::optional<uint32_t> View::RankOf(ReplicaId replica) const {
   const auto found = std::lower_bound(replicas_.begin(), replicas_.end(), replica);
   if (found == replicas_.end() || *found != replica) return std::nullopt;
   return static_cast<uint32_t>(found - replicas_.begin());
+}
+
+View View::WithSites(absl::Span<const absl::string_view> names) const {
+  View view;
+  view.replicas_ = replicas_;
+  view.hashes_ = hashes_;
+  view.digest_ = digest_;
+  if (std::all_of(names.begin(), names.end(), [](auto name) { return name.empty(); })) return view;
+  std::vector<uint64_t> site_hashes;
+  std::map<uint64_t, uint32_t> sizes;
+  for (uint32_t rank = 0; rank < size(); ++rank) {
+    site_hashes.push_back(names[rank].empty() ? hashes_[rank] : Hash64(names[rank]));
+    ++sizes[site_hashes.back()];
+  }
+  if (sizes.size() < 2) return view;
+  view.sites_ = static_cast<uint32_t>(sizes.size());
+  for (uint64_t hash : site_hashes) view.site_sizes_.push_back(sizes[hash]);
+  view.site_hashes_ = std::move(site_hashes);
+  return view;
 }
 
 uint64_t ViewDigest(std::vector<ReplicaId> replicas) { return View(std::move(replicas)).digest(); }

@@ -5,6 +5,7 @@
 #include <optional>
 #include <vector>
 
+#include "absl/strings/string_view.h"
 #include "absl/types/span.h"
 #include "daemon/core/base/ids.h"
 
@@ -30,10 +31,23 @@ class View {
   // A hash of the sorted ids; never 0. Equal views have equal digests.
   uint64_t digest() const { return digest_; }
 
+  // The same replicas at the sites `names`, by rank. A replica without a name is a site of its own.
+  // The result has no sites if there is no name, or only one site.
+  View WithSites(absl::Span<const absl::string_view> names) const;
+  bool has_sites() const { return sites_ != 0; }
+  uint32_t sites() const { return sites_; }
+  // By rank: the hash of the replica's site. Empty without sites.
+  absl::Span<const uint64_t> site_hashes() const { return site_hashes_; }
+  // How many replicas the site of `rank` has. REQUIRES: has_sites().
+  uint32_t SiteSize(uint32_t rank) const { return site_sizes_[rank]; }
+
  private:
   std::vector<ReplicaId> replicas_;
   std::vector<uint64_t> hashes_;
   uint64_t digest_ = 1;
+  uint32_t sites_ = 0;
+  std::vector<uint64_t> site_hashes_;
+  std::vector<uint32_t> site_sizes_;
 };
 
 // The View::digest() of a view with these ids, which may be in any order.

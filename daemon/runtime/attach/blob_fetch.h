@@ -12,8 +12,8 @@
 
 namespace weightmesh {
 
-// Control addresses of a few other daemons whose replicas take part in the run. The daemon with the
-// newest published round comes first.
+// Control addresses of a few other daemons whose replicas take part in the run. Those of the own
+// site come first, and then the one with the newest published round.
 std::vector<std::string> BlobHosts(const TopologySnapshot& topology, absl::string_view run_id);
 
 struct BlobFetchOptions {

@@ -124,6 +124,10 @@ void AddOptions(CLI::App* app, CommandLine* flags, Words* words) {
                 "Allow --http to name an address that other machines can reach")
       ->group(kHttp);
 
+  group(app->add_option("--site", flags->site,
+                        "The same name on all machines that share a link to the others; a segment "
+                        "then crosses that link once in a round [none]"),
+        kNode, "NAME");
   group(app->add_option("--state-directory", flags->state_directory,
                         "Folder for node_id and the last known members; created if missing; one "
                         "for each daemon [/var/lib/weightmesh]"),
@@ -225,6 +229,7 @@ void ApplyFlags(const CommandLine& flags, v1::DaemonConfig* config) {
   if (flags.state_directory) config->set_state_directory(*flags.state_directory);
   if (flags.attach_socket) config->set_attach_socket(*flags.attach_socket);
   if (flags.attach_group) config->set_attach_group(*flags.attach_group);
+  if (flags.site) config->set_site(*flags.site);
   if (flags.insecure_plaintext) config->set_insecure_plaintext(true);
   if (flags.tls_folder) {
     const TlsFiles files = TlsFilesIn(*flags.tls_folder);

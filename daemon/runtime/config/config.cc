@@ -3,15 +3,19 @@
 
 #include <google/protobuf/text_format.h>
 
+#include <algorithm>
 #include <utility>
 
 #include "absl/status/statusor.h"
+#include "absl/strings/ascii.h"
 #include "absl/strings/str_cat.h"
 #include "daemon/control/access/plaintext.h"
 #include "daemon/control/base/address.h"
+#include "daemon/core/base/clean_text.h"
 #include "daemon/core/mesh/membership.h"
 #include "daemon/core/mesh/swim_policy.h"
 #include "daemon/core/messages/data_path.h"
+#include "daemon/core/messages/sync_message.h"
 #include "daemon/transport/port_range.h"
 
 namespace weightmesh {
@@ -249,6 +253,21 @@ absl::Status CheckDataPorts(const v1::DaemonConfig& config) {
                                                  "another one"));
 }
 
+// The names that Kubernetes allows for a zone are valid. A flag in the place of a name is not.
+absl::Status CheckSite(const std::string& site) {
+  const auto is_allowed = [](char c) {
+    return absl::ascii_isalnum(c) || c == '-' || c == '_' || c == '.';
+  };
+  if (site.empty() || (site.size() <= kSiteBytesMax && absl::ascii_isalnum(site[0]) &&
+                       std::all_of(site.begin(), site.end(), is_allowed))) {
+    return absl::OkStatus();
+  }
+  return absl::InvalidArgumentError(
+      absl::StrCat("site is \"", CleanText(site, 2 * kSiteBytesMax),
+                   "\"; allowed: a letter or digit, then also '-', '_' and '.', at most ",
+                   kSiteBytesMax, " in all, as in \"eu-west-1a\""));
+}
+
 absl::Status CheckLog(const v1::Log& log) {
   if (!v1::Log::Level_IsValid(log.level())) {
     return absl::InvalidArgumentError(absl::StrCat(
@@ -302,6 +321,7 @@ absl::Status ValidateConfig(const v1::DaemonConfig& config) {
   if (absl::Status status = CheckHttp(config); !status.ok()) return status;
   if (absl::Status status = CheckPaths(config); !status.ok()) return status;
   if (absl::Status status = CheckTls(config); !status.ok()) return status;
+  if (absl::Status status = CheckSite(config.site()); !status.ok()) return status;
   if (absl::Status status = CheckLog(config.log()); !status.ok()) return status;
   if (absl::Status status = CheckNumbers(config); !status.ok()) return status;
   if (!v1::GpuSnapshots_IsValid(config.gpu_snapshots())) {
