@@ -6,6 +6,25 @@
 
 namespace weightmesh::sim {
 
+Network::Network(EventQueue* queue, const SimOptions& options)
+    : queue_(queue), links_(options.links), uplink_of_(links_.size()) {
+  for (const auto& [site, uplink] : options.uplinks) {
+    for (size_t node = 0; node < std::min(uplink_of_.size(), options.sites.size()); ++node) {
+      if (options.sites[node] == site) uplink_of_[node] = links_.size();
+    }
+    links_.push_back(uplink);
+  }
+  bytes_up_.resize(links_.size());
+  bytes_down_.resize(links_.size());
+}
+
+absl::Duration Network::Distance(uint32_t from, uint32_t to) const {
+  absl::Duration distance;
+  VisitLeg(from, to, [&](uint32_t link) { distance += links_[link].delay; });
+  VisitLeg(to, from, [&](uint32_t link) { distance += links_[link].delay; });
+  return distance;
+}
+
 void Network::SetRate(uint32_t node, double bytes_a_second) {
   Advance();
   links_[node].bytes_a_second = bytes_a_second;
@@ -15,6 +34,8 @@ void Network::SetRate(uint32_t node, double bytes_a_second) {
 void Network::Send(uint32_t from, uint32_t to, uint64_t bytes, EventQueue::Task arrive,
                    std::function<bool()> is_cancelled) {
   bytes_sent_ += bytes;
+  VisitLeg(from, to, [&](uint32_t link) { bytes_up_[link] += bytes; });
+  VisitLeg(to, from, [&](uint32_t link) { bytes_down_[link] += bytes; });
   const bool begins = !streams_.contains({from, to});
   if (begins && bytes == 0) return queue_->After(Distance(from, to), std::move(arrive));
   if (begins) Advance();
@@ -44,10 +65,16 @@ void Network::Drop(uint32_t a, uint32_t b) {
 // Senders fill a router's queue as far as they have data.
 absl::Duration Network::PacketDelay(uint32_t from, uint32_t to) const {
   if (!exists() || from == to) return absl::ZeroDuration();
-  double backlog = 0;
-  for (const auto& [ends, stream] : streams_) backlog += ends.second == to ? stream.bytes_left : 0;
-  return Distance(from, to) +
-         std::min(links_[to].queue_max, absl::Seconds(backlog / links_[to].bytes_a_second));
+  absl::Duration delay = Distance(from, to);
+  VisitLeg(to, from, [&](uint32_t link) {
+    double backlog = 0;
+    for (const auto& entry : streams_) {
+      VisitLeg(entry.first.second, entry.first.first,
+               [&](uint32_t passed) { backlog += passed == link ? entry.second.bytes_left : 0; });
+    }
+    delay += std::min(links_[link].queue_max, absl::Seconds(backlog / links_[link].bytes_a_second));
+  });
+  return delay;
 }
 
 void Network::Advance() {
@@ -75,15 +102,20 @@ void Network::ShareLinks() {
     double share() const { return free / streams; }
   };
   std::vector<Direction> up(links_.size());
-  for (size_t node = 0; node < links_.size(); ++node) up[node].free = links_[node].bytes_a_second;
+  for (size_t link = 0; link < links_.size(); ++link) up[link].free = links_[link].bytes_a_second;
   std::vector<Direction> down = up;
+  const auto along = [&](const auto& ends, const auto& visit) {
+    VisitLeg(ends.first, ends.second, [&](uint32_t link) { visit(up[link]); });
+    VisitLeg(ends.second, ends.first, [&](uint32_t link) { visit(down[link]); });
+  };
   for (auto& [ends, stream] : streams_) {
     stream.rate = 0;
-    ++up[ends.first].streams;
-    ++down[ends.second].streams;
+    along(ends, [](Direction& direction) { ++direction.streams; });
   }
   const auto share_of = [&](const auto& ends) {
-    return std::min(up[ends.first].share(), down[ends.second].share());
+    double share = std::numeric_limits<double>::infinity();
+    along(ends, [&share](const Direction& each) { share = std::min(share, each.share()); });
+    return share;
   };
   for (size_t left = streams_.size(); left > 0;) {
     double least = std::numeric_limits<double>::infinity();
@@ -94,10 +126,10 @@ void Network::ShareLinks() {
       if (stream.rate > 0 || share_of(ends) > least * (1 + 1e-9)) continue;
       stream.rate = least;
       --left;
-      for (Direction* direction : {&up[ends.first], &down[ends.second]}) {
-        direction->free -= least;
-        --direction->streams;
-      }
+      along(ends, [least](Direction& direction) {
+        direction.free -= least;
+        --direction.streams;
+      });
     }
   }
 }

@@ -1,4 +1,5 @@
-// Network: links with a rate, a delay and a queue. Each node has one link to a central switch.
+// Network: links with a rate, a delay and a queue. Each node has one link to a central switch, or
+// to the switch of its site, which has one uplink to the central switch.
 //
 // The data from one node to another is one stream, as over TCP: a small frame waits behind the
 // segments that the socket has taken. Streams share the links fairly. Calls have connections of
@@ -9,6 +10,7 @@
 #include <deque>
 #include <functional>
 #include <map>
+#include <optional>
 #include <utility>
 #include <vector>
 
@@ -20,9 +22,8 @@ namespace weightmesh::sim {
 
 class Network {
  public:
-  // `queue` must outlive the network. `links`: by node.
-  Network(EventQueue* queue, std::vector<SimLink> links)
-      : queue_(queue), links_(std::move(links)) {}
+  // `queue` must outlive the network.
+  Network(EventQueue* queue, const SimOptions& options);
 
   // False: the simulation has no links, and its transfers take SimOptions::transfer.
   bool exists() const { return !links_.empty(); }
@@ -38,6 +39,9 @@ class Network {
   absl::Duration PacketDelay(uint32_t from, uint32_t to) const;
 
   uint64_t bytes_sent() const { return bytes_sent_; }
+  // What was given to the uplink of the site of `node`, in each direction. REQUIRES: it has one.
+  uint64_t bytes_out_of_site(uint32_t node) const { return bytes_up_[*uplink_of_[node]]; }
+  uint64_t bytes_into_site(uint32_t node) const { return bytes_down_[*uplink_of_[node]]; }
 
  private:
   struct Message {
@@ -51,15 +55,23 @@ class Network {
     double rate = 0;
   };
 
-  absl::Duration Distance(uint32_t from, uint32_t to) const {
-    return links_[from].delay + links_[to].delay;
+  // Calls `visit` with each link between `node` and the switch at which its way to `other` turns.
+  template <typename Visit>
+  void VisitLeg(uint32_t node, uint32_t other, const Visit& visit) const {
+    visit(node);
+    const std::optional<uint32_t>& uplink = uplink_of_[node];
+    if (uplink.has_value() && uplink != uplink_of_[other]) visit(*uplink);
   }
+  absl::Duration Distance(uint32_t from, uint32_t to) const;
   void Advance();
   void ShareLinks();
   void Schedule();
 
   EventQueue* const queue_;
-  std::vector<SimLink> links_;
+  std::vector<SimLink> links_;                      // those of the nodes, then the uplinks
+  std::vector<std::optional<uint32_t>> uplink_of_;  // by node
+  std::vector<uint64_t> bytes_up_;                  // by link
+  std::vector<uint64_t> bytes_down_;
   std::map<std::pair<uint32_t, uint32_t>, Stream> streams_;  // by sender and receiver
   absl::Time advanced_at_;
   uint64_t schedule_ = 0;  // counts them; only the newest is valid

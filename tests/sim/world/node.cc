@@ -29,6 +29,9 @@ void SimNode::Start() {
   options.self.session = Hash64({world_->options.seed, index_, process_.generation()});
   options.self.control_address = address_;
   options.self.version = "sim";
+  if (world_->options.names_sites && index_ < world_->options.sites.size()) {
+    options.site = world_->options.sites[index_];
+  }
   options.seeds = seeds_;
   for (uint32_t seed = 0; seeds_.empty() && seed < world_->options.seeds; ++seed) {
     options.seeds.push_back(World::AddressOf(seed));

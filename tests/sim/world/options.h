@@ -2,6 +2,8 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
+#include <string>
 #include <vector>
 
 #include "absl/time/time.h"
@@ -49,6 +51,8 @@ struct SimOptions {
   absl::Duration sync_interval = absl::Seconds(1);
   absl::Duration timer_delay;  // a daemon's timer fires this late, as on a busy machine
   uint32_t sends_per_peer_max = NodeCoreOptions{}.sends_per_peer_max;
+  std::vector<std::string> sites;  // by node: where it is; none if empty or missing
+  bool names_sites = true;         // false: the daemons are not told their sites
 
   // --- the run ---
   RunConfig run;  // with replicas_min 0 the run waits for all replicas
@@ -66,6 +70,7 @@ struct SimOptions {
 
   // --- the data plane ---
   std::vector<SimLink> links;                           // by node; they replace the next four times
+  std::map<std::string, SimLink> uplinks;               // by site: the link that its nodes share
   absl::Duration frame_delay = absl::Microseconds(50);  // least delay of a small message
   absl::Duration frame_jitter = absl::Microseconds(50);  // random extra delay; keeps the order
   absl::Duration transfer = absl::Microseconds(300);     // least time for one segment

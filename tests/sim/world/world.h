@@ -29,7 +29,7 @@ struct World {
 
   SimOptions options;  // the faults may change during the simulation
   EventQueue queue;
-  Network network{&queue, options.links};
+  Network network{&queue, options};
   Ledger ledger;
   CounterRng rng;  // for the network
   std::vector<Observer*> observers;
