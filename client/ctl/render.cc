@@ -55,21 +55,23 @@ std::string RenderTopology(const v1::Topology& topology) {
                   {"REPLICA"},
                   {"NAME"},
                   {"NODE"},
+                  {"SITE", Align::kLeft, /*is_optional=*/true},
                   {"STATE"},
                   {"PUBLISHED", Align::kRight},
                   {"MIXED", Align::kRight},
                   {"STEP", Align::kRight, /*is_optional=*/true}});
   for (const v1::Replica& replica : topology.replicas()) {
-    replicas.AddRow({replica.run_id(), replica.rank() < 0 ? "-" : absl::StrCat(replica.rank()),
-                     ShortId(replica.info().replica_id()), replica.info().name(),
-                     ShortId(replica.node_id()), StateWord(replica),
-                     absl::StrCat(replica.info().published_round()),
-                     absl::StrCat(replica.info().mixed_round()),
-                     replica.info().step() == 0 ? "-" : absl::StrCat(replica.info().step())});
+    replicas.AddRow(
+        {replica.run_id(), replica.rank() < 0 ? "-" : absl::StrCat(replica.rank()),
+         ShortId(replica.info().replica_id()), replica.info().name(), ShortId(replica.node_id()),
+         replica.info().site().empty() ? "-" : replica.info().site(), StateWord(replica),
+         absl::StrCat(replica.info().published_round()), absl::StrCat(replica.info().mixed_round()),
+         replica.info().step() == 0 ? "-" : absl::StrCat(replica.info().step())});
   }
   return absl::StrCat(Counted(topology.nodes_size(), "daemon", "daemons"), ", ",
                       Counted(topology.replicas_size(), "replica", "replicas"), ", as seen by ",
-                      ShortId(topology.self()), "\n\n", nodes.ToText(), "\n", replicas.ToText());
+                      ShortId(topology.self()), "\n\n", nodes.ToText(), "\n", replicas.ToText(),
+                      RenderSites(topology));
 }
 
 std::string RenderLinks(const v1::LinkList& links) {

@@ -16,6 +16,8 @@ struct StatsParts {
 };
 std::string RenderStats(const v1::Stats& stats, const StatsParts& parts);
 
+// The end of RenderTopology; empty if no replica names a site.
+std::string RenderSites(const v1::Topology& topology);
 std::string RenderLinks(const v1::LinkList& links);
 std::string RenderRuns(const v1::RunList& runs);
 std::string RenderEvents(const v1::EventList& events);

@@ -37,6 +37,7 @@ set(page
   rows.js
   run_history.js
   scale.js
+  site_table.js
   summary.js
   tables.css
   units.js

@@ -40,6 +40,30 @@ letters     -  816109ad  node0/0  a0b1c2d0  waiting        100     99
 )");
 }
 
+TEST(Render, TopologyWithSites) {
+  TopologySnapshot topology = testing::SampleTopology();
+  topology.replicas.push_back(topology.replicas[0]);
+  for (const size_t k : {0, 2}) {
+    topology.replicas[k].info.site = "north";
+    topology.replicas[k].info.site_traffic = {4096, 1024, 512};
+  }
+  topology.replicas[1].info.site_traffic = {0, 1024, 2048};
+  topology.replicas[1].sites_ignored_reason = "its reason";
+  const std::string text = RenderTopology(ToProto(topology));
+  EXPECT_EQ(
+      text.substr(text.find("RUN")),
+      R"(RUN      RANK  REPLICA   NAME     NODE      SITE   STATE                PUBLISHED  MIXED
+letters     0  816109ad  node0/0  a0b1c2d0  north  active                     100     99
+letters     1  1617dd22  node1/0  a0b1c2d1  -      active, unreachable        101    100
+letters     0  816109ad  node0/0  a0b1c2d0  north  active                     100     99
+
+RUN      SITE   REPLICAS    WITHIN  FROM OTHER SITES  TO OTHER SITES
+letters  -             1         -          1.00 KiB        2.00 KiB
+letters  north         2  8.00 KiB          2.00 KiB        1.00 KiB
+run letters ignores its sites: its reason
+)");
+}
+
 TEST(Render, Stats) {
   EXPECT_EQ(
       RenderStats(ToProto(testing::SampleStats(), false), {}),

@@ -7,6 +7,7 @@ import {showPulls} from './pulls.js';
 import {scrollToReplica, showReplicaList, showReplicaTable} from './replica_table.js';
 import {showReports} from './reports.js';
 import {showRing} from './ring.js';
+import {showSiteTable} from './site_table.js';
 import {showSummary} from './summary.js';
 import {Viewer} from './view.js';
 import {watch} from './watch.js';
@@ -42,6 +43,7 @@ function show() {
   showReplicaList(view, choice.replica);
   showReplicaTable(view, choice.replica);
   showRing(view, choice.replica);
+  showSiteTable(view);
   showReports(view, choice.replica);
   showPulls(view);
   showDaemonTable(view);

@@ -52,15 +52,26 @@ function readGiven(stats, runId) {
   return given;
 }
 
+function readSite(info, rank, ignoredReason) {
+  const bytes = [info.bytes_from_own_site, info.bytes_from_other_sites, info.bytes_to_other_sites];
+  return {
+    name: info.site ?? '',
+    inView: rank >= 0,
+    bytes: bytes.map((count) => Number(count ?? 0)),
+    ignoredReason: ignoredReason ?? '',
+  };
+}
+
 // The replicas of a run in the order of their names. `sources`: the ids from which it pulls.
 export function readReplicas({topology, stats, schedule}, runId, nodes) {
   const sources = readSources(schedule, runId);
   const given = readGiven(stats, runId);
   return topology.replicas.filter((replica) => replica.run_id === runId)
-      .map(({info, node_id: nodeId, reachable}) => ({
+      .map(({info, node_id: nodeId, rank, reachable, sites_ignored_reason: reason}) => ({
              id: info.replica_id,
              name: info.name,
              node: nodes.get(nodeId) ?? null,
+             site: readSite(info, rank, reason),
              state: enumWord(info.state, 'REPLICA_STATE_'),
              round: Number(info.published_round),
              step: Number(info.step ?? 0),

@@ -36,9 +36,8 @@ export function showReplicaTable({replicas}, selected) {
     update: (row, replica) => {
       const [name, state, round, step, source, given] = row.children;
       setText(name.firstChild, replica.name);
-      setText(
-          name.lastChild,
-          replica.isLocal ? 'this daemon' : (replica.node?.address ?? 'unknown daemon'));
+      const daemon = replica.isLocal ? 'this daemon' : (replica.node?.address ?? 'unknown daemon');
+      setText(name.lastChild, replica.site.name ? `${daemon}, ${replica.site.name}` : daemon);
       setText(state, replica.condition.word);
       setClass(state, `state ${replica.condition.tone}`);
       setText(round, replica.round > 0 ? formatCount(replica.round) : '–');

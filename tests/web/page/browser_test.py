@@ -80,6 +80,14 @@ class PageTest(DaemonTest):
             expect(page.locator("#pulls-rows")).to_contain_text("arrived")
             expect(page.locator("#daemon-rows")).to_contain_text("UCX found no RDMA path")
             expect(page.locator("#event-list li")).to_have_count(3)
+            expect(page.locator("#sites")).to_be_hidden()
+
+    def test_shows_sites_and_the_bytes_between_them(self):
+        with self.open(self.serve(STATES["sites"]()).url) as page:
+            expect(page.locator("#site-rows tr")).to_have_count(3)
+            north = page.locator("#site-rows tr", has_text="north").locator("td")
+            expect(north).to_have_text(["3", "9.00 GiB", "3.00 GiB", "6.00 GiB"])
+            expect(page.locator("#sites-ignored")).to_contain_text("node5/0")
 
     def test_curves_begin_at_the_start_of_the_run(self):
         with self.open(self.serve(FakeMesh(4)).url) as page:  # its run is an hour old

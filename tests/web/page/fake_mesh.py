@@ -27,12 +27,15 @@ class FakeMesh:
 
     `dead`, `lost`: numbers of daemons whose replicas died, or that cannot be reached.
     `slow`: numbers of daemons with a slow link. `started`: whether the run has.
+    `sites`: their names, by daemon. `sites_ignored`: why the run ignores them.
     """
 
-    def __init__(self, nodes, per_node=1, dead=(), lost=(), slow=(), started=True, trainers=True):
+    def __init__(self, nodes, per_node=1, dead=(), lost=(), slow=(), started=True, trainers=True, sites=(),
+                 sites_ignored=""):
         self.nodes, self.per_node = nodes, per_node
         self.dead, self.lost, self.slow = set(dead), set(lost), set(slow)
         self.started, self.trainers = started, trainers
+        self.sites, self.sites_ignored = sites, sites_ignored
         self.began = time.time() - 3600
         self.addresses = [f"10.0.{k // 250}.{k % 250 + 1}:7473" for k in range(nodes)]
         self.names = [f"node{k // per_node}/{k % per_node}" for k in range(nodes * per_node)]
@@ -68,7 +71,11 @@ class FakeMesh:
                 "node_id": identity(self.addresses[node]),
                 "rank": -1 if state == "DEAD" else k,
                 "reachable": node not in self.lost and node not in self.dead,
+                "sites_ignored_reason": self.sites_ignored,
             })
+            if node < len(self.sites):
+                rows[-1]["info"].update(site=self.sites[node], bytes_from_own_site=str(3 << 30),
+                                        bytes_from_other_sites=str(1 << 30), bytes_to_other_sites=str(2 << 30))
         return rows
 
     def counts(self, pulls):

@@ -1,0 +1,67 @@
+// The sites of a topology, and the bytes between them, as text.
+#include <cstdint>
+#include <map>
+#include <set>
+#include <string>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+#include "client/ctl/render.h"
+#include "client/ctl/table.h"
+#include "client/ctl/units.h"
+#include "daemon/core/base/clean_text.h"
+
+namespace weightmesh::ctl {
+namespace {
+
+struct SiteTotals {
+  int replicas = 0;  // in the view
+  double from_own_site = 0;
+  double from_other_sites = 0;
+  double to_other_sites = 0;
+};
+
+// A daemon of a release without sites counts nothing.
+std::string BytesOrDash(double bytes) { return bytes > 0 ? FormatBytes(bytes) : "-"; }
+
+}  // namespace
+
+std::string RenderSites(const v1::Topology& topology) {
+  std::map<std::pair<std::string, std::string>, SiteTotals> sites;  // by run and site
+  std::set<std::string> runs_with_sites;
+  std::map<std::string, std::string> reasons;  // by run
+  for (const v1::Replica& replica : topology.replicas()) {
+    const v1::ReplicaDetails& info = replica.info();
+    SiteTotals& totals = sites[{replica.run_id(), info.site()}];
+    totals.replicas += replica.rank() >= 0 ? 1 : 0;
+    totals.from_own_site += static_cast<double>(info.bytes_from_own_site());
+    totals.from_other_sites += static_cast<double>(info.bytes_from_other_sites());
+    totals.to_other_sites += static_cast<double>(info.bytes_to_other_sites());
+    if (!info.site().empty()) runs_with_sites.insert(replica.run_id());
+    if (!replica.sites_ignored_reason().empty()) {
+      reasons[replica.run_id()] = replica.sites_ignored_reason();
+    }
+  }
+  if (runs_with_sites.empty()) return "";
+  Table table({{"RUN"},
+               {"SITE"},
+               {"REPLICAS", Align::kRight},
+               {"WITHIN", Align::kRight},
+               {"FROM OTHER SITES", Align::kRight},
+               {"TO OTHER SITES", Align::kRight}});
+  for (const auto& [key, totals] : sites) {
+    const auto& [run_id, site] = key;
+    if (!runs_with_sites.contains(run_id)) continue;
+    table.AddRow({run_id, site.empty() ? "-" : site, absl::StrCat(totals.replicas),
+                  BytesOrDash(totals.from_own_site), BytesOrDash(totals.from_other_sites),
+                  BytesOrDash(totals.to_other_sites)});
+  }
+  std::string text = absl::StrCat("\n", table.ToText());
+  for (const auto& [run_id, reason] : reasons) {
+    const std::string line = absl::StrCat("run ", run_id, " ignores its sites: ", reason);
+    absl::StrAppend(&text, CleanText(line, line.size()), "\n");
+  }
+  return text;
+}
+
+}  // namespace weightmesh::ctl
