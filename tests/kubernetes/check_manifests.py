@@ -12,8 +12,8 @@ import yaml
 from manifests import expand, pods_of, render
 
 FOLDER = pathlib.Path(__file__).resolve().parents[2] / "deploy/kubernetes"
-KUSTOMIZATIONS = ["overlays/tcp", "overlays/tls", "overlays/ipv6", "overlays/rdma", "overlays/gpu", "sidecar",
-                  "trainers", "pytorch"]
+KUSTOMIZATIONS = ["overlays/tcp", "overlays/tls", "overlays/ipv6", "overlays/rdma", "overlays/gpu", "overlays/sites",
+                  "sidecar", "trainers", "pytorch"]
 # What may differ between the daemon of a DaemonSet and that of a sidecar.
 OWN = ["resources", "restartPolicy"]
 # Its objects have no schema here.

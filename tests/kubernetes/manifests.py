@@ -40,6 +40,9 @@ class Pod:
         annotation = re.fullmatch(r"metadata\.annotations\['(.*)'\]", path)
         if annotation:
             return self.annotations[annotation[1]]
+        label = re.fullmatch(r"metadata\.labels\['(.*)'\]", path)
+        if label:
+            return self.labels.get(label[1], "")
         return {"status.podIP": self.ip, "metadata.name": self.name}[path]
 
     def security(self, container):

@@ -1,0 +1,5 @@
+# For clusters that span zones. The component `sites` also works in the other overlays, and in the sidecar.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources: [../../daemonset]
+components: [../../sites, ../../images]
