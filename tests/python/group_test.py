@@ -58,6 +58,22 @@ class GroupTest(GroupsTest):
                 for value, wanted in zip(worker, expected[group][0]):
                     self.assertEqual(value.tobytes(), wanted.tobytes())
 
+    def test_a_group_saves_its_own_weights_while_the_other_does_not_save(self):
+        folder = self.new_folder()
+
+        def work(group, rank):
+            options = {"group": dist.group.WORLD, "replicas_min": 2, "resume": f"{folder}/{group}"}
+            model, resumed = torch.nn.Linear(8, 4), torch.nn.Linear(8, 4)
+            with self.mesh(model, f"r{group}", **options) as mesh:
+                mesh.step()
+                model.bias.data.fill_(group + 1)
+                if group == 1:
+                    mesh.save(options["resume"], average=False)
+            with self.mesh(resumed, f"r{group}", run_id="again", **options) as mesh:
+                return mesh.steps, resumed.bias.tolist()
+
+        self.assertEqual(self.run_groups(work, groups=2), [[(1, [2] * 4)] * 2] * 2)
+
     def test_all_ranks_have_what_rank_0_has(self):
         def work(group, rank):
             model = torch.nn.Sequential(torch.nn.Linear(8, 4), torch.nn.BatchNorm1d(4))

@@ -176,6 +176,18 @@ class Lightning(FrameworkTest):
         mesh, quiet = self.assert_jumps_change_nothing(BY_STEPS, self.JUMPS, saving=saving)
         self.assertEqual(mesh.agreed, sorted({7, 14, 21, 28, 35, 38, *quiet.validated}))
 
+    def test_checkpoints_without_an_average_leave_the_consensus_to_validations(self):
+        options, scripts = {"average_checkpoints": False}, [{"joins": 13}, {"stride": 3}]
+        saving = {"save_top_k": -1, "every_n_train_steps": 7}
+        mesh, quiet = self.assert_jumps_change_nothing(
+            BY_STEPS, scripts, saving=saving, options=options
+        )
+        self.assertEqual(sorted(quiet.saved), [7, 14, 21, 28, 35])
+        self.assertEqual(mesh.agreed, sorted({38, *quiet.validated}))
+        settings = {**BY_EPOCH, "limit_val_batches": 0}
+        mesh, quiet = self.assert_jumps_change_nothing(settings, [], options=options)
+        self.assertEqual([mesh.agreed, sorted(quiet.saved)], [[40], [10, 20, 30, 40]])
+
     def test_a_joiner_unfreezes_what_the_others_have_unfrozen(self):
         scripts = [{"joins": 12}, {"joins": 15}, {"joins": 21}, {"rejoins": {5: 25}}]
         _, quiet = self.assert_jumps_change_nothing(

@@ -126,6 +126,17 @@ class Transformers(FrameworkTest):
                     losses = {log["loss"] for log in found.state.log_history if "loss" in log}
                     self.assertEqual(losses, {1})
 
+    def test_checkpoints_without_an_average_leave_the_consensus_to_evaluations(self):
+        options = {"average_checkpoints": False}
+        for settings, saved, agreed in [
+            (BY_STEPS, [12, 24, 36, 38], [7, 14, 21, 28, 35, 38]),
+            ({**BY_EPOCH, "eval_strategy": "no"}, [10, 20, 30, 40], [40]),
+        ]:
+            for stride in 1, 3:
+                mesh = ScriptedMesh(stride=stride)
+                found = self.scripted(mesh, settings, options=options)
+                self.assertEqual((found.saved, mesh.agreed), (saved, agreed))
+
     def test_a_replica_that_comes_at_the_end_does_not_train(self):
         donor = ScriptedMesh()
         self.scripted(donor, BY_STEPS)

@@ -71,6 +71,25 @@ class Shards(GroupsTest):
         for found in groups[0][0]:
             self.assertIn(found, [whole(network(0)), whole(network(1))])
 
+    def test_all_shards_resume_from_the_own_weights_of_one_group(self):
+        folder = self.new_folder()
+
+        def work(group, rank):
+            options = {"replicas_min": 2, "resume": f"{folder}/{group}"}
+            model, resumed = shard(network(group)), shard(network(2))
+            with self.mesh(model, f"r{group}", init="own", **options) as mesh:
+                mesh.step()
+                for value in model.parameters():
+                    value.data.add_(group)
+                mesh.save(options["resume"], average=False)
+            with self.mesh(resumed, f"r{group}", run_id="again", **options) as mesh:
+                return whole(model), (mesh.steps, whole(resumed))
+
+        (first, _), (second, _) = self.run_groups(work, groups=2)
+        self.assertNotEqual(first[0], second[0])
+        self.assertEqual(first[1], second[1])
+        self.assertIn(first[1], [(1, first[0]), (1, second[0])])
+
     def beside_a_running_group(self, late, **options):
         """Runs late(mesh, model, rank) in a group that joins. Then both groups must be in step."""
         trains, is_done = multiprocessing.Event(), multiprocessing.Event()

@@ -285,7 +285,7 @@ class Mesh:
         stop = self._reached if self._stop is None else self._steps
         return self._together(lambda: self._training.agree(epsilon, timeout, stop, saves))
 
-    def save(self, path: str | os.PathLike) -> bool:
+    def save(self, path: str | os.PathLike, average: bool = True) -> bool:
         """Writes a checkpoint for `resume`: the model, `steps` and `state`. Call it on each replica.
 
         A consensus comes first, and the result says whether it succeeded. If not, or without a mesh,
@@ -293,9 +293,13 @@ class Mesh:
         name the same one. `torch.load(path)["model"]` is the model's state_dict. Under FSDP2 `path` is
         a folder of torch.distributed.checkpoint.
 
+        With average=False there is no consensus, and the result is False. The replica saves its own
+        weights, sends nothing, and waits for no other replica. So it may call this alone, at any step.
+        All ranks of a group or of FSDP2 still call it.
+
         Raises ValueError if the weights hold NaN, and OSError; the earlier file stays then.
         """
-        agreed = self.status != "left" and self._agree(None, None, saves=True)
+        agreed = bool(average) and self.status != "left" and self._agree(None, None, saves=True)
 
         def write():
             model, state = self._weights.model, self._state.dicts()

@@ -40,7 +40,8 @@ class MeshCallback(pl.Callback):
         Trainer(callbacks=[MeshCallback(run_id="gpt-7", replicas_min=4)], ...)
 
     The processes of one Trainer are one replica. The Trainer's step and epoch are the run's, and
-    it validates and saves the common model.
+    it validates and saves the common model. With average_checkpoints=False a checkpoint between
+    two validations holds the replica's own weights, and costs no traffic and no wait.
 
     Attributes:
       mesh: the Mesh, from the beginning of the training on.
@@ -48,13 +49,17 @@ class MeshCallback(pl.Callback):
 
     mesh: Mesh
 
-    def __init__(self, run_id: str | None = None, **options: Any) -> None:
+    def __init__(
+        self, run_id: str | None = None, *, average_checkpoints: bool = True, **options: Any
+    ) -> None:
         check_options(options)
+        self._averages_checkpoints = average_checkpoints
         self._options = {"run_id": run_id, **options}
         self._training: _Training | None = None
 
     def on_train_start(self, trainer: pl.Trainer, *unused: Any) -> None:
-        self._training = _Training(trainer, self._options)  # a checkpoint has been loaded by now
+        # A checkpoint has been loaded by now.
+        self._training = _Training(trainer, self._options, self._averages_checkpoints)
         self.mesh = self._training.mesh
 
     def on_train_batch_start(self, *unused: Any) -> None:
@@ -87,9 +92,10 @@ class MeshCallback(pl.Callback):
 class _Training:
     """One call of Trainer.fit. It is itself a part of `state`, and tells joiners the position."""
 
-    def __init__(self, trainer: Any, options: dict[str, Any]) -> None:
+    def __init__(self, trainer: Any, options: dict[str, Any], averages_checkpoints: bool) -> None:
         self._trainer, self._module = trainer, trainer.lightning_module
         self._savers = self._callbacks(pl.callbacks.ModelCheckpoint)
+        self._averaged_savers = self._savers if averages_checkpoints else []
         self._stoppers = self._callbacks(pl.callbacks.EarlyStopping)
         self._deferred: list[_Deferred] = []
         # `_own` is where the Trainer is. `_known` is where the schedulers are: at the same place,
@@ -122,7 +128,7 @@ class _Training:
             if self._is_consensus_step():  # now, because a consensus may change the step
                 self._member.agree()
             self.follow_run(is_before_batch=False)
-        if any(map(self._is_time_to_save, self._savers)):
+        if any(map(self._is_time_to_save, self._averaged_savers)):
             self.agree()
             self.follow_run(is_before_batch=False)
 
@@ -220,13 +226,14 @@ class _Training:
         return now.step + min(steps)
 
     def _is_consensus_step(self) -> bool:
-        """Whether Lightning saves or validates right after the run's step."""
+        """Whether Lightning needs the common model right after the run's step."""
         trainer, now = self._trainer, self._target()
         if now.batch == 0:
             return False
         if now.batch >= trainer.num_training_batches and self._agrees_after_epoch(now.epoch):
             return True
-        if any(_divides(saver._every_n_train_steps, now.global_step) for saver in self._savers):
+        savers = self._averaged_savers
+        if any(_divides(saver._every_n_train_steps, now.global_step) for saver in savers):
             return True
         if trainer.check_val_every_n_epoch is None:
             validates = _divides(trainer.val_check_batch, now.total_batch)
@@ -236,7 +243,7 @@ class _Training:
         return validates and bool(trainer.enable_validation)
 
     def _agrees_after_epoch(self, epoch: int) -> bool:
-        saves = any(_divides(saver.every_n_epochs, epoch + 1) for saver in self._savers)
+        saves = any(_divides(saver.every_n_epochs, epoch + 1) for saver in self._averaged_savers)
         return saves or any(stopper._check_on_train_epoch_end for stopper in self._stoppers)
 
     def _is_time_to_save(self, saver: Any) -> bool:

@@ -22,7 +22,8 @@ class MeshCallback(transformers.TrainerCallback):
         Trainer(model, args, callbacks=[MeshCallback(run_id="gpt-7", replicas_min=4)], ...)
 
     The processes of one Trainer are one replica. The Trainer's step and epoch are the run's, and
-    it evaluates and saves the common model.
+    it evaluates and saves the common model. With average_checkpoints=False a checkpoint between
+    two evaluations holds the replica's own weights, and costs no traffic and no wait.
 
     Attributes:
       mesh: the Mesh, from the beginning of the training on.
@@ -30,8 +31,11 @@ class MeshCallback(transformers.TrainerCallback):
 
     mesh: Mesh
 
-    def __init__(self, run_id: str | None = None, **options: Any) -> None:
+    def __init__(
+        self, run_id: str | None = None, *, average_checkpoints: bool = True, **options: Any
+    ) -> None:
         check_options(options)
+        self._averages_checkpoints = average_checkpoints
         self._options = {"run_id": run_id, **options}
         self._training: _Training | None = None
 
@@ -40,7 +44,9 @@ class MeshCallback(transformers.TrainerCallback):
     ) -> None:
         if self._training is not None:  # the last training has ended with an error
             self._training.leave()
-        self._training = _Training(_calling_trainer(), self._options, parts["train_dataloader"])
+        self._training = _Training(
+            _calling_trainer(), self._options, parts["train_dataloader"], self._averages_checkpoints
+        )
         self.mesh = self._training.mesh
 
     def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
@@ -57,8 +63,11 @@ class _Training(transformers.TrainerCallback):
     """One call of Trainer.train. It adds itself as the last callback, so its hooks see what all
     other callbacks have decided."""
 
-    def __init__(self, trainer: Any, options: dict[str, Any], loader: Any) -> None:
+    def __init__(
+        self, trainer: Any, options: dict[str, Any], loader: Any, averages_checkpoints: bool
+    ) -> None:
         self._trainer = trainer
+        self._averages_checkpoints = averages_checkpoints
         self._args, self._state = trainer.args, trainer.state
         self._batches = _length(loader)  # of an epoch; 0: unknown
         self._epoch_steps = math.ceil(self._batches / self._args.gradient_accumulation_steps)
@@ -125,27 +134,31 @@ class _Training(transformers.TrainerCallback):
 
     def _agree_if_needed(self) -> None:
         control = self._trainer.control
-        if control.should_save or control.should_evaluate or control.should_training_stop:
+        saves_average = control.should_save and self._averages_checkpoints
+        if saves_average or control.should_evaluate or control.should_training_stop:
             self._member.agree()
             self._follow_run()
         if self._member.stopped_at is not None:  # that step has had its evaluation and checkpoint
             control.should_log = control.should_evaluate = control.should_save = False
         self._was_ending = control.should_training_stop
 
-    def _consensus_intervals(self) -> list[int]:
+    def _intervals(self, with_saves: bool) -> list[int]:
+        """The steps between evaluations, and between checkpoints."""
         args, state = self._args, self._state
+        save_strategy = args.save_strategy if with_saves else "no"
         intervals = [
-            self._epoch_steps if "epoch" in (args.save_strategy, args.eval_strategy) else 0,
-            state.save_steps if args.save_strategy == "steps" else 0,
+            self._epoch_steps if "epoch" in (save_strategy, args.eval_strategy) else 0,
+            state.save_steps if save_strategy == "steps" else 0,
             state.eval_steps if args.eval_strategy == "steps" else 0,
         ]
         return [int(each) for each in intervals if each]
 
     def _is_consensus_step(self) -> bool:
-        return any(self.mesh.steps % each == 0 for each in self._consensus_intervals())
+        intervals = self._intervals(with_saves=self._averages_checkpoints)
+        return any(self.mesh.steps % each == 0 for each in intervals)
 
     def _next_stop(self) -> int:
-        intervals = [self._epoch_steps, *self._consensus_intervals()]
+        intervals = [self._epoch_steps, *self._intervals(with_saves=True)]
         stops = [next_multiple(self._state.global_step, each) for each in intervals if each]
         return int(min([self._state.max_steps, *stops]))
 
