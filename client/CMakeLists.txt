@@ -30,6 +30,7 @@ add_library(weightmesh_client_objects OBJECT
   src/round_healing.cc
   src/round_join.cc
   src/round_streaming.cc
+  src/round_tree.cc
   src/rounding_watch.cc
   src/side_run.cc
   src/weightmesh.cc

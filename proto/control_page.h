@@ -56,6 +56,9 @@ enum class CommandKind : uint32_t {
   // has raised `meetings`, which takes about a round. Only if `answers_meetings` is 1.
   kMeet = 7,
   kCopyTaskDone = 8,  // `round` is the word `copy_task`
+  // Instead of kMixed, if `tree_delivery` has repeats left: nothing of `round` is mixed yet. The
+  // daemon pulls again what the MixedSegment table calls corrupt, and changes `tree_delivery`.
+  kPullAgain = 9,
 };
 
 // What a founder's trainer does while the first weights are copied (FirstCopyLayout). The word
@@ -79,7 +82,8 @@ struct Command {
   uint32_t slot;      // kPublish; kAgree, kMeet: 1 for the first of an agreement, then 0
   uint64_t reserved;  // ignored; older trainers write a time here
   // kAgree: a double, the largest consensus distance to stop at; infinity: any. kPublish:
-  // kWithheld, or the most peers of this round << kPeersShift. 0 otherwise.
+  // kWithheld, or the most peers of this round << kPeersShift. kMeet: MeetingWord
+  // (exact_mean.h). 0 otherwise.
   uint64_t distance_bits;
 };
 static_assert(sizeof(Command) == 32);
@@ -131,7 +135,7 @@ struct alignas(64) ControlPage {
   // The RunConfig.seed of an attach::kWeightsTransfer that waits for this replica; 0: none.
   std::atomic<uint64_t> weights_invitation;
   std::atomic<uint32_t> agreed_replicas;  // how many stop at agreed_at
-  std::atomic<uint32_t> all_have_met;     // 1: all replicas have begun this agreement together
+  std::atomic<uint32_t> all_have_met;     // 1: all replicas are in this agreement's tree
 
   // Daemon -> trainer.
   alignas(64) std::atomic<uint64_t> next_round;  // the round that the next publish must carry
@@ -160,6 +164,9 @@ struct alignas(64) ControlPage {
       64) std::atomic<uint64_t> commands_posted;  // count; the next goes to index % kCommandsMax
   std::atomic<uint64_t> slot_wanted;              // 1: ring the trainer when a slot becomes free
   std::atomic<uint64_t> scalar_count;
+  // Daemon -> trainer: TreeDeliveryWord (exact_mean.h) of collected_round. Older daemons leave it
+  // 0.
+  std::atomic<uint64_t> tree_delivery;
 
   // Daemon -> trainer.
   alignas(64) std::atomic<uint64_t> commands_taken;

@@ -115,8 +115,7 @@ Status Attachment::Agree(const Weights& weights, double epsilon, WaitLimit* limi
   const auto afterwards =
       kCollectsWaited * std::chrono::microseconds(arena_.page().collect_wait_us.load());
   double wanted = epsilon;
-  rounds_->Meet(limit->end());
-  limit->NoteProgress();
+  if (rounds_->Meet(limit->end())) limit->NoteProgress();
   do {
     // A replica that gives up says so, and goes on until the others know.
     const bool gives_up = limit->IsOver() || rounds_->CannotHeal();
@@ -130,9 +129,16 @@ Status Attachment::Agree(const Weights& weights, double epsilon, WaitLimit* limi
     }
     result->joined |= round.rejoined;
     result->healed |= round.healed;
-    const bool is_progress = wanted == epsilon && approach.Add(round);
+    const bool in_tree = status.ok() && rounds_->all_have_met();
+    const bool is_progress = wanted == epsilon && (in_tree || approach.Add(round));
     if (is_progress) limit->NoteProgress();
-    if (status.ok()) rounds_->Meet(limit->end() + afterwards);
+    WeightsDigest digest;
+    if (status.ok() && rounds_->wants_digest()) {
+      status = processor_->Digest(weights, plan_.tensor_parameters, &digest);
+    }
+    // A wait for replicas that have not begun must leave time to give up.
+    const bool may_wait_on = in_tree || wanted != epsilon;
+    if (status.ok()) rounds_->Meet(limit->end() + (may_wait_on ? 1 : 0) * afterwards, digest.low);
     if (is_progress) limit->NoteProgress();  // the meeting has waited for the others' transfers
     if (round.round == 0) continue;
     ++result->rounds;

@@ -104,6 +104,7 @@ Wake RoundDriver::TakeSlot(uint64_t round, uint32_t* slot, weightmesh_round* res
 Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_round* result) {
   assert(!HasPendingRound());
   ailment_ = Ailment::kNone;
+  tree_ = {};
   if (link_->IsGone()) return Gone();
   Pending next;
   next.round =
@@ -183,7 +184,7 @@ Wake RoundDriver::AwaitDaemon(const IsDone& is_done, const Deadline& deadline) {
   while (!is_done()) {
     const Clock::time_point now = Clock::now();
     const uint64_t before = std::exchange(pulses, page.pulses.load());
-    if (settings_.follows_progress && pulses != before) {
+    if ((settings_.follows_progress || all_have_met()) && pulses != before) {
       prolonged = std::min(follows_until_, now + Microseconds(page.collect_wait_us.load()));
     }
     const Clock::time_point end = std::max(deadline(), prolonged);
@@ -194,14 +195,22 @@ Wake RoundDriver::AwaitDaemon(const IsDone& is_done, const Deadline& deadline) {
   return Wake::kRung;
 }
 
-void RoundDriver::Meet(Clock::time_point deadline) {
+// Only gossip can tell whose weights have jumped, and keep them out of the mean.
+bool RoundDriver::Meet(Clock::time_point deadline, uint64_t digest) {
   const control_page::ControlPage& page = arena_->page();
-  if (page.answers_meetings != 1 || !commands_.HasRoomForRound()) return;
-  commands_.Post(CommandKind::kMeet, newest_round_ + 1, agreement_.has_value() ? 0 : 1);
+  if (page.answers_meetings != 1 || !commands_.HasRoomForRound()) return true;
+  ConsensusWay way = settings_.agrees_by_roll_call ? ConsensusWay::kRollCall : ConsensusWay::kTree;
+  if (agreement_.has_value() && agreement_->has_jumped) way = ConsensusWay::kGossip;
+  commands_.PostMeet(newest_round_ + 1, !agreement_.has_value(), MeetingWord(way, digest));
   link_->Ring();
   ++meetings_;
-  AwaitDaemon([&] { return page.meetings.load(std::memory_order_acquire) >= meetings_; },
-              [deadline] { return deadline; });
+  const Wake wake =
+      AwaitDaemon([&] { return page.meetings.load(std::memory_order_acquire) >= meetings_; },
+                  [deadline] { return deadline; });
+  if (steps_ != nullptr && agreement_.has_value() && HasAgreed()) {
+    steps_->Mixed(ReadHeard(arena_->step_page()), newest_.step);
+  }
+  return wake == Wake::kRung;
 }
 
 // agreed_at may still be that of the previous agreement, which is before first_round.
@@ -210,20 +219,25 @@ bool RoundDriver::HasAgreed() const {
   return agreement_->first_round != 0 && end >= agreement_->first_round && newest_round_ >= end;
 }
 
-Wake RoundDriver::AwaitCollected(uint64_t round, weightmesh_round* result) {
-  control_page::ControlPage& page = arena_->page();
+Wake RoundDriver::AwaitAnswer(const std::function<bool()>& is_answered, weightmesh_round* result) {
+  const control_page::ControlPage& page = arena_->page();
   const Clock::time_point begun = Clock::now();
   // Read the wait time again each time: the daemon may extend it when it takes the commands.
   const auto deadline = [&] {
     return begun + Microseconds(page.collect_wait_us.load(std::memory_order_acquire));
   };
-  const auto is_answered = [&] {
-    return page.collected_round.load(std::memory_order_acquire) >= round ||
-           page.deferrals.load(std::memory_order_acquire) > deferrals_;
-  };
   const Wake wake = AwaitDaemon(is_answered, deadline);
   result->wait_seconds += SecondsSince(begun);
   return wake;
+}
+
+Wake RoundDriver::AwaitCollected(uint64_t round, weightmesh_round* result) {
+  const auto is_answered = [this, round] {
+    const control_page::ControlPage& page = arena_->page();
+    return page.collected_round.load(std::memory_order_acquire) >= round ||
+           page.deferrals.load(std::memory_order_acquire) > deferrals_;
+  };
+  return AwaitAnswer(is_answered, result);
 }
 
 Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh_round* result) {
@@ -241,7 +255,11 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
   deferrals_ = may_defer ? page.deferrals.load(std::memory_order_acquire) : UINT64_MAX;
   commands_.Post(CommandKind::kCollect, round, may_defer ? 1 : 0);
   link_->Ring();
-  const Wake wake = AwaitCollected(round, result);
+  if (Status status = MeasureLastTraining(weights); !status.ok()) return status;
+  Wake wake = AwaitCollected(round, result);
+  if (agreement_.has_value() && page.collected_round.load(std::memory_order_acquire) == round) {
+    if (Status status = PullCorruptAgain(&wake, result); !status.ok()) return status;
+  }
   if (wake == Wake::kGone) return Gone();
   if (wake == Wake::kRung && page.collected_round.load(std::memory_order_acquire) < round) {
     result->in_flight = 1;
@@ -313,7 +331,7 @@ void RoundDriver::WriteMixed(uint32_t nth, size_t segment) {
 // A roll call mixes only for the sake of replicas that may still train.
 float RoundDriver::Alpha() const {
   const control_page::ControlPage& page = arena_->page();
-  if (is_roll_call() && page.all_have_met.load(std::memory_order_acquire) != 0) return 0;
+  if (is_roll_call() && all_have_met()) return 0;
   const auto told = std::bit_cast<double>(page.alpha_bits.load(std::memory_order_acquire));
   return told > 0 && told <= 1 ? static_cast<float>(told) : settings_.alpha;
 }
@@ -328,6 +346,7 @@ Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmes
   Status status = processor_->Mix(deliveries_, Alpha(), own_slot, weights, mixes_);
   if (status.ok() && settings_.guards) status = Guard(weights);
   if (status.ok() && must_converge) status = Heal(weights);
+  if (status.ok() && tree_.copies) status = CopyArrived(weights);
   if (status.ok()) CountMixed(nth, result);
   return status;
 }

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <optional>
 #include <span>
 #include <string>
@@ -19,6 +20,7 @@
 #include "client/src/link/wait_limit.h"
 #include "client/src/step_keeper.h"
 #include "client/src/weights/processor.h"
+#include "proto/exact_mean.h"
 
 namespace weightmesh::client {
 
@@ -92,8 +94,14 @@ class RoundDriver {
   void Agree(double distance);
   // Call it before the first Agree, and after each round of an agreement. Waits until the daemon
   // knows how the replicas go on, until `deadline` or while it works. A failure shows in the next
-  // round.
-  void Meet(Clock::time_point deadline);
+  // round. Returns false if the wait has ended without an answer. `digest`: of the weights, if
+  // wants_digest().
+  bool Meet(Clock::time_point deadline, uint64_t digest = 0);
+  bool wants_digest() const { return tree_.wants_digest; }
+  // Whether all replicas follow the exact tree. The daemon then judges their progress.
+  bool all_have_met() const {
+    return arena_->page().all_have_met.load(std::memory_order_acquire) != 0;
+  }
   // Whether this replica may stop, because all agree or because it has given up.
   bool HasAgreed() const;
   void EndAgreement() { agreement_.reset(); }
@@ -145,6 +153,9 @@ class RoundDriver {
   struct Agreement {
     double distance = 0;
     uint64_t first_round = 0;  // 0: not published yet
+    // By segment: how far the last training has moved the weights. Empty: unknown.
+    std::vector<double> moves;
+    bool has_jumped = false;  // one of these moves is far
   };
 
   Status Gone();
@@ -166,6 +177,8 @@ class RoundDriver {
   // Waits until `is_done`: until `deadline()`, and after it while the daemon shows that it works.
   template <typename IsDone, typename Deadline>
   Wake AwaitDaemon(const IsDone& is_done, const Deadline& deadline);
+  // The same, for as long as a collect may take.
+  Wake AwaitAnswer(const std::function<bool()>& is_answered, weightmesh_round* result);
   // Waits until the daemon has frozen `round`, or has deferred it.
   Wake AwaitCollected(uint64_t round, weightmesh_round* result);
   // The mixing weight of each pull of the collected round.
@@ -187,10 +200,20 @@ class RoundDriver {
   Status Heal(const Weights& weights);
   void CountHealed();
 
+  // round_tree.cc
+  // Sets tree_. `*wake` is that of the last wait for a delivery.
+  Status PullCorruptAgain(Wake* wake, weightmesh_round* result);
+  Status CopyArrived(const Weights& weights);
+
   // round_guarding.cc
   // Takes the peers' values where the own are unusable, and undoes the mix where theirs are.
   Status Guard(const Weights& weights);
   Delivery OwnSnapshot(const Pending& round, size_t segment) const;
+  // How far the `segments`, or all if null, have moved from the round before to the pending one.
+  // `*moves` stays empty if that round is overwritten.
+  Status MeasureMoves(const std::vector<Delivery>* segments, const Weights& weights,
+                      std::vector<double>* moves);
+  Status MeasureLastTraining(const Weights& weights);
   Status ExplainsDistance(const std::vector<Delivery>& far, double distance, const Weights& weights,
                           bool* explains);
   void EndGuardedRound(weightmesh_round* result);
@@ -218,6 +241,7 @@ class RoundDriver {
   std::vector<uint8_t> is_mixed_;  // by segment
   JumpGuard::Finding finding_ = JumpGuard::Finding::kCalm;
   Ailment ailment_ = Ailment::kNone;
+  TreeDelivery tree_;
   double largest_difference_ = 0;
   std::optional<Agreement> agreement_;
   uint64_t meetings_ = 0;            // that were posted

@@ -49,9 +49,9 @@ Status RoundDriver::Guard(const Weights& weights) {
       healers[segment] = deliveries_[segment];
     }
     // A consensus must not take the replica for near.
-    if (healers[segment].snapshot != nullptr) {
-      mixes_[segment].difference_squared = std::numeric_limits<double>::infinity();
-    }
+    if (healers[segment].snapshot == nullptr) continue;
+    mixes_[segment].difference_squared = std::numeric_limits<double>::infinity();
+    if (agreement_.has_value() && !agreement_->moves.empty()) agreement_->moves[segment] = 0;
   }
   return status.ok() ? processor_->Replace(healers, weights) : status;
 }
@@ -62,19 +62,44 @@ Delivery RoundDriver::OwnSnapshot(const Pending& round, size_t segment) const {
 }
 
 // A mix with the weight 0 changes nothing, and measures the replica's move since its last round.
-Status RoundDriver::ExplainsDistance(const std::vector<Delivery>& far, double distance,
-                                     const Weights& weights, bool* explains) {
+Status RoundDriver::MeasureMoves(const std::vector<Delivery>* segments, const Weights& weights,
+                                 std::vector<double>* moves) {
   const uint64_t word = arena_->page().slot_words[previous_.slot].load(std::memory_order_acquire);
   if (!previous_.published || control_page::SlotWordRound(word) != previous_.round) return {};
-  std::vector<Delivery> before(far.size());
-  for (size_t segment = 0; segment < far.size(); ++segment) {
-    if (far[segment].snapshot != nullptr) before[segment] = OwnSnapshot(previous_, segment);
+  std::vector<Delivery> before(mixes_.size());
+  for (size_t segment = 0; segment < before.size(); ++segment) {
+    if (segments != nullptr && (*segments)[segment].snapshot == nullptr) continue;
+    before[segment] = OwnSnapshot(previous_, segment);
   }
-  std::vector<SegmentMix> moves(far.size());
-  Status status = processor_->Mix(before, /*alpha=*/0, arena_->Slot(pending_.slot), weights, moves);
+  std::vector<SegmentMix> mixes(before.size());
+  Status status = processor_->Mix(before, /*alpha=*/0, arena_->Slot(pending_.slot), weights, mixes);
+  for (const SegmentMix& mix : mixes) moves->push_back(mix.difference_squared);
+  return status;
+}
+
+// The first rounds of an agreement may pull nothing, and overwrite the last round of the training.
+Status RoundDriver::MeasureLastTraining(const Weights& weights) {
+  const bool is_first = agreement_.has_value() && agreement_->first_round == pending_.round;
+  if (!is_first || !settings_.guards || stream_ != nullptr) return {};
+  std::vector<double>& moves = agreement_->moves;
+  Status status = MeasureMoves(nullptr, weights, &moves);
+  agreement_->has_jumped =
+      std::any_of(moves.begin(), moves.end(), [this](double move) { return guard_.IsFar(move); });
+  return status;
+}
+
+Status RoundDriver::ExplainsDistance(const std::vector<Delivery>& far, double distance,
+                                     const Weights& weights, bool* explains) {
+  std::vector<double> moves;
+  Status status;
+  if (agreement_.has_value()) {
+    moves = agreement_->moves;
+  } else {
+    status = MeasureMoves(&far, weights, &moves);
+  }
   double move = 0;
-  for (size_t segment = 0; segment < far.size(); ++segment) {
-    if (before[segment].snapshot != nullptr) move += moves[segment].difference_squared;
+  for (size_t segment = 0; segment < moves.size(); ++segment) {
+    if (far[segment].snapshot != nullptr) move += moves[segment];
   }
   *explains = JumpGuard::Explains(move, distance);
   return status;

@@ -33,7 +33,7 @@ add_library(weightmesh_core STATIC
   paths/routes.cc
   run/agreement.cc
   run/describe_run.cc
-  run/exact_graph.cc
+  run/exact_tree.cc
   run/first_weights.cc
   run/founding_guard.cc
   run/heal_watch.cc
@@ -60,6 +60,7 @@ add_library(weightmesh_core STATIC
   replica/replica_sink.cc
   replica/replica_sink_deadlines.cc
   replica/replica_sink_delivery.cc
+  replica/replica_sink_repeats.cc
   replica/replica_source.cc
   replica/site_distance.cc
   replica/transfers.cc

@@ -140,13 +140,17 @@ void NodeCore::Impl::On(const AgreementWanted& event) {
 void NodeCore::Impl::On(const MeetingRequested& event) {
   LocalReplica* replica = replicas_.FindStarted(event.attach);
   if (replica == nullptr) return;
-  replica->Meet(event.first);
+  replica->Meet(event);
   replicas_.EndMeetings();
 }
 
 void NodeCore::Impl::On(const Mixed& event) {
   LocalReplica* replica = replicas_.FindStarted(event.attach);
   if (replica != nullptr && replica->Mixed(event.round, event.segments)) SpreadNews();
+}
+
+void NodeCore::Impl::On(const PullAgainRequested& event) {
+  if (LocalReplica* replica = replicas_.FindStarted(event.attach)) replica->PullAgain(event);
 }
 
 void NodeCore::Impl::On(const CopyTaskDone& event) {

@@ -98,6 +98,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   void On(const MeetingRequested& event);
   void On(const Mixed& event);
   void On(const CopyTaskDone& event);
+  void On(const PullAgainRequested& event);
   // Events of the data plane.
   void On(const PullRequested& event);
   void On(const PullCancelled& event);

@@ -105,7 +105,11 @@ void CommandReader::Take(const Command& command, Sink sink) {
       return sink(AgreementWanted{attach_, round, distance, command.slot == 1});
     }
     case CommandKind::kMeet:
-      return sink(MeetingRequested{attach_, command.slot == 1});
+      return sink(MeetingRequested{attach_, command.slot == 1, WayOfMeeting(command.distance_bits),
+                                   DigestOfMeeting(command.distance_bits)});
+    case CommandKind::kPullAgain:
+      ReadMixed(round);
+      return sink(PullAgainRequested{attach_, round, results_});
     case CommandKind::kCopyTaskDone:
       for (size_t i = 0; i < results_.size(); ++i) {
         results_[i] = Sanitise(CopyOnce(arena_->mixed()[i]));

@@ -56,8 +56,8 @@ void PageWriter::Update(const UpdatePage& update) {
   page->deferrals.store(update.deferrals, std::memory_order_release);
 }
 
-void PageWriter::WriteCollected(Round round, absl::Span<const FrozenSegment> segments,
-                                double alpha) {
+void PageWriter::WriteCollected(Round round, absl::Span<const FrozenSegment> segments, double alpha,
+                                TreeDelivery tree) {
   const absl::Span<control_page::CollectedSegment> rows = arena_->collected();
   WEIGHTMESH_CHECK(segments.size() == rows.size(), "a collect must have a row for each pull");
   for (size_t i = 0; i < rows.size(); ++i) {
@@ -71,6 +71,7 @@ void PageWriter::WriteCollected(Round round, absl::Span<const FrozenSegment> seg
                .source_low = frozen.source.low};
   }
   arena_->page()->alpha_bits.store(std::bit_cast<uint64_t>(alpha), std::memory_order_release);
+  arena_->page()->tree_delivery.store(TreeDeliveryWord(tree), std::memory_order_release);
   arena_->page()->collected_round.store(Value(round), std::memory_order_release);
 }
 

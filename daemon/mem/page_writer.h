@@ -18,7 +18,8 @@ class PageWriter {
 
   // Writes the table of collected segments, then collected_round. So a trainer that reads the new
   // collected_round sees the whole table. REQUIRES: one row for each segment.
-  void WriteCollected(Round round, absl::Span<const FrozenSegment> segments, double alpha);
+  void WriteCollected(Round round, absl::Span<const FrozenSegment> segments, double alpha,
+                      TreeDelivery tree = {});
 
  private:
   const Arena* const arena_;

@@ -7,9 +7,11 @@
 #include <cmath>
 #include <limits>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "client/include/weightmesh/weightmesh.h"
+#include "proto/exact_mean.h"
 #include "tests/client/fake_daemon.h"
 #include "tests/client/test_model.h"
 
@@ -92,6 +94,33 @@ class ConsensusTest : public testing::TestWithParam<weightmesh_mode> {
 INSTANTIATE_TEST_SUITE_P(Modes, ConsensusTest,
                          testing::Values(WEIGHTMESH_LOCKSTEP, WEIGHTMESH_OVERLAP,
                                          WEIGHTMESH_ASYNC));
+
+TEST_P(ConsensusTest, PullsACorruptSegmentOfTheTreeAgainBeforeItMixes) {
+  const std::vector<float> before = model_.Flat();
+  const auto deliver = [this](uint64_t round, uint8_t repeats_left) {
+    for (uint32_t k = 0; k < kSegments; ++k) daemon_.Deliver(k, 0, round, 5, peer_);
+    if (repeats_left == 2) daemon_.inbox(0)[daemon_.layout().segments[1].offset] ^= std::byte{1};
+    daemon_.page().agreed_at = round;
+    daemon_.page().tree_delivery = TreeDeliveryWord({.copies = true, .repeats_left = repeats_left});
+  };
+  std::vector<uint32_t> outcomes;
+  daemon_.on_collect = [&](uint64_t round) {
+    deliver(round, 2);
+    return true;
+  };
+  daemon_.on_command = [&](const Command& command) {
+    if (static_cast<CommandKind>(command.kind) != CommandKind::kPullAgain) return;
+    EXPECT_EQ(model_.Flat(), before);
+    for (uint32_t k = 0; k < kSegments; ++k) outcomes.push_back(daemon_.mixed(k).outcome);
+    deliver(command.round, 1);
+    daemon_.RingTrainer();
+  };
+  ASSERT_EQ(Agree(), WEIGHTMESH_OK) << message();
+  EXPECT_EQ(outcomes,
+            (std::vector<uint32_t>{WEIGHTMESH_ARRIVED, WEIGHTMESH_CORRUPT, WEIGHTMESH_ARRIVED}));
+  EXPECT_EQ(model_.Flat(), peer_);
+  weightmesh_detach(std::exchange(handle_, nullptr));  // the callbacks use this function's values
+}
 
 TEST_P(ConsensusTest, ItExchangesUntilTheAgreedRound) {
   ASSERT_EQ(Train(), WEIGHTMESH_OK);

@@ -296,6 +296,7 @@ void FakeDaemon::Take(const Command& command) {
     case CommandKind::kAgree:
     case CommandKind::kMeet:
     case CommandKind::kCopyTaskDone:
+    case CommandKind::kPullAgain:
       break;
   }
   if (on_command) on_command(command);

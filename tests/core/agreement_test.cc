@@ -3,6 +3,7 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
+#include <functional>
 #include <limits>
 #include <vector>
 
@@ -283,72 +284,100 @@ TEST_P(AgreementTest, ItsRoundsWaitForAllPulls) {
   EXPECT_EQ(harness_.All<Deliver>().size(), 1u);
 }
 
-// Three replicas have followed the finite-time graph in rounds 1 and 2, and checked it in round 3.
-// This one waits for the votes of the others.
+// This replica is ready for the tree of three replicas, which has the rounds 1 to 4.
 class ExactAgreementTest : public AgreementTest {
  protected:
+  static constexpr Round kLast{4};
+
   void SetUp() override {
     harness_.StartRun(2);
     Meet(/*first=*/true);
-    Votes(1, 0);
-    ASSERT_EQ(page_.meetings, 0u) << "one proposal is missing";
-    Votes(2, 0);
-    for (uint64_t round = 1; round <= 3; ++round) {
-      ASSERT_EQ(page_.meetings, round);
-      Agree(round, kNear / 2);
-      Meet();
-    }
-    ASSERT_EQ(page_.meetings, 3u);
+    Tells(1, Ready());
+    ASSERT_EQ(page_.meetings, 0u) << "one replica is not ready";
   }
   void ReadPage() {
     for (const UpdatePage& page : harness_.All<UpdatePage>()) page_ = page;
   }
   void Meet(bool first = false) {
-    harness_.Step(MeetingRequested{CoreHarness::kAttach, first});
+    harness_.Step(MeetingRequested{CoreHarness::kAttach, first, ConsensusWay::kTree});
     ReadPage();
   }
-  void Votes(uint32_t k, uint64_t exact_at, uint64_t all_exact_at = 0) {
+  using Change = std::function<void(ReplicaInfo*)>;
+  void Tells(uint32_t k, const Change& change) {
     SyncMessage message = harness_.MessageOf(k, ReplicaState::kActive, {0, 1, 2}, true);
-    ReplicaInfo& info = message.runs[0].replicas[0];
-    info.exact_from = Round{1};
-    info.exact_at = Round{exact_at};
-    info.all_exact_at = Round{all_exact_at};
+    change(message.runs[0].replicas.data());
     harness_.Step(SyncReceived{message});
     ReadPage();
   }
-  // The votes come after the deadline, when this replica has mixed one more round.
-  Round EndAfterLateVotes(double distance) {
-    harness_.now += harness_.founding.config.round_deadline;
-    Votes(1, 3);
-    EXPECT_EQ(page_.meetings, 4u);
-    Agree(4, distance);
-    Votes(2, 3);
-    Meet();
-    return page_.agreed_at;
+  static Change Ready() {
+    return [](ReplicaInfo* info) { info->ready_from = Round{1}; };
+  }
+  static Change Votes(uint64_t hash) {
+    return [hash](ReplicaInfo* info) {
+      info->ready_from = Round{1};
+      info->tree_ended_at = kLast;
+      info->tree_hash = hash;
+    };
+  }
+  // Then replica 1 agrees with this one.
+  void FollowTree() {
+    Tells(2, Ready());
+    for (uint64_t round = 1; round <= Value(kLast); ++round) {
+      ASSERT_EQ(page_.meetings, round);
+      Agree(round, 1);
+      Meet();
+    }
+    Tells(1, Votes(Own().tree_hash));
+    ASSERT_EQ(page_.meetings, Value(kLast)) << "one vote is missing";
+  }
+  void ExpectGossip(uint64_t meetings) {
+    EXPECT_EQ(page_.meetings, meetings);
+    EXPECT_EQ(page_.agreed_at, kNoRound);
+    EXPECT_FALSE(page_.all_have_met);
+    EXPECT_EQ(Own().ready_from, kNoRound);
   }
 };
 INSTANTIATE_TEST_SUITE_P(Modes, ExactAgreementTest,
-                         testing::Values(Mode::kLockstep, Mode::kOverlap));
+                         testing::Values(Mode::kLockstep, Mode::kOverlap, Mode::kAsync));
 
 TEST_P(ExactAgreementTest, EndsWithTheLastVote) {
-  Votes(1, 3);
-  EXPECT_EQ(page_.agreed_at, kNoRound);
-  Votes(2, 3);
-  EXPECT_EQ(page_.agreed_at, Round{3});
-  EXPECT_EQ(Own().all_exact_at, Round{3});
+  FollowTree();
+  Tells(2, Votes(Own().tree_hash));
+  EXPECT_EQ(page_.agreed_at, kLast);
 }
 
-TEST_P(ExactAgreementTest, EndsIfAnotherReplicaHasAllVotes) {
-  Votes(1, 3, /*all_exact_at=*/3);
-  EXPECT_EQ(page_.agreed_at, Round{3});
+TEST_P(ExactAgreementTest, NeedsNoVoteOfADeadReplica) {
+  FollowTree();
+  Tells(2, [](ReplicaInfo* info) { info->state = ReplicaState::kDead; });
+  EXPECT_EQ(page_.agreed_at, kLast);
 }
 
-TEST_P(ExactAgreementTest, LateVotesCountWhileTheReplicaHoldsTheMean) {
-  EXPECT_EQ(EndAfterLateVotes(kNear / 2), Round{3});
+TEST_P(ExactAgreementTest, AnotherHashLeadsToGossip) {
+  FollowTree();
+  Tells(2, Votes(Own().tree_hash + 1));
+  ExpectGossip(Value(kLast) + 1);
+  EXPECT_EQ(Own().tree_ended_at, kNoRound);
 }
 
-TEST_P(ExactAgreementTest, LateVotesDoNotCountAfterNewWeightsWereMixed) {
-  EXPECT_EQ(EndAfterLateVotes(1), kNoRound);
+TEST_P(ExactAgreementTest, AVoteShowsThatAReplicaWasReady) {
+  Tells(2, Votes(0));
+  EXPECT_TRUE(page_.all_have_met);
+}
+
+TEST_P(ExactAgreementTest, WaitsForAFounderWhoseStartIsNotKnownYet) {
+  Tells(2, [](ReplicaInfo* info) { info->state = ReplicaState::kWaiting; });
+  EXPECT_EQ(page_.meetings, 0u);
+}
+
+TEST_P(ExactAgreementTest, AnOlderDaemonLeadsToGossip) {
+  Tells(2, [](ReplicaInfo* info) { info->knows_tree = false; });
+  ExpectGossip(1);
+}
+
+TEST_P(ExactAgreementTest, AFirstRoundFarAheadLeadsToGossip) {
+  Tells(2, [](ReplicaInfo* info) { info->ready_from = kRoundMax; });
+  ExpectGossip(1);
+  EXPECT_EQ(page_.next_round, Round{1});
 }
 
 }  // namespace

@@ -109,6 +109,9 @@ class HostileTrainer {
     } else if (const auto* wish = std::get_if<AgreementWanted>(&event)) {
       Check(wish->round);
       WEIGHTMESH_CHECK(wish->distance >= 0, "a distance below 0, or none");
+    } else if (const auto* again = std::get_if<PullAgainRequested>(&event)) {
+      Check(again->round);
+      Check(Mixed{again->attach, again->round, again->segments});
     } else if (const auto* mixed = std::get_if<Mixed>(&event)) {
       Check(mixed->round);
       Check(*mixed);

@@ -159,9 +159,9 @@ TEST(ConsensusInInt8, ReplicasAgreeExactlyAndMayJoin) {
   }
 }
 
-TEST(ConsensusAfterTheSameRound, ReachesTheExactMeanInLog2RoundsAndOneMore) {
+TEST(ConsensusAfterTheSameRound, ReachesTheExactMeanWithEqualBitsInTwiceLog2Rounds) {
   DaemonMesh mesh(4);
-  for (const auto& [replicas, rounds] : {std::pair(8, 3u + 1), {12, 4u + 1}}) {
+  for (const auto& [replicas, rounds] : {std::pair(8, 6u), {12, 8u}}) {
     GossipOptions options;
     options.run_id = "exact-" + std::to_string(replicas);
     options.replicas = replicas;
@@ -169,14 +169,18 @@ TEST(ConsensusAfterTheSameRound, ReachesTheExactMeanInLog2RoundsAndOneMore) {
     options.parameters = 20'000;
     options.own_start = true;
     options.consensus = 1e-6;
+    options.on_gpu_every = *kGpuDouble == '\0' ? 0 : 5;
     GossipRun run(&mesh, options);
     std::vector<double> mean(options.parameters);
     for (const std::vector<float>& trained : ReferenceWeights(options)) {
       for (size_t i = 0; i < mean.size(); ++i) mean[i] += double{trained[i]} / replicas;
     }
+    std::vector<float> first;
     for (int k = 0; k < replicas; ++k) {
       const TrainerResult result = run.Result(k);
+      if (k == 0) first = result.weights;
       EXPECT_TRUE(result.agreed);
+      EXPECT_TRUE(result.weights == first) << "replica " << k << " of " << replicas;
       EXPECT_EQ(result.agreement_rounds, rounds) << "replica " << k << " of " << replicas;
       ASSERT_EQ(result.weights.size(), mean.size());
       for (size_t i = 0; i < mean.size(); ++i) ASSERT_NEAR(result.weights[i], mean[i], 2e-7) << i;

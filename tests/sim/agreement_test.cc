@@ -16,7 +16,7 @@ constexpr uint32_t kNodes = 8;
 constexpr uint32_t kSegments = 5;
 constexpr double kEpsilon = 1e-12;
 constexpr absl::Duration kTimeout = absl::Minutes(2);
-constexpr uint64_t kSeeds = 2;
+constexpr uint64_t kSeeds = 4;  // half of them by gossip
 
 class AgreementSim : public testing::TestWithParam<Mode> {
  protected:
@@ -33,6 +33,7 @@ class AgreementSim : public testing::TestWithParam<Mode> {
     options.run.round_deadline = absl::Seconds(1);
     options.step_jitter = 0.2;
     options.noise = 0.01;
+    if (seed <= kSeeds / 2) options.way = ConsensusWay::kGossip;
     return options;
   }
   // The consensus distance (1/n)·Σ‖xᵢ − x̄‖² of the replicas that have agreed.

@@ -267,6 +267,7 @@ TEST(Sites, AConsensusEndsOnlyWhenAllSitesAreNear) {
       options.equal_trainers = 12;
       options.epsilon = kEpsilon;
       options.agree_after = together ? 2 : 0;
+      options.way = together ? ConsensusWay::kTree : ConsensusWay::kGossip;
       Simulator sim(options);
       sim.StartAll();
       for (uint32_t k = 0; !together && k < sim.trainers(); ++k) {
@@ -286,7 +287,7 @@ TEST(Sites, AConsensusEndsOnlyWhenAllSitesAreNear) {
       if (mode != Mode::kLockstep) continue;
       EXPECT_NEAR(mean, sim.ledger().Mean(sim.ledger().rounds().begin()->second, 0), 1e-12)
           << "all have changed the schedule in the same round";
-      EXPECT_LE(sim.trainer(0).agreement_rounds(), together ? 6U : 60U);
+      EXPECT_LE(sim.trainer(0).agreement_rounds(), together ? 10U : 60U);
     }
   }
 }
@@ -301,7 +302,8 @@ TEST(Sites, TheExactMeanWaitsForTheUplink) {
   sim.StartAll();
   ASSERT_TRUE(sim.RunToEnd(kLimit));
   EXPECT_TRUE(sim.trainer(0).has_agreed());
-  EXPECT_EQ(sim.trainer(0).agreement_rounds(), 4U);
+  EXPECT_EQ(sim.trainer(0).agreement_rounds(), 6U);
+  EXPECT_LE(sim.network().bytes_into_site(0), 3.1 * ModelBytes(sim)) << "two rounds, and the mean";
 }
 
 TEST(Sites, ReplicasThatWaitForAConsensusKeepToTheSitesWhileOneTrains) {

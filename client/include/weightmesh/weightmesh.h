@@ -316,13 +316,13 @@ typedef struct weightmesh_agreement {
  * not negative; differences below 1e-19 count as 0). The weights of any replica are then the model,
  * ready to be saved. Training may go on afterwards.
  *
- * All replicas must call this function, each when it gets there. The others exchange rounds until
- * the last one has called. All stop after the same round. Replicas may join and leave meanwhile.
+ * All replicas must call this function, each when it gets there. The others wait until the last one
+ * has called. All stop after the same round. Replicas may join and leave meanwhile.
  *
- * If all n replicas call it after the same round, and at most round_deadline_ms apart, they reach
- * the exact mean in ceil(log2 n) rounds, and one more round checks it. Otherwise, and always in
- * async, each round about halves the distance. So it is, too, while a replica is missing from a
- * run whose schedule is not WEIGHTMESH_HASH_CYCLE.
+ * The n replicas get their exact mean, equal bit for bit, by a tree of about 2 ceil(log2 n) rounds.
+ * Each sends about two models. round_deadline_ms does not limit these rounds. If a replica joins or
+ * leaves meanwhile, has unusable weights or is of an earlier release, they gossip instead, and each
+ * round about halves the distance.
  *
  * After WEIGHTMESH_OK every segment was compared, and all weights are finite. The call replaces NaN
  * and infinity by the values of other replicas. If no replica has finite values, all get

@@ -272,8 +272,9 @@ class Mesh:
     def consensus(self, epsilon: float | None = None, timeout: float | None = None) -> bool:
         """Makes the weights of all replicas equal: call it on each of them before saving the model.
 
-        Equal means that the mean squared distance to the average model is at most `epsilon`, by
-        default 1e-6. The average is exact with every `wire`. Returns
+        They get their exact average with every `wire`, and each sends about two models. If a replica
+        comes or goes meanwhile, they gossip until the mean squared distance to the average model is
+        at most `epsilon`, by default 1e-6. Returns
         False if the replicas did not agree within `timeout` seconds, or if this one is "alone".
         Without a timeout it goes on while the replicas come closer, and a minute longer.
         After `until(stop)` it returns False at once if the others have had that consensus already.

@@ -35,6 +35,10 @@ class CommandRing {
     Put({round, static_cast<uint32_t>(control_page::CommandKind::kPublish), slot, 0,
          is_withheld ? control_page::kWithheld : peers_max << control_page::kPeersShift});
   }
+  void PostMeet(uint64_t round, bool first, uint64_t meeting_word) {
+    Put({round, static_cast<uint32_t>(control_page::CommandKind::kMeet), first ? 1U : 0U, 0,
+         meeting_word});
+  }
   // Posts kAgree. REQUIRES: distance >= 0.
   void PostAgree(uint64_t round, double distance, bool first) {
     Put({round, static_cast<uint32_t>(control_page::CommandKind::kAgree), first ? 1u : 0u, 0,

@@ -255,9 +255,9 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   status.Update(CheckRound("left_at", proto.left_at(), kRoundMax));
   status.Update(CheckRound("content_at", proto.content_at(), kRoundMax));
   status.Update(CheckRound("stops_after", proto.stops_after(), kRoundMax));
-  status.Update(CheckRound("exact_from", proto.exact_from(), kRoundMax));
-  status.Update(CheckRound("exact_at", proto.exact_at(), kRoundMax));
-  status.Update(CheckRound("all_exact_at", proto.all_exact_at(), kRoundMax));
+  status.Update(CheckRound("ready_from", proto.ready_from(), kRoundMax));
+  status.Update(CheckRound("tree_ended_at", proto.tree_ended_at(), kRoundMax));
+  status.Update(CheckRound("gossips_in", proto.gossips_in(), kRoundMax));
   status.Update(CheckRound("weights_tag", proto.weights_tag(), kRoundMax));
   status.Update(CheckRound("uniform_from", proto.uniform_from(), kRoundMax));
   if (!proto.site().empty()) status.Update(CheckText("site", proto.site(), kSiteBytesMax));
@@ -276,9 +276,12 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   replica.left_at = Round{proto.left_at()};
   replica.content_at = Round{proto.content_at()};
   replica.stops_after = Round{proto.stops_after()};
-  replica.exact_from = Round{proto.exact_from()};
-  replica.exact_at = Round{proto.exact_at()};
-  replica.all_exact_at = Round{proto.all_exact_at()};
+  replica.ready_from = Round{proto.ready_from()};
+  replica.tree_ended_at = Round{proto.tree_ended_at()};
+  replica.gossips_in = Round{proto.gossips_in()};
+  replica.knows_tree = proto.knows_tree();
+  replica.tree_hash = proto.tree_hash();
+  replica.tree_beats = proto.tree_beats();
   replica.weights_tag = proto.weights_tag();
   replica.copies = proto.copies();
   replica.first_step = proto.first_step();

@@ -84,9 +84,12 @@ v1::ReplicaInfo ToProto(const ReplicaInfo& replica) {
   v1::ReplicaInfo proto;
   *proto.mutable_replica_id() = ToProto(replica.replica_id);
   SetAllButId(replica, &proto);
-  proto.set_exact_from(Value(replica.exact_from));
-  proto.set_exact_at(Value(replica.exact_at));
-  proto.set_all_exact_at(Value(replica.all_exact_at));
+  proto.set_ready_from(Value(replica.ready_from));
+  proto.set_tree_ended_at(Value(replica.tree_ended_at));
+  proto.set_gossips_in(Value(replica.gossips_in));
+  proto.set_knows_tree(replica.knows_tree);
+  proto.set_tree_hash(replica.tree_hash);
+  proto.set_tree_beats(replica.tree_beats);
   proto.set_weights_tag(replica.weights_tag);
   proto.set_copies(replica.copies);
   proto.set_first_step(replica.first_step);

@@ -16,6 +16,7 @@
 #include "daemon/core/messages/run_config.h"
 #include "daemon/core/messages/swim_actions.h"
 #include "proto/attach.h"
+#include "proto/exact_mean.h"
 #include "proto/outcome.h"
 #include "proto/shortfall.h"
 #include "proto/source_site.h"
@@ -101,6 +102,7 @@ struct Deliver {
   Round round{};
   absl::Span<const FrozenSegment> segments;  // one for each pull; valid until the next Step
   double alpha = 0;                          // the mixing weight of each pull
+  TreeDelivery tree = {};
 };
 struct FinishLeave {
   AttachId attach{};

@@ -12,6 +12,7 @@
 #include "daemon/core/messages/run_config.h"
 #include "daemon/core/messages/swim_actions.h"
 #include "daemon/core/messages/sync_message.h"
+#include "proto/exact_mean.h"
 #include "proto/outcome.h"
 
 namespace weightmesh {
@@ -95,6 +96,8 @@ struct AgreementWanted {
 struct MeetingRequested {
   AttachId attach{};
   bool first = false;  // the agreement begins
+  ConsensusWay way = ConsensusWay::kGossip;
+  uint64_t digest = 0;  // of the weights, after TreeDelivery::wants_digest
 };
 // How the trainer's mix of one delivered segment ended.
 struct MixedSegmentResult {
@@ -106,6 +109,12 @@ struct Mixed {
   AttachId attach{};
   Round round{};
   absl::Span<const MixedSegmentResult> segments;  // as in Deliver; valid during Step
+};
+// The trainer has verified a delivery of the tree, and has mixed nothing. Answered by Deliver.
+struct PullAgainRequested {
+  AttachId attach{};
+  Round round{};
+  absl::Span<const MixedSegmentResult> segments;  // as in Mixed
 };
 // The trainer has done UpdatePage::copy_task.
 struct CopyTaskDone {
@@ -262,6 +271,6 @@ using Event =
                  IndirectProbeReceived, GossipAnswered, GossipFailed, IndirectProbeAnswered,
                  IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed, SeedsFound,
                  DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
-                 LaunchChanged>;
+                 LaunchChanged, PullAgainRequested>;
 
 }  // namespace weightmesh

@@ -70,11 +70,13 @@ struct ReplicaInfo {
   Round content_at{};
   Round stops_after{};
   double consensus_distance = 0;  // its estimate of (1/n)·Σ‖xᵢ − x̄‖² at that time
-  // Of its newest exact agreement (core/replica/exact_agreement.h): the round that it has proposed,
-  // unless it has withdrawn that; and the last round in which it found the mean reached.
-  Round exact_from{};
-  Round exact_at{};
-  Round all_exact_at{};  // the last exact_at that it has heard from all others, too
+  // Of its newest exact agreement (core/replica/exact_agreement.h).
+  Round ready_from{};       // it waits for the tree from this round on; kNoRound: it has withdrawn
+  Round tree_ended_at{};    // the last round of the tree, once the replica has mixed it
+  Round gossips_in{};       // the last round in which it has agreed without the tree
+  uint64_t tree_hash = 0;   // of its weights and the members, at tree_ended_at
+  uint64_t tree_beats = 0;  // grows while its data moves in a tree
+  bool knows_tree = true;   // false: its daemon is of an earlier release
   // Of a founder that begins with a copy (core/replica/first_copy.h): a hash of the initial weights
   // that it has now, and whether it still takes part in the copy.
   uint64_t weights_tag = 0;
@@ -90,6 +92,9 @@ struct ReplicaInfo {
   Round uniform_from{};
   SiteTraffic site_traffic = {};
 };
+
+// Whether the replica is in an exact agreement, and has not ended its tree.
+inline bool AwaitsTree(const ReplicaInfo& info) { return info.ready_from > info.tree_ended_at; }
 
 // Larger than every real distance, and small enough that a sum of thousands stays finite.
 constexpr double kDistanceMax = 1e300;

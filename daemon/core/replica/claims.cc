@@ -24,7 +24,6 @@ bool Claims::Open(SlotId slot, const RoundPlan& plan, uint32_t own) {
   asked_for_.resize(run_->roster_size(), kNoRound);
   SlotClaims& claims = slots_[Value(slot)];
   claims.round = plan.round;
-  claims.kind = plan.kind;
   claims.view = plan.view;
   claims.expires_at = context_->now() + times_.claim_time;
   claims.open = 0;
@@ -45,7 +44,6 @@ uint32_t Claims::FindClaimant(const SlotClaims& claims, uint32_t row, uint32_t s
     if (IsLive(member.info.state)) {
       return context_->HasPath(member) && !IsIgnored(sink) ? sink : kNobody;
     }
-    if (claims.kind == RoundKind::kExact) break;
     sink = run_->PartnersOf(*claims.view, claims.round, SegmentId{row % segments_}, sink,
                             row / segments_)
                .sink;
@@ -53,8 +51,10 @@ uint32_t Claims::FindClaimant(const SlotClaims& claims, uint32_t row, uint32_t s
   return kNobody;
 }
 
+// A sink that waits for the tree pulls nothing.
 bool Claims::IsIgnored(uint32_t sink) const {
-  return run_->MemberAt(sink).info.published_round < ignored_until_[sink];
+  const ReplicaInfo& info = run_->MemberAt(sink).info;
+  return info.published_round < ignored_until_[sink] || AwaitsTree(info);
 }
 
 // A sink leaves claims behind if it had another view of a round, and so other sources.

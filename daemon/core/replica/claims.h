@@ -52,7 +52,6 @@ class Claims {
   static constexpr uint32_t kNobody = std::numeric_limits<uint32_t>::max();
   struct SlotClaims {
     Round round{};
-    RoundKind kind = RoundKind::kTraining;
     std::shared_ptr<const RoundView> view;  // of the round
     std::vector<uint32_t> sinks;            // by row: number in the roster, or kNobody
     uint32_t open = 0;

@@ -1,142 +1,228 @@
-// The four steps of an exact agreement, and the ways out of it.
+// The three steps of an exact agreement, and the ways out of it.
 #include "daemon/core/replica/exact_agreement.h"
 
 #include <algorithm>
+#include <utility>
 
-#include "daemon/core/run/exact_graph.h"
+#include "absl/strings/str_cat.h"
+#include "daemon/core/base/hash.h"
 
 namespace weightmesh {
+namespace {
 
-void ExactAgreement::Propose(Round round) {
-  Enter(Phase::kNone);
-  view_ = run_->ViewOf(round);
-  // In async a pull may bring another round than the one that the graph needs.
-  const bool is_possible = run_->config().mode != Mode::kAsync && view_->size() > 1 &&
-                           view_->RankOf(own().number) != RoundView::kNoRank;
-  if (!is_possible) return;
-  first_ = next_whole_ = own().info.exact_from = round;
-  check_ = Round{Value(round) + ExactSteps(view_->size())};
-  others_have_begun_ = false;
-  Enter(Phase::kProposed);
-}
+constexpr absl::Duration kBeatInterval = absl::Seconds(1);
+// Without news of progress a replica syncs with the others this often.
+constexpr absl::Duration kQuietTime = absl::Seconds(3);
+// The tree ends if nobody has worked for so long, and for a round deadline. Gossip needs all
+// replicas, too, so a shorter time would not end the consensus sooner.
+constexpr absl::Duration kStandstillMax = absl::Seconds(15);
+// How far beyond the newest round the tree may begin. A replica that has just joined is ahead.
+constexpr uint64_t kFirstRoundAheadMax = 8;
 
-// In steps 1 and 4 this replica has just said something, and waits for the others.
-void ExactAgreement::Enter(Phase phase) {
-  phase_ = phase;
-  deadline_ = absl::InfiniteFuture();
-  if (phase == Phase::kAgreed) {
-    own().info.all_exact_at = check_;
-    context_->TellHosts();
-  }
-  if (phase != Phase::kProposed && phase != Phase::kChecked) return;
-  deadline_ = context_->now() + run_->config().round_deadline + lag_max_;
+}  // namespace
+
+void ExactAgreement::Begin(ConsensusWay way, Round round) {
+  way_ = way;
+  if (way == ConsensusWay::kGossip) return Withdraw("its weights are suspect");
+  phase_ = Phase::kReady;
+  next_ = kNoRound;
+  ready_since_ = context_->now();
+  own().info.ready_from = round;
   context_->TellHosts();
 }
 
-void ExactAgreement::Withdraw() {
-  Enter(Phase::kNone);
-  own().info.exact_from = kNoRound;
+void ExactAgreement::Meet(const MeetingRequested& meeting) {
+  if (meeting.way != way_) return Withdraw("its weights are suspect");
+  if (phase_ == Phase::kReady) next_ = kNoRound;
+  if (phase_ != Phase::kAveraging || next_ <= last_) return;
+  uint64_t hash = meeting.digest;
+  for (uint32_t number : members_)
+    hash = Hash64({hash, run_->MemberAt(number).info.replica_id.low});
+  phase_ = Phase::kVoted;
+  own().info.tree_ended_at = last_;
+  own().info.tree_hash = hash;
   context_->TellHosts();
 }
 
-bool ExactAgreement::Publish(RoundPlan* plan) {
-  if (phase_ == Phase::kNone) return false;
+void ExactAgreement::Withdraw(absl::string_view reason) {
+  const bool is_open = phase_ == Phase::kReady || is_averaging();
+  ReplicaInfo& info = own().info;
+  if (phase_ == Phase::kVoted) info.tree_ended_at = agreed_at_;
+  phase_ = Phase::kNone;
+  next_ = kNoRound;
+  if (!is_open) return;
+  info.ready_from = kNoRound;
+  context_->TellHosts();
+  if (reason.empty()) return;
+  context_->Emit(
+      Log{LogLevel::kInfo, absl::StrCat("replica ", info.name, " of run ", run_->run_id(),
+                                        " agrees by gossip, which moves more data: ", reason)});
+}
+
+bool ExactAgreement::Publish(RoundPlan* plan, bool gives_up) {
   const bool agrees = plan->kind == RoundKind::kAgreement;
-  if (phase_ == Phase::kChecked || phase_ == Phase::kAgreed) {
-    if (!agrees) Enter(Phase::kNone);
+  const bool is_due = phase_ == Phase::kReady || (phase_ == Phase::kAveraging && next_ <= last_);
+  if (!is_due || !agrees || gives_up || plan->round != next_) {
+    Withdraw(agrees && !gives_up ? "its trainer has missed a round" : "");
+    if (agrees) own().info.gossips_in = plan->round;
+    // A replica that is ready must hear of this round.
+    const auto waits = [](const auto& entry) {
+      return TakesPart(entry.second.info.state) && !entry.second.host_gone &&
+             AwaitsTree(entry.second.info);
+    };
+    if (std::any_of(run_->members().begin(), run_->members().end(), waits)) context_->TellHosts();
     return false;
   }
-  const bool is_as_proposed = phase_ == Phase::kAveraging && agrees && plan->round >= first_ &&
-                              plan->round <= check_ &&
-                              plan->view->view().digest() == view_->view().digest();
-  if (!is_as_proposed) Withdraw();
-  if (!is_as_proposed || plan->round == check_) return false;
-  SetPartners(plan);
+  plan->kind = RoundKind::kExact;
+  plan->partners.clear();
+  if (phase_ == Phase::kReady || way_ == ConsensusWay::kRollCall) return true;
+  const TreeRound& round = rounds_[Value(plan->round) - Value(first_)];
+  for (uint32_t source : round.sources) plan->partners.push_back({members_[source], own().number});
+  plan->alpha = round.alpha;
+  plan->tree = {round.copies, /*wants_digest=*/plan->round == last_};
   return true;
 }
 
-void ExactAgreement::SetPartners(RoundPlan* plan) const {
-  const uint32_t number = own().number;
-  const uint32_t segments = run_->founding().segments;
-  const auto step = static_cast<uint32_t>(Value(plan->round) - Value(first_));
-  plan->kind = RoundKind::kExact;
-  plan->partners.resize(size_t{2} * segments);
-  for (uint32_t segment = 0; segment < segments; ++segment) {
-    const ExactPartners ranks =
-        ExactPartnersOf(view_->size(), step, SegmentId{segment}, view_->RankOf(number));
-    plan->partners[segment] = {view_->NumberOf(ranks.source), view_->NumberOf(ranks.sinks[0])};
-    plan->partners[segments + segment] = {number, view_->NumberOf(ranks.sinks[1])};
-    plan->alpha = ranks.alpha;
-  }
+void ExactAgreement::Mixed(Round round, const MixSummary& mix) {
+  if (phase_ != Phase::kAveraging || round != next_) return;
+  if (!mix.all_landed)
+    return Withdraw("a segment has not arrived, although it was asked for again");
+  if (!mix.all_finite) return Withdraw("the weights of a replica are not finite, or have jumped");
+  next_ = Next(round);
 }
 
-// After a failed pull the replica still follows the graph to its end, because the others do.
-void ExactAgreement::Mixed(Round round, const MixSummary& mix, bool is_near) {
-  // Others have stopped and train again. Their new weights have moved this replica from the mean.
-  if (phase_ == Phase::kChecked && mix.any_mixed && !is_near) return Withdraw();
-  if (phase_ != Phase::kAveraging) return;
-  if (round == next_whole_ && mix.all_landed) next_whole_ = Next(round);
-  if (round != check_) return;
-  if (next_whole_ <= check_ || !is_near) return Withdraw();
-  distance_ = *mix.distance;
-  own().info.exact_at = check_;
-  Enter(Phase::kChecked);
+void ExactAgreement::Decide(absl::Time moved_at) {
+  if (phase_ == Phase::kReady && next_ == kNoRound) AwaitOthers();
+  if (is_averaging()) WatchOthers();
+  if (is_averaging() && context_->now() >= beat_at_) WatchProgress(moved_at);
 }
 
-// A replica that has passed step 4 may already have left, or train again. So exact_at stays set.
-ExactAgreement::Vote ExactAgreement::VoteOf(const Member& member) const {
-  const ReplicaInfo& info = member.info;
-  if (phase_ == Phase::kChecked) {
-    if (info.exact_at == check_) return Vote::kYes;
-    return IsLive(info.state) && info.exact_from == first_ ? Vote::kUnknown : Vote::kNo;
+// A founder counts even if its record still says that it waits for the start.
+std::vector<uint32_t> ExactAgreement::MembersIn(Round round) const {
+  const auto view = run_->ViewOf(round);
+  std::vector<uint32_t> numbers;
+  for (uint32_t rank = 0; rank < view->size(); ++rank) {
+    const Member& member = run_->MemberAt(view->NumberOf(rank));
+    const bool stays = member.info.left_at == kNoRound || round < member.info.left_at;
+    if (IsLive(member.info.state) && !member.host_gone && stays) {
+      numbers.push_back(member.number);
+    }
   }
-  if (!context_->IsReachable(member)) return Vote::kNo;
-  if (info.exact_from == first_) return Vote::kYes;
-  return info.published_round >= first_ || info.exact_from > first_ ? Vote::kNo : Vote::kUnknown;
+  return numbers;
 }
 
-// A daemon may die when only some others have its vote. Those pass the result on.
-ExactAgreement::Vote ExactAgreement::CountVotes() const {
-  Vote all = Vote::kYes;
-  for (uint32_t rank = 0; rank < view_->size(); ++rank) {
-    const Member& member = run_->MemberAt(view_->NumberOf(rank));
-    if (phase_ == Phase::kChecked && member.info.all_exact_at == check_) return Vote::kYes;
-    all = std::min(all, VoteOf(member));
-  }
-  return all;
+// A record may still be that of the last consensus. In a roll call, the first news of a replica may
+// already be its vote.
+bool ExactAgreement::IsReady(const ReplicaInfo& info) const {
+  return info.ready_from > agreed_at_ &&
+         (AwaitsTree(info) || info.tree_ended_at >= own().info.ready_from);
 }
 
-absl::Duration ExactAgreement::SyncTimeMax() const {
-  absl::Duration time = DeriveTimes(run_->config(), absl::ZeroDuration()).probe_timeout;
-  for (uint32_t rank = 0; rank < view_->size(); ++rank) {
-    time = std::max(time, context_->CallTimeout(run_->MemberAt(view_->NumberOf(rank)).node));
+// A replica follows only rounds that another one has published before it was ready. So no replica
+// publishes the first round of the tree too early.
+void ExactAgreement::AwaitOthers() {
+  ReplicaInfo& info = own().info;
+  const Round unpublished = std::max(info.ready_from, Next(info.published_round));
+  Round first = unpublished;
+  for (const auto& [replica, member] : run_->members()) {
+    const bool is_present = TakesPart(member.info.state) && !member.host_gone;
+    if (is_present && IsReady(member.info)) first = std::max(first, member.info.ready_from);
   }
-  return time;
-}
-
-void ExactAgreement::Decide() {
-  if (phase_ != Phase::kProposed && phase_ != Phase::kChecked) return;
-  const Vote all = CountVotes();
-  if (all == Vote::kYes) {
-    return Enter(phase_ == Phase::kProposed ? Phase::kAveraging : Phase::kAgreed);
+  bool all_are_ready = true;
+  Round latest_ready{};
+  Round follows = Next(run_->newest_round());
+  for (uint32_t number : MembersIn(first)) {
+    const ReplicaInfo& other = run_->MemberAt(number).info;
+    if (!other.knows_tree) return Withdraw(absl::StrCat("update the daemon of ", other.name));
+    const bool is_ready = IsReady(other);
+    if (!is_ready && other.gossips_in >= info.ready_from) {
+      return Withdraw(absl::StrCat(other.name, " does, or has an older library"));
+    }
+    all_are_ready &= is_ready;
+    if (is_ready) latest_ready = std::max(latest_ready, other.ready_from);
+    const Round trained = is_ready ? Round{Value(other.ready_from) - 1} : other.published_round;
+    if (trained >= unpublished) follows = std::min(follows, trained);
   }
-  if (all == Vote::kNo) return Withdraw();
-  if (context_->now() >= deadline_) {
-    // After step 4 the rounds go on, and a late answer may still end them.
-    deadline_ = absl::InfiniteFuture();
-    if (phase_ == Phase::kProposed) Withdraw();
-  } else if (phase_ == Phase::kProposed && !others_have_begun_ && run_->newest_round() >= first_) {
-    // Another replica has published the round, and may wait for this one. A sync shows whether it
-    // trains or follows the graph.
-    others_have_begun_ = true;
-    deadline_ = std::min(deadline_, context_->now() + SyncTimeMax());
+  if (!all_are_ready) {
+    if (follows <= run_->newest_round()) next_ = follows;
+    return;
+  }
+  if (latest_ready < unpublished) {  // the replica whose rounds this one has followed is gone
+    info.ready_from = unpublished;
     context_->TellHosts();
   }
+  BeginTree(first);
+}
+
+void ExactAgreement::BeginTree(Round first) {
+  members_ = MembersIn(first);
+  if (members_.size() < 2) return Withdraw("");
+  const auto place = std::find(members_.begin(), members_.end(), own().number);
+  if (place == members_.end() || Value(first) > Value(run_->newest_round()) + kFirstRoundAheadMax) {
+    return Withdraw("a replica joins or leaves");
+  }
+  first_ = next_ = last_ = first;
+  if (way_ == ConsensusWay::kTree) {
+    std::vector<uint64_t> sites;
+    sites.reserve(members_.size());
+    for (uint32_t number : members_) sites.push_back(Hash64(run_->MemberAt(number).info.site));
+    rounds_ = PlanExactTree(sites, segment_bytes_, static_cast<uint32_t>(place - members_.begin()));
+    last_ = Round{Value(first) + rounds_.size() - 1};
+  }
+  phase_ = Phase::kAveraging;
+  progress_at_ = told_at_ = context_->now();
+  beat_at_ = context_->now() + kBeatInterval;
+}
+
+// A replica that has ended the tree may already have left, train again, or be ready for the next
+// consensus. The vote of one that is gone is not needed: all others have equal weights without it.
+void ExactAgreement::WatchOthers() {
+  const std::vector<uint32_t> present = MembersIn(last_);
+  if (present != members_ && (phase_ == Phase::kAveraging || present.size() > members_.size())) {
+    return Withdraw("a replica has come or gone");
+  }
+  bool all_agree = phase_ == Phase::kVoted;
+  for (uint32_t number : members_) {
+    const Member& member = run_->MemberAt(number);
+    const ReplicaInfo& other = member.info;
+    if (other.tree_ended_at == last_) {
+      if (phase_ != Phase::kVoted || other.tree_hash == own().info.tree_hash) continue;
+      return Withdraw(absl::StrCat(other.name, " has ended the tree with other weights"));
+    }
+    if (!IsLive(other.state) || member.host_gone) continue;
+    if (!AwaitsTree(other) || other.ready_from > first_) {
+      return Withdraw(absl::StrCat(other.name, " has left the tree"));
+    }
+    all_agree = false;
+  }
+  if (!all_agree) return;
+  phase_ = Phase::kAgreed;
+  next_ = kNoRound;
+  agreed_at_ = last_;
+}
+
+// A replica may wait long for transfers between others. Their beats show that these go on.
+void ExactAgreement::WatchProgress(absl::Time moved_at) {
+  const absl::Time now = context_->now();
+  if (moved_at >= beat_at_ - kBeatInterval) ++own().info.tree_beats;
+  beat_at_ = now + kBeatInterval;
+  uint64_t progress = 0;
+  for (uint32_t number : members_) {
+    const ReplicaInfo& info = run_->MemberAt(number).info;
+    progress += info.tree_beats + Value(info.published_round);
+  }
+  if (std::exchange(progress_, progress) != progress) progress_at_ = now;
+  if (now - progress_at_ >= kStandstillMax + run_->config().round_deadline) {
+    return Withdraw("the tree stands still");
+  }
+  if (now - std::max(progress_at_, told_at_) < kQuietTime) return;
+  told_at_ = now;
+  context_->TellHosts();
 }
 
 std::optional<Agreement::End> ExactAgreement::end() const {
   if (phase_ != Phase::kAgreed) return std::nullopt;
-  return Agreement::End{check_, distance_, view_->size()};
+  return Agreement::End{last_, /*distance=*/0, static_cast<uint32_t>(members_.size())};
 }
 
 }  // namespace weightmesh

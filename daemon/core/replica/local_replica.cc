@@ -30,7 +30,7 @@ LocalReplica::LocalReplica(const AttachRequested& request, ReplicaId replica, Ru
       source_(attach_, replica, run, context, &statistics_, segment_bytes_, sends_per_peer_max,
               follows_progress_),
       agreement_(replica, run),
-      exact_(replica, run, context),
+      exact_(replica, run, context, segment_bytes_),
       standstill_(run->config()),
       times_(DeriveTimes(run->config(), absl::ZeroDuration())) {
   page_.attach = attach_;
@@ -148,6 +148,7 @@ void LocalReplica::WarnIfFarAhead(Round round) {
 bool LocalReplica::CutOffIfStoodStill() {
   if (is_cut_off()) return true;
   if (state_ != ReplicaState::kActive || !started() || leaving_ || gone_) return false;
+  if (exact_.is_averaging()) return false;  // the others are ahead, but nobody trains
   if (counts_steps()) return CutOffIfMissedSteps();
   if (!standstill_.StoodStill(context_->now(), run_->newest_round())) return false;
   // If nobody else trains any more, nobody has newer weights.
@@ -211,7 +212,7 @@ void LocalReplica::PlanRound(Round round, uint32_t peers_max) {
   plan_.kind = agreement_.Covers(round) ? RoundKind::kAgreement : RoundKind::kTraining;
   const std::shared_ptr<const RoundView> before = std::exchange(plan_.view, run_->ViewOf(round));
   if (plan_.view != before) TellSites();
-  if (exact_.Publish(&plan_)) return;
+  if (exact_.Publish(&plan_, agreement_.gives_up())) return agreement_.ForgetPace();
   if (plan_.view->view().has_sites() && agreement_.HasUniformSources(round)) {
     plan_.view = plan_.view->WithoutSites();
   }
@@ -253,21 +254,32 @@ void LocalReplica::WantAgreement(Round round, double distance, bool first) {
   UpdateTrainer();
 }
 
-void LocalReplica::Meet(bool first) {
+void LocalReplica::Meet(const MeetingRequested& meeting) {
   ++meetings_;
   standstill_.WaitBegins(context_->now());
-  if (follows_progress_) exact_.set_lag_max(2 * sink_->TransferTime());
-  if (!first || !Accepts(page_.next_round)) return;
+  if (!meeting.first && TakesPart(state_)) exact_.Meet(meeting);
+  if (!meeting.first || !Accepts(page_.next_round)) return;
   agreement_.Close();
-  exact_.Propose(page_.next_round);
+  exact_.Begin(meeting.way, page_.next_round);
+}
+
+void LocalReplica::PullAgain(const PullAgainRequested& request) {
+  if (!TakesPart(state_) || gone_ || leaving_) return;
+  sink_->PullAgain(request.round, request.segments);
+  EndMeetingIfDecided();
+  DeliverIfReady();
 }
 
 void LocalReplica::EndMeetingIfDecided() {
-  if (!is_meeting()) return;
-  if (TakesPart(state_)) {
-    exact_.Decide();
-    if (exact_.waits()) return;
+  const bool decides = TakesPart(state_) && started() && !gone_;
+  if (decides && (is_meeting() || exact_.is_averaging())) exact_.Decide(moved_at());
+  if (decides && !exact_.is_averaging() && sink_->pulled_round() != kNoRound) {
+    sink_->EndTreeRound();
+    DeliverIfReady();
   }
+  if (!is_meeting()) return;
+  if (decides && exact_.waits()) return;
+  if (exact_.end().has_value()) statistics_.consensus_distance = 0;
   standstill_.WaitEnds(context_->now());
   UpdateTrainer();
   page_.meetings = meetings_;
@@ -278,10 +290,8 @@ bool LocalReplica::Mixed(Round round, absl::Span<const MixedSegmentResult> resul
   if (sink_ == nullptr) return false;
   const MixSummary mix = sink_->Mixed(round, results);
   if (!IsLive(state_)) return false;
-  const bool is_near =
-      mix.all_finite && mix.distance.has_value() && agreement_.IsNear(*mix.distance);
-  const bool is_exact = exact_.first_round() != kNoRound;
-  exact_.Mixed(round, mix, is_near);
+  const bool is_exact = plan_.kind == RoundKind::kExact;
+  exact_.Mixed(round, mix);
   const bool by_sites = plan_.view != nullptr && plan_.view->view().has_sites();
   const bool has_asked = by_sites && !is_exact && agreement_.AskForUniformSources();
   return agreement_.Mixed(round, mix.swept_distance) || has_asked;
@@ -439,7 +449,7 @@ absl::Time LocalReplica::next_deadline() const {
   absl::Time next = source_.next_deadline();
   if (started()) next = std::min(next, sink_->next_deadline());
   if (copy_ != nullptr) next = std::min(next, copy_->next_deadline());
-  if (is_meeting()) next = std::min(next, exact_.next_deadline());
+  if (TakesPart(state_) && !gone_) next = std::min(next, exact_.next_deadline());
   if (leaving_ && TakesPart(state_)) next = std::min(next, leave_deadline_);
   return next;
 }

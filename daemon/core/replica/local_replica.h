@@ -66,8 +66,9 @@ class LocalReplica {
   void WantAgreement(Round round, double distance, bool first);
   // The trainer waits before a round of an agreement (MeetingRequested). EndMeetingIfDecided lets
   // it go on, in any state of the replica.
-  void Meet(bool first);
+  void Meet(const MeetingRequested& meeting);
   void EndMeetingIfDecided();
+  void PullAgain(const PullAgainRequested& request);
   // Returns true if the others must hear now that this replica agrees.
   bool Mixed(Round round, absl::Span<const MixedSegmentResult> results);
   // Stays until nobody reads a snapshot or has a claim to one, at most for a round deadline that
@@ -152,6 +153,7 @@ class LocalReplica {
   void TellSites();
   void TellAgreement(UpdatePage* page) const;
   void TellShortfall();
+  bool WorksForMeeting() const;
   void Pulse();
 
   const AttachId attach_;

@@ -34,7 +34,7 @@ void LocalReplica::UpdateTrainer() {
   const bool waits_for_all = lockstep || joining || agreement_.is_wanted();
   UpdatePage page = page_;
   page.next_round = couple ? std::max(Next(own), run_->newest_round()) : Next(own);
-  if (exact_.first_round() != kNoRound) page.next_round = std::max(Next(own), exact_.first_round());
+  if (exact_.next_round() != kNoRound) page.next_round = std::max(Next(own), exact_.next_round());
   page.newest_round = run_->newest_round();
   page.view_replicas = run_->view().size();
   page.publish_wait = times_.publish_wait;
@@ -45,7 +45,7 @@ void LocalReplica::UpdateTrainer() {
   page.leaves_at = IsLive(state_) ? run_->MemberAt(own_).info.left_at : Round{1};
   if (IsLive(state_)) TellAgreement(&page);
   page.donor = ChooseDonor();
-  page.all_have_met = exact_.first_round() != kNoRound;
+  page.all_have_met = exact_.is_averaging();
   if (counts_steps()) page.heard = Heard();
   const auto words = [](const UpdatePage& p) {
     return std::tuple(p.next_round, p.newest_round, p.view_replicas, p.publish_wait, p.collect_wait,
@@ -136,9 +136,16 @@ void LocalReplica::TellAgreement(UpdatePage* page) const {
                        ": the consensus distance is ", end->distance)});
 }
 
+// A replica that is not ready may still be in the transfers of its last round. After that time only
+// the trainer's own limit ends the wait for it.
+bool LocalReplica::WorksForMeeting() const {
+  return is_meeting() &&
+         context_->now() < exact_.ready_since() + times_.round_deadline + 2 * sink_->TransferTime();
+}
+
 // Shows a trainer that waits long that its daemon works, and how far it has come.
 void LocalReplica::Pulse() {
-  const bool works = copy_ != nullptr || sink_->pulled_round() != kNoRound || is_meeting() ||
+  const bool works = copy_ != nullptr || sink_->pulled_round() != kNoRound || WorksForMeeting() ||
                      (leaving_ && TakesPart(state_));
   const absl::Time now = context_->now();
   if (!works || gone_ || now < std::max(pulsed_at_, last_publish_) + kPulseInterval) return;

@@ -77,6 +77,15 @@ void LocalReplica::NoteStep(const Published& event) {
 }
 
 StepRecord LocalReplica::Heard() {
+  if (exact_.end().has_value()) {  // a roll call has no data, but each vote brings a record
+    StepRecord heard = sink_->heard();
+    for (const auto& [replica, member] : run_->members()) {
+      const StepRecord& record = member.info.record;
+      if (replica != replica_ && member.info.tree_ended_at == exact_.end()->round)
+        heard.Raise(record);
+    }
+    return heard;
+  }
   if (has_published()) return sink_->heard();
   const ReplicaInfo& own = run_->MemberAt(own_).info;
   // A founder, and a replica that keeps its weights, begin at their own step.

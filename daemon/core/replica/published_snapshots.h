@@ -20,7 +20,8 @@ namespace weightmesh {
 // Rounds of which a source can tell GONE from SKIPPED.
 constexpr size_t kRoundsRemembered = 64;
 
-// Whether the reader joins the run and takes the newest snapshot, instead of that of a round.
+// Whether the reader takes the newest snapshot, instead of that of a round: it joins the run, or
+// follows the exact tree.
 inline bool CatchesUp(const PullRequest& request) { return request.oldest_round != kNoRound; }
 
 class PublishedSnapshots {

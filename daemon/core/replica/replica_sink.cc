@@ -12,6 +12,9 @@
 namespace weightmesh {
 namespace {
 
+// How often a trainer may find corrupt segments in one round of the tree.
+constexpr uint8_t kCorruptDeliveriesMax = 4;
+
 uint32_t RemainingMs(absl::Duration left) {
   const int64_t ms = absl::ToInt64Milliseconds(left);
   return static_cast<uint32_t>(std::clamp<int64_t>(ms, 1, std::numeric_limits<int32_t>::max()));
@@ -50,6 +53,10 @@ void ReplicaSink::Begin(const RoundPlan& plan, const DerivedTimes& times) {
   kind_ = plan.kind;
   view_ = plan.view;
   alpha_ = plan.alpha;
+  tree_ = {};
+  if (kind_ == RoundKind::kExact && !plan.partners.empty()) {
+    tree_ = {plan.tree.copies, plan.tree.wants_digest, kCorruptDeliveriesMax};
+  }
   record_ = plan.record;
   heard_ = {record_.lineage};
   times_ = times;
@@ -110,7 +117,8 @@ void ReplicaSink::GiveUpRound() {
 }
 
 PullWindow::Use ReplicaSink::UseOf(PullState state) {
-  if (!IsOpen(state) || state == PullState::kDue) return PullWindow::Use::kNone;
+  if (!IsOpen(state) || state == PullState::kDue || state == PullState::kPaused)
+    return PullWindow::Use::kNone;
   const bool waits = state == PullState::kWaiting || state == PullState::kRenewing;
   return waits ? PullWindow::Use::kWaiting : PullWindow::Use::kInFlight;
 }
@@ -127,6 +135,11 @@ void ReplicaSink::SetState(SegmentPull* pull, PullState state) {
 // Asks the pull's source, or the next one that can be reached, when the window has room.
 void ReplicaSink::Route(uint32_t row) {
   SegmentPull& pull = pulls_[row];
+  if (kind_ == RoundKind::kExact) {
+    if (!context_->HasPath(run_->MemberAt(pull.source))) return Pause(row);
+    if (window_.Admit(row, pull.source)) Ask(row);
+    return;
+  }
   while (pull.source != own_ && pull.hops < view_->size() &&
          !context_->HasPath(run_->MemberAt(pull.source))) {
     GoToNextSource(row, Outcome::kDead);
@@ -146,7 +159,7 @@ void ReplicaSink::Ask(uint32_t row) {
   if (context_->now() >= hard_deadline_) return Fail(&pull, Outcome::kLate);
   const Member& source = run_->MemberAt(pull.source);
   const std::optional<uint32_t> buffer = inbox_.Open(row, source.node);
-  if (!buffer.has_value()) return Fail(&pull, Outcome::kLate);
+  if (!buffer.has_value()) return FailOrRepeat(row, Outcome::kLate);
 
   SetState(&pull, PullState::kAsked);
   pull.buffer = *buffer;
@@ -167,6 +180,7 @@ PullRequest ReplicaSink::RequestFor(uint32_t row, const Member& source) const {
   request.reader = run_->MemberAt(own_).info.replica_id;
   request.round = round_;
   request.oldest_round = kind_ == RoundKind::kCatchUp ? Round{1} : kNoRound;
+  if (kind_ == RoundKind::kExact) request.oldest_round = round_;
   if (kind_ == RoundKind::kFirstCopy) request.oldest_round = Round{wire::kFirstWeights};
   request.segment = SegmentOf(row);
   request.takes_push = true;
@@ -185,7 +199,7 @@ PullRequest ReplicaSink::RequestFor(uint32_t row, const Member& source) const {
 void ReplicaSink::GoToNextSource(uint32_t row, Outcome failure) {
   SegmentPull& pull = pulls_[row];
   if (pull.first_failure == Outcome::kNone) pull.first_failure = failure;
-  if (kind_ == RoundKind::kExact || kind_ == RoundKind::kFirstCopy) {
+  if (kind_ == RoundKind::kFirstCopy) {
     pull.source = own_;
     return;
   }
@@ -222,7 +236,7 @@ void ReplicaSink::Quarantine(uint32_t row) {
 }
 
 void ReplicaSink::Abandon(uint32_t row, Outcome outcome) {
-  Quarantine(row);
+  if (pulls_[row].state != PullState::kPaused) Quarantine(row);
   Fail(&pulls_[row], outcome);
 }
 
@@ -264,7 +278,8 @@ void ReplicaSink::Answered(SegmentId segment, uint32_t buffer, const PullAnswer&
       SetState(&pull, PullState::kWaiting);
       pull.source_round = answer.round;
       WakeBy(context_->now() + times_.probe_timeout);
-      if (kind_ != RoundKind::kCatchUp && late_sources_[pull.source] == answer.round) {
+      if (kind_ != RoundKind::kCatchUp && kind_ != RoundKind::kExact &&
+          late_sources_[pull.source] == answer.round) {
         FailQueued(pull.source, Outcome::kLate);
         Abandon(row, Outcome::kLate);
       } else {
@@ -302,7 +317,8 @@ void ReplicaSink::Ended(SegmentId segment, uint32_t buffer, PullEnd end) {
     window_.Landed(source);
     CountLanded(row, pull, &link);
   } else if (end == PullEnd::kNoRoom) {
-    Fail(&pull, Outcome::kBusy);  // A limit of this daemon: it says nothing about the source.
+    // A limit of this daemon: it says nothing about the source.
+    FailOrRepeat(row, Outcome::kBusy);
   } else if (end == PullEnd::kFailed) {
     context_->PullFailed(closed.peer, times_.probe_timeout);
     Refused(row, Outcome::kDead);
@@ -327,6 +343,7 @@ void ReplicaSink::Ended(SegmentId segment, uint32_t buffer, PullEnd end) {
 void ReplicaSink::Refused(uint32_t row, Outcome verdict) {
   SegmentPull& pull = pulls_[row];
   ++statistics_->sources[pull.source].failed;
+  if (kind_ == RoundKind::kExact) return FailOrRepeat(row, verdict);
   if (verdict == Outcome::kGone || verdict == Outcome::kBusy) return Fail(&pull, verdict);
   SetState(&pull, PullState::kDue);
   GoToNextSource(row, verdict);

@@ -54,6 +54,11 @@ class ReplicaSink {
   std::optional<Deliver> TakeDelivery();
   // The trainer has mixed `round`.
   MixSummary Mixed(Round round, absl::Span<const MixedSegmentResult> results);
+  // Instead, in a round of the tree: the corrupt segments are pulled again, and TakeDelivery has
+  // the round once more.
+  void PullAgain(Round round, absl::Span<const MixedSegmentResult> results);
+  // The tree has failed. If the present round is one of it, its open pulls are LATE.
+  void EndTreeRound();
 
   // An agreement begins: distances from before it do not count.
   void ForgetDistances() { sweep_.Reset(); }
@@ -114,6 +119,7 @@ class ReplicaSink {
   enum class PullState : uint8_t {
     kNone,      // there is nothing to pull, or it is mixed
     kDue,       // its source is to be asked when the window has room
+    kPaused,    // of the tree: it has failed or has no path, and is due again at the next tick
     kAsked,     // the source has not answered yet
     kWaiting,   // the source has no snapshot yet that will do
     kQueued,    // the source will send the data after other transfers
@@ -126,7 +132,7 @@ class ReplicaSink {
   struct SegmentPull {
     PullState state = PullState::kNone;
     uint32_t source = 0;  // its number in the roster
-    uint32_t hops = 0;    // redirects so far
+    uint32_t hops = 0;    // redirects or repeats so far
     uint32_t buffer = 0;  // 0 or 1, among those of its row
     RequestId request{};
     Outcome failure = Outcome::kNone;        // kEnding: of this source; kFailed: the pull's outcome
@@ -146,6 +152,7 @@ class ReplicaSink {
   }
   static PullWindow::Use UseOf(PullState state);
   bool WaitsForAllPulls() const;
+  bool FollowsProgress() const { return follows_progress_ || kind_ == RoundKind::kExact; }
 
   uint32_t segments() const { return static_cast<uint32_t>(segment_bytes_.size()); }
   SegmentId SegmentOf(uint32_t row) const { return SegmentId{row % segments()}; }
@@ -171,6 +178,10 @@ class ReplicaSink {
   void Abandon(uint32_t row, Outcome outcome);
   void AbandonAll(Outcome outcome);
   void GiveUpRound();
+
+  void FailOrRepeat(uint32_t row, Outcome outcome);
+  void Pause(uint32_t row);
+  void RepeatPulls();
 
   absl::Time SilentSince(const SegmentPull& pull) const;
   bool SourceIsSilent(const SegmentPull& pull);
@@ -210,6 +221,7 @@ class ReplicaSink {
   RoundKind kind_ = RoundKind::kTraining;
   std::shared_ptr<const RoundView> view_;
   double alpha_ = 0;
+  TreeDelivery tree_;
   StepRecord record_;
   StepRecord heard_;
   DerivedTimes times_;

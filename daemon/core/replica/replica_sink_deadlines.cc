@@ -26,8 +26,9 @@ void ReplicaSink::Tick() {
   // A tick that is so late means that this daemon was paused. Answers may be unread, so the sources
   // get more time.
   if (context_->now() - next_deadline_ >= times_.probe_timeout) awake_since_ = context_->now();
+  if (kind_ == RoundKind::kExact) RepeatPulls();
   LeaveSilentSources();
-  MeetDeadline();
+  if (kind_ != RoundKind::kExact) MeetDeadline();
   if (context_->now() >= grace_ends_at_) EndGrace();
   const auto stuck_after = [this](NodeId peer) { return StuckAfter(peer); };
   for (NodeId peer : inbox_.FindStuck(context_->now(), stuck_after)) context_->CutLink(peer);
@@ -45,7 +46,7 @@ void ReplicaSink::LeaveSilentSources() {
   for (uint32_t row = 0; open_pulls_ > 0 && row < pulls_.size(); ++row) {
     SegmentPull& pull = pulls_[row];
     const bool is_silent = SourceIsSilent(pull);
-    const bool is_forgotten = follows_progress_ && pull.state == PullState::kWaiting &&
+    const bool is_forgotten = FollowsProgress() && pull.state == PullState::kWaiting &&
                               context_->now() - pull.asked_at >= times_.round_deadline;
     if (is_silent && pull.state == PullState::kMoving) {
       Quarantine(row);
@@ -66,7 +67,7 @@ absl::Time ReplicaSink::SilentSince(const SegmentPull& pull) const {
 // One that has promised data may take longer, as long as its node gives signs of life.
 bool ReplicaSink::SourceIsSilent(const SegmentPull& pull) {
   const bool is_asked = pull.state == PullState::kAsked;
-  const bool is_moving = pull.state == PullState::kMoving && follows_progress_;
+  const bool is_moving = pull.state == PullState::kMoving && FollowsProgress();
   if (!is_asked && !is_moving && !IsPromised(pull.state)) return false;
   const Member& source = run_->MemberAt(pull.source);
   const absl::Duration silence = context_->now() - SilentSince(pull);
@@ -113,7 +114,7 @@ absl::Time ReplicaSink::StragglersBeginAt() const {
 // behind would stay there, and the others could never read it. So it shortens its round to catch
 // up.
 absl::Time ReplicaSink::HardDeadline() const {
-  if (follows_progress_) return absl::InfiniteFuture();
+  if (FollowsProgress()) return absl::InfiniteFuture();
   const absl::Time full = began_at_ + times_.round_deadline;
   if (!ran_out_of_time_ || kind_ == RoundKind::kCatchUp || run_->newest_round() < round_)
     return full;
@@ -124,7 +125,7 @@ absl::Time ReplicaSink::HardDeadline() const {
 
 // When the open pulls are LATE, unless more data moves until then.
 absl::Time ReplicaSink::EndOfPatience() {
-  if (!follows_progress_) return hard_deadline_;
+  if (!FollowsProgress()) return hard_deadline_;
   absl::Duration patience = times_.round_deadline;
   absl::Duration for_stragglers = times_.round_deadline;
   for (uint32_t source : window_.sources()) {

@@ -61,6 +61,7 @@ void ReplicaSink::Freeze() {
     } else if (pull.state == PullState::kFailed) {
       frozen.outcome = pull.failure;
       Count(row, pull.failure);
+      tree_.repeats_left = 0;
       if (pull.failure == Outcome::kGone) left_behind_ = true;
     }
   }
@@ -69,7 +70,7 @@ void ReplicaSink::Freeze() {
 std::optional<Deliver> ReplicaSink::TakeDelivery() {
   if (phase_ != Phase::kCollected) return std::nullopt;
   phase_ = Phase::kDelivered;
-  return Deliver{attach_, round_, frozen_segments_, alpha_};
+  return Deliver{attach_, round_, frozen_segments_, alpha_, tree_};
 }
 
 Deliver ReplicaSink::DeliverNothing(Round round) {
@@ -84,7 +85,7 @@ MixSummary ReplicaSink::Mixed(Round round, absl::Span<const MixedSegmentResult> 
   }
   phase_ = Phase::kNone;
   mixed_round_ = round;
-  MixSummary mix{std::nullopt, Sweep(results), /*all_landed=*/true, /*all_finite=*/true};
+  MixSummary mix{Sweep(results), /*all_landed=*/true, /*all_finite=*/true};
   double difference_squared = 0;
   uint64_t bytes_mixed = 0;
   bool with_returned = false;
@@ -104,7 +105,6 @@ MixSummary ReplicaSink::Mixed(Round round, absl::Span<const MixedSegmentResult> 
       continue;
     }
     ++statistics_->sources[pull.source].arrived;
-    mix.any_mixed = true;
     if (kind_ == RoundKind::kCatchUp) caught_up_.Mixed(row, pull.source_round);
     with_returned = with_returned || run_->heal_watch().Awaits(pull.source);
     statistics_->staleness.Add(Value(round_) - std::min(Value(round_), Value(pull.source_round)));
@@ -122,8 +122,6 @@ MixSummary ReplicaSink::Mixed(Round round, absl::Span<const MixedSegmentResult> 
       by_sites ? site_distance_.EndRound(*view_) * whole_bytes
                : (n - 1) / (2 * n) * difference_squared * (whole_bytes / bytes_mixed));
   if (kind_ != RoundKind::kCatchUp) WatchHeal(with_returned);
-  const uint64_t bytes_pulled = run_->PeersIn(*view_) * model_bytes_;
-  if (bytes_mixed >= bytes_pulled / 2) mix.distance = statistics_->consensus_distance;
   return mix;
 }
 

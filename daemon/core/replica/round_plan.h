@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "daemon/core/run/run.h"
+#include "proto/exact_mean.h"
 
 namespace weightmesh {
 
@@ -15,7 +16,7 @@ namespace weightmesh {
 enum class RoundKind : uint8_t {
   kTraining,
   kAgreement,  // without training, until the replicas agree: every pull is waited for, in any mode
-  kExact,      // as kAgreement, but by the finite-time graph, which has no redirects
+  kExact,      // of exact_agreement.h: a pull takes any later round, too, and is never redirected
   // The replica joins and has no round yet: it pulls the newest snapshot of each source, and waits
   // for every pull, in any mode.
   kCatchUp,
@@ -31,17 +32,14 @@ struct RoundPlan {
   std::vector<Partners> partners;
   double alpha = 0;  // the mixing weight of each pull
   StepRecord record = {};
+  TreeDelivery tree = {};  // without the repeats
 };
 
 struct MixSummary {
-  // The estimate of the consensus distance, if at least half of the pulled bytes were mixed. The
-  // finite-time graph gives none, because its sources are not random.
-  std::optional<double> distance;
-  // In an agreement: the same estimate from every segment, when a DistanceSweep has just ended.
+  // In an agreement: the estimate of the consensus distance, when a DistanceSweep has just ended.
   std::optional<double> swept_distance;
   bool all_landed = false;  // the data of every pull came, and was intact
   bool all_finite = false;  // no pull was REFUSED
-  bool any_mixed = false;
 };
 
 }  // namespace weightmesh

@@ -29,6 +29,11 @@ void Agreement::Forget() {
   own.consensus_distance = 0;
 }
 
+void Agreement::ForgetPace() {
+  pace_ = absl::InfiniteDuration();
+  publishes_ = 0;
+}
+
 void Agreement::Close() {
   wanted_ = kNoRound;
   Forget();
@@ -40,8 +45,7 @@ void Agreement::Want(Round round, double distance, bool first) {
     trained_ = Round{Value(round) - 1};
     mixed_ = kNoRound;
     estimate_ = kUnknownDistance;
-    pace_ = absl::InfiniteDuration();
-    publishes_ = 0;
+    ForgetPace();
   }
   wanted_ = round;
   distance_ = distance;

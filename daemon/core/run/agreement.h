@@ -41,6 +41,8 @@ class Agreement {
   // The replica publishes `round`. Any other round than that of Want means that the trainer trains
   // again, so the agreement ends.
   void Publish(absl::Time now, Round round);
+  // The rounds so far say nothing about the time of the next ones.
+  void ForgetPace();
   // Ends the agreement, and takes back what this replica has announced.
   void Close();
   // The replica has mixed `round`. `distance` is its estimate of the consensus distance, if every
@@ -55,8 +57,7 @@ class Agreement {
   bool HasUniformSources(Round round) const;
 
   bool is_wanted() const { return wanted_ != kNoRound; }
-  // Whether `distance` is as small as the trainer wants it. Never if the trainer has given up.
-  bool IsNear(double distance) const { return !gives_up() && distance <= distance_; }
+  bool gives_up() const;
   // Whether `round` is exchanged without training.
   bool Covers(Round round) const { return is_wanted() && round == wanted_; }
   // Where all stop, once that is known.
@@ -64,7 +65,6 @@ class Agreement {
 
  private:
   ReplicaInfo& info() const { return run_->Find(replica_)->info; }
-  bool gives_up() const;
   bool IsContent(const ReplicaInfo& info) const { return info.content_at > trained_; }
   bool IsAlone() const;
   void Forget();

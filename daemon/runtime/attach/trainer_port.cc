@@ -88,7 +88,7 @@ void TrainerPort::Update(const UpdatePage& update) {
 
 void TrainerPort::Deliver(const ::weightmesh::Deliver& deliver) {
   reader_.ExpectMixed(deliver.round, deliver.segments);
-  writer_.WriteCollected(deliver.round, deliver.segments, deliver.alpha);
+  writer_.WriteCollected(deliver.round, deliver.segments, deliver.alpha, deliver.tree);
   RingTrainer();
 }
 

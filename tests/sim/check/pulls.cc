@@ -16,6 +16,9 @@ void PullsEndOnce::OnStep(absl::Time, uint32_t node, const Event& event,
       ledger_->Violate(absl::StrCat("a pull of node ", node, " ends that is not open"));
     }
   }
+  if (const auto* again = std::get_if<PullAgainRequested>(&event)) {
+    pulls_again_.insert({node, again->attach});
+  }
   for (const Action& action : actions) {
     if (const auto* start = std::get_if<StartPull>(&action)) Start(node, *start);
     if (const auto* deliver = std::get_if<weightmesh::Deliver>(&action)) Deliver(node, *deliver);
@@ -40,7 +43,8 @@ void PullsEndOnce::Start(uint32_t node, const StartPull& action) {
 
 void PullsEndOnce::Deliver(uint32_t node, const weightmesh::Deliver& action) {
   Round& newest = delivered_[{node, action.attach}];
-  if (action.round <= newest) {
+  const bool is_repeated = pulls_again_.erase({node, action.attach}) > 0;
+  if (action.round < newest || (action.round == newest && !is_repeated)) {
     ledger_->Violate(absl::StrCat("node ", node, " delivers round ", Value(action.round),
                                   " after round ", Value(newest)));
   }

@@ -4,6 +4,7 @@
 
 #include <cstdint>
 #include <map>
+#include <set>
 #include <string>
 #include <utility>
 
@@ -31,6 +32,7 @@ class PullsEndOnce final : public Observer {
   std::map<std::pair<uint32_t, RequestId>, AttachId> open_;
   std::map<uint32_t, RequestId> newest_;                      // by node
   std::map<std::pair<uint32_t, AttachId>, Round> delivered_;  // the newest round of each attach
+  std::set<std::pair<uint32_t, AttachId>> pulls_again_;  // these have asked for the round again
 };
 
 // Compares the counts of the core with those of a trainer that has ended. Returns an empty string,

@@ -95,6 +95,7 @@ struct SimArena {
   Round collected_round{};
   std::vector<FrozenSegment> collected;
   double alpha = 0;
+  TreeDelivery tree;
 };
 
 }  // namespace weightmesh::sim

@@ -247,6 +247,7 @@ void SimNode::Run(const Deliver& action) {
   CheckDeliver(action);
   arena->collected.assign(action.segments.begin(), action.segments.end());
   arena->alpha = action.alpha;
+  arena->tree = action.tree;
   arena->collected_round = action.round;
   if (AttachedTrainer* trainer = Trainer(action.attach)) trainer->OnDoorbell();
 }

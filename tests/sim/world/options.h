@@ -66,6 +66,8 @@ struct SimOptions {
   uint64_t rounds = 100;          // steps that each trainer takes before it leaves
   uint64_t agree_after = 0;       // steps after which each trainer begins a consensus; 0: never
   double epsilon = 1e-12;         // of that consensus
+  ConsensusWay way = ConsensusWay::kTree;
+  uint32_t gossiping_trainers = 0;  // so many, from the first one on, are too old for the tree
   absl::Duration start_timeout = absl::Minutes(10);
 
   // --- the data plane ---

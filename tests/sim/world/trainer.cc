@@ -178,6 +178,9 @@ void SimTrainer::OnDoorbell() {
       } else {
         arena_->collected_round == pending_.round ? Mix() : GiveUpCollect();
       }
+    } else if (wait_ == Wait::kPulledAgain && arena_->tree.repeats_left != repeats_left_) {
+      WaitIsOver();
+      Mix();
     } else if (wait_ == Wait::kCollected && arena_->page.deferrals > deferrals_) {
       WaitIsOver();
       NextStep();
@@ -189,7 +192,9 @@ void SimTrainer::TellWait(WaitKind kind, absl::Duration promise, absl::Duration 
   const bool needs_data =
       kind == WaitKind::kLeave ||
       (kind == WaitKind::kCollect && promise >= options_.founding.config.round_deadline);
-  if (world_->options.follows_progress && needs_data) promise = limit = absl::InfiniteDuration();
+  const bool in_tree = kind == WaitKind::kCollect && arena_->page.all_have_met;
+  if ((world_->options.follows_progress || in_tree) && needs_data)
+    promise = limit = absl::InfiniteDuration();
   for (Observer* observer : world_->observers) {
     observer->OnWait(world_->queue.now(), node_->index(), attach_, kind, promise, limit);
   }
@@ -222,8 +227,9 @@ void SimTrainer::ExpireAt(absl::Time due) {
   process_.PostToSelf(due - world_->queue.now(), [this, token] {
     if (wait_ == Wait::kNothing || token != wait_token_) return;
     const bool daemon_works = std::exchange(pulses_, arena_->page.pulses) != arena_->page.pulses;
-    const bool needs_data = wait_ == Wait::kCollected || wait_ == Wait::kMeeting;
-    if (world_->options.follows_progress && needs_data && daemon_works) {
+    const bool needs_data = wait_ != Wait::kSlot && wait_ != Wait::kFirstRound;
+    const bool in_tree = arena_->page.all_have_met && world_->queue.now() < agreement_->deadline;
+    if ((world_->options.follows_progress || in_tree) && needs_data && daemon_works) {
       return ExpireAt(world_->queue.now() + arena_->collect_wait);
     }
     WaitIsOver();

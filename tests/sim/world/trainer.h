@@ -102,12 +102,13 @@ class SimTrainer final : public AttachedTrainer {
 
  private:
   // The current wait. A token cancels the time limits of earlier waits.
-  enum class Wait { kNothing, kSlot, kCollected, kFirstRound, kMeeting };
+  enum class Wait { kNothing, kSlot, kCollected, kFirstRound, kMeeting, kPulledAgain };
   struct Pending {
     Round round{};
     uint32_t slot = 0;
     bool published = false;
     bool agrees = false;  // exchanged without training
+    bool in_tree = false;
   };
   struct Agreement {
     double epsilon = 0;
@@ -126,6 +127,7 @@ class SimTrainer final : public AttachedTrainer {
   void AfterPublish();
   void Collect();
   void GiveUpCollect();
+  bool PullsCorruptAgain();
   void Mix();
   void FinishMix(const std::vector<SimArena::InboxBuffer>& seen);
   double Add(double weight, double change) const;
@@ -196,9 +198,10 @@ class SimTrainer final : public AttachedTrainer {
   uint64_t abandoned_ = 0;
   uint64_t rejoins_ = 0;
   uint64_t meetings_ = 0;
-  uint64_t deferrals_ = 0;  // of the page, when the wait began
-  uint64_t pulses_ = 0;     // of the page, at the last look
-  uint64_t copy_task_ = 0;  // the last one that is done
+  uint64_t deferrals_ = 0;    // of the page, when the wait began
+  uint64_t pulses_ = 0;       // of the page, at the last look
+  uint64_t copy_task_ = 0;    // the last one that is done
+  uint8_t repeats_left_ = 0;  // of the delivery whose corrupt segments are pulled again
   bool scatters_ = false;
   std::optional<Agreement> agreement_;
   OutcomeCounts outcomes_{};

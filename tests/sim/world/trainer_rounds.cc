@@ -1,5 +1,6 @@
 // Publish, collect and mix, as in client/src/round_driver.cc.
 #include <algorithm>
+#include <bit>
 #include <cmath>
 #include <limits>
 #include <utility>
@@ -55,8 +56,9 @@ void SimTrainer::Exchange() {
 }
 
 void SimTrainer::Publish() {
-  pending_ =
-      Pending{std::max(arena_->next_round, Next(newest_round_)), 0, false, agreement_.has_value()};
+  const bool agrees =
+      agreement_.has_value() && (meetings_ > 0 || agreement_->first_round != kNoRound);
+  pending_ = Pending{std::max(arena_->next_round, Next(newest_round_)), 0, false, agrees};
   if (arena_->leaves_at != kNoRound && pending_.round >= arena_->leaves_at) return LeaveRun();
   if (TryTakeSlot()) return WriteSnapshot();
   Await(Wait::kSlot, arena_->publish_wait, arena_->publish_wait, &SimTrainer::Skip);
@@ -97,6 +99,7 @@ void SimTrainer::WriteSnapshot() {
     arena_->words[pending_.slot] =
         SlotWord(Value(pending_.round), IsLockstep() ? SlotState::kHeld : SlotState::kReadable);
     pending_.published = true;
+    pending_.in_tree = pending_.agrees && arena_->page.all_have_met;
     newest_round_ = pending_.round;
     if (pending_.agrees) {
       const bool first = agreement_->first_round == kNoRound;
@@ -133,8 +136,35 @@ void SimTrainer::GiveUpCollect() {
   AfterMix();
 }
 
+// As client/src/round_tree.cc.
+bool SimTrainer::PullsCorruptAgain() {
+  repeats_left_ = arena_->tree.repeats_left;
+  if (repeats_left_ == 0 || !world_->options.verify) return false;
+  std::vector<MixedSegmentResult> results(arena_->collected.size());
+  bool any_is_corrupt = false;
+  for (uint32_t segment = 0; segment < weights_.size(); ++segment) {
+    const FrozenSegment& frozen = arena_->collected[segment];
+    for (uint32_t block = 0; frozen.delivered && block < 2; ++block) {
+      const SimBlock& landed = arena_->inbox[segment][frozen.buffer].blocks[block];
+      if (landed.IsOf(frozen.source, frozen.source_round, segment, block)) continue;
+      results[segment].outcome = Outcome::kCorrupt;
+      any_is_corrupt = true;
+    }
+  }
+  if (!any_is_corrupt) return false;
+  node_->process().PostToSelf(
+      world_->options.doorbell,
+      [node = node_, attach = attach_, round = pending_.round, results = std::move(results)] {
+        node->Step(PullAgainRequested{attach, round, results});
+      });
+  Await(Wait::kPulledAgain, arena_->collect_wait, options_.founding.config.round_deadline,
+        &SimTrainer::GiveUpCollect);
+  return true;
+}
+
 // Reads the inbox at the beginning and at the end, because nothing may land there meanwhile.
 void SimTrainer::Mix() {
+  if (PullsCorruptAgain()) return;
   std::vector<SimArena::InboxBuffer> seen(arena_->collected.size());
   for (uint32_t pull = 0; pull < seen.size(); ++pull) {
     const FrozenSegment& frozen = arena_->collected[pull];
@@ -178,7 +208,8 @@ MixedRow SimTrainer::MixRow(uint32_t pull, const SimArena::InboxBuffer& seen,
   if (!(inbox == seen)) violate("an inbox that changes meanwhile");
   const RunConfig& config = options_.founding.config;
   if (frozen.source_round < OldestRound(config, pending_.round) ||
-      (config.mode != Mode::kAsync && frozen.source_round != pending_.round)) {
+      (config.mode != Mode::kAsync && !pending_.in_tree && frozen.source_round != pending_.round) ||
+      (pending_.in_tree && frozen.source_round < pending_.round)) {
     violate("another round");
   }
   row.staleness =
@@ -205,7 +236,8 @@ MixedRow SimTrainer::MixRow(uint32_t pull, const SimArena::InboxBuffer& seen,
   }
   const double own = arena_->snapshots[pending_.slot][segment][0].value;
   const double difference = Add(value, -own);
-  weights_[segment] = Add(weights_[segment], arena_->alpha * difference);
+  weights_[segment] =
+      arena_->tree.copies ? value : Add(weights_[segment], arena_->alpha * difference);
   row.outcome = result->outcome = Outcome::kArrived;
   result->difference_squared = difference * difference;
   row.source = world_->TrainerOf(frozen.source);
@@ -227,9 +259,16 @@ void SimTrainer::Agree(double epsilon, absl::Duration timeout) {
 void SimTrainer::Meet() {
   if (pending_.published) return Collect();
   ++meetings_;
-  Ring(MeetingRequested{attach_, agreement_->first_round == kNoRound});
-  const absl::Duration promise = options_.founding.config.round_deadline;
-  Await(Wait::kMeeting, 2 * promise, promise, &SimTrainer::GoOnAgreeing);
+  const ConsensusWay way =
+      index_ < world_->options.gossiping_trainers ? ConsensusWay::kGossip : world_->options.way;
+  uint64_t digest = 0;
+  for (size_t k = 0; arena_->tree.wants_digest && k < weights_.size(); ++k) {
+    digest = Hash64({digest, std::bit_cast<uint64_t>(weights_[k])});
+  }
+  Ring(MeetingRequested{attach_, agreement_->first_round == kNoRound, way, digest});
+  const absl::Duration limit = std::max(agreement_->deadline - world_->queue.now(),
+                                        2 * options_.founding.config.round_deadline);
+  Await(Wait::kMeeting, limit, limit, &SimTrainer::GoOnAgreeing);
 }
 
 void SimTrainer::GoOnAgreeing() {

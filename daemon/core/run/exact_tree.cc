@@ -1,0 +1,128 @@
+// Halves the replicas, and chooses the holders so that all replicas send equally much.
+#include "daemon/core/run/exact_tree.h"
+
+#include <algorithm>
+#include <numeric>
+#include <utility>
+
+namespace weightmesh {
+namespace {
+
+// The indexes 0 to size - 1, sorted by `precedes`. Ties keep their order.
+template <typename Precedes>
+std::vector<uint32_t> SortedIndexes(size_t size, const Precedes& precedes) {
+  std::vector<uint32_t> indexes(size);
+  std::iota(indexes.begin(), indexes.end(), 0);
+  std::stable_sort(indexes.begin(), indexes.end(), precedes);
+  return indexes;
+}
+
+// The halving of the replicas, which stand in a row site by site, and what each has to send.
+class Halving {
+ public:
+  // A stretch of places in the row.
+  struct Group {
+    uint32_t begin = 0;
+    uint32_t end = 0;
+    uint32_t depth = 0;  // 0: all replicas
+
+    uint32_t size() const { return end - begin; }
+    bool Contains(uint32_t place) const { return place >= begin && place < end; }
+  };
+
+  explicit Halving(std::vector<uint64_t> site_of_place)
+      : sites_(std::move(site_of_place)), bytes_(sites_.size()) {}
+
+  // Cuts at the border of a site that is nearest to the middle. REQUIRES: group.size() > 1.
+  std::pair<Group, Group> Halve(Group group) const {
+    const uint32_t middle = group.end - group.size() / 2;
+    const auto [first, last] =
+        std::equal_range(sites_.begin() + group.begin, sites_.begin() + group.end, sites_[middle]);
+    const auto before = static_cast<uint32_t>(first - sites_.begin());
+    const auto after = static_cast<uint32_t>(last - sites_.begin());
+    uint32_t cut = middle;
+    if (after < group.end) cut = after;
+    if (before > group.begin && (after == group.end || middle - before <= after - middle)) {
+      cut = before;
+    }
+    return {{group.begin, cut, group.depth + 1}, {cut, group.end, group.depth + 1}};
+  }
+
+  uint32_t Height(Group all) const {
+    uint32_t height = 0;
+    for (std::vector<Group> open = {all}; !open.empty();) {
+      const Group group = open.back();
+      open.pop_back();
+      height = std::max(height, group.depth);
+      if (group.size() < 2) continue;
+      const auto [left, right] = Halve(group);
+      open.insert(open.end(), {left, right});
+    }
+    return height;
+  }
+
+  // Descends into the half whose replicas have less to send. The holder sends the segment once for
+  // each cut below `group`.
+  uint32_t ChooseHolder(Group group, uint64_t segment_bytes) {
+    const uint32_t depth = group.depth;
+    while (group.size() > 1) {
+      const auto [left, right] = Halve(group);
+      group = BytesOf(left) * right.size() <= BytesOf(right) * left.size() ? left : right;
+    }
+    bytes_[group.begin] += (group.depth - depth) * segment_bytes;
+    return group.begin;
+  }
+
+ private:
+  uint64_t BytesOf(Group group) const {
+    return std::accumulate(bytes_.begin() + group.begin, bytes_.begin() + group.end, uint64_t{0});
+  }
+
+  std::vector<uint64_t> sites_;
+  std::vector<uint64_t> bytes_;  // by place: what the replica sends on the way down
+};
+
+}  // namespace
+
+// The choices within a group depend on no other group. So only the groups of `own` are followed.
+std::vector<TreeRound> PlanExactTree(absl::Span<const uint64_t> sites,
+                                     absl::Span<const uint64_t> segment_bytes, uint32_t own) {
+  const std::vector<uint32_t> row =
+      SortedIndexes(sites.size(), [&](uint32_t a, uint32_t b) { return sites[a] < sites[b]; });
+  const std::vector<uint32_t> largest_first =
+      SortedIndexes(segment_bytes.size(),
+                    [&](uint32_t a, uint32_t b) { return segment_bytes[a] > segment_bytes[b]; });
+  const auto place = static_cast<uint32_t>(std::find(row.begin(), row.end(), own) - row.begin());
+  std::vector<uint64_t> site_of_place(sites.begin(), sites.end());
+  std::sort(site_of_place.begin(), site_of_place.end());
+  Halving halving(std::move(site_of_place));
+
+  Halving::Group group{0, static_cast<uint32_t>(row.size())};
+  const uint32_t height = halving.Height(group);
+  const std::vector<uint32_t> nobody(segment_bytes.size(), own);
+  std::vector<TreeRound> rounds(height, TreeRound{nobody});
+  rounds.resize(size_t{2} * height, TreeRound{nobody, /*alpha=*/1, /*copies=*/true});
+  std::vector<uint32_t> holders(segment_bytes.size());  // of `group`, as places
+  for (uint32_t segment : largest_first) {
+    holders[segment] = halving.ChooseHolder(group, segment_bytes[segment]);
+  }
+  while (group.size() > 1) {
+    auto [near, far] = halving.Halve(group);
+    if (!near.Contains(place)) std::swap(near, far);
+    TreeRound& up = rounds[height - 1 - group.depth];
+    TreeRound& down = rounds[height + group.depth];
+    up.alpha = static_cast<double>(far.size()) / group.size();
+    for (uint32_t segment : largest_first) {
+      const uint32_t holder = holders[segment];
+      const bool is_near = near.Contains(holder);
+      const uint32_t other = halving.ChooseHolder(is_near ? far : near, segment_bytes[segment]);
+      if (holder == place) up.sources[segment] = row[other];
+      if (other == place) down.sources[segment] = row[holder];
+      if (!is_near) holders[segment] = other;
+    }
+    group = near;
+  }
+  return rounds;
+}
+
+}  // namespace weightmesh
