@@ -36,6 +36,7 @@ add_library(weightmesh_control STATIC
   peer/peer_client.cc
   peer/peer_service.cc
   peer/pipe_call.cc
+  peer/pipe_message.cc
   peer/protocol_version.cc
   peer/served_pipes.cc
   watch/event_log.cc

@@ -5,6 +5,8 @@ add_library(weightmesh_transport STATIC
   port_range.cc
   received_frame.cc
   sent_frame.cc
+  stream/pipe_count.cc
+  stream/poll_pause.cc
   stream/stream_links.cc
   stream/stream_links_frames.cc
   stream/stream_transport.cc

@@ -6,6 +6,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <string>
 #include <vector>
 
@@ -62,6 +63,10 @@ class TransportSink {
   // at the end. Never nested. Optional: a transport may also call the methods above without them.
   virtual void OnBatchBegan() {}
   virtual void OnBatchEnded() {}
+  // Runs `task` once the events so far have been handled, perhaps on another thread. So a transport
+  // can take all calls that follow from these events together. `task` must not block. REQUIRES: the
+  // task before has begun.
+  virtual void AfterEvents(const std::function<void()>& task) { task(); }
 };
 
 class Transport {

@@ -20,7 +20,8 @@ weightmesh_tests(control
         watch_feed
         watch_limits watched_state
   LIBRARIES weightmesh_fake_mesh)
-weightmesh_tests(control_stream SOURCES stream_test.cc LIBRARIES weightmesh_conformance weightmesh_fake_mesh)
+weightmesh_tests(control_stream SOURCES pipe_message_test.cc stream_test.cc
+  LIBRARIES weightmesh_conformance weightmesh_fake_mesh)
 
 # Not under ThreadSanitizer: it cannot see how OpenSSL, which is not built for it, orders its threads.
 if(NOT WEIGHTMESH_SANITIZER STREQUAL "thread")

@@ -96,7 +96,7 @@ class StreamFrames {
       case 7: {
         std::string head = input_.Bytes(input_.Byte());
         std::string data = input_.Bytes(input_.Byte());
-        return AnyPipe().Bring({std::move(head), std::move(data)});
+        return AnyPipe().Bring({std::move(head), PipeData(std::move(data))});
       }
       case 8:
         AnyPipe().Drain();

@@ -43,6 +43,19 @@ class DataEventsTest : public testing::Test {
   DataEvents events_{executor_.get(), [this](const Event& event) { fed_.push_back(event); }};
 };
 
+TEST_F(DataEventsTest, ATaskRunsAfterTheEventsOfItsBatch) {
+  std::vector<size_t> fed_before_task;
+  events_.OnBatchBegan();
+  events_.OnPullEnded(RequestId{1}, PullEnd::kLanded);
+  events_.AfterEvents([&] { fed_before_task.push_back(fed_.size()); });
+  events_.OnBatchEnded();
+  EXPECT_TRUE(fed_before_task.empty());
+  executor_->RunPostedSoFar();
+  events_.AfterEvents([&] { fed_before_task.push_back(fed_.size()); });  // without any event
+  Drain();
+  EXPECT_EQ(fed_before_task, (std::vector<size_t>{1, 1}));
+}
+
 TEST_F(DataEventsTest, AFloodOfRequestsLeavesRoomForOthersAndForAllEnds) {
   constexpr uint64_t kFlood = 2 * DataEvents::kUnsolicitedMax;
   for (uint64_t k = 0; k < kFlood / 2; ++k) {

@@ -39,9 +39,13 @@ class ScriptedPipe final : public Pipe {
     incoming_.pop_front();
     return frame;
   }
-  void Write(PipeFrame frame) override {
-    unsent_ += frame.head.size() + frame.data.size();
-    written_.push_back(std::move(frame));
+  void Write(absl::string_view head, absl::Span<const absl::string_view> data) override {
+    written_.push_back({std::string(head), PipeData(JoinParts(data))});
+    unsent_ += head.size() + written_.back().data.size();
+    ++unflushed_;
+  }
+  void Flush() override {
+    if (unflushed_ > 0) messages.push_back(std::exchange(unflushed_, 0));
   }
   size_t unsent_bytes() const override { return unsent_; }
   void Close(const absl::Status& /*reason*/) override { is_closed_ = true; }
@@ -53,12 +57,14 @@ class ScriptedPipe final : public Pipe {
 
   bool trusted = true;
   bool outdated = false;
+  std::vector<size_t> messages;  // the number of frames in each
 
  private:
   std::function<void()> wake_ = [] {};
   std::deque<PipeFrame> incoming_;
   std::vector<PipeFrame> written_;
   size_t unsent_ = 0;
+  size_t unflushed_ = 0;
   bool is_closed_ = false;
   std::optional<std::string> ended_;
 };
@@ -77,6 +83,7 @@ class ScriptedStream final : private TransportSink, private StreamLinks::Observe
   // Lets the links look at all pipes that have woken.
   void Settle() {
     while (!woken_.empty()) links.Handle(links.Fetch(woken_.extract(woken_.begin()).value()));
+    links.Flush();
   }
 
  private:
@@ -116,7 +123,8 @@ class ScriptedStream final : private TransportSink, private StreamLinks::Observe
 // A frame whose head is `head`, without a record.
 template <typename Head>
 PipeFrame FrameOf(const Head& head, std::string data = "") {
-  return {std::string(reinterpret_cast<const char*>(&head), sizeof head), std::move(data)};
+  return {std::string(reinterpret_cast<const char*>(&head), sizeof head),
+          PipeData(std::move(data))};
 }
 
 }  // namespace weightmesh

@@ -14,7 +14,7 @@ weightmesh_compile_as_test(weightmesh_conformance)
 
 weightmesh_tests(transport_conformance SOURCES conformance_loopback.cc
   LIBRARIES weightmesh_conformance weightmesh_fault_transport LABELS core)
-weightmesh_tests(transport QUICK fault fault_seed port_range received_frame stopped_transfer stream_links
+weightmesh_tests(transport QUICK fault fault_seed pipe_count port_range received_frame stopped_transfer stream_links
   LIBRARIES weightmesh_transport_node weightmesh_fault_transport LABELS core)
 weightmesh_tests(transport_gpu QUICK gpu_copies
   LIBRARIES weightmesh_transport_node GPU_DOUBLE ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_DEVICES=2)

@@ -1,7 +1,11 @@
 // The limits of the stream, against peers that do not read, dial too often, or send false pieces.
 #include <gtest/gtest.h>
 
+#include <algorithm>
+#include <cstring>
+
 #include "daemon/transport/sent_frame.h"
+#include "daemon/transport/stream/poll_pause.h"
 #include "tests/testing/scripted_pipes.h"
 
 namespace weightmesh {
@@ -52,6 +56,7 @@ TEST(StreamLinks, APeerThatDoesNotReadHoldsLittleAndLosesItsPipe) {
 TEST(StreamLinks, AcceptedPipesAreLimitedForEachPeerAndInAll) {
   StreamOptions options;
   options.accepted_max = 6;
+  options.accepted_per_peer_max = 4;
   ScriptedStream stream(options);
   for (int k = 0; k < 6; ++k) stream.links.Accept(kPeer, stream.NewPipe());
   for (uint64_t k = 2; k < 6; ++k) stream.links.Accept({k, k}, stream.NewPipe());
@@ -102,6 +107,187 @@ TEST(StreamLinks, AnIdlePipeThatBreaksIsDialedAgainWithoutNotice) {
     EXPECT_EQ(stream.pulls_ended.at(RequestId{id}), PullEnd::kLanded);
   }
   EXPECT_EQ(stream.links_down, 0);
+}
+
+TEST(StreamLinks, TheReplyToASegmentLeavesWithTheNextRequests) {
+  ScriptedStream stream({});
+  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  std::vector<std::byte> landing(4);
+  stream.links.Pull(RequestOf(1), HostRegion(landing));
+  stream.Settle();
+  ScriptedPipe& pipe = *stream.pipes[0];
+  pipe.Bring(PieceOf(1, 4, 0, "abcd"));
+  stream.Settle();
+  EXPECT_EQ(pipe.messages, (std::vector<size_t>{1}));
+  stream.links.Pull(RequestOf(2), HostRegion(landing));
+  stream.links.Pull(RequestOf(3), HostRegion(landing));
+  stream.links.FlushReplies();
+  EXPECT_EQ(pipe.messages, (std::vector<size_t>{1, 3}));
+
+  pipe.Bring(PieceOf(2, 4, 0, "abcd"));
+  stream.Settle();
+  EXPECT_TRUE(stream.links.holds_replies());
+  stream.links.FlushReplies();
+  EXPECT_EQ(pipe.messages, (std::vector<size_t>{1, 3, 1})) << "no request has followed";
+}
+
+TEST(StreamLinks, ALargeFirstSegmentIsAnnouncedInAMessageOfItsOwn) {
+  ScriptedStream stream({});
+  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  const std::vector<std::byte> segment(32 << 10);
+  for (uint64_t id = 1; id <= 2; ++id) {
+    stream.links.Send(DataFor(id), HostRegion(segment), SendId{id});
+    stream.Settle();
+  }
+  EXPECT_EQ(stream.pipes[0]->messages, (std::vector<size_t>{1, 1, 1}));
+  EXPECT_EQ(stream.pipes[0]->Drain().at(0).data.size(), 0U);
+}
+
+// How many of `count` segments of 128 KiB a pipe is given at once.
+size_t SegmentsQueuedOf(uint64_t count) {
+  ScriptedStream stream({});
+  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  const std::vector<std::byte> segment(128 << 10);
+  for (uint64_t id = 1; id <= count; ++id) {
+    stream.links.Send(DataFor(id), HostRegion(segment), SendId{id});
+  }
+  return stream.pipes[0]->unsent_bytes() / segment.size();
+}
+
+TEST(StreamLinks, AMessageIsLargeOnlyIfOthersFollowIt) {
+  EXPECT_EQ(SegmentsQueuedOf(2), 1U);
+  EXPECT_EQ(SegmentsQueuedOf(4), 2U);
+  EXPECT_EQ(SegmentsQueuedOf(100), 3U);
+}
+
+void BringRequest(ScriptedPipe* pipe, uint64_t id) {
+  pipe->Bring(FrameOf(MakeRequestFrame(kReceiveToken, RequestOf(id), /*takes_push=*/true).frame));
+}
+
+TEST(StreamLinks, AnswersTakeThePipeOfTheirRequestWhileThatIsRemembered) {
+  StreamOptions options;
+  options.requests_max = 3;
+  ScriptedStream stream(options);
+  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  for (int k = 0; k < 2; ++k) stream.links.Accept(kPeer, stream.NewPipe());
+  BringRequest(stream.pipes[0].get(), 1);
+  BringRequest(stream.pipes[0].get(), 2);
+  BringRequest(stream.pipes[1].get(), 3);
+  stream.Settle();
+  const std::vector<std::byte> segment(10);
+  stream.links.Answer(AnswerTo(RequestOf(1), wire::Verdict::kWaiting));
+  stream.links.Send(DataFor(1), HostRegion(segment), SendId{1});
+  stream.links.Send(DataFor(3), HostRegion(segment), SendId{3});
+  EXPECT_EQ(stream.pipes[0]->Drain().size(), 2U);
+  EXPECT_EQ(stream.pipes[1]->Drain().size(), 1U);
+
+  for (uint64_t id = 4; id <= 6; ++id) BringRequest(stream.pipes[1].get(), id);
+  stream.Settle();
+  stream.links.Send(DataFor(2), HostRegion(segment), SendId{2});
+  EXPECT_EQ(stream.pipes[1]->Drain().size(), 1U) << "the limit was reached";
+}
+
+// A reader that keeps 32 pulls open at a source 100 ms away. Each pipe carries one in that time.
+class FarReader {
+ public:
+  static constexpr uint64_t kSegmentBytes = 64 << 10;
+
+  explicit FarReader(StreamOptions options = {}) : stream(std::move(options)) {
+    stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  }
+
+  // An earlier release answers over the newest pipe.
+  void Run(int round_trips, bool is_earlier_release) {
+    for (int trip = 0; trip < round_trips; ++trip) {
+      while (last_id_ - stream.pulls_ended.size() < 32) Pull();
+      stream.links.SetTime(now_ += absl::Milliseconds(100));
+      for (size_t k = 0; k < stream.pipes.size(); ++k) {
+        const size_t answering = is_earlier_release ? stream.pipes.size() - 1 : k;
+        for (const PipeFrame& frame : stream.pipes[k]->Drain()) {
+          wire::PullRequestFrame request{};
+          if (frame.head.size() != sizeof request) continue;
+          std::memcpy(&request, frame.head.data(), sizeof request);
+          asked_[answering].push_back(request.request_id);
+          stream.pipes[answering]->Bring(PieceOf(request.request_id, kSegmentBytes, 0, ""));
+        }
+        if (asked_[k].empty()) continue;
+        stream.pipes[k]->Bring(
+            PieceOf(asked_[k].front(), kSegmentBytes, 0, std::string(kSegmentBytes, 'x')));
+        asked_[k].pop_front();
+      }
+      stream.Settle();
+    }
+    for (const auto& [id, end] : stream.pulls_ended) EXPECT_EQ(end, PullEnd::kLanded);
+  }
+
+  size_t open_pipes() const {
+    return std::ranges::count_if(stream.pipes, [](const auto& pipe) { return !pipe->is_closed(); });
+  }
+
+  ScriptedStream stream;
+
+ private:
+  void Pull() {
+    PullRequest request = RequestOf(++last_id_);
+    request.round_trip_us = 100'000;
+    stream.links.Pull(request, HostRegion(landing_));
+  }
+
+  std::vector<std::byte> landing_ = std::vector<std::byte>(kSegmentBytes);
+  std::map<size_t, std::deque<uint64_t>> asked_;  // by the pipe that will carry the answer
+  uint64_t last_id_ = 0;
+  absl::Time now_;
+};
+
+TEST(StreamLinks, AFarSourceGetsMorePipesAndAllCarryData) {
+  FarReader reader;
+  reader.Run(150, /*is_earlier_release=*/false);
+  EXPECT_EQ(reader.stream.pipes.size(), kPipesOfLinkMax);
+  const size_t before = reader.stream.pulls_ended.size();
+  reader.Run(10, /*is_earlier_release=*/false);
+  EXPECT_EQ(reader.stream.pulls_ended.size() - before, 10 * kPipesOfLinkMax);
+}
+
+TEST(StreamLinks, MorePipesLeaveRoomForOtherSources) {
+  StreamOptions options;
+  options.dialed_max = 6;
+  FarReader reader(options);
+  reader.Run(150, /*is_earlier_release=*/false);
+  EXPECT_EQ(reader.stream.pipes.size(), 3U);
+}
+
+TEST(StreamLinks, ASourceOfAnEarlierReleaseKeepsOnePipeAndLosesNoPull) {
+  FarReader reader;
+  reader.Run(150, /*is_earlier_release=*/true);
+  ASSERT_EQ(reader.stream.pipes.size(), 2U);
+  EXPECT_EQ(reader.open_pipes(), 1U);
+  EXPECT_FALSE(reader.stream.pipes[1]->is_closed());
+  EXPECT_GE(reader.stream.pulls_ended.size(), 150U);
+}
+
+TEST(StreamLinks, PollsPauseOnlyWhileDataIsExpected) {
+  constexpr size_t kBytes = 200'000;
+  ScriptedStream stream({});
+  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  std::vector<std::byte> landing(kBytes);
+  for (uint64_t id = 1; id <= 2; ++id) stream.links.Pull(RequestOf(id), HostRegion(landing));
+  stream.links.SetTime(absl::UnixEpoch() + absl::Seconds(1));
+  stream.pipes[0]->Bring(PieceOf(1, kBytes, 0, std::string(kBytes, 'x')));
+  stream.Settle();
+  EXPECT_GT(stream.links.poll_pause(), absl::ZeroDuration());
+  const PullAnswer waits = AnswerTo(RequestOf(2), wire::Verdict::kWaiting);
+  stream.pipes[0]->Bring(FrameOf(MakeAnswerFrame(kReceiveToken, waits, 0).frame));
+  stream.Settle();
+  EXPECT_EQ(stream.links.poll_pause(), absl::ZeroDuration());
+}
+
+TEST(PollPause, IsShortAgainstTheOpenPullsAndTheSocketsBuffers) {
+  EXPECT_EQ(PollPauseFor(1'000'000, 25e6), absl::Milliseconds(3));
+  EXPECT_EQ(PollPauseFor(200'000, 25e6), absl::Milliseconds(1));
+  EXPECT_EQ(PollPauseFor(100'000'000, 131'072e3), absl::Milliseconds(1));
+  EXPECT_EQ(PollPauseFor(100'000'000, 1e9), absl::ZeroDuration()) << "a fast link";
+  EXPECT_EQ(PollPauseFor(100'000, 1e6), absl::ZeroDuration()) << "a small model";
+  EXPECT_EQ(PollPauseFor(1'000'000, 0), absl::ZeroDuration()) << "no rate yet";
 }
 
 }  // namespace

@@ -1,9 +1,12 @@
 // The client's reactor of a pipe.
 #include "daemon/control/peer/dialed_pipe.h"
 
+#include <grpcpp/generic/generic_stub.h>
+
 #include <string>
 #include <utility>
 
+#include "absl/strings/str_cat.h"
 #include "absl/time/clock.h"
 #include "daemon/control/access/tls_port.h"
 #include "daemon/control/base/message_limits.h"
@@ -28,7 +31,7 @@ std::string WhyPipeEnded(const grpc::Status& status) {
 }
 
 class DialedPipe final : public PipeCall,
-                         private grpc::ClientBidiReactor<v1::PipeMessage, v1::PipeMessage> {
+                         private grpc::ClientBidiReactor<grpc::ByteBuffer, grpc::ByteBuffer> {
  public:
   DialedPipe(NodeId callee, DialedPipeOptions options)
       : PipeCall(/*is_caller=*/true),
@@ -40,7 +43,8 @@ class DialedPipe final : public PipeCall,
     if (const absl::Status allowed = options_.on_begin(&context_); !allowed.ok()) {
       return NeverBegins(std::string(allowed.message()));
     }
-    options_.stub->async()->OpenPipe(&context_, this);
+    const std::string method = absl::StrCat("/", v1::PeerService::service_full_name(), "/OpenPipe");
+    grpc::GenericStub(options_.channel).PrepareBidiStreamingCall(&context_, method, {}, this);
     AddHold();  // until Release, since operations begin outside of reactions, too
     Begin();
     SendHello(ToProto(request));
@@ -60,8 +64,8 @@ class DialedPipe final : public PipeCall,
   }
 
  private:
-  void BeginRead(v1::PipeMessage* message) override { StartRead(message); }
-  void BeginWrite(const v1::PipeMessage* message) override { StartWrite(message); }
+  void BeginRead(grpc::ByteBuffer* message) override { StartRead(message); }
+  void BeginWrite(const grpc::ByteBuffer* message) override { StartWrite(message); }
   void EndWrites() override { StartWritesDone(); }
   void Cancel() override { context_.TryCancel(); }
   void Release(const absl::Status& /*status*/) override { RemoveHold(); }

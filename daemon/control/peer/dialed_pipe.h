@@ -15,7 +15,7 @@
 namespace weightmesh {
 
 struct DialedPipeOptions {
-  v1::PeerService::Stub* stub = nullptr;   // must live until on_end
+  std::shared_ptr<grpc::Channel> channel;  // may be null if on_begin refuses the call
   std::shared_ptr<Gatekeeper> gatekeeper;  // null: plaintext
   // Called before the call begins. An error ends the pipe.
   std::function<absl::Status(grpc::ClientContext*)> on_begin;

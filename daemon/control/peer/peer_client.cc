@@ -199,7 +199,7 @@ class PeerClient::Impl {
       connection = ConnectionTo(address, ChannelUse::kBulk);
     }
     DialedPipeOptions options;
-    options.stub = connection == nullptr ? nullptr : connection->stub.get();
+    options.channel = connection == nullptr ? nullptr : connection->channel;
     options.gatekeeper = options_.gatekeeper;
     options.on_begin = [calls = calls_, dialable](grpc::ClientContext* context) {
       return dialable.ok() ? calls->Add(context) : dialable;

@@ -58,7 +58,15 @@ std::string HostOfCaller(const std::string& peer) {
   return parsed.ok() ? parsed->host : "";
 }
 
-class PeerServiceImpl final : public v1::PeerService::CallbackService {
+// As PeerService::CallbackService, but OpenPipe has its messages as bytes (pipe_message.h).
+using Rpc = v1::PeerService;
+using MembershipMethods = Rpc::WithCallbackMethod_Sync<Rpc::WithCallbackMethod_Gossip<
+    Rpc::WithCallbackMethod_IndirectProbe<Rpc::WithCallbackMethod_Probe<Rpc::Service>>>>;
+using UnaryMethods = Rpc::WithCallbackMethod_Connect<
+    Rpc::WithCallbackMethod_GetSchema<Rpc::WithCallbackMethod_GetBlob<
+        Rpc::WithCallbackMethod_TryBack<Rpc::WithCallbackMethod_AwaitTunnels<MembershipMethods>>>>>;
+
+class PeerServiceImpl final : public Rpc::WithRawCallbackMethod_OpenPipe<UnaryMethods> {
  public:
   PeerServiceImpl(PeerHandler* handler, ServedPipes* pipes, std::shared_ptr<Gatekeeper> gatekeeper)
       : handler_(handler), pipes_(pipes), gatekeeper_(std::move(gatekeeper)) {}
@@ -208,7 +216,7 @@ class PeerServiceImpl final : public v1::PeerService::CallbackService {
     return reply->reactor();
   }
 
-  grpc::ServerBidiReactor<v1::PipeMessage, v1::PipeMessage>* OpenPipe(
+  grpc::ServerBidiReactor<grpc::ByteBuffer, grpc::ByteBuffer>* OpenPipe(
       grpc::CallbackServerContext* context) override {
     return pipes_->Serve(context, [this, context](const v1::PipeHello& hello) {
       return CheckSender(*context, hello);

@@ -2,9 +2,10 @@
 #include "daemon/control/peer/pipe_call.h"
 
 #include <utility>
+#include <vector>
 
 #include "daemon/control/base/message_limits.h"
-#include "daemon/control/peer/convert_links.h"
+#include "daemon/control/peer/pipe_message.h"
 
 namespace weightmesh {
 namespace {
@@ -12,12 +13,13 @@ namespace {
 // gRPC reads on while the owner has less than this to take.
 constexpr size_t kReadAheadBytes = size_t{1} << 20;
 // Frames are joined into one message up to this size.
-constexpr size_t kJoinedBytes = size_t{256} << 10;
+constexpr size_t kJoinedBytes = size_t{1} << 20;
 
 // Empty frames take memory, too.
 size_t BytesOf(const PipeFrame& frame) {
   return sizeof frame + frame.head.size() + frame.data.size();
 }
+size_t BytesOf(const grpc::Slice& frame) { return sizeof frame + frame.size(); }
 
 }  // namespace
 
@@ -40,7 +42,7 @@ void PipeCall::Break(std::string reason) {
 }
 
 void PipeCall::SetWake(std::function<void()> wake) {
-  const MutexLock lock(&mutex_);
+  const MutexLock lock(&wake_mutex_);
   wake_ = std::move(wake);
 }
 
@@ -52,17 +54,25 @@ std::optional<PipeFrame> PipeCall::Read() {
     frame = std::move(in_.front());
     in_.pop_front();
     in_bytes_ -= BytesOf(*frame);
+    if (is_reading_) return frame;
   }
   Pump();
   return frame;
 }
 
-void PipeCall::Write(PipeFrame frame) {
+void PipeCall::Write(absl::string_view head, absl::Span<const absl::string_view> data) {
+  grpc::Slice frame = EncodePipeFrame(head, data);
+  const MutexLock lock(&mutex_);
+  if (closing_.has_value()) return;
+  out_bytes_ += BytesOf(frame);
+  out_.push_back(std::move(frame));
+}
+
+void PipeCall::Flush() {
   {
     const MutexLock lock(&mutex_);
-    if (closing_.has_value()) return;
-    out_bytes_ += BytesOf(frame);
-    out_.push_back(std::move(frame));
+    if (out_.empty()) return;
+    is_flushed_ = true;
   }
   Pump();
 }
@@ -76,6 +86,7 @@ void PipeCall::Close(const absl::Status& reason) {
   {
     const MutexLock lock(&mutex_);
     if (!closing_.has_value()) closing_ = reason;
+    is_flushed_ = true;
   }
   Pump();
 }
@@ -112,8 +123,11 @@ void PipeCall::ReadDone(bool ok) {
     const MutexLock lock(&mutex_);
     is_first = !has_heard_hello_;
   }
-  absl::Status good = ok ? CheckFrames(reading_) : absl::OkStatus();
-  if (ok && good.ok() && is_first) good = OnHello(reading_.hello());
+  absl::StatusOr<DecodedPipeMessage> message =
+      ok ? DecodePipeMessage(reading_) : DecodedPipeMessage{};
+  reading_.Clear();
+  absl::Status good = message.status();
+  if (ok && good.ok() && is_first) good = OnHello(message->hello);
   {
     const MutexLock lock(&mutex_);
     is_reading_ = !good.ok();  // nothing more is read after a fault
@@ -124,13 +138,13 @@ void PipeCall::ReadDone(bool ok) {
       broken_ = std::string(good.message());
     } else if (ok) {
       has_heard_hello_ = true;
-      for (v1::PipeFrame& frame : *reading_.mutable_frames()) {
-        in_.push_back({std::move(*frame.mutable_head()), std::move(*frame.mutable_data())});
-        in_bytes_ += BytesOf(in_.back());
+      for (PipeFrame& frame : message->frames) {
+        in_bytes_ += BytesOf(frame);
+        in_.push_back(std::move(frame));
       }
-      Wake();
     }
   }
+  if (ok && good.ok()) Wake();
   Pump();
 }
 
@@ -139,42 +153,45 @@ void PipeCall::WriteDone(bool ok) {
     const MutexLock lock(&mutex_);
     is_writing_ = false;
     writes_ended_ |= !ok;
-    writing_.clear_hello();
+    writing_.Clear();
   }
   Pump();
 }
 
 void PipeCall::Done(std::string reason) {
   const std::shared_ptr<PipeCall> last_use = std::move(self_);
-  const MutexLock lock(&mutex_);
-  ended_ = broken_.value_or(std::move(reason));
+  {
+    const MutexLock lock(&mutex_);
+    ended_ = broken_.value_or(std::move(reason));
+  }
   Wake();
 }
 
 // --- operations ---
 
 void PipeCall::Wake() {
+  const MutexLock lock(&wake_mutex_);
   if (wake_) wake_();
 }
 
 bool PipeCall::FillMessage() {
-  writing_.clear_frames();
+  std::vector<grpc::Slice> fields;
   if (hello_.has_value()) {
-    *writing_.mutable_hello() = *std::exchange(hello_, std::nullopt);
+    fields.push_back(EncodePipeHello(*hello_));
+    hello_.reset();
     has_sent_hello_ = true;
-    return true;
+  } else if (has_sent_hello_ && has_heard_hello_ && is_flushed_) {
+    size_t bytes = 0;
+    while (!out_.empty() && bytes < kJoinedBytes && fields.size() < kPipeFramesMax) {
+      bytes += BytesOf(out_.front());
+      fields.push_back(std::move(out_.front()));
+      out_.pop_front();
+    }
+    out_bytes_ -= bytes;
+    is_flushed_ = !out_.empty();
   }
-  if (!has_sent_hello_ || !has_heard_hello_ || out_.empty()) return false;
-  size_t bytes = 0;
-  while (!out_.empty() && bytes < kJoinedBytes && writing_.frames_size() < kPipeFramesMax) {
-    bytes += BytesOf(out_.front());
-    v1::PipeFrame* frame = writing_.add_frames();
-    frame->set_head(std::move(out_.front().head));
-    frame->set_data(std::move(out_.front().data));
-    out_.pop_front();
-  }
-  out_bytes_ -= bytes;
-  Wake();
+  if (fields.empty()) return false;
+  grpc::ByteBuffer(fields.data(), fields.size()).Swap(&writing_);
   return true;
 }
 
@@ -208,13 +225,17 @@ void PipeCall::Pump() {
   for (bool is_mine = false;; is_mine = true) {
     Operation operation = Operation::kNone;
     absl::Status status;
+    bool has_new_room = false;
     {
       const MutexLock lock(&mutex_);
       if (is_pumping_ && !is_mine) return;
+      const size_t unsent = out_bytes_;
       operation = Next();
+      has_new_room = unsent >= kPipeRoomBytes && out_bytes_ < unsent;
       is_pumping_ = operation != Operation::kNone;
       if (operation == Operation::kRelease) status = closing_.value_or(absl::OkStatus());
     }
+    if (has_new_room) Wake();
     switch (operation) {
       case Operation::kNone:
         return;

@@ -2,6 +2,9 @@
 // reactors of caller (dialed_pipe.cc) and callee (served_pipes.cc) derive from it. Thread-safe.
 #pragma once
 
+#include <grpcpp/support/byte_buffer.h>
+#include <grpcpp/support/slice.h>
+
 #include <cstddef>
 #include <deque>
 #include <functional>
@@ -24,7 +27,8 @@ class PipeCall : public Pipe, public std::enable_shared_from_this<PipeCall> {
 
   void SetWake(std::function<void()> wake) override;
   std::optional<PipeFrame> Read() override;
-  void Write(PipeFrame frame) override;
+  void Write(absl::string_view head, absl::Span<const absl::string_view> data) override;
+  void Flush() override;
   size_t unsent_bytes() const override;
   void Close(const absl::Status& reason) override;
   std::optional<std::string> end() const override;
@@ -34,8 +38,8 @@ class PipeCall : public Pipe, public std::enable_shared_from_this<PipeCall> {
   explicit PipeCall(bool is_caller) : is_caller_(is_caller) {}
 
   // gRPC's operations. They are called one at a time, without a lock, and none after Release.
-  virtual void BeginRead(v1::PipeMessage* message) = 0;
-  virtual void BeginWrite(const v1::PipeMessage* message) = 0;
+  virtual void BeginRead(grpc::ByteBuffer* message) = 0;
+  virtual void BeginWrite(const grpc::ByteBuffer* message) = 0;
   virtual void EndWrites() = 0;  // only for the caller
   virtual void Cancel() = 0;
   virtual void Release(const absl::Status& status) = 0;
@@ -56,23 +60,27 @@ class PipeCall : public Pipe, public std::enable_shared_from_this<PipeCall> {
   void Pump();
   Operation Next() ABSL_EXCLUSIVE_LOCKS_REQUIRED(mutex_);
   bool FillMessage() ABSL_EXCLUSIVE_LOCKS_REQUIRED(mutex_);
-  void Wake() ABSL_EXCLUSIVE_LOCKS_REQUIRED(mutex_);
+  void Wake() ABSL_LOCKS_EXCLUDED(mutex_);
 
   const bool is_caller_;
-  v1::PipeMessage reading_;  // gRPC's while is_reading_
-  v1::PipeMessage writing_;  // gRPC's while is_writing_
+  grpc::ByteBuffer reading_;  // gRPC's while is_reading_
+  grpc::ByteBuffer writing_;  // gRPC's while is_writing_
   std::shared_ptr<PipeCall> self_;
 
+  // A lock of its own, or the woken owner would at once wait for mutex_.
+  Mutex wake_mutex_;
+  std::function<void()> wake_ ABSL_GUARDED_BY(wake_mutex_);
+
   mutable Mutex mutex_;
-  std::function<void()> wake_ ABSL_GUARDED_BY(mutex_);
   std::deque<PipeFrame> in_ ABSL_GUARDED_BY(mutex_);
-  std::deque<PipeFrame> out_ ABSL_GUARDED_BY(mutex_);
+  std::deque<grpc::Slice> out_ ABSL_GUARDED_BY(mutex_);  // one for each frame
   size_t in_bytes_ ABSL_GUARDED_BY(mutex_) = 0;
   size_t out_bytes_ ABSL_GUARDED_BY(mutex_) = 0;
   std::optional<v1::PipeHello> hello_ ABSL_GUARDED_BY(mutex_);   // still to be sent
   std::optional<absl::Status> closing_ ABSL_GUARDED_BY(mutex_);  // Close was called
   std::optional<std::string> broken_ ABSL_GUARDED_BY(mutex_);    // Break was called
   std::optional<std::string> ended_ ABSL_GUARDED_BY(mutex_);
+  bool is_flushed_ ABSL_GUARDED_BY(mutex_) = false;  // until out_ is empty
   bool has_sent_hello_ ABSL_GUARDED_BY(mutex_) = false;
   bool has_heard_hello_ ABSL_GUARDED_BY(mutex_) = false;
   bool is_pumping_ ABSL_GUARDED_BY(mutex_) = false;

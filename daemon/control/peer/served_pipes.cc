@@ -15,7 +15,7 @@ namespace weightmesh {
 namespace {
 
 class ServedPipe final : public PipeCall,
-                         public grpc::ServerBidiReactor<v1::PipeMessage, v1::PipeMessage> {
+                         public grpc::ServerBidiReactor<grpc::ByteBuffer, grpc::ByteBuffer> {
  public:
   ServedPipe(grpc::CallbackServerContext* context, PipeHandler* handler,
              std::shared_ptr<Gatekeeper> gatekeeper, ServedPipes::CheckHello check)
@@ -33,8 +33,8 @@ class ServedPipe final : public PipeCall,
   bool is_outdated() const override { return false; }  // the caller decides that
 
  private:
-  void BeginRead(v1::PipeMessage* message) override { StartRead(message); }
-  void BeginWrite(const v1::PipeMessage* message) override { StartWrite(message); }
+  void BeginRead(grpc::ByteBuffer* message) override { StartRead(message); }
+  void BeginWrite(const grpc::ByteBuffer* message) override { StartWrite(message); }
   void EndWrites() override {}
   void Cancel() override { context_->TryCancel(); }
   void Release(const absl::Status& status) override { Finish(ToGrpcStatus(status)); }
@@ -69,7 +69,7 @@ class ServedPipe final : public PipeCall,
 
 }  // namespace
 
-grpc::ServerBidiReactor<v1::PipeMessage, v1::PipeMessage>* ServedPipes::Serve(
+grpc::ServerBidiReactor<grpc::ByteBuffer, grpc::ByteBuffer>* ServedPipes::Serve(
     grpc::CallbackServerContext* context, CheckHello check) {
   const auto call = std::make_shared<ServedPipe>(context, handler_, gatekeeper_, std::move(check));
   call->Begin();

@@ -27,7 +27,7 @@ class ServedPipes {
   PipeHandler* handler() const { return handler_; }
 
   // The reactor of a new call, for gRPC.
-  grpc::ServerBidiReactor<v1::PipeMessage, v1::PipeMessage>* Serve(
+  grpc::ServerBidiReactor<grpc::ByteBuffer, grpc::ByteBuffer>* Serve(
       grpc::CallbackServerContext* context, CheckHello check);
 
   // Breaks off all pipes, so that the server need not wait for them.

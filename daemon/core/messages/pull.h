@@ -29,6 +29,7 @@ struct PullRequest {
   bool takes_push = false;  // the source may send the data without a rendezvous (proto/wire.h)
   StepRecord record = {};   // of the reader
   DataPath path = DataPath::kTcp;  // source's side only: the path by which it came
+  uint32_t round_trip_us = 0;      // reader's side only: the least one to `peer`; 0: not measured
 };
 
 // The answer of a source.

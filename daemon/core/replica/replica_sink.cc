@@ -184,6 +184,8 @@ PullRequest ReplicaSink::RequestFor(uint32_t row, const Member& source) const {
   if (kind_ == RoundKind::kFirstCopy) request.oldest_round = Round{wire::kFirstWeights};
   request.segment = SegmentOf(row);
   request.takes_push = true;
+  request.round_trip_us =
+      static_cast<uint32_t>(absl::ToInt64Microseconds(context_->LeastRoundTrip(source.node)));
   request.record = record_;
   request.remaining_ms =
       RemainingMs(std::min(hard_deadline_ - context_->now(), times_.round_deadline));

@@ -41,6 +41,14 @@ void DataEvents::OnBatchEnded() {
   PostDrain();
 }
 
+void DataEvents::AfterEvents(const std::function<void()>& task) {
+  {
+    MutexLock lock(&mutex_);
+    after_gathered_ = task;
+  }
+  PostDrain();
+}
+
 std::map<NodeId, FrameRefusals> DataEvents::refused() const {
   MutexLock lock(&mutex_);
   return refused_;
@@ -82,22 +90,25 @@ void DataEvents::PostDrain() {
   if (in_batch_) return;
   {
     MutexLock lock(&mutex_);
-    if (posted_ || gathered_.empty()) return;
+    if (posted_ || (gathered_.empty() && !after_gathered_)) return;
     posted_ = true;
   }
   executor_->Post([this] { Drain(); });
 }
 
 void DataEvents::Drain() {
+  std::function<void()> after;
   {
     MutexLock lock(&mutex_);
     std::swap(gathered_, draining_);
+    std::swap(after_gathered_, after);
     unsolicited_ = 0;
     unsolicited_by_peer_.clear();
     posted_ = false;
   }
   for (const Event& event : draining_) feed_(event);
   draining_.clear();
+  if (after) after();
 }
 
 }  // namespace weightmesh

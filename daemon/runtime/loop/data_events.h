@@ -38,6 +38,7 @@ class DataEvents final : public TransportSink {
   void OnFrameRefused(NodeId peer, FrameRefusal reason) override;
   void OnBatchBegan() override;
   void OnBatchEnded() override;
+  void AfterEvents(const std::function<void()>& task) override;
 
   // Refused frames by sender; a zero NodeId: unknown. Any thread.
   std::map<NodeId, FrameRefusals> refused() const;
@@ -56,6 +57,7 @@ class DataEvents final : public TransportSink {
 
   mutable Mutex mutex_;
   std::vector<Event> gathered_ ABSL_GUARDED_BY(mutex_);
+  std::function<void()> after_gathered_ ABSL_GUARDED_BY(mutex_);
   size_t unsolicited_ ABSL_GUARDED_BY(mutex_) = 0;
   absl::flat_hash_map<NodeId, size_t> unsolicited_by_peer_ ABSL_GUARDED_BY(mutex_);
   bool posted_ ABSL_GUARDED_BY(mutex_) = false;

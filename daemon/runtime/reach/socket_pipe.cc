@@ -38,15 +38,16 @@ class SocketPipe final : public Pipe {
     if (ended_.has_value()) return std::nullopt;
     std::array<char, kSocketReadBytes> buffer;
     const ssize_t bytes = recv(socket_.get(), buffer.data(), buffer.size(), MSG_DONTWAIT);
-    if (bytes > 0) return PipeFrame{"", std::string(buffer.data(), static_cast<size_t>(bytes))};
+    if (bytes > 0) {
+      return PipeFrame{"", PipeData(std::string(buffer.data(), static_cast<size_t>(bytes)))};
+    }
     if (bytes == 0 || errno != EAGAIN) ended_ = bytes == 0 ? "it was closed" : strerror(errno);
     return std::nullopt;
   }
 
-  void Write(PipeFrame frame) override {
+  void Write(absl::string_view /*head*/, absl::Span<const absl::string_view> data) override {
     if (is_closing_) return;
-    unsent_ += frame.data.size();
-    out_.push_back(std::move(frame.data));
+    unsent_ += out_.emplace_back(JoinParts(data)).size();
     Flush();
   }
 
@@ -61,9 +62,8 @@ class SocketPipe final : public Pipe {
   bool is_trusted() const override { return true; }
   bool is_outdated() const override { return false; }
 
- private:
   // After an error the rest is dropped. Read still gets what has come, and then finds the error.
-  void Flush() {
+  void Flush() override {
     while (!out_.empty()) {
       const size_t left = out_.front().size() - sent_of_first_;
       const ssize_t sent = send(socket_.get(), out_.front().data() + sent_of_first_, left,
@@ -77,6 +77,7 @@ class SocketPipe final : public Pipe {
     if (is_closing_ && !std::exchange(is_shut_, true)) shutdown(socket_.get(), SHUT_WR);
   }
 
+ private:
   const FileDescriptor socket_;
   Executor* const executor_;
   std::function<void()> wake_;

@@ -71,7 +71,9 @@ void Splicer::Pump(uint64_t id) {
   Joined& joined = found->second;
   const auto& [first, second] = joined.tunnel.ends;
   Pass(id, &joined, 0);
+  second->Flush();
   Pass(id, &joined, 1);
+  first->Flush();
   const int ended = (first->end().has_value() ? 1 : 0) + (second->end().has_value() ? 1 : 0);
   if (ended == 1 && joined.drop_at == absl::InfiniteFuture()) {
     (first->end().has_value() ? second : first)->Close(absl::OkStatus());
@@ -99,7 +101,7 @@ void Splicer::Pass(uint64_t id, Joined* joined, size_t from) {
     if (joined->tunnel.is_relayed) {
       joined->read_at[from] = pace_->Passed(now, frame->data.size(), 2 * relayed_);
     }
-    target.Write({"", std::move(frame->data)});
+    target.Write("", frame->data.parts());
   }
 }
 

@@ -6,32 +6,76 @@
 
 #include <cstddef>
 #include <functional>
+#include <memory>
 #include <optional>
 #include <string>
+#include <utility>
+#include <vector>
 
 #include "absl/status/status.h"
+#include "absl/strings/string_view.h"
+#include "absl/types/span.h"
 
 namespace weightmesh {
+
+// The data of a frame that has come, in the buffers in which it came.
+class PipeData {
+ public:
+  PipeData() = default;
+  // `owner` keeps the memory of the parts alive.
+  PipeData(std::vector<absl::string_view> parts, std::shared_ptr<const void> owner)
+      : parts_(std::move(parts)), owner_(std::move(owner)) {
+    for (const absl::string_view part : parts_) size_ += part.size();
+  }
+  explicit PipeData(std::string bytes) : size_(bytes.size()) {
+    if (bytes.empty()) return;
+    auto owner = std::make_shared<const std::string>(std::move(bytes));
+    parts_.emplace_back(*owner);
+    owner_ = std::move(owner);
+  }
+
+  absl::Span<const absl::string_view> parts() const { return parts_; }
+  size_t size() const { return size_; }
+
+ private:
+  std::vector<absl::string_view> parts_;
+  std::shared_ptr<const void> owner_;
+  size_t size_ = 0;
+};
+
+inline std::string JoinParts(absl::Span<const absl::string_view> parts) {
+  std::string bytes;
+  for (const absl::string_view part : parts) bytes.append(part.data(), part.size());
+  return bytes;
+}
 
 // As in proto/weightmesh/v1/peer.proto.
 struct PipeFrame {
   std::string head;
-  std::string data;
+  PipeData data;
 };
+
+// A pipe with fewer unsent bytes has room for more, so it wakes nobody when they leave.
+constexpr size_t kPipeRoomBytes = size_t{64} << 10;
 
 class Pipe {
  public:
   virtual ~Pipe() = default;
 
-  // `wake` is called whenever Read, unsent_bytes or end may give something new. It runs on any
-  // thread, must not block or call the pipe, and is not called after the pipe's destruction.
+  // `wake` is called whenever Read or end may give something new, and when unsent_bytes falls from
+  // kPipeRoomBytes or more. It runs on any thread, must not block or call the pipe, and is not
+  // called after the pipe's destruction.
   virtual void SetWake(std::function<void()> wake) = 0;
 
   // The next frame that has come. If the owner does not read, the other side soon cannot write.
   virtual std::optional<PipeFrame> Read() = 0;
 
-  // Queues a frame; after Close, drops it. The owner keeps the queue short by unsent_bytes.
-  virtual void Write(PipeFrame frame) = 0;
+  // Queues a copy of a frame; after Close, drops it. The owner keeps the queue short by
+  // unsent_bytes.
+  virtual void Write(absl::string_view head, absl::Span<const absl::string_view> data) = 0;
+  // Sends the queued frames. They may wait until then, because one large message costs much less
+  // than many small ones.
+  virtual void Flush() = 0;
   virtual size_t unsent_bytes() const = 0;
 
   // Ends the pipe when the queued frames have left. The other side may learn the `reason`.

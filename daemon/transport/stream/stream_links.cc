@@ -4,6 +4,7 @@
 #include <algorithm>
 
 #include "absl/strings/str_cat.h"
+#include "daemon/transport/stream/poll_pause.h"
 
 namespace weightmesh {
 namespace {
@@ -116,24 +117,54 @@ void StreamLinks::Accept(NodeId peer, std::shared_ptr<Pipe> pipe) {
   if (ends_.size() - dialed_ < options_.accepted_max) AddEnd(peer, std::move(pipe));
 }
 
+// The own pipe with the fewest transfers, or a new one.
 StreamLinks::End* StreamLinks::OwnEnd(Link* link) {
   const StreamDetour* detour = DetourOf(*link);
   const std::string& target = detour == nullptr ? link->peer.address : detour->target;
-  End* end = FindEnd(link->own);
-  if (end != nullptr && (end->dialed != target || end->pipe->is_outdated())) Retire(end);
-  if (end == nullptr || end->is_retired) {
-    MakeRoomToDial();
-    end = AddEnd(link->peer.node, options_.dial(link->peer.node, target));
-    end->dialed = target;
-    ++dialed_;
-    link->own = end->id;
-    link->has_carried = false;
+  // A relay carries few connections, and other sources may need the last pipes.
+  const size_t wanted = detour == nullptr ? link->count.wanted() : 1;
+  const bool may_add = 2 * dialed_ < options_.dialed_max;
+  for (;;) {
+    std::erase_if(link->own, [this](PipeId id) {
+      const End* end = FindEnd(id);
+      return end == nullptr || end->is_retired;
+    });
+    if (link->own.empty()) return Dial(link, target);
+    // The newest pipe stays, because earlier releases send all answers over it.
+    if (link->own.size() > wanted) {
+      Retire(FindEnd(link->own.front()));
+      continue;
+    }
+    End* end = FindEnd(
+        std::ranges::min(link->own, {}, [this](PipeId id) { return FindEnd(id)->transfers; }));
+    if (end->dialed != target || end->pipe->is_outdated()) {
+      Retire(end);
+      continue;
+    }
+    if (end->transfers > 0 && link->own.size() < wanted && may_add) return Dial(link, target);
+    end->last_use = ++uses_;
+    return end;
   }
+}
+
+StreamLinks::End* StreamLinks::Dial(Link* link, const std::string& target) {
+  MakeRoomToDial();
+  End* end = AddEnd(link->peer.node, options_.dial(link->peer.node, target));
+  end->dialed = target;
   end->last_use = ++uses_;
+  ++dialed_;
+  if (link->own.empty()) link->has_carried = false;
+  link->own.push_back(end->id);
   return end;
 }
 
-StreamLinks::End* StreamLinks::AnswerEnd(Link* link) {
+StreamLinks::End* StreamLinks::AnswerEnd(Link* link, RequestId request_id, bool is_last) {
+  const auto asked = asked_over_.find(std::pair(link->peer.node, request_id));
+  if (asked != asked_over_.end()) {
+    End* end = FindEnd(asked->second);
+    if (is_last) asked_over_.erase(asked);
+    if (end != nullptr && !end->is_retired) return end;
+  }
   End* end = FindEnd(link->asked_over);
   return end != nullptr && !end->is_closing ? end : OwnEnd(link);
 }
@@ -162,6 +193,7 @@ void StreamLinks::CloseIfDone(End* end) {
 bool StreamLinks::Drop(PipeId id) {
   const auto dropped = ends_.extract(id);
   dialed_ -= dropped.mapped().dialed.has_value() ? 1 : 0;
+  absl::erase_if(asked_over_, [id](const auto& request) { return request.second == id; });
   if (dropped.mapped().transfers == 0) return false;
   std::vector<RequestId> pulls;
   for (const auto& [request_id, pull] : pulls_) {
@@ -185,6 +217,7 @@ void StreamLinks::OnEnded(PipeId id, const std::string& reason) {
   Link* link = UsableLink(peer);
   if (link == nullptr || !had_pulls) return;
   link->has_carried = false;
+  link->count.GiveUp();
   ReportPath(*link, absl::StrCat("the stream broke: ", reason));
   sink_.OnLinkDown(peer, reason);
 }
@@ -212,6 +245,21 @@ void StreamLinks::Handle(Arrival arrival) {
   if (end->is_overrun) return OnEnded(arrival.pipe, "the other daemon does not read");
   if (arrival.end.has_value()) return OnEnded(arrival.pipe, *arrival.end);
   ContinuePushes(end);
+}
+
+void StreamLinks::Flush() {
+  for (const PipeId id : std::exchange(written_, {})) {
+    if (const End* end = FindEnd(id)) end->pipe->Flush();
+  }
+}
+
+void StreamLinks::FlushReplies() {
+  written_.merge(std::exchange(replying_, {}));
+  Flush();
+}
+
+absl::Duration StreamLinks::poll_pause() const {
+  return PollPauseFor(expected_bytes_, expected_.rate());
 }
 
 void StreamLinks::Sweep() {

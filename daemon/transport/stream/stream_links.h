@@ -2,7 +2,8 @@
 //
 // The frames are those of proto/wire.h, and segments are always pushed. A reader dials a pipe of
 // its own to each source. Its requests go up that pipe and the segments come down, so a request
-// never waits behind data. A source dials only if it has something to say and no such pipe.
+// never waits behind data. A source dials only if it has something to say and no such pipe. If one
+// pipe does not fill the link, the reader spreads its requests over more (pipe_count.h).
 #pragma once
 
 #include <cstddef>
@@ -12,13 +13,17 @@
 #include <map>
 #include <memory>
 #include <optional>
+#include <set>
 #include <string>
 #include <utility>
 #include <vector>
 
 #include "absl/container/flat_hash_map.h"
+#include "absl/time/time.h"
 #include "cuda/memory_copier.h"
+#include "daemon/core/base/rate_meter.h"
 #include "daemon/transport/stream/pipe.h"
+#include "daemon/transport/stream/pipe_count.h"
 #include "daemon/transport/transport.h"
 #include "proto/wire.h"
 
@@ -38,7 +43,10 @@ struct StreamOptions {
   size_t dialed_max = 256;
   // Pipes of other daemons, of all and of each. A peer's oldest pipe makes room for its newest.
   size_t accepted_max = 8192;
-  size_t accepted_per_peer_max = 4;
+  size_t accepted_per_peer_max = 2 * kPipesOfLinkMax + 2;  // all may be replaced at once
+  // Open requests whose pipe is remembered. At the limit all are forgotten, and their answers take
+  // their reader's newest pipe.
+  size_t requests_max = 65536;
   // What may wait for a peer that does not read. Beyond it the pipe is broken off.
   size_t unsent_bytes_max = size_t{8} << 20;
 
@@ -74,6 +82,9 @@ class StreamLinks {
   // All pointers must outlive this.
   StreamLinks(const StreamOptions* options, TransportSink* sink, Observer* observer);
 
+  // The time of the calls that follow, on a clock that does not jump.
+  void SetTime(absl::Time now) { now_ = now; }
+
   // As in Transport. REQUIRES: the memory is registered.
   void Connect(const PeerLink& peer);
   void Disconnect(NodeId node, bool force);
@@ -93,8 +104,17 @@ class StreamLinks {
   Arrival Fetch(PipeId id);
   void Handle(Arrival arrival);
 
+  // Sends what the calls above have written, in one message for each pipe. The reply to a segment
+  // that has landed waits for the next frame of its pipe, or for FlushReplies: the sink usually
+  // asks for another segment.
+  void Flush();
+  void FlushReplies();
+  bool holds_replies() const { return !replying_.empty(); }
+
   // Closes the pipes that are no longer needed. Call it every few seconds while there are any.
   void Sweep();
+  // For SetPollPause.
+  absl::Duration poll_pause() const;
   bool has_pipes() const { return !ends_.empty(); }
 
  private:
@@ -106,6 +126,7 @@ class StreamLinks {
     std::optional<std::string> dialed;  // the target; none: the peer has dialed
     size_t transfers = 0;
     std::deque<uint64_t> pushes;  // tickets of the sends with pieces left, the oldest first
+    uint64_t sending_bytes = 0;   // of its open sends
     uint64_t last_use = 0;
     bool is_retired = false;  // closes after its last transfer
     bool is_closing = false;
@@ -114,10 +135,12 @@ class StreamLinks {
   };
   struct Link {
     PeerLink peer;
-    PipeId own{};
+    std::vector<PipeId> own = {};  // for new pulls, the oldest first
+    PipeCount count = {};
     PipeId asked_over{};  // the newest pipe that has brought a request
     bool is_draining = false;
     bool has_carried = false;
+    bool has_sent = false;
   };
   struct OpenPull {
     PullRequest request;
@@ -126,6 +149,7 @@ class StreamLinks {
     uint32_t waits = 0;
     std::optional<uint64_t> ticket = std::nullopt;
     uint64_t landed_bytes = 0;
+    bool is_expected = false;  // it counts in expected_bytes_
   };
   struct OpenSend {
     SendId id{};
@@ -141,7 +165,9 @@ class StreamLinks {
   End* AddEnd(NodeId peer, std::shared_ptr<Pipe> pipe);
   const StreamDetour* DetourOf(const Link& link) const;
   End* OwnEnd(Link* link);
-  End* AnswerEnd(Link* link);
+  End* Dial(Link* link, const std::string& target);
+  // `is_last`: no other answer follows.
+  End* AnswerEnd(Link* link, RequestId request_id, bool is_last);
   void MakeRoomToDial();
   void Retire(End* end);
   void CloseIfDone(End* end);
@@ -154,7 +180,8 @@ class StreamLinks {
   void MarkCarried(NodeId peer);
 
   // stream_links_frames.cc: pulls and sends.
-  void Write(End* end, const void* head, size_t head_bytes, std::string data = {});
+  void Queue(End* end, const void* head, size_t head_bytes, absl::string_view data = {});
+  void Write(End* end, const void* head, size_t head_bytes, absl::string_view data = {});
   void ContinuePushes(End* end);
   void Take(End* end, const PipeFrame& frame);
   void Take(End* end, const wire::PullRequestFrame& frame, const PipeFrame& whole);
@@ -165,7 +192,12 @@ class StreamLinks {
   void Take(End* end, const wire::PushEndFrame& frame, const PipeFrame& whole);
   void Refuse(NodeId peer, FrameRefusal reason);
   void ReplyToPush(End* end, RequestId request_id, uint64_t ticket, bool landed);
+  // The bytes in host memory, valid until the next call; nothing if a GPU fails.
+  std::optional<absl::string_view> OnHost(const MemoryRegion& piece);
+  bool Land(const PipeData& data, const MemoryRegion& landing);
   bool Copy(const MemoryRegion& from, const MemoryRegion& to);
+  // Also measures the rates.
+  void SetExpected(OpenPull* pull, bool is_expected);
   void EndPull(RequestId id, PullEnd how);
   void EndSend(uint64_t ticket, bool sent);
   void TransferEnded(PipeId id);
@@ -176,13 +208,21 @@ class StreamLinks {
   absl::flat_hash_map<NodeId, Link> links_;
   std::map<std::pair<NodeId, std::string>, StreamDetour> detours_;
   std::map<PipeId, End> ends_;
+  std::set<PipeId> written_;   // since the last Flush
+  std::set<PipeId> replying_;  // since the last FlushReplies
   size_t dialed_ = 0;
   absl::flat_hash_map<RequestId, OpenPull> pulls_;
-  absl::flat_hash_map<uint64_t, OpenSend> sends_;  // by ticket
+  absl::flat_hash_map<uint64_t, OpenSend> sends_;                         // by ticket
+  absl::flat_hash_map<std::pair<NodeId, RequestId>, PipeId> asked_over_;  // of open requests
+  absl::Time now_;
+  // The open pulls, but for those that wait for a publish.
+  uint64_t expected_bytes_ = 0;
+  RateMeter expected_;
   uint64_t last_pipe_ = 0;
   uint64_t last_ticket_ = 0;
   uint64_t uses_ = 0;
   MemoryCopier copier_;
+  std::string staged_;        // a piece on its way from a GPU
   std::string copy_failure_;  // the last one that was reported
 };
 

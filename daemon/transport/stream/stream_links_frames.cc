@@ -11,12 +11,17 @@
 namespace weightmesh {
 namespace {
 
-// Answers overtake the pieces that wait here, and a push that its reader has cancelled stops. So a
-// pipe gets only enough to stay busy.
-constexpr uint64_t kStreamPieceBytes = uint64_t{128} << 10;
-constexpr size_t kPiecesQueuedBytes = 2 * kStreamPieceBytes;
+constexpr uint64_t kStreamPieceBytes = uint64_t{192} << 10;
+constexpr uint64_t kAnnouncedBytesMin = uint64_t{32} << 10;
 
-MemoryRegion RegionOf(const std::string& bytes) {
+// How much of the `sending` bytes may be queued in a pipe, and so leave as one message. Large
+// messages cost less. But answers cannot overtake the queue, and a reader asks for more only when a
+// whole message has come, so another must be on its way meanwhile.
+uint64_t QueuedBytesMax(uint64_t sending) {
+  return std::clamp<uint64_t>(sending / 2, kPipeRoomBytes, 2 * kStreamPieceBytes);
+}
+
+MemoryRegion RegionOf(absl::string_view bytes) {
   return HostRegion({reinterpret_cast<const std::byte*>(bytes.data()), bytes.size()});
 }
 
@@ -37,12 +42,17 @@ StepRecord RecordIn(const Frame& frame, const PipeFrame& whole) {
 
 // --- sending ---
 
-void StreamLinks::Write(End* end, const void* head, size_t head_bytes, std::string data) {
+void StreamLinks::Queue(End* end, const void* head, size_t head_bytes, absl::string_view data) {
   if (end->pipe->unsent_bytes() <= options_.unsent_bytes_max) {
-    end->pipe->Write({std::string(static_cast<const char*>(head), head_bytes), std::move(data)});
+    end->pipe->Write({static_cast<const char*>(head), head_bytes}, {&data, 1});
   } else if (!std::exchange(end->is_overrun, true)) {
     observer_.Wake(end->id);
   }
+}
+
+void StreamLinks::Write(End* end, const void* head, size_t head_bytes, absl::string_view data) {
+  Queue(end, head, head_bytes, data);
+  written_.insert(end->id);
 }
 
 void StreamLinks::Pull(const PullRequest& request, const MemoryRegion& landing) {
@@ -52,9 +62,10 @@ void StreamLinks::Pull(const PullRequest& request, const MemoryRegion& landing) 
     return sink_.OnPullEnded(request.request_id, PullEnd::kNoRoom);
   }
   End* end = OwnEnd(link);
-  const bool is_new =
-      pulls_.emplace(request.request_id, OpenPull{request, landing, end->id}).second;
+  const auto [pull, is_new] =
+      pulls_.emplace(request.request_id, OpenPull{request, landing, end->id});
   WEIGHTMESH_CHECK(is_new, "a request id was used twice");
+  SetExpected(&pull->second, true);
   ++end->transfers;
   const auto frame = MakeRequestFrame(link->peer.send_token, request, /*takes_push=*/true);
   Write(end, &frame, frame.bytes());
@@ -76,7 +87,7 @@ void StreamLinks::Answer(const PullAnswer& answer) {
   Link* link = UsableLink(answer.peer);
   if (link == nullptr) return;
   const auto frame = MakeAnswerFrame(link->peer.send_token, answer, 0);
-  Write(AnswerEnd(link), &frame, frame.bytes());
+  Write(AnswerEnd(link, answer.request_id, IsFinal(answer.verdict)), &frame, frame.bytes());
 }
 
 void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendId send_id) {
@@ -84,27 +95,35 @@ void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendI
   if (link == nullptr || sends_.size() >= options_.sends_max) {
     return sink_.OnSendEnded(send_id, false);
   }
-  End* end = AnswerEnd(link);
+  End* end = AnswerEnd(link, answer.request_id, /*is_last=*/true);
   const uint64_t ticket = ++last_ticket_;
   wire::PushFrame push{MakeAnswerFrame(link->peer.send_token, answer, data.bytes).frame, 0, ticket};
   push.answer.header.type = static_cast<uint16_t>(wire::FrameType::kPush);
   push.answer.verdict = static_cast<uint32_t>(wire::Verdict::kData);
   const OpenSend& send = sends_[ticket] = OpenSend{send_id, end->id, {push, answer.record}, data};
   ++end->transfers;
-  // The reader learns at once that the transfer has begun, even if others go first.
-  if (!end->pushes.empty() || end->pipe->unsent_bytes() >= kPiecesQueuedBytes) {
+  end->sending_bytes += data.bytes;
+  // The reader learns at once that the transfer has begun, even if others go first. It measures the
+  // link from then on. A large first segment that began and landed at once would look like a very
+  // fast link.
+  const bool is_first = !std::exchange(link->has_sent, true) && data.bytes >= kAnnouncedBytesMin;
+  if (is_first || !end->pushes.empty() ||
+      end->pipe->unsent_bytes() >= QueuedBytesMax(end->sending_bytes)) {
     Write(end, &send.header, send.header.bytes());
   }
+  if (is_first) end->pipe->Flush();
   end->pushes.push_back(ticket);
   ContinuePushes(end);
 }
 
 void StreamLinks::ContinuePushes(End* end) {
-  while (!end->pushes.empty() && end->pipe->unsent_bytes() < kPiecesQueuedBytes) {
+  while (!end->pushes.empty() && end->pipe->unsent_bytes() < QueuedBytesMax(end->sending_bytes)) {
     const uint64_t ticket = end->pushes.front();
     OpenSend& send = sends_.at(ticket);
-    std::string piece(std::min(kStreamPieceBytes, send.data.bytes - send.pushed_bytes), '\0');
-    if (!Copy(PartOf(send.data, send.pushed_bytes, piece.size()), RegionOf(piece))) {
+    const uint64_t bytes = std::min(kStreamPieceBytes, send.data.bytes - send.pushed_bytes);
+    const std::optional<absl::string_view> piece =
+        OnHost(PartOf(send.data, send.pushed_bytes, bytes));
+    if (!piece.has_value()) {
       // The reader would wait for the rest. An impossible offset makes it end the pull.
       send.header.frame.offset = send.data.bytes;
       Write(end, &send.header, send.header.bytes());
@@ -112,10 +131,30 @@ void StreamLinks::ContinuePushes(End* end) {
       continue;
     }
     send.header.frame.offset = send.pushed_bytes;
-    send.pushed_bytes += piece.size();
+    send.pushed_bytes += bytes;
     if (send.pushed_bytes == send.data.bytes) end->pushes.pop_front();
-    Write(end, &send.header, send.header.bytes(), std::move(piece));
+    Write(end, &send.header, send.header.bytes(), *piece);
   }
+}
+
+std::optional<absl::string_view> StreamLinks::OnHost(const MemoryRegion& piece) {
+  if (piece.kind == MemoryKind::kHost) {
+    return absl::string_view(reinterpret_cast<const char*>(HostBytes(piece).data()), piece.bytes);
+  }
+  staged_.resize(piece.bytes);
+  if (!Copy(piece, RegionOf(staged_))) return std::nullopt;
+  return staged_;
+}
+
+// Each copy to a GPU costs a wait, so there the parts are joined first.
+bool StreamLinks::Land(const PipeData& data, const MemoryRegion& landing) {
+  if (landing.kind != MemoryKind::kHost) return Copy(RegionOf(JoinParts(data.parts())), landing);
+  std::byte* next = HostBytes(landing).data();
+  for (const absl::string_view part : data.parts()) {
+    std::memcpy(next, part.data(), part.size());
+    next += part.size();
+  }
+  return true;
 }
 
 bool StreamLinks::Copy(const MemoryRegion& from, const MemoryRegion& to) {
@@ -131,7 +170,8 @@ bool StreamLinks::Copy(const MemoryRegion& from, const MemoryRegion& to) {
 void StreamLinks::ReplyToPush(End* end, RequestId request_id, uint64_t ticket, bool landed) {
   const wire::PushEndFrame frame{MakeHeader(wire::FrameType::kPushEnd, 0), Value(request_id),
                                  ticket, landed ? 1U : 0U};
-  Write(end, &frame, sizeof frame);
+  Queue(end, &frame, sizeof frame);
+  (landed ? replying_ : written_).insert(end->id);
 }
 
 // --- receiving ---
@@ -163,6 +203,8 @@ void StreamLinks::Take(End* end, const wire::PullRequestFrame& frame, const Pipe
     link->asked_over = end->id;
   PullRequest request = ToPullRequest(end->peer, frame);
   request.record = RecordIn(frame, whole);
+  if (asked_over_.size() >= options_.requests_max) asked_over_.clear();
+  asked_over_[{end->peer, request.request_id}] = end->id;
   sink_.OnPullRequest(request);
 }
 
@@ -179,11 +221,13 @@ void StreamLinks::Take(End* end, const wire::PullAnswerFrame& frame, const PipeF
   if (!IsFinal(answer.verdict) && ++found->second.waits >= kAnswersPerPullMax) {
     return Refuse(end->peer, FrameRefusal::kTooMany);
   }
+  SetExpected(&found->second, answer.verdict == wire::Verdict::kQueued);
   sink_.OnPullAnswer(answer);
   if (IsFinal(answer.verdict)) EndPull(answer.request_id, PullEnd::kNoData);
 }
 
 void StreamLinks::Take(End* end, const wire::PullCancelFrame& frame, const PipeFrame& /*whole*/) {
+  asked_over_.erase(std::pair(end->peer, RequestId{frame.request_id}));
   sink_.OnPullCancel(end->peer, RequestId{frame.request_id});
 }
 
@@ -207,6 +251,11 @@ void StreamLinks::Take(End* end, const wire::PushFrame& frame, const PipeFrame& 
     return ReplyToPush(end, id, frame.ticket, false);
   }
   if (begins) {
+    // Earlier releases send everything over one pipe, and accept only a few.
+    if (Link* link = UsableLink(end->peer); link != nullptr && pull->pipe != end->id) {
+      link->count.GiveUp();
+    }
+    SetExpected(pull, true);
     pull->ticket = frame.ticket;
     ++end->transfers;
     TransferEnded(std::exchange(pull->pipe, end->id));
@@ -220,8 +269,8 @@ void StreamLinks::Take(End* end, const wire::PushFrame& frame, const PipeFrame& 
     MarkCarried(end->peer);
     sink_.OnPullAnswer(answer);
   }
-  if (whole.data.empty()) return;
-  if (!Copy(RegionOf(whole.data), PartOf(pull->landing, frame.offset, whole.data.size()))) {
+  if (whole.data.size() == 0) return;
+  if (!Land(whole.data, PartOf(pull->landing, frame.offset, whole.data.size()))) {
     return EndPull(id, PullEnd::kFailed);
   }
   pull->landed_bytes += whole.data.size();
@@ -238,8 +287,30 @@ void StreamLinks::Take(End* end, const wire::PushEndFrame& frame, const PipeFram
 
 // --- ends ---
 
+void StreamLinks::SetExpected(OpenPull* pull, bool is_expected) {
+  if (std::exchange(pull->is_expected, is_expected) == is_expected) return;
+  const uint64_t bytes = pull->landing.bytes;
+  if (is_expected) {
+    expected_bytes_ += bytes;
+    return expected_.Begin(now_, bytes);
+  }
+  const bool has_landed = pull->landed_bytes == bytes;
+  expected_bytes_ -= bytes;
+  expected_.End(now_, bytes, has_landed);
+  Link* link = UsableLink(pull->request.peer);
+  if (link == nullptr) return;
+  // A trial begins when its pipes are dialed, which takes new pulls.
+  if (!has_landed || link->own.size() < link->count.wanted()) return link->count.Interrupt();
+  size_t transfers = 0;  // with this one
+  for (const PipeId id : link->own) {
+    if (const End* end = FindEnd(id)) transfers += end->transfers;
+  }
+  link->count.Landed(now_, bytes, transfers > 1, absl::Microseconds(pull->request.round_trip_us));
+}
+
 void StreamLinks::EndPull(RequestId id, PullEnd how) {
-  const OpenPull pull = pulls_.extract(id).mapped();
+  OpenPull pull = pulls_.extract(id).mapped();
+  SetExpected(&pull, false);
   if (End* end = FindEnd(pull.pipe); end != nullptr && pull.ticket.has_value()) {
     ReplyToPush(end, id, *pull.ticket, how == PullEnd::kLanded);
   }
@@ -249,8 +320,9 @@ void StreamLinks::EndPull(RequestId id, PullEnd how) {
 
 void StreamLinks::EndSend(uint64_t ticket, bool sent) {
   const OpenSend send = sends_.extract(ticket).mapped();
-  if (End* end = FindEnd(send.pipe); end != nullptr && send.pushed_bytes < send.data.bytes) {
-    std::erase(end->pushes, ticket);
+  if (End* end = FindEnd(send.pipe)) {
+    end->sending_bytes -= send.data.bytes;
+    if (send.pushed_bytes < send.data.bytes) std::erase(end->pushes, ticket);
   }
   TransferEnded(send.pipe);
   sink_.OnSendEnded(send.id, sent);

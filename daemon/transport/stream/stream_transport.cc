@@ -15,6 +15,7 @@
 #include "daemon/core/base/check.h"
 #include "daemon/core/base/mutex.h"
 #include "daemon/transport/memory_ranges.h"
+#include "daemon/transport/stream/poll_pause.h"
 
 namespace weightmesh {
 namespace {
@@ -107,8 +108,10 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
 
   // StreamLinks::Observer.
   void Wake(StreamLinks::PipeId pipe) override {
-    const MutexLock lock(&mutex_);
-    woken_.insert(pipe);
+    {
+      const MutexLock lock(&mutex_);
+      woken_.insert(pipe);
+    }
     wake_.notify_one();
   }
   void PathChanged(NodeId peer, std::optional<PathReport> path) override {
@@ -121,17 +124,43 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
 
   // A refused task is destroyed without the lock, because it may own a pipe.
   void Post(Task task) {
-    const MutexLock lock(&mutex_);
-    if (stopping_) return;
-    tasks_.push_back(std::move(task));
+    {
+      const MutexLock lock(&mutex_);
+      if (stopping_) return;
+      tasks_.push_back(std::move(task));
+      if (awaits_sink_) return;
+    }
     wake_.notify_one();
+  }
+
+  // The sink answers events with commands. The thread sleeps until all of them are there, so they
+  // cost one wake-up, and one message for each pipe.
+  void AwaitSink(bool holds_replies) {
+    {
+      const MutexLock lock(&mutex_);
+      holds_replies_ = holds_replies;
+      if (std::exchange(awaits_sink_, true)) return;
+    }
+    sink_->AfterEvents([this] {
+      {
+        const MutexLock lock(&mutex_);
+        awaits_sink_ = false;
+        replies_are_due_ |= holds_replies_;
+        if (!HasWork()) return;
+      }
+      wake_.notify_one();
+    });
+  }
+
+  bool HasWork() const ABSL_EXCLUSIVE_LOCKS_REQUIRED(mutex_) {
+    return stopping_ || replies_are_due_ || !woken_.empty() || (!tasks_.empty() && !awaits_sink_);
   }
 
   // Waits for work or until `until`, and returns the pipes that have woken.
   std::set<StreamLinks::PipeId> Await(std::optional<Clock::time_point> until) {
     const MutexLock lock(&mutex_);
     std::unique_lock<std::mutex> held(mutex_.native(), std::adopt_lock);
-    if (!stopping_ && tasks_.empty() && woken_.empty()) {
+    if (!HasWork()) {
       if (until.has_value()) {
         wake_.wait_until(held, *until);
       } else {
@@ -143,9 +172,10 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
   }
 
   // Returns false if these are the last tasks.
-  bool TakeTasks(std::vector<Task>* tasks) {
+  bool TakeTasks(std::vector<Task>* tasks, bool* replies_are_due) {
     const MutexLock lock(&mutex_);
     tasks->swap(tasks_);
+    *replies_are_due = std::exchange(replies_are_due_, false) || stopping_;
     return !stopping_;
   }
 
@@ -159,19 +189,29 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
         arrivals.push_back(links.Fetch(pipe));
       }
       ++turns_;
+      links.SetTime(absl::UnixEpoch() + absl::FromChrono(Clock::now().time_since_epoch()));
       sink_->OnBatchBegan();
-      goes_on = TakeTasks(&tasks);
+      bool replies_are_due = false;
+      goes_on = TakeTasks(&tasks, &replies_are_due);
       for (const Task& task : tasks) task(&links);
-      for (StreamLinks::Arrival& arrival : arrivals) links.Handle(std::move(arrival));
+      bool has_read = false;
+      for (StreamLinks::Arrival& arrival : arrivals) {
+        has_read |= !arrival.frames.empty();
+        links.Handle(std::move(arrival));
+      }
       tasks.clear();
       arrivals.clear();
       if (Clock::now() >= next_sweep) {
         links.Sweep();
         next_sweep = Clock::now() + kPipeSweepInterval;
       }
-      if (!goes_on) links.Stop();
+      if (has_read && goes_on) AwaitSink(links.holds_replies());
       sink_->OnBatchEnded();
+      SetPollPause(links.poll_pause());
+      replies_are_due ? links.FlushReplies() : links.Flush();
     }
+    links.Stop();
+    SetPollPause(absl::ZeroDuration());
   }
 
   const StreamOptions options_;
@@ -186,6 +226,9 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
   std::vector<Task> tasks_ ABSL_GUARDED_BY(mutex_);
   std::set<StreamLinks::PipeId> woken_ ABSL_GUARDED_BY(mutex_);
   std::map<NodeId, PathReport> paths_ ABSL_GUARDED_BY(mutex_);
+  bool awaits_sink_ ABSL_GUARDED_BY(mutex_) = false;
+  bool holds_replies_ ABSL_GUARDED_BY(mutex_) = false;  // when the wait for the sink began
+  bool replies_are_due_ ABSL_GUARDED_BY(mutex_) = false;
   bool stopping_ ABSL_GUARDED_BY(mutex_) = false;
   std::thread thread_;
 };

@@ -1,5 +1,6 @@
 // connect, epoll_wait and recv of the whole program: the C library's, but for threads that are
 // guarded. Shared libraries, UCX's among them, find the program's own before the C library's.
+// epoll_wait also has the stream's pause for gRPC's threads.
 #include "daemon/transport/ucx/tcp_guard.h"
 
 #include <dlfcn.h>
@@ -9,6 +10,7 @@
 #include <cstdint>
 #include <cstring>
 
+#include "daemon/transport/stream/poll_pause.h"
 #include "daemon/transport/ucx/tcp_timeout.h"
 
 namespace weightmesh {
@@ -65,6 +67,7 @@ extern "C" int connect(int socket, const sockaddr* address, socklen_t size) {
 }
 
 extern "C" int epoll_wait(int epoll, epoll_event* events, int events_max, int timeout_ms) {
+  if (timeout_ms != 0) weightmesh::PauseBeforePoll();
   const int ready = epoll_pwait(epoll, events, events_max, timeout_ms, nullptr);
   weightmesh::Guard& guard = weightmesh::guard;
   if (!guard.on) return ready;

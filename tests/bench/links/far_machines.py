@@ -51,6 +51,13 @@ class FarMachines(Machines):
         for k, name in enumerate(self._names):
             configure(f"ip -n {name} route add {address(1 - k)} dev wire congctl bbr")
 
+    def limit_socket_buffers(self, kib: int) -> None:
+        """No TCP connection of the two machines gets larger buffers."""
+        for name in self._names:
+            for setting in "tcp_rmem", "tcp_wmem":
+                limits = f"net.ipv4.{setting}=4096 {kib << 10} {kib << 10}"
+                subprocess.run(["ip", "netns", "exec", name, "sysctl", "-q", limits], check=True)
+
     def _start_relay(self, *command: object) -> subprocess.Popen[bytes]:
         """A relay has priority, or busy cores would add delay. It ends when its input closes."""
         return self._start_in(

@@ -28,7 +28,7 @@ from machine import lack
 from machines import BUILD, CHECKOUT, Machines
 from replicas import run_replicas
 from rows import Row
-from stream_scenarios import DeadPath, StreamOnLoopback, StreamOverLink
+from stream_scenarios import DeadPath, StreamOnLoopback, StreamOverLink, StreamWithSmallBuffers
 from streaming_scenarios import HiddenTransfer, StreamingMemory
 
 TENSORS = 50
@@ -171,7 +171,13 @@ class Far(Scenario):
 
 
 AnyScenario = (
-    Scenario | StreamOverLink | StreamOnLoopback | DeadPath | HiddenTransfer | StreamingMemory
+    Scenario
+    | StreamOverLink
+    | StreamWithSmallBuffers
+    | StreamOnLoopback
+    | DeadPath
+    | HiddenTransfer
+    | StreamingMemory
 )
 
 SCENARIOS: tuple[AnyScenario, ...] = (
@@ -184,6 +190,7 @@ SCENARIOS: tuple[AnyScenario, ...] = (
     Far("far-40mb-lossy", megabytes=40, mbit=40, rounds=3, loss_percent=1),
     StreamOverLink("stream-near", round_trip_ms=0, megabytes=200, rounds=5, bar=0.9),
     StreamOverLink("stream-far", round_trip_ms=150, megabytes=200, rounds=2, bar=0.8),
+    StreamWithSmallBuffers("stream-buffers"),
     StreamOnLoopback("stream-loopback"),
     DeadPath("dead-path"),
     HiddenTransfer("fragments-100mb", megabytes=100, step_seconds=0.1, steps=300),

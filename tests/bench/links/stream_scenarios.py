@@ -112,6 +112,34 @@ class StreamOverLink:
 
 
 @dataclass(frozen=True)
+class StreamWithSmallBuffers:
+    """Two machines with certificates, on a link that no single connection can fill."""
+
+    name: str
+
+    needs = FAR_NEEDS
+
+    def measure(self, build: Path) -> list[Row]:
+        with FarMachines(1000, round_trip_ms=150, loss_percent=0) as machines:
+            machines.limit_socket_buffers(kib=256)
+            plain_mbit = iperf_mbit(machines)
+            daemons = Certified(machines, build=build)
+            for k in range(2):
+                daemons.start(k)
+            mbit = _traffic(machines, daemons, "stream", megabytes=40, rounds=2).mbit
+        row = Row(
+            name=self.name,
+            what="stream with TLS, round trip 150 ms, socket buffers of 256 KiB: rate of pulls",
+            against="one connection of iperf3 in each direction",
+            figure=mbit / plain_mbit,
+            better="more",
+            bar=3,
+            detail=f"{mbit:.1f} against {plain_mbit:.1f} Mbit/s",
+        )
+        return [row]
+
+
+@dataclass(frozen=True)
 class StreamOnLoopback:
     """Both daemons in one namespace."""
 

@@ -1,0 +1,69 @@
+// How many pipes a reader takes on links of several kinds, in virtual time.
+#include "daemon/transport/stream/pipe_count.h"
+
+#include <gtest/gtest.h>
+
+#include <algorithm>
+
+namespace weightmesh {
+namespace {
+
+struct CountedLink {
+  double link_rate = 0;  // in bytes a second
+  double pipe_rate = 0;  // the most that one connection carries
+  absl::Duration round_trip;
+  PipeCount count = {};
+  absl::Time now = {};
+  int doublings = 0;
+
+  // Pulls rounds of 100 segments, with a minute between them. Returns the usual number of pipes.
+  size_t Run(absl::Duration busy) {
+    constexpr uint64_t kBytes = 128 << 10;
+    size_t least = kPipesOfLinkMax;
+    for (absl::Duration done; done < busy; now += absl::Minutes(1)) {
+      for (int left = 99; left >= 0; --left) {
+        const size_t pipes = count.wanted();
+        const absl::Duration time =
+            absl::Seconds(kBytes / std::min(link_rate, pipe_rate * static_cast<double>(pipes)));
+        done += time;
+        count.Landed(now += time, kBytes, left > 0, round_trip);
+        doublings += count.wanted() > pipes ? 1 : 0;
+        if (2 * done > busy) least = std::min(least, pipes);
+      }
+    }
+    return least;
+  }
+};
+
+TEST(PipeCount, GrowsUntilTheLinkIsFull) {
+  const absl::Duration far = absl::Milliseconds(150);
+  EXPECT_EQ((CountedLink{125e6, 1.5e6, far}.Run(absl::Seconds(20))), kPipesOfLinkMax);
+  EXPECT_EQ((CountedLink{5e6, 1.5e6, far}.Run(absl::Seconds(20))), 4U);
+  EXPECT_EQ((CountedLink{12e9, 1e9, absl::Microseconds(200)}.Run(absl::Seconds(20))), 8U);
+}
+
+TEST(PipeCount, ANearOrSlowLinkHasNoTrials) {
+  for (CountedLink link : {CountedLink{125e6, 1e9, absl::Milliseconds(2)},
+                           CountedLink{200e3, 1e9, absl::Milliseconds(150)},
+                           CountedLink{125e6, 1e6, absl::ZeroDuration()}}) {
+    link.Run(absl::Minutes(2));
+    EXPECT_EQ(link.doublings, 0);
+  }
+}
+
+TEST(PipeCount, TrialsOnAFullLinkBecomeRare) {
+  CountedLink link{12e6, 1e9, absl::Milliseconds(50)};
+  EXPECT_EQ(link.Run(absl::Hours(1)), 1U);
+  EXPECT_GE(link.doublings, 5);
+  EXPECT_LE(link.doublings, 10);
+}
+
+TEST(PipeCount, ShrinksWhenTheLinkHasBecomeSlow) {
+  CountedLink link{125e6, 1.5e6, absl::Milliseconds(150)};
+  ASSERT_EQ(link.Run(absl::Seconds(20)), kPipesOfLinkMax);
+  link.link_rate = 100e3;
+  EXPECT_EQ(link.Run(absl::Hours(2)), 1U);
+}
+
+}  // namespace
+}  // namespace weightmesh
