@@ -28,6 +28,11 @@ bool Founding::AllAgree(const Run& run, const std::vector<ReplicaId>& waiting) c
   });
 }
 
+bool Founding::HasEnough(const Run& run) const {
+  const std::vector<ReplicaId> waiting = run.Waiting();
+  return waiting.size() >= job_->FoundersNeeded(run, waiting);
+}
+
 void Founding::TryStart(Run* run) {
   if (run->started()) return;
   const std::vector<ReplicaId> waiting = context_->ReachableWaiting(*run);

@@ -25,6 +25,8 @@ class Founding {
 
   // Starts `run` if the daemons agree on its founders. Does nothing once it has started.
   void TryStart(Run* run);
+  // Whether as many replicas wait for `run` as it needs.
+  bool HasEnough(const Run& run) const;
   // Starts `run` with `founders`, and refuses the replicas here that are not among them.
   void Start(Run* run, const std::vector<ReplicaId>& founders, uint64_t origin = 0);
   // Another daemon reports that the run has started `age` ago. Refuses the trainers here that have

@@ -30,7 +30,10 @@ void RunMerging::Merge(const NodeInfo& from, const RunState& state) {
   if (run->started()) return gate_->TryStartReplicas(run);
   if (state.crowded) return founding_->RefuseTooMany(run, /*is_told_by_others=*/true);
   if (run->Waiting().size() != waiting_before) {
-    if (replicas_->HasArenaOf(*run)) context_->TellHosts();
+    // The daemons compare their founders only if these are enough. Otherwise each of n trainers
+    // would cause n² syncs.
+    const bool may_start = founding_->HasEnough(*run) || run->Waiting().size() < waiting_before;
+    if (may_start && replicas_->HasArenaOf(*run)) context_->TellHosts();
     founding_->TellProgress(*run);
   }
   if (!state.started) return founding_->TryStart(run);

@@ -130,6 +130,14 @@ TEST_F(LargeMeshTest, ANodeThatHasNotSentEverythingIsAskedOnceAnInterval) {
   EXPECT_GE(asked.find("node7:7070")->second, synced_at + kInterval);
 }
 
+TEST_F(LargeMeshTest, AQuietNodeSyncsOnceAnIntervalAndTellsNewsAtOnce) {
+  RunFor(kNodes * kInterval);
+  const size_t syncs = RunFor(4 * kNodes * kInterval).size();
+  EXPECT_NEAR(static_cast<double>(syncs), 4 * kNodes, kNodes / 2.0);
+  membership_.SyncSoon(now_, [] { return std::set<NodeId>{NodeId{1, 7}}; });
+  EXPECT_TRUE(RunFor(absl::Milliseconds(20)).contains("node7:7070"));
+}
+
 TEST(FollowSpread, GivesTheSameNumberInEachInterval) {
   EXPECT_EQ(FollowSpread(kInterval, 33), kInterval);
   EXPECT_EQ(FollowSpread(kInterval, 4096), 8 * kInterval);
@@ -154,6 +162,7 @@ TEST(LargeMembership, SyncsAreSpreadOverTheirSpacing) {
   for (int tick = 0; tick < 480; ++tick) {
     now += absl::Milliseconds(100);
     Actions actions;
+    membership.SyncSoon(now, [] { return std::set<NodeId>{}; });  // so the mesh is not quiet
     membership.Tick(now, &actions);
     if (tick > 0) most = std::max(most, actions.size());
     for (const Action& action : actions) {

@@ -33,7 +33,7 @@ double InTurn(NodeId node, absl::Time now) {
 }  // namespace
 
 Membership::Membership(MembershipOptions options, absl::Time now)
-    : options_(std::move(options)), next_seed_(now) {
+    : options_(std::move(options)), next_seed_(now), stirred_at_(now) {
   for (const std::string& address : options_.seeds) AddSeed(now, address, /*is_found=*/false);
 }
 
@@ -107,7 +107,7 @@ Peer* Membership::AddPeer(absl::Time now, const NodeInfo& info) {
   index_.emplace(info.node_id, peer);
   by_address_.emplace(Hash64(info.control_address), info.node_id);
   peer->info = info;
-  peer->next_sync = now;
+  peer->next_sync = stirred_at_ = now;
   if (is_large()) {
     const absl::Duration spacing = SyncSpacing(options_.sync_interval, peers_.size());
     peer->next_sync += spacing * InTurn(info.node_id, now);
@@ -222,6 +222,7 @@ bool Membership::MarkSilent(absl::Time now, NodeId node, absl::string_view reaso
   if (peer == nullptr || peer->silent()) return false;
   SetSilence(peer, std::make_unique<Silence>(Silence{std::string(reason), now}));
   ++nodes_lost_;
+  stirred_at_ = now;
   return true;
 }
 
@@ -337,6 +338,7 @@ void Membership::ProbeNow(absl::Time now, NodeId node, absl::Duration timeout, A
 }
 
 void Membership::SyncSoon(absl::Time now, absl::FunctionRef<std::set<NodeId>()> concerned) {
+  stirred_at_ = now;
   if (!is_large()) {
     for (auto& [node, peer] : peers_) SyncPeerBy(now, &peer);
     return;
@@ -400,7 +402,10 @@ void Membership::EndSync(Peer* peer) {
 
 void Membership::Tick(absl::Time now, Actions* actions) {
   if (now < next_deadline()) return;
-  const absl::Duration spacing = SyncSpacing(options_.sync_interval, answering_);
+  const bool is_quiet = answering_ > kQuietPeersMin &&
+                        now >= stirred_at_ + kQuietAfterIntervals * options_.sync_interval;
+  const absl::Duration spacing =
+      Spread(options_.sync_interval, answering_, is_quiet ? 1 : kSyncsPerInterval);
   const bool many = spacing > options_.sync_interval;
   std::vector<Peer*> due;
   for (auto next = due_.begin(); next != due_.end() && next->first <= now; ++next) {

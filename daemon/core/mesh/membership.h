@@ -128,6 +128,12 @@ absl::Duration SyncTimeout(absl::Duration sync_interval);
 constexpr size_t kSyncsPerInterval = 8;
 absl::Duration SyncSpacing(absl::Duration sync_interval, size_t peers);
 
+// News is sent at once, so the other syncs only renew rounds and steps. If a node has had no news
+// for so many intervals, and has more than kQuietPeersMin peers, it syncs with one in each
+// interval.
+constexpr int kQuietAfterIntervals = 10;
+constexpr size_t kQuietPeersMin = 3;
+
 // Time within which `peers` others ask one node for its news, so that kFollowersPerInterval of them
 // do each interval.
 constexpr size_t kFollowersPerInterval = 512;
@@ -320,6 +326,7 @@ class Membership {
   RoundTrip usual_round_trip_;  // of the syncs with all peers
   std::vector<Seed> seeds_;
   absl::Time next_seed_;
+  absl::Time stirred_at_;            // by news, a new peer, or a silence
   std::vector<NodeInfo> displaced_;  // by MakeRoom, since the last ForgetSilent
 };
 
