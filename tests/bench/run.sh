@@ -65,7 +65,7 @@ declare -A rows_of=(
   [churn_bench]="churn"
   [join_bench]="join-time join-donors"
   [mesh_bench]="round-fp32 round-bf16 slow-link"
-  [model_bench]="size far stream dead-path fragments"
+  [model_bench]="size far stream dead-path fragments job"
 )
 benchmarks=()
 gpu=

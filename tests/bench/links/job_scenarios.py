@@ -1,0 +1,169 @@
+"""Jobs as users start them: by `weightmesh run`, with TLS and default settings. For model_bench.py."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import statistics
+import subprocess
+import sys
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Iterator, Mapping, Sequence
+
+from machines import Machines, address, configure
+from rows import Row
+
+_HERE = Path(__file__).resolve().parent
+_RUN_SECONDS_MAX = 600
+
+
+class SiteMachines(Machines):
+    """`sites` has the number of machines at each. Those of a site share one uplink to the others."""
+
+    def __init__(self, sites: Sequence[int], mbit: int, uplink_mbit: int) -> None:
+        super().__init__(sum(sites), mbit)
+        self.site_of = [site for site, count in enumerate(sites) for _ in range(count)]
+        self._uplink_mbit = uplink_mbit
+
+    def _connect(self) -> None:
+        super()._connect()
+        self._fix_neighbours()
+        if not self._uplink_mbit:
+            return
+        hub = f"ip -n {self._hub} link"
+        limit = f"root tbf rate {self._uplink_mbit}mbit burst 64kb latency {self._queue_ms}ms"
+        for site in set(self.site_of):
+            configure(
+                f"{hub} add name site{site} up type bridge",
+                f"{hub} add up{site} type veth peer name down{site}",
+                f"{hub} set up{site} master site{site} up",
+                f"{hub} set down{site} master hub up",
+                *(f"tc -n {self._hub} qdisc add dev {end}{site} {limit}" for end in ("up", "down")),
+            )
+        configure(*(f"{hub} set port{k} master site{site}" for k, site in enumerate(self.site_of)))
+
+    def _fix_neighbours(self) -> None:
+        """All namespaces share one table of 1024 learnt neighbours. Fixed ones do not count."""
+        cards = [f"02:00:00:00:00:{k:02x}" for k in range(self.count)]
+        lines = [f"neigh add {address(k)} lladdr {card} dev wire" for k, card in enumerate(cards)]
+        for name, card in zip(self._names, cards):
+            batch = "\n".join([f"link set wire address {card}", *lines])
+            subprocess.run(["ip", "-n", name, "-batch", "-"], input=batch.encode(), check=True)
+
+
+def _outputs(machines: Machines, commands: Sequence[Sequence[object]], build: Path) -> list[str]:
+    """Runs one command on each machine. Their errors go into the files `errors-*`."""
+    environment = {
+        **os.environ,
+        "PYTHONPATH": sys.path[0],  # the package that the command line names
+        "OMP_NUM_THREADS": "1",
+        "OPENBLAS_NUM_THREADS": "1",
+        "TMPDIR": str(machines.folder),
+        "WEIGHTMESH_PROGRAMS": str(build.resolve() / "bin"),
+        "WEIGHTMESH_TOKEN": secrets.token_hex(32),
+    }
+    processes = []
+    for k, command in enumerate(commands):
+        with (machines.folder / f"errors-{k}").open("w") as errors:
+            options = {"env": environment, "stdout": subprocess.PIPE, "stderr": errors}
+            processes.append(machines.start(k, command, stdin=subprocess.DEVNULL, **options))
+    end = time.monotonic() + _RUN_SECONDS_MAX
+    outputs = []
+    for k, process in enumerate(processes):
+        try:
+            outputs.append(process.communicate(timeout=end - time.monotonic())[0].decode())
+        except subprocess.TimeoutExpired:
+            raise RuntimeError(f"no end after {_RUN_SECONDS_MAX} s") from None
+        if process.returncode != 0:
+            raise RuntimeError((machines.folder / f"errors-{k}").read_text()[-1000:])
+    return outputs
+
+
+@dataclass(frozen=True)
+class Job:
+    """`rows` has the last word of each row's name, and its bar."""
+
+    name: str
+    sites: tuple[int, ...]
+    megabytes: float
+    rows: Mapping[str, float | None] = field(hash=False)
+    mbit: int = 0  # of each machine; 0: not shaped
+    uplink_mbit: int = 0
+    steps: int = 5
+    pause_seconds: float = 0  # stands for the GPU
+
+    @property
+    def needs(self) -> tuple[str, ...]:
+        return ("networks", "module:torch") if self._has_gloo else ("networks",)
+
+    @property
+    def _has_gloo(self) -> bool:
+        return "round" in self.rows or "save" in self.rows
+
+    def measure(self, build: Path) -> list[Row]:
+        with SiteMachines(self.sites, self.mbit, self.uplink_mbit) as machines:
+            launched_at = time.monotonic()
+            outputs = _outputs(machines, list(self._launches(machines)), build)
+            errors = "".join(path.read_text() for path in machines.folder.glob("errors-*"))
+            gloo = self._all_reduce_seconds(machines, build) if self._has_gloo else float("nan")
+        results = [json.loads(output) for output in outputs]
+        mean = {key: statistics.mean(each[key] for each in results) for key in results[0]}
+        if mean["arrived"] < 0.99:
+            raise RuntimeError(f"only {mean['arrived']:.0%} of the segments arrived")
+        step, save = mean["seconds"] / self.steps, mean.get("save_seconds", 0)
+        start = max(each["began_at"] for each in results) - launched_at
+        figures = {
+            "round": (step / gloo, "", f"a round against gloo: {step:.2f} against {gloo:.2f} s"),
+            "save": (save / gloo, "", f"`save` against gloo: {save:.2f} against {gloo:.2f} s"),
+            "sent": (mean.get("save_sent", 0) / self.megabytes / 1e6, "models", "sent in `save`"),
+            "processor": (1e9 * mean["processor"] / mean["sent"], "s", "a gigabyte each way"),
+            "share": (100 * mean["processor"] / mean["seconds"], "%", "a daemon's share of a core"),
+            "memory": (mean["memory"], "MiB", "a daemon's private memory"),
+            "start": (start, "s", "from the launch until all trainers have entered the run"),
+            "deaths": (errors.count(" is dead: "), "", "reports that a living daemon is dead"),
+        }
+        what = f"{'+'.join(map(str, self.sites))} machines by the launcher, {self.megabytes} MB"
+        rows = []
+        for name, bar in self.rows.items():
+            figure, unit, detail = figures[name]
+            rows.append(Row(f"{self.name}-{name}", what, figure, "less", bar, detail, unit=unit))
+        return rows
+
+    def _launches(self, machines: SiteMachines) -> Iterator[list[object]]:
+        launcher = [sys.executable, "-B", "-m", "weightmesh", "run"]
+        told = subprocess.check_output([*launcher, "--help"], env={"PYTHONPATH": sys.path[0]})
+        trainer = [_HERE / "measured_trainer.py", self.megabytes, self.steps, self.pause_seconds]
+        saves = [machines.folder / "model"] if {"save", "sent"} & self.rows.keys() else []
+        for k, site in enumerate(machines.site_of):
+            role = [f"--join={address(0)}" if k else f"--replicas={machines.count}"]
+            role += [f"--site=site{site}"] if self.uplink_mbit and b"--site" in told else []
+            yield [*launcher, *role, *trainer, *saves]
+
+    def _all_reduce_seconds(self, machines: Machines, build: Path) -> float:
+        """The ranks are in the order of the sites, which is best for a ring."""
+        ring = [sys.executable, _HERE.with_name("gloo_ring.py")]
+        same = [machines.count, address(0), "wire", int(self.megabytes * 10**6 / 4), self.steps]
+        commands = [[*ring, k, *same] for k in range(machines.count)]
+        return float(_outputs(machines, commands, build)[0])
+
+
+def _size(count: int, start_bar: float | None) -> Iterator[Job]:
+    quiet = {"start": start_bar, "deaths": 0, "share": 1.0 if count > 4 else None, "memory": None}
+    yield Job(f"job-{count}-quiet", (count,), 0.02, quiet, steps=6, pause_seconds=5)
+    busy: dict[str, float | None] = {"round": None, "save": None, "sent": 2.2}
+    yield Job(f"job-{count}-busy", (count,), 4, busy, mbit=20, steps=3)
+
+
+JOBS = (
+    Job("job-200mbit", (8,), 16.8, {"round": 0.7, "processor": 9, "sent": 2.2}, mbit=200),
+    Job("job-1gbit", (4,), 100, {"round": 1.0}, mbit=1000),
+    Job("job-unshaped", (2,), 100, {"processor": 3.5}, steps=10),
+    Job("job-sites", (8, 8), 2, {"round": 0.7, "save": 2.5}, mbit=1000, uplink_mbit=20),
+    Job("job-32", (32,), 4, {"sent": 2.2, "start": None}, mbit=20, steps=1),
+    *_size(4, None),
+    *_size(16, None),
+    *_size(64, 120),
+)

@@ -1,0 +1,65 @@
+"""One machine of job_scenarios.py: a trainer under `weightmesh run`. It prints its figures as JSON.
+
+Usage: measured_trainer.py MEGABYTES STEPS PAUSE_SECONDS [CHECKPOINT]
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+import numpy
+
+import weightmesh
+
+_TENSORS = 50
+_FIRST_STEPS = 2  # they open connections, and do not count
+
+
+def _own_daemon() -> Path:
+    for child in Path(f"/proc/{os.getppid()}/task/{os.getppid()}/children").read_text().split():
+        if Path(f"/proc/{child}/comm").read_text() == "weightmeshd\n":
+            return Path("/proc", child)
+    raise RuntimeError("this trainer's launcher has no daemon")
+
+
+def _counters(daemon: Path) -> numpy.typing.NDArray[numpy.float64]:
+    """Seconds, bytes that this machine has sent, and the daemon's processor seconds."""
+    fields = (daemon / "stat").read_text().rpartition(")")[2].split()
+    processor = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    sent = int(Path("/sys/class/net/wire/statistics/tx_bytes").read_text())
+    return numpy.array([time.monotonic(), sent, processor])
+
+
+def main(megabytes: float, steps: int, pause_seconds: float, checkpoint: str | None) -> None:
+    weights = numpy.zeros((_TENSORS, int(megabytes * 10**6 / 4 / _TENSORS)), numpy.float32)
+    own = numpy.random.default_rng().normal(size=weights[:, ::4096].shape) / 1000
+    daemon = _own_daemon()
+    figures: dict[str, object] = {}
+    with weightmesh.Mesh({f"layer{k}": tensor for k, tensor in enumerate(weights)}) as mesh:
+        due = arrived = 0
+        before = _counters(daemon)
+        for step in mesh.until(_FIRST_STEPS + steps):
+            if step <= _FIRST_STEPS:
+                before, due, arrived = _counters(daemon), 0, 0
+            time.sleep(pause_seconds)
+            figures.setdefault("began_at", time.monotonic() - pause_seconds)
+            weights[:, ::4096] += own  # cheap, and all segments differ
+            done = mesh.step()
+            due, arrived = due + done.segments, arrived + done.arrived
+        figures.update(zip(("seconds", "sent", "processor"), _counters(daemon) - before))
+        memory = (daemon / "status").read_text().partition("RssAnon:")[2].split()[0]
+        figures.update(arrived=arrived / max(due, 1), memory=int(memory) / 1024)
+        if checkpoint is not None:
+            before = _counters(daemon)
+            if not mesh.save(checkpoint):
+                raise RuntimeError("the replicas have not agreed")
+            figures.update(zip(("save_seconds", "save_sent"), _counters(daemon) - before))
+    print(json.dumps(figures))
+
+
+if __name__ == "__main__":
+    main(float(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), next(iter(sys.argv[4:]), None))
