@@ -1,12 +1,15 @@
 """What the launcher reads and says: tokens, modules, Slurm's variables, causes, and its status."""
 
 import codecs
+import json
 import os
 import socket
 import ssl
+import subprocess
 import unittest
 from unittest import mock
 
+from daemons import BUILD
 from jobs import TRAINER, JobTest
 from launcher_test import TOKEN, python
 from machine import needs
@@ -64,6 +67,15 @@ class Launches(JobTest):
         self.assertRegex(jobs[0], r"2 machines\nrun watched: 2 replicas, step [1-9]\d*, .*\n")
         self.assertRegex(jobs[0], rf"127.0.0.\d:{self.port} +\S+ +\d+ +stream, direct, encrypted")
         self.assertIn(launches[0].says(r"(http://\S+) shows")[1], status.output())
+
+    def test_the_daemon_gets_the_site(self):
+        launch = self.launch("--site=office", TRAINER)
+        launch.events("entered")
+        asked = launch.says("to ask the daemon: weightmeshctl (.*) topology")[1].split()
+        command = BUILD / "bin/weightmeshctl", *asked, "--output=json", "topology"
+        (replica,) = json.loads(subprocess.check_output(command))["replicas"]
+        self.assertEqual(replica["info"]["site"], "office")
+        self.assert_ends(self.launch("--site=a b", "true"), 1, 'site is "a b"; allowed')
 
     def test_what_all_local_trainers_say_is_said_once(self):
         code = (

@@ -86,6 +86,11 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
         help="where other machines reach this one, or the name of an interface [by the routes]",
     )
     add(
+        "--site",
+        metavar="NAME",
+        help="the same on all machines that share a slow link to the others [none]",
+    )
+    add(
         "--port",
         type=_number_up_to(65535, least=0),
         help=f"the daemon's TCP port; 0: any [{CONTROL_PORT}, or any if that is in use]",
@@ -205,6 +210,6 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
         join_seconds=options.join_seconds,
         ranks=options.ranks,
         restarts_max=options.max_restarts,
-        daemon_options=options.daemon_option,
+        daemon_options=[f"--site={options.site}"] * bool(options.site) + options.daemon_option,
         log_file=options.log_file,
     )
