@@ -1,4 +1,4 @@
-"""Jobs as users start them: by `weightmesh run`, with TLS and default settings. For model_bench.py."""
+"""Jobs as users start them: by `weightmesh run`, with default settings. For model_bench.py."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _RUN_SECONDS_MAX = 600
 
 
 class SiteMachines(Machines):
-    """`sites` has the number of machines at each. Those of a site share one uplink to the others."""
+    """`sites` has the number of machines at each. A site has one uplink to the others."""
 
     def __init__(self, sites: Sequence[int], mbit: int, uplink_mbit: int) -> None:
         super().__init__(sum(sites), mbit)

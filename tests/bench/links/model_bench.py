@@ -173,6 +173,7 @@ class Far(Scenario):
 
 AnyScenario = (
     Scenario
+    | Job
     | StreamOverLink
     | StreamWithSmallBuffers
     | StreamOnLoopback
