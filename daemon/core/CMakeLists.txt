@@ -88,7 +88,6 @@ target_link_libraries(weightmesh_core PUBLIC
   weightmesh_contracts
   absl::btree
   absl::flat_hash_map
-  absl::int128
   absl::raw_logging_internal
   absl::span
   absl::status

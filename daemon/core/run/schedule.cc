@@ -5,11 +5,9 @@
 #include "daemon/core/run/schedule.h"
 
 #include <bit>
-#include <limits>
 #include <utility>
 #include <vector>
 
-#include "absl/numeric/int128.h"
 #include "daemon/core/base/check.h"
 #include "daemon/core/base/hash.h"
 
@@ -48,7 +46,7 @@ class HashCycle final : public Schedule {
     };
     if (!view.has_sites()) return NeighboursBy(replica_key, view.size(), rank);
     const auto key = [&replica_key, sites = view.site_hashes(), salt](uint32_t of) {
-      return absl::MakeUint128(Mix64(sites[of] ^ salt), replica_key(of));
+      return __uint128_t{Mix64(sites[of] ^ salt)} << 64 | replica_key(of);
     };
     return NeighboursBy(key, view.size(), rank);
   }
@@ -62,7 +60,7 @@ class HashCycle final : public Schedule {
     // the largest. Mix64 is a bijection, so two keys are equal only if the ids have equal hashes
     // (probability 2^-64).
     Partners partners{rank, rank};
-    Key smallest = std::numeric_limits<Key>::max();
+    Key smallest = ~Key{0};
     Key largest = 0;
     for (uint32_t other = 0; other < replicas; ++other) {
       if (other == rank) continue;
