@@ -122,7 +122,7 @@ void Job::TellLauncherOfChange() {
   state_.opener_is_lost =
       record_.id != 0 && !launch_.opens && !record_.opener_has_finished &&
       std::ranges::none_of(present, [](const auto& entry) {
-        return entry.second != nullptr && entry.second->opens && entry.second->trainers > 0;
+        return entry.second != nullptr && entry.second->opens;
       });
   state_.hopeless = WhyHopeless();
   state_.record = record_;
