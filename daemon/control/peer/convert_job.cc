@@ -3,13 +3,21 @@
 
 #include <algorithm>
 #include <cstdint>
+#include <cstring>
 #include <set>
+#include <string>
 
 #include "daemon/core/base/clean_text.h"
 #include "daemon/core/messages/sync_message.h"
 
 namespace weightmesh {
 namespace {
+
+// The ellipsis of a text that was cut counts, so that the next daemon does not cut it again.
+std::string CleanFailure(const std::string& failure) {
+  const bool fits = failure.size() <= kFailureBytesMax;
+  return CleanText(failure, fits ? kFailureBytesMax : kFailureBytesMax - std::strlen("…"));
+}
 
 std::set<uint64_t> FirstOf(const google::protobuf::RepeatedField<uint64_t>& all, size_t count) {
   return {all.begin(), all.begin() + std::min(all.size(), static_cast<int>(count))};
@@ -61,7 +69,7 @@ JobRecord FromProto(const v1::JobRecord& proto) {
           .ends_at = proto.ends_at(),
           .finished = FirstOf(proto.finished(), kFinishedMachinesMax),
           .opener_has_finished = proto.opener_has_finished(),
-          .failure = CleanText(proto.failure(), kFailureBytesMax),
+          .failure = CleanFailure(proto.failure()),
           .failed_machine = proto.failed_machine(),
           .failure_age = std::min(absl::Milliseconds(static_cast<double>(proto.failure_age_ms())),
                                   kRunAgeMax)};
@@ -76,7 +84,7 @@ Launch FromProto(const v1::Launch& proto) {
           .trainers = proto.trainers(),
           .trainers_finished = proto.trainers_finished(),
           .has_finished = proto.has_finished(),
-          .failure = CleanText(proto.failure(), kFailureBytesMax),
+          .failure = CleanFailure(proto.failure()),
           .known = FromProto(proto.known())};
 }
 
