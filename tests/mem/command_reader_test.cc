@@ -136,7 +136,7 @@ TEST_F(CommandReaderTest, DoesNotTrustTheCountOfTakenCommands) {
 
 TEST_F(CommandReaderTest, DropsInvalidCommands) {
   arena_.Post(CommandKind{0}, 1);
-  arena_.Post(CommandKind{9}, 1);
+  arena_.Post(CommandKind{10}, 1);
   arena_.Post(CommandKind{UINT32_MAX}, 1);
   arena_.Post(CommandKind::kPublish, 1, 3);  // there are slots 0 to 2
   arena_.Post(CommandKind::kPublish, 1, UINT32_MAX);
