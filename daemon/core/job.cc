@@ -119,11 +119,10 @@ void Job::TellLauncherOfChange() {
       std::ranges::any_of(present, [](const auto& entry) { return entry.second != nullptr; });
   state_.has_met = state_.is_over || (has_heard && !seems_over);
   state_.awaits_next_job &= !has_heard && !launch_.opens;
-  state_.opener_is_lost =
-      record_.id != 0 && !launch_.opens && !record_.opener_has_finished &&
-      std::ranges::none_of(present, [](const auto& entry) {
-        return entry.second != nullptr && entry.second->opens;
-      });
+  state_.opener_is_lost = record_.id != 0 && !launch_.opens && !record_.opener_has_finished &&
+                          std::ranges::none_of(present, [](const auto& entry) {
+                            return entry.second != nullptr && entry.second->opens;
+                          });
   state_.hopeless = WhyHopeless();
   state_.record = record_;
   if (state_ == told_) return;
