@@ -1,5 +1,6 @@
 // weightmesh_consensus with a fake daemon: the commands that it posts, when it stops, and its
 // errors.
+#include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include <atomic>
@@ -35,6 +36,11 @@ class ConsensusTest : public testing::TestWithParam<weightmesh_mode> {
         return false;
       }
       for (uint32_t k = 0; k < kSegments; ++k) daemon_.Deliver(k, round % 2, round, 5, peer_);
+      if (corrupt_tree_ != 0) {
+        daemon_.inbox(round % 2)[daemon_.layout().segments[1].offset] ^= std::byte{1};
+        daemon_.page().agreed_at = round;
+        daemon_.page().tree_delivery = corrupt_tree_.load();
+      }
       if (settles) {
         daemon_.page().agreed_distance_bits = std::bit_cast<uint64_t>(distance_.load());
         daemon_.page().agreed_at = agreed_at_.load();
@@ -43,6 +49,9 @@ class ConsensusTest : public testing::TestWithParam<weightmesh_mode> {
       daemon_.page().collect_wait_us = 2000;
       daemon_.RingTrainer();
       return false;
+    };
+    daemon_.on_command = [this](const Command& command) {
+      if (static_cast<CommandKind>(command.kind) == CommandKind::kPullAgain) Repeat(command.round);
     };
     weightmesh_options options = WEIGHTMESH_INIT(weightmesh_options);
     options.socket_path = daemon_.socket_path().c_str();
@@ -71,6 +80,17 @@ class ConsensusTest : public testing::TestWithParam<weightmesh_mode> {
     agreed_at_ = stop;
     settled_in_ = round;
   }
+  // On the daemon's thread: delivers a step of the tree once more, this time whole.
+  void Repeat(uint64_t round) {
+    for (uint32_t k = 0; k < kSegments; ++k) {
+      told_outcomes_[k] = daemon_.mixed(k).outcome;
+      daemon_.Deliver(k, round % 2, round, 5, peer_);
+    }
+    TreeDelivery delivery = TreeDeliveryOfWord(corrupt_tree_);
+    --delivery.repeats_left;
+    daemon_.page().tree_delivery = TreeDeliveryWord(delivery);
+    daemon_.RingTrainer();
+  }
   std::string message() const { return weightmesh_message(handle_); }
   std::vector<Command> Wishes() {
     std::vector<Command> wishes = daemon_.Commands();
@@ -87,6 +107,8 @@ class ConsensusTest : public testing::TestWithParam<weightmesh_mode> {
   std::atomic<double> distance_ = 0;
   std::atomic<uint64_t> dies_in_ = 0;
   std::atomic<uint64_t> hangs_in_ = 0;
+  std::atomic<uint64_t> corrupt_tree_ = 0;  // a step of the tree whose first pull is corrupt
+  std::atomic<uint32_t> told_outcomes_[kSegments] = {};  // with the wish to pull again
   weightmesh_handle* handle_ = nullptr;
   weightmesh_agreement result_ = WEIGHTMESH_INIT(weightmesh_agreement);
   FakeDaemon daemon_;  // declared last, because its thread uses the members above
@@ -96,30 +118,20 @@ INSTANTIATE_TEST_SUITE_P(Modes, ConsensusTest,
                                          WEIGHTMESH_ASYNC));
 
 TEST_P(ConsensusTest, PullsACorruptSegmentOfTheTreeAgainBeforeItMixes) {
-  const std::vector<float> before = model_.Flat();
-  const auto deliver = [this](uint64_t round, uint8_t repeats_left) {
-    for (uint32_t k = 0; k < kSegments; ++k) daemon_.Deliver(k, 0, round, 5, peer_);
-    if (repeats_left == 2) daemon_.inbox(0)[daemon_.layout().segments[1].offset] ^= std::byte{1};
-    daemon_.page().agreed_at = round;
-    daemon_.page().tree_delivery = TreeDeliveryWord({.copies = true, .repeats_left = repeats_left});
-  };
-  std::vector<uint32_t> outcomes;
-  daemon_.on_collect = [&](uint64_t round) {
-    deliver(round, 2);
-    return true;
-  };
-  daemon_.on_command = [&](const Command& command) {
-    if (static_cast<CommandKind>(command.kind) != CommandKind::kPullAgain) return;
-    EXPECT_EQ(model_.Flat(), before);
-    for (uint32_t k = 0; k < kSegments; ++k) outcomes.push_back(daemon_.mixed(k).outcome);
-    deliver(command.round, 1);
-    daemon_.RingTrainer();
-  };
+  std::vector<float> mean = model_.Flat();
+  for (size_t k = 0; k < mean.size(); ++k) mean[k] = (mean[k] + peer_[k]) / 2;
+  corrupt_tree_ = TreeDeliveryWord({.copies = false, .repeats_left = 2});
   ASSERT_EQ(Agree(), WEIGHTMESH_OK) << message();
-  EXPECT_EQ(outcomes,
-            (std::vector<uint32_t>{WEIGHTMESH_ARRIVED, WEIGHTMESH_CORRUPT, WEIGHTMESH_ARRIVED}));
+  EXPECT_EQ(told_outcomes_[0], WEIGHTMESH_ARRIVED);
+  EXPECT_EQ(told_outcomes_[1], WEIGHTMESH_CORRUPT);
+  EXPECT_EQ(told_outcomes_[2], WEIGHTMESH_ARRIVED);
+  EXPECT_THAT(model_.Flat(), testing::Pointwise(testing::FloatNear(1e-6F), mean)) << "mixed once";
+}
+
+TEST_P(ConsensusTest, CopiesTheResultOfTheTreeWholeAfterACorruptPull) {
+  corrupt_tree_ = TreeDeliveryWord({.copies = true, .repeats_left = 2});
+  ASSERT_EQ(Agree(), WEIGHTMESH_OK) << message();
   EXPECT_EQ(model_.Flat(), peer_);
-  weightmesh_detach(std::exchange(handle_, nullptr));  // the callbacks use this function's values
 }
 
 TEST_P(ConsensusTest, ItExchangesUntilTheAgreedRound) {
