@@ -39,7 +39,9 @@ def run_module(*arguments: str | Path) -> bool:
 def check_types(files: list[Path], unlinted: set[Path]) -> bool:
     """Strict mypy. The files may call older modules, whose own errors are not reported."""
     untyped = sorted(
-        f"{PACKAGE.name}.{file.stem}" if file.parent == PACKAGE else file.stem
+        ".".join(file.relative_to(PACKAGE.parent).with_suffix("").parts)
+        if PACKAGE in file.parents
+        else file.stem
         for file in unlinted
         if file.suffix == ".py"
     )

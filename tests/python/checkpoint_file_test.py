@@ -15,8 +15,8 @@ import numpy
 import meshes  # noqa: F401
 from checkpoint_samples import FOLDER, assert_same, state_without_torch, values
 
-from weightmesh import _draft
-from weightmesh._checkpoint import read_checkpoint, write_checkpoint
+from weightmesh._checkpoint import draft as _draft
+from weightmesh._checkpoint.format import read_checkpoint, write_checkpoint
 
 FORK = multiprocessing.get_context("fork")
 
@@ -207,7 +207,7 @@ class EitherKind:
     def test_a_later_format_and_another_model_are_refused(self):
         self.write(1)
         self.assert_refused(r"another model: its 0.\w+ has shape \(2,.*not \(3,", width=3)
-        with mock.patch("weightmesh._checkpoint_entries.FORMAT", 2):
+        with mock.patch("weightmesh._checkpoint.entries.FORMAT", 2):
             self.write(2)
         self.assert_refused("has format 2.*later release")
 

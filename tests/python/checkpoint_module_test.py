@@ -11,7 +11,7 @@ import numpy
 import torch
 from checkpoint_samples import FOLDER, assert_same, network, state_without_torch
 
-from weightmesh._checkpoint import read_checkpoint, write_checkpoint
+from weightmesh._checkpoint.format import read_checkpoint, write_checkpoint
 
 torch.set_num_threads(1)
 
@@ -92,7 +92,7 @@ class Modules(checkpoint_file_test.EitherKind, unittest.TestCase):
         for content in network(9).state_dict(), network(9), {**entries, "state": {"a": trap}}:
             torch.save(content, self.path)
             self.assert_refused("not a checkpoint")
-            with mock.patch("weightmesh._checkpoint_module._SAFE_LOAD_FROM", (99,)):
+            with mock.patch("weightmesh._checkpoint.module._SAFE_LOAD_FROM", (99,)):
                 self.assert_refused("not a checkpoint")
             self.write(10)
         self.assertEqual(os.listdir(self.folder), ["model.pt"])
@@ -115,7 +115,8 @@ class Arrays(unittest.TestCase):
     def test_pytorch_is_not_imported(self):
         path = self.enterContext(tempfile.TemporaryDirectory()) + "/model.npz"
         script = (
-            "import meshes, sys, checkpoint_samples as samples, weightmesh._checkpoint as c\n"
+            "import meshes, sys, checkpoint_samples as samples\n"
+            "import weightmesh._checkpoint.format as c\n"
             "c.write_checkpoint(sys.argv[1], {}, 1, samples.state_without_torch(), 'run', 0)\n"
             "assert c.read_checkpoint(sys.argv[1], {}).step == 1 and 'torch' not in sys.modules"
         )

@@ -16,8 +16,8 @@ from torch.distributed.fsdp import fully_shard
 from checkpoint_samples import FOLDER, assert_same, network, state_without_torch, values
 from groups import GroupsTest
 
-from weightmesh import _checkpoint_shards
-from weightmesh._checkpoint import read_checkpoint, write_checkpoint
+from weightmesh._checkpoint import shards as _checkpoint_shards
+from weightmesh._checkpoint.format import read_checkpoint, write_checkpoint
 
 
 def sharded(value=None, width=3):

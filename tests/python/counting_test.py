@@ -9,8 +9,8 @@ import numpy
 
 from meshes import MeshTest, Scheduler, in_threads
 
-from weightmesh._progress import Progress
-from weightmesh._replica import Replica
+from weightmesh._native.progress import Progress
+from weightmesh._native.replica import Replica
 
 FOR_EVER = 10**12
 

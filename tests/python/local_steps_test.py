@@ -7,7 +7,7 @@ import numpy
 
 from meshes import MeshTest, in_threads
 
-from weightmesh._arrays import ArrayWeights
+from weightmesh._model.arrays import ArrayWeights
 from weightmesh._outer_optimizer import OuterOptimizer
 
 SHAPE = (40, 16)

@@ -14,8 +14,9 @@ import numpy
 
 from meshes import MeshTest
 
-from weightmesh import _library, _names
-from weightmesh._state import State
+from weightmesh._native import library as _library
+from weightmesh import _names
+from weightmesh._state.parts import State
 
 HEADER = pathlib.Path(__file__).parents[2] / "client/include/weightmesh/weightmesh.h"
 

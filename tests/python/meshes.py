@@ -9,7 +9,7 @@ from unittest import mock
 from daemons import DaemonTest
 
 import weightmesh
-from weightmesh._wait_line import WaitLine
+from weightmesh._native.wait_line import WaitLine
 
 # Only a test that fails reaches these limits.
 SECONDS_MAX = 60

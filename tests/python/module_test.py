@@ -6,7 +6,7 @@ import torch
 
 from meshes import MeshTest
 
-from weightmesh._layout import memory_order
+from weightmesh._model.layout import memory_order
 
 
 def linear(value=0.0, **options):

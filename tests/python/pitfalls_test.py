@@ -9,7 +9,7 @@ import torch
 
 from meshes import MeshTest
 
-from weightmesh._state import State
+from weightmesh._state.parts import State
 
 torch.set_num_threads(1)
 schedulers = torch.optim.lr_scheduler

@@ -10,8 +10,8 @@ from meshes import MeshTest, Scheduler
 
 from weightmesh._loss_curve import LossCurve
 from weightmesh._pace import Pace
-from weightmesh._progress import Mark, Progress
-from weightmesh._replica import Replica
+from weightmesh._native.progress import Mark, Progress
+from weightmesh._native.replica import Replica
 
 
 def models(count):

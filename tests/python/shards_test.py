@@ -12,8 +12,8 @@ from groups import GroupsTest
 from streaming_torch_test import STREAMS, train, whole
 from streaming_torch_test import network as deep_network
 
-from weightmesh._progress import Progress
-from weightmesh._replica import Result
+from weightmesh._native.progress import Progress
+from weightmesh._native.replica import Result
 
 
 def network(seed):

@@ -8,7 +8,7 @@ import torch.distributed as dist
 
 from groups import GroupsTest
 
-from weightmesh import _copies
+from weightmesh._model import copies as _copies
 
 STREAMS = {"local_steps": 16, "fragments": 8, "local_steps_from": 0, "wire": "mod8"}
 

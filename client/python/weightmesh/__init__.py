@@ -14,7 +14,8 @@ options. The logger "weightmesh" tells when the mesh is lost or found.
 """
 import logging
 
-from . import _library, _once
+from ._native import library as _library
+from . import _once
 from ._mesh import Mesh, Round
 
 __all__ = ["Mesh", "Round", "version"]

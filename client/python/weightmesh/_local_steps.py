@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import logging
 
-from . import _library
+from ._native import library as _library
 from ._interval import Interval
 from ._loss_curve import LossCurve
 from ._outer_optimizer import OuterOptimizer

@@ -9,19 +9,19 @@ import weakref
 import zlib
 from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
-from ._arrays import ArrayWeights
-from ._checkpoint import read_checkpoint, write_checkpoint
-from ._handover import Handover
-from ._library import COPY_FIRST
+from ._model.arrays import ArrayWeights
+from ._checkpoint.format import read_checkpoint, write_checkpoint
+from ._state.handover import Handover
+from ._native.library import COPY_FIRST
 from ._local_steps import make_local_steps
 from ._options import make_options
-from ._progress import STEP_MAX, Mark
-from ._replica import Replica
-from ._state import State
+from ._native.progress import STEP_MAX, Mark
+from ._native.replica import Replica
+from ._state.parts import State
 from ._streaming import AUTO, AUTO_OPTIONS
 from ._symptoms import Symptoms
 from ._training import Training
-from ._waiting import Waiting
+from ._native.waiting import Waiting
 
 _log = logging.getLogger("weightmesh")
 
@@ -164,7 +164,7 @@ class Mesh:
         self._group = None
         rank = self._weights.shard or 0
         if group is not None and self._weights.shard is None:
-            from ._group import Group
+            from ._ranks.group import Group
 
             self._group = Group(group, self._weights)
             rank = self._group.rank
@@ -202,7 +202,7 @@ class Mesh:
         if self._weights.shard is None:
             self._replica = Replica(options, self._weights, self._waiting)
         else:
-            from ._shards import ShardedReplica, options_of_shard
+            from ._ranks.shards import ShardedReplica, options_of_shard
 
             self._replica = ShardedReplica(options_of_shard(options, self._weights), self._weights, self._waiting)
         self.run_id = options.run_id.decode()
@@ -390,8 +390,8 @@ def _read_weights(model, frozen, group, master_weights, local):
             raise TypeError("master_weights and local are for a torch.nn.Module, not for NumPy arrays")
         return ArrayWeights(model)
     if hasattr(model, "named_parameters"):
-        from ._module import ModuleWeights, unwrap  # these need PyTorch
-        from ._sharded_module import ShardWeights, is_sharded
+        from ._model.module import ModuleWeights, unwrap  # these need PyTorch
+        from ._model.sharded_module import ShardWeights, is_sharded
 
         module = unwrap(model, group is not None)
         if is_sharded(module):

@@ -3,7 +3,8 @@ from __future__ import annotations
 
 import ctypes
 
-from . import _library, _names
+from ._native import library as _library
+from . import _names
 
 # Options that have names here and numbers in weightmesh.h.
 _NUMBERS = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from time import monotonic
 
-from ._progress import Mark, Progress
+from ._native.progress import Mark, Progress
 
 # The time of a step travels as a level, from 0.25 ms to hours.
 _LEVELS = 256

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 
-from ._progress import Mark, Progress
+from ._native.progress import Mark, Progress
 
 _log = logging.getLogger("weightmesh")
 

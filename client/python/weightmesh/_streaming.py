@@ -8,14 +8,14 @@ import statistics
 from time import monotonic
 from typing import Any
 
-from . import _library
+from ._native import library as _library
 from ._cadence import STRIDE_MAX, Cadence, Plan
 from ._interval import Interval
 from ._pace import Pace
-from ._progress import Mark, Progress
-from ._replica import Replica, Result
-from ._state import State
-from ._weights import Weights
+from ._native.progress import Mark, Progress
+from ._native.replica import Replica, Result
+from ._state.parts import State
+from ._model.weights import Weights
 
 _log = logging.getLogger("weightmesh")
 

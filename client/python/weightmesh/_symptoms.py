@@ -4,7 +4,7 @@ from __future__ import annotations
 import logging
 import time
 
-from . import _library
+from ._native import library as _library
 
 _log = logging.getLogger("weightmesh")
 

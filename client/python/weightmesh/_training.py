@@ -4,12 +4,12 @@ from __future__ import annotations
 import logging
 from time import monotonic
 
-from . import _library
-from ._handover import read_blob
-from ._progress import Progress
+from ._native import library as _library
+from ._state.handover import read_blob
+from ._native.progress import Progress
 from ._rates import Rates
-from ._replica import Result
-from ._transfer import TransferError
+from ._native.replica import Result
+from ._state.transfer import TransferError
 
 _log = logging.getLogger("weightmesh")
 

@@ -1,4 +1,4 @@
-"""Checkpoints that are one zip file, and those of NumPy arrays among them. See _checkpoint.py."""
+"""Checkpoints that are one zip file, and those of NumPy arrays among them. See format.py."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import zipfile
 from pathlib import Path
 from typing import IO, Any, Mapping
 
-from ._checkpoint_entries import (
+from .entries import (
     Checkpoint,
     Header,
     UnfitCheckpoint,
@@ -23,8 +23,8 @@ from ._checkpoint_entries import (
     read_header,
     restore_entries,
 )
-from ._checkpoint_values import from_outline, to_outline
-from ._draft import Draft
+from .values import from_outline, to_outline
+from .draft import Draft
 
 _ZIP_START = b"PK\x03\x04"
 _DOS_FOLDER = 0x10  # in the attributes of a zip file's member

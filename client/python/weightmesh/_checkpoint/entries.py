@@ -1,4 +1,4 @@
-"""The entries of a checkpoint and their checks, however they are stored. See _checkpoint.py."""
+"""The entries of a checkpoint and their checks, however they are stored. See format.py."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import contextlib
 from pathlib import Path
 from typing import Any, Iterator, Mapping, NamedTuple, Protocol
 
-from ._checkpoint_values import Simplifier, is_array, is_tensor, restore
+from .values import Simplifier, is_array, is_tensor, restore
 
 FORMAT = 1
 

@@ -1,4 +1,4 @@
-"""The checkpoint of a module under FSDP2: a folder that all ranks write. See _checkpoint.py."""
+"""The checkpoint of a module under FSDP2: a folder that all ranks write. See format.py."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadat
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 
-from ._checkpoint_entries import (
+from .entries import (
     FORMAT,
     Checkpoint,
     Header,
@@ -33,9 +33,9 @@ from ._checkpoint_entries import (
     read_header,
     restore_entries,
 )
-from ._checkpoint_module import with_versions
-from ._checkpoint_values import from_outline, to_outline, torch_dtype
-from ._draft import Draft, find_folder
+from .module import with_versions
+from .values import from_outline, to_outline, torch_dtype
+from .draft import Draft, find_folder
 
 _T = TypeVar("_T")
 

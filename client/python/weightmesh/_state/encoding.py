@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import collections
 
-from . import _library
+from .._native import library as _library
 
 _SEQUENCES = {"list": list, "tuple": tuple, "set": set, "bytes": bytes}
 

@@ -11,7 +11,7 @@ from typing import Iterable, Iterator
 
 import torch
 
-from ._layout import is_aligned
+from .layout import is_aligned
 
 
 def move_mapped(mixed: Iterable[torch.Tensor], module: torch.nn.Module) -> None:

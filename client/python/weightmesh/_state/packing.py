@@ -1,4 +1,4 @@
-"""Values with large tensors as bytes and back: JSON (_encoding.py), then the tensors' memory."""
+"""Values with large tensors as bytes and back: JSON (encoding.py), then the tensors' memory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import struct
 import zlib
 from typing import Any, Iterator
 
-from ._encoding import decode, encode
+from .encoding import decode, encode
 
 _LENGTH = struct.Struct("<Q")
 

@@ -3,8 +3,8 @@ from __future__ import annotations
 
 import torch.distributed as dist
 
-from ._group import Channels
-from ._module import ModuleWeights
+from .._ranks.group import Channels
+from .module import ModuleWeights
 
 
 def is_sharded(module) -> bool:

@@ -16,9 +16,9 @@ import zlib
 from dataclasses import dataclass
 from typing import Any, Iterator, Mapping
 
-from . import _library
-from ._library import library
-from ._packing import Packed, unpack
+from .._native import library as _library
+from .._native.library import library
+from .packing import Packed, unpack
 
 # The name of the value that has a bucket to itself, so that a replica can refuse it.
 STATE = ""

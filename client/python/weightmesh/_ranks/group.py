@@ -9,7 +9,7 @@ from typing import Callable
 import torch
 import torch.distributed as dist
 
-from ._transfer import TransferError
+from .._state.transfer import TransferError
 
 # The other ranks wait in a collective call while rank 0 waits for other replicas.
 _TIMEOUT = datetime.timedelta(days=20)

@@ -5,7 +5,7 @@ import ctypes
 import os
 import pathlib
 
-from ._version import VERSION
+from .._version import VERSION
 
 PROGRESS = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)
 PREPARE_JOIN = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_void_p)
@@ -265,7 +265,7 @@ def _find() -> str:
     path = os.environ.get("WEIGHTMESH_LIBRARY")
     if path:
         return path
-    in_wheel = pathlib.Path(__file__).with_name("libweightmesh.so")
+    in_wheel = pathlib.Path(__file__).parent.with_name("libweightmesh.so")
     return str(in_wheel) if in_wheel.exists() else "libweightmesh.so.0"
 
 

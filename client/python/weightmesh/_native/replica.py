@@ -11,8 +11,8 @@ import time
 import weakref
 from typing import NamedTuple, Sequence
 
-from . import _library
-from ._library import library
+from . import library as _library
+from .library import library
 
 _log = logging.getLogger("weightmesh")
 

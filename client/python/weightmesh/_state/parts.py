@@ -5,9 +5,9 @@ import json
 import logging
 from typing import Mapping
 
-from . import _library
-from ._encoding import decode, encode
-from ._schedules import Schedule, get_rates, set_rates, unwrap
+from .._native import library as _library
+from .encoding import decode, encode
+from .schedules import Schedule, get_rates, set_rates, unwrap
 
 _log = logging.getLogger("weightmesh")
 

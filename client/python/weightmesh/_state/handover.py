@@ -14,11 +14,11 @@ import threading
 from time import monotonic
 from typing import Any
 
-from . import _library
-from ._packing import Packed
-from ._state import State
-from ._transfer import STATE, Transfer, TransferError
-from ._weights import Weights
+from .._native import library as _library
+from .packing import Packed
+from .parts import State
+from .transfer import STATE, Transfer, TransferError
+from .._model.weights import Weights
 
 _log = logging.getLogger("weightmesh")
 

@@ -7,10 +7,10 @@ import time
 import torch
 import torch.distributed as dist
 
-from . import _library
-from ._group import portable
-from ._progress import Progress
-from ._replica import Replica, Result
+from .._native import library as _library
+from .group import portable
+from .._native.progress import Progress
+from .._native.replica import Replica, Result
 
 _log = logging.getLogger("weightmesh")
 

@@ -8,7 +8,7 @@ import itertools
 import math
 from typing import Mapping, NamedTuple, Sequence
 
-from . import _library
+from .._native import library as _library
 
 
 class Tensor(NamedTuple):

@@ -8,8 +8,8 @@ import time
 # The module `signal` only adds enums to this one, and that costs more than the calls themselves.
 import _signal as signal
 
-from . import _library
-from ._wait_line import WaitLine
+from . import library as _library
+from .wait_line import WaitLine
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 

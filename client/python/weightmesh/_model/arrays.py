@@ -3,7 +3,7 @@ from __future__ import annotations
 
 from typing import Mapping
 
-from ._weights import Tensor, Weights
+from .weights import Tensor, Weights
 
 
 class ArrayWeights(Weights):

@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import torch
 
-from ._layout import is_aligned, is_dense
+from .layout import is_aligned, is_dense
 
 
 def make_copy(tensor, master, device):

@@ -9,7 +9,7 @@ from typing import Any, Callable, Container, Iterable, Mapping, Sequence
 
 import torch
 
-from ._encoding import encode
+from .._state.encoding import encode
 
 _EXTRA = "_extra_state"
 _NAMES_SHOWN = 3

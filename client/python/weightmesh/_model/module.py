@@ -7,14 +7,14 @@ import operator
 
 import torch
 
-from . import _library
-from ._copies import make_copy
-from ._layout import memory_order
-from ._mapped import move_mapped
-from ._optimizers import Optimizers
-from ._undoing import Undoing
-from ._unmixed import list_names, matches, read_values, write_values
-from ._weights import Tensor, Weights
+from .._native import library as _library
+from .copies import make_copy
+from .layout import memory_order
+from .mapped import move_mapped
+from .optimizers import Optimizers
+from .undoing import Undoing
+from .unmixed import list_names, matches, read_values, write_values
+from .weights import Tensor, Weights
 
 _log = logging.getLogger("weightmesh")
 

@@ -1,4 +1,4 @@
-"""The checkpoint of a torch.nn.Module: a file of torch.save. See _checkpoint.py."""
+"""The checkpoint of a torch.nn.Module: a file of torch.save. See format.py."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import IO, Any, Mapping, cast
 
 import torch
 
-from ._checkpoint_entries import foreign
-from ._checkpoint_files import ZipCheckpoint
+from .entries import foreign
+from .files import ZipCheckpoint
 
 # Before this release `weights_only` could be made to run code. At first it refused floats, too.
 _SAFE_LOAD_FROM = (2, 6)

@@ -10,7 +10,7 @@ these entries:
   state   for each name of Mesh's `state`, that part's state_dict.
   types   only if needed. `model` and `state` hold nothing but None, bool, int, float, str, list,
           tuple, dict and tensors. Any other value is stored as the nearest of these, and `types`
-          says what it was: see _checkpoint_values.py.
+          says what it was: see values.py.
 
 They are stored in one of three ways:
 
@@ -31,7 +31,7 @@ import os
 from pathlib import Path
 from typing import Any, Mapping
 
-from ._checkpoint_entries import Checkpoint, Header, Storage
+from .entries import Checkpoint, Header, Storage
 
 __all__ = ["Checkpoint", "read_checkpoint", "write_checkpoint"]
 
@@ -79,15 +79,15 @@ def read_checkpoint(path: str | os.PathLike[str], model: Any) -> Checkpoint | No
 
 def _storage(model: Any) -> Storage:
     if isinstance(model, Mapping):
-        from ._checkpoint_files import ArrayFile
+        from .files import ArrayFile
 
         return ArrayFile(model)
     if any(hasattr(value, "placements") for value in model.state_dict().values()) or any(
         kind.__name__ == "FSDPModule" for part in model.modules() for kind in type(part).__mro__
     ):
-        from ._checkpoint_shards import ShardFolder
+        from .shards import ShardFolder
 
         return ShardFolder(model)
-    from ._checkpoint_module import ModuleFile
+    from .module import ModuleFile
 
     return ModuleFile(model)

@@ -1,0 +1,1 @@
+"""Checkpoints. format.py describes them."""

@@ -1,0 +1,1 @@
+"""The calls of libweightmesh.so, and what their results mean."""
