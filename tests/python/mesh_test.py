@@ -1,5 +1,6 @@
 """weightmesh.Mesh with NumPy arrays and a real daemon."""
 import ctypes
+import inspect
 import logging
 import os
 import pathlib
@@ -14,6 +15,7 @@ import numpy
 
 from meshes import MeshTest
 
+import weightmesh
 from weightmesh._native import library as _library
 from weightmesh import _names
 from weightmesh._state.parts import State
@@ -187,7 +189,7 @@ class Mistakes(MeshTest):
             ({"w": numpy.zeros(3)}, {}, ValueError, "float32"),
             ({}, {}, ValueError, "no weights"),
             (3, {}, TypeError, "torch.nn.Module"),
-            (arrays(), {"modes": 1}, TypeError, "no option 'modes'"),
+            (arrays(), {"modes": 1}, TypeError, "unexpected keyword argument 'modes'"),
             (arrays(), {"mode": "fast"}, ValueError, "lockstep or overlap or async"),
             (arrays(), {"replicas_max": -1}, ValueError, "replicas_max"),
             (arrays(), {"state": {"x": 1}}, TypeError, "state_dict"),
@@ -195,6 +197,11 @@ class Mistakes(MeshTest):
         for model, options, kind, text in cases:
             with self.subTest(text), self.assertRaisesRegex(kind, text):
                 self.mesh(model, "r", **options)
+
+    def test_every_argument_has_a_name_and_is_described(self):
+        described = weightmesh.Mesh.__doc__.partition("Args:")[2].partition("Attributes:")[0]
+        names = ", ".join(re.findall(r"^ {6}(\w[\w, ]*):", described, re.MULTILINE)).split(", ")
+        self.assertCountEqual(inspect.signature(weightmesh.Mesh).parameters, names)
 
     def test_an_array_of_another_shape_is_an_error(self):
         model = arrays()

@@ -14,7 +14,7 @@ from ._checkpoint.format import read_checkpoint, write_checkpoint
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST
 from ._local_steps import make_local_steps
-from ._options import make_options
+from ._options import library_options, make_options
 from ._native.progress import STEP_MAX, Mark
 from ._native.replica import Replica
 from ._state.parts import State
@@ -95,9 +95,26 @@ class Mesh:
         loss soon after step 1000.
       outer_momentum, outer_rate: of the outer optimizer. With fragments: 0.85 and 0.55 by default.
         Without: 0.8 and 0.7. For local_steps up to 10 the momentum is 0.7, or 0.5 without fragments.
-      options: any other field of weightmesh_options in weightmesh.h by its name, such as
-        mode="overlap", wire="mod8", peers=2, or replicas_max=4. Waits go on while data arrives;
-        round_deadline_ms and start_timeout_ms set hard limits.
+      mode: "lockstep" (default) waits for each round. "overlap" mixes a round one step later, so the
+        link works while the trainer computes. "async" also takes weights of older rounds.
+      staleness_rounds_max: in "async": how many rounds older they may be. Default: 8.
+      wire: how weights travel: "fp32" (default), "bf16", "int8", or their low bits, "mod8" or "mod4".
+      peers: with how many replicas each part of the model is averaged in a round, 1 (default) to 4.
+      alpha: the weight of a peer in the average, above 0 and at most 1. Default: 0.5.
+      schedule: who reads whom: "hash_cycle" (default), "derangement" or "exponential".
+      seed: of that schedule. It has nothing to do with the attribute `seed`.
+      segments: into how many parts a round cuts the model. Default: as suits its size.
+      start_round: the rounds are counted from this number on.
+      replicas_max: the run does not start with more replicas, as when two jobs have one name.
+      round_deadline_ms, start_timeout_ms, rejoin_timeout_ms: hard limits for a round, for the start or a
+        join, and for a return to the run. By default these waits go on while data arrives.
+      start_patience_ms: without start_timeout_ms: how long the start waits for the other replicas, and
+        then for the next data. Default: 600000.
+      socket_path: of the daemon. Default: WEIGHTMESH_SOCKET, or /run/weightmesh/attach.sock.
+      slots: how many published rounds stay in memory, 2 to 8. Default: 3.
+      snapshot_memory: where they are: "host" (default), or "cuda" for GPUDirect RDMA.
+      mix_threads: the threads that publish and mix on a CPU, 1 (default) to 64.
+      allow_different_init: the number by which weightmesh.h names `init`. It overrides `init`.
 
     Attributes:
       status: "training" with the mesh, "alone" without it, "drained" by its daemon, or "left".
@@ -140,8 +157,28 @@ class Mesh:
         outer_rate: float | None = None,
         resume: str | os.PathLike | None = None,
         local: Sequence[str] = (),
-        **options,
+        fragments: int | None = None,
+        mode: str | None = None,
+        staleness_rounds_max: int | None = None,
+        wire: str | None = None,
+        peers: int | None = None,
+        alpha: float | None = None,
+        schedule: str | None = None,
+        seed: int | None = None,
+        segments: int | None = None,
+        start_round: int | None = None,
+        replicas_max: int | None = None,
+        round_deadline_ms: int | None = None,
+        start_timeout_ms: int | None = None,
+        rejoin_timeout_ms: int | None = None,
+        start_patience_ms: int | None = None,
+        socket_path: str | os.PathLike | None = None,
+        slots: int | None = None,
+        snapshot_memory: str | None = None,
+        mix_threads: int | None = None,
+        allow_different_init: int | None = None,
     ):
+        options = library_options(locals())
         if int(start_step) != start_step or not 0 <= start_step < STEP_MAX // 2:
             raise ValueError(f"start_step is {start_step!r}; it must be a whole number from 0 to 2**46")
         self.status = "new"
@@ -173,7 +210,6 @@ class Mesh:
         if self._group is not None:
             self._group.equalize()
         self._weights.note_buffers()
-        options.update(run_id=run_id, replica_name=replica_name, replicas_min=replicas_min)
         slow_link = local_steps, local_steps_from, outer_momentum, outer_rate
         try:
             self._together(lambda: self._start(init, slow_link, options))

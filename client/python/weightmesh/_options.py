@@ -13,22 +13,21 @@ _NUMBERS = {
     "schedule": {"hash_cycle": 1, "derangement": 2, "exponential": 3},
     "snapshot_memory": {"host": 1, "cuda": 2},
 }
-# What the Mesh sets itself, or does not offer.
-_OWN = {"struct_size", "progress", "progress_context", "memory", "segment_bounds", "prepare_join"}
-_OWN |= {"counts_steps", "is_transfer", "start_step", "guest", "settings", "lineage", "shared_step", "touch"}
 _TEXTS = {"socket_path", "run_id", "replica_name"}
+_FIELDS = dict(_library.Options._fields_)
+
+
+def library_options(arguments: dict) -> dict:
+    """Those given arguments of Mesh that are fields of weightmesh_options. Training sets the step."""
+    names = _FIELDS.keys() - {"start_step"}
+    return {name: value for name, value in arguments.items() if name in names and value is not None}
 
 
 def make_options(given: dict, memory: int, waiting) -> _library.Options:
-    """TypeError or ValueError names the option and what it may be."""
-    known = {name: kind for name, kind in _library.Options._fields_ if name not in _OWN}
+    """ValueError names the option and what it may be."""
     options = _library.Options(memory=memory, segments=_library.SEGMENTS_AUTO, counts_steps=1)
     options.progress, options.prepare_join = waiting.callback, waiting.join_callback
     for name, value in given.items():
-        if name not in known:
-            raise TypeError(f"Mesh has no option {name!r}; it has {', '.join(sorted(known))}")
-        if value is None:
-            continue
         if name in _NUMBERS:
             if value not in _NUMBERS[name]:
                 raise ValueError(f"{name} is {value!r}; it may be {' or '.join(_NUMBERS[name])}")
@@ -36,7 +35,7 @@ def make_options(given: dict, memory: int, waiting) -> _library.Options:
         elif name in _TEXTS:
             value = str(value).encode()
         else:
-            value = _check_number(name, value, known[name])
+            value = _check_number(name, value, _FIELDS[name])
         setattr(options, name, value)
     if options.allow_different_init == 2:  # "the trainer makes the weights equal", and Mesh is the trainer
         options.allow_different_init = _library.COPY_FIRST
@@ -44,7 +43,7 @@ def make_options(given: dict, memory: int, waiting) -> _library.Options:
         options.touch = waiting.touch_callback
     options.run_id = options.run_id or _names.run_id().encode()
     options.replica_name = options.replica_name or _names.replica_name().encode()
-    if given.get("replicas_min") is None:
+    if "replicas_min" not in given:
         options.replicas_min = _names.replicas_min()
     return options
 
