@@ -1,7 +1,7 @@
 # Tests of the Python package, most with a real daemon.
 weightmesh_python_tests(QUICK cadence curves launched_example library)
 weightmesh_python_tests(
-  QUICK checkpoint_file counting exact_mean launcher launcher_words local_steps mesh own_checkpoint progress restart streaming
+  QUICK checkpoint_file counting exact_mean launcher launcher_words local_steps mesh own_checkpoint progress recorded restart streaming
   CI launcher_job launcher_supervisor sites slow_link
   ALL sites_timing
   NEEDS module:numpy)
