@@ -87,6 +87,8 @@ def train(method, options, learn, test):
             fragments=options.fragments,
             wire=options.wire,
             peers=options.peers,
+            outer_rate=options.outer_rate,
+            outer_momentum=options.outer_momentum,
         )
     rate = options.lr if mesh else options.ddp_lr  # each method at its best one
     optimizer = torch.optim.AdamW(model.parameters(), rate, (0.9, 0.99), weight_decay=0.1)
@@ -130,6 +132,8 @@ def parse_options(arguments=None):
     parser.add_argument("--local-steps-from", type=int, help="default: when the loss flattens")
     parser.add_argument("--wire", choices=["fp32", "bf16", "int8", "mod8", "mod4"])
     parser.add_argument("--peers", type=int, help="to pull each segment from")
+    parser.add_argument("--outer-rate", type=float, help="default: the mesh chooses it")
+    parser.add_argument("--outer-momentum", type=float, help="the same")
     parser.add_argument("--compare", action="store_true", help="train with DDP, too")
     options = parser.parse_args(arguments)
     if options.lr is None:
