@@ -28,8 +28,21 @@ FragmentStream::FragmentStream(const AttachPlan& plan, const ArenaLayout& arena,
 }
 
 Status FragmentStream::Set(const weightmesh_streaming& settings) {
-  const double rate = settings.outer_rate == 0 ? 1 : settings.outer_rate;
-  const double momentum = settings.outer_momentum;
+  constexpr uint64_t kChoices = WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
+  if (settings.chosen > kChoices || (settings.chosen != 0 && settings.local_steps == 0)) {
+    return Invalid("streaming.chosen is " + std::to_string(settings.chosen) + " and local_steps " +
+                   std::to_string(settings.local_steps) +
+                   ": give a sum of weightmesh_choice, and with it the local steps");
+  }
+  OuterTerms terms;
+  terms.has_begun = true;
+  terms.local_steps = settings.local_steps;
+  if ((settings.chosen & WEIGHTMESH_CHOOSE_RATE) == 0) {
+    terms.rate = settings.outer_rate == 0 ? 1 : settings.outer_rate;
+  }
+  if ((settings.chosen & WEIGHTMESH_CHOOSE_MOMENTUM) == 0) terms.momentum = settings.outer_momentum;
+  const double rate = terms.rate.value_or(1);
+  const double momentum = terms.momentum.value_or(0);
   if (!(rate > 0 && rate <= 2) || !(momentum >= 0 && momentum < 1)) {
     return Invalid("streaming.outer_rate is " + std::to_string(rate) + " and outer_momentum is " +
                    std::to_string(momentum) +
@@ -39,11 +52,19 @@ Status FragmentStream::Set(const weightmesh_streaming& settings) {
     return Invalid("streaming.peers is " + std::to_string(settings.peers) + " and options.peers " +
                    std::to_string(peers_) + ": give at most that, or 0");
   }
-  const bool only_averages = rate == 1 && momentum == 0;
-  outer_ = {static_cast<float>(rate), static_cast<float>(momentum + rate - 1),
-            !only_averages && model_.fragments >= kReplacingFragmentsMin};
-  peers_max_ = settings.peers;
+  Follow(terms, settings.peers);
   return {};
+}
+
+void FragmentStream::Follow(const OuterTerms& terms, uint64_t peers) {
+  const double rate = terms.has_begun ? terms.rate.value_or(0.55) : 1;
+  const double usual = terms.local_steps <= 10 ? 0.7 : 0.85;
+  const double momentum = terms.has_begun ? terms.momentum.value_or(usual) : 0;
+  const bool only_averages = rate == 1 && momentum == 0;
+  const bool has_few_steps = terms.local_steps != 0 && terms.local_steps < kReplacingFragmentsMin;
+  outer_ = {static_cast<float>(rate), static_cast<float>(momentum + rate - 1),
+            !only_averages && !has_few_steps && model_.fragments >= kReplacingFragmentsMin};
+  peers_max_ = peers;
 }
 
 Status FragmentStream::Reset(const Weights& weights) {

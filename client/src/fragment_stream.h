@@ -13,6 +13,7 @@
 #include "client/src/attach_plan.h"
 #include "client/src/flat_weights.h"
 #include "client/src/jump_guard.h"
+#include "client/src/weights/outer_rule.h"
 #include "client/src/weights/streamer.h"
 
 namespace weightmesh::client {
@@ -27,6 +28,8 @@ class FragmentStream {
 
   // INVALID names a value that is out of range.
   Status Set(const weightmesh_streaming& settings);
+  // The same, for terms that are in range. `peers`: as weightmesh_streaming.peers.
+  void Follow(const OuterTerms& terms, uint64_t peers);
   uint64_t peers_max() const { return peers_max_; }
 
   // The weights have changed, and not by training. The round in flight will leave them alone.

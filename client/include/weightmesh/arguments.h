@@ -149,6 +149,11 @@ typedef struct weightmesh_options {
   void (*touch)(uint64_t first_parameter, uint64_t count, int writes, void* progress_context);
 } weightmesh_options;
 
+typedef enum weightmesh_choice {
+  WEIGHTMESH_CHOOSE_RATE = 1,
+  WEIGHTMESH_CHOOSE_MOMENTUM = 2
+} weightmesh_choice;
+
 /* How the next rounds of a run with options.fragments end. The same on all replicas in a round.
  *
  * With y a fragment as it was published, w its average with the peers' fragments, and s the outer
@@ -157,13 +162,17 @@ typedef struct weightmesh_options {
  *   e = w - s;   s += outer_rate·e;   x = w + (outer_momentum + outer_rate - 1)·e
  *
  * That drops the fragment's steps since the publish, which costs less than to keep them. They are
- * kept, by x += … - y, with fewer than 6 fragments, and without an outer step. */
+ * kept, by x += … - y, with fewer than 6 fragments or local steps, and without an outer step. */
 typedef struct weightmesh_streaming {
   size_t struct_size;
   /* For 30 local steps 0.55 and 0.85 are good. With the defaults there is no outer step. */
   double outer_rate;     /* in (0, 2] [1] */
   double outer_momentum; /* in [0, 1) [0] */
   uint64_t peers;        /* of the next publishes: at most options.peers [that] */
+  uint64_t local_steps;  /* from one exchange of a weight to its next; 0: unknown */
+  /* The values that the library chooses, whatever their fields hold: a sum of weightmesh_choice.
+   * It needs local_steps. */
+  uint64_t chosen;
 } weightmesh_streaming;
 
 /* NOLINTEND(modernize-use-using) */

@@ -26,10 +26,6 @@ AUTO_OPTIONS = {"fragments": 10, "wire": "mod4", "peers": 2}
 # The start has no outer step. It lasts so many steps, or so many times the warm-up.
 _START_STEPS = 240
 _START_WARM_UPS = 4
-_OUTER_RATE = 0.55
-# Between few steps the replicas hardly part, and less momentum is better.
-_FEW_STEPS = 10
-_OUTER_MOMENTUM, _OUTER_MOMENTUM_OF_FEW = 0.85, 0.7
 _USUAL_STEPS = 30
 _NEEDS_KEPT = 5
 
@@ -64,7 +60,7 @@ class Streaming:
         self._steps = steps
         self._begin = begin
         self._momentum = momentum
-        self._rate = rate or _OUTER_RATE
+        self._rate = rate
         self._peers: int = options.peers or 1
         self._weights = weights
         self._warm_up_steps = 0
@@ -148,9 +144,10 @@ class Streaming:
     def _set_streaming(self) -> None:
         streaming = _library.Streaming()
         if not self._is_starting():
-            usual = _OUTER_MOMENTUM_OF_FEW if self.steps <= _FEW_STEPS else _OUTER_MOMENTUM
-            streaming.outer_momentum = usual if self._momentum is None else self._momentum
-            streaming.outer_rate = self._rate
+            streaming.outer_rate, streaming.outer_momentum = self._rate or 0, self._momentum or 0
+            streaming.chosen = _library.CHOOSE_RATE * (self._rate is None)
+            streaming.chosen += _library.CHOOSE_MOMENTUM * (self._momentum is None)
+        streaming.local_steps = self.steps
         streaming.peers = 1 if self._plan and self._plan.has_one_peer else 0
         self._replica.set_streaming(streaming)
 

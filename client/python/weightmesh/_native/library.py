@@ -128,7 +128,12 @@ class Streaming(_Sized):
         ("outer_rate", ctypes.c_double),
         ("outer_momentum", ctypes.c_double),
         ("peers", ctypes.c_uint64),
+        ("local_steps", ctypes.c_uint64),
+        ("chosen", ctypes.c_uint64),
     ]
+
+
+CHOOSE_RATE, CHOOSE_MOMENTUM = 1, 2  # weightmesh_choice
 
 
 class Round(_Sized):
