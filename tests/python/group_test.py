@@ -1,13 +1,17 @@
 """Workers that are one replica: weightmesh.Mesh(group=...) with torch.distributed's gloo."""
+import logging
+import math
 import multiprocessing
 import os
 import signal
 import unittest
+from unittest import mock
 
 import torch
 import torch.distributed as dist
 
-from groups import GroupsTest
+from groups import GroupsTest, steps_with_messages
+from whole_state_test import Model, contents
 
 STEPS = 4
 
@@ -132,6 +136,109 @@ class GroupTest(GroupsTest):
                         trains.set()
 
         self.assertEqual(self.run_groups(work, groups=2)[1], [(1 + 2**-12, 0)] * 2)
+
+    def test_the_optimizers_of_all_ranks_recover_from_nan(self):
+        def work(group, rank):
+            torch.manual_seed(1)
+            model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 4))
+            adam = torch.optim.AdamW(model.parameters(), lr=0.01)
+            options = dict(group=dist.group.WORLD, local_steps=8, fragments=2, local_steps_from=0)
+            with self.mesh(model, f"r{group}", replicas_min=2, **options) as mesh:
+                torch.manual_seed(mesh.seed)
+                for step in range(80):
+                    adam.zero_grad()
+                    factor = math.nan if (group, step) == (1, 21) else 1
+                    (factor * model(torch.randn(16, 8)).square().mean()).backward()
+                    adam.step()
+                    mesh.step()
+            moments = [state["exp_avg"] for state in adam.state.values()]
+            return all(value.isfinite().all() for value in [*moments, *model.parameters()])
+
+        self.assertEqual(self.run_groups(work, groups=2), [[True, True]] * 2)
+
+    def test_all_ranks_resume_with_extra_state_and_a_buffer_that_has_grown(self):
+        path = self.new_folder() / "last.pt"
+
+        def work(group, rank):
+            with self.mesh(Model(5), "r", group=dist.group.WORLD) as mesh:
+                mesh.save(path)
+            model = Model(1)
+            self.mesh(model, "r", run_id="again", group=dist.group.WORLD, resume=path).leave()
+            return contents(model)
+
+        self.assertEqual(self.run_groups(work, groups=1), [[contents(Model(5))] * 2])
+
+    def test_all_ranks_of_a_late_group_get_the_whole_model_and_a_large_optimizer(self):
+        trains, is_done = multiprocessing.Event(), multiprocessing.Event()
+
+        def work(group, rank):
+            model = Model(1 + group)
+            adam = torch.optim.Adam([model.trained], lr=0)
+            if group == 1:
+                trains.wait(60)
+                self.mesh(model, "late", group=dist.group.WORLD, state={"adam": adam}).leave()
+                is_done.set()
+            else:
+                model.trained.square().sum().backward()
+                adam.step()
+            if group == rank == 0:
+                with self.mesh(model, "first", state={"adam": adam}) as mesh:
+                    trains.set()
+                    while not is_done.is_set():
+                        mesh.step()
+            return contents(model), adam.state[model.trained]["exp_avg"].tolist()
+
+        first, late = self.run_groups(work, groups=2)
+        self.assertEqual(late, first)
+
+    def test_any_rank_can_stop_the_run_and_all_ranks_hear_it_in_one_step(self):
+        def work(group, rank, **options):
+            model = torch.nn.Linear(2, 2)
+            with self.mesh(model, f"r{group}", replicas_min=2, group=dist.group.WORLD, **options) as mesh:
+                seen = []
+                for step in range(20):
+                    if (group, rank, step) == (0, 1, 5):
+                        mesh.request_stop()
+                    seen.append(mesh.should_stop)
+                    mesh.step()
+                    seen.append(mesh.should_stop)
+                return seen
+
+        for options in {"run_id": "a"}, {"run_id": "b", "local_steps": 4, "local_steps_from": 0}:
+            for first, second in self.run_groups(lambda *place: work(*place, **options), groups=2):
+                self.assertEqual(first, second)
+                self.assertEqual((first[9], first[-1]), (False, True))
+
+    def test_a_consensus_tells_all_of_a_stop_that_a_later_rank_has_asked_for(self):
+        def work(group, rank):
+            with self.mesh(torch.nn.Linear(2, 2), f"r{group}", replicas_min=2, group=dist.group.WORLD) as mesh:
+                if (group, rank) == (0, 1):
+                    mesh.request_stop()
+                return mesh.consensus(), mesh.should_stop
+
+        self.assertEqual(self.run_groups(work, groups=2), [[(True, True)] * 2] * 2)
+
+    def test_a_step_that_exchanges_nothing_sends_nothing_between_the_ranks(self):
+        def work(group, rank):
+            options = dict(group=dist.group.WORLD, local_steps=5, local_steps_from=0)
+            with self.mesh(torch.nn.Linear(2, 2), f"r{group}", replicas_min=2, **options) as mesh:
+                return steps_with_messages(mesh, 15)
+
+        self.assertEqual(self.run_groups(work, groups=2), [[[5, 10, 15]] * 2] * 2)
+
+    def test_the_arguments_of_rank_0_count_and_only_rank_0_logs(self):
+        def work(group, rank):
+            options = dict(local_steps=5, local_steps_from=0, start_step=10) if rank == 0 else {}
+            model, log = torch.nn.Linear(2, 2), mock.Mock(level=logging.WARNING)
+            model.register_buffer("changes", torch.zeros(1))
+            logging.getLogger("weightmesh").addHandler(log)
+            with self.mesh(model, f"r{rank}", group=dist.group.WORLD, **options) as mesh:
+                model.changes += 1
+                for _ in range(5):
+                    mesh.step()
+                return mesh.replica_name, mesh.steps, mesh.local_steps, log.handle.call_count
+
+        self.assertEqual(self.run_groups(work, groups=1), [[("r0", 15, 5, 1), ("r0", 15, 5, 0)]])
 
     def test_an_error_of_rank_0_reaches_all_ranks(self):
         def work(group, rank):

@@ -3,6 +3,7 @@ import contextlib
 import multiprocessing
 import os
 import traceback
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -13,6 +14,20 @@ with contextlib.suppress(ImportError):
     import torch._dynamo  # an optimizer needs it, and it takes seconds: so do it before the forks
 
 os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+
+
+def steps_with_messages(mesh, steps):
+    """Takes so many steps. Returns those in which this rank has called other ranks."""
+    found = []
+    with contextlib.ExitStack() as patches:
+        names = "all_gather_object", "all_reduce", "broadcast", "broadcast_object_list"
+        calls = [patches.enter_context(mock.patch.object(dist, k, wraps=getattr(dist, k))) for k in names]
+        for _ in range(steps):
+            before = sum(call.call_count for call in calls)
+            mesh.step()
+            if sum(call.call_count for call in calls) > before:
+                found.append(mesh.steps)
+    return found
 
 
 class GroupsTest(MeshTest):

@@ -47,6 +47,18 @@ class Restarts(MeshTest):
                 restarted.leave()
         self.assertEqual(set(fresh["w"].tolist()) | set(trained["w"].tolist()), {7})
 
+    def test_a_stop_that_a_replica_has_asked_for_alone_reaches_the_run(self):
+        other = self.start_daemon(f"--seed={self.daemon.address}")
+        other.kill()
+        with self.mesh(model(7), "trained", start_step=10**9) as run, self.meanwhile(run.step):
+            late = self.mesh(model(0), "late", socket_path=other.socket)
+            with late:
+                late.request_stop()
+                self.start_daemon(f"--seed={self.daemon.address}", folder=other.log.parent)
+                self.repeat(late.step, until=lambda done: done.rejoined)
+                self.assertTrue(late.should_stop)
+                self.repeat(late.step, until=lambda _: run.should_stop)
+
     def test_trainers_meet_again_after_all_daemons_have_restarted(self):
         other = self.start_daemon(f"--seed={self.daemon.address}")
         models, sockets = [model(1), model(2)], [self.daemon.socket, other.socket]

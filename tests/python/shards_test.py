@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-from groups import GroupsTest
+from groups import GroupsTest, steps_with_messages
 from streaming_torch_test import STREAMS, train, whole
 from streaming_torch_test import network as deep_network
 
@@ -178,6 +178,29 @@ class Shards(GroupsTest):
         (first, _), late = self.run_groups(work, groups=2)
         self.assertEqual(len(first[1]), 5)
         self.assertEqual(late, [first] * 2)
+
+    def test_the_ranks_talk_only_in_exchanges_and_hear_of_a_stop_in_one_step(self):
+        def work(group, rank):
+            options = {"replicas_min": 2, "local_steps": 5, "local_steps_from": 0}
+            with self.mesh(shard(network(1)), f"r{group}", **options) as mesh:
+                if (group, rank) == (0, 1):
+                    mesh.request_stop()
+                early = steps_with_messages(mesh, 4), mesh.should_stop
+                return early, steps_with_messages(mesh, 6), mesh.should_stop
+
+        self.assertEqual(self.run_groups(work, groups=2), [[(([], False), [5, 10], True)] * 2] * 2)
+
+    def test_all_shards_take_the_best_model_by_the_score_of_rank_0(self):
+        def work(group, rank):
+            model = shard(network(1))
+            with self.mesh(model, f"r{group}", replicas_min=2) as mesh:
+                mesh.consensus()
+                for value in model.parameters():
+                    value.data.fill_(group)
+                mesh.take_best(float(group != rank))
+                return mesh.best_score, model[0].weight.full_tensor().unique().tolist()
+
+        self.assertEqual(self.run_groups(work, groups=2), [[(1, [1])] * 2] * 2)
 
     def test_shards_with_copies_are_refused(self):
         def work(group, rank):

@@ -84,11 +84,12 @@ class Groups(GroupsTest):
             sizes = []
 
             def count(tensors):
-                sizes.append(sum(value.numel() for value in tensors))
-                mesh._group._channels.broadcast(tensors)
+                if tensors:
+                    sizes.append(sum(value.numel() for value in tensors))
+                broadcast(tensors)
 
             with self.mesh(model, f"r{group}", **options) as mesh:
-                mesh._group._broadcast = count
+                broadcast, mesh._weights.ranks.broadcast = mesh._weights.ranks.broadcast, count
                 train(mesh, model, 40, 2 * group + rank)
                 trained = [value.tolist() for value in model.parameters()], sizes[:]
                 self.assertTrue(mesh.consensus())

@@ -14,9 +14,10 @@ from ._checkpoint.format import read_checkpoint, write_checkpoint
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST
 from ._local_steps import make_local_steps
-from ._options import library_options, make_options
+from ._options import find_names, library_options, make_options
 from ._native.progress import STEP_MAX, Mark
 from ._native.replica import Replica
+from ._ranks.group import GroupReplica
 from ._state.parts import State
 from ._streaming import AUTO, AUTO_OPTIONS
 from ._symptoms import Symptoms
@@ -30,9 +31,6 @@ _meshes = weakref.WeakValueDictionary()
 
 # The values of weightmesh_options.allow_different_init.
 _INIT = {"equal": 0, "own": 1, "first": COPY_FIRST}
-# The attributes that the other ranks of a group get from rank 0.
-_TOLD = ("status", "run_id", "replica_name", "consensus_is_due", "should_stop", "best_score",
-         "local_steps", "out_of_reach", "_steps", "_replicas")
 
 
 class Round(NamedTuple):
@@ -192,34 +190,29 @@ class Mesh:
         self._steps = int(start_step)
         self._stop = None  # of the loop over `until`; None: the trainer counts its steps itself
         self._reached = None  # the stop of the last such loop, until the next step
-        self._replicas = 0
         self._weights = _read_weights(model, frozen, group, master_weights, local)
         self._untraced_step = self._weights.untraced(Mesh._step)
         self._state = State(state, self._weights.device_mesh)
         self._waiting = Waiting()
-        self._replica = self._training = None  # in a group only rank 0 has them
-        self._group = None
-        rank = self._weights.shard or 0
-        if group is not None and self._weights.shard is None:
-            from ._ranks.group import Group
-
-            self._group = Group(group, self._weights)
-            rank = self._group.rank
-        if resume is not None:
-            self._together(lambda: self._resume(resume))
-        if self._group is not None:
-            self._group.equalize()
-        self._weights.note_buffers()
+        self._replica = self._training = None
         slow_link = local_steps, local_steps_from, outer_momentum, outer_rate
+        # In a group the arguments of rank 0 count.
+        given = self._steps, resume, init, slow_link, options
+        self._steps, resume, init, slow_link, options = self._weights.holders.on_first(lambda: given)
+        if resume is not None:
+            self._act(lambda: self._resume(resume))
+        self._weights.equalize()
+        self._weights.note_buffers()
         try:
-            self._together(lambda: self._start(init, slow_link, options))
+            self._act(lambda: self._start(init, slow_link, options))
         except BaseException:  # Ctrl-C, too. The exception may keep this object alive.
             self.leave()
             raise
+        rank = self._weights.ranks.rank
         self.seed = zlib.crc32(f"{self.run_id} {self.replica_name} {rank} {self.steps}".encode())
 
     def _resume(self, path):
-        checkpoint = read_checkpoint(path, self._weights.model)
+        checkpoint = self._weights.holders.on_first(lambda: read_checkpoint(path, self._weights.model))
         if checkpoint is not None:
             self._steps = checkpoint.step
             self._state.restore(checkpoint.state)
@@ -231,12 +224,14 @@ class Mesh:
         if local_steps[0] == AUTO:
             given.update({name: given.get(name) or value for name, value in AUTO_OPTIONS.items()})
         self._waiting.touch = self._weights.touch
+        given.update(self._weights.ranks.on_first(lambda: find_names(given)))
         options = make_options(given, self._weights.memory, self._waiting)
         local = make_local_steps(*local_steps, options, self._weights)
         unmixed = "buffers or frozen parameters" if self._weights.has_unmixed else ""
         options.settings = ", ".join(filter(None, [local and local.settings, unmixed])).encode()
         if self._weights.shard is None:
-            self._replica = Replica(options, self._weights, self._waiting)
+            kind = GroupReplica if self._weights.ranks.count > 1 else Replica
+            self._replica = kind(options, self._weights, self._waiting)
         else:
             from ._ranks.shards import ShardedReplica, options_of_shard
 
@@ -283,12 +278,15 @@ class Mesh:
         return self._untraced_step(self, loss)
 
     def _step(self, loss) -> Round:
+        self._reached = None
+        done = self._act(lambda: self._count_step(loss))
+        return Round(done.round, done.segments, done.arrived, done.rejoined, done.wait_seconds)
+
+    def _count_step(self, loss):
         self._state.watch()
         if self._weights.optimizers is not None:
             self._weights.optimizers.watch()
-        self._reached = None
-        done = self._together(lambda: self._training.step(loss, self._stop))
-        return Round(done.round, done.segments, done.arrived, done.rejoined, done.wait_seconds)
+        return self._training.step(loss, self._stop)
 
     def until(self, stop: int) -> Iterator[int]:
         """Yields `steps` until the run has done `stop` steps: `for step in mesh.until(10_000)`.
@@ -320,7 +318,8 @@ class Mesh:
 
     def _agree(self, epsilon, timeout, saves):
         stop = self._reached if self._stop is None else self._steps
-        return self._together(lambda: self._training.agree(epsilon, timeout, stop, saves))
+        self._act(lambda: self._weights.ranks.on_all(lambda: None))  # carries a rank's wish to stop
+        return self._act(lambda: self._training.agree(epsilon, timeout, stop, saves))
 
     def save(self, path: str | os.PathLike, average: bool = True) -> bool:
         """Writes a checkpoint for `resume`: the model, `steps` and `state`. Call it on each replica.
@@ -343,32 +342,35 @@ class Mesh:
             if not write_checkpoint(path, model, self._steps, state, self.run_id, self._made_at):
                 _log.warning("%s stays as it is: another replica has saved a later step there", path)
 
-        self._together(write, needs_run=False)
+        self._weights.holders.on_first(write)
         return agreed
 
     def take_best(self, score: float | None) -> bool:
         """Gives all replicas the whole model of the one with the highest score; None ranks last.
 
         Call it on each replica of the last consensus. Returns False if that had failed, or if a
-        replica is missing. After True, `best_score` is the winner's score.
+        replica is missing. After True, `best_score` is the winner's score. Of several ranks the
+        score of rank 0 counts.
         """
-        return self._together(lambda: self._training.take_best(score))
+        return self._act(lambda: self._training.take_best(self._weights.ranks.on_first(lambda: score)))
 
     def request_stop(self) -> None:
-        """Sets `should_stop` on all replicas, by the next exchanges or the next consensus."""
-        self.should_stop = True
-        if self._training is not None:
-            self._training.progress.raise_mark(Mark.STOP, 1)
+        """Sets `should_stop` on all replicas, by the next exchanges or the next consensus.
+
+        Any rank of a group or of FSDP2 may call it alone. There `should_stop` becomes true on all ranks
+        together, at the latest in the next exchange or consensus.
+        """
+        self._weights.ranks.ask_to_stop()
+        self._refresh()
 
     def report(self, name: str, value: float) -> None:
         """Shows a number in `weightmeshctl stats`. In a group rank 0's counts. The name "loss" also
         serves as the argument of `step` does."""
-        if self._training is not None:
-            self._training.report(name, value)
+        self._training.report(name, value)
 
     def replicas(self) -> int:
         """The number of replicas in the run, this one included; 0 while it trains alone."""
-        return self._replica.replicas() if self._group is None else self._replicas
+        return 0 if self.status == "left" else self._replica.replicas()
 
     def leave(self) -> None:
         """Leaves the run in order, so that no other replica loses a part. The model stays as it is."""
@@ -376,7 +378,6 @@ class Mesh:
             self._replica.leave()
         self._weights.release()
         self.status = "left"
-        self._replicas = 0
 
     def __enter__(self) -> Mesh:
         return self
@@ -384,54 +385,46 @@ class Mesh:
     def __exit__(self, *unused) -> None:
         self.leave()
 
-    def _together(self, act, needs_run=True):
-        """Returns act(). In a group only rank 0 acts, and all ranks get the result and its weights."""
-        if self.status == "left" and needs_run:
+    def _act(self, act):
+        """Returns act(), which all ranks call together, and renews the attributes."""
+        if self.status == "left":
             raise ValueError(self._why_left)
-        if self._group is not None and self._group.rank > 0:
-            return self._group.follow(self._learn)
         try:
-            return act() if self._group is None else self._group.lead(act, self._tell)
+            with self._weights.holders.only_first_logs():
+                return act()
         finally:
             self._refresh()
-            self._state.changes.clear()
-            self._weights.takes.clear()
 
     def _refresh(self):
+        self.should_stop |= self._weights.ranks.knows_of_stop
         if self._training is not None and self.status != "left":
             progress = self._training.progress
+            if self._weights.ranks.knows_of_stop:  # again and again, because a join replaces the marks
+                progress.raise_mark(Mark.STOP, 1)
             self.status, self._steps = self._replica.status, progress.step
-            self._replicas = self._replica.totals.replicas
             self.consensus_is_due = progress.consensus_is_due
             self.best_score = self._training.best_score
             self.local_steps, self.out_of_reach = self._training.local_steps, self._training.out_of_reach
             self.should_stop = bool(progress.marks[Mark.STOP])
-
-    def _tell(self):
-        self._refresh()
-        return {name: getattr(self, name) for name in _TOLD}, self._state.changes, self._weights.takes
-
-    def _learn(self, news):
-        attributes, changes, takes = news
-        vars(self).update(attributes)
-        self._state.repeat(changes)
-        for values in takes:
-            self._weights.take(values, is_expected=True)
-        self._weights.takes.clear()
 
 
 def _read_weights(model, frozen, group, master_weights, local):
     if isinstance(model, Mapping):
         if master_weights is not None or local:
             raise TypeError("master_weights and local are for a torch.nn.Module, not for NumPy arrays")
+        if group is not None:
+            raise TypeError("a group needs a torch.nn.Module as its model, not NumPy arrays")
         return ArrayWeights(model)
     if hasattr(model, "named_parameters"):
-        from ._model.module import ModuleWeights, unwrap  # these need PyTorch
+        from ._model.group_module import GroupWeights  # these need PyTorch
+        from ._model.module import ModuleWeights, unwrap
         from ._model.sharded_module import ShardWeights, is_sharded
 
         module = unwrap(model, group is not None)
         if is_sharded(module):
             return ShardWeights(module, frozen, master_weights, local, group)
+        if group is not None:
+            return GroupWeights(module, frozen, master_weights, local, group)
         return ModuleWeights(module, frozen, master_weights, local)
     raise TypeError(
         f"the model is a {type(model).__name__}; Mesh takes a torch.nn.Module, or a mapping from "

@@ -23,6 +23,12 @@ def library_options(arguments: dict) -> dict:
     return {name: value for name, value in arguments.items() if name in names and value is not None}
 
 
+def find_names(given: dict) -> dict:
+    """The names of the run and of the replica. Those that are not given come from the environment."""
+    finders = {"run_id": _names.run_id, "replica_name": _names.replica_name}
+    return {name: str(given.get(name, "")) or find() for name, find in finders.items()}
+
+
 def make_options(given: dict, memory: int, waiting) -> _library.Options:
     """ValueError names the option and what it may be."""
     options = _library.Options(memory=memory, segments=_library.SEGMENTS_AUTO, counts_steps=1)
@@ -41,8 +47,6 @@ def make_options(given: dict, memory: int, waiting) -> _library.Options:
         options.allow_different_init = _library.COPY_FIRST
     if options.fragments:
         options.touch = waiting.touch_callback
-    options.run_id = options.run_id or _names.run_id().encode()
-    options.replica_name = options.replica_name or _names.replica_name().encode()
     if "replicas_min" not in given:
         options.replicas_min = _names.replicas_min()
     return options

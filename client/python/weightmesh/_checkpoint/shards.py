@@ -8,10 +8,9 @@ import os
 import pickle
 import zlib
 from pathlib import Path
-from typing import Any, Callable, Iterator, TypeVar
+from typing import Any, Iterator
 
 import torch
-import torch.distributed as dist
 from torch.distributed import tensor as dtensor
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
@@ -19,6 +18,7 @@ from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadat
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 
+from .._ranks.process_group import ProcessGroupRanks
 from .entries import (
     FORMAT,
     Checkpoint,
@@ -36,8 +36,6 @@ from .entries import (
 from .module import with_versions
 from .values import from_outline, to_outline, torch_dtype
 from .draft import Draft, find_folder
-
-_T = TypeVar("_T")
 
 _MANIFEST = "weightmesh.json"
 _METADATA = ".metadata"
@@ -58,7 +56,7 @@ class ShardFolder:
         shards = (value for value in self._weights.values() if isinstance(value, dtensor.DTensor))
         self._devices = next(shards).device_mesh
         self._group = self._devices.get_group()
-        self._rank, self._ranks = dist.get_rank(self._group), dist.get_world_size(self._group)
+        self._ranks = ProcessGroupRanks(self._group)
 
     def write(self, path: Path, header: Header, state: dict[str, Any], since: float) -> bool:
         path = Path(os.path.realpath(path.parent), path.name)
@@ -83,36 +81,36 @@ class ShardFolder:
             _write_manifest(drafts[0].location, manifest)
             return drafts[0].commit(lambda: _is_superseded(path, header, since))
 
-        self._on_all(prepare)
+        self._ranks.on_all(prepare)
         try:
-            folder = self._on_first(begin)
+            folder = self._ranks.on_first(begin)
             if folder is None:
                 return False
-            if not all(self._on_all(folder.is_dir)):
+            if not all(self._ranks.on_all(folder.is_dir)):
                 raise ValueError(f"not all ranks see {path.parent}. Name a folder that they share")
             stored = {name: value for name, value in entries.items() if name != "types"}
             with _first_error():
                 save(stored, storage_writer=FileSystemWriter(folder), process_group=self._group)
-            names = self._on_first(lambda: [_METADATA, *(f.name for f in folder.glob("*.distcp"))])
-            files = self._checksums(folder, names)
-            return self._on_first(lambda: finish(files))
+            names = self._ranks.on_first(lambda: [file.name for file in folder.glob("*.distcp")])
+            files = self._checksums(folder, [_METADATA, *names])
+            return self._ranks.on_first(lambda: finish(files))
         finally:
             for draft in drafts:
                 draft.close()
 
     def read(self, path: Path) -> Checkpoint | None:
-        folder = self._on_first(lambda: find_folder(path))
+        folder = self._ranks.on_first(lambda: find_folder(path))
         for _ in range(_READ_ATTEMPTS_MAX - 1):
             try:
                 return None if folder is None else self._read(path, folder)
             except UnfitCheckpoint:
-                tried, folder = folder, self._on_first(lambda: find_folder(path))
+                tried, folder = folder, self._ranks.on_first(lambda: find_folder(path))
                 if folder == tried:
                     raise
         return None if folder is None else self._read(path, folder)
 
     def _read(self, path: Path, folder: Path) -> Checkpoint:
-        manifest = self._on_first(lambda: _read_manifest(path, folder))
+        manifest = self._ranks.on_first(lambda: _read_manifest(path, folder))
         with parsing(path):
             found = self._checksums(folder, sorted(manifest["files"]))
         for name, checksum in manifest["files"].items():
@@ -133,7 +131,7 @@ class ShardFolder:
                     if not isinstance(stored.get(name), TensorStorageMetadata):
                         raise damaged(path, f"it has no tensor {name}")
 
-        self._on_all(prepare)
+        self._ranks.on_all(prepare)
         with parsing(path), _first_error():
             load(tensors, storage_reader=_DataReader(folder), process_group=self._group)
         weights, checkpoint = restore_entries(entries)
@@ -154,28 +152,9 @@ class ShardFolder:
         return dtensor.empty(shape, dtype=dtype, device_mesh=self._devices, placements=[cut])
 
     def _checksums(self, folder: Path, names: list[str]) -> dict[str, int]:
-        own = names[self._rank :: self._ranks]
-        parts = self._on_all(lambda: {name: _checksum(folder / name) for name in own})
+        own = names[self._ranks.rank :: self._ranks.count]
+        parts = self._ranks.on_all(lambda: {name: _checksum(folder / name) for name in own})
         return {name: checksum for part in parts for name, checksum in part.items()}
-
-    def _on_all(self, act: Callable[[], _T]) -> list[_T]:
-        """The results of all ranks. If one raises an error, all do."""
-        try:
-            outcome: tuple[Any, Exception | None] = act(), None
-        except Exception as error:
-            outcome = None, error
-        outcomes: list[Any] = [None] * self._ranks
-        dist.all_gather_object(outcomes, outcome, group=self._group)
-        outcomes[self._rank] = outcome  # with its traceback
-        for _, failure in outcomes:
-            if failure is not None:
-                raise failure
-        return [result for result, _ in outcomes]
-
-    def _on_first(self, act: Callable[[], _T]) -> _T:
-        results: list[Any] = self._on_all(act if self._rank == 0 else lambda: None)
-        first: _T = results[0]
-        return first
 
 
 class _DataReader(FileSystemReader):

@@ -4,6 +4,7 @@ from __future__ import annotations
 import functools
 import logging
 import operator
+from typing import Mapping
 
 import torch
 
@@ -48,8 +49,6 @@ class ModuleWeights(Weights):
         self._undoing = Undoing()
         self._checkpoints = _Checkpoints()
         self._hooks = []
-        # Since a group has given the values to all of its ranks: True for all, or parts for `mixed`.
-        self.changed = False
         self._includes_frozen = frozen
         self._first_names = {name for name, _ in module.named_parameters()}
         self._read()
@@ -125,7 +124,7 @@ class ModuleWeights(Weights):
         """The part of the tensor that this process holds."""
         return tensor
 
-    def _masters(self, parameters):
+    def _masters(self, parameters: list) -> list:
         """For each of them the optimizer's float32 copy, or None."""
         masters = [None] * len(parameters)
         for k, value in enumerate(parameters):
@@ -208,7 +207,7 @@ class ModuleWeights(Weights):
     def _value(self, k):
         return self._copies[k].copy if k in self._copies else self._values[k].detach()
 
-    def _place(self, k, value, master):
+    def _place(self, k: int, value: torch.Tensor, master: torch.Tensor | None) -> None:
         """Decides whether the library can work on the tensor itself, or needs a copy of it."""
         if value.device != self._device and not self.tensors[k].is_statistic:
             raise ValueError(
@@ -227,17 +226,16 @@ class ModuleWeights(Weights):
 
     # --- what is not mixed ---
 
-    def unmixed(self, with_mixed=False):
+    def unmixed(self, with_mixed: bool = False) -> dict:
         # Tied parameters that load_state_dict has made two are mixed under one name.
         twins = dict(self._module.named_parameters()).keys() - self._parameters().keys()
         left_out = twins if with_mixed else twins | self._mixed_names
         return read_values(self._module, left_out, self._patterns, self._local_part)
 
-    def take(self, values, may_differ=True, is_expected=False):
+    def take(self, values: Mapping, may_differ: bool = True, is_expected: bool = False) -> None:
         if not values:
             return
         changed = write_values(self._module, self.unmixed(with_mixed=True), values, may_differ)
-        self.takes.append(values)
         self.note_buffers()
         if changed and not is_expected:
             _log.warning("frozen parameters differed from the run's, which replace them: %s", list_names(changed))
@@ -269,39 +267,11 @@ class ModuleWeights(Weights):
         while self._hooks:
             self._hooks.pop().remove()
 
-    # --- for a group ---
+    # --- after a call of the library ---
 
-    def everything(self):
-        """The names and values of all parameters and buffers."""
-        named = [*self._module.named_parameters(), *self._module.named_buffers()]
-        return [(name, value.detach()) for name, value in named]
-
-    def mixed(self, changed=True):
-        """The tensors that the mesh changes, or views of the parts that rank 0 has `changed`."""
-        if self._has_changed():
-            self._read_again()
-        parts = [(k,) for k in range(len(self._values))] if changed is True else changed
-        views = []
-        for k, *bounds in parts:
-            value = self._values[k].detach()
-            if bounds:
-                views.append(value.as_strided([value.numel()], [1])[slice(*bounds)])
-            else:
-                views += [value, *(m.detach() for m in self._masters([self._owners[k]]) if m is not None)]
-        return views
-
-    def received(self):
-        """Called when the values have come from another rank."""
-        self._tell_autograd()
-
-    def store(self):
+    def store(self) -> None:
         super().store()
-        if self.written is None:
-            self.changed, stored = True, self._copies
-        else:
-            stored = self._copies.keys() & {k for k, _, _ in self.written}
-            parts = {(k,) if k in stored else (k, begin, end) for k, begin, end in self.written}
-            self.changed = sorted(parts)
+        stored = self._copies if self.written is None else self._copies.keys() & {k for k, _, _ in self.written}
         for k in stored:
             self._copies[k].store()
         self._undoing.after_mix()

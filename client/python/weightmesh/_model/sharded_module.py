@@ -3,7 +3,7 @@ from __future__ import annotations
 
 import torch.distributed as dist
 
-from .._ranks.group import Channels
+from .._ranks.process_group import ProcessGroupRanks
 from .module import ModuleWeights
 
 
@@ -27,14 +27,13 @@ class ShardWeights(ModuleWeights):
             )
         device_mesh = devices.pop()
         self.device_mesh = device_mesh
-        self.group = device_mesh.get_group()
+        sharded_over = device_mesh.get_group()
         ranks = dist.get_process_group_ranks
-        if group is not None and ranks(group) != ranks(self.group):
+        if group is not None and ranks(group) != ranks(sharded_over):
             raise ValueError("group is not the one over which the model is sharded: leave it out")
-        self.shard = dist.get_rank(self.group)
-        self.shards = dist.get_world_size(self.group)
-        self.channels = Channels(self.group)
+        self.shard, self.shards = dist.get_rank(sharded_over), dist.get_world_size(sharded_over)
         super().__init__(module, frozen, master_weights, local)
+        self.ranks = ProcessGroupRanks(sharded_over)
 
     def _reshard(self):
         """After a forward pass without a backward pass, FSDP keeps gathered copies in the module.
@@ -69,7 +68,7 @@ class ShardWeights(ModuleWeights):
     def store(self):
         super().store()
         whole = [*map(self._local_part, self._whole), *self._masters(self._whole)]
-        self.channels.broadcast([value.detach() for value in whole if value is not None])
+        self.ranks.broadcast([value.detach() for value in whole if value is not None])
         self.wait()  # FSDP's next gather may wait only for an event from before these writes
 
 

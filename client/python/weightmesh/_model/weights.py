@@ -9,6 +9,7 @@ import math
 from typing import Mapping, NamedTuple, Sequence
 
 from .._native import library as _library
+from .._ranks.ranks import Ranks
 
 
 class Tensor(NamedTuple):
@@ -38,7 +39,8 @@ class Weights:
             raise ValueError("the model has no weights that could be mixed")
         self.tensors = tensors
         self.after_store = []  # functions to call then, once
-        self.takes = []  # the values of each `take`, for the other ranks of a group
+        self.ranks = Ranks()  # all processes of the replica
+        self.holders = Ranks()  # those with a copy of these very weights; the first one exchanges them
         self._masked = []  # the tensors that hold -inf
         self._hidden = []
         self._touched = None  # by touch: the tensors that are loaded; None: all are
@@ -109,7 +111,7 @@ class Weights:
         """The same with running statistics."""
         return list(map(self._value, self._own(True).values()))
 
-    def _own(self, with_statistics):
+    def _own(self, with_statistics: bool) -> dict:
         """For each address, the first tensor that lies there."""
         own = {}
         for k, tensor in enumerate(self.tensors):
@@ -175,6 +177,9 @@ class Weights:
     def take(self, values: Mapping, may_differ: bool = True, is_expected: bool = False) -> None:
         """Takes such values of another replica. RuntimeError if they do not fit."""
         raise NotImplementedError
+
+    def equalize(self) -> None:
+        """Gives all `holders` the whole model of the first one."""
 
     def note_buffers(self) -> None:
         """The mesh has set the buffers, so that is no change by the training."""

@@ -8,7 +8,6 @@ import torch
 import torch.distributed as dist
 
 from .._native import library as _library
-from .group import portable
 from .._native.progress import Progress
 from .._native.replica import Replica, Result
 
@@ -26,10 +25,6 @@ _ALONE = Result(False)
 
 
 def options_of_shard(options, weights):
-    """All shards take the names of the first one."""
-    box = [(options.run_id, options.replica_name)]
-    dist.broadcast_object_list(box, weights.channels.source, weights.channels.for_objects)
-    options.run_id, options.replica_name = box[0]
     own = type(options).from_buffer_copy(options)
     own.run_id = b"%s#%d" % (options.run_id, weights.shard)
     own.rejoin_timeout_ms = _library.NEVER_REJOIN  # no shard may do that by itself
@@ -47,19 +42,15 @@ class ShardedReplica:
     def __init__(self, options, weights, waiting):
         self.status = "new"
         self._weights = weights
-        self._group = weights.channels.for_objects
+        self.on_all = weights.ranks.on_all
         self._rejoin_timeout_ms = options.original.rejoin_timeout_ms
         self._in_lockstep = options.mode in (0, _library.LOCKSTEP)
         self._retry_at = 0.0
-        self._shard = shard = Replica(options, weights, waiting)
-        self.options, self.totals, self.waiting = options, shard.totals, waiting
-        self.share, self.fetch, self.look = shard.share, shard.fetch, shard.look
-        self.replicas, self.leave = shard.replicas, shard.leave
-        self.set_streaming, self.reset_outer, self.serve = shard.set_streaming, shard.reset_outer, shard.serve
+        self._shard = Replica(options, weights, waiting)
 
-    @property
-    def blob(self) -> bytes:
-        return self._shard.blob
+    def __getattr__(self, name):
+        """What concerns only this rank's shard."""
+        return getattr(self._shard, name)
 
     def enter(self, progress) -> Result:
         """Shard 0 goes first. So a group cannot found one run while another group founds the next."""
@@ -108,20 +99,6 @@ class ShardedReplica:
             return _ALONE
         return _combine(results)._replace(agreed=all(one.agreed for one in results))
 
-    def on_all(self, act) -> list:
-        """The results of act() by rank. An error of one rank is raised on all of them."""
-        result = error = None
-        try:
-            result = act()
-        except BaseException as raised:  # Ctrl-C, too: the others wait
-            error = raised
-        answers = [None] * self._weights.shards
-        dist.all_gather_object(answers, (result, portable(error)), self._group)
-        for raised in (error, *(sent for _, sent in answers)):
-            if raised is not None:
-                raise raised
-        return [result for result, _ in answers]
-
     def report(self, name: str, value: float) -> None:
         if self.status == "training":
             self._shard.report(name, value)
@@ -164,7 +141,7 @@ class ShardedReplica:
         try:
             result = self._shard.come_back(progress, timeout_ms, patience_ms)
         finally:
-            all_are_in = dist.all_reduce(torch.zeros(1, device="cpu"), group=self._group, async_op=True)
+            all_are_in = dist.all_reduce(torch.zeros(1, device="cpu"), group=self._weights.ranks.gloo, async_op=True)
         while result.in_mesh and result.rejoined and not result.rounds_before and not _ends_soon(all_are_in):
             result = self._idle(result)
         all_are_in.wait()

@@ -47,11 +47,13 @@ class Handover:
 
     def blob(self, told: dict[str, Any], in_step: bool) -> bytes:
         """`told` has at least "id" and "step"."""
+        if self._weights.holders.rank > 0:
+            return b""
         return json.dumps({**told, "state": self._state.dump(in_step)}).encode()
 
     def serve(self, ticket: int, own_id: int) -> None:
         """A joiner invites this replica. Takes a snapshot, and sends it while training goes on."""
-        if ticket in (0, self._served_ticket):
+        if ticket in (0, self._served_ticket) or self._weights.holders.rank > 0:
             return
         self._served_ticket = ticket
         values = self._pack(self._weights.unmixed(), is_snapshot=True)
@@ -92,7 +94,7 @@ class Handover:
 
     def take(self, told: dict[str, Any] | None, step: int, in_step: bool) -> None:
         """The weights of the run have replaced the model's, at `step`."""
-        fetched, self._fetched = self._fetched, {}
+        fetched, self._fetched = self._weights.holders.on_first(lambda: self._fetched), {}
         large = fetched.pop(STATE, None) or {}
         self._weights.take(fetched)
         if told is not None:
@@ -109,11 +111,10 @@ class Handover:
         """The founders have the weights of `step`. This replica has come with `own_step`."""
         if replicas < 2 or not (self._weights.has_unmixed or step):
             return
-        values = self._pack(self._weights.unmixed(), is_snapshot=False)
+        values = self._weights.unmixed()
         if step:
-            values[STATE] = Packed(self._state.dicts() if own_step == step else {}, False)
-        transfer = Transfer(self._options, name, replicas, own_step, _patience(values))
-        received = transfer.run(values, self._weights.device_mesh, takes_state=own_step < step)
+            values[STATE] = self._state.dicts() if own_step == step else {}
+        received = self._copy(name, replicas, own_step, values, takes_state=own_step < step)
         state = received.pop(STATE, None)
         self._weights.take(received, may_differ)
         if own_step < step:
@@ -122,20 +123,27 @@ class Handover:
     def equalize(self, name: str, replicas: int) -> None:
         """After a consensus."""
         if replicas > 1 and self._weights.has_unmixed:
-            self._copy(name, replicas, 0, self._weights.unmixed())
+            received = self._copy(name, replicas, 0, self._weights.unmixed())
+            self._weights.take(received, is_expected=True)
 
     def take_best(self, name: str, replicas: int, score: float | None) -> None:
         self.best_score = score
         if replicas > 1:
-            tensors = {**self._weights.unmixed(with_mixed=True), _SCORE: [score]}
-            self._copy(name, replicas, _rank(score), tensors)
+            values = {**self._weights.unmixed(with_mixed=True), _SCORE: [score]}
+            received = self._copy(name, replicas, _rank(score), values)
+            (self.best_score,) = received.pop(_SCORE, [score])
+            self._weights.take(received, is_expected=True)
 
-    def _copy(self, name: str, replicas: int, rank: int, tensors: dict[str, Any]) -> None:
-        values = self._pack(tensors, is_snapshot=False)
-        transfer = Transfer(self._options, name, replicas, rank, _patience(values))
-        received = transfer.run(values, self._weights.device_mesh)
-        (self.best_score,) = received.pop(_SCORE, [self.best_score])
-        self._weights.take(received, is_expected=True)
+    def _copy(
+        self, name: str, replicas: int, rank: int, values: dict[str, Any], takes_state: bool = True
+    ) -> dict[str, Any]:
+        def run() -> dict[str, Any]:
+            packed = self._pack(values, is_snapshot=False)
+            transfer = Transfer(self._options, name, replicas, rank, _patience(packed))
+            return transfer.run(packed, self._weights.device_mesh, takes_state)
+
+        received: dict[str, Any] = self._weights.holders.on_first(run)
+        return received
 
     def _pack(self, values: dict[str, Any], is_snapshot: bool) -> dict[str, Packed]:
         # Frozen parameters may be most of the model, and stay as they are.

@@ -35,7 +35,6 @@ class State:
         self._schedules = {k: Schedule(part) for k, part in inner.items() if Schedule.fits(part)}
         self._large = []  # the names of parts that have outgrown the blob
         self.is_empty = not self._parts
-        self.changes = []  # the calls that the other ranks of a group repeat
 
     def dicts(self, only_large: bool = False) -> dict:
         names = self._large if only_large else self._parts
@@ -69,7 +68,6 @@ class State:
 
     def load(self, dump: dict, large: dict, steps_since: int, in_step: bool) -> None:
         """Gives each part its state. The run has done `steps_since` steps since the dump."""
-        self.changes.append((State.load, dump, large, steps_since, in_step))
         small = {name: decode(encoded, None, self._device_mesh) for name, encoded in dump["small"]}
         self._load({**large, **small})
         for name, rates in dump["rates"]:
@@ -80,7 +78,6 @@ class State:
 
     def restore(self, dicts: dict) -> None:
         """Gives each part its state, which is from between two steps."""
-        self.changes.append((State.restore, dicts))
         self._load(dicts)
         loaded = [part for name, part in self._parts.items() if name in dicts]
         own_rates = [(part, get_rates(part)) for part in loaded if hasattr(part, "param_groups")]
@@ -109,15 +106,8 @@ class State:
 
     def skip(self, steps: int) -> None:
         """The replica leaves out so many steps of the run."""
-        self.changes.append((State.skip, steps))
         for schedule in self._schedules.values():
             schedule.skip(steps)
-
-    def repeat(self, changes) -> None:
-        """Makes the `changes` of another rank."""
-        for method, *arguments in changes:
-            method(self, *arguments)
-        self.changes.clear()
 
     def is_warming_up(self) -> bool:
         return any([schedule.is_warming_up() for schedule in self._schedules.values()])

@@ -33,6 +33,7 @@ class Member:
         self.mesh = Mesh(model, start_step=start_step, **arguments)
         self._has_agreed: bool | None = None  # in this step; None: it has not tried
         self._agreed_at: int | None = None  # the last consensus, until an exchange follows
+        self._has_asked_to_stop = False  # of several ranks mesh.should_stop follows only later
         self.stopped_at: int | None = None  # the step at which other replicas have stopped the run
 
     @property
@@ -76,8 +77,9 @@ class Member:
 
     def stop_run(self) -> None:
         """Stops all replicas early. The next `agree` tells them."""
-        if not self.mesh.should_stop:
+        if not self.mesh.should_stop and not self._has_asked_to_stop:
             self.mesh.request_stop()
+            self._has_asked_to_stop = True
             self._has_agreed = None
 
     def take_best(self, score: float | None) -> float | None:
@@ -89,7 +91,7 @@ class Member:
     def _hear(self, was_stopping: bool, has_exchanged: bool) -> None:
         """A joiner has seen fewer evaluations, so its patience outlasts the others'. It trains on
         until its next exchange tells it that they have stopped after the last consensus."""
-        if self.mesh.should_stop and not was_stopping:
+        if self.mesh.should_stop and not was_stopping and not self._has_asked_to_stop:
             self.stopped_at = self._agreed_at
         if has_exchanged:
             self._agreed_at = None

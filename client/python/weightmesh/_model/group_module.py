@@ -1,0 +1,70 @@
+"""Weights of which each rank of a group holds a copy, as under DistributedDataParallel."""
+
+from __future__ import annotations
+
+from typing import Any, Callable, Sequence
+
+import torch
+
+from .._ranks.process_group import ProcessGroupRanks
+from .module import ModuleWeights
+
+
+class GroupWeights(ModuleWeights):
+    """The library works on those of rank 0, and `store` gives them to the others, bit for bit."""
+
+    def __init__(
+        self,
+        module: torch.nn.Module,
+        frozen: bool,
+        master_weights: Callable[[Any], Any] | None,
+        local: Sequence[str],
+        group: Any,
+    ) -> None:
+        super().__init__(module, frozen, master_weights, local)
+        self._ranks = ProcessGroupRanks(group)
+        self.ranks = self.holders = self._ranks
+        own = [(name, value.shape, value.dtype) for name, value in self._everything()]
+        models = self.ranks.on_all(lambda: (own, self.tensors))
+        if any(other != models[0] for other in models):
+            raise ValueError("the ranks of the group have different models: build the same on each")
+
+    def equalize(self) -> None:
+        others = self.ranks.on_first(self._buffers_and_extra_state)  # a buffer may have grown
+        if self.ranks.rank > 0:
+            self.take(others, is_expected=True)
+        self._ranks.broadcast([value.detach() for _, value in self._everything()])
+
+    def store(self) -> None:
+        super().store()
+        whole = [(k, 0, 0) for k in range(len(self._values))]
+        views = []
+        for k, begin, end in whole if self.written is None else self.ranks.on_first(self._parts):
+            value = self._values[k].detach()
+            if end:
+                views.append(value.as_strided([value.numel()], [1])[begin:end])
+            else:
+                (master,) = self._masters([self._owners[k]])
+                views += [value] if master is None else [value, master.detach()]
+        self._ranks.broadcast(views)
+
+    def _parts(self) -> list[tuple[int, int, int]]:
+        """What the library has written. An end of 0 stands for a whole tensor."""
+        written: Any = self.written
+        return sorted({(k, 0, 0) if k in self._copies else (k, *part) for k, *part in written})
+
+    def _buffers_and_extra_state(self) -> dict[str, Any]:
+        return {k: value for k, value in self.unmixed().items() if k not in self.frozen_names}
+
+    def _everything(self) -> list[tuple[str, torch.Tensor]]:
+        return [*self.model.named_parameters(), *self.model.named_buffers()]
+
+    def _own(self, with_statistics: bool) -> dict[int, int]:
+        own: dict[int, int] = super()._own(with_statistics) if self.ranks.rank == 0 else {}
+        return own
+
+    def _place(self, k: int, value: torch.Tensor, master: torch.Tensor | None) -> None:
+        """All ranks check the tensor, so that all raise an error. Only rank 0 needs a copy."""
+        super()._place(k, value, master)
+        if self.ranks.rank > 0:
+            self._copies.clear()

@@ -1,0 +1,154 @@
+"""The ranks of a process group of torch.distributed, and the messages between them."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import inspect
+import io
+import logging
+import pickle
+import threading
+import weakref
+from typing import Any, Callable, Iterator, Sequence
+
+import torch
+import torch.distributed as dist
+
+from .ranks import Ranks, T
+
+# The ranks wait for each other while one of them waits for other replicas.
+_TIMEOUT = datetime.timedelta(days=20)
+_gloo_groups: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+
+_thread = threading.local()
+# It comes first, or the filter for `weightmesh run --local` would take the record for said.
+logging.getLogger("weightmesh").filters.insert(0, lambda _: not getattr(_thread, "is_mute", False))
+
+
+class ProcessGroupRanks(Ranks):
+    """All ranks of the group make it together. They trust each other, so messages are pickled.
+
+    NCCL sends objects through the current GPU, waits for that GPU, and gives up after ten minutes,
+    and it takes no tensors on the CPU. So all that goes by `gloo`, a group of the same ranks.
+    """
+
+    def __init__(self, group: Any) -> None:
+        if not dist.is_initialized():
+            raise ValueError(
+                "group is given, and torch.distributed.init_process_group was not called"
+            )
+        self.rank, self.count = dist.get_rank(group), dist.get_world_size(group)
+        if self.rank < 0:
+            raise ValueError(
+                "this process is not in the group: make the Mesh on the ranks of the group"
+            )
+        self._group = group
+        self._first = dist.distributed_c10d.get_global_rank(group, 0)
+        if group not in _gloo_groups:
+            _gloo_groups[group] = _new_gloo_group(group, self.count)
+        self.gloo = _gloo_groups[group]
+        self._wants_stop = False
+
+    def on_all(self, act: Callable[[], T]) -> list[T]:
+        result = error = None
+        try:
+            result = act()
+        except BaseException as raised:  # Ctrl-C, too: the others wait
+            error = raised
+        answers: list[Any] = [None] * self.count
+        dist.all_gather_object(answers, (result, _portable(error), self._wants_stop), self.gloo)
+        results, errors, wishes = zip(*answers)
+        self.knows_of_stop = any(wishes)
+        for failure in (error, *errors):
+            if failure is not None:
+                raise failure
+        return list(results)
+
+    def on_first(self, act: Callable[[], T]) -> T:
+        own: list[T] = []
+        tensors: list[torch.Tensor] = []
+
+        def describe() -> bytes:
+            if self.rank > 0:
+                return b""
+            own.append(act())
+            return _pickle_without_tensors(own[0], tensors)
+
+        described = self.on_all(describe)[0]
+        result: T = own[0] if own else _unpickle_with_empty_tensors(described, tensors)
+        self.broadcast(tensors)
+        return result
+
+    def ask_to_stop(self) -> None:
+        self._wants_stop = True
+        self.knows_of_stop |= self.count == 1
+
+    @contextlib.contextmanager
+    def only_first_logs(self) -> Iterator[None]:
+        was_mute, _thread.is_mute = getattr(_thread, "is_mute", False), self.rank > 0
+        try:
+            yield
+        finally:
+            _thread.is_mute = was_mute
+
+    def broadcast(self, tensors: Sequence[torch.Tensor]) -> None:
+        """Gives all ranks the values of rank 0."""
+        pairs = [(value, value.contiguous()) for value in tensors if value.numel()]
+        works: list[Any] = []
+        for _, dense in pairs:
+            group = self.gloo if dense.device.type == "cpu" else self._group
+            # Older gloo has no bfloat16. One element is contiguous with any stride.
+            as_bytes = dense.as_strided([dense.numel()], [1]).view(torch.uint8)
+            works.append(dist.broadcast(as_bytes, self._first, group, async_op=True))
+        for work in works:
+            work.wait()
+        for value, dense in pairs:
+            if dense is not value and self.rank > 0:
+                value.copy_(dense)
+
+
+def _new_gloo_group(group: Any, count: int) -> Any:
+    ranks = [dist.distributed_c10d.get_global_rank(group, k) for k in range(count)]
+    if count == dist.get_world_size():
+        return dist.new_group(ranks, _TIMEOUT, "gloo")
+    if "use_local_synchronization" in inspect.signature(dist.new_group).parameters:
+        return dist.new_group(ranks, _TIMEOUT, "gloo", use_local_synchronization=True)
+    return group  # before PyTorch 2.1 the processes outside the group would have to take part
+
+
+def _portable(error: BaseException | None) -> Exception | None:
+    """What the other ranks raise. An exception may hold what cannot be sent."""
+    if error is None:
+        return None
+    if not isinstance(error, Exception):
+        return InterruptedError(f"another rank of the group was ended by {type(error).__name__}")
+    try:
+        copy: Exception = pickle.loads(pickle.dumps(error))
+    except Exception:
+        return RuntimeError(f"{type(error).__name__}: {error}")
+    return copy
+
+
+def _pickle_without_tensors(value: Any, tensors: list[torch.Tensor]) -> bytes:
+    """Appends the tensors to `tensors`. Each rank would need several copies of a pickled one."""
+
+    class Pickler(pickle.Pickler):
+        def persistent_id(self, item: Any) -> Any:
+            if type(item) is not torch.Tensor or item.layout != torch.strided or item.is_quantized:
+                return None
+            tensors.append(item.detach().cpu())
+            return item.shape, item.dtype
+
+    file = io.BytesIO()
+    Pickler(file).dump(value)
+    return file.getvalue()
+
+
+def _unpickle_with_empty_tensors(data: bytes, tensors: list[torch.Tensor]) -> Any:
+    class Unpickler(pickle.Unpickler):
+        def persistent_load(self, about: Any) -> torch.Tensor:
+            tensors.append(torch.empty(about[0], dtype=about[1], device="cpu"))
+            return tensors[-1]
+
+    return Unpickler(io.BytesIO(data)).load()
