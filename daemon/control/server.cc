@@ -5,6 +5,7 @@
 #include <grpcpp/grpcpp.h>
 #include <grpcpp/health_check_service_interface.h>
 
+#include <algorithm>
 #include <chrono>
 #include <utility>
 
@@ -26,11 +27,18 @@ namespace {
 // gRPC closes a connection with more frequent pings; peers ping less often (channel.cc).
 constexpr int kPingIntervalMinMs = 1000;
 
-// A connection ends at this age, so that both sides show their newest certificates. No call fails:
-// the client connects again. A watch or a pipe may go on for the second time, then the client must
-// ask again.
-constexpr int kTlsConnectionAgeMs = 300'000;
+// A watch or a pipe may outlive its connection's age by this time, then the client must ask again.
 constexpr int kTlsWatchAgeMs = 3'600'000;
+
+// A connection ends at this age, so that both sides show their newest certificates. No call fails:
+// the client connects again. Each peer then costs a handshake, so long-lived certificates get
+// longer.
+int TlsConnectionAgeMs(const TlsMaterial& own) {
+  constexpr int kConnectionsInALife = 1000;
+  const absl::Duration age = (own.valid_until - own.valid_from) / kConnectionsInALife;
+  return static_cast<int>(
+      absl::ToInt64Milliseconds(std::clamp(age, absl::Minutes(5), absl::Hours(1))));
+}
 
 void SetLimits(const ServerOptions& options, grpc::ServerBuilder* builder) {
   grpc::ResourceQuota quota("weightmeshd");
@@ -50,7 +58,8 @@ void SetLimits(const ServerOptions& options, grpc::ServerBuilder* builder) {
   builder->AddChannelArgument(GRPC_ARG_HTTP2_MAX_PINGS_WITHOUT_DATA, 0);  // no limit
   builder->AddChannelArgument(GRPC_ARG_ALLOW_REUSEPORT, 0);  // no second daemon on the same port
   if (options.gatekeeper != nullptr) {
-    builder->AddChannelArgument(GRPC_ARG_MAX_CONNECTION_AGE_MS, kTlsConnectionAgeMs);
+    builder->AddChannelArgument(GRPC_ARG_MAX_CONNECTION_AGE_MS,
+                                TlsConnectionAgeMs(*options.gatekeeper->own()));
     builder->AddChannelArgument(GRPC_ARG_MAX_CONNECTION_AGE_GRACE_MS, kTlsWatchAgeMs);
   }
 }

@@ -42,6 +42,7 @@ std::vector<RunSnapshot> NodeCore::Runs() const { return impl_->operator_view().
 std::vector<LinkSnapshot> NodeCore::Links() const { return impl_->mesh().Links(); }
 absl::Duration NodeCore::detection_time() const { return impl_->mesh().detection_time(); }
 absl::Duration NodeCore::LongestCallTimeout() const { return impl_->mesh().LongestCallTimeout(); }
+bool NodeCore::CallsAreSlow() const { return impl_->mesh().Backlog() > absl::ZeroDuration(); }
 uint64_t NodeCore::nodes_lost() const { return impl_->mesh().nodes_lost(); }
 bool NodeCore::is_draining() const { return impl_->is_draining(); }
 bool NodeCore::HasRun(absl::string_view run_id) const { return impl_->HasRun(run_id); }

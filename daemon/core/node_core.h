@@ -75,6 +75,8 @@ class NodeCore {
   absl::Duration detection_time() const;
   // How long a call to the farthest daemon that answers may take.
   absl::Duration LongestCallTimeout() const;
+  // Whether calls wait in the queues of busy machines or full links.
+  bool CallsAreSlow() const;
   // How often another node has stopped answering, or has left.
   uint64_t nodes_lost() const;
   // Whether the replicas of this node leave, and new trainers are refused.

@@ -36,6 +36,7 @@ void PeerCalls::Run(const Sync& action) {
   const Callee callee{action.node, action.address};
   SyncMessage message = options_.loop->core().MakeSync();
   message.meant_for = action.node;
+  options_.router->set_calls_are_slow(options_.loop->core().CallsAreSlow());
   message.hints = options_.router->HintsFor(callee);
   options_.router->Call<SyncMessage>(
       callee, action.timeout,

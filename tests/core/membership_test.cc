@@ -71,6 +71,47 @@ TEST_F(MembershipTest, NewsDuringASyncWaitForItsEnd) {
   EXPECT_LE(membership_.next_deadline(), now_);
 }
 
+// Answers all syncs among `peers` after `delay`, for `time`. Returns the most that were open at
+// once.
+size_t SyncsAtOnce(Membership* membership, absl::Time* now, absl::Duration delay,
+                   absl::Duration time) {
+  std::multimap<absl::Time, Sync> open;
+  size_t most = 0;
+  for (const absl::Time end = *now + time; *now < end || !open.empty();
+       *now += absl::Milliseconds(1)) {
+    while (!open.empty() && open.begin()->first <= *now) {
+      const Sync sync = open.extract(open.begin()).mapped();
+      membership->SyncAnswered(*now, sync.address, membership->Find(sync.node)->info);
+      membership->Heard(*now, sync.node);
+    }
+    Actions actions;
+    if (*now < end) membership->Tick(*now, &actions);
+    for (const Action& action : actions) open.emplace(*now + delay, std::get<Sync>(action));
+    most = std::max(most, open.size());
+  }
+  return most;
+}
+
+TEST(BusyMembership, SlowSyncsDoNotPileUpAndGetMoreTime) {
+  absl::Time now = absl::UnixEpoch();
+  Membership membership(MembershipOptions{Info(0), {}, kInterval}, now);
+  const absl::Duration slow = absl::Seconds(1);
+  membership.Meet(now, Info(1));
+  SyncsAtOnce(&membership, &now, absl::Milliseconds(1), absl::Seconds(10));
+  EXPECT_EQ(membership.Backlog(), absl::ZeroDuration());
+  SyncsAtOnce(&membership, &now, slow, absl::Seconds(30));
+
+  for (uint32_t k = 2; k <= 30; ++k) membership.Meet(now, Info(k));
+  EXPECT_LE(SyncsAtOnce(&membership, &now, slow, absl::Seconds(20)), membership.peers().size() / 3);
+  for (const auto& [node, peer] : membership.peers()) {
+    EXPECT_TRUE(peer.Answers());
+    EXPECT_GE(membership.CallTimeout(node), 10 * slow);
+  }
+
+  SyncsAtOnce(&membership, &now, absl::Milliseconds(1), absl::Seconds(30));
+  EXPECT_EQ(membership.Backlog(), absl::ZeroDuration());
+}
+
 TEST_F(MembershipTest, ASeedThatIsThisNodeIsSeldomAskedAgain) {
   Tick();
   membership_.SyncAnswered(now_, "node9:7070", Info(0));

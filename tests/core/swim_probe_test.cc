@@ -12,6 +12,18 @@ using testing::ElementsAre;
 using testing::IsEmpty;
 using testing::SizeIs;
 
+TEST_F(SwimTest, ProbesAndGossipPauseForTheBacklog) {
+  Meet(20);
+  swim_.set_backlog(absl::Seconds(4));
+  Run(absl::Milliseconds(4900));
+  const auto count = [this]<typename T>(T) {
+    return std::ranges::count_if(actions_,
+                                 [](auto& one) { return std::holds_alternative<T>(one); });
+  };
+  EXPECT_EQ(count(Probe{}), 1);
+  EXPECT_EQ(count(Gossip{}), Options().gossip_fanout);
+}
+
 TEST_F(SwimTest, EachNodeIsProbedOnceInAPass) {
   Meet(4);
   std::vector<uint64_t> probed;

@@ -206,6 +206,28 @@ TEST(RoutesSim, APortThatOpensIsFoundAndTheWaitingEnds) {
   EXPECT_EQ(world.waits_open, 0);
 }
 
+TEST(Routes, WhileAllCallsAreSlowOnlyARefusalStartsASearch) {
+  Routes routes({1, 1}, /*relays=*/true);
+  routes.set_calls_are_slow(true);
+  const absl::Time now = absl::UnixEpoch();
+  const Callee callee{{2, 2}, "a:1"};
+  routes.GuestWaits(now, callee);
+  RouteActions actions;
+  const auto tries = [&actions] {
+    return std::ranges::any_of(actions,
+                               [](auto& one) { return std::holds_alternative<TryRoute>(one); });
+  };
+  routes.Failed(now, callee, routes.Use(now, callee), &actions);
+  routes.Tick(now + absl::Seconds(2), &actions);
+  EXPECT_FALSE(tries());
+
+  const Route route = routes.Use(now + absl::Seconds(3), callee);
+  routes.Refused(callee);
+  routes.Failed(now + absl::Seconds(3), callee, route, &actions);
+  routes.Tick(now + absl::Seconds(4), &actions);
+  EXPECT_TRUE(tries());
+}
+
 TEST(Routes, TheNumberOfCalleesIsLimitedAndUnusedOnesAreForgotten) {
   Routes routes({1, 1}, /*relays=*/true);
   const absl::Time now = absl::UnixEpoch();

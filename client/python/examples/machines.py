@@ -82,7 +82,7 @@ class Machines:
         for name in self._processes:
             self._kill_in(name)
             subprocess.run(["ip", "netns", "del", name], stderr=subprocess.DEVNULL, check=False)
-        shutil.rmtree(self.folder)
+        shutil.rmtree(self.folder, ignore_errors=True)  # a launcher's guard removes its own part
         for number, handler in self._handlers.items():
             signal.signal(number, handler)
 

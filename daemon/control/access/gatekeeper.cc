@@ -70,13 +70,11 @@ absl::string_view WhoMay(Access access) {
 
 absl::StatusOr<Identity> Gatekeeper::Identify(const ShownCertificate& shown, absl::Time now) {
   const std::shared_ptr<const TlsMaterial> own = own_->Get();
-  // gRPC gives the chain of one daemon in two forms, as a caller's and as a callee's.
-  const std::string chain = absl::StrCat(shown.certificate, "\n+\n", shown.others);
   {
     MutexLock lock(&mutex_);
     if (checked_by_ != own || known_.size() >= kCertificatesMax) known_.clear();
     checked_by_ = own;
-    const auto found = known_.find(chain);
+    const auto found = known_.find(shown.certificate);
     if (found != known_.end() && now < found->second.valid_until) {
       return found->second.identity;
     }
@@ -85,7 +83,7 @@ absl::StatusOr<Identity> Gatekeeper::Identify(const ShownCertificate& shown, abs
   if (!checked.identity.ok()) return checked.identity;
   MutexLock lock(&mutex_);
   if (checked_by_ == own) {
-    known_.insert_or_assign(chain, Known{*checked.identity, checked.valid_until});
+    known_.insert_or_assign(shown.certificate, Known{*checked.identity, checked.valid_until});
   }
   return checked.identity;
 }

@@ -55,7 +55,7 @@ class Gatekeeper {
 
   const std::shared_ptr<const OwnCertificate> own_;
   Mutex mutex_;
-  // The chains that were checked against the authorities in `checked_by_`.
+  // The certificates whose chains were checked against the authorities in `checked_by_`.
   std::shared_ptr<const TlsMaterial> checked_by_ ABSL_GUARDED_BY(mutex_);
   absl::flat_hash_map<std::string, Known> known_ ABSL_GUARDED_BY(mutex_);
   absl::flat_hash_map<NodeId, NodeName> nodes_ ABSL_GUARDED_BY(mutex_);

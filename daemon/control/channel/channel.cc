@@ -14,14 +14,19 @@ namespace {
 
 constexpr int kBackoffFirstMs = 100;
 constexpr int kBackoffMaxMs = 1000;
-// TCP, TLS and HTTP/2 take four round trips together, which may be long. TCP repeats a lost first
-// packet after 1, 3 and 7 s, so a longer limit would notice late that a network is back.
-constexpr int kConnectTimeoutMs = 7000;
+// A handshake that is given up has cost a busy daemon as much as one that ends, and another
+// follows. Packets that nobody acknowledges end it earlier: the kernel gets the keepalive's
+// timeout, too.
+constexpr int kConnectTimeoutMs = 60000;
 // If the network drops all packets, the channel opens a new connection after the sum of both. TCP
 // alone would wait longer and longer between its own attempts.
 constexpr int kKeepaliveIntervalMs = 5000;
 constexpr int kKeepaliveTimeoutMs = 5000;
+// A daemon has an open pipe to every source, and the pulls themselves show whether it works.
+constexpr int kBulkKeepaliveIntervalMs = 30000;
 constexpr int kBulkKeepaliveTimeoutMs = 15000;
+// Of a connection for calls. To fit the window to the link, gRPC would add a ping to every call.
+constexpr int kCallWindowBytes = 4 << 20;
 
 // Adds the scheme, since gRPC would take part of a peer's address ("unix:7") for one.
 // Percent-encodes IPv6 addresses, as URIs require.
@@ -41,12 +46,16 @@ std::shared_ptr<grpc::Channel> OpenChannel(absl::string_view address, int answer
   arguments.SetInt(GRPC_ARG_MAX_RECONNECT_BACKOFF_MS, kBackoffMaxMs);
   arguments.SetInt(GRPC_ARG_MIN_RECONNECT_BACKOFF_MS, kConnectTimeoutMs);
   arguments.SetInt(GRPC_ARG_DNS_MIN_TIME_BETWEEN_RESOLUTIONS_MS, kBackoffMaxMs);
-  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIME_MS, kKeepaliveIntervalMs);
+  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIME_MS,
+                   is_bulk ? kBulkKeepaliveIntervalMs : kKeepaliveIntervalMs);
   arguments.SetInt(GRPC_ARG_KEEPALIVE_TIMEOUT_MS,
                    is_bulk ? kBulkKeepaliveTimeoutMs : kKeepaliveTimeoutMs);
   if (is_bulk) {
     arguments.SetInt(GRPC_ARG_USE_LOCAL_SUBCHANNEL_POOL, 1);
     arguments.SetInt(GRPC_ARG_ENABLE_RETRIES, 0);  // their filter costs time for every message
+  } else {
+    arguments.SetInt(GRPC_ARG_HTTP2_BDP_PROBE, 0);
+    arguments.SetInt(GRPC_ARG_HTTP2_STREAM_LOOKAHEAD_BYTES, kCallWindowBytes);
   }
   arguments.SetInt(GRPC_ARG_HTTP2_MAX_PINGS_WITHOUT_DATA, 0);  // no limit
   arguments.SetInt(GRPC_ARG_ENABLE_HTTP_PROXY, 0);

@@ -31,6 +31,8 @@ class RoundTrip {
   bool is_measured() const { return is_measured_; }
   // The round trip with empty queues.
   absl::Duration least() const { return least_; }
+  absl::Duration mean() const { return mean_; }
+  absl::Duration latest() const { return latest_; }
   // No living daemon needs longer for a call.
   absl::Duration timeout() const {
     return std::min(kTimeoutMax, kTripsOfACall * std::max(mean_, latest_) + 4 * variation_);

@@ -17,6 +17,13 @@ constexpr absl::Duration kSyncTimeoutMin = absl::Seconds(2);
 constexpr size_t kUnheardSyncsMax = 128;
 // A call may take so many times as long as an earlier one has been open.
 constexpr int kOverdueFactor = 3;
+// No round trip on earth is longer, unless something waits.
+constexpr absl::Duration kFarthestTrip = absl::Milliseconds(300);
+// The busiest daemon may take so many times as long as the usual one.
+constexpr int kBacklogsOfACall = 16;
+// The first sync with a node opens a connection, which costs as much as ten calls. About so many
+// are open at a time.
+constexpr int kFirstSyncsAtOnce = 2;
 // Swim is told that a node lives at most this often.
 constexpr absl::Duration kSwimNewsInterval = absl::Milliseconds(100);
 
@@ -306,12 +313,19 @@ absl::Duration Membership::CallTimeout(NodeId node) const {
   const Peer* peer = Find(node);
   if (peer == nullptr) return absl::ZeroDuration();
   const bool is_first = !peer->round_trip.is_measured() && !peer->sync_has_failed && !is_large();
-  if (is_first) return kFirstCallTimeout;
+  // The node's own round trip may be from a time when all was quick.
+  const absl::Duration busy = std::min(kBacklogsOfACall * Backlog(), RoundTrip::kTimeoutMax);
+  if (is_first) return std::max(kFirstCallTimeout, busy);
   // Messages of the node still come, but not the answer to the last sync. So a queue has filled.
   const absl::Duration overdue = peer->sync_is_unanswered && peer->heard_at > peer->synced_at
                                      ? peer->heard_at - peer->synced_at
                                      : absl::ZeroDuration();
-  return std::clamp(kOverdueFactor * overdue, RoundTripTo(*peer).timeout(), RoundTrip::kTimeoutMax);
+  return std::clamp(kOverdueFactor * overdue, std::max(RoundTripTo(*peer).timeout(), busy),
+                    RoundTrip::kTimeoutMax);
+}
+
+absl::Duration Membership::Backlog() const {
+  return std::max(absl::ZeroDuration(), usual_round_trip_.mean() - kFarthestTrip);
 }
 
 absl::Duration Membership::LeastRoundTrip(NodeId node) const {
@@ -370,7 +384,8 @@ void Membership::Follow(absl::Time now, const NodeInfo& node, bool in_turn, Acti
 // Moves the next sync forward to `time`.
 void Membership::SyncPeerBy(absl::Time time, Peer* peer) {
   if (peer->silent()) return;
-  peer->next_sync = std::min(peer->next_sync, std::max(time, peer->synced_at + kNewsInterval));
+  peer->next_sync =
+      std::min(peer->next_sync, std::max(time, peer->synced_at + kNewsInterval + 2 * Backlog()));
   SetDue(peer);
 }
 
@@ -382,10 +397,23 @@ void Membership::SetDue(Peer* peer) {
   if (!peer->sync_open) due_.emplace(peer->due, node);
 }
 
+// False: the peer's first sync must wait, and is due again then.
+bool Membership::TakeTurnToConnect(absl::Time now, Peer* peer) {
+  if (peer->sync_has_begun) return true;
+  if (now < next_first_sync_) {
+    peer->next_sync = next_first_sync_;
+    SetDue(peer);
+    return false;
+  }
+  next_first_sync_ =
+      now + std::min(usual_round_trip_.mean(), usual_round_trip_.latest()) / kFirstSyncsAtOnce;
+  return true;
+}
+
 void Membership::BeginSync(absl::Time now, Peer* peer, Actions* actions) {
   const absl::Duration timeout =
       std::max(SyncTimeout(options_.sync_interval), CallTimeout(peer->info.node_id));
-  peer->sync_open = peer->sync_is_unanswered = true;
+  peer->sync_open = peer->sync_is_unanswered = peer->sync_has_begun = true;
   peer->sync_unheard = !peer->Answers();
   unheard_syncs_ += peer->sync_unheard;
   peer->synced_at = now;
@@ -405,7 +433,8 @@ void Membership::Tick(absl::Time now, Actions* actions) {
   const bool is_quiet = answering_ > kQuietPeersMin &&
                         now >= stirred_at_ + kQuietAfterIntervals * options_.sync_interval;
   const absl::Duration spacing =
-      Spread(options_.sync_interval, answering_, is_quiet ? 1 : kSyncsPerInterval);
+      Spread(options_.sync_interval, answering_, is_quiet ? 1 : kSyncsPerInterval) +
+      Backlog() * answering_;
   const bool many = spacing > options_.sync_interval;
   std::vector<Peer*> due;
   for (auto next = due_.begin(); next != due_.end() && next->first <= now; ++next) {
@@ -413,6 +442,7 @@ void Membership::Tick(absl::Time now, Actions* actions) {
   }
   std::vector<Peer*> unheard;
   for (Peer* peer : due) {
+    if (!TakeTurnToConnect(now, peer)) continue;
     peer->next_sync = now + options_.sync_interval;
     if (peer->Answers()) {
       // The random part spreads the syncs of a large mesh.

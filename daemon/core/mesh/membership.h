@@ -89,6 +89,7 @@ struct Peer {
   bool probe_open = false;
   bool connect_open = false;
   bool sync_is_unanswered = false;              // the last one is open, or has failed
+  bool sync_has_begun = false;                  // ever
   bool sync_has_failed = false;                 // ever
   RoundTrip round_trip;                         // of syncs
   absl::Time synced_at = absl::InfinitePast();  // when the last sync began
@@ -219,6 +220,9 @@ class Membership {
 
   // How long a call to the node may take, by the syncs with it. Each call waits at least so long.
   absl::Duration CallTimeout(NodeId node) const;
+  // What calls take beyond any distance: time in the queues of busy machines or full links. Calls
+  // that can wait pause for it, so that slow calls do not cause more calls.
+  absl::Duration Backlog() const;
   // The round trip to the node with empty queues; zero if it is not known.
   absl::Duration LeastRoundTrip(NodeId node) const;
 
@@ -308,6 +312,7 @@ class Membership {
   SignOfLife Heard(absl::Time now, Peer* peer);
   void SetSilence(Peer* peer, std::unique_ptr<Silence> silence);
   void SetHeard(Peer* peer, absl::Time now);
+  bool TakeTurnToConnect(absl::Time now, Peer* peer);
   void BeginSync(absl::Time now, Peer* peer, Actions* actions);
   void EndSync(Peer* peer);
   const RoundTrip& RoundTripTo(const Peer& peer) const;
@@ -326,6 +331,7 @@ class Membership {
   RoundTrip usual_round_trip_;  // of the syncs with all peers
   std::vector<Seed> seeds_;
   absl::Time next_seed_;
+  absl::Time next_first_sync_ = absl::InfinitePast();
   absl::Time stirred_at_;            // by news, a new peer, or a silence
   std::vector<NodeInfo> displaced_;  // by MakeRoom, since the last ForgetSilent
 };

@@ -52,6 +52,7 @@ std::string Mesh::Describe(NodeId node) const {
 void Mesh::Tick() {
   membership_.Tick(now(), host_->actions());
   swim::SwimActions actions;
+  swim_.set_backlog(membership_.Backlog());
   swim_.Tick(now(), &actions);
   Perform(std::move(actions));
   identity_.Tick(now(), host_->actions());

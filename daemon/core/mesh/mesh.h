@@ -87,6 +87,7 @@ class Mesh {
   // As in Membership.
   absl::Duration CallTimeout(NodeId node) const { return membership_.CallTimeout(node); }
   absl::Duration LeastRoundTrip(NodeId node) const { return membership_.LeastRoundTrip(node); }
+  absl::Duration Backlog() const { return membership_.Backlog(); }
   // The longest CallTimeout among the nodes that answer.
   absl::Duration LongestCallTimeout() const;
   // Whether the data plane is connected to the node's present process.

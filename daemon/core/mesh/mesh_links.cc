@@ -10,6 +10,9 @@ namespace {
 
 // A node that answers calls for so long after its first failed pull has no working data path.
 constexpr absl::Duration kOnlyCallsPatience = absl::Seconds(2);
+// Where all calls wait in queues, a node is not asked for a sign of life for so many of those
+// waits.
+constexpr int kQuietBacklogs = 8;
 
 }  // namespace
 
@@ -68,6 +71,9 @@ void Mesh::HandleSignOfLife(NodeId node, const SignOfLife& sign) {
 // --- doubts ---
 
 void Mesh::AskForLife(NodeId node, absl::Duration timeout) {
+  const Peer* peer = Find(node);
+  if (peer != nullptr && peer->Answers() && now() < peer->heard_at + kQuietBacklogs * Backlog())
+    return;
   membership_.ProbeNow(now(), node, timeout, host_->actions());
 }
 

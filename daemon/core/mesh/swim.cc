@@ -128,7 +128,7 @@ void Swim::Reap(absl::Time now, SwimActions* actions) {
 
 void Swim::GossipTick(absl::Time now, SwimActions* actions) {
   if (now < next_gossip_ || queue_.empty()) return;
-  next_gossip_ = now + options_.gossip_interval;
+  next_gossip_ = now + options_.gossip_interval + options_.gossip_fanout * backlog_;
   const auto anybody = [](NodeId) { return true; };
   for (NodeId node : order_.Sample(options_.gossip_fanout, anybody)) {
     if (queue_.empty()) return;

@@ -45,6 +45,9 @@ class Swim {
   Swim(const SwimOptions& options, const NodeInfo& self, absl::Time now,
        CallTimeout call_timeout = nullptr);
 
+  // Calls wait so long in queues at present. Probes and gossip slow down by it.
+  void set_backlog(absl::Duration backlog) { backlog_ = backlog; }
+
   // --- what this node believes ---
 
   const Member& self() const { return *table_.Find(self_); }
@@ -160,6 +163,7 @@ class Swim {
   const SwimOptions options_;
   const NodeId self_;
   const CallTimeout call_timeout_;
+  absl::Duration backlog_;
   MemberTable table_;
   CounterRng rng_;
   ProbeOrder order_;  // the other nodes that may live

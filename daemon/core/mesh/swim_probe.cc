@@ -14,7 +14,7 @@ void Swim::ProbeTick(absl::Time now, SwimActions* actions) {
   for (ProbeId id : overdue) Fail(now, id, actions);
 
   if (now < next_probe_ || order_.size() == 0) return;
-  next_probe_ = now + ScaledByHealth(options_.probe_interval, health_.score());
+  next_probe_ = now + ScaledByHealth(options_.probe_interval, health_.score()) + backlog_;
   StartProbe(now, *Find(order_.Next()), actions);
 }
 

@@ -60,6 +60,10 @@ void Routes::Answered(const Callee& callee, const Route& route, RouteActions* ac
   if (entry != nullptr && entry->route == route) Works(callee, entry, route, actions);
 }
 
+void Routes::Refused(const Callee& callee) {
+  if (Entry* entry = Find(callee)) entry->was_refused = true;
+}
+
 bool Routes::Failed(absl::Time now, const Callee& callee, const Route& route,
                     RouteActions* actions) {
   Entry* entry = Find(callee);
@@ -94,6 +98,7 @@ void Routes::Works(const Callee& callee, Entry* entry, const Route& route, Route
   }
   entry->works = true;
   entry->has_failed = false;
+  entry->was_refused &= route.kind != Route::kDirect;
   entry->grace_until = absl::InfinitePast();
   if (route.dials()) entry->guest_until = absl::InfinitePast();
   if (route.kind == Route::kGuest) {
@@ -120,6 +125,7 @@ void Routes::SearchAt(absl::Time time, const Callee& callee, Entry* entry) {
 
 // In a mesh where all daemons dial each other there is no guest and no relay, and so no candidate.
 std::vector<Route> Routes::Candidates(absl::Time now, const Callee& callee, const Entry& entry) {
+  if (calls_are_slow_ && !entry.was_refused && entry.route.kind == Route::kDirect) return {};
   std::vector<Route> relays;
   for (const Callee& relay : relays_known_) {
     const Route* to_relay = Working(relay);

@@ -88,6 +88,10 @@ class Routes {
   // The route for a call that begins now.
   Route Use(absl::Time now, const Callee& callee);
   void Answered(const Callee& callee, const Route& route, RouteActions* actions);
+  // While all calls are slow, a late answer starts no search: each detour costs further handshakes.
+  // Then only Refused does, which says that no connection came about. Failed follows it.
+  void set_calls_are_slow(bool are_slow) { calls_are_slow_ = are_slow; }
+  void Refused(const Callee& callee);
   // A call has not reached the daemon. True: hold it, until RouteChanged or SearchEnded.
   bool Failed(absl::Time now, const Callee& callee, const Route& route, RouteActions* actions);
   void TrialEnded(absl::Time now, const Callee& callee, const Route& route, bool answered,
@@ -130,7 +134,8 @@ class Routes {
     absl::Time used_at;
     absl::Time grace_until;  // InfinitePast once it was reached
     std::set<Route> trials;
-    bool has_failed = false;  // since it last worked
+    bool has_failed = false;   // since it last worked
+    bool was_refused = false;  // since the direct route last worked
     bool holds_calls = false;
     absl::Time search_at = absl::InfiniteFuture();
     absl::Duration pause;  // between searches for a better route
@@ -155,6 +160,7 @@ class Routes {
   std::set<Callee> relays_known_;
   std::set<Callee> guests_;  // whose route is kGuest
   std::set<Callee> hosts_;   // at which this daemon waits
+  bool calls_are_slow_ = false;
   uint64_t searches_begun_ = 0;
   absl::Time next_sweep_ = absl::InfiniteFuture();
 };

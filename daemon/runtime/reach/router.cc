@@ -87,6 +87,7 @@ void Router::AttemptEnded(uint64_t id, int attempt, const Route& route, const ab
   RouteActions actions;
   if (HasNotArrived(status)) {
     if (attempt != call.attempts) return;
+    if (!absl::IsDeadlineExceeded(status)) routes_.Refused(callee);
     const bool may_hold = routes_.Failed(now, callee, route, &actions);
     if (may_hold && now < call.deadline && call.attempts < kAttemptsPerCallMax) {
       call.held = [deliver, status] { deliver(status); };

@@ -52,6 +52,9 @@ class Router {
   // ResourceExhausted when descriptors run out.
   static absl::StatusOr<std::unique_ptr<Router>> Create(RouterOptions options);
 
+  // As in Routes.
+  void set_calls_are_slow(bool are_slow) { routes_.set_calls_are_slow(are_slow); }
+
   // Makes a call to `callee`, whose node is zero for a seed. If the route changes meanwhile, the
   // call is made again, so it may arrive twice. Calls `done` once, later, on the executor's thread.
   // NotFound must mean that another daemon has answered.

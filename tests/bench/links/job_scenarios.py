@@ -94,6 +94,7 @@ class Job:
     uplink_mbit: int = 0
     steps: int = 5
     pause_seconds: float = 0  # stands for the GPU
+    settling_steps: int = 0  # without a pause, before all others: each pair opens its connection
 
     @property
     def needs(self) -> tuple[str, ...]:
@@ -136,6 +137,7 @@ class Job:
         launcher = [sys.executable, "-B", "-m", "weightmesh", "run"]
         told = subprocess.check_output([*launcher, "--help"], env={"PYTHONPATH": sys.path[0]})
         trainer = [_HERE / "measured_trainer.py", self.megabytes, self.steps, self.pause_seconds]
+        trainer += [self.settling_steps]
         saves = [machines.folder / "model"] if {"save", "sent"} & self.rows.keys() else []
         for k, site in enumerate(machines.site_of):
             role = [f"--join={address(0)}" if k else f"--replicas={machines.count}"]
@@ -153,6 +155,9 @@ class Job:
 def _size(count: int, start_bar: float | None) -> Iterator[Job]:
     quiet = {"start": start_bar, "deaths": 0, "share": 1.0 if count > 4 else None, "memory": None}
     yield Job(f"job-{count}-quiet", (count,), 0.02, quiet, steps=6, pause_seconds=5)
+    settled = {key: quiet[key] for key in ("share", "memory")}
+    name = f"job-{count}-settled"
+    yield Job(name, (count,), 0.02, settled, steps=6, pause_seconds=5, settling_steps=count)
     busy: dict[str, float | None] = {"round": None, "save": None, "sent": 2.2}
     yield Job(f"job-{count}-busy", (count,), 4, busy, mbit=20, steps=3)
 

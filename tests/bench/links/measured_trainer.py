@@ -1,6 +1,6 @@
 """One machine of job_scenarios.py: a trainer under `weightmesh run`. It prints its figures as JSON.
 
-Usage: measured_trainer.py MEGABYTES STEPS PAUSE_SECONDS [CHECKPOINT]
+Usage: measured_trainer.py MEGABYTES STEPS PAUSE_SECONDS SETTLING_STEPS [CHECKPOINT]
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ def _counters(daemon: Path) -> numpy.typing.NDArray[numpy.float64]:
     return numpy.array([time.monotonic(), sent, processor])
 
 
-def main(megabytes: float, steps: int, pause_seconds: float, checkpoint: str | None) -> None:
+def main(
+    megabytes: float, steps: int, pause_seconds: float, settling: int, checkpoint: str | None
+) -> None:
     weights = numpy.zeros((_TENSORS, int(megabytes * 10**6 / 4 / _TENSORS)), numpy.float32)
     own = numpy.random.default_rng().normal(size=weights[:, ::4096].shape) / 1000
     daemon = _own_daemon()
@@ -42,11 +44,11 @@ def main(megabytes: float, steps: int, pause_seconds: float, checkpoint: str | N
     with weightmesh.Mesh({f"layer{k}": tensor for k, tensor in enumerate(weights)}) as mesh:
         due = arrived = 0
         before = _counters(daemon)
-        for step in mesh.until(_FIRST_STEPS + steps):
-            if step <= _FIRST_STEPS:
+        for step in mesh.until(settling + _FIRST_STEPS + steps):
+            figures.setdefault("began_at", time.monotonic())
+            if step <= settling + _FIRST_STEPS:
                 before, due, arrived = _counters(daemon), 0, 0
-            time.sleep(pause_seconds)
-            figures.setdefault("began_at", time.monotonic() - pause_seconds)
+            time.sleep(pause_seconds if step >= settling else 0)
             weights[:, ::4096] += own  # cheap, and all segments differ
             done = mesh.step()
             due, arrived = due + done.segments, arrived + done.arrived
@@ -62,4 +64,5 @@ def main(megabytes: float, steps: int, pause_seconds: float, checkpoint: str | N
 
 
 if __name__ == "__main__":
-    main(float(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), next(iter(sys.argv[4:]), None))
+    size, count, pause, settle, *path = sys.argv[1:]
+    main(float(size), int(count), float(pause), int(settle), next(iter(path), None))

@@ -13,6 +13,7 @@ from .node import Node
 
 _PAUSE_SECONDS = 0.05
 _HANDSHAKE_PAUSE_SECONDS = 1
+_SLOWER = 3
 # If this machine has been in the job, the others call it within this time.
 _CALLED_SECONDS = 5
 
@@ -42,6 +43,7 @@ class Meeting:
     def await_job(self, node: Node, job: JobLink) -> None:
         """Returns when the daemon has met the job, or knows that it is over. Else raises Stop."""
         began = tried_at = time.monotonic()
+        pause = self._pause_after(_HANDSHAKE_PAUSE_SECONDS)
         awaits_next = False
         while not (job.says("has_met") and (job.replicas or self.replicas)):
             time.sleep(_PAUSE_SECONDS)
@@ -55,10 +57,16 @@ class Meeting:
             if is_refused and now > began + min(_CALLED_SECONDS, self._seconds):
                 raise Stop(self._problems())
             if now > max(self._began + self._seconds, began + 1):
-                raise self._give_up(awaits_next)
-            if now > tried_at + _HANDSHAKE_PAUSE_SECONDS:
                 self._try_members()
-                tried_at = time.monotonic()
+                raise self._give_up(awaits_next)
+            if now > tried_at + pause:
+                self._try_members()
+                tried_at, pause = time.monotonic(), self._pause_after(pause)
+
+    def _pause_after(self, last_pause: float) -> float:
+        """All machines of a job may call one member. If that is slow, more calls make it slower."""
+        is_clear = all(each.is_closed or each.is_final for each in self._contacts.values())
+        return _HANDSHAKE_PAUSE_SECONDS if is_clear else _SLOWER * last_pause
 
     def _try_members(self) -> None:
         for member in self._members:
