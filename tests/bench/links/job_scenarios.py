@@ -116,12 +116,14 @@ class Job:
             raise RuntimeError(f"only {mean['arrived']:.0%} of the segments arrived")
         step, save = mean["seconds"] / self.steps, mean.get("save_seconds", 0)
         start = max(each["began_at"] for each in results) - launched_at
+        beyond = mean["sent"] - self.steps * self.megabytes * 10**6
         figures = {
             "round": (step / gloo, "", f"a round against gloo: {step:.2f} against {gloo:.2f} s"),
             "save": (save / gloo, "", f"`save` against gloo: {save:.2f} against {gloo:.2f} s"),
             "sent": (mean.get("save_sent", 0) / self.megabytes / 1e6, "models", "sent in `save`"),
             "processor": (1e9 * mean["processor"] / mean["sent"], "s", "a gigabyte each way"),
             "share": (100 * mean["processor"] / mean["seconds"], "%", "a daemon's share of a core"),
+            "traffic": (beyond / mean["seconds"] / 1000, "kB/s", "sent beside the weights"),
             "memory": (mean["memory"], "MiB", "a daemon's private memory"),
             "start": (start, "s", "from the launch until all trainers have entered the run"),
             "deaths": (errors.count(" is dead: "), "", "reports that a living daemon is dead"),
@@ -155,7 +157,7 @@ class Job:
 def _size(count: int, start_bar: float | None) -> Iterator[Job]:
     quiet = {"start": start_bar, "deaths": 0, "share": 1.0 if count > 4 else None, "memory": None}
     yield Job(f"job-{count}-quiet", (count,), 0.02, quiet, steps=6, pause_seconds=5)
-    settled = {key: quiet[key] for key in ("share", "memory")}
+    settled = {"share": quiet["share"], "traffic": None, "memory": None}
     name = f"job-{count}-settled"
     yield Job(name, (count,), 0.02, settled, steps=6, pause_seconds=5, settling_steps=count)
     busy: dict[str, float | None] = {"round": None, "save": None, "sent": 2.2}
