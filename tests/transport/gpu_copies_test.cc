@@ -1,5 +1,4 @@
-// Pulls between replicas of one daemon whose snapshots lie on GPUs or on the host. Runs with two
-// GPUs.
+// Pulls between replicas whose snapshots lie on GPUs or on the host. Runs with two GPUs.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -12,6 +11,7 @@
 #include "cuda/host_device.h"
 #include "cuda/memory_copier.h"
 #include "daemon/transport/loopback.h"
+#include "tests/testing/scripted_pipes.h"
 #include "tests/transport/transport_node.h"
 
 namespace weightmesh {
@@ -110,6 +110,37 @@ TEST_F(GpuCopies, MoveSegmentsBetweenAllKindsOfMemory) {
     }
   }
   EXPECT_TRUE(failures_.empty());
+}
+
+TEST_F(GpuCopies, TheStreamMovesThemBetweenDaemons) {
+  constexpr NodeId kSource{2, 2};
+  constexpr uint64_t kToken = 7;
+  std::vector<std::byte> sent(kBytes);
+  for (size_t k = 0; k < kBytes; ++k) sent[k] = static_cast<std::byte>(k % 251);
+  for (const auto& from : arenas_) {
+    for (const auto& to : arenas_) {
+      if (from == to) continue;
+      ASSERT_TRUE(copier_.Copy(HostRegion(sent), from->region()).ok());
+      Fill(to->region(), kUntouched);
+      ScriptedStream source({});
+      ScriptedStream sink({});
+      source.links.Connect({kSelf, "sink", kToken, kToken});
+      sink.links.Connect({kSource, "source", kToken, kToken});
+      PullRequest request;
+      request.request_id = RequestId{1};
+      request.peer = kSource;
+      sink.links.Pull(request, to->region());
+      request.peer = kSelf;
+      source.links.Send(AnswerTo(request, wire::Verdict::kData), from->region(), SendId{1});
+      while (source.pipes[0]->unsent_bytes() > 0) {
+        for (PipeFrame& frame : source.pipes[0]->Drain()) sink.pipes[0]->Bring(std::move(frame));
+        source.Settle();
+      }
+      sink.Settle();
+      EXPECT_EQ(sink.pulls_ended.at(request.request_id), PullEnd::kLanded);
+      EXPECT_TRUE(Read(to->region()) == sent);
+    }
+  }
 }
 
 TEST_F(GpuCopies, AnErrorOfTheDriverEndsThePullAsFailed) {
