@@ -7,6 +7,7 @@ add_library(weightmesh_transport STATIC
   sent_frame.cc
   stream/pipe_count.cc
   stream/poll_pause.cc
+  stream/short_sends.cc
   stream/stream_links.cc
   stream/stream_links_frames.cc
   stream/stream_transport.cc

@@ -6,6 +6,7 @@
 
 #include "daemon/transport/sent_frame.h"
 #include "daemon/transport/stream/poll_pause.h"
+#include "daemon/transport/stream/short_sends.h"
 #include "tests/testing/scripted_pipes.h"
 
 namespace weightmesh {
@@ -279,6 +280,22 @@ TEST(StreamLinks, PollsPauseOnlyWhileDataIsExpected) {
   stream.pipes[0]->Bring(FrameOf(MakeAnswerFrame(kReceiveToken, waits, 0).frame));
   stream.Settle();
   EXPECT_EQ(stream.links.poll_pause(), absl::ZeroDuration());
+}
+
+TEST(ShortSends, ConcernOnlyRunsOfTlsBuffers) {
+  const auto shortened = [](std::vector<iovec> parts) {
+    msghdr message{};
+    message.msg_iov = parts.data();
+    message.msg_iovlen = parts.size();
+    const int flags = ShortenSend(&message);
+    return std::pair<size_t, int>(message.msg_iovlen, flags);
+  };
+  using Result = std::pair<size_t, int>;
+  const iovec buffer{nullptr, 8192};
+  EXPECT_EQ(shortened(std::vector(30, buffer)), Result(7, MSG_EOR));
+  EXPECT_EQ(shortened(std::vector(3, buffer)), Result(3, MSG_EOR));
+  EXPECT_EQ(shortened({{nullptr, 100'000}}), Result(1, 0)) << "a message to a trainer";
+  EXPECT_EQ(shortened({{nullptr, 16}, {nullptr, 65'536}}), Result(2, 0)) << "UCX";
 }
 
 TEST(PollPause, IsShortAgainstTheOpenPullsAndTheSocketsBuffers) {

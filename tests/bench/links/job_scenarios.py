@@ -45,6 +45,10 @@ class SiteMachines(Machines):
             )
         configure(*(f"{hub} set port{k} master site{site}" for k, site in enumerate(self.site_of)))
 
+    def _limit(self, name: str, device: str, burst_kb: int) -> None:
+        """The burst lasts 2 ms, and has at least the usual 64 kB."""
+        super()._limit(name, device, max(64, self._mbit // 4))
+
     def _fix_neighbours(self) -> None:
         """All namespaces share one table of 1024 learnt neighbours. Fixed ones do not count."""
         cards = [f"02:00:00:00:00:{k:02x}" for k in range(self.count)]
