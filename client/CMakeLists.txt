@@ -24,6 +24,7 @@ add_library(weightmesh_client_objects OBJECT
   src/link/socket_trouble.cc
   src/link/transfer_report.cc
   src/make_processor.cc
+  src/outer_calls.cc
   src/round_driver.cc
   src/round_first_copy.cc
   src/round_guarding.cc
@@ -34,6 +35,7 @@ add_library(weightmesh_client_objects OBJECT
   src/rounding_watch.cc
   src/side_run.cc
   src/weightmesh.cc
+  src/weights/change_watch.cc
   src/weights/fragment_plan.cc
   src/weights_sender.cc
   src/weights/host_processor.cc
@@ -41,6 +43,8 @@ add_library(weightmesh_client_objects OBJECT
   src/weights/kernel_choice.cc
   src/weights/kernels.cc
   src/weights/mix_pool.cc
+  src/weights/outer_rule.cc
+  src/weights/overshoot_watch.cc
   src/weights/piece_map.cc
   src/weights/segment_healing.cc
   src/weights/segment_passes.cc
@@ -84,6 +88,9 @@ if(CMAKE_SYSTEM_PROCESSOR MATCHES "^(x86_64|AMD64)$")
   set_source_files_properties(src/weights/stream_kernels_avx512.cc PROPERTIES
     COMPILE_OPTIONS "-O3;-mavx512f;-mavx512bw;-mavx512vl;-mavx512dq")
 endif()
+# This changes no result. Without it g++ does not vectorize a choice between two sums.
+set_property(SOURCE src/weights/stream_kernels.cc src/weights/stream_kernels_avx2.cc
+  src/weights/stream_kernels_avx512.cc APPEND PROPERTY COMPILE_OPTIONS -fno-trapping-math)
 
 # What trainers link: target_link_libraries(trainer weightmesh), #include "weightmesh/weightmesh.hpp".
 add_library(weightmesh SHARED $<TARGET_OBJECTS:weightmesh_client_objects>)
@@ -108,7 +115,7 @@ set_target_properties(weightmesh PROPERTIES
 include(CMakePackageConfigHelpers)
 install(TARGETS weightmesh EXPORT weightmesh
         LIBRARY COMPONENT library NAMELINK_COMPONENT development)
-install(FILES include/weightmesh/arguments.h include/weightmesh/constants.h
+install(FILES include/weightmesh/arguments.h include/weightmesh/constants.h include/weightmesh/outer.h
               include/weightmesh/weightmesh.h include/weightmesh/weightmesh.hpp
         DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/weightmesh COMPONENT development)
 set(cmake_folder ${CMAKE_INSTALL_LIBDIR}/cmake/weightmesh)

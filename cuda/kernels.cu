@@ -311,4 +311,10 @@ extern "C" __global__ void __launch_bounds__(kRangeThreads, 2)
   ApplyRange(call);
 }
 
+// For each part of a tensor: reads a few weights.
+extern "C" __global__ void __launch_bounds__(kRangeThreads, 4)
+    weightmesh_stream_sample(StreamCall call) {
+  SamplePart(call);
+}
+
 }  // namespace weightmesh::gpu

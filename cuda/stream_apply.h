@@ -158,6 +158,7 @@ class RangeRound {
 
   __device__ __forceinline__ void StepPiece(const StreamPiece& piece, const float* pulls) const {
     float* const weights = WeightsOf(call_, piece);
+    const OuterStep outer_step = ReadElement(call_.outer + piece.tensor);
     for (uint32_t i = threadIdx.x; i < piece.parameters; i += kRangeThreads) {
       const uint32_t parameter = piece.first + i;
       float* const outer = call_.s + block_.first + parameter;
@@ -174,7 +175,7 @@ class RangeRound {
         step.Finish(&s, &x);
       } else {
         s = __ldcs(outer);
-        StepWeight(call_.factors, call_.factors.rate == 1, call_.factors.replaces != 0, y,
+        StepWeight(call_.factors, outer_step, outer_step.rate == 1, outer_step.replaces != 0, y,
                    pulls[parameter - range_.first], &s, &x);
       }
       __stcs(outer, s);

@@ -20,6 +20,9 @@ struct StreamCall {
   const StreamRange* ranges;
   const StreamPiece* pieces;
   float* const* tensors;
+  const OuterStep* outer;  // of each tensor
+  const StreamPart* parts;
+  float* samples;
   Segment* rows;  // element nth · segments + segment; a publish has only the first `segments`
   PieceMeasure* measures;
   OwnRange* own_ranges;

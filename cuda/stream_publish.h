@@ -32,6 +32,15 @@ __device__ __forceinline__ void MeasurePiece(const StreamCall& call) {
                PieceMeasure{totals.largest, totals.move, totals.squared, __ldcs(x), totals.extent});
 }
 
+// Copies the samples of part blockIdx.x.
+__device__ __forceinline__ void SamplePart(const StreamCall& call) {
+  const StreamPart part = ReadElement(call.parts + blockIdx.x);
+  const float* const x = ReadElement(call.tensors + part.tensor) + part.offset;
+  for (uint32_t k = threadIdx.x; k < SamplesOf(part.parameters); k += kRangeThreads) {
+    __stcs(call.samples + part.first_sample + k, __ldcs(x + SamplePlace(part.parameters, k)));
+  }
+}
+
 // Puts the check into the header of range blockIdx.x. Only for a modulo wire.
 __device__ __forceinline__ void CheckRange(const StreamCall& call) {
   const StreamRange range = ReadElement(call.ranges + blockIdx.x);

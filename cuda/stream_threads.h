@@ -16,7 +16,7 @@ __device__ __forceinline__ Element ReadElement(const Element* address) {
     words[k] = __ldcs(reinterpret_cast<const uint32_t*>(address) + k);
   }
   Element element;
-  memcpy(&element, words, sizeof words);
+  memcpy(static_cast<void*>(&element), words, sizeof words);
   return element;
 }
 template <typename Element>

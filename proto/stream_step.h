@@ -50,12 +50,36 @@ struct StreamPiece {
 
 // What a publish finds in a piece.
 struct PieceMeasure {
-  int32_t largest;    // MagnitudeBits of y
-  int32_t move;       // MagnitudeBits of y - s
-  float squared;      // sum of (y - s)²
-  float first;        // the first y
-  Int8Extent extent;  // only in int8
+  int32_t largest;  // MagnitudeBits of y
+  int32_t move;     // MagnitudeBits of y - s
+  float squared;    // sum of (y - s)²
+  float first;      // the first y
+  Int8Extent extent;
 };
+
+// The part of a tensor in a fragment. Running statistics have none.
+struct StreamPart {
+  uint64_t offset;  // of its first parameter, from the start of the tensor
+  uint64_t first;   // number of that parameter in the model
+  uint64_t parameters;
+  uint32_t tensor;
+  uint32_t first_sample;  // among those of the fragment
+};
+
+constexpr uint32_t kPartSamplesMax = 512;
+
+WEIGHTMESH_ANYWHERE uint32_t SamplesOf(uint64_t parameters) {
+  return parameters < kPartSamplesMax ? static_cast<uint32_t>(parameters) : kPartSamplesMax;
+}
+
+// Which of `parameters` weights is sample `k`. Each lies in a stretch of its own, at a place that
+// varies, so that they do not fall into one column of a matrix.
+WEIGHTMESH_ANYWHERE uint64_t SamplePlace(uint64_t parameters, uint32_t k) {
+  if (parameters <= kPartSamplesMax) return k;
+  const uint64_t begin = parameters * k / kPartSamplesMax;
+  const uint64_t end = parameters * (k + 1) / kPartSamplesMax;
+  return begin + ((end - begin) * (k * 0x9e3779b9u >> 16) >> 16);
+}
 
 WEIGHTMESH_ANYWHERE Int8Range Int8RangeOf(const RangeHeader& header) {
   return {Fp32FromBits(header.scale), Fp32FromBits(header.check)};
@@ -96,10 +120,23 @@ WEIGHTMESH_ANYWHERE RangeComparison CompareModulo(const ModuloGrid& own, const R
 struct StepFactors {
   float alpha;
   float per_pull;  // alpha; twice as much with a modulo wire, whose pulls are halves
-  float rate;
-  float lead;
-  uint32_t replaces;
   float limit;  // kLargestFp32. With a constant, g++ does not use the vector minimum and maximum.
+};
+
+// The outer step of one tensor. The default only averages: s = w, and x keeps its steps since the
+// publish.
+struct OuterStep {
+  float rate = 1;
+  float lead = 0;
+  uint32_t replaces = 0;  // x = …, instead of x += …
+  // A weight that has moved further than this since the publish is not replaced.
+  float far = kLargestFp32;
+  // A weight passes these only as far as its average w does.
+  float low = -kLargestFp32;
+  float high = kLargestFp32;
+  // It does not pass these at all.
+  float floor = -kLargestFp32;
+  float ceiling = kLargestFp32;
 };
 
 // NaN stays NaN.
@@ -108,17 +145,31 @@ WEIGHTMESH_ANYWHERE float Between(float low, float high, float value) {
   return high < raised ? high : raised;
 }
 
+WEIGHTMESH_ANYWHERE float LowerOf(float a, float b) { return a < b ? a : b; }
+WEIGHTMESH_ANYWHERE float HigherOf(float a, float b) { return a > b ? a : b; }
+
 // The round for one weight. `pull` is the sum over the peers of Q(y) - Q(y_peer). A weight at the
 // end of fp32's range stays finite. `averages`: the rate is 1.
-WEIGHTMESH_ANYWHERE void StepWeight(const StepFactors& factors, bool averages, bool replaces,
-                                    float y, float pull, float* s, float* x) {
+//
+// Training does not hit 0 exactly, so a weight that has become 0 was pruned. If that was before the
+// publish, it has no outer step. If it was afterwards, the round leaves it alone.
+WEIGHTMESH_ANYWHERE void StepWeight(const StepFactors& factors, const OuterStep& outer,
+                                    bool averages, bool replaces, float y, float pull, float* s,
+                                    float* x) {
   const float w =
       Between(-factors.limit, factors.limit, y - RoundedProduct(factors.per_pull, pull));
-  const float behind = *s - w;
-  *s = averages ? w : *s - RoundedProduct(factors.rate, behind);
-  const float ahead = w - RoundedProduct(factors.lead, behind);
+  const float trail = (y == 0) & (*s != 0) ? w : *s;
+  const float behind = trail - w;
+  *s = averages ? w : trail - RoundedProduct(outer.rate, behind);
+  const float ahead = w - RoundedProduct(outer.lead, behind);
   const float target = Between(-factors.limit, factors.limit, ahead);
-  *x = replaces ? target : *x - (y - target);
+  const float old = *x;
+  const float added = old - (y - target);
+  const bool is_far = Fp32FromBits(static_cast<uint32_t>(MagnitudeBits(old - y))) > outer.far;
+  const float low = LowerOf(old, HigherOf(outer.floor, LowerOf(outer.low, w)));
+  const float high = HigherOf(old, LowerOf(outer.ceiling, HigherOf(outer.high, w)));
+  const float stepped = Between(low, high, replaces & !is_far ? target : added);
+  *x = (old == 0) & (y != 0) ? old : stepped;
 }
 
 // The smallest and the largest weight that may have given a peer's wire data.

@@ -439,7 +439,7 @@ Status ReadWeights(const weightmesh_weights* given, AttachPlan* plan, Weights* w
   Status status = ReadCallersWeights(given, &callers);
   if (status.ok()) status = CheckPointers(callers, plan->tensor_parameters.size());
   if (!status.ok()) return status;
-  *weights = {DataOf(callers), callers.stream};
+  *weights = {DataOf(callers), callers.stream, callers.untrained};
   return plan->ties.Check(weights->data, plan->request.tensors);
 }
 

@@ -5,6 +5,9 @@
 #include <string>
 #include <utility>
 
+#include "client/src/outer_calls.h"
+#include "client/src/weights/fragment_plan.h"
+
 namespace weightmesh::client {
 namespace {
 
@@ -25,29 +28,22 @@ FragmentStream::FragmentStream(const AttachPlan& plan, const ArenaLayout& arena,
   model_.wire = plan.request.wire;
   model_.arena = arena;
   histories_.resize(model_.fragments);
+  steps_.resize(model_.tensor_parameters.size());
+  // A modulo wire without fragments has no outer step.
+  for (uint32_t fragment = 0; fragment < plan.request.fragments; ++fragment) {
+    History& history = histories_[fragment];
+    history.parts = PartsOf(model_, fragment);
+    history.left.resize(CountSamples(history.parts));
+    history.first_part = rule_.tensors();
+    for (const StreamPart& part : history.parts) {
+      rule_.Add(plan.request.tensors[part.tensor].name, part.parameters);
+    }
+  }
 }
 
 Status FragmentStream::Set(const weightmesh_streaming& settings) {
-  constexpr uint64_t kChoices = WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
-  if (settings.chosen > kChoices || (settings.chosen != 0 && settings.local_steps == 0)) {
-    return Invalid("streaming.chosen is " + std::to_string(settings.chosen) + " and local_steps " +
-                   std::to_string(settings.local_steps) +
-                   ": give a sum of weightmesh_choice, and with it the local steps");
-  }
   OuterTerms terms;
-  terms.has_begun = true;
-  terms.local_steps = settings.local_steps;
-  if ((settings.chosen & WEIGHTMESH_CHOOSE_RATE) == 0) {
-    terms.rate = settings.outer_rate == 0 ? 1 : settings.outer_rate;
-  }
-  if ((settings.chosen & WEIGHTMESH_CHOOSE_MOMENTUM) == 0) terms.momentum = settings.outer_momentum;
-  const double rate = terms.rate.value_or(1);
-  const double momentum = terms.momentum.value_or(0);
-  if (!(rate > 0 && rate <= 2) || !(momentum >= 0 && momentum < 1)) {
-    return Invalid("streaming.outer_rate is " + std::to_string(rate) + " and outer_momentum is " +
-                   std::to_string(momentum) +
-                   ": give a rate above 0 and at most 2, and a momentum from 0 to less than 1");
-  }
+  if (Status status = ReadOuterTerms(settings, &terms); !status.ok()) return status;
   if (settings.peers > peers_) {
     return Invalid("streaming.peers is " + std::to_string(settings.peers) + " and options.peers " +
                    std::to_string(peers_) + ": give at most that, or 0");
@@ -57,20 +53,25 @@ Status FragmentStream::Set(const weightmesh_streaming& settings) {
 }
 
 void FragmentStream::Follow(const OuterTerms& terms, uint64_t peers) {
-  const double rate = terms.has_begun ? terms.rate.value_or(0.55) : 1;
-  const double usual = terms.local_steps <= 10 ? 0.7 : 0.85;
-  const double momentum = terms.has_begun ? terms.momentum.value_or(usual) : 0;
-  const bool only_averages = rate == 1 && momentum == 0;
-  const bool has_few_steps = terms.local_steps != 0 && terms.local_steps < kReplacingFragmentsMin;
-  outer_ = {static_cast<float>(rate), static_cast<float>(momentum + rate - 1),
-            !only_averages && !has_few_steps && model_.fragments >= kReplacingFragmentsMin};
+  terms_ = terms;
   peers_max_ = peers;
 }
 
 Status FragmentStream::Reset(const Weights& weights) {
   in_flight_.reset();
   flat_->Touch(flat_->all(), /*writes=*/false);
-  return streamer_->Restart(weights);
+  Status status = streamer_->Restart(weights);
+  SampleOuterBuffer();
+  return status;
+}
+
+void FragmentStream::SampleOuterBuffer() {
+  for (History& history : histories_) {
+    for (const StreamPart& part : history.parts) {
+      CopySamples(streamer_->outer_buffer() + part.first, part.parameters,
+                  history.left.data() + part.first_sample);
+    }
+  }
 }
 
 Status FragmentStream::TakeStaged(const Weights& weights) {
@@ -84,32 +85,88 @@ Status FragmentStream::Publish(const SealKey& key, uint64_t step, const Weights&
   const auto fragment = static_cast<uint32_t>(key.round % model_.fragments);
   in_flight_ = fragment;
   flat_->Touch(flat_->Part(fragment, model_.fragments), /*writes=*/false);
-  Move move;
-  if (Status status = streamer_->Publish(fragment, key, weights, slot, &move); !status.ok()) {
-    return status;
-  }
+  Status status = streamer_->Publish(fragment, key, weights, slot, &move_);
+  if (!status.ok()) return status;
   History& history = histories_[fragment];
-  history.guard.BeginRound(step - std::min(step, std::exchange(history.step, step)));
-  if (move.is_finite && !history.guard.IsFar(move.squared)) {
-    history.guard.EndRound(JumpGuard::Finding::kCalm, move.squared);
-    return {};
+  history.stride = step - std::min(step, std::exchange(history.step, step));
+  history.guard.BeginRound(history.stride);
+  const bool is_calm = move_.is_finite && !history.guard.IsFar(move_.squared);
+  bool is_cut = false;
+  if (move_.is_finite && !is_calm) status = FindCut(fragment, weights, &is_cut);
+  if (!status.ok()) return status;
+  if (is_calm) {
+    history.guard.EndRound(JumpGuard::Finding::kCalm, move_.squared);
+  } else if (!is_cut) {
+    // A move that comes again and again is real, and the guard lets it pass then.
+    if (move_.is_finite) history.guard.EndRound(JumpGuard::Finding::kOtherIsFar, 0);
+    *ailment = move_.is_finite ? Ailment::kJumped : Ailment::kNotFinite;
+    flat_->Touch(flat_->all(), /*writes=*/true);
+    status = streamer_->Restore(weights);
+    SampleOuterBuffer();
+    if (status.ok()) status = streamer_->Publish(fragment, key, weights, slot, &move_);
   }
-  // A move that comes again and again is real, and the guard lets it pass then.
-  if (move.is_finite) history.guard.EndRound(JumpGuard::Finding::kOtherIsFar, 0);
-  *ailment = move.is_finite ? Ailment::kJumped : Ailment::kNotFinite;
-  flat_->Touch(flat_->all(), /*writes=*/true);
-  const Status status = streamer_->Restore(weights);
-  return status.ok() ? streamer_->Publish(fragment, key, weights, slot, &move) : status;
+  return status.ok() ? Sample(weights, history, &published_) : status;
+}
+
+Status FragmentStream::FindCut(uint32_t fragment, const Weights& weights, bool* is_cut) {
+  const std::vector<StreamPart> parts = PartsOf(model_, fragment);
+  std::vector<float> published(CountSamples(parts));
+  if (Status status = streamer_->Sample(weights, published.data()); !status.ok()) return status;
+  double squared = 0;
+  for (const StreamPart& part : parts) {
+    std::vector<float> before(SamplesOf(part.parameters));
+    CopySamples(streamer_->outer_buffer() + part.first, part.parameters, before.data());
+    squared += static_cast<double>(part.parameters) *
+               CutSquared(before, std::span(published).subspan(part.first_sample, before.size()),
+                          move_.tensors[part.tensor]);
+  }
+  *is_cut = squared >= move_.squared / 2;
+  return {};
+}
+
+Status FragmentStream::Sample(const Weights& weights, const History& history,
+                              std::vector<float>* samples) {
+  samples->resize(history.left.size());
+  return samples->empty() ? Status{} : streamer_->Sample(weights, samples->data());
+}
+
+void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
+                                 const Weights& weights) {
+  OuterTerms terms = terms_;
+  terms.has_begun &= has_outer_step;
+  // A round takes the same share of the local steps as of the model, but at least one step.
+  const bool is_round_short =
+      model_.fragments >= kReplacingFragmentsMin &&
+      (terms.local_steps == 0 || terms.local_steps >= kReplacingFragmentsMin);
+  const uint64_t steps = std::max(history.stride, terms.local_steps);
+  for (size_t k = 0; k < history.parts.size(); ++k) {
+    const StreamPart& part = history.parts[k];
+    const auto own = [&part](std::span<const float> samples) {
+      return samples.subspan(part.first_sample, SamplesOf(part.parameters));
+    };
+    const TensorSight sight = {own(history.left),
+                               own(published_),
+                               own(now_),
+                               move_.tensors[part.tensor],
+                               steps,
+                               weights.untrained == nullptr || weights.untrained[part.tensor] == 0};
+    steps_[part.tensor] = rule_.Choose(history.first_part + k, terms, sight);
+    if (!is_round_short) steps_[part.tensor].replaces = 0;
+  }
 }
 
 Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha,
                              const std::byte* own_slot, bool has_outer_step, const Weights& weights,
                              std::span<SegmentMix> results, ReachCount* reach) {
   if (!in_flight_.has_value()) return {};
+  History& history = histories_[*in_flight_];
   flat_->Touch(flat_->Part(*in_flight_, model_.fragments), /*writes=*/true);
   in_flight_.reset();
-  return streamer_->Apply(deliveries, alpha, own_slot, has_outer_step ? outer_ : OuterStep{},
-                          weights, results, reach);
+  Status status = Sample(weights, history, &now_);
+  if (!status.ok()) return status;
+  ChooseSteps(history, has_outer_step, weights);
+  status = streamer_->Apply(deliveries, alpha, own_slot, steps_, weights, results, reach);
+  return status.ok() ? Sample(weights, history, &history.left) : status;
 }
 
 }  // namespace weightmesh::client

@@ -47,22 +47,44 @@ class FragmentStream {
   Status Apply(std::span<const Delivery> deliveries, float alpha, const std::byte* own_slot,
                bool has_outer_step, const Weights& weights, std::span<SegmentMix> results,
                ReachCount* reach);
+  // As OuterRule::TakeWarning.
+  const char* TakeWarning() { return rule_.TakeWarning(); }
 
  private:
   // What the earlier turns of one fragment have shown.
   struct History {
     JumpGuard guard;
-    uint64_t step = 0;
+    uint64_t step = 0;    // of the last publish
+    uint64_t stride = 0;  // from the one before
+    std::vector<StreamPart> parts;
+    size_t first_part = 0;    // its number in rule_
+    std::vector<float> left;  // the samples after the last round
   };
+
+  // Call it when the weights equal the outer buffer.
+  void SampleOuterBuffer();
+  // Whether the move of the fragment that was just published is mostly pruning or clamping. No bad
+  // batch does that.
+  Status FindCut(uint32_t fragment, const Weights& weights, bool* is_cut);
+  // Of the fragment that was published last.
+  Status Sample(const Weights& weights, const History& history, std::vector<float>* samples);
+  // Sets steps_ for the tensors of that fragment.
+  void ChooseSteps(const History& history, bool has_outer_step, const Weights& weights);
 
   const FlatWeights* const flat_;
   const uint32_t peers_;
   FragmentedModel model_;
   std::unique_ptr<Streamer> streamer_;
-  OuterStep outer_;
+  OuterTerms terms_;
+  OuterRule rule_;
   uint64_t peers_max_ = 0;
   std::vector<History> histories_;
   std::optional<uint32_t> in_flight_;
+  // Of the fragment in flight.
+  Move move_;
+  std::vector<float> published_;  // samples
+  std::vector<float> now_;
+  std::vector<OuterStep> steps_;  // by tensor
 };
 
 }  // namespace weightmesh::client

@@ -29,6 +29,7 @@ Status RoundDriver::MixFragment(const Weights& weights, weightmesh_round* result
     std::copy_n(fragment_mixes_.begin() + first, mixes_.size(), mixes_.begin());
     CountMixed(nth, result);
   }
+  if (!agreement_.has_value()) result->warning = stream_->TakeWarning();
   result->out_of_reach = static_cast<double>(reach.out_of_reach) /
                          static_cast<double>(std::max<uint64_t>(reach.parameters, 1));
   result->transfer_seconds = 1e-6 * static_cast<double>(arena_->page().busy_us.load());

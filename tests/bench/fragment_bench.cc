@@ -87,7 +87,7 @@ class StreamingSubject {
         std::copy(Bytes(0), Bytes(1), Bytes(nth));
       Train(fragment);
       TimeOnCpu(&times->mix, [&] {
-        const client::OuterStep outer = {0.55f, 0.4f, true};
+        const client::OuterStep outer[] = {{0.55f, 0.4f, true}};
         Require(streamer_->Apply(deliveries, 1.0f / 3, Bytes(0), outer, {&tensor_}, results, &reach)
                     .ok());
       });

@@ -1,4 +1,5 @@
 /* Compiles weightmesh.h as C99 and uses its initializer; linked into client_abi_test. */
+#include "weightmesh/outer.h"
 #include "weightmesh/weightmesh.h"
 
 int weightmesh_header_is_c99(void) {

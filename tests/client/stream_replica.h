@@ -122,7 +122,16 @@ struct StreamReplica {
     return deliveries;
   }
 
+  std::vector<OuterStep> ForAllTensors(const OuterStep& outer) const {
+    return std::vector<OuterStep>(tensors.size(), outer);
+  }
+
   ReachCount Apply(const std::vector<const StreamReplica*>& peers, const OuterStep& outer = {}) {
+    return ApplyEach(peers, ForAllTensors(outer));
+  }
+
+  ReachCount ApplyEach(const std::vector<const StreamReplica*>& peers,
+                       std::span<const OuterStep> outer) {
     results.assign(model->arena.rows(), {});
     ReachCount reach;
     const float alpha = 1 / static_cast<float>(peers.size() + 1);

@@ -295,6 +295,74 @@ TEST(StreamerTest, StatisticsStayBetween) {
   }
 }
 
+TEST(StreamerTest, PrunedWeightsStayZeroWheneverTheyWerePruned) {
+  for (const WireFormat wire : {WireFormat::kFp32, WireFormat::kMod8, WireFormat::kMod4}) {
+    for (const OuterStep& outer : {OuterStep{}, kUsualOuterStep, OuterStep{0.55f, 0.4f, false}}) {
+      const FragmentedModel model = MakeFragmentedModel({{3001}}, wire);
+      std::mt19937 random(7);
+      const std::vector<float> start = NoiseOf(model.parameters, 1, &random);
+      StreamReplica a(&model, 1, start), b(&model, 2, start);
+      const auto train_and_prune = [&](size_t rests) {
+        for (StreamReplica* replica : {&a, &b}) {
+          for (size_t i = 0; i < start.size(); ++i) {
+            if (replica->x[i] != 0) AddNoise(0.01f, &random, {&replica->x[i], 1});
+            if (i % 3 < rests) replica->x[i] = 0;
+          }
+        }
+      };
+      train_and_prune(1);
+      for (int round = 0; round < 3; ++round) {
+        a.Publish();
+        b.Publish();
+        train_and_prune(round == 0 ? 2 : 0);
+        a.Apply({&b}, outer);
+        b.Apply({&a}, outer);
+        for (size_t i = 0; i < start.size(); ++i) ASSERT_EQ(a.x[i] == 0, i % 3 < 2) << i;
+      }
+    }
+  }
+}
+
+TEST(StreamerTest, EachTensorHasItsOwnStepAndLimits) {
+  const FragmentedModel model = MakeFragmentedModel({{1, 1, 1, 1, 1, 1}}, WireFormat::kFp32);
+  StreamReplica a(&model, 1, std::vector<float>(6, 1)), b(&model, 2, a.x);
+  std::ranges::fill(a.x, 2.0f);
+  std::ranges::fill(b.x, 4.0f);
+  a.Publish();
+  b.Publish();
+  std::ranges::fill(a.x, 2.25f);
+  // w is 3, and e is 2.
+  const OuterStep steps[] = {
+      {},
+      {0.5f, 0.5f, true},
+      {.rate = 0.5f, .lead = 0.5f, .replaces = true, .far = 0.125f},
+      {.rate = 0.5f, .lead = 0.5f, .replaces = true, .high = 3.5f},
+      {.rate = 0.5f, .lead = 0.5f, .replaces = true, .high = 2.5f},
+      {.rate = 0.5f, .lead = 0.5f, .replaces = true, .high = 2.5f, .ceiling = 2.5f}};
+  a.ApplyEach({&b}, steps);
+  EXPECT_EQ(a.x, (std::vector<float>{3.25f, 4, 4.25f, 3.5f, 3, 2.5f}));
+}
+
+TEST(StreamerTest, MeasuresAndSamplesEachTensorOfTheFragment) {
+  const FragmentedModel model = MakeFragmentedModel({{5, 0, 40, 9001}, {2}, 2}, WireFormat::kMod4);
+  StreamReplica a(&model, 1, std::vector<float>(model.parameters, -2));
+  std::iota(a.x.begin(), a.x.end(), -2.0f);
+  const Move move = a.Publish(0);
+  const auto last = static_cast<float>(model.BeginOf(1) - 3);
+  EXPECT_EQ(move.tensors[0].low, -2);
+  EXPECT_EQ(move.tensors[0].high, 2);
+  EXPECT_EQ(move.tensors[3].low, 43);
+  EXPECT_EQ(move.tensors[3].high, last);
+  EXPECT_EQ(move.tensors[3].move, last + 2);
+  std::vector<float> samples(CountSamples(PartsOf(model, 0)));
+  ASSERT_EQ(samples.size(), 5 + kPartSamplesMax);
+  ASSERT_TRUE(a.streamer->Sample({a.tensors.data()}, samples.data()).ok());
+  EXPECT_EQ(samples[4], 2);
+  EXPECT_NEAR(samples[5], 47, 4);
+  EXPECT_NEAR(samples.back(), last - 4, 4);
+  EXPECT_EQ(std::ranges::adjacent_find(samples, std::greater_equal()), samples.end());
+}
+
 TEST(StreamerTest, ASecondPublishReplacesTheFirst) {
   const FragmentedModel model = MakeFragmentedModel({{3000}}, WireFormat::kMod4);
   const std::vector<float> ones(model.parameters, 1);

@@ -8,6 +8,7 @@
 #include <limits>
 
 #include "client/src/gpu/gpu_processor.h"
+#include "client/src/weights/fragment_plan.h"
 #include "proto/modulo_wire.h"
 #include "tests/client/stream_replica.h"
 #include "tests/gpu_double/gpu.h"
@@ -59,11 +60,23 @@ class StreamTwins {
     EXPECT_EQ(move.is_finite, expected.is_finite);
     ExpectNearSums(move.squared, expected.squared);
     EXPECT_TRUE(std::equal(on_cpu_.slot.begin(), on_cpu_.slot.end(), memory_));
+    EXPECT_TRUE(std::ranges::equal(std::as_bytes(move.tensors), std::as_bytes(expected.tensors)));
+    std::vector<float> samples(client::CountSamples(PartsOf(*on_cpu_.model, fragment)));
+    std::vector<float> expected_samples = samples;
+    if (samples.empty()) return;
+    EXPECT_TRUE(streamer_->Sample(weights_, samples.data()).ok());
+    EXPECT_TRUE(on_cpu_.streamer->Sample({on_cpu_.tensors.data()}, expected_samples.data()).ok());
+    EXPECT_TRUE(HaveEqualBits(samples, expected_samples));
   }
 
   client::ReachCount Apply(const std::vector<const StreamReplica*>& peers, const OuterStep& outer) {
+    return ApplyEach(peers, on_cpu_.ForAllTensors(outer));
+  }
+
+  client::ReachCount ApplyEach(const std::vector<const StreamReplica*>& peers,
+                               std::span<const OuterStep> outer) {
     CopyWeights();
-    const client::ReachCount expected = on_cpu_.Apply(peers, outer);
+    const client::ReachCount expected = on_cpu_.ApplyEach(peers, outer);
     std::vector<Delivery> deliveries = on_cpu_.DeliveriesOf(peers);
     for (size_t row = 0; row < peers.size() * arena().segments.size(); ++row) {
       const auto nth = static_cast<uint32_t>(row / arena().segments.size());
@@ -169,6 +182,26 @@ TEST(GpuStreamerTest, GivesTheBitsOfTheCpuInEveryShape) {
         run.twins.Apply(peers, steps[round]);
       }
       run.twins.Restore();
+    }
+  }
+}
+
+TEST(GpuStreamerTest, GivesTheBitsOfTheCpuWithPrunedWeightsAndLimits) {
+  const OuterStep steps[] = {{0.55f, 0.4f, true, 0.01f},
+                             {0.2f, 0.1f, false, 1, -0.3f, 0.3f},
+                             {0.55f, 0.4f, true, 1, -0.3f, 0.3f, -0.3f, 0.3f},
+                             {}};
+  for (const WireFormat wire : client::kStreamWires) {
+    SCOPED_TRACE(static_cast<int>(wire));
+    TwinsAndPeers run({{700, 2100, 3001, 90}}, wire);
+    std::vector<float>& x = run.twins.on_cpu().x;
+    for (size_t round = 0; round < 3; ++round) {
+      run.Train();
+      for (size_t i = round; i < x.size(); i += 7) x[i] = 0;
+      run.Publish(0);
+      run.Train();
+      for (size_t i = round; i < x.size(); i += 5) x[i] = i % 2 == 0 ? 0.0f : -0.0f;
+      run.twins.ApplyEach({&run.b, &run.c}, steps);
     }
   }
 }

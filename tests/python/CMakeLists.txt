@@ -1,12 +1,12 @@
 # Tests of the Python package, most with a real daemon.
 weightmesh_python_tests(QUICK cadence curves launched_example library)
 weightmesh_python_tests(
-  QUICK checkpoint_file counting exact_mean launcher launcher_words local_steps mesh own_checkpoint progress recorded restart streaming
+  QUICK checkpoint_file counting exact_mean launcher launcher_words local_steps mesh outer_step own_checkpoint progress recorded restart streaming
   CI launcher_job launcher_supervisor sites slow_link
   ALL sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
-  CI chaos checkpoint_module examples group launcher_torchrun module pitfalls sickness streaming_torch training whole_state
+  CI chaos checkpoint_module examples group launcher_torchrun module outer_step_torch pitfalls sickness streaming_torch training whole_state
   ALL chaos_accuracy
   NEEDS module:numpy module:torch)
 # FSDP2

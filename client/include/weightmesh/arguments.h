@@ -29,6 +29,9 @@ typedef struct weightmesh_weights {
    * has ended. WEIGHTMESH_HOST: NULL. */
   void* stream;
   uint64_t flags; /* 0 */
+  /* NULL, or in host memory a byte for each tensor. 1: no optimizer trains it at present, so it has
+   * no outer step. Examples are a frozen layer, and a moving average of other weights. */
+  const uint8_t* untrained;
 } weightmesh_weights;
 
 /* Options of an attach. 0 or NULL selects the default, which is given in brackets.

@@ -12,8 +12,6 @@ from ._streaming import AUTO, Streaming
 
 _log = logging.getLogger("weightmesh")
 
-# Between so few steps the replicas hardly part, and less momentum is better.
-_FEW_STEPS = 10
 # A proposal to begin reaches twice as many replicas in each step. This is enough for the largest run.
 _LEAD_STEPS = 24
 
@@ -47,8 +45,7 @@ def make_local_steps(steps, begin, momentum, rate, options, weights):
         raise ValueError(f"outer_rate is {rate}; it must be more than 0 and at most 2")
     if options.fragments:
         return Streaming(None if steps == AUTO else int(steps), begin, momentum, rate, options, weights)
-    momentum = (0.5 if steps <= _FEW_STEPS else 0.8) if momentum is None else momentum
-    return LocalSteps(int(steps), begin, OuterOptimizer(momentum, rate or 0.7), weights)
+    return LocalSteps(int(steps), begin, OuterOptimizer(momentum, rate, int(steps)), weights)
 
 
 class LocalSteps:
@@ -61,7 +58,7 @@ class LocalSteps:
     def __init__(self, steps: int, begin: int | None, outer: OuterOptimizer, weights):
         self.settings = (
             f"local_steps={steps}, local_steps_from={begin}, "
-            f"outer_momentum={outer.momentum:g}, outer_rate={outer.rate:g}"
+            f"{outer.settings}"
         )
         self.curve = LossCurve()
         self.has_begun = False
@@ -111,14 +108,14 @@ class LocalSteps:
         if result.rejoined or result.fell_behind or result.healed or not result.arrived:
             self.forget()  # there was no average of weights of one age
         if self.has_begun and (result.rejoined or result.segments):
-            self._outer.step(self._weights.averaged(), self._weights.gaps(result.mixed))
+            self._outer.step(self._weights.averaged(), self._weights.gaps(result.mixed), self._weights.labels())
         self._pace.start()
 
     def before_consensus(self) -> None:
         """The replicas agree on the outer optimizer's weights. It is linear, so it may come before
         the average as well as after it."""
         if self.interval.taken and self._outer.slow is not None:
-            self._outer.step(self._weights.averaged())
+            self._outer.step(self._weights.averaged(), (), self._weights.labels())
 
     def go_on_from(self, result, state) -> None:
         """The replica has the weights of the run, by its entry or by a consensus, or it is alone."""

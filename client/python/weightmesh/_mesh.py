@@ -91,8 +91,10 @@ class Mesh:
         warm-up of a scheduler in `state`. Without fragments every step of the start exchanges. It ends
         when the loss that `step` gets has left its steep part, and no scheduler warms up; without a
         loss soon after step 1000.
-      outer_momentum, outer_rate: of the outer optimizer. With fragments: 0.85 and 0.55 by default.
-        Without: 0.8 and 0.7. For local_steps up to 10 the momentum is 0.7, or 0.5 without fragments.
+      outer_momentum, outer_rate: of the outer optimizer. By default its step follows local_steps, and
+        backs off when it overshoots. Given values are kept, with a warning if they overshoot. Beside
+        one given value the other is 0.85 or 0.55 with fragments, and 0.8 or 0.7 without; for
+        local_steps up to 10 the momentum is 0.7, or 0.5 without fragments.
       mode: "lockstep" (default) waits for each round. "overlap" mixes a round one step later, so the
         link works while the trainer computes. "async" also takes weights of older rounds.
       staleness_rounds_max: in "async": how many rounds older they may be. Default: 8.

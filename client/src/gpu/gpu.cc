@@ -140,6 +140,7 @@ Status Gpu::LoadKernels() {
       {"weightmesh_stream_encode", &kernels_.stream_encode},
       {"weightmesh_stream_verify", &kernels_.stream_verify},
       {"weightmesh_stream_apply", &kernels_.stream_apply},
+      {"weightmesh_stream_sample", &kernels_.stream_sample},
   };
   if (result != CUDA_SUCCESS) module_ = nullptr;
   for (const auto& [name, function] : functions) {

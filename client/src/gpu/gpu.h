@@ -37,6 +37,7 @@ class Gpu {
     CUfunction mix_fp32, mix_bf16, mix_int8;
     CUfunction find_non_finite;
     CUfunction stream_measure, stream_check, stream_encode, stream_verify, stream_apply;
+    CUfunction stream_sample;
   };
   const Kernels& kernels() const { return kernels_; }
 

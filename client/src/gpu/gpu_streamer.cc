@@ -1,7 +1,7 @@
 // GpuStreamer: launches the kernels of cuda/stream_publish.h and cuda/stream_apply.h on the
 // trainer's stream. They fill the tables of a StreamLedger, which decides on the host.
 //
-// A publish waits for the stream twice, and the end of a round once.
+// A publish waits for the stream twice, and each other call once.
 #include "client/src/gpu/gpu_streamer.h"
 
 #include <algorithm>
@@ -74,9 +74,10 @@ class GpuStreamer : public Streamer {
   float* outer_buffer() override { return s_.get(); }
   Status Publish(uint32_t fragment, const SealKey& key, const Weights& weights, std::byte* slot,
                  Move* move) override;
+  Status Sample(const Weights& weights, float* samples) override;
   Status Apply(std::span<const Delivery> deliveries, float alpha, const std::byte* own_slot,
-               const OuterStep& outer, const Weights& weights, std::span<SegmentMix> results,
-               ReachCount* reach) override;
+               std::span<const OuterStep> outer, const Weights& weights,
+               std::span<SegmentMix> results, ReachCount* reach) override;
 
  private:
   size_t segments() const { return model_->arena.segments.size(); }
@@ -102,6 +103,9 @@ class GpuStreamer : public Streamer {
   std::vector<size_t> first_piece_ = {0};
   // The tables of one call.
   GpuArray<float*> tensors_{gpu_};
+  GpuArray<OuterStep> outer_{gpu_};
+  GpuArray<StreamPart> parts_{gpu_};
+  GpuArray<float> samples_{gpu_};
   GpuArray<gpu::Segment> rows_{gpu_};
   GpuArray<PieceMeasure> measures_{gpu_};
   GpuArray<OwnRange> own_ranges_{gpu_};
@@ -110,11 +114,18 @@ class GpuStreamer : public Streamer {
 };
 
 Status GpuStreamer::Allocate(size_t ranges, size_t pieces) {
+  size_t samples = 1;
+  for (const FragmentPlan& plan : ledger_.plans()) {
+    samples = std::max(samples, CountSamples(plan.parts));
+  }
   Status status = y_.Allocate(FragmentParameters(model_->parameters, model_->fragments));
   if (status.ok()) status = blocks_.Allocate(model_->fragments * ledger_.plan().blocks.size());
   if (status.ok()) status = ranges_.Allocate(ranges);
   if (status.ok()) status = pieces_.Allocate(pieces);
   if (status.ok()) status = tensors_.Allocate(tensors());
+  if (status.ok()) status = outer_.Allocate(tensors());
+  if (status.ok()) status = parts_.Allocate(tensors());
+  if (status.ok()) status = samples_.Allocate(samples);
   if (status.ok()) status = rows_.Allocate(host_rows_.size());
   if (status.ok()) status = measures_.Allocate(ledger_.measures().size());
   if (status.ok()) status = own_ranges_.Allocate(ledger_.own_ranges().size());
@@ -164,6 +175,9 @@ gpu::StreamCall GpuStreamer::MakeCall() const {
   call.ranges = ranges_.get() + first_range_[fragment];
   call.pieces = pieces_.get() + first_piece_[fragment];
   call.tensors = tensors_.get();
+  call.outer = outer_.get();
+  call.parts = parts_.get();
+  call.samples = samples_.get();
   call.rows = rows_.get();
   call.measures = measures_.get();
   call.own_ranges = own_ranges_.get();
@@ -209,9 +223,19 @@ Status GpuStreamer::Publish(uint32_t fragment, const SealKey& key, const Weights
   return work.Wait("publishing a fragment");
 }
 
+Status GpuStreamer::Sample(const Weights& weights, float* samples) {
+  const std::vector<StreamPart>& parts = ledger_.plan().parts;
+  QueuedWork work(*gpu_, weights.stream);
+  work.Copy(weights.data, tensors(), tensors_.get());
+  work.Copy(parts.data(), parts.size(), parts_.get());
+  work.Launch(gpu_->kernels().stream_sample, parts.size(), gpu::kRangeThreads, MakeCall());
+  work.Copy(samples_.get(), CountSamples(parts), samples);
+  return work.Wait("sampling a fragment");
+}
+
 // The own term comes from y, so the own slot is not read.
 Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
-                          const std::byte* /*own_slot*/, const OuterStep& outer,
+                          const std::byte* /*own_slot*/, std::span<const OuterStep> outer,
                           const Weights& weights, std::span<SegmentMix> results,
                           ReachCount* reach) {
   std::fill(host_rows_.begin(), host_rows_.end(), gpu::Segment{});
@@ -225,10 +249,11 @@ Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
   }
   const FragmentPlan& plan = ledger_.plan();
   gpu::StreamCall call = MakeCall();
-  call.factors = ledger_.Factors(alpha, outer);
+  call.factors = ledger_.Factors(alpha);
   const std::span<uint32_t> blocks_bad = ledger_.blocks_bad();
   QueuedWork work(*gpu_, weights.stream);
   work.Copy(weights.data, tensors(), tensors_.get());
+  work.Copy(outer.data(), tensors(), outer_.get());
   work.Copy(host_rows_.data(), host_rows_.size(), rows_.get());
   work.Launch(gpu_->kernels().stream_verify, blocks_bad.size(), gpu::kThreads, call);
   work.Launch(gpu_->kernels().stream_apply, plan.ranges.size(), gpu::kRangeThreads, call);

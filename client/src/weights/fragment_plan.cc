@@ -79,6 +79,31 @@ void AddRanges(const FragmentedModel& model, TensorCursor* at, FragmentPlan* pla
 
 }  // namespace
 
+std::vector<StreamPart> PartsOf(const FragmentedModel& model, uint32_t fragment) {
+  std::vector<StreamPart> parts;
+  uint64_t tensor_end = 0;
+  for (uint32_t tensor = 0; tensor < model.tensor_parameters.size(); ++tensor) {
+    const uint64_t tensor_begin = tensor_end;
+    tensor_end += model.tensor_parameters[tensor];
+    const uint64_t begin = std::max(tensor_begin, model.BeginOf(fragment));
+    const uint64_t end = std::min(tensor_end, model.BeginOf(fragment + 1));
+    if (begin >= end || (!model.is_statistic.empty() && model.is_statistic[tensor])) continue;
+    parts.push_back({begin - tensor_begin, begin, end - begin, tensor,
+                     static_cast<uint32_t>(CountSamples(parts))});
+  }
+  return parts;
+}
+
+size_t CountSamples(std::span<const StreamPart> parts) {
+  return parts.empty() ? 0 : size_t{parts.back().first_sample} + SamplesOf(parts.back().parameters);
+}
+
+void CopySamples(const float* values, uint64_t parameters, float* samples) {
+  for (uint32_t k = 0; k < SamplesOf(parameters); ++k) {
+    samples[k] = values[SamplePlace(parameters, k)];
+  }
+}
+
 std::vector<FragmentPlan> PlanFragments(const FragmentedModel& model) {
   std::vector<FragmentPlan> plans(model.fragments);
   const uint64_t whole = BlockParameters(model.wire);
@@ -86,6 +111,7 @@ std::vector<FragmentPlan> PlanFragments(const FragmentedModel& model) {
   for (uint32_t fragment = 0; fragment < model.fragments; ++fragment) {
     FragmentPlan& plan = plans[fragment];
     plan.begin = model.BeginOf(fragment);
+    plan.parts = PartsOf(model, fragment);
     plan.first_stretch = at.stretches;
     const uint64_t parameters = model.BeginOf(fragment + 1) - plan.begin;
     for (uint32_t segment = 0; segment < model.arena.segments.size(); ++segment) {

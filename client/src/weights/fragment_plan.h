@@ -22,6 +22,7 @@ struct FragmentPlan {
   std::vector<StreamBlock> blocks;  // all that the arena has, so equally many in each fragment
   std::vector<StreamRange> ranges;
   std::vector<StreamPiece> pieces;
+  std::vector<StreamPart> parts;
   uint32_t first_stretch = 0;
   uint32_t end_stretch = 0;
 
@@ -29,6 +30,12 @@ struct FragmentPlan {
     return {pieces.data() + range.first_piece, range.pieces};
   }
 };
+
+std::vector<StreamPart> PartsOf(const FragmentedModel& model, uint32_t fragment);
+// The number of the samples of all parts of one fragment.
+size_t CountSamples(std::span<const StreamPart> parts);
+// Copies the samples of `parameters` values in host memory.
+void CopySamples(const float* values, uint64_t parameters, float* samples);
 
 // One plan for each fragment.
 std::vector<FragmentPlan> PlanFragments(const FragmentedModel& model);

@@ -67,6 +67,7 @@ struct RoundEnd {
   std::span<const Delivery> deliveries;
   std::span<const SegmentMix> results;
   StepFactors factors;
+  std::span<const OuterStep> outer;
   float* const* weights;
 };
 
@@ -97,9 +98,10 @@ class HostStreamer : public Streamer {
   float* outer_buffer() override { return s_.get(); }
   Status Publish(uint32_t fragment, const SealKey& key, const Weights& weights, std::byte* slot,
                  Move* move) override;
+  Status Sample(const Weights& weights, float* samples) override;
   Status Apply(std::span<const Delivery> deliveries, float alpha, const std::byte* own_slot,
-               const OuterStep& outer, const Weights& weights, std::span<SegmentMix> results,
-               ReachCount* reach) override;
+               std::span<const OuterStep> outer, const Weights& weights,
+               std::span<SegmentMix> results, ReachCount* reach) override;
 
  private:
   // y and s of the first parameter of a block.
@@ -159,7 +161,7 @@ void HostStreamer::MeasureBlock(const StreamBlock& block, const float* const* we
       PieceMeasure& measure = ledger_.measures()[k];
       measure = loops_->measure(weights[piece.tensor] + piece.offset, SOf(block) + piece.first,
                                 piece.parameters, y);
-      if (model_->wire != WireFormat::kInt8) continue;
+      if (model_->wire != WireFormat::kInt8 || measure.largest < kOrderedInfinity) continue;
       measure.extent = Int8ExtentOfNone();
       kernels_->measure_int8(y, piece.parameters, &measure.extent);
     }
@@ -206,6 +208,14 @@ Status HostStreamer::Publish(uint32_t fragment, const SealKey& key, const Weight
   for (size_t k = 0; k < model_->arena.segments.size(); ++k) {
     const uint64_t word = ledger_.SealWord({key.replica_high, key.replica_low, key.round, k});
     std::memcpy(slot + model_->arena.segments[k].seal_offset, &word, sizeof word);
+  }
+  return {};
+}
+
+Status HostStreamer::Sample(const Weights& weights, float* samples) {
+  for (const StreamPart& part : ledger_.plan().parts) {
+    CopySamples(weights.data[part.tensor] + part.offset, part.parameters,
+                samples + part.first_sample);
   }
   return {};
 }
@@ -330,8 +340,9 @@ void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
       if (piece.is_statistic != 0) {
         StepStatistics(piece, {found, peers}, end.factors.alpha, x_of(piece));
       } else {
-        loops_->step(end.factors, YOf(block) + piece.first, pull + (piece.first - range.first),
-                     piece.parameters, SOf(block) + piece.first, x_of(piece));
+        loops_->step(end.factors, end.outer[piece.tensor], YOf(block) + piece.first,
+                     pull + (piece.first - range.first), piece.parameters, SOf(block) + piece.first,
+                     x_of(piece));
       }
     }
   }
@@ -339,7 +350,7 @@ void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
 
 // The own term comes from y, so the own slot is not read.
 Status HostStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
-                           const std::byte* /*own_slot*/, const OuterStep& outer,
+                           const std::byte* /*own_slot*/, std::span<const OuterStep> outer,
                            const Weights& weights, std::span<SegmentMix> results,
                            ReachCount* reach) {
   for (size_t row = 0; row < deliveries.size(); ++row) {
@@ -349,7 +360,7 @@ Status HostStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
     results[row] =
         CheckSealWord(place, delivery.key, ReadAt<uint64_t>(delivery.snapshot + place.seal_offset));
   }
-  const RoundEnd end = {deliveries, results, ledger_.Factors(alpha, outer), weights.data};
+  const RoundEnd end = {deliveries, results, ledger_.Factors(alpha), outer, weights.data};
   auto apply = [&](size_t block) { ApplyBlock(block, end); };
   pool_->Run(ledger_.plan().blocks.size(), apply);
   ledger_.End(deliveries, results, reach);

@@ -23,8 +23,9 @@ namespace weightmesh::client {
 
 // The weights that the trainer has passed to one call.
 struct Weights {
-  float* const* data = nullptr;  // data[i]: the first value of tensor i
-  void* stream = nullptr;        // of a GPU: the CUstream on which the trainer changes them
+  float* const* data = nullptr;        // data[i]: the first value of tensor i
+  void* stream = nullptr;              // of a GPU: the CUstream on which the trainer changes them
+  const uint8_t* untrained = nullptr;  // as weightmesh_weights.untrained
 };
 
 // A snapshot of one segment.

@@ -29,7 +29,7 @@ struct FetchAhead {
 
 // One CPU target's build of the loops.
 struct StreamKernels {
-  // Copies x to y, and measures it. Leaves the extent out.
+  // Copies x to y, and measures it. The extent also counts values that are not finite.
   PieceMeasure (*measure)(const float* x, const float* s, size_t count, float* y);
 
   // Writes the codes of the run into the block at `data`, and returns their check. REQUIRES: the
@@ -42,8 +42,8 @@ struct StreamKernels {
                                const float* before, float* after, const FetchAhead& ahead);
 
   // StepWeight for `count` weights.
-  void (*step)(const StepFactors& factors, const float* y, const float* pull, size_t count,
-               float* s, float* x);
+  void (*step)(const StepFactors& factors, const OuterStep& outer, const float* y,
+               const float* pull, size_t count, float* s, float* x);
 };
 
 // For the CPU target of `kernels`.

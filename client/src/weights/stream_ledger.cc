@@ -20,6 +20,7 @@ StreamLedger::StreamLedger(const FragmentedModel* model)
     : model_(model),
       plans_(PlanFragments(*model)),
       stretches_(plans_.back().end_stretch),
+      tensors_(model->tensor_parameters.size()),
       blocks_bad_(plans_.back().blocks.size() * model->arena.peers),
       is_finite_(model->arena.segments.size()) {
   size_t pieces = 0;
@@ -39,7 +40,9 @@ Move StreamLedger::SumMeasures() {
   const FragmentPlan& now = plan();
   for (uint32_t k = now.first_stretch; k < now.end_stretch; ++k) stretches_[k].BeginRound();
   std::fill(is_finite_.begin(), is_finite_.end(), true);
+  std::fill(tensors_.begin(), tensors_.end(), TensorMeasure());
   Move move;
+  move.tensors = tensors_;
   for (size_t k = 0; k < now.pieces.size(); ++k) {
     const StreamPiece& piece = now.pieces[k];
     const PieceMeasure& measure = measures_[k];
@@ -50,6 +53,10 @@ Move StreamLedger::SumMeasures() {
     }
     stretches_[piece.stretch].AddMove(FiniteMagnitude(measure.move));
     if (piece.is_statistic == 0) move.squared += measure.squared;
+    TensorMeasure& tensor = tensors_[piece.tensor];
+    tensor.low = std::min(tensor.low, FromOrderedBits(measure.extent.low));
+    tensor.high = std::max(tensor.high, FromOrderedBits(measure.extent.high));
+    tensor.move = std::max(tensor.move, FiniteMagnitude(measure.move));
   }
   return move;
 }
@@ -84,13 +91,8 @@ uint64_t StreamLedger::SealWord(const SealKey& key) const {
   return MakeSealWord(key, is_finite_[key.segment] ? 0 : kSealNonFinite);
 }
 
-StepFactors StreamLedger::Factors(float alpha, const OuterStep& outer) const {
-  return {alpha,
-          IsModulo(model_->wire) ? 2 * alpha : alpha,
-          outer.rate,
-          outer.lead,
-          outer.replaces ? 1u : 0u,
-          kLargestFp32};
+StepFactors StreamLedger::Factors(float alpha) const {
+  return {alpha, IsModulo(model_->wire) ? 2 * alpha : alpha, kLargestFp32};
 }
 
 void StreamLedger::CountBlock(const StreamBlock& block, size_t nth, SourceSite site,

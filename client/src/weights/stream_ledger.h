@@ -44,7 +44,7 @@ class StreamLedger {
   // After SumMeasures.
   uint64_t SealWord(const SealKey& key) const;
 
-  StepFactors Factors(float alpha, const OuterStep& outer) const;
+  StepFactors Factors(float alpha) const;
   // REQUIRES: for rows with a snapshot, `results` holds those of CheckSealWord.
   void End(std::span<const Delivery> deliveries, std::span<SegmentMix> results, ReachCount* reach);
 
@@ -58,6 +58,7 @@ class StreamLedger {
   uint32_t fragment_ = 0;
   std::vector<StretchReach> stretches_;  // of the whole model
   std::vector<PieceMeasure> measures_;
+  std::vector<TensorMeasure> tensors_;
   std::vector<OwnRange> own_ranges_;
   std::vector<RangeComparison> comparisons_;
   std::vector<uint32_t> blocks_bad_;

@@ -53,7 +53,7 @@ WEIGHTMESH_LOOP Value Larger(Value a, Value b) {
 WEIGHTMESH_LOOP Integers Magnitudes(Floats values) { return BitsAs<Integers>(values) & 0x7fffffff; }
 
 WEIGHTMESH_LOOP int32_t LargestOf(Integers values) {
-  int32_t largest = 0;
+  int32_t largest = INT32_MIN;
   for (size_t k = 0; k < kWidth; ++k) largest = Larger<int32_t>(largest, values[k]);
   return largest;
 }
@@ -91,7 +91,8 @@ WEIGHTMESH_LOOP uint32_t CheckOf(const Words (&parts)[kParts]) {
 static constexpr int32_t kSmallestMove = 0x20000000;
 
 static PieceMeasure Measure(const float* x, const float* s, size_t count, float* y) {
-  Integers largest = {};
+  Integers highest = Integers{} + INT32_MIN;
+  Integers lowest_inverted = highest;
   Integers moves = {};
   Floats squares[kParts] = {};
   const size_t in_lanes = count - count % kLanes;
@@ -102,20 +103,28 @@ static PieceMeasure Measure(const float* x, const float* s, size_t count, float*
       const auto values = Load<Floats>(x + at);
       Store(y + at, values);
       const Integers move = Magnitudes(values - Load<Floats>(s + at));
-      largest = Larger(largest, Magnitudes(values));
+      const Integers ordered =
+          BitsAs<Integers>(values) ^ (BitsAs<Integers>(values) >> 31 & INT32_MAX);
+      highest = Larger(highest, ordered);
+      lowest_inverted = Larger(lowest_inverted, ~ordered);
       moves = Larger(moves, move);
       const auto counted = BitsAs<Floats>(move & (move >= kSmallestMove));
       squares[part] += counted * counted;
     }
   }
-  PieceMeasure measure = {LargestOf(largest), LargestOf(moves), SumOf(squares), x[0], {}};
+  const Int8Extent in_vectors = {~LargestOf(lowest_inverted), LargestOf(highest)};
+  PieceMeasure measure = {0, LargestOf(moves), SumOf(squares), x[0], in_vectors};
+  Int8Extent& extent = measure.extent;
   for (size_t i = in_lanes; i < count; ++i) {
     y[i] = x[i];
     const float move = x[i] - s[i];
-    measure.largest = Larger(measure.largest, MagnitudeBits(x[i]));
+    extent.low = ~Larger(~extent.low, ~OrderedBits(x[i]));
+    extent.high = Larger(extent.high, OrderedBits(x[i]));
     measure.move = Larger(measure.move, MagnitudeBits(move));
     if (MagnitudeBits(move) >= kSmallestMove) measure.squared += move * move;
   }
+  // Of a negative number, the inverted OrderedBits are the MagnitudeBits.
+  measure.largest = Larger(extent.high, ~extent.low);
   return measure;
 }
 
@@ -250,22 +259,22 @@ static ModuloDifferences Compare(const ModuloRun& run, const ModuloGrid& peer,
 }
 
 template <bool kAverages, bool kReplaces>
-WEIGHTMESH_LOOP void StepAll(const StepFactors factors, const float* __restrict y,
-                             const float* __restrict pull, size_t count, float* __restrict s,
-                             float* __restrict x) {
+WEIGHTMESH_LOOP void StepAll(const StepFactors factors, const OuterStep outer,
+                             const float* __restrict y, const float* __restrict pull, size_t count,
+                             float* __restrict s, float* __restrict x) {
   for (size_t i = 0; i < count; ++i) {
-    StepWeight(factors, kAverages, kReplaces, y[i], pull[i], s + i, x + i);
+    StepWeight(factors, outer, kAverages, kReplaces, y[i], pull[i], s + i, x + i);
   }
 }
 
-static void Step(const StepFactors& factors, const float* y, const float* pull, size_t count,
-                 float* s, float* x) {
-  if (factors.rate == 1) {
-    if (factors.replaces != 0) return StepAll<true, true>(factors, y, pull, count, s, x);
-    return StepAll<true, false>(factors, y, pull, count, s, x);
+static void Step(const StepFactors& factors, const OuterStep& outer, const float* y,
+                 const float* pull, size_t count, float* s, float* x) {
+  if (outer.rate == 1) {
+    if (outer.replaces != 0) return StepAll<true, true>(factors, outer, y, pull, count, s, x);
+    return StepAll<true, false>(factors, outer, y, pull, count, s, x);
   }
-  if (factors.replaces != 0) return StepAll<false, true>(factors, y, pull, count, s, x);
-  StepAll<false, false>(factors, y, pull, count, s, x);
+  if (outer.replaces != 0) return StepAll<false, true>(factors, outer, y, pull, count, s, x);
+  StepAll<false, false>(factors, outer, y, pull, count, s, x);
 }
 
 static constexpr StreamKernels kLoops = {Measure, Encode, Compare, Step};

@@ -7,6 +7,8 @@
 //   w = y + alpha · sum over the peers that arrived of (Q(y_peer) - Q(y))
 //   e = w - s;   s += rate · e;   x = w + lead · e,   or   x += (w + lead · e) - y
 //
+// StepWeight has the exceptions: pruned weights, and the limits of OuterStep.
+//
 // A running statistic has no outer step: s = w, and x += w - y, but only as far as x stays between
 // its old value and w. Its w lies between y and the peers' values.
 #pragma once
@@ -19,6 +21,7 @@
 #include "client/src/base/status.h"
 #include "client/src/weights/processor.h"
 #include "proto/arena_layout.h"
+#include "proto/stream_step.h"
 
 namespace weightmesh::client {
 
@@ -36,17 +39,21 @@ struct FragmentedModel {
   }
 };
 
-// The default only averages: s = w, and x keeps its steps since the publish.
-struct OuterStep {
-  float rate = 1;
-  float lead = 0;
-  bool replaces = false;  // x = …, instead of x += …
+using weightmesh::OuterStep;
+
+// Of the values of one tensor in a published fragment.
+struct TensorMeasure {
+  float low = kLargestFp32;
+  float high = -kLargestFp32;
+  float move = 0;  // the largest |y - s|
 };
 
 // How far a fragment is from its outer buffer.
 struct Move {
   bool is_finite = true;  // also of the running statistics
   double squared = 0;     // an estimate of the sum of (y - s)², without running statistics
+  // By tensor. Valid until the next publish.
+  std::span<const TensorMeasure> tensors;
 };
 
 // Of one round. A modulo wire checks a few thousand parameters at a time.
@@ -73,11 +80,15 @@ class Streamer {
   virtual Status Publish(uint32_t fragment, const SealKey& key, const Weights& weights,
                          std::byte* slot, Move* move) = 0;
 
+  // Copies the samples of the parts of the last published fragment from the weights to `samples`.
+  virtual Status Sample(const Weights& weights, float* samples) = 0;
+
   // Ends the round of the last Publish by the formulas above, also where nothing has arrived. Row
   // nth · segments + segment of both spans belongs to the nth peer of a segment. The results of
   // rows with a snapshot are as those of Processor::Mix; to be out of reach is no failure.
+  // `outer` has an element for each tensor.
   virtual Status Apply(std::span<const Delivery> deliveries, float alpha, const std::byte* own_slot,
-                       const OuterStep& outer, const Weights& weights,
+                       std::span<const OuterStep> outer, const Weights& weights,
                        std::span<SegmentMix> results, ReachCount* reach) = 0;
 };
 

@@ -1,9 +1,13 @@
 """Weights that are NumPy arrays."""
 from __future__ import annotations
 
+import re
 from typing import Mapping
 
 from .weights import Tensor, Weights
+
+# What PyTorch, Keras and Flax call running statistics.
+_STATISTIC = re.compile(r"(running|moving)_(mean|var|variance)$|(^|[./])batch_stats[./]")
 
 
 class ArrayWeights(Weights):
@@ -13,7 +17,7 @@ class ArrayWeights(Weights):
         self.model = self._arrays = arrays
         for name, array in arrays.items():
             _check(name, array)
-        super().__init__([Tensor(name, array.shape) for name, array in arrays.items()])
+        super().__init__([Tensor(name, a.shape, bool(_STATISTIC.search(name))) for name, a in arrays.items()])
 
     def _fill(self, addresses):
         if len(self._arrays) != len(self.tensors):

@@ -196,6 +196,7 @@ class ModuleWeights(Weights):
             self._places = places
             self._tell_autograd = _autograd_teller(self._values)
         self._undoing.before_mix()
+        self._untrained[: len(self._owners)] = [not value.requires_grad for value in self._owners]
         if self.memory != _library.CUDA:
             return None
         return torch.cuda.current_stream(self._device).cuda_stream

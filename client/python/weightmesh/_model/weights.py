@@ -50,6 +50,8 @@ class Weights:
         self._addresses = (ctypes.c_void_p * len(tensors))()
         # What the library's calls take, between `load` and `store`.
         self.loaded = _library.Weights(data=ctypes.addressof(self._addresses), count=len(tensors))
+        self._untrained = (ctypes.c_uint8 * len(tensors))()
+        self.loaded.untrained = ctypes.addressof(self._untrained)
 
     @contextlib.contextmanager
     def lent(self, by_touch: bool = False):
@@ -106,6 +108,10 @@ class Weights:
         """The float32 values on which the library works, between `load` and `store`: NumPy arrays or
         tensors. Without running statistics; tied weights once."""
         return list(map(self._value, self._own(False).values()))
+
+    def labels(self) -> list:
+        """For each value of `averaged()` its name, and whether no optimizer trains it at present."""
+        return [(self.tensors[k].name, bool(self._untrained[k])) for k in self._own(False).values()]
 
     def all(self) -> list:
         """The same with running statistics."""

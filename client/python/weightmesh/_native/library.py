@@ -73,6 +73,7 @@ class Weights(_Sized):
         ("count", ctypes.c_size_t),
         ("stream", ctypes.c_void_p),
         ("flags", ctypes.c_uint64),
+        ("untrained", ctypes.c_void_p),
     ]
 
 
@@ -239,6 +240,10 @@ _FUNCTIONS = {
         ctypes.POINTER(Agreement),
     ],
     "weightmesh_set_streaming": [_HANDLE, ctypes.POINTER(Streaming)],
+    "weightmesh_outer_new": [],
+    "weightmesh_outer_free": [ctypes.c_void_p],
+    "weightmesh_outer_places": [ctypes.c_uint64, ctypes.POINTER(ctypes.c_uint64)],
+    "weightmesh_outer_choose": [_HANDLE, ctypes.POINTER(Streaming), ctypes.c_void_p, ctypes.c_void_p],
     "weightmesh_reset_outer": [_HANDLE, _WEIGHTS],
     "weightmesh_serve": [_HANDLE, _WEIGHTS],
     "weightmesh_set_step": [_HANDLE, ctypes.c_uint64, ctypes.POINTER(ctypes.c_uint64)],

@@ -1,0 +1,163 @@
+// The signs of a jump, of a clamp, and of a tensor that stands still.
+#include "client/src/weights/change_watch.h"
+
+#include <algorithm>
+#include <cmath>
+#include <limits>
+#include <utility>
+
+namespace weightmesh::client {
+namespace {
+
+// A jump takes a quarter of the samples so many times as far as usual. Training that moves only a
+// few rows, each by much, cannot look like that.
+constexpr double kJumpFactor = 3;
+// Or it takes one weight so many times as far as any has moved lately.
+constexpr double kSingleJumpFactor = 6;
+// The moves of fewer weights vary too much by themselves.
+constexpr size_t kJumpSamplesMin = 8;
+constexpr uint32_t kTurnsSeenMin = 2;
+// A large jump also passes these shares of the values' root mean square, and of the largest one.
+constexpr double kLargeShare = 0.05;
+constexpr double kLargeSingleShare = 0.2;
+// A move below this share of the usual one is only the rounding of an average.
+constexpr double kRoundingShare = 1e-3;
+// What is left of a usual size after a turn of kDecaySteps steps or more.
+constexpr double kUsualDecay = 0.9;
+constexpr double kDecaySteps = 30;
+
+// Of `values`, less `origins` if there are any.
+double RootMeanSquare(std::span<const float> values, std::span<const float> origins) {
+  double sum = 0;
+  for (size_t i = 0; i < values.size(); ++i) {
+    sum += std::pow(double{values[i]} - (origins.empty() ? 0 : origins[i]), 2);
+  }
+  return std::sqrt(sum / static_cast<double>(values.size()));
+}
+
+size_t CountMoved(std::span<const float> from, std::span<const float> to, double beyond) {
+  size_t count = 0;
+  for (size_t i = 0; i < to.size(); ++i) count += std::abs(double{to[i]} - from[i]) > beyond;
+  return count;
+}
+
+struct JumpLimits {
+  double broad;
+  double single;
+
+  bool ArePassedBefore(const TensorSight& sight) const {
+    return IsBroad(sight.left, sight.published) ||
+           (sight.left.size() >= kJumpSamplesMin && sight.measure.move > single);
+  }
+  bool ArePassedInFlight(const TensorSight& sight) const {
+    return IsBroad(sight.published, sight.now);
+  }
+  bool IsBroad(std::span<const float> from, std::span<const float> to) const {
+    return to.size() >= kJumpSamplesMin && 4 * CountMoved(from, to, broad) >= to.size();
+  }
+};
+
+// Whether samples that were different have all become `value`. No optimizer does that.
+bool HaveMetAt(std::span<const float> from, std::span<const float> to, float value) {
+  std::optional<float> origin;
+  for (size_t i = 0; i < to.size(); ++i) {
+    if (to[i] != value) continue;
+    if (origin.has_value() && *origin != from[i]) return true;
+    origin = from[i];
+  }
+  return false;
+}
+
+bool HasMovedTo(std::span<const float> from, std::span<const float> to, float value) {
+  for (size_t i = 0; i < to.size(); ++i) {
+    if (to[i] == value && from[i] != value) return true;
+  }
+  return false;
+}
+
+}  // namespace
+
+double CutSquared(std::span<const float> from, std::span<const float> to,
+                  const TensorMeasure& measure) {
+  const float low = HaveMetAt(from, to, measure.low) ? measure.low : 0;
+  const float high = HaveMetAt(from, to, measure.high) ? measure.high : 0;
+  double sum = 0;
+  for (size_t i = 0; i < to.size(); ++i) {
+    const bool is_cut = to[i] == 0 || to[i] == low || to[i] == high;
+    if (is_cut && std::abs(to[i]) < std::abs(from[i])) sum += std::pow(double{to[i]} - from[i], 2);
+  }
+  return sum / static_cast<double>(to.size());
+}
+
+double ChangeWatch::Usual::Limit(double factor) const {
+  return seen_ >= kTurnsSeenMin ? factor * size_ : std::numeric_limits<double>::infinity();
+}
+
+void ChangeWatch::Usual::Learn(double size, double decay, bool is_outlier) {
+  if (!(size > 0) || !std::isfinite(size)) return;
+  size_ = std::max(decay * size_, is_outlier ? std::min(size, 2 * size_) : size);
+  seen_ = std::min(seen_ + 1, kTurnsSeenMin);
+}
+
+// An extreme is a clamp if samples meet there, or if one returns to it to the last bit.
+bool ChangeWatch::FindClamps(const TensorSight& sight, bool has_moved, ChangeFindings* findings) {
+  const TensorMeasure& measure = sight.measure;
+  const auto is_clamp = [&](float extreme, bool repeats) {
+    return (measure.low < measure.high && HaveMetAt(sight.left, sight.published, extreme)) ||
+           (repeats && HasMovedTo(sight.left, sight.published, extreme));
+  };
+  const std::pair known(low_, high_);
+  if (low_.has_value() && measure.low < *low_) low_.reset();
+  if (high_.has_value() && measure.high > *high_) high_.reset();
+  if (is_clamp(measure.low, last_.has_value() && last_->low == measure.low)) low_ = measure.low;
+  if (is_clamp(measure.high, last_.has_value() && last_->high == measure.high)) {
+    high_ = measure.high;
+  }
+  last_ = measure;
+  const bool is_alive = has_moved && measure.low < measure.high;
+  findings->low = {low_, is_alive && low_ == measure.low};
+  findings->high = {high_, is_alive && high_ == measure.high};
+  return (low_.has_value() && low_ != known.first) || (high_.has_value() && high_ != known.second);
+}
+
+ChangeFindings ChangeWatch::Look(const TensorSight& sight, bool heeds_small_jumps) {
+  const auto steps = static_cast<double>(std::max<uint64_t>(sight.steps, 1));
+  const double decay = std::pow(kUsualDecay, std::min(steps / kDecaySteps, 1.0));
+  if (steps_ > 0 && steps > steps_) {
+    local_move_.Scale(steps / steps_);
+    largest_move_.Scale(steps / steps_);
+  }
+  steps_ = std::max(steps, decay * steps_);
+
+  ChangeFindings findings;
+  const size_t samples = sight.left.size();
+  const size_t moved = CountMoved(sight.left, sight.published, kRoundingShare * local_move_.size());
+  if (moved > 0) is_dense_ = 4 * moved >= samples;
+  const bool stands_still = is_dense_ && moved == 0;
+  const bool has_new_clamp = FindClamps(sight, moved > 0, &findings);
+
+  const JumpLimits any = {local_move_.Limit(kJumpFactor), largest_move_.Limit(kSingleJumpFactor)};
+  const double highest_value = std::max(-sight.measure.low, sight.measure.high);
+  const JumpLimits large = {std::max(any.broad, kLargeShare * RootMeanSquare(sight.left, {})),
+                            std::max(any.single, kLargeSingleShare * highest_value)};
+  const JumpLimits& heeded = heeds_small_jumps ? any : large;
+  findings.far = static_cast<float>(std::min<double>(heeded.single, kLargestFp32));
+  findings.has_jumped = large.ArePassedBefore(sight) || large.ArePassedInFlight(sight);
+
+  // The outer buffer learns of a jump in flight only in the next turn.
+  const bool was_changed = heeded.ArePassedBefore(sight) || jumped_in_flight_;
+  jumped_in_flight_ = heeded.ArePassedInFlight(sight);
+  if (moved > 0) local_move_.Learn(RootMeanSquare(sight.published, sight.left), decay, was_changed);
+  if (!stands_still) largest_move_.Learn(sight.measure.move, decay, was_changed);
+
+  const auto [lowest, highest] = std::ranges::minmax(sight.now);
+  const auto is_new_clamp = [&](float extreme, const std::optional<float>& known) {
+    return known != extreme && HaveMetAt(sight.published, sight.now, extreme);
+  };
+  const bool is_clamped_in_flight = is_new_clamp(lowest, low_) || is_new_clamp(highest, high_);
+  findings.is_training = sight.is_trained && !was_changed && !jumped_in_flight_ && !has_new_clamp &&
+                         !is_clamped_in_flight && !stands_still;
+  return findings;
+}
+
+}  // namespace weightmesh::client

@@ -1,0 +1,118 @@
+// The numbers of the outer step, its limits, and the warnings.
+#include "client/src/weights/outer_rule.h"
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+namespace weightmesh::client {
+namespace {
+
+// The step for kUsualSteps local steps or more. Its gain is 3.7.
+constexpr uint64_t kUsualSteps = 30;
+constexpr double kUsualRate = 0.55;
+constexpr double kUsualMomentum = 0.85;
+// Below so many local steps the gain falls, to 1 at one step.
+constexpr uint64_t kFewSteps = 10;
+// Beside a rate of the user's, with kFewSteps or fewer.
+constexpr double kMomentumOfFewSteps = 0.7;
+// A smaller gain does not make up for the steps that are lost if the result replaces the weights.
+constexpr double kReplacingGainMin = 1.5;
+
+// The user's values overshoot if this share of the weights would have had less than this strength
+// in so many windows in a row.
+constexpr double kOvershootingShareMin = 1.0 / 3;
+constexpr double kOvershootingStrength = 0.25;
+constexpr uint32_t kOvershootingWindows = 5;
+
+bool IsGiven(const OuterTerms& terms) { return terms.rate || terms.momentum; }
+
+OuterStep MakeStep(double rate, double lead, bool replaces) {
+  return {static_cast<float>(rate), static_cast<float>(lead), replaces ? 1u : 0u};
+}
+
+void LimitByClamps(const ChangeFindings& findings, OuterStep* step) {
+  if (findings.low.bound) step->low = *findings.low.bound;
+  if (findings.high.bound) step->high = *findings.high.bound;
+  // Then not even the wire's rounding may take a weight beyond the clamp.
+  if (findings.low.is_reached) step->floor = step->low;
+  if (findings.high.is_reached) step->ceiling = step->high;
+}
+
+}  // namespace
+
+OuterStep OuterStepFor(const OuterTerms& terms, double strength) {
+  if (!terms.has_begun) return {};
+  if (IsGiven(terms)) {
+    const double usual = terms.local_steps <= kFewSteps ? kMomentumOfFewSteps : kUsualMomentum;
+    const double rate = terms.rate.value_or(kUsualRate);
+    const double momentum = terms.momentum.value_or(usual);
+    return MakeStep(rate, momentum + rate - 1, rate != 1 || momentum != 0);
+  }
+  if (terms.local_steps <= 1) return {};
+  // The outer buffer trails the weights by equally many steps, however often it is renewed.
+  const auto steps = static_cast<double>(std::min(terms.local_steps, kUsualSteps));
+  const double rate = 1 - std::pow(1 - kUsualRate, steps / kUsualSteps);
+  const double share = std::min(std::log(steps) / std::log(double{kFewSteps}), 1.0);
+  const double gain = 1 + strength * share * (kUsualRate / (1 - kUsualMomentum) - 1);
+  return MakeStep(rate, rate - rate / gain, gain >= kReplacingGainMin);
+}
+
+void OuterRule::Add(std::string name, uint64_t parameters) {
+  tensors_.emplace_back().name = std::move(name);
+  tensors_.back().parameters = parameters;
+  parameters_ += parameters;
+}
+
+OuterStep OuterRule::Choose(size_t number, const OuterTerms& terms, const TensorSight& sight) {
+  Tensor& tensor = tensors_[number];
+  const ChangeFindings findings = tensor.change.Look(sight, /*heeds_small_jumps=*/!IsGiven(terms));
+  const bool has_window = tensor.overshoot.Look(sight.left, sight.published, terms.local_steps);
+  OuterStep step = OuterStepFor(terms, tensor.overshoot.strength());
+  if (findings.has_jumped && step.rate != 1) WarnOfJump(tensor);
+  if (!findings.is_training) step = {};
+  if (has_window && IsGiven(terms)) {
+    CountOvershoot(step.lead > 0 && tensor.overshoot.strength() < kOvershootingStrength, &tensor);
+  }
+  step.far = findings.far;
+  // Values of one sign keep it: they may be variances or scales.
+  if (!IsGiven(terms) && step.lead > 0) {
+    if (sight.measure.low >= 0) step.low = sight.measure.low / 2;
+    if (sight.measure.high <= 0) step.high = sight.measure.high / 2;
+  }
+  LimitByClamps(findings, &step);
+  return step;
+}
+
+void OuterRule::CountOvershoot(bool overshoots, Tensor* tensor) {
+  uint32_t& windows = tensor->windows_overshot;
+  if (windows == kOvershootingWindows) parameters_overshooting_ -= tensor->parameters;
+  windows = overshoots ? std::min(windows + 1, kOvershootingWindows) : 0;
+  if (windows == kOvershootingWindows) parameters_overshooting_ += tensor->parameters;
+  const double share =
+      static_cast<double>(parameters_overshooting_) / static_cast<double>(parameters_);
+  if (share < kOvershootingShareMin || std::exchange(has_told_overshoot_, true)) return;
+  warnings_.push_back(
+      "the outer step overshoots with the given outer_rate and outer_momentum: the moves of " +
+      tensor->name +
+      " oppose each other or grow. They are kept, but may ruin the model. Leave both out, and the "
+      "step backs off by itself; or lower outer_momentum or the learning rate");
+}
+
+void OuterRule::WarnOfJump(const Tensor& tensor) {
+  if (std::exchange(has_told_jump_, true)) return;
+  warnings_.push_back(
+      tensor.name +
+      " has changed by far more than training moves it, so the outer step leaves this change as it "
+      "is. A smaller change can pass for training: if the script sets weights itself, call "
+      "load_state_dict afterwards, in C weightmesh_reset_outer");
+}
+
+const char* OuterRule::TakeWarning() {
+  if (warnings_.empty()) return nullptr;
+  taken_ = std::move(warnings_.back());
+  warnings_.pop_back();
+  return taken_.c_str();
+}
+
+}  // namespace weightmesh::client

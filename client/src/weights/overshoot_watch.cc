@@ -1,0 +1,91 @@
+// The sums over a window, and the strength that follows from them.
+#include "client/src/weights/overshoot_watch.h"
+
+#include <algorithm>
+#include <cmath>
+
+namespace weightmesh::client {
+namespace {
+
+// With a window of fixed length the limits below hold for any number of local steps.
+constexpr uint64_t kWindowSteps = 30;
+constexpr double kNewestWindowShare = 0.5;
+
+// Between `harmless` and `harmful` the strength falls from 1 to 0.
+struct Fade {
+  double harmless;
+  double harmful;
+
+  double StrengthAt(double value) const {
+    return std::clamp((harmful - value) / (harmful - harmless), 0.0, 1.0);
+  }
+};
+constexpr Fade kOpposition = {0.08, 0.25};
+// A *run* is the distance that the moves cover in one direction, as a share of the weights' norm.
+// The GPT of the examples has runs of 0.25 at its best learning rate, and sparse embeddings at
+// their limit have 0.45 even without an outer step.
+constexpr Fade kRun = {0.25, 0.4};
+// So moves along a straight line count as a run of about six.
+constexpr double kPersistenceMax = 0.7;
+
+double Cosine(std::span<const float> a, std::span<const float> b) {
+  double both = 0;
+  double aa = 0;
+  double bb = 0;
+  for (size_t i = 0; i < a.size(); ++i) {
+    both += double{a[i]} * b[i];
+    aa += double{a[i]} * a[i];
+    bb += double{b[i]} * b[i];
+  }
+  return aa > 0 && bb > 0 ? both / (std::sqrt(aa) * std::sqrt(bb)) : 0;
+}
+
+// Moves `*mean` towards a value that is finite.
+void Learn(double value, double* mean) {
+  if (std::isfinite(value)) *mean += kNewestWindowShare * (value - *mean);
+}
+
+}  // namespace
+
+// Only weights that the local steps have moved count for the length. So the rows of an embedding
+// that rest do not hide those that move.
+void OvershootWatch::BeginWindow(std::span<const float> left) {
+  if (begun_.empty()) {
+    begun_.assign(left.begin(), left.end());
+    trained_.resize(left.size());
+    last_move_.resize(left.size());
+    return;
+  }
+  std::vector<float>& move = begun_;
+  double moves = 0;
+  double weights = 0;
+  for (size_t i = 0; i < left.size(); ++i) {
+    move[i] = left[i] - begun_[i];
+    if (trained_[i] == 0) continue;
+    moves += double{move[i]} * move[i];
+    weights += double{left[i]} * left[i];
+  }
+  Learn(Cosine(move, last_move_), &persistence_);
+  Learn(moves > 0 ? std::sqrt(moves / std::max(weights, moves)) : 0, &length_);
+  last_move_.swap(move);
+  std::ranges::copy(left, begun_.begin());
+  std::ranges::fill(trained_, 0.0f);
+}
+
+bool OvershootWatch::Look(std::span<const float> left, std::span<const float> published,
+                          uint64_t local_steps) {
+  if (steps_ == 0) BeginWindow(left);
+  for (size_t i = 0; i < left.size(); ++i) trained_[i] += published[i] - left[i];
+  steps_ += local_steps == 0 ? kWindowSteps : std::min(local_steps, kWindowSteps);
+  if (steps_ < kWindowSteps) return false;
+  steps_ = 0;
+  Learn(-Cosine(trained_, last_move_), &opposition_);
+  // The cosine of unrelated samples is about this large.
+  const double chance = 1 / std::sqrt(static_cast<double>(left.size()));
+  const double kept = std::clamp(persistence_ - chance, 0.0, kPersistenceMax);
+  const double run = length_ * (1 + kept) / (1 - kept);
+  strength_ = std::min(kOpposition.StrengthAt(opposition_ - chance), kRun.StrengthAt(run));
+  return true;
+}
+
+}  // namespace weightmesh::client

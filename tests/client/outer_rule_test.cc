@@ -1,0 +1,279 @@
+// The rule of the outer step, in seeded runs of one tensor; and its functions for C.
+#include "client/src/weights/outer_rule.h"
+
+#include <gtest/gtest.h>
+
+#include <algorithm>
+#include <cmath>
+#include <functional>
+#include <random>
+#include <string>
+#include <vector>
+
+#include "client/include/weightmesh/outer.h"
+
+namespace weightmesh::client {
+namespace {
+
+constexpr uint32_t kSeeds = 20;
+constexpr OuterTerms kChosen = {true, 30, {}, {}};
+constexpr OuterTerms kGiven = {true, 30, 0.55, 0.85};
+constexpr OuterTerms kNone = {true, 30, 1, 0};
+
+double GainOf(const OuterStep& step) { return step.rate / (step.rate - step.lead); }
+
+// A tensor that an optimizer pulls to `best`, with noise. It has no peers, so w is y.
+class Training {
+ public:
+  using Script = std::function<void(std::vector<float>*)>;
+
+  // A turn covers the share `pull` of the way to `best`.
+  Training(const OuterTerms& terms, uint32_t seed, float pull, float noise)
+      : terms_(terms), random_(seed), pull_(pull), noise_(noise) {
+    rule_.Add("layer", kPartSamplesMax);
+    for (float& value : x) value = Noise();
+    best = s_ = left_ = x;
+  }
+
+  // The scripts run before the publish, and while the round is in flight.
+  OuterStep Turn(const Script& before = {}, const Script& in_flight = {}) {
+    Train(0.9f);
+    if (before) before(&x);
+    const std::vector<float> y = x;
+    Train(0.1f);
+    if (in_flight) in_flight(&x);
+    TensorMeasure measure = {std::ranges::min(y), std::ranges::max(y), 0};
+    for (size_t i = 0; i < x.size(); ++i) {
+      measure.move = std::max(measure.move, std::abs(y[i] - s_[i]));
+    }
+    const OuterStep step = rule_.Choose(0, terms_, {left_, y, x, measure, 30, is_trained});
+    for (size_t i = 0; i < x.size(); ++i) {
+      StepWeight({0.5f, 0.5f, kLargestFp32}, step, step.rate == 1, step.replaces != 0, y[i], 0,
+                 &s_[i], &x[i]);
+    }
+    left_ = x;
+    if (const char* const warning = rule_.TakeWarning()) warnings.emplace_back(warning);
+    return step;
+  }
+
+  OuterStep Turns(int count, const Script& each = {}) {
+    for (int turn = 1; turn < count; ++turn) Turn(each, each);
+    return Turn(each, each);
+  }
+
+  // The root mean square of x - `from`.
+  double Distance(const std::vector<float>& from) const {
+    double sum = 0;
+    for (size_t i = 0; i < x.size(); ++i) sum += std::pow(x[i] - from[i], 2);
+    return std::sqrt(sum / static_cast<double>(x.size()));
+  }
+
+  // Bell-shaped with a deviation of 1, and equal in every standard library.
+  float Noise() {
+    float sum = 0;
+    for (int k = 0; k < 3; ++k) sum += static_cast<float>(random_() >> 8) * 0x1p-23f - 1;
+    return sum;
+  }
+
+  std::vector<float> x = std::vector<float>(kPartSamplesMax);
+  std::vector<float> best;
+  bool is_trained = true;
+  bool is_paused = false;
+  std::vector<std::string> warnings;
+
+ private:
+  void Train(float share) {
+    for (size_t i = 0; i < x.size() && !is_paused; ++i) {
+      x[i] += share * pull_ * (best[i] - x[i]) + std::sqrt(share) * noise_ * Noise();
+    }
+  }
+
+  const OuterTerms terms_;
+  std::mt19937 random_;
+  const float pull_;
+  const float noise_;
+  OuterRule rule_;
+  std::vector<float> s_;
+  std::vector<float> left_;
+};
+
+TEST(OuterRuleTest, TheGainFollowsTheLocalStepsAndVanishesAtOne) {
+  const OuterStep one = OuterStepFor({true, 1, {}, {}}, 1);
+  EXPECT_TRUE(one.rate == 1 && one.lead == 0 && one.replaces == 0);
+  double last = 1;
+  for (uint64_t steps = 2; steps <= 10; ++steps) {
+    const double gain = GainOf(OuterStepFor({true, steps, {}, {}}, 1));
+    EXPECT_GT(gain, last) << steps;
+    last = gain;
+  }
+  for (const uint64_t steps : {30u, 1000u}) {
+    const OuterStep step = OuterStepFor({true, steps, {}, {}}, 1);
+    EXPECT_FLOAT_EQ(step.rate, 0.55f);
+    EXPECT_FLOAT_EQ(step.lead, 0.40f);
+  }
+  EXPECT_EQ(OuterStepFor(kChosen, 0).lead, 0);
+  EXPECT_EQ(OuterStepFor(kChosen, 0).replaces, 0u);
+  EXPECT_EQ(OuterStepFor({false, 30, 0.55, 0.85}, 1).rate, 1);
+}
+
+TEST(OuterRuleTest, SlowProgressGetsTheFullStep) {
+  for (uint32_t seed = 0; seed < kSeeds; ++seed) {
+    Training chosen(kChosen, seed, 0.01f, 0.005f), none(kNone, seed, 0.01f, 0.005f);
+    for (Training* run : {&chosen, &none}) {
+      for (float& value : run->best) value += run->Noise() / 2;
+    }
+    EXPECT_FLOAT_EQ(chosen.Turns(40).lead, 0.40f) << seed;
+    none.Turns(40);
+    EXPECT_LT(chosen.Distance(chosen.best), 0.5 * none.Distance(none.best)) << seed;
+  }
+}
+
+TEST(OuterRuleTest, BacksOffIfTheMovesOpposeEachOther) {
+  for (uint32_t seed = 0; seed < kSeeds; ++seed) {
+    Training chosen(kChosen, seed, 0.7f, 0.02f), given(kGiven, seed, 0.7f, 0.02f);
+    EXPECT_LT(GainOf(chosen.Turns(30)), 2) << seed;
+    EXPECT_FLOAT_EQ(given.Turns(30).lead, 0.40f);
+    EXPECT_LT(chosen.Distance(chosen.best), 0.9 * given.Distance(given.best)) << seed;
+    EXPECT_TRUE(chosen.warnings.empty());
+    ASSERT_EQ(given.warnings.size(), 1u) << seed;
+    EXPECT_NE(given.warnings[0].find("overshoots"), std::string::npos);
+  }
+}
+
+TEST(OuterRuleTest, BacksOffIfTheMovesGrowAndComesBack) {
+  for (uint32_t seed = 0; seed < kSeeds; ++seed) {
+    Training run(kChosen, seed, 0, 0.01f);
+    const auto grow = [](std::vector<float>* x) {
+      for (float& value : *x) value *= 1.1f;
+    };
+    EXPECT_EQ(run.Turns(8, grow).lead, 0) << seed;
+    EXPECT_FLOAT_EQ(run.Turns(12).lead, 0.40f) << seed;
+  }
+}
+
+TEST(OuterRuleTest, OrdinaryTrainingKeepsTheGivenValuesWithoutLimitsOrWords) {
+  for (uint32_t seed = 0; seed < kSeeds; ++seed) {
+    Training run(kGiven, seed, 0.01f, 0.02f);
+    for (int turn = 0; turn < 200; ++turn) {
+      const OuterStep step = run.Turn();
+      ASSERT_TRUE(step.rate == 0.55f && step.lead == 0.40f && step.replaces == 1) << seed;
+      ASSERT_TRUE(step.low == -kLargestFp32 && step.high == kLargestFp32) << seed;
+    }
+    EXPECT_TRUE(run.warnings.empty()) << seed;
+  }
+}
+
+// After the change the tensor must stay as near to it as its own noise allows.
+void ExpectChangeToStay(const Training::Script& change, size_t checked) {
+  for (uint32_t seed = 0; seed < 4 * kSeeds; ++seed) {
+    SCOPED_TRACE(seed);
+    Training run(seed % 2 == 0 ? kChosen : kGiven, seed, 0, 0.002f);
+    run.Turns(10);
+    std::vector<float> changed;
+    const Training::Script script = [&](std::vector<float>* x) {
+      change(x);
+      changed = *x;
+    };
+    seed % 4 < 2 ? run.Turn(script) : run.Turn({}, script);
+    run.Turns(2);
+    for (size_t i = 0; i < checked; ++i) ASSERT_NEAR(run.x[i], changed[i], 0.02) << i;
+    ASSERT_EQ(run.warnings.size(), 1u);
+    EXPECT_EQ(run.warnings[0].find("layer has changed"), 0u);
+    EXPECT_FLOAT_EQ(run.Turns(15).lead, 0.40f);
+  }
+}
+
+TEST(OuterRuleTest, AResetIsNeitherAmplifiedNorUndone) {
+  ExpectChangeToStay([](std::vector<float>* x) { std::ranges::reverse(*x); }, kPartSamplesMax);
+}
+
+TEST(OuterRuleTest, NorIsAChangeOfOneWeight) {
+  ExpectChangeToStay([](std::vector<float>* x) { x->front() += 1; }, 1);
+}
+
+TEST(OuterRuleTest, NorIsAShiftThatIsSmallBesideTheLargestWeight) {
+  ExpectChangeToStay(
+      [](std::vector<float>* x) {
+        for (float& value : *x) value += 0.06f;
+      },
+      kPartSamplesMax);
+}
+
+TEST(OuterRuleTest, WeightsStayWithinTheirClamp) {
+  for (uint32_t seed = 0; seed < kSeeds; ++seed) {
+    Training run(seed % 2 == 0 ? kChosen : kGiven, seed, 0.01f, 0.01f);
+    for (float& value : run.best) value *= 3;
+    const auto clamp = [](std::vector<float>* x) {
+      for (float& value : *x) value = std::clamp(value, -0.5f, 1.0f);
+    };
+    for (int turn = 0; turn < 30; ++turn) {
+      const OuterStep step = run.Turn(clamp, clamp);
+      ASSERT_EQ(std::ranges::min(run.x), -0.5f) << seed;
+      ASSERT_EQ(std::ranges::max(run.x), 1.0f) << seed;
+      ASSERT_TRUE(turn < 10 || step.lead > 0) << seed;
+    }
+    EXPECT_EQ(run.Turns(3).high, kLargestFp32) << seed;
+  }
+}
+
+TEST(OuterRuleTest, PositiveValuesStayPositive) {
+  Training run(kChosen, 1, 0, 0);
+  const auto shrink_one = [](std::vector<float>* x) {
+    for (float& value : *x) value = std::abs(value);
+    x->front() *= 0.3f;
+  };
+  run.Turns(10, [](std::vector<float>* x) {
+    for (float& value : *x) value = std::abs(value) * 1.001f;
+  });
+  for (int turn = 0; turn < 10; ++turn) {
+    run.Turn(shrink_one);
+    ASSERT_GT(run.x.front(), 0) << turn;
+  }
+}
+
+TEST(OuterRuleTest, ATensorThatIsNotTrainedHasNoOuterStep) {
+  Training paused(kGiven, 1, 0.01f, 0.01f), untrained(kGiven, 1, 0.01f, 0.01f);
+  paused.Turns(10);
+  paused.is_paused = true;
+  const std::vector<float> before = paused.x;
+  paused.Turns(5);
+  EXPECT_EQ(paused.x, before);
+  untrained.is_trained = false;
+  EXPECT_EQ(untrained.Turns(10).lead, 0);
+}
+
+TEST(OuterRuleTest, TheFunctionsForCGiveTheStepAndNameWrongArguments) {
+  uint64_t places[WEIGHTMESH_OUTER_PLACES_MAX];
+  ASSERT_EQ(weightmesh_outer_places(uint64_t{1} << 40, places), 512u);
+  EXPECT_LT(places[511], uint64_t{1} << 40);
+  ASSERT_EQ(weightmesh_outer_places(2, places), 2u);
+
+  const float before[] = {-1, 1};
+  const float after[] = {-1.01f, 1.02f};
+  weightmesh_streaming streaming = WEIGHTMESH_INIT(weightmesh_streaming);
+  streaming.chosen = WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
+  weightmesh_outer_sight sight = {sizeof sight, 0, "w", 2, before, after, -1.01, 1.02, 0.02, 0};
+  weightmesh_outer_step step = WEIGHTMESH_INIT(weightmesh_outer_step);
+  weightmesh_outer* const outer = weightmesh_outer_new();
+  const auto refusal = [&] {
+    const weightmesh_status status = weightmesh_outer_choose(outer, &streaming, &sight, &step);
+    return std::string(status == WEIGHTMESH_INVALID ? step.warning : "");
+  };
+  EXPECT_NE(refusal().find("local_steps 0"), std::string::npos);
+  streaming.local_steps = 30;
+  EXPECT_EQ(refusal(), "");
+  EXPECT_NEAR(step.momentum, 0.85, 1e-6);
+  EXPECT_NEAR(step.lead, 0.40, 1e-6);
+  EXPECT_TRUE(std::isinf(step.low) && std::isinf(step.high) && step.only_averages == 0);
+  sight.parameters = 1;
+  EXPECT_NE(refusal().find("keep their sizes"), std::string::npos);
+  sight.tensor = 2;
+  EXPECT_NE(refusal().find("sight.tensor is 2"), std::string::npos);
+  sight.after = nullptr;
+  EXPECT_NE(refusal().find("samples"), std::string::npos);
+  EXPECT_EQ(weightmesh_outer_choose(nullptr, &streaming, &sight, &step), WEIGHTMESH_INVALID);
+  weightmesh_outer_free(outer);
+}
+
+}  // namespace
+}  // namespace weightmesh::client
