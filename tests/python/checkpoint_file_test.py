@@ -61,10 +61,16 @@ class EitherKind:
         found = read_checkpoint(self.path, self.model(0)).state
         assert_same(found, {**state, "functions": {"n": 1}})
 
+    def test_the_record_of_the_course_comes_back(self):
+        course = {"warm_up": 1000, "curve": [1.5, None]}
+        write_checkpoint(self.path, self.model(1), 1, self.state(), "run", 0.0, course)
+        found = read_checkpoint(self.path, self.model(0))
+        assert_same((found.state, found.course), (self.state(), course))
+
     def test_format_1_still_opens(self):
         model = self.model(0)
-        step, state = read_checkpoint(FOLDER / self.sample, model)
-        self.assertEqual((step, values(model)), (7, {7}))
+        step, state, course = read_checkpoint(FOLDER / self.sample, model)
+        self.assertEqual((step, values(model), course), (7, {7}, None))
         assert_same(state, state_without_torch())
 
     def test_what_cannot_be_stored_is_named(self):
@@ -199,7 +205,7 @@ class EitherKind:
             changed = bytes([whole[place] ^ 0x10])
             self.path.write_bytes(whole[:place] + changed + whole[place + 1 :])
             try:
-                self.assertEqual(read_checkpoint(self.path, model), (5, {}), place)
+                self.assertEqual(read_checkpoint(self.path, model), (5, {}, None), place)
                 self.assertEqual(values(model), {5}, place)
             except ValueError as error:
                 self.assertIn(str(self.path), str(error))

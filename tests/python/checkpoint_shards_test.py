@@ -50,6 +50,13 @@ class Shards(GroupsTest):
             read_checkpoint(self.path, model)
         self.assertEqual(values(model), {-1})
 
+    def test_the_record_of_the_course_comes_back(self):
+        def work(group, rank):
+            write_checkpoint(self.path, sharded(1), 1, {}, "run", 0.0, {"warm_up": 1000})
+            return read_checkpoint(self.path, sharded(0)).course
+
+        self.assertEqual(self.run_groups(work, groups=1), [[{"warm_up": 1000}] * 2])
+
     def test_a_fresh_optimizer_trains_on_like_the_saved_one(self):
         def learn(model, optimizer):
             optimizer.zero_grad()
@@ -77,7 +84,7 @@ class Shards(GroupsTest):
     def test_format_1_opens_with_more_ranks_and_in_plain_pytorch(self):
         def work(group, rank):
             model = sharded(0)
-            step, state = read_checkpoint(FOLDER / "format_1.shards", model)
+            step, state, _ = read_checkpoint(FOLDER / "format_1.shards", model)
             self.assertEqual((step, values(model)), (7, {7}))
             assert_same(state, state_without_torch())
             self.write(8)

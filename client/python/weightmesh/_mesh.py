@@ -201,9 +201,9 @@ class Mesh:
         # In a group the arguments of rank 0 count.
         given = self._steps, resume, init, slow_link, options
         self._steps, resume, init, slow_link, options = self._weights.holders.on_first(lambda: given)
+        self._weights.equalize(has_resumed=False)
         if resume is not None:
             self._act(lambda: self._resume(resume))
-        self._weights.equalize()
         self._weights.note_buffers()
         try:
             self._act(lambda: self._start(init, slow_link, options))
@@ -217,7 +217,9 @@ class Mesh:
         checkpoint = self._weights.holders.on_first(lambda: read_checkpoint(path, self._weights.model))
         if checkpoint is not None:
             self._steps = checkpoint.step
-            self._state.restore(checkpoint.state)
+            self._weights.equalize(has_resumed=True)
+            with self._weights.masters_follow():
+                self._state.restore(checkpoint.state, is_from_peer=False)
 
     def _start(self, init, local_steps, given):
         if init not in _INIT:

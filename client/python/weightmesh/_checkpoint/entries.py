@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from pathlib import Path
 from typing import Any, Iterator, Mapping, NamedTuple, Protocol
 
-from .values import Simplifier, is_array, is_tensor, restore
+from .._state.extra_state import EXTRA
+from .._state.values import Simplifier, is_array, is_tensor, restore
 
 FORMAT = 1
 
@@ -16,6 +18,7 @@ class Checkpoint(NamedTuple):
 
     step: int
     state: dict[str, Any]  # for each name, what that part's state_dict() returned
+    course: dict[str, Any] | None = None  # the record of the run's course
 
 
 class Header(NamedTuple):
@@ -31,7 +34,7 @@ class Header(NamedTuple):
 class Storage(Protocol):
     """One way to store a model. The methods are write_checkpoint and read_checkpoint."""
 
-    def write(self, path: Path, header: Header, state: dict[str, Any], since: float) -> bool: ...
+    def write(self, path: Path, header: Header, rest: Checkpoint, since: float) -> bool: ...
 
     def read(self, path: Path) -> Checkpoint | None: ...
 
@@ -41,12 +44,14 @@ class UnfitCheckpoint(ValueError):
 
 
 def make_entries(
-    header: Header, weights: Mapping[str, Any], state: dict[str, Any], uses_torch: bool
+    header: Header, weights: Mapping[str, Any], rest: Checkpoint, uses_torch: bool
 ) -> dict[str, Any]:
     simplifier = Simplifier(uses_torch)
     entries = {"format": FORMAT, "run_id": str(header.run_id), "step": header.step}
     entries["model"] = simplifier.simplify(dict(weights), "model")
-    entries["state"] = simplifier.simplify(state, "state")
+    entries["state"] = simplifier.simplify(rest.state, "state")
+    if rest.course is not None:
+        entries["course"] = json.dumps(rest.course)
     if simplifier.types:
         entries["types"] = simplifier.types
     return entries
@@ -55,7 +60,8 @@ def make_entries(
 def restore_entries(entries: Mapping[str, Any]) -> tuple[dict[str, Any], Checkpoint]:
     """Undoes make_entries: the weights, and the rest."""
     weights, state = restore([entries["model"], entries["state"]], entries.get("types", {}))
-    return dict(weights), Checkpoint(entries["step"], dict(state))
+    course = json.loads(entries.get("course", "null"))
+    return dict(weights), Checkpoint(entries["step"], dict(state), course)
 
 
 def read_header(path: Path, entries: Any) -> Header:
@@ -88,12 +94,13 @@ def check_for_nan(path: Path, weights: Mapping[str, Any]) -> None:
 
 
 def check_model(path: Path, saved: Mapping[str, Any], own: Mapping[str, Any]) -> None:
-    """Raises UnfitCheckpoint unless both have the same names and shapes."""
+    """Raises UnfitCheckpoint unless both have the same names, and but for extra state the same
+    shapes."""
     faults = [f"it lacks {name}" for name in own if name not in saved]
     for name, value in saved.items():
         if name not in own:
             faults.append(f"it has {name}, which the model lacks")
-        elif _shape(value) != _shape(own[name]):
+        elif _shape(value) != _shape(own[name]) and not name.endswith(EXTRA):
             faults.append(f"its {name} has shape {_shape(value)}, not {_shape(own[name])}")
     if faults:
         more = f" (the first of {len(faults)} differences)" if len(faults) > 1 else ""

@@ -10,6 +10,7 @@ import zipfile
 from pathlib import Path
 from typing import IO, Any, Mapping
 
+from .._state.values import from_outline, to_outline
 from .entries import (
     Checkpoint,
     Header,
@@ -23,7 +24,6 @@ from .entries import (
     read_header,
     restore_entries,
 )
-from .values import from_outline, to_outline
 from .draft import Draft
 
 _ZIP_START = b"PK\x03\x04"
@@ -35,10 +35,10 @@ class ZipCheckpoint(abc.ABC):
 
     _uses_torch: bool
 
-    def write(self, path: Path, header: Header, state: dict[str, Any], since: float) -> bool:
+    def write(self, path: Path, header: Header, rest: Checkpoint, since: float) -> bool:
         weights = self._weights()
         check_for_nan(path, weights)
-        entries = make_entries(header, weights, state, self._uses_torch)
+        entries = make_entries(header, weights, rest, self._uses_torch)
         target = Path(os.path.realpath(path))  # a symbolic link stays
         if target.exists() and not target.is_file():
             raise ValueError(f"{path} is a folder or a device. Name a file for the checkpoint")

@@ -10,7 +10,8 @@ these entries:
   state   for each name of Mesh's `state`, that part's state_dict.
   types   only if needed. `model` and `state` hold nothing but None, bool, int, float, str, list,
           tuple, dict and tensors. Any other value is stored as the nearest of these, and `types`
-          says what it was: see values.py.
+          says what it was: see _state/values.py.
+  course  only with local steps: a JSON text with what the run has learnt, such as its warm-up.
 
 They are stored in one of three ways:
 
@@ -43,6 +44,7 @@ def write_checkpoint(
     state: dict[str, Any],
     run_id: str,
     since: float,
+    course: dict[str, Any] | None = None,
 ) -> bool:
     """Replaces the checkpoint at `path`. Several processes may do so at once.
 
@@ -55,8 +57,9 @@ def write_checkpoint(
     Raises ValueError if a weight is NaN, TypeError if `state` holds what cannot be stored, and
     OSError if the disk refuses. The earlier checkpoint then stays.
     """
+    header, rest = Header(run_id, int(step)), Checkpoint(int(step), state, course)
     try:
-        return _storage(model).write(Path(path), Header(run_id, int(step)), state, since)
+        return _storage(model).write(Path(path), header, rest, since)
     except OSError as error:
         text = (
             f"cannot write the checkpoint {os.fspath(path)}: {error.strerror or error}. An earlier "

@@ -15,7 +15,8 @@ import torch
 from .entries import foreign
 from .files import ZipCheckpoint
 
-# Before this release `weights_only` could be made to run code. At first it refused floats, too.
+# Before this release `weights_only` could easily be made to run code, and at first it refused
+# floats. A crafted file can still corrupt memory before 2.10, so a checkpoint must be trusted.
 _SAFE_LOAD_FROM = (2, 6)
 _TENSOR_PARTS = {
     ("collections", "OrderedDict"),
@@ -40,18 +41,10 @@ class ModuleFile(ZipCheckpoint):
         return self._module.state_dict()
 
     def _grown(self, saved: Mapping[str, Any]) -> dict[str, Any]:
-        """Buffers may change their size in training, as queues and observers do."""
-        return {
-            name: saved[name]
-            for name, own in self._module.named_buffers()
-            if isinstance(saved.get(name), torch.Tensor) and saved[name].shape != own.shape
-        }
+        return _grown(self._module, saved)
 
     def _assign(self, weights: dict[str, Any]) -> None:
-        for name, value in self._grown(weights).items():
-            own = self._module.get_buffer(name)
-            own.data = own.new_empty(value.shape)
-        self._module.load_state_dict(with_versions(weights, self._module))
+        assign(self._module, weights)
 
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:
         entries = {**entries, "model": with_versions(entries["model"], self._module)}
@@ -88,6 +81,23 @@ class ModuleFile(ZipCheckpoint):
                 return torch.serialization._load(archive, "cpu", reader)
         except pickle.UnpicklingError as error:
             raise foreign(path, "it holds objects that could run code") from error
+
+
+def assign(module: torch.nn.Module, weights: Mapping[str, Any], strict: bool = True) -> None:
+    """As load_state_dict, but buffers take the shapes that they have in `weights`."""
+    for name, value in _grown(module, weights).items():
+        own = module.get_buffer(name)
+        own.data = own.new_empty(value.shape)
+    module.load_state_dict(with_versions(weights, module), strict)
+
+
+def _grown(module: torch.nn.Module, saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Buffers may change their size in training, as queues and observers do."""
+    return {
+        name: saved[name]
+        for name, own in module.named_buffers()
+        if isinstance(saved.get(name), torch.Tensor) and saved[name].shape != own.shape
+    }
 
 
 def with_versions(weights: Mapping[str, Any], module: torch.nn.Module) -> Mapping[str, Any]:

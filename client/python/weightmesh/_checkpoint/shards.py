@@ -19,6 +19,7 @@ from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 
 from .._ranks.process_group import ProcessGroupRanks
+from .._state.values import from_outline, to_outline, torch_dtype
 from .entries import (
     FORMAT,
     Checkpoint,
@@ -34,7 +35,6 @@ from .entries import (
     restore_entries,
 )
 from .module import with_versions
-from .values import from_outline, to_outline, torch_dtype
 from .draft import Draft, find_folder
 
 _MANIFEST = "weightmesh.json"
@@ -58,14 +58,14 @@ class ShardFolder:
         self._group = self._devices.get_group()
         self._ranks = ProcessGroupRanks(self._group)
 
-    def write(self, path: Path, header: Header, state: dict[str, Any], since: float) -> bool:
+    def write(self, path: Path, header: Header, rest: Checkpoint, since: float) -> bool:
         path = Path(os.path.realpath(path.parent), path.name)
         entries: dict[str, Any] = {}
         drafts: list[Draft] = []
 
         def prepare() -> None:
             check_for_nan(path, self._weights)
-            entries.update(make_entries(header, self._weights, state, uses_torch=True))
+            entries.update(make_entries(header, self._weights, rest, uses_torch=True))
 
         def begin() -> Path | None:
             if path.is_dir() and not (path / _MANIFEST).exists() and any(path.iterdir()):

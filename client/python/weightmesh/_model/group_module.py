@@ -6,6 +6,7 @@ from typing import Any, Callable, Sequence
 
 import torch
 
+from .._checkpoint.module import assign
 from .._ranks.process_group import ProcessGroupRanks
 from .module import ModuleWeights
 
@@ -29,10 +30,11 @@ class GroupWeights(ModuleWeights):
         if any(other != models[0] for other in models):
             raise ValueError("the ranks of the group have different models: build the same on each")
 
-    def equalize(self) -> None:
-        others = self.ranks.on_first(self._buffers_and_extra_state)  # a buffer may have grown
-        if self.ranks.rank > 0:
-            self.take(others, is_expected=True)
+    def equalize(self, has_resumed: bool) -> None:
+        if has_resumed:  # a checkpoint also has extra state, and buffers that have grown
+            rest = self.ranks.on_first(self._all_but_parameters)
+            if self.ranks.rank > 0:
+                assign(self.model, rest, strict=False)
         self._ranks.broadcast([value.detach() for _, value in self._everything()])
 
     def store(self) -> None:
@@ -53,8 +55,9 @@ class GroupWeights(ModuleWeights):
         written: Any = self.written
         return sorted({(k, 0, 0) if k in self._copies else (k, *part) for k, *part in written})
 
-    def _buffers_and_extra_state(self) -> dict[str, Any]:
-        return {k: value for k, value in self.unmixed().items() if k not in self.frozen_names}
+    def _all_but_parameters(self) -> dict[str, Any]:
+        parameters = dict(self.model.named_parameters())
+        return {k: value for k, value in self.model.state_dict().items() if k not in parameters}
 
     def _everything(self) -> list[tuple[str, torch.Tensor]]:
         return [*self.model.named_parameters(), *self.model.named_buffers()]

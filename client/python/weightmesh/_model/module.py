@@ -1,6 +1,7 @@
 """Weights that are the parameters and running statistics of a PyTorch module."""
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import operator
@@ -14,7 +15,7 @@ from .layout import memory_order
 from .mapped import move_mapped
 from .optimizers import Optimizers
 from .undoing import Undoing
-from .unmixed import list_names, matches, read_values, write_values
+from .unmixed import list_names, matches, read_values, tell_of_bytes, write_values
 from .weights import Tensor, Weights
 
 _log = logging.getLogger("weightmesh")
@@ -54,6 +55,7 @@ class ModuleWeights(Weights):
         self._read()
         super().__init__(self._describe())
         self._device = self._home
+        tell_of_bytes(module, self._patterns)
         self.has_unmixed = bool(self.unmixed())
         if self._device.type == "cuda":
             self.memory = _library.CUDA
@@ -236,10 +238,26 @@ class ModuleWeights(Weights):
     def take(self, values: Mapping, may_differ: bool = True, is_expected: bool = False) -> None:
         if not values:
             return
-        changed = write_values(self._module, self.unmixed(with_mixed=True), values, may_differ)
+        changed = write_values(self._module, self.unmixed(with_mixed=True), values, self._patterns, may_differ)
         self.note_buffers()
         if changed and not is_expected:
             _log.warning("frozen parameters differed from the run's, which replace them: %s", list_names(changed))
+
+    @contextlib.contextmanager
+    def masters_follow(self):
+        # A join has written all copies, and the state may replace the masters among them.
+        pauses = self._is_lent and self._find_master is not None
+        if pauses:
+            ModuleWeights.store(self)
+        yield
+        parameters = list(self._module.parameters())
+        for value, master in zip(map(self._local_part, parameters), self._masters(parameters)):
+            if master is not None and master.shape == value.shape:
+                value, master = value.detach().to(master.device), master.detach()
+                # A master that rounds to its parameter has more digits of the same value.
+                master.copy_(torch.where(master.to(value.dtype) == value, master, value.to(master.dtype)))
+        if pauses:
+            self.load()
 
     def note_buffers(self):
         now = {path: (buffers, name, buffers.get(name)) for path, (buffers, name, *_) in self._local.items()}

@@ -5,13 +5,16 @@ from __future__ import annotations
 import bisect
 import fnmatch
 import itertools
+import logging
 from typing import Any, Callable, Container, Iterable, Mapping, Sequence
 
 import torch
 
-from .._state.encoding import encode
+from .._state.encoding import encode, is_plain_tensor
+from .._state.extra_state import EXTRA, holds_bytes, may_replace
 
-_EXTRA = "_extra_state"
+_log = logging.getLogger("weightmesh")
+
 _NAMES_SHOWN = 3
 
 
@@ -35,21 +38,37 @@ def read_values(
         for name in part._buffers.keys() - part._non_persistent_buffers_set:
             if prefix + name in buffers:
                 values[prefix + name] = buffers[prefix + name]
-        if type(part).get_extra_state is not torch.nn.Module.get_extra_state:
-            values[prefix + _EXTRA] = (part.get_extra_state(),)
+    values.update({k: (v,) for k, v in _extra_states(module).items() if not holds_bytes(v)})
     values = {k: v for k, v in values.items() if k not in left_out and not matches(k, patterns)}
     values = {k: local_part(v).detach() if torch.is_tensor(v) else v for k, v in values.items()}
     return {name: value for name, value in values.items() if _can_travel(value)}
 
 
+def tell_of_bytes(module: torch.nn.Module, patterns: Sequence[str]) -> None:
+    extra = _extra_states(module)
+    names = [name for name in extra if holds_bytes(extra[name]) and not matches(name, patterns)]
+    if names:
+        _log.warning(
+            "each replica keeps its own %s: it holds bytes, and to unpickle another machine's "
+            'could run any code. local=["*_extra_state"] says that you know',
+            list_names(names),
+        )
+
+
 @torch.no_grad()
 def write_values(
-    module: torch.nn.Module, own: Mapping[str, Any], received: Mapping[str, Any], may_differ: bool
+    module: torch.nn.Module,
+    own: Mapping[str, Any],
+    received: Mapping[str, Any],
+    patterns: Sequence[str],
+    may_differ: bool,
 ) -> list[str]:
     """Gives the module the values of another replica, or raises RuntimeError and changes nothing.
 
-    `own` is from read_values. Returns the parameters that have changed.
+    `own` is from read_values. What matches `patterns` stays. Returns the parameters that have
+    changed.
     """
+    received = {name: value for name, value in received.items() if not matches(name, patterns)}
     parameters = dict(module.named_parameters())
     changed = []
     for name, value in received.items():
@@ -73,8 +92,9 @@ def write_values(
         if value is None:
             continue
         path, _, leaf = name.rpartition(".")
-        if leaf == _EXTRA:
-            module.get_submodule(path).set_extra_state(value[0])
+        if leaf == EXTRA:
+            if name in own and may_replace(name, own[name][0], value[0]):
+                module.get_submodule(path).set_extra_state(value[0])
         elif _describe(value) == _describe(own.get(name)):
             with torch.inference_mode(own[name].is_inference()):
                 own[name].copy_(value)
@@ -89,10 +109,18 @@ def list_names(names: Sequence[str]) -> str:
     return ", ".join(sorted(names)[:_NAMES_SHOWN]) + more
 
 
+def _extra_states(module: torch.nn.Module) -> dict[str, Any]:
+    return {
+        f"{path}.{EXTRA}".lstrip("."): part.get_extra_state()
+        for path, part in module.named_modules()
+        if type(part).get_extra_state is not torch.nn.Module.get_extra_state
+    }
+
+
 def _holds_state(module: torch.nn.Module, path: str, leaf: str) -> bool:
     """Whether the name is that of a buffer or of extra state, whose size may change."""
     try:
-        return leaf == _EXTRA or leaf in module.get_submodule(path)._buffers
+        return leaf == EXTRA or leaf in module.get_submodule(path)._buffers
     except AttributeError:
         return False
 
@@ -115,10 +143,9 @@ def _lies_in(tensors: Iterable[Any]) -> Callable[[Any], bool]:
 
 def _can_travel(value: Any) -> bool:
     if torch.is_tensor(value):
-        is_plain = value.layout == torch.strided and not value.is_quantized and not value.is_meta
-        return bool(is_plain and (value.data_ptr() or not value.numel()))
+        return is_plain_tensor(value)
     try:
-        encode(value, lambda _: 0)
+        encode(value, "extra state", lambda _: 0)
     except TypeError:
         return False
     return True

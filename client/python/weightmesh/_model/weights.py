@@ -6,7 +6,7 @@ import contextlib
 import ctypes
 import itertools
 import math
-from typing import Mapping, NamedTuple, Sequence
+from typing import ContextManager, Mapping, NamedTuple, Sequence
 
 from .._native import library as _library
 from .._ranks.ranks import Ranks
@@ -38,6 +38,7 @@ class Weights:
         if not tensors:
             raise ValueError("the model has no weights that could be mixed")
         self.tensors = tensors
+        self._is_lent = False
         self.after_store = []  # functions to call then, once
         self.ranks = Ranks()  # all processes of the replica
         self.holders = Ranks()  # those with a copy of these very weights; the first one exchanges them
@@ -56,9 +57,11 @@ class Weights:
     @contextlib.contextmanager
     def lent(self, by_touch: bool = False):
         self.load(by_touch)
+        self._is_lent = True
         try:
             yield
         finally:
+            self._is_lent = False
             self.store()
         while self.after_store:
             self.after_store.pop()()
@@ -184,8 +187,13 @@ class Weights:
         """Takes such values of another replica. RuntimeError if they do not fit."""
         raise NotImplementedError
 
-    def equalize(self) -> None:
+    def equalize(self, has_resumed: bool) -> None:
         """Gives all `holders` the whole model of the first one."""
+
+    def masters_follow(self) -> ContextManager[None]:
+        """Surrounds code that sets parameters or loads an optimizer's state. Then the parameters count,
+        and not an optimizer's float32 copies, which may be older."""
+        return contextlib.nullcontext()
 
     def note_buffers(self) -> None:
         """The mesh has set the buffers, so that is no change by the training."""

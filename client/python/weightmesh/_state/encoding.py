@@ -1,65 +1,126 @@
-"""A state_dict as JSON and back. The text comes from other machines, and must not be able to run code."""
+"""The values of values.py as JSON, for other replicas. Their text must not be able to run code.
+
+Everything but a number, a text or None is a list that begins with the name of its type. Blobs hold
+this form, so a name never changes its meaning.
+"""
+
 from __future__ import annotations
 
-import collections
+import itertools
+from typing import Any, Callable
 
 from .._native import library as _library
+from .values import Simplifier, is_array, is_tensor, make, torch_dtype, unfit
 
+_INLINE_NUMBERS_MAX = _library.BLOB_BYTES_MAX // 8
 _SEQUENCES = {"list": list, "tuple": tuple, "set": set, "bytes": bytes}
 
 
-def encode(value, attach=None):
-    """Everything but a number, a text or None becomes a list that begins with the name of its type.
-
-    Functions in dictionaries are dropped: each replica has them itself. `attach` takes a tensor or an
-    array, and returns what stands for it in the text. Without it a large one raises ValueError.
-    Raises TypeError if the value cannot be sent.
-    """
-    if value is None or isinstance(value, (bool, int, float, str)):
-        return value
-    if isinstance(value, dict):
-        kind = "counter" if isinstance(value, collections.Counter) else "dict"
-        return [kind, [[encode(k), encode(v, attach)] for k, v in value.items() if not callable(v)]]
-    for name, kind in _SEQUENCES.items():
-        if isinstance(value, kind):
-            return [name, [encode(item, attach) for item in value]]
-    if hasattr(value, "placements"):  # a DTensor
-        cuts = [getattr(place, "dim", None) for place in value.placements]
-        return ["shard", encode(value._local_tensor, attach), cuts, list(value.shape), value.stride()]
-    if hasattr(value, "tolist") and hasattr(value, "dtype"):
-        if attach is not None:
-            return ["attached", attach(value)]
-        is_tensor = hasattr(value, "numel")
-        if not 0 < (value.numel() if is_tensor else value.size) <= _library.BLOB_BYTES_MAX // 8:
-            raise ValueError(f"a tensor of shape {tuple(value.shape)} does not fit a text")
-        return ["tensor" if is_tensor else "array", value.tolist(), str(value.dtype)]
-    raise TypeError(f"it holds a {type(value).__name__}, not only numbers, texts and containers")
+class NeedsTransfer(ValueError):
+    """A tensor or an array does not fit into a text."""
 
 
-def decode(value, detach=None, device_mesh=None):
+def encode(value: Any, place: str, attach: Callable[[Any], Any] | None = None) -> Any:
+    """`attach` takes a tensor or an array, and returns what stands for it in the text. Without it
+    a large one raises NeedsTransfer. Raises a TypeError that names what cannot be sent."""
+    simplifier, numbers = Simplifier(uses_torch=None), itertools.count()
+
+    def of_array(array: Any) -> Any:
+        if hasattr(array, "placements"):  # a DTensor
+            cuts = [getattr(placement, "dim", None) for placement in array.placements]
+            return ["shard", of_array(array._local_tensor), cuts, list(array.shape), array.stride()]
+        if is_tensor(array) and array.is_sparse:
+            return ["sparse", *map(of_array, (array._indices(), array._values())), [*array.shape]]
+        if is_tensor(array) and not is_plain_tensor(array):
+            raise unfit(f"a part of {place}", "tensor without ordinary memory")
+        return _inline(array) if attach is None else ["attached", attach(array)]
+
+    def visit(plain: Any) -> Any:
+        node = plain
+        if isinstance(plain, dict):
+            node = ["dict", [[visit(key), visit(item)] for key, item in plain.items()]]
+        elif isinstance(plain, (list, tuple)):
+            node = [type(plain).__name__, [*map(visit, plain)]]
+        elif is_tensor(plain) or is_array(plain):
+            node = of_array(plain)
+        kind = simplifier.types.get(next(numbers))
+        return node if kind is None else _with_type(node, *kind)
+
+    return visit(simplifier.simplify(value, place))
+
+
+def decode(node: Any, detach: Callable[[Any], Any] | None = None, device_mesh: Any = None) -> Any:
     """Undoes `encode`. Tensors are on the CPU; shards are on `device_mesh`."""
-    if not isinstance(value, list):
-        return value
-    kind, items = value[:2]
-    if kind == "attached":
-        return detach(items)
-    if kind == "tensor":
-        import torch
+    if not isinstance(node, list):
+        return node
 
-        return torch.tensor(items, dtype=vars(torch)[value[2].rpartition(".")[2]])
+    def inner(item: Any) -> Any:
+        return decode(item, detach, device_mesh)
+
+    kind, content, *details = node
+    if kind in ("dict", "counter"):
+        pairs = {inner(key): inner(item) for key, item in content}
+        details = ["Counter"] if kind == "counter" else details
+        return make(pairs, *details) if details else pairs
+    if kind in _SEQUENCES:
+        items = _SEQUENCES[kind](map(inner, content))
+        return make(items, *details) if details else items
+    if kind == "made":
+        return make(inner(content), *details)
+    if kind == "attached" and detach is not None:
+        return detach(content)
     if kind == "array":
         import numpy
 
-        return numpy.array(items, value[2])[()]
-    if kind == "shard":
-        from torch import Size
-        from torch.distributed.tensor import DTensor, Replicate, Shard
+        return numpy.array(content, details[0])[... if details[1:] else ()]
+    return _decode_tensor(kind, content, details, inner, device_mesh)
 
-        cuts, shape, stride = value[2:]
-        places = [Replicate() if cut is None else Shard(cut) for cut in cuts]
-        local = decode(items, detach)
-        return DTensor.from_local(local, device_mesh, places, shape=Size(shape), stride=tuple(stride))
-    if kind in _SEQUENCES:
-        return _SEQUENCES[kind](decode(item, detach, device_mesh) for item in items)
-    pairs = {decode(k): decode(v, detach, device_mesh) for k, v in items}
-    return collections.Counter(pairs) if kind == "counter" else pairs
+
+def is_plain_tensor(tensor: Any) -> bool:
+    """Whether its values lie in memory that can be copied."""
+    is_strided = str(tensor.layout) == "torch.strided" and not tensor.is_quantized
+    return bool(is_strided and not tensor.is_meta and (tensor.data_ptr() or not tensor.numel()))
+
+
+def _with_type(node: Any, kind: str, *details: Any) -> list[Any]:
+    """The short forms are older than "made"."""
+    if kind in ("Counter", "set", "tuple"):
+        return [kind.lower(), node[1]]
+    if kind in ("OrderedDict", "torch.Size"):
+        return [*node, kind]
+    if kind == "bytes":
+        return ["bytes", list(node.encode("latin-1"))]
+    if kind == "numpy.generic" and len(details) == 1:
+        return ["array", node, *details]
+    return ["made", node, kind, *details]
+
+
+def _inline(array: Any) -> list[Any]:
+    if is_tensor(array):
+        if 0 < array.numel() <= _INLINE_NUMBERS_MAX and not array.is_complex():
+            return ["tensor", array.tolist(), str(array.dtype)]
+    elif 0 < array.size <= _INLINE_NUMBERS_MAX and array.dtype.kind in "biufU":
+        return ["array", array.tolist(), str(array.dtype), *([] if array.ndim else ["no scalar"])]
+    raise NeedsTransfer
+
+
+def _decode_tensor(
+    kind: str, content: Any, details: list[Any], inner: Callable[[Any], Any], device_mesh: Any
+) -> Any:
+    if kind not in ("tensor", "sparse", "shard"):
+        raise ValueError(f"another replica has sent a {kind!r}: give all trainers the same release")
+    import torch
+
+    if kind == "tensor":
+        return torch.tensor(content, dtype=torch_dtype(details[0]), device="cpu")
+    if kind == "sparse":
+        # A wrong index would write anywhere. Before this argument came, PyTorch always checked.
+        is_optional = hasattr(torch.sparse, "check_sparse_tensor_invariants")
+        check: dict[str, Any] = {"check_invariants": True} if is_optional else {}
+        return torch.sparse_coo_tensor(inner(content), inner(details[0]), details[1], **check)
+    from torch.distributed.tensor import DTensor, Replicate, Shard
+
+    cuts, shape, stride = details
+    places = [Replicate() if cut is None else Shard(cut) for cut in cuts]
+    whole: dict[str, Any] = {"shape": torch.Size(shape), "stride": tuple(stride)}
+    return DTensor.from_local(inner(content), device_mesh, places, **whole)

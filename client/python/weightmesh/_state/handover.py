@@ -29,7 +29,7 @@ _GUEST_SECONDS_MAX = 120.0
 _BLOB_SECONDS = 10.0
 # Replicas wait this long for each other, and as long again for each GB that they must checksum.
 _ALL_SECONDS = 15.0
-_SCORE = ".score"  # no tensor has this name
+_SCORE, _COURSE = ".score", ".course"  # no tensor has these names
 
 
 class Handover:
@@ -57,7 +57,7 @@ class Handover:
             return
         self._served_ticket = ticket
         values = self._pack(self._weights.unmixed(), is_snapshot=True)
-        values[STATE] = Packed(self._state.dicts(only_large=True), is_snapshot=True)
+        values[STATE] = Packed(self._state.for_transfer(only_large=True), is_snapshot=True)
         transfer = Transfer(
             self._options, f"{ticket:x}", 2, 1, _patience(values), ticket, own_id, False
         )
@@ -98,7 +98,8 @@ class Handover:
         large = fetched.pop(STATE, None) or {}
         self._weights.take(fetched)
         if told is not None:
-            self._state.load(told["state"], large, max(step - told["step"], 0), in_step)
+            with self._weights.masters_follow():
+                self._state.load(told["state"], large, max(step - told["step"], 0), in_step)
         elif self._weights.has_unmixed or not self._state.is_empty:
             _log.warning(
                 "the other replicas sent no state: `state`, buffers and frozen parameters stay as "
@@ -107,18 +108,30 @@ class Handover:
 
     # --- all replicas together; these raise TransferError ---
 
-    def start(self, name: str, replicas: int, own_step: int, step: int, may_differ: bool) -> None:
-        """The founders have the weights of `step`. This replica has come with `own_step`."""
+    def start(
+        self,
+        name: str,
+        replicas: int,
+        own_step: int,
+        step: int,
+        may_differ: bool,
+        course: dict[str, Any] | None = None,
+    ) -> dict[str, Any] | None:
+        """The founders have the weights of `step`. This replica has come with `own_step`, and with
+        the record `course`. Returns the record that belongs to the weights."""
         if replicas < 2 or not (self._weights.has_unmixed or step):
-            return
+            return course
         values = self._weights.unmixed()
         if step:
-            values[STATE] = self._state.dicts() if own_step == step else {}
+            values[STATE] = self._state.for_transfer() if own_step == step else {}
+            values[_COURSE] = course
         received = self._copy(name, replicas, own_step, values, takes_state=own_step < step)
-        state = received.pop(STATE, None)
+        state, course = received.pop(STATE, None), received.pop(_COURSE, course)
         self._weights.take(received, may_differ)
         if own_step < step:
-            self._state.restore(state or {})
+            with self._weights.masters_follow():
+                self._state.restore(state or {}, is_from_peer=True)
+        return course
 
     def equalize(self, name: str, replicas: int) -> None:
         """After a consensus."""
@@ -127,11 +140,10 @@ class Handover:
             self._weights.take(received, is_expected=True)
 
     def take_best(self, name: str, replicas: int, score: float | None) -> None:
-        self.best_score = score
-        if replicas > 1:
-            values = {**self._weights.unmixed(with_mixed=True), _SCORE: [score]}
-            received = self._copy(name, replicas, _rank(score), values)
-            (self.best_score,) = received.pop(_SCORE, [score])
+        values = {**self._weights.unmixed(with_mixed=True), _SCORE: [score]}
+        received = self._copy(name, replicas, _rank(score), values) if replicas > 1 else {}
+        (self.best_score,) = received.pop(_SCORE, [score])
+        with self._weights.masters_follow():  # the winner may have loaded a checkpoint
             self._weights.take(received, is_expected=True)
 
     def _copy(

@@ -9,6 +9,7 @@ import zlib
 from typing import Any, Iterator
 
 from .encoding import decode, encode
+from .values import is_tensor, torch_dtype
 
 _LENGTH = struct.Struct("<Q")
 
@@ -22,22 +23,22 @@ class Packed:
     def __init__(self, value: Any, is_snapshot: bool) -> None:
         self._arrays: list[Any] = []
         self._is_snapshot = is_snapshot
-        self._text = json.dumps(encode(value, self._attach)).encode()
+        self._text = json.dumps(encode(value, "a value", self._attach)).encode()
         self.size = _LENGTH.size + len(self._text) + sum(map(_size, self._arrays))
 
     def _attach(self, array: Any) -> list[Any]:
-        if _is_tensor(array):
+        if is_tensor(array):
             array = array.detach().to("cpu", copy=True) if self._is_snapshot else array.detach()
         elif self._is_snapshot:
             array = array.copy()
         self._arrays.append(array)
-        return [_is_tensor(array), str(array.dtype).rpartition(".")[2], list(array.shape)]
+        return [is_tensor(array), str(array.dtype).rpartition(".")[2], list(array.shape)]
 
     def pieces(self) -> Iterator[memoryview]:
         """The bytes. Each piece is valid until the next one is asked for."""
         yield memoryview(_LENGTH.pack(len(self._text)) + self._text)
         for array in self._arrays:
-            if _is_tensor(array):
+            if is_tensor(array):
                 dense = array.cpu().resolve_conj().contiguous()
             else:
                 dense = array if array.flags.c_contiguous else array.copy()
@@ -56,12 +57,12 @@ def unpack(data: memoryview, device_mesh: Any) -> tuple[Any, memoryview]:
 
     def detach(description: list[Any]) -> Any:
         nonlocal end
-        is_tensor, dtype, shape = description
+        for_torch, dtype, shape = description
         array: Any
-        if is_tensor:
+        if for_torch:
             import torch
 
-            array = torch.empty(shape, dtype=vars(torch)[dtype], device="cpu")
+            array = torch.empty(shape, dtype=torch_dtype(dtype), device="cpu")
         else:
             import numpy
 
@@ -70,23 +71,19 @@ def unpack(data: memoryview, device_mesh: Any) -> tuple[Any, memoryview]:
                 raise ValueError("an array of objects cannot be received")
         _memory(array)[:] = data[end : end + _size(array)]
         end += _size(array)
-        return array if is_tensor else array[()]
+        return array
 
     value = decode(encoded, detach, device_mesh)
     return value, data[end:]
 
 
-def _is_tensor(array: Any) -> bool:
-    return hasattr(array, "numel")
-
-
 def _size(array: Any) -> int:
-    return int(array.numel() * array.element_size() if _is_tensor(array) else array.nbytes)
+    return int(array.numel() * array.element_size() if is_tensor(array) else array.nbytes)
 
 
 def _memory(dense: Any) -> memoryview:
     """Valid as long as the array lives."""
     if not _size(dense):
         return memoryview(bytearray())
-    address = dense.data_ptr() if _is_tensor(dense) else dense.__array_interface__["data"][0]
+    address = dense.data_ptr() if is_tensor(dense) else dense.__array_interface__["data"][0]
     return memoryview((ctypes.c_ubyte * _size(dense)).from_address(address)).cast("B")

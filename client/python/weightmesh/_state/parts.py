@@ -3,15 +3,17 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 from typing import Mapping
 
 from .._native import library as _library
-from .encoding import decode, encode
+from .encoding import NeedsTransfer, decode, encode
+from .extra_state import keep_own
 from .schedules import Schedule, get_rates, set_rates, unwrap
 
 _log = logging.getLogger("weightmesh")
 
-# What the blob needs besides the parts.
+# What the blob needs besides the parts and their rates.
 _ROOM = _library.BLOB_BYTES_MAX - 8192
 
 
@@ -27,58 +29,62 @@ class State:
                     f"state[{name!r}] is a {type(part).__name__}; it needs the methods state_dict and "
                     "load_state_dict, as a learning rate scheduler has them"
                 )
-            try:
-                encode(part.state_dict(), lambda _: 0)
-            except TypeError as error:
-                raise TypeError(f"replicas that join cannot get state[{name!r}]: {error}") from error
+            encode(part.state_dict(), f"state[{name!r}]", lambda _: 0)
         inner = {name: unwrap(part) for name, part in self._parts.items()}
         self._schedules = {k: Schedule(part) for k, part in inner.items() if Schedule.fits(part)}
         self._large = []  # the names of parts that have outgrown the blob
+        self._told_unfit = set()
         self.is_empty = not self._parts
 
-    def dicts(self, only_large: bool = False) -> dict:
-        names = self._large if only_large else self._parts
-        return {name: self._parts[name].state_dict() for name in names}
+    def dicts(self) -> dict:
+        return {name: part.state_dict() for name, part in self._parts.items()}
+
+    def for_transfer(self, only_large: bool = False) -> dict:
+        """As `dicts`, without the parts that cannot travel at present."""
+        dicts = {name: self._parts[name].state_dict() for name in (self._large if only_large else self._parts)}
+        return {name: value for name, value in dicts.items() if self._encode(name, value, lambda _: 0)}
 
     def dump(self, in_step: bool) -> dict:
         """The small parts for JSON, and the names of the others. `in_step`: the caller is Mesh.step."""
-        small, room = [], _ROOM
-        for name, part in list(self._parts.items()):
-            if name in self._large:
-                continue
+        rates = [[name, get_rates(part)] for name, part in self._parts.items()]
+        small, room = [], _ROOM - len(json.dumps(rates))
+        for name, part in self._parts.items():
             try:
-                encoded = [name, encode(part.state_dict())]
-                room -= len(json.dumps(encoded))
-            except ValueError:
-                encoded = None
-            except TypeError as error:
-                del self._parts[name]
-                _log.warning("replicas that join cannot get state[%r]: %s", name, error)
-                continue
-            if encoded is None or room < 0:
+                entry = None if name in self._large else self._encode(name, part.state_dict())
+                size = len(json.dumps(entry))
+            except NeedsTransfer:
+                size = math.inf
+            if size > room and name not in self._large:
                 self._large.append(name)
-                return self.dump(in_step)
-            small.append(encoded)
-        return {
-            "small": small,
-            "large": self._large,
-            "rates": [[name, get_rates(part)] for name, part in self._parts.items()],
-            "schedules": [[name, each.dump(in_step)] for name, each in self._schedules.items()],
-        }
+            elif entry:
+                small.append(entry)
+                room -= size
+        schedules = [[name, each.dump(in_step)] for name, each in self._schedules.items()]
+        return {"small": small, "large": self._large, "rates": rates, "schedules": schedules}
+
+    def _encode(self, name, value, attach=None):
+        """None if the part cannot travel. That is no reason to end a training, and it may pass."""
+        try:
+            return [name, encode(value, f"state[{name!r}]", attach)]
+        except TypeError as error:
+            if name not in self._told_unfit:
+                self._told_unfit.add(name)
+                _log.warning("replicas that join will keep their own state[%r], and save will fail: %s", name, error)
+            return None
 
     def load(self, dump: dict, large: dict, steps_since: int, in_step: bool) -> None:
         """Gives each part its state. The run has done `steps_since` steps since the dump."""
         small = {name: decode(encoded, None, self._device_mesh) for name, encoded in dump["small"]}
-        self._load({**large, **small})
+        self._load({**large, **small}, is_from_peer=True)
         for name, rates in dump["rates"]:
             set_rates(self._parts.get(name), rates)
         for name, dumped in dump["schedules"]:
             if name in self._schedules:
                 self._schedules[name].load(dumped, steps_since, in_step)
 
-    def restore(self, dicts: dict) -> None:
+    def restore(self, dicts: dict, is_from_peer: bool) -> None:
         """Gives each part its state, which is from between two steps."""
-        self._load(dicts)
+        self._load(dicts, is_from_peer)
         loaded = [part for name, part in self._parts.items() if name in dicts]
         own_rates = [(part, get_rates(part)) for part in loaded if hasattr(part, "param_groups")]
         for part in loaded:
@@ -89,11 +95,13 @@ class State:
         for schedule in self._schedules.values():
             schedule.skip(0)
 
-    def _load(self, dicts) -> None:
+    def _load(self, dicts, is_from_peer: bool) -> None:
         for name, part in self._parts.items():
             if name not in dicts:
                 _log.warning("the run has no state[%r], so it stays as it is", name)
                 continue
+            if is_from_peer:
+                keep_own(dicts[name], part.state_dict())
             try:
                 part.load_state_dict(dicts[name])
             except (ValueError, KeyError) as error:  # such as an optimizer with other groups

@@ -1,5 +1,7 @@
 """Turns state_dicts into values that load without running code, and back.
 
+This decides what checkpoints and other replicas can get, and the same for both.
+
 Plain values are None, bool, int, float, str, list, tuple, dict, and either tensors or NumPy arrays.
 Any other value is stored as the nearest plain one: a Counter as a dict, a NumPy scalar as a number.
 So code that does not know weightmesh can use the result. `types` says what such values were. Its
@@ -44,9 +46,13 @@ def is_array(value: Any) -> bool:
 
 
 class Simplifier:
-    """Makes values plain, and collects their `types`. With `uses_torch` arrays become tensors."""
+    """Makes values plain, and collects their `types`.
 
-    def __init__(self, uses_torch: bool) -> None:
+    If `uses_torch` is True, arrays become tensors on the CPU. If it is False, tensors become
+    arrays. If it is None, both stay as they are.
+    """
+
+    def __init__(self, uses_torch: bool | None) -> None:
         self.types: dict[int, tuple[Any, ...]] = {}
         self._uses_torch = uses_torch
         self._numbers = itertools.count()
@@ -64,6 +70,8 @@ class Simplifier:
     def _convert(self, value: Any, place: str) -> tuple[Any, ...]:
         """The plain value, followed by its entry in `types`."""
         if is_tensor(value):
+            if self._uses_torch is None:
+                return (value.detach(),)
             if self._uses_torch:
                 return (self._to_cpu(value.detach()),)
             return value.detach().cpu().numpy(), "torch.Tensor"
@@ -91,7 +99,9 @@ class Simplifier:
             return str(value), "Path"
         if _full_name(value) in ("torch.dtype", "torch.device"):
             return str(value), _full_name(value)
-        raise _unfit(place, type(value).__name__)
+        if hasattr(value, "__array__") and hasattr(value, "dtype"):  # as of JAX
+            return self._convert_numpy(value.__array__(), place)
+        raise unfit(place, type(value).__name__)
 
     def _simplify_all(self, items: Iterable[Any], place: str) -> tuple[Any, ...]:
         return tuple(self.simplify(item, f"{place}[{k}]") for k, item in enumerate(items))
@@ -102,7 +112,7 @@ class Simplifier:
             if not callable(item):
                 plain_key = self.simplify(key, f"a key of {place}")
                 if _may_hold_tensors(plain_key) or plain_key in plain:
-                    raise _unfit(f"a key of {place}", type(key).__name__)
+                    raise unfit(f"a key of {place}", type(key).__name__)
                 plain[plain_key] = self.simplify(item, f"{place}[{key!r}]")
         for kind in collections.Counter, collections.OrderedDict:
             if isinstance(mapping, kind):
@@ -127,7 +137,7 @@ class Simplifier:
         dtype = value.dtype
         is_simple = dtype.kind in "SU" or dtype.kind in "biuf" and dtype.itemsize <= 8
         if not is_simple and dtype.str not in _TENSOR_TYPES:
-            raise _unfit(place, f"NumPy value of type {dtype}")
+            raise unfit(place, f"NumPy value of type {dtype}")
         if not is_array(value):
             plain = self._convert(value.item(), place)
             return plain[0], "numpy.generic", dtype.str, *plain[1:]
@@ -160,7 +170,7 @@ def restore(values: list[Any], types: Mapping[int, tuple[Any, ...]]) -> list[Any
         elif isinstance(value, (list, tuple)):
             value = type(value)(map(visit, value))
         kind = types.get(next(numbers))
-        return value if kind is None else _make(value, *kind)
+        return value if kind is None else make(value, *kind)
 
     return [visit(value) for value in values]
 
@@ -202,13 +212,14 @@ def torch_dtype(name: str) -> Any:
     return dtype
 
 
-def _make(plain: Any, kind: str, *details: Any) -> Any:
+def make(plain: Any, kind: str, *details: Any) -> Any:
+    """The value for a plain one and its entry in `types`."""
     if kind in _MAKERS:
         return _MAKERS[kind](plain, *details)
     if kind == "numpy.generic":
         import numpy
 
-        return numpy.array(_make(plain, *details[1:]) if details[1:] else plain, details[0])[()]
+        return numpy.array(make(plain, *details[1:]) if details[1:] else plain, details[0])[()]
     if kind == "numpy.ndarray":
         import numpy
 
@@ -233,8 +244,8 @@ def _full_name(value: Any) -> str:
     return f"{type(value).__module__}.{type(value).__name__}"
 
 
-def _unfit(place: str, kind: str) -> TypeError:
+def unfit(place: str, kind: str) -> TypeError:
     return TypeError(
-        f"a checkpoint cannot hold {place}, which is a {kind}. Let state_dict() return only "
-        "numbers, texts, tensors, arrays, and containers of them"
+        f"neither a checkpoint nor another replica can get {place}, which is a {kind}. Let "
+        "state_dict() return only numbers, texts, tensors, arrays, and containers of them"
     )

@@ -1,0 +1,96 @@
+"""An optimizer's float32 copies follow whenever the mesh replaces the parameters."""
+
+import unittest
+
+import torch
+
+from meshes import MeshTest, in_threads
+
+torch.set_num_threads(1)
+
+
+class Trainer:
+    """A bfloat16 model, and an optimizer that overwrites it from a master."""
+
+    def __init__(self, value, copies_in_place=True):
+        self.model = torch.nn.Linear(200, 100, bias=False).bfloat16()
+        self.master = torch.empty(100, 200)
+        self._copies_in_place = copies_in_place
+        self.set(value)
+
+    def set(self, value):
+        self.model.weight.data.copy_(self.master.fill_(value))
+
+    def options(self, in_state=False):
+        return {"master_weights": lambda _: self.master, "state": {"o": self} if in_state else {}}
+
+    def values(self):
+        return self.model.weight.unique().tolist(), self.master.unique().tolist()
+
+    def state_dict(self):
+        return {"master": self.master}
+
+    def load_state_dict(self, state):
+        self.master = (
+            self.master.copy_(state["master"]) if self._copies_in_place else state["master"]
+        )
+
+
+class OldMaster(Trainer):
+    """Its state is that of some steps ago, as a snapshot for a joiner is."""
+
+    def state_dict(self):
+        return {"master": self.master - 1}
+
+
+class MasterWeights(MeshTest):
+    def resumed(self, in_state):
+        path, saved, resumed = self.new_folder() / "last.pt", Trainer(3 + 2**-12), Trainer(1)
+        with self.mesh(saved.model, "r", **saved.options(in_state)) as mesh:
+            mesh.step()
+            mesh.save(path)
+        options = {"run_id": "again", "resume": path, **resumed.options(in_state)}
+        with self.mesh(resumed.model, "r", **options) as mesh:
+            mesh.step()
+        return resumed.values()
+
+    def test_a_resume_sets_masters_that_the_checkpoint_lacks(self):
+        self.assertEqual(self.resumed(in_state=False), ([3], [3]))
+
+    def test_masters_in_the_checkpoint_keep_all_their_digits(self):
+        self.assertEqual(self.resumed(in_state=True), ([3], [3 + 2**-12]))
+
+    def test_the_best_model_outlasts_the_next_step(self):
+        def work(k):
+            trainer = Trainer(1)
+            with self.mesh(trainer.model, f"r{k}", replicas_min=2, **trainer.options()) as mesh:
+                mesh.consensus()
+                trainer.model.load_state_dict(Trainer(5 + k).model.state_dict())
+                mesh.take_best(k)
+                mesh.step()
+            return trainer.values()
+
+        self.assertEqual(in_threads(work, 0, 1), [([6], [6])] * 2)
+
+    def test_older_masters_in_the_state_do_not_replace_the_weights_of_a_join(self):
+        first, late = OldMaster(7), Trainer(1)
+        mesh = self.mesh(first.model, "first", **first.options(True))
+        with mesh, self.meanwhile(mesh.step):
+            self.mesh(late.model, "late", **late.options(True)).leave()
+        self.assertEqual(late.values(), ([7], [7]))
+
+    def test_nor_those_of_a_rejoin(self):
+        for in_place in True, False:
+            young, trained = Trainer(1, in_place), OldMaster(7)
+            more = {"run_id": f"run-{in_place}", "start_step": 10**9, **trained.options(True)}
+            first = self.mesh(young.model, "young", run_id=more["run_id"], **young.options(True))
+            with self.subTest(in_place), first:
+                first.step()
+                with self.mesh(trained.model, "trained", **more) as late, self.meanwhile(late.step):
+                    self.repeat(first.step, until=lambda done: done.rejoined)
+                    first.leave()
+                self.assertEqual(young.values(), ([7], [7]))
+
+
+if __name__ == "__main__":
+    unittest.main()
