@@ -25,6 +25,7 @@ add_library(weightmesh_client_objects OBJECT
   src/link/transfer_report.cc
   src/make_processor.cc
   src/outer_calls.cc
+  src/retry_policy.cc
   src/round_driver.cc
   src/round_first_copy.cc
   src/round_guarding.cc
@@ -34,6 +35,7 @@ add_library(weightmesh_client_objects OBJECT
   src/round_tree.cc
   src/rounding_watch.cc
   src/side_run.cc
+  src/state_transfer.cc
   src/weightmesh.cc
   src/weights/change_watch.cc
   src/weights/fragment_plan.cc
@@ -116,6 +118,7 @@ include(CMakePackageConfigHelpers)
 install(TARGETS weightmesh EXPORT weightmesh
         LIBRARY COMPONENT library NAMELINK_COMPONENT development)
 install(FILES include/weightmesh/arguments.h include/weightmesh/constants.h include/weightmesh/outer.h
+              include/weightmesh/retry.h include/weightmesh/transfer.h
               include/weightmesh/weightmesh.h include/weightmesh/weightmesh.hpp
         DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/weightmesh COMPONENT development)
 set(cmake_folder ${CMAKE_INSTALL_LIBDIR}/cmake/weightmesh)

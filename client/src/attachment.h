@@ -81,7 +81,7 @@ class Attachment {
   // attachment_entry.cc
   Status EnterPatiently(Entry entry, const Weights& weights, weightmesh_joined* joined);
   // Returns false if the trainer has ended the wait.
-  bool PauseBeforeRetry(Clock::time_point deadline);
+  bool PauseBeforeRetry(Clock::duration pause, Clock::time_point deadline);
   Status Attach(const AttachPlan& plan, Try* last, attach::AttachReply* reply);
   // Attaches as a founder, and takes part in the copy of the first weights.
   Status Found(const Weights& weights, Try* last, weightmesh_joined* joined);

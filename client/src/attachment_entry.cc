@@ -1,5 +1,4 @@
-// How a replica gets into its run, loses it, and gets back: the only place that decides when to
-// try.
+// How a replica gets into its run, loses it, and gets back. retry_policy.h decides when it tries.
 #include <algorithm>
 #include <chrono>
 #include <cstdlib>
@@ -8,21 +7,12 @@
 #include <utility>
 
 #include "client/src/attachment.h"
+#include "client/src/retry_policy.h"
 
 namespace weightmesh::client {
 namespace {
 
 using attach::ReplyCode;
-
-// A daemon that hangs must not delay the trainer in every round. So the pause between two tries to
-// join again is kRejoinPause times as long as the last try took, within these limits.
-constexpr std::chrono::seconds kRejoinPauseMin{1};
-constexpr std::chrono::seconds kRejoinPauseMax{10};
-constexpr int kRejoinPause = 10;
-// Pause between the requests of a join, while the daemon does not know the run yet.
-constexpr std::chrono::milliseconds kJoinRetry{200};
-// Within this time the daemons learn that a replica or a run of the same name is gone.
-constexpr std::chrono::seconds kNewsTime{4};
 
 // The launcher says so if the job may have trained already. To begin alone would train a second
 // model.
@@ -74,12 +64,14 @@ Status Attachment::EnterPatiently(Entry entry, const Weights& weights, weightmes
       if (entry == Entry::kFound || !plan_.counts_steps()) entry = Entry::kJoin;
     }
     const Clock::time_point now = Clock::now();
-    const bool name_may_come_free = last.reply == ReplyCode::kNameInUse && last.joins &&
-                                    plan_.counts_steps() && now < begun_ + kNewsTime;
-    const bool is_worth_more = last.reply == ReplyCode::kNoRun || name_may_come_free ||
-                               awaits_daemon(status) ||
-                               (last.was_interrupted_by_run && plan_.counts_steps());
-    if (status.ok() || !is_worth_more) return status;
+    const bool is_not_ready = last.reply == ReplyCode::kNoRun || awaits_daemon(status) ||
+                              (last.was_interrupted_by_run && plan_.counts_steps());
+    const bool name_may_come_free =
+        last.reply == ReplyCode::kNameInUse && last.joins && plan_.counts_steps();
+    if (status.ok() || !(is_not_ready || name_may_come_free)) return status;
+    const NextTry next = DecideNextTry(
+        is_not_ready ? WEIGHTMESH_RUN_NOT_READY : WEIGHTMESH_STALE_NEWS, {.elapsed = now - begun_});
+    if (!next.again) return status;
     if (now >= deadline && (last.was_interrupted_by_run || awaits_daemon(status))) {
       return {WEIGHTMESH_START_TIMEOUT, "the join did not end in time: " + status.message};
     }
@@ -87,14 +79,14 @@ Status Attachment::EnterPatiently(Entry entry, const Weights& weights, weightmes
     if (last.reply == ReplyCode::kNoRun && plan_.counts_steps())
       progress().TellLater(status.message);
     if (awaits_daemon(status)) progress().TellLater("waits for the daemon of its launcher");
-    if (!PauseBeforeRetry(deadline)) return Interrupted();
+    if (!PauseBeforeRetry(next.pause, deadline)) return Interrupted();
   }
 }
 
-bool Attachment::PauseBeforeRetry(Clock::time_point deadline) {
+bool Attachment::PauseBeforeRetry(Clock::duration pause, Clock::time_point deadline) {
   link_.channel().Close();
   if (progress().EndsWait()) return false;
-  std::this_thread::sleep_for(std::min<Clock::duration>(kJoinRetry, deadline - Clock::now()));
+  std::this_thread::sleep_for(std::min(pause, deadline - Clock::now()));
   return true;
 }
 
@@ -236,7 +228,8 @@ void Attachment::LoseDaemon(std::string why) {
 
 void Attachment::AwaitDaemon(bool at_once) {
   awaits_daemon_ = plan_.rejoin_timeout_ms != WEIGHTMESH_NEVER_REJOIN;
-  next_rejoin_ = Clock::now() + (at_once ? std::chrono::seconds(0) : kRejoinPauseMin);
+  next_rejoin_ = Clock::now();
+  if (!at_once) next_rejoin_ += DecideNextTry(WEIGHTMESH_STILL_ALONE, {}).pause;
 }
 
 bool Attachment::Rejoin(const Weights& weights, weightmesh_round* result) {
@@ -249,16 +242,17 @@ bool Attachment::Rejoin(const Weights& weights, weightmesh_round* result) {
                         plan.rejoin_timeout_is_hard);
   // The daemon of a replica that was cut off is there, and only needs a moment.
   const bool insists = plan.counts_steps() && rounds_ != nullptr && rounds_->is_cut_off();
-  const Clock::time_point deadline = insists ? std::min(limit.end(), begun + kNewsTime) : begun;
   weightmesh_joined joined = {};
   Status status;
-  Try last;
-  do {
+  for (;;) {
+    Try last;
     status = Join(plan, weights, limit, &last, &joined);
-  } while (!status.ok() && Clock::now() < deadline &&
-           (last.reply == ReplyCode::kNoRun || last.reply == ReplyCode::kNameInUse ||
-            last.was_interrupted_by_run) &&
-           PauseBeforeRetry(deadline));
+    const bool may_pass = last.reply == ReplyCode::kNoRun || last.reply == ReplyCode::kNameInUse ||
+                          last.was_interrupted_by_run;
+    if (status.ok() || !insists || !may_pass || limit.IsOver()) break;
+    const NextTry next = DecideNextTry(WEIGHTMESH_STALE_NEWS, {.elapsed = Clock::now() - begun});
+    if (!next.again || !PauseBeforeRetry(next.pause, limit.end())) break;
+  }
   result->rejoined = rounds_ != nullptr && rounds_->filled_in() ? 1 : 0;
   result->blob = joined.blob;
   result->blob_bytes = joined.blob_bytes;
@@ -269,8 +263,7 @@ bool Attachment::Rejoin(const Weights& weights, weightmesh_round* result) {
   }
   BecomeAlone(status.message + "; the replica will try to join again");
   const Clock::time_point end = Clock::now();
-  next_rejoin_ = end + std::clamp<Clock::duration>(kRejoinPause * (end - begun), kRejoinPauseMin,
-                                                   kRejoinPauseMax);
+  next_rejoin_ = end + DecideNextTry(WEIGHTMESH_STILL_ALONE, {.last_try = end - begun}).pause;
   return false;
 }
 

@@ -6,21 +6,13 @@
 #include <utility>
 
 #include "client/src/attachment.h"
+#include "client/src/retry_policy.h"
 #include "client/src/side_run.h"
 
 namespace weightmesh::client {
 namespace {
 
 using std::chrono::milliseconds;
-
-// Replicas that have just met in their own run wait so long for each other.
-constexpr milliseconds kMeetingPatience{15'000};
-// A donor answers in its next call. A joiner waits twice as long each time that none has.
-constexpr milliseconds kDonorPatienceMin{5'000};
-constexpr milliseconds kDonorPatienceMax{120'000};
-// Where rounded weights will do, the joiner takes them after so many tries in a row.
-constexpr int kTriesForRoundedMax = 2;
-constexpr milliseconds kRetryPause{200};
 
 milliseconds TimeUntil(Clock::time_point end) {
   return std::max(std::chrono::duration_cast<milliseconds>(end - Clock::now()), milliseconds(1));
@@ -83,8 +75,10 @@ Status Attachment::FetchExactWeights(std::span<float> stage, WaitLimit* limit) {
   const control_page::ControlPage& page = arena_.page();
   const uint32_t windows = CopyWindows(flat_->size());
   uint64_t newest = page.mesh_newest_round.load();
-  int failures = 0;  // in a row
-  milliseconds patience = kDonorPatienceMin;
+  const weightmesh_setback setback =
+      plan_.streams() ? WEIGHTMESH_NO_DONOR : WEIGHTMESH_NO_EXACT_WEIGHTS;
+  FailedTries tries;  // for this window
+  milliseconds patience = DecideNextTry(setback, tries).patience;
   for (uint32_t k = 0; k < windows;) {
     progress().TellLater(
         PartText("waits for the weights of the other replicas, to join them", k, windows));
@@ -100,20 +94,22 @@ Status Attachment::FetchExactWeights(std::span<float> stage, WaitLimit* limit) {
     if (progress().EndsWait()) return Interrupted();
     if (status.ok()) {
       limit->NoteProgress();
-      failures = 0;
+      tries = {};
       ++k;
       continue;
     }
     // While the others train, the next call of a donor will come.
     const uint64_t before = std::exchange(newest, page.mesh_newest_round.load());
     if (status.code == WEIGHTMESH_START_TIMEOUT && newest != before) limit->NoteProgress();
-    if (limit->IsOver() || (!plan_.streams() && ++failures >= kTriesForRoundedMax)) {
+    ++tries.count;
+    const NextTry next = DecideNextTry(setback, tries);
+    if (limit->IsOver() || !next.again) {
       return {WEIGHTMESH_START_TIMEOUT,
               "no other replica has sent its weights, which it does in its next round (" +
                   status.message + "): look whether they train, or raise start_timeout_ms"};
     }
-    patience = std::min(2 * patience, kDonorPatienceMax);
-    std::this_thread::sleep_for(kRetryPause);
+    patience = std::max(patience, next.patience);  // the donor's steps stay as long as they are
+    std::this_thread::sleep_for(next.pause);
   }
   return {};
 }

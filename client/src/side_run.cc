@@ -37,7 +37,8 @@ std::string SideRunId(const AttachPlan& plan, const char* purpose,
 }
 
 SideMeeting JoinMeeting(const AttachPlan& plan, uint64_t donor, uint64_t ticket) {
-  return {SideRunId(plan, "join", {ticket}), 2, std::chrono::seconds(10), donor, ticket};
+  return {SideRunId(plan, "join", {ticket}), 2, std::chrono::seconds(10), donor, ticket,
+          attach::kWeightsTransfer};
 }
 
 uint64_t NewTicket(uint32_t window) {
@@ -67,7 +68,7 @@ weightmesh_options SideRun::Options() {
   options.counts_steps = options.is_transfer = 1;
   options.seed = meeting_.ticket;
   options.guest = meeting_.guest;
-  if (meeting_.guest != 0) options.settings = attach::kWeightsTransfer;
+  options.settings = meeting_.settings;
   if (ends_wait_ == nullptr) return options;
   options.progress = [](const char*, void* side) {
     return static_cast<SideRun*>(side)->ends_wait_() ? 1 : 0;
@@ -95,10 +96,22 @@ Status SideRun::Copy(std::span<float> window, bool holds) {
   options.allow_different_init = WEIGHTMESH_COPY_FIRST;
   options.start_step = holds ? 1 : 0;
   if (Status status = Attach(options, window); !status.ok()) return status;
+  Status status = CheckHolder();
+  Leave();
+  return status;
+}
+
+Status SideRun::OpenWithCopy(std::span<float> window, uint64_t rank) {
+  weightmesh_options options = Options();
+  options.allow_different_init = WEIGHTMESH_COPY_FIRST;
+  options.start_step = rank;
+  return Attach(options, window);
+}
+
+Status SideRun::CheckHolder() {
   weightmesh_totals totals = {};
   (void)attachment_->Stats(&totals);
-  Leave();
-  return totals.step == 1 ? Status{} : Alone("the replica that had the weights is gone");
+  return totals.step == 1 ? Status{} : Alone("the replica that had the values is gone");
 }
 
 Status SideRun::Open(std::span<float> window) {

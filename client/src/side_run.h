@@ -1,9 +1,10 @@
-// SideRun: a short run beside a replica's own, which moves one window of the model in fp32. Used by
-// one thread, except for Cut.
+// SideRun: a short run beside a replica's own, which moves one window of exact weights or of
+// other state. Used by one thread, except for Cut.
 //
 // Slots that are rounded, or hold only a fragment, cannot give a replica the exact weights of
 // another. So a start, a join and a consensus go by side runs, which are transfers
-// (weightmesh_options.is_transfer). A window at a time needs little memory.
+// (weightmesh_options.is_transfer). So does a transfer of state (transfer.h). A window at a time
+// needs little memory.
 #pragma once
 
 #include <chrono>
@@ -23,6 +24,9 @@ namespace weightmesh::client {
 
 class Attachment;
 
+// Replicas that have just met in another run wait so long for each other.
+constexpr std::chrono::milliseconds kMeetingPatience{15'000};
+
 // Into how many windows a model is cut for a copy, and for a mean. Each costs a few round trips.
 uint32_t CopyWindows(uint64_t parameters);
 uint32_t MeanWindows(uint64_t parameters);
@@ -32,9 +36,10 @@ struct SideMeeting {
   std::string run_id;
   uint32_t replicas = 2;
   std::chrono::milliseconds patience{};  // for the others, and then for the next data
-  // Of an attach::kWeightsTransfer.
+  // The replica that is invited, and the number that it sees.
   uint64_t guest = 0;
   uint64_t ticket = 0;
+  const char* settings = nullptr;  // attach::kWeightsTransfer, if it is invited to send weights
 };
 
 // The run_id of a side run of `plan`'s run. `numbers` tell it from others of the same `purpose`.
@@ -56,6 +61,10 @@ class SideRun {
 
   // Meets the others, for any number of Average. `window` must outlive these.
   Status Open(std::span<float> window);
+  // The same, and gives all replicas the window of the one with the highest `rank`.
+  Status OpenWithCopy(std::span<float> window, uint64_t rank);
+  // After a copy: fails unless the window is from a replica of rank 1.
+  Status CheckHolder();
   // weightmesh_consensus over the window. Replicas with different `number` are never mixed.
   Status Average(uint32_t number, double epsilon, uint64_t timeout_ms,
                  weightmesh_agreement* result);

@@ -2,8 +2,9 @@
 weightmesh_python_tests(QUICK cadence curves launched_example library)
 weightmesh_python_tests(
   QUICK checkpoint_file counting exact_mean launcher launcher_words local_steps mesh outer_step own_checkpoint progress recorded restart streaming
+        transfer
   CI launcher_job launcher_supervisor sites slow_link
-  ALL sites_timing
+  ALL huge_state sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
   CI chaos checkpoint_module encoding examples group launcher_torchrun master_weights module outer_step_torch pitfalls

@@ -9,7 +9,8 @@ from ._state.handover import read_blob
 from ._native.progress import Progress
 from ._rates import Rates
 from ._native.replica import Result
-from ._state.transfer import TransferError
+from ._native.retry import Setback, Tries
+from ._native.transfer import TransferError
 
 _log = logging.getLogger("weightmesh")
 
@@ -18,7 +19,6 @@ _NO_EXCHANGE = Result(True)
 _SHARE_SECONDS = 0.5
 # After two steps the state knows which schedulers count steps. So these are always shared.
 _FIRST_SHARES = 3
-_ENTRIES_MAX = 3
 
 
 class Training:
@@ -59,7 +59,8 @@ class Training:
 
     def enter(self, step: int) -> None:
         self.progress.step = step
-        for entries_left in reversed(range(_ENTRIES_MAX)):
+        tries = Tries(Setback.FOUNDER_LOST)
+        while True:
             with self._weights.lent():
                 self._weights.hide_infinities()
                 result = self._replica.enter(self.progress)
@@ -68,7 +69,7 @@ class Training:
                 break
             except TransferError as error:  # a founder was lost
                 self._replica.leave()
-                if not entries_left:
+                if not tries.await_next():
                     raise RuntimeError(f"the founders could not copy their state: {error}") from None
         self._follow(result, in_step=False, stop=None)
         if self._local:

@@ -13,12 +13,10 @@ from typing import NamedTuple, Sequence
 
 from . import library as _library
 from .library import library
+from .retry import Setback, Tries
 
 _log = logging.getLogger("weightmesh")
 
-# A trainer may start a little before its daemon.
-_DAEMON_SECONDS = 60
-_DAEMON_PAUSE_SECONDS = 1
 # A replica that stays alone says so again after this time, if the reason has changed.
 _ALONE_SECONDS = 20
 
@@ -78,10 +76,9 @@ class Replica:
         replicas, this one waits for it, because the others cannot start without this one."""
         result = self._attach(library().weightmesh_enter, progress)
         if not result.in_mesh and self.options.replicas_min > 1:
-            _log.warning("%s; trying for %d s", _library.message(self._handle), _DAEMON_SECONDS)
-            end = time.monotonic() + _DAEMON_SECONDS
-            while not result.in_mesh and time.monotonic() < end:
-                time.sleep(_DAEMON_PAUSE_SECONDS)
+            _log.warning("%s; the run needs this replica, so it waits for the daemon", _library.message(self._handle))
+            tries = Tries(Setback.NO_DAEMON)
+            while not result.in_mesh and tries.await_next():
                 result = self._attach(library().weightmesh_enter, progress)
         self._settle(_library.OK if result.in_mesh else _library.ALONE)
         has_copied = self.options.allow_different_init == _library.COPY_FIRST and result.start_id

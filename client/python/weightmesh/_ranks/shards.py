@@ -10,13 +10,10 @@ import torch.distributed as dist
 from .._native import library as _library
 from .._native.progress import Progress
 from .._native.replica import Replica, Result
+from .._native.retry import Setback, Tries
 
 _log = logging.getLogger("weightmesh")
 
-# The pause between two tries to come back, and the wait for the next data, as in the library.
-_PAUSE_SECONDS_MIN, _PAUSE_SECONDS_MAX, _PAUSE_FACTOR = 1, 10, 10
-_PATIENCE_MS = 30_000
-_JOINS_MAX = 5  # at the entry
 _IDLE_ROUNDS_MAX = 1024
 # A shard that has joined waits this long for the others before it takes part in one more round.
 _WAIT_SECONDS = 0.1
@@ -45,7 +42,7 @@ class ShardedReplica:
         self.on_all = weights.ranks.on_all
         self._rejoin_timeout_ms = options.original.rejoin_timeout_ms
         self._in_lockstep = options.mode in (0, _library.LOCKSTEP)
-        self._retry_at = 0.0
+        self._returns, self._retry_at = Tries(Setback.STILL_ALONE), 0.0
         self._shard = Replica(options, weights, waiting)
 
     def __getattr__(self, name):
@@ -63,10 +60,11 @@ class ShardedReplica:
                 result = results[self._weights.shard] if are_founders else result._replace(start_id=0)
             if result.in_mesh and not result.start_id:  # the run has started: all must join it at once
                 limits = self.options.start_timeout_ms, self.options.start_patience_ms
-                tries = (self._join(progress, *limits) for _ in range(_JOINS_MAX))
-                result = next((one for one in tries if one.in_mesh), None)
-                if result is None:
-                    raise RuntimeError("the shards could not join their runs together: the log says why")
+                tries, result = Tries(Setback.SHARDS_APART), self._join(progress, *limits)
+                while not result.in_mesh:
+                    if not tries.await_next():
+                        raise RuntimeError("the shards could not join their runs together: the log says why")
+                    result = self._join(progress, *limits)
         except BaseException:  # Ctrl-C as well
             self.leave()
             raise
@@ -80,10 +78,10 @@ class ShardedReplica:
         began = time.monotonic()
         if self.on_all(lambda: began < self._retry_at)[0]:
             return _ALONE
-        joined = self._join(progress, self._rejoin_timeout_ms, _PATIENCE_MS)
+        joined = self._join(progress, self._rejoin_timeout_ms, self._returns.next.patience_ms)
         if not joined.in_mesh:
-            pause = _PAUSE_FACTOR * (time.monotonic() - began)
-            self._retry_at = time.monotonic() + min(max(pause, _PAUSE_SECONDS_MIN), _PAUSE_SECONDS_MAX)
+            self._returns.note_failure(time.monotonic() - began)
+            self._retry_at = time.monotonic() + self._returns.next.pause_ms / 1000
             return _ALONE
         result = self._exchange(_progress_of(joined))
         return result._replace(rejoined=joined.rejoined) if result.in_mesh else joined._replace(in_mesh=False)

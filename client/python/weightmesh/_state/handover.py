@@ -1,34 +1,28 @@
 """Handover: how a replica gets what is not mixed: `state`, buffers and frozen parameters.
 
-Small state lies in the replica's blob, which is always ready. Everything else goes by a Transfer:
+Small state lies in the replica's blob, which is always ready. Everything else goes by a transfer:
 among all replicas after a start and a consensus, and from one replica to one that joins.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 import logging
 import secrets
 import struct
 import threading
-from time import monotonic
 from typing import Any
 
-from .._native import library as _library
-from .packing import Packed
-from .parts import State
-from .transfer import STATE, Transfer, TransferError
 from .._model.weights import Weights
+from .._native import library as _library
+from .._native.retry import Setback, Tries
+from .._native.transfer import Transfer, TransferError
+from .packing import STATE, Packed
+from .parts import State
 
 _log = logging.getLogger("weightmesh")
 
-# A joiner waits this long for a replica's next step, and twice as long each further time.
-_GUEST_SECONDS_MIN = 4.0
-_GUEST_SECONDS_MAX = 120.0
-# It waits this long for any replica's blob. Trainers in other languages may have none.
-_BLOB_SECONDS = 10.0
-# Replicas wait this long for each other, and as long again for each GB that they must checksum.
-_ALL_SECONDS = 15.0
 _SCORE, _COURSE = ".score", ".course"  # no tensor has these names
 
 
@@ -38,8 +32,7 @@ class Handover:
         self._weights = weights
         self._state = state
         self._fetched: dict[str, Any] = {}
-        self._guest_seconds = _GUEST_SECONDS_MIN
-        self._lacks_blob_since: float | None = None
+        self._for_blob, self._for_donor = Tries(Setback.NO_BLOB), Tries(Setback.NO_DONOR)
         self._served_ticket = 0
         self.best_score: float | None = None  # the winner's in the last `take_best`
 
@@ -56,12 +49,26 @@ class Handover:
         if ticket in (0, self._served_ticket) or self._weights.holders.rank > 0:
             return
         self._served_ticket = ticket
-        values = self._pack(self._weights.unmixed(), is_snapshot=True)
-        values[STATE] = Packed(self._state.for_transfer(only_large=True), is_snapshot=True)
-        transfer = Transfer(
-            self._options, f"{ticket:x}", 2, 1, _patience(values), ticket, own_id, False
-        )
-        threading.Thread(target=_send, args=(transfer, values), name="weightmesh").start()
+        values = {**self._weights.unmixed(), STATE: self._state.for_transfer(only_large=True)}
+        try:
+            # Frozen parameters may be most of the model, and stay as they are.
+            packed = Packed(values, may_change=values.keys() - self._weights.frozen_names)
+        except (MemoryError, RuntimeError) as error:  # PyTorch raises the second
+            _log.warning("a replica that joins needs a copy of the state, which failed: %r", error)
+            return
+        options = _library.Options.from_buffer_copy(self._options)
+        options.progress = _library.PROGRESS()  # it is for the trainer's thread
+        meeting = Transfer(meeting=ticket, replicas=2, guest=own_id, rank=1)
+        thread = threading.Thread(target=self._send, args=(packed, meeting, options))
+        thread.name = "weightmesh"
+        thread.start()
+
+    def _send(self, packed: Packed, meeting: Transfer, options: _library.Options) -> None:
+        """The thread holds `self`, which keeps the texts of `options` alive."""
+        try:
+            packed.transfer(meeting, options)
+        except TransferError as error:  # the joiner asks again
+            _log.info("a replica that joins has not got the state: %s", error)
 
     # --- a replica that joins ---
 
@@ -70,26 +77,21 @@ class Handover:
         self._fetched = {}
         told = read_blob(blob)
         if told is None:
-            self._lacks_blob_since = self._lacks_blob_since or monotonic()
             needs_blob = self._weights.has_unmixed or not self._state.is_empty
-            return not needs_blob or monotonic() > self._lacks_blob_since + _BLOB_SECONDS
-        self._lacks_blob_since = None
+            return not needs_blob or not self._for_blob.note_failure()
+        self._for_blob = Tries(Setback.NO_BLOB)
         if not self._weights.has_unmixed and not told["state"]["large"]:
             return True
-        values = self._pack(self._weights.unmixed(), is_snapshot=False)
-        values[STATE] = Packed({}, is_snapshot=False)
-        ticket = secrets.randbits(63) | 1
-        transfer = Transfer(
-            self._options, f"{ticket:x}", 2, 0, self._guest_seconds, ticket, told["id"]
-        )
+        meeting = Transfer(meeting=secrets.randbits(63) | 1, replicas=2, guest=told["id"])
+        meeting.patience_ms = self._for_donor.next.patience_ms
+        packed = Packed({**self._weights.unmixed(), STATE: {}})
         try:
-            self._fetched = transfer.run(values, self._weights.device_mesh)
+            self._fetched = packed.transfer(meeting, self._options, self._weights.device_mesh)
         except TransferError as error:
-            self._guest_seconds = min(2 * self._guest_seconds, _GUEST_SECONDS_MAX)
-            if self._guest_seconds > 2 * _GUEST_SECONDS_MIN:
+            if self._for_donor.failures:
                 _log.warning("waits for the run's state, which comes after a step: %s", error)
-            return False
-        self._guest_seconds = _GUEST_SECONDS_MIN
+            return not self._for_donor.note_failure()
+        self._for_donor = Tries(Setback.NO_DONOR)
         return True
 
     def take(self, told: dict[str, Any] | None, step: int, in_step: bool) -> None:
@@ -126,12 +128,13 @@ class Handover:
             values[STATE] = self._state.for_transfer() if own_step == step else {}
             values[_COURSE] = course
         received = self._copy(name, replicas, own_step, values, takes_state=own_step < step)
-        state, course = received.pop(STATE, None), received.pop(_COURSE, course)
+        state = received.pop(STATE, None)
+        record: dict[str, Any] | None = received.pop(_COURSE, course)
         self._weights.take(received, may_differ)
         if own_step < step:
             with self._weights.masters_follow():
                 self._state.restore(state or {}, is_from_peer=True)
-        return course
+        return record
 
     def equalize(self, name: str, replicas: int) -> None:
         """After a consensus."""
@@ -150,17 +153,12 @@ class Handover:
         self, name: str, replicas: int, rank: int, values: dict[str, Any], takes_state: bool = True
     ) -> dict[str, Any]:
         def run() -> dict[str, Any]:
-            packed = self._pack(values, is_snapshot=False)
-            transfer = Transfer(self._options, name, replicas, rank, _patience(packed))
-            return transfer.run(packed, self._weights.device_mesh, takes_state)
+            number = int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "little") | 1
+            meeting = Transfer(meeting=number, replicas=replicas, rank=rank)
+            device_mesh = self._weights.device_mesh
+            return Packed(values).transfer(meeting, self._options, device_mesh, takes_state)
 
-        received: dict[str, Any] = self._weights.holders.on_first(run)
-        return received
-
-    def _pack(self, values: dict[str, Any], is_snapshot: bool) -> dict[str, Packed]:
-        # Frozen parameters may be most of the model, and stay as they are.
-        frozen = self._weights.frozen_names
-        return {k: Packed(value, is_snapshot and k not in frozen) for k, value in values.items()}
+        return self._weights.holders.on_first(run)
 
 
 def read_blob(blob: bytes) -> dict[str, Any] | None:
@@ -170,17 +168,6 @@ def read_blob(blob: bytes) -> dict[str, Any] | None:
         return told if {"id", "step", "state"} <= told.keys() else None
     except (ValueError, AttributeError):
         return None
-
-
-def _patience(values: dict[str, Packed]) -> float:
-    return _ALL_SECONDS * (1 + sum(value.size for value in values.values()) / 1e9)
-
-
-def _send(transfer: Transfer, values: dict[str, Packed]) -> None:
-    try:
-        transfer.run(values)
-    except TransferError as error:  # the joiner asks again
-        _log.info("a replica that joins has not got the state: %s", error)
 
 
 def _rank(score: float | None) -> int:

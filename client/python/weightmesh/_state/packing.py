@@ -1,84 +1,123 @@
-"""Values with large tensors as bytes and back: JSON (encoding.py), then the tensors' memory."""
+"""Named values as the parts of a transfer, and back.
+
+A name decides the part. A part is a row of values, and each value is the length of its JSON text
+(encoding.py), that text, and the memory of its tensors.
+"""
 
 from __future__ import annotations
 
 import ctypes
 import json
+import math
 import struct
 import zlib
-from typing import Any, Iterator
+from typing import Any, Container, Iterator, Mapping
 
+from .._native import library as _library
+from .._native.transfer import Transfer
 from .encoding import decode, encode
 from .values import is_tensor, torch_dtype
 
+# The name of the value that has a part to itself, so that a replica can do without it.
+STATE = ""
+_PARTS = 1024
 _LENGTH = struct.Struct("<Q")
 
 
 class Packed:
-    """A value, ready to be written. With `is_snapshot` it may change meanwhile; that costs a copy.
+    """Values that are ready for a transfer. Those named in `may_change` are copied at once."""
 
-    Raises TypeError if the value cannot be sent.
-    """
+    def __init__(self, values: Mapping[str, Any], may_change: Container[str] = ()) -> None:
+        self._names = list(values)
+        self._parts: list[list[Any]] = [[] for _ in range(_PARTS)]  # texts and arrays
+        for name in sorted(values):
+            self._parts[_part_of(name)] += _pack(name, values[name], name in may_change)
 
-    def __init__(self, value: Any, is_snapshot: bool) -> None:
-        self._arrays: list[Any] = []
-        self._is_snapshot = is_snapshot
-        self._text = json.dumps(encode(value, "a value", self._attach)).encode()
-        self.size = _LENGTH.size + len(self._text) + sum(map(_size, self._arrays))
+    def transfer(
+        self,
+        meeting: Transfer,
+        options: _library.Options,
+        device_mesh: Any = None,
+        takes_state: bool = True,
+    ) -> dict[str, Any]:
+        """The winner's values in the parts that differ here; None for a name that it lacks.
+        Tensors are on the CPU. Raises TransferError."""
+        sizes = [sum(map(_size, part)) for part in self._parts]
+        parts = meeting.run(options, sizes, self._pieces, lambda part: takes_state or part > 0)
+        received = {name: None for name in self._names if _part_of(name) in parts}
+        while parts:
+            reader = _Reader(parts.popitem()[1])
+            while reader.rest:
+                (length,) = _LENGTH.unpack(reader.take(_LENGTH.size))
+                text = json.loads(bytes(reader.take(length)))
+                received.update([decode(text, reader.take_array, device_mesh)])
+        return received
 
-    def _attach(self, array: Any) -> list[Any]:
-        if is_tensor(array):
-            array = array.detach().to("cpu", copy=True) if self._is_snapshot else array.detach()
-        elif self._is_snapshot:
-            array = array.copy()
-        self._arrays.append(array)
-        return [is_tensor(array), str(array.dtype).rpartition(".")[2], list(array.shape)]
-
-    def pieces(self) -> Iterator[memoryview]:
-        """The bytes. Each piece is valid until the next one is asked for."""
-        yield memoryview(_LENGTH.pack(len(self._text)) + self._text)
-        for array in self._arrays:
-            if is_tensor(array):
-                dense = array.cpu().resolve_conj().contiguous()
+    def _pieces(self, part: int) -> Iterator[memoryview]:
+        """Each piece is valid until the next one is asked for."""
+        for item in self._parts[part]:
+            if isinstance(item, memoryview):
+                yield item
             else:
-                dense = array if array.flags.c_contiguous else array.copy()
-            yield _memory(dense)
-
-    def checksum(self, before: int) -> int:
-        for piece in self.pieces():
-            before = zlib.crc32(piece, before)
-        return before
+                dense = item.cpu().resolve_conj().contiguous() if is_tensor(item) else item.ravel()
+                yield _memory(dense)
 
 
-def unpack(data: memoryview, device_mesh: Any) -> tuple[Any, memoryview]:
-    """The value at the beginning of `data`, and the bytes behind it. Tensors are on the CPU."""
-    end = _LENGTH.size + _LENGTH.unpack_from(data)[0]
-    encoded = json.loads(bytes(data[_LENGTH.size : end]))
+class _Reader:
+    """Goes through the bytes of another replica, which it does not trust."""
 
-    def detach(description: list[Any]) -> Any:
-        nonlocal end
-        for_torch, dtype, shape = description
+    def __init__(self, data: bytearray) -> None:
+        self.rest = memoryview(data)
+
+    def take(self, size: int) -> memoryview:
+        if not 0 <= size <= len(self.rest):
+            raise ValueError("another replica's state is cut short: give all the same release")
+        taken, self.rest = self.rest[:size], self.rest[size:]
+        return taken
+
+    def take_array(self, description: list[Any]) -> Any:
+        for_torch, name, shape = description
         array: Any
         if for_torch:
             import torch
 
-            array = torch.empty(shape, dtype=torch_dtype(dtype), device="cpu")
+            one = torch.empty(0, dtype=torch_dtype(name), device="cpu")
+            is_numbers, data = (
+                not one.is_quantized,
+                self.take(math.prod(shape) * one.element_size()),
+            )
+            array = one.new_empty(shape)
         else:
             import numpy
 
+            dtype = numpy.dtype(name)
+            is_numbers, data = dtype.kind in "biufcSU", self.take(math.prod(shape) * dtype.itemsize)
             array = numpy.empty(shape, dtype)
-            if array.dtype.hasobject:
-                raise ValueError("an array of objects cannot be received")
-        _memory(array)[:] = data[end : end + _size(array)]
-        end += _size(array)
+        if not is_numbers:  # the bytes of objects would be addresses
+            raise ValueError(f"another replica has sent an array of type {name}")
+        _memory(array)[:] = data
         return array
 
-    value = decode(encoded, detach, device_mesh)
-    return value, data[end:]
+
+def _pack(name: str, value: Any, may_change: bool) -> list[Any]:
+    arrays = []
+
+    def attach(array: Any) -> list[Any]:
+        if may_change:
+            array = array.to("cpu", copy=True) if is_tensor(array) else array.copy()
+        arrays.append(array)
+        return [is_tensor(array), str(array.dtype).rpartition(".")[2], list(array.shape)]
+
+    text = json.dumps(encode([name, value], name, attach)).encode()
+    return [memoryview(_LENGTH.pack(len(text)) + text), *arrays]
 
 
-def _size(array: Any) -> int:
-    return int(array.numel() * array.element_size() if is_tensor(array) else array.nbytes)
+def _part_of(name: str) -> int:
+    return 0 if name == STATE else 1 + zlib.crc32(name.encode()) % (_PARTS - 1)
+
+
+def _size(item: Any) -> int:
+    return int(item.numel() * item.element_size() if is_tensor(item) else item.nbytes)
 
 
 def _memory(dense: Any) -> memoryview:

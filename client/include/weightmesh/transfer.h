@@ -1,0 +1,70 @@
+/* transfer.h: copies state other than the weights between replicas, such as an optimizer's.
+ *
+ * The state consists of numbered parts, and each part is a row of bytes of any length. One replica
+ * wins, and the others get its parts where their own differ. Equal parts are not sent. The bytes go
+ * through the daemons as weights do, one window at a time, so a transfer needs little memory.
+ *
+ * Among all replicas, after a start or a consensus: each calls weightmesh_transfer_state with the
+ * same `meeting`, such as weightmesh_joined.start_id.
+ *
+ * To a replica that joins: each trainer puts its weightmesh_totals.id into its blob. In
+ * options.prepare_join the joiner calls weightmesh_transfer_state with that id as `guest`, rank 0,
+ * and a random `meeting`. The other trainer then finds that number in weightmesh_totals.invitation.
+ * It makes the same call with rank 1, best on a thread of its own and from a copy of its state.
+ */
+#ifndef WEIGHTMESH_TRANSFER_H_
+#define WEIGHTMESH_TRANSFER_H_
+
+#include "weightmesh.h"
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+
+#define WEIGHTMESH_PARTS_MAX 4096
+
+/* NOLINTBEGIN(modernize-use-using): this is C. */
+
+/* 0 selects the default, which is given in brackets. */
+typedef struct weightmesh_transfer {
+  size_t struct_size;
+
+  /* These must be the same on all replicas of the transfer: */
+  uint64_t meeting;      /* not 0; tells this transfer from all others of the run */
+  uint64_t replicas;     /* how many take part, 2 to 4096 */
+  uint64_t guest;        /* as in weightmesh_options [nobody is invited] */
+  uint64_t parts;        /* 1 to WEIGHTMESH_PARTS_MAX */
+  uint64_t window_bytes; /* a multiple of 4, at most 1 GiB [32 MiB] */
+
+  /* The highest rank wins, and among equals the lowest replica_name. At most 2^61. */
+  uint64_t rank;
+  uint64_t patience_ms;  /* for the others to come [15 s, and as much again for each GB] */
+  const uint64_t* sizes; /* the bytes of each of this replica's parts */
+
+  /* The call uses these on its own thread. It goes through a part in order, from offset 0 on, and
+   * reads it at most twice. If `read` or `write` returns another value than 0, the call ends. */
+  int (*read)(uint64_t part, uint64_t offset, void* to, size_t bytes, void* context);
+  /* The winner's part differs, and has `size` bytes. Returns 1 to get it, or 0 to do without. */
+  int (*wants)(uint64_t part, uint64_t size, void* context);
+  int (*write)(uint64_t part, uint64_t offset, const void* from, size_t bytes, void* context);
+  void* context;
+} weightmesh_transfer;
+
+/* NOLINTEND(modernize-use-using) */
+
+/* Takes part in a transfer, and blocks until it is over. Of `options` it uses socket_path, run_id,
+ * replica_name and progress. It needs no handle, so any thread may call it.
+ *
+ * WEIGHTMESH_OK: every part that this replica wants is written whole, and matches the winner's
+ * checksum. After any other status what was written must not be used, and `message` has the cause,
+ * cut to `message_bytes` with its final 0. `message` may be NULL. WEIGHTMESH_INTERRUPTED: a
+ * callback has ended the call. */
+WEIGHTMESH_API weightmesh_status weightmesh_transfer_state(const weightmesh_options* options,
+                                                           const weightmesh_transfer* transfer,
+                                                           char* message, size_t message_bytes);
+
+#ifdef __cplusplus
+}
+#endif
+
+#endif /* WEIGHTMESH_TRANSFER_H_ */

@@ -1,0 +1,55 @@
+"""The library's policy of when to try again to get into a run, as retry.h declares it."""
+
+from __future__ import annotations
+
+import ctypes
+import enum
+import time
+
+from .library import library
+
+
+class Setback(enum.IntEnum):
+    """Those of weightmesh_setback that this package meets."""
+
+    NO_DAEMON = 1
+    STILL_ALONE = 4
+    FOUNDER_LOST = 5
+    SHARDS_APART = 6
+    NO_BLOB = 7
+    NO_DONOR = 8
+
+
+class Retry(ctypes.Structure):
+    """weightmesh_retry"""
+
+    _fields_ = [(k, ctypes.c_uint64) for k in ("struct_size", "again", "pause_ms", "patience_ms")]
+
+
+class Tries:
+    """Counts the failures in a row of one kind. `next` is the library's decision after them."""
+
+    def __init__(self, setback: Setback) -> None:
+        self.failures = 0
+        self.next = Retry(ctypes.sizeof(Retry))
+        self._setback = setback
+        self._first_failure = 0.0
+        self._ask(0, 0)
+
+    def note_failure(self, seconds: float = 0) -> bool:
+        """The last try took so long. Returns whether another one follows."""
+        now = time.monotonic()
+        self._first_failure = self._first_failure if self.failures else now
+        self.failures += 1
+        self._ask(now - self._first_failure, seconds)
+        return bool(self.next.again)
+
+    def await_next(self) -> bool:
+        """The same, and makes the pause."""
+        if self.note_failure():
+            time.sleep(self.next.pause_ms / 1000)
+        return bool(self.next.again)
+
+    def _ask(self, elapsed: float, seconds: float) -> None:
+        numbers = map(ctypes.c_uint64, (self.failures, int(1000 * elapsed), int(1000 * seconds)))
+        library().weightmesh_next_try(int(self._setback), *numbers, ctypes.byref(self.next))
