@@ -6,6 +6,8 @@ import torch
 
 from meshes import MeshTest
 
+from weightmesh._state.parts import State
+
 torch.set_num_threads(1)
 
 
@@ -161,6 +163,16 @@ class Optimizers(MeshTest):
                 for _ in range(10):
                     step_late()
         self.assertEqual(found, {round: expected[round] for round in found})
+
+    def test_a_joiner_knows_after_the_first_step_how_far_a_wrapper_moves(self):
+        optimizers = [torch.optim.SGD([torch.zeros(1)], 1) for _ in range(2)]
+        first, late = (Wrapper(torch.optim.lr_scheduler.StepLR(sgd, 9)) for sgd in optimizers)
+        sender = State({"s": first})
+        optimizers[0].step()
+        first.step()
+        sender.watch()
+        State({"s": late}).load(sender.dump(in_step=True), {}, steps_since=3, in_step=False)
+        self.assertEqual(late.inner.last_epoch, 8)
 
     def test_rates_that_differ_and_weights_of_the_optimizer_are_told_once(self):
         def work(mesh, model):

@@ -30,8 +30,7 @@ class State:
                     "load_state_dict, as a learning rate scheduler has them"
                 )
             encode(part.state_dict(), f"state[{name!r}]", lambda _: 0)
-        inner = {name: unwrap(part) for name, part in self._parts.items()}
-        self._schedules = {k: Schedule(part) for k, part in inner.items() if Schedule.fits(part)}
+        self._schedules = {k: Schedule(part) for k, part in self._parts.items() if Schedule.fits(unwrap(part))}
         self._large = []  # the names of parts that have outgrown the blob
         self._told_unfit = set()
         self.is_empty = not self._parts

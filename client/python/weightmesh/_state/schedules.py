@@ -9,9 +9,10 @@ _WRAPPERS_MAX = 3
 class Schedule:
     """Watches one scheduler, because only the trainer knows whether it counts steps or epochs."""
 
-    def __init__(self, scheduler):
-        self._scheduler = scheduler
-        self._seen = scheduler.last_epoch
+    def __init__(self, part):
+        self._scheduler = unwrap(part)
+        self._is_wrapped = self._scheduler is not part
+        self._seen = self._scheduler.last_epoch
         self._rate = 0.0
         self._rated = None  # the scheduler's count when it had that rate
         self._is_rising = False
@@ -33,7 +34,8 @@ class Schedule:
     def watch(self) -> None:
         """Call it in each step."""
         has_moved = self._scheduler.last_epoch != self._seen
-        if has_moved and self.lag is not None:
+        # Before its first step a trainer may have moved the scheduler by hand, to mesh.steps.
+        if has_moved and (self.lag is not None or self._is_wrapped):
             self._stride = max(int(self._scheduler.last_epoch - self._seen), 1)
         self._seen = self._scheduler.last_epoch
         if self.lag is None:
