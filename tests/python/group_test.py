@@ -226,6 +226,16 @@ class GroupTest(GroupsTest):
 
         self.assertEqual(self.run_groups(work, groups=2), [[[5, 10, 15]] * 2] * 2)
 
+    def test_a_group_that_is_alone_does_not_send_its_model_between_the_ranks(self):
+        def work(group, rank):
+            with self.mesh(torch.nn.Linear(2, 2), "r", group=dist.group.WORLD) as mesh:
+                with mock.patch.object(dist, "broadcast", wraps=dist.broadcast) as broadcast:
+                    mesh.step()
+                return mesh.status, mesh.steps, broadcast.call_count
+
+        self.daemon.kill()
+        self.assertEqual(self.run_groups(work, groups=1), [[("alone", 1, 0)] * 2])
+
     def test_the_arguments_of_rank_0_count_and_only_rank_0_logs(self):
         def work(group, rank):
             options = dict(local_steps=5, local_steps_from=0, start_step=10) if rank == 0 else {}

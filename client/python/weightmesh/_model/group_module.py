@@ -39,6 +39,9 @@ class GroupWeights(ModuleWeights):
 
     def store(self) -> None:
         super().store()
+        was_unchanged, self.is_unchanged = self.is_unchanged, False
+        if was_unchanged:
+            return
         whole = [(k, 0, 0) for k in range(len(self._values))]
         views = []
         for k, begin, end in whole if self.written is None else self.ranks.on_first(self._parts):

@@ -33,6 +33,7 @@ class Weights:
     optimizers = None  # Optimizers, of a PyTorch module
     has_unmixed = False
     frozen_names = ()
+    is_unchanged = False  # the caller says so between `load` and `store`: no other rank needs them
 
     def __init__(self, tensors: Sequence[Tensor]):
         if not tensors:

@@ -20,7 +20,7 @@ class GroupReplica:
 
     def __init__(self, options: _library.Options, weights: Weights, waiting: Waiting) -> None:
         self._own = Replica(options, weights, waiting)
-        self._ranks = weights.ranks
+        self._weights, self._ranks = weights, weights.ranks
         self.on_all = weights.ranks.on_all
         self._replicas = 0
 
@@ -31,7 +31,12 @@ class GroupReplica:
         return self._call(lambda: self._own.enter(progress))
 
     def exchange(self, progress: Progress) -> Result:
-        return self._call(lambda: self._own.exchange(progress))
+        was_alone = self._own.status != "training"
+        result = self._call(lambda: self._own.exchange(progress))
+        stays_alone = was_alone and not result.in_mesh and not result.round
+        has_changed = result.rejoined or result.healed
+        self._weights.is_unchanged = (stays_alone or result.in_flight) and not has_changed
+        return result
 
     def agree(self, progress: Progress, epsilon: float | None, seconds: float | None) -> Result:
         return self._call(lambda: self._own.agree(progress, epsilon, seconds))
