@@ -55,7 +55,8 @@ class Mesh:
 
     Args:
       model: a torch.nn.Module, or a mapping from names to float32 NumPy arrays. The mesh changes it
-        in place. If it is sharded by FSDP2, all of its ranks make the Mesh, and are one replica.
+        in place. If it is sharded by FSDP2, all of its ranks make the Mesh, and are one replica. Arrays
+        with names such as "bn.running_var", "moving_mean" or "batch_stats/bn/mean" are statistics.
       run_id: names the training job; no other job may use it. Default: WEIGHTMESH_RUN_ID, or the
         job's name from Slurm or torchrun.
       replica_name: unique in the run. Default: the host's name and LOCAL_RANK.
@@ -76,7 +77,7 @@ class Mesh:
         function that returns the copy of a parameter, or None while it has none.
       group: a torch.distributed.ProcessGroup whose ranks are one replica, such as the processes of
         DistributedDataParallel inside a node. Rank 0 exchanges, and all ranks get its weights, equal
-        bit for bit. All of them make the Mesh, and call `step` and `consensus`.
+        bit for bit. All of them make the Mesh, and call `step`, `consensus`, `save` and `take_best`.
       frozen: also mix parameters that do not require gradients. By default they are only made equal,
         like buffers: at the start, at a join and in a consensus.
       local: names of parameters, buffers or submodules that each replica keeps for itself. `*`
