@@ -202,13 +202,14 @@ class StateTransfer {
       return status;
     }
     for (const auto& [part, offset, at, count] : pieces) {
-      if (roles_[part] != Role::kWants) continue;
       if (offset == 0) XXH3_64bits_reset(&hash_);
       XXH3_64bits_update(&hash_, bytes + at, count);
       if (offset + count == sizes_[part] && XXH3_64bits_digest(&hash_) != checksums_[part]) {
-        return Alone("part " + std::to_string(part) +
-                     " of the state has changed on its way: its holder must send a copy of it");
+        return {has_won_ ? WEIGHTMESH_INVALID : WEIGHTMESH_ALONE,
+                "part " + std::to_string(part) +
+                    " of the state has changed during the transfer: the winner must send a copy"};
       }
+      if (roles_[part] != Role::kWants) continue;
       if (given_.write(part, offset, bytes + at, count, given_.context) != 0) {
         return EndedBy("write");
       }

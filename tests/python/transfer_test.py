@@ -11,7 +11,7 @@ import numpy
 from meshes import SECONDS_MAX, MeshTest, in_threads
 
 from weightmesh._native import library as _library
-from weightmesh._native.transfer import Transfer, TransferError
+from weightmesh._native.transfer import InvalidTransfer, Transfer, TransferError
 from weightmesh._state.packing import STATE, Packed
 
 
@@ -64,14 +64,11 @@ class Bytes(TransferTest):
         versions = iter([b"first", b"later"])
 
         def work(k):
-            if k == 0:
-                return self.take_part(
-                    0, [b"first"], read=lambda _: iter([memoryview(next(versions))])
-                )
-            with self.assertRaisesRegex(TransferError, "part 0 of the state has changed"):
-                self.take_part(1, [b""])
+            with self.assertRaisesRegex(TransferError, "part 0 of the state has changed") as caught:
+                self.take_part(k, [b"" if k else b"first"], read=lambda _: iter([next(versions)]))
+            return type(caught.exception)
 
-        in_threads(work, 0, 1)
+        self.assertEqual(in_threads(work, 0, 1), [InvalidTransfer, TransferError])
 
     def test_an_error_of_a_callback_ends_the_call_and_is_raised(self):
         def work(k):

@@ -70,6 +70,14 @@ class WholeModel(MeshTest):
         self.assertEqual(adams[1].param_groups[0]["lr"], 0.01)
         torch.testing.assert_close(adams[1].state[late.trained], adams[0].state[first.trained])
 
+    def test_after_a_join_although_a_frozen_parameter_changes_all_the_time(self):
+        first, late = Model(1), Model(2)
+        first.frozen.data, late.frozen.data = torch.ones(9), torch.zeros(9)
+        mesh = self.mesh(first, "first")
+        with mesh, self.meanwhile(mesh.step), self.meanwhile(lambda: first.frozen.data.add_(1)):
+            self.mesh(late, "late").leave()
+        self.assertGreaterEqual(float(late.frozen.min()), 1)
+
     def test_a_frozen_tensor_of_another_shape_is_named(self):
         models = [Model(1), Model(1)]
         models[1].frozen.data = torch.zeros(4)

@@ -58,7 +58,8 @@ typedef struct weightmesh_transfer {
  * WEIGHTMESH_OK: every part that this replica wants is written whole, and matches the winner's
  * checksum. After any other status what was written must not be used, and `message` has the cause,
  * cut to `message_bytes` with its final 0. `message` may be NULL. WEIGHTMESH_INTERRUPTED: a
- * callback has ended the call. */
+ * callback has ended the call. WEIGHTMESH_INVALID: an argument is wrong, or a part of this
+ * replica has changed during the call. */
 WEIGHTMESH_API weightmesh_status weightmesh_transfer_state(const weightmesh_options* options,
                                                            const weightmesh_transfer* transfer,
                                                            char* message, size_t message_bytes);

@@ -253,6 +253,8 @@ _FUNCTIONS = {
     "weightmesh_stats": [_HANDLE, ctypes.POINTER(Totals)],
     "weightmesh_leave": [_HANDLE],
     "weightmesh_detach": [_HANDLE],
+    "weightmesh_transfer_state": None,  # their modules pass typed arguments
+    "weightmesh_next_try": None,
 }
 
 _library = None

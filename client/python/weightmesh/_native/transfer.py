@@ -17,6 +17,10 @@ class TransferError(RuntimeError):
     """A replica did not come in time, or was lost."""
 
 
+class InvalidTransfer(TransferError):
+    """An argument is wrong, or this replica's values have changed during the transfer."""
+
+
 class Transfer(ctypes.Structure):
     """weightmesh_transfer. The caller sets who meets, and `run` sets the rest."""
 
@@ -50,7 +54,8 @@ class Transfer(ctypes.Structure):
         if parts.error is not None:
             raise parts.error
         if status != _library.OK:
-            raise TransferError(message.value.decode(errors="replace"))
+            kind = InvalidTransfer if status == _library.INVALID else TransferError
+            raise kind(message.value.decode(errors="replace"))
         return parts.received
 
 

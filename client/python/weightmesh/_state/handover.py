@@ -17,7 +17,7 @@ from typing import Any
 from .._model.weights import Weights
 from .._native import library as _library
 from .._native.retry import Setback, Tries
-from .._native.transfer import Transfer, TransferError
+from .._native.transfer import InvalidTransfer, Transfer, TransferError
 from .packing import STATE, Packed
 from .parts import State
 
@@ -34,6 +34,7 @@ class Handover:
         self._fetched: dict[str, Any] = {}
         self._for_blob, self._for_donor = Tries(Setback.NO_BLOB), Tries(Setback.NO_DONOR)
         self._served_ticket = 0
+        self._has_moving_frozen = False  # such as a teacher that averages its student
         self.best_score: float | None = None  # the winner's in the last `take_best`
 
     # --- a replica of the run ---
@@ -50,24 +51,24 @@ class Handover:
             return
         self._served_ticket = ticket
         values = {**self._weights.unmixed(), STATE: self._state.for_transfer(only_large=True)}
+        # Frozen parameters may be most of the model, and usually stay as they are.
+        constant = () if self._has_moving_frozen else self._weights.frozen_names
         try:
-            # Frozen parameters may be most of the model, and stay as they are.
-            packed = Packed(values, may_change=values.keys() - self._weights.frozen_names)
+            packed = Packed(values, may_change=values.keys() - constant)
         except (MemoryError, RuntimeError) as error:  # PyTorch raises the second
             _log.warning("a replica that joins needs a copy of the state, which failed: %r", error)
             return
         options = _library.Options.from_buffer_copy(self._options)
         options.progress = _library.PROGRESS()  # it is for the trainer's thread
         meeting = Transfer(meeting=ticket, replicas=2, guest=own_id, rank=1)
-        thread = threading.Thread(target=self._send, args=(packed, meeting, options))
-        thread.name = "weightmesh"
-        thread.start()
+        threading.Thread(None, self._send, "weightmesh", (packed, meeting, options)).start()
 
     def _send(self, packed: Packed, meeting: Transfer, options: _library.Options) -> None:
         """The thread holds `self`, which keeps the texts of `options` alive."""
         try:
             packed.transfer(meeting, options)
         except TransferError as error:  # the joiner asks again
+            self._has_moving_frozen |= isinstance(error, InvalidTransfer)
             _log.info("a replica that joins has not got the state: %s", error)
 
     # --- a replica that joins ---
