@@ -4,7 +4,7 @@
 #ifndef WEIGHTMESH_RETRY_H_
 #define WEIGHTMESH_RETRY_H_
 
-#include "weightmesh.h"
+#include "weightmesh/weightmesh.h"
 
 #ifdef __cplusplus
 extern "C" {

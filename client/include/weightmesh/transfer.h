@@ -15,7 +15,7 @@
 #ifndef WEIGHTMESH_TRANSFER_H_
 #define WEIGHTMESH_TRANSFER_H_
 
-#include "weightmesh.h"
+#include "weightmesh/weightmesh.h"
 
 #ifdef __cplusplus
 extern "C" {
