@@ -270,7 +270,9 @@ Status PlanNames(const weightmesh_options* given, AttachPlan* plan) {
   float value = 0;
   void* const data = &value;
   const weightmesh_tensor tensor = {"any", nullptr, 0, 0, 0, {}};
-  const weightmesh_weights weights = {sizeof weights, &data, 1, nullptr, 0};
+  weightmesh_weights weights = WEIGHTMESH_INIT(weightmesh_weights);
+  weights.data = &data;
+  weights.count = 1;
   Weights unused;
   return MakeAttachPlan(&options, &tensor, &weights, plan, &unused);
 }
