@@ -12,6 +12,14 @@ add_library(weightmesh_client_objects OBJECT
   src/base/host_mapping.cc
   src/base/status.cc
   src/base/version.cc
+  src/course/cadence.cc
+  src/course/course.cc
+  src/course/course_planning.cc
+  src/course/course_settings.cc
+  src/course/loss_curve.cc
+  src/course/pace.cc
+  src/course_driver.cc
+  src/course_functions.cc
   src/flat_weights.cc
   src/fragment_stream.cc
   src/handle_table.cc
@@ -117,8 +125,9 @@ set_target_properties(weightmesh PROPERTIES
 include(CMakePackageConfigHelpers)
 install(TARGETS weightmesh EXPORT weightmesh
         LIBRARY COMPONENT library NAMELINK_COMPONENT development)
-install(FILES include/weightmesh/arguments.h include/weightmesh/constants.h include/weightmesh/outer.h
-              include/weightmesh/retry.h include/weightmesh/transfer.h
+install(FILES include/weightmesh/arguments.h include/weightmesh/constants.h include/weightmesh/course.h
+              include/weightmesh/outer.h include/weightmesh/retry.h include/weightmesh/transfer.h
+              include/weightmesh/types.hpp
               include/weightmesh/weightmesh.h include/weightmesh/weightmesh.hpp
         DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/weightmesh COMPONENT development)
 set(cmake_folder ${CMAKE_INSTALL_LIBDIR}/cmake/weightmesh)

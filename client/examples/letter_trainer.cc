@@ -76,6 +76,7 @@ void AddMesh(const Options& options, const TrainingResult& result, JsonObject* j
   }
   json->Add("mode", JsonString(ModeName(options.mesh.mode)))
       .Add("first_round", std::to_string(result.first_round))
+      .Add("local_steps", std::to_string(result.local_steps))
       .Add("rejoins", std::to_string(result.rejoins))
       .Add("rounds_alone", std::to_string(result.rounds_alone))
       .Add("alone", JsonBool(result.alone))
@@ -154,7 +155,9 @@ void TrainEachAlone(const Options& options, const Split& split) {
 TrainingResult Train(const Options& options, const Split& split) {
   switch (options.method) {
     case Method::kMesh:
-      return TrainOnMesh(split, options.training, options.mesh);
+      return options.mesh.course.local_steps != 0
+                 ? TrainWithLocalSteps(split, options.training, options.mesh)
+                 : TrainOnMesh(split, options.training, options.mesh);
     case Method::kAllReduce:
       return TrainAllReduce(split, options.training);
     case Method::kUnfair:

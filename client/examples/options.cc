@@ -20,6 +20,7 @@ constexpr int64_t kMillisecondsMax = 3'600'000;
 constexpr int64_t kRoundDeadlineMsMin = 10;
 constexpr int64_t kSegmentsMax = 65536;
 constexpr int64_t kPeersMax = 4;
+constexpr int64_t kFragmentsMax = 256;
 constexpr int64_t kStalenessRoundsMax = 1024;
 
 const std::map<std::string, Method> kMethods = {{"mesh", Method::kMesh},
@@ -45,6 +46,7 @@ struct Words {
   std::string mode = "lockstep";
   std::string schedule = "hash_cycle";
   std::string wire = "fp32";
+  std::string local_steps;
   int64_t pace_ms = 0;
   int64_t stall_ms = 0;
   bool validate = false;
@@ -163,6 +165,44 @@ void AddMeshOptions(CLI::App& app, Options* options, Words* words) {
       ->group(group);
 }
 
+void AddLocalStepsOptions(CLI::App& app, Options* options, Words* words) {
+  MeshOptions& mesh = options->mesh;
+  const std::string group = "Slow links";
+  CLI::Option* const local_steps =
+      app.add_option("--local-steps", words->local_steps,
+                     "Exchange each weight only after so many optimizer steps; needs --fragments. "
+                     "auto: the fewest that the links allow. Without --fragments that takes 10 of "
+                     "them, and by default --wire mod4 and --peers 2")
+          ->check(CLI::IsMember({"auto"}) | CLI::Range(int64_t{1}, kRoundsMax))
+          ->group(group);
+  app.add_option("--fragments", mesh.fragments,
+                 "One of so many parts of the model is always on its way")
+      ->check(CLI::Range(int64_t{1}, kFragmentsMax))
+      ->needs(local_steps)
+      ->group(group);
+  app.add_option("--local-steps-from", mesh.course.local_steps_from,
+                 "The outer step begins after this step [240]")
+      ->check(CLI::Range(int64_t{0}, kRoundsMax))
+      ->needs(local_steps)
+      ->group(group);
+}
+
+// As Conflict.
+std::string ConflictOfLocalSteps(const CLI::App& app, const Options& options) {
+  const MeshOptions& mesh = options.mesh;
+  if (options.method != Method::kMesh || mesh.mode != WEIGHTMESH_LOCKSTEP || mesh.join) {
+    return "--local-steps needs --method mesh and --mode lockstep, and no --join";
+  }
+  const bool names_a_default = (app.count("--wire") > 0 && mesh.wire == WEIGHTMESH_FP32) ||
+                               (app.count("--peers") > 0 && mesh.peers == 1);
+  const bool is_auto = mesh.course.local_steps == WEIGHTMESH_LOCAL_STEPS_AUTO;
+  if (mesh.fragments == 0 && (!is_auto || names_a_default)) {
+    return "--local-steps with a number, with --wire fp32 or with --peers 1 needs --fragments: "
+           "give 10";
+  }
+  return "";
+}
+
 void AddFileOptions(CLI::App& app, Options* options, Words* words) {
   const std::string group = "Files";
   app.add_option("--data", options->data_file, "UCI letter-recognition.data")
@@ -228,7 +268,7 @@ std::string Conflict(const CLI::App& app, const Options& options) {
   if (options.all_replicas && !options.weights_file.empty()) {
     return "--weights holds one model: choose one replica with --replica";
   }
-  return "";
+  return options.mesh.course.local_steps != 0 ? ConflictOfLocalSteps(app, options) : "";
 }
 
 void Interpret(const Words& words, const CLI::App& app, Options* options) {
@@ -236,6 +276,11 @@ void Interpret(const Words& words, const CLI::App& app, Options* options) {
   options->mesh.mode = kModes.at(words.mode);
   options->mesh.schedule = kSchedules.at(words.schedule);
   options->mesh.wire = kWires.at(words.wire);
+  if (!words.local_steps.empty()) {
+    options->mesh.course.local_steps = words.local_steps == "auto"
+                                           ? WEIGHTMESH_LOCAL_STEPS_AUTO
+                                           : std::stoull(words.local_steps, nullptr, 0);
+  }
   options->mesh.seed = options->training.seed;
   options->score_on = words.validate ? ScoreOn::kValidation : ScoreOn::kTest;
   options->training.pace = std::chrono::milliseconds(words.pace_ms);
@@ -308,6 +353,7 @@ std::optional<Options> ParseCommandLine(int argc, const char* const* argv, int* 
       "letter_trainer");
   AddTrainingOptions(app, &options, &words);
   AddMeshOptions(app, &options, &words);
+  AddLocalStepsOptions(app, &options, &words);
   AddFileOptions(app, &options, &words);
   try {
     app.parse(argc, argv);

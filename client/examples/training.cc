@@ -109,6 +109,23 @@ void NoticeAlone(const weightmesh::Replica& replica, const weightmesh::RoundResu
   result->alone = replica.alone() && !result->drained;
 }
 
+// The library takes a name that is left empty from the launcher.
+void NameReplica(const TrainingOptions& options, MeshOptions* mesh) {
+  if (options.name.empty()) mesh->replica_name = "replica-" + std::to_string(options.replica);
+  mesh->replicas_min = static_cast<uint32_t>(options.replicas);
+  mesh->progress = [&options, told = std::string()](const char* message) mutable {
+    if (told != message) options.on_notice(told = message);
+    return false;
+  };
+}
+
+void Report(const Progress& progress, weightmesh::Replica* replica, RoundLog* log) {
+  replica->Report("loss", progress.loss);
+  replica->Report("accuracy", progress.accuracy);
+  replica->Report("learning_rate", progress.learning_rate);
+  log->Report(progress);
+}
+
 // The number of the next round. A replica that joins, or joins again, takes the number of the run.
 class RoundCount {
  public:
@@ -149,14 +166,8 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
   const std::vector<weightmesh::Tensor> tensors = TensorsOf(group.model());
 
   // Enter waits until all replicas of a new run are there, or copies the weights of a run that has
-  // started. Join does only the latter. The library takes a name that is left empty from the
-  // launcher.
-  if (options.name.empty()) mesh.replica_name = "replica-" + std::to_string(options.replica);
-  mesh.replicas_min = static_cast<uint32_t>(options.replicas);
-  mesh.progress = [&options, told = std::string()](const char* message) mutable {
-    if (told != message) options.on_notice(told = message);
-    return false;
-  };
+  // started. Join does only the latter.
+  NameReplica(options, &mesh);
   weightmesh::Replica replica = mesh.join ? weightmesh::Replica::Join(mesh, tensors)
                                           : weightmesh::Replica::Enter(mesh, tensors);
 
@@ -183,11 +194,7 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
     rounds.Advance(exchanged, &replica);
 
     if (log.IsReportDue(round)) {
-      const double accuracy = group.model().Accuracy(split.score);
-      replica.Report("loss", loss);
-      replica.Report("accuracy", accuracy);
-      replica.Report("learning_rate", learning_rate);
-      log.Report({round + 1, loss, accuracy, learning_rate});
+      Report({round + 1, loss, group.model().Accuracy(split.score), learning_rate}, &replica, &log);
     }
     NoticeAlone(replica, exchanged, options, &log.result());
     log.result().rounds_alone += log.result().alone ? 1 : 0;
@@ -204,6 +211,44 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
     Count(exchanged, &log.result());
     NoticeAlone(replica, exchanged, options, &log.result());
   }
+  TrainingResult result = log.Finish(group.model(), split.score);
+  replica.Leave();
+  return result;
+}
+
+TrainingResult TrainWithLocalSteps(const Split& split, const TrainingOptions& options,
+                                   MeshOptions mesh) {
+  Group group(&split.train, GroupOf(options, options.replica));
+  const std::vector<weightmesh::Tensor> tensors = TensorsOf(group.model());
+  NameReplica(options, &mesh);
+  weightmesh::Replica replica = weightmesh::Replica::Enter(mesh, mesh.course, tensors);
+
+  RoundLog log(options);
+  NoticeAlone(replica, {}, options, &log.result());
+  size_t step = replica.Plan().step;
+  log.result().first_round = step + 1;
+  group.SkipBatches(step);
+  while (step < options.rounds && !replica.drained()) {
+    const double learning_rate = log.Begin(step);
+    const double loss = group.Train(learning_rate);
+
+    // Most of these calls only count. On a slow replica one may stand for several steps.
+    const weightmesh::RoundResult exchanged = replica.Advance(tensors, options.rounds);
+    step = replica.Plan().step;
+
+    Count(exchanged, &log.result());
+    if (log.IsReportDue(step - 1)) {
+      Report({step, loss, group.model().Accuracy(split.score), learning_rate}, &replica, &log);
+    }
+    NoticeAlone(replica, exchanged, options, &log.result());
+    log.result().rounds_alone += log.result().alone ? 1 : 0;
+    log.End(step - 1, loss);
+  }
+  if (mesh.consensus.has_value() && !replica.alone()) {
+    log.result().agreement = replica.ConsensusAt(tensors, options.rounds, *mesh.consensus);
+    if (!log.result().agreement.agreed) options.on_notice(replica.message());
+  }
+  log.result().local_steps = replica.Plan().local_steps;
   TrainingResult result = log.Finish(group.model(), split.score);
   replica.Leave();
   return result;

@@ -52,6 +52,7 @@ struct MeshOptions : weightmesh::Options {
   // If set, the replicas exchange without training after the last round, until the consensus
   // distance is at most this. Then the weights of any replica are the common model.
   std::optional<double> consensus;
+  weightmesh::CourseOptions course;  // of TrainWithLocalSteps
 };
 
 struct TrainingResult {
@@ -73,6 +74,7 @@ struct TrainingResult {
   size_t rounds_mixed = 0;
   std::array<uint64_t, WEIGHTMESH_OUTCOME_COUNT> pulls = {};  // by weightmesh_outcome
   double wait_seconds = 0;
+  size_t local_steps = 1;  // at the end
 };
 
 // Trains replica `options.replica`, and exchanges weights over the mesh in `mesh.mode`. Starts when
@@ -82,6 +84,11 @@ struct TrainingResult {
 // While there is no daemon, it trains on alone and reports that by on_notice. Throws
 // weightmesh::Error when the daemon refuses the replica, or when there is no run to join.
 TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, MeshOptions mesh);
+
+// The same for slow links, by `mesh.course`: the library decides after which steps a fragment is
+// exchanged. A "round" is a step here. A slow replica skips some, and ends with the others.
+TrainingResult TrainWithLocalSteps(const Split& split, const TrainingOptions& options,
+                                   MeshOptions mesh);
 
 // Trains replica `options.replica` on its own shard, without communication.
 TrainingResult TrainAlone(const Split& split, const TrainingOptions& options);

@@ -27,7 +27,8 @@ std::string DescribeAilment(Ailment ailment, bool streams) {
       return "held NaN or infinity, " + cure + ": look for a bad batch or an overflow";
     case Ailment::kJumped:
       return "jumped over 100 times as far as the replicas usually are apart, " + cure +
-             ": look for a bad batch, and clip the gradients";
+             ": look for a bad batch, and clip the gradients. If the script has set them on "
+             "purpose, call load_state_dict afterwards, in C weightmesh_reset_outer";
     case Ailment::kOtherIsFar:
       return "are suddenly far from those of another replica, which are kept out for now. If that "
              "replica has jumped, its log and its daemon's events name it";
@@ -323,16 +324,35 @@ Status Attachment::Serve(const weightmesh_weights* given) {
 }
 
 Status Attachment::SetBlob(const void* blob, size_t bytes) {
-  if (bytes > attach::kBlobBytesMax) {
+  const size_t bytes_max = attach::kBlobBytesMax - blob_tail_.size();
+  if (bytes > bytes_max) {
     return Invalid("the blob has " + std::to_string(bytes) + " bytes: at most " +
-                   std::to_string(attach::kBlobBytesMax) + "; keep what is larger elsewhere");
+                   std::to_string(bytes_max) + "; keep what is larger elsewhere");
   }
   if (blob == nullptr && bytes > 0) return Invalid("blob is null: pass the bytes, or none");
   if (Status status = CheckAttached(); status.code == WEIGHTMESH_INVALID) return status;
   blob_.assign(static_cast<const char*>(blob), bytes);  // a new daemon needs it, too
+  blob_ += blob_tail_;
   if (Status status = CheckAttached(); !status.ok()) return status;
   Status status = GiveBlob(&link_.channel(), blob_);
   if (!status.ok()) LoseDaemon(status.message);
+  return status;
+}
+
+Status Attachment::SetBlobTail(std::string tail) {
+  const std::string own = blob_.substr(0, blob_.size() - std::min(blob_.size(), blob_tail_.size()));
+  blob_tail_ = std::move(tail);
+  return SetBlob(own.data(), own.size());
+}
+
+// A copy from a GPU comes after the work in the trainer's stream.
+Status Attachment::AwaitTraining(const weightmesh_weights* given) {
+  if (plan_.memory == WEIGHTMESH_HOST || state_ != State::kAttached) return {};
+  Weights weights;
+  if (Status status = CheckRoundCall(given, &weights); !status.ok()) return status;
+  float first = 0;
+  Status status = flat_->Read(weights, 0, {&first, 1});
+  HandleFailure(status);
   return status;
 }
 

@@ -59,6 +59,11 @@ class Attachment {
   Status Stats(weightmesh_totals* totals);
   Status Leave();
 
+  // From now on `tail` follows the trainer's bytes in the blob.
+  Status SetBlobTail(std::string tail);
+  // Returns when the device has done the work that the trainer has given it.
+  Status AwaitTraining(const weightmesh_weights* given);
+
   // RoundDriver::Salt. REQUIRES: Enter was OK.
   void Salt(uint64_t salt) { rounds_->Salt(salt); }
 
@@ -176,6 +181,7 @@ class Attachment {
   std::unique_ptr<WeightsSender> sender_;
   uint64_t served_ticket_ = 0;
   std::string blob_;          // of this replica, for replicas that join
+  std::string blob_tail_;     // the end of blob_, unless that is empty
   std::string joined_blob_;   // of another replica, received by Join
   std::string fetched_blob_;  // of another replica, received by FetchBlob
   std::vector<std::string> scalar_names_;

@@ -8,10 +8,12 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <string>
 
 #include "client/include/weightmesh/weightmesh.h"
 #include "client/src/attachment.h"
+#include "client/src/course_driver.h"
 
 namespace weightmesh::client {
 
@@ -20,7 +22,8 @@ constexpr size_t kHandlesMax = 1024;
 
 struct Handle {
   Attachment attachment;
-  std::string message;  // of the last call that did not return WEIGHTMESH_OK
+  std::optional<CourseDriver> course;  // after weightmesh_course_enter
+  std::string message;                 // of the last call that did not return WEIGHTMESH_OK
 };
 
 // A call of this thread on a handle, from the entry to End.

@@ -1,16 +1,21 @@
-// The functions of weightmesh.h: each calls a method of Attachment. No exception leaves them.
+// The functions that take a handle: each calls a method of Attachment or of CourseDriver. No
+// exception leaves them.
 #include "client/include/weightmesh/weightmesh.h"
 
 #include <cstdint>
 #include <exception>
 #include <new>
 #include <string>
+#include <type_traits>
+#include <utility>
 
+#include "client/include/weightmesh/course.h"
 #include "client/src/attachment.h"
 #include "client/src/base/status.h"
 #include "client/src/base/version.h"
 #include "client/src/caller_struct.h"
 #include "client/src/handle_table.h"
+#include "client/src/refusal.h"
 #include "proto/outcome.h"
 
 namespace client = weightmesh::client;
@@ -73,8 +78,9 @@ bool InterruptReplaces(weightmesh_status code) {
          code == WEIGHTMESH_NO_CONSENSUS;
 }
 
-// Runs `call` on the handle, and ends the HandleCall. `waits_for` tells the trainer what the call
-// may wait for. Keeps the message of a failure, and turns exceptions into WEIGHTMESH_RESOURCES.
+// Runs `call` on the handle or on its attachment, and ends the HandleCall. `waits_for` tells the
+// trainer what the call may wait for. Keeps the message of a failure, and turns exceptions into
+// WEIGHTMESH_RESOURCES.
 template <typename Call>
 weightmesh_status Run(client::HandleCall* entered, const char* waits_for, const Call& call) {
   last_refusal = {};
@@ -83,7 +89,12 @@ weightmesh_status Run(client::HandleCall* entered, const char* waits_for, const 
   try {
     client::ProgressCaller& progress = handle.attachment.progress();
     progress.BeginCall(waits_for);
-    client::Status status = call(handle.attachment);
+    client::Status status;
+    if constexpr (std::is_invocable_v<Call, client::Handle*>) {
+      status = call(&handle);
+    } else {
+      status = call(handle.attachment);
+    }
     if (progress.has_ended_wait() && InterruptReplaces(status.code)) status = client::Interrupted();
     if (!status.ok()) handle.message.swap(status.message);
     code = status.code;
@@ -141,10 +152,9 @@ constexpr char kForReaders[] = "waits until no other replica reads this replica'
 constexpr char kForDaemon[] = "waits for the daemon";
 
 // The first call of a new handle.
-weightmesh_status Enter(client::Entry entry, const char* waits_for,
-                        const weightmesh_options* options, const weightmesh_tensor* tensors,
-                        const weightmesh_weights* weights, weightmesh_joined* joined,
-                        weightmesh_handle** handle) {
+template <typename Call>
+weightmesh_status Open(const char* waits_for, weightmesh_joined* joined, weightmesh_handle** handle,
+                       const Call& call) {
   if (IsTensorCount(handle) || IsTensorCount(joined)) {
     return Refuse(WEIGHTMESH_INVALID, nullptr, kEarlyCaller);
   }
@@ -156,14 +166,40 @@ weightmesh_status Enter(client::Entry entry, const char* waits_for,
   client::HandleCall opened = client::HandleCall::Open();
   if (opened.refusal() != nullptr) return Refuse(WEIGHTMESH_RESOURCES, nullptr, opened.refusal());
   *handle = opened.ticket();
-  return Run(&opened, waits_for, [&](client::Attachment& attachment) {
+  return Run(&opened, waits_for, [&](client::Handle* fresh) {
     client::ResultStruct<weightmesh_joined> result("joined", joined);
-    return result.status().ok() ? attachment.Enter(entry, options, tensors, weights, result.get())
-                                : result.status();
+    return result.status().ok() ? call(fresh, result.get()) : result.status();
+  });
+}
+
+weightmesh_status Enter(client::Entry entry, const char* waits_for,
+                        const weightmesh_options* options, const weightmesh_tensor* tensors,
+                        const weightmesh_weights* weights, weightmesh_joined* joined,
+                        weightmesh_handle** handle) {
+  return Open(waits_for, joined, handle, [&](client::Handle* fresh, weightmesh_joined* result) {
+    return fresh->attachment.Enter(entry, options, tensors, weights, result);
+  });
+}
+
+// As Filling, for a call of the handle's course.
+template <typename Result, typename Call>
+weightmesh_status OnCourse(weightmesh_handle* handle, const char* waits_for, const char* name,
+                           Result* callers, const Call& call) {
+  return Guarded(handle, waits_for, [&](client::Handle* entered) {
+    client::ResultStruct<Result> result(name, callers);
+    if (!result.status().ok()) return result.status();
+    if (entered->course.has_value()) return call(*entered->course, result.get());
+    return client::Invalid("the handle follows no course: make it by weightmesh_course_enter");
   });
 }
 
 }  // namespace
+
+weightmesh_status client::RefuseWithoutHandle(Status status) {
+  thread_local std::string message;
+  message = std::move(status.message);
+  return Refuse(status.code, nullptr, message.c_str());
+}
 
 weightmesh_status weightmesh_attach(const weightmesh_options* options,
                                     const weightmesh_tensor* tensors,
@@ -238,8 +274,11 @@ weightmesh_status weightmesh_fetch_blob(weightmesh_handle* handle, const void** 
                                         size_t* bytes) {
   if (blob != nullptr) *blob = nullptr;
   if (bytes != nullptr) *bytes = 0;
-  return Guarded(handle, kForDaemon,
-                 [&](client::Attachment& attachment) { return attachment.FetchBlob(blob, bytes); });
+  return Guarded(handle, kForDaemon, [&](client::Handle* entered) {
+    client::Status status = entered->attachment.FetchBlob(blob, bytes);
+    if (status.ok() && entered->course.has_value()) client::TakeRecord(blob, bytes);
+    return status;
+  });
 }
 
 weightmesh_status weightmesh_consensus(weightmesh_handle* handle, const weightmesh_weights* weights,
@@ -249,6 +288,49 @@ weightmesh_status weightmesh_consensus(weightmesh_handle* handle, const weightme
                  [&](client::Attachment& attachment, weightmesh_agreement* agreement) {
                    return attachment.Consensus(weights, epsilon, timeout_ms, agreement);
                  });
+}
+
+weightmesh_status weightmesh_course_enter(const weightmesh_course_options* course,
+                                          const weightmesh_options* options,
+                                          const weightmesh_tensor* tensors,
+                                          const weightmesh_weights* weights,
+                                          weightmesh_joined* joined, weightmesh_handle** handle) {
+  return Open(kForStart, joined, handle, [&](client::Handle* fresh, weightmesh_joined* result) {
+    client::Status status =
+        fresh->course.emplace(&fresh->attachment).Enter(course, options, tensors, weights, result);
+    if (!status.ok() && status.code != WEIGHTMESH_ALONE) fresh->course.reset();
+    return status;
+  });
+}
+
+weightmesh_status weightmesh_course_step(weightmesh_handle* handle,
+                                         const weightmesh_weights* weights, uint64_t stop,
+                                         weightmesh_round* result) {
+  return OnCourse(handle, kForRound, "result", result,
+                  [&](client::CourseDriver& course, weightmesh_round* round) {
+                    return course.Step(weights, stop, round);
+                  });
+}
+
+weightmesh_status weightmesh_course_consensus(weightmesh_handle* handle,
+                                              const weightmesh_weights* weights, uint64_t stop,
+                                              double epsilon, uint64_t timeout_ms,
+                                              weightmesh_agreement* result) {
+  return OnCourse(handle, kForAgreement, "result", result,
+                  [&](client::CourseDriver& course, weightmesh_agreement* agreement) {
+                    return course.Consensus(weights, stop, epsilon, timeout_ms, agreement);
+                  });
+}
+
+weightmesh_status weightmesh_course_look(weightmesh_handle* handle, weightmesh_plan* plan,
+                                         weightmesh_record* record) {
+  return OnCourse(handle, kForDaemon, "plan", plan,
+                  [&](client::CourseDriver& course, weightmesh_plan* known) {
+                    client::ResultStruct<weightmesh_record> result("record", record);
+                    *known = course.plan();
+                    *result.get() = course.Record();
+                    return result.status();
+                  });
 }
 
 weightmesh_status weightmesh_report(weightmesh_handle* handle, const char* name, double value) {

@@ -33,6 +33,9 @@ weightmesh_tests(client
   LIBRARIES ${with_daemon} LABELS core)
 target_compile_definitions(client_tests PRIVATE WEIGHTMESH_VERSION="${PROJECT_VERSION}")
 
+weightmesh_tests(client_course QUICK cadence course course_simulation
+  SOURCES course_world.cc LIBRARIES weightmesh_client_objects LABELS core)
+
 # These run with the weights on the host, and on a GPU.
 set(calls attach blob consensus draining fork handle join progress rejoin round tied_weights)
 weightmesh_tests(client_calls QUICK ${calls} LIBRARIES ${with_daemon} LABELS core)

@@ -1,5 +1,8 @@
 /* Compiles weightmesh.h as C99 and uses its initializer; linked into client_abi_test. */
+#include "weightmesh/course.h"
 #include "weightmesh/outer.h"
+#include "weightmesh/retry.h"
+#include "weightmesh/transfer.h"
 #include "weightmesh/weightmesh.h"
 
 int weightmesh_header_is_c99(void) {

@@ -186,6 +186,21 @@ TEST(CommandLine, AsyncHasALimitOfItsOwn) {
   ExpectUsageError({"--mode", "async", "--staleness-rounds-max", "0"}, "--staleness-rounds-max");
 }
 
+TEST(CommandLine, TakesLocalSteps) {
+  EXPECT_EQ(Parse({"--local-steps", "auto"}).options->mesh.course.local_steps,
+            WEIGHTMESH_LOCAL_STEPS_AUTO);
+  const MeshOptions mesh =
+      Parse({"--local-steps", "30", "--fragments", "6", "--local-steps-from", "0"}).options->mesh;
+  EXPECT_EQ(mesh.course.local_steps, 30u);
+  EXPECT_EQ(mesh.fragments, 6u);
+  EXPECT_EQ(mesh.course.local_steps_from, 0u);
+  ExpectUsageError({"--local-steps", "often"}, "--local-steps");
+  ExpectUsageError({"--fragments", "6"}, "--local-steps");
+  ExpectUsageError({"--local-steps", "30"}, "needs --fragments");
+  ExpectUsageError({"--local-steps", "auto", "--wire", "fp32"}, "needs --fragments");
+  ExpectUsageError({"--local-steps", "auto", "--mode", "overlap"}, "--mode lockstep");
+}
+
 TEST(CommandLine, ErrorsNameTheOptionAndTheCure) {
   ExpectUsageError({"--mode", "fast"}, "--mode: fast not in {async,lockstep,overlap}");
   ExpectOutOfRange("--rounds", "0", "1 (to|-) ");

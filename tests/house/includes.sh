@@ -133,7 +133,7 @@ client_room link
 client_room weights
 client_room gpu '<cuda\.h>' '"client/src/weights/[a-z_]+\.h"' '"cuda/[a-z_]+\.h"'
 allow "the client library" client/src client/include -- "$standard" '<[a-z_]+\.h>' \
-  '<(sys|linux)/[a-z_]+\.h>' '[<"]weightmesh/weightmesh\.(h|hpp)[>"]' '"(arguments|constants)\.h"' \
+  '<(sys|linux)/[a-z_]+\.h>' '[<"]weightmesh/(course|types|weightmesh)\.(h|hpp)[>"]' '"(arguments|constants)\.h"' \
   '"client/(src|src/[a-z]+|include/weightmesh)/[a-z_0-9]+\.(h|hpp)"' '"cuda/[a-z_]+\.h"' "$contract"
 
 allow "an example (the public face only)" client/examples -- "$standard" '<[a-z_]+\.h>' \

@@ -60,8 +60,8 @@ weightmesh_tests(process_more
             PkgConfig::cpp_httplib letter_training
   RUNS letter_trainer)
 
-weightmesh_tests(process_streaming QUICK streaming LIBRARIES weightmesh_process_testing)
-weightmesh_tests(process_streaming_gpu QUICK streaming OBJECTS_OF process_streaming
+weightmesh_tests(process_streaming QUICK course streaming LIBRARIES weightmesh_process_testing)
+weightmesh_tests(process_streaming_gpu QUICK course streaming OBJECTS_OF process_streaming
   LIBRARIES weightmesh_process_testing weightmesh_weights_on_gpu GPU)
 
 # The daemon refuses GPU snapshots if its UCX has no CUDA, which is so on most machines.

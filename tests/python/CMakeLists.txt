@@ -1,14 +1,13 @@
 # Tests of the Python package, most with a real daemon.
-weightmesh_python_tests(QUICK cadence curves launched_example library)
+weightmesh_python_tests(QUICK curves launched_example library)
 weightmesh_python_tests(
-  QUICK checkpoint_file counting exact_mean launcher launcher_words local_steps mesh outer_step own_checkpoint progress recorded restart streaming
+  QUICK checkpoint_file counting course exact_mean launcher launcher_words local_steps mesh outer_step own_checkpoint progress recorded restart streaming
         transfer
-  CI launcher_job launcher_supervisor sites slow_link
+  CI launched_slow_link launcher_job launcher_supervisor sites slow_link
   ALL huge_state sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
-  CI chaos checkpoint_module encoding examples group launcher_torchrun master_weights module outer_step_torch pitfalls
-     sickness streaming_torch training whole_state
+  CI chaos checkpoint_module encoding examples group launcher_torchrun master_weights module outer_step_torch pitfalls sickness streaming_torch training whole_state
   ALL chaos_accuracy
   NEEDS module:numpy module:torch)
 # FSDP2

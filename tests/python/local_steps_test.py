@@ -131,7 +131,7 @@ class ComingAndGoing(MeshTest):
             first.step()
         weights["w"][:] = 7
         with first, self.meanwhile(first.step), self.mesh({"w": start()}, "late", **self.OPTIONS) as joined:
-            outer = joined._training._local._outer
+            outer = joined._training._outer
             for slow, velocity in zip(outer.slow, outer.velocity):
                 numpy.testing.assert_array_equal(slow, 7)
                 numpy.testing.assert_array_equal(velocity, 0)
@@ -151,7 +151,7 @@ class ComingAndGoing(MeshTest):
         time.sleep(1.5 + 2 * (time.monotonic() - began))
         for _ in range(40):
             first.step()
-        outer = stands._training._local._outer
+        outer = stands._training._outer
         outer.velocity[0][:] = 5
         with first, self.meanwhile(first.step), stands:
             self.repeat(stands.step, until=lambda done: done.rejoined)

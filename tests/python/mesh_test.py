@@ -16,6 +16,7 @@ import numpy
 from meshes import MeshTest
 
 import weightmesh
+from weightmesh._native import course as _course
 from weightmesh._native import library as _library
 from weightmesh import _names
 from weightmesh._state.parts import State
@@ -295,15 +296,19 @@ class Declarations(unittest.TestCase):
         "const uint8_t*": ctypes.c_void_p,
         "const void*": ctypes.c_void_p,
         "void*": ctypes.c_void_p,
+        "char": ctypes.c_char,
+        "const weightmesh_record*": ctypes.POINTER(_course.Record),
         "void* const*": ctypes.c_void_p,
     }
 
     def test_the_structs_are_those_of_the_header(self):
-        header = re.sub(r"/\*.*?\*/", "", HEADER.read_text() + HEADER.with_name("arguments.h").read_text(), flags=re.DOTALL)
+        header = re.sub(r"/\*.*?\*/", "", "".join(map(pathlib.Path.read_text, HEADER.parent.glob("*.h"))), flags=re.DOTALL)
+        header = header.replace("WEIGHTMESH_LOSS_MEANS_MAX", re.search(r"LOSS_MEANS_MAX (\d+)", header)[1])
         header = header.replace("WEIGHTMESH_OUTCOMES_MAX", str(_library.OUTCOMES_MAX))
         header = header.replace("WEIGHTMESH_MARKS", str(_library.MARKS))
         for kind in (_library.Tensor, _library.Weights, _library.Options, _library.Round,
-                     _library.Totals, _library.Joined, _library.Agreement, _library.Streaming):
+                     _library.Totals, _library.Joined, _library.Agreement, _library.Streaming,
+                     _course.Record, _course.CourseOptions, _course.Plan, _course.Event):
             name = kind.__doc__
             body = re.search(r"struct %s \{(.*?)\n\} %s;" % (name, name), header, re.DOTALL)[1]
             declared = [self.field(line) for line in body.split(";") if line.strip()]

@@ -75,8 +75,7 @@ class MeshTest(DaemonTest):
     def setUp(self):
         self.daemon = self.start_daemon()
         self.clock = Clock()
-        for module in ("_pace", "_streaming"):
-            self.enterContext(mock.patch(f"weightmesh.{module}.monotonic", self.clock))
+        self.enterContext(mock.patch("weightmesh._native.course.monotonic", self.clock))
         if "torch" in sys.modules:
             sys.modules["torch"].manual_seed(1)
 

@@ -1,6 +1,5 @@
 """When local steps begin, how slow replicas keep up, and at which step a joiner goes on."""
 import math
-import random
 import unittest
 from unittest import mock
 
@@ -8,9 +7,6 @@ import numpy
 
 from meshes import MeshTest, Scheduler
 
-from weightmesh._loss_curve import LossCurve
-from weightmesh._pace import Pace
-from weightmesh._native.progress import Mark, Progress
 from weightmesh._native.replica import Replica
 
 
@@ -20,28 +16,6 @@ def models(count):
 
 def falling(step, length=30):
     return 2 + 3 * math.exp(-step / length)
-
-
-class Curves(unittest.TestCase):
-    def end_of_steep_part(self, loss):
-        curve, noise = LossCurve(), random.Random(1)
-        for step in range(1, 20_000):
-            curve.add(loss(step) + noise.gauss(0, 0.05))
-            if curve.has_flattened(step):
-                return step
-
-    def test_the_end_of_the_steep_part_follows_the_curve(self):
-        cases = {
-            "short": (falling, 200, 200),
-            "long": (lambda step: falling(step, 1000), 3000, 6000),
-            "negative": (lambda step: falling(step, 100) - 9, 300, 600),
-            "flat": (lambda step: 2, 1000, 1000),
-            "flat at first": (lambda step: falling(max(step - 400, 0)), 800, 1800),
-            "overflows": (lambda step: falling(step) if step % 50 else math.inf, 200, 210),
-        }
-        for name, (loss, first, last) in cases.items():
-            with self.subTest(name):
-                self.assertIn(self.end_of_steep_part(loss), range(first, last + 1))
 
 
 class Beginning(MeshTest):
@@ -160,18 +134,6 @@ class Speeds(MeshTest):
 
     def test_a_loop_that_counts_by_itself_takes_every_step(self):
         self.assertEqual(self.race(lambda mesh: range(124)), [124, 124])
-
-    def test_one_pause_is_no_slowness_and_a_fast_replica_that_left_is_forgotten(self):
-        pace, progress, shares = Pace(30), Progress(), []
-        for round in range(1, 18):
-            pace.start()
-            self.clock.seconds += 500 if round == 3 else 30
-            progress.step += 30
-            pace.tell(30, progress)
-            if round == 5:
-                progress.marks[Mark.PACE] += 8  # another replica is twice as fast
-            shares.append(pace.share(progress))
-        self.assertEqual(shares, [30] * 4 + [15] * 11 + [30] * 2)
 
 
 if __name__ == "__main__":

@@ -223,8 +223,8 @@ class Choosing(MeshTest):
         with self.assertLogs("weightmesh") as logs:
             one, other = self.train([{"w": start()}, {"w": start()}], work, local_steps="auto")
         self.assertEqual(one, other)
-        self.assertEqual((one[0], one[-1]), (30, 10))
-        told = "takes 10 local steps from step 30 on, with 10 fragments, wire mod4 and 1 peer"
+        self.assertEqual(one, [10] * 7 + [3] * 43)
+        told = "takes 3 local steps from step 8 on, with 10 fragments, wire mod4 and 1 peer"
         self.assertEqual(sum(told in line for line in logs.output), 2)
 
     def test_the_start_lasts_four_warm_ups(self):
@@ -234,8 +234,8 @@ class Choosing(MeshTest):
             for _ in mesh.until(450):
                 scheduler.step()
                 mesh.step()
-                starting.append(mesh._training._local._is_starting())
-        self.assertEqual(sum(starting), 4 * 102 - 1)  # the round of step 102 sees the last rise
+                starting.append(not mesh._training.progress.plan.has_outer_step)
+        self.assertEqual(sum(starting), 4 * 100 - 1)
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@
 #include <mutex>
 #include <vector>
 
+#include "client/include/weightmesh/course.h"
 #include "client/include/weightmesh/weightmesh.h"
 #include "cuda/driver.h"
 
@@ -218,6 +219,29 @@ WEIGHTMESH_WRAP(enter, const weightmesh_options* options, const weightmesh_tenso
                 weightmesh_handle** handle) {
   return Open(options, tensors, weights, handle, [&](auto* with_options, auto* with_weights) {
     return __real_weightmesh_enter(with_options, tensors, with_weights, joined, handle);
+  });
+}
+
+WEIGHTMESH_WRAP(course_enter, const weightmesh_course_options* course,
+                const weightmesh_options* options, const weightmesh_tensor* tensors,
+                const weightmesh_weights* weights, weightmesh_joined* joined,
+                weightmesh_handle** handle) {
+  return Open(options, tensors, weights, handle, [&](auto* on_gpu, auto* copied) {
+    return __real_weightmesh_course_enter(course, on_gpu, tensors, copied, joined, handle);
+  });
+}
+
+WEIGHTMESH_WRAP(course_step, weightmesh_handle* handle, const weightmesh_weights* weights,
+                uint64_t stop, weightmesh_round* result) {
+  return Use(handle, weights, [&](auto* copied) {
+    return __real_weightmesh_course_step(handle, copied, stop, result);
+  });
+}
+
+WEIGHTMESH_WRAP(course_consensus, weightmesh_handle* handle, const weightmesh_weights* weights,
+                uint64_t stop, double epsilon, uint64_t timeout_ms, weightmesh_agreement* result) {
+  return Use(handle, weights, [&](auto* copied) {
+    return __real_weightmesh_course_consensus(handle, copied, stop, epsilon, timeout_ms, result);
   });
 }
 

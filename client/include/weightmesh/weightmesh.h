@@ -59,6 +59,8 @@
  * adds an outer step. With fragments or a modulo wire the library keeps an outer buffer, 4 bytes a
  * parameter in host memory. Weights that become NaN or jump go back to it.
  *
+ * course.h has calls that decide by themselves when a round is due, and which outer step holds.
+ *
  * Struct sizes: structs begin with struct_size. The caller sets it to sizeof the struct;
  * WEIGHTMESH_INIT does this. New fields are only added at the end, so the trainer and the library
  * may come from different releases. If the trainer's struct is shorter, the missing arguments have

@@ -12,6 +12,17 @@
 //   }
 //   replica.Leave();
 //
+// With local steps the library decides when to exchange, and all replicas end the loop together:
+//
+//   weightmesh::CourseOptions course;
+//   course.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
+//   weightmesh::Replica replica = weightmesh::Replica::Enter(options, course, model);
+//   while (replica.Plan().step < steps) {
+//     TrainOneStep(replica.Plan().step);
+//     replica.Advance(model, steps);
+//   }
+//   replica.ConsensusAt(model, steps, 1e-6);
+//
 // Without a daemon the calls do not throw: RoundResult::alone is true, and the trainer trains on
 // alone. When the daemon drains, Replica::drained() becomes true.
 #ifndef WEIGHTMESH_WEIGHTMESH_HPP_
@@ -27,113 +38,11 @@
 #include <utility>
 #include <vector>
 
+#include "weightmesh/course.h"
+#include "weightmesh/types.hpp"
 #include "weightmesh/weightmesh.h"
 
 namespace weightmesh {
-
-// INVALID, REFUSED, START_TIMEOUT, RESOURCES or INTERRUPTED; what() gives the problem and its
-// remedy.
-class Error : public std::runtime_error {
- public:
-  Error(weightmesh_status status, const std::string& message)
-      : std::runtime_error(std::string(weightmesh_status_name(status)) + ": " + message),
-        status_(status) {}
-
-  weightmesh_status status() const { return status_; }
-
- private:
-  weightmesh_status status_;
-};
-
-// One tensor of the model: contiguous fp32, row-major. `data` is used only during a call. Tensors
-// with the same `data` are tied: they are mixed once.
-struct Tensor {
-  std::string name;             // not empty, unique in the model
-  std::vector<uint64_t> shape;  // empty: a scalar
-  float* data = nullptr;
-  weightmesh_kind kind = WEIGHTMESH_WEIGHT;  // WEIGHTMESH_STATISTIC: a running mean or variance
-};
-
-// weightmesh_options. Empty or 0 selects the default, which is given in brackets.
-// `weightmesh run` sets the variables $WEIGHTMESH_…, so a trainer that it starts needs no names.
-struct Options {
-  std::string socket_path;  // of the daemon [$WEIGHTMESH_SOCKET, or /run/weightmesh/attach.sock]
-  std::string run_id;       // names the training job [$WEIGHTMESH_RUN_ID; one of them is required]
-  // Unique in the run. [<$WEIGHTMESH_REPLICA_PREFIX or hostname>/<$LOCAL_RANK or 0>]
-  std::string replica_name;
-
-  // These must be the same on all replicas of the run:
-  uint64_t seed = 0;
-  weightmesh_schedule schedule = WEIGHTMESH_HASH_CYCLE;
-  weightmesh_mode mode = WEIGHTMESH_LOCKSTEP;
-  weightmesh_format wire = WEIGHTMESH_FP32;
-  uint32_t replicas_min = 0;       // the start waits for so many [$WEIGHTMESH_REPLICAS_MIN, or 1]
-  double alpha = 0.5;              // mixing weight, in (0, 1]
-  uint64_t round_deadline_ms = 0;  // a hard limit; 0: a round goes on while data arrives
-  uint64_t segments = 0;           // equal slices of the model: best WEIGHTMESH_SEGMENTS_AUTO [18]
-  std::vector<uint64_t>
-      segment_bounds;        // for slices that are not equal: ascending indices, 0 first
-  uint64_t start_round = 0;  // the first round is start_round + 1; set it to resume
-  bool allow_different_init = false;
-  uint32_t staleness_rounds_max = 0;  // async only: 1 to 1024 [8]
-  uint32_t replicas_max = 0;          // size of the job: keeps another job out of the run; 0: any
-  uint32_t peers = 1;                 // replicas from which each segment is pulled, 1 to 4
-
-  // These may differ between replicas:
-  uint32_t slots = 3;              // number of snapshots in memory, 2 to 8
-  uint32_t mix_threads = 1;        // threads that publish and mix, 1 to 64
-  uint64_t start_timeout_ms = 0;   // a hard limit; 0: 10 minutes without progress
-  uint32_t rejoin_timeout_ms = 0;  // the same to join the run again; 0: 30 s without progress
-  // WEIGHTMESH_CUDA: every Tensor::data is an address on one GPU, and the trainer changes the
-  // values on `stream` (cudaStream_t; null: the default stream). Replica::SetStream changes it
-  // later.
-  weightmesh_memory memory = WEIGHTMESH_HOST;
-  weightmesh_memory snapshot_memory = WEIGHTMESH_HOST;  // WEIGHTMESH_CUDA: on the same GPU
-  void* stream = nullptr;
-  // While a call of the replica waits, it calls `progress` about once a second; `message` says what
-  // the call waits for. If `progress` returns true, the wait ends at once, and the call throws
-  // Error with WEIGHTMESH_INTERRUPTED. Must not throw.
-  std::function<bool(const char* message)> progress;
-  // The same on all replicas: the initial weights of the founder with the lowest name replace the
-  // others'.
-  bool copy_first_weights = false;
-  // The same on all replicas: the trainer tells its steps by Replica::SetStep, and the mesh never
-  // loses trained weights. See weightmesh.h, "Steps". Make the replica by Replica::Enter.
-  bool counts_steps = false;
-  uint64_t start_step = 0;  // of the initial weights
-  // The same on all replicas: a round carries one of so many fragments. Call Replica::Step after
-  // every few optimizer steps. See weightmesh.h, "Streaming".
-  uint32_t fragments = 0;
-};
-
-// The result of Exchange, Step, Publish or Mix.
-struct RoundResult {
-  bool alone = false;      // nothing was published; Replica::message() gives the reason
-  uint64_t round = 0;      // the round that was mixed; 0: none
-  uint32_t segments = 0;   // number of pulls in that round
-  bool published = false;  // this call published a snapshot
-  std::array<uint32_t, WEIGHTMESH_OUTCOMES_MAX> pulls = {};  // number by weightmesh_outcome
-  double difference_squared = 0;  // sum of (peer - own)² over the mixed parameters
-  double wait_seconds = 0;        // spent waiting for a slot and for pulls
-  bool rejoined = false;          // the others' weights have replaced the replica's own
-  std::string blob;               // then: what another replica gave to SetBlob
-  bool in_flight = false;         // Step did nothing, because the last round still goes on
-  std::string warning = {};       // not empty: little arrives; the cause and the cure, for the user
-  bool healed = false;      // the others' values have replaced unusable ones: reset the optimizer
-  double out_of_reach = 0;  // modulo wires: the share of the arrived weights that was not mixed
-  double transfer_seconds = 0;  // with fragments: for how long data was on its way
-};
-
-// The result of Consensus.
-struct Agreement {
-  bool alone = false;             // no daemon, or drained: there was no agreement
-  bool agreed = false;            // false: the replicas did not agree within timeout_ms
-  uint64_t rounds = 0;            // number of rounds that the call exchanged
-  uint64_t last_round = 0;        // the last of them, the same on all replicas
-  uint64_t replicas = 0;          // number in the run, this one included
-  double consensus_distance = 0;  // an estimate; the distance is at most this
-  bool rejoined = false;  // the others' values have replaced some that were not finite, or old
-};
 
 // A replica attached to the mesh. Only one thread at a time may use it. Moving it is cheap.
 //
@@ -157,6 +66,27 @@ class Replica {
   // Attaches to a run that has not started, and joins one that has: see weightmesh_enter.
   static Replica Enter(const Options& options, const std::vector<Tensor>& tensors) {
     return Open(options, tensors, weightmesh_enter);
+  }
+
+  // The same for a replica that follows a course: see weightmesh_course_enter. Use Advance and
+  // ConsensusAt with it, in place of the other calls that exchange.
+  static Replica Enter(const Options& options, const CourseOptions& course,
+                       const std::vector<Tensor>& tensors) {
+    weightmesh_course_options given = WEIGHTMESH_INIT(weightmesh_course_options);
+    given.local_steps = course.local_steps;
+    given.given = (course.local_steps_from.has_value() ? WEIGHTMESH_GIVEN_START : 0) |
+                  (course.outer_rate.has_value() ? WEIGHTMESH_GIVEN_OUTER_RATE : 0) |
+                  (course.outer_momentum.has_value() ? WEIGHTMESH_GIVEN_OUTER_MOMENTUM : 0);
+    given.local_steps_from = course.local_steps_from.value_or(0);
+    given.outer_rate = course.outer_rate.value_or(0);
+    given.outer_momentum = course.outer_momentum.value_or(0);
+    given.record = course.record.has_value() ? &*course.record : nullptr;
+    return Open(options, tensors, [&](const weightmesh_options* filled, auto... others) {
+      weightmesh_options raw = *filled;
+      if (options.fragments != 0) raw.peers = options.peers;
+      if (options.fragments == 0 && options.wire == WEIGHTMESH_FP32) raw.wire = 0;
+      return weightmesh_course_enter(&given, &raw, others...);
+    });
   }
 
   // If Leave was not called before, the mesh treats the replica as dead.
@@ -202,18 +132,38 @@ class Replica {
   Agreement Consensus(const std::vector<Tensor>& tensors, double epsilon, uint64_t timeout_ms = 0) {
     const weightmesh_weights weights = Point(tensors);
     weightmesh_agreement raw = WEIGHTMESH_INIT(weightmesh_agreement);
-    const weightmesh_status status =
-        weightmesh_consensus(handle_, &weights, epsilon, timeout_ms, &raw);
-    if (status != WEIGHTMESH_NO_CONSENSUS) Check(status);
-    Agreement result;
-    result.alone = alone_;
-    result.agreed = status == WEIGHTMESH_OK;
-    result.rounds = raw.rounds;
-    result.last_round = raw.last_round;
-    result.replicas = raw.replicas;
-    result.consensus_distance = raw.consensus_distance;
-    result.rejoined = raw.rejoined != 0;
-    return result;
+    return Agreed(weightmesh_consensus(handle_, &weights, epsilon, timeout_ms, &raw), raw);
+  }
+
+  // On a course, after each optimizer step of a loop up to `stop`: counts the step, and exchanges
+  // what is due. See weightmesh_course_step.
+  RoundResult Advance(const std::vector<Tensor>& tensors, uint64_t stop) {
+    return Call(tensors, [stop](weightmesh_handle* handle, const weightmesh_weights* weights,
+                                weightmesh_round* round) {
+      return weightmesh_course_step(handle, weights, stop, round);
+    });
+  }
+  // On a course: Consensus after the loop up to `stop`. See weightmesh_course_consensus.
+  Agreement ConsensusAt(const std::vector<Tensor>& tensors, uint64_t stop, double epsilon,
+                        uint64_t timeout_ms = 0) {
+    const weightmesh_weights weights = Point(tensors);
+    weightmesh_agreement raw = WEIGHTMESH_INIT(weightmesh_agreement);
+    return Agreed(weightmesh_course_consensus(handle_, &weights, stop, epsilon, timeout_ms, &raw),
+                  raw);
+  }
+  // On a course: the run's step, and the local steps that hold.
+  weightmesh_plan Plan() {
+    weightmesh_plan plan = WEIGHTMESH_INIT(weightmesh_plan);
+    if (weightmesh_course_look(handle_, &plan, nullptr) != WEIGHTMESH_OK) Check(WEIGHTMESH_INVALID);
+    return plan;
+  }
+  // On a course: for a checkpoint, and then for CourseOptions::record.
+  weightmesh_record Record() {
+    weightmesh_record record = WEIGHTMESH_INIT(weightmesh_record);
+    if (weightmesh_course_look(handle_, nullptr, &record) != WEIGHTMESH_OK) {
+      Check(WEIGHTMESH_INVALID);
+    }
+    return record;
   }
 
   // With Options::fragments: the outer step of the next rounds, see weightmesh_streaming.
@@ -394,6 +344,19 @@ class Replica {
     if (status != WEIGHTMESH_OK && !alone_) {
       throw Error(status, weightmesh_message(handle_));
     }
+  }
+
+  Agreement Agreed(weightmesh_status status, const weightmesh_agreement& raw) {
+    if (status != WEIGHTMESH_NO_CONSENSUS) Check(status);
+    Agreement result;
+    result.alone = alone_;
+    result.agreed = status == WEIGHTMESH_OK;
+    result.rounds = raw.rounds;
+    result.last_round = raw.last_round;
+    result.replicas = raw.replicas;
+    result.consensus_distance = raw.consensus_distance;
+    result.rejoined = raw.rejoined != 0;
+    return result;
   }
 
   template <typename Function>

@@ -13,15 +13,13 @@ from ._model.arrays import ArrayWeights
 from ._checkpoint.format import read_checkpoint, write_checkpoint
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST
-from ._local_steps import make_local_steps
 from ._options import find_names, library_options, make_options
 from ._native.progress import STEP_MAX, Mark
 from ._native.replica import Replica
 from ._ranks.group import GroupReplica
 from ._state.parts import State
-from ._streaming import AUTO, AUTO_OPTIONS
 from ._symptoms import Symptoms
-from ._training import Training
+from ._training import Training, make_course
 from ._native.waiting import Waiting
 
 _log = logging.getLogger("weightmesh")
@@ -83,7 +81,7 @@ class Mesh:
       local: names of parameters, buffers or submodules that each replica keeps for itself. `*`
         matches any text.
       local_steps: exchange each weight only after so many steps, for slow networks. An outer optimizer
-        makes up for that. "auto" takes the fewest that hide the transfer, and follows the link; it sets
+        makes up for that. "auto" takes the fewest that cost little time, and follows the link; it sets
         fragments=10, wire="mod4" and peers=2 unless they are given. See `until` for slower machines.
       fragments: with local_steps: one of so many parts of the model is always on its way while the
         trainer computes. Without it the trainer waits for each exchange of the whole model.
@@ -198,6 +196,7 @@ class Mesh:
         self._state = State(state, self._weights.device_mesh)
         self._waiting = Waiting()
         self._replica = self._training = None
+        self._record = None  # of the course, from the checkpoint
         slow_link = local_steps, local_steps_from, outer_momentum, outer_rate
         # In a group the arguments of rank 0 count.
         given = self._steps, resume, init, slow_link, options
@@ -217,7 +216,7 @@ class Mesh:
     def _resume(self, path):
         checkpoint = self._weights.holders.on_first(lambda: read_checkpoint(path, self._weights.model))
         if checkpoint is not None:
-            self._steps = checkpoint.step
+            self._steps, self._record = checkpoint.step, checkpoint.course
             self._weights.equalize(has_resumed=True)
             with self._weights.masters_follow():
                 self._state.restore(checkpoint.state, is_from_peer=False)
@@ -226,14 +225,13 @@ class Mesh:
         if init not in _INIT:
             raise ValueError(f"init is {init!r}; it may be {' or '.join(_INIT)}")
         given.setdefault("allow_different_init", _INIT[init])
-        if local_steps[0] == AUTO:
-            given.update({name: given.get(name) or value for name, value in AUTO_OPTIONS.items()})
         self._waiting.touch = self._weights.touch
         given.update(self._weights.ranks.on_first(lambda: find_names(given)))
         options = make_options(given, self._weights.memory, self._waiting)
-        local = make_local_steps(*local_steps, options, self._weights)
-        unmixed = "buffers or frozen parameters" if self._weights.has_unmixed else ""
-        options.settings = ", ".join(filter(None, [local and local.settings, unmixed])).encode()
+        options.settings = b"buffers or frozen parameters" if self._weights.has_unmixed else b""
+        course, outer = make_course(options, *local_steps)
+        if options.fragments:
+            options.touch = self._waiting.touch_callback
         if self._weights.shard is None:
             kind = GroupReplica if self._weights.ranks.count > 1 else Replica
             self._replica = kind(options, self._weights, self._waiting)
@@ -246,8 +244,8 @@ class Mesh:
         self._succeed(options.socket_path or os.environ.get("WEIGHTMESH_SOCKET", "").encode())
         handover = Handover(self._replica.options, self._weights, self._state)
         self._waiting.prepare_join = handover.prepare_join
-        self._training = Training(self._replica, self._weights, self._state, handover, local, Symptoms(options))
-        self._training.enter(self._steps)
+        self._training = Training(self._replica, self._weights, self._state, handover, course, outer, Symptoms(options))
+        self._training.enter(self._steps, self._record)
 
     def _succeed(self, socket_path):
         """Takes the place of this thread's earlier Mesh of the same names."""
@@ -344,7 +342,8 @@ class Mesh:
 
         def write():
             model, state = self._weights.model, self._state.dicts()
-            if not write_checkpoint(path, model, self._steps, state, self.run_id, self._made_at):
+            record = self._training.progress.record() if self._training.progress.has_local_steps else None
+            if not write_checkpoint(path, model, self._steps, state, self.run_id, self._made_at, record):
                 _log.warning("%s stays as it is: another replica has saved a later step there", path)
 
         self._weights.holders.on_first(write)

@@ -45,8 +45,6 @@ def make_options(given: dict, memory: int, waiting) -> _library.Options:
         setattr(options, name, value)
     if options.allow_different_init == 2:  # "the trainer makes the weights equal", and Mesh is the trainer
         options.allow_different_init = _library.COPY_FIRST
-    if options.fragments:
-        options.touch = waiting.touch_callback
     if "replicas_min" not in given:
         options.replicas_min = _names.replicas_min()
     return options

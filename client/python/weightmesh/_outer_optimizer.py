@@ -42,12 +42,10 @@ class OuterOptimizer:
         self._terms = _library.Streaming(local_steps=local_steps)
         if momentum is None and rate is None:
             self._terms.chosen = _library.CHOOSE_RATE | _library.CHOOSE_MOMENTUM
-            self.settings = "outer_momentum=None, outer_rate=None"
         else:
             usual = _MOMENTUM_OF_FEW if local_steps <= _FEW_STEPS else _MOMENTUM
             momentum, rate = usual if momentum is None else momentum, rate or _RATE
             self._terms.outer_momentum, self._terms.outer_rate = momentum, rate
-            self.settings = f"outer_momentum={momentum:g}, outer_rate={rate:g}"
         self._rule = _outer.OuterRule()
 
     def forget(self) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import math
 
-from ._native.progress import Mark, Progress
+from ._native.course import Course
+from ._native.progress import Mark
 
 _log = logging.getLogger("weightmesh")
 
@@ -26,7 +27,7 @@ class Rates:
     def is_due(self, step: int) -> bool:
         return step % _EVERY_STEPS == 0 and self._times < _TIMES
 
-    def tell(self, rate: float, progress: Progress) -> None:
+    def tell(self, rate: float, progress: Course) -> None:
         if not 0 < rate < math.inf:
             return
         level = round(_LEVELS // 2 + _LEVELS_A_DOUBLING * math.log2(rate))
@@ -34,7 +35,7 @@ class Rates:
         progress.raise_mark(Mark.RATE_HIGH, progress.step * _LEVELS + level)
         progress.raise_mark(Mark.RATE_LOW, progress.step * _LEVELS + _LEVELS - 1 - level)
 
-    def judge(self, progress: Progress) -> None:
+    def judge(self, progress: Course) -> None:
         """Call it after an exchange."""
         step, high = divmod(progress.marks[Mark.RATE_HIGH], _LEVELS)
         if step in (0, self._judged_step) or self._times >= _TIMES:

@@ -1,12 +1,14 @@
-"""The course of a replica's training: what happens at the entry, in a step and in a consensus."""
+"""What happens at the entry, in a step and in a consensus. The library's course says when."""
 from __future__ import annotations
 
 import logging
 from time import monotonic
 
 from ._native import library as _library
-from ._state.handover import read_blob
+from ._native.course import ALREADY_EQUAL, MISSED, Course, Kind, Told
 from ._native.progress import Progress
+from ._outer_optimizer import OuterOptimizer
+from ._state.handover import read_blob
 from ._rates import Rates
 from ._native.replica import Result
 from ._native.retry import Setback, Tries
@@ -21,26 +23,34 @@ _SHARE_SECONDS = 0.5
 _FIRST_SHARES = 3
 
 
+def make_course(
+    options: _library.Options, steps: int | str | None, begin: int | None, momentum: float | None, rate: float | None
+) -> tuple[Course, OuterOptimizer | None]:
+    """Completes `options`. With fragments the library has the outer optimizer."""
+    course = Course(options, steps, begin, rate, momentum)
+    if steps is None or options.fragments:
+        return course, None
+    momentum, rate = (None if value is None else float(value) for value in (momentum, rate))
+    return course, OuterOptimizer(momentum, rate, int(steps))
+
+
 class Training:
-    """Does the work of a Mesh. `local` is its LocalSteps or Streaming, or None.
+    """Does the work of a Mesh. `course` and `outer` are from make_course.
 
     `stop` is the end of the trainer's loop over Mesh.until; None: the trainer counts steps itself.
     `in_step` says that the caller is Mesh.step.
     """
 
-    def __init__(self, replica, weights, state, handover, local, symptoms):
-        self.progress = Progress()
+    def __init__(self, replica, weights, state, handover, course: Course, outer: OuterOptimizer | None, symptoms):
+        self.progress = course
         self.out_of_reach = 0.0
         self._replica = replica
         self._weights = weights
         self._state = state
         self._handover = handover
-        self._local = local
+        self._outer = outer
         self._symptoms = symptoms
         self._rates = Rates()
-        self._in_lockstep = replica.options.mode in (0, _library.LOCKSTEP)
-        self._has_joined = False  # and has heard no step since, so its own may be too low
-        self._equal_at = None  # the step at which the run has started with this replica
         self._agreement = None  # the name and the size of the last consensus that succeeded
         self._shares = 0
         self._share_at = 0.0
@@ -48,107 +58,118 @@ class Training:
         self._by_touch = bool(options.fragments)
         self._serves = self._by_touch or options.wire not in (0, _library.FP32)
         self._is_replaced = False  # the weights, and no outer buffer knows that yet
-        if local or options.wire in (_library.MOD8, _library.MOD4):
+        self._pass_seconds = 0.0  # of the last round
+        if course.has_local_steps or options.wire in (_library.MOD8, _library.MOD4):
             weights.watch_checkpoints()
-        if local:
-            local.follow(self.progress, replica)
+        course.fetch_records = lambda: replica.on_all(lambda: read_blob(replica.fetch()))
 
     @property
     def local_steps(self) -> int:
-        return self._local.steps if self._local else 1
+        return self.progress.plan.local_steps
 
-    def enter(self, step: int) -> None:
-        self.progress.step = step
+    def enter(self, step: int, record: Told | None = None) -> None:
+        """`record`: of the course, from the checkpoint of `step`."""
+        self.progress.tell(Kind.RESUME, record, step=step)
         tries = Tries(Setback.FOUNDER_LOST)
         while True:
             with self._weights.lent():
                 self._weights.hide_infinities()
                 result = self._replica.enter(self.progress)
             try:
-                self._replica.on_all(lambda: self._start(result))
+                record = self._replica.on_all(lambda: self._start(result, record))[0]
                 break
             except TransferError as error:  # a founder was lost
                 self._replica.leave()
                 if not tries.await_next():
                     raise RuntimeError(f"the founders could not copy their state: {error}") from None
-        self._follow(result, in_step=False, stop=None)
-        if self._local:
+        if result.start_id:
+            self.progress.tell(Kind.RESUME, record, step=result.step)
+        self._follow(Kind.AFTER_ENTRY, result, in_step=False)
+        if self.progress.has_local_steps:
             with self._weights.lent():
-                self._local.go_on_from(result, self._state)
+                self._go_on_from(result)
         self._share(in_step=False)
+        while self.progress.plan.is_round_due:  # a replica that has joined hears the step that way
+            self._exchange(in_step=False, stop=None)
 
-    def _start(self, result) -> None:
+    def _start(self, result: Result, record: Told | None) -> Told | None:
+        """Returns the record that belongs to the founders' weights."""
         if not result.start_id:
-            return
+            return record
         own_step = self.progress.step
         may_differ = bool(self._replica.options.allow_different_init)
         with self._replica.waiting:
             name, replicas = f"{result.start_id:x}", self._replica.replicas()
-            self._handover.start(name, replicas, own_step, result.step, may_differ)
+            record = self._handover.start(name, replicas, own_step, result.step, may_differ, record)
         if result.step > own_step:
             _log.warning(
                 "this replica has come with step %d, and goes on from another's step %d", own_step, result.step
             )
+        return record
 
     def step(self, loss, stop: int | None) -> Result:
         """One step of the trainer. On a slow replica it may stand for several steps of the run."""
-        progress, local = self.progress, self._local
-        steps_max = 1 if stop is None else stop - progress.step
-        progress.step += 1
-        if local:
-            local.note_loss(loss)
-            self._skip(local.interval.count_step(steps_max) - 1)
-        if self._rates.is_due(progress.step) and self._weights.optimizers is not None:
-            self._rates.tell(self._weights.optimizers.rate(), progress)
-        if local and not local.interval.is_over():
+        course = self.progress
+        self._note_loss(loss)
+        self._skip(course.tell(Kind.STEP, stop=stop).skipped)
+        if self._rates.is_due(course.step) and self._weights.optimizers is not None:
+            self._rates.tell(self._weights.optimizers.rate(), course)
+        if not course.plan.is_round_due:
             if self._serves:
                 self._replica.serve()
             if monotonic() >= self._share_at:
                 self._replica.look()
                 self._share(in_step=True)
             return _NO_EXCHANGE
-        with self._weights.lent(self._by_touch):
-            self._heed_replacement()
-            if local:
-                local.before_exchange()
-            result = self._replica.exchange(progress)
-            if local and result.heard:
-                result = result._replace(heard=local.step_after(result.heard))
-            self._follow(result, in_step=True, stop=stop)
-            if local:
-                local.after_exchange(result, self._state)
+        result = self._exchange(in_step=True, stop=stop)
+        while course.plan.is_round_due:
+            result = _summed(result, self._exchange(in_step=True, stop=stop))
         if result.in_mesh:
-            self._rates.judge(progress)
-            if result.arrived:
-                self.out_of_reach = result.out_of_reach
+            self._rates.judge(course)
             totals = self._replica.totals
             if self._shares < _FIRST_SHARES or totals.invitation or monotonic() >= self._share_at:
                 self._share(in_step=True)
         return result
 
+    def _exchange(self, in_step: bool, stop: int | None) -> Result:
+        course, outer, train_seconds = self.progress, self._outer, 0.0
+        if course.has_local_steps:
+            self._weights.wait()
+            train_seconds = course.lap()
+        with self._weights.lent(self._by_touch):
+            self._prepare_call()
+            if course.has_local_steps:
+                course.tell(Kind.BEFORE_ROUND, train_seconds=train_seconds)
+            result = self._replica.exchange(course)
+            self._follow(Kind.AFTER_ROUND, result, in_step, stop)
+            self._plan(result, train_seconds)
+            if outer and (result.rejoined or result.fell_behind or result.healed or not result.arrived):
+                outer.forget()  # there was no average of weights of one age
+            if outer and course.plan.has_outer_step and (result.rejoined or result.segments):
+                outer.step(self._weights.averaged(), self._weights.gaps(result.mixed), self._weights.labels())
+        self._pass_seconds = max(course.lap() - result.wait_seconds, 0)
+        if result.arrived:
+            self.out_of_reach = result.out_of_reach
+        return result
+
     def agree(self, epsilon, seconds, stop: int | None, saves: bool = False) -> bool:
-        progress, local = self.progress, self._local
-        is_past = stop is not None and stop < progress.step
-        if is_past and progress.step == self._equal_at and self._replica.options.allow_different_init != 1:
-            # the run has resumed behind this stop
+        progress, outer = self.progress, self._outer
+        plan = progress.tell(Kind.BEFORE_CONSENSUS, stop=stop)
+        if plan.advice == ALREADY_EQUAL:
             return True
-        if stop is not None and not is_past:
-            self._ask_for_consensus()
-        if is_past or (stop is not None and progress.has_missed_consensus(stop)):
-            if not (is_past and saves):
+        if plan.advice == MISSED:
+            if not (saves and stop < plan.step):
                 _log.warning("no consensus: the other replicas have had that of step %d already", stop)
             return False
-        told = Progress(progress.step, progress.marks[:])  # a replica that is alone tells nobody
-        told.begin_consensus()
-        self._share(in_step=False, progress=told)
+        self._share(in_step=False)
         with self._weights.lent():
-            self._heed_replacement()
-            if local:
-                local.before_consensus()
-            result = self._replica.agree(told, epsilon, seconds)
-            self._follow(result, in_step=False, stop=None)
-            if local:
-                local.go_on_from(result, self._state)
+            self._prepare_call()
+            if outer and plan.steps_taken and outer.slow is not None:
+                # The outer step is linear, so it may come before the average.
+                outer.step(self._weights.averaged(), (), self._weights.labels())
+            result = self._replica.agree(Progress(plan.step, plan.marks[:]), epsilon, seconds)
+            self._follow(Kind.AFTER_CONSENSUS, result, in_step=False)
+            self._go_on_from(result)
         if not result.in_mesh:
             if not saves:
                 _log.warning(
@@ -156,7 +177,6 @@ class Training:
                     progress.step,
                 )
             return False
-        progress.end_consensus()
         self._agreement = None
         if result.agreed:
             totals = self._replica.totals
@@ -176,16 +196,23 @@ class Training:
 
     def report(self, name: str, value) -> None:
         self._replica.report(name, float(value.item() if hasattr(value, "item") else value))
-        if name == "loss" and self._local:
-            self._local.note_loss(value)
+        if name == "loss":
+            self._note_loss(value)
 
-    def _heed_replacement(self) -> None:
-        """An outer step would take the jump to a checkpoint for progress, and continue it."""
+    def _note_loss(self, loss) -> None:
+        """To read a loss waits for the GPU, so it is read only while it matters."""
+        if loss is not None and self.progress.plan.wants_loss:
+            self.progress.tell(Kind.LOSS, loss=float(loss.item() if hasattr(loss, "item") else loss))
+
+    def _prepare_call(self) -> None:
+        # An outer step would take the jump to a checkpoint for progress, and continue it.
         if self._weights.has_loaded_checkpoint() or self._is_replaced:
             self._is_replaced = False
             self._replica.reset_outer()
-            if self._local:
-                self._local.forget()
+            if self._outer:
+                self._outer.forget()
+        if self._by_touch:
+            self._replica.set_streaming(self.progress.streaming())
 
     def _among_all(self, transfer, *arguments) -> bool:
         """A transfer among the replicas of the last consensus."""
@@ -203,63 +230,80 @@ class Training:
             return False
         return True
 
-    def _follow(self, result, in_step: bool, stop: int | None) -> None:
+    def _follow(self, kind: Kind, result: Result, in_step: bool, stop: int | None = None) -> None:
         """Takes the step and the state that go with the weights after a call."""
-        progress = self.progress
-        step_before = progress.step
-        if result.in_mesh or result.rejoined:
-            progress.marks[:] = result.marks
+        progress, replica = self.progress, self._replica
+        step_before, told, newest = progress.step, None, None
         if result.rejoined:
-            self._take_over(result, in_step)
-        elif result.start_id:
-            progress.step = self._equal_at = result.step
-        elif result.heard and self._in_lockstep and in_step:
-            target = result.heard if self._has_joined else min(result.heard, stop or 0)
-            if target > progress.step:
-                self._ask_for_consensus()
-            if progress.consensus_is_due and result.heard <= progress.consensus_step:
-                # The trainer's loop must see the step that leads to the consensus.
-                target = min(target, progress.consensus_step - 1)
-            self._skip(target - progress.step)
-            self._has_joined = False
+            # In a round the others may have gone on since. Otherwise a newer blob is better.
+            told = None if kind == Kind.AFTER_ROUND else read_blob(replica.fetch())
+            told = told or read_blob(replica.blob)
+            newest = max(filter(None, replica.on_all(lambda: told)), key=lambda one: one["step"], default=None)
+        plan = progress.tell(
+            kind,
+            newest,
+            stop,
+            in_mesh=result.in_mesh,
+            rejoined=result.rejoined,
+            has_founded=bool(result.start_id),
+            rounds_before=result.rounds_before,
+            round=result.round,
+            step=result.step,
+            heard_step=result.heard,
+            marks=tuple(result.marks),
+        )
+        self._skip(plan.skipped)
+        if result.rejoined:
+            replica.on_all(lambda: self._handover.take(told, plan.step, in_step))
+            self._share_at = 0.0
         if result.healed and self._weights.optimizers is not None:
             self._weights.after_store.append(self._weights.optimizers.heal)
         if result.refused:
             self._weights.suspect_infinities()
         self._symptoms.look(result, self._replica.totals.replicas, step_before, progress.step)
 
-    def _take_over(self, result, in_step: bool) -> None:
-        progress = self.progress
-        # In a step the others may have gone on since the round. Otherwise a newer blob is better.
-        told = None if in_step else read_blob(self._replica.fetch())
-        told = told or read_blob(self._replica.blob)
-        step = max(result.step, result.heard, told["step"] if told and not in_step else 0)
-        progress.step = max(self._replica.on_all(lambda: step))
-        progress.own_consensus = min(progress.own_consensus, progress.consensus_step)
-        self._has_joined = not result.heard
-        self._replica.on_all(lambda: self._handover.take(told, progress.step, in_step))
-        if self._local and told:
-            self._local.load(told)
-        self._share_at = 0.0
+    def _plan(self, result: Result, train_seconds: float = 0) -> None:
+        """All ranks tell what the first one has measured, so their courses stay equal."""
+        if self.progress.has_local_steps:
+            totals = self._replica.totals
+            measured = {
+                "replicas": totals.replicas,
+                "last_round": totals.last_round,
+                "is_warming_up": self._state.is_warming_up(),
+                "has_arrived": bool(result.arrived),
+                "transfer_seconds": result.transfer_seconds,
+                "train_seconds": train_seconds,
+                "pass_seconds": self._pass_seconds,
+            }
+            self.progress.tell(Kind.MEASURED, **self._replica.on_all(lambda: measured)[0])
+
+    def _go_on_from(self, result: Result) -> None:
+        """The replica has the weights of the run, by its entry or by a consensus, or it is alone."""
+        self._plan(result)
+        outer = self._outer
+        if outer and (not result.in_mesh or result.rejoined or result.healed):
+            outer.forget()
+        if outer and outer.slow is not None:
+            outer.take(self._weights.averaged())
+        elif outer and self.progress.plan.has_outer_step:
+            outer.begin(self._weights.averaged())
+        self.progress.lap()
 
     def _skip(self, steps: int) -> None:
-        if steps > 0:
-            self.progress.step += steps
+        if steps:
             self._state.skip(steps)
 
-    def _ask_for_consensus(self) -> None:
-        """The others may have begun or ended one, and have not exchanged since. Then only a blob tells."""
-        for told in self._replica.on_all(lambda: read_blob(self._replica.fetch())):
-            if told is not None:
-                self.progress.merge(told.get("marks", [])[:1])
-
-    def _share(self, in_step: bool, progress: Progress | None = None) -> None:
+    def _share(self, in_step: bool) -> None:
         """Renews the blob, and serves a replica that joins."""
-        totals, progress = self._replica.totals, progress or self.progress
-        told = {"id": totals.id, "step": progress.step, "marks": progress.marks}
-        if self._local:
-            told.update(self._local.dump())
+        totals = self._replica.totals
+        told = {"id": totals.id, **self.progress.record()}
         self._replica.share(self._handover.blob(told, in_step))
         self._handover.serve(totals.invitation, totals.id)
         self._shares += 1
         self._share_at = monotonic() + _SHARE_SECONDS
+
+
+def _summed(first: Result, second: Result) -> Result:
+    """Of two rounds in one step."""
+    sums = {name: getattr(first, name) + getattr(second, name) for name in ("segments", "arrived", "wait_seconds")}
+    return second._replace(round=second.round or first.round, rejoined=first.rejoined or second.rejoined, **sums)

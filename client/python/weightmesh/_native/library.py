@@ -35,6 +35,7 @@ WIRES = {FP32: "fp32", 2: "bf16", 3: "int8", MOD8: "mod8", MOD4: "mod4"}
 NEVER_REJOIN = 0xFFFFFFFF
 SEGMENTS_AUTO = 2**64 - 1
 COPY_FIRST = 3
+CHOOSE_RATE, CHOOSE_MOMENTUM = 1, 2  # weightmesh_choice
 
 ARRIVED = 1
 LATE = 2
@@ -57,14 +58,14 @@ class Tensor(ctypes.Structure):
     ]
 
 
-class _Sized(ctypes.Structure):
+class Sized(ctypes.Structure):
     """A struct that begins with its own size."""
 
     def __init__(self, **fields):
         super().__init__(struct_size=ctypes.sizeof(self), **fields)
 
 
-class Weights(_Sized):
+class Weights(Sized):
     """weightmesh_weights"""
 
     _fields_ = [
@@ -77,7 +78,7 @@ class Weights(_Sized):
     ]
 
 
-class Options(_Sized):
+class Options(Sized):
     """weightmesh_options"""
 
     _fields_ = [
@@ -121,7 +122,7 @@ class Options(_Sized):
     ]
 
 
-class Streaming(_Sized):
+class Streaming(Sized):
     """weightmesh_streaming"""
 
     _fields_ = [
@@ -134,10 +135,7 @@ class Streaming(_Sized):
     ]
 
 
-CHOOSE_RATE, CHOOSE_MOMENTUM = 1, 2  # weightmesh_choice
-
-
-class Round(_Sized):
+class Round(Sized):
     """weightmesh_round"""
 
     _fields_ = [
@@ -162,7 +160,7 @@ class Round(_Sized):
     ]
 
 
-class Totals(_Sized):
+class Totals(Sized):
     """weightmesh_totals"""
 
     _fields_ = [
@@ -184,7 +182,7 @@ class Totals(_Sized):
     ]
 
 
-class Joined(_Sized):
+class Joined(Sized):
     """weightmesh_joined"""
 
     _fields_ = [
@@ -199,7 +197,7 @@ class Joined(_Sized):
     ]
 
 
-class Agreement(_Sized):
+class Agreement(Sized):
     """weightmesh_agreement"""
 
     _fields_ = [
@@ -240,6 +238,9 @@ _FUNCTIONS = {
         ctypes.POINTER(Agreement),
     ],
     "weightmesh_set_streaming": [_HANDLE, ctypes.POINTER(Streaming)],
+    "weightmesh_course_init": [ctypes.c_void_p, ctypes.c_void_p, ctypes.POINTER(Options)],
+    "weightmesh_course_record": [ctypes.c_void_p, ctypes.c_void_p],
+    "weightmesh_course_streaming": [ctypes.c_void_p, ctypes.POINTER(Streaming)],
     "weightmesh_outer_new": [],
     "weightmesh_outer_free": [ctypes.c_void_p],
     "weightmesh_outer_places": [ctypes.c_uint64, ctypes.POINTER(ctypes.c_uint64)],

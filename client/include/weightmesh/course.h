@@ -1,0 +1,222 @@
+/* course.h: the library decides when a replica exchanges, and at which step it is.
+ *
+ * The *course* of a run says after which steps a round is due, how many steps a slow replica skips,
+ * and which outer step and peers hold. All replicas switch at the same step, and a loop up to a
+ * `stop` ends together on all of them, also on those that came late. In a loop:
+ *
+ *   course.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
+ *   weightmesh_course_enter(&course, &options, tensors, &weights, NULL, &handle);
+ *   while (weightmesh_course_look(handle, &plan, NULL), plan.step < stop) {
+ *     train_one_step(plan.step);
+ *     weightmesh_course_step(handle, &weights, stop, NULL);
+ *   }
+ *   weightmesh_course_consensus(handle, &weights, stop, 1e-6, 0, NULL);
+ *
+ * The second half of this file has the course without a handle, for bindings and for replicas of
+ * several processes. The conventions are those of weightmesh.h.
+ */
+#ifndef WEIGHTMESH_COURSE_H_
+#define WEIGHTMESH_COURSE_H_
+
+#include "weightmesh/weightmesh.h"
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+
+/* NOLINTBEGIN(modernize-use-using): this is C. */
+
+/* For weightmesh_course_options.local_steps: the fewest that the links and the machines allow. */
+#define WEIGHTMESH_LOCAL_STEPS_AUTO UINT64_MAX
+
+/* Bits of weightmesh_course_options.given. */
+#define WEIGHTMESH_GIVEN_START 1u
+#define WEIGHTMESH_GIVEN_OUTER_RATE 2u
+#define WEIGHTMESH_GIVEN_OUTER_MOMENTUM 4u
+
+#define WEIGHTMESH_LOSS_MEANS_MAX 64
+
+/* What a course has learnt of its run. It holds no pointer: store it in a checkpoint as it is. */
+typedef struct weightmesh_record {
+  size_t struct_size;
+  uint64_t step;
+  uint64_t marks[WEIGHTMESH_MARKS]; /* the course uses the first three */
+  /* The options under which the marks were made. With others a resume leaves the marks out. */
+  uint64_t local_steps;
+  uint64_t fragments;
+  uint64_t warm_up_steps; /* the last step in which the learning rate rose */
+  /* The training loss: its first mean, and its means over stretches of `loss_stretch` losses. */
+  double first_loss;
+  uint64_t loss_stretch;
+  uint64_t loss_mean_count;
+  double loss_means[WEIGHTMESH_LOSS_MEANS_MAX];
+} weightmesh_record;
+
+/* All fields but `record` must be the same on all replicas of the run. */
+typedef struct weightmesh_course_options {
+  size_t struct_size;
+  /* Steps from one exchange of a weight to its next; at least options.fragments. Needs lockstep.
+   * WEIGHTMESH_LOCAL_STEPS_AUTO sets options.fragments = 10, options.wire = WEIGHTMESH_MOD4 and
+   * options.peers = 2 where they are 0. [0: every step exchanges the whole model] */
+  uint64_t local_steps;
+  uint64_t given; /* which of the next three fields count */
+  /* The end of the start, which has no outer step. Give four times the warm-up of the learning
+   * rate if that is more than the default, and 0 for a trained model. [240] */
+  uint64_t local_steps_from;
+  double outer_rate; /* see weightmesh_streaming [as suits the local steps] */
+  double outer_momentum;
+  /* From the checkpoint of options.start_step. May be NULL. */
+  const weightmesh_record* record;
+} weightmesh_course_options;
+
+/* Whether to call weightmesh_consensus. */
+typedef enum weightmesh_advice {
+  WEIGHTMESH_AGREE = 1,
+  WEIGHTMESH_ALREADY_EQUAL = 2, /* the run has resumed behind the stop, with equal weights */
+  WEIGHTMESH_MISSED = 3         /* the others have had the consensus of this stop already */
+} weightmesh_advice;
+
+/* What holds now. */
+typedef struct weightmesh_plan {
+  size_t struct_size;
+  uint64_t step;             /* how many steps the run has done */
+  uint64_t skipped;          /* how many of them the last call or event has left out */
+  uint64_t local_steps;      /* from one exchange of a weight to its next, at present */
+  uint64_t has_outer_step;   /* 1: the start is over */
+  uint64_t consensus_is_due; /* 1: others wait in a consensus that this replica has not been in */
+
+  /* The rest is for the callers of weightmesh_course_tell. */
+  uint64_t marks[WEIGHTMESH_MARKS]; /* for weightmesh_set_step */
+  uint64_t is_round_due;            /* 1: exchange now, before any further step */
+  uint64_t steps_taken;             /* by the trainer since the last round */
+  uint64_t wants_loss;              /* 1: WEIGHTMESH_EVENT_LOSS still matters */
+  /* 1: the event has done nothing. Fetch a blob, tell the record in it by WEIGHTMESH_EVENT_RECORD,
+   * and tell the event again with has_asked = 1. */
+  uint64_t wants_record;
+  uint64_t advice;  /* after WEIGHTMESH_EVENT_BEFORE_CONSENSUS: a weightmesh_advice */
+  char notice[512]; /* not empty: show it to the user */
+} weightmesh_plan;
+
+/* weightmesh_enter for a replica that follows a course. It sets options.counts_steps, and puts the
+ * course's options before options.settings. Local steps need options.fragments here.
+ *
+ * Use the next three functions in place of weightmesh_exchange, _step, _consensus, _set_step and
+ * _set_streaming. The record travels with the blob, which may be 1 KiB less for that. */
+WEIGHTMESH_API weightmesh_status weightmesh_course_enter(const weightmesh_course_options* course,
+                                                         const weightmesh_options* options,
+                                                         const weightmesh_tensor* tensors,
+                                                         const weightmesh_weights* weights,
+                                                         weightmesh_joined* joined,
+                                                         weightmesh_handle** handle);
+
+/* Call it after each optimizer step. It counts the step, and exchanges the rounds that are due:
+ * with local steps mostly none, and on a fast link up to a few. `result` has their sum, and may be
+ * NULL. Its `warning` also tells what the course has chosen.
+ *
+ * `stop` is the step at which the trainer's loop ends. Up to there a replica that is slow or has
+ * paused skips steps, so compute the learning rate from weightmesh_plan.step. With 0 the trainer
+ * counts by itself, and only a join moves the step. */
+WEIGHTMESH_API weightmesh_status weightmesh_course_step(weightmesh_handle* handle,
+                                                        const weightmesh_weights* weights,
+                                                        uint64_t stop, weightmesh_round* result);
+
+/* weightmesh_consensus after the loop up to `stop`, or with 0 at any step. It returns
+ * WEIGHTMESH_NO_CONSENSUS at once if the others have had that consensus without this replica. */
+WEIGHTMESH_API weightmesh_status weightmesh_course_consensus(weightmesh_handle* handle,
+                                                             const weightmesh_weights* weights,
+                                                             uint64_t stop, double epsilon,
+                                                             uint64_t timeout_ms,
+                                                             weightmesh_agreement* result);
+
+/* Fills `plan` and `record`; each may be NULL. It succeeds on a replica that is alone, too. */
+WEIGHTMESH_API weightmesh_status weightmesh_course_look(weightmesh_handle* handle,
+                                                        weightmesh_plan* plan,
+                                                        weightmesh_record* record);
+
+/* --- The course without a handle ---
+ *
+ * It has no clock and does no I/O. The caller makes the calls of weightmesh.h, and tells what they
+ * did. Processes that tell equal events get equal plans; only those of LOSS, MARKS and BEFORE_ROUND
+ * may differ. After a failure weightmesh_message(NULL) gives the reason. */
+
+/* Needs no cleanup, and may be copied within the process. */
+typedef struct weightmesh_course {
+  uint64_t opaque[512];
+} weightmesh_course;
+
+/* Each kind names the fields of weightmesh_event that it reads. */
+typedef enum weightmesh_event_kind {
+  /* The weights are those of `step`. `record`: from the same checkpoint, or NULL. */
+  WEIGHTMESH_EVENT_RESUME = 1,
+  WEIGHTMESH_EVENT_LOSS = 2,   /* loss */
+  WEIGHTMESH_EVENT_MARKS = 3,  /* marks: raises those of the course */
+  WEIGHTMESH_EVENT_RECORD = 4, /* record: see weightmesh_plan.wants_record */
+  WEIGHTMESH_EVENT_STEP = 5,   /* the trainer has taken a step: has_stop, stop */
+  /* The plans of these two have the marks for the call. */
+  WEIGHTMESH_EVENT_BEFORE_ROUND = 6,     /* train_seconds */
+  WEIGHTMESH_EVENT_BEFORE_CONSENSUS = 7, /* has_stop, stop */
+  /* These three read the fields from has_stop to marks. With `rejoined`, `record` is that of
+   * another replica, or NULL. */
+  WEIGHTMESH_EVENT_AFTER_ENTRY = 8,
+  WEIGHTMESH_EVENT_AFTER_ROUND = 9,
+  WEIGHTMESH_EVENT_AFTER_CONSENSUS = 10,
+  /* With local steps it follows each of the three, when the trainer's schedules have followed the
+   * step. It reads the fields from `replicas` on. */
+  WEIGHTMESH_EVENT_MEASURED = 11
+} weightmesh_event_kind;
+
+typedef struct weightmesh_event {
+  size_t struct_size;
+  uint64_t kind;
+  uint64_t has_asked;
+  const weightmesh_record* record;
+  double loss;
+
+  uint64_t has_stop;
+  uint64_t stop;
+  uint64_t in_mesh;       /* 0: the replica is alone */
+  uint64_t rejoined;      /* 1: the weights of the others have replaced its own */
+  uint64_t has_founded;   /* 1: weightmesh_joined.start_id is not 0 */
+  uint64_t rounds_before; /* as in weightmesh_joined */
+  uint64_t round;         /* the last that was mixed; 0: none */
+  uint64_t step;          /* these three as in weightmesh_totals; heard_step is 0 without a mix */
+  uint64_t heard_step;
+  uint64_t marks[WEIGHTMESH_MARKS];
+
+  uint64_t replicas; /* these two as in weightmesh_totals */
+  uint64_t last_round;
+  uint64_t is_warming_up;  /* 1: the last change of the learning rate was a rise */
+  uint64_t has_arrived;    /* 1: the round has mixed something */
+  double transfer_seconds; /* as in weightmesh_round */
+  double train_seconds;    /* from the end of the last call to the beginning of this round */
+  double pass_seconds;     /* what a recent round has cost the trainer, without its waits */
+} weightmesh_event;
+
+/* Begins a course at options->start_step, and completes `options` for the entry, as
+ * weightmesh_course_enter does. options->settings then points into `course`. Without fragments the
+ * outer step is the caller's work. */
+WEIGHTMESH_API weightmesh_status weightmesh_course_init(weightmesh_course* course,
+                                                        const weightmesh_course_options* given,
+                                                        weightmesh_options* options);
+
+/* Tells one event, and fills `plan`, which may be NULL. */
+WEIGHTMESH_API weightmesh_status weightmesh_course_tell(weightmesh_course* course,
+                                                        const weightmesh_event* event,
+                                                        weightmesh_plan* plan);
+
+/* Fills `record`, for the blob and for checkpoints. */
+WEIGHTMESH_API weightmesh_status weightmesh_course_record(const weightmesh_course* course,
+                                                          weightmesh_record* record);
+
+/* Fills `streaming`. With options.fragments give it to weightmesh_set_streaming before each round
+ * and each consensus. */
+WEIGHTMESH_API weightmesh_status weightmesh_course_streaming(const weightmesh_course* course,
+                                                             weightmesh_streaming* streaming);
+
+/* NOLINTEND(modernize-use-using) */
+
+#ifdef __cplusplus
+}
+#endif
+
+#endif /* WEIGHTMESH_COURSE_H_ */

@@ -1,0 +1,187 @@
+"""The course of a run, as include/weightmesh/course.h declares it. The library decides all."""
+
+from __future__ import annotations
+
+import ctypes
+import enum
+import logging
+import math
+from ctypes import c_double, c_size_t, c_uint64, c_void_p
+from time import monotonic
+from typing import Any, Callable, Dict, Iterable
+
+from . import library as _library
+from .progress import STEP_MAX, Mark
+
+_log = logging.getLogger("weightmesh")
+
+AUTO = "auto"
+ALREADY_EQUAL, MISSED = 2, 3  # weightmesh_advice
+_MARKS = c_uint64 * _library.MARKS
+
+Told = Dict[str, Any]  # a weightmesh_record as blobs and checkpoints hold it
+
+
+class Kind(enum.IntEnum):
+    """weightmesh_event_kind"""
+
+    RESUME, LOSS, MARKS, RECORD, STEP, BEFORE_ROUND, BEFORE_CONSENSUS = range(1, 8)
+    AFTER_ENTRY, AFTER_ROUND, AFTER_CONSENSUS, MEASURED = range(8, 12)
+
+
+def _struct(name: str, *groups: tuple[str, Any]) -> Any:
+    """Each group has the names of consecutive fields, and their type."""
+    fields = [(field, kind) for names, kind in groups for field in names.split()]
+    members = {"__doc__": name, "_fields_": [("struct_size", c_size_t), *fields]}
+    return type(name, (_library.Sized,), members)
+
+
+Record = _struct(
+    "weightmesh_record",
+    ("step", c_uint64),
+    ("marks", _MARKS),
+    ("local_steps fragments warm_up_steps", c_uint64),
+    ("first_loss", c_double),
+    ("loss_stretch loss_mean_count", c_uint64),
+    ("loss_means", c_double * 64),
+)
+CourseOptions = _struct(
+    "weightmesh_course_options",
+    ("local_steps given local_steps_from", c_uint64),
+    ("outer_rate outer_momentum", c_double),
+    ("record", ctypes.POINTER(Record)),
+)
+Plan = _struct(
+    "weightmesh_plan",
+    ("step skipped local_steps has_outer_step consensus_is_due", c_uint64),
+    ("marks", _MARKS),
+    ("is_round_due steps_taken wants_loss wants_record advice", c_uint64),
+    ("notice", ctypes.c_char * 512),
+)
+Event = _struct(
+    "weightmesh_event",
+    ("kind has_asked", c_uint64),
+    ("record", ctypes.POINTER(Record)),
+    ("loss", c_double),
+    ("has_stop stop in_mesh rejoined has_founded rounds_before round step heard_step", c_uint64),
+    ("marks", _MARKS),
+    ("replicas last_round is_warming_up has_arrived", c_uint64),
+    ("transfer_seconds train_seconds pass_seconds", c_double),
+)
+
+
+class Course:
+    """Completes `options` for the entry. ValueError names a wrong argument and its cure."""
+
+    def __init__(
+        self,
+        options: _library.Options,
+        steps: int | str | None,
+        begin: int | None,
+        rate: float | None,
+        momentum: float | None,
+    ) -> None:
+        if steps not in (None, AUTO) and (isinstance(steps, str) or not _is_whole(steps, 1)):
+            raise ValueError(
+                f"local_steps is {steps!r}; it must be a whole number, 1 or more, or {AUTO!r}"
+            )
+        if begin is not None and not _is_whole(begin, 0):
+            raise ValueError(f"local_steps_from is {begin!r}; it must be a whole number, 0 or more")
+        given = CourseOptions(
+            local_steps=2**64 - 1 if steps == AUTO else int(steps or 0),
+            given=sum(1 << k for k, each in enumerate((begin, rate, momentum)) if each is not None),
+            local_steps_from=int(begin or 0),
+            outer_rate=float(rate or 0),
+            outer_momentum=float(momentum or 0),
+        )
+        self.has_local_steps = steps is not None
+        self.fetch_records: Callable[[], Iterable[Told | None]] = list
+        self._course = (c_uint64 * 512)()
+        self._lap_began = monotonic()
+        # Unlike the library's other functions this one keeps the GIL, which is slow to get back.
+        self._tell = ctypes.PYFUNCTYPE(ctypes.c_int, c_void_p, *map(ctypes.POINTER, (Event, Plan)))(
+            ("weightmesh_course_tell", _library.library())
+        )
+        init = _library.library().weightmesh_course_init
+        _check(init(self._course, ctypes.byref(given), options))
+        options.settings = options.settings  # a copy that `options` owns
+        self.plan = self.tell(Kind.MARKS)
+
+    def tell(
+        self, kind: Kind, told: Told | None = None, stop: int | None = None, **more: Any
+    ) -> Any:
+        """Returns the new `plan`. `more` has other fields of the event."""
+        event, plan = Event(kind=kind, has_stop=stop is not None, **more), Plan()
+        event.stop = math.ceil(min(max(stop or 0, 0), STEP_MAX))
+        if told is not None:
+            event.record = ctypes.pointer(_read_record(told))
+        _check(self._tell(self._course, event, plan))
+        if plan.wants_record:
+            for other in filter(None, self.fetch_records()):
+                self.tell(Kind.RECORD, other)
+            return self.tell(kind, told, stop, has_asked=1, **more)
+        if plan.notice:
+            _log.warning("%s", plan.notice.decode())
+        self.plan = plan
+        return plan
+
+    @property
+    def step(self) -> int:
+        return int(self.plan.step)
+
+    @step.setter
+    def step(self, step: int) -> None:
+        self.tell(Kind.RESUME, self.record(), step=step)
+
+    @property
+    def marks(self) -> list[int]:
+        return list(self.plan.marks)
+
+    @property
+    def consensus_is_due(self) -> bool:
+        return bool(self.plan.consensus_is_due)
+
+    def raise_mark(self, mark: Mark, value: int) -> None:
+        self.tell(Kind.MARKS, marks=(0,) * mark + (value,))
+
+    def lap(self) -> float:
+        """The seconds since the last call."""
+        began, self._lap_began = self._lap_began, monotonic()
+        return max(self._lap_began - began, 0)
+
+    def streaming(self) -> _library.Streaming:
+        streaming = _library.Streaming()
+        _check(_library.library().weightmesh_course_streaming(self._course, streaming))
+        return streaming
+
+    def record(self) -> Told:
+        record = Record()
+        _check(_library.library().weightmesh_course_record(self._course, ctypes.byref(record)))
+        means = record.loss_means[: record.loss_mean_count]
+        return {
+            "step": record.step,
+            "marks": record.marks[:],
+            "options": [record.local_steps, record.fragments],
+            "warm_up": record.warm_up_steps,
+            "curve": [record.first_loss if means else None, means, record.loss_stretch],
+        }
+
+
+def _read_record(told: Told) -> Any:
+    """An earlier release tells less."""
+    record = Record(step=told["step"], marks=tuple(told.get("marks", ())))
+    record.local_steps, record.fragments = told.get("options", (0, 0))
+    record.warm_up_steps = told.get("warm_up", 0)
+    first, means, record.loss_stretch = told.get("curve", (None, (), 0))
+    record.first_loss, record.loss_means = first or 0, tuple(means)
+    record.loss_mean_count = len(means)
+    return record
+
+
+def _is_whole(value: Any, least: int) -> bool:
+    return bool(int(value) == value and least <= value < 2**63)
+
+
+def _check(status: int) -> None:
+    if status != _library.OK:
+        raise ValueError(_library.message(None))

@@ -1,0 +1,118 @@
+// The encoding of a cadence, and the choice of the next one.
+#include "client/src/course/cadence.h"
+
+#include <algorithm>
+#include <cmath>
+
+namespace weightmesh::client {
+namespace {
+
+constexpr uint64_t kFirstStride = 3;
+// Time to measure three rounds, and to tell the need.
+constexpr uint64_t kFirstFreeSteps = 8;
+// A rhythm holds for so many strides. Needs are told while between 4 and 6 of them are left.
+constexpr uint64_t kStridesHeld = 10;
+constexpr uint64_t kStridesLeftMin = 4;
+constexpr uint64_t kStridesLeftMax = 6;
+// A stride grows when it has less room than the first factor, and shrinks to have the second.
+constexpr double kRoomMin = 1.05;
+constexpr double kRoomWanted = 1.2;
+// Beyond so many local steps one peer is better. More peers come back at the second number.
+constexpr uint64_t kLocalStepsToOnePeer = 60;
+constexpr uint64_t kLocalStepsToMorePeers = 40;
+// The share of its time that a trainer may spend on rounds.
+constexpr double kCostMax = 0.05;
+// Many replicas gain much from several rounds in a step, so those may cost more.
+constexpr double kCostAReplica = 0.0125;
+constexpr double kCostOfManyMax = 0.2;
+// More local steps than these, with their room, cost more loss than the passes cost time.
+constexpr double kLocalStepsForPassesMax = 90;
+
+// The mark has the step, then the rhythm, then the level of the need.
+constexpr int kFieldBits = 12;
+constexpr uint64_t kFieldMax = (1 << kFieldBits) - 1;
+constexpr uint64_t kUntilMax = UINT64_MAX >> (2 * kFieldBits);
+// The rhythm holds a stride, or this plus local steps that are fewer than the fragments.
+constexpr uint64_t kFewLocalSteps = 1024;
+constexpr double kNeedLevelsADoubling = 32;
+constexpr double kNeedMin = 0x1p-10;
+
+}  // namespace
+
+Cadence Cadence::First(uint64_t step, uint64_t fragments, bool is_free) {
+  Cadence first(1, fragments);
+  first.until_ = step + (is_free ? kFirstFreeSteps : kStridesHeld * kFirstStride);
+  first.rhythm_.local_steps = (is_free ? 1 : kFirstStride) * fragments;
+  first.level_ = 0;
+  return first;
+}
+
+Cadence::Cadence(uint64_t mark, uint64_t fragments) : fragments_(fragments) {
+  until_ = mark >> (2 * kFieldBits);
+  level_ = mark & kFieldMax;
+  const uint64_t field = (mark >> kFieldBits) & kFieldMax;
+  const uint64_t stride = std::max<uint64_t>(field >> 1, 1);
+  rhythm_.has_one_peer = (field & 1) != 0;
+  rhythm_.local_steps = stride > kFewLocalSteps ? std::min(stride - kFewLocalSteps, fragments)
+                                                : std::min(stride, kStrideMax) * fragments;
+}
+
+uint64_t Cadence::mark() const {
+  const uint64_t steps = rhythm_.local_steps;
+  const uint64_t stride = steps < fragments_ ? kFewLocalSteps + steps : steps / fragments_;
+  const uint64_t field = stride << 1 | (rhythm_.has_one_peer ? 1 : 0);
+  return (std::min(until_, kUntilMax) << kFieldBits | field) << kFieldBits | level_;
+}
+
+double Cadence::need() const {
+  return level_ == 0 ? 0 : kNeedMin * std::exp2(static_cast<double>(level_) / kNeedLevelsADoubling);
+}
+
+void Cadence::Tell(double need, uint64_t step) {
+  if (step + kStridesLeftMin * Stride() > until_ || step + kStridesLeftMax * Stride() < until_) {
+    return;
+  }
+  const double level = std::ceil(kNeedLevelsADoubling * std::log2(std::max(need / kNeedMin, 1.0)));
+  level_ = std::max(level_, static_cast<uint64_t>(std::clamp<double>(level, 1, kFieldMax)));
+}
+
+void Cadence::Advance(uint64_t step, const RhythmLimits& limits) {
+  if (step < until_) return;
+  if (level_ != 0) {
+    const auto needed = [&](double room, uint64_t peers) {
+      return LocalStepsFor(room * static_cast<double>(peers) * need(), limits);
+    };
+    const uint64_t most = rhythm_.has_one_peer ? kLocalStepsToMorePeers : kLocalStepsToOnePeer;
+    rhythm_.has_one_peer =
+        limits.peers_min < limits.peers_max && needed(kRoomMin, limits.peers_max) > most;
+    const uint64_t peers = rhythm_.has_one_peer ? limits.peers_min : limits.peers_max;
+    rhythm_.local_steps =
+        std::clamp(rhythm_.local_steps, needed(kRoomMin, peers), needed(kRoomWanted, peers));
+  }
+  rhythm_.local_steps = std::min(rhythm_.local_steps, limits.local_steps_max);
+  level_ = 0;
+  const uint64_t held = kStridesHeld * Stride();
+  until_ += ((step - until_) / held + 1) * held;
+}
+
+uint64_t Cadence::Stride() const { return std::max<uint64_t>(rhythm_.local_steps / fragments_, 1); }
+
+// More than half as many local steps as fragments gain too little to wait for rounds.
+uint64_t Cadence::LocalStepsFor(double stride, const RhythmLimits& limits) const {
+  stride = std::min<double>(stride, kStrideMax);
+  const auto few = static_cast<uint64_t>(std::ceil(stride * static_cast<double>(fragments_)));
+  const uint64_t steps = std::max(few, limits.local_steps_min);
+  return 2 * steps <= fragments_ ? steps : static_cast<uint64_t>(std::ceil(stride)) * fragments_;
+}
+
+// A step with k rounds has k passes, and waits for k - 1 transfers.
+double StrideNeeded(double transfer, double passes, uint64_t fragments, uint64_t replicas) {
+  const double allowed =
+      std::clamp(kCostAReplica * static_cast<double>(replicas), kCostMax, kCostOfManyMax);
+  const double several = (passes + transfer) / (allowed + transfer);
+  if (passes < kCostMax || kRoomMin * several <= 0.5) return std::max(transfer, several);
+  const double most = std::max(kLocalStepsForPassesMax / static_cast<double>(fragments), 0.9);
+  return std::max(transfer, std::min(passes / kCostMax, most));
+}
+
+}  // namespace weightmesh::client

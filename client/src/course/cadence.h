@@ -1,0 +1,67 @@
+// Cadence: how often the fragments go round, chosen by all replicas together. Pure.
+//
+// The choice travels as one mark: the step of the next choice, the rhythm that holds until then,
+// and the largest need that a replica has measured. Replicas tell their needs some rounds before
+// that step. By then all have heard the same, so all choose alike.
+#pragma once
+
+#include <cstdint>
+
+namespace weightmesh::client {
+
+struct Rhythm {
+  // A multiple of the fragments; or at most half of them, and then a step has several rounds.
+  uint64_t local_steps = 0;
+  bool has_one_peer = false;  // false: as many as the run has
+
+  friend bool operator==(const Rhythm&, const Rhythm&) = default;
+};
+
+// What may be chosen.
+struct RhythmLimits {
+  uint64_t local_steps_min = 0;
+  uint64_t local_steps_max = 0;
+  uint64_t peers_min = 1;
+  uint64_t peers_max = 1;
+};
+
+class Cadence {
+ public:
+  // The most steps from one round to the next.
+  static constexpr uint64_t kStrideMax = 100;
+
+  // REQUIRES: `mark` is not 0.
+  Cadence(uint64_t mark, uint64_t fragments);
+  // Of a run that begins at `step`. Early steps gain most from many rounds, so one that may choose
+  // freely begins with a round in every step, and chooses soon.
+  static Cadence First(uint64_t step, uint64_t fragments, bool is_free);
+
+  uint64_t mark() const;
+  // The step of the next choice.
+  uint64_t until() const { return until_; }
+  Rhythm rhythm() const { return rhythm_; }
+  // How many steps a round needs for each peer; 0: nobody has told that.
+  double need() const;
+
+  // Adds one replica's need, if `step` is the time for that.
+  void Tell(double need, uint64_t step);
+  // Makes the choices that are due up to `step`. The result does not depend on when a replica does
+  // that.
+  void Advance(uint64_t step, const RhythmLimits& limits);
+
+ private:
+  uint64_t Stride() const;
+  uint64_t LocalStepsFor(double stride, const RhythmLimits& limits) const;
+
+  uint64_t fragments_;
+  uint64_t until_ = 0;
+  Rhythm rhythm_;
+  uint64_t level_ = 0;  // of the need
+};
+
+// How many steps there must be from one round to the next, so that the link is hidden and the
+// trainer loses little time. Less than 1: a step has time for several rounds. `transfer` and
+// `passes` are the times of one round, in steps: on the link, and in the trainer's own thread.
+double StrideNeeded(double transfer, double passes, uint64_t fragments, uint64_t replicas);
+
+}  // namespace weightmesh::client

@@ -1,0 +1,129 @@
+// The checks of a course's options, and their text.
+#include "client/src/course/course_settings.h"
+
+#include <array>
+#include <charconv>
+
+#include "client/src/course/marks.h"
+
+namespace weightmesh::client {
+namespace {
+
+// What "auto" gives the options that are 0. The links decide the rest.
+constexpr uint64_t kAutoFragments = 10;
+constexpr uint32_t kAutoWire = WEIGHTMESH_MOD4;
+constexpr uint32_t kAutoPeers = 2;
+// No product of local steps overflows.
+constexpr uint64_t kGivenLocalStepsMax = 1 << 24;
+constexpr uint64_t kCourseFragmentsMax = 256;
+
+// The texts of all trainers of a run must be equal, whatever their language and release. So a
+// number is written as by Python: by its repr, or with `is_short` by %g.
+std::string SettingText(std::optional<double> value, bool is_short) {
+  if (!value.has_value()) return "None";
+  std::array<char, 64> buffer = {};
+  char* const first = buffer.data();
+  char* const last = first + buffer.size();
+  if (is_short) {
+    return {first, std::to_chars(first, last, *value, std::chars_format::general, 6).ptr};
+  }
+  const bool is_tiny = *value != 0 && *value < 1e-4;
+  const auto format = is_tiny ? std::chars_format::scientific : std::chars_format::fixed;
+  const std::string text(first, std::to_chars(first, last, *value, format).ptr);
+  return text.find_first_of(".e") == std::string::npos ? text + ".0" : text;
+}
+
+std::string DescribeCourse(const CourseSettings& settings) {
+  // The "auto" of an earlier release cannot read a mark with fewer local steps than fragments.
+  const std::string steps = settings.is_auto() ? "auto (from 3; all trainers need one release)"
+                                               : std::to_string(settings.local_steps);
+  const bool is_short = settings.fragments == 0;
+  return "local_steps=" + steps + ", local_steps_from=" +
+         (settings.start_end.has_value() ? std::to_string(*settings.start_end) : "None") +
+         ", outer_momentum=" + SettingText(settings.outer_momentum, is_short) +
+         ", outer_rate=" + SettingText(settings.outer_rate, is_short);
+}
+
+Status CheckWithoutLocalSteps(const CourseSettings& settings) {
+  const char* const name = settings.start_end.has_value()        ? "local_steps_from"
+                           : settings.outer_momentum.has_value() ? "outer_momentum"
+                           : settings.outer_rate.has_value()     ? "outer_rate"
+                           : settings.fragments != 0             ? "fragments"
+                                                                 : nullptr;
+  if (name == nullptr) return {};
+  return Invalid(std::string(name) + " is for training with local steps: set local_steps, too");
+}
+
+Status CheckLocalSteps(const CourseSettings& settings) {
+  const std::string steps = std::to_string(settings.local_steps);
+  const std::string fragments = std::to_string(settings.fragments);
+  if (!settings.is_auto() && settings.local_steps > kGivenLocalStepsMax) {
+    return Invalid("local_steps is " + steps + "; it must be at most 2^24");
+  }
+  if (!settings.is_lockstep) {
+    return Invalid(
+        "local_steps needs mode='lockstep': in the other modes an exchange returns before the "
+        "weights of the others are there, so there is no average for the outer optimizer");
+  }
+  if (const double momentum = settings.outer_momentum.value_or(0);
+      !(momentum >= 0 && momentum < 1)) {
+    return Invalid("outer_momentum is " + SettingText(momentum, true) +
+                   "; it must be at least 0 and less than 1");
+  }
+  if (const double rate = settings.outer_rate.value_or(1); !(rate > 0 && rate <= 2)) {
+    return Invalid("outer_rate is " + SettingText(rate, true) +
+                   "; it must be more than 0 and at most 2");
+  }
+  if (settings.fragments > kCourseFragmentsMax) {
+    return Invalid("fragments is " + fragments + ": give 1 to 256");
+  }
+  if (settings.local_steps < settings.fragments) {
+    return Invalid("fragments is " + fragments + " and local_steps is " + steps +
+                   ": each fragment needs a step for its way, so give at most as many fragments "
+                   "as local steps");
+  }
+  return {};
+}
+
+}  // namespace
+
+Status MakeCourseSettings(const weightmesh_course_options& given, weightmesh_options* options,
+                          CourseSettings* settings, std::string* text) {
+  constexpr uint64_t kAllGiven =
+      WEIGHTMESH_GIVEN_START | WEIGHTMESH_GIVEN_OUTER_RATE | WEIGHTMESH_GIVEN_OUTER_MOMENTUM;
+  const bool has_start = (given.given & WEIGHTMESH_GIVEN_START) != 0;
+  const bool has_rate = (given.given & WEIGHTMESH_GIVEN_OUTER_RATE) != 0;
+  const bool has_momentum = (given.given & WEIGHTMESH_GIVEN_OUTER_MOMENTUM) != 0;
+  if (given.given > kAllGiven || (!has_start && given.local_steps_from != 0) ||
+      (!has_rate && given.outer_rate != 0) || (!has_momentum && given.outer_momentum != 0)) {
+    return Invalid("course.given is " + std::to_string(given.given) +
+                   ": set the bit WEIGHTMESH_GIVEN_… of each value that you give, and no other");
+  }
+  if (options->start_step >= Marks::kStepEnd / 2) {
+    return Invalid("start_step is " + std::to_string(options->start_step) + ": less than 2^46");
+  }
+  *settings = {};
+  settings->local_steps = given.local_steps;
+  if (has_start) settings->start_end = given.local_steps_from;
+  if (has_rate) settings->outer_rate = given.outer_rate;
+  if (has_momentum) settings->outer_momentum = given.outer_momentum;
+  if (settings->is_auto()) {
+    if (options->fragments == 0) options->fragments = kAutoFragments;
+    if (options->wire == 0) options->wire = kAutoWire;
+    if (options->peers == 0) options->peers = kAutoPeers;
+  }
+  options->counts_steps = 1;
+  settings->fragments = options->fragments;
+  if (options->peers != 0) settings->peers = options->peers;
+  if (options->wire != 0) settings->wire = options->wire;
+  settings->is_lockstep = options->mode == 0 || options->mode == WEIGHTMESH_LOCKSTEP;
+  settings->founders_are_equal = options->allow_different_init != 1;
+
+  *text = options->settings != nullptr ? options->settings : "";
+  if (settings->local_steps == 0) return CheckWithoutLocalSteps(*settings);
+  if (Status status = CheckLocalSteps(*settings); !status.ok()) return status;
+  *text = DescribeCourse(*settings) + (text->empty() ? "" : ", ") + *text;
+  return {};
+}
+
+}  // namespace weightmesh::client

@@ -1,0 +1,66 @@
+// The rule for the end of the steep part.
+#include "client/src/course/loss_curve.h"
+
+#include <algorithm>
+#include <cmath>
+
+namespace weightmesh::client {
+namespace {
+
+// Fewer losses are too noisy to judge.
+constexpr uint64_t kLossesMin = 200;
+// The steep part is over when the last doubling of the steps brought at most this share of the
+// fall.
+constexpr double kLastShareMax = 0.15;
+// A loss that has fallen by less than this share of itself is flat.
+constexpr double kFallMin = 0.05;
+
+}  // namespace
+
+LossCurve::LossCurve(const weightmesh_record& record) {
+  if (record.loss_stretch == 0 || record.loss_mean_count >= means_.size()) return;
+  first_ = record.first_loss;
+  count_ = record.loss_mean_count;
+  stretch_ = record.loss_stretch;
+  std::copy_n(record.loss_means, count_, means_.begin());
+}
+
+void LossCurve::Save(weightmesh_record* record) const {
+  record->first_loss = first_;
+  record->loss_mean_count = count_;
+  record->loss_stretch = stretch_;
+  std::copy_n(means_.begin(), count_, record->loss_means);
+}
+
+void LossCurve::Add(double loss) {
+  if (!std::isfinite(loss)) return;
+  sum_ += loss;
+  if (++summed_ < stretch_) return;
+  means_[count_++] = sum_ / static_cast<double>(summed_);
+  sum_ = 0;
+  summed_ = 0;
+  if (count_ == 1) first_ = means_[0];
+  if (count_ < means_.size()) return;
+  count_ /= 2;
+  stretch_ *= 2;
+  for (size_t k = 0; k < count_; ++k) means_[k] = Mean(2 * k, 2 * k + 2);
+}
+
+bool LossCurve::HasFlattened(uint64_t step) const {
+  const bool is_late = step >= kBlindSteps;
+  // A trainer may give its loss only now and then.
+  if (count_ < 4 || (count_ * stretch_ < kLossesMin && !is_late)) return is_late;
+  const double before = Mean(count_ / 4, count_ / 2);
+  const double last = Mean(count_ / 2, count_);
+  const double fall = first_ - last;
+  if (fall <= kFallMin * std::abs(first_)) return is_late;
+  return before - last <= kLastShareMax * fall;
+}
+
+double LossCurve::Mean(size_t begin, size_t end) const {
+  double sum = 0;
+  for (size_t k = begin; k < end; ++k) sum += means_[k];
+  return sum / static_cast<double>(end - begin);
+}
+
+}  // namespace weightmesh::client

@@ -1,0 +1,126 @@
+// The functions of weightmesh/course.h that take no handle. No exception leaves them.
+#include <array>
+#include <cstring>
+#include <new>
+#include <string>
+#include <type_traits>
+
+#include "client/include/weightmesh/course.h"
+#include "client/src/caller_struct.h"
+#include "client/src/course/course.h"
+#include "client/src/course_driver.h"
+#include "client/src/refusal.h"
+#include "proto/step_record.h"
+
+namespace weightmesh::client {
+namespace {
+
+// What a weightmesh_course holds.
+struct StoredCourse {
+  static constexpr uint64_t kBegun = 0x6e75676562206d77;
+
+  uint64_t sign = kBegun;
+  Course course;
+  std::array<char, kSettingsBytesMax + 1> settings = {};
+};
+static_assert(std::is_trivially_copyable_v<StoredCourse>);
+static_assert(sizeof(StoredCourse) <= sizeof(weightmesh_course));
+static_assert(alignof(StoredCourse) <= alignof(weightmesh_course));
+
+template <typename Call>
+weightmesh_status WithoutHandle(const Call& call) {
+  try {
+    Status status = call();
+    return status.ok() ? WEIGHTMESH_OK : RefuseWithoutHandle(std::move(status));
+  } catch (const std::bad_alloc&) {
+    return RefuseWithoutHandle({WEIGHTMESH_RESOURCES, "out of memory"});
+  }
+}
+
+// Runs call(course, result) for the caller's struct `callers`.
+template <typename Result, typename Call>
+weightmesh_status OnStoredCourse(const weightmesh_course* course, const char* name, Result* callers,
+                                 const Call& call) {
+  return WithoutHandle([&] {
+    if (course == nullptr || course->opaque[0] != StoredCourse::kBegun) {
+      return Invalid("the course has not begun: call weightmesh_course_init first");
+    }
+    ResultStruct<Result> result(name, callers);
+    if (!result.status().ok()) return result.status();
+    auto* stored = reinterpret_cast<StoredCourse*>(const_cast<weightmesh_course*>(course));
+    return call(std::launder(stored)->course, result.get());
+  });
+}
+
+Status InitCourse(weightmesh_course* course, const weightmesh_course_options* given,
+                  weightmesh_options* options) {
+  if (course == nullptr || options == nullptr || options->struct_size < sizeof *options) {
+    return Invalid("course or options is null, or options is of an earlier release: pass both");
+  }
+  weightmesh_options completed;
+  Course begun;
+  std::string settings;
+  Status status = ReadStruct("options", options, &completed);
+  if (status.ok()) status = BeginCourse(given, &completed, &begun, &settings);
+  if (!status.ok()) return status;
+  if (settings.size() > kSettingsBytesMax) {
+    return Invalid("with the course's options, options.settings has " +
+                   std::to_string(settings.size()) + " bytes: at most 255; give a hash");
+  }
+  auto* stored = new (course) StoredCourse{.course = begun};
+  settings.copy(stored->settings.data(), kSettingsBytesMax);
+  completed.settings = stored->settings.data();
+  completed.struct_size = options->struct_size;
+  *options = completed;
+  return {};
+}
+
+Status TellCourse(const weightmesh_event* given, Course* course, weightmesh_plan* plan) {
+  *plan = course->Look();
+  if (given == nullptr) return Invalid("event is null: pass a weightmesh_event");
+  weightmesh_event event;
+  weightmesh_record record;
+  Status status = ReadStruct("event", given, &event);
+  if (status.ok() && event.record != nullptr) {
+    status = ReadStruct("record", event.record, &record);
+    event.record = &record;
+  }
+  return status.ok() ? course->Tell(event, plan) : status;
+}
+
+}  // namespace
+}  // namespace weightmesh::client
+
+namespace client = weightmesh::client;
+
+weightmesh_status weightmesh_course_init(weightmesh_course* course,
+                                         const weightmesh_course_options* given,
+                                         weightmesh_options* options) {
+  return client::WithoutHandle([&] { return client::InitCourse(course, given, options); });
+}
+
+weightmesh_status weightmesh_course_tell(weightmesh_course* course, const weightmesh_event* event,
+                                         weightmesh_plan* plan) {
+  return client::OnStoredCourse(course, "plan", plan,
+                                [&](client::Course& stored, weightmesh_plan* result) {
+                                  return client::TellCourse(event, &stored, result);
+                                });
+}
+
+weightmesh_status weightmesh_course_record(const weightmesh_course* course,
+                                           weightmesh_record* record) {
+  return client::OnStoredCourse(course, "record", record,
+                                [](const client::Course& stored, weightmesh_record* result) {
+                                  *result = stored.Record();
+                                  return client::Status{};
+                                });
+}
+
+weightmesh_status weightmesh_course_streaming(const weightmesh_course* course,
+                                              weightmesh_streaming* streaming) {
+  return client::OnStoredCourse(course, "streaming", streaming,
+                                [](const client::Course& stored, weightmesh_streaming* result) {
+                                  *result = stored.Streaming();
+                                  return client::Status{};
+                                });
+}

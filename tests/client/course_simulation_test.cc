@@ -1,0 +1,22 @@
+// The courses of a run's replicas under changing links, slow replicas, joins and resumes.
+#include <gtest/gtest.h>
+
+#include "tests/client/course_world.h"
+
+namespace weightmesh::client {
+namespace {
+
+TEST(CourseSimulationTest, AllReplicasSwitchAtOneStepAndNoneWaitsForEver) {
+  CourseTally tally;
+  for (uint64_t seed = 0; seed < 1000; ++seed) {
+    EXPECT_EQ(CourseWorld(seed, &tally).Run(), "") << "seed " << seed;
+  }
+  // The worlds have met all that they stand for.
+  for (const uint64_t count : {tally.joins, tally.resumes, tally.switches, tally.skipped_steps,
+                               tally.repeated_steps, tally.consensuses}) {
+    EXPECT_GT(count, 1000u);
+  }
+}
+
+}  // namespace
+}  // namespace weightmesh::client

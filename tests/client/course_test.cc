@@ -1,0 +1,202 @@
+// One course, through the functions of weightmesh/course.h that take no handle.
+#include "client/include/weightmesh/course.h"
+
+#include <gtest/gtest.h>
+
+#include <cmath>
+#include <string>
+#include <vector>
+
+namespace {
+
+// The only replica of its run whose course the test sees. The others are at its step.
+class CourseTest : public testing::Test {
+ protected:
+  CourseTest() { given_.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO; }
+
+  weightmesh_status Init() { return weightmesh_course_init(&course_, &given_, &options_); }
+
+  void Found() {
+    options_.settings = nullptr;
+    ASSERT_EQ(Init(), WEIGHTMESH_OK) << weightmesh_message(nullptr);
+    auto event = WEIGHTMESH_INIT(weightmesh_event);
+    event.has_founded = 1;
+    event.step = options_.start_step;
+    TellOutcome(WEIGHTMESH_EVENT_AFTER_ENTRY, event);
+  }
+
+  // As after a checkpoint, with its record or without.
+  void Resume(bool has_record) {
+    ASSERT_EQ(weightmesh_course_record(&course_, &record_), WEIGHTMESH_OK);
+    given_.record = has_record ? &record_ : nullptr;
+    options_.start_step = plan_.step;
+    Found();
+  }
+
+  void Tell(weightmesh_event_kind kind, weightmesh_event event) {
+    event.kind = kind;
+    ASSERT_EQ(weightmesh_course_tell(&course_, &event, &plan_), WEIGHTMESH_OK);
+    notices_ += plan_.notice;
+  }
+
+  void TellOutcome(weightmesh_event_kind kind, weightmesh_event event) {
+    event.in_mesh = 1;
+    event.replicas = 3;
+    Tell(kind, event);
+    Tell(WEIGHTMESH_EVENT_MEASURED, event);
+  }
+
+  // Steps take a second. Returns the number of rounds.
+  uint64_t TrainTo(uint64_t stop) {
+    const uint64_t rounds_before = rounds_;
+    auto event = WEIGHTMESH_INIT(weightmesh_event);
+    while (plan_.step < stop) {
+      event.loss = 2 + 3 * std::exp(-static_cast<double>(plan_.step) / 30);
+      Tell(WEIGHTMESH_EVENT_LOSS, event);
+      Tell(WEIGHTMESH_EVENT_STEP, event);
+      while (plan_.is_round_due != 0) {
+        std::copy_n(plan_.marks, WEIGHTMESH_MARKS, event.marks);
+        event.train_seconds = static_cast<double>(plan_.steps_taken);
+        event.transfer_seconds = transfer_seconds_;
+        event.pass_seconds = pass_seconds_;
+        event.has_arrived = 1;
+        event.last_round = ++rounds_;
+        event.is_warming_up = plan_.step <= warm_up_steps_;
+        TellOutcome(WEIGHTMESH_EVENT_AFTER_ROUND, event);
+      }
+    }
+    return rounds_ - rounds_before;
+  }
+
+  uint64_t TrainToEndOfStart() {
+    while (plan_.has_outer_step == 0) TrainTo(plan_.step + 1);
+    return plan_.step;
+  }
+
+  void ExpectRefusal(weightmesh_status status, const char* text) {
+    EXPECT_EQ(status, WEIGHTMESH_INVALID);
+    EXPECT_PRED_FORMAT2(testing::IsSubstring, text, weightmesh_message(nullptr));
+  }
+
+  weightmesh_course_options given_ = WEIGHTMESH_INIT(weightmesh_course_options);
+  weightmesh_options options_ = WEIGHTMESH_INIT(weightmesh_options);
+  weightmesh_record record_ = WEIGHTMESH_INIT(weightmesh_record);
+  weightmesh_plan plan_ = WEIGHTMESH_INIT(weightmesh_plan);
+  weightmesh_course course_ = {};
+  double transfer_seconds_ = 0.1;
+  double pass_seconds_ = 0;
+  uint64_t warm_up_steps_ = 0;
+  uint64_t rounds_ = 0;
+  std::string notices_;
+};
+
+TEST_F(CourseTest, AutoCountsItsOwnPasses) {
+  pass_seconds_ = 0.2;
+  Found();
+  TrainTo(100);
+  EXPECT_EQ(plan_.local_steps, 50u);
+  EXPECT_EQ(TrainTo(1100), 200u);  // so the passes take 4 % of the time
+}
+
+TEST_F(CourseTest, AutoTakesThreeLocalStepsWhereRoundsAreCheapAndGivesThemUp) {
+  transfer_seconds_ = pass_seconds_ = 0.002;
+  Found();
+  TrainTo(10);
+  EXPECT_EQ(plan_.local_steps, 3u);
+  EXPECT_EQ(TrainTo(13), options_.fragments);
+  transfer_seconds_ = 0.1;
+  TrainTo(40);
+  EXPECT_EQ(plan_.local_steps, 10u);
+}
+
+TEST_F(CourseTest, AResumeKeepsTheWarmUpAndTheChoice) {
+  warm_up_steps_ = 1000;
+  Found();
+  TrainTo(300);
+  Resume(/*has_record=*/true);
+  transfer_seconds_ = 4;
+  TrainTo(2000);
+  Resume(/*has_record=*/true);
+  EXPECT_EQ(plan_.local_steps, 50u);
+  EXPECT_NEAR(static_cast<double>(TrainToEndOfStart()), 4000, 20);
+}
+
+TEST_F(CourseTest, AResumeWithoutARecordFindsAWarmUpThatGoesOn) {
+  warm_up_steps_ = 1000;
+  Found();
+  TrainTo(300);
+  Resume(/*has_record=*/false);
+  TrainTo(301);
+  EXPECT_EQ(TrainToEndOfStart(), 4000u);
+  EXPECT_PRED_FORMAT2(testing::IsSubstring, "still rises in step 301", notices_);
+}
+
+TEST_F(CourseTest, ALaterRiseOfTheRateIsNoWarmUp) {
+  Found();
+  TrainTo(300);
+  Resume(/*has_record=*/true);
+  warm_up_steps_ = 1000;
+  TrainTo(400);
+  EXPECT_EQ(plan_.has_outer_step, 1u);
+}
+
+TEST_F(CourseTest, WithoutFragmentsAResumeKeepsTheCurveAndTheEndOfTheStart) {
+  given_.local_steps = 20;
+  Found();
+  TrainTo(150);
+  Resume(/*has_record=*/true);
+  EXPECT_EQ(TrainToEndOfStart(), 224u);
+  TrainTo(500);
+  Resume(/*has_record=*/true);
+  EXPECT_EQ(TrainTo(600), 5u);
+}
+
+TEST_F(CourseTest, AResumeWithOtherOptionsLeavesTheMarkOut) {
+  given_.local_steps = 20;
+  Found();
+  TrainTo(500);
+  given_.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
+  Resume(/*has_record=*/true);
+  EXPECT_EQ(TrainTo(520), 20u);
+}
+
+TEST_F(CourseTest, TheSettingsKeepTheirText) {
+  given_.local_steps = 30;
+  given_.given = WEIGHTMESH_GIVEN_OUTER_RATE;
+  given_.outer_rate = 1;
+  options_.fragments = 10;
+  options_.settings = "mine";
+  ASSERT_EQ(Init(), WEIGHTMESH_OK);
+  EXPECT_STREQ(options_.settings,
+               "local_steps=30, local_steps_from=None, outer_momentum=None, outer_rate=1.0, mine");
+  given_.given |= WEIGHTMESH_GIVEN_START | WEIGHTMESH_GIVEN_OUTER_MOMENTUM;
+  given_.outer_momentum = 0.123456789;
+  options_ = WEIGHTMESH_INIT(weightmesh_options);
+  ASSERT_EQ(Init(), WEIGHTMESH_OK);
+  EXPECT_STREQ(options_.settings,
+               "local_steps=30, local_steps_from=0, outer_momentum=0.123457, outer_rate=1");
+}
+
+TEST_F(CourseTest, WrongArgumentsAreRefusedWithTheCure) {
+  auto event = WEIGHTMESH_INIT(weightmesh_event);
+  const auto tell = [&] { return weightmesh_course_tell(&course_, &event, &plan_); };
+  ExpectRefusal(tell(), "call weightmesh_course_init first");
+  ExpectRefusal(weightmesh_course_init(&course_, nullptr, &options_), "course is null");
+  given_.outer_rate = 0.5;
+  ExpectRefusal(Init(), "set the bit");
+  given_.outer_rate = 0;
+  const std::string long_text(250, 'x');
+  options_.settings = long_text.c_str();
+  ExpectRefusal(Init(), "give a hash");
+  Found();
+  ExpectRefusal(tell(), "event.kind is 0");
+  event.kind = WEIGHTMESH_EVENT_RECORD;
+  ExpectRefusal(tell(), "event.record is null");
+  event.kind = WEIGHTMESH_EVENT_MEASURED;
+  event.train_seconds = NAN;
+  ExpectRefusal(tell(), "give finite seconds");
+  event.step = UINT64_MAX;
+  ExpectRefusal(tell(), "2^47");
+}
+
+}  // namespace

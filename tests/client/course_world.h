@@ -1,0 +1,82 @@
+// CourseWorld: a run of replicas that follow real courses, with rounds in lockstep, simulated time
+// and one seed. It stands for the daemons and for the library's rounds.
+#pragma once
+
+#include <cstdint>
+#include <deque>
+#include <optional>
+#include <random>
+#include <string>
+#include <vector>
+
+#include "client/src/course/course.h"
+
+namespace weightmesh::client {
+
+// How often something has happened in a world.
+struct CourseTally {
+  uint64_t joins = 0;
+  uint64_t resumes = 0;
+  uint64_t switches = 0;        // of the local steps
+  uint64_t skipped_steps = 0;   // by slow replicas
+  uint64_t repeated_steps = 0;  // rounds at the step of the round before
+  uint64_t consensuses = 0;
+};
+
+class CourseWorld {
+ public:
+  CourseWorld(uint64_t seed, CourseTally* tally);
+
+  // Trains to the last step. Returns the first broken promise, or nothing.
+  std::string Run();
+
+ private:
+  // What travels with a round.
+  struct Published {
+    uint64_t step = 0;
+    Marks marks;
+  };
+  struct Replica {
+    Course course;
+    weightmesh_plan plan = {};
+    double step_seconds = 1;
+    double train_seconds = 0;
+    Marks marks;                     // as its library keeps them
+    std::optional<Published> heard;  // from the round in flight
+    uint64_t rounds = 0;             // since its entry
+    bool has_joined = false;
+    double rate = -1;  // at the last look; negative: it has not looked
+
+    // A replica that has joined needs a few rounds to hear the step.
+    bool IsSettled() const { return !has_joined || rounds >= 3; }
+  };
+
+  uint64_t Below(uint64_t end) { return chance_() % end; }
+  void Found(uint64_t step, const std::optional<weightmesh_record>& record);
+  void Join(uint64_t rounds_before);
+  void Disturb();
+  void Train(Replica* replica);
+  void Round();
+  void Consensus();
+  Published Hear(size_t sink, const std::vector<Published>& published);
+  void Tell(Replica* replica, weightmesh_event event);
+  void TellOutcome(Replica* replica, weightmesh_event event);
+  void CompareSettled();
+  void Require(bool holds, const char* promise);
+
+  std::mt19937_64 chance_;
+  CourseTally* const tally_;
+  CourseSettings settings_;
+  uint64_t warm_up_steps_ = 0;
+  uint64_t stop_ = 0;
+  double transfer_seconds_ = 0;  // on the slowest link
+  double pass_seconds_ = 0;
+  std::deque<Replica> replicas_;  // the first is settled
+  uint64_t round_ = 0;
+  // Of the rounds since the last consensus, which counts as one.
+  std::vector<Published> history_;
+  uint64_t local_steps_ = 0;
+  std::string broken_;
+};
+
+}  // namespace weightmesh::client

@@ -1,0 +1,164 @@
+// C++ trainers that follow a course, on one daemon. The trainers are threads of this process.
+#include <gtest/gtest.h>
+
+#include <atomic>
+#include <functional>
+#include <map>
+#include <string>
+#include <thread>
+#include <vector>
+
+#include "tests/client/test_model.h"
+#include "tests/process/testing/daemon.h"
+#include "tests/testing/temporary_folder.h"
+#include "weightmesh/weightmesh.hpp"
+
+namespace weightmesh {
+namespace {
+
+class CourseCallsTest : public ::testing::Test {
+ protected:
+  struct Trainer {
+    Trainer(const CourseCallsTest& test, const std::string& name, uint32_t founders)
+        : replica(Replica::Enter(test.OptionsOf(name, founders), test.course, tensors)) {}
+
+    uint64_t step() { return replica.Plan().step; }
+    RoundResult TakeStep(uint64_t stop) {
+      for (size_t i = 0; i < values.size(); ++i) values[i] += 1e-4F * drift[i];
+      RoundResult result = replica.Advance(tensors, stop);
+      if (result.pulls[WEIGHTMESH_ARRIVED] != 0) step_of_round[result.round] = step();
+      return result;
+    }
+    void TrainTo(uint64_t stop) {
+      while (step() < stop) TakeStep(stop);
+    }
+
+    std::vector<float> values = client::SeededValues(5000, 1);
+    std::vector<float> drift = client::SeededValues(5000, 2);
+    std::vector<Tensor> tensors = {{"w", {5000}, values.data()}};
+    Replica replica;
+    std::map<uint64_t, uint64_t> step_of_round;
+  };
+
+  void SetUp() override { ASSERT_NE(daemon_.Address(), ""); }
+
+  Options OptionsOf(const std::string& name, uint32_t founders) const {
+    Options own = options;
+    own.socket_path = daemon_.socket();
+    own.run_id = "course";
+    own.replica_name = name;
+    own.replicas_min = founders;
+    own.round_deadline_ms = 60'000;
+    return own;
+  }
+
+  static void ExpectInvalid(const std::function<void()>& call, const char* text) {
+    try {
+      call();
+      ADD_FAILURE() << "no error: " << text;
+    } catch (const Error& error) {
+      EXPECT_EQ(error.status(), WEIGHTMESH_INVALID);
+      EXPECT_PRED_FORMAT2(::testing::IsSubstring, text, error.what());
+    }
+  }
+
+  Options options;
+  CourseOptions course;
+
+ private:
+  const TemporaryFolder folder_;
+  Daemon daemon_{folder_.path()};
+};
+
+TEST_F(CourseCallsTest, GivenNumbersSayWhenARoundIsDueAndWhichOuterStepHolds) {
+  options.fragments = 4;
+  course.local_steps = 10;
+  course.local_steps_from = 0;
+  course.outer_rate = 0.55;
+  course.outer_momentum = 0.85;
+  const auto train = [&](const char* name) {
+    Trainer trainer(*this, name, 2);
+    for (int step = 0; step < 20; ++step) trainer.TakeStep(/*stop=*/0);
+    const std::map<uint64_t, uint64_t> expected = {{1, 5},  {2, 8},  {3, 10}, {4, 13},
+                                                   {5, 15}, {6, 18}, {7, 20}};
+    EXPECT_EQ(trainer.step_of_round, expected);
+    // This fragment was published after the steps 3 and 13, and each time got an outer step.
+    const size_t i = 1500;
+    const double moved = (trainer.values[i] - client::SeededValues(5000, 1)[i]) / trainer.drift[i];
+    const double first = 0.4 * 3;
+    EXPECT_NEAR(moved / 1e-4, 20 + first + 0.4 * (13 + first - 0.55 * 3), 0.1);
+    trainer.replica.Leave();
+  };
+  const std::jthread one(train, "a");
+  train("b");
+}
+
+TEST_F(CourseCallsTest, WithAutoAReplicaThatJoinsEndsWithTheOther) {
+  course.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
+  Trainer first(*this, "first", 1);
+  first.replica.SetBlob("the trainer's own");
+  first.TrainTo(50);
+  EXPECT_TRUE(first.replica.ConsensusAt(first.tensors, 50, 1e-6).agreed);
+  std::atomic<uint64_t> stop = UINT64_MAX;
+  std::jthread trains([&] {
+    while (first.step() < stop) first.TakeStep(stop);
+    EXPECT_TRUE(first.replica.ConsensusAt(first.tensors, stop, 1e-6).agreed);
+  });
+  Trainer late(*this, "late", 1);
+  EXPECT_EQ(late.replica.blob(), "the trainer's own");
+  EXPECT_EQ(late.replica.FetchBlob(), "the trainer's own");
+  EXPECT_FALSE(late.replica.ConsensusAt(late.tensors, 50, 1e-6).agreed);
+  EXPECT_PRED_FORMAT2(::testing::IsSubstring, "step 50 already", late.replica.message());
+  while (late.step_of_round.size() < 3) late.TakeStep(stop);
+  stop = late.step() + 3000;  // the other one is at most two rounds of 100 steps ahead
+  late.TrainTo(stop);
+  EXPECT_TRUE(late.replica.ConsensusAt(late.tensors, stop, 1e-6).agreed);
+  trains.join();
+  EXPECT_EQ(late.step(), stop);
+  EXPECT_EQ(first.step(), stop);
+  EXPECT_EQ(late.values, first.values);
+  EXPECT_EQ(*late.step_of_round.rbegin(), *first.step_of_round.rbegin());
+}
+
+TEST_F(CourseCallsTest, AResumeGoesOnFromTheRecord) {
+  course.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
+  course.record = WEIGHTMESH_INIT(weightmesh_record);
+  course.record->warm_up_steps = 100;
+  options.start_step = 390;
+  Trainer trainer(*this, "a", 1);
+  EXPECT_TRUE(trainer.replica.ConsensusAt(trainer.tensors, 200, 1e-6).agreed);
+  EXPECT_EQ(trainer.replica.Plan().has_outer_step, 0u);
+  trainer.TrainTo(400);
+  EXPECT_EQ(trainer.replica.Plan().has_outer_step, 1u);
+  EXPECT_EQ(trainer.replica.Record().step, 400u);
+}
+
+TEST_F(CourseCallsTest, WithoutADaemonTheLoopEnds) {
+  course.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
+  std::vector<float> values(100);
+  const std::vector<Tensor> tensors = {{"w", {100}, values.data()}};
+  Options lost = OptionsOf("a", 1);
+  lost.socket_path += ".none";
+  Replica replica = Replica::Enter(lost, course, tensors);
+  for (int step = 0; step < 20; ++step) EXPECT_TRUE(replica.Advance(tensors, 20).alone);
+  EXPECT_EQ(replica.Plan().step, 20u);
+  EXPECT_TRUE(replica.ConsensusAt(tensors, 20, 1e-6).alone);
+}
+
+TEST_F(CourseCallsTest, WrongCallsAreRefusedAndCountNoStep) {
+  course.local_steps = 30;
+  ExpectInvalid([&] { Trainer(*this, "a", 1); }, "options.fragments is 0");
+  course.local_steps = 0;
+  Trainer trainer(*this, "a", 1);
+  ExpectInvalid([&] { trainer.replica.Advance({}, 10); }, "weights");
+  EXPECT_EQ(trainer.step(), 0u);
+  ExpectInvalid([&] { trainer.replica.SetBlob(std::string(WEIGHTMESH_BLOB_BYTES_MAX, 'x')); },
+                "at most");
+  trainer.replica.SetBlob(std::string(WEIGHTMESH_BLOB_BYTES_MAX - 1024, 'x'));
+  Options other = OptionsOf("b", 1);
+  other.run_id = "plain";
+  ExpectInvalid([&] { Replica(other, trainer.tensors).Plan(); }, "weightmesh_course_enter");
+}
+
+}  // namespace
+}  // namespace weightmesh

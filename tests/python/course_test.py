@@ -1,0 +1,137 @@
+"""What a course keeps across a resume, and "auto" with several rounds in a step."""
+
+from __future__ import annotations
+
+import math
+import unittest
+from typing import Any
+
+import numpy
+
+from meshes import MeshTest, Scheduler, in_threads
+
+import weightmesh
+
+SIZE = 3000
+
+
+def model() -> dict[str, Any]:
+    return {"w": numpy.linspace(-1, 1, SIZE, dtype=numpy.float32)}
+
+
+def update(name: str, step: int) -> Any:
+    chance = numpy.random.default_rng([ord(name), step])
+    return 1e-3 * chance.standard_normal(SIZE, numpy.float32)
+
+
+class RestoredScheduler(Scheduler):
+    """Its state has the rate, as that of PyTorch's schedulers has."""
+
+    def state_dict(self) -> dict[str, Any]:
+        return {**super().state_dict(), "_last_lr": [self.optimizer.param_groups[0]["lr"]]}
+
+
+class CourseTest(MeshTest):
+    def step(self, mesh: weightmesh.Mesh) -> weightmesh.Round:
+        self.clock.seconds += 10_000  # beside such a step every transfer is short
+        return mesh.step(2 + 3 * math.exp(-mesh.steps / 30))
+
+
+class Resuming(CourseTest):
+    def rounds_after_a_resume(
+        self, saves_at: int, stop: int, warm_up: int = 0, **options: Any
+    ) -> list[int]:
+        """The steps that mix. Of the two replicas only the second has the checkpoint."""
+        path = self.new_folder() / "model.npz"
+
+        def train(name: str, run_id: str, end: int) -> list[int]:
+            scheduler, mixed = RestoredScheduler(warm_up), []
+            given = {"state": {"s": scheduler}, "run_id": run_id, "replicas_min": 2, **options}
+            with self.mesh(model(), name, resume=path if name == "b" else None, **given) as mesh:
+                for _ in mesh.until(end):
+                    scheduler.step()
+                    if self.step(mesh).arrived:
+                        mixed.append(mesh.steps)
+                self.assertTrue(mesh.save(path))
+            return mixed
+
+        in_threads(lambda name: train(name, "before", saves_at), "a", "b")
+        one, other = in_threads(lambda name: train(name, "after", stop), "a", "b")
+        self.assertEqual(one, other)
+        return list(one)
+
+    def test_in_the_warm_up_the_start_goes_on(self) -> None:
+        mixed = self.rounds_after_a_resume(245, 1060, warm_up=260, local_steps=50, fragments=10)
+        self.assertEqual(mixed, [*range(247, 1041), 1045, 1050, 1055, 1060])
+
+    def test_after_the_warm_up_the_start_goes_on(self) -> None:
+        mixed = self.rounds_after_a_resume(250, 410, warm_up=100, local_steps=50, fragments=10)
+        self.assertEqual(mixed, [*range(252, 401), 405, 410])
+
+    def test_local_steps_that_have_begun_go_on(self) -> None:
+        self.assertEqual(self.rounds_after_a_resume(300, 360, local_steps=20), [320, 340, 360])
+
+    def test_the_curve_of_the_loss_goes_on(self) -> None:
+        mixed = self.rounds_after_a_resume(150, 270, local_steps=20)
+        self.assertEqual(mixed, [*range(151, 225), 244, 264])
+
+    def test_auto_keeps_its_choice(self) -> None:
+        # With one round in a step, the first step would only publish.
+        self.assertEqual(self.rounds_after_a_resume(20, 23, local_steps="auto"), [21, 22, 23])
+
+
+class SeveralRoundsInAStep(CourseTest):
+    def test_each_weight_is_averaged_every_third_step_and_no_step_is_lost(self) -> None:
+        models = {name: model() for name in "ab"}
+        options = {"local_steps": "auto", "wire": "fp32", "local_steps_from": 0, "replicas_min": 2}
+
+        def train(name: str) -> list[int]:
+            rounds = []
+            with self.mesh(models[name], name, outer_rate=1, outer_momentum=0, **options) as mesh:
+                for step in mesh.until(40):
+                    models[name]["w"] += update(name, step)
+                    rounds.append(self.step(mesh).round)
+            return rounds
+
+        for rounds in in_threads(train, "a", "b"):
+            self.assertEqual({b - a for a, b in zip(rounds[10:], rounds[13:])}, {10})
+        updates = numpy.array([[update(name, step) for step in range(40)] for name in "ab"])
+        a, b = (each["w"] for each in models.values())
+        numpy.testing.assert_allclose((a + b) / 2, model()["w"] + updates.sum(1).mean(0), atol=1e-5)
+        # The replicas differ only by their last steps.
+        last = numpy.cumsum((updates[0] - updates[1])[:-4:-1], axis=0)
+        self.assertLess(abs(numpy.vstack([0 * a, last]) - (a - b)).min(0).max(), 1e-5)
+
+    def test_a_replica_that_joins_falls_into_step_and_moves_nobody(self) -> None:
+        seen: dict[str, dict[int, tuple[int, int]]] = {name: {} for name in "abc"}
+        stops = [10**9]
+        late = None
+
+        def step(mesh: weightmesh.Mesh) -> None:
+            before = mesh.steps
+            done = self.step(mesh)
+            self.assertTrue(mesh is late or mesh.steps == before + 1)
+            seen[mesh.replica_name][done.round] = mesh.steps, mesh.local_steps
+
+        def train(name: str) -> None:
+            nonlocal late
+            if name == "c":
+                self.repeat(lambda: len(seen["a"]), until=lambda steps: steps > 20)
+            with self.mesh(model(), name, local_steps="auto", replicas_min=2) as mesh:
+                if name == "c":
+                    late, stops[0] = mesh, mesh.steps + 100
+                while mesh.steps < stops[0]:
+                    for _ in mesh.until(mesh.steps + 50):
+                        step(mesh)
+                        break
+                self.assertTrue(mesh.consensus())
+
+        in_threads(train, "a", "b", "c")
+        settled = dict(list(seen["c"].items())[2:])
+        self.assertGreater(len(settled), 90)
+        self.assertEqual(settled, {number: seen["a"][number] for number in settled})
+        self.assertEqual({local_steps for _, local_steps in settled.values()}, {3})
+
+
+if __name__ == "__main__":
+    unittest.main()
