@@ -30,7 +30,7 @@ from machines import BUILD, CHECKOUT, Machines
 from replicas import run_replicas
 from rows import Row
 from stream_scenarios import DeadPath, StreamOnLoopback, StreamOverLink, StreamWithSmallBuffers
-from streaming_scenarios import HiddenTransfer, StreamingMemory
+from streaming_scenarios import AUTO, HiddenTransfer, StreamingMemory
 
 TENSORS = 50
 ROUND_TRIP_MS = 150
@@ -196,7 +196,10 @@ SCENARIOS: tuple[AnyScenario, ...] = (
     StreamOnLoopback("stream-loopback"),
     DeadPath("dead-path"),
     HiddenTransfer("fragments-100mb", megabytes=100, step_seconds=0.1, steps=300),
-    HiddenTransfer("fragments-500mb", 500, 0.5, steps=90, options={"local_steps": "auto"}),
+    HiddenTransfer("fragments-500mb", 500, 0.5, steps=90, options=AUTO),
+    HiddenTransfer("fragments-auto-100mb", 100, 0.1, steps=600, options=AUTO),
+    HiddenTransfer("fragments-auto-1gb", 1000, 0.5, steps=120, options=AUTO, replicas=2, mbit=0),
+    StreamingMemory("fragments-auto-memory", megabytes=100, options=AUTO),
     StreamingMemory("fragments-memory-100mb", megabytes=100),
     StreamingMemory("fragments-memory-1gb", megabytes=1000),
     *JOBS,

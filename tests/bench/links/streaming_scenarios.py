@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     import weightmesh
 
 STREAMS = {"local_steps": 30, "fragments": 10, "wire": "mod4", "peers": 2}
+AUTO = {"local_steps": "auto"}
 _TENSORS = 50
 _RUN_SECONDS_MAX = 600
 
@@ -53,29 +54,35 @@ def _compute(weights: Any, k: int, seconds: float) -> None:
 
 @dataclass(frozen=True)
 class HiddenTransfer:
-    """Four machines at 100 Mbit/s. All steps from the first on count."""
+    """All steps from the first on count."""
 
     name: str
     megabytes: int
     step_seconds: float
     steps: int
     options: dict[str, Any] = field(default_factory=lambda: STREAMS)
+    replicas: int = 4
+    mbit: int = 100  # 0: not shaped
 
     needs = ("networks",)
 
     def measure(self, build: Path) -> list[Row]:
-        with Machines(4, 100) as machines:
+        with Machines(self.replicas, self.mbit) as machines:
             machines.start_daemons(build)
-            alone = run_replicas(self._train_alone, 4, _RUN_SECONDS_MAX)
-            results = run_replicas(lambda k: self._train(machines, k), 4, _RUN_SECONDS_MAX)
+            alone = run_replicas(self._train_alone, self.replicas, _RUN_SECONDS_MAX)
+            results = run_replicas(
+                lambda k: self._train(machines, k), self.replicas, _RUN_SECONDS_MAX
+            )
         seconds, shares, local_steps = zip(*results)
         if min(shares) < 0.99:
             raise RuntimeError(f"only {min(shares):.0%} of the segments arrived")
         with_mesh, without = statistics.mean(seconds), statistics.mean(alone)
+        link = f"at {self.mbit} Mbit/s" if self.mbit else "not shaped"
         return [
             Row(
                 name=self.name,
-                what=f"{self.megabytes} MB, 4 namespaces at 100 Mbit/s, {self.options}: a step",
+                what=f"{self.megabytes} MB, {self.replicas} namespaces {link}, "
+                f"{self.options}: a step",
                 against="no mesh",
                 figure=with_mesh / without,
                 better="less",
@@ -108,6 +115,7 @@ class StreamingMemory:
 
     name: str
     megabytes: int
+    options: dict[str, Any] = field(default_factory=lambda: STREAMS)
 
     needs = ("networks",)
 
@@ -119,7 +127,8 @@ class StreamingMemory:
         return [
             Row(
                 name=self.name,
-                what=f"{self.megabytes} MB, {STREAMS}: peak of trainer and daemon beyond the model",
+                what=f"{self.megabytes} MB, {self.options}: peak of trainer and daemon "
+                "beyond the model",
                 figure=peak,
                 unit="B/param",
                 better="less",
@@ -141,7 +150,7 @@ class StreamingMemory:
                 samples.append(resident_bytes(daemon) - before)
 
         threading.Thread(target=watch, daemon=True).start()
-        with _mesh(machines, k, weights, {**STREAMS, "local_steps_from": 0}) as mesh:
+        with _mesh(machines, k, weights, {**self.options, "local_steps_from": 0}) as mesh:
             for _ in range(45):
                 _compute(weights, k, 0)
                 mesh.step()
