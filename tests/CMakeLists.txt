@@ -90,6 +90,7 @@ endif()
 # Targets that link this run with their weights on a GPU: see the file.
 if(WEIGHTMESH_GPU_DOUBLE)
   add_library(weightmesh_weights_on_gpu OBJECT testing/weights_on_gpu.cc)
+  target_include_directories(weightmesh_weights_on_gpu PRIVATE ${PROJECT_SOURCE_DIR}/client/include)
   target_link_libraries(weightmesh_weights_on_gpu PUBLIC weightmesh_cuda_driver)
   foreach(call attach join enter exchange step publish mix consensus detach course_enter course_step course_consensus)
     target_link_options(weightmesh_weights_on_gpu INTERFACE -Wl,--wrap=weightmesh_${call})
