@@ -22,8 +22,6 @@ constexpr int kConnectTimeoutMs = 60000;
 // alone would wait longer and longer between its own attempts.
 constexpr int kKeepaliveIntervalMs = 5000;
 constexpr int kKeepaliveTimeoutMs = 5000;
-// A daemon has an open pipe to every source, and the pulls themselves show whether it works.
-constexpr int kBulkKeepaliveIntervalMs = 30000;
 constexpr int kBulkKeepaliveTimeoutMs = 15000;
 // Of a connection for calls. To fit the window to the link, gRPC would add a ping to every call.
 constexpr int kCallWindowBytes = 4 << 20;
@@ -46,8 +44,7 @@ std::shared_ptr<grpc::Channel> OpenChannel(absl::string_view address, int answer
   arguments.SetInt(GRPC_ARG_MAX_RECONNECT_BACKOFF_MS, kBackoffMaxMs);
   arguments.SetInt(GRPC_ARG_MIN_RECONNECT_BACKOFF_MS, kConnectTimeoutMs);
   arguments.SetInt(GRPC_ARG_DNS_MIN_TIME_BETWEEN_RESOLUTIONS_MS, kBackoffMaxMs);
-  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIME_MS,
-                   is_bulk ? kBulkKeepaliveIntervalMs : kKeepaliveIntervalMs);
+  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIME_MS, kKeepaliveIntervalMs);
   arguments.SetInt(GRPC_ARG_KEEPALIVE_TIMEOUT_MS,
                    is_bulk ? kBulkKeepaliveTimeoutMs : kKeepaliveTimeoutMs);
   if (is_bulk) {
