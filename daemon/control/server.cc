@@ -31,8 +31,8 @@ constexpr int kPingIntervalMinMs = 1000;
 constexpr int kTlsWatchAgeMs = 3'600'000;
 
 // A connection ends at this age, so that both sides show their newest certificates. No call fails:
-// the client connects again. Each peer then costs a handshake, so long-lived certificates get
-// longer.
+// the client connects again. That costs a handshake for each peer, so the age grows with the life
+// of the certificate.
 int TlsConnectionAgeMs(const TlsMaterial& own) {
   constexpr int kConnectionsInALife = 1000;
   const absl::Duration age = (own.valid_until - own.valid_from) / kConnectionsInALife;

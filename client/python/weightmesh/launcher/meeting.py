@@ -13,7 +13,7 @@ from .node import Node
 
 _PAUSE_SECONDS = 0.05
 _HANDSHAKE_PAUSE_SECONDS = 1
-_SLOWER = 3
+_PAUSE_GROWTH = 3
 # If this machine has been in the job, the others call it within this time.
 _CALLED_SECONDS = 5
 
@@ -66,7 +66,7 @@ class Meeting:
     def _pause_after(self, last_pause: float) -> float:
         """All machines of a job may call one member. If that is slow, more calls make it slower."""
         is_clear = all(each.is_closed or each.is_final for each in self._contacts.values())
-        return _HANDSHAKE_PAUSE_SECONDS if is_clear else _SLOWER * last_pause
+        return _HANDSHAKE_PAUSE_SECONDS if is_clear else _PAUSE_GROWTH * last_pause
 
     def _try_members(self) -> None:
         for member in self._members:
