@@ -9,5 +9,4 @@ target_link_libraries(weightmeshd PRIVATE weightmesh_daemon)
 # For gRPC's and OpenSSL's libraries to find them: see interposed.cc.
 target_link_options(weightmeshd PRIVATE
   LINKER:--export-dynamic-symbol=accept4 LINKER:--export-dynamic-symbol=X509_verify_cert
-  LINKER:--export-dynamic-symbol=accept LINKER:--export-dynamic-symbol=pthread_create
-  LINKER:--export-dynamic-symbol=sendmsg)
+  LINKER:--export-dynamic-symbol=accept LINKER:--export-dynamic-symbol=pthread_create)

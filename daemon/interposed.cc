@@ -11,8 +11,6 @@
 // X509_verify_cert: the log must say why a caller's certificate is refused. gRPC does not.
 //
 // pthread_create: if a thread cannot start, gRPC hangs or aborts, and does not say why.
-//
-// sendmsg: gRPC has no setting for the size of its writes (transport/stream/short_sends.h).
 #include <dlfcn.h>
 #include <openssl/ssl.h>
 #include <openssl/x509_vfy.h>
@@ -28,7 +26,6 @@
 #include "daemon/control/access/refused_callers.h"
 #include "daemon/runtime/surroundings/failure.h"
 #include "daemon/runtime/surroundings/shortage.h"
-#include "daemon/transport/stream/short_sends.h"
 
 namespace {
 
@@ -102,13 +99,6 @@ extern "C" int accept(int socket, sockaddr* address, socklen_t* address_bytes) {
   }
   errno = IsShortage(error) || error == ECONNABORTED ? EAGAIN : error;
   return -1;
-}
-
-extern "C" ssize_t sendmsg(int socket, const msghdr* message, int flags) {
-  static const auto send = reinterpret_cast<decltype(&sendmsg)>(dlsym(RTLD_NEXT, "sendmsg"));
-  msghdr shortened = *message;
-  flags |= weightmesh::ShortenSend(&shortened);
-  return send(socket, &shortened, flags);
 }
 
 extern "C" int X509_verify_cert(X509_STORE_CTX* check) {

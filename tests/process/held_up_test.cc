@@ -8,6 +8,7 @@
 #include <gtest/gtest.h>
 #include <signal.h>
 
+#include <functional>
 #include <string>
 
 #include "tests/process/testing/marks.h"
@@ -35,6 +36,13 @@ uint64_t LinksCut(const DaemonMesh& mesh, int k) {
   const v1::LinkList links = mesh.Links(k);
   for (const v1::Link& link : links.links()) cut += link.cuts();
   return cut;
+}
+
+uint64_t LinksBroken(const DaemonMesh& mesh, int k) {
+  uint64_t broken = 0;
+  const v1::LinkList links = mesh.Links(k);
+  for (const v1::Link& link : links.links()) broken += link.failures();
+  return broken;
 }
 
 // Both slots of the smallest arena are held by transfers that never end. The publisher skips
@@ -65,20 +73,24 @@ TEST(HeldUp, APublisherWithoutASlotSkipsAndCountsIt) {
 }
 
 // The daemon of replica 1 stops when its 15th segment has begun to come. A segment is far larger
-// than the buffers of a socket, so its source cannot finish the transfer. The others train on, and
-// cut the link when its rate no longer explains the wait. When the daemon continues, none of the
+// than the buffers of a socket, so its source cannot finish the transfer. The others train on. Then
+// the link ends, by the source's cut or by TCP's timeout. When the daemon continues, none of the
 // late bytes are mixed: all marks are whole.
-TEST(HeldUp, AReaderThatStopsInTheMiddleIsCutOff) {
-  // A long detection target, so that the link is cut because of its transfer, and not because the
+void ExpectToOutliveAStoppedReader(int tcp_timeout_ms, int deadline_ms,
+                                   const std::function<bool(const DaemonMesh&)>& has_link_ended) {
+  // A long detection target, so that the link ends because of its transfer, and not because the
   // daemon counts as dead.
   const char* config = "membership { sync_interval_ms: 200 detection_target_ms: 60000 }";
-  DaemonMesh mesh(kReplicas, {.config = config,
-                              .config_of = {"", "transport { paths: \"tcp\" faults {} }"},
-                              .environment = {"WEIGHTMESH_FREEZE_AT_TRANSFER=15"},
-                              .weightmeshd = kWeightmeshdWithFaults});
+  DaemonMesh mesh(kReplicas,
+                  {.config = config,
+                   .config_of = {"", "transport { paths: \"tcp\" faults {} }"},
+                   .environment = {"WEIGHTMESH_FREEZE_AT_TRANSFER=15",
+                                   "WEIGHTMESH_TCP_TIMEOUT_MS=" + std::to_string(tcp_timeout_ms)},
+                   .weightmeshd = kWeightmeshdWithFaults});
   GossipOptions options = MarkedRun();
   options.segments = 3;
   options.parameters = 6'000'000;
+  options.deadline_ms = deadline_ms;
   // Replica 1 must not count as one that stood still.
   options.mode = attach::Mode::kAsync;
   options.staleness_rounds_max = 1024;
@@ -86,11 +98,7 @@ TEST(HeldUp, AReaderThatStopsInTheMiddleIsCutOff) {
   GossipRun run(&mesh, options);
   ASSERT_TRUE(Await([&] { return mesh.daemon(1).child().IsStopped(); }));
   EXPECT_TRUE(run.AwaitRounds(5, {0, 2}));
-  EXPECT_TRUE(Await([&] {
-    const std::string logs = mesh.daemon(0).Log() + mesh.daemon(2).Log();
-    return logs.find(mesh.address(1) + " is cut: a transfer over it has hung") != logs.npos;
-  }));
-  EXPECT_GT(LinksCut(mesh, 0) + LinksCut(mesh, 2), 0u);
+  EXPECT_TRUE(Await([&] { return has_link_ended(mesh); }));
   mesh.daemon(1).Signal(SIGCONT);
   const uint64_t arrived = CountOf(run.Stats(1), v1::OUTCOME_ARRIVED);
   EXPECT_TRUE(Await([&] { return CountOf(run.Stats(1), v1::OUTCOME_ARRIVED) > arrived + 6; }));
@@ -104,6 +112,22 @@ TEST(HeldUp, AReaderThatStopsInTheMiddleIsCutOff) {
     EXPECT_EQ(result.Pulls(Outcome::kCorrupt), 0u) << "replica " << k;
   }
   ExpectWholeSnapshots(run, /*from_scheduled=*/false);
+}
+
+// The source cuts the link when its rate no longer explains the wait. On a busy machine that takes
+// longer than TCP's usual timeout.
+TEST(HeldUp, AReaderThatStopsInTheMiddleIsCutOff) {
+  ExpectToOutliveAStoppedReader(/*tcp_timeout_ms=*/600'000, /*deadline_ms=*/1000, [](auto& mesh) {
+    const std::string logs = mesh.daemon(0).Log() + mesh.daemon(2).Log();
+    return logs.find(mesh.address(1) + " is cut: a transfer over it has hung") != logs.npos &&
+           LinksCut(mesh, 0) + LinksCut(mesh, 2) > 0;
+  });
+}
+
+TEST(HeldUp, TcpMayGiveUpInTheMiddleOfATransfer) {
+  ExpectToOutliveAStoppedReader(/*tcp_timeout_ms=*/2000, /*deadline_ms=*/3000, [](auto& mesh) {
+    return LinksBroken(mesh, 0) + LinksBroken(mesh, 2) > 0;
+  });
 }
 
 }  // namespace

@@ -1,9 +1,13 @@
 // weightmeshd with fault injection: the same daemon, but it also takes transport.faults. With
 // these, WEIGHTMESH_FREEZE_AT_TRANSFER sets FaultOptions::freeze_at_transfer.
+// WEIGHTMESH_TCP_TIMEOUT_MS replaces the time after which TCP gives up a connection of UCX.
 #include <spdlog/spdlog.h>
+#include <sys/syscall.h>
+#include <unistd.h>
 
 #include <utility>
 
+#include "daemon/transport/ucx/tcp_timeout.h"
 #include "daemon/weightmeshd.h"
 #include "tests/process/fault_config.h"
 #include "tests/testing/environment.h"
@@ -32,6 +36,16 @@ std::unique_ptr<Transport> InjectFaults(const v1::FaultConfig& config,
 
 }  // namespace
 }  // namespace weightmesh
+
+extern "C" int setsockopt(int socket, int level, int name, const void* value,
+                          socklen_t bytes) noexcept {
+  constexpr unsigned kUsual = weightmesh::kUnacknowledgedMax_ms;
+  static const auto timeout =
+      static_cast<unsigned>(weightmesh::FromEnvironment("WEIGHTMESH_TCP_TIMEOUT_MS", kUsual));
+  const bool is_timeout = level == IPPROTO_TCP && name == TCP_USER_TIMEOUT;
+  if (is_timeout && *static_cast<const unsigned*>(value) == kUsual) value = &timeout;
+  return static_cast<int>(syscall(SYS_setsockopt, socket, level, name, value, bytes));
+}
 
 int main(int argc, char** argv) {
   return weightmesh::RunWeightmeshd(argc, argv, weightmesh::InjectFaults);

@@ -6,6 +6,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
+#include <cerrno>
 #include <cstring>
 #include <functional>
 #include <string>
@@ -104,6 +105,24 @@ TEST_F(TcpGuardTest, AReadOfTheRestOfAHeaderEndsWithIt) {
 TEST_F(TcpGuardTest, OtherThreadsReadWithoutTheGuard) {
   OnGuardedThread([] {});
   EXPECT_EQ(Read(kSegment + kHeader), "headbody two");
+}
+
+TEST_F(TcpGuardTest, OnlyAReadLearnsThatAConnectionHasBroken) {
+  ASSERT_EQ(shutdown(sockets_[1], SHUT_RDWR), 0);
+  const auto error_of_send = [this] {
+    char byte = 0;
+    iovec part = {&byte, 1};
+    msghdr message = {};
+    message.msg_iov = &part;
+    message.msg_iovlen = 1;
+    return sendmsg(sockets_[0], &message, MSG_NOSIGNAL) < 0 ? errno : 0;
+  };
+  EXPECT_EQ(error_of_send(), EPIPE) << "not guarded";
+  OnGuardedThread([&] {
+    EXPECT_EQ(error_of_send(), EAGAIN);
+    EXPECT_EQ(Read(100), "headbody two");
+    EXPECT_EQ(Read(100), "");
+  });
 }
 
 TEST_F(TcpGuardTest, ASocketIsReadyForOneDirectionAtATime) {

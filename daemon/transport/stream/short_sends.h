@@ -9,9 +9,9 @@
 
 namespace weightmesh {
 
-// For the program's sendmsg (interposed.cc). If `message` is a run of TLS buffers, this drops its
-// last parts, which the caller sends next, and returns MSG_EOR, which keeps the kernel from joining
-// it with them. Otherwise it returns 0.
+// For the program's sendmsg (ucx/tcp_guard.cc). If `message` is a run of TLS buffers, this drops
+// its last parts, which the caller sends next, and returns MSG_EOR, which keeps the kernel from
+// joining it with them. Otherwise it returns 0.
 int ShortenSend(msghdr* message);
 
 }  // namespace weightmesh

@@ -1,16 +1,18 @@
-// connect, epoll_wait and recv of the whole program: the C library's, but for threads that are
-// guarded. Shared libraries, UCX's among them, find the program's own before the C library's.
-// epoll_wait also has the stream's pause for gRPC's threads.
+// connect, epoll_wait, recv and sendmsg of the whole program: the C library's, but for threads that
+// are guarded. Shared libraries, UCX's among them, find the program's own before the C library's.
+// For gRPC's threads, epoll_wait has the stream's pause, and sendmsg its limit.
 #include "daemon/transport/ucx/tcp_guard.h"
 
 #include <dlfcn.h>
 #include <sys/epoll.h>
 #include <sys/socket.h>
 
+#include <cerrno>
 #include <cstdint>
 #include <cstring>
 
 #include "daemon/transport/stream/poll_pause.h"
+#include "daemon/transport/stream/short_sends.h"
 #include "daemon/transport/ucx/tcp_timeout.h"
 
 namespace weightmesh {
@@ -52,6 +54,12 @@ size_t BytesToTake(const char* data, size_t size) {
     if (!MayReadOnAfter(header.kind)) break;
   }
   return taken == 0 ? size : taken;
+}
+
+// Whether a send has failed because TCP has given up the connection.
+bool HasBroken(int error) {
+  return error == EPIPE || error == ECONNRESET || error == ECONNABORTED || error == ETIMEDOUT ||
+         error == EHOSTUNREACH || error == ENETUNREACH;
 }
 
 }  // namespace
@@ -99,4 +107,16 @@ extern "C" ssize_t recv(int socket, void* buffer, size_t size, int flags) {
   const size_t taken =
       weightmesh::BytesToTake(static_cast<const char*>(buffer), static_cast<size_t>(there));
   return next(socket, buffer, taken, flags | MSG_TRUNC);
+}
+
+extern "C" ssize_t sendmsg(int socket, const msghdr* message, int flags) {
+  static const auto next = reinterpret_cast<decltype(&sendmsg)>(dlsym(RTLD_NEXT, "sendmsg"));
+  if (!weightmesh::guard.on) {
+    msghdr shortened = *message;
+    flags |= weightmesh::ShortenSend(&shortened);
+    return next(socket, &shortened, flags);
+  }
+  const ssize_t sent = next(socket, message, flags);
+  if (sent < 0 && weightmesh::HasBroken(errno)) errno = EAGAIN;
+  return sent;
 }
