@@ -82,8 +82,9 @@ void AddTrainingOptions(CLI::App& app, Options* options, Words* words) {
   app.add_option("--seed", training.seed, "Seed of weights, shards, batches and schedule")
       ->check(CLI::Range(int64_t{0}, std::numeric_limits<int64_t>::max()))
       ->capture_default_str();
-  app.add_option("--lr", training.peak_learning_rate,
-                 "Peak learning rate of LARS [mesh and unfair 8, allreduce 4, none 3]")
+  app.add_option(
+         "--lr", training.peak_learning_rate,
+         "Peak learning rate of LARS [mesh and unfair 8, allreduce 4, none and --local-steps 3]")
       ->check(CLI::PositiveNumber);
   app.add_option("--pace-ms", words->pace_ms, "Least time of a round")
       ->check(milliseconds)
@@ -288,7 +289,10 @@ void Interpret(const Words& words, const CLI::App& app, Options* options) {
   options->all_replicas = options->method == Method::kNone && app.count("--replica") == 0 &&
                           options->training.replicas > 1;
   if (app.count("--lr") == 0) {
-    options->training.peak_learning_rate = DefaultLearningRate(options->method);
+    // With local steps a replica is alone for long. At the mesh's rate the replicas drift apart.
+    const bool is_long_alone = options->mesh.course.local_steps != 0;
+    options->training.peak_learning_rate =
+        DefaultLearningRate(is_long_alone ? Method::kNone : options->method);
   }
 }
 

@@ -96,6 +96,7 @@ TEST_F(CourseTest, AutoCountsItsOwnPasses) {
   TrainTo(100);
   EXPECT_EQ(plan_.local_steps, 50u);
   EXPECT_EQ(TrainTo(1100), 200u);  // so the passes take 4 % of the time
+  EXPECT_PRED_FORMAT2(testing::IsSubstring, "no higher rate than one replica bears", notices_);
 }
 
 TEST_F(CourseTest, AutoTakesThreeLocalStepsWhereRoundsAreCheapAndGivesThemUp) {
@@ -107,6 +108,7 @@ TEST_F(CourseTest, AutoTakesThreeLocalStepsWhereRoundsAreCheapAndGivesThemUp) {
   transfer_seconds_ = 0.1;
   TrainTo(40);
   EXPECT_EQ(plan_.local_steps, 10u);
+  EXPECT_PRED_FORMAT2(testing::IsNotSubstring, "learning rate", notices_);
 }
 
 TEST_F(CourseTest, AResumeKeepsTheWarmUpAndTheChoice) {

@@ -194,6 +194,7 @@ TEST(CommandLine, TakesLocalSteps) {
   EXPECT_EQ(mesh.course.local_steps, 30u);
   EXPECT_EQ(mesh.fragments, 6u);
   EXPECT_EQ(mesh.course.local_steps_from, 0u);
+  EXPECT_EQ(Parse({"--local-steps", "auto"}).options->training.peak_learning_rate, 3);
   ExpectUsageError({"--local-steps", "often"}, "--local-steps");
   ExpectUsageError({"--fragments", "6"}, "--local-steps");
   ExpectUsageError({"--local-steps", "30"}, "needs --fragments");

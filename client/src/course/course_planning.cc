@@ -24,6 +24,10 @@ constexpr uint64_t kNeedsMin = 3;
 // A replica that has joined meets the others within so many rounds, whatever its daemon says.
 constexpr uint64_t kRoundsBeforeMax = 4096;
 
+constexpr const char* kManyStepsAdvice =
+    ". In so many steps a high learning rate drives the replicas apart, and their mean can be "
+    "worse than each: take no higher rate than one replica bears alone";
+
 uint64_t DivideUp(uint64_t dividend, uint64_t divisor) {
   return (dividend + divisor - 1) / divisor;
 }
@@ -38,7 +42,8 @@ std::string DescribeChoice(const CourseSettings& settings, Rhythm rhythm, uint64
          std::to_string(settings.fragments) + " fragments, wire " +
          kWireNames[(settings.wire - WEIGHTMESH_FP32) % kWireNames.size()] + " and " +
          std::to_string(peers) + (peers == 1 ? " peer" : " peers") + ": a round needs " +
-         stride.data() + " steps, for the slowest link and for publishing and mixing";
+         stride.data() + " steps, for the slowest link and for publishing and mixing" +
+         (rhythm.local_steps > kUsualLocalSteps ? kManyStepsAdvice : "");
 }
 
 }  // namespace
