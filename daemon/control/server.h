@@ -18,7 +18,7 @@ struct ServerOptions {
   WatchOptions watches;
   // The server pings each client at this interval. If a client does not answer within the timeout,
   // its machine or network is gone, and all its calls end.
-  absl::Duration ping_interval = absl::Seconds(10);
+  absl::Duration ping_interval = absl::Seconds(25);
   absl::Duration ping_timeout = absl::Seconds(10);
   // With a gatekeeper the port speaks TLS, and each call needs a role (access.h). Null: plaintext,
   // and everybody who reaches the port may call everything.

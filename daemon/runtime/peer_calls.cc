@@ -27,9 +27,10 @@ absl::Duration PeerCalls::ForDistance(absl::Duration timeout) const {
   return std::max(timeout, options_.loop->core().LongestCallTimeout());
 }
 
+// The search for a cause costs both sides several handshakes. In a busy mesh the cause is known.
 void PeerCalls::Doubt(const Callee& callee) {
-  if (options_.router->RouteOf(callee).dials())
-    options_.on_doubt(options_.router->AddressOf(callee));
+  if (options_.loop->core().CallsAreSlow() || !options_.router->RouteOf(callee).dials()) return;
+  options_.on_doubt(options_.router->AddressOf(callee));
 }
 
 void PeerCalls::Run(const Sync& action) {
@@ -60,7 +61,7 @@ void PeerCalls::Run(const Sync& action) {
 
 void PeerCalls::Run(const Probe& action) {
   const NodeId node = action.node;
-  Doubt({node, action.address});
+  if (action.follows_loss) Doubt({node, action.address});
   options_.router->Call<NodeInfo>(
       {node, action.address}, action.timeout,
       [this, node](const std::string& address, absl::Duration timeout, Done<NodeInfo> done) {

@@ -98,6 +98,7 @@ TEST_F(SinkTest, AfterABrokenLinkThePullIsRedirectedAndTheNodeIsProbed) {
   harness_.Step(PullEnded{first.request.request_id, PullEnd::kFailed});
   EXPECT_EQ(Asked(harness_.Only<StartPull>()), harness_.SourceOf(Asked(first), 1));
   EXPECT_EQ(harness_.Only<Probe>().node, first.request.peer);
+  EXPECT_TRUE(harness_.Only<Probe>().follows_loss);
 }
 
 TEST_F(SinkTest, AfterASilentProbeTimeoutThePullIsRedirectedAndTheNodeIsProbed) {

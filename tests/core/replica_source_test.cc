@@ -317,6 +317,7 @@ TEST_F(ClaimTest, ASilentSinkIsProbedAndLosesItsClaim) {
   harness_.Advance(absl::Milliseconds(200));
   bool probed = false;
   for (const Probe& probe : harness_.All<Probe>()) {
+    EXPECT_FALSE(probe.follows_loss) << "a quiet node is no reason to examine the way to it";
     probed |= probe.node == CoreHarness::NodeOf(sink);
     EXPECT_EQ(probe.timeout, absl::Milliseconds(200));
   }

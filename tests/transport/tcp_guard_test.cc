@@ -13,6 +13,8 @@
 #include <thread>
 #include <vector>
 
+#include "daemon/transport/stream/kernel_keepalive.h"
+
 namespace weightmesh {
 namespace {
 
@@ -123,6 +125,22 @@ TEST_F(TcpGuardTest, OnlyAReadLearnsThatAConnectionHasBroken) {
     EXPECT_EQ(Read(100), "headbody two");
     EXPECT_EQ(Read(100), "");
   });
+}
+
+TEST_F(TcpGuardTest, OnlyTheConnectionsOfPipesGetTheKernelsKeepalive) {
+  const auto is_kept_alive = [](int timeout_ms) {
+    const int connection = socket(AF_INET, SOCK_STREAM, 0);
+    setsockopt(connection, IPPROTO_TCP, TCP_USER_TIMEOUT, &timeout_ms, sizeof timeout_ms);
+    const sockaddr nowhere = {.sa_family = AF_UNSPEC, .sa_data = {}};
+    EXPECT_EQ(connect(connection, &nowhere, sizeof nowhere), 0);
+    int is_on = 0;
+    socklen_t bytes = sizeof is_on;
+    getsockopt(connection, SOL_SOCKET, SO_KEEPALIVE, &is_on, &bytes);
+    close(connection);
+    return is_on != 0;
+  };
+  EXPECT_TRUE(is_kept_alive(kPipeTimeoutMs));
+  EXPECT_FALSE(is_kept_alive(5000)) << "one lost packet would end such a connection";
 }
 
 TEST_F(TcpGuardTest, ASocketIsReadyForOneDirectionAtATime) {

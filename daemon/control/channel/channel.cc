@@ -8,6 +8,7 @@
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_replace.h"
 #include "daemon/control/channel/tls_channel.h"
+#include "daemon/transport/stream/kernel_keepalive.h"
 
 namespace weightmesh {
 namespace {
@@ -22,7 +23,8 @@ constexpr int kConnectTimeoutMs = 60000;
 // alone would wait longer and longer between its own attempts.
 constexpr int kKeepaliveIntervalMs = 5000;
 constexpr int kKeepaliveTimeoutMs = 5000;
-constexpr int kBulkKeepaliveTimeoutMs = 15000;
+// A daemon has an open pipe to every source, so the kernel watches those (kernel_keepalive.h).
+constexpr int kBulkKeepaliveIntervalMs = 60000;
 // Of a connection for calls. To fit the window to the link, gRPC would add a ping to every call.
 constexpr int kCallWindowBytes = 4 << 20;
 
@@ -44,9 +46,9 @@ std::shared_ptr<grpc::Channel> OpenChannel(absl::string_view address, int answer
   arguments.SetInt(GRPC_ARG_MAX_RECONNECT_BACKOFF_MS, kBackoffMaxMs);
   arguments.SetInt(GRPC_ARG_MIN_RECONNECT_BACKOFF_MS, kConnectTimeoutMs);
   arguments.SetInt(GRPC_ARG_DNS_MIN_TIME_BETWEEN_RESOLUTIONS_MS, kBackoffMaxMs);
-  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIME_MS, kKeepaliveIntervalMs);
-  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIMEOUT_MS,
-                   is_bulk ? kBulkKeepaliveTimeoutMs : kKeepaliveTimeoutMs);
+  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIME_MS,
+                   is_bulk ? kBulkKeepaliveIntervalMs : kKeepaliveIntervalMs);
+  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIMEOUT_MS, is_bulk ? kPipeTimeoutMs : kKeepaliveTimeoutMs);
   if (is_bulk) {
     arguments.SetInt(GRPC_ARG_USE_LOCAL_SUBCHANNEL_POOL, 1);
     arguments.SetInt(GRPC_ARG_ENABLE_RETRIES, 0);  // their filter costs time for every message

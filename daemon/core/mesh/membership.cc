@@ -343,12 +343,14 @@ bool Membership::ProbeFailed(NodeId node) {
   return peer != nullptr && peer->heard_at <= peer->probed_at;
 }
 
-void Membership::ProbeNow(absl::Time now, NodeId node, absl::Duration timeout, Actions* actions) {
+void Membership::ProbeNow(absl::Time now, NodeId node, absl::Duration timeout, Actions* actions,
+                          bool follows_loss) {
   Peer* peer = PeerOf(node);
   if (peer == nullptr || peer->probe_open) return;
   peer->probe_open = true;
   peer->probed_at = now;
-  actions->push_back(Probe{node, peer->info.control_address, std::max(timeout, CallTimeout(node))});
+  actions->push_back(
+      Probe{node, peer->info.control_address, std::max(timeout, CallTimeout(node)), follows_loss});
 }
 
 void Membership::SyncSoon(absl::Time now, absl::FunctionRef<std::set<NodeId>()> concerned) {

@@ -237,7 +237,8 @@ class Membership {
   // Returns whether the node has said nothing since the probe began.
   bool ProbeFailed(NodeId node);
   // Emits a probe unless one is open.
-  void ProbeNow(absl::Time now, NodeId node, absl::Duration timeout, Actions* actions);
+  void ProbeNow(absl::Time now, NodeId node, absl::Duration timeout, Actions* actions,
+                bool follows_loss = false);
 
   // --- links of the data plane, and whether data comes over them (membership_links.cc) ---
 

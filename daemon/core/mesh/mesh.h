@@ -171,7 +171,7 @@ class Mesh {
   // The node sent a frame: a sign of life, and of a working path.
   void FrameCame(NodeId node);
   // StepContext describes the next four functions.
-  void AskForLife(NodeId node, absl::Duration timeout);
+  void AskForLife(NodeId node, absl::Duration timeout, bool follows_loss = false);
   void PullFailed(NodeId node, absl::Duration timeout);
   void PullUnanswered(NodeId node, absl::Time asked_at, absl::Duration timeout,
                       absl::Duration patience);

@@ -70,18 +70,18 @@ void Mesh::HandleSignOfLife(NodeId node, const SignOfLife& sign) {
 
 // --- doubts ---
 
-void Mesh::AskForLife(NodeId node, absl::Duration timeout) {
+void Mesh::AskForLife(NodeId node, absl::Duration timeout, bool follows_loss) {
   const Peer* peer = Find(node);
   if (peer != nullptr && peer->Answers() && now() < peer->heard_at + kQuietBacklogs * Backlog())
     return;
-  membership_.ProbeNow(now(), node, timeout, host_->actions());
+  membership_.ProbeNow(now(), node, timeout, host_->actions(), follows_loss);
 }
 
 void Mesh::PullFailed(NodeId node, absl::Duration timeout) {
   membership_.PathFailed(now(), node, /*since=*/now());
   WarnIfOnlyCallsCome(node);
   MarkSilent(node, "a pull from it failed");
-  AskForLife(node, timeout);
+  AskForLife(node, timeout, /*follows_loss=*/true);
 }
 
 // A node may answer calls while its link brings nothing. Either none of its paths carries data, or
@@ -98,7 +98,7 @@ void Mesh::PullUnanswered(NodeId node, absl::Time asked_at, absl::Duration timeo
   if (membership_.RenewStaleLink(now(), node, patience)) {
     CutLink(node, "it has answered no pull for two round deadlines");
   }
-  AskForLife(node, timeout);
+  AskForLife(node, timeout, /*follows_loss=*/true);
   ProbeBySwim(node);
 }
 
@@ -135,7 +135,7 @@ void Mesh::On(const LinkDown& event) {
   ++links_[event.peer].failures;
   membership_.LinkCut(now(), event.peer);
   MarkSilent(event.peer, absl::StrCat("the link broke: ", event.reason));
-  AskForLife(event.peer, absl::Seconds(1));
+  AskForLife(event.peer, absl::Seconds(1), /*follows_loss=*/true);
 }
 
 void Mesh::On(const LinkDoubted& event) { membership_.LinkCut(now(), event.node); }

@@ -167,6 +167,8 @@ struct Probe {
   NodeId node;
   std::string address;
   absl::Duration timeout;
+  // Data from the node was lost. False: it has only been quiet, as most nodes of a large mesh are.
+  bool follows_loss = false;
 };
 // A call of the failure detector. It carries a probe, news, or everything that the detector knows
 // (swim_actions.h). It ends with GossipAnswered or GossipFailed.

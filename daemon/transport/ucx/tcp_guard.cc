@@ -1,6 +1,6 @@
 // connect, epoll_wait, recv and sendmsg of the whole program: the C library's, but for threads that
 // are guarded. Shared libraries, UCX's among them, find the program's own before the C library's.
-// For gRPC's threads, epoll_wait has the stream's pause, and sendmsg its limit.
+// For gRPC's threads, connect, epoll_wait and sendmsg have the stream's keepalive, pause and limit.
 #include "daemon/transport/ucx/tcp_guard.h"
 
 #include <dlfcn.h>
@@ -11,6 +11,7 @@
 #include <cstdint>
 #include <cstring>
 
+#include "daemon/transport/stream/kernel_keepalive.h"
 #include "daemon/transport/stream/poll_pause.h"
 #include "daemon/transport/stream/short_sends.h"
 #include "daemon/transport/ucx/tcp_timeout.h"
@@ -70,7 +71,11 @@ void GuardTcp(size_t receive_segment) { guard = {true, false, receive_segment}; 
 
 extern "C" int connect(int socket, const sockaddr* address, socklen_t size) {
   static const auto next = reinterpret_cast<decltype(&connect)>(dlsym(RTLD_NEXT, "connect"));
-  if (weightmesh::guard.on) weightmesh::SetTcpTimeout(socket);
+  if (weightmesh::guard.on) {
+    weightmesh::SetTcpTimeout(socket);
+  } else {
+    weightmesh::KeepPipeAlive(socket);
+  }
   return next(socket, address, size);
 }
 

@@ -1,0 +1,31 @@
+// Lets the kernel watch the idle connections of pipes. Any thread.
+//
+// A packet every few seconds keeps routers from forgetting a connection, and shows when they have.
+// A ping of gRPC would wake several threads on both sides, for every peer. gRPC has no setting for
+// the kernel's keepalive, but it gives each socket the timeout of its own.
+#pragma once
+
+#include <netinet/in.h>
+#include <netinet/tcp.h>
+#include <sys/socket.h>
+
+namespace weightmesh {
+
+// A pipe's connection ends when nothing has been acknowledged for so long.
+constexpr int kPipeTimeoutMs = 15'000;
+
+// For the program's connect (ucx/tcp_guard.cc). Changes only sockets that have kPipeTimeoutMs.
+inline void KeepPipeAlive(int socket) {
+  constexpr int kYes = 1;
+  constexpr int kIdleSeconds = 5;
+  constexpr int kRepeatSeconds = 2;
+  int timeout_ms = 0;
+  socklen_t bytes = sizeof timeout_ms;
+  getsockopt(socket, IPPROTO_TCP, TCP_USER_TIMEOUT, &timeout_ms, &bytes);
+  if (timeout_ms != kPipeTimeoutMs) return;
+  setsockopt(socket, IPPROTO_TCP, TCP_KEEPIDLE, &kIdleSeconds, sizeof kIdleSeconds);
+  setsockopt(socket, IPPROTO_TCP, TCP_KEEPINTVL, &kRepeatSeconds, sizeof kRepeatSeconds);
+  setsockopt(socket, SOL_SOCKET, SO_KEEPALIVE, &kYes, sizeof kYes);
+}
+
+}  // namespace weightmesh
