@@ -309,6 +309,16 @@ TEST_F(ClaimTest, ASinkThatMissedAClaimGetsOneAfterItPublishedALaterRound) {
   EXPECT_FALSE(harness_.keeper.HasReleased(Round{again}));
 }
 
+TEST_F(ClaimTest, AQuietSinkIsNoReasonToExamineTheWayToIt) {
+  harness_.Advance(absl::Milliseconds(300));
+  harness_.peers_answer_syncs = false;
+  harness_.Publish(1, 0);
+  for (const StartPull& pull : harness_.All<StartPull>()) harness_.Land(pull);
+  harness_.Advance(absl::Milliseconds(200));
+  ASSERT_FALSE(harness_.All<Probe>().empty());
+  for (const Probe& probe : harness_.All<Probe>()) EXPECT_FALSE(probe.follows_loss);
+}
+
 TEST_F(ClaimTest, ASilentSinkIsProbedAndLosesItsClaim) {
   const uint32_t sink = harness_.SinkOf(0, 1);
   harness_.Advance(absl::Milliseconds(300));  // the first syncs show that the others are near
@@ -317,7 +327,6 @@ TEST_F(ClaimTest, ASilentSinkIsProbedAndLosesItsClaim) {
   harness_.Advance(absl::Milliseconds(200));
   bool probed = false;
   for (const Probe& probe : harness_.All<Probe>()) {
-    EXPECT_FALSE(probe.follows_loss) << "a quiet node is no reason to examine the way to it";
     probed |= probe.node == CoreHarness::NodeOf(sink);
     EXPECT_EQ(probe.timeout, absl::Milliseconds(200));
   }

@@ -8,7 +8,7 @@
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_replace.h"
 #include "daemon/control/channel/tls_channel.h"
-#include "daemon/transport/stream/kernel_keepalive.h"
+#include "daemon/transport/stream/pipe.h"
 
 namespace weightmesh {
 namespace {

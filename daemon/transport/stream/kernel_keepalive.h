@@ -9,10 +9,9 @@
 #include <netinet/tcp.h>
 #include <sys/socket.h>
 
-namespace weightmesh {
+#include "daemon/transport/stream/pipe.h"
 
-// A pipe's connection ends when nothing has been acknowledged for so long.
-constexpr int kPipeTimeoutMs = 15'000;
+namespace weightmesh {
 
 // For the program's connect (ucx/tcp_guard.cc). Changes only sockets that have kPipeTimeoutMs.
 inline void KeepPipeAlive(int socket) {

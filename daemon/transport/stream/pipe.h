@@ -18,6 +18,9 @@
 
 namespace weightmesh {
 
+// A pipe's connection ends when nothing has been acknowledged for so long.
+constexpr int kPipeTimeoutMs = 15'000;
+
 // The data of a frame that has come, in the buffers in which it came.
 class PipeData {
  public:
