@@ -7,10 +7,9 @@ from unittest import mock
 
 import numpy
 
-from meshes import MeshTest, Scheduler, in_threads
+from meshes import MeshTest, Scheduler, in_threads, move_step
 
-from weightmesh._native.progress import Progress
-from weightmesh._native.replica import Replica
+from weightmesh._native.replica import Replica, Result
 
 FOR_EVER = 10**12
 
@@ -167,7 +166,7 @@ class Counting(MeshTest):
 
     def test_a_scheduler_catches_up_once_it_is_known_to_count_steps(self):
         first = Trainer(self, "first", round_deadline_ms=300)
-        first.mesh._training.progress.step = 7
+        move_step(first.mesh, 7)
         first.mesh.consensus()  # publishes weights, and the scheduler has not been watched yet
         first.mesh._replica.share(b'{"id": 1, "step": 0, "state": %s}' % json.dumps(first.mesh._state.dump(False)).encode())
         late = Trainer(self, "late", round_deadline_ms=300)
@@ -183,7 +182,7 @@ class Counting(MeshTest):
             replica = Trainer(self, name, replicas_min=3, socket_path=daemon.socket).mesh._replica
             replica.share(name.encode())
             for _ in range(2):  # meanwhile the daemon reads the blob
-                replica.exchange(Progress())
+                replica.exchange(Result(True))
             return replica
 
         asks, _, _ = in_threads(enter, "asks", "near", "far")
@@ -193,7 +192,7 @@ class Counting(MeshTest):
 
     def test_a_skip_stops_one_step_before_the_consensus_of_the_others(self):
         first, late = self.found()
-        first.mesh._training.progress.step += 10  # as if the other replica had paused
+        move_step(first.mesh, 10)  # as if the other replica had paused
         thread = threading.Thread(target=first.mesh.consensus, daemon=True)
         thread.start()
         has_begun = lambda blob: blob and json.loads(blob)["marks"][0]

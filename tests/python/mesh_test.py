@@ -312,7 +312,7 @@ class Declarations(unittest.TestCase):
             name = kind.__doc__
             body = re.search(r"struct %s \{(.*?)\n\} %s;" % (name, name), header, re.DOTALL)[1]
             declared = [self.field(line) for line in body.split(";") if line.strip()]
-            self.assertEqual(declared, kind._fields_, name)
+            self.assertEqual(declared, getattr(kind.__base__, "_fields_", []) + kind._fields_, name)
 
     def field(self, line):
         if "(*progress)" in line:

@@ -9,6 +9,7 @@ from unittest import mock
 from daemons import DaemonTest
 
 import weightmesh
+from weightmesh._native.course import Kind
 from weightmesh._native.wait_line import WaitLine
 
 # Only a test that fails reaches these limits.
@@ -39,6 +40,12 @@ def in_threads(work, *arguments):
 def on_each_wait(act):
     """A patch. Calls act() about once a second while a Mesh of this process waits for others."""
     return mock.patch.object(WaitLine, "show", lambda *unused: act())
+
+
+def move_step(mesh, by):
+    """As if the replica had taken so many more steps."""
+    course = mesh._training.progress
+    course.tell(Kind.RESUME, course.record(), step=course.step + by)
 
 
 class Clock(threading.local):

@@ -213,7 +213,7 @@ class Header(unittest.TestCase):
         for kind in outer.Sight, outer.Step:
             body = text.split(f"struct {kind.__doc__} {{")[1].split("}")[0]
             fields = [(name, types[type_]) for type_, name in re.findall(r"(\w.*) (\w+);", body)]
-            self.assertEqual(fields, kind._fields_)
+            self.assertEqual(fields, kind.__base__._fields_ + kind._fields_)
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ import unittest
 
 import numpy
 
-from meshes import SECONDS_MAX, MeshTest, Scheduler, in_threads, on_each_wait
+from meshes import SECONDS_MAX, MeshTest, Scheduler, in_threads, on_each_wait, move_step
 
 
 def model(value):
@@ -69,7 +69,7 @@ class Restarts(MeshTest):
             for daemon in (self.daemon, other):
                 daemon.kill()
             models[1]["w"] += 5
-            second._training.progress.step = 10**9
+            move_step(second, 10**9 - second.steps)
             self.daemon.start()
             self.start_daemon(f"--seed={self.daemon.address}", folder=other.log.parent)
             with self.meanwhile(second.step):

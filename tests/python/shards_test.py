@@ -12,7 +12,6 @@ from groups import GroupsTest, steps_with_messages
 from streaming_torch_test import STREAMS, train, whole
 from streaming_torch_test import network as deep_network
 
-from weightmesh._native.progress import Progress
 from weightmesh._native.replica import Result
 
 
@@ -109,7 +108,7 @@ class Shards(GroupsTest):
                     if rank == 1:  # as after a consensus that took longer in this run
                         mesh._weights.load()
                         for _ in range(7):
-                            mesh._replica._shard.exchange(Progress())
+                            mesh._replica._shard.exchange(Result(True))
                     mesh.consensus()
                     trains.set()
                     return run(mesh, lambda _: mesh._replica.on_all(lambda: not is_done.is_set())[0])

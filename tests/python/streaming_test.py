@@ -6,7 +6,7 @@ import unittest
 
 import numpy
 
-from meshes import MeshTest, Scheduler
+from meshes import MeshTest, Scheduler, move_step
 
 SIZE = 20_011
 STREAMS = {"local_steps": 30, "fragments": 10, "local_steps_from": 0}
@@ -132,7 +132,7 @@ class ComingAndGoing(MeshTest):
     def test_a_replica_that_is_one_round_behind_in_steps_catches_up(self):
         def work(mesh, model):
             train(mesh, model, 12)
-            mesh._training.progress.step -= 3 * number(mesh)  # as after a join within a step
+            move_step(mesh, -3 * number(mesh))  # as after a join within a step
             seen = {}
             for _ in mesh.until(30):
                 done = mesh.step()

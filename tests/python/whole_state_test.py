@@ -4,7 +4,7 @@ import unittest
 
 import torch
 
-from meshes import MeshTest
+from meshes import MeshTest, move_step
 
 from weightmesh._state.parts import State
 
@@ -108,7 +108,7 @@ class Checkpoints(MeshTest):
     def test_replicas_save_their_mean_and_a_machine_without_the_file_resumes_too(self):
         def work(mesh, model):
             model.trained.data.fill_(int(mesh.replica_name[1]))
-            mesh._training.progress.step = 39
+            move_step(mesh, 39)
             mesh.step()
             return mesh.save(self.path)
 

@@ -14,7 +14,7 @@ from ._checkpoint.format import read_checkpoint, write_checkpoint
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST
 from ._options import find_names, library_options, make_options
-from ._native.progress import STEP_MAX, Mark
+from ._native.course import STEP_MAX, Mark
 from ._native.replica import Replica
 from ._ranks.group import GroupReplica
 from ._state.parts import State
@@ -406,7 +406,7 @@ class Mesh:
             if self._weights.ranks.knows_of_stop:  # again and again, because a join replaces the marks
                 progress.raise_mark(Mark.STOP, 1)
             self.status, self._steps = self._replica.status, progress.step
-            self.consensus_is_due = progress.consensus_is_due
+            self.consensus_is_due = bool(progress.plan.consensus_is_due)
             self.best_score = self._training.best_score
             self.local_steps, self.out_of_reach = self._training.local_steps, self._training.out_of_reach
             self.should_stop = bool(progress.marks[Mark.STOP])

@@ -5,8 +5,7 @@ from __future__ import annotations
 import logging
 import math
 
-from ._native.course import Course
-from ._native.progress import Mark
+from ._native.course import Course, Mark
 
 _log = logging.getLogger("weightmesh")
 

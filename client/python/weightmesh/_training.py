@@ -6,7 +6,6 @@ from time import monotonic
 
 from ._native import library as _library
 from ._native.course import ALREADY_EQUAL, MISSED, Course, Kind, Told
-from ._native.progress import Progress
 from ._outer_optimizer import OuterOptimizer
 from ._state.handover import read_blob
 from ._rates import Rates
@@ -167,7 +166,7 @@ class Training:
             if outer and plan.steps_taken and outer.slow is not None:
                 # The outer step is linear, so it may come before the average.
                 outer.step(self._weights.averaged(), (), self._weights.labels())
-            result = self._replica.agree(Progress(plan.step, plan.marks[:]), epsilon, seconds)
+            result = self._replica.agree(plan, epsilon, seconds)
             self._follow(Kind.AFTER_CONSENSUS, result, in_step=False)
             self._go_on_from(result)
         if not result.in_mesh:

@@ -6,20 +6,29 @@ import ctypes
 import enum
 import logging
 import math
-from ctypes import c_double, c_size_t, c_uint64, c_void_p
+from ctypes import c_double, c_uint64, c_void_p
 from time import monotonic
 from typing import Any, Callable, Dict, Iterable
 
 from . import library as _library
-from .progress import STEP_MAX, Mark
 
 _log = logging.getLogger("weightmesh")
 
 AUTO = "auto"
+STEP_MAX = 2**47
 ALREADY_EQUAL, MISSED = 2, 3  # weightmesh_advice
 _MARKS = c_uint64 * _library.MARKS
 
 Told = Dict[str, Any]  # a weightmesh_record as blobs and checkpoints hold it
+
+
+class Mark(enum.IntEnum):
+    """A number that travels with the weights. Every replica keeps the largest that it has heard.
+    The first three belong to the library."""
+
+    RATE_HIGH = 3  # see _rates.py
+    RATE_LOW = 4
+    STOP = 5  # 1: a replica has asked all to stop
 
 
 class Kind(enum.IntEnum):
@@ -30,10 +39,7 @@ class Kind(enum.IntEnum):
 
 
 def _struct(name: str, *groups: tuple[str, Any]) -> Any:
-    """Each group has the names of consecutive fields, and their type."""
-    fields = [(field, kind) for names, kind in groups for field in names.split()]
-    members = {"__doc__": name, "_fields_": [("struct_size", c_size_t), *fields]}
-    return type(name, (_library.Sized,), members)
+    return type(name, (_library.Sized,), {"__doc__": name, "_fields_": _library.fields(*groups)})
 
 
 Record = _struct(
@@ -102,8 +108,7 @@ class Course:
         self._tell = ctypes.PYFUNCTYPE(ctypes.c_int, c_void_p, *map(ctypes.POINTER, (Event, Plan)))(
             ("weightmesh_course_tell", _library.library())
         )
-        init = _library.library().weightmesh_course_init
-        _check(init(self._course, ctypes.byref(given), options))
+        _check(_library.library().weightmesh_course_init(self._course, given, options))
         options.settings = options.settings  # a copy that `options` owns
         self.plan = self.tell(Kind.MARKS)
 
@@ -129,17 +134,9 @@ class Course:
     def step(self) -> int:
         return int(self.plan.step)
 
-    @step.setter
-    def step(self, step: int) -> None:
-        self.tell(Kind.RESUME, self.record(), step=step)
-
     @property
     def marks(self) -> list[int]:
         return list(self.plan.marks)
-
-    @property
-    def consensus_is_due(self) -> bool:
-        return bool(self.plan.consensus_is_due)
 
     def raise_mark(self, mark: Mark, value: int) -> None:
         self.tell(Kind.MARKS, marks=(0,) * mark + (value,))
@@ -156,7 +153,7 @@ class Course:
 
     def record(self) -> Told:
         record = Record()
-        _check(_library.library().weightmesh_course_record(self._course, ctypes.byref(record)))
+        _check(_library.library().weightmesh_course_record(self._course, record))
         means = record.loss_means[: record.loss_mean_count]
         return {
             "step": record.step,

@@ -2,25 +2,25 @@
 from __future__ import annotations
 
 import ctypes
+import functools
 import os
 import pathlib
+from ctypes import POINTER, c_char_p, c_double, c_int, c_size_t, c_uint32, c_uint64, c_void_p
+from typing import Any
 
 from .._version import VERSION
 
-PROGRESS = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)
-PREPARE_JOIN = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_void_p)
-TOUCH = ctypes.CFUNCTYPE(None, ctypes.c_uint64, ctypes.c_uint64, ctypes.c_int, ctypes.c_void_p)
+PROGRESS = ctypes.CFUNCTYPE(c_int, c_char_p, c_void_p)
+PREPARE_JOIN = ctypes.CFUNCTYPE(c_int, c_void_p, c_size_t, c_void_p)
+TOUCH = ctypes.CFUNCTYPE(None, c_uint64, c_uint64, c_int, c_void_p)
 
 OK = 0
 ALONE = 1
 INVALID = 2
 REFUSED = 3
-START_TIMEOUT = 4
-RESOURCES = 5
 DRAINED = 6
 NO_CONSENSUS = 7
 INTERRUPTED = 8
-GPU_FAILED = 9
 
 WEIGHT = 1
 STATISTIC = 2
@@ -45,228 +45,172 @@ OUTCOMES_MAX = 16
 BLOB_BYTES_MAX = 65536
 
 
-class Tensor(ctypes.Structure):
-    """weightmesh_tensor"""
-
-    _fields_ = [
-        ("name", ctypes.c_char_p),
-        ("shape", ctypes.POINTER(ctypes.c_uint64)),
-        ("rank", ctypes.c_size_t),
-        ("format", ctypes.c_uint32),
-        ("kind", ctypes.c_uint32),
-        ("reserved", ctypes.c_uint64 * 4),
-    ]
+def fields(*groups: tuple[str, Any]) -> list[tuple[str, Any]]:
+    """Each group has the names of consecutive fields, and their type."""
+    return [(name, kind) for names, kind in groups for name in names.split()]
 
 
 class Sized(ctypes.Structure):
-    """A struct that begins with its own size."""
+    """A struct that begins with its own size. The fields of a subclass follow it."""
 
-    def __init__(self, **fields):
-        super().__init__(struct_size=ctypes.sizeof(self), **fields)
+    _fields_ = [("struct_size", c_size_t)]
+
+    def __init__(self, **values):
+        super().__init__(ctypes.sizeof(self), **values)
+
+
+class Tensor(ctypes.Structure):
+    """weightmesh_tensor"""
+
+    _fields_ = fields(
+        ("name", c_char_p),
+        ("shape", POINTER(c_uint64)),
+        ("rank", c_size_t),
+        ("format kind", c_uint32),
+        ("reserved", c_uint64 * 4),
+    )
 
 
 class Weights(Sized):
     """weightmesh_weights"""
 
-    _fields_ = [
-        ("struct_size", ctypes.c_size_t),
-        ("data", ctypes.c_void_p),
-        ("count", ctypes.c_size_t),
-        ("stream", ctypes.c_void_p),
-        ("flags", ctypes.c_uint64),
-        ("untrained", ctypes.c_void_p),
-    ]
+    _fields_ = fields(
+        ("data", c_void_p),
+        ("count", c_size_t),
+        ("stream", c_void_p),
+        ("flags", c_uint64),
+        ("untrained", c_void_p),
+    )
 
 
 class Options(Sized):
     """weightmesh_options"""
 
-    _fields_ = [
-        ("struct_size", ctypes.c_size_t),
-        ("socket_path", ctypes.c_char_p),
-        ("run_id", ctypes.c_char_p),
-        ("replica_name", ctypes.c_char_p),
-        ("seed", ctypes.c_uint64),
-        ("schedule", ctypes.c_uint32),
-        ("mode", ctypes.c_uint32),
-        ("wire", ctypes.c_uint32),
-        ("replicas_min", ctypes.c_uint32),
-        ("alpha", ctypes.c_double),
-        ("round_deadline_ms", ctypes.c_uint64),
-        ("segments", ctypes.c_uint64),
-        ("segment_bounds", ctypes.POINTER(ctypes.c_uint64)),
-        ("start_round", ctypes.c_uint64),
-        ("allow_different_init", ctypes.c_uint32),
-        ("slots", ctypes.c_uint32),
-        ("mix_threads", ctypes.c_uint32),
-        ("start_timeout_ms", ctypes.c_uint64),
+    _fields_ = fields(
+        ("socket_path run_id replica_name", c_char_p),
+        ("seed", c_uint64),
+        ("schedule mode wire replicas_min", c_uint32),
+        ("alpha", c_double),
+        ("round_deadline_ms segments", c_uint64),
+        ("segment_bounds", POINTER(c_uint64)),
+        ("start_round", c_uint64),
+        ("allow_different_init slots mix_threads", c_uint32),
+        ("start_timeout_ms", c_uint64),
         ("progress", PROGRESS),
-        ("progress_context", ctypes.c_void_p),
-        ("staleness_rounds_max", ctypes.c_uint32),
-        ("rejoin_timeout_ms", ctypes.c_uint32),
-        ("replicas_max", ctypes.c_uint32),
-        ("memory", ctypes.c_uint32),
-        ("snapshot_memory", ctypes.c_uint32),
-        ("peers", ctypes.c_uint32),
-        ("start_patience_ms", ctypes.c_uint64),
-        ("counts_steps", ctypes.c_uint32),
-        ("is_transfer", ctypes.c_uint32),
-        ("start_step", ctypes.c_uint64),
-        ("guest", ctypes.c_uint64),
-        ("settings", ctypes.c_char_p),
-        ("lineage", ctypes.c_uint64),
-        ("shared_step", ctypes.c_uint64),
+        ("progress_context", c_void_p),
+        ("staleness_rounds_max rejoin_timeout_ms replicas_max memory snapshot_memory peers", c_uint32),
+        ("start_patience_ms", c_uint64),
+        ("counts_steps is_transfer", c_uint32),
+        ("start_step guest", c_uint64),
+        ("settings", c_char_p),
+        ("lineage shared_step", c_uint64),
         ("prepare_join", PREPARE_JOIN),
-        ("fragments", ctypes.c_uint64),
+        ("fragments", c_uint64),
         ("touch", TOUCH),
-    ]
+    )
 
 
 class Streaming(Sized):
     """weightmesh_streaming"""
 
-    _fields_ = [
-        ("struct_size", ctypes.c_size_t),
-        ("outer_rate", ctypes.c_double),
-        ("outer_momentum", ctypes.c_double),
-        ("peers", ctypes.c_uint64),
-        ("local_steps", ctypes.c_uint64),
-        ("chosen", ctypes.c_uint64),
-    ]
+    _fields_ = fields(("outer_rate outer_momentum", c_double), ("peers local_steps chosen", c_uint64))
 
 
 class Round(Sized):
     """weightmesh_round"""
 
-    _fields_ = [
-        ("struct_size", ctypes.c_size_t),
-        ("round", ctypes.c_uint64),
-        ("segments", ctypes.c_uint32),
-        ("published", ctypes.c_uint32),
-        ("pulls", ctypes.c_uint32 * OUTCOMES_MAX),
-        ("difference_squared", ctypes.c_double),
-        ("wait_seconds", ctypes.c_double),
-        ("rejoined", ctypes.c_uint32),
-        ("reserved", ctypes.c_uint32),
-        ("blob", ctypes.c_void_p),
-        ("blob_bytes", ctypes.c_size_t),
-        ("in_flight", ctypes.c_uint64),
-        ("warning", ctypes.c_char_p),
-        ("mixed", ctypes.c_void_p),
-        ("mixed_count", ctypes.c_uint64),
-        ("healed", ctypes.c_uint64),
-        ("out_of_reach", ctypes.c_double),
-        ("transfer_seconds", ctypes.c_double),
-    ]
+    _fields_ = fields(
+        ("round", c_uint64),
+        ("segments published", c_uint32),
+        ("pulls", c_uint32 * OUTCOMES_MAX),
+        ("difference_squared wait_seconds", c_double),
+        ("rejoined reserved", c_uint32),
+        ("blob", c_void_p),
+        ("blob_bytes", c_size_t),
+        ("in_flight", c_uint64),
+        ("warning", c_char_p),
+        ("mixed", c_void_p),
+        ("mixed_count healed", c_uint64),
+        ("out_of_reach transfer_seconds", c_double),
+    )
 
 
 class Totals(Sized):
     """weightmesh_totals"""
 
-    _fields_ = [
-        ("struct_size", ctypes.c_size_t),
-        ("rounds_published", ctypes.c_uint64),
-        ("rounds_mixed", ctypes.c_uint64),
-        ("publishes_skipped", ctypes.c_uint64),
-        ("pulls", ctypes.c_uint64 * OUTCOMES_MAX),
-        ("replicas", ctypes.c_uint64),
-        ("last_round", ctypes.c_uint64),
-        ("step", ctypes.c_uint64),
-        ("heard_step", ctypes.c_uint64),
-        ("marks", ctypes.c_uint64 * MARKS),
-        ("id", ctypes.c_uint64),
-        ("invitation", ctypes.c_uint64),
-        ("lineage", ctypes.c_uint64),
-        ("shared_step", ctypes.c_uint64),
-        ("is_awaited", ctypes.c_uint64),
-    ]
+    _fields_ = fields(
+        ("rounds_published rounds_mixed publishes_skipped", c_uint64),
+        ("pulls", c_uint64 * OUTCOMES_MAX),
+        ("replicas last_round step heard_step", c_uint64),
+        ("marks", c_uint64 * MARKS),
+        ("id invitation lineage shared_step is_awaited", c_uint64),
+    )
 
 
 class Joined(Sized):
     """weightmesh_joined"""
 
-    _fields_ = [
-        ("struct_size", ctypes.c_size_t),
-        ("round", ctypes.c_uint64),
-        ("replicas", ctypes.c_uint64),
-        ("blob", ctypes.c_void_p),
-        ("blob_bytes", ctypes.c_size_t),
-        ("founder", ctypes.c_uint64),
-        ("start_id", ctypes.c_uint64),
-        ("rounds_before", ctypes.c_uint64),
-    ]
+    _fields_ = fields(
+        ("round replicas", c_uint64),
+        ("blob", c_void_p),
+        ("blob_bytes", c_size_t),
+        ("founder start_id rounds_before", c_uint64),
+    )
 
 
 class Agreement(Sized):
     """weightmesh_agreement"""
 
-    _fields_ = [
-        ("struct_size", ctypes.c_size_t),
-        ("rounds", ctypes.c_uint64),
-        ("last_round", ctypes.c_uint64),
-        ("replicas", ctypes.c_uint64),
-        ("consensus_distance", ctypes.c_double),
-        ("rejoined", ctypes.c_uint32),
-        ("reserved", ctypes.c_uint32),
-        ("healed", ctypes.c_uint64),
-        ("joined", ctypes.c_uint64),
-    ]
+    _fields_ = fields(
+        ("rounds last_round replicas", c_uint64),
+        ("consensus_distance", c_double),
+        ("rejoined reserved", c_uint32),
+        ("healed joined", c_uint64),
+    )
 
 
-_HANDLE = ctypes.c_void_p
-_WEIGHTS = ctypes.POINTER(Weights)
-_ENTER = [
-    ctypes.POINTER(Options),
-    ctypes.POINTER(Tensor),
-    _WEIGHTS,
-    ctypes.POINTER(Joined),
-    ctypes.POINTER(_HANDLE),
-]
-_ROUND = [_HANDLE, _WEIGHTS, ctypes.POINTER(Round)]
+_HANDLE = c_void_p
+_OTHER = POINTER(Sized)  # a struct of another module
+_WEIGHTS = POINTER(Weights)
+_ENTER = [POINTER(Options), POINTER(Tensor), _WEIGHTS, POINTER(Joined), POINTER(_HANDLE)]
+_ROUND = [_HANDLE, _WEIGHTS, POINTER(Round)]
 _FUNCTIONS = {
-    "weightmesh_attach": [*_ENTER[:3], _ENTER[4]],
     "weightmesh_enter": _ENTER,
     "weightmesh_join": _ENTER,
     "weightmesh_exchange": _ROUND,
     "weightmesh_step": _ROUND,
-    "weightmesh_mix": _ROUND,
-    "weightmesh_consensus": [
-        _HANDLE,
-        _WEIGHTS,
-        ctypes.c_double,
-        ctypes.c_uint64,
-        ctypes.POINTER(Agreement),
-    ],
-    "weightmesh_set_streaming": [_HANDLE, ctypes.POINTER(Streaming)],
-    "weightmesh_course_init": [ctypes.c_void_p, ctypes.c_void_p, ctypes.POINTER(Options)],
-    "weightmesh_course_record": [ctypes.c_void_p, ctypes.c_void_p],
-    "weightmesh_course_streaming": [ctypes.c_void_p, ctypes.POINTER(Streaming)],
+    "weightmesh_consensus": [_HANDLE, _WEIGHTS, c_double, c_uint64, POINTER(Agreement)],
+    "weightmesh_set_streaming": [_HANDLE, POINTER(Streaming)],
+    "weightmesh_course_init": [c_void_p, _OTHER, POINTER(Options)],
+    "weightmesh_course_record": [c_void_p, _OTHER],
+    "weightmesh_course_streaming": [c_void_p, POINTER(Streaming)],
     "weightmesh_outer_new": [],
-    "weightmesh_outer_free": [ctypes.c_void_p],
-    "weightmesh_outer_places": [ctypes.c_uint64, ctypes.POINTER(ctypes.c_uint64)],
-    "weightmesh_outer_choose": [_HANDLE, ctypes.POINTER(Streaming), ctypes.c_void_p, ctypes.c_void_p],
+    "weightmesh_outer_free": [c_void_p],
+    "weightmesh_outer_places": [c_uint64, POINTER(c_uint64)],
+    "weightmesh_outer_choose": [c_void_p, POINTER(Streaming), _OTHER, _OTHER],
     "weightmesh_reset_outer": [_HANDLE, _WEIGHTS],
     "weightmesh_serve": [_HANDLE, _WEIGHTS],
-    "weightmesh_set_step": [_HANDLE, ctypes.c_uint64, ctypes.POINTER(ctypes.c_uint64)],
-    "weightmesh_set_blob": [_HANDLE, ctypes.c_char_p, ctypes.c_size_t],
-    "weightmesh_fetch_blob": [_HANDLE, ctypes.POINTER(ctypes.c_void_p), ctypes.POINTER(ctypes.c_size_t)],
-    "weightmesh_report": [_HANDLE, ctypes.c_char_p, ctypes.c_double],
-    "weightmesh_stats": [_HANDLE, ctypes.POINTER(Totals)],
+    "weightmesh_set_step": [_HANDLE, c_uint64, POINTER(c_uint64)],
+    "weightmesh_set_blob": [_HANDLE, c_char_p, c_size_t],
+    "weightmesh_fetch_blob": [_HANDLE, POINTER(c_void_p), POINTER(c_size_t)],
+    "weightmesh_report": [_HANDLE, c_char_p, c_double],
+    "weightmesh_stats": [_HANDLE, POINTER(Totals)],
+    "weightmesh_message": [_HANDLE],
     "weightmesh_leave": [_HANDLE],
     "weightmesh_detach": [_HANDLE],
-    "weightmesh_transfer_state": None,  # their modules pass typed arguments
-    "weightmesh_next_try": None,
+    "weightmesh_transfer_state": [POINTER(Options), _OTHER, c_char_p, c_size_t],
+    "weightmesh_next_try": [c_uint32, c_uint64, c_uint64, c_uint64, _OTHER],
 }
+# Of the functions that return no status.
+_RESULTS = {"weightmesh_message": c_char_p, "weightmesh_outer_new": c_void_p, "weightmesh_outer_places": c_size_t}
 
-_library = None
 
-
+@functools.lru_cache(maxsize=None)
 def library() -> ctypes.CDLL:
     """Loads the library, once: $WEIGHTMESH_LIBRARY, the one in the wheel, or the system's."""
-    global _library
-    if _library is None:
-        _library = _load(_find())
-    return _library
+    in_wheel = pathlib.Path(__file__).parent.with_name("libweightmesh.so")
+    usual = str(in_wheel) if in_wheel.exists() else "libweightmesh.so.0"
+    return _load(os.environ.get("WEIGHTMESH_LIBRARY") or usual)
 
 
 def message(handle) -> str:
@@ -274,18 +218,10 @@ def message(handle) -> str:
     return library().weightmesh_message(handle).decode(errors="replace")
 
 
-def _find() -> str:
-    path = os.environ.get("WEIGHTMESH_LIBRARY")
-    if path:
-        return path
-    in_wheel = pathlib.Path(__file__).parent.with_name("libweightmesh.so")
-    return str(in_wheel) if in_wheel.exists() else "libweightmesh.so.0"
-
-
 def _load(path: str) -> ctypes.CDLL:
     try:
         loaded = ctypes.CDLL(path)
-        loaded.weightmesh_version.restype = ctypes.c_char_p
+        loaded.weightmesh_version.restype = c_char_p
         version = loaded.weightmesh_version().decode()
     except (OSError, AttributeError) as error:
         raise ImportError(
@@ -299,9 +235,8 @@ def _load(path: str) -> ctypes.CDLL:
             "the library of the same release, or unset WEIGHTMESH_LIBRARY if that names it"
         )
     for name, arguments in _FUNCTIONS.items():
-        getattr(loaded, name).argtypes = arguments
-    loaded.weightmesh_message.argtypes = [_HANDLE]
-    loaded.weightmesh_message.restype = ctypes.c_char_p
+        function = getattr(loaded, name)
+        function.argtypes, function.restype = arguments, _RESULTS.get(name, c_int)
     return loaded
 
 

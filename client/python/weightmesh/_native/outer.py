@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import ctypes
 import weakref
+from ctypes import c_char_p, c_double, c_uint64, c_void_p
 from typing import Any
 
 from . import library as _library
@@ -11,35 +11,25 @@ from . import library as _library
 _PLACES_MAX = 512
 
 
-class Sight(ctypes.Structure):
+class Sight(_library.Sized):
     """weightmesh_outer_sight"""
 
-    _fields_ = [
-        ("struct_size", ctypes.c_size_t),
-        ("tensor", ctypes.c_uint64),
-        ("name", ctypes.c_char_p),
-        ("parameters", ctypes.c_uint64),
-        ("before", ctypes.c_void_p),
-        ("after", ctypes.c_void_p),
-        ("lowest", ctypes.c_double),
-        ("highest", ctypes.c_double),
-        ("largest_move", ctypes.c_double),
-        ("untrained", ctypes.c_uint64),
-    ]
+    _fields_ = _library.fields(
+        ("tensor", c_uint64),
+        ("name", c_char_p),
+        ("parameters", c_uint64),
+        ("before after", c_void_p),
+        ("lowest highest largest_move", c_double),
+        ("untrained", c_uint64),
+    )
 
 
-class Step(ctypes.Structure):
+class Step(_library.Sized):
     """weightmesh_outer_step"""
 
-    _fields_ = [
-        ("struct_size", ctypes.c_size_t),
-        ("only_averages", ctypes.c_uint64),
-        ("momentum", ctypes.c_double),
-        ("lead", ctypes.c_double),
-        ("low", ctypes.c_double),
-        ("high", ctypes.c_double),
-        ("warning", ctypes.c_char_p),
-    ]
+    _fields_ = _library.fields(
+        ("only_averages", c_uint64), ("momentum lead low high", c_double), ("warning", c_char_p)
+    )
 
 
 class OuterRule:
@@ -47,8 +37,6 @@ class OuterRule:
 
     def __init__(self) -> None:
         self._calls = _library.library()
-        self._calls.weightmesh_outer_new.restype = ctypes.c_void_p
-        self._calls.weightmesh_outer_places.restype = ctypes.c_size_t
         self._outer = self._calls.weightmesh_outer_new()
         if not self._outer:
             raise MemoryError
@@ -69,20 +57,19 @@ class OuterRule:
             self._known[key] = len(self._known), self._places(after)
         number, places = self._known[key]
         samples = [_on_host(each[places]) for each in (before, after)]
-        sight = Sight(ctypes.sizeof(Sight), number, label[0].encode(), len(after))
+        sight = Sight(tensor=number, name=label[0].encode(), parameters=len(after))
         sight.before, sight.after = map(_address, samples)
         sight.lowest, sight.highest = float(after.min()), float(after.max())
         sight.largest_move = max(float(change.max()), -float(change.min()))
         sight.untrained = label[1]
-        step = Step(ctypes.sizeof(Step))
-        arguments = terms, ctypes.byref(sight), ctypes.byref(step)
-        if self._calls.weightmesh_outer_choose(self._outer, *arguments) != _library.OK:
+        step = Step()
+        if self._calls.weightmesh_outer_choose(self._outer, terms, sight, step) != _library.OK:
             raise RuntimeError((step.warning or b"no memory for the outer step").decode())
         return step
 
     def _places(self, value: Any) -> Any:
         """An index for `value`."""
-        room = (ctypes.c_uint64 * _PLACES_MAX)()
+        room = (c_uint64 * _PLACES_MAX)()
         places = room[: self._calls.weightmesh_outer_places(len(value), room)]
         if hasattr(value, "clone"):
             import torch

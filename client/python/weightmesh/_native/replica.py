@@ -9,7 +9,7 @@ import logging
 import os
 import time
 import weakref
-from typing import NamedTuple, Sequence
+from typing import Any, NamedTuple, Sequence
 
 from . import library as _library
 from .library import library
@@ -20,13 +20,15 @@ _log = logging.getLogger("weightmesh")
 # A replica that stays alone says so again after this time, if the reason has changed.
 _ALONE_SECONDS = 20
 
+Progress = Any  # has the `step` and the `marks` of the weights: a Course, its plan, or a Result
+
 
 class Result(NamedTuple):
     """What a call of a Replica did."""
 
     in_mesh: bool  # False: the replica is alone
     step: int = 0  # of the weights
-    marks: Sequence[int] = ()
+    marks: Sequence[int] = (0,) * _library.MARKS
     heard: int = 0  # the highest step among the weights that were mixed; 0: none
     round: int = 0  # the last one that was mixed; 0: none
     rejoined: bool = False  # the weights of the others have replaced the model's
@@ -124,15 +126,8 @@ class Replica:
         self.blob, self._round = _blob(joined), 0
         if not joined.round and not joined.start_id:  # the replica keeps its weights, and so its marks
             self._give(progress)
-        totals = self.look()
-        return Result(
-            status == _library.OK,
-            totals.step,
-            totals.marks[:],
-            rejoined=bool(joined.round),
-            start_id=joined.start_id,
-            rounds_before=joined.rounds_before,
-        )
+        entry = {"start_id": joined.start_id, "rounds_before": joined.rounds_before}
+        return self._result(status == _library.OK, rejoined=bool(joined.round), **entry)
 
     def exchange(self, progress, is_idle: bool = False) -> Result:
         """`is_idle`: no training follows, so in lockstep no fragment stays in flight."""
@@ -149,16 +144,12 @@ class Replica:
         has_gaps = arrived < done.segments and done.mixed
         fell_behind = self._in_lockstep and 0 < self._round < done.round - 1
         self._round = done.round
-        totals = self.look()
-        return Result(
+        return self._result(
             self._settle(status),
-            totals.step,
-            totals.marks[:],
-            totals.heard_step if done.round else 0,
             done.round,
-            bool(done.rejoined),
-            fell_behind,
-            bool(done.healed),
+            rejoined=bool(done.rejoined),
+            fell_behind=fell_behind,
+            healed=bool(done.healed),
             segments=done.segments,
             arrived=arrived,
             late=done.pulls[_library.LATE],
@@ -183,17 +174,9 @@ class Replica:
             _log.warning("no consensus: %s", _library.message(self._handle))
         in_mesh, agreed = self._settle(status), status == _library.OK
         self.blob, self._round = b"", done.last_round
-        totals = self.look()
-        return Result(
-            in_mesh,
-            totals.step,
-            totals.marks[:],
-            totals.heard_step,
-            done.last_round,
-            bool(done.joined),
-            fell_behind=not agreed,
-            healed=bool(done.rejoined and not done.joined),
-            agreed=agreed,
+        healed = bool(done.rejoined and not done.joined)
+        return self._result(
+            in_mesh, done.last_round, rejoined=bool(done.joined), fell_behind=not agreed, healed=healed, agreed=agreed
         )
 
     def set_streaming(self, streaming: _library.Streaming) -> None:
@@ -242,6 +225,10 @@ class Replica:
     def leave(self) -> None:
         self._close()
         self._handle = None
+
+    def _result(self, in_mesh: bool, round: int = 0, **more) -> Result:
+        totals = self.look()
+        return Result(in_mesh, totals.step, totals.marks[:], totals.heard_step if round else 0, round, **more)
 
     def _give(self, progress):
         self._marks[:] = progress.marks

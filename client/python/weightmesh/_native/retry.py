@@ -6,7 +6,7 @@ import ctypes
 import enum
 import time
 
-from .library import library
+from .library import Sized, fields, library
 
 
 class Setback(enum.IntEnum):
@@ -20,10 +20,10 @@ class Setback(enum.IntEnum):
     NO_DONOR = 8
 
 
-class Retry(ctypes.Structure):
+class Retry(Sized):
     """weightmesh_retry"""
 
-    _fields_ = [(k, ctypes.c_uint64) for k in ("struct_size", "again", "pause_ms", "patience_ms")]
+    _fields_ = fields(("again pause_ms patience_ms", ctypes.c_uint64))
 
 
 class Tries:
@@ -31,7 +31,7 @@ class Tries:
 
     def __init__(self, setback: Setback) -> None:
         self.failures = 0
-        self.next = Retry(ctypes.sizeof(Retry))
+        self.next = Retry()
         self._setback = setback
         self._first_failure = 0.0
         self._ask(0, 0)
@@ -51,5 +51,5 @@ class Tries:
         return bool(self.next.again)
 
     def _ask(self, elapsed: float, seconds: float) -> None:
-        numbers = map(ctypes.c_uint64, (self.failures, int(1000 * elapsed), int(1000 * seconds)))
-        library().weightmesh_next_try(int(self._setback), *numbers, ctypes.byref(self.next))
+        numbers = self.failures, int(1000 * elapsed), int(1000 * seconds)
+        library().weightmesh_next_try(self._setback, *numbers, self.next)

@@ -21,18 +21,17 @@ class InvalidTransfer(TransferError):
     """An argument is wrong, or this replica's values have changed during the transfer."""
 
 
-class Transfer(ctypes.Structure):
+class Transfer(_library.Sized):
     """weightmesh_transfer. The caller sets who meets, and `run` sets the rest."""
 
-    _fields_ = [
-        *[(name, _NUMBER) for name in ("struct_size", "meeting", "replicas", "guest", "parts")],
-        *[(name, _NUMBER) for name in ("window_bytes", "rank", "patience_ms")],
+    _fields_ = _library.fields(
+        ("meeting replicas guest parts window_bytes rank patience_ms", _NUMBER),
         ("sizes", ctypes.POINTER(_NUMBER)),
         ("read", _COPY),
         ("wants", _WANTS),
         ("write", _COPY),
         ("context", _ADDRESS),
-    ]
+    )
 
     def run(
         self,
@@ -43,14 +42,11 @@ class Transfer(ctypes.Structure):
     ) -> dict[int, bytearray]:
         """The winner's parts that differ here and are wanted. Raises what `pieces_of` raises."""
         parts = _Parts(pieces_of, wants)
-        self.struct_size, self.parts = ctypes.sizeof(self), len(sizes)
-        self.sizes = (_NUMBER * len(sizes))(*sizes)
+        self.parts, self.sizes = len(sizes), (_NUMBER * len(sizes))(*sizes)
         self.read, self.write = _COPY(parts.guard(parts.read)), _COPY(parts.guard(parts.write))
         self.wants = _WANTS(parts.wants)
         message = ctypes.create_string_buffer(_MESSAGE_BYTES)
-        status = _library.library().weightmesh_transfer_state(
-            ctypes.byref(options), ctypes.byref(self), message, ctypes.c_size_t(_MESSAGE_BYTES)
-        )
+        status = _library.library().weightmesh_transfer_state(options, self, message, len(message))
         if parts.error is not None:
             raise parts.error
         if status != _library.OK:

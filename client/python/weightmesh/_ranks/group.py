@@ -6,8 +6,7 @@ from typing import Any, Callable
 
 from .._model.weights import Weights
 from .._native import library as _library
-from .._native.progress import Progress
-from .._native.replica import Replica, Result
+from .._native.replica import Progress, Replica, Result
 from .._native.waiting import Waiting
 
 

@@ -8,7 +8,6 @@ import torch
 import torch.distributed as dist
 
 from .._native import library as _library
-from .._native.progress import Progress
 from .._native.replica import Replica, Result
 from .._native.retry import Setback, Tries
 
@@ -83,7 +82,7 @@ class ShardedReplica:
             self._returns.note_failure(time.monotonic() - began)
             self._retry_at = time.monotonic() + self._returns.next.pause_ms / 1000
             return _ALONE
-        result = self._exchange(_progress_of(joined))
+        result = self._exchange(joined)
         return result._replace(rejoined=joined.rejoined) if result.in_mesh else joined._replace(in_mesh=False)
 
     def agree(self, progress, epsilon, seconds) -> Result:
@@ -147,7 +146,7 @@ class ShardedReplica:
 
     def _idle(self, joined: Result) -> Result:
         """Takes part in one round without training."""
-        done = self._shard.exchange(_progress_of(joined), is_idle=True)
+        done = self._shard.exchange(joined, is_idle=True)
         if not done.arrived:  # the others are not there yet
             return joined._replace(in_mesh=done.in_mesh, rounds_before=joined.rounds_before + 1)
         return joined._replace(step=max(joined.step, done.heard), marks=done.marks, rounds_before=0)
@@ -161,10 +160,6 @@ class ShardedReplica:
         if self._shard.status == "training":
             _log.warning("%s: another shard has lost its run, so this one leaves, too", self.status)
         self.leave()
-
-
-def _progress_of(result: Result) -> Progress:
-    return Progress(result.step, list(result.marks))
 
 
 def _position(joined: Result) -> tuple:
