@@ -16,7 +16,6 @@ from ._native.library import COPY_FIRST
 from ._options import find_names, library_options, make_options
 from ._native.course import STEP_MAX, Mark
 from ._native.replica import Replica
-from ._ranks.group import GroupReplica
 from ._state.parts import State
 from ._symptoms import Symptoms
 from ._training import Training, make_course
@@ -233,8 +232,7 @@ class Mesh:
         if options.fragments:
             options.touch = self._waiting.touch_callback
         if self._weights.shard is None:
-            kind = GroupReplica if self._weights.ranks.count > 1 else Replica
-            self._replica = kind(options, self._weights, self._waiting)
+            self._replica = Replica(options, self._weights, self._waiting)
         else:
             from ._ranks.shards import ShardedReplica, options_of_shard
 

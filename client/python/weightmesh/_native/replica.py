@@ -1,6 +1,7 @@
 """The attachment of one process to its run: the calls of the library, and what their status means.
 
-The library joins the run again by itself, whenever that is needed.
+The library joins the run again by itself, whenever that is needed. An argument `progress` has the `step`
+and the `marks` of the weights: it is a Course, its plan, or a Result.
 """
 from __future__ import annotations
 
@@ -9,7 +10,7 @@ import logging
 import os
 import time
 import weakref
-from typing import Any, NamedTuple, Sequence
+from typing import NamedTuple, Sequence
 
 from . import library as _library
 from .library import library
@@ -19,8 +20,6 @@ _log = logging.getLogger("weightmesh")
 
 # A replica that stays alone says so again after this time, if the reason has changed.
 _ALONE_SECONDS = 20
-
-Progress = Any  # has the `step` and the `marks` of the weights: a Course, its plan, or a Result
 
 
 class Result(NamedTuple):
@@ -52,15 +51,40 @@ class Result(NamedTuple):
     agreed: bool = False
 
 
+def _on_first(call):
+    """All ranks of a group make such a call together, and get the result of rank 0."""
+
+    def together(self, *arguments, **more) -> Result:
+        if self._holders.count == 1:
+            return call(self, *arguments, **more)
+
+        def lead():
+            result = call(self, *arguments, **more)
+            return result, self.status, self.blob if result.rejoined else b"", bytes(self.totals)
+
+        result, self.status, self.blob, totals = self._holders.on_first(lead)
+        self.totals = _library.Totals.from_buffer_copy(totals)
+        self._replicas_of_group = self.totals.replicas
+        return result
+
+    return together
+
+
 class Replica:
-    """Owns the library's handle. The caller loads `weights` before a call, and stores them after it."""
+    """Owns the library's handle. The caller loads `weights` before a call, and stores them after it.
+
+    Of a group only rank 0 has a handle. Yet all ranks run the same training, so each moves its own
+    optimizers and schedulers.
+    """
 
     def __init__(self, options, weights, waiting):
         self.status = "new"
         self.options = options
         self.blob = b""  # that came with the last weights of the others
         self.totals = _library.Totals()  # of the last call
-        self._weights = weights
+        self.on_all = weights.ranks.on_all
+        self._weights, self._holders = weights, weights.holders
+        self._replicas_of_group = None  # at the last call of all ranks
         self.waiting = waiting
         self._handle = None
         self._close = lambda: None
@@ -73,6 +97,7 @@ class Replica:
         waits = self._in_lockstep and not options.fragments
         self._exchange = library().weightmesh_exchange if waits else library().weightmesh_step
 
+    @_on_first
     def enter(self, progress) -> Result:
         """Founds or joins the run. The daemon may come up a little later. If the run needs several
         replicas, this one waits for it, because the others cannot start without this one."""
@@ -84,7 +109,7 @@ class Replica:
                 result = self._attach(library().weightmesh_enter, progress)
         self._settle(_library.OK if result.in_mesh else _library.ALONE)
         has_copied = self.options.allow_different_init == _library.COPY_FIRST and result.start_id
-        if has_copied and self.replicas() > 1 and any((value != value).any() for value in self._weights.all()):
+        if has_copied and self.totals.replicas > 1 and any((value != value).any() for value in self._weights.all()):
             self.leave()
             raise RuntimeError(
                 "the initial weights hold NaN. They are those of the replica with the highest step and "
@@ -131,6 +156,14 @@ class Replica:
 
     def exchange(self, progress, is_idle: bool = False) -> Result:
         """`is_idle`: no training follows, so in lockstep no fragment stays in flight."""
+        was_alone = self.status != "training"
+        result = self._take_round(progress, is_idle)
+        stays_alone = was_alone and not result.in_mesh and not result.round
+        self._weights.is_unchanged = (stays_alone or result.in_flight) and not (result.rejoined or result.healed)
+        return result
+
+    @_on_first
+    def _take_round(self, progress, is_idle: bool) -> Result:
         done = self._done
         call = library().weightmesh_exchange if is_idle and self._in_lockstep else self._exchange
         with self.waiting:
@@ -162,6 +195,7 @@ class Replica:
             transfer_seconds=done.transfer_seconds,
         )
 
+    @_on_first
     def agree(self, progress, epsilon: float | None, seconds: float | None) -> Result:
         if epsilon is None:
             epsilon = 1e-6
@@ -194,23 +228,24 @@ class Replica:
             with self._weights.shown(by_touch=bool(self.options.fragments)), self.waiting:
                 library().weightmesh_serve(self._handle, self._weights.loaded)
 
-    def on_all(self, act) -> list:
-        """The results of act() in all processes of the replica. Here there is only one."""
-        return [act()]
-
     def share(self, blob: bytes) -> None:
         """Stores bytes for replicas that join."""
         library().weightmesh_set_blob(self._handle, blob, len(blob))
 
     def fetch(self) -> bytes:
         """What another replica has shared last; empty if there is nothing."""
-        blob, size = ctypes.c_void_p(), ctypes.c_size_t()
-        with self.waiting:
-            library().weightmesh_fetch_blob(self._handle, blob, size)
-        return ctypes.string_at(blob, size.value)
+
+        def ask():
+            blob, size = ctypes.c_void_p(), ctypes.c_size_t()
+            with self.waiting:
+                library().weightmesh_fetch_blob(self._handle, blob, size)
+            return ctypes.string_at(blob, size.value)
+
+        return self._holders.on_first(ask)
 
     def report(self, name: str, value: float) -> None:
-        if library().weightmesh_report(self._handle, name.encode(), value) == _library.INVALID:
+        status = library().weightmesh_report(self._handle, name.encode(), value)
+        if status == _library.INVALID and self._holders.rank == 0:
             raise ValueError(_library.message(self._handle))
 
     def look(self) -> _library.Totals:
@@ -220,6 +255,8 @@ class Replica:
         return self.totals
 
     def replicas(self) -> int:
+        if self._replicas_of_group is not None:
+            return self._replicas_of_group
         return 0 if self._handle is None else self.look().replicas
 
     def leave(self) -> None:

@@ -38,7 +38,6 @@ class ShardedReplica:
     def __init__(self, options, weights, waiting):
         self.status = "new"
         self._weights = weights
-        self.on_all = weights.ranks.on_all
         self._rejoin_timeout_ms = options.original.rejoin_timeout_ms
         self._in_lockstep = options.mode in (0, _library.LOCKSTEP)
         self._returns, self._retry_at = Tries(Setback.STILL_ALONE), 0.0
