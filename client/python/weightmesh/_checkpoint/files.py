@@ -10,7 +10,8 @@ import zipfile
 from pathlib import Path
 from typing import IO, Any, Mapping
 
-from .._state.values import from_outline, to_outline
+from .._state.encoding import decode, to_outline
+from .._state.values import is_array
 from .entries import (
     Checkpoint,
     Header,
@@ -117,11 +118,13 @@ class ArrayFile(ZipCheckpoint):
 
         members = {name: entries[name] for name in ("format", "run_id", "step")}
 
-        def add(name: str, array: Any) -> str:
+        def add(name: str, array: Any) -> Any:
+            if not is_array(array):
+                return array
             while name in members:  # the keys 1 and "1" give one name
                 name += "_"
             members[name] = array
-            return name
+            return ["tensor", name]
 
         members["outline"] = json.dumps(to_outline(entries, add))
         with zipfile.ZipFile(file, "w") as archive:  # numpy.savez may leave it open after an error
@@ -143,7 +146,7 @@ class ArrayFile(ZipCheckpoint):
         import numpy
 
         with numpy.load(file, allow_pickle=False) as members:
-            return from_outline(json.loads(members["outline"].item()), members.__getitem__)
+            return decode(json.loads(members["outline"].item()), {"tensor": members.__getitem__})
 
 
 def _open_whole_archive(path: Path, file: IO[bytes]) -> zipfile.ZipFile:

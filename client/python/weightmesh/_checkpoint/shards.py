@@ -19,7 +19,8 @@ from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 
 from .._ranks.process_group import ProcessGroupRanks
-from .._state.values import from_outline, to_outline, torch_dtype
+from .._state.encoding import decode, to_outline
+from .._state.values import torch_dtype
 from .entries import (
     FORMAT,
     Checkpoint,
@@ -124,7 +125,7 @@ class ShardFolder:
 
         def prepare() -> None:
             with parsing(path):
-                entries.update(from_outline(manifest["outline"], make_tensor))
+                entries.update(decode(manifest["outline"], {"tensor": make_tensor}))
                 check_model(path, restore_entries(entries)[0], self._weights)
                 stored = _DataReader(folder).read_metadata().state_dict_metadata
                 for name in tensors:  # any other kind of item would be unpickled
@@ -189,12 +190,14 @@ class _MetadataUnpickler(pickle.Unpickler):
         raise pickle.UnpicklingError(f"its metadata holds {module}.{name}, which could run code")
 
 
-def _about(name: str, tensor: torch.Tensor) -> dict[str, Any]:
+def _about(name: str, tensor: Any) -> Any:
     """A tensor in the outline. A DTensor has "cut": its sharded dimension, or None."""
+    if not isinstance(tensor, torch.Tensor):
+        return tensor
     about: dict[str, Any] = {"name": name, "shape": list(tensor.shape), "dtype": str(tensor.dtype)}
     if isinstance(tensor, dtensor.DTensor):
         about["cut"] = getattr(tensor.placements[0], "dim", None)
-    return about
+    return ["tensor", about]
 
 
 def _write_manifest(folder: Path, manifest: dict[str, Any]) -> None:

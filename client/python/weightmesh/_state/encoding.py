@@ -1,13 +1,13 @@
-"""The values of values.py as JSON, for other replicas. Their text must not be able to run code.
+"""The values of values.py as JSON, for other replicas and for stores that hold only named tensors.
 
-Everything but a number, a text or None is a list that begins with the name of its type. Blobs hold
-this form, so a name never changes its meaning.
+Everything but a number, a text or None is a list that begins with the name of its type. Blobs and
+checkpoints hold this form, so a name never changes its meaning. A text must not be able to run code.
 """
 
 from __future__ import annotations
 
 import itertools
-from typing import Any, Callable
+from typing import Any, Callable, Mapping
 
 from .._native import library as _library
 from .values import Simplifier, is_array, is_tensor, make, torch_dtype, unfit
@@ -18,6 +18,22 @@ _SEQUENCES = {"list": list, "tuple": tuple, "set": set, "bytes": bytes}
 
 class NeedsTransfer(ValueError):
     """A tensor or an array does not fit into a text."""
+
+
+def to_outline(value: Any, finish: Callable[[str, Any], Any], name: str = "") -> Any:
+    """The text of a plain value. `finish` gets the dotted name and the text of each value in it, in
+    the order of Simplifier's `types`, and returns the final text. It gets arrays as they are."""
+    prefix = f"{name}." if name else ""
+    if isinstance(value, dict):
+        pairs = [
+            [to_outline(key, finish), to_outline(item, finish, f"{prefix}{key}")]
+            for key, item in value.items()
+        ]
+        value = ["dict", pairs]
+    elif isinstance(value, (list, tuple)):
+        items = [to_outline(item, finish, f"{prefix}{k}") for k, item in enumerate(value)]
+        value = [type(value).__name__, items]
+    return finish(name, value)
 
 
 def encode(value: Any, place: str, attach: Callable[[Any], Any] | None = None) -> Any:
@@ -35,27 +51,22 @@ def encode(value: Any, place: str, attach: Callable[[Any], Any] | None = None) -
             raise unfit(f"a part of {place}", "tensor without ordinary memory")
         return _inline(array) if attach is None else ["attached", attach(array)]
 
-    def visit(plain: Any) -> Any:
-        node = plain
-        if isinstance(plain, dict):
-            node = ["dict", [[visit(key), visit(item)] for key, item in plain.items()]]
-        elif isinstance(plain, (list, tuple)):
-            node = [type(plain).__name__, [*map(visit, plain)]]
-        elif is_tensor(plain) or is_array(plain):
-            node = of_array(plain)
+    def finish(_name: str, node: Any) -> Any:
+        node = of_array(node) if is_tensor(node) or is_array(node) else node
         kind = simplifier.types.get(next(numbers))
         return node if kind is None else _with_type(node, *kind)
 
-    return visit(simplifier.simplify(value, place))
+    return to_outline(simplifier.simplify(value, place), finish)
 
 
-def decode(node: Any, detach: Callable[[Any], Any] | None = None, device_mesh: Any = None) -> Any:
-    """Undoes `encode`. Tensors are on the CPU; shards are on `device_mesh`."""
+def decode(node: Any, fetch: Mapping[str, Any] | None = None, device_mesh: Any = None) -> Any:
+    """Undoes `encode` and `to_outline`. Tensors are on the CPU; shards are on `device_mesh`. `fetch`
+    has a function for each type of which the text holds only a reference."""
     if not isinstance(node, list):
         return node
 
     def inner(item: Any) -> Any:
-        return decode(item, detach, device_mesh)
+        return decode(item, fetch, device_mesh)
 
     kind, content, *details = node
     if kind in ("dict", "counter"):
@@ -67,13 +78,29 @@ def decode(node: Any, detach: Callable[[Any], Any] | None = None, device_mesh: A
         return make(items, *details) if details else items
     if kind == "made":
         return make(inner(content), *details)
-    if kind == "attached" and detach is not None:
-        return detach(content)
+    if fetch and kind in fetch:
+        return fetch[kind](content)
     if kind == "array":
         import numpy
 
         return numpy.array(content, details[0])[... if details[1:] else ()]
-    return _decode_tensor(kind, content, details, inner, device_mesh)
+    if kind not in ("tensor", "sparse", "shard"):
+        raise ValueError(f"another replica has sent a {kind!r}: give all trainers the same release")
+    import torch
+
+    if kind == "tensor":
+        return torch.tensor(content, dtype=torch_dtype(details[0]), device="cpu")
+    if kind == "sparse":
+        # A wrong index would write anywhere. Before this argument came, PyTorch always checked.
+        is_optional = hasattr(torch.sparse, "check_sparse_tensor_invariants")
+        check: dict[str, Any] = {"check_invariants": True} if is_optional else {}
+        return torch.sparse_coo_tensor(inner(content), inner(details[0]), details[1], **check)
+    from torch.distributed.tensor import DTensor, Replicate, Shard
+
+    cuts, shape, stride = details
+    places = [Replicate() if cut is None else Shard(cut) for cut in cuts]
+    whole: dict[str, Any] = {"shape": torch.Size(shape), "stride": tuple(stride)}
+    return DTensor.from_local(inner(content), device_mesh, places, **whole)
 
 
 def is_plain_tensor(tensor: Any) -> bool:
@@ -102,25 +129,3 @@ def _inline(array: Any) -> list[Any]:
     elif 0 < array.size <= _INLINE_NUMBERS_MAX and array.dtype.kind in "biufU":
         return ["array", array.tolist(), str(array.dtype), *([] if array.ndim else ["no scalar"])]
     raise NeedsTransfer
-
-
-def _decode_tensor(
-    kind: str, content: Any, details: list[Any], inner: Callable[[Any], Any], device_mesh: Any
-) -> Any:
-    if kind not in ("tensor", "sparse", "shard"):
-        raise ValueError(f"another replica has sent a {kind!r}: give all trainers the same release")
-    import torch
-
-    if kind == "tensor":
-        return torch.tensor(content, dtype=torch_dtype(details[0]), device="cpu")
-    if kind == "sparse":
-        # A wrong index would write anywhere. Before this argument came, PyTorch always checked.
-        is_optional = hasattr(torch.sparse, "check_sparse_tensor_invariants")
-        check: dict[str, Any] = {"check_invariants": True} if is_optional else {}
-        return torch.sparse_coo_tensor(inner(content), inner(details[0]), details[1], **check)
-    from torch.distributed.tensor import DTensor, Replicate, Shard
-
-    cuts, shape, stride = details
-    places = [Replicate() if cut is None else Shard(cut) for cut in cuts]
-    whole: dict[str, Any] = {"shape": torch.Size(shape), "stride": tuple(stride)}
-    return DTensor.from_local(inner(content), device_mesh, places, **whole)

@@ -50,7 +50,7 @@ class Packed:
             while reader.rest:
                 (length,) = _LENGTH.unpack(reader.take(_LENGTH.size))
                 text = json.loads(bytes(reader.take(length)))
-                received.update([decode(text, reader.take_array, device_mesh)])
+                received.update([decode(text, {"attached": reader.take_array}, device_mesh)])
         return received
 
     def _pieces(self, part: int) -> Iterator[memoryview]:
@@ -82,10 +82,8 @@ class _Reader:
             import torch
 
             one = torch.empty(0, dtype=torch_dtype(name), device="cpu")
-            is_numbers, data = (
-                not one.is_quantized,
-                self.take(math.prod(shape) * one.element_size()),
-            )
+            is_numbers = not one.is_quantized
+            data = self.take(math.prod(shape) * one.element_size())
             array = one.new_empty(shape)
         else:
             import numpy

@@ -6,8 +6,6 @@ Plain values are None, bool, int, float, str, list, tuple, dict, and either tens
 Any other value is stored as the nearest plain one: a Counter as a dict, a NumPy scalar as a number.
 So code that does not know weightmesh can use the result. `types` says what such values were. Its
 keys count all values from 0, each container after its items, and each key before its value.
-
-An outline is a plain value as JSON, for stores that hold only named tensors.
 """
 
 from __future__ import annotations
@@ -173,33 +171,6 @@ def restore(values: list[Any], types: Mapping[int, tuple[Any, ...]]) -> list[Any
         return value if kind is None else make(value, *kind)
 
     return [visit(value) for value in values]
-
-
-def to_outline(value: Any, describe: Callable[[str, Any], Any], name: str = "") -> Any:
-    """A container becomes [type, items], and a tensor ["tensor", describe(its dotted name, it)]."""
-    prefix = f"{name}." if name else ""
-    if isinstance(value, dict):
-        pairs = [
-            [to_outline(key, describe), to_outline(item, describe, f"{prefix}{key}")]
-            for key, item in value.items()
-        ]
-        return ["dict", pairs]
-    if isinstance(value, (list, tuple)):
-        items = [to_outline(item, describe, f"{prefix}{k}") for k, item in enumerate(value)]
-        return [type(value).__name__, items]
-    return ["tensor", describe(name, value)] if is_tensor(value) or is_array(value) else value
-
-
-def from_outline(outline: Any, fetch: Callable[[Any], Any]) -> Any:
-    """Undoes to_outline. `fetch` returns the tensor for what `describe` has returned."""
-    if not isinstance(outline, list):
-        return outline
-    kind, items = outline
-    if kind == "tensor":
-        return fetch(items)
-    if kind == "dict":
-        return {from_outline(key, fetch): from_outline(item, fetch) for key, item in items}
-    return {"list": list, "tuple": tuple}[kind](from_outline(item, fetch) for item in items)
 
 
 def torch_dtype(name: str) -> Any:
