@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import json
 from pathlib import Path
-from typing import Any, Iterator, Mapping, NamedTuple, Protocol
+from typing import Any, Container, Iterator, Mapping, NamedTuple
 
 from .._state.extra_state import EXTRA
-from .._state.values import Simplifier, is_array, is_tensor, restore
+from .._state.values import Simplifier, is_array, is_tensor, local_part, restore
 
 FORMAT = 1
 
@@ -31,21 +31,14 @@ class Header(NamedTuple):
         return self.run_id == other.run_id and self.step > other.step
 
 
-class Storage(Protocol):
-    """One way to store a model. The methods are write_checkpoint and read_checkpoint."""
-
-    def write(self, path: Path, header: Header, rest: Checkpoint, since: float) -> bool: ...
-
-    def read(self, path: Path) -> Checkpoint | None: ...
-
-
 class UnfitCheckpoint(ValueError):
     """A checkpoint cannot be used. The message has its path, the cause and the cure."""
 
 
 def make_entries(
-    header: Header, weights: Mapping[str, Any], rest: Checkpoint, uses_torch: bool
+    path: Path, header: Header, weights: Mapping[str, Any], rest: Checkpoint, uses_torch: bool
 ) -> dict[str, Any]:
+    _check_for_nan(path, weights)
     simplifier = Simplifier(uses_torch)
     entries = {"format": FORMAT, "run_id": str(header.run_id), "step": header.step}
     entries["model"] = simplifier.simplify(dict(weights), "model")
@@ -79,10 +72,10 @@ def read_header(path: Path, entries: Any) -> Header:
     return Header(run_id, step)
 
 
-def check_for_nan(path: Path, weights: Mapping[str, Any]) -> None:
+def _check_for_nan(path: Path, weights: Mapping[str, Any]) -> None:
     for name, value in weights.items():
         if is_tensor(value):
-            part = value.to_local() if hasattr(value, "placements") else value
+            part = local_part(value)
             has_nan = (part.is_floating_point() or part.is_complex()) and part.isnan().any()
         else:
             has_nan = is_array(value) and (value != value).any()
@@ -93,14 +86,16 @@ def check_for_nan(path: Path, weights: Mapping[str, Any]) -> None:
             )
 
 
-def check_model(path: Path, saved: Mapping[str, Any], own: Mapping[str, Any]) -> None:
-    """Raises UnfitCheckpoint unless both have the same names, and but for extra state the same
-    shapes."""
+def check_model(
+    path: Path, saved: Mapping[str, Any], own: Mapping[str, Any], grown: Container[str] = ()
+) -> None:
+    """Raises UnfitCheckpoint unless both have the same names, and but for extra state and the
+    `grown` buffers the same shapes."""
     faults = [f"it lacks {name}" for name in own if name not in saved]
     for name, value in saved.items():
         if name not in own:
             faults.append(f"it has {name}, which the model lacks")
-        elif _shape(value) != _shape(own[name]) and not name.endswith(EXTRA):
+        elif _shape(value) != _shape(own[name]) and not (name.endswith(EXTRA) or name in grown):
             faults.append(f"its {name} has shape {_shape(value)}, not {_shape(own[name])}")
     if faults:
         more = f" (the first of {len(faults)} differences)" if len(faults) > 1 else ""

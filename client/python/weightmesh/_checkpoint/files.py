@@ -16,7 +16,6 @@ from .entries import (
     Checkpoint,
     Header,
     UnfitCheckpoint,
-    check_for_nan,
     check_model,
     damaged,
     foreign,
@@ -34,12 +33,13 @@ _DOS_FOLDER = 0x10  # in the attributes of a zip file's member
 class ZipCheckpoint(abc.ABC):
     """Writes and checks the file. A subclass knows the model, and what is inside the file."""
 
-    _uses_torch: bool
+    _uses_torch = False
+
+    def __init__(self, weights: Mapping[str, Any]) -> None:
+        self._weights = weights
 
     def write(self, path: Path, header: Header, rest: Checkpoint, since: float) -> bool:
-        weights = self._weights()
-        check_for_nan(path, weights)
-        entries = make_entries(header, weights, rest, self._uses_torch)
+        entries = make_entries(path, header, self._weights, rest, self._uses_torch)
         target = Path(os.path.realpath(path))  # a symbolic link stays
         if target.exists() and not target.is_file():
             raise ValueError(f"{path} is a folder or a device. Name a file for the checkpoint")
@@ -62,8 +62,7 @@ class ZipCheckpoint(abc.ABC):
             read_header(path, self._peek(path, archive))
             file.seek(0)
             weights, checkpoint = restore_entries(self._parse(path, file))
-        check_model(path, weights, {**self._weights(), **self._grown(weights)})
-        self._assign(weights)
+        self._assign(path, weights)
         return checkpoint
 
     def _is_superseded(self, path: Path, header: Header, since: float) -> bool:
@@ -76,15 +75,9 @@ class ZipCheckpoint(abc.ABC):
         except (UnfitCheckpoint, PermissionError):
             return False
 
-    def _grown(self, saved: Mapping[str, Any]) -> dict[str, Any]:
-        """The saved values that the model takes although its own have another shape."""
-        return {}
-
     @abc.abstractmethod
-    def _weights(self) -> Mapping[str, Any]: ...
-
-    @abc.abstractmethod
-    def _assign(self, weights: dict[str, Any]) -> None: ...
+    def _assign(self, path: Path, weights: dict[str, Any]) -> None:
+        """Checks the weights, and gives them to the model."""
 
     @abc.abstractmethod
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None: ...
@@ -101,17 +94,10 @@ class ZipCheckpoint(abc.ABC):
 class ArrayFile(ZipCheckpoint):
     """The checkpoint of a mapping from names to NumPy arrays."""
 
-    _uses_torch = False
-
-    def __init__(self, arrays: Mapping[str, Any]) -> None:
-        self._arrays = arrays
-
-    def _weights(self) -> Mapping[str, Any]:
-        return self._arrays
-
-    def _assign(self, weights: dict[str, Any]) -> None:
+    def _assign(self, path: Path, weights: dict[str, Any]) -> None:
+        check_model(path, weights, self._weights)
         for name, value in weights.items():
-            self._arrays[name][...] = value
+            self._weights[name][...] = value
 
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:
         import numpy

@@ -30,11 +30,13 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Any, Mapping
+from typing import TYPE_CHECKING, Any, Mapping
 
-from .entries import Checkpoint, Header, Storage
+from .entries import Checkpoint, Header
+from .files import ArrayFile, ZipCheckpoint
 
-__all__ = ["Checkpoint", "read_checkpoint", "write_checkpoint"]
+if TYPE_CHECKING:
+    from .shards import ShardFolder
 
 
 def write_checkpoint(
@@ -80,17 +82,14 @@ def read_checkpoint(path: str | os.PathLike[str], model: Any) -> Checkpoint | No
     return _storage(model).read(Path(path))
 
 
-def _storage(model: Any) -> Storage:
+def _storage(model: Any) -> ZipCheckpoint | ShardFolder:
     if isinstance(model, Mapping):
-        from .files import ArrayFile
-
         return ArrayFile(model)
-    if any(hasattr(value, "placements") for value in model.state_dict().values()) or any(
-        kind.__name__ == "FSDPModule" for part in model.modules() for kind in type(part).__mro__
-    ):
-        from .shards import ShardFolder
-
-        return ShardFolder(model)
+    from .._model.sharded_module import is_sharded  # these need PyTorch
     from .module import ModuleFile
 
-    return ModuleFile(model)
+    if not is_sharded(model):
+        return ModuleFile(model)
+    from .shards import ShardFolder
+
+    return ShardFolder(model)

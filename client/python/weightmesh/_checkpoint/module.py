@@ -12,7 +12,7 @@ from typing import IO, Any, Mapping, cast
 
 import torch
 
-from .entries import foreign
+from .entries import check_model, foreign
 from .files import ZipCheckpoint
 
 # Before this release `weights_only` could easily be made to run code, and at first it refused
@@ -35,15 +35,11 @@ class ModuleFile(ZipCheckpoint):
     _uses_torch = True
 
     def __init__(self, module: torch.nn.Module) -> None:
+        super().__init__(module.state_dict())
         self._module = module
 
-    def _weights(self) -> Mapping[str, Any]:
-        return self._module.state_dict()
-
-    def _grown(self, saved: Mapping[str, Any]) -> dict[str, Any]:
-        return _grown(self._module, saved)
-
-    def _assign(self, weights: dict[str, Any]) -> None:
+    def _assign(self, path: Path, weights: dict[str, Any]) -> None:
+        check_model(path, weights, self._weights, _grown(self._module, weights))
         assign(self._module, weights)
 
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:

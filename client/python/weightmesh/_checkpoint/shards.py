@@ -18,6 +18,7 @@ from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadat
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 
+from .._model.sharded_module import sharded_parts
 from .._ranks.process_group import ProcessGroupRanks
 from .._state.encoding import decode, to_outline
 from .._state.values import torch_dtype
@@ -26,7 +27,6 @@ from .entries import (
     Checkpoint,
     Header,
     UnfitCheckpoint,
-    check_for_nan,
     check_model,
     damaged,
     foreign,
@@ -50,9 +50,8 @@ class ShardFolder:
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module
-        for part in module.modules():  # a forward pass may have left gathered parameters
-            if any(kind.__name__ == "FSDPModule" for kind in type(part).__mro__):
-                part.reshard()  # type: ignore[operator]
+        for part in sharded_parts(module):  # a forward pass may have left gathered parameters
+            part.reshard()
         self._weights = module.state_dict()
         shards = (value for value in self._weights.values() if isinstance(value, dtensor.DTensor))
         self._devices = next(shards).device_mesh
@@ -61,12 +60,9 @@ class ShardFolder:
 
     def write(self, path: Path, header: Header, rest: Checkpoint, since: float) -> bool:
         path = Path(os.path.realpath(path.parent), path.name)
+        ranks = self._ranks
         entries: dict[str, Any] = {}
         drafts: list[Draft] = []
-
-        def prepare() -> None:
-            check_for_nan(path, self._weights)
-            entries.update(make_entries(header, self._weights, rest, uses_torch=True))
 
         def begin() -> Path | None:
             if path.is_dir() and not (path / _MANIFEST).exists() and any(path.iterdir()):
@@ -82,19 +78,19 @@ class ShardFolder:
             _write_manifest(drafts[0].location, manifest)
             return drafts[0].commit(lambda: _is_superseded(path, header, since))
 
-        self._ranks.on_all(prepare)
+        ranks.on_all(lambda: entries.update(make_entries(path, header, self._weights, rest, True)))
         try:
-            folder = self._ranks.on_first(begin)
+            folder = ranks.on_first(begin)
             if folder is None:
                 return False
-            if not all(self._ranks.on_all(folder.is_dir)):
+            if not all(ranks.on_all(folder.is_dir)):
                 raise ValueError(f"not all ranks see {path.parent}. Name a folder that they share")
             stored = {name: value for name, value in entries.items() if name != "types"}
             with _first_error():
                 save(stored, storage_writer=FileSystemWriter(folder), process_group=self._group)
-            names = self._ranks.on_first(lambda: [file.name for file in folder.glob("*.distcp")])
+            names = ranks.on_first(lambda: [file.name for file in folder.glob("*.distcp")])
             files = self._checksums(folder, [_METADATA, *names])
-            return self._ranks.on_first(lambda: finish(files))
+            return ranks.on_first(lambda: finish(files))
         finally:
             for draft in drafts:
                 draft.close()

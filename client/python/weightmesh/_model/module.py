@@ -10,6 +10,7 @@ from typing import Mapping
 import torch
 
 from .._native import library as _library
+from .._state.values import local_part
 from .copies import make_copy
 from .layout import memory_order
 from .mapped import move_mapped
@@ -77,12 +78,12 @@ class ModuleWeights(Weights):
             if name.rpartition(".")[2] in _STATISTICS and value is not None and not matches(name, self._patterns)
         }
         self._mixed_names = {*mixed, *self._statistics}
-        self._home = _only_device(list(map(self._local_part, (mixed or self._statistics).values())))
+        self._home = _only_device(list(map(local_part, (mixed or self._statistics).values())))
         own = self._select({**mixed, **self._statistics})
         self._names = list(own)
         self._owners = list(own.values())  # as the module holds them
         move_mapped(self._owners, self._module)
-        self._values = [self._local_part(value) for value in self._owners]
+        self._values = [local_part(value) for value in self._owners]
         # What _has_changed compares: the size of the dictionaries of all submodules, and their values.
         self._dictionaries = []
         members = []
@@ -111,20 +112,16 @@ class ModuleWeights(Weights):
         known = {name: value for name, value in parameters.items() if name in self._first_names}
         if len(known) == len(parameters):
             return parameters
-        views = {_view(self._local_part(value)) for value in known.values()}
+        views = {_view(local_part(value)) for value in known.values()}
         return {
             name: value
             for name, value in parameters.items()
-            if name in known or _view(self._local_part(value)) not in views
+            if name in known or _view(local_part(value)) not in views
         }
 
     def _select(self, tensors):
         """Those of the named tensors that this process exchanges."""
         return tensors
-
-    def _local_part(self, tensor):
-        """The part of the tensor that this process holds."""
-        return tensor
 
     def _masters(self, parameters: list) -> list:
         """For each of them the optimizer's float32 copy, or None."""
@@ -132,7 +129,7 @@ class ModuleWeights(Weights):
         for k, value in enumerate(parameters):
             if self._find_master is not None and value.requires_grad:
                 master = self._find_master(value)
-                masters[k] = None if master is None or master is value else self._local_part(master)
+                masters[k] = None if master is None or master is value else local_part(master)
         return masters
 
     def _describe(self):
@@ -233,7 +230,7 @@ class ModuleWeights(Weights):
         # Tied parameters that load_state_dict has made two are mixed under one name.
         twins = dict(self._module.named_parameters()).keys() - self._parameters().keys()
         left_out = twins if with_mixed else twins | self._mixed_names
-        return read_values(self._module, left_out, self._patterns, self._local_part)
+        return read_values(self._module, left_out, self._patterns)
 
     def take(self, values: Mapping, may_differ: bool = True, is_expected: bool = False) -> None:
         if not values:
@@ -251,7 +248,7 @@ class ModuleWeights(Weights):
             ModuleWeights.store(self)
         yield
         parameters = list(self._module.parameters())
-        for value, master in zip(map(self._local_part, parameters), self._masters(parameters)):
+        for value, master in zip(map(local_part, parameters), self._masters(parameters)):
             if master is not None and master.shape == value.shape:
                 value, master = value.detach().to(master.device), master.detach()
                 # A master that rounds to its parameter has more digits of the same value.

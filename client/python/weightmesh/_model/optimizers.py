@@ -8,6 +8,8 @@ from typing import Any
 
 import torch
 
+from .._state.values import local_part
+
 _log = logging.getLogger("weightmesh")
 
 # The steps of a replica after which it looks for optimizers, and for copies of the weights in them.
@@ -48,9 +50,9 @@ class Optimizers:
                 for name, value in state.items():
                     if not _is_like(value, parameter):
                         continue
-                    if not _is_moment(name) and not _local(value).isfinite().all():
+                    if not _is_moment(name) and not local_part(value).isfinite().all():
                         value.copy_(parameter)
-                    elif "momentum" in name or not _local(value).isfinite().all():
+                    elif "momentum" in name or not local_part(value).isfinite().all():
                         value.zero_()
 
     @torch.no_grad()
@@ -60,11 +62,11 @@ class Optimizers:
             if not trained:
                 continue
             parameter = max(trained, key=torch.numel)
-            weights = _local(parameter).float()
+            weights = local_part(parameter).float()
             for name, value in optimizer.state[parameter].items():
                 if _is_moment(name) or not _is_like(value, parameter):
                     continue
-                if (_local(value).to(weights) - weights).norm() < 0.5 * weights.norm():
+                if (local_part(value).to(weights) - weights).norm() < 0.5 * weights.norm():
                     self._looks_for_copies = False
                     _log.warning(
                         "the optimizer %s keeps weights of its own (%r), which are not mixed and "
@@ -101,8 +103,3 @@ def _is_moment(name: object) -> bool:
 def _is_like(value: Any, parameter: Any) -> bool:
     is_float = isinstance(value, torch.Tensor) and value.is_floating_point()
     return is_float and isinstance(parameter, torch.Tensor) and value.shape == parameter.shape
-
-
-def _local(tensor: Any) -> Any:
-    """Under FSDP2 the rank's own part, on which no call waits for other ranks."""
-    return getattr(tensor, "_local_tensor", tensor)

@@ -4,20 +4,21 @@ from __future__ import annotations
 import torch.distributed as dist
 
 from .._ranks.process_group import ProcessGroupRanks
+from .._state.values import local_part
 from .module import ModuleWeights
 
 
 def is_sharded(module) -> bool:
     if any(type(part).__name__ == "FullyShardedDataParallel" for part in module.modules()):
         raise TypeError("a Mesh does not take FullyShardedDataParallel: use FSDP2 (fully_shard)")
-    return bool(_sharded_parts(module)) or any(map(_is_distributed, module.parameters()))
+    return bool(sharded_parts(module)) or any(map(_is_distributed, module.parameters()))
 
 
 class ShardWeights(ModuleWeights):
     """Tensors that all ranks hold whole belong to shard 0, and `store` broadcasts them."""
 
     def __init__(self, module, frozen, master_weights, local, group):
-        self._parts = _sharded_parts(module)
+        self._parts = sharded_parts(module)
         self._reshard()
         devices = {value.device_mesh for value in module.parameters() if _is_distributed(value)}
         if len(devices) != 1 or next(iter(devices)).ndim != 1:
@@ -48,17 +49,14 @@ class ShardWeights(ModuleWeights):
             if not _is_cut(value):
                 if self.shard == 0:
                     own[name] = value
-            elif self._local_part(value).numel():  # a short tensor has no rows for the last ranks
+            elif local_part(value).numel():  # a short tensor has no rows for the last ranks
                 own[f"{name} (1 of {self.shards} shards)"] = value
         return own
-
-    def _local_part(self, tensor):
-        return tensor._local_tensor if _is_distributed(tensor) else tensor
 
     def _fill(self, addresses):
         self._reshard()
         # FSDP replaces the local tensors in the first forward pass and in load_state_dict.
-        self._values = [self._local_part(value) for value in self._owners]
+        self._values = [local_part(value) for value in self._owners]
         return super()._fill(addresses)
 
     def unmixed(self, with_mixed=False):
@@ -67,12 +65,12 @@ class ShardWeights(ModuleWeights):
 
     def store(self):
         super().store()
-        whole = [*map(self._local_part, self._whole), *self._masters(self._whole)]
+        whole = [*map(local_part, self._whole), *self._masters(self._whole)]
         self.ranks.broadcast([value.detach() for value in whole if value is not None])
         self.wait()  # FSDP's next gather may wait only for an event from before these writes
 
 
-def _sharded_parts(module):
+def sharded_parts(module):
     is_fsdp = lambda part: any(kind.__name__ == "FSDPModule" for kind in type(part).__mro__)
     return [part for part in module.modules() if is_fsdp(part)]
 

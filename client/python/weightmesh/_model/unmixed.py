@@ -12,6 +12,7 @@ import torch
 
 from .._state.encoding import encode, is_plain_tensor
 from .._state.extra_state import EXTRA, holds_bytes, may_replace
+from .._state.values import local_part
 
 _log = logging.getLogger("weightmesh")
 
@@ -24,10 +25,7 @@ def matches(name: str, patterns: Sequence[str]) -> bool:
 
 
 def read_values(
-    module: torch.nn.Module,
-    left_out: Container[str],
-    patterns: Sequence[str],
-    local_part: Callable[[Any], Any],
+    module: torch.nn.Module, left_out: Container[str], patterns: Sequence[str]
 ) -> dict[str, Any]:
     """By the names of state_dict(). Tensors are the module's own, or this rank's part of them."""
     values: dict[str, Any] = dict(module.named_parameters())

@@ -43,6 +43,11 @@ def is_array(value: Any) -> bool:
     return "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].ndarray)
 
 
+def local_part(tensor: Any) -> Any:
+    """Under FSDP2 the rank's own part, on which no call waits for other ranks."""
+    return getattr(tensor, "_local_tensor", tensor)
+
+
 class Simplifier:
     """Makes values plain, and collects their `types`.
 
