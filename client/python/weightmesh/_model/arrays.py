@@ -16,7 +16,7 @@ class ArrayWeights(Weights):
     def __init__(self, arrays: Mapping):
         self.model = self._arrays = arrays
         for name, array in arrays.items():
-            _check(name, array)
+            _address(name, array)
         super().__init__([Tensor(name, a.shape, bool(_STATISTIC.search(name))) for name, a in arrays.items()])
 
     def _fill(self, addresses):
@@ -27,14 +27,9 @@ class ArrayWeights(Weights):
             )
         for k, tensor in enumerate(self.tensors):
             array = self._arrays[tensor.name]
-            interface = array.__array_interface__
-            if interface["shape"] != tensor.shape or interface["strides"] is not None:
-                _check(tensor.name, array)
+            addresses[k] = _address(tensor.name, array)
+            if array.shape != tensor.shape:
                 raise ValueError(f"{tensor.name} has shape {array.shape} now and had {tensor.shape}")
-            address, is_read_only = interface["data"]
-            if interface["typestr"] != "<f4" or is_read_only or address % 4:
-                _check(tensor.name, array)
-            addresses[k] = address
 
     def unmixed(self, with_mixed=False):
         return dict(self._arrays) if with_mixed else {}
@@ -47,7 +42,8 @@ class ArrayWeights(Weights):
         return self._arrays[self.tensors[k].name]
 
 
-def _check(name, array):
+def _address(name, array):
+    """Raises an error if the library cannot work on the array."""
     interface = getattr(array, "__array_interface__", None)
     if interface is None:
         raise TypeError(f"{name} is a {type(array).__name__}, not a NumPy array")
@@ -63,3 +59,4 @@ def _check(name, array):
             f"{name} is not aligned to 4 bytes, as can happen to a view of a file or of a buffer. "
             f"Train a copy: model[{name!r}] = model[{name!r}].copy()"
         )
+    return interface["data"][0]

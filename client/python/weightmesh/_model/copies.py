@@ -35,7 +35,7 @@ class _Gathered:
         self._tensor.copy_(self.copy)
 
 
-class _Rounded:
+class _Rounded(_Gathered):
     """A bfloat16 or float16 tensor. The copy keeps what rounding would lose from step to step.
 
     Without that, differences between replicas that are smaller than a rounding step would stay for
@@ -43,8 +43,8 @@ class _Rounded:
     """
 
     def __init__(self, tensor):
-        self._tensor = tensor.detach()
-        self.copy = _like(tensor).copy_(self._tensor)
+        super().__init__(tensor, tensor.device)
+        super().load()
 
     def load(self):
         kept = self.copy - self.copy.to(self._tensor.dtype)  # what the last store has rounded off
@@ -53,9 +53,6 @@ class _Rounded:
         self.copy.copy_(self._tensor)
         fits = kept.abs() <= (self.copy.abs() + limits.tiny) * limits.eps
         self.copy += kept.masked_fill_(~fits, 0)
-
-    def store(self):
-        self._tensor.copy_(self.copy)
 
 
 class _Widened:

@@ -47,7 +47,7 @@ class Weights:
         self._hidden = []
         self._touched = None  # by touch: the tensors that are loaded; None: all are
         self.written = None  # by touch: (tensor, begin, end) of what the library writes; None: all
-        self._flat = None  # the tensors of the flattened model, and where each ends
+        self._flat = None
         self._suspicions = 0
         self._addresses = (ctypes.c_void_p * len(tensors))()
         # What the library's calls take, between `load` and `store`.
@@ -88,19 +88,25 @@ class Weights:
         """The library is about to use these parameters of the flattened model."""
         if self._touched is None:
             return
-        if self._flat is None:
-            own = list(self._own(True).values())
-            self._flat = own, [0, *itertools.accumulate(math.prod(self.tensors[k].shape) for k in own)]
-        own, bounds = self._flat
-        end = min(first + count, bounds[-1])
-        places = range(bisect.bisect_right(bounds, first) - 1, bisect.bisect_left(bounds, end))
-        new = {own[place] for place in places} - self._touched
+        pieces = self._pieces(first, first + count)
+        new = {k for k, _, _ in pieces} - self._touched
         self._touched |= new
         self._load_copies(new)
         self._hide(new.intersection(self._masked))
-        for place in places if writes else ():
-            begin = bounds[place]
-            self.written.append((own[place], max(first - begin, 0), min(end, bounds[place + 1]) - begin))
+        self.written += pieces if writes else []
+
+    def _flattened(self) -> tuple:
+        """The tensors of the flattened model, and their bounds in it."""
+        if self._flat is None:
+            own = list(self._own(True).values())
+            self._flat = own, [0, *itertools.accumulate(math.prod(self.tensors[k].shape) for k in own)]
+        return self._flat
+
+    def _pieces(self, first: int, end: float) -> list:
+        """(tensor, begin, end) for this stretch of the flattened model."""
+        own, bounds = self._flattened()
+        places = range(bisect.bisect_right(bounds, first) - 1, bisect.bisect_left(bounds, min(end, bounds[-1])))
+        return [(own[n], max(first - bounds[n], 0), min(end, bounds[n + 1]) - bounds[n]) for n in places]
 
     def store(self) -> None:
         """Called when the library may have changed the values."""
@@ -142,18 +148,11 @@ class Weights:
     def gaps(self, mixed: bytes) -> list:
         """Pairs of an index into `averaged()` and a slice of that value's memory, for the segments
         whose byte in `mixed` is 0."""
-        if all(mixed):
-            return []
-        values, averaged = self.all(), {address: k for k, address in enumerate(self._own(False))}
-        sizes = [_size(value) for value in values]
-        bounds = [sum(sizes) * k // len(mixed) for k in range(len(mixed) + 1)]
-        gaps, begin = [], 0
-        for address, size in zip(self._own(True), sizes):
-            first, end = bisect.bisect_right(bounds, begin) - 1, bisect.bisect_left(bounds, begin + size)
-            for k in range(first, end):
-                if address in averaged and not mixed[k]:
-                    gaps.append((averaged[address], slice(max(bounds[k] - begin, 0), bounds[k + 1] - begin)))
-            begin += size
+        averaged = {k: place for place, k in enumerate(self._own(False).values())}
+        total, gaps = self._flattened()[1][-1], []
+        for segment in (n for n, is_mixed in enumerate(mixed) if not is_mixed):
+            pieces = self._pieces(total * segment // len(mixed), total * (segment + 1) // len(mixed))
+            gaps += [(averaged[k], slice(begin, end)) for k, begin, end in pieces if k in averaged]
         return gaps
 
     # --- constant -inf, as in a mask: the library sees 0 in its place ---
@@ -162,7 +161,7 @@ class Weights:
         """Looks for tensors with -inf, between `load` and `store`."""
         self.touch(writes=False)
         values = {k: self._value(k) for k in self._own(True).values()}
-        found = [k for k, value in values.items() if k not in self._masked and _size(value) and value.min() == -math.inf]
+        found = [k for k, value in values.items() if k not in self._masked and all(value.shape) and value.min() == -math.inf]
         self._masked += found
         self._hide(found)
 
@@ -226,7 +225,3 @@ class Weights:
     def _fill(self, addresses) -> int | None:
         """Writes the address of each tensor; returns the CUDA stream, or None."""
         raise NotImplementedError
-
-
-def _size(value) -> int:
-    return value.numel() if hasattr(value, "numel") else value.size
