@@ -14,11 +14,12 @@ from ._checkpoint.format import read_checkpoint, write_checkpoint
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST
 from ._options import find_names, library_options, make_options
-from ._native.course import STEP_MAX, Mark
+from ._outer_optimizer import OuterOptimizer
+from ._native.course import STEP_MAX, Course, Mark
 from ._native.replica import Replica
 from ._state.parts import State
 from ._symptoms import Symptoms
-from ._training import Training, make_course
+from ._training import Training
 from ._native.waiting import Waiting
 
 _log = logging.getLogger("weightmesh")
@@ -205,7 +206,7 @@ class Mesh:
             self._act(lambda: self._resume(resume))
         self._weights.note_buffers()
         try:
-            self._act(lambda: self._start(init, slow_link, options))
+            self._act(lambda: self._start(init, options, *slow_link))
         except BaseException:  # Ctrl-C, too. The exception may keep this object alive.
             self.leave()
             raise
@@ -220,7 +221,7 @@ class Mesh:
             with self._weights.masters_follow():
                 self._state.restore(checkpoint.state, is_from_peer=False)
 
-    def _start(self, init, local_steps, given):
+    def _start(self, init, given, local_steps, begin, momentum, rate):
         if init not in _INIT:
             raise ValueError(f"init is {init!r}; it may be {' or '.join(_INIT)}")
         given.setdefault("allow_different_init", _INIT[init])
@@ -228,7 +229,9 @@ class Mesh:
         given.update(self._weights.ranks.on_first(lambda: find_names(given)))
         options = make_options(given, self._weights.memory, self._waiting)
         options.settings = b"buffers or frozen parameters" if self._weights.has_unmixed else b""
-        course, outer = make_course(options, *local_steps)
+        course = Course(options, local_steps, begin, rate, momentum)
+        # With fragments the library has the outer optimizer.
+        outer = None if local_steps is None or options.fragments else OuterOptimizer(momentum, rate, int(local_steps))
         if options.fragments:
             options.touch = self._waiting.touch_callback
         if self._weights.shard is None:
@@ -240,7 +243,7 @@ class Mesh:
         self.run_id = options.run_id.decode()
         self.replica_name = options.replica_name.decode()
         self._succeed(options.socket_path or os.environ.get("WEIGHTMESH_SOCKET", "").encode())
-        handover = Handover(self._replica.options, self._weights, self._state)
+        self._handover = handover = Handover(self._replica.options, self._weights, self._state)
         self._waiting.prepare_join = handover.prepare_join
         self._training = Training(self._replica, self._weights, self._state, handover, course, outer, Symptoms(options))
         self._training.enter(self._steps, self._record)
@@ -405,8 +408,8 @@ class Mesh:
                 progress.raise_mark(Mark.STOP, 1)
             self.status, self._steps = self._replica.status, progress.step
             self.consensus_is_due = bool(progress.plan.consensus_is_due)
-            self.best_score = self._training.best_score
-            self.local_steps, self.out_of_reach = self._training.local_steps, self._training.out_of_reach
+            self.best_score = self._handover.best_score
+            self.local_steps, self.out_of_reach = progress.plan.local_steps, self._training.out_of_reach
             self.should_stop = bool(progress.marks[Mark.STOP])
 
 

@@ -7,7 +7,7 @@ import math
 from typing import Any, Sequence
 
 from ._native import library as _library
-from ._native import outer as _outer
+from ._native.outer import Label, OuterRule
 
 _log = logging.getLogger("weightmesh")
 
@@ -45,8 +45,8 @@ class OuterOptimizer:
         else:
             usual = _MOMENTUM_OF_FEW if local_steps <= _FEW_STEPS else _MOMENTUM
             momentum, rate = usual if momentum is None else momentum, rate or _RATE
-            self._terms.outer_momentum, self._terms.outer_rate = momentum, rate
-        self._rule = _outer.OuterRule()
+            self._terms.outer_momentum, self._terms.outer_rate = float(momentum), float(rate)
+        self._rule = OuterRule()
 
     def forget(self) -> None:
         """The next exchange counts as the first: its average is taken as it is."""
@@ -65,10 +65,7 @@ class OuterOptimizer:
             slow[...] = value
 
     def step(
-        self,
-        weights: Sequence[Any],
-        gaps: Sequence[tuple[int, slice]] = (),
-        labels: Sequence[tuple[str, bool]] = (),
+        self, weights: Sequence[Any], gaps: Sequence[Any] = (), labels: Sequence[Label] = ()
     ) -> None:
         """Replaces the average by the new slow weights. `gaps` are from Weights.gaps: there is no
         average there, so the weights stay as they are, and the momentum ends. `labels` are from
@@ -82,13 +79,9 @@ class OuterOptimizer:
         for k, each in enumerate(zip(weights, self.slow, self.velocity)):
             value, slow, velocity = map(_flat, each)
             if len(value):
-                self._step_tensor(
-                    k, labels[k] if labels else (str(k), False), value, slow, velocity
-                )
+                self._step_one(k, labels[k] if labels else (str(k), False), value, slow, velocity)
 
-    def _step_tensor(
-        self, k: int, label: tuple[str, bool], value: Any, slow: Any, velocity: Any
-    ) -> None:
+    def _step_one(self, k: int, label: Label, value: Any, slow: Any, velocity: Any) -> None:
         change = slow - value
         step = self._rule.choose(self._terms, k, label, slow, value, change)
         if step.warning:

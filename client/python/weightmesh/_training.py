@@ -22,19 +22,8 @@ _SHARE_SECONDS = 0.5
 _FIRST_SHARES = 3
 
 
-def make_course(
-    options: _library.Options, steps: int | str | None, begin: int | None, momentum: float | None, rate: float | None
-) -> tuple[Course, OuterOptimizer | None]:
-    """Completes `options`. With fragments the library has the outer optimizer."""
-    course = Course(options, steps, begin, rate, momentum)
-    if steps is None or options.fragments:
-        return course, None
-    momentum, rate = (None if value is None else float(value) for value in (momentum, rate))
-    return course, OuterOptimizer(momentum, rate, int(steps))
-
-
 class Training:
-    """Does the work of a Mesh. `course` and `outer` are from make_course.
+    """Does the work of a Mesh. `outer` is None unless there are local steps without fragments.
 
     `stop` is the end of the trainer's loop over Mesh.until; None: the trainer counts steps itself.
     `in_step` says that the caller is Mesh.step.
@@ -50,7 +39,7 @@ class Training:
         self._outer = outer
         self._symptoms = symptoms
         self._rates = Rates()
-        self._agreement = None  # the name and the size of the last consensus that succeeded
+        self._agreement = None  # the meeting and the size of the last consensus that succeeded
         self._shares = 0
         self._share_at = 0.0
         options = replica.options
@@ -61,10 +50,6 @@ class Training:
         if course.has_local_steps or options.wire in (_library.MOD8, _library.MOD4):
             weights.watch_checkpoints()
         course.fetch_records = lambda: replica.on_all(lambda: read_blob(replica.fetch()))
-
-    @property
-    def local_steps(self) -> int:
-        return self.progress.plan.local_steps
 
     def enter(self, step: int, record: Told | None = None) -> None:
         """`record`: of the course, from the checkpoint of `step`."""
@@ -98,8 +83,8 @@ class Training:
         own_step = self.progress.step
         may_differ = bool(self._replica.options.allow_different_init)
         with self._replica.waiting:
-            name, replicas = f"{result.start_id:x}", self._replica.replicas()
-            record = self._handover.start(name, replicas, own_step, result.step, may_differ, record)
+            founders = result.start_id, self._replica.replicas()
+            record = self._handover.start(*founders, own_step, result.step, may_differ, record)
         if result.step > own_step:
             _log.warning(
                 "this replica has come with step %d, and goes on from another's step %d", own_step, result.step
@@ -110,7 +95,7 @@ class Training:
         """One step of the trainer. On a slow replica it may stand for several steps of the run."""
         course = self.progress
         self._note_loss(loss)
-        self._skip(course.tell(Kind.STEP, stop=stop).skipped)
+        self._state.skip(course.tell(Kind.STEP, stop=stop).skipped)
         if self._rates.is_due(course.step) and self._weights.optimizers is not None:
             self._rates.tell(self._weights.optimizers.rate(), course)
         if not course.plan.is_round_due:
@@ -179,14 +164,10 @@ class Training:
         self._agreement = None
         if result.agreed:
             totals = self._replica.totals
-            self._agreement = f"{totals.lineage:x}-{totals.last_round}", totals.replicas
+            self._agreement = totals.lineage ^ totals.last_round << 20, totals.replicas
         is_equal = result.agreed and self._among_all(self._handover.equalize)
         self._share(in_step=False)
         return is_equal
-
-    @property
-    def best_score(self) -> float | None:
-        return self._handover.best_score
 
     def take_best(self, score: float | None) -> bool:
         is_done = self._agreement is not None and self._among_all(self._handover.take_best, score)
@@ -215,12 +196,12 @@ class Training:
 
     def _among_all(self, transfer, *arguments) -> bool:
         """A transfer among the replicas of the last consensus."""
-        name, replicas = self._agreement
-        self._agreement = name + "+", replicas
+        meeting, replicas = self._agreement
+        self._agreement = meeting + 1, replicas
 
         def act():
             with self._replica.waiting:
-                transfer(name, replicas, *arguments)
+                transfer(meeting, replicas, *arguments)
 
         try:
             self._replica.on_all(act)
@@ -251,7 +232,7 @@ class Training:
             heard_step=result.heard,
             marks=tuple(result.marks),
         )
-        self._skip(plan.skipped)
+        self._state.skip(plan.skipped)
         if result.rejoined:
             replica.on_all(lambda: self._handover.take(told, plan.step, in_step))
             self._share_at = 0.0
@@ -287,10 +268,6 @@ class Training:
         elif outer and self.progress.plan.has_outer_step:
             outer.begin(self._weights.averaged())
         self.progress.lap()
-
-    def _skip(self, steps: int) -> None:
-        if steps:
-            self._state.skip(steps)
 
     def _share(self, in_step: bool) -> None:
         """Renews the blob, and serves a replica that joins."""

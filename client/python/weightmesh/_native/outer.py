@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import weakref
 from ctypes import c_char_p, c_double, c_uint64, c_void_p
-from typing import Any
+from typing import Any, Tuple
 
+from .._state.values import address_of, is_tensor
 from . import library as _library
 
 _PLACES_MAX = 512
+
+Label = Tuple[str, bool]  # a tensor's name, and whether it is untrained
 
 
 class Sight(_library.Sized):
@@ -44,21 +47,16 @@ class OuterRule:
         self._known: dict[int, tuple[int, Any]] = {}  # the library's number, and the places
 
     def choose(
-        self,
-        terms: _library.Streaming,
-        key: int,
-        label: tuple[str, bool],
-        before: Any,
-        after: Any,
-        change: Any,
+        self, terms: Any, key: int, label: Label, before: Any, after: Any, change: Any
     ) -> Step:
-        """`label`: the tensor's name, and whether it is untrained. `change` is before - after."""
+        """`terms` is a Streaming. `change` is before - after."""
         if key not in self._known:
             self._known[key] = len(self._known), self._places(after)
         number, places = self._known[key]
-        samples = [_on_host(each[places]) for each in (before, after)]
+        samples = [each[places] for each in (before, after)]
+        samples = [each.cpu() if is_tensor(each) else each for each in samples]
         sight = Sight(tensor=number, name=label[0].encode(), parameters=len(after))
-        sight.before, sight.after = map(_address, samples)
+        sight.before, sight.after = map(address_of, samples)
         sight.lowest, sight.highest = float(after.min()), float(after.max())
         sight.largest_move = max(float(change.max()), -float(change.min()))
         sight.untrained = label[1]
@@ -71,18 +69,10 @@ class OuterRule:
         """An index for `value`."""
         room = (c_uint64 * _PLACES_MAX)()
         places = room[: self._calls.weightmesh_outer_places(len(value), room)]
-        if hasattr(value, "clone"):
+        if is_tensor(value):
             import torch
 
             return torch.tensor(places, device=value.device)
         import numpy
 
         return numpy.array(places)
-
-
-def _on_host(samples: Any) -> Any:
-    return samples.cpu() if hasattr(samples, "cpu") else samples
-
-
-def _address(samples: Any) -> int:
-    return int(samples.data_ptr() if hasattr(samples, "data_ptr") else samples.ctypes.data)

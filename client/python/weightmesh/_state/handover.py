@@ -6,7 +6,6 @@ among all replicas after a start and a consensus, and from one replica to one th
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 import secrets
@@ -112,14 +111,8 @@ class Handover:
     # --- all replicas together; these raise TransferError ---
 
     def start(
-        self,
-        name: str,
-        replicas: int,
-        own_step: int,
-        step: int,
-        may_differ: bool,
-        course: dict[str, Any] | None = None,
-    ) -> dict[str, Any] | None:
+        self, meeting: int, replicas: int, own_step: int, step: int, may_differ: bool, course: Any
+    ) -> Any:
         """The founders have the weights of `step`. This replica has come with `own_step`, and with
         the record `course`. Returns the record that belongs to the weights."""
         if replicas < 2 or not (self._weights.has_unmixed or step):
@@ -128,38 +121,34 @@ class Handover:
         if step:
             values[STATE] = self._state.for_transfer() if own_step == step else {}
             values[_COURSE] = course
-        received = self._copy(name, replicas, own_step, values, takes_state=own_step < step)
+        received = self._copy(meeting, replicas, own_step, values, takes_state=own_step < step)
         state = received.pop(STATE, None)
-        record: dict[str, Any] | None = received.pop(_COURSE, course)
+        record = received.pop(_COURSE, course)
         self._weights.take(received, may_differ)
         if own_step < step:
             with self._weights.masters_follow():
                 self._state.restore(state or {}, is_from_peer=True)
         return record
 
-    def equalize(self, name: str, replicas: int) -> None:
+    def equalize(self, meeting: int, replicas: int) -> None:
         """After a consensus."""
         if replicas > 1 and self._weights.has_unmixed:
-            received = self._copy(name, replicas, 0, self._weights.unmixed())
+            received = self._copy(meeting, replicas, 0, self._weights.unmixed())
             self._weights.take(received, is_expected=True)
 
-    def take_best(self, name: str, replicas: int, score: float | None) -> None:
+    def take_best(self, meeting: int, replicas: int, score: float | None) -> None:
         values = {**self._weights.unmixed(with_mixed=True), _SCORE: [score]}
-        received = self._copy(name, replicas, _rank(score), values) if replicas > 1 else {}
+        received = self._copy(meeting, replicas, _rank(score), values) if replicas > 1 else {}
         (self.best_score,) = received.pop(_SCORE, [score])
         with self._weights.masters_follow():  # the winner may have loaded a checkpoint
             self._weights.take(received, is_expected=True)
 
     def _copy(
-        self, name: str, replicas: int, rank: int, values: dict[str, Any], takes_state: bool = True
+        self, meeting: int, replicas: int, rank: int, values: Any, takes_state: bool = True
     ) -> dict[str, Any]:
-        def run() -> dict[str, Any]:
-            number = int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "little") | 1
-            meeting = Transfer(meeting=number, replicas=replicas, rank=rank)
-            device_mesh = self._weights.device_mesh
-            return Packed(values).transfer(meeting, self._options, device_mesh, takes_state)
-
-        return self._weights.holders.on_first(run)
+        transfer = Transfer(meeting=meeting, replicas=replicas, rank=rank)
+        arguments = transfer, self._options, self._weights.device_mesh, takes_state
+        return self._weights.holders.on_first(lambda: Packed(values).transfer(*arguments))
 
 
 def read_blob(blob: bytes) -> dict[str, Any] | None:

@@ -16,7 +16,7 @@ from typing import Any, Container, Iterator, Mapping
 from .._native import library as _library
 from .._native.transfer import Transfer
 from .encoding import decode, encode
-from .values import is_tensor, torch_dtype
+from .values import address_of, is_tensor, torch_dtype
 
 # The name of the value that has a part to itself, so that a replica can do without it.
 STATE = ""
@@ -122,5 +122,4 @@ def _memory(dense: Any) -> memoryview:
     """Valid as long as the array lives."""
     if not _size(dense):
         return memoryview(bytearray())
-    address = dense.data_ptr() if is_tensor(dense) else dense.__array_interface__["data"][0]
-    return memoryview((ctypes.c_ubyte * _size(dense)).from_address(address)).cast("B")
+    return memoryview((ctypes.c_ubyte * _size(dense)).from_address(address_of(dense))).cast("B")

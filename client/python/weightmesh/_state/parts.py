@@ -113,7 +113,7 @@ class State:
 
     def skip(self, steps: int) -> None:
         """The replica leaves out so many steps of the run."""
-        for schedule in self._schedules.values():
+        for schedule in self._schedules.values() if steps else ():
             schedule.skip(steps)
 
     def is_warming_up(self) -> bool:

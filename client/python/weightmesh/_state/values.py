@@ -43,6 +43,10 @@ def is_array(value: Any) -> bool:
     return "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].ndarray)
 
 
+def address_of(array: Any) -> int:
+    return int(array.data_ptr() if is_tensor(array) else array.__array_interface__["data"][0])
+
+
 def local_part(tensor: Any) -> Any:
     """Under FSDP2 the rank's own part, on which no call waits for other ranks."""
     return getattr(tensor, "_local_tensor", tensor)
