@@ -19,6 +19,14 @@ uint32_t Windows(uint64_t parameters, uint64_t window_min, uint64_t windows_max)
   return static_cast<uint32_t>(std::clamp<uint64_t>(parameters / window_min, 1, windows_max));
 }
 
+std::string NameAfter(const std::string& run_id, uint64_t number, const char* purpose) {
+  size_t kept = std::min<size_t>(run_id.size(), 200);
+  while (kept > 0 && (run_id[kept] & 0xc0) == 0x80) --kept;  // not within a character
+  std::array<char, 16> digits = {};
+  char* const end = std::to_chars(digits.begin(), digits.end(), number, 16).ptr;
+  return run_id.substr(0, kept) + "@" + std::string(digits.begin(), end) + "-" + purpose;
+}
+
 }  // namespace
 
 uint32_t CopyWindows(uint64_t parameters) { return Windows(parameters, 1'500'000, 16); }
@@ -29,11 +37,11 @@ std::string SideRunId(const AttachPlan& plan, const char* purpose,
   const std::string& run_id = plan.request.run_id;
   uint64_t hash = XXH3_64bits(run_id.data(), run_id.size());
   for (const uint64_t number : numbers) hash = XXH3_64bits_withSeed(&number, sizeof number, hash);
-  size_t kept = std::min<size_t>(run_id.size(), 200);
-  while (kept > 0 && (run_id[kept] & 0xc0) == 0x80) --kept;  // not within a character
-  std::array<char, 16> digits = {};
-  char* const end = std::to_chars(digits.begin(), digits.end(), hash, 16).ptr;
-  return run_id.substr(0, kept) + "@" + std::string(digits.begin(), end) + "-" + purpose;
+  return NameAfter(run_id, hash, purpose);
+}
+
+std::string EarlierTransferId(const AttachPlan& plan, uint64_t meeting) {
+  return NameAfter(plan.request.run_id, meeting, "table");
 }
 
 SideMeeting JoinMeeting(const AttachPlan& plan, uint64_t donor, uint64_t ticket) {

@@ -45,6 +45,8 @@ struct SideMeeting {
 // The run_id of a side run of `plan`'s run. `numbers` tell it from others of the same `purpose`.
 std::string SideRunId(const AttachPlan& plan, const char* purpose,
                       std::initializer_list<uint64_t> numbers);
+// The run_id under which Python trainers before release 0.3 wait for the transfer `meeting`.
+std::string EarlierTransferId(const AttachPlan& plan, uint64_t meeting);
 // The meeting of a replica that joins with its donor. The ticket names the window.
 SideMeeting JoinMeeting(const AttachPlan& plan, uint64_t donor, uint64_t ticket);
 uint64_t NewTicket(uint32_t window);

@@ -7,6 +7,7 @@
 #include <xxhash.h>
 
 #include <algorithm>
+#include <bit>
 #include <cstdio>
 #include <cstring>
 #include <exception>
@@ -30,6 +31,10 @@ constexpr uint64_t kWindowBytesMax = uint64_t{1} << 30;
 constexpr uint64_t kPartBytesMax = uint64_t{1} << 48;  // so that no sum overflows
 constexpr size_t kChecksumStepBytes = size_t{1} << 20;
 constexpr double kVoteEpsilon = 1e-10;
+// These are also the settings of a side run, so an earlier trainer may show them in its refusal.
+constexpr char kOtherRelease[] =
+    "trainers before release 0.3 cannot exchange state with later ones: update all trainers of the "
+    "run";
 
 uint64_t Sum(const std::vector<uint64_t>& sizes) { return std::reduce(sizes.begin(), sizes.end()); }
 
@@ -57,6 +62,12 @@ Status EndedBy(const char* callback) {
   return {WEIGHTMESH_INTERRUPTED, std::string("transfer.") + callback + " ended the transfer"};
 }
 
+// The daemon may refuse a side run because a replica came late. Another try can succeed then.
+Status MayPass(Status status) {
+  if (status.code == WEIGHTMESH_REFUSED) status.code = WEIGHTMESH_ALONE;
+  return status;
+}
+
 class StateTransfer {
  public:
   // REQUIRES: CheckTransfer has passed `given`.
@@ -71,8 +82,9 @@ class StateTransfer {
 
   Status Run() {
     Status status = CopySizes();
-    if (status.ok()) status = CompareParts();
-    return status.ok() ? CopyWindows() : status;
+    if (!status.ok()) return status;
+    status = CompareParts();
+    return MayPass(status.ok() ? CopyWindows() : status);
   }
 
  private:
@@ -89,11 +101,25 @@ class StateTransfer {
   // The first side run has number 0, and only that one invites the guest.
   SideRun NextSideRun(milliseconds patience) {
     const uint64_t number = side_runs_++;
-    return SideRun(plan_,
-                   {SideRunId(plan_, "state", {given_.meeting, number}),
-                    static_cast<uint32_t>(given_.replicas), patience,
-                    number == 0 ? given_.guest : 0, given_.meeting},
-                   [this] { return progress_.EndsWait(); });
+    return SideRun(
+        plan_,
+        {SideRunId(plan_, "state", {given_.meeting, number}),
+         static_cast<uint32_t>(given_.replicas), patience, number == 0 ? given_.guest : 0,
+         given_.meeting},
+        [this, number] { return progress_.EndsWait() || (number == 0 && FindsEarlierRelease()); });
+  }
+
+  // Called each second of the wait for the others. A trainer of an earlier release waits in another
+  // run, and the daemon refuses a replica with other settings there. Each look leaves a run in the
+  // daemon for a while, so the looks get rarer.
+  bool FindsEarlierRelease() {
+    if (++waits_ < 2 || !std::has_single_bit(waits_)) return has_found_earlier_;
+    SideRun look(plan_,
+                 {.run_id = EarlierTransferId(plan_, given_.meeting), .settings = kOtherRelease},
+                 nullptr);
+    float unused = 0;
+    has_found_earlier_ |= look.Open({&unused, 1}).message.find(kOtherRelease) != std::string::npos;
+    return has_found_earlier_;
   }
 
   // Behind the sizes stand the winner's size of a window, and a hash of its name.
@@ -105,7 +131,12 @@ class StateTransfer {
     std::vector<float> table = AsFloats(sizes_);
     SideRun side = NextSideRun(given_.patience_ms != 0 ? milliseconds(given_.patience_ms)
                                                        : PatienceFor(Sum(own_sizes_)));
-    if (Status status = side.OpenWithCopy(table, given_.rank); !status.ok()) return status;
+    Status status = MayPass(side.OpenWithCopy(table, given_.rank));
+    if (has_found_earlier_) return Refused(kOtherRelease);
+    if (status.code == WEIGHTMESH_START_TIMEOUT) {
+      status.message += " (if all replicas are there: " + std::string(kOtherRelease) + ")";
+    }
+    if (!status.ok()) return status;
     side.Leave();
     sizes_ = AsNumbers(table);
     has_won_ = sizes_.back() == own_name;
@@ -226,6 +257,8 @@ class StateTransfer {
   std::vector<uint64_t> checksums_;  // the winner's
   ProgressCaller progress_;
   uint64_t side_runs_ = 0;
+  uint64_t waits_ = 0;
+  bool has_found_earlier_ = false;
   bool has_won_ = false;
 };
 

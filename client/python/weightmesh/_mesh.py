@@ -29,6 +29,8 @@ _meshes = weakref.WeakValueDictionary()
 
 # The values of weightmesh_options.allow_different_init.
 _INIT = {"equal": 0, "own": 1, "first": COPY_FIRST}
+# Such models need a transfer at each entry, which earlier releases do in another way.
+_UNMIXED = b"buffers or frozen parameters (from 0.3; all trainers need one release)"
 
 
 class Round(NamedTuple):
@@ -228,7 +230,7 @@ class Mesh:
         self._waiting.touch = self._weights.touch
         given.update(self._weights.ranks.on_first(lambda: find_names(given)))
         options = make_options(given, self._weights.memory, self._waiting)
-        options.settings = b"buffers or frozen parameters" if self._weights.has_unmixed else b""
+        options.settings = _UNMIXED if self._weights.has_unmixed else b""
         course = Course(options, local_steps, begin, rate, momentum)
         # With fragments the library has the outer optimizer.
         outer = None if local_steps is None or options.fragments else OuterOptimizer(momentum, rate, int(local_steps))

@@ -21,6 +21,10 @@ class InvalidTransfer(TransferError):
     """An argument is wrong, or this replica's values have changed during the transfer."""
 
 
+class UnfitReplicas(RuntimeError):
+    """Another try does not help, as with a trainer of an earlier release."""
+
+
 class Transfer(_library.Sized):
     """weightmesh_transfer. The caller sets who meets, and `run` sets the rest."""
 
@@ -50,8 +54,8 @@ class Transfer(_library.Sized):
         if parts.error is not None:
             raise parts.error
         if status != _library.OK:
-            kind = InvalidTransfer if status == _library.INVALID else TransferError
-            raise kind(message.value.decode(errors="replace"))
+            kinds = {_library.INVALID: InvalidTransfer, _library.REFUSED: UnfitReplicas}
+            raise kinds.get(status, TransferError)(message.value.decode(errors="replace"))
         return parts.received
 
 

@@ -16,7 +16,7 @@ from typing import Any
 from .._model.weights import Weights
 from .._native import library as _library
 from .._native.retry import Setback, Tries
-from .._native.transfer import InvalidTransfer, Transfer, TransferError
+from .._native.transfer import InvalidTransfer, Transfer, TransferError, UnfitReplicas
 from .packing import STATE, Packed
 from .parts import State
 
@@ -69,6 +69,8 @@ class Handover:
         except TransferError as error:  # the joiner asks again
             self._has_moving_frozen |= isinstance(error, InvalidTransfer)
             _log.info("a replica that joins has not got the state: %s", error)
+        except UnfitReplicas as error:
+            _log.warning("a replica cannot join: %s", error)
 
     # --- a replica that joins ---
 
