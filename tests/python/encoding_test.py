@@ -94,11 +94,25 @@ class Joins(MeshTest):
         self.assertEqual(received, {"small": own, "large": own, "good": {"n": 1}})
         self.assertEqual(sum("['odd'], which is a object" in line for line in logged.output), 2)
         path = self.new_folder() / "last.pt"
-        with self.assertRaisesRegex(TypeError, r"state\['small'\]\['odd'\]"):
-            self.first.save(path)
+        for _ in range(2):
+            with self.assertLogs("weightmesh", "ERROR") as logged:
+                self.first.save(path)
+            self.assertEqual(len(logged.output), 2)
+            for name, line in zip(("small", "large"), logged.output):
+                self.assertRegex(line, rf"lacks state\['{name}'\].*\['odd'\], which is a object")
+        self.assertEqual(torch.load(path)["state"], {"good": {"n": 1}})
         del given["small"].state["odd"], given["large"].state["odd"]
         self.first.save(path)
         self.assertEqual(list(torch.load(path)["state"]), ["small", "large", "good"])
+
+    def test_a_part_that_only_a_checkpoint_can_hold_is_accepted(self):
+        state = {"q": Holder(x=torch.quantize_per_tensor(torch.ones(3), 0.5, 0, torch.qint8))}
+        with self.assertLogs("weightmesh") as logged:
+            mesh = self.mesh(torch.nn.Linear(2, 2), "r", state=state)
+        self.assertIn("will keep their own state['q']", logged.output[0])
+        with mesh:
+            mesh.save(path := self.new_folder() / "last.pt")
+        self.assertEqual(torch.load(path)["state"]["q"]["x"].dequantize().tolist(), [1] * 3)
 
     def test_the_rates_of_many_groups_leave_room_in_the_blob(self):
         groups = [{"params": [torch.zeros(1)], "lr": 1 / 3} for _ in range(700)]

@@ -339,12 +339,13 @@ class Mesh:
         weights, sends nothing, and waits for no other replica. So it may call this alone, at any step.
         All ranks of a group or of FSDP2 still call it.
 
-        Raises ValueError if the weights hold NaN, and OSError; the earlier file stays then.
+        Raises ValueError if the weights hold NaN, and OSError; the earlier file stays then. A part of
+        `state` that cannot be stored is left out, and an error in the log names it.
         """
         agreed = bool(average) and self.status != "left" and self._agree(None, None, saves=True)
 
         def write():
-            model, state = self._weights.model, self._state.dicts()
+            model, state = self._weights.model, self._state.for_checkpoint()
             record = self._training.progress.record() if self._training.progress.has_local_steps else None
             if not write_checkpoint(path, model, self._steps, state, self.run_id, self._made_at, record):
                 _log.warning("%s stays as it is: another replica has saved a later step there", path)

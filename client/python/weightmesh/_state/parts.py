@@ -10,6 +10,7 @@ from .._native import library as _library
 from .encoding import NeedsTransfer, decode, encode
 from .extra_state import keep_own
 from .schedules import Schedule, get_rates, set_rates, unwrap
+from .values import Simplifier
 
 _log = logging.getLogger("weightmesh")
 
@@ -29,17 +30,25 @@ class State:
                     f"state[{name!r}] is a {type(part).__name__}; it needs the methods state_dict and "
                     "load_state_dict, as a learning rate scheduler has them"
                 )
-            encode(part.state_dict(), f"state[{name!r}]", lambda _: 0)
+            Simplifier(None).simplify(part.state_dict(), f"state[{name!r}]")
         self._schedules = {k: Schedule(part) for k, part in self._parts.items() if Schedule.fits(unwrap(part))}
         self._large = []  # the names of parts that have outgrown the blob
         self._told_unfit = set()
         self.is_empty = not self._parts
 
-    def dicts(self) -> dict:
-        return {name: part.state_dict() for name, part in self._parts.items()}
+    def for_checkpoint(self) -> dict:
+        """The state_dicts that can be stored. A part that cannot must not cost the checkpoint."""
+        dicts = {name: part.state_dict() for name, part in self._parts.items()}
+        for name in list(dicts):
+            try:
+                Simplifier(None).simplify(dicts[name], f"state[{name!r}]")
+            except TypeError as error:
+                _log.error("the checkpoint lacks state[%r], so a resume will not restore it: %s", name, error)
+                del dicts[name]
+        return dicts
 
     def for_transfer(self, only_large: bool = False) -> dict:
-        """As `dicts`, without the parts that cannot travel at present."""
+        """The state_dicts that can travel at present."""
         dicts = {name: self._parts[name].state_dict() for name in (self._large if only_large else self._parts)}
         return {name: value for name, value in dicts.items() if self._encode(name, value, lambda _: 0)}
 
@@ -68,7 +77,7 @@ class State:
         except TypeError as error:
             if name not in self._told_unfit:
                 self._told_unfit.add(name)
-                _log.warning("replicas that join will keep their own state[%r], and save will fail: %s", name, error)
+                _log.warning("replicas that join will keep their own state[%r]: %s", name, error)
             return None
 
     def load(self, dump: dict, large: dict, steps_since: int, in_step: bool) -> None:
