@@ -10,7 +10,7 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 
-from groups import GroupsTest, steps_with_messages
+from groups import GroupsTest, steps_with_messages, wait_for_wishes
 from whole_state_test import Model, contents
 
 STEPS = 4
@@ -208,6 +208,33 @@ class GroupTest(GroupsTest):
             for first, second in self.run_groups(lambda *place: work(*place, **options), groups=2):
                 self.assertEqual(first, second)
                 self.assertEqual((first[9], first[-1]), (False, True))
+
+    def test_ranks_that_all_ask_to_stop_hear_it_at_once_and_tell_the_run(self):
+        def work(group, rank):
+            options = dict(replicas_min=2, group=dist.group.WORLD, local_steps=4, local_steps_from=0)
+            with self.mesh(torch.nn.Linear(2, 2), f"r{group}", **options) as mesh, wait_for_wishes(60):
+                mesh.step()
+                if group == 0:
+                    mesh.request_stop()
+                seen = [mesh.should_stop]
+                for _ in range(3):
+                    mesh.step()
+                return seen + [mesh.should_stop]
+
+        self.assertEqual(self.run_groups(work, groups=2), [[[True, True]] * 2, [[False, True]] * 2])
+
+    def test_a_rank_that_asks_to_stop_too_late_for_the_others_gets_their_verdict(self):
+        def work(group, rank):
+            with self.mesh(torch.nn.Linear(2, 2), "r", group=dist.group.WORLD) as mesh:
+                for turn in range(2):
+                    if turn == rank:
+                        mesh.request_stop()
+                        early = mesh.should_stop
+                    dist.barrier()
+                mesh.step()
+                return early, mesh.should_stop
+
+        self.assertEqual(self.run_groups(work, groups=1), [[(False, True)] * 2])
 
     def test_a_consensus_tells_all_of_a_stop_that_a_later_rank_has_asked_for(self):
         def work(group, rank):

@@ -30,7 +30,16 @@ def steps_with_messages(mesh, steps):
     return found
 
 
+def wait_for_wishes(seconds):
+    """A patch. A rank that has asked to stop waits so long for the same wish of the others."""
+    return mock.patch("weightmesh._ranks.process_group._WISH_SECONDS", seconds)
+
+
 class GroupsTest(MeshTest):
+    def setUp(self):
+        super().setUp()
+        self.enterContext(wait_for_wishes(0))
+
     def run_groups(self, work, groups, workers=2):
         """Runs work(group, rank) in a process for each worker. Returns the results by group."""
         folder = self.new_folder()

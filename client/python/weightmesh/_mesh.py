@@ -185,7 +185,7 @@ class Mesh:
         self.status = "new"
         self.run_id = ""
         self.replica_name = ""
-        self.consensus_is_due = self.should_stop = False
+        self.consensus_is_due = self._has_heard_stop = False
         self.best_score: float | None = None
         self.local_steps, self.out_of_reach = 1, 0.0
         self._why_left = "the replica has left its run: make a new Mesh"
@@ -271,6 +271,12 @@ class Mesh:
     @property
     def steps(self) -> int:
         return self._steps
+
+    @property
+    def should_stop(self) -> bool:
+        if self._weights.ranks.all_ask_to_stop(self._steps):
+            self._refresh()
+        return self._has_heard_stop or self._weights.ranks.knows_of_stop
 
     def step(self, loss=None) -> Round:
         """Call it after each optimizer step: publishes the weights, and mixes those that arrived.
@@ -365,8 +371,9 @@ class Mesh:
     def request_stop(self) -> None:
         """Sets `should_stop` on all replicas, by the next exchanges or the next consensus.
 
-        Any rank of a group or of FSDP2 may call it alone. There `should_stop` becomes true on all ranks
-        together, at the latest in the next exchange or consensus.
+        In a group and under FSDP2 `should_stop` becomes true on all ranks together: at once if all of
+        them call this, and otherwise in the next exchange or consensus. To tell the two apart, the next
+        look at `should_stop` waits up to 5 s for the other ranks.
         """
         self._weights.ranks.ask_to_stop()
         self._refresh()
@@ -404,7 +411,6 @@ class Mesh:
             self._refresh()
 
     def _refresh(self):
-        self.should_stop |= self._weights.ranks.knows_of_stop
         if self._training is not None and self.status != "left":
             progress = self._training.progress
             if self._weights.ranks.knows_of_stop:  # again and again, because a join replaces the marks
@@ -413,7 +419,7 @@ class Mesh:
             self.consensus_is_due = bool(progress.plan.consensus_is_due)
             self.best_score = self._handover.best_score
             self.local_steps, self.out_of_reach = progress.plan.local_steps, self._training.out_of_reach
-            self.should_stop = bool(progress.marks[Mark.STOP])
+            self._has_heard_stop = bool(progress.marks[Mark.STOP])
 
 
 def _read_weights(model, frozen, group, master_weights, local):

@@ -8,7 +8,9 @@ import inspect
 import io
 import logging
 import pickle
+import secrets
 import threading
+import time
 import weakref
 from typing import Any, Callable, Iterator, Sequence
 
@@ -19,6 +21,9 @@ from .ranks import Ranks, T
 
 # The ranks wait for each other while one of them waits for other replicas.
 _TIMEOUT = datetime.timedelta(days=20)
+# A rank that has asked to stop waits so long for the same wish of the others.
+_WISH_SECONDS = 5.0
+_LOOK_SECONDS = 0.005
 _gloo_groups: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
 _thread = threading.local()
@@ -48,7 +53,8 @@ class ProcessGroupRanks(Ranks):
         if group not in _gloo_groups:
             _gloo_groups[group] = _new_gloo_group(group, self.count)
         self.gloo = _gloo_groups[group]
-        self._wants_stop = False
+        self._wants_stop = self._has_new_wish = False
+        self._name = self.on_all(secrets.token_hex)[0]
 
     def on_all(self, act: Callable[[], T]) -> list[T]:
         result = error = None
@@ -81,8 +87,24 @@ class ProcessGroupRanks(Ranks):
         return result
 
     def ask_to_stop(self) -> None:
+        self._has_new_wish |= not self._wants_stop
         self._wants_stop = True
         self.knows_of_stop |= self.count == 1
+
+    def all_ask_to_stop(self, step: int) -> bool:
+        """The others may never come, so this is no collective call. It goes through the store of
+        torch.distributed, where the first verdict counts for all."""
+        is_new, self._has_new_wish = self._has_new_wish, False
+        if not is_new or self.knows_of_stop:
+            return False
+        store, key = dist.distributed_c10d._get_default_store(), f"weightmesh {self._name} {step}"
+        wishes, end = store.add(key, 1), time.monotonic() + _WISH_SECONDS
+        while wishes < self.count and time.monotonic() < end:
+            time.sleep(_LOOK_SECONDS)
+            wishes = store.add(key, 0)
+        verdict = store.compare_set(f"{key} all", "", str(wishes == self.count))
+        self.knows_of_stop = verdict == b"True"
+        return self.knows_of_stop
 
     @contextlib.contextmanager
     def only_first_logs(self) -> Iterator[None]:

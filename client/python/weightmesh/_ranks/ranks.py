@@ -31,6 +31,10 @@ class Ranks:
         """One rank may call this alone. It sends nothing: the next message carries the wish."""
         self.knows_of_stop = True
 
+    def all_ask_to_stop(self, step: int) -> bool:
+        """Whether all ranks have newly asked, and call this in one step. Sets `knows_of_stop`."""
+        return False
+
     def only_first_logs(self) -> ContextManager[Any]:
         """For code that finds the same on all ranks."""
         return contextlib.nullcontext()
