@@ -55,7 +55,7 @@ class Sized(ctypes.Structure):
 
     _fields_ = [("struct_size", c_size_t)]
 
-    def __init__(self, **values):
+    def __init__(self, **values: Any) -> None:
         super().__init__(ctypes.sizeof(self), **values)
 
 

@@ -1,7 +1,7 @@
 """The values of values.py as JSON, for other replicas and for stores that hold only named tensors.
 
 Everything but a number, a text or None is a list that begins with the name of its type. Blobs and
-checkpoints hold this form, so a name never changes its meaning. A text must not be able to run code.
+checkpoints hold this form, so a name never changes its meaning. No text may run code.
 """
 
 from __future__ import annotations
@@ -60,8 +60,8 @@ def encode(value: Any, place: str, attach: Callable[[Any], Any] | None = None) -
 
 
 def decode(node: Any, fetch: Mapping[str, Any] | None = None, device_mesh: Any = None) -> Any:
-    """Undoes `encode` and `to_outline`. Tensors are on the CPU; shards are on `device_mesh`. `fetch`
-    has a function for each type of which the text holds only a reference."""
+    """Undoes `encode` and `to_outline`. Tensors are on the CPU; shards are on `device_mesh`.
+    `fetch` has a function for each type of which the text holds only a reference."""
     if not isinstance(node, list):
         return node
 
