@@ -14,12 +14,12 @@ from ._checkpoint.format import read_checkpoint, write_checkpoint
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST
 from ._options import find_names, library_options, make_options
-from ._native.progress import STEP_MAX, Mark
+from ._outer_optimizer import OuterOptimizer
+from ._native.course import STEP_MAX, Course, Mark
 from ._native.replica import Replica
-from ._ranks.group import GroupReplica
 from ._state.parts import State
 from ._symptoms import Symptoms
-from ._training import Training, make_course
+from ._training import Training
 from ._native.waiting import Waiting
 
 _log = logging.getLogger("weightmesh")
@@ -29,6 +29,8 @@ _meshes = weakref.WeakValueDictionary()
 
 # The values of weightmesh_options.allow_different_init.
 _INIT = {"equal": 0, "own": 1, "first": COPY_FIRST}
+# Such models need a transfer at each entry, which earlier releases do in another way.
+_UNMIXED = b"buffers or frozen parameters (from 0.3; all trainers need one release)"
 
 
 class Round(NamedTuple):
@@ -183,7 +185,7 @@ class Mesh:
         self.status = "new"
         self.run_id = ""
         self.replica_name = ""
-        self.consensus_is_due = self.should_stop = False
+        self.consensus_is_due = self._has_heard_stop = False
         self.best_score: float | None = None
         self.local_steps, self.out_of_reach = 1, 0.0
         self._why_left = "the replica has left its run: make a new Mesh"
@@ -206,7 +208,7 @@ class Mesh:
             self._act(lambda: self._resume(resume))
         self._weights.note_buffers()
         try:
-            self._act(lambda: self._start(init, slow_link, options))
+            self._act(lambda: self._start(init, options, *slow_link))
         except BaseException:  # Ctrl-C, too. The exception may keep this object alive.
             self.leave()
             raise
@@ -221,20 +223,21 @@ class Mesh:
             with self._weights.masters_follow():
                 self._state.restore(checkpoint.state, is_from_peer=False)
 
-    def _start(self, init, local_steps, given):
+    def _start(self, init, given, local_steps, begin, momentum, rate):
         if init not in _INIT:
             raise ValueError(f"init is {init!r}; it may be {' or '.join(_INIT)}")
         given.setdefault("allow_different_init", _INIT[init])
         self._waiting.touch = self._weights.touch
         given.update(self._weights.ranks.on_first(lambda: find_names(given)))
         options = make_options(given, self._weights.memory, self._waiting)
-        options.settings = b"buffers or frozen parameters" if self._weights.has_unmixed else b""
-        course, outer = make_course(options, *local_steps)
+        options.settings = _UNMIXED if self._weights.has_unmixed else b""
+        course = Course(options, local_steps, begin, rate, momentum)
+        # With fragments the library has the outer optimizer.
+        outer = None if local_steps is None or options.fragments else OuterOptimizer(momentum, rate, int(local_steps))
         if options.fragments:
             options.touch = self._waiting.touch_callback
         if self._weights.shard is None:
-            kind = GroupReplica if self._weights.ranks.count > 1 else Replica
-            self._replica = kind(options, self._weights, self._waiting)
+            self._replica = Replica(options, self._weights, self._waiting)
         else:
             from ._ranks.shards import ShardedReplica, options_of_shard
 
@@ -242,7 +245,7 @@ class Mesh:
         self.run_id = options.run_id.decode()
         self.replica_name = options.replica_name.decode()
         self._succeed(options.socket_path or os.environ.get("WEIGHTMESH_SOCKET", "").encode())
-        handover = Handover(self._replica.options, self._weights, self._state)
+        self._handover = handover = Handover(self._replica.options, self._weights, self._state)
         self._waiting.prepare_join = handover.prepare_join
         self._training = Training(self._replica, self._weights, self._state, handover, course, outer, Symptoms(options))
         self._training.enter(self._steps, self._record)
@@ -268,6 +271,12 @@ class Mesh:
     @property
     def steps(self) -> int:
         return self._steps
+
+    @property
+    def should_stop(self) -> bool:
+        if self._weights.ranks.all_ask_to_stop(self._steps):
+            self._refresh()
+        return self._has_heard_stop or self._weights.ranks.knows_of_stop
 
     def step(self, loss=None) -> Round:
         """Call it after each optimizer step: publishes the weights, and mixes those that arrived.
@@ -336,12 +345,13 @@ class Mesh:
         weights, sends nothing, and waits for no other replica. So it may call this alone, at any step.
         All ranks of a group or of FSDP2 still call it.
 
-        Raises ValueError if the weights hold NaN, and OSError; the earlier file stays then.
+        Raises ValueError if the weights hold NaN, and OSError; the earlier file stays then. A part of
+        `state` that cannot be stored is left out, and an error in the log names it.
         """
         agreed = bool(average) and self.status != "left" and self._agree(None, None, saves=True)
 
         def write():
-            model, state = self._weights.model, self._state.dicts()
+            model, state = self._weights.model, self._state.for_checkpoint()
             record = self._training.progress.record() if self._training.progress.has_local_steps else None
             if not write_checkpoint(path, model, self._steps, state, self.run_id, self._made_at, record):
                 _log.warning("%s stays as it is: another replica has saved a later step there", path)
@@ -361,8 +371,9 @@ class Mesh:
     def request_stop(self) -> None:
         """Sets `should_stop` on all replicas, by the next exchanges or the next consensus.
 
-        Any rank of a group or of FSDP2 may call it alone. There `should_stop` becomes true on all ranks
-        together, at the latest in the next exchange or consensus.
+        In a group and under FSDP2 `should_stop` becomes true on all ranks together: at once if all of
+        them call this, and otherwise in the next exchange or consensus. To tell the two apart, the next
+        look at `should_stop` waits up to 5 s for the other ranks.
         """
         self._weights.ranks.ask_to_stop()
         self._refresh()
@@ -400,16 +411,15 @@ class Mesh:
             self._refresh()
 
     def _refresh(self):
-        self.should_stop |= self._weights.ranks.knows_of_stop
         if self._training is not None and self.status != "left":
             progress = self._training.progress
             if self._weights.ranks.knows_of_stop:  # again and again, because a join replaces the marks
                 progress.raise_mark(Mark.STOP, 1)
             self.status, self._steps = self._replica.status, progress.step
-            self.consensus_is_due = progress.consensus_is_due
-            self.best_score = self._training.best_score
-            self.local_steps, self.out_of_reach = self._training.local_steps, self._training.out_of_reach
-            self.should_stop = bool(progress.marks[Mark.STOP])
+            self.consensus_is_due = bool(progress.plan.consensus_is_due)
+            self.best_score = self._handover.best_score
+            self.local_steps, self.out_of_reach = progress.plan.local_steps, self._training.out_of_reach
+            self._has_heard_stop = bool(progress.marks[Mark.STOP])
 
 
 def _read_weights(model, frozen, group, master_weights, local):
