@@ -25,9 +25,15 @@ TEST_F(Doctor, FindsAFirewallFromBothSides) {
   EXPECT_THAT(healthy.text, AllOf(HasSubstr("/s from 10.78.0.2:7473 over tcp (wire)"),
                                   HasSubstr("All is well.")));
   ASSERT_TRUE(run.AwaitRounds(5));
-  run.ExpectStartWeights();
 
   ASSERT_TRUE(Filter(0, "-A INPUT -p tcp --dport 7474 -j REJECT --reject-with tcp-reset"));
+  // The rule may hit the link. Until the stream has taken over, that is a second problem.
+  ASSERT_TRUE(run.AwaitRounds(5));
+  for (const int k : {0, 1}) {
+    const uint64_t before = ArrivedFrom(run, k, 1 - k);
+    ASSERT_TRUE(Await([&] { return ArrivedFrom(run, k, 1 - k) > before; }));
+  }
+  run.ExpectStartWeights();
   const Examined inside = Examine(mesh.address(0));
   EXPECT_EQ(inside.exit_code, 1) << inside.text;
   EXPECT_THAT(inside.text,
