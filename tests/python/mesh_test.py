@@ -186,7 +186,7 @@ class Counter:
 class Mistakes(MeshTest):
     def test_arguments_are_checked(self):
         cases = [
-            ({"w": [1.0]}, {}, TypeError, "list, not a NumPy array"),
+            ({"w": [1.0]}, {}, TypeError, "w/0 is a float, not a NumPy array"),
             ({"w": numpy.zeros(3)}, {}, ValueError, "float32"),
             ({}, {}, ValueError, "no weights"),
             (3, {}, TypeError, "torch.nn.Module"),

@@ -10,6 +10,7 @@ import zlib
 from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
 from ._model.arrays import ArrayWeights
+from ._model.trees import CONTAINERS, flatten
 from ._checkpoint.format import read_checkpoint, write_checkpoint
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST
@@ -18,6 +19,7 @@ from ._outer_optimizer import OuterOptimizer
 from ._native.course import STEP_MAX, Course, Mark
 from ._native.replica import Replica
 from ._state.parts import State
+from ._state.values import is_tensor
 from ._symptoms import Symptoms
 from ._training import Training
 from ._native.waiting import Waiting
@@ -54,9 +56,10 @@ class Mesh:
         mesh.leave()
 
     Args:
-      model: a torch.nn.Module, or a mapping from names to float32 NumPy arrays. The mesh changes it
-        in place. If it is sharded by FSDP2, all of its ranks make the Mesh, and are one replica. Arrays
-        with names such as "bn.running_var", "moving_mean" or "batch_stats/bn/mean" are statistics.
+      model: a torch.nn.Module; a list or a dict of modules and of tensors that are trained; or nested
+        dicts, lists and tuples of float32 NumPy arrays. The mesh changes it in place. If it is sharded by
+        FSDP2, all of its ranks make the Mesh, and are one replica. Arrays with paths such as
+        "bn.running_var", "moving_mean" or "batch_stats/bn/mean" are statistics.
       run_id: names the training job; no other job may use it. Default: WEIGHTMESH_RUN_ID, or the
         job's name from Slurm or torchrun.
       replica_name: unique in the run. Default: the host's name and LOCAL_RANK.
@@ -258,13 +261,13 @@ class Mesh:
             if earlier._weights.tensors != self._weights.tensors:
                 raise RuntimeError(
                     f"this process has another Mesh in run {self.run_id}, with another model: call its "
-                    "leave() first, or give each model a run_id of its own"
+                    "leave() first, or give one Mesh all models, as a list or a dict"
                 )
             _log.warning("an earlier Mesh of this process leaves run %s for the new one", self.run_id)
             earlier.leave()
             earlier._why_left = (
                 f"a later Mesh of this process has taken this one's place in run {self.run_id}: use that "
-                "one, or give each model a run_id of its own"
+                "one, or give one Mesh all models, as a list or a dict"
             )
         _meshes[key] = self
 
@@ -423,24 +426,23 @@ class Mesh:
 
 
 def _read_weights(model, frozen, group, master_weights, local):
-    if isinstance(model, Mapping):
-        if master_weights is not None or local:
-            raise TypeError("master_weights and local are for a torch.nn.Module, not for NumPy arrays")
-        if group is not None:
-            raise TypeError("a group needs a torch.nn.Module as its model, not NumPy arrays")
+    is_tree = isinstance(model, CONTAINERS)
+    if is_tree and not any(hasattr(leaf, "named_parameters") or is_tensor(leaf) for leaf in flatten(model).values()):
+        if master_weights is not None or local or group is not None:
+            raise TypeError("master_weights, local and group are for a torch.nn.Module, not for NumPy arrays")
         return ArrayWeights(model)
-    if hasattr(model, "named_parameters"):
-        from ._model.group_module import GroupWeights  # these need PyTorch
-        from ._model.module import ModuleWeights, unwrap
-        from ._model.sharded_module import ShardWeights, is_sharded
+    if not is_tree and not hasattr(model, "named_parameters"):
+        raise TypeError(
+            f"the model is a {type(model).__name__}; Mesh takes a torch.nn.Module, or lists and "
+            "dictionaries of modules or of NumPy arrays"
+        )
+    from ._model.group_module import GroupWeights  # these need PyTorch
+    from ._model.module import ModuleWeights, unwrap
+    from ._model.sharded_module import ShardWeights, is_sharded
 
-        module = unwrap(model, group is not None)
-        if is_sharded(module):
-            return ShardWeights(module, frozen, master_weights, local, group)
-        if group is not None:
-            return GroupWeights(module, frozen, master_weights, local, group)
-        return ModuleWeights(module, frozen, master_weights, local)
-    raise TypeError(
-        f"the model is a {type(model).__name__}; Mesh takes a torch.nn.Module, or a mapping from "
-        "names to NumPy arrays"
-    )
+    module = unwrap(model, group is not None)
+    if is_sharded(module):
+        return ShardWeights(module, frozen, master_weights, local, group)
+    if group is not None:
+        return GroupWeights(module, frozen, master_weights, local, group)
+    return ModuleWeights(module, frozen, master_weights, local)

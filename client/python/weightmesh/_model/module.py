@@ -15,6 +15,7 @@ from .copies import make_copy
 from .layout import memory_order
 from .mapped import move_mapped
 from .optimizers import Optimizers
+from .trees import CONTAINERS, children
 from .undoing import Undoing
 from .unmixed import list_names, matches, read_values, tell_of_bytes, write_values
 from .weights import Tensor, Weights
@@ -319,7 +320,21 @@ class _Checkpoints:
 
 
 def unwrap(module, in_group):
-    """The user's own module, without wrappers, which rename the parameters."""
+    """The user's own module, without wrappers, which rename the parameters. Several modules and
+    tensors become one module, with the names that a ModuleDict or a ModuleList would give them."""
+    if isinstance(module, CONTAINERS):
+        whole = torch.nn.Module()
+        for name, part in children(module):
+            if isinstance(part, (torch.nn.Module, *CONTAINERS)):
+                whole.add_module(name, unwrap(part, in_group))
+            elif torch.is_tensor(part) and part.is_leaf and "." not in name:
+                whole._parameters[name] = part  # a Parameter would be another object than the optimizer's
+            else:
+                raise TypeError(
+                    f"the model's part {name} is a {type(part).__name__}. Give Mesh only modules and the "
+                    "tensors that an optimizer trains, under names without a dot"
+                )
+        return whole
     if isinstance(module, torch.nn.parallel.DistributedDataParallel):
         if not in_group:
             raise TypeError(
