@@ -299,8 +299,7 @@ class Mesh:
 
     def _count_step(self, loss):
         self._state.watch()
-        if self._weights.optimizers is not None:
-            self._weights.optimizers.watch()
+        self._weights.watch()
         return self._training.step(loss, self._stop)
 
     def until(self, stop: int) -> Iterator[int]:
@@ -333,7 +332,7 @@ class Mesh:
 
     def _agree(self, epsilon, timeout, saves):
         stop = self._reached if self._stop is None else self._steps
-        self._act(lambda: self._weights.ranks.on_all(lambda: None))  # carries a rank's wish to stop
+        self._act(lambda: self._weights.ranks.on_all(self._weights.look_outside))  # this also carries a wish to stop
         return self._act(lambda: self._training.agree(epsilon, timeout, stop, saves))
 
     def save(self, path: str | os.PathLike, average: bool = True) -> bool:

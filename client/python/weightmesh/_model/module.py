@@ -15,6 +15,7 @@ from .copies import make_copy
 from .layout import memory_order
 from .mapped import move_mapped
 from .optimizers import Optimizers
+from .outside import Outside
 from .trees import CONTAINERS, children
 from .undoing import Undoing
 from .unmixed import list_names, matches, read_values, tell_of_bytes, write_values
@@ -49,7 +50,7 @@ class ModuleWeights(Weights):
                 raise ValueError(f"local names {pattern!r}, and the model has no such tensor or submodule")
         self.optimizers = Optimizers(module, master_weights is not None)
         self._find_master = master_weights
-        self._undoing = Undoing()
+        self._undoing, self._outside, self._steps = Undoing(), Outside(module), 0
         self._checkpoints = _Checkpoints()
         self._hooks = []
         self._includes_frozen = frozen
@@ -88,18 +89,11 @@ class ModuleWeights(Weights):
         # What _has_changed compares: the size of the dictionaries of all submodules, and their values.
         self._dictionaries = []
         members = []
-        self._local = {}  # buffers that are not mixed, with their versions
-        for path, module in self._module.named_modules():
+        for module in self._module.modules():
             for dictionary in (module._parameters, module._modules):
                 self._dictionaries.append(dictionary)
                 members += [(dictionary, *item) for item in dictionary.items()]
-            for name, value in module._buffers.items():
-                if name in _STATISTICS:
-                    members.append((module._buffers, name, value))
-                elif matches(f"{path}.{name}".lstrip("."), self._patterns):
-                    continue
-                elif value is not None and value.is_floating_point() and not value.is_inference():
-                    self._local[f"{path}.{name}"] = module._buffers, name, value, value._version
+            members += [(module._buffers, *item) for item in module._buffers.items() if item[0] in _STATISTICS]
         self._size = sum(map(len, self._dictionaries))
         self._members = list(zip(*members))
         self._places = None
@@ -165,6 +159,12 @@ class ModuleWeights(Weights):
 
     def untraced(self, function):
         return torch.compiler.disable(function) if hasattr(torch, "compiler") else function
+
+    def watch(self):
+        self._steps += 1
+        self.optimizers.watch(self._steps)
+        if self._steps & (self._steps - 1) == 0:  # a look takes time, so looks get rarer
+            self.look_outside()
 
     def _fill(self, addresses):
         if self._has_changed():
@@ -258,12 +258,12 @@ class ModuleWeights(Weights):
             self.load()
 
     def note_buffers(self):
-        now = {path: (buffers, name, buffers.get(name)) for path, (buffers, name, *_) in self._local.items()}
-        self._local = {
-            path: (*place, place[2]._version)
-            for path, place in now.items()
-            if place[2] is not None and not place[2].is_inference()
-        }
+        self._outside.note(self.unmixed())
+
+    def look_outside(self):
+        self._outside.look_at_model(self.unmixed())
+        if self._find_master is None:  # otherwise an optimizer may hold the copies in any form
+            self._outside.look_at_optimizers(self.optimizers.all_parameters())
 
     # --- for local steps ---
 
@@ -293,21 +293,6 @@ class ModuleWeights(Weights):
             self._copies[k].store()
         self._undoing.after_mix()
         self._tell_autograd()
-        changed = [
-            path
-            for path, (buffers, name, value, version) in self._local.items()
-            if buffers.get(name) is not value or value._version != version
-        ]
-        shared = self.unmixed() if changed else ()
-        for path in changed:
-            del self._local[path]
-            if path.lstrip(".") in shared:
-                _log.warning(
-                    "the buffer %s changes during training and is not mixed: a consensus gives all "
-                    "replicas that of one. If it is a running statistic, call it running_mean or "
-                    "running_var. If each replica is to keep its own, name it in `local`",
-                    path.lstrip("."),
-                )
 
 
 class _Checkpoints:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import gc
 import logging
-from typing import Any
+import weakref
+from typing import Any, Iterable
 
 import torch
 
@@ -25,16 +26,20 @@ class Optimizers:
     def __init__(self, module: torch.nn.Module, has_masters: bool) -> None:
         self._module = module
         self._found: list[torch.optim.Optimizer] = []
-        self._steps = 0
+        self._of_process: list[weakref.ref[Any]] = []
         self._looks_for_copies = not has_masters
 
-    def watch(self) -> None:
-        """Call it in each step."""
-        self._steps += 1
-        if self._steps in _SEARCH_STEPS and not self._found:
-            self._found = _find(self._module)
-        if self._steps in _COPY_STEPS and self._looks_for_copies:
+    def watch(self, step: int) -> None:
+        """Call it in each step of this replica, counted from 1."""
+        if step in _SEARCH_STEPS and not self._found:
+            self._find()
+        if step in _COPY_STEPS and self._looks_for_copies:
             self._look_for_copies()
+
+    def all_parameters(self) -> list[torch.Tensor]:
+        """Also those of the optimizers that hold nothing of the model."""
+        alive = filter(None, (reference() for reference in self._of_process))
+        return [value for optimizer in alive for value in _parameters(optimizer)]
 
     def rate(self) -> float:
         """The first learning rate; 0 if there is none, or if to read it would wait for a GPU."""
@@ -78,22 +83,18 @@ class Optimizers:
                     )
                     return
 
+    def _find(self) -> None:
+        # isinstance would wake lazy modules and proxies.
+        kinds = {type(each) for each in gc.get_objects()}
+        kinds = {kind for kind in kinds if torch.optim.Optimizer in kind.__mro__}
+        found = [each for each in gc.get_objects() if type(each) in kinds] if kinds else []
+        own = set(map(id, self._module.parameters()))
+        self._found = [each for each in found if not own.isdisjoint(map(id, _parameters(each)))]
+        self._of_process = list(map(weakref.ref, found))
 
-def _find(module: torch.nn.Module) -> list[torch.optim.Optimizer]:
-    own = set(map(id, module.parameters()))
-    # isinstance would wake lazy modules and proxies.
-    kinds = {type(each) for each in gc.get_objects()}
-    kinds = {kind for kind in kinds if torch.optim.Optimizer in kind.__mro__}
-    found: list[Any] = [each for each in gc.get_objects() if type(each) in kinds] if kinds else []
-    return [
-        each
-        for each in found
-        if any(
-            id(value) in own
-            for group in vars(each).get("param_groups", ())
-            for value in group["params"]
-        )
-    ]
+
+def _parameters(optimizer: Any) -> Iterable[torch.Tensor]:
+    return (value for group in vars(optimizer).get("param_groups", ()) for value in group["params"])
 
 
 def _is_moment(name: object) -> bool:

@@ -198,6 +198,12 @@ class Weights:
     def note_buffers(self) -> None:
         """The mesh has set the buffers, so that is no change by the training."""
 
+    def watch(self) -> None:
+        """Call it in each step, before the exchange."""
+
+    def look_outside(self) -> None:
+        """Warns of what the training has changed and the mesh does not mix."""
+
     def untraced(self, function):
         """The function, hidden from a compiler that traces the trainer's code."""
         return function

@@ -59,7 +59,7 @@ class Packed:
             if isinstance(item, memoryview):
                 yield item
             else:
-                dense = item.cpu().resolve_conj().contiguous() if is_tensor(item) else item.ravel()
+                dense = _dense(item)
                 yield _memory(dense)
 
 
@@ -97,6 +97,16 @@ class _Reader:
         return array
 
 
+def fingerprint(value: Any, samples: int) -> int:
+    """Changes when the value does. It reads about so many elements of each array, evenly spread."""
+
+    def attach(array: Any) -> list[Any]:
+        sample = _dense(array.reshape(-1)[:: math.prod(array.shape) // samples | 1])
+        return [*array.shape, zlib.crc32(_memory(sample))]
+
+    return hash(json.dumps(encode(value, "a value", attach)))
+
+
 def _pack(name: str, value: Any, may_change: bool) -> list[Any]:
     arrays = []
 
@@ -116,6 +126,10 @@ def _part_of(name: str) -> int:
 
 def _size(item: Any) -> int:
     return int(item.numel() * item.element_size() if is_tensor(item) else item.nbytes)
+
+
+def _dense(array: Any) -> Any:
+    return array.cpu().resolve_conj().contiguous() if is_tensor(array) else array.ravel()
 
 
 def _memory(dense: Any) -> memoryview:

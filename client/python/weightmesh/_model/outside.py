@@ -1,0 +1,72 @@
+"""Notices what the training changes and the mesh does not mix. Such values drift apart."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from typing import Any, Iterable, Mapping
+
+import torch
+
+from .._state.encoding import is_plain_tensor
+from .._state.packing import fingerprint
+from .._state.values import local_part
+from .unmixed import list_names
+
+_log = logging.getLogger("weightmesh")
+
+# Training changes most elements of a parameter, but perhaps only one row of a buffer.
+_PARAMETER_SAMPLES, _BUFFER_SAMPLES = 2**12, 2**20
+# Those of all meshes of the process, by id.
+_modules: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
+
+
+class Outside:
+    """Compares values, because a change through `data` or NumPy leaves no other trace."""
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        self._module = _modules[id(module)] = module
+        self._unmixed: dict[str, int] = {}  # fingerprints
+        self._strangers: dict[int, int] = {}  # the same by id, of parameters that are in no mesh
+        self._told: set[str] = set()
+        self._has_told_strangers = False
+
+    def note(self, unmixed: Mapping[str, Any]) -> None:
+        """The mesh has set these values, so that is no change by the training."""
+        frozen = dict(self._module.named_parameters())
+        self._unmixed = {
+            name: fingerprint(value, _PARAMETER_SAMPLES if name in frozen else _BUFFER_SAMPLES)
+            for name, value in unmixed.items()
+            if name not in self._told and not name.endswith("num_batches_tracked")
+        }
+
+    def look_at_model(self, unmixed: Mapping[str, Any]) -> None:
+        before = self._unmixed
+        self.note(unmixed)
+        changed = [name for name, now in self._unmixed.items() if now != before.get(name)]
+        self._told.update(changed)
+        if changed:
+            _log.warning(
+                "the training changes %s, which is not mixed: a consensus gives all replicas that "
+                "of one. Call a running statistic running_mean or running_var. For a parameter "
+                "without a gradient pass frozen=True. Name in `local` what each replica is to keep",
+                list_names(changed),
+            )
+
+    def look_at_optimizers(self, trained: Iterable[torch.Tensor]) -> None:
+        """`trained` has the parameters of all optimizers of the process. Some may be out of use."""
+        modules = [reference() for reference in _modules.valuerefs()]
+        known = {id(value) for each in modules if each is not None for value in each.parameters()}
+        found = {id(x): x for x in trained if id(x) not in known and is_plain_tensor(local_part(x))}
+        before = self._strangers
+        self._strangers = {k: fingerprint(x, _PARAMETER_SAMPLES) for k, x in found.items()}
+        changed = [found[k] for k, now in self._strangers.items() if now != before.get(k, now)]
+        if changed and not self._has_told_strangers:
+            self._has_told_strangers = True
+            _log.warning(
+                "an optimizer trains tensors that are in no Mesh (%d, the first of shape %s), so "
+                "they are neither mixed nor saved. Give Mesh all modules and trained tensors, as a "
+                "list or a dict. If they are float32 copies of the model, give it master_weights",
+                len(changed),
+                tuple(changed[0].shape),
+            )
