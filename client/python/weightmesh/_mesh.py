@@ -284,6 +284,8 @@ class Mesh:
     def step(self, loss=None) -> Round:
         """Call it after each optimizer step: publishes the weights, and mixes those that arrived.
 
+        Of several optimizers, call it once after the last one.
+
         With local_steps most calls do nothing, and return Round 0. So do calls in overlap and async
         while the last round is still on its way. `loss` is the step's training loss, a number or a
         tensor with one element. It tells when local steps can begin.

@@ -1,4 +1,7 @@
-"""float32 copies of the tensors on which the library cannot work itself."""
+"""float32 copies of the tensors on which the library cannot work itself.
+
+They write through `data`, so a tensor keeps its version: ModuleWeights decides what autograd learns.
+"""
 from __future__ import annotations
 
 import torch
@@ -25,7 +28,7 @@ class _Gathered:
     """A tensor with gaps between its elements, or an unaligned one that cannot move."""
 
     def __init__(self, tensor, device):
-        self._tensor = tensor.detach()
+        self._tensor = tensor.data
         self.copy = _like(tensor).to(device)
 
     def load(self):
@@ -59,7 +62,7 @@ class _Widened:
     """A float64 tensor. Only the change goes through float32, so it keeps its own digits."""
 
     def __init__(self, tensor):
-        self._tensor = tensor.detach()
+        self._tensor = tensor.data
         self.copy = _like(tensor)
         self._before = _like(tensor)
 
@@ -82,8 +85,8 @@ class _Mastered:
                 f"master_weights gave {master.dtype} of shape {tuple(master.shape)} for a parameter of "
                 f"shape {tuple(tensor.shape)}; it must give float32 of the parameter's shape"
             )
-        self._tensor = tensor.detach()
-        self._master = master.detach()
+        self._tensor = tensor.data
+        self._master = master.data
         is_alike = master.device == tensor.device and master.stride() == tensor.stride()
         is_usable = is_alike and is_dense(master) and is_aligned(master)
         self.copy = self._master if is_usable else _like(tensor)

@@ -45,7 +45,7 @@ class GroupWeights(ModuleWeights):
         whole = [(k, 0, 0) for k in range(len(self._values))]
         views = []
         for k, begin, end in whole if self.written is None else self.ranks.on_first(self._parts):
-            value = self._values[k].detach()
+            value = self._values[k].data
             if end:
                 views.append(value.as_strided([value.numel()], [1])[begin:end])
             else:

@@ -206,7 +206,7 @@ class ModuleWeights(Weights):
             self._copies[k].load()
 
     def _value(self, k):
-        return self._copies[k].copy if k in self._copies else self._values[k].detach()
+        return self._copies[k].copy if k in self._copies else self._values[k].data
 
     def _place(self, k: int, value: torch.Tensor, master: torch.Tensor | None) -> None:
         """Decides whether the library can work on the tensor itself, or needs a copy of it."""
@@ -292,7 +292,9 @@ class ModuleWeights(Weights):
         for k in stored:
             self._copies[k].store()
         self._undoing.after_mix()
-        self._tell_autograd()
+        # In a GAN the generator's backward pass follows the other optimizer's step, and so this one.
+        if not self.optimizers.are_several:
+            self._tell_autograd()
 
 
 class _Checkpoints:

@@ -16,6 +16,8 @@ _log = logging.getLogger("weightmesh")
 # The steps of a replica after which it looks for optimizers, and for copies of the weights in them.
 _SEARCH_STEPS = (1, 64)
 _COPY_STEPS = (1, 8, 64, 512)
+# So many steps show whether the trainer calls the mesh after each of several optimizers.
+_TURN_STEPS = 128
 # State that is known to be no copy of the weights which the optimizer writes back.
 _MOMENTS = ("avg", "momentum", "sum", "acc_delta", "exp_inf", "grad", "ax")
 
@@ -28,6 +30,9 @@ class Optimizers:
         self._found: list[torch.optim.Optimizer] = []
         self._of_process: list[weakref.ref[Any]] = []
         self._looks_for_copies = not has_masters
+        self.are_several = False  # and they hold different parameters
+        self._versions: list[int] = []  # of their parameters, in the last step
+        self._movers: set[int] | None = set()  # those that had moved then; None: the user is told
 
     def watch(self, step: int) -> None:
         """Call it in each step of this replica, counted from 1."""
@@ -35,6 +40,8 @@ class Optimizers:
             self._find()
         if step in _COPY_STEPS and self._looks_for_copies:
             self._look_for_copies()
+        if self.are_several and step <= _TURN_STEPS:
+            self._look_for_turns()
 
     def all_parameters(self) -> list[torch.Tensor]:
         """Also those of the optimizers that hold nothing of the model."""
@@ -83,6 +90,20 @@ class Optimizers:
                     )
                     return
 
+    def _look_for_turns(self) -> None:
+        before, moved_before = self._versions, self._movers
+        if moved_before is None:
+            return
+        self._versions = [sum(value._version for value in _parameters(x)) for x in self._found]
+        self._movers = {k for k, version in enumerate(before) if version != self._versions[k]}
+        if moved_before and self._movers and moved_before.isdisjoint(self._movers):
+            self._movers = None
+            _log.warning(
+                "mesh.step() follows each of several optimizers. Each call counts as a step, and "
+                "changes all weights, also between a forward pass and its backward pass. Call it "
+                "once, after the last optimizer"
+            )
+
     def _find(self) -> None:
         # isinstance would wake lazy modules and proxies.
         kinds = {type(each) for each in gc.get_objects()}
@@ -90,6 +111,7 @@ class Optimizers:
         found = [each for each in gc.get_objects() if type(each) in kinds] if kinds else []
         own = set(map(id, self._module.parameters()))
         self._found = [each for each in found if not own.isdisjoint(map(id, _parameters(each)))]
+        self.are_several = len({frozenset(map(id, _parameters(x))) for x in self._found}) > 1
         self._of_process = list(map(weakref.ref, found))
 
 

@@ -66,7 +66,7 @@ class ShardWeights(ModuleWeights):
     def store(self):
         super().store()
         whole = [*map(local_part, self._whole), *self._masters(self._whole)]
-        self.ranks.broadcast([value.detach() for value in whole if value is not None])
+        self.ranks.broadcast([value.data for value in whole if value is not None])
         self.wait()  # FSDP's next gather may wait only for an event from before these writes
 
 
