@@ -7,7 +7,8 @@ weightmesh_python_tests(
   ALL huge_state sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
-  CI chaos checkpoint_module encoding examples group launcher_torchrun master_weights module outer_step_torch outside pitfalls several_models sickness streaming_torch training whole_state
+  CI chaos checkpoint_module encoding examples group launcher_torchrun master_weights module outer_step_torch outside pitfalls
+     replaced_weights several_models sickness streaming_torch training whole_state
   ALL chaos_accuracy
   NEEDS module:numpy module:torch)
 # FSDP2

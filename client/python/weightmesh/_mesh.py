@@ -75,7 +75,8 @@ class Mesh:
         random generators out, or it would read the same batches as another replica: see `seed`.
       resume: the path of a checkpoint from `save`. It gives the model, `state` and the step. A missing
         file means a first start, and a damaged one raises ValueError.
-      start_step: for checkpoints of another kind: their step. Load the model and `state` first.
+      start_step: for checkpoints of another kind: their step, and 0 for a new model. Load the model and
+        `state` first. Without it a trained model counts as new, and another replica's may replace it.
       master_weights: for an optimizer that keeps float32 copies of half-precision parameters: a
         function that returns the copy of a parameter, or None while it has none.
       group: a torch.distributed.ProcessGroup whose ranks are one replica, such as the processes of
@@ -151,7 +152,7 @@ class Mesh:
         replicas_min: int | None = None,
         init: str = "first",
         state: Mapping | None = None,
-        start_step: int = 0,
+        start_step: int | None = None,
         master_weights: Callable | None = None,
         group=None,
         frozen: bool = False,
@@ -183,6 +184,7 @@ class Mesh:
         allow_different_init: int | None = None,
     ):
         options = library_options(locals())
+        self._knows_step, start_step = start_step is not None or resume is not None, start_step or 0
         if int(start_step) != start_step or not 0 <= start_step < STEP_MAX // 2:
             raise ValueError(f"start_step is {start_step!r}; it must be a whole number from 0 to 2**46")
         self.status = "new"
@@ -251,7 +253,7 @@ class Mesh:
         self._handover = handover = Handover(self._replica.options, self._weights, self._state)
         self._waiting.prepare_join = handover.prepare_join
         self._training = Training(self._replica, self._weights, self._state, handover, course, outer, Symptoms(options))
-        self._training.enter(self._steps, self._record)
+        self._training.enter(self._steps, self._record, self._knows_step)
 
     def _succeed(self, socket_path):
         """Takes the place of this thread's earlier Mesh of the same names."""

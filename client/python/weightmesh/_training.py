@@ -8,6 +8,7 @@ from ._native import library as _library
 from ._native.course import ALREADY_EQUAL, MISSED, Course, Kind, Told
 from ._outer_optimizer import OuterOptimizer
 from ._state.handover import read_blob
+from ._state.packing import fingerprint
 from ._rates import Rates
 from ._native.replica import Result
 from ._native.retry import Setback, Tries
@@ -20,6 +21,8 @@ _NO_EXCHANGE = Result(True)
 _SHARE_SECONDS = 0.5
 # After two steps the state knows which schedulers count steps. So these are always shared.
 _FIRST_SHARES = 3
+# So many elements of each tensor show whether an entry has replaced the weights.
+_SAMPLES = 4096
 
 
 class Training:
@@ -51,14 +54,18 @@ class Training:
             weights.watch_checkpoints()
         course.fetch_records = lambda: replica.on_all(lambda: read_blob(replica.fetch()))
 
-    def enter(self, step: int, record: Told | None = None) -> None:
-        """`record`: of the course, from the checkpoint of `step`."""
+    def enter(self, step: int, record: Told | None, knows_step: bool) -> None:
+        """`record`: of the course, from the checkpoint of `step`. `knows_step`: the script has told
+        the step or named a checkpoint, so 0 means a new model."""
         self.progress.tell(Kind.RESUME, record, step=step)
         tries = Tries(Setback.FOUNDER_LOST)
         while True:
             with self._weights.lent():
                 self._weights.hide_infinities()
+                before = fingerprint(self._weights.all(), _SAMPLES)
                 result = self._replica.enter(self.progress)
+                if step in (0, result.step) and fingerprint(self._weights.all(), _SAMPLES) != before:
+                    self._tell_replaced(step, result.step, is_new=knows_step and not step)
             try:
                 record = self._replica.on_all(lambda: self._start(result, record))[0]
                 break
@@ -75,6 +82,17 @@ class Training:
         self._share(in_step=False)
         while self.progress.plan.is_round_due:  # a replica that has joined hears the step that way
             self._exchange(in_step=False, stop=None)
+
+    def _tell_replaced(self, own_step: int, step: int, is_new: bool) -> None:
+        optimizers = self._weights.optimizers
+        taken = 0 if is_new or optimizers is None else optimizers.steps_taken()
+        text = f"this replica came with step {own_step}, and another's weights of step {step} have replaced its own"
+        if own_step:
+            text += '. With init="own" the replicas of one step keep theirs'
+        else:
+            text += f", although its optimizer has taken {taken} steps" if taken else ", which is right for a new model"
+            text += ". Give Mesh start_step, so that the most trained weights win: a checkpoint's step, or else 0"
+        _log.log(logging.INFO if is_new else logging.WARNING, "%s", text)
 
     def _start(self, result: Result, record: Told | None) -> Told | None:
         """Returns the record that belongs to the founders' weights."""

@@ -48,6 +48,13 @@ class Optimizers:
         alive = filter(None, (reference() for reference in self._of_process))
         return [value for optimizer in alive for value in _parameters(optimizer)]
 
+    def steps_taken(self) -> int:
+        """By their own count, if they have one."""
+        self._find()
+        found, self._found = self._found, []  # the trainer may make more before its first step
+        states = [state for optimizer in found for state in optimizer.state.values()]
+        return max((int(x.get("step", 0)) for x in states if isinstance(x, dict)), default=0)
+
     def rate(self) -> float:
         """The first learning rate; 0 if there is none, or if to read it would wait for a GPU."""
         rates = [optimizer.param_groups[0].get("lr") for optimizer in self._found]
