@@ -57,6 +57,23 @@ class Shards(GroupsTest):
 
         self.assertEqual(self.run_groups(work, groups=1), [[{"warm_up": 1000}] * 2])
 
+    def test_each_replica_of_one_world_saves_and_resumes_or_names_the_release_that_can(self):
+        def work(group, rank):
+            devices = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replica", "shard"))["shard"]
+            saved, fresh = (fully_shard(network(x, 3), mesh=devices) for x in (rank // 2, -1))
+            path = self.folder / str(rank // 2)
+            save = mock.Mock(wraps=_checkpoint_shards.save)
+            with mock.patch.object(_checkpoint_shards, "save", save):
+                write_checkpoint(path, saved, 1, {}, "run", 0.0)
+            self.assertIsNot(save.call_args.kwargs["process_group"], devices.get_group())
+            with mock.patch.object(torch, "__version__", "2.6.0"):
+                if rank >= 2:
+                    self.assertRaisesRegex(ValueError, "install 2.7", read_checkpoint, path, fresh)
+            read_checkpoint(path, fresh)
+            return values(fresh)
+
+        self.assertEqual(self.run_groups(work, groups=1, workers=4), [[{0}, {0}, {1}, {1}]])
+
     def test_a_fresh_optimizer_trains_on_like_the_saved_one(self):
         def learn(model, optimizer):
             optimizer.zero_grad()

@@ -74,7 +74,8 @@ class Mesh:
         optimizer and its scheduler. A replica that takes over weights gets their state, too. Leave
         random generators out, or it would read the same batches as another replica: see `seed`.
       resume: the path of a checkpoint from `save`. It gives the model, `state` and the step. A missing
-        file means a first start, and a damaged one raises ValueError.
+        file means a first start, and a damaged one raises ValueError. Resume only from files that you
+        trust: before PyTorch 2.10 a crafted one can corrupt memory.
       start_step: for checkpoints of another kind: their step, and 0 for a new model. Load the model and
         `state` first. Without it a trained model counts as new, and another replica's may replace it.
       master_weights: for an optimizer that keeps float32 copies of half-precision parameters: a

@@ -43,6 +43,8 @@ _METADATA = ".metadata"
 _READ_BYTES = 1 << 22
 # Another replica may replace the folder while this one reads it.
 _READ_ATTEMPTS_MAX = 5
+# Before this release torch.distributed.checkpoint takes the world's rank 0 for the group's.
+_SUBGROUPS_FROM = (2, 7)
 
 
 class ShardFolder:
@@ -55,8 +57,14 @@ class ShardFolder:
         self._weights = module.state_dict()
         shards = (value for value in self._weights.values() if isinstance(value, dtensor.DTensor))
         self._devices = next(shards).device_mesh
-        self._group = self._devices.get_group()
-        self._ranks = ProcessGroupRanks(self._group)
+        self._ranks = ProcessGroupRanks(self._devices.get_group())
+        self._group = self._ranks.gloo  # the ranks send each other objects
+        is_too_old = tuple(map(int, torch.__version__.split(".")[:2])) < _SUBGROUPS_FROM
+        if is_too_old and torch.distributed.get_global_rank(self._group, 0) != 0:
+            raise ValueError(
+                f"PyTorch {torch.__version__} cannot save or load the shards of a group without "
+                "rank 0: install 2.7 or later, or start a torchrun for each replica"
+            )
 
     def write(self, path: Path, header: Header, rest: Checkpoint, since: float) -> bool:
         path = Path(os.path.realpath(path.parent), path.name)
