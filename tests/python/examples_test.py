@@ -57,6 +57,12 @@ class Examples(unittest.TestCase):
         self.assertAlmostEqual(first, second, delta=0.0015)
         self.assertLess(first, 3.5)
 
+    @needs("module:jax")
+    def test_jax(self):
+        first, second = re.findall(r"600 steps, test loss (\d\.\d{4})", " ".join(run("with_jax.py")))
+        self.assertEqual(first, second)
+        self.assertLess(float(first), 0.1)  # guessing gives 0.44
+
     @needs("module:lightning")
     def test_lightning(self):
         self.run_callback("lightning")
