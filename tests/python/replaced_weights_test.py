@@ -12,7 +12,7 @@ CURE = "have replaced its own.*Give Mesh start_step"
 
 
 def linear(value):
-    model = torch.nn.Linear(2, 2, bias=False)
+    model = torch.nn.Linear(40, 40, bias=False)
     torch.nn.init.constant_(model.weight, value)
     return model
 
