@@ -10,6 +10,7 @@ import zlib
 from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
 from ._model.arrays import ArrayWeights
+from ._model.trees import CONTAINERS, flatten
 from ._checkpoint.format import read_checkpoint, write_checkpoint
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST
@@ -18,6 +19,7 @@ from ._outer_optimizer import OuterOptimizer
 from ._native.course import STEP_MAX, Course, Mark
 from ._native.replica import Replica
 from ._state.parts import State
+from ._state.values import is_tensor
 from ._symptoms import Symptoms
 from ._training import Training
 from ._native.waiting import Waiting
@@ -54,9 +56,10 @@ class Mesh:
         mesh.leave()
 
     Args:
-      model: a torch.nn.Module, or a mapping from names to float32 NumPy arrays. The mesh changes it
-        in place. If it is sharded by FSDP2, all of its ranks make the Mesh, and are one replica. Arrays
-        with names such as "bn.running_var", "moving_mean" or "batch_stats/bn/mean" are statistics.
+      model: a torch.nn.Module; a list or a dict of modules and of tensors that are trained; or nested
+        dicts, lists and tuples of float32 NumPy arrays. The mesh changes it in place. If it is sharded by
+        FSDP2, all of its ranks make the Mesh, and are one replica. Arrays with paths such as
+        "bn.running_var", "moving_mean" or "batch_stats/bn/mean" are statistics.
       run_id: names the training job; no other job may use it. Default: WEIGHTMESH_RUN_ID, or the
         job's name from Slurm or torchrun.
       replica_name: unique in the run. Default: the host's name and LOCAL_RANK.
@@ -71,8 +74,10 @@ class Mesh:
         optimizer and its scheduler. A replica that takes over weights gets their state, too. Leave
         random generators out, or it would read the same batches as another replica: see `seed`.
       resume: the path of a checkpoint from `save`. It gives the model, `state` and the step. A missing
-        file means a first start, and a damaged one raises ValueError.
-      start_step: for checkpoints of another kind: their step. Load the model and `state` first.
+        file means a first start, and a damaged one raises ValueError. Resume only from files that you
+        trust: before PyTorch 2.10 a crafted one can corrupt memory.
+      start_step: for checkpoints of another kind: their step, and 0 for a new model. Load the model and
+        `state` first. Without it a trained model counts as new, and another replica's may replace it.
       master_weights: for an optimizer that keeps float32 copies of half-precision parameters: a
         function that returns the copy of a parameter, or None while it has none.
       group: a torch.distributed.ProcessGroup whose ranks are one replica, such as the processes of
@@ -148,7 +153,7 @@ class Mesh:
         replicas_min: int | None = None,
         init: str = "first",
         state: Mapping | None = None,
-        start_step: int = 0,
+        start_step: int | None = None,
         master_weights: Callable | None = None,
         group=None,
         frozen: bool = False,
@@ -180,6 +185,7 @@ class Mesh:
         allow_different_init: int | None = None,
     ):
         options = library_options(locals())
+        self._knows_step, start_step = start_step is not None or resume is not None, start_step or 0
         if int(start_step) != start_step or not 0 <= start_step < STEP_MAX // 2:
             raise ValueError(f"start_step is {start_step!r}; it must be a whole number from 0 to 2**46")
         self.status = "new"
@@ -248,7 +254,7 @@ class Mesh:
         self._handover = handover = Handover(self._replica.options, self._weights, self._state)
         self._waiting.prepare_join = handover.prepare_join
         self._training = Training(self._replica, self._weights, self._state, handover, course, outer, Symptoms(options))
-        self._training.enter(self._steps, self._record)
+        self._training.enter(self._steps, self._record, self._knows_step)
 
     def _succeed(self, socket_path):
         """Takes the place of this thread's earlier Mesh of the same names."""
@@ -258,13 +264,13 @@ class Mesh:
             if earlier._weights.tensors != self._weights.tensors:
                 raise RuntimeError(
                     f"this process has another Mesh in run {self.run_id}, with another model: call its "
-                    "leave() first, or give each model a run_id of its own"
+                    "leave() first, or give one Mesh all models, as a list or a dict"
                 )
             _log.warning("an earlier Mesh of this process leaves run %s for the new one", self.run_id)
             earlier.leave()
             earlier._why_left = (
                 f"a later Mesh of this process has taken this one's place in run {self.run_id}: use that "
-                "one, or give each model a run_id of its own"
+                "one, or give one Mesh all models, as a list or a dict"
             )
         _meshes[key] = self
 
@@ -281,6 +287,8 @@ class Mesh:
     def step(self, loss=None) -> Round:
         """Call it after each optimizer step: publishes the weights, and mixes those that arrived.
 
+        Of several optimizers, call it once after the last one.
+
         With local_steps most calls do nothing, and return Round 0. So do calls in overlap and async
         while the last round is still on its way. `loss` is the step's training loss, a number or a
         tensor with one element. It tells when local steps can begin.
@@ -296,8 +304,7 @@ class Mesh:
 
     def _count_step(self, loss):
         self._state.watch()
-        if self._weights.optimizers is not None:
-            self._weights.optimizers.watch()
+        self._weights.watch()
         return self._training.step(loss, self._stop)
 
     def until(self, stop: int) -> Iterator[int]:
@@ -330,7 +337,7 @@ class Mesh:
 
     def _agree(self, epsilon, timeout, saves):
         stop = self._reached if self._stop is None else self._steps
-        self._act(lambda: self._weights.ranks.on_all(lambda: None))  # carries a rank's wish to stop
+        self._act(lambda: self._weights.ranks.on_all(self._weights.look_outside))  # this also carries a wish to stop
         return self._act(lambda: self._training.agree(epsilon, timeout, stop, saves))
 
     def save(self, path: str | os.PathLike, average: bool = True) -> bool:
@@ -423,24 +430,23 @@ class Mesh:
 
 
 def _read_weights(model, frozen, group, master_weights, local):
-    if isinstance(model, Mapping):
-        if master_weights is not None or local:
-            raise TypeError("master_weights and local are for a torch.nn.Module, not for NumPy arrays")
-        if group is not None:
-            raise TypeError("a group needs a torch.nn.Module as its model, not NumPy arrays")
+    is_tree = isinstance(model, CONTAINERS)
+    if is_tree and not any(hasattr(leaf, "named_parameters") or is_tensor(leaf) for leaf in flatten(model).values()):
+        if master_weights is not None or local or group is not None:
+            raise TypeError("master_weights, local and group are for a torch.nn.Module, not for NumPy arrays")
         return ArrayWeights(model)
-    if hasattr(model, "named_parameters"):
-        from ._model.group_module import GroupWeights  # these need PyTorch
-        from ._model.module import ModuleWeights, unwrap
-        from ._model.sharded_module import ShardWeights, is_sharded
+    if not is_tree and not hasattr(model, "named_parameters"):
+        raise TypeError(
+            f"the model is a {type(model).__name__}; Mesh takes a torch.nn.Module, or lists and "
+            "dictionaries of modules or of NumPy arrays"
+        )
+    from ._model.group_module import GroupWeights  # these need PyTorch
+    from ._model.module import ModuleWeights, unwrap
+    from ._model.sharded_module import ShardWeights, is_sharded
 
-        module = unwrap(model, group is not None)
-        if is_sharded(module):
-            return ShardWeights(module, frozen, master_weights, local, group)
-        if group is not None:
-            return GroupWeights(module, frozen, master_weights, local, group)
-        return ModuleWeights(module, frozen, master_weights, local)
-    raise TypeError(
-        f"the model is a {type(model).__name__}; Mesh takes a torch.nn.Module, or a mapping from "
-        "names to NumPy arrays"
-    )
+    module = unwrap(model, group is not None)
+    if is_sharded(module):
+        return ShardWeights(module, frozen, master_weights, local, group)
+    if group is not None:
+        return GroupWeights(module, frozen, master_weights, local, group)
+    return ModuleWeights(module, frozen, master_weights, local)

@@ -15,6 +15,8 @@ from .copies import make_copy
 from .layout import memory_order
 from .mapped import move_mapped
 from .optimizers import Optimizers
+from .outside import Outside
+from .trees import CONTAINERS, children
 from .undoing import Undoing
 from .unmixed import list_names, matches, read_values, tell_of_bytes, write_values
 from .weights import Tensor, Weights
@@ -48,7 +50,7 @@ class ModuleWeights(Weights):
                 raise ValueError(f"local names {pattern!r}, and the model has no such tensor or submodule")
         self.optimizers = Optimizers(module, master_weights is not None)
         self._find_master = master_weights
-        self._undoing = Undoing()
+        self._undoing, self._outside, self._steps = Undoing(), Outside(module), 0
         self._checkpoints = _Checkpoints()
         self._hooks = []
         self._includes_frozen = frozen
@@ -87,18 +89,11 @@ class ModuleWeights(Weights):
         # What _has_changed compares: the size of the dictionaries of all submodules, and their values.
         self._dictionaries = []
         members = []
-        self._local = {}  # buffers that are not mixed, with their versions
-        for path, module in self._module.named_modules():
+        for module in self._module.modules():
             for dictionary in (module._parameters, module._modules):
                 self._dictionaries.append(dictionary)
                 members += [(dictionary, *item) for item in dictionary.items()]
-            for name, value in module._buffers.items():
-                if name in _STATISTICS:
-                    members.append((module._buffers, name, value))
-                elif matches(f"{path}.{name}".lstrip("."), self._patterns):
-                    continue
-                elif value is not None and value.is_floating_point() and not value.is_inference():
-                    self._local[f"{path}.{name}"] = module._buffers, name, value, value._version
+            members += [(module._buffers, *item) for item in module._buffers.items() if item[0] in _STATISTICS]
         self._size = sum(map(len, self._dictionaries))
         self._members = list(zip(*members))
         self._places = None
@@ -165,6 +160,12 @@ class ModuleWeights(Weights):
     def untraced(self, function):
         return torch.compiler.disable(function) if hasattr(torch, "compiler") else function
 
+    def watch(self):
+        self._steps += 1
+        self.optimizers.watch(self._steps)
+        if self._steps & (self._steps - 1) == 0:  # a look takes time, so looks get rarer
+            self.look_outside()
+
     def _fill(self, addresses):
         if self._has_changed():
             self._read_again()
@@ -205,7 +206,7 @@ class ModuleWeights(Weights):
             self._copies[k].load()
 
     def _value(self, k):
-        return self._copies[k].copy if k in self._copies else self._values[k].detach()
+        return self._copies[k].copy if k in self._copies else self._values[k].data
 
     def _place(self, k: int, value: torch.Tensor, master: torch.Tensor | None) -> None:
         """Decides whether the library can work on the tensor itself, or needs a copy of it."""
@@ -257,12 +258,12 @@ class ModuleWeights(Weights):
             self.load()
 
     def note_buffers(self):
-        now = {path: (buffers, name, buffers.get(name)) for path, (buffers, name, *_) in self._local.items()}
-        self._local = {
-            path: (*place, place[2]._version)
-            for path, place in now.items()
-            if place[2] is not None and not place[2].is_inference()
-        }
+        self._outside.note(self.unmixed())
+
+    def look_outside(self):
+        self._outside.look_at_model(self.unmixed())
+        if self._find_master is None:  # otherwise an optimizer may hold the copies in any form
+            self._outside.look_at_optimizers(self.optimizers.all_parameters())
 
     # --- for local steps ---
 
@@ -291,22 +292,9 @@ class ModuleWeights(Weights):
         for k in stored:
             self._copies[k].store()
         self._undoing.after_mix()
-        self._tell_autograd()
-        changed = [
-            path
-            for path, (buffers, name, value, version) in self._local.items()
-            if buffers.get(name) is not value or value._version != version
-        ]
-        shared = self.unmixed() if changed else ()
-        for path in changed:
-            del self._local[path]
-            if path.lstrip(".") in shared:
-                _log.warning(
-                    "the buffer %s changes during training and is not mixed: a consensus gives all "
-                    "replicas that of one. If it is a running statistic, call it running_mean or "
-                    "running_var. If each replica is to keep its own, name it in `local`",
-                    path.lstrip("."),
-                )
+        # In a GAN the generator's backward pass follows the other optimizer's step, and so this one.
+        if not self.optimizers.are_several:
+            self._tell_autograd()
 
 
 class _Checkpoints:
@@ -319,7 +307,21 @@ class _Checkpoints:
 
 
 def unwrap(module, in_group):
-    """The user's own module, without wrappers, which rename the parameters."""
+    """The user's own module, without wrappers, which rename the parameters. Several modules and
+    tensors become one module, with the names that a ModuleDict or a ModuleList would give them."""
+    if isinstance(module, CONTAINERS):
+        whole = torch.nn.Module()
+        for name, part in children(module):
+            if isinstance(part, (torch.nn.Module, *CONTAINERS)):
+                whole.add_module(name, unwrap(part, in_group))
+            elif torch.is_tensor(part) and part.is_leaf and "." not in name:
+                whole._parameters[name] = part  # a Parameter would be another object than the optimizer's
+            else:
+                raise TypeError(
+                    f"the model's part {name} is a {type(part).__name__}. Give Mesh only modules and the "
+                    "tensors that an optimizer trains, under names without a dot"
+                )
+        return whole
     if isinstance(module, torch.nn.parallel.DistributedDataParallel):
         if not in_group:
             raise TypeError(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import gc
 import logging
-from typing import Any
+import weakref
+from typing import Any, Iterable
 
 import torch
 
@@ -15,6 +16,8 @@ _log = logging.getLogger("weightmesh")
 # The steps of a replica after which it looks for optimizers, and for copies of the weights in them.
 _SEARCH_STEPS = (1, 64)
 _COPY_STEPS = (1, 8, 64, 512)
+# So many steps show whether the trainer calls the mesh after each of several optimizers.
+_TURN_STEPS = 128
 # State that is known to be no copy of the weights which the optimizer writes back.
 _MOMENTS = ("avg", "momentum", "sum", "acc_delta", "exp_inf", "grad", "ax")
 
@@ -25,16 +28,32 @@ class Optimizers:
     def __init__(self, module: torch.nn.Module, has_masters: bool) -> None:
         self._module = module
         self._found: list[torch.optim.Optimizer] = []
-        self._steps = 0
+        self._of_process: list[weakref.ref[Any]] = []
         self._looks_for_copies = not has_masters
+        self.are_several = False  # and they hold different parameters
+        self._versions: list[int] = []  # of their parameters, in the last step
+        self._movers: set[int] | None = set()  # those that had moved then; None: the user is told
 
-    def watch(self) -> None:
-        """Call it in each step."""
-        self._steps += 1
-        if self._steps in _SEARCH_STEPS and not self._found:
-            self._found = _find(self._module)
-        if self._steps in _COPY_STEPS and self._looks_for_copies:
+    def watch(self, step: int) -> None:
+        """Call it in each step of this replica, counted from 1."""
+        if step in _SEARCH_STEPS and not self._found:
+            self._find()
+        if step in _COPY_STEPS and self._looks_for_copies:
             self._look_for_copies()
+        if self.are_several and step <= _TURN_STEPS:
+            self._look_for_turns()
+
+    def all_parameters(self) -> list[torch.Tensor]:
+        """Also those of the optimizers that hold nothing of the model."""
+        alive = filter(None, (reference() for reference in self._of_process))
+        return [value for optimizer in alive for value in _parameters(optimizer)]
+
+    def steps_taken(self) -> int:
+        """By their own count, if they have one."""
+        self._find()
+        found, self._found = self._found, []  # the trainer may make more before its first step
+        states = [state for optimizer in found for state in optimizer.state.values()]
+        return max((int(x.get("step", 0)) for x in states if isinstance(x, dict)), default=0)
 
     def rate(self) -> float:
         """The first learning rate; 0 if there is none, or if to read it would wait for a GPU."""
@@ -78,22 +97,33 @@ class Optimizers:
                     )
                     return
 
+    def _look_for_turns(self) -> None:
+        before, moved_before = self._versions, self._movers
+        if moved_before is None:
+            return
+        self._versions = [sum(value._version for value in _parameters(x)) for x in self._found]
+        self._movers = {k for k, version in enumerate(before) if version != self._versions[k]}
+        if moved_before and self._movers and moved_before.isdisjoint(self._movers):
+            self._movers = None
+            _log.warning(
+                "mesh.step() follows each of several optimizers. Each call counts as a step, and "
+                "changes all weights, also between a forward pass and its backward pass. Call it "
+                "once, after the last optimizer"
+            )
 
-def _find(module: torch.nn.Module) -> list[torch.optim.Optimizer]:
-    own = set(map(id, module.parameters()))
-    # isinstance would wake lazy modules and proxies.
-    kinds = {type(each) for each in gc.get_objects()}
-    kinds = {kind for kind in kinds if torch.optim.Optimizer in kind.__mro__}
-    found: list[Any] = [each for each in gc.get_objects() if type(each) in kinds] if kinds else []
-    return [
-        each
-        for each in found
-        if any(
-            id(value) in own
-            for group in vars(each).get("param_groups", ())
-            for value in group["params"]
-        )
-    ]
+    def _find(self) -> None:
+        # isinstance would wake lazy modules and proxies.
+        kinds = {type(each) for each in gc.get_objects()}
+        kinds = {kind for kind in kinds if torch.optim.Optimizer in kind.__mro__}
+        found = [each for each in gc.get_objects() if type(each) in kinds] if kinds else []
+        own = set(map(id, self._module.parameters()))
+        self._found = [each for each in found if not own.isdisjoint(map(id, _parameters(each)))]
+        self.are_several = len({frozenset(map(id, _parameters(x))) for x in self._found}) > 1
+        self._of_process = list(map(weakref.ref, found))
+
+
+def _parameters(optimizer: Any) -> Iterable[torch.Tensor]:
+    return (value for group in vars(optimizer).get("param_groups", ()) for value in group["params"])
 
 
 def _is_moment(name: object) -> bool:
