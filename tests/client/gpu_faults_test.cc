@@ -62,8 +62,26 @@ TEST_F(GpuFaultsTest, AModelOnTwoGpusIsRefused) {
 
 TEST_F(GpuFaultsTest, HostMemoryThatCannotBeLocked) {
   SetFaults("cuMemHostRegister:1=2");
-  EXPECT_EQ(trainer_.Attach(weights_), WEIGHTMESH_RESOURCES);
-  EXPECT_HAS(trainer_.message(), "raise its limit (in a container: --memory)");
+  trainer_.ExpectToTrain(weights_);
+  EXPECT_HAS(trainer_.warning, "WSL2");
+  EXPECT_HAS(trainer_.warning, "raise the trainer's limit (in a container: --memory)");
+  EXPECT_EQ(trainer_.Exchange(weights_), WEIGHTMESH_OK);
+  EXPECT_EQ(trainer_.warning, "");
+  trainer_.ExpectAll(2.5, weights_);
+}
+
+TEST_F(GpuFaultsTest, EachAllocationOnTheGpuMayFailWhileNothingCanBeLocked) {
+  for (int allocation = 1;; ++allocation) {
+    const std::string faults =
+        "cuMemHostRegister:1=2,cuMemAlloc:" + std::to_string(allocation) + "=2";
+    GpuTrainer trainer(gpu_);
+    SetFaults(faults.c_str());
+    const weightmesh_status status = trainer.Attach(weights_);
+    SetFaults("");
+    if (status == WEIGHTMESH_OK) break;
+    ASSERT_EQ(status, WEIGHTMESH_RESOURCES) << trainer.message();
+    EXPECT_HAS(trainer.message(), "attach before the trainer fills the GPU");
+  }
 }
 
 TEST_F(GpuFaultsTest, ADriverThatIsOlderThanTheKernelsIsNamed) {

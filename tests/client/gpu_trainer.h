@@ -48,7 +48,10 @@ class GpuTrainer {
   }
   weightmesh_status Exchange(const GpuWeights& weights) {
     return Pass(weights, [this](const weightmesh_weights* given) {
-      return weightmesh_exchange(handle_, given, nullptr);
+      weightmesh_round round = WEIGHTMESH_INIT(weightmesh_round);
+      const weightmesh_status status = weightmesh_exchange(handle_, given, &round);
+      warning = round.warning != nullptr ? round.warning : "";
+      return status;
     });
   }
   void Detach() {
@@ -83,6 +86,7 @@ class GpuTrainer {
 
   client::FakeDaemon daemon;
   weightmesh_options options = WEIGHTMESH_INIT(weightmesh_options);
+  std::string warning;  // of the last exchange
 
  private:
   static constexpr size_t kBytes = GpuWeights::kParameters * sizeof(float);

@@ -66,6 +66,15 @@ void AddRange(Range range) {
 
 void RemoveRange(uintptr_t begin) { Ranges().erase(begin); }
 
+size_t LockedBytes() {
+  size_t bytes = 0;
+  for (const auto& [begin, range] : Ranges()) {
+    if (range.kind == RangeKind::kHost || range.kind == RangeKind::kRegistered)
+      bytes += range.bytes;
+  }
+  return bytes;
+}
+
 uintptr_t ReserveGpuAddresses(size_t bytes, size_t alignment) {
   static uintptr_t next = Base() + kGuardBytes;
   const uintptr_t begin = (next + alignment - 1) / alignment * alignment;

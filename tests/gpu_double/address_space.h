@@ -44,6 +44,8 @@ bool RangesOverlap(uintptr_t begin, size_t bytes);
 // REQUIRES: it overlaps none.
 void AddRange(Range range);
 void RemoveRange(uintptr_t begin);
+// Of all page-locked host memory.
+size_t LockedBytes();
 
 // Reserves addresses of GPU memory, with a guard behind them. They are never used twice, so that a
 // use after free is seen. 0 if there are no more.

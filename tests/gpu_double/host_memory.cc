@@ -32,6 +32,11 @@ bool AreMapped(const Pages& pages) {
                    resident.data()) == 0;
 }
 
+// WSL2 has such a limit.
+bool MayLock(size_t bytes) {
+  return LockedBytes() + bytes <= static_cast<size_t>(NumberSetting("LOCKED", INT64_MAX));
+}
+
 }  // namespace
 
 extern "C" {
@@ -39,6 +44,7 @@ extern "C" {
 CUresult cuMemHostAlloc(void** address, size_t bytes, unsigned) {
   GPU_DOUBLE_UNSAFE_CALL(kContext)
   if (bytes == 0) return Misuse(CUDA_ERROR_INVALID_VALUE, "0 bytes");
+  if (!MayLock(bytes)) return CUDA_ERROR_OUT_OF_MEMORY;
   *address = ::mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
   if (*address == MAP_FAILED) return CUDA_ERROR_OUT_OF_MEMORY;
   AddRange({reinterpret_cast<uintptr_t>(*address), bytes, RangeKind::kHost, kAllGpus, kAllGpus,
@@ -86,6 +92,7 @@ CUresult cuMemHostRegister(void* address, size_t bytes, unsigned flags) {
   if (RangesOverlap(pages.begin, pages.count * kPageBytes)) {
     return Misuse(CUDA_ERROR_HOST_MEMORY_ALREADY_REGISTERED, "a page of it is registered already");
   }
+  if (!MayLock(bytes)) return CUDA_ERROR_OUT_OF_MEMORY;
   const uint32_t gpus = (flags & CU_MEMHOSTREGISTER_DEVICEMAP) == 0  ? 0
                         : (flags & CU_MEMHOSTREGISTER_PORTABLE) == 0 ? 1u << CurrentContext()->gpu
                                                                      : kAllGpus;

@@ -2,6 +2,8 @@
 #pragma once
 
 #include <cstddef>
+#include <memory>
+#include <new>
 #include <string>
 
 #include "client/src/gpu/gpu.h"
@@ -41,31 +43,34 @@ class GpuArray {
   CUdeviceptr address_ = 0;
 };
 
-// An array in page-locked host memory, which copies between host and GPU need.
+// An array in host memory. It is page-locked if the driver allows that: then copies are faster, and
+// kernels can reach it.
 template <typename Element>
 class PinnedArray {
  public:
   explicit PinnedArray(const Gpu* gpu) : gpu_(gpu) {}
   ~PinnedArray() {
-    if (elements_ == nullptr) return;
+    if (elements_ == nullptr || refusal_ != CUDA_SUCCESS) return;
     const Gpu::Current current(*gpu_);
     if (current.error() == CUDA_SUCCESS) gpu_->driver().MemFreeHost(elements_);
   }
   PinnedArray(const PinnedArray&) = delete;
   PinnedArray& operator=(const PinnedArray&) = delete;
 
+  // Call it once. RESOURCES if the host has no memory.
   Status Allocate(size_t count) {
     const Gpu::Current current(*gpu_);
     void* address = nullptr;
-    const CUresult result = gpu_->driver().MemHostAlloc(&address, count * sizeof(Element), 0);
-    if (result != CUDA_SUCCESS) {
-      return Resources("the CUDA driver gives no " + std::to_string(count * sizeof(Element)) +
-                       " bytes of page-locked memory: " + gpu_->driver().Describe(result) +
-                       "; raise the limits of the trainer on memory and on locked memory");
-    }
-    elements_ = static_cast<Element*>(address);
-    return {};
+    refusal_ = gpu_->driver().MemHostAlloc(&address, count * sizeof(Element), 0);
+    if (refusal_ != CUDA_SUCCESS) unlocked_.reset(new (std::nothrow) Element[count]);
+    elements_ = refusal_ == CUDA_SUCCESS ? static_cast<Element*>(address) : unlocked_.get();
+    if (elements_ != nullptr) return {};
+    return Resources("there are no " + std::to_string(count * sizeof(Element)) +
+                     " bytes of host memory: raise the trainer's limit on memory");
   }
+
+  // Why the array is not locked; CUDA_SUCCESS if it is.
+  CUresult refusal() const { return refusal_; }
 
   Element* get() const { return elements_; }
   Element& operator[](size_t index) const { return elements_[index]; }
@@ -73,6 +78,8 @@ class PinnedArray {
  private:
   const Gpu* const gpu_;
   Element* elements_ = nullptr;
+  CUresult refusal_ = CUDA_SUCCESS;
+  std::unique_ptr<Element[]> unlocked_;
 };
 
 }  // namespace weightmesh::client

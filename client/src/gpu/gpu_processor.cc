@@ -2,20 +2,25 @@
 //
 // Every call does the same: it copies a table of tensors and segments to the GPU, launches one
 // kernel for the whole model, copies the results back, and waits for the stream. So the number of
-// launches depends neither on the tensors nor on the segments.
+// launches depends neither on the tensors nor on the segments. Only staged snapshots take a launch
+// for each of a few windows, so that they need little of the GPU's memory.
 #include "client/src/gpu/gpu_processor.h"
 
 #include <algorithm>
+#include <bit>
 
 #include "client/src/gpu/gpu.h"
 #include "client/src/gpu/gpu_memory.h"
 #include "client/src/gpu/gpu_streamer.h"
 #include "client/src/gpu/gpu_tables.h"
 #include "client/src/gpu/pinned_mapper.h"
+#include "client/src/gpu/queued_work.h"
 #include "client/src/gpu/shared_gpu_mapper.h"
 
 namespace weightmesh::client {
 namespace {
+
+constexpr uint64_t kStagedWindows = 16;
 
 class GpuProcessor : public Processor {
  public:
@@ -40,6 +45,7 @@ class GpuProcessor : public Processor {
 
   SnapshotMapper* mapper() override { return mapper_.get(); }
   std::string gpu_uuid() const override { return gpu_->uuid(); }
+  std::string TakeWarning() override { return mapper_->TakeWarning(); }
   Status ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) override;
   Status MakeStreamer(const FragmentedModel* model, std::unique_ptr<Streamer>* streamer) override;
   Status CopyOut(const Weights& weights, const float* values, size_t count, float* to) override;
@@ -61,6 +67,15 @@ class GpuProcessor : public Processor {
   size_t segments() const { return model_->arena.segments.size(); }
   CUfunction publish_kernel() const;
   CUfunction mix_kernel() const;
+  const std::vector<SegmentWindow>& windows() const {
+    return mapper_->is_staged() ? staged_windows_ : whole_window_;
+  }
+  // Where a snapshot would begin whose `window` lies in the staging buffer. The buffer holds the
+  // window of the own slot, and then that of the deliveries.
+  std::byte* Staged(const SegmentWindow& window, bool is_own) const;
+  Status PublishWindow(const SegmentWindow& window, const Weights& weights, std::byte* slot);
+  Status StageDeliveries(const SegmentWindow& window, std::span<const Delivery> deliveries,
+                         const std::byte* own_slot, const Weights& weights);
 
   // Copies between host and GPU on the trainer's stream, and waits.
   Status Copy(const Weights& weights, const float* from, size_t count, float* to);
@@ -79,6 +94,8 @@ class GpuProcessor : public Processor {
   std::shared_ptr<GpuMapper> mapper_;
   CUstream own_stream_ = nullptr;  // for work that does not touch the weights
   size_t blocks_count_ = 0;
+  std::vector<SegmentWindow> whole_window_;
+  std::vector<SegmentWindow> staged_windows_;
   GpuArray<gpu::Block> blocks_{gpu_.get()};
   GpuArray<gpu::Piece> pieces_{gpu_.get()};
   // The tables of one call, and their copies on the GPU.
@@ -115,7 +132,12 @@ Status GpuProcessor::Prepare() {
   if (status.ok()) status = host_segments_.Allocate(segments());
   if (status.ok()) status = tensors_.Allocate(tensors());
   if (status.ok()) status = segments_.Allocate(segments());
-  return status;
+  whole_window_ = CutIntoWindows(model_->arena, UINT64_MAX);
+  staged_windows_ = CutIntoWindows(model_->arena, model_->arena.snapshot_bytes / kStagedWindows);
+  uint64_t window_bytes = 0;
+  for (const SegmentWindow& window : staged_windows_)
+    window_bytes = std::max(window_bytes, window.bytes);
+  return status.ok() ? mapper_->ReserveStaging(2 * window_bytes) : status;
 }
 
 Status GpuProcessor::ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) {
@@ -127,21 +149,15 @@ Status GpuProcessor::ForLayout(const ModelLayout* model, std::unique_ptr<Process
 
 Status GpuProcessor::MakeStreamer(const FragmentedModel* model,
                                   std::unique_ptr<Streamer>* streamer) {
+  mapper_->CancelStaging();  // the streamer publishes and mixes in this processor's place
   return MakeGpuStreamer(gpu_.get(), mapper_.get(), model, own_stream_, streamer);
 }
 
 Status GpuProcessor::Copy(const Weights& weights, const float* from, size_t count, float* to) {
   if (count == 0) return {};
-  const Gpu::Current current(*gpu_);
-  const auto stream = static_cast<CUstream>(weights.stream);
-  CUresult result = current.error();
-  if (result == CUDA_SUCCESS) {
-    result = gpu_->driver().MemcpyAsync(reinterpret_cast<CUdeviceptr>(to),
-                                        reinterpret_cast<CUdeviceptr>(from), count * sizeof(float),
-                                        stream);
-  }
-  if (result == CUDA_SUCCESS) result = gpu_->driver().StreamSynchronize(stream);
-  return gpu_->Check(result, "copying weights");
+  QueuedWork work(*gpu_, weights.stream);
+  work.Copy(from, count, to);
+  return work.Wait("copying weights");
 }
 
 Status GpuProcessor::CopyOut(const Weights& weights, const float* values, size_t count, float* to) {
@@ -183,25 +199,17 @@ void GpuProcessor::SetTensors(const Weights& weights) {
 
 Status GpuProcessor::Run(CUfunction kernel, size_t blocks, void** arguments, CUstream stream,
                          const char* what) {
-  const Gpu::Current current(*gpu_);
-  if (current.error() != CUDA_SUCCESS) return gpu_->Check(current.error(), what);
-  const CudaDriver& driver = gpu_->driver();
-  const auto copy = [&](const void* from, void* to, size_t bytes) {
-    return driver.MemcpyAsync(reinterpret_cast<CUdeviceptr>(to),
-                              reinterpret_cast<CUdeviceptr>(from), bytes, stream);
-  };
-  const size_t tensor_bytes = tensors() * sizeof(gpu::Tensor);
-  const size_t segment_bytes = segments() * sizeof(gpu::Segment);
-  CUresult result = copy(host_tensors_.get(), tensors_.get(), tensor_bytes);
-  if (result == CUDA_SUCCESS) result = copy(host_segments_.get(), segments_.get(), segment_bytes);
-  if (result == CUDA_SUCCESS) {
-    result = driver.LaunchKernel(kernel, static_cast<unsigned int>(blocks), 1, 1, gpu::kThreads, 1,
-                                 1, 0, stream, arguments, nullptr);
-  }
-  if (result == CUDA_SUCCESS) result = copy(segments_.get(), host_segments_.get(), segment_bytes);
-  // Also after a failure: nothing of this call may still run when it returns.
-  const CUresult ended = driver.StreamSynchronize(stream);
-  return gpu_->Check(result != CUDA_SUCCESS ? result : ended, what);
+  QueuedWork work(*gpu_, stream);
+  work.Copy(host_tensors_.get(), tensors(), tensors_.get());
+  work.Copy(host_segments_.get(), segments(), segments_.get());
+  work.Launch(kernel, blocks, gpu::kThreads, arguments);
+  work.Copy(segments_.get(), segments(), host_segments_.get());
+  return work.Wait(what);
+}
+
+std::byte* GpuProcessor::Staged(const SegmentWindow& window, bool is_own) const {
+  const auto begin = std::bit_cast<uintptr_t>(mapper_->staging());
+  return std::bit_cast<std::byte*>(begin + (is_own ? 0 : window.bytes) - window.offset);
 }
 
 Status GpuProcessor::Digest(const Weights& weights, const std::vector<uint64_t>& tensor_parameters,
@@ -252,15 +260,47 @@ Status GpuProcessor::Publish(const SealKey& key, const Weights& weights, std::by
         MakeSealWord(segment_key, model_->marks_non_finite ? kSealNonFinite : 0);
     segment.blocks = static_cast<uint32_t>(place.blocks);
   }
-  const gpu::Block* first_block = blocks_.get();
+  for (const SegmentWindow& window : windows()) {
+    if (Status status = PublishWindow(window, weights, slot); !status.ok()) return status;
+  }
+  return {};
+}
+
+Status GpuProcessor::PublishWindow(const SegmentWindow& window, const Weights& weights,
+                                   std::byte* slot) {
+  const gpu::Block* first_block = blocks_.get() + window.first_block;
   const gpu::Piece* first_piece = pieces_.get();
   const gpu::Tensor* tensor_table = tensors_.get();
   gpu::Segment* segment_table = segments_.get();
-  std::byte* to = mapper_->ForGpu(slot);
+  std::byte* to = mapper_->is_staged() ? Staged(window, /*is_own=*/true) : mapper_->ForGpu(slot);
   uint64_t* no_hashes = nullptr;
   void* arguments[] = {&first_block, &first_piece, &tensor_table, &segment_table, &to, &no_hashes};
-  return Run(publish_kernel(), blocks_count_, arguments, static_cast<CUstream>(weights.stream),
-             "publishing");
+  Status status = Run(publish_kernel(), window.blocks, arguments,
+                      static_cast<CUstream>(weights.stream), "publishing");
+  if (!status.ok() || !mapper_->is_staged()) return status;
+  QueuedWork work(*gpu_, weights.stream);
+  for (size_t k = window.first; k < window.end; ++k) {
+    const SegmentPlace& place = model_->arena.segments[k];
+    work.Copy(to + place.offset, place.total_bytes, slot + place.offset);
+  }
+  return work.Wait("publishing");
+}
+
+Status GpuProcessor::StageDeliveries(const SegmentWindow& window,
+                                     std::span<const Delivery> deliveries,
+                                     const std::byte* own_slot, const Weights& weights) {
+  std::byte* const own = Staged(window, /*is_own=*/true);
+  std::byte* const peer = Staged(window, /*is_own=*/false);
+  QueuedWork work(*gpu_, weights.stream);
+  for (size_t k = window.first; k < window.end; ++k) {
+    if (deliveries[k].snapshot == nullptr) continue;
+    const SegmentPlace& place = model_->arena.segments[k];
+    work.Copy(deliveries[k].snapshot + place.offset, place.total_bytes, peer + place.offset);
+    if (own_slot != nullptr)
+      work.Copy(own_slot + place.offset, place.total_bytes, own + place.offset);
+    host_segments_[k].peer = reinterpret_cast<const uint8_t*>(peer);
+  }
+  return work.Wait("copying snapshots");
 }
 
 void GpuProcessor::SetDeliveries(std::span<const Delivery> deliveries) {
@@ -282,16 +322,25 @@ Status GpuProcessor::MixAll(std::span<const Delivery> deliveries, const Weights&
   const auto is_there = [](const Delivery& delivery) { return delivery.snapshot != nullptr; };
   if (std::none_of(deliveries.begin(), deliveries.end(), is_there)) return {};
   SetDeliveries(deliveries);
-  const gpu::Block* first_block = blocks_.get();
-  const gpu::Piece* first_piece = pieces_.get();
-  const gpu::Tensor* tensor_table = tensors_.get();
-  gpu::Segment* segment_table = segments_.get();
-  const std::byte* own = own_slot == nullptr ? nullptr : mapper_->ForGpu(own_slot);
-  void* arguments[] = {&first_block, &first_piece, &tensor_table, &segment_table,
-                       &own,         &alpha,       &mode};
-  Status status =
-      Run(mix_kernel(), blocks_count_, arguments, static_cast<CUstream>(weights.stream), what);
-  for (size_t k = 0; status.ok() && k < results.size(); ++k) {
+  Status status;
+  for (const SegmentWindow& window : windows()) {
+    const gpu::Block* first_block = blocks_.get() + window.first_block;
+    const gpu::Piece* first_piece = pieces_.get();
+    const gpu::Tensor* tensor_table = tensors_.get();
+    gpu::Segment* segment_table = segments_.get();
+    const std::byte* own = own_slot == nullptr ? nullptr : mapper_->ForGpu(own_slot);
+    if (mapper_->is_staged()) {
+      status = StageDeliveries(window, deliveries, own_slot, weights);
+      if (own != nullptr) own = Staged(window, /*is_own=*/true);
+    }
+    void* arguments[] = {&first_block, &first_piece, &tensor_table, &segment_table,
+                         &own,         &alpha,       &mode};
+    if (status.ok())
+      status =
+          Run(mix_kernel(), window.blocks, arguments, static_cast<CUstream>(weights.stream), what);
+    if (!status.ok()) return status;
+  }
+  for (size_t k = 0; k < results.size(); ++k) {
     if (!is_there(deliveries[k])) continue;
     const gpu::Segment& segment = host_segments_[k];
     SegmentMix& mix = results[k];

@@ -1,7 +1,8 @@
 // GpuStreamer: launches the kernels of cuda/stream_publish.h and cuda/stream_apply.h on the
 // trainer's stream. They fill the tables of a StreamLedger, which decides on the host.
 //
-// A publish waits for the stream twice, and each other call once.
+// A publish waits for the stream twice, and each other call once. Where host memory cannot be
+// locked, the kernels work on copies of one fragment.
 #include "client/src/gpu/gpu_streamer.h"
 
 #include <algorithm>
@@ -10,6 +11,7 @@
 #include <vector>
 
 #include "client/src/gpu/gpu_memory.h"
+#include "client/src/gpu/queued_work.h"
 #include "client/src/weights/stream_ledger.h"
 #include "cuda/stream_call.h"
 
@@ -18,48 +20,9 @@ namespace {
 
 static_assert(gpu::kStreamPeersMax == kPeersMax);
 
-// Work on a stream. After the first failure it queues no more.
-class QueuedWork {
- public:
-  QueuedWork(const Gpu& gpu, void* stream)
-      : gpu_(gpu),
-        current_(gpu),
-        stream_(static_cast<CUstream>(stream)),
-        result_(current_.error()) {}
-
-  // Either side may be on the GPU. Both must stay until Wait has returned.
-  template <typename Element>
-  void Copy(const Element* from, size_t count, Element* to) {
-    if (result_ != CUDA_SUCCESS || count == 0) return;
-    result_ = gpu_.driver().MemcpyAsync(reinterpret_cast<CUdeviceptr>(to),
-                                        reinterpret_cast<CUdeviceptr>(from),
-                                        count * sizeof(Element), stream_);
-  }
-
-  void Launch(CUfunction kernel, size_t blocks, uint32_t threads, gpu::StreamCall call) {
-    if (result_ != CUDA_SUCCESS || blocks == 0) return;
-    void* arguments[] = {&call};
-    result_ = gpu_.driver().LaunchKernel(kernel, static_cast<unsigned int>(blocks), 1, 1, threads,
-                                         1, 1, 0, stream_, arguments, nullptr);
-  }
-
-  // Waits also after a failure: nothing may still run when the call returns.
-  Status Wait(const char* what) {
-    if (current_.error() != CUDA_SUCCESS) return gpu_.Check(current_.error(), what);
-    const CUresult ended = gpu_.driver().StreamSynchronize(stream_);
-    return gpu_.Check(result_ != CUDA_SUCCESS ? result_ : ended, what);
-  }
-
- private:
-  const Gpu& gpu_;
-  const Gpu::Current current_;
-  CUstream stream_;
-  CUresult result_;
-};
-
 class GpuStreamer : public Streamer {
  public:
-  GpuStreamer(const Gpu* gpu, const GpuMapper* mapper, const FragmentedModel* model)
+  GpuStreamer(const Gpu* gpu, GpuMapper* mapper, const FragmentedModel* model)
       : gpu_(gpu),
         mapper_(mapper),
         model_(model),
@@ -86,14 +49,19 @@ class GpuStreamer : public Streamer {
   Status CopyAll(const Weights& weights, bool to_outer);
   // For the fragment of the ledger.
   gpu::StreamCall MakeCall() const;
+  // Copies the fragment's part of s to staged_s_ or back, if there is such a copy.
+  void StageOuter(bool to_gpu, QueuedWork* work);
+  // The address by which kernels reach the snapshot of a row.
+  const std::byte* ReachDelivery(size_t row, const std::byte* snapshot, QueuedWork* work);
 
   const Gpu* const gpu_;
-  const GpuMapper* const mapper_;
+  GpuMapper* const mapper_;
   const FragmentedModel* const model_;
   StreamLedger ledger_;
   std::vector<gpu::Segment> host_rows_;
   PinnedArray<float> s_{gpu_};
   CUdeviceptr s_for_gpu_ = 0;
+  GpuArray<float> staged_s_{gpu_};  // of one fragment, if s is not locked
   GpuArray<float> y_{gpu_};
   // The plans of all fragments, one after another, and where each begins.
   GpuArray<StreamBlock> blocks_{gpu_};
@@ -132,7 +100,13 @@ Status GpuStreamer::Allocate(size_t ranges, size_t pieces) {
   if (status.ok()) status = comparisons_.Allocate(ledger_.comparisons().size());
   if (status.ok()) status = blocks_bad_.Allocate(ledger_.blocks_bad().size());
   if (status.ok()) status = s_.Allocate(model_->parameters);
+  if (status.ok())
+    status = mapper_->ReserveStaging(model_->arena.peers * model_->arena.snapshot_bytes);
   if (!status.ok()) return status;
+  if (s_.refusal() != CUDA_SUCCESS) {
+    mapper_->NoteRefusal(model_->parameters * sizeof(float), s_.refusal());
+    return staged_s_.Allocate(FragmentParameters(model_->parameters, model_->fragments));
+  }
   const Gpu::Current current(*gpu_);
   return gpu_->Check(gpu_->driver().MemHostGetDevicePointer(&s_for_gpu_, s_.get(), 0),
                      "mapping the outer buffer");
@@ -184,12 +158,29 @@ gpu::StreamCall GpuStreamer::MakeCall() const {
   call.comparisons = comparisons_.get();
   call.blocks_bad = blocks_bad_.get();
   call.y = y_.get();
-  call.s = std::bit_cast<float*>(s_for_gpu_) + ledger_.plan().begin;
+  call.s = staged_s_.get() != nullptr ? staged_s_.get()
+                                      : std::bit_cast<float*>(s_for_gpu_) + ledger_.plan().begin;
   call.segments = static_cast<uint32_t>(segments());
   call.peers = model_->arena.peers;
   call.bits = WireBits(model_->wire);
   call.is_modulo = IsModulo(model_->wire) ? 1 : 0;
   return call;
+}
+
+void GpuStreamer::StageOuter(bool to_gpu, QueuedWork* work) {
+  if (staged_s_.get() == nullptr) return;
+  float* const s = s_.get() + ledger_.plan().begin;
+  const uint64_t count = model_->BeginOf(ledger_.fragment() + 1) - ledger_.plan().begin;
+  work->Copy(to_gpu ? s : staged_s_.get(), count, to_gpu ? staged_s_.get() : s);
+}
+
+const std::byte* GpuStreamer::ReachDelivery(size_t row, const std::byte* snapshot,
+                                            QueuedWork* work) {
+  if (!mapper_->is_staged()) return mapper_->ForGpu(snapshot);
+  std::byte* const copy = mapper_->staging() + row / segments() * model_->arena.snapshot_bytes;
+  const SegmentPlace& place = model_->arena.segments[row % segments()];
+  work->Copy(snapshot + place.offset, place.total_bytes, copy + place.offset);
+  return copy;
 }
 
 Status GpuStreamer::Publish(uint32_t fragment, const SealKey& key, const Weights& weights,
@@ -198,8 +189,10 @@ Status GpuStreamer::Publish(uint32_t fragment, const SealKey& key, const Weights
   const FragmentPlan& plan = ledger_.plan();
   const Gpu::Kernels& kernels = gpu_->kernels();
   gpu::StreamCall call = MakeCall();
-  call.slot = reinterpret_cast<uint8_t*>(mapper_->ForGpu(slot));
+  std::byte* const written = mapper_->is_staged() ? mapper_->staging() : mapper_->ForGpu(slot);
+  call.slot = reinterpret_cast<uint8_t*>(written);
   QueuedWork work(*gpu_, weights.stream);
+  StageOuter(/*to_gpu=*/true, &work);
   work.Copy(weights.data, tensors(), tensors_.get());
   work.Launch(kernels.stream_measure, plan.pieces.size(), gpu::kRangeThreads, call);
   work.Copy(measures_.get(), plan.pieces.size(), ledger_.measures().data());
@@ -220,6 +213,10 @@ Status GpuStreamer::Publish(uint32_t fragment, const SealKey& key, const Weights
     work.Launch(kernels.stream_check, plan.ranges.size(), gpu::kRangeThreads, call);
   }
   work.Launch(kernels.stream_encode, plan.blocks.size(), gpu::kThreads, call);
+  for (size_t k = 0; mapper_->is_staged() && k < segments(); ++k) {
+    const SegmentPlace& place = model_->arena.segments[k];
+    work.Copy(written + place.offset, place.total_bytes, slot + place.offset);
+  }
   return work.Wait("publishing a fragment");
 }
 
@@ -238,6 +235,8 @@ Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
                           const std::byte* /*own_slot*/, std::span<const OuterStep> outer,
                           const Weights& weights, std::span<SegmentMix> results,
                           ReachCount* reach) {
+  QueuedWork work(*gpu_, weights.stream);
+  StageOuter(/*to_gpu=*/true, &work);
   std::fill(host_rows_.begin(), host_rows_.end(), gpu::Segment{});
   for (size_t row = 0; row < deliveries.size(); ++row) {
     const Delivery& delivery = deliveries[row];
@@ -245,18 +244,19 @@ Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
     host_rows_[row].seed = SegmentSeed(delivery.key);
     host_rows_[row].seal = model_->arena.segments[row % segments()].seal_offset;
     host_rows_[row].seal_word = MakeSealWord(delivery.key, 0);
-    host_rows_[row].peer = reinterpret_cast<const uint8_t*>(mapper_->ForGpu(delivery.snapshot));
+    host_rows_[row].peer =
+        reinterpret_cast<const uint8_t*>(ReachDelivery(row, delivery.snapshot, &work));
   }
   const FragmentPlan& plan = ledger_.plan();
   gpu::StreamCall call = MakeCall();
   call.factors = ledger_.Factors(alpha);
   const std::span<uint32_t> blocks_bad = ledger_.blocks_bad();
-  QueuedWork work(*gpu_, weights.stream);
   work.Copy(weights.data, tensors(), tensors_.get());
   work.Copy(outer.data(), tensors(), outer_.get());
   work.Copy(host_rows_.data(), host_rows_.size(), rows_.get());
   work.Launch(gpu_->kernels().stream_verify, blocks_bad.size(), gpu::kThreads, call);
   work.Launch(gpu_->kernels().stream_apply, plan.ranges.size(), gpu::kRangeThreads, call);
+  StageOuter(/*to_gpu=*/false, &work);
   work.Copy(rows_.get(), host_rows_.size(), host_rows_.data());
   work.Copy(blocks_bad_.get(), blocks_bad.size(), blocks_bad.data());
   work.Copy(comparisons_.get(), plan.ranges.size() * call.peers, ledger_.comparisons().data());
@@ -273,7 +273,7 @@ Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
 
 }  // namespace
 
-Status MakeGpuStreamer(const Gpu* gpu, const GpuMapper* mapper, const FragmentedModel* model,
+Status MakeGpuStreamer(const Gpu* gpu, GpuMapper* mapper, const FragmentedModel* model,
                        CUstream stream, std::unique_ptr<Streamer>* streamer) {
   auto made = std::make_unique<GpuStreamer>(gpu, mapper, model);
   if (Status status = made->Prepare(stream); !status.ok()) return status;

@@ -12,7 +12,7 @@ namespace weightmesh::client {
 
 // `gpu`, `mapper` and `model` must outlive the streamer. `stream` is used only during this call.
 // RESOURCES if there is no memory.
-Status MakeGpuStreamer(const Gpu* gpu, const GpuMapper* mapper, const FragmentedModel* model,
+Status MakeGpuStreamer(const Gpu* gpu, GpuMapper* mapper, const FragmentedModel* model,
                        CUstream stream, std::unique_ptr<Streamer>* streamer);
 
 }  // namespace weightmesh::client

@@ -50,4 +50,22 @@ GpuTables MakeDigestTables(const std::vector<uint64_t>& tensor_parameters) {
   return tables;
 }
 
+std::vector<SegmentWindow> CutIntoWindows(const ArenaLayout& arena, uint64_t bytes_max) {
+  std::vector<SegmentWindow> windows;
+  size_t blocks = 0;
+  for (size_t k = 0; k < arena.segments.size(); ++k) {
+    const SegmentPlace& place = arena.segments[k];
+    const uint64_t end = AlignUp(place.offset + place.total_bytes, kSegmentAlignment);
+    if (windows.empty() || end - windows.back().offset > bytes_max) {
+      windows.push_back({.first = k, .first_block = blocks, .offset = place.offset});
+    }
+    blocks += place.blocks;
+    SegmentWindow& window = windows.back();
+    window.end = k + 1;
+    window.blocks = blocks - window.first_block;
+    window.bytes = end - window.offset;
+  }
+  return windows;
+}
+
 }  // namespace weightmesh::client

@@ -20,4 +20,18 @@ GpuTables MakeSegmentTables(const ModelLayout& model);
 // The blocks of which DigestWeights hashes the tensors, in order. All belong to segment 0.
 GpuTables MakeDigestTables(const std::vector<uint64_t>& tensor_parameters);
 
+// Consecutive segments on which one launch works.
+struct SegmentWindow {
+  size_t first = 0;
+  size_t end = 0;
+  size_t first_block = 0;  // in MakeSegmentTables
+  size_t blocks = 0;
+  uint64_t offset = 0;  // in a snapshot
+  uint64_t bytes = 0;
+};
+
+// Cuts a snapshot into windows of at most `bytes_max` bytes. A larger segment is a window by
+// itself.
+std::vector<SegmentWindow> CutIntoWindows(const ArenaLayout& arena, uint64_t bytes_max);
+
 }  // namespace weightmesh::client

@@ -1,6 +1,8 @@
 // Maps the memory, then registers it with the driver.
 #include "client/src/gpu/pinned_mapper.h"
 
+#include <utility>
+
 #include "client/src/base/host_mapping.h"
 
 namespace weightmesh::client {
@@ -17,22 +19,21 @@ Status PinnedMapper::Map(int descriptor, uint64_t bytes, std::byte** address) {
     result = driver.MemHostGetDevicePointer(&for_gpu, *address, 0);
     if (result == CUDA_SUCCESS) {
       distance_ = static_cast<ptrdiff_t>(for_gpu - reinterpret_cast<CUdeviceptr>(*address));
+      is_staged_ = false;
       return {};
     }
     driver.MemHostUnregister(*address);
   }
-  UnmapHostMemory(*address, bytes);
-  *address = nullptr;
-  return Resources(
-      "the CUDA driver cannot lock " + std::to_string(bytes) +
-      " bytes of snapshot memory for the GPU: " + driver.Describe(result) +
-      "; all of them count as memory of the trainer, so raise its limit (in a container: "
-      "--memory), "
-      "or use fewer slots or bf16 on the wire. Linux 6.11 may refuse more than 2 GiB at once");
+  distance_ = 0;
+  is_staged_ = true;
+  NoteRefusal(bytes, result);
+  Status status = ReserveStaging(0);
+  if (!status.ok()) Unmap(std::exchange(*address, nullptr), bytes);
+  return status;
 }
 
 void PinnedMapper::Unmap(std::byte* address, uint64_t bytes) {
-  {
+  if (!is_staged_) {
     const Gpu::Current current(*gpu_);
     if (current.error() == CUDA_SUCCESS) gpu_->driver().MemHostUnregister(address);
   }

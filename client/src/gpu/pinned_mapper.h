@@ -1,5 +1,6 @@
 // PinnedMapper: maps snapshots in host memory, and locks their pages so that kernels can read and
-// write them over PCIe. Used by the handle's thread.
+// write them over PCIe. If the driver refuses that, the snapshots are staged. Used by the handle's
+// thread.
 #pragma once
 
 #include "client/src/gpu/gpu.h"
@@ -9,14 +10,10 @@ namespace weightmesh::client {
 
 class PinnedMapper : public GpuMapper {
  public:
-  // `gpu` must outlive the mapper.
-  explicit PinnedMapper(const Gpu* gpu) : gpu_(gpu) {}
+  using GpuMapper::GpuMapper;
 
   Status Map(int descriptor, uint64_t bytes, std::byte** address) override;
   void Unmap(std::byte* address, uint64_t bytes) override;
-
- private:
-  const Gpu* const gpu_;
 };
 
 }  // namespace weightmesh::client

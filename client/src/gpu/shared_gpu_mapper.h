@@ -9,15 +9,13 @@ namespace weightmesh::client {
 
 class SharedGpuMapper : public GpuMapper {
  public:
-  // `gpu` must outlive the mapper.
-  explicit SharedGpuMapper(const Gpu* gpu) : gpu_(gpu) {}
+  using GpuMapper::GpuMapper;
 
   // `*address` is for the GPU: the host cannot read it.
   Status Map(int descriptor, uint64_t bytes, std::byte** address) override;
   void Unmap(std::byte* address, uint64_t bytes) override;
 
  private:
-  const Gpu* const gpu_;
   uint64_t mapped_bytes_ = 0;  // more than asked for
 };
 

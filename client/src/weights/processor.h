@@ -64,6 +64,9 @@ class Processor {
   // The 16 bytes that name the GPU; empty for the CPU.
   virtual std::string gpu_uuid() const { return ""; }
 
+  // A text for the user, once; otherwise "".
+  virtual std::string TakeWarning() { return ""; }
+
   // INVALID if the processor cannot use these weights now, for example because they are elsewhere.
   // The other functions REQUIRE that this was OK in the same call of the trainer.
   virtual Status Check(const Weights& weights) = 0;
