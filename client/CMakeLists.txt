@@ -9,6 +9,7 @@ add_library(weightmesh_client_objects OBJECT
   src/attachment_consensus.cc
   src/attachment_entry.cc
   src/attachment_exact.cc
+  src/attachment_warnings.cc
   src/base/host_mapping.cc
   src/base/status.cc
   src/base/version.cc
@@ -44,6 +45,7 @@ add_library(weightmesh_client_objects OBJECT
   src/rounding_watch.cc
   src/side_run.cc
   src/state_transfer.cc
+  src/turn_sampler.cc
   src/weightmesh.cc
   src/weights/change_watch.cc
   src/weights/fragment_plan.cc
@@ -56,6 +58,7 @@ add_library(weightmesh_client_objects OBJECT
   src/weights/outer_rule.cc
   src/weights/overshoot_watch.cc
   src/weights/piece_map.cc
+  src/weights/same_data_watch.cc
   src/weights/segment_healing.cc
   src/weights/segment_passes.cc
   src/weights/stream_kernels.cc
@@ -66,6 +69,7 @@ target_link_libraries(weightmesh_client_objects PUBLIC weightmesh_contracts Thre
 if(WEIGHTMESH_HAS_CUDA)
   target_sources(weightmesh_client_objects PRIVATE
     src/gpu/gpu.cc
+    src/gpu/gpu_mapper.cc
     src/gpu/gpu_processor.cc
     src/gpu/gpu_streamer.cc
     src/gpu/gpu_tables.cc

@@ -16,27 +16,6 @@ namespace {
 
 // A leave waits for the daemon's reply until round_deadline, and this much longer.
 constexpr std::chrono::seconds kLeaveGrace{5};
-// An ailment that comes back sooner is not told again.
-constexpr std::chrono::seconds kAilmentQuiet{10};
-
-std::string DescribeAilment(Ailment ailment, bool streams) {
-  const std::string cure = streams ? "so those of the last exchanges have replaced them"
-                                   : "so those of other replicas have replaced them";
-  switch (ailment) {
-    case Ailment::kNotFinite:
-      return "held NaN or infinity, " + cure + ": look for a bad batch or an overflow";
-    case Ailment::kJumped:
-      return "jumped over 100 times as far as the replicas usually are apart, " + cure +
-             ": look for a bad batch, and clip the gradients. If the script has set them on "
-             "purpose, call load_state_dict afterwards, in C weightmesh_reset_outer";
-    case Ailment::kOtherIsFar:
-      return "are suddenly far from those of another replica, which are kept out for now. If that "
-             "replica has jumped, its log and its daemon's events name it";
-    case Ailment::kNone:
-      break;
-  }
-  return "";
-}
 
 }  // namespace
 
@@ -100,6 +79,11 @@ Status Attachment::PrepareArithmetic(const Weights& weights) {
     rounding_watch_ =
         std::make_unique<RoundingWatch>(flat_.get(), std::max(plan_.request.fragments, 1u));
   }
+  same_data_watch_ = std::make_unique<SameDataWatch>(
+      SameDataTerms{model_.wire, plan_.request.alpha, std::max(plan_.request.fragments, 1u),
+                    plan_.request.mode == attach::Mode::kLockstep});
+  if (plan_.request.fragments == 0)
+    turn_sampler_ = std::make_unique<TurnSampler>(plan_, flat_.get());
   if (!plan_.streams()) return {};
   stream_ = std::make_unique<FragmentStream>(plan_, model_.arena, flat_.get());
   return stream_->Prepare(processor_.get());
@@ -167,7 +151,8 @@ void Attachment::HandleFailure(const Status& status) {
 }
 
 Status Attachment::PublishRound(const Weights& weights, RingDaemon ring, weightmesh_round* result) {
-  if (rounding_watch_ != nullptr) rounding_warning_ += rounding_watch_->Before(weights);
+  if (rounding_watch_ != nullptr) WarnLater(rounding_watch_->Before(weights));
+  if (turn_sampler() != nullptr) turn_sampler()->BeforePublish(weights);
   Status status = rounds_->Publish(weights, ring, result);
   if (status.ok()) status = ServeJoiner(weights);
   HandleFailure(status);
@@ -181,7 +166,8 @@ Status Attachment::PublishRound(const Weights& weights, RingDaemon ring, weightm
 
 Status Attachment::MixRound(const Weights& weights, weightmesh_round* result,
                             OpenPulls open_pulls) {
-  if (rounding_watch_ != nullptr) rounding_warning_ += rounding_watch_->Before(weights);
+  if (rounding_watch_ != nullptr) WarnLater(rounding_watch_->Before(weights));
+  if (turn_sampler() != nullptr) turn_sampler()->BeforeMix(weights);
   Status status = rounds_->Mix(weights, open_pulls, result);
   HandleFailure(status);
   if (!status.ok()) return status;
@@ -189,31 +175,11 @@ Status Attachment::MixRound(const Weights& weights, weightmesh_round* result,
   for (uint32_t k = 0; k < WEIGHTMESH_OUTCOME_COUNT; ++k) totals_.pulls[k] += result->pulls[k];
   rounds_->ailment() == Ailment::kNone ? WarnOfShortfall(result) : WarnOfAilment(result);
   if (rounding_watch_ != nullptr) rounding_watch_->After(weights, totals_.rounds_mixed);
-  WarnOfRounding(result);
+  if (turn_sampler() != nullptr && result->round != 0) turn_sampler()->AfterMix(weights);
+  WatchData(weights, *result);
+  WarnLater(processor_->TakeWarning());
+  WarnOfUntold(result);
   return status;
-}
-
-void Attachment::WarnOfRounding(weightmesh_round* result) {
-  if (rounding_warning_.empty() || result->warning != nullptr || result->segments == 0) return;
-  warning_ = std::exchange(rounding_warning_, "");
-  result->warning = warning_.c_str();
-}
-
-void Attachment::WarnOfAilment(weightmesh_round* result) {
-  const Clock::time_point now = Clock::now();
-  const bool is_old = std::exchange(ailment_seen_at_, now) > now - kAilmentQuiet;
-  if (std::exchange(told_ailment_, rounds_->ailment()) == rounds_->ailment() && is_old) return;
-  warning_ = "in step " + std::to_string(steps_.own().step) + " the weights of replica " +
-             plan_.request.replica_name + " " + DescribeAilment(told_ailment_, plan_.streams());
-  result->warning = warning_.c_str();
-}
-
-void Attachment::WarnOfShortfall(weightmesh_round* result) {
-  const Shortfall shortfall = ShortfallOfWord(arena_.page().shortfall.load());
-  if (std::exchange(warned_of_, shortfall.cause) == shortfall.cause) return;
-  warning_ = DescribeShortfall(shortfall, model_.arena.peers * model_.arena.snapshot_bytes,
-                               plan_.request.round_deadline_ms);
-  result->warning = warning_.empty() ? nullptr : warning_.c_str();
 }
 
 Status Attachment::Exchange(const weightmesh_weights* given, weightmesh_round* result) {
@@ -308,6 +274,7 @@ Status Attachment::SetStreaming(const weightmesh_streaming* given) {
 Status Attachment::ResetOuter(const weightmesh_weights* given) {
   Weights weights;
   Status status = CheckRoundCall(given, &weights);
+  if (status.ok() && turn_sampler() != nullptr) turn_sampler()->Reset(weights);
   if (!status.ok() || stream_ == nullptr) return status;
   status = stream_->Reset(weights);
   HandleFailure(status);

@@ -16,7 +16,9 @@
 #include "client/src/link/transfer_report.h"
 #include "client/src/round_driver.h"
 #include "client/src/rounding_watch.h"
+#include "client/src/turn_sampler.h"
 #include "client/src/weights/processor.h"
+#include "client/src/weights/same_data_watch.h"
 #include "client/src/weights/segment_passes.h"
 #include "client/src/weights_sender.h"
 #include "proto/shortfall.h"
@@ -119,6 +121,18 @@ class Attachment {
   Status AverageExactly(const Weights& weights, double epsilon, WaitLimit* limit,
                         weightmesh_agreement* result);
 
+  // attachment_warnings.cc
+  // Set result->warning if there is a new cause why little arrives, or why weights were unusable.
+  void WarnOfShortfall(weightmesh_round* result);
+  void WarnOfAilment(weightmesh_round* result);
+  // Keeps a warning, unless it is empty, for the next round that has none of its own.
+  void WarnLater(std::string warning);
+  void WarnOfUntold(weightmesh_round* result);
+  // Null with fragments, and when the watch has ended.
+  TurnSampler* turn_sampler();
+  // Call it after each mix.
+  void WatchData(const Weights& weights, const weightmesh_round& round);
+
   // OK if the replica is attached. Otherwise ALONE or INVALID, with the reason.
   Status CheckAttached() const;
   // Checks the arguments of the attach, and prepares everything that does not need the daemon.
@@ -137,11 +151,6 @@ class Attachment {
   Status PublishRound(const Weights& weights, RingDaemon ring, weightmesh_round* result);
   Status MixRound(const Weights& weights, weightmesh_round* result,
                   OpenPulls open_pulls = OpenPulls::kEnd);
-  // Set result->warning if there is a new cause why little arrives, or why weights were unusable.
-  void WarnOfShortfall(weightmesh_round* result);
-  void WarnOfAilment(weightmesh_round* result);
-  // The same for what was found outside a round, if the round has no warning of its own.
-  void WarnOfRounding(weightmesh_round* result);
   // A whole round. REQUIRES: no round is pending.
   Status ExchangeOnce(const Weights& weights, weightmesh_round* result);
   // Reacts to the status of a round if the daemon is gone or drains, or if the GPU has failed.
@@ -176,6 +185,8 @@ class Attachment {
   std::unique_ptr<FlatWeights> flat_;
   std::unique_ptr<FragmentStream> stream_;         // if the run streams
   std::unique_ptr<RoundingWatch> rounding_watch_;  // in int8
+  std::unique_ptr<SameDataWatch> same_data_watch_;
+  std::unique_ptr<TurnSampler> turn_sampler_;  // without fragments
   ArenaMapping arena_;
   std::unique_ptr<RoundDriver> rounds_;
   std::unique_ptr<WeightsSender> sender_;
@@ -190,7 +201,7 @@ class Attachment {
   Ailment told_ailment_ = Ailment::kNone;
   Clock::time_point ailment_seen_at_;
   std::string warning_;
-  std::string rounding_warning_;  // that is not told yet
+  std::vector<std::string> untold_;
   weightmesh_totals totals_ = {};
 };
 

@@ -3,6 +3,7 @@
 #include <cmath>
 #include <limits>
 #include <thread>
+#include <utility>
 
 #include "client/src/attachment.h"
 
@@ -64,6 +65,7 @@ Status Attachment::Consensus(const weightmesh_weights* given, double epsilon, ui
     const bool lets_run =
         plan_.request.mode != attach::Mode::kLockstep && !limit.IsOver() && !progress().EndsWait();
     status = MixRound(weights, &round, lets_run ? OpenPulls::kLetRun : OpenPulls::kEnd);
+    if (round.warning != nullptr) WarnLater(std::exchange(round.warning, nullptr));
     if (RejoinsAtOnce(status, weights, &round)) status = {};
     if (status.ok() && rounds_->HasPendingRound()) std::this_thread::sleep_for(kCollectPause);
   }

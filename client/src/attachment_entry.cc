@@ -35,6 +35,7 @@ Status Attachment::Enter(Entry entry, const weightmesh_options* options,
   if (status.ok()) status = EnterPatiently(entry, weights, joined);
   if (status.ok()) {
     joined->replicas = arena_.page().view_replicas.load(std::memory_order_acquire);
+    if (turn_sampler() != nullptr) turn_sampler()->Reset(weights);
   } else if (status.code != WEIGHTMESH_ALONE) {
     Refuse(status.message);
   } else {
@@ -194,8 +195,8 @@ Status Attachment::CatchUp(const Weights& weights, WaitLimit limit, uint64_t* fi
       return status;
     if (!status.ok()) {
       exact = std::vector<float>();
-      rounding_warning_ =
-          "this replica has joined with weights that the wire has rounded: " + status.message;
+      WarnLater("this replica has joined with weights that the wire has rounded: " +
+                status.message);
       limit.NoteProgress();
     }
   }

@@ -66,11 +66,14 @@ Status FragmentStream::Reset(const Weights& weights) {
 }
 
 void FragmentStream::SampleOuterBuffer() {
-  for (History& history : histories_) {
-    for (const StreamPart& part : history.parts) {
-      CopySamples(streamer_->outer_buffer() + part.first, part.parameters,
-                  history.left.data() + part.first_sample);
-    }
+  for (History& history : histories_) SampleOuterBuffer(history, &history.left);
+}
+
+void FragmentStream::SampleOuterBuffer(const History& history, std::vector<float>* samples) const {
+  samples->resize(history.left.size());
+  for (const StreamPart& part : history.parts) {
+    CopySamples(streamer_->outer_buffer() + part.first, part.parameters,
+                samples->data() + part.first_sample);
   }
 }
 
@@ -158,6 +161,7 @@ void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
 Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha,
                              const std::byte* own_slot, bool has_outer_step, const Weights& weights,
                              std::span<SegmentMix> results, ReachCount* reach) {
+  ended_ = nullptr;
   if (!in_flight_.has_value()) return {};
   History& history = histories_[*in_flight_];
   flat_->Touch(flat_->Part(*in_flight_, model_.fragments), /*writes=*/true);
@@ -165,8 +169,32 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha,
   Status status = Sample(weights, history, &now_);
   if (!status.ok()) return status;
   ChooseSteps(history, has_outer_step, weights);
+  ended_ = &history;
+  left_before_ = history.left;
+  SampleOuterBuffer(history, &outer_before_);
   status = streamer_->Apply(deliveries, alpha, own_slot, steps_, weights, results, reach);
   return status.ok() ? Sample(weights, history, &history.left) : status;
+}
+
+// The outer buffer has gone a known share of the way to the average, so it tells that average.
+void FragmentStream::ShowTurn(const Weights& weights, SameDataWatch* watch) const {
+  if (ended_ == nullptr) return;
+  std::vector<float> pulls;
+  SampleOuterBuffer(*ended_, &pulls);
+  for (size_t k = 0; k < ended_->parts.size(); ++k) {
+    const StreamPart& part = ended_->parts[k];
+    if (model_.is_statistic[part.tensor]) continue;
+    if (weights.untrained != nullptr && weights.untrained[part.tensor] != 0) continue;
+    const size_t count = SamplesOf(part.parameters);
+    for (size_t i = part.first_sample; i < part.first_sample + count; ++i) {
+      const float outer = outer_before_[i];
+      pulls[i] = (pulls[i] - outer) / steps_[part.tensor].rate - (published_[i] - outer);
+    }
+    const auto own = [&](std::span<const float> all) {
+      return all.subspan(part.first_sample, count);
+    };
+    watch->See(ended_->first_part + k, {own(left_before_), own(published_), own(pulls)});
+  }
 }
 
 }  // namespace weightmesh::client

@@ -14,6 +14,7 @@
 #include "client/src/flat_weights.h"
 #include "client/src/jump_guard.h"
 #include "client/src/weights/outer_rule.h"
+#include "client/src/weights/same_data_watch.h"
 #include "client/src/weights/streamer.h"
 
 namespace weightmesh::client {
@@ -47,6 +48,8 @@ class FragmentStream {
   Status Apply(std::span<const Delivery> deliveries, float alpha, const std::byte* own_slot,
                bool has_outer_step, const Weights& weights, std::span<SegmentMix> results,
                ReachCount* reach);
+  // Shows the round that Apply has just ended.
+  void ShowTurn(const Weights& weights, SameDataWatch* watch) const;
   // As OuterRule::TakeWarning.
   const char* TakeWarning() { return rule_.TakeWarning(); }
 
@@ -63,6 +66,7 @@ class FragmentStream {
 
   // Call it when the weights equal the outer buffer.
   void SampleOuterBuffer();
+  void SampleOuterBuffer(const History& history, std::vector<float>* samples) const;
   // Whether the move of the fragment that was just published is mostly pruning or clamping. No bad
   // batch does that.
   Status FindCut(uint32_t fragment, const Weights& weights, bool* is_cut);
@@ -85,6 +89,10 @@ class FragmentStream {
   std::vector<float> published_;  // samples
   std::vector<float> now_;
   std::vector<OuterStep> steps_;  // by tensor
+  // Of the round that has ended last: its fragment, and samples from before it.
+  const History* ended_ = nullptr;
+  std::vector<float> left_before_;
+  std::vector<float> outer_before_;
 };
 
 }  // namespace weightmesh::client

@@ -105,6 +105,7 @@ class RoundDriver {
   // Whether this replica may stop, because all agree or because it has given up.
   bool HasAgreed() const;
   void EndAgreement() { agreement_.reset(); }
+  bool is_agreeing() const { return agreement_.has_value(); }
   // Whether a segment held NaN or infinity, and that of a peer has replaced it. Only rounds of an
   // agreement do this.
   bool has_healed() const { return has_healed_; }

@@ -28,7 +28,7 @@ set(with_daemon weightmesh_fake_daemon weightmesh_client_objects)
 
 weightmesh_tests(client
   QUICK abi int8 job_variables kernels mix_pool modulo_wire outer_rule piece_map release segment_passes snapshot_format
-        retry_policy site_reach stream_reach streamer
+        retry_policy same_data_watch site_reach stream_reach streamer
   SOURCES $<TARGET_OBJECTS:client_c_header> $<TARGET_OBJECTS:client_released_trainer>
   LIBRARIES ${with_daemon} LABELS core)
 target_compile_definitions(client_tests PRIVATE WEIGHTMESH_VERSION="${PROJECT_VERSION}")
@@ -42,6 +42,10 @@ weightmesh_tests(client_calls QUICK ${calls} LIBRARIES ${with_daemon} LABELS cor
 weightmesh_tests(client_calls_gpu QUICK ${calls} OBJECTS_OF client_calls
   LIBRARIES ${with_daemon} weightmesh_weights_on_gpu GPU
   ENVIRONMENT GTEST_FILTER=-AttachTest.LeavesNoDescriptorToAnExecOrAfterDetach)  # the driver has its own
+# And with so little locked memory that the snapshots are staged.
+weightmesh_tests(client_calls_staged OBJECTS_OF client_calls
+  LIBRARIES ${with_daemon} weightmesh_weights_on_gpu GPU_DOUBLE
+  ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_LOCKED=2048 GTEST_FILTER=-AttachTest.LeavesNoDescriptorToAnExecOrAfterDetach)
 
 weightmesh_tests(client_gpu_trainer QUICK gpu_trainer LIBRARIES ${with_daemon} weightmesh_cuda_driver GPU)
 weightmesh_tests(client_gpu_faults QUICK gpu_faults LIBRARIES ${with_daemon} weightmesh_cuda_driver GPU_DOUBLE

@@ -110,9 +110,9 @@ typedef struct weightmesh_round {
   /* 1: weightmesh_step has neither mixed nor published, because the pulls of the last round are
    * still on their way. */
   uint64_t in_flight;
-  /* Not NULL: little has arrived for 10 s or more, or weights were unusable, and this is the cause
-   * with its cure. Show it to the user. It comes once for each new cause, and is valid until the
-   * next call. */
+  /* Not NULL: a trouble with its cause and its cure. Examples: little has arrived for 10 s or more,
+   * weights were unusable, or the replicas train on the same batches. Show it to the user. It comes
+   * once for each new cause, and is valid until the next call. */
   const char* warning;
   /* Not NULL: for each of the model's `mixed_count` segments, 1 if something was mixed into it.
    * Valid until the next call. */

@@ -11,15 +11,12 @@ _log = logging.getLogger("weightmesh")
 # In overlap and async: a round of so many steps, and at least so many seconds, is worth a line.
 _LONG_ROUND_STEPS = 10
 _LONG_ROUND_SECONDS = 5
-# A warm-up or a GradScaler may leave the weights as they are in the first steps.
-_EQUAL_ROUNDS = 30
 
 
 class Symptoms:
     def __init__(self, options):
         self._options = options
         self._replicas = 0
-        self._equal_rounds = 0  # None: the weights have differed
         self._tells_late = options.mode in (0, _library.LOCKSTEP)  # other modes do not wait
         self._steps_in_flight = 0  # None: the user has been told of long rounds
         self._in_flight_since = 0.0
@@ -42,14 +39,6 @@ class Symptoms:
             self._tell_late(result)
         if self._steps_in_flight is not None:
             self._count_steps_in_flight(result)
-        if result.arrived and not result.out_of_reach and self._equal_rounds is not None:
-            self._equal_rounds = None if result.difference_squared else self._equal_rounds + 1
-            if self._equal_rounds == _EQUAL_ROUNDS:
-                _log.warning(
-                    "the replicas had equal weights in each of %d rounds, so they seem to train on "
-                    "the same batches, and gain nothing from each other: shuffle with mesh.seed",
-                    _EQUAL_ROUNDS,
-                )
 
     def _count_steps_in_flight(self, result) -> None:
         self._steps_in_flight = self._steps_in_flight + 1 if result.in_flight else 0

@@ -1,0 +1,44 @@
+// TurnSampler: reads a few weights around the rounds of a run without fragments, for a
+// SameDataWatch. Used by the handle's thread.
+#pragma once
+
+#include <cstddef>
+#include <vector>
+
+#include "client/src/attach_plan.h"
+#include "client/src/flat_weights.h"
+#include "client/src/weights/same_data_watch.h"
+
+namespace weightmesh::client {
+
+class TurnSampler {
+ public:
+  // `flat` must outlive this.
+  TurnSampler(const AttachPlan& plan, const FlatWeights* flat);
+
+  // The weights have changed, and not by training.
+  void Reset(const Weights& weights);
+  void BeforePublish(const Weights& weights);
+  void BeforeMix(const Weights& weights);
+  void AfterMix(const Weights& weights);
+  // Shows the round that was mixed last.
+  void ShowTurn(const Weights& weights, SameDataWatch* watch) const;
+
+ private:
+  struct Place {
+    size_t tensor = 0;
+    Stretch stretch;
+  };
+
+  std::vector<float> Read(const Weights& weights) const;
+
+  const FlatWeights* const flat_;
+  std::vector<Place> places_;
+  // Each has the values of all places.
+  std::vector<float> unmoved_;  // what the weights would be without the steps since the publish
+  std::vector<float> before_;
+  std::vector<float> published_;
+  std::vector<float> pulls_;
+};
+
+}  // namespace weightmesh::client

@@ -1,0 +1,59 @@
+"""Replicas that train on the same batches are told so in every mode, and no others are."""
+
+from __future__ import annotations
+
+import logging
+import unittest
+from typing import Any
+from unittest import mock
+
+import numpy
+from meshes import MeshTest
+
+SLOW_LINK = {"local_steps": 6, "local_steps_from": 0}
+SETTINGS: list[dict[str, Any]] = [
+    *({"wire": wire} for wire in ("fp32", "bf16", "int8", "mod8", "mod4")),
+    *({**SLOW_LINK, "fragments": 3, "wire": wire} for wire in ("fp32", "bf16", "int8", "mod4")),
+    SLOW_LINK,
+    {"mode": "overlap"},
+    {"alpha": 0.01},
+]
+
+
+def make_model() -> dict[str, Any]:
+    numbers = numpy.random.default_rng(0)
+    return {f"w{k}": numbers.normal(0, 0.1, 1000).astype("float32") for k in range(4)}
+
+
+class SameData(MeshTest):
+    def count_warnings(self, own_share: float, options: dict[str, Any]) -> int:
+        """`own_share` of each step differs between the replicas."""
+
+        def work(mesh: Any, model: dict[str, Any]) -> None:
+            common, own = (numpy.random.default_rng(k) for k in (1, ord(mesh.replica_name[1])))
+            for step in range(40):
+                for value in model.values():
+                    value += 2e-3 * (common.normal(size=1000) + own_share * own.normal(size=1000))
+                done = mesh.step()
+                while "mode" in options and step == 1 and not done.round:
+                    done = mesh.step()  # the first round is still on its way
+                if step % 10 == 9:
+                    mesh.consensus()
+
+        with mock.patch.object(logging.getLogger("weightmesh"), "handle") as handle:
+            self.train([make_model(), make_model()], work, run_id=f"{own_share} {options}", **options)
+        return sum("same batches" in call.args[0].getMessage() for call in handle.call_args_list)
+
+    def test_a_difference_in_the_last_bits_does_not_hide_the_same_batches(self) -> None:
+        for options in SETTINGS:
+            with self.subTest(options):
+                self.assertEqual(self.count_warnings(1e-5, options), 2)
+
+    def test_different_batches_raise_no_alarm(self) -> None:
+        for options in SETTINGS:
+            with self.subTest(options):
+                self.assertEqual(self.count_warnings(0.1, options), 0)
+
+
+if __name__ == "__main__":
+    unittest.main()
