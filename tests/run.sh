@@ -5,7 +5,8 @@
 #   --ci                    the gate of CI: the steps lint, manifests, release, wheels, asan and tsan. A skipped test
 #                           fails, unless tests/gate/allowed_skips.txt names it
 #   --all                   every check that there is: the gate with whole-asan and whole-tsan, and the steps long,
-#                           new-seeds, bare-wheels, clang, fuzz, old-pytorch, released, slurm, rdma, kubelet and debian-13
+#                           new-seeds, bare-wheels, clang, fuzz, old-pytorch, old-transformers, released, slurm, rdma,
+#                           kubelet and debian-13
 #   --step NAME             only this step, as strict as in CI; may be given several times
 #   --quick                 the quick tests, as without options
 #   --minutes N             has no effect
@@ -32,7 +33,7 @@ usage_error() { printf 'tests/run.sh: %s; see --help\n' "$1" >&2; exit 2; }
 
 gate=(lint manifests release wheels asan tsan)
 everything=(lint manifests release long new-seeds wheels bare-wheels clang whole-asan whole-tsan fuzz old-pytorch
-            released slurm rdma kubelet debian-13)
+            old-transformers released slurm rdma kubelet debian-13)
 
 install=yes
 all=no
@@ -149,7 +150,7 @@ install_packages() {
   if has_step 'long|old-pytorch' || [[ "$label" =~ ^(bench|demo|python)$ ]]; then sections+=(paper benchmarks); fi
   [ -z "${chosen[*]}$preset$label$fuzz_seconds" ] || sections+=("every check")
   deploy/install_packages.sh "${sections[@]}" || return 1
-  if has_step 'lint|release|long|released|slurm' || [ "$gpu" = yes ] || [[ "$preset" =~ ^(dev|release)$ ]] ||
+  if has_step 'lint|release|long|old-transformers|released|slurm' || [ "$gpu" = yes ] || [[ "$preset" =~ ^(dev|release)$ ]] ||
      [ -n "$label" ]; then
     tests/python/environment.sh &
     # pip keeps one core busy. The step release reports what fails in this build.
@@ -289,6 +290,17 @@ test_rdma() {
     python3 -B -u -m unittest discover --verbose --start-directory tests/rdma --pattern '*_test.py'
 }
 
+# The oldest release that the callback accepts lies in a folder of its own, before the environment's packages.
+test_old_transformers() {
+  local version folder
+  version=$(sed -n 's/^_OLDEST = "\([0-9.]*\)".*/\1/p' client/python/weightmesh/integrations/transformers.py)
+  folder=$(dirname "$environment")/transformers-$version
+  [ -d "$folder" ] || { "$environment/bin/python" -m pip install --quiet --no-cache-dir --upgrade \
+                          --target "$folder.new" "transformers==$version" && mv "$folder.new" "$folder"; } || return 1
+  PYTHONPATH=$folder:$PWD/tests/testing:$PWD/tests/python WEIGHTMESH_BUILD=$PWD/build/release \
+    "$environment/bin/python" -B -m unittest --verbose integrations_transformers_test
+}
+
 # The gate's tests under AddressSanitizer. The process tests cover a daemon's start, trainers that come and go,
 # transfers that fail, and a peer that lies.
 asan_tests='^((core|mem|client)_.*|process_(attach|consensus|fault|hostile_peer|join|start))_test$'
@@ -356,6 +368,8 @@ for name in "${chosen[@]}"; do
     fuzz) step "build: fuzz" build fuzz && check "fuzz: 30 s each" fuzz 30 ;;
     old-pytorch)
       WEIGHTMESH_TEST_PYTHON=/usr/bin/python3 run=old-pytorch build_and_test release -L '^python$' "${up_to_ci[@]}" ;;
+    old-transformers)
+      step "build: release" build release "${programs[@]}" && check "tests: the oldest transformers" test_old_transformers ;;
     slurm) run=slurm build_and_test release -L '^slurm$' ;;
     rdma) step "build: release" build release rdma_programs && check "tests: RDMA" test_rdma ;;
     kubelet)

@@ -1,13 +1,13 @@
 # Tests of the Python package, most with a real daemon.
-weightmesh_python_tests(QUICK curves launched_example library)
+weightmesh_python_tests(QUICK curves folder launched_example library)
 weightmesh_python_tests(
-  QUICK checkpoint_file counting course exact_mean launcher launcher_words local_steps mesh outer_step own_checkpoint progress recorded restart streaming
-        transfer trees
+  QUICK checkpoint_file counting course exact_mean launcher launcher_words local_steps mesh outer_step own_checkpoint progress recorded restart
+        same_data streaming transfer trees
   CI launched_slow_link launcher_job launcher_supervisor sites slow_link
   ALL huge_state sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
-  CI chaos checkpoint_module encoding examples group launcher_torchrun master_weights module outer_step_torch outside pitfalls
+  CI chaos checkpoint_module encoding examples group launcher_torchrun master_weights module order outer_step_torch outside pitfalls
      replaced_weights several_models sickness streaming_torch training whole_state
   ALL chaos_accuracy
   NEEDS module:numpy module:torch)

@@ -28,17 +28,19 @@ class ScriptedMesh:
         self.replica_name, self.seed = name, ord(name)
         self._joins, self._rejoins, self._stride, self._donor = joins, dict(rejoins), stride, donor
         self._is_due, self._hears_stop = news.get("is_due", ()), news.get("hears_stop")
+        self._replicas = news.get("replicas", 1)
         self.should_stop = self.consensus_is_due = self.has_left = False
         self.agreed, self.dumps, self.losses = [], {}, []
 
-    def __call__(self, model, state, start_step, **unused):
+    def __call__(self, model, record, state, start_step, **unused):
+        self.given_record = record
         self._state, self.steps = state, start_step
         if self._joins is not None:
             self._jump(self._joins)
         return self
 
     def patch(self):
-        return mock.patch("weightmesh.integrations._member.Mesh", self)
+        return mock.patch("weightmesh.integrations._member.ResumedMesh", self)
 
     def until(self, stop):
         self._stop = stop
@@ -64,8 +66,11 @@ class ScriptedMesh:
     def request_stop(self):
         self.should_stop = True
 
+    def record(self):
+        return {"step": self.steps}
+
     def replicas(self):
-        return 1
+        return self._replicas
 
     def leave(self):
         self.has_left = True
@@ -129,6 +134,14 @@ class FrameworkTest(GroupsTest):
     def assert_one_model(self, models):
         for model in models[1:]:
             torch.testing.assert_close(model, models[0], atol=5e-3, rtol=0)
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, items):
+        self._items = items
+
+    def __iter__(self):
+        return (self._items[k] for k in range(len(self._items)))
 
 
 def flat(state_dict):

@@ -9,9 +9,10 @@ import warnings
 import lightning
 import torch
 from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import EMAWeightAveraging, StochasticWeightAveraging
 from lightning.pytorch.plugins.environments import LightningEnvironment
 
-from frameworks import FrameworkTest, Latecomer, ScriptedMesh, flat
+from frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat
 
 from weightmesh.integrations.lightning import MeshCallback
 
@@ -46,6 +47,20 @@ class Model(lightning.LightningModule):
 class Tuned(Model):
     def configure_optimizers(self):
         return torch.optim.Adam(self.head.parameters(), 0.05)
+
+
+class Normalized(Model):
+    def __init__(self):
+        super().__init__()
+        self.backbone = torch.nn.Sequential(self.backbone, torch.nn.BatchNorm1d(4))
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters(), 0.05)
+
+
+class Reloading(Model):
+    def train_dataloader(self):
+        return torch.utils.data.DataLoader(X, 2)
 
 
 class Manual(Model):
@@ -106,7 +121,7 @@ class Lightning(FrameworkTest):
         warnings.simplefilter("ignore")
         torch.manual_seed(0)
         model, watch = more.get("model", Model)(), Watch(replica, latecomer)
-        folder = self.new_folder()
+        folder = more.get("folder") or self.new_folder()
         saver = ModelCheckpoint(folder, **more.get("saving", {"save_top_k": -1}))
         mesh = MeshCallback(**self.options(replica, **dict(options)))
         trainer = lightning.Trainer(
@@ -121,6 +136,7 @@ class Lightning(FrameworkTest):
         if latecomer:
             latecomer.before_start(replica)
         loaders = torch.utils.data.DataLoader(X, 2, True), torch.utils.data.DataLoader(X, 38)
+        loaders = more.get("loaders", loaders)
         trainer.fit(model, *loaders, ckpt_path=more.get("resume"))
         names = re.findall(r"(epoch=\d+)-step=(\d+)", " ".join(os.listdir(folder)))
         return types.SimpleNamespace(
@@ -131,6 +147,7 @@ class Lightning(FrameworkTest):
             end=(trainer.global_step, trainer.current_epoch),
             best=(saver.best_model_path, float(saver.best_model_score or 0)),
             weights=flat(model.state_dict()),
+            state={name: value.numpy() for name, value in model.state_dict().items()},
             seen=model.seen,
         )
 
@@ -246,6 +263,57 @@ class Lightning(FrameworkTest):
         a, b, again = (self.scripted(ScriptedMesh(name=k), {"max_steps": 3}).seen for k in "aba")
         self.assertNotEqual(a, b)
         self.assertEqual(a, again)
+
+    def test_streams_and_reloaded_loaders_get_an_order_of_their_own(self):
+        def seen(name, settings, **more):
+            return self.scripted(ScriptedMesh(name=name, replicas=2), settings, **more).seen
+
+        settings = {"max_epochs": 2, "reload_dataloaders_every_n_epochs": 1, "limit_val_batches": 0}
+        a, b = (seen(k, settings, model=Reloading, loaders=()) for k in "ab")
+        self.assertNotEqual(a[38:], b[38:])
+        self.assertNotEqual(a[:38], a[38:])
+        with self.assertLogs("weightmesh"):
+            loaders = {k: [torch.utils.data.DataLoader(Stream(X), 2)] for k in "ab"}
+            a, b = (seen(k, {"max_epochs": 1}, loaders=loaders[k]) for k in "ab")
+        self.assertNotEqual(a, b)
+        self.assertEqual([sorted(a), sorted(b)], [sorted(X[:, 0].tolist())] * 2)
+
+    def test_a_checkpoint_holds_the_record_of_the_course(self):
+        first, mesh = self.scripted(ScriptedMesh(), BY_EPOCH), ScriptedMesh()
+        self.scripted(mesh, BY_EPOCH, resume=first.folder / "epoch=1-step=20.ckpt")
+        self.assertEqual(mesh.given_record, {"step": 20})
+
+    def test_averaged_weights_are_common_in_checkpoints_and_at_the_end(self):
+        for name, make in [
+            ("ema", lambda: EMAWeightAveraging(decay=0.95)),
+            ("swa", lambda: StochasticWeightAveraging(0.01, swa_epoch_start=1)),
+        ]:
+            latecomer, options = Latecomer(after=11), {"run_id": name, "local": "head.bias"}
+
+            def work(k, make=make, latecomer=latecomer, options=options):
+                return self.fit(BY_EPOCH, k, options, [make()], latecomer, model=Normalized)
+
+            def common(state):
+                return flat({k: torch.as_tensor(v) for k, v in state.items() if k != "head.bias"})
+
+            with self.subTest(name):
+                found = self.run_replicas(work, 3)
+                saved = [torch.load(each.folder / "epoch=3-step=40.ckpt") for each in found]
+                if name == "swa":
+                    averages = [each["callbacks"]["StochasticWeightAveraging"] for each in saved]
+                    self.assertEqual([each["n_averaged"] for each in averages], [4] * 3)
+                    saved = [{"state_dict": each["average_model_state"]} for each in averages]
+                for each, last in zip(saved, found):
+                    self.assertEqual(common(each["state_dict"]), common(saved[0]["state_dict"]))
+                    self.assertEqual(common(last.state), common(found[0].state))
+
+    def test_replicas_in_one_folder_leave_the_files_of_one(self):
+        folder, latecomer = self.new_folder(), Latecomer(after=11)
+        saving = {"monitor": "score", "mode": "max", "save_top_k": 2, "save_last": True}
+        found = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, (), (), latecomer, saving=saving, folder=folder), 3)
+        names = ["epoch=0-step=10.ckpt", "epoch=1-step=20.ckpt", "last.ckpt"]
+        self.assertEqual(sorted(path.name for path in folder.glob("[!.]*")), names)
+        self.assertEqual([each.best for each in found], [(str(folder / names[0]), 2)] * 3)
 
     def test_a_joiner_saves_the_common_model_and_a_resume_goes_on_from_it(self):
         latecomer, local = Latecomer(after=3), {"local_steps": 4, "local_steps_from": 22}

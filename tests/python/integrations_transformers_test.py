@@ -5,12 +5,13 @@ import subprocess
 import sys
 import types
 import unittest
+from unittest import mock
 
 import torch
 import transformers
 from safetensors.torch import load_file
 
-from frameworks import FrameworkTest, Latecomer, ScriptedMesh, flat
+from frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat
 
 from weightmesh.integrations.transformers import MeshCallback
 
@@ -53,8 +54,8 @@ class Watch(transformers.TrainerCallback):
 
 
 class Transformers(FrameworkTest):
-    def fit(self, settings, replica=0, options=(), callbacks=(), latecomer=None, resume=None):
-        folder, watch = self.new_folder(), Watch(replica, latecomer)
+    def fit(self, settings, replica=0, options=(), callbacks=(), latecomer=None, resume=None, **more):
+        folder, watch = more.get("folder") or self.new_folder(), Watch(replica, latecomer)
         arguments = transformers.TrainingArguments(
             folder,
             per_device_train_batch_size=2,
@@ -70,7 +71,7 @@ class Transformers(FrameworkTest):
         trainer = Trainer(
             Model(),
             arguments,
-            train_dataset=DATA,
+            train_dataset=more.get("data", DATA),
             eval_dataset=DATA,
             compute_metrics=lambda _: {"score": 2 if trainer.state.global_step == 4 else 1},
             callbacks=[MeshCallback(**self.options(replica, **dict(options))), watch, *callbacks],
@@ -178,6 +179,76 @@ class Transformers(FrameworkTest):
         a, b, again = (self.scripted(ScriptedMesh(name=k), {"max_steps": 3}).seen for k in "aba")
         self.assertNotEqual(a, b)
         self.assertEqual(a, again)
+
+    def test_every_sampler_and_a_stream_get_an_order_of_their_own(self):
+        def seen(name, data=DATA, options=(), **settings):
+            mesh = ScriptedMesh(name=name, replicas=2)
+            return self.scripted(mesh, {"max_steps": 3, **settings}, data=data, options=options).seen
+
+        self.assertNotEqual(*(seen(k, train_sampling_strategy="sequential") for k in "ab"))
+        with self.assertLogs("weightmesh"):
+            self.assertNotEqual(*(seen(k, Stream(DATA)) for k in "ab"))
+        self.assertEqual(*(seen(k, options={"own_order": False}) for k in "ab"))
+        by_length = transformers.trainer_pt_utils.LengthGroupedSampler
+        with mock.patch.object(Trainer, "_get_train_sampler", lambda *_: by_length(4, lengths=[1] * 38)):
+            self.assertNotEqual(*(seen(k) for k in "ab"))
+
+    def test_an_older_trainer_is_refused_by_name(self):
+        with mock.patch.object(transformers, "Trainer", object):
+            self.assertRaisesRegex(RuntimeError, "needs transformers 5.* or newer", MeshCallback)
+
+    def test_a_callback_that_keeps_weights_is_named_once(self):
+        class Ema(transformers.TrainerCallback):
+            def on_step_end(self, args, state, control, model, **unused):
+                self.model, self.shadow = model, {k: v.clone() for k, v in model.state_dict().items()}
+
+        class Reader(transformers.TrainerCallback):
+            def on_step_end(self, args, state, control, model, optimizer, **unused):
+                self.parts = model, optimizer, model.state_dict()
+
+        with self.assertLogs("weightmesh") as logged:
+            self.scripted(ScriptedMesh(), BY_EPOCH, callbacks=[Reader(), Ema()])
+        self.assertEqual(["callback Ema keeps a copy" in line for line in logged.output], [True])
+
+    def test_a_checkpoint_holds_the_record_of_the_course(self):
+        options = {"local_steps": 2, "fragments": 2, "replicas_min": 1}
+        settings = {"max_steps": 20, "save_steps": 10, "warmup_steps": 5}
+        first = self.fit(settings, options=options)
+        resume = first.folder / "checkpoint-10"
+        second = self.fit(settings, options={**options, "run_id": "again"}, resume=resume)
+        warm_ups = [each.state.stateful_callbacks["weightmesh"]["warm_up"] for each in (first, second)]
+        self.assertGreater(warm_ups[0], 0)
+        self.assertEqual(warm_ups[1], warm_ups[0])
+
+    def test_in_one_folder_each_checkpoint_is_written_once_and_all_get_the_best(self):
+        settings = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 32}
+        settings.update(load_best_model_at_end=True, metric_for_best_model="score", save_total_limit=1)
+        folder, latecomer, save = self.new_folder(), Latecomer(after=5), Trainer._save_checkpoint
+
+        def work(k):
+            with mock.patch.object(Trainer, "_save_checkpoint", autospec=True, side_effect=save) as saves:
+                return self.fit(settings, k, latecomer=latecomer, folder=folder), saves.call_count
+
+        found, saves = zip(*self.run_replicas(work, 3))
+        self.assertEqual((sum(saves), [path.name for path in folder.glob("[!.]*")]), (8, ["checkpoint-4"]))
+        best = flat(load_file(folder / "checkpoint-4/model.safetensors"))
+        for each in found:
+            self.assertEqual((each.weights, each.state.best_model_checkpoint), (best, f"{folder}/checkpoint-4"))
+
+    def test_the_next_replica_writes_what_a_failed_one_has_begun(self):
+        folder, fit = self.new_folder(), self.scripted
+
+        class Other(transformers.TrainerCallback):
+            def on_train_begin(unused, *more, **unused_too):
+                with mock.patch.object(Trainer, "_save_rng_state", side_effect=[None, KeyError]):
+                    self.assertRaises(KeyError, fit, ScriptedMesh(name="b"), BY_STEPS, folder=folder)
+                (folder / "checkpoint-12/model.safetensors").write_text("of the other")
+
+        self.assertEqual(fit(ScriptedMesh(), BY_STEPS, folder=folder, callbacks=[Other()]).saved, [12, 24, 36, 38])
+        self.assertEqual((folder / "checkpoint-12/model.safetensors").read_text(), "of the other")
+        self.assertTrue((folder / "checkpoint-24/trainer_state.json").exists())
+        fit(ScriptedMesh(), BY_STEPS, folder=folder)  # a later job writes all again
+        load_file(folder / "checkpoint-12/model.safetensors")
 
     def test_the_package_imports_no_framework(self):
         script = "import meshes, sys, weightmesh.integrations; assert 'torch' not in sys.modules"

@@ -96,7 +96,9 @@ class LauncherTest(DaemonTest):
 
 class Jobs(LauncherTest):
     def test_local_replicas_train_one_model(self):
-        self.assert_one_model([self.launch("--local=2", TRAINER, 10)], each=2)
+        launch = self.launch("--local=2", TRAINER, 10)
+        self.assert_one_model([launch], each=2)
+        self.assertEqual(launch.errors().count("weightmesh.is_writer"), 1)
 
     def test_the_tasks_of_an_srun_train_one_model(self):
         home = self.folder / "home"
@@ -105,6 +107,7 @@ class Jobs(LauncherTest):
         words = "--address=lo", "--port=0", TRAINER, 10
         tasks = [self.launch(*words, HOME=str(home), SLURM_PROCID=k, **job) for k in "10"]
         self.assert_one_model(tasks)
+        self.assertEqual([task.errors().count("weightmesh.is_writer") for task in tasks], [0, 1])
         self.assertNotRegex(tasks[1].errors(), "[0-9a-f]{64}")  # others can read Slurm's output
         self.assertEqual(list(home.iterdir()), [])
 

@@ -9,16 +9,18 @@ training script into the mesh:
         optimizer.step()
         mesh.step()
 
-A machine that dies, is slow or comes back never stops the others. `help(weightmesh.Mesh)` has all
-options. The logger "weightmesh" tells when the mesh is lost or found.
+If a machine dies, the others train on, and it may come back. `help(weightmesh.Mesh)` has all
+options. The logger "weightmesh" tells when the mesh is lost or found. Every replica takes itself
+for rank 0, so a script asks `weightmesh.is_writer(folder)` before it writes files of its own.
 """
 import logging
 
 from ._native import library as _library
 from . import _once
+from ._folder import is_writer
 from ._mesh import Mesh, Round
 
-__all__ = ["Mesh", "Round", "version"]
+__all__ = ["Mesh", "Round", "is_writer", "version"]
 
 logging.getLogger("weightmesh").addFilter(_once.is_news)
 

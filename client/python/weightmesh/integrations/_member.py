@@ -3,34 +3,66 @@
 from __future__ import annotations
 
 import zlib
-from typing import Any, Mapping
+from typing import Any, Iterable, Mapping, NamedTuple
 
 import torch
 
 from .._mesh import Mesh
+from ._averages import tell_of_copies
+from ._order import give_own_order
 
 NO_STOP = 2**62  # a step that no run reaches
 BEST_NAME = "best-of-run"  # the best model, saved by a replica that came after it
 
 
+class Settings(NamedTuple):
+    """The arguments of a MeshCallback."""
+
+    options: Mapping[str, Any]  # for the Mesh
+    averages_checkpoints: bool
+    has_own_order: bool
+
+
+class ResumedMesh(Mesh):
+    """A Mesh whose record of the course is in a framework's checkpoint."""
+
+    def __init__(self, model: torch.nn.Module, record: Any, **arguments: Any) -> None:
+        self._given_record = record
+        super().__init__(model, **arguments)
+
+    def _start(self, *arguments: Any) -> None:
+        self._record = self._given_record
+        super()._start(*arguments)
+
+    def record(self) -> Any:
+        course = self._training.progress  # type: ignore[union-attr]
+        return course.record() if course.has_local_steps else None
+
+
 class Member:
     """One replica's part in a run. Every process of the framework's trainer has one.
 
-    `options` are the user's arguments for the Mesh. `state` has the framework's own parts.
+    `state` has the framework's own parts. `start` is the step of its checkpoint, and what `record`
+    has returned then. Of `callbacks` those are named that keep weights of their own.
     """
 
     def __init__(
         self,
         model: torch.nn.Module,
-        options: Mapping[str, Any],
+        settings: Settings,
         state: Mapping[str, Any],
-        start_step: int,
+        start: tuple[int, Any],
         processes: int,
+        callbacks: Iterable[Any],
     ) -> None:
+        options, (step, record) = settings.options, start
         arguments = {**options, "state": {**state, **(options.get("state") or {})}}
         if processes > 1:
             arguments.setdefault("group", torch.distributed.group.WORLD)
-        self.mesh = Mesh(model, start_step=start_step, **arguments)
+        self.mesh = ResumedMesh(model, record, start_step=step, **arguments)
+        self.record = self.mesh.record
+        self._model, self._callbacks = model, list(callbacks)
+        self._has_own_order = settings.has_own_order
         self._has_agreed: bool | None = None  # in this step; None: it has not tried
         self._agreed_at: int | None = None  # the last consensus, until an exchange follows
         self._has_asked_to_stop = False  # of several ranks mesh.should_stop follows only later
@@ -47,10 +79,16 @@ class Member:
         return bool(self._has_agreed)
 
     @property
-    def data_seed(self) -> int:
-        """Differs between replicas. Unlike Mesh.seed it is equal on the ranks of one replica, and
-        after a restart."""
-        return zlib.crc32(f"{self.mesh.run_id} {self.mesh.replica_name}".encode())
+    def version(self) -> tuple[str, int, bool]:
+        """Of a checkpoint that is saved now; for SharedFolder."""
+        return self.mesh.run_id, self.steps, self.has_agreed
+
+    def shuffle_apart(self, loader: Any) -> bool:
+        """Returns whether the loader has changed."""
+        mesh = self.mesh
+        # Unlike Mesh.seed this is equal on the ranks of one replica, and after a restart.
+        seed = zlib.crc32(f"{mesh.run_id} {mesh.replica_name}".encode())
+        return self._has_own_order and give_own_order(loader, seed, mesh.steps, mesh.replicas())
 
     def step(self, loss: Any, stop: int) -> None:
         """One step. `stop` is the next step at which the framework saves, evaluates or ends an
@@ -68,6 +106,7 @@ class Member:
     def agree(self) -> None:
         """Gives all replicas the common model, at most once in a step."""
         if self._has_agreed is None:
+            self._callbacks = tell_of_copies(self._callbacks, self._model)
             was_stopping = self.mesh.should_stop
             # At the end of such a loop a consensus returns at once if the others have had it.
             next(self.mesh.until(self.mesh.steps), None)

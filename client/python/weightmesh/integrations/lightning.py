@@ -12,12 +12,13 @@ import time
 from typing import TYPE_CHECKING, Any, Mapping
 
 import torch
-from torch.utils.data import DistributedSampler, RandomSampler
 
 from .._mesh import Mesh
 from . import _lightning_position as positions
+from ._averages import Average
 from ._lightning_position import Position
-from ._member import BEST_NAME, NO_STOP, Member, check_options, next_multiple
+from ._lightning_savers import SharedSaver
+from ._member import BEST_NAME, NO_STOP, Member, Settings, check_options, next_multiple
 
 # Lightning comes under two names, and their classes do not mix.
 if TYPE_CHECKING:
@@ -41,7 +42,8 @@ class MeshCallback(pl.Callback):
 
     The processes of one Trainer are one replica. The Trainer's step and epoch are the run's, and
     it validates and saves the common model. With average_checkpoints=False a checkpoint between
-    two validations holds the replica's own weights, and costs no traffic and no wait.
+    two validations holds the replica's own weights, and costs no traffic and no wait. Each replica
+    reads the data in an order of its own, unless own_order is False. Replicas may share a folder.
 
     Attributes:
       mesh: the Mesh, from the beginning of the training on.
@@ -50,17 +52,33 @@ class MeshCallback(pl.Callback):
     mesh: Mesh
 
     def __init__(
-        self, run_id: str | None = None, *, average_checkpoints: bool = True, **options: Any
+        self,
+        run_id: str | None = None,
+        *,
+        average_checkpoints: bool = True,
+        own_order: bool = True,
+        **options: Any,
     ) -> None:
         check_options(options)
-        self._averages_checkpoints = average_checkpoints
-        self._options = {"run_id": run_id, **options}
+        self._settings = Settings({"run_id": run_id, **options}, average_checkpoints, own_order)
+        self._record: Any = None  # from a checkpoint, or from the end of the last training
         self._training: _Training | None = None
+
+    def state_dict(self) -> dict[str, Any]:
+        record = self._record if self._training is None else self._training.record()
+        return {"record": record} if record else {}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._record = state_dict.get("record")
 
     def on_train_start(self, trainer: pl.Trainer, *unused: Any) -> None:
         # A checkpoint has been loaded by now.
-        self._training = _Training(trainer, self._options, self._averages_checkpoints)
+        self._training = _Training(trainer, self._settings, self._record)
         self.mesh = self._training.mesh
+
+    def on_train_epoch_start(self, *unused: Any) -> None:
+        if self._training is not None:
+            self._training.shuffle_apart()
 
     def on_train_batch_start(self, *unused: Any) -> None:
         if self._training is not None:
@@ -86,26 +104,34 @@ class MeshCallback(pl.Callback):
     def on_exception(self, *unused: Any) -> None:
         training, self._training = self._training, None
         if training is not None:
-            training.mesh.leave()
+            self._record = training.record()
+            training.leave()
 
 
 class _Training:
     """One call of Trainer.fit. It is itself a part of `state`, and tells joiners the position."""
 
-    def __init__(self, trainer: Any, options: dict[str, Any], averages_checkpoints: bool) -> None:
+    def __init__(self, trainer: Any, settings: Settings, record: Any) -> None:
         self._trainer, self._module = trainer, trainer.lightning_module
         self._savers = self._callbacks(pl.callbacks.ModelCheckpoint)
-        self._averaged_savers = self._savers if averages_checkpoints else []
+        self._averaged_savers = self._savers if settings.averages_checkpoints else []
         self._stoppers = self._callbacks(pl.callbacks.EarlyStopping)
         self._deferred: list[_Deferred] = []
         # `_own` is where the Trainer is. `_known` is where the schedulers are: at the same place,
         # or where the replica was whose state has arrived.
         self._own = self._known = positions.read_position(trainer)
         self._has_stepped = False
-        state, step = self._state(), self._own.step
-        self._member = Member(self._module, options, state, step, trainer.world_size)
-        self.mesh = self._member.mesh
-        self._shuffle_apart()
+        self._loaders: Any = None  # those that have their own order
+        self._shared = [
+            SharedSaver(saver, trainer.world_size, lambda: self._member.version)
+            for saver in self._savers
+            if "://" not in str(saver.dirpath)
+        ]
+        self._member = self._enter(settings, record if self._own.step else None)
+        self.mesh, self.record = self._member.mesh, self._member.record
+        for shared in self._shared:
+            shared.begin()
+        self.shuffle_apart()
         if self._is_consensus_step():  # the others may be about to save
             self._member.agree()
         if self._has_run_ended():
@@ -118,6 +144,14 @@ class _Training:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._known = Position(**state)
+
+    def shuffle_apart(self) -> None:
+        """Lightning may make new loaders for each epoch."""
+        loop = self._trainer.fit_loop
+        if loop._combined_loader is not self._loaders:
+            self._loaders = loop._combined_loader
+            if sum(map(self._member.shuffle_apart, self._loaders.flattened)):
+                iter(loop._data_fetcher)  # its workers have drawn the first order already
 
     def end_batch(self, loss: Any) -> None:
         position = positions.read_position(self._trainer)
@@ -168,6 +202,24 @@ class _Training:
             for saver in self._savers:
                 if saver.monitor is not None and saver.save_top_k != 0:
                     self._take_best(saver)
+
+    def leave(self) -> None:
+        for shared in self._shared:
+            shared.release()
+        self.mesh.leave()
+
+    def _enter(self, settings: Settings, record: Any) -> Member:
+        trainer, model = self._trainer, self._module
+        local = settings.options.get("local", ())
+        local = [local] if isinstance(local, str) else local
+        averages = [Average(each, local) for each in trainer.callbacks if Average.fits(each)]
+        if averages:
+            model = torch.nn.ModuleDict({"model": model, "averages": torch.nn.ModuleList(averages)})
+            local = [f"model.{pattern}" for pattern in local]
+            settings = settings._replace(options={**settings.options, "local": local})
+        others = [each for each in trainer.callbacks if not Average.fits(each)]
+        start = self._own.step, record
+        return Member(model, settings, self._state(), start, trainer.world_size, others)
 
     def _callbacks(self, kind: type) -> list[Any]:
         return [each for each in self._trainer.callbacks if isinstance(each, kind)]
@@ -252,21 +304,6 @@ class _Training:
         seconds = time.monotonic() - saver._last_time_checked
         is_due = seconds >= saver._train_time_interval.total_seconds()
         return bool(self._trainer.strategy.broadcast(is_due))
-
-    def _shuffle_apart(self) -> None:
-        """After seed_everything all replicas would read the same batches."""
-        loop, has_changed = self._trainer.fit_loop, False
-        for loader in loop._combined_loader.flattened:
-            sampler: Any = getattr(loader, "sampler", None)
-            if type(sampler) is RandomSampler and sampler.generator is None:
-                seed = (torch.initial_seed() + self.mesh.seed) % 2**62
-                sampler.generator = torch.Generator().manual_seed(seed)
-                has_changed = True
-            elif type(sampler) is DistributedSampler and sampler.shuffle:
-                sampler.seed += self._member.data_seed
-                has_changed = True
-        if has_changed:
-            iter(loop._data_fetcher)  # its workers have drawn the first order already
 
     def _take_best(self, saver: Any) -> None:
         """Gives a joiner a file with the run's best model. The module keeps the last weights."""

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import inspect
 import math
-import os
 from typing import Any
 
 import transformers
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
 from .._mesh import Mesh
-from ._member import BEST_NAME, Member, check_options, next_multiple
+from ._member import Member, Settings, check_options, next_multiple
+from ._shared_folder import SharedFolder
+from ._transformers_saver import RECORD, Saver
 
 __all__ = ["MeshCallback"]
+
+_OLDEST = "5.3"  # an older Trainer lacks the hooks that let replicas end together
 
 
 class MeshCallback(transformers.TrainerCallback):
@@ -23,7 +26,8 @@ class MeshCallback(transformers.TrainerCallback):
 
     The processes of one Trainer are one replica. The Trainer's step and epoch are the run's, and
     it evaluates and saves the common model. With average_checkpoints=False a checkpoint between
-    two evaluations holds the replica's own weights, and costs no traffic and no wait.
+    two evaluations holds the replica's own weights, and costs no traffic and no wait. Each replica
+    reads the data in an order of its own, unless own_order is False. Replicas may share a folder.
 
     Attributes:
       mesh: the Mesh, from the beginning of the training on.
@@ -32,11 +36,20 @@ class MeshCallback(transformers.TrainerCallback):
     mesh: Mesh
 
     def __init__(
-        self, run_id: str | None = None, *, average_checkpoints: bool = True, **options: Any
+        self,
+        run_id: str | None = None,
+        *,
+        average_checkpoints: bool = True,
+        own_order: bool = True,
+        **options: Any,
     ) -> None:
         check_options(options)
-        self._averages_checkpoints = average_checkpoints
-        self._options = {"run_id": run_id, **options}
+        self._settings = Settings({"run_id": run_id, **options}, average_checkpoints, own_order)
+        if not hasattr(transformers.Trainer, "_run_epoch"):
+            raise RuntimeError(
+                f"MeshCallback needs transformers {_OLDEST} or newer, and this is "
+                f"{transformers.__version__}: pip install --upgrade transformers"
+            )
         self._training: _Training | None = None
 
     def on_train_begin(
@@ -44,9 +57,7 @@ class MeshCallback(transformers.TrainerCallback):
     ) -> None:
         if self._training is not None:  # the last training has ended with an error
             self._training.leave()
-        self._training = _Training(
-            _calling_trainer(), self._options, parts["train_dataloader"], self._averages_checkpoints
-        )
+        self._training = _Training(_calling_trainer(), self._settings, parts["train_dataloader"])
         self.mesh = self._training.mesh
 
     def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
@@ -63,26 +74,25 @@ class _Training(transformers.TrainerCallback):
     """One call of Trainer.train. It adds itself as the last callback, so its hooks see what all
     other callbacks have decided."""
 
-    def __init__(
-        self, trainer: Any, options: dict[str, Any], loader: Any, averages_checkpoints: bool
-    ) -> None:
+    def __init__(self, trainer: Any, settings: Settings, loader: Any) -> None:
         self._trainer = trainer
-        self._averages_checkpoints = averages_checkpoints
+        self._averages_checkpoints = settings.averages_checkpoints
         self._args, self._state = trainer.args, trainer.state
         self._batches = _length(loader)  # of an epoch; 0: unknown
         self._epoch_steps = math.ceil(self._batches / self._args.gradient_accumulation_steps)
-        self._needs_loss = options.get("local_steps") is not None
+        self._needs_loss = settings.options.get("local_steps") is not None
         self._loss_sum: Any = None  # the Trainer's sum of losses before the step
         self._has_jumped = self._has_gone_back = self._was_ending = False
         state = {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}
-        step, processes = self._state.global_step, self._args.world_size
-        self._member = Member(trainer.model, options, state, step, processes)
+        start = self._state.global_step, self._state.stateful_callbacks.get(RECORD)
+        processes, callbacks = self._args.world_size, trainer.callback_handler.callbacks
+        folder = SharedFolder(self._args.output_dir, processes)
+        self._member = Member(trainer.model, settings, state, start, processes, callbacks)
         self.mesh = self._member.mesh
-        self._shuffle_apart(loader)
-        trainer.callback_handler.callbacks.append(self)
-        self._trainers_epoch = getattr(trainer, "_run_epoch", None)
-        if self._trainers_epoch is not None:
-            trainer._run_epoch = self._run_epoch
+        self._member.shuffle_apart(loader)
+        self._saver, self._trainers_epoch = Saver(trainer, folder, self._member), trainer._run_epoch
+        trainer._run_epoch, trainer._save_checkpoint = self._run_epoch, self._saver.save_checkpoint
+        callbacks.append(self)
         self._set_step()
         if self.mesh.steps >= self._state.max_steps or self.mesh.should_stop:
             trainer.control.should_training_stop = True
@@ -97,11 +107,10 @@ class _Training(transformers.TrainerCallback):
         self._follow_run()
 
     def finish(self) -> None:
-        """The Trainer has loaded its own best checkpoint by now."""
         try:
             has_run_ended = self.mesh.steps >= self._state.max_steps or self.mesh.should_stop
             if self._args.load_best_model_at_end and has_run_ended and self._member.has_agreed:
-                self._take_best()
+                self._saver.take_best()
         finally:
             self.leave()
 
@@ -109,12 +118,11 @@ class _Training(transformers.TrainerCallback):
         callbacks = self._trainer.callback_handler.callbacks
         if self in callbacks:
             callbacks.remove(self)
-            if self._trainers_epoch is not None:
-                del self._trainer._run_epoch
+            del self._trainer._run_epoch, self._trainer._save_checkpoint
             self.mesh.leave()
 
     def on_step_begin(self, *unused: Any, **unused_too: Any) -> None:
-        if self._needs_loss and hasattr(self._trainer, "_tr_loss"):
+        if self._needs_loss:
             self._loss_sum = self._trainer._tr_loss.clone()
 
     def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
@@ -203,7 +211,6 @@ class _Training(transformers.TrainerCallback):
     def _run_epoch(self, *, epoch: int, **arguments: Any) -> None:
         """Replaces the Trainer's method, because the Trainer fixes the number of its epochs at the
         start. A replica needs more if it has gone back, and none if the run has ended."""
-        assert self._trainers_epoch is not None
         trainer = self._trainer
         try:
             while not trainer.control.should_training_stop:
@@ -216,28 +223,10 @@ class _Training(transformers.TrainerCallback):
                     handler.on_epoch_begin(self._args, self._state, trainer.control)
             if trainer.control.should_training_stop:  # perhaps by the evaluation after the epoch
                 self._member.agree()
+                self._saver.remove_all_but_best()
         except BaseException:  # the Trainer has no hook for errors
             self.leave()
             raise
-
-    def _shuffle_apart(self, loader: Any) -> None:
-        """All replicas run one script with one seed, so they would read the same batches."""
-        sampler = loader
-        while sampler is not None and not hasattr(sampler, "initial_seed"):
-            inner = getattr(sampler, "batch_sampler", None)
-            sampler = getattr(sampler, "sampler", None) if inner is None else inner
-        if sampler is not None:
-            sampler.initial_seed = (sampler.initial_seed + self._member.data_seed) % 2**62
-
-    def _take_best(self) -> None:
-        state, sign = self._state, 1 if self._args.greater_is_better else -1
-        own = None if state.best_model_checkpoint is None else sign * float(state.best_metric)
-        better = self._member.take_best(own)
-        if better is not None:
-            folder = os.path.join(self._args.output_dir, BEST_NAME)
-            self._trainer.save_model(folder, _internal_call=True)  # does not push to the hub
-            state.best_metric, state.best_model_checkpoint = sign * better, folder
-            state.best_global_step = None
 
 
 def _calling_trainer() -> transformers.Trainer:

@@ -31,6 +31,10 @@ from .watch import TOO_LATE, Watch
 
 _PAUSE_SECONDS = 0.25
 _DRAIN_SECONDS_MAX = 60
+_ONE_FOLDER = (
+    "the replicas start in the same folder, and each takes itself for rank 0: write files only "
+    "`if weightmesh.is_writer(folder)`. mesh.save and MeshCallback need no such care"
+)
 
 
 class Launch:
@@ -166,6 +170,9 @@ class Launch:
             (said := self._folder / "said").mkdir()
             common[_once.VARIABLE] = str(said)
         trainers = Trainers(request, common, self._machine)
+        has_copies = self._task is not None or (request.local > 1 and not request.ranks)
+        if has_copies and not (self._task and self._task.number):
+            say(_ONE_FOLDER)
         late_at = time.monotonic() + request.join_seconds
 
         def absent() -> str:

@@ -1,0 +1,90 @@
+"""Averaged weights that a callback keeps beside the model, as for SWA and EMA."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from typing import Any, Iterable, Iterator, Mapping, Sequence
+
+import torch
+
+from .._model.unmixed import matches
+
+_log = logging.getLogger("weightmesh")
+
+_COUNTS = "_latest_update_step", "_latest_update_epoch", "_init_n_averaged"
+_DEPTH_MAX = 3  # a callback, its object, a list in that
+_ITEMS_MAX = 10_000  # of one list or dictionary
+
+
+class Average(torch.nn.Module):
+    """Shows the average of Lightning's WeightAveraging or StochasticWeightAveraging as extra state.
+    So a joiner gets it, and a consensus gives all replicas that of one. `local` is as for Mesh."""
+
+    def __init__(self, callback: Any, local: Sequence[str]) -> None:
+        super().__init__()
+        self._callback = callback
+        self._local = [prefix + pattern for pattern in local for prefix in ("", "module.")]
+
+    @staticmethod
+    def fits(callback: Any) -> bool:
+        average = getattr(callback, "_average_model", None)
+        return isinstance(average, torch.nn.Module) and hasattr(callback, "_latest_update_epoch")
+
+    def get_extra_state(self) -> dict[str, Any]:
+        callback = self._callback
+        counts = {name: getattr(callback, name) for name in _COUNTS if hasattr(callback, name)}
+        if getattr(callback, "n_averaged", None) is not None:
+            counts["_init_n_averaged"] = int(callback.n_averaged)
+        return {"counts": counts, "tensors": self._tensors()}
+
+    @torch.no_grad()
+    def set_extra_state(self, state: Any) -> None:
+        callback = self._callback
+        for name, tensor in self._tensors().items():
+            tensor.copy_(state["tensors"][name])
+        for name in state["counts"].keys() & _COUNTS:
+            setattr(callback, name, state["counts"][name])
+        if getattr(callback, "n_averaged", None) is not None:
+            callback.n_averaged.fill_(callback._init_n_averaged)
+
+    def _tensors(self) -> dict[str, torch.Tensor]:
+        """Extra state with 8-bit tensors would not travel."""
+        average = self._callback._average_model
+        named = itertools.chain(average.named_parameters(), average.named_buffers())
+        return {
+            name: tensor.detach()
+            for name, tensor in named
+            if tensor.element_size() > 1 and not matches(name, self._local)
+        }
+
+
+def tell_of_copies(callbacks: Iterable[Any], model: torch.nn.Module) -> list[Any]:
+    """Warns of each callback that keeps a copy of the trained weights. Returns the others."""
+    own = {each.data_ptr() for each in model.parameters()}
+    trained = [each for each in model.parameters() if each.requires_grad]
+    shapes, others = {each.shape for each in trained}, []
+    for callback in callbacks:
+        found = [each for each in _tensors_in(callback, _DEPTH_MAX) if each.shape in shapes]
+        copies = {each.data_ptr() for each in found} - own
+        if len(copies) <= len(trained) // 2:
+            others.append(callback)
+            continue
+        _log.warning(
+            "the callback %s keeps a copy of the weights, which the mesh leaves alone. If that is "
+            "an average, each replica evaluates and saves another one. Keep it in a submodule of "
+            "the model, without gradients: a consensus then gives all replicas the same",
+            type(callback).__name__,
+        )
+    return others
+
+
+def _tensors_in(value: Any, depth: int) -> Iterator[torch.Tensor]:
+    if isinstance(value, torch.Tensor):
+        yield from [value] * (value.layout == torch.strided)
+    elif isinstance(value, torch.nn.Module):
+        yield from _tensors_in([*value.parameters(), *value.buffers()], 1)
+    elif depth:
+        value = value if isinstance(value, (Mapping, list, tuple)) else getattr(value, "__dict__", ())
+        for item in itertools.islice(value.values() if isinstance(value, Mapping) else value, _ITEMS_MAX):
+            yield from _tensors_in(item, depth - 1)

@@ -1,0 +1,66 @@
+"""Lets the ModelCheckpoints of several replicas use one folder as if they were one."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any, Callable
+
+import torch
+
+from ._shared_folder import Notes, SharedFolder
+
+# The methods that write and remove files, and the attributes in which they note that.
+_NOTED = {
+    "_save_topk_checkpoint": (
+        *("best_k_models", "best_model_path", "best_model_score"),
+        *("kth_best_model_path", "kth_value", "_last_checkpoint_saved"),
+    ),
+    "_save_last_checkpoint": ("last_model_path",),
+}
+
+
+class SharedSaver:
+    """Replaces those methods of `saver`, until `release`. version() is for SharedFolder.save."""
+
+    def __init__(
+        self, saver: Any, processes: int, version: Callable[[], tuple[str, int, bool]]
+    ) -> None:
+        self._saver, self._version = saver, version
+        self._folder = SharedFolder(saver.dirpath, processes)
+
+    def begin(self) -> None:
+        for name in _NOTED:
+            method = getattr(self._saver, name)
+            setattr(self._saver, name, functools.partial(self._save, name, method))
+
+    def release(self) -> None:
+        for name in _NOTED:
+            vars(self._saver).pop(name, None)
+
+    def _save(self, name: str, method: Any, trainer: Any, metrics: Any) -> None:
+        saver = self._saver
+
+        def note() -> Notes:
+            return {key: _convert(getattr(saver, key), float) for key in _NOTED[name]}
+
+        def write() -> Notes | None:
+            before = note(), saver._last_global_step_saved
+            method(trainer, metrics)
+            is_last = name == "_save_last_checkpoint" and saver.save_last
+            return note() if is_last or (note(), saver._last_global_step_saved) != before else None
+
+        def follow(notes: Notes) -> None:
+            score = functools.partial(torch.tensor, device=trainer.lightning_module.device)
+            for key in _NOTED[name]:
+                setattr(saver, key, _convert(notes[key], score))
+
+        if not self._folder.save(f"{saver.state_key} {name}", self._version(), write, follow):
+            saver._last_global_step_saved = trainer.global_step
+            saver._last_checkpoint_saved = saver._last_checkpoint_saved or saver.last_model_path
+
+
+def _convert(value: Any, score: Callable[[Any], Any]) -> Any:
+    """Scores are tensors in Lightning, and numbers in notes."""
+    if isinstance(value, dict):
+        return {path: score(each) for path, each in value.items()}
+    return score(value) if isinstance(value, (float, torch.Tensor)) else value

@@ -1,0 +1,110 @@
+"""Gives a DataLoader an order of its own: all replicas run one script with one seed."""
+
+from __future__ import annotations
+
+import logging
+import random
+from typing import Any, Iterator
+
+import torch
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, IterDataPipe
+
+_log = logging.getLogger("weightmesh")
+
+_PASSES_MAX = 8
+_SEED_END = 2**62
+
+
+def give_own_order(loader: Any, seed: int, step: int, replicas: int) -> bool:
+    """Returns whether the loader has changed. All ranks of a replica give the same numbers.
+
+    A loader of another class stays as it is, and so does one that saves its position and has no
+    seed. The library warns if the replicas then read the same batches.
+    """
+    loader = getattr(loader, "base_dataloader", loader)  # accelerate's wrapper
+    if not isinstance(loader, DataLoader):
+        return False
+    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+    name = "dataset" if isinstance(loader.dataset, IterableDataset) else name
+    source, passes = getattr(loader, name), min(max(replicas, 2), _PASSES_MAX)
+    if name == "dataset" or not _reseed(source, seed, step):
+        is_fixed = hasattr(loader, "state_dict") or isinstance(source, (_Reordered, IterDataPipe))
+        if replicas == 1 or is_fixed:
+            return False
+        if name != "dataset":
+            source = _Shuffled(source, seed + step, passes)
+        elif getattr(source, "n_shards", 0) >= passes and hasattr(source, "shuffle"):
+            source = source.shuffle(seed=seed + step)  # of the package datasets
+        else:
+            source = _Reordered(source, seed + step, passes)
+            _log.warning(
+                "so that the replicas get different batches, each reads its stream of data %d "
+                "times in an epoch, and takes another share each time. If their streams differ "
+                "already, give MeshCallback own_order=False",
+                passes,
+            )
+        vars(loader)[name] = source  # DataLoader refuses a plain assignment
+    vars(loader)["_iterator"] = None  # persistent workers have the old order
+    return True
+
+
+def _reseed(sampler: Any, seed: int, step: int) -> bool:
+    """Returns False if neither the sampler nor one inside it has a seed that we know."""
+    while sampler is not None and not isinstance(sampler, _Reordered):
+        if getattr(sampler, "shuffle", True):
+            if isinstance(getattr(sampler, "initial_seed", None), int):  # accelerate's
+                sampler.initial_seed = (sampler.initial_seed + seed) % _SEED_END
+                return True
+            if type(sampler).__iter__ is DistributedSampler.__iter__:
+                sampler.seed += seed
+                return True
+            generator = getattr(sampler, "generator", "none of PyTorch")
+            if generator is None or isinstance(generator, torch.Generator):
+                old = torch.initial_seed() if generator is None else generator.initial_seed()
+                sampler.generator = generator or torch.Generator()
+                sampler.generator.manual_seed((old + seed + step) % _SEED_END)
+                return True
+        inner = getattr(sampler, "batch_sampler", None)
+        sampler = getattr(sampler, "sampler", None) if inner is None else inner
+    return False
+
+
+class _Reordered(IterableDataset):  # type: ignore[type-arg]
+    """The items of a stream, in several passes. Each item is drawn for one of them.
+
+    Unlike a buffer that shuffles, this gives replicas different items of an endless stream. All
+    other attributes are those of the stream: a worker_init_fn may set some.
+    """
+
+    def __init__(self, source: Any, seed: int, passes: int) -> None:
+        vars(self).update(_source=source, _random=random.Random(seed), _passes=passes)
+
+    def __iter__(self) -> Iterator[Any]:
+        seed = self._random.random()
+        for number in range(self._passes):
+            draws = random.Random(seed)
+            yield from (item for item in self._source if draws.randrange(self._passes) == number)
+
+    def __len__(self) -> int:
+        return len(self._source)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") or name == "_source":  # pickle asks an empty object
+            raise AttributeError(name)
+        return getattr(self._source, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._source, name, value)
+
+
+class _Shuffled(_Reordered):
+    """The batches of a sampler in a random order. Each stays as it is."""
+
+    def __iter__(self) -> Iterator[Any]:
+        try:
+            len(self._source)
+        except TypeError:  # it may be endless
+            return super().__iter__()
+        batches = list(self._source)
+        self._random.shuffle(batches)
+        return iter(batches)

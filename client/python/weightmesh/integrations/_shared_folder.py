@@ -1,0 +1,81 @@
+"""SharedFolder: a framework's folder of checkpoints, to which other replicas may write, too."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import secrets
+from pathlib import Path
+from typing import Any, Callable, Dict, Iterator
+
+import torch
+
+from .._folder import Claim
+
+Notes = Dict[str, Any]  # what a framework knows of its files, such as the best one; for JSON
+
+
+class SharedFolder:
+    """The first replica that comes to a checkpoint writes it, and the others wait until it is whole.
+    If that replica dies, the next one writes it. A file in the folder tells of the last save.
+
+    All `processes` of a trainer make the object and call its methods. Make it before the Mesh: what
+    the folder holds then counts as left by an earlier job.
+    """
+
+    def __init__(self, path: str | os.PathLike[str], processes: int) -> None:
+        self._file = Path(path).absolute() / ".weightmesh-saved"
+        self._claim = Claim(self._file.parent, "saver")
+        self._is_alone = processes == 1
+        self._is_first = self._is_alone or torch.distributed.get_rank() == 0
+        self._known = self._read()  # the saves that no other replica of this job has made
+
+    @contextlib.contextmanager
+    def held(self) -> Iterator[None]:
+        """No other replica saves meanwhile."""
+        try:
+            if self._is_first:
+                self._claim.wait()
+            yield
+        finally:
+            self._claim.release()
+
+    def save(
+        self,
+        kind: str,
+        version: tuple[str, int, bool],
+        write: Callable[[], Notes | None],
+        follow: Callable[[Notes], None],
+    ) -> bool:
+        """`version` is the run's name, the step, and whether the weights are the common ones.
+
+        Calls follow() if another replica has made the last save of this kind. Returns False if that
+        was at least as good a version. Otherwise calls write(), which returns None if it has found
+        nothing to save.
+        """
+        with self.held():
+            saves = self._read()
+            last = saves.get(kind)
+            if last and last != self._known.get(kind) and last["version"][0] == version[0]:
+                follow(last["notes"])
+                if tuple(last["version"]) >= version:
+                    return False
+            notes = write()
+            if notes is not None and self._is_first:
+                saves[kind] = {"version": version, "notes": notes, "id": secrets.token_hex(8)}
+                draft = self._file.with_suffix(".new")
+                draft.write_text(json.dumps(saves))
+                draft.replace(self._file)
+            if notes is not None:
+                self._known[kind] = self._read().get(kind)
+        return True
+
+    def _read(self) -> dict[str, Any]:
+        found: list[dict[str, Any]] = [{}]
+        if self._is_first:
+            with contextlib.suppress(FileNotFoundError, ValueError):
+                found[0] = json.loads(self._file.read_text())
+        if not self._is_alone:
+            torch.distributed.broadcast_object_list(found)
+        return found[0]

@@ -1,0 +1,75 @@
+"""Lets the Trainers of several replicas use one output_dir as if they were one."""
+
+from __future__ import annotations
+
+import functools
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+from ._member import BEST_NAME, Member
+from ._shared_folder import Notes, SharedFolder
+
+RECORD = "weightmesh"  # the place of Member.record in TrainerState.stateful_callbacks
+
+
+class Saver:
+    """Writes the checkpoints of one training. Make `folder` before `member`."""
+
+    def __init__(self, trainer: Any, folder: SharedFolder, member: Member) -> None:
+        self._trainer, self._folder, self._member = trainer, folder, member
+        self._args, self._state = trainer.args, trainer.state
+        self._sign = 1 if self._args.greater_is_better else -1
+        self._trainers_save = trainer._save_checkpoint
+
+    def save_checkpoint(self, *arguments: Any, **named: Any) -> None:
+        """Takes the place of Trainer._save_checkpoint."""
+        write = functools.partial(self._write, *arguments, **named)
+        self._folder.save("checkpoint", self._member.version, write, self._follow)
+
+    def remove_all_but_best(self) -> None:
+        """The Trainer does so at its end, and fails if another one removes the same files."""
+        best = self._state.best_model_checkpoint
+        if self._args.save_total_limit != 1 or best is None or not self._args.should_save:
+            return
+        with self._folder.held():
+            for path in Path(best).parent.glob("checkpoint-[0-9]*"):
+                if path != Path(best) and path.name.rpartition("-")[2].isdecimal():
+                    shutil.rmtree(path, ignore_errors=True)
+
+    def take_best(self) -> None:
+        """The Trainer has loaded its own best checkpoint by now."""
+        state = self._state
+        own = None if state.best_model_checkpoint is None else self._sign * float(state.best_metric)
+        better = self._member.take_best(own)
+        if better is not None:
+            folder = os.path.join(self._args.output_dir, BEST_NAME)
+            with self._folder.held():
+                self._trainer.save_model(folder, _internal_call=True)  # does not push to the hub
+            state.best_metric, state.best_model_checkpoint = self._sign * better, folder
+            state.best_global_step = None
+
+    def _write(self, *arguments: Any, **named: Any) -> Notes:
+        state = self._state
+        state.stateful_callbacks[RECORD] = self._member.record()
+        self._trainers_save(*arguments, **named)
+        best = state.best_model_checkpoint
+        return {
+            "step": state.global_step,
+            "metric": None if state.best_metric is None else float(state.best_metric),
+            "best_step": state.best_global_step,
+            # Other machines may have the folder under another path.
+            "best": best and os.path.relpath(best, self._args.output_dir),
+        }
+
+    def _follow(self, notes: Notes) -> None:
+        """The Trainer removes old checkpoints, but not the best one. So all must know the same."""
+        state = self._state
+        if notes["metric"] is None:
+            return
+        is_newer = (state.best_global_step or 0) > notes["step"]
+        if not (is_newer and self._sign * state.best_metric > self._sign * notes["metric"]):
+            state.best_metric, state.best_global_step = notes["metric"], notes["best_step"]
+        best = notes["best"] and os.path.join(self._args.output_dir, notes["best"])
+        state.best_model_checkpoint = best
