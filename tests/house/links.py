@@ -35,7 +35,7 @@ def broken_links(page: Path) -> Iterator[str]:
 
 def main() -> int:
     root = Path(sys.argv[1])
-    pages = [root / "README.md"]
+    pages = list(root.glob("*.md"))
     pages += [page for name in FOLDERS for page in root.glob(f"{name}/**/*.md")]
     faults = [fault for page in pages for fault in broken_links(page)]
     print(*faults, f"{len(pages)} pages looked at, {len(faults)} complaints", sep="\n")
