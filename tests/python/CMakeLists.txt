@@ -7,7 +7,7 @@ weightmesh_python_tests(
   ALL huge_state sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
-  CI chaos checkpoint_module encoding examples group launcher_torchrun master_weights module outer_step_torch pitfalls sickness streaming_torch training whole_state
+  CI chaos checkpoint_module encoding examples group launcher_torchrun master_weights module outer_step_torch pitfalls readme sickness streaming_torch training whole_state
   ALL chaos_accuracy
   NEEDS module:numpy module:torch)
 # FSDP2

@@ -34,6 +34,12 @@ timeout 300 weightmesh run --local 2 train.py 20 | tee output
 [ "$(grep -c '"event": "mixed"' output)" = 2 ] || fail "not both replicas have mixed"
 [ "$(grep -c '"agreed": true' output)" = 2 ] || fail "not both replicas have agreed"
 
+# The README's script needs PyTorch, whose gigabytes the tests' environment has already.
+"$root/tests/python/environment.sh"
+packages=$(echo venv/lib/python3*/site-packages)
+echo "$("$root/tests/python/environment.sh" --print)/${packages#venv/}" >"$packages/pytorch.pth"
+WEIGHTMESH_TEST_INSTALLED=1 python3 -B "$root/tests/python/readme_test.py" || fail "the README's script fails"
+
 package=$(echo venv/lib/python3*/site-packages/weightmesh_daemon)
 if [ ! -d "$package/lib" ]; then
   echo "The daemon's wheel has no libraries, because micromamba could not fetch UCX. The step bare-wheels tests them."
