@@ -112,10 +112,12 @@ class Optimizers:
             )
 
     def _find(self) -> None:
+        kinds = [torch.optim.Optimizer]
+        for kind in kinds:
+            kinds += kind.__subclasses__()
+        # A list of all objects would hold the tuples that other threads are building, and break them.
         # isinstance would wake lazy modules and proxies.
-        kinds = {type(each) for each in gc.get_objects()}
-        kinds = {kind for kind in kinds if torch.optim.Optimizer in kind.__mro__}
-        found = [each for each in gc.get_objects() if type(each) in kinds] if kinds else []
+        found = [each for each in gc.get_referrers(*kinds) if type(each) in kinds]
         own = set(map(id, self._module.parameters()))
         self._found = [each for each in found if not own.isdisjoint(map(id, _parameters(each)))]
         self.are_several = len({frozenset(map(id, _parameters(x))) for x in self._found}) > 1
