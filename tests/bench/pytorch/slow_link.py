@@ -25,10 +25,12 @@ TITLES = {
 }
 # Okabe and Ito's colours, which colour-blind readers can tell apart.
 COLOURS = {"ddp": "#000000", "torchft": "#d55e00", "mesh": "#0072b2"}
-# The GPT has 0.45 MB. So this link is for it what 100 Mbit/s is for a model of 45 MB.
-LOSS_MBIT = 1
-LOSS_SECONDS = 100
-STEPS_SMOOTHED = 12
+RACE_MBIT = 10
+RACE_SECONDS = 180
+RACE_STEP_SECONDS = 0.25
+# For the last step and the test.
+RACE_END_SECONDS = 12
+STEPS_SMOOTHED = 24
 START_SECONDS_MAX = 180
 
 Steps = List[Dict[str, float]]
@@ -72,17 +74,25 @@ def loss() -> None:
     figure = Figure(figsize=(7.5, 3.6), layout="constrained")
     axes = figure.subplots()
     for method, title in TITLES.items():
-        replicas = run(method, "gpt", LOSS_MBIT, LOSS_SECONDS)
-        seconds, losses = mean(replicas, "seconds"), mean(replicas, "loss")
+        replicas = run(method, "gpt", RACE_MBIT, RACE_SECONDS + RACE_END_SECONDS)
+        if not all(each[-1]["test_loss"] for each in replicas):
+            sys.exit(f"{method} has not reached the end of its schedule")
+        test_loss = statistics.mean(each[-1]["test_loss"] for each in replicas)
+        seconds = [each for each in mean(replicas, "seconds") if each <= RACE_SECONDS]
+        losses = mean(replicas, "loss")[: len(seconds)]
         # A few early steps are not smoothed, or a slow method would look worse than it is.
         smooth = [
             statistics.mean(losses[k - min(k // 8, STEPS_SMOOTHED) : k + 1])
             for k in range(len(losses))
         ]
-        axes.plot(seconds, smooth, color=COLOURS[method], label=f"{title}: {len(losses)} steps")
-        print(f"{title:32} {len(losses):5} steps in {seconds[-1]:.0f} s, loss {smooth[-1]:.3f}")
-    axes.set(xlabel="seconds", ylabel="training loss", xlim=(0, LOSS_SECONDS))
-    axes.set_title(f"A GPT of 0.45 MB on {REPLICAS} machines at {LOSS_MBIT} Mbit/s")
+        label = f"{title}: {len(losses)} steps, test loss {test_loss:.2f}"
+        axes.plot(seconds, smooth, color=COLOURS[method], label=label)
+        print(label, flush=True)
+    axes.set(xlabel="seconds", ylabel="training loss", xlim=(0, RACE_SECONDS))
+    axes.set_title(
+        f"A GPT of 0.8 million parameters on {REPLICAS} machines at {RACE_MBIT} Mbit/s\n"
+        f"A step computes for {RACE_STEP_SECONDS} s, and every schedule ends after {RACE_SECONDS} s"
+    )
     axes.legend(frameon=False)
     axes.grid(alpha=0.3)
     axes.spines[["top", "right"]].set_visible(False)

@@ -2,12 +2,15 @@
 
 Usage: slow_link_trainer.py ddp|torchft|mesh gpt|large RANK FOLDER
 
-"gpt" really trains. "large" has 100 MB, and a sleep of 100 ms stands for the work of a GPU.
+"gpt" really trains, and its learning rate follows the clock. So each method reaches the end of the
+schedule after RACE_SECONDS, however many steps it takes. The first line after that has the test
+loss. "large" has 100 MB, and a sleep of 100 ms stands for the work of a GPU.
 """
 
 from __future__ import annotations
 
 import datetime
+import itertools
 import json
 import socket
 import sys
@@ -20,12 +23,13 @@ import torch
 import torch.distributed as dist
 from machines import address
 from resident import daemon_of, resident_bytes
+from slow_link import RACE_SECONDS, RACE_STEP_SECONDS, REPLICAS
 
-REPLICAS = 4
 FRAGMENTS = 10
-STEPS = {"gpt": 720, "large": 125}
-# The best rates for the GPT, as char_gpt.py has them.
-RATES = {"ddp": 0.005, "torchft": 0.008, "mesh": 0.008}
+LARGE_STEPS = 125
+GPT_SHAPE = {"width": 128, "layers": 4, "heads": 4}
+EXTRACTS = 4  # that a replica reads in a step
+RATES = {"ddp": 0.004, "torchft": 0.004, "mesh": 0.004}
 PATIENCE = datetime.timedelta(seconds=60)
 
 
@@ -70,12 +74,28 @@ def gpt_learner(model: torch.nn.Module, rank: int) -> Callable[[], float]:
     text, numbers = char_gpt.read_texts()[0], torch.Generator().manual_seed(rank)
 
     def learn() -> float:
-        loss = model(*char_gpt.draw_batch(text, 12, numbers))
+        """The sleep makes a step equally long, however many replicas share a core."""
+        end = time.monotonic() + RACE_STEP_SECONDS
+        loss = model(*char_gpt.draw_batch(text, EXTRACTS, numbers))
         loss.backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        time.sleep(max(end - time.monotonic(), 0))
         return float(loss.item())
 
     return learn
+
+
+@torch.no_grad()
+def loss_on_test_text(model: torch.nn.Module) -> float:
+    batch = char_gpt.draw_batch(char_gpt.read_texts()[1], 200, torch.Generator().manual_seed(5))
+    return float(model(*batch))
+
+
+def share_of_race(method: str, began: float) -> float:
+    share = torch.tensor(min((time.monotonic() - began) / RACE_SECONDS, 1.0))
+    if method == "ddp":  # its replicas stay equal only with one learning rate
+        dist.broadcast(share, 0)
+    return float(share)
 
 
 def large_learner(model: torch.nn.Module, rank: int) -> Callable[[], float]:
@@ -93,11 +113,8 @@ def main(method: str, kind: str, rank: int, folder: Path) -> None:
     __import__({"mesh": "weightmesh", "torchft": "torchft.local_sgd"}.get(method, "torch"))
     torch.manual_seed(1)
     large = (torch.randn(2_500_000) for _ in range(FRAGMENTS))
-    model = trained = char_gpt.GPT() if kind == "gpt" else torch.nn.ParameterList(large)
+    model = trained = char_gpt.GPT(**GPT_SHAPE) if kind == "gpt" else torch.nn.ParameterList(large)
     optimizer = torch.optim.AdamW(model.parameters(), RATES[method], (0.9, 0.99), weight_decay=0.1)
-    schedule = torch.optim.lr_scheduler.LambdaLR(
-        optimizer, lambda step: char_gpt.learning_rate(step / STEPS[kind])
-    )
     before, mesh, daemon = resident_bytes(None), None, None
     if method == "ddp":
         dist.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=REPLICAS)
@@ -114,21 +131,24 @@ def main(method: str, kind: str, rank: int, folder: Path) -> None:
     learn = (gpt_learner if kind == "gpt" else large_learner)(trained, rank)
     parameters = sum(map(torch.numel, model.parameters()))
     began = time.monotonic()
+    test_loss = 0.0
     with (folder / f"steps-{rank}").open("w", buffering=1) as file:
-        for _ in range(STEPS[kind]):
+        # A replica of the race trains on until it is killed, because the others may need it.
+        for step in itertools.count() if kind == "gpt" else range(LARGE_STEPS):
+            share = share_of_race(method, began) if kind == "gpt" else step / LARGE_STEPS
+            optimizer.param_groups[0]["lr"] = RATES[method] * char_gpt.learning_rate(share)
             optimizer.zero_grad()
             loss = learn()
             optimizer.step()
             if mesh:
                 mesh.step()
-            schedule.step()
             sent = int(Path("/sys/class/net/wire/statistics/tx_bytes").read_text())
             memory = (resident_bytes(daemon) - before) / parameters
             seconds = time.monotonic() - began
-            print(
-                json.dumps({"seconds": seconds, "loss": loss, "sent": sent, "memory": memory}),
-                file=file,
-            )
+            if kind == "gpt" and seconds >= RACE_SECONDS and not test_loss:
+                test_loss = loss_on_test_text(model)
+            figures = {"seconds": seconds, "loss": loss, "sent": sent, "memory": memory}
+            print(json.dumps({**figures, "test_loss": test_loss}), file=file)
     time.sleep(5)  # the others may still need this replica
 
 
