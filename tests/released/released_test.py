@@ -1,4 +1,4 @@
-"""Trainers and daemons of release 0.1 train with this build.
+"""Trainers and daemons of each earlier release train with this build.
 
 Each trainer begins with the weights 0 to 999. Four times it adds its VALUE to them, averages with
 the other trainer, and prints them: three times by an exchange, and then by a consensus.
@@ -14,28 +14,31 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "python"))
 
 from daemons import BUILD, DaemonTest  # noqa: E402
 
-RELEASE = pathlib.Path(os.environ["WEIGHTMESH_RELEASE"])  # the folder that build.sh has filled
-BUILDS = {"old": RELEASE / "build/release", "new": BUILD}
-TRAINERS = {
-    "c": [RELEASE / "build/c_trainer"],
-    "cpp": [RELEASE / "build/cpp_trainer"],
-    "python": [sys.executable, "-B", pathlib.Path(__file__).with_name("trainer.py")],
-}
+RELEASES = pathlib.Path(os.environ["WEIGHTMESH_RELEASES"])  # build.sh has filled its folders
+BUILDS = "old", "new"
+TRAINERS = "c", "cpp", "python"
 PATIENCE_SECONDS = 90
 
 
-class Released(DaemonTest):
+class FirstRelease(DaemonTest):
+    release = RELEASES / "900f943"
+
+    def built(self, build):
+        return BUILD if build == "new" else self.release / "build/release"
+
     def daemon(self, build, *options):
-        return self.start_daemon(*options, programs=BUILDS[build] / "bin")
+        return self.start_daemon(*options, programs=self.built(build) / "bin")
 
     def trainer(self, language, library, *arguments):
         environment = dict(
             os.environ,
-            LD_LIBRARY_PATH=BUILDS[library] / "lib",
-            WEIGHTMESH_LIBRARY=BUILDS[library] / "lib/libweightmesh.so",
-            PYTHONPATH=RELEASE / "client/python",
+            LD_LIBRARY_PATH=self.built(library) / "lib",
+            WEIGHTMESH_LIBRARY=self.built(library) / "lib/libweightmesh.so",
+            PYTHONPATH=self.release / "client/python",
         )
-        command = [*TRAINERS[language], *arguments]
+        command = [self.release / f"build/{language}_trainer", *arguments]
+        if language == "python":
+            command[:1] = sys.executable, "-B", pathlib.Path(__file__).with_name("trainer.py")
         return self.start_process(command, env=environment, stdout=subprocess.PIPE, text=True)
 
     def assert_adds(self, trainer, amounts):
@@ -82,6 +85,10 @@ class Released(DaemonTest):
                     self.assert_train_together(language, builds, sockets)
             with self.subTest("a late trainer", builds=builds):
                 self.assert_joins(builds, sockets)
+
+
+class SecondRelease(FirstRelease):
+    release = RELEASES / "860a97f"
 
 
 if __name__ == "__main__":
