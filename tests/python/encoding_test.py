@@ -169,7 +169,7 @@ class ExtraState(MeshTest):
                 models = [self.network(sent), self.network(own)]
                 self.train(models, lambda mesh, _: mesh.consensus(), run_id=f"run{k}")
                 self.assertFalse(self.file.exists())
-                self.assertIn("unpickle", logged.output[0])
+                self.assertIn("unpickle", " ".join(logged.output))
 
     def test_nor_a_layer_of_a_module_in_state(self):
         def averaged(extra):

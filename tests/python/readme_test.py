@@ -41,7 +41,7 @@ class Readme(DaemonTest):
         self.assertEqual(len(accuracies), int(LINE[LINE.index("--local") + 1]), launch)
         self.assertEqual(len(set(accuracies)), 1, launch)
         self.assertGreater(float(accuracies[0]), 95, launch)
-        self.assertNotRegex(launch.errors(), "same batches|alone|no consensus|Warning")
+        self.assertNotRegex(launch.errors(), "same batches|replaced|alone|no consensus|Warning")
         self.assertIn("0.weight", torch.load(folder / "model.pt")["model"])
 
 
