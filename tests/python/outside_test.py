@@ -1,6 +1,7 @@
 """What the training changes and the mesh does not mix is named once, and nothing else is."""
 
 import logging
+import time
 import unittest
 from unittest import mock
 
@@ -118,6 +119,14 @@ class BesideTheModel(WarningTest):
         sgd = torch.optim.SGD([temperature], 0.1)
         self.assertIn("in no Mesh", *self.warnings_in_steps(self.actor, lambda: learn(sgd)))
         self.assertEqual(self.warnings_in_steps([self.actor, temperature], lambda: learn(sgd)), [])
+
+    def test_the_search_for_optimizers_does_not_disturb_other_threads(self):
+        def build_a_tuple():
+            return tuple(time.sleep(0.001) for _ in range(3))
+
+        sgd = torch.optim.SGD(self.actor.parameters(), 0.1)
+        with self.meanwhile(build_a_tuple):
+            self.assertEqual(self.warnings_in_steps(self.actor, lambda: learn(sgd)), [])
 
     def test_an_optimizer_that_rests_or_serves_another_mesh_is_not_named(self):
         sgd = torch.optim.SGD(self.critic.parameters(), 0.1)
