@@ -97,10 +97,10 @@ class TwoReplicas {
   std::array<std::array<std::vector<float>, 2>, kTensors> tensors_;
 };
 
-constexpr uint32_t kSeeds = 5;
+constexpr uint32_t kDataSeeds = 5;
 
 void ExpectFinding(const Scene& scene, int round_max) {
-  for (uint32_t seed = 0; seed < kSeeds; ++seed) {
+  for (uint32_t seed = 0; seed < kDataSeeds; ++seed) {
     const int round = TwoReplicas(scene, seed).Train();
     EXPECT_NE(round, kNever) << "seed " << seed;
     EXPECT_LE(round, round_max) << "seed " << seed;
@@ -108,7 +108,7 @@ void ExpectFinding(const Scene& scene, int round_max) {
 }
 
 void ExpectNone(const Scene& scene) {
-  for (uint32_t seed = 0; seed < kSeeds; ++seed) {
+  for (uint32_t seed = 0; seed < kDataSeeds; ++seed) {
     EXPECT_EQ(TwoReplicas(scene, seed).Train(), kNever) << "seed " << seed;
   }
 }
