@@ -41,5 +41,5 @@ add_dependencies(gpu_double gpu_double_nvml)
 
 weightmesh_tests(gpu_kernels QUICK kernels streamer LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU)
 weightmesh_tests(gpu_kernels_staged OBJECTS_OF gpu_kernels LIBRARIES weightmesh_client_objects weightmesh_cuda_driver
-  GPU_DOUBLE ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_LOCKED=0)
+  GPU_DOUBLE ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_LOCKED=0 GTEST_FILTER=-KernelsTest.*)  # those lock memory themselves
 weightmesh_tests(gpu_double QUICK double rules SOURCES fibers.cc LIBRARIES weightmesh_cuda_driver GPU_DOUBLE)

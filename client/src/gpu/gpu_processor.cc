@@ -7,7 +7,6 @@
 #include "client/src/gpu/gpu_processor.h"
 
 #include <algorithm>
-#include <bit>
 
 #include "client/src/gpu/gpu.h"
 #include "client/src/gpu/gpu_memory.h"
@@ -70,9 +69,9 @@ class GpuProcessor : public Processor {
   const std::vector<SegmentWindow>& windows() const {
     return mapper_->is_staged() ? staged_windows_ : whole_window_;
   }
-  // Where a snapshot would begin whose `window` lies in the staging buffer. The buffer holds the
-  // window of the own slot, and then that of the deliveries.
-  std::byte* Staged(const SegmentWindow& window, bool is_own) const;
+  const gpu::Block* BlocksOf(const SegmentWindow& window) const {
+    return (mapper_->is_staged() ? staged_blocks_ : blocks_).get() + window.first_block;
+  }
   Status PublishWindow(const SegmentWindow& window, const Weights& weights, std::byte* slot);
   Status StageDeliveries(const SegmentWindow& window, std::span<const Delivery> deliveries,
                          const std::byte* own_slot, const Weights& weights);
@@ -97,6 +96,7 @@ class GpuProcessor : public Processor {
   std::vector<SegmentWindow> whole_window_;
   std::vector<SegmentWindow> staged_windows_;
   GpuArray<gpu::Block> blocks_{gpu_.get()};
+  GpuArray<gpu::Block> staged_blocks_{gpu_.get()};
   GpuArray<gpu::Piece> pieces_{gpu_.get()};
   // The tables of one call, and their copies on the GPU.
   PinnedArray<gpu::Tensor> host_tensors_{gpu_.get()};
@@ -134,6 +134,10 @@ Status GpuProcessor::Prepare() {
   if (status.ok()) status = segments_.Allocate(segments());
   whole_window_ = CutIntoWindows(model_->arena, UINT64_MAX);
   staged_windows_ = CutIntoWindows(model_->arena, model_->arena.snapshot_bytes / kStagedWindows);
+  if (status.ok()) {
+    const std::vector<gpu::Block> staged = WithinWindows(tables.blocks, staged_windows_);
+    status = Upload(*gpu_, staged, own_stream_, &staged_blocks_);
+  }
   uint64_t window_bytes = 0;
   for (const SegmentWindow& window : staged_windows_)
     window_bytes = std::max(window_bytes, window.bytes);
@@ -207,11 +211,6 @@ Status GpuProcessor::Run(CUfunction kernel, size_t blocks, void** arguments, CUs
   return work.Wait(what);
 }
 
-std::byte* GpuProcessor::Staged(const SegmentWindow& window, bool is_own) const {
-  const auto begin = std::bit_cast<uintptr_t>(mapper_->staging());
-  return std::bit_cast<std::byte*>(begin + (is_own ? 0 : window.bytes) - window.offset);
-}
-
 Status GpuProcessor::Digest(const Weights& weights, const std::vector<uint64_t>& tensor_parameters,
                             WeightsDigest* digest) {
   const GpuTables tables = MakeDigestTables(tensor_parameters);
@@ -268,11 +267,14 @@ Status GpuProcessor::Publish(const SealKey& key, const Weights& weights, std::by
 
 Status GpuProcessor::PublishWindow(const SegmentWindow& window, const Weights& weights,
                                    std::byte* slot) {
-  const gpu::Block* first_block = blocks_.get() + window.first_block;
+  for (size_t k = window.first; mapper_->is_staged() && k < window.end; ++k) {
+    host_segments_[k].seal -= window.offset;
+  }
+  const gpu::Block* first_block = BlocksOf(window);
   const gpu::Piece* first_piece = pieces_.get();
   const gpu::Tensor* tensor_table = tensors_.get();
   gpu::Segment* segment_table = segments_.get();
-  std::byte* to = mapper_->is_staged() ? Staged(window, /*is_own=*/true) : mapper_->ForGpu(slot);
+  std::byte* to = mapper_->is_staged() ? mapper_->staging() : mapper_->ForGpu(slot);
   uint64_t* no_hashes = nullptr;
   void* arguments[] = {&first_block, &first_piece, &tensor_table, &segment_table, &to, &no_hashes};
   Status status = Run(publish_kernel(), window.blocks, arguments,
@@ -281,23 +283,25 @@ Status GpuProcessor::PublishWindow(const SegmentWindow& window, const Weights& w
   QueuedWork work(*gpu_, weights.stream);
   for (size_t k = window.first; k < window.end; ++k) {
     const SegmentPlace& place = model_->arena.segments[k];
-    work.Copy(to + place.offset, place.total_bytes, slot + place.offset);
+    work.Copy(to + (place.offset - window.offset), place.total_bytes, slot + place.offset);
   }
   return work.Wait("publishing");
 }
 
+// The staging buffer holds the window of the own slot, and then that of the deliveries.
 Status GpuProcessor::StageDeliveries(const SegmentWindow& window,
                                      std::span<const Delivery> deliveries,
                                      const std::byte* own_slot, const Weights& weights) {
-  std::byte* const own = Staged(window, /*is_own=*/true);
-  std::byte* const peer = Staged(window, /*is_own=*/false);
+  std::byte* const own = mapper_->staging();
+  std::byte* const peer = own + window.bytes;
   QueuedWork work(*gpu_, weights.stream);
   for (size_t k = window.first; k < window.end; ++k) {
     if (deliveries[k].snapshot == nullptr) continue;
     const SegmentPlace& place = model_->arena.segments[k];
-    work.Copy(deliveries[k].snapshot + place.offset, place.total_bytes, peer + place.offset);
-    if (own_slot != nullptr)
-      work.Copy(own_slot + place.offset, place.total_bytes, own + place.offset);
+    const uint64_t at = place.offset - window.offset;
+    work.Copy(deliveries[k].snapshot + place.offset, place.total_bytes, peer + at);
+    if (own_slot != nullptr) work.Copy(own_slot + place.offset, place.total_bytes, own + at);
+    host_segments_[k].seal -= window.offset;
     host_segments_[k].peer = reinterpret_cast<const uint8_t*>(peer);
   }
   return work.Wait("copying snapshots");
@@ -324,14 +328,14 @@ Status GpuProcessor::MixAll(std::span<const Delivery> deliveries, const Weights&
   SetDeliveries(deliveries);
   Status status;
   for (const SegmentWindow& window : windows()) {
-    const gpu::Block* first_block = blocks_.get() + window.first_block;
+    const gpu::Block* first_block = BlocksOf(window);
     const gpu::Piece* first_piece = pieces_.get();
     const gpu::Tensor* tensor_table = tensors_.get();
     gpu::Segment* segment_table = segments_.get();
     const std::byte* own = own_slot == nullptr ? nullptr : mapper_->ForGpu(own_slot);
     if (mapper_->is_staged()) {
       status = StageDeliveries(window, deliveries, own_slot, weights);
-      if (own != nullptr) own = Staged(window, /*is_own=*/true);
+      if (own != nullptr) own = mapper_->staging();
     }
     void* arguments[] = {&first_block, &first_piece, &tensor_table, &segment_table,
                          &own,         &alpha,       &mode};

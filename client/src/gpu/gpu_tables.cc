@@ -68,4 +68,15 @@ std::vector<SegmentWindow> CutIntoWindows(const ArenaLayout& arena, uint64_t byt
   return windows;
 }
 
+std::vector<gpu::Block> WithinWindows(std::vector<gpu::Block> blocks,
+                                      const std::vector<SegmentWindow>& windows) {
+  for (const SegmentWindow& window : windows) {
+    for (size_t k = window.first_block; k < window.first_block + window.blocks; ++k) {
+      blocks[k].data -= window.offset;
+      blocks[k].checksum -= window.offset;
+    }
+  }
+  return blocks;
+}
+
 }  // namespace weightmesh::client

@@ -34,4 +34,8 @@ struct SegmentWindow {
 // itself.
 std::vector<SegmentWindow> CutIntoWindows(const ArenaLayout& arena, uint64_t bytes_max);
 
+// The blocks with offsets that count from the start of their window.
+std::vector<gpu::Block> WithinWindows(std::vector<gpu::Block> blocks,
+                                      const std::vector<SegmentWindow>& windows);
+
 }  // namespace weightmesh::client
