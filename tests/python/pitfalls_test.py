@@ -1,6 +1,7 @@
 """Habits of training scripts that would spoil a run without a word."""
 import copy
 import json
+import pickle
 import random
 import unittest
 
@@ -85,6 +86,15 @@ class Changes(MeshTest):
 
         options = dict(init="own", local_steps=2, local_steps_from=0)
         self.assertEqual(self.train([linear(0), linear(0)], work, **options), [5, 5])
+
+    def test_a_pickled_model_holds_nothing_of_the_mesh(self):
+        model = linear(1)
+        model.register_load_state_dict_post_hook(print)
+        with self.mesh(model, "r", local_steps="auto"):
+            pickled = pickle.dumps(model)
+        self.assertNotIn(b"weightmesh", pickled)
+        self.assertEqual(list(pickle.loads(pickled)._load_state_dict_post_hooks.values()), [print])
+        self.assertEqual(pickle.dumps(model).count(b"reduce"), 0)
 
     def test_the_same_batches_and_a_lost_peer_are_told_once(self):
         def work(mesh, model):

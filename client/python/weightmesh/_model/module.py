@@ -13,6 +13,7 @@ from .._native import library as _library
 from .._state.values import local_part
 from .copies import make_copy
 from .layout import memory_order
+from .loads import Loads
 from .mapped import move_mapped
 from .optimizers import Optimizers
 from .outside import Outside
@@ -51,8 +52,7 @@ class ModuleWeights(Weights):
         self.optimizers = Optimizers(module, master_weights is not None)
         self._find_master = master_weights
         self._undoing, self._outside, self._steps = Undoing(), Outside(module), 0
-        self._checkpoints = _Checkpoints()
-        self._hooks = []
+        self._loads = Loads()
         self._includes_frozen = frozen
         self._first_names = {name for name, _ in module.named_parameters()}
         self._read()
@@ -272,17 +272,14 @@ class ModuleWeights(Weights):
             torch.cuda.current_stream(self._device).synchronize()
 
     def watch_checkpoints(self):
-        for module in self._module.modules():
-            if module._parameters:
-                self._hooks.append(module.register_load_state_dict_post_hook(self._checkpoints))
+        self._loads.watch(self._module)
 
     def has_loaded_checkpoint(self):
-        was_loaded, self._checkpoints.was_loaded = self._checkpoints.was_loaded, False
+        was_loaded, self._loads.was_loaded = self._loads.was_loaded, False
         return was_loaded
 
     def release(self):
-        while self._hooks:
-            self._hooks.pop().remove()
+        self._loads.release()
 
     # --- after a call of the library ---
 
@@ -295,15 +292,6 @@ class ModuleWeights(Weights):
         # In a GAN the generator's backward pass follows the other optimizer's step, and so this one.
         if not self.optimizers.are_several:
             self._tell_autograd()
-
-
-class _Checkpoints:
-    """A hook of load_state_dict. It refers to nothing, so the model can still be copied."""
-
-    was_loaded = False
-
-    def __call__(self, *unused):
-        self.was_loaded = True
 
 
 def unwrap(module, in_group):
