@@ -3,7 +3,8 @@
 usual     30 local steps, 4 replicas: against the release before, which --before names
 steep-2   the same at four times the best learning rate, 2 replicas: against no outer step
 steep-4   the same with 4 replicas
-many      "auto", 16 replicas: against the default mode at the same learning rate
+many      "auto", 16 replicas: against the default mode at the same learning rate. A step sleeps for
+          0.25 s, because only beside such a step is a link fast
 
 The exit status is 1 if a row misses its bar. All rows take about an hour of one core.
 """
@@ -37,7 +38,7 @@ ROWS = {
     "usual": Row(4, STREAMING, STREAMING, 0.01),
     "steep-2": Row(2, STEEP, f"{STEEP} {NO_OUTER_STEP}", 0.02),
     "steep-4": Row(4, STEEP, f"{STEEP} {NO_OUTER_STEP}", 0.02),
-    "many": Row(16, f"{MANY} --local-steps=auto", MANY, 0.02),
+    "many": Row(16, f"{MANY} --local-steps=auto --sleep=0.25", MANY, 0.02),
 }
 
 
