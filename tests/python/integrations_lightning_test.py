@@ -1,4 +1,5 @@
 """The callback for Lightning, with a scripted mesh and with a real one."""
+
 import logging
 import os
 import re
@@ -310,7 +311,9 @@ class Lightning(FrameworkTest):
     def test_replicas_in_one_folder_leave_the_files_of_one(self):
         folder, latecomer = self.new_folder(), Latecomer(after=11)
         saving = {"monitor": "score", "mode": "max", "save_top_k": 2, "save_last": True}
-        found = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, (), (), latecomer, saving=saving, folder=folder), 3)
+        found = self.run_replicas(
+            lambda k: self.fit(BY_EPOCH, k, (), (), latecomer, saving=saving, folder=folder), 3
+        )
         names = ["epoch=0-step=10.ckpt", "epoch=1-step=20.ckpt", "last.ckpt"]
         self.assertEqual(sorted(path.name for path in folder.glob("[!.]*")), names)
         self.assertEqual([each.best for each in found], [(str(folder / names[0]), 2)] * 3)

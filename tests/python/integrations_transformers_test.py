@@ -1,4 +1,5 @@
 """The callback for the Trainer of transformers, with a scripted mesh and with a real one."""
+
 import json
 import os
 import subprocess
@@ -54,7 +55,9 @@ class Watch(transformers.TrainerCallback):
 
 
 class Transformers(FrameworkTest):
-    def fit(self, settings, replica=0, options=(), callbacks=(), latecomer=None, resume=None, **more):
+    def fit(
+        self, settings, replica=0, options=(), callbacks=(), latecomer=None, resume=None, **more
+    ):
         folder, watch = more.get("folder") or self.new_folder(), Watch(replica, latecomer)
         arguments = transformers.TrainingArguments(
             folder,
@@ -183,14 +186,18 @@ class Transformers(FrameworkTest):
     def test_every_sampler_and_a_stream_get_an_order_of_their_own(self):
         def seen(name, data=DATA, options=(), **settings):
             mesh = ScriptedMesh(name=name, replicas=2)
-            return self.scripted(mesh, {"max_steps": 3, **settings}, data=data, options=options).seen
+            return self.scripted(
+                mesh, {"max_steps": 3, **settings}, data=data, options=options
+            ).seen
 
         self.assertNotEqual(*(seen(k, train_sampling_strategy="sequential") for k in "ab"))
         with self.assertLogs("weightmesh"):
             self.assertNotEqual(*(seen(k, Stream(DATA)) for k in "ab"))
         self.assertEqual(*(seen(k, options={"own_order": False}) for k in "ab"))
         by_length = transformers.trainer_pt_utils.LengthGroupedSampler
-        with mock.patch.object(Trainer, "_get_train_sampler", lambda *_: by_length(4, lengths=[1] * 38)):
+        with mock.patch.object(
+            Trainer, "_get_train_sampler", lambda *_: by_length(4, lengths=[1] * 38)
+        ):
             self.assertNotEqual(*(seen(k) for k in "ab"))
 
     def test_an_older_trainer_is_refused_by_name(self):
@@ -200,7 +207,10 @@ class Transformers(FrameworkTest):
     def test_a_callback_that_keeps_weights_is_named_once(self):
         class Ema(transformers.TrainerCallback):
             def on_step_end(self, args, state, control, model, **unused):
-                self.model, self.shadow = model, {k: v.clone() for k, v in model.state_dict().items()}
+                self.model, self.shadow = (
+                    model,
+                    {k: v.clone() for k, v in model.state_dict().items()},
+                )
 
         class Reader(transformers.TrainerCallback):
             def on_step_end(self, args, state, control, model, optimizer, **unused):
@@ -216,24 +226,34 @@ class Transformers(FrameworkTest):
         first = self.fit(settings, options=options)
         resume = first.folder / "checkpoint-10"
         second = self.fit(settings, options={**options, "run_id": "again"}, resume=resume)
-        warm_ups = [each.state.stateful_callbacks["weightmesh"]["warm_up"] for each in (first, second)]
+        warm_ups = [
+            each.state.stateful_callbacks["weightmesh"]["warm_up"] for each in (first, second)
+        ]
         self.assertGreater(warm_ups[0], 0)
         self.assertEqual(warm_ups[1], warm_ups[0])
 
     def test_in_one_folder_each_checkpoint_is_written_once_and_all_get_the_best(self):
         settings = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 32}
-        settings.update(load_best_model_at_end=True, metric_for_best_model="score", save_total_limit=1)
+        settings.update(
+            load_best_model_at_end=True, metric_for_best_model="score", save_total_limit=1
+        )
         folder, latecomer, save = self.new_folder(), Latecomer(after=5), Trainer._save_checkpoint
 
         def work(k):
-            with mock.patch.object(Trainer, "_save_checkpoint", autospec=True, side_effect=save) as saves:
+            with mock.patch.object(
+                Trainer, "_save_checkpoint", autospec=True, side_effect=save
+            ) as saves:
                 return self.fit(settings, k, latecomer=latecomer, folder=folder), saves.call_count
 
         found, saves = zip(*self.run_replicas(work, 3))
-        self.assertEqual((sum(saves), [path.name for path in folder.glob("[!.]*")]), (8, ["checkpoint-4"]))
+        self.assertEqual(
+            (sum(saves), [path.name for path in folder.glob("[!.]*")]), (8, ["checkpoint-4"])
+        )
         best = flat(load_file(folder / "checkpoint-4/model.safetensors"))
         for each in found:
-            self.assertEqual((each.weights, each.state.best_model_checkpoint), (best, f"{folder}/checkpoint-4"))
+            self.assertEqual(
+                (each.weights, each.state.best_model_checkpoint), (best, f"{folder}/checkpoint-4")
+            )
 
     def test_the_next_replica_writes_what_a_failed_one_has_begun(self):
         folder, fit = self.new_folder(), self.scripted
@@ -241,10 +261,15 @@ class Transformers(FrameworkTest):
         class Other(transformers.TrainerCallback):
             def on_train_begin(unused, *more, **unused_too):
                 with mock.patch.object(Trainer, "_save_rng_state", side_effect=[None, KeyError]):
-                    self.assertRaises(KeyError, fit, ScriptedMesh(name="b"), BY_STEPS, folder=folder)
+                    self.assertRaises(
+                        KeyError, fit, ScriptedMesh(name="b"), BY_STEPS, folder=folder
+                    )
                 (folder / "checkpoint-12/model.safetensors").write_text("of the other")
 
-        self.assertEqual(fit(ScriptedMesh(), BY_STEPS, folder=folder, callbacks=[Other()]).saved, [12, 24, 36, 38])
+        self.assertEqual(
+            fit(ScriptedMesh(), BY_STEPS, folder=folder, callbacks=[Other()]).saved,
+            [12, 24, 36, 38],
+        )
         self.assertEqual((folder / "checkpoint-12/model.safetensors").read_text(), "of the other")
         self.assertTrue((folder / "checkpoint-24/trainer_state.json").exists())
         fit(ScriptedMesh(), BY_STEPS, folder=folder)  # a later job writes all again

@@ -62,7 +62,9 @@ WHOLE_EPOCHS = {
     "shuffled": loader(shuffle=True),
     "in order": loader(),
     "without batches": loader(batch_size=None),
-    "generator": lambda: data.DataLoader(ITEMS, 4, True, generator=torch.Generator().manual_seed(3)),
+    "generator": lambda: data.DataLoader(
+        ITEMS, 4, True, generator=torch.Generator().manual_seed(3)
+    ),
     "subset": sampled(lambda: data.SubsetRandomSampler(ITEMS)),
     "weighted": sampled(lambda: data.WeightedRandomSampler([1] * 96, 96, replacement=False)),
     "distributed": sampled(lambda: data.DistributedSampler(ITEMS, 1, 0)),

@@ -41,7 +41,9 @@ class SameData(MeshTest):
                     mesh.consensus()
 
         with mock.patch.object(logging.getLogger("weightmesh"), "handle") as handle:
-            self.train([make_model(), make_model()], work, run_id=f"{own_share} {options}", **options)
+            self.train(
+                [make_model(), make_model()], work, run_id=f"{own_share} {options}", **options
+            )
         return sum("same batches" in call.args[0].getMessage() for call in handle.call_args_list)
 
     def test_a_difference_in_the_last_bits_does_not_hide_the_same_batches(self) -> None:

@@ -2,8 +2,8 @@
 
 gpt_run.py CHECKOUT REPLICAS [--sleep=SECONDS] [option of char_gpt.py]...
 
-The package, the library and the daemon are those of CHECKOUT, which needs a release build. A sleep in
-each step stands for the work of a GPU.
+The package, the library and the daemon are those of CHECKOUT, which needs a release build.
+A sleep in each step stands for the work of a GPU.
 """
 
 from __future__ import annotations

@@ -115,7 +115,7 @@ class Optimizers:
         kinds = [torch.optim.Optimizer]
         for kind in kinds:
             kinds += kind.__subclasses__()
-        # A list of all objects would hold the tuples that other threads are building, and break them.
+        # A list of all objects would break the tuples that other threads are building.
         # isinstance would wake lazy modules and proxies.
         found = [each for each in gc.get_referrers(*kinds) if type(each) in kinds]
         own = set(map(id, self._module.parameters()))

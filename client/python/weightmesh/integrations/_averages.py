@@ -85,6 +85,10 @@ def _tensors_in(value: Any, depth: int) -> Iterator[torch.Tensor]:
     elif isinstance(value, torch.nn.Module):
         yield from _tensors_in([*value.parameters(), *value.buffers()], 1)
     elif depth:
-        value = value if isinstance(value, (Mapping, list, tuple)) else getattr(value, "__dict__", ())
-        for item in itertools.islice(value.values() if isinstance(value, Mapping) else value, _ITEMS_MAX):
+        value = (
+            value if isinstance(value, (Mapping, list, tuple)) else getattr(value, "__dict__", ())
+        )
+        for item in itertools.islice(
+            value.values() if isinstance(value, Mapping) else value, _ITEMS_MAX
+        ):
             yield from _tensors_in(item, depth - 1)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from typing import Any, Iterable, Mapping, NamedTuple
+from typing import Any, Iterable, Mapping, NamedTuple, cast
 
 import torch
 
@@ -32,10 +32,10 @@ class ResumedMesh(Mesh):
 
     def _start(self, *arguments: Any) -> None:
         self._record = self._given_record
-        super()._start(*arguments)
+        super()._start(*arguments)  # type: ignore[no-untyped-call]
 
     def record(self) -> Any:
-        course = self._training.progress  # type: ignore[union-attr]
+        course = cast(Any, self._training).progress
         return course.record() if course.has_local_steps else None
 
 

@@ -17,7 +17,7 @@ Notes = Dict[str, Any]  # what a framework knows of its files, such as the best 
 
 
 class SharedFolder:
-    """The first replica that comes to a checkpoint writes it, and the others wait until it is whole.
+    """The first replica that comes to a checkpoint writes it, and the others wait for that.
     If that replica dies, the next one writes it. A file in the folder tells of the last save.
 
     All `processes` of a trainer make the object and call its methods. Make it before the Mesh: what
