@@ -16,18 +16,19 @@ namespace weightmesh::client {
 namespace {
 
 constexpr uint64_t kTenFragments = 10;
+constexpr uint64_t kReplicas = 4;
 constexpr RhythmLimits kFreeLimits = {3, 1000, 1, 2};
 
 // The rhythm of each of the first `steps` steps. The cadence goes through its mark in every step.
 std::vector<Rhythm> RhythmsOf(const std::function<double(uint64_t step)>& need, uint64_t steps) {
-  uint64_t mark = Cadence::First(0, kTenFragments, /*is_free=*/true).mark();
+  uint64_t mark = Cadence::First(0, kTenFragments, /*is_free=*/true, kReplicas).mark();
   std::vector<Rhythm> rhythms;
   for (uint64_t step = 0; step < steps; ++step) {
     Cadence cadence(mark, kTenFragments);
     cadence.Advance(step, kFreeLimits);
-    cadence.Tell(need(step) / 10, step);  // of a replica on a faster link
-    cadence.Tell(need(step), step);
-    cadence.Tell(need(step) / 10, step);
+    cadence.Tell(need(step) / 10, step, kReplicas);  // of a replica on a faster link
+    cadence.Tell(need(step), step, kReplicas);
+    cadence.Tell(need(step) / 10, step, kReplicas);
     EXPECT_GE(cadence.mark(), mark) << "a mark may only grow";
     mark = cadence.mark();
     rhythms.push_back(cadence.rhythm());
@@ -69,8 +70,8 @@ TEST(CadenceTest, NoiseDoesNotChangeTheRhythmAgainAndAgain) {
 }
 
 TEST(CadenceTest, AReplicaThatChoosesLateMakesTheSameMark) {
-  Cadence early = Cadence::First(0, kTenFragments, /*is_free=*/false);
-  early.Tell(0.7, 15);
+  Cadence early = Cadence::First(0, kTenFragments, /*is_free=*/false, kReplicas);
+  early.Tell(0.7, 15, kReplicas);
   Cadence late = early;
   for (uint64_t step = 30; step <= 95; ++step) early.Advance(step, kFreeLimits);
   late.Advance(95, kFreeLimits);
@@ -79,8 +80,8 @@ TEST(CadenceTest, AReplicaThatChoosesLateMakesTheSameMark) {
 }
 
 TEST(CadenceTest, TheMarkKeepsItsEncoding) {
-  Cadence cadence = Cadence::First(100, kTenFragments, /*is_free=*/false);
-  cadence.Tell(1, 115);
+  Cadence cadence = Cadence::First(100, kTenFragments, /*is_free=*/false, kReplicas);
+  cadence.Tell(1, 115, kReplicas);
   EXPECT_EQ(cadence.mark(), uint64_t{130} << 24 | 3 << 13 | 320);
 }
 

@@ -18,5 +18,13 @@ TEST(CourseSimulationTest, AllReplicasSwitchAtOneStepAndNoneWaitsForEver) {
   }
 }
 
+TEST(CourseSimulationTest, NewsHasTimeToReachManyReplicas) {
+  CourseTally tally;
+  for (uint64_t seed = 0; seed < 32; ++seed) {
+    EXPECT_EQ(CourseWorld(seed, &tally, seed < 24 ? 12 : 60).Run(), "") << "seed " << seed;
+  }
+  EXPECT_GT(tally.switches, 50u);
+}
+
 }  // namespace
 }  // namespace weightmesh::client

@@ -3,13 +3,13 @@
 
 #include <algorithm>
 #include <cmath>
+#include <numeric>
 #include <utility>
 
 namespace weightmesh::client {
 namespace {
 
 constexpr uint64_t kLastStep = 1500;
-// With two sources each, news reaches so many replicas in three rounds.
 constexpr size_t kWorldReplicasMax = 7;
 // No step of a run has more rounds: those of "auto", and two for each replica that joins.
 constexpr uint64_t kRoundsInAStepMax = 4 + 2 * kWorldReplicasMax;
@@ -22,7 +22,8 @@ weightmesh_event Happening(weightmesh_event_kind kind) {
 
 }  // namespace
 
-CourseWorld::CourseWorld(uint64_t seed, CourseTally* tally) : chance_(seed), tally_(tally) {
+CourseWorld::CourseWorld(uint64_t seed, CourseTally* tally, size_t more_replicas)
+    : chance_(seed), tally_(tally), more_replicas_(more_replicas) {
   switch (seed % 8) {
     case 0:  // every step exchanges
       break;
@@ -70,7 +71,7 @@ std::string CourseWorld::Run() {
 }
 
 void CourseWorld::Found(uint64_t step, const std::optional<weightmesh_record>& record) {
-  replicas_.assign(3 + Below(3), {});
+  replicas_.assign(3 + Below(3) + more_replicas_, {});
   round_ = 0;
   history_.assign(1, {step, {}});
   if (step == 0) stop_ = 1 + Below(400);
@@ -118,7 +119,7 @@ void CourseWorld::Disturb() {
     replicas_.erase(replicas_.begin() + static_cast<ptrdiff_t>(1 + Below(replicas_.size() - 1)));
   }
   const bool all_are_settled = std::ranges::all_of(replicas_, &Replica::IsSettled);
-  if (Below(25) == 0 && all_are_settled && replicas_.size() < kWorldReplicasMax &&
+  if (Below(25) == 0 && all_are_settled && replicas_.size() < kWorldReplicasMax + more_replicas_ &&
       history_.size() > 1) {
     Join(Below(std::min<uint64_t>(history_.size() - 1, 3)));
   }
@@ -161,9 +162,10 @@ void CourseWorld::Round() {
   }
   if (exchanges[0] && published[0].step == history_.back().step) ++tally_->repeated_steps;
   history_.push_back(published[0]);
+  const std::vector<Published> heard = Hear(published);
   for (size_t k = 0; k < replicas_.size(); ++k) {
     Replica& replica = replicas_[k];
-    const Published arrived = Hear(k, published);
+    const Published& arrived = heard[k];
     const std::optional<Published> mixed =
         is_delayed ? std::exchange(replica.heard, arrived) : arrived;
     if (!exchanges[k]) continue;
@@ -187,12 +189,20 @@ void CourseWorld::Round() {
   CompareSettled();
 }
 
-CourseWorld::Published CourseWorld::Hear(size_t sink, const std::vector<Published>& published) {
-  Published heard;
-  for (const size_t distance : {1, 2}) {
-    const Published& source = published[(sink + distance) % published.size()];
-    heard.step = std::max(heard.step, source.step);
-    heard.marks.Raise(source.marks.values());
+// Each replica has the next two of a cycle as sources. A large world reshuffles it in each round.
+std::vector<CourseWorld::Published> CourseWorld::Hear(const std::vector<Published>& published) {
+  std::vector<size_t> cycle(published.size());
+  std::iota(cycle.begin(), cycle.end(), 0);
+  for (size_t k = 1; more_replicas_ != 0 && k < cycle.size(); ++k) {
+    std::swap(cycle[k], cycle[Below(k + 1)]);
+  }
+  std::vector<Published> heard(published.size());
+  for (size_t k = 0; k < cycle.size(); ++k) {
+    for (const size_t distance : {1, 2}) {
+      const Published& source = published[cycle[(k + distance) % cycle.size()]];
+      heard[cycle[k]].step = std::max(heard[cycle[k]].step, source.step);
+      heard[cycle[k]].marks.Raise(source.marks.values());
+    }
   }
   return heard;
 }

@@ -25,7 +25,8 @@ struct CourseTally {
 
 class CourseWorld {
  public:
-  CourseWorld(uint64_t seed, CourseTally* tally);
+  // It has 3 to 7 replicas, and `more_replicas` beyond those.
+  CourseWorld(uint64_t seed, CourseTally* tally, size_t more_replicas = 0);
 
   // Trains to the last step. Returns the first broken promise, or nothing.
   std::string Run();
@@ -58,7 +59,7 @@ class CourseWorld {
   void Train(Replica* replica);
   void Round();
   void Consensus();
-  Published Hear(size_t sink, const std::vector<Published>& published);
+  std::vector<Published> Hear(const std::vector<Published>& published);
   void Tell(Replica* replica, weightmesh_event event);
   void TellOutcome(Replica* replica, weightmesh_event event);
   void CompareSettled();
@@ -66,6 +67,7 @@ class CourseWorld {
 
   std::mt19937_64 chance_;
   CourseTally* const tally_;
+  const size_t more_replicas_;
   CourseSettings settings_;
   uint64_t warm_up_steps_ = 0;
   uint64_t stop_ = 0;

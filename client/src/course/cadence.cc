@@ -8,12 +8,11 @@ namespace weightmesh::client {
 namespace {
 
 constexpr uint64_t kFirstStride = 3;
-// Time to measure three rounds, and to tell the need.
-constexpr uint64_t kFirstFreeSteps = 8;
-// A rhythm holds for so many strides. Needs are told while between 4 and 6 of them are left.
+// Time to measure three rounds.
+constexpr uint64_t kFirstMeasuringSteps = 4;
+// A rhythm holds for so many strides. Needs are told during two of them, before the lead begins.
 constexpr uint64_t kStridesHeld = 10;
-constexpr uint64_t kStridesLeftMin = 4;
-constexpr uint64_t kStridesLeftMax = 6;
+constexpr uint64_t kStridesOfTelling = 2;
 // A stride grows when it has less room than the first factor, and shrinks to have the second.
 constexpr double kRoomMin = 1.05;
 constexpr double kRoomWanted = 1.2;
@@ -37,11 +36,16 @@ constexpr uint64_t kFewLocalSteps = 1024;
 constexpr double kNeedLevelsADoubling = 32;
 constexpr double kNeedMin = 0x1p-10;
 
+// The strides before a choice in which the needs spread. With two sources in a round, the longer
+// lead suffices for about 200 replicas. One that has missed a need follows when it hears the mark.
+uint64_t Lead(uint64_t replicas) { return replicas <= 4 ? 4 : 8; }
+
 }  // namespace
 
-Cadence Cadence::First(uint64_t step, uint64_t fragments, bool is_free) {
+Cadence Cadence::First(uint64_t step, uint64_t fragments, bool is_free, uint64_t replicas) {
   Cadence first(1, fragments);
-  first.until_ = step + (is_free ? kFirstFreeSteps : kStridesHeld * kFirstStride);
+  first.until_ =
+      step + (is_free ? kFirstMeasuringSteps + Lead(replicas) : kStridesHeld * kFirstStride);
   first.rhythm_.local_steps = (is_free ? 1 : kFirstStride) * fragments;
   first.level_ = 0;
   return first;
@@ -68,10 +72,9 @@ double Cadence::need() const {
   return level_ == 0 ? 0 : kNeedMin * std::exp2(static_cast<double>(level_) / kNeedLevelsADoubling);
 }
 
-void Cadence::Tell(double need, uint64_t step) {
-  if (step + kStridesLeftMin * Stride() > until_ || step + kStridesLeftMax * Stride() < until_) {
-    return;
-  }
+void Cadence::Tell(double need, uint64_t step, uint64_t replicas) {
+  const uint64_t heard_at = step + Lead(replicas) * Stride();
+  if (heard_at > until_ || heard_at + kStridesOfTelling * Stride() < until_) return;
   const double level = std::ceil(kNeedLevelsADoubling * std::log2(std::max(need / kNeedMin, 1.0)));
   level_ = std::max(level_, static_cast<uint64_t>(std::clamp<double>(level, 1, kFieldMax)));
 }

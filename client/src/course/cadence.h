@@ -34,7 +34,7 @@ class Cadence {
   Cadence(uint64_t mark, uint64_t fragments);
   // Of a run that begins at `step`. Early steps gain most from many rounds, so one that may choose
   // freely begins with a round in every step, and chooses soon.
-  static Cadence First(uint64_t step, uint64_t fragments, bool is_free);
+  static Cadence First(uint64_t step, uint64_t fragments, bool is_free, uint64_t replicas);
 
   uint64_t mark() const;
   // The step of the next choice.
@@ -44,7 +44,7 @@ class Cadence {
   double need() const;
 
   // Adds one replica's need, if `step` is the time for that.
-  void Tell(double need, uint64_t step);
+  void Tell(double need, uint64_t step, uint64_t replicas);
   // Makes the choices that are due up to `step`. The result does not depend on when a replica does
   // that.
   void Advance(uint64_t step, const RhythmLimits& limits);

@@ -165,7 +165,7 @@ void Course::LearnWarmUp(const weightmesh_event& event, Answer* answer) {
 Cadence Course::MarkedCadence(uint64_t step) const {
   const uint64_t mark = marks_[Marks::kLocalSteps];
   return mark != 0 ? Cadence(mark, settings_.fragments)
-                   : Cadence::First(step, settings_.fragments, settings_.is_auto());
+                   : Cadence::First(step, settings_.fragments, settings_.is_auto(), replicas_);
 }
 
 RhythmLimits Course::Limits() const {
@@ -201,7 +201,7 @@ void Course::ChooseRhythm(Answer* answer) {
     auto needs = needs_;
     const size_t count = std::min<size_t>(need_count_, needs.size());
     std::ranges::sort(needs, std::greater());  // the unused places hold 0, and come last
-    cadence.Tell((needs[(count - 1) / 2] + needs[count / 2]) / 2, step);
+    cadence.Tell((needs[(count - 1) / 2] + needs[count / 2]) / 2, step, replicas_);
   }
   marks_.Raise(Marks::kLocalSteps, cadence.mark());
 }
