@@ -44,6 +44,11 @@ extern "C" int setsockopt(int socket, int level, int name, const void* value,
       static_cast<unsigned>(weightmesh::FromEnvironment("WEIGHTMESH_TCP_TIMEOUT_MS", kUsual));
   const bool is_timeout = level == IPPROTO_TCP && name == TCP_USER_TIMEOUT;
   if (is_timeout && *static_cast<const unsigned*>(value) == kUsual) value = &timeout;
+  if (value == &timeout && timeout < kUsual) {
+    // Linux may grow the buffer to 32 MB. With a whole segment in it, TCP would never give up.
+    constexpr int kBufferBytes = 200'000;
+    syscall(SYS_setsockopt, socket, SOL_SOCKET, SO_RCVBUF, &kBufferBytes, sizeof kBufferBytes);
+  }
   return static_cast<int>(syscall(SYS_setsockopt, socket, level, name, value, bytes));
 }
 
