@@ -46,7 +46,7 @@ class CourseTest : public testing::Test {
     Tell(WEIGHTMESH_EVENT_MEASURED, event);
   }
 
-  // Steps take a second. Returns the number of rounds.
+  // Returns the number of rounds.
   uint64_t TrainTo(uint64_t stop) {
     const uint64_t rounds_before = rounds_;
     auto event = WEIGHTMESH_INIT(weightmesh_event);
@@ -56,7 +56,7 @@ class CourseTest : public testing::Test {
       Tell(WEIGHTMESH_EVENT_STEP, event);
       while (plan_.is_round_due != 0) {
         std::copy_n(plan_.marks, WEIGHTMESH_MARKS, event.marks);
-        event.train_seconds = static_cast<double>(plan_.steps_taken);
+        event.train_seconds = static_cast<double>(plan_.steps_taken) * step_seconds_;
         event.transfer_seconds = transfer_seconds_;
         event.pass_seconds = pass_seconds_;
         event.has_arrived = 1;
@@ -85,10 +85,19 @@ class CourseTest : public testing::Test {
   weightmesh_course course_ = {};
   double transfer_seconds_ = 0.1;
   double pass_seconds_ = 0;
+  double step_seconds_ = 1;
   uint64_t warm_up_steps_ = 0;
   uint64_t rounds_ = 0;
   std::string notices_;
 };
+
+TEST_F(CourseTest, PassesOfUnderAMillisecondCostNoLocalSteps) {
+  step_seconds_ = pass_seconds_ = 0.0005;
+  transfer_seconds_ = 0.0003;
+  Found();
+  TrainTo(100);
+  EXPECT_EQ(plan_.local_steps, 10u);
+}
 
 TEST_F(CourseTest, AutoCountsItsOwnPasses) {
   pass_seconds_ = 0.2;

@@ -19,6 +19,8 @@ constexpr uint64_t kStartWarmUps = 4;
 // Of "auto": before it has chosen, and the fewest that bring less loss.
 constexpr uint64_t kUsualLocalSteps = 30;
 constexpr uint64_t kAutoLocalStepsMin = 3;
+// Passes are judged against a step of at least this length. A millisecond is worth no loss.
+constexpr double kJudgedStepSeconds = 0.02;
 // The first rounds of a replica are slow. The median of so many leaves out one.
 constexpr uint64_t kNeedsMin = 3;
 // A replica that has joined meets the others within so many rounds, whatever its daemon says.
@@ -139,8 +141,8 @@ void Course::MeasureRound(const weightmesh_event& event, double speed) {
     const double run_step_seconds = std::max(step_seconds_ * speed, 1e-6);
     double stride = event.transfer_seconds / run_step_seconds;
     if (settings_.is_auto()) {
-      stride = StrideNeeded(stride, event.pass_seconds / run_step_seconds, settings_.fragments,
-                            replicas_);
+      const double passes = event.pass_seconds / std::max(run_step_seconds, kJudgedStepSeconds);
+      stride = StrideNeeded(stride, passes, settings_.fragments, replicas_);
     }
     needs_[need_count_++ % needs_.size()] = stride / static_cast<double>(peers_in_flight_);
   }
