@@ -291,12 +291,13 @@ test_rdma() {
 }
 
 # The oldest release that the callback accepts lies in a folder of its own, before the environment's packages.
+# It would import the environment's package kernels, which is too new for it.
 test_old_transformers() {
   local version folder
   version=$(sed -n 's/^_OLDEST = "\([0-9.]*\)".*/\1/p' client/python/weightmesh/integrations/transformers.py)
   folder=$(dirname "$environment")/transformers-$version
   [ -d "$folder" ] || { "$environment/bin/python" -m pip install --quiet --no-cache-dir --upgrade \
-                          --target "$folder.new" "transformers==$version" && mv "$folder.new" "$folder"; } || return 1
+                          --target "$folder.new" "transformers[kernels]==$version" && mv "$folder.new" "$folder"; } || return 1
   PYTHONPATH=$folder:$PWD/tests/testing:$PWD/tests/python WEIGHTMESH_BUILD=$PWD/build/release \
     "$environment/bin/python" -B -m unittest --verbose integrations_transformers_test
 }

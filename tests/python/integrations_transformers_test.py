@@ -100,9 +100,15 @@ class Transformers(FrameworkTest):
         return result
 
     def test_jumps_keep_epochs_rates_evaluations_and_checkpoints(self):
+        # Older releases of transformers do not evaluate once more at the end.
+        arguments = transformers.TrainingArguments(self.new_folder(), **BY_STEPS)
+        state = transformers.TrainerState(global_step=38, max_steps=38, eval_steps=7)
+        control = transformers.TrainerControl()
+        transformers.DefaultFlowCallback().on_step_end(arguments, state, control)
+        last = [38] if control.should_evaluate else []
         for settings, saved, evaluated in [
             (BY_EPOCH, [10, 20, 30, 40], [10, 20, 30, 40]),
-            (BY_STEPS, [12, 24, 36, 38], [7, 14, 21, 28, 35, 38]),
+            (BY_STEPS, [12, 24, 36, 38], [7, 14, 21, 28, 35, *last]),
         ]:
             donor = ScriptedMesh()
             quiet = self.scripted(donor, settings)
