@@ -93,7 +93,7 @@ class CourseTest : public testing::Test {
 
 TEST_F(CourseTest, PassesOfUnderAMillisecondCostNoLocalSteps) {
   step_seconds_ = pass_seconds_ = 0.0005;
-  transfer_seconds_ = 0.0003;
+  transfer_seconds_ = 0.0001;
   Found();
   TrainTo(100);
   EXPECT_EQ(plan_.local_steps, 10u);
