@@ -1,7 +1,7 @@
 """What the training changes and the mesh does not mix is named once, and nothing else is."""
 
 import logging
-import time
+import os
 import unittest
 from unittest import mock
 
@@ -122,11 +122,16 @@ class BesideTheModel(WarningTest):
 
     def test_the_search_for_optimizers_does_not_disturb_other_threads(self):
         def build_a_tuple():
-            return tuple(time.sleep(0.001) for _ in range(3))
+            try:
+                tuple(os.sched_yield() for _ in range(3))
+            except SystemError as error:
+                errors.append(error)
 
+        errors = []
         sgd = torch.optim.SGD(self.actor.parameters(), 0.1)
         with self.meanwhile(build_a_tuple):
-            self.assertEqual(self.warnings_in_steps(self.actor, lambda: learn(sgd)), [])
+            self.warnings_in_steps(self.actor, lambda: learn(sgd))
+        self.assertEqual(errors, [])
 
     def test_an_optimizer_that_rests_or_serves_another_mesh_is_not_named(self):
         sgd = torch.optim.SGD(self.critic.parameters(), 0.1)
