@@ -318,6 +318,17 @@ class Lightning(FrameworkTest):
         self.assertEqual(sorted(path.name for path in folder.glob("[!.]*")), names)
         self.assertEqual([each.best for each in found], [(str(folder / names[0]), 2)] * 3)
 
+    def test_a_joiner_that_saves_first_goes_on_with_the_files_of_the_folder(self):
+        saving = {"monitor": "score", "mode": "max", "save_last": True}
+        folder, donor = self.new_folder(), ScriptedMesh()
+        self.scripted(donor, {**BY_EPOCH, "max_epochs": 2}, saving=saving, folder=folder)
+        mounted = folder.rename(self.new_folder() / "as the joiner mounts it")
+        joiner = ScriptedMesh(joins=22, donor=donor, name="b")
+        found = self.scripted(joiner, BY_EPOCH, saving=saving, folder=mounted)
+        names = ["epoch=0-step=10.ckpt", "last.ckpt"]
+        self.assertEqual(sorted(path.name for path in mounted.glob("[!.]*")), names)
+        self.assertEqual(found.best, (str(mounted / names[0]), 2))
+
     def test_a_joiner_saves_the_common_model_and_a_resume_goes_on_from_it(self):
         latecomer, local = Latecomer(after=3), {"local_steps": 4, "local_steps_from": 22}
         found = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, local, latecomer=latecomer), 3)

@@ -261,6 +261,25 @@ class Transformers(FrameworkTest):
                 (each.weights, each.state.best_model_checkpoint), (best, f"{folder}/checkpoint-4")
             )
 
+    def test_a_joiner_that_saves_first_keeps_the_best_checkpoint_of_the_folder(self):
+        settings = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 10}
+        settings.update(metric_for_best_model="score", save_total_limit=2)
+        folder, donor = self.new_folder(), ScriptedMesh()
+        self.scripted(donor, settings, folder=folder)
+        joiner = ScriptedMesh(joins=11, donor=donor, name="b")
+        found = self.scripted(joiner, {**settings, "max_steps": 16}, folder=folder)
+        self.assertEqual(found.saved, [4, 16])
+        self.assertEqual(found.state.best_model_checkpoint, f"{folder}/checkpoint-4")
+
+    def test_a_joiner_after_the_last_save_knows_the_best_checkpoint_of_the_folder(self):
+        settings = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "max_steps": 8}
+        settings.update(metric_for_best_model="score", save_total_limit=1)
+        folder, donor = self.new_folder(), ScriptedMesh()
+        self.scripted(donor, settings, folder=folder)
+        found = self.scripted(ScriptedMesh(joins=8, donor=donor, name="b"), settings, folder=folder)
+        self.assertEqual(found.saved, [4])
+        self.assertEqual(found.state.best_model_checkpoint, f"{folder}/checkpoint-4")
+
     def test_the_next_replica_writes_what_a_failed_one_has_begun(self):
         folder, fit = self.new_folder(), self.scripted
 

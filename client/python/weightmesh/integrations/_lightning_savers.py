@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 from typing import Any, Callable
 
 import torch
@@ -29,6 +30,7 @@ class SharedSaver:
         self._folder = SharedFolder(saver.dirpath, processes)
 
     def begin(self) -> None:
+        self._folder.begin(self._version()[1])
         for name in _NOTED:
             method = getattr(self._saver, name)
             setattr(self._saver, name, functools.partial(self._save, name, method))
@@ -41,7 +43,8 @@ class SharedSaver:
         saver = self._saver
 
         def note() -> Notes:
-            return {key: _convert(getattr(saver, key), float) for key in _NOTED[name]}
+            relative = functools.partial(os.path.relpath, start=saver.dirpath)
+            return {key: _convert(getattr(saver, key), float, relative) for key in _NOTED[name]}
 
         def write() -> Notes | None:
             before = note(), saver._last_global_step_saved
@@ -51,16 +54,20 @@ class SharedSaver:
 
         def follow(notes: Notes) -> None:
             score = functools.partial(torch.tensor, device=trainer.lightning_module.device)
+            absolute = functools.partial(os.path.join, saver.dirpath)
             for key in _NOTED[name]:
-                setattr(saver, key, _convert(notes[key], score))
+                setattr(saver, key, _convert(notes[key], score, absolute))
 
         if not self._folder.save(f"{saver.state_key} {name}", self._version(), write, follow):
             saver._last_global_step_saved = trainer.global_step
             saver._last_checkpoint_saved = saver._last_checkpoint_saved or saver.last_model_path
 
 
-def _convert(value: Any, score: Callable[[Any], Any]) -> Any:
-    """Scores are tensors in Lightning, and numbers in notes."""
+def _convert(value: Any, score: Callable[[Any], Any], path: Callable[[str], str]) -> Any:
+    """Scores are tensors in Lightning, and numbers in notes. Paths are relative in notes, because
+    another machine may have the folder elsewhere."""
     if isinstance(value, dict):
-        return {path: score(each) for path, each in value.items()}
+        return {_convert(file, score, path): score(each) for file, each in value.items()}
+    if isinstance(value, str):
+        return value and os.path.normpath(path(value))
     return score(value) if isinstance(value, (float, torch.Tensor)) else value

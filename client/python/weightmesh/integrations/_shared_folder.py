@@ -20,8 +20,8 @@ class SharedFolder:
     """The first replica that comes to a checkpoint writes it, and the others wait for that.
     If that replica dies, the next one writes it. A file in the folder tells of the last save.
 
-    All `processes` of a trainer make the object and call its methods. Make it before the Mesh: what
-    the folder holds then counts as left by an earlier job.
+    All `processes` of a trainer make the object and call its methods. Make it before the Mesh, and
+    call `begin` after it.
     """
 
     def __init__(self, path: str | os.PathLike[str], processes: int) -> None:
@@ -30,6 +30,11 @@ class SharedFolder:
         self._is_alone = processes == 1
         self._is_first = self._is_alone or torch.distributed.get_rank() == 0
         self._known = self._read()  # the saves that no other replica of this job has made
+
+    def begin(self, step: int) -> None:
+        """A save that was there before the Mesh belongs to this run if the run has come so far.
+        Otherwise an earlier job of the same name has left it."""
+        self._known = {kind: old for kind, old in self._known.items() if old["version"][1] > step}
 
     @contextlib.contextmanager
     def held(self) -> Iterator[None]:

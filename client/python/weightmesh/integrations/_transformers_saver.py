@@ -22,6 +22,7 @@ class Saver:
         self._args, self._state = trainer.args, trainer.state
         self._sign = 1 if self._args.greater_is_better else -1
         self._trainers_save = trainer._save_checkpoint
+        folder.begin(member.steps)
 
     def save_checkpoint(self, *arguments: Any, **named: Any) -> None:
         """Takes the place of Trainer._save_checkpoint."""
@@ -30,6 +31,8 @@ class Saver:
 
     def remove_all_but_best(self) -> None:
         """The Trainer does so at its end, and fails if another one removes the same files."""
+        # A replica that has joined after the last save has not yet learned which one is the best.
+        self._folder.save("checkpoint", self._member.version, lambda: None, self._follow)
         best = self._state.best_model_checkpoint
         if self._args.save_total_limit != 1 or best is None or not self._args.should_save:
             return
