@@ -3,7 +3,6 @@
 
 #include <algorithm>
 #include <span>
-#include <utility>
 
 namespace weightmesh::client {
 namespace {
@@ -31,31 +30,31 @@ TurnSampler::TurnSampler(const AttachPlan& plan, const FlatWeights* flat) : flat
 }
 
 // A failure of the GPU shows in the round itself.
-std::vector<float> TurnSampler::Read(const Weights& weights) const {
-  std::vector<float> values;
+void TurnSampler::Read(const Weights& weights, std::vector<float>* values) const {
+  values->clear();
   for (const Place& place : places_) {
-    values.resize(values.size() + place.stretch.count);
-    (void)flat_->Read(weights, place.stretch.first, std::span(values).last(place.stretch.count));
+    values->resize(values->size() + place.stretch.count);
+    (void)flat_->Read(weights, place.stretch.first, std::span(*values).last(place.stretch.count));
   }
-  return values;
 }
 
 void TurnSampler::Reset(const Weights& weights) {
-  unmoved_ = Read(weights);
+  Read(weights, &unmoved_);
   before_.clear();
 }
 
 void TurnSampler::BeforePublish(const Weights& weights) {
-  published_ = Read(weights);
-  before_ = std::exchange(unmoved_, published_);
+  Read(weights, &published_);
+  before_ = unmoved_;
+  unmoved_ = published_;
 }
 
-void TurnSampler::BeforeMix(const Weights& weights) { pulls_ = Read(weights); }
+void TurnSampler::BeforeMix(const Weights& weights) { Read(weights, &pulls_); }
 
 void TurnSampler::AfterMix(const Weights& weights) {
-  const std::vector<float> mixed = Read(weights);
+  Read(weights, &mixed_);
   for (size_t i = 0; i < unmoved_.size(); ++i) {
-    pulls_[i] = mixed[i] - pulls_[i];
+    pulls_[i] = mixed_[i] - pulls_[i];
     unmoved_[i] += pulls_[i];
   }
 }

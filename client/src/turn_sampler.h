@@ -30,15 +30,16 @@ class TurnSampler {
     Stretch stretch;
   };
 
-  std::vector<float> Read(const Weights& weights) const;
+  void Read(const Weights& weights, std::vector<float>* values) const;
 
   const FlatWeights* const flat_;
   std::vector<Place> places_;
-  // Each has the values of all places.
+  // Each has the values of all places. They are members so that a round allocates nothing.
   std::vector<float> unmoved_;  // what the weights would be without the steps since the publish
   std::vector<float> before_;
   std::vector<float> published_;
   std::vector<float> pulls_;
+  std::vector<float> mixed_;
 };
 
 }  // namespace weightmesh::client
