@@ -127,6 +127,22 @@ class Jobs(LauncherTest):
         job = {"SLURM_STEP_NUM_TASKS": "2", "SLURM_PROCID": "1", "HOME": str(self.folder)}
         self.assert_ends(self.launch("--join-seconds=1", "true", **job), 1, "SHARED_FOLDER")
 
+    def test_a_task_on_its_way_to_the_job_hears_that_the_first_has_failed(self):
+        slow, go = self.new_folder(), self.folder / "go"
+        (slow / "weightmeshctl").symlink_to(BUILD / "bin/weightmeshctl")
+        waits = f"touch {slow}/called; until [ -e {go} ]; do sleep 0.05; done"
+        (slow / "weightmeshd").write_text(f'#!/bin/sh\n{waits}\nexec {BUILD}/bin/weightmeshd "$@"')
+        (slow / "weightmeshd").chmod(0o755)
+        job = {"SLURM_STEP_NUM_TASKS": "2", "HOME": str(self.folder)}
+        fails = f"until [ -e {slow}/called ]; do sleep 0.05; done; exit 3"
+        words = "--address=lo", "--port=0", "sh", "-c", fails
+        second = self.launch(*words, SLURM_PROCID="1", WEIGHTMESH_PROGRAMS=str(slow), **job)
+        self.assert_ends(self.launch(*words, SLURM_PROCID="0", **job), 3)
+        go.touch()
+        self.assert_ends(second, 1, "the job has ended: the trainer of task 0")
+        self.assertEqual(list(self.folder.glob(".weightmesh*")), [])
+        self.assert_nothing_stays()
+
     def test_a_newcomer_joins_through_any_member_when_the_first_is_gone(self):
         first = self.launch(*FIRST, TRAINER)
         line = first.line_for_others()

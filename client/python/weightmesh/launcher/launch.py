@@ -105,7 +105,9 @@ class Launch:
         node = Node(self._programs.daemon, self._folder, request, hosts, free, options, self._job)
         self._node = node
         if meeting:
-            meeting.await_job(node, self._job)
+            meeting.await_job(node, self._job, tickets)
+            if tickets:
+                tickets.hand_in()
             replicas = self._job.replicas or meeting.replicas
         elif tickets:
             tickets.give(Ticket(self._token, node.address))
@@ -192,6 +194,7 @@ class Launch:
         if self._tickets:
             reason = failure or (watch.failure if watch else "") or "task 0 has finished"
             self._tickets.withdraw("" if is_stopped and not failure else reason)
+            self._tickets.hand_in()
         if self._node is not None:
             end_children(spared=[self._node.daemon.pid])
             job.tell(trainers=0, has_finished=has_finished, leaves=True)

@@ -10,6 +10,7 @@ from .job_link import JobLink
 from .members import Contact, Handshakes
 from .messages import JOB_IS_OVER, Stop, say
 from .node import Node
+from .tickets import Tickets
 
 _PAUSE_SECONDS = 0.05
 _HANDSHAKE_PAUSE_SECONDS = 1
@@ -40,7 +41,7 @@ class Meeting:
     def replicas(self) -> int:
         return max(contact.replicas for contact in self._contacts.values())
 
-    def await_job(self, node: Node, job: JobLink) -> None:
+    def await_job(self, node: Node, job: JobLink, tickets: Tickets | None) -> None:
         """Returns when the daemon has met the job, or knows that it is over. Else raises Stop."""
         began = tried_at = time.monotonic()
         pause = self._pause_after(_HANDSHAKE_PAUSE_SECONDS)
@@ -60,6 +61,8 @@ class Meeting:
                 self._try_members()
                 raise self._give_up(awaits_next)
             if now > tried_at + pause:
+                if tickets:
+                    tickets.heed_withdrawal()
                 self._try_members()
                 tried_at, pause = time.monotonic(), self._pause_after(pause)
 

@@ -3,6 +3,7 @@
 For each new job, task 0 writes a ticket for each other task into a folder that all nodes share. A
 launch takes its task's oldest ticket, so the nth launches of all tasks meet. It keeps the ticket on
 its node while it runs, and after a failure. The same command, started again, then comes back.
+The shared file stays until the task has met the job, so task 0 can still tell it of a failure.
 """
 
 from __future__ import annotations
@@ -61,6 +62,7 @@ class Tickets:
         self._folder = Path(os.environ.get(VARIABLE) or os.path.expanduser("~")).absolute()
         self._prefix = f".weightmesh-job.{task.step}.task-"
         self._given: dict[int, Path] = {}
+        self._taken: Path | None = None
         own = hashlib.sha256(repr((os.getuid(), list(command))).encode()).hexdigest()[:16]
         self.kept = Path(tempfile.gettempdir(), f"weightmesh-job.{task.step}.{task.number}.{own}")
 
@@ -102,10 +104,8 @@ class Tickets:
             # Listing the folder also makes NFS forget that a file was missing.
             for path in sorted(self._folder.glob(f"{self._prefix}{self._task.number}.*"))[:1]:
                 if line := _read(path):
-                    path.unlink(missing_ok=True)
-                    self.kept.unlink(missing_ok=True)
-                    if line.startswith(_ENDED):
-                        raise Stop(f"the job has ended: {line[len(_ENDED) :].strip()}")
+                    self._taken = path
+                    self.heed_withdrawal()
                     _write(self.kept, line)
             if ticket := self.of_earlier_launch():
                 return ticket
@@ -115,3 +115,15 @@ class Tickets:
                     f"task has not failed, {_CURE}"
                 )
             time.sleep(_PAUSE_SECONDS)
+
+    def heed_withdrawal(self) -> None:
+        """Raises Stop if task 0 has ended before this task has met it."""
+        line = _read(self._taken) if self._taken else ""
+        if line.startswith(_ENDED):
+            raise Stop(f"the job has ended: {line[len(_ENDED) :].strip()}")
+
+    def hand_in(self) -> None:
+        """This launch has met the job, or gives up."""
+        if self._taken:
+            self._taken.unlink(missing_ok=True)
+        self._taken = None
