@@ -158,7 +158,7 @@ WEIGHTMESH_ANYWHERE void StepWeight(const StepFactors& factors, const OuterStep&
                                     float* x) {
   const float w =
       Between(-factors.limit, factors.limit, y - RoundedProduct(factors.per_pull, pull));
-  const float trail = (y == 0) & (*s != 0) ? w : *s;
+  const float trail = ((y == 0) & (*s != 0)) ? w : *s;
   const float behind = trail - w;
   *s = averages ? w : trail - RoundedProduct(outer.rate, behind);
   const float ahead = w - RoundedProduct(outer.lead, behind);
@@ -168,8 +168,8 @@ WEIGHTMESH_ANYWHERE void StepWeight(const StepFactors& factors, const OuterStep&
   const bool is_far = Fp32FromBits(static_cast<uint32_t>(MagnitudeBits(old - y))) > outer.far;
   const float low = LowerOf(old, HigherOf(outer.floor, LowerOf(outer.low, w)));
   const float high = HigherOf(old, LowerOf(outer.ceiling, HigherOf(outer.high, w)));
-  const float stepped = Between(low, high, replaces & !is_far ? target : added);
-  *x = (old == 0) & (y != 0) ? old : stepped;
+  const float stepped = Between(low, high, (replaces & !is_far) ? target : added);
+  *x = ((old == 0) & (y != 0)) ? old : stepped;
 }
 
 // The smallest and the largest weight that may have given a peer's wire data.
