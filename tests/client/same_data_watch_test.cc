@@ -65,7 +65,11 @@ class TwoReplicas {
   }
 
  private:
-  float Normal(double size) { return static_cast<float>(size * normal_(random_)); }
+  // The sum of four uniform numbers is near enough, and much faster than std::normal_distribution.
+  float Normal(double size) {
+    const auto [a, b, c, d] = std::bit_cast<std::array<int16_t, 4>>(random_());
+    return static_cast<float>(size * (a + b + c + d + 2) * (std::sqrt(3.0) / 65536));
+  }
 
   void Turn(size_t k, int round, SameDataWatch* watch) {
     auto& [own, peer] = tensors_[k];
@@ -92,8 +96,7 @@ class TwoReplicas {
   }
 
   const Scene scene_;
-  std::mt19937 random_;
-  std::normal_distribution<double> normal_;
+  std::mt19937_64 random_;
   std::array<std::array<std::vector<float>, 2>, kTensors> tensors_;
 };
 
