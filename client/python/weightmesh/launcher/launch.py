@@ -43,7 +43,7 @@ class Launch:
         self._programs = programs
         self._folder = folder
         self._task = task = request.slurm
-        self._tickets = task and Tickets(task, request.command)
+        self._tickets = Tickets(task, request.command) if task else None
         self._opens = not request.members and not (task and task.number)
         self._token = request.token or Token.draw()
         self._job = JobLink()
