@@ -40,7 +40,7 @@ def give_own_order(loader: Any, seed: int, step: int, replicas: int) -> bool:
             _log.warning(
                 "so that the replicas get different batches, each reads its stream of data %d "
                 "times in an epoch, and takes another share each time. If their streams differ "
-                "already, give MeshCallback own_order=False",
+                "already, or can be read only once, give MeshCallback own_order=False",
                 passes,
             )
         vars(loader)[name] = source  # DataLoader refuses a plain assignment
