@@ -1,5 +1,6 @@
 """Four machines train one model while trainers and daemons are killed, twice all at once."""
 
+import contextlib
 import multiprocessing
 import random
 import shutil
@@ -7,11 +8,13 @@ import socket
 import time
 
 import torch
-import torch._dynamo  # takes seconds, so do it once before the forks
 from daemons import BUILD, PATIENT, DaemonTest
 
 # isort: split
 import chaos_trainer
+
+with contextlib.suppress(ImportError):  # PyTorch 1.13 has none
+    import torch._dynamo  # takes seconds, so do it once before the forks
 
 MACHINES = 4
 SECONDS_MAX = 200

@@ -1,5 +1,6 @@
 """`weightmesh run torchrun`: the workers of each machine are one replica."""
 
+import importlib.metadata
 import sys
 import unittest
 
@@ -29,6 +30,10 @@ torch.distributed.destroy_process_group()
 class Torchrun(LauncherTest):
     def test_torchrun_makes_one_replica_of_its_workers_on_each_machine(self):
         torchrun = sys.executable, "-m", "torch.distributed.run", "--standalone"
+        if importlib.metadata.version("torch").startswith("1."):
+            # Its --standalone has a fixed port, and its default for output fails in Python 3.11.
+            own_port = "--rdzv_backend=c10d", "--rdzv_endpoint=localhost:0"
+            torchrun = *torchrun[:-1], *own_port, "--redirects=2", "--tee=2"
         words = "--nproc_per_node=2", "--no_python", *python(IN_A_GROUP)
         first = self.launch(
             *FIRST, *torchrun, *words, WEIGHTMESH_TOKEN=TOKEN, SEED="0", **ON_LOOPBACK

@@ -42,7 +42,7 @@ def share_among_workers(number: int) -> None:
     stream.first, stream.stride = number, 2
 
 
-class OwnShuffle(data.Sampler):
+class OwnShuffle:
     def __iter__(self) -> Iterator[int]:
         return iter(torch.randperm(len(ITEMS)).tolist())
 
