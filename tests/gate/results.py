@@ -68,7 +68,7 @@ def main() -> int:
     parser.add_argument("--strict", action="store_true", help=f"allow only the skips in {ALLOWED}")
     parser.add_argument("--passed", type=int, default=0, help="the number of other checks")
     parser.add_argument("--failed", action="append", default=[], help="the name of another check")
-    options = parser.parse_args()
+    options = parser.parse_intermixed_args()
     results = Results()
     results.passed, results.failed = options.passed, options.failed
     for file in options.files:
