@@ -159,6 +159,7 @@ std::string Founding::DescribeWaiting(const Run& run) const {
     return absl::StrCat("run ", run.run_id(), " ", obstacle, ". The job may have ended");
   }
   std::vector<std::string> names;
+  names.reserve(waiting.size());
   for (ReplicaId replica : waiting) {
     names.push_back(run.members().find(replica)->second.info.name);
   }
