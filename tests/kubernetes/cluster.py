@@ -75,7 +75,7 @@ class Cluster:
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
         try:
-            wait_for(condition, what, pause_s=10, patience_s=PATIENCE_S)
+            wait_for(condition, what, pause_s=20, patience_s=PATIENCE_S)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.kubectl('get pods,events -A')}") from None
 

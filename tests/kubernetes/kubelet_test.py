@@ -54,7 +54,11 @@ class KubeletTest(unittest.TestCase):
         return pods
 
     def wait_for_end(self, job):
-        """Returns the pod that has finished each replica."""
+        """Returns the pod that has finished each replica. A slow emulator needs many seconds for a
+        round, so the patience begins anew after every 40."""
+        first = f"logs --selector {INDEX}=0 --container trainer --tail -1"
+        for sign in (f"round {count}/" for count in range(40, 280, 40)):
+            self.cluster.wait(lambda sign=sign: sign in self.kubectl(first), sign)
         self.cluster.wait(lambda: self.get(f"job/{job}")["status"].get("conditions"), "the end")
         pods = self.pods("Succeeded")
         self.assertEqual(sorted(pods), [0, 1, 2, 3], self.kubectl("get pods"))

@@ -60,13 +60,15 @@ export KUBECONFIG=$PWD/kubeconfig
 start containerd --config containerd.toml
 start etcd --data-dir /var/lib/etcd --listen-client-urls http://127.0.0.1:2379 \
   --advertise-client-urls http://127.0.0.1:2379
+# The emulator is slow, so what polls and is not needed is turned off or made rare.
 start kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address $node --cert-dir certificates \
   --token-auth-file tokens.csv --service-cluster-ip-range 198.51.100.0/24 --service-account-issuer vm \
   --service-account-key-file accounts.key --service-account-signing-key-file accounts.key \
-  --kubelet-preferred-address-types InternalIP
+  --kubelet-preferred-address-types InternalIP --feature-gates SizeBasedListCostEstimate=false
 until kubectl get --raw /readyz &>/dev/null; do sleep 1; done
-start kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --secure-port 0
+start kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --secure-port 0 \
+  --controllers '*,-persistentvolume-attach-detach-controller'
 start kube-scheduler --kubeconfig kubeconfig --leader-elect=false --secure-port 0
 start coredns
 for image in /mnt/*.tar; do ctr --namespace k8s.io images import "$image"; done
-start kubelet --kubeconfig kubeconfig --config kubelet.yaml --node-ip $node
+start kubelet --kubeconfig kubeconfig --config kubelet.yaml --node-ip $node --housekeeping-interval 1m
