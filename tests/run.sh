@@ -306,8 +306,8 @@ test_old_transformers() {
 # transfers that fail, and a peer that lies.
 asan_tests='^((core|mem|client)_.*|process_(attach|consensus|fault|hostile_peer|join|start))_test$'
 # Tests that take long under AddressSanitizer, and run the same code as others.
-slow_tests='^sim_(agreement|async|contraction|draining|failures|founding|job|lockstep|overlap|partition|promises|steps|'
-slow_tests+='streaming|swarm|swim)_test$'
+slow_tests='^sim_(agreement|async|contraction|draining|failures|founding|job|links|lockstep|overlap|partition|'
+slow_tests+='promises|standstill|steps|streaming|swarm|swim)_test$'
 # The gate runs all tests under ThreadSanitizer but these. They are not about threads.
 unthreaded_tests='^(house_.*|(core_.*|mem_(arena.*|attach_fields|founding|host_device|schema)|control_(address|bad_input)'
 unthreaded_tests+='|control_convert_.*|runtime_(attach_sequences|doctor|journal)|client_(abi|int8|kernels|modulo_wire|piece_map)'
@@ -355,6 +355,7 @@ for name in "${chosen[@]}"; do
       # With the options of the preset release, the compiler cache has the daemon's files.
       step "build: the package's wheel" deploy/wheel/build.sh "$(uname -m)" &&
         CMAKE_ARGS=-DWEIGHTMESH_WERROR=ON step "build: the daemon's wheel" deploy/wheel/build.sh daemon &&
+        check "wheels: the README's script" tests/wheel/installed.sh --built &&
         check "wheels: bare Debian 12 and 13" python3 -B tests/wheel/bare_roots.py build/wheels
       check "wheels: from git" tests/wheel/installed.sh --git ;;
     asan)

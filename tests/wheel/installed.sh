@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # Installs weightmesh into a new virtual environment outside the checkout, and trains with `weightmesh run`.
 #
-# Usage: installed.sh BUILD   from wheels that are packed from that build
-#        installed.sh --git   from a git URL of the last commit; pip compiles everything
+# Usage: installed.sh BUILD     from wheels that are packed from that build
+#        installed.sh --built   from the wheels that deploy/wheel/build.sh has left in build/wheels
+#        installed.sh --git     from a git URL of the last commit; pip compiles everything
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
-[ $# = 1 ] || { sed -n '2,5s/^# \{0,1\}//p' "$0" >&2; exit 2; }
+[ $# = 1 ] || { sed -n '2,6s/^# \{0,1\}//p' "$0" >&2; exit 2; }
 
 fail() { printf 'installed.sh: %s\n' "$1" >&2; exit 1; }
 
@@ -19,6 +20,8 @@ if [ "$1" = --git ]; then
   url=git+file://$root@$(git -C "$root" rev-parse HEAD)
   # With the options of the preset release, the compiler cache has most files.
   CMAKE_ARGS=-DWEIGHTMESH_WERROR=ON "${install[@]}" "$url#subdirectory=client/python" "$url#subdirectory=deploy/wheel"
+elif [ "$1" = --built ]; then
+  "${install[@]}" --no-index --find-links "$root/build/wheels" 'weightmesh[daemon]'
 else
   "$root/deploy/wheel/build.sh" --from "$1"
   "${install[@]}" --no-index --find-links "$1/wheels" 'weightmesh[daemon]'
