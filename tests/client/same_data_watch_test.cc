@@ -6,6 +6,7 @@
 #include <array>
 #include <bit>
 #include <cmath>
+#include <numbers>
 #include <random>
 #include <vector>
 
@@ -67,8 +68,10 @@ class TwoReplicas {
  private:
   // The sum of four uniform numbers is near enough, and much faster than std::normal_distribution.
   float Normal(double size) {
-    const auto [a, b, c, d] = std::bit_cast<std::array<int16_t, 4>>(random_());
-    return static_cast<float>(size * (a + b + c + d + 2) * (std::sqrt(3.0) / 65536));
+    const uint64_t bits = random_();
+    int sum = 2;
+    for (int shift = 0; shift < 64; shift += 16) sum += static_cast<int16_t>(bits >> shift);
+    return static_cast<float>(size * sum * (std::numbers::sqrt3 / 65536));
   }
 
   void Turn(size_t k, int round, SameDataWatch* watch) {
