@@ -235,6 +235,11 @@ TEST_F(AsyncSink, TheDeliverySaysWhichSnapshotItIs) {
 }
 
 TEST_F(AsyncSink, AtTheCollectWaitingPullsAreLateAndTransfersUnderWayHaveTheGrace) {
+  for (const uint64_t round : {8, 9}) {  // the first two rounds wait for their source
+    Land(Begin(round), round);
+    Collect(round);
+    Mix(round);
+  }
   Answer(Begin(10), Verdict::kWaiting, 1);
   EXPECT_EQ(Collect(10).outcome, Outcome::kLate);
   Answer(Begin(11), Verdict::kData, 11);

@@ -342,10 +342,41 @@ class OverlapSinkTest : public SinkTest {
 };
 
 TEST_F(OverlapSinkTest, PullsThatWaitAtTheCollectAreLateAtOnce) {
-  const StartPull pull = Begin(1);
+  Arrive(1);
+  Arrive(2);
+  const StartPull pull = Begin(3);
   harness_.Step(PullAnswered{CoreHarness::AnswerTo(pull, Verdict::kWaiting)});
-  EXPECT_EQ(CollectedOutcome(1), Outcome::kLate);
+  EXPECT_EQ(CollectedOutcome(3), Outcome::kLate);
   EXPECT_EQ(harness_.Only<CancelPull>().request_id, pull.request.request_id);
+}
+
+TEST_F(OverlapSinkTest, InTheFirstRoundTheyHaveTheGrace) {
+  harness_.Step(PullAnswered{CoreHarness::AnswerTo(Begin(1), Verdict::kWaiting)});
+  EXPECT_EQ(Collect(1), std::nullopt);
+  harness_.Advance(absl::Milliseconds(99));
+  EXPECT_EQ(Delivered(), std::nullopt);
+  harness_.Advance(absl::Milliseconds(1));
+  EXPECT_EQ(Delivered().value().outcome, Outcome::kLate);
+}
+
+TEST_F(OverlapSinkTest, TheFirstTwoRoundsGoOnUntilTheirSourceHasPublished) {
+  for (uint64_t round = 1; round <= 2; ++round) {
+    const StartPull pull = Begin(round);
+    harness_.Step(PullAnswered{CoreHarness::AnswerTo(pull, Verdict::kWaiting)});
+    harness_.Step(CollectRequested{CoreHarness::kAttach, Round{round}, /*may_defer=*/true});
+    if (round == 1) harness_.Advance(absl::Milliseconds(100));  // the grace
+    EXPECT_EQ(harness_.Only<UpdatePage>().deferrals, round);
+    harness_.Land(pull);
+    EXPECT_TRUE(Collect(round).value().delivered);
+    Mix(round);
+  }
+}
+
+TEST_F(OverlapSinkTest, AfterFiveSecondsTheSecondRoundDoesNotWait) {
+  Arrive(1);
+  harness_.Advance(absl::Seconds(5));
+  harness_.Step(PullAnswered{CoreHarness::AnswerTo(Begin(2), Verdict::kWaiting)});
+  EXPECT_EQ(CollectedOutcome(2), Outcome::kLate);
 }
 
 TEST_F(OverlapSinkTest, TransfersUnderWayHaveTheGrace) {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 import unittest
 from typing import Any
 from unittest import mock
@@ -26,30 +27,35 @@ def make_model() -> dict[str, Any]:
 
 
 class SameData(MeshTest):
-    def count_warnings(self, own_share: float, options: dict[str, Any]) -> int:
-        """`own_share` of each step differs between the replicas."""
+    def count_warnings(self, own_share, options, steps=range(40), late_by=0):
+        """`own_share` of each step differs between the replicas. Steps below 0 move nothing."""
 
         def work(mesh: Any, model: dict[str, Any]) -> None:
             common, own = (numpy.random.default_rng(k) for k in (1, ord(mesh.replica_name[1])))
-            for step in range(40):
-                for value in model.values():
+            time.sleep(late_by * int(mesh.replica_name[1]))
+            for step in steps:
+                for value in model.values() if step >= 0 else ():
                     value += 2e-3 * (common.normal(size=1000) + own_share * own.normal(size=1000))
                 done = mesh.step()
                 while "mode" in options and step == 1 and not done.round:
                     done = mesh.step()  # the first round is still on its way
-                if step % 10 == 9:
+                if step % 10 == steps[-1] % 10:
                     mesh.consensus()
 
         with mock.patch.object(logging.getLogger("weightmesh"), "handle") as handle:
-            self.train(
-                [make_model(), make_model()], work, run_id=f"{own_share} {options}", **options
-            )
+            run_id = f"{own_share} {steps} {options}"
+            self.train([make_model(), make_model()], work, run_id=run_id, **options)
         return sum("same batches" in call.args[0].getMessage() for call in handle.call_args_list)
 
     def test_a_difference_in_the_last_bits_does_not_hide_the_same_batches(self) -> None:
         for options in SETTINGS:
             with self.subTest(options):
                 self.assertEqual(self.count_warnings(1e-5, options), 2)
+
+    def test_a_slow_first_step_and_a_warm_up_from_zero_do_not_hide_them_in_overlap(self) -> None:
+        for steps in range(2), range(-1, 2):
+            with self.subTest(steps):
+                self.assertEqual(self.count_warnings(1e-5, {"mode": "overlap"}, steps, 0.1), 2)
 
     def test_different_batches_raise_no_alarm(self) -> None:
         for options in SETTINGS:

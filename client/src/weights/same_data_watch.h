@@ -29,7 +29,7 @@ struct SameDataTerms {
   WireFormat wire = WireFormat::kFp32;
   double alpha = 0.5;
   uint32_t fragments = 1;  // the rounds in which each weight has one turn
-  // False: only the first round is sure to compare weights of the same step.
+  // False: only the first rounds compare weights of the same step.
   bool is_lockstep = true;
 };
 

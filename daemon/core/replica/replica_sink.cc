@@ -14,6 +14,8 @@ namespace {
 
 // How often a trainer may find corrupt segments in one round of the tree.
 constexpr uint8_t kCorruptDeliveriesMax = 4;
+// However long the deadline is, a slow first step of another replica holds this one up no longer.
+constexpr absl::Duration kOpeningTimeMax = absl::Seconds(5);
 
 uint32_t RemainingMs(absl::Duration left) {
   const int64_t ms = absl::ToInt64Milliseconds(left);
@@ -43,6 +45,7 @@ void ReplicaSink::Begin(const RoundPlan& plan, const DerivedTimes& times) {
   GiveUpRound();
   MeasureUplink();
   if (plan.kind == RoundKind::kTraining) {
+    if (++training_rounds_ == 1) opening_ends_at_ = context_->now() + kOpeningTimeMax;
     // The window's rate leaves out the time of each segment's first piece. A warning needs it all.
     const double seconds = absl::ToDoubleSeconds(progress_at_ - began_at_);
     const double mean = seconds > 0 ? static_cast<double>(bytes_landed_) / seconds : window_.rate();

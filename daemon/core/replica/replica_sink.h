@@ -152,6 +152,7 @@ class ReplicaSink {
   }
   static PullWindow::Use UseOf(PullState state);
   bool WaitsForAllPulls() const;
+  bool IsOpeningRound() const;
   bool FollowsProgress() const { return follows_progress_ || kind_ == RoundKind::kExact; }
 
   uint32_t segments() const { return static_cast<uint32_t>(segment_bytes_.size()); }
@@ -252,6 +253,8 @@ class ReplicaSink {
   absl::Duration uplink_time_;
   uint32_t site_size_ = 0;
   bool left_behind_ = false;
+  uint64_t training_rounds_ = 0;  // that have begun
+  absl::Time opening_ends_at_ = absl::InfinitePast();
   Round mixed_round_{};
   // By number in the roster: the newest round that a source had published when this replica missed
   // a deadline because of it. Until the source publishes another one, its pulls are LATE at once.

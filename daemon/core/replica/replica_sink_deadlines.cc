@@ -165,6 +165,7 @@ bool ReplicaSink::SourceWasLate(const SegmentPull& pull) const {
 bool ReplicaSink::GoesOnAfterStep() {
   if (!may_defer_) return false;
   if (window_.has_pulls_in_flight()) return true;
+  if (IsOpeningRound() && context_->now() < StragglersBeginAt()) return true;
   return std::any_of(window_.sources().begin(), window_.sources().end(), [this](uint32_t source) {
     const NodeId node = run_->MemberAt(source).node;
     // If the link takes most of a step here, it may take more than a step at the source.

@@ -10,6 +10,12 @@ bool ReplicaSink::WaitsForAllPulls() const {
   return run_->config().mode == Mode::kLockstep || kind_ != RoundKind::kTraining;
 }
 
+// Overlap, async: these rounds also wait for a source that has not published yet. They are two,
+// because the first step of a warm-up may move nothing (daemon/RULES.md, "A round").
+bool ReplicaSink::IsOpeningRound() const {
+  return training_rounds_ <= 2 && context_->now() < opening_ends_at_;
+}
+
 void ReplicaSink::Collect(Round round, bool may_defer) {
   if (round != round_ || phase_ != Phase::kPulling) return;
   const absl::Time now = context_->now();
@@ -29,7 +35,7 @@ void ReplicaSink::Collect(Round round, bool may_defer) {
 // Freezes the round if the trainer waits for it and no pull has to be waited for.
 void ReplicaSink::FinishCollect() {
   if (phase_ != Phase::kCollecting) return;
-  if (!WaitsForAllPulls() && !window_.has_pulls_in_flight()) EndGrace();
+  if (!WaitsForAllPulls() && !window_.has_pulls_in_flight() && !IsOpeningRound()) EndGrace();
   if (open_pulls_ == 0) Freeze();
 }
 
