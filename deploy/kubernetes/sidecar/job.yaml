@@ -82,6 +82,7 @@ spec:
             - --run-id=letters
             - --replica=$(REPLICA)
             - --replicas=4
+            - --count-steps
             - --start-timeout-ms=600000
           env:
             - name: REPLICA
