@@ -67,7 +67,7 @@ class Cluster:
         self.wait(lambda: " Ready " in self.kubectl("get nodes"), "the node")
 
     def kubectl(self, words: str) -> str:
-        environment = "HOME=/run KUBECONFIG=/run/cluster/kubeconfig"
+        environment = "GOMAXPROCS=1 GOGC=off HOME=/run KUBECONFIG=/run/cluster/kubeconfig"
         return self.machine.run(f"{environment} {self._programs}/bin/kubectl {words}")
 
     def get(self, words: str) -> Any:

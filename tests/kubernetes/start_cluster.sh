@@ -6,6 +6,8 @@
 set -euo pipefail
 [ -e /mnt/booted ] || { echo "start_cluster.sh: this is not the virtual machine of cluster.py" >&2; exit 1; }
 export PATH=$1/usr/bin:$2/bin:$PATH TMPDIR=/run
+# Idle threads of Go spin and wake each other, which is dear in an emulator.
+export GOMAXPROCS=1 GOGC=400
 node=192.0.2.1
 
 mount -t cgroup2 none /sys/fs/cgroup
@@ -59,12 +61,13 @@ export KUBECONFIG=$PWD/kubeconfig
 
 start containerd --config containerd.toml
 start etcd --data-dir /var/lib/etcd --listen-client-urls http://127.0.0.1:2379 \
-  --advertise-client-urls http://127.0.0.1:2379
+  --advertise-client-urls http://127.0.0.1:2379 --heartbeat-interval 500 --election-timeout 5000
 # The emulator is slow, so what polls and is not needed is turned off or made rare.
 start kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address $node --cert-dir certificates \
   --token-auth-file tokens.csv --service-cluster-ip-range 198.51.100.0/24 --service-account-issuer vm \
   --service-account-key-file accounts.key --service-account-signing-key-file accounts.key \
-  --kubelet-preferred-address-types InternalIP --feature-gates SizeBasedListCostEstimate=false
+  --kubelet-preferred-address-types InternalIP \
+  --feature-gates SizeBasedListCostEstimate=false,DetectCacheInconsistency=false
 until kubectl get --raw /readyz &>/dev/null; do sleep 1; done
 start kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --secure-port 0 \
   --controllers '*,-persistentvolume-attach-detach-controller'
