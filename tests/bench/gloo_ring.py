@@ -28,6 +28,7 @@ def main():
         begun = time.monotonic()
         dist.all_reduce(weights)
         seconds.append(time.monotonic() - begun)
+    dist.destroy_process_group()  # its threads may abort a Python that exits
     if rank == 0:
         print(statistics.median(seconds[1:]))
 

@@ -148,6 +148,7 @@ def main():
     if options.compare:
         torch.distributed.init_process_group("gloo")
         results["DDP"] = train("DDP", options, learn, test)
+        torch.distributed.destroy_process_group()
     if RANK == 0:
         print(f"\n{REPLICAS} replicas, {options.steps} steps    test loss    ms a step")
         for method, (loss, seconds) in results.items():

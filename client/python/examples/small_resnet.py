@@ -122,6 +122,7 @@ def main():
     if options.compare:
         torch.distributed.init_process_group("gloo")
         results["DDP"] = train("DDP", options)
+        torch.distributed.destroy_process_group()
     if RANK == 0:
         print(f"\n{REPLICAS} replicas, {options.steps} steps      correct    ms a step")
         for method, (correct, seconds) in results.items():
