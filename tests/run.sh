@@ -310,7 +310,7 @@ slow_tests='^sim_(agreement|async|contraction|draining|failures|founding|job|lin
 slow_tests+='promises|standstill|steps|streaming|swarm|swim)_test$'
 # The gate runs all tests under ThreadSanitizer but these. They are not about threads.
 unthreaded_tests='^(house_.*|(core_.*|mem_(arena.*|attach_fields|founding|host_device|schema)|control_(address|bad_input)'
-unthreaded_tests+='|control_convert_.*|runtime_(attach_sequences|doctor|journal)|client_(abi|int8|kernels|modulo_wire|piece_map)'
+unthreaded_tests+='|control_convert_.*|runtime_(attach_sequences|doctor|journal)|client_(abi|int8|jump_guard|kernels|modulo_wire|piece_map)'
 unthreaded_tests+='|client_(calls_staged|course_simulation|release|same_data_watch|snapshot_format|stream_reach))_test)$'
 # The tests that take a seed from WEIGHTMESH_TEST_SEED.
 seeded_tests='^(sim_swarm|python_launcher_supervisor|client_handle|control_(bad_input|event_log))_test$'

@@ -3,10 +3,12 @@
 //
 // A large distance alone proves nothing: the halves of a partition come apart, too. So the replica
 // whose own step explains the distance takes the others' weights. The others leave such segments
-// out for kRoundsKeptOut rounds. A distance that is still there then is real, and is mixed.
+// out for kRoundsKeptOut rounds. A distance that is still there then is real, and is mixed. So is
+// one where the others take such steps, too, as after a rise of the learning rate.
 #pragma once
 
 #include <algorithm>
+#include <cmath>
 #include <cstdint>
 
 namespace weightmesh::client {
@@ -32,15 +34,36 @@ class JumpGuard {
     return is_known && far_rounds_ < kRoundsKeptOut && !(difference <= kFactorSquared * usual_);
   }
   // Whether a replica that has moved so far since its last round has caused that distance. If both
-  // sides have moved alike, each explains about half of it.
-  static bool Explains(double own_move, double difference) { return own_move >= 0.8 * difference; }
+  // sides have moved alike, each explains half of it, or more if they went the same way.
+  static bool Explains(double own_move, double sources_move, double difference) {
+    return own_move >= 0.8 * difference && own_move >= 2 * sources_move;
+  }
+
+  // A sick replica mixes nothing, so only the moves of its sources can show that its own have
+  // become usual. These are sums over the segments that it took in the last round.
+  struct Repeat {
+    double before = 0;      // between its last snapshot and the sources of that round
+    double since = 0;       // between that snapshot and the sources of this round
+    double difference = 0;  // of this round
+    double largest = 0;     // among the terms of `difference`
+  };
+  void SeeRepeat(const Repeat& repeat) {
+    const double move_min = std::sqrt(repeat.since) - std::sqrt(repeat.before);
+    const bool is_alike = std::isfinite(move_min) && move_min > 0 &&
+                          repeat.difference <= kFactorSquared * move_min * move_min;
+    alike_rounds_ = is_alike ? alike_rounds_ + 1 : std::max(alike_rounds_, 1U) - 1;
+    if (alike_rounds_ >= kAlikeRoundsMin) usual_ = std::max(usual_, repeat.largest);
+  }
 
   // What a round has shown.
   enum class Finding : uint8_t { kCalm, kOwnJump, kOtherIsFar };
   // `largest`: the largest difference of the segments that were mixed.
   void EndRound(Finding finding, double largest) {
-    far_rounds_ = finding == Finding::kOtherIsFar ? far_rounds_ + 1 : 0;
+    // Beside a slow source most rounds bring nothing. They must not keep it out for ever.
+    const bool is_empty = finding == Finding::kCalm && largest == 0;
+    if (!is_empty) far_rounds_ = finding == Finding::kOtherIsFar ? far_rounds_ + 1 : 0;
     sick_rounds_ = finding == Finding::kOwnJump ? kRoundsKeptOut : std::max(sick_rounds_, 1U) - 1;
+    if (!is_sick()) alike_rounds_ = 0;
     if (finding != Finding::kCalm || !(largest > 0)) return;
     usual_ = std::max(usual_, largest);
     rounds_seen_ = std::min(rounds_seen_ + 1, kRoundsSeenMin);
@@ -53,12 +76,15 @@ class JumpGuard {
   static constexpr double kFactorSquared = 100.0 * 100.0;
   static constexpr double kDecay = 0.99;
   static constexpr uint32_t kRoundsSeenMin = 3;
+  // A source that has jumped itself looks alike until it is withheld.
+  static constexpr uint32_t kAlikeRoundsMin = 4;
 
   double usual_ = 0;  // the largest difference of a segment; old ones count less
   uint64_t stride_ = 1;
   uint32_t rounds_seen_ = 0;
   uint32_t far_rounds_ = 0;
   uint32_t sick_rounds_ = 0;
+  uint32_t alike_rounds_ = 0;
 };
 
 }  // namespace weightmesh::client

@@ -214,9 +214,14 @@ class RoundDriver {
   // `*moves` stays empty if that round is overwritten.
   Status MeasureMoves(const std::vector<Delivery>* segments, const Weights& weights,
                       std::vector<double>* moves);
+  // How far the `segments` are from the own snapshot of `round`, with the same condition.
+  Status Measure(const std::vector<Delivery>& segments, const Pending& round,
+                 const Weights& weights, std::vector<double>* differences);
   Status MeasureLastTraining(const Weights& weights);
   Status ExplainsDistance(const std::vector<Delivery>& far, double distance, const Weights& weights,
                           bool* explains);
+  // Tells the guard how the sources have moved since the last segments were taken from them.
+  Status WatchSources(const Weights& weights);
   void EndGuardedRound(weightmesh_round* result);
 
   const RoundSettings settings_;
@@ -238,6 +243,9 @@ class RoundDriver {
   Pending previous_;  // the round that was published before
   Pending newest_;
   JumpGuard guard_;
+  // By segment: the difference at which a jump made the replica take it. 0: it was not taken.
+  std::vector<double> taken_;
+  uint64_t taken_round_ = 0;
   // Of the round that is mixed.
   std::vector<uint8_t> is_mixed_;  // by segment
   JumpGuard::Finding finding_ = JumpGuard::Finding::kCalm;

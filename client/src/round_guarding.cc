@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <cmath>
 #include <limits>
+#include <numeric>
+#include <utility>
 #include <vector>
 
 #include "client/src/round_driver.h"
@@ -43,6 +45,7 @@ Status RoundDriver::Guard(const Weights& weights) {
   if (distance != 0) {
     finding_ = JumpGuard::Finding::kOwnJump;
     if (ailment_ == Ailment::kNone) ailment_ = Ailment::kJumped;
+    if (status.ok()) status = WatchSources(weights);
   }
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {
     if (distance != 0 && mixes_[segment].outcome == Outcome::kArrived) {
@@ -61,20 +64,25 @@ Delivery RoundDriver::OwnSnapshot(const Pending& round, size_t segment) const {
           {settings_.replica.high, settings_.replica.low, round.round, segment}};
 }
 
-// A mix with the weight 0 changes nothing, and measures the replica's move since its last round.
-Status RoundDriver::MeasureMoves(const std::vector<Delivery>* segments, const Weights& weights,
-                                 std::vector<double>* moves) {
+// A mix with the weight 0 changes nothing, and measures the difference.
+Status RoundDriver::Measure(const std::vector<Delivery>& segments, const Pending& round,
+                            const Weights& weights, std::vector<double>* differences) {
   const uint64_t word = arena_->page().slot_words[previous_.slot].load(std::memory_order_acquire);
   if (!previous_.published || control_page::SlotWordRound(word) != previous_.round) return {};
+  std::vector<SegmentMix> mixes(segments.size());
+  Status status = processor_->Mix(segments, /*alpha=*/0, arena_->Slot(round.slot), weights, mixes);
+  for (const SegmentMix& mix : mixes) differences->push_back(mix.difference_squared);
+  return status;
+}
+
+Status RoundDriver::MeasureMoves(const std::vector<Delivery>* segments, const Weights& weights,
+                                 std::vector<double>* moves) {
   std::vector<Delivery> before(mixes_.size());
   for (size_t segment = 0; segment < before.size(); ++segment) {
     if (segments != nullptr && (*segments)[segment].snapshot == nullptr) continue;
     before[segment] = OwnSnapshot(previous_, segment);
   }
-  std::vector<SegmentMix> mixes(before.size());
-  Status status = processor_->Mix(before, /*alpha=*/0, arena_->Slot(pending_.slot), weights, mixes);
-  for (const SegmentMix& mix : mixes) moves->push_back(mix.difference_squared);
-  return status;
+  return Measure(before, pending_, weights, moves);
 }
 
 // The first rounds of an agreement may pull nothing, and overwrite the last round of the training.
@@ -91,17 +99,48 @@ Status RoundDriver::MeasureLastTraining(const Weights& weights) {
 Status RoundDriver::ExplainsDistance(const std::vector<Delivery>& far, double distance,
                                      const Weights& weights, bool* explains) {
   std::vector<double> moves;
+  std::vector<double> sources_moves;
   Status status;
   if (agreement_.has_value()) {
     moves = agreement_->moves;
   } else {
+    std::vector<Delivery> sources(far.size());
+    for (size_t segment = 0; segment < far.size(); ++segment) {
+      if (far[segment].snapshot != nullptr) sources[segment] = deliveries_[segment];
+    }
     status = MeasureMoves(&far, weights, &moves);
+    if (status.ok()) status = Measure(sources, previous_, weights, &sources_moves);
   }
-  double move = 0;
-  for (size_t segment = 0; segment < moves.size(); ++segment) {
-    if (far[segment].snapshot != nullptr) move += moves[segment];
+  const auto sum_of_far = [&far](const std::vector<double>& values) {
+    double sum = 0;
+    for (size_t segment = 0; segment < values.size(); ++segment) {
+      if (far[segment].snapshot != nullptr) sum += values[segment];
+    }
+    return sum;
+  };
+  *explains = JumpGuard::Explains(sum_of_far(moves), sum_of_far(sources_moves), distance);
+  return status;
+}
+
+Status RoundDriver::WatchSources(const Weights& weights) {
+  std::vector<double> before = std::exchange(taken_, std::vector<double>(mixes_.size()));
+  if (std::exchange(taken_round_, pending_.round) != previous_.round) before.clear();
+  std::vector<Delivery> sources(mixes_.size());
+  JumpGuard::Repeat repeat;
+  for (size_t segment = 0; segment < mixes_.size(); ++segment) {
+    if (mixes_[segment].outcome != Outcome::kArrived) continue;
+    taken_[segment] = mixes_[segment].difference_squared;
+    if (before.empty() || before[segment] == 0) continue;
+    sources[segment] = deliveries_[segment];
+    repeat.before += before[segment];
+    repeat.difference += taken_[segment];
+    repeat.largest = std::max(repeat.largest, taken_[segment]);
   }
-  *explains = JumpGuard::Explains(move, distance);
+  if (repeat.before == 0) return {};
+  std::vector<double> moves;
+  Status status = Measure(sources, previous_, weights, &moves);
+  repeat.since = std::accumulate(moves.begin(), moves.end(), 0.0);
+  if (status.ok() && !moves.empty()) guard_.SeeRepeat(repeat);
   return status;
 }
 

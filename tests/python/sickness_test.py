@@ -67,6 +67,51 @@ class Sickness(MeshTest):
         for largest in self.train([torch.nn.Linear(4, 4) for _ in range(2)], work):
             self.assertLess(largest, 1)
 
+    def train_with_rates(self, rate_of, **options):
+        """Three replicas pull the weights to 0, 0 and 3. Returns their means, and the warnings."""
+
+        def work(mesh, model):
+            numbers = torch.Generator().manual_seed(mesh.seed)
+            k = int(mesh.replica_name[1])
+            for step in mesh.until(150):
+                noise = 10 * torch.randn(model.weight.shape, generator=numbers)
+                model.weight.data -= rate_of(k, step) * (model.weight.data - 3 * (k == 2) + noise)
+                mesh.step()
+            return float(model.weight.data.mean())
+
+        models = [torch.nn.Linear(100, 100, bias=False) for _ in range(3)]
+        with self.assertLogs("weightmesh") as logged:
+            return self.train(models, work, **options), "\n".join(logged.output)
+
+    def test_a_rate_that_rises_on_all_replicas_at_once_is_no_jump(self):
+        def work(mesh, model):
+            common, own = (torch.Generator().manual_seed(seed) for seed in (0, mesh.seed))
+            for step in mesh.until(30):
+                moves = [torch.randn(model.weight.shape, generator=each) for each in (common, own)]
+                model.weight.data += (1e-5 if step < 20 else 0.05) * sum(moves)
+                done = mesh.step()
+            return done.arrived
+
+        with self.assertLogs("weightmesh") as logged:
+            arrived = self.train([torch.nn.Linear(100, 100, bias=False) for _ in range(3)], work)
+        self.assertNotIn("jumped over", "\n".join(logged.output))
+        self.assertTrue(all(arrived))
+
+    def test_a_replica_whose_rate_rises_first_counts_again_when_the_others_follow(self):
+        def rate_of(k, step):
+            return 0.05 if step >= (20 if k == 2 else 25) else 1e-5
+
+        for run_id, options in enumerate([{}, {"wire": "bf16"}, {"peers": 2}]):
+            with self.subTest(options):
+                means, said = self.train_with_rates(rate_of, run_id=str(run_id), **options)
+                self.assertIn("replica r2 jumped", said)
+                self.assertAlmostEqual(sum(means) / 3, 1, delta=0.1)
+
+    def test_a_replica_that_jumps_in_every_step_stays_out(self):
+        means, _ = self.train_with_rates(lambda k, step: 50 if k == 2 and step >= 20 else 0.05)
+        for mean in means:
+            self.assertAlmostEqual(mean, 0, delta=0.1)
+
     def test_a_constant_minus_infinity_stays_and_the_rest_is_mixed(self):
         def work(mesh, model):
             model.bias.data[0] = -math.inf  # after the start

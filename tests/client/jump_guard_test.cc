@@ -1,0 +1,76 @@
+// JumpGuard keeps a jump out, and no distance that has become usual.
+#include "client/src/jump_guard.h"
+
+#include <gtest/gtest.h>
+
+#include <limits>
+
+namespace weightmesh::client {
+namespace {
+
+class JumpGuardTest : public testing::Test {
+ protected:
+  using Finding = JumpGuard::Finding;
+
+  static constexpr double kJump = 1e8;
+  // The sources take steps as long as the replica's own, in other directions.
+  static constexpr JumpGuard::Repeat kAllMove = {
+      .before = 2 * kJump, .since = 3 * kJump, .difference = 2 * kJump, .largest = 2 * kJump};
+  static constexpr JumpGuard::Repeat kSourcesRest = {
+      .before = kJump, .since = kJump + 1, .difference = kJump, .largest = kJump};
+
+  void SetUp() override {
+    for (int round = 0; round < 3; ++round) guard_.EndRound(Finding::kCalm, 1);
+    ASSERT_TRUE(guard_.IsFar(kJump));
+  }
+
+  void JumpAgain(const JumpGuard::Repeat& repeat, int rounds) {
+    for (int round = 0; round < rounds; ++round) {
+      guard_.SeeRepeat(repeat);
+      guard_.EndRound(Finding::kOwnJump, 0);
+    }
+  }
+
+  JumpGuard guard_;
+};
+
+TEST_F(JumpGuardTest, LetsAFarSourceInAlthoughMostRoundsBringNothing) {
+  for (uint32_t round = 0; round < JumpGuard::kRoundsKeptOut; ++round) {
+    EXPECT_TRUE(guard_.IsFar(kJump));
+    guard_.EndRound(Finding::kOtherIsFar, 0);
+    guard_.EndRound(Finding::kCalm, 0);
+  }
+  EXPECT_FALSE(guard_.IsFar(kJump));
+}
+
+TEST_F(JumpGuardTest, GuardsAgainWhenTheFarSourceIsBack) {
+  for (uint32_t round = 0; round < JumpGuard::kRoundsKeptOut; ++round) {
+    guard_.EndRound(Finding::kOtherIsFar, 0);
+  }
+  guard_.EndRound(Finding::kCalm, 1);
+  EXPECT_TRUE(guard_.IsFar(kJump));
+}
+
+TEST_F(JumpGuardTest, TakesTheOwnStepsForUsualWhenTheSourcesTakeThemToo) {
+  JumpAgain(kAllMove, 4);
+  EXPECT_FALSE(guard_.IsFar(2 * kJump));
+  EXPECT_TRUE(guard_.IsFar(kJump * kJump));
+}
+
+TEST_F(JumpGuardTest, IsNotMisledBySourcesThatJumpNowAndThen) {
+  for (int turn = 0; turn < 10; ++turn) {
+    JumpAgain(kAllMove, 2);
+    JumpAgain(kSourcesRest, 5);
+  }
+  EXPECT_TRUE(guard_.IsFar(kJump));
+}
+
+TEST_F(JumpGuardTest, TakesAnOverflowForNoMoveOfTheSources) {
+  JumpGuard::Repeat overflow = kSourcesRest;
+  overflow.since = std::numeric_limits<double>::infinity();
+  JumpAgain(overflow, 10);
+  EXPECT_TRUE(guard_.IsFar(kJump));
+}
+
+}  // namespace
+}  // namespace weightmesh::client
