@@ -10,6 +10,7 @@
 #include <algorithm>
 #include <cmath>
 #include <cstdint>
+#include <utility>
 
 namespace weightmesh::client {
 
@@ -55,13 +56,20 @@ class JumpGuard {
     if (alike_rounds_ >= kAlikeRoundsMin) usual_ = std::max(usual_, repeat.largest);
   }
 
+  // A segment is kept out that its source has published in `round`.
+  void SeeFarSource(uint64_t round) { newest_far_ = std::max(newest_far_, round); }
+
   // What a round has shown.
   enum class Finding : uint8_t { kCalm, kOwnJump, kOtherIsFar };
   // `largest`: the largest difference of the segments that were mixed.
   void EndRound(Finding finding, double largest) {
-    // Beside a slow source most rounds bring nothing. They must not keep it out for ever.
-    const bool is_empty = finding == Finding::kCalm && largest == 0;
-    if (!is_empty) far_rounds_ = finding == Finding::kOtherIsFar ? far_rounds_ + 1 : 0;
+    // Only news counts. Beside a slow source most rounds bring nothing, or an old snapshot.
+    if (finding == Finding::kOtherIsFar) {
+      if (newest_far_ == 0 || std::exchange(counted_far_, newest_far_) < newest_far_) ++far_rounds_;
+    } else if (finding == Finding::kOwnJump || largest > 0) {
+      far_rounds_ = 0;
+      newest_far_ = counted_far_ = 0;
+    }
     sick_rounds_ = finding == Finding::kOwnJump ? kRoundsKeptOut : std::max(sick_rounds_, 1U) - 1;
     if (!is_sick()) alike_rounds_ = 0;
     if (finding != Finding::kCalm || !(largest > 0)) return;
@@ -83,6 +91,8 @@ class JumpGuard {
   uint64_t stride_ = 1;
   uint32_t rounds_seen_ = 0;
   uint32_t far_rounds_ = 0;
+  uint64_t newest_far_ = 0;   // of SeeFarSource; 0: none
+  uint64_t counted_far_ = 0;  // the same, when far_rounds_ last grew
   uint32_t sick_rounds_ = 0;
   uint32_t alike_rounds_ = 0;
 };

@@ -38,7 +38,9 @@ Status RoundDriver::Guard(const Weights& weights) {
   if (distance != 0 && !is_own) {
     finding_ = JumpGuard::Finding::kOtherIsFar;
     for (size_t segment = 0; segment < own.size(); ++segment) {
-      if (own[segment].snapshot != nullptr) mixes_[segment].outcome = Outcome::kRefused;
+      if (own[segment].snapshot == nullptr) continue;
+      mixes_[segment].outcome = Outcome::kRefused;
+      guard_.SeeFarSource(deliveries_[segment].key.round);
     }
     return status.ok() ? processor_->Replace(own, weights) : status;
   }

@@ -43,6 +43,15 @@ TEST_F(JumpGuardTest, LetsAFarSourceInAlthoughMostRoundsBringNothing) {
   EXPECT_FALSE(guard_.IsFar(kJump));
 }
 
+TEST_F(JumpGuardTest, CountsAFarSnapshotOnceHoweverOftenItIsRead) {
+  for (const uint64_t published : {7, 7, 7, 7, 8}) {
+    EXPECT_TRUE(guard_.IsFar(kJump));
+    guard_.SeeFarSource(published);
+    guard_.EndRound(Finding::kOtherIsFar, 0);
+  }
+  EXPECT_FALSE(guard_.IsFar(kJump));
+}
+
 TEST_F(JumpGuardTest, GuardsAgainWhenTheFarSourceIsBack) {
   for (uint32_t round = 0; round < JumpGuard::kRoundsKeptOut; ++round) {
     guard_.EndRound(Finding::kOtherIsFar, 0);

@@ -1,11 +1,12 @@
 """Weights that are NaN, that jump, or that hold a constant -inf."""
 
 import math
+import threading
 import unittest
 
 import torch
 
-from meshes import MeshTest
+from meshes import SECONDS_MAX, MeshTest
 
 torch.set_num_threads(1)
 
@@ -55,6 +56,34 @@ class Sickness(MeshTest):
                     said = self.train_with(accident, with_momentum, wire=wire, run_id=name + wire)
                     self.assertIn("replica r2 jumped", said)
                     self.assertNotRegex(said, "replica r[01] jumped")
+
+    def test_async_keeps_out_the_last_snapshot_of_a_replica_that_has_jumped(self):
+        turn = threading.Barrier(2, timeout=SECONDS_MAX)
+
+        def work(mesh, model):
+            def train(steps):
+                for _ in range(steps):
+                    model.weight.data += 1e-3 * torch.randn(model.weight.shape)
+                    while not mesh.step().round:
+                        pass
+
+            for _ in range(20):
+                train(1)
+                turn.wait()
+            if mesh.replica_name == "r1":
+                model.weight.data += 1e6
+                train(1)
+            turn.wait()
+            if mesh.replica_name == "r0":
+                train(10)
+            turn.wait()
+            return float(model.weight.data.abs().max())
+
+        models = [torch.nn.Linear(40, 40, bias=False) for _ in range(2)]
+        with self.assertLogs("weightmesh") as logged:
+            largest, _ = self.train(models, work, mode="async")
+        self.assertIn("replica r0 are suddenly far", "\n".join(logged.output))
+        self.assertLess(largest, 1)
 
     def test_replicas_that_have_all_moved_far_still_mix(self):
         def work(mesh, model):
