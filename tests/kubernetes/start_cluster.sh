@@ -11,6 +11,11 @@ export GOMAXPROCS=1 GOGC=400
 node=192.0.2.1
 
 mount -t cgroup2 none /sys/fs/cgroup
+# When the first CPU limit comes or the last one goes, the kernel rewrites its scheduler's code. That can freeze QEMU's
+# busy cores, so an empty group has a limit from the start.
+echo +cpu >/sys/fs/cgroup/cgroup.subtree_control
+mkdir /sys/fs/cgroup/limited
+echo 100000 >/sys/fs/cgroup/limited/cpu.max
 mount -t tmpfs none /var/lib
 mount -t tmpfs none /var/log
 mount --make-rshared /
