@@ -24,15 +24,20 @@ class JumpGuard {
   // A round is published `stride` steps after the one before. More steps lead further apart.
   void BeginRound(uint64_t stride) {
     if (stride == 0) return;
-    const double longer = static_cast<double>(stride) / static_cast<double>(stride_);
-    usual_ *= longer > 1 ? longer * longer : kDecay;
-    stride_ = stride;
+    if (std::exchange(has_measured_, false)) {
+      usual_ *= kDecay;
+      usual_per_step_ *= kDecay;
+      stride_ = 1;
+    }
+    stride_ = std::max(stride_, static_cast<double>(stride));
   }
 
   // Whether a segment with this sum of squared differences is far beyond the usual. NaN is, too.
   bool IsFar(double difference) const {
     const bool is_known = rounds_seen_ >= kRoundsSeenMin && usual_ > 0;
-    return is_known && far_rounds_ < kRoundsKeptOut && !(difference <= kFactorSquared * usual_);
+    // A shorter stride does not lower the limit: gossip takes rounds to remove the old distance.
+    const double usual = std::max(usual_, usual_per_step_ * stride_ * stride_);
+    return is_known && far_rounds_ < kRoundsKeptOut && !(difference <= kFactorSquared * usual);
   }
   // Whether a replica that has moved so far since its last round has caused that distance. If both
   // sides have moved alike, each explains half of it, or more if they went the same way.
@@ -53,7 +58,7 @@ class JumpGuard {
     const bool is_alike = std::isfinite(move_min) && move_min > 0 &&
                           repeat.difference <= kFactorSquared * move_min * move_min;
     alike_rounds_ = is_alike ? alike_rounds_ + 1 : std::max(alike_rounds_, 1U) - 1;
-    if (alike_rounds_ >= kAlikeRoundsMin) usual_ = std::max(usual_, repeat.largest);
+    if (alike_rounds_ >= kAlikeRoundsMin) AcceptAsUsual(repeat.largest);
   }
 
   // A segment is kept out that its source has published in `round`.
@@ -63,7 +68,7 @@ class JumpGuard {
   enum class Finding : uint8_t { kCalm, kOwnJump, kOtherIsFar };
   // `largest`: the largest difference of the segments that were mixed.
   void EndRound(Finding finding, double largest) {
-    // Only news counts. Beside a slow source most rounds bring nothing, or an old snapshot.
+    // Each far snapshot counts once. Beside a slow source most rounds bring none, or an old one.
     if (finding == Finding::kOtherIsFar) {
       if (newest_far_ == 0 || std::exchange(counted_far_, newest_far_) < newest_far_) ++far_rounds_;
     } else if (finding == Finding::kOwnJump || largest > 0) {
@@ -73,7 +78,7 @@ class JumpGuard {
     sick_rounds_ = finding == Finding::kOwnJump ? kRoundsKeptOut : std::max(sick_rounds_, 1U) - 1;
     if (!is_sick()) alike_rounds_ = 0;
     if (finding != Finding::kCalm || !(largest > 0)) return;
-    usual_ = std::max(usual_, largest);
+    AcceptAsUsual(largest);
     rounds_seen_ = std::min(rounds_seen_ + 1, kRoundsSeenMin);
   }
 
@@ -87,8 +92,16 @@ class JumpGuard {
   // A source that has jumped itself looks alike until it is withheld.
   static constexpr uint32_t kAlikeRoundsMin = 4;
 
-  double usual_ = 0;  // the largest difference of a segment; old ones count less
-  uint64_t stride_ = 1;
+  void AcceptAsUsual(double difference) {
+    usual_ = std::max(usual_, difference);
+    usual_per_step_ = std::max(usual_per_step_, difference / (stride_ * stride_));
+    has_measured_ = true;
+  }
+
+  double usual_ = 0;           // the largest difference of a segment; old ones count less
+  double usual_per_step_ = 0;  // the same, with each divided by the square of its stride
+  double stride_ = 1;          // the longest since a difference was accepted
+  bool has_measured_ = false;  // a difference was accepted since BeginRound
   uint32_t rounds_seen_ = 0;
   uint32_t far_rounds_ = 0;
   uint64_t newest_far_ = 0;   // of SeeFarSource; 0: none

@@ -31,8 +31,48 @@ class JumpGuardTest : public testing::Test {
     }
   }
 
+  void ExpectCalmRound(uint64_t stride, double difference) {
+    guard_.BeginRound(stride);
+    EXPECT_FALSE(guard_.IsFar(difference)) << "stride " << stride;
+    guard_.EndRound(Finding::kCalm, difference);
+  }
+
   JumpGuard guard_;
 };
+
+TEST_F(JumpGuardTest, StaysOnWhileTheStrideAlternates) {
+  for (int turn = 0; turn < 1000; ++turn) {
+    ExpectCalmRound(2, 4);
+    ExpectCalmRound(3, 9);
+  }
+  EXPECT_FALSE(guard_.IsFar(9 * 99 * 99));
+  EXPECT_TRUE(guard_.IsFar(9 * 101 * 101));
+}
+
+TEST_F(JumpGuardTest, StaysOnAfterSkippedSteps) {
+  ExpectCalmRound(100000, 1);
+  guard_.BeginRound(1);
+  EXPECT_TRUE(guard_.IsFar(101 * 101));
+}
+
+TEST_F(JumpGuardTest, BearsTheDistanceThatALongStrideLeavesBehind) {
+  for (int turn = 0; turn < 3; ++turn) {
+    double left = 1e6;
+    ExpectCalmRound(1000, left);
+    for (int round = 0; round < 2000; ++round) ExpectCalmRound(1, 1 + (left /= 2));
+    EXPECT_TRUE(guard_.IsFar(101 * 101));
+  }
+}
+
+TEST_F(JumpGuardTest, RemembersALongStrideWhoseRoundBroughtNothing) {
+  ExpectCalmRound(1000, 0);
+  ExpectCalmRound(1, 1e6);
+}
+
+TEST_F(JumpGuardTest, KeepsItsLimitWhileNothingArrives) {
+  for (int round = 0; round < 2000; ++round) ExpectCalmRound(1, 0);
+  ExpectCalmRound(1, 1);
+}
 
 TEST_F(JumpGuardTest, LetsAFarSourceInAlthoughMostRoundsBringNothing) {
   for (uint32_t round = 0; round < JumpGuard::kRoundsKeptOut; ++round) {
