@@ -49,6 +49,24 @@ Status ReadStruct(const char* name, const Struct* given, Struct* full) {
   return {};
 }
 
+// Copies `full` back into the struct that ReadStruct has read. INVALID if that struct lacks a field
+// which is set in `full`; it is unchanged then.
+template <typename Struct>
+Status WriteStruct(const char* name, const Struct& full, Struct* callers) {
+  const size_t struct_size = callers->struct_size;
+  const size_t known = std::min(struct_size, sizeof(Struct));
+  const char* const bytes = reinterpret_cast<const char*>(&full);
+  for (size_t i = known; i < sizeof(Struct); ++i) {
+    if (bytes[i] == 0) continue;
+    return Invalid(std::string(name) + ".struct_size is " + std::to_string(known) +
+                   ", and the call must set a field at byte " + std::to_string(i) +
+                   ": compile the trainer with the headers of libweightmesh " + kClientVersion);
+  }
+  std::memcpy(callers, &full, known);
+  callers->struct_size = struct_size;
+  return {};
+}
+
 // The result struct of a caller, which may be null. The library fills in a whole struct of its own.
 // The destructor copies as much of it as the caller's struct holds, and sets the rest of that to 0.
 template <typename Struct>

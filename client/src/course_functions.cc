@@ -54,8 +54,8 @@ weightmesh_status OnStoredCourse(const weightmesh_course* course, const char* na
 
 Status InitCourse(weightmesh_course* course, const weightmesh_course_options* given,
                   weightmesh_options* options) {
-  if (course == nullptr || options == nullptr || options->struct_size < sizeof *options) {
-    return Invalid("course or options is null, or options is of an earlier release: pass both");
+  if (course == nullptr || options == nullptr) {
+    return Invalid("course or options is null: pass both");
   }
   weightmesh_options completed;
   Course begun;
@@ -70,9 +70,9 @@ Status InitCourse(weightmesh_course* course, const weightmesh_course_options* gi
   auto* stored = new (course) StoredCourse{.course = begun};
   settings.copy(stored->settings.data(), kSettingsBytesMax);
   completed.settings = stored->settings.data();
-  completed.struct_size = options->struct_size;
-  *options = completed;
-  return {};
+  status = WriteStruct("options", completed, options);
+  if (!status.ok()) stored->sign = 0;
+  return status;
 }
 
 Status TellCourse(const weightmesh_event* given, Course* course, weightmesh_plan* plan) {

@@ -4,6 +4,7 @@
 #include <gtest/gtest.h>
 
 #include <cmath>
+#include <cstddef>
 #include <string>
 #include <vector>
 
@@ -208,6 +209,27 @@ TEST_F(CourseTest, WrongArgumentsAreRefusedWithTheCure) {
   ExpectRefusal(tell(), "give finite seconds");
   event.step = UINT64_MAX;
   ExpectRefusal(tell(), "2^47");
+}
+
+TEST_F(CourseTest, CompletesShorterOptionsAndWritesNothingBehindThem) {
+  options_.struct_size = offsetof(weightmesh_options, touch);
+  options_.touch = [](uint64_t, uint64_t, int, void*) {};
+  const auto behind = options_.touch;
+  ASSERT_EQ(Init(), WEIGHTMESH_OK) << weightmesh_message(nullptr);
+  EXPECT_EQ(options_.struct_size, offsetof(weightmesh_options, touch));
+  EXPECT_EQ(options_.fragments, 10u);
+  EXPECT_EQ(options_.touch, behind);
+}
+
+TEST_F(CourseTest, RefusesShorterOptionsOnlyIfItMustSetWhatTheyLack) {
+  options_.struct_size = offsetof(weightmesh_options, fragments);
+  options_.fragments = 77;
+  EXPECT_EQ(Init(), WEIGHTMESH_INVALID);
+  EXPECT_EQ(options_.counts_steps, 0u);
+  EXPECT_EQ(weightmesh_course_record(&course_, &record_), WEIGHTMESH_INVALID);
+  given_.local_steps = 30;
+  EXPECT_EQ(Init(), WEIGHTMESH_OK);
+  EXPECT_EQ(options_.fragments, 77u);
 }
 
 }  // namespace
