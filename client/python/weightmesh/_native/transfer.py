@@ -68,7 +68,6 @@ class _Parts:
         self.received: dict[int, bytearray] = {}
         self.error: Exception | None = None
         self._pieces_of, self._wants = pieces_of, wants
-        self._sizes: dict[int, int] = {}
         self._pieces: Iterator[memoryview] = iter(())
         self._rest = memoryview(b"")
 
@@ -94,12 +93,11 @@ class _Parts:
             to[:size] = self._rest[:size]
             to, self._rest = to[size:], self._rest[size:]
 
-    def wants(self, part: int, size: int, _context: Any) -> int:
+    def wants(self, part: int, _size: int, _context: Any) -> int:
         if self._wants(part):
-            self._sizes[part], self.received[part] = size, bytearray()
+            self.received[part] = bytearray()
         return part in self.received
 
     def write(self, part: int, offset: int, data: memoryview) -> None:
-        if offset == 0:
-            self.received[part] = bytearray(self._sizes[part])
-        memoryview(self.received[part])[offset : offset + len(data)] = data.cast("B")
+        """A part grows with each window. To fill all of it first would keep the sender waiting."""
+        self.received[part][offset:] = data.cast("B")
