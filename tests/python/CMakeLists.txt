@@ -8,7 +8,7 @@ weightmesh_python_tests(
   NEEDS module:numpy)
 weightmesh_python_tests(
   CI chaos checkpoint_module encoding examples group launcher_torchrun master_weights module order outer_step_torch outside pitfalls
-     readme replaced_weights several_models sickness streaming_torch training whole_state
+     readme replaced_weights resume_model resume_state several_models sickness streaming_torch training whole_state
   ALL chaos_accuracy
   NEEDS module:numpy module:torch)
 # FSDP2

@@ -194,5 +194,53 @@ class Shards(GroupsTest):
                 _checkpoint_shards._DataReader(self.folder).read_metadata()
 
 
+class WithMesh(GroupsTest):
+    def test_a_folder_without_its_base_resumes_with_other_ranks(self):
+        path = self.new_folder() / "last"
+
+        def build(value, queue):
+            model = network(value, 6)
+            model[0].requires_grad_(False)
+            model.register_buffer("queue", torch.ones(queue))
+            model._register_state_dict_hook(lambda _, x, *__: x.update(scale=torch.ones(1)))
+            fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+            adam = torch.optim.Adam([{"params": model[1].parameters(), "rules": [abs]}])
+            model[1].bias.grad = torch.full_like(model[1].bias, queue)
+            adam.step()
+            return model, adam
+
+        def save(group, rank):
+            model, adam = build(1, queue=2)
+            with self.mesh(model, "r", state={"adam": adam}) as mesh:
+                model[0].bias.to_local().add_(rank)  # only one rank sees a change
+                mesh.save(path, frozen=False)
+            return values(model), values(adam.state[model[1].bias])
+
+        def resume(group, rank):
+            other, _ = build(5, queue=0)
+            with self.assertRaisesRegex(ValueError, "another base.*frozen 0.weight"):
+                self.mesh(other, "r", run_id="again", resume=path)
+            self.assertEqual(values(other), {5, 1})
+            model, adam = build(1, queue=0)
+            old = dict(adam.state[model[1].bias])
+            self.mesh(model, "r", run_id="again", state={"adam": adam}, resume=path).leave()
+            self.assertEqual((adam.param_groups[0]["rules"], len(model.queue)), ([abs], 2))
+            return values(model), values(old)
+
+        saved = self.run_groups(save, groups=1)[0][0]
+        self.assertEqual(self.run_groups(resume, groups=1, workers=3), [[saved] * 3])
+
+    def test_the_founder_whose_optimizer_has_counted_most_wins(self):
+        def work(group, rank):
+            model = sharded(group)
+            adam = torch.optim.Adam(model.parameters())
+            adam.state[model[0].bias]["step"] = 5 + group
+            with self.mesh(model, f"r{group}", replicas_min=2) as mesh:
+                mesh.step()
+                return mesh.steps, values(model)
+
+        self.assertEqual(self.run_groups(work, groups=2), [[(1, {1})] * 2] * 2)
+
+
 if __name__ == "__main__":
     unittest.main()

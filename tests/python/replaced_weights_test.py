@@ -1,10 +1,12 @@
 """A script with checkpoints of its own learns when an entry has replaced its weights."""
 
+import itertools
 import unittest
 
 import numpy
 import torch
 
+from groups import GroupsTest
 from meshes import in_threads
 from outside_test import WarningTest, learn
 
@@ -15,6 +17,57 @@ def linear(value):
     model = torch.nn.Linear(40, 40, bias=False)
     torch.nn.init.constant_(model.weight, value)
     return model
+
+
+def trained(steps):
+    model = linear(0)
+    model.adam = torch.optim.Adam(model.parameters())
+    for _ in range(steps):
+        learn(model.adam)
+    return model
+
+
+class MostTrained(WarningTest, GroupsTest):
+    def test_they_win_and_the_run_counts_from_zero(self):
+        def work(k):
+            model = trained(counts[k])
+            schedule = torch.optim.lr_scheduler.StepLR(model.adam, 1)
+            schedule.last_epoch = k
+            with self.mesh(model, f"r{k}", state={"s": schedule}, **options) as mesh:
+                assert model.weight.equal(best)
+                steps = []
+                for step in mesh.until(9):
+                    steps.append(step)
+                    mesh.step()
+                    schedule.last_epoch += 1
+                mesh.consensus()
+            torch.testing.assert_close(model.weight, best)
+            return steps, schedule.last_epoch - k
+
+        best, local = trained(30).weight, {"local_steps": 2, "local_steps_from": 0}
+        for counts, mode in itertools.product(
+            [(0, 2, 30), (2, 30, 30), (30, 2, 0), (30, 30, 30)],
+            [{}, local, {**local, "fragments": 2}],
+        ):
+            options = {"replicas_min": 3, "run_id": self.new_folder().name, **mode}
+            with self.subTest(counts, **mode):
+                self.assertEqual(in_threads(work, 0, 1, 2), [(list(range(9)), 9)] * 3)
+
+    def test_also_among_groups(self):
+        def work(group, rank):
+            model, world = trained(2 + group), torch.distributed.group.WORLD
+            with self.mesh(model, f"r{group}", replicas_min=2, group=world) as mesh:
+                return mesh.steps, model.weight.equal(trained(3).weight)
+
+        self.assertEqual(self.run_groups(work, groups=2), [[(0, True)] * 2] * 2)
+
+    def test_they_do_not_replace_own_weights_or_those_of_a_run_that_trains(self):
+        models = [trained(0), trained(30)]
+        self.train(models, lambda *_: None, init="own", run_id="own")
+        with self.mesh(models[0], "first") as first, self.meanwhile(first.step):
+            told = self.warnings_of(lambda: self.mesh(models[1], "late").leave())
+        self.assertEqual(models[0].weight.unique().tolist(), [0])
+        self.assertIn("although its optimizer has taken 30 steps", " ".join(told))
 
 
 class Replaced(WarningTest):
@@ -50,6 +103,7 @@ class Replaced(WarningTest):
 
     def test_no_warning_comes_if_nothing_is_lost(self):
         self.assertEqual(self.warnings_at_start([linear(1), linear(1)]), [])
+        self.assertEqual(self.warnings_at_start([trained(3), trained(3)]), [])
         for options in {"init": "own"}, {"start_step": 0}, {"resume": self.new_folder() / "none"}:
             self.assertEqual(self.warnings_at_start([linear(0), linear(1)], **options), [])
 

@@ -90,6 +90,15 @@ class WholeModel(MeshTest):
         with self.assertRaisesRegex(ValueError, "weight is not initialized"):
             self.mesh(torch.nn.LazyLinear(3), "r")
 
+    def test_should_stop_takes_an_assignment_until_the_next_step(self):
+        with self.mesh(Model(1), "r") as mesh:
+            for value in True, False:
+                mesh.should_stop = value
+                self.assertIs(mesh.should_stop, value)
+                mesh.step()
+                self.assertIs(mesh.should_stop, not value)
+                mesh.request_stop()
+
     def test_the_best_model_replaces_the_others(self):
         def work(mesh, model):
             mesh.consensus()

@@ -77,7 +77,8 @@ class Mesh:
         file means a first start, and a damaged one raises ValueError. Resume only from files that you
         trust: before PyTorch 2.10 a crafted one can corrupt memory.
       start_step: for checkpoints of another kind: their step, and 0 for a new model. Load the model and
-        `state` first. Without it a trained model counts as new, and another replica's may replace it.
+        `state` first. Without it the run begins with step 0, and with the weights of the founder whose
+        optimizer has counted the most steps. Any other trained model counts as new, and may be replaced.
       master_weights: for an optimizer that keeps float32 copies of half-precision parameters: a
         function that returns the copy of a parameter, or None while it has none.
       group: a torch.distributed.ProcessGroup whose ranks are one replica, such as the processes of
@@ -133,7 +134,8 @@ class Mesh:
       out_of_reach: with wire mod8 or mod4: the share of the last round's weights that was too far from
         this replica's to be read. It falls by itself.
       consensus_is_due: other replicas wait in a consensus that this one has not been in.
-      should_stop: a replica of the run has called `request_stop`.
+      should_stop: a replica of the run has called `request_stop`. An assigned value holds only in this
+        process, and until the next step or consensus.
 
     Blocks until the run starts. Raises ValueError or TypeError if an argument is wrong, and
     RuntimeError if the daemon refuses the replica: the message names the reason and the cure. A mesh
@@ -192,6 +194,7 @@ class Mesh:
         self.run_id = ""
         self.replica_name = ""
         self.consensus_is_due = self._has_heard_stop = False
+        self._assigned_stop = None
         self.best_score: float | None = None
         self.local_steps, self.out_of_reach = 1, 0.0
         self._why_left = "the replica has left its run: make a new Mesh"
@@ -207,8 +210,13 @@ class Mesh:
         self._record = None  # of the course, from the checkpoint
         slow_link = local_steps, local_steps_from, outer_momentum, outer_rate
         # In a group the arguments of rank 0 count.
-        given = self._steps, resume, init, slow_link, options
-        self._steps, resume, init, slow_link, options = self._weights.holders.on_first(lambda: given)
+        given = self._steps, self._knows_step, resume, init, slow_link, options
+        self._steps, self._knows_step, resume, init, slow_link, options = self._weights.holders.on_first(lambda: given)
+        self._origin = None
+        if not isinstance(self._weights, ArrayWeights):
+            from ._checkpoint.origin import Origin  # it needs PyTorch
+
+            self._origin = Origin(self._weights)
         self._weights.equalize(has_resumed=False)
         if resume is not None:
             self._act(lambda: self._resume(resume))
@@ -225,6 +233,8 @@ class Mesh:
         checkpoint = self._weights.holders.on_first(lambda: read_checkpoint(path, self._weights.model))
         if checkpoint is not None:
             self._steps, self._record = checkpoint.step, checkpoint.course
+            if self._origin is not None:
+                self._origin.note_resume(checkpoint.state)
             self._weights.equalize(has_resumed=True)
             with self._weights.masters_follow():
                 self._state.restore(checkpoint.state, is_from_peer=False)
@@ -282,7 +292,13 @@ class Mesh:
     def should_stop(self) -> bool:
         if self._weights.ranks.all_ask_to_stop(self._steps):
             self._refresh()
+        if self._assigned_stop is not None:
+            return self._assigned_stop
         return self._has_heard_stop or self._weights.ranks.knows_of_stop
+
+    @should_stop.setter
+    def should_stop(self, value: bool) -> None:
+        self._assigned_stop = bool(value)
 
     def step(self, loss=None) -> Round:
         """Call it after each optimizer step: publishes the weights, and mixes those that arrived.
@@ -340,7 +356,7 @@ class Mesh:
         self._act(lambda: self._weights.ranks.on_all(self._weights.look_outside))  # this also carries a wish to stop
         return self._act(lambda: self._training.agree(epsilon, timeout, stop, saves))
 
-    def save(self, path: str | os.PathLike, average: bool = True) -> bool:
+    def save(self, path: str | os.PathLike, average: bool = True, *, frozen: bool | None = None) -> bool:
         """Writes a checkpoint for `resume`: the model, `steps` and `state`. Call it on each replica.
 
         A consensus comes first, and the result says whether it succeeded. If not, or without a mesh,
@@ -352,19 +368,36 @@ class Mesh:
         weights, sends nothing, and waits for no other replica. So it may call this alone, at any step.
         All ranks of a group or of FSDP2 still call it.
 
+        With frozen=False on all replicas, the file leaves out the frozen parameters that still have the
+        values which the script gave them. `resume` checks that the model has those values again. By
+        default the log says once if they are most of a large file; frozen=True keeps them silently.
+
         Raises ValueError if the weights hold NaN, and OSError; the earlier file stays then. A part of
-        `state` that cannot be stored is left out, and an error in the log names it.
+        `state` that cannot be stored is left out, and an error in the log names it. Such an error also
+        names what else a resume would not bring back.
         """
         agreed = bool(average) and self.status != "left" and self._agree(None, None, saves=True)
+        model, state = self._weights.model, self._state_to_save(frozen, agreed)
 
         def write():
-            model, state = self._weights.model, self._state.for_checkpoint()
             record = self._training.progress.record() if self._training.progress.has_local_steps else None
             if not write_checkpoint(path, model, self._steps, state, self.run_id, self._made_at, record):
                 _log.warning("%s stays as it is: another replica has saved a later step there", path)
 
         self._weights.holders.on_first(write)
         return agreed
+
+    def _state_to_save(self, frozen: bool | None, agreed: bool) -> dict:
+        """All ranks call it. In a group only the result of rank 0 is complete."""
+        state, origin = {}, self._origin
+        self._weights.holders.on_first(lambda: state.update(self._state.for_checkpoint(self._weights.model)))
+        if origin is not None:
+            if frozen is None:
+                origin.warn_if_mostly_base(state)
+            elif not frozen:
+                state.update(origin.without_base(self._training.unite if agreed else set))
+            origin.warn_of_losses(state)
+        return state
 
     def take_best(self, score: float | None) -> bool:
         """Gives all replicas the whole model of the one with the highest score; None ranks last.
@@ -418,6 +451,7 @@ class Mesh:
             self._refresh()
 
     def _refresh(self):
+        self._assigned_stop = None
         if self._training is not None and self.status != "left":
             progress = self._training.progress
             if self._weights.ranks.knows_of_stop:  # again and again, because a join replaces the marks

@@ -9,6 +9,7 @@ from ._native.course import ALREADY_EQUAL, MISSED, Course, Kind, Told
 from ._outer_optimizer import OuterOptimizer
 from ._state.handover import read_blob
 from ._state.packing import fingerprint
+from ._state.pretrained import SIGNAL_STEP, TAKEN, Pretrained
 from ._rates import Rates
 from ._native.replica import Result
 from ._native.retry import Setback, Tries
@@ -58,21 +59,31 @@ class Training:
         """`record`: of the course, from the checkpoint of `step`. `knows_step`: the script has told
         the step or named a checkpoint, so 0 means a new model."""
         self.progress.tell(Kind.RESUME, record, step=step)
-        tries = Tries(Setback.FOUNDER_LOST)
+        taken = 0 if knows_step else self._steps_taken()
+        options, pretrained, entry = self._replica.options, None, self.progress
+        copies_first = options.allow_different_init == _library.COPY_FIRST and options.replicas_min > 1
+        if taken and not knows_step and copies_first:
+            pretrained, entry = Pretrained(self._weights, taken), Result(False, SIGNAL_STEP)
+        tries, is_replaced = Tries(Setback.FOUNDER_LOST), False
         while True:
             with self._weights.lent():
                 self._weights.hide_infinities()
                 before = fingerprint(self._weights.all(), _SAMPLES)
-                result = self._replica.enter(self.progress)
-                if step in (0, result.step) and fingerprint(self._weights.all(), _SAMPLES) != before:
-                    self._tell_replaced(step, result.step, is_new=knows_step and not step)
+                result = self._replica.enter(entry)
+                is_replaced |= step in (0, result.step) and fingerprint(self._weights.all(), _SAMPLES) != before
             try:
-                record = self._replica.on_all(lambda: self._start(result, record))[0]
+                record = self._replica.on_all(lambda: self._start(result, record, pretrained))[0]
                 break
             except TransferError as error:  # a founder was lost
                 self._replica.leave()
                 if not tries.await_next():
                     raise RuntimeError(f"the founders could not copy their state: {error}") from None
+        most_taken = (record or {}).get(TAKEN, 0)
+        if most_taken:
+            result, record, self._is_replaced = result._replace(step=0), None, True
+            is_replaced = pretrained is None or bool(pretrained.replaced())
+        if is_replaced:
+            self._tell_replaced(step, result.step, taken, most_taken, is_new=knows_step and not step)
         if result.start_id:
             self.progress.tell(Kind.RESUME, record, step=result.step)
         self._follow(Kind.AFTER_ENTRY, result, in_step=False)
@@ -83,18 +94,26 @@ class Training:
         while self.progress.plan.is_round_due:  # a replica that has joined hears the step that way
             self._exchange(in_step=False, stop=None)
 
-    def _tell_replaced(self, own_step: int, step: int, is_new: bool) -> None:
+    def _steps_taken(self) -> int:
         optimizers = self._weights.optimizers
-        taken = 0 if is_new or optimizers is None else optimizers.steps_taken()
+        return 0 if optimizers is None else max(self._replica.on_all(optimizers.steps_taken))
+
+    def _tell_replaced(self, own_step: int, step: int, taken: int, most_taken: int, is_new: bool) -> None:
+        """`taken` and `most_taken` are the counts of this replica's optimizer, and of the winner's."""
         text = f"this replica came with step {own_step}, and another's weights of step {step} have replaced its own"
-        if own_step:
+        if most_taken:
+            text = (
+                f"this replica's optimizer has taken {taken} steps. Another's has taken {most_taken} steps, and those "
+                "weights have replaced its own. Give Mesh start_step, so that the step and `state` come with them"
+            )
+        elif own_step:
             text += '. With init="own" the replicas of one step keep theirs'
         else:
             text += f", although its optimizer has taken {taken} steps" if taken else ", which is right for a new model"
             text += ". Give Mesh start_step, so that the most trained weights win: a checkpoint's step, or else 0"
         _log.log(logging.INFO if is_new else logging.WARNING, "%s", text)
 
-    def _start(self, result: Result, record: Told | None) -> Told | None:
+    def _start(self, result: Result, record: Told | None, pretrained: Pretrained | None) -> Told | None:
         """Returns the record that belongs to the founders' weights."""
         if not result.start_id:
             return record
@@ -102,8 +121,8 @@ class Training:
         may_differ = bool(self._replica.options.allow_different_init)
         with self._replica.waiting:
             founders = result.start_id, self._replica.replicas()
-            record = self._handover.start(*founders, own_step, result.step, may_differ, record)
-        if result.step > own_step:
+            record = self._handover.start(*founders, own_step, result.step, may_differ, record, pretrained)
+        if result.step > own_step and TAKEN not in (record or ()):
             _log.warning(
                 "this replica has come with step %d, and goes on from another's step %d", own_step, result.step
             )
@@ -191,6 +210,15 @@ class Training:
         is_done = self._agreement is not None and self._among_all(self._handover.take_best, score)
         self._is_replaced |= is_done
         return is_done
+
+    def unite(self, names: set[str]) -> set[str]:
+        """These names, and those that the other replicas of the last consensus give."""
+        common, known = set(), -1
+        while self._agreement is not None and len(common) > known:
+            known = len(common)
+            if not self._among_all(self._handover.add_names, names, common):
+                break
+        return names.union(*self._replica.on_all(lambda: common))
 
     def report(self, name: str, value) -> None:
         self._replica.report(name, float(value.item() if hasattr(value, "item") else value))

@@ -8,9 +8,11 @@ from pathlib import Path
 from typing import Any, Container, Iterator, Mapping, NamedTuple
 
 from .._state.extra_state import EXTRA
-from .._state.values import Simplifier, is_array, is_tensor, local_part, restore
+from .._state.objects import Split
+from .._state.values import Simplifier, is_array, is_tensor, local_part, restore, tensors_in
 
 FORMAT = 1
+MODEL = ".model"  # in "state": what the model needs beside its state_dict
 
 
 class Checkpoint(NamedTuple):
@@ -75,8 +77,7 @@ def read_header(path: Path, entries: Any) -> Header:
 def _check_for_nan(path: Path, weights: Mapping[str, Any]) -> None:
     for name, value in weights.items():
         if is_tensor(value):
-            part = local_part(value)
-            has_nan = (part.is_floating_point() or part.is_complex()) and part.isnan().any()
+            has_nan = any(map(_has_nan, tensors_in(Split(local_part(value)).data)))
         else:
             has_nan = is_array(value) and (value != value).any()
         if has_nan:
@@ -84,6 +85,13 @@ def _check_for_nan(path: Path, weights: Mapping[str, Any]) -> None:
                 f"{name} holds NaN, so the checkpoint {path} is not written, and an earlier one "
                 "stays. The training has diverged: resume with a lower learning rate"
             )
+
+
+def _has_nan(tensor: Any) -> bool:
+    try:
+        return bool((tensor.is_floating_point() or tensor.is_complex()) and tensor.isnan().any())
+    except NotImplementedError:  # a quantized subclass has few operators
+        return False
 
 
 def check_model(

@@ -39,7 +39,7 @@ class ZipCheckpoint(abc.ABC):
         self._weights = weights
 
     def write(self, path: Path, header: Header, rest: Checkpoint, since: float) -> bool:
-        entries = make_entries(path, header, self._weights, rest, self._uses_torch)
+        entries = make_entries(path, header, *self._to_store(rest), self._uses_torch)
         target = Path(os.path.realpath(path))  # a symbolic link stays
         if target.exists() and not target.is_file():
             raise ValueError(f"{path} is a folder or a device. Name a file for the checkpoint")
@@ -62,7 +62,7 @@ class ZipCheckpoint(abc.ABC):
             read_header(path, self._peek(path, archive))
             file.seek(0)
             weights, checkpoint = restore_entries(self._parse(path, file))
-        self._assign(path, weights)
+        self._assign(path, weights, checkpoint)
         return checkpoint
 
     def _is_superseded(self, path: Path, header: Header, since: float) -> bool:
@@ -75,8 +75,11 @@ class ZipCheckpoint(abc.ABC):
         except (UnfitCheckpoint, PermissionError):
             return False
 
+    def _to_store(self, rest: Checkpoint) -> tuple[Mapping[str, Any], Checkpoint]:
+        return self._weights, rest
+
     @abc.abstractmethod
-    def _assign(self, path: Path, weights: dict[str, Any]) -> None:
+    def _assign(self, path: Path, weights: dict[str, Any], rest: Checkpoint) -> None:
         """Checks the weights, and gives them to the model."""
 
     @abc.abstractmethod
@@ -94,7 +97,7 @@ class ZipCheckpoint(abc.ABC):
 class ArrayFile(ZipCheckpoint):
     """The checkpoint of a mapping from names to NumPy arrays."""
 
-    def _assign(self, path: Path, weights: dict[str, Any]) -> None:
+    def _assign(self, path: Path, weights: dict[str, Any], rest: Checkpoint) -> None:
         check_model(path, weights, self._weights)
         for name, value in weights.items():
             self._weights[name][...] = value

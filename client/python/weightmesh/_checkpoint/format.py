@@ -7,7 +7,11 @@ these entries:
   run_id  the run that wrote it.
   step    the steps that the run had done.
   model   the model's state_dict.
-  state   for each name of Mesh's `state`, that part's state_dict.
+  state   for each name of Mesh's `state`, that part's state_dict. Only if needed, it also has:
+          ".notes.NAME"  where that part had functions and classes: see _state/objects.py.
+          ".model"       "notes": the same for the model. "hidden": trained parameters that its
+                         state_dict lacks. "base": a checksum for each entry that `model` leaves
+                         out, because the script builds it again.
   types   only if needed. `model` and `state` hold nothing but None, bool, int, float, str, list,
           tuple, dict and tensors. Any other value is stored as the nearest of these, and `types`
           says what it was: see _state/values.py.

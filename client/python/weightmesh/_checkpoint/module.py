@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import io
 import pickle
+import threading
 import types
 import zipfile
 from pathlib import Path
@@ -12,7 +13,10 @@ from typing import IO, Any, Mapping, cast
 
 import torch
 
-from .entries import check_model, foreign
+from .._model.entries import with_versions
+from .._state.values import tensors_in
+from .contents import Contents
+from .entries import Checkpoint, foreign
 from .files import ZipCheckpoint
 
 # Before this release `weights_only` could easily be made to run code, and at first it refused
@@ -21,12 +25,19 @@ _SAFE_LOAD_FROM = (2, 6)
 _TENSOR_PARTS = {
     ("collections", "OrderedDict"),
     ("torch", "Size"),
+    ("torch", "Tensor"),
+    ("torch", "per_channel_affine"),
+    ("torch", "per_channel_affine_float_qparams"),
+    ("torch", "per_tensor_affine"),
+    ("torch._tensor", "_rebuild_from_type_v2"),
+    ("torch._utils", "_rebuild_qtensor"),
     ("torch._utils", "_rebuild_sparse_tensor"),
     ("torch._utils", "_rebuild_tensor_v2"),
     ("torch._utils", "_rebuild_tensor_v3"),
     ("torch.serialization", "_get_layout"),
     ("torch.storage", "UntypedStorage"),
 }
+_safe_globals_lock = threading.Lock()  # PyTorch has one list for the process
 
 
 class ModuleFile(ZipCheckpoint):
@@ -35,12 +46,15 @@ class ModuleFile(ZipCheckpoint):
     _uses_torch = True
 
     def __init__(self, module: torch.nn.Module) -> None:
-        super().__init__(module.state_dict())
-        self._module = module
+        self._module, self._contents = module, Contents(module)
+        super().__init__(self._contents.own)
 
-    def _assign(self, path: Path, weights: dict[str, Any]) -> None:
-        check_model(path, weights, self._weights, _grown(self._module, weights))
-        assign(self._module, weights)
+    def _to_store(self, rest: Checkpoint) -> tuple[Mapping[str, Any], Checkpoint]:
+        return self._contents.to_store(rest)
+
+    def _assign(self, path: Path, weights: dict[str, Any], rest: Checkpoint) -> None:
+        self._contents.check(path, weights, rest)
+        self._contents.load(path, weights, rest)
 
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:
         entries = {**entries, "model": with_versions(entries["model"], self._module)}
@@ -68,39 +82,49 @@ class ModuleFile(ZipCheckpoint):
 
     def _parse(self, path: Path, file: IO[bytes]) -> Any:
         try:
-            if tuple(map(int, torch.__version__.split(".")[:2])) >= _SAFE_LOAD_FROM:
-                return torch.load(file, map_location="cpu", weights_only=True)
-            reader = types.ModuleType("tensors_only")
-            vars(reader).update(Unpickler=_TensorUnpickler)
-            # Not torch.load: that of PyTorch 1.13.0 ignores its argument pickle_module.
-            with torch.serialization._open_zipfile_reader(file) as archive:
-                return torch.serialization._load(archive, "cpu", reader)
+            return _load(file, self._weights)
         except pickle.UnpicklingError as error:
             raise foreign(path, "it holds objects that could run code") from error
 
 
-def assign(module: torch.nn.Module, weights: Mapping[str, Any], strict: bool = True) -> None:
-    """As load_state_dict, but buffers take the shapes that they have in `weights`."""
-    for name, value in _grown(module, weights).items():
-        own = module.get_buffer(name)
-        own.data = own.new_empty(value.shape)
-    module.load_state_dict(with_versions(weights, module), strict)
+def find_unreadable(values: Mapping[str, Any], own: Any = ()) -> set[str]:
+    """The names of values with tensors that a resume would refuse. It tries the smallest tensor of
+    each unusual kind, in host memory. `own` is the model's state_dict."""
+    kinds: dict[Any, list[tuple[str, Any]]] = {}
+    for name, value in values.items():
+        for tensor in (each.detach() for each in tensors_in(value)):
+            kind = type(tensor), tensor.layout, tensor.is_quantized
+            if kind != (torch.Tensor, torch.strided, False) and not hasattr(tensor, "placements"):
+                kinds.setdefault(kind, []).append((name, tensor))
+    unreadable: set[str] = set()
+    for found in kinds.values():
+        try:
+            file = io.BytesIO()
+            torch.save(min((tensor for _, tensor in found), key=torch.numel).cpu(), file)
+            file.seek(0)
+            _load(file, own)
+        except Exception:  # a subclass may raise anything
+            unreadable.update(name for name, _ in found)
+    return unreadable
 
 
-def _grown(module: torch.nn.Module, saved: Mapping[str, Any]) -> dict[str, Any]:
-    """Buffers may change their size in training, as queues and observers do."""
-    return {
-        name: saved[name]
-        for name, own in module.named_buffers()
-        if isinstance(saved.get(name), torch.Tensor) and saved[name].shape != own.shape
-    }
+def _load(file: IO[bytes], own: Any) -> Any:
+    """Imports only the parts of tensors, and the subclasses of Tensor that `own` has."""
+    kinds = {type(tensor) for tensor in tensors_in(own)} - {torch.Tensor}
+    if tuple(map(int, torch.__version__.split(".")[:2])) >= _SAFE_LOAD_FROM:
+        with _safe_globals_lock:
+            added: Any = list(kinds.difference(torch.serialization.get_safe_globals()))
+            with torch.serialization.safe_globals(added):
+                return torch.load(file, map_location="cpu", weights_only=True)
 
+    class Unpickler(_TensorUnpickler):
+        allowed = _TENSOR_PARTS | {(kind.__module__, kind.__qualname__) for kind in kinds}
 
-def with_versions(weights: Mapping[str, Any], module: torch.nn.Module) -> Mapping[str, Any]:
-    """Adds the versions of the module's layers. Without them some layers expect old names."""
-    result = collections.OrderedDict(weights)
-    vars(result)["_metadata"] = getattr(module.state_dict(), "_metadata", None)
-    return result
+    reader = types.ModuleType("tensors_only")
+    vars(reader).update(Unpickler=Unpickler)
+    # Not torch.load: that of PyTorch 1.13.0 ignores its argument pickle_module.
+    with torch.serialization._open_zipfile_reader(file) as archive:
+        return torch.serialization._load(archive, "cpu", reader)
 
 
 class _ErrorKeeper:
@@ -126,6 +150,9 @@ class _Placeholder:
     def __init__(self, *unused: Any) -> None:
         pass
 
+    def __setstate__(self, unused: Any) -> None:
+        pass
+
 
 class _OutlineUnpickler(pickle.Unpickler):
     """Imports nothing. A placeholder stands for each tensor and each other object."""
@@ -141,8 +168,13 @@ class _OutlineUnpickler(pickle.Unpickler):
 class _TensorUnpickler(pickle.Unpickler):
     """Imports only what tensors are made of."""
 
+    allowed = _TENSOR_PARTS
+
     def find_class(self, module: str, name: str) -> Any:
         is_dtype = module == "torch" and isinstance(vars(torch).get(name), torch.dtype)
-        if not is_dtype and (module, name) not in _TENSOR_PARTS:
+        if not is_dtype and (module, name) not in self.allowed:
             raise pickle.UnpicklingError(f"{module}.{name} is no part of a tensor")
-        return super().find_class(module, name)
+        found = super().find_class(module, name)
+        if name == "_rebuild_from_type_v2":  # PyTorch 1.13 fails on the empty state of Python 3.11
+            return lambda make, kind, arguments, state: found(make, kind, arguments, state or {})
+        return found

@@ -27,7 +27,6 @@ from .entries import (
     Checkpoint,
     Header,
     UnfitCheckpoint,
-    check_model,
     damaged,
     foreign,
     make_entries,
@@ -35,7 +34,7 @@ from .entries import (
     read_header,
     restore_entries,
 )
-from .module import with_versions
+from .contents import Contents
 from .draft import Draft, find_folder
 
 _MANIFEST = "weightmesh.json"
@@ -51,10 +50,10 @@ class ShardFolder:
     """All ranks call each method. They all return the same, or all raise the same error."""
 
     def __init__(self, module: torch.nn.Module) -> None:
-        self._module = module
         for part in sharded_parts(module):  # a forward pass may have left gathered parameters
             part.reshard()
-        self._weights = module.state_dict()
+        self._contents = Contents(module)
+        self._weights = self._contents.own
         shards = (value for value in self._weights.values() if isinstance(value, dtensor.DTensor))
         self._devices = next(shards).device_mesh
         self._ranks = ProcessGroupRanks(self._devices.get_group())
@@ -86,7 +85,8 @@ class ShardFolder:
             _write_manifest(drafts[0].location, manifest)
             return drafts[0].commit(lambda: _is_superseded(path, header, since))
 
-        ranks.on_all(lambda: entries.update(make_entries(path, header, self._weights, rest, True)))
+        weights, rest = self._contents.to_store(rest)
+        ranks.on_all(lambda: entries.update(make_entries(path, header, weights, rest, True)))
         try:
             folder = ranks.on_first(begin)
             if folder is None:
@@ -123,6 +123,7 @@ class ShardFolder:
                 raise damaged(path, f"its file {name} does not match its checksum")
         tensors: dict[str, torch.Tensor] = {}  # what to read, by its name in the folder
         entries: dict[str, Any] = {}
+        outlined: list[Any] = []  # the weights and the rest, with tensors that are not read yet
 
         def make_tensor(about: dict[str, Any]) -> torch.Tensor:
             return tensors.setdefault(about["name"], self._destination(about))
@@ -130,17 +131,18 @@ class ShardFolder:
         def prepare() -> None:
             with parsing(path):
                 entries.update(decode(manifest["outline"], {"tensor": make_tensor}))
-                check_model(path, restore_entries(entries)[0], self._weights)
+                outlined.extend(restore_entries(entries))
                 stored = _DataReader(folder).read_metadata().state_dict_metadata
                 for name in tensors:  # any other kind of item would be unpickled
                     if not isinstance(stored.get(name), TensorStorageMetadata):
                         raise damaged(path, f"it has no tensor {name}")
 
         self._ranks.on_all(prepare)
+        self._ranks.on_all(lambda: self._contents.check(path, *outlined))
         with parsing(path), _first_error():
             load(tensors, storage_reader=_DataReader(folder), process_group=self._group)
         weights, checkpoint = restore_entries(entries)
-        self._module.load_state_dict(with_versions(weights, self._module))
+        self._ranks.on_all(lambda: self._contents.load(path, weights, checkpoint))
         return checkpoint
 
     def _destination(self, about: dict[str, Any]) -> torch.Tensor:

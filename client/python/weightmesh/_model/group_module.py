@@ -6,8 +6,9 @@ from typing import Any, Callable, Sequence
 
 import torch
 
-from .._checkpoint.module import assign
 from .._ranks.process_group import ProcessGroupRanks
+from .._state.objects import Joiner, Split
+from .entries import assign
 from .module import ModuleWeights
 
 
@@ -32,10 +33,11 @@ class GroupWeights(ModuleWeights):
 
     def equalize(self, has_resumed: bool) -> None:
         if has_resumed:  # a checkpoint also has extra state, and buffers that have grown
+            self._ranks.broadcast([value.detach() for value in self.model.parameters()])
             rest = self.ranks.on_first(self._all_but_parameters)
-            if self.ranks.rank > 0:
-                assign(self.model, rest, strict=False)
-        self._ranks.broadcast([value.detach() for _, value in self._everything()])
+            self.ranks.on_all(lambda: self._take_rest(*rest))
+        values = self.model.named_buffers() if has_resumed else self._everything()
+        self._ranks.broadcast([value.detach() for _, value in values])
 
     def store(self) -> None:
         super().store()
@@ -58,9 +60,15 @@ class GroupWeights(ModuleWeights):
         written: Any = self.written
         return sorted({(k, 0, 0) if k in self._copies else (k, *part) for k, *part in written})
 
-    def _all_but_parameters(self) -> dict[str, Any]:
+    def _all_but_parameters(self) -> tuple[Any, Any]:
         parameters = dict(self.model.named_parameters())
-        return {k: value for k, value in self.model.state_dict().items() if k not in parameters}
+        rest = Split({k: x for k, x in self.model.state_dict().items() if k not in parameters})
+        return rest.data, rest.notes
+
+    def _take_rest(self, data: Any, notes: Any) -> None:
+        if self.ranks.rank > 0:
+            own = dict(self.model.state_dict())
+            assign(self.model, {**own, **Joiner(own).join(data, notes)})
 
     def _everything(self) -> list[tuple[str, torch.Tensor]]:
         return [*self.model.named_parameters(), *self.model.named_buffers()]

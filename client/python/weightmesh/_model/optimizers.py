@@ -50,10 +50,13 @@ class Optimizers:
 
     def steps_taken(self) -> int:
         """By their own count, if they have one."""
-        self._find()
-        found, self._found = self._found, []  # the trainer may make more before its first step
-        states = [state for optimizer in found for state in optimizer.state.values()]
-        return max((int(x.get("step", 0)) for x in states if isinstance(x, dict)), default=0)
+        found = self._present()
+        places = [x for each in found for x in (*_state(each).values(), *each.param_groups)]
+        return max((_count(x.get("step")) for x in places if isinstance(x, dict)), default=0)
+
+    def stepped(self) -> set[int]:
+        """The ids of the parameters for which an optimizer has state."""
+        return {id(key) for each in self._present() for key, state in _state(each).items() if state}
 
     def rate(self) -> float:
         """The first learning rate; 0 if there is none, or if to read it would wait for a GPU."""
@@ -111,6 +114,11 @@ class Optimizers:
                 "once, after the last optimizer"
             )
 
+    def _present(self) -> list[torch.optim.Optimizer]:
+        self._find()
+        found, self._found = self._found, []  # the trainer may make more before its first step
+        return found
+
     def _find(self) -> None:
         kinds = [torch.optim.Optimizer]
         for kind in kinds:
@@ -126,6 +134,17 @@ class Optimizers:
 
 def _parameters(optimizer: Any) -> Iterable[torch.Tensor]:
     return (value for group in vars(optimizer).get("param_groups", ()) for value in group["params"])
+
+
+def _state(optimizer: Any) -> Any:
+    return getattr(optimizer, "state", {})
+
+
+def _count(value: Any) -> int:
+    """An optimizer may call something else "step", such as its last update."""
+    if isinstance(value, torch.Tensor) and value.numel() == 1:
+        value = local_part(value).item()
+    return int(value) if isinstance(value, (int, float)) and 0 <= value < 2**46 else 0
 
 
 def _is_moment(name: object) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import collections
 import logging
-from typing import Any, Mapping
+from typing import Any, Mapping, MutableMapping
 
 _log = logging.getLogger("weightmesh")
 
@@ -40,7 +40,7 @@ def keep_own(received: Any, own: Any) -> None:
     if isinstance(received, (list, tuple)):
         for k, item in enumerate(received):
             keep_own(item, own[k] if isinstance(own, (list, tuple)) and k < len(own) else None)
-    elif isinstance(received, dict):
+    elif isinstance(received, MutableMapping):
         own = own if isinstance(own, Mapping) else {}
         for key, item in received.items():
             if not str(key).endswith(EXTRA):

@@ -19,10 +19,11 @@ from .._native.retry import Setback, Tries
 from .._native.transfer import InvalidTransfer, Transfer, TransferError, UnfitReplicas
 from .packing import STATE, Packed
 from .parts import State
+from .pretrained import SIGNAL_STEP, TAKEN, Pretrained
 
 _log = logging.getLogger("weightmesh")
 
-_SCORE, _COURSE = ".score", ".course"  # no tensor has these names
+_SCORE, _COURSE, _NAMES = ".score", ".course", ".names"  # no tensor has these names
 
 
 class Handover:
@@ -113,19 +114,38 @@ class Handover:
     # --- all replicas together; these raise TransferError ---
 
     def start(
-        self, meeting: int, replicas: int, own_step: int, step: int, may_differ: bool, course: Any
+        self,
+        meeting: int,
+        replicas: int,
+        own_step: int,
+        step: int,
+        may_differ: bool,
+        course: Any,
+        pretrained: Pretrained | None = None,
     ) -> Any:
         """The founders have the weights of `step`. This replica has come with `own_step`, and with
         the record `course`. Returns the record that belongs to the weights."""
+        rank, offered = own_step, {}
+        if pretrained is not None and step == SIGNAL_STEP:
+            rank, course = step + pretrained.taken, {"step": 0, TAKEN: pretrained.taken}
+            offered = self._weights.holders.on_first(pretrained.replaced)
         if replicas < 2 or not (self._weights.has_unmixed or step):
+            self._weights.take(offered, is_expected=True)
             return course
-        values = self._weights.unmixed()
+        values = {**self._weights.unmixed(), **offered}
         if step:
             values[STATE] = self._state.for_transfer() if own_step == step else {}
             values[_COURSE] = course
-        received = self._copy(meeting, replicas, own_step, values, takes_state=own_step < step)
+        received = self._copy(meeting, replicas, rank, values, takes_state=own_step < step)
         state = received.pop(STATE, None)
         record = received.pop(_COURSE, course)
+        if record and TAKEN in record:
+            # The winner does not offer the weights that the entry has given to all.
+            mixed = self._weights.unmixed(with_mixed=True).keys() - self._weights.unmixed().keys()
+            won = {name: received.pop(name, offered.get(name)) for name in mixed}
+            with self._weights.masters_follow():
+                self._weights.take({k: x for k, x in won.items() if x is not None}, True, True)
+            step = 0
         self._weights.take(received, may_differ)
         if own_step < step:
             with self._weights.masters_follow():
@@ -144,6 +164,12 @@ class Handover:
         (self.best_score,) = received.pop(_SCORE, [score])
         with self._weights.masters_follow():  # the winner may have loaded a checkpoint
             self._weights.take(received, is_expected=True)
+
+    def add_names(self, meeting: int, replicas: int, own: set[str], common: set[str]) -> None:
+        """Adds to `common` the names of the replica whose `own` has the most new ones."""
+        new = sorted(own - common)
+        received = self._copy(meeting, replicas, len(new), {_NAMES: new}) if replicas > 1 else {}
+        common.update(received.get(_NAMES, new))
 
     def _copy(
         self, meeting: int, replicas: int, rank: int, values: Any, takes_state: bool = True

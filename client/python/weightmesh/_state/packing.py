@@ -7,6 +7,7 @@ A name decides the part. A part is a row of values, and each value is the length
 from __future__ import annotations
 
 import ctypes
+import hashlib
 import json
 import math
 import struct
@@ -16,7 +17,8 @@ from typing import Any, Container, Iterator, Mapping
 from .._native import library as _library
 from .._native.transfer import Transfer
 from .encoding import decode, encode
-from .values import address_of, is_tensor, torch_dtype
+from .objects import Split
+from .values import address_of, is_tensor, local_part, torch_dtype
 
 # The name of the value that has a part to itself, so that a replica can do without it.
 STATE = ""
@@ -105,6 +107,20 @@ def fingerprint(value: Any, samples: int) -> int:
         return [*array.shape, zlib.crc32(_memory(sample))]
 
     return hash(json.dumps(encode(value, "a value", attach)))
+
+
+def checksum(value: Any) -> str | None:
+    """Of all bytes, types and shapes; None if they cannot be read. Checkpoints hold it."""
+
+    def attach(array: Any) -> list[Any]:
+        dense = _dense(array)
+        return [str(array.dtype), *array.shape, zlib.crc32(_memory(dense))]
+
+    try:
+        text = json.dumps(encode(Split(local_part(value)).data, "a value", attach))
+    except TypeError:
+        return None
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 def _pack(name: str, value: Any, may_change: bool) -> list[Any]:

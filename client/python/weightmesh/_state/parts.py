@@ -4,13 +4,16 @@ from __future__ import annotations
 import json
 import logging
 import math
+import sys
 from typing import Mapping
 
 from .._native import library as _library
 from .encoding import NeedsTransfer, decode, encode
 from .extra_state import keep_own
+from .objects import Joiner, Split
+from .optimizer import is_optimizer, keeping_tensors, load_optimizer, note_types
 from .schedules import Schedule, get_rates, set_rates, unwrap
-from .values import Simplifier
+from .values import Simplifier, unfit
 
 _log = logging.getLogger("weightmesh")
 
@@ -24,56 +27,97 @@ class State:
     def __init__(self, parts: Mapping | None, device_mesh=None):
         self._parts = dict(parts or {})
         self._device_mesh = device_mesh
+        # What the script has built, and so will have before a resume: the code, and the parameter groups.
+        self._first_code, self._first_groups = {}, {}
+        self._told_lost = set()
         for name, part in self._parts.items():
             if not (hasattr(part, "state_dict") and hasattr(part, "load_state_dict")):
                 raise TypeError(
                     f"state[{name!r}] is a {type(part).__name__}; it needs the methods state_dict and "
                     "load_state_dict, as a learning rate scheduler has them"
                 )
-            Simplifier(None).simplify(part.state_dict(), f"state[{name!r}]")
+            own = part.state_dict()
+            Simplifier(None).simplify(Split(own).data, f"state[{name!r}]")
+            self._first_code[name], self._first_groups[name] = Joiner(own), _group_sizes(part, own)
         self._schedules = {k: Schedule(part) for k, part in self._parts.items() if Schedule.fits(unwrap(part))}
         self._large = []  # the names of parts that have outgrown the blob
         self._told_unfit = set()
         self.is_empty = not self._parts
 
-    def for_checkpoint(self) -> dict:
-        """The state_dicts that can be stored. A part that cannot must not cost the checkpoint."""
-        dicts = {name: part.state_dict() for name, part in self._parts.items()}
-        for name in list(dicts):
+    def for_checkpoint(self, model=None) -> dict:
+        """The state_dicts that can be stored, and their notes. A part that cannot must not cost the
+        checkpoint. Logs what a resume would not bring back."""
+        dicts = {}
+        for name, part in self._parts.items():
+            own = part.state_dict()
+            # Subclasses of Tensor stay whole if torch.load takes them.
+            split = Split(own, keeps_tensors=self._device_mesh is None and _is_module(model) and _is_readable(own))
             try:
-                Simplifier(None).simplify(dicts[name], f"state[{name!r}]")
+                Simplifier(None).simplify(split.data, f"state[{name!r}]")
+                if not _is_readable(split.data):
+                    raise unfit(f"a part of state[{name!r}]", "kind of tensor that torch.load refuses")
             except TypeError as error:
                 _log.error("the checkpoint lacks state[%r], so a resume will not restore it: %s", name, error)
-                del dicts[name]
+                continue
+            dicts.update(self._with_notes(name, split))
+            for loss in self._losses(name, split, model):
+                if (name, loss) not in self._told_lost:
+                    self._told_lost.add((name, loss))
+                    _log.error("a resume cannot restore state[%r]%s", name, loss)
         return dicts
 
+    def _losses(self, name, split: Split, model):
+        for code in self._first_code[name].lacks(split)[:1]:
+            yield (
+                f"{code}: code is not stored, and the part lacked this when the Mesh was made. Set it before "
+                "that, or store a name in its place"
+            )
+        if _group_sizes(self._parts[name], split.data) != self._first_groups[name]:
+            yield ": its parameter groups have changed since the Mesh was made. Add all of them before that"
+        for place, code in split.code.items():
+            if _is_module(code) and _tensor_ids([code]) - _tensor_ids([model, *self._parts.values()]):
+                yield f"{place}: it is a module. Return its state_dict() there, or name it in `state` itself"
+
+    def _with_notes(self, name, split: Split) -> dict:
+        part, notes = self._parts[name], split.notes
+        if is_optimizer(part, split.data):
+            notes = {**notes, **note_types(part, split.data)}
+        has_notes = notes or self._first_code[name].has_code
+        return {name: split.data, _notes_of(name): notes} if has_notes else {name: split.data}
+
+    def _read(self, name) -> dict:
+        return self._with_notes(name, Split(self._parts[name].state_dict()))
+
     def for_transfer(self, only_large: bool = False) -> dict:
-        """The state_dicts that can travel at present."""
-        dicts = {name: self._parts[name].state_dict() for name in (self._large if only_large else self._parts)}
-        return {name: value for name, value in dicts.items() if self._encode(name, value, lambda _: 0)}
+        """The state_dicts that can travel at present, and their notes."""
+        dicts = {}
+        for name in self._large if only_large else self._parts:
+            values = self._read(name)
+            dicts.update(values if self._encode(name, values, lambda _: 0) else {})
+        return dicts
 
     def dump(self, in_step: bool) -> dict:
         """The small parts for JSON, and the names of the others. `in_step`: the caller is Mesh.step."""
         rates = [[name, get_rates(part)] for name, part in self._parts.items()]
         small, room = [], _ROOM - len(json.dumps(rates))
-        for name, part in self._parts.items():
+        for name in self._parts:
             try:
-                entry = None if name in self._large else self._encode(name, part.state_dict())
+                entry = None if name in self._large else self._encode(name, self._read(name))
                 size = len(json.dumps(entry))
             except NeedsTransfer:
                 size = math.inf
             if size > room and name not in self._large:
                 self._large.append(name)
             elif entry:
-                small.append(entry)
+                small += entry
                 room -= size
         schedules = [[name, each.dump(in_step)] for name, each in self._schedules.items()]
         return {"small": small, "large": self._large, "rates": rates, "schedules": schedules}
 
-    def _encode(self, name, value, attach=None):
+    def _encode(self, name, values, attach=None):
         """None if the part cannot travel. That is no reason to end a training, and it may pass."""
         try:
-            return [name, encode(value, f"state[{name!r}]", attach)]
+            return [[key, encode(value, f"state[{name!r}]", attach)] for key, value in values.items()]
         except TypeError as error:
             if name not in self._told_unfit:
                 self._told_unfit.add(name)
@@ -108,10 +152,19 @@ class State:
             if name not in dicts:
                 _log.warning("the run has no state[%r], so it stays as it is", name)
                 continue
+            own, notes = part.state_dict(), dicts.get(_notes_of(name))
+            joiner = Joiner(own)
+            state = joiner.join(dicts[name], notes)
+            for fault in joiner.faults[:1]:
+                _log.warning("the run's state[%r]%s is code that this replica lacks: set it before the Mesh is made", name, fault)
             if is_from_peer:
-                keep_own(dicts[name], part.state_dict())
+                keep_own(state, own)
             try:
-                part.load_state_dict(dicts[name])
+                with keeping_tensors(part):
+                    if is_optimizer(part, state):
+                        load_optimizer(part, dicts[name], state, notes or {})
+                    else:
+                        _load_part(part, state, own)
             except (ValueError, KeyError) as error:  # such as an optimizer with other groups
                 _log.warning("the run's state[%r] does not fit, so it stays as it is: %s", name, error)
 
@@ -127,3 +180,38 @@ class State:
 
     def is_warming_up(self) -> bool:
         return any([schedule.is_warming_up() for schedule in self._schedules.values()])
+
+
+def _load_part(part, state, own) -> None:
+    if _is_module(part) and type(part).load_state_dict is sys.modules["torch"].nn.Module.load_state_dict:
+        from .._model.entries import assign, buffers_of, hidden_parameters
+
+        if own.keys() <= state.keys() <= {*own, *buffers_of(part)} and not hidden_parameters(part, own):
+            return assign(part, state)
+    if hasattr(own, "_metadata") and hasattr(state, "__dict__"):  # the versions of a module's layers
+        state._metadata = own._metadata
+    part.load_state_dict(state)
+
+
+def _notes_of(name) -> str:
+    return f".notes.{name}"
+
+
+def _is_module(value) -> bool:
+    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].nn.Module)
+
+
+def _tensor_ids(values) -> set:
+    return {id(x) for each in filter(_is_module, values) for x in each.parameters()}
+
+
+def _group_sizes(part, state) -> list:
+    return [len(group["params"]) for group in part.param_groups] if is_optimizer(part, state) else []
+
+
+def _is_readable(state) -> bool:
+    if "torch" not in sys.modules:
+        return True
+    from .._checkpoint.module import find_unreadable
+
+    return not find_unreadable({"state": state})

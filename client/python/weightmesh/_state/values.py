@@ -14,7 +14,7 @@ import collections
 import itertools
 import pathlib
 import sys
-from typing import Any, Callable, Iterable, Mapping
+from typing import Any, Callable, Iterable, Iterator, Mapping
 
 # NumPy's types that every supported PyTorch has too.
 _TENSOR_TYPES = {"|b1", "|u1", "|i1", "<i2", "<i4", "<i8", "<f2", "<f4", "<f8", "<c8", "<c16"}
@@ -52,6 +52,14 @@ def local_part(tensor: Any) -> Any:
     return getattr(tensor, "_local_tensor", tensor)
 
 
+def tensors_in(value: Any) -> Iterator[Any]:
+    if is_tensor(value):
+        yield value
+    elif isinstance(value, (Mapping, list, tuple, collections.deque)):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from tensors_in(item)
+
+
 class Simplifier:
     """Makes values plain, and collects their `types`.
 
@@ -66,7 +74,7 @@ class Simplifier:
         self._on_cpu: dict[tuple[Any, ...], Any] = {}  # keeps tied weights tied
 
     def simplify(self, value: Any, place: str) -> Any:
-        """Drops functions from dictionaries, because each replica has them itself. Raises a
+        """Drops functions from dictionaries, because objects.py puts them back. Raises a
         TypeError that names the place of what cannot be stored."""
         plain, *kind = self._convert(value, place)
         number = next(self._numbers)

@@ -1,0 +1,98 @@
+"""What a checkpoint holds of a PyTorch module, in a file or in a folder. See format.py."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, Mapping
+
+import torch
+
+from .._model.entries import NotTaken, added_names, assign, buffers_of, hidden_parameters
+from .._model.unmixed import list_names
+from .._state.objects import Joiner, Split
+from .._state.packing import checksum
+from .entries import MODEL, Checkpoint, UnfitCheckpoint, check_model
+
+
+class Contents:
+    """Under FSDP2 all ranks call each method."""
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        self._module = module
+        self.own = module.state_dict()
+
+    def to_store(self, rest: Checkpoint) -> tuple[Mapping[str, Any], Checkpoint]:
+        """The entry "model", and `rest` with all else that the module needs."""
+        about = dict(rest.state.get(MODEL, {}))
+        for name, value in self.own.items():
+            if isinstance(value, torch.ScriptObject):  # as of a quantized LSTM; no file can hold it
+                about["base"] = {**about.get("base", {}), name: whole_checksum(value)}
+        stored = {k: value for k, value in self.own.items() if k not in about.get("base", ())}
+        split = Split(stored, keeps_tensors=True)
+        more = {"notes": split.notes, "hidden": hidden_parameters(self._module, self.own)}
+        about.update({name: value for name, value in more.items() if value})
+        return split.data, rest._replace(state={**rest.state, MODEL: about}) if about else rest
+
+    def check(self, path: Path, weights: Mapping[str, Any], rest: Checkpoint) -> None:
+        """Raises UnfitCheckpoint. It reads only the shapes of the checkpoint's tensors."""
+        about = rest.state.get(MODEL, {})
+        base, buffers = about.get("base", {}), buffers_of(self._module)
+        own = {name: None for name in buffers if name in weights}
+        own.update(Split(dict(self.own), keeps_tensors=True).data)
+        own.update({name: self.own[name] for name in base if name in self.own})
+        saved = {**{name: own.get(name) for name in base}, **weights}
+        added = added_names(self._module, self.own)
+        check_model(path, saved, own, {*buffers, *added})
+        hidden, parameters = about.get("hidden", {}), dict(self._module.named_parameters())
+        # Without "hidden", an earlier release has written the file. A hook may load them then.
+        needed = {} if added else hidden_parameters(self._module, self.own)
+        needed.update({name: parameters[name] for name in hidden if name in parameters})
+        if hidden or not has_own_loader(self._module, None):
+            check_model(path, hidden, needed)
+        other = [name for name in base if whole_checksum(self.own[name]) != base[name]]
+        if other:
+            raise UnfitCheckpoint(
+                f"the checkpoint {path} leaves frozen values out, and is of another base: the "
+                f"model has other values or types in its frozen {list_names(other)}. Load the same "
+                "base in the same precision before you make the Mesh; if it is random, use the "
+                "same seed"
+            )
+
+    def load(self, path: Path, weights: Mapping[str, Any], rest: Checkpoint) -> None:
+        """Call `check` first."""
+        about = rest.state.get(MODEL, {})
+        joined = Joiner(dict(self.own), keeps_tensors=True).join(weights, about.get("notes"))
+        try:
+            assign(self._module, {**self.own, **joined})
+        except NotTaken as error:
+            raise UnfitCheckpoint(f"the checkpoint {path} does not fit: {error}") from None
+        parameters = dict(self._module.named_parameters())
+        for name, value in about.get("hidden", {}).items():
+            parameters[name].detach().copy_(value)
+
+
+def whole_checksum(value: Any) -> str | None:
+    """The same with any number of ranks. For a DTensor all of them call it."""
+    if hasattr(value, "full_tensor"):
+        value = value.to(value.device_mesh.device_type).full_tensor()
+    return checksum(_unpacked(value))
+
+
+def _unpacked(value: Any) -> Any:
+    if isinstance(value, torch.ScriptObject):
+        return _unpacked(value.__getstate__())
+    if isinstance(value, (list, tuple)):
+        return list(map(_unpacked, value))
+    return value.dequantize() if torch.is_tensor(value) and value.is_quantized else value
+
+
+def has_own_loader(module: torch.nn.Module, name: str | None) -> bool:
+    """Whether other code than PyTorch's default sees this entry in a load. None: any entry."""
+    default = torch.nn.Module
+    return type(module).load_state_dict is not default.load_state_dict or any(
+        part._load_state_dict_pre_hooks
+        or type(part)._load_from_state_dict is not default._load_from_state_dict
+        and not (name is None and type(part).__module__.startswith("torch.nn."))
+        for path, part in module.named_modules()
+        if name is None or not path or name.startswith(f"{path}.")
+    )

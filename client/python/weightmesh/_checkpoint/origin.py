@@ -1,0 +1,159 @@
+"""Origin: the module as the script has built it, and so as it will be before a resume."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from typing import Any, Callable, Iterator, Mapping
+
+from .._model.entries import added_names, buffers_of, members, memory_of
+from .._model.sharded_module import sharded_parts
+from .._model.unmixed import list_names
+from .._state.objects import Joiner, Split
+from .._state.packing import checksum
+from .._state.values import tensors_in
+from .contents import has_own_loader, whole_checksum
+from .entries import MODEL
+from .module import find_unreadable
+
+_log = logging.getLogger("weightmesh")
+
+# A smaller base is not worth a line in the log.
+_TOLD_BASE_BYTES_MIN = 10_000_000
+# For each layer, the checksums of its entries when a Mesh first saw it; None for trained ones. So
+# what an earlier Mesh has trained or replaced is no part of a later one's base.
+_first_seen: weakref.WeakKeyDictionary[Any, dict[str, str | None]] = weakref.WeakKeyDictionary()
+
+
+class Origin:
+    """Make it before the mesh changes the module. All ranks call each method.
+
+    The *base* is the frozen parameters that still have the values which the script gave them.
+    """
+
+    def __init__(self, weights: Any) -> None:
+        self._module, self._ranks = weights.model, weights.ranks
+        self._writes = weights.holders.rank == 0
+        self._told: set[str] = set()
+        self._has_weighed_base = False
+        own = self._entries()
+        self._names = set(own)
+        self._buffers = set(buffers_of(self._module))
+        self._joiner = Joiner(own, keeps_tensors=True)
+        self._unloaded = self._find_unloaded(own)
+        self._base: dict[str, str | None] = {}  # checksums of this rank's parts
+        has_frozen = not all(value.requires_grad for value in self._module.parameters())
+        stepped = weights.optimizers.stepped() if has_frozen else ()
+        for name, part, key, value in _entries_of_parameters(self._module, own):
+            seen = _first_seen.setdefault(part, {})
+            if value.requires_grad or value.grad is not None or id(value) in stepped:
+                seen[key] = None
+            elif key not in seen:
+                seen[key] = checksum(own[name]) if self._writes else "unused"
+            if seen[key] is not None:
+                self._base[name] = seen[key]
+        self._kept = self._names - self._base.keys()  # each checkpoint holds these
+
+    def note_resume(self, state: Mapping[str, Any]) -> None:
+        """What a checkpoint without its base has held, another replica may be unable to build."""
+        self._kept |= self._names - set(state.get(MODEL, {}).get("base", self._names))
+
+    def without_base(self, unite: Callable[[set[str]], set[str]]) -> dict[str, Any]:
+        """The addition to a checkpoint's state that leaves the base out of it. `unite` adds the
+        names of the other replicas, which may resume from this file."""
+        own = self._entries()
+        self._drop_changed(own)
+        self._kept = unite(self._kept)
+        base = {
+            name: whole_checksum(own[name]) if hasattr(own[name], "placements") else known
+            for name, known in self._base.items()
+            if name not in self._kept
+        }
+        return {MODEL: {"base": base}}
+
+    def warn_if_mostly_base(self, state: Mapping[str, Any]) -> None:
+        if self._has_weighed_base:
+            return
+        self._has_weighed_base, own = True, self._entries()
+        self._drop_changed(own)
+        base, whole = _bytes([own[x] for x in self._names - self._kept]), _bytes([own, state])
+        if base >= _TOLD_BASE_BYTES_MIN and 2 * base > whole and self._ranks.rank == 0:
+            _log.warning(
+                "%.0f of the checkpoint's %.0f MB are frozen parameters that have not changed. "
+                "save(path, frozen=False) leaves them out, and frozen=True keeps them silently",
+                base / 1e6,
+                whole / 1e6,
+            )
+
+    def warn_of_losses(self, state: Mapping[str, Any]) -> None:
+        """Logs once what a resume would not bring back. Neither loads nor changes anything."""
+        own, left_out = self._entries(), state.get(MODEL, {}).get("base", ())
+        if self._ranks.rank > 0:
+            return
+        stored = {name: value for name, value in own.items() if name not in left_out}
+        unloaded, unreadable = self._find_unloaded(own), find_unreadable(stored, own)
+        causes = {
+            "the model has gained or lost it since the Mesh was made. Register it before that, "
+            "a buffer perhaps as None": (own.keys() - self._buffers - self._names)
+            | (self._names - own.keys()),
+            "it has changed, and load_state_dict does not take it. Unless it follows from other "
+            "entries, make it a buffer, or read it in _load_from_state_dict": {
+                name for name, now in unloaded.items() if now != self._unloaded.get(name, now)
+            },
+            "code is not stored, and the model lacked this when the Mesh was made. Set it before "
+            "that, or store a name in its place": set(self._joiner.lacks(Split(own, True))),
+            "torch.load refuses such a tensor, because it could run code. Name its classes in "
+            "torch.serialization.add_safe_globals, from PyTorch 2.6 on": unreadable,
+        }
+        for cause, names in causes.items():
+            if names - self._told:
+                self._told |= names
+                listed = list_names(list(names))
+                _log.error("a resume cannot restore the model's %s: %s", listed, cause)
+
+    def _entries(self) -> dict[str, Any]:
+        for part in sharded_parts(self._module):
+            part.reshard()
+        return dict(self._module.state_dict())
+
+    def _drop_changed(self, own: Mapping[str, Any]) -> None:
+        def changed() -> set[str]:
+            names = self._names - self._kept if self._writes else ()
+            return self._kept | {x for x in names if checksum(own.get(x)) != self._base[x]}
+
+        self._kept = set().union(*self._ranks.on_all(changed))
+
+    def _find_unloaded(self, own: Mapping[str, Any]) -> dict[str, str | None]:
+        """The checksums of the entries that no code loads, and that are not the module's memory."""
+        added = added_names(self._module, own)
+        again = self._module.state_dict() if added else {}
+        return {
+            name: checksum(own[name])
+            for name in added
+            if (memory_of(own[name]) or 0) != memory_of(again.get(name))
+            and not has_own_loader(self._module, name)
+        }
+
+
+def _entries_of_parameters(module: Any, own: Mapping[str, Any]) -> Iterator[tuple[Any, ...]]:
+    """The entry's name, the layer, the name within it, and the parameter. "weight.absmax" belongs
+    to "weight". Wrappers rename entries, so these are also found by their memory."""
+    by_name = {
+        prefix + leaf: (part, leaf, value)
+        for prefix, part in members(module)
+        for leaf, value in part._parameters.items()
+        if value is not None
+    }
+    by_memory = {memory_of(each[2]): each for each in by_name.values() if memory_of(each[2])}
+    for name in own:
+        stem = name
+        while stem and stem not in by_name:
+            stem = stem.rpartition(".")[0]
+        found = by_name[stem] if stem else by_memory.get(memory_of(own[name]))
+        if found is not None:
+            yield name, found[0], found[1] + name[len(stem or name) :], found[2]
+
+
+def _bytes(value: Any) -> int:
+    distinct = {memory_of(each) or id(each): each for each in tensors_in(value)}
+    return sum(each.numel() * each.element_size() for each in distinct.values())

@@ -1,0 +1,122 @@
+"""The entries of a module's state_dict(), and how the module gets them back.
+
+load_state_dict alone does not do that. Quantized layers and hooks write entries that it does not
+take, and buffers may have grown since the module was built.
+"""
+
+from __future__ import annotations
+
+import collections
+import copy
+from typing import Any, Iterator, Mapping
+
+import torch
+
+from .._state.encoding import is_plain_tensor
+from .._state.extra_state import EXTRA
+from .._state.packing import checksum
+from .._state.values import local_part
+from .unmixed import list_names
+
+
+class NotTaken(ValueError):
+    """The module does not get the values of some entries."""
+
+
+def assign(module: torch.nn.Module, weights: Mapping[str, Any]) -> None:
+    """Gives the module these entries. After NotTaken it has its earlier values."""
+    own = module.state_dict()
+    doubtful = _differing(added_names(module, own), own, weights)
+    earlier = {name: _host_copy(value) for name, value in own.items()} if doubtful else {}
+    left = _load(module, weights, doubtful)
+    if left:
+        _load(module, earlier, doubtful)
+        raise NotTaken(
+            f"the model has other values in {list_names(left)}, and its load_state_dict does not "
+            "take them. Build it from the same base with the same quantization, or let the "
+            "layer's _load_from_state_dict read these entries"
+        )
+
+
+def members(module: torch.nn.Module, prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Each submodule with the prefix of its entries; a shared one with each of its prefixes."""
+    yield prefix, module
+    for name, child in module._modules.items():
+        if child is not None:
+            yield from members(child, f"{prefix}{name}.")
+
+
+def added_names(module: torch.nn.Module, entries: Mapping[str, Any]) -> list[str]:
+    """The entries that PyTorch itself does not load."""
+    known = set()
+    for prefix, part in members(module):
+        takes_extra = type(part).set_extra_state is not torch.nn.Module.set_extra_state
+        known |= {prefix + x for x in (*part._parameters, *part._buffers, *[EXTRA] * takes_extra)}
+    known_memory = {memory_of(x) for x in (*module.parameters(), *module.buffers())} - {None}
+    return [
+        name
+        for name, value in entries.items()
+        if name not in known and memory_of(value) not in known_memory
+    ]
+
+
+def hidden_parameters(module: torch.nn.Module, entries: Mapping[str, Any]) -> dict[str, Any]:
+    """The trained parameters that `entries` has under no name."""
+    shown = set(map(memory_of, entries.values())) - {None}
+    return {
+        name: value
+        for name, value in module.named_parameters()
+        if value.requires_grad and name not in entries and memory_of(value) not in shown
+    }
+
+
+def buffers_of(module: torch.nn.Module) -> dict[str, tuple[Any, str]]:
+    """The owner and the attribute of each persistent buffer, also of one that is None."""
+    return {
+        prefix + leaf: (part, leaf)
+        for prefix, part in members(module)
+        for leaf in part._buffers.keys() - part._non_persistent_buffers_set
+    }
+
+
+def memory_of(value: Any) -> Any:
+    """Equal for tensors that are the same memory. None for a value without memory."""
+    part = local_part(value)
+    if not torch.is_tensor(part) or not is_plain_tensor(part) or not part.numel():
+        return None
+    return part.device, part.data_ptr(), part.numel()
+
+
+def with_versions(weights: Mapping[str, Any], module: torch.nn.Module) -> Mapping[str, Any]:
+    """Adds the versions of the module's layers. Without them some layers expect old names."""
+    result = collections.OrderedDict(weights)
+    vars(result)["_metadata"] = getattr(module.state_dict(), "_metadata", None)
+    return result
+
+
+def _load(module: torch.nn.Module, weights: Mapping[str, Any], doubtful: list[str]) -> list[str]:
+    """Returns those of the `doubtful` entries that the module has refused."""
+    for name, (part, leaf) in buffers_of(module).items():
+        own, value = part._buffers[leaf], weights.get(name)
+        if isinstance(value, torch.Tensor) and own is None:
+            device = next(part.parameters(), next(module.parameters(), value)).device
+            part._buffers[leaf] = torch.empty_like(value, device=device)
+        elif isinstance(value, torch.Tensor) and own.shape != value.shape:
+            own.data = own.new_empty(value.shape)
+    result = module.load_state_dict(with_versions(weights, module), False)
+    own, parameters = module.state_dict(), dict(module.named_parameters())
+    refused = set(getattr(result, "unexpected_keys", doubtful))
+    # Older PyTorch silently skips an entry such as "weight.absmax".
+    refused |= {name for name in doubtful if name.rpartition(".")[0] in parameters}
+    for name in refused & own.keys() & weights.keys():  # most are the layer's own memory
+        if memory_of(own[name]) and own[name].shape == getattr(weights[name], "shape", None):
+            own[name].detach().copy_(weights[name])
+    return _differing([name for name in doubtful if name in refused], module.state_dict(), weights)
+
+
+def _differing(names: list[str], own: Mapping[str, Any], saved: Mapping[str, Any]) -> list[str]:
+    return [x for x in names if x in saved and checksum(own.get(x)) != checksum(saved[x])]
+
+
+def _host_copy(value: Any) -> Any:
+    return value.detach().to("cpu", copy=True) if torch.is_tensor(value) else copy.copy(value)

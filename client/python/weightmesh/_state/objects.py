@@ -1,0 +1,251 @@
+"""The functions and classes in a state_dict. They are code, so no checkpoint or replica gets them.
+
+`Split` takes them out, and leaves data and notes. `Joiner` puts those of this process back. The
+notes are stored beside the data, so a reader that does not know them can still use the data.
+A note is [kind, name, *details]. Its key is the place of the value, such as "['groups'][0]".
+"""
+
+from __future__ import annotations
+
+import collections
+import enum
+import functools
+import inspect
+import sys
+from typing import Any, Mapping
+
+from .values import is_array, is_tensor
+
+_SCALARS = (type(None), bool, int, float, str, bytes)
+_SETS = (set, frozenset)
+_COLLECTIONS = (list, tuple, collections.deque, *_SETS)
+_MAPPINGS = (collections.Counter, collections.OrderedDict, dict)
+_FACTORIES = (int, float, bool, str, *_COLLECTIONS, *_MAPPINGS)  # of a defaultdict
+_KEY, _GAPS = " (the key)", " (its functions)"  # the ends of places
+
+
+class Split:
+    """`data` is the value without code, and shares its tensors. `code` has the code by place.
+
+    With `keeps_tensors` subclasses of Tensor stay in `data`.
+    """
+
+    def __init__(self, value: Any, keeps_tensors: bool = False) -> None:
+        self.notes: dict[str, list[Any]] = {}
+        self.code: dict[str, Any] = {}
+        self._keeps_tensors = keeps_tensors
+        self.data = self._visit(value, "")
+
+    def _note(self, place: str, kind: str, code: Any, *details: Any) -> None:
+        self.notes[place], self.code[place] = [kind, _name(code), *details], code
+
+    def _visit(self, value: Any, place: str) -> Any:
+        kind = type(value)
+        if kind in _SCALARS or _name(kind) == "torch.Size":
+            return value
+        if is_tensor(value):
+            return value if self._keeps_tensors else self._visit_tensor(value, place)
+        if isinstance(value, enum.Enum):
+            by_value = type(value.value) in _SCALARS
+            self._note(place, "enum", kind, by_value)
+            return value.value if by_value else value.name
+        if _is_function(value):
+            self._note(place, "function", value, _attributes(value))
+            return None
+        if isinstance(value, Mapping):
+            return self._visit_mapping(value, place)
+        base = next((each for each in _COLLECTIONS if isinstance(value, each)), None)
+        if base is None or base in _SETS and any(map(_is_function, value)):
+            return value
+        if kind is not base:
+            self._note(place, "named tuple" if hasattr(kind, "_fields") else "container", kind)
+        return _like(value, base, [self._visit(*each) for each in _items(value, place)])
+
+    def _visit_mapping(self, mapping: Mapping[Any, Any], place: str) -> Any:
+        base = next((each for each in _MAPPINGS if isinstance(mapping, each)), dict)
+        if type(mapping) is collections.defaultdict:
+            self._note(place, "defaultdict", mapping.default_factory or type(None))
+        elif type(mapping) is not base:
+            self._note(place, "container", type(mapping))
+        keys = [Split(key, keeps_tensors=True).data for key in mapping]
+        if len(set(keys)) < len(keys) or any(map(_is_function, mapping)):
+            return mapping  # Simplifier names the key
+        data: Any = base()
+        for position, (key, (own_key, item)) in enumerate(zip(keys, mapping.items())):
+            self._visit(own_key, f"{place}[{key!r}]{_KEY}")
+            data[key] = self._visit(item, f"{place}[{key!r}]")
+            if _is_function(item):
+                del data[key]
+                self.notes.setdefault(place + _GAPS, ["gaps", ""]).append([position, key])
+        return data
+
+    def _visit_tensor(self, tensor: Any, place: str) -> Any:
+        torch, kind = sys.modules["torch"], type(tensor)
+        if kind in (torch.Tensor, torch.nn.Parameter) or hasattr(tensor, "placements"):
+            return tensor
+        if hasattr(kind, "__tensor_flatten__"):  # it consists of other tensors
+            names, context = tensor.__tensor_flatten__()
+            if not _is_data(Split(context).data):
+                return tensor
+            self._note(place, "wrapper", kind, list(tensor.shape), list(tensor.stride()))
+            return self._visit([{name: getattr(tensor, name) for name in names}, context], place)
+        if inspect.ismethod(kind.__torch_dispatch__):  # its values may be anywhere
+            return tensor
+        self._note(place, "tensor", kind, _attributes(tensor))
+        return tensor.as_subclass(torch.Tensor)
+
+
+class Joiner:
+    """Undoes a Split with the code of `own`, which is this process's version of the value."""
+
+    def __init__(self, own: Any, keeps_tensors: bool = False) -> None:
+        split = Split(own, keeps_tensors)
+        self.has_code = bool(split.code)
+        self._by_name: dict[tuple[str, str], Any] = {}
+        self._by_kind: dict[str, dict[str, Any]] = {}
+        for place, code in split.code.items():
+            self._by_kind.setdefault(split.notes[place][0], {})[place] = code
+        self.faults: list[str] = []  # what `join` could not put back
+        # Data without notes is taken to have the functions and classes of `own`.
+        self._own_notes = {
+            place: [*note[:2], {}] if note[0] == "function" else note
+            for place, note in split.notes.items()
+            if note[0] not in ("tensor", "wrapper")
+        }
+
+    def lacks(self, later: Split) -> list[str]:
+        """The code of `later` that `join` would not put back."""
+        return [
+            _describe(place, later.notes[place])
+            for place, code in later.code.items()
+            if _identity(self._find(place, *later.notes[place][:2])) != _identity(code)
+        ]
+
+    def join(self, data: Any, notes: Mapping[str, Any] | None, place: str = "") -> Any:
+        """Callable objects get the attributes that the notes have."""
+        notes = self._own_notes if notes is None else notes
+        if not notes:
+            return data
+        if isinstance(data, dict):
+            pairs, joined = list(data.items()), type(data)()
+            for position, key in notes.get(place + _GAPS, ())[2:]:
+                if key not in data:
+                    pairs.insert(position, (key, None))
+            for key, item in pairs:
+                item = self.join(item, notes, f"{place}[{key!r}]")
+                if key in data or item is not None:
+                    joined[self.join(key, notes, f"{place}[{key!r}]{_KEY}")] = item
+            data = joined
+        elif type(data) in _COLLECTIONS:
+            items = [self.join(item, notes, inner) for item, inner in _items(data, place)]
+            data = _like(data, type(data), items)
+        if place not in notes:
+            return data
+        kind, name, *details = notes[place]
+        try:
+            return _make(data, kind, self._find(place, kind, name), *details)
+        except (TypeError, ValueError, LookupError):
+            if notes is not self._own_notes:
+                self.faults.append(_describe(place, notes[place]))
+            return data
+
+    def _find(self, place: str, kind: str, name: str) -> Any:
+        """Imports nothing. A name selects only the own value's code, or a class for data."""
+        own = self._by_kind.get(kind, {})
+        if place in own and _name(own[place]) == name:
+            return own[place]
+        if (kind, name) not in self._by_name:
+            others: list[Any] = [type(None), *_FACTORIES] if kind == "defaultdict" else []
+            if kind in ("named tuple", "enum"):
+                others = _subclasses(enum.Enum if kind == "enum" else tuple)
+            elif kind in ("tensor", "wrapper"):
+                others = _subclasses(sys.modules["torch"].Tensor)
+            for code in (*others, *own.values()):
+                self._by_name[kind, _name(code)] = code
+        return self._by_name.get((kind, name), own.get(place))  # the script may have renamed it
+
+
+def _make(data: Any, kind: str, code: Any, *details: Any) -> Any:
+    if code is None:
+        raise LookupError(kind)
+    if kind == "enum":
+        return code(data) if details[0] else code[data]
+    if kind == "named tuple" and len(data) == len(getattr(code, "_fields", ())):
+        return tuple.__new__(code, data)
+    if kind == "defaultdict":
+        return collections.defaultdict(None if code is type(None) else code, data)
+    if kind == "container" and len(container := code(data)) == len(data):
+        return container
+    if kind == "wrapper":
+        return code.__tensor_unflatten__(*data, *map(tuple, details))
+    if kind == "tensor" or kind == "function" and data is None:
+        made = code if data is None else data.as_subclass(code)
+        for name, value in details[0].items() if _has_attributes(made) else ():
+            own = getattr(made, name, None)
+            if _is_data(own):
+                are_tensors = is_tensor(own) and is_tensor(value)
+                vars(made)[name] = value.to(own) if are_tensors else value
+        return made
+    raise ValueError(kind)
+
+
+def _is_function(value: Any) -> bool:
+    return callable(value) and not isinstance(value, enum.Enum)
+
+
+def _has_attributes(value: Any) -> bool:
+    """A module is only referred to. Its state belongs to the model, or to a part of its own."""
+    is_code = inspect.isroutine(value) or inspect.isclass(value) or hasattr(value, "named_modules")
+    return hasattr(value, "__dict__") and not is_code
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    attributes = vars(value) if _has_attributes(value) else {}
+    return {name: item for name, item in attributes.items() if _is_data(item)}
+
+
+def _is_data(value: Any) -> bool:
+    if type(value) in (*_MAPPINGS, *_COLLECTIONS):
+        return all(map(_is_data, value.items() if isinstance(value, dict) else value))
+    if is_array(value) or isinstance(value, getattr(sys.modules.get("numpy"), "generic", ())):
+        return value.dtype.kind in "biuf"
+    of_torch = "torch.Tensor", "torch.Size", "torch.dtype"
+    return type(value) in _SCALARS or _name(type(value)) in of_torch
+
+
+def _items(collection: Any, place: str) -> list[tuple[Any, str]]:
+    """With their places. The order of a set differs between processes."""
+    if isinstance(collection, _SETS):
+        return [(item, f"{place}[{Split(item).data!r}]") for item in collection]
+    return [(item, f"{place}[{k}]") for k, item in enumerate(collection)]
+
+
+def _like(collection: Any, base: Any, items: list[Any]) -> Any:
+    return base(items, collection.maxlen) if base is collections.deque else base(items)
+
+
+def _name(code: Any) -> str:
+    if isinstance(code, functools.partial):
+        return _name(code.func)
+    named = code if hasattr(code, "__qualname__") else type(code)
+    module = str(getattr(named, "__module__", "")).replace("__mp_main__", "__main__")
+    return f"{module}.{named.__qualname__}"
+
+
+def _identity(code: Any) -> Any:
+    """Equal for code that does the same, even if state_dict() makes it anew in each call."""
+    if isinstance(code, functools.partial):
+        arguments = *code.args, *code.keywords.values()
+        return _identity(code.func), [each for each in arguments if type(each) in _SCALARS]
+    return getattr(code, "__code__", None) or code is not None and _name(code)
+
+
+def _subclasses(base: type) -> list[Any]:
+    kinds = [base]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    return kinds
+
+
+def _describe(place: str, note: list[Any]) -> str:
+    return f"{place} ({note[0]} {note[1]})"

@@ -1,0 +1,159 @@
+"""Loads the state of a PyTorch optimizer exactly, and into the tensors that it has.
+
+Optimizer.load_state_dict does neither. It casts state to the type of its parameter, rebuilds
+containers and texts, copies callable objects, and replaces all tensors.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import sys
+from typing import Any, Iterator, Mapping
+
+from .encoding import is_plain_tensor
+from .values import is_array, is_tensor, local_part, tensors_in
+
+_TYPES = "types of parameters"  # a key among the notes of objects.py
+
+
+def is_optimizer(part: Any, state: Any) -> bool:
+    """Whether `part` is an optimizer, and `state` has the usual form of its state_dict."""
+    has_form = isinstance(state, dict) and "param_groups" in state
+    return has_form and isinstance(state.get("state"), dict) and _has_groups(part)
+
+
+def note_types(optimizer: Any, state: Mapping[str, Any]) -> dict[str, Any]:
+    """Notes the parameters whose state has another type than they have, such as 8-bit moments."""
+    types = {}
+    for number, parameter in _numbered(optimizer, state):
+        values = [value for key, value in optimizer.state[parameter].items() if key != "step"]
+        if any(tensor.dtype != parameter.dtype for tensor in tensors_in(values)):
+            types[number] = str(parameter.dtype)
+    return {_TYPES: types} if types else {}
+
+
+def load_optimizer(optimizer: Any, data: Any, state: Any, notes: Mapping[str, Any]) -> None:
+    """`data` is `state` without its functions and classes."""
+    groups = [dict(group) for group in data["param_groups"]]
+    default = sys.modules["torch"].optim.Optimizer.load_state_dict
+    plain = _plain(state["state"], hides=type(optimizer).load_state_dict is default)
+    optimizer.load_state_dict({**state, "state": plain, "param_groups": groups})
+    for k, (group, saved) in enumerate(zip(optimizer.param_groups, state["param_groups"])):
+        group.update({key: x for key, x in saved.items() if _has_code(x, groups[k].get(key))})
+    for number, parameter in _numbered(optimizer, state):
+        # A script may resume in another precision. Then the cast is right.
+        keeps_types = notes.get(_TYPES, {}).get(number) == str(parameter.dtype)
+        loaded, saved = optimizer.state[parameter], state["state"][number]
+        optimizer.state[parameter] = _exact(loaded, saved, keeps_types)
+
+
+@contextlib.contextmanager
+def keeping_tensors(part: Any) -> Iterator[None]:
+    """Surrounds a load. The optimizers in `part` then have the new values in their old tensors,
+    because a CUDA graph or a compiled step keeps the addresses."""
+    inside = [part]
+    for value in getattr(part, "__dict__", {}).values():
+        value = list(value.values()) if isinstance(value, dict) else value
+        inside += value if isinstance(value, (list, tuple)) else [value]
+    optimizers = list(filter(_has_groups, inside))
+    before = [_plain([each.param_groups, each.state]) for each in optimizers]
+    yield
+    for optimizer, old in zip(optimizers, before):
+        # State may be a view of its parameter, which has its value already.
+        parameters = [local_part(x) for group in optimizer.param_groups for x in group["params"]]
+        written = {each.data_ptr() for each in parameters if is_plain_tensor(each)}
+        _refill(old, [optimizer.param_groups, optimizer.state], written)
+
+
+def _has_groups(part: Any) -> bool:
+    is_one = "torch" in sys.modules and isinstance(part, sys.modules["torch"].optim.Optimizer)
+    return is_one and hasattr(part, "param_groups") and isinstance(getattr(part, "state", 0), dict)
+
+
+def _numbered(optimizer: Any, state: Mapping[str, Any]) -> Iterator[tuple[Any, Any]]:
+    """The parameters with state, by their keys in state["state"]."""
+    for saved, group in zip(state["param_groups"], optimizer.param_groups):
+        for number, parameter in zip(saved.get("params", ()), group["params"]):
+            if isinstance(state["state"].get(number), dict) and parameter in optimizer.state:
+                yield number, parameter
+
+
+def _has_code(value: Any, data: Any) -> bool:
+    if type(value) is not type(data):
+        return True
+    if isinstance(value, dict):
+        value, data = list(value.items()), list(data.items())
+    if isinstance(value, (list, tuple, set, frozenset, collections.deque)):
+        return len(value) != len(data) or any(map(_has_code, value, data))
+    return False
+
+
+def _plain(value: Any, hides: bool = False) -> Any:
+    """A copy with plain containers. PyTorch fails to rebuild a named tuple, and an array or a
+    text of a subclass. With `hides` None stands for the last two."""
+    if isinstance(value, dict):
+        return {key: _plain(item, hides) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return (list if isinstance(value, list) else tuple)(_plain(x, hides) for x in value)
+    is_odd = is_array(value) or isinstance(value, str) and type(value) is not str
+    return None if hides and is_odd else value
+
+
+def _exact(loaded: Any, saved: Any, keeps_types: bool) -> Any:
+    """Undoes PyTorch's casts. Devices stay, and so does what the optimizer itself has converted."""
+    if is_tensor(saved) and is_tensor(loaded):
+        is_cast = loaded.dtype != saved.dtype and loaded.shape == saved.shape
+        return saved.to(loaded.device) if is_cast and keeps_types else loaded
+    if isinstance(saved, dict) and isinstance(loaded, dict):
+        items = {key: _exact(item, saved.get(key), keeps_types) for key, item in loaded.items()}
+        if type(saved) is dict:
+            saved = loaded
+        for key, item in items.items():
+            saved[key] = item
+        return saved
+    if _are_rows(saved, loaded):
+        return _with_items(saved, [_exact(*pair, keeps_types) for pair in zip(loaded, saved)])
+    return saved if isinstance(saved, str) or loaded is None else loaded
+
+
+def _refill(old: Any, new: Any, written: set[int]) -> Any:
+    """Returns `new`, with the tensors of `old` where they fit. `written` has their addresses."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        for key in new.keys() & old.keys():
+            new[key] = _refill(old[key], new[key], written)
+    elif _are_rows(old, new):
+        return _with_items(new, [_refill(*pair, written) for pair in zip(old, new)])
+    elif is_tensor(old) and old is not new:
+        if isinstance(new, (int, float)) and old.numel() == 1 and old.is_floating_point():
+            new = old.new_full(old.shape, new)
+        if is_tensor(new) and _fits(local_part(old), local_part(new)):
+            target, source = local_part(old).detach(), local_part(new).detach()
+            if target.data_ptr() in written:  # groups may share the tensor of their rate
+                return old if target.equal(source.to(target)) else new.to(old.device)
+            written.add(target.data_ptr())
+            with sys.modules["torch"].inference_mode(target.is_inference()):
+                target.copy_(source)
+            return old
+    return new
+
+
+def _fits(old: Any, new: Any) -> bool:
+    are_numbers = not old.shape and old.is_floating_point()
+    is_like = old.shape == new.shape and (old.dtype == new.dtype or are_numbers)
+    return is_like and is_plain_tensor(old) and is_plain_tensor(new) and 0 not in old.stride()
+
+
+def _are_rows(first: Any, second: Any) -> bool:
+    kinds = list, tuple, collections.deque
+    return isinstance(first, kinds) and isinstance(second, kinds) and len(first) == len(second)
+
+
+def _with_items(row: Any, items: list[Any]) -> Any:
+    if all(old is new for old, new in zip(row, items)):
+        return row
+    if isinstance(row, tuple):
+        return getattr(row, "_make", tuple)(items)
+    row.clear()
+    row.extend(items)
+    return row
