@@ -19,6 +19,7 @@
 
 #include "absl/base/thread_annotations.h"
 #include "absl/status/status.h"
+#include "absl/strings/match.h"
 #include "absl/strings/str_join.h"
 #include "daemon/control/base/address.h"
 #include "daemon/core/base/mutex.h"
@@ -37,6 +38,8 @@ absl::StatusOr<std::vector<std::string>> LookUpHost(const std::string& host) {
   addrinfo* list = nullptr;
   const int failed = getaddrinfo(host.c_str(), nullptr, &hints, &list);
   if (failed != 0) {
+    // The name means loopback even where /etc/hosts lacks it (RFC 6761, section 6.3).
+    if (absl::EqualsIgnoreCase(host, "localhost")) return std::vector<std::string>{"127.0.0.1"};
     return absl::UnavailableError(failed == EAI_SYSTEM ? strerror(errno) : gai_strerror(failed));
   }
   const std::unique_ptr<addrinfo, decltype(&freeaddrinfo)> owned(list, freeaddrinfo);

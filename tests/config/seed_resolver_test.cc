@@ -167,6 +167,9 @@ TEST(LookUpHost, ByTheSystem) {
   const auto here = LookUpHost("localhost");
   ASSERT_TRUE(here.ok()) << here.status();
   EXPECT_THAT(*here, testing::AnyOf(Contains("127.0.0.1"), Contains("::1")));
+  const auto short_form = LookUpHost("127.2");  // only the system can read this
+  ASSERT_TRUE(short_form.ok()) << short_form.status();
+  EXPECT_THAT(*short_form, Contains("127.0.0.2"));
   EXPECT_FALSE(LookUpHost("a name that cannot be").ok());
 }
 

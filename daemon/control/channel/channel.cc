@@ -5,6 +5,7 @@
 
 #include <string>
 
+#include "absl/strings/match.h"
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_replace.h"
 #include "daemon/control/channel/tls_channel.h"
@@ -32,6 +33,11 @@ constexpr int kCallWindowBytes = 4 << 20;
 // Percent-encodes IPv6 addresses, as URIs require.
 std::string TargetUri(absl::string_view address) {
   if (IsLocalSocket(address)) return absl::StrCat("unix-abstract:", address.substr(1));
+  // gRPC knows this name only from /etc/hosts. It dials the first address by IPv4.
+  if (absl::StartsWithIgnoreCase(address, "localhost:")) {
+    const absl::string_view port = address.substr(address.find(':'));
+    return absl::StrCat("ipv6:%5B::ffff:127.0.0.1%5D", port, ",%5B::1%5D", port);
+  }
   return absl::StrCat("dns:///",
                       absl::StrReplaceAll(address, {{"%", "%25"}, {"[", "%5B"}, {"]", "%5D"}}));
 }
