@@ -22,9 +22,10 @@ constexpr absl::Duration kLostMachineAwaited = absl::Seconds(15);
 // The age of a failure is wrong by the delays of the messages that have carried it.
 constexpr absl::Duration kAgeError = absl::Milliseconds(500);
 
-// Whether the launch of `next` comes after the job of `job`.
+// Whether the launch of `next` comes after the job of `job`. REQUIRES: their ids differ.
+// Only a first machine draws an id. If the job's own has finished, another id is that of a new job.
 bool Follows(const JobRecord& next, const JobRecord& job) {
-  if (job.opener_has_finished && next.opener == job.opener) return true;
+  if (job.opener_has_finished && next.id != 0) return true;
   return job.finished.contains(next.machine) || job.finished.contains(next.opener);
 }
 

@@ -4,7 +4,8 @@
 //
 // A token admits a machine, but several jobs may use one token in turn. So the first machine draws
 // an identity, and each sync carries a JobRecord. Two daemons with different identities are of one
-// job, as after a restart, unless one's machine has *finished* the other's job.
+// job, as after a restart, unless one's machine has *finished* the other's job, or the first
+// machine of either has finished.
 //
 // job.cc keeps the record, and job_founding.cc has the rules for runs.
 #pragma once

@@ -193,6 +193,18 @@ TEST(Job, TheFirstMachinesNextJobStaysApartFromOneThatGoesOn) {
   EXPECT_NE(OriginOf(next), OriginOf(other));
 }
 
+// As in a new container. The other machine still evaluates the finished job's model.
+TEST(Job, TheNextJobMayComeFromAFirstMachineWithAnotherIdentity) {
+  LaunchedMachines machines(1);
+  SimLaunch& first = machines.Start({.replicas = 2, .steps = 20});
+  machines.Start({.machine = 1, .replicas = 2, .steps = 20, .after = absl::Minutes(1)});
+  ASSERT_TRUE(machines.Run(20 * kSecond, AreGone({&first})));
+  SimLaunch& next = machines.Start({.steps = 20, .identity = 99});
+  ASSERT_TRUE(machines.Run(30 * kSecond, AreGone({&next})));
+  ASSERT_EQ(next.end(), End::kFinished);
+  EXPECT_NE(OriginOf(next), OriginOf(first));
+}
+
 TEST(Job, AMachineThatHasHelpedForAWhileMayHelpAgain) {
   LaunchedMachines machines(1);
   SimLaunch& first = machines.Start({});

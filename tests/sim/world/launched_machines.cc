@@ -30,14 +30,14 @@ SimLaunch::SimLaunch(SimNode* node, Line line, FoundingRecord founding)
     : node_(node),
       line_(std::move(line)),
       founding_(std::move(founding)),
-      launch_{.machine = line_.machine + 1,
+      launch_{.machine = line_.identity != 0 ? line_.identity : line_.machine + 1,
               .opens = line_.machine == 0,
               .replicas = line_.replicas,
               .is_fixed = line_.is_fixed,
               .may_return = !line_.is_fixed,
               .trainers = 1} {
   node_->MoveTo(World::AddressOf(line_.machine));
-  if (!launch_.opens) node_->SetSeeds({World::AddressOf(0)});
+  if (!launch_.opens) node_->SetSeeds({World::AddressOf(line_.joins_at)});
   node_->SetLaunch(launch_);
   node_->Start();
 }

@@ -15,7 +15,7 @@
 
 namespace weightmesh::sim {
 
-// A command line. Machine 0 is the first one, and all others join through it.
+// A command line. Machine 0 is the first one.
 struct Line {
   uint32_t machine = 0;
   uint32_t replicas = 1;
@@ -26,6 +26,8 @@ struct Line {
   bool fails = false;           // instead of its entry
   bool is_fixed = false;
   std::string run_id = "run";
+  uint32_t joins_at = 0;   // the machine in --join
+  MachineId identity = 0;  // 0: that of all other launches of this machine
 };
 
 class SimLaunch {

@@ -30,13 +30,13 @@ class PrivateFolder:
         self._lock = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
         with contextlib.suppress(OSError):  # some file systems have no locks
             fcntl.flock(self._lock, fcntl.LOCK_EX)
-            (self.path / _LOCKED).write_text(_boot_id())
+            (self.path / _LOCKED).write_text(boot_id())
 
     def remove(self) -> None:
         shutil.rmtree(self.path, ignore_errors=True)
 
 
-def _boot_id() -> str:
+def boot_id() -> str:
     return Path("/proc/sys/kernel/random/boot_id").read_text()
 
 
@@ -48,7 +48,7 @@ def _remove_if_abandoned(path: Path) -> None:
             # On a shared file system the lock of another machine may be invisible.
             if (
                 os.fstat(folder).st_uid == os.getuid()
-                and (path / _LOCKED).read_text() == _boot_id()
+                and (path / _LOCKED).read_text() == boot_id()
             ):
                 fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 shutil.rmtree(path)

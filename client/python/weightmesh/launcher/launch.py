@@ -17,6 +17,7 @@ from .addresses import CONTROL_PORT
 from .children import end_children
 from .command_line import Request
 from .ctl import Ctl
+from .folder import boot_id
 from .job_link import JobLink
 from .job_token import Token
 from .meeting import Meeting
@@ -35,6 +36,20 @@ _ONE_FOLDER = (
     "the replicas start in the same folder, and each takes itself for rank 0: write files only "
     "`if weightmesh.is_writer(folder)`. mesh.save and MeshCallback need no such care"
 )
+
+
+def _machine_id(request: Request, hosts: ports.Hosts) -> int:
+    """The same in each launch of a loop, although each container has a new host name.
+
+    The address alone would not do: machines behind different routers may have the same one.
+    """
+    try:
+        system = boot_id()
+    except OSError:
+        system = socket.gethostname()
+    outer_port = request.address.port if request.address else 0
+    place = f"{system} {hosts.told} {outer_port} {request.task and request.task.number}"
+    return int(hashlib.sha256(place.encode()).hexdigest()[:16], 16) or 1
 
 
 class Launch:
@@ -89,9 +104,8 @@ class Launch:
         may_return = request.is_open and (earlier if tickets else request.token) is not None
         if may_return and not tickets and (self._opens or ports.fixed_port(request)):
             ports.await_predecessor(request, hosts, handshakes)
-        place = f"{socket.gethostname()} {hosts.told} {request.task and request.task.number}"
         self._job = JobLink(
-            machine=str(int(hashlib.sha256(place.encode()).hexdigest()[:16], 16) or 1),
+            machine=str(_machine_id(request, hosts)),
             opens=self._opens,
             replicas=replicas if request.is_open else 0,
             is_fixed=tickets is not None or not request.is_open,
