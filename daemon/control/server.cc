@@ -55,6 +55,8 @@ void SetLimits(const ServerOptions& options, grpc::ServerBuilder* builder) {
                               static_cast<int>(absl::ToInt64Milliseconds(options.ping_interval)));
   builder->AddChannelArgument(GRPC_ARG_KEEPALIVE_TIMEOUT_MS,
                               static_cast<int>(absl::ToInt64Milliseconds(options.ping_timeout)));
+  // A machine that loses its power leaves a connection without calls behind.
+  builder->AddChannelArgument(GRPC_ARG_KEEPALIVE_PERMIT_WITHOUT_CALLS, 1);
   builder->AddChannelArgument(GRPC_ARG_HTTP2_MAX_PINGS_WITHOUT_DATA, 0);  // no limit
   builder->AddChannelArgument(GRPC_ARG_ALLOW_REUSEPORT, 0);  // no second daemon on the same port
   if (options.gatekeeper != nullptr) {

@@ -14,6 +14,7 @@ add_library(weightmesh_core STATIC
   mesh/membership.cc
   mesh/membership_claims.cc
   mesh/membership_links.cc
+  mesh/membership_lost.cc
   mesh/membership_seeds.cc
   mesh/mesh.cc
   mesh/mesh_claims.cc

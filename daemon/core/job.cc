@@ -181,6 +181,9 @@ bool Job::Admit(const SyncMessage& message) {
   AddUpTo(kJobRunsMax, theirs.runs, &record_.runs);
   MergeEnd(theirs);
   MergeFailure(theirs, message.uptime);
+  // A first machine that restarts begins a second job unless it is called within seconds.
+  if (theirs.opens) context_->mesh().KeepCalling(message.self.node_id);
+  if (record_.opener_has_finished) context_->mesh().KeepCalling({});
   const bool knows_end =
       theirs.ends_at >= record_.ends_at &&
       theirs.finished.contains(launch_.machine) == record_.finished.contains(launch_.machine);

@@ -7,7 +7,7 @@
 namespace weightmesh {
 namespace {
 
-// The machines of a running job call a lost address once a second. TCP may repeat their first
+// The machines of a running job call its first machine once a second. TCP may repeat their first
 // packet only after 4 s, but not if the way to this machine has been open for a while.
 constexpr absl::Duration kCalledWithin = absl::Seconds(5);
 constexpr absl::Duration kCalledSoonWithin = absl::Seconds(2);

@@ -418,6 +418,7 @@ void Node::Impl::Run(const ForgetNode& action) {
 
 void Node::Impl::Run(const ReleaseName& action) {
   if (gatekeeper_ != nullptr) gatekeeper_->ReleaseName(action.node);
+  router_->DropTunnels(action.node);
 }
 
 void Node::Impl::Run(const Log& action) {

@@ -16,6 +16,7 @@
 #include "tests/control/await.h"
 #include "tests/control/fake_mesh.h"
 #include "tests/control/samples.h"
+#include "tests/control/stalling_proxy.h"
 #include "tests/testing/machine.h"
 
 namespace weightmesh {
@@ -248,6 +249,44 @@ TEST(PeerClient, ForgettingAnAddressClosesItsConnection) {
   const size_t connected = Descriptors();
   client.Forget(server->address());
   for (int k = 0; k < 4000 && Descriptors() >= connected; ++k)
+    absl::SleepFor(absl::Milliseconds(5));
+  EXPECT_LT(Descriptors(), connected);
+}
+
+TEST(PeerClient, OnlyAChannelWithNeitherConnectionNorCallsIsClosed) {
+  testing::FakePeerHandler handler;
+  const auto server = StartServer(&handler);
+  testing::StallingProxy hangs(server->address());
+  hangs.Stall();
+  PeerClient client({});
+  absl::Time now = absl::UnixEpoch();
+  const auto sweep = [&] { return client.CloseFailedChannels(now += kTimeout, kTimeout); };
+  ASSERT_TRUE(Probe(&client, server->address()).ok());
+  for (int k = 0; k < 3; ++k) {
+    EXPECT_FALSE(Probe(&client, "@weightmesh-test-nobody-listens").ok());
+    EXPECT_FALSE(Probe(&client, hangs.address(), absl::Milliseconds(10)).ok());
+    EXPECT_EQ(sweep(), 3U);
+    EXPECT_EQ(sweep(), 3U);
+  }
+  EXPECT_EQ(sweep(), 1U);
+  client.Probe(hangs.address(), testing::SampleNode(0), absl::Hours(1), [](const auto&) {});
+  for (int k = 0; k < 3; ++k) EXPECT_EQ(sweep(), 2U);
+}
+
+TEST(PeerClient, AServerClosesTheIdleConnectionOfAClientThatHasVanished) {
+  testing::FakePeerHandler handler;
+  testing::FakeMeshSource source;
+  ServerOptions options;
+  options.ping_interval = absl::Seconds(1);
+  options.ping_timeout = absl::Seconds(3);
+  const auto server = ControlServer::Start("127.0.0.1:0", &source, &handler, options);
+  ASSERT_TRUE(server.ok()) << server.status();
+  testing::StallingProxy proxy((*server)->address());
+  PeerClient client({});
+  ASSERT_TRUE(Probe(&client, proxy.address()).ok());
+  const size_t connected = Descriptors();
+  proxy.Stall();
+  for (int k = 0; k < 6000 && Descriptors() >= connected; ++k)
     absl::SleepFor(absl::Milliseconds(5));
   EXPECT_LT(Descriptors(), connected);
 }

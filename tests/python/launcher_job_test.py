@@ -1,11 +1,16 @@
 """A job and its launches: machines come back, come too late, fail, and begin the next job."""
 
+import contextlib
 import os
+import pathlib
+import re
 import signal
+import socket
 import unittest
 
 from jobs import JOB_IS_OVER, TRAINER, JobTest
-from launches import eventually, read_process
+from launches import Launch, eventually, read_process
+from machine import needs
 
 
 class Restarts(JobTest):
@@ -110,6 +115,11 @@ class Ends(JobTest):
                 (entered,) = launch.events("entered")
                 self.assertEqual((entered["origin"], entered["step"]), (2, 0))
 
+    def test_a_machine_with_a_new_host_name_waits_for_the_next_job(self):
+        self.start(0, "--steps=10", "--after", self.folder / "never")
+        self.assert_ends(self.start(1, "--steps=10"), 0)
+        self.launch(*self.line(1), TRAINER, before=["-c", RENAMED]).says("waits for the next")
+
     def test_a_trainer_that_fails_before_the_start_ends_the_wait_of_all(self):
         for failing in 0, 2:
             go = self.folder / f"go-{failing}"
@@ -125,6 +135,47 @@ class Ends(JobTest):
     def test_machines_that_wait_in_different_runs_are_told(self):
         for k, launch in enumerate([self.start(k, f"--run-id=day-{k}") for k in range(2)]):
             launch.says(rf"waits in run day-{k}, but \S+ is in run day-{1 - k}")
+
+
+class LostMachines(JobTest):
+    def test_no_tunnel_stays_for_a_machine_that_could_not_be_dialed(self):
+        first = self.start(0, replicas=1)
+        first.events("ready")
+        daemon = first.daemon()
+        for machine, end in (1, Launch.kill), (2, lambda launch: launch.process.terminate()):
+            with socket.socket() as closed:
+                closed.bind((f"127.0.0.{machine + 1}", 0))
+                told = "--address={}:{}".format(*closed.getsockname())
+                hidden = self.start(machine, options=[told])
+                hidden.events("mixed")
+                self.assertTrue(tunnel_sockets(daemon))
+                end(hidden)
+                eventually(lambda: not tunnel_sockets(daemon), lambda: tunnel_sockets(daemon))
+
+
+def tunnel_sockets(pid):
+    own = set()
+    for link in pathlib.Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            own.add(os.readlink(link))
+    found = re.findall(r"(\d+) @weightmesh-tunnel", read_process(pid, "net/unix"))
+    return [inode for inode in found if f"socket:[{inode}]" in own]
+
+
+class BareRoot(JobTest):
+    @needs("mounts")
+    def test_localhost_needs_no_hosts_file(self):
+        # No name server is asked instead.
+        (switch := self.folder / "nsswitch.conf").write_text("hosts: files\n")
+        hide = (
+            "[ ! -e /etc/hosts ] || mount --bind /dev/null /etc/hosts;"
+            'mount --bind "$0" /etc/nsswitch.conf; exec "$@"'
+        )
+        inside = "unshare", "--mount", "sh", "-ec", hide, switch
+        lines = ([word.replace("127.0.0.1", "localhost") for word in self.line(k)] for k in (0, 1))
+        for launch in [self.launch(*line, TRAINER, "--steps=3", inside=inside) for line in lines]:
+            self.assert_ends(launch, 0)
+            self.assertNotIn("not found", launch.errors())
 
 
 class Signals(JobTest):
@@ -157,6 +208,14 @@ class Signals(JobTest):
         """Under a process without a terminal that passes signals to all below it, as Slurm does."""
         return self.launch(*words, before=["-c", SUPERVISOR])
 
+
+# Runs `-m weightmesh` under another host name, as each new container does.
+RENAMED = """
+import runpy, socket, sys
+socket.gethostname = lambda: "another-container"
+del sys.argv[:2]
+runpy.run_module("weightmesh", run_name="__main__")
+"""
 
 SUPERVISOR = """
 import contextlib, os, signal, subprocess, sys

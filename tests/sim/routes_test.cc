@@ -34,6 +34,8 @@ class RouteWorld {
   size_t size() const { return dials_.size(); }
   const Route* Working(size_t a, size_t b) const { return routes_[a].Working(CalleeOf(b)); }
   void Kill(size_t k) { lives_[k] = false; }
+  void DropTunnels(size_t a, size_t b) { routes_[a].DropTunnels(CalleeOf(b).node); }
+  Route RouteOf(size_t a, size_t b) const { return routes_[a].RouteOf(CalleeOf(b)); }
   void LetDial(size_t a, size_t b) { dials_[a][b] = true; }
 
   void Run(absl::Duration time) {
@@ -204,6 +206,19 @@ TEST(RoutesSim, APortThatOpensIsFoundAndTheWaitingEnds) {
   world.Run(absl::Seconds(70));
   EXPECT_EQ(world.Working(0, 1)->kind, Route::kDirect);
   EXPECT_EQ(world.waits_open, 0);
+}
+
+TEST(RoutesSim, ATunnelThatWasDroppedComesBackOnlyIfItsDaemonLives) {
+  for (const bool lives : {false, true}) {
+    RouteWorld world({{true, false, false}, {true, true, false}, {true, false, true}}, 1);
+    world.Run(absl::Seconds(10));
+    if (!lives) world.Kill(2);
+    world.DropTunnels(0, 2);
+    world.DropTunnels(1, 2);
+    world.Run(absl::Seconds(4));
+    EXPECT_EQ(world.RouteOf(0, 2).kind, lives ? Route::kGuest : Route::kDirect);
+    EXPECT_EQ(world.RouteOf(1, 2).kind, lives ? Route::kRelay : Route::kDirect);
+  }
 }
 
 TEST(Routes, WhileAllCallsAreSlowOnlyARefusalStartsASearch) {

@@ -5,6 +5,7 @@
 #include <list>
 #include <string>
 #include <utility>
+#include <vector>
 
 #include "absl/container/flat_hash_map.h"
 #include "absl/strings/string_view.h"
@@ -41,6 +42,17 @@ class LruCache {
     entries_.erase(found->second);
     index_.erase(found);
     return value;
+  }
+
+  // Removes and returns the values for which `is_taken(value)` is true.
+  template <typename IsTaken>
+  std::vector<Value> TakeIf(const IsTaken& is_taken) {
+    std::vector<Value> taken;
+    for (auto next = entries_.begin(); next != entries_.end();) {
+      const auto& [key, value] = *next++;
+      if (is_taken(value)) taken.push_back(Take(key));
+    }
+    return taken;
   }
 
   size_t size() const { return entries_.size(); }

@@ -89,6 +89,9 @@ class OpenCalls {
 struct Connection {
   std::shared_ptr<grpc::Channel> channel;
   std::unique_ptr<Stub> stub;
+  // When CloseFailedChannels last found it in use; infinite if a call has begun since then.
+  // Guarded by the client's mutex.
+  absl::Time used_at = absl::InfiniteFuture();
 };
 
 template <typename Request, typename Response>
@@ -220,6 +223,20 @@ class PeerClient::Impl {
     closes_unlocked = connections_->Take(address);
   }
 
+  size_t CloseFailedChannels(absl::Time now, absl::Duration unused_for) {
+    std::vector<std::shared_ptr<Connection>> closes_unlocked;
+    std::vector<std::shared_ptr<Connection>> retired;
+    const MutexLock lock(&mutex_);
+    retired.swap(retired_);
+    closes_unlocked = connections_->TakeIf([&](const std::shared_ptr<Connection>& connection) {
+      // An open call holds a reference, and so does one that has just ended.
+      if (connection.use_count() > 1 || connection->used_at > now) connection->used_at = now;
+      return now - connection->used_at > unused_for &&
+             connection->channel->GetState(false) != GRPC_CHANNEL_READY;
+    });
+    return connections_->size();
+  }
+
  private:
   using Connections = LruCache<std::shared_ptr<Connection>>;
 
@@ -246,7 +263,10 @@ class PeerClient::Impl {
       closes_unlocked =
           std::exchange(connections_, std::make_unique<Connections>(options_.channels_max));
     }
-    return use == ChannelUse::kBulk ? open() : connections_->FindOrMake(address, open);
+    if (use == ChannelUse::kBulk) return open();
+    const std::shared_ptr<Connection>& shared = connections_->FindOrMake(address, open);
+    shared->used_at = absl::InfiniteFuture();
+    return shared;
   }
 
   const PeerClientOptions options_;
@@ -261,6 +281,9 @@ PeerClient::PeerClient(const PeerClientOptions& options) : impl_(std::make_uniqu
 PeerClient::~PeerClient() = default;
 
 void PeerClient::Forget(absl::string_view address) { impl_->Forget(address); }
+size_t PeerClient::CloseFailedChannels(absl::Time now, absl::Duration unused_for) {
+  return impl_->CloseFailedChannels(now, unused_for);
+}
 
 void PeerClient::Sync(absl::string_view address, const SyncMessage& message, absl::Duration timeout,
                       Done<SyncMessage> done) {

@@ -88,6 +88,10 @@ class PeerClient {
 
   // Closes the channel to `address`, after its open calls have ended. A later call opens a new one.
   void Forget(absl::string_view address);
+  // Closes the channels that have no connection, and have had no call for more than `unused_for`.
+  // gRPC would dial them for ever. Returns the number of channels that stay. To be called at short
+  // intervals, and not inside a `done`.
+  size_t CloseFailedChannels(absl::Time now, absl::Duration unused_for);
 
  private:
   class Impl;

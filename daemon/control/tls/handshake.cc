@@ -190,7 +190,8 @@ HandshakeResult TryHandshake(const HostPort& address, const TlsMaterial* own,
   const NoSigpipe guard;
   if (own == nullptr) {
     const Socket plain(address, timeout);
-    if (!plain.is_connected() || SpeaksPlaintext(plain.descriptor())) return {};
+    if (!plain.is_connected()) return {HandshakeFault::kNone, "", /*is_closed=*/true};
+    if (SpeaksPlaintext(plain.descriptor())) return {};
   }
   HandshakeResult result = ShakeHands(address, own, timeout);
   if (result.fault != HandshakeFault::kOwnCertificate) return result;

@@ -116,7 +116,7 @@ Peer* Membership::AddPeer(absl::Time now, const NodeInfo& info) {
   peer->info = info;
   peer->next_sync = stirred_at_ = now;
   if (is_large()) {
-    const absl::Duration spacing = SyncSpacing(options_.sync_interval, peers_.size());
+    const absl::Duration spacing = SyncSpacing(options_.sync_interval, peers_not_lost());
     peer->next_sync += spacing * InTurn(info.node_id, now);
   }
   SetDue(peer);
@@ -146,11 +146,13 @@ void Membership::Erase(NodeId node) {
   unheard_syncs_ -= peer.sync_unheard;
   answering_ -= peer.Answers();
   silent_ -= peer.silent();
+  lost_ -= peer.is_lost;
   index_.erase(node);
   peers_.erase(node);
 }
 
 void Membership::SetSilence(Peer* peer, std::unique_ptr<Silence> silence) {
+  SetLost(peer, false);
   answering_ -= peer->Answers();
   silent_ -= peer->silent();
   peer->silence = std::move(silence);
@@ -374,7 +376,7 @@ void Membership::Follow(absl::Time now, const NodeInfo& node, bool in_turn, Acti
   Peer* known = PeerOf(node.node_id);
   if (known == nullptr || !is_large()) return;
   const double turn = in_turn ? InTurn(options_.self.node_id, now) : 0;
-  const absl::Time time = now + turn * FollowSpread(options_.sync_interval, peers_.size());
+  const absl::Time time = now + turn * FollowSpread(options_.sync_interval, peers_not_lost());
   if (known->info.session == node.session) return SyncPeerBy(time, known);
   // Usually this is the node's former process.
   const std::vector<Peer*> there = At(node.control_address, node.node_id);
@@ -395,8 +397,9 @@ void Membership::SyncPeerBy(absl::Time time, Peer* peer) {
 void Membership::SetDue(Peer* peer) {
   const NodeId node = peer->info.node_id;
   due_.erase({peer->due, node});
-  peer->due = peer->sync_open ? absl::InfiniteFuture() : peer->next_sync;
-  if (!peer->sync_open) due_.emplace(peer->due, node);
+  const bool waits = peer->sync_open || peer->is_lost;
+  peer->due = waits ? absl::InfiniteFuture() : peer->next_sync;
+  if (!waits) due_.emplace(peer->due, node);
 }
 
 // False: the peer's first sync must wait, and is due again then.

@@ -3,7 +3,8 @@
 //
 // Each daemon syncs with the others at an interval: both tell what they know of runs. In a large
 // mesh the others take turns. A daemon that does not answer is silent until its next sign of life,
-// so training reacts at once; Swim needs seconds.
+// so training reacts at once; Swim needs seconds. A daemon that stays silent and is not expected
+// back is lost. All lost daemons share one slow turn, so their number does not matter.
 #pragma once
 
 #include <cstdint>
@@ -84,6 +85,7 @@ struct Peer {
 
  private:
   friend class Membership;
+  bool is_lost = false;  // only while it is silent
   bool sync_open = false;
   bool sync_unheard = false;  // the open sync began while it did not answer
   bool probe_open = false;
@@ -216,6 +218,13 @@ class Membership {
   // those that made room for others since the last call. A node that comes back is learnt anew.
   std::vector<NodeInfo> ForgetSilent(absl::Time now, absl::FunctionRef<bool(NodeId)> is_needed);
 
+  // --- lost nodes (membership_lost.cc); both are to be called several times a second ---
+
+  // Decides which silent nodes are lost. Returns those that were not lost before.
+  std::vector<NodeInfo> UpdateLost(absl::Time now, absl::FunctionRef<bool(NodeId)> is_expected);
+  // Emits at most one Sync. Tick emits none for lost nodes.
+  void SyncWithOneLost(absl::Time now, Actions* actions);
+
   // --- calls ---
 
   // How long a call to the node may take, by the syncs with it. Each call waits at least so long.
@@ -303,7 +312,8 @@ class Membership {
   void WakeForSeed(absl::Time now, const Seed& seed);
   Peer* PeerOf(NodeId node) const;
   std::vector<Peer*> At(absl::string_view address, NodeId only = {});
-  bool is_large() const { return peers_.size() > kAllSyncMax; }
+  size_t peers_not_lost() const { return peers_.size() - lost_; }
+  bool is_large() const { return peers_not_lost() > kAllSyncMax; }
   void LearnNode(absl::Time now, const NodeInfo& info, bool first_hand);
   Peer* AddPeer(absl::Time now, const NodeInfo& info);
   bool MakeRoom();
@@ -312,6 +322,7 @@ class Membership {
   void Erase(NodeId node);
   SignOfLife Heard(absl::Time now, Peer* peer);
   void SetSilence(Peer* peer, std::unique_ptr<Silence> silence);
+  void SetLost(Peer* peer, bool is_lost);
   void SetHeard(Peer* peer, absl::Time now);
   bool TakeTurnToConnect(absl::Time now, Peer* peer);
   void BeginSync(absl::Time now, Peer* peer, Actions* actions);
@@ -327,11 +338,13 @@ class Membership {
   absl::btree_set<std::pair<absl::Time, NodeId>> due_;  // by the time of their next sync
   size_t answering_ = 0;                                // peers that answer
   size_t silent_ = 0;
+  size_t lost_ = 0;
   uint64_t nodes_lost_ = 0;
   size_t unheard_syncs_ = 0;    // open syncs with peers that did not answer when they began
   RoundTrip usual_round_trip_;  // of the syncs with all peers
   std::vector<Seed> seeds_;
   absl::Time next_seed_;
+  absl::Time next_lost_sync_ = absl::InfinitePast();
   absl::Time next_first_sync_ = absl::InfinitePast();
   absl::Time stirred_at_;            // by news, a new peer, or a silence
   std::vector<NodeInfo> displaced_;  // by MakeRoom, since the last ForgetSilent

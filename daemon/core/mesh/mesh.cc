@@ -63,7 +63,8 @@ absl::Time Mesh::next_deadline() const {
 }
 
 void Mesh::ForgetAndRemember(absl::FunctionRef<bool(NodeId)> is_needed) {
-  for (const NodeInfo& node : membership_.ForgetSilent(now(), is_needed)) {
+  const auto is_kept = [&](NodeId node) { return node == always_called_ || is_needed(node); };
+  for (const NodeInfo& node : membership_.ForgetSilent(now(), is_kept)) {
     host_->NodeForgotten(node.node_id);
     links_.erase(node.node_id);
     unread_reports_.Forget(node.node_id);
@@ -80,6 +81,20 @@ void Mesh::ForgetAndRemember(absl::FunctionRef<bool(NodeId)> is_needed) {
     });
   }
   last_members_.Tick(now(), membership_, host_->actions());
+  LookForLost();
+}
+
+void Mesh::LookForLost() {
+  const auto is_expected = [this](NodeId node) {
+    const swim::Member* member = swim_.Find(node);
+    return node == always_called_ || (member != nullptr && member->MayLive());
+  };
+  // A node that has left keeps its link, and may answer calls until its process ends.
+  for (const NodeInfo& node : membership_.UpdateLost(now(), is_expected)) {
+    DropLink(node);
+    host_->actions()->push_back(ReleaseName{node.node_id});
+  }
+  membership_.SyncWithOneLost(now(), host_->actions());
 }
 
 // --- syncs ---

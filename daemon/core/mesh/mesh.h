@@ -115,8 +115,11 @@ class Mesh {
   void StoodStill() { identity_.StoodStill(); }
   // To be called several times a second. Forgets nodes that have been silent for long, unless
   // `is_needed` keeps them. Looks for the members that an earlier process knew, and keeps the
-  // present ones for the next process.
+  // present ones for the next process. Looks for lost nodes.
   void ForgetAndRemember(absl::FunctionRef<bool(NodeId)> is_needed);
+  // This one node is never lost or forgotten, so its address gets a sync in each interval. Replaces
+  // the node of the last call. Zero: none.
+  void KeepCalling(NodeId node) { always_called_ = node; }
 
   // --- calls of other daemons, and answers to this one's ---
 
@@ -189,6 +192,7 @@ class Mesh {
   void Inform(std::string text);
 
   // mesh.cc
+  void LookForLost();
   void TakeInSync(const SyncMessage& message, absl::string_view answered_at);
   void NoteUnread(NodeId from, const std::string& run_id, const std::string& reason);
 
@@ -229,6 +233,7 @@ class Mesh {
   swim::Swim swim_;
   UnreadReports unread_reports_;
   absl::node_hash_map<NodeId, LinkStatistics> links_;
+  NodeId always_called_;
   uint64_t last_sync_ = 0;
   uint64_t news_ = 0;                         // how often SpreadNews was called
   std::multiset<std::string> told_of_leave_;  // addresses that have not answered yet

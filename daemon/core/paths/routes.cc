@@ -248,6 +248,21 @@ std::vector<Callee> Routes::At(const std::string& address) const {
 
 // --- time ---
 
+std::vector<Callee> Routes::DropTunnels(NodeId node) {
+  std::vector<Callee> dropped;
+  for (auto at = entries_.lower_bound({node, ""}); at != entries_.end(); ++at) {
+    auto& [callee, entry] = *at;
+    if (callee.node != node) break;
+    if (entry.route.dials()) continue;
+    entry.route = {};
+    entry.works = false;
+    entry.was_refused = true;
+    guests_.erase(callee);
+    dropped.push_back(callee);
+  }
+  return dropped;
+}
+
 void Routes::Forget(const Callee& callee, RouteActions* actions) {
   const Entry* entry = Find(callee);
   if (entry == nullptr) return;

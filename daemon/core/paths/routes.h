@@ -123,6 +123,9 @@ class Routes {
   // The daemons with this address that answer.
   std::vector<Callee> At(const std::string& address) const;
 
+  // The node is dead or has left. Where its route is a tunnel, calls take the direct route until a
+  // search finds another. Returns those callees.
+  std::vector<Callee> DropTunnels(NodeId node);
   void Forget(const Callee& callee, RouteActions* actions);
   void Tick(absl::Time now, RouteActions* actions);
   absl::Time next_deadline() const;

@@ -12,6 +12,12 @@ namespace weightmesh {
 namespace {
 
 constexpr int kAttemptsPerCallMax = 4;
+constexpr absl::Duration kChannelSweepInterval = absl::Milliseconds(500);
+// How long a channel without a connection outlives its last call. The first is longer than the
+// pause between two syncs with a seed. The second holds while calls are slow: a handshake may still
+// end.
+constexpr absl::Duration kFailedChannelKept = absl::Milliseconds(1250);
+constexpr absl::Duration kSlowChannelKept = absl::Minutes(1);
 
 // Whether a call with this result has not got to its daemon.
 bool HasNotArrived(const absl::Status& status) {
@@ -132,13 +138,18 @@ void Router::Forget(const Callee& callee) {
   Perform(actions, callee);
 }
 
+void Router::DropTunnels(NodeId node) {
+  for (const Callee& callee : routes_.DropTunnels(node)) CloseDetour(callee);
+}
+
 void Router::Perform(const RouteActions& actions, const Callee& callee) {
   for (const RouteAction& action : actions) {
     std::visit([this](const auto& one) { Run(one); }, action);
   }
   const Route* route = routes_.Working(callee);
   if (route != nullptr && route->dials()) guests_.Dismiss(callee);
-  absl::Time next = std::min(routes_.next_deadline(), guests_.next_deadline());
+  absl::Time next =
+      std::min({routes_.next_deadline(), guests_.next_deadline(), next_channel_sweep_});
   for (const auto& [id, deadline] : held_) next = std::min(next, deadline);
   timer_->Set(next);
 }
@@ -207,6 +218,10 @@ void Router::Run(const CalleeForgotten& action) {
   if (entrances_.contains(callee)) {
     for (auto& [route, entrances] : entrances_[callee]) entrances.is_in_trial = false;
   }
+  CloseDetour(callee);
+}
+
+void Router::CloseDetour(const Callee& callee) {
   CloseUnusedEntrances(callee);
   if (detours_.erase(callee) > 0 && options_.stream != nullptr) {
     options_.stream->SetDetour(callee.node, callee.address, {});
@@ -217,6 +232,11 @@ void Router::OnTimer() {
   const absl::Time now = Executor::Now();
   for (const auto& [id, deadline] : std::map(held_)) {
     if (now >= deadline) FailIfHeld(id);
+  }
+  if (now >= next_channel_sweep_) {
+    next_channel_sweep_ = now + kChannelSweepInterval;
+    options_.peers->CloseFailedChannels(now,
+                                        calls_are_slow_ ? kSlowChannelKept : kFailedChannelKept);
   }
   guests_.Tick(now);
   RouteActions actions;

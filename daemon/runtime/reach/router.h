@@ -53,7 +53,10 @@ class Router {
   static absl::StatusOr<std::unique_ptr<Router>> Create(RouterOptions options);
 
   // As in Routes.
-  void set_calls_are_slow(bool are_slow) { routes_.set_calls_are_slow(are_slow); }
+  void set_calls_are_slow(bool are_slow) {
+    calls_are_slow_ = are_slow;
+    routes_.set_calls_are_slow(are_slow);
+  }
 
   // Makes a call to `callee`, whose node is zero for a seed. If the route changes meanwhile, the
   // call is made again, so it may arrive twice. Calls `done` once, later, on the executor's thread.
@@ -73,6 +76,8 @@ class Router {
   // The address for PeerClient that leads to `callee` now.
   std::string AddressOf(const Callee& callee) const { return AddressOf(callee, RouteOf(callee)); }
   void Forget(const Callee& callee);
+  // The node is dead or has left: closes the entrances of its tunnels.
+  void DropTunnels(NodeId node);
 
   // As in PipeHandler.
   void OnPipe(const PipeRequest& request, std::shared_ptr<Pipe> pipe,
@@ -117,6 +122,7 @@ class Router {
   void Run(const SearchEnded& action);
   void Run(const CalleeForgotten& action);
   void TrialEnded(const TryRoute& trial, bool answered);
+  void CloseDetour(const Callee& callee);
   void OnTimer();
   template <typename T>
   void AskNext(std::vector<std::string> addresses, absl::Duration timeout, Attempt<T> attempt,
@@ -139,11 +145,13 @@ class Router {
   std::map<uint64_t, OpenCall> calls_;
   std::map<uint64_t, absl::Time> held_;  // the deadlines of held calls
   uint64_t last_call_ = 0;
+  absl::Time next_channel_sweep_ = Executor::Now();
   std::unique_ptr<Splicer> splicer_;  // null until the first tunnel
   Guests guests_;
   std::map<Callee, std::map<Route, Entrances>> entrances_;
   std::map<Callee, Route> detours_;  // as the log and the stream know them
   std::string last_problem_;
+  bool calls_are_slow_ = false;
   bool is_stopped_ = false;
 };
 
