@@ -1,4 +1,5 @@
-// The courses of a run's replicas under changing links, slow replicas, joins and resumes.
+// The courses of a run's replicas under changing links, slow replicas, joins, resumes and lost
+// daemons.
 #include <gtest/gtest.h>
 
 #include "tests/client/course_world.h"
@@ -12,8 +13,9 @@ TEST(CourseSimulationTest, AllReplicasSwitchAtOneStepAndNoneWaitsForEver) {
     EXPECT_EQ(CourseWorld(seed, &tally).Run(), "") << "seed " << seed;
   }
   // The worlds have met all that they stand for.
-  for (const uint64_t count : {tally.joins, tally.resumes, tally.switches, tally.skipped_steps,
-                               tally.repeated_steps, tally.consensuses}) {
+  for (const uint64_t count :
+       {tally.joins, tally.resumes, tally.switches, tally.skipped_steps, tally.repeated_steps,
+        tally.consensuses, tally.returns, tally.restarts}) {
     EXPECT_GT(count, 1000u);
   }
 }

@@ -172,6 +172,18 @@ TEST_F(CourseTest, AResumeWithOtherOptionsLeavesTheMarkOut) {
   EXPECT_EQ(TrainTo(520), 20u);
 }
 
+TEST_F(CourseTest, NoConsensusIsDueWhileTheReplicaIsAlone) {
+  Found();
+  auto event = WEIGHTMESH_INIT(weightmesh_event);
+  event.marks[0] = 22;  // the others wait at step 10
+  TellOutcome(WEIGHTMESH_EVENT_AFTER_ROUND, event);
+  EXPECT_EQ(plan_.consensus_is_due, 1u);
+  Tell(WEIGHTMESH_EVENT_AFTER_CONSENSUS, event);
+  EXPECT_EQ(plan_.consensus_is_due, 0u);
+  TellOutcome(WEIGHTMESH_EVENT_AFTER_ROUND, event);
+  EXPECT_EQ(plan_.consensus_is_due, 1u);
+}
+
 TEST_F(CourseTest, TheSettingsKeepTheirText) {
   given_.local_steps = 30;
   given_.given = WEIGHTMESH_GIVEN_OUTER_RATE;
@@ -180,13 +192,22 @@ TEST_F(CourseTest, TheSettingsKeepTheirText) {
   options_.settings = "mine";
   ASSERT_EQ(Init(), WEIGHTMESH_OK);
   EXPECT_STREQ(options_.settings,
-               "local_steps=30, local_steps_from=None, outer_momentum=None, outer_rate=1.0, mine");
+               "local_steps=30 (all trainers need one release), local_steps_from=None, "
+               "outer_momentum=None, outer_rate=1.0, mine");
   given_.given |= WEIGHTMESH_GIVEN_START | WEIGHTMESH_GIVEN_OUTER_MOMENTUM;
   given_.outer_momentum = 0.123456789;
   options_ = WEIGHTMESH_INIT(weightmesh_options);
   ASSERT_EQ(Init(), WEIGHTMESH_OK);
   EXPECT_STREQ(options_.settings,
-               "local_steps=30, local_steps_from=0, outer_momentum=0.123457, outer_rate=1");
+               "local_steps=30 (all trainers need one release), local_steps_from=0, "
+               "outer_momentum=0.123457, outer_rate=1");
+}
+
+TEST_F(CourseTest, TheNoteOnReleasesTakesNoRoomFromTheTrainersSettings) {
+  const std::string mine(175, 'x');
+  given_.local_steps = 30;
+  options_.settings = mine.c_str();
+  EXPECT_EQ(Init(), WEIGHTMESH_OK);
 }
 
 TEST_F(CourseTest, WrongArgumentsAreRefusedWithTheCure) {

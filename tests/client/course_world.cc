@@ -20,6 +20,14 @@ weightmesh_event Happening(weightmesh_event_kind kind) {
   return event;
 }
 
+// The record that `course` had at the earlier `step`.
+weightmesh_record RecordOf(const Course& course, uint64_t step) {
+  weightmesh_record record = course.Record();
+  record.step = step;
+  record.warm_up_steps = std::min(record.warm_up_steps, step);
+  return record;
+}
+
 }  // namespace
 
 CourseWorld::CourseWorld(uint64_t seed, CourseTally* tally, size_t more_replicas)
@@ -72,6 +80,7 @@ std::string CourseWorld::Run() {
 
 void CourseWorld::Found(uint64_t step, const std::optional<weightmesh_record>& record) {
   replicas_.assign(3 + Below(3) + more_replicas_, {});
+  alone_.clear();
   round_ = 0;
   history_.assign(1, {step, {}});
   if (step == 0) stop_ = 1 + Below(400);
@@ -90,15 +99,12 @@ void CourseWorld::Found(uint64_t step, const std::optional<weightmesh_record>& r
 // The weights of a replica that joins are from `rounds_before` rounds before the last one.
 void CourseWorld::Join(uint64_t rounds_before) {
   ++tally_->joins;
-  const weightmesh_record record = replicas_.front().course.Record();
   const Published& weights = history_[history_.size() - 1 - rounds_before];
   Replica& replica = replicas_.emplace_back();
   replica.course = Course(settings_, 0, nullptr);
   replica.has_joined = true;
   replica.marks = weights.marks;
-  weightmesh_record told = record;
-  told.step = weights.step;
-  told.warm_up_steps = std::min(told.warm_up_steps, weights.step);
+  const weightmesh_record told = RecordOf(replicas_.front().course, weights.step);
   weightmesh_event event = Happening(WEIGHTMESH_EVENT_AFTER_ENTRY);
   event.rejoined = 1;
   event.step = weights.step;
@@ -123,6 +129,81 @@ void CourseWorld::Disturb() {
       history_.size() > 1) {
     Join(Below(std::min<uint64_t>(history_.size() - 1, 3)));
   }
+  DisturbDaemons();
+}
+
+void CourseWorld::DisturbDaemons() {
+  for (Replica& replica : alone_) {
+    for (uint64_t steps = Below(4); steps > 0; --steps) StepAlone(&replica);
+  }
+  if (Below(60) == 0 && replicas_.size() > 2 && alone_.size() < 2) {
+    LoseDaemon(1 + Below(replicas_.size() - 1));
+  } else if (Below(300) == 0 && alone_.empty()) {  // a new replica finds no daemon
+    Replica& replica = alone_.emplace_back();
+    replica.course = Course(settings_, 0, nullptr);
+    replica.is_alone = true;
+    TellOutcome(&replica, Happening(WEIGHTMESH_EVENT_AFTER_ENTRY));
+  } else if (Below(300) == 0 && more_replicas_ == 0) {
+    RestartDaemons();
+  } else if (Below(10) == 0 && !alone_.empty() && history_.size() > 1 &&
+             replicas_.size() < kWorldReplicasMax + more_replicas_ &&
+             std::ranges::all_of(replicas_, &Replica::IsSettled)) {
+    Return(Below(std::min<uint64_t>(history_.size() - 1, 3)));
+  }
+}
+
+// The replica notices that in its next call.
+void CourseWorld::LoseDaemon(size_t number) {
+  Replica& replica = alone_.emplace_back(replicas_[number]);
+  replicas_.erase(replicas_.begin() + static_cast<ptrdiff_t>(number));
+  replica.is_alone = true;
+  replica.heard.reset();
+  StepAlone(&replica);
+}
+
+// The first replica keeps its weights, and goes on as a run of one. The others return to it.
+void CourseWorld::RestartDaemons() {
+  ++tally_->restarts;
+  while (replicas_.size() > 1) LoseDaemon(1);
+  Replica& first = replicas_.front();
+  first.is_alone = true;
+  first.heard.reset();
+  for (uint64_t steps = 1 + Below(40); steps > 0; --steps) StepAlone(&first);
+  first.is_alone = false;
+  history_.assign(1, {first.plan.step, first.marks});
+}
+
+// Trains up to the next call, which fails. At the stop that call is a consensus.
+void CourseWorld::StepAlone(Replica* replica) {
+  Train(replica);
+  const bool is_round = replica->plan.is_round_due != 0;
+  weightmesh_event event =
+      Happening(is_round ? WEIGHTMESH_EVENT_BEFORE_ROUND : WEIGHTMESH_EVENT_BEFORE_CONSENSUS);
+  event.train_seconds = std::exchange(replica->train_seconds, 0);
+  Tell(replica, event);
+  event.kind = is_round ? WEIGHTMESH_EVENT_AFTER_ROUND : WEIGHTMESH_EVENT_AFTER_CONSENSUS;
+  event.step = replica->plan.step;
+  TellOutcome(replica, event);
+  Require(replica->plan.step == event.step && replica->plan.is_round_due == 0,
+          "a replica that is alone keeps its step, and trains on");
+  Require(replica->plan.consensus_is_due == 0, "nobody waits for a replica that is alone");
+  Replica next = *replica;
+  Tell(&next, Happening(WEIGHTMESH_EVENT_STEP));
+  Require(next.plan.is_round_due != 0 && next.plan.skipped == 0,
+          "a replica that is alone takes every step, and looks for its run after each");
+}
+
+// As Join, but inside the call for the next round.
+void CourseWorld::Return(uint64_t rounds_before) {
+  if (alone_.front().plan.step >= stop_) return;
+  ++tally_->returns;
+  Replica& replica = replicas_.emplace_back(alone_.front());
+  alone_.pop_front();
+  Train(&replica);
+  replica.is_alone = false;
+  replica.has_joined = true;
+  replica.rounds = 0;
+  replica.returns_to = history_[history_.size() - 1 - rounds_before];
 }
 
 void CourseWorld::Train(Replica* replica) {
@@ -152,7 +233,8 @@ void CourseWorld::Round() {
     Tell(&replica, event);
     replica.marks.Raise(replica.plan.marks);
     if (replica.heard.has_value()) replica.marks.Raise(replica.heard->marks.values());
-    published.push_back({replica.plan.step, replica.marks});
+    published.push_back(replica.returns_to.value_or(Published{replica.plan.step, replica.marks}));
+    replica.marks = published.back().marks;
   }
   for (size_t k = 0; k < replicas_.size(); ++k) {
     Require(published[k].step <= published[0].step, "no replica is ahead of the run");
@@ -171,7 +253,13 @@ void CourseWorld::Round() {
     if (!exchanges[k]) continue;
     weightmesh_event event = Happening(WEIGHTMESH_EVENT_AFTER_ROUND);
     event.step = published[k].step;
-    if (mixed.has_value()) {
+    weightmesh_record record;
+    if (std::exchange(replica.returns_to, std::nullopt).has_value()) {
+      record = RecordOf(replicas_.front().course, event.step);
+      event.rejoined = 1;
+      event.record = &record;
+    }
+    if (mixed.has_value() && replicas_.size() > 1) {
       replica.marks.Raise(mixed->marks.values());
       event.round = is_delayed ? round_ - 1 : round_;
       event.heard_step = mixed->step;
@@ -241,13 +329,13 @@ void CourseWorld::Tell(Replica* replica, weightmesh_event event) {
   const weightmesh_record record = replicas_.front().course.Record();
   weightmesh_event answer = Happening(WEIGHTMESH_EVENT_RECORD);
   answer.record = &record;
-  Tell(replica, answer);
+  if (!replica->is_alone) Tell(replica, answer);
   event.has_asked = 1;
   if (broken_.empty()) Tell(replica, event);
 }
 
 void CourseWorld::TellOutcome(Replica* replica, weightmesh_event event) {
-  event.in_mesh = 1;
+  event.in_mesh = !replica->is_alone;
   event.replicas = replicas_.size();
   event.last_round = round_;
   std::ranges::copy(replica->marks.values(), event.marks);

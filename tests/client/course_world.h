@@ -21,11 +21,13 @@ struct CourseTally {
   uint64_t skipped_steps = 0;   // by slow replicas
   uint64_t repeated_steps = 0;  // rounds at the step of the round before
   uint64_t consensuses = 0;
+  uint64_t returns = 0;   // of replicas that were alone
+  uint64_t restarts = 0;  // of all daemons
 };
 
 class CourseWorld {
  public:
-  // It has 3 to 7 replicas, and `more_replicas` beyond those.
+  // It begins with 3 to 5 replicas, and `more_replicas` beyond those.
   CourseWorld(uint64_t seed, CourseTally* tally, size_t more_replicas = 0);
 
   // Trains to the last step. Returns the first broken promise, or nothing.
@@ -46,6 +48,9 @@ class CourseWorld {
     std::optional<Published> heard;  // from the round in flight
     uint64_t rounds = 0;             // since its entry
     bool has_joined = false;
+    bool is_alone = false;
+    // The weights that a replica which was alone takes over in its next call.
+    std::optional<Published> returns_to;
     double rate = -1;  // at the last look; negative: it has not looked
 
     // A replica that has joined needs a few rounds to hear the step.
@@ -56,6 +61,11 @@ class CourseWorld {
   void Found(uint64_t step, const std::optional<weightmesh_record>& record);
   void Join(uint64_t rounds_before);
   void Disturb();
+  void DisturbDaemons();
+  void LoseDaemon(size_t number);
+  void RestartDaemons();
+  void StepAlone(Replica* replica);
+  void Return(uint64_t rounds_before);
   void Train(Replica* replica);
   void Round();
   void Consensus();
@@ -74,6 +84,7 @@ class CourseWorld {
   double transfer_seconds_ = 0;  // on the slowest link
   double pass_seconds_ = 0;
   std::deque<Replica> replicas_;  // the first is settled
+  std::deque<Replica> alone_;     // they have no daemon
   uint64_t round_ = 0;
   // Of the rounds since the last consensus, which counts as one.
   std::vector<Published> history_;

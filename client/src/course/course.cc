@@ -87,7 +87,7 @@ weightmesh_plan Course::Look() const {
   plan.step = step_;
   plan.local_steps = LocalSteps();
   plan.has_outer_step = has_fragments ? step_ >= StartEnd() : has_begun_;
-  plan.consensus_is_due = ConsensusIsDue();
+  plan.consensus_is_due = last_.in_mesh && ConsensusIsDue();
   const Marks marks = MarksToTell();
   std::ranges::copy(marks.values(), plan.marks);
   plan.is_round_due = interval_.is_over();

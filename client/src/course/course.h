@@ -90,8 +90,8 @@ class Course {
   bool FollowsCadence(uint64_t step) const { return settings_.is_auto() || step < StartEnd(); }
   // The replica has joined, and its second round has not ended. So its marks may be old.
   bool IsNew() const { return has_joined_ && rounds_since_join_ < 2; }
-  // The replica has had at most one round since it has joined.
-  bool HasJustJoined() const { return may_have_missed_rise_ && rounds_since_join_ < 2; }
+  // The replica has had at most two rounds since it has joined. In the second its step may jump.
+  bool HasJustJoined() const { return may_have_missed_rise_ && rounds_since_join_ < 3; }
 
   CourseSettings settings_;
   uint64_t step_ = 0;

@@ -112,7 +112,7 @@ void Course::PlanFragments(const weightmesh_event& event, Answer* answer) {
   if (may_have_missed_rise_ && is_round && last_.in_mesh && 2 * step_ >= StartEnd()) {
     answer->wants_record = !settings_.start_end.has_value() && event.has_asked == 0;
     if (answer->wants_record) return;
-    may_have_missed_rise_ = false;
+    may_have_missed_rise_ = HasJustJoined() && !lacks_record_;
   }
   if (is_round) AddToPace(event.train_seconds, &pace_);
   const double speed = static_cast<double>(pace_.Share(marks_[Marks::kPace])) /
@@ -149,7 +149,7 @@ void Course::MeasureRound(const weightmesh_event& event, double speed) {
   peers_in_flight_ = rhythm_.has_value() && rhythm_->has_one_peer ? 1 : Limits().peers_max;
 }
 
-// A replica that has joined compares with a rate from before the join. So its first look may find
+// A replica that has joined compares with a rate from before the join. So its first looks may find
 // a rise that the others have seen rounds ago.
 void Course::LearnWarmUp(const weightmesh_event& event, Answer* answer) {
   const bool is_starting = step_ < StartEnd();

@@ -3,8 +3,10 @@
 
 #include <array>
 #include <charconv>
+#include <string_view>
 
 #include "client/src/course/marks.h"
+#include "proto/step_record.h"
 
 namespace weightmesh::client {
 namespace {
@@ -123,6 +125,12 @@ Status MakeCourseSettings(const weightmesh_course_options& given, weightmesh_opt
   if (settings->local_steps == 0) return CheckWithoutLocalSteps(*settings);
   if (Status status = CheckLocalSteps(*settings); !status.ok()) return status;
   *text = DescribeCourse(*settings) + (text->empty() ? "" : ", ") + *text;
+  // Releases before 0.3 have another outer step, so the text must differ from theirs. A text
+  // without room for the note is longer than any of those.
+  constexpr std::string_view kNote = " (all trainers need one release)";
+  if (!settings->is_auto() && text->size() + kNote.size() <= kSettingsBytesMax) {
+    text->insert(text->find(','), kNote);
+  }
   return {};
 }
 
