@@ -61,6 +61,7 @@ add_library(weightmesh_client_objects OBJECT
   src/weights/same_data_watch.cc
   src/weights/segment_healing.cc
   src/weights/segment_passes.cc
+  src/weights/shared_noise.cc
   src/weights/stream_kernels.cc
   src/weights/stream_ledger.cc
   src/weights/tensor_memory.cc

@@ -67,13 +67,23 @@ TurnSampler* Attachment::turn_sampler() {
 
 // Weights that were not mixed would look like those of a replica with the same batches.
 void Attachment::WatchData(const Weights& weights, const weightmesh_round& round) {
-  if (!same_data_watch_->is_watching() || round.round == 0 || rounds_->is_agreeing()) return;
+  if (round.round == 0 || round.segments == 0 || rounds_->is_agreeing()) return;
+  const bool has_watched = same_data_watch_->is_watching();
   const double mixed = round.pulls[WEIGHTMESH_ARRIVED] * (1 - round.out_of_reach);
-  if (mixed > 0.75 * round.segments && rounds_->ailment() == Ailment::kNone) {
+  const double mixed_min = (same_data_watch_->is_first_session() ? 0.75 : 0.95) * round.segments;
+  if (has_watched && mixed > mixed_min && rounds_->ailment() == Ailment::kNone) {
     turn_sampler_ != nullptr ? turn_sampler_->ShowTurn(weights, same_data_watch_.get())
                              : stream_->ShowTurn(weights, same_data_watch_.get());
   }
-  if (round.segments == 0 || !same_data_watch_->EndRound()) return;
+  weightmesh_totals totals = {};
+  steps_.Describe(&totals);
+  const bool is_async = plan_.request.mode == attach::Mode::kAsync;
+  const bool has_found =
+      same_data_watch_->EndRound({.step = totals.step,
+                                  .echo = is_async ? plan_.request.alpha : 0,
+                                  .is_ahead = totals.heard_step < totals.shared_step});
+  if (!has_watched && turn_sampler() != nullptr) turn_sampler()->Reset(weights);
+  if (!has_found) return;
   WarnLater(
       "the replicas take almost equal steps, so they seem to train on the same batches, and gain "
       "nothing from each other: give each its own order of the data. In Python shuffle with "

@@ -8,6 +8,7 @@
 #include <cmath>
 #include <numbers>
 #include <random>
+#include <utility>
 #include <vector>
 
 namespace weightmesh::client {
@@ -30,6 +31,11 @@ struct Scene {
   double first_jump = 0;        // the same on both, as to a checkpoint
   int own_share_from = 1;       // earlier rounds have only common steps
   bool starts_in_bf16 = false;
+  float momentum = 0;
+  int different_rounds = 0;  // at first; their steps have no common part
+  double echo = 0;
+  bool is_often_ahead = false;  // in every other round, whose steps have no common part
+  int rounds = 100;             // at least; the first session always runs to its end
 };
 
 float RoundToBf16(float value) {
@@ -44,28 +50,33 @@ float OnWire(WireFormat wire, float value) {
 class TwoReplicas {
  public:
   TwoReplicas(const Scene& scene, uint32_t seed) : scene_(scene), random_(seed) {
-    for (auto& [own, peer] : tensors_) {
+    for (auto& [own, peer, own_moves, peer_moves] : tensors_) {
       for (size_t i = 0; i < scene.weights; ++i) {
         const float value = Normal(0.1);
         own.push_back(scene.starts_in_bf16 ? RoundToBf16(value) : value);
       }
       peer = own;
+      own_moves = peer_moves = std::vector<float>(scene.weights);
     }
   }
 
   // The round of the finding, or kNever.
   int Train() {
     SameDataWatch watch(scene_.terms);
-    for (int round = 1; watch.is_watching(); ++round) {
+    for (int round = 1; round <= scene_.rounds || watch.is_first_session(); ++round) {
+      watched_rounds_ += watch.is_watching() ? 1 : 0;
       for (size_t k = 0; k < kTensors; ++k) {
         if (k % scene_.terms.fragments == round % scene_.terms.fragments) Turn(k, round, &watch);
       }
-      if (watch.EndRound()) return round;
+      if (watch.EndRound({static_cast<uint64_t>(round), scene_.echo, IsAhead(round)})) return round;
     }
     return kNever;
   }
+  int watched_rounds() const { return watched_rounds_; }
 
  private:
+  bool IsAhead(int round) const { return scene_.is_often_ahead && round % 2 == 0; }
+
   // The sum of four uniform numbers is near enough, and much faster than std::normal_distribution.
   float Normal(double size) {
     const uint64_t bits = random_();
@@ -75,23 +86,27 @@ class TwoReplicas {
   }
 
   void Turn(size_t k, int round, SameDataWatch* watch) {
-    auto& [own, peer] = tensors_[k];
+    auto& [own, peer, own_moves, peer_moves] = tensors_[k];
     const std::vector<float> before = own;
     double share = k < scene_.noisy_tensors ? 1 : scene_.own_share;
     if (k < scene_.common_tensors || round < scene_.own_share_from) share = 0;
+    const bool differs = round <= scene_.different_rounds || IsAhead(round);
+    if (differs) share = 1;
     const double step = round > scene_.idle_rounds ? scene_.step : 0;
     for (size_t i = 0; i < own.size(); ++i) {
       const float common =
-          scene_.drift + Normal(step) + (round == 1 ? Normal(scene_.first_jump) : 0);
-      for (float* const x : {&own[i], &peer[i]}) {
-        *x += k < scene_.decaying_tensors ? -1e-3f * *x : common + Normal(share * step);
+          scene_.drift + Normal(differs ? 0 : step) + (round == 1 ? Normal(scene_.first_jump) : 0);
+      for (const auto& [x, move] :
+           {std::pair(&own[i], &own_moves[i]), {&peer[i], &peer_moves[i]}}) {
+        *move = scene_.momentum * *move + common + Normal(share * step);
+        *x += k < scene_.decaying_tensors ? -1e-3f * *x : *move;
       }
     }
     std::vector<float> pulls(own.size());
     for (size_t i = 0; i < own.size(); ++i) {
       pulls[i] = (OnWire(scene_.terms.wire, peer[i]) - OnWire(scene_.terms.wire, own[i])) / 2;
     }
-    watch->See(k, {before, own, pulls});
+    if (watch->is_watching()) watch->See(k, {before, own, pulls});
     for (size_t i = 0; i < own.size(); ++i) {
       own[i] += pulls[i];
       peer[i] -= pulls[i];
@@ -100,12 +115,14 @@ class TwoReplicas {
 
   const Scene scene_;
   std::mt19937_64 random_;
-  std::array<std::array<std::vector<float>, 2>, kTensors> tensors_;
+  std::array<std::array<std::vector<float>, 4>, kTensors> tensors_;
+  int watched_rounds_ = 0;
 };
 
 constexpr uint32_t kDataSeeds = 5;
 
-void ExpectFinding(const Scene& scene, int round_max) {
+void ExpectFinding(Scene scene, int round_max) {
+  scene.rounds = round_max;
   for (uint32_t seed = 0; seed < kDataSeeds; ++seed) {
     const int round = TwoReplicas(scene, seed).Train();
     EXPECT_NE(round, kNever) << "seed " << seed;
@@ -169,6 +186,42 @@ TEST(SameDataWatchTest, SomeTensorsMayMislead) {
 // Adam's first steps have only the signs of the gradient.
 TEST(SameDataWatchTest, TwoEqualStepsProveNothing) {
   ExpectNone({.terms = {}, .own_share = 0.1, .own_share_from = 3});
+}
+
+TEST(SameDataWatchTest, ItFindsBatchesThatBecomeEqualLater) {
+  ExpectFinding({.terms = {}, .different_rounds = 200}, 270);
+  ExpectFinding({.terms = {.fragments = 4}, .different_rounds = 800}, 1080);
+  ExpectFinding({.terms = {.is_lockstep = false}, .different_rounds = 200}, 270);
+  ExpectFinding({.terms = {}, .idle_rounds = 600}, 760);
+}
+
+// Adam's second moments remember the different batches for thousands of steps.
+TEST(SameDataWatchTest, OptimizersWithDifferentPastsDoNotHideThem) {
+  for (const float momentum : {0.0f, 0.9f}) {
+    ExpectFinding({.terms = {}, .own_share = 0.2, .momentum = momentum, .different_rounds = 100},
+                  150);
+  }
+}
+
+TEST(SameDataWatchTest, DropoutDoesNotHideThem) {
+  for (const WireFormat wire : {WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8}) {
+    ExpectFinding({.terms = {.wire = wire}, .own_share = 0.6, .momentum = 0.9f}, 50);
+    ExpectNone({.terms = {.wire = wire}, .own_share = 1, .momentum = 0.9f, .rounds = 200});
+  }
+}
+
+TEST(SameDataWatchTest, TheEchoOfItsOwnMoveIsNoEvidence) {
+  ExpectNone({.terms = {}, .own_share = 0.6, .momentum = 0.9f, .echo = 0.5, .rounds = 200});
+}
+
+TEST(SameDataWatchTest, PeersThatAreBehindAreNoEvidence) {
+  ExpectFinding({.terms = {}, .momentum = 0.9f, .is_often_ahead = true}, 50);
+}
+
+TEST(SameDataWatchTest, ItSeldomLooksAtAHealthyRun) {
+  TwoReplicas replicas({.terms = {}, .own_share = 3, .weights = 64, .rounds = 30000}, 0);
+  EXPECT_EQ(replicas.Train(), kNever);
+  EXPECT_LT(replicas.watched_rounds(), 500);
 }
 
 TEST(SameDataWatchTest, WithoutLockstepTheFirstRoundDecides) {

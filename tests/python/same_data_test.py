@@ -42,8 +42,10 @@ class SameData(MeshTest):
                 if step % 10 == steps[-1] % 10:
                     mesh.consensus()
 
+        return self.count_in(work, f"{own_share} {steps} {options}", options)
+
+    def count_in(self, work: Any, run_id: str, options: dict[str, Any]) -> int:
         with mock.patch.object(logging.getLogger("weightmesh"), "handle") as handle:
-            run_id = f"{own_share} {steps} {options}"
             self.train([make_model(), make_model()], work, run_id=run_id, **options)
         return sum("same batches" in call.args[0].getMessage() for call in handle.call_args_list)
 
@@ -56,6 +58,22 @@ class SameData(MeshTest):
         for steps in range(2), range(-1, 2):
             with self.subTest(steps):
                 self.assertEqual(self.count_warnings(1e-5, {"mode": "overlap"}, steps, 0.1), 2)
+
+    def test_batches_that_become_equal_later_are_noticed_despite_dropout(self) -> None:
+        def work(mesh: Any, model: dict[str, Any]) -> None:
+            common, own = (numpy.random.default_rng(k) for k in (1, ord(mesh.replica_name[1])))
+            moves, steps = numpy.zeros((4, 1000)), options.get("local_steps", 1)
+            for step in range(130 * steps):
+                batch = (own if step < 70 * steps else common).normal(size=moves.shape)
+                moves = 0.9 * moves + 1e-3 * (batch + 0.3 * own.normal(size=moves.shape))
+                for value, move in zip(model.values(), moves):
+                    value += move
+                mesh.step()
+
+        # In overlap the timing decides which steps meet.
+        for options in (each for each in SETTINGS if "mode" not in each):
+            with self.subTest(options):
+                self.assertEqual(self.count_in(work, f"later {options}", options), 2)
 
     def test_different_batches_raise_no_alarm(self) -> None:
         for options in SETTINGS:

@@ -4,6 +4,8 @@
 #include <algorithm>
 #include <bit>
 #include <cmath>
+#include <optional>
+#include <span>
 #include <utility>
 
 namespace weightmesh::client {
@@ -11,16 +13,33 @@ namespace {
 
 constexpr uint32_t kVoteMovesMin = 32;
 constexpr uint32_t kLookMovesMin = 256;
-constexpr uint32_t kLooksMax = 64;
-constexpr uint32_t kTurnsMax = 512;
 constexpr double kNewsShareMin = 1e-4;  // of a move; for steps that never change
 
 // Different batches give ratios near 1; large ones give 0.1 in the first look. Rounding gives 1e-6
 // in float32. With half precision and a coarse wire it reaches this limit after about four looks.
 constexpr double kNearRatio = 0.06;
 constexpr uint32_t kNearLooksMin = 3;
+constexpr uint32_t kLaterNearLooksMin = 8;  // a long run has many chances for a false alarm
 // Without lockstep, the first look decides alone if it is below this.
 constexpr double kEqualRatio = 1e-3;
+
+// Different batches share up to about half of their noise, because each step also corrects the
+// common error of the last ones. The same batches with a dropout of 0.2 share three quarters.
+constexpr double kShareMin = 0.6;
+constexpr double kEvidenceMin = 4;
+constexpr double kLocalStepsEvidenceMin = 6;  // the common path bends more within a long turn
+constexpr double kSwingingOwnFactor = 3;      // see VoteOnNoise
+constexpr double kMeanShareRate = 0.1;
+constexpr uint32_t kShareMovesMin = 16;
+
+// The looks of a session without a suspicion, and the turns that it allows for each.
+constexpr uint64_t kFirstLooks = 64;
+constexpr uint64_t kLaterLooks = 8;
+constexpr uint64_t kLookTurnsMax = 8;
+constexpr uint64_t kSessionTurnsMax = 512;
+// A pause is the age of the watch divided by the first number.
+constexpr uint64_t kAgePerPause = 4;
+constexpr uint64_t kPauseTurnsMax = 1024;
 
 // About the step in which a wire other than bf16 rounds these weights. 0: it does not round.
 float WireStep(WireFormat wire, const SampledTurn& turn) {
@@ -55,19 +74,15 @@ bool Shows(WireFormat wire, float step, float from, float to) {
 
 }  // namespace
 
-bool SameDataWatch::is_watching() const {
-  return near_looks_ < kNearLooksMin && looks_ < kLooksMax &&
-         rounds_ < kTurnsMax * terms_.fragments;
-}
-
 void SameDataWatch::See(size_t number, const SampledTurn& turn) {
   if (turn.before.empty()) return;
-  samples_.resize(std::max(samples_.size(), number + 1));
-  auto& [first, last_moves, sums] = samples_[number];
+  session_.samples.resize(std::max(session_.samples.size(), number + 1));
+  auto& [first, last_moves, sums, noise, last_round] = session_.samples[number];
   if (first.empty()) first.assign(turn.before.begin(), turn.before.end());
   last_moves.resize(first.size());
   const float step = WireStep(terms_.wire, turn);
   const float repeated = RepeatedShare(last_moves, turn);
+  const uint32_t moved_before = sums.moved;
   for (size_t i = 0; i < first.size(); ++i) {
     const float now = turn.published[i];
     const float move = now - turn.before[i];
@@ -80,6 +95,9 @@ void SameDataWatch::See(size_t number, const SampledTurn& turn) {
     ++sums.moved;
     sums.growing += std::abs(now) > std::abs(first[i]) ? 1 : 0;
   }
+  if ((rounds_ - std::exchange(last_round, rounds_)) / terms_.fragments > 1) noise.Forget();
+  const std::optional<SharedNoise::Estimate> estimate = noise.See(turn, terms_.alpha, &scratch_);
+  if (estimate.has_value() && sums.moved - moved_before >= kShareMovesMin) VoteOnNoise(*estimate);
   if (sums.moved >= kVoteMovesMin) Vote(std::exchange(sums, {}));
 }
 
@@ -89,20 +107,64 @@ void SameDataWatch::Vote(const Sums& sums) {
   const bool has_jumped = sums.move > sums.size / 2;
   const double ratio = sums.distance / (sums.news + kNewsShareMin * sums.move);
   if (only_decays || has_jumped || !std::isfinite(ratio)) return;
-  ratios_.push_back(ratio);
-  moved_ += sums.moved;
+  session_.ratios.push_back(ratio);
+  session_.moved += sums.moved;
 }
 
-bool SameDataWatch::EndRound() {
-  if (!is_watching() || ++rounds_ % terms_.fragments != 0 || moved_ < kLookMovesMin) return false;
+// An optimizer that overshoots swings alike on all replicas, whatever their batches are. So a move
+// that does not go on counts only if almost all of its noise is shared, and that was not always so.
+void SameDataWatch::VoteOnNoise(const SharedNoise::Estimate& estimate) {
+  double share = estimate.share;
+  if (estimate.has_noise) mean_share_ += kMeanShareRate * (std::max(share, 0.0) - mean_share_);
+  has_differed_ |= mean_share_ < kShareMin;
+  if (!estimate.goes_on) share = has_differed_ ? 1 - kSwingingOwnFactor * std::abs(1 - share) : 0;
+  session_.shares.push_back(std::clamp(share, 0.0, 1.0));
+}
+
+bool SameDataWatch::JudgeDistance() {
+  if (session_.moved < kLookMovesMin) return false;
   // More than two thirds of the votes are at most this ratio.
-  std::sort(ratios_.begin(), ratios_.end());
-  const double ratio = ratios_[2 * ratios_.size() / 3];
-  ratios_.clear();
-  moved_ = 0;
-  near_looks_ = ratio < kNearRatio ? near_looks_ + 1 : 0;
-  if (++looks_ == 1 && !terms_.is_lockstep && ratio < kEqualRatio) near_looks_ = kNearLooksMin;
-  return near_looks_ >= kNearLooksMin;
+  std::ranges::sort(session_.ratios);
+  const double ratio = session_.ratios[2 * session_.ratios.size() / 3];
+  session_.ratios.clear();
+  session_.moved = 0;
+  session_.near_looks = ratio < kNearRatio ? session_.near_looks + 1 : 0;
+  ++session_.looks;
+  if (!is_first_session()) return session_.near_looks >= kLaterNearLooksMin;
+  if (session_.looks == 1 && !terms_.is_lockstep && ratio < kEqualRatio) return true;
+  return session_.near_looks >= kNearLooksMin;
+}
+
+bool SameDataWatch::JudgeNoise(const WatchedRound& round) {
+  const bool is_one_step = round.step == std::exchange(judged_step_, round.step) + 1;
+  std::vector<double>& shares = session_.shares;
+  if (round.is_ahead) shares.clear();
+  if (shares.empty()) return false;
+  std::ranges::sort(shares);
+  const double median = (shares[(shares.size() - 1) / 2] + shares[shares.size() / 2]) / 2;
+  shares.clear();
+  session_.evidence =
+      std::max(session_.evidence + median - std::lerp(kShareMin, 1.0, round.echo), 0.0);
+  return session_.evidence >= (is_one_step ? kEvidenceMin : kLocalStepsEvidenceMin);
+}
+
+void SameDataWatch::PauseIfDue() {
+  const uint64_t turns = (rounds_ - session_.first_round) / terms_.fragments;
+  const uint64_t looks = is_first_session() ? kFirstLooks : kLaterLooks;
+  const bool has_looked = session_.looks >= looks || turns >= kLookTurnsMax * looks;
+  const bool suspects = session_.near_looks > 0 || session_.evidence > 0;
+  if (turns < kSessionTurnsMax && (suspects || !has_looked)) return;
+  const uint64_t pause = std::min(rounds_ / terms_.fragments / kAgePerPause, kPauseTurnsMax);
+  session_ = {};
+  session_.first_round = rounds_ + pause * terms_.fragments;
+}
+
+bool SameDataWatch::EndRound(const WatchedRound& round) {
+  const bool has_watched = is_watching();
+  if (++rounds_ % terms_.fragments != 0 || !has_watched) return false;
+  has_found_ = JudgeDistance() || JudgeNoise(round);
+  PauseIfDue();
+  return has_found_;
 }
 
 }  // namespace weightmesh::client
