@@ -290,16 +290,19 @@ test_rdma() {
     python3 -B -u -m unittest discover --verbose --start-directory tests/rdma --pattern '*_test.py'
 }
 
-# The oldest release that the callback accepts lies in a folder of its own, before the environment's packages.
-# It would import the environment's package kernels, which is too new for it.
+# Each older release lies in a folder of its own, before the environment's packages.
+# The first with the callback's hooks would import the environment's package kernels, which is too new for it.
 test_old_transformers() {
-  local version folder
-  version=$(sed -n 's/^_OLDEST = "\([0-9.]*\)".*/\1/p' client/python/weightmesh/integrations/transformers.py)
-  folder=$(dirname "$environment")/transformers-$version
-  [ -d "$folder" ] || { "$environment/bin/python" -m pip install --quiet --no-cache-dir --upgrade \
-                          --target "$folder.new" "transformers[kernels]==$version" && mv "$folder.new" "$folder"; } || return 1
-  PYTHONPATH=$folder:$PWD/tests/testing:$PWD/tests/python WEIGHTMESH_BUILD=$PWD/build/release \
-    "$environment/bin/python" -B -m unittest --verbose integrations_transformers_test
+  local version package folder
+  version=$(sed -n 's/^_HOOKS_SINCE = "\([0-9.]*\)".*/\1/p' client/python/weightmesh/integrations/transformers.py)
+  # The last release of 4 lacks the hooks, so the tests of those are skipped there.
+  for package in "transformers[kernels]==$version" transformers==4.57.6; do
+    folder=$(dirname "$environment")/transformers-${package#*==}
+    [ -d "$folder" ] || { "$environment/bin/python" -m pip install --quiet --no-cache-dir --upgrade \
+                            --target "$folder.new" "$package" && mv "$folder.new" "$folder"; } || return 1
+    PYTHONPATH=$folder:$PWD/tests/testing:$PWD/tests/python WEIGHTMESH_BUILD=$PWD/build/release \
+      "$environment/bin/python" -B -m unittest --verbose integrations_transformers_test || return 1
+  done
 }
 
 # The gate's tests under AddressSanitizer. The process tests cover a daemon's start, trainers that come and go,
@@ -371,7 +374,7 @@ for name in "${chosen[@]}"; do
     old-pytorch)
       WEIGHTMESH_TEST_PYTHON=/usr/bin/python3 run=old-pytorch build_and_test release -L '^python$' "${up_to_ci[@]}" ;;
     old-transformers)
-      step "build: release" build release "${programs[@]}" && check "tests: the oldest transformers" test_old_transformers ;;
+      step "build: release" build release "${programs[@]}" && check "tests: older transformers" test_old_transformers ;;
     slurm) run=slurm build_and_test release -L '^slurm$' ;;
     rdma) step "build: release" build release rdma_programs && check "tests: RDMA" test_rdma ;;
     kubelet)

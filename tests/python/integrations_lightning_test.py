@@ -279,6 +279,11 @@ class Lightning(FrameworkTest):
         self.assertNotEqual(a, b)
         self.assertEqual([sorted(a), sorted(b)], [sorted(X[:, 0].tolist())] * 2)
 
+    def test_a_sampler_that_does_not_shuffle_keeps_its_order(self):
+        loaders = [torch.utils.data.DataLoader(X, 2)]
+        found = self.scripted(ScriptedMesh(replicas=2), {"max_epochs": 1}, loaders=loaders)
+        self.assertEqual(found.seen, X[:, 0].tolist())
+
     def test_a_checkpoint_holds_the_record_of_the_course(self):
         first, mesh = self.scripted(ScriptedMesh(), BY_EPOCH), ScriptedMesh()
         self.scripted(mesh, BY_EPOCH, resume=first.folder / "epoch=1-step=20.ckpt")

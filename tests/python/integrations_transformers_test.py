@@ -18,6 +18,9 @@ from weightmesh.integrations.transformers import MeshCallback
 
 transformers.logging.set_verbosity_error()
 Trainer = transformers.Trainer  # imported here, and not in each fork
+# By the version, so that these tests fail if a later release drops the hooks.
+HAS_HOOKS = [int(part) for part in transformers.__version__.split(".")[:2]] >= [5, 3]
+needs_hooks = unittest.skipUnless(HAS_HOOKS, "needs the hooks of transformers 5.3")
 # An epoch has 19 batches, which are 10 steps.
 X = torch.randn(38, 4, generator=torch.Generator().manual_seed(0))
 DATA = torch.utils.data.StackDataset(x=X, labels=X.sum(1, keepdim=True))
@@ -119,7 +122,7 @@ class Transformers(FrameworkTest):
                 {"joins": 20},
                 {"stride": 3},
                 {"rejoins": {12: 27}},
-                {"rejoins": {36: 13}},
+                *([{"rejoins": {36: 13}}] if HAS_HOOKS else []),
                 {"joins": 31, "rejoins": {33: 5}},
             ]:
                 with self.subTest(settings=settings, script=script):
@@ -147,6 +150,7 @@ class Transformers(FrameworkTest):
                 found = self.scripted(mesh, settings, options=options)
                 self.assertEqual((found.saved, mesh.agreed), (saved, agreed))
 
+    @needs_hooks
     def test_a_replica_that_comes_at_the_end_does_not_train(self):
         donor = ScriptedMesh()
         self.scripted(donor, BY_STEPS)
@@ -161,8 +165,9 @@ class Transformers(FrameworkTest):
         mesh = ScriptedMesh(is_due=(3, 4))
         found = self.scripted(mesh, BY_EPOCH, callbacks=[Preempted()], options={"local_steps": 2})
         self.assertEqual((found.saved, mesh.agreed, mesh.should_stop), ([9], [4, 9], False))
-        self.assertEqual([float(loss) for loss in mesh.losses], [1] * 9)
+        self.assertEqual(mesh.losses, [1 if HAS_HOOKS else None] * 9)
 
+    @needs_hooks
     def test_an_early_stop_is_told_and_heard(self):
         settings = {**BY_EPOCH, "metric_for_best_model": "score"}
         mesh = ScriptedMesh()
@@ -174,6 +179,7 @@ class Transformers(FrameworkTest):
             self.assertEqual((found.state.global_step, mesh.agreed[-1]), (last, heard))
             self.assertEqual([found.saved, found.evaluated], [sorted({10, 20, last})] * 2)
 
+    @needs_hooks
     def test_an_error_makes_the_replica_leave(self):
         class Broken(transformers.TrainerCallback):
             def on_step_end(self, *unused, **unused_too):
@@ -196,7 +202,11 @@ class Transformers(FrameworkTest):
                 mesh, {"max_steps": 3, **settings}, data=data, options=options
             ).seen
 
-        self.assertNotEqual(*(seen(k, train_sampling_strategy="sequential") for k in "ab"))
+        in_order = torch.utils.data.SequentialSampler(DATA)
+        with mock.patch.object(Trainer, "_get_train_sampler", lambda *_: in_order):
+            self.assertEqual(seen("a"), X[:12, 0].tolist())
+            with self.assertLogs("weightmesh"):
+                self.assertNotEqual(*(seen(k, options={"own_order": True}) for k in "ab"))
         with self.assertLogs("weightmesh"):
             self.assertNotEqual(*(seen(k, Stream(DATA)) for k in "ab"))
         self.assertEqual(*(seen(k, options={"own_order": False}) for k in "ab"))
@@ -206,10 +216,12 @@ class Transformers(FrameworkTest):
         ):
             self.assertNotEqual(*(seen(k) for k in "ab"))
 
-    def test_an_older_trainer_is_refused_by_name(self):
-        with mock.patch.object(transformers, "Trainer", object):
-            self.assertRaisesRegex(RuntimeError, "needs transformers 5.* or newer", MeshCallback)
+    def test_an_older_trainer_gets_a_warning(self):
+        with mock.patch.object(transformers, "Trainer", object), self.assertLogs("weightmesh") as log:
+            MeshCallback()
+        self.assertIn("install 5.3 or newer", log.output[0])
 
+    @needs_hooks
     def test_a_callback_that_keeps_weights_is_named_once(self):
         class Ema(transformers.TrainerCallback):
             def on_step_end(self, args, state, control, model, **unused):
@@ -226,6 +238,7 @@ class Transformers(FrameworkTest):
             self.scripted(ScriptedMesh(), BY_EPOCH, callbacks=[Reader(), Ema()])
         self.assertEqual(["callback Ema keeps a copy" in line for line in logged.output], [True])
 
+    @needs_hooks
     def test_a_checkpoint_holds_the_record_of_the_course(self):
         options = {"local_steps": 2, "fragments": 2, "replicas_min": 1}
         settings = {"max_steps": 20, "save_steps": 10, "warmup_steps": 5}
@@ -238,6 +251,7 @@ class Transformers(FrameworkTest):
         self.assertGreater(warm_ups[0], 0)
         self.assertEqual(warm_ups[1], warm_ups[0])
 
+    @needs_hooks
     def test_in_one_folder_each_checkpoint_is_written_once_and_all_get_the_best(self):
         settings = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 32}
         settings.update(
@@ -261,6 +275,7 @@ class Transformers(FrameworkTest):
                 (each.weights, each.state.best_model_checkpoint), (best, f"{folder}/checkpoint-4")
             )
 
+    @needs_hooks
     def test_a_joiner_that_saves_first_keeps_the_best_checkpoint_of_the_folder(self):
         settings = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 10}
         settings.update(metric_for_best_model="score", save_total_limit=2)
@@ -271,6 +286,7 @@ class Transformers(FrameworkTest):
         self.assertEqual(found.saved, [4, 16])
         self.assertEqual(found.state.best_model_checkpoint, f"{folder}/checkpoint-4")
 
+    @needs_hooks
     def test_a_joiner_after_the_last_save_knows_the_best_checkpoint_of_the_folder(self):
         settings = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "max_steps": 8}
         settings.update(metric_for_best_model="score", save_total_limit=1)
@@ -280,6 +296,7 @@ class Transformers(FrameworkTest):
         self.assertEqual(found.saved, [4])
         self.assertEqual(found.state.best_model_checkpoint, f"{folder}/checkpoint-4")
 
+    @needs_hooks
     def test_the_next_replica_writes_what_a_failed_one_has_begun(self):
         folder, fit = self.new_folder(), self.scripted
 

@@ -78,11 +78,13 @@ WHOLE_EPOCHS = {
 }
 
 
-def read(make: Callable[[], Any], seed: int, replicas: int = 4, batches: int = 200) -> list[int]:
+def read(
+    make: Callable[[], Any], seed: int, replicas: int = 4, batches: int = 200, shuffles: bool = True
+) -> list[int]:
     torch.manual_seed(0)
     made = make()
     iter(made)  # as Lightning does before the training
-    give_own_order(made, seed, 0, replicas)
+    give_own_order(made, seed, 0, replicas, shuffles)
     found = itertools.islice(made, batches)
     return [item for batch in found for item in torch.as_tensor(batch).flatten().tolist()]
 
@@ -94,6 +96,17 @@ class Order(unittest.TestCase):
                 one, other, again = (read(make, seed) for seed in (1, 2, 1))
                 self.assertEqual((sorted(one), sorted(other), again), (ITEMS, ITEMS, one))
                 self.assertLess(len({*one[:24]} & {*other[:24]}), 18)
+
+    def test_unasked_it_only_reseeds_a_sampler(self) -> None:
+        for name in "in order", "without batches", "distributed in order":
+            self.assertEqual(read(WHOLE_EPOCHS[name], 1, shuffles=False), ITEMS)
+        for name in "shuffled", "generator", "subset", "weighted", "distributed":
+            self.assertNotEqual(*(read(WHOLE_EPOCHS[name], k, shuffles=False) for k in (1, 2)))
+
+    def test_no_fixed_order_changes_without_a_warning(self) -> None:
+        for make in loader(), loader(Stream()), loader(Sharded()):
+            with self.assertLogs("weightmesh", "WARNING"):
+                read(make, 1)
 
     def test_endless_data_gives_replicas_different_items(self) -> None:
         for make in [
@@ -112,7 +125,7 @@ class Order(unittest.TestCase):
 
     def test_a_stream_is_wrapped_once_and_can_go_to_a_spawned_worker(self) -> None:
         made = data.DataLoader(Stream(), 4)
-        self.assertEqual([give_own_order(made, 1, 0, 2) for _ in range(2)], [True, False])
+        self.assertEqual([give_own_order(made, 1, 0, 2, False) for _ in range(2)], [True, False])
         self.assertEqual(list(pickle.loads(pickle.dumps(made.dataset))), list(made.dataset))
 
 

@@ -20,7 +20,7 @@ class Settings(NamedTuple):
 
     options: Mapping[str, Any]  # for the Mesh
     averages_checkpoints: bool
-    has_own_order: bool
+    own_order: bool | None
 
 
 class ResumedMesh(Mesh):
@@ -62,7 +62,7 @@ class Member:
         self.mesh = ResumedMesh(model, record, start_step=step, **arguments)
         self.record = self.mesh.record
         self._model, self._callbacks = model, list(callbacks)
-        self._has_own_order = settings.has_own_order
+        self._own_order = settings.own_order
         self._has_agreed: bool | None = None  # in this step; None: it has not tried
         self._agreed_at: int | None = None  # the last consensus, until an exchange follows
         self._has_asked_to_stop = False  # of several ranks mesh.should_stop follows only later
@@ -88,7 +88,9 @@ class Member:
         mesh = self.mesh
         # Unlike Mesh.seed this is equal on the ranks of one replica, and after a restart.
         seed = zlib.crc32(f"{mesh.run_id} {mesh.replica_name}".encode())
-        return self._has_own_order and give_own_order(loader, seed, mesh.steps, mesh.replicas())
+        if self._own_order is not None and not self._own_order:
+            return False
+        return give_own_order(loader, seed, mesh.steps, mesh.replicas(), bool(self._own_order))
 
     def step(self, loss: Any, stop: int) -> None:
         """One step. `stop` is the next step at which the framework saves, evaluates or ends an

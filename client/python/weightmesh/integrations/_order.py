@@ -15,9 +15,10 @@ _PASSES_MAX = 8
 _SEED_END = 2**62
 
 
-def give_own_order(loader: Any, seed: int, step: int, replicas: int) -> bool:
+def give_own_order(loader: Any, seed: int, step: int, replicas: int, shuffles: bool) -> bool:
     """Returns whether the loader has changed. All ranks of a replica give the same numbers.
 
+    A sampler without a seed may be a curriculum, so it is shuffled only if `shuffles` says so.
     A loader of another class stays as it is, and so does one that saves its position and has no
     seed. The library warns if the replicas then read the same batches.
     """
@@ -29,12 +30,14 @@ def give_own_order(loader: Any, seed: int, step: int, replicas: int) -> bool:
     source, passes = getattr(loader, name), min(max(replicas, 2), _PASSES_MAX)
     if name == "dataset" or not _reseed(source, seed, step):
         is_fixed = hasattr(loader, "state_dict") or isinstance(source, (_Reordered, IterDataPipe))
-        if replicas == 1 or is_fixed:
+        if replicas == 1 or is_fixed or (name != "dataset" and not shuffles):
             return False
         if name != "dataset":
             source = _Shuffled(source, seed + step, passes)
+            _warn_of_shuffle("the batches of its sampler")
         elif getattr(source, "n_shards", 0) >= passes and hasattr(source, "shuffle"):
             source = source.shuffle(seed=seed + step)  # of the package datasets
+            _warn_of_shuffle("its stream of data")
         else:
             source = _Reordered(source, seed + step, passes)
             _log.warning(
@@ -46,6 +49,14 @@ def give_own_order(loader: Any, seed: int, step: int, replicas: int) -> bool:
         vars(loader)[name] = source  # DataLoader refuses a plain assignment
     vars(loader)["_iterator"] = None  # persistent workers have the old order
     return True
+
+
+def _warn_of_shuffle(what: str) -> None:
+    _log.warning(
+        "so that the replicas get different batches, each shuffles %s. If the order matters, give "
+        "MeshCallback own_order=False",
+        what,
+    )
 
 
 def _reseed(sampler: Any, seed: int, step: int) -> bool:

@@ -43,7 +43,8 @@ class MeshCallback(pl.Callback):
     The processes of one Trainer are one replica. The Trainer's step and epoch are the run's, and
     it validates and saves the common model. With average_checkpoints=False a checkpoint between
     two validations holds the replica's own weights, and costs no traffic and no wait. Each replica
-    reads the data in an order of its own, unless own_order is False. Replicas may share a folder.
+    shuffles with a seed of its own, unless own_order is False. With own_order=True it also shuffles
+    a sampler that has no seed. Replicas may share a folder.
 
     Attributes:
       mesh: the Mesh, from the beginning of the training on.
@@ -56,7 +57,7 @@ class MeshCallback(pl.Callback):
         run_id: str | None = None,
         *,
         average_checkpoints: bool = True,
-        own_order: bool = True,
+        own_order: bool | None = None,
         **options: Any,
     ) -> None:
         check_options(options)

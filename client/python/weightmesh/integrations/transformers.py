@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 from typing import Any
 
@@ -16,7 +17,9 @@ from ._transformers_saver import RECORD, Saver
 
 __all__ = ["MeshCallback"]
 
-_OLDEST = "5.3"  # an older Trainer lacks the hooks that let replicas end together
+_log = logging.getLogger("weightmesh")
+
+_HOOKS_SINCE = "5.3"  # an older Trainer lacks the hooks that let replicas end together
 
 
 class MeshCallback(transformers.TrainerCallback):
@@ -27,7 +30,8 @@ class MeshCallback(transformers.TrainerCallback):
     The processes of one Trainer are one replica. The Trainer's step and epoch are the run's, and
     it evaluates and saves the common model. With average_checkpoints=False a checkpoint between
     two evaluations holds the replica's own weights, and costs no traffic and no wait. Each replica
-    reads the data in an order of its own, unless own_order is False. Replicas may share a folder.
+    shuffles with a seed of its own, unless own_order is False. With own_order=True it also shuffles
+    a sampler that has no seed. Replicas may share a folder.
 
     Attributes:
       mesh: the Mesh, from the beginning of the training on.
@@ -40,15 +44,18 @@ class MeshCallback(transformers.TrainerCallback):
         run_id: str | None = None,
         *,
         average_checkpoints: bool = True,
-        own_order: bool = True,
+        own_order: bool | None = None,
         **options: Any,
     ) -> None:
         check_options(options)
         self._settings = Settings({"run_id": run_id, **options}, average_checkpoints, own_order)
         if not hasattr(transformers.Trainer, "_run_epoch"):
-            raise RuntimeError(
-                f"MeshCallback needs transformers {_OLDEST} or newer, and this is "
-                f"{transformers.__version__}: pip install --upgrade transformers"
+            _log.warning(
+                "transformers %s lacks hooks that MeshCallback uses. Give each replica its own "
+                "output_dir. One that goes back to an earlier step may end before the others, and "
+                "one that joins at the end takes a step too many. To avoid this, install %s or newer",
+                transformers.__version__,
+                _HOOKS_SINCE,
             )
         self._training: _Training | None = None
 
@@ -90,8 +97,11 @@ class _Training(transformers.TrainerCallback):
         self._member = Member(trainer.model, settings, state, start, processes, callbacks)
         self.mesh = self._member.mesh
         self._member.shuffle_apart(loader)
-        self._saver, self._trainers_epoch = Saver(trainer, folder, self._member), trainer._run_epoch
-        trainer._run_epoch, trainer._save_checkpoint = self._run_epoch, self._saver.save_checkpoint
+        self._saver = Saver(trainer, folder, self._member)
+        self._trainers_epoch: Any = getattr(trainer, "_run_epoch", None)
+        if self._trainers_epoch is not None:
+            trainer._run_epoch = self._run_epoch
+            trainer._save_checkpoint = self._saver.save_checkpoint
         callbacks.append(self)
         self._set_step()
         if self.mesh.steps >= self._state.max_steps or self.mesh.should_stop:
@@ -118,11 +128,12 @@ class _Training(transformers.TrainerCallback):
         callbacks = self._trainer.callback_handler.callbacks
         if self in callbacks:
             callbacks.remove(self)
-            del self._trainer._run_epoch, self._trainer._save_checkpoint
+            if self._trainers_epoch is not None:
+                del self._trainer._run_epoch, self._trainer._save_checkpoint
             self.mesh.leave()
 
     def on_step_begin(self, *unused: Any, **unused_too: Any) -> None:
-        if self._needs_loss:
+        if self._needs_loss and hasattr(self._trainer, "_tr_loss"):
             self._loss_sum = self._trainer._tr_loss.clone()
 
     def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
