@@ -53,7 +53,8 @@ class MeshCallback(transformers.TrainerCallback):
             _log.warning(
                 "transformers %s lacks hooks that MeshCallback uses. Give each replica its own "
                 "output_dir. One that goes back to an earlier step may end before the others, and "
-                "one that joins at the end takes a step too many. To avoid this, install %s or newer",
+                "one that joins at the end takes a step too many. To avoid this, "
+                "install %s or newer",
                 transformers.__version__,
                 _HOOKS_SINCE,
             )
