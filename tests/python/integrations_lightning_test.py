@@ -270,7 +270,8 @@ class Lightning(FrameworkTest):
             return self.scripted(ScriptedMesh(name=name, replicas=2), settings, **more).seen
 
         settings = {"max_epochs": 2, "reload_dataloaders_every_n_epochs": 1, "limit_val_batches": 0}
-        a, b = (seen(k, settings, model=Reloading, loaders=()) for k in "ab")
+        options = {"own_order": True}
+        a, b = (seen(k, settings, model=Reloading, loaders=(), options=options) for k in "ab")
         self.assertNotEqual(a[38:], b[38:])
         self.assertNotEqual(a[:38], a[38:])
         with self.assertLogs("weightmesh"):
