@@ -217,9 +217,9 @@ class Transformers(FrameworkTest):
             self.assertNotEqual(*(seen(k) for k in "ab"))
 
     def test_an_older_trainer_gets_a_warning(self):
-        with mock.patch.object(transformers, "Trainer", object):
-            with self.assertLogs("weightmesh") as log:
-                MeshCallback()
+        older = mock.patch.object(transformers, "Trainer", object)
+        with older, self.assertLogs("weightmesh") as log:
+            MeshCallback()
         self.assertIn("install 5.3 or newer", log.output[0])
 
     @needs_hooks
