@@ -15,6 +15,7 @@
 #include <cstdint>
 
 #include "proto/outcome.h"
+#include "proto/packed_name.h"
 #include "proto/step_record.h"
 
 namespace weightmesh::control_page {
@@ -167,6 +168,9 @@ struct alignas(64) ControlPage {
   // Daemon -> trainer: TreeDeliveryWord (exact_mean.h) of collected_round. Older daemons leave it
   // 0.
   std::atomic<uint64_t> tree_delivery;
+  // Daemon -> trainer, as in daemon/core/replica/standing.h. Older daemons leave them 0.
+  std::atomic<uint32_t> is_outdated;
+  std::atomic<uint32_t> is_apart;
 
   // Daemon -> trainer.
   alignas(64) std::atomic<uint64_t> commands_taken;
@@ -221,6 +225,9 @@ struct alignas(64) StepPage {
   std::atomic<uint64_t> keeps_weights;
   // The RunConfig.seed of a transfer that waits for this replica as its guest; 0: there is none.
   std::atomic<uint64_t> invitation;
+  // A PackedName: a replica that has long waited for this one in a consensus. The daemon writes the
+  // first word last.
+  std::array<std::atomic<uint64_t>, kPackedNameWords> waiter;
 
   // Trainer -> daemon, by slot; written before kPublish. Only step and marks count.
   alignas(64) std::array<StepRecord, kSlotsMax> published;

@@ -11,16 +11,16 @@ enum class ConsensusWay : uint8_t {
   kGossip = 0,    // by rounds of the run's schedule. Older trainers know nothing else.
   kTree = 1,      // by the exact tree, if all others can
   kRollCall = 2,  // it only needs to know that all have begun, because its slots are not exact
+  kReceive = 3,   // as kTree, but its weights are outdated. Only for daemons that have said so.
 };
 
 // Command::distance_bits of kMeet. `digest` is that of the weights if the last delivery has asked
-// for it, otherwise 0. Only its low 62 bits count.
+// for it, otherwise 0. The first meeting of a consensus has the step in its place. Only its low 62
+// bits count.
 constexpr uint64_t MeetingWord(ConsensusWay way, uint64_t digest) {
   return digest << 2 | static_cast<uint64_t>(way);
 }
-constexpr ConsensusWay WayOfMeeting(uint64_t word) {
-  return (word & 3) == 3 ? ConsensusWay::kGossip : static_cast<ConsensusWay>(word & 3);
-}
+constexpr ConsensusWay WayOfMeeting(uint64_t word) { return static_cast<ConsensusWay>(word & 3); }
 constexpr uint64_t DigestOfMeeting(uint64_t word) { return word >> 2; }
 
 // What is special about a delivery of the tree. All is 0 for any other delivery.

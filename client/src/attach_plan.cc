@@ -223,13 +223,16 @@ Status PlanSteps(const weightmesh_options& options, AttachPlan* plan) {
   request.guest = options.guest;
   request.lineage = options.lineage;
   request.shared_step = options.shared_step;
+  request.outside_steps = options.outside_steps;
+  plan->shared_replicas = options.shared_replicas;
   plan->prepare_join = options.prepare_join;
   if (options.counts_steps > 1 || options.is_transfer > 1) {
     return Invalid("options.counts_steps or options.is_transfer is above 1: give 0 or 1");
   }
   const bool needs_steps = options.is_transfer != 0 || options.start_step != 0 ||
-                           options.guest != 0 || options.lineage != 0 ||
-                           !request.settings.empty() || options.prepare_join != nullptr;
+                           options.guest != 0 || options.outside_steps != 0 ||
+                           options.lineage != 0 || !request.settings.empty() ||
+                           options.prepare_join != nullptr;
   if (needs_steps && options.counts_steps == 0) {
     return Invalid("a field after options.counts_steps is set, and needs it: set counts_steps = 1");
   }

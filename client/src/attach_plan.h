@@ -39,6 +39,7 @@ struct AttachPlan {
   attach::AttachRequest request;
   std::vector<uint64_t> tensor_parameters;  // of each tensor; 0: tied to an earlier one
   TensorMemory ties;
+  uint64_t shared_replicas = 0;
   uint32_t mix_threads = 1;
   weightmesh_memory memory = WEIGHTMESH_HOST;            // where the trainer's weights are
   uint32_t rejoin_timeout_ms = kRejoinTimeoutDefaultMs;  // WEIGHTMESH_NEVER_REJOIN: never

@@ -55,7 +55,7 @@ Status Attachment::Prepare(const weightmesh_options* options, const weightmesh_t
     request.gpu_uuid = processor_->gpu_uuid();
   }
   steps_.Give({.step = request.step});
-  steps_.Continue(request.lineage, request.shared_step);
+  steps_.Continue(request.lineage, request.shared_step, plan_.shared_replicas);
   arena_.Expect(model_.arena, processor_->mapper());
   return {};
 }
@@ -168,6 +168,7 @@ Status Attachment::MixRound(const Weights& weights, weightmesh_round* result,
                             OpenPulls open_pulls) {
   if (rounding_watch_ != nullptr) WarnLater(rounding_watch_->Before(weights));
   if (turn_sampler() != nullptr) turn_sampler()->BeforeMix(weights);
+  (void)IsApart();  // the mix must know it
   Status status = rounds_->Mix(weights, open_pulls, result);
   HandleFailure(status);
   if (!status.ok()) return status;
@@ -178,6 +179,7 @@ Status Attachment::MixRound(const Weights& weights, weightmesh_round* result,
   if (turn_sampler() != nullptr && result->round != 0) turn_sampler()->AfterMix(weights);
   WatchData(weights, *result);
   WarnLater(processor_->TakeWarning());
+  WarnOfWaiter(result);
   WarnOfUntold(result);
   return status;
 }
@@ -370,6 +372,7 @@ Status Attachment::Stats(weightmesh_totals* totals) {
   *totals = totals_;
   if (plan_.counts_steps()) steps_.Describe(totals);
   Status status = CheckAttached();
+  totals->is_apart = !status.ok() || IsApart() ? 1 : 0;
   if (!status.ok()) return status;
   totals->replicas = arena_.page().view_replicas.load(std::memory_order_acquire);
   totals->is_awaited = IsAwaited() ? 1 : 0;

@@ -68,6 +68,8 @@ class Attachment {
 
   // RoundDriver::Salt. REQUIRES: Enter was OK.
   void Salt(uint64_t salt) { rounds_->Salt(salt); }
+  // RoundDriver::OnlyReceive. REQUIRES: Enter was OK.
+  void OnlyReceive() { rounds_->OnlyReceive(); }
 
   // Tells the trainer that a call waits.
   ProgressCaller& progress() { return link_.channel().progress(); }
@@ -106,6 +108,9 @@ class Attachment {
                weightmesh_agreement* result);
   // NO_CONSENSUS if the weights are not finite.
   Status EndConsensus(const Weights& weights, uint64_t rounds);
+  // weightmesh_totals.is_apart of a replica that is attached. It also tells steps_.
+  bool IsApart();
+  void WarnOfWaiter(weightmesh_round* result);
 
   // attachment_exact.cc
   // Whether exact weights go by side runs. With an older daemon they stay rounded.
@@ -200,6 +205,7 @@ class Attachment {
   ShortfallCause warned_of_ = ShortfallCause::kNone;
   Ailment told_ailment_ = Ailment::kNone;
   Clock::time_point ailment_seen_at_;
+  PackedName told_waiter_ = {};
   std::string warning_;
   std::vector<std::string> untold_;
   weightmesh_totals totals_ = {};

@@ -92,7 +92,34 @@ Status Attachment::Consensus(const weightmesh_weights* given, double epsilon, ui
     if (Status ended = EndConsensus(weights, result->rounds); !ended.ok()) status = ended;
   }
   if (status.code == WEIGHTMESH_GPU_FAILED) HandleFailure(status);
-  return status;
+  if (!status.ok() || !IsApart()) return status;
+  result->is_partial = 1;
+  return {
+      WEIGHTMESH_NO_CONSENSUS,
+      "only a part of the run has this model, with " + std::to_string(result->replicas) +
+          " of its replicas: the others are out of reach, or have trained on and ended. Use their "
+          "model. If they are lost for good, keep this one, or start the job again from it"};
+}
+
+bool Attachment::IsApart() {
+  const control_page::ControlPage& page = arena_.page();
+  const bool is_apart = page.is_apart.load(std::memory_order_acquire) != 0;
+  if (!plan_.counts_steps()) return is_apart;
+  steps_.See(arena_.step_page().lineage.load(), std::max<uint64_t>(page.view_replicas.load(), 1),
+             is_apart);
+  return steps_.is_apart();
+}
+
+void Attachment::WarnOfWaiter(weightmesh_round* result) {
+  if (!plan_.counts_steps() || rounds_->is_agreeing() || result->warning != nullptr) return;
+  PackedName waiter;
+  for (size_t k = 0; k < waiter.size(); ++k) waiter[k] = arena_.step_page().waiter[k].load();
+  if (std::exchange(told_waiter_, waiter)[0] != 0 || waiter[0] == 0) return;
+  warning_ =
+      "replica " + UnpackName(waiter) +
+      " waits in a consensus or a save, and this one trains on without it. Call that on all "
+      "replicas, in Python when mesh.consensus_is_due is true. To save alone, give average=False";
+  result->warning = warning_.c_str();
 }
 
 // The weights may have become non-finite since the last publish.
@@ -155,7 +182,8 @@ Status Attachment::Agree(const Weights& weights, double epsilon, WaitLimit* limi
   rounds_->FollowProgressUntil(Clock::time_point::max());
   if (!status.ok()) return status;
   const control_page::ControlPage& page = arena_.page();
-  result->replicas = page.view_replicas.load(std::memory_order_acquire);
+  result->replicas = agreed ? page.agreed_replicas.load() : 0;  // an older daemon leaves it 0
+  if (result->replicas == 0) result->replicas = page.view_replicas.load(std::memory_order_acquire);
   result->consensus_distance = std::bit_cast<double>(page.agreed_distance_bits.load());
   if (agreed && result->consensus_distance <= epsilon) return {};
   return {WEIGHTMESH_NO_CONSENSUS,

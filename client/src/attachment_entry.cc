@@ -34,6 +34,7 @@ Status Attachment::Enter(Entry entry, const weightmesh_options* options,
   }
   if (status.ok()) status = EnterPatiently(entry, weights, joined);
   if (status.ok()) {
+    plan_.request.outside_steps = 0;
     joined->replicas = arena_.page().view_replicas.load(std::memory_order_acquire);
     if (turn_sampler() != nullptr) turn_sampler()->Reset(weights);
   } else if (status.code != WEIGHTMESH_ALONE) {
@@ -109,6 +110,7 @@ Status Attachment::Attach(const AttachPlan& plan, Try* last, attach::AttachReply
                                   UsesSideRuns()};
   rounds_ = std::make_unique<RoundDriver>(settings, &model_, &arena_, &link_, processor_.get());
   state_ = State::kAttached;
+  steps_.Attach();
   scalar_names_.clear();
   return status;
 }
@@ -255,6 +257,7 @@ bool Attachment::Rejoin(const Weights& weights, weightmesh_round* result) {
     if (!next.again || !PauseBeforeRetry(next.pause, limit.end())) break;
   }
   result->rejoined = rounds_ != nullptr && rounds_->filled_in() ? 1 : 0;
+  if (status.ok() || result->rejoined != 0) plan_.request.outside_steps = 0;
   result->blob = joined.blob;
   result->blob_bytes = joined.blob_bytes;
   if (status.ok() && !blob_.empty()) status = GiveBlob(&link_.channel(), blob_);

@@ -154,6 +154,7 @@ Status Attachment::AverageExactly(const Weights& weights, double epsilon, WaitLi
                 std::min(kMeetingPatience, TimeUntil(limit->end()))},
                EndsSideRun(*limit));
   Status status = side.Open(window);
+  if (status.ok() && rounds_->was_outdated()) side.OnlyReceive();
   for (uint32_t k = 0; status.ok() && k < windows; ++k) {
     progress().TellLater(PartText("waits until all replicas agree", k, windows));
     const Stretch part = flat_->Part(k, windows);

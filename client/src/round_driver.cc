@@ -106,6 +106,7 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
   ailment_ = Ailment::kNone;
   tree_ = {};
   if (link_->IsGone()) return Gone();
+  was_outdated_ = arena_->page().is_outdated.load(std::memory_order_acquire) != 0;
   Pending next;
   next.round =
       std::max(arena_->page().next_round.load(std::memory_order_acquire), newest_round_ + 1);
@@ -200,6 +201,9 @@ bool RoundDriver::Meet(Clock::time_point deadline, uint64_t digest) {
   const control_page::ControlPage& page = arena_->page();
   if (page.answers_meetings != 1 || !commands_.HasRoomForRound()) return true;
   ConsensusWay way = settings_.agrees_by_roll_call ? ConsensusWay::kRollCall : ConsensusWay::kTree;
+  if (only_receives_) way = ConsensusWay::kReceive;
+  if (!agreement_.has_value() && steps_ != nullptr)
+    digest = std::max<uint64_t>(steps_->own().step, 1);
   if (agreement_.has_value() && agreement_->has_jumped) way = ConsensusWay::kGossip;
   commands_.PostMeet(newest_round_ + 1, !agreement_.has_value(), MeetingWord(way, digest));
   link_->Ring();
@@ -344,7 +348,7 @@ Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmes
   const bool from_weights = must_converge && model_->wire == WireFormat::kInt8;
   const std::byte* const own_slot = from_weights ? nullptr : arena_->Slot(pending_.slot);
   Status status = processor_->Mix(deliveries_, Alpha(), own_slot, weights, mixes_);
-  if (status.ok() && settings_.guards) status = Guard(weights);
+  if (status.ok() && settings_.guards && !was_outdated_) status = Guard(weights);
   if (status.ok() && must_converge) status = Heal(weights);
   if (status.ok() && tree_.copies) status = CopyArrived(weights);
   if (status.ok()) CountMixed(nth, result);

@@ -97,6 +97,11 @@ class RoundDriver {
   // round. Returns false if the wait has ended without an answer. `digest`: of the weights, if
   // wants_digest().
   bool Meet(Clock::time_point deadline, uint64_t digest = 0);
+  // In later agreements this replica takes the mean of the others. REQUIRES: the daemon has called
+  // weights outdated, and so knows ConsensusWay::kReceive.
+  void OnlyReceive() { only_receives_ = true; }
+  // Whether the daemon called the weights outdated before the last publish.
+  bool was_outdated() const { return was_outdated_; }
   bool wants_digest() const { return tree_.wants_digest; }
   // Whether all replicas follow the exact tree. The daemon then judges their progress.
   bool all_have_met() const {
@@ -265,6 +270,8 @@ class RoundDriver {
   uint64_t newest_round_;  // published or skipped
   uint64_t newest_published_ = 0;
   bool gone_ = false;
+  bool only_receives_ = false;
+  bool was_outdated_ = false;
   bool filled_in_ = false;
   bool lacks_first_weights_ = false;
   std::string blob_;

@@ -148,7 +148,7 @@ Status RoundDriver::WatchSources(const Weights& weights) {
 
 void RoundDriver::EndGuardedRound(weightmesh_round* result) {
   steps_->Mixed(ReadHeard(arena_->step_page()), pending_.step);
-  guard_.EndRound(finding_, largest_difference_);
+  guard_.EndRound(finding_, was_outdated_ ? 0 : largest_difference_);
   if (ailment_ != Ailment::kNone) {
     result->healed = 1;
     has_healed_ = true;

@@ -136,6 +136,8 @@ Status SideRun::Average(uint32_t number, double epsilon, uint64_t timeout_ms,
   return attachment_->Consensus(&weights_, epsilon, timeout_ms, result);
 }
 
+void SideRun::OnlyReceive() { attachment_->OnlyReceive(); }
+
 void SideRun::Leave() { (void)attachment_->Leave(); }
 
 void SideRun::Cut(const ForkLock& lock) { attachment_->Cut(lock); }

@@ -70,6 +70,8 @@ class SideRun {
   // weightmesh_consensus over the window. Replicas with different `number` are never mixed.
   Status Average(uint32_t number, double epsilon, uint64_t timeout_ms,
                  weightmesh_agreement* result);
+  // From now on Average gives this replica the mean of the others.
+  void OnlyReceive();
   void Leave();
 
   // Any thread that holds the lock. Ends every wait.

@@ -35,10 +35,22 @@ class StepKeeper {
     own_.step = given.step;
   }
   // The trainer comes from another handle.
-  void Continue(uint64_t lineage, uint64_t shared_step) {
+  void Continue(uint64_t lineage, uint64_t shared_step, uint64_t shared_replicas) {
     lineage_ = std::max(kOwnLineage, lineage);
     shared_step_ = shared_step;
+    shared_replicas_ = shared_replicas;
   }
+  // A new attachment begins.
+  void Attach() { is_back_ = false; }
+  // The daemon says that the replica is one of `replicas` of `lineage`, and whether these are
+  // apart. A daemon that has restarted does not know the run from before. So a run that was founded
+  // again counts only when it has more than half as many replicas as that one had.
+  void See(uint64_t lineage, uint64_t replicas, bool is_apart) {
+    is_back_ |= lineage == lineage_ || 2 * replicas > shared_replicas_;
+    is_apart_ = is_apart || !is_back_;
+    if (!is_apart_) shared_replicas_ = replicas;
+  }
+  bool is_apart() const { return is_apart_; }
   // Weights of the run have replaced the replica's own.
   void Take(const StepRecord& run) {
     own_ = run;
@@ -52,6 +64,7 @@ class StepKeeper {
     const uint64_t step = own_.step;
     own_.Raise(heard);
     own_.step = step;
+    if (is_apart_) return;
     lineage_ = heard.lineage;
     shared_step_ = published_step;
   }
@@ -71,13 +84,17 @@ class StepKeeper {
     std::copy(own_.marks.begin(), own_.marks.end(), totals->marks);
     totals->lineage = lineage_;
     totals->shared_step = shared_step_;
+    totals->shared_replicas = shared_replicas_;
   }
 
  private:
   StepRecord own_;
   uint64_t heard_step_ = 0;
-  uint64_t lineage_ = kOwnLineage;  // in which the replica has last mixed
+  uint64_t lineage_ = kOwnLineage;  // in which the replica has last mixed with the run
   uint64_t shared_step_ = 0;
+  uint64_t shared_replicas_ = 0;
+  bool is_back_ = false;  // in the run, since the last attach
+  bool is_apart_ = false;
 };
 
 }  // namespace weightmesh::client

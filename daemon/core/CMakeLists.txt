@@ -39,6 +39,7 @@ add_library(weightmesh_core STATIC
   run/founding_guard.cc
   run/heal_watch.cc
   run/lead.cc
+  run/quorum.cc
   run/run.cc
   run/run_table.cc
   run/schedule.cc
@@ -64,6 +65,7 @@ add_library(weightmesh_core STATIC
   replica/replica_sink_repeats.cc
   replica/replica_source.cc
   replica/site_distance.cc
+  replica/standing.cc
   replica/transfers.cc
   replica/waiting_requests.cc
   attach_limits.cc

@@ -195,6 +195,7 @@ LocalReplica* Attaching::AddReplica(const AttachRequested& event, Run* run, Repl
   member.info.life = Value(event.attach);
   member.info.weights_tag = event.weights_tag;
   member.info.copies = event.weights_tag != 0;
+  member.info.is_foreign = event.step != 0 && event.outside_steps == event.step;
   if (state == ReplicaState::kWaiting)
     member.info.first_step = member.info.record.step = event.step;
   member.node = context_->self().node_id;

@@ -24,8 +24,10 @@ bool IsOn(const Run& run, const std::vector<ReplicaId>& replicas, NodeId node) {
 }
 
 bool HasTrainedWeights(const Run& run, const std::vector<ReplicaId>& waiting) {
-  return std::ranges::any_of(
-      waiting, [&](ReplicaId replica) { return run.members().at(replica).info.first_step > 0; });
+  return std::ranges::any_of(waiting, [&](ReplicaId replica) {
+    const ReplicaInfo& info = run.members().at(replica).info;
+    return info.first_step > 0 && !info.is_foreign;
+  });
 }
 
 bool AwaitsStart(const Run& run) { return !run.started() && !run.config().is_transfer; }

@@ -22,7 +22,7 @@ bool Joining::FoundsAgain(const AttachRequested& event) const {
 
 void Joining::ChooseWeights(const AttachRequested& event, LocalReplica* replica) {
   const Lead lead = context_->LeadOf(replica->run());
-  const Newcomer newcomer{event.step, event.lineage, event.shared_step};
+  const Newcomer newcomer{event.step - event.outside_steps, event.lineage, event.shared_step};
   if (lead.holders > 0 && !Outranks(newcomer, lead))
     return replica->TakeWeightsOf(lead.lineage, newcomer);
   replica->KeepWeights(NewLineage(context_->self().session, Value(event.attach)), event.step);

@@ -12,7 +12,7 @@ void LostNodes::Died(NodeId node) {
         run->heal_watch().Gone(member.number);
       }
     }
-    run->SetHostGone(node, true);
+    run->SetHostGone(context_.now(), node, true);
   }
 }
 
@@ -24,7 +24,7 @@ void LostNodes::Returned(NodeId node) {
         run->heal_watch().Returned(context_.now(), member.number);
       }
     }
-    run->SetHostGone(node, false);
+    run->SetHostGone(context_.now(), node, false);
   }
 }
 

@@ -18,8 +18,8 @@ void RunMerging::Merge(const NodeInfo& from, const RunState& state) {
   MergeMembers(run, from, state);
   if (run->KeepsTheDead() && IsSameRun(*run, from, state)) MergeGone(run, state);
   if (run->HasMemberOn(from.node_id)) {
-    run->reports()[from.node_id] =
-        RunReport{state.started, state.ended, state.waiting_digest, state.view_digest};
+    run->reports()[from.node_id] = RunReport{state.started, state.ended, state.waiting_digest,
+                                             state.view_digest, state.holders};
   }
   MergeTimes(run, from, state);
   const bool lacks_founders =
@@ -156,6 +156,7 @@ void RunMerging::MergeMember(Run* run, const NodeInfo& from, const RunState& sta
     const bool has_ended = info.life == known->info.life && !IsLive(known->info.state);
     if (has_ended) member.info.state = known->info.state;
     member.host_gone = known->host_gone;
+    member.gone_at = known->gone_at;
     // A frame may have overtaken the report.
     if (info.life == known->info.life && known->info.record.round > info.record.round) {
       member.info.record = known->info.record;

@@ -104,9 +104,11 @@ void CommandReader::Take(const Command& command, Sink sink) {
       if (std::isnan(distance) || distance < 0 || command.slot > 1) break;
       return sink(AgreementWanted{attach_, round, distance, command.slot == 1});
     }
-    case CommandKind::kMeet:
-      return sink(MeetingRequested{attach_, command.slot == 1, WayOfMeeting(command.distance_bits),
-                                   DigestOfMeeting(command.distance_bits)});
+    case CommandKind::kMeet: {
+      MeetingRequested meeting{attach_, command.slot == 1, WayOfMeeting(command.distance_bits)};
+      (meeting.first ? meeting.step : meeting.digest) = DigestOfMeeting(command.distance_bits);
+      return sink(meeting);
+    }
     case CommandKind::kPullAgain:
       ReadMixed(round);
       return sink(PullAgainRequested{attach_, round, results_});

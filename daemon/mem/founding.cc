@@ -115,6 +115,7 @@ absl::StatusOr<AttachRequested> ToAttachRequested(AttachId attach,
   event.step = request.step;
   event.lineage = request.lineage;
   event.shared_step = request.shared_step;
+  event.outside_steps = std::min(request.outside_steps, request.step);
   const Digest& weights = event.founding.weights_digest;
   if ((weights == kWeightsCopied || request.counts_steps != 0) && !event.joins) {
     // Where weights may differ, those of one step count as equal. So only older ones are replaced.

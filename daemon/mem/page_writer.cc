@@ -26,6 +26,9 @@ void PageWriter::Update(const UpdatePage& update) {
     steps->round.store(update.heard.round, std::memory_order_release);
     steps->keeps_weights.store(update.keeps_weights ? 1 : 0, std::memory_order_release);
     steps->invitation.store(update.invitation, std::memory_order_release);
+    for (size_t k = kPackedNameWords; k-- > 0;) {
+      steps->waiter[k].store(update.waiter[k], std::memory_order_release);
+    }
   }
   control_page::ControlPage* const page = arena_->page();
   page->publish_wait_us.store(CeilMicroseconds(update.publish_wait), std::memory_order_release);
@@ -38,6 +41,8 @@ void PageWriter::Update(const UpdatePage& update) {
                                    std::memory_order_release);
   page->agreed_replicas.store(update.agreed_replicas, std::memory_order_release);
   page->all_have_met.store(update.all_have_met ? 1 : 0, std::memory_order_release);
+  page->is_outdated.store(update.is_outdated ? 1 : 0, std::memory_order_release);
+  page->is_apart.store(update.is_apart ? 1 : 0, std::memory_order_release);
   page->donor.store(update.donor, std::memory_order_release);
   page->weights_invitation.store(update.weights_invitation, std::memory_order_release);
   page->busy_us.store(CeilMicroseconds(update.busy_time), std::memory_order_release);

@@ -64,6 +64,38 @@ TreeTraffic FollowExactTree(const std::vector<uint64_t>& sites,
   return traffic;
 }
 
+TEST(ExactTree, ReceiversGetTheMeanOfTheOthers) {
+  const std::vector<uint64_t> sites = {1, 2, 1, 1, 2, 1, 3};
+  const std::vector<uint64_t> bytes(18, 1000);
+  const auto n = static_cast<uint32_t>(sites.size());
+  for (uint32_t bits = 0; bits < 1U << n; ++bits) {
+    std::vector<uint32_t> receivers;
+    std::vector<std::vector<double>> values;
+    std::vector<double> given;
+    for (uint32_t k = 0; k < n; ++k) {
+      const bool receives = (bits >> k & 1) != 0;
+      values.emplace_back(bytes.size(), 1 << k);
+      if (receives) receivers.push_back(k);
+      if (!receives || bits + 1 == 1U << n) given.push_back(1 << k);
+    }
+    std::vector<std::vector<TreeRound>> plans(n);
+    for (uint32_t k = 0; k < n; ++k) plans[k] = PlanExactTree(sites, bytes, k, receivers);
+    for (size_t round = 0; round < plans[0].size(); ++round) {
+      const auto published = values;
+      for (uint32_t k = 0; k < n; ++k) {
+        const TreeRound& plan = plans[k][round];
+        for (size_t i = 0; i < bytes.size(); ++i) {
+          values[k][i] += plan.alpha * (published[plan.sources[i]][i] - published[k][i]);
+        }
+      }
+    }
+    const double mean = std::reduce(given.begin(), given.end()) / static_cast<double>(given.size());
+    for (const std::vector<double>& model : values) {
+      for (double value : model) ASSERT_NEAR(value, mean, 1e-12) << bits;
+    }
+  }
+}
+
 TEST(ExactTree, CostsAsMuchAsARingAllReduceForEveryNumberOfReplicas) {
   std::vector<uint32_t> counts(130);
   std::iota(counts.begin(), counts.end(), 1);

@@ -104,5 +104,19 @@ TEST(FirstCopyTest, AStoppedFounderDoesNotHoldTheOthersForEver) {
   ExpectWeightsOf(&sim, 0, absl::Minutes(2));
 }
 
+TEST(FirstCopyAfterPartition, AWinnerThatWasLongCutOffTakesTheWeightsOfTheOthers) {
+  for (int k = 0; k < 60; ++k) {
+    Simulator sim(CopyOptions(3));
+    for (uint32_t node = 0; node < 3; ++node) sim.node(node).SetSeeds({World::AddressOf(k / 30)});
+    sim.StartAll();
+    sim.RunFor(absl::Seconds(4));
+    sim.Part([](uint32_t a, uint32_t b) { return (a == 0) != (b == 0); });
+    sim.RunFor(absl::Seconds(60 + (1 + k % 30) * 0.37));
+    sim.Part(nullptr);
+    ASSERT_TRUE(RunUntilAll(&sim, absl::Minutes(2), Trains)) << k;
+    EXPECT_EQ(sim.trainer(0).weights(), sim.trainer(1).weights()) << k;
+  }
+}
+
 }  // namespace
 }  // namespace weightmesh::sim

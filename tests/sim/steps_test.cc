@@ -2,6 +2,7 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
+#include <bit>
 #include <cmath>
 #include <cstdlib>
 #include <functional>
@@ -139,6 +140,72 @@ TEST(Steps, AJoinerWithANewerCheckpointBringsItsWeights) {
   machines.StartTrainer(2, {1000, 1024, 1000});
   ASSERT_TRUE(machines.Reunite(absl::Seconds(10)));
   for (uint32_t k = 0; k < 3; ++k) EXPECT_GE(machines.trainer(k).model().training, 1000);
+}
+
+TEST(Steps, ACheckpointOfAnotherRunBeginsARunAndReplacesNone) {
+  const StepModel foreign = {1000, 1024, 1000, /*outside_steps=*/1000};
+  const StepModel own = {200, 512, 200};
+  for (uint32_t k = 0; k < 9; ++k) {
+    const bool joins = k / 3 == 0;
+    const bool meets_own = k / 3 == 1;
+    Machines machines(k + 1, 3, joins ? 2 : 3);
+    machines.StartTrainer((k + 1) % 3, meets_own ? own : StepModel{});
+    machines.StartTrainer((k + 2) % 3);
+    machines.Run(absl::Seconds(5));
+    machines.StartTrainer(k % 3, foreign);
+    ASSERT_TRUE(machines.Reunite(absl::Seconds(10))) << k;
+    EXPECT_EQ(machines.trainer(0).model().origin == foreign.origin, !joins && !meets_own) << k;
+    EXPECT_EQ(machines.trainer(0).model().origin == own.origin, meets_own) << k;
+    EXPECT_EQ(machines.fault(), "");
+  }
+}
+
+TEST(Steps, OfTwoPartsOnlyTheLargerIsTheRun) {
+  for (uint64_t seed = 1; seed <= 20; ++seed) {
+    const auto count = static_cast<uint32_t>(2 + seed % 5);
+    const uint64_t far = 1 + Hash64({seed, seed}) % ((1U << count) - 2);  // a bit for each machine
+    const auto is_far = [far](uint32_t k) { return (far >> k & 1) != 0; };
+    const auto twice = static_cast<uint32_t>(2 * std::popcount(far));
+    const bool far_wins = twice == count ? is_far(0) : twice > count;
+    Machines machines(seed, count, count);
+    machines.StartTrainers();
+    machines.Run(absl::Seconds(5));
+    machines.sim().Part([is_far](uint32_t a, uint32_t b) { return is_far(a) != is_far(b); });
+    machines.Run(absl::Seconds(40));
+    for (uint32_t k = 0; k < count; ++k) {
+      EXPECT_EQ(machines.trainer(k).is_apart(), is_far(k) != far_wins) << "seed " << seed;
+    }
+    machines.sim().Part(nullptr);
+    ASSERT_TRUE(machines.Reunite(absl::Minutes(2))) << "seed " << seed;
+    machines.Run(absl::Seconds(1));
+    for (uint32_t k = 0; k < count; ++k) EXPECT_FALSE(machines.trainer(k).is_apart());
+  }
+}
+
+TEST(Steps, ARunThatShrinksStaysTheRun) {
+  for (const bool ends_are_reported : {true, false}) {
+    Machines machines(1, 5, 5);
+    machines.StartTrainers();
+    machines.Run(absl::Seconds(5));
+    for (uint32_t k = 0; k < 3; ++k) {
+      if (!ends_are_reported) machines.sim().node(k).Kill();
+      machines.trainer(k).Kill();
+      machines.Run(absl::Seconds(ends_are_reported ? 1 : 80));
+      EXPECT_FALSE(machines.trainer(4).is_apart()) << k;
+    }
+  }
+}
+
+TEST(Steps, AReplicaThatHasMissedTheEndIsApartUntilItHasTrainedFurther) {
+  Machines machines(1, 3, 3);
+  machines.StartTrainers();
+  machines.Run(absl::Seconds(5));
+  machines.trainer(0).PauseUntil(absl::Seconds(20));
+  machines.Run(absl::Seconds(12));
+  for (uint32_t k = 1; k < 3; ++k) machines.trainer(k).Kill();
+  machines.Run(absl::Seconds(4));
+  ASSERT_TRUE(machines.Run(absl::Minutes(1), [&] { return !machines.trainer(0).is_apart(); }));
+  EXPECT_GT(machines.trainer(0).model().step, machines.run_step());
 }
 
 TEST(Steps, TrainersFoundTheRunAgainSoonAfterAllDaemonsHaveRestarted) {

@@ -150,6 +150,12 @@ typedef struct weightmesh_options {
    * the flattened model. So a trainer that keeps fp32 copies of its tensors need only renew those.
    * The addresses must not change. It must not use the handle. */
   void (*touch)(uint64_t first_parameter, uint64_t count, int writes, void* progress_context);
+
+  /* These need counts_steps. How many steps of start_step were not taken with this run: all of them
+   * for a checkpoint of another run. They do not count against a run that trains. Among founders, a
+   * checkpoint of the run itself goes before one of another run. [0] */
+  uint64_t outside_steps;
+  uint64_t shared_replicas; /* see `lineage` */
 } weightmesh_options;
 
 typedef enum weightmesh_choice {

@@ -87,6 +87,8 @@ struct Options {
   // The same on all replicas: a round carries one of so many fragments. Call Replica::Step after
   // every few optimizer steps. See weightmesh.h, "Streaming".
   uint32_t fragments = 0;
+  // How many steps of start_step were not taken with this run, as in weightmesh_options.
+  uint64_t outside_steps = 0;
 };
 
 // weightmesh_course_options, for Replica::Enter. All but `record` must be the same on all replicas.

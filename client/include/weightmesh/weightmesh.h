@@ -148,6 +148,11 @@ typedef struct weightmesh_totals {
   uint64_t shared_step;
 
   uint64_t is_awaited; /* 1: weightmesh_serve has something to do; needs no counts_steps */
+
+  /* 1: the weights are not those of the run. The replica is alone, or in the smaller part of a run
+   * that was cut in two, or it has missed what others have trained. shared_step stands still. */
+  uint64_t is_apart;
+  uint64_t shared_replicas; /* see options.lineage */
 } weightmesh_totals;
 
 /* Initializes a struct of this header: sets struct_size, and all other fields to zero. */
@@ -303,7 +308,7 @@ typedef struct weightmesh_agreement {
   size_t struct_size;
   uint64_t rounds;           /* number of rounds that the call exchanged */
   uint64_t last_round;       /* the last of them, the same on all replicas; 0: none */
-  uint64_t replicas;         /* number in the run, this one included */
+  uint64_t replicas;         /* number that have agreed, or else in the run; this one included */
   double consensus_distance; /* (1/n)·sum |x_i - mean|², estimated during these rounds; the distance
                                 is now at most this */
   uint32_t rejoined; /* 1: values of the other replicas have replaced some of `weights`, which held
@@ -311,6 +316,8 @@ typedef struct weightmesh_agreement {
   uint32_t reserved; /* 0 */
   uint64_t healed;   /* as in weightmesh_round; then `rejoined` is 1, too */
   uint64_t joined;   /* 1: the replica has joined the run again, as in weightmesh_round.rejoined */
+  /* With WEIGHTMESH_NO_CONSENSUS: 1 if `replicas` have agreed, but are apart from the run. */
+  uint64_t is_partial;
 } weightmesh_agreement;
 
 /* Exchanges rounds without training until all replicas agree, in any mode. They agree when the
@@ -319,7 +326,11 @@ typedef struct weightmesh_agreement {
  * ready to be saved. Training may go on afterwards.
  *
  * All replicas must call this function, each when it gets there. The others wait until the last one
- * has called. All stop after the same round. Replicas may join and leave meanwhile.
+ * has called. All stop after the same round. Replicas may join and leave meanwhile. Those that
+ * still train do not read one that waits. If they get 16 steps and two exchanges of the model
+ * ahead, in a run that counts steps, it takes their mean and adds nothing to it.
+ *
+ * WEIGHTMESH_OK means the model of the whole run: see weightmesh_totals.is_apart.
  *
  * The n replicas get their exact mean, equal bit for bit, by a tree of about 2 ceil(log2 n) rounds.
  * Each sends about two models. round_deadline_ms does not limit these rounds. If a replica joins or

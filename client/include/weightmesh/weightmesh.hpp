@@ -322,6 +322,7 @@ class Replica {
     raw->snapshot_memory = options.snapshot_memory;
     raw->counts_steps = options.counts_steps ? 1 : 0;
     raw->start_step = options.start_step;
+    raw->outside_steps = options.outside_steps;
     raw->fragments = options.fragments;
   }
 

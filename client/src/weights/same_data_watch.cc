@@ -116,7 +116,8 @@ void SameDataWatch::Vote(const Sums& sums) {
 void SameDataWatch::VoteOnNoise(const SharedNoise::Estimate& estimate) {
   double share = estimate.share;
   if (estimate.has_noise) mean_share_ += kMeanShareRate * (std::max(share, 0.0) - mean_share_);
-  has_differed_ |= mean_share_ < kShareMin;
+  // Without lockstep, the uneven first steps of a run lower the share, too.
+  has_differed_ |= mean_share_ < kShareMin && (terms_.is_lockstep || !is_first_session());
   if (!estimate.goes_on) share = has_differed_ ? 1 - kSwingingOwnFactor * std::abs(1 - share) : 0;
   session_.shares.push_back(std::clamp(share, 0.0, 1.0));
 }

@@ -285,6 +285,8 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   replica.weights_tag = proto.weights_tag();
   replica.copies = proto.copies();
   replica.first_step = proto.first_step();
+  replica.is_foreign = proto.is_foreign();
+  replica.is_outdated = proto.is_outdated();
   replica.site = proto.site();
   replica.knows_sites = proto.knows_sites();
   replica.uniform_from = Round{proto.uniform_from()};

@@ -93,6 +93,8 @@ v1::ReplicaInfo ToProto(const ReplicaInfo& replica) {
   proto.set_weights_tag(replica.weights_tag);
   proto.set_copies(replica.copies);
   proto.set_first_step(replica.first_step);
+  proto.set_is_foreign(replica.is_foreign);
+  proto.set_is_outdated(replica.is_outdated);
   proto.set_knows_sites(replica.knows_sites);
   proto.set_uniform_from(Value(replica.uniform_from));
   const StepRecord& record = replica.record;

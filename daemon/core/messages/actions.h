@@ -18,6 +18,7 @@
 #include "proto/attach.h"
 #include "proto/exact_mean.h"
 #include "proto/outcome.h"
+#include "proto/packed_name.h"
 #include "proto/shortfall.h"
 #include "proto/source_site.h"
 
@@ -84,6 +85,10 @@ struct UpdatePage {
   uint32_t agreed_replicas = 0;
   bool all_have_met = false;
   absl::Duration busy_time = {};
+  // core/replica/standing.h
+  bool is_outdated = false;
+  bool is_apart = false;
+  PackedName waiter = {};
 
   // Grows with each change for which the trainer must be woken.
   uint64_t answers() const { return meetings + deferrals + copy_task; }
@@ -154,6 +159,7 @@ struct ForgetNode {
 // --- control plane ---
 
 // The node is dead or has left. Until now nobody could speak for it with another certificate.
+// Its tunnels end, too. This comes again when the node counts as lost.
 struct ReleaseName {
   NodeId node;
 };

@@ -42,6 +42,7 @@ struct AttachRequested {
   uint64_t shared_step = 0;
   // False: the trainer's wire would not reach from one site to another.
   bool knows_sites = true;
+  uint64_t outside_steps = 0;  // as in attach::AttachRequest; at most `step`
 
   // Whether the trainer has trained its weights, and has lost its run or its daemon.
   bool returns() const { return lineage != 0; }
@@ -98,6 +99,7 @@ struct MeetingRequested {
   bool first = false;  // the agreement begins
   ConsensusWay way = ConsensusWay::kGossip;
   uint64_t digest = 0;  // of the weights, after TreeDelivery::wants_digest
+  uint64_t step = 0;    // with `first`: of the weights; 0: not told
 };
 // How the trainer's mix of one delivered segment ended.
 struct MixedSegmentResult {

@@ -80,6 +80,7 @@ struct ReplicaStatistics {
   uint64_t segments_read = 0;
   uint64_t requests_late = 0;
   uint64_t segments_published = 0;
+  uint64_t pulls_needless = 0;  // they have no outcome, because all other replicas were idle
   Histogram pull_time_us;
   Histogram round_time_us;
   Histogram staleness;

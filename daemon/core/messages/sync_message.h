@@ -91,6 +91,8 @@ struct ReplicaInfo {
   // In an agreement: the round from which the replica is ready to ignore the sites.
   Round uniform_from{};
   SiteTraffic site_traffic = {};
+  bool is_outdated = false;  // see core/replica/standing.h
+  bool is_foreign = false;   // all steps of first_step were taken in another run
 };
 
 // Whether the replica is in an exact agreement, and has not ended its tree.

@@ -37,11 +37,12 @@ bool Claims::Open(SlotId slot, const RoundPlan& plan, uint32_t own) {
   return true;
 }
 
-// Who gets the claim: `sink`, or if it is dead, the replica that is redirected here in its place.
+// Who gets the claim: `sink`, or if it is dead or idle, the replica that is redirected here in its
+// place.
 uint32_t Claims::FindClaimant(const SlotClaims& claims, uint32_t row, uint32_t sink) const {
   for (uint32_t hops = 0; hops < claims.view->size() && sink != own_; ++hops) {
     const Member& member = run_->MemberAt(sink);
-    if (IsLive(member.info.state)) {
+    if (IsLive(member.info.state) && !IsIdleIn(member.info, claims.round)) {
       return context_->HasPath(member) && !IsIgnored(sink) ? sink : kNobody;
     }
     sink = run_->PartnersOf(*claims.view, claims.round, SegmentId{row % segments_}, sink,

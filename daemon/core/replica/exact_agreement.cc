@@ -62,20 +62,22 @@ void ExactAgreement::Withdraw(absl::string_view reason) {
 bool ExactAgreement::Publish(RoundPlan* plan, bool gives_up) {
   const bool agrees = plan->kind == RoundKind::kAgreement;
   const bool is_due = phase_ == Phase::kReady || (phase_ == Phase::kAveraging && next_ <= last_);
-  if (!is_due || !agrees || gives_up || plan->round != next_) {
+  const bool withdraws = !is_due || !agrees || gives_up || plan->round != next_;
+  plan->is_idle = withdraws ? agrees && gives_up && own().info.is_outdated : is_ready();
+  if (withdraws) {
     Withdraw(agrees && !gives_up ? "its trainer has missed a round" : "");
-    if (agrees) own().info.gossips_in = plan->round;
+    if (agrees && !gives_up) own().info.gossips_in = plan->round;
     // A replica that is ready must hear of this round.
     const auto waits = [](const auto& entry) {
       return TakesPart(entry.second.info.state) && !entry.second.host_gone &&
              AwaitsTree(entry.second.info);
     };
     if (std::any_of(run_->members().begin(), run_->members().end(), waits)) context_->TellHosts();
-    return false;
+    if (!plan->is_idle) return false;
   }
   plan->kind = RoundKind::kExact;
   plan->partners.clear();
-  if (phase_ == Phase::kReady || way_ == ConsensusWay::kRollCall) return true;
+  if (plan->is_idle || way_ == ConsensusWay::kRollCall) return true;
   const TreeRound& round = rounds_[Value(plan->round) - Value(first_)];
   for (uint32_t source : round.sources) plan->partners.push_back({members_[source], own().number});
   plan->alpha = round.alpha;
@@ -136,7 +138,7 @@ void ExactAgreement::AwaitOthers() {
     if (!other.knows_tree) return Withdraw(absl::StrCat("update the daemon of ", other.name));
     const bool is_ready = IsReady(other);
     if (!is_ready && other.gossips_in >= info.ready_from) {
-      return Withdraw(absl::StrCat(other.name, " does, or has an older library"));
+      return Withdraw(absl::StrCat(other.name, " gossips, or has an older library"));
     }
     all_are_ready &= is_ready;
     if (is_ready) latest_ready = std::max(latest_ready, other.ready_from);
@@ -162,11 +164,17 @@ void ExactAgreement::BeginTree(Round first) {
     return Withdraw("a replica joins or leaves");
   }
   first_ = next_ = last_ = first;
-  if (way_ == ConsensusWay::kTree) {
+  if (way_ != ConsensusWay::kRollCall) {
     std::vector<uint64_t> sites;
     sites.reserve(members_.size());
-    for (uint32_t number : members_) sites.push_back(Hash64(run_->MemberAt(number).info.site));
-    rounds_ = PlanExactTree(sites, segment_bytes_, static_cast<uint32_t>(place - members_.begin()));
+    std::vector<uint32_t> receivers;
+    for (uint32_t number : members_) {
+      const ReplicaInfo& info = run_->MemberAt(number).info;
+      if (info.is_outdated) receivers.push_back(static_cast<uint32_t>(sites.size()));
+      sites.push_back(Hash64(info.site));
+    }
+    rounds_ = PlanExactTree(sites, segment_bytes_, static_cast<uint32_t>(place - members_.begin()),
+                            receivers);
     last_ = Round{Value(first) + rounds_.size() - 1};
   }
   phase_ = Phase::kAveraging;

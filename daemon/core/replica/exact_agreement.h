@@ -1,10 +1,11 @@
 // ExactAgreement: the short way of weightmesh_consensus, which costs as much as an all-reduce. Core
 // thread.
 //
-//   1. Each replica says that it is ready, and waits until all are. Meanwhile it pulls nothing. It
-//      publishes its unchanged weights in the rounds of those that still train.
+//   1. Each replica says that it is ready, and waits until all are. Meanwhile it is idle in the
+//      rounds of those that still train: it pulls nothing, and they pass over it.
 //   2. The replicas follow the tree of core/run/exact_tree.h, from the latest round at which one
-//      has become ready. A roll call has one round without pulls instead.
+//      has become ready. A roll call has one round without pulls instead. Outdated weights
+//      (core/replica/standing.h) are left out of the mean.
 //   3. Each replica tells a hash of its weights, and waits until all others have told the same.
 //
 // A replica withdraws if the members change, if a segment is refused or fails again and again, or
@@ -56,6 +57,7 @@ class ExactAgreement {
   bool waits() const {
     return phase_ == Phase::kVoted || (phase_ == Phase::kReady && next_ == kNoRound);
   }
+  bool is_ready() const { return phase_ == Phase::kReady; }
   // In step 1: since when. Otherwise InfiniteFuture.
   absl::Time ready_since() const {
     return phase_ == Phase::kReady ? ready_since_ : absl::InfiniteFuture();

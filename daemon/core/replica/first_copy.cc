@@ -60,6 +60,8 @@ void FirstCopy::Continue() {
       must_join_ = true;
       return Close();
     case FirstWeights::Verdict::kWait:
+      // The takers are out of reach, so this time does not count against them.
+      began_at_ += context_->now() - std::exchange(progress_at_, context_->now());
       return;
   }
 }
@@ -125,6 +127,7 @@ void FirstCopy::TaskDone(absl::Span<const MixedSegmentResult> results) {
   if (has_offered) return ServeWaiting();
   if (!is_whole) return;
   own().first_step = FirstStepOf(*run_, tag_);
+  own().is_foreign = AreForeign(*run_, tag_);
   own().weights_tag = tag_;
   context_->TellHosts();
 }

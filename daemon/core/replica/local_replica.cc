@@ -32,6 +32,7 @@ LocalReplica::LocalReplica(const AttachRequested& request, ReplicaId replica, Ru
       agreement_(replica, run),
       exact_(replica, run, context, segment_bytes_),
       standstill_(run->config()),
+      standing_(replica, run, context, &standstill_),
       times_(DeriveTimes(run->config(), absl::ZeroDuration())) {
   page_.attach = attach_;
   if (request.weights_tag == 0) return;
@@ -88,14 +89,14 @@ void LocalReplica::CatchUp(Round round) {
   caught_up_ = round;
   plan_ = {round, RoundKind::kCatchUp, run_->ViewOf(Next(run_->newest_round())), {}};
   plan_.record.lineage = lineage_;
-  const RoundView& view = *plan_.view;
+  std::vector<uint32_t> all(plan_.view->size());
+  for (uint32_t rank = 0; rank < all.size(); ++rank) all[rank] = plan_.view->NumberOf(rank);
+  all = NewestOf(std::move(all));
   const std::vector<uint32_t> near = DonorsAtOwnSite();
-  for (uint32_t segment = 0; view.size() > 0 && segment < segment_bytes_.size(); ++segment) {
+  for (uint32_t segment = 0; !all.empty() && segment < segment_bytes_.size(); ++segment) {
     const uint64_t draw = Hash64({replica_.high, replica_.low, Value(round), segment});
     const bool stays = !near.empty() && !sink_->caught_up().HasFailed(segment);
-    plan_.partners.push_back({stays ? near[draw % near.size()]
-                                    : view.NumberOf(static_cast<uint32_t>(draw % view.size())),
-                              own_});
+    plan_.partners.push_back({stays ? near[draw % near.size()] : all[draw % all.size()], own_});
   }
   sink_->Begin(plan_, times_);
   UpdateTrainer();
@@ -190,7 +191,7 @@ bool LocalReplica::HasEnded(Round round) const {
 void LocalReplica::Publish(const Published& event) {
   const Round round = event.round;
   if (!Accepts(round)) return WarnIfFarAhead(round);
-  if (CutOffIfBehind(event.record) || !ComeTo(round)) return;
+  if (CutOffIfBehind(event.record) || CutOffIfOutdated(round) || !ComeTo(round)) return;
   if (counts_steps()) NoteStep(event);
   const absl::Time now = context_->now();
   if (has_published()) {
@@ -260,7 +261,9 @@ void LocalReplica::Meet(const MeetingRequested& meeting) {
   if (!meeting.first && TakesPart(state_)) exact_.Meet(meeting);
   if (!meeting.first || !Accepts(page_.next_round)) return;
   agreement_.Close();
-  exact_.Begin(meeting.way, page_.next_round);
+  agrees_from_ = page_.next_round;
+  standing_.BeginConsensus(meeting.step, meeting.way == ConsensusWay::kReceive);
+  exact_.Begin(meeting.way, agrees_from_);
 }
 
 void LocalReplica::PullAgain(const PullAgainRequested& request) {
@@ -282,6 +285,11 @@ void LocalReplica::EndMeetingIfDecided() {
   if (exact_.end().has_value()) statistics_.consensus_distance = 0;
   standstill_.WaitEnds(context_->now());
   UpdateTrainer();
+  if (decides && page_.agreed_at >= agrees_from_ && mixed_round() >= page_.agreed_at &&
+      !agreement_.gives_up()) {
+    standing_.Agreed();
+  }
+  if (decides) TellStanding();
   page_.meetings = meetings_;
   context_->Emit(page_);
 }
@@ -395,6 +403,8 @@ void LocalReplica::Leave() {
   // Without a deadline the leave ends all the same: claims expire, and stuck transfers are cut.
   if (!follows_progress_) leave_deadline_ = context_->now() + run_->config().round_deadline;
   // The open pulls go on meanwhile. Otherwise two that leave together would wait for each other.
+  // They prolong the claims of their round, so they must end if a source hangs.
+  if (started()) sink_->LimitWait();
   FinishLeaveWhenIdle();
 }
 

@@ -14,6 +14,7 @@
 #include "daemon/core/replica/replica_sink.h"
 #include "daemon/core/replica/replica_source.h"
 #include "daemon/core/replica/round_plan.h"
+#include "daemon/core/replica/standing.h"
 #include "daemon/core/replica/step_context.h"
 #include "daemon/core/run/agreement.h"
 #include "daemon/core/run/run.h"
@@ -143,14 +144,17 @@ class LocalReplica {
   bool has_published() const { return last_publish_ != absl::InfinitePast(); }
   bool CutOffIfBehind(const StepRecord& record);
   bool CutOffIfMissedSteps();
+  bool CutOffIfOutdated(Round round);
   void NoteStep(const Published& event);
   StepRecord Heard();
 
   // local_replica_page.cc
   void UpdateTrainer();
+  std::vector<uint32_t> NewestOf(std::vector<uint32_t> donors) const;
   std::vector<uint32_t> DonorsAtOwnSite() const;
   uint64_t ChooseDonor() const;
   void TellSites();
+  void TellStanding();
   void TellAgreement(UpdatePage* page) const;
   void TellShortfall();
   bool WorksForMeeting() const;
@@ -181,7 +185,9 @@ class LocalReplica {
   uint64_t meetings_ = 0;  // that the trainer has asked for
   Round caught_up_{};      // of a joining replica: names its last collect
   StandstillWatch standstill_;
-  DerivedTimes times_;  // by the rounds so far
+  Standing standing_;
+  Round agrees_from_{};  // the first round of the newest consensus
+  DerivedTimes times_;   // by the rounds so far
   bool warned_far_ahead_ = false;
   absl::Time last_publish_ = absl::InfinitePast();
   absl::Time moved_at_ = absl::InfinitePast();

@@ -36,7 +36,7 @@ void LocalReplica::UpdateTrainer() {
   page.next_round = couple ? std::max(Next(own), run_->newest_round()) : Next(own);
   if (exact_.next_round() != kNoRound) page.next_round = std::max(Next(own), exact_.next_round());
   page.newest_round = run_->newest_round();
-  page.view_replicas = run_->view().size();
+  page.view_replicas = run_->live_replicas();
   page.publish_wait = times_.publish_wait;
   page.collect_wait =
       kCollectSlack + (waits_for_all ? times_.round_deadline : times_.overlap_grace);
@@ -69,6 +69,35 @@ void LocalReplica::Invite(uint64_t ticket, uint64_t weights_ticket) {
   context_->Emit(page_);
 }
 
+void LocalReplica::TellStanding() {
+  if (!exact_.is_averaging()) standing_.Update(exact_.is_ready());
+  const ReplicaInfo* const waiter = standing_.FindWaiter();
+  const std::tuple now(standing_.is_outdated(), standing_.is_apart(),
+                       waiter != nullptr ? PackName(waiter->name) : PackedName{});
+  auto told = std::tie(page_.is_outdated, page_.is_apart, page_.waiter);
+  if (told == now) return;
+  told = now;
+  context_->Emit(page_);
+}
+
+// Leaves out the donors that wait or stand still while others train.
+std::vector<uint32_t> LocalReplica::NewestOf(std::vector<uint32_t> donors) const {
+  uint64_t newest = 0;
+  for (const auto& [replica, member] : run_->members()) {
+    const ReplicaInfo& info = member.info;
+    if (TakesPart(info.state) && info.record.lineage == lineage_ && !info.is_outdated &&
+        context_->IsReachable(member)) {
+      newest = std::max(newest, info.record.round);
+    }
+  }
+  std::erase_if(donors, [&](uint32_t number) {
+    const ReplicaInfo& info = run_->MemberAt(number).info;
+    return newest != 0 &&
+           (info.is_outdated || info.record.round + StandstillWatch::kRoundsMin < newest);
+  });
+  return donors;
+}
+
 // As numbers in the run's roster.
 std::vector<uint32_t> LocalReplica::DonorsAtOwnSite() const {
   const ReplicaInfo& own = run_->MemberAt(own_).info;
@@ -78,7 +107,7 @@ std::vector<uint32_t> LocalReplica::DonorsAtOwnSite() const {
   for (const auto& [replica, member] : run_->members()) {
     const ReplicaInfo& info = member.info;
     const bool holds = TakesPart(info.state) && info.record.lineage == lineage_ &&
-                       info.active_from <= Next(newest) &&
+                       !info.is_outdated && info.active_from <= Next(newest) &&
                        Value(info.published_round) + lag_max >= Value(newest);
     if (holds && ShareSite(info, own) && context_->HasPath(member)) donors.push_back(member.number);
   }
@@ -94,7 +123,9 @@ uint64_t LocalReplica::ChooseDonor() const {
   std::vector<uint64_t> holders;
   for (const auto& [replica, member] : run_->members()) {
     const bool holds = TakesPart(member.info.state) && member.info.record.lineage == lineage_;
-    if (holds && context_->IsReachable(member)) holders.push_back(replica.low);
+    if (holds && !member.info.is_outdated && context_->IsReachable(member)) {
+      holders.push_back(replica.low);
+    }
   }
   if (const std::vector<uint32_t> near = DonorsAtOwnSite(); !near.empty()) {
     holders.clear();

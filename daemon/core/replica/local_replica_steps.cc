@@ -20,6 +20,7 @@ void LocalReplica::KeepWeights(uint64_t lineage, uint64_t step) {
 }
 
 void LocalReplica::FollowLead() {
+  if (TakesPart(state_) && started() && !gone_) TellStanding();
   if (lineage_ == 0 || !started() || !IsLive(state_) || leaving_ || is_cut_off()) return;
   // Until it takes part, a replica that keeps its weights is no holder.
   if (page_.keeps_weights && state_ == ReplicaState::kJoining) return;
@@ -39,12 +40,31 @@ void LocalReplica::FollowLead() {
 
 bool LocalReplica::CutOffIfMissedSteps() {
   if (!standstill_.HasPaused(context_->now())) return false;
+  // If all wait in a consensus, that gives it their weights. They would not serve a join.
+  const auto waits = [this](const auto& entry) {
+    const Member& member = entry.second;
+    return !TakesPart(member.info.state) || !context_->IsReachable(member) ||
+           AwaitsTree(member.info);
+  };
+  if (standing_.is_outdated() &&
+      std::all_of(run_->members().begin(), run_->members().end(), waits)) {
+    return false;
+  }
   const uint64_t newest = context_->LeadOf(*run_).step;
   if (!standstill_.MissedSteps(newest)) return false;
   const ReplicaInfo& own = run_->MemberAt(own_).info;
   CutOff(absl::StrCat("replica ", own.name, " of run ", run_->run_id(), " stood still after step ",
                       own.record.step, " while the run went on to step ", newest,
                       ": it takes the others' weights over, and joins again"));
+  return true;
+}
+
+// The trainer has given up a consensus, and trains again.
+bool LocalReplica::CutOffIfOutdated(Round round) {
+  if (!page_.is_outdated || agreement_.Covers(round)) return false;
+  CutOff(absl::StrCat("replica ", run_->MemberAt(own_).info.name, " of run ", run_->run_id(),
+                      " has waited for a consensus while the others trained on: it takes their "
+                      "weights over, and joins again"));
   return true;
 }
 

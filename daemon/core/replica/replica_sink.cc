@@ -143,12 +143,20 @@ void ReplicaSink::Route(uint32_t row) {
     if (window_.Admit(row, pull.source)) Ask(row);
     return;
   }
-  while (pull.source != own_ && pull.hops < view_->size() &&
-         !context_->HasPath(run_->MemberAt(pull.source))) {
-    GoToNextSource(row, Outcome::kDead);
+  while (pull.source != own_ && pull.hops < view_->size()) {
+    const Member& source = run_->MemberAt(pull.source);
+    if (!context_->HasPath(source)) {
+      GoToNextSource(row, Outcome::kDead);
+    } else if (pull.hops > 0 && kind_ == RoundKind::kTraining && IsIdleIn(source.info, round_)) {
+      GoToNextSource(row, Outcome::kNone);  // the first source is asked, for its marks
+    } else {
+      if (window_.Admit(row, pull.source)) Ask(row);
+      return;
+    }
   }
-  if (pull.source == own_ || pull.hops >= view_->size()) return Fail(&pull, pull.first_failure);
-  if (window_.Admit(row, pull.source)) Ask(row);
+  if (pull.first_failure != Outcome::kNone) return Fail(&pull, pull.first_failure);
+  ++statistics_->pulls_needless;
+  SetState(&pull, PullState::kNone);
 }
 
 void ReplicaSink::AskQueued() {
@@ -295,6 +303,11 @@ void ReplicaSink::Answered(SegmentId segment, uint32_t buffer, const PullAnswer&
       ends(Outcome::kGone);
       break;
     case wire::Verdict::kSkipped:
+      // An idle source has published the round. Its marks tell of the consensus in which it waits.
+      if ((answer.record.round == Value(round_) || run_->config().mode == Mode::kAsync) &&
+          answer.record.lineage == record_.lineage && answer.record.IsInRange()) {
+        heard_.Raise(answer.record);
+      }
       ends(Outcome::kSkipped);
       break;
     case wire::Verdict::kBusy:
@@ -347,11 +360,13 @@ void ReplicaSink::Ended(SegmentId segment, uint32_t buffer, PullEnd end) {
 // The pull's source does not send the segment.
 void ReplicaSink::Refused(uint32_t row, Outcome verdict) {
   SegmentPull& pull = pulls_[row];
-  ++statistics_->sources[pull.source].failed;
+  const bool is_idle = verdict == Outcome::kSkipped && kind_ == RoundKind::kTraining &&
+                       IsIdleIn(run_->MemberAt(pull.source).info, round_);
+  statistics_->sources[pull.source].failed += is_idle ? 0 : 1;
   if (kind_ == RoundKind::kExact) return FailOrRepeat(row, verdict);
   if (verdict == Outcome::kGone || verdict == Outcome::kBusy) return Fail(&pull, verdict);
   SetState(&pull, PullState::kDue);
-  GoToNextSource(row, verdict);
+  GoToNextSource(row, is_idle ? Outcome::kNone : verdict);
   Route(row);
 }
 

@@ -49,6 +49,8 @@ class ReplicaSink {
   // at the deadline. With `may_defer`, in overlap and async, a round whose pulls still run goes on
   // instead: TakeDeferral is true then, once, and the trainer collects again after its next step.
   void Collect(Round round, bool may_defer);
+  // Nobody will collect the round. Its pulls end as if the trainer waited for them from now on.
+  void LimitWait() { collected_at_ = std::min(collected_at_, context_->now()); }
   bool TakeDeferral() { return std::exchange(has_deferral_, false); }
   // What a collect has brought; once for each round. Its rows live until the next round begins.
   std::optional<Deliver> TakeDelivery();

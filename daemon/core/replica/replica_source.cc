@@ -40,6 +40,7 @@ void ReplicaSource::Publish(SlotId slot, const RoundPlan& plan, uint32_t own) {
   for (const Partners& row : plan.partners) statistics_->segments_published += row.source != own;
   const bool claimed = run_->config().mode == Mode::kLockstep && claims_.Open(slot, plan, own);
   records_[Value(slot)] = plan.record;
+  is_idle_[Value(slot)] = plan.is_idle;
   newest_slot_ = slot;
   snapshots_.Publish(slot, plan.round, claimed, run_->roster_size());
   snapshots_.AllowStale(plan.kind == RoundKind::kTraining);
@@ -135,6 +136,10 @@ bool ReplicaSource::Serve(const PullRequest& request, uint32_t reader) {
   const StepRecord& record = records_[Value(choice.slot)];
   if (choice.verdict == wire::Verdict::kData && record.lineage != request.record.lineage) {
     choice.verdict = wire::Verdict::kDead;  // one of the two is about to join the other
+  } else if (choice.verdict == wire::Verdict::kData && is_idle_[Value(choice.slot)] &&
+             !CatchesUp(request)) {
+    Answer(request, wire::Verdict::kSkipped, &record);
+    return true;
   } else if (choice.verdict == wire::Verdict::kData && !transfers_.HasRoom(request.peer)) {
     choice.verdict = wire::Verdict::kBusy;
   }
@@ -222,11 +227,12 @@ void ReplicaSource::Refuse(const PullRequest& request, RequestRefusal reason,
   Answer(request, verdict);
 }
 
-void ReplicaSource::Answer(const PullRequest& request, wire::Verdict verdict) {
+void ReplicaSource::Answer(const PullRequest& request, wire::Verdict verdict,
+                           const StepRecord* record) {
   PullAnswer answer = AnswerTo(request, verdict);
   answer.round = published_round();
   answer.newest_round = run_->newest_round();
-  answer.record = records_[Value(newest_slot_)];
+  answer.record = record != nullptr ? *record : records_[Value(newest_slot_)];
   context_->Emit(AnswerPull{answer});
 }
 

@@ -74,7 +74,9 @@ class ReplicaSource {
   void Wait(const PullRequest& request);
   void ServeWaiting();
   void EndRead(const Transfer& transfer);
-  void Answer(const PullRequest& request, wire::Verdict verdict);
+  // `record`: null means the newest one.
+  void Answer(const PullRequest& request, wire::Verdict verdict,
+              const StepRecord* record = nullptr);
   void Refuse(const PullRequest& request, RequestRefusal reason, wire::Verdict verdict);
   void LogSkip(Round round);
 
@@ -87,6 +89,7 @@ class ReplicaSource {
 
   PublishedSnapshots snapshots_;
   std::array<StepRecord, control_page::kSlotsMax> records_;  // by slot
+  std::array<bool, control_page::kSlotsMax> is_idle_ = {};   // by slot, as in RoundPlan
   SlotId newest_slot_{};
   Claims claims_;
   WaitingRequests waiting_;

@@ -33,7 +33,15 @@ struct RoundPlan {
   double alpha = 0;  // the mixing weight of each pull
   StepRecord record = {};
   TreeDelivery tree = {};  // without the repeats
+  // The replica neither trains nor pulls, so its snapshot would hold back the readers that train.
+  // They get only the record, and pass over the replica.
+  bool is_idle = false;
 };
+
+// Whether the replica waits in a consensus, as far as this node knows, while others train `round`.
+inline bool IsIdleIn(const ReplicaInfo& info, Round round) {
+  return AwaitsTree(info) && info.ready_from <= round;
+}
 
 struct MixSummary {
   // In an agreement: the estimate of the consensus distance, when a DistanceSweep has just ended.

@@ -83,7 +83,9 @@ bool Agreement::Mixed(Round round, std::optional<double> distance) {
   if (!announced) own.consensus_distance = estimate_;
   const bool measured = pace_ != absl::InfiniteDuration();
   if (announced || !(measured || alone || gives_up())) return false;
-  own.stops_after = alone ? round : run_->AnnouncedRound(measured ? pace_ : absl::ZeroDuration());
+  const bool is_unread = alone || (gives_up() && own.is_outdated);
+  own.stops_after =
+      is_unread ? round : run_->AnnouncedRound(measured ? pace_ : absl::ZeroDuration());
   return true;
 }
 

@@ -86,7 +86,8 @@ class Halving {
 
 // The choices within a group depend on no other group. So only the groups of `own` are followed.
 std::vector<TreeRound> PlanExactTree(absl::Span<const uint64_t> sites,
-                                     absl::Span<const uint64_t> segment_bytes, uint32_t own) {
+                                     absl::Span<const uint64_t> segment_bytes, uint32_t own,
+                                     absl::Span<const uint32_t> receivers) {
   const std::vector<uint32_t> row =
       SortedIndexes(sites.size(), [&](uint32_t a, uint32_t b) { return sites[a] < sites[b]; });
   const std::vector<uint32_t> largest_first =
@@ -96,6 +97,13 @@ std::vector<TreeRound> PlanExactTree(absl::Span<const uint64_t> sites,
   std::vector<uint64_t> site_of_place(sites.begin(), sites.end());
   std::sort(site_of_place.begin(), site_of_place.end());
   Halving halving(std::move(site_of_place));
+  const auto givers = [&](Halving::Group part) {
+    return static_cast<double>(
+        std::count_if(row.begin() + part.begin, row.begin() + part.end, [&](uint32_t replica) {
+          return receivers.size() == row.size() ||
+                 !std::binary_search(receivers.begin(), receivers.end(), replica);
+        }));
+  };
 
   Halving::Group group{0, static_cast<uint32_t>(row.size())};
   const uint32_t height = halving.Height(group);
@@ -111,12 +119,13 @@ std::vector<TreeRound> PlanExactTree(absl::Span<const uint64_t> sites,
     if (!near.Contains(place)) std::swap(near, far);
     TreeRound& up = rounds[height - 1 - group.depth];
     TreeRound& down = rounds[height + group.depth];
-    up.alpha = static_cast<double>(far.size()) / group.size();
+    up.alpha = givers(far) / std::max(givers(group), 1.0);
+    up.copies = up.alpha == 1;
     for (uint32_t segment : largest_first) {
       const uint32_t holder = holders[segment];
       const bool is_near = near.Contains(holder);
       const uint32_t other = halving.ChooseHolder(is_near ? far : near, segment_bytes[segment]);
-      if (holder == place) up.sources[segment] = row[other];
+      if (holder == place && up.alpha != 0) up.sources[segment] = row[other];
       if (other == place) down.sources[segment] = row[holder];
       if (!is_near) holders[segment] = other;
     }

@@ -21,13 +21,15 @@ namespace weightmesh {
 struct TreeRound {
   std::vector<uint32_t> sources;  // by segment; the replica itself means nobody
   double alpha = 0;               // the mixing weight of each pull
-  bool copies = false;            // on the way down; alpha is 1
+  bool copies = false;            // alpha is 1, as on the way down
 };
 
 // The rounds of the replica `own`. Replicas are indexes into `sites`, and those with equal values
 // share a site. All replicas get the same number of rounds. With at least 18 equal segments no
-// replica sends more than 2.2 models. REQUIRES: own < sites.size().
+// replica sends more than 2.2 models. The replicas in `receivers` get the mean of the others, if
+// there are any. REQUIRES: own < sites.size(); `receivers` is sorted.
 std::vector<TreeRound> PlanExactTree(absl::Span<const uint64_t> sites,
-                                     absl::Span<const uint64_t> segment_bytes, uint32_t own);
+                                     absl::Span<const uint64_t> segment_bytes, uint32_t own,
+                                     absl::Span<const uint32_t> receivers = {});
 
 }  // namespace weightmesh

@@ -28,7 +28,11 @@ uint32_t SourceAmong(const std::vector<uint32_t>& holders, const std::vector<uin
   return relay == own ? holders[(segment / takers.size() + own) % holders.size()] : relay;
 }
 
-bool Precedes(const ReplicaInfo& a, const ReplicaInfo& b) {
+// A checkpoint of the run itself goes before one of another run, if all daemons know of that.
+bool Precedes(const ReplicaInfo& a, const ReplicaInfo& b, bool knows_foreign) {
+  if (knows_foreign && a.is_foreign != b.is_foreign && a.first_step != 0 && b.first_step != 0) {
+    return b.is_foreign;
+  }
   return a.first_step != b.first_step ? a.first_step > b.first_step : a.name < b.name;
 }
 
@@ -42,6 +46,12 @@ uint64_t FirstStepOf(const Run& run, uint64_t tag) {
   return step;
 }
 
+bool AreForeign(const Run& run, uint64_t tag) {
+  return std::any_of(run.members().begin(), run.members().end(), [tag](const auto& entry) {
+    return entry.second.info.weights_tag == tag && entry.second.info.is_foreign;
+  });
+}
+
 FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
   using Verdict = FirstWeights::Verdict;
   std::vector<const Member*> present;
@@ -50,17 +60,20 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
   const Member* first_of_all = &own;  // the lost ones included
   bool all_equal = true;
   bool others_train = false;
+  const bool knows_foreign =
+      std::all_of(run.members().begin(), run.members().end(),
+                  [](const auto& entry) { return entry.second.info.knows_tree; });
   for (const auto& [replica, member] : run.members()) {
     const ReplicaInfo& info = member.info;
     if (!IsLive(info.state) || info.state == ReplicaState::kJoining) continue;
     const bool is_equal = info.weights_tag == own.info.weights_tag;
     all_equal &= is_equal;
-    if (Precedes(info, first_of_all->info)) first_of_all = &member;
+    if (Precedes(info, first_of_all->info, knows_foreign)) first_of_all = &member;
     if (member.host_gone || member.node.IsZero()) {
       ++lost;
     } else if (info.copies) {
       present.push_back(&member);
-      if (Precedes(info, winner->info)) winner = &member;
+      if (Precedes(info, winner->info, knows_foreign)) winner = &member;
     } else if (is_equal) {
       return {Verdict::kEqual, info.weights_tag, {}, {}};
     } else {

@@ -32,6 +32,8 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own);
 
 // The highest step that a founder gives to the initial weights `tag`.
 uint64_t FirstStepOf(const Run& run, uint64_t tag);
+// Whether a founder has brought them from another run.
+bool AreForeign(const Run& run, uint64_t tag);
 
 // From whom the taker `own` pulls each segment in its `pass` (from 0). In the first pass one taker
 // pulls a segment from a holder, and all others from that taker. So no link carries more than one

@@ -23,7 +23,11 @@ Lead FindLead(const Run& run, IsReachableMember is_reachable) {
     if (is_ahead && Holds(member, is_reachable)) lead = {record.lineage, record.step, 0};
   }
   for (const auto& [replica, member] : run.members()) {
-    if (member.info.record.lineage == lead.lineage && Holds(member, is_reachable)) ++lead.holders;
+    if (member.info.record.lineage != lead.lineage || !Holds(member, is_reachable)) continue;
+    ++lead.holders;
+    if (const auto report = run.reports().find(member.node); report != run.reports().end()) {
+      lead.reported_holders = std::max(lead.reported_holders, report->second.holders);
+    }
   }
   return lead;
 }
@@ -45,8 +49,9 @@ uint64_t NewLineage(uint64_t first, uint64_t second) {
 }
 
 bool Outranks(const Newcomer& newcomer, const Lead& lead) {
-  const bool others_went_on =
-      newcomer.lineage == lead.lineage && lead.holders >= 2 && lead.step >= newcomer.shared_step;
+  const bool others_went_on = newcomer.lineage == lead.lineage &&
+                              std::max(lead.holders, lead.reported_holders) >= 2 &&
+                              lead.step >= newcomer.shared_step;
   return newcomer.step > lead.step && !others_went_on;
 }
 

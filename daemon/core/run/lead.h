@@ -16,6 +16,8 @@ struct Lead {
   uint64_t lineage = 0;  // 0: there is no holder
   uint64_t step = 0;     // the highest one
   uint32_t holders = 0;  // of that lineage
+  // The most that the daemon of one of them counts. A daemon that has just started knows fewer.
+  uint32_t reported_holders = 0;
 };
 
 using IsReachableMember = absl::FunctionRef<bool(const Member&)>;
@@ -31,7 +33,7 @@ uint64_t NewLineage(uint64_t first, uint64_t second);
 
 // The weights with which a trainer comes to a run that has started.
 struct Newcomer {
-  uint64_t step = 0;
+  uint64_t step = 0;         // without those that a checkpoint has brought from outside the run
   uint64_t lineage = 0;      // in which it has last mixed
   uint64_t shared_step = 0;  // its step at that time
 };

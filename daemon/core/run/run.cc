@@ -8,6 +8,7 @@
 
 #include "daemon/core/base/check.h"
 #include "daemon/core/base/hash.h"
+#include "daemon/core/run/quorum.h"
 #include "daemon/core/run/sites.h"
 
 namespace weightmesh {
@@ -157,10 +158,11 @@ void Run::Hear(NodeId node, ReplicaId replica, const StepRecord& record) {
   if (record.round > member->info.record.round) member->info.record = record;
 }
 
-void Run::SetHostGone(NodeId node, bool gone) {
+void Run::SetHostGone(absl::Time now, NodeId node, bool gone) {
   for (auto& [replica, member] : members_) {
     if (member.node != node || member.host_gone == gone) continue;
     member.host_gone = gone;
+    member.gone_at = now;
     views_.clear();
   }
 }
@@ -175,19 +177,19 @@ std::optional<uint32_t> Run::NumberOf(ReplicaId replica) const {
 // schedule without that replica. So it does not matter when each node hears of a death. With the
 // other schedules, two nodes that leave out different replicas would disagree about their partners.
 // There a dead replica stays in the view, and pulls are redirected around it.
-bool Run::TakesPart(const Member& member, Round round) const {
+bool Run::TakesPart(const Member& member, Round round, bool keeps_the_dead) {
   const ReplicaInfo& info = member.info;
   const bool ends = info.left_at != kNoRound;
   const bool begins =
       info.state != ReplicaState::kJoining && (!ends || info.active_from < info.left_at);
   if (!begins || round < info.active_from) return false;
-  if (KeepsTheDead()) return true;
+  if (keeps_the_dead) return true;
   return ends ? round < info.left_at : IsLive(info.state) && !member.host_gone;
 }
 
-std::shared_ptr<const RoundView> Run::ViewOf(Round round) const {
+const Run::KnownView& Run::Known(Round round) const {
   for (const KnownView& known : views_) {
-    if (round >= known.first && round < known.end) return known.view;
+    if (round >= known.first && round < known.end) return known;
   }
   KnownView known{kNoRound, Next(kRoundMax), nullptr};
   std::vector<ReplicaId> replicas;
@@ -197,7 +199,8 @@ std::shared_ptr<const RoundView> Run::ViewOf(Round round) const {
       if (bound <= round) known.first = std::max(known.first, bound);
       if (bound > round) known.end = std::min(known.end, bound);
     }
-    if (!TakesPart(member, round)) continue;
+    if (!TakesPart(member, round, KeepsTheDead())) continue;
+    known.live_replicas += TakesPart(member, round, /*keeps_the_dead=*/false) ? 1 : 0;
     replicas.push_back(replica);
     numbers.push_back(member.number);
   }
@@ -205,8 +208,8 @@ std::shared_ptr<const RoundView> Run::ViewOf(Round round) const {
   known.view =
       std::make_shared<const RoundView>(std::move(view), std::move(numbers), roster_.size());
   if (views_.size() >= kViewsKept) views_.erase(views_.begin());
-  views_.push_back(known);
-  return known.view;
+  known.has_quorum = HasQuorum(*this);
+  return views_.emplace_back(std::move(known));
 }
 
 Partners Run::PartnersOf(const RoundView& view, Round round, SegmentId segment, uint32_t number,

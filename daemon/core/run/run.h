@@ -45,6 +45,7 @@ struct Member {
   uint32_t number = 0;  // in the run's roster; valid once the run has started
   // That process is dead, or has left the mesh, as the failure detector has found out.
   bool host_gone = false;
+  absl::Time gone_at = absl::InfinitePast();  // with host_gone: when this node has found that out
 };
 
 // The last report about the run by another daemon that hosts a replica of it.
@@ -53,6 +54,7 @@ struct RunReport {
   bool ended = false;
   uint64_t waiting_digest = 0;
   uint64_t view_digest = 0;
+  uint32_t holders = 0;
 };
 
 // The view of some rounds. It translates ranks into numbers of the run's roster, and back. It never
@@ -114,7 +116,7 @@ class Run {
   // nodes must know of the same dead replicas.
   bool KeepsTheDead() const { return config().schedule != ScheduleKind::kHashCycle; }
   // Sets Member::host_gone of all members on `node`.
-  void SetHostGone(NodeId node, bool gone);
+  void SetHostGone(absl::Time now, NodeId node, bool gone);
 
   // The replicas that wait for the start, and a hash by which daemons compare these sets.
   std::vector<ReplicaId> Waiting() const;
@@ -141,9 +143,13 @@ class Run {
 
   // The replicas that take part in `round`, as far as this node knows now, with their sites if the
   // schedule follows them (core/run/sites.h). REQUIRES: started.
-  std::shared_ptr<const RoundView> ViewOf(Round round) const;
+  std::shared_ptr<const RoundView> ViewOf(Round round) const { return Known(round).view; }
   // The view of the next round.
   const View& view() const { return ViewOf(Next(newest_round_))->view(); }
+  // The replicas of that view, without the dead that the schedule keeps.
+  uint32_t live_replicas() const { return Known(Next(newest_round_)).live_replicas; }
+  // HasQuorum of core/run/quorum.h, as of the last change of a member. REQUIRES: started.
+  bool has_quorum() const { return Known(Next(newest_round_)).has_quorum; }
   // From how many peers each replica of `view` pulls a segment; at least 1.
   uint32_t PeersIn(const RoundView& view) const {
     return std::min(config().peers, schedule_->PeersMax(view.size()));
@@ -226,8 +232,11 @@ class Run {
     Round first{};
     Round end{};
     std::shared_ptr<const RoundView> view;
+    uint32_t live_replicas = 0;
+    bool has_quorum = true;
   };
-  bool TakesPart(const Member& member, Round round) const;
+  const KnownView& Known(Round round) const;
+  static bool TakesPart(const Member& member, Round round, bool keeps_the_dead);
   mutable std::vector<KnownView> views_;
   std::unique_ptr<Schedule> schedule_;
   absl::Time begun_at_ = absl::InfiniteFuture();  // the earliest start that any daemon has reported

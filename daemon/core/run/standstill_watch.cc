@@ -3,6 +3,8 @@
 
 #include <algorithm>
 
+#include "proto/step_record.h"
+
 namespace weightmesh {
 namespace {
 
@@ -69,8 +71,12 @@ void StandstillWatch::StepPublished(uint64_t own, uint64_t newest) {
 
 bool StandstillWatch::MissedSteps(uint64_t newest) const {
   if (!own_step_.has_value() || newest <= newest_step_) return false;
-  const uint64_t stride = std::max<uint64_t>(1, run_strides_.Median());
-  return (newest - newest_step_) / stride >= RoundsOfStandstill();
+  return newest - newest_step_ >= StepsOfStandstill();
+}
+
+uint64_t StandstillWatch::StepsOfStandstill() const {
+  const uint64_t rounds = RoundsOfStandstill();
+  return rounds * std::clamp<uint64_t>(run_strides_.Median(), 1, kStepMax / rounds);
 }
 
 bool StandstillWatch::BeginsTooLate(absl::Duration time, uint64_t stride, uint64_t own,

@@ -13,6 +13,7 @@
 // but at least two turns of each fragment. The rounds of a consensus are no steps.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <optional>
 
@@ -45,6 +46,8 @@ class StandstillWatch {
   void RoundPublished(absl::Time now, Round round);
   // It has published its step `own`, and has heard of step `newest` of the run.
   void StepPublished(uint64_t own, uint64_t newest);
+  // Its weights hold the run's training up to `step`, although it has not published that.
+  void StepReached(uint64_t step) { newest_step_ = std::max(newest_step_, step); }
   // The replica's daemon stood still for `time`, as its timer or the clocks of other daemons show.
   void DaemonStoodStill(absl::Time now, absl::Duration time);
 
@@ -53,6 +56,7 @@ class StandstillWatch {
   // The same in steps. Only a replica that HasPaused can have missed any.
   bool HasPaused(absl::Time now) const { return now - pause_ended_at_ <= kNewsTimeMax; }
   bool MissedSteps(uint64_t newest) const;
+  uint64_t StepsOfStandstill() const;
   // The same for a replica's first publish, at step `own`: it has taken `stride` steps in `time`.
   bool BeginsTooLate(absl::Duration time, uint64_t stride, uint64_t own, uint64_t newest) const;
 

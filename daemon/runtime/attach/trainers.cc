@@ -160,23 +160,32 @@ absl::Status Trainers::MakePort(AttachId id) {
 
 void Trainers::OnBlob(AttachId id, std::string blob) {
   const auto model = models_.find(id);
-  if (model != models_.end()) model->second.blob = std::move(blob);
+  if (model == models_.end()) return;
+  model->second.blob = std::move(blob);
+  model->second.blob_number = ++blobs_set_;
+}
+
+// A trainer that pauses or waits has the state of an old step.
+std::string Trainers::NewestBlob(const std::string& run_id, std::optional<AttachId> asker) const {
+  const Model* newest = nullptr;
+  for (const auto& [id, model] : models_) {
+    if (model.run_id != run_id || model.blob.empty() || id == asker) continue;
+    const auto port = ports_.find(id);
+    if (port != ports_.end() && port->second->arena().page()->is_outdated.load() != 0) continue;
+    if (newest == nullptr || model.blob_number > newest->blob_number) newest = &model;
+  }
+  return newest != nullptr ? newest->blob : "";
 }
 
 absl::StatusOr<std::string> Trainers::BlobFor(const std::string& run_id) const {
-  for (const auto& [id, model] : models_) {
-    if (model.run_id == run_id && !model.blob.empty()) return model.blob;
-  }
+  if (std::string blob = NewestBlob(run_id, std::nullopt); !blob.empty()) return blob;
   return absl::NotFoundError(absl::StrCat("no trainer of run '", run_id, "' here has set a blob"));
 }
 
 void Trainers::OnBlobRequest(AttachId id) {
   const auto model = models_.find(id);
   if (model == models_.end()) return;
-  std::string here;
-  for (const auto& [other_id, other] : models_) {
-    if (here.empty() && other_id != id && other.run_id == model->second.run_id) here = other.blob;
-  }
+  const std::string here = NewestBlob(model->second.run_id, id);
   // A trainer that has a blob wants to check it. Trainers of one machine often pause or restart
   // together, so the blob of another machine is worth more then.
   if (!here.empty() && model->second.blob.empty()) return AnswerBlobRequest(id, here);

@@ -4,6 +4,7 @@
 #include <functional>
 #include <map>
 #include <memory>
+#include <optional>
 #include <set>
 #include <string>
 #include <utility>
@@ -102,6 +103,8 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   // "; tensor 3 is …". Empty if no such trainer is attached here.
   std::string SchemaDifference(AttachId id) const;
   void RefuseAfterComparing(RefuseAttach action);
+  // Of the trainers of the run but `asker`; empty if there is none.
+  std::string NewestBlob(const std::string& run_id, std::optional<AttachId> asker) const;
   void AnswerBlobRequest(AttachId id, const std::string& blob);
   void OnDoorbell(AttachId id);
   void DropPort(AttachId id);
@@ -119,11 +122,13 @@ class Trainers final : public AttachHandler, public SlotKeeper {
     std::string run_id;
     Schema schema;
     ArenaSpec arena;
-    Device* device;         // for the snapshots
-    std::string why_there;  // WhySnapshotsLieThere
-    std::string blob;       // for joining replicas
-    size_t blobs_owed = 0;  // requests for a blob that wait for the answer of other daemons
+    Device* device;            // for the snapshots
+    std::string why_there;     // WhySnapshotsLieThere
+    std::string blob;          // for joining replicas
+    size_t blobs_owed = 0;     // requests for a blob that wait for the answer of other daemons
+    uint64_t blob_number = 0;  // blobs_set_ at the time
   };
+  uint64_t blobs_set_ = 0;
   std::map<AttachId, Model> models_;  // of all attached trainers
   // Exists from AdmitReplica to ArenaReady.
   struct Admission {

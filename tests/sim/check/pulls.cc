@@ -63,7 +63,8 @@ void PullsEndOnce::Free(uint32_t node, AttachId attach) {
 std::string CheckOutcomes(const ReplicaStatistics& counted, const OutcomeCounts& seen, bool left) {
   const uint64_t outcomes =
       std::accumulate(counted.pulls.begin(), counted.pulls.end(), uint64_t{0});
-  const uint64_t pulls = counted.segments_published;  // both are 0 for a replica without others
+  // Both are 0 for a replica without others.
+  const uint64_t pulls = counted.segments_published - counted.pulls_needless;
   if (outcomes != pulls) return absl::StrCat(pulls, " pulls and ", outcomes, " outcomes");
   // Pulls of rounds that it did not mix are LATE or CANCELLED, or had failed before.
   for (size_t k = 0; left && k < seen.size(); ++k) {

@@ -75,6 +75,7 @@ void StepTrainer::Enter() {
   request.start_timeout = absl::Minutes(10);
   request.joins = joins_ = joins_ || has_entered_;
   request.step = model_.step;
+  request.outside_steps = has_entered_ ? 0 : model_.outside_steps;
   request.lineage = has_entered_ ? returning.lineage : 0;
   request.shared_step = returning.shared_step;
   if (!joins_) {

@@ -16,8 +16,9 @@ namespace weightmesh::sim {
 // The model has two segments.
 struct StepModel {
   uint64_t step = 0;
-  double origin = 0;    // its initial value, which no training changes
-  double training = 0;  // each step adds 1
+  double origin = 0;           // its initial value, which no training changes
+  double training = 0;         // each step adds 1
+  uint64_t outside_steps = 0;  // of a checkpoint
 };
 
 class StepTrainer final : public AttachedTrainer {
@@ -40,6 +41,7 @@ class StepTrainer final : public AttachedTrainer {
   // 0 while it is in no run.
   uint64_t lineage() const { return arena_ == nullptr ? 0 : arena_->page.heard.lineage; }
   uint32_t replicas() const { return arena_ == nullptr ? 0 : arena_->page.view_replicas; }
+  bool is_apart() const { return arena_ == nullptr || arena_->page.is_apart; }
 
   // AttachedTrainer.
   absl::Duration OnAdmitted(std::shared_ptr<SimArena> arena) override;

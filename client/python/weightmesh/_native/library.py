@@ -107,6 +107,7 @@ class Options(Sized):
         ("prepare_join", PREPARE_JOIN),
         ("fragments", c_uint64),
         ("touch", TOUCH),
+        ("outside_steps shared_replicas", c_uint64),
     )
 
 
@@ -143,7 +144,7 @@ class Totals(Sized):
         ("pulls", c_uint64 * OUTCOMES_MAX),
         ("replicas last_round step heard_step", c_uint64),
         ("marks", c_uint64 * MARKS),
-        ("id invitation lineage shared_step is_awaited", c_uint64),
+        ("id invitation lineage shared_step is_awaited is_apart shared_replicas", c_uint64),
     )
 
 
@@ -165,7 +166,7 @@ class Agreement(Sized):
         ("rounds last_round replicas", c_uint64),
         ("consensus_distance", c_double),
         ("rejoined reserved", c_uint32),
-        ("healed joined", c_uint64),
+        ("healed joined is_partial", c_uint64),
     )
 
 

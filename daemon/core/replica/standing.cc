@@ -1,0 +1,60 @@
+// Compares the step that a replica has heard with those that the others have reached.
+#include "daemon/core/replica/standing.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+
+namespace weightmesh {
+
+void Standing::BeginConsensus(uint64_t step, bool is_outdated) {
+  knows_step_ = step != 0;
+  standstill_->StepReached(step);
+  own().is_outdated |= is_outdated;
+}
+
+void Standing::Agreed() {
+  if (std::exchange(own().is_outdated, false))
+    standstill_->StepReached(context_->LeadOf(*run_).step);
+}
+
+void Standing::Update(bool waits) {
+  ReplicaInfo& info = own();
+  if (info.record.lineage == 0 || run_->config().is_transfer) return;
+  uint64_t of_present = 0;
+  uint64_t of_gone = 0;
+  for (const auto& [replica, member] : run_->members()) {
+    if (member.info.record.lineage != info.record.lineage) continue;
+    uint64_t& newest = TakesPart(member.info.state) && !member.host_gone ? of_present : of_gone;
+    newest = std::max(newest, member.info.record.step);
+  }
+  const bool is_behind = standstill_->MissedSteps(of_present);
+  if (!is_behind && standstill_->MissedSteps(of_gone)) missed_step_ = of_gone;
+  // Those that are gone may have taken some steps after their last publish.
+  if (of_present >= missed_step_ + standstill_->StepsOfStandstill()) missed_step_ = 0;
+
+  const bool is_outdated = is_behind && (info.is_outdated || (waits && knows_step_));
+  if (std::exchange(info.is_outdated, is_outdated) == is_outdated) return;
+  context_->TellHosts();
+  if (!is_outdated) return;
+  context_->Emit(Log{LogLevel::kInfo,
+                     absl::StrCat("replica ", info.name, " of run ", run_->run_id(),
+                                  " waits in a consensus, and others have trained on to step ",
+                                  of_present, ": it will get their weights")});
+}
+
+bool Standing::is_apart() const {
+  return !run_->config().is_transfer && (is_outdated() || missed_step_ != 0 || !run_->has_quorum());
+}
+
+const ReplicaInfo* Standing::FindWaiter() const {
+  for (const auto& [replica, member] : run_->members()) {
+    const ReplicaInfo& info = member.info;
+    const bool waits = info.is_outdated && AwaitsTree(info) && TakesPart(info.state);
+    if (waits && !member.host_gone && replica != replica_) return &info;
+  }
+  return nullptr;
+}
+
+}  // namespace weightmesh

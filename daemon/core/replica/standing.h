@@ -1,0 +1,50 @@
+// Standing: whether a local replica's weights still hold the training of its run. Core thread.
+//
+// The weights are *outdated* if the replica waits in a consensus, and others have trained on for as
+// long as a standstill lasts (core/run/standstill_watch.h). Outdated weights enter no mean and go
+// to no joiner. The state ends with a consensus that succeeds, with a join, or when no replica has
+// newer weights any more.
+//
+// The replica is *apart* from its run while its weights are outdated, while its node has no quorum
+// (core/run/quorum.h), and if it has missed the training of replicas that are gone. That last cause
+// ends when the remaining replicas have trained further than those had.
+#pragma once
+
+#include <cstdint>
+
+#include "daemon/core/replica/step_context.h"
+#include "daemon/core/run/run.h"
+#include "daemon/core/run/standstill_watch.h"
+
+namespace weightmesh {
+
+class Standing {
+ public:
+  // The pointers must outlive this. All methods require that `replica` is a member of the run.
+  Standing(ReplicaId replica, Run* run, StepContext* context, StandstillWatch* standstill)
+      : replica_(replica), run_(run), context_(context), standstill_(standstill) {}
+
+  // The trainer begins a consensus. `step` is 0 if its library is too old to tell it.
+  void BeginConsensus(uint64_t step, bool is_outdated);
+  // A consensus has given the replica the common weights.
+  void Agreed();
+  // Looks at the steps of the others. `waits`: for replicas that have not begun the consensus.
+  void Update(bool waits);
+
+  bool is_outdated() const { return own().is_outdated; }
+  bool is_apart() const;
+  // Another replica that waits in a consensus with outdated weights; null if there is none.
+  const ReplicaInfo* FindWaiter() const;
+
+ private:
+  ReplicaInfo& own() const { return run_->Find(replica_)->info; }
+
+  const ReplicaId replica_;
+  Run* const run_;
+  StepContext* const context_;
+  StandstillWatch* const standstill_;
+  bool knows_step_ = false;   // of the present consensus
+  uint64_t missed_step_ = 0;  // that replicas which are gone have reached without this one; 0: none
+};
+
+}  // namespace weightmesh
