@@ -91,5 +91,9 @@ class SecondRelease(FirstRelease):
     release = RELEASES / "860a97f"
 
 
+class ThirdRelease(FirstRelease):
+    release = RELEASES / "6522e8a5"
+
+
 if __name__ == "__main__":
     unittest.main()
