@@ -2,13 +2,13 @@
 weightmesh_python_tests(QUICK curves folder launched_example library)
 weightmesh_python_tests(
   QUICK checkpoint_file counting course exact_mean launcher launcher_words local_steps mesh outer_step own_checkpoint progress recorded restart
-        same_data streaming transfer trees
+        same_data streaming transfer trees whose_model
   CI launched_slow_link launcher_job launcher_supervisor sites slow_link
   ALL huge_state sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
   CI chaos checkpoint_module encoding examples group launcher_torchrun master_weights module order outer_step_torch outside pitfalls
-     readme replaced_weights resume_model resume_state several_models sickness streaming_torch training whole_state
+     readme replaced_weights resume_model resume_state several_models sickness streaming_torch training undoing whole_state
   ALL chaos_accuracy
   NEEDS module:numpy module:torch)
 # FSDP2

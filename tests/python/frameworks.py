@@ -9,6 +9,8 @@ import torch
 from groups import GroupsTest
 from meshes import PATIENT, SECONDS_MAX, on_each_wait
 
+from weightmesh._standing import ModelVersion
+
 torch.set_num_threads(1)
 FORK = multiprocessing.get_context("fork")
 
@@ -65,6 +67,9 @@ class ScriptedMesh:
 
     def request_stop(self):
         self.should_stop = True
+
+    def version(self):
+        return ModelVersion(self.run_id, self.steps, self.steps)
 
     def record(self):
         return {"step": self.steps}

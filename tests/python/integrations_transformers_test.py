@@ -344,6 +344,23 @@ class Transformers(FrameworkTest):
             self.assertAlmostEqual(each.steps[35][1], 0.05 * 5 / 40)
         self.assert_one_model([each.weights for each in found])
 
+    @needs_hooks
+    def test_a_joiner_with_another_runs_checkpoint_is_refused(self):
+        alone = {"run_id": "last week", "replicas_min": 1}
+        (old,) = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, alone), 1)
+        starts, latecomer = [None, None, old.folder / "checkpoint-30"], Latecomer(after=3)
+
+        def work(k):
+            try:
+                return list(self.fit(BY_EPOCH, k, latecomer=latecomer, resume=starts[k]).steps)
+            except RuntimeError as error:
+                latecomer.after_start(k)
+                return str(error)
+
+        *founders, joiner = self.run_replicas(work, 3)
+        self.assertEqual(founders, [list(range(1, 41))] * 2)
+        self.assertIn("is of run last week at step 30", joiner)
+
     def test_a_joiner_stops_early_with_the_others_and_gets_their_best_model(self):
         settings = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 80}
         settings.update(load_best_model_at_end=True, metric_for_best_model="score")

@@ -17,8 +17,8 @@ import logging
 
 from ._native import library as _library
 from . import _once
-from ._folder import is_writer
 from ._mesh import Mesh, Round
+from ._writer import is_writer
 
 __all__ = ["Mesh", "Round", "is_writer", "version"]
 

@@ -10,16 +10,14 @@ from __future__ import annotations
 import atexit
 import contextlib
 import fcntl
-import functools
 import itertools
-import logging
 import math
 import os
+import socket
 import threading
 import time
 from pathlib import Path
-
-_log = logging.getLogger("weightmesh")
+from typing import Callable
 
 _BEAT_SECONDS = 1.0
 _FRESH_SECONDS = 3.0  # a holder that has rewritten its file within this time lives
@@ -29,48 +27,22 @@ _POLL_SECONDS = 0.05
 _held: set[Claim] = set()
 
 
-def is_writer(folder: str | os.PathLike[str] = ".") -> bool:
-    """Whether this process is the one that should write to `folder`, which is made if need be.
-
-        if weightmesh.is_writer("out"):
-            torch.save(model.state_dict(), "out/model.pt")
-
-    Of all processes that ask about one folder, the first gets True until it ends. Then the next one
-    does, so ask before each write. Replicas with disks of their own all get True. Of the ranks of a
-    group only one does, so call nothing under this condition that needs all ranks or replicas.
-    After the death of a writer on another machine, the call may take 20 s.
-    """
-    path = os.path.realpath(folder)
-    if _claim_of_writer(path).take():
-        return True
-    _tell_of_other_writer(path)
-    return False
-
-
-@functools.lru_cache(maxsize=None)
-def _claim_of_writer(path: str) -> Claim:
-    return Claim(Path(path), "writer")
-
-
-@functools.lru_cache(maxsize=None)
-def _tell_of_other_writer(path: str) -> None:
-    _log.warning("another process writes to %s. If it is of another job, use another folder", path)
-
-
 class Claim:
-    """A right that at most one object holds, among all with the same folder and name."""
+    """A right that at most one object holds, among all with the same folder and name.
+    While it is held, a thread calls `on_beat` every second."""
 
-    def __init__(self, folder: Path, name: str) -> None:
+    def __init__(self, folder: Path, name: str, on_beat: Callable[[], object] = list) -> None:
+        self._on_beat = on_beat
         self._folder, self._prefix = folder, f".weightmesh-{name}-"
         self._file: int | None = None  # while it is held
-        self._number = 0
+        self.number = 0  # of its file, while it is held
         self._released = threading.Event()
         self._heart: threading.Thread | None = None
         self._seen = b""  # in another holder's file
         self._read_at = self._beat_at = -math.inf
 
-    def take(self) -> bool:
-        """Returns False if a live process holds it."""
+    def take(self, ousts: int = 0) -> bool:
+        """Returns False if a live process holds it, unless that one has the number `ousts`."""
         self._folder.mkdir(parents=True, exist_ok=True)
         while True:
             numbers = self._numbers()
@@ -81,9 +53,12 @@ class Claim:
                 return True
             self.release()
             with contextlib.suppress(FileNotFoundError, FileExistsError):  # another was faster
-                if newest and self._lives(self._path(newest)):
+                if newest not in (0, ousts) and self._lives(self._path(newest)):
                     return False
                 self._hold(newest + 1)
+
+    def is_held(self) -> bool:
+        return self._is_own(self.number)
 
     def wait(self) -> None:
         while not self.take():
@@ -93,8 +68,8 @@ class Claim:
         if self._file is not None and self._heart is not None:
             self._released.set()
             self._heart.join()
-            if self._is_own(self._number):
-                self._path(self._number).unlink(missing_ok=True)
+            if self.is_held():
+                self._path(self.number).unlink(missing_ok=True)
             self.forget()
 
     def forget(self) -> None:
@@ -120,11 +95,11 @@ class Claim:
 
     def _hold(self, number: int) -> None:
         file = os.open(self._path(number), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
-        self._file, self._number, self._released = file, number, threading.Event()
+        self._file, self.number, self._released = file, number, threading.Event()
         _held.add(self)
         try:
             fcntl.flock(file, fcntl.LOCK_EX)
-            locker = _machine()
+            locker = lock_domain(self._folder)
         except OSError:  # this file system has no locks
             locker = b"none"
         _beat(file, locker, 0)
@@ -136,6 +111,7 @@ class Claim:
             if self._released.wait(_BEAT_SECONDS):
                 return
             _beat(file, locker, count)
+            self._on_beat()
 
     def _lives(self, path: Path) -> bool:
         """Whether the process lives that has made the file."""
@@ -145,7 +121,7 @@ class Claim:
                 text = file.read()  # first, because a holder locks before it writes
                 try:
                     fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                    if text.startswith(_machine()):
+                    if text.startswith(lock_domain(self._folder)):
                         return False
                 except BlockingIOError:
                     return True
@@ -161,8 +137,17 @@ class Claim:
             time.sleep(_POLL_SECONDS)
 
 
+def lock_domain(folder: Path) -> bytes:
+    """Equal for processes that surely see each other's locks in `folder`. Two mounts of FUSE on one
+    machine do not, and have different devices."""
+    return b"%d@%s" % (folder.stat().st_dev, _machine())
+
+
 def _machine() -> bytes:
-    return Path("/proc/sys/kernel/random/boot_id").read_bytes().strip()
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_bytes().strip()
+    except OSError:
+        return socket.gethostname().encode()
 
 
 def _beat(file: int, locker: bytes, count: int) -> None:

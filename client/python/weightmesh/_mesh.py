@@ -11,7 +11,8 @@ from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
 from ._model.arrays import ArrayWeights
 from ._model.trees import CONTAINERS, flatten
-from ._checkpoint.format import read_checkpoint, write_checkpoint
+from ._checkpoint.format import read_checkpoint
+from ._checkpoint.saver import Saver
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST
 from ._options import find_names, library_options, make_options
@@ -20,6 +21,7 @@ from ._native.course import STEP_MAX, Course, Mark
 from ._native.replica import Replica
 from ._state.parts import State
 from ._state.values import is_tensor
+from ._standing import Standing
 from ._symptoms import Symptoms
 from ._training import Training
 from ._native.waiting import Waiting
@@ -208,6 +210,7 @@ class Mesh:
         self._waiting = Waiting()
         self._replica = self._training = None
         self._record = None  # of the course, from the checkpoint
+        self._resumed = None  # the ModelVersion of that checkpoint
         slow_link = local_steps, local_steps_from, outer_momentum, outer_rate
         # In a group the arguments of rank 0 count.
         given = self._steps, self._knows_step, resume, init, slow_link, options
@@ -227,12 +230,15 @@ class Mesh:
             self.leave()
             raise
         rank = self._weights.ranks.rank
+        self._saver = Saver(self._training.standing, self.replica_name)
+        if resume is not None and self._training.has_dropped_checkpoint and rank == 0:
+            self._saver.protect(resume, self._resumed)
         self.seed = zlib.crc32(f"{self.run_id} {self.replica_name} {rank} {self.steps}".encode())
 
     def _resume(self, path):
         checkpoint = self._weights.holders.on_first(lambda: read_checkpoint(path, self._weights.model))
         if checkpoint is not None:
-            self._steps, self._record = checkpoint.step, checkpoint.course
+            self._steps, self._record, self._resumed = checkpoint.step, checkpoint.course, checkpoint.version
             if self._origin is not None:
                 self._origin.note_resume(checkpoint.state)
             self._weights.equalize(has_resumed=True)
@@ -247,6 +253,7 @@ class Mesh:
         given.update(self._weights.ranks.on_first(lambda: find_names(given)))
         options = make_options(given, self._weights.memory, self._waiting)
         options.settings = _UNMIXED if self._weights.has_unmixed else b""
+        options.outside_steps = self._resumed.steps_outside(options.run_id.decode()) if self._resumed else 0
         course = Course(options, local_steps, begin, rate, momentum)
         # With fragments the library has the outer optimizer.
         outer = None if local_steps is None or options.fragments else OuterOptimizer(momentum, rate, int(local_steps))
@@ -263,7 +270,8 @@ class Mesh:
         self._succeed(options.socket_path or os.environ.get("WEIGHTMESH_SOCKET", "").encode())
         self._handover = handover = Handover(self._replica.options, self._weights, self._state)
         self._waiting.prepare_join = handover.prepare_join
-        self._training = Training(self._replica, self._weights, self._state, handover, course, outer, Symptoms(options))
+        parts = self._replica, self._weights, self._state, handover, course, outer, Symptoms(options)
+        self._training = Training(*parts, Standing(self.run_id, self._steps - options.outside_steps, self._made_at))
         self._training.enter(self._steps, self._record, self._knows_step)
 
     def _succeed(self, socket_path):
@@ -344,7 +352,8 @@ class Mesh:
         They get their exact average with every `wire`, and each sends about two models. If a replica
         comes or goes meanwhile, they gossip until the mean squared distance to the average model is
         at most `epsilon`, by default 1e-6. Returns
-        False if the replicas did not agree within `timeout` seconds, or if this one is "alone".
+        False if the replicas did not agree within `timeout` seconds, or if this one is "alone" or in
+        a part that is cut off from the run.
         Without a timeout it goes on while the replicas come closer, and a minute longer.
         After `until(stop)` it returns False at once if the others have had that consensus already.
         Buffers and frozen parameters become those of one replica.
@@ -361,7 +370,8 @@ class Mesh:
 
         A consensus comes first, and the result says whether it succeeded. If not, or without a mesh,
         the replica saves its own weights. The file is written all or nothing, and several replicas may
-        name the same one. `torch.load(path)["model"]` is the model's state_dict. Under FSDP2 `path` is
+        name the same one; it is replaced only by a later model of the run.
+        `torch.load(path)["model"]` is the model's state_dict. Under FSDP2 `path` is
         a folder of torch.distributed.checkpoint.
 
         With average=False there is no consensus, and the result is False. The replica saves its own
@@ -377,14 +387,9 @@ class Mesh:
         names what else a resume would not bring back.
         """
         agreed = bool(average) and self.status != "left" and self._agree(None, None, saves=True)
-        model, state = self._weights.model, self._state_to_save(frozen, agreed)
-
-        def write():
-            record = self._training.progress.record() if self._training.progress.has_local_steps else None
-            if not write_checkpoint(path, model, self._steps, state, self.run_id, self._made_at, record):
-                _log.warning("%s stays as it is: another replica has saved a later step there", path)
-
-        self._weights.holders.on_first(write)
+        state, course = self._state_to_save(frozen, agreed), self._training.progress
+        record = course.record() if course.has_local_steps else None
+        self._weights.holders.on_first(lambda: self._saver.save(path, self._weights.model, state, record))
         return agreed
 
     def _state_to_save(self, frozen: bool | None, agreed: bool) -> dict:
@@ -431,6 +436,8 @@ class Mesh:
         """Leaves the run in order, so that no other replica loses a part. The model stays as it is."""
         if self._replica is not None:
             self._replica.leave()
+        if self._training is not None:
+            self._training.standing.has_left = True
         self._weights.release()
         self.status = "left"
 

@@ -14,6 +14,8 @@ from ._rates import Rates
 from ._native.replica import Result
 from ._native.retry import Setback, Tries
 from ._native.transfer import TransferError
+from ._standing import Standing
+from ._writer import announce
 
 _log = logging.getLogger("weightmesh")
 
@@ -33,7 +35,11 @@ class Training:
     `in_step` says that the caller is Mesh.step.
     """
 
-    def __init__(self, replica, weights, state, handover, course: Course, outer: OuterOptimizer | None, symptoms):
+    def __init__(
+        self, replica, weights, state, handover, course: Course, outer: OuterOptimizer | None, symptoms, standing: Standing
+    ):
+        self.standing = standing
+        self.has_dropped_checkpoint = False  # the entry has replaced weights that were trained outside the run
         self.progress = course
         self.out_of_reach = 0.0
         self._replica = replica
@@ -70,7 +76,11 @@ class Training:
                 self._weights.hide_infinities()
                 before = fingerprint(self._weights.all(), _SAMPLES)
                 result = self._replica.enter(entry)
-                is_replaced |= step in (0, result.step) and fingerprint(self._weights.all(), _SAMPLES) != before
+                has_changed = fingerprint(self._weights.all(), _SAMPLES) != before
+                is_replaced |= step in (0, result.step) and has_changed
+            if options.outside_steps and result.step < step and any(self._replica.on_all(lambda: has_changed)):
+                self.has_dropped_checkpoint = True
+                self.progress.tell(Kind.RESUME, step=0)
             try:
                 record = self._replica.on_all(lambda: self._start(result, record, pretrained))[0]
                 break
@@ -133,6 +143,7 @@ class Training:
         course = self.progress
         self._note_loss(loss)
         self._state.skip(course.tell(Kind.STEP, stop=stop).skipped)
+        self.standing.step = course.step
         if self._rates.is_due(course.step) and self._weights.optimizers is not None:
             self._rates.tell(self._weights.optimizers.rate(), course)
         if not course.plan.is_round_due:
@@ -176,6 +187,7 @@ class Training:
     def agree(self, epsilon, seconds, stop: int | None, saves: bool = False) -> bool:
         progress, outer = self.progress, self._outer
         plan = progress.tell(Kind.BEFORE_CONSENSUS, stop=stop)
+        began = monotonic()
         if plan.advice == ALREADY_EQUAL:
             return True
         if plan.advice == MISSED:
@@ -201,8 +213,11 @@ class Training:
         self._agreement = None
         if result.agreed:
             totals = self._replica.totals
-            self._agreement = totals.lineage ^ totals.last_round << 20, totals.replicas
-        is_equal = result.agreed and self._among_all(self._handover.equalize)
+            self._agreement = totals.lineage ^ totals.last_round << 20, result.agreed_replicas
+        is_equal = result.agreed and self._among_all(self._handover.equalize, progress.step) and not result.is_apart
+        if is_equal:
+            self.standing.note_consensus(progress.consensus_step, monotonic() - began)
+            announce(self.standing)
         self._share(in_step=False)
         return is_equal
 
@@ -279,6 +294,7 @@ class Training:
             marks=tuple(result.marks),
         )
         self._state.skip(plan.skipped)
+        self._follow_standing(result, is_entry=kind == Kind.AFTER_ENTRY)
         if result.rejoined:
             replica.on_all(lambda: self._handover.take(told, plan.step, in_step))
             self._share_at = 0.0
@@ -287,6 +303,16 @@ class Training:
         if result.refused:
             self._weights.suspect_infinities()
         self._symptoms.look(result, self._replica.totals.replicas, step_before, progress.step)
+
+    def _follow_standing(self, result: Result, is_entry: bool) -> None:
+        standing, was_apart = self.standing, self.standing.is_apart
+        if result.in_mesh or result.rejoined:
+            self._replica.options.outside_steps = 0
+        if result.rejoined:
+            standing.note_replaced()
+        standing.follow(self.progress.step, result.shared_step, result.is_apart or not result.in_mesh)
+        if is_entry or standing.is_apart != was_apart:
+            announce(standing)
 
     def _plan(self, result: Result, train_seconds: float = 0) -> None:
         """All ranks tell what the first one has measured, so their courses stay equal."""

@@ -9,11 +9,12 @@ import os
 import re
 import secrets
 import shutil
-import socket
 import time
 import zlib
 from pathlib import Path
 from typing import Callable, Iterator
+
+from .._folder import lock_domain
 
 # A process that is paused in its turn delays the other writers of its path so long.
 _TURN_WAIT_SECONDS_MAX = 30
@@ -33,8 +34,8 @@ class Draft:
     def __init__(self, path: Path, is_folder: bool = False) -> None:
         self._path = path
         self._is_folder = is_folder
-        self.location = _draft_name(path)
         _make_folders(path.parent)
+        self.location = _draft_name(path)
         with _turn(path):
             _remove_abandoned_drafts(path)
             if is_folder:
@@ -95,7 +96,7 @@ def find_folder(path: Path) -> Path | None:
 
 
 def _draft_name(path: Path) -> Path:
-    return path.with_name(f".{path.name}.draft-{_machine()}-{secrets.token_hex(6)}")
+    return path.with_name(f".{path.name}.draft-{_domain(path)}-{secrets.token_hex(6)}")
 
 
 def _aside_name(path: Path) -> Path:
@@ -109,13 +110,8 @@ def _linked_folder(link: Path, path: Path) -> Path | None:
     return path.with_name(name) if is_own else None
 
 
-def _machine() -> str:
-    """Equal for processes that share a kernel, and so see each other's locks."""
-    try:
-        name = Path("/proc/sys/kernel/random/boot_id").read_bytes()
-    except OSError:
-        name = socket.gethostname().encode()
-    return f"{zlib.crc32(name):08x}"
+def _domain(path: Path) -> str:
+    return f"{zlib.crc32(lock_domain(path.parent)):08x}"
 
 
 def _remove_abandoned_drafts(path: Path) -> None:
@@ -123,7 +119,7 @@ def _remove_abandoned_drafts(path: Path) -> None:
     for draft in path.parent.iterdir():
         match = pattern.fullmatch(draft.name)
         with contextlib.suppress(OSError):  # its writer has just removed it, or is another user
-            if match and _is_abandoned(draft, is_local=match[1] == _machine()):
+            if match and _is_abandoned(draft, is_local=match[1] == _domain(path)):
                 folder = _linked_folder(draft, path)
                 if folder is not None and folder != _linked_folder(path, path):
                     _remove(folder)

@@ -7,11 +7,13 @@ import json
 from pathlib import Path
 from typing import Any, Container, Iterator, Mapping, NamedTuple
 
+from .._standing import ModelVersion
 from .._state.extra_state import EXTRA
 from .._state.objects import Split
 from .._state.values import Simplifier, is_array, is_tensor, local_part, restore, tensors_in
 
 FORMAT = 1
+HEADER = ("format", *ModelVersion._fields)  # the entries that can be read without the tensors
 MODEL = ".model"  # in "state": what the model needs beside its state_dict
 
 
@@ -23,14 +25,10 @@ class Checkpoint(NamedTuple):
     course: dict[str, Any] | None = None  # the record of the run's course
 
 
-class Header(NamedTuple):
-    """Which run wrote a checkpoint, and when."""
+class Found(Checkpoint):
+    """A checkpoint that was read."""
 
-    run_id: str
-    step: int
-
-    def is_ahead_of(self, other: Header) -> bool:
-        return self.run_id == other.run_id and self.step > other.step
+    version: ModelVersion
 
 
 class UnfitCheckpoint(ValueError):
@@ -38,11 +36,11 @@ class UnfitCheckpoint(ValueError):
 
 
 def make_entries(
-    path: Path, header: Header, weights: Mapping[str, Any], rest: Checkpoint, uses_torch: bool
+    path: Path, header: ModelVersion, weights: Mapping[str, Any], rest: Checkpoint, uses_torch: bool
 ) -> dict[str, Any]:
     _check_for_nan(path, weights)
     simplifier = Simplifier(uses_torch)
-    entries = {"format": FORMAT, "run_id": str(header.run_id), "step": header.step}
+    entries = {"format": FORMAT, **header._asdict()}
     entries["model"] = simplifier.simplify(dict(weights), "model")
     entries["state"] = simplifier.simplify(rest.state, "state")
     if rest.course is not None:
@@ -52,14 +50,16 @@ def make_entries(
     return entries
 
 
-def restore_entries(entries: Mapping[str, Any]) -> tuple[dict[str, Any], Checkpoint]:
+def restore_entries(entries: Mapping[str, Any]) -> tuple[dict[str, Any], Found]:
     """Undoes make_entries: the weights, and the rest."""
     weights, state = restore([entries["model"], entries["state"]], entries.get("types", {}))
     course = json.loads(entries.get("course", "null"))
-    return dict(weights), Checkpoint(entries["step"], dict(state), course)
+    found = Found(entries["step"], dict(state), course)
+    found.version = _version(entries)
+    return dict(weights), found
 
 
-def read_header(path: Path, entries: Any) -> Header:
+def read_header(path: Path, entries: Any) -> ModelVersion:
     """Raises UnfitCheckpoint if `entries` are foreign or of a later format."""
     if not isinstance(entries, Mapping) or not isinstance(entries.get("format"), int):
         raise foreign(path, "it has no number of a format")
@@ -71,7 +71,12 @@ def read_header(path: Path, entries: Any) -> Header:
     run_id, step = entries.get("run_id"), entries.get("step")
     if not isinstance(run_id, str) or not isinstance(step, int) or step < 0:
         raise foreign(path, "it has no run_id or no step")
-    return Header(run_id, step)
+    return _version(entries)
+
+
+def _version(entries: Mapping[str, Any]) -> ModelVersion:
+    step, is_agreed = entries["step"], bool(entries.get("is_agreed"))
+    return ModelVersion(entries["run_id"], int(entries.get("shared_step", step)), step, is_agreed)
 
 
 def _check_for_nan(path: Path, weights: Mapping[str, Any]) -> None:

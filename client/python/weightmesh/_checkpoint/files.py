@@ -10,11 +10,13 @@ import zipfile
 from pathlib import Path
 from typing import IO, Any, Mapping
 
+from .._standing import ModelVersion
 from .._state.encoding import decode, to_outline
 from .._state.values import is_array
 from .entries import (
+    HEADER,
     Checkpoint,
-    Header,
+    Found,
     UnfitCheckpoint,
     check_model,
     damaged,
@@ -38,7 +40,7 @@ class ZipCheckpoint(abc.ABC):
     def __init__(self, weights: Mapping[str, Any]) -> None:
         self._weights = weights
 
-    def write(self, path: Path, header: Header, rest: Checkpoint, since: float) -> bool:
+    def write(self, path: Path, header: ModelVersion, rest: Checkpoint, since: float) -> bool:
         entries = make_entries(path, header, *self._to_store(rest), self._uses_torch)
         target = Path(os.path.realpath(path))  # a symbolic link stays
         if target.exists() and not target.is_file():
@@ -50,7 +52,7 @@ class ZipCheckpoint(abc.ABC):
                 self._dump(entries, file)
             return draft.commit(lambda: self._is_superseded(target, header, since))
 
-    def read(self, path: Path) -> Checkpoint | None:
+    def read(self, path: Path) -> Found | None:
         if path.exists() and not path.is_file():
             raise foreign(path, "it is not a file; only a model under FSDP2 is saved as a folder")
         try:
@@ -65,7 +67,7 @@ class ZipCheckpoint(abc.ABC):
         self._assign(path, weights, checkpoint)
         return checkpoint
 
-    def _is_superseded(self, path: Path, header: Header, since: float) -> bool:
+    def _is_superseded(self, path: Path, header: ModelVersion, since: float) -> bool:
         try:
             with parsing(path), open(path, "rb") as file:
                 if os.fstat(file.fileno()).st_mtime <= since:
@@ -105,7 +107,7 @@ class ArrayFile(ZipCheckpoint):
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:
         import numpy
 
-        members = {name: entries[name] for name in ("format", "run_id", "step")}
+        members = {name: entries[name] for name in HEADER}
 
         def add(name: str, array: Any) -> Any:
             if not is_array(array):
@@ -128,7 +130,8 @@ class ArrayFile(ZipCheckpoint):
             raise foreign(path, "it lacks the arrays format, run_id and step")
         return {
             name: numpy.load(archive.open(f"{name}.npy"), allow_pickle=False).item()
-            for name in ("format", "run_id", "step")
+            for name in HEADER
+            if f"{name}.npy" in archive.namelist()
         }
 
     def _parse(self, path: Path, file: IO[bytes]) -> Any:

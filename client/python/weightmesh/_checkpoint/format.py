@@ -6,6 +6,9 @@ these entries:
   format  1. A release refuses a higher number.
   run_id  the run that wrote it.
   step    the steps that the run had done.
+  shared_step, is_agreed
+          how much of the run's training the model has: see _standing.py. They may be missing, and
+          then count as `step` and False.
   model   the model's state_dict.
   state   for each name of Mesh's `state`, that part's state_dict. Only if needed, it also has:
           ".notes.NAME"  where that part had functions and classes: see _state/objects.py.
@@ -36,7 +39,8 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Mapping
 
-from .entries import Checkpoint, Header
+from .._standing import ModelVersion
+from .entries import Checkpoint, Found
 from .files import ArrayFile, ZipCheckpoint
 
 if TYPE_CHECKING:
@@ -51,6 +55,7 @@ def write_checkpoint(
     run_id: str,
     since: float,
     course: dict[str, Any] | None = None,
+    version: ModelVersion | None = None,
 ) -> bool:
     """Replaces the checkpoint at `path`. Several processes may do so at once.
 
@@ -58,12 +63,14 @@ def write_checkpoint(
     all ranks call this, and get the same result. They must all see the folder.
 
     Returns False and keeps the checkpoint if another replica is ahead: the checkpoint has the same
-    `run_id` and a later step, and was written after `since`, a value of time.time().
+    `run_id` and a later `version`, and was written after `since`, a value of time.time().
+    By default all steps are the run's.
 
     Raises ValueError if a weight is NaN, TypeError if `state` holds what cannot be stored, and
     OSError if the disk refuses. The earlier checkpoint then stays.
     """
-    header, rest = Header(run_id, int(step)), Checkpoint(int(step), state, course)
+    header = version or ModelVersion(str(run_id), int(step), int(step))
+    rest = Checkpoint(int(step), state, course)
     try:
         return _storage(model).write(Path(path), header, rest, since)
     except OSError as error:
@@ -74,7 +81,7 @@ def write_checkpoint(
         raise (OSError(error.errno, text) if error.errno else OSError(text)) from error
 
 
-def read_checkpoint(path: str | os.PathLike[str], model: Any) -> Checkpoint | None:
+def read_checkpoint(path: str | os.PathLike[str], model: Any) -> Found | None:
     """Loads the weights into `model`, in place. Returns None if nothing is at `path`.
 
     Under FSDP2 all ranks call this. The state's tensors are on the CPU, but DTensors are sharded

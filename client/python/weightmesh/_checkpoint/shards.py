@@ -20,12 +20,13 @@ from torch.distributed.checkpoint.state_dict_saver import save
 
 from .._model.sharded_module import sharded_parts
 from .._ranks.process_group import ProcessGroupRanks
+from .._standing import ModelVersion
 from .._state.encoding import decode, to_outline
 from .._state.values import torch_dtype
 from .entries import (
     FORMAT,
     Checkpoint,
-    Header,
+    Found,
     UnfitCheckpoint,
     damaged,
     foreign,
@@ -65,7 +66,7 @@ class ShardFolder:
                 "rank 0: install 2.7 or later, or start a torchrun for each replica"
             )
 
-    def write(self, path: Path, header: Header, rest: Checkpoint, since: float) -> bool:
+    def write(self, path: Path, header: ModelVersion, rest: Checkpoint, since: float) -> bool:
         path = Path(os.path.realpath(path.parent), path.name)
         ranks = self._ranks
         entries: dict[str, Any] = {}
@@ -103,7 +104,7 @@ class ShardFolder:
             for draft in drafts:
                 draft.close()
 
-    def read(self, path: Path) -> Checkpoint | None:
+    def read(self, path: Path) -> Found | None:
         folder = self._ranks.on_first(lambda: find_folder(path))
         for _ in range(_READ_ATTEMPTS_MAX - 1):
             try:
@@ -114,7 +115,7 @@ class ShardFolder:
                     raise
         return None if folder is None else self._read(path, folder)
 
-    def _read(self, path: Path, folder: Path) -> Checkpoint:
+    def _read(self, path: Path, folder: Path) -> Found:
         manifest = self._ranks.on_first(lambda: _read_manifest(path, folder))
         with parsing(path):
             found = self._checksums(folder, sorted(manifest["files"]))
@@ -228,7 +229,7 @@ def _read_manifest(path: Path, folder: Path) -> dict[str, Any]:
     return manifest
 
 
-def _is_superseded(path: Path, header: Header, since: float) -> bool:
+def _is_superseded(path: Path, header: ModelVersion, since: float) -> bool:
     try:
         found = read_header(path, _read_manifest(path, path))
         return found.is_ahead_of(header) and path.stat().st_mtime > since

@@ -138,6 +138,11 @@ class Course:
     def marks(self) -> list[int]:
         return list(self.plan.marks)
 
+    @property
+    def consensus_step(self) -> int:
+        """The highest step at which a replica of the run has begun a consensus."""
+        return max(int(self.plan.marks[0]) // 2 - 1, 0)
+
     def raise_mark(self, mark: Mark, value: int) -> None:
         self.tell(Kind.MARKS, marks=(0,) * mark + (value,))
 

@@ -33,6 +33,8 @@ class Result(NamedTuple):
     rejoined: bool = False  # the weights of the others have replaced the model's
     fell_behind: bool = False  # the others have exchanged rounds without this replica
     healed: bool = False  # values of the others have replaced unusable ones
+    is_apart: bool = True  # the weights are not those of the run
+    shared_step: int = 0  # the last step at which they were mixed with the run
     # Of an entry.
     start_id: int = 0  # the same on all founders; 0: the replica is none
     rounds_before: int = 0  # that the others still exchange before its first round
@@ -48,7 +50,8 @@ class Result(NamedTuple):
     out_of_reach: float = 0.0  # the share of the arrived weights that a modulo wire could not read
     transfer_seconds: float = 0.0  # with fragments: for how long data was on its way
     # Of a consensus.
-    agreed: bool = False
+    agreed: bool = False  # the replicas that took part have one model
+    agreed_replicas: int = 0
 
 
 def _on_first(call):
@@ -123,6 +126,7 @@ class Replica:
         options = type(self.options).from_buffer_copy(self.options)
         options.start_timeout_ms, options.start_patience_ms = timeout_ms, patience_ms
         options.lineage, options.shared_step = self.totals.lineage or 1, self.totals.shared_step
+        options.shared_replicas = self.totals.shared_replicas
         try:
             return self._attach(library().weightmesh_join, progress, options)
         except (RuntimeError, InterruptedError) as error:
@@ -206,12 +210,13 @@ class Replica:
             )
         if status == _library.NO_CONSENSUS:
             _log.warning("no consensus: %s", _library.message(self._handle))
-        in_mesh, agreed = self._settle(status), status == _library.OK
+        in_mesh, agreed = self._settle(status), status == _library.OK or bool(done.is_partial)
         self.blob, self._round = b"", done.last_round
         healed = bool(done.rejoined and not done.joined)
-        return self._result(
-            in_mesh, done.last_round, rejoined=bool(done.joined), fell_behind=not agreed, healed=healed, agreed=agreed
-        )
+        result = self._result(in_mesh, done.last_round, rejoined=bool(done.joined), fell_behind=not agreed, healed=healed)
+        if not agreed:
+            return result
+        return result._replace(agreed=True, agreed_replicas=done.replicas, is_apart=bool(done.is_partial))
 
     def set_streaming(self, streaming: _library.Streaming) -> None:
         """For the next rounds of fragments."""
@@ -265,6 +270,7 @@ class Replica:
 
     def _result(self, in_mesh: bool, round: int = 0, **more) -> Result:
         totals = self.look()
+        more.update(is_apart=bool(totals.is_apart), shared_step=totals.shared_step)
         return Result(in_mesh, totals.step, totals.marks[:], totals.heard_step if round else 0, round, **more)
 
     def _give(self, progress):

@@ -93,7 +93,8 @@ class ShardedReplica:
         self._settle(all(one.in_mesh for one in results))
         if self.status != "training":
             return _ALONE
-        return _combine(results)._replace(agreed=all(one.agreed for one in results))
+        replicas = results[self._weights.shard].agreed_replicas
+        return _combine(results)._replace(agreed=all(one.agreed for one in results), agreed_replicas=replicas)
 
     def report(self, name: str, value: float) -> None:
         if self.status == "training":
@@ -168,6 +169,7 @@ def _position(joined: Result) -> tuple:
 def _combine(results) -> Result:
     """Rounds are those of shard 0: a consensus takes more of them in one run than in another."""
     largest = ("step", "heard", "fell_behind", "healed", "wait_seconds", "out_of_reach", "transfer_seconds")
+    largest += ("is_apart", "shared_step")
     summed = ("segments", "arrived", "late", "refused", "difference_squared")
     return results[0]._replace(
         marks=[max(values) for values in zip(*(one.marks for one in results))],

@@ -152,10 +152,10 @@ class Handover:
                 self._state.restore(state or {}, is_from_peer=True)
         return record
 
-    def equalize(self, meeting: int, replicas: int) -> None:
-        """After a consensus."""
+    def equalize(self, meeting: int, replicas: int, step: int) -> None:
+        """After a consensus. The values of the highest step win."""
         if replicas > 1 and self._weights.has_unmixed:
-            received = self._copy(meeting, replicas, 0, self._weights.unmixed())
+            received = self._copy(meeting, replicas, step, self._weights.unmixed())
             self._weights.take(received, is_expected=True)
 
     def take_best(self, meeting: int, replicas: int, score: float | None) -> None:

@@ -8,6 +8,7 @@ from typing import Any, Callable
 
 import torch
 
+from .._standing import ModelVersion
 from ._shared_folder import Notes, SharedFolder
 
 # The methods that write and remove files, and the attributes in which they note that.
@@ -23,14 +24,12 @@ _NOTED = {
 class SharedSaver:
     """Replaces those methods of `saver`, until `release`. version() is for SharedFolder.save."""
 
-    def __init__(
-        self, saver: Any, processes: int, version: Callable[[], tuple[str, int, bool]]
-    ) -> None:
+    def __init__(self, saver: Any, processes: int, version: Callable[[], ModelVersion]) -> None:
         self._saver, self._version = saver, version
         self._folder = SharedFolder(saver.dirpath, processes)
 
     def begin(self) -> None:
-        self._folder.begin(self._version()[1])
+        self._folder.begin(self._version().step)
         for name in _NOTED:
             method = getattr(self._saver, name)
             setattr(self._saver, name, functools.partial(self._save, name, method))

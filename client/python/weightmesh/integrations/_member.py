@@ -8,6 +8,7 @@ from typing import Any, Iterable, Mapping, NamedTuple, cast
 import torch
 
 from .._mesh import Mesh
+from .._standing import ModelVersion
 from ._averages import tell_of_copies
 from ._order import give_own_order
 
@@ -24,19 +25,35 @@ class Settings(NamedTuple):
 
 
 class ResumedMesh(Mesh):
-    """A Mesh whose record of the course is in a framework's checkpoint."""
+    """A Mesh whose record of the course, with the model's version, is in a framework's checkpoint."""
 
     def __init__(self, model: torch.nn.Module, record: Any, **arguments: Any) -> None:
         self._given_record = record
         super().__init__(model, **arguments)
+        resumed, training = cast(Any, self._resumed), cast(Any, self._training)
+        if training.has_dropped_checkpoint and resumed.run_id != self.run_id:
+            self.leave()  # the framework would keep that run's epochs and its best model
+            raise RuntimeError(
+                f"the checkpoint is of run {resumed.run_id} at step {resumed.step}, and run "
+                f"{self.run_id} has a model of its own at step {self.steps}. Join without the "
+                "checkpoint, or start a new job from it with this replica among the first"
+            )
 
     def _start(self, *arguments: Any) -> None:
         self._record = self._given_record
+        if self.steps and "version" in (self._given_record or ()):
+            version = ModelVersion(*self._given_record["version"])
+            cast(Any, self)._resumed = version._replace(step=self.steps)
         super()._start(*arguments)  # type: ignore[no-untyped-call]
 
     def record(self) -> Any:
         course = cast(Any, self._training).progress
-        return course.record() if course.has_local_steps else None
+        record = course.record() if course.has_local_steps else {"step": self.steps}
+        return {**record, "version": list(self.version())}
+
+    def version(self) -> ModelVersion:
+        version: ModelVersion = cast(Any, self._training).standing.version()
+        return version
 
 
 class Member:
@@ -79,9 +96,10 @@ class Member:
         return bool(self._has_agreed)
 
     @property
-    def version(self) -> tuple[str, int, bool]:
+    def version(self) -> ModelVersion:
         """Of a checkpoint that is saved now; for SharedFolder."""
-        return self.mesh.run_id, self.steps, self.has_agreed
+        shared_step = min(self.mesh.version().shared_step, self.steps)
+        return ModelVersion(self.mesh.run_id, shared_step, self.steps, self.has_agreed)
 
     def shuffle_apart(self, loader: Any) -> bool:
         """Returns whether the loader has changed."""

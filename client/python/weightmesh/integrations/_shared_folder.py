@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 import secrets
 from pathlib import Path
@@ -12,6 +13,9 @@ from typing import Any, Callable, Dict, Iterator
 import torch
 
 from .._folder import Claim
+from .._standing import ModelVersion
+
+_log = logging.getLogger("weightmesh")
 
 Notes = Dict[str, Any]  # what a framework knows of its files, such as the best one; for JSON
 
@@ -49,15 +53,13 @@ class SharedFolder:
     def save(
         self,
         kind: str,
-        version: tuple[str, int, bool],
+        version: ModelVersion,
         write: Callable[[], Notes | None],
         follow: Callable[[Notes], None],
     ) -> bool:
-        """`version` is the run's name, the step, and whether the weights are the common ones.
-
-        Calls follow() if another replica has made the last save of this kind. Returns False if that
-        was at least as good a version. Otherwise calls write(), which returns None if it has found
-        nothing to save.
+        """Calls follow() if another replica has made the last save of this kind. Returns False if
+        that was at least as good a version. Otherwise calls write(), which returns None if it has
+        found nothing to save.
         """
         with self.held():
             saves = self._read()
@@ -65,6 +67,12 @@ class SharedFolder:
             if last and last != self._known.get(kind) and last["version"][0] == version[0]:
                 follow(last["notes"])
                 if tuple(last["version"]) >= version:
+                    if version.steps_outside(version.run_id):
+                        _log.warning(
+                            "%s stays as it is: another replica has saved a later step there than "
+                            "this one had when it lost the run",
+                            self._file.parent,
+                        )
                     return False
             notes = write()
             if notes is not None and self._is_first:

@@ -1,0 +1,150 @@
+"""is_writer: which process writes a script's own files to a folder that replicas share.
+
+The writer holds a Claim. If it has a Mesh, it also leaves a note with the version of its model. By
+that note the others see that the writer is no longer in the run. And after the writer's end, a
+replica that has trained alone sees that the folder has a better model than its own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import threading
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+from ._folder import Claim
+from ._standing import ModelVersion, Standing
+
+_log = logging.getLogger("weightmesh")
+
+_NOTE = ".weightmesh-written"
+# A writer gets this time to show that it was in a consensus, or to end a write that it has begun.
+_GRACE_SECONDS = 5.0
+_POLL_SECONDS = 0.02
+_STEPS_BEHIND = 16  # fewer are usual among replicas that train together
+
+_folders: dict[Path, _Folder] = {}
+_standing: Standing | None = None  # of this process's newest Mesh
+
+
+class _Note(NamedTuple):
+    version: ModelVersion
+    is_apart: bool
+    stands_still: bool  # it takes no steps, and a write is not the cause
+    written_at: float
+    holder: int  # the number of the claim
+
+
+def is_writer(folder: str | os.PathLike[str] = ".") -> bool:
+    """Whether this process is the one that should write to `folder`, which is made if need be.
+
+        if weightmesh.is_writer("out"):
+            torch.save(model.state_dict(), "out/model.pt")
+
+    Of all processes that ask about one folder, the first gets True until it ends or loses its run.
+    Then the next one does, so ask before each write. A replica that has lost its run gets False if
+    the run has gone on and has written there. Replicas with disks of their own all get True. Of the
+    ranks of a group only one does, so call nothing under this condition that needs all ranks or
+    replicas. After the death of a writer on another machine, the call may take 20 s.
+    """
+    path = Path(os.path.realpath(folder))
+    return (_folders.get(path) or _folders.setdefault(path, _Folder(path))).ask(_standing)
+
+
+def announce(standing: Standing) -> None:
+    """A Mesh calls it when it begins, after a consensus, and when it loses or finds its run."""
+    global _standing
+    _standing = standing
+    for folder in list(_folders.values()):
+        folder.write_note()
+
+
+def _forget_mesh() -> None:
+    """After a fork the Mesh and the claims belong to the parent."""
+    global _standing
+    _standing = None
+    _folders.clear()
+
+
+os.register_at_fork(after_in_child=_forget_mesh)
+
+
+class _Folder:
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._claim = Claim(path, "writer", self._watch_steps)
+        self._noting = threading.Lock()
+        self._has_warned = False
+        self._granted_step: int | None = None  # in this step the script may be writing
+        self._watched_step: int | None = None  # at the last beat
+        self._stands_still = False
+
+    def ask(self, own: Standing | None) -> bool:
+        if own is not None and self._has_later_model(own):
+            self._claim.release()
+        elif self._claim.take() or (own is not None and self._succeed(own)):
+            self._granted_step = None if own is None else own.step
+            self.write_note()
+            return True
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "another process writes to %s, or has left a later model there. If it is of "
+                "another job, use another folder",
+                self._path,
+            )
+        return False
+
+    def write_note(self) -> None:
+        if _standing is None or not self._claim.is_held():
+            return
+        draft = self._path / f"{_NOTE}.{self._claim.number}"
+        with self._noting, contextlib.suppress(OSError):  # a full disk shows when the script writes
+            state = _standing.version(), _standing.is_apart, self._stands_still
+            draft.write_text(json.dumps(_Note(*state, time.time(), self._claim.number)))
+            draft.replace(self._path / _NOTE)
+
+    def _read_note(self, own: ModelVersion) -> _Note | None:
+        """None unless it is of the same run."""
+        try:
+            version, *rest = json.loads((self._path / _NOTE).read_text())
+            note = _Note(ModelVersion(*version), *rest)
+        except (OSError, ValueError, TypeError):
+            return None
+        return note if note.version.run_id == own.run_id else None
+
+    def _watch_steps(self) -> None:
+        if _standing is not None:
+            before, self._watched_step = self._watched_step, _standing.step
+            may_write = before == self._granted_step and not self._stands_still
+            stands_still = before == self._watched_step and not may_write
+            if stands_still != self._stands_still:
+                self._stands_still = stands_still
+                self.write_note()
+
+    def _has_later_model(self, own: Standing) -> bool:
+        version = own.version()
+        note = self._read_note(version)
+        if note is None or note.written_at <= own.replaces_until():
+            return False
+        if own.is_apart or own.has_left:
+            return note.version > version
+        return note.version.shared_step >= version.shared_step + _STEPS_BEHIND
+
+    def _succeed(self, own: Standing) -> bool:
+        """Takes the claim from a writer that does not have the run's model."""
+        version, began = own.version(), time.monotonic()
+        while not own.is_apart and (note := self._read_note(version)) is not None:
+            behind = version.shared_step - note.version.shared_step
+            has_missed_consensus = version.is_agreed and behind > 0
+            hangs = note.stands_still and behind >= _STEPS_BEHIND
+            if not (note.is_apart or has_missed_consensus or hangs):
+                break
+            if time.monotonic() > began + _GRACE_SECONDS:
+                return self._claim.take(ousts=note.holder)
+            time.sleep(_POLL_SECONDS)
+        return False

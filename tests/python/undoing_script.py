@@ -1,0 +1,352 @@
+"""Plays a seeded script: real daemons, and one process with a Mesh for each replica.
+
+Each step adds noise with the mean 1 to the weights, so their mean is the *progress*. Most replicas
+train steadily, and then save. The others each have a role, which begins at a step. No event comes
+at a time: the steady replicas train until every role has had its turn.
+"""
+
+import contextlib
+import dataclasses
+import itertools
+import logging
+import multiprocessing
+import os
+import pickle
+import random
+import signal
+import time
+import traceback
+
+import torch
+
+from daemons import BUILD, Daemon
+
+import weightmesh
+
+FORK = multiprocessing.get_context("fork")
+WIRES = "fp32", "bf16", "int8", "mod8", "mod4"
+RHYTHMS = [
+    {"mode": "lockstep"},
+    {"mode": "overlap"},
+    {"mode": "async"},
+    {"local_steps": 4, "local_steps_from": 0},
+    {"local_steps": 6, "local_steps_from": 0, "fragments": 3},
+    {"local_steps": "auto", "fragments": 3},
+]
+# Methods of Replica. Their number has no common factor with that of the settings, so that
+# consecutive seeds reach all pairs.
+ROLES = [
+    "saves_early",
+    "gives_up_a_consensus",
+    "pauses",
+    "evaluates_and_saves",
+    "sleeps_past_the_end",
+    "loses_daemon_and_saves_last",
+    "loses_daemon_and_saves_first",
+    "loses_daemon_for_a_while",
+    "loses_daemon_until_the_end",
+    "joins_with_another_jobs_file",
+    "joins_with_its_lone_file",
+    "leaves",
+    "dies",
+]
+ABSENCE_STEPS = 60  # that the run takes without a replica, at least
+_SECONDS_MAX = 150  # only a script that fails takes this long
+
+
+@dataclasses.dataclass
+class Script:
+    seed: int
+    options: dict
+    has_buffers: bool
+    roles: list  # by replica: the name of its role, and the step at which that begins
+
+    @classmethod
+    def draw(cls, seed):
+        dice = random.Random(seed)
+        rhythm, wire = RHYTHMS[seed % len(RHYTHMS)], WIRES[seed % len(WIRES)]
+        schedule = dice.choice(["hash_cycle", "hash_cycle", "exponential", "derangement"])
+        names = [ROLES[seed % len(ROLES)], *dice.sample(ROLES, dice.random() < 0.25)]
+        # Those that lose their daemons are fewer than the steady ones, which so stay the run.
+        lost = sum("loses_daemon" in name or "lone" in name for name in names)
+        names += ["trains"] * dice.randint(lost + 1, max(lost + 1, 2) + (dice.random() < 0.2))
+        dice.shuffle(names)
+        options = {**rhythm, "wire": wire, "schedule": schedule, "segments": 4}
+        return cls(seed, options, dice.random() < 0.4, [(n, dice.randint(5, 20)) for n in names])
+
+    def playing(self, *names):
+        return [k for k, (name, _) in enumerate(self.roles) if name in names]
+
+
+@dataclasses.dataclass
+class Report:
+    """What a replica has seen."""
+
+    steps: int = 0  # that it has taken
+    fall: float = 0  # the most by which its progress was below an earlier one
+    agreed: bool = False  # the result of its last save
+    progress: float = 0  # after that
+    warnings: list = dataclasses.field(default_factory=list)
+
+
+class Replica:
+    def __init__(self, stage, k):
+        self.stage, self.k, self.report = stage, k, Report()
+        self.model = torch.nn.Linear(256, 1, bias=False)
+        self.model.weight.data.zero_()
+        if stage.script.has_buffers:
+            self.model.register_buffer("batches", torch.zeros((), dtype=torch.long))
+        self._best = 0
+
+    def play(self):
+        script, folder = self.stage.script, self.stage.folder
+        torch.manual_seed(script.seed * 10 + self.k)
+        log = logging.getLogger("weightmesh")
+        log.addFilter(lambda record: self.report.warnings.append(record.getMessage()) or True)
+        log.addHandler(logging.FileHandler(folder / f"{self.k}/trainer.log"))
+        role, begin = script.roles[self.k]
+        if role != "joins_with_another_jobs_file":
+            self.enter(start_step=0)
+            weightmesh.is_writer(folder / "out")
+            self.train(begin)
+        getattr(self, role)()
+        self.mesh.leave()
+        (folder / f"{self.k}/report").write_bytes(pickle.dumps(self.report))
+
+    # --- roles ---
+
+    def trains(self):
+        self.ends_turn()
+        while not self.stage.stop.value or self.mesh.steps < self.stage.stop.value:
+            self.step(self.stage.stop.value or 10**9)
+        self.save()
+
+    def saves_early(self):
+        self.ends_turn(after=ABSENCE_STEPS)
+        self.save()
+
+    def gives_up_a_consensus(self):
+        end = self.stage.run_step() + ABSENCE_STEPS
+        while self.stage.run_step() < end:
+            assert not self.mesh.consensus(timeout=0.5)
+        self.comes_back()
+
+    def pauses(self):
+        self.stage.await_steps(ABSENCE_STEPS)
+        self.comes_back()
+
+    def evaluates_and_saves(self):
+        self.stage.await_steps(ABSENCE_STEPS)
+        self.ends_turn()
+        self.stage.await_last_step()
+        self.save()
+
+    def sleeps_past_the_end(self, steps=2 * ABSENCE_STEPS):
+        self.stage.await_steps(steps)
+        self.ends_turn()
+        self.stage.await_end()
+        self.train(self.stage.stop.value, gain=0.1, pause=0)
+        self.save()
+
+    def loses_daemon_and_saves_last(self):
+        self.stage.kill_daemon(self.k)
+        self.sleeps_past_the_end(ABSENCE_STEPS)
+
+    def loses_daemon_and_saves_first(self):
+        self.runs_ahead_alone()
+        self.save()
+        self.ends_turn(after=ABSENCE_STEPS)
+        self.stage.await_end()
+
+    def loses_daemon_for_a_while(self):
+        self.runs_ahead_alone()
+        self.stage.start_daemon(self.k)
+        self.comes_back()
+
+    def loses_daemon_until_the_end(self):
+        self.runs_ahead_alone()
+        self.ends_turn(after=ABSENCE_STEPS)
+        self.stage.await_end()
+        self.stage.start_daemon(self.k)
+        while self.mesh.status != "training":
+            self.step(10**9, gain=0, pause=0.05)
+        self.save()
+
+    def joins_with_another_jobs_file(self):
+        path = self.stage.folder / f"{self.k}/model.pt"
+        self.model.weight.data -= 1000
+        with weightmesh.Mesh(self.model, "last week", start_step=10**6, socket_path=path) as old:
+            old.save(path)
+        self.stage.await_steps(10)
+        self.enter(resume=path)
+        self.comes_back()
+
+    def joins_with_its_lone_file(self):
+        path = self.stage.folder / f"{self.k}/model.pt"
+        self.runs_ahead_alone()
+        self.mesh.save(path)
+        self.mesh.leave()
+        self.stage.await_steps(10)
+        self.stage.start_daemon(self.k)
+        self.enter(resume=path)
+        self.comes_back()
+
+    def leaves(self):
+        self.mesh.leave()
+        self.ends_turn(after=ABSENCE_STEPS)
+        self.stage.await_end()
+        self.save()
+
+    def dies(self):
+        self.ends_turn()
+        os._exit(0)
+
+    # --- their parts ---
+
+    def enter(self, **options):
+        script = self.stage.script
+        self.mesh = weightmesh.Mesh(
+            self.model,
+            "run",
+            replica_name=f"r{self.k}",
+            replicas_min=len(script.roles) - len(script.playing("joins_with_another_jobs_file")),
+            socket_path=self.stage.daemons[self.k].socket,
+            **script.options,
+            **options,
+        )
+
+    def step(self, stop, gain=1.0, pause=0.04):
+        for _ in itertools.islice(self.mesh.until(stop), 1):
+            time.sleep(pause)
+            self.model.weight.data += gain * (1 + torch.randn(1, 256))
+            self.report.steps += 1
+            done = self.mesh.step()
+            self.stage.steps[self.k] = self.mesh.steps
+        self.look()
+        return done
+
+    def train(self, stop, **options):
+        while self.mesh.steps < stop:
+            self.step(stop, **options)
+
+    def runs_ahead_alone(self):
+        """Takes many steps, which bring nothing."""
+        self.stage.kill_daemon(self.k)
+        self.train(self.stage.run_step() + 500, gain=0, pause=0)
+
+    def comes_back(self):
+        while not self.step(10**9, gain=self.mesh.status == "training").arrived:
+            pass
+        self.trains()
+
+    def ends_turn(self, after=0):
+        self.stage.needed[self.k] = max(self.stage.run_step(), 20) + after + 30
+
+    def save(self):
+        # A consensus would wait a minute for a replica that sleeps.
+        sleepers = self.stage.script.playing("sleeps_past_the_end")
+        average = not sleepers or self.k in sleepers
+        self.report.agreed = self.mesh.save(self.stage.folder / "model.pt", average)
+        self.look()
+        if weightmesh.is_writer(self.stage.folder / "out"):
+            (self.stage.folder / "out/progress").write_text(repr(self.report.progress))
+
+    def look(self):
+        self.report.progress = self.model.weight.mean().item()
+        self._best = max(self._best, self.report.progress)
+        self.report.fall = max(self.report.fall, self._best - self.report.progress)
+
+
+class Stage:
+    """What the processes of a script share."""
+
+    def __init__(self, script, folder):
+        count = len(script.roles)
+        self.script, self.folder, self.daemons = script, folder, []
+        self.steps = FORK.RawArray("l", count)
+        self.needed = FORK.RawArray("l", count)  # the run must go on to these steps; 0: unknown
+        self.stop = FORK.RawValue("l")  # the run's last step; 0: unknown
+        self._has_ended = FORK.RawValue("l")
+        self._steady = script.playing("trains")
+
+    def play(self):
+        """Returns the reports by replica. The caller ends this process's group."""
+        for k in range(len(self.script.roles)):
+            (self.folder / str(k)).mkdir()
+            self.daemons.append(self.start_daemon(k))
+        trainers = [FORK.Process(target=Replica(self, k).play) for k in range(len(self.daemons))]
+        for trainer in trainers:
+            trainer.start()
+        lone = (role for role in ROLES if "loses" in role and "for_a_while" not in role)
+        late = self.script.playing("sleeps_past_the_end", "leaves", *lone)  # these await the end
+        end = time.monotonic() + _SECONDS_MAX
+        while None in (codes := [trainer.exitcode for trainer in trainers]) and not any(codes):
+            assert time.monotonic() < end, f"it hangs at the steps {self.steps[:]}: {codes}"
+            if all(self.needed) and not self.stop.value:
+                self.stop.value = max(self.needed)
+            self._has_ended.value = all(k in late or code == 0 for k, code in enumerate(codes))
+            time.sleep(0.05)
+        assert not any(codes), f"the trainers have ended with {codes}"
+        files = self.folder.glob("*/report")
+        return {int(file.parent.name): pickle.loads(file.read_bytes()) for file in files}
+
+    def run_step(self):
+        return max(self.steps[k] for k in self._steady)
+
+    def await_steps(self, count):
+        end = self.run_step() + count
+        _wait(lambda: self.run_step() >= end)
+
+    def await_last_step(self):
+        _wait(lambda: 0 < self.stop.value <= self.run_step())
+
+    def await_end(self):
+        _wait(lambda: self._has_ended.value)
+
+    def kill_daemon(self, k):
+        os.kill(self.daemons[k].pid, signal.SIGKILL)
+        _wait(lambda: not os.path.exists(f"/proc/{self.daemons[k].pid}/exe"))
+
+    def start_daemon(self, k):
+        # Each script has a loopback address, because daemons keep calling the ports of dead ones.
+        listen = f"127.1.{self.script.seed // 250 % 250}.{self.script.seed % 250 + 1}:0"
+        options = ["--http=none", *(f"--seed={each.address}" for each in self.daemons)]
+        daemon = Daemon(BUILD / "bin/weightmeshd", self.folder / str(k), *options, listen=listen)
+        daemon.start()
+        return daemon
+
+
+def import_all(folder):
+    """The slow imports happen once, and not in each replica."""
+    model, log = torch.nn.BatchNorm1d(2), logging.getLogger("weightmesh")
+    log.disabled = True
+    for _ in range(2):
+        with weightmesh.Mesh(model, "run", socket_path=folder / "no", resume=folder / "f") as mesh:
+            mesh.step()
+            mesh.save(folder / "f")
+    log.disabled = False
+
+
+def _wait(is_so):
+    while not is_so():
+        time.sleep(0.05)
+
+
+def start(script, folder, judge):
+    """Returns a process that plays the script. It writes what judge(script, folder, reports)
+    raises to the file `verdict`, or an empty text."""
+
+    def play():
+        os.setpgid(0, 0)
+        verdict = ""
+        try:
+            judge(script, folder, Stage(script, folder).play())
+        except Exception:
+            verdict = traceback.format_exc(limit=-1)
+        with contextlib.suppress(OSError):
+            (folder / "verdict").write_text(verdict)
+        os.killpg(0, signal.SIGKILL)
+
+    process = FORK.Process(target=play)
+    process.start()
+    return process
