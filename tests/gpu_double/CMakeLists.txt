@@ -39,6 +39,13 @@ set_target_properties(gpu_double_nvml PROPERTIES
   OUTPUT_NAME nvidia-ml SOVERSION 1 LIBRARY_OUTPUT_DIRECTORY ${folder})
 add_dependencies(gpu_double gpu_double_nvml)
 
+if(has_cuda_13)
+  add_library(gpu_double_runtime SHARED cuda_runtime.cc)
+  target_include_directories(gpu_double_runtime SYSTEM PRIVATE ${WEIGHTMESH_CUDA_INCLUDE})
+  target_link_libraries(gpu_double_runtime PRIVATE gpu_double)
+  set_target_properties(gpu_double_runtime PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${folder})
+endif()
+
 weightmesh_tests(gpu_kernels QUICK kernels streamer LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU)
 weightmesh_tests(gpu_kernels_staged OBJECTS_OF gpu_kernels LIBRARIES weightmesh_client_objects weightmesh_cuda_driver
   GPU_DOUBLE ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_LOCKED=0 GTEST_FILTER=-KernelsTest.*)  # those lock memory themselves

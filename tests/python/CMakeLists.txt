@@ -15,3 +15,13 @@ weightmesh_python_tests(
 weightmesh_python_tests(CI checkpoint_shards shards NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
 weightmesh_python_tests(CI integrations_lightning NEEDS module:lightning)
 weightmesh_python_tests(CI integrations_transformers mapped_weights NEEDS module:torch module:transformers module:accelerate)
+# CUDA tensors. PyTorch's caches never free their memory, so the double's report of leaks is dropped.
+if(has_cuda_13)
+  weightmesh_python_tests(CI devices NEEDS module:torch module:nvidia.cu13)
+  set_property(TEST python_devices_test APPEND PROPERTY LABELS builds:gpu_double_runtime)
+  set_property(TEST python_devices_test APPEND PROPERTY ENVIRONMENT
+    LD_LIBRARY_PATH=${WEIGHTMESH_GPU_DOUBLE} LD_PRELOAD=${WEIGHTMESH_GPU_DOUBLE}/libgpu_double_runtime.so
+    WEIGHTMESH_GPU_DOUBLE_DEVICES=2 WEIGHTMESH_GPU_DOUBLE_REPORT=/dev/null)
+elseif(WEIGHTMESH_GPU_DOUBLE)
+  weightmesh_left_out(python_devices_test CI "needs the headers of CUDA 13")
+endif()

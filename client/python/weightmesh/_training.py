@@ -59,6 +59,7 @@ class Training:
         self._pass_seconds = 0.0  # of the last round
         if course.has_local_steps or options.wire in (_library.MOD8, _library.MOD4):
             weights.watch_checkpoints()
+        weights.tell_of_host_copies()
         course.fetch_records = lambda: replica.on_all(lambda: read_blob(replica.fetch()))
 
     def enter(self, step: int, record: Told | None, knows_step: bool) -> None:

@@ -4,6 +4,8 @@ They write through `data`, so a tensor keeps its version: ModuleWeights decides 
 """
 from __future__ import annotations
 
+import contextlib
+
 import torch
 
 from .layout import is_aligned, is_dense
@@ -11,12 +13,12 @@ from .layout import is_aligned, is_dense
 
 def make_copy(tensor, master, device):
     """None if the tensor is aligned float32 without gaps. Otherwise an object with `copy`, `load` and `store`."""
-    if tensor.device != device:  # a running statistic that FSDP's offloading has left on the GPU
-        return _Gathered(tensor, device)
     if master is not None:
-        return _Mastered(tensor, master)
+        return _Mastered(tensor, master, device)
+    if tensor.device != device:
+        return _Staged(tensor, device)
     if tensor.dtype == torch.float32:
-        return None if is_dense(tensor) and is_aligned(tensor) else _Gathered(tensor, device)
+        return None if is_dense(tensor) and is_aligned(tensor) else _Gathered(tensor)
     if tensor.dtype in (torch.bfloat16, torch.float16):
         return _Rounded(tensor)
     if tensor.dtype == torch.float64:
@@ -24,12 +26,32 @@ def make_copy(tensor, master, device):
     raise TypeError(f"weights of type {tensor.dtype} cannot be mixed; use float32")
 
 
-class _Gathered:
-    """A tensor with gaps between its elements, or an unaligned one that cannot move."""
+class _Staged:
+    """A tensor on another device than the one that mixes. It crosses the bus in its own type."""
 
     def __init__(self, tensor, device):
         self._tensor = tensor.data
-        self.copy = _like(tensor).to(device)
+        self._stage = _like(tensor, device, tensor.dtype).copy_(self._tensor)
+        self._inner = make_copy(self._stage, None, device)
+        self.copy = self._stage if self._inner is None else self._inner.copy
+
+    def load(self):
+        self._stage.copy_(self._tensor)
+        if self._inner is not None:
+            self._inner.load()
+
+    def store(self):
+        if self._inner is not None:
+            self._inner.store()
+        self._tensor.copy_(self._stage)
+
+
+class _Gathered:
+    """A tensor with gaps between its elements, or an unaligned one that cannot move."""
+
+    def __init__(self, tensor):
+        self._tensor = tensor.data
+        self.copy = _like(tensor)
 
     def load(self):
         self.copy.copy_(self._tensor)
@@ -46,7 +68,7 @@ class _Rounded(_Gathered):
     """
 
     def __init__(self, tensor):
-        super().__init__(tensor, tensor.device)
+        super().__init__(tensor)
         super().load()
 
     def load(self):
@@ -79,7 +101,7 @@ class _Widened:
 class _Mastered:
     """A tensor that the optimizer overwrites in each step, from a float32 copy of its own."""
 
-    def __init__(self, tensor, master):
+    def __init__(self, tensor, master, device):
         if master.shape != tensor.shape or master.dtype != torch.float32:
             raise ValueError(
                 f"master_weights gave {master.dtype} of shape {tuple(master.shape)} for a parameter of "
@@ -87,9 +109,9 @@ class _Mastered:
             )
         self._tensor = tensor.data
         self._master = master.data
-        is_alike = master.device == tensor.device and master.stride() == tensor.stride()
+        is_alike = master.device == device and master.stride() == tensor.stride()
         is_usable = is_alike and is_dense(master) and is_aligned(master)
-        self.copy = self._master if is_usable else _like(tensor)
+        self.copy = self._master if is_usable else _like(tensor, device)
 
     def load(self):
         self.copy.copy_(self._master)
@@ -99,7 +121,11 @@ class _Mastered:
         self._tensor.copy_(self.copy)
 
 
-def _like(tensor):
-    """A float32 tensor in the order of memory that memory_order names."""
+def _like(tensor, device=None, dtype=torch.float32):
+    """A tensor in the order of memory that memory_order names."""
     kept = torch.preserve_format if is_dense(tensor) else torch.contiguous_format
-    return torch.empty_like(tensor, dtype=torch.float32, memory_format=kept, requires_grad=False)
+    options = {"device": device, "dtype": dtype, "memory_format": kept, "requires_grad": False}
+    if device is not None and device.type == "cpu" and tensor.device != device:
+        with contextlib.suppress(RuntimeError):  # the system may lock no more memory
+            return torch.empty_like(tensor, pin_memory=True, **options)
+    return torch.empty_like(tensor, **options)

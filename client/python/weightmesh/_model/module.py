@@ -12,6 +12,7 @@ import torch
 from .._native import library as _library
 from .._state.values import local_part
 from .copies import make_copy
+from .devices import choose_device, wait_for
 from .layout import memory_order
 from .loads import Loads
 from .mapped import move_mapped
@@ -57,11 +58,21 @@ class ModuleWeights(Weights):
         self._first_names = {name for name, _ in module.named_parameters()}
         self._read()
         super().__init__(self._describe())
-        self._device = self._home
+        self._device, self._why_copies = choose_device(self._homes)
+        self._devices = [value.device for value in self._values]
         tell_of_bytes(module, self._patterns)
         self.has_unmixed = bool(self.unmixed())
         if self._device.type == "cuda":
             self.memory = _library.CUDA
+
+    def tell_of_host_copies(self):
+        if self._why_copies and self.ranks.rank == 0:
+            _log.warning(
+                "the mesh mixes copies in host memory, so an exchange of the model moves %.6g MB from its "
+                'devices and back. local_steps="auto" makes that rare. The cause: %s',
+                round(sum(v.numel() * v.element_size() for v in self._values if v.device.type != "cpu") / 1e6, 2),
+                self._why_copies,
+            )
 
     # --- reading the module ---
 
@@ -80,7 +91,8 @@ class ModuleWeights(Weights):
             if name.rpartition(".")[2] in _STATISTICS and value is not None and not matches(name, self._patterns)
         }
         self._mixed_names = {*mixed, *self._statistics}
-        self._home = _only_device(list(map(local_part, (mixed or self._statistics).values())))
+        mixed = {name: value for name, value in mixed.items() if value.numel()}
+        self._homes = {local_part(value).device for value in (mixed or self._statistics).values()}
         own = self._select({**mixed, **self._statistics})
         self._names = list(own)
         self._owners = list(own.values())  # as the module holds them
@@ -210,9 +222,9 @@ class ModuleWeights(Weights):
 
     def _place(self, k: int, value: torch.Tensor, master: torch.Tensor | None) -> None:
         """Decides whether the library can work on the tensor itself, or needs a copy of it."""
-        if value.device != self._device and not self.tensors[k].is_statistic:
+        if value.device != self._devices[k] and not self.tensors[k].is_statistic:
             raise ValueError(
-                f"the model is on {value.device} and was on {self._device} when the Mesh was made: "
+                f"the model is on {value.device} and was on {self._devices[k]} when the Mesh was made: "
                 "move the model first, then make the Mesh"
             )
         shape, _ = memory_order(value)
@@ -268,8 +280,7 @@ class ModuleWeights(Weights):
     # --- for local steps ---
 
     def wait(self):
-        if self.memory == _library.CUDA:
-            torch.cuda.current_stream(self._device).synchronize()
+        wait_for(self._homes)
 
     def watch_checkpoints(self):
         self._loads.watch(self._module)
@@ -325,19 +336,6 @@ def unwrap(module, in_group):
 def _view(tensor):
     """Equal for tensors that consist of the same elements."""
     return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
-
-
-def _only_device(values):
-    devices = sorted({str(value.device) for value in values})
-    if len(devices) > 1:
-        raise ValueError(
-            f"the model is on several devices ({', '.join(devices)}), and a Mesh takes one: make a "
-            "Mesh for each part, with a run_id of its own"
-        )
-    device = values[0].device if values else torch.device("cpu")
-    if device.type not in ("cpu", "cuda"):
-        raise ValueError(f"the model is on {device}; a Mesh takes weights on a CPU or an NVIDIA GPU")
-    return device
 
 
 def _autograd_teller(values):

@@ -198,6 +198,9 @@ class Weights:
     def note_buffers(self) -> None:
         """The mesh has set the buffers, so that is no change by the training."""
 
+    def tell_of_host_copies(self) -> None:
+        """Warns if the library cannot work on the device of the weights."""
+
     def watch(self) -> None:
         """Call it in each step, before the exchange."""
 

@@ -1,0 +1,55 @@
+"""Where the library mixes a module's weights: on their own device, or in host copies."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import os
+from typing import Iterable
+
+import torch
+
+from .._native import library as _library
+
+HOST = torch.device("cpu")
+
+
+def choose_device(devices: Iterable[torch.device]) -> tuple[torch.device, str]:
+    """The device that mixes weights which lie on `devices`, and why it is not theirs, if so."""
+    distinct = sorted(set(devices), key=str) or [HOST]
+    if any(device.type == "meta" for device in distinct):
+        raise ValueError("the model is on meta, and has no values: load it, then make the Mesh")
+    if len(distinct) > 1:
+        return HOST, f"the model is on several devices ({', '.join(map(str, distinct))})"
+    (device,) = distinct
+    if device.type == "cpu":
+        return HOST, ""
+    if device.type != "cuda" or torch.version.hip:  # ROCm calls its devices "cuda", too
+        return HOST, f"{device} is no NVIDIA GPU"
+    obstacle = _find_obstacle(device)
+    return HOST if obstacle else device, obstacle
+
+
+def wait_for(devices: Iterable[torch.device]) -> None:
+    """Returns when they have done the trainer's work."""
+    for device in set(devices) - {HOST}:
+        backend = getattr(torch, device.type, None)
+        if backend is not None and hasattr(backend, "current_stream"):
+            backend.current_stream(device).synchronize()
+
+
+@functools.lru_cache(maxsize=None)
+def _find_obstacle(device: torch.device) -> str:
+    """Why the library's kernels cannot run there. An attach runs them before it dials."""
+    value = torch.zeros(1, dtype=torch.float32, device=device)
+    address, handle = ctypes.c_void_p(value.data_ptr()), ctypes.c_void_p()
+    weights = _library.Weights(data=ctypes.addressof(address), count=1)
+    weights.stream = torch.cuda.current_stream(device).cuda_stream
+    options = _library.Options(run_id=b"trial", socket_path=os.devnull.encode())
+    options.memory = _library.CUDA
+    options.counts_steps = options.is_transfer = 1  # a transfer never waits for a daemon
+    library = _library.library()
+    status = library.weightmesh_enter(options, _library.Tensor(name=b"x"), weights, None, handle)
+    why: str = _library.message(handle) if status == _library.REFUSED else ""
+    library.weightmesh_detach(handle)
+    return why.replace("options.memory is WEIGHTMESH_CUDA, and ", "")
