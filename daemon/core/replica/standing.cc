@@ -7,6 +7,26 @@
 #include "absl/strings/str_cat.h"
 
 namespace weightmesh {
+namespace {
+
+bool IsStillThere(const Member& member) {
+  return TakesPart(member.info.state) && !member.host_gone;
+}
+
+// Whether `gone` has ended with a consensus in which none of the remaining replicas was.
+bool HasAgreedWithoutTheRest(const Run& run, const ReplicaInfo& gone) {
+  const bool by_tree = gone.tree_ended_at != kNoRound && gone.tree_ended_at == gone.published_round;
+  if (!by_tree && gone.stops_after == kNoRound) return false;
+  return std::none_of(run.members().begin(), run.members().end(), [&](const auto& entry) {
+    const ReplicaInfo& info = entry.second.info;
+    if (!IsStillThere(entry.second) || info.active_from > gone.published_round) return false;
+    // The tree may have ended before its members heard of a joiner.
+    return !by_tree || info.active_from == kNoRound || gone.state != ReplicaState::kLeft ||
+           info.tree_ended_at >= gone.tree_ended_at;
+  });
+}
+
+}  // namespace
 
 void Standing::BeginConsensus(uint64_t step, bool is_outdated) {
   knows_step_ = step != 0;
@@ -23,14 +43,21 @@ void Standing::Update(bool waits) {
   ReplicaInfo& info = own();
   if (info.record.lineage == 0 || run_->config().is_transfer) return;
   uint64_t of_present = 0;
-  uint64_t of_gone = 0;
+  const ReplicaInfo* gone = nullptr;  // the one with the highest step
   for (const auto& [replica, member] : run_->members()) {
     if (member.info.record.lineage != info.record.lineage) continue;
-    uint64_t& newest = TakesPart(member.info.state) && !member.host_gone ? of_present : of_gone;
-    newest = std::max(newest, member.info.record.step);
+    const StepRecord& record = member.info.record;
+    if (IsStillThere(member)) {
+      of_present = std::max(of_present, record.step);
+    } else if (gone == nullptr || record.step > gone->record.step) {
+      gone = &member.info;
+    }
   }
   const bool is_behind = standstill_->MissedSteps(of_present);
-  if (!is_behind && standstill_->MissedSteps(of_gone)) missed_step_ = of_gone;
+  if (!is_behind && gone != nullptr &&
+      (standstill_->MissedSteps(gone->record.step) || HasAgreedWithoutTheRest(*run_, *gone))) {
+    missed_step_ = gone->record.step;
+  }
   // Those that are gone may have taken some steps after their last publish.
   if (of_present >= missed_step_ + standstill_->StepsOfStandstill()) missed_step_ = 0;
 

@@ -6,8 +6,8 @@
 // newer weights any more.
 //
 // The replica is *apart* from its run while its weights are outdated, while its node has no quorum
-// (core/run/quorum.h), and if it has missed the training of replicas that are gone. That last cause
-// ends when the remaining replicas have trained further than those had.
+// (core/run/quorum.h), and if it has missed the training or the last consensus of replicas that are
+// gone. That last cause ends when the remaining replicas have trained further than those had.
 #pragma once
 
 #include <cstdint>
