@@ -25,7 +25,7 @@ class Settings(NamedTuple):
 
 
 class ResumedMesh(Mesh):
-    """A Mesh whose record of the course, with the model's version, is in a framework's checkpoint."""
+    """A Mesh whose record of the course and of the model is in a framework's checkpoint."""
 
     def __init__(self, model: torch.nn.Module, record: Any, **arguments: Any) -> None:
         self._given_record = record
