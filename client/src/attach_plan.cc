@@ -339,9 +339,6 @@ Status PlanFragments(const weightmesh_options& options, uint64_t parameters, Att
         "options.fragments is set and options.mode is not lockstep: leave the mode 0, and "
         "weightmesh_step still returns while a fragment is on its way");
   }
-  if (options.fragments == 0 && options.touch != nullptr) {
-    return Invalid("options.touch is set, and needs options.fragments: set that, too");
-  }
   if (plan->streams() && options.is_transfer != 0) {
     return Invalid("options.is_transfer is set: give no fragments, and no modulo wire");
   }

@@ -107,7 +107,8 @@ Status Attachment::Attach(const AttachPlan& plan, Try* last, attach::AttachReply
                                   plan_.counts_steps() ? &steps_ : nullptr,
                                   stream_.get(),
                                   plan_.counts_steps() && plan_.request.is_transfer == 0,
-                                  UsesSideRuns()};
+                                  UsesSideRuns(),
+                                  flat_.get()};
   rounds_ = std::make_unique<RoundDriver>(settings, &model_, &arena_, &link_, processor_.get());
   state_ = State::kAttached;
   steps_.Attach();
@@ -238,6 +239,7 @@ void Attachment::AwaitDaemon(bool at_once) {
 bool Attachment::Rejoin(const Weights& weights, weightmesh_round* result) {
   const Clock::time_point begun = Clock::now();
   if (state_ != State::kAlone || !awaits_daemon_ || begun < next_rejoin_) return false;
+  flat_->TouchUnfragmented(/*writes=*/true);
   AttachPlan plan = plan_;
   plan.request.start_timeout_ms = plan.rejoin_timeout_ms;
   if (plan.counts_steps()) steps_.DescribeReturn(&plan.request);

@@ -31,6 +31,10 @@ void FlatWeights::Touch(Stretch stretch, bool writes) const {
   plan_->touch(stretch.first, stretch.count, writes ? 1 : 0, plan_->progress_context);
 }
 
+void FlatWeights::TouchUnfragmented(bool writes) const {
+  if (plan_->request.fragments == 0) Touch(all(), writes);
+}
+
 template <typename Copy>
 Status FlatWeights::ForEachTensor(const Weights& weights, Stretch stretch, const Copy& copy) const {
   for (uint64_t done = 0; done < stretch.count;) {

@@ -32,6 +32,8 @@ class FlatWeights {
 
   // Calls options.touch. Whoever uses the weights past Read and Write calls this first.
   void Touch(Stretch stretch, bool writes) const;
+  // The same for the whole model, unless the run has fragments: those touch their own parts.
+  void TouchUnfragmented(bool writes) const;
 
   // Copy between host memory and the parameters from `first` on.
   Status Read(const Weights& weights, uint64_t first, std::span<float> to) const;

@@ -135,6 +135,7 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
     return {};
   }
 
+  settings_.flat->TouchUnfragmented(/*writes=*/false);
   const SealKey key = {settings_.replica.high ^ salt_, settings_.replica.low, next.round, 0};
   std::byte* const slot = arena_->Slot(next.slot);
   const uint64_t step = steps_ != nullptr ? steps_->own().step : next.round;
@@ -274,6 +275,7 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
   // it.
   if (wake == Wake::kRung &&
       arena_->page().collected_round.load(std::memory_order_acquire) == round) {
+    settings_.flat->TouchUnfragmented(/*writes=*/true);
     std::fill(is_mixed_.begin(), is_mixed_.end(), 0);
     finding_ = JumpGuard::Finding::kCalm;
     largest_difference_ = 0;

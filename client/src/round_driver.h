@@ -35,6 +35,7 @@ struct RoundSettings {
   bool guards = false;               // round_guarding.cc judges the weights
   // An agreement only waits until all replicas have begun it, because the slots are not exact.
   bool agrees_by_roll_call = false;
+  const FlatWeights* flat = nullptr;  // for options.touch
 };
 
 // When to wake the daemon after a publish: now, or together with the collect that follows at once.

@@ -1,18 +1,19 @@
 """PyTorch's CUDA tensors train like those of the CPU, by the kernels and by host copies.
 
-CMakeLists.txt gives this test two GPUs of the driver's double.
+CMakeLists.txt gives this test two GPUs of the driver's double, or the real ones.
 """
 
-import os
+import math
 import unittest
 from unittest import mock
 
 import torch
-import torch_on_double
 
-from meshes import MeshTest
+import gpus
+from meshes import MeshTest, in_threads
 
-from weightmesh._model import devices
+from weightmesh._model import devices, pieces
+from weightmesh._outer_optimizer import OuterOptimizer
 
 STREAMS = {"local_steps": 4, "local_steps_from": 0, "fragments": 4, "wire": "mod8"}
 
@@ -23,11 +24,13 @@ class Model(torch.nn.Module):
         values = torch.linspace(-1, 1, 3072).view(4, 8, 6, 4, 4)
         values = [x.to(places[k % len(places)], dtype, copy=True) for k, x in enumerate(values)]
         values[1] = values[1].contiguous(memory_format=torch.channels_last)
+        values[2] = values[2].repeat(1, 1, 1, 2)[..., 1:5]  # it has gaps
         self.weights = torch.nn.ParameterList(values)
         self.where = torch.nn.Parameter(torch.empty(0, device=places[0]))
         self.register_buffer("running_var", torch.ones(8, device=places[-1]))
         self.register_buffer("count", torch.zeros(1, dtype=torch.long, device=places[0]))
-        self.optimizer = torch.optim.SGD(self.weights, 0.01, momentum=0.5, foreach=False)
+        # Powers of two, so that it does not matter whether a device rounds a product.
+        self.optimizer = torch.optim.SGD(self.weights, 1 / 64, momentum=0.5, foreach=False)
 
     def learn(self, mesh, steps):
         dice = torch.Generator().manual_seed(ord(mesh.replica_name[-1]))
@@ -46,8 +49,49 @@ class Model(torch.nn.Module):
         return [(value.device, value.cpu().tolist()) for value in found]
 
 
+def filled(value, tensors=1, elements=4096, dtype=torch.float32):
+    options = {"device": "cuda", "dtype": dtype}
+    return torch.nn.ParameterList(torch.full([elements], value, **options) for _ in range(tensors))
+
+
+def work_of_steps(mesh, steps):
+    """After two times as many steps, so that the first rounds are over."""
+    for _ in range(3):
+        with gpus.Work() as work:
+            for _ in range(steps):
+                mesh.step()
+    return work
+
+
+class Costs(MeshTest):
+    def test_half_precision_takes_no_more_operators_for_more_tensors(self):
+        found = []
+        for tensors in 2, 20:
+            with self.mesh(filled(1, tensors, dtype=torch.half), "a", run_id=str(tensors)) as mesh:
+                found.append(work_of_steps(mesh, 1).operators)
+        self.assertEqual(found[0], found[1])
+
+    def test_an_outer_step_waits_once_for_the_gpu(self):
+        def work(mesh, model):
+            return work_of_steps(mesh, 2).waits
+
+        models = [filled(1, tensors=5) for _ in range(2)]
+        self.assertEqual(self.train(models, work, local_steps=2, local_steps_from=0), [1, 1])
+
+    def test_temporary_values_are_smaller_than_a_large_tensor(self):
+        self.enterContext(mock.patch.object(pieces, "BATCH_ELEMENTS_MAX", 1 << 13))
+        model, outer = filled(1, elements=1 << 18, dtype=torch.half), OuterOptimizer(None, None)
+        with self.mesh(model, "a") as mesh:
+            outer.begin(mesh._weights.averaged())
+            torch.cuda.reset_peak_memory_stats()
+            before = torch.cuda.memory_allocated()
+            mesh.step()
+            outer.step(mesh._weights.averaged())
+            self.assertLess(torch.cuda.max_memory_allocated() - before, model[0].nbytes)
+
+
 class Kernels(MeshTest):
-    places = ("cuda:1",)
+    places = (gpus.LAST,)
     cause = None  # of host copies
 
     def setUp(self):
@@ -69,11 +113,13 @@ class Kernels(MeshTest):
 
     def test_lockstep_gives_the_bits_of_the_cpu(self):
         cases = [(dtype, {}) for dtype in (torch.float32, torch.float16, torch.float64)]
-        cases += [(torch.bfloat16, STREAMS), (torch.float32, {**STREAMS, "fragments": None})]
+        cases += [(torch.bfloat16, STREAMS), (torch.float32, STREAMS)]
+        cases += [(torch.float32, {**STREAMS, "fragments": None})]
         for dtype, options in cases:
             with self.subTest(dtype=dtype, options=options):
                 expected = self.trained(["cpu"], dtype, options)
-                found = self.trained(self.places, dtype, options)
+                with mock.patch.object(pieces, "BATCH_ELEMENTS_MAX", 1001):
+                    found = self.trained(self.places, dtype, options)
                 self.assertTrue([each[0] for each in found] == [each[0] for each in expected])
                 # With a rounded wire, the last bit of the mean differs between runs on a CPU, too.
                 slack = torch.finfo(dtype).eps if "wire" in options else 0
@@ -101,10 +147,10 @@ class Kernels(MeshTest):
         model = Model(self.places)
         with mock.patch("logging.Logger.handle") as handle, self.mesh(model, "a") as mesh:
             model.learn(mesh, 3)
-        told = [call.args[0].getMessage() for call in handle.call_args_list]
-        self.assertEqual(len(told), self.cause is not None, told)
-        for line in told:
-            self.assertRegex(line, f"mixes copies in host memory.*{self.cause}")
+        lines = [call.args[0].getMessage() for call in handle.call_args_list]
+        self.assertEqual(len(lines), self.cause is not None, lines)
+        for line in lines:
+            self.assertRegex(line, f"copies in host memory.* [1-9][0-9,]+ bytes.*{self.cause}")
 
 
 class OldDriver(Kernels):
@@ -112,17 +158,49 @@ class OldDriver(Kernels):
 
     def setUp(self):
         super().setUp()
-        self.enterContext(mock.patch.dict(os.environ, WEIGHTMESH_GPU_DOUBLE_DRIVER="11080"))
+        self.enterContext(gpus.old_driver())
 
-    def test_only_the_tensors_of_due_fragments_are_copied(self):
-        model = torch.nn.ParameterList(torch.ones(512, device="cuda") for _ in range(8))
-        with self.mesh(model, "a", local_steps=16, local_steps_from=0, fragments=8) as mesh:
-            for _ in range(2):
-                torch_on_double.copied_elements.clear()
-                for _ in range(16):
-                    mesh.step()
-        # Each is read for its publish, and is read and written for its mix.
-        self.assertEqual(torch_on_double.copied_elements.count(512), 3 * 8)
+    def test_only_the_due_fragments_are_copied(self):
+        for dtype in torch.float32, torch.bfloat16:
+            model = torch.nn.ParameterList([torch.ones(4096, device="cuda", dtype=dtype)])
+            model[0].data[::7] = -math.inf
+            before = model[0].cpu()
+            with self.mesh(model, "a", run_id=str(dtype), **STREAMS) as mesh:
+                work = work_of_steps(mesh, 4)
+            # Each is read for its publish, and is read and written for its mix.
+            self.assertEqual((work.to_host, work.to_gpu), (2 * before.nbytes, before.nbytes))
+            self.assertTrue(model[0].cpu().equal(before))
+
+    def test_overlap_copies_only_a_sample_while_a_round_is_in_flight(self):
+        def first_round():
+            models = [filled(0), filled(0)]
+            options = {"socket_path": self.start_daemon().socket, "mode": "overlap"}
+            options.update(replicas_min=2, round_deadline_ms=None)
+            a, b = in_threads(lambda k: self.mesh(models[k], f"r{k}", **options), 0, 1)
+            with a, b:
+                models[0][0].data += 1
+                models[1][0].data += 3
+                a.step()
+                with gpus.Work() as work:
+                    if a.step().round:  # the machine has held the test up
+                        return None
+                b.step()
+                done = self.repeat(a.step, until=lambda done: done.round)[-1]
+            values = set(models[0][0].cpu().tolist())
+            return done.arrived == done.segments and (work.to_host, work.to_gpu, values)
+
+        self.assertEqual(self.repeat(first_round, until=bool)[-1], (4 * 512, 0, {2}))
+
+    def test_overlap_brings_the_weights_of_a_return_to_the_device(self):
+        folder, model = self.new_folder(), filled(1)
+        self.daemon = self.start_daemon(folder=folder)
+        with self.mesh(model, "a", mode="overlap") as mesh:
+            self.daemon.kill()
+            self.daemon = self.start_daemon(folder=folder)
+            other = self.mesh(filled(7), "b", mode="overlap", start_step=10**9)
+            with other, self.meanwhile(other.step):
+                self.repeat(mesh.step, until=lambda done: done.rejoined)
+        self.assertEqual(set(model[0].cpu().tolist()), {7})
 
     def test_other_makers_get_host_copies(self):
         with mock.patch("torch.version.hip", "7.0"):
@@ -132,7 +210,7 @@ class OldDriver(Kernels):
 
 
 class SeveralDevices(Kernels):
-    places = "cuda:0", "cpu", "cuda:1"
+    places = "cuda:0", "cpu", gpus.LAST
     cause = "several devices"
 
 

@@ -49,7 +49,7 @@ class Mixing(MeshTest):
                 with torch.no_grad():
                     model.weight.add_(step)  # an optimizer step
                 mesh.step()
-                return mesh._weights._copies[0].copy.clone()
+                return mesh._weights._copies[0].clone()
 
             for kept in self.train(models, work, allow_different_init=1, run_id=str(kind)):
                 self.assert_all(kept, 1.0 + 1.5 * step)

@@ -36,7 +36,7 @@ def train(mesh, model, stop, seed):
 
 
 class Modules(GroupsTest):
-    def test_only_the_tensors_of_a_fragment_are_converted(self):
+    def test_only_the_elements_of_a_fragment_are_converted(self):
         def work(group, _rank):
             model = network().bfloat16()
             with self.mesh(model, f"r{group}", replicas_min=2, **STREAMS) as mesh:
@@ -46,19 +46,17 @@ class Modules(GroupsTest):
                 mesh._training._is_replaced = True
                 for _ in range(4):
                     mesh.step()
-                load = mock.patch.object(
-                    _copies._Rounded, "load", autospec=True, side_effect=_copies._Rounded.load
-                )
+                load = mock.patch.object(_copies, "_load_rounded", wraps=_copies._load_rounded)
                 with load as loads:
                     for _ in range(16):
                         mesh.step()
                 for _ in range(580):
                     mesh.step()
                 means = [value.float().mean().item() for value in model.parameters()]
-            return loads.call_count, means
+            return sum(len(view) for call in loads.call_args_list for view in call.args[0]), means
 
         ((loads, one),), ((_, other),) = self.run_groups(work, groups=2, workers=1)
-        self.assertLess(loads, 3 * 20)  # a cycle has 8 rounds, and the model 20 tensors
+        self.assertEqual(loads, 2 * len(whole(network())))  # for its publish, and for its mix
         torch.testing.assert_close(one, other, atol=0.01, rtol=0)
 
     def test_a_checkpoint_replaces_the_fragment_in_flight_too(self):

@@ -146,9 +146,9 @@ typedef struct weightmesh_options {
    * `segment_bounds` then cut one fragment, of ceil(parameters / fragments) parameters, and
    * `segments` = 0 means WEIGHTMESH_SEGMENTS_AUTO. [0: a round carries the whole model] */
   uint64_t fragments;
-  /* With fragments; may be NULL. A round calls it before it reads or writes `count` parameters of
-   * the flattened model. So a trainer that keeps fp32 copies of its tensors need only renew those.
-   * The addresses must not change. It must not use the handle. */
+  /* May be NULL. A round calls it before it reads or writes `count` parameters of the flattened
+   * model. So a trainer that keeps fp32 copies of its tensors need only renew those. The addresses
+   * must not change. It must not use the handle. Up to 0.3.0 it needs fragments. */
   void (*touch)(uint64_t first_parameter, uint64_t count, int writes, void* progress_context);
 
   /* These need counts_steps. How many steps of start_step were not taken with this run: all of them

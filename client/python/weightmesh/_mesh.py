@@ -14,7 +14,7 @@ from ._model.trees import CONTAINERS, flatten
 from ._checkpoint.format import read_checkpoint
 from ._checkpoint.saver import Saver
 from ._state.handover import Handover
-from ._native.library import COPY_FIRST
+from ._native.library import COPY_FIRST, LOCKSTEP
 from ._options import find_names, library_options, make_options
 from ._outer_optimizer import OuterOptimizer
 from ._native.course import STEP_MAX, Course, Mark
@@ -257,7 +257,8 @@ class Mesh:
         course = Course(options, local_steps, begin, rate, momentum)
         # With fragments the library has the outer optimizer.
         outer = None if local_steps is None or options.fragments else OuterOptimizer(momentum, rate, int(local_steps))
-        if options.fragments:
+        may_stay_in_flight = outer is None and options.mode not in (0, LOCKSTEP)
+        if options.fragments or (may_stay_in_flight and self._weights.has_host_copies):
             options.touch = self._waiting.touch_callback
         if self._weights.shard is None:
             self._replica = Replica(options, self._weights, self._waiting)

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import logging
 import math
+import operator
+import sys
 from typing import Any, Sequence
 
+from ._model.pieces import Piece, batches, flat
 from ._native import library as _library
-from ._native.outer import Label, OuterRule
+from ._native.outer import Label, OuterRule, Step
+from ._state.values import is_tensor
 
 _log = logging.getLogger("weightmesh")
 
@@ -73,42 +77,50 @@ class OuterOptimizer:
         if self.slow is None:
             self.begin(weights)
             return
+        buffers = [list(map(flat, each)) for each in (weights, self.slow, self.velocity)]
+        values, slows, velocities = buffers
         for k, part in gaps:
-            _flat(self.slow[k])[part] = _flat(weights[k])[part]
-            _flat(self.velocity[k])[part] = 0
-        for k, each in enumerate(zip(weights, self.slow, self.velocity)):
-            value, slow, velocity = map(_flat, each)
-            if len(value):
-                self._step_one(k, labels[k] if labels else (str(k), False), value, slow, velocity)
+            slows[k][part], velocities[k][part] = values[k][part], 0
+        pairs = {k: (slows[k], value) for k, value in enumerate(values) if len(value)}
+        steps = {}
+        for k, step, has_zero in self._rule.choose(self._terms, labels, pairs):
+            if step.warning:
+                _log.warning("%s", step.warning.decode(errors="replace"))
+            if step.only_averages:
+                slows[k][...], velocities[k][...] = values[k], 0
+            else:
+                steps[k] = step, has_zero
+        for batch in batches((k, 0, len(values[k])) for k in steps):
+            self._move(batch, buffers, [steps[k] for k, _, _ in batch])
 
-    def _step_one(self, k: int, label: Label, value: Any, slow: Any, velocity: Any) -> None:
-        change = slow - value
-        step = self._rule.choose(self._terms, k, label, slow, value, change)
-        if step.warning:
-            _log.warning("%s", step.warning.decode(errors="replace"))
-        if step.only_averages:
-            velocity[...] = 0
-            slow[...] = value
-            return
-        if not value.all():
-            is_pruned = (value == 0) & (slow != 0)
-            change[is_pruned] = velocity[is_pruned] = 0
+    def _move(self, batch: list[Piece], buffers: list[Any], steps: list[tuple[Step, bool]]) -> None:
+        values, slows, velocities = ([each[k][a:b] for k, a, b in batch] for each in buffers)
+        changes = _each("sub", slows, values)
+        for n, (_, has_zero) in enumerate(steps):
+            if has_zero:
+                is_pruned = (values[n] == 0) & (slows[n] != 0)
+                changes[n][is_pruned] = velocities[n][is_pruned] = 0
         is_chosen, rate = self._terms.chosen, self._terms.outer_rate
-        momentum = step.momentum if is_chosen else self._terms.outer_momentum
-        velocity *= momentum
-        velocity += change
+        momentum = self._terms.outer_momentum
+        _each("mul_", velocities, [step.momentum if is_chosen else momentum for step, _ in steps])
+        _each("add_", velocities, changes)
         # Nesterov's formula with slow = value + change.
         if not is_chosen and rate != 1:
-            value += (1 - rate) * change
-        value -= (step.lead if is_chosen else rate * momentum) * velocity
-        if math.isfinite(step.low) or math.isfinite(step.high):
-            value[...] = value.clip(step.low, step.high)
-        slow[...] = value
+            _each("add_", values, _each("mul", changes, [1 - rate] * len(steps)))
+        leads = [step.lead if is_chosen else rate * momentum for step, _ in steps]
+        _each("sub_", values, _each("mul", velocities, leads))
+        for value, slow, (step, _) in zip(values, slows, steps):
+            if math.isfinite(step.low) or math.isfinite(step.high):
+                value[...] = value.clip(step.low, step.high)
+            slow[...] = value
 
 
-def _flat(value: Any) -> Any:
-    """A view of the elements in the order of memory."""
-    return value.as_strided([value.numel()], [1]) if hasattr(value, "clone") else value.reshape(-1)
+def _each(name: str, lefts: list[Any], rights: list[Any]) -> Any:
+    """PyTorch's operator of this name on each pair, in one launch. It takes NumPy arrays, too."""
+    if is_tensor(lefts[0]):
+        return getattr(sys.modules["torch"], f"_foreach_{name}")(lefts, rights)
+    function = getattr(operator, f"i{name[:-1]}" if name.endswith("_") else name)
+    return list(map(function, lefts, rights))
 
 
 def _copy(value: Any) -> Any:

@@ -53,13 +53,13 @@ class Training:
         self._shares = 0
         self._share_at = 0.0
         options = replica.options
-        self._by_touch = bool(options.fragments)
-        self._serves = self._by_touch or options.wire not in (0, _library.FP32)
+        self._by_touch = bool(options.touch)
+        self._serves = options.fragments or options.wire not in (0, _library.FP32)
         self._is_replaced = False  # the weights, and no outer buffer knows that yet
         self._pass_seconds = 0.0  # of the last round
         if course.has_local_steps or options.wire in (_library.MOD8, _library.MOD4):
             weights.watch_checkpoints()
-        weights.tell_of_host_copies()
+        weights.warn_of_host_copies()
         course.fetch_records = lambda: replica.on_all(lambda: read_blob(replica.fetch()))
 
     def enter(self, step: int, record: Told | None, knows_step: bool) -> None:
@@ -253,7 +253,7 @@ class Training:
             self._replica.reset_outer()
             if self._outer:
                 self._outer.forget()
-        if self._by_touch:
+        if self._replica.options.fragments:
             self._replica.set_streaming(self.progress.streaming())
 
     def _among_all(self, transfer, *arguments) -> bool:

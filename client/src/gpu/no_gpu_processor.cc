@@ -7,7 +7,7 @@ Status MakeGpuProcessor(const Weights&, attach::SnapshotMemory, const ModelLayou
                         std::unique_ptr<Processor>*) {
   return Refused(
       "options.memory is WEIGHTMESH_CUDA, and this libweightmesh was built without the CUDA "
-      "Toolkit: install a library that was built with it, or copy the weights to host memory");
+      "Toolkit: install a library that was built with it");
 }
 
 }  // namespace weightmesh::client

@@ -1,131 +1,143 @@
-"""float32 copies of the tensors on which the library cannot work itself.
+"""float32 copies of the tensors on which the library cannot work itself."""
 
-They write through `data`, so a tensor keeps its version: ModuleWeights decides what autograd learns.
-"""
 from __future__ import annotations
 
 import contextlib
+from typing import Any, Dict, Iterable, Iterator, Sequence
 
 import torch
 
-from .layout import is_aligned, is_dense
+from .layout import is_aligned, is_dense, permuted, views_of
+from .pieces import Piece, batches, flat
+
+_HALVES = torch.bfloat16, torch.float16
+
+_Links = Dict[int, torch.Tensor]  # by the number of a copy: a tensor, permuted into its order
+_Views = Sequence[torch.Tensor]
 
 
-def make_copy(tensor, master, device):
-    """None if the tensor is aligned float32 without gaps. Otherwise an object with `copy`, `load` and `store`."""
-    if master is not None:
-        return _Mastered(tensor, master, device)
-    if tensor.device != device:
-        return _Staged(tensor, device)
-    if tensor.dtype == torch.float32:
-        return None if is_dense(tensor) and is_aligned(tensor) else _Gathered(tensor)
-    if tensor.dtype in (torch.bfloat16, torch.float16):
-        return _Rounded(tensor)
-    if tensor.dtype == torch.float64:
-        return _Widened(tensor)
-    raise TypeError(f"weights of type {tensor.dtype} cannot be mixed; use float32")
+def check_types(tensor: torch.Tensor, master: torch.Tensor | None) -> None:
+    if master is None and tensor.dtype not in (torch.float32, torch.float64, *_HALVES):
+        raise TypeError(f"weights of type {tensor.dtype} cannot be mixed; use float32")
+    if master is not None and (master.shape != tensor.shape or master.dtype != torch.float32):
+        raise ValueError(
+            f"master_weights gave {master.dtype} of shape {tuple(master.shape)} for a parameter "
+            f"of shape {tuple(tensor.shape)}; it must give float32 of the parameter's shape"
+        )
 
 
-class _Staged:
-    """A tensor on another device than the one that mixes. It crosses the bus in its own type."""
+class Copies(Dict[int, torch.Tensor]):
+    """By the number of a tensor: its copy on `device`, where the library mixes.
 
-    def __init__(self, tensor, device):
-        self._tensor = tensor.data
-        self._stage = _like(tensor, device, tensor.dtype).copy_(self._tensor)
-        self._inner = make_copy(self._stage, None, device)
-        self.copy = self._stage if self._inner is None else self._inner.copy
-
-    def load(self):
-        self._stage.copy_(self._tensor)
-        if self._inner is not None:
-            self._inner.load()
-
-    def store(self):
-        if self._inner is not None:
-            self._inner.store()
-        self._tensor.copy_(self._stage)
-
-
-class _Gathered:
-    """A tensor with gaps between its elements, or an unaligned one that cannot move."""
-
-    def __init__(self, tensor):
-        self._tensor = tensor.data
-        self.copy = _like(tensor)
-
-    def load(self):
-        self.copy.copy_(self._tensor)
-
-    def store(self):
-        self._tensor.copy_(self.copy)
-
-
-class _Rounded(_Gathered):
-    """A bfloat16 or float16 tensor. The copy keeps what rounding would lose from step to step.
-
-    Without that, differences between replicas that are smaller than a rounding step would stay for
-    ever. It takes 4 bytes a parameter.
+    They write through `data`, so a tensor keeps its version: ModuleWeights decides what autograd
+    learns. Half precision crosses the bus as such.
     """
 
-    def __init__(self, tensor):
-        super().__init__(tensor)
-        super().load()
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._sources: _Links = {}  # these are loaded and stored
+        self._mastered: _Links = {}  # these are only stored, because their masters count
 
-    def load(self):
-        kept = self.copy - self.copy.to(self._tensor.dtype)  # what the last store has rounded off
-        # If the trainer has set a much smaller value, the old remainder is no rounding error of it.
-        limits = torch.finfo(self._tensor.dtype)
-        self.copy.copy_(self._tensor)
-        fits = kept.abs() <= (self.copy.abs() + limits.tiny) * limits.eps
-        self.copy += kept.masked_fill_(~fits, 0)
+    def add(self, k: int, tensor: torch.Tensor, master: torch.Tensor | None) -> None:
+        """Makes no copy of aligned float32 without gaps on the device. `master` is the optimizer's
+        float32 copy, from which it overwrites the tensor in each step."""
+        source = (tensor if master is None else master).data
+        if master is not None:
+            self[k], self._mastered[k] = source, permuted(tensor.data, tensor)
+        is_alike = source.device == self._device and source.stride() == tensor.stride()
+        if is_alike and source.dtype == torch.float32 and is_dense(source) and is_aligned(source):
+            return
+        self._sources[k] = permuted(source, tensor)
+        crosses = source.device != self._device and source.dtype not in _HALVES
+        memory = _empty(tensor.numel(), torch.float32, self._device, crosses).zero_()
+        strides = (tensor if is_dense(tensor) else memory.view(tensor.shape)).stride()
+        self[k] = memory.as_strided(tensor.shape, strides)
+
+    def load(self, pieces: Iterable[Piece]) -> None:
+        for tensors, copies in self._batches(self._sources, pieces):
+            if tensors[0].dtype in _HALVES:
+                _load_rounded(tensors, copies)
+            else:
+                _copy_all(copies, tensors)
+
+    def store(self, pieces: Sequence[Piece]) -> None:
+        """The pieces must have been loaded."""
+        for tensors, copies in self._batches(self._sources, pieces):
+            if tensors[0].dtype == torch.float64:
+                _store_change(tensors, copies)
+            else:
+                _store(tensors, copies)
+        for tensors, copies in self._batches(self._mastered, pieces):
+            _store(tensors, copies)
+
+    def _batches(self, links: _Links, pieces: Iterable[Piece]) -> Iterator[tuple[_Views, _Views]]:
+        """Views of tensors of one type and device, and views of their copies with equal shapes."""
+        kinds: dict[Any, list[Piece]] = {}
+        for piece in pieces if links else ():
+            if (tensor := links.get(piece[0])) is not None:
+                kinds.setdefault((tensor.dtype, tensor.device), []).append(piece)
+        for batch in (batch for alike in kinds.values() for batch in batches(alike)):
+            tensors, copies = [], []
+            for k, begin, end in batch:
+                views = views_of(links[k], begin, end)
+                tensors += views
+                copies += _split(flat(self[k])[begin:end], views)
+            yield tensors, copies
 
 
-class _Widened:
-    """A float64 tensor. Only the change goes through float32, so it keeps its own digits."""
+def _load_rounded(tensors: _Views, copies: _Views) -> None:
+    """A copy of half precision keeps what the last store has rounded off. Otherwise differences
+    between replicas that are smaller than a rounding step would stay for ever."""
+    half, device = tensors[0].dtype, copies[0].device
+    kept = _joined(copies, torch.float32, device)
+    kept -= kept.to(half)
+    new = _joined(tensors, half, device, crosses=tensors[0].device != device).float()
+    # If the trainer has set a much smaller value, the old remainder is no rounding error of it.
+    limits = torch.finfo(half)
+    fits = kept.abs() <= new.abs().add_(limits.tiny).mul_(limits.eps)
+    new += kept.masked_fill_(~fits, 0)
+    _copy_all(copies, _split(new, copies))
 
-    def __init__(self, tensor):
-        self._tensor = tensor.data
-        self.copy = _like(tensor)
-        self._before = _like(tensor)
 
-    def load(self):
-        self.copy.copy_(self._tensor)
-        self._before.copy_(self.copy)
+def _store(tensors: _Views, copies: _Views) -> None:
+    dtype, device = tensors[0].dtype, copies[0].device
+    if dtype in _HALVES and tensors[0].device != device:
+        copies = _split(_joined(copies, dtype, device, crosses=True), copies)
+    _copy_all(tensors, copies)
 
-    def store(self):
-        moved = self._tensor + (self.copy.double() - self._before)
+
+def _store_change(tensors: _Views, copies: _Views) -> None:
+    """Only the change goes through float32, so a float64 tensor keeps its own digits."""
+    for tensor, copy in zip(tensors, copies):
+        before, mixed = tensor.float(), copy.to(tensor.device).double()
         # The values of other replicas may have replaced NaN.
-        self._tensor.copy_(torch.where(self._before.isfinite(), moved, self.copy.double()))
+        tensor.copy_(torch.where(before.isfinite(), tensor + (mixed - before), mixed))
 
 
-class _Mastered:
-    """A tensor that the optimizer overwrites in each step, from a float32 copy of its own."""
-
-    def __init__(self, tensor, master, device):
-        if master.shape != tensor.shape or master.dtype != torch.float32:
-            raise ValueError(
-                f"master_weights gave {master.dtype} of shape {tuple(master.shape)} for a parameter of "
-                f"shape {tuple(tensor.shape)}; it must give float32 of the parameter's shape"
-            )
-        self._tensor = tensor.data
-        self._master = master.data
-        is_alike = master.device == device and master.stride() == tensor.stride()
-        is_usable = is_alike and is_dense(master) and is_aligned(master)
-        self.copy = self._master if is_usable else _like(tensor, device)
-
-    def load(self):
-        self.copy.copy_(self._master)
-
-    def store(self):
-        self._master.copy_(self.copy)
-        self._tensor.copy_(self.copy)
+def _joined(
+    views: _Views, dtype: torch.dtype, device: torch.device, crosses: bool = False
+) -> torch.Tensor:
+    whole = _empty(sum(map(torch.numel, views)), dtype, device, crosses)
+    _copy_all(_split(whole, views), views)
+    return whole
 
 
-def _like(tensor, device=None, dtype=torch.float32):
-    """A tensor in the order of memory that memory_order names."""
-    kept = torch.preserve_format if is_dense(tensor) else torch.contiguous_format
-    options = {"device": device, "dtype": dtype, "memory_format": kept, "requires_grad": False}
-    if device is not None and device.type == "cpu" and tensor.device != device:
+def _split(whole: torch.Tensor, views: _Views) -> list[torch.Tensor]:
+    parts = whole.split([view.numel() for view in views]) if len(views) > 1 else [whole]
+    return [part if view.dim() == 1 else part.view(view.shape) for part, view in zip(parts, views)]
+
+
+def _copy_all(targets: _Views, sources: _Views) -> None:
+    if hasattr(torch, "_foreach_copy_") and targets[0].device == sources[0].device:  # from 2.1 on
+        torch._foreach_copy_(list(targets), list(sources))
+    else:
+        for target, source in zip(targets, sources):
+            target.copy_(source)
+
+
+def _empty(count: int, dtype: torch.dtype, device: torch.device, crosses: bool) -> torch.Tensor:
+    """Host memory is page-locked if its content `crosses` the bus."""
+    if crosses and device.type == "cpu":
         with contextlib.suppress(RuntimeError):  # the system may lock no more memory
-            return torch.empty_like(tensor, pin_memory=True, **options)
-    return torch.empty_like(tensor, **options)
+            return torch.empty(count, dtype=dtype, device=device, pin_memory=True)
+    return torch.empty(count, dtype=dtype, device=device)

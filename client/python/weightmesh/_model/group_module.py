@@ -9,6 +9,7 @@ import torch
 from .._ranks.process_group import ProcessGroupRanks
 from .._state.objects import Joiner, Split
 from .entries import assign
+from .layout import permuted, views_of
 from .module import ModuleWeights
 
 
@@ -26,6 +27,7 @@ class GroupWeights(ModuleWeights):
         super().__init__(module, frozen, master_weights, local)
         self._ranks = ProcessGroupRanks(group)
         self.ranks = self.holders = self._ranks
+        self.has_host_copies = self.ranks.on_first(lambda: self.has_host_copies)
         own = [(name, value.shape, value.dtype) for name, value in self._everything()]
         models = self.ranks.on_all(lambda: (own, self.tensors))
         if any(other != models[0] for other in models):
@@ -44,21 +46,13 @@ class GroupWeights(ModuleWeights):
         was_unchanged, self.is_unchanged = self.is_unchanged, False
         if was_unchanged:
             return
-        whole = [(k, 0, 0) for k in range(len(self._values))]
-        views = []
-        for k, begin, end in whole if self.written is None else self.ranks.on_first(self._parts):
-            value = self._values[k].data
-            if end:
-                views.append(value.as_strided([value.numel()], [1])[begin:end])
-            else:
-                (master,) = self._masters([self._owners[k]])
-                views += [value] if master is None else [value, master.detach()]
+        is_whole, masters, views = self._written is None, self._masters(self._owners), []
+        pieces = self._all_pieces if is_whole else self.ranks.on_first(self._written_pieces)
+        for k, begin, end in pieces:
+            value = self._values[k]
+            for tensor in [value] if masters[k] is None else [value, masters[k]]:
+                views += views_of(permuted(tensor.data, value), begin, end)
         self._ranks.broadcast(views)
-
-    def _parts(self) -> list[tuple[int, int, int]]:
-        """What the library has written. An end of 0 stands for a whole tensor."""
-        written: Any = self.written
-        return sorted({(k, 0, 0) if k in self._copies else (k, *part) for k, *part in written})
 
     def _all_but_parameters(self) -> tuple[Any, Any]:
         parameters = dict(self.model.named_parameters())
@@ -76,9 +70,3 @@ class GroupWeights(ModuleWeights):
     def _own(self, with_statistics: bool) -> dict[int, int]:
         own: dict[int, int] = super()._own(with_statistics) if self.ranks.rank == 0 else {}
         return own
-
-    def _place(self, k: int, value: torch.Tensor, master: torch.Tensor | None) -> None:
-        """All ranks check the tensor, so that all raise an error. Only rank 0 needs a copy."""
-        super()._place(k, value, master)
-        if self.ranks.rank > 0:
-            self._copies.clear()

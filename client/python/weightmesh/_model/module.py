@@ -11,7 +11,7 @@ import torch
 
 from .._native import library as _library
 from .._state.values import local_part
-from .copies import make_copy
+from .copies import Copies, check_types
 from .devices import choose_device, wait_for
 from .layout import memory_order
 from .loads import Loads
@@ -59,18 +59,19 @@ class ModuleWeights(Weights):
         self._read()
         super().__init__(self._describe())
         self._device, self._why_copies = choose_device(self._homes)
+        self.has_host_copies = bool(self._why_copies)
         self._devices = [value.device for value in self._values]
         tell_of_bytes(module, self._patterns)
         self.has_unmixed = bool(self.unmixed())
         if self._device.type == "cuda":
             self.memory = _library.CUDA
 
-    def tell_of_host_copies(self):
+    def warn_of_host_copies(self):
         if self._why_copies and self.ranks.rank == 0:
             _log.warning(
-                "the mesh mixes copies in host memory, so an exchange of the model moves %.6g MB from its "
+                "the mesh mixes copies in host memory, so an exchange of the model moves %s from its "
                 'devices and back. local_steps="auto" makes that rare. The cause: %s',
-                round(sum(v.numel() * v.element_size() for v in self._values if v.device.type != "cpu") / 1e6, 2),
+                _format_bytes(sum(v.numel() * v.element_size() for v in self._values if v.device.type != "cpu")),
                 self._why_copies,
             )
 
@@ -110,7 +111,6 @@ class ModuleWeights(Weights):
         self._members = list(zip(*members))
         self._places = None
         self._tell_autograd = _autograd_teller(self._values)
-        self._copies = {}
 
     def _parameters(self):
         """By name. load_state_dict(assign=True) turns a tied parameter into two parameters with the
@@ -197,14 +197,14 @@ class ModuleWeights(Weights):
         if places != self._places:
             move_mapped(self._owners, self._module)  # the trainer may have assigned to `data`
             places[0] = list(map(torch.Tensor.data_ptr, self._values))
-            self._copies = {}
+            self._copies = Copies(self._device)
             masters = self._masters(self._owners)
             for k, value in enumerate(self._values):
                 self._place(k, value, masters[k])
             self._undoing.watch([v for v, master in zip(self._values, masters) if master is None])
             addresses[: len(places[0])] = places[0]
             for k, copy in self._copies.items():
-                addresses[k] = copy.copy.data_ptr()
+                addresses[k] = copy.data_ptr()
             self._places = places
             self._tell_autograd = _autograd_teller(self._values)
         self._undoing.before_mix()
@@ -213,12 +213,12 @@ class ModuleWeights(Weights):
             return None
         return torch.cuda.current_stream(self._device).cuda_stream
 
-    def _load_copies(self, tensors):
-        for k in self._copies if tensors is None else self._copies.keys() & tensors:
-            self._copies[k].load()
+    def _load_pieces(self, pieces):
+        self._copies.load(pieces)
+        super()._load_pieces(pieces)
 
     def _value(self, k):
-        return self._copies[k].copy if k in self._copies else self._values[k].data
+        return self._copies[k] if k in self._copies else self._values[k].data
 
     def _place(self, k: int, value: torch.Tensor, master: torch.Tensor | None) -> None:
         """Decides whether the library can work on the tensor itself, or needs a copy of it."""
@@ -233,9 +233,9 @@ class ModuleWeights(Weights):
                 f"{self._names[k]} has another shape or order of memory than when the Mesh was made: "
                 + _NEW_MESH
             )
-        copy = make_copy(value, master, self._device)
-        if copy is not None:
-            self._copies[k] = copy
+        check_types(value, master)
+        if self.holders.rank == 0:  # the other ranks only check, so that all raise an error
+            self._copies.add(k, value, master)
 
     # --- what is not mixed ---
 
@@ -296,9 +296,7 @@ class ModuleWeights(Weights):
 
     def store(self) -> None:
         super().store()
-        stored = self._copies if self.written is None else self._copies.keys() & {k for k, _, _ in self.written}
-        for k in stored:
-            self._copies[k].store()
+        self._copies.store(self._written_pieces())
         self._undoing.after_mix()
         # In a GAN the generator's backward pass follows the other optimizer's step, and so this one.
         if not self.optimizers.are_several:
@@ -331,6 +329,10 @@ def unwrap(module, in_group):
     if hasattr(module, "_orig_mod"):  # torch.compile
         return unwrap(module._orig_mod, in_group)
     return module
+
+
+def _format_bytes(count):
+    return f"{count / 1e6:,.1f} MB" if count >= 1e6 else f"{count:,} bytes"
 
 
 def _view(tensor):

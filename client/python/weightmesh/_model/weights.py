@@ -10,6 +10,7 @@ from typing import ContextManager, Mapping, NamedTuple, Sequence
 
 from .._native import library as _library
 from .._ranks.ranks import Ranks
+from .pieces import Piece, cover, flat
 
 
 class Tensor(NamedTuple):
@@ -24,7 +25,7 @@ class Weights:
     """The weights of one model. The subclasses are for NumPy arrays and for PyTorch modules.
 
     `lent` surrounds each call of the library: `load` comes before it, and `store` after it. A
-    round of one fragment lends *by touch*: only tensors that the library names are loaded and stored.
+    round may lend *by touch*: only the parameters that the library names are loaded and stored.
     """
 
     memory = _library.HOST
@@ -32,6 +33,7 @@ class Weights:
     device_mesh = None  # of such a model
     optimizers = None  # Optimizers, of a PyTorch module
     has_unmixed = False
+    has_host_copies = False  # the same on all holders
     frozen_names = ()
     is_unchanged = False  # the caller says so between `load` and `store`: no other rank needs them
 
@@ -43,10 +45,11 @@ class Weights:
         self.after_store = []  # functions to call then, once
         self.ranks = Ranks()  # all processes of the replica
         self.holders = Ranks()  # those with a copy of these very weights; the first one exchanges them
-        self._masked = []  # the tensors that hold -inf
+        self._masked = set()  # the tensors that hold -inf
         self._hidden = []
-        self._touched = None  # by touch: the tensors that are loaded; None: all are
-        self.written = None  # by touch: (tensor, begin, end) of what the library writes; None: all
+        self._all_pieces = [(k, 0, math.prod(tensor.shape)) for k, tensor in enumerate(tensors)]
+        # By touch: the ranges of the flattened model that are loaded, and written. None: all.
+        self._touched = self._written = None
         self._flat = None
         self._suspicions = 0
         self._addresses = (ctypes.c_void_p * len(tensors))()
@@ -79,21 +82,27 @@ class Weights:
     def load(self, by_touch: bool = False) -> None:
         """Finds the present addresses of all tensors. ValueError if the model is no longer the same."""
         self.loaded.stream = self._fill(self._addresses)
-        self._touched, self.written = (set(), []) if by_touch else (None, None)
+        self._touched, self._written = ([], []) if by_touch else (None, None)
         if not by_touch:
-            self._load_copies(None)
-            self._hide(self._masked)
+            self._load_pieces(self._all_pieces)
 
     def touch(self, first: int = 0, count: float = math.inf, writes: bool = True) -> None:
         """The library is about to use these parameters of the flattened model."""
         if self._touched is None:
             return
-        pieces = self._pieces(first, first + count)
-        new = {k for k, _, _ in pieces} - self._touched
-        self._touched |= new
-        self._load_copies(new)
-        self._hide(new.intersection(self._masked))
-        self.written += pieces if writes else []
+        if new := cover(self._touched, first, first + count):
+            self._load_pieces([piece for each in new for piece in self._pieces(*each)])
+        if writes:
+            cover(self._written, first, first + count)
+
+    def _written_pieces(self) -> list[Piece]:
+        if self._written is None:
+            return self._all_pieces
+        return [piece for each in self._written for piece in self._pieces(*each)]
+
+    def _load_pieces(self, pieces: Sequence[Piece]) -> None:
+        if self._masked:
+            self._hide(piece for piece in pieces if piece[0] in self._masked)
 
     def _flattened(self) -> tuple:
         """The tensors of the flattened model, and their bounds in it."""
@@ -102,8 +111,8 @@ class Weights:
             self._flat = own, [0, *itertools.accumulate(math.prod(self.tensors[k].shape) for k in own)]
         return self._flat
 
-    def _pieces(self, first: int, end: float) -> list:
-        """(tensor, begin, end) for this stretch of the flattened model."""
+    def _pieces(self, first: int, end: float) -> list[Piece]:
+        """Of this stretch of the flattened model."""
         own, bounds = self._flattened()
         places = range(bisect.bisect_right(bounds, first) - 1, bisect.bisect_left(bounds, min(end, bounds[-1])))
         return [(own[n], max(first - bounds[n], 0), min(end, bounds[n + 1]) - bounds[n]) for n in places]
@@ -162,8 +171,8 @@ class Weights:
         self.touch(writes=False)
         values = {k: self._value(k) for k in self._own(True).values()}
         found = [k for k, value in values.items() if k not in self._masked and all(value.shape) and value.min() == -math.inf]
-        self._masked += found
-        self._hide(found)
+        self._masked.update(found)
+        self._hide(self._all_pieces[k] for k in found)
 
     def suspect_infinities(self) -> None:
         """Another replica's weights were not finite. The search is a pass, so it gets rarer."""
@@ -171,8 +180,9 @@ class Weights:
         if self._suspicions & (self._suspicions - 1) == 0:
             self.hide_infinities()
 
-    def _hide(self, tensors) -> None:
-        for value in map(self._value, tensors):
+    def _hide(self, pieces) -> None:
+        for k, begin, end in pieces:
+            value = flat(self._value(k))[begin:end]
             mask = value == -math.inf
             value[mask] = 0
             self._hidden.append((value, mask))
@@ -198,7 +208,7 @@ class Weights:
     def note_buffers(self) -> None:
         """The mesh has set the buffers, so that is no change by the training."""
 
-    def tell_of_host_copies(self) -> None:
+    def warn_of_host_copies(self) -> None:
         """Warns if the library cannot work on the device of the weights."""
 
     def watch(self) -> None:
@@ -227,9 +237,6 @@ class Weights:
     def _value(self, k):
         """The array or tensor at address k."""
         raise NotImplementedError
-
-    def _load_copies(self, tensors) -> None:
-        """Renews the float32 copies of a set of tensors, or of all for None."""
 
     def _fill(self, addresses) -> int | None:
         """Writes the address of each tensor; returns the CUDA stream, or None."""

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import importlib
+import math
 import weakref
 from ctypes import c_char_p, c_double, c_uint64, c_void_p
-from typing import Any, Tuple
+from typing import Any, Iterator, Mapping, Sequence, Tuple
 
+from .._model.pieces import batches
 from .._state.values import address_of, is_tensor
 from . import library as _library
 
@@ -47,32 +50,49 @@ class OuterRule:
         self._known: dict[int, tuple[int, Any]] = {}  # the library's number, and the places
 
     def choose(
-        self, terms: Any, key: int, label: Label, before: Any, after: Any, change: Any
-    ) -> Step:
-        """`terms` is a Streaming. `change` is before - after."""
-        if key not in self._known:
-            self._known[key] = len(self._known), self._places(after)
-        number, places = self._known[key]
-        samples = [each[places] for each in (before, after)]
-        samples = [each.cpu() if is_tensor(each) else each for each in samples]
-        sight = Sight(tensor=number, name=label[0].encode(), parameters=len(after))
-        sight.before, sight.after = map(address_of, samples)
-        sight.lowest, sight.highest = float(after.min()), float(after.max())
-        sight.largest_move = max(float(change.max()), -float(change.min()))
-        sight.untrained = label[1]
-        step = Step()
-        if self._calls.weightmesh_outer_choose(self._outer, terms, sight, step) != _library.OK:
-            raise RuntimeError((step.warning or b"no memory for the outer step").decode())
-        return step
+        self, terms: Any, labels: Sequence[Label], pairs: Mapping[int, tuple[Any, Any]]
+    ) -> Iterator[tuple[int, Step, bool]]:
+        """Yields each key of `pairs` with its step, and whether its average holds a 0. `terms` is a
+        Streaming. A pair has the values after the last outer step, and their average now."""
+        samples, extremes, are_nonzero, ends = [], [], [], [0]
+        for key, (before, after) in pairs.items():
+            arrays = importlib.import_module("torch" if is_tensor(after) else "numpy")
+            if key not in self._known:
+                self._known[key] = len(self._known), self._places(arrays, after)
+            samples += [each[self._known[key][1]] for each in (before, after)]
+            extremes += _extremes(after)
+            for [(_, begin, end)] in batches([(key, 0, len(after))]):
+                extremes += _extremes(before[begin:end] - after[begin:end])
+            ends.append(len(extremes))
+            are_nonzero.append(after.all())
+        if not pairs:
+            return
+        parts = arrays.stack(extremes), arrays.stack(are_nonzero), arrays.hstack(samples)
+        found = arrays.hstack(parts)
+        found = found.cpu() if is_tensor(found) else found  # the only wait for a GPU
+        numbers = found[: len(extremes) + len(pairs)].tolist()
+        address = address_of(found[len(numbers) :])
+        for n, (key, (_, after)) in enumerate(pairs.items()):
+            name, is_untrained = labels[key] if labels else (str(key), False)
+            number, places = self._known[key]
+            sight = Sight(tensor=number, name=name.encode(), parameters=len(after))
+            sight.before, sight.after, address = (address + 4 * len(places) * k for k in range(3))
+            sight.lowest, sight.highest, *moves = numbers[ends[n] : ends[n + 1]]
+            sight.largest_move = math.nan if any(map(math.isnan, moves)) else max(map(abs, moves))
+            sight.untrained = is_untrained
+            step = Step()
+            if self._calls.weightmesh_outer_choose(self._outer, terms, sight, step) != _library.OK:
+                raise RuntimeError((step.warning or b"no memory for the outer step").decode())
+            yield key, step, not numbers[len(extremes) + n]
 
-    def _places(self, value: Any) -> Any:
-        """An index for `value`."""
+    def _places(self, arrays: Any, value: Any) -> Any:
+        """An index for `value`. `arrays` is the module of its type."""
         room = (c_uint64 * _PLACES_MAX)()
         places = room[: self._calls.weightmesh_outer_places(len(value), room)]
         if is_tensor(value):
-            import torch
+            return arrays.tensor(places, device=value.device)
+        return arrays.array(places)
 
-            return torch.tensor(places, device=value.device)
-        import numpy
 
-        return numpy.array(places)
+def _extremes(value: Any) -> Any:
+    return value.aminmax() if is_tensor(value) else (value.min(), value.max())
