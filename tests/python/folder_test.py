@@ -101,6 +101,20 @@ class Writer(DaemonTest):
         os.waitid(os.P_PID, first[0].pid, os.WEXITED | os.WNOWAIT)
         self.assertEqual(self.ask(second), [True])
 
+    def test_a_late_verdict_of_death_does_not_oust_the_next_holder(self) -> None:
+        first, second, late = (_folder.FolderLock(self.folder, "a[1]") for _ in range(3))
+        self.addCleanup(_folder._release_all)
+
+        def overtaken(_: Any) -> bool:
+            del late._lives
+            first.release()
+            self.assertTrue(second.take())
+            return False
+
+        self.assertTrue(first.take())
+        late._lives = overtaken
+        self.assertEqual((late.take(), second.is_held()), (False, True))
+
     def test_a_folder_may_be_removed_and_stays_empty_at_the_end(self) -> None:
         first, second = self.start(), self.start()
         self.assertEqual(self.ask(first), [True])

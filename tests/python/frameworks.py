@@ -1,11 +1,15 @@
 """What the tests of the frameworks' callbacks share: a scripted mesh, and a real run's joiner."""
 import copy
+import inspect
 import multiprocessing
+import os
+import signal
 import time
 import types
 from unittest import mock
 
 import torch
+import torch.distributed as dist
 from groups import GroupsTest
 from meshes import PATIENT, SECONDS_MAX, on_each_wait
 
@@ -127,7 +131,34 @@ class Latecomer:
         self._waits.value += 1
 
 
+def signal_all():
+    """As Slurm does: to this process and to the workers of its data loaders."""
+    for process in [multiprocessing.current_process(), *multiprocessing.active_children()]:
+        os.kill(process.pid, signal.SIGUSR1)
+
+
+def _refusing_default_group(send):
+    """On GPUs that group is NCCL's, by which the package must send no objects."""
+
+    def checked(*arguments, **named):
+        caller = inspect.currentframe().f_back
+        caller = caller.f_back if caller.f_code.co_name == "broadcast" else caller  # Lightning's
+        group = inspect.signature(send).bind(*arguments, **named).arguments.get("group")
+        is_ours = caller.f_globals["__name__"].startswith("weightmesh.")
+        assert not (is_ours and group in (None, dist.group.WORLD)), "objects would go by NCCL"
+        return send(*arguments, **named)
+
+    return checked
+
+
 class FrameworkTest(GroupsTest):
+    def setUp(self):
+        super().setUp()
+        self.addCleanup(signal.signal, signal.SIGUSR1, signal.SIG_DFL)
+        for name in "all_gather_object", "broadcast_object_list":
+            checked = _refusing_default_group(getattr(dist, name))
+            self.enterContext(mock.patch.object(dist, name, checked))
+
     def options(self, replica, **more):
         """For a MeshCallback."""
         names = {"run_id": self.id(), "replica_name": f"r{replica}"}

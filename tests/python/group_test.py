@@ -298,5 +298,15 @@ class GroupTest(GroupsTest):
             self.assertIn("different models", text)
 
 
+class Gloo(GroupsTest):
+    def test_ranks_that_cannot_connect_name_the_variable(self):
+        def work(group, rank):
+            with mock.patch.dict("os.environ", GLOO_SOCKET_IFNAME="missing0"):
+                self.mesh(torch.nn.Linear(2, 2), "r", group=dist.group.WORLD)
+
+        with self.assertRaisesRegex(RuntimeError, "(?s)missing0.*set GLOO_SOCKET_IFNAME"):
+            self.run_groups(work, groups=1)
+
+
 if __name__ == "__main__":
     unittest.main()

@@ -3,6 +3,7 @@
 import logging
 import os
 import re
+import signal
 import types
 import unittest
 import warnings
@@ -13,7 +14,7 @@ from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, Model
 from lightning.pytorch.callbacks import EMAWeightAveraging, StochasticWeightAveraging
 from lightning.pytorch.plugins.environments import LightningEnvironment
 
-from frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat
+from frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
 
 from weightmesh.integrations.lightning import MeshCallback
 
@@ -101,6 +102,12 @@ class Watch(lightning.Callback):
             self.steps[trainer.global_step] = place, loop._batches_that_stepped, rates
             if self._latecomer:
                 self._latecomer.after_step(trainer.global_step)
+
+
+class TimeLimit(lightning.Callback):
+    def on_train_batch_start(self, trainer, *unused):
+        if trainer.global_step == 2:
+            signal_all()
 
 
 class Ranks(LightningEnvironment):
@@ -353,6 +360,26 @@ class Lightning(FrameworkTest):
             self.assertEqual((list(each.steps), each.end), (list(range(31, 41)), (40, 4)))
             self.assertEqual((each.saved, each.steps[40]), ({40: "epoch=3"}, founder.steps[40]))
         self.assert_one_model([each.weights for each in found])
+
+    def test_sigusr1_to_one_rank_saves_and_stops_its_replica(self):
+        def work(k, rank):
+            settings = {"max_epochs": 2, "devices": 2, "strategy": "ddp", "plugins": [Ranks(rank)]}
+            loaders = [torch.utils.data.DataLoader(X, 2, True, num_workers=1)]
+            callbacks = [TimeLimit()] * ((k, rank) == (0, 1))
+            return self.fit(settings, k, (), callbacks, loaders=loaders, saving={"save_top_k": 0})
+
+        stopped, others = self.run_groups(work, groups=2)
+        self.assertEqual([each.end[0] for each in stopped + others], [3, 3, 20, 20])
+        self.assertEqual(weights_in(stopped[0].folder / "last-signal.ckpt"), stopped[1].weights)
+        more = {"folder": stopped[0].folder, "resume": "last"}
+        resumed = self.scripted(ScriptedMesh(), {"max_steps": 6}, **more)
+        self.assertEqual(list(resumed.steps), [4, 5, 6])
+
+    def test_the_scripts_own_handler_of_sigusr1_stays(self):
+        received = []
+        signal.signal(signal.SIGUSR1, lambda number, _: received.append(number))
+        found = self.scripted(ScriptedMesh(), {"max_steps": 5}, callbacks=[TimeLimit()])
+        self.assertEqual((found.end[0], received), (5, [signal.SIGUSR1]))
 
     def test_the_processes_of_a_trainer_are_one_replica(self):
         latecomer, saving = Latecomer(after=11), {"monitor": "score", "mode": "max"}

@@ -12,7 +12,7 @@ import torch
 import transformers
 from safetensors.torch import load_file
 
-from frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat
+from frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
 
 from weightmesh.integrations.transformers import MeshCallback
 
@@ -101,6 +101,24 @@ class Transformers(FrameworkTest):
             result = self.fit(settings, **more)
         self.assertTrue(mesh.has_left)
         return result
+
+    def test_sigusr1_saves_one_model_and_stops(self):
+        class TimeLimit(transformers.TrainerCallback):
+            def on_step_begin(self, args, state, control, **unused):
+                if state.global_step == 5:
+                    signal_all()
+
+        settings = {**BY_STEPS, "eval_steps": 4, "save_steps": 4, "max_steps": 9}
+        settings.update(save_total_limit=1, metric_for_best_model="score")
+        forking = {**settings, "dataloader_num_workers": 1}
+        found = self.run_replicas(lambda k: self.fit(forking, k, callbacks=[TimeLimit()]), 2)
+        for each in found:
+            self.assertEqual((each.state.global_step, each.saved), (6, [4, 6]))
+            saved = each.folder / "checkpoint-6"
+            self.assertEqual(flat(load_file(saved / "model.safetensors")), found[0].weights)
+        resumed = self.scripted(ScriptedMesh(), settings, resume=saved)
+        self.assertEqual(list(resumed.steps), [7, 8, 9])
+        self.assertEqual(resumed.state.best_global_step, 4)
 
     def test_jumps_keep_epochs_rates_evaluations_and_checkpoints(self):
         # Older releases of transformers do not evaluate once more at the end.

@@ -116,7 +116,7 @@ class WhoseModel(MeshTest):
             self.assertEqual(leaver.status, "left")
 
     def test_a_free_lock_on_another_mount_does_not_show_that_the_writer_is_dead(self):
-        first, second = _folder.Claim(self.folder, "writer"), _folder.Claim(self.folder, "writer")
+        first, second = (_folder.FolderLock(self.folder, "writer") for _ in range(2))
         other_mount = _folder.lock_domain(pathlib.Path("/proc"))
         self.addCleanup(first.release)
         with mock.patch("fcntl.flock"):

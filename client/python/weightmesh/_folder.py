@@ -10,25 +10,27 @@ from __future__ import annotations
 import atexit
 import contextlib
 import fcntl
+import glob
 import itertools
+import json
 import math
 import os
 import socket
 import threading
 import time
 from pathlib import Path
-from typing import Callable
+from typing import Any, Callable, Iterator
 
 _BEAT_SECONDS = 1.0
 _FRESH_SECONDS = 3.0  # a holder that has rewritten its file within this time lives
-_SILENT_SECONDS = 20.0  # one that does not for so long has died
+_SILENT_SECONDS = 20.0  # one that does not for this long has died
 _POLL_SECONDS = 0.05
 
-_held: set[Claim] = set()
+_held: set[FolderLock] = set()
 
 
-class Claim:
-    """A right that at most one object holds, among all with the same folder and name.
+class FolderLock:
+    """At most one object holds it, among all with the same folder and name.
     While it is held, a thread calls `on_beat` every second."""
 
     def __init__(self, folder: Path, name: str, on_beat: Callable[[], object] = list) -> None:
@@ -44,13 +46,17 @@ class Claim:
     def take(self, ousts: int = 0) -> bool:
         """Returns False if a live process holds it, unless that one has the number `ousts`."""
         self._folder.mkdir(parents=True, exist_ok=True)
+        is_new = False
         while True:
             numbers = self._numbers()
             newest = max(numbers, default=0)
-            if self._is_own(newest):
+            # A holder that has just released looks dead, and another one may have come since.
+            older = map(self._path, numbers - {newest, ousts})
+            if self._is_own(newest) and not (is_new and any(map(is_locked, older))):
                 for number in numbers - {newest}:
                     self._path(number).unlink(missing_ok=True)
                 return True
+            is_new = True
             self.release()
             with contextlib.suppress(FileNotFoundError, FileExistsError):  # another was faster
                 if newest not in (0, ousts) and self._lives(self._path(newest)):
@@ -60,20 +66,28 @@ class Claim:
     def is_held(self) -> bool:
         return self._is_own(self.number)
 
-    def wait(self) -> None:
-        while not self.take():
-            time.sleep(_POLL_SECONDS)
+    @contextlib.contextmanager
+    def held(self, wait_seconds_max: float = math.inf) -> Iterator[None]:
+        """Waits for the holder, and ousts it after this time."""
+        end = time.monotonic() + wait_seconds_max
+        try:
+            while not self.take(max(self._numbers(), default=0) if time.monotonic() > end else 0):
+                time.sleep(_POLL_SECONDS)
+            yield
+        finally:
+            self.release()
 
     def release(self) -> None:
-        if self._file is not None and self._heart is not None:
+        if self._file is not None:
             self._released.set()
-            self._heart.join()
+            if self._heart is not None and self._heart.is_alive():
+                self._heart.join()
             if self.is_held():
                 self._path(self.number).unlink(missing_ok=True)
             self.forget()
 
     def forget(self) -> None:
-        """In a fork this leaves the right with the parent."""
+        """In a fork this leaves the lock with the parent."""
         if self._file is not None:
             os.close(self._file)
         self._file = None
@@ -83,7 +97,8 @@ class Claim:
         return self._folder / f"{self._prefix}{number}"
 
     def _numbers(self) -> set[int]:
-        ends = (path.name[len(self._prefix) :] for path in self._folder.glob(f"{self._prefix}*"))
+        paths = self._folder.glob(f"{glob.escape(self._prefix)}*")
+        ends = (path.name[len(self._prefix) :] for path in paths)
         return {int(end) for end in ends if end.isdecimal()}
 
     def _is_own(self, number: int) -> bool:
@@ -97,14 +112,11 @@ class Claim:
         file = os.open(self._path(number), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
         self._file, self.number, self._released = file, number, threading.Event()
         _held.add(self)
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            locker = lock_domain(self._folder)
-        except OSError:  # this file system has no locks
-            locker = b"none"
+        locker = lock_domain(self._folder) if lock(file) else b"none"
         _beat(file, locker, 0)
         self._heart = threading.Thread(target=self._keep_beating, args=(file, locker), daemon=True)
-        self._heart.start()
+        with contextlib.suppress(RuntimeError):  # Python may start no thread during its exit
+            self._heart.start()
 
     def _keep_beating(self, file: int, locker: bytes) -> None:
         for count in itertools.count(1):
@@ -117,16 +129,10 @@ class Claim:
         """Whether the process lives that has made the file."""
         began = time.monotonic()
         while True:
-            with open(path, "rb") as file:
-                text = file.read()  # first, because a holder locks before it writes
-                try:
-                    fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                    if text.startswith(lock_domain(self._folder)):
-                        return False
-                except BlockingIOError:
-                    return True
-                except OSError:  # this file system has no locks
-                    pass
+            text = path.read_bytes()  # first, because a holder locks before it writes
+            is_held = is_locked(path)
+            if is_held or (is_held is False and text.startswith(lock_domain(self._folder))):
+                return is_held
             if text != self._seen:
                 self._seen, self._beat_at = text, self._read_at
             now = self._read_at = time.monotonic()
@@ -135,6 +141,37 @@ class Claim:
             if now > began + _SILENT_SECONDS:
                 return False
             time.sleep(_POLL_SECONDS)
+
+
+def lock(file: int) -> bool:
+    """Locks a new file until it is closed. False if the file system has no locks."""
+    with contextlib.suppress(OSError):
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return True
+    return False
+
+
+def is_locked(path: Path) -> bool | None:
+    """None if that cannot be known, as on a file system without locks."""
+    try:
+        with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return True if isinstance(error, BlockingIOError) else None
+    return False
+
+
+def write_note(path: Path, value: Any, holder: int = 0) -> None:
+    """Replaces a small file of JSON, all or nothing. An ousted `holder` may do so, too."""
+    draft = path.with_name(f"{path.name}.{holder}")
+    draft.write_text(json.dumps(value))
+    draft.replace(path)
+
+
+def read_note(path: Path) -> Any:
+    """None if it is missing or damaged."""
+    with contextlib.suppress(FileNotFoundError, ValueError):
+        return json.loads(path.read_text())
 
 
 def lock_domain(folder: Path) -> bytes:
@@ -158,14 +195,14 @@ def _beat(file: int, locker: bytes, count: int) -> None:
 
 @atexit.register
 def _release_all() -> None:
-    for claim in list(_held):
-        claim.release()
+    for each in list(_held):
+        each.release()
 
 
 def _forget_all() -> None:
     """A worker of a data loader would otherwise keep the lock of a trainer that has died."""
-    for claim in list(_held):
-        claim.forget()
+    for each in list(_held):
+        each.forget()
 
 
 os.register_at_fork(after_in_child=_forget_all)

@@ -1,6 +1,6 @@
 """is_writer: which process writes a script's own files to a folder that replicas share.
 
-The writer holds a Claim. If it has a Mesh, it also leaves a note with the version of its model. By
+The writer holds a lock. If it has a Mesh, it also leaves a note with the version of its model. By
 that note the others see that the writer is no longer in the run. And after the writer's end, a
 replica that has trained alone sees that the folder has a better model than its own.
 """
@@ -8,7 +8,6 @@ replica that has trained alone sees that the folder has a better model than its 
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import os
 import threading
@@ -16,7 +15,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from ._folder import Claim
+from ._folder import FolderLock, read_note, write_note
 from ._standing import ModelVersion, Standing
 
 _log = logging.getLogger("weightmesh")
@@ -36,7 +35,7 @@ class _Note(NamedTuple):
     is_apart: bool
     stands_still: bool  # it takes no steps, and a write is not the cause
     written_at: float
-    holder: int  # the number of the claim
+    holder: int  # the number of the lock
 
 
 def is_writer(folder: str | os.PathLike[str] = ".") -> bool:
@@ -64,7 +63,7 @@ def announce(standing: Standing) -> None:
 
 
 def _forget_mesh() -> None:
-    """After a fork the Mesh and the claims belong to the parent."""
+    """After a fork the Mesh and the locks belong to the parent."""
     global _standing
     _standing = None
     _folders.clear()
@@ -76,7 +75,7 @@ os.register_at_fork(after_in_child=_forget_mesh)
 class _Folder:
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._claim = Claim(path, "writer", self._watch_steps)
+        self._lock = FolderLock(path, "writer", self._watch_steps)
         self._noting = threading.Lock()
         self._has_warned = False
         self._granted_step: int | None = None  # in this step the script may be writing
@@ -85,8 +84,8 @@ class _Folder:
 
     def ask(self, own: Standing | None) -> bool:
         if own is not None and self._has_later_model(own):
-            self._claim.release()
-        elif self._claim.take() or (own is not None and self._succeed(own)):
+            self._lock.release()
+        elif self._lock.take() or (own is not None and self._succeed(own)):
             self._granted_step = None if own is None else own.step
             self.write_note()
             return True
@@ -100,18 +99,17 @@ class _Folder:
         return False
 
     def write_note(self) -> None:
-        if _standing is None or not self._claim.is_held():
+        if _standing is None or not self._lock.is_held():
             return
-        draft = self._path / f"{_NOTE}.{self._claim.number}"
         with self._noting, contextlib.suppress(OSError):  # a full disk shows when the script writes
             state = _standing.version(), _standing.is_apart, self._stands_still
-            draft.write_text(json.dumps(_Note(*state, time.time(), self._claim.number)))
-            draft.replace(self._path / _NOTE)
+            note = _Note(*state, time.time(), self._lock.number)
+            write_note(self._path / _NOTE, note, note.holder)
 
     def _read_note(self, own: ModelVersion) -> _Note | None:
         """None unless it is of the same run."""
         try:
-            version, *rest = json.loads((self._path / _NOTE).read_text())
+            version, *rest = read_note(self._path / _NOTE)
             note = _Note(ModelVersion(*version), *rest)
         except (OSError, ValueError, TypeError):
             return None
@@ -136,7 +134,7 @@ class _Folder:
         return note.version.shared_step >= version.shared_step + _STEPS_BEHIND
 
     def _succeed(self, own: Standing) -> bool:
-        """Takes the claim from a writer that does not have the run's model."""
+        """Takes the lock from a writer that does not have the run's model."""
         version, began = own.version(), time.monotonic()
         while not own.is_apart and (note := self._read_note(version)) is not None:
             behind = version.shared_step - note.version.shared_step
@@ -145,6 +143,6 @@ class _Folder:
             if not (note.is_apart or has_missed_consensus or hangs):
                 break
             if time.monotonic() > began + _GRACE_SECONDS:
-                return self._claim.take(ousts=note.holder)
+                return self._lock.take(ousts=note.holder)
             time.sleep(_POLL_SECONDS)
         return False

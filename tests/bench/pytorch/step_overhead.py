@@ -32,7 +32,7 @@ def main():
         step = timed(mesh.step, whole)
         for _ in range(100):
             step()
-        bare = timed(lambda: (list(map(torch.Tensor.data_ptr, values)), weights.received()), least)
+        bare = timed(lambda: (list(map(torch.Tensor.data_ptr, values)), weights._raise_versions()), least)
         for _ in range(30):
             exchange(replica._handle, weights.loaded, replica._done)
             bare()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import re
 import secrets
@@ -12,14 +11,14 @@ import shutil
 import time
 import zlib
 from pathlib import Path
-from typing import Callable, Iterator
+from typing import Callable, ContextManager
 
-from .._folder import lock_domain
+from .._folder import FolderLock, is_locked, lock, lock_domain
 
-# A process that is paused in its turn delays the other writers of its path so long.
+# A process that is paused in its turn delays the other writers of its path this long.
 _TURN_WAIT_SECONDS_MAX = 30
 # Some network file systems do not show the locks of other machines. So the draft of another machine
-# counts as abandoned only if it has not changed for so long.
+# counts as abandoned only if it has not changed for this long.
 _DRAFT_IDLE_SECONDS_MAX = 600
 _HOLDER = ".holder"  # in the draft of a folder: the file that its writer locks
 
@@ -42,7 +41,7 @@ class Draft:
                 self.location.mkdir()
             held = self.location / _HOLDER if is_folder else self.location
             self._holder = os.open(held, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
-            _lock(self._holder)
+            lock(self._holder)
 
     def commit(self, is_superseded: Callable[[], bool]) -> bool:
         """Puts the draft in its place, unless is_superseded(). No other writer acts between the
@@ -129,51 +128,16 @@ def _remove_abandoned_drafts(path: Path) -> None:
 def _is_abandoned(draft: Path, is_local: bool) -> bool:
     if draft.is_symlink():  # only during its writer's turn
         return is_local or time.time() - draft.lstat().st_mtime > _DRAFT_IDLE_SECONDS_MAX
-    is_free: bool | None = True
-    with contextlib.suppress(FileNotFoundError), open(
-        draft / _HOLDER if draft.is_dir() else draft, "r+b"
-    ) as held:
-        is_free = _lock(held.fileno())
-    if is_free is False or (is_free and is_local):
-        return is_free
+    is_held = is_locked(draft / _HOLDER if draft.is_dir() else draft)
+    if is_held or (is_held is False and is_local):
+        return not is_held
     files = [draft, *draft.iterdir()] if draft.is_dir() else [draft]
     return time.time() - max(file.stat().st_mtime for file in files) > _DRAFT_IDLE_SECONDS_MAX
 
 
-@contextlib.contextmanager
-def _turn(path: Path) -> Iterator[None]:
-    """Keeps the other writers of `path` out, if the file system has locks."""
-    name = path.with_name(f".{path.name}.lock")
-    deadline = time.monotonic() + _TURN_WAIT_SECONDS_MAX
-    while True:
-        with open(name, "ab") as file:
-            # The last holder removes the file, so a lock on a removed file is worth nothing.
-            is_ours = _lock(file.fileno()) is not False and _is_at(file.fileno(), name)
-            if is_ours or time.monotonic() > deadline:
-                try:
-                    yield
-                finally:
-                    _remove(name)
-                return
-        time.sleep(0.005)
-
-
-def _lock(descriptor: int) -> bool | None:
-    """False if another process holds the lock. None if the file system has no locks."""
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    except OSError:
-        return None
-    return True
-
-
-def _is_at(descriptor: int, name: Path) -> bool:
-    try:
-        return os.path.samestat(os.fstat(descriptor), name.stat())
-    except OSError:
-        return False
+def _turn(path: Path) -> ContextManager[None]:
+    """Keeps the other writers of `path` out."""
+    return FolderLock(path.parent, f"{path.name}.turn").held(_TURN_WAIT_SECONDS_MAX)
 
 
 def _make_folders(folder: Path) -> None:

@@ -19,7 +19,7 @@ from .module import find_unreadable
 _log = logging.getLogger("weightmesh")
 
 # A smaller base is not worth a line in the log.
-_TOLD_BASE_BYTES_MIN = 10_000_000
+_REPORTED_BASE_BYTES_MIN = 10_000_000
 # For each layer, the checksums of its entries when a Mesh first saw it; None for trained ones. So
 # what an earlier Mesh has trained or replaced is no part of a later one's base.
 _first_seen: weakref.WeakKeyDictionary[Any, dict[str, str | None]] = weakref.WeakKeyDictionary()
@@ -34,7 +34,7 @@ class Origin:
     def __init__(self, weights: Any) -> None:
         self._module, self._ranks = weights.model, weights.ranks
         self._writes = weights.holders.rank == 0
-        self._told: set[str] = set()
+        self._reported: set[str] = set()
         self._has_weighed_base = False
         own = self._entries()
         self._names = set(own)
@@ -77,7 +77,7 @@ class Origin:
         self._has_weighed_base, own = True, self._entries()
         self._drop_changed(own)
         base, whole = _bytes([own[x] for x in self._names - self._kept]), _bytes([own, state])
-        if base >= _TOLD_BASE_BYTES_MIN and 2 * base > whole and self._ranks.rank == 0:
+        if base >= _REPORTED_BASE_BYTES_MIN and 2 * base > whole and self._ranks.rank == 0:
             _log.warning(
                 "%.0f of the checkpoint's %.0f MB are frozen parameters that have not changed. "
                 "save(path, frozen=False) leaves them out, and frozen=True keeps them silently",
@@ -106,8 +106,8 @@ class Origin:
             "torch.serialization.add_safe_globals, from PyTorch 2.6 on": unreadable,
         }
         for cause, names in causes.items():
-            if names - self._told:
-                self._told |= names
+            if names - self._reported:
+                self._reported |= names
                 listed = list_names(list(names))
                 _log.error("a resume cannot restore the model's %s: %s", listed, cause)
 

@@ -20,7 +20,7 @@ from .optimizers import Optimizers
 from .outside import Outside
 from .trees import CONTAINERS, children
 from .undoing import Undoing
-from .unmixed import list_names, matches, read_values, tell_of_bytes, write_values
+from .unmixed import list_names, matches, read_values, warn_of_bytes, write_values
 from .weights import Tensor, Weights
 
 _log = logging.getLogger("weightmesh")
@@ -61,7 +61,7 @@ class ModuleWeights(Weights):
         self._device, self._why_copies = choose_device(self._homes)
         self.has_host_copies = bool(self._why_copies)
         self._devices = [value.device for value in self._values]
-        tell_of_bytes(module, self._patterns)
+        warn_of_bytes(module, self._patterns)
         self.has_unmixed = bool(self.unmixed())
         if self._device.type == "cuda":
             self.memory = _library.CUDA
@@ -110,7 +110,7 @@ class ModuleWeights(Weights):
         self._size = sum(map(len, self._dictionaries))
         self._members = list(zip(*members))
         self._places = None
-        self._tell_autograd = _autograd_teller(self._values)
+        self._raise_versions = _version_raiser(self._values)
 
     def _parameters(self):
         """By name. load_state_dict(assign=True) turns a tied parameter into two parameters with the
@@ -206,7 +206,7 @@ class ModuleWeights(Weights):
             for k, copy in self._copies.items():
                 addresses[k] = copy.data_ptr()
             self._places = places
-            self._tell_autograd = _autograd_teller(self._values)
+            self._raise_versions = _version_raiser(self._values)
         self._undoing.before_mix()
         self._untrained[: len(self._owners)] = [not value.requires_grad for value in self._owners]
         if self.memory != _library.CUDA:
@@ -300,7 +300,7 @@ class ModuleWeights(Weights):
         self._undoing.after_mix()
         # In a GAN the generator's backward pass follows the other optimizer's step, and so this one.
         if not self.optimizers.are_several:
-            self._tell_autograd()
+            self._raise_versions()
 
 
 def unwrap(module, in_group):
@@ -340,7 +340,7 @@ def _view(tensor):
     return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
-def _autograd_teller(values):
+def _version_raiser(values):
     """A function that raises the versions of the values. A backward pass is then an error if its
     forward pass came before."""
     if [int(number) for number in torch.__version__.split(".")[:2]] >= [2, 6]:

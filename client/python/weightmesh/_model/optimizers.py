@@ -16,7 +16,7 @@ _log = logging.getLogger("weightmesh")
 # The steps of a replica after which it looks for optimizers, and for copies of the weights in them.
 _SEARCH_STEPS = (1, 64)
 _COPY_STEPS = (1, 8, 64, 512)
-# So many steps show whether the trainer calls the mesh after each of several optimizers.
+# This many steps show whether the trainer calls the mesh after each of several optimizers.
 _TURN_STEPS = 128
 # State that is known to be no copy of the weights which the optimizer writes back.
 _MOMENTS = ("avg", "momentum", "sum", "acc_delta", "exp_inf", "grad", "ax")
@@ -32,7 +32,7 @@ class Optimizers:
         self._looks_for_copies = not has_masters
         self.are_several = False  # and they hold different parameters
         self._versions: list[int] = []  # of their parameters, in the last step
-        self._movers: set[int] | None = set()  # those that had moved then; None: the user is told
+        self._movers: set[int] | None = set()  # those that had moved then; None: it has warned
 
     def watch(self, step: int) -> None:
         """Call it in each step of this replica, counted from 1."""

@@ -28,8 +28,8 @@ class Outside:
         self._module = _modules[id(module)] = module
         self._unmixed: dict[str, int] = {}  # fingerprints
         self._strangers: dict[int, int] = {}  # the same by id, of parameters that are in no mesh
-        self._told: set[str] = set()
-        self._has_told_strangers = False
+        self._reported: set[str] = set()
+        self._has_reported_strangers = False
 
     def note(self, unmixed: Mapping[str, Any]) -> None:
         """The mesh has set these values, so that is no change by the training."""
@@ -37,14 +37,14 @@ class Outside:
         self._unmixed = {
             name: fingerprint(value, _PARAMETER_SAMPLES if name in frozen else _BUFFER_SAMPLES)
             for name, value in unmixed.items()
-            if name not in self._told and not name.endswith("num_batches_tracked")
+            if name not in self._reported and not name.endswith("num_batches_tracked")
         }
 
     def look_at_model(self, unmixed: Mapping[str, Any]) -> None:
         before = self._unmixed
         self.note(unmixed)
         changed = [name for name, now in self._unmixed.items() if now != before.get(name)]
-        self._told.update(changed)
+        self._reported.update(changed)
         if changed:
             _log.warning(
                 "the training changes %s, which is not mixed: a consensus gives all replicas that "
@@ -61,8 +61,8 @@ class Outside:
         before = self._strangers
         self._strangers = {k: fingerprint(x, _PARAMETER_SAMPLES) for k, x in found.items()}
         changed = [found[k] for k, now in self._strangers.items() if now != before.get(k, now)]
-        if changed and not self._has_told_strangers:
-            self._has_told_strangers = True
+        if changed and not self._has_reported_strangers:
+            self._has_reported_strangers = True
             _log.warning(
                 "an optimizer trains tensors that are in no Mesh (%d, the first of shape %s), so "
                 "they are neither mixed nor saved. Give Mesh all modules and trained tensors, as a "

@@ -43,7 +43,7 @@ def read_values(
     return {name: value for name, value in values.items() if _can_travel(value)}
 
 
-def tell_of_bytes(module: torch.nn.Module, patterns: Sequence[str]) -> None:
+def warn_of_bytes(module: torch.nn.Module, patterns: Sequence[str]) -> None:
     extra = _extra_states(module)
     names = [name for name in extra if holds_bytes(extra[name]) and not matches(name, patterns)]
     if names:

@@ -21,7 +21,7 @@ from .ranks import Ranks, T
 
 # The ranks wait for each other while one of them waits for other replicas.
 _TIMEOUT = datetime.timedelta(days=20)
-# A rank that has asked to stop waits so long for the same wish of the others.
+# A rank that has asked to stop waits this long for the same wish of the others.
 _WISH_SECONDS = 5.0
 _LOOK_SECONDS = 0.005
 _gloo_groups: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
@@ -130,13 +130,24 @@ class ProcessGroupRanks(Ranks):
                 value.copy_(dense)
 
 
+def world_ranks(processes: int) -> Ranks:
+    """Of a framework's trainer. With one process it may not use torch.distributed."""
+    return ProcessGroupRanks(dist.group.WORLD) if processes > 1 else Ranks()
+
+
 def _new_gloo_group(group: Any, count: int) -> Any:
     ranks = [dist.distributed_c10d.get_global_rank(group, k) for k in range(count)]
-    if count == dist.get_world_size():
-        return dist.new_group(ranks, _TIMEOUT, "gloo")
-    if "use_local_synchronization" in inspect.signature(dist.new_group).parameters:
-        return dist.new_group(ranks, _TIMEOUT, "gloo", use_local_synchronization=True)
-    return group  # before PyTorch 2.1 the processes outside the group would have to take part
+    options: Any = {} if count == dist.get_world_size() else {"use_local_synchronization": True}
+    if options.keys() - inspect.signature(dist.new_group).parameters:
+        return group  # before PyTorch 2.1 the processes outside the group would have to take part
+    try:
+        return dist.new_group(ranks, _TIMEOUT, "gloo", **options)
+    except RuntimeError as error:
+        raise RuntimeError(
+            f"the ranks cannot connect by gloo, which the mesh needs beside NCCL: {error}. gloo "
+            "listens on the address of the host's name, which is often loopback. If all ranks "
+            "live, set GLOO_SOCKET_IFNAME to the interface between their machines, such as eth0"
+        ) from error
 
 
 def _portable(error: BaseException | None) -> Exception | None:

@@ -59,7 +59,7 @@ class Average(torch.nn.Module):
         }
 
 
-def tell_of_copies(callbacks: Iterable[Any], model: torch.nn.Module) -> list[Any]:
+def warn_of_copies(callbacks: Iterable[Any], model: torch.nn.Module) -> list[Any]:
     """Warns of each callback that keeps a copy of the trained weights. Returns the others."""
     own = {each.data_ptr() for each in model.parameters()}
     trained = [each for each in model.parameters() if each.requires_grad]

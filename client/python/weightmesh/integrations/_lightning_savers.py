@@ -8,6 +8,7 @@ from typing import Any, Callable
 
 import torch
 
+from .._ranks.ranks import Ranks
 from .._standing import ModelVersion
 from ._shared_folder import Notes, SharedFolder
 
@@ -24,9 +25,9 @@ _NOTED = {
 class SharedSaver:
     """Replaces those methods of `saver`, until `release`. version() is for SharedFolder.save."""
 
-    def __init__(self, saver: Any, processes: int, version: Callable[[], ModelVersion]) -> None:
+    def __init__(self, saver: Any, ranks: Ranks, version: Callable[[], ModelVersion]) -> None:
         self._saver, self._version = saver, version
-        self._folder = SharedFolder(saver.dirpath, processes)
+        self._folder = SharedFolder(saver.dirpath, ranks)
 
     def begin(self) -> None:
         self._folder.begin(self._version().step)
@@ -37,6 +38,11 @@ class SharedSaver:
     def release(self) -> None:
         for name in _NOTED:
             vars(self._saver).pop(name, None)
+
+    def save_as(self, path: str, trainer: Any) -> None:
+        """Writes a checkpoint that `saver` does not count among its own."""
+        kind, version = os.path.basename(path), self._version()
+        self._folder.save(kind, version, lambda: trainer.save_checkpoint(path) or {})
 
     def _save(self, name: str, method: Any, trainer: Any, metrics: Any) -> None:
         saver = self._saver

@@ -8,8 +8,10 @@ from typing import Any, Iterable, Mapping, NamedTuple, cast
 import torch
 
 from .._mesh import Mesh
+from .._ranks.ranks import Ranks
 from .._standing import ModelVersion
-from ._averages import tell_of_copies
+from . import _time_limit
+from ._averages import warn_of_copies
 from ._order import give_own_order
 
 NO_STOP = 2**62  # a step that no run reaches
@@ -69,16 +71,18 @@ class Member:
         settings: Settings,
         state: Mapping[str, Any],
         start: tuple[int, Any],
-        processes: int,
+        ranks: Ranks,
         callbacks: Iterable[Any],
     ) -> None:
         options, (step, record) = settings.options, start
         arguments = {**options, "state": {**state, **(options.get("state") or {})}}
-        if processes > 1:
+        if ranks.count > 1:
             arguments.setdefault("group", torch.distributed.group.WORLD)
         self.mesh = ResumedMesh(model, record, start_step=step, **arguments)
         self.record = self.mesh.record
         self._model, self._callbacks = model, list(callbacks)
+        self._ranks = ranks
+        self.is_out_of_time = False  # SIGUSR1 has come, before the end of the last step
         self._own_order = settings.own_order
         self._has_agreed: bool | None = None  # in this step; None: it has not tried
         self._agreed_at: int | None = None  # the last consensus, until an exchange follows
@@ -117,25 +121,26 @@ class Member:
         for _ in self.mesh.until(max(stop, self.mesh.steps + 1)):
             done = self.mesh.step(loss)
             break
+        self.is_out_of_time = _time_limit.take_signal(self._ranks, self.mesh.steps)
         self._has_agreed = None
-        self._hear(was_stopping, has_exchanged=done.round != 0 or done.rejoined)
-        # A replica hears of a consensus one step early, so that it can reach the others' step.
+        self._note_stop(was_stopping, has_exchanged=done.round != 0 or done.rejoined)
+        # A replica learns of a consensus one step early, so that it can reach the others' step.
         if self.mesh.consensus_is_due and (was_due or self.mesh.steps >= stop):
             self.agree()
 
     def agree(self) -> None:
         """Gives all replicas the common model, at most once in a step."""
         if self._has_agreed is None:
-            self._callbacks = tell_of_copies(self._callbacks, self._model)
+            self._callbacks = warn_of_copies(self._callbacks, self._model)
             was_stopping = self.mesh.should_stop
             # At the end of such a loop a consensus returns at once if the others have had it.
             next(self.mesh.until(self.mesh.steps), None)
             self._has_agreed = self.mesh.consensus()
-            self._hear(was_stopping, has_exchanged=True)
+            self._note_stop(was_stopping, has_exchanged=True)
             self._agreed_at = self.mesh.steps if self._has_agreed else None
 
     def stop_run(self) -> None:
-        """Stops all replicas early. The next `agree` tells them."""
+        """Stops all replicas early. The next `agree` sends that."""
         if not self.mesh.should_stop and not self._has_asked_to_stop:
             self.mesh.request_stop()
             self._has_asked_to_stop = True
@@ -145,11 +150,12 @@ class Member:
         """All replicas call it, each with its best checkpoint in the model, and get the best of
         them. A higher score is better. Returns the best score if it is higher than `score`."""
         best = self.mesh.best_score if self.mesh.take_best(score) else None
-        return best if best is not None and (score is None or best > score) else None
+        is_better = best is not None and (score is None or best > score)
+        return self._ranks.on_first(lambda: best if is_better else None)
 
-    def _hear(self, was_stopping: bool, has_exchanged: bool) -> None:
+    def _note_stop(self, was_stopping: bool, has_exchanged: bool) -> None:
         """A joiner has seen fewer evaluations, so its patience outlasts the others'. It trains on
-        until its next exchange tells it that they have stopped after the last consensus."""
+        until its next exchange shows that they have stopped after the last consensus."""
         if self.mesh.should_stop and not was_stopping and not self._has_asked_to_stop:
             self.stopped_at = self._agreed_at
         if has_exchanged:

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import os
 import secrets
 from pathlib import Path
-from typing import Any, Callable, Dict, Iterator
+from typing import Any, Callable, ContextManager, Dict
 
-import torch
-
-from .._folder import Claim
+from .._folder import FolderLock, read_note, write_note
+from .._ranks.ranks import Ranks
 from .._standing import ModelVersion
 
 _log = logging.getLogger("weightmesh")
@@ -22,17 +20,16 @@ Notes = Dict[str, Any]  # what a framework knows of its files, such as the best 
 
 class SharedFolder:
     """The first replica that comes to a checkpoint writes it, and the others wait for that.
-    If that replica dies, the next one writes it. A file in the folder tells of the last save.
+    If that replica dies, the next one writes it. A file in the folder records the last save.
 
-    All `processes` of a trainer make the object and call its methods. Make it before the Mesh, and
+    All `ranks` of a trainer make the object and call its methods. Make it before the Mesh, and
     call `begin` after it.
     """
 
-    def __init__(self, path: str | os.PathLike[str], processes: int) -> None:
+    def __init__(self, path: str | os.PathLike[str], ranks: Ranks) -> None:
         self._file = Path(path).absolute() / ".weightmesh-saved"
-        self._claim = Claim(self._file.parent, "saver")
-        self._is_alone = processes == 1
-        self._is_first = self._is_alone or torch.distributed.get_rank() == 0
+        self._lock = FolderLock(self._file.parent, "saver")
+        self._ranks, self._is_first = ranks, ranks.rank == 0
         self._known = self._read()  # the saves that no other replica of this job has made
 
     def begin(self, step: int) -> None:
@@ -40,22 +37,16 @@ class SharedFolder:
         Otherwise an earlier job of the same name has left it."""
         self._known = {kind: old for kind, old in self._known.items() if old["version"][1] > step}
 
-    @contextlib.contextmanager
-    def held(self) -> Iterator[None]:
+    def held(self) -> ContextManager[None]:
         """No other replica saves meanwhile."""
-        try:
-            if self._is_first:
-                self._claim.wait()
-            yield
-        finally:
-            self._claim.release()
+        return self._lock.held() if self._is_first else contextlib.nullcontext()
 
     def save(
         self,
         kind: str,
         version: ModelVersion,
         write: Callable[[], Notes | None],
-        follow: Callable[[Notes], None],
+        follow: Callable[[Notes], None] = lambda _: None,
     ) -> bool:
         """Calls follow() if another replica has made the last save of this kind. Returns False if
         that was at least as good a version. Otherwise calls write(), which returns None if it has
@@ -77,18 +68,10 @@ class SharedFolder:
             notes = write()
             if notes is not None and self._is_first:
                 saves[kind] = {"version": version, "notes": notes, "id": secrets.token_hex(8)}
-                draft = self._file.with_suffix(".new")
-                draft.write_text(json.dumps(saves))
-                draft.replace(self._file)
+                write_note(self._file, saves)
             if notes is not None:
                 self._known[kind] = self._read().get(kind)
         return True
 
     def _read(self) -> dict[str, Any]:
-        found: list[dict[str, Any]] = [{}]
-        if self._is_first:
-            with contextlib.suppress(FileNotFoundError, ValueError):
-                found[0] = json.loads(self._file.read_text())
-        if not self._is_alone:
-            torch.distributed.broadcast_object_list(found)
-        return found[0]
+        return self._ranks.on_first(lambda: read_note(self._file) or {})

@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, Any, Mapping
 import torch
 
 from .._mesh import Mesh
+from .._ranks.process_group import world_ranks
 from . import _lightning_position as positions
+from . import _time_limit
 from ._averages import Average
 from ._lightning_position import Position
 from ._lightning_savers import SharedSaver
@@ -33,6 +35,8 @@ else:
 __all__ = ["MeshCallback"]
 
 _log = logging.getLogger("weightmesh")
+
+_SIGNAL_NAME = "last-signal.ckpt"  # ckpt_path="last" finds such a name
 
 
 class MeshCallback(pl.Callback):
@@ -72,6 +76,11 @@ class MeshCallback(pl.Callback):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self._record = state_dict.get("record")
 
+    def on_fit_start(self, trainer: Any, *unused: Any) -> None:
+        # Where Lightning sees Slurm, it saves and requeues by a handler of its own.
+        if not getattr(trainer._accelerator_connector.cluster_environment, "auto_requeue", False):
+            _time_limit.watch()
+
     def on_train_start(self, trainer: pl.Trainer, *unused: Any) -> None:
         # A checkpoint has been loaded by now.
         self._training = _Training(trainer, self._settings, self._record)
@@ -110,7 +119,7 @@ class MeshCallback(pl.Callback):
 
 
 class _Training:
-    """One call of Trainer.fit. It is itself a part of `state`, and tells joiners the position."""
+    """One call of Trainer.fit. It is itself a part of `state`, and gives joiners the position."""
 
     def __init__(self, trainer: Any, settings: Settings, record: Any) -> None:
         self._trainer, self._module = trainer, trainer.lightning_module
@@ -123,14 +132,15 @@ class _Training:
         self._own = self._known = positions.read_position(trainer)
         self._has_stepped = False
         self._loaders: Any = None  # those that have their own order
-        self._shared = [
-            SharedSaver(saver, trainer.world_size, lambda: self._member.version)
+        self._ranks = world_ranks(trainer.world_size)
+        self._shared = {
+            id(saver): SharedSaver(saver, self._ranks, lambda: self._member.version)
             for saver in self._savers
             if "://" not in str(saver.dirpath)
-        ]
+        }
         self._member = self._enter(settings, record if self._own.step else None)
         self.mesh, self.record = self._member.mesh, self._member.record
-        for shared in self._shared:
+        for shared in self._shared.values():
             shared.begin()
         self.shuffle_apart()
         if self._is_consensus_step():  # the others may be about to save
@@ -163,6 +173,8 @@ class _Training:
             if self._is_consensus_step():  # now, because a consensus may change the step
                 self._member.agree()
             self.follow_run(is_before_batch=False)
+            if self._member.is_out_of_time:
+                self._save_and_stop()
         if any(map(self._is_time_to_save, self._averaged_savers)):
             self.agree()
             self.follow_run(is_before_batch=False)
@@ -205,9 +217,20 @@ class _Training:
                     self._take_best(saver)
 
     def leave(self) -> None:
-        for shared in self._shared:
+        for shared in self._shared.values():
             shared.release()
         self.mesh.leave()
+
+    def _save_and_stop(self) -> None:
+        self.agree()
+        self.follow_run(is_before_batch=False)
+        trainer, saver = self._trainer, next(iter(self._savers), None)
+        path = os.path.join(saver.dirpath if saver else trainer.default_root_dir, _SIGNAL_NAME)
+        if id(saver) in self._shared:
+            self._shared[id(saver)].save_as(path, trainer)
+        else:
+            trainer.save_checkpoint(path)
+        trainer.should_stop = True
 
     def _enter(self, settings: Settings, record: Any) -> Member:
         trainer, model = self._trainer, self._module
@@ -220,7 +243,7 @@ class _Training:
             settings = settings._replace(options={**settings.options, "local": local})
         others = [each for each in trainer.callbacks if not Average.fits(each)]
         start = self._own.step, record
-        return Member(model, settings, self._state(), start, trainer.world_size, others)
+        return Member(model, settings, self._state(), start, self._ranks, others)
 
     def _callbacks(self, kind: type) -> list[Any]:
         return [each for each in self._trainer.callbacks if isinstance(each, kind)]
@@ -304,7 +327,7 @@ class _Training:
             return False
         seconds = time.monotonic() - saver._last_time_checked
         is_due = seconds >= saver._train_time_interval.total_seconds()
-        return bool(self._trainer.strategy.broadcast(is_due))
+        return self._ranks.on_first(lambda: bool(is_due))
 
     def _take_best(self, saver: Any) -> None:
         """Gives a joiner a file with the run's best model. The module keeps the last weights."""
@@ -319,7 +342,7 @@ class _Training:
             sign = 1 if saver.mode == "max" else -1
             has_own = trainer.is_global_zero and self._load_best(saver)
             own = sign * float(saver.best_model_score) if has_own else None
-            better = trainer.strategy.broadcast(self._member.take_best(own))
+            better = self._member.take_best(own)
             if better is not None:
                 name = f"{BEST_NAME}-{saver.monitor.replace('/', '-')}{saver.FILE_EXTENSION}"
                 saver.best_model_path = os.path.join(saver.dirpath, name)

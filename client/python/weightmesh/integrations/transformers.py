@@ -11,6 +11,8 @@ import transformers
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
 from .._mesh import Mesh
+from .._ranks.process_group import world_ranks
+from . import _time_limit
 from ._member import Member, Settings, check_options, next_multiple
 from ._shared_folder import SharedFolder
 from ._transformers_saver import RECORD, Saver
@@ -65,6 +67,7 @@ class MeshCallback(transformers.TrainerCallback):
     ) -> None:
         if self._training is not None:  # the last training has ended with an error
             self._training.leave()
+        _time_limit.watch()
         self._training = _Training(_calling_trainer(), self._settings, parts["train_dataloader"])
         self.mesh = self._training.mesh
 
@@ -93,9 +96,9 @@ class _Training(transformers.TrainerCallback):
         self._has_jumped = self._has_gone_back = self._was_ending = False
         state = {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}
         start = self._state.global_step, self._state.stateful_callbacks.get(RECORD)
-        processes, callbacks = self._args.world_size, trainer.callback_handler.callbacks
-        folder = SharedFolder(self._args.output_dir, processes)
-        self._member = Member(trainer.model, settings, state, start, processes, callbacks)
+        ranks, callbacks = world_ranks(self._args.world_size), trainer.callback_handler.callbacks
+        folder = SharedFolder(self._args.output_dir, ranks)
+        self._member = Member(trainer.model, settings, state, start, ranks, callbacks)
         self.mesh = self._member.mesh
         self._member.shuffle_apart(loader)
         self._saver = Saver(trainer, folder, self._member)
@@ -138,13 +141,22 @@ class _Training(transformers.TrainerCallback):
             self._loss_sum = self._trainer._tr_loss.clone()
 
     def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
+        control = self._trainer.control
+        control.should_training_stop |= self._member.is_out_of_time
         self._agree_if_needed()
+        if self._member.is_out_of_time:  # an evaluation may take too long, and may veto the save
+            control.should_evaluate = False
+            control.should_save = control.should_training_stop = True
+
+    def on_save(self, *unused: Any, **unused_too: Any) -> None:
+        if self._member.is_out_of_time and self._args.save_total_limit == 1:
+            self._state.best_model_checkpoint = None  # or the Trainer's end removes the new one
 
     def on_epoch_end(self, *unused: Any, **unused_too: Any) -> None:
         control = self._trainer.control
         is_wanted = control.should_epoch_stop or control.should_training_stop
-        if self._has_jumped and self._epoch_steps and not is_wanted:
-            # This replica's data has ended in the middle of the run's epoch.
+        if self._member.is_out_of_time or self._has_jumped and self._epoch_steps and not is_wanted:
+            # This replica's time or data has ended in the middle of the run's epoch.
             control.should_log = control.should_evaluate = control.should_save = False
         self._agree_if_needed()
 
@@ -235,14 +247,15 @@ class _Training(transformers.TrainerCallback):
                     handler.on_epoch_begin(self._args, self._state, trainer.control)
             if trainer.control.should_training_stop:  # perhaps by the evaluation after the epoch
                 self._member.agree()
-                self._saver.remove_all_but_best()
+                if not self._member.is_out_of_time:
+                    self._saver.remove_all_but_best()
         except BaseException:  # the Trainer has no hook for errors
             self.leave()
             raise
 
 
 def _calling_trainer() -> transformers.Trainer:
-    """A callback is not told its Trainer."""
+    """A callback is not given its Trainer."""
     frame = inspect.currentframe()
     while frame is not None:
         caller = frame.f_locals.get("self")
