@@ -15,7 +15,7 @@
 #                           instead of release, with the tests of CI
 #   --label LABEL           only tests with this label, of any tier (core, transport, process, house, ...)
 #   --gpu                   only the tests and benchmarks for GPUs, on a real one: needs the CUDA Toolkit
-#                           and a driver (tests/gpu_double/README.md)
+#                           and a driver, and ends with a report to send us (tests/README.md)
 #   --rdma                  only the step rdma: software RDMA and two releases of UCX in virtual machines
 #                           (tests/rdma/README.md)
 #   --fuzz SECONDS          run only the fuzz targets, each for this long (tests/fuzz/README.md)
@@ -150,8 +150,8 @@ install_packages() {
   if has_step 'long|old-pytorch' || [[ "$label" =~ ^(bench|demo|python)$ ]]; then sections+=(paper benchmarks); fi
   [ -z "${chosen[*]}$preset$label$fuzz_seconds" ] || sections+=("every check")
   deploy/install_packages.sh "${sections[@]}" || return 1
-  if has_step 'lint|release|long|old-transformers|released|slurm' || [ "$gpu" = yes ] || [[ "$preset" =~ ^(dev|release)$ ]] ||
-     [ -n "$label" ]; then
+  if has_step 'lint|release|long|old-transformers|released|slurm' || [[ "$preset" =~ ^(dev|release)$ ]] ||
+     [[ "$gpu" = yes && -z "${WEIGHTMESH_TEST_PYTHON:-}" ]] || [ -n "$label" ]; then
     tests/python/environment.sh &
     # pip keeps one core busy. The step release reports what fails in this build.
     ! has_step release || build release "${programs[@]}" >/dev/null
@@ -265,15 +265,48 @@ fi
 
 # In a build folder of its own, because there the tests do not find the double of the driver.
 build_for_gpu() {
-  cmake --preset release -B build/gpu -DWEIGHTMESH_BUILD_TESTS=ON -DWEIGHTMESH_CUDA=ON \
-        -DWEIGHTMESH_CUDA_ARCHITECTURES=native -DWEIGHTMESH_TEST_ON_GPU=ON >/dev/null &&
-    cmake --build build/gpu --parallel "$jobs"
+  cmake --preset release -B build/gpu -DWEIGHTMESH_BUILD_TESTS=ON -DWEIGHTMESH_CUDA=ON -DWEIGHTMESH_TEST_ON_GPU=ON \
+        -DWEIGHTMESH_CUDA_ARCHITECTURES=native -DWEIGHTMESH_TEST_PYTHON="$python" >/dev/null &&
+    { ctest --test-dir build/gpu --print-labels -L '^gpu$' && ctest --test-dir build/gpu --print-labels -R "$identity"; } |
+      sed -n 's/^ *builds://p' | xargs cmake --build build/gpu --parallel "$jobs" --target
 }
-if [ "$gpu" = yes ]; then
-  step "build: gpu" build_for_gpu &&
-    run_tests gpu -L '^gpu$' && run=bit_identity run_tests gpu -R '^process_bit_identity_test$' &&
-    check "benchmarks: gpu" build/gpu/bin/gpu_bench
+
+find_gpu() {
+  python3 -c 'import ctypes, sys; sys.exit(ctypes.CDLL("libcuda.so.1").cuInit(0) != 0)' 2>/dev/null && return
+  echo "NVIDIA's driver is missing or finds no GPU: see nvidia-smi. Without a GPU, --label gpu_double runs these tests"
+  return 1
+}
+
+with_figures() { WEIGHTMESH_BUILD=$PWD/build/gpu "$@" | tee -a build/gpu/figures.txt; }
+
+# It names neither the host nor the user.
+print_gpu_report() {
+  echo "weightmesh $(git describe --always --dirty 2>/dev/null)"
+  echo "$(sed -n 's/^PRETTY_NAME=//p' /etc/os-release | tr -d '"'), $(uname -rm), $(nproc) cores"
+  nvidia-smi --query-gpu=name,memory.total,driver_version --format=csv,noheader 2>/dev/null | uniq -c ||
+    echo "nvidia-smi is missing or fails"
+  PATH=$PATH:/usr/local/cuda/bin nvcc --version 2>/dev/null | grep release || echo "no nvcc"
+  "$python" -c 'import torch; print("PyTorch", torch.__version__, "sees", torch.cuda.device_count(), "GPUs")' \
+    2>/dev/null || echo "no PyTorch"
+  cat build/gpu/figures.txt
+  grep -shE '^(FAIL|ERROR): |^\[  FAILED  \] .* ms\)$' build/gpu/*.xml | head -n 20
   print_summary
+}
+
+if [ "$gpu" = yes ]; then
+  python=$(command -v "${WEIGHTMESH_TEST_PYTHON:-$environment/bin/python}" || command -v python3)
+  identity='^process_bit_identity_test$'
+  mkdir -p build/gpu && rm -f build/gpu/*.xml && : >build/gpu/figures.txt
+  if step "a GPU and its driver" find_gpu && step "build: gpu" build_for_gpu; then
+    # Each process on a GPU takes some of its memory, so few tests run at once.
+    jobs=1 run_tests gpu -L '^gpu$'
+    run=bit_identity run_tests gpu -R "$identity"
+    check "benchmarks: kernels" with_figures build/gpu/bin/gpu_bench
+    check "benchmarks: host copies" with_figures "$python" -B tests/bench/pytorch/host_copies.py
+  fi
+  printf '\n=== Please send us this report, whatever it says. It is also in build/gpu/report.txt\n'
+  print_gpu_report | tee build/gpu/report.txt
+  exit
 fi
 
 up_to_ci=(-L '^tier:(quick|ci)$')

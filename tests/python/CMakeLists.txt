@@ -15,13 +15,24 @@ weightmesh_python_tests(
 weightmesh_python_tests(CI checkpoint_shards shards NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
 weightmesh_python_tests(CI integrations_lightning NEEDS module:lightning)
 weightmesh_python_tests(CI integrations_transformers mapped_weights NEEDS module:torch module:transformers module:accelerate)
-# CUDA tensors. PyTorch's caches never free their memory, so the double's report of leaks is dropped.
-if(has_cuda_13)
-  weightmesh_python_tests(CI devices NEEDS module:torch module:nvidia.cu13)
-  set_property(TEST python_devices_test APPEND PROPERTY LABELS builds:gpu_double_runtime)
-  set_property(TEST python_devices_test APPEND PROPERTY ENVIRONMENT
-    LD_LIBRARY_PATH=${WEIGHTMESH_GPU_DOUBLE} LD_PRELOAD=${WEIGHTMESH_GPU_DOUBLE}/libgpu_double_runtime.so
-    WEIGHTMESH_GPU_DOUBLE_DEVICES=2 WEIGHTMESH_GPU_DOUBLE_REPORT=/dev/null)
+# CUDA tensors
+if(WEIGHTMESH_TEST_ON_GPU OR has_cuda_13)
+  set(needs module:torch)
+  set(devices_ranks_needs module:lightning module:transformers module:accelerate)
+  set(python ${test_python})
+  set(labels ${gpu_label} builds:weightmeshd builds:weightmesh)
+  if(NOT WEIGHTMESH_TEST_ON_GPU)
+    list(APPEND needs module:nvidia.cu13)
+    list(PREPEND python ${CMAKE_SOURCE_DIR}/tests/gpu_double/with_pytorch.sh ${CMAKE_BINARY_DIR})
+    list(APPEND labels builds:gpu_double_runtime)
+  endif()
+  set(common NEEDS ${needs} LABELS ${labels} ENVIRONMENT WEIGHTMESH_BUILD=${CMAKE_BINARY_DIR} PYTHON=${test_python}
+      COMMAND ${python} -B)
+  foreach(stem devices devices_ranks)
+    weightmesh_script_test(NAME python_${stem}_test TIER CI NEEDS ${${stem}_needs} ${common} ${stem}_test.py --verbose)
+  endforeach()
+  weightmesh_script_test(NAME bench_host_copies_smoke TIER ALL ${common}
+    ${CMAKE_SOURCE_DIR}/tests/bench/pytorch/host_copies.py --smoke)
 elseif(WEIGHTMESH_GPU_DOUBLE)
   weightmesh_left_out(python_devices_test CI "needs the headers of CUDA 13")
 endif()

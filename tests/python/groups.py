@@ -40,7 +40,7 @@ class GroupsTest(MeshTest):
         super().setUp()
         self.enterContext(wait_for_wishes(0))
 
-    def run_groups(self, work, groups, workers=2):
+    def run_groups(self, work, groups, workers=2, backend="gloo"):
         """Runs work(group, rank) in a process for each worker. Returns the results by group."""
         folder = self.new_folder()
         context = multiprocessing.get_context("fork")
@@ -50,7 +50,7 @@ class GroupsTest(MeshTest):
                 torch.set_num_threads(1)
                 if workers > 1:
                     store = f"file://{folder}/{group}"
-                    dist.init_process_group("gloo", store, rank=rank, world_size=workers)
+                    dist.init_process_group(backend, store, rank=rank, world_size=workers)
                 pipe.send(work(group, rank))
             except BaseException as error:  # the test shows it
                 traceback.print_exc()
