@@ -12,6 +12,11 @@ option(WEIGHTMESH_WERROR "Treat compiler warnings as errors" OFF)
 option(WEIGHTMESH_CORE_ONLY
        "Build what needs neither gRPC nor UCX: contracts, core, mem, in-process transports, client" OFF)
 option(WEIGHTMESH_CLIENT_ONLY "Build libweightmesh.so alone, which needs only xxhash.h, and nvcc for GPUs" OFF)
+option(WEIGHTMESH_BUILD_EXAMPLES "Build the example trainer (needs OpenBLAS), the demo and Debian's packages" ON)
+option(WEIGHTMESH_QUICK_BUILD "Save build time: ccache, mold, more memory for g++, -O0 for code that runs once" OFF)
+if(WEIGHTMESH_BUILD_TESTS AND NOT WEIGHTMESH_BUILD_EXAMPLES)
+  message(FATAL_ERROR "The tests run the examples: turn WEIGHTMESH_BUILD_EXAMPLES on, or WEIGHTMESH_BUILD_TESTS off")
+endif()
 set(WEIGHTMESH_SANITIZER "" CACHE STRING
     "address (with undefined), thread, fuzzer (address with libFuzzer; clang), or empty for none")
 set_property(CACHE WEIGHTMESH_SANITIZER PROPERTY STRINGS "" address thread fuzzer)
@@ -32,6 +37,7 @@ set(CMAKE_LIBRARY_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/lib)
 
 # All targets use -pthread, because targets that share a precompiled header must have the same options.
 add_compile_options(-Wall -Wextra -pthread)
+add_link_options(-pthread)
 # With precompiled headers g++ 12 reports overruns in its own std::string that do not exist. clang++ and the
 # address sanitizer find real ones.
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
@@ -44,7 +50,9 @@ if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
     add_compile_options($<$<COMPILE_LANGUAGE:CXX>:-Wno-${warning}>)
   endforeach()
   # g++ collects its garbage only above 1 GB, which saves a tenth of its time.
-  add_compile_options(--param=ggc-min-heapsize=1000000)
+  if(WEIGHTMESH_QUICK_BUILD)
+    add_compile_options(--param=ggc-min-heapsize=1000000)
+  endif()
 elseif(CMAKE_CXX_COMPILER_ID STREQUAL "Clang")
   # clang writes the time of each header into a precompiled header. With generated headers that would make the
   # compiler cache useless.
@@ -54,11 +62,15 @@ if(WEIGHTMESH_WERROR)
   add_compile_options(-Werror)
 endif()
 
-# A release has -O2, and -O3 only for loops over weights. Code that runs once, such as that for command lines, is
-# not optimized: that would take most of its time to compile. Such a file cannot use a precompiled header.
+# A release has -O2, and -O3 only for loops over weights.
 add_compile_options($<$<CONFIG:Release>:-O2>)
 set(weightmesh_most_optimized $<$<CONFIG:Release>:-O3>)
-set(weightmesh_runs_once COMPILE_OPTIONS -O0 SKIP_PRECOMPILE_HEADERS ON)
+# A quick build does not optimize code that runs once, such as that for command lines: that would take most of its
+# time to compile. Such a file cannot use a precompiled header.
+set(weightmesh_runs_once SKIP_PRECOMPILE_HEADERS ON SKIP_UNITY_BUILD_INCLUSION ON)
+if(WEIGHTMESH_QUICK_BUILD)
+  list(APPEND weightmesh_runs_once COMPILE_OPTIONS -O0)
+endif()
 
 if(WEIGHTMESH_SANITIZER MATCHES "^(address|fuzzer)$")
   add_compile_options(-fsanitize=address,undefined -fno-sanitize-recover=all
@@ -82,17 +94,17 @@ endif()
 find_program(WEIGHTMESH_MOLD mold)
 find_program(WEIGHTMESH_LLD ld.lld)
 mark_as_advanced(WEIGHTMESH_MOLD WEIGHTMESH_LLD)
-if(WEIGHTMESH_MOLD)
+if(WEIGHTMESH_QUICK_BUILD AND WEIGHTMESH_MOLD)
   add_link_options(-fuse-ld=mold)
-elseif(WEIGHTMESH_LLD)
+elseif(WEIGHTMESH_QUICK_BUILD AND WEIGHTMESH_LLD)
   add_link_options(-fuse-ld=lld)
 endif()
 
 # Use ccache if it is installed. These settings make it work with precompiled headers and across build folders.
 find_program(WEIGHTMESH_CCACHE ccache)
 mark_as_advanced(WEIGHTMESH_CCACHE)
-if(WEIGHTMESH_CCACHE AND (NOT CMAKE_CXX_COMPILER_LAUNCHER
-                          OR CMAKE_CXX_COMPILER_LAUNCHER STREQUAL "ccache"))
+if(WEIGHTMESH_QUICK_BUILD AND WEIGHTMESH_CCACHE
+   AND (NOT CMAKE_CXX_COMPILER_LAUNCHER OR CMAKE_CXX_COMPILER_LAUNCHER STREQUAL "ccache"))
   set(ccache_launcher
       ${CMAKE_COMMAND} -E env CCACHE_BASEDIR=${CMAKE_SOURCE_DIR} CCACHE_NOHASHDIR=1
       CCACHE_DEPEND=1 CCACHE_INODECACHE=1  # a miss needs no second run of the preprocessor
@@ -111,79 +123,6 @@ if(EXISTS /etc/debian_version AND CMAKE_LIBRARY_ARCHITECTURE)
   set(CMAKE_INSTALL_LIBDIR lib/${CMAKE_LIBRARY_ARCHITECTURE} CACHE PATH "Folder of libraries")
 endif()
 include(GNUInstallDirs)
-
-find_package(Threads REQUIRED)
-find_path(WEIGHTMESH_XXHASH_INCLUDE xxhash.h REQUIRED)
-mark_as_advanced(WEIGHTMESH_XXHASH_INCLUDE)
-if(WEIGHTMESH_CLIENT_ONLY)
-  set(WEIGHTMESH_CORE_ONLY ON)
-  foreach(folder IN ITEMS proto cuda client)
-    add_subdirectory(${folder})
-  endforeach()
-  return()
-endif()
-
-# The minimal versions are those of Debian 12. tests/README.md lists them, too.
-function(weightmesh_require name found minimal)
-  if(found AND found VERSION_LESS minimal)
-    message(FATAL_ERROR "The daemon needs ${name} ${minimal} or newer, and this machine has ${found}. Build on "
-                        "Debian 12 or 13, or install the wheels, which need no build (deploy/wheel/README.md)")
-  endif()
-endfunction()
-if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
-  weightmesh_require(g++ "${CMAKE_CXX_COMPILER_VERSION}" 12)
-elseif(CMAKE_CXX_COMPILER_ID STREQUAL "Clang")
-  weightmesh_require(clang++ "${CMAKE_CXX_COMPILER_VERSION}" 14)
-endif()
-find_package(absl CONFIG REQUIRED)
-weightmesh_require(Abseil "${absl_VERSION}" 20220623)
-find_package(spdlog CONFIG REQUIRED)
-weightmesh_require(spdlog "${spdlog_VERSION}" 1.10)
-if(NOT WEIGHTMESH_CORE_ONLY)
-  find_package(Protobuf REQUIRED)
-  weightmesh_require(Protobuf "${Protobuf_VERSION}" 3.21)
-  find_package(gRPC CONFIG REQUIRED)
-  weightmesh_require(gRPC "${gRPC_VERSION}" 1.51)
-  find_package(OpenSSL 3 REQUIRED)
-  find_package(CLI11 CONFIG REQUIRED)
-  weightmesh_require(CLI11 "${CLI11_VERSION}" 2.1)
-  include(daemon/transport/ucx/find_ucx.cmake)
-  weightmesh_require(UCX "${ucx_VERSION}" 1.13)
-endif()
-
-# Precompiled headers that nearly every file includes. A target uses them by
-#   target_precompile_headers(<target> REUSE_FROM weightmesh_pch)
-# Targets with gRPC or generated protobuf use weightmesh_grpc_pch (proto/), and tests those of tests/. clang-tidy
-# uses none, so that it finds a missing #include in core and mem.
-file(CONFIGURE OUTPUT ${CMAKE_BINARY_DIR}/generated/pch.cc CONTENT "// Carries the precompiled header.\n")
-add_library(weightmesh_pch OBJECT ${CMAKE_BINARY_DIR}/generated/pch.cc)
-set(weightmesh_common_headers
-  <algorithm> <cstdint> <functional> <map> <memory> <optional> <set> <string> <utility> <variant> <vector>
-  <absl/container/btree_map.h> <absl/container/btree_set.h> <absl/container/flat_hash_map.h>
-  <absl/container/flat_hash_set.h> <absl/status/statusor.h> <absl/strings/str_cat.h>
-  <absl/strings/str_format.h> <absl/strings/str_join.h> <absl/time/time.h> <absl/types/span.h>)
-target_precompile_headers(weightmesh_pch PRIVATE ${weightmesh_common_headers})
-
-set(weightmesh_folders proto cuda daemon/core daemon/mem daemon/transport daemon/runtime client)
-if(NOT WEIGHTMESH_CORE_ONLY)
-  list(APPEND weightmesh_folders daemon/transport/ucx daemon/control daemon/web daemon
-       client/ctl client/examples deploy/demo)
-endif()
-if(NOT WEIGHTMESH_CORE_ONLY AND NOT WEIGHTMESH_SANITIZER)
-  list(APPEND weightmesh_folders deploy/debian)
-endif()
-# With these two sanitizers only those targets are built that the tests need; tests/CMakeLists.txt chooses them.
-set(exclude "")
-if(WEIGHTMESH_SANITIZER MATCHES "^(thread|fuzzer)$")
-  set(exclude EXCLUDE_FROM_ALL)
-endif()
-foreach(folder IN LISTS weightmesh_folders)
-  add_subdirectory(${folder} ${exclude})
-endforeach()
-if(WEIGHTMESH_BUILD_TESTS)
-  enable_testing()
-  add_subdirectory(tests)
-endif()
 
 # Does what CMAKE_UNITY_BUILD does, but with paths relative to the root. CMake writes absolute paths, so the
 # compiler cache would not work across clones.
@@ -240,5 +179,81 @@ function(weightmesh_unite_target target folder)
   endforeach()
   set_target_properties(${target} PROPERTIES SOURCES "${kept}")
 endfunction()
+
+find_package(Threads REQUIRED)
+find_path(WEIGHTMESH_XXHASH_INCLUDE xxhash.h REQUIRED)
+mark_as_advanced(WEIGHTMESH_XXHASH_INCLUDE)
+if(WEIGHTMESH_CLIENT_ONLY)
+  set(WEIGHTMESH_CORE_ONLY ON)
+  foreach(folder IN ITEMS proto cuda client)
+    add_subdirectory(${folder})
+  endforeach()
+  weightmesh_unite_sources(${CMAKE_SOURCE_DIR})
+  return()
+endif()
+
+# The minimal versions are those of Debian 12. tests/README.md lists them, too.
+function(weightmesh_require name found minimal)
+  if(found AND found VERSION_LESS minimal)
+    message(FATAL_ERROR "The daemon needs ${name} ${minimal} or newer, and this machine has ${found}. Build on "
+                        "Debian 12 or 13, or install with pip, which fetches what is missing (deploy/wheel/README.md)")
+  endif()
+endfunction()
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+  weightmesh_require(g++ "${CMAKE_CXX_COMPILER_VERSION}" 12)
+elseif(CMAKE_CXX_COMPILER_ID STREQUAL "Clang")
+  weightmesh_require(clang++ "${CMAKE_CXX_COMPILER_VERSION}" 14)
+endif()
+find_package(absl CONFIG REQUIRED)
+weightmesh_require(Abseil "${absl_VERSION}" 20220623)
+find_package(spdlog CONFIG REQUIRED)
+weightmesh_require(spdlog "${spdlog_VERSION}" 1.10)
+if(NOT WEIGHTMESH_CORE_ONLY)
+  find_package(Protobuf REQUIRED)
+  weightmesh_require(Protobuf "${Protobuf_VERSION}" 3.21)
+  find_package(gRPC CONFIG REQUIRED)
+  weightmesh_require(gRPC "${gRPC_VERSION}" 1.51)
+  find_package(OpenSSL 3 REQUIRED)
+  find_package(CLI11 CONFIG REQUIRED)
+  weightmesh_require(CLI11 "${CLI11_VERSION}" 2.1)
+  include(daemon/transport/ucx/find_ucx.cmake)
+  weightmesh_require(UCX "${ucx_VERSION}" 1.13)
+endif()
+
+# Precompiled headers that nearly every file includes. A target uses them by
+#   target_precompile_headers(<target> REUSE_FROM weightmesh_pch)
+# Targets with gRPC or generated protobuf use weightmesh_grpc_pch (proto/), and tests those of tests/. clang-tidy
+# uses none, so that it finds a missing #include in core and mem.
+file(CONFIGURE OUTPUT ${CMAKE_BINARY_DIR}/generated/pch.cc CONTENT "// Carries the precompiled header.\n")
+add_library(weightmesh_pch OBJECT ${CMAKE_BINARY_DIR}/generated/pch.cc)
+set(weightmesh_common_headers
+  <algorithm> <cstdint> <functional> <map> <memory> <optional> <set> <string> <utility> <variant> <vector>
+  <absl/container/btree_map.h> <absl/container/btree_set.h> <absl/container/flat_hash_map.h>
+  <absl/container/flat_hash_set.h> <absl/status/statusor.h> <absl/strings/str_cat.h>
+  <absl/strings/str_format.h> <absl/strings/str_join.h> <absl/time/time.h> <absl/types/span.h>)
+target_precompile_headers(weightmesh_pch PRIVATE ${weightmesh_common_headers})
+
+set(weightmesh_folders proto cuda daemon/core daemon/mem daemon/transport daemon/runtime client)
+if(NOT WEIGHTMESH_CORE_ONLY)
+  list(APPEND weightmesh_folders daemon/transport/ucx daemon/control daemon/web daemon client/ctl)
+endif()
+if(NOT WEIGHTMESH_CORE_ONLY AND WEIGHTMESH_BUILD_EXAMPLES)
+  list(APPEND weightmesh_folders client/examples deploy/demo)
+  if(NOT WEIGHTMESH_SANITIZER)
+    list(APPEND weightmesh_folders deploy/debian)
+  endif()
+endif()
+# With these two sanitizers only those targets are built that the tests need; tests/CMakeLists.txt chooses them.
+set(exclude "")
+if(WEIGHTMESH_SANITIZER MATCHES "^(thread|fuzzer)$")
+  set(exclude EXCLUDE_FROM_ALL)
+endif()
+foreach(folder IN LISTS weightmesh_folders)
+  add_subdirectory(${folder} ${exclude})
+endforeach()
+if(WEIGHTMESH_BUILD_TESTS)
+  enable_testing()
+  add_subdirectory(tests)
+endif()
 
 weightmesh_unite_sources(${CMAKE_SOURCE_DIR})

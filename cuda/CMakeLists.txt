@@ -2,29 +2,44 @@
 
 # What runs on GPUs needs the CUDA Toolkit to be built: cuda.h and nvcc. Without it all else is there.
 set(WEIGHTMESH_CUDA AUTO CACHE STRING
-    "Build the kernels for GPUs: ON, OFF, or AUTO (if nvcc of the CUDA Toolkit is found)")
+    "Build the kernels for GPUs: ON, OFF, or AUTO (if nvcc of the CUDA Toolkit works)")
 set_property(CACHE WEIGHTMESH_CUDA PROPERTY STRINGS AUTO ON OFF)
 find_program(WEIGHTMESH_NVCC nvcc PATHS /usr/local/cuda/bin)
-mark_as_advanced(WEIGHTMESH_NVCC)
-set(WEIGHTMESH_HAS_CUDA OFF CACHE INTERNAL "Whether the kernels for GPUs are built")
-if(WEIGHTMESH_CUDA STREQUAL "ON" AND NOT WEIGHTMESH_NVCC)
-  message(FATAL_ERROR "WEIGHTMESH_CUDA is ON and there is no nvcc: install the CUDA Toolkit, or "
-                      "set WEIGHTMESH_NVCC to its path")
-endif()
-if(NOT WEIGHTMESH_CUDA STREQUAL "OFF" AND WEIGHTMESH_NVCC)
+set(WEIGHTMESH_NVCC_FLAGS "" CACHE STRING "A list of further options for nvcc, such as -ccbin=g++-12")
+mark_as_advanced(WEIGHTMESH_NVCC WEIGHTMESH_NVCC_FLAGS)
+set(nvcc ${WEIGHTMESH_NVCC} ${WEIGHTMESH_NVCC_FLAGS} -fatbin -std=c++17 -Wno-deprecated-gpu-targets)
+
+set(problem "")
+if(WEIGHTMESH_CUDA STREQUAL "OFF")
+  set(problem "WEIGHTMESH_CUDA is OFF")
+elseif(NOT WEIGHTMESH_NVCC)
+  set(problem "there is no nvcc: install the CUDA Toolkit, or set WEIGHTMESH_NVCC to its path")
+else()
   cmake_path(GET WEIGHTMESH_NVCC PARENT_PATH bin)
   find_path(WEIGHTMESH_CUDA_INCLUDE cuda.h HINTS ${bin}/../include ${bin}/../targets/*/include)
   mark_as_advanced(WEIGHTMESH_CUDA_INCLUDE)
-  if(WEIGHTMESH_CUDA_INCLUDE)
-    set(WEIGHTMESH_HAS_CUDA ON CACHE INTERNAL "")
-  elseif(WEIGHTMESH_CUDA STREQUAL "ON")
-    message(FATAL_ERROR "WEIGHTMESH_CUDA is ON and there is no cuda.h beside ${WEIGHTMESH_NVCC}: "
-                        "set WEIGHTMESH_CUDA_INCLUDE to its folder")
+  if(NOT WEIGHTMESH_CUDA_INCLUDE)
+    set(problem "there is no cuda.h beside ${WEIGHTMESH_NVCC}: set WEIGHTMESH_CUDA_INCLUDE to its folder")
+  elseif(NOT "${nvcc}" STREQUAL "${WEIGHTMESH_WORKING_NVCC}")
+    # nvcc fails beside a g++ or a glibc that is newer than itself.
+    file(CONFIGURE OUTPUT trial.cu CONTENT "__global__ void Trial() {}\n")
+    execute_process(COMMAND ${nvcc} trial.cu WORKING_DIRECTORY ${CMAKE_CURRENT_BINARY_DIR}
+                    RESULT_VARIABLE status OUTPUT_VARIABLE told ERROR_VARIABLE told)
+    if(status EQUAL 0)
+      set(WEIGHTMESH_WORKING_NVCC "${nvcc}" CACHE INTERNAL "The command that has compiled an empty kernel")
+    else()
+      set(problem "${WEIGHTMESH_NVCC} fails on an empty kernel (${status}): set WEIGHTMESH_NVCC to another\n${told}")
+    endif()
   endif()
 endif()
-if(NOT WEIGHTMESH_HAS_CUDA)
-  message(STATUS "No CUDA Toolkit: trainers whose weights are on a GPU will be refused")
+
+set(WEIGHTMESH_HAS_CUDA OFF CACHE INTERNAL "Whether the kernels for GPUs are built")
+if(problem AND WEIGHTMESH_CUDA STREQUAL "ON")
+  message(FATAL_ERROR "WEIGHTMESH_CUDA is ON and ${problem}")
+elseif(problem)
+  message(STATUS "The kernels for GPUs are not built, because ${problem}")
 else()
+  set(WEIGHTMESH_HAS_CUDA ON CACHE INTERNAL "")
   # Machine code for those of today's architectures that this nvcc knows, and PTX for later ones. The
   # code for 80 also runs on 86 and 89, and so on. CUDA 13 does not know 70, the V100.
   set(WEIGHTMESH_CUDA_ARCHITECTURES all CACHE STRING
@@ -58,8 +73,7 @@ else()
   set(image ${CMAKE_CURRENT_BINARY_DIR}/kernels.fatbin)
   add_custom_command(
     OUTPUT ${image}
-    COMMAND ${WEIGHTMESH_NVCC} -fatbin -std=c++17 -Wno-deprecated-gpu-targets ${generate} -gencode
-            arch=${oldest},code=${oldest} -I${CMAKE_SOURCE_DIR} -o ${image}
+    COMMAND ${nvcc} ${generate} -gencode arch=${oldest},code=${oldest} -I${CMAKE_SOURCE_DIR} -o ${image}
             ${CMAKE_CURRENT_SOURCE_DIR}/kernels.cu
     DEPENDS kernels.cu block_checksum.h block_weights.h byte_blocks.h kernel_tables.h
             ${CMAKE_SOURCE_DIR}/proto/byte_ranges.h

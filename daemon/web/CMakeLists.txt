@@ -1,7 +1,15 @@
 # The HTTP server: metrics, health, JSON and the page.
-find_package(PkgConfig REQUIRED)
+find_package(PkgConfig)
 # By pkg-config, because its flags change the size of httplib's classes.
-pkg_check_modules(cpp_httplib REQUIRED IMPORTED_TARGET GLOBAL cpp-httplib>=0.11)
+if(PKG_CONFIG_FOUND)
+  pkg_check_modules(cpp_httplib IMPORTED_TARGET GLOBAL cpp-httplib>=0.11)
+endif()
+if(NOT cpp_httplib_FOUND)
+  # Outside Debian it is a header without a library.
+  find_package(httplib CONFIG REQUIRED GLOBAL)
+  weightmesh_require(cpp-httplib "${httplib_VERSION}" 0.11)
+  add_library(PkgConfig::cpp_httplib ALIAS httplib::httplib)
+endif()
 
 # The files of the page, in the folder page/; index.html is served at "/".
 set(page

@@ -29,9 +29,10 @@ std::string FolderOf(const std::string& path) {
 
 // Always false before Linux 5.8.
 bool IsMountPoint(const std::string& path) {
+  constexpr unsigned kMountRoot = 0x2000;  // STATX_ATTR_MOUNT_ROOT, which old headers lack
   struct statx found {};
   return statx(AT_FDCWD, path.c_str(), 0, 0, &found) == 0 &&
-         (found.stx_attributes & STATX_ATTR_MOUNT_ROOT) != 0;
+         (found.stx_attributes & kMountRoot) != 0;
 }
 
 std::string OwnerAndMode(const struct stat& file) {

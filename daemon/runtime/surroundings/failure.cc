@@ -9,6 +9,7 @@
 #include <sys/file.h>
 #include <sys/resource.h>
 #include <sys/stat.h>
+#include <sys/syscall.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -144,7 +145,7 @@ absl::Status NoteFailure(const absl::Status& failure) {
 void NoteNoThread(size_t stack_bytes) {
   constexpr char kWhat[] = "cannot start a thread: ";
   const char* const cause = ThreadShortage(stack_bytes);
-  if (::gettid() == ::getpid()) {
+  if (::syscall(SYS_gettid) == ::getpid()) {  // glibc 2.28 has no gettid
     SayLast(kWhat, cause);
     ::_exit(1);
   }
