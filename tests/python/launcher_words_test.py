@@ -11,7 +11,7 @@ from unittest import mock
 
 from daemons import BUILD
 from jobs import TRAINER, JobTest
-from launcher_test import TOKEN, python
+from launcher_test import TELLS_ENVIRONMENT, TOKEN, python
 from machine import needs
 
 from weightmesh.launcher import command_line
@@ -129,6 +129,44 @@ class Networks(JobTest):
         launch.says(f"--join \\w+@192.168.1.2:{port} ")
 
 
+@needs("program:cc")
+class Gpus(JobTest):
+    """The drivers and nvidia-smi are stand-ins in the test's folder."""
+
+    CUDA = "int cuInit(int f) { return %s; } int cuDeviceGetCount(int* n) { *n = 3; return 0; }"
+
+    def driver(self, name, code):
+        command = "cc", "-shared", "-xc", "-", "-o", self.folder / name
+        subprocess.run(command, input=code, text=True, check=True)
+
+    def shares(self, name="CUDA_VISIBLE_DEVICES", listed="", **variables):
+        (self.folder / "nvidia-smi").write_text(f"#!/bin/sh\necho '{listed}'")
+        (self.folder / "nvidia-smi").chmod(0o755)
+        variables.update(PATH=str(self.folder), LD_LIBRARY_PATH=str(self.folder))
+        with mock.patch.dict(os.environ, clear=True):
+            self.last = self.launch("--local=2", *python(TELLS_ENVIRONMENT), **variables)
+        self.assert_ends(self.last, 0)
+        return {each.get(name) for each in self.last.events("ready", 2)}
+
+    def test_the_driver_counts_them_and_may_crash(self):
+        self.driver("libcuda.so.1", self.CUDA % 0)
+        self.assertEqual(self.shares(), {"0,2", "1"})
+        self.assertIn("trainer 0 has 0,2; trainer 1 has 1", self.last.errors())
+        self.driver("libcuda.so.1", "int raise(int);" + self.CUDA % "raise(9)")
+        self.assertEqual(self.shares(), {None})
+
+    def test_rocm(self):
+        self.driver("libcuda.so.1", self.CUDA % 100)
+        self.driver("libamdhip64.so", "int hipGetDeviceCount(int* n) { *n = 2; return 0; }")
+        self.assertEqual(self.shares(), {"0", "1"})
+        self.assertEqual(self.shares("HIP_VISIBLE_DEVICES", HIP_VISIBLE_DEVICES="4,5"), {"4", "5"})
+
+    def test_instances_of_mig_count_and_not_their_gpu(self):
+        listed = "GPU 0: A100 (UUID: GPU-a)\n  MIG 1g.5gb  Device  0: (UUID: MIG-b)\n"
+        listed += "GPU 1: A100 (UUID: GPU-c)"
+        self.assertEqual(self.shares(listed=listed), {"MIG-b", "GPU-c"})
+
+
 class Slurm(unittest.TestCase):
     STEP = {
         "SLURM_STEP_NUM_TASKS": "7",
@@ -157,6 +195,9 @@ class Slurm(unittest.TestCase):
         self.assertEqual(self.values("WEIGHTMESH_LOCAL_REPLICA", 2), ["2", "3"])
         self.assertEqual(self.values("OMP_NUM_THREADS", 2), ["4", "4"])
         self.assertEqual(self.values("OMP_NUM_THREADS", SLURM_CPUS_PER_TASK="3"), ["3"])
+
+    def test_accelerate_does_not_see_the_tasks_of_pmi(self):
+        self.assertEqual(self.values("PMI_SIZE", PMI_SIZE="7"), [None])
 
     def test_a_task_that_joins_another_job_gets_its_share_too(self):
         joins = request(f"run --join {TOKEN}@host a.py", **self.STEP)

@@ -95,8 +95,12 @@ def shares_gpus(environment: Mapping[str, str], visible: int) -> bool:
 
 
 def hide_tasks(environment: Mapping[str, str]) -> dict[str, str]:
-    """Lightning takes Slurm's tasks for the ranks of one DDP job, unless the job has this name."""
+    """The environment, changed so that no framework takes the tasks for ranks of one DDP job.
+
+    Lightning does so unless the job has this name, and accelerate if it finds PMI_SIZE.
+    """
     if "SLURM_NTASKS" not in environment:
-        return {}
+        return dict(environment)
     name = environment.get("SLURM_JOB_NAME", "")
-    return {"SLURM_JOB_NAME": "interactive", "WEIGHTMESH_SLURM_JOB_NAME": name}
+    kept = {key: value for key, value in environment.items() if key != "PMI_SIZE"}
+    return {**kept, "SLURM_JOB_NAME": "interactive", "WEIGHTMESH_SLURM_JOB_NAME": name}

@@ -1,0 +1,62 @@
+"""Which GPUs the trainers can use. Files in /dev do not tell that under WSL2, ROCm or MIG."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import re
+import subprocess
+import sys
+from pathlib import Path
+from typing import Mapping
+
+_ANSWER_SECONDS_MAX = 60
+# A driver starts threads, and may crash or hang, so it is asked in a process of its own.
+_COUNT = """
+import ctypes, sys
+count = ctypes.c_int()
+for name in sys.argv[1:]:
+    try:
+        driver = ctypes.CDLL(name)
+    except OSError:
+        continue
+    if hasattr(driver, "hipGetDeviceCount"):
+        driver.hipGetDeviceCount(ctypes.byref(count))
+    elif driver.cuInit(0) == 0:
+        driver.cuDeviceGetCount(ctypes.byref(count))
+    if count.value:
+        break
+print("GPUs:", count.value)
+"""
+
+
+def variable(environment: Mapping[str, str]) -> str:
+    """The one that chooses GPUs. ROCm reads CUDA's only while its own is not set."""
+    return f"{'HIP' if environment.get('HIP_VISIBLE_DEVICES') else 'CUDA'}_VISIBLE_DEVICES"
+
+
+def _output(environment: Mapping[str, str], *command: str) -> str:
+    with contextlib.suppress(OSError, subprocess.SubprocessError):
+        return subprocess.check_output(
+            command,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            timeout=_ANSWER_SECONDS_MAX,
+        ).decode(errors="replace")
+    return ""
+
+
+def visible(environment: Mapping[str, str]) -> list[str]:
+    """As variable() names them."""
+    if (given := environment.get(variable(environment))) is not None:
+        return [name for name in given.split(",") if name]
+    # CUDA does not count all instances of MIG, and they have no numbers.
+    if "MIG-" in (listed := _output(environment, "nvidia-smi", "-L")):
+        return re.findall(r"UUID: (MIG-[^)]+|GPU-[^)]+(?=\)(?!\s+MIG )))", listed)
+    torch = importlib.util.find_spec("torch")  # its wheel for ROCm brings that library
+    own = Path(torch.origin).parent.glob("lib/libamdhip64.so*") if torch and torch.origin else ()
+    drivers = *map(str, own), "libcuda.so.1", "libamdhip64.so"
+    told = _output(environment, sys.executable, "-I", "-S", "-c", _COUNT, *drivers)
+    found = re.search(r"GPUs: (\d+)", told)
+    return [str(k) for k in range(int(found[1]) if found else 0)]
