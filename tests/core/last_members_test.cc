@@ -128,6 +128,19 @@ TEST_F(LastMembersTest, OnlyNodesThatHaveSentAMessageAreKept) {
   EXPECT_EQ(times_kept_, 2) << "nobody is no news";
 }
 
+TEST_F(LastMembersTest, ANewAddressIsKeptWithoutTheUsualPause) {
+  Hear(1);
+  Advance(absl::Milliseconds(1500));
+  ASSERT_EQ(kept_, std::vector<LastMember>{MemberOf(1)});
+  SyncMessage moved;
+  moved.sequence = ++sequence_;
+  moved.self = harness_.InfoOf(1);
+  moved.self.control_address = "elsewhere:7070";
+  harness_.Step(SyncReceived{moved});
+  Advance(absl::Milliseconds(1500));
+  EXPECT_EQ(kept_.at(0).control_address, "elsewhere:7070");
+}
+
 TEST_F(LastMembersTest, MembersThatAreSearchedForStayInTheList) {
   harness_.options.last_members = {MemberOf(1), MemberOf(2)};
   Advance(absl::Seconds(6));

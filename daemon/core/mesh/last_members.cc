@@ -83,12 +83,19 @@ void LastMembers::GiveUp(Actions* actions) {
 void LastMembers::Keep(absl::Time now, const Membership& membership, Actions* actions) {
   if (now < next_keep_) return;
   next_keep_ = now + kKeepCheck;
+  // If this machine moves next, its next process needs the new address: neither would know the
+  // other's.
+  const auto has_moved = [&membership](const LastMember& member) {
+    const Peer* peer = membership.Find(member.node_id);
+    return peer != nullptr && peer->info.control_address != member.control_address;
+  };
+  if (now < kept_at_ + kKeepInterval && std::ranges::none_of(kept_, has_moved)) return;
   // Usually nothing has changed. The fingerprint finds that out without allocating memory.
   const uint64_t fingerprint = Fingerprint(membership);
   if (std::exchange(compared_, fingerprint) == fingerprint) return;
   std::vector<LastMember> members = KnownNow(membership);
   if (members.empty() || members == kept_) return;
-  next_keep_ = now + kKeepInterval;
+  kept_at_ = now;
   kept_ = members;
   actions->push_back(KeepMembers{std::move(members)});
 }

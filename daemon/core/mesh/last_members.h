@@ -24,7 +24,7 @@ namespace weightmesh {
 constexpr size_t kLastMembersMax = 64;
 // How long the nodes that an earlier process knew are looked for.
 constexpr absl::Duration kLastMembersSought = absl::Minutes(10);
-// Least time between two writes.
+// Least time between two writes, unless a node has moved.
 constexpr absl::Duration kKeepInterval = absl::Seconds(5);
 
 class LastMembers {
@@ -59,6 +59,7 @@ class LastMembers {
   std::vector<LastMember> kept_;
   std::vector<Sought> sought_;
   absl::Time next_keep_;
+  absl::Time kept_at_ = absl::InfinitePast();
   uint64_t compared_ = 0;  // Fingerprint of the nodes that were last compared with kept_
 };
 

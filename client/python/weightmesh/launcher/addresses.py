@@ -98,13 +98,43 @@ def address_of_host_name() -> str | None:
     return None
 
 
-def routed_address() -> str | None:
-    """The address of the interface with the default route, or else with any route. IPv4 first."""
-    # Whether the route is no default route, whether it is for IPv6, its metric and its interface.
+def _routes() -> list[tuple[bool, bool, int, str]]:
+    """Whether each is no default route, whether it is for IPv6, its metric and its interface."""
     routes = [(int(row[7], 16) != 0, False, int(row[6]), row[0]) for row in _rows("route")[1:]]
     routes += [(row[1] != "00", True, int(row[5], 16), row[9]) for row in _rows("ipv6_route")]
-    hosts = (
-        _ipv6_addresses().get(name) if is_ipv6 else address_of_interface(name)
-        for _, is_ipv6, _, name in sorted(routes)
-    )
-    return next((host for host in hosts if host and not is_loopback(host)), None)
+    return sorted(routes)
+
+
+def _address_at(interface: str, is_ipv6: bool) -> str | None:
+    host = _ipv6_addresses().get(interface) if is_ipv6 else address_of_interface(interface)
+    return host if host and (":" in host) == is_ipv6 and not is_loopback(host) else None
+
+
+def routed_address() -> str | None:
+    """The address of the interface with the default route, or else with any route. IPv4 first."""
+    return next(filter(None, (_address_at(name, ipv6) for _, ipv6, _, name in _routes())), None)
+
+
+class OwnHost:
+    """Follows `host` when this machine loses that address. One of a NAT or of loopback stays."""
+
+    def __init__(self, host: str, may_change_interface: bool) -> None:
+        self._host = host
+        self._may_change_interface = may_change_interface
+        self._is_ipv6 = ":" in host
+        self._number = ""  # that `host` stands for on this machine
+        self._interfaces: list[str] = []
+        with contextlib.suppress(OSError):
+            number = host if self._is_ipv6 else socket.gethostbyname(host)
+            self._number = number if try_port(number, 0) else ""
+            names = (name for _, name in socket.if_nameindex())
+            self._interfaces = [n for n in names if _address_at(n, self._is_ipv6) == number]
+
+    def find(self) -> str | None:
+        """`host`, or else the address of its interface, or else that of the default route."""
+        if not self._number or try_port(self._number, 0):
+            return self._host
+        defaults = [route[3] for route in _routes() if route[:2] == (False, self._is_ipv6)]
+        names = self._interfaces + defaults * self._may_change_interface
+        hosts = (_address_at(name, self._is_ipv6) for name in names)
+        return next((host for host in hosts if host and try_port(host, 0)), None)

@@ -1,7 +1,8 @@
-"""Node: the daemon of one launch. It starts again when it dies."""
+"""Node: the daemon of one launch. It starts again when it dies, or the machine moves."""
 
 from __future__ import annotations
 
+import functools
 import itertools
 import re
 import signal
@@ -10,7 +11,7 @@ from pathlib import Path
 from typing import Iterable, Sequence
 
 from .. import _once
-from .addresses import LOOPBACK, PAGE_PORT, Address, try_port
+from .addresses import LOOPBACK, PAGE_PORT, Address, OwnHost, try_port
 from .children import ends_with_parent
 from .command_line import Request
 from .daemon import Daemon
@@ -20,6 +21,8 @@ from .ports import Hosts
 
 _STARTS_MAX = 5  # another launcher may take a port between its choice and the daemon's start
 _RESTART_PAUSE_SECONDS_MAX = 30.0
+# A new address must last so long. Meanwhile the daemon stores where the others are.
+_MOVE_SECONDS = 2
 _LOG_BYTES_AT_ONCE = 1 << 20
 _OPTIONS_FOR_UCX = {
     "--config",
@@ -49,26 +52,19 @@ class Node:
         self._pause_seconds = 0.0
         self._restart_at: float | None = None
         self._said_at: dict[str, float] = {}
+        self._own_host = OwnHost(hosts.told, may_change_interface=request.address is None)
+        self._unmoved_at = time.monotonic()
         self.page: str | None = None
         given = {each.partition("=")[0] for each in request.daemon_options}
         if not given & _OPTIONS_FOR_UCX and not Path("/dev/infiniband").exists():
             options = [*options, "--paths=stream"]  # closes UCX's port, which has no TLS
+        self._make_daemon = functools.partial(Daemon, program, folder, log_path=request.log_file)
         failure = RuntimeError("no port is free")
         for attempt, port in enumerate(itertools.islice(ports, _STARTS_MAX)):
             page = try_port(LOOPBACK, PAGE_PORT) if attempt == 0 else 0
-            self.address = Address(hosts.told, (request.address and request.address.port) or port)
-            self.inner_address = Address(hosts.inner, port)
-            self.daemon = Daemon(
-                program,
-                folder,
-                "--launched",
-                f"--advertise={self.address}",
-                *([] if "--http" in given else [f"--http={LOOPBACK}:{page}"]),
-                *options,
-                *request.daemon_options,
-                listen=str(Address(hosts.listen, port)),
-                log_path=request.log_file,
-            )
+            http = [] if "--http" in given else [f"--http={LOOPBACK}:{page}"]
+            self._options = *http, *options, *request.daemon_options
+            self._place(hosts, port)
             self._log_read = self.daemon.log.stat().st_size if self.daemon.log.exists() else 0
             try:
                 self._start()
@@ -79,8 +75,28 @@ class Node:
                     break
         raise failure
 
+    def _place(self, hosts: Hosts, port: int) -> None:
+        given = self._request.address
+        self._hosts = hosts
+        self.address = Address(hosts.told, (given and given.port) or port)
+        self.inner_address = Address(hosts.inner, port)
+        options = "--launched", f"--advertise={self.address}", *self._options
+        self.daemon = self._make_daemon(*options, listen=str(Address(hosts.listen, port)))
+
+    def _follow_address(self) -> None:
+        """A daemon has one address. The next one is the same node, and calls all that it knew."""
+        host, (listen, told) = self._own_host.find(), self._hosts
+        if host is None or host == told:
+            self._unmoved_at = time.monotonic()
+        elif time.monotonic() > self._unmoved_at + _MOVE_SECONDS:
+            self.daemon.kill()
+            self._place(Hosts(host if listen == told else listen, host), self.inner_address.port)
+            say(f"this machine has another address now; its daemon moves to {self.address}")
+            self._restart()
+
     def watch(self) -> None:
         """Starts a dead daemon again: at once, or ever more slowly if it keeps dying."""
+        self._follow_address()
         code = self.daemon.poll()
         if code is None:
             return
@@ -92,12 +108,15 @@ class Node:
             self._pause_seconds = min(2 * self._pause_seconds + 0.5, _RESTART_PAUSE_SECONDS_MAX)
             say(f"the daemon {describe_end(code)}. It starts again; until then trainers are alone")
         if now >= self._restart_at:
-            self._restart_at = None
-            self._job.tell(may_return=self._request.is_open)
-            try:
-                self._start()
-            except RuntimeError as error:
-                say(str(error))
+            self._restart()
+
+    def _restart(self) -> None:
+        self._restart_at = None
+        self._job.tell(may_return=self._request.is_open)
+        try:
+            self._start()
+        except RuntimeError as error:
+            say(str(error))
 
     def show_warnings(self) -> None:
         """Shows the warnings and errors that the log has got since the last call."""
