@@ -209,6 +209,14 @@ absl::StatusOr<std::shared_ptr<OwnCertificate>> OpenCertificate(const v1::Daemon
                                                  "; a daemon needs one of a peer"));
 }
 
+// A proxy gets no plaintext. A wrong variable is no error, because the proxy may not be needed.
+Proxy ProxyFor(const v1::DaemonConfig& config) {
+  if (!config.has_tls()) return {};
+  const absl::StatusOr<Proxy> proxy = FindProxy(Environment);
+  if (!proxy.ok()) spdlog::info("{}", std::string(proxy.status().message()));
+  return proxy.value_or(Proxy{});
+}
+
 // Waits for a signal, and stops the node.
 void AwaitEnd(Node* node, const v1::DaemonConfig& config, const std::atomic<bool>& drains,
               const sigset_t& signals, Notifier* notifier) {
@@ -253,6 +261,7 @@ absl::Status Run(v1::DaemonConfig config, bool check, const Launch& launch, cons
   options.version = WEIGHTMESH_VERSION;
   options.is_translated = own->is_translated;
   options.is_own = IsOwnAddress;
+  options.proxy = ProxyFor(config);
   options.launch = launch;
   options.on_job = LauncherLink::Tell;
   std::string data_port;

@@ -6,6 +6,7 @@ add_library(weightmesh_channel STATIC
   base/json.cc
   channel/channel.cc
   channel/grpc_log.cc
+  channel/proxy.cc
   channel/tls_channel.cc
   tls/certificate.cc
   tls/handshake.cc

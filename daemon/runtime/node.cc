@@ -56,6 +56,7 @@ class Node::Impl final : public ActionHandler {
     self_.version = std::move(options.version);
     certificate_ = std::move(options.certificate);
     is_translated_ = options.is_translated;
+    proxy_ = std::move(options.proxy);
     is_own_ = std::move(options.is_own);
     open_transport_ = std::move(options.open_transport);
     last_members_ = std::move(options.last_members);
@@ -151,6 +152,7 @@ class Node::Impl final : public ActionHandler {
   std::shared_ptr<OwnCertificate> certificate_;  // null: plaintext
   std::shared_ptr<Gatekeeper> gatekeeper_;       // null: plaintext
   bool is_translated_ = false;
+  Proxy proxy_;
   decltype(NodeOptions::is_own) is_own_;
   decltype(NodeOptions::open_transport) open_transport_;
   std::vector<LastMember> last_members_;
@@ -243,6 +245,9 @@ absl::Status Node::Impl::Open() {
       [this](auto&&... asked) { calls_->AskForSchema(asked...); },
       [this](auto&&... asked) { calls_->AskForBlob(asked...); });
   NodeCoreOptions core_options = CoreOptions(config_, self_);
+  for (const std::string& seed : SeedsOf(config_, /*named=*/true)) {
+    if (proxy_.Serves(seed)) core_options.seeds.push_back(seed);  // the proxy looks the name up
+  }
   core_options.last_members = std::move(last_members_);
   core_options.generation = generation_;
   core_options.launch = std::move(launch_);
@@ -291,6 +296,7 @@ absl::Status Node::Impl::OpenRouter(StreamTransport* stream) {
   options.executor = executor_.get();
   options.peers = peers_.get();
   options.stream = stream;
+  options.proxy = proxy_;
   options.relay_bytes_per_second = config_.limits().relay_mbit_max() * 1e6 / 8;
   options.may_wait_at_other_machines = config_.has_tls() || config_.insecure_plaintext();
   options.log = [this](bool is_warning, std::string text) { PostLog(is_warning, std::move(text)); };
@@ -343,6 +349,7 @@ PeerClientOptions Node::Impl::CallOptions() {
   });
   PeerClientOptions options;
   options.gatekeeper = gatekeeper_;
+  options.proxy = proxy_;
   options.on_no_connection = [this](const std::string& address) { tls_watch_->Examine(address); };
   return options;
 }
@@ -360,6 +367,7 @@ void Node::Impl::Feed(const Event& event) {
 void Node::Impl::FindSeeds() {
   SeedResolverOptions options;
   options.seeds = SeedsOf(config_, /*named=*/true);
+  options.proxy = proxy_;
   if (options.seeds.empty()) return;
   seeds_ = std::make_unique<SeedResolver>(
       std::move(options),

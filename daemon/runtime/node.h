@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "absl/status/statusor.h"
+#include "daemon/control/channel/proxy.h"
 #include "daemon/control/tls/own_certificate.h"
 #include "daemon/core/base/ids.h"
 #include "daemon/core/messages/job_record.h"
@@ -26,6 +27,7 @@ struct NodeOptions {
   std::string version;
   std::shared_ptr<OwnCertificate> certificate;  // null: the control plane speaks plaintext
   bool is_translated = false;                   // as in config/own_address.h
+  Proxy proxy;
   // Whether an interface of this machine has the address.
   std::function<bool(const std::string& ip)> is_own;
   // Called once, when the daemon listens at `address`. It may wait for the network. While it waits,

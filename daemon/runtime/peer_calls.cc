@@ -29,7 +29,8 @@ absl::Duration PeerCalls::ForDistance(absl::Duration timeout) const {
 
 // The search for a cause costs both sides several handshakes. In a busy mesh the cause is known.
 void PeerCalls::Doubt(const Callee& callee) {
-  if (options_.loop->core().CallsAreSlow() || !options_.router->RouteOf(callee).dials()) return;
+  if (options_.loop->core().CallsAreSlow() || options_.router->RouteOf(callee).kind > Route::kSeed)
+    return;
   options_.on_doubt(options_.router->AddressOf(callee));
 }
 

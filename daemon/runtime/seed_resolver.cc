@@ -93,7 +93,8 @@ class SeedResolver::Worker {
       ABSL_EXCLUSIVE_LOCKS_REQUIRED(mutex_) {
     const std::string failure(hosts.status().message());
     if (std::exchange(failures_[seed], failure) != failure && !hosts.ok()) {
-      spdlog::warn("seed {} is not found: {}", seed, failure);
+      spdlog::log(options_.proxy.Serves(seed) ? spdlog::level::info : spdlog::level::warn,
+                  "seed {} is not found: {}", seed, failure);
     }
     if (!hosts.ok()) return false;
     const uint16_t port = ParseHostPort(seed)->port;

@@ -12,6 +12,7 @@
 #include "absl/status/statusor.h"
 #include "absl/strings/string_view.h"
 #include "absl/time/time.h"
+#include "daemon/control/channel/proxy.h"
 
 namespace weightmesh {
 
@@ -29,6 +30,7 @@ struct SeedResolverOptions {
   std::vector<std::string> seeds;  // "host:port", well-formed, with names for hosts
   std::function<absl::StatusOr<std::vector<std::string>>(const std::string& host)> look_up =
       LookUpHost;
+  Proxy proxy;  // it may know a name that this machine does not, so that is no warning
   // Pause between two look-ups. It doubles from pause_first to pause_last, and returns to
   // pause_first when an answer changes.
   absl::Duration pause_first = absl::Seconds(1);

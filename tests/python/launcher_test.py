@@ -3,6 +3,7 @@
 import json
 import os
 import pathlib
+import re
 import signal
 import socket
 import ssl
@@ -52,18 +53,21 @@ class LauncherTest(DaemonTest):
         self.temporary = self.folder / "tmp"
         self.temporary.mkdir()
 
-    def weightmesh(self, *words, inside=(), before=(), cwd=None, **variables):
-        """`inside` stands before Python in the command, and `before` between it and `-m`."""
-        environment = {
-            **{k: v for k, v in os.environ.items() if not k.startswith(("SLURM", "RANK"))},
+    def environment(self, **variables):
+        return {
+            **{k: v for k, v in os.environ.items() if not re.search("(?i)^SLURM|^RANK|_proxy$", k)},
             "PYTHONPATH": str(pathlib.Path(weightmesh.__file__).parents[1]),
             "PYTHONDONTWRITEBYTECODE": "1",
             "TMPDIR": str(self.temporary),
             "WEIGHTMESH_PROGRAMS": str(BUILD / "bin"),
             **variables,
         }
+
+    def weightmesh(self, *words, inside=(), before=(), cwd=None, spawn=subprocess.Popen, **more):
+        """`inside` stands before Python in the command, and `before` between it and `-m`."""
         command = *inside, sys.executable, *before, "-m", "weightmesh", *words
-        launch = Launch(self.folder, command, env=environment, cwd=cwd, preexec_fn=default_signals)
+        options = {"env": self.environment(**more), "cwd": cwd, "preexec_fn": default_signals}
+        launch = Launch(self.folder, command, spawn, **options)
         self.addCleanup(launch.kill)
         return launch
 

@@ -18,10 +18,18 @@ constexpr absl::Duration kUnanswered = absl::Seconds(2);
 
 class RouteWorld {
  public:
-  // dials[a][b]: whether a can open connections to b.
-  RouteWorld(std::vector<std::vector<bool>> dials, uint64_t seed)
-      : dials_(std::move(dials)), lives_(dials_.size(), true), random_(seed) {
-    for (size_t k = 0; k < size(); ++k) routes_.emplace_back(CalleeOf(k).node, /*relays=*/true);
+  // dials[a][b]: whether a can open connections to b. `by_proxy`: the same through its proxy;
+  // empty: nobody has one.
+  RouteWorld(std::vector<std::vector<bool>> dials, uint64_t seed,
+             std::vector<std::vector<bool>> by_proxy = {})
+      : dials_(std::move(dials)),
+        by_proxy_(std::move(by_proxy)),
+        lives_(dials_.size(), true),
+        random_(seed) {
+    const auto has_proxy = [this](const std::string&) { return !by_proxy_.empty(); };
+    for (size_t k = 0; k < size(); ++k) {
+      routes_.emplace_back(CalleeOf(k).node, /*relays=*/true, has_proxy);
+    }
     for (size_t a = 0; a < size(); ++a) {
       for (size_t b = 0; b < size(); ++b) {
         if (a != b) After(kHop * random_.Unit(), [=, this] { Sync(a, b); });
@@ -53,6 +61,7 @@ class RouteWorld {
   // Whether a call over that route arrives, as Router makes tunnels.
   bool Carries(size_t a, size_t b, const Route& route) const {
     if (!lives_[a] || !lives_[b]) return false;
+    if (route.kind == Route::kProxy) return by_proxy_[a][b];
     if (route.dials()) return dials_[a][b];
     if (route.kind == Route::kGuest) return Hosts(a, b);
     const size_t relay = IndexOf(route.via);
@@ -134,6 +143,7 @@ class RouteWorld {
   }
 
   std::vector<std::vector<bool>> dials_;
+  std::vector<std::vector<bool>> by_proxy_;
   std::vector<bool> lives_;
   CounterRng random_;
   absl::Time now_ = absl::UnixEpoch();
@@ -195,6 +205,43 @@ TEST(RoutesSim, WhereAllCanBeDialedNothingIsTriedAndADeathShowsAtOnce) {
   world.Run(absl::Seconds(10));
   EXPECT_EQ(world.trials, 0);
   EXPECT_EQ(world.held, 0);
+}
+
+TEST(RoutesSim, DaemonsBehindProxiesReachAllAndLeaveTheProxyWhenTheyCan) {
+  for (uint64_t seed = 1; seed <= 20; ++seed) {
+    SCOPED_TRACE(seed);
+    const std::vector<bool> none(3);
+    RouteWorld world({none, none, none}, seed, {none, {true, false, false}, {true, false, false}});
+    world.Run(absl::Seconds(8));
+    ExpectAllReachEachOther(world, 0);
+    EXPECT_EQ(world.RouteOf(1, 0).kind, Route::kProxy);
+    EXPECT_EQ(world.RouteOf(1, 2).kind, Route::kRelay);
+    world.LetDial(1, 0);
+    world.Run(absl::Seconds(70));
+    EXPECT_EQ(world.RouteOf(1, 0).kind, Route::kDirect);
+  }
+}
+
+TEST(RoutesSim, AProxyThatIsNotNeededIsNotAskedAndDelaysNoDeath) {
+  CounterRng random(1);
+  const auto all = RandomSites(4, 4, &random);
+  RouteWorld world(all, 1, all);
+  world.Run(absl::Seconds(10));
+  world.Kill(0);
+  world.Run(absl::Seconds(10));
+  EXPECT_EQ(world.trials, 0);
+  EXPECT_EQ(world.held, 0);
+}
+
+TEST(Routes, ASeedIsTriedByProxyAndNoCallWaitsForThat) {
+  Routes routes({1, 1}, /*relays=*/true, [](const std::string&) { return true; });
+  const absl::Time now = absl::UnixEpoch();
+  const Callee seed{{}, "a:1"};
+  RouteActions actions;
+  EXPECT_FALSE(routes.Failed(now, seed, routes.Use(now, seed), &actions));
+  routes.TrialEnded(now, seed, {Route::kProxy, seed}, /*answered=*/true, &actions);
+  EXPECT_EQ(routes.Use(now, seed).kind, Route::kProxy);
+  EXPECT_TRUE(routes.At("a:1").empty());
 }
 
 TEST(RoutesSim, APortThatOpensIsFoundAndTheWaitingEnds) {

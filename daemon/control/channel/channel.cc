@@ -5,9 +5,11 @@
 
 #include <string>
 
+#include "absl/strings/escaping.h"
 #include "absl/strings/match.h"
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_replace.h"
+#include "daemon/control/channel/proxy.h"
 #include "daemon/control/channel/tls_channel.h"
 #include "daemon/transport/stream/pipe.h"
 
@@ -45,7 +47,8 @@ std::string TargetUri(absl::string_view address) {
 }  // namespace
 
 std::shared_ptr<grpc::Channel> OpenChannel(absl::string_view address, int answer_bytes_max,
-                                           const TlsMaterial* tls, ChannelUse use) {
+                                           const TlsMaterial* tls, ChannelUse use,
+                                           const Proxy* proxy) {
   const bool is_bulk = use == ChannelUse::kBulk;
   grpc::ChannelArguments arguments;
   arguments.SetInt(GRPC_ARG_INITIAL_RECONNECT_BACKOFF_MS, kBackoffFirstMs);
@@ -66,6 +69,16 @@ std::shared_ptr<grpc::Channel> OpenChannel(absl::string_view address, int answer
   arguments.SetInt(GRPC_ARG_ENABLE_HTTP_PROXY, 0);
   arguments.SetInt(GRPC_ARG_SERVICE_CONFIG_DISABLE_RESOLUTION, 1);
   arguments.SetMaxReceiveMessageSize(answer_bytes_max);
+  if (proxy != nullptr) {
+    // gRPC sets the same arguments when it reads the variables itself. TLS begins after CONNECT.
+    arguments.SetString("grpc.http_connect_server", std::string(address));
+    if (!proxy->credentials.empty()) {
+      arguments.SetString("grpc.http_connect_headers",
+                          "Proxy-Authorization:Basic " + absl::Base64Escape(proxy->credentials));
+    }
+    arguments.SetString(GRPC_ARG_DEFAULT_AUTHORITY, std::string(address));
+    address = proxy->address;
+  }
   return grpc::CreateCustomChannel(
       TargetUri(address),
       tls == nullptr ? grpc::InsecureChannelCredentials() : TlsChannelCredentials(*tls), arguments);

@@ -11,6 +11,7 @@ class Channel;
 
 namespace weightmesh {
 
+struct Proxy;
 struct TlsMaterial;
 
 enum class ChannelUse {
@@ -28,11 +29,12 @@ inline bool IsLocalSocket(absl::string_view address) {
 
 // A channel to "host:port", which connects when it is first used. If the daemon does not answer,
 // the channel tries again after 100 ms, later once a second. It notices a broken connection within
-// 10 s, and uses no proxy. An answer may have at most `answer_bytes_max` bytes. Speaks TLS with the
-// certificate in `tls` (tls/tls_channel.h), or plaintext if that is null. REQUIRES: ParseHostPort
-// accepts `address`, or it is a local socket.
+// 10 s. It goes through `proxy`, unless that is null. An answer may have at most `answer_bytes_max`
+// bytes. Speaks TLS with the certificate in `tls` (tls/tls_channel.h), or plaintext if that is
+// null. REQUIRES: ParseHostPort accepts `address`, or it is a local socket.
 std::shared_ptr<grpc::Channel> OpenChannel(absl::string_view address, int answer_bytes_max,
                                            const TlsMaterial* tls = nullptr,
-                                           ChannelUse use = ChannelUse::kCalls);
+                                           ChannelUse use = ChannelUse::kCalls,
+                                           const Proxy* proxy = nullptr);
 
 }  // namespace weightmesh

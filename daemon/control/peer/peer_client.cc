@@ -14,6 +14,7 @@
 #include "absl/container/flat_hash_set.h"
 #include "absl/status/status.h"
 #include "absl/strings/str_cat.h"
+#include "absl/strings/strip.h"
 #include "absl/time/clock.h"
 #include "daemon/control/access/tls_port.h"
 #include "daemon/control/base/address.h"
@@ -37,6 +38,7 @@ using Stub = v1::PeerService::Stub;
 constexpr int kConnectionUsersMax = kCallsPerConnectionMax / 2;
 
 absl::Status CheckDialable(absl::string_view address) {
+  absl::ConsumePrefix(&address, kByProxy);
   return IsLocalSocket(address) ? absl::OkStatus() : ParseHostPort(address).status();
 }
 
@@ -178,7 +180,7 @@ class PeerClient::Impl {
                                            CleanText(status.error_message(), kReasonBytesMax));
             result = CheckSender(options_.gatekeeper.get(), ended->context, std::move(result));
             if (absl::IsUnavailable(result.status()) && options_.on_no_connection != nullptr &&
-                !IsLocalSocket(address) &&
+                ParseHostPort(address).ok() &&
                 ended->connection->channel->GetState(false) != GRPC_CHANNEL_READY) {
               options_.on_no_connection(address);
             }
@@ -251,7 +253,9 @@ class PeerClient::Impl {
     const std::shared_ptr<const TlsMaterial> tls =
         options_.gatekeeper == nullptr ? nullptr : options_.gatekeeper->own();
     const auto open = [&] {
-      auto channel = OpenChannel(address, kControlMessageBytesMax, tls.get(), use);
+      absl::string_view target = address;
+      const Proxy* proxy = absl::ConsumePrefix(&target, kByProxy) ? &options_.proxy : nullptr;
+      auto channel = OpenChannel(target, kControlMessageBytesMax, tls.get(), use, proxy);
       auto stub = v1::PeerService::NewStub(channel);
       return std::make_shared<Connection>(Connection{std::move(channel), std::move(stub)});
     };

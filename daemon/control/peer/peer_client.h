@@ -11,6 +11,7 @@
 #include "absl/strings/string_view.h"
 #include "absl/time/time.h"
 #include "daemon/control/access/gatekeeper.h"
+#include "daemon/control/channel/proxy.h"
 #include "daemon/control/peer/indirect_probe.h"
 #include "daemon/control/peer/link_offer.h"
 #include "daemon/control/peer/pipe_handler.h"
@@ -29,9 +30,10 @@ struct PeerClientOptions {
   // Called when no connection to `address` comes about, on a gRPC thread; must not block. May be
   // null.
   std::function<void(const std::string& address)> on_no_connection = nullptr;
+  Proxy proxy = {};
 };
 
-// An address is "host:port", or a local socket as channel.h describes it.
+// An address is "host:port", the same after kByProxy, or a local socket as channel.h describes it.
 //
 // Every method calls `done` exactly once: on a gRPC thread, or before it returns if the call cannot
 // start. Errors name the address. Their code is the peer's (FailedPrecondition: unknown protocol

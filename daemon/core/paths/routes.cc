@@ -24,6 +24,7 @@ constexpr absl::Duration kRouteSweepInterval = absl::Minutes(1);
 std::string Describe(const Route& route) {
   if (route.kind == Route::kRelay) return absl::StrCat("relay ", route.via.address);
   if (route.kind == Route::kSeed) return absl::StrCat("at ", route.via.address);
+  if (route.kind == Route::kProxy) return "by proxy";
   return route.kind == Route::kDirect ? "direct" : "dialed from there";
 }
 
@@ -35,9 +36,9 @@ Routes::Entry* Routes::Find(const Callee& callee) {
 Routes::Entry* Routes::FindOrAdd(absl::Time now, const Callee& callee) {
   Entry* entry = Find(callee);
   if (entry == nullptr) {
-    if (entries_.size() >= kCalleesMax || callee.node.IsZero() || callee.node == self_) {
-      return nullptr;
-    }
+    if (entries_.size() >= kCalleesMax || callee.node == self_) return nullptr;
+    // A tunnel needs a node, so a proxy is the only detour to a seed.
+    if (callee.node.IsZero() && !has_proxy_(callee.address)) return nullptr;
     entry = &entries_[callee];
     entry->grace_until = now + kFirstRouteGrace;
     next_sweep_ = std::min(next_sweep_, now + kRouteSweepInterval);
@@ -71,6 +72,8 @@ bool Routes::Failed(absl::Time now, const Callee& callee, const Route& route,
   entry->works = false;
   entry->pause = {};
   if (!std::exchange(entry->has_failed, true)) Search(now, callee, entry, actions);
+  // A silent proxy must not delay the next call to a seed.
+  if (callee.node.IsZero()) return false;
   const bool may_come = now < entry->grace_until;
   if (may_come) SearchAt(now + kSearchDelay, callee, entry);
   entry->holds_calls = may_come || !entry->trials.empty();
@@ -98,6 +101,7 @@ void Routes::Works(const Callee& callee, Entry* entry, const Route& route, Route
   }
   entry->works = true;
   entry->has_failed = false;
+  entry->needs_no_proxy |= route.kind < Route::kProxy;
   entry->was_refused &= route.kind != Route::kDirect;
   entry->grace_until = absl::InfinitePast();
   if (route.dials()) entry->guest_until = absl::InfinitePast();
@@ -142,8 +146,12 @@ std::vector<Route> Routes::Candidates(absl::Time now, const Callee& callee, cons
 
   std::vector<Route> routes = {Route{Route::kDirect}};
   if (!entry.seed_address.empty()) routes.push_back({Route::kSeed, {{}, entry.seed_address}});
+  for (const std::string& address : {callee.address, entry.seed_address}) {
+    if (entry.needs_no_proxy || address.empty() || !has_proxy_(address)) continue;
+    routes.push_back({Route::kProxy, {{}, address}});
+  }
   if (now < entry.guest_until) routes.push_back({Route::kGuest});
-  routes.insert(routes.end(), relays.begin(), relays.end());
+  if (!callee.node.IsZero()) routes.insert(routes.end(), relays.begin(), relays.end());
   if (entry.works) {
     std::erase_if(routes, [&](const Route& route) { return route.kind >= entry.route.kind; });
   } else if (routes.size() == 1 && entry.route.kind == Route::kDirect) {
@@ -241,7 +249,7 @@ bool Routes::IsGuest(absl::Time now, const Callee& callee) const {
 std::vector<Callee> Routes::At(const std::string& address) const {
   std::vector<Callee> there;
   for (const auto& [callee, entry] : entries_) {
-    if (entry.works && callee.address == address) there.push_back(callee);
+    if (entry.works && !callee.node.IsZero() && callee.address == address) there.push_back(callee);
   }
   return there;
 }

@@ -1,17 +1,19 @@
 // Routes: how calls get to each other daemon, and at which daemons this one waits for calls. Pure.
 //
-// A daemon dials another at its address if it can. If it cannot, it asks the other to *wait* at it,
-// as its guest: the guest keeps a call open, and dials a tunnel when it is told to. If neither can
-// dial the other, a third daemon relays the tunnel. Routes are found by probes, for each pair of
-// daemons, so nobody has to know what stands between them.
+// A daemon dials another at its address if it can, or else through its HTTP proxy. If it cannot, it
+// asks the other to *wait* at it, as its guest: the guest keeps a call open, and dials a tunnel
+// when it is told to. If neither can dial the other, a third daemon relays the tunnel. Routes are
+// found by probes, for each pair of daemons, so nobody has to know what stands between them.
 #pragma once
 
 #include <compare>
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <map>
 #include <set>
 #include <string>
+#include <utility>
 #include <variant>
 #include <vector>
 
@@ -33,17 +35,18 @@ struct Callee {
 struct Route {
   // The best first. kSeed: the daemon has answered at a seed address that is not its own, as behind
   // a port mapping that it does not know of.
-  enum Kind { kDirect, kSeed, kGuest, kRelay };
+  enum Kind { kDirect, kSeed, kProxy, kGuest, kRelay };
   Kind kind = kDirect;
-  Callee via = {};  // kSeed: that address; kRelay: the relay
+  Callee via = {};  // kSeed, kProxy: the address that is dialed; kRelay: the relay
 
   // Whether this daemon opens the connections, with no tunnel.
-  bool dials() const { return kind <= kSeed; }
+  bool dials() const { return kind <= kProxy; }
 
   friend auto operator<=>(const Route&, const Route&) = default;
 };
 
-// For people: "direct", "at 203.0.113.5:40001", "dialed from there", "relay 10.0.0.1:7473".
+// For people: "direct", "at 203.0.113.5:40001", "by proxy", "dialed from there",
+// "relay 10.0.0.1:7473".
 std::string Describe(const Route& route);
 
 // Probe `callee` over `route`, and report the result by TrialEnded.
@@ -80,12 +83,16 @@ constexpr size_t kCalleesMax = 16384;
 
 class Routes {
  public:
-  // `relays`: whether this daemon relays for others.
-  Routes(NodeId self, bool relays) : self_(self), relays_(relays) {}
+  // `relays`: whether this daemon relays for others. `has_proxy`: whether a proxy may be asked for
+  // an address.
+  using HasProxy = std::function<bool(const std::string& address)>;
+  Routes(
+      NodeId self, bool relays, HasProxy has_proxy = [](const std::string&) { return false; })
+      : self_(self), relays_(relays), has_proxy_(std::move(has_proxy)) {}
 
   // --- calls ---
 
-  // The route for a call that begins now.
+  // The route for a call that begins now. The node of a seed is zero.
   Route Use(absl::Time now, const Callee& callee);
   void Answered(const Callee& callee, const Route& route, RouteActions* actions);
   // While all calls are slow, a late answer starts no search: each detour costs further handshakes.
@@ -137,8 +144,9 @@ class Routes {
     absl::Time used_at;
     absl::Time grace_until;  // InfinitePast once it was reached
     std::set<Route> trials;
-    bool has_failed = false;   // since it last worked
-    bool was_refused = false;  // since the direct route last worked
+    bool has_failed = false;      // since it last worked
+    bool was_refused = false;     // since the direct route last worked
+    bool needs_no_proxy = false;  // a better route has worked once
     bool holds_calls = false;
     absl::Time search_at = absl::InfiniteFuture();
     absl::Duration pause;  // between searches for a better route
@@ -158,6 +166,7 @@ class Routes {
 
   const NodeId self_;
   const bool relays_;
+  HasProxy has_proxy_;
   std::map<Callee, Entry> entries_;
   std::set<std::pair<absl::Time, Callee>> searches_;  // by Entry::search_at
   std::set<Callee> relays_known_;

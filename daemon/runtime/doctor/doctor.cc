@@ -12,7 +12,6 @@
 #include "absl/strings/str_split.h"
 #include "absl/time/clock.h"
 #include "daemon/control/base/message_limits.h"
-#include "daemon/control/channel/channel.h"
 #include "daemon/control/channel/connection_failure.h"
 #include "daemon/control/peer/convert_peer.h"
 #include "daemon/core/base/clean_text.h"
@@ -211,7 +210,7 @@ void Doctor::CallPeer(const NodeInfo& called, std::function<void(v1::CalledPeer)
 void Doctor::FinishCall(v1::CalledPeer peer, const std::string& dialed,
                         const std::vector<std::string>& data_addresses,
                         const std::function<void(v1::CalledPeer)>& done) {
-  if (!peer.control_problem().empty() || IsLocalSocket(dialed)) return done(std::move(peer));
+  if (!peer.control_problem().empty() || !ParseHostPort(dialed).ok()) return done(std::move(peer));
   const auto try_port = [=, this](const std::string& seen_as) {
     ports_.Try(data_addresses, [=, this](const std::string& problem) {
       v1::CalledPeer all = peer;

@@ -6,6 +6,7 @@
 
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_replace.h"
+#include "daemon/control/channel/connection_failure.h"
 #include "daemon/core/mesh/membership.h"
 
 namespace weightmesh {
@@ -37,7 +38,8 @@ absl::StatusOr<std::unique_ptr<Router>> Router::Create(RouterOptions options) {
 
 Router::Router(RouterOptions options)
     : options_(std::move(options)),
-      routes_(options_.self.node_id, options_.relay_bytes_per_second > 0),
+      routes_(options_.self.node_id, options_.relay_bytes_per_second > 0,
+              [this](const std::string& address) { return options_.proxy.Serves(address); }),
       guests_([this](const Callee& guest) { routes_.GuestStopped(Executor::Now(), guest); }) {}
 
 void Router::Stop() {
@@ -155,21 +157,31 @@ void Router::Perform(const RouteActions& actions, const Callee& callee) {
 }
 
 void Router::Run(const TryRoute& action) {
-  const auto ended = [this, action, executor = options_.executor](bool answered) {
-    executor->Post([this, action, answered] { TrialEnded(action, answered); });
+  const auto ended = [this, action, executor = options_.executor](const absl::Status& result) {
+    executor->Post([this, action, result] { TrialEnded(action, result); });
   };
   if (const absl::Status opened = OpenEntrances(action.callee, action.route); !opened.ok()) {
     WarnOnce(opened);
-    return ended(false);
+    return ended(opened);
   }
   options_.peers->Probe(AddressOf(action.callee, action.route), options_.self, kFirstCallTimeout,
                         [ended, node = action.callee.node](const absl::StatusOr<NodeInfo>& answer) {
-                          ended(answer.ok() && answer->node_id == node);
+                          const bool is_another =
+                              answer.ok() && !node.IsZero() && answer->node_id != node;
+                          ended(is_another ? absl::NotFoundError("") : answer.status());
                         });
 }
 
-void Router::TrialEnded(const TryRoute& trial, bool answered) {
+void Router::TrialEnded(const TryRoute& trial, const absl::Status& result) {
   const auto& [callee, route] = trial;
+  const bool answered = result.ok();
+  if (!answered && route.kind == Route::kProxy && callee.node.IsZero()) {
+    const std::string why = WhyNotConnected(result.message());
+    if (std::exchange(proxy_problems_[callee], why) != why) {
+      options_.log(false, absl::StrCat("the proxy ", options_.proxy.address, " does not lead to ",
+                                       callee.address, ": ", why));
+    }
+  }
   RouteActions actions;
   routes_.TrialEnded(Executor::Now(), callee, route, answered, &actions);
   if (!route.dials() && entrances_.contains(callee)) entrances_[callee][route].is_in_trial = false;
@@ -189,6 +201,7 @@ void Router::Run(const RouteChanged& action) {
     const bool is_stranded = call.held != nullptr || call.route != route;
     if (is_stranded && call.attempts < kAttemptsPerCallMax) MakeAttempt(id);
   }
+  if (callee.node.IsZero()) return;
   const auto known = detours_.find(callee);
   if (route == (known == detours_.end() ? Route{} : known->second)) return;
   const bool is_direct = route.kind == Route::kDirect;
@@ -214,6 +227,7 @@ void Router::Run(const SearchEnded& action) {
 void Router::Run(const CalleeForgotten& action) {
   const Callee& callee = action.callee;
   Run(SearchEnded{callee});
+  proxy_problems_.erase(callee);
   guests_.Dismiss(callee);
   if (entrances_.contains(callee)) {
     for (auto& [route, entrances] : entrances_[callee]) entrances.is_in_trial = false;

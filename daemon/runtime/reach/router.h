@@ -38,6 +38,7 @@ struct RouterOptions {
   // A daemon that waits at another machine can be called from there. So one that only this machine
   // may reach must not.
   bool may_wait_at_other_machines = false;
+  Proxy proxy;  // that of `peers`
   std::function<void(bool is_warning, std::string text)> log;
 };
 
@@ -121,7 +122,7 @@ class Router {
   void Run(const RouteChanged& action);
   void Run(const SearchEnded& action);
   void Run(const CalleeForgotten& action);
-  void TrialEnded(const TryRoute& trial, bool answered);
+  void TrialEnded(const TryRoute& trial, const absl::Status& result);
   void CloseDetour(const Callee& callee);
   void OnTimer();
   template <typename T>
@@ -149,7 +150,8 @@ class Router {
   std::unique_ptr<Splicer> splicer_;  // null until the first tunnel
   Guests guests_;
   std::map<Callee, std::map<Route, Entrances>> entrances_;
-  std::map<Callee, Route> detours_;  // as the log and the stream know them
+  std::map<Callee, Route> detours_;               // as the log and the stream know them
+  std::map<Callee, std::string> proxy_problems_;  // of seeds, as the log knows them
   std::string last_problem_;
   bool calls_are_slow_ = false;
   bool is_stopped_ = false;

@@ -1,5 +1,6 @@
 // Router: the three places of a tunnel: its entrance, a relay, and the port at its far end.
 #include "absl/strings/str_cat.h"
+#include "absl/strings/strip.h"
 #include "daemon/control/base/address.h"
 #include "daemon/runtime/reach/router.h"
 
@@ -26,6 +27,7 @@ void Router::WarnOnce(const absl::Status& problem) {
 
 std::string Router::AddressOf(const Callee& callee, const Route& route, bool bulk) const {
   if (route.kind == Route::kSeed) return route.via.address;
+  if (route.kind == Route::kProxy) return absl::StrCat(kByProxy, route.via.address);
   const auto all = route.dials() ? entrances_.end() : entrances_.find(callee);
   if (all == entrances_.end()) return callee.address;
   const auto found = all->second.find(route);
@@ -156,7 +158,7 @@ void Router::Run(const WaitAt& action) {
     routes_.WaitEnded(host, answer.ok() && !answer->needless && !is_stopped_, &actions);
     Perform(actions, host);
   };
-  const absl::StatusOr<HostPort> parsed = ParseHostPort(address);
+  const absl::StatusOr<HostPort> parsed = ParseHostPort(absl::StripPrefix(address, kByProxy));
   if (!parsed.ok() || !(options_.may_wait_at_other_machines || IsLoopbackHost(parsed->host))) {
     return ended(TunnelTickets{{}, /*needless=*/true});
   }

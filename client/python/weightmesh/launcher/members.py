@@ -8,8 +8,9 @@ import re
 import socket
 import ssl
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Callable, ContextManager, NamedTuple
 
+from . import proxy
 from .addresses import CONTROL_PORT, Address
 
 _ANSWER_SECONDS_MAX = 2
@@ -41,8 +42,28 @@ class Handshakes:
         context.load_cert_chain(certificate / "certificate.pem", certificate / "private_key.pem")
 
     def contact(self, member: Address) -> Contact:
+        """Directly, or else through the proxy. A proxy that is not needed changes no verdict."""
+        direct = self._contact(member, socket.create_connection)
+        if not direct.problem or not proxy.serves(member):
+            return direct
         try:
-            return self._shake_hands(member)
+            other = self._contact(member, proxy.connect)
+        except proxy.ProxyError as error:
+            return direct._replace(problem=f"{direct.problem}; and {error}")
+        if not other.problem:
+            return other._replace(own_host=None)  # the proxy may be on loopback
+        if direct.is_final:
+            return direct
+        problem = f"{direct.problem}; and through the proxy, which must not inspect TLS, "
+        is_final = other.is_final and not direct.is_closed
+        return direct._replace(problem=problem + other.problem, is_final=is_final)
+
+    def _contact(
+        self, member: Address, connect: Callable[[Address, float], ContextManager[socket.socket]]
+    ) -> Contact:
+        try:
+            with connect(member, _ANSWER_SECONDS_MAX) as plain:
+                return self._shake_hands(member, plain)
         except ssl.SSLCertVerificationError as error:
             return Contact(_explain_refusal(member, error.verify_code), is_final=True)
         except OSError as error:
@@ -54,9 +75,8 @@ class Handshakes:
                 is_closed=isinstance(error, ConnectionRefusedError),
             )
 
-    def _shake_hands(self, member: Address) -> Contact:
-        plain = socket.create_connection(member, _ANSWER_SECONDS_MAX)
-        with plain, self._context.wrap_socket(plain) as tls:
+    def _shake_hands(self, member: Address, plain: socket.socket) -> Contact:
+        with self._context.wrap_socket(plain) as tls:
             certificate: Any = tls.getpeercert()
             own_host = tls.getsockname()[0]
             with contextlib.suppress(OSError):

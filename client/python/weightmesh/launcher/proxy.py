@@ -1,0 +1,95 @@
+"""Connects through the HTTP proxy of the environment, for the handshakes that explain a failure.
+
+The daemon chooses its routes itself. daemon/control/channel/proxy.cc reads the same forms.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import ipaddress
+import os
+import re
+import socket
+from typing import Iterator
+from urllib.parse import unquote_to_bytes
+
+from .addresses import Address, is_loopback, parse_address
+
+_HEAD_BYTES_MAX = 16384
+_CURES = {
+    401: "refuses the user or the password: correct them in https_proxy",
+    403: "forbids it. Many allow only port 443: start a machine of the job with --port 443",
+    407: "wants a valid user and password: set https_proxy=http://USER:PASSWORD@HOST:PORT",
+}
+
+
+class ProxyError(Exception):
+    """The text has the cause and the cure, and never the password."""
+
+
+def variable(name: str = "https_proxy") -> str:
+    return (os.environ.get(name) or os.environ.get(name.upper(), "")).strip()
+
+
+def _is_excepted(target: Address, entry: str) -> bool:
+    if entry.count(":") == 1 or "]" in entry:
+        entry = re.sub(f":{target.port}$", "", entry).strip("[]")
+    try:
+        address = ipaddress.ip_address(target.host)
+    except ValueError:
+        return f".{target.host.lower()}".endswith(f".{entry.lstrip('*.')}")
+    try:
+        return address in ipaddress.ip_network(entry, strict=False)
+    except ValueError:
+        return False
+
+
+def serves(target: Address) -> bool:
+    """Whether a proxy is named, and may be asked for `target`."""
+    entries = variable("no_proxy").lower().replace(",", " ").split()
+    is_excepted = "*" in entries or any(_is_excepted(target, entry) for entry in entries)
+    return bool(variable()) and not is_loopback(target.host) and not is_excepted
+
+
+def _find() -> tuple[Address, bytes]:
+    """The proxy's address, and its credentials or none."""
+    url = re.sub("(?i)^http://", "", variable())
+    user, _, place = url.rpartition("@")
+    credentials = unquote_to_bytes(os.fsencode(user))
+    if credentials and b":" not in credentials:
+        credentials += b":"
+    with contextlib.suppress(ValueError):
+        if "://" not in url:
+            return parse_address(place.partition("/")[0], 80), credentials
+    raise ProxyError(
+        "https_proxy is not used: it must have the form http://[USER:PASSWORD@]HOST:PORT"
+    )
+
+
+@contextlib.contextmanager
+def connect(target: Address, seconds: float) -> Iterator[socket.socket]:
+    """A connection that leads to `target`, or ProxyError. Each step takes at most `seconds`."""
+    proxy, credentials = _find()
+    request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n"
+    if credentials:
+        request += f"Proxy-Authorization: Basic {base64.b64encode(credentials).decode()}\r\n"
+    try:
+        connection = socket.create_connection(proxy, seconds)
+    except OSError as error:
+        why = error.strerror or error
+        raise ProxyError(f"the proxy {proxy} is out of reach ({why}): check https_proxy") from None
+    with connection:
+        head = b""
+        with contextlib.suppress(OSError):
+            connection.sendall(f"{request}\r\n".encode())
+            while not head.endswith((b"\n\r\n", b"\n\n")) and len(head) < _HEAD_BYTES_MAX:
+                if not (byte := connection.recv(1)):
+                    break
+                head += byte
+        if not (found := re.match(rb"HTTP/\S+ (\d{3})", head)):
+            raise ProxyError(f"the proxy {proxy} gives no answer for it in HTTP")
+        if (status := int(found[1])) // 100 != 2:
+            cure = _CURES.get(status, "does not reach it either")
+            raise ProxyError(f"the proxy {proxy} (status {status}) {cure}")
+        yield connection
