@@ -45,6 +45,16 @@ def lives(pid):
     return state_and_parent(pid)[0] not in "XZ"
 
 
+def descendants(ancestor):
+    """Their ids, parents first."""
+    pids = map(int, filter(str.isdigit, os.listdir("/proc")))
+    parents = {pid: state_and_parent(pid)[1] for pid in pids}
+    found = [ancestor]
+    for parent in found:
+        found += [pid for pid in parents if parents[pid] == parent]
+    return found[1:]
+
+
 class Launch:
     """Calls spawn(command, **options). The output goes into files in `folder`."""
 
@@ -88,13 +98,7 @@ class Launch:
         return self.process.returncode
 
     def descendants(self):
-        """Their ids, parents first."""
-        pids = map(int, filter(str.isdigit, os.listdir("/proc")))
-        parents = {pid: state_and_parent(pid)[1] for pid in pids}
-        found = [self.process.pid]
-        for parent in found:
-            found += [pid for pid in parents if parents[pid] == parent]
-        return found[1:]
+        return descendants(self.process.pid)
 
     def daemon(self):
         (pid,) = (p for p in self.descendants() if read_process(p, "comm") == "weightmeshd\n")

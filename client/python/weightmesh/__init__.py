@@ -12,15 +12,18 @@ training script into the mesh:
 If a machine dies, the others train on, and it may come back. `help(weightmesh.Mesh)` has all
 options. The logger "weightmesh" tells when the mesh is lost or found. Every replica takes itself
 for rank 0, so a script asks `weightmesh.is_writer(folder)` before it writes files of its own.
+
+`weightmesh run` starts a script with its daemon. A notebook calls `weightmesh.launch(line)` instead.
 """
 import logging
 
 from ._native import library as _library
 from . import _once
 from ._mesh import Mesh, Round
+from ._notebook import Job, launch
 from ._writer import is_writer
 
-__all__ = ["Mesh", "Round", "is_writer", "version"]
+__all__ = ["Job", "Mesh", "Round", "is_writer", "launch", "version"]
 
 logging.getLogger("weightmesh").addFilter(_once.is_news)
 

@@ -32,7 +32,8 @@ def _torchrun_id(environment) -> str:
     if name == "none":  # what torchrun calls every job that got no name
         raise ValueError(
             "run_id is missing: give Mesh a name that all replicas of this job share and no other job "
-            "uses, or set WEIGHTMESH_RUN_ID"
+            "uses, or set WEIGHTMESH_RUN_ID. `weightmesh run` does that for a script, and starts its daemon; "
+            "in a notebook call weightmesh.launch() first"
         )
     if environment.get("GROUP_WORLD_SIZE", "1") == "1":
         # `torchrun --standalone` draws a random name, so each machine would train its own run.

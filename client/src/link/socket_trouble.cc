@@ -18,7 +18,9 @@
 namespace weightmesh::client {
 namespace {
 
-constexpr char kStartIt[] = "start the daemon, or set socket_path or WEIGHTMESH_SOCKET";
+constexpr char kStartIt[] =
+    "use `weightmesh run`, or in a notebook weightmesh.launch(); or start the daemon, or set "
+    "socket_path or WEIGHTMESH_SOCKET";
 constexpr char kMountTheFolder[] = "mount the socket's folder instead of the file";
 
 std::string FolderOf(const std::string& path) {

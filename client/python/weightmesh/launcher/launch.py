@@ -173,15 +173,17 @@ class Launch:
         line = shlex.join(["weightmesh", "run", *options, *request.command])
         return f"on each other machine ({how}):\n\n    {line}\n"
 
-    def _train(self, node: Node, replicas: int, signals: Signals) -> int:
-        request = self._request
-        common = {
-            **os.environ,
+    def _variables(self, node: Node, replicas: int) -> dict[str, str]:
+        return {
             "WEIGHTMESH_SOCKET": node.daemon.socket,
             "WEIGHTMESH_RUN_ID": self._run_id,
             "WEIGHTMESH_REPLICAS_MIN": str(replicas),
-            "WEIGHTMESH_MUST_JOIN": str(int(request.is_open)),
+            "WEIGHTMESH_MUST_JOIN": str(int(self._request.is_open)),
         }
+
+    def _train(self, node: Node, replicas: int, signals: Signals) -> int:
+        request = self._request
+        common = {**os.environ, **self._variables(node, replicas)}
         if request.local > 1:
             (said := self._folder / "said").mkdir()
             common[_once.VARIABLE] = str(said)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from pathlib import Path
+from typing import Callable
 
 from .._version import VERSION
 from . import command_line, job_token
@@ -52,17 +53,26 @@ def _run(request: command_line.Request) -> int:
     return run_guarded(Launch(request, programs, folder.path).run, folder.remove)
 
 
+def _act() -> int:
+    options = command_line.parse(sys.argv[1:], VERSION)
+    if options.action == "token":
+        _write_token(options.file)
+        return 0
+    if options.action == "status":
+        show_status(Programs.find().ctl)
+        return 0
+    return _run(command_line.make_request(options, os.environ))
+
+
 def main() -> int:
     """Returns the exit code."""
-    options = command_line.parse(sys.argv[1:], VERSION)
+    return exit_code_of(_act)
+
+
+def exit_code_of(act: Callable[[], int]) -> int:
+    """Also says why act() has failed."""
     try:
-        if options.action == "token":
-            _write_token(options.file)
-            return 0
-        if options.action == "status":
-            show_status(Programs.find().ctl)
-            return 0
-        return _run(command_line.make_request(options, os.environ))
+        return act()
     except Stop as error:
         say(str(error))
         return error.exit_code

@@ -1,0 +1,143 @@
+"""launch(): `weightmesh run` for a process that runs already, such as the kernel of a notebook."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import queue
+import signal
+import subprocess
+import sys
+import threading
+
+from ._mesh import _meshes
+
+# The words between this process and launcher/for_kernel.py.
+LINE_VARIABLE = "WEIGHTMESH_LINE"  # all users could read a token on the command line
+STOP, FINISH, AGAIN = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
+READY = "weightmesh-ready"
+_WRONG_USAGE = 2
+
+_current: Job | None = None
+
+
+class Job:
+    """This process's part in a job, as `launch` returns it."""
+
+    def __init__(self, line: str) -> None:
+        self._line = line
+        self._replaced: dict[str, str | None] = {}  # the variables before the launch
+        self._socket = b""
+        self._answers: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self._is_asked = True
+        self._last_words = ""
+        path = os.pathsep.join(map(str, sys.path))
+        reader, writer = os.pipe()
+        self._pipe = os.fdopen(writer, "wb", buffering=0)
+        with os.fdopen(reader) as far_end:
+            self._process = subprocess.Popen(
+                [sys.executable, "-m", "weightmesh.launcher.for_kernel"],
+                env={**os.environ, LINE_VARIABLE: line, "PYTHONPATH": path},
+                stdin=far_end,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,  # the stop button signals the kernel's whole group
+            )
+        threading.Thread(target=self._listen, daemon=True).start()
+
+    def __repr__(self) -> str:
+        return f"<weightmesh job, {'left' if self._pipe.closed else 'entered'}>"
+
+    def finish(self) -> None:
+        """As the end of a script: each Mesh leaves, the job hears of it, and the daemon ends."""
+        self._end(FINISH)
+
+    def _listen(self) -> None:
+        """A notebook may show a thread's output in an old cell, so a cell that waits prints it."""
+        assert self._process.stdout is not None
+        with self._process.stdout as output:
+            for text in (line.decode(errors="replace") for line in output):
+                if self._is_asked:
+                    self._is_asked = not text.startswith(READY)
+                    self._answers.put(text)
+                else:
+                    sys.stderr.write(text)
+        self._answers.put("")
+
+    def _send(self, word: int) -> None:
+        with contextlib.suppress(BrokenPipeError, ValueError):  # either end is closed
+            self._pipe.write(bytes([word]))
+
+    def _await_entry(self) -> bool:
+        """Sets the variables that Mesh reads. False: the launcher has ended."""
+        while text := self._answers.get():
+            if text.startswith(READY):
+                for name, value in json.loads(text.partition(":")[2]).items():
+                    self._replaced.setdefault(name, os.environ.get(name))
+                    os.environ[name] = value
+                self._socket = os.environb[b"WEIGHTMESH_SOCKET"]
+                return True
+            self._last_words = text.strip()
+            sys.stderr.write(text)
+        return False
+
+    def _goes_on_with(self, line: str) -> bool:
+        if line != self._line or self._pipe.closed:
+            return False
+        self._is_asked = True
+        self._send(AGAIN)
+        return self._await_entry()
+
+    def _end(self, word: int = STOP) -> None:
+        while self._replaced:
+            name, value = self._replaced.popitem()
+            os.environ.pop(name, None)
+            os.environ.update({} if value is None else {name: value})
+        with contextlib.closing(self._pipe):  # last, because it cuts the daemon's farewell short
+            for key, mesh in list(_meshes.items()):
+                if self._socket and self._socket in key:
+                    mesh.leave()
+            self._send(word)
+            self._process.wait()
+
+
+def launch(line: str) -> Job:
+    """Takes this process into a job, so that the next `Mesh(model)` is one of its replicas.
+
+        job = weightmesh.launch("--replicas 3")   # begins a job, and prints the line for the others
+        job = weightmesh.launch("weightmesh run --join TOKEN@HOST:PORT train.py")   # that line
+
+    `line` has the options of `weightmesh run`; its command is not started. The call starts a
+    daemon, and returns when that has met the job. The daemon ends with this process, or by
+    `job.finish()`. A second call with the same line keeps the job, unless a trainer has finished
+    it. Another line leaves it. One thread at a time may call this.
+
+    Raises ValueError if the line is wrong, and RuntimeError if the job cannot be entered.
+    """
+    global _current
+    try:
+        if _current is not None:
+            if _current._goes_on_with(line):
+                return _current
+            _current._end()
+        _current = job = Job(line)
+        if job._await_entry():
+            return job
+        kind = ValueError if job._process.wait() == _WRONG_USAGE else RuntimeError
+        raise kind(job._last_words or "the launcher was killed: call launch() again")
+    except BaseException:  # the stop button, too
+        if _current is not None:
+            _current._end()
+        raise
+
+
+def _forget() -> None:
+    """A fork, such as a data loader's worker, must not keep the daemon of a dead kernel alive."""
+    global _current
+    if _current is not None:
+        _current._pipe.close()
+        _current = None
+
+
+os.register_at_fork(after_in_child=_forget)

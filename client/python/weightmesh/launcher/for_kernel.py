@@ -1,0 +1,77 @@
+"""The launcher's process for weightmesh.launch(). Its one trainer is its parent, a kernel.
+
+The kernel has the place of the outer process of guard.py: each byte on standard input is a signal,
+and the end of the input stops the launch. A line that begins with READY has the kernel's variables.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import sys
+
+from .._notebook import AGAIN, FINISH, LINE_VARIABLE, READY, STOP
+from .._version import VERSION
+from . import command_line, job_token
+from .folder import PrivateFolder
+from .launch import Launch
+from .main import exit_code_of
+from .messages import JOB_IS_OVER, say
+from .node import Node
+from .programs import Programs
+from .signals import Signals
+
+_WATCH_SECONDS = 0.25
+
+
+class _KernelLaunch(Launch):
+    def _train(self, node: Node, replicas: int, signals: Signals) -> int:
+        job, hopeless = self._job, ""
+        variables = {**self._variables(node, replicas), "WEIGHTMESH_REPLICA_PREFIX": self._machine}
+        say(json.dumps(variables), speaker=READY)
+        while STOP not in (asked := signals.wait(_WATCH_SECONDS)):
+            job.poll()
+            if FINISH in asked or (AGAIN in asked and job.is_ending):
+                job.tell(trainers=0, trainers_finished=1)
+                return JOB_IS_OVER
+            if AGAIN in asked:
+                say(self._invitation(node) if self._opens else "still in the job")
+                say(json.dumps(variables), speaker=READY)
+            if job.hopeless != hopeless and (hopeless := job.hopeless):
+                say(f"{hopeless} before the run's start: start the other machines again")
+            node.show_warnings()
+            node.watch()
+        return 0
+
+
+def _read(line: str) -> command_line.Request:
+    words = shlex.split(re.sub(r"^[\s!]*weightmesh\s+run\s", "", line))
+    if words and re.match(r"\w*@", words[0]):
+        words.insert(0, "--join")
+    options = command_line.parse(["run", *words], VERSION)
+    if options.join is None and (options.replicas is None or options.local > 1):
+        raise ValueError(
+            "a notebook is one replica: give the line that the first machine has printed, or "
+            '"--replicas N" to begin a job'
+        )
+    options.local = 1
+    if options.module is None:
+        options.command = options.command or ["train.py"]  # for the line that it prints
+    # A kernel that runs under Slurm is no task of the job.
+    token = {job_token.VARIABLE: os.environ.pop(job_token.VARIABLE, "")}
+    return command_line.make_request(options, token)
+
+
+def _run() -> int:
+    request = _read(os.environ.pop(LINE_VARIABLE))
+    folder = PrivateFolder()
+    try:
+        return _KernelLaunch(request, Programs.find(), folder.path).run(Signals(0))
+    finally:
+        folder.remove()
+
+
+if __name__ == "__main__":
+    sys.exit(exit_code_of(_run))
