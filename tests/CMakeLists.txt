@@ -74,7 +74,7 @@ endif()
 set(gpu_label gpu_double)
 if(WEIGHTMESH_TEST_ON_GPU AND WEIGHTMESH_GPU_DOUBLE)
   set(gpu_label gpu)
-  # A folder without a driver, so that the loader goes on to the real one.
+  # A folder without the double. tests/run.sh links the real driver there.
   set(WEIGHTMESH_GPU_DOUBLE ${CMAKE_BINARY_DIR}/no_gpu_double)
   file(MAKE_DIRECTORY ${WEIGHTMESH_GPU_DOUBLE})
 endif()

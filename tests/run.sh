@@ -271,8 +271,12 @@ build_for_gpu() {
       sed -n 's/^ *builds://p' | xargs cmake --build build/gpu --parallel "$jobs" --target
 }
 
+# Some tests give their processes only this folder as LD_LIBRARY_PATH, and some machines need that to find the driver.
 find_gpu() {
-  python3 -c 'import ctypes, sys; sys.exit(ctypes.CDLL("libcuda.so.1").cuInit(0) != 0)' 2>/dev/null && return
+  local driver
+  driver=$(python3 -c 'import ctypes; ctypes.CDLL("libcuda.so.1").cuInit(0) or print(open("/proc/self/maps").read())' \
+             2>/dev/null | grep -o '/.*/libcuda\.so.*' | tail -n 1) &&
+    mkdir -p build/gpu/no_gpu_double && ln -sf "$driver" build/gpu/no_gpu_double/libcuda.so.1 && return
   echo "NVIDIA's driver is missing or finds no GPU: see nvidia-smi. Without a GPU, --label gpu_double runs these tests"
   return 1
 }
