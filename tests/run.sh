@@ -390,13 +390,12 @@ for name in "${chosen[@]}"; do
       WEIGHTMESH_TEST_SEED=$seed run=new-seeds build_and_test release -R "$seeded_tests" ;;
     wheels)
       step "build: release" build release "${programs[@]}" &&
-        check "wheels: --local 2" tests/wheel/installed.sh build/release ;;
+        step "build: wheels" deploy/wheel/build.sh && check "wheels: installed" tests/wheel/installed.sh build/release
+      check "wheels: actionlint" tests/wheel/workflows.sh ;;
     bare-wheels)
-      # With the options of the preset release, the compiler cache has the daemon's files.
-      step "build: the package's wheel" deploy/wheel/build.sh "$(uname -m)" &&
-        CMAKE_ARGS=-DWEIGHTMESH_WERROR=ON step "build: the daemon's wheel" deploy/wheel/build.sh daemon &&
-        check "wheels: the README's script" tests/wheel/installed.sh --built &&
-        check "wheels: bare Debian 12 and 13" python3 -B tests/wheel/bare_roots.py build/wheels
+      step "build: wheels" deploy/wheel/build.sh &&
+        check "wheels: bare Debian 11 to 13" python3 -B tests/wheel/bare_roots.py build/wheels
+      check "the README's lines: bare Debian 11 and 13" python3 -B -u tests/wheel/readme_line.py
       check "wheels: from git" tests/wheel/installed.sh --git ;;
     asan)
       [ -z "$ahead" ] || timed "build: asan-gate and tsan, the rest" finish_compiling_ahead

@@ -1,18 +1,18 @@
-"""The wheels on bare Debian 12 and 13, as a user without root, on three machines with one NAT.
+"""The wheels on bare Debian 11 to 13, as a user without root, on three machines with one NAT.
 
-Usage: bare_roots.py WHEELS [SUITE]...      the folder of the wheels; bookworm and trixie by default
+Usage: bare_roots.py WHEELS [SUITE]...      the folder of the wheels; all three by default
 
-It needs root, debootstrap, iproute2 and iptables. The roots have only Python, and stay in a cache.
-It prints the time from `weightmesh run` to the first round, beyond the script's own start.
+It needs root, debootstrap, iproute2 and iptables. The roots have only Python and git, and stay in a
+cache. It prints the time from `weightmesh run` to the first round, beyond the script's own start.
 """
 
 import functools
 import os
 import pathlib
-import re
 import shutil
 import subprocess
 import sys
+import time
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 for folder in ("client/python/examples", "tests/bench/links", "tests/python", "tests/testing"):
@@ -23,6 +23,7 @@ from machine import lack  # noqa: E402
 from sites import Site, Sites  # noqa: E402
 
 CACHE = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or pathlib.Path.home() / ".cache")
+INSTALL_SECONDS_MAX = 60
 START_SECONDS_MAX = 5
 USER = 4321
 STEPS = 50
@@ -37,7 +38,7 @@ exec chroot --userspec={USER}:{USER} --groups={USER} "$root" \\
 
 
 def bare_root(suite):
-    root = CACHE / "weightmesh/roots" / suite
+    root = CACHE / "weightmesh/bare-roots" / suite
     if not root.exists():
         draft = root.with_suffix(f".{os.getpid()}")
         draft.mkdir(parents=True)
@@ -45,7 +46,7 @@ def bare_root(suite):
         command = ["unshare", "--mount", "debootstrap", "--variant=minbase"]
         try:
             subprocess.run(
-                [*command, "--include=python3-venv", suite, draft],
+                [*command, "--include=python3-venv,git,ca-certificates", suite, draft],
                 stdout=subprocess.DEVNULL,
                 check=True,
             )
@@ -76,17 +77,19 @@ class User:
         assert launch.wait() == 0, str(launch)
 
     def install(self, wheels):
+        """Returns the seconds that pip takes."""
         shutil.copytree(wheels, self.home / "wheels")
         shutil.copy(TRAINER, self.home / "train.py")
         self.run("python3", "-m", "venv", "venv")
         (python,) = (self.home / "venv/lib").glob("python3.*")
-        numpy = re.search("numpy==.*", (ROOT / "tests/python/requirements.txt").read_text())[0]
         download = [sys.executable, "-m", "pip", "download", "--quiet", "--only-binary=:all:"]
-        download += [f"--python-version={python.name[len('python') :]}", numpy]
+        download += [f"--python-version={python.name[len('python') :]}", "numpy"]
         subprocess.run([*download, f"--dest={self.home}/wheels"], check=True)
+        began = time.monotonic()
         self.run(
             "pip", "install", "--no-index", "--find-links=wheels", "weightmesh[daemon]", "numpy"
         )
+        return time.monotonic() - began
 
     def assert_one_model(self, launches, each):
         ends = []
@@ -146,15 +149,17 @@ def main(wheels, *suites):
     if reason := lack("networks", "iptables", "program:debootstrap"):
         sys.exit(f"bare_roots.py cannot run, because {reason}")
     slowest = 0
-    for suite in suites or ("bookworm", "trixie"):
+    for suite in suites or ("bullseye", "bookworm", "trixie"):
         root = bare_root(suite)
         with Sites([Site.OPEN, Site.OPEN, Site.DIALS_OUT]) as machines:
             user = User(machines, root)
-            user.install(wheels)
+            installing = user.install(wheels)
+            assert installing < INSTALL_SECONDS_MAX, f"pip takes {installing:.0f} s"
             local, three = train_locally(user), train_on_three(user)
             replace_the_first(user)
         print(
-            f"Debian {(root / 'etc/debian_version').read_text().strip()}: the first round comes "
+            f"Debian {(root / 'etc/debian_version').read_text().strip()}: "
+            f"pip takes {installing:.0f} s, and the first round comes "
             f"after {local:.1f} s with --local 4, and after {three:.1f} s on three machines",
             flush=True,
         )

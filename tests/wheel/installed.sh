@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Installs weightmesh into a new virtual environment outside the checkout, and trains with `weightmesh run`.
 #
-# Usage: installed.sh BUILD     from wheels that are packed from that build
-#        installed.sh --built   from the wheels that deploy/wheel/build.sh has left in build/wheels
-#        installed.sh --git     from a git URL of the last commit; pip compiles everything
+# Usage: installed.sh BUILD     from the wheels that deploy/wheel/build.sh has left in build/wheels. Their daemon also
+#                               trains beside that of BUILD
+#        installed.sh --git     from a git URL of the last commit, with the packages of this Debian
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 [ $# = 1 ] || { sed -n '2,6s/^# \{0,1\}//p' "$0" >&2; exit 2; }
@@ -20,11 +20,9 @@ if [ "$1" = --git ]; then
   url=git+file://$root@$(git -C "$root" rev-parse HEAD)
   # With the options of the preset release, the compiler cache has most files.
   CMAKE_ARGS=-DWEIGHTMESH_WERROR=ON "${install[@]}" "$url#subdirectory=client/python" "$url#subdirectory=deploy/wheel"
-elif [ "$1" = --built ]; then
-  "${install[@]}" --no-index --find-links "$root/build/wheels" 'weightmesh[daemon]'
 else
-  "$root/deploy/wheel/build.sh" --from "$1"
-  "${install[@]}" --no-index --find-links "$1/wheels" 'weightmesh[daemon]'
+  build=$(realpath -e "$1")
+  "${install[@]}" --no-index --find-links "$root/build/wheels" 'weightmesh[daemon]'
 fi
 
 cd "$work"
@@ -43,14 +41,15 @@ packages=$(echo venv/lib/python3*/site-packages)
 echo "$("$root/tests/python/environment.sh" --print)/${packages#venv/}" >"$packages/pytorch.pth"
 WEIGHTMESH_TEST_INSTALLED=1 python3 -B "$root/tests/python/readme_test.py" || fail "the README's script fails"
 
-package=$(echo venv/lib/python3*/site-packages/weightmesh_daemon)
-if [ ! -d "$package/lib" ]; then
-  echo "The daemon's wheel has no libraries, because micromamba could not fetch UCX. The step bare-wheels tests them."
+if [ "$1" = --git ]; then
+  [ "$(cat "$packages"/weightmesh*.dist-info/WHEEL | grep -c "^Generator:.*system's toolchain and .*nvcc")" = 2 ] ||
+    fail "pip has not built both wheels with the system's libraries and an nvcc"
   exit 0
 fi
+python3 -B "$root/tests/wheel/portable.py" "$build" || fail "the wheels are not portable"
 # UCX opens its modules at run time, and is silent if one cannot be loaded. The loader tells what it has loaded.
 LD_DEBUG=files timeout 300 weightmeshd --check --listen 127.0.0.1:0 --http none --state-directory state \
   --attach-socket attach.sock >loaded 2>&1 || fail "weightmeshd --check fails: $(grep -v '^ *[0-9]*:' loaded)"
-for library in libucp libuct_ib libuct_ib_mlx5 libibverbs libmlx5 librxe-rdmav libssl libgrpc; do
+for library in libucp libuct_ib libuct_ib_mlx5 libibverbs libmlx5 librxe-rdmav libssl libgrpc libstdc++; do
   grep -q "calling init: .*/weightmesh_daemon/.*/$library[.0-9]" loaded || fail "$library is not loaded from the wheel"
 done

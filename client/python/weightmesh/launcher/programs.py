@@ -28,8 +28,8 @@ class Programs(NamedTuple):
             if path is None:
                 raise RuntimeError(
                     f"there is no program {name} in {folder or 'PATH'}. Install the daemon's wheel "
-                    f"(pip install 'weightmesh[daemon]'), or set {VARIABLE} to the folder bin of "
-                    "a build"
+                    "(pip install ./deploy/wheel in a clone, or 'weightmesh[daemon]' from your own "
+                    f"wheels), or set {VARIABLE} to the folder bin of a build"
                 )
             paths.append(Path(path).absolute())
         return cls(*paths)

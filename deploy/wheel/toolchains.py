@@ -1,0 +1,170 @@
+"""The toolchains that may build a wheel on this machine, and the order in which they are tried."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import dataclasses
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Iterator, Mapping
+
+import conda_forge
+
+_CMAKE_MIN = 3, 25
+_CUDA_MAJOR = 12  # conda_packages.txt has the reason
+_BYTES_PER_COMPILER = 2 << 30
+_COMPILERS_MAX = 8  # a container or a login node shows more cores than one user may take
+_MEMORY_LIMITS = "/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"
+_ERROR_LINES_MAX = 20
+# Other variables, as from a cluster's modules, would lead to this machine's headers and libraries.
+_PORTABLE_VARIABLES = re.compile(r"HOME|TMPDIR|XDG_CACHE_HOME|CCACHE_\w+")
+
+
+class BuildError(Exception):
+    """A toolchain has failed. The text has the last lines of the failing program."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Toolchain:
+    """`definitions` are CMake's. `prefix` is conda-forge's folder, if all comes from there."""
+
+    name: str
+    definitions: Mapping[str, object]
+    environment: Mapping[str, str]
+    prefix: Path | None = None
+
+    @property
+    def wheel_platform(self) -> str:
+        system = f"manylinux_{conda_forge.GLIBC.replace('.', '_')}" if self.prefix else "linux"
+        return f"{system}_{platform.machine()}"
+
+    def run(self, *command: str | Path) -> None:
+        """Passes the output on while the program runs. Raises BuildError."""
+        last: collections.deque[str] = collections.deque(maxlen=_ERROR_LINES_MAX)
+        try:
+            child = subprocess.Popen(
+                command, env=self.environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+            )
+        except OSError as error:
+            raise BuildError(str(error)) from error
+        with child:
+            for line in child.stdout or ():
+                text = line.decode(errors="replace")
+                print(text, end="", flush=True)
+                if text.strip() and not text.startswith(("-- ", "[")):  # not mere progress
+                    last.append(text)
+        if child.returncode:
+            raise BuildError(f"{''.join(last)}{command[0]} ends with status {child.returncode}")
+
+    def output(self, *command: str | Path) -> str:
+        return subprocess.check_output(command, env=self.environment, text=True)
+
+
+def compilers_at_once() -> str:
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    for limit in _MEMORY_LIMITS:
+        with contextlib.suppress(OSError, ValueError):
+            memory = min(memory, int(Path(limit).read_text()))
+    fitting = min(len(os.sched_getaffinity(0)), memory // _BYTES_PER_COMPILER, _COMPILERS_MAX)
+    return os.environ.get("CMAKE_BUILD_PARALLEL_LEVEL") or str(max(1, fitting))
+
+
+def _wish() -> str:
+    wish = os.environ.get("WEIGHTMESH_TOOLCHAIN") or "auto"
+    if wish not in ("auto", "system", "conda-forge"):
+        sys.exit(f"WEIGHTMESH_TOOLCHAIN is {wish!r}; give auto, system or conda-forge")
+    return wish
+
+
+def _release(program: str) -> tuple[int, int]:
+    """Major and minor number, or zeros if the program does not run."""
+    try:
+        told = subprocess.check_output([program, "--version"], stderr=subprocess.DEVNULL)
+    except (OSError, subprocess.CalledProcessError):
+        return 0, 0
+    found = re.search(rb"(\d+)\.(\d+)", told)
+    return (int(found[1]), int(found[2])) if found else (0, 0)
+
+
+def _has_compiler() -> bool:
+    return bool(os.environ.get("CXX")) or any(map(shutil.which, ("c++", "g++", "clang++")))
+
+
+def requirements() -> list[str]:
+    """What pip must install for the build."""
+    needed = []
+    if _wish() != "system" and conda_forge.serves_this_machine():
+        needed.append(conda_forge.FETCHER)
+    if _wish() != "conda-forge" and _has_compiler():
+        if _release("cmake") < _CMAKE_MIN:
+            needed.append("cmake>={}.{}".format(*_CMAKE_MIN))
+        if not any(_release("ninja")):
+            needed.append("ninja")
+    return needed
+
+
+def _compiler(prefix: Path, name: str) -> Path:
+    return prefix / f"bin/{platform.machine()}-conda-linux-gnu-{name}"
+
+
+def _fetched_nvcc(prefix: Path) -> dict[str, object]:
+    """With conda-forge's g++ and headers, because the system's may be too new for this nvcc."""
+    return {
+        "WEIGHTMESH_CUDA": "ON",
+        "WEIGHTMESH_CUDA_INCLUDE": next(prefix.glob("targets/*/include")),
+        "WEIGHTMESH_NVCC": prefix / "bin/nvcc",
+        "WEIGHTMESH_NVCC_FLAGS": f"-ccbin={_compiler(prefix, 'g++')}",
+    }
+
+
+def _portable(prefix: Path) -> Toolchain:
+    target = prefix / f"{platform.machine()}-conda-linux-gnu"
+    definitions = {
+        **_fetched_nvcc(prefix),
+        "CMAKE_C_COMPILER": _compiler(prefix, "gcc"),
+        "CMAKE_CXX_COMPILER": _compiler(prefix, "g++"),
+        "CMAKE_CXX_FLAGS": f'-isystem "{prefix}/include"',
+        "CMAKE_CXX_STANDARD_LIBRARIES": "-ldl -lrt",  # part of libc only from glibc 2.34 on
+        "CMAKE_DISABLE_FIND_PACKAGE_PkgConfig": "ON",
+        "CMAKE_EXE_LINKER_FLAGS": "-Wl,--as-needed,-z,relro,-z,now",
+        "CMAKE_FIND_ROOT_PATH": f"{prefix};{target}/sysroot",
+        "CMAKE_FIND_ROOT_PATH_MODE_INCLUDE": "ONLY",
+        "CMAKE_FIND_ROOT_PATH_MODE_LIBRARY": "ONLY",
+        "CMAKE_FIND_ROOT_PATH_MODE_PACKAGE": "ONLY",
+        "CMAKE_PREFIX_PATH": prefix,
+        "CMAKE_SHARED_LINKER_FLAGS": "-Wl,--as-needed,-z,defs",
+        "WEIGHTMESH_LLD": "OFF",
+        "WEIGHTMESH_MOLD": "OFF",
+    }
+    environment = {k: v for k, v in os.environ.items() if _PORTABLE_VARIABLES.fullmatch(k)}
+    environment.update(LC_ALL="C", PATH=f"{prefix}/bin:{target}/bin:{os.defpath}")
+    return Toolchain("conda-forge's toolchain", definitions, environment, prefix)
+
+
+def candidates(failures: list[str]) -> Iterator[Toolchain]:
+    """Fetches only when the caller asks for a toolchain that needs it. Appends to `failures`."""
+    wish = _wish()
+    tries_system = wish == "auto" and _has_compiler()
+    nvcc = shutil.which("nvcc") or "/usr/local/cuda/bin/nvcc"
+    if tries_system and _release(nvcc)[0] == _CUDA_MAJOR:
+        definitions = {"WEIGHTMESH_CUDA": "ON", "WEIGHTMESH_NVCC": nvcc}
+        yield Toolchain("the system's toolchain and nvcc", definitions, os.environ)
+    if wish != "system":
+        try:
+            prefix = conda_forge.fetch()
+        except conda_forge.FetchError as error:
+            failures.append(f"Cannot fetch from conda-forge: {error}")
+            print(failures[-1], flush=True)
+        else:
+            if tries_system:
+                name = "the system's toolchain and conda-forge's nvcc"
+                yield Toolchain(name, _fetched_nvcc(prefix), os.environ)
+            yield _portable(prefix)
+    if tries_system or wish == "system":
+        yield Toolchain("the system's toolchain", {"WEIGHTMESH_CUDA": "AUTO"}, os.environ)

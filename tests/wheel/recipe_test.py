@@ -1,0 +1,131 @@
+"""Which toolchain the wheels' recipe takes, and what it says when none works."""
+
+import contextlib
+import io
+import os
+import pathlib
+import shutil
+import subprocess
+import sys
+import tempfile
+import unittest
+import zipfile
+from unittest import mock
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(ROOT / "deploy/wheel"))
+
+import conda_forge  # noqa: E402
+import recipe  # noqa: E402
+import toolchains  # noqa: E402
+
+
+class WithPrograms(unittest.TestCase):
+    def setUp(self):
+        self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def program(self, name, script=""):
+        file = self.folder / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(f"#!/bin/sh\n{script}\n")
+        file.chmod(0o755)
+        return file
+
+
+class EmptyWheel(recipe.PackageWheel):
+    def _fill(self, *arguments):
+        pass
+
+
+class Choice(WithPrograms):
+    """The system and conda-forge are folders of scripts."""
+
+    def setUp(self):
+        super().setUp()
+        for name in ("bin/c++", "bin/cmake", "conda/bin/cmake", "conda/targets/any/include/cuda.h"):
+            self.program(name)
+        self.program("bin/nvcc", "echo release 12.4")
+        self.enterContext(mock.patch.dict(os.environ, PATH=f"{self.folder}/bin", clear=True))
+        self.enterContext(contextlib.redirect_stdout(io.StringIO()))
+        self.fetch = self.enterContext(mock.patch.object(conda_forge, "fetch"))
+        self.fetch.return_value = self.folder / "conda"
+
+    def built(self):
+        with zipfile.ZipFile(self.folder / EmptyWheel().build_wheel(self.folder)) as wheel:
+            return wheel.read(f"weightmesh-{recipe.VERSION}.dist-info/WHEEL").decode()
+
+    def test_a_complete_system_fetches_nothing_and_promises_no_other_machine(self):
+        self.assertRegex(self.built(), r"(?s)system's toolchain and nvcc.*none-linux_")
+        self.fetch.assert_not_called()
+
+    def test_an_nvcc_that_needs_a_new_driver_is_replaced(self):
+        self.program("bin/nvcc", "echo release 13.0")
+        self.assertIn("system's toolchain and conda-forge's nvcc", self.built())
+
+    def test_an_nvcc_that_fails_is_replaced(self):
+        self.program("bin/cmake", f'case "$*" in *{self.folder}/bin/nvcc*) exit 1; esac')
+        self.assertIn("system's toolchain and conda-forge's nvcc", self.built())
+
+    def test_a_compiler_that_fails_is_replaced_without_the_users_flags(self):
+        os.environ["CPATH"] = "/elsewhere"
+        self.program("bin/cmake", '[ "$1" != --build ]')
+        self.program("conda/bin/cmake", '[ -z "$CPATH" ]')
+        self.assertRegex(self.built(), r"(?s)conda-forge's toolchain.*none-manylinux_2_28_")
+
+    def test_without_network_and_nvcc_the_system_builds_the_rest(self):
+        self.fetch.side_effect = conda_forge.FetchError("no network")
+        self.program("bin/nvcc", "exit 1")
+        self.assertIn("(the system's toolchain)", self.built())
+
+    def test_if_nothing_works_each_cause_is_named(self):
+        self.fetch.side_effect = conda_forge.FetchError("no network")
+        self.program("bin/cmake", "echo gRPC is missing; exit 1")
+        with self.assertRaisesRegex(SystemExit, "(?s)gRPC is missing.*no network"):
+            self.built()
+
+    def test_a_toolchain_that_the_user_names_is_the_only_one(self):
+        for wish, cmake in (("system", "bin/cmake"), ("conda-forge", "conda/bin/cmake")):
+            os.environ["WEIGHTMESH_TOOLCHAIN"] = wish
+            self.program(cmake, "exit 1")
+            self.assertRaisesRegex(SystemExit, f"With (the )?{wish}", self.built)
+            self.program(cmake)
+        os.environ["WEIGHTMESH_TOOLCHAIN"] = "conda"
+        self.assertRaisesRegex(SystemExit, "give auto, system or conda-forge", self.built)
+
+    def test_pip_brings_the_tools_that_are_old_or_missing(self):
+        os.environ["WEIGHTMESH_TOOLCHAIN"] = "system"
+        self.program("bin/cmake", "echo cmake version 3.22.1")
+        self.assertEqual(toolchains.requirements(), ["cmake>=3.25", "ninja"])
+        self.program("bin/cmake", "echo cmake version 4.0.0")
+        self.program("bin/ninja", "echo 1.11.1")
+        self.assertEqual(toolchains.requirements(), [])
+
+
+class Causes(WithPrograms):
+    def test_cmake_passes_over_a_failing_nvcc_unless_kernels_are_demanded(self):
+        nvcc = self.program("bin/nvcc", "echo unsupported-compiler >&2; exit 1")
+        self.program("include/cuda.h")
+        command = ["cmake", "-S", ROOT, "-B", self.folder / "build", "-GNinja"]
+        command += ["-DWEIGHTMESH_CLIENT_ONLY=ON", f"-DWEIGHTMESH_NVCC={nvcc}"]
+        for wish, status in (("AUTO", 0), ("ON", 1)):
+            ended = subprocess.run([*command, f"-DWEIGHTMESH_CUDA={wish}"], capture_output=True)
+            self.assertEqual(ended.returncode, status, ended)
+            self.assertIn(b"unsupported-compiler", ended.stdout + ended.stderr)
+        rules = (self.folder / "build/build.ninja").read_text()
+        self.assertIn("no_gpu_processor", rules)
+        self.assertNotRegex(rules, "ccache|fuse-ld|ggc-min")  # only presets tune the build
+
+    def test_a_folder_that_an_old_pip_has_copied_names_the_cure(self):
+        copy = self.folder / "tmp/copy"
+        copy.mkdir(parents=True)
+        for backend in ("client/python/build_backend.py", "deploy/wheel/daemon_wheel.py"):
+            command = [sys.executable, shutil.copy(ROOT / backend, copy)]
+            self.assertIn(b"--upgrade pip", subprocess.run(command, capture_output=True).stderr)
+
+    def test_a_cache_that_cannot_be_written_names_the_cure(self):
+        with mock.patch.dict(os.environ, XDG_CACHE_HOME=str(self.program("file"))):
+            self.assertRaisesRegex(conda_forge.FetchError, "XDG_CACHE_HOME", conda_forge.fetch)
+
+
+if __name__ == "__main__":
+    unittest.main()
