@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-FOLDERS = ("client", "cuda", "daemon", "deploy", "proto", "tests")
+FOLDERS = (".github", "client", "cuda", "daemon", "deploy", "proto", "tests")
 
 
 def prose(page: Path) -> str:
