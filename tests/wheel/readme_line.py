@@ -3,6 +3,7 @@
 Usage: readme_line.py [SUITE]...      bullseye and trixie by default
 
 It installs the last commit. It needs root, debootstrap, the headers of CUDA 13, and 15 GB.
+After a failure the user's home stays beside the root, until the next run.
 """
 
 import os
@@ -11,7 +12,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tempfile
 
 from bare_roots import ENTER, ROOT, USER, bare_root
 
@@ -87,14 +87,16 @@ def main(suites):
     slowest = 0
     for suite in suites:
         root = bare_root(suite)
-        with tempfile.TemporaryDirectory(dir=root.parent) as name:
-            folder = pathlib.Path(name)
-            clock, processors = install(root, folder)
-            print(f"{suite}: the lines take {clock:.0f} s, and {processors:.0f} s of CPU time")
-            build_double(folder / "home")
-            for needless in ("clone", ".cache"):
-                shutil.rmtree(folder / "home" / needless)
-            train(root, folder)
+        folder = root.with_suffix(".user")
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir()
+        clock, processors = install(root, folder)
+        print(f"{suite}: the lines take {clock:.0f} s, and {processors:.0f} s of CPU time")
+        build_double(folder / "home")
+        for needless in ("clone", ".cache"):
+            shutil.rmtree(folder / "home" / needless)
+        train(root, folder)
+        shutil.rmtree(folder)
         slowest = max(slowest, clock)
     if slowest > INSTALL_SECONDS_MAX:
         sys.exit(f"FAILED: the lines may take {INSTALL_SECONDS_MAX} s")
