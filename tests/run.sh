@@ -2,7 +2,7 @@
 # Installs packages, builds, and runs the tests.
 #
 # Usage: tests/run.sh [OPTION]...
-#   --ci                    the gate of CI: the steps lint, manifests, release, wheels, asan and tsan. A skipped test
+#   --ci                    the gate of CI: the steps lint, manifests, release, asan, tsan and wheels. A skipped test
 #                           fails, unless tests/gate/allowed_skips.txt names it
 #   --all                   every check that there is: the gate with whole-asan and whole-tsan, and the steps long,
 #                           new-seeds, bare-wheels, clang, fuzz, old-pytorch, old-transformers, released, slurm, rdma,
@@ -31,7 +31,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 
 usage_error() { printf 'tests/run.sh: %s; see --help\n' "$1" >&2; exit 2; }
 
-gate=(lint manifests release wheels asan tsan)
+gate=(lint manifests release asan tsan wheels)
 everything=(lint manifests release long new-seeds wheels bare-wheels clang whole-asan whole-tsan fuzz old-pytorch
             old-transformers released slurm rdma kubelet debian-13)
 
@@ -357,6 +357,7 @@ seeded_tests='^(sim_swarm|python_launcher_supervisor|client_handle|control_(bad_
 
 # Most tests wait for timers and sockets. So the sanitizers' builds begin beside those of the release, and get only
 # the processor time that these leave idle. The sanitizers' own steps build again, and report what fails.
+# The wheels are built in the same way, but only once, so their output is kept.
 compile_ahead() {
   [ "${chosen[*]}" = "${gate[*]}" ] || return 0
   export -f configure build_tests
@@ -365,15 +366,28 @@ compile_ahead() {
   jobs=$jobs setsid chrt --idle 0 bash -c 'echo 19 >/proc/self/autogroup
     build_tests asan-gate -R "$0"; build_tests tsan -E "$1"' "$asan_tests" "$unthreaded_tests" &>/dev/null &
   ahead=$!
-  trap 'kill -- "-$ahead" 2>/dev/null' EXIT
+  CMAKE_BUILD_PARALLEL_LEVEL=$jobs setsid chrt --idle 0 bash -c 'echo 19 >/proc/self/autogroup
+    exec deploy/wheel/build.sh' &>build/wheels.log &
+  wheels_ahead=$!
+  trap 'kill -- ${ahead:+"-$ahead"} ${wheels_ahead:+"-$wheels_ahead"} 2>/dev/null' EXIT
 }
 
 finish_compiling_ahead() {
   wait "$ahead"
-  trap - EXIT
+  ahead=
+}
+
+build_wheels() {
+  local status=0
+  [ -n "$wheels_ahead" ] || { deploy/wheel/build.sh; return; }
+  wait "$wheels_ahead" || status=$?
+  wheels_ahead=
+  cat build/wheels.log
+  return "$status"
 }
 
 ahead=
+wheels_ahead=
 for name in "${chosen[@]}"; do
   case "$name" in
     lint)
@@ -390,7 +404,7 @@ for name in "${chosen[@]}"; do
       WEIGHTMESH_TEST_SEED=$seed run=new-seeds build_and_test release -R "$seeded_tests" ;;
     wheels)
       step "build: release" build release "${programs[@]}" &&
-        step "build: wheels" deploy/wheel/build.sh && check "wheels: installed" tests/wheel/installed.sh build/release
+        step "build: wheels" build_wheels && check "wheels: installed" tests/wheel/installed.sh build/release
       check "wheels: actionlint" tests/wheel/workflows.sh ;;
     bare-wheels)
       step "build: wheels" deploy/wheel/build.sh &&
