@@ -54,6 +54,10 @@ enum class MessageType : uint16_t {
   kBlobReply = 8,
   kArena = 9,
   kArenaReady = 10,
+  // transfer.h
+  kTransferRequest = 11,
+  kTransferTask = 12,
+  kTransferReport = 13,
 };
 
 struct MessageHeader {
@@ -114,7 +118,7 @@ enum class SnapshotMemory : uint32_t {
 };
 constexpr size_t kGpuUuidBytes = 16;
 
-// RunConfig.settings of a transfer by which a replica that joins asks its guest for exact weights.
+// RunConfig.settings of the run by which a joiner of release 0.2 or 0.3.0 asks for exact weights.
 inline constexpr char kWeightsTransfer[] = "exact weights";
 
 struct AttachRequest {

@@ -131,9 +131,9 @@ struct alignas(64) ControlPage {
   uint32_t has_step_page;         // 1: the run counts steps; older daemons leave it 0
   uint32_t has_side_runs;         // 1; older daemons leave it 0, and the next four words, too
 
-  // Daemon -> trainer, for side runs (client/src/side_run.h).
-  std::atomic<uint64_t> donor;  // while the replica joins: one that has the weights, as a guest
-  // The RunConfig.seed of an attach::kWeightsTransfer that waits for this replica; 0: none.
+  // Daemon -> trainer, for transfers and for the exact mean.
+  std::atomic<uint64_t> donor;  // while the replica joins: one that has the weights, to invite
+  // The meeting of a transfer of weights that waits for this replica; 0: none.
   std::atomic<uint64_t> weights_invitation;
   std::atomic<uint32_t> agreed_replicas;  // how many stop at agreed_at
   std::atomic<uint32_t> all_have_met;     // 1: all replicas are in this agreement's tree
@@ -223,7 +223,7 @@ struct alignas(64) StepPage {
   std::array<std::atomic<uint64_t>, kMarks> marks;
   // 1: the replica has asked to join, but its own weights are the most trained. It takes none.
   std::atomic<uint64_t> keeps_weights;
-  // The RunConfig.seed of a transfer that waits for this replica as its guest; 0: there is none.
+  // The meeting of a transfer of state that waits for this replica; 0: there is none.
   std::atomic<uint64_t> invitation;
   // A PackedName: a replica that has long waited for this one in a consensus. The daemon writes the
   // first word last.

@@ -27,6 +27,10 @@ constexpr uint16_t kVersion = 3;
 // PullRequestFrame::oldest_round of a request for the first weights of a run. Its `round` is their
 // tag (ReplicaInfo.weights_tag in peer.proto).
 constexpr uint64_t kFirstWeights = ~uint64_t{0};
+// The same of a request for a chunk of a transfer, and of one that only acknowledges a chunk. Their
+// `round` is the chunk's position (daemon/core/transfer/chunk_window.h).
+constexpr uint64_t kChunk = kFirstWeights - 1;
+constexpr uint64_t kChunkAcknowledged = kFirstWeights - 2;
 
 // A bit of PullRequestFrame::remaining_ms. Earlier releases never set it, and read it as a long
 // time.

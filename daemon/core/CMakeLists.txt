@@ -68,24 +68,28 @@ add_library(weightmesh_core STATIC
   replica/standing.cc
   replica/transfers.cc
   replica/waiting_requests.cc
-  attach_limits.cc
-  attaching.cc
-  draining.cc
-  ended_runs.cc
-  founding.cc
-  founding_mismatch.cc
-  job.cc
-  job_founding.cc
-  joining.cc
-  lost_nodes.cc
-  namesakes.cc
-  rivals.cc
-  node_context.cc
-  node_core.cc
-  operator_view.cc
-  run_merging.cc
-  run_reporting.cc
-  start_gate.cc
+  admission/attach_limits.cc
+  admission/attaching.cc
+  admission/draining.cc
+  sync/ended_runs.cc
+  admission/founding.cc
+  admission/founding_mismatch.cc
+  job/job.cc
+  job/job_founding.cc
+  admission/joining.cc
+  sync/lost_nodes.cc
+  sync/namesakes.cc
+  sync/rivals.cc
+  node/node_context.cc
+  node/node_core.cc
+  node/operator_view.cc
+  sync/run_merging.cc
+  sync/run_reporting.cc
+  admission/start_gate.cc
+  transfer/chain.cc
+  transfer/chunk_window.cc
+  transfer/local_transfer.cc
+  transfer/transfer_table.cc
 )
 target_link_libraries(weightmesh_core PUBLIC
   weightmesh_contracts

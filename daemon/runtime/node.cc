@@ -97,10 +97,14 @@ class Node::Impl final : public ActionHandler {
     trainers_->Run(action);
   }
   // Actions for the data plane.
-  void Run(const StartPull& action);
+  void Run(const StartPull& action) {
+    data_plane_->Pull(action.request, trainers_->MemoryOf(action));
+  }
   void Run(const CancelPull& action) { data_plane_->Cancel(action.request_id); }
   void Run(const AnswerPull& action) { data_plane_->Answer(action.answer); }
-  void Run(const StartSend& action);
+  void Run(const StartSend& action) {
+    data_plane_->Send(action.answer, trainers_->MemoryOf(action), action.send_id);
+  }
   void Run(const CutLink& action) { data_plane_->Cut(action.node); }
   void Run(const ForgetNode& action);
   void Run(const ReleaseName& action);
@@ -400,22 +404,6 @@ void Node::Impl::Stop() {
   if (doctor_ != nullptr) doctor_->Stop();
   if (data_plane_ != nullptr) data_plane_->Stop();
   peers_.reset();  // after the core and the stream, which use it; later answers are not posted
-}
-
-void Node::Impl::Run(const StartPull& action) {
-  const Arena& arena = trainers_->arena(action.attach);
-  const SegmentId segment = action.request.segment;
-  data_plane_->Pull(action.request, CopiesFirstWeights(action.request)
-                                        ? arena.FirstCopySegment(segment)
-                                        : arena.InboxSegment(action.buffer, segment));
-}
-
-void Node::Impl::Run(const StartSend& action) {
-  const Arena& arena = trainers_->arena(action.attach);
-  const SegmentId segment = action.answer.segment;
-  const MemoryRegion data = action.slot == kFirstCopySlot ? arena.FirstCopySegment(segment)
-                                                          : arena.SlotSegment(action.slot, segment);
-  data_plane_->Send(action.answer, data, action.send_id);
 }
 
 void Node::Impl::Run(const ForgetNode& action) {

@@ -8,7 +8,7 @@
 #include "daemon/control/access/gatekeeper.h"
 #include "daemon/control/peer/peer_client.h"
 #include "daemon/control/server.h"
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 #include "daemon/mem/arena_budget.h"
 #include "daemon/mem/schema.h"
 #include "daemon/transport/stream/stream_links.h"

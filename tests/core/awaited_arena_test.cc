@@ -3,7 +3,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 #include "tests/testing/core_harness.h"
 
 namespace weightmesh {

@@ -5,7 +5,7 @@
 
 #include <algorithm>
 
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 #include "tests/testing/core_harness.h"
 
 namespace weightmesh {

@@ -7,7 +7,7 @@
 #include <numeric>
 
 #include "daemon/core/base/fair_share.h"
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 #include "daemon/core/run/run.h"
 #include "tests/testing/core_harness.h"
 

@@ -7,7 +7,7 @@
 #include <set>
 #include <vector>
 
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 #include "tests/testing/core_harness.h"
 
 namespace weightmesh {

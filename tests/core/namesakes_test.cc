@@ -5,7 +5,7 @@
 
 #include <string>
 
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 #include "daemon/core/run/founding_guard.h"
 #include "tests/testing/core_harness.h"
 

@@ -1,7 +1,7 @@
 // A run that is older than this daemon, and which round numbers the daemon believes.
 #include <gtest/gtest.h>
 
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 #include "tests/testing/core_harness.h"
 
 namespace weightmesh {

@@ -2,7 +2,7 @@
 // weights, and tells it to join again.
 #include <gtest/gtest.h>
 
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 #include "tests/testing/core_harness.h"
 
 namespace weightmesh {

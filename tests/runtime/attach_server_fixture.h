@@ -34,6 +34,8 @@ class RecordingHandler : public AttachHandler {
   void OnBlob(AttachId id, std::string blob) override { Note("blob " + blob, id); }
   void OnBlobRequest(AttachId id) override { Note("blob request", id); }
   void OnLeave(AttachId id) override { Note("leave", id); }
+  void OnTransfer(AttachId id, transfer::Request) override { Note("transfer", id); }
+  void OnReport(AttachId id, transfer::Report) override { Note("report", id); }
   void OnClosed(AttachId id, absl::string_view reason) override {
     Note("closed: " + std::string(reason), id);
   }

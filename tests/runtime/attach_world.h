@@ -16,7 +16,7 @@
 
 #include "absl/time/time.h"
 #include "cuda/host_device.h"
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 #include "daemon/runtime/attach/trainers.h"
 #include "daemon/runtime/loop/core_loop.h"
 #include "daemon/runtime/loop/data_plane.h"

@@ -10,7 +10,7 @@
 
 #include "absl/strings/str_cat.h"
 #include "absl/time/time.h"
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 #include "daemon/core/run/schedule.h"
 #include "daemon/core/run/view.h"
 

@@ -21,6 +21,7 @@
 #include "proto/packed_name.h"
 #include "proto/shortfall.h"
 #include "proto/source_site.h"
+#include "proto/transfer.h"
 
 namespace weightmesh {
 
@@ -79,7 +80,7 @@ struct UpdatePage {
   StepRecord heard = {};
   bool keeps_weights = false;
   uint64_t invitation = 0;
-  // For side runs, and for the pace of fragments.
+  // For transfers, the exact mean, and for the pace of fragments.
   uint64_t donor = 0;
   uint64_t weights_invitation = 0;
   uint32_t agreed_replicas = 0;
@@ -122,6 +123,17 @@ struct FreeArena {
   AttachId attach{};
 };
 
+// For a trainer in a transfer. Answered by TransferReported.
+struct AssignTask {
+  AttachId attach{};
+  transfer::Task task;
+};
+struct EndTransfer {
+  AttachId attach{};
+  attach::ReplyCode code{};
+  std::string message;
+};
+
 // --- data plane ---
 
 // Transport::Pull into inbox buffer `buffer` of `attach`, segment request.segment. The first
@@ -130,6 +142,7 @@ struct StartPull {
   PullRequest request;
   AttachId attach{};
   uint32_t buffer = 0;
+  uint32_t chunk_bytes = 0;  // not 0: `buffer` is a slot of a transfer's window
 };
 struct CancelPull {
   RequestId request_id{};
@@ -145,6 +158,7 @@ struct StartSend {
   AttachId attach{};
   SlotId slot{};
   SendId send_id{};
+  uint32_t chunk_bytes = 0;  // not 0: `slot` is one of a transfer's window
 };
 struct CutLink {  // Transport::Disconnect with force
   NodeId node;
@@ -218,7 +232,7 @@ struct EndDaemon {
   std::string reason;  // with the cure
 };
 
-// The state of the job has changed (core/job.h).
+// The state of the job has changed (core/job/job.h).
 struct TellLauncher {
   JobState state;
 };
@@ -236,7 +250,7 @@ using Action =
                  FinishLeave, CutOff, FreeArena, StartPull, CancelPull, AnswerPull, StartSend,
                  CutLink, ForgetNode, ReleaseName, Sync, Probe, Gossip, AnswerGossip,
                  swim::IndirectProbe, swim::AnswerIndirectProbe, Connect, KeepMembers,
-                 KeepGeneration, Drained, EndDaemon, Log, TellLauncher>;
+                 KeepGeneration, Drained, EndDaemon, Log, TellLauncher, AssignTask, EndTransfer>;
 using Actions = std::vector<Action>;
 
 }  // namespace weightmesh

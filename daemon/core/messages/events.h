@@ -124,6 +124,18 @@ struct CopyTaskDone {
   absl::Span<const MixedSegmentResult> segments;  // after kTake: by segment; valid during Step
 };
 
+// A trainer takes part in a transfer, and has a window of `slots`. EndTransfer follows, and then
+// FreeArena.
+struct TransferRequested {
+  AttachId attach{};
+  transfer::Request request;
+  uint32_t slots = 0;
+};
+struct TransferReported {
+  AttachId attach{};
+  transfer::Report report;
+};
+
 // --- data plane (transport.h) ---
 
 struct PullRequested {
@@ -273,6 +285,6 @@ using Event =
                  IndirectProbeReceived, GossipAnswered, GossipFailed, IndirectProbeAnswered,
                  IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed, SeedsFound,
                  DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
-                 LaunchChanged, PullAgainRequested>;
+                 LaunchChanged, PullAgainRequested, TransferRequested, TransferReported>;
 
 }  // namespace weightmesh

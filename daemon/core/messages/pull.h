@@ -59,8 +59,15 @@ inline bool CopiesFirstWeights(const PullRequest& request) {
   return request.oldest_round == Round{wire::kFirstWeights};
 }
 
+inline bool IsAboutChunk(const PullRequest& request) {
+  return request.oldest_round == Round{wire::kChunk} ||
+         request.oldest_round == Round{wire::kChunkAcknowledged};
+}
+
 // Whether data of `round` is what `request` asked for.
 inline bool Accepts(const PullRequest& request, Round round) {
+  if (IsAboutChunk(request))
+    return request.oldest_round == Round{wire::kChunk} && round == request.round;
   if (CopiesFirstWeights(request)) return round == request.round;
   if (request.oldest_round != kNoRound) return round >= request.oldest_round;
   return round <= request.round ? Value(request.round) - Value(round) <= request.rounds_behind_max

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -9,6 +10,7 @@
 #include "daemon/core/base/ids.h"
 #include "daemon/core/messages/job_record.h"
 #include "daemon/core/messages/run_config.h"
+#include "daemon/core/messages/transfer_member.h"
 #include "proto/step_record.h"
 
 namespace weightmesh {
@@ -159,6 +161,7 @@ struct SyncMessage {
   std::vector<UnreadRun> unread;  // runs that were left out, or some of whose replicas were
   RouteHints hints = {};
   JobRecord job = {};
+  std::optional<std::vector<TransferMember>> transfers = {};  // none: the sender is too old
 };
 
 }  // namespace weightmesh

@@ -117,9 +117,7 @@ std::vector<uint32_t> LocalReplica::DonorsAtOwnSite() const {
 // 0 if the replica needs none, or if no replica has the weights. Donors take turns, which also
 // spreads the load of a large model.
 uint64_t LocalReplica::ChooseDonor() const {
-  const RunConfig& config = run_->config();
-  const bool slots_are_exact = config.wire == WireFormat::kFp32 && config.fragments == 0;
-  if (state_ != ReplicaState::kJoining || slots_are_exact) return 0;
+  if (state_ != ReplicaState::kJoining) return 0;
   std::vector<uint64_t> holders;
   for (const auto& [replica, member] : run_->members()) {
     const bool holds = TakesPart(member.info.state) && member.info.record.lineage == lineage_;

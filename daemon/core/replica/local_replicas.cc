@@ -80,13 +80,13 @@ bool LocalReplicas::Train() const {
 }
 
 RequestId LocalReplicas::AddPull(AttachId attach, NodeId peer, SegmentId segment, uint32_t buffer) {
-  const RequestId request{++last_request_};
+  const RequestId request = NewRequestId();
   pulls_.emplace(request, OpenPull{Find(attach), peer, segment, buffer});
   return request;
 }
 
 SendId LocalReplicas::AddSend(AttachId attach) {
-  const SendId send{++last_send_};
+  const SendId send = NewSendId();
   sends_.emplace(send, Find(attach));
   return send;
 }

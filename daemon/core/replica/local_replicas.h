@@ -59,6 +59,8 @@ class LocalReplicas {
   // Both return a fresh id for a transfer that begins.
   RequestId AddPull(AttachId attach, NodeId peer, SegmentId segment, uint32_t buffer);
   SendId AddSend(AttachId attach);
+  RequestId NewRequestId() { return RequestId{++last_request_}; }
+  SendId NewSendId() { return SendId{++last_send_}; }
   // The transport reports about a transfer. Unknown ids are ignored. A pull is taken out before its
   // end is told to its replica, so that the caller can look at its peer in between.
   void PullAnswered(const PullAnswer& answer);

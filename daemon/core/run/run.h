@@ -210,7 +210,7 @@ class Run {
   std::optional<absl::Time> awaits_links_until;
   // The time since which no replica of the run lives; EndedRuns forgets the run some time after it.
   std::optional<absl::Time> ended_at;
-  // When this node gave the run up for another one of its name (core/rivals.h).
+  // When this node gave the run up for another one of its name (core/sync/rivals.h).
   std::optional<absl::Time> yielded_at;
 
  private:

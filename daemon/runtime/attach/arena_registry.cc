@@ -16,21 +16,21 @@ ArenaRegistry::ArenaRegistry(Executor* executor, DataPlane* data_plane,
 
 ArenaRegistry::~ArenaRegistry() { Stop(); }
 
-void ArenaRegistry::Register(const TrainerPort& port,
+void ArenaRegistry::Register(AttachId attach, MemoryRegion memory,
                              std::function<void(const absl::Status&)> done) {
-  const auto [place, is_new] = entries_.try_emplace(port.attach());
+  const auto [place, is_new] = entries_.try_emplace(attach);
   WEIGHTMESH_CHECK(is_new, "an arena was registered twice");
   Entry* const entry = &place->second;
-  entry->memory = port.arena().snapshot_memory();
+  entry->memory = memory;
   entry->done = std::move(done);
   Begin(entry, [this, entry] { entry->result = data_plane_->Register(entry->memory); });
 }
 
-void ArenaRegistry::Release(std::unique_ptr<TrainerPort> port) {
-  const auto found = entries_.find(port->attach());
+void ArenaRegistry::Release(AttachId attach, std::function<void()> free) {
+  const auto found = entries_.find(attach);
   WEIGHTMESH_CHECK(found != entries_.end(), "an arena was released that was not registered");
   Entry* const entry = &found->second;
-  entry->port = std::move(port);
+  entry->free = std::move(free);
   entry->done = nullptr;
   if (entry->phase != Phase::kRegistering) Free(entry);
 }
@@ -40,7 +40,7 @@ void ArenaRegistry::Free(Entry* entry) {
   entry->phase = Phase::kFreeing;
   Begin(entry, [this, entry, registered] {
     if (registered) data_plane_->Unregister(entry->memory);
-    entry->port->FreeSnapshots();
+    entry->free();
   });
 }
 
@@ -80,14 +80,14 @@ void ArenaRegistry::OnEnded(AttachId attach) {
     return on_freed_();
   }
   entry->phase = entry->result.ok() ? Phase::kRegistered : Phase::kRefused;
-  if (entry->port != nullptr) return Free(entry);
+  if (entry->free != nullptr) return Free(entry);
   // The callback may call Release.
   if (entry->done) std::exchange(entry->done, nullptr)(absl::Status(entry->result));
 }
 
 size_t ArenaRegistry::releasing() const {
   return static_cast<size_t>(std::count_if(entries_.begin(), entries_.end(), [](const auto& entry) {
-    return entry.second.port != nullptr;
+    return entry.second.free != nullptr;
   }));
 }
 
@@ -97,7 +97,7 @@ void ArenaRegistry::Stop() {
     if (entry.thread.joinable()) entry.thread.join();
     if (entry.phase != Phase::kRegistering) continue;
     entry.phase = entry.result.ok() ? Phase::kRegistered : Phase::kRefused;
-    if (entry.port != nullptr) Free(&entry);
+    if (entry.free != nullptr) Free(&entry);
   }
 }
 

@@ -12,7 +12,6 @@
 
 #include "absl/status/status.h"
 #include "daemon/core/base/ids.h"
-#include "daemon/runtime/attach/trainer_port.h"
 #include "daemon/runtime/loop/data_plane.h"
 #include "daemon/runtime/loop/executor.h"
 
@@ -27,13 +26,15 @@ class ArenaRegistry {
   ArenaRegistry(const ArenaRegistry&) = delete;
   ArenaRegistry& operator=(const ArenaRegistry&) = delete;
 
-  // Registers the memory of `port`, which must live until Release. Calls `done` later with the
+  // Registers `memory`, which must live until Release. Calls `done` later with the
   // result of Transport::Register, unless Release is called before.
-  void Register(const TrainerPort& port, std::function<void(const absl::Status&)> done);
+  void Register(AttachId attach, MemoryRegion memory,
+                std::function<void(const absl::Status&)> done);
 
-  // Unregisters and frees the memory, then destroys the port. Waits in the background for a
-  // registration that has not ended. REQUIRES: Register was called, and no transfer uses the arena.
-  void Release(std::unique_ptr<TrainerPort> port);
+  // Unregisters the memory and calls `free`, on another thread. `free` is destroyed on the
+  // executor's thread. Waits in the background for a registration that has not ended. REQUIRES:
+  // Register was called, and no transfer uses the arena.
+  void Release(AttachId attach, std::function<void()> free);
 
   // Number of arenas whose memory will soon be free.
   size_t releasing() const;
@@ -48,7 +49,7 @@ class ArenaRegistry {
     Phase phase = Phase::kRegistering;
     MemoryRegion memory;
     std::function<void(const absl::Status&)> done;
-    std::unique_ptr<TrainerPort> port;  // set by Release
+    std::function<void()> free;  // set by Release
     // The current registration or release, if there is one.
     std::thread thread;
     absl::Status result;

@@ -215,6 +215,10 @@ void AttachServer::Receive(AttachId id) {
 void AttachServer::OnHeader(AttachId id, Connection* connection) {
   const attach::MessageHeader& header = connection->reader.header();
   const auto type = static_cast<MessageType>(header.type);
+  const bool is_of_transfer =
+      (connection->stage == Stage::kHello && type == MessageType::kTransferRequest) ||
+      (connection->stage == Stage::kTransfer && type == MessageType::kTransferReport);
+  if (is_of_transfer && header.payload_bytes <= transfer::kMessageBytesMax) return;
   if (connection->stage == Stage::kHello && type == MessageType::kAttachRequest) {
     if (receiving_bytes_ + header.payload_bytes > options_.receiving_bytes_max) {
       return Refuse(id, connection, ReplyCode::kLimit,
@@ -257,6 +261,9 @@ void AttachServer::OnMessage(AttachId id, Connection* connection) {
   receiving_bytes_ -= std::exchange(connection->announced_bytes, 0);
   if (connection->stage == Stage::kAttached)
     return OnLaterMessage(id, connection, std::move(payload));
+  if (static_cast<MessageType>(connection->reader.header().type) != MessageType::kAttachRequest) {
+    return OnTransferMessage(id, connection, payload);
+  }
   attach::AttachRequest request;
   if (!attach::Decode(payload, &request)) {
     return Refuse(id, connection, ReplyCode::kInvalid,
@@ -282,7 +289,27 @@ void AttachServer::OnLaterMessage(AttachId id, Connection* connection, std::stri
   }
 }
 
+void AttachServer::OnTransferMessage(AttachId id, Connection* connection,
+                                     const std::string& payload) {
+  transfer::Request request;
+  transfer::Report report;
+  if (connection->stage == Stage::kHello && transfer::Decode(payload, &request)) {
+    connection->stage = Stage::kTransfer;
+    connection->deadline = absl::InfiniteFuture();
+    handler_->OnTransfer(id, std::move(request));
+  } else if (connection->stage == Stage::kTransfer && transfer::Decode(payload, &report)) {
+    handler_->OnReport(id, std::move(report));
+  } else {
+    Refuse(id, connection, ReplyCode::kInvalid,
+           "a message of a transfer cannot be decoded; use libweightmesh");
+  }
+}
+
 // --- sending ---
+
+void AttachServer::SendTask(AttachId id, const transfer::Task& task) {
+  Send(id, MessageType::kTransferTask, {reinterpret_cast<const char*>(&task), sizeof task}, {});
+}
 
 void AttachServer::SendProgress(AttachId id, absl::string_view text) {
   Send(id, MessageType::kAttachProgress, text, {});
@@ -389,6 +416,7 @@ void AttachServer::Forget(AttachId id, absl::string_view reason) {
     case Stage::kHello:
       return handler_->OnRefused(reason);
     case Stage::kAttached:
+    case Stage::kTransfer:
     case Stage::kLeaving:
       return handler_->OnClosed(id, reason);
     case Stage::kLingering:

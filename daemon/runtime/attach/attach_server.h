@@ -22,6 +22,7 @@
 #include "daemon/runtime/loop/executor.h"
 #include "daemon/runtime/loop/timer.h"
 #include "proto/attach.h"
+#include "proto/transfer.h"
 
 namespace weightmesh {
 
@@ -42,6 +43,9 @@ class AttachHandler {
   virtual void OnBlobRequest(AttachId id) = 0;
   // The trainer leaves in order. Answer with SendLeaveReply. Called at most once for each id.
   virtual void OnLeave(AttachId id) = 0;
+  // In place of OnAttach: the connection is for a transfer. Its reports follow.
+  virtual void OnTransfer(AttachId id, transfer::Request request) = 0;
+  virtual void OnReport(AttachId id, transfer::Report report) = 0;
   // The attachment has ended: the trainer is gone, has violated the protocol, or does not read.
   // Called exactly once for each OnAttach, unless Close was called before. `reason` is for the log.
   virtual void OnClosed(AttachId id, absl::string_view reason) = 0;
@@ -84,6 +88,7 @@ class AttachServer {
   void SendReply(AttachId id, const attach::AttachReply& reply);
   void SendLeaveReply(AttachId id);
   void SendBlob(AttachId id, absl::string_view blob);
+  void SendTask(AttachId id, const transfer::Task& task);
 
   // Ends the attachment; there are no more callbacks for `id`. The socket closes when the trainer
   // has read all messages, at the latest after hello_timeout.
@@ -99,6 +104,7 @@ class AttachServer {
   enum class Stage {
     kHello,      // the trainer must send its attach request before the deadline
     kAttached,   // the handler knows it
+    kTransfer,   // the handler knows it as a transfer
     kLeaving,    // the handler knows that it leaves
     kLingering,  // ended: the trainer reads the last messages, before the deadline
   };
@@ -128,6 +134,7 @@ class AttachServer {
   void OnFault(AttachId id, Connection* connection);
   void OnMessage(AttachId id, Connection* connection);
   void OnLaterMessage(AttachId id, Connection* connection, std::string payload);
+  void OnTransferMessage(AttachId id, Connection* connection, const std::string& payload);
 
   void Send(AttachId id, attach::MessageType type, absl::string_view payload,
             absl::Span<const int> descriptors);

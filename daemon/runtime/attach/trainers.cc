@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "absl/strings/str_cat.h"
+#include "daemon/core/base/clean_text.h"
 #include "daemon/mem/founding.h"
 
 namespace weightmesh {
@@ -103,12 +104,14 @@ void Trainers::OfferArena(AttachId id) {
   if (server_ != nullptr) {
     server_->SendArena(id, port.MakeOffer(admissions_.at(id).replica), port.descriptors());
   }
-  registry_.Register(port, [this, id](const absl::Status& registered) {
-    if (!registered.ok()) return RefuseAdmitted(id, registered);
-    const auto admission = admissions_.find(id);
-    if (admission != admissions_.end()) admission->second.transport_is_ready = true;
-    CheckReady(id);
-  });
+  registry_.Register(id, port.arena().snapshot_memory(),
+                     [this, id](const absl::Status& registered) {
+                       if (!registered.ok()) return RefuseAdmitted(id, registered);
+                       const auto admission = admissions_.find(id);
+                       if (admission != admissions_.end())
+                         admission->second.transport_is_ready = true;
+                       CheckReady(id);
+                     });
 }
 
 void Trainers::OfferWaitingArenas() {
@@ -213,6 +216,7 @@ void Trainers::OnLeave(AttachId id) {
 void Trainers::OnClosed(AttachId id, absl::string_view reason) {
   spdlog::debug("trainer {} closed its attachment: {}", Value(id), std::string(reason));
   comparing_.erase(id);
+  if (opening_.erase(id) > 0) return windows_.Free(id);
   const auto port = ports_.find(id);
   if (port != ports_.end()) {
     executor_->Unwatch(port->second->daemon_doorbell());
@@ -304,7 +308,66 @@ void Trainers::Run(const CutOff& action) {
   if (server_ != nullptr) server_->Cut(action.attach, action.reason);
 }
 
-void Trainers::Run(const FreeArena& action) { DropPort(action.attach); }
+void Trainers::Run(const FreeArena& action) {
+  windows_.Free(action.attach);
+  DropPort(action.attach);
+}
+
+void Trainers::OnTransfer(AttachId id, transfer::Request request) {
+  if (!IsCleanText(request.replica_name)) {
+    return Refuse(id, attach::ReplyCode::kInvalid,
+                  "replica_name has control characters, or is not UTF-8");
+  }
+  const auto done = [this, id, request = std::move(request)](const absl::Status& status) {
+    opening_.erase(id);
+    if (!status.ok()) {
+      windows_.Free(id);
+      return Refuse(id, ReplyCodeOf(status), std::string(status.message()));
+    }
+    const DeviceMemory& window = *windows_.Find(id);
+    const uint64_t bytes = window.region().bytes;
+    if (server_ != nullptr)
+      server_->SendArena(id, {.snapshot_bytes = bytes}, {window.descriptor()});
+    feed_(TransferRequested{id, request, static_cast<uint32_t>(bytes / transfer::kSlotBytes)});
+  };
+  opening_.insert(id);
+  if (const absl::Status opened = windows_.Open(id, done); !opened.ok()) done(opened);
+}
+
+void Trainers::OnReport(AttachId id, transfer::Report report) {
+  feed_(TransferReported{id, std::move(report)});
+}
+
+void Trainers::Run(const AssignTask& action) {
+  if (server_ != nullptr) server_->SendTask(action.attach, action.task);
+}
+
+void Trainers::Run(const EndTransfer& action) {
+  if (server_ == nullptr) return;
+  server_->SendReply(action.attach, {action.code, action.message});
+  server_->Close(action.attach);
+}
+
+MemoryRegion Trainers::MemoryOf(const StartPull& action) const {
+  if (action.chunk_bytes != 0) {
+    return PartOf(windows_.Find(action.attach)->region(), action.buffer * transfer::kSlotBytes,
+                  action.chunk_bytes);
+  }
+  const SegmentId segment = action.request.segment;
+  return CopiesFirstWeights(action.request)
+             ? arena(action.attach).FirstCopySegment(segment)
+             : arena(action.attach).InboxSegment(action.buffer, segment);
+}
+
+MemoryRegion Trainers::MemoryOf(const StartSend& action) const {
+  if (action.chunk_bytes != 0) {
+    return PartOf(windows_.Find(action.attach)->region(), Value(action.slot) * transfer::kSlotBytes,
+                  action.chunk_bytes);
+  }
+  const SegmentId segment = action.answer.segment;
+  return action.slot == kFirstCopySlot ? arena(action.attach).FirstCopySegment(segment)
+                                       : arena(action.attach).SlotSegment(action.slot, segment);
+}
 
 void Trainers::DropPort(AttachId id) {
   models_.erase(id);
@@ -314,9 +377,9 @@ void Trainers::DropPort(AttachId id) {
   if (last_scalars_.size() >= kLastScalarsMax) last_scalars_.erase(last_scalars_.begin());
   last_scalars_[id] = port->second->Scalars();
   executor_->Unwatch(port->second->daemon_doorbell());
-  std::unique_ptr<TrainerPort> released = std::move(port->second);
+  const std::shared_ptr<TrainerPort> released = std::move(port->second);
   ports_.erase(port);
-  registry_.Release(std::move(released));
+  registry_.Release(id, [released] { released->FreeSnapshots(); });
 }
 
 Trainers::SnapshotPlace Trainers::SnapshotsOf(AttachId attach) const {

@@ -14,7 +14,7 @@
 #include "cuda/device.h"
 #include "daemon/core/messages/actions.h"
 #include "daemon/core/messages/events.h"
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 #include "daemon/mem/arena_budget.h"
 #include "daemon/mem/schema.h"
 #include "daemon/runtime/attach/arena_registry.h"
@@ -22,6 +22,7 @@
 #include "daemon/runtime/attach/schema_fetch.h"
 #include "daemon/runtime/attach/snapshot_devices.h"
 #include "daemon/runtime/attach/trainer_port.h"
+#include "daemon/runtime/attach/transfer_windows.h"
 #include "daemon/runtime/loop/data_plane.h"
 #include "daemon/runtime/loop/executor.h"
 
@@ -55,6 +56,12 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   void Run(const FinishLeave& action);
   void Run(const CutOff& action);
   void Run(const FreeArena& action);
+  void Run(const AssignTask& action);
+  void Run(const EndTransfer& action);
+
+  // The memory that the action moves.
+  MemoryRegion MemoryOf(const StartPull& action) const;
+  MemoryRegion MemoryOf(const StartSend& action) const;
 
   // The arena of an admitted replica.
   const Arena& arena(AttachId attach) const { return ports_.at(attach)->arena(); }
@@ -81,6 +88,8 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   void OnBlob(AttachId id, std::string blob) override;
   void OnBlobRequest(AttachId id) override;
   void OnLeave(AttachId id) override;
+  void OnTransfer(AttachId id, transfer::Request request) override;
+  void OnReport(AttachId id, transfer::Report report) override;
   void OnClosed(AttachId id, absl::string_view reason) override;
   void OnRefused(absl::string_view reason) override;
 
@@ -140,6 +149,9 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   std::set<AttachId> comparing_;  // refused when another daemon has sent the run's schema
   std::map<AttachId, std::unique_ptr<TrainerPort>> ports_;
   ArenaRegistry registry_;
+  TransferWindows windows_{&budget_, &registry_};
+  std::set<AttachId>
+      opening_;  // their windows are being registered, and the core does not know them
   // The last reported numbers of replicas whose arena is free.
   std::map<AttachId, std::vector<std::pair<std::string, double>>> last_scalars_;
 };

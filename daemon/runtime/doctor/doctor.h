@@ -15,7 +15,7 @@
 
 #include "absl/status/statusor.h"
 #include "daemon/control/peer/peer_client.h"
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 #include "daemon/runtime/attach/snapshot_devices.h"
 #include "daemon/runtime/doctor/test_pulls.h"
 #include "daemon/runtime/reach/port_trials.h"

@@ -5,7 +5,7 @@
 #include <vector>
 
 #include "absl/status/statusor.h"
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 #include "daemon/runtime/loop/executor.h"
 #include "daemon/runtime/loop/timer.h"
 #include "daemon/runtime/loop/tracer.h"

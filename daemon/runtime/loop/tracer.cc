@@ -80,6 +80,7 @@ struct Traced {
   }
 
   TraceEvent operator()(const StartPull& action) const {
+    if (action.chunk_bytes != 0) return {};
     const PullRequest& request = action.request;
     return {.kind = TraceKind::kPullBegan,
             .attach = action.attach,
@@ -104,6 +105,7 @@ struct Traced {
   }
 
   TraceEvent operator()(const StartSend& action) const {
+    if (action.chunk_bytes != 0) return {};
     return {.kind = TraceKind::kSendBegan,
             .attach = action.attach,
             .round = action.answer.round,

@@ -92,7 +92,7 @@ void Limits::Asked(uint32_t node, const Action& action) {
     } else if constexpr (std::is_same_v<A, StartPull>) {
       const Key key{node, Kind::kPull, Value(a.attach), Value(a.request.segment)};
       pulls_[{node, a.request.request_id}] = key;
-      Open(key, kBuffersPerPeer * options_.peers);
+      Open(key, a.chunk_bytes != 0 ? transfer::kWindowSlots : kBuffersPerPeer * options_.peers);
     } else if constexpr (std::is_same_v<A, StartSend>) {
       const Key key{node, Kind::kSend, Value(a.attach), NumberOf(a.answer.peer)};
       sends_[{node, a.send_id}] = key;

@@ -58,14 +58,17 @@ struct SimArena {
 
   // Whether the trainer leaves `slot` alone. Its first publish overwrites the first copy.
   bool IsHeld(SlotId slot, Round round) const {
+    if (!window.empty()) return true;
     if (slot == kFirstCopySlot) return control_page::SlotWordRound(words[0]) == 0;
     return words[Value(slot)] ==
            control_page::SlotWord(Value(round), control_page::SlotState::kHeld);
   }
   const SimSegment& Snapshot(SlotId slot, uint32_t segment) const {
+    if (!window.empty()) return window.at(Value(slot)).blocks;
     return slot == kFirstCopySlot ? first_copy[segment].blocks : snapshots[Value(slot)][segment];
   }
   InboxBuffer& Landing(const PullRequest& request, uint32_t buffer) {
+    if (!window.empty()) return window.at(buffer);
     const uint32_t segment = Value(request.segment);
     return CopiesFirstWeights(request) ? first_copy[segment] : inbox[segment][buffer];
   }
@@ -80,7 +83,8 @@ struct SimArena {
   std::vector<std::vector<SimSegment>> snapshots;                           // by slot and segment
   std::vector<std::array<InboxBuffer, kBuffersPerPeer * kPeersMax>> inbox;  // by segment
   std::vector<InboxBuffer> first_copy;                                      // by segment
-  bool freed = false;  // the daemon's transport must not use it any more
+  std::vector<InboxBuffer> window;  // by slot; not empty: this is the memory of a transfer
+  bool freed = false;               // the daemon's transport must not use it any more
 
   // The daemon's words of the control page.
   Round next_round{};

@@ -267,7 +267,7 @@ void DataPlane::StartSend(uint32_t node, const struct StartSend& action) {
   if (arena == nullptr || !arena->IsHeld(action.slot, action.answer.round)) {
     world_->ledger.Violate(absl::StrCat("node ", node, " sends round ", Value(action.answer.round),
                                         " out of a slot that does not hold it"));
-  } else if (action.slot != kFirstCopySlot &&
+  } else if (action.slot != kFirstCopySlot && action.chunk_bytes == 0 &&
              !arena->IsWhole(action.slot, action.answer.round, segment)) {
     world_->ledger.Violate("a snapshot is sent before it is whole");
   }
@@ -277,17 +277,18 @@ void DataPlane::StartSend(uint32_t node, const struct StartSend& action) {
       node, puller,
       [this, puller, node, id = action.send_id, send] { ArriveData(puller, node, id, send); },
       [this, key] { EndSend(key, false); });
-  if (Pushes(node, puller)) Push(key, {puller, send.answer.request_id});
+  if (Pushes(node, puller))
+    Push(key, {puller, send.answer.request_id},
+         action.chunk_bytes != 0 ? action.chunk_bytes : world_->options.segment_bytes);
 }
 
-void DataPlane::Push(SendKey send, PullKey pull) {
+void DataPlane::Push(SendKey send, PullKey pull, uint64_t bytes) {
   const auto arrive = [=, this] {
     const auto found = pulls_.find(pull);
     if (found == pulls_.end()) return EndSend(send, false);
     if (!found->second.stopped) FinishAtSource(pull.first, send.first, send.second);
   };
-  SendOverLink(send.first, pull.first, world_->options.segment_bytes, arrive,
-               [=, this] { return !pulls_.contains(pull); });
+  SendOverLink(send.first, pull.first, bytes, arrive, [=, this] { return !pulls_.contains(pull); });
 }
 
 // The header has arrived. The puller accepts the data or declines it.

@@ -88,7 +88,7 @@ class DataPlane {
   bool Pushes(uint32_t source, uint32_t puller) const {
     return source != puller && world_->network.exists();
   }
-  void Push(SendKey send, PullKey pull);
+  void Push(SendKey send, PullKey pull, uint64_t bytes);
   void ArriveAnswer(uint32_t node, PullAnswer answer, uint32_t from);
   void ArriveData(uint32_t node, uint32_t source, SendId send_id, const Send& send);
   void FinishAtSource(uint32_t puller, uint32_t source, SendId send_id);

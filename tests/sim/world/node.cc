@@ -160,6 +160,14 @@ AttachId SimNode::OpenAttach(AttachedTrainer* trainer) {
   return attach;
 }
 
+AttachId SimNode::OpenWindow(std::shared_ptr<SimArena> window,
+                             std::function<void(const Action&)> trainer) {
+  const AttachId attach{++attaches_};
+  arenas_[attach] = std::move(window);
+  transfers_[attach] = std::move(trainer);
+  return attach;
+}
+
 std::shared_ptr<SimArena> SimNode::FindArena(AttachId attach) const {
   const auto found = arenas_.find(attach);
   return found == arenas_.end() ? nullptr : found->second;

@@ -4,13 +4,14 @@
 
 #include <cstdint>
 #include <deque>
+#include <functional>
 #include <map>
 #include <memory>
 #include <string>
 #include <utility>
 #include <vector>
 
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 #include "tests/sim/world/arena.h"
 #include "tests/sim/world/control_plane.h"
 #include "tests/sim/world/data_plane.h"
@@ -95,6 +96,8 @@ class SimNode final : public SlotKeeper {
 
   // Assigns an id to an attach, and remembers its trainer.
   AttachId OpenAttach(AttachedTrainer* trainer);
+  // The same for a transfer. `trainer` gets its AssignTask and EndTransfer.
+  AttachId OpenWindow(std::shared_ptr<SimArena> window, std::function<void(const Action&)> trainer);
 
   // Null if there is no arena, or if it was freed.
   std::shared_ptr<SimArena> FindArena(AttachId attach) const;
@@ -113,6 +116,8 @@ class SimNode final : public SlotKeeper {
   void Run(const FinishLeave& action);
   void Run(const CutOff& action);
   void Run(const FreeArena& action);
+  void Run(const AssignTask& action) { transfers_.at(action.attach)(action); }
+  void Run(const EndTransfer& action) { transfers_.at(action.attach)(action); }
   void Run(const StartPull& action) { data_->StartPull(index_, action); }
   void Run(const CancelPull& action) { data_->CancelPull(index_, action.request_id); }
   void Run(const AnswerPull& action) { data_->AnswerPull(index_, action.answer); }
@@ -159,6 +164,7 @@ class SimNode final : public SlotKeeper {
   std::unique_ptr<NodeCore> core_;
   std::map<AttachId, AttachedTrainer*> trainers_;
   std::map<AttachId, std::shared_ptr<SimArena>> arenas_;
+  std::map<AttachId, std::function<void(const Action&)>> transfers_;
   uint64_t attaches_ = 0;
   absl::Duration clock_ahead_;
   absl::Time suspended_at_ = absl::InfiniteFuture();

@@ -8,7 +8,7 @@
 
 #include "absl/time/time.h"
 #include "daemon/core/messages/run_config.h"
-#include "daemon/core/node_core.h"
+#include "daemon/core/node/node_core.h"
 
 namespace weightmesh::sim {
 

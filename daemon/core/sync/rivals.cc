@@ -1,0 +1,68 @@
+// Which of two runs yields, and what happens to its replicas.
+#include "daemon/core/sync/rivals.h"
+
+#include <algorithm>
+#include <string>
+
+#include "absl/strings/str_cat.h"
+
+namespace weightmesh {
+
+bool IsRival(const Run& run, const RunState& state) {
+  if (run.origin() == 0 || state.origin == 0 || run.origin() == state.origin) return false;
+  return FoundingDigest(AsJoinerOf(run.founding(), state.founding)) == run.digest();
+}
+
+bool Rivals::Yields(Run* run, const NodeInfo& from, const RunState& state) {
+  const uint32_t holders = context_->LeadOf(*run).holders;
+  if (holders == 0) return true;
+  const bool has_namesakes =
+      std::any_of(state.replicas.begin(), state.replicas.end(), [&](const ReplicaInfo& info) {
+        const Member* known = run->Find(info.replica_id);
+        return IsLive(info.state) && known != nullptr && known->node != from.node_id &&
+               context_->IsReachable(*known);
+      });
+  const RunConfig& config = run->config();
+  const bool are_two_jobs = config.replicas_max != 0 &&
+                            holders + state.holders > config.replicas_max &&
+                            std::min(holders, state.holders) >= config.replicas_min;
+  if (has_namesakes || are_two_jobs) {
+    namesakes_->Warn(run, from, state,
+                     are_two_jobs ? "together they have more replicas than replicas_max allows"
+                                  : "it has replicas of the same names");
+    return false;
+  }
+  return holders != state.holders ? holders < state.holders : run->origin() > state.origin;
+}
+
+bool Rivals::Meet(Run* run, const NodeInfo& from, const RunState& state) {
+  const bool hosts_holder = std::any_of(
+      state.replicas.begin(), state.replicas.end(),
+      [](const ReplicaInfo& info) { return TakesPart(info.state) && info.record.lineage != 0; });
+  if (!hosts_holder || state.holders == 0) return false;
+  if (!run->yielded_at.has_value()) {
+    if (!Yields(run, from, state)) return false;
+    run->yielded_at = context_->now();
+    const std::string reason =
+        absl::StrCat("run ", run->run_id(), " was also founded through ", from.control_address,
+                     ": the replicas here go over to it, and the most trained weights win");
+    for (auto& [attach, replica] : *replicas_) {
+      if (&replica->run() != run) continue;
+      if (replica->started()) {
+        replica->CutOff(reason);
+      } else if (!replica->gone()) {
+        context_->Emit(CutOff{attach, reason});
+      }
+    }
+  }
+  if (!replicas_->HasArenaOf(*run)) return true;
+  context_->mesh().SyncAgain(from.node_id);
+  return false;
+}
+
+bool Rivals::HasYieldedInVain(const Run& run, const RunState& state) const {
+  return run.yielded_at.has_value() && context_->now() >= *run.yielded_at + kNewsTime &&
+         state.origin == run.origin() && state.holders > 0 && !replicas_->HasArenaOf(run);
+}
+
+}  // namespace weightmesh

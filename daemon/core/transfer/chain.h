@@ -1,0 +1,29 @@
+// The way of each part of a transfer from member to member; pure.
+//
+// The members that hold or want a part form a chain, and each one that wants it reads from the one
+// before it. So nobody sends or receives a part twice, and all links work at once. The chain begins
+// at the winner, and goes site by site. Within a site the holders come first. So
+// a part enters a site at most once, and not at all if a replica there holds it.
+#pragma once
+
+#include <cstdint>
+
+#include "absl/types/span.h"
+#include "daemon/core/messages/transfer_member.h"
+
+namespace weightmesh {
+
+// What one member does with one part. It has nothing to do if both neighbours are null.
+struct ChainPlace {
+  const TransferMember* source = nullptr;  // null: the member does not want the part
+  const TransferMember* reader = nullptr;  // null: nobody reads it from this member
+};
+
+// The highest rank wins, and among equals the lowest name.
+bool WinsOver(const TransferMember& a, const TransferMember& b);
+
+// `members` begin with the winner, and `own` is one of them. All others want part 0.
+ChainPlace PlaceInChain(absl::Span<const TransferMember> members, const TransferMember& own,
+                        uint32_t part);
+
+}  // namespace weightmesh

@@ -1,0 +1,239 @@
+// The pulls, sends and tasks of a window.
+#include "daemon/core/transfer/chunk_window.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace weightmesh {
+namespace {
+
+// A source answers BUSY after this time, and the reader asks again. So every pull ends soon, and
+// one that does not shows a link that hangs.
+constexpr absl::Duration kHoldTime = absl::Seconds(2);
+constexpr absl::Duration kHangTime = kHoldTime + absl::Seconds(5);
+constexpr size_t kHeldRequestsMax = size_t{4} * transfer::kWindowSlots;
+
+Round PositionOf(const transfer::Task& task) {
+  return Round{(uint64_t{task.part} << 32) + task.offset / transfer::kChunkBytes + 1};
+}
+
+bool IsFrom(const PullRequest& request, const TransferMember* member) {
+  return member != nullptr && member->node == request.peer &&
+         Value(member->attach) == request.reader.low;
+}
+
+}  // namespace
+
+void ChunkWindow::Add(uint32_t part, uint64_t bytes, ChainPlace place) {
+  const bool has_neighbour = place.source != nullptr || place.reader != nullptr;
+  if (bytes > 0 && has_neighbour) parts_.push_back({part, bytes, place});
+}
+
+void ChunkWindow::Admit() {
+  while (!chunks_.empty()) {
+    const Chunk& oldest = chunks_.begin()->second;
+    const auto [source, reader] = oldest.place;
+    const bool is_settled = oldest.state == State::kSettled ||
+                            (oldest.state == State::kVerified && dropped_.contains(source));
+    const bool is_read = reader == nullptr || dropped_.contains(reader);
+    if (!is_settled || !is_read || oldest.is_asked || oldest.sends > 0) break;
+    chunks_.erase(chunks_.begin());
+  }
+  while (!parts_.empty() && chunks_.size() < slots_) {
+    Part& part = parts_.front();
+    const bool is_own = part.place.source == nullptr;
+    if (!is_own || !dropped_.contains(part.place.reader)) {
+      const uint64_t bytes = std::min<uint64_t>(part.bytes - part.offset, transfer::kChunkBytes);
+      const transfer::Task task{part.offset, is_own ? 0 : ++arrivals_, part.number,
+                                static_cast<uint32_t>(bytes),
+                                static_cast<uint32_t>(entered_++ % slots_)};
+      chunks_.emplace(
+          PositionOf(task),
+          Chunk{task, part.place, is_own ? State::kDue : State::kMissing, absl::InfiniteFuture()});
+      part.offset += bytes;
+      if (part.offset < part.bytes) continue;
+    }
+    parts_.pop_front();
+  }
+}
+
+void ChunkWindow::Advance() {
+  Admit();
+  bool has_gap = false;
+  bool may_pull = true;
+  for (auto& [position, chunk] : chunks_) {
+    if (chunk.state == State::kMissing) {
+      has_gap = true;
+      if (dropped_.contains(chunk.place.source)) lost_source_ = chunk.place.source;
+      may_pull = may_pull && Ask(position, &chunk);
+    } else if (chunk.state == State::kDue && !has_gap) {
+      chunk.state = State::kWithTrainer;
+      tasks_.push_back(&chunk);
+      context_->Emit(AssignTask{own_.attach, chunk.task});
+    } else if (chunk.state >= State::kVerified) {
+      if (chunk.state == State::kVerified) Ask(position, &chunk);
+      Serve(position, &chunk);
+    }
+  }
+}
+
+// The bytes on their way are limited as in a round, but one chunk moves while the next is asked
+// for.
+bool ChunkWindow::Ask(Round position, Chunk* chunk) {
+  if (chunk->is_asked) return true;
+  const TransferMember& source = *chunk->place.source;
+  const bool wants_data = chunk->state == State::kMissing;
+  LinkStatistics& link = context_->link(source.node);
+  if (wants_data && bytes_asked_ > transfer::kSlotBytes &&
+      bytes_asked_ >= link.inbound.WindowBytes(context_->LeastRoundTrip(source.node))) {
+    chunk->answered_at = absl::InfiniteFuture();
+    return false;
+  }
+  chunk->answered_at = std::min(chunk->answered_at, context_->now());
+  Mesh& mesh = context_->mesh();
+  if (is_paused_ || dropped_.contains(&source) || !mesh.Answers(source.node, source.session)) {
+    return false;
+  }
+  if (source.node != own_.node && !mesh.IsLinked(source.node)) {
+    mesh.Connect(source.node);
+    return false;
+  }
+  PullRequest request;
+  request.peer = source.node;
+  request.request_id = context_->NewRequestId();
+  request.run_key = own_.key;
+  request.source.low = Value(source.attach);
+  request.reader.low = Value(own_.attach);
+  request.round = position;
+  request.oldest_round = Round{wants_data ? wire::kChunk : wire::kChunkAcknowledged};
+  request.remaining_ms = absl::ToInt64Milliseconds(kHangTime);
+  request.takes_push = true;
+  request.round_trip_us = absl::ToInt64Microseconds(context_->LeastRoundTrip(source.node));
+  chunk->is_asked = true;
+  if (wants_data) bytes_asked_ += chunk->wire_bytes();
+  link.PullOpened(context_->now());
+  pulls_.emplace(request.request_id, Move{chunk, source.node, context_->now()});
+  context_->Emit(StartPull{request, own_.attach, chunk->task.slot, chunk->wire_bytes()});
+  return true;
+}
+
+void ChunkWindow::On(const PullAnswered& event) {
+  const auto found = pulls_.find(event.answer.request_id);
+  if (found == pulls_.end()) return;
+  Move& pull = found->second;
+  if (event.answer.verdict == wire::Verdict::kDead) Drop(pull.chunk->place.source);
+  if (event.answer.verdict != wire::Verdict::kData || std::exchange(pull.has_data, true)) return;
+  context_->link(pull.peer).inbound.Begin(context_->now(), pull.chunk->wire_bytes());
+}
+
+void ChunkWindow::On(const PullEnded& event) {
+  const auto found = pulls_.extract(event.request_id);
+  if (found.empty()) return;
+  const Move& pull = found.mapped();
+  Chunk& chunk = *pull.chunk;
+  const bool has_landed = event.end == PullEnd::kLanded;
+  const bool is_answered = has_landed || event.end == PullEnd::kNoData;
+  LinkStatistics& link = context_->link(pull.peer);
+  link.PullClosed(context_->now());
+  if (pull.has_data) link.inbound.End(context_->now(), chunk.wire_bytes(), has_landed);
+  if (is_answered) chunk.answered_at = absl::InfiniteFuture();
+  if (chunk.state == State::kMissing) bytes_asked_ -= chunk.wire_bytes();
+  chunk.is_asked = false;
+  if (chunk.state == State::kVerified && is_answered) {
+    chunk.state = State::kSettled;
+  } else if (has_landed) {
+    chunk.state = State::kDue;
+    link.bytes_received += chunk.wire_bytes();
+    ++link.pulls_landed;
+    context_->mesh().FrameCame(pull.peer);
+  } else {
+    is_paused_ = true;
+  }
+}
+
+bool ChunkWindow::TaskEnded(bool is_done) {
+  if (tasks_.empty()) return false;
+  Chunk& chunk = *tasks_.front();
+  tasks_.pop_front();
+  const bool is_own = chunk.place.source == nullptr;
+  chunk.state = is_own ? State::kSettled : is_done ? State::kVerified : State::kMissing;
+  return true;
+}
+
+void ChunkWindow::On(const PullRequested& event) {
+  const PullRequest& request = event.request;
+  const auto chunk = chunks_.find(request.round);
+  const bool is_there = chunk != chunks_.end() && chunk->second.state >= State::kVerified &&
+                        IsFrom(request, chunk->second.place.reader);
+  if (request.oldest_round == Round{wire::kChunkAcknowledged}) {
+    if (is_there) chunk->second.place.reader = nullptr;
+    return Answer(request, wire::Verdict::kGone);
+  }
+  if (!is_there && held_.size() >= kHeldRequestsMax) return Answer(request, wire::Verdict::kBusy);
+  // The reader has given up any earlier request for this chunk.
+  held_.insert_or_assign(request.round, HeldRequest{request, context_->now() + kHoldTime});
+  if (!is_there) Answer(request, wire::Verdict::kWaiting);
+}
+
+void ChunkWindow::Serve(Round position, Chunk* chunk) {
+  const auto held = held_.find(position);
+  if (held == held_.end() || chunk->sends > 1 || !IsFrom(held->second.request, chunk->place.reader))
+    return;
+  PullAnswer answer = AnswerTo(held->second.request, wire::Verdict::kData);
+  answer.round = position;
+  held_.erase(held);
+  const SendId id = context_->NewSendId();
+  ++chunk->sends;
+  sends_.emplace(id, Move{chunk, answer.peer, context_->now()});
+  context_->link(answer.peer).outbound.Begin(context_->now(), chunk->wire_bytes());
+  context_->Emit(StartSend{answer, own_.attach, SlotId{chunk->task.slot}, id, chunk->wire_bytes()});
+}
+
+void ChunkWindow::On(const SendEnded& event) {
+  const auto found = sends_.extract(event.send_id);
+  if (found.empty()) return;
+  Chunk& chunk = *found.mapped().chunk;
+  --chunk.sends;
+  LinkStatistics& link = context_->link(found.mapped().peer);
+  link.outbound.End(context_->now(), chunk.wire_bytes(), event.sent);
+  if (!event.sent) return;
+  link.bytes_sent += chunk.wire_bytes();
+  ++link.sends_ended;
+}
+
+void ChunkWindow::Tick() {
+  const absl::Time now = context_->now();
+  is_paused_ = false;
+  std::erase_if(held_, [&](const auto& entry) {
+    if (now >= entry.second.until) Answer(entry.second.request, wire::Verdict::kBusy);
+    return now >= entry.second.until;
+  });
+  std::set<NodeId> hung;
+  const auto look_at = [&](Move& move) {
+    if (move.peer == own_.node || now < move.since + kHangTime + context_->LinkPatience(move.peer))
+      return;
+    move.since = now;
+    hung.insert(move.peer);
+  };
+  for (auto& [id, pull] : pulls_) look_at(pull);
+  for (auto& [id, send] : sends_) look_at(send);
+  for (const NodeId node : hung) context_->mesh().CutLink(node, "a transfer over it hangs");
+  for (const auto& [position, chunk] : chunks_) {
+    if (chunk.answered_at == absl::InfiniteFuture()) continue;
+    const absl::Duration queued = context_->LinkPatience(chunk.place.source->node);
+    if (now >= chunk.answered_at + kHangTime + kTransferOutageMax + 2 * queued)
+      Drop(chunk.place.source);
+  }
+}
+
+void ChunkWindow::Close() {
+  for (const auto& [id, pull] : pulls_) context_->Emit(CancelPull{id});
+  for (const auto& [position, held] : std::exchange(held_, {}))
+    Answer(held.request, wire::Verdict::kDead);
+}
+
+void ChunkWindow::Answer(const PullRequest& request, wire::Verdict verdict) {
+  context_->Emit(AnswerPull{AnswerTo(request, verdict)});
+}
+
+}  // namespace weightmesh

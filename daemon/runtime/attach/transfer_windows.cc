@@ -1,0 +1,45 @@
+// A window counts against the budget of the arenas.
+#include "daemon/runtime/attach/transfer_windows.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "cuda/host_device.h"
+#include "proto/transfer.h"
+
+namespace weightmesh {
+
+struct TransferWindows::Window {
+  ~Window() { budget->Return(bytes); }
+
+  ArenaBudget* budget;
+  uint64_t bytes;
+  std::unique_ptr<DeviceMemory> memory;
+};
+
+absl::Status TransferWindows::Open(AttachId attach, std::function<void(const absl::Status&)> done) {
+  constexpr uint64_t kShare = 16;  // the other members may be on this node, too
+  const uint64_t fitting =
+      (budget_->limit().bytes - budget_->taken()) / kShare / transfer::kSlotBytes;
+  const uint64_t bytes =
+      std::clamp<uint64_t>(fitting, 1, transfer::kWindowSlots) * transfer::kSlotBytes;
+  absl::StatusOr<std::unique_ptr<DeviceMemory>> memory = HostDevice().Allocate(bytes);
+  if (!memory.ok()) return memory.status();
+  if (absl::Status taken = budget_->Take(bytes); !taken.ok()) return taken;
+  registry_->Register(attach, (*memory)->region(), std::move(done));
+  windows_.emplace(attach, new Window{budget_, bytes, *std::move(memory)});
+  return absl::OkStatus();
+}
+
+const DeviceMemory* TransferWindows::Find(AttachId attach) const {
+  const auto found = windows_.find(attach);
+  return found == windows_.end() ? nullptr : found->second->memory.get();
+}
+
+void TransferWindows::Free(AttachId attach) {
+  const auto found = windows_.extract(attach);
+  if (!found.empty())
+    registry_->Release(attach, [window = found.mapped()] { window->memory.reset(); });
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,148 @@
+// The messages of a transfer between a trainer and its daemon. A transfer has a connection of its
+// own to the attach socket (attach.h).
+//
+//   trainer -> daemon   kTransferRequest
+//   daemon  -> trainer  kArena             the window: its size, and one descriptor
+//   daemon  -> trainer  kTransferTask *
+//   trainer -> daemon   kTransferReport *  one for each task, in order; the comparison; heartbeats
+//   daemon  -> trainer  kAttachReply       the transfer has ended for this trainer
+//
+// The bytes are numbered parts, cut into chunks. Part 0 is the *manifest*, with the size and the
+// checksum of each of the winner's parts. The window is a row of slots. Each holds one chunk, and
+// then its checksum. Only trainers read the bytes.
+#pragma once
+
+#include <algorithm>
+#include <cstdint>
+#include <functional>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "proto/byte_codec.h"
+
+namespace weightmesh::transfer {
+
+constexpr uint32_t kPartsMax = 4096;  // besides the manifest
+constexpr uint64_t kPartBytesMax = uint64_t{1} << 48;
+constexpr uint32_t kChunkBytes = 128 << 10;
+constexpr uint32_t kChunkChecksumBytes = 8;
+constexpr uint64_t kSlotBytes = kChunkBytes + 64;
+constexpr uint32_t kWindowSlots = 256;  // fewer if the daemon is short of memory
+constexpr uint32_t kMessageBytesMax = 128 << 10;
+constexpr size_t kTextBytesMax = 255;
+
+struct ManifestEntry {
+  uint64_t bytes = 0;
+  uint64_t checksum = 0;
+
+  friend bool operator==(const ManifestEntry&, const ManifestEntry&) = default;
+};
+static_assert(kPartsMax * sizeof(ManifestEntry) <= kChunkBytes);
+
+// Fields as in weightmesh_transfer.
+struct Request {
+  std::string run_id;
+  std::string replica_name;
+  uint64_t meeting = 0;
+  uint32_t replicas = 2;
+  uint32_t parts = 1;
+  uint64_t rank = 0;
+  uint64_t patience_ms = 0;
+  // The low half of the id of a replica that is asked to take part; 0: none. It finds `meeting` in
+  // its control page: as weights_invitation if `is_for_weights`, otherwise as invitation.
+  uint64_t invitee = 0;
+  uint32_t is_for_weights = 0;
+};
+
+// Sent as it lies in memory.
+struct Task {
+  uint64_t offset = 0;  // of the chunk in its part
+  // 0: write the chunk into the slot. Otherwise it has landed there, and this counts such chunks
+  // from 1 on. The trainer takes them only in that order.
+  uint64_t arrival = 0;
+  uint32_t part = 0;
+  uint32_t bytes = 0;
+  uint32_t slot = 0;
+  uint32_t reserved = 0;
+};
+static_assert(sizeof(Task) == 32);
+
+// The parts in which a replica differs from the winner, in ascending order. It holds all others.
+struct Differences {
+  std::vector<uint32_t> wanted;
+  std::vector<uint32_t> ignored;
+
+  bool Wants(uint32_t part) const { return std::ranges::binary_search(wanted, part); }
+  bool Ignores(uint32_t part) const { return std::ranges::binary_search(ignored, part); }
+  bool IsValid() const {
+    const auto ascends = [](const std::vector<uint32_t>& parts) {
+      return std::ranges::adjacent_find(parts, std::greater_equal()) == parts.end() &&
+             (parts.empty() || parts.back() <= kPartsMax);
+    };
+    return ascends(wanted) && ascends(ignored);
+  }
+};
+
+struct Report {
+  enum class Kind : uint32_t {
+    kHeartbeat = 1,  // the trainer is busy with its parts
+    kDone = 2,       // the oldest open task
+    kRejected = 3,   // the same: its chunk is damaged, or out of order
+    kCompared = 4,   // the own parts with the manifest
+  };
+  Kind kind = Kind::kHeartbeat;
+  // With kCompared.
+  std::vector<uint64_t> sizes = {};  // the winner's, from part 1 on
+  Differences differences = {};
+};
+
+inline std::string Encode(const Request& request) {
+  ByteWriter out;
+  out.Text(request.run_id);
+  out.Text(request.replica_name);
+  for (uint32_t word : {request.replicas, request.parts, request.is_for_weights}) out.U32(word);
+  for (uint64_t word : {request.meeting, request.rank, request.patience_ms, request.invitee}) {
+    out.U64(word);
+  }
+  return out.Take();
+}
+
+// Both return false if `payload` is too short, or a value is out of range.
+inline bool Decode(std::string_view payload, Request* to) {
+  ByteReader in(payload);
+  to->run_id = in.Text();
+  to->replica_name = in.Text();
+  for (uint32_t* word : {&to->replicas, &to->parts, &to->is_for_weights}) *word = in.U32();
+  for (uint64_t* word : {&to->meeting, &to->rank, &to->patience_ms, &to->invitee}) *word = in.U64();
+  return in.ok() && std::max(to->run_id.size(), to->replica_name.size()) <= kTextBytesMax &&
+         to->replicas >= 2 && to->parts >= 1 && to->parts <= kPartsMax;
+}
+
+inline bool Decode(std::string_view payload, Report* to) {
+  ByteReader in(payload);
+  to->kind = static_cast<Report::Kind>(in.U32());
+  to->sizes.resize(in.Count(8));
+  for (uint64_t& size : to->sizes) size = in.U64();
+  for (std::vector<uint32_t>* parts : {&to->differences.wanted, &to->differences.ignored}) {
+    parts->resize(in.Count(4));
+    for (uint32_t& part : *parts) part = in.U32();
+  }
+  return in.ok() && to->kind >= Report::Kind::kHeartbeat && to->kind <= Report::Kind::kCompared &&
+         to->differences.IsValid() &&
+         std::ranges::all_of(to->sizes, [](uint64_t size) { return size <= kPartBytesMax; });
+}
+
+inline std::string Encode(const Report& report) {
+  ByteWriter out;
+  out.U32(static_cast<uint32_t>(report.kind));
+  out.U64(report.sizes.size());
+  for (uint64_t size : report.sizes) out.U64(size);
+  for (const auto* parts : {&report.differences.wanted, &report.differences.ignored}) {
+    out.U64(parts->size());
+    for (uint32_t part : *parts) out.U32(part);
+  }
+  return out.Take();
+}
+
+}  // namespace weightmesh::transfer
