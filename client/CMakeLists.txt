@@ -3,27 +3,33 @@
 
 # The same objects for tests, which reach inside.
 add_library(weightmesh_client_objects OBJECT
-  src/attach.cc
-  src/attach_plan.cc
-  src/attachment.cc
-  src/attachment_consensus.cc
-  src/attachment_entry.cc
-  src/attachment_exact.cc
-  src/attachment_warnings.cc
+  src/api/course_calls.cc
+  src/api/course_functions.cc
+  src/api/handle_table.cc
+  src/api/outer_calls.cc
+  src/api/transfer_functions.cc
+  src/api/weightmesh.cc
   src/base/host_mapping.cc
   src/base/status.cc
   src/base/version.cc
+  src/consensus/consensus.cc
   src/course/cadence.cc
   src/course/course.cc
+  src/course/course_driver.cc
   src/course/course_planning.cc
   src/course/course_settings.cc
   src/course/loss_curve.cc
   src/course/pace.cc
-  src/course_driver.cc
-  src/course_functions.cc
-  src/flat_weights.cc
-  src/fragment_stream.cc
-  src/handle_table.cc
+  src/entry/catch_up.cc
+  src/entry/first_copy.cc
+  src/entry/join_fetcher.cc
+  src/entry/participation.cc
+  src/entry/retry_policy.cc
+  src/guards/healer.cc
+  src/guards/rounding_watch.cc
+  src/guards/same_data_watch.cc
+  src/guards/shared_noise.cc
+  src/guards/turn_sampler.cc
   src/link/arena_mapping.cc
   src/link/attach_channel.cc
   src/link/daemon_link.cc
@@ -32,24 +38,21 @@ add_library(weightmesh_client_objects OBJECT
   src/link/progress_caller.cc
   src/link/socket_trouble.cc
   src/link/transfer_report.cc
-  src/make_processor.cc
-  src/outer_calls.cc
-  src/retry_policy.cc
-  src/round_driver.cc
-  src/round_first_copy.cc
-  src/round_guarding.cc
-  src/round_healing.cc
-  src/round_join.cc
-  src/round_streaming.cc
-  src/round_tree.cc
-  src/rounding_watch.cc
-  src/side_run.cc
-  src/state_transfer.cc
-  src/turn_sampler.cc
-  src/weightmesh.cc
+  src/model/attach_plan.cc
+  src/model/flat_weights.cc
+  src/model/fragment_stream.cc
+  src/model/local_model.cc
+  src/model/make_processor.cc
+  src/replica/attachment.cc
+  src/replica/watches.cc
+  src/round/attach.cc
+  src/round/round_driver.cc
+  src/round/round_guard.cc
+  src/round/session.cc
+  src/transfer/donor.cc
+  src/transfer/transfer.cc
   src/weights/change_watch.cc
   src/weights/fragment_plan.cc
-  src/weights_sender.cc
   src/weights/host_processor.cc
   src/weights/host_streamer.cc
   src/weights/kernel_choice.cc
@@ -58,10 +61,8 @@ add_library(weightmesh_client_objects OBJECT
   src/weights/outer_rule.cc
   src/weights/overshoot_watch.cc
   src/weights/piece_map.cc
-  src/weights/same_data_watch.cc
   src/weights/segment_healing.cc
   src/weights/segment_passes.cc
-  src/weights/shared_noise.cc
   src/weights/stream_kernels.cc
   src/weights/stream_ledger.cc
   src/weights/tensor_memory.cc
@@ -112,7 +113,7 @@ add_library(weightmesh SHARED $<TARGET_OBJECTS:weightmesh_client_objects>)
 target_include_directories(weightmesh INTERFACE
   $<BUILD_INTERFACE:${CMAKE_CURRENT_SOURCE_DIR}/include> $<INSTALL_INTERFACE:include>)
 target_link_options(weightmesh PRIVATE
-  -Wl,--version-script=${CMAKE_CURRENT_SOURCE_DIR}/src/libweightmesh.map
+  -Wl,--version-script=${CMAKE_CURRENT_SOURCE_DIR}/src/api/libweightmesh.map
   # Fork handlers and threads outlive no dlclose.
   -Wl,-z,nodelete)
 if(WEIGHTMESH_HAS_CUDA)
@@ -123,7 +124,7 @@ if(NOT WEIGHTMESH_SANITIZER)
 endif()
 set_target_properties(weightmesh PROPERTIES
   SOVERSION ${PROJECT_VERSION_MAJOR} VERSION ${PROJECT_VERSION} LINKER_LANGUAGE CXX
-  LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/src/libweightmesh.map)
+  LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/src/api/libweightmesh.map)
 
 # `cmake --install build/release --prefix <folder>`: the library, its headers, and what find_package(weightmesh)
 # and pkg-config need. The folder may be moved later.

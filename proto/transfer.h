@@ -4,6 +4,7 @@
 //   trainer -> daemon   kTransferRequest
 //   daemon  -> trainer  kArena             the window: its size, and one descriptor
 //   daemon  -> trainer  kTransferTask *
+//   daemon  -> trainer  kAttachProgress *  heartbeats
 //   trainer -> daemon   kTransferReport *  one for each task, in order; the comparison; heartbeats
 //   daemon  -> trainer  kAttachReply       the transfer has ended for this trainer
 //
@@ -42,8 +43,8 @@ static_assert(kPartsMax * sizeof(ManifestEntry) <= kChunkBytes);
 
 // Fields as in weightmesh_transfer.
 struct Request {
-  std::string run_id;
-  std::string replica_name;
+  std::string run_id = {};
+  std::string replica_name = {};
   uint64_t meeting = 0;
   uint32_t replicas = 2;
   uint32_t parts = 1;

@@ -208,12 +208,12 @@ void CourseWorld::Return(uint64_t rounds_before) {
 
 void CourseWorld::Train(Replica* replica) {
   while (broken_.empty() && replica->plan.is_round_due == 0 && replica->plan.step < stop_) {
-    weightmesh_event loss = Happening(WEIGHTMESH_EVENT_LOSS);
-    loss.loss = 2 + 3 * std::exp(-static_cast<double>(replica->plan.step) / 60) +
+    weightmesh_event step = Happening(WEIGHTMESH_EVENT_STEP);
+    step.has_loss = 1;
+    step.loss = 2 + 3 * std::exp(-static_cast<double>(replica->plan.step) / 60) +
                 static_cast<double>(Below(100)) / 1000;
-    if (replica->plan.wants_loss != 0) Tell(replica, loss);
     replica->train_seconds += replica->step_seconds;
-    Tell(replica, Happening(WEIGHTMESH_EVENT_STEP));
+    Tell(replica, step);
     tally_->skipped_steps += replica->plan.skipped;
   }
   Require(replica->plan.step <= stop_, "no replica goes beyond the stop");
@@ -323,15 +323,23 @@ void CourseWorld::Consensus() {
 void CourseWorld::Tell(Replica* replica, weightmesh_event event) {
   event.has_stop = event.kind != WEIGHTMESH_EVENT_AFTER_ENTRY;
   event.stop = stop_;
-  Require(replica->course.Tell(event, &replica->plan).ok(), "the course takes the event");
-  if (replica->plan.wants_record == 0) return;
-  Require(event.has_asked == 0, "a course asks once");
-  const weightmesh_record record = replicas_.front().course.Record();
-  weightmesh_event answer = Happening(WEIGHTMESH_EVENT_RECORD);
-  answer.record = &record;
-  if (!replica->is_alone) Tell(replica, answer);
-  event.has_asked = 1;
-  if (broken_.empty()) Tell(replica, event);
+  driven_ = replica;
+  Require(CourseDriver(&replica->course, &replica->plan, this).Apply(event).ok(),
+          "the course takes the event");
+  Require(replica->plan.wants_record == 0, "a course asks once");
+}
+
+Status CourseWorld::OnStage(weightmesh_stage stage, weightmesh_event* event) {
+  if (stage == WEIGHTMESH_STAGE_RECORD && !driven_->is_alone) {
+    record_ = replicas_.front().course.Record();
+    event->record = &record_;
+  } else if (stage == WEIGHTMESH_STAGE_FOLLOW) {
+    Require(driven_->plan.wants_record == 0, "a course asks once");
+    const auto rate = static_cast<double>(std::min(driven_->plan.step, warm_up_steps_));
+    const double before = std::exchange(driven_->rate, rate);
+    event->is_warming_up = before >= 0 && rate > before;
+  }
+  return {};
 }
 
 void CourseWorld::TellOutcome(Replica* replica, weightmesh_event event) {
@@ -339,11 +347,6 @@ void CourseWorld::TellOutcome(Replica* replica, weightmesh_event event) {
   event.replicas = replicas_.size();
   event.last_round = round_;
   std::ranges::copy(replica->marks.values(), event.marks);
-  Tell(replica, event);
-  const auto rate = static_cast<double>(std::min(replica->plan.step, warm_up_steps_));
-  const double before = std::exchange(replica->rate, rate);
-  event.kind = WEIGHTMESH_EVENT_MEASURED;
-  event.is_warming_up = before >= 0 && rate > before;
   Tell(replica, event);
 }
 

@@ -1,4 +1,4 @@
-// CourseWorld: a run of replicas that follow real courses, with rounds in lockstep, simulated time
+// CourseWorld: a run of replicas that follow real drivers, with rounds in lockstep, simulated time
 // and one seed. It stands for the daemons and for the library's rounds.
 #pragma once
 
@@ -9,7 +9,7 @@
 #include <string>
 #include <vector>
 
-#include "client/src/course/course.h"
+#include "client/src/course/course_driver.h"
 
 namespace weightmesh::client {
 
@@ -25,7 +25,7 @@ struct CourseTally {
   uint64_t restarts = 0;  // of all daemons
 };
 
-class CourseWorld {
+class CourseWorld : private CourseDriver::Trainer {
  public:
   // It begins with 3 to 5 replicas, and `more_replicas` beyond those.
   CourseWorld(uint64_t seed, CourseTally* tally, size_t more_replicas = 0);
@@ -72,6 +72,7 @@ class CourseWorld {
   std::vector<Published> Hear(const std::vector<Published>& published);
   void Tell(Replica* replica, weightmesh_event event);
   void TellOutcome(Replica* replica, weightmesh_event event);
+  Status OnStage(weightmesh_stage stage, weightmesh_event* event) override;
   void CompareSettled();
   void Require(bool holds, const char* promise);
 
@@ -89,6 +90,8 @@ class CourseWorld {
   // Of the rounds since the last consensus, which counts as one.
   std::vector<Published> history_;
   uint64_t local_steps_ = 0;
+  Replica* driven_ = nullptr;      // by Tell
+  weightmesh_record record_ = {};  // that it has asked for
   std::string broken_;
 };
 

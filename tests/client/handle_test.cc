@@ -14,7 +14,7 @@
 #include <vector>
 
 #include "client/include/weightmesh/weightmesh.h"
-#include "client/src/handle_table.h"
+#include "client/src/api/handle_table.h"
 #include "tests/client/fake_daemon.h"
 #include "tests/client/test_model.h"
 #include "tests/testing/environment.h"

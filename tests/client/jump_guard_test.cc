@@ -1,5 +1,5 @@
 // JumpGuard keeps a jump out, and no distance that has become usual.
-#include "client/src/jump_guard.h"
+#include "client/src/guards/jump_guard.h"
 
 #include <gtest/gtest.h>
 

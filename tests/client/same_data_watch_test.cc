@@ -1,5 +1,5 @@
 // SameDataWatch on two simulated replicas.
-#include "client/src/weights/same_data_watch.h"
+#include "client/src/guards/same_data_watch.h"
 
 #include <gtest/gtest.h>
 

@@ -319,6 +319,8 @@ class Declarations(unittest.TestCase):
             return "progress", _library.PROGRESS
         if "(*prepare_join)" in line:
             return "prepare_join", _library.PREPARE_JOIN
+        if "(*open_state)" in line:
+            return "open_state", _library.OPEN_STATE
         if "(*touch)" in line:
             return "touch", _library.TOUCH
         kind, name, count = re.fullmatch(r"\s*(.*?) (\w+)(?:\[(\d+)\])?", line).groups()

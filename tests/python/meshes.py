@@ -45,7 +45,7 @@ def on_each_wait(act):
 def move_step(mesh, by):
     """As if the replica had taken so many more steps."""
     course = mesh._training.progress
-    course.tell(Kind.RESUME, course.record(), step=course.step + by)
+    course.drive(Kind.RESUME, record=course.record(), step=course.step + by)
 
 
 class Clock(threading.local):

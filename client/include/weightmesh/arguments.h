@@ -8,6 +8,8 @@
 
 /* NOLINTBEGIN(modernize-use-using): this is C. */
 
+struct weightmesh_transfer;
+
 /* Describes one tensor of the model. The same on all replicas of the run. */
 typedef struct weightmesh_tensor {
   const char* name;      /* not empty, unique in the model */
@@ -122,12 +124,12 @@ typedef struct weightmesh_options {
    * prepare_join need it. With allow_different_init = 1, founders keep their weights unless others
    * have a higher step; 2 is not allowed. [0] */
   uint32_t counts_steps;
-  /* The same on all replicas. 1: the run is a *transfer*. It only copies other data than a model,
-   * by WEIGHTMESH_COPY_FIRST, so it starts without a pause and is forgotten soon. [0] */
+  /* The same on all replicas. 1: the run is short, and beside a training run. It starts without a
+   * pause and is forgotten soon. To copy data, prefer transfer.h. [0] */
   uint32_t is_transfer;
   uint64_t start_step; /* of the initial weights; may differ between replicas [0] */
-  /* The same on all replicas of a transfer: weightmesh_totals.id of a replica in another run. Until
-   * the transfer starts, that replica finds `seed` in weightmesh_totals.invitation. [0: nobody] */
+  /* The same on all replicas of such a run: weightmesh_totals.id of a replica in another run. Until
+   * this run starts, that replica finds `seed` in weightmesh_totals.invitation. [0: nobody] */
   uint64_t guest;
   /* The same on all replicas: what else the trainers must agree on, as text of at most 255 bytes. A
    * refusal shows both texts. [""] */
@@ -156,6 +158,9 @@ typedef struct weightmesh_options {
    * checkpoint of the run itself goes before one of another run. [0] */
   uint64_t outside_steps;
   uint64_t shared_replicas; /* see `lineage` */
+  /* With these two a join also copies the trainer's state: see transfer.h. [it does not] */
+  uint64_t state_parts;
+  int (*open_state)(int sends, struct weightmesh_transfer* transfer, void* progress_context);
 } weightmesh_options;
 
 typedef enum weightmesh_choice {

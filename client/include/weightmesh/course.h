@@ -190,6 +190,8 @@ typedef struct weightmesh_event {
   double transfer_seconds; /* as in weightmesh_round */
   double train_seconds;    /* from the end of the last call to the beginning of this round */
   double pass_seconds;     /* what a recent round has cost the trainer, without its waits */
+
+  uint64_t has_loss; /* see weightmesh_course_drive */
 } weightmesh_event;
 
 /* Begins a course at options->start_step, and completes `options` for the entry, as
@@ -203,6 +205,45 @@ WEIGHTMESH_API weightmesh_status weightmesh_course_init(weightmesh_course* cours
 WEIGHTMESH_API weightmesh_status weightmesh_course_tell(weightmesh_course* course,
                                                         const weightmesh_event* event,
                                                         weightmesh_plan* plan);
+
+/* The stages of weightmesh_course_drive. A round has the first four. The events AFTER_ENTRY and
+ * AFTER_CONSENSUS have FOLLOW and FINISH. The last two may come with any event. */
+typedef enum weightmesh_stage {
+  /* Make drive.weights ready, and set event.train_seconds. */
+  WEIGHTMESH_STAGE_PREPARE = 1,
+  /* The round is over, if drive.handle is set. Fill the event as AFTER_ROUND needs it. This is
+   * where the processes of a replica agree on one result. */
+  WEIGHTMESH_STAGE_EXCHANGE = 2,
+  /* Let the schedules follow plan.step, and fill the event as MEASURED needs it. */
+  WEIGHTMESH_STAGE_FOLLOW = 3,
+  WEIGHTMESH_STAGE_FINISH = 4, /* the plan is complete */
+  WEIGHTMESH_STAGE_RECORD = 5, /* set event.record to that of another replica, if there is one */
+  WEIGHTMESH_STAGE_NOTICE = 6  /* show plan.notice */
+} weightmesh_stage;
+
+typedef struct weightmesh_drive {
+  size_t struct_size;
+  /* The call begins with `event`. At each stage it fills both, and reads `event` afterwards. */
+  weightmesh_event* event;
+  weightmesh_plan* plan;
+  /* For the rounds. NULL: another process of the replica exchanges. */
+  weightmesh_handle* handle;
+  const weightmesh_weights* weights;
+  /* The results of the last round. `totals` is also filled at the end of the call. */
+  uint64_t status;
+  weightmesh_round* round;
+  weightmesh_totals* totals;
+  /* It may use and replace the handle. If it returns another value than 0, the call ends with
+   * WEIGHTMESH_INTERRUPTED. */
+  int (*on_stage)(int stage, void* context);
+  void* context;
+} weightmesh_drive;
+
+/* Tells an event and all that must follow it. After STEP and AFTER_ENTRY it exchanges the rounds
+ * that are due, so a step is one call. Events other than the three AFTER_ also act as MARKS, and
+ * with has_loss as LOSS. weightmesh_course_step is built on the same code. */
+WEIGHTMESH_API weightmesh_status weightmesh_course_drive(weightmesh_course* course,
+                                                         weightmesh_drive* drive);
 
 /* Fills `record`, for the blob and for checkpoints. */
 WEIGHTMESH_API weightmesh_status weightmesh_course_record(const weightmesh_course* course,

@@ -2,15 +2,21 @@
  *
  * The state consists of numbered parts, and each part is a row of bytes of any length. One replica
  * wins, and the others get its parts where their own differ. Equal parts are not sent. The bytes go
- * through the daemons as weights do, one window at a time, so a transfer needs little memory.
+ * through the daemons as weights do. A transfer needs 40 MB of memory, whatever its size, and goes
+ * on where it was after a link has been down for up to 20 s.
  *
  * Among all replicas, after a start or a consensus: each calls weightmesh_transfer_state with the
  * same `meeting`, such as weightmesh_joined.start_id.
  *
- * To a replica that joins: each trainer puts its weightmesh_totals.id into its blob. In
- * options.prepare_join the joiner calls weightmesh_transfer_state with that id as `guest`, rank 0,
- * and a random `meeting`. The other trainer then finds that number in weightmesh_totals.invitation.
- * It makes the same call with rank 1, best on a thread of its own and from a copy of its state.
+ * To a replica that joins: all trainers set options.state_parts and options.open_state. The library
+ * calls that before each transfer: on the joiner after prepare_join, and with `sends` = 1 on one
+ * other replica, in a publish or in weightmesh_serve. It fills `transfer` from `sizes` on and
+ * returns 0, or returns 1 to do without. It must not use the handle. A sender's callbacks run on
+ * another thread while it trains on, so they must read a copy. The joiner uses the state of the
+ * last transfer when the run's weights have replaced its own.
+ *
+ * To one chosen replica: call weightmesh_transfer_state with its weightmesh_totals.id as `guest`.
+ * It finds `meeting` in weightmesh_totals.invitation, and makes the same call.
  */
 #ifndef WEIGHTMESH_TRANSFER_H_
 #define WEIGHTMESH_TRANSFER_H_
@@ -34,7 +40,7 @@ typedef struct weightmesh_transfer {
   uint64_t replicas;     /* how many take part, 2 to 4096 */
   uint64_t guest;        /* as in weightmesh_options [nobody is invited] */
   uint64_t parts;        /* 1 to WEIGHTMESH_PARTS_MAX */
-  uint64_t window_bytes; /* a multiple of 4, at most 1 GiB [32 MiB] */
+  uint64_t window_bytes; /* limits one read or write; a multiple of 4, at most 1 GiB [4 MiB] */
 
   /* The highest rank wins, and among equals the lowest replica_name. At most 2^61. */
   uint64_t rank;
@@ -48,6 +54,8 @@ typedef struct weightmesh_transfer {
   int (*wants)(uint64_t part, uint64_t size, void* context);
   int (*write)(uint64_t part, uint64_t offset, const void* from, size_t bytes, void* context);
   void* context;
+  /* The last callback, with the result. May be NULL. */
+  void (*end)(weightmesh_status status, const char* message, void* context);
 } weightmesh_transfer;
 
 /* NOLINTEND(modernize-use-using) */

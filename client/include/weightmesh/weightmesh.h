@@ -275,7 +275,7 @@ WEIGHTMESH_API weightmesh_status weightmesh_set_streaming(weightmesh_handle* han
 WEIGHTMESH_API weightmesh_status weightmesh_reset_outer(weightmesh_handle* handle,
                                                         const weightmesh_weights* weights);
 
-/* Begins to send a part of `weights` to a replica that joins, if one waits for it. Every publish
+/* Begins to send a part of `weights`, or state, to a replica that waits to join. Every publish
  * does that, too. A trainer that publishes rarely may call this between its rounds, when
  * weightmesh_totals.is_awaited is 1. It does not wait. */
 WEIGHTMESH_API weightmesh_status weightmesh_serve(weightmesh_handle* handle,

@@ -270,7 +270,7 @@ class Mesh:
         self.replica_name = options.replica_name.decode()
         self._succeed(options.socket_path or os.environ.get("WEIGHTMESH_SOCKET", "").encode())
         self._handover = handover = Handover(self._replica.options, self._weights, self._state)
-        self._waiting.prepare_join = handover.prepare_join
+        self._waiting.prepare_join, self._waiting.open_state = handover.prepare_join, handover.open_state
         parts = self._replica, self._weights, self._state, handover, course, outer, Symptoms(options)
         self._training = Training(*parts, Standing(self.run_id, self._steps - options.outside_steps, self._made_at))
         self._training.enter(self._steps, self._record, self._knows_step)

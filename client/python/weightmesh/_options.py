@@ -4,6 +4,7 @@ from __future__ import annotations
 import ctypes
 
 from ._native import library as _library
+from ._state.packing import PARTS
 from . import _names
 
 # Options that have names here and numbers in weightmesh.h.
@@ -33,6 +34,7 @@ def make_options(given: dict, memory: int, waiting) -> _library.Options:
     """ValueError names the option and what it may be."""
     options = _library.Options(memory=memory, segments=_library.SEGMENTS_AUTO, counts_steps=1)
     options.progress, options.prepare_join = waiting.callback, waiting.join_callback
+    options.open_state, options.state_parts = waiting.state_callback, PARTS
     for name, value in given.items():
         if name in _NUMBERS:
             if value not in _NUMBERS[name]:

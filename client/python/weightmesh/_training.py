@@ -1,11 +1,12 @@
 """What happens at the entry, in a step and in a consensus. The library's course says when."""
 from __future__ import annotations
 
+import functools
 import logging
 from time import monotonic
 
 from ._native import library as _library
-from ._native.course import ALREADY_EQUAL, MISSED, Course, Kind, Told
+from ._native.course import ALREADY_EQUAL, MISSED, Course, Kind, Saved
 from ._outer_optimizer import OuterOptimizer
 from ._state.handover import read_blob
 from ._state.packing import fingerprint
@@ -54,7 +55,6 @@ class Training:
         self._share_at = 0.0
         options = replica.options
         self._by_touch = bool(options.touch)
-        self._serves = options.fragments or options.wire not in (0, _library.FP32)
         self._is_replaced = False  # the weights, and no outer buffer knows that yet
         self._pass_seconds = 0.0  # of the last round
         if course.has_local_steps or options.wire in (_library.MOD8, _library.MOD4):
@@ -62,10 +62,10 @@ class Training:
         weights.warn_of_host_copies()
         course.fetch_records = lambda: replica.on_all(lambda: read_blob(replica.fetch()))
 
-    def enter(self, step: int, record: Told | None, knows_step: bool) -> None:
+    def enter(self, step: int, record: Saved | None, knows_step: bool) -> None:
         """`record`: of the course, from the checkpoint of `step`. `knows_step`: the script has told
         the step or named a checkpoint, so 0 means a new model."""
-        self.progress.tell(Kind.RESUME, record, step=step)
+        self.progress.drive(Kind.RESUME, record=record, step=step)
         taken = 0 if knows_step else self._steps_taken()
         options, pretrained, entry = self._replica.options, None, self.progress
         copies_first = options.allow_different_init == _library.COPY_FIRST and options.replicas_min > 1
@@ -81,7 +81,7 @@ class Training:
                 is_replaced |= step in (0, result.step) and has_changed
             if options.outside_steps and result.step < step and any(self._replica.on_all(lambda: has_changed)):
                 self.has_dropped_checkpoint = True
-                self.progress.tell(Kind.RESUME, step=0)
+                self.progress.drive(Kind.RESUME, step=0)
             try:
                 record = self._replica.on_all(lambda: self._start(result, record, pretrained))[0]
                 break
@@ -96,14 +96,26 @@ class Training:
         if is_replaced:
             self._tell_replaced(step, result.step, taken, most_taken, is_new=knows_step and not step)
         if result.start_id:
-            self.progress.tell(Kind.RESUME, record, step=result.step)
-        self._follow(Kind.AFTER_ENTRY, result, in_step=False)
+            self.progress.drive(Kind.RESUME, record=record, step=result.step)
+        outcome, shared = self._outcome(result, asks_again=True)
+        self._drive(Kind.AFTER_ENTRY, self._entry_stages(result, shared, self.progress.step), **outcome)
+
+    def _entry_stages(self, result: Result, shared: Saved | None, step_before: int):
+        yield self._follow(result, shared, step_before, is_entry=True)
         if self.progress.has_local_steps:
             with self._weights.lent():
                 self._go_on_from(result)
-        self._share(in_step=False)
-        while self.progress.plan.is_round_due:  # a replica that has joined hears the step that way
-            self._exchange(in_step=False, stop=None)
+        yield self._share(in_step=False)
+        yield from self._round_stages([], in_step=False)  # a replica that has joined learns the step that way
+
+    def _drive(self, kind: Kind, stages=None, stop: int | None = None, **fields):
+        self._replica.lend_handle(self.progress.call)
+        try:
+            with self._replica.waiting:
+                return self.progress.drive(kind, stages, stop, **fields)
+        finally:
+            if stages is not None:
+                stages.close()
 
     def _steps_taken(self) -> int:
         optimizers = self._weights.optimizers
@@ -124,7 +136,7 @@ class Training:
             text += ". Give Mesh start_step, so that the most trained weights win: a checkpoint's step, or else 0"
         _log.log(logging.INFO if is_new else logging.WARNING, "%s", text)
 
-    def _start(self, result: Result, record: Told | None, pretrained: Pretrained | None) -> Told | None:
+    def _start(self, result: Result, record: Saved | None, pretrained: Pretrained | None) -> Saved | None:
         """Returns the record that belongs to the founders' weights."""
         if not result.start_id:
             return record
@@ -141,53 +153,55 @@ class Training:
 
     def step(self, loss, stop: int | None) -> Result:
         """One step of the trainer. On a slow replica it may stand for several steps of the run."""
+        course, results = self.progress, []
+        self._drive(Kind.STEP, self._round_stages(results, in_step=True), stop, **self._read_loss(loss))
+        if not results:
+            self._follow_count()
+            self._replica.serve()
+        result = functools.reduce(_summed, results) if results else _NO_EXCHANGE
+        if results and result.in_mesh:
+            self._rates.judge(course)
+        if result.in_mesh and (monotonic() >= self._share_at or results and self._shares < _FIRST_SHARES):
+            self._share(in_step=True)
+        return result
+
+    def _follow_count(self) -> None:
+        """The course has counted a step."""
         course = self.progress
-        self._note_loss(loss)
-        self._state.skip(course.tell(Kind.STEP, stop=stop).skipped)
+        self._state.skip(course.plan.skipped)
         self.standing.step = course.step
         if self._rates.is_due(course.step) and self._weights.optimizers is not None:
             self._rates.tell(self._weights.optimizers.rate(), course)
-        if not course.plan.is_round_due:
-            if self._serves:
-                self._replica.serve()
-            if monotonic() >= self._share_at:
-                self._replica.look()
-                self._share(in_step=True)
-            return _NO_EXCHANGE
-        result = self._exchange(in_step=True, stop=stop)
-        while course.plan.is_round_due:
-            result = _summed(result, self._exchange(in_step=True, stop=stop))
-        if result.in_mesh:
-            self._rates.judge(course)
-            totals = self._replica.totals
-            if self._shares < _FIRST_SHARES or totals.invitation or monotonic() >= self._share_at:
-                self._share(in_step=True)
-        return result
 
-    def _exchange(self, in_step: bool, stop: int | None) -> Result:
-        course, outer, train_seconds = self.progress, self._outer, 0.0
-        if course.has_local_steps:
-            self._weights.wait()
-            train_seconds = course.lap()
-        with self._weights.lent(self._by_touch):
-            self._prepare_call()
+    def _round_stages(self, results: list, in_step: bool):
+        """The library resumes this four times for each round that is due."""
+        course, outer = self.progress, self._outer
+        if in_step:
+            self._follow_count()
+        while True:
+            train_seconds, step_before = 0.0, course.step
             if course.has_local_steps:
-                course.tell(Kind.BEFORE_ROUND, train_seconds=train_seconds)
-            result = self._replica.exchange(course)
-            self._follow(Kind.AFTER_ROUND, result, in_step, stop)
-            self._plan(result, train_seconds)
-            if outer and (result.rejoined or result.fell_behind or result.healed or not result.arrived):
-                outer.forget()  # there was no average of weights of one age
-            if outer and course.plan.has_outer_step and (result.rejoined or result.segments):
-                outer.step(self._weights.averaged(), self._weights.gaps(result.mixed), self._weights.labels())
-        self._pass_seconds = max(course.lap() - result.wait_seconds, 0)
-        if result.arrived:
-            self.out_of_reach = result.out_of_reach
-        return result
+                self._weights.wait()
+                train_seconds = course.event.train_seconds = course.lap()
+            with self._weights.lent(self._by_touch):
+                self._prepare_call()
+                yield self._replica.lend_handle(course.call)  # the library exchanges
+                result = self._replica.exchange(course, status=course.call.status)
+                outcome, shared = self._outcome(result, asks_again=False)
+                yield course.describe(**outcome)  # it finds the step
+                yield self._follow(result, shared, step_before, in_step, train_seconds)  # it plans
+                if outer and (result.rejoined or result.fell_behind or result.healed or not result.arrived):
+                    outer.forget()  # there was no average of weights of one age
+                if outer and course.plan.has_outer_step and (result.rejoined or result.segments):
+                    outer.step(self._weights.averaged(), self._weights.gaps(result.mixed), self._weights.labels())
+            self._pass_seconds = max(course.lap() - result.wait_seconds, 0)
+            if result.arrived:
+                self.out_of_reach = result.out_of_reach
+            yield results.append(result)
 
     def agree(self, epsilon, seconds, stop: int | None, saves: bool = False) -> bool:
         progress, outer = self.progress, self._outer
-        plan = progress.tell(Kind.BEFORE_CONSENSUS, stop=stop)
+        plan = self._drive(Kind.BEFORE_CONSENSUS, stop=stop)
         began = monotonic()
         if plan.advice == ALREADY_EQUAL:
             return True
@@ -198,11 +212,14 @@ class Training:
         self._share(in_step=False)
         with self._weights.lent():
             self._prepare_call()
+            if self._replica.options.fragments:
+                self._replica.set_streaming(progress.streaming())
             if outer and plan.steps_taken and outer.slow is not None:
                 # The outer step is linear, so it may come before the average.
                 outer.step(self._weights.averaged(), (), self._weights.labels())
             result = self._replica.agree(plan, epsilon, seconds)
-            self._follow(Kind.AFTER_CONSENSUS, result, in_step=False)
+            outcome, shared = self._outcome(result, asks_again=True)
+            self._drive(Kind.AFTER_CONSENSUS, self._consensus_stages(result, shared, progress.step), **outcome)
             self._go_on_from(result)
         if not result.in_mesh:
             if not saves:
@@ -222,6 +239,9 @@ class Training:
         self._share(in_step=False)
         return is_equal
 
+    def _consensus_stages(self, result: Result, shared: Saved | None, step_before: int):
+        yield self._follow(result, shared, step_before)
+
     def take_best(self, score: float | None) -> bool:
         is_done = self._agreement is not None and self._among_all(self._handover.take_best, score)
         self._is_replaced |= is_done
@@ -238,13 +258,14 @@ class Training:
 
     def report(self, name: str, value) -> None:
         self._replica.report(name, float(value.item() if hasattr(value, "item") else value))
-        if name == "loss":
-            self._note_loss(value)
+        if name == "loss" and (fields := self._read_loss(value)):
+            self._drive(Kind.MARKS, **fields)
 
-    def _note_loss(self, loss) -> None:
-        """To read a loss waits for the GPU, so it is read only while it matters."""
-        if loss is not None and self.progress.plan.wants_loss:
-            self.progress.tell(Kind.LOSS, loss=float(loss.item() if hasattr(loss, "item") else loss))
+    def _read_loss(self, loss) -> dict:
+        """Fields of an event. To read a loss waits for the GPU, so it is read only while it matters."""
+        if loss is None or not self.progress.plan.wants_loss:
+            return {}
+        return {"has_loss": 1, "loss": float(loss.item() if hasattr(loss, "item") else loss)}
 
     def _prepare_call(self) -> None:
         # An outer step would take the jump to a checkpoint for progress, and continue it.
@@ -253,8 +274,6 @@ class Training:
             self._replica.reset_outer()
             if self._outer:
                 self._outer.forget()
-        if self._replica.options.fragments:
-            self._replica.set_streaming(self.progress.streaming())
 
     def _among_all(self, transfer, *arguments) -> bool:
         """A transfer among the replicas of the last consensus."""
@@ -272,38 +291,33 @@ class Training:
             return False
         return True
 
-    def _follow(self, kind: Kind, result: Result, in_step: bool, stop: int | None = None) -> None:
+    def _outcome(self, result: Result, asks_again: bool) -> tuple:
+        """The event after a call, and the blob that goes with new weights. In a round the others may
+        have gone on since the join. Otherwise a newer blob is better."""
+        replica, shared, newest = self._replica, None, None
+        if result.rejoined:
+            shared = (read_blob(replica.fetch()) if asks_again else None) or read_blob(replica.blob)
+            newest = max(filter(None, replica.on_all(lambda: shared)), key=lambda one: one["step"], default=None)
+        fields = {name: getattr(result, name) for name in ("in_mesh", "rejoined", "rounds_before", "round", "step")}
+        fields.update(record=newest, has_founded=bool(result.start_id), heard_step=result.heard, marks=tuple(result.marks))
+        return fields, shared
+
+    def _follow(
+        self, result: Result, shared, step_before: int, in_step: bool = False, train_seconds: float = 0, is_entry: bool = False
+    ) -> None:
         """Takes the step and the state that go with the weights after a call."""
-        progress, replica = self.progress, self._replica
-        step_before, told, newest = progress.step, None, None
+        progress = self.progress
+        self._state.skip(progress.plan.skipped)
+        self._follow_standing(result, is_entry)
         if result.rejoined:
-            # In a round the others may have gone on since. Otherwise a newer blob is better.
-            told = None if kind == Kind.AFTER_ROUND else read_blob(replica.fetch())
-            told = told or read_blob(replica.blob)
-            newest = max(filter(None, replica.on_all(lambda: told)), key=lambda one: one["step"], default=None)
-        plan = progress.tell(
-            kind,
-            newest,
-            stop,
-            in_mesh=result.in_mesh,
-            rejoined=result.rejoined,
-            has_founded=bool(result.start_id),
-            rounds_before=result.rounds_before,
-            round=result.round,
-            step=result.step,
-            heard_step=result.heard,
-            marks=tuple(result.marks),
-        )
-        self._state.skip(plan.skipped)
-        self._follow_standing(result, is_entry=kind == Kind.AFTER_ENTRY)
-        if result.rejoined:
-            replica.on_all(lambda: self._handover.take(told, plan.step, in_step))
+            self._replica.on_all(lambda: self._handover.take(shared, progress.step, in_step))
             self._share_at = 0.0
         if result.healed and self._weights.optimizers is not None:
             self._weights.after_store.append(self._weights.optimizers.heal)
         if result.refused:
             self._weights.suspect_infinities()
         self._symptoms.look(result, self._replica.totals.replicas, step_before, progress.step)
+        self._measure(result, train_seconds)
 
     def _follow_standing(self, result: Result, is_entry: bool) -> None:
         standing, was_apart = self.standing, self.standing.is_apart
@@ -315,8 +329,8 @@ class Training:
         if is_entry or standing.is_apart != was_apart:
             announce(standing)
 
-    def _plan(self, result: Result, train_seconds: float = 0) -> None:
-        """All ranks tell what the first one has measured, so their courses stay equal."""
+    def _measure(self, result: Result, train_seconds: float) -> None:
+        """All ranks give what the first one has measured, so their courses stay equal."""
         if self.progress.has_local_steps:
             totals = self._replica.totals
             measured = {
@@ -328,11 +342,10 @@ class Training:
                 "train_seconds": train_seconds,
                 "pass_seconds": self._pass_seconds,
             }
-            self.progress.tell(Kind.MEASURED, **self._replica.on_all(lambda: measured)[0])
+            self.progress.describe(**self._replica.on_all(lambda: measured)[0])
 
     def _go_on_from(self, result: Result) -> None:
         """The replica has the weights of the run, by its entry or by a consensus, or it is alone."""
-        self._plan(result)
         outer = self._outer
         if outer and (not result.in_mesh or result.rejoined or result.healed):
             outer.forget()
@@ -343,11 +356,8 @@ class Training:
         self.progress.lap()
 
     def _share(self, in_step: bool) -> None:
-        """Renews the blob, and serves a replica that joins."""
-        totals = self._replica.totals
-        told = {"id": totals.id, **self.progress.record()}
-        self._replica.share(self._handover.blob(told, in_step))
-        self._handover.serve(totals.invitation, totals.id)
+        """Renews the blob."""
+        self._replica.share(self._handover.blob({"id": self._replica.totals.id, **self.progress.record()}, in_step))
         self._shares += 1
         self._share_at = monotonic() + _SHARE_SECONDS
 

@@ -46,10 +46,10 @@ Status Course::Tell(const weightmesh_event& event, weightmesh_plan* plan) {
       Resume(event.step, event.record);
       break;
     case WEIGHTMESH_EVENT_LOSS:
-      if (Look().wants_loss != 0) curve_.Add(event.loss);
+      AddLoss(event.loss);
       break;
     case WEIGHTMESH_EVENT_MARKS:
-      marks_.Raise(event.marks);
+      RaiseMarks(event.marks);
       break;
     case WEIGHTMESH_EVENT_RECORD:
       marks_.Raise(Marks::kConsensus, event.record->marks[Marks::kConsensus]);

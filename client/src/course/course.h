@@ -2,8 +2,17 @@
 // hold. Events go in, and a plan comes out; weightmesh/course.h describes both. It has no clock and
 // no I/O, and is trivially copyable.
 //
-// A step is heard, never computed: a replica that is behind takes the step of the others, and none
-// goes back. So where a replica cannot know the step of a round, it stays behind.
+// A replica that is behind takes the step that it receives from the others. So one that is ahead
+// would make all others skip. Where a replica cannot know the step of a round, it stays behind.
+//
+//   settled  last_.in_mesh && !has_joined_. All settled replicas publish a round at one step, and
+//            change their local steps, peers and outer step together. Founders begin here.
+//   joined   has_joined_. It has taken over weights, and its step may be too low. For two rounds it
+//            proposes nothing (IsNew). The first round that brings a step settles it.
+//   alone    !last_.in_mesh. It skips nothing, and a round is due after each step, to look for the
+//            run. It is joined if the run's weights then replace its own, and otherwise as before.
+//
+// Only a resume, a start and a join can lower step_. tests/client/course checks these invariants.
 #pragma once
 
 #include <array>
@@ -31,6 +40,12 @@ class Course {
   // Fills the whole of `plan`. INVALID if the event has an unknown kind or a value that is out of
   // range; nothing has changed then. `event.record` is null or a whole struct.
   Status Tell(const weightmesh_event& event, weightmesh_plan* plan);
+
+  // What the events MARKS and LOSS do.
+  void RaiseMarks(Marks::Values marks) { marks_.Raise(marks); }
+  void AddLoss(double loss) {
+    if (Look().wants_loss != 0) curve_.Add(loss);
+  }
 
   // The plan, without what only the last event has decided.
   weightmesh_plan Look() const;

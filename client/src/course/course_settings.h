@@ -22,6 +22,8 @@ struct CourseSettings {
   bool founders_are_equal = true;  // their weights, after the start of the run
 
   bool is_auto() const { return local_steps == WEIGHTMESH_LOCAL_STEPS_AUTO; }
+  // Whether a round is a weightmesh_exchange, and not a weightmesh_step.
+  bool waits_for_round() const { return is_lockstep && fragments == 0; }
 };
 
 // Checks `given` against `options`, and gives `options` what the course needs of them, but for

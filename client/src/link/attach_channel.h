@@ -45,6 +45,7 @@ class AttachChannel {
   void Close() { socket_.Close(); }
   // Any thread; see ForkSafeSocket::Cut. Every wait then ends with ALONE.
   void Cut(const ForkLock& lock) { socket_.Cut(lock); }
+  bool WasCut() const { return socket_.WasCut(); }
   int fd() const { return socket_.fd(); }
   bool in_child() const { return socket_.in_child(); }
   const std::string& socket_path() const { return socket_path_; }

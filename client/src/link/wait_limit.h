@@ -1,6 +1,7 @@
 // WaitLimit: when a wait of many rounds or passes ends. Used by the handle's thread.
 #pragma once
 
+#include <algorithm>
 #include <chrono>
 
 #include "client/src/link/progress_caller.h"
@@ -19,6 +20,11 @@ class WaitLimit {
 
   bool IsOver() const { return Clock::now() >= end_; }
   Clock::time_point end() const { return end_; }
+  // At least 1 ms, because 0 selects a default.
+  std::chrono::milliseconds Left() const {
+    using std::chrono::milliseconds;
+    return std::max(std::chrono::duration_cast<milliseconds>(end_ - Clock::now()), milliseconds(1));
+  }
   // When the wait ends even if data still arrives.
   Clock::time_point hard_end() const { return is_hard_ ? end_ : Clock::time_point::max(); }
 

@@ -136,7 +136,7 @@ void Mesh::TakeInSync(const SyncMessage& message, absl::string_view answered_at)
   Heard(message.self.node_id);
   if (!in_order) return;
   if (is_successor) ReplaceProcess(message.self);
-  host_->RunsReported(message.self, message.runs);
+  host_->Synced(message);
   for (const UnreadRun& unread : message.unread) {
     NoteUnread(message.self.node_id, unread.run_id, unread.reason);
   }

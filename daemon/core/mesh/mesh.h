@@ -50,8 +50,8 @@ class MeshHost {
   // Whether a trainer here takes part in a run.
   virtual bool Trains() const = 0;
 
-  // `from` says this of the runs that it knows. Never called with outdated news.
-  virtual void RunsReported(const NodeInfo& from, const std::vector<RunState>& runs) = 0;
+  // Another node reports its runs and transfers. Never called with outdated news.
+  virtual void Synced(const SyncMessage& message) = 0;
   // All daemons hold the node for dead, or it has left; or it is back.
   virtual void NodeGone(NodeId node) = 0;
   virtual void NodeReturned(NodeId node) = 0;

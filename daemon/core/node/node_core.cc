@@ -237,22 +237,12 @@ void NodeCore::Impl::On(const LinkReady& event) {
 // --- syncs ---
 
 void NodeCore::Impl::On(const SyncReceived& event) {
-  if (!job_.Admit(event.message)) return;
-  mesh_.On(event);
-  MergeTransfers(event.message);
+  if (job_.Admit(event.message)) mesh_.On(event);
 }
 
 void NodeCore::Impl::On(const SyncAnswered& event) {
-  if (!job_.Admit(event.message)) {
-    return mesh_.On(SyncFailed{event.address, "it belongs to another job", false, event.node});
-  }
-  mesh_.On(event);
-  MergeTransfers(event.message);
-}
-
-void NodeCore::Impl::MergeTransfers(const SyncMessage& message) {
-  transfers_.Merge(message);
-  joining_.TellInvitations();
+  if (job_.Admit(event.message)) return mesh_.On(event);
+  mesh_.On(SyncFailed{event.address, "it belongs to another job", false, event.node});
 }
 
 // A machine that has lost its state directory, or has a new launcher, comes back as another node.
@@ -311,8 +301,10 @@ void NodeCore::Impl::TellHosts() {
   mesh_.SyncSoon([this] { return runs_.Hosts(); });
 }
 
-void NodeCore::Impl::RunsReported(const NodeInfo& from, const std::vector<RunState>& runs) {
-  for (const RunState& state : runs) run_merging_.Merge(from, state);
+void NodeCore::Impl::Synced(const SyncMessage& message) {
+  for (const RunState& state : message.runs) run_merging_.Merge(message.self, state);
+  transfers_.Merge(message);
+  joining_.TellInvitations();
   replicas_.EndMeetings();
 }
 

@@ -82,7 +82,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   // MeshHost.
   bool HostsReplicas() const override { return replicas_.has_sources(); }
   bool Trains() const override { return replicas_.Train(); }
-  void RunsReported(const NodeInfo& from, const std::vector<RunState>& runs) override;
+  void Synced(const SyncMessage& message) override;
   void NodeGone(NodeId node) override { lost_nodes_.Died(node); }
   void NodeReturned(NodeId node) override { lost_nodes_.Returned(node); }
   void ProcessReplaced(const NodeInfo& node) override { lost_nodes_.ProcessReplaced(node); }
@@ -129,7 +129,6 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   }
 
   void ObserveRound(RunKey key, Round round, NodeId peer);
-  void MergeTransfers(const SyncMessage& message);
   void TickRuns();
 
   const NodeCoreOptions options_;

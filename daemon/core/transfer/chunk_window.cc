@@ -10,7 +10,7 @@ namespace {
 // A source answers BUSY after this time, and the reader asks again. So every pull ends soon, and
 // one that does not shows a link that hangs.
 constexpr absl::Duration kHoldTime = absl::Seconds(2);
-constexpr absl::Duration kHangTime = kHoldTime + absl::Seconds(5);
+constexpr absl::Duration kHangTime = absl::Seconds(7);
 constexpr size_t kHeldRequestsMax = size_t{4} * transfer::kWindowSlots;
 
 Round PositionOf(const transfer::Task& task) {

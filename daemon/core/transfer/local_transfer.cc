@@ -12,6 +12,7 @@ namespace {
 
 // A trainer reports each second, unless one of its callbacks takes longer.
 constexpr absl::Duration kTrainerSilenceMax = absl::Seconds(15);
+constexpr absl::Duration kHeartbeatInterval = absl::Seconds(10);
 
 }  // namespace
 
@@ -33,6 +34,10 @@ LocalTransfer::LocalTransfer(const TransferRequested& event, absl::string_view s
       window_(&own_, event.slots, context) {}
 
 bool LocalTransfer::Follow(absl::Span<const TransferMember* const> reported) {
+  if (context_->now() >= heartbeat_at_ + kHeartbeatInterval) {
+    heartbeat_at_ = context_->now();
+    context_->Emit(ReportProgress{own_.attach, ""});
+  }
   const TransferStage before = own_.stage;
   before == TransferStage::kWaiting ? Meet(reported) : Refresh(reported);
   return has_ended_ || Advance() || own_.stage != before;

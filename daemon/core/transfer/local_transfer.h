@@ -53,6 +53,7 @@ class LocalTransfer {
   NodeContext* const context_;
   const absl::Time began_at_ = context_->now();
   absl::Time trainer_at_ = began_at_;  // its last report, or when it last had nothing to do
+  absl::Time heartbeat_at_ = began_at_;
   TransferMember own_;
   std::vector<TransferMember> members_;  // from kMet on; the winner is first; they never move
   std::vector<uint64_t> sizes_;          // from kCompared on

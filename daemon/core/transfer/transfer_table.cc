@@ -51,10 +51,6 @@ std::vector<TransferMember> TransferTable::Report() const {
 
 void TransferTable::Merge(const SyncMessage& message) {
   const NodeInfo& from = message.self;
-  const Peer* peer = context_->mesh().Find(from.node_id);
-  if (peer == nullptr || peer->info.session != from.session || peer->sequence != message.sequence) {
-    return;  // the message is outdated, or Mesh has refused its sender
-  }
   if (message.transfers.has_value() && message.transfers->empty()) {
     reported_.erase(from.node_id);
   } else if (auto& members = reported_[from.node_id] = message.transfers; members.has_value()) {

@@ -41,7 +41,7 @@ class TransferTable {
 
   // The members of this node, for a sync.
   std::vector<TransferMember> Report() const;
-  // Call it after Mesh has seen the message.
+  // REQUIRES: it is the sender's newest.
   void Merge(const SyncMessage& message);
   void Forget(NodeId node) { reported_.erase(node); }
   // Lets each local member go on. With `has_news` the others hear of it in any case.

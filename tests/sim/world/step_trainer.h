@@ -8,7 +8,7 @@
 #include <string>
 #include <vector>
 
-#include "client/src/step_keeper.h"
+#include "client/src/model/step_keeper.h"
 #include "tests/sim/world/node.h"
 
 namespace weightmesh::sim {

@@ -116,7 +116,7 @@ void SimTrainer::OnRefused(attach::ReplyCode code, const std::string& message) {
   End(state_ == TrainerState::kDead ? state_ : TrainerState::kRefused);
 }
 
-// Does what client/src/attachment.cc does.
+// Does what client/src/replica/attachment.cc does.
 void SimTrainer::OnCutOff() {
   process_.PostToSelf(world_->options.doorbell, [this] {
     if (state_ == TrainerState::kTraining || state_ == TrainerState::kCopying) JoinAgain();

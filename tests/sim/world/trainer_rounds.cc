@@ -1,4 +1,4 @@
-// Publish, collect and mix, as in client/src/round_driver.cc.
+// Publish, collect and mix, as in client/src/round/round_driver.cc.
 #include <algorithm>
 #include <bit>
 #include <cmath>

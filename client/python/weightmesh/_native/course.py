@@ -8,7 +8,7 @@ import logging
 import math
 from ctypes import c_double, c_uint64, c_void_p
 from time import monotonic
-from typing import Any, Callable, Dict, Iterable
+from typing import Any, Callable, Dict, Iterable, Iterator
 
 from . import library as _library
 
@@ -17,9 +17,11 @@ _log = logging.getLogger("weightmesh")
 AUTO = "auto"
 STEP_MAX = 2**47
 ALREADY_EQUAL, MISSED = 2, 3  # weightmesh_advice
+_PREPARE, _RECORD, _NOTICE = 1, 5, 6  # weightmesh_stage
+_ON_STAGE = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int, ctypes.py_object)
 _MARKS = c_uint64 * _library.MARKS
 
-Told = Dict[str, Any]  # a weightmesh_record as blobs and checkpoints hold it
+Saved = Dict[str, Any]  # a weightmesh_record as blobs and checkpoints hold it
 
 
 class Mark(enum.IntEnum):
@@ -73,7 +75,18 @@ Event = _struct(
     ("marks", _MARKS),
     ("replicas last_round is_warming_up has_arrived", c_uint64),
     ("transfer_seconds train_seconds pass_seconds", c_double),
+    ("has_loss", c_uint64),
 )
+Drive = _struct(
+    "weightmesh_drive",
+    ("event plan handle weights", c_void_p),
+    ("status", c_uint64),
+    ("round totals", c_void_p),
+    ("on_stage", _ON_STAGE),
+    ("context", ctypes.py_object),
+)
+_NO_EVENT = Event()
+_on_stage = _ON_STAGE(lambda stage, function: function(stage))
 
 
 class Course:
@@ -101,34 +114,67 @@ class Course:
             outer_momentum=float(momentum or 0),
         )
         self.has_local_steps = steps is not None
-        self.fetch_records: Callable[[], Iterable[Told | None]] = list
+        self.fetch_records: Callable[[], Iterable[Saved | None]] = list
         self._course = (c_uint64 * 512)()
         self._lap_began = monotonic()
-        # Unlike the library's other functions this one keeps the GIL, which is slow to get back.
-        self._tell = ctypes.PYFUNCTYPE(ctypes.c_int, c_void_p, *map(ctypes.POINTER, (Event, Plan)))(
-            ("weightmesh_course_tell", _library.library())
-        )
+        self._raised = _MARKS()  # since the last event
+        # The library overwrites these three in each call. ctypes would keep the last context
+        # alive if None replaced it.
+        self.event, self.plan, self.call = Event(), Plan(), Drive(on_stage=_on_stage, context=0)
+        self.call.event, self.call.plan = ctypes.addressof(self.event), ctypes.addressof(self.plan)
         _check(_library.library().weightmesh_course_init(self._course, given, options))
         options.settings = options.settings  # a copy that `options` owns
-        self.plan = self.tell(Kind.MARKS)
+        self.drive(Kind.MARKS)
 
-    def tell(
-        self, kind: Kind, told: Told | None = None, stop: int | None = None, **more: Any
+    def drive(
+        self, kind: Kind, stages: Iterator[None] | None = None, stop: int | None = None, **more: Any
     ) -> Any:
-        """Returns the new `plan`. `more` has other fields of the event."""
-        event, plan = Event(kind=kind, has_stop=stop is not None, **more), Plan()
-        event.stop = math.ceil(min(max(stop or 0, 0), STEP_MAX))
-        if told is not None:
-            event.record = ctypes.pointer(_read_record(told))
-        _check(self._tell(self._course, event, plan))
-        if plan.wants_record:
-            for other in filter(None, self.fetch_records()):
-                self.tell(Kind.RECORD, other)
-            return self.tell(kind, told, stop, has_asked=1, **more)
-        if plan.notice:
-            _log.warning("%s", plan.notice.decode())
-        self.plan = plan
-        return plan
+        """weightmesh_course_drive. Returns the new `plan`. `more` is as for `describe`.
+
+        `stages` goes on to its next `yield` at PREPARE, EXCHANGE, FOLLOW and FINISH. Signals must
+        not raise meanwhile: see Waiting."""
+        errors: list[BaseException] = []
+
+        def on_stage(stage: int) -> bool:
+            try:
+                self._do_stage(stage, stages)
+            except BaseException as error:  # it cannot pass through the library
+                errors.append(error)
+            return bool(errors)
+
+        call, outer = self.call, self.call.context
+        ctypes.memmove(ctypes.byref(self.event), ctypes.byref(_NO_EVENT), ctypes.sizeof(Event))
+        self.describe(kind=kind, has_stop=stop is not None, **more)
+        self.event.stop = math.ceil(min(max(stop or 0, 0), STEP_MAX))
+        if kind < Kind.AFTER_ENTRY:
+            self.event.marks, self._raised = self._raised, _MARKS()
+        call.context = on_stage
+        status = _library.library().weightmesh_course_drive(self._course, call)
+        call.context = outer  # a signal's handler may save within a step
+        if errors:
+            raise errors.pop()
+        _check(status)
+        return self.plan
+
+    def describe(self, record: Saved | None = None, **fields: Any) -> None:
+        """Sets fields of the present event."""
+        if record is not None:
+            fields["record"] = ctypes.pointer(_read_record(record))
+        for name, value in fields.items():
+            setattr(self.event, name, value)
+
+    def _do_stage(self, stage: int, stages: Iterator[None] | None) -> None:
+        if stage == _NOTICE:
+            _log.warning("%s", self.plan.notice.decode())
+        elif stage == _RECORD:  # each shard has fetched one
+            if records := list(map(_read_record, filter(None, self.fetch_records()))):
+                marks = [max(each.marks[0] for each in records)]
+                warm_up = max(each.warm_up_steps for each in records)
+                self.describe({"step": 0, "marks": marks, "warm_up": warm_up})
+        elif stages is not None:
+            next(stages, None)
+        if stage == _PREPARE:
+            self.event.marks, self._raised = self._raised, _MARKS()
 
     @property
     def step(self) -> int:
@@ -136,7 +182,7 @@ class Course:
 
     @property
     def marks(self) -> list[int]:
-        return list(self.plan.marks)
+        return list(map(max, self.plan.marks[:], self._raised[:]))
 
     @property
     def consensus_step(self) -> int:
@@ -144,7 +190,7 @@ class Course:
         return max(int(self.plan.marks[0]) // 2 - 1, 0)
 
     def raise_mark(self, mark: Mark, value: int) -> None:
-        self.tell(Kind.MARKS, marks=(0,) * mark + (value,))
+        self._raised[mark] = max(self._raised[mark], value)
 
     def lap(self) -> float:
         """The seconds since the last call."""
@@ -156,7 +202,7 @@ class Course:
         _check(_library.library().weightmesh_course_streaming(self._course, streaming))
         return streaming
 
-    def record(self) -> Told:
+    def record(self) -> Saved:
         record = Record()
         _check(_library.library().weightmesh_course_record(self._course, record))
         means = record.loss_means[: record.loss_mean_count]
@@ -169,12 +215,12 @@ class Course:
         }
 
 
-def _read_record(told: Told) -> Any:
+def _read_record(saved: Saved) -> Any:
     """An earlier release tells less."""
-    record = Record(step=told["step"], marks=tuple(told.get("marks", ())))
-    record.local_steps, record.fragments = told.get("options", (0, 0))
-    record.warm_up_steps = told.get("warm_up", 0)
-    first, means, record.loss_stretch = told.get("curve", (None, (), 0))
+    record = Record(step=saved["step"], marks=tuple(saved.get("marks", ())))
+    record.local_steps, record.fragments = saved.get("options", (0, 0))
+    record.warm_up_steps = saved.get("warm_up", 0)
+    first, means, record.loss_stretch = saved.get("curve", (None, (), 0))
     record.first_loss, record.loss_means = first or 0, tuple(means)
     record.loss_mean_count = len(means)
     return record

@@ -13,6 +13,7 @@ from .._version import VERSION
 PROGRESS = ctypes.CFUNCTYPE(c_int, c_char_p, c_void_p)
 PREPARE_JOIN = ctypes.CFUNCTYPE(c_int, c_void_p, c_size_t, c_void_p)
 TOUCH = ctypes.CFUNCTYPE(None, c_uint64, c_uint64, c_int, c_void_p)
+OPEN_STATE = ctypes.CFUNCTYPE(c_int, c_int, c_void_p, c_void_p)
 
 OK = 0
 ALONE = 1
@@ -107,7 +108,8 @@ class Options(Sized):
         ("prepare_join", PREPARE_JOIN),
         ("fragments", c_uint64),
         ("touch", TOUCH),
-        ("outside_steps shared_replicas", c_uint64),
+        ("outside_steps shared_replicas state_parts", c_uint64),
+        ("open_state", OPEN_STATE),
     )
 
 
@@ -183,6 +185,7 @@ _FUNCTIONS = {
     "weightmesh_consensus": [_HANDLE, _WEIGHTS, c_double, c_uint64, POINTER(Agreement)],
     "weightmesh_set_streaming": [_HANDLE, POINTER(Streaming)],
     "weightmesh_course_init": [c_void_p, _OTHER, POINTER(Options)],
+    "weightmesh_course_drive": [c_void_p, _OTHER],
     "weightmesh_course_record": [c_void_p, _OTHER],
     "weightmesh_course_streaming": [c_void_p, POINTER(Streaming)],
     "weightmesh_outer_new": [],

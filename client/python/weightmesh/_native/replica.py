@@ -66,7 +66,7 @@ def _on_first(call):
             return result, self.status, self.blob if result.rejoined else b"", bytes(self.totals)
 
         result, self.status, self.blob, totals = self._holders.on_first(lead)
-        self.totals = _library.Totals.from_buffer_copy(totals)
+        ctypes.memmove(ctypes.byref(self.totals), totals, len(totals))
         self._replicas_of_group = self.totals.replicas
         return result
 
@@ -155,23 +155,33 @@ class Replica:
         self.blob, self._round = _blob(joined), 0
         if not joined.round and not joined.start_id:  # the replica keeps its weights, and so its marks
             self._give(progress)
+        self.look()
         entry = {"start_id": joined.start_id, "rounds_before": joined.rounds_before}
         return self._result(status == _library.OK, rejoined=bool(joined.round), **entry)
 
-    def exchange(self, progress, is_idle: bool = False) -> Result:
-        """`is_idle`: no training follows, so in lockstep no fragment stays in flight."""
+    def lend_handle(self, drive) -> None:
+        """Lets a weightmesh_drive make the next round."""
+        drive.handle, drive.weights = self._handle, ctypes.addressof(self._weights.loaded)
+        drive.round, drive.totals = ctypes.addressof(self._done), ctypes.addressof(self.totals)
+
+    def exchange(self, progress, is_idle: bool = False, status: int | None = None) -> Result:
+        """`is_idle`: no training follows, so in lockstep no fragment stays in flight. With `status`
+        the library's driver has made the round already."""
         was_alone = self.status != "training"
-        result = self._take_round(progress, is_idle)
+        result = self._take_round(progress, is_idle, status)
         stays_alone = was_alone and not result.in_mesh and not result.round
         self._weights.is_unchanged = (stays_alone or result.in_flight) and not (result.rejoined or result.healed)
         return result
 
     @_on_first
-    def _take_round(self, progress, is_idle: bool) -> Result:
+    def _take_round(self, progress, is_idle: bool, status: int | None) -> Result:
         done = self._done
-        call = library().weightmesh_exchange if is_idle and self._in_lockstep else self._exchange
-        with self.waiting:
-            status = call(self._handle, self._give(progress), done)
+        if status is None:
+            call = library().weightmesh_exchange if is_idle and self._in_lockstep else self._exchange
+            with self.waiting:
+                status = call(self._handle, self._give(progress), done)
+            self.look()
+        self.waiting.deliver()
         if done.warning:
             _log.warning("%s", done.warning.decode())
         self.waiting.note_round(done.wait_seconds)
@@ -212,6 +222,7 @@ class Replica:
             _log.warning("no consensus: %s", _library.message(self._handle))
         in_mesh, agreed = self._settle(status), status == _library.OK or bool(done.is_partial)
         self.blob, self._round = b"", done.last_round
+        self.look()
         healed = bool(done.rejoined and not done.joined)
         result = self._result(in_mesh, done.last_round, rejoined=bool(done.joined), fell_behind=not agreed, healed=healed)
         if not agreed:
@@ -228,9 +239,9 @@ class Replica:
             library().weightmesh_reset_outer(self._handle, self._weights.loaded)
 
     def serve(self) -> None:
-        """Between two rounds: sends weights to a replica that joins, if one waits."""
-        if self.look().is_awaited and self._handle is not None:
-            with self._weights.shown(by_touch=bool(self.options.fragments)), self.waiting:
+        """Between two rounds: begins to serve a replica that joins, if one waits."""
+        if self.totals.is_awaited and self._handle is not None:
+            with self._weights.shown(by_touch=bool(self.options.touch)), self.waiting:
                 library().weightmesh_serve(self._handle, self._weights.loaded)
 
     def share(self, blob: bytes) -> None:
@@ -269,7 +280,7 @@ class Replica:
         self._handle = None
 
     def _result(self, in_mesh: bool, round: int = 0, **more) -> Result:
-        totals = self.look()
+        totals = self.totals
         more.update(is_apart=bool(totals.is_apart), shared_step=totals.shared_step)
         return Result(in_mesh, totals.step, totals.marks[:], totals.heard_step if round else 0, round, **more)
 

@@ -7,10 +7,12 @@ from typing import Any, Callable, Iterator, Sequence
 
 from . import library as _library
 
-_NUMBER, _ADDRESS = ctypes.c_uint64, ctypes.c_void_p
-_COPY = ctypes.CFUNCTYPE(ctypes.c_int, _NUMBER, _NUMBER, _ADDRESS, ctypes.c_size_t, _ADDRESS)
-_WANTS = ctypes.CFUNCTYPE(ctypes.c_int, _NUMBER, _NUMBER, _ADDRESS)
-_MESSAGE_BYTES = 2048
+_NUMBER, _CONTEXT = ctypes.c_uint64, ctypes.py_object
+_COPY = ctypes.CFUNCTYPE(ctypes.c_int, _NUMBER, _NUMBER, ctypes.c_void_p, ctypes.c_size_t, _CONTEXT)
+_WANTS = ctypes.CFUNCTYPE(ctypes.c_int, _NUMBER, _NUMBER, _CONTEXT)
+_END = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, _CONTEXT)
+
+Pieces = Iterator[memoryview]  # the memory of a part; each is valid until the next is asked for
 
 
 class TransferError(RuntimeError):
@@ -25,8 +27,64 @@ class UnfitReplicas(RuntimeError):
     """Another try does not help, as with a trainer of an earlier release."""
 
 
+class Parts:
+    """One replica's side of a transfer. `source(part)` has its own bytes. `sink(part, size)` has
+    the room for the winner's, or is None if the replica does without them."""
+
+    def __init__(
+        self,
+        sizes: Sequence[int],
+        source: Callable[[int], Pieces],
+        sink: Callable[[int, int], Pieces | None],
+    ) -> None:
+        self.sizes = (_NUMBER * len(sizes))(*sizes)
+        self.error: Exception | None = None  # a TransferError, or what `source` or `sink` raised
+        self.on_end: Callable[[Exception | None], None] = lambda _error: None
+        self._source, self._sink = source, sink
+        self._sinks: dict[int, Pieces] = {}
+        self._open: dict[bool, tuple[Pieces, memoryview]] = {}  # by direction, with a piece's rest
+
+    def copy(self, reads: bool, part: int, offset: int, address: int, size: int) -> bool:
+        """Returns whether it has failed: an exception cannot pass through the library."""
+        window = memoryview((ctypes.c_ubyte * size).from_address(address)).cast("B")
+        try:
+            if offset == 0:
+                self._open[reads] = self._source(part) if reads else self._sinks[part], window[:0]
+            pieces, rest = self._open[reads]
+            while window:
+                rest = rest or next(pieces)
+                size = min(len(window), len(rest))
+                (window if reads else rest)[:size] = (rest if reads else window)[:size]
+                window, rest = window[size:], rest[size:]
+            self._open[reads] = pieces, rest
+        except Exception as error:
+            self.error = error
+        return self.error is not None
+
+    def wants(self, part: int, size: int) -> bool:
+        if (pieces := self._sink(part, size)) is not None:
+            self._sinks[part] = pieces
+        return pieces is not None
+
+    def end(self, status: int, message: bytes) -> None:
+        if status != _library.OK and self.error is None:
+            kinds = {_library.INVALID: InvalidTransfer, _library.REFUSED: UnfitReplicas}
+            self.error = kinds.get(status, TransferError)(message.decode(errors="replace"))
+        _under_way.discard(self)
+        self.on_end(self.error)
+
+
+_under_way: set[Parts] = set()  # the library has their addresses
+_CALLBACKS: dict[str, Any] = {
+    "read": _COPY(lambda *given: given[-1].copy(True, *given[:-1])),
+    "wants": _WANTS(lambda part, size, parts: parts.wants(part, size)),
+    "write": _COPY(lambda *given: given[-1].copy(False, *given[:-1])),
+    "end": _END(lambda status, message, parts: parts.end(status, message)),
+}
+
+
 class Transfer(_library.Sized):
-    """weightmesh_transfer. The caller sets who meets, and `run` sets the rest."""
+    """weightmesh_transfer. The caller sets who meets, and `describe` sets the rest."""
 
     _fields_ = _library.fields(
         ("meeting replicas guest parts window_bytes rank patience_ms", _NUMBER),
@@ -34,70 +92,19 @@ class Transfer(_library.Sized):
         ("read", _COPY),
         ("wants", _WANTS),
         ("write", _COPY),
-        ("context", _ADDRESS),
+        ("context", _CONTEXT),
+        ("end", _END),
     )
 
-    def run(
-        self,
-        options: _library.Options,
-        sizes: Sequence[int],
-        pieces_of: Callable[[int], Iterator[memoryview]],
-        wants: Callable[[int], bool],
-    ) -> dict[int, bytearray]:
-        """The winner's parts that differ here and are wanted. Raises what `pieces_of` raises."""
-        parts = _Parts(pieces_of, wants)
-        self.parts, self.sizes = len(sizes), (_NUMBER * len(sizes))(*sizes)
-        self.read, self.write = _COPY(parts.guard(parts.read)), _COPY(parts.guard(parts.write))
-        self.wants = _WANTS(parts.wants)
-        message = ctypes.create_string_buffer(_MESSAGE_BYTES)
-        status = _library.library().weightmesh_transfer_state(options, self, message, len(message))
-        if parts.error is not None:
-            raise parts.error
+    def describe(self, parts: Parts) -> None:
+        _under_way.add(parts)
+        self.parts, self.sizes, self.context = len(parts.sizes), parts.sizes, parts
+        for name, callback in _CALLBACKS.items():
+            setattr(self, name, callback)
+
+    def run(self, options: _library.Options, parts: Parts) -> None:
+        """Raises `parts.error`."""
+        self.describe(parts)
+        status = _library.library().weightmesh_transfer_state(options, self, None, 0)
         if status != _library.OK:
-            kinds = {_library.INVALID: InvalidTransfer, _library.REFUSED: UnfitReplicas}
-            raise kinds.get(status, TransferError)(message.value.decode(errors="replace"))
-        return parts.received
-
-
-class _Parts:
-    """The callbacks of one transfer."""
-
-    def __init__(
-        self, pieces_of: Callable[[int], Iterator[memoryview]], wants: Callable[[int], bool]
-    ) -> None:
-        self.received: dict[int, bytearray] = {}
-        self.error: Exception | None = None
-        self._pieces_of, self._wants = pieces_of, wants
-        self._pieces: Iterator[memoryview] = iter(())
-        self._rest = memoryview(b"")
-
-    def guard(self, copy: Callable[[int, int, memoryview], None]) -> Callable[..., int]:
-        """An exception cannot pass through the library."""
-
-        def callback(part: int, offset: int, address: int, size: int, _context: Any) -> int:
-            try:
-                copy(part, offset, memoryview((ctypes.c_ubyte * size).from_address(address)))
-            except Exception as error:
-                self.error = error
-            return self.error is not None
-
-        return callback
-
-    def read(self, part: int, offset: int, to: memoryview) -> None:
-        if offset == 0:
-            self._pieces, self._rest = self._pieces_of(part), memoryview(b"")
-        to = to.cast("B")
-        while to:
-            self._rest = self._rest or next(self._pieces)
-            size = min(len(to), len(self._rest))
-            to[:size] = self._rest[:size]
-            to, self._rest = to[size:], self._rest[size:]
-
-    def wants(self, part: int, _size: int, _context: Any) -> int:
-        if self._wants(part):
-            self.received[part] = bytearray()
-        return part in self.received
-
-    def write(self, part: int, offset: int, data: memoryview) -> None:
-        """A part grows with each window. To fill all of it first would keep the sender waiting."""
-        self.received[part][offset:] = data.cast("B")
+            raise parts.error or MemoryError("the library has no memory for a transfer")

@@ -16,15 +16,17 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 class Waiting:
     """`with waiting:` surrounds a call of the library; `callback` is its options.progress,
-    `join_callback` its options.prepare_join, and `touch_callback` its options.touch.
+    and the other callbacks are its options.prepare_join, open_state and touch.
 
     Python runs signal handlers only between its own instructions, and an exception cannot pass
     through the library. So signals are noted during the call, which ends its wait, and get to their
-    handlers after it. So does an exception of `prepare_join` or `touch`.
+    handlers after it. So does an exception of a callback. The blocks may be nested.
     """
 
     def __init__(self):
         self.prepare_join = lambda blob: True
+        self.open_state = lambda sends, address: False
+        self.state_callback = _library.OPEN_STATE(self._open_state)
         self.touch = lambda first, count, writes: None
         self.touch_callback = _library.TOUCH(self._touch)
         self.callback = _library.PROGRESS(self._progress)
@@ -32,11 +34,15 @@ class Waiting:
         self._error = None
         self._received = []
         self._handlers = {}
+        self._depth = 0
         self._began = 0.0
         self._line = WaitLine()
         self.note_round = self._line.note_round
 
     def __enter__(self):
+        self._depth += 1
+        if self._depth > 1:
+            return self
         self._received = []
         self._handlers = {}
         self._began = time.monotonic()
@@ -49,9 +55,15 @@ class Waiting:
         return self
 
     def __exit__(self, *unused):
+        self._depth -= 1
+        for number, handler in () if self._depth else self._handlers.items():
+            if signal.getsignal(number) == self._note:  # a handler may have set another one
+                signal.signal(number, handler)
+        self.deliver()
+
+    def deliver(self):
+        """The library does not wait any more: runs the handlers, and raises a callback's error."""
         self._line.end()
-        for number, handler in self._handlers.items():
-            signal.signal(number, handler)
         received, self._received = self._received, []
         error, self._error = self._error, None
         for number, frame in received:
@@ -67,14 +79,16 @@ class Waiting:
         return 1 if self._received or self._error else 0
 
     def _touch(self, first, count, writes, _context):
-        try:
-            self.touch(first, count, bool(writes))
-        except Exception as error:
-            self._error = error
+        self._guarded(self.touch, first, count, bool(writes))
 
     def _prepare_join(self, blob, size, _context):
+        return self._error is not None or not self._guarded(self.prepare_join, ctypes.string_at(blob, size))
+
+    def _open_state(self, sends, address, _context):
+        return not self._guarded(self.open_state, bool(sends), address)
+
+    def _guarded(self, callback, *arguments):
         try:
-            return 0 if self._error is None and self.prepare_join(ctypes.string_at(blob, size)) else 1
+            return callback(*arguments)
         except Exception as error:
             self._error = error
-            return 1

@@ -69,8 +69,8 @@ class ShardedReplica:
         self._settle(result.in_mesh)
         return result
 
-    def exchange(self, progress) -> Result:
-        result = self._exchange(progress) if self.status == "training" else _ALONE
+    def exchange(self, progress, status: int | None = None) -> Result:
+        result = self._exchange(progress, status) if self.status == "training" else _ALONE
         if result.in_mesh or self._rejoin_timeout_ms == _library.NEVER_REJOIN:
             return result
         began = time.monotonic()
@@ -100,8 +100,8 @@ class ShardedReplica:
         if self.status == "training":
             self._shard.report(name, value)
 
-    def _exchange(self, progress) -> Result:
-        results = self.on_all(lambda: self._shard.exchange(progress))
+    def _exchange(self, progress, status: int | None = None) -> Result:
+        results = self.on_all(lambda: self._shard.exchange(progress, status=status))
         in_mesh = all(one.in_mesh for one in results)
         if in_mesh and any(one.fell_behind for one in results) and len({one.heard for one in results}) > 1:
             _log.warning("this replica fell behind, and its shards are at different steps now")

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
-import secrets
 import struct
-import threading
 from typing import Any
 
 from .._model.weights import Weights
@@ -31,80 +29,82 @@ class Handover:
         self._options = options
         self._weights = weights
         self._state = state
-        self._fetched: dict[str, Any] = {}
-        self._for_blob, self._for_donor = Tries(Setback.NO_BLOB), Tries(Setback.NO_DONOR)
-        self._served_ticket = 0
+        self._fetched: Packed | None = None  # in a join
+        self._needs_transfer = False
+        self._fetch_error: Exception | None = None
+        self._for_blob = Tries(Setback.NO_BLOB)
         self._has_moving_frozen = False  # such as a teacher that averages its student
         self.best_score: float | None = None  # the winner's in the last `take_best`
 
     # --- a replica of the run ---
 
-    def blob(self, told: dict[str, Any], in_step: bool) -> bytes:
-        """`told` has at least "id" and "step"."""
+    def blob(self, record: dict[str, Any], in_step: bool) -> bytes:
+        """`record` has at least "id" and "step"."""
         if self._weights.holders.rank > 0:
             return b""
-        return json.dumps({**told, "state": self._state.dump(in_step)}).encode()
+        return json.dumps({**record, "state": self._state.dump(in_step)}).encode()
 
-    def serve(self, ticket: int, own_id: int) -> None:
-        """A joiner invites this replica. Takes a snapshot, and sends it while training goes on."""
-        if ticket in (0, self._served_ticket) or self._weights.holders.rank > 0:
-            return
-        self._served_ticket = ticket
-        values = {**self._weights.unmixed(), STATE: self._state.for_transfer(only_large=True)}
+    def open_state(self, sends: bool, address: int) -> bool:
+        """options.open_state, with the address of the library's Transfer."""
+        packed = self._snapshot() if sends else self._begin_fetch()
+        if packed is not None:
+            parts = packed.parts()
+            parts.on_end = self._end_send if sends else self._end_fetch
+            Transfer.from_address(address).describe(parts)
+        return packed is not None
+
+    def _snapshot(self) -> Packed | None:
+        values = {**self._weights.unmixed(), STATE: self._state.for_transfer()}
         # Frozen parameters may be most of the model, and usually stay as they are.
         constant = () if self._has_moving_frozen else self._weights.frozen_names
         try:
-            packed = Packed(values, may_change=values.keys() - constant)
+            return Packed(values, may_change=values.keys() - constant)
         except (MemoryError, RuntimeError) as error:  # PyTorch raises the second
             _log.warning("a replica that joins needs a copy of the state, which failed: %r", error)
-            return
-        options = _library.Options.from_buffer_copy(self._options)
-        options.progress = _library.PROGRESS()  # it is for the trainer's thread
-        meeting = Transfer(meeting=ticket, replicas=2, guest=own_id, rank=1)
-        threading.Thread(None, self._send, "weightmesh", (packed, meeting, options)).start()
+            return None
 
-    def _send(self, packed: Packed, meeting: Transfer, options: _library.Options) -> None:
-        """The thread holds `self`, which keeps the texts of `options` alive."""
-        try:
-            packed.transfer(meeting, options)
-        except TransferError as error:  # the joiner asks again
-            self._has_moving_frozen |= isinstance(error, InvalidTransfer)
+    def _end_send(self, error: Exception | None) -> None:
+        """On the library's thread."""
+        self._has_moving_frozen |= isinstance(error, InvalidTransfer)
+        if isinstance(error, TransferError):  # the joiner asks again
             _log.info("a replica that joins has not got the state: %s", error)
-        except UnfitReplicas as error:
+        elif error is not None:
             _log.warning("a replica cannot join: %s", error)
 
     # --- a replica that joins ---
 
     def prepare_join(self, blob: bytes) -> bool:
-        """Fetches what is not in the blob, for `take`. False: the join must begin again."""
-        self._fetched = {}
-        told = read_blob(blob)
-        if told is None:
+        """Finds out whether the blob is enough. False: the join must begin again."""
+        self._needs_transfer = False
+        record = read_blob(blob)
+        if record is None:
             needs_blob = self._weights.has_unmixed or not self._state.is_empty
             return not needs_blob or not self._for_blob.note_failure()
         self._for_blob = Tries(Setback.NO_BLOB)
-        if not self._weights.has_unmixed and not told["state"]["large"]:
-            return True
-        meeting = Transfer(meeting=secrets.randbits(63) | 1, replicas=2, guest=told["id"])
-        meeting.patience_ms = self._for_donor.next.patience_ms
-        packed = Packed({**self._weights.unmixed(), STATE: {}})
-        try:
-            self._fetched = packed.transfer(meeting, self._options, self._weights.device_mesh)
-        except TransferError as error:
-            if self._for_donor.failures:
-                _log.warning("waits for the run's state, which comes after a step: %s", error)
-            return not self._for_donor.note_failure()
-        self._for_donor = Tries(Setback.NO_DONOR)
+        self._needs_transfer = self._weights.has_unmixed or bool(record["state"]["large"])
         return True
 
-    def take(self, told: dict[str, Any] | None, step: int, in_step: bool) -> None:
+    def _begin_fetch(self) -> Packed | None:
+        error, self._fetch_error, self._fetched = self._fetch_error, None, None
+        if error is not None and not isinstance(error, (TransferError, UnfitReplicas)):
+            raise error  # such as a lack of memory, which another try does not mend
+        if self._needs_transfer:
+            self._fetched = Packed({**self._weights.unmixed(), STATE: {}})
+        return self._fetched
+
+    def _end_fetch(self, error: Exception | None) -> None:
+        if error is not None:
+            self._fetched, self._fetch_error = None, error
+
+    def take(self, record: dict[str, Any] | None, step: int, in_step: bool) -> None:
         """The weights of the run have replaced the model's, at `step`."""
-        fetched, self._fetched = self._weights.holders.on_first(lambda: self._fetched), {}
+        packed, self._fetched = self._fetched or Packed({}), None
+        fetched = self._weights.holders.on_first(lambda: packed.received(self._weights.device_mesh))
         large = fetched.pop(STATE, None) or {}
         self._weights.take(fetched)
-        if told is not None:
+        if record is not None:
             with self._weights.masters_follow():
-                self._state.load(told["state"], large, max(step - told["step"], 0), in_step)
+                self._state.load(record["state"], large, max(step - record["step"], 0), in_step)
         elif self._weights.has_unmixed or not self._state.is_empty:
             _log.warning(
                 "the other replicas sent no state: `state`, buffers and frozen parameters stay as "
@@ -174,16 +174,20 @@ class Handover:
     def _copy(
         self, meeting: int, replicas: int, rank: int, values: Any, takes_state: bool = True
     ) -> dict[str, Any]:
-        transfer = Transfer(meeting=meeting, replicas=replicas, rank=rank)
-        arguments = transfer, self._options, self._weights.device_mesh, takes_state
-        return self._weights.holders.on_first(lambda: Packed(values).transfer(*arguments))
+        def copy() -> dict[str, Any]:
+            transfer = Transfer(meeting=meeting, replicas=replicas, rank=rank)
+            packed = Packed(values)
+            transfer.run(self._options, packed.parts(takes_state))
+            return packed.received(self._weights.device_mesh)
+
+        return self._weights.holders.on_first(copy)
 
 
 def read_blob(blob: bytes) -> dict[str, Any] | None:
     """None if the bytes are not from this package."""
     try:
-        told: dict[str, Any] = json.loads(blob)
-        return told if {"id", "step", "state"} <= told.keys() else None
+        record: dict[str, Any] = json.loads(blob)
+        return record if {"id", "step", "state"} <= record.keys() else None
     except (ValueError, AttributeError):
         return None
 

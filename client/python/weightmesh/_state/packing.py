@@ -14,15 +14,14 @@ import struct
 import zlib
 from typing import Any, Container, Iterator, Mapping
 
-from .._native import library as _library
-from .._native.transfer import Transfer
+from .._native.transfer import Parts, Pieces
 from .encoding import decode, encode
 from .objects import Split
 from .values import address_of, is_tensor, local_part, torch_dtype
 
 # The name of the value that has a part to itself, so that a replica can do without it.
 STATE = ""
-_PARTS = 1024
+PARTS = 1024
 _LENGTH = struct.Struct("<Q")
 
 
@@ -31,32 +30,31 @@ class Packed:
 
     def __init__(self, values: Mapping[str, Any], may_change: Container[str] = ()) -> None:
         self._names = list(values)
-        self._parts: list[list[Any]] = [[] for _ in range(_PARTS)]  # texts and arrays
+        self._parts: list[list[Any]] = [[] for _ in range(PARTS)]  # texts and arrays
+        self._readers: dict[int, _Reader] = {}
         for name in sorted(values):
             self._parts[_part_of(name)] += _pack(name, values[name], name in may_change)
 
-    def transfer(
-        self,
-        meeting: Transfer,
-        options: _library.Options,
-        device_mesh: Any = None,
-        takes_state: bool = True,
-    ) -> dict[str, Any]:
-        """The winner's values in the parts that differ here; None for a name that it lacks.
-        Tensors are on the CPU. Raises TransferError."""
-        sizes = [sum(map(_size, part)) for part in self._parts]
-        parts = meeting.run(options, sizes, self._pieces, lambda part: takes_state or part > 0)
-        received = {name: None for name in self._names if _part_of(name) in parts}
-        while parts:
-            reader = _Reader(parts.popitem()[1])
-            while reader.rest:
-                (length,) = _LENGTH.unpack(reader.take(_LENGTH.size))
-                text = json.loads(bytes(reader.take(length)))
-                received.update([decode(text, {"attached": reader.take_array}, device_mesh)])
-        return received
+    def parts(self, takes_state: bool = True) -> Parts:
+        """For one transfer."""
 
-    def _pieces(self, part: int) -> Iterator[memoryview]:
-        """Each piece is valid until the next one is asked for."""
+        def sink(part: int, size: int) -> Pieces | None:
+            if part == 0 and not takes_state:
+                return None
+            self._readers[part] = _Reader(size)
+            return self._readers[part].pieces
+
+        return Parts([sum(map(_size, part)) for part in self._parts], self._pieces, sink)
+
+    def received(self, device_mesh: Any = None) -> dict[str, Any]:
+        """After that has succeeded: the winner's values in the parts that differ here; None for a
+        name that it lacks. Tensors are on the CPU."""
+        values = {name: None for name in self._names if _part_of(name) in self._readers}
+        while self._readers:
+            values.update(self._readers.popitem()[1].values(device_mesh))
+        return values
+
+    def _pieces(self, part: int) -> Pieces:
         for item in self._parts[part]:
             if isinstance(item, memoryview):
                 yield item
@@ -66,37 +64,62 @@ class Packed:
 
 
 class _Reader:
-    """Goes through the bytes of another replica, which it does not trust."""
+    """Makes the arrays of a part while it arrives, so its bytes are stored once. It does not trust
+    the other replica."""
 
-    def __init__(self, data: bytearray) -> None:
-        self.rest = memoryview(data)
+    def __init__(self, size: int) -> None:
+        self._texts: list[Any] = []
+        self._arrays: list[Any] = []
+        self.pieces = _read(size, self._texts, self._arrays)
 
-    def take(self, size: int) -> memoryview:
-        if not 0 <= size <= len(self.rest):
+    def values(self, device_mesh: Any) -> list[Any]:
+        list(self.pieces)  # it has stopped at the last byte
+        arrays = iter(self._arrays)
+        return [decode(x, {"attached": lambda _: next(arrays)}, device_mesh) for x in self._texts]
+
+
+def _read(left: int, texts: list[Any], arrays: list[Any]) -> Pieces:
+    def claim(size: int) -> int:
+        nonlocal left
+        if not 0 <= size <= left:
             raise ValueError("another replica's state is cut short: give all the same release")
-        taken, self.rest = self.rest[:size], self.rest[size:]
-        return taken
+        left -= size
+        return size
 
-    def take_array(self, description: list[Any]) -> Any:
-        for_torch, name, shape = description
-        array: Any
-        if for_torch:
-            import torch
+    while left:
+        yield memoryview(length := bytearray(claim(_LENGTH.size)))
+        yield memoryview(text := bytearray(claim(*_LENGTH.unpack(length))))
+        texts.append(json.loads(text))
+        for for_torch, name, shape in _attached(texts[-1]):
+            claim(math.prod(shape) * _size(_empty(for_torch, name, [])))
+            arrays.append(_empty(for_torch, name, shape))
+            yield _memory(arrays[-1])
 
-            one = torch.empty(0, dtype=torch_dtype(name), device="cpu")
-            is_numbers = not one.is_quantized
-            data = self.take(math.prod(shape) * one.element_size())
-            array = one.new_empty(shape)
-        else:
-            import numpy
 
-            dtype = numpy.dtype(name)
-            is_numbers, data = dtype.kind in "biufcSU", self.take(math.prod(shape) * dtype.itemsize)
-            array = numpy.empty(shape, dtype)
-        if not is_numbers:  # the bytes of objects would be addresses
-            raise ValueError(f"another replica has sent an array of type {name}")
-        _memory(array)[:] = data
-        return array
+def _attached(node: Any) -> Iterator[Any]:
+    """The descriptions of arrays, in their order. Only these begin with a bool after that word."""
+    if not isinstance(node, list):
+        return
+    if node[:1] == ["attached"] and isinstance(node[-1], list) and isinstance(node[-1][0], bool):
+        yield node[-1]
+    for item in node:
+        yield from _attached(item)
+
+
+def _empty(for_torch: bool, name: str, shape: list[int]) -> Any:
+    array: Any
+    if for_torch:
+        import torch
+
+        array = torch.empty(shape, dtype=torch_dtype(name), device="cpu")
+    else:
+        import numpy
+
+        array = numpy.empty(shape, name)
+    # The bytes of objects would be addresses.
+    if array.is_quantized if for_torch else array.dtype.kind not in "biufcSU":
+        raise ValueError(f"another replica has sent an array of type {name}")
+    return array
 
 
 def fingerprint(value: Any, samples: int) -> int:
@@ -137,7 +160,7 @@ def _pack(name: str, value: Any, may_change: bool) -> list[Any]:
 
 
 def _part_of(name: str) -> int:
-    return 0 if name == STATE else 1 + zlib.crc32(name.encode()) % (_PARTS - 1)
+    return 0 if name == STATE else 1 + zlib.crc32(name.encode()) % (PARTS - 1)
 
 
 def _size(item: Any) -> int:

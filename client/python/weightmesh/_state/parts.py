@@ -88,10 +88,10 @@ class State:
     def _read(self, name) -> dict:
         return self._with_notes(name, Split(self._parts[name].state_dict()))
 
-    def for_transfer(self, only_large: bool = False) -> dict:
+    def for_transfer(self) -> dict:
         """The state_dicts that can travel at present, and their notes."""
         dicts = {}
-        for name in self._large if only_large else self._parts:
+        for name in self._parts:
             values = self._read(name)
             dicts.update(values if self._encode(name, values, lambda _: 0) else {})
         return dicts

@@ -1,0 +1,69 @@
+// CourseCalls: the stages of a CourseDriver for a trainer in C or C++, on one Attachment.
+// Used by the handle's thread.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <optional>
+#include <string>
+
+#include "client/include/weightmesh/course.h"
+#include "client/src/course/course_driver.h"
+#include "client/src/replica/attachment.h"
+
+namespace weightmesh::client {
+
+// Reads the caller's structs, and begins `course`. Completes `options`, but for options->settings,
+// whose text it puts into `settings`.
+Status BeginCourse(const weightmesh_course_options* given, weightmesh_options* options,
+                   Course* course, std::string* settings);
+
+// Cuts the record off a blob of another replica, if it has one. What is left is the trainer's.
+std::optional<weightmesh_record> TakeRecord(const void** blob, size_t* bytes);
+
+// The methods are the functions of weightmesh/course.h that take a handle.
+class CourseCalls final : private CourseDriver::Trainer {
+ public:
+  // `attachment` must outlive this, and be new.
+  explicit CourseCalls(Attachment* attachment) : attachment_(attachment) {}
+
+  // Call the others only after OK or ALONE.
+  Status Enter(const weightmesh_course_options* given, const weightmesh_options* options,
+               const weightmesh_tensor* tensors, const weightmesh_weights* weights,
+               weightmesh_joined* joined);
+  Status Step(const weightmesh_weights* weights, uint64_t stop, weightmesh_round* result);
+  Status Consensus(const weightmesh_weights* weights, uint64_t stop, double epsilon,
+                   uint64_t timeout_ms, weightmesh_agreement* result);
+  const weightmesh_plan& plan() const { return plan_; }
+  weightmesh_record Record() const { return course_.Record(); }
+
+ private:
+  Status OnStage(weightmesh_stage stage, weightmesh_event* event) override;
+  // Drives `event`. `sum` gets the rounds.
+  Status Drive(const weightmesh_event& event, const weightmesh_weights* weights,
+               weightmesh_round* sum);
+  Status Exchange(weightmesh_event* event);
+  // Gives the attachment the step, the marks and the outer step of the next call.
+  Status Prepare();
+  // Completes `event` by record_, and by what the attachment knows after a call.
+  void Describe(const Status& status, weightmesh_event* event);
+  std::optional<weightmesh_record> FetchRecord();
+  void ShareRecord();
+  void Warn(const char* text);
+
+  Attachment* const attachment_;
+  Course course_;
+  weightmesh_plan plan_ = {};
+  // Of the call that runs.
+  const weightmesh_weights* weights_ = nullptr;
+  weightmesh_round* sum_ = nullptr;
+  Status round_status_;
+  std::optional<weightmesh_record> record_;   // that came with the weights of the others
+  std::optional<weightmesh_record> fetched_;  // at WEIGHTMESH_STAGE_RECORD
+  Clock::time_point training_began_;
+  Clock::time_point share_at_;
+  std::string pending_;  // warnings for the result of the next step
+  std::string warning_;  // of the last result
+};
+
+}  // namespace weightmesh::client

@@ -1,0 +1,185 @@
+// The functions of weightmesh/course.h that take no handle. No exception leaves them.
+#include <array>
+#include <cstring>
+#include <new>
+#include <string>
+#include <type_traits>
+#include <utility>
+
+#include "client/include/weightmesh/course.h"
+#include "client/src/api/course_calls.h"
+#include "client/src/api/refusal.h"
+#include "client/src/base/caller_struct.h"
+#include "client/src/course/course.h"
+#include "proto/step_record.h"
+
+namespace weightmesh::client {
+namespace {
+
+// What a weightmesh_course holds.
+struct StoredCourse {
+  static constexpr uint64_t kBegun = 0x6e75676562206d77;
+
+  uint64_t sign = kBegun;
+  Course course;
+  std::array<char, kSettingsBytesMax + 1> settings = {};
+};
+static_assert(std::is_trivially_copyable_v<StoredCourse>);
+static_assert(sizeof(StoredCourse) <= sizeof(weightmesh_course));
+static_assert(alignof(StoredCourse) <= alignof(weightmesh_course));
+
+template <typename Call>
+weightmesh_status WithoutHandle(const Call& call) {
+  try {
+    Status status = call();
+    return status.ok() ? WEIGHTMESH_OK : RefuseWithoutHandle(std::move(status));
+  } catch (const std::bad_alloc&) {
+    return RefuseWithoutHandle({WEIGHTMESH_RESOURCES, "out of memory"});
+  }
+}
+
+// Runs call(course, result) for the caller's struct `callers`.
+template <typename Result, typename Call>
+weightmesh_status OnStoredCourse(const weightmesh_course* course, const char* name, Result* callers,
+                                 const Call& call) {
+  return WithoutHandle([&] {
+    if (course == nullptr || course->opaque[0] != StoredCourse::kBegun) {
+      return Invalid("the course has not begun: call weightmesh_course_init first");
+    }
+    ResultStruct<Result> result(name, callers);
+    if (!result.status().ok()) return result.status();
+    auto* stored = reinterpret_cast<StoredCourse*>(const_cast<weightmesh_course*>(course));
+    return call(std::launder(stored)->course, result.get());
+  });
+}
+
+Status InitCourse(weightmesh_course* course, const weightmesh_course_options* given,
+                  weightmesh_options* options) {
+  if (course == nullptr || options == nullptr) {
+    return Invalid("course or options is null: pass both");
+  }
+  weightmesh_options completed;
+  Course begun;
+  std::string settings;
+  Status status = ReadStruct("options", options, &completed);
+  if (status.ok()) status = BeginCourse(given, &completed, &begun, &settings);
+  if (!status.ok()) return status;
+  if (settings.size() > kSettingsBytesMax) {
+    return Invalid("with the course's options, options.settings has " +
+                   std::to_string(settings.size()) + " bytes: at most 255; give a hash");
+  }
+  auto* stored = new (course) StoredCourse{.course = begun};
+  settings.copy(stored->settings.data(), kSettingsBytesMax);
+  completed.settings = stored->settings.data();
+  status = WriteStruct("options", completed, options);
+  if (!status.ok()) stored->sign = 0;
+  return status;
+}
+
+// `record` gets the copy that `event` points to.
+Status ReadEvent(const weightmesh_event* given, weightmesh_event* event,
+                 weightmesh_record* record) {
+  if (given == nullptr) return Invalid("event is null: pass a weightmesh_event");
+  Status status = ReadStruct("event", given, event);
+  if (!status.ok() || event->record == nullptr || event->record == record) return status;
+  return ReadStruct("record", std::exchange(event->record, record), record);
+}
+
+Status TellCourse(const weightmesh_event* given, Course* course, weightmesh_plan* plan) {
+  *plan = course->Look();
+  weightmesh_event event;
+  weightmesh_record record;
+  Status status = ReadEvent(given, &event, &record);
+  return status.ok() ? course->Tell(event, plan) : status;
+}
+
+// The stages of weightmesh_course_drive. It is in no call on the handle, so on_stage may make some.
+class StageCallbacks final : public CourseDriver::Trainer {
+ public:
+  StageCallbacks(Course* course, weightmesh_plan* plan, weightmesh_drive* drive)
+      : course_(*course), plan_(*plan), drive_(*drive) {}
+
+  Status Drive() {
+    plan_ = course_.Look();
+    weightmesh_event event;
+    Status status = ReadEvent(drive_.event, &event, &record_);
+    if (status.ok()) status = CourseDriver(&course_, &plan_, this).Drive(event);
+    if (drive_.handle != nullptr) weightmesh_stats(drive_.handle, drive_.totals);
+    return status;
+  }
+
+  Status OnStage(weightmesh_stage stage, weightmesh_event* event) override {
+    if (stage == WEIGHTMESH_STAGE_EXCHANGE && drive_.handle != nullptr) Exchange();
+    *ResultStruct("plan", drive_.plan).get() = plan_;
+    *ResultStruct("event", drive_.event).get() = *event;
+    if (drive_.on_stage(stage, drive_.context) != 0)
+      return {WEIGHTMESH_INTERRUPTED, "drive.on_stage ended the call"};
+    return ReadEvent(drive_.event, event, stage == WEIGHTMESH_STAGE_RECORD ? &fetched_ : &record_);
+  }
+
+ private:
+  void Exchange() {
+    weightmesh_set_step(drive_.handle, plan_.step, plan_.marks);
+    if (course_.settings().fragments != 0) {
+      const weightmesh_streaming streaming = course_.Streaming();
+      weightmesh_set_streaming(drive_.handle, &streaming);
+    }
+    const auto call = course_.settings().waits_for_round() ? weightmesh_exchange : weightmesh_step;
+    drive_.status = call(drive_.handle, drive_.weights, drive_.round);
+    weightmesh_stats(drive_.handle, drive_.totals);
+  }
+
+  Course& course_;
+  weightmesh_plan& plan_;
+  weightmesh_drive& drive_;
+  weightmesh_record record_;
+  weightmesh_record fetched_;
+};
+
+}  // namespace
+}  // namespace weightmesh::client
+
+namespace client = weightmesh::client;
+
+weightmesh_status weightmesh_course_init(weightmesh_course* course,
+                                         const weightmesh_course_options* given,
+                                         weightmesh_options* options) {
+  return client::WithoutHandle([&] { return client::InitCourse(course, given, options); });
+}
+
+weightmesh_status weightmesh_course_tell(weightmesh_course* course, const weightmesh_event* event,
+                                         weightmesh_plan* plan) {
+  return client::OnStoredCourse(course, "plan", plan,
+                                [&](client::Course& stored, weightmesh_plan* result) {
+                                  return client::TellCourse(event, &stored, result);
+                                });
+}
+
+weightmesh_status weightmesh_course_drive(weightmesh_course* course, weightmesh_drive* drive) {
+  if (drive == nullptr || drive->struct_size < sizeof *drive || drive->on_stage == nullptr) {
+    return client::WithoutHandle(
+        [] { return client::Invalid("drive lacks its struct_size or on_stage: set both"); });
+  }
+  return client::OnStoredCourse(course, "plan", drive->plan,
+                                [&](client::Course& stored, weightmesh_plan* plan) {
+                                  return client::StageCallbacks(&stored, plan, drive).Drive();
+                                });
+}
+
+weightmesh_status weightmesh_course_record(const weightmesh_course* course,
+                                           weightmesh_record* record) {
+  return client::OnStoredCourse(course, "record", record,
+                                [](const client::Course& stored, weightmesh_record* result) {
+                                  *result = stored.Record();
+                                  return client::Status{};
+                                });
+}
+
+weightmesh_status weightmesh_course_streaming(const weightmesh_course* course,
+                                              weightmesh_streaming* streaming) {
+  return client::OnStoredCourse(course, "streaming", streaming,
+                                [](const client::Course& stored, weightmesh_streaming* result) {
+                                  *result = stored.Streaming();
+                                  return client::Status{};
+                                });
+}

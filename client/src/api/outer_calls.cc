@@ -1,0 +1,125 @@
+// The functions of outer.h.
+#include "client/src/api/outer_calls.h"
+
+#include <limits>
+#include <new>
+#include <string>
+
+#include "client/include/weightmesh/outer.h"
+#include "client/src/base/caller_struct.h"
+
+static_assert(WEIGHTMESH_OUTER_PLACES_MAX == weightmesh::kPartSamplesMax);
+
+struct weightmesh_outer {
+  weightmesh::client::OuterRule rule;
+  std::vector<uint64_t> parameters;  // of each tensor
+  std::string refusal;
+};
+
+namespace weightmesh::client {
+namespace {
+
+Status CheckSight(const weightmesh_outer& outer, const weightmesh_outer_sight& sight) {
+  if (sight.before == nullptr || sight.after == nullptr || sight.name == nullptr ||
+      sight.parameters == 0) {
+    return Invalid("sight lacks its name, its parameters or its samples: set all of them");
+  }
+  const size_t known = outer.parameters.size();
+  if (sight.tensor > known ||
+      (sight.tensor < known && outer.parameters[sight.tensor] != sight.parameters)) {
+    return Invalid("sight.tensor is " + std::to_string(sight.tensor) +
+                   ": number the tensors from 0 in their order, and keep their sizes");
+  }
+  return {};
+}
+
+Status ChooseOuterStep(weightmesh_outer* outer, const weightmesh_streaming* given_settings,
+                       const weightmesh_outer_sight* given_sight, weightmesh_outer_step* result) {
+  if (given_settings == nullptr || given_sight == nullptr) {
+    return Invalid("streaming or sight is null: pass both");
+  }
+  weightmesh_streaming settings;
+  weightmesh_outer_sight sight;
+  OuterTerms terms;
+  Status status = ReadStruct("streaming", given_settings, &settings);
+  if (status.ok()) status = ReadOuterTerms(settings, &terms);
+  if (status.ok()) status = ReadStruct("sight", given_sight, &sight);
+  if (status.ok()) status = CheckSight(*outer, sight);
+  if (!status.ok()) return status;
+  if (sight.tensor == outer->parameters.size()) {
+    outer->rule.Add(sight.name, sight.parameters);
+    outer->parameters.push_back(sight.parameters);
+  }
+  const std::span after(sight.after, SamplesOf(sight.parameters));
+  const TensorMeasure measure = {static_cast<float>(sight.lowest),
+                                 static_cast<float>(sight.highest),
+                                 static_cast<float>(sight.largest_move)};
+  const OuterStep step = outer->rule.Choose(sight.tensor, terms,
+                                            {{sight.before, after.size()},
+                                             after,
+                                             after,
+                                             measure,
+                                             terms.local_steps,
+                                             sight.untrained == 0});
+  constexpr double kNoLimit = std::numeric_limits<double>::infinity();
+  result->only_averages = step.rate == 1 && step.lead == 0 ? 1 : 0;
+  result->momentum = 1.0 + step.lead - step.rate;
+  result->lead = step.lead;
+  result->low = step.low == -kLargestFp32 ? -kNoLimit : step.low;
+  result->high = step.high == kLargestFp32 ? kNoLimit : step.high;
+  result->warning = outer->rule.TakeWarning();
+  return {};
+}
+
+}  // namespace
+
+Status ReadOuterTerms(const weightmesh_streaming& settings, OuterTerms* terms) {
+  constexpr uint64_t kChoices = WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
+  if (settings.chosen > kChoices || (settings.chosen != 0 && settings.local_steps == 0)) {
+    return Invalid("streaming.chosen is " + std::to_string(settings.chosen) + " and local_steps " +
+                   std::to_string(settings.local_steps) +
+                   ": give a sum of weightmesh_choice, and with it the local steps");
+  }
+  *terms = {};
+  terms->has_begun = true;
+  terms->local_steps = settings.local_steps;
+  if ((settings.chosen & WEIGHTMESH_CHOOSE_RATE) == 0) {
+    terms->rate = settings.outer_rate == 0 ? 1 : settings.outer_rate;
+  }
+  if ((settings.chosen & WEIGHTMESH_CHOOSE_MOMENTUM) == 0) {
+    terms->momentum = settings.outer_momentum;
+  }
+  const double rate = terms->rate.value_or(1);
+  const double momentum = terms->momentum.value_or(0);
+  if (rate > 0 && rate <= 2 && momentum >= 0 && momentum < 1) return {};
+  return Invalid("streaming.outer_rate is " + std::to_string(rate) + " and outer_momentum is " +
+                 std::to_string(momentum) +
+                 ": give a rate above 0 and at most 2, and a momentum from 0 to less than 1");
+}
+
+}  // namespace weightmesh::client
+
+weightmesh_outer* weightmesh_outer_new() { return new (std::nothrow) weightmesh_outer; }
+
+void weightmesh_outer_free(weightmesh_outer* outer) { delete outer; }
+
+size_t weightmesh_outer_places(uint64_t parameters, uint64_t* places) {
+  const uint32_t count = places == nullptr ? 0 : weightmesh::SamplesOf(parameters);
+  for (uint32_t k = 0; k < count; ++k) places[k] = weightmesh::SamplePlace(parameters, k);
+  return count;
+}
+
+weightmesh_status weightmesh_outer_choose(weightmesh_outer* outer,
+                                          const weightmesh_streaming* streaming,
+                                          const weightmesh_outer_sight* sight,
+                                          weightmesh_outer_step* step) try {
+  namespace client = weightmesh::client;
+  client::ResultStruct<weightmesh_outer_step> result("step", step);
+  if (outer == nullptr || step == nullptr || !result.status().ok()) return WEIGHTMESH_INVALID;
+  const client::Status status = client::ChooseOuterStep(outer, streaming, sight, result.get());
+  outer->refusal = status.message;
+  if (!status.ok()) result.get()->warning = outer->refusal.c_str();
+  return status.code;
+} catch (const std::bad_alloc&) {
+  return WEIGHTMESH_RESOURCES;
+}

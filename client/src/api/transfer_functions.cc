@@ -1,0 +1,77 @@
+// The function of weightmesh/transfer.h. No exception leaves it.
+#include <algorithm>
+#include <cstdio>
+#include <exception>
+#include <numeric>
+#include <string>
+
+#include "client/include/weightmesh/transfer.h"
+#include "client/src/base/caller_struct.h"
+#include "client/src/transfer/transfer.h"
+#include "proto/step_record.h"
+
+namespace weightmesh::client {
+namespace {
+
+static_assert(WEIGHTMESH_PARTS_MAX == transfer::kPartsMax);
+
+// The others may have to prepare as many bytes before they come.
+uint64_t DefaultPatienceMs(const Parts& parts) {
+  const uint64_t megabytes = std::reduce(parts.sizes.begin(), parts.sizes.end()) / 1'000'000;
+  return std::min(kMeetingPatience.count() * (1000 + megabytes) / 1000, kStartTimeoutMaxMs);
+}
+
+Status TransferState(const weightmesh_options* given_options, const weightmesh_transfer* given) {
+  if (given_options == nullptr || given == nullptr) {
+    return Invalid("options or transfer is null: pass both");
+  }
+  weightmesh_options options = {};
+  weightmesh_transfer own = {};
+  AttachPlan plan;
+  Parts parts;
+  for (const Status& status : {
+           ReadStruct("transfer", given, &own),
+           CheckTransferField("meeting", own.meeting, 1, UINT64_MAX),
+           CheckTransferField("replicas", own.replicas, 2, kReplicasMinMax),
+           CheckTransferField("rank", own.rank, 0, kStepMax),
+           CheckTransferField("patience_ms", own.patience_ms, 0, kStartTimeoutMaxMs),
+           PartsOf(own, &parts),
+           ReadStruct("options", given_options, &options),
+           PlanNames(options, &plan),
+       }) {
+    if (status.ok()) continue;
+    parts.end(status);
+    return status;
+  }
+  const auto ends_wait = [&options](const std::string& done) {
+    const std::string text = "waits until the replicas have one state" + done;
+    return options.progress != nullptr &&
+           options.progress(text.c_str(), options.progress_context) != 0;
+  };
+  const transfer::Request request = {
+      .meeting = own.meeting,
+      .replicas = static_cast<uint32_t>(own.replicas),
+      .parts = static_cast<uint32_t>(own.parts),
+      .rank = own.rank,
+      .patience_ms = own.patience_ms != 0 ? own.patience_ms : DefaultPatienceMs(parts),
+      .invitee = own.guest};
+  return Transfer(plan, request, ends_wait).Run(parts);
+}
+
+}  // namespace
+}  // namespace weightmesh::client
+
+weightmesh_status weightmesh_transfer_state(const weightmesh_options* options,
+                                            const weightmesh_transfer* transfer, char* message,
+                                            size_t message_bytes) {
+  const auto finish = [&](weightmesh_status code, const char* text) {
+    if (message != nullptr) std::snprintf(message, message_bytes, "%s", text);
+    return code;
+  };
+  try {
+    const weightmesh::client::Status status = weightmesh::client::TransferState(options, transfer);
+    return finish(status.code, status.message.c_str());
+  } catch (const std::exception& error) {
+    return finish(WEIGHTMESH_RESOURCES, error.what());
+  }
+}

@@ -1,0 +1,47 @@
+// Consensus: one call of weightmesh_consensus: rounds without training until all replicas agree.
+// Used by the handle's thread.
+//
+// Slots that are rounded, or hold a fragment, cannot give an exact mean. Their rounds are only a
+// barrier. The replicas then average in a short run of their own in fp32, a window at a time.
+#pragma once
+
+#include <cstdint>
+#include <span>
+
+#include "client/src/link/wait_limit.h"
+#include "client/src/replica/attachment.h"
+
+namespace weightmesh::client {
+
+class Consensus {
+ public:
+  // `replica` must outlive this.
+  explicit Consensus(Attachment* replica) : replica_(*replica) {}
+
+  Status Run(const weightmesh_weights* given, double epsilon, uint64_t timeout_ms,
+             weightmesh_agreement* result);
+
+ private:
+  // Exchanges rounds until the replicas agree, or until all have called (agrees_by_roll_call).
+  Status Agree(const Weights& weights, double epsilon, WaitLimit* limit,
+               weightmesh_agreement* result);
+  // NO_CONSENSUS if the weights are not finite.
+  Status EndConsensus(const Weights& weights, uint64_t rounds);
+  // After a barrier.
+  Status AverageExactly(const Weights& weights, double epsilon, WaitLimit* limit,
+                        weightmesh_agreement* result);
+  // Founds the run for that, whose model is the one tensor of `window`.
+  Status OpenMeanRun(const weightmesh_weights& window, uint64_t size, const WaitLimit& limit,
+                     Attachment* run);
+  bool EndsMeanRun();
+  RoundDriver* rounds() const { return replica_.rounds(); }
+
+  Attachment& replica_;
+  LocalModel& model_ = replica_.model_;
+  const AttachPlan& plan_ = model_.plan;
+  Session& session_ = replica_.session_;
+  Participation& participation_ = replica_.participation_;
+  Clock::time_point hard_end_;
+};
+
+}  // namespace weightmesh::client

@@ -1,0 +1,53 @@
+// The order of events and stages.
+#include "client/src/course/course_driver.h"
+
+namespace weightmesh::client {
+
+Status CourseDriver::Drive(const weightmesh_event& event) {
+  Status status = Apply(event);
+  const bool has_rounds =
+      event.kind == WEIGHTMESH_EVENT_STEP || event.kind == WEIGHTMESH_EVENT_AFTER_ENTRY;
+  while (status.ok() && has_rounds && plan_.is_round_due != 0) {
+    auto round = WEIGHTMESH_INIT(weightmesh_event);
+    round.kind = WEIGHTMESH_EVENT_BEFORE_ROUND;
+    round.has_stop = event.has_stop;
+    round.stop = event.stop;
+    status = trainer_.OnStage(WEIGHTMESH_STAGE_PREPARE, &round);
+    if (status.ok()) status = Apply(round);
+    round.kind = WEIGHTMESH_EVENT_AFTER_ROUND;
+    if (status.ok()) status = trainer_.OnStage(WEIGHTMESH_STAGE_EXCHANGE, &round);
+    if (status.ok()) status = Apply(round);
+  }
+  return status;
+}
+
+Status CourseDriver::Apply(weightmesh_event event) {
+  if (event.kind < WEIGHTMESH_EVENT_AFTER_ENTRY || event.kind > WEIGHTMESH_EVENT_AFTER_CONSENSUS) {
+    course_.RaiseMarks(event.marks);
+    if (event.has_loss != 0) course_.AddLoss(event.loss);
+    return Submit(event);
+  }
+  Status status = Submit(event);
+  if (status.ok()) status = trainer_.OnStage(WEIGHTMESH_STAGE_FOLLOW, &event);
+  event.kind = WEIGHTMESH_EVENT_MEASURED;
+  if (status.ok()) status = Submit(event);
+  return status.ok() ? trainer_.OnStage(WEIGHTMESH_STAGE_FINISH, &event) : status;
+}
+
+Status CourseDriver::Submit(weightmesh_event event) {
+  Status status = course_.Tell(event, &plan_);
+  if (status.ok() && plan_.wants_record != 0) {
+    auto answer = WEIGHTMESH_INIT(weightmesh_event);
+    answer.kind = WEIGHTMESH_EVENT_RECORD;
+    status = trainer_.OnStage(WEIGHTMESH_STAGE_RECORD, &answer);
+    if (status.ok() && answer.record != nullptr) status = course_.Tell(answer, &plan_);
+    event.has_asked = 1;
+    if (status.ok()) status = course_.Tell(event, &plan_);
+  }
+  if (status.ok() && plan_.notice[0] != '\0')
+    status = trainer_.OnStage(WEIGHTMESH_STAGE_NOTICE, &event);
+  plan_.notice[0] = '\0';
+  return status;
+}
+
+}  // namespace weightmesh::client

@@ -1,0 +1,141 @@
+// The trainer's tasks at a start.
+#include "client/src/entry/first_copy.h"
+
+#include <algorithm>
+#include <memory>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "client/src/transfer/transfer.h"
+
+namespace weightmesh::client {
+namespace {
+
+using control_page::CopyTask;
+
+// The daemon pulls damaged segments again. After so many tries the damage is no accident.
+constexpr int kTakesMax = 32;
+constexpr char kForFirstWeights[] = "waits until all founders have the first weights";
+
+// The checksums of the copy name the weights, and not the replica that has offered them.
+SealKey FirstWeightsKey(const control_page::ControlPage& page, size_t segment) {
+  return {0, page.copy_tag.load(std::memory_order_acquire), 0, segment};
+}
+
+Status TakeFirstWeights(const LocalModel& model, Session& session, Processor* copier,
+                        const Weights& weights, bool* is_good) {
+  std::vector<Delivery> deliveries(model.segments());
+  std::vector<SegmentMix> mixes(model.segments());
+  if (model.stream != nullptr) {
+    std::fill_n(session.arena().mixed(), mixes.size(),
+                control_page::MixedSegment{static_cast<uint32_t>(Outcome::kArrived), 0, 0});
+    return {};
+  }
+  for (size_t segment = 0; segment < deliveries.size(); ++segment) {
+    deliveries[segment] = {session.arena().Slot(0), FirstWeightsKey(session.page(), segment)};
+  }
+  if (Status status = copier->Verify(deliveries, mixes); !status.ok()) return status;
+  for (size_t segment = 0; segment < mixes.size(); ++segment) {
+    session.WriteMixed(segment, mixes[segment]);
+    *is_good = *is_good && mixes[segment].outcome == Outcome::kArrived;
+  }
+  return *is_good ? copier->Replace(deliveries, weights) : Status{};
+}
+
+// `*has_lost`: another founder's weights have won.
+Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& weights,
+                   WaitLimit limit, bool* has_lost) {
+  ModelLayout layout;
+  if (model.stream == nullptr) {
+    layout.arena = FirstCopyLayout(model.plan.request.segment_bounds);
+    layout.pieces = PieceMap(model.plan.tensor_parameters, layout.arena, layout.wire);
+    layout.is_statistic = model.layout.is_statistic;
+    layout.marks_non_finite = false;
+  }
+  const control_page::ControlPage& page = session.page();
+  std::unique_ptr<Processor> copier;
+  Status status = model.stream == nullptr ? model.processor->ForLayout(&layout, &copier) : Status{};
+  uint64_t done = 0;  // the last task
+  uint64_t moving_pulses = 0;
+  limit.NoteProgress();
+  for (int bad_takes = 0; status.ok() && bad_takes < kTakesMax;) {
+    const uint64_t word = page.copy_task.load(std::memory_order_acquire);
+    const CopyTask task = control_page::CopyTaskOf(word);
+    if (task == CopyTask::kEnd) return {};
+    if (std::exchange(done, word) != word) {
+      bool is_good = true;
+      if (task != CopyTask::kOffer) {
+        *has_lost = true;
+        status = TakeFirstWeights(model, session, copier.get(), weights, &is_good);
+      } else if (model.stream == nullptr) {
+        status = copier->Publish(FirstWeightsKey(page, 0), weights, session.arena().Slot(0));
+      }
+      bad_takes += is_good ? 0 : 1;
+      if (status.ok()) session.Send(control_page::CommandKind::kCopyTaskDone, word);
+      continue;
+    }
+    const uint64_t before = std::exchange(moving_pulses, page.moving_pulses.load());
+    if (moving_pulses != before) limit.NoteProgress();
+    if (limit.IsOver()) {
+      return {WEIGHTMESH_START_TIMEOUT,
+              "the first weights did not reach all founders in time. If start_timeout_ms is set, "
+              "leave it 0, which waits as long as data arrives. Otherwise a founder hangs or "
+              "cannot be reached: "
+              "see weightmeshctl topology and weightmeshctl doctor"};
+    }
+    const Wake wake = session.link().Wait(std::min(limit.end(), Clock::now() + kProgressInterval));
+    if (wake == Wake::kGone) return session.Gone();
+    if (wake == Wake::kInterrupted) return Interrupted();
+  }
+  if (!status.ok()) return status;
+  return Refused(
+      "the first weights arrive damaged again and again: look for a faulty network card or memory, "
+      "and for a write out of bounds in a trainer");
+}
+
+// A founder that has the weights may not have heard of one that lacks them, so all take part.
+Status TransferFirstWeights(const LocalModel& model, Session& session, const Weights& weights,
+                            Clock::time_point end, bool lacks) {
+  const auto founders = static_cast<uint32_t>(session.page().view_replicas.load());
+  if (!lacks && (founders < 2 || model.plan.request.allow_different_init == 0)) return {};
+  bool has_come = false;
+  Parts parts = lacks ? PartInto(model.stream->stage(), &has_come)
+                      : Parts{{model.flat->size() * sizeof(float)}};
+  parts.read = [&](uint64_t, uint64_t offset, std::span<std::byte> to) {
+    return model.flat->Read(weights, offset / sizeof(float),
+                            {reinterpret_cast<float*>(to.data()), to.size() / sizeof(float)});
+  };
+  // Trainers use the lineage itself, as weightmesh_joined.start_id.
+  const uint64_t lineage = model.plan.counts_steps() ? ReadHeard(session.step_page()).lineage : 0;
+  const transfer::Request request = {.meeting = ~lineage,
+                                     .replicas = std::max(founders, 2U),
+                                     .rank = lacks ? 0U : 1U,
+                                     .patience_ms = kMeetingPatience.count()};
+  const auto ends_wait = [&](const std::string& done) {
+    session.progress().TellLater(kForFirstWeights + done);
+    return session.progress().EndsWait() || session.link().IsGone() || Clock::now() >= end;
+  };
+  Status status = Transfer(model.plan, request, ends_wait).Run(parts);
+  if (session.progress().has_ended_wait()) return Interrupted();
+  if (!lacks) return {};  // whoever still lacks the weights joins later
+  if (status.ok() && has_come) return model.stream->TakeStaged(weights);
+  if (status.code == WEIGHTMESH_REFUSED) return status;
+  return Alone("the first weights did not arrive: " + status.message);
+}
+
+}  // namespace
+
+Status CopyFirstWeights(const LocalModel& model, Session* session, const Weights& weights,
+                        WaitLimit limit, bool* must_join) {
+  session->progress().TellLater(kForFirstWeights);
+  bool has_lost = false;
+  Status status = DoCopyTasks(model, *session, weights, limit, &has_lost);
+  *must_join = session->is_gone() && !session->channel().in_child() && session->is_cut_off();
+  if (!status.ok() || model.stream == nullptr) return status;
+  status = TransferFirstWeights(model, *session, weights, limit.hard_end(), has_lost);
+  *must_join = status.code == WEIGHTMESH_ALONE;
+  return status.ok() ? model.ResetOuter(weights) : status;
+}
+
+}  // namespace weightmesh::client

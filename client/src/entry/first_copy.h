@@ -1,0 +1,15 @@
+// A founder's part in giving all founders equal weights. Used by the handle's thread.
+#pragma once
+
+#include "client/src/link/wait_limit.h"
+#include "client/src/round/session.h"
+
+namespace weightmesh::client {
+
+// Does the daemon's tasks until all founders have the winner's weights. They go through the arena,
+// unless the run streams: its arena is too small, so a transfer follows. START_TIMEOUT: nothing has
+// moved within `limit`. After ALONE, `*must_join` says that the daemon lives, and the others go on.
+Status CopyFirstWeights(const LocalModel& model, Session* session, const Weights& weights,
+                        WaitLimit limit, bool* must_join);
+
+}  // namespace weightmesh::client

@@ -1,0 +1,289 @@
+// The tries of an entry and of a return.
+#include "client/src/entry/participation.h"
+
+#include <algorithm>
+#include <chrono>
+#include <cstdlib>
+#include <string_view>
+#include <thread>
+
+#include "client/src/entry/catch_up.h"
+#include "client/src/entry/first_copy.h"
+
+namespace weightmesh::client {
+namespace {
+
+using attach::ReplyCode;
+
+// The launcher says so if the job may have trained already. To begin alone would train a second
+// model.
+bool MustJoin() {
+  const char* const value = std::getenv("WEIGHTMESH_MUST_JOIN");
+  return value != nullptr && std::string_view(value) == "1";
+}
+
+// A leave waits for the daemon's reply until round_deadline, and this much longer.
+constexpr std::chrono::seconds kLeaveGrace{5};
+
+}  // namespace
+
+Status Participation::Enter(Entry entry, const weightmesh_options* options,
+                            const weightmesh_tensor* tensors, const weightmesh_weights* given,
+                            Weights* weights, weightmesh_joined* joined) {
+  begun_ = Clock::now();
+  Status status = model_.Prepare(options, tensors, given, weights);
+  if (status.ok()) session_.Prepare(model_);
+  if (status.ok() && entry != Entry::kJoin && plan_.request.lineage != 0) {
+    status = Invalid("options.lineage is set: it is for weightmesh_join");
+  }
+  if (status.ok()) status = EnterPatiently(entry, *weights, joined);
+  if (status.ok()) {
+    plan_.request.outside_steps = 0;
+    joined->replicas = session_.page().view_replicas.load(std::memory_order_acquire);
+  } else if (status.code != WEIGHTMESH_ALONE) {
+    End(State::kRefused, status.message);
+  } else {
+    End(State::kAlone, status.message);
+    if (plan_.counts_steps() || rounds_ != nullptr) AwaitDaemon(/*at_once=*/false);
+  }
+  return status;
+}
+
+// The daemon may have started after the run, and may not know the run yet. The run may also end
+// while the replica joins it. So try until the deadline.
+Status Participation::EnterPatiently(Entry entry, const Weights& weights,
+                                     weightmesh_joined* joined) {
+  const Clock::time_point deadline = StartLimit().end();
+  const auto awaits_daemon = [this](const Status& status) {
+    return status.code == WEIGHTMESH_ALONE && plan_.request.is_transfer == 0 &&
+           plan_.request.lineage == 0 && MustJoin();
+  };
+  for (;;) {
+    Try last;
+    Status status;
+    if (entry != Entry::kJoin) status = Found(weights, &last, joined);
+    if (entry == Entry::kFoundOnly && !awaits_daemon(status)) return status;
+    const bool is_late = last.reply == ReplyCode::kTooLate && entry == Entry::kEither;
+    if (entry == Entry::kJoin || is_late ||
+        (last.was_interrupted_by_run && entry != Entry::kFoundOnly)) {
+      status = Join(plan_, weights, StartLimit(), &last, joined);
+      if (entry == Entry::kFound || !plan_.counts_steps()) entry = Entry::kJoin;
+    }
+    const Clock::time_point now = Clock::now();
+    const bool is_not_ready = last.reply == ReplyCode::kNoRun || awaits_daemon(status) ||
+                              (last.was_interrupted_by_run && plan_.counts_steps());
+    const bool name_may_come_free =
+        last.reply == ReplyCode::kNameInUse && last.joins && plan_.counts_steps();
+    if (status.ok() || !(is_not_ready || name_may_come_free)) return status;
+    const NextTry next = DecideNextTry(
+        is_not_ready ? WEIGHTMESH_RUN_NOT_READY : WEIGHTMESH_STALE_NEWS, {.elapsed = now - begun_});
+    if (!next.again) return status;
+    if (now >= deadline && (last.was_interrupted_by_run || awaits_daemon(status))) {
+      return {WEIGHTMESH_START_TIMEOUT, "the join did not end in time: " + status.message};
+    }
+    if (now >= deadline) return status;
+    if (last.reply == ReplyCode::kNoRun && plan_.counts_steps())
+      session_.progress().TellLater(status.message);
+    if (awaits_daemon(status))
+      session_.progress().TellLater("waits for the daemon of its launcher");
+    if (!PauseBeforeRetry(next.pause, deadline)) return Interrupted();
+  }
+}
+
+bool Participation::PauseBeforeRetry(Clock::duration pause, Clock::time_point deadline) {
+  session_.channel().Close();
+  if (session_.progress().EndsWait()) return false;
+  std::this_thread::sleep_for(std::min(pause, deadline - Clock::now()));
+  return true;
+}
+
+Status Participation::Attach(const AttachPlan& plan, Try* last, attach::AttachReply* reply) {
+  rounds_.reset();
+  Status status = session_.Open(plan, reply);
+  *last = {reply->code, plan.request.joins != 0};
+  if (!status.ok()) return status;
+  rounds_ = std::make_unique<RoundDriver>(&model_, &session_);
+  state_ = State::kAttached;
+  model_.steps.Attach();
+  return status;
+}
+
+Status Participation::Found(const Weights& weights, Try* last, weightmesh_joined* joined) {
+  attach::AttachReply reply;
+  Status status = Attach(plan_, last, &reply);
+  if (!status.ok()) return status;
+  joined->founder = reply.founder;
+  if (reply.founder == 0 && plan_.request.allow_different_init == 2) {
+    return Refused("weightmeshd at " + plan_.socket_path +
+                   " is too old for allow_different_init = 2: update it, or start all replicas "
+                   "with equal weights and leave the option 0");
+  }
+  if (plan_.request.allow_different_init != WEIGHTMESH_COPY_FIRST && !plan_.counts_steps()) {
+    return model_.ResetOuter(weights);
+  }
+  status =
+      CopyFirstWeights(model_, &session_, weights, StartLimit(), &last->was_interrupted_by_run);
+  if (status.ok() && plan_.counts_steps()) {
+    const StepRecord first = ReadHeard(session_.step_page());
+    model_.steps.Take(first);
+    joined->start_id = first.lineage;
+  }
+  return status;
+}
+
+Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit limit, Try* last,
+                           weightmesh_joined* joined) {
+  plan.request.joins = 1;
+  attach::AttachReply reply;
+  Status status = Attach(plan, last, &reply);
+  if (!status.ok()) return status;
+  CatchUp catch_up(&model_, &session_);
+  std::vector<float> exact;
+  uint64_t first_round = 0;
+  if (!catch_up.keeps_weights()) status = FetchFromDonor(&limit, last, &exact);
+  limit.NoteProgress();
+  session_.progress().TellLater("waits for the newest weights of the other replicas, to join them");
+  if (status.ok()) status = catch_up.Run(weights, exact, limit, &first_round);
+  if (status.ok()) rounds_->BeginAt(first_round);
+  last->was_interrupted_by_run |=
+      session_.is_gone() && !session_.channel().in_child() && session_.is_cut_off();
+  last->has_taken_weights = catch_up.filled_in();
+  if (!catch_up.filled_in()) return status.ok() ? model_.ResetOuter(weights) : status;
+  fetcher_.ForgetState();
+  joined->round = first_round;
+  joined_blob_ = catch_up.blob();
+  joined->blob = joined_blob_.empty() ? nullptr : joined_blob_.data();
+  joined->blob_bytes = joined_blob_.size();
+  if (plan_.counts_steps()) {
+    joined->rounds_before = first_round - std::min(first_round, model_.steps.own().round + 1);
+    blob_.clear();  // it belongs to the weights that are gone
+  }
+  return status;
+}
+
+Status Participation::FetchFromDonor(WaitLimit* limit, Try* last, std::vector<float>* exact) {
+  if (plan_.prepare_join != nullptr) {
+    Status status = AskForBlob(&session_.channel(), &joined_blob_);
+    if (!status.ok()) return status.code == WEIGHTMESH_INTERRUPTED ? status : session_.Gone();
+    if (plan_.prepare_join(joined_blob_.data(), joined_blob_.size(), plan_.progress_context) != 0) {
+      last->was_interrupted_by_run = true;
+      return Alone("the trainer has not got the state of the run from another replica");
+    }
+  }
+  limit->NoteProgress();
+  Status status = plan_.open_state != nullptr ? fetcher_.FetchState(limit) : Status{};
+  if (!status.ok() || !rounds_->agrees_by_roll_call()) return status;
+  if (model_.stream != nullptr) return fetcher_.FetchWeights(model_.stream->stage(), limit);
+  exact->resize(model_.flat->size());
+  status = fetcher_.FetchWeights(*exact, limit);
+  if (status.code != WEIGHTMESH_START_TIMEOUT && status.code != WEIGHTMESH_REFUSED) return status;
+  *exact = std::vector<float>();
+  warning_ = "this replica has joined with weights that the wire has rounded: " + status.message;
+  return {};
+}
+
+WaitLimit Participation::StartLimit() const {
+  return {begun_, std::chrono::milliseconds(plan_.request.start_timeout_ms),
+          plan_.start_timeout_is_hard};
+}
+
+void Participation::End(State state, std::string why) {
+  state_ = state;
+  why_ = std::move(why);
+  session_.channel().Close();
+}
+
+void Participation::LoseDaemon(std::string why) {
+  const bool was_cut_off = session_.is_cut_off();
+  End(State::kAlone, std::move(why));
+  AwaitDaemon(/*at_once=*/was_cut_off);
+}
+
+void Participation::AwaitDaemon(bool at_once) {
+  awaits_daemon_ = plan_.rejoin_timeout_ms != WEIGHTMESH_NEVER_REJOIN;
+  next_rejoin_ = Clock::now();
+  if (!at_once) next_rejoin_ += DecideNextTry(WEIGHTMESH_STILL_ALONE, {}).pause;
+}
+
+bool Participation::Rejoin(const Weights& weights, weightmesh_round* result) {
+  const Clock::time_point begun = Clock::now();
+  if (state_ != State::kAlone || !awaits_daemon_ || begun < next_rejoin_) return false;
+  model_.flat->TouchUnfragmented(/*writes=*/true);
+  AttachPlan plan = plan_;
+  plan.request.start_timeout_ms = plan.rejoin_timeout_ms;
+  if (plan.counts_steps()) model_.steps.DescribeReturn(&plan.request);
+  const WaitLimit limit(begun, std::chrono::milliseconds(plan.rejoin_timeout_ms),
+                        plan.rejoin_timeout_is_hard);
+  // The daemon of a replica that was cut off is there, and only needs a moment.
+  const bool insists = plan.counts_steps() && session_.is_cut_off();
+  weightmesh_joined joined = {};
+  Status status;
+  Try last;
+  for (;;) {
+    status = Join(plan, weights, limit, &last, &joined);
+    const bool may_pass = last.reply == ReplyCode::kNoRun || last.reply == ReplyCode::kNameInUse ||
+                          last.was_interrupted_by_run;
+    if (status.ok() || !insists || !may_pass || limit.IsOver()) break;
+    const NextTry next = DecideNextTry(WEIGHTMESH_STALE_NEWS, {.elapsed = Clock::now() - begun});
+    if (!next.again || !PauseBeforeRetry(next.pause, limit.end())) break;
+  }
+  result->rejoined = last.has_taken_weights ? 1 : 0;
+  if (status.ok() || result->rejoined != 0) plan_.request.outside_steps = 0;
+  result->blob = joined.blob;
+  result->blob_bytes = joined.blob_bytes;
+  if (status.ok() && !blob_.empty()) status = GiveBlob(&session_.channel(), blob_);
+  if (status.ok()) {
+    awaits_daemon_ = false;
+    return true;
+  }
+  End(State::kAlone, status.message + "; the replica will try to join again");
+  const Clock::time_point end = Clock::now();
+  next_rejoin_ = end + DecideNextTry(WEIGHTMESH_STILL_ALONE, {.last_try = end - begun}).pause;
+  return false;
+}
+
+bool Participation::RejoinsAtOnce(const Status& status, const Weights& weights,
+                                  weightmesh_round* result) {
+  return status.code == WEIGHTMESH_ALONE && session_.is_cut_off() && Rejoin(weights, result);
+}
+
+Status Participation::CheckAttached() const {
+  if (session_.channel().in_child()) {
+    return Invalid(
+        "this process is a fork of the one that attached the handle: attach again in the child, or "
+        "leave the mesh to the parent");
+  }
+  switch (state_) {
+    case State::kAttached:
+      return {};
+    case State::kAlone:
+      return Alone(why_);
+    case State::kNew:
+    case State::kRefused:
+      break;
+  }
+  return Invalid("the attach of this handle was refused (" + why_ +
+                 "): detach it and attach again");
+}
+
+void Participation::HandleFailure(const Status& status) {
+  if (session_.is_gone()) LoseDaemon(status.message);
+  if (status.code == WEIGHTMESH_GPU_FAILED) End(State::kAlone, status.message);
+  if (status.code != WEIGHTMESH_DRAINED) return;
+  (void)Leave();
+  why_ = status.message;
+  AwaitDaemon(/*at_once=*/false);  // after an upgrade it comes back
+}
+
+Status Participation::Leave() {
+  awaits_daemon_ = false;
+  if (Status status = CheckAttached(); !status.ok()) return status;
+  session_.link().Ring();
+  const Status status =
+      LeaveMesh(&session_.channel(), session_.page(),
+                kLeaveGrace + std::chrono::milliseconds(plan_.request.round_deadline_ms));
+  End(State::kAlone, "the replica has left the run: attach again to take part");
+  return status;
+}
+
+}  // namespace weightmesh::client

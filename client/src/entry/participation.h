@@ -1,0 +1,103 @@
+// Participation: how a replica gets into its run, loses it, and gets back. retry_policy.h decides
+// when it tries. Used by the handle's thread.
+//
+//   kNew       Enter has not ended.
+//   kAttached  The session is open, and rounds() is not null. A daemon that dies or drains, a
+//   failed
+//              GPU and Leave lead to kAlone.
+//   kAlone     The socket is closed. With awaits_daemon(), Rejoin leads back to kAttached.
+//   kRefused   The socket is closed for good.
+#pragma once
+
+#include <memory>
+#include <string>
+#include <utility>
+
+#include "client/src/entry/join_fetcher.h"
+#include "client/src/round/round_driver.h"
+
+namespace weightmesh::client {
+
+// How a replica gets into a run.
+enum class Entry {
+  kFound,      // as one of the replicas that start the run
+  kJoin,       // after the start
+  kEither,     // as the run needs it
+  kFoundOnly,  // as kFound, but it fails if the others begin without it
+};
+
+class Participation {
+ public:
+  // Both must outlive this.
+  Participation(LocalModel* model, Session* session) : model_(*model), session_(*session) {}
+
+  // Prepares model and session, and enters the run. Call it once, before all others.
+  Status Enter(Entry entry, const weightmesh_options* options, const weightmesh_tensor* tensors,
+               const weightmesh_weights* given, Weights* weights, weightmesh_joined* joined);
+  Status Leave();
+  // OK if the replica is attached. Otherwise ALONE or INVALID, with the reason.
+  Status CheckAttached() const;
+  // Reacts to the status of a round if the daemon is gone or drains, or if the GPU has failed.
+  void HandleFailure(const Status& status);
+  // The daemon died. Later calls look for it again.
+  void LoseDaemon(std::string why);
+  // If it is time to look for the daemon again, tries to join the run again. Returns
+  // whether that worked. `result->rejoined` is 1 if the others' weights have replaced `weights`.
+  // That may happen although joining failed, if the daemon died again just before the first round.
+  bool Rejoin(const Weights& weights, weightmesh_round* result);
+  // Rejoin, if `status` is that of a round that failed because the daemon has cut off this replica,
+  // which had stood still.
+  bool RejoinsAtOnce(const Status& status, const Weights& weights, weightmesh_round* result);
+
+  bool is_attached() const { return state_ == State::kAttached; }
+  bool awaits_daemon() const { return awaits_daemon_; }
+  // Of the last session; null if that has not opened.
+  RoundDriver* rounds() const { return rounds_.get(); }
+  // Of this replica, for replicas that join. A new daemon gets it, too.
+  std::string& blob() { return blob_; }
+  // Of the last join; "" if there is none.
+  std::string TakeWarning() { return std::exchange(warning_, ""); }
+
+ private:
+  enum class State { kNew, kAttached, kAlone, kRefused };
+  // How the last try to get into the run has ended.
+  struct Try {
+    attach::ReplyCode reply = attach::ReplyCode::kOk;
+    bool joins = false;
+    bool has_taken_weights = false;       // the others' have replaced the trainer's
+    bool was_interrupted_by_run = false;  // the daemon lives, and another try may succeed
+  };
+
+  Status EnterPatiently(Entry entry, const Weights& weights, weightmesh_joined* joined);
+  // Returns false if the trainer has ended the wait.
+  bool PauseBeforeRetry(Clock::duration pause, Clock::time_point deadline);
+  Status Attach(const AttachPlan& plan, Try* last, attach::AttachReply* reply);
+  // Attaches as a founder, and takes part in the copy of the first weights.
+  Status Found(const Weights& weights, Try* last, weightmesh_joined* joined);
+  // Attaches as a joiner, copies the newest weights of the others into `weights` unless its own
+  // win, and waits for the first round.
+  Status Join(AttachPlan plan, const Weights& weights, WaitLimit limit, Try* last,
+              weightmesh_joined* joined);
+  // Fetches what the slots do not hold. `exact` is as in CatchUp::Run.
+  Status FetchFromDonor(WaitLimit* limit, Try* last, std::vector<float>* exact);
+  WaitLimit StartLimit() const;
+  void End(State state, std::string why);
+  // Later calls look for the daemon, and join the run again.
+  void AwaitDaemon(bool at_once);
+
+  LocalModel& model_;
+  AttachPlan& plan_ = model_.plan;
+  Session& session_;
+  JoinFetcher fetcher_{&model_, &session_};
+  std::unique_ptr<RoundDriver> rounds_;
+  State state_ = State::kNew;
+  std::string why_;             // kAlone, kRefused: the reason, which every call returns
+  Clock::time_point begun_;     // when Enter was called
+  bool awaits_daemon_ = false;  // kAlone: the daemon died or drained, and may come back
+  Clock::time_point next_rejoin_;
+  std::string blob_;
+  std::string joined_blob_;  // of another replica, received by Join
+  std::string warning_;
+};
+
+}  // namespace weightmesh::client

@@ -1,0 +1,96 @@
+// The rule for each setback, and the function of retry.h.
+#include "client/src/entry/retry_policy.h"
+
+#include <algorithm>
+#include <new>
+
+#include "client/src/base/caller_struct.h"
+#include "client/src/model/attach_plan.h"
+
+namespace weightmesh::client {
+namespace {
+
+using std::chrono::milliseconds;
+using std::chrono::seconds;
+
+constexpr milliseconds kShortPause{200};
+// A trainer may start a little before its daemon.
+constexpr seconds kDaemonTime{60};
+constexpr seconds kDaemonPause{1};
+// Within this time the daemons learn that a replica or a run of the same name is gone.
+constexpr seconds kNewsTime{4};
+// A daemon that hangs must not delay the trainer in every round. So the pause of a replica that is
+// alone is this many times as long as its last try took, within these limits.
+constexpr int kAlonePauseFactor = 10;
+constexpr seconds kAlonePauseMin{1};
+constexpr seconds kAlonePauseMax{10};
+constexpr uint64_t kStartsMax = 3;
+constexpr uint64_t kShardJoinsMax = 5;
+// A trainer of the Python package stores its first blob right after its entry.
+constexpr seconds kBlobTime{10};
+// A donor answers in its next step, which may be long. So each try waits twice as long.
+constexpr seconds kDonorPatienceMin{5};
+constexpr seconds kDonorPatienceMax{120};
+constexpr uint64_t kTriesForExactMax = 2;
+
+milliseconds AlonePause(std::chrono::nanoseconds last_try) {
+  const auto took = std::min<std::chrono::nanoseconds>(last_try, kAlonePauseMax);
+  return std::clamp<milliseconds>(std::chrono::ceil<milliseconds>(kAlonePauseFactor * took),
+                                  kAlonePauseMin, kAlonePauseMax);
+}
+
+milliseconds DonorPatience(uint64_t failures) {
+  constexpr uint64_t kDoublingsMax = 16;
+  return std::min(kDonorPatienceMin * (1 << std::min(failures, kDoublingsMax)), kDonorPatienceMax);
+}
+
+}  // namespace
+
+NextTry DecideNextTry(weightmesh_setback setback, const FailedTries& tries) {
+  switch (setback) {
+    case WEIGHTMESH_NO_DAEMON:
+      return {tries.elapsed < kDaemonTime, kDaemonPause};
+    case WEIGHTMESH_RUN_NOT_READY:
+      return {true, kShortPause};
+    case WEIGHTMESH_STALE_NEWS:
+      return {tries.elapsed < kNewsTime, kShortPause};
+    case WEIGHTMESH_STILL_ALONE:
+      return {true, AlonePause(tries.last_try), milliseconds(kRejoinTimeoutDefaultMs)};
+    case WEIGHTMESH_FOUNDER_LOST:
+      return {tries.count < kStartsMax};
+    case WEIGHTMESH_SHARDS_APART:
+      return {tries.count < kShardJoinsMax};
+    case WEIGHTMESH_NO_BLOB:
+      return {tries.elapsed < kBlobTime, kShortPause};
+    case WEIGHTMESH_NO_DONOR:
+      return {true, kShortPause, DonorPatience(tries.count)};
+    case WEIGHTMESH_NO_EXACT_WEIGHTS:
+      return {tries.count < kTriesForExactMax, kShortPause, DonorPatience(tries.count)};
+  }
+  return {};
+}
+
+}  // namespace weightmesh::client
+
+weightmesh_status weightmesh_next_try(uint32_t setback, uint64_t failures, uint64_t elapsed_ms,
+                                      uint64_t last_try_ms, weightmesh_retry* retry) {
+  namespace client = weightmesh::client;
+  if (retry == nullptr || setback < WEIGHTMESH_NO_DAEMON || setback > WEIGHTMESH_NO_EXACT_WEIGHTS) {
+    return WEIGHTMESH_INVALID;
+  }
+  const auto duration = [](uint64_t ms) {  // in nanoseconds a longer one might overflow
+    return std::chrono::milliseconds(std::min(ms, client::kStartTimeoutMaxMs));
+  };
+  try {
+    client::ResultStruct<weightmesh_retry> result("retry", retry);
+    const client::NextTry next =
+        client::DecideNextTry(static_cast<weightmesh_setback>(setback),
+                              {failures, duration(elapsed_ms), duration(last_try_ms)});
+    result.get()->again = next.again ? 1 : 0;
+    result.get()->pause_ms = next.pause.count();
+    result.get()->patience_ms = next.patience.count();
+    return result.status().code;
+  } catch (const std::bad_alloc&) {  // for the message about a wrong size
+    return WEIGHTMESH_INVALID;
+  }
+}

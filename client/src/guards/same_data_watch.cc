@@ -1,0 +1,171 @@
+// The votes of the tensors, and the verdict of the looks.
+#include "client/src/guards/same_data_watch.h"
+
+#include <algorithm>
+#include <bit>
+#include <cmath>
+#include <optional>
+#include <span>
+#include <utility>
+
+namespace weightmesh::client {
+namespace {
+
+constexpr uint32_t kVoteMovesMin = 32;
+constexpr uint32_t kLookMovesMin = 256;
+constexpr double kNewsShareMin = 1e-4;  // of a move; for steps that never change
+
+// Different batches give ratios near 1; large ones give 0.1 in the first look. Rounding gives 1e-6
+// in float32. With half precision and a coarse wire it reaches this limit after about four looks.
+constexpr double kNearRatio = 0.06;
+constexpr uint32_t kNearLooksMin = 3;
+constexpr uint32_t kLaterNearLooksMin = 8;  // a long run has many chances for a false alarm
+// Without lockstep, the first look decides alone if it is below this.
+constexpr double kEqualRatio = 1e-3;
+
+// Different batches share up to about half of their noise, because each step also corrects the
+// common error of the last ones. The same batches with a dropout of 0.2 share three quarters.
+constexpr double kShareMin = 0.6;
+constexpr double kEvidenceMin = 4;
+constexpr double kLocalStepsEvidenceMin = 6;  // the common path bends more within a long turn
+constexpr double kSwingingOwnFactor = 3;      // see VoteOnNoise
+constexpr double kMeanShareRate = 0.1;
+constexpr uint32_t kShareMovesMin = 16;
+
+// The looks of a session without a suspicion, and the turns that it allows for each.
+constexpr uint64_t kFirstLooks = 64;
+constexpr uint64_t kLaterLooks = 8;
+constexpr uint64_t kLookTurnsMax = 8;
+constexpr uint64_t kSessionTurnsMax = 512;
+// A pause is the age of the watch divided by the first number.
+constexpr uint64_t kAgePerPause = 4;
+constexpr uint64_t kPauseTurnsMax = 1024;
+
+// About the step in which a wire other than bf16 rounds these weights. 0: it does not round.
+float WireStep(WireFormat wire, const SampledTurn& turn) {
+  if (wire == WireFormat::kInt8) {
+    const auto [low, high] = std::minmax_element(turn.before.begin(), turn.before.end());
+    return std::exp2(std::ceil(std::log2((*high - *low) / 126)));
+  }
+  float largest = 0;
+  for (size_t i = 0; IsModulo(wire) && i < turn.before.size(); ++i) {
+    largest = std::max(largest, std::abs(turn.published[i] - turn.before[i]));
+  }
+  return largest / (wire == WireFormat::kMod4 ? 2 : 8);
+}
+
+// The multiple of the last moves that is nearest to those of this turn.
+float RepeatedShare(std::span<const float> last_moves, const SampledTurn& turn) {
+  double product = 0;
+  double squared = 0;
+  for (size_t i = 0; i < last_moves.size(); ++i) {
+    product += double{last_moves[i]} * (turn.published[i] - turn.before[i]);
+    squared += double{last_moves[i]} * last_moves[i];
+  }
+  return squared > 0 ? static_cast<float>(product / squared) : 0;
+}
+
+// Whether the wire would show a difference between the two values.
+bool Shows(WireFormat wire, float step, float from, float to) {
+  const auto bf16 = [](float value) { return (std::bit_cast<uint32_t>(value) + 0x8000) >> 16; };
+  if (wire == WireFormat::kBf16) return bf16(from) != bf16(to);
+  return step == 0 || std::round(from / step) != std::round(to / step);
+}
+
+}  // namespace
+
+void SameDataWatch::See(size_t number, const SampledTurn& turn) {
+  if (turn.before.empty()) return;
+  session_.samples.resize(std::max(session_.samples.size(), number + 1));
+  auto& [first, last_moves, sums, noise, last_round] = session_.samples[number];
+  if (first.empty()) first.assign(turn.before.begin(), turn.before.end());
+  last_moves.resize(first.size());
+  const float step = WireStep(terms_.wire, turn);
+  const float repeated = RepeatedShare(last_moves, turn);
+  const uint32_t moved_before = sums.moved;
+  for (size_t i = 0; i < first.size(); ++i) {
+    const float now = turn.published[i];
+    const float move = now - turn.before[i];
+    const float news = move - repeated * std::exchange(last_moves[i], move);
+    sums.distance += std::abs(turn.pulls[i]) / terms_.alpha;
+    sums.move += std::abs(move);
+    sums.news += std::abs(news);
+    sums.size += std::abs(now);
+    if (move == 0 || !Shows(terms_.wire, step, now - news, now)) continue;
+    ++sums.moved;
+    sums.growing += std::abs(now) > std::abs(first[i]) ? 1 : 0;
+  }
+  if ((rounds_ - std::exchange(last_round, rounds_)) / terms_.fragments > 1) noise.Forget();
+  const std::optional<SharedNoise::Estimate> estimate = noise.See(turn, terms_.alpha, &scratch_);
+  if (estimate.has_value() && sums.moved - moved_before >= kShareMovesMin) VoteOnNoise(*estimate);
+  if (sums.moved >= kVoteMovesMin) Vote(std::exchange(sums, {}));
+}
+
+// Weight decay and a loaded checkpoint move all replicas alike, whatever their data are.
+void SameDataWatch::Vote(const Sums& sums) {
+  const bool only_decays = sums.growing < sums.moved / 4;
+  const bool has_jumped = sums.move > sums.size / 2;
+  const double ratio = sums.distance / (sums.news + kNewsShareMin * sums.move);
+  if (only_decays || has_jumped || !std::isfinite(ratio)) return;
+  session_.ratios.push_back(ratio);
+  session_.moved += sums.moved;
+}
+
+// An optimizer that overshoots swings alike on all replicas, whatever their batches are. So a move
+// that does not go on counts only if almost all of its noise is shared, and that was not always so.
+void SameDataWatch::VoteOnNoise(const SharedNoise::Estimate& estimate) {
+  double share = estimate.share;
+  if (estimate.has_noise) mean_share_ += kMeanShareRate * (std::max(share, 0.0) - mean_share_);
+  // Without lockstep, the uneven first steps of a run lower the share, too.
+  has_differed_ |= mean_share_ < kShareMin && (terms_.is_lockstep || !is_first_session());
+  if (!estimate.goes_on) share = has_differed_ ? 1 - kSwingingOwnFactor * std::abs(1 - share) : 0;
+  session_.shares.push_back(std::clamp(share, 0.0, 1.0));
+}
+
+bool SameDataWatch::JudgeDistance() {
+  if (session_.moved < kLookMovesMin) return false;
+  // More than two thirds of the votes are at most this ratio.
+  std::ranges::sort(session_.ratios);
+  const double ratio = session_.ratios[2 * session_.ratios.size() / 3];
+  session_.ratios.clear();
+  session_.moved = 0;
+  session_.near_looks = ratio < kNearRatio ? session_.near_looks + 1 : 0;
+  ++session_.looks;
+  if (!is_first_session()) return session_.near_looks >= kLaterNearLooksMin;
+  if (session_.looks == 1 && !terms_.is_lockstep && ratio < kEqualRatio) return true;
+  return session_.near_looks >= kNearLooksMin;
+}
+
+bool SameDataWatch::JudgeNoise(const WatchedRound& round) {
+  const bool is_one_step = round.step == std::exchange(judged_step_, round.step) + 1;
+  std::vector<double>& shares = session_.shares;
+  if (round.is_ahead) shares.clear();
+  if (shares.empty()) return false;
+  std::ranges::sort(shares);
+  const double median = (shares[(shares.size() - 1) / 2] + shares[shares.size() / 2]) / 2;
+  shares.clear();
+  session_.evidence =
+      std::max(session_.evidence + median - std::lerp(kShareMin, 1.0, round.echo), 0.0);
+  return session_.evidence >= (is_one_step ? kEvidenceMin : kLocalStepsEvidenceMin);
+}
+
+void SameDataWatch::PauseIfDue() {
+  const uint64_t turns = (rounds_ - session_.first_round) / terms_.fragments;
+  const uint64_t looks = is_first_session() ? kFirstLooks : kLaterLooks;
+  const bool has_looked = session_.looks >= looks || turns >= kLookTurnsMax * looks;
+  const bool suspects = session_.near_looks > 0 || session_.evidence > 0;
+  if (turns < kSessionTurnsMax && (suspects || !has_looked)) return;
+  const uint64_t pause = std::min(rounds_ / terms_.fragments / kAgePerPause, kPauseTurnsMax);
+  session_ = {};
+  session_.first_round = rounds_ + pause * terms_.fragments;
+}
+
+bool SameDataWatch::EndRound(const WatchedRound& round) {
+  const bool has_watched = is_watching();
+  if (++rounds_ % terms_.fragments != 0 || !has_watched) return false;
+  has_found_ = JudgeDistance() || JudgeNoise(round);
+  PauseIfDue();
+  return has_found_;
+}
+
+}  // namespace weightmesh::client

@@ -1,0 +1,69 @@
+// Finds the tensors of a stretch.
+#include "client/src/model/flat_weights.h"
+
+#include <algorithm>
+#include <numeric>
+
+namespace weightmesh::client {
+
+FlatWeights::FlatWeights(const AttachPlan* plan, Processor* processor)
+    : plan_(plan), processor_(processor), ends_(plan->tensor_parameters) {
+  std::partial_sum(ends_.begin(), ends_.end(), ends_.begin());
+}
+
+Stretch FlatWeights::Part(uint32_t index, uint32_t parts) const {
+  const uint64_t first = FragmentBegin(size(), parts, index);
+  return {first, FragmentBegin(size(), parts, index + 1) - first};
+}
+
+size_t FlatWeights::TensorOf(uint64_t parameter) const {
+  return std::upper_bound(ends_.begin(), ends_.end(), parameter) - ends_.begin();
+}
+
+Stretch FlatWeights::RestOfWeight(uint64_t parameter) const {
+  const size_t tensor = TensorOf(parameter);
+  const bool is_weight = plan_->request.tensors[tensor].kind == attach::TensorKind::kWeight;
+  return {parameter, is_weight ? ends_[tensor] - parameter : 0};
+}
+
+void FlatWeights::Touch(Stretch stretch, bool writes) const {
+  if (plan_->touch == nullptr) return;
+  plan_->touch(stretch.first, stretch.count, writes ? 1 : 0, plan_->progress_context);
+}
+
+void FlatWeights::TouchUnfragmented(bool writes) const {
+  if (plan_->request.fragments == 0) Touch(all(), writes);
+}
+
+template <typename Copy>
+Status FlatWeights::ForEachTensor(const Weights& weights, Stretch stretch, const Copy& copy) const {
+  for (uint64_t done = 0; done < stretch.count;) {
+    const uint64_t parameter = stretch.first + done;
+    const size_t tensor = TensorOf(parameter);
+    const uint64_t left = ends_[tensor] - parameter;
+    const uint64_t count = std::min(left, stretch.count - done);
+    float* const values = weights.data[tensor] + (plan_->tensor_parameters[tensor] - left);
+    if (Status status = copy(values, done, count); !status.ok()) return status;
+    done += count;
+  }
+  return {};
+}
+
+Status FlatWeights::Read(const Weights& weights, uint64_t first, std::span<float> to) const {
+  Touch({first, to.size()}, /*writes=*/false);
+  return ForEachTensor(weights, {first, to.size()},
+                       [&](const float* values, size_t done, size_t count) {
+                         return processor_->CopyOut(weights, values, count, to.data() + done);
+                       });
+}
+
+Status FlatWeights::Write(const Weights& weights, uint64_t first,
+                          std::span<const float> from) const {
+  Touch({first, from.size()}, /*writes=*/true);
+  return ForEachTensor(weights, {first, from.size()},
+                       [&](float* values, size_t done, size_t count) {
+                         return processor_->CopyIn(weights, from.data() + done, count, values);
+                       });
+}
+
+}  // namespace weightmesh::client

@@ -1,0 +1,53 @@
+// FlatWeights: the trainer's tensors as one row of parameters, wherever they are. Used by the
+// handle's thread.
+#pragma once
+
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include "client/src/base/status.h"
+#include "client/src/model/attach_plan.h"
+#include "client/src/weights/processor.h"
+
+namespace weightmesh::client {
+
+// A stretch of the flattened model.
+struct Stretch {
+  uint64_t first = 0;
+  uint64_t count = 0;
+};
+
+class FlatWeights {
+ public:
+  // Both must outlive this.
+  FlatWeights(const AttachPlan* plan, Processor* processor);
+
+  uint64_t size() const { return ends_.back(); }
+  Stretch all() const { return {0, size()}; }
+  // The `index`th of `parts` stretches of about equal size.
+  Stretch Part(uint32_t index, uint32_t parts) const;
+  // From `parameter` to the end of its tensor; empty in a running statistic.
+  Stretch RestOfWeight(uint64_t parameter) const;
+
+  // Calls options.touch. Whoever uses the weights past Read and Write calls this first.
+  void Touch(Stretch stretch, bool writes) const;
+  // The same for the whole model, unless the run has fragments: those touch their own parts.
+  void TouchUnfragmented(bool writes) const;
+
+  // Copy between host memory and the parameters from `first` on.
+  Status Read(const Weights& weights, uint64_t first, std::span<float> to) const;
+  Status Write(const Weights& weights, uint64_t first, std::span<const float> from) const;
+
+ private:
+  size_t TensorOf(uint64_t parameter) const;
+  // Calls copy(values, done, count) for the part of `stretch` in each tensor.
+  template <typename Copy>
+  Status ForEachTensor(const Weights& weights, Stretch stretch, const Copy& copy) const;
+
+  const AttachPlan* const plan_;
+  Processor* const processor_;
+  std::vector<uint64_t> ends_;  // of each tensor
+};
+
+}  // namespace weightmesh::client

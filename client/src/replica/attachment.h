@@ -1,0 +1,89 @@
+// Attachment: the replica behind a weightmesh_handle. It checks each call, and passes it to its
+// parts. Used by one thread at a time, except for Cut.
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "client/src/entry/participation.h"
+#include "client/src/replica/watches.h"
+#include "client/src/transfer/donor.h"
+
+namespace weightmesh::client {
+
+// The methods are the functions of weightmesh.h, which describes them. A failure's Status carries
+// the message for the trainer. The caller passes each result struct whole and empty.
+class Attachment {
+ public:
+  Attachment() = default;
+  ~Attachment();
+
+  // weightmesh_attach, _join or _enter. Call it once, before all others. The others may follow
+  // whatever it returns: after ALONE they return ALONE, after a refusal INVALID.
+  Status Enter(Entry entry, const weightmesh_options* options, const weightmesh_tensor* tensors,
+               const weightmesh_weights* given, weightmesh_joined* joined);
+
+  Status Exchange(const weightmesh_weights* given, weightmesh_round* result);
+  Status Step(const weightmesh_weights* given, weightmesh_round* result);
+  Status Publish(const weightmesh_weights* given, weightmesh_round* result);
+  Status Mix(const weightmesh_weights* given, weightmesh_round* result);
+  Status SetStep(uint64_t step, const uint64_t* marks);
+  Status SetStreaming(const weightmesh_streaming* given);
+  Status ResetOuter(const weightmesh_weights* given);
+  Status Serve(const weightmesh_weights* given);
+  Status SetBlob(const void* blob, size_t bytes);
+  Status FetchBlob(const void** blob, size_t* bytes);
+  Status Report(const char* name, double value);
+  Status Stats(weightmesh_totals* totals);
+  Status Leave() { return participation_.Leave(); }
+
+  // From now on `tail` follows the trainer's bytes in the blob.
+  Status SetBlobTail(std::string tail);
+  // Returns when the device has done the work that the trainer has given it.
+  Status AwaitTraining(const weightmesh_weights* given);
+
+  // Tells the trainer that a call waits.
+  ProgressCaller& progress() { return session_.progress(); }
+  // Any thread that holds the lock. Ends the connection to the daemon, so that a waiting call
+  // returns.
+  void Cut(const ForkLock& lock) { session_.channel().Cut(lock); }
+
+ private:
+  friend class Consensus;  // it consists of rounds
+
+  // Participation::CheckAttached and LocalModel::TakeWeights.
+  Status CheckRoundCall(const weightmesh_weights* given, Weights* weights);
+  // The same for a call that joins the run again if the daemon is back.
+  Status EnterRound(const weightmesh_weights* given, Weights* weights, weightmesh_round* result);
+  // INVALID if `call` is not for the mode of the run. `waits`: the call waits for its own round.
+  Status CheckMode(bool waits, const char* call) const;
+  // The two halves of a round. They also update the totals.
+  Status PublishRound(const Weights& weights, RingDaemon ring, weightmesh_round* result);
+  Status MixRound(const Weights& weights, weightmesh_round* result,
+                  OpenPulls open_pulls = OpenPulls::kEnd);
+  // A whole round. REQUIRES: no round is pending.
+  Status ExchangeOnce(const Weights& weights, weightmesh_round* result);
+  // weightmesh_totals.is_apart of a replica that is attached. It also updates the model's steps.
+  bool IsApart();
+  // The meeting at which a joiner waits for the state of options.open_state; 0: none.
+  uint64_t StateInvitation() const;
+  Status ServeJoiner(const Weights& weights);
+  RoundDriver* rounds() const { return participation_.rounds(); }
+
+  LocalModel model_;
+  const AttachPlan& plan_ = model_.plan;
+  Session session_;
+  Participation participation_{&model_, &session_};
+  std::optional<Watches> watches_;  // unless the entry was refused
+  std::unique_ptr<Donor> weights_donor_ = std::make_unique<Donor>();
+  std::unique_ptr<Donor> state_donor_ = std::make_unique<Donor>();
+  std::string blob_tail_;     // the end of this replica's blob, unless that is empty
+  std::string fetched_blob_;  // of another replica, received by FetchBlob
+  std::vector<std::string> scalar_names_;
+  weightmesh_totals totals_ = {};
+};
+
+}  // namespace weightmesh::client

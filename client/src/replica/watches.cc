@@ -1,0 +1,142 @@
+// Which warning a round gets, and its words.
+#include "client/src/replica/watches.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace weightmesh::client {
+namespace {
+
+constexpr size_t kQueuedWarningsMax = 8;
+// An ailment that comes back sooner gets no second warning.
+constexpr std::chrono::seconds kAilmentQuiet{10};
+
+std::string DescribeAilment(Ailment ailment, bool streams) {
+  const std::string cure = streams ? "so those of the last exchanges have replaced them"
+                                   : "so those of other replicas have replaced them";
+  switch (ailment) {
+    case Ailment::kNotFinite:
+      return "held NaN or infinity, " + cure + ": look for a bad batch or an overflow";
+    case Ailment::kJumped:
+      return "jumped over 100 times as far as the replicas usually are apart, " + cure +
+             ": look for a bad batch, and clip the gradients. If the script has set them on "
+             "purpose, call load_state_dict afterwards, in C weightmesh_reset_outer";
+    case Ailment::kOtherIsFar:
+      return "are suddenly far from those of another replica, which are kept out for now. If that "
+             "replica has jumped, its log and its daemon's events name it";
+    case Ailment::kNone:
+      break;
+  }
+  return "";
+}
+
+}  // namespace
+
+Watches::Watches(const LocalModel* model, Session* session)
+    : model_(*model),
+      session_(*session),
+      same_data_watch_({plan_.request.wire, plan_.request.alpha,
+                        std::max(plan_.request.fragments, 1U),
+                        plan_.request.mode == attach::Mode::kLockstep}) {
+  if (plan_.request.wire == WireFormat::kInt8)
+    rounding_watch_.emplace(model_.flat.get(), std::max(plan_.request.fragments, 1U));
+  if (plan_.request.fragments == 0) turn_sampler_.emplace(plan_, model_.flat.get());
+}
+
+void Watches::Reset(const Weights& weights) {
+  if (samples_turns()) turn_sampler_->Reset(weights);
+}
+
+void Watches::BeforePublish(const Weights& weights) {
+  if (rounding_watch_.has_value()) WarnLater(rounding_watch_->Before(weights));
+  if (samples_turns()) turn_sampler_->BeforePublish(weights);
+}
+
+void Watches::BeforeMix(const Weights& weights) {
+  if (rounding_watch_.has_value()) WarnLater(rounding_watch_->Before(weights));
+  if (samples_turns()) turn_sampler_->BeforeMix(weights);
+}
+
+void Watches::AfterPublish(const Weights& weights, const RoundDriver& rounds,
+                           weightmesh_round* result) {
+  if (rounding_watch_.has_value()) rounding_watch_->After(weights, rounds_mixed_);
+  if (rounds.ailment() != Ailment::kNone) Warn(NewAilment(rounds.ailment()), result);
+}
+
+void Watches::AfterMix(const Weights& weights, const RoundDriver& rounds,
+                       weightmesh_round* result) {
+  if (result->round != 0) ++rounds_mixed_;
+  Warn(rounds.ailment() == Ailment::kNone ? NewShortfall() : NewAilment(rounds.ailment()), result);
+  if (rounding_watch_.has_value()) rounding_watch_->After(weights, rounds_mixed_);
+  if (samples_turns() && result->round != 0) turn_sampler_->AfterMix(weights);
+  WarnLater(model_.processor->TakeWarning());
+  if (rounds.is_agreeing()) return;  // a consensus has no place for a warning
+  if (result->round != 0 && result->segments != 0) WatchData(weights, *result, rounds.ailment());
+  if (result->warning == nullptr && plan_.counts_steps()) Warn(NewWaiter(), result);
+  if (result->warning != nullptr || queued_.empty() || result->segments == 0) return;
+  Warn(std::move(queued_.front()), result);
+  queued_.erase(queued_.begin());
+}
+
+void Watches::Warn(std::string warning, weightmesh_round* result) {
+  if (warning.empty()) return;
+  warning_ = std::move(warning);
+  result->warning = warning_.c_str();
+}
+
+void Watches::WarnLater(std::string warning) {
+  if (!warning.empty() && queued_.size() < kQueuedWarningsMax)
+    queued_.push_back(std::move(warning));
+}
+
+std::string Watches::NewAilment(Ailment ailment) {
+  const Clock::time_point now = Clock::now();
+  const bool is_old = std::exchange(ailment_seen_at_, now) > now - kAilmentQuiet;
+  if (std::exchange(last_ailment_, ailment) == ailment && is_old) return "";
+  return "in step " + std::to_string(model_.steps.own().step) + " the weights of replica " +
+         plan_.request.replica_name + " " + DescribeAilment(last_ailment_, plan_.streams());
+}
+
+std::string Watches::NewShortfall() {
+  const Shortfall shortfall = ShortfallOfWord(session_.page().shortfall.load());
+  if (std::exchange(last_shortfall_, shortfall.cause) == shortfall.cause) return "";
+  return DescribeShortfall(shortfall,
+                           model_.layout.arena.peers * model_.layout.arena.snapshot_bytes,
+                           plan_.request.round_deadline_ms);
+}
+
+std::string Watches::NewWaiter() {
+  PackedName waiter;
+  for (size_t k = 0; k < waiter.size(); ++k) waiter[k] = session_.step_page().waiter[k].load();
+  if (std::exchange(last_waiter_, waiter)[0] != 0 || waiter[0] == 0) return "";
+  return "replica " + UnpackName(waiter) +
+         " waits in a consensus or a save, and this one trains on without it. Call that on all "
+         "replicas, in Python when mesh.consensus_is_due is true. To save alone, give "
+         "average=False";
+}
+
+// Weights that were not mixed would look like those of a replica with the same batches.
+void Watches::WatchData(const Weights& weights, const weightmesh_round& round, Ailment ailment) {
+  const bool has_watched = same_data_watch_.is_watching();
+  const double mixed = round.pulls[WEIGHTMESH_ARRIVED] * (1 - round.out_of_reach);
+  const double mixed_min = (same_data_watch_.is_first_session() ? 0.75 : 0.95) * round.segments;
+  if (has_watched && mixed > mixed_min && ailment == Ailment::kNone) {
+    turn_sampler_.has_value() ? turn_sampler_->ShowTurn(weights, &same_data_watch_)
+                              : model_.stream->ShowTurn(weights, &same_data_watch_);
+  }
+  weightmesh_totals totals = {};
+  model_.steps.Describe(&totals);
+  const bool is_async = plan_.request.mode == attach::Mode::kAsync;
+  const bool has_found =
+      same_data_watch_.EndRound({.step = totals.step,
+                                 .echo = is_async ? plan_.request.alpha : 0,
+                                 .is_ahead = totals.heard_step < totals.shared_step});
+  if (!has_watched) Reset(weights);
+  if (!has_found) return;
+  WarnLater(
+      "the replicas take almost equal steps, so they seem to train on the same batches, and gain "
+      "nothing from each other: give each its own order of the data. In Python shuffle with "
+      "mesh.seed, in C with a seed from the replica's name");
+}
+
+}  // namespace weightmesh::client

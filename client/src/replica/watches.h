@@ -1,0 +1,56 @@
+// Watches: looks for trouble around each publish and mix, and sets weightmesh_round.warning. Used
+// by the handle's thread.
+#pragma once
+
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "client/src/guards/rounding_watch.h"
+#include "client/src/guards/same_data_watch.h"
+#include "client/src/guards/turn_sampler.h"
+#include "client/src/round/round_driver.h"
+#include "proto/shortfall.h"
+
+namespace weightmesh::client {
+
+class Watches {
+ public:
+  // Both must outlive this. REQUIRES: the model is prepared.
+  Watches(const LocalModel* model, Session* session);
+
+  // The weights have changed, and not by training.
+  void Reset(const Weights& weights);
+  void BeforePublish(const Weights& weights);
+  void BeforeMix(const Weights& weights);
+  // After a call that was OK.
+  void AfterPublish(const Weights& weights, const RoundDriver& rounds, weightmesh_round* result);
+  void AfterMix(const Weights& weights, const RoundDriver& rounds, weightmesh_round* result);
+  // Keeps a warning, unless it is empty, for the next round that has none of its own.
+  void WarnLater(std::string warning);
+
+ private:
+  void Warn(std::string warning, weightmesh_round* result);
+  // Each returns "" unless its cause is new.
+  std::string NewShortfall();
+  std::string NewAilment(Ailment ailment);
+  std::string NewWaiter();
+  void WatchData(const Weights& weights, const weightmesh_round& round, Ailment ailment);
+  bool samples_turns() const { return turn_sampler_.has_value() && same_data_watch_.is_watching(); }
+
+  const LocalModel& model_;
+  const AttachPlan& plan_ = model_.plan;
+  Session& session_;
+  SameDataWatch same_data_watch_;
+  std::optional<RoundingWatch> rounding_watch_;  // in int8
+  std::optional<TurnSampler> turn_sampler_;      // without fragments
+  uint64_t rounds_mixed_ = 0;
+  ShortfallCause last_shortfall_ = ShortfallCause::kNone;
+  Ailment last_ailment_ = Ailment::kNone;
+  Clock::time_point ailment_seen_at_;
+  PackedName last_waiter_ = {};
+  std::string warning_;  // of the last result
+  std::vector<std::string> queued_;
+};
+
+}  // namespace weightmesh::client

@@ -1,0 +1,372 @@
+// Publish, collect and mix.
+#include "client/src/round/round_driver.h"
+
+#include <bit>
+#include <cassert>
+#include <cmath>
+#include <utility>
+
+namespace weightmesh::client {
+
+using control_page::CommandKind;
+using control_page::SlotState;
+using control_page::SlotWord;
+using control_page::SlotWordRound;
+using control_page::SlotWordState;
+
+RoundDriver::RoundDriver(LocalModel* model, Session* session)
+    : model_(*model),
+      session_(*session),
+      deliveries_(model->segments()),
+      mixes_(model->segments()),
+      is_mixed_(model->segments()),
+      newest_round_(model->plan.request.start_round) {}
+
+// Takes the oldest readable slot. No round is pending, so no later mix needs the slot.
+bool RoundDriver::TryTakeSlot(uint64_t round, uint32_t* slot) {
+  for (;;) {
+    uint64_t oldest = ~uint64_t{0};
+    for (uint32_t k = 0; k < session_.arena().slots(); ++k) {
+      const uint64_t word = session_.page().slot_words[k].load();
+      if (SlotWordState(word) == SlotState::kReadable && word < oldest) {
+        oldest = word;
+        *slot = k;
+      }
+    }
+    if (oldest == ~uint64_t{0}) return false;
+    // This fails if the daemon has just leased the slot. Then try the next oldest.
+    uint64_t expected = oldest;
+    if (session_.page().slot_words[*slot].compare_exchange_strong(
+            expected, SlotWord(round, SlotState::kWriting))) {
+      return true;
+    }
+  }
+}
+
+Wake RoundDriver::TakeSlot(uint64_t round, uint32_t* slot, weightmesh_round* result) {
+  if (TryTakeSlot(round, slot)) return Wake::kRung;
+  control_page::ControlPage& page = session_.page();
+  const Clock::time_point begun = Clock::now();
+  const Clock::time_point deadline =
+      begun + Microseconds(page.publish_wait_us.load(std::memory_order_acquire));
+  // Set slot_wanted first, then look again. Both sides use seq_cst. So if a slot comes free in
+  // between, either the trainer finds it here, or the daemon sees slot_wanted and rings.
+  page.slot_wanted.store(1);
+  Wake wake = Wake::kRung;
+  bool taken = TryTakeSlot(round, slot);
+  while (!taken && wake == Wake::kRung) {
+    wake = session_.link().Wait(deadline);
+    if (wake == Wake::kGone) return wake;
+    taken = TryTakeSlot(round, slot);
+    if (!taken && wake == Wake::kRung && Clock::now() >= deadline) wake = Wake::kTimeout;
+  }
+  page.slot_wanted.store(0);
+  result->wait_seconds += SecondsSince(begun);
+  return taken ? Wake::kRung : wake;
+}
+
+Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_round* result) {
+  assert(!HasPendingRound());
+  ailment_ = Ailment::kNone;
+  tree_ = {};
+  if (session_.link().IsGone()) return session_.Gone();
+  was_outdated_ = session_.page().is_outdated.load(std::memory_order_acquire) != 0;
+  OwnRound next;
+  next.round =
+      std::max(session_.page().next_round.load(std::memory_order_acquire), newest_round_ + 1);
+  const uint64_t leaves_at = session_.page().leaves_at.load(std::memory_order_acquire);
+  if (leaves_at != 0 && next.round >= leaves_at) {
+    return {WEIGHTMESH_DRAINED,
+            "weightmeshd at " + session_.channel().socket_path() +
+                " drains, and this replica has left the run: it joins again when "
+                "the daemon is back, or attach it to another one"};
+  }
+  if (!session_.commands().HasRoomForRound()) {
+    pending_ = next;
+    session_.link().Ring();
+    return Alone(
+        "weightmeshd at " + session_.channel().socket_path() +
+        " has stopped taking commands: nothing was exchanged this round; restart the daemon "
+        "if it hangs");
+  }
+  const Wake wake = TakeSlot(next.round, &next.slot, result);
+  if (wake == Wake::kGone) return session_.Gone();
+  newest_round_ = next.round;
+  pending_ = next;
+  if (wake != Wake::kRung) {
+    session_.Send(CommandKind::kSkip, next.round);
+    return {};
+  }
+
+  model_.flat->TouchUnfragmented(/*writes=*/false);
+  const SealKey key = {session_.id().high ^ salt_, session_.id().low, next.round, 0};
+  std::byte* const slot = session_.arena().Slot(next.slot);
+  const uint64_t step = model_.plan.counts_steps() ? model_.steps.own().step : next.round;
+  Status status = model_.stream != nullptr
+                      ? model_.stream->Publish(key, step, weights, slot, &ailment_)
+                      : model_.processor->Publish(key, weights, slot);
+  if (!status.ok()) return status;
+  if (ailment_ != Ailment::kNone) result->healed = 1;
+  // In lockstep the slot now belongs to the daemon, which keeps it until its sinks have read it.
+  const bool is_withheld = guard_.withholds() && !agreement_.has_value();
+  const bool is_held = model_.plan.request.mode == attach::Mode::kLockstep && !is_withheld;
+  if (model_.plan.counts_steps()) {
+    session_.step_page().published[next.slot] = model_.steps.own();
+    pending_.step = model_.steps.own().step;
+  }
+  session_.page().slot_words[next.slot].store(
+      SlotWord(next.round, is_held ? SlotState::kHeld : SlotState::kReadable),
+      std::memory_order_release);
+  if (agreement_.has_value()) {
+    const bool first = agreement_->first_round == 0;
+    if (first) agreement_->first_round = next.round;
+    session_.commands().PostAgree(next.round, agreement_->distance, first);
+  }
+  session_.commands().PostPublish(next.round, next.slot, is_withheld,
+                                  model_.stream != nullptr ? model_.stream->peers_max() : 0);
+  if (ring == RingDaemon::kNow) session_.link().Ring();
+  pending_.published = true;
+  guard_.Published(pending_);
+  newest_published_ = next.round;
+  result->published = 1;
+  return {};
+}
+
+void RoundDriver::Agree(double distance) {
+  if (!agreement_.has_value()) agreement_ = Agreement{};
+  agreement_->distance = distance;
+}
+
+// Only gossip can tell whose weights have jumped, and keep them out of the mean.
+bool RoundDriver::Meet(Clock::time_point deadline, uint64_t digest) {
+  const control_page::ControlPage& page = session_.page();
+  if (page.answers_meetings != 1 || !session_.commands().HasRoomForRound()) return true;
+  ConsensusWay way = agrees_by_roll_call() ? ConsensusWay::kRollCall : ConsensusWay::kTree;
+  if (only_receives_) way = ConsensusWay::kReceive;
+  if (!agreement_.has_value() && model_.plan.counts_steps())
+    digest = std::max<uint64_t>(model_.steps.own().step, 1);
+  if (guard_.has_jumped()) way = ConsensusWay::kGossip;
+  session_.commands().PostMeet(newest_round_ + 1, !agreement_.has_value(),
+                               MeetingWord(way, digest));
+  session_.link().Ring();
+  ++meetings_;
+  const Wake wake =
+      session_.Await([&] { return page.meetings.load(std::memory_order_acquire) >= meetings_; },
+                     [deadline] { return deadline; });
+  if (model_.plan.counts_steps() && agreement_.has_value() && HasAgreed()) {
+    model_.steps.Mixed(ReadHeard(session_.step_page()), guard_.newest_step());
+  }
+  return wake == Wake::kRung;
+}
+
+// agreed_at may still be that of the previous agreement, which is before first_round.
+bool RoundDriver::HasAgreed() const {
+  const uint64_t end = session_.page().agreed_at.load(std::memory_order_acquire);
+  return agreement_->first_round != 0 && end >= agreement_->first_round && newest_round_ >= end;
+}
+
+Wake RoundDriver::AwaitCollected(uint64_t round, weightmesh_round* result) {
+  const auto is_answered = [this, round] {
+    const control_page::ControlPage& page = session_.page();
+    return page.collected_round.load(std::memory_order_acquire) >= round ||
+           page.deferrals.load(std::memory_order_acquire) > deferrals_;
+  };
+  return session_.AwaitAnswer(is_answered, result);
+}
+
+Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh_round* result) {
+  assert(HasPendingRound());
+  ailment_ = Ailment::kNone;
+  if (model_.plan.counts_steps()) model_.steps.Mixed({}, pending_.step);
+  if (session_.link().IsGone()) return session_.Gone();
+  if (!pending_.published) {  // a skipped round mixes nothing
+    pending_ = {};
+    return {};
+  }
+  const uint64_t round = pending_.round;
+  const control_page::ControlPage& page = session_.page();
+  const bool may_defer = open_pulls == OpenPulls::kLetRun;
+  deferrals_ = may_defer ? page.deferrals.load(std::memory_order_acquire) : UINT64_MAX;
+  session_.Send(CommandKind::kCollect, round, may_defer ? 1 : 0);
+  if (guards_ && model_.stream == nullptr && is_agreeing() && agreement_->first_round == round) {
+    if (Status status = guard_.MeasureLastTraining(weights); !status.ok()) return status;
+  }
+  Wake wake = AwaitCollected(round, result);
+  if (agreement_.has_value() && page.collected_round.load(std::memory_order_acquire) == round) {
+    if (Status status = PullCorruptAgain(&wake, result); !status.ok()) return status;
+  }
+  if (wake == Wake::kGone) return session_.Gone();
+  if (wake == Wake::kRung && page.collected_round.load(std::memory_order_acquire) < round) {
+    result->in_flight = 1;
+    return {};
+  }
+  result->round = round;
+  // The table is valid only if collected_round is this round. Otherwise the daemon may still write
+  // it.
+  if (wake == Wake::kRung &&
+      session_.page().collected_round.load(std::memory_order_acquire) == round) {
+    model_.flat->TouchUnfragmented(/*writes=*/true);
+    std::fill(is_mixed_.begin(), is_mixed_.end(), 0);
+    largest_difference_ = 0;
+    Status status = model_.stream != nullptr ? MixFragment(weights, result) : Status{};
+    for (uint32_t nth = 0;
+         model_.stream == nullptr && status.ok() && nth < model_.layout.arena.peers; ++nth) {
+      status = MixCollected(nth, weights, result);
+    }
+    if (!status.ok()) return status;
+    result->mixed = is_mixed_.data();
+    result->mixed_count = is_mixed_.size();
+    if (model_.plan.counts_steps()) {
+      model_.steps.Mixed(ReadHeard(session_.step_page()), pending_.step);
+      ailment_ = guard_.EndRound(was_outdated_ ? 0 : largest_difference_);
+      if (ailment_ != Ailment::kNone && ailment_ != Ailment::kOtherIsFar) result->healed = 1;
+    }
+    // No ring is needed: the next publish comes soon, and rings.
+    session_.commands().Post(CommandKind::kMixed, round, pending_.slot);
+  } else {
+    // Give the round up. The next publish tells the daemon.
+    result->segments = static_cast<uint32_t>(model_.layout.arena.rows());
+    result->pulls[WEIGHTMESH_LATE] = result->segments;
+  }
+  pending_ = {};
+  return {};
+}
+
+void RoundDriver::ReadCollected(uint32_t nth, size_t segment) {
+  const volatile control_page::CollectedSegment& entry =
+      session_.arena().collected()[nth * mixes_.size() + segment];
+  const uint32_t delivered = entry.delivered;
+  const uint32_t outcome = entry.outcome;
+  const uint32_t buffer = entry.buffer;
+  deliveries_[segment].snapshot = nullptr;
+  deliveries_[segment].source_site = static_cast<SourceSite>(entry.source_site);
+  deliveries_[segment].key = {entry.source_high ^ salt_, entry.source_low, entry.source_round,
+                              segment};
+  SegmentMix& mix = mixes_[segment];
+  mix = {};
+  if (delivered == 0) {
+    const bool known =
+        outcome < kOutcomeCount && outcome != static_cast<uint32_t>(Outcome::kArrived);
+    mix.outcome = known ? static_cast<Outcome>(outcome) : Outcome::kCorrupt;
+    return;
+  }
+  // The own term is the snapshot of this round. Without it the segment cannot be mixed.
+  const uint64_t own_word =
+      session_.page().slot_words[pending_.slot].load(std::memory_order_acquire);
+  if (buffer < model_.layout.arena.inbox_buffers() && SlotWordRound(own_word) == pending_.round) {
+    deliveries_[segment].snapshot = session_.arena().Inbox(buffer);
+    return;
+  }
+  mix.outcome = Outcome::kCorrupt;
+  mix.blocks_bad = static_cast<uint32_t>(model_.layout.arena.segments[segment].blocks);
+  WriteMixed(nth, segment);
+}
+
+// A roll call mixes only for the sake of replicas that may still train.
+float RoundDriver::Alpha() const {
+  const control_page::ControlPage& page = session_.page();
+  if (is_roll_call() && session_.all_have_met()) return 0;
+  const auto told = std::bit_cast<double>(page.alpha_bits.load(std::memory_order_acquire));
+  return told > 0 && told <= 1 ? static_cast<float>(told)
+                               : static_cast<float>(model_.plan.request.alpha);
+}
+
+Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmesh_round* result) {
+  for (size_t segment = 0; segment < mixes_.size(); ++segment) ReadCollected(nth, segment);
+  const bool must_converge = agreement_.has_value() && !is_roll_call();
+  // The steps of int8 are so large that the difference of two snapshots stays above a small epsilon
+  // for ever. So an agreement mixes from the weights themselves, and ends at one step.
+  const bool from_weights = must_converge && model_.layout.wire == WireFormat::kInt8;
+  const std::byte* const own_slot = from_weights ? nullptr : session_.arena().Slot(pending_.slot);
+  Status status = model_.processor->Mix(deliveries_, Alpha(), own_slot, weights, mixes_);
+  if (status.ok() && guards_ && !was_outdated_) status = guard_.Guard(weights);
+  if (status.ok() && must_converge)
+    status = agreement_->healer.Heal(model_.processor.get(), deliveries_, mixes_, weights);
+  if (status.ok() && tree_.copies) status = CopyArrived(weights);
+  if (status.ok()) CountMixed(nth, result);
+  return status;
+}
+
+Status RoundDriver::MixFragment(const Weights& weights, weightmesh_round* result) {
+  const uint32_t peers = model_.layout.arena.peers;
+  fragment_deliveries_.clear();
+  fragment_mixes_.clear();
+  for (uint32_t nth = 0; nth < peers; ++nth) {
+    for (size_t segment = 0; segment < mixes_.size(); ++segment) ReadCollected(nth, segment);
+    fragment_deliveries_.insert(fragment_deliveries_.end(), deliveries_.begin(), deliveries_.end());
+    fragment_mixes_.insert(fragment_mixes_.end(), mixes_.begin(), mixes_.end());
+  }
+  const bool has_arrived =
+      std::any_of(fragment_deliveries_.begin(), fragment_deliveries_.end(),
+                  [](const Delivery& delivery) { return delivery.snapshot != nullptr; });
+  ReachCount reach;
+  Status status = model_.stream->Apply(
+      fragment_deliveries_, Alpha(), session_.arena().Slot(pending_.slot),
+      has_arrived && !agreement_.has_value(), weights, fragment_mixes_, &reach);
+  if (!status.ok()) return status;
+  for (uint32_t nth = 0; nth < peers; ++nth) {
+    const auto first = static_cast<ptrdiff_t>(nth * mixes_.size());
+    std::copy_n(fragment_deliveries_.begin() + first, mixes_.size(), deliveries_.begin());
+    std::copy_n(fragment_mixes_.begin() + first, mixes_.size(), mixes_.begin());
+    CountMixed(nth, result);
+  }
+  if (!agreement_.has_value()) result->warning = model_.stream->TakeWarning();
+  result->out_of_reach = static_cast<double>(reach.out_of_reach) /
+                         static_cast<double>(std::max<uint64_t>(reach.parameters, 1));
+  result->transfer_seconds = 1e-6 * static_cast<double>(session_.page().busy_us.load());
+  return {};
+}
+
+void RoundDriver::CountMixed(uint32_t nth, weightmesh_round* result) {
+  for (size_t segment = 0; segment < mixes_.size(); ++segment) {
+    SegmentMix& mix = mixes_[segment];
+    if (deliveries_[segment].snapshot != nullptr) {
+      if (is_roll_call()) mix = {};  // it is enough that the source has answered
+      WriteMixed(nth, segment);
+    }
+    if (mix.outcome == Outcome::kNone) continue;
+    ++result->segments;
+    ++result->pulls[static_cast<uint32_t>(mix.outcome)];
+    if (mix.outcome == Outcome::kRefused) continue;
+    result->difference_squared += mix.difference_squared;
+    if (mix.outcome != Outcome::kArrived) continue;
+    is_mixed_[segment] = 1;
+    if (std::isfinite(mix.difference_squared)) {
+      largest_difference_ = std::max(largest_difference_, mix.difference_squared);
+    }
+  }
+}
+
+// A mix takes the good blocks of a corrupt segment, and cannot be repeated. So this comes first.
+Status RoundDriver::PullCorruptAgain(Wake* wake, weightmesh_round* result) {
+  const control_page::ControlPage& page = session_.page();
+  while (*wake == Wake::kRung) {
+    const uint64_t word = page.tree_delivery.load(std::memory_order_acquire);
+    tree_ = TreeDeliveryOfWord(word);
+    if (tree_.repeats_left == 0 || !session_.commands().HasRoomForRound()) break;
+    for (size_t segment = 0; segment < mixes_.size(); ++segment) ReadCollected(0, segment);
+    if (Status status = model_.processor->Verify(deliveries_, mixes_); !status.ok()) return status;
+    bool any_is_corrupt = false;
+    for (size_t segment = 0; segment < mixes_.size(); ++segment) {
+      if (deliveries_[segment].snapshot == nullptr) continue;
+      WriteMixed(0, segment);
+      any_is_corrupt |= mixes_[segment].outcome == Outcome::kCorrupt;
+    }
+    if (!any_is_corrupt) break;
+    session_.Send(control_page::CommandKind::kPullAgain, pending_.round);
+    *wake = session_.AwaitAnswer(
+        [&] { return page.tree_delivery.load(std::memory_order_acquire) != word; }, result);
+  }
+  return {};
+}
+
+// x + 1·(peer - x) may differ from peer in the last bit.
+Status RoundDriver::CopyArrived(const Weights& weights) {
+  std::vector<Delivery> arrived = deliveries_;
+  for (size_t segment = 0; segment < arrived.size(); ++segment) {
+    if (mixes_[segment].outcome != Outcome::kArrived) arrived[segment].snapshot = nullptr;
+  }
+  return model_.processor->Replace(arrived, weights);
+}
+
+}  // namespace weightmesh::client

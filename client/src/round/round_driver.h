@@ -1,0 +1,149 @@
+// RoundDriver: the rounds of one session, in the protocol of proto/control_page.h. Used by the
+// handle's thread.
+//
+// Publish and Mix alternate. Between them one round is *pending*: it was published or skipped. Its
+// slot keeps the own term of the mix. From Agree to EndAgreement the rounds belong to a consensus.
+#pragma once
+
+#include <algorithm>
+#include <cstdint>
+#include <optional>
+#include <vector>
+
+#include "client/src/guards/healer.h"
+#include "client/src/round/round_guard.h"
+#include "client/src/round/session.h"
+#include "proto/exact_mean.h"
+
+namespace weightmesh::client {
+
+// When to wake the daemon after a publish: now, or together with the collect that follows at once.
+enum class RingDaemon { kNow, kWithCollect };
+// What a mix does with a round of overlap or async whose pulls are still on their way.
+enum class OpenPulls { kEnd, kLetRun };
+
+class RoundDriver {
+ public:
+  // Both must outlive the driver. REQUIRES: the session is open.
+  RoundDriver(LocalModel* model, Session* session);
+
+  // Every function that gets weights may return GPU_FAILED. The replica must then leave the run.
+
+  // For a replica that has joined: it publishes no round before `round`.
+  void BeginAt(uint64_t round) { newest_round_ = std::max(newest_round_, round - 1); }
+  // From now on only snapshots of replicas with the same salt pass the checksums.
+  void Salt(uint64_t salt) { salt_ = salt; }
+
+  // Whether a round was published, or skipped, and is not mixed yet.
+  bool HasPendingRound() const { return pending_.round != 0 && !session_.is_gone(); }
+
+  // Publishes `weights` as the next round. If no slot came free in time, the round is skipped, and
+  // the result is OK with published = 0. ALONE: the daemon is gone (Session::is_gone), or it takes
+  // no commands. In the second case the round is skipped, too, and later ones may succeed. DRAINED:
+  // the daemon drains, and this replica has finished its last round. REQUIRES: !HasPendingRound().
+  Status Publish(const Weights& weights, RingDaemon ring, weightmesh_round* result);
+
+  // Waits for the pulls of the pending round, and mixes the segments that arrived into `weights`.
+  // OK even if none arrived. ALONE: the daemon is gone. REQUIRES: HasPendingRound().
+  // With kLetRun the round may stay pending; then result->in_flight is 1.
+  Status Mix(const Weights& weights, OpenPulls open_pulls, weightmesh_round* result);
+
+  // Announces that the following rounds are without training, until all replicas agree within
+  // `distance`. Infinity: this replica gives up. It goes on until the others know that. The first
+  // call begins an agreement, EndAgreement ends it.
+  void Agree(double distance);
+  // Call it before the first Agree, and after each round of an agreement. Waits until the daemon
+  // knows how the replicas go on, until `deadline` or while it works. A failure shows in the next
+  // round. Returns false if the wait has ended without an answer. `digest`: of the weights, if
+  // wants_digest().
+  bool Meet(Clock::time_point deadline, uint64_t digest = 0);
+  // In later agreements this replica takes the mean of the others. REQUIRES: the daemon has called
+  // weights outdated, and so knows ConsensusWay::kReceive.
+  void OnlyReceive() { only_receives_ = true; }
+  // Whether the daemon called the weights outdated before the last publish.
+  bool was_outdated() const { return was_outdated_; }
+  bool wants_digest() const { return tree_.wants_digest; }
+  // Whether this replica may stop, because all agree or because it has given up.
+  bool HasAgreed() const;
+  void EndAgreement() {
+    agreement_.reset();
+    guard_.EndConsensus();
+  }
+  bool is_agreeing() const { return agreement_.has_value(); }
+  // Of the agreement that runs, as in Healer.
+  bool has_healed() const { return is_agreeing() && agreement_->healer.has_healed(); }
+  bool CannotHeal() const {
+    return is_agreeing() && agreement_->healer.CannotHeal(model_.layout.arena.peers);
+  }
+  // Whether an agreement only waits until all replicas have begun it, because the slots are not
+  // exact. With an older daemon the mean stays rounded.
+  bool agrees_by_roll_call() const {
+    return !model_.plan.has_exact_slots() && model_.plan.request.is_transfer == 0 &&
+           session_.page().has_side_runs == 1;
+  }
+
+  // Of the last publish or mix.
+  Ailment ailment() const { return ailment_; }
+  uint64_t newest_published() const { return newest_published_; }
+
+ private:
+  struct Agreement {
+    double distance = 0;
+    uint64_t first_round = 0;  // 0: not published yet
+    Healer healer;
+  };
+
+  // Takes a slot for `round`: CAS READABLE -> WRITING. Waits at most publish_wait. kRung: *slot now
+  // belongs to the trainer. kTimeout: no slot came free.
+  Wake TakeSlot(uint64_t round, uint32_t* slot, weightmesh_round* result);
+  bool TryTakeSlot(uint64_t round, uint32_t* slot);
+  // Waits until the daemon has frozen `round`, or has deferred it.
+  Wake AwaitCollected(uint64_t round, weightmesh_round* result);
+  // The mixing weight of each pull of the collected round.
+  float Alpha() const;
+  bool is_roll_call() const { return agreement_.has_value() && agrees_by_roll_call(); }
+  // Mixes all peers in one pass.
+  Status MixFragment(const Weights& weights, weightmesh_round* result);
+  // Tells the daemon and the trainer how the pulls from the nth peer have ended.
+  void CountMixed(uint32_t nth, weightmesh_round* result);
+  // Mixes what came from the nth peer of each segment.
+  Status MixCollected(uint32_t nth, const Weights& weights, weightmesh_round* result);
+  // Sets deliveries_[segment] if the segment was delivered and can be mixed, otherwise
+  // mixes_[segment].
+  void ReadCollected(uint32_t nth, size_t segment);
+  // Tells the daemon how the mix of a delivered segment ended.
+  void WriteMixed(uint32_t nth, size_t segment) {
+    session_.WriteMixed(nth * mixes_.size() + segment, mixes_[segment]);
+  }
+  // In a round of the tree every segment counts. Sets tree_. `*wake` is that of the last wait for a
+  // delivery.
+  Status PullCorruptAgain(Wake* wake, weightmesh_round* result);
+  Status CopyArrived(const Weights& weights);
+
+  LocalModel& model_;
+  Session& session_;
+  const bool guards_ = model_.plan.counts_steps() && model_.plan.request.is_transfer == 0;
+  // Of the mix that runs, one for each segment.
+  std::vector<Delivery> deliveries_;
+  std::vector<SegmentMix> mixes_;
+  // The same for each pull of a fragment.
+  std::vector<Delivery> fragment_deliveries_;
+  std::vector<SegmentMix> fragment_mixes_;
+  uint64_t salt_ = 0;
+  OwnRound pending_;
+  RoundGuard guard_{&model_, &session_, &deliveries_, &mixes_};
+  // Of the round that is mixed.
+  std::vector<uint8_t> is_mixed_;  // by segment
+  Ailment ailment_ = Ailment::kNone;
+  TreeDelivery tree_;
+  double largest_difference_ = 0;
+  std::optional<Agreement> agreement_;
+  uint64_t meetings_ = 0;            // that were posted
+  uint64_t deferrals_ = UINT64_MAX;  // of the page, before a collect that may be deferred
+  uint64_t newest_round_;            // published or skipped
+  uint64_t newest_published_ = 0;
+  bool only_receives_ = false;
+  bool was_outdated_ = false;
+};
+
+}  // namespace weightmesh::client

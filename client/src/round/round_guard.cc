@@ -1,0 +1,160 @@
+// Finds out whose weights have jumped.
+#include "client/src/round/round_guard.h"
+
+#include <algorithm>
+#include <cmath>
+#include <limits>
+#include <numeric>
+#include <utility>
+
+namespace weightmesh::client {
+
+void RoundGuard::Published(const OwnRound& round) {
+  guard_.BeginRound(round.step - std::min(round.step, newest_.step));
+  previous_ = std::exchange(newest_, round);
+  finding_ = JumpGuard::Finding::kCalm;
+  ailment_ = Ailment::kNone;
+}
+
+Ailment RoundGuard::EndRound(double largest) {
+  guard_.EndRound(finding_, largest);
+  const bool is_other = ailment_ == Ailment::kNone && finding_ == JumpGuard::Finding::kOtherIsFar;
+  return is_other ? Ailment::kOtherIsFar : ailment_;
+}
+
+Status RoundGuard::Guard(const Weights& weights) {
+  const auto is_suspect = [this](const SegmentMix& mix) {
+    return mix.outcome == Outcome::kArrived &&
+           (!std::isfinite(mix.difference_squared) || guard_.IsFar(mix.difference_squared));
+  };
+  if (std::none_of(mixes_.begin(), mixes_.end(), is_suspect)) return {};
+  if (Status status = model_.processor->FindNonFinite(weights, non_finite_); !status.ok())
+    return status;
+  std::vector<Delivery> healers(mixes_.size());
+  std::vector<Delivery> own(mixes_.size());  // of the segments that are finite, but far
+  double distance = 0;
+  for (size_t segment = 0; segment < mixes_.size(); ++segment) {
+    if (!is_suspect(mixes_[segment])) continue;
+    if (non_finite_[segment] != 0) {
+      healers[segment] = deliveries_[segment];
+      ailment_ = Ailment::kNotFinite;
+    } else if (guard_.IsFar(mixes_[segment].difference_squared)) {
+      own[segment] = OwnSnapshot(newest_, segment);
+      distance += mixes_[segment].difference_squared;
+    }
+  }
+  // One bad value of a gradient may leave NaN in some segments, and huge values in others.
+  bool is_own = ailment_ != Ailment::kNone || guard_.is_sick();
+  Status status;
+  if (distance != 0 && !is_own) status = ExplainsDistance(own, distance, weights, &is_own);
+  if (distance != 0 && !is_own) {
+    finding_ = JumpGuard::Finding::kOtherIsFar;
+    for (size_t segment = 0; segment < own.size(); ++segment) {
+      if (own[segment].snapshot == nullptr) continue;
+      mixes_[segment].outcome = Outcome::kRefused;
+      guard_.SeeFarSource(deliveries_[segment].key.round);
+    }
+    return status.ok() ? model_.processor->Replace(own, weights) : status;
+  }
+  if (distance != 0) {
+    finding_ = JumpGuard::Finding::kOwnJump;
+    if (ailment_ == Ailment::kNone) ailment_ = Ailment::kJumped;
+    if (status.ok()) status = WatchSources(weights);
+  }
+  for (size_t segment = 0; segment < mixes_.size(); ++segment) {
+    if (distance != 0 && mixes_[segment].outcome == Outcome::kArrived) {
+      healers[segment] = deliveries_[segment];
+    }
+    // A consensus must not take the replica for near.
+    if (healers[segment].snapshot == nullptr) continue;
+    mixes_[segment].difference_squared = std::numeric_limits<double>::infinity();
+    if (training_moves_.has_value() && !training_moves_->empty()) (*training_moves_)[segment] = 0;
+  }
+  return status.ok() ? model_.processor->Replace(healers, weights) : status;
+}
+
+Delivery RoundGuard::OwnSnapshot(const OwnRound& round, size_t segment) const {
+  return {session_.arena().Slot(round.slot),
+          {session_.id().high, session_.id().low, round.round, segment}};
+}
+
+// A mix with the weight 0 changes nothing, and measures the difference.
+Status RoundGuard::Measure(const std::vector<Delivery>& segments, const OwnRound& round,
+                           const Weights& weights, std::vector<double>* differences) {
+  const uint64_t word = session_.page().slot_words[previous_.slot].load(std::memory_order_acquire);
+  if (!previous_.published || control_page::SlotWordRound(word) != previous_.round) return {};
+  std::vector<SegmentMix> mixes(segments.size());
+  Status status = model_.processor->Mix(segments, /*alpha=*/0, session_.arena().Slot(round.slot),
+                                        weights, mixes);
+  for (const SegmentMix& mix : mixes) differences->push_back(mix.difference_squared);
+  return status;
+}
+
+Status RoundGuard::MeasureMoves(const std::vector<Delivery>* segments, const Weights& weights,
+                                std::vector<double>* moves) {
+  std::vector<Delivery> before(mixes_.size());
+  for (size_t segment = 0; segment < before.size(); ++segment) {
+    if (segments != nullptr && (*segments)[segment].snapshot == nullptr) continue;
+    before[segment] = OwnSnapshot(previous_, segment);
+  }
+  return Measure(before, newest_, weights, moves);
+}
+
+// The first rounds of an agreement may pull nothing, and overwrite the last round of the training.
+Status RoundGuard::MeasureLastTraining(const Weights& weights) {
+  std::vector<double>& moves = training_moves_.emplace();
+  Status status = MeasureMoves(nullptr, weights, &moves);
+  has_jumped_ =
+      std::any_of(moves.begin(), moves.end(), [this](double move) { return guard_.IsFar(move); });
+  return status;
+}
+
+Status RoundGuard::ExplainsDistance(const std::vector<Delivery>& far, double distance,
+                                    const Weights& weights, bool* explains) {
+  std::vector<double> moves;
+  std::vector<double> sources_moves;
+  Status status;
+  if (training_moves_.has_value()) {
+    moves = *training_moves_;
+  } else {
+    std::vector<Delivery> sources(far.size());
+    for (size_t segment = 0; segment < far.size(); ++segment) {
+      if (far[segment].snapshot != nullptr) sources[segment] = deliveries_[segment];
+    }
+    status = MeasureMoves(&far, weights, &moves);
+    if (status.ok()) status = Measure(sources, previous_, weights, &sources_moves);
+  }
+  const auto sum_of_far = [&far](const std::vector<double>& values) {
+    double sum = 0;
+    for (size_t segment = 0; segment < values.size(); ++segment) {
+      if (far[segment].snapshot != nullptr) sum += values[segment];
+    }
+    return sum;
+  };
+  *explains = JumpGuard::Explains(sum_of_far(moves), sum_of_far(sources_moves), distance);
+  return status;
+}
+
+Status RoundGuard::WatchSources(const Weights& weights) {
+  std::vector<double> before = std::exchange(taken_, std::vector<double>(mixes_.size()));
+  if (std::exchange(taken_round_, newest_.round) != previous_.round) before.clear();
+  std::vector<Delivery> sources(mixes_.size());
+  JumpGuard::Repeat repeat;
+  for (size_t segment = 0; segment < mixes_.size(); ++segment) {
+    if (mixes_[segment].outcome != Outcome::kArrived) continue;
+    taken_[segment] = mixes_[segment].difference_squared;
+    if (before.empty() || before[segment] == 0) continue;
+    sources[segment] = deliveries_[segment];
+    repeat.before += before[segment];
+    repeat.difference += taken_[segment];
+    repeat.largest = std::max(repeat.largest, taken_[segment]);
+  }
+  if (repeat.before == 0) return {};
+  std::vector<double> moves;
+  Status status = Measure(sources, previous_, weights, &moves);
+  repeat.since = std::accumulate(moves.begin(), moves.end(), 0.0);
+  if (status.ok() && !moves.empty()) guard_.SeeRepeat(repeat);
+  return status;
+}
+
+}  // namespace weightmesh::client

@@ -1,0 +1,105 @@
+// The thread frees its memory itself, because the trainer's next call may be far away.
+#include "client/src/transfer/donor.h"
+
+#include <pthread.h>
+
+#include <cmath>
+#include <csignal>
+#include <cstring>
+#include <exception>
+#include <future>
+#include <utility>
+#include <vector>
+
+#include "client/src/link/fork_lock.h"
+
+namespace weightmesh::client {
+namespace {
+
+void RunDonor(const std::shared_ptr<Transfer>& transfer, std::future<Parts> opened) {
+  sigset_t all;  // signals are for the trainer's threads
+  sigfillset(&all);
+  pthread_sigmask(SIG_BLOCK, &all, nullptr);
+  try {
+    Status status = transfer->KeepAlive();
+    while (status.ok() && opened.wait_for(kProgressInterval) != std::future_status::ready) {
+      status = transfer->KeepAlive();
+    }
+    const Parts parts = opened.get();
+    status.ok() ? (void)transfer->Run(parts) : parts.end(status);
+  } catch (const std::exception&) {
+    // There are no parts, or no memory. As after any failure, the joiner asks again.
+  }
+}
+
+}  // namespace
+
+Status OpenState(const AttachPlan& plan, bool sends, Parts* parts) {
+  auto given = WEIGHTMESH_INIT(weightmesh_transfer);
+  given.parts = plan.state_parts;
+  if (plan.open_state(sends ? 1 : 0, &given, plan.progress_context) != 0) return {};
+  given.parts = plan.state_parts;
+  Status status = PartsOf(given, parts);
+  if (!status.ok()) parts->end(status);
+  return status;
+}
+
+Donor::~Donor() {
+  if (const std::shared_ptr<Transfer> transfer = job_.lock()) {
+    const ForkLock lock;
+    transfer->Cut(lock);
+  }
+  // A garbage collector may detach the handle within a callback of that thread.
+  if (thread_.get_id() == std::this_thread::get_id()) thread_.detach();
+  if (thread_.joinable()) thread_.join();
+}
+
+Status Donor::SendWeights(uint64_t meeting, const LocalModel& model, const Weights& weights) {
+  if (!IsInvited(meeting)) return {};
+  return Send(model.plan, meeting, 1, [&](Parts* parts) {
+    const uint32_t stretches = JoinStretches(model.flat->size());
+    const Stretch stretch = model.flat->Part(static_cast<uint8_t>(meeting) % stretches, stretches);
+    std::vector<float> copy(stretch.count);
+    Status status = model.flat->Read(weights, stretch.first, copy);
+    if (!std::ranges::all_of(copy, [](float x) { return std::isfinite(x); })) return status;
+    parts->sizes = {copy.size() * sizeof(float)};
+    parts->read = [copy = std::move(copy)](uint64_t, uint64_t offset, std::span<std::byte> to) {
+      std::memcpy(to.data(), &copy[offset / sizeof(float)], to.size());
+      return Status{};
+    };
+    return status;
+  });
+}
+
+Status Donor::SendState(uint64_t meeting, const AttachPlan& plan) {
+  if (!IsInvited(meeting)) return {};
+  return Send(plan, meeting, plan.state_parts,
+              [&](Parts* parts) { return OpenState(plan, /*sends=*/true, parts); });
+}
+
+Status Donor::Send(const AttachPlan& plan, uint64_t meeting, uint64_t parts,
+                   const std::function<Status(Parts*)>& open) {
+  served_ = meeting;
+  if (thread_.joinable()) thread_.join();
+  try {
+    // The joiner is there already, unless it has just given up.
+    auto transfer =
+        std::make_shared<Transfer>(plan,
+                                   transfer::Request{.meeting = meeting,
+                                                     .parts = static_cast<uint32_t>(parts),
+                                                     .rank = 1,
+                                                     .patience_ms = 2000},
+                                   nullptr);
+    std::promise<Parts> opened;
+    job_ = transfer;
+    thread_ = std::thread(RunDonor, std::move(transfer), opened.get_future());
+    Parts copy;
+    Status status = open(&copy);
+    if (status.ok() && !copy.sizes.empty()) opened.set_value(std::move(copy));
+    return status;
+  } catch (const std::exception&) {
+    return {};
+  }
+}
+
+}  // namespace weightmesh::client

@@ -1,0 +1,301 @@
+// Each chunk has a checksum for the network, and each part one from the winner to its last reader.
+#include "client/src/transfer/transfer.h"
+
+#include <algorithm>
+#include <cstring>
+#include <utility>
+
+#include "client/src/base/host_mapping.h"
+#include "proto/segment_seal.h"
+#include "proto/shortfall.h"
+
+namespace weightmesh::client {
+namespace {
+
+using transfer::Report;
+
+constexpr std::chrono::seconds kDaemonAnswerTime{60};
+constexpr int kDamagedInARowMax = 32;
+
+uint64_t ChunkChecksum(const transfer::Task& task, std::span<const std::byte> chunk) {
+  return XXH3_64bits_withSeed(chunk.data(), chunk.size(), task.offset + task.part);
+}
+
+Status Called(const char* callback, int result) {
+  if (result == 0) return {};
+  return {WEIGHTMESH_INTERRUPTED, std::string("transfer.") + callback + " ended the transfer"};
+}
+
+std::string ChangedText(uint64_t part) {
+  return "part " + std::to_string(part) +
+         " of the state has changed during the transfer: its sender must send a copy";
+}
+
+}  // namespace
+
+Status CheckTransferField(const char* name, uint64_t value, uint64_t least, uint64_t most) {
+  if (least <= value && value <= most) return {};
+  return Invalid(std::string("transfer.") + name + " is " + std::to_string(value) + ": give " +
+                 std::to_string(least) + " to " + std::to_string(most));
+}
+
+Status PartsOf(const weightmesh_transfer& given, Parts* parts) {
+  if (given.end != nullptr) {
+    parts->end = [given](const Status& status) {
+      given.end(status.code, status.message.c_str(), given.context);
+    };
+  }
+  for (const Status& status :
+       {CheckTransferField("parts", given.parts, 1, transfer::kPartsMax),
+        CheckTransferField("window_bytes", given.window_bytes, 0, 1 << 30)}) {
+    if (!status.ok()) return status;
+  }
+  if (given.window_bytes % sizeof(float) != 0) {
+    return Invalid("transfer.window_bytes is no multiple of 4: round it");
+  }
+  if (given.sizes == nullptr || given.read == nullptr || given.wants == nullptr ||
+      given.write == nullptr) {
+    return Invalid("transfer.sizes, read, wants or write is null: give all of them");
+  }
+  parts->sizes.assign(given.sizes, given.sizes + given.parts);
+  parts->read = [given](uint64_t part, uint64_t offset, std::span<std::byte> to) {
+    return Called("read", given.read(part, offset, to.data(), to.size(), given.context));
+  };
+  parts->wants = [given](uint64_t part, uint64_t size) {
+    return given.wants(part, size, given.context) != 0;
+  };
+  parts->write = [given](uint64_t part, uint64_t offset, std::span<const std::byte> from) {
+    return Called("write", given.write(part, offset, from.data(), from.size(), given.context));
+  };
+  if (given.window_bytes != 0)
+    parts->piece_bytes_max = std::min(parts->piece_bytes_max, given.window_bytes);
+  return CheckTransferField("sizes[]", std::ranges::max(parts->sizes), 0, transfer::kPartBytesMax);
+}
+
+Parts PartInto(std::span<float> stage, bool* has_come) {
+  Parts parts{{0}};
+  parts.wants = [=](uint64_t, uint64_t size) { return *has_come = size == stage.size_bytes(); };
+  parts.write = [stage](uint64_t, uint64_t offset, std::span<const std::byte> from) {
+    std::memcpy(&stage[offset / sizeof(float)], from.data(), from.size());
+    return Status{};
+  };
+  return parts;
+}
+
+class Transfer::PartHash {
+ public:
+  // Returns size and checksum of the part up to the end of `bytes`.
+  transfer::ManifestEntry Add(uint64_t offset, std::span<const std::byte> bytes) {
+    if (offset == 0) XXH3_64bits_reset(&state_);
+    XXH3_64bits_update(&state_, bytes.data(), bytes.size());
+    return {offset + bytes.size(), XXH3_64bits_digest(&state_)};
+  }
+  // Returns false if `bytes` end the part, and it is not the `expected` one.
+  bool Check(uint64_t offset, std::span<const std::byte> bytes, transfer::ManifestEntry expected) {
+    const transfer::ManifestEntry so_far = Add(offset, bytes);
+    return so_far.bytes < expected.bytes || so_far == expected;
+  }
+
+ private:
+  XXH3_state_t state_ = {};
+};
+
+Transfer::Transfer(const AttachPlan& plan, transfer::Request request, EndsWait ends_wait)
+    : socket_path_(plan.socket_path),
+      ends_wait_(std::move(ends_wait)),
+      request_(std::move(request)) {
+  request_.run_id = plan.request.run_id;
+  request_.replica_name = plan.request.replica_name;
+  const auto ask = [](const char*, void* context) {
+    const Transfer& self = *static_cast<Transfer*>(context);
+    const auto text = [](uint64_t bytes) {
+      return RoundedNumber(static_cast<double>(bytes) / 1e6);
+    };
+    const std::string done =
+        " [" + text(self.bytes_taken_) + " of " + text(self.bytes_wanted_) + " MB]";
+    return self.ends_wait_(self.bytes_wanted_ > 0 ? done : "") ? 1 : 0;
+  };
+  if (ends_wait_ != nullptr) channel_.progress().Set(ask, this);
+}
+
+Transfer::~Transfer() {
+  if (!window_.empty() && !channel_.in_child()) UnmapHostMemory(window_.data(), window_.size());
+}
+
+Status Transfer::Open() {
+  const Clock::time_point deadline = Clock::now() + kDaemonAnswerTime;
+  if (Status status = channel_.Connect(socket_path_); !status.ok()) return status;
+  // After a failure the daemon's answer has the cause.
+  (void)channel_.Send(attach::MessageType::kTransferRequest, transfer::Encode(request_), deadline);
+  attach::MessageType type;
+  std::string payload;
+  if (Status status = channel_.Receive(deadline, &type, &payload); !status.ok()) return status;
+  const std::vector<UniqueFd> descriptors = channel_.TakeDescriptors();
+  attach::ArenaOffer offer;
+  if (descriptors.size() != 1 || !attach::Decode(payload, &offer)) {
+    return StatusOfEnd(type == attach::MessageType::kAttachReply ? payload : "");
+  }
+  std::byte* address = nullptr;
+  Status status =
+      MapHostMemory("window bytes", descriptors[0].get(), offer.snapshot_bytes, &address);
+  if (status.ok()) window_ = {address, offer.snapshot_bytes};
+  return status;
+}
+
+Status Transfer::StatusOfEnd(const std::string& reply) const {
+  attach::AttachReply end;
+  switch (attach::Decode(reply, &end) ? end.code : attach::ReplyCode::kInvalid) {
+    case attach::ReplyCode::kOk:
+      return {};
+    case attach::ReplyCode::kStartTimeout:
+      return {WEIGHTMESH_START_TIMEOUT, end.message};
+    case attach::ReplyCode::kMismatch:
+      return Refused(end.message);
+    case attach::ReplyCode::kInvalid:
+      return Refused("weightmeshd at " + socket_path_ + " refuses a transfer (" + end.message +
+                     "): update it if it is older than the trainer");
+    default:
+      return Alone(end.message);
+  }
+}
+
+Status Transfer::KeepAlive() {
+  if (window_.empty()) return Open();
+  if (channel_.progress().EndsWait()) return Interrupted();
+  return Clock::now() < heartbeat_at_ ? Status{} : Send({Report::Kind::kHeartbeat});
+}
+
+Status Transfer::Send(const Report& report) {
+  heartbeat_at_ = Clock::now() + kProgressInterval;
+  return channel_.Send(attach::MessageType::kTransferReport, transfer::Encode(report),
+                       heartbeat_at_ + kDaemonAnswerTime);
+}
+
+Status Transfer::Run(const Parts& parts) {
+  parts_ = &parts;
+  Status status = DoTasks();
+  channel_.Close();
+  if (!changed_.ok()) status = changed_;
+  parts.end(status);
+  return status;
+}
+
+Status Transfer::DoTasks() {
+  PartHash filled;
+  PartHash taken;
+  uint64_t arrivals = 0;
+  Status status = KeepAlive();
+  if (status.ok()) status = Describe(&filled);
+  for (int damaged = 0; status.ok() && damaged < kDamagedInARowMax;) {
+    if (channel_.progress().EndsWait()) return Interrupted();
+    attach::MessageType type;
+    std::string payload;
+    if (status = channel_.Receive(Clock::now() + kDaemonAnswerTime, &type, &payload); !status.ok())
+      break;
+    if (type == attach::MessageType::kAttachReply) return StatusOfEnd(payload);
+    transfer::Task task;
+    if (type != attach::MessageType::kTransferTask || payload.size() < sizeof task) continue;
+    std::memcpy(&task, payload.data(), sizeof task);
+    if (task.slot >= window_.size() / transfer::kSlotBytes || task.bytes > transfer::kChunkBytes ||
+        task.part > own_.size() || (task.part == 0 && task.bytes != std::span(own_).size_bytes())) {
+      return StatusOfEnd("");
+    }
+    const std::span<std::byte> chunk =
+        window_.subspan(task.slot * transfer::kSlotBytes, task.bytes);
+    if (task.arrival == 0) status = Fill(task, chunk, &filled);
+    const uint64_t checksum = ChunkChecksum(task, chunk);
+    std::byte* const trailer = chunk.data() + chunk.size();
+    if (task.arrival == 0) {
+      std::memcpy(trailer, &checksum, sizeof checksum);
+    } else if (task.arrival == arrivals + 1 &&
+               std::memcmp(trailer, &checksum, sizeof checksum) == 0) {
+      ++arrivals;
+      damaged = 0;
+      status = Take(task, chunk, &taken);
+    } else {
+      damaged += task.arrival == arrivals + 1 ? 1 : 0;
+      status = Send({Report::Kind::kRejected});
+      continue;
+    }
+    if (status.ok()) status = Send({Report::Kind::kDone});
+    if (status.ok() && task.part == 0) status = Compare();
+  }
+  if (!status.ok()) return status;
+  return Alone("data arrives damaged again and again: look for a faulty network card or memory");
+}
+
+Status Transfer::ReadPiece(uint64_t part, uint64_t offset) {
+  piece_.resize(std::min(parts_->piece_bytes_max, parts_->sizes[part] - offset));
+  piece_used_ = 0;
+  return parts_->read(part, offset, piece_);
+}
+
+Status Transfer::Describe(PartHash* hash) {
+  own_.resize(parts_->sizes.size());
+  for (size_t part = 0; part < own_.size(); ++part) {
+    while (own_[part].bytes < parts_->sizes[part]) {
+      Status status = ReadPiece(part, own_[part].bytes);
+      if (status.ok()) status = KeepAlive();
+      if (!status.ok()) return status;
+      own_[part] = hash->Add(own_[part].bytes, piece_);
+    }
+  }
+  manifest_ = own_;
+  return {};
+}
+
+Status Transfer::Fill(const transfer::Task& task, std::span<std::byte> chunk, PartHash* hash) {
+  if (task.part == 0) {
+    std::memcpy(chunk.data(), own_.data(), chunk.size());
+    return {};
+  }
+  const uint64_t part = task.part - 1;
+  for (size_t done = 0; done < chunk.size();) {
+    if (task.offset + done == 0 || piece_used_ == piece_.size()) {
+      if (Status status = ReadPiece(part, task.offset + done); !status.ok()) return status;
+    }
+    const size_t bytes = std::min(chunk.size() - done, piece_.size() - piece_used_);
+    std::memcpy(&chunk[done], &piece_[piece_used_], bytes);
+    done += bytes;
+    piece_used_ += bytes;
+  }
+  if (!hash->Check(task.offset, chunk, own_[part])) changed_ = Invalid(ChangedText(part));
+  return {};
+}
+
+Status Transfer::Take(const transfer::Task& task, std::span<const std::byte> chunk,
+                      PartHash* hash) {
+  if (task.part == 0) {
+    std::ranges::copy(chunk, std::as_writable_bytes(std::span(manifest_)).begin());
+    return {};
+  }
+  const uint64_t part = task.part - 1;
+  if (!hash->Check(task.offset, chunk, manifest_[part])) return Alone(ChangedText(part));
+  bytes_taken_ += chunk.size();
+  Status status;
+  for (size_t done = 0; status.ok() && done < chunk.size(); done += parts_->piece_bytes_max) {
+    status =
+        parts_->write(part, task.offset + done,
+                      chunk.subspan(done, std::min(parts_->piece_bytes_max, chunk.size() - done)));
+  }
+  return status;
+}
+
+Status Transfer::Compare() {
+  Report report{Report::Kind::kCompared};
+  for (uint32_t part = 0; part < own_.size(); ++part) {
+    const uint64_t size = report.sizes.emplace_back(manifest_[part].bytes);
+    if (size > transfer::kPartBytesMax) {
+      return Refused(
+          "the winner names a part of over 2^48 bytes: give all trainers the same release");
+    }
+    if (own_[part] == manifest_[part]) continue;
+    const bool is_wanted = parts_->wants(part, size);
+    (is_wanted ? report.differences.wanted : report.differences.ignored).push_back(part + 1);
+    if (is_wanted) bytes_wanted_ += size;
+    if (Status status = KeepAlive(); !status.ok()) return status;
+  }
+  return Send(report);
+}
+
+}  // namespace weightmesh::client
