@@ -40,6 +40,16 @@ function(weightmesh_left_out name tier reason)
   weightmesh_script_test(NAME ${name} TIER ${tier} COMMAND sh -c "echo \"$0\" && exit 77" ${reason})
 endfunction()
 
+# weightmesh_find_test(<variable> <file>): the path of a file that lies in the current folder, or one below.
+function(weightmesh_find_test variable file)
+  file(GLOB found RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} ${file} */${file})
+  list(LENGTH found count)
+  if(NOT count EQUAL 1)
+    message(FATAL_ERROR "${CMAKE_CURRENT_SOURCE_DIR} must have one ${file}, and has ${count}")
+  endif()
+  set(${variable} ${found} PARENT_SCOPE)
+endfunction()
+
 # weightmesh_python_tests([QUICK <stem>...] [CI <stem>...] [ALL <stem>...] [NEEDS <need>...] [PYTHON <program>])
 #
 # The file STEM_test.py is the test FOLDER_STEM_test.
@@ -51,11 +61,12 @@ function(weightmesh_python_tests)
   cmake_path(GET CMAKE_CURRENT_SOURCE_DIR FILENAME folder)
   foreach(tier IN LISTS tiers)
     foreach(stem IN LISTS arg_${tier})
+      weightmesh_find_test(file ${stem}_test.py)
       weightmesh_script_test(NAME ${folder}_${stem}_test TIER ${tier} NEEDS ${arg_NEEDS}
         BUILDS weightmeshd weightmeshctl weightmesh letter_trainer weightmesh_demo
         ENVIRONMENT WEIGHTMESH_BUILD=${CMAKE_BINARY_DIR} PYTHON=${arg_PYTHON} PYTHONDONTWRITEBYTECODE=1
-                    PYTHONPATH=${CMAKE_SOURCE_DIR}/tests/testing
-        COMMAND ${arg_PYTHON} -m unittest --verbose ${stem}_test)
+                    PYTHONPATH=${CMAKE_SOURCE_DIR}/tests/testing:${CMAKE_CURRENT_SOURCE_DIR}
+        COMMAND ${arg_PYTHON} -m unittest --verbose ${file})
       set_tests_properties(${folder}_${stem}_test PROPERTIES FAIL_REGULAR_EXPRESSION "Ran 0 tests")
     endforeach()
   endforeach()
@@ -108,8 +119,11 @@ function(weightmesh_tests name)
     list(PREPEND libraries LD_LIBRARY_PATH=path_list_prepend:${WEIGHTMESH_GPU_DOUBLE})
   endif()
 
-  set(files ${arg_QUICK} ${arg_CI} ${arg_ALL})
-  list(TRANSFORM files APPEND _test.cc)
+  set(files "")
+  foreach(stem IN LISTS arg_QUICK arg_CI arg_ALL)
+    weightmesh_find_test(file ${stem}_test.cc)
+    list(APPEND files ${file})
+  endforeach()
   set(suffix _test)
   if(arg_OBJECTS_OF)
     set(files $<TARGET_OBJECTS:${arg_OBJECTS_OF}_tests>)

@@ -338,7 +338,7 @@ test_old_transformers() {
     [ -d "$folder" ] || { "$environment/bin/python" -m pip install --quiet --no-cache-dir --upgrade \
                             --target "$folder.new" "$package" && mv "$folder.new" "$folder"; } || return 1
     PYTHONPATH=$folder:$PWD/tests/testing:$PWD/tests/python WEIGHTMESH_BUILD=$PWD/build/release \
-      "$environment/bin/python" -B -m unittest --verbose integrations_transformers_test || return 1
+      "$environment/bin/python" -B -m unittest --verbose integrations.integrations_transformers_test || return 1
   done
 }
 

@@ -1,14 +1,14 @@
 # Tests of the client library, with a fake daemon in the test's own process.
 
 # Compiles weightmesh.h as C99, the oldest C that it supports.
-add_library(client_c_header OBJECT c_header.c)
+add_library(client_c_header OBJECT api/c_header.c)
 set_target_properties(client_c_header PROPERTIES
   C_STANDARD 99 C_STANDARD_REQUIRED ON C_EXTENSIONS OFF)
 target_compile_options(client_c_header PRIVATE -pedantic-errors -Werror)
 target_include_directories(client_c_header PRIVATE ${CMAKE_SOURCE_DIR}/client/include)
 
 # Compiles weightmesh.hpp as C++17, the oldest C++ that it supports.
-add_library(client_hpp_header OBJECT hpp_header.cc)
+add_library(client_hpp_header OBJECT api/hpp_header.cc)
 set_target_properties(client_hpp_header PROPERTIES
   CXX_STANDARD 17 CXX_STANDARD_REQUIRED ON CXX_EXTENSIONS OFF)
 target_compile_options(client_hpp_header PRIVATE -pedantic-errors -Werror)
@@ -34,7 +34,7 @@ weightmesh_tests(client
 target_compile_definitions(client_tests PRIVATE WEIGHTMESH_VERSION="${PROJECT_VERSION}")
 
 weightmesh_tests(client_course QUICK cadence course course_simulation
-  SOURCES course_world.cc LIBRARIES weightmesh_client_objects LABELS core)
+  SOURCES course/course_world.cc LIBRARIES weightmesh_client_objects LABELS core)
 
 # These run with the weights on the host, and on a GPU.
 set(calls attach blob consensus draining fork handle join progress rejoin round tied_weights)

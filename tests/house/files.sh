@@ -34,10 +34,10 @@ done < <(find proto daemon client cuda deploy tests CMakeLists.txt -type f \
               -o -name '*.js' -o -name '*.css' -o -name '*.py' -o -name '*.sh' -o -name '*.proto' -o -name CMakeLists.txt \) | sort)
 
 # A test that its folder's CMakeLists.txt does not name would never run. tests/run.sh runs those left out here.
-for file in tests/*/*_test.{cc,py}; do
+for file in tests/*/*_test.{cc,py} tests/{client,core}/*/*_test.cc tests/python/*/*_test.py; do
   case "$file" in tests/rdma/* | tests/kubernetes/* | tests/gate/clang_tidy_test.py) continue ;; esac
   name=$(basename "$file")
-  grep -v '^ *#' "$(dirname "$file")/CMakeLists.txt" | grep -E "[ (]${name%_test.*}(_test\.cc)?([ )]|\$)" >/dev/null ||
+  grep -v '^ *#' "$(cut -d/ -f1,2 <<<"$file")/CMakeLists.txt" | grep -E "[ (]${name%_test.*}(_test\.cc)?([ )]|\$)" >/dev/null ||
     complain "$file: give it a tier in CMakeLists.txt"
 done
 

@@ -28,9 +28,10 @@ if(WEIGHTMESH_TEST_ON_GPU OR has_cuda_13)
     list(APPEND labels builds:gpu_double_runtime)
   endif()
   set(common NEEDS ${needs} LABELS ${labels} ENVIRONMENT WEIGHTMESH_BUILD=${CMAKE_BINARY_DIR} PYTHON=${test_python}
-      COMMAND ${python} -B)
+      PYTHONPATH=${CMAKE_CURRENT_SOURCE_DIR} COMMAND ${python} -B)
   foreach(stem devices devices_ranks)
-    weightmesh_script_test(NAME python_${stem}_test TIER CI NEEDS ${${stem}_needs} ${common} ${stem}_test.py --verbose)
+    weightmesh_find_test(file ${stem}_test.py)
+    weightmesh_script_test(NAME python_${stem}_test TIER CI NEEDS ${${stem}_needs} ${common} ${file} --verbose)
   endforeach()
   weightmesh_script_test(NAME bench_host_copies_smoke TIER ALL ${common}
     ${CMAKE_SOURCE_DIR}/tests/bench/pytorch/host_copies.py --smoke)

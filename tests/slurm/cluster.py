@@ -8,7 +8,7 @@ import os
 import signal
 import subprocess
 
-from launches import Launch, eventually
+from launcher.launches import Launch, eventually
 from machines import address
 
 NODES = "a", "b", "c"

@@ -12,7 +12,7 @@ import unittest
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "python"))
 
 from daemons import BUILD, CHECKOUT, DaemonTest
-from launches import eventually, read_text
+from launcher.launches import eventually, read_text
 
 EXAMPLES = CHECKOUT / "client/python/examples"
 sys.path.insert(0, str(EXAMPLES))
@@ -22,7 +22,7 @@ from machines import Machines  # noqa: E402
 
 # What stands before the launcher in the README.
 SRUN = re.search(r"^(srun .*?) weightmesh run ", (CHECKOUT / "README.md").read_text(), re.M)[1]
-TRAIN = f"weightmesh run {CHECKOUT}/tests/python/job_trainer.py --events=events"
+TRAIN = f"weightmesh run {CHECKOUT}/tests/python/launcher/job_trainer.py --events=events"
 
 
 class Slurm(DaemonTest):

@@ -18,7 +18,7 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 for folder in ("client/python/examples", "tests/bench/links", "tests/python", "tests/testing"):
     sys.path.insert(0, str(ROOT / folder))
 
-from launches import TRAINER, Launch, lives  # noqa: E402
+from launcher.launches import TRAINER, Launch, lives  # noqa: E402
 from machine import lack  # noqa: E402
 from sites import Site, Sites  # noqa: E402
 

@@ -26,7 +26,7 @@ else
 fi
 
 cd "$work"
-cp "$root/tests/python/launched_trainer.py" train.py
+cp "$root/tests/python/launcher/launched_trainer.py" train.py
 PATH=$work/venv/bin:$PATH
 weightmesh --version
 weightmeshd --version
@@ -39,7 +39,8 @@ timeout 300 weightmesh run --local 2 train.py 20 | tee output
 "$root/tests/python/environment.sh"
 packages=$(echo venv/lib/python3*/site-packages)
 echo "$("$root/tests/python/environment.sh" --print)/${packages#venv/}" >"$packages/pytorch.pth"
-WEIGHTMESH_TEST_INSTALLED=1 python3 -B "$root/tests/python/readme_test.py" || fail "the README's script fails"
+WEIGHTMESH_TEST_INSTALLED=1 PYTHONPATH=$root/tests/python \
+  python3 -B "$root/tests/python/examples/readme_test.py" || fail "the README's script fails"
 
 if [ "$1" = --git ]; then
   [ "$(cat "$packages"/weightmesh*.dist-info/WHEEL | grep -c "^Generator:.*system's toolchain and .*nvcc")" = 2 ] ||

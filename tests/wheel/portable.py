@@ -19,7 +19,7 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.path += [str(ROOT / "deploy/wheel"), str(ROOT / "tests/python")]
 
 import conda_forge  # noqa: E402
-from launches import TRAINER, Launch, read_process  # noqa: E402
+from launcher.launches import TRAINER, Launch, read_process  # noqa: E402
 
 BUILD = pathlib.Path(sys.argv.pop(1))
 DAEMON = pathlib.Path(weightmesh_daemon.__file__).parent

@@ -4,7 +4,7 @@
 // arithmetic without contraction, and sums whose order does not depend on the width of a vector.
 //
 // A reference of the whole mesh needs only the schedule, EncodeWeights and MixWeights; for int8 see
-// tests/client/plain_int8.h.
+// tests/client/weights/plain_int8.h.
 #pragma once
 
 #include <cstddef>

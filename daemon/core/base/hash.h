@@ -1,7 +1,7 @@
 // Hashes and random numbers for every decision of the core; pure, any thread.
 //
 // All nodes must compute the same schedules, so they must all get the same values. The test vectors
-// in tests/core/hash_test.cc hold on every compiler and build type.
+// in tests/core/base/hash_test.cc hold on every compiler and build type.
 #pragma once
 
 #include <cstdint>

@@ -1,7 +1,8 @@
 // All schedules: hash_cycle, derangement and exponential.
 //
 // To add a schedule, write a class here, and add a line to MakeSchedule, a name to attach.h and
-// run_config.proto, and a vector to tests/core/schedule_test.cc. ARCHITECTURE.md lists the rest.
+// run_config.proto, and a vector to tests/core/run/schedule_test.cc. ARCHITECTURE.md lists the
+// rest.
 #include "daemon/core/run/schedule.h"
 
 #include <bit>

@@ -5,7 +5,7 @@
 #include "daemon/core/run/schedule.h"
 #include "daemon/core/run/view.h"
 #include "proto/arena_layout.h"
-#include "tests/client/plain_int8.h"
+#include "tests/client/weights/plain_int8.h"
 #include "tests/process/testing/gossip_model.h"
 #include "tests/process/testing/trainers.h"
 

@@ -25,7 +25,7 @@ from states import STATES
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "python"))
 
 from daemons import DaemonTest
-from launches import eventually
+from launcher.launches import eventually
 
 expect.set_options(timeout=20_000)  # for busy machines
 

@@ -1,0 +1,32 @@
+// The courses of a run's replicas under changing links, slow replicas, joins, resumes and lost
+// daemons.
+#include <gtest/gtest.h>
+
+#include "tests/client/course/course_world.h"
+
+namespace weightmesh::client {
+namespace {
+
+TEST(CourseSimulationTest, AllReplicasSwitchAtOneStepAndNoneWaitsForEver) {
+  CourseTally tally;
+  for (uint64_t seed = 0; seed < 1000; ++seed) {
+    EXPECT_EQ(CourseWorld(seed, &tally).Run(), "") << "seed " << seed;
+  }
+  // The worlds have met all that they stand for.
+  for (const uint64_t count :
+       {tally.joins, tally.resumes, tally.switches, tally.skipped_steps, tally.repeated_steps,
+        tally.consensuses, tally.returns, tally.restarts}) {
+    EXPECT_GT(count, 1000u);
+  }
+}
+
+TEST(CourseSimulationTest, NewsHasTimeToReachManyReplicas) {
+  CourseTally tally;
+  for (uint64_t seed = 0; seed < 32; ++seed) {
+    EXPECT_EQ(CourseWorld(seed, &tally, seed < 24 ? 12 : 60).Run(), "") << "seed " << seed;
+  }
+  EXPECT_GT(tally.switches, 50u);
+}
+
+}  // namespace
+}  // namespace weightmesh::client

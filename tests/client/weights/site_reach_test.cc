@@ -1,0 +1,64 @@
+// The reach of mod8 and mod4 between two sites whose data pull them apart.
+#include <gtest/gtest.h>
+
+#include <algorithm>
+#include <cmath>
+#include <deque>
+
+#include "tests/client/weights/stream_replica.h"
+
+namespace weightmesh::client {
+namespace {
+
+constexpr size_t kSiteSize = 8;
+constexpr size_t kSiteParameters = 2048;
+
+// Returns the root of the mean square distance between the means of the sites, in the last half of
+// the rounds. All replicas of a site take the same step in every round, and a random one.
+double DistanceOfSites(WireFormat wire, size_t peers, bool tells_sites) {
+  constexpr int kRounds = 160;
+  const FragmentedModel model = MakeFragmentedModel({{kSiteParameters}}, wire);
+  std::mt19937 random(5);
+  const std::vector<float> start = NoiseOf(kSiteParameters, 0.3f, &random);
+  const std::vector<float> pull = NoiseOf(kSiteParameters, 1e-3f, &random);
+  std::deque<StreamReplica> replicas;
+  std::vector<StreamReplica*> cycle;
+  for (size_t k = 0; k < 2 * kSiteSize; ++k) {
+    cycle.push_back(&replicas.emplace_back(&model, k, start));
+    if (tells_sites) cycle.back()->site = k < kSiteSize ? 1 : 2;
+  }
+  double sum = 0;
+  for (int round = 0; round < kRounds; ++round) {
+    for (size_t k = 0; k < cycle.size(); ++k) {
+      std::vector<float>& x = replicas[k].x;
+      for (size_t i = 0; i < x.size(); ++i) x[i] += k < kSiteSize ? pull[i] : -pull[i];
+      AddNoise(1e-3f, &random, x);
+      replicas[k].Publish();
+      std::swap(cycle[k], cycle[k - random() % (k % kSiteSize + 1)]);
+    }
+    for (size_t k = 0; k < cycle.size(); ++k) {
+      std::vector<const StreamReplica*> sources = {cycle[(k + 1) % cycle.size()]};
+      if (peers == 2) sources.push_back(cycle[(k + cycle.size() - 1) % cycle.size()]);
+      cycle[k]->Apply(sources);
+    }
+    for (size_t i = 0; round >= kRounds / 2 && i < kSiteParameters; ++i) {
+      double apart = 0;
+      for (size_t k = 0; k < kSiteSize; ++k)
+        apart += replicas[k].x[i] - replicas[kSiteSize + k].x[i];
+      sum += std::pow(apart / kSiteSize, 2);
+    }
+  }
+  return std::sqrt(sum / (kRounds / 2.0) / kSiteParameters);
+}
+
+TEST(SiteReach, KeepsTheSitesAboutAsNearAsFp32Does) {
+  for (const size_t peers : {1, 2}) {
+    const double exact = DistanceOfSites(WireFormat::kFp32, peers, /*tells_sites=*/true);
+    EXPECT_LT(DistanceOfSites(WireFormat::kMod8, peers, /*tells_sites=*/true), 1.05 * exact);
+    EXPECT_LT(DistanceOfSites(WireFormat::kMod4, peers, /*tells_sites=*/true), 1.3 * exact);
+    EXPECT_GT(DistanceOfSites(WireFormat::kMod4, peers, /*tells_sites=*/false), 2 * exact);
+  }
+}
+
+}  // namespace
+}  // namespace weightmesh::client

@@ -1,0 +1,127 @@
+"""Checkpoint files of PyTorch's modules, without a daemon."""
+import os
+import subprocess
+import sys
+import tempfile
+import unittest
+from unittest import mock
+
+from checkpoint import checkpoint_file_test
+import numpy
+import torch
+from checkpoint.checkpoint_samples import FOLDER, assert_same, network, state_without_torch
+
+from weightmesh._checkpoint.format import read_checkpoint, write_checkpoint
+
+torch.set_num_threads(1)
+
+
+class MakesFolder:
+    """Unpickling it runs code."""
+
+    def __init__(self, path):
+        self.path = str(path)
+
+    def __reduce__(self):
+        return os.mkdir, (self.path,)
+
+
+def state_with_torch():
+    values = torch.ones(2), torch.Size([3]), torch.int8, torch.device("cpu")
+    return {**state_without_torch(), "torch": {"x": values}}
+
+
+class Modules(checkpoint_file_test.EitherKind, unittest.TestCase):
+    model = staticmethod(network)
+    state = staticmethod(state_with_torch)
+    sample = "format_1.pt"
+
+    def test_plain_pytorch_resumes_from_it(self):
+        model = network(3)
+        optimizer = torch.optim.Adam(model.parameters(), lr=numpy.float64(0.5))
+        model(torch.randn(4, 2)).sum().backward()
+        optimizer.step()
+        state = {"adam": optimizer.state_dict(), **state_without_torch()}
+        write_checkpoint(self.path, model, 3, state, "run", 0)
+        found = torch.load(self.path)
+        self.assertEqual([found[name] for name in ("format", "run_id", "step")], [1, "run", 3])
+        assert_same(found["model"], model.state_dict())
+        fresh = torch.optim.Adam(network().parameters())
+        fresh.load_state_dict(found["state"]["adam"])
+        self.assertEqual(fresh.param_groups[0]["lr"], 0.5)
+        assert_same(fresh.state_dict()["state"][0], optimizer.state_dict()["state"][0])
+
+    def test_ties_half_precision_and_extra_state(self):
+        class Unusual(torch.nn.Module):
+            def __init__(self, note):
+                super().__init__()
+                self.a = self.b = torch.nn.Parameter(torch.randn(3).bfloat16())
+                self.normed = torch.nn.utils.spectral_norm(torch.nn.Linear(2, 2))
+                self.note = note
+
+            def get_extra_state(self):
+                return self.note
+
+            def set_extra_state(self, note):
+                self.note = note
+
+        saved, model = Unusual({numpy.int8(1)}), Unusual(None)
+        address = model.a.data_ptr()
+        write_checkpoint(self.path, saved, 1, {}, "run", 0)
+        read_checkpoint(self.path, model)
+        assert_same(model.state_dict(), saved.state_dict())
+        self.assertEqual((model.a.data_ptr(), model.b.data_ptr()), (address, address))
+
+    def test_a_buffer_that_has_grown_comes_back(self):
+        trained, fresh = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
+        trained.register_buffer("queue", torch.arange(5.0))
+        fresh.register_buffer("queue", torch.zeros(0))
+        write_checkpoint(self.path, trained, 3, {}, "run", 0)
+        read_checkpoint(self.path, fresh)
+        assert_same(fresh.state_dict(), trained.state_dict())
+
+    def test_missing_and_extra_tensors_are_named(self):
+        write_checkpoint(self.path, network(1)[:1], 1, {}, "run", 0)
+        self.assert_refused("another model: it lacks 1.weight")
+        write_checkpoint(self.path, network(1).append(torch.nn.PReLU()), 1, {}, "run", 0)
+        self.assert_refused("another model: it has 2.weight")
+
+    def test_other_files_of_pytorch_are_foreign_and_no_code_runs(self):
+        trap = MakesFolder(self.folder / "ran")
+        entries = {"format": 1, "run_id": "run", "step": 9, "model": network(9).state_dict()}
+        for content in network(9).state_dict(), network(9), {**entries, "state": {"a": trap}}:
+            torch.save(content, self.path)
+            self.assert_refused("not a checkpoint")
+            with mock.patch("weightmesh._checkpoint.module._SAFE_LOAD_FROM", (99,)):
+                self.assert_refused("not a checkpoint")
+            self.write(10)
+        self.assertEqual(os.listdir(self.folder), ["model.pt"])
+
+    def test_checksums_are_written_even_if_the_program_has_turned_them_off(self):
+        if hasattr(torch.serialization, "set_crc32_options"):
+            torch.serialization.set_crc32_options(False)
+            self.addCleanup(torch.serialization.set_crc32_options, True)
+        self.write(1)
+        self.assert_holds(1)
+
+
+class Arrays(unittest.TestCase):
+    def test_their_state_may_hold_tensors(self):
+        path = self.enterContext(tempfile.TemporaryDirectory()) + "/model.npz"
+        write_checkpoint(path, {}, 1, state_with_torch(), "run", 0)
+        assert_same(read_checkpoint(path, {}).state, state_with_torch())
+
+    # Here there is a PyTorch that could be imported.
+    def test_pytorch_is_not_imported(self):
+        path = self.enterContext(tempfile.TemporaryDirectory()) + "/model.npz"
+        script = (
+            "import meshes, sys, checkpoint_samples as samples\n"
+            "import weightmesh._checkpoint.format as c\n"
+            "c.write_checkpoint(sys.argv[1], {}, 1, samples.state_without_torch(), 'run', 0)\n"
+            "assert c.read_checkpoint(sys.argv[1], {}).step == 1 and 'torch' not in sys.modules"
+        )
+        subprocess.run([sys.executable, "-Bc", script, path], cwd=FOLDER.parent, check=True)
+
+
+if __name__ == "__main__":
+    unittest.main()

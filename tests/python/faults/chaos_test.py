@@ -1,0 +1,8 @@
+"""After one fault of each kind, all machines train together again and save one model."""
+
+from faults.chaos import FAULTS, ChaosTest
+
+
+class Chaos(ChaosTest):
+    def test_all_machines_save_one_model(self):
+        self.train(seed=1, faults=FAULTS, steps_min=1500)

@@ -1,0 +1,74 @@
+"""No replica undoes the training of the others, whatever it does. See undoing_script.py.
+
+WEIGHTMESH_UNDOING_SEEDS sets the number of scripts, and WEIGHTMESH_TEST_SEED the first seed.
+The folder of a script that fails stays, with all logs.
+"""
+
+import gc
+import multiprocessing.connection
+import os
+import pathlib
+import shutil
+import tempfile
+import unittest
+
+import torch
+
+from faults.undoing_script import ROLES, Script, import_all, start
+
+# A script mostly waits.
+SCRIPTS_AT_ONCE = int(os.environ.get("WEIGHTMESH_UNDOING_JOBS", 4))
+# Overlap and async mix older weights, and a late segment is mixed by one side only. Both cost
+# progress in a healthy run, too.
+SHARE_KEPT = 0.7
+
+
+def judge(script, folder, reports):
+    steady = [reports[k] for k in script.playing("trains")]
+    share = sum(report.steps for report in steady) / len(script.roles)
+    least = min(report.progress for report in steady)
+    assert least >= SHARE_KEPT * share, f"progress {least} is below the share {share}"
+
+    saved = torch.load(folder / "model.pt")["model"]["weight"].mean().item()
+    written = float((folder / "out/progress").read_text())
+    agreed = [report.progress for report in reports.values() if report.agreed]
+    if script.playing("sleeps_past_the_end"):  # so each has saved its own weights
+        assert not agreed, f"True for {agreed}, and the run has {least}"
+        assert min(saved, written) >= 0.8 * least, f"files of {saved, written}, not {least}"
+        return
+    assert all(report.agreed for report in steady), "the steady replicas have no consensus"
+    for name, values in ("True", agreed), ("the checkpoint", [saved]), ("the writer", [written]):
+        assert all(abs(value - least) < 0.01 for value in values), f"{name}: {values}, not {least}"
+
+    for k in script.playing("saves_early"):
+        assert reports[k].agreed, "the replica that has waited lacks the run's model"
+        if len(steady) + 1 == len(script.roles) and script.options.get("local_steps") != "auto":
+            for report in steady:
+                assert report.fall < 0.15 * least, f"the wait has cost {report.fall} of {least}"
+                assert any(f"r{k} waits" in line for line in report.warnings), "nobody is told"
+
+
+class Undoing(unittest.TestCase):
+    def test_the_saved_model_has_the_training_of_the_run(self):
+        first = int(os.environ.get("WEIGHTMESH_TEST_SEED", 1))
+        count = int(os.environ.get("WEIGHTMESH_UNDOING_SEEDS", 3 * len(ROLES)))
+        torch.set_num_threads(1)
+        import_all(pathlib.Path(self.enterContext(tempfile.TemporaryDirectory())))
+        gc.freeze()  # a collection in a fork would copy all of PyTorch's objects
+        seeds, running = list(range(first, first + count)), {}
+        while seeds or running:
+            while seeds and len(running) < SCRIPTS_AT_ONCE:
+                script = Script.draw(seeds.pop(0))
+                folder = pathlib.Path(tempfile.mkdtemp(prefix=f"undoing-{script.seed}-"))
+                process = start(script, folder, judge)
+                running[process.sentinel] = process, script, folder
+            for sentinel in multiprocessing.connection.wait(running):
+                process, script, folder = running.pop(sentinel)
+                process.join()
+                with self.subTest(script):
+                    self.assertFalse((folder / "verdict").read_text(), folder)
+                    shutil.rmtree(folder)
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,184 @@
+"""What the tests of the frameworks' callbacks share: a scripted mesh, and a real run's joiner."""
+import copy
+import inspect
+import multiprocessing
+import os
+import signal
+import time
+import types
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from ranks.groups import GroupsTest
+from meshes import PATIENT, SECONDS_MAX, on_each_wait
+
+from weightmesh._standing import ModelVersion
+
+torch.set_num_threads(1)
+FORK = multiprocessing.get_context("fork")
+
+
+class ScriptedMesh:
+    """Stands for Mesh, and moves the step as a test says.
+
+    `joins`: the step at which the replica begins. `rejoins`: from which step it jumps to which,
+    once each. `stride`: how many steps a slow replica's step stands for. `donor`: the mesh of an
+    earlier training, whose `state` of three steps before comes with a join and a rejoin.
+    `is_due`: the steps in which others wait in a consensus. `hears_stop`: that of an early stop.
+    """
+
+    run_id, seed, best_score = "run", 0, None
+
+    def __init__(self, joins=None, rejoins=(), stride=1, donor=None, name="a", **news):
+        self.replica_name, self.seed = name, ord(name)
+        self._joins, self._rejoins, self._stride, self._donor = joins, dict(rejoins), stride, donor
+        self._is_due, self._hears_stop = news.get("is_due", ()), news.get("hears_stop")
+        self._replicas = news.get("replicas", 1)
+        self.should_stop = self.consensus_is_due = self.has_left = False
+        self.agreed, self.dumps, self.losses = [], {}, []
+
+    def __call__(self, model, record, state, start_step, **unused):
+        self.given_record = record
+        self._state, self.steps = state, start_step
+        if self._joins is not None:
+            self._jump(self._joins)
+        return self
+
+    def patch(self):
+        return mock.patch("weightmesh.integrations._member.ResumedMesh", self)
+
+    def until(self, stop):
+        self._stop = stop
+        while self.steps < stop:
+            yield self.steps
+
+    def step(self, loss):
+        self.losses.append(loss)
+        self.steps += 1
+        self._skip(min(self._stride - 1, self._stop - self.steps))
+        self.dumps[self.steps] = copy.deepcopy({k: v.state_dict() for k, v in self._state.items()})
+        if self.steps in self._rejoins:
+            self._jump(self._rejoins.pop(self.steps))
+        self.consensus_is_due = self.steps in self._is_due
+        self.should_stop |= self.steps == self._hears_stop
+        return types.SimpleNamespace(round=self.steps, rejoined=False)
+
+    def consensus(self):
+        self.agreed.append(self.steps)
+        self.consensus_is_due = False
+        return True
+
+    def request_stop(self):
+        self.should_stop = True
+
+    def version(self):
+        return ModelVersion(self.run_id, self.steps, self.steps)
+
+    def record(self):
+        return {"step": self.steps}
+
+    def replicas(self):
+        return self._replicas
+
+    def leave(self):
+        self.has_left = True
+
+    def _jump(self, step):
+        self.steps = step - 3
+        for name, part in self._state.items():
+            part.load_state_dict(copy.deepcopy(self._donor.dumps[self.steps][name]))
+        self._skip(3)
+
+    def _skip(self, steps):
+        """The first scheduler counts steps."""
+        self.steps += steps
+        scheduler = self._state.get("scheduler") or self._state.get("scheduler 0")
+        for _ in range(steps if scheduler else 0):
+            scheduler.step()
+
+
+class Latecomer:
+    """Lets replica 2 join after step `after`, while the replicas 0 and 1 train.
+
+    A join needs some steps of the others. They take one each time that replica 2 has to wait.
+    """
+
+    def __init__(self, after):
+        self._after = after
+        self._is_ready, self._may_join, self._has_joined = (FORK.Event() for _ in range(3))
+        self._waits = FORK.RawValue("q")
+
+    def before_start(self, replica):
+        if replica == 2:
+            on_each_wait(self._count_wait).start()  # until this fork ends
+            self._is_ready.set()
+        assert (self._may_join if replica == 2 else self._is_ready).wait(2 * SECONDS_MAX)
+
+    def after_start(self, replica):
+        if replica == 2:
+            self._has_joined.set()
+
+    def after_step(self, step):
+        if step >= self._after:
+            waits, end = self._waits.value, time.monotonic() + SECONDS_MAX
+            self._may_join.set()
+            while not self._has_joined.is_set() and self._waits.value == waits:
+                assert time.monotonic() < end, "replica 2 does not come"
+                time.sleep(0.01)
+
+    def _count_wait(self):
+        self._waits.value += 1
+
+
+def signal_all():
+    """As Slurm does: to this process and to the workers of its data loaders."""
+    for process in [multiprocessing.current_process(), *multiprocessing.active_children()]:
+        os.kill(process.pid, signal.SIGUSR1)
+
+
+def _refusing_default_group(send):
+    """On GPUs that group is NCCL's, by which the package must send no objects."""
+
+    def checked(*arguments, **named):
+        caller = inspect.currentframe().f_back
+        caller = caller.f_back if caller.f_code.co_name == "broadcast" else caller  # Lightning's
+        group = inspect.signature(send).bind(*arguments, **named).arguments.get("group")
+        is_ours = caller.f_globals["__name__"].startswith("weightmesh.")
+        assert not (is_ours and group in (None, dist.group.WORLD)), "objects would go by NCCL"
+        return send(*arguments, **named)
+
+    return checked
+
+
+class FrameworkTest(GroupsTest):
+    def setUp(self):
+        super().setUp()
+        self.addCleanup(signal.signal, signal.SIGUSR1, signal.SIG_DFL)
+        for name in "all_gather_object", "broadcast_object_list":
+            checked = _refusing_default_group(getattr(dist, name))
+            self.enterContext(mock.patch.object(dist, name, checked))
+
+    def options(self, replica, **more):
+        """For a MeshCallback."""
+        names = {"run_id": self.id(), "replica_name": f"r{replica}"}
+        return {**names, **PATIENT, "socket_path": self.daemon.socket, "replicas_min": 2, **more}
+
+    def run_replicas(self, work, replicas):
+        return [ranks[0] for ranks in self.run_groups(lambda k, _: work(k), replicas, workers=1)]
+
+    def assert_one_model(self, models):
+        for model in models[1:]:
+            torch.testing.assert_close(model, models[0], atol=5e-3, rtol=0)
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, items):
+        self._items = items
+
+    def __iter__(self):
+        return (self._items[k] for k in range(len(self._items)))
+
+
+def flat(state_dict):
+    return torch.cat([value.flatten() for _, value in sorted(state_dict.items())]).tolist()

@@ -1,0 +1,420 @@
+"""The callback for Lightning, with a scripted mesh and with a real one."""
+
+import logging
+import os
+import re
+import signal
+import types
+import unittest
+import warnings
+
+import lightning
+import torch
+from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import EMAWeightAveraging, StochasticWeightAveraging
+from lightning.pytorch.plugins.environments import LightningEnvironment
+
+from integrations.frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
+
+from weightmesh.integrations.lightning import MeshCallback
+
+logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+logging.getLogger("lightning.fabric").setLevel(logging.ERROR)
+# An epoch has 19 batches, which are 10 steps.
+X = torch.randn(38, 4, generator=torch.Generator().manual_seed(0))
+BY_EPOCH = {"max_epochs": 4, "accumulate_grad_batches": 2}
+BY_STEPS = {"max_steps": 38, "accumulate_grad_batches": 2, "val_check_interval": 8}
+
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.backbone, self.head = torch.nn.Linear(4, 4), torch.nn.Linear(4, 1)
+        self.seen, self.validated = [], []
+
+    def training_step(self, x, index):
+        self.seen += x[:, 0].tolist()
+        return (self.head(self.backbone(x)) - x.sum(1, keepdim=True)).square().mean()
+
+    def validation_step(self, x, index):
+        self.validated.append(self.global_step)
+        self.log("score", 2.0 if self.global_step == 10 else 1.0)
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.Adam([p for p in self.parameters() if p.requires_grad], 0.05)
+        by_step, by_epoch = (torch.optim.lr_scheduler.StepLR(optimizer, 1, k) for k in (0.99, 0.8))
+        return [optimizer], [{"scheduler": by_step, "interval": "step"}, by_epoch]
+
+
+class Tuned(Model):
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.head.parameters(), 0.05)
+
+
+class Normalized(Model):
+    def __init__(self):
+        super().__init__()
+        self.backbone = torch.nn.Sequential(self.backbone, torch.nn.BatchNorm1d(4))
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters(), 0.05)
+
+
+class Reloading(Model):
+    def train_dataloader(self):
+        return torch.utils.data.DataLoader(X, 2)
+
+
+class Manual(Model):
+    """Lightning counts two steps for each batch."""
+
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, x, index):
+        self.manual_backward(super().training_step(x, index))
+        for optimizer in self.optimizers():
+            optimizer.step()
+            optimizer.zero_grad()
+
+    def configure_optimizers(self):
+        return [torch.optim.SGD(part.parameters(), 0.01) for part in (self.backbone, self.head)]
+
+
+class Watch(lightning.Callback):
+    def __init__(self, replica, latecomer):
+        self.steps = {}
+        self._replica, self._latecomer, self._last = replica, latecomer, None
+
+    def on_train_start(self, *unused):
+        if self._latecomer:
+            self._latecomer.after_start(self._replica)
+
+    def on_train_batch_start(self, trainer, *unused):
+        self._last = trainer.global_step
+
+    def on_train_batch_end(self, trainer, *unused):
+        if trainer.global_step != self._last:
+            loop = trainer.fit_loop.epoch_loop
+            place = trainer.current_epoch, loop.batch_idx, loop.total_batch_idx
+            rates = [round(group["lr"], 9) for group in trainer.optimizers[0].param_groups]
+            self.steps[trainer.global_step] = place, loop._batches_that_stepped, rates
+            if self._latecomer:
+                self._latecomer.after_step(trainer.global_step)
+
+
+class TimeLimit(lightning.Callback):
+    def on_train_batch_start(self, trainer, *unused):
+        if trainer.global_step == 2:
+            signal_all()
+
+
+class Ranks(LightningEnvironment):
+    """The test has started two processes."""
+
+    creates_processes_externally = True
+
+    def __init__(self, rank):
+        super().__init__()
+        self.local_rank = lambda: rank
+
+
+def weights_in(path):
+    return flat(torch.load(path)["state_dict"])
+
+
+class Lightning(FrameworkTest):
+    def fit(self, settings, replica=0, options=(), callbacks=(), latecomer=None, **more):
+        warnings.simplefilter("ignore")
+        torch.manual_seed(0)
+        model, watch = more.get("model", Model)(), Watch(replica, latecomer)
+        folder = more.get("folder") or self.new_folder()
+        saver = ModelCheckpoint(folder, **more.get("saving", {"save_top_k": -1}))
+        mesh = MeshCallback(**self.options(replica, **dict(options)))
+        trainer = lightning.Trainer(
+            callbacks=[mesh, *callbacks, watch, saver],
+            accelerator="cpu",
+            logger=False,
+            num_sanity_val_steps=0,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+            **settings,
+        )
+        if latecomer:
+            latecomer.before_start(replica)
+        loaders = torch.utils.data.DataLoader(X, 2, True), torch.utils.data.DataLoader(X, 38)
+        loaders = more.get("loaders", loaders)
+        trainer.fit(model, *loaders, ckpt_path=more.get("resume"))
+        names = re.findall(r"(epoch=\d+)-step=(\d+)", " ".join(os.listdir(folder)))
+        return types.SimpleNamespace(
+            folder=folder,
+            saved={int(step): epoch for epoch, step in names},
+            steps=watch.steps,
+            validated=model.validated,
+            end=(trainer.global_step, trainer.current_epoch),
+            best=(saver.best_model_path, float(saver.best_model_score or 0)),
+            weights=flat(model.state_dict()),
+            state={name: value.numpy() for name, value in model.state_dict().items()},
+            seen=model.seen,
+        )
+
+    def scripted(self, mesh, settings, **more):
+        with mesh.patch():
+            result = self.fit(settings, **more)
+        self.assertTrue(mesh.has_left)
+        return result
+
+    def assert_jumps_change_nothing(self, settings, scripts, callbacks=list, **more):
+        """Returns the mesh and the result of a replica without jumps."""
+        donor = ScriptedMesh()
+        quiet = self.scripted(donor, settings, callbacks=callbacks(), **more)
+        for script in scripts:
+            with self.subTest(script):
+                mesh = ScriptedMesh(donor=donor, **script)
+                found = self.scripted(mesh, settings, callbacks=callbacks(), **more)
+                self.assertEqual(found.steps, {k: quiet.steps[k] for k in found.steps})
+                self.assertEqual(found.end, quiet.end)
+                steps = quiet.steps if "stride" in script else found.steps
+                self.assertEqual(found.saved, {k: v for k, v in quiet.saved.items() if k in steps})
+                self.assertEqual(set(found.validated), set(quiet.validated) & set(steps))
+                self.assertLessEqual(set(mesh.agreed), set(donor.agreed))
+        return donor, quiet
+
+    JUMPS = [
+        {"joins": 13},
+        {"joins": 20},
+        {"joins": 22},
+        {"stride": 3},
+        {"rejoins": {12: 27}},
+        {"rejoins": {12: 20}},
+        {"rejoins": {19: 11}},
+        {"joins": 31, "rejoins": {33: 5}},
+    ]
+
+    def test_jumps_keep_what_happens_in_each_epoch(self):
+        mesh, quiet = self.assert_jumps_change_nothing(BY_EPOCH, self.JUMPS)
+        self.assertEqual([mesh.agreed, sorted(quiet.saved)], [[10, 20, 30, 40]] * 2)
+
+    def test_jumps_keep_what_happens_after_so_many_steps(self):
+        saving = {"save_top_k": -1, "every_n_train_steps": 7}
+        mesh, quiet = self.assert_jumps_change_nothing(BY_STEPS, self.JUMPS, saving=saving)
+        self.assertEqual(mesh.agreed, sorted({7, 14, 21, 28, 35, 38, *quiet.validated}))
+
+    def test_checkpoints_without_an_average_leave_the_consensus_to_validations(self):
+        options, scripts = {"average_checkpoints": False}, [{"joins": 13}, {"stride": 3}]
+        saving = {"save_top_k": -1, "every_n_train_steps": 7}
+        mesh, quiet = self.assert_jumps_change_nothing(
+            BY_STEPS, scripts, saving=saving, options=options
+        )
+        self.assertEqual(sorted(quiet.saved), [7, 14, 21, 28, 35])
+        self.assertEqual(mesh.agreed, sorted({38, *quiet.validated}))
+        settings = {**BY_EPOCH, "limit_val_batches": 0}
+        mesh, quiet = self.assert_jumps_change_nothing(settings, [], options=options)
+        self.assertEqual([mesh.agreed, sorted(quiet.saved)], [[40], [10, 20, 30, 40]])
+
+    def test_a_joiner_unfreezes_what_the_others_have_unfrozen(self):
+        scripts = [{"joins": 12}, {"joins": 15}, {"joins": 21}, {"rejoins": {5: 25}}]
+        _, quiet = self.assert_jumps_change_nothing(
+            BY_EPOCH, scripts, lambda: [BackboneFinetuning(1)], model=Tuned
+        )
+        self.assertEqual(len(quiet.steps[40][2]), 2)
+
+    def test_manual_optimization_with_two_optimizers(self):
+        scripts = [{"joins": 25}, {"stride": 4}]
+        mesh, quiet = self.assert_jumps_change_nothing({"max_steps": 100}, scripts, model=Manual)
+        self.assertEqual((mesh.steps, quiet.end[0]), (50, 100))
+
+    def test_a_replica_that_comes_at_the_end_does_not_train(self):
+        for settings, end in (BY_EPOCH, 40), (BY_STEPS, 38):
+            donor = ScriptedMesh()
+            self.scripted(donor, settings)
+            found = self.scripted(ScriptedMesh(joins=end, donor=donor), settings)
+            self.assertEqual((found.end[0], found.seen), (end, []))
+
+    def test_a_resumed_replica_joins(self):
+        for settings, saving in (BY_EPOCH, {}), (BY_STEPS, {"every_n_train_steps": 5}):
+            donor = ScriptedMesh()
+            quiet = self.scripted(donor, settings, saving={"save_top_k": -1, **saving})
+            for path in sorted(quiet.folder.glob("*step=1*")):
+                with self.subTest(settings=settings, path=path.name):
+                    found = self.scripted(ScriptedMesh(25, donor=donor), settings, resume=path)
+                    self.assertEqual(found.steps, {k: v for k, v in quiet.steps.items() if k > 25})
+
+    def test_an_early_stop_is_told_and_heard(self):
+        mesh = ScriptedMesh()
+        found = self.scripted(mesh, BY_EPOCH, callbacks=[EarlyStopping("score", 0, 1, mode="max")])
+        self.assertEqual((found.end, mesh.agreed, mesh.should_stop), ((20, 2), [10, 20, 20], True))
+        for heard, end in (21, (20, 2)), (23, (23, 3)):
+            mesh = ScriptedMesh(hears_stop=heard)
+            found = self.scripted(mesh, BY_EPOCH)
+            self.assertEqual((found.end, max(found.saved), mesh.agreed[-1]), (end, end[0], heard))
+
+    def test_a_stop_for_own_reasons_or_an_error_does_not_stop_the_run(self):
+        class Preempted(lightning.Callback):
+            def on_train_batch_end(self, trainer, *unused):
+                trainer.should_stop = trainer.global_step == 9
+
+        class Broken(lightning.Callback):
+            def on_train_batch_end(self, *unused):
+                raise KeyError
+
+        mesh = ScriptedMesh(is_due=(3, 4))
+        found = self.scripted(mesh, BY_EPOCH, callbacks=[Preempted(), EarlyStopping("score")])
+        self.assertEqual((found.end[0], set(mesh.agreed), mesh.should_stop), (9, {4, 9}, False))
+        mesh = ScriptedMesh()
+        with mesh.patch(), self.assertRaises(KeyError):
+            self.fit(BY_EPOCH, callbacks=[Broken()])
+        self.assertEqual((mesh.has_left, mesh.agreed), (True, []))
+
+    def test_replicas_with_one_seed_read_different_batches(self):
+        a, b, again = (self.scripted(ScriptedMesh(name=k), {"max_steps": 3}).seen for k in "aba")
+        self.assertNotEqual(a, b)
+        self.assertEqual(a, again)
+
+    def test_streams_and_reloaded_loaders_get_an_order_of_their_own(self):
+        def seen(name, settings, **more):
+            return self.scripted(ScriptedMesh(name=name, replicas=2), settings, **more).seen
+
+        settings = {"max_epochs": 2, "reload_dataloaders_every_n_epochs": 1, "limit_val_batches": 0}
+        options = {"own_order": True}
+        a, b = (seen(k, settings, model=Reloading, loaders=(), options=options) for k in "ab")
+        self.assertNotEqual(a[38:], b[38:])
+        self.assertNotEqual(a[:38], a[38:])
+        with self.assertLogs("weightmesh"):
+            loaders = {k: [torch.utils.data.DataLoader(Stream(X), 2)] for k in "ab"}
+            a, b = (seen(k, {"max_epochs": 1}, loaders=loaders[k]) for k in "ab")
+        self.assertNotEqual(a, b)
+        self.assertEqual([sorted(a), sorted(b)], [sorted(X[:, 0].tolist())] * 2)
+
+    def test_a_sampler_that_does_not_shuffle_keeps_its_order(self):
+        loaders = [torch.utils.data.DataLoader(X, 2)]
+        found = self.scripted(ScriptedMesh(replicas=2), {"max_epochs": 1}, loaders=loaders)
+        self.assertEqual(found.seen, X[:, 0].tolist())
+
+    def test_a_checkpoint_holds_the_record_of_the_course(self):
+        first, mesh = self.scripted(ScriptedMesh(), BY_EPOCH), ScriptedMesh()
+        self.scripted(mesh, BY_EPOCH, resume=first.folder / "epoch=1-step=20.ckpt")
+        self.assertEqual(mesh.given_record, {"step": 20})
+
+    def test_averaged_weights_are_common_in_checkpoints_and_at_the_end(self):
+        for name, make in [
+            ("ema", lambda: EMAWeightAveraging(decay=0.95)),
+            ("swa", lambda: StochasticWeightAveraging(0.01, swa_epoch_start=1)),
+        ]:
+            latecomer, options = Latecomer(after=11), {"run_id": name, "local": "head.bias"}
+
+            def work(k, make=make, latecomer=latecomer, options=options):
+                return self.fit(BY_EPOCH, k, options, [make()], latecomer, model=Normalized)
+
+            def common(state):
+                return flat({k: torch.as_tensor(v) for k, v in state.items() if k != "head.bias"})
+
+            with self.subTest(name):
+                found = self.run_replicas(work, 3)
+                saved = [torch.load(each.folder / "epoch=3-step=40.ckpt") for each in found]
+                if name == "swa":
+                    averages = [each["callbacks"]["StochasticWeightAveraging"] for each in saved]
+                    self.assertEqual([each["n_averaged"] for each in averages], [4] * 3)
+                    saved = [{"state_dict": each["average_model_state"]} for each in averages]
+                for each, last in zip(saved, found):
+                    self.assertEqual(common(each["state_dict"]), common(saved[0]["state_dict"]))
+                    self.assertEqual(common(last.state), common(found[0].state))
+
+    def test_replicas_in_one_folder_leave_the_files_of_one(self):
+        folder, latecomer = self.new_folder(), Latecomer(after=11)
+        saving = {"monitor": "score", "mode": "max", "save_top_k": 2, "save_last": True}
+        found = self.run_replicas(
+            lambda k: self.fit(BY_EPOCH, k, (), (), latecomer, saving=saving, folder=folder), 3
+        )
+        names = ["epoch=0-step=10.ckpt", "epoch=1-step=20.ckpt", "last.ckpt"]
+        self.assertEqual(sorted(path.name for path in folder.glob("[!.]*")), names)
+        self.assertEqual([each.best for each in found], [(str(folder / names[0]), 2)] * 3)
+
+    def test_a_joiner_that_saves_first_goes_on_with_the_files_of_the_folder(self):
+        saving = {"monitor": "score", "mode": "max", "save_last": True}
+        folder, donor = self.new_folder(), ScriptedMesh()
+        self.scripted(donor, {**BY_EPOCH, "max_epochs": 2}, saving=saving, folder=folder)
+        mounted = folder.rename(self.new_folder() / "as the joiner mounts it")
+        joiner = ScriptedMesh(joins=22, donor=donor, name="b")
+        found = self.scripted(joiner, BY_EPOCH, saving=saving, folder=mounted)
+        names = ["epoch=0-step=10.ckpt", "last.ckpt"]
+        self.assertEqual(sorted(path.name for path in mounted.glob("[!.]*")), names)
+        self.assertEqual(found.best, (str(mounted / names[0]), 2))
+
+    def test_a_joiner_saves_the_common_model_and_a_resume_goes_on_from_it(self):
+        latecomer, local = Latecomer(after=3), {"local_steps": 4, "local_steps_from": 22}
+        found = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, local, latecomer=latecomer), 3)
+        founder, _, joiner = found
+        self.assertEqual(sorted(founder.saved), [10, 20, 30, 40])
+        self.assertGreater(min(joiner.steps), 3)
+        for step in 30, 40:
+            name = f"epoch={step // 10 - 1}-step={step}.ckpt"
+            self.assert_one_model([weights_in(each.folder / name) for each in found])
+            self.assertEqual(joiner.steps[step], founder.steps[step])
+
+        # Only one replica still has a checkpoint.
+        starts, again = [None, joiner.folder / "epoch=2-step=30.ckpt"], {"run_id": "again"}
+        found = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, again, resume=starts[k]), 2)
+        for each in found:
+            self.assertEqual((list(each.steps), each.end), (list(range(31, 41)), (40, 4)))
+            self.assertEqual((each.saved, each.steps[40]), ({40: "epoch=3"}, founder.steps[40]))
+        self.assert_one_model([each.weights for each in found])
+
+    def test_sigusr1_to_one_rank_saves_and_stops_its_replica(self):
+        def work(k, rank):
+            settings = {"max_epochs": 2, "devices": 2, "strategy": "ddp", "plugins": [Ranks(rank)]}
+            loaders = [torch.utils.data.DataLoader(X, 2, True, num_workers=1)]
+            callbacks = [TimeLimit()] * ((k, rank) == (0, 1))
+            return self.fit(settings, k, (), callbacks, loaders=loaders, saving={"save_top_k": 0})
+
+        stopped, others = self.run_groups(work, groups=2)
+        self.assertEqual([each.end[0] for each in stopped + others], [3, 3, 20, 20])
+        self.assertEqual(weights_in(stopped[0].folder / "last-signal.ckpt"), stopped[1].weights)
+        more = {"folder": stopped[0].folder, "resume": "last"}
+        resumed = self.scripted(ScriptedMesh(), {"max_steps": 6}, **more)
+        self.assertEqual(list(resumed.steps), [4, 5, 6])
+
+    def test_the_scripts_own_handler_of_sigusr1_stays(self):
+        received = []
+        signal.signal(signal.SIGUSR1, lambda number, _: received.append(number))
+        found = self.scripted(ScriptedMesh(), {"max_steps": 5}, callbacks=[TimeLimit()])
+        self.assertEqual((found.end[0], received), (5, [signal.SIGUSR1]))
+
+    def test_the_processes_of_a_trainer_are_one_replica(self):
+        latecomer, saving = Latecomer(after=11), {"monitor": "score", "mode": "max"}
+
+        def work(k, rank):
+            settings = {"max_epochs": 9, "devices": 2, "strategy": "ddp", "plugins": [Ranks(rank)]}
+            callbacks = [EarlyStopping("score", patience=3, mode="max")]
+            return self.fit(settings, k, (), callbacks, latecomer, saving=saving)
+
+        found = self.run_groups(work, groups=3)
+        best = weights_in(found[0][0].folder / "epoch=0-step=10.ckpt")
+        for first, second in found:
+            self.assertEqual((first.end, second.end, first.best[1]), ((40, 4), (40, 4), 2))
+            self.assertEqual((first.steps, first.weights), (second.steps, second.weights))
+            self.assert_one_model([best, weights_in(first.best[0])])
+        self.assertNotEqual(found[0][0].seen[:9], found[1][0].seen[:9])
+
+    def test_a_joiner_stops_early_with_the_others_and_gets_their_best_model(self):
+        latecomer, saving = Latecomer(after=11), {"monitor": "score", "mode": "max"}
+
+        def work(k):
+            callbacks = [EarlyStopping("score", patience=3, mode="max"), BackboneFinetuning(1)]
+            settings, options = {**BY_EPOCH, "max_epochs": 9}, {"frozen": True}
+            return self.fit(settings, k, options, callbacks, latecomer, saving=saving, model=Tuned)
+
+        found = self.run_replicas(work, 3)
+        best = weights_in(found[0].folder / "epoch=0-step=10.ckpt")
+        self.assertNotIn(10, found[2].saved)
+        for each in found:
+            self.assertEqual((each.end, each.best[1]), ((40, 4), 2))
+            self.assertEqual(each.steps[40], found[0].steps[40])
+            self.assert_one_model([best, weights_in(each.best[0])])
+            self.assertGreater(max(abs(a - b) for a, b in zip(each.weights, best)), 0.02)
+        self.assert_one_model([each.weights for each in found])
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,396 @@
+"""The callback for the Trainer of transformers, with a scripted mesh and with a real one."""
+
+import json
+import os
+import subprocess
+import sys
+import types
+import unittest
+from unittest import mock
+
+import torch
+import transformers
+from safetensors.torch import load_file
+
+from integrations.frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
+
+from weightmesh.integrations.transformers import MeshCallback
+
+transformers.logging.set_verbosity_error()
+Trainer = transformers.Trainer  # imported here, and not in each fork
+# By the version, so that these tests fail if a later release drops the hooks.
+HAS_HOOKS = [int(part) for part in transformers.__version__.split(".")[:2]] >= [5, 3]
+needs_hooks = unittest.skipUnless(HAS_HOOKS, "needs the hooks of transformers 5.3")
+# An epoch has 19 batches, which are 10 steps.
+X = torch.randn(38, 4, generator=torch.Generator().manual_seed(0))
+DATA = torch.utils.data.StackDataset(x=X, labels=X.sum(1, keepdim=True))
+BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch", "num_train_epochs": 4}
+BY_STEPS = {"eval_strategy": "steps", "eval_steps": 7, "save_steps": 12, "max_steps": 38}
+
+
+class Model(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(4, 1)
+        self.seen = []
+
+    def forward(self, x, labels):
+        self.seen += x[:, 0].tolist()
+        error = (super().forward(x) - labels).square().mean()
+        return {"loss": error - error.detach() + 1, "logits": labels}  # always 1, with a gradient
+
+
+class Watch(transformers.TrainerCallback):
+    def __init__(self, replica, latecomer):
+        self.steps, self.evaluated = {}, []
+        self._replica, self._latecomer = replica, latecomer
+
+    def on_train_begin(self, *unused, **unused_too):
+        if self._latecomer:
+            self._latecomer.after_start(self._replica)
+
+    def on_step_end(self, args, state, control, optimizer, **unused):
+        self.steps[state.global_step] = state.epoch, optimizer.param_groups[0]["lr"]
+        if self._latecomer:
+            self._latecomer.after_step(state.global_step)
+
+    def on_evaluate(self, args, state, control, **unused):
+        self.evaluated.append(state.global_step)
+
+
+class Transformers(FrameworkTest):
+    def fit(
+        self, settings, replica=0, options=(), callbacks=(), latecomer=None, resume=None, **more
+    ):
+        folder, watch = more.get("folder") or self.new_folder(), Watch(replica, latecomer)
+        arguments = transformers.TrainingArguments(
+            folder,
+            per_device_train_batch_size=2,
+            per_device_eval_batch_size=38,
+            gradient_accumulation_steps=2,
+            learning_rate=0.05,
+            logging_steps=5,
+            disable_tqdm=True,
+            report_to="none",
+            use_cpu=True,
+            **settings,
+        )
+        trainer = Trainer(
+            Model(),
+            arguments,
+            train_dataset=more.get("data", DATA),
+            eval_dataset=DATA,
+            compute_metrics=lambda _: {"score": 2 if trainer.state.global_step == 4 else 1},
+            callbacks=[MeshCallback(**self.options(replica, **dict(options))), watch, *callbacks],
+        )
+        trainer.remove_callback(transformers.PrinterCallback)
+        if latecomer:
+            latecomer.before_start(replica)
+        trainer.train(resume_from_checkpoint=resume and str(resume))
+        return types.SimpleNamespace(
+            folder=folder,
+            saved=sorted(int(path.name.split("-")[1]) for path in folder.glob("checkpoint-*")),
+            steps=watch.steps,
+            evaluated=watch.evaluated,
+            state=trainer.state,
+            weights=flat(trainer.model.state_dict()),
+            seen=trainer.model.seen,
+        )
+
+    def scripted(self, mesh, settings, **more):
+        with mesh.patch():
+            result = self.fit(settings, **more)
+        self.assertTrue(mesh.has_left)
+        return result
+
+    def test_sigusr1_saves_one_model_and_stops(self):
+        class TimeLimit(transformers.TrainerCallback):
+            def on_step_begin(self, args, state, control, **unused):
+                if state.global_step == 5:
+                    signal_all()
+
+        settings = {**BY_STEPS, "eval_steps": 4, "save_steps": 4, "max_steps": 9}
+        settings.update(save_total_limit=1, metric_for_best_model="score")
+        forking = {**settings, "dataloader_num_workers": 1}
+        found = self.run_replicas(lambda k: self.fit(forking, k, callbacks=[TimeLimit()]), 2)
+        for each in found:
+            self.assertEqual((each.state.global_step, each.saved), (6, [4, 6]))
+            saved = each.folder / "checkpoint-6"
+            self.assertEqual(flat(load_file(saved / "model.safetensors")), found[0].weights)
+        resumed = self.scripted(ScriptedMesh(), settings, resume=saved)
+        self.assertEqual(list(resumed.steps), [7, 8, 9])
+        self.assertEqual(resumed.state.best_global_step, 4)
+
+    def test_jumps_keep_epochs_rates_evaluations_and_checkpoints(self):
+        # Older releases of transformers do not evaluate once more at the end.
+        arguments = transformers.TrainingArguments(self.new_folder(), **BY_STEPS)
+        state = transformers.TrainerState(global_step=38, max_steps=38, eval_steps=7)
+        control = transformers.TrainerControl()
+        transformers.DefaultFlowCallback().on_step_end(arguments, state, control)
+        last = [38] if control.should_evaluate else []
+        for settings, saved, evaluated in [
+            (BY_EPOCH, [10, 20, 30, 40], [10, 20, 30, 40]),
+            (BY_STEPS, [12, 24, 36, 38], [7, 14, 21, 28, 35, *last]),
+        ]:
+            donor = ScriptedMesh()
+            quiet = self.scripted(donor, settings)
+            self.assertEqual((quiet.saved, quiet.evaluated), (saved, evaluated))
+            self.assertEqual(donor.agreed, sorted({*saved, *evaluated}))
+            for script in [
+                {"joins": 13},
+                {"joins": 20},
+                {"stride": 3},
+                {"rejoins": {12: 27}},
+                *([{"rejoins": {36: 13}}] if HAS_HOOKS else []),
+                {"joins": 31, "rejoins": {33: 5}},
+            ]:
+                with self.subTest(settings=settings, script=script):
+                    mesh = ScriptedMesh(donor=donor, **script)
+                    found = self.scripted(mesh, settings)
+                    self.assertEqual(found.steps, {k: quiet.steps[k] for k in found.steps})
+                    self.assertEqual(found.state.global_step, saved[-1])
+                    self.assertEqual(found.saved, [k for k in saved if k in found.steps])
+                    self.assertEqual(set(found.evaluated), set(evaluated) & set(found.steps))
+                    joined = {script.get("joins")} & {*saved, *evaluated}
+                    self.assertEqual(set(mesh.agreed), {*found.saved, *found.evaluated, *joined})
+                    if "stride" in script:
+                        self.assertEqual((found.saved, found.evaluated), (saved, evaluated))
+                    losses = {log["loss"] for log in found.state.log_history if "loss" in log}
+                    self.assertEqual(losses, {1})
+
+    def test_checkpoints_without_an_average_leave_the_consensus_to_evaluations(self):
+        options = {"average_checkpoints": False}
+        for settings, saved, agreed in [
+            (BY_STEPS, [12, 24, 36, 38], [7, 14, 21, 28, 35, 38]),
+            ({**BY_EPOCH, "eval_strategy": "no"}, [10, 20, 30, 40], [40]),
+        ]:
+            for stride in 1, 3:
+                mesh = ScriptedMesh(stride=stride)
+                found = self.scripted(mesh, settings, options=options)
+                self.assertEqual((found.saved, mesh.agreed), (saved, agreed))
+
+    @needs_hooks
+    def test_a_replica_that_comes_at_the_end_does_not_train(self):
+        donor = ScriptedMesh()
+        self.scripted(donor, BY_STEPS)
+        found = self.scripted(ScriptedMesh(joins=38, donor=donor), BY_STEPS)
+        self.assertEqual((found.state.global_step, found.seen), (38, []))
+
+    def test_it_agrees_for_later_callbacks_and_for_other_replicas(self):
+        class Preempted(transformers.TrainerCallback):
+            def on_step_end(self, args, state, control, **unused):
+                control.should_save = control.should_training_stop = state.global_step == 9
+
+        mesh = ScriptedMesh(is_due=(3, 4))
+        found = self.scripted(mesh, BY_EPOCH, callbacks=[Preempted()], options={"local_steps": 2})
+        self.assertEqual((found.saved, mesh.agreed, mesh.should_stop), ([9], [4, 9], False))
+        self.assertEqual(mesh.losses, [1 if HAS_HOOKS else None] * 9)
+
+    @needs_hooks
+    def test_an_early_stop_is_told_and_heard(self):
+        settings = {**BY_EPOCH, "metric_for_best_model": "score"}
+        mesh = ScriptedMesh()
+        self.scripted(mesh, settings, callbacks=[transformers.EarlyStoppingCallback(1)])
+        self.assertEqual((mesh.agreed, mesh.should_stop), ([10, 20, 20], True))
+        for heard, last in (21, 20), (23, 23):
+            mesh = ScriptedMesh(hears_stop=heard)
+            found = self.scripted(mesh, settings)
+            self.assertEqual((found.state.global_step, mesh.agreed[-1]), (last, heard))
+            self.assertEqual([found.saved, found.evaluated], [sorted({10, 20, last})] * 2)
+
+    @needs_hooks
+    def test_an_error_makes_the_replica_leave(self):
+        class Broken(transformers.TrainerCallback):
+            def on_step_end(self, *unused, **unused_too):
+                raise KeyError
+
+        mesh = ScriptedMesh()
+        with mesh.patch(), self.assertRaises(KeyError):
+            self.fit(BY_STEPS, callbacks=[Broken()])
+        self.assertEqual((mesh.has_left, mesh.agreed), (True, []))
+
+    def test_replicas_with_one_seed_read_different_batches(self):
+        a, b, again = (self.scripted(ScriptedMesh(name=k), {"max_steps": 3}).seen for k in "aba")
+        self.assertNotEqual(a, b)
+        self.assertEqual(a, again)
+
+    def test_every_sampler_and_a_stream_get_an_order_of_their_own(self):
+        def seen(name, data=DATA, options=(), **settings):
+            mesh = ScriptedMesh(name=name, replicas=2)
+            return self.scripted(
+                mesh, {"max_steps": 3, **settings}, data=data, options=options
+            ).seen
+
+        in_order = torch.utils.data.SequentialSampler(DATA)
+        with mock.patch.object(Trainer, "_get_train_sampler", lambda *_: in_order):
+            self.assertEqual(seen("a"), X[:12, 0].tolist())
+            with self.assertLogs("weightmesh"):
+                self.assertNotEqual(*(seen(k, options={"own_order": True}) for k in "ab"))
+        with self.assertLogs("weightmesh"):
+            self.assertNotEqual(*(seen(k, Stream(DATA)) for k in "ab"))
+        self.assertEqual(*(seen(k, options={"own_order": False}) for k in "ab"))
+        by_length = transformers.trainer_pt_utils.LengthGroupedSampler
+        with mock.patch.object(
+            Trainer, "_get_train_sampler", lambda *_: by_length(4, lengths=[1] * 38)
+        ):
+            self.assertNotEqual(*(seen(k) for k in "ab"))
+
+    def test_an_older_trainer_gets_a_warning(self):
+        older = mock.patch.object(transformers, "Trainer", object)
+        with older, self.assertLogs("weightmesh") as log:
+            MeshCallback()
+        self.assertIn("install 5.3 or newer", log.output[0])
+
+    @needs_hooks
+    def test_a_callback_that_keeps_weights_is_named_once(self):
+        class Ema(transformers.TrainerCallback):
+            def on_step_end(self, args, state, control, model, **unused):
+                self.model, self.shadow = (
+                    model,
+                    {k: v.clone() for k, v in model.state_dict().items()},
+                )
+
+        class Reader(transformers.TrainerCallback):
+            def on_step_end(self, args, state, control, model, optimizer, **unused):
+                self.parts = model, optimizer, model.state_dict()
+
+        with self.assertLogs("weightmesh") as logged:
+            self.scripted(ScriptedMesh(), BY_EPOCH, callbacks=[Reader(), Ema()])
+        self.assertEqual(["callback Ema keeps a copy" in line for line in logged.output], [True])
+
+    @needs_hooks
+    def test_a_checkpoint_holds_the_record_of_the_course(self):
+        options = {"local_steps": 2, "fragments": 2, "replicas_min": 1}
+        settings = {"max_steps": 20, "save_steps": 10, "warmup_steps": 5}
+        first = self.fit(settings, options=options)
+        resume = first.folder / "checkpoint-10"
+        second = self.fit(settings, options={**options, "run_id": "again"}, resume=resume)
+        warm_ups = [
+            each.state.stateful_callbacks["weightmesh"]["warm_up"] for each in (first, second)
+        ]
+        self.assertGreater(warm_ups[0], 0)
+        self.assertEqual(warm_ups[1], warm_ups[0])
+
+    @needs_hooks
+    def test_in_one_folder_each_checkpoint_is_written_once_and_all_get_the_best(self):
+        settings = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 32}
+        settings.update(
+            load_best_model_at_end=True, metric_for_best_model="score", save_total_limit=1
+        )
+        folder, latecomer, save = self.new_folder(), Latecomer(after=5), Trainer._save_checkpoint
+
+        def work(k):
+            with mock.patch.object(
+                Trainer, "_save_checkpoint", autospec=True, side_effect=save
+            ) as saves:
+                return self.fit(settings, k, latecomer=latecomer, folder=folder), saves.call_count
+
+        found, saves = zip(*self.run_replicas(work, 3))
+        self.assertEqual(
+            (sum(saves), [path.name for path in folder.glob("[!.]*")]), (8, ["checkpoint-4"])
+        )
+        best = flat(load_file(folder / "checkpoint-4/model.safetensors"))
+        for each in found:
+            self.assertEqual(
+                (each.weights, each.state.best_model_checkpoint), (best, f"{folder}/checkpoint-4")
+            )
+
+    @needs_hooks
+    def test_a_joiner_that_saves_first_keeps_the_best_checkpoint_of_the_folder(self):
+        settings = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 10}
+        settings.update(metric_for_best_model="score", save_total_limit=2)
+        folder, donor = self.new_folder(), ScriptedMesh()
+        self.scripted(donor, settings, folder=folder)
+        joiner = ScriptedMesh(joins=11, donor=donor, name="b")
+        found = self.scripted(joiner, {**settings, "max_steps": 16}, folder=folder)
+        self.assertEqual(found.saved, [4, 16])
+        self.assertEqual(found.state.best_model_checkpoint, f"{folder}/checkpoint-4")
+
+    @needs_hooks
+    def test_a_joiner_after_the_last_save_knows_the_best_checkpoint_of_the_folder(self):
+        settings = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "max_steps": 8}
+        settings.update(metric_for_best_model="score", save_total_limit=1)
+        folder, donor = self.new_folder(), ScriptedMesh()
+        self.scripted(donor, settings, folder=folder)
+        found = self.scripted(ScriptedMesh(joins=8, donor=donor, name="b"), settings, folder=folder)
+        self.assertEqual(found.saved, [4])
+        self.assertEqual(found.state.best_model_checkpoint, f"{folder}/checkpoint-4")
+
+    @needs_hooks
+    def test_the_next_replica_writes_what_a_failed_one_has_begun(self):
+        folder, fit = self.new_folder(), self.scripted
+
+        class Other(transformers.TrainerCallback):
+            def on_train_begin(unused, *more, **unused_too):
+                with mock.patch.object(Trainer, "_save_rng_state", side_effect=[None, KeyError]):
+                    self.assertRaises(
+                        KeyError, fit, ScriptedMesh(name="b"), BY_STEPS, folder=folder
+                    )
+                (folder / "checkpoint-12/model.safetensors").write_text("of the other")
+
+        self.assertEqual(
+            fit(ScriptedMesh(), BY_STEPS, folder=folder, callbacks=[Other()]).saved,
+            [12, 24, 36, 38],
+        )
+        self.assertEqual((folder / "checkpoint-12/model.safetensors").read_text(), "of the other")
+        self.assertTrue((folder / "checkpoint-24/trainer_state.json").exists())
+        fit(ScriptedMesh(), BY_STEPS, folder=folder)  # a later job writes all again
+        load_file(folder / "checkpoint-12/model.safetensors")
+
+    def test_the_package_imports_no_framework(self):
+        script = "import meshes, sys, weightmesh.integrations; assert 'torch' not in sys.modules"
+        subprocess.run([sys.executable, "-Bc", script], cwd=os.path.dirname(__file__) + "/..", check=True)
+
+    def test_a_joiner_saves_the_common_model_and_a_resume_goes_on_from_it(self):
+        latecomer, local = Latecomer(after=3), {"local_steps": 4, "local_steps_from": 22}
+        found = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, local, latecomer=latecomer), 3)
+        founder, _, joiner = found
+        self.assertEqual(founder.saved, [10, 20, 30, 40])
+        self.assertGreater(min(joiner.steps), 3)
+        self.assertEqual(joiner.saved, [k for k in founder.saved if k >= min(joiner.steps)])
+        for step in 30, 40:
+            folders = [each.folder / f"checkpoint-{step}" for each in found]
+            self.assert_one_model([flat(load_file(f / "model.safetensors")) for f in folders])
+            state = json.loads((folders[2] / "trainer_state.json").read_text())
+            self.assertEqual((state["global_step"], state["epoch"]), (step, step / 10))
+            self.assertEqual(joiner.steps[step], founder.steps[step])
+
+        # Only one replica still has a checkpoint.
+        starts, again = [None, joiner.folder / "checkpoint-30"], {"run_id": "again"}
+        found = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, again, resume=starts[k]), 2)
+        for each in found:
+            self.assertEqual((list(each.steps), each.saved), (list(range(31, 41)), [40]))
+            self.assertAlmostEqual(each.steps[35][1], 0.05 * 5 / 40)
+        self.assert_one_model([each.weights for each in found])
+
+    @needs_hooks
+    def test_a_joiner_with_another_runs_checkpoint_is_refused(self):
+        alone = {"run_id": "last week", "replicas_min": 1}
+        (old,) = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, alone), 1)
+        starts, latecomer = [None, None, old.folder / "checkpoint-30"], Latecomer(after=3)
+
+        def work(k):
+            try:
+                return list(self.fit(BY_EPOCH, k, latecomer=latecomer, resume=starts[k]).steps)
+            except RuntimeError as error:
+                latecomer.after_start(k)
+                return str(error)
+
+        *founders, joiner = self.run_replicas(work, 3)
+        self.assertEqual(founders, [list(range(1, 41))] * 2)
+        self.assertIn("is of run last week at step 30", joiner)
+
+    def test_a_joiner_stops_early_with_the_others_and_gets_their_best_model(self):
+        settings = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 80}
+        settings.update(load_best_model_at_end=True, metric_for_best_model="score")
+        latecomer, stopper = Latecomer(after=5), [transformers.EarlyStoppingCallback(7)]
+        found = self.run_replicas(lambda k: self.fit(settings, k, (), stopper, latecomer), 3)
+        best = flat(load_file(found[0].folder / "checkpoint-4/model.safetensors"))
+        self.assertNotIn(4, found[2].saved)
+        for each in found:
+            self.assertEqual((each.state.global_step, each.state.best_metric), (32, 2))
+            saved = flat(load_file(f"{each.state.best_model_checkpoint}/model.safetensors"))
+            self.assert_one_model([best, each.weights, saved])
+
+
+if __name__ == "__main__":
+    unittest.main()

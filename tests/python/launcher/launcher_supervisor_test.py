@@ -1,0 +1,105 @@
+"""Four machines under a supervisor that repeats each failed line, with kills drawn from a seed."""
+
+import contextlib
+import json
+import os
+import random
+import signal
+import unittest
+
+from launcher.jobs import JOB_IS_OVER, JobTest
+from launcher.launches import eventually, lives
+
+MACHINES = 4
+KILLS = "trainer", "launcher", "machine"
+
+
+class Supervised(JobTest):
+    def start_line(self, machine):
+        events = self.folder / f"events-{machine}"
+        events.mkdir(exist_ok=True)
+        files = f"--save={self.checkpoint}", f"--steps-file={self.steps}", f"--events={events}"
+        options = "--join-seconds=10", f"--max-restarts={machine % 2}"
+        return self.start(machine, *files, replicas=self.replicas, options=options)
+
+    def events(self, machine="*"):
+        """Of all trainers that have ever run there, in their order."""
+        texts = [path.read_text() for path in self.folder.glob(f"events-{machine}/*")]
+        events = [json.loads(line) for text in texts for line in text.split("\n")[:-1]]
+        return sorted(events, key=lambda each: each["at"])
+
+    def supervise(self, is_done):
+        def look():
+            for machine, launch in enumerate(self.launches):
+                if launch.process.poll() not in (None, 0, JOB_IS_OVER):
+                    self.launches[machine] = self.start_line(machine)
+            return is_done()
+
+        eventually(look, lambda: "\n".join(map(str, self.launches)))
+
+    def all_mix(self):
+        lasts = [(self.events(machine) or [{}])[-1] for machine in range(MACHINES)]
+        return all(last.get("event") == "mixed" and last["at"] > self.killed_at for last in lasts)
+
+    def kill(self, machine, what):
+        launch, events = self.launches[machine], self.events(machine)
+        trainer = [each["pid"] for each in events if each["event"] == "ready"][-1]
+        if what == "machine":
+            launch.kill()
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(launch.process.pid if what == "launcher" else trainer, signal.SIGKILL)
+        eventually(lambda: not lives(trainer), launch.__str__)
+        self.killed_at = self.events()[-1]["at"]
+
+    def test_there_is_one_model_whose_step_never_goes_back(self):
+        seed = int(os.environ.get("WEIGHTMESH_TEST_SEED", 1))
+        draw = random.Random(seed)
+        self.replicas = draw.choice([1, MACHINES])
+        self.steps, self.killed_at = self.folder / "steps", 0
+        self.launches = [self.start_line(machine) for machine in range(MACHINES)]
+        first_machines = draw.sample(KILLS, len(KILLS))
+        for turn in range(6):
+            self.supervise(self.all_mix)
+            if turn % 2:
+                self.kill(0, first_machines.pop())
+            for machine in draw.sample(range(1, MACHINES), draw.randint(1 - turn % 2, 2)):
+                self.kill(machine, draw.choice(KILLS))
+        self.supervise(self.all_mix)
+        self.kill(draw.randrange(MACHINES), "machine")
+        last_step = max(each.get("step", 0) for each in self.events()) + draw.randint(20, 60)
+        (self.folder / "draft").write_text(str(last_step))
+        (self.folder / "draft").rename(self.steps)
+        self.supervise(
+            lambda: all(each.process.poll() in (0, JOB_IS_OVER) for each in self.launches)
+        )
+
+        events, model = self.events(), self.checkpoint.read_bytes()
+        late = self.start(MACHINES, f"--save={self.checkpoint}", options=["--join-seconds=1"])
+        self.assert_ends(late, JOB_IS_OVER)
+        self.assertEqual((late.output(), self.checkpoint.read_bytes()), ("", model))
+        self.assert_one_course(events, last_step)
+
+    def assert_one_course(self, events, last_step):
+        trained = [each for each in events if "step" in each]
+        self.assertEqual(len({each["origin"] for each in trained}), 1)
+        # A trainer that enters has at least the step that two replicas had mixed at its start.
+        mixed = [each for each in trained if each["event"] == "mixed"]
+        for machine in range(MACHINES):
+            ready_at = step = 0
+            for each in self.events(machine):
+                if each["event"] == "ready":
+                    ready_at = each["at"]
+                elif each["event"] == "entered":
+                    step = max((m["step"] - 1 for m in mixed if m["at"] < ready_at), default=0)
+                self.assertGreaterEqual(each.get("step", step), step, each)
+                step = each.get("step", step)
+        saved = [each for each in trained if each["event"] == "saved"]
+        self.assertGreaterEqual(min(each["step"] for each in saved), last_step)
+        self.assertEqual(len({round(each["training"], 1) for each in saved}), 1, saved)
+        first_end = min(each["at"] for each in trained if each["event"] == "end")
+        later = {each["event"] for each in trained if each["at"] > first_end}
+        self.assertLessEqual(later, {"saved", "left", "end"})
+
+
+if __name__ == "__main__":
+    unittest.main()

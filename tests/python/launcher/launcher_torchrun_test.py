@@ -1,0 +1,52 @@
+"""`weightmesh run torchrun`: the workers of each machine are one replica."""
+
+import importlib.metadata
+import sys
+import unittest
+
+from launcher.launcher_test import FIRST, TOKEN, LauncherTest, python
+
+# Without these, torchrun and gloo meet at the address of the machine's name.
+ON_LOOPBACK = {"PET_LOCAL_ADDR": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
+# One worker of DDP. All workers of one torchrun are a replica, which has its own data.
+IN_A_GROUP = """
+import torch, weightmesh
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(int(os.environ["SEED"]) + torch.distributed.get_rank())
+layer = torch.nn.Linear(100, 1)
+model = torch.nn.parallel.DistributedDataParallel(layer)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+with weightmesh.Mesh(model, group=torch.distributed.group.WORLD, round_deadline_ms=60_000) as mesh:
+    for step in mesh.until(10):
+        optimizer.zero_grad()
+        (model(torch.randn(8, 100) / 10) - 100 * torch.rand(1)).square().mean().backward()
+        optimizer.step()
+        mesh.step()
+    tell("end", agreed=mesh.consensus(), weight=layer.bias.item(), run_id=mesh.run_id)
+torch.distributed.destroy_process_group()
+"""
+
+
+class Torchrun(LauncherTest):
+    def test_torchrun_makes_one_replica_of_its_workers_on_each_machine(self):
+        torchrun = sys.executable, "-m", "torch.distributed.run", "--standalone"
+        if importlib.metadata.version("torch").startswith("1."):
+            # Its --standalone has a fixed port, and its default for output fails in Python 3.11.
+            own_port = "--rdzv_backend=c10d", "--rdzv_endpoint=localhost:0"
+            torchrun = *torchrun[:-1], *own_port, "--redirects=2", "--tee=2"
+        words = "--nproc_per_node=2", "--no_python", *python(IN_A_GROUP)
+        first = self.launch(
+            *FIRST, *torchrun, *words, WEIGHTMESH_TOKEN=TOKEN, SEED="0", **ON_LOOPBACK
+        )
+        member = first.says(r"--join (\S+) ")[1]
+        second = self.launch(f"--join={TOKEN}@{member}", *torchrun, *words, SEED="2", **ON_LOOPBACK)
+        ends = []
+        for launch in (first, second):
+            self.assert_ends(launch, 0)
+            ends += launch.events("end", 2)
+        self.assertTrue(ends[0]["agreed"] and ends[0]["weight"] > 10, ends)
+        self.assertEqual(ends, [ends[0]] * 4)
+
+
+if __name__ == "__main__":
+    unittest.main()
