@@ -2,9 +2,8 @@
 // when it tries. Used by the handle's thread.
 //
 //   kNew       Enter has not ended.
-//   kAttached  The session is open, and rounds() is not null. A daemon that dies or drains, a
-//   failed
-//              GPU and Leave lead to kAlone.
+//   kAttached  The session is open, and rounds() is not null. A daemon that dies or drains,
+//              a failed GPU and Leave lead to kAlone.
 //   kAlone     The socket is closed. With awaits_daemon(), Rejoin leads back to kAttached.
 //   kRefused   The socket is closed for good.
 #pragma once

@@ -58,7 +58,7 @@ class SiteMachines(Machines):
             subprocess.run(["ip", "-n", name, "-batch", "-"], input=batch.encode(), check=True)
 
 
-def _outputs(machines: Machines, commands: Sequence[Sequence[object]], build: Path) -> list[str]:
+def outputs_of(machines: Machines, commands: Sequence[Sequence[object]], build: Path) -> list[str]:
     """Runs one command on each machine. Their errors go into the files `errors-*`."""
     environment = {
         **os.environ,
@@ -111,7 +111,7 @@ class Job:
     def measure(self, build: Path) -> list[Row]:
         with SiteMachines(self.sites, self.mbit, self.uplink_mbit) as machines:
             launched_at = time.monotonic()
-            outputs = _outputs(machines, list(self._launches(machines)), build)
+            outputs = outputs_of(machines, list(self._launches(machines)), build)
             errors = "".join(path.read_text() for path in machines.folder.glob("errors-*"))
             gloo = self._all_reduce_seconds(machines, build) if self._has_gloo else float("nan")
         results = [json.loads(output) for output in outputs]
@@ -155,7 +155,7 @@ class Job:
         ring = [sys.executable, _HERE.with_name("gloo_ring.py")]
         same = [machines.count, address(0), "wire", int(self.megabytes * 10**6 / 4), self.steps]
         commands = [[*ring, k, *same] for k in range(machines.count)]
-        return float(_outputs(machines, commands, build)[0])
+        return float(outputs_of(machines, commands, build)[0])
 
 
 def _size(count: int, start_bar: float | None) -> Iterator[Job]:

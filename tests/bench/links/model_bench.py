@@ -4,7 +4,8 @@
 The rows size-* compare the start and a round with the time of one model on the link. The rows far-*
 compare rounds with iperf3 at a round trip of 150 ms; they need iperf3, vde-switch and
 vde-wirefilter. stream_scenarios.py has the rows stream-* and dead-path, and
-streaming_scenarios.py the rows fragments-*. job_scenarios.py has the rows job-*.
+streaming_scenarios.py the rows fragments-*. job_scenarios.py and join_scenarios.py have the
+rows job-*.
 Exit status: 0 everything ran, whatever the figures; 1 a scenario failed.
 """
 
@@ -25,6 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "testing"))
 
 from far_machines import FAR_NEEDS, FarMachines, iperf_mbit
 from job_scenarios import JOBS, Job
+from join_scenarios import JOINS
 from machine import lack
 from machines import BUILD, CHECKOUT, Machines
 from replicas import run_replicas
@@ -203,6 +205,7 @@ SCENARIOS: tuple[AnyScenario, ...] = (
     StreamingMemory("fragments-memory-100mb", megabytes=100),
     StreamingMemory("fragments-memory-1gb", megabytes=1000),
     *JOBS,
+    *JOINS,
 )
 
 

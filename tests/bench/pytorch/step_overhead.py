@@ -28,16 +28,15 @@ def main():
         inside, whole, least = [], [], []
         replica, weights = mesh._replica, mesh._weights
         exchange, values = replica._exchange, list(model.parameters())
-        replica._exchange = timed(exchange, inside)
         step = timed(mesh.step, whole)
         for _ in range(100):
             step()
         bare = timed(lambda: (list(map(torch.Tensor.data_ptr, values)), weights._raise_versions()), least)
-        for _ in range(30):
-            exchange(replica._handle, weights.loaded, replica._done)
+        for _ in range(100):
+            timed(exchange, inside)(replica._handle, weights.loaded, replica._done)
             bare()
     if os.environ["RANK"] == "0":
-        beyond = statistics.median(a - b for a, b in zip(whole, inside))
+        beyond = statistics.median(whole) - statistics.median(inside)
         print(f"median: publish and mix {statistics.median(inside):.1f} ms, the rest {beyond:.3f} ms")
         print(f"addresses and versions alone: {statistics.median(least):.3f} ms")
 

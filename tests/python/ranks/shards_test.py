@@ -134,7 +134,7 @@ class Shards(GroupsTest):
             with torch.no_grad():
                 lost = mock.patch.multiple(
                     mesh._replica._shard,
-                    exchange=lambda _: Result(False),
+                    exchange=lambda _, status: Result(False),
                     come_back=lambda *_: Result(False),
                 )
                 if rank == 1:

@@ -1,52 +1,50 @@
-"""Huge state reaches another replica. The sender makes it piece by piece."""
+"""Huge state reaches a replica that joins."""
 
+import itertools
+import time
 import unittest
-from unittest import mock
 
 import numpy
+from meshes import MeshTest, in_threads
 
 from state import transfer_test
-from meshes import in_threads
-
-from weightmesh._native.transfer import _Parts
-from weightmesh._state.packing import STATE, Packed
-
-PIECES = 16 * 64 + 1
+from state.join_faults_test import Moments
+from weightmesh._native.transfer import Parts
 
 
-class HugeState(transfer_test.TransferTest):
-    def test_the_receiver_stores_more_than_4_gib(self):
-        size, count = 2**24, 257
+class Join(MeshTest):
+    def test_a_state_of_5_gb_arrives(self):
+        """The donor's array is a view of one column, so only its copy and the joiner's take room."""
+        rows, own, joined = numpy.arange(625), Moments(0), Moments(0)
+        own.values = numpy.broadcast_to(rows[:, None], (625, 10**6))
+        models = [{"w": numpy.zeros(9, "f4")} for _ in range(2)]
+        with self.mesh(models[0], "donor", state={"m": own}) as donor:
+            donor.step()
+            with self.meanwhile(lambda: (time.sleep(0.05), donor.step())):
+                self.mesh(models[1], "joiner", state={"m": joined}, start_step=0).leave()
+        self.assertEqual(joined.values.nbytes, 5 * 10**9)
+        numpy.testing.assert_array_equal([joined.values.min(1), joined.values.max(1)], [rows] * 2)
 
-        def pieces(_part):
-            return (memoryview(numpy.full(size // 8, k)).cast("B") for k in range(count))
 
-        def work(k):
-            sizes = [0 if k else size * count]
-            return self.meeting().run(self.options(k), sizes, pieces, lambda _: True)
+class Library(transfer_test.TransferTest):
+    def test_a_part_of_30_gb_arrives_in_order(self):
+        """Few machines could store that, so the receiver uses one buffer again and again."""
+        size, count, numbers = 10**7, 3000, []
+        sent, room = numpy.zeros((2, size // 8), int)
 
-        rows = numpy.frombuffer(in_threads(work, 0, 1)[1][0], int).reshape(count, size // 8)
-        self.assertEqual([rows.min(1).tolist(), rows.max(1).tolist()], [list(range(count))] * 2)
+        def source(_part):
+            for k in itertools.count():
+                sent[-1] = k
+                yield memoryview(sent).cast("B")
 
-    def test_the_first_window_does_not_wait_for_the_memory_of_all(self):
-        parts = _Parts(None, lambda _: True)
-        parts.wants(0, 2**48, None)
-        parts.write(0, 0, memoryview(b"first"))
-        self.assertEqual(parts.received, {0: b"first"})
+        def sink(_part, _size):
+            while True:
+                yield memoryview(room).cast("B")
+                numbers.append(room[-1])
 
-    def test_the_library_delivers_more_than_16_gib_in_order(self):
-        """Few machines could store that, so this receiver only counts."""
-        piece = numpy.arange(2**21)  # 16 MiB
-        sides = [Packed({STATE: [piece] * PIECES}), Packed({STATE: {}})]
-        ends = [0]
-
-        def write(_parts, part, offset, data):  # the library compares the checksum
-            self.assertEqual((part, offset), (0, ends[-1]))
-            ends.append(offset + len(data))
-
-        with mock.patch.object(_Parts, "write", write):
-            in_threads(lambda k: sides[k].transfer(self.meeting(), self.options(k)), 0, 1)
-        self.assertGreater(ends[-1], PIECES * piece.nbytes)
+        sides = Parts([size * count], source, sink), Parts([0], source, sink)
+        in_threads(lambda k: self.meeting().run(self.options(k), sides[k]), 0, 1)
+        self.assertEqual([*numbers, room[-1]], list(range(count)))
 
 
 if __name__ == "__main__":

@@ -14,7 +14,13 @@ from meshes import SECONDS_MAX, MeshTest, Scheduler, in_threads
 
 from weightmesh._model.arrays import ArrayWeights
 from weightmesh._native import library as _library
-from weightmesh._native.transfer import InvalidTransfer, Transfer, TransferError, UnfitReplicas
+from weightmesh._native.transfer import (
+    InvalidTransfer,
+    Parts,
+    Transfer,
+    TransferError,
+    UnfitReplicas,
+)
 from weightmesh._state.handover import Handover
 from weightmesh._state.packing import STATE, Packed
 
@@ -31,8 +37,21 @@ class TransferTest(MeshTest):
 
     def take_part(self, k, parts, wants=lambda _: True, daemon=None, read=None, **fields):
         read = read or (lambda part: iter([memoryview(parts[part])]))
+        received = {}
+
+        def sink(part, size):
+            if not wants(part):
+                return None
+            received[part] = bytearray(size)
+            return iter([memoryview(received[part])])
+
         sizes = list(map(len, parts))
-        return self.meeting(**fields).run(self.options(k, daemon), sizes, read, wants)
+        self.meeting(**fields).run(self.options(k, daemon), Parts(sizes, read, sink))
+        return received
+
+    def copy(self, k, packed, takes_state=True):
+        self.meeting().run(self.options(k), packed.parts(takes_state))
+        return packed.received()
 
 
 class Bytes(TransferTest):
@@ -92,11 +111,11 @@ class Bytes(TransferTest):
                 self.take_part(0, [b"a"], **{name: value})
         for sizes, text in ([], "parts is 0"), ([0] * 4097, "parts is 4097"), ([2**49], "sizes"):
             with self.subTest(text), self.assertRaisesRegex(TransferError, text):
-                self.meeting().run(self.options(0), sizes, None, None)
+                self.meeting().run(self.options(0), Parts(sizes, None, None))
 
 
 class EarlierRelease(TransferTest):
-    """Trainers before release 0.3 wait for a transfer in the run RUN@MEETING-table."""
+    """Trainers up to release 0.3 wait for a transfer in a run such as RUN@MEETING-table."""
 
     def wait_as_earlier_trainer(self, meeting, guest=0):
         has_ended, weights = threading.Event(), ArrayWeights({"table": numpy.zeros(4096, "f4")})
@@ -147,7 +166,7 @@ class Values(TransferTest):
         values = [{"a": view, "same": 1, STATE: 5}, {"a": 0, "same": 1, "mine": 2, STATE: 6}]
 
         def work(k):
-            return Packed(values[k]).transfer(self.meeting(), self.options(k), takes_state=False)
+            return self.copy(k, Packed(values[k]), takes_state=False)
 
         won, received = in_threads(work, 0, 1)
         self.assertEqual(received.pop("a").tolist(), view.tolist())
@@ -157,15 +176,18 @@ class Values(TransferTest):
         array = numpy.zeros(3)
         sides = [Packed({"a": array}, may_change=["a"]), Packed({})]
         array += 1
-        found = in_threads(lambda k: sides[k].transfer(self.meeting(), self.options(k)), 0, 1)
+        found = in_threads(lambda k: self.copy(k, sides[k]), 0, 1)
         self.assertEqual(found[1]["a"].tolist(), [0] * 3)
 
     def test_arrays_of_objects_and_sizes_without_their_bytes_are_refused(self):
         for description, cause in (["O", [1]], "type O"), (["f4", [2**40]], "cut short"):
             text = json.dumps(["list", ["a", ["attached", [False, *description]]]]).encode()
             part = bytearray(struct.pack("<Q", len(text)) + text + bytes(8))
+            parts, window = Packed({}).parts(), numpy.frombuffer(part, "u1")
             with self.subTest(cause), self.assertRaisesRegex(ValueError, cause):
-                Packed({}).transfer(mock.Mock(run=mock.Mock(return_value={1: part})), None)
+                parts.wants(1, len(part))
+                parts.copy(False, 1, 0, window.ctypes.data, len(part))
+                raise parts.error
 
 
 if __name__ == "__main__":

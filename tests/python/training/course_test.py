@@ -5,12 +5,14 @@ from __future__ import annotations
 import math
 import unittest
 from typing import Any
+from unittest import mock
 
 import numpy
 
 from meshes import MeshTest, Scheduler, in_threads
 
 import weightmesh
+from weightmesh._native.library import library
 
 SIZE = 3000
 
@@ -35,6 +37,26 @@ class CourseTest(MeshTest):
     def step(self, mesh: weightmesh.Mesh) -> weightmesh.Round:
         self.clock.seconds += 10_000  # beside such a step every transfer is short
         return mesh.step(2 + 3 * math.exp(-mesh.steps / 30))
+
+
+class Calls(CourseTest):
+    def test_a_step_is_one_call_into_the_library(self) -> None:
+        """The clock stands still, so the blob is not renewed."""
+        self.enterContext(mock.patch("weightmesh._training.monotonic", return_value=1))
+        streams = {"local_steps": 4, "fragments": 2, "local_steps_from": 0}
+        for k, options in enumerate(({}, {"mode": "overlap"}, streams)):
+            with self.subTest(options), self.mesh(model(), "a", run_id=f"r{k}", **options) as mesh:
+                for _ in range(8):
+                    self.step(mesh)
+                spy, functions = mock.Mock(), dict(vars(library()))
+                names = [name for name in functions if name.startswith("weightmesh_")]
+                for name in names:
+                    getattr(spy, name).side_effect = functions[name]
+                with mock.patch.multiple(library(), **{name: getattr(spy, name) for name in names}):
+                    for _ in range(8):
+                        mesh.step()
+                called = [name for name, _, _ in spy.mock_calls]
+                self.assertEqual(called, ["weightmesh_course_drive"] * 8)
 
 
 class Resuming(CourseTest):

@@ -356,7 +356,7 @@ void DataPlane::LandAtPuller(uint32_t puller, uint32_t source, SendId send_id, c
                              const SimSegment& data) {
   const PullKey key{puller, send.answer.request_id};
   const auto found = pulls_.find(key);
-  if (found == pulls_.end()) return;  // the link broke
+  if (found == pulls_.end()) return EndSend({source, send_id}, false);  // cancelled, or no link
   const Pull& pull = found->second;
   const auto arena = world_->nodes[puller]->FindArena(pull.attach);
   if (arena == nullptr) {

@@ -1,0 +1,77 @@
+"""One machine of join_scenarios.py. The joiner prints its figures as JSON.
+
+Usage: joining_trainer.py donor|joiner READY_FILE LOCAL_STEPS
+"""
+
+import json
+import os
+import re
+import sys
+import threading
+import time
+from pathlib import Path
+
+import torch
+from resident import daemon_of
+
+import weightmesh
+
+LAYERS, WIDTH = 20, 2500  # 0.5 GB
+STEP_SECONDS = 0.2  # stands for the GPU
+
+
+def memory(daemon):
+    """The private bytes of both processes, and all shared mappings but the largest: the arena."""
+    statuses = "".join(Path(f"/proc/{each}/status").read_text() for each in ("self", daemon))
+    shared = re.findall(r"(?m)^(\w+)-(\w+) .*memfd:", Path("/proc/self/maps").read_text())
+    private = 1024 * sum(map(int, re.findall(r"RssAnon:\s*(\d+)", statuses)))
+    return private + sum(sorted(int(end, 16) - int(begin, 16) for begin, end in shared)[:-1])
+
+
+def donate(model, optimizer, options, ready):
+    with weightmesh.Mesh(model, **options) as mesh:
+        for parameter in model.parameters():
+            parameter.grad = torch.ones_like(parameter)
+        optimizer.step()
+        optimizer.zero_grad()
+        for _ in range(5):
+            mesh.step()
+        ready.touch()
+        while ready.exists():
+            time.sleep(STEP_SECONDS)
+            mesh.step()
+
+
+def join(model, optimizer, options, ready):
+    while not ready.exists():
+        time.sleep(0.1)
+    daemon = daemon_of(os.environ["WEIGHTMESH_SOCKET"])
+    samples, has_joined = [memory(daemon)], threading.Event()
+
+    def sample():
+        while not has_joined.wait(0.02):
+            samples.append(memory(daemon))
+
+    threading.Thread(target=sample, daemon=True).start()
+    began = time.monotonic()
+    with weightmesh.Mesh(model, **options):
+        seconds = time.monotonic() - began
+        has_joined.set()
+        ready.unlink()
+    moments = [optimizer.state[parameter]["exp_avg"] for parameter in model.parameters()]
+    if not all(bool((each == 0.1).all()) for each in moments):
+        raise RuntimeError("the optimizer's state has not arrived")
+    size = 4 * LAYERS * WIDTH**2
+    beyond = max(samples) - samples[0] - 2 * size
+    print(json.dumps({"seconds": seconds, "bytes": 3 * size, "memory": beyond}))
+
+
+def main(role, ready, local_steps):
+    model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, False) for _ in range(LAYERS)))
+    optimizer = torch.optim.AdamW(model.parameters())
+    options = {"state": {"optimizer": optimizer}, "local_steps": local_steps or None}
+    (donate if role == "donor" else join)(model, optimizer, options, Path(ready))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
