@@ -13,23 +13,23 @@ add_library(weightmesh_client_objects OBJECT
   src/base/status.cc
   src/base/version.cc
   src/consensus/consensus.cc
-  src/course/cadence.cc
-  src/course/course.cc
   src/course/course_driver.cc
-  src/course/course_planning.cc
   src/course/course_settings.cc
+  src/course/fragment_planner.cc
+  src/course/interval_choice.cc
   src/course/loss_curve.cc
   src/course/pace.cc
+  src/course/step_tracker.cc
+  src/course/sync_planner.cc
+  src/course/whole_model_planner.cc
   src/entry/catch_up.cc
   src/entry/first_copy.cc
   src/entry/join_fetcher.cc
   src/entry/participation.cc
   src/entry/retry_policy.cc
   src/guards/healer.cc
-  src/guards/rounding_watch.cc
   src/guards/same_data_watch.cc
   src/guards/shared_noise.cc
-  src/guards/turn_sampler.cc
   src/link/arena_mapping.cc
   src/link/attach_channel.cc
   src/link/daemon_link.cc
@@ -44,6 +44,8 @@ add_library(weightmesh_client_objects OBJECT
   src/model/local_model.cc
   src/model/make_processor.cc
   src/replica/attachment.cc
+  src/replica/rounding_watch.cc
+  src/replica/turn_sampler.cc
   src/replica/watches.cc
   src/round/attach.cc
   src/round/round_driver.cc

@@ -33,7 +33,7 @@ weightmesh_tests(client
   LIBRARIES ${with_daemon} LABELS core)
 target_compile_definitions(client_tests PRIVATE WEIGHTMESH_VERSION="${PROJECT_VERSION}")
 
-weightmesh_tests(client_course QUICK cadence course course_simulation
+weightmesh_tests(client_course QUICK course course_simulation interval_choice
   SOURCES course/course_world.cc LIBRARIES weightmesh_client_objects LABELS core)
 
 # These run with the weights on the host, and on a GPU.

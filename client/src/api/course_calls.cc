@@ -54,7 +54,7 @@ void AddRound(const weightmesh_round& round, weightmesh_round* sum) {
 }  // namespace
 
 Status BeginCourse(const weightmesh_course_options* given, weightmesh_options* options,
-                   Course* course, std::string* settings) {
+                   SyncPlanner* course, std::string* settings) {
   if (given == nullptr) return Invalid("course is null: pass a weightmesh_course_options");
   weightmesh_course_options known;
   weightmesh_record record;
@@ -63,7 +63,7 @@ Status BeginCourse(const weightmesh_course_options* given, weightmesh_options* o
   if (status.ok() && known.record != nullptr) status = ReadStruct("record", known.record, &record);
   if (status.ok()) status = MakeCourseSettings(known, options, &checked, settings);
   if (!status.ok()) return status;
-  *course = Course(checked, options->start_step, known.record != nullptr ? &record : nullptr);
+  *course = SyncPlanner(checked, options->start_step, known.record != nullptr ? &record : nullptr);
   return {};
 }
 
@@ -78,7 +78,7 @@ std::optional<weightmesh_record> TakeRecord(const void** blob, size_t* bytes) {
   if (*bytes == 0) *blob = nullptr;
   weightmesh_record record = {};
   std::memcpy(&record, first + *bytes, std::min<size_t>(trailer.record_bytes, sizeof record));
-  if (record.step >= Marks::kStepEnd) return std::nullopt;
+  if (record.step >= MaxRegisters::kStepEnd) return std::nullopt;
   return record;
 }
 
@@ -89,15 +89,15 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
   weightmesh_options completed;
   std::string settings;
   Status status = ReadStruct("options", options, &completed);
-  if (status.ok()) status = BeginCourse(given, &completed, &course_, &settings);
+  if (status.ok()) status = BeginCourse(given, &completed, &planner_, &settings);
   if (!status.ok()) return status;
-  if (course_.settings().local_steps != 0 && completed.fragments == 0) {
+  if (planner_.settings().local_steps != 0 && completed.fragments == 0) {
     return Invalid(
         "course.local_steps is set and options.fragments is 0: the library has an outer step only "
         "for fragments, so give 10, or WEIGHTMESH_LOCAL_STEPS_AUTO");
   }
   completed.settings = settings.c_str();
-  plan_ = course_.Look();
+  plan_ = planner_.Plan();
   status = attachment_->Enter(Entry::kEither, &completed, tensors, weights, joined);
   if (!status.ok() && status.code != WEIGHTMESH_ALONE) return status;
 
@@ -119,15 +119,15 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
 
 Status CourseCalls::Step(const weightmesh_weights* weights, uint64_t stop,
                          weightmesh_round* result) {
-  const Course before = course_;
+  const SyncPlanner before = planner_;
   Status status = Drive(EventOf(WEIGHTMESH_EVENT_STEP, stop), weights, result);
   if (status.ok() && plan_.steps_taken != 0) status = attachment_->Serve(weights);  // no round
   if (status.code == WEIGHTMESH_INVALID) {  // such a call does nothing
-    course_ = before;
-    plan_ = course_.Look();
+    planner_ = before;
+    plan_ = planner_.Plan();
     return status;
   }
-  plan_.skipped = result->rejoined != 0 ? 0 : plan_.step - before.Look().step - 1;
+  plan_.skipped = result->rejoined != 0 ? 0 : plan_.step - before.Plan().step - 1;
   if (Clock::now() >= share_at_) ShareRecord();
   warning_ = std::exchange(pending_, "");
   result->warning = warning_.empty() ? nullptr : warning_.c_str();
@@ -139,14 +139,14 @@ Status CourseCalls::Drive(const weightmesh_event& event, const weightmesh_weight
   weights_ = weights;
   sum_ = sum;
   round_status_ = {};
-  return CourseDriver(&course_, &plan_, this).Drive(event);
+  return CourseDriver(&planner_, &plan_, this).Drive(event);
 }
 
 Status CourseCalls::OnStage(weightmesh_stage stage, weightmesh_event* event) {
   switch (stage) {
     case WEIGHTMESH_STAGE_PREPARE: {
       Status status =
-          course_.settings().local_steps != 0 ? attachment_->AwaitTraining(weights_) : Status{};
+          planner_.settings().local_steps != 0 ? attachment_->AwaitTraining(weights_) : Status{};
       event->train_seconds = SecondsSince(training_began_);
       return status;
     }
@@ -173,8 +173,8 @@ Status CourseCalls::Exchange(weightmesh_event* event) {
   const Clock::time_point begun = Clock::now();
   if (Status status = Prepare(); !status.ok()) return status;
   weightmesh_round round = {};
-  round_status_ = course_.settings().waits_for_round() ? attachment_->Exchange(weights_, &round)
-                                                       : attachment_->Step(weights_, &round);
+  round_status_ = planner_.settings().waits_for_round() ? attachment_->Exchange(weights_, &round)
+                                                        : attachment_->Step(weights_, &round);
   if (round_status_.code == WEIGHTMESH_INVALID) return round_status_;
   Warn(round.warning);
   record_ = TakeRecord(&round.blob, &round.blob_bytes);
@@ -214,8 +214,8 @@ Status CourseCalls::Consensus(const weightmesh_weights* weights, uint64_t stop, 
 
 Status CourseCalls::Prepare() {
   Status status = attachment_->SetStep(plan_.step, plan_.marks);
-  if (!status.ok() || course_.settings().fragments == 0) return status;
-  const weightmesh_streaming streaming = course_.Streaming();
+  if (!status.ok() || planner_.settings().fragments == 0) return status;
+  const weightmesh_streaming streaming = planner_.Streaming();
   return attachment_->SetStreaming(&streaming);
 }
 
@@ -239,7 +239,7 @@ std::optional<weightmesh_record> CourseCalls::FetchRecord() {
 }
 
 void CourseCalls::ShareRecord() {
-  const weightmesh_record record = course_.Record();
+  const weightmesh_record record = planner_.Record();
   const RecordTrailer trailer;
   std::string tail(sizeof record + sizeof trailer, '\0');
   std::memcpy(tail.data(), &record, sizeof record);

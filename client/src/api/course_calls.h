@@ -16,7 +16,7 @@ namespace weightmesh::client {
 // Reads the caller's structs, and begins `course`. Completes `options`, but for options->settings,
 // whose text it puts into `settings`.
 Status BeginCourse(const weightmesh_course_options* given, weightmesh_options* options,
-                   Course* course, std::string* settings);
+                   SyncPlanner* course, std::string* settings);
 
 // Cuts the record off a blob of another replica, if it has one. What is left is the trainer's.
 std::optional<weightmesh_record> TakeRecord(const void** blob, size_t* bytes);
@@ -35,7 +35,7 @@ class CourseCalls final : private CourseDriver::Trainer {
   Status Consensus(const weightmesh_weights* weights, uint64_t stop, double epsilon,
                    uint64_t timeout_ms, weightmesh_agreement* result);
   const weightmesh_plan& plan() const { return plan_; }
-  weightmesh_record Record() const { return course_.Record(); }
+  weightmesh_record Record() const { return planner_.Record(); }
 
  private:
   Status OnStage(weightmesh_stage stage, weightmesh_event* event) override;
@@ -52,7 +52,7 @@ class CourseCalls final : private CourseDriver::Trainer {
   void Warn(const char* text);
 
   Attachment* const attachment_;
-  Course course_;
+  SyncPlanner planner_;
   weightmesh_plan plan_ = {};
   // Of the call that runs.
   const weightmesh_weights* weights_ = nullptr;

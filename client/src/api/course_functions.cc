@@ -10,7 +10,7 @@
 #include "client/src/api/course_calls.h"
 #include "client/src/api/refusal.h"
 #include "client/src/base/caller_struct.h"
-#include "client/src/course/course.h"
+#include "client/src/course/sync_planner.h"
 #include "proto/step_record.h"
 
 namespace weightmesh::client {
@@ -21,7 +21,7 @@ struct StoredCourse {
   static constexpr uint64_t kBegun = 0x6e75676562206d77;
 
   uint64_t sign = kBegun;
-  Course course;
+  SyncPlanner course;
   std::array<char, kSettingsBytesMax + 1> settings = {};
 };
 static_assert(std::is_trivially_copyable_v<StoredCourse>);
@@ -59,7 +59,7 @@ Status InitCourse(weightmesh_course* course, const weightmesh_course_options* gi
     return Invalid("course or options is null: pass both");
   }
   weightmesh_options completed;
-  Course begun;
+  SyncPlanner begun;
   std::string settings;
   Status status = ReadStruct("options", options, &completed);
   if (status.ok()) status = BeginCourse(given, &completed, &begun, &settings);
@@ -85,25 +85,25 @@ Status ReadEvent(const weightmesh_event* given, weightmesh_event* event,
   return ReadStruct("record", std::exchange(event->record, record), record);
 }
 
-Status TellCourse(const weightmesh_event* given, Course* course, weightmesh_plan* plan) {
-  *plan = course->Look();
+Status TellCourse(const weightmesh_event* given, SyncPlanner* course, weightmesh_plan* plan) {
+  *plan = course->Plan();
   weightmesh_event event;
   weightmesh_record record;
   Status status = ReadEvent(given, &event, &record);
-  return status.ok() ? course->Tell(event, plan) : status;
+  return status.ok() ? course->Handle(event, plan) : status;
 }
 
 // The stages of weightmesh_course_drive. It is in no call on the handle, so on_stage may make some.
 class StageCallbacks final : public CourseDriver::Trainer {
  public:
-  StageCallbacks(Course* course, weightmesh_plan* plan, weightmesh_drive* drive)
-      : course_(*course), plan_(*plan), drive_(*drive) {}
+  StageCallbacks(SyncPlanner* course, weightmesh_plan* plan, weightmesh_drive* drive)
+      : planner_(*course), plan_(*plan), drive_(*drive) {}
 
   Status Drive() {
-    plan_ = course_.Look();
+    plan_ = planner_.Plan();
     weightmesh_event event;
     Status status = ReadEvent(drive_.event, &event, &record_);
-    if (status.ok()) status = CourseDriver(&course_, &plan_, this).Drive(event);
+    if (status.ok()) status = CourseDriver(&planner_, &plan_, this).Drive(event);
     if (drive_.handle != nullptr) weightmesh_stats(drive_.handle, drive_.totals);
     return status;
   }
@@ -120,16 +120,16 @@ class StageCallbacks final : public CourseDriver::Trainer {
  private:
   void Exchange() {
     weightmesh_set_step(drive_.handle, plan_.step, plan_.marks);
-    if (course_.settings().fragments != 0) {
-      const weightmesh_streaming streaming = course_.Streaming();
+    if (planner_.settings().fragments != 0) {
+      const weightmesh_streaming streaming = planner_.Streaming();
       weightmesh_set_streaming(drive_.handle, &streaming);
     }
-    const auto call = course_.settings().waits_for_round() ? weightmesh_exchange : weightmesh_step;
+    const auto call = planner_.settings().waits_for_round() ? weightmesh_exchange : weightmesh_step;
     drive_.status = call(drive_.handle, drive_.weights, drive_.round);
     weightmesh_stats(drive_.handle, drive_.totals);
   }
 
-  Course& course_;
+  SyncPlanner& planner_;
   weightmesh_plan& plan_;
   weightmesh_drive& drive_;
   weightmesh_record record_;
@@ -150,7 +150,7 @@ weightmesh_status weightmesh_course_init(weightmesh_course* course,
 weightmesh_status weightmesh_course_tell(weightmesh_course* course, const weightmesh_event* event,
                                          weightmesh_plan* plan) {
   return client::OnStoredCourse(course, "plan", plan,
-                                [&](client::Course& stored, weightmesh_plan* result) {
+                                [&](client::SyncPlanner& stored, weightmesh_plan* result) {
                                   return client::TellCourse(event, &stored, result);
                                 });
 }
@@ -161,7 +161,7 @@ weightmesh_status weightmesh_course_drive(weightmesh_course* course, weightmesh_
         [] { return client::Invalid("drive lacks its struct_size or on_stage: set both"); });
   }
   return client::OnStoredCourse(course, "plan", drive->plan,
-                                [&](client::Course& stored, weightmesh_plan* plan) {
+                                [&](client::SyncPlanner& stored, weightmesh_plan* plan) {
                                   return client::StageCallbacks(&stored, plan, drive).Drive();
                                 });
 }
@@ -169,7 +169,7 @@ weightmesh_status weightmesh_course_drive(weightmesh_course* course, weightmesh_
 weightmesh_status weightmesh_course_record(const weightmesh_course* course,
                                            weightmesh_record* record) {
   return client::OnStoredCourse(course, "record", record,
-                                [](const client::Course& stored, weightmesh_record* result) {
+                                [](const client::SyncPlanner& stored, weightmesh_record* result) {
                                   *result = stored.Record();
                                   return client::Status{};
                                 });
@@ -177,9 +177,10 @@ weightmesh_status weightmesh_course_record(const weightmesh_course* course,
 
 weightmesh_status weightmesh_course_streaming(const weightmesh_course* course,
                                               weightmesh_streaming* streaming) {
-  return client::OnStoredCourse(course, "streaming", streaming,
-                                [](const client::Course& stored, weightmesh_streaming* result) {
-                                  *result = stored.Streaming();
-                                  return client::Status{};
-                                });
+  return client::OnStoredCourse(
+      course, "streaming", streaming,
+      [](const client::SyncPlanner& stored, weightmesh_streaming* result) {
+        *result = stored.Streaming();
+        return client::Status{};
+      });
 }

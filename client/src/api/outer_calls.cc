@@ -1,12 +1,11 @@
 // The functions of outer.h.
-#include "client/src/api/outer_calls.h"
-
 #include <limits>
 #include <new>
 #include <string>
 
 #include "client/include/weightmesh/outer.h"
 #include "client/src/base/caller_struct.h"
+#include "client/src/weights/outer_rule.h"
 
 static_assert(WEIGHTMESH_OUTER_PLACES_MAX == weightmesh::kPartSamplesMax);
 
@@ -72,31 +71,6 @@ Status ChooseOuterStep(weightmesh_outer* outer, const weightmesh_streaming* give
 }
 
 }  // namespace
-
-Status ReadOuterTerms(const weightmesh_streaming& settings, OuterTerms* terms) {
-  constexpr uint64_t kChoices = WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
-  if (settings.chosen > kChoices || (settings.chosen != 0 && settings.local_steps == 0)) {
-    return Invalid("streaming.chosen is " + std::to_string(settings.chosen) + " and local_steps " +
-                   std::to_string(settings.local_steps) +
-                   ": give a sum of weightmesh_choice, and with it the local steps");
-  }
-  *terms = {};
-  terms->has_begun = true;
-  terms->local_steps = settings.local_steps;
-  if ((settings.chosen & WEIGHTMESH_CHOOSE_RATE) == 0) {
-    terms->rate = settings.outer_rate == 0 ? 1 : settings.outer_rate;
-  }
-  if ((settings.chosen & WEIGHTMESH_CHOOSE_MOMENTUM) == 0) {
-    terms->momentum = settings.outer_momentum;
-  }
-  const double rate = terms->rate.value_or(1);
-  const double momentum = terms->momentum.value_or(0);
-  if (rate > 0 && rate <= 2 && momentum >= 0 && momentum < 1) return {};
-  return Invalid("streaming.outer_rate is " + std::to_string(rate) + " and outer_momentum is " +
-                 std::to_string(momentum) +
-                 ": give a rate above 0 and at most 2, and a momentum from 0 to less than 1");
-}
-
 }  // namespace weightmesh::client
 
 weightmesh_outer* weightmesh_outer_new() { return new (std::nothrow) weightmesh_outer; }

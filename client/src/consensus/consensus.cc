@@ -199,7 +199,7 @@ bool Consensus::EndsMeanRun() {
 
 Status Consensus::OpenMeanRun(const weightmesh_weights& window, uint64_t size,
                               const WaitLimit& limit, Attachment* run) {
-  const uint64_t lineage = plan_.counts_steps() ? ReadHeard(session_.step_page()).lineage : 0;
+  const uint64_t lineage = plan_.counts_steps() ? ReadReceived(session_.step_page()).lineage : 0;
   const std::string run_id =
       MeanRunId(plan_.request.run_id, lineage, session_.page().agreed_at.load());
   auto options = WEIGHTMESH_INIT(weightmesh_options);

@@ -23,8 +23,8 @@ Status CourseDriver::Drive(const weightmesh_event& event) {
 
 Status CourseDriver::Apply(weightmesh_event event) {
   if (event.kind < WEIGHTMESH_EVENT_AFTER_ENTRY || event.kind > WEIGHTMESH_EVENT_AFTER_CONSENSUS) {
-    course_.RaiseMarks(event.marks);
-    if (event.has_loss != 0) course_.AddLoss(event.loss);
+    planner_.RaiseRegisters(event.marks);
+    if (event.has_loss != 0) planner_.AddLoss(event.loss);
     return Submit(event);
   }
   Status status = Submit(event);
@@ -35,14 +35,14 @@ Status CourseDriver::Apply(weightmesh_event event) {
 }
 
 Status CourseDriver::Submit(weightmesh_event event) {
-  Status status = course_.Tell(event, &plan_);
+  Status status = planner_.Handle(event, &plan_);
   if (status.ok() && plan_.wants_record != 0) {
-    auto answer = WEIGHTMESH_INIT(weightmesh_event);
-    answer.kind = WEIGHTMESH_EVENT_RECORD;
-    status = trainer_.OnStage(WEIGHTMESH_STAGE_RECORD, &answer);
-    if (status.ok() && answer.record != nullptr) status = course_.Tell(answer, &plan_);
+    auto decision = WEIGHTMESH_INIT(weightmesh_event);
+    decision.kind = WEIGHTMESH_EVENT_RECORD;
+    status = trainer_.OnStage(WEIGHTMESH_STAGE_RECORD, &decision);
+    if (status.ok() && decision.record != nullptr) status = planner_.Handle(decision, &plan_);
     event.has_asked = 1;
-    if (status.ok()) status = course_.Tell(event, &plan_);
+    if (status.ok()) status = planner_.Handle(event, &plan_);
   }
   if (status.ok() && plan_.notice[0] != '\0')
     status = trainer_.OnStage(WEIGHTMESH_STAGE_NOTICE, &event);

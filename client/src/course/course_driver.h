@@ -1,8 +1,8 @@
-// CourseDriver: gives a Course an event, and goes through all that follows from it. C, Python and
-// the simulation differ only in what they do at each stage. It has no clock and no I/O.
+// CourseDriver: gives a SyncPlanner an event, and goes through all that follows from it. C, Python
+// and the simulation differ only in what they do at each stage. It has no clock and no I/O.
 #pragma once
 
-#include "client/src/course/course.h"
+#include "client/src/course/sync_planner.h"
 
 namespace weightmesh::client {
 
@@ -16,8 +16,8 @@ class CourseDriver {
   };
 
   // All must outlive this. `plan` is up to date at each stage, and after each call.
-  CourseDriver(Course* course, weightmesh_plan* plan, Trainer* trainer)
-      : course_(*course), plan_(*plan), trainer_(*trainer) {}
+  CourseDriver(SyncPlanner* planner, weightmesh_plan* plan, Trainer* trainer)
+      : planner_(*planner), plan_(*plan), trainer_(*trainer) {}
 
   // weightmesh_course_drive: Apply, and after a step or an entry the rounds that are due.
   Status Drive(const weightmesh_event& event);
@@ -28,7 +28,7 @@ class CourseDriver {
   // The event alone, with a record if it needs one, and its notice.
   Status Submit(weightmesh_event event);
 
-  Course& course_;
+  SyncPlanner& planner_;
   weightmesh_plan& plan_;
   Trainer& trainer_;
 };

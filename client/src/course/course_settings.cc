@@ -5,7 +5,7 @@
 #include <charconv>
 #include <string_view>
 
-#include "client/src/course/marks.h"
+#include "client/src/course/max_registers.h"
 #include "proto/step_record.h"
 
 namespace weightmesh::client {
@@ -36,18 +36,18 @@ std::string SettingText(std::optional<double> value, bool is_short) {
 }
 
 std::string DescribeCourse(const CourseSettings& settings) {
-  // The "auto" of an earlier release cannot read a mark with fewer local steps than fragments.
+  // The "auto" of an earlier release cannot read a choice with fewer local steps than fragments.
   const std::string steps = settings.is_auto() ? "auto (from 3; all trainers need one release)"
                                                : std::to_string(settings.local_steps);
   const bool is_short = settings.fragments == 0;
   return "local_steps=" + steps + ", local_steps_from=" +
-         (settings.start_end.has_value() ? std::to_string(*settings.start_end) : "None") +
+         (settings.warm_up_end.has_value() ? std::to_string(*settings.warm_up_end) : "None") +
          ", outer_momentum=" + SettingText(settings.outer_momentum, is_short) +
          ", outer_rate=" + SettingText(settings.outer_rate, is_short);
 }
 
 Status CheckWithoutLocalSteps(const CourseSettings& settings) {
-  const char* const name = settings.start_end.has_value()        ? "local_steps_from"
+  const char* const name = settings.warm_up_end.has_value()      ? "local_steps_from"
                            : settings.outer_momentum.has_value() ? "outer_momentum"
                            : settings.outer_rate.has_value()     ? "outer_rate"
                            : settings.fragments != 0             ? "fragments"
@@ -101,12 +101,12 @@ Status MakeCourseSettings(const weightmesh_course_options& given, weightmesh_opt
     return Invalid("course.given is " + std::to_string(given.given) +
                    ": set the bit WEIGHTMESH_GIVEN_… of each value that you give, and no other");
   }
-  if (options->start_step >= Marks::kStepEnd / 2) {
+  if (options->start_step >= MaxRegisters::kStepEnd / 2) {
     return Invalid("start_step is " + std::to_string(options->start_step) + ": less than 2^46");
   }
   *settings = {};
   settings->local_steps = given.local_steps;
-  if (has_start) settings->start_end = given.local_steps_from;
+  if (has_start) settings->warm_up_end = given.local_steps_from;
   if (has_rate) settings->outer_rate = given.outer_rate;
   if (has_momentum) settings->outer_momentum = given.outer_momentum;
   if (settings->is_auto()) {

@@ -1,4 +1,4 @@
-// LossCurve: tells from the training loss when its steep first part is over. Pure.
+// LossCurve: detects from the training loss when its steep first part is over. Pure.
 #pragma once
 
 #include <array>
@@ -12,8 +12,8 @@ namespace weightmesh::client {
 // Keeps the curve as the means of stretches of equal length.
 class LossCurve {
  public:
-  // A flat loss may belong to a trained model, or to one that has not begun to learn. So it tells
-  // as little as no loss. In both cases the steep part counts as over after this step.
+  // A flat loss may belong to a trained model, or to one that has not begun to learn. So it is as
+  // useless as no loss. In both cases the steep part counts as over after this step.
   static constexpr uint64_t kBlindSteps = 1000;
 
   LossCurve() = default;

@@ -11,8 +11,8 @@ namespace {
 constexpr uint64_t kPaceLevels = 256;
 constexpr double kPaceLevelsADoubling = 8;
 constexpr double kStepSecondsMin = 0x1p-12;
-// The fastest replica may leave or slow down. So the search starts anew after so many exchanges of
-// the whole model.
+// The fastest replica may leave or slow down. So the search starts anew after this many exchanges
+// of the whole model.
 constexpr uint64_t kSearchExchanges = 8;
 // A smaller difference in speed is noise.
 constexpr double kSlowerMin = 1.2;
@@ -34,12 +34,12 @@ uint64_t Pace::Add(double seconds, uint64_t steps, uint64_t steps_min, uint64_t 
   return run_step / (kSearchExchanges * local_steps_) * kPaceLevels + static_cast<uint64_t>(speed);
 }
 
-uint64_t Pace::Share(uint64_t mark) {
-  if (mark == 0) return local_steps_;
-  const uint64_t search = mark / kPaceLevels;
+uint64_t Pace::Share(uint64_t word) {
+  if (word == 0) return local_steps_;
+  const uint64_t search = word / kPaceLevels;
   if (search != search_) earlier_level_ = search == search_ + 1 ? level_ : UINT64_MAX;
   search_ = search;
-  level_ = kPaceLevels - 1 - mark % kPaceLevels;
+  level_ = kPaceLevels - 1 - word % kPaceLevels;
   if (step_seconds_[0] == 0) return local_steps_;
   const auto level = static_cast<double>(std::min(level_, earlier_level_));
   const double slower = StepSeconds() / (kStepSecondsMin * std::exp2(level / kPaceLevelsADoubling));

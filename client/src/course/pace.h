@@ -1,6 +1,6 @@
 // Pace: how many local steps a replica can take while the fastest replica takes all of them. Pure.
 //
-// Its mark holds the number of a search for the fastest replica, and the best speed in that search.
+// Its max-register holds the number of a search for the fastest replica, and the best speed in it.
 #pragma once
 
 #include <array>
@@ -13,12 +13,13 @@ class Pace {
   explicit Pace(uint64_t local_steps = 1) : local_steps_(local_steps) {}
 
   // The replica has taken `steps` steps in `seconds`, and the run is at `run_step`. Once there are
-  // `steps_min` steps, they count as one measurement, and the result is its mark. Otherwise 0.
+  // `steps_min` steps, they count as one measurement, and the result is the register's word.
+  // Otherwise 0.
   uint64_t Add(double seconds, uint64_t steps, uint64_t steps_min, uint64_t run_step);
 
   // How many of local_steps() this replica should take. One long pause, such as an evaluation, does
   // not count as slowness.
-  uint64_t Share(uint64_t mark);
+  uint64_t Share(uint64_t word);
 
   uint64_t local_steps() const { return local_steps_; }
 

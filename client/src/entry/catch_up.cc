@@ -145,7 +145,7 @@ Status CatchUp::Run(const Weights& weights, std::span<const float> exact, WaitLi
   // If the run ends meanwhile, the replica stays as it was.
   Status status = AwaitFirstRound(limit.end(), first_round);
   if (status.ok()) status = FillIn(taken, exact, weights);
-  if (filled_in_) model_.steps.Take(ReadHeard(session_.step_page()));
+  if (filled_in_) model_.steps.Take(ReadReceived(session_.step_page()));
   return status;
 }
 

@@ -107,7 +107,8 @@ Status TransferFirstWeights(const LocalModel& model, Session& session, const Wei
                             {reinterpret_cast<float*>(to.data()), to.size() / sizeof(float)});
   };
   // Trainers use the lineage itself, as weightmesh_joined.start_id.
-  const uint64_t lineage = model.plan.counts_steps() ? ReadHeard(session.step_page()).lineage : 0;
+  const uint64_t lineage =
+      model.plan.counts_steps() ? ReadReceived(session.step_page()).lineage : 0;
   const transfer::Request request = {.meeting = ~lineage,
                                      .replicas = std::max(founders, 2U),
                                      .rank = lacks ? 0U : 1U,

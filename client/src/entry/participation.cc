@@ -124,7 +124,7 @@ Status Participation::Found(const Weights& weights, Try* last, weightmesh_joined
   status =
       CopyFirstWeights(model_, &session_, weights, StartLimit(), &last->was_interrupted_by_run);
   if (status.ok() && plan_.counts_steps()) {
-    const StepRecord first = ReadHeard(session_.step_page());
+    const StepRecord first = ReadReceived(session_.step_page());
     model_.steps.Take(first);
     joined->start_id = first.lineage;
   }

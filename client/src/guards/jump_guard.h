@@ -1,10 +1,15 @@
-// JumpGuard: tells a jump of one replica's weights, as after a bad batch, from the usual distance
-// between replicas; pure.
+// JumpGuard: distinguishes a jump of one replica's weights, as after a bad batch, from the usual
+// distance between replicas; pure.
 //
 // A large distance alone proves nothing: the halves of a partition come apart, too. So the replica
 // whose own step explains the distance takes the others' weights. The others leave such segments
 // out for kRoundsKeptOut rounds. A distance that is still there then is real, and is mixed. So is
 // one where the others take such steps, too, as after a rise of the learning rate.
+//
+//   learning     rounds_seen_ < kRoundsSeenMin. Nothing is far.
+//   guarding     Each calm round updates the usual distance.
+//   quarantined  quarantine_rounds_ > 0, after an own jump. No other replica reads this one.
+//   accepting    far_rounds_ >= kRoundsKeptOut. Nothing is far, until a round has been mixed.
 #pragma once
 
 #include <algorithm>
@@ -15,7 +20,7 @@
 namespace weightmesh::client {
 
 // What was wrong with the weights of a round.
-enum class Ailment : uint8_t { kNone, kNotFinite, kJumped, kOtherIsFar };
+enum class Anomaly : uint8_t { kNone, kNotFinite, kJumped, kOtherIsFar };
 
 class JumpGuard {
  public:
@@ -39,14 +44,14 @@ class JumpGuard {
     const double usual = std::max(usual_, usual_per_step_ * stride_ * stride_);
     return is_known && far_rounds_ < kRoundsKeptOut && !(difference <= kFactorSquared * usual);
   }
-  // Whether a replica that has moved so far since its last round has caused that distance. If both
-  // sides have moved alike, each explains half of it, or more if they went the same way.
+  // Whether a replica that has moved by `own_move` since its last round has caused that distance.
+  // If both sides have moved alike, each explains half of it, or more if they went the same way.
   static bool Explains(double own_move, double sources_move, double difference) {
     return own_move >= 0.8 * difference && own_move >= 2 * sources_move;
   }
 
-  // A sick replica mixes nothing, so only the moves of its sources can show that its own have
-  // become usual. These are sums over the segments that it took in the last round.
+  // A quarantined replica mixes nothing, so only the moves of its sources can show that its own
+  // have become usual. These are sums over the segments that it took in the last round.
   struct Repeat {
     double before = 0;      // between its last snapshot and the sources of that round
     double since = 0;       // between that snapshot and the sources of this round
@@ -61,7 +66,7 @@ class JumpGuard {
     if (alike_rounds_ >= kAlikeRoundsMin) AcceptAsUsual(repeat.largest);
   }
 
-  // A segment is kept out that its source has published in `round`.
+  // Notes a segment that is kept out. Its source has published it in `round`.
   void SeeFarSource(uint64_t round) { newest_far_ = std::max(newest_far_, round); }
 
   // What a round has shown.
@@ -75,15 +80,16 @@ class JumpGuard {
       far_rounds_ = 0;
       newest_far_ = counted_far_ = 0;
     }
-    sick_rounds_ = finding == Finding::kOwnJump ? kRoundsKeptOut : std::max(sick_rounds_, 1U) - 1;
-    if (!is_sick()) alike_rounds_ = 0;
+    quarantine_rounds_ =
+        finding == Finding::kOwnJump ? kRoundsKeptOut : std::max(quarantine_rounds_, 1U) - 1;
+    if (!is_quarantined()) alike_rounds_ = 0;
     if (finding != Finding::kCalm || !(largest > 0)) return;
     AcceptAsUsual(largest);
     rounds_seen_ = std::min(rounds_seen_ + 1, kRoundsSeenMin);
   }
 
   // The replica has jumped lately, and its optimizer's momentum may repeat that.
-  bool is_sick() const { return sick_rounds_ > 0; }
+  bool is_quarantined() const { return quarantine_rounds_ > 0; }
 
  private:
   static constexpr double kFactorSquared = 100.0 * 100.0;
@@ -106,7 +112,7 @@ class JumpGuard {
   uint32_t far_rounds_ = 0;
   uint64_t newest_far_ = 0;   // of SeeFarSource; 0: none
   uint64_t counted_far_ = 0;  // the same, when far_rounds_ last grew
-  uint32_t sick_rounds_ = 0;
+  uint32_t quarantine_rounds_ = 0;
   uint32_t alike_rounds_ = 0;
 };
 

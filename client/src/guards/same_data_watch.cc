@@ -13,7 +13,7 @@ namespace {
 
 constexpr uint32_t kVoteMovesMin = 32;
 constexpr uint32_t kLookMovesMin = 256;
-constexpr double kNewsShareMin = 1e-4;  // of a move; for steps that never change
+constexpr double kInnovationShareMin = 1e-4;  // of a move; for steps that never change
 
 // Different batches give ratios near 1; large ones give 0.1 in the first look. Rounding gives 1e-6
 // in float32. With half precision and a coarse wire it reaches this limit after about four looks.
@@ -86,12 +86,12 @@ void SameDataWatch::See(size_t number, const SampledTurn& turn) {
   for (size_t i = 0; i < first.size(); ++i) {
     const float now = turn.published[i];
     const float move = now - turn.before[i];
-    const float news = move - repeated * std::exchange(last_moves[i], move);
+    const float innovation = move - repeated * std::exchange(last_moves[i], move);
     sums.distance += std::abs(turn.pulls[i]) / terms_.alpha;
     sums.move += std::abs(move);
-    sums.news += std::abs(news);
+    sums.innovation += std::abs(innovation);
     sums.size += std::abs(now);
-    if (move == 0 || !Shows(terms_.wire, step, now - news, now)) continue;
+    if (move == 0 || !Shows(terms_.wire, step, now - innovation, now)) continue;
     ++sums.moved;
     sums.growing += std::abs(now) > std::abs(first[i]) ? 1 : 0;
   }
@@ -105,7 +105,7 @@ void SameDataWatch::See(size_t number, const SampledTurn& turn) {
 void SameDataWatch::Vote(const Sums& sums) {
   const bool only_decays = sums.growing < sums.moved / 4;
   const bool has_jumped = sums.move > sums.size / 2;
-  const double ratio = sums.distance / (sums.news + kNewsShareMin * sums.move);
+  const double ratio = sums.distance / (sums.innovation + kInnovationShareMin * sums.move);
   if (only_decays || has_jumped || !std::isfinite(ratio)) return;
   session_.ratios.push_back(ratio);
   session_.moved += sums.moved;

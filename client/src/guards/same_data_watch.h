@@ -1,9 +1,10 @@
 // SameDataWatch: notices that the replicas train on the same batches. Pure.
 //
-// The *news* of a replica's move is the part that does not repeat its last move. That part comes
-// from the batches, so different batches take replicas about that far apart. With the same batches
-// only rounding does. So the watch divides the distance between the replicas by the news. Both are
-// sums of magnitudes: in the mean a wire's rounding leaves such a sum as it is.
+// The *innovation* of a replica's move is the part that does not repeat its last move. That part
+// comes from the batches, so different batches take replicas about that far apart. With the same
+// batches only rounding does. So the watch divides the distance between the replicas by the
+// innovation. Both are sums of magnitudes: in the mean a wire's rounding leaves such a sum as it
+// is.
 //
 // Each tensor votes with its own ratio, because single tensors mislead. A moving average is alike
 // with any data, and a bias before a normalization follows the rounding errors of its gradient.
@@ -55,9 +56,9 @@ class SameDataWatch {
   struct Sums {
     double distance = 0;
     double move = 0;
-    double news = 0;
+    double innovation = 0;
     double size = 0;       // of the weights
-    uint32_t moved = 0;    // weights whose news the wire shows
+    uint32_t moved = 0;    // weights whose innovation the wire shows
     uint32_t growing = 0;  // those of them that are further from 0 than at first
   };
   struct Sample {

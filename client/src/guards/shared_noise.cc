@@ -62,7 +62,7 @@ std::optional<SharedNoise::Estimate> SharedNoise::See(const SampledTurn& turn, d
   const float lengths = std::sqrt(move) * std::sqrt(SquaredLength(path));
   const bool goes_on = InnerProduct(noise, path) > kOnwardCosineMin * lengths;
 
-  float news = move;  // what the last move leaves
+  float innovation = move;  // what the last move leaves
   for (size_t k = 2; k < kRows; ++k) {
     const float squared = SquaredLength(row(k));
     if (!std::isnormal(squared)) continue;
@@ -70,10 +70,11 @@ std::optional<SharedNoise::Estimate> SharedNoise::See(const SampledTurn& turn, d
       AddMultiple(-InnerProduct(row(k), row(later)) / squared, row(k), row(later));
     }
     AddMultiple(-InnerProduct(row(k), noise) / squared, row(k), noise);
-    if (k == 2) news = SquaredLength(noise);
+    if (k == 2) innovation = SquaredLength(noise);
   }
   const float left = SquaredLength(noise);
-  if (!(left > kUnpredictedShareMin * news && left > kResidualShareMin * move)) return Estimate{};
+  if (!(left > kUnpredictedShareMin * innovation && left > kResidualShareMin * move))
+    return Estimate{};
   const double share = 1 + InnerProduct(noise, turn.pulls) / (alpha * left);
   return std::isfinite(share) ? Estimate{.share = share, .has_noise = true, .goes_on = goes_on}
                               : Estimate{};

@@ -66,4 +66,13 @@ Status FlatWeights::Write(const Weights& weights, uint64_t first,
                        });
 }
 
+void FlatWeights::Sample(const Weights& weights, std::span<const Stretch> stretches,
+                         std::vector<float>* values) const {
+  values->clear();
+  for (const Stretch& stretch : stretches) {
+    values->resize(values->size() + stretch.count);
+    (void)Read(weights, stretch.first, std::span(*values).last(stretch.count));
+  }
+}
+
 }  // namespace weightmesh::client

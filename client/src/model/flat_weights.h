@@ -30,7 +30,7 @@ class FlatWeights {
   // From `parameter` to the end of its tensor; empty in a running statistic.
   Stretch RestOfWeight(uint64_t parameter) const;
 
-  // Calls options.touch. Whoever uses the weights past Read and Write calls this first.
+  // Calls options.touch. Call it before any access to the weights other than by this class.
   void Touch(Stretch stretch, bool writes) const;
   // The same for the whole model, unless the run has fragments: those touch their own parts.
   void TouchUnfragmented(bool writes) const;
@@ -38,6 +38,10 @@ class FlatWeights {
   // Copy between host memory and the parameters from `first` on.
   Status Read(const Weights& weights, uint64_t first, std::span<float> to) const;
   Status Write(const Weights& weights, uint64_t first, std::span<const float> from) const;
+  // Replaces `values` by those of the stretches. Ignores a failure of the GPU: the round reports
+  // it.
+  void Sample(const Weights& weights, std::span<const Stretch> stretches,
+              std::vector<float>* values) const;
 
  private:
   size_t TensorOf(uint64_t parameter) const;

@@ -5,7 +5,6 @@
 #include <string>
 #include <utility>
 
-#include "client/src/api/outer_calls.h"
 #include "client/src/weights/fragment_plan.h"
 
 namespace weightmesh::client {
@@ -48,13 +47,9 @@ Status FragmentStream::Set(const weightmesh_streaming& settings) {
     return Invalid("streaming.peers is " + std::to_string(settings.peers) + " and options.peers " +
                    std::to_string(peers_) + ": give at most that, or 0");
   }
-  Follow(terms, settings.peers);
-  return {};
-}
-
-void FragmentStream::Follow(const OuterTerms& terms, uint64_t peers) {
   terms_ = terms;
-  peers_max_ = peers;
+  peers_max_ = settings.peers;
+  return {};
 }
 
 Status FragmentStream::Reset(const Weights& weights) {
@@ -84,7 +79,7 @@ Status FragmentStream::TakeStaged(const Weights& weights) {
 }
 
 Status FragmentStream::Publish(const SealKey& key, uint64_t step, const Weights& weights,
-                               std::byte* slot, Ailment* ailment) {
+                               std::byte* slot, Anomaly* anomaly) {
   const auto fragment = static_cast<uint32_t>(key.round % model_.fragments);
   in_flight_ = fragment;
   flat_->Touch(flat_->Part(fragment, model_.fragments), /*writes=*/false);
@@ -102,7 +97,7 @@ Status FragmentStream::Publish(const SealKey& key, uint64_t step, const Weights&
   } else if (!is_cut) {
     // A move that comes again and again is real, and the guard lets it pass then.
     if (move_.is_finite) history.guard.EndRound(JumpGuard::Finding::kOtherIsFar, 0);
-    *ailment = move_.is_finite ? Ailment::kJumped : Ailment::kNotFinite;
+    *anomaly = move_.is_finite ? Anomaly::kJumped : Anomaly::kNotFinite;
     flat_->Touch(flat_->all(), /*writes=*/true);
     status = streamer_->Restore(weights);
     SampleOuterBuffer();
@@ -176,7 +171,7 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha,
   return status.ok() ? Sample(weights, history, &history.left) : status;
 }
 
-// The outer buffer has gone a known share of the way to the average, so it tells that average.
+// The outer buffer has gone a known share of the way to the average, which gives that average.
 void FragmentStream::ShowTurn(const Weights& weights, SameDataWatch* watch) const {
   if (ended_ == nullptr) return;
   std::vector<float> pulls;

@@ -29,8 +29,6 @@ class FragmentStream {
 
   // INVALID names a value that is out of range.
   Status Set(const weightmesh_streaming& settings);
-  // The same, for terms that are in range. `peers`: as weightmesh_streaming.peers.
-  void Follow(const OuterTerms& terms, uint64_t peers);
   uint64_t peers_max() const { return peers_max_; }
 
   // The weights have changed, and not by training. The round in flight will leave them alone.
@@ -40,9 +38,9 @@ class FragmentStream {
   Status TakeStaged(const Weights& weights);
 
   // Publishes the fragment of key.round. If it is not finite or has jumped, all weights go back to
-  // the outer buffer first, and `*ailment` says why. `step`: of the trainer, or the round.
+  // the outer buffer first, and `*anomaly` says why. `step`: of the trainer, or the round.
   Status Publish(const SealKey& key, uint64_t step, const Weights& weights, std::byte* slot,
-                 Ailment* ailment);
+                 Anomaly* anomaly);
   // Ends that round, as Streamer::Apply. `has_outer_step` is false if nothing has arrived, and in a
   // consensus.
   Status Apply(std::span<const Delivery> deliveries, float alpha, const std::byte* own_slot,

@@ -27,7 +27,7 @@ Status LocalModel::Prepare(const weightmesh_options* options, const weightmesh_t
   if (request.snapshot_memory == attach::SnapshotMemory::kCuda) {
     request.gpu_uuid = processor->gpu_uuid();
   }
-  steps.Give({.step = request.step});
+  steps.Set({.step = request.step});
   steps.Continue(request.lineage, request.shared_step, plan.shared_replicas);
   return {};
 }

@@ -1,5 +1,5 @@
-// StepKeeper: the step, marks and lineage of a replica's weights, in a run that counts steps. It
-// outlives the replica's attachments. Used by the handle's thread.
+// StepKeeper: the step, max-registers and generation of a replica's weights, in a run that counts
+// steps. It outlives the replica's attachments. Used by the handle's thread.
 #pragma once
 
 #include <algorithm>
@@ -15,38 +15,38 @@ namespace weightmesh::client {
 
 static_assert(WEIGHTMESH_MARKS == kMarks);
 
-// The daemon's words of the page.
-inline StepRecord ReadHeard(const control_page::StepPage& page) {
-  StepRecord heard;
-  heard.round = page.round.load(std::memory_order_acquire);
-  heard.step = std::min(kStepMax, page.step.load(std::memory_order_acquire));
-  heard.lineage = page.lineage.load(std::memory_order_acquire);
+// What the daemon has received with the last round.
+inline StepRecord ReadReceived(const control_page::StepPage& page) {
+  StepRecord received;
+  received.round = page.round.load(std::memory_order_acquire);
+  received.step = std::min(kStepMax, page.step.load(std::memory_order_acquire));
+  received.lineage = page.lineage.load(std::memory_order_acquire);
   for (size_t k = 0; k < kMarks; ++k) {
-    heard.marks[k] = page.marks[k].load(std::memory_order_acquire);
+    received.marks[k] = page.marks[k].load(std::memory_order_acquire);
   }
-  return heard;
+  return received;
 }
 
 class StepKeeper {
  public:
-  // The trainer tells this step and these marks.
-  void Give(const StepRecord& given) {
+  // Takes the trainer's step, and raises the registers.
+  void Set(const StepRecord& given) {
     own_.Raise(given);
     own_.step = given.step;
   }
   // The trainer comes from another handle.
-  void Continue(uint64_t lineage, uint64_t shared_step, uint64_t shared_replicas) {
-    lineage_ = std::max(kOwnLineage, lineage);
+  void Continue(uint64_t generation, uint64_t shared_step, uint64_t shared_replicas) {
+    generation_ = std::max(kOwnLineage, generation);
     shared_step_ = shared_step;
     shared_replicas_ = shared_replicas;
   }
   // A new attachment begins.
   void Attach() { is_back_ = false; }
-  // The daemon says that the replica is one of `replicas` of `lineage`, and whether these are
+  // The daemon says that the replica is one of `replicas` of `generation`, and whether these are
   // apart. A daemon that has restarted does not know the run from before. So a run that was founded
   // again counts only when it has more than half as many replicas as that one had.
-  void See(uint64_t lineage, uint64_t replicas, bool is_apart) {
-    is_back_ |= lineage == lineage_ || 2 * replicas > shared_replicas_;
+  void See(uint64_t generation, uint64_t replicas, bool is_apart) {
+    is_back_ |= generation == generation_ || 2 * replicas > shared_replicas_;
     is_apart_ = is_apart || !is_back_;
     if (!is_apart_) shared_replicas_ = replicas;
   }
@@ -54,43 +54,43 @@ class StepKeeper {
   // Weights of the run have replaced the replica's own.
   void Take(const StepRecord& run) {
     own_ = run;
-    heard_step_ = 0;
+    received_step_ = 0;
     shared_step_ = std::min(shared_step_, run.step);
   }
   // A round is mixed, for which this replica has published `published_step`.
-  void Mixed(const StepRecord& heard, uint64_t published_step) {
-    heard_step_ = heard.step;
-    if (heard.round == 0) return;
+  void Mixed(const StepRecord& received, uint64_t published_step) {
+    received_step_ = received.step;
+    if (received.round == 0) return;
     const uint64_t step = own_.step;
-    own_.Raise(heard);
+    own_.Raise(received);
     own_.step = step;
     if (is_apart_) return;
-    lineage_ = heard.lineage;
+    generation_ = received.lineage;
     shared_step_ = published_step;
   }
 
-  // Only step and marks count.
+  // Only the step and the registers are valid.
   const StepRecord& own() const { return own_; }
 
   // Makes `request` that of a trainer that returns with trained weights.
   void DescribeReturn(attach::AttachRequest* request) const {
     request->step = own_.step;
-    request->lineage = lineage_;
+    request->lineage = generation_;
     request->shared_step = shared_step_;
   }
   void Describe(weightmesh_totals* totals) const {
     totals->step = own_.step;
-    totals->heard_step = heard_step_;
+    totals->heard_step = received_step_;
     std::copy(own_.marks.begin(), own_.marks.end(), totals->marks);
-    totals->lineage = lineage_;
+    totals->lineage = generation_;
     totals->shared_step = shared_step_;
     totals->shared_replicas = shared_replicas_;
   }
 
  private:
   StepRecord own_;
-  uint64_t heard_step_ = 0;
-  uint64_t lineage_ = kOwnLineage;  // in which the replica has last mixed with the run
+  uint64_t received_step_ = 0;
+  uint64_t generation_ = kOwnLineage;  // in which the replica has last mixed with the run
   uint64_t shared_step_ = 0;
   uint64_t shared_replicas_ = 0;
   bool is_back_ = false;  // in the run, since the last attach

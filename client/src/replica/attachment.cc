@@ -156,7 +156,7 @@ Status Attachment::SetStep(uint64_t step, const uint64_t* marks) {
   if (step > kStepMax) return Invalid("step is " + std::to_string(step) + ": at most 2^61");
   StepRecord given{.step = step};
   if (marks != nullptr) std::copy_n(marks, kMarks, given.marks.begin());
-  model_.steps.Give(given);
+  model_.steps.Set(given);
   return {};
 }
 

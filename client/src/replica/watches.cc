@@ -8,23 +8,23 @@ namespace weightmesh::client {
 namespace {
 
 constexpr size_t kQueuedWarningsMax = 8;
-// An ailment that comes back sooner gets no second warning.
-constexpr std::chrono::seconds kAilmentQuiet{10};
+// An anomaly that comes back sooner gets no second warning.
+constexpr std::chrono::seconds kAnomalyQuiet{10};
 
-std::string DescribeAilment(Ailment ailment, bool streams) {
-  const std::string cure = streams ? "so those of the last exchanges have replaced them"
-                                   : "so those of other replicas have replaced them";
-  switch (ailment) {
-    case Ailment::kNotFinite:
-      return "held NaN or infinity, " + cure + ": look for a bad batch or an overflow";
-    case Ailment::kJumped:
-      return "jumped over 100 times as far as the replicas usually are apart, " + cure +
+std::string DescribeAnomaly(Anomaly anomaly, bool streams) {
+  const std::string fix = streams ? "so those of the last exchanges have replaced them"
+                                  : "so those of other replicas have replaced them";
+  switch (anomaly) {
+    case Anomaly::kNotFinite:
+      return "held NaN or infinity, " + fix + ": look for a bad batch or an overflow";
+    case Anomaly::kJumped:
+      return "jumped over 100 times as far as the replicas usually are apart, " + fix +
              ": look for a bad batch, and clip the gradients. If the script has set them on "
              "purpose, call load_state_dict afterwards, in C weightmesh_reset_outer";
-    case Ailment::kOtherIsFar:
+    case Anomaly::kOtherIsFar:
       return "are suddenly far from those of another replica, which are kept out for now. If that "
              "replica has jumped, its log and its daemon's events name it";
-    case Ailment::kNone:
+    case Anomaly::kNone:
       break;
   }
   return "";
@@ -60,18 +60,18 @@ void Watches::BeforeMix(const Weights& weights) {
 void Watches::AfterPublish(const Weights& weights, const RoundDriver& rounds,
                            weightmesh_round* result) {
   if (rounding_watch_.has_value()) rounding_watch_->After(weights, rounds_mixed_);
-  if (rounds.ailment() != Ailment::kNone) Warn(NewAilment(rounds.ailment()), result);
+  if (rounds.anomaly() != Anomaly::kNone) Warn(NewAnomaly(rounds.anomaly()), result);
 }
 
 void Watches::AfterMix(const Weights& weights, const RoundDriver& rounds,
                        weightmesh_round* result) {
   if (result->round != 0) ++rounds_mixed_;
-  Warn(rounds.ailment() == Ailment::kNone ? NewShortfall() : NewAilment(rounds.ailment()), result);
+  Warn(rounds.anomaly() == Anomaly::kNone ? NewShortfall() : NewAnomaly(rounds.anomaly()), result);
   if (rounding_watch_.has_value()) rounding_watch_->After(weights, rounds_mixed_);
   if (samples_turns() && result->round != 0) turn_sampler_->AfterMix(weights);
   WarnLater(model_.processor->TakeWarning());
   if (rounds.is_agreeing()) return;  // a consensus has no place for a warning
-  if (result->round != 0 && result->segments != 0) WatchData(weights, *result, rounds.ailment());
+  if (result->round != 0 && result->segments != 0) WatchData(weights, *result, rounds.anomaly());
   if (result->warning == nullptr && plan_.counts_steps()) Warn(NewWaiter(), result);
   if (result->warning != nullptr || queued_.empty() || result->segments == 0) return;
   Warn(std::move(queued_.front()), result);
@@ -89,12 +89,12 @@ void Watches::WarnLater(std::string warning) {
     queued_.push_back(std::move(warning));
 }
 
-std::string Watches::NewAilment(Ailment ailment) {
+std::string Watches::NewAnomaly(Anomaly anomaly) {
   const Clock::time_point now = Clock::now();
-  const bool is_old = std::exchange(ailment_seen_at_, now) > now - kAilmentQuiet;
-  if (std::exchange(last_ailment_, ailment) == ailment && is_old) return "";
+  const bool is_old = std::exchange(anomaly_seen_at_, now) > now - kAnomalyQuiet;
+  if (std::exchange(last_anomaly_, anomaly) == anomaly && is_old) return "";
   return "in step " + std::to_string(model_.steps.own().step) + " the weights of replica " +
-         plan_.request.replica_name + " " + DescribeAilment(last_ailment_, plan_.streams());
+         plan_.request.replica_name + " " + DescribeAnomaly(last_anomaly_, plan_.streams());
 }
 
 std::string Watches::NewShortfall() {
@@ -116,11 +116,11 @@ std::string Watches::NewWaiter() {
 }
 
 // Weights that were not mixed would look like those of a replica with the same batches.
-void Watches::WatchData(const Weights& weights, const weightmesh_round& round, Ailment ailment) {
+void Watches::WatchData(const Weights& weights, const weightmesh_round& round, Anomaly anomaly) {
   const bool has_watched = same_data_watch_.is_watching();
   const double mixed = round.pulls[WEIGHTMESH_ARRIVED] * (1 - round.out_of_reach);
   const double mixed_min = (same_data_watch_.is_first_session() ? 0.75 : 0.95) * round.segments;
-  if (has_watched && mixed > mixed_min && ailment == Ailment::kNone) {
+  if (has_watched && mixed > mixed_min && anomaly == Anomaly::kNone) {
     turn_sampler_.has_value() ? turn_sampler_->ShowTurn(weights, &same_data_watch_)
                               : model_.stream->ShowTurn(weights, &same_data_watch_);
   }

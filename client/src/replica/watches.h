@@ -6,9 +6,9 @@
 #include <string>
 #include <vector>
 
-#include "client/src/guards/rounding_watch.h"
 #include "client/src/guards/same_data_watch.h"
-#include "client/src/guards/turn_sampler.h"
+#include "client/src/replica/rounding_watch.h"
+#include "client/src/replica/turn_sampler.h"
 #include "client/src/round/round_driver.h"
 #include "proto/shortfall.h"
 
@@ -33,9 +33,9 @@ class Watches {
   void Warn(std::string warning, weightmesh_round* result);
   // Each returns "" unless its cause is new.
   std::string NewShortfall();
-  std::string NewAilment(Ailment ailment);
+  std::string NewAnomaly(Anomaly anomaly);
   std::string NewWaiter();
-  void WatchData(const Weights& weights, const weightmesh_round& round, Ailment ailment);
+  void WatchData(const Weights& weights, const weightmesh_round& round, Anomaly anomaly);
   bool samples_turns() const { return turn_sampler_.has_value() && same_data_watch_.is_watching(); }
 
   const LocalModel& model_;
@@ -46,8 +46,8 @@ class Watches {
   std::optional<TurnSampler> turn_sampler_;      // without fragments
   uint64_t rounds_mixed_ = 0;
   ShortfallCause last_shortfall_ = ShortfallCause::kNone;
-  Ailment last_ailment_ = Ailment::kNone;
-  Clock::time_point ailment_seen_at_;
+  Anomaly last_anomaly_ = Anomaly::kNone;
+  Clock::time_point anomaly_seen_at_;
   PackedName last_waiter_ = {};
   std::string warning_;  // of the last result
   std::vector<std::string> queued_;

@@ -67,7 +67,7 @@ Wake RoundDriver::TakeSlot(uint64_t round, uint32_t* slot, weightmesh_round* res
 
 Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_round* result) {
   assert(!HasPendingRound());
-  ailment_ = Ailment::kNone;
+  anomaly_ = Anomaly::kNone;
   tree_ = {};
   if (session_.link().IsGone()) return session_.Gone();
   was_outdated_ = session_.page().is_outdated.load(std::memory_order_acquire) != 0;
@@ -103,10 +103,10 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
   std::byte* const slot = session_.arena().Slot(next.slot);
   const uint64_t step = model_.plan.counts_steps() ? model_.steps.own().step : next.round;
   Status status = model_.stream != nullptr
-                      ? model_.stream->Publish(key, step, weights, slot, &ailment_)
+                      ? model_.stream->Publish(key, step, weights, slot, &anomaly_)
                       : model_.processor->Publish(key, weights, slot);
   if (!status.ok()) return status;
-  if (ailment_ != Ailment::kNone) result->healed = 1;
+  if (anomaly_ != Anomaly::kNone) result->healed = 1;
   // In lockstep the slot now belongs to the daemon, which keeps it until its sinks have read it.
   const bool is_withheld = guard_.withholds() && !agreement_.has_value();
   const bool is_held = model_.plan.request.mode == attach::Mode::kLockstep && !is_withheld;
@@ -154,7 +154,7 @@ bool RoundDriver::Meet(Clock::time_point deadline, uint64_t digest) {
       session_.Await([&] { return page.meetings.load(std::memory_order_acquire) >= meetings_; },
                      [deadline] { return deadline; });
   if (model_.plan.counts_steps() && agreement_.has_value() && HasAgreed()) {
-    model_.steps.Mixed(ReadHeard(session_.step_page()), guard_.newest_step());
+    model_.steps.Mixed(ReadReceived(session_.step_page()), guard_.newest_step());
   }
   return wake == Wake::kRung;
 }
@@ -176,7 +176,7 @@ Wake RoundDriver::AwaitCollected(uint64_t round, weightmesh_round* result) {
 
 Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh_round* result) {
   assert(HasPendingRound());
-  ailment_ = Ailment::kNone;
+  anomaly_ = Anomaly::kNone;
   if (model_.plan.counts_steps()) model_.steps.Mixed({}, pending_.step);
   if (session_.link().IsGone()) return session_.Gone();
   if (!pending_.published) {  // a skipped round mixes nothing
@@ -217,9 +217,9 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
     result->mixed = is_mixed_.data();
     result->mixed_count = is_mixed_.size();
     if (model_.plan.counts_steps()) {
-      model_.steps.Mixed(ReadHeard(session_.step_page()), pending_.step);
-      ailment_ = guard_.EndRound(was_outdated_ ? 0 : largest_difference_);
-      if (ailment_ != Ailment::kNone && ailment_ != Ailment::kOtherIsFar) result->healed = 1;
+      model_.steps.Mixed(ReadReceived(session_.step_page()), pending_.step);
+      anomaly_ = guard_.EndRound(was_outdated_ ? 0 : largest_difference_);
+      if (anomaly_ != Anomaly::kNone && anomaly_ != Anomaly::kOtherIsFar) result->healed = 1;
     }
     // No ring is needed: the next publish comes soon, and rings.
     session_.commands().Post(CommandKind::kMixed, round, pending_.slot);

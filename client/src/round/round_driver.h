@@ -83,7 +83,7 @@ class RoundDriver {
   }
 
   // Of the last publish or mix.
-  Ailment ailment() const { return ailment_; }
+  Anomaly anomaly() const { return anomaly_; }
   uint64_t newest_published() const { return newest_published_; }
 
  private:
@@ -134,7 +134,7 @@ class RoundDriver {
   RoundGuard guard_{&model_, &session_, &deliveries_, &mixes_};
   // Of the round that is mixed.
   std::vector<uint8_t> is_mixed_;  // by segment
-  Ailment ailment_ = Ailment::kNone;
+  Anomaly anomaly_ = Anomaly::kNone;
   TreeDelivery tree_;
   double largest_difference_ = 0;
   std::optional<Agreement> agreement_;

@@ -13,13 +13,13 @@ void RoundGuard::Published(const OwnRound& round) {
   guard_.BeginRound(round.step - std::min(round.step, newest_.step));
   previous_ = std::exchange(newest_, round);
   finding_ = JumpGuard::Finding::kCalm;
-  ailment_ = Ailment::kNone;
+  anomaly_ = Anomaly::kNone;
 }
 
-Ailment RoundGuard::EndRound(double largest) {
+Anomaly RoundGuard::EndRound(double largest) {
   guard_.EndRound(finding_, largest);
-  const bool is_other = ailment_ == Ailment::kNone && finding_ == JumpGuard::Finding::kOtherIsFar;
-  return is_other ? Ailment::kOtherIsFar : ailment_;
+  const bool is_other = anomaly_ == Anomaly::kNone && finding_ == JumpGuard::Finding::kOtherIsFar;
+  return is_other ? Anomaly::kOtherIsFar : anomaly_;
 }
 
 Status RoundGuard::Guard(const Weights& weights) {
@@ -37,14 +37,14 @@ Status RoundGuard::Guard(const Weights& weights) {
     if (!is_suspect(mixes_[segment])) continue;
     if (non_finite_[segment] != 0) {
       healers[segment] = deliveries_[segment];
-      ailment_ = Ailment::kNotFinite;
+      anomaly_ = Anomaly::kNotFinite;
     } else if (guard_.IsFar(mixes_[segment].difference_squared)) {
       own[segment] = OwnSnapshot(newest_, segment);
       distance += mixes_[segment].difference_squared;
     }
   }
   // One bad value of a gradient may leave NaN in some segments, and huge values in others.
-  bool is_own = ailment_ != Ailment::kNone || guard_.is_sick();
+  bool is_own = anomaly_ != Anomaly::kNone || guard_.is_quarantined();
   Status status;
   if (distance != 0 && !is_own) status = ExplainsDistance(own, distance, weights, &is_own);
   if (distance != 0 && !is_own) {
@@ -58,7 +58,7 @@ Status RoundGuard::Guard(const Weights& weights) {
   }
   if (distance != 0) {
     finding_ = JumpGuard::Finding::kOwnJump;
-    if (ailment_ == Ailment::kNone) ailment_ = Ailment::kJumped;
+    if (anomaly_ == Anomaly::kNone) anomaly_ = Anomaly::kJumped;
     if (status.ok()) status = WatchSources(weights);
   }
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {

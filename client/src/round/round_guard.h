@@ -35,7 +35,7 @@ class RoundGuard {
   // the mix where theirs are.
   Status Guard(const Weights& weights);
   // `largest`: as in JumpGuard::EndRound. Returns what the round has shown.
-  Ailment EndRound(double largest);
+  Anomaly EndRound(double largest);
 
   // Call it before the first mix of a consensus.
   Status MeasureLastTraining(const Weights& weights);
@@ -46,7 +46,7 @@ class RoundGuard {
   // Whether the training before this consensus has ended with a jump.
   bool has_jumped() const { return has_jumped_; }
   // Whether nobody may read the next snapshot.
-  bool withholds() const { return guard_.is_sick(); }
+  bool withholds() const { return guard_.is_quarantined(); }
   uint64_t newest_step() const { return newest_.step; }
 
  private:
@@ -76,7 +76,7 @@ class RoundGuard {
   uint64_t taken_round_ = 0;
   // Of the round that is mixed.
   JumpGuard::Finding finding_ = JumpGuard::Finding::kCalm;
-  Ailment ailment_ = Ailment::kNone;
+  Anomaly anomaly_ = Anomaly::kNone;
   // In a consensus, by segment: how far the last training has moved the weights. Empty: unknown.
   std::optional<std::vector<double>> training_moves_;
   bool has_jumped_ = false;

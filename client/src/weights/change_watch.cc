@@ -9,10 +9,10 @@
 namespace weightmesh::client {
 namespace {
 
-// A jump takes a quarter of the samples so many times as far as usual. Training that moves only a
+// A jump takes a quarter of the samples this many times as far as usual. Training that moves only a
 // few rows, each by much, cannot look like that.
 constexpr double kJumpFactor = 3;
-// Or it takes one weight so many times as far as any has moved lately.
+// Or it takes one weight this many times as far as any has moved lately.
 constexpr double kSingleJumpFactor = 6;
 // The moves of fewer weights vary too much by themselves.
 constexpr size_t kJumpSamplesMin = 8;
@@ -58,7 +58,7 @@ struct JumpLimits {
 };
 
 // Whether samples that were different have all become `value`. No optimizer does that.
-bool HaveMetAt(std::span<const float> from, std::span<const float> to, float value) {
+bool HaveCollapsedTo(std::span<const float> from, std::span<const float> to, float value) {
   std::optional<float> origin;
   for (size_t i = 0; i < to.size(); ++i) {
     if (to[i] != value) continue;
@@ -79,8 +79,8 @@ bool HasMovedTo(std::span<const float> from, std::span<const float> to, float va
 
 double CutSquared(std::span<const float> from, std::span<const float> to,
                   const TensorMeasure& measure) {
-  const float low = HaveMetAt(from, to, measure.low) ? measure.low : 0;
-  const float high = HaveMetAt(from, to, measure.high) ? measure.high : 0;
+  const float low = HaveCollapsedTo(from, to, measure.low) ? measure.low : 0;
+  const float high = HaveCollapsedTo(from, to, measure.high) ? measure.high : 0;
   double sum = 0;
   for (size_t i = 0; i < to.size(); ++i) {
     const bool is_cut = to[i] == 0 || to[i] == low || to[i] == high;
@@ -99,11 +99,11 @@ void ChangeWatch::Usual::Learn(double size, double decay, bool is_outlier) {
   seen_ = std::min(seen_ + 1, kTurnsSeenMin);
 }
 
-// An extreme is a clamp if samples meet there, or if one returns to it to the last bit.
+// An extreme is a clamp if samples collapse to it, or if one returns to it to the last bit.
 bool ChangeWatch::FindClamps(const TensorSight& sight, bool has_moved, ChangeFindings* findings) {
   const TensorMeasure& measure = sight.measure;
   const auto is_clamp = [&](float extreme, bool repeats) {
-    return (measure.low < measure.high && HaveMetAt(sight.left, sight.published, extreme)) ||
+    return (measure.low < measure.high && HaveCollapsedTo(sight.left, sight.published, extreme)) ||
            (repeats && HasMovedTo(sight.left, sight.published, extreme));
   };
   const std::pair known(low_, high_);
@@ -152,7 +152,7 @@ ChangeFindings ChangeWatch::Look(const TensorSight& sight, bool heeds_small_jump
 
   const auto [lowest, highest] = std::ranges::minmax(sight.now);
   const auto is_new_clamp = [&](float extreme, const std::optional<float>& known) {
-    return known != extreme && HaveMetAt(sight.published, sight.now, extreme);
+    return known != extreme && HaveCollapsedTo(sight.published, sight.now, extreme);
   };
   const bool is_clamped_in_flight = is_new_clamp(lowest, low_) || is_new_clamp(highest, high_);
   findings.is_training = sight.is_trained && !was_changed && !jumped_in_flight_ && !has_new_clamp &&

@@ -1,5 +1,5 @@
-// ChangeWatch: tells what an optimizer does to a tensor from what a script does, such as a reset or
-// a clamp. It knows only samples of the values, and their extremes. Pure.
+// ChangeWatch: distinguishes what an optimizer does to a tensor from what a script does, such as a
+// reset or a clamp. It knows only samples of the values, and their extremes. Pure.
 //
 // A change counts if it is several times as large as the tensor's usual moves. A smaller one is
 // taken for training, and so does no more harm than a few intervals of training could.

@@ -12,7 +12,7 @@ namespace {
 constexpr uint64_t kUsualSteps = 30;
 constexpr double kUsualRate = 0.55;
 constexpr double kUsualMomentum = 0.85;
-// Below so many local steps the gain falls, to 1 at one step.
+// Below this many local steps the gain falls, to 1 at one step.
 constexpr uint64_t kFewSteps = 10;
 // Beside a rate of the user's, with kFewSteps or fewer.
 constexpr double kMomentumOfFewSteps = 0.7;
@@ -20,7 +20,7 @@ constexpr double kMomentumOfFewSteps = 0.7;
 constexpr double kReplacingGainMin = 1.5;
 
 // The user's values overshoot if this share of the weights would have had less than this strength
-// in so many windows in a row.
+// in this many windows in a row.
 constexpr double kOvershootingShareMin = 1.0 / 3;
 constexpr double kOvershootingStrength = 0.25;
 constexpr uint32_t kOvershootingWindows = 5;
@@ -40,6 +40,30 @@ void LimitByClamps(const ChangeFindings& findings, OuterStep* step) {
 }
 
 }  // namespace
+
+Status ReadOuterTerms(const weightmesh_streaming& settings, OuterTerms* terms) {
+  constexpr uint64_t kChoices = WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
+  if (settings.chosen > kChoices || (settings.chosen != 0 && settings.local_steps == 0)) {
+    return Invalid("streaming.chosen is " + std::to_string(settings.chosen) + " and local_steps " +
+                   std::to_string(settings.local_steps) +
+                   ": give a sum of weightmesh_choice, and with it the local steps");
+  }
+  *terms = {};
+  terms->has_begun = true;
+  terms->local_steps = settings.local_steps;
+  if ((settings.chosen & WEIGHTMESH_CHOOSE_RATE) == 0) {
+    terms->rate = settings.outer_rate == 0 ? 1 : settings.outer_rate;
+  }
+  if ((settings.chosen & WEIGHTMESH_CHOOSE_MOMENTUM) == 0) {
+    terms->momentum = settings.outer_momentum;
+  }
+  const double rate = terms->rate.value_or(1);
+  const double momentum = terms->momentum.value_or(0);
+  if (rate > 0 && rate <= 2 && momentum >= 0 && momentum < 1) return {};
+  return Invalid("streaming.outer_rate is " + std::to_string(rate) + " and outer_momentum is " +
+                 std::to_string(momentum) +
+                 ": give a rate above 0 and at most 2, and a momentum from 0 to less than 1");
+}
 
 OuterStep OuterStepFor(const OuterTerms& terms, double strength) {
   if (!terms.has_begun) return {};
@@ -91,7 +115,7 @@ void OuterRule::CountOvershoot(bool overshoots, Tensor* tensor) {
   if (windows == kOvershootingWindows) parameters_overshooting_ += tensor->parameters;
   const double share =
       static_cast<double>(parameters_overshooting_) / static_cast<double>(parameters_);
-  if (share < kOvershootingShareMin || std::exchange(has_told_overshoot_, true)) return;
+  if (share < kOvershootingShareMin || std::exchange(has_warned_of_overshoot_, true)) return;
   warnings_.push_back(
       "the outer step overshoots with the given outer_rate and outer_momentum: the moves of " +
       tensor->name +
@@ -100,7 +124,7 @@ void OuterRule::CountOvershoot(bool overshoots, Tensor* tensor) {
 }
 
 void OuterRule::WarnOfJump(const Tensor& tensor) {
-  if (std::exchange(has_told_jump_, true)) return;
+  if (std::exchange(has_warned_of_jump_, true)) return;
   warnings_.push_back(
       tensor.name +
       " has changed by far more than training moves it, so the outer step leaves this change as it "

@@ -17,12 +17,15 @@
 namespace weightmesh::client {
 
 struct OuterTerms {
-  bool has_begun = false;    // the start is over
+  bool has_begun = false;    // the warm-up phase is over
   uint64_t local_steps = 1;  // from one exchange of a weight to its next, at present; 0: unknown
   // The user's, if any. With one of them the step is fixed, and the other has its usual value.
   std::optional<double> rate;
   std::optional<double> momentum;
 };
+
+// Reads a caller's settings. INVALID names a value that is out of range.
+Status ReadOuterTerms(const weightmesh_streaming& settings, OuterTerms* terms);
 
 // The step that `terms` give to a tensor of this strength, from 0 to 1. It has no limits.
 OuterStep OuterStepFor(const OuterTerms& terms, double strength);
@@ -33,8 +36,9 @@ class OuterRule {
   void Add(std::string name, uint64_t parameters);
   size_t tensors() const { return tensors_.size(); }
 
-  // Call it in each turn of the tensor, also during the start. `replaces` of the result says that
-  // the step is strong enough to replace the weights; the caller knows whether the round is short.
+  // Call it in each turn of the tensor, also during the warm-up phase. `replaces` of the result
+  // says that the step is strong enough to replace the weights; the caller knows whether the round
+  // is short.
   OuterStep Choose(size_t number, const OuterTerms& terms, const TensorSight& sight);
 
   // A text for the user, or null. Each kind comes once. It is valid until the next call.
@@ -55,8 +59,8 @@ class OuterRule {
   std::vector<Tensor> tensors_;
   uint64_t parameters_ = 0;
   uint64_t parameters_overshooting_ = 0;
-  bool has_told_overshoot_ = false;
-  bool has_told_jump_ = false;
+  bool has_warned_of_overshoot_ = false;
+  bool has_warned_of_jump_ = false;
   std::vector<std::string> warnings_;  // that are not taken yet
   std::string taken_;
 };

@@ -21,7 +21,7 @@ weightmesh_event Happening(weightmesh_event_kind kind) {
 }
 
 // The record that `course` had at the earlier `step`.
-weightmesh_record RecordOf(const Course& course, uint64_t step) {
+weightmesh_record RecordOf(const SyncPlanner& course, uint64_t step) {
   weightmesh_record record = course.Record();
   record.step = step;
   record.warm_up_steps = std::min(record.warm_up_steps, step);
@@ -48,7 +48,7 @@ CourseWorld::CourseWorld(uint64_t seed, CourseTally* tally, size_t more_replicas
       settings_.fragments = Below(4) == 0 ? 1 + Below(12) : 10;
   }
   settings_.peers = 1 + Below(2);
-  if (settings_.local_steps != 0 && Below(3) == 0) settings_.start_end = Below(300);
+  if (settings_.local_steps != 0 && Below(3) == 0) settings_.warm_up_end = Below(300);
   warm_up_steps_ = Below(2) * Below(250);
 }
 
@@ -85,11 +85,11 @@ void CourseWorld::Found(uint64_t step, const std::optional<weightmesh_record>& r
   history_.assign(1, {step, {}});
   if (step == 0) stop_ = 1 + Below(400);
   for (Replica& replica : replicas_) {
-    replica.course = Course(settings_, step, record.has_value() ? &*record : nullptr);
+    replica.course = SyncPlanner(settings_, step, record.has_value() ? &*record : nullptr);
     weightmesh_event event = Happening(WEIGHTMESH_EVENT_AFTER_ENTRY);
     event.has_founded = 1;
     event.step = step;
-    TellOutcome(&replica, event);
+    SubmitOutcome(&replica, event);
   }
   if (record.has_value()) {
     Require(replicas_.front().plan.local_steps == local_steps_, "a resume keeps the local steps");
@@ -101,7 +101,7 @@ void CourseWorld::Join(uint64_t rounds_before) {
   ++tally_->joins;
   const Published& weights = history_[history_.size() - 1 - rounds_before];
   Replica& replica = replicas_.emplace_back();
-  replica.course = Course(settings_, 0, nullptr);
+  replica.course = SyncPlanner(settings_, 0, nullptr);
   replica.has_joined = true;
   replica.marks = weights.marks;
   const weightmesh_record told = RecordOf(replicas_.front().course, weights.step);
@@ -110,7 +110,7 @@ void CourseWorld::Join(uint64_t rounds_before) {
   event.step = weights.step;
   event.rounds_before = rounds_before;
   event.record = &told;
-  TellOutcome(&replica, event);
+  SubmitOutcome(&replica, event);
 }
 
 void CourseWorld::Disturb() {
@@ -140,9 +140,9 @@ void CourseWorld::DisturbDaemons() {
     LoseDaemon(1 + Below(replicas_.size() - 1));
   } else if (Below(300) == 0 && alone_.empty()) {  // a new replica finds no daemon
     Replica& replica = alone_.emplace_back();
-    replica.course = Course(settings_, 0, nullptr);
+    replica.course = SyncPlanner(settings_, 0, nullptr);
     replica.is_alone = true;
-    TellOutcome(&replica, Happening(WEIGHTMESH_EVENT_AFTER_ENTRY));
+    SubmitOutcome(&replica, Happening(WEIGHTMESH_EVENT_AFTER_ENTRY));
   } else if (Below(300) == 0 && more_replicas_ == 0) {
     RestartDaemons();
   } else if (Below(10) == 0 && !alone_.empty() && history_.size() > 1 &&
@@ -180,15 +180,15 @@ void CourseWorld::StepAlone(Replica* replica) {
   weightmesh_event event =
       Happening(is_round ? WEIGHTMESH_EVENT_BEFORE_ROUND : WEIGHTMESH_EVENT_BEFORE_CONSENSUS);
   event.train_seconds = std::exchange(replica->train_seconds, 0);
-  Tell(replica, event);
+  Submit(replica, event);
   event.kind = is_round ? WEIGHTMESH_EVENT_AFTER_ROUND : WEIGHTMESH_EVENT_AFTER_CONSENSUS;
   event.step = replica->plan.step;
-  TellOutcome(replica, event);
+  SubmitOutcome(replica, event);
   Require(replica->plan.step == event.step && replica->plan.is_round_due == 0,
           "a replica that is alone keeps its step, and trains on");
   Require(replica->plan.consensus_is_due == 0, "nobody waits for a replica that is alone");
   Replica next = *replica;
-  Tell(&next, Happening(WEIGHTMESH_EVENT_STEP));
+  Submit(&next, Happening(WEIGHTMESH_EVENT_STEP));
   Require(next.plan.is_round_due != 0 && next.plan.skipped == 0,
           "a replica that is alone takes every step, and looks for its run after each");
 }
@@ -213,7 +213,7 @@ void CourseWorld::Train(Replica* replica) {
     step.loss = 2 + 3 * std::exp(-static_cast<double>(replica->plan.step) / 60) +
                 static_cast<double>(Below(100)) / 1000;
     replica->train_seconds += replica->step_seconds;
-    Tell(replica, step);
+    Submit(replica, step);
     tally_->skipped_steps += replica->plan.skipped;
   }
   Require(replica->plan.step <= stop_, "no replica goes beyond the stop");
@@ -230,7 +230,7 @@ void CourseWorld::Round() {
     weightmesh_event event = Happening(exchanges.back() ? WEIGHTMESH_EVENT_BEFORE_ROUND
                                                         : WEIGHTMESH_EVENT_BEFORE_CONSENSUS);
     event.train_seconds = replica.train_seconds;
-    Tell(&replica, event);
+    Submit(&replica, event);
     replica.marks.Raise(replica.plan.marks);
     if (replica.heard.has_value()) replica.marks.Raise(replica.heard->marks.values());
     published.push_back(replica.returns_to.value_or(Published{replica.plan.step, replica.marks}));
@@ -269,7 +269,7 @@ void CourseWorld::Round() {
     event.pass_seconds = pass_seconds_;
     event.train_seconds = std::exchange(replica.train_seconds, 0);
     const uint64_t step_before = replica.plan.step;
-    TellOutcome(&replica, event);
+    SubmitOutcome(&replica, event);
     Require(!replica.IsSettled() || replica.plan.step == step_before,
             "a join makes no other replica skip");
     ++replica.rounds;
@@ -298,9 +298,9 @@ std::vector<CourseWorld::Published> CourseWorld::Hear(const std::vector<Publishe
 // Its rounds pass every mark to every replica.
 void CourseWorld::Consensus() {
   ++tally_->consensuses;
-  Marks all;
+  MaxRegisters all;
   for (Replica& replica : replicas_) {
-    Tell(&replica, Happening(WEIGHTMESH_EVENT_BEFORE_CONSENSUS));
+    Submit(&replica, Happening(WEIGHTMESH_EVENT_BEFORE_CONSENSUS));
     Require(replica.plan.advice == WEIGHTMESH_AGREE, "all replicas take part in the consensus");
     all.Raise(replica.plan.marks);
     all.Raise(replica.marks.values());
@@ -314,13 +314,13 @@ void CourseWorld::Consensus() {
     weightmesh_event event = Happening(WEIGHTMESH_EVENT_AFTER_CONSENSUS);
     event.step = event.heard_step = stop_;
     event.round = round_;
-    TellOutcome(&replica, event);
+    SubmitOutcome(&replica, event);
     Require(replica.plan.consensus_is_due == 0, "a consensus ends");
   }
   CompareSettled();
 }
 
-void CourseWorld::Tell(Replica* replica, weightmesh_event event) {
+void CourseWorld::Submit(Replica* replica, weightmesh_event event) {
   event.has_stop = event.kind != WEIGHTMESH_EVENT_AFTER_ENTRY;
   event.stop = stop_;
   driven_ = replica;
@@ -342,12 +342,12 @@ Status CourseWorld::OnStage(weightmesh_stage stage, weightmesh_event* event) {
   return {};
 }
 
-void CourseWorld::TellOutcome(Replica* replica, weightmesh_event event) {
+void CourseWorld::SubmitOutcome(Replica* replica, weightmesh_event event) {
   event.in_mesh = !replica->is_alone;
   event.replicas = replicas_.size();
   event.last_round = round_;
   std::ranges::copy(replica->marks.values(), event.marks);
-  Tell(replica, event);
+  Submit(replica, event);
 }
 
 void CourseWorld::CompareSettled() {
@@ -360,7 +360,7 @@ void CourseWorld::CompareSettled() {
             "all replicas switch their local steps and peers at one step");
     Require(replica.plan.has_outer_step == first.plan.has_outer_step, "the start ends at one step");
   }
-  if (settings_.fragments != 0 && !settings_.start_end.has_value()) {
+  if (settings_.fragments != 0 && !settings_.warm_up_end.has_value()) {
     Require(first.plan.has_outer_step == 0 || first.plan.step >= 3 * warm_up_steps_,
             "the start outlasts the warm-up");
   }

@@ -37,14 +37,14 @@ class CourseWorld : private CourseDriver::Trainer {
   // What travels with a round.
   struct Published {
     uint64_t step = 0;
-    Marks marks;
+    MaxRegisters marks;
   };
   struct Replica {
-    Course course;
+    SyncPlanner course;
     weightmesh_plan plan = {};
     double step_seconds = 1;
     double train_seconds = 0;
-    Marks marks;                     // as its library keeps them
+    MaxRegisters marks;              // as its library keeps them
     std::optional<Published> heard;  // from the round in flight
     uint64_t rounds = 0;             // since its entry
     bool has_joined = false;
@@ -70,8 +70,8 @@ class CourseWorld : private CourseDriver::Trainer {
   void Round();
   void Consensus();
   std::vector<Published> Hear(const std::vector<Published>& published);
-  void Tell(Replica* replica, weightmesh_event event);
-  void TellOutcome(Replica* replica, weightmesh_event event);
+  void Submit(Replica* replica, weightmesh_event event);
+  void SubmitOutcome(Replica* replica, weightmesh_event event);
   Status OnStage(weightmesh_stage stage, weightmesh_event* event) override;
   void CompareSettled();
   void Require(bool holds, const char* promise);
@@ -90,7 +90,7 @@ class CourseWorld : private CourseDriver::Trainer {
   // Of the rounds since the last consensus, which counts as one.
   std::vector<Published> history_;
   uint64_t local_steps_ = 0;
-  Replica* driven_ = nullptr;      // by Tell
+  Replica* driven_ = nullptr;      // by Submit
   weightmesh_record record_ = {};  // that it has asked for
   std::string broken_;
 };

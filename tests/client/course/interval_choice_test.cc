@@ -1,5 +1,6 @@
-// The parts of a course: the choice of a rhythm, the pace of a replica, and the loss's curve.
-#include "client/src/course/cadence.h"
+// The parts of a course: the choice of a sync interval, the pace of a replica, and the loss's
+// curve.
+#include "client/src/course/interval_choice.h"
 
 #include <gtest/gtest.h>
 
@@ -17,75 +18,78 @@ namespace {
 
 constexpr uint64_t kTenFragments = 10;
 constexpr uint64_t kReplicas = 4;
-constexpr RhythmLimits kFreeLimits = {3, 1000, 1, 2};
+constexpr IntervalLimits kFreeLimits = {3, 1000, 1, 2};
 
-// The rhythm of each of the first `steps` steps. The cadence goes through its mark in every step.
-std::vector<Rhythm> RhythmsOf(const std::function<double(uint64_t step)>& need, uint64_t steps) {
-  uint64_t mark = Cadence::First(0, kTenFragments, /*is_free=*/true, kReplicas).mark();
-  std::vector<Rhythm> rhythms;
+// The interval of each of the first `steps` steps. The choice goes through its word in every step.
+std::vector<SyncInterval> IntervalsOf(const std::function<double(uint64_t step)>& need,
+                                      uint64_t steps) {
+  uint64_t word = IntervalChoice::First(0, kTenFragments, /*is_free=*/true, kReplicas).word();
+  std::vector<SyncInterval> intervals;
   for (uint64_t step = 0; step < steps; ++step) {
-    Cadence cadence(mark, kTenFragments);
-    cadence.Advance(step, kFreeLimits);
-    cadence.Tell(need(step) / 10, step, kReplicas);  // of a replica on a faster link
-    cadence.Tell(need(step), step, kReplicas);
-    cadence.Tell(need(step) / 10, step, kReplicas);
-    EXPECT_GE(cadence.mark(), mark) << "a mark may only grow";
-    mark = cadence.mark();
-    rhythms.push_back(cadence.rhythm());
+    IntervalChoice choice(word, kTenFragments);
+    choice.Advance(step, kFreeLimits);
+    choice.ReportNeed(need(step) / 10, step, kReplicas);  // of a replica on a faster link
+    choice.ReportNeed(need(step), step, kReplicas);
+    choice.ReportNeed(need(step) / 10, step, kReplicas);
+    EXPECT_GE(choice.word(), word) << "a word may only grow";
+    word = choice.word();
+    intervals.push_back(choice.interval());
   }
-  return rhythms;
+  return intervals;
 }
 
-TEST(CadenceTest, TheSlowestLinkDecides) {
-  const std::vector<std::pair<double, Rhythm>> cases = {
+TEST(IntervalChoiceTest, TheSlowestLinkDecides) {
+  const std::vector<std::pair<double, SyncInterval>> cases = {
       {0.001, {3}}, {0.19, {5}}, {0.3, {10}},     {0.7, {20}},
       {1.05, {30}}, {2.5, {60}}, {4, {50, true}}, {1e9, {1000, true}}};
-  for (const auto& [need, rhythm] : cases) {
-    EXPECT_EQ(RhythmsOf([told = need](uint64_t) { return told; }, 100).back(), rhythm) << need;
+  for (const auto& [need, interval] : cases) {
+    EXPECT_EQ(IntervalsOf([fixed = need](uint64_t) { return fixed; }, 100).back(), interval)
+        << need;
   }
 }
 
-TEST(CadenceTest, FollowsALinkThatChanges) {
-  const std::vector<Rhythm> rhythms =
-      RhythmsOf([](uint64_t step) { return step >= 300 && step < 1200 ? 8 : 0.3; }, 2000);
-  for (uint64_t step = 0; step < rhythms.size(); ++step) {
+TEST(IntervalChoiceTest, FollowsALinkThatChanges) {
+  const std::vector<SyncInterval> intervals =
+      IntervalsOf([](uint64_t step) { return step >= 300 && step < 1200 ? 8 : 0.3; }, 2000);
+  for (uint64_t step = 0; step < intervals.size(); ++step) {
     if (step < 300 || step >= 1400) {
-      EXPECT_EQ(rhythms[step], Rhythm{10}) << step;
+      EXPECT_EQ(intervals[step], SyncInterval{10}) << step;
     } else if (step >= 320 && step < 1200) {
-      EXPECT_EQ(rhythms[step], (Rhythm{90, true})) << step;
+      EXPECT_EQ(intervals[step], (SyncInterval{90, true})) << step;
     }
   }
 }
 
-TEST(CadenceTest, NoiseDoesNotChangeTheRhythmAgainAndAgain) {
+TEST(IntervalChoiceTest, NoiseDoesNotChangeTheIntervalAgainAndAgain) {
   for (uint64_t seed = 0; seed < 20; ++seed) {
     std::mt19937_64 chance(seed);
     const double mean = static_cast<double>(1 + seed % 5) / 2.1;  // two peers just fill the steps
-    const std::vector<Rhythm> rhythms = RhythmsOf(
+    const std::vector<SyncInterval> intervals = IntervalsOf(
         [&](uint64_t) { return mean * (0.95 + static_cast<double>(chance() % 100) / 1000); }, 1500);
     int changes = 0;
-    for (size_t k = 1; k < rhythms.size(); ++k) changes += rhythms[k] != rhythms[k - 1] ? 1 : 0;
+    for (size_t k = 1; k < intervals.size(); ++k)
+      changes += intervals[k] != intervals[k - 1] ? 1 : 0;
     EXPECT_LE(changes, 3) << seed;
   }
 }
 
-TEST(CadenceTest, AReplicaThatChoosesLateMakesTheSameMark) {
-  Cadence early = Cadence::First(0, kTenFragments, /*is_free=*/false, kReplicas);
-  early.Tell(0.7, 15, kReplicas);
-  Cadence late = early;
+TEST(IntervalChoiceTest, AReplicaThatChoosesLateMakesTheSameWord) {
+  IntervalChoice early = IntervalChoice::First(0, kTenFragments, /*is_free=*/false, kReplicas);
+  early.ReportNeed(0.7, 15, kReplicas);
+  IntervalChoice late = early;
   for (uint64_t step = 30; step <= 95; ++step) early.Advance(step, kFreeLimits);
   late.Advance(95, kFreeLimits);
-  EXPECT_EQ(late.mark(), early.mark());
+  EXPECT_EQ(late.word(), early.word());
   EXPECT_EQ(late.until(), 110u);
 }
 
-TEST(CadenceTest, TheMarkKeepsItsEncoding) {
-  Cadence cadence = Cadence::First(100, kTenFragments, /*is_free=*/false, kReplicas);
-  cadence.Tell(1, 115, kReplicas);
-  EXPECT_EQ(cadence.mark(), uint64_t{130} << 24 | 3 << 13 | 320);
+TEST(IntervalChoiceTest, TheWordKeepsItsEncoding) {
+  IntervalChoice choice = IntervalChoice::First(100, kTenFragments, /*is_free=*/false, kReplicas);
+  choice.ReportNeed(1, 115, kReplicas);
+  EXPECT_EQ(choice.word(), uint64_t{130} << 24 | 3 << 13 | 320);
 }
 
-TEST(CadenceTest, ThePassesGetATwentiethOfTheTime) {
+TEST(IntervalChoiceTest, ThePassesGetATwentiethOfTheTime) {
   EXPECT_DOUBLE_EQ(StrideNeeded(/*transfer=*/0.1, /*passes=*/0.2, kTenFragments, 4), 4);
   EXPECT_DOUBLE_EQ(StrideNeeded(30, 0.2, kTenFragments, 4), 30);
   EXPECT_DOUBLE_EQ(StrideNeeded(0.1, 50, kTenFragments, 4), 9);  // the loss matters, too
@@ -93,7 +97,7 @@ TEST(CadenceTest, ThePassesGetATwentiethOfTheTime) {
   EXPECT_DOUBLE_EQ(StrideNeeded(0.03, 0.01, kTenFragments, 4), 0.5);
 }
 
-TEST(CadenceTest, ManyReplicasPayMoreOnlyForSeveralRoundsInAStep) {
+TEST(IntervalChoiceTest, ManyReplicasPayMoreOnlyForSeveralRoundsInAStep) {
   EXPECT_DOUBLE_EQ(StrideNeeded(/*transfer=*/0, /*passes=*/0.08, kTenFragments, 4), 1.6);
   EXPECT_DOUBLE_EQ(StrideNeeded(0, 0.08, kTenFragments, 1000), 0.4);
   EXPECT_DOUBLE_EQ(StrideNeeded(0, 0.15, kTenFragments, 1000), 3);
@@ -101,11 +105,11 @@ TEST(CadenceTest, ManyReplicasPayMoreOnlyForSeveralRoundsInAStep) {
 
 TEST(PaceTest, OnePauseIsNoSlownessAndAFastReplicaThatLeftIsForgotten) {
   Pace pace(30);
-  uint64_t mark = 0;
+  uint64_t word = 0;
   for (uint64_t round = 1; round < 18; ++round) {
-    mark = std::max(mark, pace.Add(round == 3 ? 500 : 30, 30, 1, 30 * round));
-    if (round == 5) mark += 8;  // another replica is twice as fast
-    EXPECT_EQ(pace.Share(mark), round >= 5 && round < 16 ? 15u : 30u) << round;
+    word = std::max(word, pace.Add(round == 3 ? 500 : 30, 30, 1, 30 * round));
+    if (round == 5) word += 8;  // another replica is twice as fast
+    EXPECT_EQ(pace.Share(word), round >= 5 && round < 16 ? 15u : 30u) << round;
   }
 }
 

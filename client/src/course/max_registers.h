@@ -1,5 +1,6 @@
-// Marks: the numbers that travel with the weights. Every replica keeps the largest that it has
-// heard, so each mark is encoded to grow with what must win. Pure.
+// MaxRegisters: words that travel with the weights; the public interface calls them marks. Each
+// replica keeps the largest word that it has received, so the encoding decides which value wins.
+// Pure.
 #pragma once
 
 #include <algorithm>
@@ -12,12 +13,12 @@
 
 namespace weightmesh::client {
 
-class Marks {
+class MaxRegisters {
  public:
-  // The later ones are the trainer's.
+  // The further registers are the trainer's.
   enum Index : uint8_t {
     kConsensus,   // 2 · (its step + 1), plus 1 when it is over
-    kLocalSteps,  // with fragments a Cadence; otherwise see Proposal
+    kLocalSteps,  // with fragments an IntervalChoice; otherwise see Proposal
     kPace,        // see pace.h
   };
   using Values = std::span<const uint64_t, WEIGHTMESH_MARKS>;

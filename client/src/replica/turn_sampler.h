@@ -25,16 +25,10 @@ class TurnSampler {
   void ShowTurn(const Weights& weights, SameDataWatch* watch) const;
 
  private:
-  struct Place {
-    size_t tensor = 0;
-    Stretch stretch;
-  };
-
-  void Read(const Weights& weights, std::vector<float>* values) const;
-
   const FlatWeights* const flat_;
-  std::vector<Place> places_;
-  // Each has the values of all places. They are members so that a round allocates nothing.
+  std::vector<Stretch> stretches_;
+  std::vector<size_t> tensors_;  // of each stretch
+  // Each has the values of all stretches. They are members so that a round allocates nothing.
   std::vector<float> unmoved_;  // what the weights would be without the steps since the publish
   std::vector<float> before_;
   std::vector<float> published_;

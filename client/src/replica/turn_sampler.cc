@@ -1,5 +1,5 @@
 // A sample is a stretch in the middle of a tensor, so a GPU gives it in one copy.
-#include "client/src/guards/turn_sampler.h"
+#include "client/src/replica/turn_sampler.h"
 
 #include <algorithm>
 #include <span>
@@ -13,7 +13,7 @@ constexpr uint64_t kPlaceParametersMax = 512;
 }  // namespace
 
 TurnSampler::TurnSampler(const AttachPlan& plan, const FlatWeights* flat) : flat_(flat) {
-  std::vector<Place> all;
+  std::vector<std::pair<size_t, Stretch>> all;
   uint64_t first = 0;
   for (size_t k = 0; k < plan.tensor_parameters.size(); first += plan.tensor_parameters[k++]) {
     const uint64_t parameters = plan.tensor_parameters[k];
@@ -21,38 +21,31 @@ TurnSampler::TurnSampler(const AttachPlan& plan, const FlatWeights* flat) : flat
     const uint64_t count = std::min(parameters, kPlaceParametersMax);
     all.push_back({k, {first + (parameters - count) / 2, count}});
   }
-  // Most models repeat a few kinds of tensors, so equal distances could meet only one kind.
+  // Most models repeat a few kinds of tensors, so equal distances could hit only one kind.
   const size_t places = std::min(all.size(), kPlacesMax);
   for (size_t k = 0; k < places; ++k) {
     const size_t begin = all.size() * k / places;
-    places_.push_back(all[begin + k % (all.size() * (k + 1) / places - begin)]);
-  }
-}
-
-// A failure of the GPU shows in the round itself.
-void TurnSampler::Read(const Weights& weights, std::vector<float>* values) const {
-  values->clear();
-  for (const Place& place : places_) {
-    values->resize(values->size() + place.stretch.count);
-    (void)flat_->Read(weights, place.stretch.first, std::span(*values).last(place.stretch.count));
+    const auto& [tensor, stretch] = all[begin + k % (all.size() * (k + 1) / places - begin)];
+    tensors_.push_back(tensor);
+    stretches_.push_back(stretch);
   }
 }
 
 void TurnSampler::Reset(const Weights& weights) {
-  Read(weights, &unmoved_);
+  flat_->Sample(weights, stretches_, &unmoved_);
   before_.clear();
 }
 
 void TurnSampler::BeforePublish(const Weights& weights) {
-  Read(weights, &published_);
+  flat_->Sample(weights, stretches_, &published_);
   before_ = unmoved_;
   unmoved_ = published_;
 }
 
-void TurnSampler::BeforeMix(const Weights& weights) { Read(weights, &pulls_); }
+void TurnSampler::BeforeMix(const Weights& weights) { flat_->Sample(weights, stretches_, &pulls_); }
 
 void TurnSampler::AfterMix(const Weights& weights) {
-  Read(weights, &mixed_);
+  flat_->Sample(weights, stretches_, &mixed_);
   for (size_t i = 0; i < unmoved_.size(); ++i) {
     pulls_[i] = mixed_[i] - pulls_[i];
     unmoved_[i] += pulls_[i];
@@ -62,14 +55,13 @@ void TurnSampler::AfterMix(const Weights& weights) {
 void TurnSampler::ShowTurn(const Weights& weights, SameDataWatch* watch) const {
   if (before_.empty()) return;
   size_t first = 0;
-  for (const Place& place : places_) {
+  for (size_t k = 0; k < stretches_.size(); first += stretches_[k++].count) {
     const auto own = [&](std::span<const float> values) {
-      return values.subspan(first, place.stretch.count);
+      return values.subspan(first, stretches_[k].count);
     };
-    if (weights.untrained == nullptr || weights.untrained[place.tensor] == 0) {
-      watch->See(place.tensor, {own(before_), own(published_), own(pulls_)});
+    if (weights.untrained == nullptr || weights.untrained[tensors_[k]] == 0) {
+      watch->See(tensors_[k], {own(before_), own(published_), own(pulls_)});
     }
-    first += place.stretch.count;
   }
 }
 

@@ -1,61 +1,60 @@
-// Cadence: how often the fragments go round, chosen by all replicas together. Pure.
+// IntervalChoice: the sync interval of a run with fragments, chosen by all replicas together. Pure.
 //
-// The choice travels as one mark: the step of the next choice, the rhythm that holds until then,
-// and the largest need that a replica has measured. Replicas tell their needs some rounds before
-// that step. By then all have heard the same, so all choose alike.
+// The choice travels in one max-register: the step of the next choice, the interval that holds
+// until then, and the largest need that a replica has measured. Replicas report their needs some
+// rounds before that step. By then all have received the same, so all choose alike.
 #pragma once
 
 #include <cstdint>
 
 namespace weightmesh::client {
 
-struct Rhythm {
+struct SyncInterval {
   // A multiple of the fragments; or at most half of them, and then a step has several rounds.
   uint64_t local_steps = 0;
   bool has_one_peer = false;  // false: as many as the run has
 
-  friend bool operator==(const Rhythm&, const Rhythm&) = default;
+  friend bool operator==(const SyncInterval&, const SyncInterval&) = default;
 };
 
-// What may be chosen.
-struct RhythmLimits {
+struct IntervalLimits {
   uint64_t local_steps_min = 0;
   uint64_t local_steps_max = 0;
   uint64_t peers_min = 1;
   uint64_t peers_max = 1;
 };
 
-class Cadence {
+class IntervalChoice {
  public:
   // The most steps from one round to the next.
   static constexpr uint64_t kStrideMax = 100;
 
-  // REQUIRES: `mark` is not 0.
-  Cadence(uint64_t mark, uint64_t fragments);
-  // Of a run that begins at `step`. Early steps gain most from many rounds, so one that may choose
-  // freely begins with a round in every step, and chooses soon.
-  static Cadence First(uint64_t step, uint64_t fragments, bool is_free, uint64_t replicas);
+  // REQUIRES: `word` is not 0.
+  IntervalChoice(uint64_t word, uint64_t fragments);
+  // The choice of a run that begins at `step`. Early steps gain most from many rounds, so one that
+  // may choose freely begins with a round in every step, and chooses soon.
+  static IntervalChoice First(uint64_t step, uint64_t fragments, bool is_free, uint64_t replicas);
 
-  uint64_t mark() const;
+  uint64_t word() const;
   // The step of the next choice.
   uint64_t until() const { return until_; }
-  Rhythm rhythm() const { return rhythm_; }
-  // How many steps a round needs for each peer; 0: nobody has told that.
+  SyncInterval interval() const { return interval_; }
+  // How many steps a round needs for each peer; 0: no replica has reported that.
   double need() const;
 
   // Adds one replica's need, if `step` is the time for that.
-  void Tell(double need, uint64_t step, uint64_t replicas);
+  void ReportNeed(double need, uint64_t step, uint64_t replicas);
   // Makes the choices that are due up to `step`. The result does not depend on when a replica does
   // that.
-  void Advance(uint64_t step, const RhythmLimits& limits);
+  void Advance(uint64_t step, const IntervalLimits& limits);
 
  private:
   uint64_t Stride() const;
-  uint64_t LocalStepsFor(double stride, const RhythmLimits& limits) const;
+  uint64_t LocalStepsFor(double stride, const IntervalLimits& limits) const;
 
   uint64_t fragments_;
   uint64_t until_ = 0;
-  Rhythm rhythm_;
+  SyncInterval interval_;
   uint64_t level_ = 0;  // of the need
 };
 

@@ -1,5 +1,5 @@
 // Compares moves and rounding, both as a root mean square.
-#include "client/src/guards/rounding_watch.h"
+#include "client/src/replica/rounding_watch.h"
 
 #include <algorithm>
 #include <array>
@@ -35,24 +35,16 @@ RoundingWatch::RoundingWatch(const FlatWeights* flat, uint32_t fragments)
   }
 }
 
-// A failure of the GPU shows in the round itself.
-std::vector<float> RoundingWatch::Sample(const Weights& weights) const {
-  std::vector<float> sample;
-  for (const Stretch& stretch : stretches_) {
-    sample.resize(sample.size() + stretch.count);
-    (void)flat_->Read(weights, stretch.first, std::span(sample).last(stretch.count));
-  }
-  return sample;
-}
-
 void RoundingWatch::After(const Weights& weights, uint64_t rounds_mixed) {
   if (rounds_mixed > next_round_) next_round_ *= 2;
-  sample_ = rounds_mixed == next_round_ ? Sample(weights) : std::vector<float>();
+  sample_.clear();
+  if (rounds_mixed == next_round_) flat_->Sample(weights, stretches_, &sample_);
 }
 
 std::string RoundingWatch::Before(const Weights& weights) {
   if (sample_.empty()) return "";
-  const std::vector<float> now = Sample(weights);
+  std::vector<float> now;
+  flat_->Sample(weights, stretches_, &now);
   double moved = 0;
   double rounded = 0;
   size_t first = 0;

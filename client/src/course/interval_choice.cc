@@ -1,5 +1,5 @@
-// The encoding of a cadence, and the choice of the next one.
-#include "client/src/course/cadence.h"
+// The encoding of a choice, and the rule for the next one.
+#include "client/src/course/interval_choice.h"
 
 #include <algorithm>
 #include <cmath>
@@ -10,13 +10,13 @@ namespace {
 constexpr uint64_t kFirstStride = 3;
 // Time to measure three rounds.
 constexpr uint64_t kFirstMeasuringSteps = 4;
-// A rhythm holds for so many strides. Needs are told during two of them, before the lead begins.
+// A choice holds for this many strides. Needs are reported in the last two before the lead.
 constexpr uint64_t kStridesHeld = 10;
-constexpr uint64_t kStridesOfTelling = 2;
+constexpr uint64_t kStridesOfReports = 2;
 // A stride grows when it has less room than the first factor, and shrinks to have the second.
 constexpr double kRoomMin = 1.05;
 constexpr double kRoomWanted = 1.2;
-// Beyond so many local steps one peer is better. More peers come back at the second number.
+// Beyond this many local steps one peer is better. More peers come back at the second number.
 constexpr uint64_t kLocalStepsToOnePeer = 60;
 constexpr uint64_t kLocalStepsToMorePeers = 40;
 // The share of its time that a trainer may spend on rounds.
@@ -24,84 +24,88 @@ constexpr double kCostMax = 0.05;
 // Many replicas gain much from several rounds in a step, so those may cost more.
 constexpr double kCostAReplica = 0.0125;
 constexpr double kCostOfManyMax = 0.2;
-// More local steps than these, with their room, cost more loss than the passes cost time.
+// Slow passes raise the local steps only up to this. More would raise the loss too much.
 constexpr double kLocalStepsForPassesMax = 90;
 
-// The mark has the step, then the rhythm, then the level of the need.
+// The word has the step, then the interval, then the level of the need.
 constexpr int kFieldBits = 12;
 constexpr uint64_t kFieldMax = (1 << kFieldBits) - 1;
 constexpr uint64_t kUntilMax = UINT64_MAX >> (2 * kFieldBits);
-// The rhythm holds a stride, or this plus local steps that are fewer than the fragments.
+// The interval holds a stride, or this plus local steps that are fewer than the fragments.
 constexpr uint64_t kFewLocalSteps = 1024;
 constexpr double kNeedLevelsADoubling = 32;
 constexpr double kNeedMin = 0x1p-10;
 
 // The strides before a choice in which the needs spread. With two sources in a round, the longer
-// lead suffices for about 200 replicas. One that has missed a need follows when it hears the mark.
+// lead suffices for about 200 replicas. A replica that has missed a need follows when it receives
+// the choice.
 uint64_t Lead(uint64_t replicas) { return replicas <= 4 ? 4 : 8; }
 
 }  // namespace
 
-Cadence Cadence::First(uint64_t step, uint64_t fragments, bool is_free, uint64_t replicas) {
-  Cadence first(1, fragments);
+IntervalChoice IntervalChoice::First(uint64_t step, uint64_t fragments, bool is_free,
+                                     uint64_t replicas) {
+  IntervalChoice first(1, fragments);
   first.until_ =
       step + (is_free ? kFirstMeasuringSteps + Lead(replicas) : kStridesHeld * kFirstStride);
-  first.rhythm_.local_steps = (is_free ? 1 : kFirstStride) * fragments;
+  first.interval_.local_steps = (is_free ? 1 : kFirstStride) * fragments;
   first.level_ = 0;
   return first;
 }
 
-Cadence::Cadence(uint64_t mark, uint64_t fragments) : fragments_(fragments) {
-  until_ = mark >> (2 * kFieldBits);
-  level_ = mark & kFieldMax;
-  const uint64_t field = (mark >> kFieldBits) & kFieldMax;
+IntervalChoice::IntervalChoice(uint64_t word, uint64_t fragments) : fragments_(fragments) {
+  until_ = word >> (2 * kFieldBits);
+  level_ = word & kFieldMax;
+  const uint64_t field = (word >> kFieldBits) & kFieldMax;
   const uint64_t stride = std::max<uint64_t>(field >> 1, 1);
-  rhythm_.has_one_peer = (field & 1) != 0;
-  rhythm_.local_steps = stride > kFewLocalSteps ? std::min(stride - kFewLocalSteps, fragments)
-                                                : std::min(stride, kStrideMax) * fragments;
+  interval_.has_one_peer = (field & 1) != 0;
+  interval_.local_steps = stride > kFewLocalSteps ? std::min(stride - kFewLocalSteps, fragments)
+                                                  : std::min(stride, kStrideMax) * fragments;
 }
 
-uint64_t Cadence::mark() const {
-  const uint64_t steps = rhythm_.local_steps;
+uint64_t IntervalChoice::word() const {
+  const uint64_t steps = interval_.local_steps;
   const uint64_t stride = steps < fragments_ ? kFewLocalSteps + steps : steps / fragments_;
-  const uint64_t field = stride << 1 | (rhythm_.has_one_peer ? 1 : 0);
+  const uint64_t field = stride << 1 | (interval_.has_one_peer ? 1 : 0);
   return (std::min(until_, kUntilMax) << kFieldBits | field) << kFieldBits | level_;
 }
 
-double Cadence::need() const {
+double IntervalChoice::need() const {
   return level_ == 0 ? 0 : kNeedMin * std::exp2(static_cast<double>(level_) / kNeedLevelsADoubling);
 }
 
-void Cadence::Tell(double need, uint64_t step, uint64_t replicas) {
-  const uint64_t heard_at = step + Lead(replicas) * Stride();
-  if (heard_at > until_ || heard_at + kStridesOfTelling * Stride() < until_) return;
+void IntervalChoice::ReportNeed(double need, uint64_t step, uint64_t replicas) {
+  const uint64_t received_at = step + Lead(replicas) * Stride();
+  if (received_at > until_ || received_at + kStridesOfReports * Stride() < until_) return;
   const double level = std::ceil(kNeedLevelsADoubling * std::log2(std::max(need / kNeedMin, 1.0)));
   level_ = std::max(level_, static_cast<uint64_t>(std::clamp<double>(level, 1, kFieldMax)));
 }
 
-void Cadence::Advance(uint64_t step, const RhythmLimits& limits) {
+void IntervalChoice::Advance(uint64_t step, const IntervalLimits& limits) {
   if (step < until_) return;
   if (level_ != 0) {
     const auto needed = [&](double room, uint64_t peers) {
       return LocalStepsFor(room * static_cast<double>(peers) * need(), limits);
     };
-    const uint64_t most = rhythm_.has_one_peer ? kLocalStepsToMorePeers : kLocalStepsToOnePeer;
-    rhythm_.has_one_peer =
+    const uint64_t most = interval_.has_one_peer ? kLocalStepsToMorePeers : kLocalStepsToOnePeer;
+    interval_.has_one_peer =
         limits.peers_min < limits.peers_max && needed(kRoomMin, limits.peers_max) > most;
-    const uint64_t peers = rhythm_.has_one_peer ? limits.peers_min : limits.peers_max;
-    rhythm_.local_steps =
-        std::clamp(rhythm_.local_steps, needed(kRoomMin, peers), needed(kRoomWanted, peers));
+    const uint64_t peers = interval_.has_one_peer ? limits.peers_min : limits.peers_max;
+    interval_.local_steps =
+        std::clamp(interval_.local_steps, needed(kRoomMin, peers), needed(kRoomWanted, peers));
   }
-  rhythm_.local_steps = std::min(rhythm_.local_steps, limits.local_steps_max);
+  interval_.local_steps = std::min(interval_.local_steps, limits.local_steps_max);
   level_ = 0;
   const uint64_t held = kStridesHeld * Stride();
   until_ += ((step - until_) / held + 1) * held;
 }
 
-uint64_t Cadence::Stride() const { return std::max<uint64_t>(rhythm_.local_steps / fragments_, 1); }
+uint64_t IntervalChoice::Stride() const {
+  return std::max<uint64_t>(interval_.local_steps / fragments_, 1);
+}
 
 // More than half as many local steps as fragments gain too little to wait for rounds.
-uint64_t Cadence::LocalStepsFor(double stride, const RhythmLimits& limits) const {
+uint64_t IntervalChoice::LocalStepsFor(double stride, const IntervalLimits& limits) const {
   stride = std::min<double>(stride, kStrideMax);
   const auto few = static_cast<uint64_t>(std::ceil(stride * static_cast<double>(fragments_)));
   const uint64_t steps = std::max(few, limits.local_steps_min);

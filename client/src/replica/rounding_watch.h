@@ -21,8 +21,6 @@ class RoundingWatch {
   void After(const Weights& weights, uint64_t rounds_mixed);
 
  private:
-  std::vector<float> Sample(const Weights& weights) const;
-
   const FlatWeights* const flat_;
   const uint32_t fragments_;
   std::vector<Stretch> stretches_;

@@ -1,4 +1,4 @@
-// Interval: the steps of the run from one round to the next, and a replica's share of them. Pure.
+// StrideCounter: counts a stride, the steps of the run from one round to the next. Pure.
 #pragma once
 
 #include <algorithm>
@@ -6,11 +6,11 @@
 
 namespace weightmesh::client {
 
-class Interval {
+class StrideCounter {
  public:
-  Interval() = default;
+  StrideCounter() = default;
   // The next round is `length` steps of the run away. The replica has time for `share` of them.
-  Interval(uint64_t length, uint64_t share)
+  StrideCounter(uint64_t length, uint64_t share)
       : length_(length), share_(std::clamp<uint64_t>(share, 1, std::max<uint64_t>(length, 1))) {}
 
   // Counts a step of the trainer. Returns for how many steps of the run it stands: more than 1 on a

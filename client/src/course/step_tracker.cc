@@ -1,0 +1,114 @@
+// How a replica follows the step of its run.
+#include "client/src/course/step_tracker.h"
+
+#include <algorithm>
+
+namespace weightmesh::client {
+
+// A joiner's first round is at most this many rounds away, whatever its daemon reports.
+constexpr uint64_t kRoundsBeforeMax = 4096;
+
+bool StepTracker::ConsensusIsDue() const {
+  return !registers_.consensus_is_over() && registers_.consensus_step() > own_consensus_;
+}
+
+void StepTracker::AdviseOnConsensus(const weightmesh_event& event, Decision* decision) const {
+  if (event.has_stop != 0 && event.stop < step_) {
+    const bool is_equal = bootstrap_step_ == step_ && settings_.founders_are_equal;
+    decision->advice = is_equal ? WEIGHTMESH_ALREADY_EQUAL : WEIGHTMESH_MISSED;
+    return;
+  }
+  if (event.has_stop != 0) {
+    // The others may have ended it, and have not exchanged since. Then only a record shows that.
+    decision->wants_record = event.has_asked == 0;
+    if (decision->wants_record) return;
+    const auto stop = static_cast<int64_t>(std::min(event.stop, MaxRegisters::kStepEnd));
+    const int64_t newest = registers_.consensus_step();
+    if (stop > own_consensus_ &&
+        (newest > stop || (newest == stop && registers_.consensus_is_over()))) {
+      decision->advice = WEIGHTMESH_MISSED;
+      return;
+    }
+  }
+  decision->advice = WEIGHTMESH_AGREE;
+}
+
+void StepTracker::ReceiveRegisters(const weightmesh_event& event) {
+  const MaxRegisters before = registers_;
+  if (event.in_mesh != 0 || event.rejoined != 0) {
+    registers_ = {};
+    registers_.Raise(event.marks);
+  }
+  // The event may lack a consensus that came in a record, and the local steps of a checkpoint.
+  if (event.has_asked != 0)
+    registers_.Raise(MaxRegisters::kConsensus, before[MaxRegisters::kConsensus]);
+  if (event.has_founded != 0)
+    registers_.Raise(MaxRegisters::kLocalSteps, before[MaxRegisters::kLocalSteps]);
+}
+
+void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uint64_t steps_taken,
+                         Decision* decision) {
+  const bool is_round = event.kind == WEIGHTMESH_EVENT_AFTER_ROUND;
+  uint64_t known_round_step = 0;
+  if (event.rejoined != 0) {
+    TakeOver(event);
+    step_ = std::max(step_, round_step);
+  } else if (event.has_founded != 0) {
+    bootstrap_step_ = step_ = event.step;
+  } else if (is_round && event.heard_step != 0 && settings_.is_lockstep) {
+    const uint64_t target = StepToCatchUp(event, round_step, steps_taken);
+    // The others may have begun a consensus, and have not exchanged since.
+    decision->wants_record = event.has_asked == 0 && target > step_;
+    if (decision->wants_record) return;
+    decision->skipped = target - std::min(target, step_);
+    step_ += decision->skipped;
+    if (has_joined_) known_round_step = round_step;
+    has_joined_ = false;
+  }
+  if (is_round) ++rounds_since_join_;
+  last_ = {.kind = event.kind,
+           .in_mesh = event.in_mesh != 0,
+           .has_taken_over = event.rejoined != 0 && event.round == 0,
+           .received_step = event.heard_step,
+           .rounds_before = is_round ? 0 : std::min(event.rounds_before, kRoundsBeforeMax)};
+  last_.round_step = last_.has_taken_over ? event.step : std::max(step_, known_round_step);
+  if (event.kind == WEIGHTMESH_EVENT_AFTER_CONSENSUS && event.in_mesh != 0) {
+    registers_.EndConsensus();
+    own_consensus_ = registers_.consensus_step();
+  }
+}
+
+// The trainer's loop must see the step that leads to its stop or to a consensus.
+uint64_t StepTracker::StepToCatchUp(const weightmesh_event& event, uint64_t round_step,
+                                    uint64_t steps_taken) const {
+  const uint64_t stop = event.has_stop != 0 ? event.stop : 0;
+  uint64_t target = std::min(round_step, stop);
+  if (has_joined_ && steps_taken == 0) {
+    target = event.heard_step;  // the others may not have reached round_step yet
+  } else if (has_joined_ && event.heard_step > stop) {
+    target = round_step;
+  }
+  const int64_t consensus = registers_.consensus_step();
+  if (ConsensusIsDue() && static_cast<int64_t>(event.heard_step) <= consensus) {
+    target = std::min(target, static_cast<uint64_t>(consensus) - 1);
+  }
+  return target;
+}
+
+void StepTracker::TakeOver(const weightmesh_event& event) {
+  step_ = event.step;
+  // In a round the others may have gone on since. Otherwise the record is newer than the weights.
+  if (event.record != nullptr && event.kind != WEIGHTMESH_EVENT_AFTER_ROUND) {
+    step_ = std::max(step_, event.record->step);
+  }
+  own_consensus_ = std::min(own_consensus_, registers_.consensus_step());
+  has_joined_ = event.heard_step == 0;
+  rounds_since_join_ = 0;
+}
+
+void StepTracker::BecomeJoined() {
+  has_joined_ = true;
+  rounds_since_join_ = 0;
+}
+
+}  // namespace weightmesh::client

@@ -1,0 +1,196 @@
+// Passes each event to the parts of the planner, and puts the plan together.
+#include "client/src/course/sync_planner.h"
+
+#include <algorithm>
+#include <cmath>
+
+namespace weightmesh::client {
+namespace {
+
+Status CheckEvent(const weightmesh_event& event) {
+  if (event.kind < WEIGHTMESH_EVENT_RESUME || event.kind > WEIGHTMESH_EVENT_MEASURED) {
+    return Invalid("event.kind is " + std::to_string(event.kind) +
+                   ": give a weightmesh_event_kind");
+  }
+  if (event.kind == WEIGHTMESH_EVENT_RECORD && event.record == nullptr) {
+    return Invalid("event.record is null: pass the record of another replica");
+  }
+  const uint64_t recorded = event.record != nullptr ? event.record->step : 0;
+  if (std::max({event.step, event.heard_step, recorded}) >= MaxRegisters::kStepEnd) {
+    return Invalid("a step of the event is 2^47 or more: a course ends before that");
+  }
+  for (const double seconds : {event.transfer_seconds, event.train_seconds, event.pass_seconds}) {
+    if (!std::isfinite(seconds) || seconds < 0) {
+      return Invalid("a time of the event is " + std::to_string(seconds) +
+                     ": give finite seconds, at least 0");
+    }
+  }
+  return {};
+}
+
+}  // namespace
+
+SyncPlanner::SyncPlanner(const CourseSettings& settings, uint64_t step,
+                         const weightmesh_record* record)
+    : settings_(settings) {
+  pace_ = Pace(has_fragments() ? LocalSteps() : std::max<uint64_t>(settings.local_steps, 1));
+  Resume(step, record);
+}
+
+Status SyncPlanner::Handle(const weightmesh_event& event, weightmesh_plan* plan) {
+  if (Status status = CheckEvent(event); !status.ok()) return status;
+  offered_ = {};
+  Decision decision;
+  switch (event.kind) {
+    case WEIGHTMESH_EVENT_RESUME:
+      Resume(event.step, event.record);
+      break;
+    case WEIGHTMESH_EVENT_LOSS:
+      AddLoss(event.loss);
+      break;
+    case WEIGHTMESH_EVENT_MARKS:
+      RaiseRegisters(event.marks);
+      break;
+    case WEIGHTMESH_EVENT_RECORD:
+      tracker_.registers().Raise(MaxRegisters::kConsensus,
+                                 event.record->marks[MaxRegisters::kConsensus]);
+      fragments_.RaiseLastRise(event.record->warm_up_steps);
+      break;
+    case WEIGHTMESH_EVENT_STEP:
+      CountStep(event, &decision);
+      break;
+    case WEIGHTMESH_EVENT_BEFORE_ROUND: {
+      Pace pace = pace_;  // the processes of a replica measure different times
+      offered_[MaxRegisters::kPace] = AddToPace(event.train_seconds, &pace);
+      break;
+    }
+    case WEIGHTMESH_EVENT_BEFORE_CONSENSUS:
+      tracker_.AdviseOnConsensus(event, &decision);
+      if (decision.advice != WEIGHTMESH_AGREE) break;
+      offered_[MaxRegisters::kConsensus] = MaxRegisters::ConsensusAt(tracker_.step());
+      break;
+    case WEIGHTMESH_EVENT_MEASURED:
+      if (settings_.local_steps != 0) PlanStride(event, &decision);
+      break;
+    default:
+      Follow(event, &decision);
+  }
+  *plan = Plan();
+  plan->skipped = decision.skipped;
+  plan->wants_record = decision.wants_record ? 1 : 0;
+  plan->advice = decision.advice;
+  decision.notice.copy(plan->notice, sizeof plan->notice - 1);
+  return {};
+}
+
+weightmesh_plan SyncPlanner::Plan() const {
+  auto plan = WEIGHTMESH_INIT(weightmesh_plan);
+  plan.step = tracker_.step();
+  plan.local_steps = LocalSteps();
+  plan.has_outer_step =
+      has_fragments() ? tracker_.step() >= fragments_.WarmUpEnd() : whole_model_.has_begun();
+  plan.consensus_is_due = tracker_.last().in_mesh && tracker_.ConsensusIsDue();
+  std::ranges::copy(RegistersToSend().values(), plan.marks);
+  plan.is_round_due = stride_.is_over();
+  plan.steps_taken = stride_.taken();
+  plan.wants_loss = settings_.local_steps != 0 && !has_fragments() &&
+                    !whole_model_.FirstLocalStep(tracker_).has_value();
+  return plan;
+}
+
+weightmesh_streaming SyncPlanner::Streaming() const {
+  auto streaming = WEIGHTMESH_INIT(weightmesh_streaming);
+  streaming.peers = fragments_.has_one_peer() ? 1 : 0;
+  streaming.local_steps = LocalSteps();
+  if (tracker_.step() < fragments_.WarmUpEnd()) return streaming;
+  streaming.outer_rate = settings_.outer_rate.value_or(0);
+  streaming.outer_momentum = settings_.outer_momentum.value_or(0);
+  if (!settings_.outer_rate.has_value()) streaming.chosen |= WEIGHTMESH_CHOOSE_RATE;
+  if (!settings_.outer_momentum.has_value()) streaming.chosen |= WEIGHTMESH_CHOOSE_MOMENTUM;
+  return streaming;
+}
+
+weightmesh_record SyncPlanner::Record() const {
+  auto record = WEIGHTMESH_INIT(weightmesh_record);
+  record.step = tracker_.step();
+  std::ranges::copy(RegistersToSend().values(), record.marks);
+  record.local_steps = settings_.local_steps;
+  record.fragments = settings_.fragments;
+  record.warm_up_steps = fragments_.last_rise();
+  whole_model_.curve().Save(&record);
+  return record;
+}
+
+MaxRegisters SyncPlanner::RegistersToSend() const {
+  MaxRegisters sent = tracker_.registers();
+  sent.Raise(offered_.values());
+  return sent;
+}
+
+// Only one register is restored. The others describe replicas and calls of the earlier run.
+void SyncPlanner::Resume(uint64_t step, const weightmesh_record* record) {
+  const weightmesh_record known = record != nullptr ? *record : weightmesh_record{};
+  tracker_.set_step(step);
+  whole_model_.curve() = LossCurve(known);
+  const bool fits =
+      known.local_steps == settings_.local_steps && known.fragments == settings_.fragments;
+  tracker_.registers()[MaxRegisters::kLocalSteps] =
+      fits ? known.marks[MaxRegisters::kLocalSteps] : 0;
+  // A run with local_steps_from or without fragments has not watched the learning rate.
+  fragments_.Load(known.warm_up_steps, step > 0 && known.warm_up_steps == 0 && !fits);
+}
+
+void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
+  const uint64_t left =
+      event.has_stop != 0 ? event.stop - std::min(event.stop, tracker_.step()) : 1;
+  const uint64_t steps = stride_.CountStep(left);
+  tracker_.set_step(tracker_.step() + steps);
+  fragments_.CountStep();
+  decision->skipped = steps - 1;
+  if (steps == 1 || has_logged_slowness_) return;
+  has_logged_slowness_ = true;
+  decision->notice = "this replica is slower than others, so it takes " +
+                     std::to_string(stride_.share()) + " of " + std::to_string(stride_.length()) +
+                     " local steps, and skips the rest. Every schedule must follow the run's step: "
+                     "in Python that is mesh.steps, and the schedulers in `state` do so";
+}
+
+void SyncPlanner::Follow(const weightmesh_event& event, Decision* decision) {
+  tracker_.ReceiveRegisters(event);
+  uint64_t round_step = event.heard_step;
+  if (event.kind == WEIGHTMESH_EVENT_AFTER_ROUND && round_step != 0 && has_fragments()) {
+    round_step = fragments_.StepOfPublishedRound(event, tracker_);
+  }
+  if (event.rejoined != 0) {
+    const weightmesh_record record = event.record != nullptr ? *event.record : Record();
+    if (event.record != nullptr) whole_model_.curve() = LossCurve(record);
+    fragments_.Load(record.warm_up_steps, /*lacks_record=*/false);
+    fragments_.BecomeJoined();
+  } else if (event.has_founded != 0 && event.step > tracker_.step()) {
+    // Another founder has brought this step, and its record is unknown here.
+    Resume(event.step, nullptr);
+    tracker_.BecomeJoined();
+    fragments_.BecomeJoined();
+  }
+  tracker_.Follow(event, round_step, stride_.taken(), decision);
+  if (settings_.local_steps == 0 && !decision->wants_record) stride_ = {};
+}
+
+void SyncPlanner::PlanStride(const weightmesh_event& event, Decision* decision) {
+  decision->wants_record = has_fragments() && fragments_.NeedsLastRise(tracker_) &&
+                           !settings_.warm_up_end.has_value() && event.has_asked == 0;
+  if (decision->wants_record) return;
+  if (tracker_.last().is_round()) AddToPace(event.train_seconds, &pace_);
+  const uint64_t share = pace_.Share(tracker_.registers()[MaxRegisters::kPace]);
+  const double speed = static_cast<double>(share) / static_cast<double>(pace_.local_steps());
+  stride_ = has_fragments() ? fragments_.Plan(event, speed, stride_.taken(), tracker_, decision)
+                            : whole_model_.Plan(event, share, tracker_, decision);
+}
+
+uint64_t SyncPlanner::AddToPace(double seconds, Pace* pace) const {
+  if (!has_fragments() && !whole_model_.has_begun()) return 0;
+  return pace->Add(seconds, stride_.taken(), has_fragments() ? pace->local_steps() : 1,
+                   tracker_.step());
+}
+
+}  // namespace weightmesh::client
