@@ -33,6 +33,7 @@ class Join:
         what = "a join by the launcher, 1.5 GB at 1 Gbit/s"
         time = f"against the bytes over the link: {seconds:.1f} against {link:.1f} s"
         memory = "the joiner's peak beyond model, state and arena"
+        memory += ", and the outer step's buffers" if self.local_steps else ""
         return [
             Row(f"{self.name}-time", what, seconds / link, "less", 1.25, time),
             Row(f"{self.name}-memory", what, found["memory"] / 1e6, "less", 256, memory, unit="MB"),

@@ -62,7 +62,8 @@ def join(model, optimizer, options, ready):
     if not all(bool((each == 0.1).all()) for each in moments):
         raise RuntimeError("the optimizer's state has not arrived")
     size = 4 * LAYERS * WIDTH**2
-    beyond = max(samples) - samples[0] - 2 * size
+    outer = size if options["local_steps"] else 0  # every replica keeps these buffers
+    beyond = max(samples) - samples[0] - 2 * size - outer
     print(json.dumps({"seconds": seconds, "bytes": 3 * size, "memory": beyond}))
 
 

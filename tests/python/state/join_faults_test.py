@@ -62,16 +62,16 @@ class JoinFaults(DaemonTest):
             self.assertEqual(trainer.stdout.readline(), b"trains\n")
 
     def join(self, fault):
-        """Calls fault(donor) when half of the state is sent. Returns the states sent in all."""
+        """Calls fault(donor) when half of the state is sent. Returns the states received."""
         moments, had_arrived = Moments(0), []
 
         def disturb():
             end = time.monotonic() + SECONDS_MAX
             while not had_arrived and time.monotonic() < end:
-                for k in range(2):
-                    if not had_arrived and self.machines.sent_bytes(k) > STATE_BYTES / 2:
-                        had_arrived.append(len(moments.values) > 0)
-                        fault(k)
+                surplus = self.machines.sent_bytes(1) - self.machines.sent_bytes(0)
+                if abs(surplus) > STATE_BYTES / 2:
+                    had_arrived.append(len(moments.values) > 0)
+                    fault(int(surplus > 0))
                 time.sleep(0.05)
 
         thread = threading.Thread(target=disturb)
@@ -81,16 +81,18 @@ class JoinFaults(DaemonTest):
         with mesh:
             self.assertEqual((mesh.status, set(weights), had_arrived), ("training", {7}, [False]))
         numpy.testing.assert_array_equal(moments.values, numpy.arange(STATE_BYTES // 8))
-        return sum(map(self.machines.sent_bytes, range(2))) / STATE_BYTES
+        counter = "cat", "/sys/class/net/wire/statistics/rx_bytes"
+        received = self.machines.start(2, counter, stdout=subprocess.PIPE).communicate()[0]
+        return int(received) / STATE_BYTES
 
     def set_link(self, machine, state):
         configure(f"ip -n {self.machines._hub} link set port{machine} {state}")
 
     def test_another_replica_sends_the_state_if_the_donor_dies(self):
-        self.assertGreater(self.join(lambda donor: self.trainers[donor].kill()), 1.5)
+        self.assertGreater(self.join(lambda donor: self.trainers[donor].kill()), 1.2)
 
     def test_another_replica_sends_the_state_if_the_donors_machine_vanishes(self):
-        self.assertGreater(self.join(lambda donor: self.set_link(donor, "down")), 1.5)
+        self.assertGreater(self.join(lambda donor: self.set_link(donor, "down")), 1.2)
 
     def test_the_transfer_resumes_after_the_link_was_down(self):
         def break_link(_donor):
@@ -98,7 +100,7 @@ class JoinFaults(DaemonTest):
             time.sleep(10)  # the daemons close the connection, and take each other for dead
             self.set_link(2, "up")
 
-        self.assertLess(self.join(break_link), 1.45)
+        self.assertLess(self.join(break_link), 1.2)
 
 
 if __name__ == "__main__":
