@@ -15,8 +15,6 @@ using control_page::CommandKind;
 // pass, the segments can never all be new.
 constexpr int kRefreshesMax = 3;
 constexpr std::chrono::seconds kLongPass{1};
-// The replica has not published yet, so all of its slots are free.
-constexpr uint32_t kKeepSlot = 1;
 // Pause between two looks at the control page, and after a pass that did not bring all segments.
 constexpr std::chrono::milliseconds kLook{20};
 // The replica waits for its first round as long as the others make progress. If they make none for

@@ -7,6 +7,7 @@
 #include <string>
 #include <vector>
 
+#include "client/src/entry/prefaulter.h"
 #include "client/src/link/wait_limit.h"
 #include "client/src/round/session.h"
 
@@ -19,16 +20,18 @@ class CatchUp {
       : model_(*model),
         session_(*session),
         deliveries_(model->segments()),
-        mixes_(model->segments()) {}
+        mixes_(model->segments()),
+        prefaulter_({session->arena().Inbox(0), session->arena().Slot(kKeepSlot)},
+                    session->arena().layout().snapshot_bytes) {}
 
-  // Copies the newest weights of the others into
-  // `weights`, and waits until shortly before the first round of this replica, `*first_round`.
-  // START_TIMEOUT: some segments did not arrive within `limit`. REFUSED: the trainer has
-  // overwritten the arena. ALONE: the daemon is gone. INTERRUPTED: options.progress ended the wait.
-  // After a failure filled_in() says whether `weights` were replaced. If keeps_weights(), it only
-  // waits until the daemon has named the round. In a run that streams, the weights come from
-  // FragmentStream::stage. Otherwise `exact` may hold older weights that are not rounded; they are
-  // taken as far as the newest ones agree with them.
+  // Copies the newest weights of the others into `weights`, and waits until shortly before the
+  // first round of this replica, `*first_round`. START_TIMEOUT: some segments did not arrive within
+  // `limit`. REFUSED: the trainer has overwritten the arena. ALONE: the daemon is gone.
+  // INTERRUPTED: options.progress ended the wait. After a failure filled_in() says whether
+  // `weights` were replaced. If keeps_weights(), it only waits until the daemon has named the
+  // round. In a run that streams, the weights come from FragmentStream::stage. Otherwise `exact`
+  // may hold older weights that are not rounded; they are taken as far as the newest ones agree
+  // with them.
   Status Run(const Weights& weights, std::span<const float> exact, WaitLimit limit,
              uint64_t* first_round);
 
@@ -43,6 +46,9 @@ class CatchUp {
   }
 
  private:
+  // The replica has not published yet, so all of its slots are free.
+  static constexpr uint32_t kKeepSlot = 1;
+
   // Pulls all segments once, as round `round`. Sets the key in `taken` of each that arrived.
   Status PullOnce(uint64_t round, std::vector<SealKey>* taken, Wake* wake);
   // Pulls until all segments are there, and new. `*pass` names the last pass.
@@ -57,6 +63,7 @@ class CatchUp {
   Session& session_;
   std::vector<Delivery> deliveries_;
   std::vector<SegmentMix> mixes_;
+  Prefaulter prefaulter_;
   std::string blob_;
   bool filled_in_ = false;
 };

@@ -10,6 +10,7 @@ import ctypes
 import hashlib
 import json
 import math
+import mmap
 import struct
 import zlib
 from typing import Any, Container, Iterator, Mapping
@@ -23,6 +24,7 @@ from .values import address_of, is_tensor, local_part, torch_dtype
 STATE = ""
 PARTS = 1024
 _LENGTH = struct.Struct("<Q")
+_HUGE_BYTES_MIN, _MADV_HUGEPAGE = 4 << 20, 14
 
 
 class Packed:
@@ -79,7 +81,7 @@ class _Reader:
 
 
 def _read(left: int, texts: list[Any], arrays: list[Any]) -> Pieces:
-    def claim(size: int) -> int:
+    def consume(size: int) -> int:
         nonlocal left
         if not 0 <= size <= left:
             raise ValueError("another replica's state is cut short: give all the same release")
@@ -87,11 +89,11 @@ def _read(left: int, texts: list[Any], arrays: list[Any]) -> Pieces:
         return size
 
     while left:
-        yield memoryview(length := bytearray(claim(_LENGTH.size)))
-        yield memoryview(text := bytearray(claim(*_LENGTH.unpack(length))))
+        yield memoryview(length := bytearray(consume(_LENGTH.size)))
+        yield memoryview(text := bytearray(consume(*_LENGTH.unpack(length))))
         texts.append(json.loads(text))
         for for_torch, name, shape in _attached(texts[-1]):
-            claim(math.prod(shape) * _size(_empty(for_torch, name, [])))
+            consume(math.prod(shape) * _size(_empty(for_torch, name, [])))
             arrays.append(_empty(for_torch, name, shape))
             yield _memory(arrays[-1])
 
@@ -106,12 +108,21 @@ def _attached(node: Any) -> Iterator[Any]:
         yield from _attached(item)
 
 
+def _new_tensor(shape: list[int], dtype: Any) -> Any:
+    """Asks for huge pages, as NumPy does. With small ones, page faults cost more than the copy."""
+    import torch
+
+    tensor = torch.empty(shape, dtype=dtype, device="cpu")
+    if _size(tensor) >= _HUGE_BYTES_MIN:
+        first = ctypes.c_void_p(address_of(tensor) // mmap.PAGESIZE * mmap.PAGESIZE)
+        ctypes.CDLL(None).madvise(first, ctypes.c_size_t(_size(tensor)), _MADV_HUGEPAGE)
+    return tensor
+
+
 def _empty(for_torch: bool, name: str, shape: list[int]) -> Any:
     array: Any
     if for_torch:
-        import torch
-
-        array = torch.empty(shape, dtype=torch_dtype(name), device="cpu")
+        array = _new_tensor(shape, torch_dtype(name))
     else:
         import numpy
 
@@ -123,7 +134,7 @@ def _empty(for_torch: bool, name: str, shape: list[int]) -> Any:
 
 
 def fingerprint(value: Any, samples: int) -> int:
-    """Changes when the value does. It reads about so many elements of each array, evenly spread."""
+    """Changes when the value does. It reads about this many elements of each array, evenly spread."""
 
     def attach(array: Any) -> list[Any]:
         sample = _dense(array.reshape(-1)[:: math.prod(array.shape) // samples | 1])
@@ -150,8 +161,10 @@ def _pack(name: str, value: Any, may_change: bool) -> list[Any]:
     arrays = []
 
     def attach(array: Any) -> list[Any]:
-        if may_change:
-            array = array.to("cpu", copy=True) if is_tensor(array) else array.copy()
+        if may_change and is_tensor(array):
+            array = _new_tensor(array.shape, array.dtype).copy_(array.detach())
+        elif may_change:
+            array = array.copy()
         arrays.append(array)
         return [is_tensor(array), str(array.dtype).rpartition(".")[2], list(array.shape)]
 

@@ -1,0 +1,47 @@
+// Prefaulter: lets the kernel allocate the pages of an arena on another thread, while a joiner
+// waits for the network. First writes would otherwise take seconds for each gigabyte, at the end of
+// the join. It changes no byte, and does nothing for a GPU's memory or before Linux 5.14.
+#pragma once
+
+#include <pthread.h>
+#include <sys/mman.h>
+
+#include <algorithm>
+#include <atomic>
+#include <csignal>
+#include <cstddef>
+#include <future>
+#include <vector>
+
+namespace weightmesh::client {
+
+class Prefaulter {
+ public:
+  // Each of `buffers` begins a page, and has `bytes`.
+  Prefaulter(const std::vector<const std::byte*>& buffers, size_t bytes) {
+    if (bytes >= kPieceBytes) done_ = std::async(&Prefaulter::Run, this, buffers, bytes);
+  }
+  ~Prefaulter() { stops_ = true; }
+
+ private:
+  static constexpr size_t kPieceBytes = 2 << 20;
+  static constexpr int kPopulateWrite = 23;  // MADV_POPULATE_WRITE, which glibc 2.28 lacks
+
+  void Run(const std::vector<const std::byte*>& buffers, size_t bytes) const {
+    sigset_t all;  // signals are for the trainer's threads
+    sigfillset(&all);
+    pthread_sigmask(SIG_BLOCK, &all, nullptr);
+    for (const std::byte* buffer : buffers) {
+      for (size_t done = 0; done < bytes; done += kPieceBytes) {
+        auto* const piece = const_cast<std::byte*>(buffer + done);
+        if (stops_ || madvise(piece, std::min(kPieceBytes, bytes - done), kPopulateWrite) != 0)
+          return;
+      }
+    }
+  }
+
+  std::atomic<bool> stops_ = false;
+  std::future<void> done_;  // its destructor waits for the thread
+};
+
+}  // namespace weightmesh::client
