@@ -131,7 +131,15 @@ client_room() {
 client_room base
 client_room link
 client_room weights
+client_room course '"client/include/weightmesh/course\.h"'
 client_room gpu '<cuda\.h>' '"client/src/weights/[a-z_]+\.h"' '"cuda/[a-z_]+\.h"'
+# Each of these may include only the rooms before it, and those above.
+upper_rooms="guards model transfer round entry replica consensus api"
+lower_rooms=()
+for name in $upper_rooms; do
+  inner_room client/src "$upper_rooms" "$name" "${lower_rooms[@]}"
+  lower_rooms+=("$name")
+done
 allow "the client library" client/src client/include -- "$standard" '<[a-z_]+\.h>' \
   '<(sys|linux)/[a-z_]+\.h>' '[<"]weightmesh/(course|types|weightmesh)\.(h|hpp)[>"]' '"(arguments|constants)\.h"' \
   '"client/(src|src/[a-z]+|include/weightmesh)/[a-z_0-9]+\.(h|hpp)"' '"cuda/[a-z_]+\.h"' "$contract"

@@ -44,7 +44,7 @@ def on_each_wait(act):
 
 def move_step(mesh, by):
     """As if the replica had taken so many more steps."""
-    course = mesh._training.progress
+    course = mesh._training.course
     course.drive(Kind.RESUME, record=course.record(), step=course.step + by)
 
 

@@ -50,7 +50,7 @@ typedef struct weightmesh_options {
   uint32_t schedule;     /* weightmesh_schedule [WEIGHTMESH_HASH_CYCLE] */
   uint32_t mode;         /* weightmesh_mode [WEIGHTMESH_LOCKSTEP] */
   uint32_t wire;         /* weightmesh_format [WEIGHTMESH_FP32] */
-  uint32_t replicas_min; /* the first round waits for so many [$WEIGHTMESH_REPLICAS_MIN, or 1] */
+  uint32_t replicas_min; /* the first round waits for this many [$WEIGHTMESH_REPLICAS_MIN, or 1] */
   double alpha;          /* mixing weight, in (0, 1] [0.5] */
   /* Longest wait of a round. [A round ends when no data has moved for about 5 s, or when only
    * sources are left that need over three times as long as the others. Such a replica fits a run

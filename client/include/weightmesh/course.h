@@ -90,8 +90,8 @@ typedef struct weightmesh_plan {
   uint64_t is_round_due;            /* 1: exchange now, before any further step */
   uint64_t steps_taken;             /* by the trainer since the last round */
   uint64_t wants_loss;              /* 1: WEIGHTMESH_EVENT_LOSS still matters */
-  /* 1: the event has done nothing. Fetch a blob, tell the record in it by WEIGHTMESH_EVENT_RECORD,
-   * and tell the event again with has_asked = 1. */
+  /* 1: the event has done nothing. Fetch a blob, submit the record in it by
+   * WEIGHTMESH_EVENT_RECORD, and submit the event again with has_asked = 1. */
   uint64_t wants_record;
   uint64_t advice;  /* after WEIGHTMESH_EVENT_BEFORE_CONSENSUS: a weightmesh_advice */
   char notice[512]; /* not empty: show it to the user */
@@ -135,9 +135,9 @@ WEIGHTMESH_API weightmesh_status weightmesh_course_look(weightmesh_handle* handl
 
 /* --- The course without a handle ---
  *
- * It has no clock and does no I/O. The caller makes the calls of weightmesh.h, and tells what they
- * did. Processes that tell equal events get equal plans; only those of LOSS, MARKS and BEFORE_ROUND
- * may differ. After a failure weightmesh_message(NULL) gives the reason. */
+ * It has no clock and does no I/O. The caller makes the calls of weightmesh.h, and submits what
+ * they did. Processes that submit equal events get equal plans; only those of LOSS, MARKS and
+ * BEFORE_ROUND may differ. After a failure weightmesh_message(NULL) gives the reason. */
 
 /* Needs no cleanup, and may be copied within the process. */
 typedef struct weightmesh_course {
@@ -201,7 +201,7 @@ WEIGHTMESH_API weightmesh_status weightmesh_course_init(weightmesh_course* cours
                                                         const weightmesh_course_options* given,
                                                         weightmesh_options* options);
 
-/* Tells one event, and fills `plan`, which may be NULL. */
+/* Submits one event, and fills `plan`, which may be NULL. */
 WEIGHTMESH_API weightmesh_status weightmesh_course_tell(weightmesh_course* course,
                                                         const weightmesh_event* event,
                                                         weightmesh_plan* plan);
@@ -239,7 +239,7 @@ typedef struct weightmesh_drive {
   void* context;
 } weightmesh_drive;
 
-/* Tells an event and all that must follow it. After STEP and AFTER_ENTRY it exchanges the rounds
+/* Submits an event and all that must follow it. After STEP and AFTER_ENTRY it exchanges the rounds
  * that are due, so a step is one call. Events other than the three AFTER_ also act as MARKS, and
  * with has_loss as LOSS. weightmesh_course_step is built on the same code. */
 WEIGHTMESH_API weightmesh_status weightmesh_course_drive(weightmesh_course* course,

@@ -36,9 +36,9 @@ typedef struct weightmesh_retry {
 
 /* Decides about the next try after `failures` in a row, which may be 0. `elapsed_ms` have passed
  * since the first try began, and the last one took `last_try_ms`. The result depends on nothing
- * else. WEIGHTMESH_INVALID: `setback` is no weightmesh_setback, or `retry` is NULL or has no size.
+ * else. WEIGHTMESH_INVALID: `reason` is no weightmesh_setback, or `retry` is NULL or has no size.
  */
-WEIGHTMESH_API weightmesh_status weightmesh_next_try(uint32_t setback, uint64_t failures,
+WEIGHTMESH_API weightmesh_status weightmesh_next_try(uint32_t reason, uint64_t failures,
                                                      uint64_t elapsed_ms, uint64_t last_try_ms,
                                                      weightmesh_retry* retry);
 

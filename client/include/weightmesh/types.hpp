@@ -50,7 +50,7 @@ struct Options {
   weightmesh_schedule schedule = WEIGHTMESH_HASH_CYCLE;
   weightmesh_mode mode = WEIGHTMESH_LOCKSTEP;
   weightmesh_format wire = WEIGHTMESH_FP32;
-  uint32_t replicas_min = 0;       // the start waits for so many [$WEIGHTMESH_REPLICAS_MIN, or 1]
+  uint32_t replicas_min = 0;       // the start waits for this many [$WEIGHTMESH_REPLICAS_MIN, or 1]
   double alpha = 0.5;              // mixing weight, in (0, 1]
   uint64_t round_deadline_ms = 0;  // a hard limit; 0: a round goes on while data arrives
   uint64_t segments = 0;           // equal slices of the model: best WEIGHTMESH_SEGMENTS_AUTO [18]
@@ -84,7 +84,7 @@ struct Options {
   // loses trained weights. See weightmesh.h, "Steps". Make the replica by Replica::Enter.
   bool counts_steps = false;
   uint64_t start_step = 0;  // of the initial weights
-  // The same on all replicas: a round carries one of so many fragments. Call Replica::Step after
+  // The same on all replicas: a round carries one of this many fragments. Call Replica::Step after
   // every few optimizer steps. See weightmesh.h, "Streaming".
   uint32_t fragments = 0;
   // How many steps of start_step were not taken with this run, as in weightmesh_options.

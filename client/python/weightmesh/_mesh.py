@@ -388,7 +388,7 @@ class Mesh:
         names what else a resume would not bring back.
         """
         agreed = bool(average) and self.status != "left" and self._agree(None, None, saves=True)
-        state, course = self._state_to_save(frozen, agreed), self._training.progress
+        state, course = self._state_to_save(frozen, agreed), self._training.course
         record = course.record() if course.has_local_steps else None
         self._weights.holders.on_first(lambda: self._saver.save(path, self._weights.model, state, record))
         return agreed
@@ -461,14 +461,14 @@ class Mesh:
     def _refresh(self):
         self._assigned_stop = None
         if self._training is not None and self.status != "left":
-            progress = self._training.progress
+            course = self._training.course
             if self._weights.ranks.knows_of_stop:  # again and again, because a join replaces the marks
-                progress.raise_mark(Mark.STOP, 1)
-            self.status, self._steps = self._replica.status, progress.step
-            self.consensus_is_due = bool(progress.plan.consensus_is_due)
+                course.raise_mark(Mark.STOP, 1)
+            self.status, self._steps = self._replica.status, course.step
+            self.consensus_is_due = bool(course.plan.consensus_is_due)
             self.best_score = self._handover.best_score
-            self.local_steps, self.out_of_reach = progress.plan.local_steps, self._training.out_of_reach
-            self._has_heard_stop = bool(progress.marks[Mark.STOP])
+            self.local_steps, self.out_of_reach = course.plan.local_steps, self._training.out_of_reach
+            self._has_heard_stop = bool(course.marks[Mark.STOP])
 
 
 def _read_weights(model, frozen, group, master_weights, local):

@@ -13,7 +13,7 @@ from ._state.packing import fingerprint
 from ._state.pretrained import SIGNAL_STEP, TAKEN, Pretrained
 from ._rates import Rates
 from ._native.replica import Result
-from ._native.retry import Setback, Tries
+from ._native.retry import RetryReason, Tries
 from ._native.transfer import TransferError
 from ._standing import Standing
 from ._writer import announce
@@ -25,7 +25,7 @@ _NO_EXCHANGE = Result(True)
 _SHARE_SECONDS = 0.5
 # After two steps the state knows which schedulers count steps. So these are always shared.
 _FIRST_SHARES = 3
-# So many elements of each tensor show whether an entry has replaced the weights.
+# This many elements of each tensor show whether an entry has replaced the weights.
 _SAMPLES = 4096
 
 
@@ -41,7 +41,7 @@ class Training:
     ):
         self.standing = standing
         self.has_dropped_checkpoint = False  # the entry has replaced weights that were trained outside the run
-        self.progress = course
+        self.course = course
         self.out_of_reach = 0.0
         self._replica = replica
         self._weights = weights
@@ -65,13 +65,13 @@ class Training:
     def enter(self, step: int, record: Saved | None, knows_step: bool) -> None:
         """`record`: of the course, from the checkpoint of `step`. `knows_step`: the script has told
         the step or named a checkpoint, so 0 means a new model."""
-        self.progress.drive(Kind.RESUME, record=record, step=step)
+        self.course.drive(Kind.RESUME, record=record, step=step)
         taken = 0 if knows_step else self._steps_taken()
-        options, pretrained, entry = self._replica.options, None, self.progress
+        options, pretrained, entry = self._replica.options, None, self.course
         copies_first = options.allow_different_init == _library.COPY_FIRST and options.replicas_min > 1
         if taken and not knows_step and copies_first:
             pretrained, entry = Pretrained(self._weights, taken), Result(False, SIGNAL_STEP)
-        tries, is_replaced = Tries(Setback.FOUNDER_LOST), False
+        tries, is_replaced = Tries(RetryReason.FOUNDER_LOST), False
         while True:
             with self._weights.lent():
                 self._weights.hide_infinities()
@@ -81,7 +81,7 @@ class Training:
                 is_replaced |= step in (0, result.step) and has_changed
             if options.outside_steps and result.step < step and any(self._replica.on_all(lambda: has_changed)):
                 self.has_dropped_checkpoint = True
-                self.progress.drive(Kind.RESUME, step=0)
+                self.course.drive(Kind.RESUME, step=0)
             try:
                 record = self._replica.on_all(lambda: self._start(result, record, pretrained))[0]
                 break
@@ -94,25 +94,25 @@ class Training:
             result, record, self._is_replaced = result._replace(step=0), None, True
             is_replaced = pretrained is None or bool(pretrained.replaced())
         if is_replaced:
-            self._tell_replaced(step, result.step, taken, most_taken, is_new=knows_step and not step)
+            self._log_replaced(step, result.step, taken, most_taken, is_new=knows_step and not step)
         if result.start_id:
-            self.progress.drive(Kind.RESUME, record=record, step=result.step)
+            self.course.drive(Kind.RESUME, record=record, step=result.step)
         outcome, shared = self._outcome(result, asks_again=True)
-        self._drive(Kind.AFTER_ENTRY, self._entry_stages(result, shared, self.progress.step), **outcome)
+        self._drive(Kind.AFTER_ENTRY, self._entry_stages(result, shared, self.course.step), **outcome)
 
     def _entry_stages(self, result: Result, shared: Saved | None, step_before: int):
         yield self._follow(result, shared, step_before, is_entry=True)
-        if self.progress.has_local_steps:
+        if self.course.has_local_steps:
             with self._weights.lent():
                 self._go_on_from(result)
         yield self._share(in_step=False)
         yield from self._round_stages([], in_step=False)  # a replica that has joined learns the step that way
 
     def _drive(self, kind: Kind, stages=None, stop: int | None = None, **fields):
-        self._replica.lend_handle(self.progress.call)
+        self._replica.lend_handle(self.course.call)
         try:
             with self._replica.waiting:
-                return self.progress.drive(kind, stages, stop, **fields)
+                return self.course.drive(kind, stages, stop, **fields)
         finally:
             if stages is not None:
                 stages.close()
@@ -121,7 +121,7 @@ class Training:
         optimizers = self._weights.optimizers
         return 0 if optimizers is None else max(self._replica.on_all(optimizers.steps_taken))
 
-    def _tell_replaced(self, own_step: int, step: int, taken: int, most_taken: int, is_new: bool) -> None:
+    def _log_replaced(self, own_step: int, step: int, taken: int, most_taken: int, is_new: bool) -> None:
         """`taken` and `most_taken` are the counts of this replica's optimizer, and of the winner's."""
         text = f"this replica came with step {own_step}, and another's weights of step {step} have replaced its own"
         if most_taken:
@@ -140,7 +140,7 @@ class Training:
         """Returns the record that belongs to the founders' weights."""
         if not result.start_id:
             return record
-        own_step = self.progress.step
+        own_step = self.course.step
         may_differ = bool(self._replica.options.allow_different_init)
         with self._replica.waiting:
             founders = result.start_id, self._replica.replicas()
@@ -153,7 +153,7 @@ class Training:
 
     def step(self, loss, stop: int | None) -> Result:
         """One step of the trainer. On a slow replica it may stand for several steps of the run."""
-        course, results = self.progress, []
+        course, results = self.course, []
         self._drive(Kind.STEP, self._round_stages(results, in_step=True), stop, **self._read_loss(loss))
         if not results:
             self._follow_count()
@@ -167,7 +167,7 @@ class Training:
 
     def _follow_count(self) -> None:
         """The course has counted a step."""
-        course = self.progress
+        course = self.course
         self._state.skip(course.plan.skipped)
         self.standing.step = course.step
         if self._rates.is_due(course.step) and self._weights.optimizers is not None:
@@ -175,7 +175,7 @@ class Training:
 
     def _round_stages(self, results: list, in_step: bool):
         """The library resumes this four times for each round that is due."""
-        course, outer = self.progress, self._outer
+        course, outer = self.course, self._outer
         if in_step:
             self._follow_count()
         while True:
@@ -200,7 +200,7 @@ class Training:
             yield results.append(result)
 
     def agree(self, epsilon, seconds, stop: int | None, saves: bool = False) -> bool:
-        progress, outer = self.progress, self._outer
+        course, outer = self.course, self._outer
         plan = self._drive(Kind.BEFORE_CONSENSUS, stop=stop)
         began = monotonic()
         if plan.advice == ALREADY_EQUAL:
@@ -213,28 +213,28 @@ class Training:
         with self._weights.lent():
             self._prepare_call()
             if self._replica.options.fragments:
-                self._replica.set_streaming(progress.streaming())
+                self._replica.set_streaming(course.streaming())
             if outer and plan.steps_taken and outer.slow is not None:
                 # The outer step is linear, so it may come before the average.
                 outer.step(self._weights.averaged(), (), self._weights.labels())
             result = self._replica.agree(plan, epsilon, seconds)
             outcome, shared = self._outcome(result, asks_again=True)
-            self._drive(Kind.AFTER_CONSENSUS, self._consensus_stages(result, shared, progress.step), **outcome)
+            self._drive(Kind.AFTER_CONSENSUS, self._consensus_stages(result, shared, course.step), **outcome)
             self._go_on_from(result)
         if not result.in_mesh:
             if not saves:
                 _log.warning(
                     "no consensus in step %d: this replica is alone. Save its own weights, as mesh.save does",
-                    progress.step,
+                    course.step,
                 )
             return False
         self._agreement = None
         if result.agreed:
             totals = self._replica.totals
             self._agreement = totals.lineage ^ totals.last_round << 20, result.agreed_replicas
-        is_equal = result.agreed and self._among_all(self._handover.equalize, progress.step) and not result.is_apart
+        is_equal = result.agreed and self._among_all(self._handover.equalize, course.step) and not result.is_apart
         if is_equal:
-            self.standing.note_consensus(progress.consensus_step, monotonic() - began)
+            self.standing.note_consensus(course.consensus_step, monotonic() - began)
             announce(self.standing)
         self._share(in_step=False)
         return is_equal
@@ -263,7 +263,7 @@ class Training:
 
     def _read_loss(self, loss) -> dict:
         """Fields of an event. To read a loss waits for the GPU, so it is read only while it matters."""
-        if loss is None or not self.progress.plan.wants_loss:
+        if loss is None or not self.course.plan.wants_loss:
             return {}
         return {"has_loss": 1, "loss": float(loss.item() if hasattr(loss, "item") else loss)}
 
@@ -306,17 +306,17 @@ class Training:
         self, result: Result, shared, step_before: int, in_step: bool = False, train_seconds: float = 0, is_entry: bool = False
     ) -> None:
         """Takes the step and the state that go with the weights after a call."""
-        progress = self.progress
-        self._state.skip(progress.plan.skipped)
+        course = self.course
+        self._state.skip(course.plan.skipped)
         self._follow_standing(result, is_entry)
         if result.rejoined:
-            self._replica.on_all(lambda: self._handover.take(shared, progress.step, in_step))
+            self._replica.on_all(lambda: self._handover.take(shared, course.step, in_step))
             self._share_at = 0.0
         if result.healed and self._weights.optimizers is not None:
             self._weights.after_store.append(self._weights.optimizers.heal)
         if result.refused:
             self._weights.suspect_infinities()
-        self._symptoms.look(result, self._replica.totals.replicas, step_before, progress.step)
+        self._symptoms.look(result, self._replica.totals.replicas, step_before, course.step)
         self._measure(result, train_seconds)
 
     def _follow_standing(self, result: Result, is_entry: bool) -> None:
@@ -325,13 +325,13 @@ class Training:
             self._replica.options.outside_steps = 0
         if result.rejoined:
             standing.note_replaced()
-        standing.follow(self.progress.step, result.shared_step, result.is_apart or not result.in_mesh)
+        standing.follow(self.course.step, result.shared_step, result.is_apart or not result.in_mesh)
         if is_entry or standing.is_apart != was_apart:
             announce(standing)
 
     def _measure(self, result: Result, train_seconds: float) -> None:
         """All ranks give what the first one has measured, so their courses stay equal."""
-        if self.progress.has_local_steps:
+        if self.course.has_local_steps:
             totals = self._replica.totals
             measured = {
                 "replicas": totals.replicas,
@@ -342,7 +342,7 @@ class Training:
                 "train_seconds": train_seconds,
                 "pass_seconds": self._pass_seconds,
             }
-            self.progress.describe(**self._replica.on_all(lambda: measured)[0])
+            self.course.describe(**self._replica.on_all(lambda: measured)[0])
 
     def _go_on_from(self, result: Result) -> None:
         """The replica has the weights of the run, by its entry or by a consensus, or it is alone."""
@@ -351,13 +351,13 @@ class Training:
             outer.forget()
         if outer and outer.slow is not None:
             outer.take(self._weights.averaged())
-        elif outer and self.progress.plan.has_outer_step:
+        elif outer and self.course.plan.has_outer_step:
             outer.begin(self._weights.averaged())
-        self.progress.lap()
+        self.course.lap()
 
     def _share(self, in_step: bool) -> None:
         """Renews the blob."""
-        self._replica.share(self._handover.blob({"id": self._replica.totals.id, **self.progress.record()}, in_step))
+        self._replica.share(self._handover.blob({"id": self._replica.totals.id, **self.course.record()}, in_step))
         self._shares += 1
         self._share_at = monotonic() + _SHARE_SECONDS
 

@@ -95,10 +95,10 @@ Status Consensus::Run(const weightmesh_weights* given, double epsilon, uint64_t 
 
   for (int tries = 1;; ++tries) {
     status = Agree(weights, epsilon, &limit, result);
-    if (!status.ok() || !rounds()->agrees_by_roll_call()) break;
+    if (!status.ok() || !rounds()->agrees_after_barrier()) break;
     status = AverageExactly(weights, epsilon, &limit, result);
     if (status.ok() || status.code == WEIGHTMESH_GPU_FAILED) break;
-    // A replica may have left since the roll call. The next one is without it.
+    // A replica may have left since the barrier. The next one is without it.
     if (tries < kExactTriesMax && status.code != WEIGHTMESH_NO_CONSENSUS && !limit.IsOver() &&
         !session_.progress().EndsWait()) {
       continue;
@@ -239,8 +239,8 @@ Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLim
   Status status = OpenMeanRun(given, window.size(), *limit, &run);
   if (status.ok() && rounds()->was_outdated()) run.rounds()->OnlyReceive();
   for (uint32_t k = 0; status.ok() && k < windows; ++k) {
-    session_.progress().TellLater("waits until all replicas agree, part " + std::to_string(k + 1) +
-                                  " of " + std::to_string(windows));
+    session_.progress().SetText("waits until all replicas agree, part " + std::to_string(k + 1) +
+                                " of " + std::to_string(windows));
     const Stretch part = flat.Part(k, windows);
     const std::span<float> values = std::span(window).first(part.count);
     window.back() = 0;  // a window may be one parameter short

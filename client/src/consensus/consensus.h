@@ -22,7 +22,7 @@ class Consensus {
              weightmesh_agreement* result);
 
  private:
-  // Exchanges rounds until the replicas agree, or until all have called (agrees_by_roll_call).
+  // Exchanges rounds until the replicas agree, or until all have called (agrees_after_barrier).
   Status Agree(const Weights& weights, double epsilon, WaitLimit* limit,
                weightmesh_agreement* result);
   // NO_CONSENSUS if the weights are not finite.

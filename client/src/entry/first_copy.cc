@@ -14,7 +14,7 @@ namespace {
 
 using control_page::CopyTask;
 
-// The daemon pulls damaged segments again. After so many tries the damage is no accident.
+// The daemon pulls damaged segments again. After this many tries the damage is no accident.
 constexpr int kTakesMax = 32;
 constexpr char kForFirstWeights[] = "waits until all founders have the first weights";
 
@@ -114,7 +114,7 @@ Status TransferFirstWeights(const LocalModel& model, Session& session, const Wei
                                      .rank = lacks ? 0U : 1U,
                                      .patience_ms = kMeetingPatience.count()};
   const auto ends_wait = [&](const std::string& done) {
-    session.progress().TellLater(kForFirstWeights + done);
+    session.progress().SetText(kForFirstWeights + done);
     return session.progress().EndsWait() || session.link().IsGone() || Clock::now() >= end;
   };
   Status status = Transfer(model.plan, request, ends_wait).Run(parts);
@@ -129,7 +129,7 @@ Status TransferFirstWeights(const LocalModel& model, Session& session, const Wei
 
 Status CopyFirstWeights(const LocalModel& model, Session* session, const Weights& weights,
                         WaitLimit limit, bool* must_join) {
-  session->progress().TellLater(kForFirstWeights);
+  session->progress().SetText(kForFirstWeights);
   bool has_lost = false;
   Status status = DoCopyTasks(model, *session, weights, limit, &has_lost);
   *must_join = session->is_gone() && !session->channel().in_child() && session->is_cut_off();

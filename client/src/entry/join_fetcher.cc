@@ -59,13 +59,13 @@ Status JoinFetcher::Fetch(transfer::Request request, const std::string& waits_fo
   const bool is_optional = !is_state && !model_.plan.streams();  // the rounded weights will do
   const weightmesh_setback reason = is_optional ? WEIGHTMESH_NO_EXACT_WEIGHTS : WEIGHTMESH_NO_DONOR;
   const auto ends_wait = [&](const std::string& done) {
-    session_.progress().TellLater(waits_for + done);
+    session_.progress().SetText(waits_for + done);
     if (!done.empty()) limit->NoteProgress();
     const bool outlasts_session = is_state && !done.empty() && !session_.channel().WasCut();
     return session_.progress().EndsWait() || Clock::now() >= limit->hard_end() ||
            (!outlasts_session && session_.link().IsGone());
   };
-  session_.progress().TellLater(waits_for);
+  session_.progress().SetText(waits_for);
   std::random_device random;
   for (FailedTries tries;;) {
     const uint64_t newest = page.mesh_newest_round.load();

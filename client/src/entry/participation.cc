@@ -83,9 +83,8 @@ Status Participation::EnterPatiently(Entry entry, const Weights& weights,
     }
     if (now >= deadline) return status;
     if (last.reply == ReplyCode::kNoRun && plan_.counts_steps())
-      session_.progress().TellLater(status.message);
-    if (awaits_daemon(status))
-      session_.progress().TellLater("waits for the daemon of its launcher");
+      session_.progress().SetText(status.message);
+    if (awaits_daemon(status)) session_.progress().SetText("waits for the daemon of its launcher");
     if (!PauseBeforeRetry(next.pause, deadline)) return Interrupted();
   }
 }
@@ -142,7 +141,7 @@ Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit li
   uint64_t first_round = 0;
   if (!catch_up.keeps_weights()) status = FetchFromDonor(&limit, last, &exact);
   limit.NoteProgress();
-  session_.progress().TellLater("waits for the newest weights of the other replicas, to join them");
+  session_.progress().SetText("waits for the newest weights of the other replicas, to join them");
   if (status.ok()) status = catch_up.Run(weights, exact, limit, &first_round);
   if (status.ok()) rounds_->BeginAt(first_round);
   last->was_interrupted_by_run |=
@@ -172,7 +171,7 @@ Status Participation::FetchFromDonor(WaitLimit* limit, Try* last, std::vector<fl
   }
   limit->NoteProgress();
   Status status = plan_.open_state != nullptr ? fetcher_.FetchState(limit) : Status{};
-  if (!status.ok() || !rounds_->agrees_by_roll_call()) return status;
+  if (!status.ok() || !rounds_->agrees_after_barrier()) return status;
   if (model_.stream != nullptr) return fetcher_.FetchWeights(model_.stream->stage(), limit);
   exact->resize(model_.flat->size());
   status = fetcher_.FetchWeights(*exact, limit);

@@ -1,4 +1,4 @@
-// The rule for each setback, and the function of retry.h.
+// The rule for each reason, and the function of retry.h.
 #include "client/src/entry/retry_policy.h"
 
 #include <algorithm>
@@ -46,8 +46,8 @@ milliseconds DonorPatience(uint64_t failures) {
 
 }  // namespace
 
-NextTry DecideNextTry(weightmesh_setback setback, const FailedTries& tries) {
-  switch (setback) {
+NextTry DecideNextTry(weightmesh_setback reason, const FailedTries& tries) {
+  switch (reason) {
     case WEIGHTMESH_NO_DAEMON:
       return {tries.elapsed < kDaemonTime, kDaemonPause};
     case WEIGHTMESH_RUN_NOT_READY:
@@ -72,10 +72,10 @@ NextTry DecideNextTry(weightmesh_setback setback, const FailedTries& tries) {
 
 }  // namespace weightmesh::client
 
-weightmesh_status weightmesh_next_try(uint32_t setback, uint64_t failures, uint64_t elapsed_ms,
+weightmesh_status weightmesh_next_try(uint32_t reason, uint64_t failures, uint64_t elapsed_ms,
                                       uint64_t last_try_ms, weightmesh_retry* retry) {
   namespace client = weightmesh::client;
-  if (retry == nullptr || setback < WEIGHTMESH_NO_DAEMON || setback > WEIGHTMESH_NO_EXACT_WEIGHTS) {
+  if (retry == nullptr || reason < WEIGHTMESH_NO_DAEMON || reason > WEIGHTMESH_NO_EXACT_WEIGHTS) {
     return WEIGHTMESH_INVALID;
   }
   const auto duration = [](uint64_t ms) {  // in nanoseconds a longer one might overflow
@@ -84,7 +84,7 @@ weightmesh_status weightmesh_next_try(uint32_t setback, uint64_t failures, uint6
   try {
     client::ResultStruct<weightmesh_retry> result("retry", retry);
     const client::NextTry next =
-        client::DecideNextTry(static_cast<weightmesh_setback>(setback),
+        client::DecideNextTry(static_cast<weightmesh_setback>(reason),
                               {failures, duration(elapsed_ms), duration(last_try_ms)});
     result.get()->again = next.again ? 1 : 0;
     result.get()->pause_ms = next.pause.count();

@@ -21,6 +21,6 @@ struct NextTry {
   std::chrono::milliseconds patience{};
 };
 
-NextTry DecideNextTry(weightmesh_setback setback, const FailedTries& tries);
+NextTry DecideNextTry(weightmesh_setback reason, const FailedTries& tries);
 
 }  // namespace weightmesh::client

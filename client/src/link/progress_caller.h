@@ -30,7 +30,7 @@ class ProgressCaller {
   // Passes `message` to the trainer now, and again each second while the call waits.
   void Tell(std::string message);
   // The same, but not now.
-  void TellLater(std::string message) { message_ = std::move(message); }
+  void SetText(std::string message) { message_ = std::move(message); }
 
   // Call this before every sleep, and sleep at most until due(). Calls the trainer if it is time.
   // Returns whether the trainer has ended the wait; that holds until its next call.

@@ -141,7 +141,7 @@ void RoundDriver::Agree(double distance) {
 bool RoundDriver::Meet(Clock::time_point deadline, uint64_t digest) {
   const control_page::ControlPage& page = session_.page();
   if (page.answers_meetings != 1 || !session_.commands().HasRoomForRound()) return true;
-  ConsensusWay way = agrees_by_roll_call() ? ConsensusWay::kRollCall : ConsensusWay::kTree;
+  ConsensusWay way = agrees_after_barrier() ? ConsensusWay::kRollCall : ConsensusWay::kTree;
   if (only_receives_) way = ConsensusWay::kReceive;
   if (!agreement_.has_value() && model_.plan.counts_steps())
     digest = std::max<uint64_t>(model_.steps.own().step, 1);
@@ -262,10 +262,10 @@ void RoundDriver::ReadCollected(uint32_t nth, size_t segment) {
   WriteMixed(nth, segment);
 }
 
-// A roll call mixes only for the sake of replicas that may still train.
+// A barrier mixes only for the sake of replicas that may still train.
 float RoundDriver::Alpha() const {
   const control_page::ControlPage& page = session_.page();
-  if (is_roll_call() && session_.all_have_met()) return 0;
+  if (is_barrier() && session_.all_have_met()) return 0;
   const auto told = std::bit_cast<double>(page.alpha_bits.load(std::memory_order_acquire));
   return told > 0 && told <= 1 ? static_cast<float>(told)
                                : static_cast<float>(model_.plan.request.alpha);
@@ -273,7 +273,7 @@ float RoundDriver::Alpha() const {
 
 Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmesh_round* result) {
   for (size_t segment = 0; segment < mixes_.size(); ++segment) ReadCollected(nth, segment);
-  const bool must_converge = agreement_.has_value() && !is_roll_call();
+  const bool must_converge = agreement_.has_value() && !is_barrier();
   // The steps of int8 are so large that the difference of two snapshots stays above a small epsilon
   // for ever. So an agreement mixes from the weights themselves, and ends at one step.
   const bool from_weights = must_converge && model_.layout.wire == WireFormat::kInt8;
@@ -321,7 +321,7 @@ void RoundDriver::CountMixed(uint32_t nth, weightmesh_round* result) {
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {
     SegmentMix& mix = mixes_[segment];
     if (deliveries_[segment].snapshot != nullptr) {
-      if (is_roll_call()) mix = {};  // it is enough that the source has answered
+      if (is_barrier()) mix = {};  // it is enough that the source has answered
       WriteMixed(nth, segment);
     }
     if (mix.outcome == Outcome::kNone) continue;

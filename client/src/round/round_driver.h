@@ -77,7 +77,7 @@ class RoundDriver {
   }
   // Whether an agreement only waits until all replicas have begun it, because the slots are not
   // exact. With an older daemon the mean stays rounded.
-  bool agrees_by_roll_call() const {
+  bool agrees_after_barrier() const {
     return !model_.plan.has_exact_slots() && model_.plan.request.is_transfer == 0 &&
            session_.page().has_side_runs == 1;
   }
@@ -101,7 +101,7 @@ class RoundDriver {
   Wake AwaitCollected(uint64_t round, weightmesh_round* result);
   // The mixing weight of each pull of the collected round.
   float Alpha() const;
-  bool is_roll_call() const { return agreement_.has_value() && agrees_by_roll_call(); }
+  bool is_barrier() const { return agreement_.has_value() && agrees_after_barrier(); }
   // Mixes all peers in one pass.
   Status MixFragment(const Weights& weights, weightmesh_round* result);
   // Tells the daemon and the trainer how the pulls from the nth peer have ended.

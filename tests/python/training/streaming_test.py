@@ -234,7 +234,7 @@ class Choosing(MeshTest):
             for _ in mesh.until(450):
                 scheduler.step()
                 mesh.step()
-                starting.append(not mesh._training.progress.plan.has_outer_step)
+                starting.append(not mesh._training.course.plan.has_outer_step)
         self.assertEqual(sum(starting), 4 * 100 - 1)
 
 

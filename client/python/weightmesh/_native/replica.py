@@ -1,6 +1,6 @@
 """The attachment of one process to its run: the calls of the library, and what their status means.
 
-The library joins the run again by itself, whenever that is needed. An argument `progress` has the `step`
+The library joins the run again by itself, whenever that is needed. An argument `position` has the `step`
 and the `marks` of the weights: it is a Course, its plan, or a Result.
 """
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import NamedTuple, Sequence
 
 from . import library as _library
 from .library import library
-from .retry import Setback, Tries
+from .retry import RetryReason, Tries
 
 _log = logging.getLogger("weightmesh")
 
@@ -101,15 +101,15 @@ class Replica:
         self._exchange = library().weightmesh_exchange if waits else library().weightmesh_step
 
     @_on_first
-    def enter(self, progress) -> Result:
+    def enter(self, position) -> Result:
         """Founds or joins the run. The daemon may come up a little later. If the run needs several
         replicas, this one waits for it, because the others cannot start without this one."""
-        result = self._attach(library().weightmesh_enter, progress)
+        result = self._attach(library().weightmesh_enter, position)
         if not result.in_mesh and self.options.replicas_min > 1:
             _log.warning("%s; the run needs this replica, so it waits for the daemon", _library.message(self._handle))
-            tries = Tries(Setback.NO_DAEMON)
+            tries = Tries(RetryReason.NO_DAEMON)
             while not result.in_mesh and tries.await_next():
-                result = self._attach(library().weightmesh_enter, progress)
+                result = self._attach(library().weightmesh_enter, position)
         self._settle(_library.OK if result.in_mesh else _library.ALONE)
         has_copied = self.options.allow_different_init == _library.COPY_FIRST and result.start_id
         if has_copied and self.totals.replicas > 1 and any((value != value).any() for value in self._weights.all()):
@@ -120,7 +120,7 @@ class Replica:
             )
         return result
 
-    def come_back(self, progress, timeout_ms: int, patience_ms: int) -> Result:
+    def come_back(self, position, timeout_ms: int, patience_ms: int) -> Result:
         """For a replica that may not rejoin by itself: does that on a new handle. The arguments are
         start_timeout_ms and start_patience_ms."""
         options = type(self.options).from_buffer_copy(self.options)
@@ -128,18 +128,18 @@ class Replica:
         options.lineage, options.shared_step = self.totals.lineage or 1, self.totals.shared_step
         options.shared_replicas = self.totals.shared_replicas
         try:
-            return self._attach(library().weightmesh_join, progress, options)
+            return self._attach(library().weightmesh_join, position, options)
         except (RuntimeError, InterruptedError) as error:
             if str(error) != self._why_alone:
                 self._why_alone = str(error)
                 _log.warning("cannot join the run: %s", error)
             return Result(False)
 
-    def _attach(self, function, progress, options=None) -> Result:
+    def _attach(self, function, position, options=None) -> Result:
         self.leave()
         joined, handle = _library.Joined(), ctypes.c_void_p()
         options = options or self.options
-        options.start_step = progress.step
+        options.start_step = position.step
         try:
             with self.waiting:
                 tensors = self._weights.describe()
@@ -154,7 +154,7 @@ class Replica:
         self._close = weakref.finalize(self, _leave, handle, os.getpid(), self.waiting)
         self.blob, self._round = _blob(joined), 0
         if not joined.round and not joined.start_id:  # the replica keeps its weights, and so its marks
-            self._give(progress)
+            self._give(position)
         self.look()
         entry = {"start_id": joined.start_id, "rounds_before": joined.rounds_before}
         return self._result(status == _library.OK, rejoined=bool(joined.round), **entry)
@@ -164,22 +164,22 @@ class Replica:
         drive.handle, drive.weights = self._handle, ctypes.addressof(self._weights.loaded)
         drive.round, drive.totals = ctypes.addressof(self._done), ctypes.addressof(self.totals)
 
-    def exchange(self, progress, is_idle: bool = False, status: int | None = None) -> Result:
+    def exchange(self, position, is_idle: bool = False, status: int | None = None) -> Result:
         """`is_idle`: no training follows, so in lockstep no fragment stays in flight. With `status`
         the library's driver has made the round already."""
         was_alone = self.status != "training"
-        result = self._take_round(progress, is_idle, status)
+        result = self._take_round(position, is_idle, status)
         stays_alone = was_alone and not result.in_mesh and not result.round
         self._weights.is_unchanged = (stays_alone or result.in_flight) and not (result.rejoined or result.healed)
         return result
 
     @_on_first
-    def _take_round(self, progress, is_idle: bool, status: int | None) -> Result:
+    def _take_round(self, position, is_idle: bool, status: int | None) -> Result:
         done = self._done
         if status is None:
             call = library().weightmesh_exchange if is_idle and self._in_lockstep else self._exchange
             with self.waiting:
-                status = call(self._handle, self._give(progress), done)
+                status = call(self._handle, self._give(position), done)
             self.look()
         self.waiting.deliver()
         if done.warning:
@@ -210,13 +210,13 @@ class Replica:
         )
 
     @_on_first
-    def agree(self, progress, epsilon: float | None, seconds: float | None) -> Result:
+    def agree(self, position, epsilon: float | None, seconds: float | None) -> Result:
         if epsilon is None:
             epsilon = 1e-6
         done = _library.Agreement()
         with self.waiting:
             status = library().weightmesh_consensus(
-                self._handle, self._give(progress), epsilon, int((seconds or 0) * 1000), done
+                self._handle, self._give(position), epsilon, int((seconds or 0) * 1000), done
             )
         if status == _library.NO_CONSENSUS:
             _log.warning("no consensus: %s", _library.message(self._handle))
@@ -284,9 +284,9 @@ class Replica:
         more.update(is_apart=bool(totals.is_apart), shared_step=totals.shared_step)
         return Result(in_mesh, totals.step, totals.marks[:], totals.heard_step if round else 0, round, **more)
 
-    def _give(self, progress):
-        self._marks[:] = progress.marks
-        library().weightmesh_set_step(self._handle, progress.step, self._marks)
+    def _give(self, position):
+        self._marks[:] = position.marks
+        library().weightmesh_set_step(self._handle, position.step, self._marks)
         return self._weights.loaded
 
     def _settle(self, status) -> bool:

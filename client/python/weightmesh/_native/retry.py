@@ -9,7 +9,7 @@ import time
 from .library import Sized, fields, library
 
 
-class Setback(enum.IntEnum):
+class RetryReason(enum.IntEnum):
     """Those of weightmesh_setback that this package meets."""
 
     NO_DAEMON = 1
@@ -29,10 +29,10 @@ class Retry(Sized):
 class Tries:
     """Counts the failures in a row of one kind. `next` is the library's decision after them."""
 
-    def __init__(self, setback: Setback) -> None:
+    def __init__(self, reason: RetryReason) -> None:
         self.failures = 0
         self.next = Retry()
-        self._setback = setback
+        self._reason = reason
         self._first_failure = 0.0
         self._ask(0, 0)
 
@@ -52,4 +52,4 @@ class Tries:
 
     def _ask(self, elapsed: float, seconds: float) -> None:
         numbers = self.failures, int(1000 * elapsed), int(1000 * seconds)
-        library().weightmesh_next_try(self._setback, *numbers, self.next)
+        library().weightmesh_next_try(self._reason, *numbers, self.next)

@@ -9,7 +9,7 @@ import torch.distributed as dist
 
 from .._native import library as _library
 from .._native.replica import Replica, Result
-from .._native.retry import Setback, Tries
+from .._native.retry import RetryReason, Tries
 
 _log = logging.getLogger("weightmesh")
 
@@ -40,43 +40,43 @@ class ShardedReplica:
         self._weights = weights
         self._rejoin_timeout_ms = options.original.rejoin_timeout_ms
         self._in_lockstep = options.mode in (0, _library.LOCKSTEP)
-        self._returns, self._retry_at = Tries(Setback.STILL_ALONE), 0.0
+        self._returns, self._retry_at = Tries(RetryReason.STILL_ALONE), 0.0
         self._shard = Replica(options, weights, waiting)
 
     def __getattr__(self, name):
         """What concerns only this rank's shard."""
         return getattr(self._shard, name)
 
-    def enter(self, progress) -> Result:
+    def enter(self, position) -> Result:
         """Shard 0 goes first. So a group cannot found one run while another group founds the next."""
         is_first = self._weights.shard == 0
         try:
-            result = self.on_all(lambda: self._shard.enter(progress) if is_first else None)[0]
+            result = self.on_all(lambda: self._shard.enter(position) if is_first else None)[0]
             if result.start_id:
-                results = self.on_all(lambda: result if is_first else self._shard.enter(progress))
+                results = self.on_all(lambda: result if is_first else self._shard.enter(position))
                 are_founders = all(one.start_id and one.step == result.step for one in results)
                 result = results[self._weights.shard] if are_founders else result._replace(start_id=0)
             if result.in_mesh and not result.start_id:  # the run has started: all must join it at once
                 limits = self.options.start_timeout_ms, self.options.start_patience_ms
-                tries, result = Tries(Setback.SHARDS_APART), self._join(progress, *limits)
+                tries, result = Tries(RetryReason.SHARDS_APART), self._join(position, *limits)
                 while not result.in_mesh:
                     if not tries.await_next():
                         raise RuntimeError("the shards could not join their runs together: the log says why")
-                    result = self._join(progress, *limits)
+                    result = self._join(position, *limits)
         except BaseException:  # Ctrl-C as well
             self.leave()
             raise
         self._settle(result.in_mesh)
         return result
 
-    def exchange(self, progress, status: int | None = None) -> Result:
-        result = self._exchange(progress, status) if self.status == "training" else _ALONE
+    def exchange(self, position, status: int | None = None) -> Result:
+        result = self._exchange(position, status) if self.status == "training" else _ALONE
         if result.in_mesh or self._rejoin_timeout_ms == _library.NEVER_REJOIN:
             return result
         began = time.monotonic()
         if self.on_all(lambda: began < self._retry_at)[0]:
             return _ALONE
-        joined = self._join(progress, self._rejoin_timeout_ms, self._returns.next.patience_ms)
+        joined = self._join(position, self._rejoin_timeout_ms, self._returns.next.patience_ms)
         if not joined.in_mesh:
             self._returns.note_failure(time.monotonic() - began)
             self._retry_at = time.monotonic() + self._returns.next.pause_ms / 1000
@@ -84,12 +84,12 @@ class ShardedReplica:
         result = self._exchange(joined)
         return result._replace(rejoined=joined.rejoined) if result.in_mesh else joined._replace(in_mesh=False)
 
-    def agree(self, progress, epsilon, seconds) -> Result:
+    def agree(self, position, epsilon, seconds) -> Result:
         if self.status != "training":
             return _ALONE
         if epsilon is not None:
             epsilon /= self._weights.shards  # the distances of the shards add up
-        results = self.on_all(lambda: self._shard.agree(progress, epsilon, seconds))
+        results = self.on_all(lambda: self._shard.agree(position, epsilon, seconds))
         self._settle(all(one.in_mesh for one in results))
         if self.status != "training":
             return _ALONE
@@ -100,8 +100,8 @@ class ShardedReplica:
         if self.status == "training":
             self._shard.report(name, value)
 
-    def _exchange(self, progress, status: int | None = None) -> Result:
-        results = self.on_all(lambda: self._shard.exchange(progress, status=status))
+    def _exchange(self, position, status: int | None = None) -> Result:
+        results = self.on_all(lambda: self._shard.exchange(position, status=status))
         in_mesh = all(one.in_mesh for one in results)
         if in_mesh and any(one.fell_behind for one in results) and len({one.heard for one in results}) > 1:
             _log.warning("this replica fell behind, and its shards are at different steps now")
@@ -109,14 +109,14 @@ class ShardedReplica:
         self._settle(in_mesh)
         return _combine(results)._replace(mixed=results[self._weights.shard].mixed) if in_mesh else _ALONE
 
-    def _join(self, progress, timeout_ms: int, patience_ms: int) -> Result:
+    def _join(self, position, timeout_ms: int, patience_ms: int) -> Result:
         """All shards take the run's weights, or all keep theirs. Otherwise they stay alone, as they were."""
         self.leave()
         self._weights.touch()
         kept = [value.to("cpu", copy=True) for value in self._weights.all()]
         result = _ALONE
         try:
-            results = self.on_all(lambda: self._join_shard(progress, timeout_ms, patience_ms))
+            results = self.on_all(lambda: self._join_shard(position, timeout_ms, patience_ms))
             for _ in range(_IDLE_ROUNDS_MAX):
                 if {(one.in_mesh, one.rejoined) for one in results} != {(True, results[0].rejoined)}:
                     break
@@ -132,11 +132,11 @@ class ShardedReplica:
                     value.copy_(before)
         return result
 
-    def _join_shard(self, progress, timeout_ms: int, patience_ms: int) -> Result:
+    def _join_shard(self, position, timeout_ms: int, patience_ms: int) -> Result:
         """The runs admit their shards in different rounds. The other replicas wait for a shard that is
         in, and cannot reach the round of the next one. So it exchanges until all shards are in."""
         try:
-            result = self._shard.come_back(progress, timeout_ms, patience_ms)
+            result = self._shard.come_back(position, timeout_ms, patience_ms)
         finally:
             all_are_in = dist.all_reduce(torch.zeros(1, device="cpu"), group=self._weights.ranks.gloo, async_op=True)
         while result.in_mesh and result.rejoined and not result.rounds_before and not _ends_soon(all_are_in):

@@ -13,7 +13,7 @@ from typing import Any
 
 from .._model.weights import Weights
 from .._native import library as _library
-from .._native.retry import Setback, Tries
+from .._native.retry import RetryReason, Tries
 from .._native.transfer import InvalidTransfer, Transfer, TransferError, UnfitReplicas
 from .packing import STATE, Packed
 from .parts import State
@@ -32,7 +32,7 @@ class Handover:
         self._fetched: Packed | None = None  # in a join
         self._needs_transfer = False
         self._fetch_error: Exception | None = None
-        self._for_blob = Tries(Setback.NO_BLOB)
+        self._for_blob = Tries(RetryReason.NO_BLOB)
         self._has_moving_frozen = False  # such as a teacher that averages its student
         self.best_score: float | None = None  # the winner's in the last `take_best`
 
@@ -80,7 +80,7 @@ class Handover:
         if record is None:
             needs_blob = self._weights.has_unmixed or not self._state.is_empty
             return not needs_blob or not self._for_blob.note_failure()
-        self._for_blob = Tries(Setback.NO_BLOB)
+        self._for_blob = Tries(RetryReason.NO_BLOB)
         self._needs_transfer = self._weights.has_unmixed or bool(record["state"]["large"])
         return True
 

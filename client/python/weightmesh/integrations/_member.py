@@ -49,7 +49,7 @@ class ResumedMesh(Mesh):
         super()._start(*arguments)  # type: ignore[no-untyped-call]
 
     def record(self) -> Any:
-        course = cast(Any, self._training).progress
+        course = cast(Any, self._training).course
         record = course.record() if course.has_local_steps else {"step": self.steps}
         return {**record, "version": list(self.version())}
 
