@@ -1,4 +1,4 @@
-"""Prints the table of AGAINST_DDP.md: test loss and bytes at equal steps and total batch.
+"""Prints the table of LOSS.md: test loss and bytes at equal steps and total batch.
 
 Run it as root. Each replica has a daemon in a network namespace.
 """
