@@ -75,8 +75,8 @@ class Wheel(abc.ABC):
                     return self._build_with(toolchain, Path(work), Path(wheel_directory))
             except BuildError as error:
                 failures.append(f"With {toolchain.name}:\n{textwrap.indent(str(error), '    ')}")
-        cure = "Mend one of these, or install wheels from another machine (deploy/wheel/README.md)"
-        sys.exit("\n\n".join([f"No toolchain can build {self.package}.", *failures, cure]))
+        fix = "Mend one of these, or install wheels from another machine (deploy/wheel/README.md)"
+        sys.exit("\n\n".join([f"No toolchain can build {self.package}.", *failures, fix]))
 
     def build_sdist(self, sdist_directory: str, config_settings: object = None) -> str:
         sys.exit("weightmesh has no source distribution: install it from the git repository")

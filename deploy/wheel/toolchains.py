@@ -75,20 +75,20 @@ def compilers_at_once() -> str:
     return os.environ.get("CMAKE_BUILD_PARALLEL_LEVEL") or str(max(1, fitting))
 
 
-def _wish() -> str:
-    wish = os.environ.get("WEIGHTMESH_TOOLCHAIN") or "auto"
-    if wish not in ("auto", "system", "conda-forge"):
-        sys.exit(f"WEIGHTMESH_TOOLCHAIN is {wish!r}; give auto, system or conda-forge")
-    return wish
+def _choice() -> str:
+    choice = os.environ.get("WEIGHTMESH_TOOLCHAIN") or "auto"
+    if choice not in ("auto", "system", "conda-forge"):
+        sys.exit(f"WEIGHTMESH_TOOLCHAIN is {choice!r}; give auto, system or conda-forge")
+    return choice
 
 
 def _release(program: str) -> tuple[int, int]:
     """Major and minor number, or zeros if the program does not run."""
     try:
-        told = subprocess.check_output([program, "--version"], stderr=subprocess.DEVNULL)
+        text = subprocess.check_output([program, "--version"], stderr=subprocess.DEVNULL)
     except (OSError, subprocess.CalledProcessError):
         return 0, 0
-    found = re.search(rb"(\d+)\.(\d+)", told)
+    found = re.search(rb"(\d+)\.(\d+)", text)
     return (int(found[1]), int(found[2])) if found else (0, 0)
 
 
@@ -99,9 +99,9 @@ def _has_compiler() -> bool:
 def requirements() -> list[str]:
     """What pip must install for the build."""
     needed = []
-    if _wish() != "system" and conda_forge.serves_this_machine():
+    if _choice() != "system" and conda_forge.serves_this_machine():
         needed.append(conda_forge.FETCHER)
-    if _wish() != "conda-forge" and _has_compiler():
+    if _choice() != "conda-forge" and _has_compiler():
         if _release("cmake") < _CMAKE_MIN:
             needed.append("cmake>={}.{}".format(*_CMAKE_MIN))
         if not any(_release("ninja")):
@@ -149,13 +149,13 @@ def _portable(prefix: Path) -> Toolchain:
 
 def candidates(failures: list[str]) -> Iterator[Toolchain]:
     """Fetches only when the caller asks for a toolchain that needs it. Appends to `failures`."""
-    wish = _wish()
-    tries_system = wish == "auto" and _has_compiler()
+    choice = _choice()
+    tries_system = choice == "auto" and _has_compiler()
     nvcc = shutil.which("nvcc") or "/usr/local/cuda/bin/nvcc"
     if tries_system and _release(nvcc)[0] == _CUDA_MAJOR:
         definitions = {"WEIGHTMESH_CUDA": "ON", "WEIGHTMESH_NVCC": nvcc}
         yield Toolchain("the system's toolchain and nvcc", definitions, os.environ)
-    if wish != "system":
+    if choice != "system":
         try:
             prefix = conda_forge.fetch()
         except conda_forge.FetchError as error:
@@ -166,5 +166,5 @@ def candidates(failures: list[str]) -> Iterator[Toolchain]:
                 name = "the system's toolchain and conda-forge's nvcc"
                 yield Toolchain(name, _fetched_nvcc(prefix), os.environ)
             yield _portable(prefix)
-    if tries_system or wish == "system":
+    if tries_system or choice == "system":
         yield Toolchain("the system's toolchain", {"WEIGHTMESH_CUDA": "AUTO"}, os.environ)

@@ -4,11 +4,11 @@ import collections
 import unittest
 
 import demos  # noqa: F401
-from weightmesh_demo.chaos_plan import PAUSES, Blow, ChaosPlan, Presence
+from weightmesh_demo.chaos_plan import PAUSES, Fault, ChaosPlan, Presence
 
 HERE, LEAVING, AWAY, COMING = Presence
 STRIKES = 2000
-AFTER = {Blow.KILL_TRAINER: AWAY, Blow.KILL_DAEMON: AWAY, Blow.DRAIN: LEAVING, None: COMING}
+AFTER = {Fault.KILL_TRAINER: AWAY, Fault.KILL_DAEMON: AWAY, Fault.DRAIN: LEAVING, None: COMING}
 
 
 def history(seed, count):
@@ -17,21 +17,21 @@ def history(seed, count):
     for _ in range(STRIKES):
         strike = plan.next(nodes)
         nodes = [{LEAVING: AWAY, COMING: HERE}.get(node, node) for node in nodes]
-        nodes[strike.node] = AFTER.get(strike.blow, nodes[strike.node])
+        nodes[strike.node] = AFTER.get(strike.fault, nodes[strike.node])
         yield strike, nodes
 
 
 class ChaosPlanTest(unittest.TestCase):
     def test_a_seed_gives_the_strikes_of_earlier_releases(self):
         first = [strike[:2] for strike, _ in history(1, 8)][:3]
-        self.assertEqual(first, [(4, Blow.PAUSE_TRAINER), (3, Blow.DRAIN), (7, Blow.DRAIN)])
+        self.assertEqual(first, [(4, Fault.PAUSE_TRAINER), (3, Fault.DRAIN), (7, Fault.DRAIN)])
         self.assertEqual(list(history(1, 8)), list(history(1, 8)))
         self.assertNotEqual(list(history(1, 8)), list(history(2, 8)))
 
     def test_everything_happens_to_everyone(self):
-        nodes, blows, pauses = zip(*(strike for strike, _ in history(1, 8)))
+        nodes, faults, pauses = zip(*(strike for strike, _ in history(1, 8)))
         self.assertEqual(set(nodes), set(range(8)))
-        self.assertGreater(min(map(collections.Counter(blows).get, [*Blow, None])), STRIKES / 20)
+        self.assertGreater(min(map(collections.Counter(faults).get, [*Fault, None])), STRIKES / 20)
         self.assertTrue(0 <= min(pauses) < max(pauses) < 1.5)
 
     def test_few_are_missing_none_for_long_and_never_the_first(self):
@@ -45,8 +45,8 @@ class ChaosPlanTest(unittest.TestCase):
     def test_nodes_that_come_leave_or_are_paused_are_spared(self):
         three, four, eight = (ChaosPlan(3, count) for count in (3, 4, 8))
         for _ in range(STRIKES):
-            self.assertIn(eight.next([COMING] + [HERE] * 6 + [COMING], range(7)).blow, PAUSES)
-            self.assertIn(three.next([HERE, COMING, HERE], paused={1}).blow, PAUSES)
+            self.assertIn(eight.next([COMING] + [HERE] * 6 + [COMING], range(7)).fault, PAUSES)
+            self.assertIn(three.next([HERE, COMING, HERE], paused={1}).fault, PAUSES)
             self.assertEqual(four.next([HERE, LEAVING, HERE, HERE], paused={0, 3}).node, 2)
 
     def test_a_state_does_not_change_later_strikes(self):

@@ -31,7 +31,11 @@ _held: set[FolderLock] = set()
 
 class FolderLock:
     """At most one object holds it, among all with the same folder and name.
-    While it is held, a thread calls `on_beat` every second."""
+
+    free       `_file` is None.
+    held       Its file has the highest number. A thread calls `on_beat` every second.
+    preempted  Another holder has removed its file. `_file` stays open until `take` or `release`.
+    """
 
     def __init__(self, folder: Path, name: str, on_beat: Callable[[], object] = list) -> None:
         self._on_beat = on_beat
@@ -39,19 +43,19 @@ class FolderLock:
         self._file: int | None = None  # while it is held
         self.number = 0  # of its file, while it is held
         self._released = threading.Event()
-        self._heart: threading.Thread | None = None
+        self._heartbeat: threading.Thread | None = None
         self._seen = b""  # in another holder's file
         self._read_at = self._beat_at = -math.inf
 
-    def take(self, ousts: int = 0) -> bool:
-        """Returns False if a live process holds it, unless that one has the number `ousts`."""
+    def take(self, preempts: int = 0) -> bool:
+        """Returns False if a live process holds it, unless that one has the number `preempts`."""
         self._folder.mkdir(parents=True, exist_ok=True)
         is_new = False
         while True:
             numbers = self._numbers()
             newest = max(numbers, default=0)
             # A holder that has just released looks dead, and another one may have come since.
-            older = map(self._path, numbers - {newest, ousts})
+            older = map(self._path, numbers - {newest, preempts})
             if self._is_own(newest) and not (is_new and any(map(is_locked, older))):
                 for number in numbers - {newest}:
                     self._path(number).unlink(missing_ok=True)
@@ -59,7 +63,7 @@ class FolderLock:
             is_new = True
             self.release()
             with contextlib.suppress(FileNotFoundError, FileExistsError):  # another was faster
-                if newest not in (0, ousts) and self._lives(self._path(newest)):
+                if newest not in (0, preempts) and self._lives(self._path(newest)):
                     return False
                 self._hold(newest + 1)
 
@@ -68,7 +72,7 @@ class FolderLock:
 
     @contextlib.contextmanager
     def held(self, wait_seconds_max: float = math.inf) -> Iterator[None]:
-        """Waits for the holder, and ousts it after this time."""
+        """Waits for the holder, and preempts it after this time."""
         end = time.monotonic() + wait_seconds_max
         try:
             while not self.take(max(self._numbers(), default=0) if time.monotonic() > end else 0):
@@ -80,8 +84,8 @@ class FolderLock:
     def release(self) -> None:
         if self._file is not None:
             self._released.set()
-            if self._heart is not None and self._heart.is_alive():
-                self._heart.join()
+            if self._heartbeat is not None and self._heartbeat.is_alive():
+                self._heartbeat.join()
             if self.is_held():
                 self._path(self.number).unlink(missing_ok=True)
             self.forget()
@@ -114,9 +118,11 @@ class FolderLock:
         _held.add(self)
         locker = lock_domain(self._folder) if lock(file) else b"none"
         _beat(file, locker, 0)
-        self._heart = threading.Thread(target=self._keep_beating, args=(file, locker), daemon=True)
+        self._heartbeat = threading.Thread(
+            target=self._keep_beating, args=(file, locker), daemon=True
+        )
         with contextlib.suppress(RuntimeError):  # Python may start no thread during its exit
-            self._heart.start()
+            self._heartbeat.start()
 
     def _keep_beating(self, file: int, locker: bytes) -> None:
         for count in itertools.count(1):
@@ -126,7 +132,7 @@ class FolderLock:
             self._on_beat()
 
     def _lives(self, path: Path) -> bool:
-        """Whether the process lives that has made the file."""
+        """Whether the file's holder is alive. Without locks this waits for its next heartbeat."""
         began = time.monotonic()
         while True:
             text = path.read_bytes()  # first, because a holder locks before it writes
@@ -162,7 +168,7 @@ def is_locked(path: Path) -> bool | None:
 
 
 def write_note(path: Path, value: Any, holder: int = 0) -> None:
-    """Replaces a small file of JSON, all or nothing. An ousted `holder` may do so, too."""
+    """Replaces a small file of JSON, all or nothing. A preempted `holder` may do so, too."""
     draft = path.with_name(f"{path.name}.{holder}")
     draft.write_text(json.dumps(value))
     draft.replace(path)

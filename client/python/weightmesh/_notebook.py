@@ -13,7 +13,7 @@ import threading
 
 from ._mesh import _meshes
 
-# The words between this process and launcher/for_kernel.py.
+# The protocol between this process and launcher/for_kernel.py.
 LINE_VARIABLE = "WEIGHTMESH_LINE"  # all users could read a token on the command line
 STOP, FINISH, AGAIN = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
 READY = "weightmesh-ready"
@@ -23,15 +23,20 @@ _current: Job | None = None
 
 
 class Job:
-    """This process's part in a job, as `launch` returns it."""
+    """This process's part in a job, as `launch` returns it.
+
+    waiting  A cell waits for READY, and prints the launcher's output from `_answers`.
+    entered  The job's variables are set. A second `launch` goes through waiting again.
+    left     `_pipe` is closed, and the variables are as before. This state is final.
+    """
 
     def __init__(self, line: str) -> None:
         self._line = line
         self._replaced: dict[str, str | None] = {}  # the variables before the launch
         self._socket = b""
         self._answers: queue.SimpleQueue[str] = queue.SimpleQueue()
-        self._is_asked = True
-        self._last_words = ""
+        self._is_waiting = True
+        self._last_line = ""
         path = os.pathsep.join(map(str, sys.path))
         reader, writer = os.pipe()
         self._pipe = os.fdopen(writer, "wb", buffering=0)
@@ -50,7 +55,7 @@ class Job:
         return f"<weightmesh job, {'left' if self._pipe.closed else 'entered'}>"
 
     def finish(self) -> None:
-        """As the end of a script: each Mesh leaves, the job hears of it, and the daemon ends."""
+        """As the end of a script: each Mesh leaves, the job is notified, and the daemon ends."""
         self._end(FINISH)
 
     def _listen(self) -> None:
@@ -58,16 +63,16 @@ class Job:
         assert self._process.stdout is not None
         with self._process.stdout as output:
             for text in (line.decode(errors="replace") for line in output):
-                if self._is_asked:
-                    self._is_asked = not text.startswith(READY)
+                if self._is_waiting:
+                    self._is_waiting = not text.startswith(READY)
                     self._answers.put(text)
                 else:
                     sys.stderr.write(text)
         self._answers.put("")
 
-    def _send(self, word: int) -> None:
+    def _send(self, request: int) -> None:
         with contextlib.suppress(BrokenPipeError, ValueError):  # either end is closed
-            self._pipe.write(bytes([word]))
+            self._pipe.write(bytes([request]))
 
     def _await_entry(self) -> bool:
         """Sets the variables that Mesh reads. False: the launcher has ended."""
@@ -78,27 +83,27 @@ class Job:
                     os.environ[name] = value
                 self._socket = os.environb[b"WEIGHTMESH_SOCKET"]
                 return True
-            self._last_words = text.strip()
+            self._last_line = text.strip()
             sys.stderr.write(text)
         return False
 
     def _goes_on_with(self, line: str) -> bool:
         if line != self._line or self._pipe.closed:
             return False
-        self._is_asked = True
+        self._is_waiting = True
         self._send(AGAIN)
         return self._await_entry()
 
-    def _end(self, word: int = STOP) -> None:
+    def _end(self, request: int = STOP) -> None:
         while self._replaced:
             name, value = self._replaced.popitem()
             os.environ.pop(name, None)
             os.environ.update({} if value is None else {name: value})
-        with contextlib.closing(self._pipe):  # last, because it cuts the daemon's farewell short
+        with contextlib.closing(self._pipe):  # last, because it cuts the daemon's drain short
             for key, mesh in list(_meshes.items()):
                 if self._socket and self._socket in key:
                     mesh.leave()
-            self._send(word)
+            self._send(request)
             self._process.wait()
 
 
@@ -109,7 +114,7 @@ def launch(line: str) -> Job:
         job = weightmesh.launch("weightmesh run --join TOKEN@HOST:PORT train.py")   # that line
 
     `line` has the options of `weightmesh run`; its command is not started. The call starts a
-    daemon, and returns when that has met the job. The daemon ends with this process, or by
+    daemon, and returns when that has found the job. The daemon ends with this process, or by
     `job.finish()`. A second call with the same line keeps the job, unless a trainer has finished
     it. Another line leaves it. One thread at a time may call this.
 
@@ -125,7 +130,7 @@ def launch(line: str) -> Job:
         if job._await_entry():
             return job
         kind = ValueError if job._process.wait() == _WRONG_USAGE else RuntimeError
-        raise kind(job._last_words or "the launcher was killed: call launch() again")
+        raise kind(job._last_line or "the launcher was killed: call launch() again")
     except BaseException:  # the stop button, too
         if _current is not None:
             _current._end()

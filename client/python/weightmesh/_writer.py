@@ -85,7 +85,7 @@ class _Folder:
     def ask(self, own: Standing | None) -> bool:
         if own is not None and self._has_later_model(own):
             self._lock.release()
-        elif self._lock.take() or (own is not None and self._succeed(own)):
+        elif self._lock.take() or (own is not None and self._take_over(own)):
             self._granted_step = None if own is None else own.step
             self.write_note()
             return True
@@ -133,7 +133,7 @@ class _Folder:
             return note.version > version
         return note.version.shared_step >= version.shared_step + _STEPS_BEHIND
 
-    def _succeed(self, own: Standing) -> bool:
+    def _take_over(self, own: Standing) -> bool:
         """Takes the lock from a writer that does not have the run's model."""
         version, began = own.version(), time.monotonic()
         while not own.is_apart and (note := self._read_note(version)) is not None:
@@ -143,6 +143,6 @@ class _Folder:
             if not (note.is_apart or has_missed_consensus or hangs):
                 break
             if time.monotonic() > began + _GRACE_SECONDS:
-                return self._lock.take(ousts=note.holder)
+                return self._lock.take(preempts=note.holder)
             time.sleep(_POLL_SECONDS)
         return False

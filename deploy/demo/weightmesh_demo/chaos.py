@@ -6,7 +6,7 @@ import signal
 from typing import Any, Mapping
 
 from . import watch
-from .chaos_plan import Blow, ChaosPlan, Presence
+from .chaos_plan import Fault, ChaosPlan, Presence
 from .child import Child
 from .cluster import Cluster, Node
 from .options import Options
@@ -21,7 +21,7 @@ _PATIENCE_SECONDS = 90  # a replica that needs longer to leave or to come back h
 class Chaos:
     def __init__(self, options: Options, cluster: Cluster, mesh: MeshTrack, screen: Screen) -> None:
         assert options.chaos is not None
-        names = *(blow.value for blow in Blow), "daemons_aborted", "joins", "rejoins"
+        names = *(fault.value for fault in Fault), "daemons_aborted", "joins", "rejoins"
         self.counts = dict.fromkeys(names, 0)
         self.presence = [Presence.HERE] * options.nodes
         self.paused: dict[int, tuple[Child, float]] = {}  # by node: who is stopped, and until when
@@ -54,8 +54,8 @@ class Chaos:
         elif now >= self._strike_due:
             self._strike_due = max(self._strike_due + _STRIKE_SECONDS, now)
             strike = self._plan.next(self.presence, self.paused)
-            if strike and strike.blow:
-                self._strike(nodes[strike.node], strike.blow, strike.pause_seconds)
+            if strike and strike.fault:
+                self._strike(nodes[strike.node], strike.fault, strike.pause_seconds)
             elif strike:
                 self._bring_back(nodes[strike.node])
 
@@ -65,24 +65,24 @@ class Chaos:
             if self._has_begun:
                 self._screen.say(f"          daemon 0: {watch.name_nodes(text, self._numbers)}")
 
-    def _strike(self, node: Node, blow: Blow, pause_seconds: float) -> None:
+    def _strike(self, node: Node, fault: Fault, pause_seconds: float) -> None:
         k = node.k
-        self.counts[blow.value] += 1
-        if blow is Blow.KILL_TRAINER:
+        self.counts[fault.value] += 1
+        if fault is Fault.KILL_TRAINER:
             node.trainer.kill()
             self._move(k, Presence.AWAY, "trainer killed", f"trainer {k} killed")
-        elif blow is Blow.KILL_DAEMON:
+        elif fault is Fault.KILL_DAEMON:
             node.daemon.kill()
-            told = f"daemon {k} killed; its trainer trains on alone"
-            self._move(k, Presence.AWAY, "daemon killed", told)
-        elif blow is Blow.DRAIN:
+            text = f"daemon {k} killed; its trainer trains on alone"
+            self._move(k, Presence.AWAY, "daemon killed", text)
+        elif fault is Fault.DRAIN:
             node.drain()
             self._move(k, Presence.LEAVING, "draining", f"daemon {k} drains")
         else:
-            child = node.daemon if blow is Blow.PAUSE_DAEMON else node.trainer
+            child = node.daemon if fault is Fault.PAUSE_DAEMON else node.trainer
             child.send(signal.SIGSTOP)
             self.paused[k] = child, self._now + pause_seconds
-            self._tell(f"{child.name} stopped for {pause_seconds:.1f} s")
+            self._log(f"{child.name} stopped for {pause_seconds:.1f} s")
             if self.presence[k] is Presence.HERE:
                 self._mesh.replicas[k].mark(f"{child.name.split()[0]} stopped")
 
@@ -110,8 +110,8 @@ class Chaos:
             if node.daemon.is_running or node.trainer.is_running:
                 self._wait_for(node, "did not leave")
             else:
-                told = f"daemon {k} has drained, and its trainer has left"
-                self._move(k, Presence.AWAY, "drained", told)
+                text = f"daemon {k} has drained, and its trainer has left"
+                self._move(k, Presence.AWAY, "drained", text)
         elif presence is Presence.COMING:
             self._await_return(node)
 
@@ -121,8 +121,8 @@ class Chaos:
             node.trainer.send(signal.SIGCONT)
         if self.presence[node.k] is Presence.COMING and self._has_new_trainer[node.k]:
             node.trainer.kill()  # it may have given up looking for a daemon
-        told = f"daemon {node.k} was aborted by UCX (openucx/ucx#8175)"
-        self._move(node.k, Presence.AWAY, "daemon aborted", told)
+        text = f"daemon {node.k} was aborted by UCX (openucx/ucx#8175)"
+        self._move(node.k, Presence.AWAY, "daemon aborted", text)
 
     def _await_return(self, node: Node) -> None:
         k = node.k
@@ -133,19 +133,19 @@ class Chaos:
             self._move(k, Presence.AWAY, "too late", f"replica {k} came too late: the run is over")
         else:  # a new trainer that has ended already has trained, too
             self.counts["joins" if is_new else "rejoins"] += 1
-            told = f"replica {k} takes part again, after {self._now - self._since[k]:.1f} s"
-            self._move(k, Presence.HERE, "", told)
+            text = f"replica {k} takes part again, after {self._now - self._since[k]:.1f} s"
+            self._move(k, Presence.HERE, "", text)
 
     def _wait_for(self, node: Node, complaint: str) -> None:
         if self._now >= self._since[node.k] + _PATIENCE_SECONDS:
             raise node.failure(f"{complaint} within {_PATIENCE_SECONDS} s")
 
-    def _move(self, k: int, presence: Presence, mark: str, told: str) -> None:
+    def _move(self, k: int, presence: Presence, mark: str, text: str) -> None:
         self.presence[k] = presence
         self._since[k] = self._now
         self._mesh.replicas[k].mark(mark)
-        self._tell(told)
+        self._log(text)
 
-    def _tell(self, what: str) -> None:
+    def _log(self, what: str) -> None:
         seconds = self._now - self._begun_at
         self._screen.say(f"{seconds:6.1f} s, round {self._mesh.newest_round}: {what}")

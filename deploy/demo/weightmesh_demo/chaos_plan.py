@@ -19,7 +19,7 @@ class Presence(enum.Enum):
     COMING = enum.auto()  # started again, and not training yet
 
 
-class Blow(enum.Enum):
+class Fault(enum.Enum):
     """The values are the names of their counts in the report."""
 
     KILL_TRAINER = "trainers_killed"
@@ -29,12 +29,12 @@ class Blow(enum.Enum):
     PAUSE_DAEMON = "daemons_paused"
 
 
-PAUSES = Blow.PAUSE_TRAINER, Blow.PAUSE_DAEMON
+PAUSES = Fault.PAUSE_TRAINER, Fault.PAUSE_DAEMON
 
 
 class Strike(NamedTuple):
     node: int
-    blow: Blow | None = None  # None: the node is brought back
+    fault: Fault | None = None  # None: the node is brought back
     pause_seconds: float = 0
 
 
@@ -69,6 +69,6 @@ class ChaosPlan:
         if nodes[k] is Presence.AWAY:
             return Strike(k)
         enough_missing = len(nodes) - nodes.count(Presence.HERE) >= self._missing_max
-        blows = PAUSES if k == 0 or nodes[k] is Presence.COMING or enough_missing else tuple(Blow)
-        blow = blows[int(how * len(blows))]
-        return Strike(k, blow, PAUSE_SECONDS_MAX * how_long if blow in PAUSES else 0)
+        faults = PAUSES if k == 0 or nodes[k] is Presence.COMING or enough_missing else tuple(Fault)
+        fault = faults[int(how * len(faults))]
+        return Strike(k, fault, PAUSE_SECONDS_MAX * how_long if fault in PAUSES else 0)

@@ -112,7 +112,7 @@ class Cluster:
     def __init__(self, options: Options, folder: Path) -> None:
         self.nodes = [Node(options, folder, k) for k in range(options.nodes)]
         self._has_chaos = options.chaos is not None
-        self._strangers = children.list_children()  # of a shell that has replaced itself by us
+        self._inherited = children.list_children()  # of a shell that has replaced itself by us
 
     def start_daemon(self, node: Node) -> None:
         node.start_daemon(next((each for each in self.nodes if each.daemon.is_running), None))
@@ -136,8 +136,8 @@ class Cluster:
 
     def end(self) -> None:
         """Ends all children of the demo. The daemons come last, or they would wait for trainers."""
-        for child in children.list_children() - self._strangers:
+        for child in children.list_children() - self._inherited:
             os.kill(child, signal.SIGCONT)
         daemons = {node.daemon.process.pid for node in self.nodes if node.daemon.process}
-        children.end_children(spared=self._strangers | daemons)
-        children.end_children(spared=self._strangers)
+        children.end_children(spared=self._inherited | daemons)
+        children.end_children(spared=self._inherited)

@@ -33,7 +33,7 @@ Exit codes: 0 trained, 1 failed (the last lines say why and where the logs are),
 
 
 class UsageError(Exception):
-    """The message names the option and the cure."""
+    """The message names the option and the fix."""
 
 
 class Kill(NamedTuple):

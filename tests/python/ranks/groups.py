@@ -32,7 +32,7 @@ def steps_with_messages(mesh, steps):
 
 def wait_for_wishes(seconds):
     """A patch. A rank that has asked to stop waits so long for the same wish of the others."""
-    return mock.patch("weightmesh._ranks.process_group._WISH_SECONDS", seconds)
+    return mock.patch("weightmesh._ranks.process_group._STOP_WAIT_SECONDS", seconds)
 
 
 class GroupsTest(MeshTest):

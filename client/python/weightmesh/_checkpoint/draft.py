@@ -15,7 +15,7 @@ from typing import Callable, ContextManager
 
 from .._folder import FolderLock, is_locked, lock, lock_domain
 
-# A process that is paused in its turn delays the other writers of its path this long.
+# A process that is paused while it holds the lock of a path delays the other writers this long.
 _TURN_WAIT_SECONDS_MAX = 30
 # Some network file systems do not show the locks of other machines. So the draft of another machine
 # counts as abandoned only if it has not changed for this long.
@@ -126,7 +126,7 @@ def _remove_abandoned_drafts(path: Path) -> None:
 
 
 def _is_abandoned(draft: Path, is_local: bool) -> bool:
-    if draft.is_symlink():  # only during its writer's turn
+    if draft.is_symlink():  # exists only while its writer holds the lock of the path
         return is_local or time.time() - draft.lstat().st_mtime > _DRAFT_IDLE_SECONDS_MAX
     is_held = is_locked(draft / _HOLDER if draft.is_dir() else draft)
     if is_held or (is_held is False and is_local):

@@ -32,7 +32,7 @@ class Found(Checkpoint):
 
 
 class UnfitCheckpoint(ValueError):
-    """A checkpoint cannot be used. The message has its path, the cause and the cure."""
+    """A checkpoint cannot be used. The message has its path, the cause and the fix."""
 
 
 def make_entries(

@@ -55,7 +55,7 @@ class Origin:
         self._kept = self._names - self._base.keys()  # each checkpoint holds these
 
     def note_resume(self, state: Mapping[str, Any]) -> None:
-        """What a checkpoint without its base has held, another replica may be unable to build."""
+        """Keeps storing what a file of frozen=False has stored: a script may not rebuild it."""
         self._kept |= self._names - set(state.get(MODEL, {}).get("base", self._names))
 
     def without_base(self, unite: Callable[[set[str]], set[str]]) -> dict[str, Any]:

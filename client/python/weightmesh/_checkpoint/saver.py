@@ -24,7 +24,7 @@ class Saver:
         self._protected: tuple[os.stat_result, str] | None = None  # a file, and its later label
 
     def protect(self, path: str | os.PathLike[str], version: ModelVersion) -> None:
-        """The replica has resumed from this file, and the run has not taken its model."""
+        """The run has rejected the model of this checkpoint, so a save must move the file aside."""
         label = f"{version.run_id}-step-{version.step}"
         with contextlib.suppress(OSError):
             self._protected = os.stat(path), label

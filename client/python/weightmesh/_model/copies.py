@@ -36,7 +36,7 @@ class Copies(Dict[int, torch.Tensor]):
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._sources: _Links = {}  # these are loaded and stored
-        self._mastered: _Links = {}  # these are only stored, because their masters count
+        self._mastered: _Links = {}  # these are only stored, because their masters are mixed
 
     def add(self, k: int, tensor: torch.Tensor, master: torch.Tensor | None) -> None:
         """Makes no copy of aligned float32 without gaps on the device. `master` is the optimizer's

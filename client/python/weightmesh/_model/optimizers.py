@@ -30,9 +30,9 @@ class Optimizers:
         self._found: list[torch.optim.Optimizer] = []
         self._of_process: list[weakref.ref[Any]] = []
         self._looks_for_copies = not has_masters
-        self.are_several = False  # and they hold different parameters
+        self.are_several = False  # there are optimizers with different parameters
         self._versions: list[int] = []  # of their parameters, in the last step
-        self._movers: set[int] | None = set()  # those that had moved then; None: it has warned
+        self._movers: set[int] | None = set()  # the optimizers that stepped then; None: warned
 
     def watch(self, step: int) -> None:
         """Call it in each step of this replica, counted from 1."""
@@ -44,12 +44,12 @@ class Optimizers:
             self._look_for_turns()
 
     def all_parameters(self) -> list[torch.Tensor]:
-        """Also those of the optimizers that hold nothing of the model."""
+        """The parameters of all optimizers of the process, also of other models."""
         alive = filter(None, (reference() for reference in self._of_process))
         return [value for optimizer in alive for value in _parameters(optimizer)]
 
     def steps_taken(self) -> int:
-        """By their own count, if they have one."""
+        """The highest step count in the optimizers' state, or 0."""
         found = self._present()
         places = [x for each in found for x in (*_state(each).values(), *each.param_groups)]
         return max((_count(x.get("step")) for x in places if isinstance(x, dict)), default=0)

@@ -17,7 +17,7 @@ _log = logging.getLogger("weightmesh")
 
 # Training changes most elements of a parameter, but perhaps only one row of a buffer.
 _PARAMETER_SAMPLES, _BUFFER_SAMPLES = 2**12, 2**20
-# Those of all meshes of the process, by id.
+# The modules of all meshes of the process, by id.
 _modules: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
 
 
@@ -27,9 +27,9 @@ class Outside:
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = _modules[id(module)] = module
         self._unmixed: dict[str, int] = {}  # fingerprints
-        self._strangers: dict[int, int] = {}  # the same by id, of parameters that are in no mesh
+        self._unknown: dict[int, int] = {}  # the same by id, of parameters that are in no mesh
         self._reported: set[str] = set()
-        self._has_reported_strangers = False
+        self._has_reported_unknown = False
 
     def note(self, unmixed: Mapping[str, Any]) -> None:
         """The mesh has set these values, so that is no change by the training."""
@@ -58,11 +58,11 @@ class Outside:
         modules = [reference() for reference in _modules.valuerefs()]
         known = {id(value) for each in modules if each is not None for value in each.parameters()}
         found = {id(x): x for x in trained if id(x) not in known and is_plain_tensor(local_part(x))}
-        before = self._strangers
-        self._strangers = {k: fingerprint(x, _PARAMETER_SAMPLES) for k, x in found.items()}
-        changed = [found[k] for k, now in self._strangers.items() if now != before.get(k, now)]
-        if changed and not self._has_reported_strangers:
-            self._has_reported_strangers = True
+        before = self._unknown
+        self._unknown = {k: fingerprint(x, _PARAMETER_SAMPLES) for k, x in found.items()}
+        changed = [found[k] for k, now in self._unknown.items() if now != before.get(k, now)]
+        if changed and not self._has_reported_unknown:
+            self._has_reported_unknown = True
             _log.warning(
                 "an optimizer trains tensors that are in no Mesh (%d, the first of shape %s), so "
                 "they are neither mixed nor saved. Give Mesh all modules and trained tensors, as a "

@@ -21,13 +21,13 @@ from .ranks import Ranks, T
 
 # The ranks wait for each other while one of them waits for other replicas.
 _TIMEOUT = datetime.timedelta(days=20)
-# A rank that has asked to stop waits this long for the same wish of the others.
-_WISH_SECONDS = 5.0
+# A rank that has asked to stop waits this long for the same request of the others.
+_STOP_WAIT_SECONDS = 5.0
 _LOOK_SECONDS = 0.005
 _gloo_groups: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
 _thread = threading.local()
-# It comes first, or the filter for `weightmesh run --local` would take the record for said.
+# This filter comes first. Otherwise that of `weightmesh run --local` counts a muted line as logged.
 logging.getLogger("weightmesh").filters.insert(0, lambda _: not getattr(_thread, "is_mute", False))
 
 
@@ -53,7 +53,7 @@ class ProcessGroupRanks(Ranks):
         if group not in _gloo_groups:
             _gloo_groups[group] = _new_gloo_group(group, self.count)
         self.gloo = _gloo_groups[group]
-        self._wants_stop = self._has_new_wish = False
+        self._wants_stop = self._has_new_request = False
         self._name = self.on_all(secrets.token_hex)[0]
 
     def on_all(self, act: Callable[[], T]) -> list[T]:
@@ -64,8 +64,8 @@ class ProcessGroupRanks(Ranks):
             error = raised
         answers: list[Any] = [None] * self.count
         dist.all_gather_object(answers, (result, _portable(error), self._wants_stop), self.gloo)
-        results, errors, wishes = zip(*answers)
-        self.knows_of_stop = any(wishes)
+        results, errors, requests = zip(*answers)
+        self.knows_of_stop = any(requests)
         for failure in (error, *errors):
             if failure is not None:
                 raise failure
@@ -87,22 +87,22 @@ class ProcessGroupRanks(Ranks):
         return result
 
     def ask_to_stop(self) -> None:
-        self._has_new_wish |= not self._wants_stop
+        self._has_new_request |= not self._wants_stop
         self._wants_stop = True
         self.knows_of_stop |= self.count == 1
 
     def all_ask_to_stop(self, step: int) -> bool:
         """The others may never come, so this is no collective call. It goes through the store of
         torch.distributed, where the first verdict counts for all."""
-        is_new, self._has_new_wish = self._has_new_wish, False
+        is_new, self._has_new_request = self._has_new_request, False
         if not is_new or self.knows_of_stop:
             return False
         store, key = dist.distributed_c10d._get_default_store(), f"weightmesh {self._name} {step}"
-        wishes, end = store.add(key, 1), time.monotonic() + _WISH_SECONDS
-        while wishes < self.count and time.monotonic() < end:
+        requests, end = store.add(key, 1), time.monotonic() + _STOP_WAIT_SECONDS
+        while requests < self.count and time.monotonic() < end:
             time.sleep(_LOOK_SECONDS)
-            wishes = store.add(key, 0)
-        verdict = store.compare_set(f"{key} all", "", str(wishes == self.count))
+            requests = store.add(key, 0)
+        verdict = store.compare_set(f"{key} all", "", str(requests == self.count))
         self.knows_of_stop = verdict == b"True"
         return self.knows_of_stop
 

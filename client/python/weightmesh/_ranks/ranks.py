@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 class Ranks:
-    """This class is a process by itself. ProcessGroupRanks is for several.
+    """A replica of one process. ProcessGroupRanks is for several processes.
 
     All ranks call each method together, in the same order. An error of `act` on one rank is raised
     on all of them.
@@ -28,7 +28,7 @@ class Ranks:
         return act()
 
     def ask_to_stop(self) -> None:
-        """One rank may call this alone. It sends nothing: the next message carries the wish."""
+        """One rank may call this alone. It sends nothing: the next message has the request."""
         self.knows_of_stop = True
 
     def all_ask_to_stop(self, step: int) -> bool:
@@ -36,5 +36,5 @@ class Ranks:
         return False
 
     def only_first_logs(self) -> ContextManager[Any]:
-        """For code that finds the same on all ranks."""
+        """Mutes the log of the other ranks, for code that would log the same on each."""
         return contextlib.nullcontext()

@@ -62,7 +62,7 @@ class Member:
     """One replica's part in a run. Every process of the framework's trainer has one.
 
     `state` has the framework's own parts. `start` is the step of its checkpoint, and what `record`
-    has returned then. Of `callbacks` those are named that keep weights of their own.
+    has returned then. A warning names each of the `callbacks` that keeps a copy of the weights.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class Member:
         self._own_order = settings.own_order
         self._has_agreed: bool | None = None  # in this step; None: it has not tried
         self._agreed_at: int | None = None  # the last consensus, until an exchange follows
-        self._has_asked_to_stop = False  # of several ranks mesh.should_stop follows only later
+        self._has_asked_to_stop = False  # with several ranks, mesh.should_stop lags behind
         self.stopped_at: int | None = None  # the step at which other replicas have stopped the run
 
     @property
@@ -133,7 +133,7 @@ class Member:
         if self._has_agreed is None:
             self._callbacks = warn_of_copies(self._callbacks, self._model)
             was_stopping = self.mesh.should_stop
-            # At the end of such a loop a consensus returns at once if the others have had it.
+            # After a finished `until`, a consensus that the others have left returns at once.
             next(self.mesh.until(self.mesh.steps), None)
             self._has_agreed = self.mesh.consensus()
             self._note_stop(was_stopping, has_exchanged=True)

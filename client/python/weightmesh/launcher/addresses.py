@@ -116,13 +116,13 @@ def routed_address() -> str | None:
 
 
 class OwnHost:
-    """Follows `host` when this machine loses that address. One of a NAT or of loopback stays."""
+    """Finds a new address if this machine loses `host`. An address of NAT or loopback stays."""
 
     def __init__(self, host: str, may_change_interface: bool) -> None:
         self._host = host
         self._may_change_interface = may_change_interface
         self._is_ipv6 = ":" in host
-        self._number = ""  # that `host` stands for on this machine
+        self._number = ""  # the IP address of `host`, if this machine has that address
         self._interfaces: list[str] = []
         with contextlib.suppress(OSError):
             number = host if self._is_ipv6 else socket.gethostbyname(host)

@@ -168,7 +168,7 @@ def _find_token(in_join: str, file: str | None, environment: Mapping[str, str]) 
 
 
 def make_request(options: argparse.Namespace, environment: Mapping[str, str]) -> Request:
-    """ValueError says what is wrong, and the cure."""
+    """ValueError says what is wrong, and the fix."""
     command = options.command[1:] if options.command[:1] == ["--"] else options.command
     if options.module is not None:
         # argparse ends the module's arguments at "--".

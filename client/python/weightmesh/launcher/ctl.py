@@ -31,8 +31,8 @@ class Ctl:
         done = _run(self._program, *words, secret, given=self._token.digits)
         if done.returncode != 0:
             is_old = "not expected" in done.stderr
-            cure = ". It is older than this package: install the same release" if is_old else ""
-            raise RuntimeError(f"{self._program} makes no certificate: {done.stderr.strip()}{cure}")
+            fix = ". It is older than this package: install the same release" if is_old else ""
+            raise RuntimeError(f"{self._program} makes no certificate: {done.stderr.strip()}{fix}")
         return self._folder / role / name
 
     def line_for_user(self, daemon: Address) -> str:

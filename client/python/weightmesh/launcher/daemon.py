@@ -92,10 +92,10 @@ class Daemon:
             if time.monotonic() > end:
                 raise self._failure(f"is not ready after {_READY_SECONDS_MAX} s")
             try:
-                told = notify.recv(_MESSAGE_BYTES_MAX).decode(errors="replace")
+                text = notify.recv(_MESSAGE_BYTES_MAX).decode(errors="replace")
             except socket.timeout:
                 continue
-            if found := re.search("^WEIGHTMESH_LISTENING=(.+)$", told, re.MULTILINE):
+            if found := re.search("^WEIGHTMESH_LISTENING=(.+)$", text, re.MULTILINE):
                 return found[1]
         raise self._failure(f"has ended at its start, with status {self.poll()}")
 
@@ -103,7 +103,7 @@ class Daemon:
         with self.log.open("rb") as log:
             log.seek(max(0, self.log.stat().st_size - _LOG_BYTES_SHOWN))
             text = log.read().decode(errors="replace").strip()
-        # The daemon's last words begin with its name, and may have several lines.
-        _, name, last_words = text.rpartition("weightmeshd: ")
-        reason = last_words if name else text.rpartition("\n")[2]
+        # The daemon's fatal error begins with its name, and may have several lines.
+        _, name, error = text.rpartition("weightmeshd: ")
+        reason = error if name else text.rpartition("\n")[2]
         return RuntimeError(f"weightmeshd {what}: {reason or 'its log is empty'}")

@@ -1,4 +1,4 @@
-"""A file beside the token's file. It tells a first machine that its job has ended without it.
+"""A file beside the token's file. It marks a job that has ended without its first machine.
 
 Otherwise that machine, started again, would begin a new job and overwrite the finished model.
 """
@@ -21,7 +21,7 @@ def note_end(token_file: str, token: Token) -> None:
         _path(token_file).write_text(token.run_id())
 
 
-def heed_end(token_file: str, token: Token) -> None:
+def raise_if_ended(token_file: str, token: Token) -> None:
     """Raises Stop, once, if the job of this token has left such a file."""
     with contextlib.suppress(OSError, UnicodeError):
         if _path(token_file).read_text() == token.run_id():

@@ -1,4 +1,4 @@
-"""The variables that tell each trainer its name, and its share of the machine."""
+"""The variables that give each trainer its name, and its share of the machine."""
 
 from __future__ import annotations
 

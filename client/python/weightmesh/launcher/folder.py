@@ -17,7 +17,7 @@ _PARENT_BYTES_MAX = 65  # the path of a socket has at most 107 bytes
 class PrivateFolder:
     """Only its user can enter it. It stays locked while this process or a fork of it lives.
 
-    The lock keeps systemd-tmpfiles away, and tells a later launch which folders are abandoned.
+    The lock keeps systemd-tmpfiles away, and shows a later launch which folders are abandoned.
     """
 
     def __init__(self) -> None:
@@ -46,10 +46,7 @@ def _remove_if_abandoned(path: Path) -> None:
         folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:
             # On a shared file system the lock of another machine may be invisible.
-            if (
-                os.fstat(folder).st_uid == os.getuid()
-                and (path / _LOCKED).read_text() == boot_id()
-            ):
+            if os.fstat(folder).st_uid == os.getuid() and (path / _LOCKED).read_text() == boot_id():
                 fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 shutil.rmtree(path)
         finally:

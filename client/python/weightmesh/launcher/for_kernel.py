@@ -28,19 +28,19 @@ _WATCH_SECONDS = 0.25
 
 class _KernelLaunch(Launch):
     def _train(self, node: Node, replicas: int, signals: Signals) -> int:
-        job, hopeless = self._job, ""
+        job, start_error = self._job, ""
         variables = {**self._variables(node, replicas), "WEIGHTMESH_REPLICA_PREFIX": self._machine}
         say(json.dumps(variables), speaker=READY)
         while STOP not in (asked := signals.wait(_WATCH_SECONDS)):
             job.poll()
             if FINISH in asked or (AGAIN in asked and job.is_ending):
-                job.tell(trainers=0, trainers_finished=1)
+                job.update(trainers=0, trainers_finished=1)
                 return JOB_IS_OVER
             if AGAIN in asked:
-                say(self._invitation(node) if self._opens else "still in the job")
+                say(self._join_line(node) if self._is_first else "still in the job")
                 say(json.dumps(variables), speaker=READY)
-            if job.hopeless != hopeless and (hopeless := job.hopeless):
-                say(f"{hopeless} before the run's start: start the other machines again")
+            if job.start_error != start_error and (start_error := job.start_error):
+                say(f"{start_error} before the run's start: start the other machines again")
             node.show_warnings()
             node.watch()
         return 0

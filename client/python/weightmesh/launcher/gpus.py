@@ -1,4 +1,4 @@
-"""Which GPUs the trainers can use. Files in /dev do not tell that under WSL2, ROCm or MIG."""
+"""Which GPUs the trainers can use. Files in /dev do not show that under WSL2, ROCm or MIG."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ print("GPUs:", count.value)
 
 
 def variable(environment: Mapping[str, str]) -> str:
-    """The one that chooses GPUs. ROCm reads CUDA's only while its own is not set."""
+    """The variable that selects GPUs. ROCm reads CUDA's only while its own is not set."""
     return f"{'HIP' if environment.get('HIP_VISIBLE_DEVICES') else 'CUDA'}_VISIBLE_DEVICES"
 
 
@@ -48,7 +48,7 @@ def _output(environment: Mapping[str, str], *command: str) -> str:
 
 
 def visible(environment: Mapping[str, str]) -> list[str]:
-    """As variable() names them."""
+    """The usable GPUs, each as a value for variable()."""
     if (given := environment.get(variable(environment))) is not None:
         return [name for name in given.split(",") if name]
     # CUDA does not count all instances of MIG, and they have no numbers.
@@ -57,6 +57,6 @@ def visible(environment: Mapping[str, str]) -> list[str]:
     torch = importlib.util.find_spec("torch")  # its wheel for ROCm brings that library
     own = Path(torch.origin).parent.glob("lib/libamdhip64.so*") if torch and torch.origin else ()
     drivers = *map(str, own), "libcuda.so.1", "libamdhip64.so"
-    told = _output(environment, sys.executable, "-I", "-S", "-c", _COUNT, *drivers)
-    found = re.search(r"GPUs: (\d+)", told)
+    text = _output(environment, sys.executable, "-I", "-S", "-c", _COUNT, *drivers)
+    found = re.search(r"GPUs: (\d+)", text)
     return [str(k) for k in range(int(found[1]) if found else 0)]

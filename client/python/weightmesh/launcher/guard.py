@@ -20,7 +20,7 @@ def run_guarded(work: Callable[[Signals], int], clean_up: Callable[[], None]) ->
     """Returns the exit code, in both processes. Both call clean_up() when all children are gone."""
     with contextlib.ExitStack() as stack:
         stack.callback(clean_up)
-        strangers = list_children()  # of a shell that has replaced itself by the launcher
+        inherited = list_children()  # of a shell that has replaced itself by the launcher
         reader, writer = os.pipe()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # with SIG_IGN exit codes would be lost
         signal.pthread_sigmask(signal.SIG_BLOCK, passed_on())
@@ -40,7 +40,7 @@ def run_guarded(work: Callable[[Signals], int], clean_up: Callable[[], None]) ->
         say(
             f"the launcher's second process {describe_end(-os.WTERMSIG(status))}; the job ends here"
         )
-        end_children(spared=strangers)
+        end_children(spared=inherited)
         return 128 + os.WTERMSIG(status)
 
 

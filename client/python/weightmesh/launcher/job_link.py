@@ -1,4 +1,4 @@
-"""JobLink: tells the daemon how the launch goes, and hears from it how the job goes.
+"""JobLink: sends the state of the launch to the daemon, and receives the state of the job.
 
 The daemon decides what follows from that. proto/weightmesh/v1/job.proto describes both messages.
 """
@@ -14,7 +14,7 @@ _STATE_BYTES_MAX = 256 << 10
 
 
 class JobLink:
-    """`launch` has the fields of the message Launch. says() reads the flags of JobState."""
+    """`launch` has the fields of the message Launch. flag() reads the flags of JobState."""
 
     def __init__(self, **launch: object) -> None:
         self._launch = launch
@@ -22,7 +22,7 @@ class JobLink:
         self._socket: socket.socket | None = None
 
     def open(self) -> socket.socket:
-        """The standard input of a new daemon, which gets what the one before it has known."""
+        """Returns the standard input for a new daemon, with the previous daemon's last record."""
         self.poll()
         self.close()
         self._socket, daemons_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -35,18 +35,18 @@ class JobLink:
             self._socket.close()
             self._socket = None
 
-    def tell(self, **changes: object) -> None:
+    def update(self, **changes: object) -> None:
         if any(self._launch.get(name) != value for name, value in changes.items()):
             self._launch.update(changes)
             self._send(self._launch)
 
     def poll(self) -> None:
-        """Reads the daemon's news."""
+        """Receives the newest JobState. Does not block."""
         with contextlib.suppress(OSError):
             while self._socket is not None and (packet := self._socket.recv(_STATE_BYTES_MAX)):
                 self._state = json.loads(packet)
 
-    def says(self, flag: str) -> bool:
+    def flag(self, flag: str) -> bool:
         return bool(self._state.get(flag))
 
     @property
@@ -67,14 +67,15 @@ class JobLink:
 
     @property
     def replicas(self) -> int:
-        """With how many the job begins. 0: not known."""
+        """The number of replicas with which the job begins. 0: not known."""
         return int(self._record.get("replicas", 0))
 
     @property
-    def hopeless(self) -> str:
+    def start_error(self) -> str:
+        """Why the run can never start. Empty: it still can."""
         return str(self._state.get("hopeless", ""))
 
     def _send(self, message: dict[str, object]) -> None:
         if self._socket is not None:
-            with contextlib.suppress(OSError):  # the daemon has died; the next one is told all
+            with contextlib.suppress(OSError):  # the daemon has died; open() sends all again
                 self._socket.send(json.dumps(message).encode())

@@ -13,7 +13,7 @@ _FILE_BYTES_MAX = 4096
 
 
 def unquoted(text: str) -> str:
-    """Without what editors and files of variables leave around it."""
+    """Strips spaces, quotes and a byte order mark, which editors and .env files leave."""
     return text.strip(" \t\r\n\ufeff'\"")
 
 

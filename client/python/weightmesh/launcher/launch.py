@@ -1,4 +1,4 @@
-"""One launch, step by step: start the daemon, meet the job, run the trainers, leave."""
+"""One launch, step by step: start the daemon, find the job, run the trainers, leave."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from .children import end_children
 from .command_line import Request
 from .ctl import Ctl
 from .folder import boot_id
+from .handshakes import Handshakes, peer_name
 from .job_link import JobLink
 from .job_token import Token
-from .meeting import Meeting
-from .members import Handshakes, peer_name
+from .join_files import JoinFiles, JoinTarget
 from .messages import JOB_IS_OVER, Stop, say
 from .node import Node
 from .programs import Programs
+from .rendezvous import Rendezvous
 from .signals import ENDING, Signals
-from .tickets import Ticket, Tickets
 from .trainers import Trainers
 from .watch import TOO_LATE, Watch
 
@@ -48,18 +48,25 @@ def _machine_id(request: Request, hosts: ports.Hosts) -> int:
     except OSError:
         system = socket.gethostname()
     outer_port = request.address.port if request.address else 0
-    place = f"{system} {hosts.told} {outer_port} {request.task and request.task.number}"
+    place = f"{system} {hosts.advertised} {outer_port} {request.task and request.task.number}"
     return int(hashlib.sha256(place.encode()).hexdigest()[:16], 16) or 1
 
 
 class Launch:
+    """One `weightmesh run` on one machine. It goes through these phases:
+
+    enter  `_node` is None until the daemon runs. No trainer runs, so an ending signal raises.
+    train  `_watch` supervises the trainers, and passes signals on. A notebook has no `_watch`.
+    leave  Follows either phase, also after an error. The trainers end before the daemon does.
+    """
+
     def __init__(self, request: Request, programs: Programs, folder: Path) -> None:
         self._request = request
         self._programs = programs
         self._folder = folder
         self._task = task = request.slurm
-        self._tickets = Tickets(task, request.command) if task else None
-        self._opens = not request.members and not (task and task.number)
+        self._join_files = JoinFiles(task, request.command) if task else None
+        self._is_first = not request.members and not (task and task.number)
         self._token = request.token or Token.draw()
         self._job = JobLink()
         self._node: Node | None = None
@@ -89,43 +96,45 @@ class Launch:
 
     def _enter(self) -> tuple[Node, int]:
         """Returns the daemon, and the number of replicas with which the job begins."""
-        request, tickets = self._request, self._tickets
-        if self._opens and request.is_open and request.token_file:
-            ended_job.heed_end(request.token_file, self._token)
-        earlier = tickets.of_earlier_launch() if tickets else None
-        ticket = tickets.take(request.join_seconds) if tickets and not self._opens else earlier
-        self._token = ticket.token if ticket else self._token
-        members = [ticket.address] if ticket and not self._opens else request.members
+        request, join_files = self._request, self._join_files
+        if self._is_first and request.is_open and request.token_file:
+            ended_job.raise_if_ended(request.token_file, self._token)
+        earlier = join_files.of_earlier_launch() if join_files else None
+        members, target = request.members, earlier
+        if join_files and not self._is_first:
+            target = join_files.take(request.join_seconds)
+            members = [target.address]
+        self._token = target.token if target else self._token
         ctl = Ctl(self._programs.ctl, self._folder / "tls", self._token)
         handshakes = Handshakes(ctl.user_certificate)
-        meeting = Meeting(members, handshakes, request.join_seconds) if members else None
-        replicas = meeting.replicas if meeting else request.replicas or request.local
-        hosts = ports.choose_hosts(request, meeting.own_host if meeting else None)
-        may_return = request.is_open and (earlier if tickets else request.token) is not None
-        if may_return and not tickets and (self._opens or ports.fixed_port(request)):
+        rendezvous = Rendezvous(members, handshakes, request.join_seconds) if members else None
+        replicas = rendezvous.replicas if rendezvous else request.replicas or request.local
+        hosts = ports.choose_hosts(request, rendezvous.own_host if rendezvous else None)
+        may_return = request.is_open and (earlier if join_files else request.token) is not None
+        if may_return and not join_files and (self._is_first or ports.fixed_port(request)):
             ports.await_predecessor(request, hosts, handshakes)
         self._job = JobLink(
             machine=str(_machine_id(request, hosts)),
-            opens=self._opens,
+            opens=self._is_first,
             replicas=replicas if request.is_open else 0,
-            is_fixed=tickets is not None or not request.is_open,
+            is_fixed=join_files is not None or not request.is_open,
             may_return=may_return,
             trainers=request.local,
         )
         options = [f"--tls={ctl.certify('peer', peer_name(self._machine, replicas))}"]
         options += [f"--seed={member}" for member in members]
-        former = earlier.address.port if earlier and self._opens else 0
+        former = earlier.address.port if earlier and self._is_first else 0
         free = ports.ports_to_try(request, hosts, self._token, former)
         node = Node(self._programs.daemon, self._folder, request, hosts, free, options, self._job)
         self._node = node
-        if meeting:
-            meeting.await_job(node, self._job, tickets)
-            if tickets:
-                tickets.hand_in()
-            replicas = self._job.replicas or meeting.replicas
-        elif tickets:
-            tickets.give(Ticket(self._token, node.address))
-        if self._job.says("is_over"):
+        if rendezvous:
+            rendezvous.await_job(node, self._job, join_files)
+            if join_files:
+                join_files.acknowledge()
+            replicas = self._job.replicas or rendezvous.replicas
+        elif join_files:
+            join_files.publish(JoinTarget(self._token, node.address))
+        if self._job.flag("is_over"):
             raise Stop(TOO_LATE, JOB_IS_OVER)
         node.show_warnings()
         if not (self._task and self._task.number):
@@ -147,19 +156,19 @@ class Launch:
                 say(unused)
             return
         port = node.inner_address.port
-        if self._opens and request.port is None and port != CONTROL_PORT and not request.task:
+        if self._is_first and request.port is None and port != CONTROL_PORT and not request.task:
             say(f"port {CONTROL_PORT} is in use, so this job has port {port}: name it in --join")
         if reach := ports.describe_reach(request, hosts):
             say(reach)
-        if self._opens:
-            say(self._invitation(node))
+        if self._is_first:
+            say(self._join_line(node))
         else:
             say(f"joined; with the same token others can join here, too: --join {node.address}")
 
-    def _invitation(self, node: Node) -> str:
+    def _join_line(self, node: Node) -> str:
         """Shows the token only if the user cannot have it from elsewhere."""
         request = self._request
-        file = str(self._tickets.kept) if self._tickets else request.token_file
+        file = str(self._join_files.kept) if self._join_files else request.token_file
         options = ["--join", str(node.address)]
         if file is not None:
             how, options = "with a copy of the token's file", ["--token-file", file, *options]
@@ -194,44 +203,45 @@ class Launch:
         late_at = time.monotonic() + request.join_seconds
 
         def absent() -> str:
-            tasks = self._tickets.untaken() if self._tickets and time.monotonic() > late_at else []
+            is_late = time.monotonic() > late_at
+            tasks = self._join_files.pending() if self._join_files and is_late else []
             return f"task {tasks[0]} has not come within {request.join_seconds} s" if tasks else ""
 
         self._watch = Watch(trainers, node, self._job, signals, self._title, absent)
         return self._watch.run()
 
     def _leave(self, code: int, failure: str, signals: Signals) -> None:
-        """Tells the other machines how this launch has ended."""
+        """Ends all children. The daemon sends the result to the other machines before it ends."""
         watch, job = self._watch, self._job
         is_stopped = watch.is_stopped if watch else not failure
         has_finished = code == JOB_IS_OVER or (code == 0 and not is_stopped)
         if watch is None and failure and not has_finished:
-            job.tell(failure=f"the launcher of {self._title} has failed ({failure})")
-        if self._tickets:
+            job.update(failure=f"the launcher of {self._title} has failed ({failure})")
+        if self._join_files:
             reason = failure or (watch.failure if watch else "") or "task 0 has finished"
-            self._tickets.withdraw("" if is_stopped and not failure else reason)
-            self._tickets.hand_in()
+            self._join_files.withdraw("" if is_stopped and not failure else reason)
+            self._join_files.acknowledge()
         if self._node is not None:
             end_children(spared=[self._node.daemon.pid])
-            job.tell(trainers=0, has_finished=has_finished, leaves=True)
+            job.update(trainers=0, has_finished=has_finished, leaves=True)
             self._await_daemon(self._node, signals)
         # Only the daemon's last state is sure to show a run that has just started.
-        if self._tickets and (has_finished or is_stopped or not job.has_begun):
-            self._tickets.kept.unlink(missing_ok=True)
-        is_lost = not has_finished if self._opens else job.says("opener_is_lost")
-        if job.says("is_over") and is_lost and self._request.token_file and not self._tickets:
+        if self._join_files and (has_finished or is_stopped or not job.has_begun):
+            self._join_files.kept.unlink(missing_ok=True)
+        is_lost = not has_finished if self._is_first else job.flag("opener_is_lost")
+        if job.flag("is_over") and is_lost and self._request.token_file and not self._join_files:
             ended_job.note_end(self._request.token_file, self._token)
 
     def _await_daemon(self, node: Node, signals: Signals) -> None:
-        """An ending signal cuts that short."""
+        """Waits until the daemon has drained, and kills it after a timeout or an ending signal."""
         end = time.monotonic() + _DRAIN_SECONDS_MAX
-        has_told = False
+        has_logged = False
         while node.daemon.poll() is None and time.monotonic() < end:
             if any(number in ENDING for number in signals.wait(_PAUSE_SECONDS)):
                 break
             self._job.poll()
-            if self._job.says("awaits_lost") and not has_told:
-                has_told = True
+            if self._job.flag("awaits_lost") and not has_logged:
+                has_logged = True
                 say("staying a few seconds, to tell a lost machine that the job has ended")
         self._job.poll()
         node.daemon.kill()

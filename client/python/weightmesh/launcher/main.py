@@ -46,7 +46,7 @@ def _run(request: command_line.Request) -> int:
     if request.token is not None and request.shows_token:
         _start_again_without(request.token)
     os.environ.pop(job_token.VARIABLE, None)  # no child needs it
-    if request.slurm is None:  # a task must first meet the others, to tell them
+    if request.slurm is None:  # a Slurm task checks later, so that the others get its failure
         resolve_command(request.command)
     programs = Programs.find()
     folder = PrivateFolder()
@@ -70,7 +70,7 @@ def main() -> int:
 
 
 def exit_code_of(act: Callable[[], int]) -> int:
-    """Also says why act() has failed."""
+    """Returns the exit code of act(). An error is printed, and becomes an exit code."""
     try:
         return act()
     except Stop as error:

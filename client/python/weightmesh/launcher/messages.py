@@ -1,4 +1,4 @@
-"""What the launcher tells the user. Standard output belongs to the trainers."""
+"""The launcher's messages, on standard error. Standard output belongs to the trainers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ JOB_IS_OVER = 80
 
 
 class Stop(RuntimeError):
-    """The launch cannot go on. The text has the cause and the cure."""
+    """The launch cannot go on. The text has the cause and the fix."""
 
     def __init__(self, text: str, exit_code: int = 1) -> None:
         super().__init__(text)

@@ -21,7 +21,7 @@ from .ports import Hosts
 
 _STARTS_MAX = 5  # another launcher may take a port between its choice and the daemon's start
 _RESTART_PAUSE_SECONDS_MAX = 30.0
-# A new address must last so long. Meanwhile the daemon stores where the others are.
+# A new address must last this long. Meanwhile the daemon stores where the others are.
 _MOVE_SECONDS = 2
 _LOG_BYTES_AT_ONCE = 1 << 20
 _OPTIONS_FOR_UCX = {
@@ -35,7 +35,13 @@ _OPTIONS_FOR_UCX = {
 
 
 class Node:
-    """Starts the daemon at one of `ports`, with further `options`. RuntimeError: it does not."""
+    """Starts the daemon at one of `ports`, with further `options`. Raises RuntimeError.
+
+    watch() moves between two states, and the port stays the same in both:
+
+    started  `_restart_at` is None. The daemon runs, or its death is not noticed yet.
+    backoff  The daemon is dead until `_restart_at`. Each early death doubles the pause.
+    """
 
     def __init__(
         self,
@@ -51,8 +57,8 @@ class Node:
         self._request = request
         self._pause_seconds = 0.0
         self._restart_at: float | None = None
-        self._said_at: dict[str, float] = {}
-        self._own_host = OwnHost(hosts.told, may_change_interface=request.address is None)
+        self._logged_at: dict[str, float] = {}
+        self._own_host = OwnHost(hosts.advertised, may_change_interface=request.address is None)
         self._unmoved_at = time.monotonic()
         self.page: str | None = None
         given = {each.partition("=")[0] for each in request.daemon_options}
@@ -78,19 +84,21 @@ class Node:
     def _place(self, hosts: Hosts, port: int) -> None:
         given = self._request.address
         self._hosts = hosts
-        self.address = Address(hosts.told, (given and given.port) or port)
+        self.address = Address(hosts.advertised, (given and given.port) or port)
         self.inner_address = Address(hosts.inner, port)
         options = "--launched", f"--advertise={self.address}", *self._options
         self.daemon = self._make_daemon(*options, listen=str(Address(hosts.listen, port)))
 
     def _follow_address(self) -> None:
-        """A daemon has one address. The next one is the same node, and calls all that it knew."""
-        host, (listen, told) = self._own_host.find(), self._hosts
-        if host is None or host == told:
+        """Restarts the daemon at a new address. It keeps its identity, and calls its peers."""
+        host, (listen, advertised) = self._own_host.find(), self._hosts
+        if host is None or host == advertised:
             self._unmoved_at = time.monotonic()
         elif time.monotonic() > self._unmoved_at + _MOVE_SECONDS:
             self.daemon.kill()
-            self._place(Hosts(host if listen == told else listen, host), self.inner_address.port)
+            self._place(
+                Hosts(host if listen == advertised else listen, host), self.inner_address.port
+            )
             say(f"this machine has another address now; its daemon moves to {self.address}")
             self._restart()
 
@@ -112,7 +120,7 @@ class Node:
 
     def _restart(self) -> None:
         self._restart_at = None
-        self._job.tell(may_return=self._request.is_open)
+        self._job.update(may_return=self._request.is_open)
         try:
             self._start()
         except RuntimeError as error:
@@ -130,7 +138,7 @@ class Node:
         for line in lines.decode(errors="replace").splitlines():
             if found := re.search(r"(http://\S+) shows the mesh", line):
                 self.page = found[1]
-            if " attach refused: " in line:  # usual before a join; the trainer tells real refusals
+            if " attach refused: " in line:  # usual before a join; the trainer logs real refusals
                 continue
             if found := re.fullmatch(r"\S+ ((?:warning|error) .*)|weightmeshd: (.*)", line):
                 self._show(found[1] or found[2])
@@ -152,8 +160,10 @@ class Node:
             say(warning, speaker="weightmeshd")
             return
         now = time.monotonic()
-        self._said_at = {kind: at for kind, at in self._said_at.items() if now < at + _once.SECONDS}
-        if self._said_at.setdefault(_once.kind_of(warning), now) == now:
+        self._logged_at = {
+            kind: at for kind, at in self._logged_at.items() if now < at + _once.SECONDS
+        }
+        if self._logged_at.setdefault(_once.kind_of(warning), now) == now:
             say(warning, speaker="weightmeshd")
 
     def _start(self) -> None:

@@ -1,4 +1,4 @@
-"""Where the daemon of a launch listens, and what other machines are told."""
+"""Where the daemon of a launch listens, and which address it advertises."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Iterator, NamedTuple
 from . import addresses
 from .addresses import CONTROL_PORT, LOOPBACK, Address, try_port
 from .command_line import Request
+from .handshakes import Handshakes
 from .job_token import Token
-from .members import Handshakes
 from .messages import say
 
 # A launcher that was killed has ended its trainers and its daemon within this time.
@@ -23,7 +23,7 @@ _PRIVATE = "10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc
 
 class Hosts(NamedTuple):
     listen: str
-    told: str  # to other machines
+    advertised: str  # to other machines
 
     @property
     def inner(self) -> str:
@@ -51,10 +51,10 @@ def choose_hosts(request: Request, routed: str | None) -> Hosts:
 
 
 def describe_reach(request: Request, hosts: Hosts) -> str:
-    """Who cannot use the address that the launcher has chosen, and the cure. May be empty."""
+    """Which machines cannot reach the chosen address, and the fix. May be empty."""
     if request.address is not None or request.slurm is not None:
         return ""
-    address = ipaddress.ip_address(hosts.told.partition("%")[0])
+    address = ipaddress.ip_address(hosts.advertised.partition("%")[0])
     if any(address in ipaddress.ip_network(network) for network in _PRIVATE):
         return (
             f"{address} is a private address. Machines outside its network cannot reach it: for "

@@ -17,7 +17,7 @@ from urllib.parse import unquote_to_bytes
 from .addresses import Address, is_loopback, parse_address
 
 _HEAD_BYTES_MAX = 16384
-_CURES = {
+_FIXES = {
     401: "refuses the user or the password: correct them in https_proxy",
     403: "forbids it. Many allow only port 443: start a machine of the job with --port 443",
     407: "wants a valid user and password: set https_proxy=http://USER:PASSWORD@HOST:PORT",
@@ -25,7 +25,7 @@ _CURES = {
 
 
 class ProxyError(Exception):
-    """The text has the cause and the cure, and never the password."""
+    """The text has the cause and the fix, and never the password."""
 
 
 def variable(name: str = "https_proxy") -> str:
@@ -90,6 +90,6 @@ def connect(target: Address, seconds: float) -> Iterator[socket.socket]:
         if not (found := re.match(rb"HTTP/\S+ (\d{3})", head)):
             raise ProxyError(f"the proxy {proxy} gives no answer for it in HTTP")
         if (status := int(found[1])) // 100 != 2:
-            cure = _CURES.get(status, "does not reach it either")
-            raise ProxyError(f"the proxy {proxy} (status {status}) {cure}")
+            fix = _FIXES.get(status, "does not reach it either")
+            raise ProxyError(f"the proxy {proxy} (status {status}) {fix}")
         yield connection

@@ -1,4 +1,4 @@
-"""Signals: how the inner process hears of the signals that the user sends to the outer one."""
+"""Signals: how the inner process receives the signals that the user sends to the outer one."""
 
 from __future__ import annotations
 

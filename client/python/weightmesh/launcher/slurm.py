@@ -43,8 +43,8 @@ class SlurmTask:
 def _tasks_on_node(environment: Mapping[str, str]) -> int:
     """SLURM_STEP_TASKS_PER_NODE has a form like 2(x3),1."""
     node = _number(environment, "SLURM_NODEID")
-    told = environment.get("SLURM_STEP_TASKS_PER_NODE", "")
-    for tasks, nodes in re.findall(r"(\d+)(?:\(x(\d+)\))?", told):
+    text = environment.get("SLURM_STEP_TASKS_PER_NODE", "")
+    for tasks, nodes in re.findall(r"(\d+)(?:\(x(\d+)\))?", text):
         node -= int(nodes or 1)
         if node < 0:
             return int(tasks)

@@ -46,7 +46,7 @@ def _count(number: int, noun: str) -> str:
 
 
 def _step(replicas: list[Any]) -> tuple[str, int]:
-    """Trainers in C may tell no steps."""
+    """Trainers in C may report no steps."""
     step = max((int(each["info"]["step"]) for each in replicas), default=0)
     rounds = max((int(each["info"]["published_round"]) for each in replicas), default=0)
     return ("round", rounds) if rounds and not step else ("step", step)

@@ -58,10 +58,10 @@ class Trainers:
         self._ranks = request.ranks
         self._restarts_max = request.restarts_max
         self._restarts = [0] * len(self._environments)
-        self._untold: dict[str, list[int]] = {}  # by what is to be said of them
-        self._tell_at = 0.0
+        self._unlogged: dict[str, list[int]] = {}  # failed trainers, by their message
+        self._log_at = 0.0
         self.running: dict[int, subprocess.Popen[bytes]] = {}
-        self.ended: dict[int, int] = {}  # for good, in that order: Popen.returncode
+        self.ended: dict[int, int] = {}  # final return codes, the earliest first
         for k in range(len(self._environments)):
             self._start(k)
 
@@ -84,12 +84,12 @@ class Trainers:
             else:
                 self.ended[k] = code
             if code != 0:
-                self._tell_at = self._tell_at or time.monotonic() + _TOGETHER_SECONDS
-                self._untold.setdefault(text, []).append(k)
-        if len(self._environments) == 1 or not self.running or time.monotonic() > self._tell_at:
-            for text, numbers in self._untold.items():
+                self._log_at = self._log_at or time.monotonic() + _TOGETHER_SECONDS
+                self._unlogged.setdefault(text, []).append(k)
+        if len(self._environments) == 1 or not self.running or time.monotonic() > self._log_at:
+            for text, numbers in self._unlogged.items():
                 say(f"{self.name(*numbers)}{': each' * (len(numbers) > 1)} {text}")
-            self._untold, self._tell_at = {}, 0.0
+            self._unlogged, self._log_at = {}, 0.0
 
     def send(self, number: int) -> None:
         # The kernel drops SIGTSTP for a process without a terminal.

@@ -1,4 +1,4 @@
-"""Watch: passes signals on to the running trainers, and tells the daemon of their ends."""
+"""Watch: passes signals on to the running trainers, and reports their exits to the daemon."""
 
 from __future__ import annotations
 
@@ -16,13 +16,21 @@ from .trainers import Trainers
 
 _WATCH_SECONDS = 0.25
 _SIGNALS_UNTIL_KILL = 3
-# A trainer that ends so soon after a warning has saved and stopped. It has not finished.
+# A trainer that ends this soon after SIGUSR1 or SIGUSR2 has saved and stopped. It has not finished.
 _WARNED_SECONDS = 300
 TOO_LATE = "the job has ended: its other trainers have finished, so nothing is left to join"
 
 
 class Watch:
-    """`machine` is for people. absent() names a trainer of another machine that will not come."""
+    """`machine` is a name for messages. absent() names a remote trainer that will not come.
+
+    running  A trainer that fails may start again.
+    refused  `_stop` is set, because the job is over. The trainers may still save their model.
+    ending   `_endings` > 0: the trainers have got an ending signal. SIGKILL follows at `_kill_at`,
+             or with the third signal.
+
+    Only the first state restarts trainers, and no state returns to an earlier one.
+    """
 
     def __init__(
         self,
@@ -50,7 +58,7 @@ class Watch:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether somebody has told the trainers to stop."""
+        """Whether a signal has asked the trainers to stop."""
         return self._endings > 0 or time.monotonic() < self._warned_at + _WARNED_SECONDS
 
     def run(self) -> int:
@@ -59,9 +67,9 @@ class Watch:
         while trainers.running:
             self._pass_signals_on()
             trainers.poll(self._may_restart)
-            self._job.poll()  # afterwards, so that it has the reason if the daemon refused one
-            self._heed_job()
-            self._tell_ends()
+            self._job.poll()  # afterwards, to get the reason if the daemon refused a trainer
+            self._follow_job()
+            self._report_exits()
             self._node.show_warnings()
             if trainers.running:
                 self._node.watch()
@@ -72,7 +80,7 @@ class Watch:
 
     def _may_restart(self) -> bool:
         self._job.poll()
-        return not (self._endings or self._stop or self._job.says("is_over"))
+        return not (self._endings or self._stop or self._job.flag("is_over"))
 
     def _pass_signals_on(self) -> None:
         for number in self._signals.wait(_WATCH_SECONDS):
@@ -88,20 +96,20 @@ class Watch:
         if self._endings >= _SIGNALS_UNTIL_KILL or time.monotonic() > self._kill_at:
             self._trainers.send(signal.SIGKILL)
 
-    def _heed_job(self) -> None:
+    def _follow_job(self) -> None:
         job = self._job
         if self._stop is not None or self._endings:
             return
-        if job.says("is_over") and not job.has_trained:
+        if job.flag("is_over") and not job.has_trained:
             self._end_trainers(Stop(TOO_LATE, JOB_IS_OVER))
-        elif job.says("has_refused"):  # the others here may still save their model
+        elif job.flag("has_refused"):  # the others here may still save their model
             self._stop = Stop(TOO_LATE, JOB_IS_OVER)
-        elif job.hopeless:
-            text = f"{job.hopeless} before the run's start, so the others would wait for ever"
+        elif job.start_error:
+            text = f"{job.start_error} before the run's start, so the others would wait for ever"
             self._end_trainers(Stop(text))
         elif not job.has_begun and not self.failure and (absent := self._absent()):
             self.failure = absent
-            job.tell(failure=absent)
+            job.update(failure=absent)
 
     def _end_trainers(self, stop: Stop) -> None:
         self._stop = stop
@@ -109,7 +117,7 @@ class Watch:
         self._trainers.send(signal.SIGTERM)
         self._kill_at = time.monotonic() + GRACE_SECONDS
 
-    def _tell_ends(self) -> None:
+    def _report_exits(self) -> None:
         self._seen.intersection_update(self._trainers.ended)
         for k, code in self._trainers.ended.items():
             if k in self._seen:
@@ -122,6 +130,6 @@ class Watch:
                 self.failure = f"{self._trainers.name(k)} of {self._machine} {describe_end(code)}"
         # A supervisor may start again what it has stopped.
         failure = {} if self._endings else {"failure": self.failure}
-        self._job.tell(
+        self._job.update(
             trainers=len(self._trainers.running), trainers_finished=self._finished, **failure
         )

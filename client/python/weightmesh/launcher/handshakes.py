@@ -1,4 +1,4 @@
-"""A TLS handshake with the daemon of another machine. It tells why that one cannot be met."""
+"""A TLS handshake with the daemon of another machine. It shows why a join there fails."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _WRONG_TIME = 9, 10  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CE
 class Contact(NamedTuple):
     """What a handshake has shown."""
 
-    problem: str = ""  # with the cure; empty: the member has the same token
+    problem: str = ""  # with the fix; empty: the member has the same token
     is_final: bool = False  # waiting will not help
     is_closed: bool = False  # the machine answers, and nothing listens at the port
     own_host: str | None = None  # this machine's address on the way to the member
@@ -93,10 +93,10 @@ class Handshakes:
 def _explain_refusal(member: Address, verify_code: int) -> str:
     if verify_code in _WRONG_TIME:
         return f"the clocks of this machine and of {member} differ by more than a day: set them"
-    cure = "Check the token, and the address and port that the job's first machine has printed"
+    fix = "Check the token, and the address and port that the job's first machine has printed"
     if member.port == CONTROL_PORT:
-        cure += ": it takes another port if another job has this one"
-    return f"the token is refused: {member} belongs to a job with another token. {cure}"
+        fix += ": it takes another port if another job has this one"
+    return f"the token is refused: {member} belongs to a job with another token. {fix}"
 
 
 def _explain_silence(error: OSError) -> str:

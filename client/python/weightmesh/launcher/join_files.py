@@ -1,9 +1,14 @@
-"""Tickets: how the tasks of one srun find each other, also if each runs several launches in turn.
+"""JoinFiles: how the tasks of one srun find each other, also over several launches in a row.
 
-For each new job, task 0 writes a ticket for each other task into a folder that all nodes share. A
-launch takes its task's oldest ticket, so the nth launches of all tasks meet. It keeps the ticket on
-its node while it runs, and after a failure. The same command, started again, then comes back.
-The shared file stays until the task has met the job, so task 0 can still tell it of a failure.
+For each new job, task 0 writes one file for each other task into a folder that all nodes share. A
+launch takes its task's oldest file, so the nth launches of all tasks form one job. A file is:
+
+  pending    It holds TOKEN@HOST:PORT. Its task has not found the job yet.
+  withdrawn  It holds the reason why task 0 has ended. Its task fails with that reason.
+  removed    Its task has found the job or has given up, or a signal has stopped task 0.
+
+A launch keeps a copy on its node while it runs, and after a failure. So the same command, started
+again, returns to its job.
 """
 
 from __future__ import annotations
@@ -23,16 +28,16 @@ from .slurm import SlurmTask
 
 VARIABLE = "WEIGHTMESH_SHARED_FOLDER"
 _PAUSE_SECONDS = 0.1
-_CURE = f"set {VARIABLE} to a folder that all nodes share, and in which you can write"
-_ENDED = "ended: "  # instead of a ticket
+_FIX = f"set {VARIABLE} to a folder that all nodes share, and in which you can write"
+_ENDED = "ended: "  # begins a withdrawn file
 
 
-class Ticket(NamedTuple):
+class JoinTarget(NamedTuple):
     token: Token
     address: Address  # of task 0
 
     @classmethod
-    def parse(cls, line: str, origin: Path) -> Ticket:
+    def parse(cls, line: str, origin: Path) -> JoinTarget:
         token, _, address = line.strip().partition("@")
         return cls(Token(token, str(origin)), parse_address(address, CONTROL_PORT))
 
@@ -56,39 +61,41 @@ def _read(path: Path) -> str:
     return ""
 
 
-class Tickets:
+class JoinFiles:
     def __init__(self, task: SlurmTask, command: Sequence[str]) -> None:
         self._task = task
         self._folder = Path(os.environ.get(VARIABLE) or os.path.expanduser("~")).absolute()
         self._prefix = f".weightmesh-job.{task.step}.task-"
-        self._given: dict[int, Path] = {}
+        self._published: dict[int, Path] = {}
         self._taken: Path | None = None
         own = hashlib.sha256(repr((os.getuid(), list(command))).encode()).hexdigest()[:16]
         self.kept = Path(tempfile.gettempdir(), f"weightmesh-job.{task.step}.{task.number}.{own}")
 
-    def of_earlier_launch(self) -> Ticket | None:
+    def of_earlier_launch(self) -> JoinTarget | None:
         line = _read(self.kept)
-        return Ticket.parse(line, self.kept) if line else None
+        return JoinTarget.parse(line, self.kept) if line else None
 
     # --- task 0 ---
 
-    def give(self, ticket: Ticket) -> None:
+    def publish(self, target: JoinTarget) -> None:
         is_new = self.of_earlier_launch() is None
-        _write(self.kept, ticket.line())
+        _write(self.kept, target.line())
         for number in range(1, self._task.count) if is_new else ():
-            path = self._given[number] = self._folder / f"{self._prefix}{number}.{time.time_ns()}"
+            path = self._published[number] = (
+                self._folder / f"{self._prefix}{number}.{time.time_ns()}"
+            )
             try:
-                _write(path, ticket.line())
+                _write(path, target.line())
             except OSError as error:
-                raise Stop(f"cannot write {path}: {error.strerror}; {_CURE}") from None
+                raise Stop(f"cannot write {path}: {error.strerror}; {_FIX}") from None
 
-    def untaken(self) -> list[int]:
+    def pending(self) -> list[int]:
         """The tasks that have not come."""
-        return [number for number, path in self._given.items() if path.exists()]
+        return [number for number, path in self._published.items() if path.exists()]
 
     def withdraw(self, reason: str) -> None:
         """Tasks that have not come yet find `reason` instead, or nothing if it is empty."""
-        for path in self._given.values():
+        for path in self._published.values():
             with contextlib.suppress(OSError):
                 if not reason:
                     path.unlink()
@@ -98,32 +105,32 @@ class Tickets:
 
     # --- the others ---
 
-    def take(self, seconds: int) -> Ticket:
+    def take(self, seconds: int) -> JoinTarget:
         end = time.monotonic() + seconds
         while True:
             # Listing the folder also makes NFS forget that a file was missing.
             for path in sorted(self._folder.glob(f"{self._prefix}{self._task.number}.*"))[:1]:
                 if line := _read(path):
                     self._taken = path
-                    self.heed_withdrawal()
+                    self.raise_if_withdrawn()
                     _write(self.kept, line)
-            if ticket := self.of_earlier_launch():
-                return ticket
+            if target := self.of_earlier_launch():
+                return target
             if time.monotonic() > end:
                 raise Stop(
                     f"after {seconds} s there is no file from task 0 in {self._folder}. If that "
-                    f"task has not failed, {_CURE}"
+                    f"task has not failed, {_FIX}"
                 )
             time.sleep(_PAUSE_SECONDS)
 
-    def heed_withdrawal(self) -> None:
-        """Raises Stop if task 0 has ended before this task has met it."""
+    def raise_if_withdrawn(self) -> None:
+        """Raises Stop if task 0 has ended before this task has reached it."""
         line = _read(self._taken) if self._taken else ""
         if line.startswith(_ENDED):
             raise Stop(f"the job has ended: {line[len(_ENDED) :].strip()}")
 
-    def hand_in(self) -> None:
-        """This launch has met the job, or gives up."""
+    def acknowledge(self) -> None:
+        """Removes the shared file. Call it when this launch has found the job, or gives up."""
         if self._taken:
             self._taken.unlink(missing_ok=True)
         self._taken = None

@@ -1,4 +1,4 @@
-"""Meeting: how a machine that was told to join waits for its job, and why it gives up."""
+"""Rendezvous: how a machine with --join waits for its job, and why it gives up."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import time
 from typing import Sequence
 
 from .addresses import Address, address_towards
+from .handshakes import Contact, Handshakes
 from .job_link import JobLink
-from .members import Contact, Handshakes
+from .join_files import JoinFiles
 from .messages import JOB_IS_OVER, Stop, say
 from .node import Node
-from .tickets import Tickets
 
 _PAUSE_SECONDS = 0.05
 _HANDSHAKE_PAUSE_SECONDS = 1
@@ -19,8 +19,8 @@ _PAUSE_GROWTH = 3
 _CALLED_SECONDS = 5
 
 
-class Meeting:
-    """Tries `members` once. The daemon meets the job; the handshakes only explain a failure."""
+class Rendezvous:
+    """The daemon finds the job. The handshakes with `members` only explain a failure."""
 
     def __init__(self, members: Sequence[Address], handshakes: Handshakes, seconds: int) -> None:
         self._members = members
@@ -28,7 +28,7 @@ class Meeting:
         self._seconds = seconds
         self._began = time.monotonic()
         self._contacts: dict[Address, Contact] = {}
-        self._told: set[Address] = set()
+        self._logged: set[Address] = set()
         self._try_members()
 
     @property
@@ -41,17 +41,17 @@ class Meeting:
     def replicas(self) -> int:
         return max(contact.replicas for contact in self._contacts.values())
 
-    def await_job(self, node: Node, job: JobLink, tickets: Tickets | None) -> None:
-        """Returns when the daemon has met the job, or knows that it is over. Else raises Stop."""
+    def await_job(self, node: Node, job: JobLink, join_files: JoinFiles | None) -> None:
+        """Returns when the daemon has found the job, even one that is over. Else raises Stop."""
         began = tried_at = time.monotonic()
         pause = self._pause_after(_HANDSHAKE_PAUSE_SECONDS)
         awaits_next = False
-        while not (job.says("has_met") and (job.replicas or self.replicas)):
+        while not (job.flag("has_met") and (job.replicas or self.replicas)):
             time.sleep(_PAUSE_SECONDS)
             node.watch()
             job.poll()
             now = time.monotonic()
-            if job.says("awaits_next_job") and not awaits_next:
+            if job.flag("awaits_next_job") and not awaits_next:
                 awaits_next = True
                 say("this machine has finished the job that it finds there; it waits for the next")
             is_refused = all(self._contacts.get(each, Contact()).is_final for each in self._members)
@@ -61,8 +61,8 @@ class Meeting:
                 self._try_members()
                 raise self._give_up(awaits_next)
             if now > tried_at + pause:
-                if tickets:
-                    tickets.heed_withdrawal()
+                if join_files:
+                    join_files.raise_if_withdrawn()
                 self._try_members()
                 tried_at, pause = time.monotonic(), self._pause_after(pause)
 
@@ -76,8 +76,8 @@ class Meeting:
             contact = self._contacts[member] = self._handshakes.contact(member)
             if not contact.problem:
                 return
-            if not contact.is_final and member not in self._told:
-                self._told.add(member)
+            if not contact.is_final and member not in self._logged:
+                self._logged.add(member)
                 say(f"{contact.problem}. Trying for {self._seconds} s")
 
     def _problems(self) -> str:
