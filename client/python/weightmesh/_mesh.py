@@ -238,7 +238,7 @@ class Mesh:
     def _resume(self, path):
         checkpoint = self._weights.holders.on_first(lambda: read_checkpoint(path, self._weights.model))
         if checkpoint is not None:
-            self._steps, self._record, self._resumed = checkpoint.step, checkpoint.course, checkpoint.version
+            self._steps, self._record, self._resumed = checkpoint.version.step, checkpoint.course, checkpoint.version
             if self._origin is not None:
                 self._origin.note_resume(checkpoint.state)
             self._weights.equalize(has_resumed=True)

@@ -13,7 +13,7 @@ from unittest import mock
 import numpy
 
 import meshes  # noqa: F401
-from checkpoint.checkpoint_samples import FOLDER, assert_same, state_without_torch, values
+from checkpoint.checkpoint_samples import FOLDER, assert_same, at_step, state_without_torch, values
 
 from weightmesh._checkpoint import draft as _draft
 from weightmesh._checkpoint.format import read_checkpoint, write_checkpoint
@@ -34,11 +34,12 @@ class EitherKind:
 
     def write(self, step, state=None, run_id="run", since=0.0):
         """All weights have the value `step`."""
-        return write_checkpoint(self.path, self.model(step), step, state or {}, run_id, since)
+        rest = at_step(step, state or {}, run_id=run_id)
+        return write_checkpoint(self.path, self.model(step), rest, since)
 
     def assert_holds(self, step):
         model = self.model(-1)
-        self.assertEqual(read_checkpoint(self.path, model).step, step)
+        self.assertEqual(read_checkpoint(self.path, model).version.step, step)
         self.assertEqual(values(model), {step})
 
     def assert_refused(self, cause, width=2):
@@ -63,14 +64,14 @@ class EitherKind:
 
     def test_the_record_of_the_course_comes_back(self):
         course = {"warm_up": 1000, "curve": [1.5, None]}
-        write_checkpoint(self.path, self.model(1), 1, self.state(), "run", 0.0, course)
+        write_checkpoint(self.path, self.model(1), at_step(1, self.state(), course), 0.0)
         found = read_checkpoint(self.path, self.model(0))
         assert_same((found.state, found.course), (self.state(), course))
 
     def test_format_1_still_opens(self):
         model = self.model(0)
-        step, state, course = read_checkpoint(FOLDER / self.sample, model)
-        self.assertEqual((step, values(model), course), (7, {7}, None))
+        version, state, course = read_checkpoint(FOLDER / self.sample, model)
+        self.assertEqual((version.step, values(model), course), (7, {7}, None))
         assert_same(state, state_without_torch())
 
     def test_what_cannot_be_stored_is_named(self):
@@ -83,10 +84,10 @@ class EitherKind:
         bias = (model if isinstance(model, dict) else model.state_dict())["0.bias"]
         bias[1] = float("nan")
         with self.assertRaisesRegex(ValueError, "0.bias holds NaN"):
-            write_checkpoint(self.path, model, 2, {}, "run", 0)
+            write_checkpoint(self.path, model, at_step(2, {}), 0)
         self.assert_holds(1)
         bias[1] = -float("inf")
-        self.assertTrue(write_checkpoint(self.path, model, 2, {}, "run", 0))
+        self.assertTrue(write_checkpoint(self.path, model, at_step(2, {}), 0))
 
     def test_only_a_later_step_of_this_run_and_of_this_start_is_kept(self):
         since = time.time()
@@ -117,7 +118,7 @@ class EitherKind:
             for step in range(first, 40, 4):
                 self.write(step)
                 model = self.model(-1)
-                found = read_checkpoint(self.path, model).step
+                found = read_checkpoint(self.path, model).version.step
                 self.assertGreaterEqual(found, step)
                 self.assertEqual(values(model), {found})
 
@@ -205,7 +206,7 @@ class EitherKind:
             changed = bytes([whole[place] ^ 0x10])
             self.path.write_bytes(whole[:place] + changed + whole[place + 1 :])
             try:
-                self.assertEqual(read_checkpoint(self.path, model), (5, {}, None), place)
+                self.assertEqual(read_checkpoint(self.path, model), at_step(5, {}), place)
                 self.assertEqual(values(model), {5}, place)
             except ValueError as error:
                 self.assertIn(str(self.path), str(error))

@@ -5,7 +5,15 @@ import unittest
 
 import numpy
 
+import meshes  # noqa: F401
+from weightmesh._checkpoint.entries import Checkpoint
+from weightmesh._standing import ModelVersion
+
 FOLDER = pathlib.Path(__file__).parents[1] / "checkpoints"
+
+
+def at_step(step, state, course=None, run_id="run"):
+    return Checkpoint(ModelVersion(run_id, step, step), state, course)
 
 
 def state_without_torch():

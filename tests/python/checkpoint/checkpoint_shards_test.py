@@ -13,7 +13,14 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-from checkpoint.checkpoint_samples import FOLDER, assert_same, network, state_without_torch, values
+from checkpoint.checkpoint_samples import (
+    FOLDER,
+    assert_same,
+    at_step,
+    network,
+    state_without_torch,
+    values,
+)
 from ranks.groups import GroupsTest
 
 from weightmesh._checkpoint import shards as _checkpoint_shards
@@ -38,11 +45,12 @@ class Shards(GroupsTest):
         self.path = self.folder / "model"
 
     def write(self, step, state=None, since=0.0):
-        return write_checkpoint(self.path, sharded(step), step, state or {}, "run", since)
+        return write_checkpoint(self.path, sharded(step), at_step(step, state or {}), since)
 
     def assert_holds(self, step):
         model = sharded(-1)
-        self.assertEqual((read_checkpoint(self.path, model).step, values(model)), (step, {step}))
+        found = read_checkpoint(self.path, model)
+        self.assertEqual((found.version.step, values(model)), (step, {step}))
 
     def assert_refused(self, cause, width=3):
         model = sharded(-1, width)
@@ -52,7 +60,7 @@ class Shards(GroupsTest):
 
     def test_the_record_of_the_course_comes_back(self):
         def work(group, rank):
-            write_checkpoint(self.path, sharded(1), 1, {}, "run", 0.0, {"warm_up": 1000})
+            write_checkpoint(self.path, sharded(1), at_step(1, {}, {"warm_up": 1000}), 0.0)
             return read_checkpoint(self.path, sharded(0)).course
 
         self.assertEqual(self.run_groups(work, groups=1), [[{"warm_up": 1000}] * 2])
@@ -64,7 +72,7 @@ class Shards(GroupsTest):
             path = self.folder / str(rank // 2)
             save = mock.Mock(wraps=_checkpoint_shards.save)
             with mock.patch.object(_checkpoint_shards, "save", save):
-                write_checkpoint(path, saved, 1, {}, "run", 0.0)
+                write_checkpoint(path, saved, at_step(1, {}), 0.0)
             self.assertIsNot(save.call_args.kwargs["process_group"], devices.get_group())
             with mock.patch.object(torch, "__version__", "2.6.0"):
                 if rank >= 2:
@@ -88,7 +96,7 @@ class Shards(GroupsTest):
             self.assertIsNone(read_checkpoint(self.path, models[1]))
             learn(models[0], saved)
             state = {"adam": saved.state_dict(), **state_without_torch()}
-            self.assertTrue(write_checkpoint(self.path, models[0], 1, state, "run", 0))
+            self.assertTrue(write_checkpoint(self.path, models[0], at_step(1, state), 0))
             found = read_checkpoint(self.path, models[1]).state
             assert_same(found, state)
             fresh.load_state_dict(found["adam"])
@@ -101,8 +109,8 @@ class Shards(GroupsTest):
     def test_format_1_opens_with_more_ranks_and_in_plain_pytorch(self):
         def work(group, rank):
             model = sharded(0)
-            step, state, _ = read_checkpoint(FOLDER / "format_1.shards", model)
-            self.assertEqual((step, values(model)), (7, {7}))
+            version, state, _ = read_checkpoint(FOLDER / "format_1.shards", model)
+            self.assertEqual((version.step, values(model)), (7, {7}))
             assert_same(state, state_without_torch())
             self.write(8)
             plain = {"model": model.state_dict(), "step": 0}
@@ -158,13 +166,13 @@ class Shards(GroupsTest):
             if rank == 1:
                 model.state_dict()["0.bias"].to_local().fill_(float("nan"))
             with self.assertRaisesRegex(ValueError, "0.bias holds NaN"):
-                write_checkpoint(self.path, model, 2, {}, "run", 0)
+                write_checkpoint(self.path, model, at_step(2, {}), 0)
             limits = resource.getrlimit(resource.RLIMIT_FSIZE)
             if rank == 1:
                 resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, limits[1]))
             try:
                 with self.assertRaisesRegex(OSError, "cannot write the checkpoint"):
-                    write_checkpoint(self.path, sharded(2, width=10_000), 2, {}, "run", 0)
+                    write_checkpoint(self.path, sharded(2, width=10_000), at_step(2, {}), 0)
             finally:
                 resource.setrlimit(resource.RLIMIT_FSIZE, limits)
             self.assert_holds(1)

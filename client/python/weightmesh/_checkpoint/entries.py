@@ -20,15 +20,9 @@ MODEL = ".model"  # in "state": what the model needs beside its state_dict
 class Checkpoint(NamedTuple):
     """What a checkpoint holds beside the weights."""
 
-    step: int
+    version: ModelVersion
     state: dict[str, Any]  # for each name, what that part's state_dict() returned
     course: dict[str, Any] | None = None  # the record of the run's course
-
-
-class Found(Checkpoint):
-    """A checkpoint that was read."""
-
-    version: ModelVersion
 
 
 class UnfitCheckpoint(ValueError):
@@ -36,11 +30,11 @@ class UnfitCheckpoint(ValueError):
 
 
 def make_entries(
-    path: Path, header: ModelVersion, weights: Mapping[str, Any], rest: Checkpoint, uses_torch: bool
+    path: Path, weights: Mapping[str, Any], rest: Checkpoint, uses_torch: bool
 ) -> dict[str, Any]:
     _check_for_nan(path, weights)
     simplifier = Simplifier(uses_torch)
-    entries = {"format": FORMAT, **header._asdict()}
+    entries = {"format": FORMAT, **rest.version._asdict()}
     entries["model"] = simplifier.simplify(dict(weights), "model")
     entries["state"] = simplifier.simplify(rest.state, "state")
     if rest.course is not None:
@@ -50,13 +44,11 @@ def make_entries(
     return entries
 
 
-def restore_entries(entries: Mapping[str, Any]) -> tuple[dict[str, Any], Found]:
+def restore_entries(entries: Mapping[str, Any]) -> tuple[dict[str, Any], Checkpoint]:
     """Undoes make_entries: the weights, and the rest."""
     weights, state = restore([entries["model"], entries["state"]], entries.get("types", {}))
     course = json.loads(entries.get("course", "null"))
-    found = Found(entries["step"], dict(state), course)
-    found.version = _version(entries)
-    return dict(weights), found
+    return dict(weights), Checkpoint(_version(entries), dict(state), course)
 
 
 def read_header(path: Path, entries: Any) -> ModelVersion:

@@ -16,7 +16,6 @@ from .._state.values import is_array
 from .entries import (
     HEADER,
     Checkpoint,
-    Found,
     UnfitCheckpoint,
     check_model,
     damaged,
@@ -40,19 +39,19 @@ class ZipCheckpoint(abc.ABC):
     def __init__(self, weights: Mapping[str, Any]) -> None:
         self._weights = weights
 
-    def write(self, path: Path, header: ModelVersion, rest: Checkpoint, since: float) -> bool:
-        entries = make_entries(path, header, *self._to_store(rest), self._uses_torch)
+    def write(self, path: Path, rest: Checkpoint, since: float) -> bool:
+        entries = make_entries(path, *self._to_store(rest), self._uses_torch)
         target = Path(os.path.realpath(path))  # a symbolic link stays
         if target.exists() and not target.is_file():
             raise ValueError(f"{path} is a folder or a device. Name a file for the checkpoint")
-        if self._is_superseded(target, header, since):
+        if self._is_superseded(target, rest.version, since):
             return False
         with contextlib.closing(Draft(target)) as draft:
             with open(draft.location, "r+b") as file:
                 self._dump(entries, file)
-            return draft.commit(lambda: self._is_superseded(target, header, since))
+            return draft.commit(lambda: self._is_superseded(target, rest.version, since))
 
-    def read(self, path: Path) -> Found | None:
+    def read(self, path: Path) -> Checkpoint | None:
         if path.exists() and not path.is_file():
             raise foreign(path, "it is not a file; only a model under FSDP2 is saved as a folder")
         try:

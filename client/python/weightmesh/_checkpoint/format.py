@@ -39,8 +39,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Mapping
 
-from .._standing import ModelVersion
-from .entries import Checkpoint, Found
+from .entries import Checkpoint
 from .files import ArrayFile, ZipCheckpoint
 
 if TYPE_CHECKING:
@@ -48,31 +47,21 @@ if TYPE_CHECKING:
 
 
 def write_checkpoint(
-    path: str | os.PathLike[str],
-    model: Any,
-    step: int,
-    state: dict[str, Any],
-    run_id: str,
-    since: float,
-    course: dict[str, Any] | None = None,
-    version: ModelVersion | None = None,
+    path: str | os.PathLike[str], model: Any, rest: Checkpoint, since: float
 ) -> bool:
     """Replaces the checkpoint at `path`. Several processes may do so at once.
 
     `model` is an unwrapped torch.nn.Module, or a mapping from names to NumPy arrays. Under FSDP2
     all ranks call this, and get the same result. They must all see the folder.
 
-    Returns False and keeps the checkpoint if another replica is ahead: the checkpoint has the same
-    `run_id` and a later `version`, and was written after `since`, a value of time.time().
-    By default all steps are the run's.
+    Returns False and keeps the checkpoint if another replica is ahead: the checkpoint has a later
+    version of the same run, and was written after `since`, a value of time.time().
 
-    Raises ValueError if a weight is NaN, TypeError if `state` holds what cannot be stored, and
+    Raises ValueError if a weight is NaN, TypeError if the state holds what cannot be stored, and
     OSError if the disk refuses. The earlier checkpoint then stays.
     """
-    header = version or ModelVersion(str(run_id), int(step), int(step))
-    rest = Checkpoint(int(step), state, course)
     try:
-        return _storage(model).write(Path(path), header, rest, since)
+        return _storage(model).write(Path(path), rest, since)
     except OSError as error:
         text = (
             f"cannot write the checkpoint {os.fspath(path)}: {error.strerror or error}. An earlier "
@@ -81,7 +70,7 @@ def write_checkpoint(
         raise (OSError(error.errno, text) if error.errno else OSError(text)) from error
 
 
-def read_checkpoint(path: str | os.PathLike[str], model: Any) -> Found | None:
+def read_checkpoint(path: str | os.PathLike[str], model: Any) -> Checkpoint | None:
     """Loads the weights into `model`, in place. Returns None if nothing is at `path`.
 
     Under FSDP2 all ranks call this. The state's tensors are on the CPU, but DTensors are sharded

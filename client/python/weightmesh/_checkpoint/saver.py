@@ -9,6 +9,7 @@ import urllib.parse
 from typing import Any
 
 from .._standing import ModelVersion, Standing
+from .entries import Checkpoint
 from .format import write_checkpoint
 
 _log = logging.getLogger("weightmesh")
@@ -37,14 +38,14 @@ class Saver:
 
     def save(self, path: str | os.PathLike[str], model: Any, state: Any, course: Any) -> None:
         version, since = self._standing.version(), self._standing.replaces_until()
-        rest = model, version.step, state, version.run_id, since, course, version
+        rest = Checkpoint(version, state, course)
         self._move_protected(path)
-        if write_checkpoint(path, *rest) or version.is_agreed:
+        if write_checkpoint(path, model, rest, since) or version.is_agreed:
             return
         text = f"{os.fspath(path)} stays as it is: another replica has saved a later step there"
         if version.steps_outside(version.run_id):
             own = _beside(path, f"alone-{self._replica_name}")
-            write_checkpoint(own, *rest)
+            write_checkpoint(own, model, rest, since)
             text += f". This one has lost the run in step {version.shared_step}, and saves to {own}"
         _log.warning("%s", text)
 

@@ -24,9 +24,8 @@ from .._standing import ModelVersion
 from .._state.encoding import decode, to_outline
 from .._state.values import torch_dtype
 from .entries import (
-    FORMAT,
+    HEADER,
     Checkpoint,
-    Found,
     UnfitCheckpoint,
     damaged,
     foreign,
@@ -66,7 +65,7 @@ class ShardFolder:
                 "rank 0: install 2.7 or later, or start a torchrun for each replica"
             )
 
-    def write(self, path: Path, header: ModelVersion, rest: Checkpoint, since: float) -> bool:
+    def write(self, path: Path, rest: Checkpoint, since: float) -> bool:
         path = Path(os.path.realpath(path.parent), path.name)
         ranks = self._ranks
         entries: dict[str, Any] = {}
@@ -75,19 +74,19 @@ class ShardFolder:
         def begin() -> Path | None:
             if path.is_dir() and not (path / _MANIFEST).exists() and any(path.iterdir()):
                 raise ValueError(f"the folder {path} holds other files. Name a new path")
-            if _is_superseded(path, header, since):
+            if _is_superseded(path, rest.version, since):
                 return None
             drafts.append(Draft(path, is_folder=True))
             return drafts[0].location
 
         def finish(files: dict[str, int]) -> bool:
-            outline = to_outline(entries, _about)
-            manifest = {"format": FORMAT, **header._asdict(), "files": files, "outline": outline}
+            header = {name: entries[name] for name in HEADER}
+            manifest = {**header, "files": files, "outline": to_outline(entries, _about)}
             _write_manifest(drafts[0].location, manifest)
-            return drafts[0].commit(lambda: _is_superseded(path, header, since))
+            return drafts[0].commit(lambda: _is_superseded(path, rest.version, since))
 
         weights, rest = self._contents.to_store(rest)
-        ranks.on_all(lambda: entries.update(make_entries(path, header, weights, rest, True)))
+        ranks.on_all(lambda: entries.update(make_entries(path, weights, rest, True)))
         try:
             folder = ranks.on_first(begin)
             if folder is None:
@@ -104,7 +103,7 @@ class ShardFolder:
             for draft in drafts:
                 draft.close()
 
-    def read(self, path: Path) -> Found | None:
+    def read(self, path: Path) -> Checkpoint | None:
         folder = self._ranks.on_first(lambda: find_folder(path))
         for _ in range(_READ_ATTEMPTS_MAX - 1):
             try:
@@ -115,7 +114,7 @@ class ShardFolder:
                     raise
         return None if folder is None else self._read(path, folder)
 
-    def _read(self, path: Path, folder: Path) -> Found:
+    def _read(self, path: Path, folder: Path) -> Checkpoint:
         manifest = self._ranks.on_first(lambda: _read_manifest(path, folder))
         with parsing(path):
             found = self._checksums(folder, sorted(manifest["files"]))
