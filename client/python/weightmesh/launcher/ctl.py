@@ -7,7 +7,7 @@ import os
 import shlex
 import subprocess
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from .addresses import Address
 from .job_token import Token
@@ -35,20 +35,24 @@ class Ctl:
             raise RuntimeError(f"{self._program} makes no certificate: {done.stderr.strip()}{fix}")
         return self._folder / role / name
 
-    def line_for_user(self, daemon: Address) -> str:
-        return shlex.join([self._program.name, *_options(daemon, self.user_certificate)])
 
+class DaemonClient(NamedTuple):
+    program: Path
+    address: Address
+    certificate: Path
 
-def ask(program: Path, daemon: Address, certificate: Path, command: str) -> Any:
-    """The command's JSON. RuntimeError: the daemon does not answer."""
-    done = _run(program, *_options(daemon, certificate), "--output=json", command)
-    if done.returncode != 0:
-        raise RuntimeError(done.stderr.strip())
-    return json.loads(done.stdout)
+    def ask(self, command: str) -> Any:
+        """The command's JSON. RuntimeError: the daemon does not answer."""
+        done = _run(self.program, *self._options(), "--output=json", command)
+        if done.returncode != 0:
+            raise RuntimeError(done.stderr.strip())
+        return json.loads(done.stdout)
 
+    def line_for_user(self) -> str:
+        return shlex.join([self.program.name, *self._options()])
 
-def _options(daemon: Address, certificate: Path) -> list[str]:
-    return [f"--daemon={daemon}", f"--tls={certificate}"]
+    def _options(self) -> list[str]:
+        return [f"--daemon={self.address}", f"--tls={self.certificate}"]
 
 
 def _run(program: Path, *words: str, given: str = "") -> subprocess.CompletedProcess[str]:

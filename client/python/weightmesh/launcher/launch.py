@@ -16,13 +16,13 @@ from . import ended_job, job_token, ports, slurm
 from .addresses import CONTROL_PORT
 from .children import end_children
 from .command_line import Request
-from .ctl import Ctl
+from .ctl import Ctl, DaemonClient
 from .folder import boot_id
 from .handshakes import Handshakes, peer_name
 from .job_link import JobLink
 from .job_token import Token
 from .join_files import JoinFiles, JoinTarget
-from .messages import JOB_IS_OVER, Stop, say
+from .messages import JOB_IS_OVER, Stop, report_error, say
 from .node import Node
 from .programs import Programs
 from .rendezvous import Rendezvous
@@ -84,12 +84,8 @@ class Launch:
             with signals.interrupting():
                 node, replicas = self._enter()
             code = self._train(node, replicas, signals)
-        except Stop as stop:
-            say(str(stop))
-            code, failure = stop.exit_code, str(stop)
         except (RuntimeError, OSError) as error:
-            say(str(error))
-            failure = str(error)
+            code, failure = report_error(error), str(error)
         finally:
             self._leave(code, failure, signals)
         return code
@@ -150,7 +146,8 @@ class Launch:
         say(f"run {self._run_id} starts when it has {replicas} replica{'s' * (replicas > 1)}")
         if node.page is not None:
             say(f"{node.page} shows the mesh, and so does `weightmesh status`")
-        say(f"to ask the daemon: {ctl.line_for_user(node.inner_address)} topology")
+        client = DaemonClient(self._programs.ctl, node.inner_address, ctl.user_certificate)
+        say(f"to ask the daemon: {client.line_for_user()} topology")
         if not request.is_open:
             if request.task is None and (unused := slurm.describe_unused_nodes(os.environ)):
                 say(unused)

@@ -13,7 +13,7 @@ from .folder import PrivateFolder
 from .guard import run_guarded
 from .job_token import Token
 from .launch import Launch
-from .messages import Stop, say
+from .messages import report_error
 from .programs import Programs
 from .status import show_status
 from .trainers import resolve_command
@@ -73,12 +73,5 @@ def exit_code_of(act: Callable[[], int]) -> int:
     """Returns the exit code of act(). An error is printed, and becomes an exit code."""
     try:
         return act()
-    except Stop as error:
-        say(str(error))
-        return error.exit_code
-    except ValueError as error:
-        say(str(error))
-        return 2
-    except (RuntimeError, OSError) as error:
-        say(str(error))
-        return 1
+    except (ValueError, RuntimeError, OSError) as error:
+        return report_error(error)

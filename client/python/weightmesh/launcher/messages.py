@@ -24,6 +24,14 @@ def say(text: str, speaker: str = "weightmesh") -> None:
         os.write(2, f"{speaker}: {text}\n".encode(errors="backslashreplace"))
 
 
+def report_error(error: Exception) -> int:
+    """Prints the error, and returns the launcher's exit code. A ValueError is wrong usage."""
+    say(str(error))
+    if isinstance(error, Stop):
+        return error.exit_code
+    return 2 if isinstance(error, ValueError) else 1
+
+
 def describe_end(returncode: int) -> str:
     """How a process has ended, from Popen.returncode."""
     if returncode >= 0:

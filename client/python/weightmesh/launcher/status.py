@@ -6,25 +6,16 @@ import contextlib
 import os
 import time
 from pathlib import Path
-from typing import Any, Iterator, NamedTuple
+from typing import Any, Iterator
 
 from .addresses import CONTROL_PORT, Address, parse_address
-from .ctl import USER_CERTIFICATE, ask
+from .ctl import USER_CERTIFICATE, DaemonClient
 from .ports import Hosts
 
 _SPEED_SECONDS = 1.0
 
 
-class _Daemon(NamedTuple):
-    ctl: Path
-    address: Address
-    certificate: Path
-
-    def ask(self, command: str) -> Any:
-        return ask(self.ctl, self.address, self.certificate, command)
-
-
-def _find_daemons(ctl: Path) -> Iterator[_Daemon]:
+def _find_daemons(ctl: Path) -> Iterator[DaemonClient]:
     """By their command lines, because a launcher may have another TMPDIR, or a private one."""
     network = os.readlink("/proc/self/ns/net")
     for process in sorted(Path("/proc").glob("[0-9]*"), key=lambda path: int(path.name)):
@@ -38,7 +29,7 @@ def _find_daemons(ctl: Path) -> Iterator[_Daemon]:
             listen = parse_address(options["--listen"], CONTROL_PORT)
             folder = Path(f"{process}/root{options['--state-directory']}").parent
             address = Address(Hosts(listen.host, "").inner, listen.port)
-            yield _Daemon(ctl, address, folder / "tls" / USER_CERTIFICATE)
+            yield DaemonClient(ctl, address, folder / "tls" / USER_CERTIFICATE)
 
 
 def _count(number: int, noun: str) -> str:
@@ -87,7 +78,7 @@ def _describe_machines(topology: Any, links: Any, run_ids: set[str]) -> Iterator
         yield [node["info"]["control_address"], names, str(_step(own)[1]) if own else "", path]
 
 
-def _describe(daemon: _Daemon) -> str:
+def _describe(daemon: DaemonClient) -> str:
     before, asked_at = daemon.ask("topology"), time.monotonic()
     time.sleep(_SPEED_SECONDS)
     now = daemon.ask("topology")
