@@ -42,7 +42,6 @@ add_library(weightmesh_client_objects OBJECT
   src/model/flat_weights.cc
   src/model/fragment_stream.cc
   src/model/local_model.cc
-  src/model/make_processor.cc
   src/replica/attachment.cc
   src/replica/rounding_watch.cc
   src/replica/turn_sampler.cc
@@ -57,15 +56,12 @@ add_library(weightmesh_client_objects OBJECT
   src/weights/fragment_plan.cc
   src/weights/host_processor.cc
   src/weights/host_streamer.cc
-  src/weights/kernel_choice.cc
   src/weights/kernels.cc
   src/weights/mix_pool.cc
   src/weights/outer_rule.cc
   src/weights/overshoot_watch.cc
   src/weights/piece_map.cc
-  src/weights/segment_healing.cc
   src/weights/segment_passes.cc
-  src/weights/stream_kernels.cc
   src/weights/stream_ledger.cc
   src/weights/tensor_memory.cc
   src/weights/weights_digest.cc)
@@ -91,24 +87,19 @@ set_target_properties(weightmesh_client_objects PROPERTIES
 # Equal bits on every CPU target, see src/weights/kernels.h; -O3 for the vectorizer, where anything is
 # optimized at all.
 target_compile_options(weightmesh_client_objects PRIVATE -ffp-contract=off ${weightmesh_most_optimized})
-set_source_files_properties(src/weights/kernels.cc src/weights/stream_kernels.cc PROPERTIES
-  COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3>)
+set_source_files_properties(src/weights/kernels.cc PROPERTIES COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3>)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "^(x86_64|AMD64)$")
-  target_sources(weightmesh_client_objects PRIVATE src/weights/checksum_avx2.cc src/weights/checksum_avx512.cc)
-  set_source_files_properties(src/weights/checksum_avx2.cc PROPERTIES COMPILE_OPTIONS "-O3;-mavx2")
+  target_sources(weightmesh_client_objects PRIVATE src/weights/kernels_avx2.cc src/weights/kernels_avx512.cc)
+  set_source_files_properties(src/weights/kernels_avx2.cc PROPERTIES COMPILE_OPTIONS "-O3;-mavx2")
   # g++ 12 takes its own header's undefined vectors for a mistake.
-  set_source_files_properties(src/weights/checksum_avx512.cc PROPERTIES
-    COMPILE_OPTIONS
-      "-O3;-mavx512f;$<$<CXX_COMPILER_ID:GNU>:-Wno-uninitialized;-Wno-maybe-uninitialized>")
-  target_sources(weightmesh_client_objects PRIVATE
-    src/weights/stream_kernels_avx2.cc src/weights/stream_kernels_avx512.cc)
-  set_source_files_properties(src/weights/stream_kernels_avx2.cc PROPERTIES COMPILE_OPTIONS "-O3;-mavx2")
-  set_source_files_properties(src/weights/stream_kernels_avx512.cc PROPERTIES
-    COMPILE_OPTIONS "-O3;-mavx512f;-mavx512bw;-mavx512vl;-mavx512dq")
+  set_property(SOURCE src/weights/kernels_avx512.cc PROPERTY COMPILE_OPTIONS
+    -O3 -mavx512f -mavx512bw -mavx512vl -mavx512dq
+    "$<$<CXX_COMPILER_ID:GNU>:-Wno-uninitialized;-Wno-maybe-uninitialized>")
 endif()
-# This changes no result. Without it g++ does not vectorize a choice between two sums.
-set_property(SOURCE src/weights/stream_kernels.cc src/weights/stream_kernels_avx2.cc
-  src/weights/stream_kernels_avx512.cc APPEND PROPERTY COMPILE_OPTIONS -fno-trapping-math)
+# These change no result. Without the first, g++ does not vectorize a choice between two sums. Without
+# the second, a short loop may cross a cache line, which costs a publish up to a tenth of its time.
+set_property(SOURCE src/weights/kernels.cc src/weights/kernels_avx2.cc src/weights/kernels_avx512.cc
+  APPEND PROPERTY COMPILE_OPTIONS -fno-trapping-math -falign-loops=64)
 
 # What trainers link: target_link_libraries(trainer weightmesh), #include "weightmesh/weightmesh.hpp".
 add_library(weightmesh SHARED $<TARGET_OBJECTS:weightmesh_client_objects>)

@@ -78,6 +78,7 @@ else()
     DEPENDS kernels.cu block_checksum.h block_weights.h byte_blocks.h kernel_tables.h
             ${CMAKE_SOURCE_DIR}/proto/byte_ranges.h
             device_language.h stream_apply.h stream_call.h stream_publish.h stream_threads.h
+            ${CMAKE_SOURCE_DIR}/proto/block_table.h
             ${CMAKE_SOURCE_DIR}/proto/modulo_wire.h ${CMAKE_SOURCE_DIR}/proto/stream_step.h
     COMMENT "Compiling the kernels for GPUs"
     VERBATIM)

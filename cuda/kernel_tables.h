@@ -5,6 +5,8 @@
 
 #include <stdint.h>
 
+#include "proto/block_table.h"
+
 namespace weightmesh::gpu {
 
 constexpr uint32_t kThreads = 512;
@@ -13,26 +15,6 @@ constexpr uint32_t kThreads = 512;
 struct Tensor {
   float* data;
   uint64_t is_statistic;  // 1: the own term of its mix is its value, not the own snapshot's
-};
-
-// A run of parameters of one tensor inside a block.
-struct Piece {
-  uint64_t offset;  // of the first parameter, from the start of the tensor
-  uint32_t tensor;
-  uint32_t first;  // number of the first parameter in the block
-  uint32_t range;  // int8: number of its range in the block
-};
-
-// A block of a segment. One CUDA block works on it.
-struct Block {
-  uint64_t data;      // offset of its wire data in a slot or inbox buffer, in bytes
-  uint64_t checksum;  // offset of its checksum
-  uint32_t segment;
-  uint32_t index;  // in the segment; says the seed of the checksum
-  uint32_t parameters;
-  uint32_t bytes;  // of the wire data with its padding: a multiple of 1,024, at most 65,536
-  uint32_t first_piece;
-  uint32_t pieces;
 };
 
 // A segment in one launch.

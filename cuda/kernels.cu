@@ -1,5 +1,5 @@
 // The kernels that publish, verify and mix on a GPU. They give the same bits as the loops in
-// client/src/weights/kernels.cc.
+// client/src/weights/mix_loops.h.
 //
 // One CUDA block of kThreads threads works on one block of a segment, which has up to 64 KiB of
 // wire data. The data is read once, into registers: 8 words of 16 bytes a thread. From there it is

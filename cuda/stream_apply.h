@@ -11,7 +11,7 @@ namespace weightmesh::gpu {
 // Verifies one block of one peer: element blockIdx.x of `blocks_bad`.
 __device__ __forceinline__ void VerifyStreamBlock(const StreamCall& call) {
   __shared__ HashMemory memory;
-  const StreamBlock block = ReadElement(call.blocks + blockIdx.x / call.peers);
+  const Block block = ReadElement(call.blocks + blockIdx.x / call.peers);
   Segment* const row = call.rows + blockIdx.x % call.peers * call.segments + block.segment;
   const uint8_t* const peer = ReadElement(&row->peer);
   if (peer == nullptr) return;
@@ -185,7 +185,7 @@ class RangeRound {
 
   const StreamCall& call_;
   const StreamRange range_;
-  const StreamBlock block_;
+  const Block block_;
   const OwnRange own_;
   FetchedRange* const peers_;
   uint32_t mixed_ = 0;  // a bit for each peer

@@ -10,13 +10,13 @@
 
 namespace weightmesh::gpu {
 
-// Of a CUDA block that works on a piece or a range. One that works on a StreamBlock has kThreads.
+// Of a CUDA block that works on a piece or a range. One that works on a Block has kThreads.
 constexpr uint32_t kRangeThreads = 128;
 constexpr uint32_t kStreamPeersMax = 4;
 
 // All addresses are those for kernels. The tables are those of client/src/weights/stream_ledger.h.
 struct StreamCall {
-  const StreamBlock* blocks;
+  const Block* blocks;
   const StreamRange* ranges;
   const StreamPiece* pieces;
   float* const* tensors;

@@ -66,7 +66,7 @@ struct BlockRanges {
 // Gives one thread the wire data of a block, 32 bits at a time.
 class BlockEncoder {
  public:
-  __device__ __forceinline__ BlockEncoder(const StreamCall& call, const StreamBlock& block,
+  __device__ __forceinline__ BlockEncoder(const StreamCall& call, const Block& block,
                                           const BlockRanges* ranges)
       : y_(call.y + block.first),
         bits_(call.bits),
@@ -147,7 +147,7 @@ class BlockEncoder {
 __device__ __forceinline__ void EncodeStreamBlock(const StreamCall& call) {
   __shared__ HashMemory memory;
   __shared__ BlockRanges ranges;
-  const StreamBlock block = ReadElement(call.blocks + blockIdx.x);
+  const Block block = ReadElement(call.blocks + blockIdx.x);
   if (call.bits <= 8 && threadIdx.x < block.ranges) {
     const StreamRange range = ReadElement(call.ranges + block.first_range + threadIdx.x);
     ranges.ends[threadIdx.x] = range.first + range.parameters;

@@ -13,20 +13,6 @@
 
 namespace weightmesh {
 
-// A block of a segment. In the last one of a short fragment, `parameters` may be 0.
-struct StreamBlock {
-  uint64_t first;     // number of its first parameter in the fragment
-  uint64_t data;      // offset of its wire data in a slot or inbox buffer, in bytes
-  uint64_t checksum;  // offset of its checksum
-  uint32_t segment;
-  uint32_t index;  // in the segment
-  uint32_t parameters;
-  uint32_t bytes;    // with the padding
-  uint32_t headers;  // offset of the first RangeHeader from `data`; only with 8 bits or fewer
-  uint32_t first_range;
-  uint32_t ranges;
-};
-
 // Parameters of a block that share a header. No range crosses a multiple of kStreamRangeParameters.
 // It has one piece, unless its block has too little room for headers.
 struct StreamRange {

@@ -101,91 +101,75 @@ void AddTrainingOptions(CLI::App& app, Options* options, Words* words) {
 
 void AddMeshOptions(CLI::App& app, Options* options, Words* words) {
   MeshOptions& mesh = options->mesh;
-  const std::string group = "Mesh";
-  app.add_option("--socket", mesh.socket_path,
-                 "Attach socket of the daemon [$WEIGHTMESH_SOCKET, or /run/weightmesh/attach.sock]")
-      ->group(group);
+  app.option_defaults()->group("Mesh");
   app.add_option(
-         "--run-id", mesh.run_id,
-         "Name of the training job, the same for all replicas [$WEIGHTMESH_RUN_ID, or letter]")
-      ->group(group);
+      "--socket", mesh.socket_path,
+      "Attach socket of the daemon [$WEIGHTMESH_SOCKET, or /run/weightmesh/attach.sock]");
+  app.add_option(
+      "--run-id", mesh.run_id,
+      "Name of the training job, the same for all replicas [$WEIGHTMESH_RUN_ID, or letter]");
   app.add_flag("--join", mesh.join,
                "Never start a run. With or without this, a trainer joins a run that has started: "
                "it copies "
-               "the weights of the others, and trains from the run's current round to --rounds")
-      ->group(group);
+               "the weights of the others, and trains from the run's current round to --rounds");
   app.add_flag(
-         "--count-steps", mesh.counts_steps,
-         "Tell the mesh the round, so that the run goes on after all its daemons were gone. "
-         "Give it to all replicas. A replica of `weightmesh run` without --replica always does")
-      ->group(group);
+      "--count-steps", mesh.counts_steps,
+      "Tell the mesh the round, so that the run goes on after all its daemons were gone. "
+      "Give it to all replicas. A replica of `weightmesh run` without --replica always does");
   app.add_flag("--keep-up", mesh.keep_up,
                "With --mode overlap or async: if this trainer was held up, skip the rounds that it "
-               "missed, so that it ends with the others. Not for a trainer that is always slower")
-      ->group(group);
+               "missed, so that it ends with the others. Not for a trainer that is always slower");
   app.add_option("--consensus", mesh.consensus,
                  "After the last round exchange without training until (1/n) sum |x_i - mean|^2 is "
                  "at most this, so that all replicas have one model. Give it to all replicas")
-      ->check(CLI::NonNegativeNumber)
-      ->group(group);
+      ->check(CLI::NonNegativeNumber);
   app.add_option("--start-timeout-ms", mesh.start_timeout_ms,
                  "Longest wait for the other replicas, or with --join for a run to join [10 "
                  "minutes without progress]")
-      ->check(CLI::Range(int64_t{1}, kMillisecondsMax))
-      ->group(group);
+      ->check(CLI::Range(int64_t{1}, kMillisecondsMax));
   app.add_option("--mode", words->mode,
                  "lockstep: each round waits for its pulls; overlap: train while segments arrive, "
                  "and mix them in the next round; async: as overlap, but take the newest weights "
                  "of a peer, at most --staleness-rounds-max rounds old")
       ->check(CLI::IsMember(kModes))
-      ->group(group)
       ->capture_default_str();
   app.add_option("--schedule", words->schedule, "How each round pairs the replicas")
       ->check(CLI::IsMember(kSchedules))
-      ->group(group)
       ->capture_default_str();
   app.add_option("--wire", words->wire, "Format of weights on the network")
       ->check(CLI::IsMember(kWires))
-      ->group(group)
       ->capture_default_str();
   app.add_option("--segments", mesh.segments,
                  "Parts of the model; each is pulled from another replica [18]")
-      ->check(CLI::Range(int64_t{1}, kSegmentsMax))
-      ->group(group);
+      ->check(CLI::Range(int64_t{1}, kSegmentsMax));
   app.add_option("--peers", mesh.peers, "Replicas from which each segment is pulled in a round")
       ->check(CLI::Range(int64_t{1}, kPeersMax))
-      ->group(group)
       ->capture_default_str();
   app.add_option("--staleness-rounds-max", mesh.staleness_rounds_max,
                  "With --mode async: how many rounds old the weights of a peer may be [8]")
-      ->check(CLI::Range(int64_t{1}, kStalenessRoundsMax))
-      ->group(group);
+      ->check(CLI::Range(int64_t{1}, kStalenessRoundsMax));
   app.add_option("--round-deadline-ms", mesh.round_deadline_ms,
                  "Longest wait of a round [as long as data arrives]")
-      ->check(CLI::Range(kRoundDeadlineMsMin, kMillisecondsMax))
-      ->group(group);
+      ->check(CLI::Range(kRoundDeadlineMsMin, kMillisecondsMax));
 }
 
 void AddLocalStepsOptions(CLI::App& app, Options* options, Words* words) {
   MeshOptions& mesh = options->mesh;
-  const std::string group = "Slow links";
+  app.option_defaults()->group("Slow links");
   CLI::Option* const local_steps =
       app.add_option("--local-steps", words->local_steps,
                      "Exchange each weight only after so many optimizer steps; needs --fragments. "
                      "auto: the fewest that the links allow. Without --fragments that takes 10 of "
                      "them, and by default --wire mod4 and --peers 2")
-          ->check(CLI::IsMember({"auto"}) | CLI::Range(int64_t{1}, kRoundsMax))
-          ->group(group);
+          ->check(CLI::IsMember({"auto"}) | CLI::Range(int64_t{1}, kRoundsMax));
   app.add_option("--fragments", mesh.fragments,
                  "One of so many parts of the model is always on its way")
       ->check(CLI::Range(int64_t{1}, kFragmentsMax))
-      ->needs(local_steps)
-      ->group(group);
+      ->needs(local_steps);
   app.add_option("--local-steps-from", mesh.course.local_steps_from,
                  "The outer step begins after this step [240]")
       ->check(CLI::Range(int64_t{0}, kRoundsMax))
-      ->needs(local_steps)
-      ->group(group);
+      ->needs(local_steps);
 }
 
 // As Conflict.
@@ -205,24 +189,19 @@ std::string ConflictOfLocalSteps(const CLI::App& app, const Options& options) {
 }
 
 void AddFileOptions(CLI::App& app, Options* options, Words* words) {
-  const std::string group = "Files";
+  app.option_defaults()->group("Files");
   app.add_option("--data", options->data_file, "UCI letter-recognition.data")
-      ->group(group)
       ->capture_default_str();
   app.add_flag("--validate", words->validate,
                "To choose hyper-parameters: train on rows 1-14,000 and score on 14,001-16,000. "
-               "Without it: train on 1-16,000 and score on 16,001-20,000")
-      ->group(group);
-  app.add_option("--result", options->result_file, "Write the result to this file, as JSON")
-      ->group(group);
+               "Without it: train on 1-16,000 and score on 16,001-20,000");
+  app.add_option("--result", options->result_file, "Write the result to this file, as JSON");
   app.add_option("--weights", options->weights_file,
-                 "Write the final weights to this file, as raw fp32")
-      ->group(group);
+                 "Write the final weights to this file, as raw fp32");
   app.add_option(
-         "--evaluate", options->evaluate,
-         "Do not train. Print as JSON the accuracy of each of these weights files, and that "
-         "of their mean model")
-      ->group(group);
+      "--evaluate", options->evaluate,
+      "Do not train. Print as JSON the accuracy of each of these weights files, and that "
+      "of their mean model");
 }
 
 // Checks the options against each other. Returns an error message, or an empty string.

@@ -88,8 +88,7 @@ class StreamingSubject {
       Train(fragment);
       TimeOnCpu(&times->mix, [&] {
         const client::OuterStep outer[] = {{0.55f, 0.4f, true}};
-        Require(streamer_->Apply(deliveries, 1.0f / 3, Bytes(0), outer, {&tensor_}, results, &reach)
-                    .ok());
+        Require(streamer_->Apply(deliveries, 1.0f / 3, outer, {&tensor_}, results, &reach).ok());
       });
       Require(reach.parameters == kFragmentPeers * count_ && reach.out_of_reach == 0);
     }

@@ -91,29 +91,10 @@ class KernelModel {
   const gpu::Tensor* Tensors() const { return tensor_table_->data(); }
 
   void AddBlocks() {
-    std::vector<gpu::Block> blocks;
-    std::vector<gpu::Piece> pieces;
-    for (uint32_t k = 0; k < layout_.arena.segments.size(); ++k) {
-      const SegmentPlace& place = layout_.arena.segments[k];
-      for (uint32_t index = 0; index < place.blocks; ++index) {
-        gpu::Block block = {};
-        block.data = place.offset + index * kBlockBytes;
-        block.checksum = place.seal_offset + 8 * (1 + index);
-        block.segment = k;
-        block.index = index;
-        block.bytes = static_cast<uint32_t>(place.BlockBytes(index));
-        block.first_piece = static_cast<uint32_t>(pieces.size());
-        for (const client::Piece& piece : layout_.pieces.Block(k, index)) {
-          pieces.push_back({piece.offset, piece.tensor, block.parameters, piece.range});
-          block.parameters += piece.parameters;
-          ++block.pieces;
-        }
-        blocks.push_back(block);
-      }
-    }
+    const std::vector<gpu::Block>& blocks = layout_.pieces.blocks();
     blocks_ = blocks.size();
     block_table_ = std::make_unique<GpuArray<gpu::Block>>(gpu_, blocks);
-    piece_table_ = std::make_unique<GpuArray<gpu::Piece>>(gpu_, pieces);
+    piece_table_ = std::make_unique<GpuArray<gpu::Piece>>(gpu_, layout_.pieces.pieces());
   }
 
   std::vector<gpu::Segment> SegmentsOf(const std::vector<SealKey>& keys) const {

@@ -214,7 +214,7 @@ TEST_F(KernelsTest, TheDigestOfTheWeights) {
       block.first_piece = static_cast<uint32_t>(pieces.size());
       block.pieces = 1;
       blocks.push_back(block);
-      pieces.push_back({offset, i, 0, 0});
+      pieces.push_back({offset, i, 0, 0, block.parameters});
     }
   }
   const GpuArray<gpu::Block> block_table(gpu_, blocks);

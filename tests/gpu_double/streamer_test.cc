@@ -87,8 +87,7 @@ class StreamTwins {
     std::vector<client::SegmentMix> results(deliveries.size());
     client::ReachCount reach;
     const float alpha = 1 / static_cast<float>(peers.size() + 1);
-    EXPECT_TRUE(
-        streamer_->Apply(deliveries, alpha, memory_, outer, weights_, results, &reach).ok());
+    EXPECT_TRUE(streamer_->Apply(deliveries, alpha, outer, weights_, results, &reach).ok());
     EXPECT_EQ(reach.parameters, expected.parameters);
     EXPECT_EQ(reach.out_of_reach, expected.out_of_reach);
     for (size_t row = 0; row < results.size(); ++row) {
@@ -110,12 +109,12 @@ class StreamTwins {
   const ArenaLayout& arena() const { return on_cpu_.model->arena; }
 
   void CopyWeights() {
-    EXPECT_TRUE(processor_->CopyIn(weights_, on_cpu_.x.data(), on_cpu_.x.size(), x_.data()).ok());
+    EXPECT_TRUE(processor_->Copy(weights_, on_cpu_.x.data(), on_cpu_.x.size(), x_.data()).ok());
   }
 
   void ExpectEqualWeights() {
     std::vector<float> x(on_cpu_.x.size());
-    EXPECT_TRUE(processor_->CopyOut(weights_, x_.data(), x.size(), x.data()).ok());
+    EXPECT_TRUE(processor_->Copy(weights_, x_.data(), x.size(), x.data()).ok());
     EXPECT_TRUE(HaveEqualBits(x, on_cpu_.x));
     EXPECT_TRUE(HaveEqualBits({streamer_->outer_buffer(), x.size()}, on_cpu_.s()));
   }

@@ -74,9 +74,9 @@ class TwinModel {
   // Replaces the weights by those of `inbox` on both.
   void Replace(const std::vector<std::byte>& inbox) {
     on_gpu_.Mix(KeysOf(2, layout_), inbox, 0, gpu::MixMode::kReplace);
+    for (std::vector<float>& tensor : on_cpu_.tensors) tensor.assign(tensor.size(), 0.0f);
     const std::vector<std::byte> zeros(layout_.arena.snapshot_bytes);
     for (const SealKey& key : KeysOf(2, layout_)) {
-      client::ClearSegment(layout_, key.segment, on_cpu_.Pointers().data());
       client::MixSegment(layout_, client::BestKernels(), key, 1.0f, inbox.data(), zeros.data(),
                          on_cpu_.Pointers().data());
     }

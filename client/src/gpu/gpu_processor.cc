@@ -47,8 +47,7 @@ class GpuProcessor : public Processor {
   std::string TakeWarning() override { return mapper_->TakeWarning(); }
   Status ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) override;
   Status MakeStreamer(const FragmentedModel* model, std::unique_ptr<Streamer>* streamer) override;
-  Status CopyOut(const Weights& weights, const float* values, size_t count, float* to) override;
-  Status CopyIn(const Weights& weights, const float* from, size_t count, float* values) override;
+  Status Copy(const Weights& weights, const float* from, size_t count, float* to) override;
   Status Check(const Weights& weights) override;
   Status Digest(const Weights& weights, const std::vector<uint64_t>& tensor_parameters,
                 WeightsDigest* digest) override;
@@ -69,15 +68,14 @@ class GpuProcessor : public Processor {
   const std::vector<SegmentWindow>& windows() const {
     return mapper_->is_staged() ? staged_windows_ : whole_window_;
   }
-  const gpu::Block* BlocksOf(const SegmentWindow& window) const {
-    return (mapper_->is_staged() ? staged_blocks_ : blocks_).get() + window.first_block;
+  std::span<const Block> BlocksOf(const SegmentWindow& window) const {
+    return {(mapper_->is_staged() ? staged_blocks_ : blocks_).get() + window.first_block,
+            window.blocks};
   }
   Status PublishWindow(const SegmentWindow& window, const Weights& weights, std::byte* slot);
   Status StageDeliveries(const SegmentWindow& window, std::span<const Delivery> deliveries,
                          const std::byte* own_slot, const Weights& weights);
 
-  // Copies between host and GPU on the trainer's stream, and waits.
-  Status Copy(const Weights& weights, const float* from, size_t count, float* to);
   void SetTensors(const Weights& weights);
   void SetDeliveries(std::span<const Delivery> deliveries);
   // Runs a mix kernel over the deliveries, and reads the results unless `results` is empty.
@@ -85,14 +83,15 @@ class GpuProcessor : public Processor {
                 const std::byte* own_slot, float alpha, gpu::MixMode mode,
                 std::span<SegmentMix> results, const char* what);
   // Copies the tables of this call to the GPU, runs `kernel` with one CUDA block for each of
-  // `blocks`, copies the segments back, and waits.
-  Status Run(CUfunction kernel, size_t blocks, void** arguments, CUstream stream, const char* what);
+  // `blocks`, copies the segments back, and waits. `more`: the arguments after the four tables.
+  template <typename... More>
+  Status Run(const char* what, CUfunction kernel, std::span<const Block> blocks,
+             const Piece* pieces, const Weights& weights, More... more);
 
   const std::shared_ptr<Gpu> gpu_;
   const ModelLayout* const model_;
   std::shared_ptr<GpuMapper> mapper_;
   CUstream own_stream_ = nullptr;  // for work that does not touch the weights
-  size_t blocks_count_ = 0;
   std::vector<SegmentWindow> whole_window_;
   std::vector<SegmentWindow> staged_windows_;
   GpuArray<gpu::Block> blocks_{gpu_.get()};
@@ -110,12 +109,9 @@ template <typename Element>
 Status Upload(const Gpu& gpu, const std::vector<Element>& from, CUstream stream,
               GpuArray<Element>* to) {
   if (Status status = to->Allocate(from.size()); !status.ok()) return status;
-  const Gpu::Current current(gpu);
-  CUresult result = gpu.driver().MemcpyAsync(reinterpret_cast<CUdeviceptr>(to->get()),
-                                             reinterpret_cast<CUdeviceptr>(from.data()),
-                                             from.size() * sizeof(Element), stream);
-  if (result == CUDA_SUCCESS) result = gpu.driver().StreamSynchronize(stream);
-  return gpu.Check(result, "copying the model's tables");
+  QueuedWork work(gpu, stream);
+  work.Copy(from.data(), from.size(), to->get());
+  return work.Wait("copying the model's tables");
 }
 
 Status GpuProcessor::Prepare() {
@@ -124,10 +120,8 @@ Status GpuProcessor::Prepare() {
     const CUresult result = gpu_->driver().StreamCreate(&own_stream_, CU_STREAM_NON_BLOCKING);
     if (Status status = gpu_->Check(result, "making a stream"); !status.ok()) return status;
   }
-  const GpuTables tables = MakeSegmentTables(*model_);
-  blocks_count_ = tables.blocks.size();
-  Status status = Upload(*gpu_, tables.blocks, own_stream_, &blocks_);
-  if (status.ok()) status = Upload(*gpu_, tables.pieces, own_stream_, &pieces_);
+  Status status = Upload(*gpu_, model_->pieces.blocks(), own_stream_, &blocks_);
+  if (status.ok()) status = Upload(*gpu_, model_->pieces.pieces(), own_stream_, &pieces_);
   if (status.ok()) status = host_tensors_.Allocate(tensors());
   if (status.ok()) status = host_segments_.Allocate(segments());
   if (status.ok()) status = tensors_.Allocate(tensors());
@@ -135,7 +129,7 @@ Status GpuProcessor::Prepare() {
   whole_window_ = CutIntoWindows(model_->arena, UINT64_MAX);
   staged_windows_ = CutIntoWindows(model_->arena, model_->arena.snapshot_bytes / kStagedWindows);
   if (status.ok()) {
-    const std::vector<gpu::Block> staged = WithinWindows(tables.blocks, staged_windows_);
+    const std::vector<gpu::Block> staged = WithinWindows(model_->pieces.blocks(), staged_windows_);
     status = Upload(*gpu_, staged, own_stream_, &staged_blocks_);
   }
   uint64_t window_bytes = 0;
@@ -162,15 +156,6 @@ Status GpuProcessor::Copy(const Weights& weights, const float* from, size_t coun
   QueuedWork work(*gpu_, weights.stream);
   work.Copy(from, count, to);
   return work.Wait("copying weights");
-}
-
-Status GpuProcessor::CopyOut(const Weights& weights, const float* values, size_t count, float* to) {
-  return Copy(weights, values, count, to);
-}
-
-Status GpuProcessor::CopyIn(const Weights& weights, const float* from, size_t count,
-                            float* values) {
-  return Copy(weights, from, count, values);
 }
 
 Status GpuProcessor::Check(const Weights& weights) {
@@ -201,12 +186,14 @@ void GpuProcessor::SetTensors(const Weights& weights) {
   }
 }
 
-Status GpuProcessor::Run(CUfunction kernel, size_t blocks, void** arguments, CUstream stream,
-                         const char* what) {
-  QueuedWork work(*gpu_, stream);
+template <typename... More>
+Status GpuProcessor::Run(const char* what, CUfunction kernel, std::span<const Block> blocks,
+                         const Piece* pieces, const Weights& weights, More... more) {
+  QueuedWork work(*gpu_, weights.stream);
   work.Copy(host_tensors_.get(), tensors(), tensors_.get());
   work.Copy(host_segments_.get(), segments(), segments_.get());
-  work.Launch(kernel, blocks, gpu::kThreads, arguments);
+  work.Launch(kernel, blocks.size(), gpu::kThreads, blocks.data(), pieces, tensors_.get(),
+              segments_.get(), more...);
   work.Copy(segments_.get(), segments(), host_segments_.get());
   return work.Wait(what);
 }
@@ -223,41 +210,25 @@ Status GpuProcessor::Digest(const Weights& weights, const std::vector<uint64_t>&
   if (!status.ok()) return status;
   SetTensors(weights);
   host_segments_[0] = {};  // seed 0
-  const gpu::Block* first_block = blocks.get();
-  const gpu::Piece* first_piece = pieces.get();
-  const gpu::Tensor* tensor_table = tensors_.get();
-  gpu::Segment* segment_table = segments_.get();
-  uint8_t* no_slot = nullptr;
-  uint64_t* block_hashes = hashes.get();
-  void* arguments[] = {&first_block,   &first_piece, &tensor_table,
-                       &segment_table, &no_slot,     &block_hashes};
-  const auto stream = static_cast<CUstream>(weights.stream);
-  status = Run(gpu_->kernels().publish_fp32, tables.blocks.size(), arguments, stream,
-               "hashing the weights");
-  if (!status.ok()) return status;
   std::vector<uint64_t> results(tables.blocks.size());
-  const Gpu::Current current(*gpu_);
-  CUresult result = gpu_->driver().MemcpyAsync(reinterpret_cast<CUdeviceptr>(results.data()),
-                                               reinterpret_cast<CUdeviceptr>(block_hashes),
-                                               results.size() * sizeof(uint64_t), stream);
-  if (result == CUDA_SUCCESS) result = gpu_->driver().StreamSynchronize(stream);
+  uint8_t* const no_slot = nullptr;
+  status = Run("hashing the weights", gpu_->kernels().publish_fp32, {blocks.get(), results.size()},
+               pieces.get(), weights, no_slot, hashes.get());
+  if (!status.ok()) return status;
+  QueuedWork work(*gpu_, weights.stream);
+  work.Copy(hashes.get(), results.size(), results.data());
+  status = work.Wait("hashing the weights");
   *digest = DigestOfHashes(results);
-  return gpu_->Check(result, "hashing the weights");
+  return status;
 }
 
 Status GpuProcessor::Publish(const SealKey& key, const Weights& weights, std::byte* slot) {
   SetTensors(weights);
   for (size_t k = 0; k < segments(); ++k) {
     const SealKey segment_key = {key.replica_high, key.replica_low, key.round, k};
-    const SegmentPlace& place = model_->arena.segments[k];
-    gpu::Segment& segment = host_segments_[k];
-    segment = {};
-    segment.seed = SegmentSeed(segment_key);
-    segment.seal = place.seal_offset;
-    segment.seal_word = MakeSealWord(segment_key, 0);
-    segment.seal_word_non_finite =
+    host_segments_[k] = MakeSegmentRow(model_->arena.segments[k], segment_key);
+    host_segments_[k].seal_word_non_finite =
         MakeSealWord(segment_key, model_->marks_non_finite ? kSealNonFinite : 0);
-    segment.blocks = static_cast<uint32_t>(place.blocks);
   }
   for (const SegmentWindow& window : windows()) {
     if (Status status = PublishWindow(window, weights, slot); !status.ok()) return status;
@@ -270,15 +241,10 @@ Status GpuProcessor::PublishWindow(const SegmentWindow& window, const Weights& w
   for (size_t k = window.first; mapper_->is_staged() && k < window.end; ++k) {
     host_segments_[k].seal -= window.offset;
   }
-  const gpu::Block* first_block = BlocksOf(window);
-  const gpu::Piece* first_piece = pieces_.get();
-  const gpu::Tensor* tensor_table = tensors_.get();
-  gpu::Segment* segment_table = segments_.get();
   std::byte* to = mapper_->is_staged() ? mapper_->staging() : mapper_->ForGpu(slot);
   uint64_t* no_hashes = nullptr;
-  void* arguments[] = {&first_block, &first_piece, &tensor_table, &segment_table, &to, &no_hashes};
-  Status status = Run(publish_kernel(), window.blocks, arguments,
-                      static_cast<CUstream>(weights.stream), "publishing");
+  Status status =
+      Run("publishing", publish_kernel(), BlocksOf(window), pieces_.get(), weights, to, no_hashes);
   if (!status.ok() || !mapper_->is_staged()) return status;
   QueuedWork work(*gpu_, weights.stream);
   for (size_t k = window.first; k < window.end; ++k) {
@@ -310,13 +276,10 @@ Status GpuProcessor::StageDeliveries(const SegmentWindow& window,
 void GpuProcessor::SetDeliveries(std::span<const Delivery> deliveries) {
   for (size_t k = 0; k < segments(); ++k) {
     const Delivery& delivery = deliveries[k];
-    gpu::Segment& segment = host_segments_[k];
-    segment = {};
+    host_segments_[k] = {};
     if (delivery.snapshot == nullptr) continue;
-    segment.seed = SegmentSeed(delivery.key);
-    segment.seal = model_->arena.segments[k].seal_offset;
-    segment.seal_word = MakeSealWord(delivery.key, 0);
-    segment.peer = reinterpret_cast<const uint8_t*>(mapper_->ForGpu(delivery.snapshot));
+    host_segments_[k] =
+        MakeSegmentRow(model_->arena.segments[k], delivery.key, mapper_->ForGpu(delivery.snapshot));
   }
 }
 
@@ -328,20 +291,13 @@ Status GpuProcessor::MixAll(std::span<const Delivery> deliveries, const Weights&
   SetDeliveries(deliveries);
   Status status;
   for (const SegmentWindow& window : windows()) {
-    const gpu::Block* first_block = BlocksOf(window);
-    const gpu::Piece* first_piece = pieces_.get();
-    const gpu::Tensor* tensor_table = tensors_.get();
-    gpu::Segment* segment_table = segments_.get();
     const std::byte* own = own_slot == nullptr ? nullptr : mapper_->ForGpu(own_slot);
     if (mapper_->is_staged()) {
       status = StageDeliveries(window, deliveries, own_slot, weights);
       if (own != nullptr) own = mapper_->staging();
     }
-    void* arguments[] = {&first_block, &first_piece, &tensor_table, &segment_table,
-                         &own,         &alpha,       &mode};
     if (status.ok())
-      status =
-          Run(mix_kernel(), window.blocks, arguments, static_cast<CUstream>(weights.stream), what);
+      status = Run(what, mix_kernel(), BlocksOf(window), pieces_.get(), weights, own, alpha, mode);
     if (!status.ok()) return status;
   }
   for (size_t k = 0; k < results.size(); ++k) {
@@ -372,18 +328,14 @@ Status GpuProcessor::Verify(std::span<const Delivery> deliveries, std::span<Segm
 Status GpuProcessor::Keep(std::span<const Delivery> deliveries, std::byte* slot,
                           std::span<SegmentMix> results) {
   if (Status status = Verify(deliveries, results); !status.ok()) return status;
-  const Gpu::Current current(*gpu_);
-  CUresult result = CUDA_SUCCESS;
-  for (size_t k = 0; k < segments() && result == CUDA_SUCCESS; ++k) {
+  QueuedWork work(*gpu_, own_stream_);
+  for (size_t k = 0; k < segments(); ++k) {
     if (deliveries[k].snapshot == nullptr || results[k].outcome != Outcome::kArrived) continue;
     const SegmentPlace& place = model_->arena.segments[k];
-    result = gpu_->driver().MemcpyAsync(
-        reinterpret_cast<CUdeviceptr>(mapper_->ForGpu(slot) + place.offset),
-        reinterpret_cast<CUdeviceptr>(mapper_->ForGpu(deliveries[k].snapshot) + place.offset),
-        place.total_bytes, own_stream_);
+    work.Copy(mapper_->ForGpu(deliveries[k].snapshot) + place.offset, place.total_bytes,
+              mapper_->ForGpu(slot) + place.offset);
   }
-  const CUresult ended = gpu_->driver().StreamSynchronize(own_stream_);
-  return gpu_->Check(result != CUDA_SUCCESS ? result : ended, "copying snapshots");
+  return work.Wait("copying snapshots");
 }
 
 Status GpuProcessor::Replace(std::span<const Delivery> deliveries, const Weights& weights) {
@@ -396,13 +348,8 @@ Status GpuProcessor::Replace(std::span<const Delivery> deliveries, const Weights
 Status GpuProcessor::FindNonFinite(const Weights& weights, std::span<uint8_t> found) {
   SetTensors(weights);
   std::fill_n(host_segments_.get(), segments(), gpu::Segment{});
-  const gpu::Block* first_block = blocks_.get();
-  const gpu::Piece* first_piece = pieces_.get();
-  const gpu::Tensor* tensor_table = tensors_.get();
-  gpu::Segment* segment_table = segments_.get();
-  void* arguments[] = {&first_block, &first_piece, &tensor_table, &segment_table};
-  Status status = Run(gpu_->kernels().find_non_finite, blocks_count_, arguments,
-                      static_cast<CUstream>(weights.stream), "looking for NaN");
+  Status status = Run("looking for NaN", gpu_->kernels().find_non_finite,
+                      {blocks_.get(), model_->pieces.blocks().size()}, pieces_.get(), weights);
   for (size_t k = 0; k < found.size(); ++k) found[k] = host_segments_[k].non_finite != 0 ? 1 : 0;
   return status;
 }

@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "client/src/gpu/gpu_memory.h"
+#include "client/src/gpu/gpu_tables.h"
 #include "client/src/gpu/queued_work.h"
 #include "client/src/weights/stream_ledger.h"
 #include "cuda/stream_call.h"
@@ -38,9 +39,8 @@ class GpuStreamer : public Streamer {
   Status Publish(uint32_t fragment, const SealKey& key, const Weights& weights, std::byte* slot,
                  Move* move) override;
   Status Sample(const Weights& weights, float* samples) override;
-  Status Apply(std::span<const Delivery> deliveries, float alpha, const std::byte* own_slot,
-               std::span<const OuterStep> outer, const Weights& weights,
-               std::span<SegmentMix> results, ReachCount* reach) override;
+  Status Apply(std::span<const Delivery> deliveries, float alpha, std::span<const OuterStep> outer,
+               const Weights& weights, std::span<SegmentMix> results, ReachCount* reach) override;
 
  private:
   size_t segments() const { return model_->arena.segments.size(); }
@@ -64,7 +64,7 @@ class GpuStreamer : public Streamer {
   GpuArray<float> staged_s_{gpu_};  // of one fragment, if s is not locked
   GpuArray<float> y_{gpu_};
   // The plans of all fragments, one after another, and where each begins.
-  GpuArray<StreamBlock> blocks_{gpu_};
+  GpuArray<Block> blocks_{gpu_};
   GpuArray<StreamRange> ranges_{gpu_};
   GpuArray<StreamPiece> pieces_{gpu_};
   std::vector<size_t> first_range_ = {0};
@@ -199,12 +199,10 @@ Status GpuStreamer::Publish(uint32_t fragment, const SealKey& key, const Weights
   if (Status status = work.Wait("measuring a fragment"); !status.ok()) return status;
 
   *move = ledger_.SumMeasures();
-  for (const StreamBlock& block : plan.blocks) ledger_.ChooseHeaders(block);
+  for (const Block& block : plan.blocks) ledger_.ChooseHeaders(block);
   for (size_t k = 0; k < segments(); ++k) {
     const SealKey segment_key = {key.replica_high, key.replica_low, key.round, k};
-    host_rows_[k] = {};
-    host_rows_[k].seed = SegmentSeed(segment_key);
-    host_rows_[k].seal = model_->arena.segments[k].seal_offset;
+    host_rows_[k] = MakeSegmentRow(model_->arena.segments[k], segment_key);
     host_rows_[k].seal_word = ledger_.SealWord(segment_key);
   }
   work.Copy(host_rows_.data(), segments(), rows_.get());
@@ -230,22 +228,17 @@ Status GpuStreamer::Sample(const Weights& weights, float* samples) {
   return work.Wait("sampling a fragment");
 }
 
-// The own term comes from y, so the own slot is not read.
 Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
-                          const std::byte* /*own_slot*/, std::span<const OuterStep> outer,
-                          const Weights& weights, std::span<SegmentMix> results,
-                          ReachCount* reach) {
+                          std::span<const OuterStep> outer, const Weights& weights,
+                          std::span<SegmentMix> results, ReachCount* reach) {
   QueuedWork work(*gpu_, weights.stream);
   StageOuter(/*to_gpu=*/true, &work);
   std::fill(host_rows_.begin(), host_rows_.end(), gpu::Segment{});
   for (size_t row = 0; row < deliveries.size(); ++row) {
     const Delivery& delivery = deliveries[row];
     if (delivery.snapshot == nullptr) continue;
-    host_rows_[row].seed = SegmentSeed(delivery.key);
-    host_rows_[row].seal = model_->arena.segments[row % segments()].seal_offset;
-    host_rows_[row].seal_word = MakeSealWord(delivery.key, 0);
-    host_rows_[row].peer =
-        reinterpret_cast<const uint8_t*>(ReachDelivery(row, delivery.snapshot, &work));
+    host_rows_[row] = MakeSegmentRow(model_->arena.segments[row % segments()], delivery.key,
+                                     ReachDelivery(row, delivery.snapshot, &work));
   }
   const FragmentPlan& plan = ledger_.plan();
   gpu::StreamCall call = MakeCall();

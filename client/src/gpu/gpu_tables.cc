@@ -5,33 +5,6 @@
 
 namespace weightmesh::client {
 
-GpuTables MakeSegmentTables(const ModelLayout& model) {
-  GpuTables tables;
-  const uint64_t block_parameters = BlockParameters(model.wire);
-  for (uint32_t segment = 0; segment < model.arena.segments.size(); ++segment) {
-    const SegmentPlace& place = model.arena.segments[segment];
-    for (uint32_t index = 0; index < place.blocks; ++index) {
-      gpu::Block block = {};
-      block.data = place.offset + index * kBlockBytes;
-      block.checksum = place.seal_offset + 8 * (1 + uint64_t{index});
-      block.segment = segment;
-      block.index = index;
-      block.parameters = static_cast<uint32_t>(
-          std::min(block_parameters, place.parameters - index * block_parameters));
-      block.bytes = static_cast<uint32_t>(place.BlockBytes(index));
-      block.first_piece = static_cast<uint32_t>(tables.pieces.size());
-      uint32_t first = 0;
-      for (const Piece& piece : model.pieces.Block(segment, index)) {
-        tables.pieces.push_back({piece.offset, piece.tensor, first, piece.range});
-        first += piece.parameters;
-      }
-      block.pieces = static_cast<uint32_t>(tables.pieces.size()) - block.first_piece;
-      tables.blocks.push_back(block);
-    }
-  }
-  return tables;
-}
-
 GpuTables MakeDigestTables(const std::vector<uint64_t>& tensor_parameters) {
   GpuTables tables;
   constexpr uint64_t kBlockParameters = kBlockBytes / sizeof(float);
@@ -43,7 +16,7 @@ GpuTables MakeDigestTables(const std::vector<uint64_t>& tensor_parameters) {
       block.bytes = static_cast<uint32_t>(AlignUp(block.parameters * sizeof(float), kPaddingBytes));
       block.first_piece = static_cast<uint32_t>(tables.pieces.size());
       block.pieces = 1;
-      tables.pieces.push_back({offset, tensor, 0, 0});
+      tables.pieces.push_back({offset, tensor, 0, 0, block.parameters});
       tables.blocks.push_back(block);
     }
   }
@@ -77,6 +50,16 @@ std::vector<gpu::Block> WithinWindows(std::vector<gpu::Block> blocks,
     }
   }
   return blocks;
+}
+
+gpu::Segment MakeSegmentRow(const SegmentPlace& place, const SealKey& key, const std::byte* peer) {
+  gpu::Segment row = {};
+  row.seed = SegmentSeed(key);
+  row.seal = place.seal_offset;
+  row.seal_word = MakeSealWord(key, 0);
+  row.peer = reinterpret_cast<const uint8_t*>(peer);
+  row.blocks = static_cast<uint32_t>(place.blocks);
+  return row;
 }
 
 }  // namespace weightmesh::client

@@ -14,8 +14,9 @@ struct GpuTables {
   std::vector<gpu::Piece> pieces;
 };
 
-// All blocks of all segments, in order.
-GpuTables MakeSegmentTables(const ModelLayout& model);
+// For a launch that publishes the segment, or that reads it from the snapshot at `peer`.
+gpu::Segment MakeSegmentRow(const SegmentPlace& place, const SealKey& key,
+                            const std::byte* peer = nullptr);
 
 // The blocks of which DigestWeights hashes the tensors, in order. All belong to segment 0.
 GpuTables MakeDigestTables(const std::vector<uint64_t>& tensor_parameters);
@@ -24,7 +25,7 @@ GpuTables MakeDigestTables(const std::vector<uint64_t>& tensor_parameters);
 struct SegmentWindow {
   size_t first = 0;
   size_t end = 0;
-  size_t first_block = 0;  // in MakeSegmentTables
+  size_t first_block = 0;  // in PieceMap::blocks
   size_t blocks = 0;
   uint64_t offset = 0;  // in a snapshot
   uint64_t bytes = 0;

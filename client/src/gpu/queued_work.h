@@ -6,7 +6,6 @@
 #include <cstdint>
 
 #include "client/src/gpu/gpu.h"
-#include "cuda/stream_call.h"
 
 namespace weightmesh::client {
 
@@ -27,15 +26,13 @@ class QueuedWork {
                                         count * sizeof(Element), stream_);
   }
 
-  void Launch(CUfunction kernel, size_t blocks, uint32_t threads, void** arguments) {
+  // `values` must have the types of the kernel's parameters.
+  template <typename... Values>
+  void Launch(CUfunction kernel, size_t blocks, uint32_t threads, Values... values) {
     if (result_ != CUDA_SUCCESS || blocks == 0) return;
+    void* arguments[] = {&values...};
     result_ = gpu_.driver().LaunchKernel(kernel, static_cast<unsigned int>(blocks), 1, 1, threads,
                                          1, 1, 0, stream_, arguments, nullptr);
-  }
-
-  void Launch(CUfunction kernel, size_t blocks, uint32_t threads, gpu::StreamCall call) {
-    void* arguments[] = {&call};
-    Launch(kernel, blocks, threads, arguments);
   }
 
   // Waits also after a failure: nothing may still run when the call returns.

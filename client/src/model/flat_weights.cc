@@ -53,7 +53,7 @@ Status FlatWeights::Read(const Weights& weights, uint64_t first, std::span<float
   Touch({first, to.size()}, /*writes=*/false);
   return ForEachTensor(weights, {first, to.size()},
                        [&](const float* values, size_t done, size_t count) {
-                         return processor_->CopyOut(weights, values, count, to.data() + done);
+                         return processor_->Copy(weights, values, count, to.data() + done);
                        });
 }
 
@@ -62,7 +62,7 @@ Status FlatWeights::Write(const Weights& weights, uint64_t first,
   Touch({first, from.size()}, /*writes=*/true);
   return ForEachTensor(weights, {first, from.size()},
                        [&](float* values, size_t done, size_t count) {
-                         return processor_->CopyIn(weights, from.data() + done, count, values);
+                         return processor_->Copy(weights, from.data() + done, count, values);
                        });
 }
 

@@ -153,9 +153,9 @@ void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
   }
 }
 
-Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha,
-                             const std::byte* own_slot, bool has_outer_step, const Weights& weights,
-                             std::span<SegmentMix> results, ReachCount* reach) {
+Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, bool has_outer_step,
+                             const Weights& weights, std::span<SegmentMix> results,
+                             ReachCount* reach) {
   ended_ = nullptr;
   if (!in_flight_.has_value()) return {};
   History& history = histories_[*in_flight_];
@@ -167,7 +167,7 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha,
   ended_ = &history;
   left_before_ = history.left;
   SampleOuterBuffer(history, &outer_before_);
-  status = streamer_->Apply(deliveries, alpha, own_slot, steps_, weights, results, reach);
+  status = streamer_->Apply(deliveries, alpha, steps_, weights, results, reach);
   return status.ok() ? Sample(weights, history, &history.left) : status;
 }
 

@@ -43,9 +43,8 @@ class FragmentStream {
                  Anomaly* anomaly);
   // Ends that round, as Streamer::Apply. `has_outer_step` is false if nothing has arrived, and in a
   // consensus.
-  Status Apply(std::span<const Delivery> deliveries, float alpha, const std::byte* own_slot,
-               bool has_outer_step, const Weights& weights, std::span<SegmentMix> results,
-               ReachCount* reach);
+  Status Apply(std::span<const Delivery> deliveries, float alpha, bool has_outer_step,
+               const Weights& weights, std::span<SegmentMix> results, ReachCount* reach);
   // Shows the round that Apply has just ended.
   void ShowTurn(const Weights& weights, SameDataWatch* watch) const;
   // As OuterRule::TakeWarning.

@@ -300,9 +300,9 @@ Status RoundDriver::MixFragment(const Weights& weights, weightmesh_round* result
       std::any_of(fragment_deliveries_.begin(), fragment_deliveries_.end(),
                   [](const Delivery& delivery) { return delivery.snapshot != nullptr; });
   ReachCount reach;
-  Status status = model_.stream->Apply(
-      fragment_deliveries_, Alpha(), session_.arena().Slot(pending_.slot),
-      has_arrived && !agreement_.has_value(), weights, fragment_mixes_, &reach);
+  Status status =
+      model_.stream->Apply(fragment_deliveries_, Alpha(), has_arrived && !agreement_.has_value(),
+                           weights, fragment_mixes_, &reach);
   if (!status.ok()) return status;
   for (uint32_t nth = 0; nth < peers; ++nth) {
     const auto first = static_cast<ptrdiff_t>(nth * mixes_.size());

@@ -17,7 +17,7 @@ struct TensorCursor {
 // kStreamRangeParameters parameters. Returns the number of pieces of each cell.
 std::vector<uint32_t> AddPieces(const FragmentedModel& model, TensorCursor* at,
                                 FragmentPlan* plan) {
-  const StreamBlock& block = plan->blocks.back();
+  const Block& block = plan->blocks.back();
   std::vector<uint32_t> cells;
   for (uint32_t first = 0; first < block.parameters;) {
     while (at->offset == model.tensor_parameters[at->tensor]) {
@@ -55,7 +55,7 @@ uint32_t RangesPerCell(const std::vector<uint32_t>& cells, uint32_t room) {
 void AddRanges(const FragmentedModel& model, TensorCursor* at, FragmentPlan* plan) {
   auto next = static_cast<uint32_t>(plan->pieces.size());
   const std::vector<uint32_t> cells = AddPieces(model, at, plan);
-  StreamBlock& block = plan->blocks.back();
+  Block& block = plan->blocks.back();
   uint32_t most = kStreamRangeParameters;
   if (WireBits(model.wire) <= 8) {
     const uint32_t code_bytes = (block.parameters * WireBits(model.wire) + 7) / 8;
@@ -106,7 +106,6 @@ void CopySamples(const float* values, uint64_t parameters, float* samples) {
 
 std::vector<FragmentPlan> PlanFragments(const FragmentedModel& model) {
   std::vector<FragmentPlan> plans(model.fragments);
-  const uint64_t whole = BlockParameters(model.wire);
   TensorCursor at;
   for (uint32_t fragment = 0; fragment < model.fragments; ++fragment) {
     FragmentPlan& plan = plans[fragment];
@@ -114,21 +113,9 @@ std::vector<FragmentPlan> PlanFragments(const FragmentedModel& model) {
     plan.parts = PartsOf(model, fragment);
     plan.first_stretch = at.stretches;
     const uint64_t parameters = model.BeginOf(fragment + 1) - plan.begin;
-    for (uint32_t segment = 0; segment < model.arena.segments.size(); ++segment) {
-      const SegmentPlace& place = model.arena.segments[segment];
-      const uint64_t end = std::min(parameters, place.first_parameter + place.parameters);
-      for (uint32_t index = 0; index < place.blocks; ++index) {
-        StreamBlock block = {};
-        block.first = std::min(end, place.first_parameter + index * whole);
-        block.data = place.offset + index * kBlockBytes;
-        block.checksum = place.seal_offset + 8 * (1 + uint64_t{index});
-        block.segment = segment;
-        block.index = index;
-        block.parameters = static_cast<uint32_t>(std::min(whole, end - block.first));
-        block.bytes = static_cast<uint32_t>(place.BlockBytes(index));
-        plan.blocks.push_back(block);
-        AddRanges(model, &at, &plan);
-      }
+    for (const Block& block : CutIntoBlocks(model.arena, model.wire, parameters)) {
+      plan.blocks.push_back(block);
+      AddRanges(model, &at, &plan);
     }
     plan.end_stretch = at.stretches;
     plan.ranges.shrink_to_fit();

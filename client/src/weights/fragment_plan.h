@@ -18,8 +18,8 @@ constexpr uint32_t WireBits(WireFormat wire) {
 
 // All tables are in the order of the flattened model.
 struct FragmentPlan {
-  uint64_t begin = 0;               // number of its first parameter in the model
-  std::vector<StreamBlock> blocks;  // all that the arena has, so equally many in each fragment
+  uint64_t begin = 0;         // number of its first parameter in the model
+  std::vector<Block> blocks;  // all that the arena has, so equally many in each fragment
   std::vector<StreamRange> ranges;
   std::vector<StreamPiece> pieces;
   std::vector<StreamPart> parts;

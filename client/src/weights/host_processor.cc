@@ -6,7 +6,6 @@
 
 #include "client/src/weights/host_streamer.h"
 #include "client/src/weights/kernels.h"
-#include "client/src/weights/segment_healing.h"
 
 namespace weightmesh::client {
 
@@ -20,13 +19,8 @@ Status HostProcessor::MakeStreamer(const FragmentedModel* model,
   return MakeHostStreamer(model, &BestKernels(), &pool_, streamer);
 }
 
-Status HostProcessor::CopyOut(const Weights&, const float* values, size_t count, float* to) {
-  std::copy_n(values, count, to);
-  return {};
-}
-
-Status HostProcessor::CopyIn(const Weights&, const float* from, size_t count, float* values) {
-  std::copy_n(from, count, values);
+Status HostProcessor::Copy(const Weights&, const float* from, size_t count, float* to) {
+  std::copy_n(from, count, to);
   return {};
 }
 
@@ -52,51 +46,44 @@ Status HostProcessor::Publish(const SealKey& key, const Weights& weights, std::b
   return {};
 }
 
-Status HostProcessor::Mix(std::span<const Delivery> deliveries, float alpha,
-                          const std::byte* own_slot, const Weights& weights,
-                          std::span<SegmentMix> results) {
-  auto mix = [&](size_t segment) {
-    const Delivery& delivery = deliveries[segment];
-    if (delivery.snapshot == nullptr) return;
-    results[segment] = MixSegment(*model_, BestKernels(), delivery.key, alpha, delivery.snapshot,
-                                  own_slot, weights.data);
+template <typename Work>
+Status HostProcessor::ForEach(std::span<const Delivery> deliveries, const Work& work) {
+  auto if_delivered = [&](size_t segment) {
+    if (deliveries[segment].snapshot != nullptr) work(segment, deliveries[segment]);
   };
-  pool_.Run(deliveries.size(), mix);
+  pool_.Run(deliveries.size(), if_delivered);
   return {};
 }
 
+Status HostProcessor::Mix(std::span<const Delivery> deliveries, float alpha,
+                          const std::byte* own_slot, const Weights& weights,
+                          std::span<SegmentMix> results) {
+  return ForEach(deliveries, [&](size_t segment, const Delivery& delivery) {
+    results[segment] = MixSegment(*model_, BestKernels(), delivery.key, alpha, delivery.snapshot,
+                                  own_slot, weights.data);
+  });
+}
+
 Status HostProcessor::Verify(std::span<const Delivery> deliveries, std::span<SegmentMix> results) {
-  auto verify = [&](size_t segment) {
-    const Delivery& delivery = deliveries[segment];
-    if (delivery.snapshot == nullptr) return;
+  return ForEach(deliveries, [&](size_t segment, const Delivery& delivery) {
     results[segment] = VerifySegment(*model_, BestKernels(), delivery.key, delivery.snapshot);
-  };
-  pool_.Run(deliveries.size(), verify);
-  return {};
+  });
 }
 
 Status HostProcessor::Keep(std::span<const Delivery> deliveries, std::byte* slot,
                            std::span<SegmentMix> results) {
-  auto keep = [&](size_t segment) {
-    const Delivery& delivery = deliveries[segment];
-    if (delivery.snapshot == nullptr) return;
+  return ForEach(deliveries, [&](size_t segment, const Delivery& delivery) {
     results[segment] = VerifySegment(*model_, BestKernels(), delivery.key, delivery.snapshot);
     if (results[segment].outcome != Outcome::kArrived) return;
     const SegmentPlace& place = model_->arena.segments[segment];
     std::memcpy(slot + place.offset, delivery.snapshot + place.offset, place.total_bytes);
-  };
-  pool_.Run(deliveries.size(), keep);
-  return {};
+  });
 }
 
 Status HostProcessor::Replace(std::span<const Delivery> deliveries, const Weights& weights) {
-  auto replace = [&](size_t segment) {
-    const Delivery& delivery = deliveries[segment];
-    if (delivery.snapshot == nullptr) return;
+  return ForEach(deliveries, [&](size_t segment, const Delivery& delivery) {
     CopySegment(*model_, BestKernels(), segment, delivery.snapshot, weights.data);
-  };
-  pool_.Run(deliveries.size(), replace);
-  return {};
+  });
 }
 
 Status HostProcessor::FindNonFinite(const Weights& weights, std::span<uint8_t> found) {

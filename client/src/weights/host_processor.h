@@ -15,8 +15,7 @@ class HostProcessor : public Processor {
   SnapshotMapper* mapper() override { return &mapper_; }
   Status ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) override;
   Status MakeStreamer(const FragmentedModel* model, std::unique_ptr<Streamer>* streamer) override;
-  Status CopyOut(const Weights& weights, const float* values, size_t count, float* to) override;
-  Status CopyIn(const Weights& weights, const float* from, size_t count, float* values) override;
+  Status Copy(const Weights& weights, const float* from, size_t count, float* to) override;
   Status Check(const Weights& weights) override;
   Status Digest(const Weights& weights, const std::vector<uint64_t>& tensor_parameters,
                 WeightsDigest* digest) override;
@@ -30,6 +29,9 @@ class HostProcessor : public Processor {
   Status FindNonFinite(const Weights& weights, std::span<uint8_t> found) override;
 
  private:
+  template <typename Work>
+  Status ForEach(std::span<const Delivery> deliveries, const Work& work);
+
   const ModelLayout* const model_;
   HostSnapshotMapper mapper_;
   MixPool pool_;

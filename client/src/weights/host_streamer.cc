@@ -9,7 +9,6 @@
 #include <cstring>
 #include <string>
 
-#include "client/src/weights/stream_kernels.h"
 #include "client/src/weights/stream_ledger.h"
 
 namespace weightmesh::client {
@@ -49,13 +48,6 @@ class LazyFloats {
   size_t bytes_ = 0;
 };
 
-template <typename Value>
-Value ReadAt(const std::byte* from) {
-  Value value;
-  std::memcpy(&value, from, sizeof value);
-  return value;
-}
-
 // The range of one peer.
 struct PeerRange {
   const std::byte* data = nullptr;  // of its block; null: it is not mixed
@@ -84,7 +76,6 @@ class HostStreamer : public Streamer {
       : model_(model),
         bits_(WireBits(model->wire)),
         kernels_(kernels),
-        loops_(&StreamKernelsFor(*kernels)),
         pool_(pool),
         ledger_(model) {}
 
@@ -99,24 +90,21 @@ class HostStreamer : public Streamer {
   Status Publish(uint32_t fragment, const SealKey& key, const Weights& weights, std::byte* slot,
                  Move* move) override;
   Status Sample(const Weights& weights, float* samples) override;
-  Status Apply(std::span<const Delivery> deliveries, float alpha, const std::byte* own_slot,
-               std::span<const OuterStep> outer, const Weights& weights,
-               std::span<SegmentMix> results, ReachCount* reach) override;
+  Status Apply(std::span<const Delivery> deliveries, float alpha, std::span<const OuterStep> outer,
+               const Weights& weights, std::span<SegmentMix> results, ReachCount* reach) override;
 
  private:
   // y and s of the first parameter of a block.
-  float* YOf(const StreamBlock& block) const { return y_.get() + block.first; }
-  float* SOf(const StreamBlock& block) const {
-    return s_.get() + ledger_.plan().begin + block.first;
-  }
-  ModuloRun RunOf(const StreamBlock& block, const StreamRange& range, const OwnRange& own) const {
+  float* YOf(const Block& block) const { return y_.get() + block.first; }
+  float* SOf(const Block& block) const { return s_.get() + ledger_.plan().begin + block.first; }
+  ModuloRun RunOf(const Block& block, const StreamRange& range, const OwnRange& own) const {
     return {YOf(block) + range.first,     bits_, range.first, range.parameters, block.parameters,
             GridOfScale(own.header.scale)};
   }
 
   Status CopyAll(const Weights& weights, bool to_outer);
-  void MeasureBlock(const StreamBlock& block, const float* const* weights);
-  void EncodeBlock(const StreamBlock& block, SealKey key, std::byte* slot);
+  void MeasureBlock(const Block& block, const float* const* weights);
+  void EncodeBlock(const Block& block, SealKey key, std::byte* slot);
   void ApplyBlock(size_t number, const RoundEnd& end);
   // Both compare range `number` with the peers, take those out that are not to be mixed, and return
   // the pulls of the others.
@@ -124,14 +112,13 @@ class HostStreamer : public Streamer {
                           RangeScratch* scratch);
   const float* PullPlain(uint32_t number, std::span<const PeerRange> peers, RangeScratch* scratch);
   // The wire data of one parameter of the block at `data`.
-  uint32_t CodeOf(const StreamBlock& block, const std::byte* data, uint32_t parameter) const;
+  uint32_t CodeOf(const Block& block, const std::byte* data, uint32_t parameter) const;
   void StepStatistics(const StreamPiece& piece, std::span<const PeerRange> peers, float alpha,
                       float* x);
 
   const FragmentedModel* const model_;
   const uint32_t bits_;
   const Kernels* const kernels_;
-  const StreamKernels* const loops_;
   MixPool* const pool_;
   StreamLedger ledger_;
   LazyFloats s_;
@@ -152,15 +139,15 @@ Status HostStreamer::CopyAll(const Weights& weights, bool to_outer) {
   return {};
 }
 
-void HostStreamer::MeasureBlock(const StreamBlock& block, const float* const* weights) {
+void HostStreamer::MeasureBlock(const Block& block, const float* const* weights) {
   const FragmentPlan& plan = ledger_.plan();
   for (const StreamRange& range : std::span(plan.ranges).subspan(block.first_range, block.ranges)) {
     for (uint32_t k = range.first_piece; k < range.first_piece + range.pieces; ++k) {
       const StreamPiece& piece = plan.pieces[k];
       float* const y = YOf(block) + piece.first;
       PieceMeasure& measure = ledger_.measures()[k];
-      measure = loops_->measure(weights[piece.tensor] + piece.offset, SOf(block) + piece.first,
-                                piece.parameters, y);
+      measure = kernels_->measure(weights[piece.tensor] + piece.offset, SOf(block) + piece.first,
+                                  piece.parameters, y);
       if (model_->wire != WireFormat::kInt8 || measure.largest < kOrderedInfinity) continue;
       measure.extent = Int8ExtentOfNone();
       kernels_->measure_int8(y, piece.parameters, &measure.extent);
@@ -168,7 +155,7 @@ void HostStreamer::MeasureBlock(const StreamBlock& block, const float* const* we
   }
 }
 
-void HostStreamer::EncodeBlock(const StreamBlock& block, SealKey key, std::byte* slot) {
+void HostStreamer::EncodeBlock(const Block& block, SealKey key, std::byte* slot) {
   std::byte* const data = slot + block.data;
   ledger_.ChooseHeaders(block);
   const size_t written = IsModulo(model_->wire) ? 0 : size_t{block.parameters} * bits_ / 8;
@@ -181,20 +168,18 @@ void HostStreamer::EncodeBlock(const StreamBlock& block, SealKey key, std::byte*
       kernels_->encode_int8(Int8RangeOf(own.header), YOf(block) + range.first, range.parameters,
                             reinterpret_cast<int8_t*>(data) + range.first);
     } else if (own.is_finite != 0) {
-      own.header.check = loops_->encode(RunOf(block, range, own), data);
+      own.header.check = kernels_->encode_modulo(RunOf(block, range, own), data);
     }
     std::memcpy(data + block.headers + k * sizeof own.header, &own.header, sizeof own.header);
   }
   key.segment = block.segment;
-  const uint64_t checksum =
-      kernels_->checksum(data, block.bytes, BlockSeed(SegmentSeed(key), block.index));
-  std::memcpy(slot + block.checksum, &checksum, sizeof checksum);
+  SealBlock(block, *kernels_, SegmentSeed(key), slot);
 }
 
 Status HostStreamer::Publish(uint32_t fragment, const SealKey& key, const Weights& weights,
                              std::byte* slot, Move* move) {
   ledger_.Begin(fragment);
-  const std::vector<StreamBlock>& blocks = ledger_.plan().blocks;
+  const std::vector<Block>& blocks = ledger_.plan().blocks;
   // A unit depends on the move of a whole stretch, so a modulo wire needs a second pass.
   auto measure = [&](size_t k) {
     MeasureBlock(blocks[k], weights.data);
@@ -223,7 +208,7 @@ Status HostStreamer::Sample(const Weights& weights, float* samples) {
 const float* HostStreamer::PullModulo(uint32_t number, const float* x, std::span<PeerRange> peers,
                                       RangeScratch* scratch) {
   const StreamRange& range = ledger_.plan().ranges[number];
-  const StreamBlock& block = ledger_.plan().blocks[range.block];
+  const Block& block = ledger_.plan().blocks[range.block];
   const ModuloRun run = RunOf(block, range, ledger_.own_ranges()[number]);
   const auto next_y = reinterpret_cast<uintptr_t>(run.y + range.parameters);
   FetchAhead ahead = {reinterpret_cast<uintptr_t>(SOf(block) + range.first),
@@ -234,7 +219,7 @@ const float* HostStreamer::PullModulo(uint32_t number, const float* x, std::span
     if (peer.data == nullptr) continue;
     const ModuloGrid grid = GridOfScale(peer.header.scale);
     float* const after = scratch->pulls[pull == scratch->pulls[0] ? 1 : 0];
-    const ModuloDifferences found = loops_->compare(run, grid, peer.data, pull, after, ahead);
+    const ModuloDifferences found = kernels_->compare(run, grid, peer.data, pull, after, ahead);
     ahead = {next_y, next_y};
     const RangeComparison comparison = CompareModulo(run.own, peer.header, found);
     ledger_.comparisons()[size_t{number} * model_->arena.peers + nth] = comparison;
@@ -276,8 +261,7 @@ const float* HostStreamer::PullPlain(uint32_t number, std::span<const PeerRange>
   return run.weights;
 }
 
-uint32_t HostStreamer::CodeOf(const StreamBlock& block, const std::byte* data,
-                              uint32_t parameter) const {
+uint32_t HostStreamer::CodeOf(const Block& block, const std::byte* data, uint32_t parameter) const {
   const uint32_t place =
       IsModulo(model_->wire) ? CodePlace(bits_, parameter, block.parameters) : parameter * bits_;
   return ReadAt<uint32_t>(data + place / 32 * sizeof(uint32_t)) >> place % 32 & ~0u >> (32 - bits_);
@@ -285,7 +269,7 @@ uint32_t HostStreamer::CodeOf(const StreamBlock& block, const std::byte* data,
 
 void HostStreamer::StepStatistics(const StreamPiece& piece, std::span<const PeerRange> peers,
                                   float alpha, float* x) {
-  const StreamBlock& block = ledger_.plan().blocks[piece.block];
+  const Block& block = ledger_.plan().blocks[piece.block];
   const float* const y = YOf(block);
   float* const s = SOf(block);
   for (uint32_t i = piece.first; i < piece.first + piece.parameters; ++i) {
@@ -301,7 +285,7 @@ void HostStreamer::StepStatistics(const StreamPiece& piece, std::span<const Peer
 
 void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
   const FragmentPlan& plan = ledger_.plan();
-  const StreamBlock& block = plan.blocks[number];
+  const Block& block = plan.blocks[number];
   const size_t segments = model_->arena.segments.size();
   const size_t peers = end.deliveries.size() / segments;
   const std::byte* intact[kPeersMax] = {};
@@ -309,12 +293,10 @@ void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
     const size_t row = nth * segments + block.segment;
     const Delivery& delivery = end.deliveries[row];
     if (delivery.snapshot == nullptr || end.results[row].outcome != Outcome::kArrived) continue;
-    const std::byte* const data = delivery.snapshot + block.data;
-    const uint64_t seed = BlockSeed(SegmentSeed(delivery.key), block.index);
-    const bool is_good = kernels_->checksum(data, block.bytes, seed) ==
-                         ReadAt<uint64_t>(delivery.snapshot + block.checksum);
+    const bool is_good =
+        BlockIsGood(block, *kernels_, SegmentSeed(delivery.key), delivery.snapshot);
     ledger_.blocks_bad()[number * model_->arena.peers + nth] = is_good ? 0 : 1;
-    if (is_good) intact[nth] = data;
+    if (is_good) intact[nth] = delivery.snapshot + block.data;
   }
   RangeScratch scratch;
   for (uint32_t k = 0; k < block.ranges; ++k) {
@@ -340,19 +322,17 @@ void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
       if (piece.is_statistic != 0) {
         StepStatistics(piece, {found, peers}, end.factors.alpha, x_of(piece));
       } else {
-        loops_->step(end.factors, end.outer[piece.tensor], YOf(block) + piece.first,
-                     pull + (piece.first - range.first), piece.parameters, SOf(block) + piece.first,
-                     x_of(piece));
+        kernels_->step(end.factors, end.outer[piece.tensor], YOf(block) + piece.first,
+                       pull + (piece.first - range.first), piece.parameters,
+                       SOf(block) + piece.first, x_of(piece));
       }
     }
   }
 }
 
-// The own term comes from y, so the own slot is not read.
 Status HostStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
-                           const std::byte* /*own_slot*/, std::span<const OuterStep> outer,
-                           const Weights& weights, std::span<SegmentMix> results,
-                           ReachCount* reach) {
+                           std::span<const OuterStep> outer, const Weights& weights,
+                           std::span<SegmentMix> results, ReachCount* reach) {
   for (size_t row = 0; row < deliveries.size(); ++row) {
     const Delivery& delivery = deliveries[row];
     if (delivery.snapshot == nullptr) continue;

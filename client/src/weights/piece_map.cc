@@ -19,40 +19,57 @@ void NumberRanges(std::span<Piece> pieces, uint64_t room) {
 
 }  // namespace
 
-PieceMap::PieceMap(const std::vector<uint64_t>& tensor_parameters, const ArenaLayout& layout,
-                   WireFormat wire) {
-  const bool has_ranges = wire == WireFormat::kInt8;
-  const uint64_t block_parameters = BlockParameters(wire);
-  const uint64_t piece_parameters = has_ranges ? kInt8RangeParameters : block_parameters;
-  uint32_t tensor = 0;
-  uint64_t offset = 0;
-  for (const SegmentPlace& place : layout.segments) {
-    first_block_.push_back(first_piece_.size());
-    uint64_t segment_left = place.parameters;
-    for (uint64_t block = 0; block < place.blocks; ++block) {
-      first_piece_.push_back(pieces_.size());
-      const uint64_t in_block = std::min(block_parameters, segment_left);
-      uint64_t block_left = in_block;
-      segment_left -= in_block;
-      while (block_left > 0) {
-        assert(tensor < tensor_parameters.size());
-        const uint64_t taken =
-            std::min({block_left, tensor_parameters[tensor] - offset, piece_parameters});
-        if (taken > 0) pieces_.push_back({tensor, static_cast<uint32_t>(taken), offset});
-        offset += taken;
-        block_left -= taken;
-        if (offset == tensor_parameters[tensor]) {
-          ++tensor;
-          offset = 0;
-        }
-      }
-      if (!has_ranges) continue;
-      NumberRanges(std::span(pieces_).subspan(first_piece_.back()),
-                   Int8RangesRoom(static_cast<uint32_t>(in_block),
-                                  static_cast<uint32_t>(place.BlockBytes(block))));
+std::vector<Block> CutIntoBlocks(const ArenaLayout& layout, WireFormat wire, uint64_t parameters) {
+  std::vector<Block> blocks;
+  const uint64_t whole = BlockParameters(wire);
+  for (uint32_t segment = 0; segment < layout.segments.size(); ++segment) {
+    const SegmentPlace& place = layout.segments[segment];
+    const uint64_t end = std::min(parameters, place.first_parameter + place.parameters);
+    for (uint32_t index = 0; index < place.blocks; ++index) {
+      Block& block = blocks.emplace_back();
+      block.first = std::min(end, place.first_parameter + index * whole);
+      block.data = place.offset + index * kBlockBytes;
+      block.checksum = place.seal_offset + 8 * (1 + uint64_t{index});
+      block.segment = segment;
+      block.index = index;
+      block.parameters = static_cast<uint32_t>(std::min(whole, end - block.first));
+      block.bytes = static_cast<uint32_t>(place.BlockBytes(index));
     }
   }
-  first_piece_.push_back(pieces_.size());
+  return blocks;
+}
+
+std::span<const Block> PieceMap::BlocksOf(size_t segment) const {
+  return {std::ranges::lower_bound(blocks_, segment, {}, &Block::segment),
+          std::ranges::upper_bound(blocks_, segment, {}, &Block::segment)};
+}
+
+PieceMap::PieceMap(const std::vector<uint64_t>& tensor_parameters, const ArenaLayout& layout,
+                   WireFormat wire)
+    : blocks_(CutIntoBlocks(layout, wire)) {
+  const bool has_ranges = wire == WireFormat::kInt8;
+  const uint64_t piece_parameters = has_ranges ? kInt8RangeParameters : BlockParameters(wire);
+  uint32_t tensor = 0;
+  uint64_t offset = 0;
+  for (Block& block : blocks_) {
+    block.first_piece = static_cast<uint32_t>(pieces_.size());
+    for (uint32_t first = 0; first < block.parameters;) {
+      assert(tensor < tensor_parameters.size());
+      const auto taken = static_cast<uint32_t>(std::min<uint64_t>(
+          {block.parameters - first, tensor_parameters[tensor] - offset, piece_parameters}));
+      if (taken > 0) pieces_.push_back({offset, tensor, first, 0, taken});
+      offset += taken;
+      first += taken;
+      if (offset == tensor_parameters[tensor]) {
+        ++tensor;
+        offset = 0;
+      }
+    }
+    block.pieces = static_cast<uint32_t>(pieces_.size()) - block.first_piece;
+    if (!has_ranges) continue;
+    NumberRanges(std::span(pieces_).last(block.pieces),
+                 Int8RangesRoom(block.parameters, block.bytes));
+  }
   assert(std::count(tensor_parameters.begin() + tensor, tensor_parameters.end(), 0u) ==
          static_cast<ptrdiff_t>(tensor_parameters.size() - tensor));
 }

@@ -7,18 +7,18 @@
 #include <vector>
 
 #include "proto/arena_layout.h"
+#include "proto/block_table.h"
 
 namespace weightmesh::client {
 
-// A run of parameters of one tensor inside one block.
-struct Piece {
-  uint32_t tensor = 0;
-  uint32_t parameters = 0;  // >= 1; in int8 at most 4,096
-  uint64_t offset = 0;      // of the first parameter, from the start of the tensor
-  uint32_t range = 0;       // in int8: the number of its range in the block
-};
+using gpu::Block;
+using gpu::Piece;
 
-// Built once, at the attach. Block() allocates nothing.
+// All blocks of `layout`, without pieces and ranges. They hold at most `parameters` parameters.
+std::vector<Block> CutIntoBlocks(const ArenaLayout& layout, WireFormat wire,
+                                 uint64_t parameters = UINT64_MAX);
+
+// Built once, at the attach. Only the constructor allocates.
 class PieceMap {
  public:
   PieceMap() = default;
@@ -27,16 +27,17 @@ class PieceMap {
   PieceMap(const std::vector<uint64_t>& tensor_parameters, const ArenaLayout& layout,
            WireFormat wire);
 
-  // The pieces of block `block` of segment `segment`, in the order of the flattened model.
-  std::span<const Piece> Block(size_t segment, uint64_t block) const {
-    const size_t index = first_block_[segment] + block;
-    return {pieces_.data() + first_piece_[index], first_piece_[index + 1] - first_piece_[index]};
+  // All are in the order of the flattened model.
+  const std::vector<Block>& blocks() const { return blocks_; }
+  const std::vector<Piece>& pieces() const { return pieces_; }
+  std::span<const Block> BlocksOf(size_t segment) const;
+  std::span<const Piece> Of(const Block& block) const {
+    return {pieces_.data() + block.first_piece, block.pieces};
   }
 
  private:
+  std::vector<Block> blocks_;
   std::vector<Piece> pieces_;
-  std::vector<size_t> first_block_;  // of each segment, in first_piece_
-  std::vector<size_t> first_piece_;  // of each block, in pieces_; then the end
 };
 
 }  // namespace weightmesh::client

@@ -57,9 +57,8 @@ class Processor {
   virtual Status MakeStreamer(const FragmentedModel* model,
                               std::unique_ptr<Streamer>* streamer) = 0;
 
-  // Copy `count` values between host memory and one tensor, in which they begin at `values`.
-  virtual Status CopyOut(const Weights& weights, const float* values, size_t count, float* to) = 0;
-  virtual Status CopyIn(const Weights& weights, const float* from, size_t count, float* values) = 0;
+  // Copies `count` values from host memory into one tensor, or back.
+  virtual Status Copy(const Weights& weights, const float* from, size_t count, float* to) = 0;
 
   // The 16 bytes that name the GPU; empty for the CPU.
   virtual std::string gpu_uuid() const { return ""; }

@@ -8,24 +8,30 @@
 namespace weightmesh::client {
 namespace {
 
-uint64_t LoadWord(const std::byte* from) {
-  uint64_t word;
-  std::memcpy(&word, from, sizeof word);
-  return word;
-}
-
 void StoreWord(std::byte* to, uint64_t word) { std::memcpy(to, &word, sizeof word); }
 
-bool BlockIsGood(const SegmentPlace& place, const Kernels& kernels, uint64_t segment_seed,
-                 const std::byte* inbox, uint64_t block) {
-  const std::byte* const data = inbox + place.offset + block * kBlockBytes;
-  return kernels.checksum(data, place.BlockBytes(block), BlockSeed(segment_seed, block)) ==
-         LoadWord(inbox + place.seal_offset + 8 * (1 + block));
+// There is no branch in the loop, so that the compiler vectorizes it.
+bool AreFinite(const float* values, size_t count) {
+  uint32_t found = 0;
+  for (size_t i = 0; i < count; ++i) {
+    found |= MagnitudeBits(values[i]) >= kOrderedInfinity ? 1u : 0u;
+  }
+  return found == 0;
 }
 
-uint32_t ParametersInBlock(const ModelLayout& model, const SegmentPlace& place, uint64_t block) {
-  const uint64_t whole = BlockParameters(model.wire);
-  return static_cast<uint32_t>(std::min(whole, place.parameters - block * whole));
+// The arguments for the mix of one piece. `own_slot` may be null.
+MixRun MakeMixRun(WireFormat wire, const Block& block, const Piece& piece, const std::byte* inbox,
+                  const std::byte* own_slot, float* const* weights) {
+  const uint64_t data = block.data + piece.first * WireBytesPerParameter(wire);
+  MixRun run = {weights[piece.tensor] + piece.offset,
+                own_slot == nullptr ? nullptr : own_slot + data, inbox + data, piece.parameters,
+                block.index * BlockParameters(wire) + piece.first};
+  if (wire != WireFormat::kInt8) return run;
+  const uint64_t range =
+      block.data + Int8RangesOffset(block.parameters) + piece.range * sizeof(Int8Range);
+  run.peer_range = ReadAt<Int8Range>(inbox + range);
+  if (own_slot != nullptr) run.own_range = ReadAt<Int8Range>(own_slot + range);
+  return run;
 }
 
 // Encodes the weights of an int8 block, and stores their ranges. Returns false if a weight is NaN
@@ -54,13 +60,15 @@ bool EncodeInt8Block(const Kernels& kernels, std::span<const Piece> pieces, uint
 
 }  // namespace
 
-Int8Range RangeOf(const ModelLayout& model, const SegmentPlace& place, uint64_t block,
-                  const Piece& piece, const std::byte* data) {
-  Int8Range range;
-  const uint64_t offset =
-      Int8RangesOffset(ParametersInBlock(model, place, block)) + piece.range * sizeof range;
-  std::memcpy(&range, data + offset, sizeof range);
-  return range;
+void SealBlock(const Block& block, const Kernels& kernels, uint64_t seed, std::byte* slot) {
+  StoreWord(slot + block.checksum,
+            kernels.checksum(slot + block.data, block.bytes, BlockSeed(seed, block.index)));
+}
+
+bool BlockIsGood(const Block& block, const Kernels& kernels, uint64_t seed,
+                 const std::byte* inbox) {
+  return kernels.checksum(inbox + block.data, block.bytes, BlockSeed(seed, block.index)) ==
+         ReadAt<uint64_t>(inbox + block.checksum);
 }
 
 SegmentMix CheckSealWord(const SegmentPlace& place, const SealKey& key, uint64_t seal_word) {
@@ -81,43 +89,30 @@ void PublishSegment(const ModelLayout& model, const Kernels& kernels, const Seal
   const uint64_t segment_seed = SegmentSeed(key);
   std::byte* const seal = slot + place.seal_offset;
   bool finite = true;
-  for (uint64_t block = 0; block < place.blocks; ++block) {
-    std::byte* const data = slot + place.offset + block * kBlockBytes;
-    const uint64_t bytes = place.BlockBytes(block);
-    const uint32_t parameters = ParametersInBlock(model, place, block);
-    std::fill(data + parameters * parameter_bytes, data + bytes, std::byte{0});
-    const std::span<const Piece> pieces = model.pieces.Block(key.segment, block);
+  for (const Block& block : model.pieces.BlocksOf(key.segment)) {
+    std::byte* const data = slot + block.data;
+    std::fill(data + block.parameters * parameter_bytes, data + block.bytes, std::byte{0});
     if (model.wire == WireFormat::kInt8) {
-      finite &= EncodeInt8Block(kernels, pieces, parameters, weights, data);
+      finite &= EncodeInt8Block(kernels, model.pieces.Of(block), block.parameters, weights, data);
     } else {
-      std::byte* next = data;
-      for (const Piece& piece : pieces) {
-        const float* from = weights[piece.tensor] + piece.offset;
-        finite &= kernels.encode(model.wire, from, piece.parameters, next);
-        next += piece.parameters * parameter_bytes;
+      for (const Piece& piece : model.pieces.Of(block)) {
+        finite &= kernels.encode(model.wire, weights[piece.tensor] + piece.offset, piece.parameters,
+                                 data + piece.first * parameter_bytes);
       }
     }
-    StoreWord(seal + 8 * (1 + block),
-              kernels.checksum(data, bytes, BlockSeed(segment_seed, block)));
+    SealBlock(block, kernels, segment_seed, slot);
   }
   StoreWord(seal, MakeSealWord(key, finite || !model.marks_non_finite ? 0 : kSealNonFinite));
-}
-
-void ClearSegment(const ModelLayout& model, size_t segment, float* const* weights) {
-  for (uint64_t block = 0; block < model.arena.segments[segment].blocks; ++block) {
-    for (const Piece& piece : model.pieces.Block(segment, block)) {
-      std::fill_n(weights[piece.tensor] + piece.offset, piece.parameters, 0.0f);
-    }
-  }
 }
 
 SegmentMix VerifySegment(const ModelLayout& model, const Kernels& kernels, const SealKey& key,
                          const std::byte* inbox) {
   const SegmentPlace& place = model.arena.segments[key.segment];
   const uint64_t segment_seed = SegmentSeed(key);
-  SegmentMix result = CheckSealWord(place, key, LoadWord(inbox + place.seal_offset));
-  for (uint64_t block = 0; result.outcome == Outcome::kArrived && block < place.blocks; ++block) {
-    result.blocks_bad += !BlockIsGood(place, kernels, segment_seed, inbox, block);
+  SegmentMix result = CheckSealWord(place, key, ReadAt<uint64_t>(inbox + place.seal_offset));
+  if (result.outcome != Outcome::kArrived) return result;
+  for (const Block& block : model.pieces.BlocksOf(key.segment)) {
+    result.blocks_bad += !BlockIsGood(block, kernels, segment_seed, inbox);
   }
   if (result.blocks_bad > 0) result.outcome = Outcome::kCorrupt;
   return result;
@@ -127,38 +122,54 @@ SegmentMix MixSegment(const ModelLayout& model, const Kernels& kernels, const Se
                       float alpha, const std::byte* inbox, const std::byte* own_slot,
                       float* const* weights) {
   const SegmentPlace& place = model.arena.segments[peer_key.segment];
-  const uint64_t parameter_bytes = WireBytesPerParameter(model.wire);
-  SegmentMix result = CheckSealWord(place, peer_key, LoadWord(inbox + place.seal_offset));
+  SegmentMix result = CheckSealWord(place, peer_key, ReadAt<uint64_t>(inbox + place.seal_offset));
   if (result.outcome != Outcome::kArrived) return result;
   const uint64_t segment_seed = SegmentSeed(peer_key);
   DifferenceLanes lanes;
-  for (uint64_t block = 0; block < place.blocks; ++block) {
-    const uint64_t block_offset = place.offset + block * kBlockBytes;
-    const std::byte* const peer = inbox + block_offset;
-    if (!BlockIsGood(place, kernels, segment_seed, inbox, block)) {
+  for (const Block& block : model.pieces.BlocksOf(peer_key.segment)) {
+    if (!BlockIsGood(block, kernels, segment_seed, inbox)) {
       result.outcome = Outcome::kCorrupt;
       ++result.blocks_bad;
       continue;
     }
-    uint64_t done = 0;
-    for (const Piece& piece : model.pieces.Block(peer_key.segment, block)) {
+    for (const Piece& piece : model.pieces.Of(block)) {
       const bool is_statistic = !model.is_statistic.empty() && model.is_statistic[piece.tensor];
-      const std::byte* const own =
-          is_statistic || own_slot == nullptr ? nullptr : own_slot + block_offset;
-      MixRun run = {weights[piece.tensor] + piece.offset,
-                    own == nullptr ? nullptr : own + done * parameter_bytes,
-                    peer + done * parameter_bytes, piece.parameters,
-                    block * BlockParameters(model.wire) + done};
-      if (model.wire == WireFormat::kInt8) {
-        run.peer_range = RangeOf(model, place, block, piece, peer);
-        if (own != nullptr) run.own_range = RangeOf(model, place, block, piece, own);
-      }
-      kernels.mix(model.wire, run, alpha, &lanes);
-      done += piece.parameters;
+      const std::byte* const own = is_statistic ? nullptr : own_slot;
+      kernels.mix(model.wire, MakeMixRun(model.wire, block, piece, inbox, own, weights), alpha,
+                  &lanes);
     }
   }
   result.difference_squared = lanes.Total();
   return result;
+}
+
+bool SegmentIsFinite(const ModelLayout& model, size_t segment, const float* const* weights) {
+  for (const Block& block : model.pieces.BlocksOf(segment)) {
+    for (const Piece& piece : model.pieces.Of(block)) {
+      if (!AreFinite(weights[piece.tensor] + piece.offset, piece.parameters)) return false;
+    }
+  }
+  return true;
+}
+
+// Copies by mixing with alpha 1 into weights of zero. This works for every wire format, but it
+// loses the sign of a zero. So fp32 is copied as it is.
+void CopySegment(const ModelLayout& model, const Kernels& kernels, size_t segment,
+                 const std::byte* snapshot, float* const* weights) {
+  DifferenceLanes ignored;
+  for (const Block& block : model.pieces.BlocksOf(segment)) {
+    for (const Piece& piece : model.pieces.Of(block)) {
+      MixRun run = MakeMixRun(model.wire, block, piece, snapshot, /*own_slot=*/nullptr, weights);
+      if (model.wire == WireFormat::kFp32) {
+        std::memcpy(run.weights, run.peer, run.count * sizeof(float));
+        continue;
+      }
+      // The own term is 0, whatever its bytes are, because own_range is 0.
+      if (model.wire == WireFormat::kInt8) run.own = run.peer;
+      std::fill_n(run.weights, run.count, 0.0f);
+      kernels.mix(model.wire, run, 1.0f, &ignored);
+    }
+  }
 }
 
 }  // namespace weightmesh::client

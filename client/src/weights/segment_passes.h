@@ -6,6 +6,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <cstring>
 #include <vector>
 
 #include "client/src/weights/kernels.h"
@@ -25,9 +26,16 @@ struct ModelLayout {
   bool marks_non_finite = true;  // false: readers take NaN and infinity like any other value
 };
 
-// In int8: the range of `piece`, from the wire data of its block at `data`.
-Int8Range RangeOf(const ModelLayout& model, const SegmentPlace& place, uint64_t block,
-                  const Piece& piece, const std::byte* data);
+template <typename Value>
+Value ReadAt(const std::byte* from) {
+  Value value;
+  std::memcpy(&value, from, sizeof value);
+  return value;
+}
+
+// Write and verify the checksum of a block. `seed` is the SegmentSeed of its snapshot.
+void SealBlock(const Block& block, const Kernels& kernels, uint64_t seed, std::byte* slot);
+bool BlockIsGood(const Block& block, const Kernels& kernels, uint64_t seed, const std::byte* inbox);
 
 // Writes segment `key.segment` of the weights into the slot at `slot`: wire data, padding,
 // checksums, seal word. `weights[i]` is tensor i. Writes every byte of the segment's place.
@@ -58,7 +66,12 @@ SegmentMix MixSegment(const ModelLayout& model, const Kernels& kernels, const Se
                       float alpha, const std::byte* inbox, const std::byte* own_slot,
                       float* const* weights);
 
-// Sets every weight of the segment to zero.
-void ClearSegment(const ModelLayout& model, size_t segment, float* const* weights);
+// Whether every weight of the segment is finite.
+bool SegmentIsFinite(const ModelLayout& model, size_t segment, const float* const* weights);
+
+// Copies the segment from the snapshot at `snapshot` into `weights`. REQUIRES: VerifySegment or
+// MixSegment found the snapshot good.
+void CopySegment(const ModelLayout& model, const Kernels& kernels, size_t segment,
+                 const std::byte* snapshot, float* const* weights);
 
 }  // namespace weightmesh::client

@@ -81,7 +81,7 @@ OwnRange StreamLedger::ChooseHeader(const StreamRange& range) const {
   return own;
 }
 
-void StreamLedger::ChooseHeaders(const StreamBlock& block) {
+void StreamLedger::ChooseHeaders(const Block& block) {
   for (uint32_t k = block.first_range; k < block.first_range + block.ranges; ++k) {
     own_ranges_[k] = ChooseHeader(plan().ranges[k]);
   }
@@ -95,8 +95,8 @@ StepFactors StreamLedger::Factors(float alpha) const {
   return {alpha, IsModulo(model_->wire) ? 2 * alpha : alpha, kLargestFp32};
 }
 
-void StreamLedger::CountBlock(const StreamBlock& block, size_t nth, SourceSite site,
-                              SegmentMix* result, ReachCount* reach) {
+void StreamLedger::CountBlock(const Block& block, size_t nth, SourceSite site, SegmentMix* result,
+                              ReachCount* reach) {
   reach->parameters += block.parameters;
   for (uint32_t k = block.first_range; k < block.first_range + block.ranges; ++k) {
     const StreamRange& range = plan().ranges[k];

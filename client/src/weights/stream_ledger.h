@@ -40,7 +40,7 @@ class StreamLedger {
   Move SumMeasures();
   // Fills `own_ranges` for one block, but for the checks. Threads may call it for different blocks
   // at once. With a wire that is not modulo, it needs only the measures of this block.
-  void ChooseHeaders(const StreamBlock& block);
+  void ChooseHeaders(const Block& block);
   // After SumMeasures.
   uint64_t SealWord(const SealKey& key) const;
 
@@ -50,7 +50,7 @@ class StreamLedger {
 
  private:
   OwnRange ChooseHeader(const StreamRange& range) const;
-  void CountBlock(const StreamBlock& block, size_t nth, SourceSite site, SegmentMix* result,
+  void CountBlock(const Block& block, size_t nth, SourceSite site, SegmentMix* result,
                   ReachCount* reach);
 
   const FragmentedModel* const model_;

@@ -1,4 +1,4 @@
-// The loops of stream_kernels.h, with the widest vectors that the including file is compiled for.
+// The streaming loops of kernels.h, with the widest vectors of the including file's CPU target.
 // Everything here is static or always inlined, so the linker never mixes the targets.
 //
 // Sums of floats have 16 lanes whatever the width of a vector is, so their bits are equal.
@@ -8,9 +8,9 @@
 #include <cstdint>
 #include <cstring>
 
-#include "client/src/weights/stream_kernels.h"
+#include "client/src/weights/kernels.h"
 
-namespace weightmesh::client::stream_loops {
+namespace weightmesh::client::loops {
 
 #if defined(__AVX512F__)
 static constexpr size_t kWidth = 16;
@@ -50,6 +50,10 @@ template <typename Value>
 WEIGHTMESH_LOOP Value Larger(Value a, Value b) {
   return a > b ? a : b;
 }
+template <typename Value>
+WEIGHTMESH_LOOP Value Smaller(Value a, Value b) {
+  return a < b ? a : b;
+}
 WEIGHTMESH_LOOP Integers Magnitudes(Floats values) { return BitsAs<Integers>(values) & 0x7fffffff; }
 
 WEIGHTMESH_LOOP int32_t LargestOf(Integers values) {
@@ -87,8 +91,9 @@ WEIGHTMESH_LOOP uint32_t CheckOf(const Words (&parts)[kParts]) {
   return check;
 }
 
-// The bits of 2^-63. A smaller move counts as 0 in the sum: subnormal squares are slow.
-static constexpr int32_t kSmallestMove = 0x20000000;
+// The bits of 2^-63, the smallest number whose square is a normal fp32 number. Smaller differences
+// count as 0: with subnormal squares some CPUs take forty times as long.
+static constexpr int32_t kSmallestDifference = 0x20000000;
 
 static PieceMeasure Measure(const float* x, const float* s, size_t count, float* y) {
   Integers highest = Integers{} + INT32_MIN;
@@ -108,7 +113,7 @@ static PieceMeasure Measure(const float* x, const float* s, size_t count, float*
       highest = Larger(highest, ordered);
       lowest_inverted = Larger(lowest_inverted, ~ordered);
       moves = Larger(moves, move);
-      const auto counted = BitsAs<Floats>(move & (move >= kSmallestMove));
+      const auto counted = BitsAs<Floats>(move & (move >= kSmallestDifference));
       squares[part] += counted * counted;
     }
   }
@@ -121,7 +126,7 @@ static PieceMeasure Measure(const float* x, const float* s, size_t count, float*
     extent.low = ~Larger(~extent.low, ~OrderedBits(x[i]));
     extent.high = Larger(extent.high, OrderedBits(x[i]));
     measure.move = Larger(measure.move, MagnitudeBits(move));
-    if (MagnitudeBits(move) >= kSmallestMove) measure.squared += move * move;
+    if (MagnitudeBits(move) >= kSmallestDifference) measure.squared += move * move;
   }
   // Of a negative number, the inverted OrderedBits are the MagnitudeBits.
   measure.largest = Larger(extent.high, ~extent.low);
@@ -181,7 +186,7 @@ WEIGHTMESH_LOOP uint32_t EncodeRun(const ModuloRun run, uint8_t* data) {
          EncodeSingly<kBits>(run, rows.end, run.parameters, data);
 }
 
-static uint32_t Encode(const ModuloRun& run, std::byte* data) {
+static uint32_t EncodeModulo(const ModuloRun& run, std::byte* data) {
   auto* const bytes = reinterpret_cast<uint8_t*>(data);
   return run.bits == 4 ? EncodeRun<4>(run, bytes) : EncodeRun<8>(run, bytes);
 }
@@ -277,6 +282,4 @@ static void Step(const StepFactors& factors, const OuterStep& outer, const float
   StepAll<false, false>(factors, outer, y, pull, count, s, x);
 }
 
-static constexpr StreamKernels kLoops = {Measure, Encode, Compare, Step};
-
-}  // namespace weightmesh::client::stream_loops
+}  // namespace weightmesh::client::loops

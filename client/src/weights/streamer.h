@@ -87,7 +87,7 @@ class Streamer {
   // nth · segments + segment of both spans belongs to the nth peer of a segment. The results of
   // rows with a snapshot are as those of Processor::Mix; to be out of reach is no failure.
   // `outer` has an element for each tensor.
-  virtual Status Apply(std::span<const Delivery> deliveries, float alpha, const std::byte* own_slot,
+  virtual Status Apply(std::span<const Delivery> deliveries, float alpha,
                        std::span<const OuterStep> outer, const Weights& weights,
                        std::span<SegmentMix> results, ReachCount* reach) = 0;
 };

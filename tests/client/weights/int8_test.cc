@@ -7,7 +7,6 @@
 #include <limits>
 #include <random>
 
-#include "client/src/weights/segment_healing.h"
 #include "client/src/weights/segment_passes.h"
 #include "tests/client/test_model.h"
 #include "tests/client/weights/plain_int8.h"

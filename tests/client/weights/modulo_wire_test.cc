@@ -154,7 +154,7 @@ TEST(ModuloWireTest, EveryBlockHasRoomForItsHeaders) {
     for (const uint64_t tensors : {1, 330, 331, 661, 662, 1323, 21163, 42326, 50000}) {
       const FragmentedModel model = MakeFragmentedModel({std::vector<uint64_t>(tensors, 3)}, wire);
       const FragmentPlan plan = PlanFragments(model)[0];
-      for (const StreamBlock& block : plan.blocks) {
+      for (const Block& block : plan.blocks) {
         EXPECT_GE(block.headers * 8, block.parameters * WireBits(wire));
         EXPECT_LE(block.headers + block.ranges * sizeof(RangeHeader), block.bytes);
         EXPECT_LE(block.ranges, kInt8RangesMax);

@@ -21,9 +21,10 @@ void ExpectTiles(const std::vector<uint64_t>& tensor_parameters, const ArenaLayo
     const SegmentPlace& place = layout.segments[segment];
     for (uint64_t block = 0; block < place.blocks; ++block) {
       uint64_t in_block = 0;
-      for (const Piece& piece : pieces.Block(segment, block)) {
+      for (const Piece& piece : pieces.Of(pieces.BlocksOf(segment)[block])) {
         ASSERT_EQ(piece.tensor, tensor);
         ASSERT_EQ(piece.offset, offset);
+        ASSERT_EQ(piece.first, in_block);
         ASSERT_GE(piece.parameters, 1u);
         in_block += piece.parameters;
         offset += piece.parameters;
@@ -66,11 +67,11 @@ TEST(PieceMap, ManyTensorsInOneBlock) {
 TEST(PieceMap, ATensorWithoutParametersIsInNoBlock) {
   const ArenaLayout layout = MakeArenaLayout({0, 5, 12}, WireFormat::kFp32, 3, 4096);
   const PieceMap map({0, 5, 0, 0, 7, 0}, layout, WireFormat::kFp32);
-  ASSERT_EQ(map.Block(0, 0).size(), 1u);
-  EXPECT_EQ(map.Block(0, 0)[0].tensor, 1u);
-  ASSERT_EQ(map.Block(1, 0).size(), 1u);
-  EXPECT_EQ(map.Block(1, 0)[0].tensor, 4u);
-  EXPECT_EQ(map.Block(1, 0)[0].parameters, 7u);
+  ASSERT_EQ(map.Of(map.BlocksOf(0)[0]).size(), 1u);
+  EXPECT_EQ(map.Of(map.BlocksOf(0)[0])[0].tensor, 1u);
+  ASSERT_EQ(map.Of(map.BlocksOf(1)[0]).size(), 1u);
+  EXPECT_EQ(map.Of(map.BlocksOf(1)[0])[0].tensor, 4u);
+  EXPECT_EQ(map.Of(map.BlocksOf(1)[0])[0].parameters, 7u);
 }
 
 TEST(PieceMap, InInt8APieceHasItsOwnRangeWhileThereIsRoom) {
@@ -78,7 +79,7 @@ TEST(PieceMap, InInt8APieceHasItsOwnRangeWhileThereIsRoom) {
   const ArenaLayout layout = MakeArenaLayout({0, 17194}, WireFormat::kInt8, 3, 4096);
   const PieceMap map(sizes, layout, WireFormat::kInt8);
   std::vector<uint64_t> parameters;
-  for (const Piece& piece : map.Block(0, 0)) {
+  for (const Piece& piece : map.Of(map.BlocksOf(0)[0])) {
     EXPECT_EQ(piece.range, parameters.size());
     parameters.push_back(piece.parameters);
   }
@@ -87,8 +88,9 @@ TEST(PieceMap, InInt8APieceHasItsOwnRangeWhileThereIsRoom) {
   // A KiB has room for 30 ranges beside 775 parameters.
   const ArenaLayout small = MakeArenaLayout({0, 775}, WireFormat::kInt8, 3, 4096);
   const PieceMap shared(std::vector<uint64_t>(775, 1), small, WireFormat::kInt8);
-  ASSERT_EQ(shared.Block(0, 0).size(), 775u);
-  for (size_t i = 0; i < 775; ++i) ASSERT_EQ(shared.Block(0, 0)[i].range, i * 30 / 775) << i;
+  ASSERT_EQ(shared.Of(shared.BlocksOf(0)[0]).size(), 775u);
+  for (size_t i = 0; i < 775; ++i)
+    ASSERT_EQ(shared.Of(shared.BlocksOf(0)[0])[i].range, i * 30 / 775) << i;
 }
 
 TEST(PieceMap, OneParameterASegment) {

@@ -135,10 +135,8 @@ struct StreamReplica {
     results.assign(model->arena.rows(), {});
     ReachCount reach;
     const float alpha = 1 / static_cast<float>(peers.size() + 1);
-    EXPECT_TRUE(streamer
-                    ->Apply(DeliveriesOf(peers), alpha, slot.data(), outer, {tensors.data()},
-                            results, &reach)
-                    .ok());
+    EXPECT_TRUE(
+        streamer->Apply(DeliveriesOf(peers), alpha, outer, {tensors.data()}, results, &reach).ok());
     return reach;
   }
 

@@ -41,7 +41,7 @@ TEST(StreamerTest, AveragesThreeReplicas) {
 // units and ranges come from the slot.
 std::vector<float> PlainRounding(const StreamReplica& replica, const FragmentPlan& plan) {
   std::vector<float> rounded;
-  for (const StreamBlock& block : plan.blocks) {
+  for (const Block& block : plan.blocks) {
     for (size_t k = 0; k < block.ranges; ++k) {
       const StreamRange& range = plan.ranges[block.first_range + k];
       RangeHeader header = {};
@@ -384,9 +384,9 @@ TEST(StreamerTest, TheProcessorMakesOneAndCopiesValues) {
   ASSERT_TRUE(processor.MakeStreamer(&model, &streamer).ok());
   std::vector<float> x = {1, 2, 3};
   float* const tensor = x.data();
-  ASSERT_TRUE(processor.CopyOut({&tensor}, tensor + 1, 2, streamer->outer_buffer()).ok());
+  ASSERT_TRUE(processor.Copy({&tensor}, tensor + 1, 2, streamer->outer_buffer()).ok());
   ASSERT_TRUE(streamer->Restore({&tensor}).ok());
-  ASSERT_TRUE(processor.CopyIn({&tensor}, streamer->outer_buffer(), 1, tensor + 1).ok());
+  ASSERT_TRUE(processor.Copy({&tensor}, streamer->outer_buffer(), 1, tensor + 1).ok());
   EXPECT_EQ(x, (std::vector<float>{2, 2, 0}));
 }
 
