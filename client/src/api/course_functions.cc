@@ -85,7 +85,7 @@ Status ReadEvent(const weightmesh_event* given, weightmesh_event* event,
   return ReadStruct("record", std::exchange(event->record, record), record);
 }
 
-Status TellCourse(const weightmesh_event* given, SyncPlanner* course, weightmesh_plan* plan) {
+Status SubmitEvent(const weightmesh_event* given, SyncPlanner* course, weightmesh_plan* plan) {
   *plan = course->Plan();
   weightmesh_event event;
   weightmesh_record record;
@@ -151,7 +151,7 @@ weightmesh_status weightmesh_course_tell(weightmesh_course* course, const weight
                                          weightmesh_plan* plan) {
   return client::OnStoredCourse(course, "plan", plan,
                                 [&](client::SyncPlanner& stored, weightmesh_plan* result) {
-                                  return client::TellCourse(event, &stored, result);
+                                  return client::SubmitEvent(event, &stored, result);
                                 });
 }
 
