@@ -200,8 +200,8 @@ class Mistakes(MeshTest):
                 self.mesh(model, "r", **options)
 
     def test_every_argument_has_a_name_and_is_described(self):
-        described = weightmesh.Mesh.__doc__.partition("Args:")[2].partition("Attributes:")[0]
-        names = ", ".join(re.findall(r"^ {6}(\w[\w, ]*):", described, re.MULTILINE)).split(", ")
+        described = (HEADER.parents[2] / "python/REFERENCE.md").read_text().partition("## Methods")[0]
+        names = re.findall(r"\w+", "".join(re.findall(r"^\| `[^|]*", described, re.MULTILINE)))
         self.assertCountEqual(inspect.signature(weightmesh.Mesh).parameters, names)
 
     def test_an_array_of_another_shape_is_an_error(self):

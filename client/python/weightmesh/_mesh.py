@@ -34,7 +34,7 @@ _meshes = weakref.WeakValueDictionary()
 # The values of weightmesh_options.allow_different_init.
 _INIT = {"equal": 0, "own": 1, "first": COPY_FIRST}
 # Such models need a transfer at each entry, which earlier releases do in another way.
-_UNMIXED = b"buffers or frozen parameters (from 0.3; all trainers need one release)"
+_UNMIXED = b"buffers or frozen parameters (after 0.3.0; all trainers need one release)"
 
 
 class Round(NamedTuple):
@@ -57,87 +57,9 @@ class Mesh:
             mesh.step()
         mesh.leave()
 
-    Args:
-      model: a torch.nn.Module; a list or a dict of modules and of tensors that are trained; or nested
-        dicts, lists and tuples of float32 NumPy arrays. The mesh changes it in place. If it is sharded by
-        FSDP2, all of its ranks make the Mesh, and are one replica. Arrays with paths such as
-        "bn.running_var", "moving_mean" or "batch_stats/bn/mean" are statistics.
-      run_id: names the training job; no other job may use it. Default: WEIGHTMESH_RUN_ID, or the
-        job's name from Slurm or torchrun.
-      replica_name: unique in the run. Default: the host's name and LOCAL_RANK.
-      replicas_min: training starts when so many replicas are there. Default: WEIGHTMESH_REPLICAS_MIN,
-        or 1. Whenever replicas meet, the most trained weights win: one that comes later usually takes
-        over those of the others.
-      init: whose initial weights the replicas begin with. "first": those of the replica with the lowest
-        name are copied to the others when the run starts, unless they are equal already. "equal": they
-        are, from one seed or file, which is checked. "own": each replica keeps its own. In each case
-        the weights of a higher step replace those of a lower one.
-      state: a mapping from names to objects with `state_dict` and `load_state_dict`, such as the
-        optimizer and its scheduler. A replica that takes over weights gets their state, too. Leave
-        random generators out, or it would read the same batches as another replica: see `seed`.
-      resume: the path of a checkpoint from `save`. It gives the model, `state` and the step. A missing
-        file means a first start, and a damaged one raises ValueError. Resume only from files that you
-        trust: before PyTorch 2.10 a crafted one can corrupt memory.
-      start_step: for checkpoints of another kind: their step, and 0 for a new model. Load the model and
-        `state` first. Without it the run begins with step 0, and with the weights of the founder whose
-        optimizer has counted the most steps. Any other trained model counts as new, and may be replaced.
-      master_weights: for an optimizer that keeps float32 copies of half-precision parameters: a
-        function that returns the copy of a parameter, or None while it has none.
-      group: a torch.distributed.ProcessGroup whose ranks are one replica, such as the processes of
-        DistributedDataParallel inside a node. Rank 0 exchanges, and all ranks get its weights, equal
-        bit for bit. All of them make the Mesh, and call `step`, `consensus`, `save` and `take_best`.
-      frozen: also mix parameters that do not require gradients. By default they are only made equal,
-        like buffers: at the start, at a join and in a consensus.
-      local: names of parameters, buffers or submodules that each replica keeps for itself. `*`
-        matches any text.
-      local_steps: exchange each weight only after so many steps, for slow networks. An outer optimizer
-        makes up for that. "auto" takes the fewest that cost little time, and follows the link; it sets
-        fragments=10, wire="mod4" and peers=2 unless they are given. See `until` for slower machines.
-      fragments: with local_steps: one of so many parts of the model is always on its way while the
-        trainer computes. Without it the trainer waits for each exchange of the whole model.
-      local_steps_from: the end of the start; give 0 for a trained model. With fragments the start has
-        no outer step, and as few local steps as the link allows. It lasts 240 steps, or four times the
-        warm-up of a scheduler in `state`. Without fragments every step of the start exchanges. It ends
-        when the loss that `step` gets has left its steep part, and no scheduler warms up; without a
-        loss soon after step 1000.
-      outer_momentum, outer_rate: of the outer optimizer. By default its step follows local_steps, and
-        backs off when it overshoots. Given values are kept, with a warning if they overshoot. Beside
-        one given value the other is 0.85 or 0.55 with fragments, and 0.8 or 0.7 without; for
-        local_steps up to 10 the momentum is 0.7, or 0.5 without fragments.
-      mode: "lockstep" (default) waits for each round. "overlap" mixes a round one step later, so the
-        link works while the trainer computes. "async" also takes weights of older rounds.
-      staleness_rounds_max: in "async": how many rounds older they may be. Default: 8.
-      wire: how weights travel: "fp32" (default), "bf16", "int8", or their low bits, "mod8" or "mod4".
-      peers: with how many replicas each part of the model is averaged in a round, 1 (default) to 4.
-      alpha: the weight of a peer in the average, above 0 and at most 1. Default: 0.5.
-      schedule: who reads whom: "hash_cycle" (default), "derangement" or "exponential".
-      seed: of that schedule. It has nothing to do with the attribute `seed`.
-      segments: into how many parts a round cuts the model. Default: as suits its size.
-      start_round: the rounds are counted from this number on.
-      replicas_max: the run does not start with more replicas, as when two jobs have one name.
-      round_deadline_ms, start_timeout_ms, rejoin_timeout_ms: hard limits for a round, for the start or a
-        join, and for a return to the run. By default these waits go on while data arrives.
-      start_patience_ms: without start_timeout_ms: how long the start waits for the other replicas, and
-        then for the next data. Default: 600000.
-      socket_path: of the daemon. Default: WEIGHTMESH_SOCKET, or /run/weightmesh/attach.sock.
-      slots: how many published rounds stay in memory, 2 to 8. Default: 3.
-      snapshot_memory: where they are: "host" (default), or "cuda" for GPUDirect RDMA.
-      mix_threads: the threads that publish and mix on a CPU, 1 (default) to 64.
-      allow_different_init: the number by which weightmesh.h names `init`. It overrides `init`.
-
-    Attributes:
-      status: "training" with the mesh, "alone" without it, "drained" by its daemon, or "left".
-      steps: how many steps the run has done. A replica that comes later begins with that of the others.
-      seed: a number for the order of the data, another one on each replica, on each rank of a group, and
-        after each restart. Replicas come and go, so do not cut the data into a part for each: examples
-        would be lost. Let each shuffle all of it, with this seed.
-      run_id, replica_name: the names in use.
-      local_steps: the steps from one exchange of a weight to its next, at present.
-      out_of_reach: with wire mod8 or mod4: the share of the last round's weights that was too far from
-        this replica's to be read. It falls by itself.
-      consensus_is_due: other replicas wait in a consensus that this one has not been in.
-      should_stop: a replica of the run has called `request_stop`. An assigned value holds only in this
-        process, and until the next step or consensus.
+    The mesh changes `model` in place. Under `weightmesh run` no other argument is needed. Most scripts
+    also give `state`, with the optimizer and its scheduler, and `resume`, the path of their checkpoint.
+    client/python/REFERENCE.md describes all arguments and attributes.
 
     Blocks until the run starts. Raises ValueError or TypeError if an argument is wrong, and
     RuntimeError if the daemon refuses the replica: the message names the reason and the cure. A mesh

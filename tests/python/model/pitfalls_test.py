@@ -185,7 +185,7 @@ class JoinersState(unittest.TestCase):
         dump, large_received = sender.dump(False), Holder()
         self.assertEqual(dump["large"], ["large"])
         receiver = State({"large": large_received, "small": received})
-        receiver.load(dump, sender.for_transfer(only_large=True), 0, False)
+        receiver.load(dump, {"large": sender.for_transfer()["large"]}, 0, False)
         self.assertEqual((received.state, len(large_received.state["x"])), ({"epoch": 3}, 50_000))
 
 
