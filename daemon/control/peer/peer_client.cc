@@ -5,6 +5,7 @@
 
 #include <chrono>
 #include <condition_variable>
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <string>
@@ -33,6 +34,10 @@ namespace weightmesh {
 namespace {
 
 using Stub = v1::PeerService::Stub;
+using AsyncStub = v1::PeerService::StubInterface::async_interface;
+template <typename Request, typename Response>
+using Method = void (AsyncStub::*)(grpc::ClientContext*, const Request*, Response*,
+                                   std::function<void(grpc::Status)>);
 
 // A tunnel for calls shares the connection of other calls, unless that has so many users already.
 constexpr int kConnectionUsersMax = kCallsPerConnectionMax / 2;
@@ -112,11 +117,21 @@ absl::StatusOr<T> WithAddress(absl::string_view address, absl::string_view call,
                       absl::StrCat(call, " with ", address, ": ", result.status().message()));
 }
 
-template <typename Answer>
-absl::Status CheckAnswersVersion(const Answer& answer) {
-  return CheckPeerProtocolVersion(answer.protocol_version(), answer.oldest_protocol_version(),
-                                  "the daemon that answers");
+template <typename Request>
+Request RequestFrom(const NodeInfo& self) {
+  Request request;
+  StampProtocolVersion(&request);
+  *request.mutable_self() = ToProto(self);
+  return request;
 }
+
+constexpr auto kConvert = [](const auto& answer) { return FromProto(answer); };
+constexpr auto kCheckVersionAndConvert = [](const auto& answer) -> decltype(FromProto(answer)) {
+  absl::Status version = CheckPeerProtocolVersion(
+      answer.protocol_version(), answer.oldest_protocol_version(), "the daemon that answers");
+  if (!version.ok()) return version;
+  return FromProto(answer);
+};
 
 // The node that an answer comes from; null if the answer does not say.
 template <typename Answer>
@@ -153,10 +168,10 @@ class PeerClient::Impl {
   // be destroyed on one of them.
   ~Impl() { calls_->CancelAndWait(); }
 
-  // `start(stub, call, callback)` starts the call; `read(response)` -> StatusOr<T>.
-  template <typename T, typename Request, typename Response, typename Start, typename Read>
-  void Make(absl::string_view name, absl::string_view address, Request request,
-            absl::Duration timeout, const Start& start, const Read& read, Done<T> done,
+  // Calls `method`. `read(response)` returns the StatusOr<T> for `done`.
+  template <typename T, typename Request, typename Response, typename Read>
+  void Make(absl::string_view name, Method<Request, Response> method, absl::string_view address,
+            Request request, absl::Duration timeout, const Read& read, Done<T> done,
             ChannelUse use = ChannelUse::kCalls) {
     if (absl::Status dialable = CheckDialable(address); !dialable.ok()) {
       return done(WithAddress<T>(address, name, dialable));
@@ -170,28 +185,29 @@ class PeerClient::Impl {
     }
     call->connection = ConnectionTo(address, use);
     Call<Request, Response>* const started = call.release();
-    start(started->connection->stub.get(), started,
-          [this, calls = calls_, started, read, name = std::string(name),
-           address = std::string(address), done = std::move(done)](const grpc::Status& status) {
-            std::unique_ptr<Call<Request, Response>> ended(started);
-            absl::StatusOr<T> result =
-                status.ok() ? read(ended->response)
-                            : absl::Status(static_cast<absl::StatusCode>(status.error_code()),
-                                           CleanText(status.error_message(), kReasonBytesMax));
-            result = CheckSender(options_.gatekeeper.get(), ended->context, std::move(result));
-            if (absl::IsUnavailable(result.status()) && options_.on_no_connection != nullptr &&
-                ParseHostPort(address).ok() &&
-                ended->connection->channel->GetState(false) != GRPC_CHANNEL_READY) {
-              options_.on_no_connection(address);
-            }
-            // The certificate of this connection has expired, or its authority is not trusted now.
-            if (absl::IsUnauthenticated(result.status())) Forget(address);
-            calls->Forget(&ended->context);
-            Retire(ended->connection);
-            ended.reset();
-            done(WithAddress<T>(address, name, std::move(result)));
-            calls->Finish();
-          });
+    (started->connection->stub->async()->*method)(
+        &started->context, &started->request, &started->response,
+        [this, calls = calls_, started, read, name = std::string(name),
+         address = std::string(address), done = std::move(done)](const grpc::Status& status) {
+          std::unique_ptr<Call<Request, Response>> ended(started);
+          absl::StatusOr<T> result =
+              status.ok() ? read(ended->response)
+                          : absl::Status(static_cast<absl::StatusCode>(status.error_code()),
+                                         CleanText(status.error_message(), kReasonBytesMax));
+          result = CheckSender(options_.gatekeeper.get(), ended->context, std::move(result));
+          if (absl::IsUnavailable(result.status()) && options_.on_no_connection != nullptr &&
+              ParseHostPort(address).ok() &&
+              ended->connection->channel->GetState(false) != GRPC_CHANNEL_READY) {
+            options_.on_no_connection(address);
+          }
+          // The certificate of this connection has expired, or its authority is not trusted now.
+          if (absl::IsUnauthenticated(result.status())) Forget(address);
+          calls->Forget(&ended->context);
+          Retire(ended->connection);
+          ended.reset();
+          done(WithAddress<T>(address, name, std::move(result)));
+          calls->Finish();
+        });
   }
 
   std::shared_ptr<Pipe> OpenPipe(absl::string_view address, const PipeRequest& request) {
@@ -291,103 +307,57 @@ size_t PeerClient::CloseFailedChannels(absl::Time now, absl::Duration unused_for
 
 void PeerClient::Sync(absl::string_view address, const SyncMessage& message, absl::Duration timeout,
                       Done<SyncMessage> done) {
-  impl_->Make<SyncMessage, v1::SyncMessage, v1::SyncMessage>(
-      "Sync", address, ToProto(message), timeout,
-      [](Stub* stub, auto* call, auto ended) {
-        stub->async()->Sync(&call->context, &call->request, &call->response, std::move(ended));
-      },
-      [](const v1::SyncMessage& answer) -> absl::StatusOr<SyncMessage> {
-        absl::Status version = CheckAnswersVersion(answer);
-        if (!version.ok()) return version;
-        return FromProto(answer);
-      },
-      std::move(done));
+  impl_->Make("Sync", &AsyncStub::Sync, address, ToProto(message), timeout, kCheckVersionAndConvert,
+              std::move(done));
 }
 
 void PeerClient::Probe(absl::string_view address, const NodeInfo& self, absl::Duration timeout,
                        Done<NodeInfo> done) {
-  v1::ProbeRequest request;
-  StampProtocolVersion(&request);
-  *request.mutable_self() = ToProto(self);
-  impl_->Make<NodeInfo, v1::ProbeRequest, v1::ProbeReply>(
-      "Probe", address, std::move(request), timeout,
-      [](Stub* stub, auto* call, auto ended) {
-        stub->async()->Probe(&call->context, &call->request, &call->response, std::move(ended));
-      },
+  auto request = RequestFrom<v1::ProbeRequest>(self);
+  impl_->Make(
+      "Probe", &AsyncStub::Probe, address, std::move(request), timeout,
       [](const v1::ProbeReply& answer) { return FromProto(answer.self()); }, std::move(done));
 }
 
 void PeerClient::Gossip(absl::string_view address, const swim::Message& message,
                         absl::Duration timeout, Done<swim::Message> done) {
-  impl_->Make<swim::Message, v1::GossipMessage, v1::GossipMessage>(
-      "Gossip", address, ToProto(message), timeout,
-      [](Stub* stub, auto* call, auto ended) {
-        stub->async()->Gossip(&call->context, &call->request, &call->response, std::move(ended));
-      },
-      [](const v1::GossipMessage& answer) -> absl::StatusOr<swim::Message> {
-        absl::Status version = CheckAnswersVersion(answer);
-        if (!version.ok()) return version;
-        return FromProto(answer);
-      },
-      std::move(done));
+  impl_->Make("Gossip", &AsyncStub::Gossip, address, ToProto(message), timeout,
+              kCheckVersionAndConvert, std::move(done));
 }
 
 void PeerClient::IndirectProbe(absl::string_view address, const IndirectProbeQuery& query,
                                Done<IndirectProbeResult> done) {
-  impl_->Make<IndirectProbeResult, v1::IndirectProbeRequest, v1::IndirectProbeReply>(
-      "IndirectProbe", address, ToProto(query), query.timeout,
-      [](Stub* stub, auto* call, auto ended) {
-        stub->async()->IndirectProbe(&call->context, &call->request, &call->response,
-                                     std::move(ended));
-      },
-      [](const v1::IndirectProbeReply& answer) { return FromProto(answer); }, std::move(done));
+  impl_->Make("IndirectProbe", &AsyncStub::IndirectProbe, address, ToProto(query), query.timeout,
+              kConvert, std::move(done));
 }
 
 void PeerClient::Connect(absl::string_view address, const LinkOffer& offer, absl::Duration timeout,
                          Done<LinkOffer> done) {
-  impl_->Make<LinkOffer, v1::ConnectRequest, v1::ConnectReply>(
-      "Connect", address, ToConnectRequest(offer), timeout,
-      [](Stub* stub, auto* call, auto ended) {
-        stub->async()->Connect(&call->context, &call->request, &call->response, std::move(ended));
-      },
-      [](const v1::ConnectReply& answer) { return FromProto(answer); }, std::move(done));
+  impl_->Make("Connect", &AsyncStub::Connect, address, ToConnectRequest(offer), timeout, kConvert,
+              std::move(done));
 }
 
 void PeerClient::GetSchema(absl::string_view address, const SchemaQuery& query,
                            absl::Duration timeout, Done<SchemaPart> done) {
-  impl_->Make<SchemaPart, v1::SchemaRequest, v1::SchemaPart>(
-      "GetSchema", address, ToProto(query), timeout,
-      [](Stub* stub, auto* call, auto ended) {
-        stub->async()->GetSchema(&call->context, &call->request, &call->response, std::move(ended));
-      },
-      [](const v1::SchemaPart& answer) { return FromProto(answer); }, std::move(done));
+  impl_->Make("GetSchema", &AsyncStub::GetSchema, address, ToProto(query), timeout, kConvert,
+              std::move(done));
 }
 
 void PeerClient::GetBlob(absl::string_view address, const NodeInfo& self, const std::string& run_id,
                          absl::Duration timeout, Done<std::string> done) {
-  v1::BlobRequest request;
-  StampProtocolVersion(&request);
-  *request.mutable_self() = ToProto(self);
+  auto request = RequestFrom<v1::BlobRequest>(self);
   request.set_run_id(run_id);
-  impl_->Make<std::string, v1::BlobRequest, v1::BlobReply>(
-      "GetBlob", address, std::move(request), timeout,
-      [](Stub* stub, auto* call, auto ended) {
-        stub->async()->GetBlob(&call->context, &call->request, &call->response, std::move(ended));
-      },
+  impl_->Make(
+      "GetBlob", &AsyncStub::GetBlob, address, std::move(request), timeout,
       [](const v1::BlobReply& answer) { return BlobFromProto(answer); }, std::move(done));
 }
 
 void PeerClient::Look(absl::string_view address, const NodeInfo& self, uint32_t padding_bytes,
                       absl::Duration timeout, Done<v1::ProbeReply> done) {
-  v1::ProbeRequest request;
-  StampProtocolVersion(&request);
-  *request.mutable_self() = ToProto(self);
+  auto request = RequestFrom<v1::ProbeRequest>(self);
   request.set_padding_bytes(padding_bytes);
-  impl_->Make<v1::ProbeReply, v1::ProbeRequest, v1::ProbeReply>(
-      "Probe", address, std::move(request), timeout,
-      [](Stub* stub, auto* call, auto ended) {
-        stub->async()->Probe(&call->context, &call->request, &call->response, std::move(ended));
-      },
+  impl_->Make(
+      "Probe", &AsyncStub::Probe, address, std::move(request), timeout,
       [](v1::ProbeReply& answer) {
         answer.set_caller_host(CleanText(answer.caller_host(), kControlAddressBytesMax));
         return absl::StatusOr<v1::ProbeReply>(std::move(answer));
@@ -397,17 +367,10 @@ void PeerClient::Look(absl::string_view address, const NodeInfo& self, uint32_t 
 
 void PeerClient::AwaitTunnels(absl::string_view address, const NodeInfo& self, NodeId host,
                               Done<TunnelTickets> done) {
-  v1::AwaitTunnelsRequest request;
-  StampProtocolVersion(&request);
-  *request.mutable_self() = ToProto(self);
+  auto request = RequestFrom<v1::AwaitTunnelsRequest>(self);
   *request.mutable_meant_for() = ToProto(host);
-  impl_->Make<TunnelTickets, v1::AwaitTunnelsRequest, v1::AwaitTunnelsReply>(
-      "AwaitTunnels", address, std::move(request), 2 * kTunnelWait,
-      [](Stub* stub, auto* call, auto ended) {
-        stub->async()->AwaitTunnels(&call->context, &call->request, &call->response,
-                                    std::move(ended));
-      },
-      [](const v1::AwaitTunnelsReply& answer) { return FromProto(answer); }, std::move(done));
+  impl_->Make("AwaitTunnels", &AsyncStub::AwaitTunnels, address, std::move(request),
+              2 * kTunnelWait, kConvert, std::move(done));
 }
 
 std::shared_ptr<Pipe> PeerClient::OpenPipe(absl::string_view address, const PipeRequest& request) {
@@ -417,11 +380,8 @@ std::shared_ptr<Pipe> PeerClient::OpenPipe(absl::string_view address, const Pipe
 void PeerClient::TryBack(absl::string_view address, v1::TryBackRequest request,
                          absl::Duration timeout, Done<v1::TryBackReply> done) {
   StampProtocolVersion(&request);
-  impl_->Make<v1::TryBackReply, v1::TryBackRequest, v1::TryBackReply>(
-      "TryBack", address, std::move(request), timeout,
-      [](Stub* stub, auto* call, auto ended) {
-        stub->async()->TryBack(&call->context, &call->request, &call->response, std::move(ended));
-      },
+  impl_->Make(
+      "TryBack", &AsyncStub::TryBack, address, std::move(request), timeout,
       [](v1::TryBackReply& answer) { return absl::StatusOr<v1::TryBackReply>(std::move(answer)); },
       std::move(done));
 }

@@ -10,22 +10,6 @@
 #include "daemon/core/base/hash.h"
 
 namespace weightmesh {
-namespace {
-
-template <typename Id>
-absl::StatusOr<Id> ParseId(absl::string_view text) {
-  Id id;
-  // SimpleHexAtoi alone would also take spaces and "0x".
-  const bool digits = std::all_of(text.begin(), text.end(), absl::ascii_isxdigit);
-  if (text.size() != 32 || !digits || !absl::SimpleHexAtoi(text.substr(0, 16), &id.high) ||
-      !absl::SimpleHexAtoi(text.substr(16), &id.low)) {
-    return absl::InvalidArgumentError(
-        absl::StrCat("\"", text, "\" is not an id: 32 hexadecimal digits are needed"));
-  }
-  return id;
-}
-
-}  // namespace
 
 template <typename Tag>
 std::string Id128<Tag>::ToString() const {
@@ -35,9 +19,16 @@ template struct Id128<NodeTag>;
 template struct Id128<ReplicaTag>;
 template struct Id128<DigestTag>;
 
-absl::StatusOr<NodeId> ParseNodeId(absl::string_view text) { return ParseId<NodeId>(text); }
-absl::StatusOr<ReplicaId> ParseReplicaId(absl::string_view text) {
-  return ParseId<ReplicaId>(text);
+absl::StatusOr<NodeId> ParseNodeId(absl::string_view text) {
+  NodeId id;
+  // SimpleHexAtoi alone would also take spaces and "0x".
+  const bool digits = std::all_of(text.begin(), text.end(), absl::ascii_isxdigit);
+  if (text.size() != 32 || !digits || !absl::SimpleHexAtoi(text.substr(0, 16), &id.high) ||
+      !absl::SimpleHexAtoi(text.substr(16), &id.low)) {
+    return absl::InvalidArgumentError(
+        absl::StrCat("\"", text, "\" is not an id: 32 hexadecimal digits are needed"));
+  }
+  return id;
 }
 
 ReplicaId MakeReplicaId(absl::string_view run_id, absl::string_view replica_name) {

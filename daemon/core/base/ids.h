@@ -37,7 +37,6 @@ using Digest = Id128<struct DigestTag>;
 
 // Parses 32 hexadecimal digits. InvalidArgument: the text is anything else.
 absl::StatusOr<NodeId> ParseNodeId(absl::string_view text);
-absl::StatusOr<ReplicaId> ParseReplicaId(absl::string_view text);
 
 // XXH3-128 over the length of run_id (u64, little endian), run_id and replica_name.
 ReplicaId MakeReplicaId(absl::string_view run_id, absl::string_view replica_name);

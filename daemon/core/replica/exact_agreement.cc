@@ -69,8 +69,7 @@ bool ExactAgreement::Publish(RoundPlan* plan, bool gives_up) {
     if (agrees && !gives_up) own().info.gossips_in = plan->round;
     // A replica that is ready must hear of this round.
     const auto waits = [](const auto& entry) {
-      return TakesPart(entry.second.info.state) && !entry.second.host_gone &&
-             AwaitsTree(entry.second.info);
+      return IsPresent(entry.second) && AwaitsTree(entry.second.info);
     };
     if (std::any_of(run_->members().begin(), run_->members().end(), waits)) context_->TellHosts();
     if (!plan->is_idle) return false;
@@ -127,8 +126,7 @@ void ExactAgreement::AwaitOthers() {
   const Round unpublished = std::max(info.ready_from, Next(info.published_round));
   Round first = unpublished;
   for (const auto& [replica, member] : run_->members()) {
-    const bool is_present = TakesPart(member.info.state) && !member.host_gone;
-    if (is_present && IsReady(member.info)) first = std::max(first, member.info.ready_from);
+    if (IsPresent(member) && IsReady(member.info)) first = std::max(first, member.info.ready_from);
   }
   bool all_are_ready = true;
   Round latest_ready{};

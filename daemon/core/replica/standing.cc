@@ -9,17 +9,13 @@
 namespace weightmesh {
 namespace {
 
-bool IsStillThere(const Member& member) {
-  return TakesPart(member.info.state) && !member.host_gone;
-}
-
 // Whether `gone` has ended with a consensus in which none of the remaining replicas was.
 bool HasAgreedWithoutTheRest(const Run& run, const ReplicaInfo& gone) {
   const bool by_tree = gone.tree_ended_at != kNoRound && gone.tree_ended_at == gone.published_round;
   if (!by_tree && gone.stops_after == kNoRound) return false;
   return std::none_of(run.members().begin(), run.members().end(), [&](const auto& entry) {
     const ReplicaInfo& info = entry.second.info;
-    if (!IsStillThere(entry.second) || info.active_from > gone.published_round) return false;
+    if (!IsPresent(entry.second) || info.active_from > gone.published_round) return false;
     // The tree may have ended before its members heard of a joiner.
     return !by_tree || info.active_from == kNoRound || gone.state != ReplicaState::kLeft ||
            info.tree_ended_at >= gone.tree_ended_at;
@@ -47,7 +43,7 @@ void Standing::Update(bool waits) {
   for (const auto& [replica, member] : run_->members()) {
     if (member.info.record.lineage != info.record.lineage) continue;
     const StepRecord& record = member.info.record;
-    if (IsStillThere(member)) {
+    if (IsPresent(member)) {
       of_present = std::max(of_present, record.step);
     } else if (gone == nullptr || record.step > gone->record.step) {
       gone = &member.info;

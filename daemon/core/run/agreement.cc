@@ -10,8 +10,6 @@ namespace {
 // The distance that a replica announces when it gives up before it had an estimate.
 constexpr double kUnknownDistance = kDistanceMax;
 
-bool IsPresent(const Member& member) { return TakesPart(member.info.state) && !member.host_gone; }
-
 // Whether `member` still exchanges in `round`.
 bool IsPresentIn(const Member& member, Round round) {
   const ReplicaInfo& info = member.info;

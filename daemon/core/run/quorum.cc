@@ -28,7 +28,7 @@ bool Outvotes(const Run& run, const Member& lost) {
     if (WasLost(member)) {
       if (!has_met || member.gone_at < lost.gone_at - kLostTogether) continue;
       is_here = member.gone_at > lost.gone_at + kLostTogether;
-    } else if (!TakesPart(info.state) || member.host_gone) {
+    } else if (!IsPresent(member)) {
       if (!has_met || LastKnownRound(info) <= last) continue;
     }
     surplus += is_here ? 1 : -1;

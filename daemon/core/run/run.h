@@ -48,6 +48,10 @@ struct Member {
   absl::Time gone_at = absl::InfinitePast();  // with host_gone: when this node has found that out
 };
 
+inline bool IsPresent(const Member& member) {
+  return TakesPart(member.info.state) && !member.host_gone;
+}
+
 // The last report about the run by another daemon that hosts a replica of it.
 struct RunReport {
   bool started = false;

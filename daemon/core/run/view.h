@@ -21,8 +21,7 @@ class View {
   uint32_t size() const { return static_cast<uint32_t>(replicas_.size()); }
   // REQUIRES (both): rank < size().
   ReplicaId replica(uint32_t rank) const { return replicas_[rank]; }
-  // XXH3-64 of the replica's id: the h of hash_cycle.
-  uint64_t replica_hash(uint32_t rank) const { return hashes_[rank]; }
+  // XXH3-64 of each replica's id, by rank: the h of hash_cycle.
   absl::Span<const uint64_t> replica_hashes() const { return hashes_; }
 
   // Returns nothing when the replica is not in the view.

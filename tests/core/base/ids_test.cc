@@ -35,7 +35,7 @@ TEST(Ids, TextThatIsNoIdIsRefused) {
        {"", "12", "0123456789abcdeffedcba987654321", "0x23456789abcdeffedcba98765432100",
         "0123456789abcdefgedcba9876543210", " 123456789abcdeffedcba9876543210",
         "0x23456789abcdeffedcba9876543210"}) {
-    EXPECT_FALSE(ParseReplicaId(text).ok()) << text;
+    EXPECT_FALSE(ParseNodeId(text).ok()) << text;
   }
 }
 
@@ -44,7 +44,7 @@ TEST(View, DigestDoesNotDependOnTheOrder) {
   for (int k = 0; k < 8; ++k) ids.push_back(MakeReplicaId("run", absl::StrCat("host/", k)));
   const View view(ids);
   EXPECT_EQ(view.digest(), 0xdc54180b00955e15u);
-  EXPECT_EQ(view.replica_hash(0), 0x8d9b8f276f766d51u);
+  EXPECT_EQ(view.replica_hashes()[0], 0x8d9b8f276f766d51u);
   std::reverse(ids.begin(), ids.end());
   EXPECT_EQ(View(ids).digest(), view.digest());
   std::rotate(ids.begin(), ids.begin() + 3, ids.end());
