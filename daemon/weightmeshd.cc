@@ -263,7 +263,7 @@ absl::Status Run(v1::DaemonConfig config, bool check, const Launch& launch, cons
   options.is_own = IsOwnAddress;
   options.proxy = ProxyFor(config);
   options.launch = launch;
-  options.on_job = LauncherLink::Tell;
+  options.on_job = LauncherLink::Send;
   std::string data_port;
   options.open_transport =
       [&](const std::string& address,

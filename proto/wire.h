@@ -106,13 +106,13 @@ struct IdleCloseFrame {
 struct PushFrame {
   PullAnswerFrame answer;  // kData, with the bytes of the whole segment
   uint64_t offset;         // of this piece
-  uint64_t ticket;         // chosen by the source
+  uint64_t push_id;        // chosen by the source
 };
 
 struct PushEndFrame {
   FrameHeader header;
   uint64_t request_id;
-  uint64_t ticket;
+  uint64_t push_id;
   uint64_t landed;  // 1: the reader has all bytes. 0: it wants no more of them.
 };
 

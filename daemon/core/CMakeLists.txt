@@ -79,7 +79,7 @@ add_library(weightmesh_core STATIC
   admission/joining.cc
   sync/lost_nodes.cc
   sync/namesakes.cc
-  sync/rivals.cc
+  sync/split_brain.cc
   node/node_context.cc
   node/node_core.cc
   node/operator_view.cc

@@ -49,7 +49,7 @@ FoundingRecord ToFoundingRecord(const attach::AttachRequest& request, const Sche
   record.config.counts_steps = request.counts_steps != 0;
   record.config.settings = request.settings;
   record.config.is_transfer = request.is_transfer != 0;
-  record.config.guest = request.guest;
+  record.config.invitee = request.guest;
   record.config.fragments = request.fragments;
   record.schema_digest = schema.digest;
   if (request.allow_different_init == 0) {

@@ -48,7 +48,7 @@ absl::StatusOr<Launch> LauncherLink::ReadFirst() {
   return FromProto(*first);
 }
 
-void LauncherLink::Tell(const JobState& state) {
+void LauncherLink::Send(const JobState& state) {
   const std::string packet = ToJson(ToProto(state), /*one_line=*/true).value_or("");
   if (send(STDIN_FILENO, packet.data(), packet.size(), MSG_DONTWAIT | MSG_NOSIGNAL) >= 0) return;
   if (errno == EAGAIN) spdlog::warn("the launcher does not read the news of its job");

@@ -17,7 +17,7 @@ class LauncherLink {
   // Waits for the launcher's first message. The error says what is wrong with standard input.
   static absl::StatusOr<Launch> ReadFirst();
   // Does not wait. Any thread.
-  static void Tell(const JobState& state);
+  static void Send(const JobState& state);
 
   // On a thread of its own, calls `on_change` for each further message. Calls `on_leave` once:
   // after a message that asks for that, or when the launcher has ended.

@@ -123,7 +123,7 @@ class Node::Impl final : public ActionHandler {
   void Run(const KeepGeneration& action) {
     if (on_generation_) on_generation_(action.generation);
   }
-  void Run(const TellLauncher& action) { on_job_(action.state); }
+  void Run(const NotifyLauncher& action) { on_job_(action.state); }
   void Run(const Drained&) {
     if (on_drained_) std::exchange(on_drained_, nullptr)();
   }

@@ -89,8 +89,8 @@ class StreamFrames {
         return AnyPipe().Bring(FrameOf(MakeRequestFrame(peer.low, Request(peer, 1), true).frame));
       }
       case 6: {
-        const uint64_t ticket = sends_ - input_.Byte() % 4;
-        const wire::PushEndFrame end{MakeHeader(wire::FrameType::kPushEnd, 0), 0, ticket, 1};
+        const uint64_t push_id = sends_ - input_.Byte() % 4;
+        const wire::PushEndFrame end{MakeHeader(wire::FrameType::kPushEnd, 0), 0, push_id, 1};
         return AnyPipe().Bring(FrameOf(end));
       }
       case 7: {

@@ -129,7 +129,7 @@ class AttachWorld final : public ActionHandler {
   void Run(const KeepGeneration&) {}
   void Run(const Drained&) {}
   void Run(const EndDaemon&) {}
-  void Run(const TellLauncher&) {}
+  void Run(const NotifyLauncher&) {}
   void Run(const Log&) {}
 
   const Options options_;

@@ -105,7 +105,7 @@ class MiniNode final : public ActionHandler {
   void Take(const EndDaemon&) {}
   void Take(const ForgetNode&) {}
   void Take(const ReleaseName&) {}
-  void Take(const TellLauncher&) {}
+  void Take(const NotifyLauncher&) {}
   void Take(const Log&) {}
   void Take(const Sync& action) {
     CallAt(action.address,

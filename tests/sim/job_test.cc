@@ -137,7 +137,7 @@ TEST(Job, AMachineThatWasLostShortlyBeforeTheEndIsToldOfItAndRunsNoTrainer) {
     SimLaunch& last = *all[1 - lost];
     machines.Run(8 * kSecond);
     ASSERT_EQ(last.end(), End::kFinished);
-    EXPECT_EQ(last.node().job().opener_is_lost, lost == 0);
+    EXPECT_EQ(last.node().job().first_node_is_lost, lost == 0);
     SimLaunch& again = machines.Start({.machine = lost});
     ASSERT_TRUE(machines.Run(6 * kSecond, AreGone({&last, &again})));
     EXPECT_EQ(again.end(), End::kOver);

@@ -158,7 +158,7 @@ TEST(Streaming, AReplicaThatJoinsGetsLivingDonorsInTurnAndCanInviteOne) {
   config.replicas_min = 2;
   config.counts_steps = config.is_transfer = true;
   config.settings = attach::kWeightsTransfer;
-  config.guest = run.trainer(1).replica().low;
+  config.invitee = run.trainer(1).replica().low;
   config.seed = 77;
   run.Add(kReplicas, side);
   ASSERT_TRUE(

@@ -32,12 +32,12 @@ v1::JobRecord ToProto(const JobRecord& record) {
   proto.set_trainers(record.trainers);
   proto.set_has_trained(record.has_trained);
   proto.set_id(record.id);
-  proto.set_opener(record.opener);
+  proto.set_opener(record.first_node);
   proto.set_replicas(record.replicas);
   proto.mutable_runs()->Add(record.runs.begin(), record.runs.end());
   proto.set_ends_at(record.ends_at);
   proto.mutable_finished()->Add(record.finished.begin(), record.finished.end());
-  proto.set_opener_has_finished(record.opener_has_finished);
+  proto.set_opener_has_finished(record.first_node_has_finished);
   proto.set_failure(record.failure);
   proto.set_failed_machine(record.failed_machine);
   proto.set_failure_age_ms(static_cast<uint64_t>(absl::ToInt64Milliseconds(record.failure_age)));
@@ -51,7 +51,7 @@ v1::JobState ToProto(const JobState& state) {
   proto.set_awaits_next_job(state.awaits_next_job);
   proto.set_is_over(state.is_over);
   proto.set_has_refused(state.has_refused);
-  proto.set_opener_is_lost(state.opener_is_lost);
+  proto.set_opener_is_lost(state.first_node_is_lost);
   proto.set_awaits_lost(state.awaits_lost);
   proto.set_hopeless(state.hopeless);
   return proto;
@@ -63,12 +63,12 @@ JobRecord FromProto(const v1::JobRecord& proto) {
           .trainers = proto.trainers(),
           .has_trained = proto.has_trained(),
           .id = proto.id(),
-          .opener = proto.opener(),
+          .first_node = proto.opener(),
           .replicas = proto.replicas(),
           .runs = FirstOf(proto.runs(), kJobRunsMax),
           .ends_at = proto.ends_at(),
           .finished = FirstOf(proto.finished(), kFinishedMachinesMax),
-          .opener_has_finished = proto.opener_has_finished(),
+          .first_node_has_finished = proto.opener_has_finished(),
           .failure = CleanFailure(proto.failure()),
           .failed_machine = proto.failed_machine(),
           .failure_age = std::min(absl::Milliseconds(static_cast<double>(proto.failure_age_ms())),

@@ -212,7 +212,7 @@ absl::StatusOr<RunConfig> FromProto(const v1::RunConfig& proto) {
   config.counts_steps = proto.counts_steps();
   config.settings = proto.settings();
   config.is_transfer = proto.is_transfer();
-  config.guest = proto.guest();
+  config.invitee = proto.guest();
   config.fragments = proto.fragments();
   if (absl::Status valid = ValidateRunConfig(config); !valid.ok()) return valid;
   return config;

@@ -65,7 +65,7 @@ v1::RunConfig ToProto(const RunConfig& config) {
   proto.set_counts_steps(config.counts_steps);
   proto.set_settings(config.settings);
   proto.set_is_transfer(config.is_transfer);
-  proto.set_guest(config.guest);
+  proto.set_guest(config.invitee);
   proto.set_fragments(config.fragments);
   return proto;
 }

@@ -121,7 +121,7 @@ void PipeCall::ReadDone(bool ok) {
   bool is_first = false;
   {
     const MutexLock lock(&mutex_);
-    is_first = !has_heard_hello_;
+    is_first = !has_received_hello_;
   }
   absl::StatusOr<DecodedPipeMessage> message =
       ok ? DecodePipeMessage(reading_) : DecodedPipeMessage{};
@@ -137,7 +137,7 @@ void PipeCall::ReadDone(bool ok) {
     } else if (!good.ok()) {
       broken_ = std::string(good.message());
     } else if (ok) {
-      has_heard_hello_ = true;
+      has_received_hello_ = true;
       for (PipeFrame& frame : message->frames) {
         in_bytes_ += BytesOf(frame);
         in_.push_back(std::move(frame));
@@ -180,7 +180,7 @@ bool PipeCall::FillMessage() {
     fields.push_back(EncodePipeHello(*hello_));
     hello_.reset();
     has_sent_hello_ = true;
-  } else if (has_sent_hello_ && has_heard_hello_ && is_flushed_) {
+  } else if (has_sent_hello_ && has_received_hello_ && is_flushed_) {
     size_t bytes = 0;
     while (!out_.empty() && bytes < kJoinedBytes && fields.size() < kPipeFramesMax) {
       bytes += BytesOf(out_.front());

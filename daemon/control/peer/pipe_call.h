@@ -1,5 +1,11 @@
 // PipeCall: a Pipe over one call of PeerService.OpenPipe. This part is the same on both sides; the
 // reactors of caller (dialed_pipe.cc) and callee (served_pipes.cc) derive from it. Thread-safe.
+//
+// States:
+//   greeting  Until a hello was sent and one received. Written frames are only queued.
+//   open      Frames flow, with at most one read and one write in gRPC.
+//   ending    After Close (closing_) or Break (broken_).
+//   released  is_released_. No operation begins any more; Done follows.
 #pragma once
 
 #include <grpcpp/support/byte_buffer.h>
@@ -82,7 +88,7 @@ class PipeCall : public Pipe, public std::enable_shared_from_this<PipeCall> {
   std::optional<std::string> ended_ ABSL_GUARDED_BY(mutex_);
   bool is_flushed_ ABSL_GUARDED_BY(mutex_) = false;  // until out_ is empty
   bool has_sent_hello_ ABSL_GUARDED_BY(mutex_) = false;
-  bool has_heard_hello_ ABSL_GUARDED_BY(mutex_) = false;
+  bool has_received_hello_ ABSL_GUARDED_BY(mutex_) = false;
   bool is_pumping_ ABSL_GUARDED_BY(mutex_) = false;
   bool is_reading_ ABSL_GUARDED_BY(mutex_) = false;
   bool is_writing_ ABSL_GUARDED_BY(mutex_) = false;

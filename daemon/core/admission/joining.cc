@@ -6,7 +6,7 @@
 #include "absl/strings/str_cat.h"
 #include "daemon/core/admission/attach_limits.h"
 #include "daemon/core/admission/founding_mismatch.h"
-#include "daemon/core/sync/rivals.h"
+#include "daemon/core/sync/split_brain.h"
 
 namespace weightmesh {
 
@@ -33,17 +33,19 @@ void Joining::ChooseWeights(const AttachRequested& event, LocalReplica* replica)
 
 void Joining::TellInvitations() {
   for (const auto& [attach, replica] : replicas_) {
-    uint64_t ticket = transfers_.InvitationOf(replica->replica(), /*is_for_weights=*/false);
-    uint64_t weights_ticket = transfers_.InvitationOf(replica->replica(), /*is_for_weights=*/true);
+    uint64_t invitation = transfers_.InvitationOf(replica->replica(), /*is_for_weights=*/false);
+    uint64_t weights_invitation =
+        transfers_.InvitationOf(replica->replica(), /*is_for_weights=*/true);
     // A run with options.guest invites, too.
     for (const auto& [run_id, run] : runs_) {
       const RunConfig& config = run->config();
-      const bool invites = config.guest == replica->replica().low && !run->started();
+      const bool invites = config.invitee == replica->replica().low && !run->started();
       if (!invites || !context_->HasReachableMember(*run)) continue;
-      uint64_t& first = config.settings == attach::kWeightsTransfer ? weights_ticket : ticket;
+      uint64_t& first =
+          config.settings == attach::kWeightsTransfer ? weights_invitation : invitation;
       if (first == 0) first = config.seed;
     }
-    replica->Invite(ticket, weights_ticket);
+    replica->Invite(invitation, weights_invitation);
   }
 }
 

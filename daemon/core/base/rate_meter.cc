@@ -14,15 +14,15 @@ constexpr absl::Duration kWindowSlack = absl::Milliseconds(10);
 // A router lets a short burst pass at any rate, so the first bytes count for at least this time.
 constexpr double kSecondsMin = 0.01;
 // The rate is the mean over this time. A transport reports whole segments only, and those that
-// share a link may end together. So it also covers so many times the bytes that are under way.
+// share a link may end together. So it also covers this many times the bytes that are under way.
 constexpr double kSecondsRemembered = 1;
 constexpr double kWindowsRemembered = 4;
 
 // In bytes a second: the rate for the first window, and the lowest one that is waited for.
 constexpr double kRateAssumed = 2.5e6;
 constexpr double kRateMin = 32e3;
-// A link may suddenly become so many times slower without being taken for hung: others may begin to
-// share it.
+// A link may suddenly become this many times slower without being taken for hung: others may begin
+// to share it.
 constexpr double kSlowdownMax = 32;
 // A message that has waited behind the last transfer is answered within this time.
 constexpr absl::Duration kQueueRemembered = absl::Seconds(2);

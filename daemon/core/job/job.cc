@@ -1,4 +1,4 @@
-// The job's record: what this daemon learns of it, and what it tells others and its launcher.
+// The job's record: what this daemon learns of it, and what it sends to peers and launcher.
 #include "daemon/core/job/job.h"
 
 #include <algorithm>
@@ -11,12 +11,12 @@ namespace {
 // Within this time after a trainer's finish the others may take their last steps. If they go on
 // longer, the job has not ended there.
 constexpr absl::Duration kLastStepsTime = absl::Seconds(3);
-// A newcomer hears of a finish from one daemon, and of living replicas from their own daemons.
-constexpr absl::Duration kHearsAllWithin = absl::Seconds(2);
-// How long a daemon waits at most until all others have heard how its launch ended.
-constexpr absl::Duration kTellsEndFor = absl::Seconds(2);
+// A newcomer learns of a finish from one daemon, and of living replicas from their own daemons.
+constexpr absl::Duration kNewsDelayMax = absl::Seconds(2);
+// How long a daemon waits at most until all others know how its launch ended.
+constexpr absl::Duration kLingerAfterEnd = absl::Seconds(2);
 // Machines that were started together with the first one have called it within this time.
-constexpr absl::Duration kTellsFailureFor = absl::Seconds(3);
+constexpr absl::Duration kLingerAfterFailure = absl::Seconds(3);
 // A supervisor starts a failed launch again within this time.
 constexpr absl::Duration kLostMachineAwaited = absl::Seconds(15);
 // The age of a failure is wrong by the delays of the messages that have carried it.
@@ -25,8 +25,8 @@ constexpr absl::Duration kAgeError = absl::Milliseconds(500);
 // Whether the launch of `next` comes after the job of `job`. REQUIRES: their ids differ.
 // Only a first machine draws an id. If the job's own has finished, another id is that of a new job.
 bool Follows(const JobRecord& next, const JobRecord& job) {
-  if (job.opener_has_finished && next.id != 0) return true;
-  return job.finished.contains(next.machine) || job.finished.contains(next.opener);
+  if (job.first_node_has_finished && next.id != 0) return true;
+  return job.finished.contains(next.machine) || job.finished.contains(next.first_node);
 }
 
 template <typename T>
@@ -56,7 +56,7 @@ Job::Job(const Launch& launch, NodeContext* context, const RunTable* runs)
       started_at_(context->now()),
       launch_(launch),
       record_(launch.known),
-      end_heard_at_(started_at_),
+      end_received_at_(started_at_),
       failed_at_(started_at_) {
   record_.machine = launch.machine;
   record_.opens = launch.opens;
@@ -64,7 +64,7 @@ Job::Job(const Launch& launch, NodeContext* context, const RunTable* runs)
   record_.failure_age = {};
   if (!launch.opens || record_.id != 0) return;
   record_.id = context->self().session;
-  record_.opener = launch.machine;
+  record_.first_node = launch.machine;
   record_.replicas = launch.replicas;
 }
 
@@ -83,7 +83,7 @@ void Job::LaunchChanged(const Launch& launch) {
   if (launch.has_finished && record_.ends_at != 0) {
     AddUpTo(kFinishedMachinesMax, {launch_.machine}, &record_.finished);
   }
-  record_.opener_has_finished |= launch.has_finished && launch_.opens && has_begun();
+  record_.first_node_has_finished |= launch.has_finished && launch_.opens && has_begun();
   if (launch.failure != launch_.failure && record_.failure.empty()) {
     record_.failure = launch.failure;
     record_.failed_machine = launch_.machine;
@@ -108,42 +108,43 @@ void Job::Tick() {
   NoteRuns();
   ReopenIfTrainingGoesOn();
   WarnOfOtherRuns();
-  TellLauncherOfChange();
+  NotifyLauncherOfChange();
 }
 
-void Job::TellLauncherOfChange() {
+void Job::NotifyLauncherOfChange() {
   const std::map<NodeId, const Other*> present = Present();
   const bool seems_over = record_.ends_at != 0 && !Trains();
   state_.is_over =
-      seems_over && (record_.has_trained || context_->now() >= end_heard_at_ + kHearsAllWithin);
-  const bool has_heard =
+      seems_over && (record_.has_trained || context_->now() >= end_received_at_ + kNewsDelayMax);
+  const bool has_peer_record =
       std::ranges::any_of(present, [](const auto& entry) { return entry.second != nullptr; });
-  state_.has_met = state_.is_over || (has_heard && !seems_over);
-  state_.awaits_next_job &= !has_heard && !launch_.opens;
-  state_.opener_is_lost = record_.id != 0 && !launch_.opens && !record_.opener_has_finished &&
-                          std::ranges::none_of(present, [](const auto& entry) {
-                            return entry.second != nullptr && entry.second->opens;
-                          });
+  state_.has_met = state_.is_over || (has_peer_record && !seems_over);
+  state_.awaits_next_job &= !has_peer_record && !launch_.opens;
+  state_.first_node_is_lost = record_.id != 0 && !launch_.opens &&
+                              !record_.first_node_has_finished &&
+                              std::ranges::none_of(present, [](const auto& entry) {
+                                return entry.second != nullptr && entry.second->opens;
+                              });
   state_.hopeless = WhyHopeless();
   state_.record = record_;
-  if (state_ == told_) return;
-  told_ = state_;
-  context_->Emit(TellLauncher{state_});
+  if (state_ == sent_state_) return;
+  sent_state_ = state_;
+  context_->Emit(NotifyLauncher{state_});
 }
 
 bool Job::MustStay() {
   if (!is_launched()) return false;
-  TellLauncherOfChange();
+  NotifyLauncherOfChange();
   const absl::Duration since_end = context_->now() - changed_at_;
-  const bool have_heard = std::ranges::all_of(Present(), [](const auto& entry) {
+  const bool all_know = std::ranges::all_of(Present(), [](const auto& entry) {
     return entry.second != nullptr && (entry.second->machine == 0 || entry.second->knows_all);
   });
   const bool others_may_call = launch_.opens && !has_begun() && !launch_.failure.empty() &&
                                others_.size() + 1 < launch_.replicas;
   const bool awaits_lost = launch_.has_finished && record_.ends_at != 0 && AwaitsLostMachine();
   state_.awaits_lost |= awaits_lost;
-  return awaits_lost || (!have_heard && since_end < kTellsEndFor) ||
-         (others_may_call && since_end < kTellsFailureFor);
+  return awaits_lost || (!all_know && since_end < kLingerAfterEnd) ||
+         (others_may_call && since_end < kLingerAfterFailure);
 }
 
 // Whether a launch was lost a moment ago, and no later one of its machine has come.
@@ -183,7 +184,7 @@ bool Job::Admit(const SyncMessage& message) {
   MergeFailure(theirs, message.uptime);
   // A first machine that restarts begins a second job unless it is called within seconds.
   if (theirs.opens) context_->mesh().KeepCalling(message.self.node_id);
-  if (record_.opener_has_finished) context_->mesh().KeepCalling({});
+  if (record_.first_node_has_finished) context_->mesh().KeepCalling({});
   const bool knows_end =
       theirs.ends_at >= record_.ends_at &&
       theirs.finished.contains(launch_.machine) == record_.finished.contains(launch_.machine);
@@ -204,12 +205,12 @@ void Job::MergeIdentity(const JobRecord& theirs) {
   };
   if (rank(record_) < rank(theirs)) return;
   record_.id = theirs.id;
-  record_.opener = theirs.opener;
+  record_.first_node = theirs.first_node;
   record_.replicas = theirs.replicas;
 }
 
 void Job::MergeEnd(const JobRecord& theirs) {
-  record_.opener_has_finished |= theirs.opener_has_finished;
+  record_.first_node_has_finished |= theirs.first_node_has_finished;
   if (theirs.ends_at <= outdated_end_) return;
   MarkEnd(theirs.ends_at);
   AddUpTo(kFinishedMachinesMax, theirs.finished, &record_.finished);
@@ -218,7 +219,7 @@ void Job::MergeEnd(const JobRecord& theirs) {
 void Job::MarkEnd(uint64_t ends_at) {
   if (ends_at <= record_.ends_at) return;
   record_.ends_at = ends_at;
-  end_heard_at_ = context_->now();
+  end_received_at_ = context_->now();
 }
 
 // A failure holds until its machine has started again.
@@ -292,7 +293,7 @@ void Job::ReopenIfTrainingGoesOn() {
   for (const auto& [run_id, run] : runs_) {
     if (IsTraining(*run)) progress = std::max(progress, Progress(*run));
   }
-  if (context_->now() < end_heard_at_ + kLastStepsTime) reached_ = progress;
+  if (context_->now() < end_received_at_ + kLastStepsTime) reached_ = progress;
   if (progress <= reached_ || progress < record_.ends_at || !Trains()) return;
   outdated_end_ = std::exchange(record_.ends_at, 0);
   record_.finished.clear();

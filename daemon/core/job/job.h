@@ -32,9 +32,9 @@ class Job {
   // --- the launcher ---
 
   void LaunchChanged(const Launch& launch);
-  // To be called several times a second. Emits TellLauncher after a change.
+  // To be called several times a second. Emits NotifyLauncher after a change.
   void Tick();
-  // Whether a daemon that has drained must stay, for others that have not heard how its launch
+  // Whether a daemon that has drained must stay, for others that do not know how its launch
   // ended.
   bool MustStay();
 
@@ -63,7 +63,7 @@ class Job {
     uint32_t trainers = 0;
     bool has_trained = false;
     bool has_finished = false;
-    bool knows_all = false;  // that this launch has told of its own end
+    bool knows_all = false;  // it has received how this launch ended
   };
 
   bool is_launched() const { return launch_.machine != 0; }
@@ -79,7 +79,7 @@ class Job {
   void ForgetFailure();
   void NoteRuns();
   void ReopenIfTrainingGoesOn();
-  void TellLauncherOfChange();
+  void NotifyLauncherOfChange();
   bool Trains() const;
   bool AwaitsLostMachine() const;
 
@@ -96,15 +96,15 @@ class Job {
   Launch launch_;
   JobRecord record_;  // without failure_age
   JobState state_;
-  JobState told_;
+  JobState sent_state_;
   std::map<NodeId, Other> others_;
-  // Of record_.ends_at: when this daemon heard of it, and how far the others came soon afterwards.
-  absl::Time end_heard_at_;
+  // Of record_.ends_at: when this daemon received it, and how far the others came soon afterwards.
+  absl::Time end_received_at_;
   uint64_t reached_ = 0;
   uint64_t outdated_end_ = 0;  // the others have trained on beyond this one
   absl::Time failed_at_;       // of record_.failure
   absl::Time forgotten_failure_at_ = absl::InfinitePast();
-  absl::Time changed_at_ = absl::InfinitePast();     // when the launcher last spoke
+  absl::Time changed_at_ = absl::InfinitePast();     // of the launcher's last message
   absl::Time waits_since_ = absl::InfiniteFuture();  // since when a replica here waits for a start
   std::set<RunKey> warned_;
 };

@@ -38,7 +38,7 @@ std::string Job::Refusal(const std::string& run_id, const RunConfig& config) {
   if (!state_.is_over || config.is_transfer) return "";
   if (launch_.opens && record_.has_trained && !record_.runs.contains(MakeRunKey(run_id))) return "";
   state_.has_refused = true;
-  TellLauncherOfChange();
+  NotifyLauncherOfChange();
   return absl::StrCat("the job has ended: another trainer has finished it, and no replica of run ",
                       run_id, " is left to join. Start the first machine again for a new job");
 }
@@ -55,21 +55,21 @@ std::string Job::Obstacle(const Run& run, const std::vector<ReplicaId>& waiting)
     return "waits for the end of the job";
 
   const bool is_patient = context_->now() < waits_since_ + kTrainerAwaited;
-  bool has_opener = launch_.opens && IsOn(run, waiting, context_->self().node_id);
+  bool has_first_node = launch_.opens && IsOn(run, waiting, context_->self().node_id);
   std::string absent;
   for (const auto& [node, other] : present) {
     if (IsOn(run, waiting, node)) {
-      has_opener |= other != nullptr && (other->opens || other->machine == 0);
+      has_first_node |= other != nullptr && (other->opens || other->machine == 0);
     } else if (other == nullptr || (other->trainers > 0 && (other->has_trained || is_patient))) {
       absent = context_->mesh().Find(node)->info.control_address;
     } else if (other->opens && other->trainers > 0) {
-      // The first machine has asked for so many replicas, and only relays.
-      has_opener |= !has_begun() && run.config().replicas_min > 1;
+      // The first machine has asked for this many replicas, and only relays.
+      has_first_node |= !has_begun() && run.config().replicas_min > 1;
     }
   }
-  if (has_opener && !has_run) return "";
+  if (has_first_node && !has_run) return "";
   const bool is_later_run = has_begun() && !has_run;
-  if (!has_opener && !is_later_run && !HasTrainedWeights(run, waiting)) {
+  if (!has_first_node && !is_later_run && !HasTrainedWeights(run, waiting)) {
     return "waits for a trainer of the job's first machine, or for one with a checkpoint: a "
            "machine "
            "that joins does not begin from untrained weights";
@@ -114,7 +114,7 @@ std::string Job::DescribeLoss() const {
 std::string Job::WhyHopeless() const {
   std::string loss = DescribeLoss();
   if (loss.empty() || record_.ends_at != 0) return "";
-  const bool has_opener =
+  const bool has_first_node =
       (launch_.opens && launch_.trainers > 0) ||
       std::ranges::any_of(Present(), [](const auto& entry) {
         const Other* other = entry.second;
@@ -126,7 +126,7 @@ std::string Job::WhyHopeless() const {
     if (waiting.empty()) continue;
     const size_t may_come = std::max(waiting.size(), TrainersPresent());
     const bool is_later_run = has_begun() && !record_.runs.contains(run->key());
-    const bool may_begin = has_opener || is_later_run || HasTrainedWeights(*run, waiting);
+    const bool may_begin = has_first_node || is_later_run || HasTrainedWeights(*run, waiting);
     if (!may_begin || may_come < FoundersNeeded(*run, waiting)) return loss;
   }
   return "";

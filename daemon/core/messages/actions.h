@@ -233,7 +233,7 @@ struct EndDaemon {
 };
 
 // The state of the job has changed (core/job/job.h).
-struct TellLauncher {
+struct NotifyLauncher {
   JobState state;
 };
 
@@ -250,7 +250,7 @@ using Action =
                  FinishLeave, CutOff, FreeArena, StartPull, CancelPull, AnswerPull, StartSend,
                  CutLink, ForgetNode, ReleaseName, Sync, Probe, Gossip, AnswerGossip,
                  swim::IndirectProbe, swim::AnswerIndirectProbe, Connect, KeepMembers,
-                 KeepGeneration, Drained, EndDaemon, Log, TellLauncher, AssignTask, EndTransfer>;
+                 KeepGeneration, Drained, EndDaemon, Log, NotifyLauncher, AssignTask, EndTransfer>;
 using Actions = std::vector<Action>;
 
 }  // namespace weightmesh

@@ -1,5 +1,5 @@
-// What the launcher, its daemon and the other daemons tell each other about a job; plain data.
-// proto/weightmesh/v1/job.proto has the meaning of each field.
+// What the launcher, its daemon and the other daemons exchange about a job; plain data.
+// proto/weightmesh/v1/job.proto has the meaning of each field; `first_node` is its `opener`.
 #pragma once
 
 #include <cstddef>
@@ -26,12 +26,12 @@ struct JobRecord {
   bool has_trained = false;
   // Of the job.
   uint64_t id = 0;
-  MachineId opener = 0;
+  MachineId first_node = 0;
   uint32_t replicas = 0;
   std::set<RunKey> runs = {};
   uint64_t ends_at = 0;
   std::set<MachineId> finished = {};
-  bool opener_has_finished = false;
+  bool first_node_has_finished = false;
   std::string failure = {};
   MachineId failed_machine = 0;
   absl::Duration failure_age = {};
@@ -46,7 +46,7 @@ struct JobState {
   bool awaits_next_job = false;
   bool is_over = false;
   bool has_refused = false;
-  bool opener_is_lost = false;
+  bool first_node_is_lost = false;
   bool awaits_lost = false;
   std::string hopeless = {};
 

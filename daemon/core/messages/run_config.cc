@@ -54,7 +54,7 @@ absl::Status ValidateRunConfig(const RunConfig& config) {
         "; it must be at most ", kFragmentsMax, ", and needs lockstep"));
   }
   if (!config.counts_steps &&
-      (!config.settings.empty() || config.is_transfer || config.guest != 0)) {
+      (!config.settings.empty() || config.is_transfer || config.invitee != 0)) {
     return absl::InvalidArgumentError(
         "RunConfig.settings, is_transfer and guest need counts_steps");
   }
@@ -108,7 +108,7 @@ Digest FoundingDigest(const FoundingRecord& record) {
   if (record.config.counts_steps) {
     out.Text(record.config.settings);
     out.U32(record.config.is_transfer ? 1 : 0);
-    out.U64(record.config.guest);
+    out.U64(record.config.invitee);
   }
   if (record.config.fragments != 0) out.U32(record.config.fragments);
   return Hash128(out.Take());
@@ -144,7 +144,7 @@ std::string DescribeDifference(const FoundingRecord& here, const FoundingRecord&
   if (a.is_transfer != b.is_transfer) {
     return differ("RunConfig.is_transfer", a.is_transfer, b.is_transfer);
   }
-  if (a.guest != b.guest) return differ("RunConfig.guest", a.guest, b.guest);
+  if (a.invitee != b.invitee) return differ("RunConfig.guest", a.invitee, b.invitee);
   if (a.seed != b.seed) return differ("RunConfig.seed", a.seed, b.seed);
   if (a.schedule != b.schedule) {
     return differ("RunConfig.schedule", ScheduleName(a.schedule), ScheduleName(b.schedule));

@@ -40,7 +40,7 @@ struct RunConfig {
   bool counts_steps = false;
   std::string settings = {};
   bool is_transfer = false;
-  uint64_t guest = 0;
+  uint64_t invitee = 0;    // `guest` in run_config.proto
   uint32_t fragments = 0;  // 0: none
 
   // The rounds in which every parameter has one turn.

@@ -155,9 +155,9 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   Draining draining_{this, &replicas_, &attaching_, &founding_, &job_};
   LostNodes lost_nodes_{this, &runs_, &replicas_};
   Namesakes namesakes_{this};
-  Rivals rivals_{this, &replicas_, &namesakes_};
-  RunMerging run_merging_{options_.runs_max, this,        &runs_,   &replicas_,  &ended_runs_,
-                          &founding_,        &namesakes_, &rivals_, &start_gate_};
+  SplitBrain split_brain_{this, &replicas_, &namesakes_};
+  RunMerging run_merging_{options_.runs_max, this,        &runs_,        &replicas_,  &ended_runs_,
+                          &founding_,        &namesakes_, &split_brain_, &start_gate_};
 
   // What this node tells others, and operators.
   RunReporting run_reporting_{this, &runs_, &replicas_, &ended_runs_};

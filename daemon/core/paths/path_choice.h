@@ -13,7 +13,7 @@
 
 namespace weightmesh {
 
-// A path that brings no answer for so long is tried, and stays in use meanwhile.
+// A path that brings no answer for this long is tried, and stays in use meanwhile.
 constexpr absl::Duration kPathSilenceMax = absl::Seconds(2);
 // The pause between two trials of a path doubles from the first to the second of these.
 constexpr absl::Duration kTrialPauseMin = absl::Seconds(1);

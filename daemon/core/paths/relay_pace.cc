@@ -6,7 +6,7 @@
 namespace weightmesh {
 namespace {
 
-// Timers are late. So much unused time may be made up for.
+// Timers fire late, so up to this much unused time is credited afterwards.
 constexpr absl::Duration kRelayBurst = absl::Milliseconds(10);
 
 }  // namespace

@@ -2,7 +2,7 @@
 //
 // A daemon dials another at its address if it can, or else through its HTTP proxy. If it cannot, it
 // asks the other to *wait* at it, as its guest: the guest keeps a call open, and dials a tunnel
-// when it is told to. If neither can dial the other, a third daemon relays the tunnel. Routes are
+// on request. If neither can dial the other, a third daemon relays the tunnel. Routes are
 // found by probes, for each pair of daemons, so nobody has to know what stands between them.
 #pragma once
 
@@ -74,9 +74,9 @@ struct CalleeForgotten {
 using RouteAction = std::variant<TryRoute, RouteChanged, SearchEnded, WaitAt, CalleeForgotten>;
 using RouteActions = std::vector<RouteAction>;
 
-// A daemon that was never reached gets so long to come and wait here.
+// A daemon that was never reached has this much time to connect as a guest.
 constexpr absl::Duration kFirstRouteGrace = absl::Seconds(1);
-// A guest counts for so long after its last wait has ended.
+// A guest counts for this long after its last wait has ended.
 constexpr absl::Duration kGuestGrace = absl::Seconds(3);
 constexpr absl::Duration kUnusedRouteKept = absl::Minutes(10);
 constexpr size_t kCalleesMax = 16384;

@@ -13,7 +13,7 @@ namespace weightmesh {
 
 class ArrivalWatch {
  public:
-  // A verdict covers at least so much time, and so many rounds.
+  // A verdict covers at least this much time, and this many rounds.
   static constexpr absl::Duration kSpan = absl::Seconds(10);
   static constexpr uint32_t kRoundsMin = 2;
 

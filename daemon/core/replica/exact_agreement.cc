@@ -136,7 +136,9 @@ void ExactAgreement::AwaitOthers() {
     if (!other.knows_tree) return Withdraw(absl::StrCat("update the daemon of ", other.name));
     const bool is_ready = IsReady(other);
     if (!is_ready && other.gossips_in >= info.ready_from) {
-      return Withdraw(absl::StrCat(other.name, " gossips, or has an older library"));
+      return Withdraw(
+          absl::StrCat("replica ", other.name,
+                       " has fallen back to gossip, or its library is too old for the exact mean"));
     }
     all_are_ready &= is_ready;
     if (is_ready) latest_ready = std::max(latest_ready, other.ready_from);

@@ -1,7 +1,7 @@
 // FirstCopy: a founder's part in giving all founders the same initial weights, bit for bit, before
 // the first round. Core thread.
 //
-//   1. Each founder reports a hash of its weights, their *tag*. If all tags are equal, that is all.
+//   1. Each founder reports a hash of its weights, their *tag*. Equal tags need no copy.
 //   2. The trainers that have the winning weights (core/run/first_weights.h) write them into their
 //      arenas.
 //   3. The other founders pull them, and serve each segment as soon as it has landed. The checksums
@@ -10,6 +10,13 @@
 //
 // The copy lies where the rounds have their slots. So a founder stays until all have the weights.
 // One that the others have left behind joins the run instead.
+//
+// States:
+//   created       No sink_. Requests wait. Ends with Start.
+//   copying       Continue begins passes, and assigns tasks to the trainer.
+//   with trainer  awaits_trainer_. No pass begins and tag_ is fixed, until TaskDone.
+//   closed        Final. Requests are refused. Transfers may touch the arena until is_over().
+// Invariant: tag_ names other weights only after all transfers of the previous ones have ended.
 #pragma once
 
 #include <cstdint>
@@ -28,7 +35,7 @@ namespace weightmesh {
 
 class FirstCopy {
  public:
-  // A founder that has the weights waits at least so long for others that make no progress.
+  // A founder that has the weights waits at least this long for others that make no progress.
   static constexpr absl::Duration kPatienceMin = absl::Seconds(30);
 
   // `run` and `context` must outlive this. It exists from the attach on, because other daemons may
@@ -85,7 +92,7 @@ class FirstCopy {
 
   WaitingRequests waiting_;
   Transfers transfers_;
-  ReplicaStatistics statistics_;  // the sink needs them; the copy is no round, so nobody shows them
+  ReplicaStatistics statistics_;  // required by the sink; not reported, since this is no round
   std::unique_ptr<ReplicaSink> sink_;
 
   uint64_t tag_ = 0;            // of the weights in the arena

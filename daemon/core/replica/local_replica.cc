@@ -73,7 +73,7 @@ void LocalReplica::ContinueFirstCopy() {
   if (copy_->is_over()) {
     copy_.reset();
     lineage_ = run_->Find(replica_)->info.record.lineage;
-    if (started()) page_.heard = Heard();
+    if (started()) page_.heard = ReceivedRecord();
     task = control_page::NextCopyTaskWord(task, control_page::CopyTask::kEnd);
   }
   if (task == page_.copy_task || !started() || gone_ || is_cut_off()) return;
@@ -204,7 +204,7 @@ void LocalReplica::Publish(const Published& event) {
   PlanRound(round, event.peers_max);
   withholds_ ? source_.Withhold(round) : source_.Publish(event.slot, plan_, own_);
   sink_->Begin(plan_, times_);
-  TellShortfall();
+  ReportShortfall();
   UpdateTrainer();
 }
 
@@ -212,7 +212,7 @@ void LocalReplica::PlanRound(Round round, uint32_t peers_max) {
   plan_.round = round;
   plan_.kind = agreement_.Covers(round) ? RoundKind::kAgreement : RoundKind::kTraining;
   const std::shared_ptr<const RoundView> before = std::exchange(plan_.view, run_->ViewOf(round));
-  if (plan_.view != before) TellSites();
+  if (plan_.view != before) LogSites();
   if (exact_.Publish(&plan_, agreement_.gives_up())) return agreement_.ForgetPace();
   if (plan_.view->view().has_sites() && agreement_.HasUniformSources(round)) {
     plan_.view = plan_.view->WithoutSites();
@@ -289,7 +289,7 @@ void LocalReplica::EndMeetingIfDecided() {
       !agreement_.gives_up()) {
     standing_.Agreed();
   }
-  if (decides) TellStanding();
+  if (decides) UpdateStanding();
   page_.meetings = meetings_;
   context_->Emit(page_);
 }

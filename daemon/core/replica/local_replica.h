@@ -49,7 +49,7 @@ class LocalReplica {
   // Cuts the replica off if the lead has another lineage, or if nobody is left to give it weights.
   void FollowLead();
   // UpdatePage::invitation and weights_invitation.
-  void Invite(uint64_t ticket, uint64_t weights_ticket);
+  void Invite(uint64_t invitation, uint64_t weights_invitation);
   // Ends the attachment, and tells the trainer to join the run again. Ignored if it has ended.
   void CutOff(std::string reason);
   // The replica has caught up: it becomes active from a round that all others can hear of in time.
@@ -146,17 +146,17 @@ class LocalReplica {
   bool CutOffIfMissedSteps();
   bool CutOffIfOutdated(Round round);
   void NoteStep(const Published& event);
-  StepRecord Heard();
+  StepRecord ReceivedRecord();
 
   // local_replica_page.cc
   void UpdateTrainer();
   std::vector<uint32_t> NewestOf(std::vector<uint32_t> donors) const;
   std::vector<uint32_t> DonorsAtOwnSite() const;
   uint64_t ChooseDonor() const;
-  void TellSites();
-  void TellStanding();
-  void TellAgreement(UpdatePage* page) const;
-  void TellShortfall();
+  void LogSites();
+  void UpdateStanding();
+  void SetAgreement(UpdatePage* page) const;
+  void ReportShortfall();
   bool WorksForMeeting() const;
   void Pulse();
 

@@ -1,4 +1,4 @@
-// What a local replica tells its trainer through the control page.
+// What a local replica writes to its trainer's control page.
 #include <algorithm>
 #include <tuple>
 #include <vector>
@@ -43,10 +43,10 @@ void LocalReplica::UpdateTrainer() {
   page.active_from = joining ? kNoRound : std::max(active_from, Next(run_->founding().start_round));
   // After EndDrain the replica takes part in no round any more, whatever round was announced.
   page.leaves_at = IsLive(state_) ? run_->MemberAt(own_).info.left_at : Round{1};
-  if (IsLive(state_)) TellAgreement(&page);
+  if (IsLive(state_)) SetAgreement(&page);
   page.donor = ChooseDonor();
   page.all_have_met = exact_.is_averaging();
-  if (counts_steps()) page.heard = Heard();
+  if (counts_steps()) page.heard = ReceivedRecord();
   const auto words = [](const UpdatePage& p) {
     return std::tuple(p.next_round, p.newest_round, p.view_replicas, p.publish_wait, p.collect_wait,
                       p.active_from, p.leaves_at, p.agreed_at, p.agreed_distance, p.agreed_replicas,
@@ -58,25 +58,25 @@ void LocalReplica::UpdateTrainer() {
   context_->Emit(page);
 }
 
-void LocalReplica::Invite(uint64_t ticket, uint64_t weights_ticket) {
+void LocalReplica::Invite(uint64_t invitation, uint64_t weights_invitation) {
   if (!started() || gone_) return;
   const uint64_t donor = ChooseDonor();
   const auto words = std::tie(page_.invitation, page_.weights_invitation, page_.donor);
-  if (words == std::tie(ticket, weights_ticket, donor)) return;
-  page_.invitation = ticket;
-  page_.weights_invitation = weights_ticket;
+  if (words == std::tie(invitation, weights_invitation, donor)) return;
+  page_.invitation = invitation;
+  page_.weights_invitation = weights_invitation;
   page_.donor = donor;
   context_->Emit(page_);
 }
 
-void LocalReplica::TellStanding() {
+void LocalReplica::UpdateStanding() {
   if (!exact_.is_averaging()) standing_.Update(exact_.is_ready());
   const ReplicaInfo* const waiter = standing_.FindWaiter();
   const std::tuple now(standing_.is_outdated(), standing_.is_apart(),
                        waiter != nullptr ? PackName(waiter->name) : PackedName{});
-  auto told = std::tie(page_.is_outdated, page_.is_apart, page_.waiter);
-  if (told == now) return;
-  told = now;
+  auto written = std::tie(page_.is_outdated, page_.is_apart, page_.waiter);
+  if (written == now) return;
+  written = now;
   context_->Emit(page_);
 }
 
@@ -135,19 +135,19 @@ uint64_t LocalReplica::ChooseDonor() const {
 }
 
 // The log gets a line when the run begins to follow its sites, or to ignore them.
-void LocalReplica::TellSites() {
+void LocalReplica::LogSites() {
   if (run_->config().is_transfer) return;
   const std::string reason = WhySitesAreIgnored(*run_, *plan_.view);
   std::string text;
   if (plan_.view->view().has_sites()) text = "follows its sites";
   if (!reason.empty())
     text = absl::StrCat("ignores its sites, so more crosses between them: ", reason);
-  if (std::exchange(run_->sites_told, text) == text || text.empty()) return;
+  if (std::exchange(run_->sites_logged, text) == text || text.empty()) return;
   context_->Emit(Log{reason.empty() ? LogLevel::kInfo : LogLevel::kWarning,
                      absl::StrCat("run ", run_->run_id(), " ", text)});
 }
 
-void LocalReplica::TellAgreement(UpdatePage* page) const {
+void LocalReplica::SetAgreement(UpdatePage* page) const {
   const std::optional<Agreement::End> end =
       exact_.end().has_value() ? exact_.end() : agreement_.end();
   // Replicas that have stopped may train again at once, and then they do not agree any more. This
@@ -194,7 +194,7 @@ std::string LocalReplica::ShortfallText() const {
 }
 
 // The log gets a line only when the cause changes.
-void LocalReplica::TellShortfall() {
+void LocalReplica::ReportShortfall() {
   if (sink_->shortfall() == page_.shortfall) return;
   const bool is_news = sink_->shortfall().cause != page_.shortfall.cause;
   page_.shortfall = sink_->shortfall();

@@ -20,7 +20,7 @@ void LocalReplica::KeepWeights(uint64_t lineage, uint64_t step) {
 }
 
 void LocalReplica::FollowLead() {
-  if (TakesPart(state_) && started() && !gone_) TellStanding();
+  if (TakesPart(state_) && started() && !gone_) UpdateStanding();
   if (lineage_ == 0 || !started() || !IsLive(state_) || leaving_ || is_cut_off()) return;
   // Until it takes part, a replica that keeps its weights is no holder.
   if (page_.keeps_weights && state_ == ReplicaState::kJoining) return;
@@ -68,7 +68,7 @@ bool LocalReplica::CutOffIfOutdated(Round round) {
   return true;
 }
 
-// A first step may take minutes, for a compiler or the data. The others do not wait so long.
+// A first step may take minutes, for a compiler or the data. The others do not wait this long.
 bool LocalReplica::CutOffIfBehind(const StepRecord& record) {
   if (!counts_steps() || has_published()) return false;
   const uint64_t newest = context_->LeadOf(*run_).step;
@@ -96,31 +96,31 @@ void LocalReplica::NoteStep(const Published& event) {
                        ": it takes theirs, and nobody gets its own until they are calm")});
 }
 
-StepRecord LocalReplica::Heard() {
-  if (exact_.end().has_value()) {  // a roll call has no data, but each vote brings a record
-    StepRecord heard = sink_->heard();
+StepRecord LocalReplica::ReceivedRecord() {
+  if (exact_.end().has_value()) {  // a barrier has no data, but each vote brings a record
+    StepRecord received = sink_->heard();
     for (const auto& [replica, member] : run_->members()) {
       const StepRecord& record = member.info.record;
       if (replica != replica_ && member.info.tree_ended_at == exact_.end()->round)
-        heard.Raise(record);
+        received.Raise(record);
     }
-    return heard;
+    return received;
   }
   if (has_published()) return sink_->heard();
   const ReplicaInfo& own = run_->MemberAt(own_).info;
   // A founder, and a replica that keeps its weights, begin at their own step.
   const bool holds = own.record.lineage != 0;
-  const StepRecord heard =
+  const StepRecord received =
       holds ? own.record
             : RecordBefore(*run_, lineage_, own.active_from,
                            [this](const Member& member) { return context_->IsReachable(member); });
   const bool may_begin =
-      holds || (own.active_from != kNoRound && heard.round + 1 >= Value(own.active_from));
+      holds || (own.active_from != kNoRound && received.round + 1 >= Value(own.active_from));
   if (may_begin && trains_since_ == absl::InfiniteFuture()) {
     trains_since_ = context_->now();
-    first_step_ = heard.step;
+    first_step_ = received.step;
   }
-  return heard;
+  return received;
 }
 
 }  // namespace weightmesh

@@ -7,7 +7,7 @@
 namespace weightmesh {
 namespace {
 
-// However large the segments are, so many pulls fit: one moves while the next is asked for.
+// However large the segments are, this many pulls fit: one moves while the next is asked for.
 constexpr uint32_t kPullsOfSourceMin = 2;
 constexpr uint32_t kPullsMin = 4;
 

@@ -1,4 +1,4 @@
-// Compares the step that a replica has heard with those that the others have reached.
+// Compares the step that a replica has received with those that the others have reached.
 #include "daemon/core/replica/standing.h"
 
 #include <algorithm>
@@ -16,7 +16,7 @@ bool HasAgreedWithoutTheRest(const Run& run, const ReplicaInfo& gone) {
   return std::none_of(run.members().begin(), run.members().end(), [&](const auto& entry) {
     const ReplicaInfo& info = entry.second.info;
     if (!IsPresent(entry.second) || info.active_from > gone.published_round) return false;
-    // The tree may have ended before its members heard of a joiner.
+    // The tree may have ended before its members learnt of a joiner.
     return !by_tree || info.active_from == kNoRound || gone.state != ReplicaState::kLeft ||
            info.tree_ended_at >= gone.tree_ended_at;
   });

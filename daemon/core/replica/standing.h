@@ -24,7 +24,7 @@ class Standing {
   Standing(ReplicaId replica, Run* run, StepContext* context, StandstillWatch* standstill)
       : replica_(replica), run_(run), context_(context), standstill_(standstill) {}
 
-  // The trainer begins a consensus. `step` is 0 if its library is too old to tell it.
+  // The trainer begins a consensus. `step` is 0 if its library is too old to report it.
   void BeginConsensus(uint64_t step, bool is_outdated);
   // A consensus has given the replica the common weights.
   void Agreed();

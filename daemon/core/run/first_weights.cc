@@ -7,7 +7,7 @@
 namespace weightmesh {
 namespace {
 
-// After so many passes the own site has failed, and any holder will do.
+// After this many passes the own site has failed, and any holder will do.
 constexpr uint32_t kPassesBySite = 3;
 
 // Those of one site.

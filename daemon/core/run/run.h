@@ -207,14 +207,14 @@ class Run {
   absl::Time tells_too_many_until = absl::InfinitePast();
   // Other runs of this name that the log has warned of, by the digest of their founders.
   std::set<uint64_t> namesakes;
-  std::string sites_told;  // what the log has last said about the run's sites
+  std::string sites_logged;  // what the log has last said about the run's sites
 
   absl::Time started_at = absl::InfinitePast();  // when this node heard of the start
   // While trainers of this daemon that may start are held back for data links: until when at most.
   std::optional<absl::Time> awaits_links_until;
   // The time since which no replica of the run lives; EndedRuns forgets the run some time after it.
   std::optional<absl::Time> ended_at;
-  // When this node gave the run up for another one of its name (core/sync/rivals.h).
+  // When this node gave the run up for another one of its name (core/sync/split_brain.h).
   std::optional<absl::Time> yielded_at;
 
  private:

@@ -8,7 +8,7 @@
 namespace weightmesh {
 namespace {
 
-// Nothing is known of a founder that no daemon has claimed yet. No round begins with such a one.
+// A founder's site is unknown until its daemon reports it. No round begins before that.
 bool IsBlindToSites(const ReplicaInfo& info) { return !info.knows_sites && !info.name.empty(); }
 
 bool CrossesSites(const ReplicaInfo& a, const ReplicaInfo& b) { return a.site != b.site; }
@@ -41,7 +41,7 @@ std::string WhySitesAreIgnored(const Run& run, const RoundView& view) {
                         ", and only hash_cycle follows sites");
   }
   if (blind == nullptr) return "";
-  // An older daemon tells no site, and an older library is an obstacle only with a modulo wire.
+  // An older daemon sends no site, and an older library is an obstacle only with a modulo wire.
   const char* const old = !IsModulo(run.config().wire) ? "daemon"
                           : blind->site.empty()        ? "daemon or library"
                                                        : "library";

@@ -53,18 +53,19 @@ Run* RunMerging::SettleRecord(const NodeInfo& from, const RunState& state) {
   const bool has_live =
       std::any_of(state.replicas.begin(), state.replicas.end(),
                   [](const ReplicaInfo& replica) { return IsLive(replica.state); });
-  if (run != nullptr && rivals_->HasYieldedInVain(*run, state)) {
+  if (run != nullptr && split_brain_->HasYieldedInVain(*run, state)) {
     ended_runs_->Forget(state.run_id);
     run = nullptr;
   }
   // The run_id is used again: either the report or this node speaks of the earlier run.
   if (run != nullptr && !IsSameRun(*run, from, state)) {
     if (state.ended) return nullptr;
-    const bool is_rival = IsRival(*run, state);
-    if ((has_live && ended_runs_->IsOver(*run)) || (is_rival && rivals_->Meet(run, from, state))) {
+    const bool is_split_brain = IsSplitBrain(*run, state);
+    if ((has_live && ended_runs_->IsOver(*run)) ||
+        (is_split_brain && split_brain_->Resolve(run, from, state))) {
       ended_runs_->Forget(state.run_id);
       run = nullptr;
-    } else if (is_rival) {
+    } else if (is_split_brain) {
       return nullptr;
     }
   }

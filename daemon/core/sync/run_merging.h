@@ -10,7 +10,7 @@
 #include "daemon/core/run/run_table.h"
 #include "daemon/core/sync/ended_runs.h"
 #include "daemon/core/sync/namesakes.h"
-#include "daemon/core/sync/rivals.h"
+#include "daemon/core/sync/split_brain.h"
 
 namespace weightmesh {
 
@@ -18,8 +18,8 @@ class RunMerging {
  public:
   // All must outlive this. `runs_max` is the most runs that this node knows.
   RunMerging(uint32_t runs_max, NodeContext* context, RunTable* runs, LocalReplicas* replicas,
-             EndedRuns* ended_runs, Founding* founding, Namesakes* namesakes, Rivals* rivals,
-             StartGate* gate)
+             EndedRuns* ended_runs, Founding* founding, Namesakes* namesakes,
+             SplitBrain* split_brain, StartGate* gate)
       : runs_max_(runs_max),
         context_(context),
         runs_(runs),
@@ -27,7 +27,7 @@ class RunMerging {
         ended_runs_(ended_runs),
         founding_(founding),
         namesakes_(namesakes),
-        rivals_(rivals),
+        split_brain_(split_brain),
         gate_(gate) {}
 
   // `from` reports this of a run. REQUIRES: it is no outdated report.
@@ -54,7 +54,7 @@ class RunMerging {
   EndedRuns* const ended_runs_;
   Founding* const founding_;
   Namesakes* const namesakes_;
-  Rivals* const rivals_;
+  SplitBrain* const split_brain_;
   StartGate* const gate_;
 };
 

@@ -18,7 +18,7 @@ constexpr ReplicaId kTrialSource{0, 3};  // doctor/test_pulls.cc has the lower o
 constexpr Round kTrialRound{1};
 // Above the core's ids, and below the doctor's.
 constexpr uint64_t kFirstTrialId = uint64_t{1} << 62;
-// A trial may take this long, and so many round trips: UCX opens its connection first.
+// A trial may take this long, and this many round trips: UCX opens its connection first.
 constexpr absl::Duration kTrialPatience = absl::Seconds(3);
 constexpr int kTrialRoundTrips = 10;
 // Open trials of one peer over one path. So it cannot use up the sends of the transport.
@@ -189,8 +189,8 @@ void PathTrials::OnPullEnded(const PullEnded& event) {
   } else if (event.end == PullEnd::kFailed) {
     std::string problem = "its connection broke in the trial";
     for (const PathReport& report : options_.transports[trial.path]->Paths()) {
-      const bool tells_why = report.peer == trial.peer && absl::StartsWith(report.reason, "UCX");
-      if (tells_why && report.transport.empty()) problem = report.reason;
+      const bool has_reason = report.peer == trial.peer && absl::StartsWith(report.reason, "UCX");
+      if (has_reason && report.transport.empty()) problem = report.reason;
     }
     End(link, trial.path, std::move(problem));
   } else {

@@ -21,7 +21,7 @@ void Guests::Wait(absl::Time now, const Callee& callee, Done done) {
   guest.done = std::move(done);
   guest.answer_at = now + kTunnelWait - kGuestTick;
   next_tick_ = std::min(next_tick_, now + kGuestTick);
-  if (!guest.untold.empty()) Answer(callee, &guest, /*needless=*/false);
+  if (!guest.unsent.empty()) Answer(callee, &guest, /*needless=*/false);
 }
 
 void Guests::Dismiss(const Callee& callee) {
@@ -31,7 +31,7 @@ void Guests::Dismiss(const Callee& callee) {
 
 void Guests::Answer(const Callee& callee, Guest* guest, bool needless) {
   if (!guest->done) return;
-  std::exchange(guest->done, nullptr)(TunnelTickets{std::exchange(guest->untold, {}), needless});
+  std::exchange(guest->done, nullptr)(TunnelTickets{std::exchange(guest->unsent, {}), needless});
   on_wait_ended_(callee);
 }
 
@@ -41,7 +41,7 @@ void Guests::Park(absl::Time now, const Callee& callee, Splicer::Tunnel tunnel, 
   if (guest.parked.size() >= kTicketsMax) return;
   const uint64_t ticket = RandomBits();
   guest.parked[ticket] = Parked{std::move(tunnel), now + kParkedMax};
-  guest.untold.push_back({ticket, bulk});
+  guest.unsent.push_back({ticket, bulk});
   Answer(callee, &guest, /*needless=*/false);
 }
 
@@ -58,7 +58,7 @@ void Guests::Tick(absl::Time now) {
   for (auto& [callee, guest] : guests_) {
     auto& parked = guest.parked;
     std::erase_if(parked, [now](const auto& one) { return now >= one.second.until; });
-    std::erase_if(guest.untold, [&parked](const auto& one) { return !parked.contains(one.id); });
+    std::erase_if(guest.unsent, [&parked](const auto& one) { return !parked.contains(one.id); });
     if (now >= guest.answer_at) Answer(callee, &guest, /*needless=*/false);
   }
   std::erase_if(guests_,

@@ -26,11 +26,11 @@ class Guests {
 
   // Answers when a tunnel waits for the guest, or after kTunnelWait. Replaces its earlier call.
   void Wait(absl::Time now, const Callee& guest, Done done);
-  // Tells the guest, if it waits, that it need not.
+  // Ends the guest's open wait, if any, as needless.
   void Dismiss(const Callee& guest);
 
-  // Keeps a tunnel that has only its first end, and tells the guest. Drops it if the guest has too
-  // many, or does not come.
+  // Keeps a tunnel that has only its first end, and notifies the guest. Drops it if the guest has
+  // too many, or does not come.
   void Park(absl::Time now, const Callee& guest, Splicer::Tunnel tunnel, bool bulk);
   // The tunnel of that ticket; none if it is not this guest's.
   std::optional<Splicer::Tunnel> TakeUp(const Callee& guest, uint64_t ticket);
@@ -49,7 +49,7 @@ class Guests {
     Done done;  // null: it has no open call
     absl::Time answer_at;
     std::map<uint64_t, Parked> parked;  // by ticket
-    std::vector<TunnelTickets::Ticket> untold;
+    std::vector<TunnelTickets::Ticket> unsent;
   };
 
   void Answer(const Callee& callee, Guest* guest, bool needless);

@@ -26,7 +26,7 @@ namespace {
 constexpr int kPacketSizes[] = {576,  1000, 1200, 1280, 1340, 1380, 1400,
                                 1420, 1450, 1480, 1500, 4000, 9000};
 constexpr absl::Duration kPortPatience = absl::Milliseconds(1500);
-// TCP repeats a packet three times within this time and so many round trips.
+// TCP repeats a packet three times within this time and this many round trips.
 constexpr absl::Duration kPacketPatience = absl::Milliseconds(1500);
 constexpr int kPacketRoundTrips = 8;
 

@@ -119,7 +119,7 @@ std::vector<uint64_t> Router::CallsTo(const Callee& callee) const {
   return ids;
 }
 
-// The caller may begin other calls, so it hears of the failure in a task of its own.
+// The caller may begin other calls, so it receives the failure in a task of its own.
 void Router::FailIfHeld(uint64_t id) {
   if (held_.erase(id) > 0) options_.executor->Post(std::move(calls_.extract(id).mapped().held));
 }

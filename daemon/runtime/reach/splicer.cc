@@ -10,7 +10,7 @@ namespace weightmesh {
 namespace {
 
 constexpr size_t kTunnelQueueBytes = size_t{256} << 10;
-// After so many frames of one tunnel the others get their turn.
+// After this many frames of one tunnel the others get their turn.
 constexpr int kFramesPerPass = 16;
 // How long the second end of a tunnel may take to end.
 constexpr absl::Duration kTunnelLinger = absl::Seconds(10);

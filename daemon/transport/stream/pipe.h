@@ -18,7 +18,7 @@
 
 namespace weightmesh {
 
-// A pipe's connection ends when nothing has been acknowledged for so long.
+// A pipe's connection ends when nothing has been acknowledged for this long.
 constexpr int kPipeTimeoutMs = 15'000;
 
 // The data of a frame that has come, in the buffers in which it came.

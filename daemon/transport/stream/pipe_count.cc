@@ -7,17 +7,17 @@
 namespace weightmesh {
 namespace {
 
-// A period has at least so much of each. TCP, TLS and HTTP/2 take four round trips to open.
+// A period has at least this much of each. TCP, TLS and HTTP/2 take four round trips to open.
 constexpr absl::Duration kPeriodMin = absl::Seconds(1);
 constexpr int kPeriodRoundTripsMin = 8;
 constexpr size_t kPeriodSegmentsOfPipeMin = 8;
 
 // Trials cost handshakes and make messages smaller, so they need a reason. A window may be the
-// limit of a far connection that has so much on its way, and a core that of one with this rate.
+// limit of a far connection that has this much on its way, and a core that of one with this rate.
 constexpr absl::Duration kWindowLimitsFromRoundTrip = absl::Milliseconds(10);
 constexpr double kWindowLimitsFromBytes = 48 << 10;
 constexpr double kCoreLimitsFromRate = 400e6;
-// Twice the pipes must bring so many times the rate.
+// Twice the pipes must bring this many times the rate.
 constexpr double kTrialGainMin = 1.25;
 // The rest doubles with each failed trial.
 constexpr int kPeriodsOfRestMax = 1024;

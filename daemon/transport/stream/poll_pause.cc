@@ -17,9 +17,10 @@ namespace {
 // Calls wait for the pause, too. A shorter one than the least saves nothing.
 constexpr absl::Duration kPollPauseMax = absl::Milliseconds(3);
 constexpr absl::Duration kPollPauseMin = absl::Microseconds(500);
-// So much may gather in the sockets. More could fill their buffers, and stop the senders.
+// This much may gather in the sockets. More could fill their buffers, and stop the senders.
 constexpr double kGatheredBytesMax = 128 << 10;
-// The open pulls last for so many pauses, so the link stays busy while the next ones are asked for.
+// The open pulls last for this many pauses, so the link stays busy while the next ones are asked
+// for.
 constexpr double kPausesOfOpenPulls = 8;
 
 using PollClock = std::chrono::steady_clock;

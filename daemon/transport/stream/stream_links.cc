@@ -9,7 +9,7 @@
 namespace weightmesh {
 namespace {
 
-// After so many frames of one pipe the others get their turn.
+// After this many frames of one pipe the others get their turn.
 constexpr size_t kFramesPerFetch = 256;
 
 }  // namespace
@@ -202,10 +202,10 @@ bool StreamLinks::Drop(PipeId id) {
   std::ranges::sort(pulls);
   for (const RequestId request_id : pulls) EndPull(request_id, PullEnd::kFailed);
   std::vector<uint64_t> sends;
-  for (const auto& [ticket, send] : sends_) {
-    if (send.pipe == id) sends.push_back(ticket);
+  for (const auto& [push_id, send] : sends_) {
+    if (send.pipe == id) sends.push_back(push_id);
   }
-  for (const uint64_t ticket : sends) EndSend(ticket, false);
+  for (const uint64_t push_id : sends) EndSend(push_id, false);
   ForgetIfDrained(dropped.mapped().peer);
   return !pulls.empty();
 }

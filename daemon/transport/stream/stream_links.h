@@ -125,7 +125,7 @@ class StreamLinks {
     std::shared_ptr<Pipe> pipe;
     std::optional<std::string> dialed;  // the target; none: the peer has dialed
     size_t transfers = 0;
-    std::deque<uint64_t> pushes;  // tickets of the sends with pieces left, the oldest first
+    std::deque<uint64_t> pushes;  // ids of the sends with pieces left, the oldest first
     uint64_t sending_bytes = 0;   // of its open sends
     uint64_t last_use = 0;
     bool is_retired = false;  // closes after its last transfer
@@ -147,7 +147,7 @@ class StreamLinks {
     MemoryRegion landing;
     PipeId pipe{};  // of the request; from the first piece on, of the data
     uint32_t waits = 0;
-    std::optional<uint64_t> ticket = std::nullopt;
+    std::optional<uint64_t> push_id = std::nullopt;
     uint64_t landed_bytes = 0;
     bool is_expected = false;  // it counts in expected_bytes_
   };
@@ -191,7 +191,7 @@ class StreamLinks {
   void Take(End* end, const wire::PushFrame& frame, const PipeFrame& whole);
   void Take(End* end, const wire::PushEndFrame& frame, const PipeFrame& whole);
   void Refuse(NodeId peer, FrameRefusal reason);
-  void ReplyToPush(End* end, RequestId request_id, uint64_t ticket, bool landed);
+  void ReplyToPush(End* end, RequestId request_id, uint64_t push_id, bool landed);
   // The bytes in host memory, valid until the next call; nothing if a GPU fails.
   std::optional<absl::string_view> OnHost(const MemoryRegion& piece);
   bool Land(const PipeData& data, const MemoryRegion& landing);
@@ -199,7 +199,7 @@ class StreamLinks {
   // Also measures the rates.
   void SetExpected(OpenPull* pull, bool is_expected);
   void EndPull(RequestId id, PullEnd how);
-  void EndSend(uint64_t ticket, bool sent);
+  void EndSend(uint64_t push_id, bool sent);
   void TransferEnded(PipeId id);
 
   const StreamOptions& options_;
@@ -212,14 +212,14 @@ class StreamLinks {
   std::set<PipeId> replying_;  // since the last FlushReplies
   size_t dialed_ = 0;
   absl::flat_hash_map<RequestId, OpenPull> pulls_;
-  absl::flat_hash_map<uint64_t, OpenSend> sends_;                         // by ticket
+  absl::flat_hash_map<uint64_t, OpenSend> sends_;                         // by push_id
   absl::flat_hash_map<std::pair<NodeId, RequestId>, PipeId> asked_over_;  // of open requests
   absl::Time now_;
   // The open pulls, but for those that wait for a publish.
   uint64_t expected_bytes_ = 0;
   RateMeter expected_;
   uint64_t last_pipe_ = 0;
-  uint64_t last_ticket_ = 0;
+  uint64_t last_push_id_ = 0;
   uint64_t uses_ = 0;
   MemoryCopier copier_;
   std::string staged_;        // a piece on its way from a GPU

@@ -75,7 +75,7 @@ void StreamLinks::Cancel(RequestId request_id) {
   const auto found = pulls_.find(request_id);
   if (found == pulls_.end()) return;
   const auto link = links_.find(found->second.request.peer);
-  if (link != links_.end() && !found->second.ticket.has_value()) {
+  if (link != links_.end() && !found->second.push_id.has_value()) {
     const wire::PullCancelFrame frame{
         MakeHeader(wire::FrameType::kPullCancel, link->second.peer.send_token), Value(request_id)};
     Write(FindEnd(found->second.pipe), &frame, sizeof frame);
@@ -96,11 +96,12 @@ void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendI
     return sink_.OnSendEnded(send_id, false);
   }
   End* end = AnswerEnd(link, answer.request_id, /*is_last=*/true);
-  const uint64_t ticket = ++last_ticket_;
-  wire::PushFrame push{MakeAnswerFrame(link->peer.send_token, answer, data.bytes).frame, 0, ticket};
+  const uint64_t push_id = ++last_push_id_;
+  wire::PushFrame push{MakeAnswerFrame(link->peer.send_token, answer, data.bytes).frame, 0,
+                       push_id};
   push.answer.header.type = static_cast<uint16_t>(wire::FrameType::kPush);
   push.answer.verdict = static_cast<uint32_t>(wire::Verdict::kData);
-  const OpenSend& send = sends_[ticket] = OpenSend{send_id, end->id, {push, answer.record}, data};
+  const OpenSend& send = sends_[push_id] = OpenSend{send_id, end->id, {push, answer.record}, data};
   ++end->transfers;
   end->sending_bytes += data.bytes;
   // The reader learns at once that the transfer has begun, even if others go first. It measures the
@@ -112,14 +113,14 @@ void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendI
     Write(end, &send.header, send.header.bytes());
   }
   if (is_first) end->pipe->Flush();
-  end->pushes.push_back(ticket);
+  end->pushes.push_back(push_id);
   ContinuePushes(end);
 }
 
 void StreamLinks::ContinuePushes(End* end) {
   while (!end->pushes.empty() && end->pipe->unsent_bytes() < QueuedBytesMax(end->sending_bytes)) {
-    const uint64_t ticket = end->pushes.front();
-    OpenSend& send = sends_.at(ticket);
+    const uint64_t push_id = end->pushes.front();
+    OpenSend& send = sends_.at(push_id);
     const uint64_t bytes = std::min(kStreamPieceBytes, send.data.bytes - send.pushed_bytes);
     const std::optional<absl::string_view> piece =
         OnHost(PartOf(send.data, send.pushed_bytes, bytes));
@@ -127,7 +128,7 @@ void StreamLinks::ContinuePushes(End* end) {
       // The reader would wait for the rest. An impossible offset makes it end the pull.
       send.header.frame.offset = send.data.bytes;
       Write(end, &send.header, send.header.bytes());
-      EndSend(ticket, false);
+      EndSend(push_id, false);
       continue;
     }
     send.header.frame.offset = send.pushed_bytes;
@@ -166,10 +167,10 @@ bool StreamLinks::Copy(const MemoryRegion& from, const MemoryRegion& to) {
   return copied.ok();
 }
 
-// It needs no token: only the pipe's other end knows the ticket.
-void StreamLinks::ReplyToPush(End* end, RequestId request_id, uint64_t ticket, bool landed) {
+// The reply needs no token: only the pipe's other end knows the push_id.
+void StreamLinks::ReplyToPush(End* end, RequestId request_id, uint64_t push_id, bool landed) {
   const wire::PushEndFrame frame{MakeHeader(wire::FrameType::kPushEnd, 0), Value(request_id),
-                                 ticket, landed ? 1U : 0U};
+                                 push_id, landed ? 1U : 0U};
   Queue(end, &frame, sizeof frame);
   (landed ? replying_ : written_).insert(end->id);
 }
@@ -193,7 +194,7 @@ void StreamLinks::Take(End* end, const PipeFrame& frame) {
   const auto* push = std::get_if<wire::PushFrame>(&*read);
   if (push != nullptr && push->offset > 0) return;  // counted at its first piece
   Refuse(end->peer, FrameRefusal::kUnknownToken);
-  if (push != nullptr) ReplyToPush(end, RequestId{push->answer.request_id}, push->ticket, false);
+  if (push != nullptr) ReplyToPush(end, RequestId{push->answer.request_id}, push->push_id, false);
 }
 
 void StreamLinks::Take(End* end, const wire::PullRequestFrame& frame, const PipeFrame& whole) {
@@ -213,7 +214,7 @@ void StreamLinks::Take(End* end, const wire::PullAnswerFrame& frame, const PipeF
   answer.record = RecordIn(frame, whole);
   const auto found = pulls_.find(answer.request_id);
   if (found == pulls_.end() || found->second.request.peer != end->peer ||
-      found->second.ticket.has_value()) {
+      found->second.push_id.has_value()) {
     return observer_.AnswerUnasked();
   }
   MarkCarried(end->peer);
@@ -242,13 +243,13 @@ void StreamLinks::Take(End* end, const wire::PushFrame& frame, const PipeFrame& 
   const RequestId id = answer.request_id;
   const auto found = pulls_.find(id);
   OpenPull* pull = found == pulls_.end() ? nullptr : &found->second;
-  const bool begins = pull != nullptr && !pull->ticket.has_value();
+  const bool begins = pull != nullptr && !pull->push_id.has_value();
   const bool is_wanted = pull != nullptr && pull->request.peer == end->peer &&
-                         (begins || (pull->ticket == frame.ticket && pull->pipe == end->id));
+                         (begins || (pull->push_id == frame.push_id && pull->pipe == end->id));
   if (!is_wanted) {
     if (frame.offset > 0) return;  // the source has its reply
     observer_.AnswerUnasked();
-    return ReplyToPush(end, id, frame.ticket, false);
+    return ReplyToPush(end, id, frame.push_id, false);
   }
   if (begins) {
     // Earlier releases send everything over one pipe, and accept only a few.
@@ -256,7 +257,7 @@ void StreamLinks::Take(End* end, const wire::PushFrame& frame, const PipeFrame& 
       link->count.GiveUp();
     }
     SetExpected(pull, true);
-    pull->ticket = frame.ticket;
+    pull->push_id = frame.push_id;
     ++end->transfers;
     TransferEnded(std::exchange(pull->pipe, end->id));
   }
@@ -278,11 +279,11 @@ void StreamLinks::Take(End* end, const wire::PushFrame& frame, const PipeFrame& 
 }
 
 void StreamLinks::Take(End* end, const wire::PushEndFrame& frame, const PipeFrame& /*whole*/) {
-  const auto found = sends_.find(frame.ticket);
+  const auto found = sends_.find(frame.push_id);
   if (found == sends_.end() || found->second.pipe != end->id) return;
   const bool sent = frame.landed == 1 && found->second.pushed_bytes == found->second.data.bytes;
   if (sent) MarkCarried(end->peer);
-  EndSend(frame.ticket, sent);
+  EndSend(frame.push_id, sent);
 }
 
 // --- ends ---
@@ -311,18 +312,18 @@ void StreamLinks::SetExpected(OpenPull* pull, bool is_expected) {
 void StreamLinks::EndPull(RequestId id, PullEnd how) {
   OpenPull pull = pulls_.extract(id).mapped();
   SetExpected(&pull, false);
-  if (End* end = FindEnd(pull.pipe); end != nullptr && pull.ticket.has_value()) {
-    ReplyToPush(end, id, *pull.ticket, how == PullEnd::kLanded);
+  if (End* end = FindEnd(pull.pipe); end != nullptr && pull.push_id.has_value()) {
+    ReplyToPush(end, id, *pull.push_id, how == PullEnd::kLanded);
   }
   TransferEnded(pull.pipe);
   sink_.OnPullEnded(id, how);
 }
 
-void StreamLinks::EndSend(uint64_t ticket, bool sent) {
-  const OpenSend send = sends_.extract(ticket).mapped();
+void StreamLinks::EndSend(uint64_t push_id, bool sent) {
+  const OpenSend send = sends_.extract(push_id).mapped();
   if (End* end = FindEnd(send.pipe)) {
     end->sending_bytes -= send.data.bytes;
-    if (send.pushed_bytes < send.data.bytes) std::erase(end->pushes, ticket);
+    if (send.pushed_bytes < send.data.bytes) std::erase(end->pushes, push_id);
   }
   TransferEnded(send.pipe);
   sink_.OnSendEnded(send.id, sent);

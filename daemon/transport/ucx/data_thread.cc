@@ -218,7 +218,7 @@ void UcxDataThread::On(const CancelCommand& command) {
   const auto found = pulls_by_id_.find(command.request_id);
   // If data is already arriving, OnReceived ends the pull.
   if (found == pulls_by_id_.end() || found->second->receiving) return;
-  if (!found->second->ticket.has_value()) SendCancel(*found->second);
+  if (!found->second->push_id.has_value()) SendCancel(*found->second);
   EndPull(found->second, PullEnd::kCancelled);
 }
 

@@ -77,7 +77,7 @@ class UcxDataThread {
     ucp_mem_h memory;
     bool receiving;  // UCX writes to the landing memory until OnReceived
     uint32_t waits;  // answers so far that were not final
-    std::optional<uint64_t> ticket = std::nullopt;  // of the push, once it has begun
+    std::optional<uint64_t> push_id = std::nullopt;  // of the push, once it has begun
     uint64_t pushed_bytes = 0;
   };
   struct Push {
@@ -190,7 +190,7 @@ class UcxDataThread {
   void EndPushes(const UcxEndpoint* endpoint);
   ucs_status_t Take(NodeId peer, const wire::PushFrame& frame, const Received& received);
   ucs_status_t Take(NodeId peer, const wire::PushEndFrame& frame, const Received& received);
-  void ReplyToPush(NodeId peer, RequestId request_id, uint64_t ticket, bool landed);
+  void ReplyToPush(NodeId peer, RequestId request_id, uint64_t push_id, bool landed);
 
   const UcxOptions options_;
   TokenTable tokens_;

@@ -195,7 +195,7 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PullAnswerFrame& frame
   answer.record = RecordBehind(frame, received.header, received.header_bytes);
   const auto found = pulls_by_id_.find(answer.request_id);
   if (found == pulls_by_id_.end() || found->second->request.peer != peer ||
-      found->second->receiving || found->second->ticket.has_value()) {
+      found->second->receiving || found->second->push_id.has_value()) {
     return Decline(received);
   }
   PullSlot* pull = found->second;
@@ -267,8 +267,8 @@ bool UcxDataThread::MakeVisible(const MemoryRegion& landing) {
 
 void UcxDataThread::EndPull(PullSlot* pull, PullEnd end) {
   const RequestId id = pull->request.request_id;
-  if (pull->ticket.has_value())
-    ReplyToPush(pull->request.peer, id, *pull->ticket, end == PullEnd::kLanded);
+  if (pull->push_id.has_value())
+    ReplyToPush(pull->request.peer, id, *pull->push_id, end == PullEnd::kLanded);
   --pull->endpoint->open_transfers;
   pulls_by_id_.erase(id);
   pulls_.Release(pull);

@@ -16,7 +16,7 @@ namespace {
 // With its headers a piece fits the smallest TCP segment of UCX, 64 KiB, so UCX need not assemble
 // it.
 constexpr uint64_t kPieceBytes = uint64_t{63} << 10;
-// After so many pieces the thread looks at what has come.
+// After this many pieces the thread polls for incoming frames.
 constexpr int kPiecesPerTurn = 16;
 
 }  // namespace
@@ -24,9 +24,9 @@ constexpr int kPiecesPerTurn = 16;
 // The source.
 
 void UcxDataThread::BeginPush(SendSlot* send, const MemoryRegion& data, ucp_mem_h memory) {
-  const auto ticket = static_cast<uint64_t>(send - sends_.slots().data());
+  const auto push_id = static_cast<uint64_t>(send - sends_.slots().data());
   Push& push = send->push.emplace(
-      Push{{{send->header.frame, 0, ticket}, send->header.record}, data, memory});
+      Push{{{send->header.frame, 0, push_id}, send->header.record}, data, memory});
   push.header.frame.answer.header.type = static_cast<uint16_t>(wire::FrameType::kPush);
   UcxEndpoint* endpoint = send->endpoint;
   const bool must_wait = endpoint->pushes++ > 0 || endpoint->has_piece;
@@ -89,8 +89,8 @@ void UcxDataThread::OnPieceSent(void* request, ucs_status_t status, void* slot) 
 
 ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushEndFrame& frame,
                                  const Received& /*received*/) {
-  if (frame.ticket >= sends_.slots().size()) return UCS_OK;
-  SendSlot* send = &sends_.slots()[frame.ticket];
+  if (frame.push_id >= sends_.slots().size()) return UCS_OK;
+  SendSlot* send = &sends_.slots()[frame.push_id];
   if (!send->open || !send->push.has_value()) return UCS_OK;
   if (send->endpoint->node != peer || send->header.frame.request_id != frame.request_id)
     return UCS_OK;
@@ -121,14 +121,14 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushFrame& frame,
   const auto found = pulls_by_id_.find(answer.request_id);
   PullSlot* pull = found == pulls_by_id_.end() ? nullptr : found->second;
   const bool is_wanted = pull != nullptr && pull->request.peer == peer && !pull->receiving &&
-                         pull->ticket.value_or(frame.ticket) == frame.ticket;
+                         pull->push_id.value_or(frame.push_id) == frame.push_id;
   if (!is_wanted) {
     if (frame.offset > 0) return UCS_OK;  // the source has its reply
-    ReplyToPush(peer, answer.request_id, frame.ticket, false);
+    ReplyToPush(peer, answer.request_id, frame.push_id, false);
     return Decline(received);
   }
-  const bool begins = !pull->ticket.has_value();
-  pull->ticket = frame.ticket;
+  const bool begins = !pull->push_id.has_value();
+  pull->push_id = frame.push_id;
   if (!Fits(answer, pull->request) || pull->landing.kind != MemoryKind::kHost ||
       frame.answer.bytes != pull->landing.bytes || frame.offset != pull->pushed_bytes) {
     EndPull(pull, PullEnd::kFailed);
@@ -148,10 +148,10 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushFrame& frame,
 }
 
 // The reply leaves after UCX's callback, because a failed send would close the connection under it.
-void UcxDataThread::ReplyToPush(NodeId peer, RequestId request_id, uint64_t ticket, bool landed) {
+void UcxDataThread::ReplyToPush(NodeId peer, RequestId request_id, uint64_t push_id, bool landed) {
   const wire::FrameHeader header = MakeHeader(wire::FrameType::kPushEnd, /*token=*/0);
   push_replies_.emplace_back(
-      peer, wire::PushEndFrame{header, Value(request_id), ticket, landed ? 1U : 0U});
+      peer, wire::PushEndFrame{header, Value(request_id), push_id, landed ? 1U : 0U});
 }
 
 }  // namespace weightmesh

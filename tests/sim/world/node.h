@@ -136,7 +136,7 @@ class SimNode final : public SlotKeeper {
   void Run(const KeepGeneration& action) { kept_generation_ = action.generation; }
   void Run(const Drained& action);
   void Run(const EndDaemon& action);
-  void Run(const TellLauncher& action) { job_ = action.state; }
+  void Run(const NotifyLauncher& action) { job_ = action.state; }
   void Run(const Log& action);
   absl::Time now() const { return world_->queue.now() + clock_ahead_; }
   void Tell(ProcessChange change);

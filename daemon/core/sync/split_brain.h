@@ -1,4 +1,5 @@
-// Rivals: two runs that count steps, were founded apart under one name, and have met; core thread.
+// SplitBrain: resolves two runs that count steps and were founded apart under one name; core
+// thread.
 //
 // That is usual after daemons have restarted, because each trainer founds the run again. The two
 // are never merged. The run with fewer replicas yields: its daemons forget it, and its trainers
@@ -13,21 +14,21 @@
 
 namespace weightmesh {
 
-// A daemon that has just started, or has given a run up, hears of the living run within this time.
+// A daemon that has just started, or has given a run up, learns of the living run within this time.
 inline constexpr absl::Duration kNewsTime = absl::Seconds(2);
 
-// Whether `state` reports a rival of `run`. It must be a run that the replicas of `run` can join.
-bool IsRival(const Run& run, const RunState& state);
+// Whether `state` reports a run that was founded apart from `run`, and that its replicas can join.
+bool IsSplitBrain(const Run& run, const RunState& state);
 
-class Rivals {
+class SplitBrain {
  public:
   // All must outlive this.
-  Rivals(NodeContext* context, LocalReplicas* replicas, Namesakes* namesakes)
+  SplitBrain(NodeContext* context, LocalReplicas* replicas, Namesakes* namesakes)
       : context_(context), replicas_(replicas), namesakes_(namesakes) {}
 
-  // `from` reports a rival of `run`. Returns true if `run` has yielded and can be forgotten now.
-  bool Meet(Run* run, const NodeInfo& from, const RunState& state);
-  // Whether `run` has yielded here, and other daemons still train in it: its rival has yielded,
+  // Returns true if `run` has yielded and can be forgotten now. REQUIRES: IsSplitBrain.
+  bool Resolve(Run* run, const NodeInfo& from, const RunState& state);
+  // Whether `run` has yielded here, and other daemons still train in it: the other run yielded,
   // too. Then it must be forgotten, or no trainer could ever join it here.
   bool HasYieldedInVain(const Run& run, const RunState& state) const;
 

@@ -1,5 +1,5 @@
 // Which of two runs yields, and what happens to its replicas.
-#include "daemon/core/sync/rivals.h"
+#include "daemon/core/sync/split_brain.h"
 
 #include <algorithm>
 #include <string>
@@ -8,15 +8,15 @@
 
 namespace weightmesh {
 
-bool IsRival(const Run& run, const RunState& state) {
+bool IsSplitBrain(const Run& run, const RunState& state) {
   if (run.origin() == 0 || state.origin == 0 || run.origin() == state.origin) return false;
   return FoundingDigest(AsJoinerOf(run.founding(), state.founding)) == run.digest();
 }
 
-bool Rivals::Yields(Run* run, const NodeInfo& from, const RunState& state) {
+bool SplitBrain::Yields(Run* run, const NodeInfo& from, const RunState& state) {
   const uint32_t holders = context_->LeadOf(*run).holders;
   if (holders == 0) return true;
-  const bool has_namesakes =
+  const bool has_name_collision =
       std::any_of(state.replicas.begin(), state.replicas.end(), [&](const ReplicaInfo& info) {
         const Member* known = run->Find(info.replica_id);
         return IsLive(info.state) && known != nullptr && known->node != from.node_id &&
@@ -26,7 +26,7 @@ bool Rivals::Yields(Run* run, const NodeInfo& from, const RunState& state) {
   const bool are_two_jobs = config.replicas_max != 0 &&
                             holders + state.holders > config.replicas_max &&
                             std::min(holders, state.holders) >= config.replicas_min;
-  if (has_namesakes || are_two_jobs) {
+  if (has_name_collision || are_two_jobs) {
     namesakes_->Warn(run, from, state,
                      are_two_jobs ? "together they have more replicas than replicas_max allows"
                                   : "it has replicas of the same names");
@@ -35,7 +35,7 @@ bool Rivals::Yields(Run* run, const NodeInfo& from, const RunState& state) {
   return holders != state.holders ? holders < state.holders : run->origin() > state.origin;
 }
 
-bool Rivals::Meet(Run* run, const NodeInfo& from, const RunState& state) {
+bool SplitBrain::Resolve(Run* run, const NodeInfo& from, const RunState& state) {
   const bool hosts_holder = std::any_of(
       state.replicas.begin(), state.replicas.end(),
       [](const ReplicaInfo& info) { return TakesPart(info.state) && info.record.lineage != 0; });
@@ -60,7 +60,7 @@ bool Rivals::Meet(Run* run, const NodeInfo& from, const RunState& state) {
   return false;
 }
 
-bool Rivals::HasYieldedInVain(const Run& run, const RunState& state) const {
+bool SplitBrain::HasYieldedInVain(const Run& run, const RunState& state) const {
   return run.yielded_at.has_value() && context_->now() >= *run.yielded_at + kNewsTime &&
          state.origin == run.origin() && state.holders > 0 && !replicas_->HasArenaOf(run);
 }
