@@ -7,10 +7,8 @@
 #include <sys/socket.h>
 
 #include <algorithm>
-#include <cerrno>
 #include <chrono>
 #include <condition_variable>
-#include <cstring>
 #include <map>
 #include <mutex>
 #include <set>
@@ -32,19 +30,14 @@ constexpr size_t kAddressesShown = 8;
 }  // namespace
 
 absl::StatusOr<std::vector<std::string>> LookUpHost(const std::string& host) {
-  addrinfo hints{};
-  hints.ai_family = AF_UNSPEC;
-  hints.ai_socktype = SOCK_STREAM;
-  addrinfo* list = nullptr;
-  const int failed = getaddrinfo(host.c_str(), nullptr, &hints, &list);
-  if (failed != 0) {
+  const absl::StatusOr<AddressList> list = ResolveAddress({host});
+  if (!list.ok()) {
     // The name means loopback even where /etc/hosts lacks it (RFC 6761, section 6.3).
     if (absl::EqualsIgnoreCase(host, "localhost")) return std::vector<std::string>{"127.0.0.1"};
-    return absl::UnavailableError(failed == EAI_SYSTEM ? strerror(errno) : gai_strerror(failed));
+    return list.status();
   }
-  const std::unique_ptr<addrinfo, decltype(&freeaddrinfo)> owned(list, freeaddrinfo);
   std::vector<std::string> addresses;
-  for (const addrinfo* one = list; one != nullptr; one = one->ai_next) {
+  for (const addrinfo* one = list->get(); one != nullptr; one = one->ai_next) {
     char text[NI_MAXHOST];
     if (getnameinfo(one->ai_addr, one->ai_addrlen, text, sizeof text, nullptr, 0, NI_NUMERICHOST) ==
         0) {

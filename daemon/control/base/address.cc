@@ -3,6 +3,9 @@
 
 #include <arpa/inet.h>
 
+#include <cerrno>
+#include <cstring>
+
 #include "absl/status/status.h"
 #include "absl/strings/ascii.h"
 #include "absl/strings/match.h"
@@ -58,6 +61,17 @@ std::string FormatHostPort(const HostPort& address) {
     return absl::StrCat("[", address.host, "]:", address.port);
   }
   return absl::StrCat(address.host, ":", address.port);
+}
+
+absl::StatusOr<AddressList> ResolveAddress(const HostPort& address, int flags) {
+  addrinfo hints{};
+  hints.ai_socktype = SOCK_STREAM;
+  hints.ai_flags = flags;
+  addrinfo* found = nullptr;
+  const std::string port = absl::StrCat(address.port);
+  const int error = getaddrinfo(address.host.c_str(), port.c_str(), &hints, &found);
+  if (error == 0) return AddressList(found, freeaddrinfo);
+  return absl::UnavailableError(error == EAI_SYSTEM ? strerror(errno) : gai_strerror(error));
 }
 
 bool IsNumericHost(absl::string_view host) {

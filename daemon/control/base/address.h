@@ -1,7 +1,10 @@
-// "host:port" addresses of the control plane; pure, any thread.
+// "host:port" addresses of the control plane; any thread.
 #pragma once
 
+#include <netdb.h>
+
 #include <cstdint>
+#include <memory>
 #include <string>
 
 #include "absl/status/statusor.h"
@@ -20,6 +23,11 @@ absl::StatusOr<HostPort> ParseHostPort(absl::string_view address);
 
 // "host:port", with brackets around a v6 host.
 std::string FormatHostPort(const HostPort& address);
+
+// The TCP addresses that getaddrinfo finds with `flags`, or Unavailable with its reason. Without
+// AI_NUMERICHOST it may block on a name server.
+using AddressList = std::unique_ptr<addrinfo, void (*)(addrinfo*)>;
+absl::StatusOr<AddressList> ResolveAddress(const HostPort& address, int flags = 0);
 
 // Whether `host` is an IP address, not a name.
 bool IsNumericHost(absl::string_view host);

@@ -32,18 +32,13 @@ std::string DescribeError(int error) {
 }  // namespace
 
 std::string DescribeBindFailure(const HostPort& address) {
-  addrinfo hints{};
-  hints.ai_family = AF_UNSPEC;
-  hints.ai_socktype = SOCK_STREAM;
-  hints.ai_flags = AI_PASSIVE;
-  addrinfo* found = nullptr;
-  const int failure =
-      getaddrinfo(address.host.c_str(), absl::StrCat(address.port).c_str(), &hints, &found);
-  if (failure != 0) {
-    return absl::StrCat("the host cannot be resolved: ", gai_strerror(failure));
+  const absl::StatusOr<AddressList> list = ResolveAddress(address, AI_PASSIVE);
+  if (!list.ok()) {
+    return absl::StrCat("the host cannot be resolved: ", list.status().message());
   }
   int error = 0;
-  for (const addrinfo* entry = found; entry != nullptr && error == 0; entry = entry->ai_next) {
+  for (const addrinfo* entry = list->get(); entry != nullptr && error == 0;
+       entry = entry->ai_next) {
     const int descriptor = socket(entry->ai_family, entry->ai_socktype | SOCK_CLOEXEC, 0);
     if (descriptor < 0 || bind(descriptor, entry->ai_addr, entry->ai_addrlen) != 0 ||
         listen(descriptor, 1) != 0) {
@@ -51,7 +46,6 @@ std::string DescribeBindFailure(const HostPort& address) {
     }
     if (descriptor >= 0) close(descriptor);
   }
-  freeaddrinfo(found);
   return DescribeError(error);
 }
 

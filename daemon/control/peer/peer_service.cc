@@ -4,6 +4,7 @@
 #include <grpcpp/grpcpp.h>
 
 #include <algorithm>
+#include <functional>
 #include <memory>
 #include <string>
 #include <utility>
@@ -25,8 +26,14 @@
 namespace weightmesh {
 namespace {
 
-template <typename Response>
-using Reply = std::shared_ptr<UnaryReply<Response>>;
+constexpr auto kFromProto = [](const auto& request) { return FromProto(request); };
+constexpr auto kToProto = [](const auto& answer) { return ToProto(answer); };
+
+v1::BlobReply ToBlobReply(std::string blob) {
+  v1::BlobReply reply;
+  reply.set_blob(std::move(blob));
+  return reply;
+}
 
 // Describes a caller in a refusal. It may have sent any text, so the text is cleaned and cut.
 std::string Describe(const v1::NodeInfo& sender) {
@@ -41,13 +48,14 @@ absl::Status CheckVersion(const Request& request) {
                                   Describe(request.self()));
 }
 
-absl::Status CheckTryBack(const v1::TryBackRequest& request) {
+absl::StatusOr<v1::TryBackRequest> CheckTryBack(const v1::TryBackRequest& request) {
   if (request.data_addresses_size() > kDataAddressesMax) {
     return absl::InvalidArgumentError(absl::StrCat("TryBackRequest.data_addresses has ",
                                                    request.data_addresses_size(), " rows; at most ",
                                                    kDataAddressesMax));
   }
-  return FromProto(request.self()).status();
+  if (absl::Status valid = FromProto(request.self()).status(); !valid.ok()) return valid;
+  return request;
 }
 
 // "10.0.0.1" for gRPC's "ipv4:10.0.0.1:50000". Empty if that is no IP address.
@@ -74,18 +82,7 @@ class PeerServiceImpl final : public Rpc::WithRawCallbackMethod_OpenPipe<UnaryMe
   grpc::ServerUnaryReactor* Sync(grpc::CallbackServerContext* context,
                                  const v1::SyncMessage* request,
                                  v1::SyncMessage* response) override {
-    const auto reply = std::make_shared<UnaryReply<v1::SyncMessage>>(response);
-    if (absl::Status sender = CheckSender(*context, *request); !sender.ok()) {
-      reply->Fail(sender);
-    } else if (absl::StatusOr<SyncMessage> message = FromProto(*request); !message.ok()) {
-      reply->Fail(message.status());
-    } else {
-      handler_->OnSync(*std::move(message), [reply](absl::StatusOr<SyncMessage> answer) {
-        if (!answer.ok()) return reply->Fail(answer.status());
-        reply->Send(ToProto(*answer));
-      });
-    }
-    return reply->reactor();
+    return Serve(*context, *request, response, kFromProto, &PeerHandler::OnSync, kToProto);
   }
 
   grpc::ServerUnaryReactor* Probe(grpc::CallbackServerContext* context,
@@ -114,106 +111,39 @@ class PeerServiceImpl final : public Rpc::WithRawCallbackMethod_OpenPipe<UnaryMe
   grpc::ServerUnaryReactor* Gossip(grpc::CallbackServerContext* context,
                                    const v1::GossipMessage* request,
                                    v1::GossipMessage* response) override {
-    const auto reply = std::make_shared<UnaryReply<v1::GossipMessage>>(response);
-    if (absl::Status sender = CheckSender(*context, *request); !sender.ok()) {
-      reply->Fail(sender);
-    } else if (absl::StatusOr<swim::Message> message = FromProto(*request); !message.ok()) {
-      reply->Fail(message.status());
-    } else {
-      handler_->OnGossip(*std::move(message), [reply](absl::StatusOr<swim::Message> answer) {
-        if (!answer.ok()) return reply->Fail(answer.status());
-        reply->Send(ToProto(*answer));
-      });
-    }
-    return reply->reactor();
+    return Serve(*context, *request, response, kFromProto, &PeerHandler::OnGossip, kToProto);
   }
 
   grpc::ServerUnaryReactor* IndirectProbe(grpc::CallbackServerContext* context,
                                           const v1::IndirectProbeRequest* request,
                                           v1::IndirectProbeReply* response) override {
-    const auto reply = std::make_shared<UnaryReply<v1::IndirectProbeReply>>(response);
-    if (absl::Status sender = CheckSender(*context, request->message()); !sender.ok()) {
-      reply->Fail(sender);
-    } else if (absl::StatusOr<IndirectProbeQuery> query = FromProto(*request); !query.ok()) {
-      reply->Fail(query.status());
-    } else {
-      handler_->OnIndirectProbe(*std::move(query),
-                                [reply](absl::StatusOr<IndirectProbeResult> result) {
-                                  if (!result.ok()) return reply->Fail(result.status());
-                                  reply->Send(ToProto(*result));
-                                });
-    }
-    return reply->reactor();
+    return Serve(*context, *request, response, kFromProto, &PeerHandler::OnIndirectProbe, kToProto);
   }
 
   grpc::ServerUnaryReactor* Connect(grpc::CallbackServerContext* context,
                                     const v1::ConnectRequest* request,
                                     v1::ConnectReply* response) override {
-    const auto reply = std::make_shared<UnaryReply<v1::ConnectReply>>(response);
-    if (absl::Status sender = CheckSender(*context, *request); !sender.ok()) {
-      reply->Fail(sender);
-    } else if (absl::StatusOr<LinkOffer> offer = FromProto(*request); !offer.ok()) {
-      reply->Fail(offer.status());
-    } else {
-      handler_->OnConnect(*std::move(offer), [reply](absl::StatusOr<LinkOffer> answer) {
-        if (!answer.ok()) return reply->Fail(answer.status());
-        reply->Send(ToConnectReply(*answer));
-      });
-    }
-    return reply->reactor();
+    return Serve(*context, *request, response, kFromProto, &PeerHandler::OnConnect, ToConnectReply);
   }
 
   grpc::ServerUnaryReactor* GetSchema(grpc::CallbackServerContext* context,
                                       const v1::SchemaRequest* request,
                                       v1::SchemaPart* response) override {
-    const auto reply = std::make_shared<UnaryReply<v1::SchemaPart>>(response);
-    if (absl::Status sender = CheckSender(*context, *request); !sender.ok()) {
-      reply->Fail(sender);
-    } else if (absl::StatusOr<SchemaQuery> query = FromProto(*request); !query.ok()) {
-      reply->Fail(query.status());
-    } else {
-      handler_->OnGetSchema(*std::move(query), [reply](absl::StatusOr<SchemaPart> part) {
-        if (!part.ok()) return reply->Fail(part.status());
-        reply->Send(ToProto(*part));
-      });
-    }
-    return reply->reactor();
+    return Serve(*context, *request, response, kFromProto, &PeerHandler::OnGetSchema, kToProto);
   }
 
   grpc::ServerUnaryReactor* GetBlob(grpc::CallbackServerContext* context,
                                     const v1::BlobRequest* request,
                                     v1::BlobReply* response) override {
-    const auto reply = std::make_shared<UnaryReply<v1::BlobReply>>(response);
-    if (absl::Status sender = CheckSender(*context, *request); !sender.ok()) {
-      reply->Fail(sender);
-    } else if (absl::StatusOr<std::string> run_id = RunIdFromProto(*request); !run_id.ok()) {
-      reply->Fail(run_id.status());
-    } else {
-      handler_->OnGetBlob(*std::move(run_id), [reply](absl::StatusOr<std::string> blob) {
-        if (!blob.ok()) return reply->Fail(blob.status());
-        v1::BlobReply answer;
-        answer.set_blob(*std::move(blob));
-        reply->Send(std::move(answer));
-      });
-    }
-    return reply->reactor();
+    return Serve(*context, *request, response, RunIdFromProto, &PeerHandler::OnGetBlob,
+                 ToBlobReply);
   }
 
   grpc::ServerUnaryReactor* TryBack(grpc::CallbackServerContext* context,
                                     const v1::TryBackRequest* request,
                                     v1::TryBackReply* response) override {
-    const auto reply = std::make_shared<UnaryReply<v1::TryBackReply>>(response);
-    if (absl::Status sender = CheckSender(*context, *request); !sender.ok()) {
-      reply->Fail(sender);
-    } else if (absl::Status valid = CheckTryBack(*request); !valid.ok()) {
-      reply->Fail(valid);
-    } else {
-      handler_->OnTryBack(*request, [reply](absl::StatusOr<v1::TryBackReply> answer) {
-        if (!answer.ok()) return reply->Fail(answer.status());
-        reply->Send(*std::move(answer));
-      });
-    }
-    return reply->reactor();
+    return Serve(*context, *request, response, CheckTryBack, &PeerHandler::OnTryBack,
+                 std::identity());
   }
 
   grpc::ServerBidiReactor<grpc::ByteBuffer, grpc::ByteBuffer>* OpenPipe(
@@ -245,6 +175,25 @@ class PeerServiceImpl final : public Rpc::WithRawCallbackMethod_OpenPipe<UnaryMe
   }
 
  private:
+  // Checks the sender, passes `read(request)` to `handle`, and replies with `write(answer)`.
+  template <typename Request, typename Response, typename Read, typename Handle, typename Write>
+  grpc::ServerUnaryReactor* Serve(const grpc::CallbackServerContext& context,
+                                  const Request& request, Response* response, Read read,
+                                  Handle handle, Write write) {
+    const auto reply = std::make_shared<UnaryReply<Response>>(response);
+    if (absl::Status sender = CheckSender(context, request); !sender.ok()) {
+      reply->Fail(sender);
+    } else if (auto query = read(request); !query.ok()) {
+      reply->Fail(query.status());
+    } else {
+      (handler_->*handle)(*std::move(query), [reply, write](auto answer) {
+        if (!answer.ok()) return reply->Fail(answer.status());
+        reply->Send(write(*std::move(answer)));
+      });
+    }
+    return reply->reactor();
+  }
+
   // Checks the protocol version, and that the certificate belongs to the node that calls.
   template <typename Request>
   absl::Status CheckSender(const grpc::CallbackServerContext& context,
@@ -254,6 +203,10 @@ class PeerServiceImpl final : public Rpc::WithRawCallbackMethod_OpenPipe<UnaryMe
     const v1::Id& id = request.self().node_id();
     return gatekeeper_->CheckNode(CertificateIn(*context.auth_context()),
                                   NodeId{id.high(), id.low()}, absl::Now());
+  }
+  absl::Status CheckSender(const grpc::CallbackServerContext& context,
+                           const v1::IndirectProbeRequest& request) const {
+    return CheckSender(context, request.message());
   }
 
   PeerHandler* const handler_;

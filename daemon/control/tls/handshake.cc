@@ -51,20 +51,16 @@ class Socket {
  public:
   // Connects to the first address of the host that accepts.
   Socket(const HostPort& address, absl::Duration timeout) {
-    addrinfo hints{};
-    hints.ai_socktype = SOCK_STREAM;
-    addrinfo* found = nullptr;
-    const std::string port = absl::StrCat(address.port);
-    if (getaddrinfo(address.host.c_str(), port.c_str(), &hints, &found) != 0) return;
+    const absl::StatusOr<AddressList> list = ResolveAddress(address);
+    if (!list.ok()) return;
     const timeval limit = absl::ToTimeval(timeout);
-    for (const addrinfo* one = found; one != nullptr && !is_connected_; one = one->ai_next) {
+    for (const addrinfo* one = list->get(); one != nullptr && !is_connected_; one = one->ai_next) {
       Close();
       descriptor_ = socket(one->ai_family, one->ai_socktype | SOCK_CLOEXEC, 0);
       setsockopt(descriptor_, SOL_SOCKET, SO_RCVTIMEO, &limit, sizeof limit);
       setsockopt(descriptor_, SOL_SOCKET, SO_SNDTIMEO, &limit, sizeof limit);
       is_connected_ = connect(descriptor_, one->ai_addr, one->ai_addrlen) == 0;
     }
-    freeaddrinfo(found);
   }
   ~Socket() { Close(); }
   Socket(const Socket&) = delete;

@@ -11,7 +11,6 @@
 
 #include <algorithm>
 #include <cerrno>
-#include <memory>
 #include <utility>
 #include <vector>
 
@@ -101,19 +100,14 @@ std::vector<Packet> SendPackets(const addrinfo& to, const std::vector<int>& size
 
 PortFindings ExaminePort(const HostPort& address, bool speaks_tls) {
   PortFindings findings;
-  addrinfo hints{};
-  hints.ai_socktype = SOCK_STREAM;
-  addrinfo* found = nullptr;
-  if (getaddrinfo(address.host.c_str(), absl::StrCat(address.port).c_str(), &hints, &found) != 0) {
-    return findings;
-  }
-  const std::unique_ptr<addrinfo, void (*)(addrinfo*)> owner(found, freeaddrinfo);
+  const absl::StatusOr<AddressList> list = ResolveAddress(address);
+  if (!list.ok()) return findings;
   std::vector<int> sizes(std::begin(kPacketSizes), std::end(kPacketSizes));
   int arrives = 0;  // the size below the first that is lost
   // A packet may be lost by chance, or the whole network. So the second pass repeats the first size
   // that was lost, beside the one below it.
   for (int pass = 0; pass < 2; ++pass) {
-    const std::vector<Packet> packets = SendPackets(*found, sizes, speaks_tls, &findings);
+    const std::vector<Packet> packets = SendPackets(**list, sizes, speaks_tls, &findings);
     const auto lost = std::ranges::find(packets, false, &Packet::has_arrived);
     if (lost == packets.end() || lost == packets.begin()) return findings;
     arrives = std::prev(lost)->bytes;

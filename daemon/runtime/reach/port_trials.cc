@@ -41,13 +41,9 @@ void PortTrials::Try(const std::vector<std::string>& addresses, Done done) {
 int PortTrials::Connect(uint64_t id, const std::string& address) {
   const absl::StatusOr<HostPort> parsed = ParseHostPort(address);
   if (!parsed.ok()) return EINVAL;
-  addrinfo hints{};
-  hints.ai_socktype = SOCK_STREAM;
-  hints.ai_flags = AI_NUMERICHOST | AI_NUMERICSERV;  // so it asks no name server
-  addrinfo* found = nullptr;
-  const std::string port = absl::StrCat(parsed->port);
-  if (getaddrinfo(parsed->host.c_str(), port.c_str(), &hints, &found) != 0) return EINVAL;
-  const std::unique_ptr<addrinfo, void (*)(addrinfo*)> owner(found, freeaddrinfo);
+  const absl::StatusOr<AddressList> list = ResolveAddress(*parsed, AI_NUMERICHOST);
+  if (!list.ok()) return EINVAL;
+  const addrinfo* const found = list->get();
 
   FileDescriptor socket(::socket(found->ai_family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
   if (!socket.valid()) return errno;

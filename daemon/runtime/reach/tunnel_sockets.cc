@@ -73,14 +73,11 @@ absl::StatusOr<FileDescriptor> ConnectToOwnPort(const std::string& listen_addres
   absl::StatusOr<HostPort> own = ParseHostPort(listen_address);
   if (!own.ok()) return own.status();
   if (IsWildcardHost(own->host)) own->host = "127.0.0.1";
-  addrinfo hints{};
-  hints.ai_socktype = SOCK_STREAM;
-  hints.ai_flags = AI_NUMERICHOST | AI_NUMERICSERV;
-  addrinfo* found = nullptr;
-  if (getaddrinfo(own->host.c_str(), absl::StrCat(own->port).c_str(), &hints, &found) != 0) {
+  const absl::StatusOr<AddressList> list = ResolveAddress(*own, AI_NUMERICHOST);
+  if (!list.ok()) {
     return absl::InvalidArgumentError(absl::StrCat(listen_address, " is not a numeric address"));
   }
-  const std::unique_ptr<addrinfo, void (*)(addrinfo*)> owner(found, freeaddrinfo);
+  const addrinfo* const found = list->get();
   FileDescriptor connection(socket(found->ai_family, SOCK_STREAM | kSocketFlags, 0));
   if (!connection.valid()) return SocketError("no socket for a tunnel");
   const int yes = 1;
