@@ -8,10 +8,10 @@ namespace weightmesh {
 
 // How a trainer wants to agree with the others.
 enum class ConsensusWay : uint8_t {
-  kGossip = 0,    // by rounds of the run's schedule. Older trainers know nothing else.
-  kTree = 1,      // by the exact tree, if all others can
-  kRollCall = 2,  // it only needs to know that all have begun, because its slots are not exact
-  kReceive = 3,   // as kTree, but its weights are outdated. Only for daemons that have said so.
+  kGossip = 0,   // by rounds of the run's schedule. Older trainers know nothing else.
+  kTree = 1,     // by the exact tree, if all others can
+  kBarrier = 2,  // it only needs to know that all have begun, because its slots are not exact
+  kReceive = 3,  // as kTree, but its weights are outdated. Only for daemons that have said so.
 };
 
 // Command::distance_bits of kMeet. `digest` is that of the weights if the last delivery has asked

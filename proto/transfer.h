@@ -41,17 +41,17 @@ struct ManifestEntry {
 };
 static_assert(kPartsMax * sizeof(ManifestEntry) <= kChunkBytes);
 
-// Fields as in weightmesh_transfer.
+// Fields as in weightmesh_transfer, whose `meeting` is `transfer_id`.
 struct Request {
   std::string run_id = {};
   std::string replica_name = {};
-  uint64_t meeting = 0;
+  uint64_t transfer_id = 0;
   uint32_t replicas = 2;
   uint32_t parts = 1;
   uint64_t rank = 0;
   uint64_t patience_ms = 0;
-  // The low half of the id of a replica that is asked to take part; 0: none. It finds `meeting` in
-  // its control page: as weights_invitation if `is_for_weights`, otherwise as invitation.
+  // The low half of the id of a replica that is asked to take part; 0: none. It finds `transfer_id`
+  // in its control page: as weights_invitation if `is_for_weights`, otherwise as invitation.
   uint64_t invitee = 0;
   uint32_t is_for_weights = 0;
 };
@@ -103,7 +103,7 @@ inline std::string Encode(const Request& request) {
   out.Text(request.run_id);
   out.Text(request.replica_name);
   for (uint32_t word : {request.replicas, request.parts, request.is_for_weights}) out.U32(word);
-  for (uint64_t word : {request.meeting, request.rank, request.patience_ms, request.invitee}) {
+  for (uint64_t word : {request.transfer_id, request.rank, request.patience_ms, request.invitee}) {
     out.U64(word);
   }
   return out.Take();
@@ -115,7 +115,8 @@ inline bool Decode(std::string_view payload, Request* to) {
   to->run_id = in.Text();
   to->replica_name = in.Text();
   for (uint32_t* word : {&to->replicas, &to->parts, &to->is_for_weights}) *word = in.U32();
-  for (uint64_t* word : {&to->meeting, &to->rank, &to->patience_ms, &to->invitee}) *word = in.U64();
+  for (uint64_t* word : {&to->transfer_id, &to->rank, &to->patience_ms, &to->invitee})
+    *word = in.U64();
   return in.ok() && std::max(to->run_id.size(), to->replica_name.size()) <= kTextBytesMax &&
          to->replicas >= 2 && to->parts >= 1 && to->parts <= kPartsMax;
 }

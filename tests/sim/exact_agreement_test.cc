@@ -205,12 +205,12 @@ TEST(ExactAgreementSim, WaitsForTransfersBetweenOthersHoweverLong) {
   WatchedConsensus(options).ExpectExactMean();
 }
 
-TEST(ExactAgreementSim, ARollCallMovesNoData) {
+TEST(ExactAgreementSim, ABarrierMovesNoData) {
   for (uint64_t seed = 1; seed <= 20; ++seed) {
     SCOPED_TRACE(testing::Message() << "seed " << seed);
     SimOptions options = MeshThatAgrees(3 + seed % 4, 1 + seed % 2);
     options.seed = seed;
-    options.way = ConsensusWay::kRollCall;
+    options.way = ConsensusWay::kBarrier;
     WatchedConsensus consensus(options);
     consensus.simulator.Disorder(absl::Milliseconds(30), /*duplicate=*/0.1);
     consensus.ExpectOneModel(consensus.simulator.trainers(), /*error_max=*/10);

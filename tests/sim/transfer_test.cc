@@ -23,7 +23,7 @@ struct Transfer {
   void Begin(size_t k, uint32_t slots = transfer::kWindowSlots) {
     members[k].Begin({.run_id = "run",
                       .replica_name = absl::StrCat("member ", members.size() - k),
-                      .meeting = 1,
+                      .transfer_id = 1,
                       .replicas = static_cast<uint32_t>(members.size()),
                       .rank = k == 0 ? 1U : 0U,
                       .patience_ms = 15'000},

@@ -50,7 +50,7 @@ class Training:
         self._outer = outer
         self._symptoms = symptoms
         self._rates = Rates()
-        self._agreement = None  # the meeting and the size of the last consensus that succeeded
+        self._agreement = None  # the transfer_id and the size of the last consensus that succeeded
         self._shares = 0
         self._share_at = 0.0
         options = replica.options
@@ -277,12 +277,12 @@ class Training:
 
     def _among_all(self, transfer, *arguments) -> bool:
         """A transfer among the replicas of the last consensus."""
-        meeting, replicas = self._agreement
-        self._agreement = meeting + 1, replicas
+        transfer_id, replicas = self._agreement
+        self._agreement = transfer_id + 1, replicas
 
         def act():
             with self._replica.waiting:
-                transfer(meeting, replicas, *arguments)
+                transfer(transfer_id, replicas, *arguments)
 
         try:
             self._replica.on_all(act)

@@ -49,7 +49,7 @@ Status TransferState(const weightmesh_options* given_options, const weightmesh_t
            options.progress(text.c_str(), options.progress_context) != 0;
   };
   const transfer::Request request = {
-      .meeting = own.meeting,
+      .transfer_id = own.meeting,
       .replicas = static_cast<uint32_t>(own.replicas),
       .parts = static_cast<uint32_t>(own.parts),
       .rank = own.rank,

@@ -109,7 +109,7 @@ Status TransferFirstWeights(const LocalModel& model, Session& session, const Wei
   // Trainers use the lineage itself, as weightmesh_joined.start_id.
   const uint64_t lineage =
       model.plan.counts_steps() ? ReadReceived(session.step_page()).lineage : 0;
-  const transfer::Request request = {.meeting = ~lineage,
+  const transfer::Request request = {.transfer_id = ~lineage,
                                      .replicas = std::max(founders, 2U),
                                      .rank = lacks ? 0U : 1U,
                                      .patience_ms = kMeetingPatience.count()};

@@ -44,7 +44,7 @@ Status JoinFetcher::FetchWeights(std::span<float> stage, WaitLimit* limit) {
           transfer->Run(PartInto(stage.subspan(stretch.first, stretch.count), &has_come));
       return ended.ok() && !has_come ? Alone("the donor has other weights") : ended;
     };
-    status = Fetch({.meeting = k, .is_for_weights = 1},
+    status = Fetch({.transfer_id = k, .is_for_weights = 1},
                    "waits for the weights of the other replicas, to join them, part " +
                        std::to_string(k + 1) + " of " + std::to_string(stretches),
                    run, limit);
@@ -72,8 +72,8 @@ Status JoinFetcher::Fetch(transfer::Request request, const std::string& waits_fo
     patience_ = std::max(patience_, DecideNextTry(reason, tries).patience);
     request.patience_ms =
         (is_state ? patience_ : std::min(patience_, limit->Left() / (is_optional ? 4 : 1))).count();
-    request.meeting = uint64_t{1} << 63 | uint64_t{random()} << 31 | uint64_t{random()} << 8 |
-                      static_cast<uint8_t>(request.meeting);
+    request.transfer_id = uint64_t{1} << 63 | uint64_t{random()} << 31 | uint64_t{random()} << 8 |
+                          static_cast<uint8_t>(request.transfer_id);
     request.invitee = page.donor.load();
     if (request.invitee == 0) request.patience_ms = 0;
     Transfer transfer(model_.plan, request, ends_wait);

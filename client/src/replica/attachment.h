@@ -68,7 +68,7 @@ class Attachment {
   Status ExchangeOnce(const Weights& weights, weightmesh_round* result);
   // weightmesh_totals.is_apart of a replica that is attached. It also updates the model's steps.
   bool IsApart();
-  // The meeting at which a joiner waits for the state of options.open_state; 0: none.
+  // The transfer in which a joiner waits for the state of options.open_state; 0: none.
   uint64_t StateInvitation() const;
   Status ServeJoiner(const Weights& weights);
   RoundDriver* rounds() const { return participation_.rounds(); }

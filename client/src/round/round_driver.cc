@@ -141,7 +141,7 @@ void RoundDriver::Agree(double distance) {
 bool RoundDriver::Meet(Clock::time_point deadline, uint64_t digest) {
   const control_page::ControlPage& page = session_.page();
   if (page.answers_meetings != 1 || !session_.commands().HasRoomForRound()) return true;
-  ConsensusWay way = agrees_after_barrier() ? ConsensusWay::kRollCall : ConsensusWay::kTree;
+  ConsensusWay way = agrees_after_barrier() ? ConsensusWay::kBarrier : ConsensusWay::kTree;
   if (only_receives_) way = ConsensusWay::kReceive;
   if (!agreement_.has_value() && model_.plan.counts_steps())
     digest = std::max<uint64_t>(model_.steps.own().step, 1);

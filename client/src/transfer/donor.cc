@@ -54,11 +54,12 @@ Donor::~Donor() {
   if (thread_.joinable()) thread_.join();
 }
 
-Status Donor::SendWeights(uint64_t meeting, const LocalModel& model, const Weights& weights) {
-  if (!IsInvited(meeting)) return {};
-  return Send(model.plan, meeting, 1, [&](Parts* parts) {
+Status Donor::SendWeights(uint64_t transfer_id, const LocalModel& model, const Weights& weights) {
+  if (!IsInvited(transfer_id)) return {};
+  return Send(model.plan, transfer_id, 1, [&](Parts* parts) {
     const uint32_t stretches = JoinStretches(model.flat->size());
-    const Stretch stretch = model.flat->Part(static_cast<uint8_t>(meeting) % stretches, stretches);
+    const Stretch stretch =
+        model.flat->Part(static_cast<uint8_t>(transfer_id) % stretches, stretches);
     std::vector<float> copy(stretch.count);
     Status status = model.flat->Read(weights, stretch.first, copy);
     if (!std::ranges::all_of(copy, [](float x) { return std::isfinite(x); })) return status;
@@ -71,21 +72,21 @@ Status Donor::SendWeights(uint64_t meeting, const LocalModel& model, const Weigh
   });
 }
 
-Status Donor::SendState(uint64_t meeting, const AttachPlan& plan) {
-  if (!IsInvited(meeting)) return {};
-  return Send(plan, meeting, plan.state_parts,
+Status Donor::SendState(uint64_t transfer_id, const AttachPlan& plan) {
+  if (!IsInvited(transfer_id)) return {};
+  return Send(plan, transfer_id, plan.state_parts,
               [&](Parts* parts) { return OpenState(plan, /*sends=*/true, parts); });
 }
 
-Status Donor::Send(const AttachPlan& plan, uint64_t meeting, uint64_t parts,
+Status Donor::Send(const AttachPlan& plan, uint64_t transfer_id, uint64_t parts,
                    const std::function<Status(Parts*)>& open) {
-  served_ = meeting;
+  served_ = transfer_id;
   if (thread_.joinable()) thread_.join();
   try {
     // The joiner is there already, unless it has just given up.
     auto transfer =
         std::make_shared<Transfer>(plan,
-                                   transfer::Request{.meeting = meeting,
+                                   transfer::Request{.transfer_id = transfer_id,
                                                      .parts = static_cast<uint32_t>(parts),
                                                      .rank = 1,
                                                      .patience_ms = 2000},

@@ -14,7 +14,7 @@
 namespace weightmesh::client {
 
 // A joiner asks for the weights in this many transfers, so that a donor copies little at a time.
-// The low byte of a meeting names the stretch.
+// The low byte of a transfer_id names the stretch.
 inline uint32_t JoinStretches(uint64_t parameters) {
   return std::clamp<uint64_t>(parameters / 1'500'000, 1, 16);
 }
@@ -30,17 +30,17 @@ class Donor {
   Donor(const Donor&) = delete;
   Donor& operator=(const Donor&) = delete;
 
-  // Whether `meeting`, from the control page, is new and can be served now.
-  bool IsInvited(uint64_t meeting) const {
-    return meeting != 0 && meeting != served_ && job_.expired();
+  // Whether `transfer_id`, from the control page, is new and can be served now.
+  bool IsInvited(uint64_t transfer_id) const {
+    return transfer_id != 0 && transfer_id != served_ && job_.expired();
   }
   // Both do nothing unless IsInvited. A shortage is no failure: the joiner asks another replica.
-  Status SendWeights(uint64_t meeting, const LocalModel& model, const Weights& weights);
-  Status SendState(uint64_t meeting, const AttachPlan& plan);
+  Status SendWeights(uint64_t transfer_id, const LocalModel& model, const Weights& weights);
+  Status SendState(uint64_t transfer_id, const AttachPlan& plan);
 
  private:
   // The joiner meets this replica while `open` makes the copy, however long that takes.
-  Status Send(const AttachPlan& plan, uint64_t meeting, uint64_t parts,
+  Status Send(const AttachPlan& plan, uint64_t transfer_id, uint64_t parts,
               const std::function<Status(Parts*)>& open);
 
   uint64_t served_ = 0;

@@ -17,7 +17,7 @@ v1::TransferMembers ToProto(const std::vector<TransferMember>& members) {
     row.set_name(member.name);
     row.set_site(member.site);
     row.set_rank(member.rank);
-    row.set_meeting(member.meeting);
+    row.set_transfer_id(member.transfer_id);
     row.set_invitee(member.invitee);
     row.set_is_for_weights(member.is_for_weights);
     row.set_stage(static_cast<uint32_t>(member.stage));
@@ -37,7 +37,7 @@ std::vector<TransferMember> FromProto(const v1::TransferMembers& proto) {
                           .name = row.name(),
                           .site = row.site(),
                           .rank = row.rank(),
-                          .meeting = row.meeting(),
+                          .transfer_id = row.transfer_id(),
                           .invitee = row.invitee(),
                           .is_for_weights = row.is_for_weights(),
                           .stage = TransferStage{row.stage()},

@@ -19,7 +19,7 @@ struct TransferMember {
   std::string name;
   uint64_t site = 0;
   uint64_t rank = 0;
-  uint64_t meeting = 0;
+  uint64_t transfer_id = 0;
   uint64_t invitee = 0;
   bool is_for_weights = false;
   TransferStage stage = TransferStage::kWaiting;

@@ -76,7 +76,7 @@ bool ExactAgreement::Publish(RoundPlan* plan, bool gives_up) {
   }
   plan->kind = RoundKind::kExact;
   plan->partners.clear();
-  if (plan->is_idle || way_ == ConsensusWay::kRollCall) return true;
+  if (plan->is_idle || way_ == ConsensusWay::kBarrier) return true;
   const TreeRound& round = rounds_[Value(plan->round) - Value(first_)];
   for (uint32_t source : round.sources) plan->partners.push_back({members_[source], own().number});
   plan->alpha = round.alpha;
@@ -112,7 +112,7 @@ std::vector<uint32_t> ExactAgreement::MembersIn(Round round) const {
   return numbers;
 }
 
-// A record may still be that of the last consensus. In a roll call, the first news of a replica may
+// A record may still be that of the last consensus. In a barrier, the first news of a replica may
 // already be its vote.
 bool ExactAgreement::IsReady(const ReplicaInfo& info) const {
   return info.ready_from > agreed_at_ &&
@@ -164,7 +164,7 @@ void ExactAgreement::BeginTree(Round first) {
     return Withdraw("a replica joins or leaves");
   }
   first_ = next_ = last_ = first;
-  if (way_ != ConsensusWay::kRollCall) {
+  if (way_ != ConsensusWay::kBarrier) {
     std::vector<uint64_t> sites;
     sites.reserve(members_.size());
     std::vector<uint32_t> receivers;

@@ -4,7 +4,7 @@
 //   1. Each replica says that it is ready, and waits until all are. Meanwhile it is idle in the
 //      rounds of those that still train: it pulls nothing, and they pass over it.
 //   2. The replicas follow the tree of core/run/exact_tree.h, from the latest round at which one
-//      has become ready. A roll call has one round without pulls instead. Outdated weights
+//      has become ready. A barrier has one round without pulls instead. Outdated weights
 //      (core/replica/standing.h) are left out of the mean.
 //   3. Each replica tells a hash of its weights, and waits until all others have told the same.
 //

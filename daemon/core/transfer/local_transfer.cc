@@ -20,13 +20,13 @@ LocalTransfer::LocalTransfer(const TransferRequested& event, absl::string_view s
                              NodeContext* context)
     : request_(event.request),
       context_(context),
-      own_{.key = Hash64(
-               {MakeRunKey(request_.run_id), request_.meeting, request_.replicas, request_.parts}),
+      own_{.key = Hash64({MakeRunKey(request_.run_id), request_.transfer_id, request_.replicas,
+                          request_.parts}),
            .attach = event.attach,
            .name = request_.replica_name,
            .site = Hash64(site),
            .rank = request_.rank,
-           .meeting = request_.meeting,
+           .transfer_id = request_.transfer_id,
            .invitee = request_.invitee,
            .is_for_weights = request_.is_for_weights != 0,
            .node = context->self().node_id,

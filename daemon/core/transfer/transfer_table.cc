@@ -111,20 +111,20 @@ uint64_t TransferTable::InvitationOf(ReplicaId replica, bool is_for_weights) con
     if (member->invitee == replica.low && member->is_for_weights == is_for_weights &&
         member->stage == TransferStage::kWaiting &&
         context_->mesh().Answers(member->node, member->session)) {
-      return member->meeting;
+      return member->transfer_id;
     }
   }
   return 0;
 }
 
-// In place of a transfer such trainers found a run "RUN@NUMBER-PURPOSE". Its seed is the meeting,
-// except at a start. A long RUN is cut.
+// In place of a transfer such trainers found a run "RUN@NUMBER-PURPOSE". Its seed is the
+// transfer_id, except at a start. A long RUN is cut.
 std::string TransferTable::FindEarlierRelease(const LocalTransfer& local) const {
   const transfer::Request& request = local.request();
   const std::string prefix = (request.run_id + "@").substr(0, 190);
   for (const auto& [run_id, run] : runs_) {
     if (run->config().is_transfer && !run->started() && absl::StartsWith(run_id, prefix) &&
-        (run->config().seed == request.meeting || absl::EndsWith(run_id, "-start")) &&
+        (run->config().seed == request.transfer_id || absl::EndsWith(run_id, "-start")) &&
         context_->HasReachableMember(*run)) {
       return "trainers before this release cannot exchange state or exact weights with later "
              "ones: update all trainers of the run";

@@ -49,7 +49,7 @@ class TransferTable {
   // Call it several times a second.
   void Tick();
 
-  // The meeting of a transfer that waits for `replica`; 0: there is none.
+  // The id of a transfer that waits for `replica`; 0: there is none.
   uint64_t InvitationOf(ReplicaId replica, bool is_for_weights) const;
 
  private:

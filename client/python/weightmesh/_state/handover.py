@@ -115,7 +115,7 @@ class Handover:
 
     def start(
         self,
-        meeting: int,
+        transfer_id: int,
         replicas: int,
         own_step: int,
         step: int,
@@ -136,7 +136,7 @@ class Handover:
         if step:
             values[STATE] = self._state.for_transfer() if own_step == step else {}
             values[_COURSE] = course
-        received = self._copy(meeting, replicas, rank, values, takes_state=own_step < step)
+        received = self._copy(transfer_id, replicas, rank, values, takes_state=own_step < step)
         state = received.pop(STATE, None)
         record = received.pop(_COURSE, course)
         if record and TAKEN in record:
@@ -152,30 +152,31 @@ class Handover:
                 self._state.restore(state or {}, is_from_peer=True)
         return record
 
-    def equalize(self, meeting: int, replicas: int, step: int) -> None:
+    def equalize(self, transfer_id: int, replicas: int, step: int) -> None:
         """After a consensus. The values of the highest step win."""
         if replicas > 1 and self._weights.has_unmixed:
-            received = self._copy(meeting, replicas, step, self._weights.unmixed())
+            received = self._copy(transfer_id, replicas, step, self._weights.unmixed())
             self._weights.take(received, is_expected=True)
 
-    def take_best(self, meeting: int, replicas: int, score: float | None) -> None:
+    def take_best(self, transfer_id: int, replicas: int, score: float | None) -> None:
         values = {**self._weights.unmixed(with_mixed=True), _SCORE: [score]}
-        received = self._copy(meeting, replicas, _rank(score), values) if replicas > 1 else {}
+        received = self._copy(transfer_id, replicas, _rank(score), values) if replicas > 1 else {}
         (self.best_score,) = received.pop(_SCORE, [score])
         with self._weights.masters_follow():  # the winner may have loaded a checkpoint
             self._weights.take(received, is_expected=True)
 
-    def add_names(self, meeting: int, replicas: int, own: set[str], common: set[str]) -> None:
+    def add_names(self, transfer_id: int, replicas: int, own: set[str], common: set[str]) -> None:
         """Adds to `common` the names of the replica whose `own` has the most new ones."""
         new = sorted(own - common)
-        received = self._copy(meeting, replicas, len(new), {_NAMES: new}) if replicas > 1 else {}
-        common.update(received.get(_NAMES, new))
+        if replicas > 1:
+            new = self._copy(transfer_id, replicas, len(new), {_NAMES: new}).get(_NAMES, new)
+        common.update(new)
 
     def _copy(
-        self, meeting: int, replicas: int, rank: int, values: Any, takes_state: bool = True
+        self, transfer_id: int, replicas: int, rank: int, values: Any, takes_state: bool = True
     ) -> dict[str, Any]:
         def copy() -> dict[str, Any]:
-            transfer = Transfer(meeting=meeting, replicas=replicas, rank=rank)
+            transfer = Transfer(meeting=transfer_id, replicas=replicas, rank=rank)
             packed = Packed(values)
             transfer.run(self._options, packed.parts(takes_state))
             return packed.received(self._weights.device_mesh)
