@@ -8,7 +8,7 @@ namespace {
 
 // A daemon that came after the loss does not know its time, and leaves it to the others.
 bool WasLost(const Member& member) {
-  return member.host_gone && TakesPart(member.info.state) && member.gone_at != absl::InfinitePast();
+  return member.host_gone && IsInRun(member) && member.gone_at != absl::InfinitePast();
 }
 
 Round LastKnownRound(const ReplicaInfo& info) {

@@ -48,9 +48,11 @@ struct Member {
   absl::Time gone_at = absl::InfinitePast();  // with host_gone: when this node has found that out
 };
 
-inline bool IsPresent(const Member& member) {
-  return TakesPart(member.info.state) && !member.host_gone;
+// Of a run that has started. A founder's record may still be from before the start.
+inline bool IsInRun(const Member& member) {
+  return TakesPart(member.info.state) || member.info.state == ReplicaState::kWaiting;
 }
+inline bool IsPresent(const Member& member) { return IsInRun(member) && !member.host_gone; }
 
 // The last report about the run by another daemon that hosts a replica of it.
 struct RunReport {

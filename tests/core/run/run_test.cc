@@ -60,6 +60,14 @@ TEST_F(RunTest, AJoinerHasTheRankOfItsIdAndTheLastNumber) {
   EXPECT_EQ(run_.roster_size(), 4u);
 }
 
+TEST_F(RunTest, FoundersWhoseLastReportIsFromBeforeTheStartCountForTheQuorum) {
+  for (const uint64_t k : {3, 5}) run_.Put(MemberOf(k, ReplicaState::kWaiting));
+  run_.SetHostGone(absl::UnixEpoch(), NodeId{1, 3}, true);
+  EXPECT_TRUE(run_.has_quorum());
+  run_.SetHostGone(absl::UnixEpoch(), NodeId{1, 5}, true);
+  EXPECT_FALSE(run_.has_quorum());
+}
+
 TEST_F(RunTest, AReplicaKeepsItsNumber) {
   run_.Put(MemberOf(2, ReplicaState::kActive, 10));
   run_.Put(MemberOf(4, ReplicaState::kActive, 10));
