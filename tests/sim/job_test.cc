@@ -70,6 +70,19 @@ TEST(Job, AMachineComesBackAlthoughTheOneInItsLineIsGone) {
       machines.Mix({all[1], &machines.Start({.machine = 2, .replicas = 3})}, kComesBackWithin));
 }
 
+// Otherwise its launcher would warn of a machine that has left in order.
+TEST(Job, ALauncherLearnsOfTheEndBeforeTheFinishedMachineIsGone) {
+  for (uint64_t seed = 1; seed <= 20; ++seed) {
+    LaunchedMachines machines(seed);
+    SimLaunch& first = machines.Start({.replicas = 2, .steps = 10 + seed});
+    SimLaunch& slow =
+        machines.Start({.machine = 1, .replicas = 2, .steps = 10 + seed, .after = 9 * kSecond});
+    ASSERT_TRUE(machines.Run(30 * kSecond, [&] { return first.end() == End::kFinished; }));
+    machines.sim().RunFor(absl::Milliseconds(20));
+    EXPECT_NE(slow.node().job().record.ends_at, 0u) << seed;
+  }
+}
+
 // Any other address may belong to another mesh by now.
 TEST(Job, WithoutALauncherOnlyASeedComesBackAsANewNode) {
   for (const uint32_t lost : {0U, 1U}) {

@@ -195,6 +195,8 @@ bool Job::Admit(const SyncMessage& message) {
       .has_trained = theirs.has_trained,
       .has_finished = theirs.trainers == 0 && theirs.finished.contains(theirs.machine),
       .knows_all = knows_end && (record_.failure.empty() || !theirs.failure.empty())};
+  // The sender may leave before the next tick.
+  if (record_.has_trained && theirs.ends_at != 0) NotifyLauncherOfChange();
   return true;
 }
 

@@ -135,6 +135,7 @@ class Node:
         except OSError:  # the user has removed the log
             return
         self._log_read += len(lines + newline)
+        self._job.poll()  # so that the state of the job is as new as these lines
         for line in lines.decode(errors="replace").splitlines():
             if found := re.search(r"(http://\S+) shows the mesh", line):
                 self.page = found[1]
