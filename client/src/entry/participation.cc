@@ -278,7 +278,7 @@ Status Participation::Leave() {
   awaits_daemon_ = false;
   if (Status status = CheckAttached(); !status.ok()) return status;
   session_.link().Ring();
-  const Status status =
+  Status status =
       LeaveMesh(&session_.channel(), session_.page(),
                 kLeaveGrace + std::chrono::milliseconds(plan_.request.round_deadline_ms));
   End(State::kAlone, "the replica has left the run: attach again to take part");

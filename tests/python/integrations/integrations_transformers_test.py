@@ -338,7 +338,8 @@ class Transformers(FrameworkTest):
 
     def test_the_package_imports_no_framework(self):
         script = "import meshes, sys, weightmesh.integrations; assert 'torch' not in sys.modules"
-        subprocess.run([sys.executable, "-Bc", script], cwd=os.path.dirname(__file__) + "/..", check=True)
+        folder = os.path.dirname(os.path.dirname(__file__))
+        subprocess.run([sys.executable, "-Bc", script], cwd=folder, check=True)
 
     def test_a_joiner_saves_the_common_model_and_a_resume_goes_on_from_it(self):
         latecomer, local = Latecomer(after=3), {"local_steps": 4, "local_steps_from": 22}

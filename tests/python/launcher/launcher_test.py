@@ -14,7 +14,15 @@ import urllib.request
 from unittest import mock
 
 from daemons import BUILD, DaemonTest
-from launcher.launches import TRAINER, Launch, eventually, lives, read_process, read_text, state_and_parent
+from launcher.launches import (
+    TRAINER,
+    Launch,
+    eventually,
+    lives,
+    read_process,
+    read_text,
+    state_and_parent,
+)
 
 import weightmesh
 from weightmesh import _names

@@ -14,7 +14,7 @@ from weightmesh._native.transfer import Parts
 
 class Join(MeshTest):
     def test_a_state_of_5_gb_arrives(self):
-        """The donor's array is a view of one column, so only its copy and the joiner's take room."""
+        """The donor's array repeats one column, so only its copy and the joiner's take room."""
         rows, own, joined = numpy.arange(625), Moments(0), Moments(0)
         own.values = numpy.broadcast_to(rows[:, None], (625, 10**6))
         models = [{"w": numpy.zeros(9, "f4")} for _ in range(2)]

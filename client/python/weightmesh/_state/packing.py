@@ -134,7 +134,7 @@ def _empty(for_torch: bool, name: str, shape: list[int]) -> Any:
 
 
 def fingerprint(value: Any, samples: int) -> int:
-    """Changes when the value does. It reads about this many elements of each array, evenly spread."""
+    """Changes when the value does. It reads about `samples` evenly spread elements an array."""
 
     def attach(array: Any) -> list[Any]:
         sample = _dense(array.reshape(-1)[:: math.prod(array.shape) // samples | 1])
