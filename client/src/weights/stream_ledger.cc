@@ -51,7 +51,7 @@ Move StreamLedger::SumMeasures() {
       is_finite_[now.blocks[piece.block].segment] = false;
       continue;
     }
-    stretches_[piece.stretch].AddMove(FiniteMagnitude(measure.move));
+    stretches_[piece.stretch].AddMove(own_share_ * FiniteMagnitude(measure.move));
     if (piece.is_statistic == 0) move.squared += measure.squared;
     TensorMeasure& tensor = tensors_[piece.tensor];
     tensor.low = std::min(tensor.low, FromOrderedBits(measure.extent.low));

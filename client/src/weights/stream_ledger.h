@@ -36,6 +36,9 @@ class StreamLedger {
   // Forgets what earlier rounds have seen.
   void Forget();
 
+  // As Streamer::SetOwnShare.
+  void set_own_share(float share) { own_share_ = share; }
+
   void Begin(uint32_t fragment) { fragment_ = fragment; }
   Move SumMeasures();
   // Fills `own_ranges` for one block, but for the checks. Threads may call it for different blocks
@@ -56,6 +59,7 @@ class StreamLedger {
   const FragmentedModel* const model_;
   const std::vector<FragmentPlan> plans_;
   uint32_t fragment_ = 0;
+  float own_share_ = 1;
   std::vector<StretchReach> stretches_;  // of the whole model
   std::vector<PieceMeasure> measures_;
   std::vector<TensorMeasure> tensors_;

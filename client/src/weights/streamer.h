@@ -5,7 +5,7 @@
 // whole model. With x the trainer's weights and Q the wire's rounding, a round computes
 //
 //   w = y + alpha · sum over the peers that arrived of (Q(y_peer) - Q(y))
-//   e = w - s;   s += rate · e;   x = w + lead · e,   or   x += (w + lead · e) - y
+//   s *= keep;   e = w - s;   s += rate · e;   x = w + lead · e,   or   x += (w + lead · e) - y
 //
 // StepWeight has the exceptions: pruned weights, and the limits of OuterStep.
 //
@@ -74,6 +74,10 @@ class Streamer {
   // s, in host memory and in the order of the flattened model. A caller may write into it, and then
   // calls Restore or Restart.
   virtual float* outer_buffer() = 0;
+
+  // The share of y - s for which the reach of a modulo wire allows in later publishes; at first 1.
+  // The rest is momentum, which all replicas have in common.
+  virtual void SetOwnShare(float share) = 0;
 
   // Sets y to the fragment's weights, and writes all its segments into the slot at `slot`.
   // `key.segment` does not matter. It may be called again for the same fragment, without Apply.
