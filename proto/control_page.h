@@ -81,7 +81,7 @@ struct Command {
   uint64_t round;
   uint32_t kind;      // CommandKind
   uint32_t slot;      // kPublish; kAgree, kMeet: 1 for the first of an agreement, then 0
-  uint64_t reserved;  // ignored; older trainers write a time here
+  uint64_t reserved;  // no part of the command (run_scalars.h); older trainers write a time here
   // kAgree: a double, the largest consensus distance to stop at; infinity: any. kPublish:
   // kWithheld, or the most peers of this round << kPeersShift. kMeet: MeetingWord
   // (exact_mean.h). 0 otherwise.

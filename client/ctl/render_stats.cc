@@ -82,6 +82,15 @@ std::string RoundsTable(const v1::Stats& stats) {
   return table.ToText();
 }
 
+std::string RunScalarsTable(const v1::Stats& stats) {
+  Table table({{"RUN"}, {"REPORTED"}, {"MEAN", Align::kRight}, {"REPLICAS", Align::kRight}});
+  for (const v1::RunScalar& scalar : stats.run_scalars()) {
+    table.AddRow({scalar.run_id(), scalar.name(), FormatNumber(scalar.mean()),
+                  absl::StrCat(scalar.replicas())});
+  }
+  return table.ToText();
+}
+
 // "host memory (the trainer's weights are there, too)"
 std::string SnapshotMemory(const v1::ReplicaStats& replica) {
   if (replica.snapshot_memory().empty()) return "-";
@@ -163,6 +172,7 @@ std::string RenderStats(const v1::Stats& stats, const StatsParts& parts) {
                                   FormatMicroseconds(1e3 * static_cast<double>(stats.uptime_ms())),
                                   ", ", Refused(stats), "; ~ marks a median\n\n",
                                   RoundsTable(stats), "\n", PullsTable(stats));
+  if (!stats.run_scalars().empty()) absl::StrAppend(&text, "\n", RunScalarsTable(stats));
   for (const v1::ReplicaStats& replica : stats.replicas()) {
     if (replica.shortfall().empty()) continue;
     const std::string line =

@@ -85,6 +85,7 @@ add_library(weightmesh_core STATIC
   node/operator_view.cc
   sync/run_merging.cc
   sync/run_reporting.cc
+  sync/run_scalars.cc
   admission/start_gate.cc
   transfer/chain.cc
   transfer/chunk_window.cc

@@ -5,6 +5,7 @@
 #include <bit>
 
 #include "daemon/core/base/check.h"
+#include "proto/run_scalars.h"
 
 namespace weightmesh {
 namespace {
@@ -59,6 +60,17 @@ void PageWriter::Update(const UpdatePage& update) {
   page->copy_tag.store(update.copy_tag, std::memory_order_release);
   page->copy_task.store(update.copy_task, std::memory_order_release);
   page->deferrals.store(update.deferrals, std::memory_order_release);
+}
+
+void PageWriter::WriteRunScalars(absl::Span<const RunScalar> means) {
+  control_page::RunScalarTable table(arena_->page());
+  for (size_t row = 0; row < control_page::kScalarsMax; ++row) {
+    if (row < means.size()) {
+      table.Put(row, means[row].name, {means[row].mean, means[row].replicas});
+    } else {
+      table.Clear(row);
+    }
+  }
 }
 
 void PageWriter::WriteCollected(Round round, absl::Span<const FrozenSegment> segments, double alpha,

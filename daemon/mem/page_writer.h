@@ -16,6 +16,9 @@ class PageWriter {
   // Writes every word that UpdatePage carries. Waits are rounded up to whole microseconds.
   void Update(const UpdatePage& update);
 
+  // Writes the table of proto/run_scalars.h. Means beyond its rows are left out.
+  void WriteRunScalars(absl::Span<const RunScalar> means);
+
   // Writes the table of collected segments, then collected_round. So a trainer that reads the new
   // collected_round sees the whole table. REQUIRES: one row for each segment.
   void WriteCollected(Round round, absl::Span<const FrozenSegment> segments, double alpha,

@@ -87,6 +87,10 @@ void NodeService::Stats(std::string run_id, bool with_segments, Done<StatsReport
       replica.snapshot = std::move(snapshot);
       report.replicas.push_back(std::move(replica));
     }
+    for (RunSnapshot& run : loop_->core().Runs()) {
+      if (!run_id.empty() && run.run_id != run_id) continue;
+      report.run_scalars[run.run_id] = std::move(run.scalars);
+    }
     return report;
   });
 }

@@ -75,6 +75,21 @@ void AddRuns(const std::vector<RunSnapshot>& runs, MetricsText* text) {
       [](const RunSnapshot& run) { return Value(run.newest_round); });
 }
 
+void AddRunScalars(const StatsReport& stats, MetricsText* text) {
+  const auto add = [&](absl::string_view name, absl::string_view help, auto field) {
+    text->Begin(name, "gauge", help);
+    for (const auto& [run_id, scalars] : stats.run_scalars) {
+      for (const RunScalar& scalar : scalars) {
+        text->Add({{"run", run_id}, {"name", scalar.name}}, static_cast<double>(scalar.*field));
+      }
+    }
+  };
+  add("weightmesh_run_reported_mean", "Mean of a number that the run's trainers report.",
+      &RunScalar::mean);
+  add("weightmesh_run_reported_replicas", "Replicas whose values are in that mean.",
+      &RunScalar::replicas);
+}
+
 }  // namespace
 
 std::string Metrics(absl::string_view version, bool ready, const MeshReports* reports,
@@ -86,6 +101,7 @@ std::string Metrics(absl::string_view version, bool ready, const MeshReports* re
   if (reports != nullptr) {
     AddDaemon(*reports, &text);
     AddRuns(reports->runs, &text);
+    AddRunScalars(reports->stats, &text);
     AddReplicas(reports->stats.replicas, &text);
     AddLinks(reports->links, reports->topology, &text);
   }

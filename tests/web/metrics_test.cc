@@ -24,10 +24,11 @@ using ::testing::HasSubstr;
 constexpr ProcessUsage kUsage{1'795'867'200.25, 12.5, 1 << 20, 40, 1024};
 
 std::string SampleMetrics() {
-  const MeshReports reports{testing::SampleTopology(),
-                            testing::SampleStats(),
-                            {testing::SampleRun()},
-                            testing::SampleLinks()};
+  MeshReports reports{testing::SampleTopology(),
+                      testing::SampleStats(),
+                      {testing::SampleRun()},
+                      testing::SampleLinks()};
+  reports.stats.run_scalars["letters"] = {{"loss", 0.625, 3}};
   return Metrics("0.1.0", true, &reports, kUsage);
 }
 

@@ -354,10 +354,17 @@ WEIGHTMESH_API weightmesh_status weightmesh_consensus(weightmesh_handle* handle,
                                                       double epsilon, uint64_t timeout_ms,
                                                       weightmesh_agreement* result);
 
-/* Shows `value` as `name` in the statistics of the daemon. At most 16 names, each of at most 31
- * bytes of printable ASCII. */
+/* Shows `value` as `name` in the statistics of the daemon, and enters it into the run's mean. At
+ * most 16 names, each of at most 31 bytes of printable ASCII. */
 WEIGHTMESH_API weightmesh_status weightmesh_report(weightmesh_handle* handle, const char* name,
                                                    double value);
+
+/* Gives the mean of what the run's live replicas have last reported as `name`, and how many they
+ * are. It does not wait: the values are as the daemon has heard them, which takes seconds or, in a
+ * large mesh, minutes. One NaN among them makes the mean NaN. If no value is known, as with a
+ * daemon of an earlier release or after a failure, `*replicas` is 0 and `*mean` is NaN. */
+WEIGHTMESH_API weightmesh_status weightmesh_reported(weightmesh_handle* handle, const char* name,
+                                                     double* mean, uint32_t* replicas);
 
 /* Fills `totals`. */
 WEIGHTMESH_API weightmesh_status weightmesh_stats(weightmesh_handle* handle,

@@ -33,6 +33,7 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <stdexcept>
 #include <string>
 #include <utility>
@@ -196,6 +197,13 @@ class Replica {
   // Shows `value` as `name` in the statistics of the daemon. At most 16 names of at most 31 bytes.
   void Report(const char* name, double value) { Check(weightmesh_report(handle_, name, value)); }
   void Report(const std::string& name, double value) { Report(name.c_str(), value); }
+  // The run's mean of `name`, as weightmesh_reported gives it; none if no value is known.
+  std::optional<double> Reported(const std::string& name) {
+    double mean = 0;
+    uint32_t replicas = 0;
+    Check(weightmesh_reported(handle_, name.c_str(), &mean, &replicas));
+    return replicas == 0 ? std::nullopt : std::optional<double>(mean);
+  }
 
   // Stores bytes for replicas that join later, which find them in blob(): step, learning rate,
   // position in the data. At most WEIGHTMESH_BLOB_BYTES_MAX bytes.

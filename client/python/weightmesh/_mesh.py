@@ -347,9 +347,17 @@ class Mesh:
         self._refresh()
 
     def report(self, name: str, value: float) -> None:
-        """Shows a number in `weightmeshctl stats`. In a group rank 0's counts. The name "loss" also
-        serves as the argument of `step` does."""
+        """Shows a number, and its mean over the run, on the page, in the metrics and in `weightmesh status`.
+        In a group rank 0's counts. The name "loss" also serves as the argument of `step` does."""
         self._training.report(name, value)
+
+    def reported(self, name: str) -> float | None:
+        """The mean of what the run's live replicas have last reported as `name`; None if none is known.
+
+        It waits neither for other machines nor for other ranks. In a group only rank 0 gets the mean.
+        Under FSDP2 each rank gets that of the same rank of all replicas.
+        """
+        return None if self.status == "left" else self._replica.reported(name)
 
     def replicas(self) -> int:
         """The number of replicas in the run, this one included; 0 while it trains alone."""

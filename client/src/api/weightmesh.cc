@@ -4,6 +4,7 @@
 
 #include <cstdint>
 #include <exception>
+#include <limits>
 #include <new>
 #include <string>
 #include <type_traits>
@@ -338,6 +339,15 @@ weightmesh_status weightmesh_course_look(weightmesh_handle* handle, weightmesh_p
 weightmesh_status weightmesh_report(weightmesh_handle* handle, const char* name, double value) {
   return Guarded(handle, kForDaemon,
                  [&](client::Attachment& attachment) { return attachment.Report(name, value); });
+}
+
+weightmesh_status weightmesh_reported(weightmesh_handle* handle, const char* name, double* mean,
+                                      uint32_t* replicas) {
+  if (mean != nullptr) *mean = std::numeric_limits<double>::quiet_NaN();
+  if (replicas != nullptr) *replicas = 0;
+  return Guarded(handle, kForDaemon, [&](client::Attachment& attachment) {
+    return attachment.Reported(name, mean, replicas);
+  });
 }
 
 weightmesh_status weightmesh_stats(weightmesh_handle* handle, weightmesh_totals* totals) {

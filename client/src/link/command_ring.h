@@ -47,7 +47,12 @@ class CommandRing {
 
  private:
   void Put(const control_page::Command& command) {
-    page_->commands[posted_ % control_page::kCommandsMax] = command;
+    // The word `reserved` belongs to the daemon (proto/run_scalars.h).
+    control_page::Command& place = page_->commands[posted_ % control_page::kCommandsMax];
+    place.round = command.round;
+    place.kind = command.kind;
+    place.slot = command.slot;
+    place.distance_bits = command.distance_bits;
     ++posted_;
     page_->commands_posted.store(posted_, std::memory_order_release);
   }

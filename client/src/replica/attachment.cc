@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "client/src/base/caller_struct.h"
+#include "proto/run_scalars.h"
 
 namespace weightmesh::client {
 
@@ -278,6 +279,17 @@ Status Attachment::Report(const char* name, double value) {
     scalar_names_.emplace_back(name);
     page.scalar_count.store(scalar_names_.size(), std::memory_order_release);
   }
+  return {};
+}
+
+Status Attachment::Reported(const char* name, double* mean, uint32_t* replicas) {
+  if (name == nullptr || mean == nullptr || replicas == nullptr) {
+    return Invalid("name, mean or replicas is null: pass all three");
+  }
+  if (Status status = participation_.CheckAttached(); !status.ok()) return status;
+  const auto found = control_page::RunScalarTable(&session_.page()).Find(name);
+  if (found.replicas != 0) *mean = found.value;
+  *replicas = found.replicas;
   return {};
 }
 

@@ -37,6 +37,7 @@ class Attachment {
   Status SetBlob(const void* blob, size_t bytes);
   Status FetchBlob(const void** blob, size_t* bytes);
   Status Report(const char* name, double value);
+  Status Reported(const char* name, double* mean, uint32_t* replicas);
   Status Stats(weightmesh_totals* totals);
   Status Leave() { return participation_.Leave(); }
 

@@ -128,6 +128,15 @@ v1::Stats ToProto(const StatsReport& report, bool with_segments) {
   for (const ReplicaStatsReport& replica : report.replicas) {
     FillReplica(replica, with_segments, proto.add_replicas());
   }
+  for (const auto& [run_id, scalars] : report.run_scalars) {
+    for (const RunScalar& scalar : scalars) {
+      v1::RunScalar* row = proto.add_run_scalars();
+      row->set_run_id(run_id);
+      row->set_name(scalar.name);
+      row->set_mean(scalar.mean);
+      row->set_replicas(scalar.replicas);
+    }
+  }
   return proto;
 }
 

@@ -19,12 +19,6 @@
 
 namespace weightmesh {
 
-// A number that a trainer reported (weightmesh_report).
-struct ReportedScalar {
-  std::string name;
-  double value = 0;
-};
-
 struct ReplicaStatsReport {
   ReplicaStatsSnapshot snapshot;
   std::vector<ReportedScalar> scalars;
@@ -38,7 +32,8 @@ struct StatsReport {
   FrameRefusals frames_refused{};  // by FrameRefusal
   uint64_t answers_unasked = 0;    // Transport::answers_unasked()
   std::vector<ReplicaStatsReport> replicas;
-  uint64_t nodes_lost = 0;  // NodeCore::nodes_lost()
+  uint64_t nodes_lost = 0;                                         // NodeCore::nodes_lost()
+  std::map<std::string, std::vector<RunScalar>> run_scalars = {};  // by run_id
 };
 
 // Where the snapshots of a replica of this daemon lie, and why.

@@ -300,6 +300,9 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
     return Wrong("a step is above ", kStepMax);
   }
   replica.consensus_distance = ClampDistance(proto.consensus_distance());
+  for (const v1::ReportedNumber& scalar : proto.scalars()) {
+    AddScalar(scalar.name(), scalar.value(), &replica.scalars);
+  }
   return replica;
 }
 

@@ -103,6 +103,11 @@ v1::ReplicaInfo ToProto(const ReplicaInfo& replica) {
   proto.set_step_round(record.round);
   proto.set_previous_step(record.previous_step);
   if (record.lineage != 0) proto.mutable_marks()->Assign(record.marks.begin(), record.marks.end());
+  for (const ReportedScalar& scalar : replica.scalars) {
+    v1::ReportedNumber* row = proto.add_scalars();
+    row->set_name(scalar.name);
+    row->set_value(scalar.value);
+  }
   return proto;
 }
 

@@ -93,6 +93,7 @@ class WatchedStats final : public WatchedState {
   v1::Stats StatsFor(const WatchFilter& filter) const {
     v1::Stats stats = ToProto(report_, filter.detailed);
     KeepRun(filter.run_id, stats.mutable_replicas());
+    KeepRun(filter.run_id, stats.mutable_run_scalars());
     std::map<Key, int> newest;
     for (int k = 0; k < stats.replicas_size(); ++k) newest[KeyOf(stats.replicas(k))] = k;
     for (int k = stats.replicas_size() - 1; k >= 0; --k) {

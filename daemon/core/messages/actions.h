@@ -14,6 +14,7 @@
 #include "daemon/core/messages/last_member.h"
 #include "daemon/core/messages/pull.h"
 #include "daemon/core/messages/run_config.h"
+#include "daemon/core/messages/scalars.h"
 #include "daemon/core/messages/swim_actions.h"
 #include "proto/attach.h"
 #include "proto/exact_mean.h"
@@ -121,6 +122,12 @@ struct CutOff {
 // No transfer uses the arena any more, so it can be freed. The core has forgotten the attach.
 struct FreeArena {
   AttachId attach{};
+};
+
+// The means of the trainer's run; at most kScalarsMax. They replace the earlier ones.
+struct ShowScalars {
+  AttachId attach{};
+  std::vector<RunScalar> means;
 };
 
 // For a trainer in a transfer. Answered by TransferReported.
@@ -245,12 +252,12 @@ struct Log {
   std::string text;
 };
 
-using Action =
-    std::variant<AdmitReplica, RefuseAttach, ReportProgress, StartReplica, UpdatePage, Deliver,
-                 FinishLeave, CutOff, FreeArena, StartPull, CancelPull, AnswerPull, StartSend,
-                 CutLink, ForgetNode, ReleaseName, Sync, Probe, Gossip, AnswerGossip,
-                 swim::IndirectProbe, swim::AnswerIndirectProbe, Connect, KeepMembers,
-                 KeepGeneration, Drained, EndDaemon, Log, NotifyLauncher, AssignTask, EndTransfer>;
+using Action = std::variant<AdmitReplica, RefuseAttach, ReportProgress, StartReplica, UpdatePage,
+                            Deliver, FinishLeave, CutOff, FreeArena, StartPull, CancelPull,
+                            AnswerPull, StartSend, CutLink, ForgetNode, ReleaseName, Sync, Probe,
+                            Gossip, AnswerGossip, swim::IndirectProbe, swim::AnswerIndirectProbe,
+                            Connect, KeepMembers, KeepGeneration, Drained, EndDaemon, Log,
+                            NotifyLauncher, AssignTask, EndTransfer, ShowScalars>;
 using Actions = std::vector<Action>;
 
 }  // namespace weightmesh

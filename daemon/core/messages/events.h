@@ -1,6 +1,7 @@
 // Events: everything that can happen to a node, as its driver tells the core; plain data.
 #pragma once
 
+#include <map>
 #include <string>
 #include <variant>
 #include <vector>
@@ -10,6 +11,7 @@
 #include "daemon/core/base/ids.h"
 #include "daemon/core/messages/pull.h"
 #include "daemon/core/messages/run_config.h"
+#include "daemon/core/messages/scalars.h"
 #include "daemon/core/messages/swim_actions.h"
 #include "daemon/core/messages/sync_message.h"
 #include "proto/exact_mean.h"
@@ -122,6 +124,12 @@ struct PullAgainRequested {
 struct CopyTaskDone {
   AttachId attach{};
   absl::Span<const MixedSegmentResult> segments;  // after kTake: by segment; valid during Step
+};
+
+// The numbers that the attached trainers report now, as AddScalar admits them. It comes a few times
+// a second. Answered by ShowScalars.
+struct ScalarsRead {
+  std::map<AttachId, std::vector<ReportedScalar>> trainers;
 };
 
 // A trainer takes part in a transfer, and has a window of `slots`. EndTransfer follows, and then
@@ -277,14 +285,13 @@ struct LaunchChanged {
 // NodeCore::next_deadline() has come.
 struct TimerFired {};
 
-using Event =
-    std::variant<AttachRequested, TrainerGone, LeaveRequested, Published, PublishSkipped,
-                 CollectRequested, CaughtUp, AgreementWanted, Mixed, PullRequested, PullCancelled,
-                 PullAnswered, PullEnded, SendEnded, LinkDown, FramesRefused, SyncReceived,
-                 SyncAnswered, SyncFailed, SyncRefused, ProbeAnswered, ProbeFailed, GossipReceived,
-                 IndirectProbeReceived, GossipAnswered, GossipFailed, IndirectProbeAnswered,
-                 IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed, SeedsFound,
-                 DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
-                 LaunchChanged, PullAgainRequested, TransferRequested, TransferReported>;
+using Event = std::variant<
+    AttachRequested, TrainerGone, LeaveRequested, Published, PublishSkipped, CollectRequested,
+    CaughtUp, AgreementWanted, Mixed, PullRequested, PullCancelled, PullAnswered, PullEnded,
+    SendEnded, LinkDown, FramesRefused, SyncReceived, SyncAnswered, SyncFailed, SyncRefused,
+    ProbeAnswered, ProbeFailed, GossipReceived, IndirectProbeReceived, GossipAnswered, GossipFailed,
+    IndirectProbeAnswered, IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed,
+    SeedsFound, DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
+    LaunchChanged, PullAgainRequested, TransferRequested, TransferReported, ScalarsRead>;
 
 }  // namespace weightmesh

@@ -55,6 +55,7 @@ struct RunSnapshot {
   uint32_t local_replicas = 0;
   uint32_t live_replicas = 0;
   DerivedTimes times;
+  std::vector<RunScalar> scalars = {};
 };
 
 struct AssignmentSnapshot {

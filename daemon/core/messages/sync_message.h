@@ -10,6 +10,7 @@
 #include "daemon/core/base/ids.h"
 #include "daemon/core/messages/job_record.h"
 #include "daemon/core/messages/run_config.h"
+#include "daemon/core/messages/scalars.h"
 #include "daemon/core/messages/transfer_member.h"
 #include "proto/step_record.h"
 
@@ -93,8 +94,9 @@ struct ReplicaInfo {
   // In an agreement: the round from which the replica is ready to ignore the sites.
   Round uniform_from{};
   SiteTraffic site_traffic = {};
-  bool is_outdated = false;  // see core/replica/standing.h
-  bool is_foreign = false;   // all steps of first_step were taken in another run
+  bool is_outdated = false;                  // see core/replica/standing.h
+  bool is_foreign = false;                   // all steps of first_step were taken in another run
+  std::vector<ReportedScalar> scalars = {};  // as AddScalar admits them
 };
 
 // Whether the replica is in an exact agreement, and has not ended its tree.

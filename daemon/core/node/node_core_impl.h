@@ -24,6 +24,7 @@
 #include "daemon/core/sync/namesakes.h"
 #include "daemon/core/sync/run_merging.h"
 #include "daemon/core/sync/run_reporting.h"
+#include "daemon/core/sync/run_scalars.h"
 #include "daemon/core/transfer/transfer_table.h"
 
 namespace weightmesh {
@@ -107,6 +108,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   void On(const PullAgainRequested& event);
   void On(const TransferRequested& event);
   void On(const TransferReported& event) { transfers_.On(event); }
+  void On(const ScalarsRead& event) { TakeScalars(event, replicas_, this); }
   // Events of the data plane.
   void On(const PullRequested& event);
   void On(const PullCancelled& event);

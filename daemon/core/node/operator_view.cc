@@ -9,6 +9,7 @@
 #include "absl/status/status.h"
 #include "absl/strings/str_cat.h"
 #include "daemon/core/run/sites.h"
+#include "daemon/core/sync/run_scalars.h"
 
 namespace weightmesh {
 
@@ -116,6 +117,7 @@ RunSnapshot OperatorView::SnapshotOf(const Run& run) const {
   snapshot.started = run.started();
   snapshot.newest_round = run.newest_round();
   snapshot.times = DeriveTimes(run.config(), absl::ZeroDuration());
+  snapshot.scalars = MeanScalars(context_, run);
   for (const auto& [replica, member] : run.members()) {
     ++snapshot.replicas;
     if (member.node == context_.self().node_id) ++snapshot.local_replicas;

@@ -71,6 +71,7 @@ std::vector<ReplicaInfo> RunReporting::LocalReplicasOf(const Run& run) const {
     infos.push_back(member->second.info);
     infos.back().published_round = replica->published_round();
     infos.back().mixed_round = replica->mixed_round();
+    if (!IsLive(infos.back().state)) infos.back().scalars.clear();
   }
   return infos;
 }
@@ -92,6 +93,7 @@ std::vector<ReplicaInfo> RunReporting::GoneMembersOf(const Run& run) const {
     const bool had_rounds = member.info.state != ReplicaState::kJoining;
     if (!was_claimed || !had_rounds || context_.SpeaksForItself(member)) continue;
     gone.push_back(member.info);
+    gone.back().scalars.clear();
     if (IsLive(member.info.state)) gone.back().state = ReplicaState::kDead;
   }
   return gone;

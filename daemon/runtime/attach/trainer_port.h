@@ -59,6 +59,7 @@ class TrainerPort {
   // Run the core's actions of the same names. Deliver also rings the trainer.
   void Update(const UpdatePage& update);
   void Deliver(const ::weightmesh::Deliver& deliver);
+  void Show(const ShowScalars& show) { writer_.WriteRunScalars(show.means); }
   // Rings the trainer's doorbell. Does not block.
   void RingTrainer();
 

@@ -20,6 +20,8 @@ attach::ReplyCode ReplyCodeOf(const absl::Status& status) {
 
 // Most ended replicas whose last scalars are kept.
 constexpr size_t kLastScalarsMax = 1024;
+// Trainers do not ring for a reported number, so their pages are read this often.
+constexpr absl::Duration kScalarsInterval = absl::Milliseconds(250);
 // How long a refusal waits for the run's schema from another daemon, and how many refusals may wait
 // at once. Further refusals name only the digests.
 constexpr absl::Duration kSchemaWait = absl::Seconds(3);
@@ -43,11 +45,15 @@ Trainers::Trainers(AttachServerOptions options, SchemaLimits limits, ArenaLimit 
 Trainers::~Trainers() { Stop(); }
 
 absl::Status Trainers::Start(std::unique_ptr<AttachListener> listener) {
+  auto timer = Timer::Create(executor_, [this] { ReadScalars(); });
+  if (!timer.ok()) return timer.status();
+  scalars_timer_ = *std::move(timer);
   return server_->Start(std::move(listener));
 }
 
 void Trainers::Stop() {
   server_.reset();
+  scalars_timer_.reset();
   registry_.Stop();
 }
 
@@ -157,6 +163,9 @@ absl::Status Trainers::MakePort(AttachId id) {
   if (!port.ok()) return port.status();
   absl::Status watched = executor_->Watch((*port)->daemon_doorbell(), EPOLLIN | EPOLLET,
                                           [this, id](uint32_t) { OnDoorbell(id); });
+  if (ports_.empty() && scalars_timer_ != nullptr) {
+    scalars_timer_->Set(Executor::Now() + kScalarsInterval);
+  }
   if (watched.ok()) ports_[id] = *std::move(port);
   return watched;
 }
@@ -299,6 +308,11 @@ void Trainers::Run(const Deliver& action) {
   if (port != ports_.end()) port->second->Deliver(action);
 }
 
+void Trainers::Run(const ShowScalars& action) {
+  const auto port = ports_.find(action.attach);
+  if (port != ports_.end()) port->second->Show(action);
+}
+
 void Trainers::Run(const FinishLeave& action) {
   if (server_ != nullptr) server_->SendLeaveReply(action.attach);
 }
@@ -393,6 +407,17 @@ std::vector<std::pair<std::string, double>> Trainers::Scalars(AttachId attach) c
   if (port != ports_.end()) return port->second->Scalars();
   const auto last = last_scalars_.find(attach);
   return last == last_scalars_.end() ? std::vector<std::pair<std::string, double>>{} : last->second;
+}
+
+void Trainers::ReadScalars() {
+  if (ports_.empty()) return;
+  scalars_timer_->Set(Executor::Now() + kScalarsInterval);
+  ScalarsRead event;
+  for (const auto& [id, port] : ports_) {
+    std::vector<ReportedScalar>& scalars = event.trainers[id];
+    for (const auto& [name, value] : port->Scalars()) AddScalar(name, value, &scalars);
+  }
+  feed_(event);
 }
 
 void Trainers::OnDoorbell(AttachId id) {

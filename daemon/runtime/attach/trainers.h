@@ -25,6 +25,7 @@
 #include "daemon/runtime/attach/transfer_windows.h"
 #include "daemon/runtime/loop/data_plane.h"
 #include "daemon/runtime/loop/executor.h"
+#include "daemon/runtime/loop/timer.h"
 
 namespace weightmesh {
 
@@ -53,6 +54,7 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   void Run(const StartReplica& action);
   void Run(const UpdatePage& action);
   void Run(const Deliver& action);
+  void Run(const ShowScalars& action);
   void Run(const FinishLeave& action);
   void Run(const CutOff& action);
   void Run(const FreeArena& action);
@@ -116,6 +118,8 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   std::string NewestBlob(const std::string& run_id, std::optional<AttachId> asker) const;
   void AnswerBlobRequest(AttachId id, const std::string& blob);
   void OnDoorbell(AttachId id);
+  // Gives the core what all trainers report. Repeats itself while there are any.
+  void ReadScalars();
   void DropPort(AttachId id);
 
   const SchemaLimits limits_;
@@ -127,6 +131,7 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   ArenaBudget budget_;
   std::string last_refusal_;  // the message of the last refused attach
   std::unique_ptr<AttachServer> server_;
+  std::unique_ptr<Timer> scalars_timer_;  // from Start to Stop
   struct Model {
     std::string run_id;
     Schema schema;

@@ -1,10 +1,10 @@
 // The curves of this daemon's replicas: what their trainers report, and how far they are from the
-// others.
+// others. Beside them, the means of what all trainers of the run report.
 import {element, find, setText, shape} from './elements.js';
 import {drawLines} from './line_chart.js';
 import {showRows} from './rows.js';
-import {DISTANCE} from './run_history.js';
-import {formatNumber} from './units.js';
+import {DISTANCE, MEAN} from './run_history.js';
+import {formatCounted, formatNumber} from './units.js';
 
 function makeChart({name}) {
   const title =
@@ -22,6 +22,13 @@ function valueText(curves, selected) {
   return low === high ? low : `${low} to ${high}`;
 }
 
+// [value, addition]. `mean`: the run's row of that name, if it has one now.
+function captionOf({name, curves}, mean, selected) {
+  if (mean === undefined || curves.has(selected))
+    return [valueText(curves, selected), name === DISTANCE ? 'between replicas' : ''];
+  return [formatNumber(Number(mean.mean)), `mean of ${formatCounted(mean.replicas, 'replica')}`];
+}
+
 function emptyText({run, local, attachSocket}) {
   if (run === null) return `Trainers attach at ${attachSocket}. What they report appears here.`;
   if (local.length === 0) return 'No trainer of this run is attached to this daemon.';
@@ -37,10 +44,13 @@ export function showReports(view, selected) {
     keyOf: ({name}) => name,
     make: makeChart,
     update: (figure, {name, curves}) => {
-      setText(figure.querySelector('strong'), valueText(curves, selected));
-      setText(figure.querySelector('small'), name === DISTANCE ? 'between replicas' : '');
+      const mean = view.means.find((row) => row.name === name);
+      const [value, addition] = captionOf({name, curves}, mean, selected);
+      setText(figure.querySelector('strong'), value);
+      setText(figure.querySelector('small'), addition);
+      const bold = curves.has(selected) ? selected : MEAN;
       const lines =
-          [...curves].map(([id, curve]) => ({points: curve.points(), selected: id === selected}));
+          [...curves].map(([id, curve]) => ({points: curve.points(), selected: id === bold}));
       drawLines(figure.querySelector('svg'), lines);
     },
   });

@@ -4,13 +4,15 @@ import {Curve} from './curve.js';
 
 // The name of the curve that the daemon itself estimates. Trainers report the others.
 export const DISTANCE = 'distance';
+// Stands for a replica_id: the curve of the mean over all replicas of the run.
+export const MEAN = 'mean';
 
 export class RunHistory {
   activity = new Activity();
   #curves = new Map();  // by name, then by replica_id
 
-  // `replicas`: the rows of this run in the daemon's statistics.
-  add(run, replicas, now) {
+  // `replicas`, `means`: the rows of this run in the daemon's statistics.
+  add(run, replicas, means, now) {
     this.activity.add(replicas, Number(run.newest_round), now);
     for (const replica of replicas) {
       const round = Number(replica.round);
@@ -19,6 +21,8 @@ export class RunHistory {
         this.#curve(name, replica).add(round, Number(value));
       this.#curve(DISTANCE, replica).add(round, replica.consensus_distance);
     }
+    for (const {name, mean} of means)
+      this.#curve(name, {replica_id: MEAN}).add(Number(run.newest_round), Number(mean));
   }
 
   // `curves`: those of this run that the daemon has kept. There the distance has no name.

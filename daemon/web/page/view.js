@@ -9,6 +9,8 @@ import {RunHistory} from './run_history.js';
 // Not the id of a replica.
 const VIEWS = 'views agree';
 
+const meansOf = (stats, run) => stats.run_scalars.filter((row) => row.run_id === run?.run_id);
+
 export class Viewer {
   #histories = new Map();  // by run_id
   #steady = new Steady();
@@ -22,7 +24,7 @@ export class Viewer {
       if (!this.#histories.has(run.run_id)) this.#histories.set(run.run_id, new RunHistory());
       const replicas = stats.replicas.filter((replica) => replica.run_id === run.run_id);
       const history = this.#histories.get(run.run_id);
-      history.add(run, replicas, time);
+      history.add(run, replicas, meansOf(stats, run), time);
       history.addEarlier(curves?.filter((curve) => curve.run_id === run.run_id) ?? []);
     }
   }
@@ -52,6 +54,7 @@ export class Viewer {
       nodes,
       replicas,
       local,
+      means: meansOf(answers.stats, run),
       history,
       lastMinute,
       schedule: answers.schedule,

@@ -1,6 +1,7 @@
 // Misuse of the C ABI: every wrong argument is WEIGHTMESH_INVALID with a message, and does nothing.
 #include <gtest/gtest.h>
 
+#include <cmath>
 #include <functional>
 #include <limits>
 #include <string>
@@ -214,6 +215,18 @@ TEST_F(AbiTest, CallsOutOfOrderAreInvalidAndDoNothing) {
   weightmesh_round result = WEIGHTMESH_INIT(weightmesh_round);
   EXPECT_EQ(weightmesh_mix(handle_, weights, &result), WEIGHTMESH_OK) << message();
   EXPECT_EQ(result.round, 1u);
+}
+
+TEST_F(AbiTest, AMeanIsUnknownWithADaemonThatWritesNone) {
+  ASSERT_EQ(Attach(), WEIGHTMESH_OK) << message();
+  double mean = 1;
+  uint32_t replicas = 1;
+  EXPECT_EQ(weightmesh_reported(handle_, "loss", &mean, &replicas), WEIGHTMESH_OK);
+  EXPECT_TRUE(std::isnan(mean));
+  EXPECT_EQ(replicas, 0u);
+  EXPECT_EQ(weightmesh_reported(handle_, nullptr, &mean, &replicas), WEIGHTMESH_INVALID);
+  EXPECT_EQ(weightmesh_reported(handle_, "loss", nullptr, &replicas), WEIGHTMESH_INVALID);
+  EXPECT_EQ(weightmesh_reported(handle_, "loss", &mean, nullptr), WEIGHTMESH_INVALID);
 }
 
 TEST_F(AbiTest, ReportsReachTheControlPageUpToTheirLimit) {

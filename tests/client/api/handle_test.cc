@@ -64,6 +64,11 @@ class HandleTest : public testing::Test {
         [this](auto* h) { return weightmesh_mix(h, WeightsOf(pointers_), nullptr); },
         [](auto* h) { return weightmesh_report(h, "loss", 1); },
         [](auto* h) {
+          double mean = 0;
+          uint32_t replicas = 0;
+          return weightmesh_reported(h, "loss", &mean, &replicas);
+        },
+        [](auto* h) {
           weightmesh_totals totals = WEIGHTMESH_INIT(weightmesh_totals);
           return weightmesh_stats(h, &totals);
         },

@@ -64,6 +64,9 @@ class ScriptedMesh:
         self.should_stop |= self.steps == self._hears_stop
         return types.SimpleNamespace(round=self.steps, rejoined=False)
 
+    def show_loss(self, loss):
+        pass
+
     def consensus(self):
         self.agreed.append(self.steps)
         self.consensus_is_due = False

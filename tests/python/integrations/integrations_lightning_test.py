@@ -7,6 +7,7 @@ import signal
 import types
 import unittest
 import warnings
+from unittest import mock
 
 import lightning
 import torch
@@ -16,6 +17,7 @@ from lightning.pytorch.plugins.environments import LightningEnvironment
 
 from integrations.frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
 
+from weightmesh._native.replica import Replica
 from weightmesh.integrations.lightning import MeshCallback
 
 logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
@@ -164,6 +166,16 @@ class Lightning(FrameworkTest):
             result = self.fit(settings, **more)
         self.assertTrue(mesh.has_left)
         return result
+
+    def test_the_loss_is_reported_as_often_as_lightning_logs(self):
+        class Constant(Model):
+            def training_step(self, x, index):
+                return super().training_step(x, index) * 0 + 3
+
+        settings = {**BY_EPOCH, "max_epochs": 1, "log_every_n_steps": 4}
+        with mock.patch.object(Replica, "report") as report:
+            self.fit(settings, options={"replicas_min": 1}, model=Constant)
+        self.assertEqual(report.call_args_list, [mock.call("loss", 3)] * 3)
 
     def assert_jumps_change_nothing(self, settings, scripts, callbacks=list, **more):
         """Returns the mesh and the result of a replica without jumps."""

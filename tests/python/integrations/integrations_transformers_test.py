@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 
 from integrations.frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
 
+from weightmesh._native.replica import Replica
 from weightmesh.integrations.transformers import MeshCallback
 
 transformers.logging.set_verbosity_error()
@@ -101,6 +102,11 @@ class Transformers(FrameworkTest):
             result = self.fit(settings, **more)
         self.assertTrue(mesh.has_left)
         return result
+
+    def test_the_logged_loss_is_reported(self):
+        with mock.patch.object(Replica, "report") as report:
+            self.fit({"max_steps": 10}, options={"replicas_min": 1})
+        self.assertEqual(report.call_args_list, [mock.call("loss", 1)] * 2)
 
     def test_sigusr1_saves_one_model_and_stops(self):
         class TimeLimit(transformers.TrainerCallback):

@@ -113,6 +113,7 @@ class SimNode final : public SlotKeeper {
   void Run(const StartReplica& action);
   void Run(const UpdatePage& action);
   void Run(const Deliver& action);
+  void Run(const ShowScalars&) {}
   void Run(const FinishLeave& action);
   void Run(const CutOff& action);
   void Run(const FreeArena& action);

@@ -183,6 +183,7 @@ class PageTest(DaemonTest):
             expect(page.locator("#headline")).to_have_text("2 replicas are training")
             expect(page.locator("#ring .pull")).to_have_count(2)
             expect(page.locator("#charts")).to_contain_text("loss")
+            expect(page.locator("#charts")).to_contain_text("mean of 2 replicas")
             expect(page.locator("#pulls-rows")).to_contain_text("arrived")
             expect(page.locator("#daemon-rows")).to_contain_text("not faster, because")
             self.assert_accessible(page)

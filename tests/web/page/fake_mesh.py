@@ -108,9 +108,11 @@ class FakeMesh:
                             {"name": "learning_rate", "value": 0.1}] if done > 0 else [],
                 "sources": sources, "segments": [], "requests_late": "0",
             })
+        means = [{"run_id": RUN, "name": each["name"], "mean": each["value"], "replicas": len(self.names)}
+                 for row in rows[:1] for each in row["scalars"]]
         uptime = str(int((time.time() - self.began) * 1000))
         return {"node_id": identity(self.addresses[0]), "uptime_ms": uptime, "replicas": rows, "frames_refused": "0",
-                "frame_refusals": [], "answers_unasked": "0"}
+                "frame_refusals": [], "answers_unasked": "0", "run_scalars": means}
 
     def curves(self):
         """Of what stats() reports, from round 1 on."""

@@ -198,6 +198,7 @@ _FUNCTIONS = {
     "weightmesh_set_blob": [_HANDLE, c_char_p, c_size_t],
     "weightmesh_fetch_blob": [_HANDLE, POINTER(c_void_p), POINTER(c_size_t)],
     "weightmesh_report": [_HANDLE, c_char_p, c_double],
+    "weightmesh_reported": [_HANDLE, c_char_p, POINTER(c_double), POINTER(c_uint32)],
     "weightmesh_stats": [_HANDLE, POINTER(Totals)],
     "weightmesh_message": [_HANDLE],
     "weightmesh_leave": [_HANDLE],

@@ -264,6 +264,12 @@ class Replica:
         if status == _library.INVALID and self._holders.rank == 0:
             raise ValueError(_library.message(self._handle))
 
+    def reported(self, name: str) -> float | None:
+        mean, replicas = ctypes.c_double(), ctypes.c_uint32()
+        if self._handle is not None:
+            library().weightmesh_reported(self._handle, name.encode(), mean, replicas)
+        return mean.value if replicas.value else None
+
     def look(self) -> _library.Totals:
         """Renews `totals`."""
         if self._handle is not None:

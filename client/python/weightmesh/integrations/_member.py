@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import zlib
 from typing import Any, Iterable, Mapping, NamedTuple, cast
 
@@ -52,6 +53,11 @@ class ResumedMesh(Mesh):
         course = cast(Any, self._training).course
         record = course.record() if course.has_local_steps else {"step": self.steps}
         return {**record, "version": list(self.version())}
+
+    def show_loss(self, loss: float) -> None:
+        """Unlike `report`, this does not enter the loss into the course: `step` has done that."""
+        with contextlib.suppress(ValueError):  # the script uses all names
+            cast(Any, self._replica).report("loss", loss)
 
     def version(self) -> ModelVersion:
         version: ModelVersion = cast(Any, self._training).standing.version()

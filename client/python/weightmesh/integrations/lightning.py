@@ -131,6 +131,7 @@ class _Training:
         # or where the replica was whose state has arrived.
         self._own = self._known = positions.read_position(trainer)
         self._has_stepped = False
+        self._show_loss_at = 0  # a step
         self._loaders: Any = None  # those that have their own order
         self._ranks = world_ranks(trainer.world_size)
         self._shared = {
@@ -164,11 +165,20 @@ class _Training:
             if sum(map(self._member.shuffle_apart, self._loaders.flattened)):
                 iter(loop._data_fetcher)  # its workers have drawn the first order already
 
+    def _show_loss(self, loss: Any, step: int) -> None:
+        """To read a loss waits for the GPU, so this happens only as often as Lightning logs."""
+        every = self._trainer.log_every_n_steps
+        if every and step >= self._show_loss_at and torch.is_tensor(loss) and loss.numel() == 1:
+            self._show_loss_at = step + every
+            # Lightning has divided the loss by the number of batches in a step.
+            self.mesh.show_loss(loss.item() * self._trainer.accumulate_grad_batches)
+
     def end_batch(self, loss: Any) -> None:
         position = positions.read_position(self._trainer)
         if position.step != self._own.step:  # else the batch has only accumulated gradients
             self._own = self._known = position
             self._has_stepped = True
+            self._show_loss(loss, position.step)
             self._member.step(loss, self._next_stop(position))
             if self._is_consensus_step():  # now, because a consensus may change the step
                 self._member.agree()

@@ -56,6 +56,13 @@ def _describe_run(run: Any, before: Any, now: Any, seconds: float) -> str:
     return f"run {name}: {live}, {unit} {step}, {pace}"
 
 
+def _describe_reports(stats: Any, run_id: str) -> Iterator[str]:
+    for each in stats.get("run_scalars", []):  # an older daemon has none
+        if each["run_id"] == run_id:
+            replicas = _count(int(each["replicas"]), "replica")
+            yield f"  {each['name']} {float(each['mean']):.5g}, the mean of {replicas}"
+
+
 def _describe_machines(topology: Any, links: Any, run_ids: set[str]) -> Iterator[list[str]]:
     paths = {link["node_id"]: link for link in links["links"]}
     yield ["MACHINE", "REPLICAS", "STEP", "PATH"]
@@ -90,7 +97,11 @@ def _describe(daemon: DaemonClient) -> str:
     ]
     machines = _count(sum(node["reachable"] for node in now["nodes"]), "machine")
     lines = [f"a job of {machines}"]
-    lines += [_describe_run(run, before, now, seconds) for run in runs] or ["no trainer has come"]
+    stats = daemon.ask("stats")
+    for run in runs:
+        lines += [_describe_run(run, before, now, seconds)]
+        lines += _describe_reports(stats, run["run_id"])
+    lines += [] if runs else ["no trainer has come"]
     page = daemon.ask("config")["config"].get("http_address", "")
     lines += [f"the page: http://{page}"] if page not in ("", "none") else []
     rows = list(_describe_machines(now, daemon.ask("links"), {run["run_id"] for run in runs}))

@@ -1,0 +1,58 @@
+// Which reported numbers count, and their means.
+#include "daemon/core/sync/run_scalars.h"
+
+#include <algorithm>
+#include <map>
+#include <string>
+
+#include "absl/strings/string_view.h"
+
+namespace weightmesh {
+
+std::vector<RunScalar> MeanScalars(const NodeContext& context, const Run& run) {
+  struct Total {
+    double sum = 0;
+    uint32_t replicas = 0;
+  };
+  std::map<absl::string_view, Total> totals;
+  for (const auto& [replica, member] : run.members()) {
+    if (member.info.scalars.empty() || !context.IsReachable(member)) continue;
+    for (const ReportedScalar& scalar : member.info.scalars) {
+      Total& total = totals[scalar.name];
+      total.sum += scalar.value;
+      ++total.replicas;
+    }
+  }
+  std::vector<RunScalar> means;
+  means.reserve(totals.size());
+  for (const auto& [name, total] : totals) {
+    means.push_back({std::string(name), total.sum / total.replicas, total.replicas});
+  }
+  if (means.size() <= control_page::kScalarsMax) return means;
+  std::stable_sort(means.begin(), means.end(),
+                   [](const RunScalar& a, const RunScalar& b) { return a.replicas > b.replicas; });
+  means.resize(control_page::kScalarsMax);
+  std::sort(means.begin(), means.end(),
+            [](const RunScalar& a, const RunScalar& b) { return a.name < b.name; });
+  return means;
+}
+
+void TakeScalars(const ScalarsRead& event, const LocalReplicas& replicas, NodeContext* context) {
+  std::vector<const LocalReplica*> readers;
+  for (const auto& [attach, scalars] : event.trainers) {
+    const LocalReplica* replica = replicas.FindStarted(attach);
+    if (replica == nullptr || !replicas.IsNewestLife(*replica)) continue;
+    Member* member = replica->run().Find(replica->replica());
+    if (member == nullptr) continue;
+    member->info.scalars = scalars;
+    readers.push_back(replica);
+  }
+  std::map<absl::string_view, std::vector<RunScalar>> means;  // by run
+  for (const LocalReplica* replica : readers) {
+    const auto [entry, is_new] = means.try_emplace(replica->run().run_id());
+    if (is_new) entry->second = MeanScalars(*context, replica->run());
+    context->Emit(ShowScalars{replica->attach(), entry->second});
+  }
+}
+
+}  // namespace weightmesh
