@@ -38,20 +38,19 @@ std::vector<RunScalar> MeanScalars(const NodeContext& context, const Run& run) {
 }
 
 void TakeScalars(const ScalarsRead& event, const LocalReplicas& replicas, NodeContext* context) {
-  std::vector<const LocalReplica*> readers;
   for (const auto& [attach, scalars] : event.trainers) {
     const LocalReplica* replica = replicas.FindStarted(attach);
     if (replica == nullptr || !replicas.IsNewestLife(*replica)) continue;
-    Member* member = replica->run().Find(replica->replica());
-    if (member == nullptr) continue;
-    member->info.scalars = scalars;
-    readers.push_back(replica);
+    if (Member* member = replica->run().Find(replica->replica())) member->info.scalars = scalars;
   }
-  std::map<absl::string_view, std::vector<RunScalar>> means;  // by run
-  for (const LocalReplica* replica : readers) {
-    const auto [entry, is_new] = means.try_emplace(replica->run().run_id());
-    if (is_new) entry->second = MeanScalars(*context, replica->run());
-    context->Emit(ShowScalars{replica->attach(), entry->second});
+  const Run* run = nullptr;  // of `means`
+  std::vector<RunScalar> means;
+  for (const auto& [attach, scalars] : event.trainers) {
+    const LocalReplica* replica = replicas.FindStarted(attach);
+    if (replica == nullptr) continue;
+    if (run != &replica->run()) means = MeanScalars(*context, replica->run());
+    run = &replica->run();
+    context->Emit(ShowScalars{attach, means});
   }
 }
 

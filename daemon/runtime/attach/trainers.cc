@@ -412,12 +412,14 @@ std::vector<std::pair<std::string, double>> Trainers::Scalars(AttachId attach) c
 void Trainers::ReadScalars() {
   if (ports_.empty()) return;
   scalars_timer_->Set(Executor::Now() + kScalarsInterval);
-  ScalarsRead event;
+  auto& trainers = std::get<ScalarsRead>(scalars_read_).trainers;
+  std::erase_if(trainers, [this](const auto& entry) { return !ports_.contains(entry.first); });
   for (const auto& [id, port] : ports_) {
-    std::vector<ReportedScalar>& scalars = event.trainers[id];
+    std::vector<ReportedScalar>& scalars = trainers[id];
+    scalars.clear();
     for (const auto& [name, value] : port->Scalars()) AddScalar(name, value, &scalars);
   }
-  feed_(event);
+  feed_(scalars_read_);
 }
 
 void Trainers::OnDoorbell(AttachId id) {

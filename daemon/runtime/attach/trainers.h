@@ -132,6 +132,8 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   std::string last_refusal_;  // the message of the last refused attach
   std::unique_ptr<AttachServer> server_;
   std::unique_ptr<Timer> scalars_timer_;  // from Start to Stop
+  Event scalars_read_ =
+      ScalarsRead{};  // reused, so that trainers without numbers cost no allocation
   struct Model {
     std::string run_id;
     Schema schema;

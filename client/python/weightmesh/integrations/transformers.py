@@ -136,9 +136,9 @@ class _Training(transformers.TrainerCallback):
                 del self._trainer._run_epoch, self._trainer._save_checkpoint
             self.mesh.leave()
 
-    def on_log(self, *unused: Any, logs: Any, **unused_too: Any) -> None:
-        if "loss" in logs:
-            self._member.mesh.show_loss(float(logs["loss"]))
+    def on_log(self, *unused: Any, **parts: Any) -> None:
+        if "loss" in parts["logs"]:
+            self.mesh.show_loss(float(parts["logs"]["loss"]))
 
     def on_step_begin(self, *unused: Any, **unused_too: Any) -> None:
         if self._needs_loss and hasattr(self._trainer, "_tr_loss"):
