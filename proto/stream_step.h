@@ -127,6 +127,11 @@ struct OuterStep {
   float keep = 1;
 };
 
+WEIGHTMESH_ANYWHERE bool HasLimits(const OuterStep& outer) {
+  return outer.low != -kLargestFp32 || outer.high != kLargestFp32 || outer.floor != -kLargestFp32 ||
+         outer.ceiling != kLargestFp32;
+}
+
 // NaN stays NaN.
 WEIGHTMESH_ANYWHERE float Between(float low, float high, float value) {
   const float raised = low > value ? low : value;
@@ -141,6 +146,8 @@ WEIGHTMESH_ANYWHERE float HigherOf(float a, float b) { return a > b ? a : b; }
 //
 // Training does not hit 0 exactly, so a weight that has become 0 was pruned. If that was before the
 // publish, it has no outer step. If it was afterwards, the round leaves it alone.
+//
+// StepOrdinary in client/src/weights/stream_loops.h repeats the formulas without the exceptions.
 WEIGHTMESH_ANYWHERE void StepWeight(const StepFactors& factors, const OuterStep& outer,
                                     bool averages, bool replaces, float y, float pull, float* s,
                                     float* x) {

@@ -166,13 +166,17 @@ struct TwinsAndPeers {
 };
 
 TEST(GpuStreamerTest, GivesTheBitsOfTheCpuInEveryShape) {
-  const OuterStep steps[] = {{}, client::kUsualOuterStep, {0.55f, 0.4f, false}, {1, 0, true}};
+  const OuterStep steps[] = {{},
+                             client::kUsualOuterStep,
+                             {0.55f, 0.4f, false},
+                             {1, 0, true},
+                             {.rate = 0.25f, .lead = 0.2f, .keep = 0.99f}};
   for (const WireFormat wire : client::kStreamWires) {
     for (const client::StreamShape& shape : client::AwkwardShapes()) {
       TwinsAndPeers run(shape, wire);
       SCOPED_TRACE(testing::Message()
                    << "wire " << static_cast<int>(wire) << ", parameters " << run.model.parameters);
-      for (uint32_t round = 0; round < 4; ++round) {
+      for (uint32_t round = 0; round < std::size(steps); ++round) {
         run.Train();
         run.Publish(round % shape.fragments);
         run.Train();

@@ -65,7 +65,7 @@ struct RoundEnd {
 
 // What a thread needs for one range. A pull is a sum of Q(y) - Q(y_peer).
 struct alignas(64) RangeScratch {
-  float pulls[2][kStreamRangeParameters];
+  float pulls[kStreamRangeParameters];
   uint16_t own_wire[kStreamRangeParameters];
 };
 alignas(64) constexpr float kNoPull[kStreamRangeParameters] = {};
@@ -211,26 +211,29 @@ const float* HostStreamer::PullModulo(uint32_t number, const float* x, std::span
   const StreamRange& range = ledger_.plan().ranges[number];
   const Block& block = ledger_.plan().blocks[range.block];
   const ModuloRun run = RunOf(block, range, ledger_.own_ranges()[number]);
-  const auto next_y = reinterpret_cast<uintptr_t>(run.y + range.parameters);
-  FetchAhead ahead = {reinterpret_cast<uintptr_t>(SOf(block) + range.first),
-                      reinterpret_cast<uintptr_t>(x)};
-  const float* pull = kNoPull;
-  for (size_t nth = 0; nth < peers.size(); ++nth) {
-    PeerRange& peer = peers[nth];
-    if (peer.data == nullptr) continue;
-    const ModuloGrid grid = GridOfScale(peer.header.scale);
-    float* const after = scratch->pulls[pull == scratch->pulls[0] ? 1 : 0];
-    const ModuloDifferences found = kernels_->compare(run, grid, peer.data, pull, after, ahead);
-    ahead = {next_y, next_y};
-    const RangeComparison comparison = CompareModulo(run.own, peer.header, found);
-    ledger_.comparisons()[size_t{number} * model_->arena.peers + nth] = comparison;
-    if (comparison.verdict == RangeVerdict::kMixed) {
-      pull = after;
-    } else {
-      peer.data = nullptr;
+  const FetchAhead ahead = {reinterpret_cast<uintptr_t>(SOf(block) + range.first),
+                            reinterpret_cast<uintptr_t>(x)};
+  // The sum includes all compared peers. So if one is taken out, the others are compared again.
+  for (bool is_sum_good = false; !is_sum_good;) {
+    ModuloPeer compared[kPeersMax];
+    size_t count = 0;
+    for (const PeerRange& peer : peers) {
+      if (peer.data != nullptr) compared[count++] = {peer.data, GridOfScale(peer.header.scale)};
+    }
+    if (count == 0) return kNoPull;
+    ModuloDifferences found[kPeersMax];
+    kernels_->compare(run, compared, count, ahead, scratch->pulls, found);
+    is_sum_good = true;
+    for (size_t nth = 0, k = 0; nth < peers.size(); ++nth) {
+      if (peers[nth].data == nullptr) continue;
+      const RangeComparison comparison = CompareModulo(run.own, peers[nth].header, found[k++]);
+      ledger_.comparisons()[size_t{number} * model_->arena.peers + nth] = comparison;
+      if (comparison.verdict == RangeVerdict::kMixed) continue;
+      peers[nth].data = nullptr;
+      is_sum_good = false;
     }
   }
-  return pull;
+  return scratch->pulls;
 }
 
 const float* HostStreamer::PullPlain(uint32_t number, std::span<const PeerRange> peers,
@@ -239,7 +242,7 @@ const float* HostStreamer::PullPlain(uint32_t number, std::span<const PeerRange>
   if (std::none_of(peers.begin(), peers.end(), is_there)) return kNoPull;
   const StreamRange& range = ledger_.plan().ranges[number];
   const float* const y = YOf(ledger_.plan().blocks[range.block]) + range.first;
-  MixRun run = {scratch->pulls[0], scratch->own_wire, nullptr, range.parameters};
+  MixRun run = {scratch->pulls, scratch->own_wire, nullptr, range.parameters};
   if (model_->wire == WireFormat::kInt8) {
     run.own_range = Int8RangeOf(ledger_.own_ranges()[number].header);
     kernels_->encode_int8(run.own_range, y, run.count,

@@ -61,6 +61,12 @@ struct ModuloRun {
   ModuloGrid own = {};
 };
 
+// The same range of a peer.
+struct ModuloPeer {
+  const std::byte* data = nullptr;  // of its block
+  ModuloGrid grid = {};
+};
+
 // Memory that a later loop needs: as many values as the run has. A loop that computes much fetches
 // them meanwhile. The addresses need not be valid.
 struct FetchAhead {
@@ -99,10 +105,11 @@ struct Kernels {
   // rows that the run covers only in part began as zeros.
   uint32_t (*encode_modulo)(const ModuloRun& run, std::byte* data);
 
-  // after = before + (Q(y) - Q(y_peer)) / 2, with the codes of the peer's block at `data`. All of
-  // it is wrong unless the check is that of the peer's header.
-  ModuloDifferences (*compare)(const ModuloRun& run, const ModuloGrid& peer, const std::byte* data,
-                               const float* before, float* after, const FetchAhead& ahead);
+  // Sets `pulls` to the sum over `count` peers of (Q(y) - Q(y_peer)) / 2, and an element of `found`
+  // for each peer. The sum is wrong unless each check is that of its peer's header. REQUIRES:
+  // `count` is from 1 to kPeersMax.
+  void (*compare)(const ModuloRun& run, const ModuloPeer* peers, size_t count,
+                  const FetchAhead& ahead, float* pulls, ModuloDifferences* found);
 
   // StepWeight for `count` weights.
   void (*step)(const StepFactors& factors, const OuterStep& outer, const float* y,

@@ -4,6 +4,10 @@
 // Sums of floats have 16 lanes whatever the width of a vector is, so their bits are equal.
 #pragma once
 
+#if defined(__AVX2__)
+#include <immintrin.h>
+#endif
+
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
@@ -191,84 +195,162 @@ static uint32_t EncodeModulo(const ModuloRun& run, std::byte* data) {
   return run.bits == 4 ? EncodeRun<4>(run, bytes) : EncodeRun<8>(run, bytes);
 }
 
-// Compares the parameters of the run from `begin` to `end`, one at a time.
+// Compares the parameters of the run from `begin` to `end`, one at a time, and adds to their pulls.
 template <uint32_t kBits>
-WEIGHTMESH_LOOP void CompareSingly(const ModuloRun& run, const ModuloGrid& peer,
-                                   const uint8_t* data, uint32_t begin, uint32_t end,
-                                   const float* before, float* after, ModuloDifferences* found) {
+WEIGHTMESH_LOOP void CompareSingly(const ModuloRun& run, const ModuloPeer& peer, uint32_t begin,
+                                   uint32_t end, float* pulls, ModuloDifferences* found) {
   for (uint32_t i = begin; i < end; ++i) {
     const uint32_t place = CodePlace(kBits, run.first + i, run.block_parameters);
-    const uint32_t code = (uint32_t{data[place / 8]} >> place % 8) % (1u << kBits);
-    const uint32_t whole = NearestWhole(peer, kBits, code, run.y[i]);
-    const float pull = HalfValueOf(run.own, WholeOf(run.own, run.y[i])) - HalfValueOf(peer, whole);
-    after[i] = before[i] + pull;
+    const uint32_t code =
+        (static_cast<uint32_t>(peer.data[place / 8]) >> place % 8) % (1u << kBits);
+    const uint32_t whole = NearestWhole(peer.grid, kBits, code, run.y[i]);
+    const float pull =
+        HalfValueOf(run.own, WholeOf(run.own, run.y[i])) - HalfValueOf(peer.grid, whole);
+    pulls[i] += pull;
     found->check += CheckTerm(kBits, run.first + i, whole);
     found->largest = Larger(found->largest, Larger(pull, -pull));
     found->squared += pull * pull;
   }
 }
 
-template <uint32_t kBits>
-WEIGHTMESH_LOOP ModuloDifferences CompareRun(const ModuloRun run, const ModuloGrid peer,
-                                             const uint8_t* data, const float* before, float* after,
-                                             const FetchAhead ahead) {
-  const WholeRows rows = RowsOf<kBits>(run);
-  Words checks[kParts] = {};
-  Floats squares[kParts] = {};
-  Integers largest = {};
-  for (size_t i = rows.begin; i < rows.end; i += ModuloRowParameters(kBits)) {
-    const uint32_t* const keys = kKeys.groups + (run.first + i) / kLanes % kKeyGroups;
-    Words codes[kParts];
-    const uint8_t* const row = data + (run.first + i) * kBits / 8;
+// Compares the whole rows. All peers share the loop, so y is rounded once. Each part of the lanes
+// has a pass of its own, because the sums of all parts do not fit into the registers.
+template <uint32_t kBits, size_t kPeers>
+static void CompareRows(const ModuloRun run, const WholeRows rows,
+                        const ModuloPeer* __restrict peers, const FetchAhead ahead,
+                        float* __restrict pulls, ModuloDifferences* found) {
+  Words checks[kPeers][kParts] = {};
+  Floats squares[kPeers][kParts] = {};
+  Integers largest[kPeers] = {};
+  const auto next_y = BitsAs<uintptr_t>(run.y + run.parameters);
+  size_t fetched = 0;  // bytes
 #pragma GCC unroll 4
-    for (size_t part = 0; part < kParts; ++part)
-      codes[part] = Load<Words>(row + part * sizeof(Words));
-    // For the checksum of the next block.
-    Fetch(BitsAs<uintptr_t>(row) + kBlockBytes);
-    // Unrolled, this loop needs more registers than there are.
+  for (size_t part = 0; part < kParts; ++part) {
+    for (size_t i = rows.begin; i < rows.end; i += ModuloRowParameters(kBits)) {
+      const uint32_t* const keys = kKeys.groups + (run.first + i) / kLanes % kKeyGroups;
+      Words codes[kPeers];
+      for (size_t nth = 0; nth < kPeers; ++nth) {
+        const std::byte* const row = peers[nth].data + (run.first + i) * kBits / 8;
+        codes[nth] = Load<Words>(row + part * sizeof(Words));
+        // For the checksum of the next block.
+        Fetch(BitsAs<uintptr_t>(row) + kBlockBytes);
+      }
+      // Unrolled, this loop needs more registers than there are.
 #pragma GCC unroll 1
-    for (size_t field = 0; field < 32 / kBits; ++field) {
-      const size_t line = i + field * kLanes;
-      Fetch(ahead.one + line * sizeof(float));
-      Fetch(ahead.other + line * sizeof(float));
-#pragma GCC unroll 4
-      for (size_t part = 0; part < kParts; ++part) {
-        const size_t at = line + part * kWidth;
+      for (size_t field = 0; field < 32 / kBits; ++field, fetched += sizeof(Floats)) {
+        Fetch(ahead.one + fetched);
+        Fetch(ahead.other + fetched);
+        Fetch(next_y + fetched);
+        const size_t at = i + field * kLanes + part * kWidth;
         const auto y = Load<Floats>(run.y + at);
-        const Words code = codes[part] & ((1u << kBits) - 1);
-        codes[part] >>= kBits;
-        const Floats top = y * peer.per_unit + ReachInUnits(kBits);
-        const Words high = (BitsAs<Words>(top + kWholeRounder) - code) >> kBits;
-        checks[part] += high * keys[field];
-        const Floats theirs = BitsAs<Floats>(high << kBits | code) - kWholeRounder;
-        const Floats ours = (y * run.own.per_unit + kWholeRounder) - kWholeRounder;
-        const Floats pull = ours * run.own.half_unit - theirs * peer.half_unit;
-        Store(after + at, Load<Floats>(before + at) + pull);
-        largest = Larger(largest, Magnitudes(pull));
-        squares[part] += pull * pull;
+        const Floats ours =
+            ((y * run.own.per_unit + kWholeRounder) - kWholeRounder) * run.own.half_unit;
+        Floats sum = {};
+#pragma GCC unroll 4
+        for (size_t nth = 0; nth < kPeers; ++nth) {
+          const ModuloGrid& grid = peers[nth].grid;
+          // NearestWhole, in a form that ignores the bits above the code.
+          const auto top = BitsAs<Words>(y * grid.per_unit + ReachInUnits(kBits) + kWholeRounder);
+          const Words whole = top - ((top - codes[nth]) & ((1u << kBits) - 1));
+          const Floats pull = ours - (BitsAs<Floats>(whole) - kWholeRounder) * grid.half_unit;
+          codes[nth] >>= kBits;
+          checks[nth][part] += (whole >> kBits) * keys[field];
+          squares[nth][part] += pull * pull;
+          largest[nth] = Larger(largest[nth], Magnitudes(pull));
+          sum = nth == 0 ? pull : sum + pull;
+        }
+        Store(pulls + at, sum);
       }
     }
   }
-  ModuloDifferences found = {CheckOf(checks), BitsAs<float>(LargestOf(largest)), SumOf(squares)};
-  CompareSingly<kBits>(run, peer, data, 0, rows.begin, before, after, &found);
-  CompareSingly<kBits>(run, peer, data, rows.end, run.parameters, before, after, &found);
-  return found;
+  for (size_t nth = 0; nth < kPeers; ++nth) {
+    found[nth] = {CheckOf(checks[nth]), BitsAs<float>(LargestOf(largest[nth])),
+                  SumOf(squares[nth])};
+  }
 }
 
-static ModuloDifferences Compare(const ModuloRun& run, const ModuloGrid& peer,
-                                 const std::byte* data, const float* before, float* after,
-                                 const FetchAhead& ahead) {
-  const auto* const bytes = reinterpret_cast<const uint8_t*>(data);
-  return run.bits == 4 ? CompareRun<4>(run, peer, bytes, before, after, ahead)
-                       : CompareRun<8>(run, peer, bytes, before, after, ahead);
+template <uint32_t kBits>
+WEIGHTMESH_LOOP void CompareRun(const ModuloRun& run, const ModuloPeer* peers, size_t count,
+                                const FetchAhead& ahead, float* pulls, ModuloDifferences* found) {
+  static constexpr decltype(&CompareRows<kBits, 1>) kLoops[] = {
+      CompareRows<kBits, 1>, CompareRows<kBits, 2>, CompareRows<kBits, 3>, CompareRows<kBits, 4>};
+  static_assert(sizeof kLoops / sizeof kLoops[0] == kPeersMax);
+  const WholeRows rows = RowsOf<kBits>(run);
+  kLoops[count - 1](run, rows, peers, ahead, pulls, found);
+  for (uint32_t i = 0; i < rows.begin; ++i) pulls[i] = 0;
+  for (uint32_t i = rows.end; i < run.parameters; ++i) pulls[i] = 0;
+  for (size_t nth = 0; nth < count; ++nth) {
+    CompareSingly<kBits>(run, peers[nth], 0, rows.begin, pulls, &found[nth]);
+    CompareSingly<kBits>(run, peers[nth], rows.end, run.parameters, pulls, &found[nth]);
+  }
 }
+
+static void Compare(const ModuloRun& run, const ModuloPeer* peers, size_t count,
+                    const FetchAhead& ahead, float* pulls, ModuloDifferences* found) {
+  if (run.bits == 4) return CompareRun<4>(run, peers, count, ahead, pulls, found);
+  CompareRun<8>(run, peers, count, ahead, pulls, found);
+}
+
+// Whether no lane of `y` or `old` is 0 or NaN, and all of `stepped` are finite.
+WEIGHTMESH_LOOP bool AreOrdinary(Floats y, Floats old, Floats stepped) {
+  const Floats zero = stepped * 0;  // NaN where `stepped` is not finite
+#if defined(__AVX512F__)
+  const __mmask16 good = _mm512_cmp_ps_mask(y, zero, _CMP_NEQ_OQ);
+  return _mm512_mask_cmp_ps_mask(good, old, zero, _CMP_NEQ_OQ) == 0xffff;
+#elif defined(__AVX2__)
+  const Floats good = _mm256_cmp_ps(y, zero, _CMP_NEQ_OQ);
+  return _mm256_movemask_ps(_mm256_and_ps(good, _mm256_cmp_ps(old, zero, _CMP_NEQ_OQ))) == 0xff;
+#else
+  using Halves [[gnu::vector_size(16)]] = uint64_t;
+  const auto good = BitsAs<Halves>((BitsAs<Floats>(Magnitudes(y)) > zero) &
+                                   (BitsAs<Floats>(Magnitudes(old)) > zero));
+  return (good[0] & good[1]) == UINT64_MAX;
+#endif
+}
+
+// StepWeight without its exceptions, which are more than half of its work. Stops before the first
+// vector that may need one, and returns the number of weights that are done. An overflow in any
+// term shows in `stepped`. REQUIRES: `outer` has no limits.
+template <bool kAverages, bool kReplaces>
+WEIGHTMESH_LOOP size_t StepOrdinary(const StepFactors factors, const OuterStep outer,
+                                    const float* y, const float* pull, size_t count, float* s,
+                                    float* x) {
+  size_t i = 0;
+  for (; i + kWidth <= count; i += kWidth) {
+    const auto published = Load<Floats>(y + i);
+    const auto old = Load<Floats>(x + i);
+    const Floats w = published - factors.per_pull * Load<Floats>(pull + i);
+    const Floats trail = outer.keep * Load<Floats>(s + i);
+    const Floats behind = trail - w;
+    const Floats target = w - outer.lead * behind;
+    const Floats added = old - (published - target);
+    const Integers is_far = BitsAs<Floats>(Magnitudes(old - published)) > outer.far;
+    const Floats stepped = kReplaces ? (is_far ? added : target) : added;
+    if (!AreOrdinary(published, old, stepped)) break;
+    Store(s + i, kAverages ? w : trail - outer.rate * behind);
+    Store(x + i, stepped);
+  }
+  return i;
+}
+
+// Where StepOrdinary stops, this many weights take StepWeight. So a pruned tensor wastes few tries,
+// and a single zero slows few weights.
+static constexpr size_t kExceptionalWeights = 128;
 
 template <bool kAverages, bool kReplaces>
 WEIGHTMESH_LOOP void StepAll(const StepFactors factors, const OuterStep outer,
                              const float* __restrict y, const float* __restrict pull, size_t count,
                              float* __restrict s, float* __restrict x) {
-  for (size_t i = 0; i < count; ++i) {
-    StepWeight(factors, outer, kAverages, kReplaces, y[i], pull[i], s + i, x + i);
+  for (size_t i = 0; i < count;) {
+    size_t end = count;
+    if (!HasLimits(outer)) {
+      i += StepOrdinary<kAverages, kReplaces>(factors, outer, y + i, pull + i, count - i, s + i,
+                                              x + i);
+      end = Smaller(count, i + kExceptionalWeights);
+    }
+    for (; i < end; ++i) {
+      StepWeight(factors, outer, kAverages, kReplaces, y[i], pull[i], s + i, x + i);
+    }
   }
 }
 

@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <deque>
 #include <set>
 
 #include "client/src/weights/fragment_plan.h"
@@ -115,6 +116,47 @@ TEST(ModuloWireTest, ARangeOutOfReachIsNeverMixed) {
       ASSERT_EQ(a.results[0].outcome, Outcome::kArrived);
       ASSERT_TRUE(HaveEqualBits({a.x.data(), 2048}, {own.data(), 2048}));
       ASSERT_NEAR(a.x[3000], own[3000] + 0.0005f, 0.0002f);
+    }
+  }
+}
+
+// Peer number `far` of `count` is out of reach. With `far` = `count`, none is.
+void ExpectTheMeanWithout(const FragmentedModel& model, const Kernels* kernels, size_t count,
+                          size_t far) {
+  std::mt19937 random(9);
+  const std::vector<float> start = NoiseOf(model.parameters, 1, &random);
+  StreamReplica own(&model, 1, start, kernels);
+  AddNoise(0.02f, &random, own.x);
+  own.Publish();
+  std::vector<float> expected = own.x;
+  std::deque<StreamReplica> replicas;
+  std::vector<const StreamReplica*> peers;
+  for (size_t nth = 0; nth < count; ++nth) {
+    StreamReplica& peer = replicas.emplace_back(
+        &model, 2 + nth, nth == far ? NoiseOf(model.parameters, 100, &random) : start, kernels);
+    AddNoise(0.01f * static_cast<float>(nth + 1), &random, peer.x);
+    peer.Publish();
+    peers.push_back(&peer);
+    for (size_t i = 0; nth != far && i < start.size(); ++i) {
+      expected[i] += (peer.x[i] - own.x[i]) / static_cast<float>(count + 1);
+    }
+  }
+  EXPECT_EQ(own.Apply(peers).out_of_reach, far < count ? model.parameters : 0);
+  const float error = model.wire == WireFormat::kMod4 ? 0.008f : 0.002f;
+  for (size_t i = 0; i < start.size(); ++i) ASSERT_NEAR(own.x[i], expected[i], error) << i;
+}
+
+TEST(ModuloWireTest, AnyNumberOfPeersIsMixedWithoutOneThatIsOutOfReach) {
+  for (const WireFormat wire : kModuloWires) {
+    FragmentedModel model = MakeFragmentedModel({{300, 3001}}, wire);
+    model.arena = MakeArenaLayout({0, model.parameters}, wire, 1, 0, kPeersMax);
+    for (const Kernels* kernels : RunnableKernels()) {
+      for (size_t count = 1; count <= kPeersMax; ++count) {
+        for (size_t far = 0; far <= count; ++far) {
+          SCOPED_TRACE(testing::Message() << kernels->target << ", " << far << " of " << count);
+          ExpectTheMeanWithout(model, kernels, count, far);
+        }
+      }
     }
   }
 }

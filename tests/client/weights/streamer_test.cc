@@ -101,8 +101,9 @@ void ExpectPlainRound(uint32_t fragment, const OuterStep& outer, std::mt19937* r
       }
       moves += std::pow(y[at] - s[at], 2);
       const double w = y[at] + (double{qb[k]} + qc[k] - 2.0 * qa[k]) / 3;
-      const double e = w - s[at];
-      s[at] = static_cast<float>(s[at] + outer.rate * e);
+      const double kept = double{outer.keep} * s[at];
+      const double e = w - kept;
+      s[at] = static_cast<float>(kept + outer.rate * e);
       x[at] = static_cast<float>(w + outer.lead * e + (outer.replaces ? 0 : x[at] - y[at]));
     }
   }
@@ -117,7 +118,11 @@ void ExpectPlainRound(uint32_t fragment, const OuterStep& outer, std::mt19937* r
 }
 
 TEST(StreamerTest, FollowsTheFormulasInEveryShape) {
-  const OuterStep steps[] = {{}, kUsualOuterStep, {0.55f, 0.4f, false}, {1, 0, true}};
+  const OuterStep steps[] = {{},
+                             kUsualOuterStep,
+                             {0.55f, 0.4f, false},
+                             {1, 0, true},
+                             {.rate = 0.25f, .lead = 0.2f, .keep = 0.99f}};
   std::mt19937 random(2);
   size_t rounds = 0;
   for (const WireFormat wire : kStreamWires) {
@@ -135,7 +140,7 @@ TEST(StreamerTest, FollowsTheFormulasInEveryShape) {
           c.x[i] += i % 2 == 0 ? 0.025f : -0.025f;
         }
         for (StreamReplica* replica : {&a, &b, &c}) AddNoise(0.002f, &random, replica->x);
-        ExpectPlainRound(fragment, steps[rounds++ % 4], &random, &a, &b, &c);
+        ExpectPlainRound(fragment, steps[rounds++ % std::size(steps)], &random, &a, &b, &c);
       }
     }
   }
@@ -176,6 +181,47 @@ TEST(StreamerTest, AllTargetsAndAnyNumberOfThreadsGiveEqualBits) {
       for (const Kernels* kernels : RunnableKernels()) {
         EXPECT_TRUE(AllBitsOfARun(model, kernels, 2) == expected)
             << kernels->target << ", wire " << static_cast<int>(wire) << ", " << model.parameters;
+      }
+    }
+  }
+}
+
+// A single weight always takes StepWeight, and a long run mostly does not.
+TEST(StreamerTest, ALongStepGivesTheBitsOfSingleWeights) {
+  constexpr float kInfinity = std::numeric_limits<float>::infinity();
+  const float rare[] = {0.0f, -0.0f, 1e-42f, 3e38f, -kLargestFp32, kInfinity, std::nanf("")};
+  const OuterStep steps[] = {{},
+                             {1, 0, true},
+                             {0.55f, 0.4f, true, 0.3f},
+                             {.rate = 0.25f, .lead = 0.2f, .keep = 0.99f},
+                             {.low = -0.1f},
+                             {.high = 0.1f},
+                             {.floor = -0.1f},
+                             {.ceiling = 0.1f}};
+  const StepFactors factors = {0.75f, 1.5f, kLargestFp32};
+  constexpr size_t kCount = 100'003;
+  std::mt19937 random(8);
+  std::vector<float> inputs[4];
+  for (std::vector<float>& values : inputs) values = NoiseOf(kCount, 1, &random);
+  // Rare values in any subset of the inputs, with ordinary stretches between them.
+  for (size_t i = 0; i < kCount; i += 1 + random() % 300) {
+    for (std::vector<float>& values : inputs) {
+      if (random() % 3 == 0) values[i] = rare[random() % std::size(rare)];
+    }
+  }
+  const auto& [y, pull, old_s, old_x] = inputs;
+  for (const Kernels* kernels : RunnableKernels()) {
+    for (const OuterStep& outer : steps) {
+      SCOPED_TRACE(testing::Message() << kernels->target << ", step " << &outer - steps);
+      std::vector<float> s = old_s, x = old_x;
+      kernels->step(factors, outer, y.data(), pull.data(), kCount, s.data(), x.data());
+      const auto same = [](float a, float b) {
+        return Fp32Bits(a) == Fp32Bits(b) || (std::isnan(a) && std::isnan(b));
+      };
+      for (size_t i = 0; i < kCount; ++i) {
+        float single_s = old_s[i], single_x = old_x[i];
+        kernels->step(factors, outer, &y[i], &pull[i], 1, &single_s, &single_x);
+        ASSERT_TRUE(same(s[i], single_s) && same(x[i], single_x)) << i;
       }
     }
   }
