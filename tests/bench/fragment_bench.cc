@@ -13,6 +13,7 @@
 #include <optional>
 #include <random>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "absl/strings/str_format.h"
@@ -28,6 +29,9 @@ constexpr uint32_t kFragments = 10;
 constexpr uint32_t kFragmentSegments = 4;
 constexpr uint32_t kFragmentPeers = 2;
 constexpr SealKey kFragmentKey = {1, 2, 3, 0};
+// The outer steps of many local steps, and of few.
+constexpr client::OuterStep kReplacingStep = {0.55f, 0.4f, true};
+constexpr client::OuterStep kAddingStep = {.rate = 0.25f, .lead = 0.2f, .keep = 0.999f};
 
 // Lowers `*best` to the CPU time of `work`.
 template <typename Work>
@@ -69,7 +73,7 @@ class StreamingSubject {
 
   // A turn of every fragment. Before each pass other fragments' weights go through the caches,
   // as the trainer's steps would.
-  void Stream(FragmentTimes* times) {
+  void Stream(const client::OuterStep& step, FragmentTimes* times) {
     std::vector<client::Delivery> deliveries;
     for (uint32_t row = 0; row < model_.arena.rows(); ++row) {
       deliveries.push_back({Bytes(1 + row / kFragmentSegments), kFragmentKey});
@@ -87,7 +91,7 @@ class StreamingSubject {
         std::copy(Bytes(0), Bytes(1), Bytes(nth));
       Train(fragment);
       TimeOnCpu(&times->mix, [&] {
-        const client::OuterStep outer[] = {{0.55f, 0.4f, true}};
+        const client::OuterStep outer[] = {step};
         Require(streamer_->Apply(deliveries, 1.0f / 3, outer, {&tensor_}, results, &reach).ok());
       });
       Require(reach.parameters == kFragmentPeers * count_ && reach.out_of_reach == 0);
@@ -157,27 +161,33 @@ int Main(int argc, char** argv) {
       {WireFormat::kInt8, "int8"}, {WireFormat::kMod8, "mod8"}, {WireFormat::kMod4, "mod4"}};
   for (const auto& wire : wires) {
     const std::string prefix = "fragment-" + wire.second;
-    if (!options.Wants(prefix + "-publish") && !options.Wants(prefix + "-mix")) continue;
+    const auto is_wanted = [&](const char* pass) { return options.Wants(prefix + "-" + pass); };
+    if (!is_wanted("publish") && !is_wanted("mix") && !is_wanted("mix-adding")) continue;
     StreamingSubject subject(parameters, wire.first);
     FragmentTimes ours;
+    FragmentTimes adding;
     FragmentTimes loop;
     for (int k = 0; k < (options.smoke ? 1 : 3); ++k) {
-      subject.Stream(&ours);
+      subject.Stream(kReplacingStep, &ours);
+      subject.Stream(kAddingStep, &adding);
       subject.Loop(&loop);
     }
     const auto add = [&](const char* pass, double seconds, double loop_seconds) {
-      if (!options.Wants(prefix + "-" + pass)) return;
+      if (!is_wanted(pass)) return;
+      const bool is_mod4_mix =
+          wire.first == WireFormat::kMod4 && std::string_view(pass) != "publish";
       report.Add(
           {.name = prefix + "-" + pass,
            .what = absl::StrFormat("%s of a fragment with checksums, %s", pass, wire.second),
            .against = "a STREAM-like loop with as many reads and writes",
            .figure = loop_seconds / seconds,
            .better = Better::kMore,
-           .bar = 0.6,
+           .bar = is_mod4_mix ? 0.75 : 0.6,
            .detail = absl::StrFormat("%.2f against %.2f ms", 1e3 * seconds, 1e3 * loop_seconds)});
     };
     add("publish", ours.publish, loop.publish);
     add("mix", ours.mix, loop.mix);
+    add("mix-adding", adding.mix, loop.mix);
   }
   return report.Write(options.json) ? 0 : 1;
 }
