@@ -42,6 +42,7 @@ add_library(weightmesh_client_objects OBJECT
   src/model/flat_weights.cc
   src/model/fragment_stream.cc
   src/model/local_model.cc
+  src/model/orthogonalizer.cc
   src/replica/attachment.cc
   src/replica/rounding_watch.cc
   src/replica/turn_sampler.cc

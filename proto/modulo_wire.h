@@ -30,7 +30,9 @@
 //
 // and four times as much in mod8. The margin of seen / 2 is for a stretch that only the others
 // move, such as a sparse embedding. A tighter reach does not pay: a miss is mostly one-sided, so it
-// shifts the mean of the replicas. The source learns `seen` and `drift` from what it reads itself:
+// shifts the mean of the replicas. With frequent exchanges most of `move` is momentum that all
+// replicas share, so the margin has only a part of it. The source learns `seen` and `drift` from
+// what it reads itself:
 //
 // - All ranges were in reach: `seen` is the largest |Q(y_peer) - Q(y)|, but at least half of what
 //   it was, because the next peers may be farther away than these.

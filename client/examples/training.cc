@@ -10,6 +10,7 @@
 
 #include "client/examples/group.h"
 #include "client/examples/lars.h"
+#include "client/examples/orthogonalize.h"
 #include "client/examples/unfair_gossip.h"
 
 namespace letter {
@@ -221,6 +222,7 @@ TrainingResult TrainWithLocalSteps(const Split& split, const TrainingOptions& op
   Group group(&split.train, GroupOf(options, options.replica));
   const std::vector<weightmesh::Tensor> tensors = TensorsOf(group.model());
   NameReplica(options, &mesh);
+  mesh.orthogonalize = Orthogonalize;
   weightmesh::Replica replica = weightmesh::Replica::Enter(mesh, mesh.course, tensors);
 
   RoundLog log(options);

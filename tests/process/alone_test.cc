@@ -49,13 +49,17 @@ class AloneTrainer {
     const uint64_t shape[] = {weights_.size()};
     const weightmesh_tensor tensor = {"weights", shape, 1, WEIGHTMESH_FP32, WEIGHTMESH_WEIGHT, {}};
     void* const data[] = {weights_.data()};
-    const weightmesh_weights weights = {sizeof weights, data, 1, nullptr, 0, nullptr};
+    auto weights = WEIGHTMESH_INIT(weightmesh_weights);
+    weights.data = data;
+    weights.count = 1;
     return weightmesh_attach(&options, &tensor, &weights, &handle_);
   }
 
   weightmesh_status Exchange(weightmesh_round* round = nullptr) {
     void* const data[] = {weights_.data()};
-    const weightmesh_weights weights = {sizeof weights, data, 1, nullptr, 0, nullptr};
+    auto weights = WEIGHTMESH_INIT(weightmesh_weights);
+    weights.data = data;
+    weights.count = 1;
     return weightmesh_exchange(handle_, &weights, round);
   }
   weightmesh_status Leave() { return weightmesh_leave(handle_); }

@@ -294,6 +294,8 @@ class Declarations(unittest.TestCase):
         "const char*": ctypes.c_char_p,
         "const uint64_t*": ctypes.POINTER(ctypes.c_uint64),
         "const uint8_t*": ctypes.c_void_p,
+        "const double*": ctypes.c_void_p,
+        "float*": ctypes.c_void_p,
         "const void*": ctypes.c_void_p,
         "void*": ctypes.c_void_p,
         "char": ctypes.c_char,
@@ -307,7 +309,7 @@ class Declarations(unittest.TestCase):
         header = header.replace("WEIGHTMESH_OUTCOMES_MAX", str(_library.OUTCOMES_MAX))
         header = header.replace("WEIGHTMESH_MARKS", str(_library.MARKS))
         for kind in (_library.Tensor, _library.Weights, _library.Options, _library.Round,
-                     _library.Totals, _library.Joined, _library.Agreement, _library.Streaming,
+                     _library.Totals, _library.Joined, _library.Agreement, _library.Streaming, _library.Matrix,
                      _course.Record, _course.CourseOptions, _course.Plan, _course.Event):
             name = kind.__doc__
             body = re.search(r"struct %s \{(.*?)\n\} %s;" % (name, name), header, re.DOTALL)[1]
@@ -321,6 +323,8 @@ class Declarations(unittest.TestCase):
             return "prepare_join", _library.PREPARE_JOIN
         if "(*open_state)" in line:
             return "open_state", _library.OPEN_STATE
+        if "(*orthogonalize)" in line:
+            return "orthogonalize", _library.ORTHOGONALIZE
         if "(*touch)" in line:
             return "touch", _library.TOUCH
         kind, name, count = re.fullmatch(r"\s*(.*?) (\w+)(?:\[(\d+)\])?", line).groups()

@@ -20,6 +20,17 @@ typedef struct weightmesh_tensor {
   uint64_t reserved[4];  /* 0 */
 } weightmesh_tensor;
 
+/* A tensor as a row-major matrix, for weightmesh_weights.orthogonalize. */
+typedef struct weightmesh_matrix {
+  size_t struct_size;
+  uint64_t tensor;  /* its number */
+  uint64_t rows;    /* its first extent */
+  uint64_t columns; /* the product of the others */
+  float* weights;   /* weightmesh_weights.data[tensor] */
+  float* outer;     /* its part of the outer buffer, in host memory */
+  double share;
+} weightmesh_matrix;
+
 /* The values of all tensors, in the order of weightmesh_attach. Calls that only publish do not
  * change them. */
 typedef struct weightmesh_weights {
@@ -34,6 +45,18 @@ typedef struct weightmesh_weights {
   /* NULL, or in host memory a byte for each tensor. 1: no optimizer trains it at present, so it has
    * no outer step. Examples are a frozen layer, and a moving average of other weights. */
   const uint8_t* untrained;
+
+  /* The rest serves the outer step of frequent exchanges: see weightmesh_streaming.replicas. */
+  /* NULL, or in host memory a number for each tensor: the share by which weight decay has shrunk it
+   * in a step, summed over the trainer's steps so far. For AdamW add rate·weight_decay in each
+   * step. Without it the outer step multiplies the decay, too. */
+  const double* decay;
+  /* May be NULL; it brings about a third of that step's benefit. With the momentum
+   * m = weights - outer, it adds share·(O(m) - m) to both, except where a weight is 0. O(m) has the
+   * singular vectors and the Frobenius norm of m, and about equal singular values, as in Muon. It
+   * must have finished writing `outer` when it returns, and must not use the handle. */
+  void (*orthogonalize)(const weightmesh_matrix* matrix, void* context);
+  void* context;
 } weightmesh_weights;
 
 /* Options of an attach. 0 or NULL selects the default, which is given in brackets.
@@ -163,6 +186,9 @@ typedef struct weightmesh_options {
   int (*open_state)(int sends, struct weightmesh_transfer* transfer, void* progress_context);
 } weightmesh_options;
 
+/* With more local steps, gossip cannot bear the gain of many replicas. */
+#define WEIGHTMESH_FREQUENT_STEPS_MAX 5
+
 typedef enum weightmesh_choice {
   WEIGHTMESH_CHOOSE_RATE = 1,
   WEIGHTMESH_CHOOSE_MOMENTUM = 2
@@ -187,6 +213,11 @@ typedef struct weightmesh_streaming {
   /* The values that the library chooses, whatever their fields hold: a sum of weightmesh_choice.
    * It needs local_steps. */
   uint64_t chosen;
+  /* If this is set and both values are chosen, few local steps have the outer step of *frequent
+   * exchanges*, whose gain follows this number of replicas. [0] */
+  uint64_t replicas;
+  uint64_t momentum_steps; /* for how many steps its momentum remembers a move [60] */
+  uint64_t orthogonalizes; /* 1: there is time for weightmesh_weights.orthogonalize */
 } weightmesh_streaming;
 
 /* NOLINTEND(modernize-use-using) */

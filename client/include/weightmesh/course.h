@@ -61,7 +61,8 @@ typedef struct weightmesh_course_options {
   uint64_t local_steps;
   uint64_t given; /* which of the next three fields count */
   /* The end of the start, which has no outer step. Give four times the warm-up of the learning
-   * rate if that is more than the default, and 0 for a trained model. [240] */
+   * rate if that is more than the default, and 0 for a trained model. [240; at most 60 while
+   * "auto" has frequent exchanges] */
   uint64_t local_steps_from;
   double outer_rate; /* see weightmesh_streaming [as suits the local steps] */
   double outer_momentum;
@@ -95,6 +96,7 @@ typedef struct weightmesh_plan {
   uint64_t wants_record;
   uint64_t advice;  /* after WEIGHTMESH_EVENT_BEFORE_CONSENSUS: a weightmesh_advice */
   char notice[512]; /* not empty: show it to the user */
+  uint64_t is_news; /* 1: the notice is no warning */
 } weightmesh_plan;
 
 /* weightmesh_enter for a replica that follows a course. It sets options.counts_steps, and puts the
@@ -115,7 +117,7 @@ WEIGHTMESH_API weightmesh_status weightmesh_course_enter(const weightmesh_course
  *
  * `stop` is the step at which the trainer's loop ends. Up to there a replica that is slow or has
  * paused skips steps, so compute the learning rate from weightmesh_plan.step. With 0 the trainer
- * counts by itself, and only a join moves the step. */
+ * counts by itself, and only a join moves the step. "auto" also takes it for the run's length. */
 WEIGHTMESH_API weightmesh_status weightmesh_course_step(weightmesh_handle* handle,
                                                         const weightmesh_weights* weights,
                                                         uint64_t stop, weightmesh_round* result);
@@ -192,6 +194,8 @@ typedef struct weightmesh_event {
   double pass_seconds;     /* what a recent round has cost the trainer, without its waits */
 
   uint64_t has_loss; /* see weightmesh_course_drive */
+  /* For MEASURED, as in weightmesh_round. pass_seconds does not include them. */
+  double orthogonalize_seconds;
 } weightmesh_event;
 
 /* Begins a course at options->start_step, and completes `options` for the entry, as

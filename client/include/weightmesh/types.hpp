@@ -35,6 +35,7 @@ struct Tensor {
   std::vector<uint64_t> shape;  // empty: a scalar
   float* data = nullptr;
   weightmesh_kind kind = WEIGHTMESH_WEIGHT;  // WEIGHTMESH_STATISTIC: a running mean or variance
+  double decay = 0;                          // the sum so far, as in weightmesh_weights
 };
 
 // weightmesh_options. Empty or 0 selects the default, which is given in brackets.
@@ -89,6 +90,8 @@ struct Options {
   uint32_t fragments = 0;
   // How many steps of start_step were not taken with this run, as in weightmesh_options.
   uint64_t outside_steps = 0;
+  // As in weightmesh_weights: for the outer step of "auto". Must not throw.
+  std::function<void(const weightmesh_matrix& matrix)> orthogonalize = {};
 };
 
 // weightmesh_course_options, for Replica::Enter. All but `record` must be the same on all replicas.

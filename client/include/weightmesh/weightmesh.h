@@ -125,6 +125,7 @@ typedef struct weightmesh_round {
   double out_of_reach;
   /* With fragments: for how long data of the mixed round was on its way. */
   double transfer_seconds;
+  double orthogonalize_seconds; /* spent in weightmesh_weights.orthogonalize */
 } weightmesh_round;
 
 /* Totals since the attach. */

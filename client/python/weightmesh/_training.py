@@ -59,6 +59,8 @@ class Training:
         self._pass_seconds = 0.0  # of the last round
         if course.has_local_steps or options.wire in (_library.MOD8, _library.MOD4):
             weights.watch_checkpoints()
+        if course.is_auto:
+            weights.serve_outer_step(replica.waiting.guarded)
         weights.warn_of_host_copies()
         course.fetch_records = lambda: replica.on_all(lambda: read_blob(replica.fetch()))
 
@@ -194,7 +196,7 @@ class Training:
                     outer.forget()  # there was no average of weights of one age
                 if outer and course.plan.has_outer_step and (result.rejoined or result.segments):
                     outer.step(self._weights.averaged(), self._weights.gaps(result.mixed), self._weights.labels())
-            self._pass_seconds = max(course.lap() - result.wait_seconds, 0)
+            self._pass_seconds = max(course.lap() - result.wait_seconds - result.orthogonalize_seconds, 0)
             if result.arrived:
                 self.out_of_reach = result.out_of_reach
             yield results.append(result)
@@ -341,6 +343,7 @@ class Training:
                 "transfer_seconds": result.transfer_seconds,
                 "train_seconds": train_seconds,
                 "pass_seconds": self._pass_seconds,
+                "orthogonalize_seconds": result.orthogonalize_seconds,
             }
             self.course.describe(**self._replica.on_all(lambda: measured)[0])
 

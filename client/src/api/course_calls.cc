@@ -44,6 +44,7 @@ void AddRound(const weightmesh_round& round, weightmesh_round* sum) {
   sum->difference_squared += before.difference_squared;
   sum->wait_seconds += before.wait_seconds;
   sum->transfer_seconds += before.transfer_seconds;
+  sum->orthogonalize_seconds += before.orthogonalize_seconds;
   sum->healed |= before.healed;
   if (round.rejoined != 0) return;
   sum->rejoined = before.rejoined;
@@ -183,7 +184,9 @@ Status CourseCalls::Exchange(weightmesh_event* event) {
   Describe(round_status_, event);
   event->has_arrived = round.pulls[WEIGHTMESH_ARRIVED] != 0;
   event->transfer_seconds = round.transfer_seconds;
-  event->pass_seconds = std::max(SecondsSince(begun) - round.wait_seconds, 0.0);
+  event->orthogonalize_seconds = round.orthogonalize_seconds;
+  event->pass_seconds =
+      std::max(SecondsSince(begun) - round.wait_seconds - round.orthogonalize_seconds, 0.0);
   if (round.rejoined != 0) share_at_ = {};
   AddRound(round, sum_);
   return {};

@@ -36,8 +36,8 @@ std::string SettingText(std::optional<double> value, bool is_short) {
 }
 
 std::string DescribeCourse(const CourseSettings& settings) {
-  // The "auto" of an earlier release cannot read a choice with fewer local steps than fragments.
-  const std::string steps = settings.is_auto() ? "auto (from 3; all trainers need one release)"
+  // The "auto" of an earlier release chooses other local steps from the same measurements.
+  const std::string steps = settings.is_auto() ? "auto (from 2; all trainers need one release)"
                                                : std::to_string(settings.local_steps);
   const bool is_short = settings.fragments == 0;
   return "local_steps=" + steps + ", local_steps_from=" +

@@ -14,9 +14,14 @@ constexpr uint64_t kWarmUpPhaseSteps = 240;
 constexpr uint64_t kWarmUpPhaseFactor = 4;
 // Local steps of "auto": before its first choice, and the minimum. Fewer do not lower the loss.
 constexpr uint64_t kUsualLocalSteps = 30;
-constexpr uint64_t kAutoLocalStepsMin = 3;
+constexpr uint64_t kAutoLocalStepsMin = 2;
 // A shorter step counts as this long, so that no loss is traded for a millisecond of passes.
 constexpr double kJudgedStepSeconds = 0.02;
+// The momentum of frequent exchanges lasts this many steps, or fits this many times into the run.
+constexpr uint64_t kMomentumSteps = 60;
+constexpr uint64_t kMomentumsInRun = 16;
+// A warm-up phase of a larger share of the run is worth a word.
+constexpr double kWarmUpShareMax = 0.5;
 // The first rounds of a replica are slow. The median of this many ignores one of them.
 constexpr uint64_t kNeedsMin = 3;
 // A joiner's step may jump in its second round, and its learning rate with it.
@@ -28,20 +33,6 @@ constexpr const char* kManyStepsAdvice =
 
 uint64_t DivideUp(uint64_t dividend, uint64_t divisor) {
   return (dividend + divisor - 1) / divisor;
-}
-
-std::string DescribeChoice(const CourseSettings& settings, SyncInterval interval, uint64_t step,
-                           uint64_t peers, double need) {
-  constexpr std::array kWireNames = {"fp32", "bf16", "int8", "mod8", "mod4"};
-  std::array<char, 32> stride = {};
-  std::snprintf(stride.data(), stride.size(), "%.2g", need * static_cast<double>(peers));
-  return "local_steps=\"auto\" takes " + std::to_string(interval.local_steps) +
-         " local steps from step " + std::to_string(step) + " on, with " +
-         std::to_string(settings.fragments) + " fragments, wire " +
-         kWireNames[(settings.wire - WEIGHTMESH_FP32) % kWireNames.size()] + " and " +
-         std::to_string(peers) + (peers == 1 ? " peer" : " peers") + ": a round needs " +
-         stride.data() + " steps, for the slowest link and for publishing and mixing" +
-         (interval.local_steps > kUsualLocalSteps ? kManyStepsAdvice : "");
 }
 
 }  // namespace
@@ -59,6 +50,19 @@ void FragmentPlanner::Load(uint64_t last_rise, bool lacks_record) {
 uint64_t FragmentPlanner::WarmUpEnd() const {
   const uint64_t warm_up = std::min(last_rise_, MaxRegisters::kStepEnd);
   return settings_.warm_up_end.value_or(std::max(kWarmUpPhaseSteps, kWarmUpPhaseFactor * warm_up));
+}
+
+bool FragmentPlanner::DescribeFrequent(weightmesh_streaming* streaming) const {
+  if (!settings_.is_auto() || LocalSteps() > WEIGHTMESH_FREQUENT_STEPS_MAX ||
+      settings_.outer_rate.has_value() || settings_.outer_momentum.has_value()) {
+    return false;
+  }
+  streaming->replicas = replicas_;
+  streaming->momentum_steps =
+      run_steps_ == 0 ? kMomentumSteps
+                      : std::clamp<uint64_t>(run_steps_ / kMomentumsInRun, 1, kMomentumSteps);
+  streaming->orthogonalizes = spare_seconds_ >= 0 ? 1 : 0;
+  return true;
 }
 
 // Half way through the warm-up phase, the others know when the rate has stopped rising.
@@ -94,13 +98,20 @@ void FragmentPlanner::MeasureRound(const weightmesh_event& event, double speed,
   ++rounds_in_step_;
   if (steps_taken != 0) {
     step_seconds_ = event.train_seconds / static_cast<double>(steps_taken);
+    // The orthogonalization may cost as much as the rounds. Only one step's time is saved up.
+    spare_seconds_ = std::min(spare_seconds_, 0.0) +
+                     CostAllowed(replicas_) * std::max(event.train_seconds, kJudgedStepSeconds);
   }
+  spare_seconds_ -= event.orthogonalize_seconds;
   if (event.has_arrived != 0 && (steps_taken != 0 || step_seconds_ != 0)) {
     const double run_step_seconds = std::max(step_seconds_ * speed, 1e-6);
     double stride = event.transfer_seconds / run_step_seconds;
     if (settings_.is_auto()) {
       const double passes = event.pass_seconds / std::max(run_step_seconds, kJudgedStepSeconds);
-      stride = StrideNeeded(stride, passes, settings_.fragments, replicas_);
+      const double needed = StrideNeeded(stride, passes, settings_.fragments, replicas_);
+      const double allowed = StrideAllowed(stride, settings_.fragments, run_steps_);
+      is_run_short_ = run_steps_ != 0 && allowed < needed;
+      stride = is_run_short_ ? allowed : needed;
     }
     needs_[need_count_++ % needs_.size()] = stride / static_cast<double>(peers_in_flight_);
   }
@@ -159,8 +170,7 @@ void FragmentPlanner::ChooseInterval(StepTracker& tracker, Decision* decision) {
     choice.Advance(step, Limits());
     if (settings_.is_auto() && need != 0 && choice.interval() != logged_interval_) {
       logged_interval_ = choice.interval();
-      const uint64_t peers = logged_interval_.has_one_peer ? 1 : Limits().peers_max;
-      decision->notice = DescribeChoice(settings_, logged_interval_, step, peers, need);
+      TellChoice(step, need, decision);
     }
   } else if (need_count_ >= kNeedsMin) {
     auto needs = needs_;
@@ -169,6 +179,33 @@ void FragmentPlanner::ChooseInterval(StepTracker& tracker, Decision* decision) {
     choice.ReportNeed((needs[(count - 1) / 2] + needs[count / 2]) / 2, step, replicas_);
   }
   tracker.registers().Raise(MaxRegisters::kLocalSteps, choice.word());
+}
+
+void FragmentPlanner::TellChoice(uint64_t step, double need, Decision* decision) const {
+  constexpr std::array kWireNames = {"fp32", "bf16", "int8", "mod8", "mod4"};
+  const uint64_t steps = logged_interval_.local_steps;
+  const uint64_t peers = logged_interval_.has_one_peer ? 1 : Limits().peers_max;
+  std::array<char, 32> stride = {};
+  std::snprintf(stride.data(), stride.size(), "%.2g", need * static_cast<double>(peers));
+  const std::string reason =
+      is_run_short_ ? "a run of " + std::to_string(run_steps_) +
+                          " steps needs so many exchanges, even if the trainer waits for them"
+                    : std::string("a round needs ") + stride.data() +
+                          " steps, for the slowest link and for publishing and mixing";
+  std::string advice = steps > kUsualLocalSteps ? kManyStepsAdvice : "";
+  if (steps > WEIGHTMESH_FREQUENT_STEPS_MAX && !settings_.warm_up_end.has_value() &&
+      run_steps_ != 0 &&
+      static_cast<double>(WarmUpEnd()) >
+          static_cast<double>(step) + kWarmUpShareMax * static_cast<double>(run_steps_)) {
+    advice += ". There is no outer step before step " + std::to_string(WarmUpEnd()) +
+              ": for a trained model give local_steps_from=0";
+  }
+  decision->is_news = advice.empty();
+  decision->notice =
+      "local_steps=\"auto\" takes " + std::to_string(steps) + " local steps from step " +
+      std::to_string(step) + " on, with " + std::to_string(settings_.fragments) +
+      " fragments, wire " + kWireNames[(settings_.wire - WEIGHTMESH_FP32) % kWireNames.size()] +
+      " and " + std::to_string(peers) + (peers == 1 ? " peer: " : " peers: ") + reason + advice;
 }
 
 // Where a step has several rounds, their numbers say which is its last. So all replicas agree on

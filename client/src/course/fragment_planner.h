@@ -1,7 +1,8 @@
 // FragmentPlanner: plans the next round of a run with fragments. Pure.
 //
 //   warm-up phase  Before WarmUpEnd(). There is no outer step, and the replicas choose their sync
-//                  interval together. Each rise of the learning rate moves the end.
+//                  interval together. Each rise of the learning rate moves the end. The frequent
+//                  exchanges of "auto" get their outer step earlier.
 //   main phase     The given local steps hold. With "auto" the replicas go on choosing.
 //
 // Invariant: the step of a round follows from the step and the number of the round before, and from
@@ -32,7 +33,13 @@ class FragmentPlanner {
                      StepTracker& tracker, Decision* decision);
   // After a round: the step of the round just published. The event has that of the round before.
   uint64_t StepOfPublishedRound(const weightmesh_event& event, const StepTracker& tracker) const;
-  void CountStep() { rounds_in_step_ = 0; }
+  // `run_steps`: the stop of the trainer's loop; 0: unknown.
+  void CountStep(uint64_t run_steps) {
+    rounds_in_step_ = 0;
+    run_steps_ = run_steps;
+  }
+  // Sets the fields from `replicas` on, if "auto" has frequent exchanges. Returns whether it has.
+  bool DescribeFrequent(weightmesh_streaming* streaming) const;
 
   uint64_t LocalSteps() const;
   uint64_t WarmUpEnd() const;
@@ -44,6 +51,7 @@ class FragmentPlanner {
   void LearnWarmUp(const weightmesh_event& event, const StepTracker& tracker, Decision* decision);
   void ChooseInterval(StepTracker& tracker, Decision* decision);
   uint64_t StepOfNextRound(uint64_t last_round, const StepTracker& tracker) const;
+  void TellChoice(uint64_t step, double need, Decision* decision) const;
   IntervalChoice SharedChoice(uint64_t step, const StepTracker& tracker) const;
   IntervalLimits Limits() const;
   // What the registers give after a round of `step`; none: the given local steps hold.
@@ -68,6 +76,9 @@ class FragmentPlanner {
 
   // Measurements.
   uint64_t replicas_ = 0;
+  uint64_t run_steps_ = 0;
+  bool is_run_short_ = false;  // its length has lowered the last need
+  double spare_seconds_ = 0;   // for the orthogonalization; negative: it has taken too long
   uint64_t peers_in_flight_ = 1;
   double step_seconds_ = 0;
   std::array<double, 5> needs_ = {};  // of the last rounds, as a ring

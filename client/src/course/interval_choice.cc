@@ -27,6 +27,11 @@ constexpr double kCostOfManyMax = 0.2;
 // Slow passes raise the local steps only up to this. More would raise the loss too much.
 constexpr double kLocalStepsForPassesMax = 90;
 
+// A run has this many exchanges of each weight, whatever the passes cost. It waits for a slow link
+// only for the second number, whose bytes in mod4 are fewer than those of a start and a consensus.
+constexpr double kExchangesWanted = 30;
+constexpr double kExchangesMin = 10;
+
 // The word has the step, then the interval, then the level of the need.
 constexpr int kFieldBits = 12;
 constexpr uint64_t kFieldMax = (1 << kFieldBits) - 1;
@@ -112,11 +117,23 @@ uint64_t IntervalChoice::LocalStepsFor(double stride, const IntervalLimits& limi
   return 2 * steps <= fragments_ ? steps : static_cast<uint64_t>(std::ceil(stride)) * fragments_;
 }
 
+double CostAllowed(uint64_t replicas) {
+  return std::clamp(kCostAReplica * static_cast<double>(replicas), kCostMax, kCostOfManyMax);
+}
+
+double StrideAllowed(double transfer, uint64_t fragments, uint64_t run_steps) {
+  const auto parts = static_cast<double>(fragments);
+  const auto steps = static_cast<double>(run_steps);
+  const double hiding = parts * (transfer < 0.5 ? transfer : std::ceil(kRoomWanted * transfer));
+  const double most = std::clamp(hiding, steps / kExchangesWanted, steps / kExchangesMin);
+  const double stride =
+      most < parts ? std::floor(std::min(most, parts / 2)) / parts : std::floor(most / parts);
+  return stride / kRoomWanted / std::exp2(1 / kNeedLevelsADoubling);
+}
+
 // A step with k rounds has k passes, and waits for k - 1 transfers.
 double StrideNeeded(double transfer, double passes, uint64_t fragments, uint64_t replicas) {
-  const double allowed =
-      std::clamp(kCostAReplica * static_cast<double>(replicas), kCostMax, kCostOfManyMax);
-  const double several = (passes + transfer) / (allowed + transfer);
+  const double several = (passes + transfer) / (CostAllowed(replicas) + transfer);
   if (passes < kCostMax || kRoomMin * several <= 0.5) return std::max(transfer, several);
   const double most = std::max(kLocalStepsForPassesMax / static_cast<double>(fragments), 0.9);
   return std::max(transfer, std::min(passes / kCostMax, most));

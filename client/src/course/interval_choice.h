@@ -58,6 +58,13 @@ class IntervalChoice {
   uint64_t level_ = 0;  // of the need
 };
 
+// The share of its time that a trainer may spend on several rounds in a step.
+double CostAllowed(uint64_t replicas);
+
+// The largest stride that gives each weight enough exchanges in a run of `run_steps` steps, and
+// that Advance does not round up. `transfer` is as below.
+double StrideAllowed(double transfer, uint64_t fragments, uint64_t run_steps);
+
 // How many steps there must be from one round to the next, so that the link is hidden and the
 // trainer loses little time. Less than 1: a step has time for several rounds. `transfer` and
 // `passes` are the times of one round, in steps: on the link, and in the trainer's own thread.

@@ -30,6 +30,7 @@ struct Decision {
   bool wants_record = false;
   uint64_t advice = 0;
   std::string notice;
+  bool is_news = false;
 };
 
 class StepTracker {

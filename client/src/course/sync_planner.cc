@@ -3,9 +3,13 @@
 
 #include <algorithm>
 #include <cmath>
+#include <utility>
 
 namespace weightmesh::client {
 namespace {
+
+// With fewer exchanges of each weight, a run gains little from its replicas.
+constexpr uint64_t kFewExchanges = 4;
 
 Status CheckEvent(const weightmesh_event& event) {
   if (event.kind < WEIGHTMESH_EVENT_RESUME || event.kind > WEIGHTMESH_EVENT_MEASURED) {
@@ -19,7 +23,8 @@ Status CheckEvent(const weightmesh_event& event) {
   if (std::max({event.step, event.heard_step, recorded}) >= MaxRegisters::kStepEnd) {
     return Invalid("a step of the event is 2^47 or more: a course ends before that");
   }
-  for (const double seconds : {event.transfer_seconds, event.train_seconds, event.pass_seconds}) {
+  for (const double seconds : {event.transfer_seconds, event.train_seconds, event.pass_seconds,
+                               event.orthogonalize_seconds}) {
     if (!std::isfinite(seconds) || seconds < 0) {
       return Invalid("a time of the event is " + std::to_string(seconds) +
                      ": give finite seconds, at least 0");
@@ -67,6 +72,7 @@ Status SyncPlanner::Handle(const weightmesh_event& event, weightmesh_plan* plan)
     case WEIGHTMESH_EVENT_BEFORE_CONSENSUS:
       tracker_.AdviseOnConsensus(event, &decision);
       if (decision.advice != WEIGHTMESH_AGREE) break;
+      WarnOfFewExchanges(&decision);
       offered_[MaxRegisters::kConsensus] = MaxRegisters::ConsensusAt(tracker_.step());
       break;
     case WEIGHTMESH_EVENT_MEASURED:
@@ -79,6 +85,7 @@ Status SyncPlanner::Handle(const weightmesh_event& event, weightmesh_plan* plan)
   plan->skipped = decision.skipped;
   plan->wants_record = decision.wants_record ? 1 : 0;
   plan->advice = decision.advice;
+  plan->is_news = decision.is_news ? 1 : 0;
   decision.notice.copy(plan->notice, sizeof plan->notice - 1);
   return {};
 }
@@ -102,7 +109,11 @@ weightmesh_streaming SyncPlanner::Streaming() const {
   auto streaming = WEIGHTMESH_INIT(weightmesh_streaming);
   streaming.peers = fragments_.has_one_peer() ? 1 : 0;
   streaming.local_steps = LocalSteps();
-  if (tracker_.step() < fragments_.WarmUpEnd()) return streaming;
+  // In their first steps the replicas agree on the direction, so their mean needs no gain.
+  const uint64_t begin = fragments_.DescribeFrequent(&streaming)
+                             ? settings_.warm_up_end.value_or(streaming.momentum_steps)
+                             : fragments_.WarmUpEnd();
+  if (tracker_.step() < begin) return streaming;
   streaming.outer_rate = settings_.outer_rate.value_or(0);
   streaming.outer_momentum = settings_.outer_momentum.value_or(0);
   if (!settings_.outer_rate.has_value()) streaming.chosen |= WEIGHTMESH_CHOOSE_RATE;
@@ -145,7 +156,7 @@ void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
       event.has_stop != 0 ? event.stop - std::min(event.stop, tracker_.step()) : 1;
   const uint64_t steps = stride_.CountStep(left);
   tracker_.set_step(tracker_.step() + steps);
-  fragments_.CountStep();
+  fragments_.CountStep(event.has_stop != 0 ? event.stop : 0);
   decision->skipped = steps - 1;
   if (steps == 1 || has_logged_slowness_) return;
   has_logged_slowness_ = true;
@@ -153,6 +164,24 @@ void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
                      std::to_string(stride_.share()) + " of " + std::to_string(stride_.length()) +
                      " local steps, and skips the rest. Every schedule must follow the run's step: "
                      "in Python that is mesh.steps, and the schedulers in `state` do so";
+}
+
+// Only the first consensus is judged: a later one has more exchanges behind it.
+void SyncPlanner::WarnOfFewExchanges(Decision* decision) {
+  const uint64_t steps = tracker_.step();
+  if (steps == 0 || std::exchange(has_judged_length_, true)) return;
+  // The warm-up phase begins with local steps that no link has asked for.
+  const bool is_settled = Plan().has_outer_step != 0 || steps > LocalSteps();
+  if (!is_settled || LocalSteps() <= WEIGHTMESH_FREQUENT_STEPS_MAX || !tracker_.last().in_mesh ||
+      replicas_ < 2 || steps >= kFewExchanges * LocalSteps()) {
+    return;
+  }
+  decision->notice =
+      "a run of " + std::to_string(steps) + " steps is too short for " +
+      std::to_string(LocalSteps()) +
+      " local steps. If it ends here, its model may be worse than that of one machine, above all "
+      "with BatchNorm. Train longer, or take local_steps=\"auto\" and loop over mesh.until; in C "
+      "give the stop";
 }
 
 void SyncPlanner::Follow(const weightmesh_event& event, Decision* decision) {
@@ -180,6 +209,7 @@ void SyncPlanner::PlanStride(const weightmesh_event& event, Decision* decision) 
   decision->wants_record = has_fragments() && fragments_.NeedsLastRise(tracker_) &&
                            !settings_.warm_up_end.has_value() && event.has_asked == 0;
   if (decision->wants_record) return;
+  replicas_ = event.replicas;
   if (tracker_.last().is_round()) AddToPace(event.train_seconds, &pace_);
   const uint64_t share = pace_.Share(tracker_.registers()[MaxRegisters::kPace]);
   const double speed = static_cast<double>(share) / static_cast<double>(pace_.local_steps());

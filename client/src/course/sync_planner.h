@@ -39,6 +39,7 @@ class SyncPlanner {
  private:
   void Resume(uint64_t step, const weightmesh_record* record);
   void CountStep(const weightmesh_event& event, Decision* decision);
+  void WarnOfFewExchanges(Decision* decision);
   void Follow(const weightmesh_event& event, Decision* decision);
   void PlanStride(const weightmesh_event& event, Decision* decision);
   // Counts the steps since the last round in `pace`. Returns Pace::Add.
@@ -57,7 +58,9 @@ class SyncPlanner {
   Pace pace_;
   // Sent with the next call only. If that reaches no other replica, these values are forgotten.
   MaxRegisters offered_;
+  uint64_t replicas_ = 0;
   bool has_logged_slowness_ = false;
+  bool has_judged_length_ = false;
 };
 
 }  // namespace weightmesh::client

@@ -445,7 +445,8 @@ Status ReadWeights(const weightmesh_weights* given, AttachPlan* plan, Weights* w
   Status status = ReadCallersWeights(given, &callers);
   if (status.ok()) status = CheckPointers(callers, plan->tensor_parameters.size());
   if (!status.ok()) return status;
-  *weights = {DataOf(callers), callers.stream, callers.untrained};
+  *weights = {DataOf(callers), callers.stream,        callers.untrained,
+              callers.decay,   callers.orthogonalize, callers.context};
   return plan->ties.Check(weights->data, plan->request.tensors);
 }
 

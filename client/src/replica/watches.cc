@@ -2,6 +2,7 @@
 #include "client/src/replica/watches.h"
 
 #include <algorithm>
+#include <cmath>
 #include <utility>
 
 namespace weightmesh::client {
@@ -10,6 +11,10 @@ namespace {
 constexpr size_t kQueuedWarningsMax = 8;
 // An anomaly that comes back sooner gets no second warning.
 constexpr std::chrono::seconds kAnomalyQuiet{10};
+// The share that is out of reach is judged over this many exchanges of the model, and rounds.
+constexpr uint32_t kReachExchanges = 4;
+constexpr uint32_t kReachRoundsMin = 10;
+constexpr double kOutOfReachMax = 0.5;
 
 std::string DescribeAnomaly(Anomaly anomaly, bool streams) {
   const std::string fix = streams ? "so those of the last exchanges have replaced them"
@@ -72,6 +77,7 @@ void Watches::AfterMix(const Weights& weights, const RoundDriver& rounds,
   WarnLater(model_.processor->TakeWarning());
   if (rounds.is_agreeing()) return;  // a consensus has no place for a warning
   if (result->round != 0 && result->segments != 0) WatchData(weights, *result, rounds.anomaly());
+  if (result->pulls[WEIGHTMESH_ARRIVED] != 0) WatchReach(result->out_of_reach);
   if (result->warning == nullptr && plan_.counts_steps()) Warn(NewWaiter(), result);
   if (result->warning != nullptr || queued_.empty() || result->segments == 0) return;
   Warn(std::move(queued_.front()), result);
@@ -113,6 +119,22 @@ std::string Watches::NewWaiter() {
          " waits in a consensus or a save, and this one trains on without it. Call that on all "
          "replicas, in Python when mesh.consensus_is_due is true. To save alone, give "
          "average=False";
+}
+
+// After a sudden distance the reach widens within a few exchanges, so a single miss is no trouble.
+void Watches::WatchReach(double out_of_reach) {
+  if (has_warned_of_reach_) return;
+  out_of_reach_ += out_of_reach;
+  if (++rounds_of_reach_ < std::max(kReachRoundsMin, kReachExchanges * plan_.request.fragments))
+    return;
+  const double share = std::exchange(out_of_reach_, 0) / std::exchange(rounds_of_reach_, 0);
+  if (share <= kOutOfReachMax) return;
+  has_warned_of_reach_ = true;
+  WarnLater(std::to_string(std::lround(100 * share)) +
+            " % of the weights that arrive are out of the wire's reach, and are not mixed: the "
+            "replicas move apart faster than the reach follows. Take fewer local steps, a lower "
+            "learning rate, or the wire " +
+            (plan_.request.wire == WireFormat::kMod4 ? "mod8" : "bf16"));
 }
 
 // Weights that were not mixed would look like those of a replica with the same batches.

@@ -35,6 +35,7 @@ class Watches {
   std::string NewShortfall();
   std::string NewAnomaly(Anomaly anomaly);
   std::string NewWaiter();
+  void WatchReach(double out_of_reach);
   void WatchData(const Weights& weights, const weightmesh_round& round, Anomaly anomaly);
   bool samples_turns() const { return turn_sampler_.has_value() && same_data_watch_.is_watching(); }
 
@@ -45,6 +46,9 @@ class Watches {
   std::optional<RoundingWatch> rounding_watch_;  // in int8
   std::optional<TurnSampler> turn_sampler_;      // without fragments
   uint64_t rounds_mixed_ = 0;
+  double out_of_reach_ = 0;  // the sum over the next number of rounds
+  uint32_t rounds_of_reach_ = 0;
+  bool has_warned_of_reach_ = false;
   ShortfallCause last_shortfall_ = ShortfallCause::kNone;
   Anomaly last_anomaly_ = Anomaly::kNone;
   Clock::time_point anomaly_seen_at_;

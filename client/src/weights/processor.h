@@ -12,6 +12,7 @@
 #include <string>
 #include <vector>
 
+#include "client/include/weightmesh/weightmesh.h"
 #include "client/src/base/snapshot_mapper.h"
 #include "client/src/base/status.h"
 #include "client/src/weights/segment_passes.h"
@@ -23,9 +24,13 @@ namespace weightmesh::client {
 
 // The weights that the trainer has passed to one call.
 struct Weights {
-  float* const* data = nullptr;        // data[i]: the first value of tensor i
-  void* stream = nullptr;              // of a GPU: the CUstream on which the trainer changes them
-  const uint8_t* untrained = nullptr;  // as weightmesh_weights.untrained
+  float* const* data = nullptr;  // data[i]: the first value of tensor i
+  void* stream = nullptr;        // of a GPU: the CUstream on which the trainer changes them
+  // As in weightmesh_weights.
+  const uint8_t* untrained = nullptr;
+  const double* decay = nullptr;
+  void (*orthogonalize)(const weightmesh_matrix*, void*) = nullptr;
+  void* context = nullptr;
 };
 
 // A snapshot of one segment.

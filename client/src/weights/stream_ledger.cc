@@ -51,7 +51,7 @@ Move StreamLedger::SumMeasures() {
       is_finite_[now.blocks[piece.block].segment] = false;
       continue;
     }
-    stretches_[piece.stretch].AddMove(own_share_ * FiniteMagnitude(measure.move));
+    stretches_[piece.stretch].AddMove(FiniteMagnitude(measure.move));
     if (piece.is_statistic == 0) move.squared += measure.squared;
     TensorMeasure& tensor = tensors_[piece.tensor];
     tensor.low = std::min(tensor.low, FromOrderedBits(measure.extent.low));
@@ -69,7 +69,8 @@ OwnRange StreamLedger::ChooseHeader(const StreamRange& range) const {
     largest = std::max(largest, measures_[k].largest);
     extent.low = std::min(extent.low, measures_[k].extent.low);
     extent.high = std::max(extent.high, measures_[k].extent.high);
-    wanted = std::max(wanted, stretches_[plan().pieces[k].stretch].Unit(WireBits(model_->wire)));
+    wanted = std::max(
+        wanted, stretches_[plan().pieces[k].stretch].Unit(WireBits(model_->wire), own_share_));
   }
   OwnRange own = {{0, 0}, largest < kOrderedInfinity ? 1u : 0u};
   if (model_->wire == WireFormat::kInt8) {

@@ -16,11 +16,12 @@ class StretchReach {
   void BeginRound() { round_ = {}; }
   void AddMove(float move) { round_.move = std::max<double>(round_.move, move); }
 
-  // The unit that gives the wanted reach with codes of `bits` bits.
-  float Unit(uint32_t bits) const {
+  // The unit that gives the wanted reach with codes of `bits` bits. `own_share` is that of
+  // Streamer::SetOwnShare.
+  float Unit(uint32_t bits, float own_share) const {
     const double seen = std::max(any_.seen, far_.seen);
-    const double reach =
-        drift_ + (knows_distance_ ? seen + std::max(round_.move, seen / 2) : 3 * round_.move);
+    const double margin = std::max(own_share * round_.move, seen / 2);
+    const double reach = drift_ + (knows_distance_ ? seen + margin : 3 * round_.move);
     // 8 bits have 128 units to each side. Three quarters of them are to spare.
     const double unit = reach / (bits == 4 ? 8 : 32);
     return static_cast<float>(std::min<double>(unit, kLargestFp32));

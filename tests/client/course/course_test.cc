@@ -51,6 +51,8 @@ class CourseTest : public testing::Test {
   uint64_t TrainTo(uint64_t stop) {
     const uint64_t rounds_before = rounds_;
     auto event = WEIGHTMESH_INIT(weightmesh_event);
+    event.has_stop = run_steps_ != 0;
+    event.stop = run_steps_;
     while (plan_.step < stop) {
       event.loss = 2 + 3 * std::exp(-static_cast<double>(plan_.step) / 30);
       Tell(WEIGHTMESH_EVENT_LOSS, event);
@@ -60,6 +62,9 @@ class CourseTest : public testing::Test {
         event.train_seconds = static_cast<double>(plan_.steps_taken) * step_seconds_;
         event.transfer_seconds = transfer_seconds_;
         event.pass_seconds = pass_seconds_;
+        const bool turns = Streaming().orthogonalizes != 0;
+        event.orthogonalize_seconds = turns ? orthogonalize_seconds_ : 0;
+        turns_ += turns ? 1 : 0;
         event.has_arrived = 1;
         event.last_round = ++rounds_;
         event.is_warming_up = plan_.step <= warm_up_steps_;
@@ -67,6 +72,12 @@ class CourseTest : public testing::Test {
       }
     }
     return rounds_ - rounds_before;
+  }
+
+  weightmesh_streaming Streaming() {
+    auto streaming = WEIGHTMESH_INIT(weightmesh_streaming);
+    EXPECT_EQ(weightmesh_course_streaming(&course_, &streaming), WEIGHTMESH_OK);
+    return streaming;
   }
 
   uint64_t TrainToEndOfStart() {
@@ -88,7 +99,10 @@ class CourseTest : public testing::Test {
   double pass_seconds_ = 0;
   double step_seconds_ = 1;
   uint64_t warm_up_steps_ = 0;
+  double orthogonalize_seconds_ = 0;
+  uint64_t run_steps_ = 0;
   uint64_t rounds_ = 0;
+  uint64_t turns_ = 0;
   std::string notices_;
 };
 
@@ -109,16 +123,105 @@ TEST_F(CourseTest, AutoCountsItsOwnPasses) {
   EXPECT_PRED_FORMAT2(testing::IsSubstring, "no higher rate than one replica bears", notices_);
 }
 
-TEST_F(CourseTest, AutoTakesThreeLocalStepsWhereRoundsAreCheapAndGivesThemUp) {
+TEST_F(CourseTest, AutoTakesTwoLocalStepsWhereRoundsAreCheapAndGivesThemUp) {
   transfer_seconds_ = pass_seconds_ = 0.002;
   Found();
   TrainTo(10);
-  EXPECT_EQ(plan_.local_steps, 3u);
-  EXPECT_EQ(TrainTo(13), options_.fragments);
+  EXPECT_EQ(plan_.local_steps, 2u);
+  EXPECT_EQ(TrainTo(12), options_.fragments);
+  EXPECT_EQ(Streaming().replicas, 3u);
+  TrainTo(59);
+  EXPECT_EQ(Streaming().chosen, 0u);
+  TrainTo(60);
+  EXPECT_NE(Streaming().chosen, 0u);
   transfer_seconds_ = 0.1;
-  TrainTo(40);
+  TrainTo(90);
   EXPECT_EQ(plan_.local_steps, 10u);
+  EXPECT_EQ(Streaming().chosen, 0u);
   EXPECT_PRED_FORMAT2(testing::IsNotSubstring, "learning rate", notices_);
+}
+
+TEST_F(CourseTest, FrequentExchangesKeepAGivenStartAndGivenValues) {
+  transfer_seconds_ = pass_seconds_ = 0.002;
+  given_.given = WEIGHTMESH_GIVEN_START;
+  given_.local_steps_from = 50;
+  Found();
+  TrainTo(49);
+  EXPECT_EQ(Streaming().chosen, 0u);
+  TrainTo(50);
+  EXPECT_NE(Streaming().chosen, 0u);
+  given_.given = WEIGHTMESH_GIVEN_OUTER_RATE;
+  given_.local_steps_from = 0;
+  given_.outer_rate = 0.5;
+  Found();
+  TrainTo(239);
+  EXPECT_EQ(Streaming().outer_rate, 0);
+  TrainTo(240);
+  EXPECT_EQ(Streaming().outer_rate, 0.5);
+  EXPECT_EQ(Streaming().replicas, 0u);
+}
+
+TEST_F(CourseTest, TheOrthogonalizationGetsItsShareOfTheTimeAndCostsNoLocalSteps) {
+  transfer_seconds_ = pass_seconds_ = 0.002;
+  orthogonalize_seconds_ = 0.5;
+  Found();
+  TrainTo(1010);
+  EXPECT_EQ(plan_.local_steps, 2u);
+  EXPECT_NEAR(static_cast<double>(turns_), 100, 3);  // a twentieth of 1,000 seconds
+}
+
+TEST_F(CourseTest, AutoGivesAShortRunEnoughExchanges) {
+  struct Case {
+    double transfer_seconds;
+    double pass_seconds;
+    uint64_t run_steps;
+    uint64_t local_steps;
+  };
+  for (const Case& each : {Case{0.01, 0.3, 60, 2}, Case{0.01, 0.3, 90, 3}, Case{0.01, 0.3, 600, 20},
+                           Case{0.01, 0.3, 6000, 70}, Case{3, 0, 30, 3}, Case{3, 0, 90, 5},
+                           Case{3, 0, 250, 20}, Case{3, 0, 6000, 40}, Case{500, 0, 400, 40}}) {
+    transfer_seconds_ = each.transfer_seconds;
+    pass_seconds_ = each.pass_seconds;
+    run_steps_ = each.run_steps;
+    Found();
+    TrainTo(run_steps_);
+    EXPECT_EQ(plan_.local_steps, each.local_steps) << each.transfer_seconds << " " << run_steps_;
+  }
+  EXPECT_PRED_FORMAT2(testing::IsSubstring, "a run of 90 steps needs so many", notices_);
+}
+
+TEST_F(CourseTest, AShortRunHasAShortStartAndAShortMomentum) {
+  transfer_seconds_ = 0.002;
+  run_steps_ = 160;
+  Found();
+  TrainTo(10);
+  EXPECT_NE(Streaming().chosen, 0u);
+  EXPECT_EQ(Streaming().momentum_steps, 10u);
+}
+
+TEST_F(CourseTest, ARunThatIsMostlyItsStartIsTold) {
+  transfer_seconds_ = 1.5;
+  for (const uint64_t steps : {2000, 300}) {
+    run_steps_ = steps;
+    Found();
+    TrainTo(steps);
+    EXPECT_EQ(notices_.find("give local_steps_from=0") != std::string::npos, steps == 300);
+  }
+}
+
+TEST_F(CourseTest, ARunThatIsTooShortForItsLocalStepsIsToldOnce) {
+  given_.local_steps = 30;
+  given_.given = WEIGHTMESH_GIVEN_START;
+  options_.fragments = 10;
+  for (const uint64_t steps : {120, 60}) {
+    Found();
+    TrainTo(steps);
+    Tell(WEIGHTMESH_EVENT_BEFORE_CONSENSUS, WEIGHTMESH_INIT(weightmesh_event));
+    EXPECT_EQ(notices_.starts_with("a run of 60 steps is too short for 30 local"), steps == 60);
+    EXPECT_EQ(notices_.empty(), steps != 60);
+  }
+  Tell(WEIGHTMESH_EVENT_BEFORE_CONSENSUS, WEIGHTMESH_INIT(weightmesh_event));
+  EXPECT_STREQ(plan_.notice, "");
 }
 
 TEST_F(CourseTest, AResumeKeepsTheWarmUpAndTheChoice) {

@@ -12,7 +12,7 @@ namespace {
 constexpr uint64_t kLastStep = 1500;
 constexpr size_t kWorldReplicasMax = 7;
 // No step of a run has more rounds: those of "auto", and two for each replica that joins.
-constexpr uint64_t kRoundsInAStepMax = 4 + 2 * kWorldReplicasMax;
+constexpr uint64_t kRoundsInAStepMax = 5 + 2 * kWorldReplicasMax;
 
 weightmesh_event Happening(weightmesh_event_kind kind) {
   weightmesh_event event = {};

@@ -23,7 +23,9 @@ class LoneTrainer {
     options.start_timeout_ms = 60'000;
     const weightmesh_tensor tensor = {"w", &parameters, 1, WEIGHTMESH_FP32, WEIGHTMESH_WEIGHT, {}};
     void* const data[] = {weights_.data()};
-    const weightmesh_weights weights = {sizeof weights, data, 1, nullptr, 0, nullptr};
+    auto weights = WEIGHTMESH_INIT(weightmesh_weights);
+    weights.data = data;
+    weights.count = 1;
     status_ = weightmesh_attach(&options, &tensor, &weights, &handle_);
     if (status_ == WEIGHTMESH_OK) status_ = weightmesh_exchange(handle_, &weights, nullptr);
   }

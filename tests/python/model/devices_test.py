@@ -131,6 +131,28 @@ class Kernels(MeshTest):
                 (_, first), (_, second) = self.trained(self.places, torch.float32, options)
                 self.assertTrue(first == second != Model(["cpu"]).bits())
 
+    def test_frequent_exchanges_orthogonalize_as_on_the_cpu(self):
+        def work(mesh, model):
+            dice = torch.Generator().manual_seed(ord(mesh.replica_name[-1]))
+            for _ in mesh.until(20):
+                self.clock.seconds += 1000  # beside such a step every transfer is short
+                for value in model.weights:
+                    value.data += (1e-3 * (1 + torch.randn(value.shape, generator=dice))).to(value)
+                mesh.step()
+            return torch.cat([value.detach().cpu().flatten() for value in model.weights])
+
+        def trained(places, name):
+            models = [Model(places) for _ in range(2)]
+            for value in models[0].weights:  # a tensor of one sign has limits, and is left out
+                value.data[::2] *= -1
+            return self.train(models, work, run_id=name, local_steps="auto", wire="fp32")[0]
+
+        expected, found = trained(["cpu"], "cpu"), trained(self.places, "gpu")
+        with mock.patch("weightmesh._model.module.turn"):
+            plain = trained(["cpu"], "plain")
+        # A GPU's products are in bfloat16.
+        self.assertLess((found - expected).norm(), 0.1 * (plain - expected).norm())
+
     def test_a_resume_and_a_join_bring_weights_and_state(self):
         path = self.new_folder() / "model.pt"
         saved, resumed, joined = (Model(self.places, torch.bfloat16) for _ in range(3))

@@ -103,7 +103,7 @@ class Resuming(CourseTest):
 
 
 class SeveralRoundsInAStep(CourseTest):
-    def test_each_weight_is_averaged_every_third_step_and_no_step_is_lost(self) -> None:
+    def test_each_weight_is_averaged_every_second_step_and_no_step_is_lost(self) -> None:
         models = {name: model() for name in "ab"}
         options = {"local_steps": "auto", "wire": "fp32", "local_steps_from": 0, "replicas_min": 2}
 
@@ -116,7 +116,7 @@ class SeveralRoundsInAStep(CourseTest):
             return rounds
 
         for rounds in in_threads(train, "a", "b"):
-            self.assertEqual({b - a for a, b in zip(rounds[10:], rounds[13:])}, {10})
+            self.assertEqual({b - a for a, b in zip(rounds[10:], rounds[12:])}, {10})
         updates = numpy.array([[update(name, step) for step in range(40)] for name in "ab"])
         a, b = (each["w"] for each in models.values())
         numpy.testing.assert_allclose((a + b) / 2, model()["w"] + updates.sum(1).mean(0), atol=1e-5)
@@ -152,7 +152,7 @@ class SeveralRoundsInAStep(CourseTest):
         settled = dict(list(seen["c"].items())[2:])
         self.assertGreater(len(settled), 90)
         self.assertEqual(settled, {number: seen["a"][number] for number in settled})
-        self.assertEqual({local_steps for _, local_steps in settled.values()}, {3})
+        self.assertEqual({local_steps for _, local_steps in settled.values()}, {2})
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 """Mesh(local_steps=..., fragments=...) and the wires of low bits, with NumPy."""
 
+import logging
 import threading
 import time
 import unittest
@@ -95,6 +96,23 @@ class Arithmetic(MeshTest):
             self.assertGreater(max(shares), 0.9)
             self.assertEqual(shares[-1], 0)
         self.assertLess(distance(models), 1e-3)
+
+    def test_weights_that_stay_out_of_reach_are_told_once(self):
+        def told(other, run_id):
+            def work(mesh, _model):
+                for _ in range(150):
+                    mesh.step()
+
+            options = {**STREAMS, "local_steps": 10, "outer_rate": 1, "outer_momentum": 0}
+            with self.assertLogs("weightmesh") as logs:
+                logging.getLogger("weightmesh").info("a log must not be empty")
+                models = [{"w": start()}, {"w": other}]
+                self.train(models, work, wire="mod4", init="own", run_id=run_id, **options)
+            return sum("out of the wire's reach" in line for line in logs.output)
+
+        # The sample in a header shows a distance at once, but hardly that of a few weights.
+        self.assertEqual(told(start(2), "all"), 0)
+        self.assertEqual(told(start() + (numpy.arange(SIZE) % 499 == 7).astype("f"), "few"), 2)
 
     def test_wrong_settings_name_the_cure(self):
         for options, text in (
@@ -223,8 +241,8 @@ class Choosing(MeshTest):
         with self.assertLogs("weightmesh") as logs:
             one, other = self.train([{"w": start()}, {"w": start()}], work, local_steps="auto")
         self.assertEqual(one, other)
-        self.assertEqual(one, [10] * 7 + [3] * 43)
-        told = "takes 3 local steps from step 8 on, with 10 fragments, wire mod4 and 1 peer"
+        self.assertEqual(one, [10] * 7 + [2] * 43)
+        told = "takes 2 local steps from step 8 on, with 10 fragments, wire mod4 and 1 peer"
         self.assertEqual(sum(told in line for line in logs.output), 2)
 
     def test_the_start_lasts_four_warm_ups(self):

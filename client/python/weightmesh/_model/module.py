@@ -16,11 +16,13 @@ from .devices import choose_device, wait_for
 from .layout import memory_order
 from .loads import Loads
 from .mapped import move_mapped
+from .momentum import turn
 from .optimizers import Optimizers
 from .outside import Outside
 from .trees import CONTAINERS, children
 from .undoing import Undoing
 from .unmixed import list_names, matches, read_values, warn_of_bytes, write_values
+from .updates import Updates
 from .weights import Tensor, Weights
 
 _log = logging.getLogger("weightmesh")
@@ -58,6 +60,7 @@ class ModuleWeights(Weights):
         self._first_names = {name for name, _ in module.named_parameters()}
         self._read()
         super().__init__(self._describe())
+        self._updates, self._followed = Updates(self._owners), (None, None)
         self._device, self._why_copies = choose_device(self._homes)
         self.has_host_copies = bool(self._why_copies)
         self._devices = [value.device for value in self._values]
@@ -175,6 +178,11 @@ class ModuleWeights(Weights):
     def watch(self):
         self._steps += 1
         self.optimizers.watch(self._steps)
+        followed = self.optimizers.found, self._owners
+        if any(map(operator.is_not, followed, self._followed)):
+            self._followed = followed
+            self._updates.follow(*followed)
+        self._updates.watch()
         if self._steps & (self._steps - 1) == 0:  # a look takes time, so looks get rarer
             self.look_outside()
 
@@ -209,6 +217,7 @@ class ModuleWeights(Weights):
             self._raise_versions = _version_raiser(self._values)
         self._undoing.before_mix()
         self._untrained[: len(self._owners)] = [not value.requires_grad for value in self._owners]
+        self.loaded.decay = self._updates.decays()
         if self.memory != _library.CUDA:
             return None
         return torch.cuda.current_stream(self._device).cuda_stream
@@ -279,6 +288,13 @@ class ModuleWeights(Weights):
 
     # --- for local steps ---
 
+    def serve_outer_step(self, guarded):
+        super().serve_outer_step(guarded)
+        self._updates.sums_decay = True
+
+    def _turn(self, matrix):
+        turn(self._value(matrix.tensor), matrix, self._values[matrix.tensor].device)
+
     def wait(self):
         wait_for(self._homes)
 
@@ -301,6 +317,7 @@ class ModuleWeights(Weights):
         # In a GAN the generator's backward pass follows the other optimizer's step, and so this one.
         if not self.optimizers.are_several:
             self._raise_versions()
+        self._updates.after_mix()
 
 
 def unwrap(module, in_group):

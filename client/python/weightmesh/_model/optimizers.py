@@ -27,7 +27,7 @@ class Optimizers:
 
     def __init__(self, module: torch.nn.Module, has_masters: bool) -> None:
         self._module = module
-        self._found: list[torch.optim.Optimizer] = []
+        self.found: list[torch.optim.Optimizer] = []
         self._of_process: list[weakref.ref[Any]] = []
         self._looks_for_copies = not has_masters
         self.are_several = False  # there are optimizers with different parameters
@@ -36,7 +36,7 @@ class Optimizers:
 
     def watch(self, step: int) -> None:
         """Call it in each step of this replica, counted from 1."""
-        if step in _SEARCH_STEPS and not self._found:
+        if step in _SEARCH_STEPS and not self.found:
             self._find()
         if step in _COPY_STEPS and self._looks_for_copies:
             self._look_for_copies()
@@ -60,14 +60,14 @@ class Optimizers:
 
     def rate(self) -> float:
         """The first learning rate; 0 if there is none, or if to read it would wait for a GPU."""
-        rates = [optimizer.param_groups[0].get("lr") for optimizer in self._found]
+        rates = [optimizer.param_groups[0].get("lr") for optimizer in self.found]
         usable = [r for r in rates if r is not None and not getattr(r, "is_cuda", False)]
         return max(map(float, usable), default=0.0)
 
     @torch.no_grad()
     def heal(self) -> None:
         """The weights were unusable, and are replaced. The optimizer must not spoil them again."""
-        for optimizer in self._found:
+        for optimizer in self.found:
             for parameter, state in optimizer.state.items():
                 for name, value in state.items():
                     if not _is_like(value, parameter):
@@ -79,7 +79,7 @@ class Optimizers:
 
     @torch.no_grad()
     def _look_for_copies(self) -> None:
-        for optimizer in self._found:
+        for optimizer in self.found:
             trained = [value for value in optimizer.state if isinstance(value, torch.Tensor)]
             if not trained:
                 continue
@@ -104,7 +104,7 @@ class Optimizers:
         before, moved_before = self._versions, self._movers
         if moved_before is None:
             return
-        self._versions = [sum(value._version for value in _parameters(x)) for x in self._found]
+        self._versions = [sum(value._version for value in _parameters(x)) for x in self.found]
         self._movers = {k for k, version in enumerate(before) if version != self._versions[k]}
         if moved_before and self._movers and moved_before.isdisjoint(self._movers):
             self._movers = None
@@ -116,7 +116,7 @@ class Optimizers:
 
     def _present(self) -> list[torch.optim.Optimizer]:
         self._find()
-        found, self._found = self._found, []  # the trainer may make more before its first step
+        found, self.found = self.found, []  # the trainer may make more before its first step
         return found
 
     def _find(self) -> None:
@@ -127,8 +127,8 @@ class Optimizers:
         # isinstance would wake lazy modules and proxies.
         found = [each for each in gc.get_referrers(*kinds) if type(each) in kinds]
         own = set(map(id, self._module.parameters()))
-        self._found = [each for each in found if not own.isdisjoint(map(id, _parameters(each)))]
-        self.are_several = len({frozenset(map(id, _parameters(x))) for x in self._found}) > 1
+        self.found = [each for each in found if not own.isdisjoint(map(id, _parameters(each)))]
+        self.are_several = len({frozenset(map(id, _parameters(x))) for x in self.found}) > 1
         self._of_process = list(map(weakref.ref, found))
 
 

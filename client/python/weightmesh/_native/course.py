@@ -65,6 +65,7 @@ Plan = _struct(
     ("marks", _MARKS),
     ("is_round_due steps_taken wants_loss wants_record advice", c_uint64),
     ("notice", ctypes.c_char * 512),
+    ("is_news", c_uint64),
 )
 Event = _struct(
     "weightmesh_event",
@@ -76,6 +77,7 @@ Event = _struct(
     ("replicas last_round is_warming_up has_arrived", c_uint64),
     ("transfer_seconds train_seconds pass_seconds", c_double),
     ("has_loss", c_uint64),
+    ("orthogonalize_seconds", c_double),
 )
 Drive = _struct(
     "weightmesh_drive",
@@ -113,7 +115,7 @@ class Course:
             outer_rate=float(rate or 0),
             outer_momentum=float(momentum or 0),
         )
-        self.has_local_steps = steps is not None
+        self.has_local_steps, self.is_auto = steps is not None, steps == AUTO
         self.fetch_records: Callable[[], Iterable[Saved | None]] = list
         self._course = (c_uint64 * 512)()
         self._lap_began = monotonic()
@@ -165,7 +167,8 @@ class Course:
 
     def _do_stage(self, stage: int, stages: Iterator[None] | None) -> None:
         if stage == _NOTICE:
-            _log.warning("%s", self.plan.notice.decode())
+            level = logging.INFO if self.plan.is_news else logging.WARNING
+            _log.log(level, "%s", self.plan.notice.decode())
         elif stage == _RECORD:  # each shard has fetched one
             if records := list(map(_read_record, filter(None, self.fetch_records()))):
                 marks = [max(each.marks[0] for each in records)]

@@ -72,6 +72,15 @@ class Tensor(ctypes.Structure):
     )
 
 
+class Matrix(Sized):
+    """weightmesh_matrix"""
+
+    _fields_ = fields(("tensor rows columns", c_uint64), ("weights outer", c_void_p), ("share", c_double))
+
+
+ORTHOGONALIZE = ctypes.CFUNCTYPE(None, POINTER(Matrix), c_void_p)
+
+
 class Weights(Sized):
     """weightmesh_weights"""
 
@@ -80,7 +89,9 @@ class Weights(Sized):
         ("count", c_size_t),
         ("stream", c_void_p),
         ("flags", c_uint64),
-        ("untrained", c_void_p),
+        ("untrained decay", c_void_p),
+        ("orthogonalize", ORTHOGONALIZE),
+        ("context", c_void_p),
     )
 
 
@@ -116,7 +127,10 @@ class Options(Sized):
 class Streaming(Sized):
     """weightmesh_streaming"""
 
-    _fields_ = fields(("outer_rate outer_momentum", c_double), ("peers local_steps chosen", c_uint64))
+    _fields_ = fields(
+        ("outer_rate outer_momentum", c_double),
+        ("peers local_steps chosen replicas momentum_steps orthogonalizes", c_uint64),
+    )
 
 
 class Round(Sized):
@@ -134,7 +148,7 @@ class Round(Sized):
         ("warning", c_char_p),
         ("mixed", c_void_p),
         ("mixed_count healed", c_uint64),
-        ("out_of_reach transfer_seconds", c_double),
+        ("out_of_reach transfer_seconds orthogonalize_seconds", c_double),
     )
 
 

@@ -49,6 +49,7 @@ class Result(NamedTuple):
     in_flight: bool = False  # the last round goes on, so nothing was mixed or published
     out_of_reach: float = 0.0  # the share of the arrived weights that a modulo wire could not read
     transfer_seconds: float = 0.0  # with fragments: for how long data was on its way
+    orthogonalize_seconds: float = 0.0
     # Of a consensus.
     agreed: bool = False  # the replicas that took part have one model
     agreed_replicas: int = 0
@@ -207,6 +208,7 @@ class Replica:
             in_flight=bool(done.in_flight),
             out_of_reach=done.out_of_reach,
             transfer_seconds=done.transfer_seconds,
+            orthogonalize_seconds=done.orthogonalize_seconds,
         )
 
     @_on_first

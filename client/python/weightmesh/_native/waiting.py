@@ -79,15 +79,16 @@ class Waiting:
         return 1 if self._received or self._error else 0
 
     def _touch(self, first, count, writes, _context):
-        self._guarded(self.touch, first, count, bool(writes))
+        self.guarded(self.touch, first, count, bool(writes))
 
     def _prepare_join(self, blob, size, _context):
-        return self._error is not None or not self._guarded(self.prepare_join, ctypes.string_at(blob, size))
+        return self._error is not None or not self.guarded(self.prepare_join, ctypes.string_at(blob, size))
 
     def _open_state(self, sends, address, _context):
-        return not self._guarded(self.open_state, bool(sends), address)
+        return not self.guarded(self.open_state, bool(sends), address)
 
-    def _guarded(self, callback, *arguments):
+    def guarded(self, callback, *arguments):
+        """Calls it. Its exception is raised when the library has returned."""
         try:
             return callback(*arguments)
         except Exception as error:
