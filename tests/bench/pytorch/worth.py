@@ -1,0 +1,221 @@
+"""What machines are worth: prints the tables of LOSS.md. All of it takes some hours of one core.
+
+loss    each task at a fixed total batch: one machine, DDP, and the mesh by `weightmesh run`
+worth   the GPT with 16 sequences on each machine: how many times as many steps one machine needs
+stress  a rate that is four times too high, SGD with momentum, and kills
+
+The fine-tuning needs `pip install timm scikit-learn transformers`, and downloads two models.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any, Iterable
+
+HERE = Path(__file__).resolve().parent
+CHECKOUT = HERE.parents[2]
+EXAMPLES = CHECKOUT / "client/python/examples"
+sys.path[:0] = [str(CHECKOUT / "client/python"), str(EXAMPLES)]
+
+import torch  # noqa: E402
+from worth_tasks import TASKS  # noqa: E402
+from worth_trainer import MESHES, Run  # noqa: E402
+
+SEQUENCES = 16  # of each machine, for the worth
+# One machine trains this many times as long as the others.
+LONGER = 1, 4, 16
+PRETRAINED_REPLICAS_MAX = 4  # more do not fit into the memory of a small machine
+SGD_RATE = 0.3
+SECONDS_MAX = 7200
+TITLES = {
+    "DDP": "DDP",
+    "default": "plain Mesh(model)",
+    "auto": '"auto", fast link',
+    "auto-slow": '"auto", slow link',
+}
+
+
+class Runner:
+    """Trains with the package and the release build of `checkout`."""
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._seeds, self._kept = options.seeds, options.results
+        self._checkout = options.checkout.resolve()
+        self._known: dict[str, float] = {}
+        for line in (
+            self._kept.read_text().splitlines() if self._kept and self._kept.exists() else ()
+        ):
+            self._known.update([json.loads(line)])
+
+    def loss(self, run: Run) -> float:
+        """The mean over the seeds."""
+        return statistics.mean(self._once(run._replace(seed=seed)) for seed in self._seeds)
+
+    def _once(self, run: Run) -> float:
+        name = repr(run) + (f" of {self._checkout.name}" if run.method in MESHES else "")
+        if name not in self._known:
+            self._known[name] = self._train(run)
+            if self._kept:
+                with self._kept.open("a") as file:
+                    print(json.dumps([name, self._known[name]]), file=file)
+        return self._known[name]
+
+    def _train(self, run: Run) -> float:
+        task, build = TASKS[run.task], self._checkout / "build/release"
+        environment = {
+            **os.environ,
+            "OMP_NUM_THREADS": "1",
+            "MALLOC_MMAP_THRESHOLD_": str(2**30),  # page faults would take a third of a step
+            "MALLOC_TRIM_THRESHOLD_": str(2**30),
+            "PYTHONPATH": os.pathsep.join([str(self._checkout / "client/python"), *sys.path[1:]]),
+            "WEIGHTMESH_LIBRARY": str(build / "lib/libweightmesh.so"),
+            "WEIGHTMESH_PROGRAMS": str(build / "bin"),
+        }
+        launcher = ["-m", "weightmesh", "run", f"--local={run.replicas}"]
+        launcher += [f"--max-restarts={run.steps}"] * bool(run.kill_every)
+        data, model = task.data(), task.model().eval()
+        with tempfile.TemporaryDirectory(prefix="weightmesh-") as name:
+            folder = Path(name)
+            torch.save(data, folder / "data.pt")
+            (folder / "run.json").write_text(json.dumps(run))
+            command = [*launcher * (run.method in MESHES), str(HERE / "worth_trainer.py"), name]
+            subprocess.run(
+                [sys.executable, "-B", *command],
+                env=environment,
+                stdout=sys.stderr,
+                timeout=SECONDS_MAX,
+                check=True,
+            )
+            model.load_state_dict(torch.load(folder / "model.pt")["model"])
+            local_steps, out_of_reach = json.loads((folder / "seen.json").read_text())
+        with torch.no_grad():
+            tested = task.draw(data[1], task.tested, torch.Generator().manual_seed(5))
+            loss = float(task.loss(model, *tested))
+        told = f"{run}: {loss:.4f}"
+        if local_steps:
+            told += f", mostly {statistics.mode(local_steps)} local steps"
+            told += f", {statistics.mean(out_of_reach):.1%} out of reach"
+        print(told, file=sys.stderr)
+        return loss
+
+
+def usual_run(name: str) -> Run:
+    """DDP averages the gradients of all replicas, so one process with their batch computes it."""
+    task = TASKS[name]
+    return Run(name, "single", 1, task.batch, task.steps, task.rate, seed=0)
+
+
+def print_row(cells: Iterable[Any], is_head: bool = False) -> None:
+    texts = [f"{cell:.3f}" if isinstance(cell, float) else str(cell) for cell in cells]
+    print("\n" * is_head + "| " + " | ".join(texts) + " |", flush=True)
+    if is_head:
+        print("|---" * len(texts) + "|")
+
+
+def print_losses(runner: Runner, options: argparse.Namespace) -> None:
+    print_row(["task", "replicas", "one machine", "DDP", *options.methods], is_head=True)
+    for name in options.tasks:
+        ddp = usual_run(name)
+        for count in options.replicas:
+            if TASKS[name].is_pretrained and count > PRETRAINED_REPLICAS_MAX:
+                continue
+            runs = [ddp._replace(batch=ddp.batch // count), ddp]
+            runs += [ddp._replace(method=method, replicas=count) for method in options.methods]
+            print_row([name, count, *map(runner.loss, runs)])
+
+
+def worth_of(loss: float, alone: list[float]) -> float:
+    """`alone` has the losses for LONGER. Between them it is linear in the log of the steps."""
+    k = min(sum(loss < each for each in alone[1:]), len(alone) - 2)
+    part = (alone[k] - loss) / (alone[k] - alone[k + 1])
+    return math.exp((1 - part) * math.log(LONGER[k]) + part * math.log(LONGER[k + 1]))
+
+
+def print_worths(runner: Runner, options: argparse.Namespace) -> None:
+    one = usual_run("gpt")._replace(batch=SEQUENCES)
+    alone = [runner.loss(one._replace(steps=one.steps * factor)) for factor in LONGER]
+    print_row(["steps of one machine", *(one.steps * factor for factor in LONGER)], is_head=True)
+    print_row(["loss", *alone])
+    print_row(["machines", "DDP", *options.methods], is_head=True)
+    rows = []
+    for count in options.replicas:
+        ddp = one._replace(batch=count * SEQUENCES)
+        runs = [ddp, *(ddp._replace(method=each, replicas=count) for each in options.methods)]
+        losses = list(map(runner.loss, runs))
+        print_row([count, *(f"{worth_of(loss, alone):.1f} ({loss:.3f})" for loss in losses)])
+        rows.append([worth_of(loss, alone) for loss in losses])
+    if options.picture:
+        draw(options.replicas, dict(zip(["DDP", *options.methods], zip(*rows))), options.picture)
+
+
+def draw(counts: list[int], worths: dict[str, Any], path: Path) -> None:
+    import matplotlib
+    from matplotlib.figure import Figure
+
+    matplotlib.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "worth"})
+    figure = Figure(figsize=(7, 3.2), layout="constrained")
+    axes = figure.subplots()
+    width = 0.8 / len(worths)
+    for k, (method, heights) in enumerate(worths.items()):
+        places = [place + (k + 0.5) * width - 0.4 for place in range(len(counts))]
+        axes.bar_label(axes.bar(places, heights, width, label=TITLES[method]), fmt="%.1f")
+    axes.axhline(1, color="black", linestyle="--", linewidth=1, label="one machine")
+    axes.set_xticks(range(len(counts)), [f"{count} machines" for count in counts])
+    axes.set_ylabel("worth, in machines")
+    axes.set_title(
+        "How many times as many steps one machine needs for the same loss (a small GPT)",
+        fontsize=10,
+    )
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.legend(frameon=False)
+    figure.savefig(path, metadata={"Date": None})
+
+
+def print_stress(runner: Runner, options: argparse.Namespace) -> None:
+    print_row(["task", "trouble", "DDP", *options.methods], is_head=True)
+    for name in (each for each in options.tasks if not TASKS[each].is_pretrained):
+        usual = usual_run(name)
+        troubles = {
+            "a rate four times too high": usual._replace(rate=4 * usual.rate),
+            "SGD with momentum": usual._replace(rate=SGD_RATE, has_sgd=True),
+            "one is killed every 100 steps": usual._replace(kill_every=100),
+        }
+        for trouble, run in troubles.items():
+            meshes = [run._replace(method=each, replicas=8) for each in options.methods]
+            print_row([name, trouble, *map(runner.loss, [run._replace(kill_every=0), *meshes])])
+
+
+TABLES = {"loss": print_losses, "worth": print_worths, "stress": print_stress}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--only", nargs="+", choices=TABLES, default=list(TABLES))
+    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
+    parser.add_argument("--methods", nargs="*", choices=MESHES, default=["auto", "auto-slow"])
+    parser.add_argument(
+        "--replicas", nargs="+", type=int, choices=[2, 4, 8, 16], default=[2, 4, 16]
+    )
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2])
+    parser.add_argument("--checkout", type=Path, default=CHECKOUT, help="another one, with a build")
+    parser.add_argument("--results", type=Path, help="a file that keeps losses, for a later call")
+    parser.add_argument("--picture", type=Path, help="draws the worth there, with matplotlib")
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    runner = Runner(options)
+    for name in options.only:
+        TABLES[name](runner, options)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,139 @@
+"""The models of worth.py, each with its data and the recipe that is best for DDP."""
+
+from __future__ import annotations
+
+import pathlib
+import random
+import sysconfig
+from typing import Any, Callable, NamedTuple
+
+import char_gpt
+import torch
+from torch import nn
+
+CONTEXT = 8  # letters from which the model `letters` guesses the next
+MINILM = "sentence-transformers/all-MiniLM-L6-v2"
+PACKAGES = "asyncio", "email", "http", "importlib", "logging", "multiprocessing", "unittest", "xml"
+
+
+class Task(NamedTuple):
+    """`data` makes tensors to learn from and to test on. `draw` takes a batch from one of them."""
+
+    model: Callable[[], nn.Module]
+    data: Callable[[], tuple[Any, Any]]
+    draw: Callable[[Any, int, torch.Generator], tuple[Any, Any]]
+    loss: Callable[[Any, Any, Any], Any]
+    steps: int
+    batch: int  # of all replicas together
+    rate: float
+    tested: int
+    is_pretrained: bool = False
+    clips: bool = True
+
+    def rate_share(self, step: int, steps: int) -> float:
+        if not self.is_pretrained:
+            return float(char_gpt.learning_rate(step / steps))
+        return min((step + 1) / (0.1 * steps), (steps - step) / (0.9 * steps))
+
+
+def _texts() -> tuple[Any, Any]:
+    learn, test = char_gpt.read_texts()
+    return learn, test
+
+
+def _classes_loss(model: Any, inputs: Any, labels: Any) -> Any:
+    return nn.functional.cross_entropy(model(inputs), labels)
+
+
+def _draw_rows(rows: Any, count: int, chance: torch.Generator) -> tuple[Any, Any]:
+    inputs, labels = rows
+    chosen = torch.randperm(len(labels), generator=chance)[:count]
+    return inputs[chosen], labels[chosen]
+
+
+def _letters() -> nn.Module:
+    return nn.Sequential(
+        nn.Embedding(char_gpt.SYMBOLS, 16),
+        nn.Flatten(),
+        nn.Linear(16 * CONTEXT, 128),
+        nn.GELU(),
+        nn.Linear(128, char_gpt.SYMBOLS),
+    )
+
+
+def _draw_letters(text: Any, count: int, chance: torch.Generator) -> tuple[Any, Any]:
+    begins = torch.randint(len(text) - CONTEXT, (count, 1), generator=chance)
+    letters = text[begins + torch.arange(CONTEXT + 1)].long()
+    return letters[:, :-1], letters[:, -1]
+
+
+def _resnet() -> Any:
+    import timm
+
+    return timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=10)
+
+
+def _digits() -> tuple[Any, Any]:
+    """scikit-learn's digits at 32 x 32, each three times with another shift and noise."""
+    from sklearn.datasets import load_digits
+
+    pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
+    large = nn.functional.interpolate(pixels.float().view(-1, 1, 8, 8) / 8 - 1, 24, mode="bilinear")
+    framed, chance = nn.functional.pad(large, [5] * 4, value=-1), torch.Generator().manual_seed(0)
+    parts = []
+    for rows in torch.randperm(len(labels), generator=chance).split(1400):
+        chosen = rows.repeat(3)
+        corners = torch.randint(3, (len(chosen), 2), generator=chance).tolist()
+        cuts = [framed[k, :, y : y + 32, x : x + 32] for k, (y, x) in zip(chosen, corners)]
+        noisy = torch.stack(cuts) + 0.1 * torch.randn(len(cuts), 1, 32, 32, generator=chance)
+        parts.append((noisy.expand(-1, 3, -1, -1), labels[chosen]))
+    return parts[0], parts[1]
+
+
+class _MiniLM(nn.Module):
+    """Its first three layers, and a new head on the mean of the tokens."""
+
+    def __init__(self) -> None:
+        import transformers
+
+        super().__init__()
+        transformers.logging.set_verbosity_error()
+        transformers.logging.disable_progress_bar()
+        self.encoder = transformers.BertModel.from_pretrained(
+            MINILM, num_hidden_layers=3, add_pooling_layer=False
+        )
+        self.head = nn.Linear(self.encoder.config.hidden_size, len(PACKAGES))
+
+    def forward(self, tokens: Any) -> Any:
+        present = tokens != 0
+        states = self.encoder(tokens, attention_mask=present).last_hidden_state
+        return self.head((states * present[..., None]).sum(1) / present.sum(1, keepdim=True))
+
+
+def _source_lines() -> tuple[Any, Any]:
+    """The first 16 tokens of long lines in Python's library. The label is their package."""
+    import transformers
+
+    chance, label_of = random.Random(0), {}
+    for label, package in enumerate(PACKAGES):
+        files = pathlib.Path(sysconfig.get_path("stdlib"), package).rglob("*.py")
+        lines = {line.strip() for file in files for line in file.read_text().splitlines()}
+        long_lines = sorted(line for line in lines if len(line) >= 40)
+        chance.shuffle(long_lines)
+        label_of.update((line, label) for line in long_lines[:1200])
+    shuffled = chance.sample(sorted(label_of), len(label_of))
+    tokenize = transformers.AutoTokenizer.from_pretrained(MINILM)
+    cut = tokenize(shuffled, max_length=16, truncation=True, padding="max_length")
+    tokens, labels = torch.tensor(cut.input_ids), torch.tensor([label_of[x] for x in shuffled])
+    return (tokens[768:], labels[768:]), (tokens[:768], labels[:768])
+
+
+_GPT = char_gpt.GPT, _texts, char_gpt.draw_batch, nn.Module.__call__
+TASKS = {
+    "letters": Task(
+        _letters, _texts, _draw_letters, _classes_loss, 1000, 256, 0.04, 20_000, clips=False
+    ),
+    "gpt": Task(*_GPT, steps=960, batch=48, rate=0.005, tested=1000),
+    "resnet18": Task(_resnet, _digits, _draw_rows, _classes_loss, 60, 64, 3e-3, 1191, True),
+    "minilm": Task(_MiniLM, _source_lines, _draw_rows, _classes_loss, 90, 32, 2e-4, 768, True),
+}
