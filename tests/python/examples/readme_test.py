@@ -1,4 +1,4 @@
-"""The README's script and its line for one machine, exactly as they stand, in an empty folder.
+"""The manual's scripts and the README's line for one machine, as they stand, in an empty folder.
 
 With WEIGHTMESH_TEST_INSTALLED it tests the `weightmesh` in PATH, as tests/wheel/installed.sh does.
 """
@@ -15,7 +15,7 @@ from launcher.launches import Launch
 import torch
 
 README = (CHECKOUT / "README.md").read_text(encoding="utf-8")
-SCRIPT = re.search(r"(?ms)^```python\n(.*?)^```", README)[1]
+FROM_DDP = (CHECKOUT / "client/python/FROM_DDP.md").read_text(encoding="utf-8")
 LINE = shlex.split(re.search(r"(?m)^weightmesh run --local .*", README)[0], comments=True)
 
 
@@ -32,8 +32,16 @@ class Readme(DaemonTest):
         return launch
 
     def test_all_replicas_learn_one_model_and_save_it(self):
+        self.check_script(README)
+
+    @unittest.skipUnless(hasattr(torch.amp, "GradScaler"), "needs PyTorch 2.3")
+    def test_so_does_the_script_for_those_who_come_from_ddp(self):
+        self.check_script(FROM_DDP)
+
+    def check_script(self, page):
         folder = self.new_folder()
-        (folder / LINE[-1]).write_text(SCRIPT, encoding="utf-8")
+        script = re.search(r"(?ms)^```python\n(.*?)^```", page)[1]
+        (folder / LINE[-1]).write_text(script, encoding="utf-8")
         launch = self.launch(folder)
         self.assertEqual(launch.wait(), 0, launch)
 
@@ -42,6 +50,7 @@ class Readme(DaemonTest):
         self.assertEqual(len(set(accuracies)), 1, launch)
         self.assertGreater(float(accuracies[0]), 95, launch)
         self.assertNotRegex(launch.errors(), "same batches|replaced|alone|no consensus|Warning")
+        self.assertNotRegex(launch.errors(), "calls of|too short|reach")
         self.assertIn("0.weight", torch.load(folder / "model.pt")["model"])
 
 
