@@ -95,6 +95,18 @@ class Frequent(MeshTest):
                 lost = float(moved.norm() / before.norm())
                 self.assertAlmostEqual(lost, 1 - 0.999**60, delta=0.003)
 
+    def test_a_decay_of_unknown_size_is_not_corrected(self) -> None:
+        class AdamWOfAnotherKind(torch.optim.SGD):
+            def step(self) -> None:
+                with torch.no_grad():
+                    self.param_groups[0]["params"][1] *= 1 - 1e-3 * 2 / 3
+
+        def make(values: Any) -> Any:
+            return AdamWOfAnotherKind(values, 0.01, weight_decay=0.1)
+
+        _, moved, before = self.moves(2, make, torch.zeros(16, 24))
+        self.assertLess((before + moved).norm(), 0.95 * before.norm())
+
 
 class IdleCalls(MeshTest):
     def accumulate(self, calls: int, skipped: int = 0) -> None:

@@ -293,7 +293,8 @@ class ModuleWeights(Weights):
         self._updates.sums_decay = True
 
     def _turn(self, matrix):
-        turn(self._value(matrix.tensor), matrix, self._values[matrix.tensor].device)
+        with contextlib.suppress(torch.cuda.OutOfMemoryError):  # nothing has changed then
+            turn(self._value(matrix.tensor), matrix, self._values[matrix.tensor].device)
 
     def wait(self):
         wait_for(self._homes)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import logging
+import re
 from typing import Any, Iterable, Sequence
 
 import torch
@@ -15,8 +16,9 @@ _log = logging.getLogger("weightmesh")
 _FIRST_STEP, _LAST_STEP = 17, 48
 _SEEN_STEPS_MAX = 1024
 _WATCHED_MAX = 4  # parameters of a group, besides its last
-# These classes take rate * weight_decay off the weights, unless a group says otherwise.
-_DECOUPLED = ("adamw", "muon", "lion")
+# These classes take rate * weight_decay off the weights. Others with similar names take less, as
+# AdamWScheduleFree does, and to correct too much would make the weights grow.
+_DECOUPLED = re.compile(r"(Fused|Paged)?(AdamW|Muon|Lion)(\d+bit)?")
 
 
 class _Group:
@@ -40,20 +42,20 @@ class _Group:
 
     def add_decay(self) -> None:
         """Counts none for an optimizer whose decay is unknown, or if to read it would wait."""
-        options, optimizer = self._options(), self._optimizer
+        options, name = self._options(), type(self._optimizer).__name__
         rate, decay = options.get("lr"), options.get("weight_decay")
         if not all(map(_is_at_hand, (rate, decay))):
             return
-        is_decoupled = any(name in type(optimizer).__name__.lower() for name in _DECOUPLED)
-        if options.get("decoupled_weight_decay", is_decoupled):
+        if options.get("decoupled_weight_decay", _DECOUPLED.fullmatch(name)):
             self.decay += float(rate * decay)
-        elif isinstance(optimizer, torch.optim.SGD) and options["momentum"] < 1:
+        elif type(self._optimizer) is torch.optim.SGD and options["momentum"] < 1:
             kept = (1 - options["dampening"]) / (1 - options["momentum"])
             self.decay += float(rate * decay) * kept
 
     def _options(self) -> Any:
-        """load_state_dict replaces the dictionaries."""
-        return self._optimizer.param_groups[self._number]
+        """load_state_dict replaces the dictionaries, and a script may remove one."""
+        groups = self._optimizer.param_groups
+        return groups[self._number] if self._number < len(groups) else {}
 
 
 class Updates:
@@ -94,10 +96,12 @@ class Updates:
 
     def decays(self) -> int | None:
         """weightmesh_weights.decay"""
-        for group in self._groups if self.sums_decay else ():
-            for place in group.places:
+        if not self.sums_decay:
+            return None
+        for group in self._groups:
+            for place in group.places if group.decay else ():  # a wrapper has the same, and none
                 self._decays[place] = group.decay
-        return ctypes.addressof(self._decays) if self.sums_decay else None
+        return ctypes.addressof(self._decays)
 
     def _is_watching(self) -> bool:
         return self.sums_decay or self._updates is not None
