@@ -68,6 +68,12 @@ Status BeginCourse(const weightmesh_course_options* given, weightmesh_options* o
   return {};
 }
 
+bool KnowsOptimizer(const weightmesh_weights* weights) {
+  weightmesh_weights known;
+  return weights != nullptr && ReadStruct("weights", weights, &known).ok() &&
+         known.decay != nullptr;
+}
+
 std::optional<weightmesh_record> TakeRecord(const void** blob, size_t* bytes) {
   RecordTrailer trailer;
   if (*bytes < sizeof trailer) return std::nullopt;
@@ -140,7 +146,9 @@ Status CourseCalls::Drive(const weightmesh_event& event, const weightmesh_weight
   weights_ = weights;
   sum_ = sum;
   round_status_ = {};
-  return CourseDriver(&planner_, &plan_, this).Drive(event);
+  Status status = CourseDriver(&planner_, &plan_, this).Drive(event);
+  weights_ = nullptr;
+  return status;
 }
 
 Status CourseCalls::OnStage(weightmesh_stage stage, weightmesh_event* event) {
@@ -218,7 +226,7 @@ Status CourseCalls::Consensus(const weightmesh_weights* weights, uint64_t stop, 
 Status CourseCalls::Prepare() {
   Status status = attachment_->SetStep(plan_.step, plan_.marks);
   if (!status.ok() || planner_.settings().fragments == 0) return status;
-  const weightmesh_streaming streaming = planner_.Streaming();
+  const weightmesh_streaming streaming = planner_.Streaming(KnowsOptimizer(weights_));
   return attachment_->SetStreaming(&streaming);
 }
 

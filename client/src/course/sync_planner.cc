@@ -105,12 +105,12 @@ weightmesh_plan SyncPlanner::Plan() const {
   return plan;
 }
 
-weightmesh_streaming SyncPlanner::Streaming() const {
+weightmesh_streaming SyncPlanner::Streaming(bool knows_optimizer) const {
   auto streaming = WEIGHTMESH_INIT(weightmesh_streaming);
   streaming.peers = fragments_.has_one_peer() ? 1 : 0;
   streaming.local_steps = LocalSteps();
   // In their first steps the replicas agree on the direction, so their mean needs no gain.
-  const uint64_t begin = fragments_.DescribeFrequent(&streaming)
+  const uint64_t begin = fragments_.DescribeFrequent(&streaming) && knows_optimizer
                              ? settings_.warm_up_end.value_or(streaming.momentum_steps)
                              : fragments_.WarmUpEnd();
   if (tracker_.step() < begin) return streaming;

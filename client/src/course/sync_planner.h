@@ -33,7 +33,8 @@ class SyncPlanner {
   // The plan, without what only the last event has decided.
   weightmesh_plan Plan() const;
   weightmesh_record Record() const;
-  weightmesh_streaming Streaming() const;
+  // `knows_optimizer`: the trainer gives weightmesh_weights.decay.
+  weightmesh_streaming Streaming(bool knows_optimizer = false) const;
   const CourseSettings& settings() const { return settings_; }
 
  private:

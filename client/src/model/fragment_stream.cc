@@ -162,6 +162,7 @@ void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
                                  const Weights& weights) {
   OuterTerms terms = terms_;
   terms.has_begun &= has_outer_step;
+  terms.knows_optimizer = weights.decay != nullptr;
   was_frequent_ = terms.is_frequent();
   // A round takes the same share of the local steps as of the model, but at least one step.
   const bool is_round_short =

@@ -114,7 +114,8 @@ OuterStep OuterRule::Choose(size_t number, const OuterTerms& terms, const Tensor
   const bool has_window = tensor.overshoot.Look(sight.left, sight.published, terms.local_steps);
   const OvershootWatch& watch = tensor.overshoot;
   OuterStep step =
-      OuterStepFor(terms, terms.is_frequent() ? watch.frequent_strength() : watch.strength());
+      OuterStepFor(terms, terms.is_frequent() && terms.knows_optimizer ? watch.frequent_strength()
+                                                                       : watch.strength());
   if (findings.has_jumped && step.rate != 1) WarnOfJump(tensor);
   if (!findings.is_training) step = {};
   if (has_window && IsGiven(terms)) {

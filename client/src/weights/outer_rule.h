@@ -26,6 +26,9 @@ struct OuterTerms {
   // As in weightmesh_streaming.
   uint64_t replicas = 0;
   uint64_t momentum_steps = 0;
+  // The trainer gives weightmesh_weights.decay, so its optimizer is like Adam. Others may have a
+  // long momentum of their own, and back off sooner.
+  bool knows_optimizer = false;
 
   bool is_frequent() const {
     return has_begun && !rate && !momentum && replicas != 0 &&

@@ -4,8 +4,8 @@
 // two signs of too strong a step:
 // - The local steps oppose the move before them. So that move went past the minimum.
 // - The moves grow: they keep their direction for a distance that is large beside the weights.
-//   Frequent exchanges have their gain while a new model still grows in one direction, so there
-//   only the length of a move counts.
+//   Adam needs the gain of frequent exchanges while a new model still grows in one direction, so
+//   there only the length of a move counts.
 #pragma once
 
 #include <cstdint>

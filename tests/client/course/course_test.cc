@@ -130,14 +130,14 @@ TEST_F(CourseTest, AutoTakesTwoLocalStepsWhereRoundsAreCheapAndGivesThemUp) {
   EXPECT_EQ(plan_.local_steps, 2u);
   EXPECT_EQ(TrainTo(12), options_.fragments);
   EXPECT_EQ(Streaming().replicas, 3u);
-  TrainTo(59);
+  TrainTo(239);
   EXPECT_EQ(Streaming().chosen, 0u);
-  TrainTo(60);
+  TrainTo(240);
   EXPECT_NE(Streaming().chosen, 0u);
   transfer_seconds_ = 0.1;
-  TrainTo(90);
+  TrainTo(270);
   EXPECT_EQ(plan_.local_steps, 10u);
-  EXPECT_EQ(Streaming().chosen, 0u);
+  EXPECT_EQ(Streaming().replicas, 0u);
   EXPECT_PRED_FORMAT2(testing::IsNotSubstring, "learning rate", notices_);
 }
 
@@ -190,12 +190,11 @@ TEST_F(CourseTest, AutoGivesAShortRunEnoughExchanges) {
   EXPECT_PRED_FORMAT2(testing::IsSubstring, "a run of 90 steps needs so many", notices_);
 }
 
-TEST_F(CourseTest, AShortRunHasAShortStartAndAShortMomentum) {
+TEST_F(CourseTest, AShortRunHasAShortMomentum) {
   transfer_seconds_ = 0.002;
   run_steps_ = 160;
   Found();
   TrainTo(10);
-  EXPECT_NE(Streaming().chosen, 0u);
   EXPECT_EQ(Streaming().momentum_steps, 10u);
 }
 

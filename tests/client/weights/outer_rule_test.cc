@@ -262,7 +262,8 @@ TEST(OuterRuleTest, TheReplicasChangeNeitherGivenValuesNorTheStepOfManyLocalStep
 }
 
 // The samples move by `move` in each turn, along a line or to new places. Their size is about 1.
-double FrequentGain(float move, bool is_straight, uint64_t last_replicas = 16) {
+double FrequentGain(float move, bool is_straight, uint64_t last_replicas = 16,
+                    bool knows_optimizer = true) {
   Training chance(kNone, 1, 0, 0);
   OuterRule rule;
   rule.Add("layer", kPartSamplesMax);
@@ -274,7 +275,7 @@ double FrequentGain(float move, bool is_straight, uint64_t last_replicas = 16) {
       x[i] = is_straight ? x[i] + move * chance.x[(i + 1) % x.size()]
                          : std::sqrt(1 - move * move) * x[i] + move * chance.Noise();
     }
-    const OuterTerms terms = {true, 2, {}, {}, turn == 74 ? last_replicas : 16};
+    const OuterTerms terms = {true, 2, {}, {}, turn == 74 ? last_replicas : 16, 0, knows_optimizer};
     step = rule.Choose(0, terms, {left, x, x, {std::ranges::min(x), std::ranges::max(x), move}, 2});
   }
   return GainOf(step);
@@ -283,6 +284,7 @@ double FrequentGain(float move, bool is_straight, uint64_t last_replicas = 16) {
 TEST(OuterRuleTest, FrequentExchangesBackOffFromLongMovesOnlyAlsoWhenReplicasCome) {
   EXPECT_NEAR(FrequentGain(0.015f, /*is_straight=*/true), 5, 1e-3);
   EXPECT_NEAR(FrequentGain(0.015f, /*is_straight=*/true, 25), 6, 1e-3);
+  EXPECT_LT(FrequentGain(0.015f, /*is_straight=*/true, 16, /*knows_optimizer=*/false), 1.5);
   EXPECT_NEAR(FrequentGain(0.2f, /*is_straight=*/false), 1, 1e-3);
   EXPECT_NEAR(FrequentGain(0.2f, /*is_straight=*/false, 25), 1, 1e-3);
 }

@@ -145,7 +145,8 @@ class Kernels(MeshTest):
             models = [Model(places) for _ in range(2)]
             for value in models[0].weights:  # a tensor of one sign has limits, and is left out
                 value.data[::2] *= -1
-            return self.train(models, work, run_id=name, local_steps="auto", wire="fp32")[0]
+            options = {"local_steps": "auto", "local_steps_from": 0, "wire": "fp32"}
+            return self.train(models, work, run_id=name, **options)[0]
 
         expected, found = trained(["cpu"], "cpu"), trained(self.places, "gpu")
         with mock.patch("weightmesh._model.module.turn"):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import unittest
 from typing import Any
+from unittest import mock
 
 import numpy
 import torch
@@ -71,11 +73,19 @@ class Frequent(MeshTest):
         left, _, right = torch.linalg.svd(torch.randn(16, 24), full_matrices=False)
         gradient = left @ torch.diag(torch.linspace(0.5, 5, 16)) @ right
         for count in 2, 4:
-            weight, bias, _ = self.steady(count, gradient, run_id=f"r{count}")
+            weight, bias, _ = self.steady(count, gradient, run_id=f"r{count}", local_steps_from=0)
             gain = float(bias.norm() / (60 * RATE * gradient[:, 0].norm()))
             self.assertAlmostEqual(gain, 1 + count**0.5, delta=0.05)
             values = singular_values(weight)
             self.assertLess(values[0] / values[-1], 4)  # 10 without the orthogonalization
+
+    def test_only_an_optimizer_like_adam_has_the_gain_in_the_warm_up_phase(self) -> None:
+        gradient = torch.randn(16, 24)
+        _, bias, _ = self.steady(2, gradient)
+        self.assertAlmostEqual(float(bias.norm() / (60 * RATE * gradient[:, 0].norm())), 1, 1)
+        with mock.patch("weightmesh._model.updates._LIKE_ADAM", re.compile("SGD")):
+            _, bias, _ = self.steady(2, gradient, run_id="known")
+        self.assertGreater(bias.norm() / (60 * RATE * gradient[:, 0].norm()), 2.3)
 
     def test_given_values_have_neither(self) -> None:
         gradient = torch.randn(16, 24)
@@ -86,7 +96,6 @@ class Frequent(MeshTest):
         optimizers = {
             "AdamW": lambda values: torch.optim.AdamW(values, 0.01, weight_decay=0.1),
             "fused": lambda values: torch.optim.AdamW(values, 0.1, **FUSED),
-            "SGD": lambda values: torch.optim.SGD(values, 0.01, 0.5, weight_decay=0.05),
         }
         for name, make in optimizers.items():
             with self.subTest(name):
@@ -104,7 +113,7 @@ class Frequent(MeshTest):
         def make(values: Any) -> Any:
             return AdamWOfAnotherKind(values, 0.01, weight_decay=0.1)
 
-        _, moved, before = self.moves(2, make, torch.zeros(16, 24))
+        _, moved, before = self.moves(2, make, torch.zeros(16, 24), local_steps_from=0)
         self.assertLess((before + moved).norm(), 0.95 * before.norm())
 
 

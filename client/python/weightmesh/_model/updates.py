@@ -19,6 +19,7 @@ _WATCHED_MAX = 4  # parameters of a group, besides its last
 # These classes take rate * weight_decay off the weights. Others with similar names take less, as
 # AdamWScheduleFree does, and to correct too much would make the weights grow.
 _DECOUPLED = re.compile(r"(Fused|Paged)?(AdamW|Muon|Lion)(\d+bit)?")
+_LIKE_ADAM = re.compile(r"(Fused|Paged)?(AdamW?|Muon|Lion)(\d+bit)?")
 
 
 class _Group:
@@ -31,6 +32,7 @@ class _Group:
         self.places = [places[id(each)] for each in own if each.element_size() > 2]
         self._watched = own[:: len(own) // _WATCHED_MAX + 1] + own[-1:]
         self.version = self.read_version()
+        self.is_like_adam = bool(own and _LIKE_ADAM.fullmatch(type(optimizer).__name__))
         self.decay = 0.0  # the sum over all updates
 
     def read_version(self) -> int:
@@ -48,9 +50,6 @@ class _Group:
             return
         if options.get("decoupled_weight_decay", _DECOUPLED.fullmatch(name)):
             self.decay += float(rate * decay)
-        elif type(self._optimizer) is torch.optim.SGD and options["momentum"] < 1:
-            kept = (1 - options["dampening"]) / (1 - options["momentum"])
-            self.decay += float(rate * decay) * kept
 
     def _options(self) -> Any:
         """load_state_dict replaces the dictionaries, and a script may remove one."""
@@ -95,8 +94,8 @@ class Updates:
             group.version = group.read_version()
 
     def decays(self) -> int | None:
-        """weightmesh_weights.decay"""
-        if not self.sums_decay:
+        """weightmesh_weights.decay. The library is cautious with a trainer that gives none."""
+        if not (self.sums_decay and any(group.is_like_adam for group in self._groups)):
             return None
         for group in self._groups:
             for place in group.places if group.decay else ():  # a wrapper has the same, and none
