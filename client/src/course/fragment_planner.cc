@@ -5,6 +5,7 @@
 #include <array>
 #include <cmath>
 #include <cstdio>
+#include <utility>
 
 namespace weightmesh::client {
 namespace {
@@ -181,7 +182,7 @@ void FragmentPlanner::ChooseInterval(StepTracker& tracker, Decision* decision) {
   tracker.registers().Raise(MaxRegisters::kLocalSteps, choice.word());
 }
 
-void FragmentPlanner::TellChoice(uint64_t step, double need, Decision* decision) const {
+void FragmentPlanner::TellChoice(uint64_t step, double need, Decision* decision) {
   constexpr std::array kWireNames = {"fp32", "bf16", "int8", "mod8", "mod4"};
   const uint64_t steps = logged_interval_.local_steps;
   const uint64_t peers = logged_interval_.has_one_peer ? 1 : Limits().peers_max;
@@ -193,10 +194,11 @@ void FragmentPlanner::TellChoice(uint64_t step, double need, Decision* decision)
                     : std::string("a round needs ") + stride.data() +
                           " steps, for the slowest link and for publishing and mixing";
   std::string advice = steps > kUsualLocalSteps ? kManyStepsAdvice : "";
+  const double phase_left = static_cast<double>(WarmUpEnd()) - static_cast<double>(step);
+  // A model with shorter steps is too small to be a pretrained one.
   if (steps > WEIGHTMESH_FREQUENT_STEPS_MAX && !settings_.warm_up_end.has_value() &&
-      run_steps_ != 0 &&
-      static_cast<double>(WarmUpEnd()) >
-          static_cast<double>(step) + kWarmUpShareMax * static_cast<double>(run_steps_)) {
+      run_steps_ != 0 && phase_left > kWarmUpShareMax * static_cast<double>(run_steps_) &&
+      step_seconds_ >= kJudgedStepSeconds && !std::exchange(has_told_of_phase_, true)) {
     advice += ". There is no outer step before step " + std::to_string(WarmUpEnd()) +
               ": for a trained model give local_steps_from=0";
   }

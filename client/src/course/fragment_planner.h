@@ -51,7 +51,7 @@ class FragmentPlanner {
   void LearnWarmUp(const weightmesh_event& event, const StepTracker& tracker, Decision* decision);
   void ChooseInterval(StepTracker& tracker, Decision* decision);
   uint64_t StepOfNextRound(uint64_t last_round, const StepTracker& tracker) const;
-  void TellChoice(uint64_t step, double need, Decision* decision) const;
+  void TellChoice(uint64_t step, double need, Decision* decision);
   IntervalChoice SharedChoice(uint64_t step, const StepTracker& tracker) const;
   IntervalLimits Limits() const;
   // What the registers give after a round of `step`; none: the given local steps hold.
@@ -71,6 +71,7 @@ class FragmentPlanner {
 
   std::optional<SyncInterval> interval_;  // none: the given local steps hold
   SyncInterval logged_interval_;
+  bool has_told_of_phase_ = false;
   uint64_t rounds_in_step_ = 0;
   double steps_owed_ = 0;  // below 1: a slow replica's share of a stride is no whole number
 

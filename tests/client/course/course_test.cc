@@ -199,6 +199,13 @@ TEST_F(CourseTest, AShortRunHasAShortMomentum) {
 }
 
 TEST_F(CourseTest, ARunThatIsMostlyItsStartIsTold) {
+  step_seconds_ = 0.002;
+  transfer_seconds_ = 0.003;
+  run_steps_ = 300;
+  Found();
+  TrainTo(run_steps_);
+  EXPECT_PRED_FORMAT2(testing::IsNotSubstring, "local_steps_from", notices_) << "a toy model";
+  step_seconds_ = 1;
   transfer_seconds_ = 1.5;
   for (const uint64_t steps : {2000, 300}) {
     run_steps_ = steps;
