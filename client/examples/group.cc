@@ -18,11 +18,12 @@ size_t ThreadsFor(size_t workers) {
 Learner MakeWorker(const Rows* train, const GroupOptions& options, size_t k) {
   const size_t all_workers = options.replicas * options.workers;
   if (options.name.empty()) {
-    return {train, options.replica * options.workers + k, all_workers, options.seed};
+    return {train, options.replica * options.workers + k, all_workers, options.seed,
+            options.optimizer};
   }
   return {BatchSampler(train, ShardRows(train->size(), k, options.workers, options.seed),
                        SeededGenerator(options.seed, "batches of " + options.name, k)),
-          kGlobalBatch / all_workers, options.seed};
+          kGlobalBatch / all_workers, options.seed, options.optimizer};
 }
 
 }  // namespace

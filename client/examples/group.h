@@ -24,6 +24,7 @@ struct GroupOptions {
   size_t workers = 1;  // of each replica
   uint64_t seed = 1;
   std::string name;  // see TrainingOptions::name
+  Optimizer optimizer = Optimizer::kLars;
 };
 
 class Group {

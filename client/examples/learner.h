@@ -5,8 +5,10 @@
 #include <cstddef>
 #include <cstdint>
 #include <span>
+#include <variant>
 #include <vector>
 
+#include "client/examples/adamw.h"
 #include "client/examples/dataset.h"
 #include "client/examples/lars.h"
 #include "client/examples/mlp.h"
@@ -16,6 +18,8 @@ namespace letter {
 inline constexpr size_t kGlobalBatch = 2048;
 inline constexpr double kLabelSmoothing = 0.1;
 
+enum class Optimizer : uint8_t { kLars, kAdamW };
+
 // The model before training. The same seed gives equal weights.
 Mlp MakeModel(uint64_t seed);
 
@@ -23,9 +27,10 @@ class Learner {
  public:
   // Each batch has kGlobalBatch / workers rows of the worker's own shard of `train`, which must
   // outlive the learner. REQUIRES: worker < workers <= kGlobalBatch.
-  Learner(const Rows* train, size_t worker, size_t workers, uint64_t seed);
+  Learner(const Rows* train, size_t worker, size_t workers, uint64_t seed,
+          Optimizer optimizer = Optimizer::kLars);
   // Each batch has `batch_size` rows of `sampler`.
-  Learner(BatchSampler sampler, size_t batch_size, uint64_t seed);
+  Learner(BatchSampler sampler, size_t batch_size, uint64_t seed, Optimizer optimizer);
 
   // Skips the batches of `rounds` rounds, which others trained before this replica joined.
   void SkipBatches(size_t rounds);
@@ -43,7 +48,7 @@ class Learner {
   size_t batch_size_;
   BatchSampler sampler_;
   Mlp model_;
-  Lars optimizer_;
+  std::variant<Lars, AdamW> optimizer_;
   Rows batch_;
   std::vector<float> gradient_;
 };

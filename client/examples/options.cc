@@ -22,11 +22,15 @@ constexpr int64_t kSegmentsMax = 65536;
 constexpr int64_t kPeersMax = 4;
 constexpr int64_t kFragmentsMax = 256;
 constexpr int64_t kStalenessRoundsMax = 1024;
+// The best one for --method allreduce on the validation rows. All methods take it.
+constexpr double kAdamWLearningRate = 0.04;
 
 const std::map<std::string, Method> kMethods = {{"mesh", Method::kMesh},
                                                 {"allreduce", Method::kAllReduce},
                                                 {"unfair", Method::kUnfair},
                                                 {"none", Method::kNone}};
+const std::map<std::string, Optimizer> kOptimizers = {{"lars", Optimizer::kLars},
+                                                      {"adamw", Optimizer::kAdamW}};
 const std::map<std::string, weightmesh_mode> kModes = {{"lockstep", WEIGHTMESH_LOCKSTEP},
                                                        {"overlap", WEIGHTMESH_OVERLAP},
                                                        {"async", WEIGHTMESH_ASYNC}};
@@ -43,6 +47,7 @@ const std::map<std::string, weightmesh_format> kWires = {{"fp32", WEIGHTMESH_FP3
 // Options that still need to be converted.
 struct Words {
   std::string method = "mesh";
+  std::string optimizer = "lars";
   std::string mode = "lockstep";
   std::string schedule = "hash_cycle";
   std::string wire = "fp32";
@@ -82,9 +87,13 @@ void AddTrainingOptions(CLI::App& app, Options* options, Words* words) {
   app.add_option("--seed", training.seed, "Seed of weights, shards, batches and schedule")
       ->check(CLI::Range(int64_t{0}, std::numeric_limits<int64_t>::max()))
       ->capture_default_str();
-  app.add_option(
-         "--lr", training.peak_learning_rate,
-         "Peak learning rate of LARS [mesh and unfair 8, allreduce 4, none and --local-steps 3]")
+  app.add_option("--optimizer", words->optimizer,
+                 "lars: as in the paper; adamw: gains more from --local-steps auto")
+      ->check(CLI::IsMember(kOptimizers))
+      ->capture_default_str();
+  app.add_option("--lr", training.peak_learning_rate,
+                 "Peak learning rate [LARS: mesh and unfair 8, allreduce 4, none and --local-steps "
+                 "3; AdamW: 0.04]")
       ->check(CLI::PositiveNumber);
   app.add_option("--pace-ms", words->pace_ms, "Least time of a round")
       ->check(milliseconds)
@@ -253,6 +262,7 @@ std::string Conflict(const CLI::App& app, const Options& options) {
 
 void Interpret(const Words& words, const CLI::App& app, Options* options) {
   options->method = kMethods.at(words.method);
+  options->training.optimizer = kOptimizers.at(words.optimizer);
   options->mesh.mode = kModes.at(words.mode);
   options->mesh.schedule = kSchedules.at(words.schedule);
   options->mesh.wire = kWires.at(words.wire);
@@ -271,7 +281,9 @@ void Interpret(const Words& words, const CLI::App& app, Options* options) {
     // With local steps a replica is alone for long. At the mesh's rate the replicas drift apart.
     const bool is_long_alone = options->mesh.course.local_steps != 0;
     options->training.peak_learning_rate =
-        DefaultLearningRate(is_long_alone ? Method::kNone : options->method);
+        options->training.optimizer == Optimizer::kAdamW
+            ? kAdamWLearningRate
+            : DefaultLearningRate(is_long_alone ? Method::kNone : options->method);
   }
 }
 

@@ -71,7 +71,8 @@ class RoundLog {
 };
 
 GroupOptions GroupOf(const TrainingOptions& options, size_t replica) {
-  return {replica, options.replicas, options.workers, options.seed, options.name};
+  return {replica,      options.replicas, options.workers,
+          options.seed, options.name,     options.optimizer};
 }
 
 // Describes the model for the mesh. The pointers are valid as long as the model.
@@ -220,7 +221,7 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
 TrainingResult TrainWithLocalSteps(const Split& split, const TrainingOptions& options,
                                    MeshOptions mesh) {
   Group group(&split.train, GroupOf(options, options.replica));
-  const std::vector<weightmesh::Tensor> tensors = TensorsOf(group.model());
+  std::vector<weightmesh::Tensor> tensors = TensorsOf(group.model());
   NameReplica(options, &mesh);
   mesh.orthogonalize = Orthogonalize;
   weightmesh::Replica replica = weightmesh::Replica::Enter(mesh, mesh.course, tensors);
@@ -233,6 +234,11 @@ TrainingResult TrainWithLocalSteps(const Split& split, const TrainingOptions& op
   while (step < options.rounds && !replica.drained()) {
     const double learning_rate = log.Begin(step);
     const double loss = group.Train(learning_rate);
+
+    // The decay also tells the library that the optimizer is like Adam.
+    if (options.optimizer == Optimizer::kAdamW) {
+      for (auto& tensor : tensors) tensor.decay += learning_rate * AdamW::kWeightDecay;
+    }
 
     // Most of these calls only count. On a slow replica one may stand for several steps.
     const weightmesh::RoundResult exchanged = replica.Advance(tensors, options.rounds);

@@ -13,6 +13,7 @@
 #include <weightmesh/weightmesh.hpp>
 
 #include "client/examples/dataset.h"
+#include "client/examples/learner.h"
 
 namespace letter {
 
@@ -34,6 +35,7 @@ struct TrainingOptions {
   size_t workers = 1;  // of each replica: see group.h
   size_t rounds = 280;
   uint64_t seed = 1;  // of weights, shards and batches
+  Optimizer optimizer = Optimizer::kLars;
   double peak_learning_rate = 4;
   std::chrono::milliseconds pace{0};   // least time of a round
   std::chrono::milliseconds stall{0};  // before each round, a random pause of up to this

@@ -49,7 +49,8 @@ typedef struct weightmesh_weights {
   /* The rest serves the outer step of frequent exchanges: see weightmesh_streaming.replicas. */
   /* NULL, or in host memory a number for each tensor: the share by which weight decay has shrunk it
    * in a step, summed over the trainer's steps so far. For AdamW add rate·weight_decay in each
-   * step. Without it the outer step multiplies the decay, too. */
+   * step. Give it only for an optimizer like Adam, also if all numbers are 0: the outer step then
+   * begins earlier, and backs off later. Without it that step multiplies the decay, too. */
   const double* decay;
   /* May be NULL; it brings about a third of that step's benefit. With the momentum
    * m = weights - outer, it adds share·(O(m) - m) to both, except where a weight is 0. O(m) has the

@@ -62,7 +62,7 @@ typedef struct weightmesh_course_options {
   uint64_t given; /* which of the next three fields count */
   /* The end of the start, which has no outer step. Give four times the warm-up of the learning
    * rate if that is more than the default, and 0 for a trained model. [240; at most 60 while
-   * "auto" has frequent exchanges] */
+   * "auto" has frequent exchanges and the trainer gives weightmesh_weights.decay] */
   uint64_t local_steps_from;
   double outer_rate; /* see weightmesh_streaming [as suits the local steps] */
   double outer_momentum;

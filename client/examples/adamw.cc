@@ -1,0 +1,29 @@
+// The AdamW step.
+#include "client/examples/adamw.h"
+
+#include <cmath>
+
+namespace letter {
+namespace {
+
+constexpr float kBeta1 = 0.9F;
+constexpr float kBeta2 = 0.99F;
+constexpr float kEpsilon = 1e-8F;
+
+}  // namespace
+
+void AdamW::Step(std::span<float> parameters, std::span<const float> gradient,
+                 double learning_rate) {
+  ++steps_;
+  const auto keep = static_cast<float>(1 - learning_rate * kWeightDecay);
+  const auto rate = static_cast<float>(learning_rate / (1 - std::pow(double{kBeta1}, steps_)));
+  const auto unbias = static_cast<float>(1 / (1 - std::pow(double{kBeta2}, steps_)));
+  for (size_t i = 0; i < parameters.size(); ++i) {
+    mean_[i] += (1 - kBeta1) * (gradient[i] - mean_[i]);
+    mean_square_[i] += (1 - kBeta2) * (gradient[i] * gradient[i] - mean_square_[i]);
+    parameters[i] =
+        keep * parameters[i] - rate * mean_[i] / (std::sqrt(unbias * mean_square_[i]) + kEpsilon);
+  }
+}
+
+}  // namespace letter
