@@ -95,7 +95,9 @@ double ChangeWatch::Usual::Limit(double factor) const {
 
 void ChangeWatch::Usual::Learn(double size, double decay, bool is_outlier) {
   if (!(size > 0) || !std::isfinite(size)) return;
-  size_ = std::max(decay * size_, is_outlier ? std::min(size, 2 * size_) : size);
+  if (is_outlier) size = std::min(size, 2 * size_);
+  size_ = std::max(decay * size_, size);
+  size_a_step_ = std::max(decay * size_a_step_, size / steps_);
   seen_ = std::min(seen_ + 1, kTurnsSeenMin);
 }
 
@@ -123,11 +125,8 @@ bool ChangeWatch::FindClamps(const TensorSight& sight, bool has_moved, ChangeFin
 ChangeFindings ChangeWatch::Look(const TensorSight& sight, bool heeds_small_jumps) {
   const auto steps = static_cast<double>(std::max<uint64_t>(sight.steps, 1));
   const double decay = std::pow(kUsualDecay, std::min(steps / kDecaySteps, 1.0));
-  if (steps_ > 0 && steps > steps_) {
-    local_move_.Scale(steps / steps_);
-    largest_move_.Scale(steps / steps_);
-  }
-  steps_ = std::max(steps, decay * steps_);
+  local_move_.BeginTurn(steps);
+  largest_move_.BeginTurn(steps);
 
   ChangeFindings findings;
   const size_t samples = sight.left.size();

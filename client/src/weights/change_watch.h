@@ -5,6 +5,7 @@
 // taken for training, and so does no more harm than a few intervals of training could.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <optional>
 #include <span>
@@ -53,14 +54,20 @@ class ChangeWatch {
   // The largest of some sizes. Old ones count less, and one outlier counts little.
   class Usual {
    public:
+    // A turn of `steps` steps begins. More steps lead further, and fewer do not lower the size.
+    void BeginTurn(double steps) {
+      steps_ = steps;
+      size_ = std::max(size_, size_a_step_ * steps);
+    }
     // `factor` times the usual size. Infinity while that is unknown.
     double Limit(double factor) const;
     void Learn(double size, double decay, bool is_outlier);
     double size() const { return size_; }
-    void Scale(double factor) { size_ *= factor; }
 
    private:
     double size_ = 0;
+    double size_a_step_ = 0;
+    double steps_ = 1;
     uint32_t seen_ = 0;
   };
 
@@ -69,7 +76,6 @@ class ChangeWatch {
 
   Usual local_move_;       // root mean square, from `left` to `published`
   Usual largest_move_;     // TensorMeasure::move
-  double steps_ = 0;       // for which these hold
   bool is_dense_ = false;  // training moves many of the samples in each turn
   bool jumped_in_flight_ = false;
   std::optional<TensorMeasure> last_;

@@ -46,7 +46,7 @@ class Training {
     for (size_t i = 0; i < x.size(); ++i) {
       measure.move = std::max(measure.move, std::abs(y[i] - s_[i]));
     }
-    const OuterStep step = rule_.Choose(0, terms_, {left_, y, x, measure, 30, is_trained});
+    const OuterStep step = rule_.Choose(0, terms_, {left_, y, x, measure, steps, is_trained});
     for (size_t i = 0; i < x.size(); ++i) {
       StepWeight({0.5f, 0.5f, kLargestFp32}, step, step.rate == 1, step.replaces != 0, y[i], 0,
                  &s_[i], &x[i]);
@@ -77,6 +77,7 @@ class Training {
 
   std::vector<float> x = std::vector<float>(kPartSamplesMax);
   std::vector<float> best;
+  uint64_t steps = 30;
   bool is_trained = true;
   bool is_paused = false;
   std::vector<std::string> warnings;
@@ -160,6 +161,25 @@ TEST(OuterRuleTest, OrdinaryTrainingKeepsTheGivenValuesWithoutLimitsOrWords) {
       ASSERT_TRUE(step.low == -kLargestFp32 && step.high == kLargestFp32) << seed;
     }
     EXPECT_TRUE(run.warnings.empty()) << seed;
+  }
+}
+
+// The first turn of a joiner counts all steps of the run so far.
+TEST(OuterRuleTest, MoreLocalStepsAreNoJumpWhateverTheFirstTurnHad) {
+  for (const uint64_t first : {2u, 10u, 500u}) {
+    Training run(kChosen, 1, 0, 0);
+    const auto train = [&run](float steps) {
+      return [&run, steps](std::vector<float>* x) {
+        for (size_t i = 0; i < x->size(); ++i) (*x)[i] += 0.01f * steps * run.best[i];
+      };
+    };
+    run.steps = first;
+    run.Turn(train(2));
+    run.steps = 2;
+    for (int turn = 0; turn < 5; ++turn) run.Turn(train(2));
+    run.steps = 30;
+    EXPECT_EQ(run.Turn(train(30)).rate, 0.55f) << first;
+    EXPECT_TRUE(run.warnings.empty()) << first;
   }
 }
 
