@@ -104,7 +104,8 @@ void FragmentPlanner::MeasureRound(const weightmesh_event& event, double speed,
                      CostAllowed(replicas_) * std::max(event.train_seconds, kJudgedStepSeconds);
   }
   spare_seconds_ -= event.orthogonalize_seconds;
-  if (event.has_arrived != 0 && (steps_taken != 0 || step_seconds_ != 0)) {
+  // Only one round of a step counts. Otherwise a single slow step would decide the median.
+  if (event.has_arrived != 0 && steps_taken != 0) {
     const double run_step_seconds = std::max(step_seconds_ * speed, 1e-6);
     double stride = event.transfer_seconds / run_step_seconds;
     if (settings_.is_auto()) {

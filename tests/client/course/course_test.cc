@@ -141,6 +141,16 @@ TEST_F(CourseTest, AutoTakesTwoLocalStepsWhereRoundsAreCheapAndGivesThemUp) {
   EXPECT_PRED_FORMAT2(testing::IsNotSubstring, "learning rate", notices_);
 }
 
+TEST_F(CourseTest, OneSlowStepDoesNotEndFrequentExchanges) {
+  transfer_seconds_ = 0.002;
+  Found();
+  for (uint64_t step = 1; step < 100; ++step) {
+    pass_seconds_ = step % 7 == 0 ? 0.2 : 0.002;
+    TrainTo(step);
+    ASSERT_TRUE(step < 10 || plan_.local_steps == 2) << step;
+  }
+}
+
 TEST_F(CourseTest, FrequentExchangesKeepAGivenStartAndGivenValues) {
   transfer_seconds_ = pass_seconds_ = 0.002;
   given_.given = WEIGHTMESH_GIVEN_START;
