@@ -94,13 +94,18 @@ void FirstCopy::Copy(const FirstWeights& weights) {
   }
 }
 
-void FirstCopy::BeginPass(const FirstWeights& weights) {
+// No link is measured yet. So a pass leaves out the holders that were too slow for the last one.
+void FirstCopy::BeginPass(FirstWeights weights) {
+  for (size_t segment = 0; passes_ > 0 && segment < sources_.size(); ++segment) {
+    if (!in_arena_[segment] && weights.holders.size() > 1)
+      std::erase(weights.holders, sources_[segment]);
+  }
   const uint32_t number = *run_->NumberOf(replica_);
   RoundPlan plan{Round{tag_}, RoundKind::kFirstCopy, run_->ViewOf(Next(run_->newest_round())), {}};
   const auto segments = static_cast<uint32_t>(in_arena_.size());
-  const auto sources = FirstWeightsSources(weights, *plan.view, number, segments, passes_);
+  sources_ = FirstWeightsSources(weights, *plan.view, number, segments, passes_);
   for (uint32_t segment = 0; segment < segments; ++segment) {
-    plan.partners.push_back({in_arena_[segment] ? number : sources[segment], number});
+    plan.partners.push_back({in_arena_[segment] ? number : sources_[segment], number});
   }
   ++passes_;
   next_pass_at_ = context_->now() + kPassInterval;

@@ -77,7 +77,7 @@ class FirstCopy {
   ReplicaInfo& own() const { return run_->Find(replica_)->info; }
   bool IsIdle() const { return transfers_.IsIdle() && (sink_ == nullptr || sink_->IsIdle()); }
   void Copy(const FirstWeights& weights);
-  void BeginPass(const FirstWeights& weights);
+  void BeginPass(FirstWeights weights);
   void Assign(control_page::CopyTask task);
   void Finish();
   bool Serve(const PullRequest& request);
@@ -95,9 +95,10 @@ class FirstCopy {
   ReplicaStatistics statistics_;  // required by the sink; not reported, since this is no round
   std::unique_ptr<ReplicaSink> sink_;
 
-  uint64_t tag_ = 0;            // of the weights in the arena
-  std::vector<bool> in_arena_;  // by segment
-  uint32_t passes_ = 0;         // for this tag
+  uint64_t tag_ = 0;               // of the weights in the arena
+  std::vector<bool> in_arena_;     // by segment
+  std::vector<uint32_t> sources_;  // by segment, of the last pass
+  uint32_t passes_ = 0;            // for this tag
   uint64_t task_ = 0;
   bool awaits_trainer_ = false;
   bool must_join_ = false;

@@ -104,9 +104,9 @@ absl::Duration ReplicaSink::TransferTime() const {
                   uplink_time_ * (all_may_cross ? site_size_ : 1));
 }
 
-// An agreement and the first copy need every segment, so they have no stragglers.
+// An agreement needs every segment from its source, so it has no stragglers.
 absl::Time ReplicaSink::StragglersBeginAt() const {
-  if (kind_ != RoundKind::kTraining && kind_ != RoundKind::kCatchUp) return absl::InfiniteFuture();
+  if (kind_ == RoundKind::kAgreement || kind_ == RoundKind::kExact) return absl::InfiniteFuture();
   return began_at_ + kStragglerFactor * (window_.median_source_ended_at() - began_at_);
 }
 

@@ -4,6 +4,8 @@
 #include <algorithm>
 #include <map>
 
+#include "daemon/core/base/hash.h"
+
 namespace weightmesh {
 namespace {
 
@@ -21,11 +23,12 @@ struct Founders {
 
 uint32_t SourceAmong(const std::vector<uint32_t>& holders, const std::vector<uint32_t>& takers,
                      uint32_t own, uint32_t segment, uint32_t pass) {
-  if (pass > 0 || holders.size() >= takers.size()) {
-    return holders[(segment + own + pass) % holders.size()];
-  }
-  const uint32_t relay = takers[segment % takers.size()];
-  return relay == own ? holders[(segment / takers.size() + own) % holders.size()] : relay;
+  // The segments that a pass has left are evenly spaced. In turns they might all get one holder.
+  if (pass > 0) return holders[(Hash64({segment, own}) + pass) % holders.size()];
+  if (holders.size() >= takers.size()) return holders[(segment + own) % holders.size()];
+  // Each relay has one holder. So a slow holder delays only some sources, which become stragglers.
+  const size_t relay = segment % takers.size();
+  return takers[relay] == own ? holders[relay % holders.size()] : takers[relay];
 }
 
 // A checkpoint of the run itself goes before one of another run, if all daemons know of that.
