@@ -2,7 +2,9 @@
 #include "daemon/core/run/exact_tree.h"
 
 #include <algorithm>
+#include <map>
 #include <numeric>
+#include <tuple>
 #include <utility>
 
 namespace weightmesh {
@@ -15,6 +17,20 @@ std::vector<uint32_t> SortedIndexes(size_t size, const Precedes& precedes) {
   std::iota(indexes.begin(), indexes.end(), 0);
   std::stable_sort(indexes.begin(), indexes.end(), precedes);
   return indexes;
+}
+
+// The replicas site by site. Within a site slow and fast ones alternate, because two slow
+// neighbours would hold segments for each other.
+std::vector<uint32_t> RowOfReplicas(absl::Span<const uint64_t> sites,
+                                    absl::Span<const uint32_t> slow) {
+  std::map<std::pair<uint64_t, bool>, uint32_t> counts;
+  std::vector<std::tuple<uint64_t, uint32_t, bool>> keys;
+  keys.reserve(sites.size());
+  for (uint32_t replica = 0; replica < sites.size(); ++replica) {
+    const bool is_slow = std::binary_search(slow.begin(), slow.end(), replica);
+    keys.emplace_back(sites[replica], counts[{sites[replica], is_slow}]++, is_slow);
+  }
+  return SortedIndexes(keys.size(), [&](uint32_t a, uint32_t b) { return keys[a] < keys[b]; });
 }
 
 // The halving of the replicas, which stand in a row site by site, and what each has to send.
@@ -30,8 +46,8 @@ class Halving {
     bool Contains(uint32_t place) const { return place >= begin && place < end; }
   };
 
-  explicit Halving(std::vector<uint64_t> site_of_place)
-      : sites_(std::move(site_of_place)), bytes_(sites_.size()) {}
+  Halving(std::vector<uint64_t> site_of_place, std::vector<uint8_t> is_fast)
+      : sites_(std::move(site_of_place)), is_fast_(std::move(is_fast)), bytes_(sites_.size()) {}
 
   // Cuts at the border of a site that is nearest to the middle. REQUIRES: group.size() > 1.
   std::pair<Group, Group> Halve(Group group) const {
@@ -61,13 +77,17 @@ class Halving {
     return height;
   }
 
-  // Descends into the half whose replicas have less to send. The holder sends the segment once for
-  // each cut below `group`.
+  // Descends into the half whose fast replicas have less to send. The holder sends the segment once
+  // for each cut below `group`.
   uint32_t ChooseHolder(Group group, uint64_t segment_bytes) {
     const uint32_t depth = group.depth;
     while (group.size() > 1) {
       const auto [left, right] = Halve(group);
-      group = BytesOf(left) * right.size() <= BytesOf(right) * left.size() ? left : right;
+      std::pair counts(FastIn(left), FastIn(right));
+      if (counts.first + counts.second == 0) counts = {left.size(), right.size()};
+      const bool is_left =
+          counts.first > 0 && BytesOf(left) * counts.second <= BytesOf(right) * counts.first;
+      group = is_left ? left : right;
     }
     bytes_[group.begin] += (group.depth - depth) * segment_bytes;
     return group.begin;
@@ -78,8 +98,13 @@ class Halving {
     return std::accumulate(bytes_.begin() + group.begin, bytes_.begin() + group.end, uint64_t{0});
   }
 
+  uint32_t FastIn(Group group) const {
+    return std::accumulate(is_fast_.begin() + group.begin, is_fast_.begin() + group.end, 0U);
+  }
+
   std::vector<uint64_t> sites_;
-  std::vector<uint64_t> bytes_;  // by place: what the replica sends on the way down
+  std::vector<uint8_t> is_fast_;  // by place
+  std::vector<uint64_t> bytes_;   // by place: what the replica sends on the way down
 };
 
 }  // namespace
@@ -87,16 +112,20 @@ class Halving {
 // The choices within a group depend on no other group. So only the groups of `own` are followed.
 std::vector<TreeRound> PlanExactTree(absl::Span<const uint64_t> sites,
                                      absl::Span<const uint64_t> segment_bytes, uint32_t own,
-                                     absl::Span<const uint32_t> receivers) {
-  const std::vector<uint32_t> row =
-      SortedIndexes(sites.size(), [&](uint32_t a, uint32_t b) { return sites[a] < sites[b]; });
+                                     absl::Span<const uint32_t> receivers,
+                                     absl::Span<const uint32_t> slow) {
+  const std::vector<uint32_t> row = RowOfReplicas(sites, slow);
   const std::vector<uint32_t> largest_first =
       SortedIndexes(segment_bytes.size(),
                     [&](uint32_t a, uint32_t b) { return segment_bytes[a] > segment_bytes[b]; });
   const auto place = static_cast<uint32_t>(std::find(row.begin(), row.end(), own) - row.begin());
   std::vector<uint64_t> site_of_place(sites.begin(), sites.end());
   std::sort(site_of_place.begin(), site_of_place.end());
-  Halving halving(std::move(site_of_place));
+  std::vector<uint8_t> is_fast(row.size());
+  std::ranges::transform(row, is_fast.begin(), [slow](uint32_t replica) {
+    return !std::binary_search(slow.begin(), slow.end(), replica);
+  });
+  Halving halving(std::move(site_of_place), std::move(is_fast));
   const auto givers = [&](Halving::Group part) {
     return static_cast<double>(
         std::count_if(row.begin() + part.begin, row.begin() + part.end, [&](uint32_t replica) {

@@ -27,9 +27,11 @@ struct TreeRound {
 // The rounds of the replica `own`. Replicas are indexes into `sites`, and those with equal values
 // share a site. All replicas get the same number of rounds. With at least 18 equal segments no
 // replica sends more than 2.2 models. The replicas in `receivers` get the mean of the others, if
-// there are any. REQUIRES: own < sites.size(); `receivers` is sorted.
+// there are any. Those in `slow` hold nothing for others, so each sends and receives one model, if
+// at most half of its site is slow. REQUIRES: own < sites.size(); both lists are sorted.
 std::vector<TreeRound> PlanExactTree(absl::Span<const uint64_t> sites,
                                      absl::Span<const uint64_t> segment_bytes, uint32_t own,
-                                     absl::Span<const uint32_t> receivers = {});
+                                     absl::Span<const uint32_t> receivers = {},
+                                     absl::Span<const uint32_t> slow = {});
 
 }  // namespace weightmesh

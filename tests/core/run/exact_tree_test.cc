@@ -19,17 +19,19 @@ struct TreeTraffic {
   size_t rounds = 0;
   size_t transfers = 0;
   double models_sent_max = 0;
+  std::map<uint32_t, size_t> of_replica;                          // transfers in both directions
   std::map<std::pair<uint64_t, uint64_t>, size_t> between_sites;  // transfers, by from and to
 };
 
 // Follows the tree with random values, and expects their mean on all replicas. A pull may read any
 // later snapshot, so no source may change before it gets the result.
-TreeTraffic FollowExactTree(const std::vector<uint64_t>& sites,
-                            const std::vector<uint64_t>& bytes) {
+TreeTraffic FollowExactTree(const std::vector<uint64_t>& sites, const std::vector<uint64_t>& bytes,
+                            const std::vector<uint32_t>& slow = {}) {
   const auto n = static_cast<uint32_t>(sites.size());
   std::vector<std::vector<TreeRound>> plans;
   plans.reserve(n);
-  for (uint32_t own = 0; own < n; ++own) plans.push_back(PlanExactTree(sites, bytes, own));
+  for (uint32_t own = 0; own < n; ++own)
+    plans.push_back(PlanExactTree(sites, bytes, own, {}, slow));
   TreeTraffic traffic;
   traffic.rounds = plans[0].size();
   std::vector<uint64_t> sent(n);
@@ -52,6 +54,7 @@ TreeTraffic FollowExactTree(const std::vector<uint64_t>& sites,
         if (round.copies) values[own] = published[source];
         sent[source] += bytes[segment];
         ++traffic.transfers;
+        for (const uint32_t end : {source, own}) ++traffic.of_replica[end];
         if (sites[source] != sites[own]) ++traffic.between_sites[{sites[source], sites[own]}];
       }
     }
@@ -108,6 +111,21 @@ TEST(ExactTree, CostsAsMuchAsARingAllReduceForEveryNumberOfReplicas) {
     EXPECT_EQ(traffic.rounds, 2U * std::bit_width(n - 1));
     EXPECT_EQ(traffic.transfers, 2 * segments * (n - 1));
     EXPECT_LE(traffic.models_sent_max, 2.2);
+  }
+}
+
+TEST(ExactTree, ASlowReplicaSendsAndReceivesOneModel) {
+  for (uint32_t n = 3; n <= 9; ++n) {
+    for (uint32_t bits = 1; bits < 1U << n; ++bits) {
+      std::vector<uint32_t> slow;
+      for (uint32_t k = 0; k < n; ++k) {
+        if ((bits >> k & 1) != 0) slow.push_back(k);
+      }
+      const TreeTraffic traffic =
+          FollowExactTree(std::vector<uint64_t>(n), std::vector<uint64_t>(5, 1000), slow);
+      if (2 * slow.size() > n) continue;
+      for (const uint32_t k : slow) ASSERT_EQ(traffic.of_replica.at(k), 2 * 5U) << n << " " << bits;
+    }
   }
 }
 
