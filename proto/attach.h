@@ -176,6 +176,8 @@ struct AttachRequest {
   uint32_t reaches_sites = 0;
   // Of `step`, this many were not taken with the run. Written only if it is not 0.
   uint64_t outside_steps = 0;
+  // 1: the trainer heeds PullHalvings. Written only if it is not 0.
+  uint32_t knows_shares = 0;
 };
 
 // The payload of kArena. The trainer compares the sizes with the layout that it has computed, and
@@ -250,7 +252,8 @@ inline std::string Encode(const AttachRequest& request) {
   out.U32(request.slots);
   out.U32(request.joins);
   const bool asks_for_gpu = request.snapshot_memory != SnapshotMemory::kHost;
-  const bool writes_sites = request.reaches_sites != 0 || request.outside_steps != 0;
+  const bool writes_outside = request.outside_steps != 0 || request.knows_shares != 0;
+  const bool writes_sites = request.reaches_sites != 0 || writes_outside;
   const bool writes_fragments = request.fragments != 0 || writes_sites;
   const bool writes_steps = request.counts_steps != 0 || writes_fragments;
   const bool writes_progress = request.follows_progress != 0 || writes_steps;
@@ -273,7 +276,8 @@ inline std::string Encode(const AttachRequest& request) {
   }
   if (writes_fragments) out.U32(request.fragments);
   if (writes_sites) out.U32(request.reaches_sites);
-  if (request.outside_steps != 0) out.U64(request.outside_steps);
+  if (writes_outside) out.U64(request.outside_steps);
+  if (request.knows_shares != 0) out.U32(request.knows_shares);
   return out.Take();
 }
 
@@ -331,6 +335,7 @@ inline bool Decode(std::string_view payload, AttachRequest* request) {
   request->fragments = in.AtEnd() ? 0 : in.U32();
   request->reaches_sites = in.AtEnd() ? 0 : in.U32();
   request->outside_steps = in.AtEnd() ? 0 : in.U64();
+  request->knows_shares = in.AtEnd() ? 0 : in.U32();
   const auto within = [](auto value, auto last) {
     return static_cast<uint32_t>(value) >= 1 &&
            static_cast<uint32_t>(value) <= static_cast<uint32_t>(last);

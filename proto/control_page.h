@@ -16,6 +16,7 @@
 
 #include "proto/outcome.h"
 #include "proto/packed_name.h"
+#include "proto/share_halvings.h"
 #include "proto/step_record.h"
 
 namespace weightmesh::control_page {
@@ -104,7 +105,8 @@ struct CollectedSegment {
   uint32_t delivered;     // 1: inbox buffer `buffer` holds a segment to verify and mix
   uint32_t outcome;       // Outcome, when not delivered
   uint32_t buffer;        // below ArenaLayout::inbox_buffers
-  uint32_t source_site;   // SourceSite; older daemons leave it 0
+  uint8_t source_site;    // SourceSite; older daemons leave it 0
+  PullHalvings halvings;  // 0 for a trainer without AttachRequest::knows_shares
   uint64_t source_round;  // round of the delivered snapshot
   uint64_t source_high;   // replica_id of its publisher: part of the checksums' key
   uint64_t source_low;

@@ -39,10 +39,13 @@ add_library(weightmesh_core STATIC
   run/founding_guard.cc
   run/heal_watch.cc
   run/lead.cc
+  run/link_meter.cc
   run/quorum.cc
   run/run.cc
   run/run_table.cc
   run/schedule.cc
+  run/share_rule.cc
+  run/shares.cc
   run/sites.cc
   run/standstill_watch.cc
   run/view.cc
@@ -55,6 +58,7 @@ add_library(weightmesh_core STATIC
   replica/inbox.cc
   replica/local_replica.cc
   replica/local_replica_page.cc
+  replica/local_replica_share.cc
   replica/local_replica_steps.cc
   replica/local_replicas.cc
   replica/published_snapshots.cc

@@ -112,6 +112,7 @@ absl::StatusOr<AttachRequested> ToAttachRequested(AttachId attach,
   event.joins = request.joins != 0;
   event.follows_progress = request.follows_progress != 0;
   event.knows_sites = !IsModulo(request.wire) || request.reaches_sites != 0;
+  event.knows_shares = request.knows_shares != 0;
   event.step = request.step;
   event.lineage = request.lineage;
   event.shared_step = request.shared_step;

@@ -82,7 +82,8 @@ void PageWriter::WriteCollected(Round round, absl::Span<const FrozenSegment> seg
     rows[i] = {.delivered = frozen.delivered ? 1u : 0u,
                .outcome = static_cast<uint32_t>(frozen.outcome),
                .buffer = frozen.buffer,
-               .source_site = static_cast<uint32_t>(frozen.source_site),
+               .source_site = static_cast<uint8_t>(frozen.source_site),
+               .halvings = frozen.halvings,
                .source_round = Value(frozen.source_round),
                .source_high = frozen.source.high,
                .source_low = frozen.source.low};

@@ -42,6 +42,7 @@ NodeCoreOptions CoreOptions(const v1::DaemonConfig& config, const NodeInfo& self
   NodeCoreOptions options;
   options.self = self;
   options.site = config.site();
+  options.equal_shares = config.equal_shares();
   options.seeds = SeedsOf(config, /*named=*/false);
   options.sync_interval = absl::Milliseconds(config.membership().sync_interval_ms());
   options.detection_target = absl::Milliseconds(config.membership().detection_target_ms());

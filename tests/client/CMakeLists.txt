@@ -28,7 +28,7 @@ set(with_daemon weightmesh_fake_daemon weightmesh_client_objects)
 
 weightmesh_tests(client
   QUICK abi int8 job_variables jump_guard kernels mix_pool modulo_wire outer_rule piece_map release segment_passes
-        snapshot_format retry_policy same_data_watch site_reach stream_reach streamer
+        snapshot_format retry_policy same_data_watch share_reach site_reach stream_reach streamer
   SOURCES $<TARGET_OBJECTS:client_c_header> $<TARGET_OBJECTS:client_released_trainer>
   LIBRARIES ${with_daemon} LABELS core)
 target_compile_definitions(client_tests PRIVATE WEIGHTMESH_VERSION="${PROJECT_VERSION}")

@@ -251,11 +251,11 @@ void FakeDaemon::Deliver(uint32_t segment, uint32_t buffer, uint64_t round, uint
         BlockChecksum(SegmentSeed(key), block, data + block * kBlockBytes, place.BlockBytes(block));
   }
   seal[0] = MakeSealWord(key, finite ? 0 : kSealNonFinite);
-  collected(segment) = {1, 0, buffer, 0, round, source, source + 1};
+  collected(segment) = {1, 0, buffer, 0, {}, round, source, source + 1};
 }
 
 void FakeDaemon::SetOutcome(uint32_t segment, uint32_t outcome) {
-  collected(segment) = {0, outcome, 0, 0, 0, 0, 0};
+  collected(segment) = {0, outcome, 0, 0, {}, 0, 0, 0};
 }
 
 void FakeDaemon::Freeze(uint64_t round) {

@@ -35,6 +35,7 @@ TEST(CommandLine, EveryFlagReachesTheConfig) {
                                           "trainers",
                                           "--site",
                                           "north",
+                                          "--equal-shares",
                                           "--insecure-plaintext",
                                           "--http",
                                           "10.0.0.2:8",
@@ -71,6 +72,7 @@ TEST(CommandLine, EveryFlagReachesTheConfig) {
   EXPECT_EQ(config->attach_socket(), "/a");
   EXPECT_EQ(config->attach_group(), "trainers");
   EXPECT_EQ(config->site(), "north");
+  EXPECT_TRUE(config->equal_shares());
   EXPECT_TRUE(config->insecure_plaintext());
   EXPECT_EQ(config->http_address(), "10.0.0.2:8");
   EXPECT_TRUE(config->insecure_http());

@@ -45,6 +45,18 @@ TEST(ConvertPeer, FoundersMayBeLeftOut) {
   EXPECT_EQ(got->runs[0].replicas.size(), 2u);
 }
 
+TEST(ConvertPeer, AShareKeepsItsFieldsAndIsNeverTooSmall) {
+  ReplicaInfo sent = testing::SampleSync().runs[0].replicas[0];
+  EXPECT_FALSE(FromProto(ToProto(sent), "letters")->knows_shares);
+  sent.knows_shares = true;
+  EXPECT_TRUE(FromProto(ToProto(sent), "letters")->knows_shares);
+  sent.share = {1, 2, Round{3}, 4, 5, Round{6}, 7, 8, 9, true};
+  EXPECT_EQ(ToProto(sent.share).ByteSizeLong(), 2 * 10U);
+  ExpectSame(ToProto(*FromProto(ToProto(sent), "letters")), ToProto(sent));
+  sent.share.halvings_before = kHalvingsMax + 1;
+  EXPECT_THAT(FromProto(ToProto(sent), "letters").status().ToString(), HasSubstr("halvings"));
+}
+
 TEST(ConvertPeer, SyncKeepsEveryField) {
   const SyncMessage sent = testing::SampleSync();
   const v1::SyncMessage proto = ToProto(sent);

@@ -91,14 +91,19 @@ void ExpectTraining(const Setting& setting, SimOptions options) {
 }
 
 // WEIGHTMESH_LINK_SEEDS=1000 runs more seeds.
-TEST(LinksTest, AnyModelTrainsOverAnyLink) {
+uint64_t LinkSeeds(uint64_t usual) {
   const char* wanted = std::getenv("WEIGHTMESH_LINK_SEEDS");  // NOLINT(concurrency-mt-unsafe)
-  const uint64_t seeds = wanted == nullptr ? 24 : std::strtoull(wanted, nullptr, 10);
-  for (uint64_t seed = 1; seed <= seeds; ++seed) {
+  return wanted == nullptr ? usual : std::strtoull(wanted, nullptr, 10);
+}
+
+double Between(double low, double high, CounterRng* rng) {
+  return low * std::pow(high / low, rng->Unit());
+}
+
+TEST(LinksTest, AnyModelTrainsOverAnyLink) {
+  for (uint64_t seed = 1; seed <= LinkSeeds(24); ++seed) {
     CounterRng rng(seed);
-    const auto between = [&rng](double low, double high) {
-      return low * std::pow(high / low, rng.Unit());
-    };
+    const auto between = [&rng](double low, double high) { return Between(low, high, &rng); };
     Setting setting;
     setting.replicas = static_cast<uint32_t>(between(2, 10));
     setting.model_bytes = between(1e3, 30e9);
@@ -111,6 +116,46 @@ TEST(LinksTest, AnyModelTrainsOverAnyLink) {
     const absl::Duration queue_max = absl::Seconds(between(0.005, 1.5));
     for (SimLink& link : options.links) link.queue_max = queue_max;
     ExpectTraining(setting, options);
+  }
+}
+
+// A minority is up to 12 times slower, in one direction or in both.
+TEST(LinksTest, AnyModelTrainsOverUnequalLinks) {
+  for (uint64_t seed = 1; seed <= LinkSeeds(12); ++seed) {
+    SCOPED_TRACE(seed);
+    CounterRng rng(seed);
+    Setting setting;
+    setting.replicas = 4 + static_cast<uint32_t>(rng.Below(4));
+    setting.model_bytes = Between(1e5, 2e7, &rng);
+    setting.mbit = Between(20, 2000, &rng);
+    setting.round_trip = absl::Milliseconds(100) * std::pow(rng.Unit(), 3);
+    setting.mode = static_cast<Mode>(1 + seed % 3);
+    SimOptions options = OptionsOf(setting);
+    options.seed = options.run.seed = seed;
+    options.copies_first = true;
+    options.noise = 1e-4;
+    options.step_jitter = 0.1;
+    for (uint32_t k = 1; k <= setting.replicas / 3; ++k) {
+      SimLink& link = options.links[k];
+      (rng.Below(2) == 0 ? link.bytes_a_second : link.sending_part) /= Between(1, 12, &rng);
+    }
+    Simulator sim(options);
+    sim.StartAll();
+    ASSERT_TRUE(RunRounds(&sim, 30, absl::Hours(1)));
+    std::vector<ReplicaStatistics> before(sim.trainers());
+    for (uint32_t k = 0; k < sim.trainers(); ++k) before[k] = sim.StatisticsOf(k);
+    ASSERT_TRUE(RunRounds(
+        &sim, 64, 64 * (4 * setting.model_time() + 8 * setting.round_trip + 2 * options.step)));
+    for (uint32_t k = 0; k < sim.trainers(); ++k) {
+      const ReplicaStatistics after = sim.StatisticsOf(k);
+      EXPECT_GT(after.segments_read, before[k].segments_read + options.segments) << k;
+      for (uint32_t i = 0; i < options.segments; ++i) {
+        ASSERT_GT(after.segments[i].bytes_received, before[k].segments[i].bytes_received) << k;
+      }
+    }
+    EXPECT_EQ(AgreeAll(&sim, absl::Hours(1)), sim.trainers());
+    EXPECT_LE(TrueDistance(&sim), kEpsilon);
+    EXPECT_EQ(sim.Audit(), "");
   }
 }
 

@@ -171,6 +171,7 @@ Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
     return status;
   }
   request.reaches_sites = IsModulo(request.wire) ? 1 : 0;
+  request.knows_shares = 1;
   if (options.alpha != 0) request.alpha = options.alpha;
   if (!(request.alpha > 0 && request.alpha <= 1)) {
     return Invalid("options.alpha is " + std::to_string(options.alpha) +

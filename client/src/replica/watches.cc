@@ -142,7 +142,7 @@ void Watches::WatchData(const Weights& weights, const weightmesh_round& round, A
   const bool has_watched = same_data_watch_.is_watching();
   const double mixed = round.pulls[WEIGHTMESH_ARRIVED] * (1 - round.out_of_reach);
   const double mixed_min = (same_data_watch_.is_first_session() ? 0.75 : 0.95) * round.segments;
-  if (has_watched && mixed > mixed_min && anomaly == Anomaly::kNone) {
+  if (has_watched && mixed > mixed_min && round.uneven == nullptr && anomaly == Anomaly::kNone) {
     turn_sampler_.has_value() ? turn_sampler_->ShowTurn(weights, &same_data_watch_)
                               : model_.stream->ShowTurn(weights, &same_data_watch_);
   }

@@ -20,6 +20,7 @@ RoundDriver::RoundDriver(LocalModel* model, Session* session)
       deliveries_(model->segments()),
       mixes_(model->segments()),
       is_mixed_(model->segments()),
+      is_uneven_(model->segments()),
       newest_round_(model->plan.request.start_round) {}
 
 // Takes the oldest readable slot. No round is pending, so no later mix needs the slot.
@@ -207,6 +208,7 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
       session_.page().collected_round.load(std::memory_order_acquire) == round) {
     model_.flat->TouchUnfragmented(/*writes=*/true);
     std::fill(is_mixed_.begin(), is_mixed_.end(), 0);
+    std::fill(is_uneven_.begin(), is_uneven_.end(), 0);
     largest_difference_ = 0;
     Status status = model_.stream != nullptr ? MixFragment(weights, result) : Status{};
     for (uint32_t nth = 0;
@@ -240,6 +242,8 @@ void RoundDriver::ReadCollected(uint32_t nth, size_t segment) {
   const uint32_t buffer = entry.buffer;
   deliveries_[segment].snapshot = nullptr;
   deliveries_[segment].source_site = static_cast<SourceSite>(entry.source_site);
+  deliveries_[segment].halvings = {entry.halvings.own, entry.halvings.source,
+                                   entry.halvings.next_reader};
   deliveries_[segment].key = {entry.source_high ^ salt_, entry.source_low, entry.source_round,
                               segment};
   SegmentMix& mix = mixes_[segment];
@@ -296,13 +300,14 @@ Status RoundDriver::MixFragment(const Weights& weights, weightmesh_round* result
     fragment_deliveries_.insert(fragment_deliveries_.end(), deliveries_.begin(), deliveries_.end());
     fragment_mixes_.insert(fragment_mixes_.end(), mixes_.begin(), mixes_.end());
   }
-  const bool has_arrived =
+  // With a smaller share most segments are not mixed, and an outer step would drive them away.
+  const bool has_outer_step =
+      !agreement_.has_value() && deliveries_.front().halvings.own == 0 &&
       std::any_of(fragment_deliveries_.begin(), fragment_deliveries_.end(),
                   [](const Delivery& delivery) { return delivery.snapshot != nullptr; });
   ReachCount reach;
-  Status status =
-      model_.stream->Apply(fragment_deliveries_, Alpha(), has_arrived && !agreement_.has_value(),
-                           weights, fragment_mixes_, &reach);
+  Status status = model_.stream->Apply(fragment_deliveries_, Alpha(), has_outer_step, weights,
+                                       fragment_mixes_, &reach);
   if (!status.ok()) return status;
   for (uint32_t nth = 0; nth < peers; ++nth) {
     const auto first = static_cast<ptrdiff_t>(nth * mixes_.size());
@@ -324,6 +329,11 @@ void RoundDriver::CountMixed(uint32_t nth, weightmesh_round* result) {
     if (deliveries_[segment].snapshot != nullptr) {
       if (is_barrier()) mix = {};  // it is enough that the source has answered
       WriteMixed(nth, segment);
+    }
+    if (const PullHalvings halvings = deliveries_[segment].halvings;
+        halvings.own + halvings.source != 0) {
+      is_uneven_[segment] = 1;
+      result->uneven = is_uneven_.data();
     }
     if (mix.outcome == Outcome::kNone) continue;
     ++result->segments;

@@ -133,7 +133,8 @@ class RoundDriver {
   OwnRound pending_;
   RoundGuard guard_{&model_, &session_, &deliveries_, &mixes_};
   // Of the round that is mixed.
-  std::vector<uint8_t> is_mixed_;  // by segment
+  std::vector<uint8_t> is_mixed_;   // by segment
+  std::vector<uint8_t> is_uneven_;  // as weightmesh_round.uneven
   Anomaly anomaly_ = Anomaly::kNone;
   TreeDelivery tree_;
   double largest_difference_ = 0;

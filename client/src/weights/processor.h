@@ -18,6 +18,7 @@
 #include "client/src/weights/segment_passes.h"
 #include "client/src/weights/weights_digest.h"
 #include "proto/segment_seal.h"
+#include "proto/share_halvings.h"
 #include "proto/source_site.h"
 
 namespace weightmesh::client {
@@ -40,6 +41,7 @@ struct Delivery {
   const std::byte* snapshot = nullptr;
   SealKey key;
   SourceSite source_site = SourceSite::kNoSites;
+  PullHalvings halvings = {};  // also without a snapshot
 };
 
 class Streamer;

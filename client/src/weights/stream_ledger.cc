@@ -22,7 +22,8 @@ StreamLedger::StreamLedger(const FragmentedModel* model)
       stretches_(plans_.back().end_stretch),
       tensors_(model->tensor_parameters.size()),
       blocks_bad_(plans_.back().blocks.size() * model->arena.peers),
-      is_finite_(model->arena.segments.size()) {
+      is_finite_(model->arena.segments.size()),
+      reader_halvings_(is_finite_.size()) {
   size_t pieces = 0;
   size_t ranges = 0;
   for (const FragmentPlan& plan : plans_) {
@@ -64,13 +65,14 @@ Move StreamLedger::SumMeasures() {
 OwnRange StreamLedger::ChooseHeader(const StreamRange& range) const {
   int32_t largest = 0;
   float wanted = 0;
+  const uint32_t period = 1U << reader_halvings_[plan().blocks[range.block].segment];
   Int8Extent extent = Int8ExtentOfNone();
   for (uint32_t k = range.first_piece; k < range.first_piece + range.pieces; ++k) {
     largest = std::max(largest, measures_[k].largest);
     extent.low = std::min(extent.low, measures_[k].extent.low);
     extent.high = std::max(extent.high, measures_[k].extent.high);
-    wanted = std::max(
-        wanted, stretches_[plan().pieces[k].stretch].Unit(WireBits(model_->wire), own_share_));
+    wanted = std::max(wanted, stretches_[plan().pieces[k].stretch].Unit(WireBits(model_->wire),
+                                                                        own_share_, period));
   }
   OwnRange own = {{0, 0}, largest < kOrderedInfinity ? 1u : 0u};
   if (model_->wire == WireFormat::kInt8) {
@@ -96,8 +98,8 @@ StepFactors StreamLedger::Factors(float alpha) const {
   return {alpha, IsModulo(model_->wire) ? 2 * alpha : alpha, kLargestFp32};
 }
 
-void StreamLedger::CountBlock(const Block& block, size_t nth, SourceSite site, SegmentMix* result,
-                              ReachCount* reach) {
+void StreamLedger::CountBlock(const Block& block, size_t nth, const Delivery& delivery,
+                              SegmentMix* result, ReachCount* reach) {
   reach->parameters += block.parameters;
   for (uint32_t k = block.first_range; k < block.first_range + block.ranges; ++k) {
     const StreamRange& range = plan().ranges[k];
@@ -110,7 +112,7 @@ void StreamLedger::CountBlock(const Block& block, size_t nth, SourceSite site, S
     if (!IsModulo(model_->wire)) continue;
     for (const StreamPiece& piece : plan().PiecesOf(range)) {
       stretches_[piece.stretch].AddComparison(comparison, WireBits(model_->wire),
-                                              measures_[range.first_piece].first, site);
+                                              measures_[range.first_piece].first, delivery);
     }
   }
 }
@@ -128,11 +130,14 @@ void StreamLedger::End(std::span<const Delivery> deliveries, std::span<SegmentMi
       if (blocks_bad_[k * model_->arena.peers + nth] != 0) {
         ++results[row].blocks_bad;
       } else {
-        CountBlock(now.blocks[k], nth, deliveries[row].source_site, &results[row], reach);
+        CountBlock(now.blocks[k], nth, deliveries[row], &results[row], reach);
       }
     }
   }
+  std::ranges::fill(reader_halvings_, 0);
   for (size_t row = 0; row < deliveries.size(); ++row) {
+    uint8_t& halvings = reader_halvings_[row % segments];
+    halvings = std::clamp<uint8_t>(deliveries[row].halvings.next_reader, halvings, kHalvingsMax);
     if (deliveries[row].snapshot == nullptr || results[row].blocks_bad == 0) continue;
     results[row].outcome = Outcome::kCorrupt;
   }

@@ -53,7 +53,7 @@ class StreamLedger {
 
  private:
   OwnRange ChooseHeader(const StreamRange& range) const;
-  void CountBlock(const Block& block, size_t nth, SourceSite site, SegmentMix* result,
+  void CountBlock(const Block& block, size_t nth, const Delivery& delivery, SegmentMix* result,
                   ReachCount* reach);
 
   const FragmentedModel* const model_;
@@ -66,7 +66,8 @@ class StreamLedger {
   std::vector<OwnRange> own_ranges_;
   std::vector<RangeComparison> comparisons_;
   std::vector<uint32_t> blocks_bad_;
-  std::vector<bool> is_finite_;  // of each segment
+  std::vector<bool> is_finite_;           // of each segment
+  std::vector<uint8_t> reader_halvings_;  // of each segment: the most in the next round
 };
 
 }  // namespace weightmesh::client

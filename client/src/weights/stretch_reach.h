@@ -4,7 +4,7 @@
 #include <algorithm>
 #include <cstdint>
 
-#include "proto/source_site.h"
+#include "client/src/weights/processor.h"
 #include "proto/stream_step.h"
 
 namespace weightmesh::client {
@@ -17,11 +17,12 @@ class StretchReach {
   void AddMove(float move) { round_.move = std::max<double>(round_.move, move); }
 
   // The unit that gives the wanted reach with codes of `bits` bits. `own_share` is that of
-  // Streamer::SetOwnShare.
-  float Unit(uint32_t bits, float own_share) const {
+  // Streamer::SetOwnShare. A reader takes part in one of `period` exchanges.
+  float Unit(uint32_t bits, float own_share, uint32_t period) const {
     const double seen = std::max(any_.seen, far_.seen);
     const double margin = std::max(own_share * round_.move, seen / 2);
-    const double reach = drift_ + (knows_distance_ ? seen + margin : 3 * round_.move);
+    double reach = drift_ + (knows_distance_ ? seen + margin : 3 * round_.move);
+    if (period > 1) reach = std::max(reach + period * margin / 2, 2 * slow_.seen);
     // 8 bits have 128 units to each side. Three quarters of them are to spare.
     const double unit = reach / (bits == 4 ? 8 : 32);
     return static_cast<float>(std::min<double>(unit, kLargestFp32));
@@ -29,8 +30,11 @@ class StretchReach {
 
   // `own_first` is the replica's first y in the range.
   void AddComparison(const RangeComparison& comparison, uint32_t bits, float own_first,
-                     SourceSite site) {
+                     const Delivery& delivery) {
     if (comparison.verdict == RangeVerdict::kAbsent) return;
+    if (delivery.halvings.source > delivery.halvings.own)
+      return round_.slow.Add(comparison, bits, own_first, slow_.misses);
+    const SourceSite site = delivery.source_site;
     round_.knows_distance |= comparison.verdict != RangeVerdict::kOnlyRounding;
     round_.has_sites |= site != SourceSite::kNoSites;
     round_.any.Add(comparison, bits, own_first, any_.misses);
@@ -38,6 +42,7 @@ class StretchReach {
   }
 
   void EndRound() {
+    if (round_.slow.has_compared) slow_.Learn(round_.slow, 0);
     if (!round_.any.has_compared) {
       const double straight = kStraightMoves * round_.move;
       drift_ += drift_ <= straight ? round_.move : round_.move * straight / drift_;
@@ -93,7 +98,8 @@ class StretchReach {
   struct Findings {
     double move = 0;
     Sighting any;
-    Sighting far;  // of the sources at other sites
+    Sighting far;   // of the sources at other sites
+    Sighting slow;  // of those with a smaller share, which count for neither of the two
     bool knows_distance = false;
     bool has_sites = false;
   };
@@ -101,6 +107,7 @@ class StretchReach {
   Findings round_;
   Memory any_;
   Memory far_;
+  Memory slow_;
   double drift_ = 0;
   bool knows_distance_ = false;
 };

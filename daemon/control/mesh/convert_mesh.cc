@@ -96,6 +96,8 @@ void FillReplica(const ReplicaSnapshot& replica, v1::Replica* row) {
   row->set_rank(replica.rank);
   row->set_reachable(replica.reachable);
   row->set_sites_ignored_reason(replica.sites_ignored_reason);
+  row->set_share_period(replica.share_period);
+  row->set_share_reason(replica.share_reason);
 }
 
 }  // namespace

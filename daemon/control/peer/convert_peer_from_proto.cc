@@ -244,6 +244,24 @@ absl::StatusOr<FoundingRecord> FromProto(const v1::FoundingRecord& proto) {
   return record;
 }
 
+absl::StatusOr<LinkShare> FromProto(const v1::LinkShare& proto) {
+  if (std::max(proto.halvings(), proto.halvings_before()) > kHalvingsMax) {
+    return Wrong("a share has more than ", kHalvingsMax, " halvings");
+  }
+  absl::Status status = CheckRound("from_round", proto.from_round(), kRoundMax);
+  if (!status.ok()) return status;
+  return LinkShare{.halvings = proto.halvings(),
+                   .halvings_before = proto.halvings_before(),
+                   .from = Round{proto.from_round()},
+                   .peak_rate = proto.peak_rate(),
+                   .mean_rate = proto.mean_rate(),
+                   .measured_from = Round{proto.measured_from()},
+                   .receive_rate = proto.receive_rate(),
+                   .send_rate = proto.send_rate(),
+                   .usual_rate = proto.usual_rate(),
+                   .is_too_slow = proto.is_too_slow()};
+}
+
 absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string_view run_id) {
   ReplicaInfo replica;
   absl::StatusOr<ReplicaId> id = NonZeroId<ReplicaId>("replica_id", proto.replica_id());
@@ -262,6 +280,8 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   status.Update(CheckRound("weights_tag", proto.weights_tag(), kRoundMax));
   status.Update(CheckRound("uniform_from", proto.uniform_from(), kRoundMax));
   if (!proto.site().empty()) status.Update(CheckText("site", proto.site(), kSiteBytesMax));
+  const absl::StatusOr<LinkShare> share = FromProto(proto.share());
+  status.Update(share.status());
   if (!status.ok()) return status;
   if (*id != MakeReplicaId(run_id, proto.name())) {
     return Wrong("replica_id ", id->ToString(), " is not that of \"", proto.name(), "\" in run \"",
@@ -290,6 +310,8 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   replica.is_outdated = proto.is_outdated();
   replica.site = proto.site();
   replica.knows_sites = proto.knows_sites();
+  replica.knows_shares = proto.has_share();
+  replica.share = *share;
   replica.uniform_from = Round{proto.uniform_from()};
   replica.site_traffic = {proto.bytes_from_own_site(), proto.bytes_from_other_sites(),
                           proto.bytes_to_other_sites()};

@@ -81,6 +81,21 @@ v1::FoundingRecord ToProto(const FoundingRecord& record) {
   return proto;
 }
 
+v1::LinkShare ToProto(const LinkShare& share) {
+  v1::LinkShare proto;
+  proto.set_halvings(share.halvings);
+  proto.set_halvings_before(share.halvings_before);
+  proto.set_peak_rate(share.peak_rate);
+  proto.set_mean_rate(share.mean_rate);
+  proto.set_receive_rate(share.receive_rate);
+  proto.set_send_rate(share.send_rate);
+  proto.set_usual_rate(share.usual_rate);
+  proto.set_is_too_slow(share.is_too_slow);
+  proto.set_from_round(Value(share.from));
+  proto.set_measured_from(Value(share.measured_from));
+  return proto;
+}
+
 v1::ReplicaInfo ToProto(const ReplicaInfo& replica) {
   v1::ReplicaInfo proto;
   *proto.mutable_replica_id() = ToProto(replica.replica_id);
@@ -97,6 +112,7 @@ v1::ReplicaInfo ToProto(const ReplicaInfo& replica) {
   proto.set_is_foreign(replica.is_foreign);
   proto.set_is_outdated(replica.is_outdated);
   proto.set_knows_sites(replica.knows_sites);
+  if (replica.knows_shares) *proto.mutable_share() = ToProto(replica.share);
   proto.set_uniform_from(Value(replica.uniform_from));
   const StepRecord& record = replica.record;
   proto.set_lineage(record.lineage);

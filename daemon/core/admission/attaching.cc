@@ -192,6 +192,15 @@ LocalReplica* Attaching::AddReplica(const AttachRequested& event, Run* run, Repl
   member.info.state = state;
   member.info.site = options_.site;
   member.info.knows_sites = event.knows_sites;
+  member.info.knows_shares = event.knows_shares && !options_.equal_shares;
+  member.info.share = run->own_link().rule.share();
+  // The run for a mean is too short to measure. Its trainer has the same name in its own run.
+  for (const auto& [attach, other] : *replicas_) {
+    const Member* known = other->gone() ? nullptr : other->run().Find(other->replica());
+    if (!run->config().is_transfer || known == nullptr || known->info.name != event.replica_name)
+      continue;
+    member.info.share.halvings = std::max(member.info.share.halvings, known->info.share.halvings);
+  }
   member.info.life = Value(event.attach);
   member.info.weights_tag = event.weights_tag;
   member.info.copies = event.weights_tag != 0;

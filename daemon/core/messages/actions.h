@@ -20,6 +20,7 @@
 #include "proto/exact_mean.h"
 #include "proto/outcome.h"
 #include "proto/packed_name.h"
+#include "proto/share_halvings.h"
 #include "proto/shortfall.h"
 #include "proto/source_site.h"
 #include "proto/transfer.h"
@@ -103,6 +104,7 @@ struct FrozenSegment {
   Round source_round{};
   ReplicaId source;
   SourceSite source_site = SourceSite::kNoSites;
+  PullHalvings halvings = {};
 };
 struct Deliver {
   AttachId attach{};

@@ -26,6 +26,8 @@ struct ReplicaSnapshot {
   int32_t rank = -1;  // -1: not in the view
   bool reachable = true;
   std::string sites_ignored_reason = {};  // of its run
+  uint32_t share_period = 1;              // it takes part in one of so many exchanges
+  std::string share_reason = {};
 };
 
 struct TopologySnapshot {
@@ -44,6 +46,7 @@ struct ReplicaStatsSnapshot {
   bool consensus_distance_is_bound = false;
   double view_agreement = 0;
   std::string shortfall;  // why little arrives, and the cure; empty if enough does
+  uint32_t share_period = 1;
 };
 
 struct RunSnapshot {

@@ -9,6 +9,7 @@
 #include "absl/time/time.h"
 #include "daemon/core/base/ids.h"
 #include "daemon/core/messages/job_record.h"
+#include "daemon/core/messages/link_share.h"
 #include "daemon/core/messages/run_config.h"
 #include "daemon/core/messages/scalars.h"
 #include "daemon/core/messages/transfer_member.h"
@@ -97,6 +98,9 @@ struct ReplicaInfo {
   bool is_outdated = false;                  // see core/replica/standing.h
   bool is_foreign = false;                   // all steps of first_step were taken in another run
   std::vector<ReportedScalar> scalars = {};  // as AddScalar admits them
+  // False: its daemon or its trainer is of a release without shares, or they are turned off.
+  bool knows_shares = false;
+  LinkShare share = {};
 };
 
 // Whether the replica is in an exact agreement, and has not ended its tree.

@@ -17,7 +17,8 @@ bool Same(const ReplicaSnapshot& a, const ReplicaSnapshot& b, bool with_rounds) 
                            a.info.record.step == b.info.record.step;
   return a.info.name == b.info.name && a.info.state == b.info.state && a.node == b.node &&
          a.info.site == b.info.site && a.sites_ignored_reason == b.sites_ignored_reason &&
-         a.rank == b.rank && a.reachable == b.reachable && (same_rounds || !with_rounds);
+         a.share_period == b.share_period && a.share_reason == b.share_reason && a.rank == b.rank &&
+         a.reachable == b.reachable && (same_rounds || !with_rounds);
 }
 
 std::map<ReplicaKey, const ReplicaSnapshot*> ReplicasOf(const TopologySnapshot& topology,

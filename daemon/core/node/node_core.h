@@ -39,6 +39,7 @@ struct NodeCoreOptions {
   uint32_t nodes_max = 4096;
   uint32_t sends_per_peer_max = 2;
   Launch launch = {};
+  bool equal_shares = false;
 };
 
 class NodeCore {

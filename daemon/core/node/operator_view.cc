@@ -8,6 +8,7 @@
 
 #include "absl/status/status.h"
 #include "absl/strings/str_cat.h"
+#include "daemon/core/run/shares.h"
 #include "daemon/core/run/sites.h"
 #include "daemon/core/sync/run_scalars.h"
 
@@ -45,6 +46,10 @@ ReplicaSnapshot OperatorView::SnapshotOf(const Run& run, const Member& member) c
   const auto rank = run.started() ? run.view().RankOf(replica_id) : std::nullopt;
   snapshot.rank = rank.has_value() ? static_cast<int32_t>(*rank) : -1;
   snapshot.reachable = context_.HasPath(member);
+  if (IsPresent(member)) {
+    snapshot.share_period = SharePeriod(member.info.share.halvings, run.founding().segments);
+    snapshot.share_reason = DescribeShare(run, member.info.share);
+  }
   for (const auto& [attach, replica] : replicas_) {
     if (replica->replica() != replica_id || !replicas_.IsNewestLife(*replica)) continue;
     snapshot.info.published_round = replica->published_round();
@@ -90,6 +95,7 @@ std::vector<ReplicaStatsSnapshot> OperatorView::Stats(absl::string_view run_id) 
     snapshot.info.mixed_round = replica->mixed_round();
     snapshot.statistics = replica->statistics();
     snapshot.shortfall = replica->ShortfallText();
+    snapshot.share_period = SharePeriod(member->info.share.halvings, run.founding().segments);
     for (uint32_t number = 0; number < run.roster_size(); ++number) {
       snapshot.source_names.push_back(run.MemberAt(number).info.name);
       snapshot.source_ids.push_back(run.MemberAt(number).info.replica_id);

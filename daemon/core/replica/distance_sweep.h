@@ -21,7 +21,7 @@ class DistanceSweep {
   // Forgets what was measured.
   void Reset() { rows_.clear(); }
   // A round begins. Any other round than one of an agreement ends the sweep, and so does one that
-  // follows sites.
+  // follows sites or shares.
   void Begin(const RoundPlan& plan);
 
   // Whether the sweep still needs `row`, and from which source. REQUIRES for SourceOf: it does.

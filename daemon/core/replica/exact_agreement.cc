@@ -6,6 +6,7 @@
 
 #include "absl/strings/str_cat.h"
 #include "daemon/core/base/hash.h"
+#include "daemon/core/run/shares.h"
 
 namespace weightmesh {
 namespace {
@@ -173,8 +174,13 @@ void ExactAgreement::BeginTree(Round first) {
       if (info.is_outdated) receivers.push_back(static_cast<uint32_t>(sites.size()));
       sites.push_back(Hash64(info.site));
     }
+    const std::vector<uint8_t> halvings = SharesToFollow(*run_, members_, kRoundMax);
+    std::vector<uint32_t> slow;
+    for (uint32_t k = 0; k < halvings.size(); ++k) {
+      if (halvings[k] > 0) slow.push_back(k);
+    }
     rounds_ = PlanExactTree(sites, segment_bytes_, static_cast<uint32_t>(place - members_.begin()),
-                            receivers);
+                            receivers, slow);
     last_ = Round{Value(first) + rounds_.size() - 1};
   }
   phase_ = Phase::kAveraging;

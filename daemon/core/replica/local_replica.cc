@@ -6,6 +6,7 @@
 
 #include "absl/strings/str_cat.h"
 #include "daemon/core/base/hash.h"
+#include "daemon/core/run/shares.h"
 #include "daemon/core/run/sites.h"
 
 namespace weightmesh {
@@ -88,10 +89,11 @@ void LocalReplica::CatchUp(Round round) {
   if (round <= caught_up_ || !run_->IsPlausible(context_->now(), round)) return;
   caught_up_ = round;
   plan_ = {round, RoundKind::kCatchUp, run_->ViewOf(Next(run_->newest_round())), {}};
+  if (plan_.view->view().has_shares()) plan_.view = plan_.view->Uniform();  // for its redirects
   plan_.record.lineage = lineage_;
   std::vector<uint32_t> all(plan_.view->size());
   for (uint32_t rank = 0; rank < all.size(); ++rank) all[rank] = plan_.view->NumberOf(rank);
-  all = NewestOf(std::move(all));
+  all = PreferFast(*run_, NewestOf(std::move(all)));
   const std::vector<uint32_t> near = DonorsAtOwnSite();
   for (uint32_t segment = 0; !all.empty() && segment < segment_bytes_.size(); ++segment) {
     const uint64_t draw = Hash64({replica_.high, replica_.low, Value(round), segment});
@@ -205,6 +207,7 @@ void LocalReplica::Publish(const Published& event) {
   withholds_ ? source_.Withhold(round) : source_.Publish(event.slot, plan_, own_);
   sink_->Begin(plan_, times_);
   ReportShortfall();
+  FollowLink();
   UpdateTrainer();
 }
 
@@ -214,8 +217,8 @@ void LocalReplica::PlanRound(Round round, uint32_t peers_max) {
   const std::shared_ptr<const RoundView> before = std::exchange(plan_.view, run_->ViewOf(round));
   if (plan_.view != before) LogSites();
   if (exact_.Publish(&plan_, agreement_.gives_up())) return agreement_.ForgetPace();
-  if (plan_.view->view().has_sites() && agreement_.HasUniformSources(round)) {
-    plan_.view = plan_.view->WithoutSites();
+  if (!plan_.view->view().is_uniform() && agreement_.HasUniformSources(round)) {
+    plan_.view = plan_.view->Uniform();
   }
   uint32_t peers = run_->PeersIn(*plan_.view);
   if (peers_max != 0 && run_->config().fragments != 0 && plan_.kind == RoundKind::kTraining) {
@@ -300,8 +303,8 @@ bool LocalReplica::Mixed(Round round, absl::Span<const MixedSegmentResult> resul
   if (!IsLive(state_)) return false;
   const bool is_exact = plan_.kind == RoundKind::kExact;
   exact_.Mixed(round, mix);
-  const bool by_sites = plan_.view != nullptr && plan_.view->view().has_sites();
-  const bool has_asked = by_sites && !is_exact && agreement_.AskForUniformSources();
+  const bool is_uneven = plan_.view != nullptr && !plan_.view->view().is_uniform();
+  const bool has_asked = is_uneven && !is_exact && agreement_.AskForUniformSources();
   return agreement_.Mixed(round, mix.swept_distance) || has_asked;
 }
 

@@ -139,6 +139,9 @@ class LocalReplica {
   void SetState(ReplicaState state);
   void FinishLeaveWhenIdle();
 
+  // local_replica_share.cc
+  void FollowLink();
+
   // local_replica_steps.cc
   bool counts_steps() const { return run_->config().counts_steps; }
   bool has_published() const { return last_publish_ != absl::InfinitePast(); }
@@ -189,6 +192,7 @@ class LocalReplica {
   Round agrees_from_{};  // the first round of the newest consensus
   DerivedTimes times_;   // by the rounds so far
   bool warned_far_ahead_ = false;
+  bool warned_too_slow_ = false;
   absl::Time last_publish_ = absl::InfinitePast();
   absl::Time moved_at_ = absl::InfinitePast();
   absl::Time pulsed_at_ = absl::InfinitePast();

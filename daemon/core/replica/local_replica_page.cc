@@ -6,6 +6,7 @@
 #include "absl/strings/str_cat.h"
 #include "daemon/core/base/hash.h"
 #include "daemon/core/replica/local_replica.h"
+#include "daemon/core/run/shares.h"
 #include "daemon/core/run/sites.h"
 
 namespace weightmesh {
@@ -111,27 +112,26 @@ std::vector<uint32_t> LocalReplica::DonorsAtOwnSite() const {
                        Value(info.published_round) + lag_max >= Value(newest);
     if (holds && ShareSite(info, own) && context_->HasPath(member)) donors.push_back(member.number);
   }
-  return donors;
+  return PreferFast(*run_, std::move(donors));
 }
 
 // 0 if the replica needs none, or if no replica has the weights. Donors take turns, which also
 // spreads the load of a large model.
 uint64_t LocalReplica::ChooseDonor() const {
   if (state_ != ReplicaState::kJoining) return 0;
-  std::vector<uint64_t> holders;
+  std::vector<uint32_t> holders;
   for (const auto& [replica, member] : run_->members()) {
     const bool holds = TakesPart(member.info.state) && member.info.record.lineage == lineage_;
     if (holds && !member.info.is_outdated && context_->IsReachable(member)) {
-      holders.push_back(replica.low);
+      holders.push_back(member.number);
     }
   }
-  if (const std::vector<uint32_t> near = DonorsAtOwnSite(); !near.empty()) {
-    holders.clear();
-    for (uint32_t number : near) holders.push_back(run_->MemberAt(number).info.replica_id.low);
-  }
+  const std::vector<uint32_t> near = DonorsAtOwnSite();
+  holders = near.empty() ? PreferFast(*run_, std::move(holders)) : near;
   if (holders.empty()) return 0;
   const auto turn = static_cast<uint64_t>((context_->now() - waits_since_) / kDonorTime);
-  return holders[(Hash64({replica_.low, Value(attach_)}) + turn) % holders.size()];
+  const uint32_t donor = holders[(Hash64({replica_.low, Value(attach_)}) + turn) % holders.size()];
+  return run_->MemberAt(donor).info.replica_id.low;
 }
 
 // The log gets a line when the run begins to follow its sites, or to ignore them.

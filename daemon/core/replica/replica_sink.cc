@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "daemon/core/base/check.h"
+#include "daemon/core/run/shares.h"
 #include "daemon/core/run/sites.h"
 
 namespace weightmesh {
@@ -132,6 +133,7 @@ void ReplicaSink::SetState(SegmentPull* pull, PullState state) {
     const auto row = static_cast<uint32_t>(pull - pulls_.data());
     window_.Change(row, pull->source, UseOf(pull->state), UseOf(state));
   }
+  if (UseOf(pull->state) == PullWindow::Use::kWaiting) pull->waited_until = context_->now();
   pull->state = state;
 }
 
@@ -384,6 +386,11 @@ void ReplicaSink::CountLanded(uint32_t row, const SegmentPull& pull, LinkStatist
   link->bytes_received += bytes;
   link->pull_time_us.Add(us);
   ++link->pulls_landed;
+  if (kind_ != RoundKind::kTraining) return;
+  const absl::Duration round_trip = context_->LeastRoundTrip(run_->MemberAt(pull.source).node);
+  const absl::Time began = std::max(pull.asked_at + round_trip, pull.waited_until);
+  MeterTransfer(*run_, own_, pull.source, {round_, began, context_->now(), bytes},
+                &run_->own_link().received);
 }
 
 }  // namespace weightmesh

@@ -141,6 +141,7 @@ class ReplicaSink {
     Outcome first_failure = Outcome::kNone;  // of the first source that failed
     Round source_round{};  // kWaiting: the newest one published; from kMoving on: the data's
     absl::Time asked_at;
+    absl::Time waited_until;  // for its source to publish
     ShortfallCause why_late = ShortfallCause::kSlowSource;
   };
 
@@ -203,6 +204,7 @@ class ReplicaSink {
   void FinishCollect();
   void EndGrace();
   void Freeze();
+  void TellShares();
   bool HasPathToMost() const;
   std::optional<double> Sweep(absl::Span<const MixedSegmentResult> results);
   void Count(uint32_t row, Outcome outcome);

@@ -71,6 +71,22 @@ void ReplicaSink::Freeze() {
       if (pull.failure == Outcome::kGone) left_behind_ = true;
     }
   }
+  if (view_->view().has_shares()) TellShares();
+}
+
+// A modulo wire must reach further for a reader that has sat out.
+void ReplicaSink::TellShares() {
+  const auto next = run_->ViewOf(Next(round_));
+  const uint32_t readers = IsModulo(run_->config().wire) ? run_->PeersIn(*next) : 0;
+  for (uint32_t row = 0; row < pulls_.size(); ++row) {
+    FrozenSegment& frozen = frozen_segments_[row];
+    frozen.halvings.own = view_->HalvingsOf(own_);
+    if (frozen.delivered) frozen.halvings.source = view_->HalvingsOf(pulls_[row].source);
+    if (row / segments() >= readers) continue;
+    const Partners partners =
+        run_->PartnersOf(*next, Next(round_), SegmentOf(row), own_, row / segments());
+    frozen.halvings.next_reader = next->HalvingsOf(partners.sink);
+  }
 }
 
 std::optional<Deliver> ReplicaSink::TakeDelivery() {

@@ -6,6 +6,7 @@
 
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_join.h"
+#include "daemon/core/run/shares.h"
 #include "daemon/core/run/sites.h"
 
 namespace weightmesh {
@@ -181,10 +182,15 @@ void ReplicaSource::SendEnded(SendId send_id, bool sent) {
   if (sent) {
     statistics_->bytes_sent += ended->bytes;
     ++statistics_->segments_read;
-    CountSentBySite(run_->MemberAt(ended->reader).info, ended->bytes, &run_->Find(replica_)->info);
+    Member& own = *run_->Find(replica_);
+    CountSentBySite(run_->MemberAt(ended->reader).info, ended->bytes, &own.info);
     // A joining replica reads in addition to the sink, not in its place.
     if (!CatchesUp(ended->request)) {
       claims_.SegmentRead(ended->slot, ended->request.segment, ended->reader);
+      const absl::Time began = ended->started_at + context_->LeastRoundTrip(ended->request.peer);
+      MeterTransfer(*run_, own.number, ended->reader,
+                    {ended->request.round, began, context_->now(), ended->bytes},
+                    &run_->own_link().sent);
     }
   }
   EndRead(*ended);

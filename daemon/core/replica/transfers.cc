@@ -47,7 +47,8 @@ void Transfers::Start(Peer* peer, const Transfer& transfer) {
   peer->bytes_under_way += transfer.bytes;
   const SendId id = context_->OpenSend(attach_);
   context_->link(transfer.request.peer).outbound.Begin(context_->now(), transfer.bytes);
-  sends_.emplace(id, Send{transfer, peer, context_->now(), patience_});
+  Send& send = sends_[id] = Send{transfer, peer, context_->now(), patience_};
+  send.transfer.started_at = context_->now();
   next_deadline_ = std::min(next_deadline_, context_->now() + patience_);
   PullAnswer answer = AnswerTo(transfer.request, wire::Verdict::kData);
   answer.round = transfer.round;

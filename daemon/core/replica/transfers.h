@@ -26,7 +26,8 @@ struct Transfer {
   SlotId slot{};
   Round round{};  // of the snapshot
   uint64_t bytes = 0;
-  StepRecord record = {};  // of the snapshot
+  StepRecord record = {};      // of the snapshot
+  absl::Time started_at = {};  // Transfers sets it
 };
 
 // However small they are, no more transfers go from one replica to one peer at once.

@@ -9,6 +9,7 @@
 #include "daemon/core/base/check.h"
 #include "daemon/core/base/hash.h"
 #include "daemon/core/run/quorum.h"
+#include "daemon/core/run/shares.h"
 #include "daemon/core/run/sites.h"
 
 namespace weightmesh {
@@ -67,7 +68,7 @@ SourceSite RoundView::SiteOf(uint32_t source, uint32_t reader) const {
   return sites[RankOf(source)] == sites[RankOf(reader)] ? SourceSite::kOwn : SourceSite::kOther;
 }
 
-std::shared_ptr<const RoundView> RoundView::WithoutSites() const {
+std::shared_ptr<const RoundView> RoundView::Uniform() const {
   return std::make_shared<const RoundView>(view_.WithSites({}), number_of_rank_,
                                            rank_of_number_.size());
 }
@@ -133,7 +134,8 @@ void Run::Put(const Member& member) {
   if (started_ && added) roster_.push_back(&entry->second);
   const auto decides = [](const Member& m) {
     return std::tie(m.info.state, m.info.active_from, m.info.left_at, m.host_gone, m.info.site,
-                    m.info.knows_sites);
+                    m.info.knows_sites, m.info.knows_shares, m.info.share.halvings,
+                    m.info.share.from);
   };
   if (added || decides(former) != decides(member)) views_.clear();
 }
@@ -195,7 +197,7 @@ const Run::KnownView& Run::Known(Round round) const {
   std::vector<ReplicaId> replicas;
   std::vector<uint32_t> numbers;  // by rank, because members_ has the same order
   for (const auto& [replica, member] : members_) {
-    for (Round bound : {member.info.active_from, member.info.left_at}) {
+    for (Round bound : {member.info.active_from, member.info.left_at, member.info.share.from}) {
       if (bound <= round) known.first = std::max(known.first, bound);
       if (bound > round) known.end = std::min(known.end, bound);
     }
@@ -204,7 +206,9 @@ const Run::KnownView& Run::Known(Round round) const {
     replicas.push_back(replica);
     numbers.push_back(member.number);
   }
-  View view = View(std::move(replicas)).WithSites(SitesToFollow(*this, numbers));
+  View view = View(std::move(replicas))
+                  .WithSites(SitesToFollow(*this, numbers))
+                  .WithShares(SharesToFollow(*this, numbers, round));
   known.view =
       std::make_shared<const RoundView>(std::move(view), std::move(numbers), roster_.size());
   if (views_.size() >= kViewsKept) views_.erase(views_.begin());
@@ -215,12 +219,23 @@ const Run::KnownView& Run::Known(Round round) const {
 Partners Run::PartnersOf(const RoundView& view, Round round, SegmentId segment, uint32_t number,
                          uint32_t nth) {
   const uint32_t rank = view.RankOf(number);
-  if (rank == RoundView::kNoRank) return {number, number};
+  const auto sits_out = [&, round](uint32_t of) {
+    return !HasTurn(*this, view.view(), round, segment, of);
+  };
+  if (rank == RoundView::kNoRank || sits_out(rank)) return {number, number};
   // The exponential graph hops by the round, and each fragment must meet all of its hops.
   if (config().schedule == ScheduleKind::kExponential && config().fragments > 1) {
     round = Round{Value(round) / config().fragments + 1};
   }
-  const Partners ranks = schedule_->PartnersOf(view.view(), round, segment, rank, nth);
+  const auto partners = [&](uint32_t of) {
+    return schedule_->PartnersOf(view.view(), round, segment, of, nth);
+  };
+  Partners ranks = partners(rank);
+  for (const auto side : {&Partners::source, &Partners::sink}) {
+    for (uint32_t hops = 0; hops < view.size() && sits_out(ranks.*side); ++hops) {
+      ranks.*side = partners(ranks.*side).*side;
+    }
+  }
   return {view.NumberOf(ranks.source), view.NumberOf(ranks.sink)};
 }
 

@@ -20,6 +20,7 @@
 #include "daemon/core/run/founding_guard.h"
 #include "daemon/core/run/heal_watch.h"
 #include "daemon/core/run/schedule.h"
+#include "daemon/core/run/share_rule.h"
 #include "daemon/core/run/view.h"
 #include "proto/source_site.h"
 
@@ -84,7 +85,9 @@ class RoundView {
   }
   // Where the member `source` is for the member `reader`. kNoSites if either takes no part.
   SourceSite SiteOf(uint32_t source, uint32_t reader) const;
-  std::shared_ptr<const RoundView> WithoutSites() const;
+  uint8_t HalvingsOf(uint32_t number) const { return view_.HalvingsOf(RankOf(number)); }
+  // Without sites and shares.
+  std::shared_ptr<const RoundView> Uniform() const;
 
  private:
   View view_;
@@ -112,8 +115,8 @@ class Run {
   void Erase(ReplicaId replica);
   // The replica's process is gone. REQUIRES: the replica is a member.
   void MarkDead(ReplicaId replica);
-  // To be called after a change of a member's state, active_from, left_at or host_gone: views are
-  // computed anew.
+  // To be called after a change of a member's state, active_from, left_at, share or host_gone:
+  // views are computed anew.
   void MemberChanged() { views_.clear(); }
   bool HasMemberOn(NodeId node) const;
   // A frame from `node` has brought this record of `replica`.
@@ -160,13 +163,23 @@ class Run {
   uint32_t PeersIn(const RoundView& view) const {
     return std::min(config().peers, schedule_->PeersMax(view.size()));
   }
-  // The nth partners of a member, as numbers of the roster. A member that is not in the view gets
-  // itself. REQUIRES: nth < PeersIn(view).
+  // The nth partners of a member, as numbers of the roster. A member that is not in the view, or
+  // has no turn (shares.h), gets itself. REQUIRES: nth < PeersIn(view).
   Partners PartnersOf(const RoundView& view, Round round, SegmentId segment, uint32_t number,
                       uint32_t nth);
   bool source_is_uniform() const { return schedule_->source_is_uniform(); }
 
   HealWatch& heal_watch() { return heal_watch_; }
+
+  // The link of this machine, as the transfers of its replicas show it (shares.h).
+  struct OwnLink {
+    LinkMeter received;
+    LinkMeter sent;
+    Round window_first{};
+    absl::Time window_began_at;
+    ShareRule rule;
+  };
+  OwnLink& own_link() { return own_link_; }
 
   // The time since the start of the run; zero before the start.
   absl::Duration Age(absl::Time now) const;
@@ -229,6 +242,7 @@ class Run {
   absl::flat_hash_map<ReplicaId, Member*> index_;  // the same members, to find one fast
   std::map<NodeId, RunReport> reports_;
   HealWatch heal_watch_;
+  OwnLink own_link_;
   bool started_ = false;
   uint64_t origin_ = 0;
   View founders_;

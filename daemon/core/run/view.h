@@ -3,6 +3,7 @@
 
 #include <cstdint>
 #include <optional>
+#include <utility>
 #include <vector>
 
 #include "absl/strings/string_view.h"
@@ -31,7 +32,7 @@ class View {
   uint64_t digest() const { return digest_; }
 
   // The same replicas at the sites `names`, by rank. A replica without a name is a site of its own.
-  // The result has no sites if there is no name, or only one site.
+  // The result has no sites if there is no name, or only one site. It has no shares.
   View WithSites(absl::Span<const absl::string_view> names) const;
   bool has_sites() const { return sites_ != 0; }
   uint32_t sites() const { return sites_; }
@@ -40,6 +41,17 @@ class View {
   // How many replicas the site of `rank` has. REQUIRES: has_sites().
   uint32_t SiteSize(uint32_t rank) const { return site_sizes_[rank]; }
 
+  // The same replicas with smaller shares (shares.h), by rank. None: all shares are whole.
+  View WithShares(std::vector<uint8_t> halvings) && {
+    halvings_ = std::move(halvings);
+    return std::move(*this);
+  }
+  bool has_shares() const { return !halvings_.empty(); }
+  // 0 for a rank that is not in the view.
+  uint8_t HalvingsOf(uint32_t rank) const { return rank < halvings_.size() ? halvings_[rank] : 0; }
+  // Whether the schedule treats all replicas alike.
+  bool is_uniform() const { return !has_sites() && !has_shares(); }
+
  private:
   std::vector<ReplicaId> replicas_;
   std::vector<uint64_t> hashes_;
@@ -47,6 +59,7 @@ class View {
   uint32_t sites_ = 0;
   std::vector<uint64_t> site_hashes_;
   std::vector<uint32_t> site_sizes_;
+  std::vector<uint8_t> halvings_;
 };
 
 // The View::digest() of a view with these ids, which may be in any order.

@@ -128,6 +128,10 @@ void AddOptions(CLI::App* app, CommandLine* flags, Words* words) {
                         "The same name on all machines that share a link to the others; a segment "
                         "then crosses that link once in a round [none]"),
         kNode, "NAME");
+  app->add_flag(
+         "--equal-shares", flags->equal_shares,
+         "In runs with a replica here, machines on slow links take part in every exchange, too")
+      ->group(kNode);
   group(app->add_option("--state-directory", flags->state_directory,
                         "Folder for node_id and the last known members; created if missing; one "
                         "for each daemon [/var/lib/weightmesh]"),
@@ -230,6 +234,7 @@ void ApplyFlags(const CommandLine& flags, v1::DaemonConfig* config) {
   if (flags.attach_socket) config->set_attach_socket(*flags.attach_socket);
   if (flags.attach_group) config->set_attach_group(*flags.attach_group);
   if (flags.site) config->set_site(*flags.site);
+  if (flags.equal_shares) config->set_equal_shares(true);
   if (flags.insecure_plaintext) config->set_insecure_plaintext(true);
   if (flags.tls_folder) {
     const TlsFiles files = TlsFilesIn(*flags.tls_folder);

@@ -28,6 +28,7 @@ struct CommandLine {
   std::optional<std::string> attach_socket;
   std::optional<std::string> attach_group;
   std::optional<std::string> site;
+  bool equal_shares = false;
   bool insecure_plaintext = false;
   std::optional<std::string> tls_folder;
   std::optional<std::string> http_address;

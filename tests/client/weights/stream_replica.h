@@ -115,6 +115,7 @@ struct StreamReplica {
     for (size_t row = 0; row < peers.size() * segments; ++row) {
       deliveries[row] = {peers[row / segments]->slot.data(), peers[row / segments]->key};
       deliveries[row].key.segment = row % segments;
+      deliveries[row].halvings = {halvings, peers[row / segments]->halvings, next_readers_halvings};
       if (site == 0) continue;
       const bool is_own = peers[row / segments]->site == site;
       deliveries[row].source_site = is_own ? SourceSite::kOwn : SourceSite::kOther;
@@ -143,6 +144,8 @@ struct StreamReplica {
   const FragmentedModel* model;
   SealKey key;
   int site = 0;  // 0: the run has none
+  uint8_t halvings = 0;
+  uint8_t next_readers_halvings = 0;
   std::vector<float> x;
   std::vector<float*> tensors;
   std::vector<std::byte> slot;

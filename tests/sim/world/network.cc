@@ -104,6 +104,7 @@ void Network::ShareLinks() {
   std::vector<Direction> up(links_.size());
   for (size_t link = 0; link < links_.size(); ++link) up[link].free = links_[link].bytes_a_second;
   std::vector<Direction> down = up;
+  for (size_t link = 0; link < links_.size(); ++link) up[link].free *= links_[link].sending_part;
   const auto along = [&](const auto& ends, const auto& visit) {
     VisitLeg(ends.first, ends.second, [&](uint32_t link) { visit(up[link]); });
     VisitLeg(ends.second, ends.first, [&](uint32_t link) { visit(down[link]); });

@@ -39,6 +39,8 @@ class Network {
   absl::Duration PacketDelay(uint32_t from, uint32_t to) const;
 
   uint64_t bytes_sent() const { return bytes_sent_; }
+  uint64_t bytes_from(uint32_t node) const { return bytes_up_[node]; }
+  uint64_t bytes_to(uint32_t node) const { return bytes_down_[node]; }
   // What was given to the uplink of the site of `node`, in each direction. REQUIRES: it has one.
   uint64_t bytes_out_of_site(uint32_t node) const { return bytes_up_[*uplink_of_[node]]; }
   uint64_t bytes_into_site(uint32_t node) const { return bytes_down_[*uplink_of_[node]]; }

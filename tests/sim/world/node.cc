@@ -40,6 +40,7 @@ void SimNode::Start() {
   options.last_members = kept_members_;
   options.generation = kept_generation_;
   options.sync_interval = world_->options.sync_interval;
+  options.equal_shares = world_->options.equal_shares && index_ == 0;
   options.sends_per_peer_max = world_->options.sends_per_peer_max;
   core_ = std::make_unique<NodeCore>(options, this, now());
   timer_due_ = absl::InfiniteFuture();

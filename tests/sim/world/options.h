@@ -31,11 +31,12 @@ struct SimFaults {
   Fault stop;  // data stops half-way; the rest lands when the link is cut
 };
 
-// A node's link to the network (network.h), the same in both directions.
+// A node's link to the network (network.h).
 struct SimLink {
   double bytes_a_second = 0;
   absl::Duration delay;      // a quarter of the round trip between two such nodes
   absl::Duration queue_max;  // what its router buffers
+  double sending_part = 1;   // it sends at this part of its rate
 };
 
 struct SimOptions {
@@ -53,6 +54,7 @@ struct SimOptions {
   uint32_t sends_per_peer_max = NodeCoreOptions{}.sends_per_peer_max;
   std::vector<std::string> sites;  // by node: where it is; none if empty or missing
   bool names_sites = true;         // false: the daemons are not told their sites
+  bool equal_shares = false;       // of the first node
 
   // --- the run ---
   RunConfig run;  // with replicas_min 0 the run waits for all replicas

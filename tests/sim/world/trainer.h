@@ -25,6 +25,7 @@ struct TrainerOptions {
   absl::Duration start_timeout;
   bool joins = false;  // joins a run that has started
   bool knows_sites = true;
+  bool knows_shares = true;
 };
 
 enum class TrainerState {

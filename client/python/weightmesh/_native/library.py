@@ -149,6 +149,7 @@ class Round(Sized):
         ("mixed", c_void_p),
         ("mixed_count healed", c_uint64),
         ("out_of_reach transfer_seconds orthogonalize_seconds", c_double),
+        ("uneven", c_void_p),
     )
 
 

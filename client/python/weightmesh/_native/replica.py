@@ -10,7 +10,7 @@ import logging
 import os
 import time
 import weakref
-from typing import NamedTuple, Sequence
+from typing import Any, NamedTuple, Sequence
 
 from . import library as _library
 from .library import library
@@ -189,7 +189,6 @@ class Replica:
         if done.rejoined:
             self.blob = _blob(done)
         arrived = done.pulls[_library.ARRIVED]
-        has_gaps = arrived < done.segments and done.mixed
         fell_behind = self._in_lockstep and 0 < self._round < done.round - 1
         self._round = done.round
         return self._result(
@@ -202,7 +201,7 @@ class Replica:
             arrived=arrived,
             late=done.pulls[_library.LATE],
             refused=done.pulls[_library.PEER_REFUSED],
-            mixed=ctypes.string_at(done.mixed, done.mixed_count) if has_gaps else b"",
+            mixed=_averaged_segments(done),
             difference_squared=done.difference_squared,
             wait_seconds=done.wait_seconds,
             in_flight=bool(done.in_flight),
@@ -315,6 +314,15 @@ class Replica:
             self._why_alone, self._told_alone_at = why, time.monotonic()
             _log.warning("%s: %s", self.status, why)
         return False
+
+
+def _averaged_segments(done: Any) -> bytes:
+    """For each segment whether it suits an outer step. Empty if all do."""
+    if not done.mixed or (done.pulls[_library.ARRIVED] == done.segments and not done.uneven):
+        return b""
+    mixed = ctypes.string_at(done.mixed, done.mixed_count)
+    uneven = ctypes.string_at(done.uneven, len(mixed)) if done.uneven else bytes(len(mixed))
+    return bytes(is_mixed and not is_uneven for is_mixed, is_uneven in zip(mixed, uneven))
 
 
 def _blob(result) -> bytes:

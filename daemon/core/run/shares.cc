@@ -1,0 +1,129 @@
+// The turns of a smaller share, and what the rule gets to see of a run.
+#include "daemon/core/run/shares.h"
+
+#include <algorithm>
+#include <set>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+#include "proto/shortfall.h"
+
+namespace weightmesh {
+namespace {
+
+// A window has at least this many rounds, and this time.
+constexpr uint64_t kShareWindowRounds = 2;
+constexpr absl::Duration kShareWindowTime = absl::Seconds(1);
+
+bool IsAtSmallSite(const View& view, uint32_t rank) {
+  return view.SiteSize(rank) <= std::max(view.size() / 4, 1U);
+}
+
+// None if a replica does not know shares.
+std::vector<LinkShare> SharesOfOtherMachines(const Run& run, NodeId own) {
+  std::vector<LinkShare> shares;
+  std::set<NodeId> nodes = {own};
+  for (const auto& [replica, member] : run.members()) {
+    if (!IsPresent(member)) continue;
+    if (!member.info.knows_shares) return {};
+    if (nodes.insert(member.node).second) shares.push_back(member.info.share);
+  }
+  return shares;
+}
+
+std::string MegabitsOf(uint64_t rate) { return RoundedNumber(8e-6 * static_cast<double>(rate)); }
+
+}  // namespace
+
+std::vector<uint8_t> SharesToFollow(const Run& run, absl::Span<const uint32_t> numbers,
+                                    Round round) {
+  std::vector<uint8_t> halvings;
+  for (uint32_t number : numbers) {
+    const Member& member = run.MemberAt(number);
+    if (!member.info.knows_shares && IsPresent(member)) return {};
+    halvings.push_back(static_cast<uint8_t>(member.info.share.HalvingsIn(round)));
+  }
+  const auto whole = static_cast<size_t>(std::count(halvings.begin(), halvings.end(), 0));
+  if (whole < 2 || whole == halvings.size()) return {};
+  return halvings;
+}
+
+// The turns move on by one segment with each exchange of the model. So all rounds have the same
+// load, and all segments the same pauses. The replicas of a site share their turns, so that the
+// other segments stay off its uplink.
+bool HasTurn(const Run& run, const View& view, Round round, SegmentId segment, uint32_t rank) {
+  const uint32_t halvings = view.HalvingsOf(rank);
+  if (halvings == 0) return true;
+  const uint32_t segments = run.founding().segments;
+  const uint64_t fragments = run.config().cycle_rounds();
+  const uint64_t hash = (view.has_sites() ? view.site_hashes() : view.replica_hashes())[rank];
+  const uint64_t place = (hash >> 32) + Value(round) / fragments +
+                         Value(round) % fragments * segments + Value(segment);
+  const uint32_t period = SharePeriod(halvings, segments);
+  return place % period == 0 || (IsProbe(round) && place % period == period / 2);
+}
+
+std::vector<uint32_t> PreferFast(const Run& run, std::vector<uint32_t> numbers) {
+  const auto is_slow = [&run](uint32_t number) {
+    return run.MemberAt(number).info.share.halvings > 0;
+  };
+  if (!std::ranges::all_of(numbers, is_slow)) std::erase_if(numbers, is_slow);
+  return numbers;
+}
+
+// Both ends of a link between two sites measure the same rate. It is the small site that gives way.
+void MeterTransfer(const Run& run, uint32_t own, uint32_t peer, MeteredTransfer transfer,
+                   LinkMeter* meter) {
+  if (run.MemberAt(own).node == run.MemberAt(peer).node) return;
+  if (run.MemberAt(own).info.site != run.MemberAt(peer).info.site) {
+    const auto view = run.ViewOf(transfer.round);
+    if (view->SiteOf(peer, own) == SourceSite::kOther) {
+      const bool is_timed = IsAtSmallSite(view->view(), view->RankOf(own)) ||
+                            !IsAtSmallSite(view->view(), view->RankOf(peer));
+      transfer.crossing = is_timed ? Crossing::kTimed : Crossing::kUntimed;
+    }
+  }
+  meter->Add(transfer);
+}
+
+// Others may still read the round before `round`, so the window ends before that one.
+void JudgeLink(Run* run, uint32_t own, absl::Time now, Round round, uint64_t round_bytes) {
+  Run::OwnLink& link = run->own_link();
+  if (link.window_first == kNoRound) {
+    link.window_first = round;
+    link.window_began_at = now;
+  }
+  const Round end{Value(round) - 1};
+  if (Value(end) < Value(link.window_first) + kShareWindowRounds ||
+      now < link.window_began_at + kShareWindowTime) {
+    return;
+  }
+  const Round first = std::exchange(link.window_first, end);
+  const absl::Duration time = now - std::exchange(link.window_began_at, now);
+  const absl::Duration round_time = time / static_cast<int64_t>(Value(end) - Value(first));
+  link.rule.Judge({.first = first,
+                   .received = link.received.Take(end),
+                   .sent = link.sent.Take(end),
+                   .others = SharesOfOtherMachines(*run, run->MemberAt(own).node),
+                   .round_time = round_time,
+                   .round_bytes = round_bytes,
+                   .segments = run->founding().segments,
+                   .announced = Next(run->AnnouncedRound(round_time))});  // the link is full
+}
+
+std::string DescribeShare(const Run& run, const LinkShare& share) {
+  if (share.halvings == 0 && !share.is_too_slow) return "";
+  std::string text = absl::StrCat("its link was measured at ", MegabitsOf(share.receive_rate),
+                                  " Mbit/s in and ", MegabitsOf(share.send_rate),
+                                  " out, and the usual one at ", MegabitsOf(share.usual_rate));
+  if (!share.is_too_slow) return text;
+  absl::StrAppend(&text,
+                  ". That is too slow to help: even its smallest share delays the others. Leave "
+                  "the machine out");
+  if (run.founding().segments < 1U << kHalvingsMax) {
+    absl::StrAppend(&text, ", or give all trainers segments=", 1U << kHalvingsMax);
+  }
+  return text;
+}
+
+}  // namespace weightmesh

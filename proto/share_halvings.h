@@ -1,0 +1,20 @@
+// A replica on a slow link takes part in a smaller *share* of the exchanges: one in 2^halvings.
+// Plain data.
+#pragma once
+
+#include <cstdint>
+
+namespace weightmesh {
+
+// With a smaller share a replica would drift too far from the others.
+constexpr uint32_t kHalvingsMax = 5;
+
+// What a trainer learns with each pull. All are 0 in a run with equal shares.
+struct PullHalvings {
+  uint8_t own = 0;
+  uint8_t source = 0;
+  uint8_t next_reader =
+      0;  // of the sink in the same row of the next round; only with a modulo wire
+};
+
+}  // namespace weightmesh

@@ -1,0 +1,112 @@
+// The rates of a round, and the share that follows from them.
+#include "daemon/core/run/share_rule.h"
+
+#include <gtest/gtest.h>
+
+#include <functional>
+
+namespace weightmesh::share_rule_test {
+namespace {
+
+MeteredTransfer Kilobyte(uint64_t round, int began, int ended,
+                         Crossing crossing = Crossing::kNone) {
+  return {Round{round}, absl::FromUnixSeconds(began), absl::FromUnixSeconds(ended), 1000, crossing};
+}
+
+TEST(LinkMeter, ThePeakLeavesOutASlowPeerAndNoRateCountsIdleTime) {
+  LinkMeter meter;
+  for (const auto& each : {Kilobyte(1, 0, 1), Kilobyte(1, 0, 1), Kilobyte(2, 2, 3),
+                           Kilobyte(1, 5, 6), Kilobyte(1, 4, 13)}) {
+    meter.Add(each);
+  }
+  const std::vector<RoundRates> rounds = meter.Take(Round{2});
+  ASSERT_EQ(rounds.size(), 1U);
+  EXPECT_DOUBLE_EQ(rounds[0].peak, 2000);
+  EXPECT_DOUBLE_EQ(rounds[0].mean, 400);
+  EXPECT_EQ(meter.Take(Round{3}).at(0).round, Round{2});
+}
+
+TEST(LinkMeter, TheUplinkLimitsThePeak) {
+  LinkMeter meter;
+  for (const auto& each :
+       {Kilobyte(1, 0, 1), Kilobyte(1, 0, 1), Kilobyte(1, 0, 10, Crossing::kTimed),
+        Kilobyte(1, 0, 99, Crossing::kUntimed)}) {
+    meter.Add(each);
+  }
+  EXPECT_DOUBLE_EQ(meter.Take(Round{2}).at(0).peak, 4000 / 20.0);
+}
+
+TEST(LinkMeter, RoundsFarAheadFillItForOneWindowOnly) {
+  LinkMeter meter;
+  for (size_t k = 0; k < LinkMeter::kTransfersMax; ++k) meter.Add(Kilobyte(1000, 0, 1));
+  meter.Add(Kilobyte(1, 0, 1));
+  EXPECT_TRUE(meter.Take(Round{2}).empty());
+  meter.Add(Kilobyte(2, 0, 1));
+  EXPECT_EQ(meter.Take(Round{3}).size(), 1U);
+}
+
+// A round takes a second on the links of three other machines.
+class ShareRuleTest : public ::testing::Test {
+ protected:
+  static constexpr uint64_t kUsual = 1'000'000;
+
+  // `part_in` gives the own rate in a round, against theirs. Returns how often the share changed.
+  int Play(uint64_t rounds, const std::function<double(Round)>& part_in) {
+    int changes = 0;
+    for (const uint64_t end = next_ + rounds; next_ < end; next_ += 2) {
+      std::vector<RoundRates> own;
+      for (const Round round : {Round{next_}, Round{next_ + 1}}) {
+        own.push_back({round, kUsual * part_in(round), kUsual * part_in(round)});
+      }
+      if (hears_others_) other_.measured_from = Round{next_};
+      const Round before = rule_.share().from;
+      rule_.Judge({Round{next_},
+                   own,
+                   own,
+                   {other_, other_, other_},
+                   absl::Seconds(1),
+                   kUsual,
+                   100,
+                   Round{next_ + 4}});
+      changes += rule_.share().from != before ? 1 : 0;
+    }
+    return changes;
+  }
+  int Play(uint64_t rounds, double part) {
+    return Play(rounds, [part](Round) { return part; });
+  }
+
+  ShareRule rule_;
+  LinkShare other_{.peak_rate = kUsual, .mean_rate = kUsual};
+  bool hears_others_ = true;
+  uint64_t next_ = 1;
+};
+
+TEST_F(ShareRuleTest, FallsAtOnceAndRisesByHalves) {
+  EXPECT_EQ(Play(100, 0.5), 0);
+  EXPECT_EQ(Play(4, 0.1), 1);
+  EXPECT_EQ(rule_.share().halvings, 4U);
+  EXPECT_EQ(Play(500, 0.1), 0);
+  EXPECT_EQ(Play(130, 1), 4);
+  EXPECT_EQ(rule_.share().halvings, 0U);
+}
+
+TEST_F(ShareRuleTest, NeitherAFewSlowRoundsNorOldRatesOfTheOthersCount) {
+  EXPECT_EQ(Play(100, [](Round round) { return Value(round) % 4 == 0 ? 1 : 0.01; }), 0);
+  hears_others_ = false;
+  EXPECT_EQ(Play(100, 0.1), 0);
+  hears_others_ = true;
+  EXPECT_EQ(Play(2, 0.1), 1);
+}
+
+// As behind a router that lets bursts pass.
+TEST_F(ShareRuleTest, ALinkThatIsFastOnlyWithASmallShareIsTriedEverMoreRarely) {
+  const auto part = [this](Round round) {
+    return rule_.share().HalvingsIn(round) >= 3 ? 1 : 0.125;
+  };
+  EXPECT_LE(Play(1000, part), 7);
+  EXPECT_LE(Play(4000, part), 4);
+}
+
+}  // namespace
+}  // namespace weightmesh::share_rule_test
