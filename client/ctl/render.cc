@@ -59,19 +59,27 @@ std::string RenderTopology(const v1::Topology& topology) {
                   {"STATE"},
                   {"PUBLISHED", Align::kRight},
                   {"MIXED", Align::kRight},
-                  {"STEP", Align::kRight, /*is_optional=*/true}});
+                  {"STEP", Align::kRight, /*is_optional=*/true},
+                  {"SHARE", Align::kRight, /*is_optional=*/true}});
+  std::string reasons;
   for (const v1::Replica& replica : topology.replicas()) {
+    if (!replica.share_reason().empty()) {
+      const std::string line = absl::StrCat("replica ", replica.info().name(), " of run ",
+                                            replica.run_id(), ": ", replica.share_reason());
+      absl::StrAppend(&reasons, CleanText(line, line.size()), "\n");
+    }
     replicas.AddRow(
         {replica.run_id(), replica.rank() < 0 ? "-" : absl::StrCat(replica.rank()),
          ShortId(replica.info().replica_id()), replica.info().name(), ShortId(replica.node_id()),
          replica.info().site().empty() ? "-" : replica.info().site(), StateWord(replica),
          absl::StrCat(replica.info().published_round()), absl::StrCat(replica.info().mixed_round()),
-         replica.info().step() == 0 ? "-" : absl::StrCat(replica.info().step())});
+         replica.info().step() == 0 ? "-" : absl::StrCat(replica.info().step()),
+         replica.share_period() > 1 ? absl::StrCat("1/", replica.share_period()) : "-"});
   }
   return absl::StrCat(Counted(topology.nodes_size(), "daemon", "daemons"), ", ",
                       Counted(topology.replicas_size(), "replica", "replicas"), ", as seen by ",
                       ShortId(topology.self()), "\n\n", nodes.ToText(), "\n", replicas.ToText(),
-                      RenderSites(topology));
+                      reasons, RenderSites(topology));
 }
 
 std::string RenderLinks(const v1::LinkList& links) {

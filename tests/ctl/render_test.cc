@@ -64,6 +64,20 @@ run letters ignores its sites: its reason
 )");
 }
 
+TEST(Render, TopologyWithASmallerShare) {
+  TopologySnapshot topology = testing::SampleTopology();
+  topology.replicas[0].share_period = 8;
+  topology.replicas[0].share_reason = "its reason";
+  const std::string text = RenderTopology(ToProto(topology));
+  EXPECT_EQ(
+      text.substr(text.find("RUN")),
+      R"(RUN      RANK  REPLICA   NAME     NODE      STATE                PUBLISHED  MIXED  SHARE
+letters     0  816109ad  node0/0  a0b1c2d0  active                     100     99    1/8
+letters     1  1617dd22  node1/0  a0b1c2d1  active, unreachable        101    100      -
+replica node0/0 of run letters: its reason
+)");
+}
+
 TEST(Render, Stats) {
   EXPECT_EQ(
       RenderStats(ToProto(testing::SampleStats(), false), {}),

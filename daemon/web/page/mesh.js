@@ -34,6 +34,7 @@ function readSources(schedule, runId) {
   const sources = new Map();
   if (schedule === null || schedule.run_id !== runId) return sources;
   for (const {reader, source} of schedule.assignments) {
+    if (reader === source) continue;  // it is alone, or sits out
     sources.set(reader, [...sources.get(reader) ?? [], source]);
   }
   return sources;
@@ -67,11 +68,12 @@ export function readReplicas({topology, stats, schedule}, runId, nodes) {
   const sources = readSources(schedule, runId);
   const given = readGiven(stats, runId);
   return topology.replicas.filter((replica) => replica.run_id === runId)
-      .map(({info, node_id: nodeId, rank, reachable, sites_ignored_reason: reason}) => ({
+      .map(({info, node_id: nodeId, rank, reachable, sites_ignored_reason: reason, ...row}) => ({
              id: info.replica_id,
              name: info.name,
              node: nodes.get(nodeId) ?? null,
              site: readSite(info, rank, reason),
+             share: {period: row.share_period || 1, reason: row.share_reason ?? ''},
              state: enumWord(info.state, 'REPLICA_STATE_'),
              round: Number(info.published_round),
              step: Number(info.step ?? 0),

@@ -28,7 +28,17 @@ function givenText(given) {
       (given.failed > 0 ? `, ${formatCount(given.failed)} failed` : '');
 }
 
+function showShares(replicas) {
+  showRows(find('shares'), replicas.filter((replica) => replica.share.reason), {
+    keyOf: (replica) => replica.id,
+    make: () => element('p', {class: 'quiet'}),
+    update: (line, {name, share}) =>
+        setText(line, `${name} takes part in 1 of ${share.period} exchanges: ${share.reason}.`),
+  });
+}
+
 export function showReplicaTable({replicas}, selected) {
+  showShares(replicas);
   const nameOf = new Map(replicas.map((replica) => [replica.id, replica.name]));
   showRows(find('replica-rows'), byAttention(replicas), {
     keyOf: (replica) => replica.id,

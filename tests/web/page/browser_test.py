@@ -89,6 +89,13 @@ class PageTest(DaemonTest):
             expect(north).to_have_text(["3", "9.00 GiB", "3.00 GiB", "6.00 GiB"])
             expect(page.locator("#sites-ignored")).to_contain_text("node5/0")
 
+    def test_shows_a_smaller_share_and_its_reason(self):
+        mesh = FakeMesh(4)
+        *fast, slow = mesh.replicas()
+        mesh.replicas = lambda: [*fast, {**slow, "share_period": 8, "share_reason": "<b>slow</b>"}]
+        with self.open(self.serve(mesh).url) as page:
+            expect(page.locator("#shares p")).to_have_text(["node3/0 takes part in 1 of 8 exchanges: <b>slow</b>."])
+
     def test_curves_begin_at_the_start_of_the_run(self):
         with self.open(self.serve(FakeMesh(4)).url) as page:  # its run is an hour old
             expect(page.locator("#charts").get_by_text("round 1", exact=True)).to_have_count(4)

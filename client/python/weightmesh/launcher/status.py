@@ -63,6 +63,13 @@ def _describe_reports(stats: Any, run_id: str) -> Iterator[str]:
             yield f"  {each['name']} {float(each['mean']):.5g}, the mean of {replicas}"
 
 
+def _describe_shares(topology: Any, run_id: str) -> Iterator[str]:
+    for each in topology["replicas"]:
+        if each["run_id"] == run_id and each.get("share_reason"):
+            name, period = each["info"]["name"], each["share_period"]
+            yield f"  {name} takes part in 1 of {period} exchanges: {each['share_reason']}"
+
+
 def _describe_machines(topology: Any, links: Any, run_ids: set[str]) -> Iterator[list[str]]:
     paths = {link["node_id"]: link for link in links["links"]}
     yield ["MACHINE", "REPLICAS", "STEP", "PATH"]
@@ -101,6 +108,7 @@ def _describe(daemon: DaemonClient) -> str:
     for run in runs:
         lines += [_describe_run(run, before, now, seconds)]
         lines += _describe_reports(stats, run["run_id"])
+        lines += _describe_shares(now, run["run_id"])
     lines += [] if runs else ["no trainer has come"]
     page = daemon.ask("config")["config"].get("http_address", "")
     lines += [f"the page: http://{page}"] if page not in ("", "none") else []
