@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds and runs the benchmarks: a table for people, one JSON file for programs. About 25 minutes.
+# Builds and runs the benchmarks: a table for people, one JSON file for programs. About 35 minutes.
 #
 # Usage: tests/bench/run.sh [OPTION]...
 #   --only NAME         only rows whose name begins with NAME (mix, pull, round-latency, ...)
@@ -66,7 +66,7 @@ declare -A rows_of=(
   [churn_bench]="churn"
   [join_bench]="join-time join-donors"
   [mesh_bench]="round-fp32 round-bf16 slow-link"
-  [model_bench]="size far stream dead-path fragments job"
+  [model_bench]="size far stream dead-path fragments job shares"
 )
 benchmarks=()
 gpu=

@@ -128,6 +128,15 @@ class Machines:
         command = ["ip", "-n", self._names[machine], "-json", "-stats", "link", "show", "wire"]
         return int(json.loads(subprocess.check_output(command))[0]["stats64"]["tx"]["bytes"])
 
+    def set_rates(self, machine: int, receive_mbit: float, send_mbit: float) -> None:
+        """Gives one machine's link other limits, at any time."""
+        for name, device, mbit in (
+            (self._hub, f"port{machine}", receive_mbit),
+            (self._names[machine], "wire", send_mbit),
+        ):
+            limit = f"rate {mbit}mbit burst 64kb latency {self._queue_ms}ms"
+            configure(f"tc -n {name} qdisc replace dev {device} root tbf {limit}")
+
     def kill(self, machine: int) -> None:
         """Ends all of its processes without a warning."""
         self._kill_in(self._names[machine])

@@ -86,6 +86,14 @@ def outputs_of(machines: Machines, commands: Sequence[Sequence[object]], build: 
     return outputs
 
 
+def all_reduce_seconds(machines: Machines, build: Path, megabytes: float, steps: int) -> float:
+    """The ranks are in the order of the sites, which is best for a ring."""
+    ring = [sys.executable, _HERE.with_name("gloo_ring.py")]
+    same = [machines.count, address(0), "wire", int(megabytes * 10**6 / 4), steps]
+    commands = [[*ring, k, *same] for k in range(machines.count)]
+    return float(outputs_of(machines, commands, build)[0])
+
+
 @dataclass(frozen=True)
 class Job:
     """`rows` has the last word of each row's name, and its bar."""
@@ -113,7 +121,9 @@ class Job:
             launched_at = time.monotonic()
             outputs = outputs_of(machines, list(self._launches(machines)), build)
             errors = "".join(path.read_text() for path in machines.folder.glob("errors-*"))
-            gloo = self._all_reduce_seconds(machines, build) if self._has_gloo else float("nan")
+            gloo = float("nan")
+            if self._has_gloo:
+                gloo = all_reduce_seconds(machines, build, self.megabytes, self.steps)
         results = [json.loads(output) for output in outputs]
         mean = {key: statistics.mean(each[key] for each in results) for key in results[0]}
         if mean["arrived"] < 0.99:
@@ -149,13 +159,6 @@ class Job:
             role = [f"--join={address(0)}" if k else f"--replicas={machines.count}"]
             role += [f"--site=site{site}"] if self.uplink_mbit and b"--site" in told else []
             yield [*launcher, *role, *trainer, *saves]
-
-    def _all_reduce_seconds(self, machines: Machines, build: Path) -> float:
-        """The ranks are in the order of the sites, which is best for a ring."""
-        ring = [sys.executable, _HERE.with_name("gloo_ring.py")]
-        same = [machines.count, address(0), "wire", int(self.megabytes * 10**6 / 4), self.steps]
-        commands = [[*ring, k, *same] for k in range(machines.count)]
-        return float(outputs_of(machines, commands, build)[0])
 
 
 def _size(count: int, start_bar: float | None) -> Iterator[Job]:

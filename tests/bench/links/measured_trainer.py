@@ -1,6 +1,6 @@
 """One machine of job_scenarios.py: a trainer under `weightmesh run`. It prints its figures as JSON.
 
-Usage: measured_trainer.py MEGABYTES STEPS PAUSE_SECONDS SETTLING_STEPS [CHECKPOINT]
+Usage: measured_trainer.py MEGABYTES STEPS PAUSE_SECONDS SETTLING_STEPS [CHECKPOINT] [--auto]
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import os
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 import numpy
 
@@ -35,13 +36,20 @@ def _counters(daemon: Path) -> numpy.typing.NDArray[numpy.float64]:
 
 
 def main(
-    megabytes: float, steps: int, pause_seconds: float, settling: int, checkpoint: str | None
+    megabytes: float,
+    steps: int,
+    pause_seconds: float,
+    settling: int,
+    checkpoint: str | None = None,
+    **options: Any,
 ) -> None:
     weights = numpy.zeros((_TENSORS, int(megabytes * 10**6 / 4 / _TENSORS)), numpy.float32)
     own = numpy.random.default_rng().normal(size=weights[:, ::4096].shape) / 1000
     daemon = _own_daemon()
     figures: dict[str, object] = {}
-    with weightmesh.Mesh({f"layer{k}": tensor for k, tensor in enumerate(weights)}) as mesh:
+    local_steps = []
+    tensors = {f"layer{k}": tensor for k, tensor in enumerate(weights)}
+    with weightmesh.Mesh(tensors, **options) as mesh:
         due = arrived = 0
         before = _counters(daemon)
         for step in mesh.until(settling + _FIRST_STEPS + steps):
@@ -52,9 +60,11 @@ def main(
             weights[:, ::4096] += own  # cheap, and all segments differ
             done = mesh.step()
             due, arrived = due + done.segments, arrived + done.arrived
+            local_steps.append(mesh.local_steps if options else 1)
         figures.update(zip(("seconds", "sent", "processor"), _counters(daemon) - before))
         memory = (daemon / "status").read_text().partition("RssAnon:")[2].split()[0]
         figures.update(arrived=arrived / max(due, 1), memory=int(memory) / 1024)
+        figures.update(local_steps=numpy.mean(local_steps[len(local_steps) // 2 :]))
         if checkpoint is not None:
             before = _counters(daemon)
             if not mesh.save(checkpoint):
@@ -64,5 +74,6 @@ def main(
 
 
 if __name__ == "__main__":
-    size, count, pause, settle, *path = sys.argv[1:]
-    main(float(size), int(count), float(pause), int(settle), next(iter(path), None))
+    size, count, pause, settle, *path = (word for word in sys.argv[1:] if word != "--auto")
+    given = {"local_steps": "auto"} if "--auto" in sys.argv else {}
+    main(float(size), int(count), float(pause), int(settle), *path, **given)

@@ -31,6 +31,7 @@ from machine import lack
 from machines import BUILD, CHECKOUT, Machines
 from replicas import run_replicas
 from rows import Row
+from share_scenarios import SHARES, ShareScenario
 from stream_scenarios import DeadPath, StreamOnLoopback, StreamOverLink, StreamWithSmallBuffers
 from streaming_scenarios import AUTO, HiddenTransfer, StreamingMemory
 
@@ -182,6 +183,7 @@ AnyScenario = (
     | DeadPath
     | HiddenTransfer
     | StreamingMemory
+    | ShareScenario
 )
 
 SCENARIOS: tuple[AnyScenario, ...] = (
@@ -206,6 +208,7 @@ SCENARIOS: tuple[AnyScenario, ...] = (
     StreamingMemory("fragments-memory-1gb", megabytes=1000),
     *JOBS,
     *JOINS,
+    *SHARES,
 )
 
 

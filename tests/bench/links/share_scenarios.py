@@ -1,0 +1,127 @@
+"""Eight machines at 100 Mbit/s, of which the last has 10, by the launcher. For model_bench.py."""
+
+from __future__ import annotations
+
+import json
+import statistics
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Callable, Sequence
+
+from job_scenarios import SiteMachines, all_reduce_seconds, outputs_of
+from machines import CHECKOUT, Machines, address
+from rows import Row
+
+_COUNT, _MBIT, _SLOW_MBIT = 8, 100, 10
+_WHAT = f"{_COUNT} machines at {_MBIT} Mbit/s by the launcher, one at {_SLOW_MBIT}"
+_TRAINER = Path(__file__).resolve().with_name("measured_trainer.py")
+
+
+def _slow_down(machines: Machines) -> None:
+    machines.set_rates(_COUNT - 1, _SLOW_MBIT, _SLOW_MBIT)
+
+
+def _launch(machines: Machines, build: Path, words: Callable[[int], Sequence[object]]) -> list[str]:
+    launcher = [sys.executable, "-B", "-m", "weightmesh", "run"]
+    roles = [f"--replicas={machines.count}", *[f"--join={address(0)}"] * (machines.count - 1)]
+    commands = [[*launcher, role, *words(k)] for k, role in enumerate(roles)]
+    return outputs_of(machines, commands, build)
+
+
+def _mean_of_fast(build: Path, has_slow: bool, key: str, *words: object) -> float:
+    with SiteMachines([_COUNT], _MBIT, 0) as machines:
+        if has_slow:
+            _slow_down(machines)
+        outputs = _launch(machines, build, lambda _: [_TRAINER, *words])
+    results: list[Any] = [json.loads(output) for output in outputs]
+    if (arrived := min(each["arrived"] for each in results)) < 0.99:
+        raise RuntimeError(f"only {arrived:.0%} of the segments arrived")
+    return float(statistics.mean(each[key] for each in results[:-1]))
+
+
+@dataclass(frozen=True)
+class SlowRound:
+    """The default mode with 2 MB, after 20 rounds."""
+
+    name: str = "shares-round"
+
+    needs = ("networks", "module:torch")
+
+    def measure(self, build: Path) -> list[Row]:
+        megabytes, steps, settling = 2, 64, 18  # the trainer leaves out two more
+        equal, slow = (
+            _mean_of_fast(build, has_slow, "seconds", megabytes, steps, 0, settling) / steps
+            for has_slow in (False, True)
+        )
+        with SiteMachines([_COUNT], _MBIT, 0) as machines:
+            _slow_down(machines)
+            gloo = all_reduce_seconds(machines, build, megabytes, steps=3)
+        rows = []
+        for name, against, other, bar in (
+            ("slow", "none slow", equal, 1.3),
+            ("gloo", "gloo's all-reduce", gloo, 0.15),
+        ):
+            detail = f"a round against {against}: {slow:.3f} against {other:.3f} s"
+            rows += [Row(f"{self.name}-{name}", _WHAT, slow / other, "less", bar, detail, against)]
+        return rows
+
+
+@dataclass(frozen=True)
+class EqualRound:
+    """The same without the slow link, for a comparison of two revisions."""
+
+    name: str = "shares-equal"
+
+    needs = ("networks",)
+
+    def measure(self, build: Path) -> list[Row]:
+        megabytes, steps = 2, 64
+        seconds = _mean_of_fast(build, False, "seconds", megabytes, steps, 0, 18) / steps
+        what, figure = f"{_COUNT} machines at {_MBIT} Mbit/s", seconds / (8 * megabytes / _MBIT)
+        detail = f"a round takes {seconds:.3f} s"
+        return [Row(self.name, what, figure, "less", None, detail, "one model on the link")]
+
+
+@dataclass(frozen=True)
+class SlowLocalSteps:
+    """20 MB with "auto". A step takes 20 ms, so the links decide."""
+
+    name: str = "shares-auto"
+
+    needs = ("networks",)
+
+    def measure(self, build: Path) -> list[Row]:
+        equal, slow = (
+            _mean_of_fast(build, has_slow, "local_steps", 20, 2500, 0.02, 0, "--auto")
+            for has_slow in (False, True)
+        )
+        detail = f"the others' local steps: {slow:.0f} against {equal:.0f}"
+        return [Row(self.name, _WHAT, slow / equal, "less", 1.5, detail, "none slow")]
+
+
+@dataclass(frozen=True)
+class SlowLoss:
+    """The GPT of the examples, as it is, with "auto"."""
+
+    name: str = "shares-loss"
+
+    needs = ("networks", "module:torch")
+
+    def measure(self, build: Path) -> list[Row]:
+        without, with_slow = self._loss(build, _COUNT - 1), self._loss(build, _COUNT)
+        detail = f"the GPT's loss: {with_slow:.3f}, and {without:.3f} without the slow machine"
+        return [Row(self.name, _WHAT, with_slow - without, "less", 0.005, detail)]
+
+    def _loss(self, build: Path, count: int) -> float:
+        script = CHECKOUT / "client/python/examples/char_gpt.py"
+        words = [f"WORLD_SIZE={count}", sys.executable, script, "--local-steps=auto"]
+        with SiteMachines([count], _MBIT, 0) as machines:
+            if count == _COUNT:
+                _slow_down(machines)
+            outputs = _launch(machines, build, lambda k: ["env", f"RANK={k}", *words])
+        return float(outputs[0].split()[-2])
+
+
+ShareScenario = SlowRound | EqualRound | SlowLocalSteps | SlowLoss
+SHARES = (SlowRound(), EqualRound(), SlowLocalSteps(), SlowLoss())
