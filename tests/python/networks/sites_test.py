@@ -3,6 +3,7 @@
 Nothing here depends on the machine's speed. sites_timing_test.py adds the checks that do.
 """
 
+import re
 import signal
 import subprocess
 import sys
@@ -135,7 +136,8 @@ class Translation(SitesTest):
             self.assert_all_arrives(training)
             self.sites.iptables(1, "-R FORWARD 1 -p tcp --syn -j CONNMARK --set-mark 2")
             self.sites.iptables(1, "-R FORWARD 2 -m connmark ! --mark 2 -j DROP")
-            self.assertTrue(eventually(lambda: " is silent" in self.daemons.log(0)))
+            # The failure detector may notice it before a call does.
+            self.assertTrue(eventually(lambda: re.search(" is (silent|dead)", self.daemons.log(0))))
             self.assertTrue(training.recovers(), self.logs())
 
     def test_a_relay_keeps_its_limit(self):
