@@ -30,8 +30,9 @@ from worth_tasks import TASKS  # noqa: E402
 from worth_trainer import MESHES, Run  # noqa: E402
 
 SEQUENCES = 16  # of each machine, for the worth
-# One machine trains this many times as long as the others.
-LONGER = 1, 4, 16
+# DDP's best rate for that many sequences on 16 machines. Fewer keep the task's rate.
+RATE_OF_SIXTEEN = 0.012
+LONGER_MAX = 32  # one machine trains up to this many times as long as the others
 PRETRAINED_REPLICAS_MAX = 4  # more do not fit into the memory of a small machine
 SGD_RATE = 0.3
 SECONDS_MAX = 7200
@@ -133,25 +134,29 @@ def print_losses(runner: Runner, options: argparse.Namespace) -> None:
 
 
 def worth_of(loss: float, alone: list[float]) -> float:
-    """`alone` has the losses for LONGER. Between them it is linear in the log of the steps."""
+    """`alone` has the losses after 1, 2, 4, ... times the steps. Between them it is linear."""
     k = min(sum(loss < each for each in alone[1:]), len(alone) - 2)
     part = (alone[k] - loss) / (alone[k] - alone[k + 1])
-    return math.exp((1 - part) * math.log(LONGER[k]) + part * math.log(LONGER[k + 1]))
+    return math.pow(2, k + part)
 
 
 def print_worths(runner: Runner, options: argparse.Namespace) -> None:
     one = usual_run("gpt")._replace(batch=SEQUENCES)
-    alone = [runner.loss(one._replace(steps=one.steps * factor)) for factor in LONGER]
-    print_row(["steps of one machine", *(one.steps * factor for factor in LONGER)], is_head=True)
+    losses = []
+    for count in options.replicas:
+        rate = RATE_OF_SIXTEEN if count == 16 else one.rate
+        ddp = one._replace(batch=count * SEQUENCES, rate=rate)
+        runs = [ddp, *(ddp._replace(method=each, replicas=count) for each in options.methods)]
+        losses.append(list(map(runner.loss, runs)))
+    alone: list[float] = []
+    while len(alone) < 2 or (alone[-1] > min(map(min, losses)) and 2 ** len(alone) <= LONGER_MAX):
+        alone.append(runner.loss(one._replace(steps=one.steps << len(alone))))
+    print_row(["steps of one machine", *(one.steps << k for k in range(len(alone)))], is_head=True)
     print_row(["loss", *alone])
     print_row(["machines", "DDP", *options.methods], is_head=True)
-    rows = []
-    for count in options.replicas:
-        ddp = one._replace(batch=count * SEQUENCES)
-        runs = [ddp, *(ddp._replace(method=each, replicas=count) for each in options.methods)]
-        losses = list(map(runner.loss, runs))
-        print_row([count, *(f"{worth_of(loss, alone):.1f} ({loss:.3f})" for loss in losses)])
-        rows.append([worth_of(loss, alone) for loss in losses])
+    rows = [[worth_of(loss, alone) for loss in each] for each in losses]
+    for count, worths, each in zip(options.replicas, rows, losses):
+        print_row([count, *map("{:.1f} ({:.3f})".format, worths, each)])
     if options.picture:
         draw(options.replicas, dict(zip(["DDP", *options.methods], zip(*rows))), options.picture)
 
