@@ -17,6 +17,8 @@ constexpr double kWholeLoadWanted = 1.5;
 // times are the noise of busy machines, and cost the run little.
 constexpr absl::Duration kUsualTimeMin = absl::Milliseconds(25);
 constexpr double kUsualPartMin = 0.02;
+// The time of a smaller round shows the delays of a machine, and not the rate of its link.
+constexpr uint64_t kJudgedBytesMin = 64 << 10;
 // The smallest share is too slow only if it takes this part of a round's time.
 constexpr double kTooSlowPart = 0.5;
 // A rise has not lasted if the share falls within this many rounds.
@@ -92,7 +94,7 @@ bool ShareRule::JudgeLoad(const ShareWindow& window) {
            (share_.halvings == 0 ? kWholeLoadMax : kLoadMax);
   };
   const double known = UsualRate(window, &LinkShare::peak_rate);
-  if (known > 0 && !is_loaded(best, known)) {
+  if (window.round_bytes < kJudgedBytesMin || (known > 0 && !is_loaded(best, known))) {
     loaded_since_ = kNoRound;
     share_.is_too_slow = false;
     return false;

@@ -65,7 +65,7 @@ class ShareRuleTest : public ::testing::Test {
                    own,
                    {other_, other_, other_},
                    absl::Seconds(1),
-                   kUsual,
+                   round_bytes_,
                    100,
                    Round{next_ + 4}});
       changes += rule_.share().from != before ? 1 : 0;
@@ -79,6 +79,7 @@ class ShareRuleTest : public ::testing::Test {
   ShareRule rule_;
   LinkShare other_{.peak_rate = kUsual, .mean_rate = kUsual};
   bool hears_others_ = true;
+  uint64_t round_bytes_ = kUsual;
   uint64_t next_ = 1;
 };
 
@@ -97,6 +98,11 @@ TEST_F(ShareRuleTest, NeitherAFewSlowRoundsNorOldRatesOfTheOthersCount) {
   EXPECT_EQ(Play(100, 0.1), 0);
   hears_others_ = true;
   EXPECT_EQ(Play(2, 0.1), 1);
+}
+
+TEST_F(ShareRuleTest, TheDelaysOfATinyRoundAreNoSlowLink) {
+  round_bytes_ = 2000;
+  EXPECT_EQ(Play(100, 0.01), 0);
 }
 
 // As behind a router that lets bursts pass.
