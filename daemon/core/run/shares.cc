@@ -113,9 +113,12 @@ void JudgeLink(Run* run, uint32_t own, absl::Time now, Round round, uint64_t rou
 
 std::string DescribeShare(const Run& run, const LinkShare& share) {
   if (share.halvings == 0 && !share.is_too_slow) return "";
-  std::string text = absl::StrCat("its link was measured at ", MegabitsOf(share.receive_rate),
-                                  " Mbit/s in and ", MegabitsOf(share.send_rate),
-                                  " out, and the usual one at ", MegabitsOf(share.usual_rate));
+  // The faster direction was not full, so its rate says little.
+  const bool is_sending =
+      share.receive_rate == 0 || (share.send_rate != 0 && share.send_rate < share.receive_rate);
+  std::string text = absl::StrCat("its link was ", is_sending ? "sending " : "receiving ",
+                                  MegabitsOf(is_sending ? share.send_rate : share.receive_rate),
+                                  " Mbit/s, and the usual one ", MegabitsOf(share.usual_rate));
   if (!share.is_too_slow) return text;
   absl::StrAppend(&text,
                   ". That is too slow to help: even its smallest share delays the others. Leave "
