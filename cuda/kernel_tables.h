@@ -26,6 +26,7 @@ struct Segment {
   uint64_t seal_word_non_finite;  // publish: of any other
   const uint8_t* peer;            // mix: the inbox buffer that holds it; null: leave it out
   uint32_t blocks;
+  uint32_t has_distant_partner;  // stream_apply, in the rows of the first peer: as in StreamLedger
 
   // Set by the kernels; 0 before the launch.
   uint32_t blocks_done;       // publish

@@ -159,6 +159,7 @@ class RangeRound {
   __device__ __forceinline__ void StepPiece(const StreamPiece& piece, const float* pulls) const {
     float* const weights = WeightsOf(call_, piece);
     const OuterStep outer_step = ReadElement(call_.outer + piece.tensor);
+    const bool has_distant_partner = __ldcs(&call_.rows[block_.segment].has_distant_partner) != 0;
     for (uint32_t i = threadIdx.x; i < piece.parameters; i += kRangeThreads) {
       const uint32_t parameter = piece.first + i;
       float* const outer = call_.s + block_.first + parameter;
@@ -174,9 +175,11 @@ class RangeRound {
         }
         step.Finish(&s, &x);
       } else {
+        const float pull = pulls[parameter - range_.first];
         s = __ldcs(outer);
+        if (has_distant_partner) s = FollowPull(call_.factors, pull, s);
         StepWeight(call_.factors, outer_step, outer_step.rate == 1, outer_step.replaces != 0, y,
-                   pulls[parameter - range_.first], &s, &x);
+                   pull, &s, &x);
       }
       __stcs(outer, s);
       __stcs(weights + i, x);

@@ -45,8 +45,7 @@
 // - With sites, few rounds bring the stretch from another site. So those rounds have a `seen` of
 //   their own, which the rounds between them leave alone, and the larger of the two counts.
 // - A reader that takes part in one of k exchanges gets k/2 margins more, and at least twice what
-// was
-//   last seen of such a replica. The reach for other readers stays as it is.
+//   was last seen of such a replica. The reach for other readers stays as it is.
 //
 // A replica that was alone for long has a coarse unit, but a joiner is very near to it. A mix would
 // only add the rounding to both. So a range in reach is left out if one of the two units is more

@@ -13,8 +13,8 @@ constexpr uint32_t kHalvingsMax = 5;
 struct PullHalvings {
   uint8_t own = 0;
   uint8_t source = 0;
-  uint8_t next_reader =
-      0;  // of the sink in the same row of the next round; only with a modulo wire
+  // Of the sink in the same row of the next round; only with a modulo wire.
+  uint8_t next_reader = 0;
 };
 
 }  // namespace weightmesh

@@ -167,6 +167,11 @@ WEIGHTMESH_ANYWHERE void StepWeight(const StepFactors& factors, const OuterStep&
   *x = ((old == 0) & (y != 0)) ? old : stepped;
 }
 
+// s after it has taken a pull, too. StepWeight then gives that pull no gain.
+WEIGHTMESH_ANYWHERE float FollowPull(const StepFactors& factors, float pull, float s) {
+  return Between(-factors.limit, factors.limit, s - RoundedProduct(factors.per_pull, pull));
+}
+
 // The smallest and the largest weight that may have given a peer's wire data.
 struct PeerInterval {
   float low;

@@ -44,6 +44,8 @@ class StreamTwins {
     std::copy(on_cpu_.slot.begin(), on_cpu_.slot.end(), memory_);
     EXPECT_TRUE(processor_->MakeStreamer(model, &streamer_).ok());
     EXPECT_TRUE(streamer_->Restart(weights_).ok());
+    streamer_->SetDistantHalvings(3);
+    on_cpu_.streamer->SetDistantHalvings(3);
   }
   ~StreamTwins() { processor_->mapper()->Unmap(memory_, arena().snapshot_memory_bytes); }
   StreamTwins(const StreamTwins&) = delete;
@@ -205,6 +207,20 @@ TEST(GpuStreamerTest, GivesTheBitsOfTheCpuWithPrunedWeightsAndLimits) {
       run.Train();
       for (size_t i = round; i < x.size(); i += 5) x[i] = i % 2 == 0 ? 0.0f : -0.0f;
       run.twins.ApplyEach({&run.b, &run.c}, steps);
+    }
+  }
+}
+
+TEST(GpuStreamerTest, GivesTheBitsOfTheCpuWithADistantPartner) {
+  for (const WireFormat wire : client::kStreamWires) {
+    SCOPED_TRACE(static_cast<int>(wire));
+    TwinsAndPeers run({{4100, 7, 6001}, {1}, 1, 2}, wire);
+    for (int round = 0; round < 4; ++round) {
+      run.c.halvings = round == 1 ? 3 : 0;
+      run.twins.on_cpu().next_readers_halvings = round == 1 ? 3 : 0;
+      run.Train();
+      run.Publish(0);
+      run.twins.Apply({&run.b, &run.c}, client::kUsualOuterStep);
     }
   }
 }

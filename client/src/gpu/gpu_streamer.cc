@@ -37,6 +37,7 @@ class GpuStreamer : public Streamer {
   Status Restore(const Weights& weights) override { return CopyAll(weights, /*to_outer=*/false); }
   float* outer_buffer() override { return s_.get(); }
   void SetOwnShare(float share) override { ledger_.set_own_share(share); }
+  void SetDistantHalvings(uint32_t halvings) override { ledger_.set_distant_halvings(halvings); }
   Status Publish(uint32_t fragment, const SealKey& key, const Weights& weights, std::byte* slot,
                  Move* move) override;
   Status Sample(const Weights& weights, float* samples) override;
@@ -240,6 +241,9 @@ Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
     if (delivery.snapshot == nullptr) continue;
     host_rows_[row] = MakeSegmentRow(model_->arena.segments[row % segments()], delivery.key,
                                      ReachDelivery(row, delivery.snapshot, &work));
+  }
+  for (size_t k = 0; k < segments(); ++k) {
+    host_rows_[k].has_distant_partner = ledger_.HasDistantPartner(deliveries, k) ? 1 : 0;
   }
   const FragmentPlan& plan = ledger_.plan();
   gpu::StreamCall call = MakeCall();

@@ -69,6 +69,7 @@ Status FragmentStream::Set(const weightmesh_streaming& settings) {
   peers_max_ = settings.peers;
   has_time_to_orthogonalize_ = settings.orthogonalizes != 0;
   streamer_->SetOwnShare(terms.is_frequent() ? kFrequentOwnShare : 1);
+  streamer_->SetDistantHalvings(DistantHalvings(terms));
   return {};
 }
 
@@ -200,6 +201,10 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, 
   Status status = Sample(weights, history, &now_);
   if (!status.ok()) return status;
   ChooseSteps(history, has_outer_step, weights);
+  for (const Delivery& delivery : deliveries) {
+    const uint32_t halvings = std::max(delivery.halvings.own, delivery.halvings.source);
+    rule_.NoteShare(std::min(halvings, kHalvingsMax), terms_);
+  }
   ended_ = &history;
   left_before_ = history.left;
   SampleOuterBuffer(history, &outer_before_);

@@ -88,6 +88,7 @@ class HostStreamer : public Streamer {
   Status Restore(const Weights& weights) override { return CopyAll(weights, /*to_outer=*/false); }
   float* outer_buffer() override { return s_.get(); }
   void SetOwnShare(float share) override { ledger_.set_own_share(share); }
+  void SetDistantHalvings(uint32_t halvings) override { ledger_.set_distant_halvings(halvings); }
   Status Publish(uint32_t fragment, const SealKey& key, const Weights& weights, std::byte* slot,
                  Move* move) override;
   Status Sample(const Weights& weights, float* samples) override;
@@ -302,6 +303,7 @@ void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
     ledger_.blocks_bad()[number * model_->arena.peers + nth] = is_good ? 0 : 1;
     if (is_good) intact[nth] = delivery.snapshot + block.data;
   }
+  const bool has_distant_partner = ledger_.HasDistantPartner(end.deliveries, block.segment);
   RangeScratch scratch;
   for (uint32_t k = 0; k < block.ranges; ++k) {
     const uint32_t index = block.first_range + k;
@@ -322,6 +324,10 @@ void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
         IsModulo(model_->wire)
             ? PullModulo(index, x_of(plan.pieces[range.first_piece]), {found, peers}, &scratch)
             : PullPlain(index, {found, peers}, &scratch);
+    float* const s = SOf(block) + range.first;
+    for (uint32_t i = 0; has_distant_partner && i < range.parameters; ++i) {
+      s[i] = FollowPull(end.factors, pull[i], s[i]);
+    }
     for (const StreamPiece& piece : plan.PiecesOf(range)) {
       if (piece.is_statistic != 0) {
         StepStatistics(piece, {found, peers}, end.factors.alpha, x_of(piece));

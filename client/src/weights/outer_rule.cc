@@ -2,6 +2,7 @@
 #include "client/src/weights/outer_rule.h"
 
 #include <algorithm>
+#include <bit>
 #include <cmath>
 #include <utility>
 
@@ -23,6 +24,11 @@ constexpr double kReplacingGainMin = 1.5;
 constexpr uint64_t kUsualMomentumSteps = 60;
 // A larger lead amplifies the differences between the replicas. The memory grows instead.
 constexpr double kFrequentLeadMax = 0.4;
+
+// A replica is distant if it exchanges a weight more rarely than once in this many steps, and than
+// once in two of the others' exchanges.
+constexpr uint64_t kNearStepsMax = 128;
+constexpr uint32_t kDistantHalvingsMin = 2;
 
 // The user's values overshoot if this share of the weights would have had less than this strength
 // in this many windows in a row.
@@ -102,6 +108,11 @@ OuterStep OuterStepFor(const OuterTerms& terms, double strength) {
   return MakeStep(rate, rate - rate / gain, gain >= kReplacingGainMin);
 }
 
+uint32_t DistantHalvings(const OuterTerms& terms) {
+  const uint64_t steps = terms.local_steps != 0 ? terms.local_steps : kUsualSteps;
+  return std::max<uint32_t>(kDistantHalvingsMin, std::bit_width(kNearStepsMax / steps));
+}
+
 void OuterRule::Add(std::string name, uint64_t parameters) {
   tensors_.emplace_back().name = std::move(name);
   tensors_.back().parameters = parameters;
@@ -153,6 +164,16 @@ void OuterRule::WarnOfJump(const Tensor& tensor) {
       " has changed by far more than training moves it, so the outer step leaves this change as it "
       "is. A smaller change can pass for training: if the script sets weights itself, call "
       "load_state_dict afterwards, in C weightmesh_reset_outer");
+}
+
+void OuterRule::NoteShare(uint32_t halvings, const OuterTerms& terms) {
+  if (halvings < DistantHalvings(terms) || OuterStepFor(terms, 1).lead <= 0) return;
+  if (std::exchange(has_warned_of_share_, true)) return;
+  warnings_.push_back(
+      "a replica's link is too slow to help much: it takes part in 1 of " +
+      std::to_string(1U << halvings) +
+      " exchanges, so its training counts less than that of the others. `weightmesh status` names "
+      "it. Give it no data that the others lack, or a faster link");
 }
 
 const char* OuterRule::TakeWarning() {

@@ -42,6 +42,9 @@ Status ReadOuterTerms(const weightmesh_streaming& settings, OuterTerms* terms);
 // The step that `terms` give to a tensor of this strength, from 0 to 1. It has no limits.
 OuterStep OuterStepFor(const OuterTerms& terms, double strength);
 
+// The fewest halvings with which a replica is distant (streamer.h).
+uint32_t DistantHalvings(const OuterTerms& terms);
+
 class OuterRule {
  public:
   // Adds a tensor, or its part in one fragment. They are numbered from 0.
@@ -52,6 +55,9 @@ class OuterRule {
   // says that the step is strong enough to replace the weights; the caller knows whether the round
   // is short.
   OuterStep Choose(size_t number, const OuterTerms& terms, const TensorSight& sight);
+
+  // Call it in each round, with the halvings of this replica and of each source.
+  void NoteShare(uint32_t halvings, const OuterTerms& terms);
 
   // A text for the user, or null. Each kind comes once. It is valid until the next call.
   const char* TakeWarning();
@@ -73,6 +79,7 @@ class OuterRule {
   uint64_t parameters_overshooting_ = 0;
   bool has_warned_of_overshoot_ = false;
   bool has_warned_of_jump_ = false;
+  bool has_warned_of_share_ = false;
   std::vector<std::string> warnings_;  // that are not taken yet
   std::string taken_;
 };

@@ -98,6 +98,13 @@ StepFactors StreamLedger::Factors(float alpha) const {
   return {alpha, IsModulo(model_->wire) ? 2 * alpha : alpha, kLargestFp32};
 }
 
+bool StreamLedger::HasDistantPartner(std::span<const Delivery> deliveries, size_t segment) const {
+  for (size_t row = segment; row < deliveries.size(); row += model_->arena.segments.size()) {
+    if (deliveries[row].halvings.source >= distant_halvings_) return true;
+  }
+  return reader_halvings_[segment] >= distant_halvings_;
+}
+
 void StreamLedger::CountBlock(const Block& block, size_t nth, const Delivery& delivery,
                               SegmentMix* result, ReachCount* reach) {
   reach->parameters += block.parameters;

@@ -36,8 +36,9 @@ class StreamLedger {
   // Forgets what earlier rounds have seen.
   void Forget();
 
-  // As Streamer::SetOwnShare.
+  // As the functions of Streamer.
   void set_own_share(float share) { own_share_ = share; }
+  void set_distant_halvings(uint32_t halvings) { distant_halvings_ = halvings; }
 
   void Begin(uint32_t fragment) { fragment_ = fragment; }
   Move SumMeasures();
@@ -48,6 +49,8 @@ class StreamLedger {
   uint64_t SealWord(const SealKey& key) const;
 
   StepFactors Factors(float alpha) const;
+  // Whether a source or a reader of the segment in this round is distant. Call it before End.
+  bool HasDistantPartner(std::span<const Delivery> deliveries, size_t segment) const;
   // REQUIRES: for rows with a snapshot, `results` holds those of CheckSealWord.
   void End(std::span<const Delivery> deliveries, std::span<SegmentMix> results, ReachCount* reach);
 
@@ -60,6 +63,7 @@ class StreamLedger {
   const std::vector<FragmentPlan> plans_;
   uint32_t fragment_ = 0;
   float own_share_ = 1;
+  uint32_t distant_halvings_ = kHalvingsMax + 1;
   std::vector<StretchReach> stretches_;  // of the whole model
   std::vector<PieceMeasure> measures_;
   std::vector<TensorMeasure> tensors_;

@@ -9,6 +9,10 @@
 //
 // StepWeight has the exceptions: pruned weights, and the limits of OuterStep.
 //
+// In a segment that is exchanged with a *distant* replica, s += w - y comes first, so this pull
+// gets no gain. Such a replica has a smaller share, and has been alone for long. Its pull is large
+// and coarsely rounded, and as momentum it would cost more than the replica's training brings.
+//
 // A running statistic has no outer step: s = w, and x += w - y, but only as far as x stays between
 // its old value and w. Its w lies between y and the peers' values.
 #pragma once
@@ -78,6 +82,8 @@ class Streamer {
   // The share of y - s for which the reach of a modulo wire allows in later publishes; at first 1.
   // The rest is momentum, which all replicas have in common.
   virtual void SetOwnShare(float share) = 0;
+  // Replicas with at least so many halvings are distant; at first none is.
+  virtual void SetDistantHalvings(uint32_t halvings) = 0;
 
   // Sets y to the fragment's weights, and writes all its segments into the slot at `slot`.
   // `key.segment` does not matter. It may be called again for the same fragment, without Apply.

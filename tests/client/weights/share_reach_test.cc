@@ -1,9 +1,10 @@
-// The reach of mod4 between a replica with a smaller share and the others.
+// The reach of mod4, and the outer step, between a replica with a smaller share and the others.
 #include <gtest/gtest.h>
 
 #include <cmath>
 #include <deque>
 
+#include "client/src/weights/outer_rule.h"
 #include "tests/client/weights/stream_replica.h"
 
 namespace weightmesh::client::share_reach_test {
@@ -70,6 +71,47 @@ TEST(ShareReach, KeepsTheSlowReplicaAboutAsNearAsFp32Does) {
     EXPECT_LT(DistanceOfSlow(WireFormat::kMod4, pull, /*tells_shares=*/true), 1.3 * exact) << pull;
     EXPECT_GT(DistanceOfSlow(WireFormat::kMod4, pull, /*tells_shares=*/false), 2 * exact) << pull;
   }
+}
+
+// How far one pull of 0.5 moves a replica in the end, with an outer step of the gain 3.7.
+float MoveAfterOnePull(uint8_t source_halvings, uint8_t reader_halvings) {
+  const FragmentedModel model = MakeFragmentedModel({{kParameters}, {}, 1, 2}, WireFormat::kFp32);
+  StreamReplica own(&model, 0, std::vector<float>(kParameters, 1));
+  StreamReplica source(&model, 1, std::vector<float>(kParameters, 2));
+  own.streamer->SetDistantHalvings(kHalvings);
+  source.halvings = source_halvings;
+  source.Publish();
+  for (int round = 0; round < 100; ++round) {
+    own.next_readers_halvings = round == 0 ? reader_halvings : 0;
+    own.Publish();
+    own.Apply(std::vector<const StreamReplica*>(round == 1 ? 1 : 0, &source), kUsualOuterStep);
+  }
+  EXPECT_EQ(own.x.front(), own.x.back());
+  return own.x.front() - 1;
+}
+
+TEST(ShareStep, AnExchangeWithADistantReplicaIsAveragedWithoutGain) {
+  EXPECT_NEAR(MoveAfterOnePull(kHalvings - 1, kHalvings - 1), 0.5 * 0.55 / 0.15, 1e-4);
+  EXPECT_NEAR(MoveAfterOnePull(kHalvings, 0), 0.5, 1e-4);
+  EXPECT_NEAR(MoveAfterOnePull(0, kHalvings), 0.5, 1e-4);
+}
+
+TEST(ShareStep, AReplicaThatIsAloneForOver128StepsIsDistant) {
+  for (const auto& [steps, halvings] :
+       {std::pair{2, 7}, {4, 6}, {5, 5}, {16, 4}, {30, 3}, {0, 3}, {40, 2}, {1000, 2}}) {
+    EXPECT_EQ(DistantHalvings({true, static_cast<uint64_t>(steps), {}, {}}), halvings) << steps;
+  }
+}
+
+TEST(ShareStep, ADistantReplicaIsToldOnceWhenTheOthersHaveAGain) {
+  OuterRule rule;
+  rule.NoteShare(4, {/*has_begun=*/false, 30, {}, {}});
+  rule.NoteShare(4, {true, 30, /*rate=*/1, /*momentum=*/0});
+  rule.NoteShare(2, {true, 30, {}, {}});
+  EXPECT_EQ(rule.TakeWarning(), nullptr);
+  for (int round = 0; round < 2; ++round) rule.NoteShare(4, {true, 30, {}, {}});
+  EXPECT_PRED_FORMAT2(testing::IsSubstring, "takes part in 1 of 16 exchanges", rule.TakeWarning());
+  EXPECT_EQ(rule.TakeWarning(), nullptr);
 }
 
 }  // namespace

@@ -112,6 +112,7 @@ struct StreamReplica {
   std::vector<Delivery> DeliveriesOf(const std::vector<const StreamReplica*>& peers) const {
     std::vector<Delivery> deliveries(model->arena.rows());
     const size_t segments = model->arena.segments.size();
+    for (Delivery& delivery : deliveries) delivery.halvings = {halvings, 0, next_readers_halvings};
     for (size_t row = 0; row < peers.size() * segments; ++row) {
       deliveries[row] = {peers[row / segments]->slot.data(), peers[row / segments]->key};
       deliveries[row].key.segment = row % segments;
