@@ -41,6 +41,7 @@ TITLES = {
     "default": "plain Mesh(model)",
     "auto": '"auto", fast link',
     "auto-slow": '"auto", slow link',
+    "auto-mod8": '"auto" with mod8, fast link',
 }
 
 
