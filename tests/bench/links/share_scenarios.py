@@ -13,7 +13,7 @@ from job_scenarios import SiteMachines, all_reduce_seconds, outputs_of
 from machines import CHECKOUT, Machines, address
 from rows import Row
 
-_COUNT, _MBIT, _SLOW_MBIT = 8, 100, 10
+_COUNT, _MBIT, _SLOW_MBIT, _SLOWEST_MBIT = 8, 100, 10, 2
 _WHAT = f"{_COUNT} machines at {_MBIT} Mbit/s by the launcher, one at {_SLOW_MBIT}"
 _TRAINER = Path(__file__).resolve().with_name("measured_trainer.py")
 
@@ -123,5 +123,27 @@ class SlowLoss:
         return float(outputs[0].split()[-2])
 
 
-ShareScenario = SlowRound | EqualRound | SlowLocalSteps | SlowLoss
-SHARES = (SlowRound(), EqualRound(), SlowLocalSteps(), SlowLoss())
+@dataclass(frozen=True)
+class LongAlone:
+    """With 30 local steps and 2 Mbit/s, the slow replica is alone for hundreds of steps."""
+
+    name: str = "shares-alone"
+
+    needs = ("networks", "module:torch")
+
+    def measure(self, build: Path) -> list[Row]:
+        without, with_slow = self._loss(build, _COUNT - 1), self._loss(build, _COUNT)
+        what = f"{_COUNT} machines at {_MBIT} Mbit/s, one at {_SLOWEST_MBIT}; 30 local steps"
+        detail = f"the loss: {with_slow:.3f}, and {without:.3f} without the slow machine"
+        return [Row(self.name, what, with_slow - without, "less", 0.005, detail)]
+
+    def _loss(self, build: Path, count: int) -> float:
+        script = _TRAINER.with_name("letters_trainer.py")
+        with SiteMachines([count], _MBIT, 0) as machines:
+            if count == _COUNT:
+                machines.set_rates(_COUNT - 1, _SLOWEST_MBIT, _SLOWEST_MBIT)
+            return float(_launch(machines, build, lambda k: [script, k])[0])
+
+
+ShareScenario = SlowRound | EqualRound | SlowLocalSteps | SlowLoss | LongAlone
+SHARES = (SlowRound(), EqualRound(), SlowLocalSteps(), SlowLoss(), LongAlone())

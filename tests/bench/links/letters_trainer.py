@@ -1,0 +1,56 @@
+"""One machine of share_scenarios.py: `letters_trainer.py SEED`. It prints the loss of the run.
+
+The model guesses a letter from the eight before it. With 3 MB it is large enough for a share.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+import weightmesh
+
+sys.path.append(str(Path(__file__).resolve().parents[3] / "client/python/examples"))
+
+import char_gpt
+
+_CONTEXT, _STEPS, _BATCH, _RATE, _TESTED = 8, 3000, 32, 0.004, 20_000
+
+
+def _loss(model: nn.Module, text: Any, count: int, chance: torch.Generator) -> Any:
+    begins = torch.randint(len(text) - _CONTEXT, (count, 1), generator=chance)
+    letters = text[begins + torch.arange(_CONTEXT + 1)].long()
+    return nn.functional.cross_entropy(model(letters[:, :-1]), letters[:, -1])
+
+
+def main(seed: int) -> None:
+    learn, test = char_gpt.read_texts()
+    torch.manual_seed(0)
+    model = nn.Sequential(
+        nn.Embedding(char_gpt.SYMBOLS, 32),
+        nn.Flatten(),
+        nn.Linear(32 * _CONTEXT, 2048),
+        nn.GELU(),
+        nn.Linear(2048, char_gpt.SYMBOLS),
+    )
+    optimizer = torch.optim.AdamW(model.parameters(), _RATE, (0.9, 0.99), weight_decay=0.1)
+    chance = torch.Generator().manual_seed(seed)
+    with weightmesh.Mesh(model, local_steps=30, fragments=10, wire="mod4", peers=2) as mesh:
+        for step in range(_STEPS):
+            optimizer.param_groups[0]["lr"] = _RATE * char_gpt.learning_rate(step / _STEPS)
+            optimizer.zero_grad()
+            _loss(model, learn, _BATCH, chance).backward()
+            optimizer.step()
+            mesh.step()
+        if not mesh.consensus():
+            sys.exit("the replicas did not agree")
+    with torch.no_grad():
+        print(float(_loss(model, test, _TESTED, torch.Generator().manual_seed(1000))))
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))
