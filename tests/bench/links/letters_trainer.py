@@ -19,6 +19,8 @@ sys.path.append(str(Path(__file__).resolve().parents[3] / "client/python/example
 import char_gpt
 
 _CONTEXT, _STEPS, _BATCH, _RATE, _TESTED = 8, 3000, 32, 0.004, 20_000
+# A share is at least one segment in a round, and so small a model would get only two.
+_STREAMING = {"local_steps": 30, "fragments": 10, "wire": "mod4", "peers": 2, "segments": 32}
 
 
 def _loss(model: nn.Module, text: Any, count: int, chance: torch.Generator) -> Any:
@@ -39,7 +41,7 @@ def main(seed: int) -> None:
     )
     optimizer = torch.optim.AdamW(model.parameters(), _RATE, (0.9, 0.99), weight_decay=0.1)
     chance = torch.Generator().manual_seed(seed)
-    with weightmesh.Mesh(model, local_steps=30, fragments=10, wire="mod4", peers=2) as mesh:
+    with weightmesh.Mesh(model, **_STREAMING) as mesh:
         for step in range(_STEPS):
             optimizer.param_groups[0]["lr"] = _RATE * char_gpt.learning_rate(step / _STEPS)
             optimizer.zero_grad()
