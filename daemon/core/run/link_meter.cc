@@ -17,6 +17,13 @@ constexpr uint64_t kRoundsKeptMax = 16;
 // The union of spans of time, which are added in the order of their ends.
 class BusyTime {
  public:
+  // So nothing is allocated for a round.
+  explicit BusyTime(size_t spans_max) { spans_.reserve(spans_max); }
+
+  void Clear() {
+    spans_.clear();
+    sum_ = absl::ZeroDuration();
+  }
   void Add(absl::Time began, absl::Time ended) {
     for (; !spans_.empty() && spans_.back().second >= began; spans_.pop_back()) {
       began = std::min(began, spans_.back().first);
@@ -33,7 +40,8 @@ class BusyTime {
 };
 
 // Both rates are 0 if no transfer counts.
-RoundRates RatesOfRound(absl::Span<const MeteredTransfer> transfers, bool of_uplink) {
+RoundRates RatesOfRound(absl::Span<const MeteredTransfer> transfers, bool of_uplink,
+                        BusyTime* busy) {
   const auto counts = [of_uplink](const MeteredTransfer& transfer) {
     return transfer.bytes > 0 && (!of_uplink || transfer.crossing == Crossing::kTimed);
   };
@@ -46,13 +54,13 @@ RoundRates RatesOfRound(absl::Span<const MeteredTransfer> transfers, bool of_upl
     if (counts(transfer)) counted += static_cast<double>(transfer.bytes);
   }
   RoundRates rates{transfers.front().round};
-  BusyTime busy;
+  busy->Clear();
   double ended = 0;
   for (const MeteredTransfer& transfer : transfers) {
     if (!counts(transfer)) continue;
-    busy.Add(std::min(transfer.began, transfer.ended), transfer.ended);
+    busy->Add(std::min(transfer.began, transfer.ended), transfer.ended);
     ended += static_cast<double>(transfer.bytes);
-    rates.mean = ended / busy.seconds() * (of_uplink ? all / crossed : 1);
+    rates.mean = ended / busy->seconds() * (of_uplink ? all / crossed : 1);
     if (ended >= kPeakPartMin * counted) rates.peak = std::max(rates.peak, rates.mean);
   }
   return rates;
@@ -66,11 +74,13 @@ std::vector<RoundRates> LinkMeter::Take(Round end) {
   };
   std::stable_sort(transfers_.begin(), transfers_.end(), by_round);
   std::vector<RoundRates> rounds;
+  rounds.reserve(transfers_.size());
+  BusyTime busy(transfers_.size());
   for (auto first = transfers_.begin(); first != transfers_.end() && first->round < end;) {
     const auto last = std::upper_bound(first, transfers_.end(), *first, by_round);
     const absl::Span<const MeteredTransfer> round(&*first, last - first);
-    RoundRates rates = RatesOfRound(round, /*of_uplink=*/false);
-    const RoundRates far = RatesOfRound(round, /*of_uplink=*/true);
+    RoundRates rates = RatesOfRound(round, /*of_uplink=*/false, &busy);
+    const RoundRates far = RatesOfRound(round, /*of_uplink=*/true, &busy);
     if (far.peak > 0) rates.peak = std::min(rates.peak, far.peak);
     if (rates.peak > 0) rounds.push_back(rates);
     first = last;
