@@ -100,6 +100,7 @@ target_link_libraries(weightmesh_core PUBLIC
   weightmesh_contracts
   absl::btree
   absl::flat_hash_map
+  absl::inlined_vector
   absl::raw_logging_internal
   absl::span
   absl::status

@@ -3,6 +3,8 @@
 
 #include <utility>
 
+#include "absl/container/inlined_vector.h"
+
 namespace weightmesh {
 namespace {
 
@@ -25,15 +27,19 @@ constexpr double kTooSlowPart = 0.5;
 constexpr uint64_t kLastingRounds = 256;
 constexpr uint32_t kProbesFactor = 4;
 constexpr uint32_t kProbesMax = 128;
+// So many rates are sorted without an allocation.
+constexpr size_t kInlinedRates = 512;
 
 using RateField = double RoundRates::*;
 
 // The rate above the part `quantile` of the rounds; 0 without rounds.
-double RateAt(double quantile, std::vector<RoundRates> rounds, RateField field) {
+double RateAt(double quantile, const std::vector<RoundRates>& rounds, RateField field) {
   if (rounds.empty()) return 0;
-  std::ranges::sort(rounds, {}, field);
+  absl::InlinedVector<double, kInlinedRates> rates;
+  for (const RoundRates& round : rounds) rates.push_back(round.*field);
+  std::ranges::sort(rates);
   const auto place = static_cast<size_t>(quantile * static_cast<double>(rounds.size()));
-  return rounds[std::min(place, rounds.size() - 1)].*field;
+  return rates[std::min(place, rounds.size() - 1)];
 }
 
 // The same for the slower direction.
@@ -46,7 +52,7 @@ double SlowerRateAt(double quantile, const ShareWindow& window, RateField field)
 // The rate that more than half of all machines reach, even if this one does not. Only what was
 // measured from `since` on counts. 0: fewer than two have told that.
 double UsualRate(const ShareWindow& window, uint64_t LinkShare::*field, Round since = kNoRound) {
-  std::vector<uint64_t> rates;
+  absl::InlinedVector<uint64_t, kInlinedRates> rates;
   for (const LinkShare& other : window.others) {
     if (other.*field != 0 && other.measured_from >= since) rates.push_back(other.*field);
   }
