@@ -38,13 +38,15 @@ bool Claims::Open(SlotId slot, const RoundPlan& plan, uint32_t own) {
 }
 
 // Who gets the claim: `sink`, or if it is dead or idle, the replica that is redirected here in its
-// place.
+// place. A sink that has left after it published the round was read first, so nobody is redirected.
 uint32_t Claims::FindClaimant(const SlotClaims& claims, uint32_t row, uint32_t sink) const {
   for (uint32_t hops = 0; hops < claims.view->size() && sink != own_; ++hops) {
     const Member& member = run_->MemberAt(sink);
     if (IsLive(member.info.state) && !IsIdleIn(member.info, claims.round)) {
       return context_->HasPath(member) && !IsIgnored(sink) ? sink : kNobody;
     }
+    const bool has_left = member.info.state == ReplicaState::kLeft;
+    if (has_left && member.info.published_round >= claims.round) return kNobody;
     sink = run_->PartnersOf(*claims.view, claims.round, SegmentId{row % segments_}, sink,
                             row / segments_)
                .sink;

@@ -363,6 +363,23 @@ TEST_F(ClaimTest, TheClaimOfASinkThatDiesPassesToItsOwnSink) {
   EXPECT_TRUE(harness_.keeper.HasReleased(Round{1})) << "after claim_time";
 }
 
+// Otherwise two replicas that leave in the same round could wait for each other until claim_time.
+TEST_F(ClaimTest, TheClaimOfASinkThatWasReadAndLeftPassesToNobody) {
+  harness_.peers_answer_syncs = false;
+  harness_.Publish(1, 0);
+  harness_.Step(LeaveRequested{CoreHarness::kAttach});
+  harness_.Hear(harness_.SinkOf(0, 1), ReplicaState::kLeft, 1);
+  harness_.Advance(absl::Milliseconds(200));
+  EXPECT_EQ(harness_.All<FinishLeave>().size(), 1u);
+}
+
+TEST_F(ClaimTest, TheClaimOfASinkThatLeftBeforeTheRoundPassesToItsOwnSink) {
+  harness_.Publish(1, 0);
+  harness_.Hear(harness_.SinkOf(0, 1), ReplicaState::kLeft);
+  harness_.Advance(absl::Milliseconds(899));
+  EXPECT_FALSE(harness_.keeper.HasReleased(Round{1}));
+}
+
 TEST_F(ClaimTest, WithAllOthersDeadThereAreNoClaims) {
   for (uint32_t k = 1; k <= 3; ++k) harness_.Hear(k, ReplicaState::kDead);
   harness_.Publish(1, 0);
