@@ -20,6 +20,9 @@ constexpr uint32_t kTurnsSeenMin = 2;
 // A large jump also passes these shares of the values' root mean square, and of the largest one.
 constexpr double kLargeShare = 0.05;
 constexpr double kLargeSingleShare = 0.2;
+// A spike of Adam can pass those. It stays below this factor, and below this share.
+constexpr double kSpikeFactor = 12;
+constexpr double kSpikeShare = 0.4;
 // A move below this share of the usual one is only the rounding of an average.
 constexpr double kRoundingShare = 1e-3;
 // What is left of a usual size after a turn of kDecaySteps steps or more.
@@ -137,11 +140,14 @@ ChangeFindings ChangeWatch::Look(const TensorSight& sight, bool heeds_small_jump
 
   const JumpLimits any = {local_move_.Limit(kJumpFactor), largest_move_.Limit(kSingleJumpFactor)};
   const double highest_value = std::max(-sight.measure.low, sight.measure.high);
-  const JumpLimits large = {std::max(any.broad, kLargeShare * RootMeanSquare(sight.left, {})),
+  const double usual_value = RootMeanSquare(sight.left, {});
+  const JumpLimits large = {std::max(any.broad, kLargeShare * usual_value),
                             std::max(any.single, kLargeSingleShare * highest_value)};
   const JumpLimits& heeded = heeds_small_jumps ? any : large;
   findings.far = static_cast<float>(std::min<double>(heeded.single, kLargestFp32));
-  findings.has_jumped = large.ArePassedBefore(sight) || large.ArePassedInFlight(sight);
+  const double spike = std::min(local_move_.Limit(kSpikeFactor), kSpikeShare * usual_value);
+  const JumpLimits sure = {std::max(large.broad, spike), large.single};
+  findings.has_jumped = sure.ArePassedBefore(sight) || sure.ArePassedInFlight(sight);
 
   // The outer buffer learns of a jump in flight only in the next turn.
   const bool was_changed = heeded.ArePassedBefore(sight) || jumped_in_flight_;

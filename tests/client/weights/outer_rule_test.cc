@@ -219,6 +219,18 @@ TEST(OuterRuleTest, NorIsAShiftThatIsSmallBesideTheLargestWeight) {
       kPartSamplesMax);
 }
 
+TEST(OuterRuleTest, ASpikeOfTheOptimizerIsOnlyAveragedAndNoWarning) {
+  for (uint32_t seed = 0; seed < kSeeds; ++seed) {
+    Training run(kChosen, seed, 0, 0.03f);
+    run.Turns(10);
+    const OuterStep step = run.Turn([&run](std::vector<float>* x) {
+      for (float& value : *x) value += 0.15f * run.Noise();
+    });
+    EXPECT_EQ(step.rate, 1) << seed;
+    EXPECT_TRUE(run.warnings.empty()) << seed;
+  }
+}
+
 TEST(OuterRuleTest, WeightsStayWithinTheirClamp) {
   for (uint32_t seed = 0; seed < kSeeds; ++seed) {
     Training run(seed % 2 == 0 ? kChosen : kGiven, seed, 0.01f, 0.01f);
