@@ -5,6 +5,7 @@
 #include <array>
 #include <cmath>
 #include <cstdio>
+#include <span>
 #include <utility>
 
 namespace weightmesh::client {
@@ -109,7 +110,8 @@ void FragmentPlanner::MeasureRound(const weightmesh_event& event, double speed,
     const double run_step_seconds = std::max(step_seconds_ * speed, 1e-6);
     double stride = event.transfer_seconds / run_step_seconds;
     if (settings_.is_auto()) {
-      const double passes = event.pass_seconds / std::max(run_step_seconds, kJudgedStepSeconds);
+      const double passes =
+          LeastPassSeconds(event.pass_seconds) / std::max(run_step_seconds, kJudgedStepSeconds);
       const double needed = StrideNeeded(stride, passes, settings_.fragments, replicas_);
       const double allowed = StrideAllowed(stride, settings_.fragments, run_steps_);
       is_run_short_ = run_steps_ != 0 && allowed < needed;
@@ -117,7 +119,15 @@ void FragmentPlanner::MeasureRound(const weightmesh_event& event, double speed,
     }
     needs_[need_count_++ % needs_.size()] = stride / static_cast<double>(peers_in_flight_);
   }
-  peers_in_flight_ = has_one_peer() ? 1 : Limits().peers_max;
+  peers_in_flight_ = has_one_peer() ? 1 : PeersMax();
+}
+
+// The passes of all rounds do the same work. On a busy machine many also wait for a processor, as
+// a step would in their place, and the worst replica's need decides for all.
+double FragmentPlanner::LeastPassSeconds(double newest) {
+  pass_seconds_[need_count_ % pass_seconds_.size()] = newest;
+  const size_t count = std::min<size_t>(need_count_ + 1, pass_seconds_.size());
+  return std::ranges::min(std::span(pass_seconds_).first(count));
 }
 
 // A replica that has joined compares with a rate from before the join. So at first it may find
@@ -144,11 +154,15 @@ IntervalChoice FragmentPlanner::SharedChoice(uint64_t step, const StepTracker& t
              : IntervalChoice::First(step, settings_.fragments, settings_.is_auto(), replicas_);
 }
 
+uint64_t FragmentPlanner::PeersMax() const {
+  return std::min(settings_.peers, std::max<uint64_t>(replicas_, 2) - 1);
+}
+
 IntervalLimits FragmentPlanner::Limits() const {
   const uint64_t fragments = settings_.fragments;
-  const uint64_t peers = std::min(settings_.peers, std::max<uint64_t>(replicas_, 2) - 1);
   if (settings_.is_auto())
-    return {kAutoLocalStepsMin, IntervalChoice::kStrideMax * fragments, 1, peers};
+    return {kAutoLocalStepsMin, IntervalChoice::kStrideMax * fragments, 1, settings_.peers};
+  const uint64_t peers = PeersMax();
   return {fragments, DivideUp(settings_.local_steps, fragments) * fragments, peers, peers};
 }
 
@@ -178,7 +192,9 @@ void FragmentPlanner::ChooseInterval(StepTracker& tracker, Decision* decision) {
     auto needs = needs_;
     const size_t count = std::min<size_t>(need_count_, needs.size());
     std::ranges::sort(needs, std::greater());  // the unused places hold 0, and come last
-    choice.ReportNeed((needs[(count - 1) / 2] + needs[count / 2]) / 2, step, replicas_);
+    // A run with given local steps may have trainers of 0.3, which read no peers in a report.
+    choice.ReportNeed((needs[(count - 1) / 2] + needs[count / 2]) / 2, step, replicas_,
+                      settings_.is_auto() ? PeersMax() : kPeersMax);
   }
   tracker.registers().Raise(MaxRegisters::kLocalSteps, choice.word());
 }
@@ -186,7 +202,7 @@ void FragmentPlanner::ChooseInterval(StepTracker& tracker, Decision* decision) {
 void FragmentPlanner::TellChoice(uint64_t step, double need, Decision* decision) {
   constexpr std::array kWireNames = {"fp32", "bf16", "int8", "mod8", "mod4"};
   const uint64_t steps = logged_interval_.local_steps;
-  const uint64_t peers = logged_interval_.has_one_peer ? 1 : Limits().peers_max;
+  const uint64_t peers = logged_interval_.has_one_peer ? 1 : PeersMax();
   std::array<char, 32> stride = {};
   std::snprintf(stride.data(), stride.size(), "%.2g", need * static_cast<double>(peers));
   const std::string reason =

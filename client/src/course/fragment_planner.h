@@ -48,11 +48,13 @@ class FragmentPlanner {
 
  private:
   void MeasureRound(const weightmesh_event& event, double speed, uint64_t steps_taken);
+  double LeastPassSeconds(double newest);
   void LearnWarmUp(const weightmesh_event& event, const StepTracker& tracker, Decision* decision);
   void ChooseInterval(StepTracker& tracker, Decision* decision);
   uint64_t StepOfNextRound(uint64_t last_round, const StepTracker& tracker) const;
   void TellChoice(uint64_t step, double need, Decision* decision);
   IntervalChoice SharedChoice(uint64_t step, const StepTracker& tracker) const;
+  uint64_t PeersMax() const;
   IntervalLimits Limits() const;
   // What the registers give after a round of `step`; none: the given local steps hold.
   std::optional<SyncInterval> IntervalAt(uint64_t step, const StepTracker& tracker) const;
@@ -82,7 +84,9 @@ class FragmentPlanner {
   double spare_seconds_ = 0;   // for the orthogonalization; negative: it has taken too long
   uint64_t peers_in_flight_ = 1;
   double step_seconds_ = 0;
-  std::array<double, 5> needs_ = {};  // of the last rounds, as a ring
+  // Of the last rounds, as rings.
+  std::array<double, 5> pass_seconds_ = {};
+  std::array<double, 5> needs_ = {};
   uint64_t need_count_ = 0;
 };
 

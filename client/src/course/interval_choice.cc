@@ -32,12 +32,15 @@ constexpr double kLocalStepsForPassesMax = 90;
 constexpr double kExchangesWanted = 30;
 constexpr double kExchangesMin = 10;
 
-// The word has the step, then the interval, then the level of the need.
+// The word has the step, then the interval, then the report.
 constexpr int kFieldBits = 12;
 constexpr uint64_t kFieldMax = (1 << kFieldBits) - 1;
 constexpr uint64_t kUntilMax = UINT64_MAX >> (2 * kFieldBits);
 // The interval holds a stride, or this plus local steps that are fewer than the fragments.
 constexpr uint64_t kFewLocalSteps = 1024;
+constexpr int kLevelBits = 10;
+constexpr uint64_t kLevelMax = (1 << kLevelBits) - 1;
+static_assert(kPeersMax <= 1 << (kFieldBits - kLevelBits));
 constexpr double kNeedLevelsADoubling = 32;
 constexpr double kNeedMin = 0x1p-10;
 
@@ -54,13 +57,13 @@ IntervalChoice IntervalChoice::First(uint64_t step, uint64_t fragments, bool is_
   first.until_ =
       step + (is_free ? kFirstMeasuringSteps + Lead(replicas) : kStridesHeld * kFirstStride);
   first.interval_.local_steps = (is_free ? 1 : kFirstStride) * fragments;
-  first.level_ = 0;
+  first.report_ = 0;
   return first;
 }
 
 IntervalChoice::IntervalChoice(uint64_t word, uint64_t fragments) : fragments_(fragments) {
   until_ = word >> (2 * kFieldBits);
-  level_ = word & kFieldMax;
+  report_ = word & kFieldMax;
   const uint64_t field = (word >> kFieldBits) & kFieldMax;
   const uint64_t stride = std::max<uint64_t>(field >> 1, 1);
   interval_.has_one_peer = (field & 1) != 0;
@@ -72,35 +75,38 @@ uint64_t IntervalChoice::word() const {
   const uint64_t steps = interval_.local_steps;
   const uint64_t stride = steps < fragments_ ? kFewLocalSteps + steps : steps / fragments_;
   const uint64_t field = stride << 1 | (interval_.has_one_peer ? 1 : 0);
-  return (std::min(until_, kUntilMax) << kFieldBits | field) << kFieldBits | level_;
+  return (std::min(until_, kUntilMax) << kFieldBits | field) << kFieldBits | report_;
 }
 
 double IntervalChoice::need() const {
-  return level_ == 0 ? 0 : kNeedMin * std::exp2(static_cast<double>(level_) / kNeedLevelsADoubling);
+  const uint64_t level = report_ & kLevelMax;
+  return level == 0 ? 0 : kNeedMin * std::exp2(static_cast<double>(level) / kNeedLevelsADoubling);
 }
 
-void IntervalChoice::ReportNeed(double need, uint64_t step, uint64_t replicas) {
+void IntervalChoice::ReportNeed(double need, uint64_t step, uint64_t replicas, uint64_t peers_max) {
   const uint64_t received_at = step + Lead(replicas) * Stride();
   if (received_at > until_ || received_at + kStridesOfReports * Stride() < until_) return;
   const double level = std::ceil(kNeedLevelsADoubling * std::log2(std::max(need / kNeedMin, 1.0)));
-  level_ = std::max(level_, static_cast<uint64_t>(std::clamp<double>(level, 1, kFieldMax)));
+  const uint64_t lacking = kPeersMax - std::clamp<uint64_t>(peers_max, 1, kPeersMax);
+  const auto bounded = static_cast<uint64_t>(std::clamp<double>(level, 1, kLevelMax));
+  report_ = std::max(report_, lacking << kLevelBits | bounded);
 }
 
 void IntervalChoice::Advance(uint64_t step, const IntervalLimits& limits) {
   if (step < until_) return;
-  if (level_ != 0) {
+  if (report_ != 0) {
+    const uint64_t peers_max = std::min(limits.peers_max, kPeersMax - (report_ >> kLevelBits));
     const auto needed = [&](double room, uint64_t peers) {
       return LocalStepsFor(room * static_cast<double>(peers) * need(), limits);
     };
     const uint64_t most = interval_.has_one_peer ? kLocalStepsToMorePeers : kLocalStepsToOnePeer;
-    interval_.has_one_peer =
-        limits.peers_min < limits.peers_max && needed(kRoomMin, limits.peers_max) > most;
-    const uint64_t peers = interval_.has_one_peer ? limits.peers_min : limits.peers_max;
+    interval_.has_one_peer = limits.peers_min < peers_max && needed(kRoomMin, peers_max) > most;
+    const uint64_t peers = interval_.has_one_peer ? limits.peers_min : peers_max;
     interval_.local_steps =
         std::clamp(interval_.local_steps, needed(kRoomMin, peers), needed(kRoomWanted, peers));
   }
   interval_.local_steps = std::min(interval_.local_steps, limits.local_steps_max);
-  level_ = 0;
+  report_ = 0;
   const uint64_t held = kStridesHeld * Stride();
   until_ += ((step - until_) / held + 1) * held;
 }

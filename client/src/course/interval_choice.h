@@ -7,6 +7,8 @@
 
 #include <cstdint>
 
+#include "proto/arena_layout.h"
+
 namespace weightmesh::client {
 
 struct SyncInterval {
@@ -42,8 +44,9 @@ class IntervalChoice {
   // How many steps a round needs for each peer; 0: no replica has reported that.
   double need() const;
 
-  // Adds one replica's need, if `step` is the time for that.
-  void ReportNeed(double need, uint64_t step, uint64_t replicas);
+  // Adds one replica's need, if `step` is the time for that. `peers_max` travels with it, and
+  // limits the next choice even if replicas come or go before that.
+  void ReportNeed(double need, uint64_t step, uint64_t replicas, uint64_t peers_max = kPeersMax);
   // Makes the choices that are due up to `step`. The result does not depend on when a replica does
   // that.
   void Advance(uint64_t step, const IntervalLimits& limits);
@@ -55,7 +58,7 @@ class IntervalChoice {
   uint64_t fragments_;
   uint64_t until_ = 0;
   SyncInterval interval_;
-  uint64_t level_ = 0;  // of the need
+  uint64_t report_ = 0;  // kPeersMax less its peers_max, then the level of the need
 };
 
 // The share of its time that a trainer may spend on several rounds in a step.

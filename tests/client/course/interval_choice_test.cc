@@ -48,6 +48,16 @@ TEST(IntervalChoiceTest, TheSlowestLinkDecides) {
   }
 }
 
+TEST(IntervalChoiceTest, TheReportSaysHowManyPeersTheRunHas) {
+  for (const auto& [peers, local_steps] : {std::pair(1, 10U), {2, 20}, {4, 20}}) {
+    IntervalChoice reported = IntervalChoice::First(0, kTenFragments, /*is_free=*/true, kReplicas);
+    reported.ReportNeed(0.7, 4, kReplicas, peers);
+    IntervalChoice choice(reported.word(), kTenFragments);
+    choice.Advance(choice.until(), kFreeLimits);
+    EXPECT_EQ(choice.interval(), SyncInterval{local_steps}) << peers;
+  }
+}
+
 TEST(IntervalChoiceTest, FollowsALinkThatChanges) {
   const std::vector<SyncInterval> intervals =
       IntervalsOf([](uint64_t step) { return step >= 300 && step < 1200 ? 8 : 0.3; }, 2000);
