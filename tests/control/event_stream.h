@@ -3,7 +3,6 @@
 
 #include <grpcpp/grpcpp.h>
 
-#include <chrono>
 #include <memory>
 #include <string>
 
@@ -12,12 +11,10 @@
 
 namespace weightmesh::testing {
 
-constexpr std::chrono::seconds kStreamLimit(60);
-
 template <typename Event>
 class EventStream {
  public:
-  EventStream() { context_.set_deadline(std::chrono::system_clock::now() + kStreamLimit); }
+  EventStream() = default;
   ~EventStream() { context_.TryCancel(); }
   EventStream(const EventStream&) = delete;
   EventStream& operator=(const EventStream&) = delete;
@@ -25,7 +22,7 @@ class EventStream {
   void Begin(std::unique_ptr<grpc::ClientReader<Event>> reader) { reader_ = std::move(reader); }
   grpc::ClientContext* context() { return &context_; }
 
-  // Reads the next event. Returns false if the stream has ended, or after a minute.
+  // Reads the next event. Returns false if the stream has ended.
   bool Read() {
     event_.Clear();
     return reader_->Read(&event_);

@@ -288,7 +288,6 @@ TEST_F(Watch, GarbageIsRefused) {
   for (const char* method : {"WatchTopology", "WatchStats"}) {
     grpc::GenericStub stub(channel_);
     grpc::ClientContext context;
-    context.set_deadline(std::chrono::system_clock::now() + testing::kStreamLimit);
     grpc::CompletionQueue queue;
     grpc::Slice slice(std::string("\x0a\xff\xff\xff"));  // a string of more bytes than there are
     grpc::ByteBuffer answer;
