@@ -122,8 +122,8 @@ void FragmentPlanner::MeasureRound(const weightmesh_event& event, double speed,
   peers_in_flight_ = has_one_peer() ? 1 : PeersMax();
 }
 
-// The passes of all rounds do the same work. On a busy machine many also wait for a processor, as
-// a step would in their place, and the worst replica's need decides for all.
+// The passes of all rounds do the same work, so the fastest shows their cost. The others have also
+// waited for a processor, which more local steps would not save.
 double FragmentPlanner::LeastPassSeconds(double newest) {
   pass_seconds_[need_count_ % pass_seconds_.size()] = newest;
   const size_t count = std::min<size_t>(need_count_ + 1, pass_seconds_.size());

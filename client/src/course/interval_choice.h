@@ -58,7 +58,8 @@ class IntervalChoice {
   uint64_t fragments_;
   uint64_t until_ = 0;
   SyncInterval interval_;
-  uint64_t report_ = 0;  // kPeersMax less its peers_max, then the level of the need
+  // The high bits hold kPeersMax - peers_max, and the low bits the level of the need. 0: no report.
+  uint64_t report_ = 0;
 };
 
 // The share of its time that a trainer may spend on several rounds in a step.

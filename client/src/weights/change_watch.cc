@@ -20,7 +20,8 @@ constexpr uint32_t kTurnsSeenMin = 2;
 // A large jump also passes these shares of the values' root mean square, and of the largest one.
 constexpr double kLargeShare = 0.05;
 constexpr double kLargeSingleShare = 0.2;
-// A spike of Adam can pass those. It stays below this factor, and below this share.
+// A spike of Adam can pass those limits. So a warning also needs this many times the usual move, or
+// this share of the values' root mean square.
 constexpr double kSpikeFactor = 12;
 constexpr double kSpikeShare = 0.4;
 // A move below this share of the usual one is only the rounding of an average.

@@ -31,7 +31,7 @@ struct Clamp {
 };
 
 struct ChangeFindings {
-  bool has_jumped = false;  // further than any spike of an optimizer
+  bool has_jumped = false;  // too far for a spike of an optimizer
   bool is_training = true;  // false: the outer step must only average
   // A single weight that moves further during a round was not moved by an optimizer.
   float far = kLargestFp32;
