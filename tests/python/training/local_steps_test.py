@@ -130,6 +130,7 @@ class ComingAndGoing(MeshTest):
         for _ in range(20):
             first.step()
         weights["w"][:] = 7
+        self.repeat(first.step, until=lambda done: done.round)  # a joiner pulls what was published
         with first, self.meanwhile(first.step), self.mesh({"w": start()}, "late", **self.OPTIONS) as joined:
             outer = joined._training._outer
             for slow, velocity in zip(outer.slow, outer.velocity):
