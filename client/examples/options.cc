@@ -128,6 +128,9 @@ void AddMeshOptions(CLI::App& app, Options* options, Words* words) {
   app.add_flag("--keep-up", mesh.keep_up,
                "With --mode overlap or async: if this trainer was held up, skip the rounds that it "
                "missed, so that it ends with the others. Not for a trainer that is always slower");
+  app.add_flag("--outlive-drain", mesh.outlives_drain,
+               "When the daemon drains, as in an update, train on and join again once it is back. "
+               "Without this the trainer ends there, with exit status 0");
   app.add_option("--consensus", mesh.consensus,
                  "After the last round exchange without training until (1/n) sum |x_i - mean|^2 is "
                  "at most this, so that all replicas have one model. Give it to all replicas")

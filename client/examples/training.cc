@@ -99,13 +99,14 @@ void Count(const weightmesh::RoundResult& exchanged, TrainingResult* result) {
 // Reports when this replica loses its daemon, when it has joined again, and when little arrives.
 void NoticeAlone(const weightmesh::Replica& replica, const weightmesh::RoundResult& exchanged,
                  const TrainingOptions& options, TrainingResult* result) {
+  const bool was_alone = result->alone || result->drained;
   if (exchanged.rejoined && !exchanged.alone) {
     ++result->rejoins;
     options.on_notice("the daemon is back, and this replica has joined the run again");
-  } else if (result->alone && !replica.alone()) {
+  } else if (was_alone && !replica.alone()) {
     options.on_notice("the daemon is back");
   }
-  if (replica.alone() && !result->alone) options.on_notice(replica.message());
+  if (replica.alone() && !was_alone) options.on_notice(replica.message());
   if (!exchanged.warning.empty()) options.on_notice(exchanged.warning);
   result->drained = replica.drained();
   result->alone = replica.alone() && !result->drained;
@@ -201,8 +202,8 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
     NoticeAlone(replica, exchanged, options, &log.result());
     log.result().rounds_alone += log.result().alone ? 1 : 0;
     log.End(round, loss);
-    if (replica.drained())
-      break;  // the machine is needed for something else; the result so far counts
+    // The machine is needed for something else; the result so far counts.
+    if (replica.drained() && !mesh.outlives_drain) break;
   }
   // In overlap and async the pulls of the last step are not mixed yet. Consensus or Mix does that.
   if (mesh.consensus.has_value() && !replica.alone()) {
@@ -231,7 +232,7 @@ TrainingResult TrainWithLocalSteps(const Split& split, const TrainingOptions& op
   size_t step = replica.Plan().step;
   log.result().first_round = step + 1;
   group.SkipBatches(step);
-  while (step < options.rounds && !replica.drained()) {
+  while (step < options.rounds && (mesh.outlives_drain || !replica.drained())) {
     const double learning_rate = log.Begin(step);
     const double loss = group.Train(learning_rate);
 

@@ -51,6 +51,8 @@ struct MeshOptions : weightmesh::Options {
   // Overlap and async: a replica that was held up skips the rounds that it missed, and ends with
   // the others. Without keep_up it trains all its rounds, and ends later.
   bool keep_up = false;
+  // When the daemon drains, train on alone and join again once it is back, instead of ending.
+  bool outlives_drain = false;
   // If set, the replicas exchange without training after the last round, until the consensus
   // distance is at most this. Then the weights of any replica are the common model.
   std::optional<double> consensus;
@@ -67,10 +69,10 @@ struct TrainingResult {
 
   // On the mesh only:
   size_t first_round = 1;           // first round of this replica; above 1 if it joined later
-  size_t rejoins = 0;               // how often it joined again after its daemon had died
+  size_t rejoins = 0;               // how often it joined again after its daemon had gone
   size_t rounds_alone = 0;          // rounds without a daemon
   bool alone = false;               // there was no daemon at the end
-  bool drained = false;             // the daemon was drained before the last round
+  bool drained = false;             // the daemon was drained, and did not come back
   weightmesh::Agreement agreement;  // if MeshOptions::consensus is set
   size_t rounds_published = 0;
   size_t rounds_mixed = 0;

@@ -133,6 +133,8 @@ TEST(CommandLine, JoinsARun) {
   EXPECT_EQ(Parse({}).options.value().mesh.start_timeout_ms, 0U) << "follows progress";
   ExpectUsageError({"--method", "none", "--join"}, "--join needs --method mesh");
   EXPECT_TRUE(Parse({"--mode", "overlap", "--keep-up"}).options.value().mesh.keep_up);
+  EXPECT_TRUE(Parse({"--outlive-drain"}).options.value().mesh.outlives_drain);
+  EXPECT_FALSE(Parse({}).options.value().mesh.outlives_drain);
   EXPECT_EQ(Parse({"--consensus", "1e-6"}).options.value().mesh.consensus, 1e-6);
   EXPECT_FALSE(Parse({}).options.value().mesh.consensus.has_value());
   ExpectUsageError({"--consensus", "-1"}, "--consensus");

@@ -1,6 +1,6 @@
 // The example trainer in a mesh where trainers and daemons come and go. A trainer that joins goes
 // on from the current round of the run, with that round's learning rate. A trainer whose daemon is
-// drained ends with the weights that it has.
+// drained ends with the weights that it has, unless it is told to outlive that.
 #include <google/protobuf/struct.pb.h>
 #include <google/protobuf/util/json_util.h>
 #include <gtest/gtest.h>
@@ -76,6 +76,17 @@ class Letter : public ::testing::Test {
     EXPECT_EQ(mesh_.Kill(k, SIGTERM), 0);
     EXPECT_EQ(trainer->Wait(), 0);
     return Result(k);
+  }
+  // Drains and restarts one daemon after the other, as Kubernetes updates a DaemonSet.
+  void ExpectToOutliveAnUpdate(const std::string& mode) {
+    const auto one = Start(0, {"--outlive-drain", mode});
+    const auto other = Start(1, {"--outlive-drain", mode});
+    for (int k : {0, 1}) {
+      ASSERT_TRUE(AwaitRounds(k, 20));
+      EXPECT_EQ(mesh_.Kill(k, SIGTERM), 0);
+      mesh_.Restart(k);
+      ASSERT_TRUE(Await([&] { return CountOf(Stats(k), v1::OUTCOME_ARRIVED); }));
+    }
   }
   static double Number(const google::protobuf::Struct& result, const std::string& key) {
     return result.fields().at(key).number_value();
@@ -164,6 +175,12 @@ TEST_F(Letter, ATrainerJoinsAgainWhenItsDaemonIsBack) {
   EXPECT_GT(Number(result, "rounds_alone"), 0);
   EXPECT_EQ(Number(result, "first_round"), 1);
   EXPECT_GT(before, killed_at);
+}
+
+TEST_F(Letter, TrainersCanOutliveAnUpdateOfTheDaemons) { ExpectToOutliveAnUpdate("--count-steps"); }
+
+TEST_F(Letter, TrainersWithLocalStepsCanOutliveIt) {
+  ExpectToOutliveAnUpdate("--local-steps=auto");
 }
 
 TEST_F(Letter, ReplicasThatAgreeEndWithOneModel) {

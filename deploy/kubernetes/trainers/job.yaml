@@ -51,6 +51,7 @@ spec:
             - --replica=$(REPLICA)
             - --replicas=4
             - --count-steps
+            - --outlive-drain
             - --start-timeout-ms=600000
           env:
             - name: REPLICA
