@@ -154,7 +154,7 @@ TEST_F(CourseTest, OneSlowStepDoesNotEndFrequentExchanges) {
 TEST_F(CourseTest, PassesThatMostlyWaitForAProcessorCostNoLocalSteps) {
   Found();
   for (uint64_t step = 1; step < 100; ++step) {
-    pass_seconds_ = step % 4 == 1 ? 0.002 : 0.2;
+    pass_seconds_ = step % 12 == 1 ? 0.002 : 0.2;
     TrainTo(step);
     ASSERT_EQ(plan_.local_steps, 10u) << step;
   }
