@@ -200,7 +200,7 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
       Report({round + 1, loss, group.model().Accuracy(split.score), learning_rate}, &replica, &log);
     }
     NoticeAlone(replica, exchanged, options, &log.result());
-    log.result().rounds_alone += log.result().alone ? 1 : 0;
+    log.result().rounds_alone += replica.alone() ? 1 : 0;
     log.End(round, loss);
     // The machine is needed for something else; the result so far counts.
     if (replica.drained() && !mesh.outlives_drain) break;
@@ -250,7 +250,7 @@ TrainingResult TrainWithLocalSteps(const Split& split, const TrainingOptions& op
       Report({step, loss, group.model().Accuracy(split.score), learning_rate}, &replica, &log);
     }
     NoticeAlone(replica, exchanged, options, &log.result());
-    log.result().rounds_alone += log.result().alone ? 1 : 0;
+    log.result().rounds_alone += replica.alone() ? 1 : 0;
     log.End(step - 1, loss);
   }
   if (mesh.consensus.has_value() && !replica.alone()) {
