@@ -84,8 +84,7 @@ class FragmentPlanner {
   double spare_seconds_ = 0;   // for the orthogonalization; negative: it has taken too long
   uint64_t peers_in_flight_ = 1;
   double step_seconds_ = 0;
-  // Of the last rounds, as rings. The worst replica decides, so the first is long enough that each
-  // has one undelayed pass in it.
+  // Rings of the last rounds. Among 16 passes even a busy replica mostly has one without a delay.
   std::array<double, 16> pass_seconds_ = {};
   std::array<double, 5> needs_ = {};
   uint64_t need_count_ = 0;
