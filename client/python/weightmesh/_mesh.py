@@ -254,13 +254,17 @@ class Mesh:
         self._weights.watch()
         return self._training.step(loss, self._stop)
 
-    def until(self, stop: int) -> Iterator[int]:
+    def until(self, stop: int, total: int | None = None) -> Iterator[int]:
         """Yields `steps` until the run has done `stop` steps: `for step in mesh.until(10_000)`.
 
         In lockstep all replicas end such a loop together, also those that came late or paused. With
         local_steps a slower replica skips some numbers, so the others need not wait for it. The
         schedulers in `state` skip with it. Only `step` moves the count on.
+
+        `total` is the length of the whole run, if `stop` is only a stop on the way.
         """
+        if total is not None:
+            self._training.run_steps = total
         try:
             while self._steps < stop:
                 self._stop = stop
