@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import glob
 import os
 import signal
 import time
@@ -11,6 +12,9 @@ from pathlib import Path
 from typing import Callable, Collection, Iterator
 
 GRACE_SECONDS = 5  # from SIGTERM to SIGKILL
+# A process has a memory file of this name while SIGTERM makes it write a checkpoint.
+CHECKPOINT_MARK = "checkpoint-of-weightmesh"
+_CHECKPOINT_GRACE_SECONDS = 120
 _KILL_SECONDS_MAX = 30  # a process that waits for a dead disk or GPU does not end at all
 _PAUSE_SECONDS = 0.02
 _PR_SET_PDEATHSIG = 1
@@ -28,11 +32,13 @@ def adopt_orphans() -> None:
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
-def ends_with_parent(signal_number: int) -> Callable[[], None]:
+def ends_with_parent(signal_number: int, ignored: Collection[int] = ()) -> Callable[[], None]:
     """For Popen's preexec_fn: the child gets the signal when the calling thread ends."""
 
     def prepare() -> None:
         _prctl(_PR_SET_PDEATHSIG, signal_number)
+        for number in ignored:
+            signal.signal(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
     return prepare
@@ -57,9 +63,23 @@ def ancestors() -> Iterator[int]:
         pid = _status(pid, _PARENT)
 
 
-def list_children() -> set[int]:
+def list_children(parent: int = 0) -> set[int]:
     pids = map(int, filter(str.isdigit, os.listdir("/proc")))
-    return {pid for pid in pids if _status(pid, _PARENT) == os.getpid()}
+    return {pid for pid in pids if _status(pid, _PARENT) == (parent or os.getpid())}
+
+
+def is_grace_over(pid: int, seconds: float) -> bool:
+    """Whether SIGKILL is due, this long after SIGTERM."""
+    return seconds > GRACE_SECONDS and (seconds > _CHECKPOINT_GRACE_SECONDS or not _saves(pid))
+
+
+def _saves(pid: int) -> bool:
+    """Whether the process, or one below it, has a checkpoint to write."""
+    for link in glob.glob(f"/proc/{pid}/fd/*"):
+        with contextlib.suppress(OSError):
+            if os.readlink(link).startswith(f"/memfd:{CHECKPOINT_MARK}"):
+                return True
+    return any(map(_saves, list_children(pid)))
 
 
 def reap_orphans(spared: Collection[int]) -> None:
@@ -73,16 +93,18 @@ def reap_orphans(spared: Collection[int]) -> None:
 
 def end_children(spared: Collection[int] = ()) -> None:
     """Ends all other children, and then their children. Requires adopt_orphans()."""
-    began = time.monotonic()
+    began, spared_until = time.monotonic(), 0.0
     warned: set[int] = set()
     while children := list_children().difference(spared):
         waited = time.monotonic() - began
-        if waited > _KILL_SECONDS_MAX:
+        overdue = {child for child in children if is_grace_over(child, waited)}
+        spared_until = spared_until if overdue == children else waited
+        if waited > spared_until + _KILL_SECONDS_MAX:
             return
         for child in children:
             with contextlib.suppress(OSError):  # such as a child of another user, by sudo
-                if waited > GRACE_SECONDS or child not in warned:
-                    os.kill(child, signal.SIGKILL if waited > GRACE_SECONDS else signal.SIGTERM)
+                if child in overdue or child not in warned:
+                    os.kill(child, signal.SIGKILL if child in overdue else signal.SIGTERM)
                 os.waitpid(child, os.WNOHANG)
         warned |= children
         time.sleep(_PAUSE_SECONDS)

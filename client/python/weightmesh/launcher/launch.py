@@ -34,7 +34,7 @@ _PAUSE_SECONDS = 0.25
 _DRAIN_SECONDS_MAX = 60
 _ONE_FOLDER = (
     "the replicas start in the same folder, and each takes itself for rank 0: write files only "
-    "`if weightmesh.is_writer(folder)`. mesh.save and MeshCallback need no such care"
+    "`if weightmesh.is_writer(folder)`. The mesh's own checkpoints need no such care"
 )
 
 

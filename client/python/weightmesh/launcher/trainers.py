@@ -12,10 +12,12 @@ import sys
 import time
 from typing import Callable, Mapping, Sequence
 
+from . import torchrun
 from .children import ends_with_parent
 from .command_line import Request
 from .environments import trainer_environments
 from .messages import Stop, describe_end, say
+from .signals import WARNING
 
 # `kill` sends these to one process. A trainer that saves a checkpoint then still has its workers.
 _NOT_FOR_GROUPS = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
@@ -51,6 +53,7 @@ class Trainers:
 
     def __init__(self, request: Request, common: Mapping[str, str], machine: str) -> None:
         self._command = resolve_command(request.command)
+        self.has_torchrun = torchrun.is_in(self._command)
         self._make_environments = functools.partial(
             trainer_environments, common, machine, request.local, request.ranks, request.task
         )
@@ -70,15 +73,15 @@ class Trainers:
             return "the trainer"
         return ", ".join(f"trainer {k}" for k in sorted(numbers))
 
-    def poll(self, may_restart: Callable[[], bool]) -> None:
-        """Updates `running` and `ended`."""
+    def poll(self, may_restart: Callable[[int], bool]) -> None:
+        """Updates `running` and `ended`. `may_restart` gets the return code."""
         for k in list(self.running):
             code = self.running[k].poll()
             if code is None:
                 continue
             process = self.running.pop(k)
             text = describe_end(code)
-            if code != 0 and self._restarts[k] < self._restarts_max and may_restart():
+            if code != 0 and self._restarts[k] < self._restarts_max and may_restart(code):
                 text += f"; restart {self._restarts[k] + 1} of {self._restarts_max}"
                 self._restart(k, process)
             else:
@@ -95,8 +98,11 @@ class Trainers:
         # The kernel drops SIGTSTP for a process without a terminal.
         number = signal.SIGSTOP if number == signal.SIGTSTP else number
         for process in self.running.values():
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                (os.kill if number in _NOT_FOR_GROUPS else os.killpg)(process.pid, number)
+            workers = torchrun.workers_of(process.pid) if number in WARNING else []
+            self.has_torchrun |= bool(workers)
+            for pid in workers or [process.pid]:
+                with contextlib.suppress(ProcessLookupError, PermissionError):
+                    (os.kill if number in _NOT_FOR_GROUPS else os.killpg)(pid, number)
 
     def _restart(self, k: int, failed: subprocess.Popen[bytes]) -> None:
         others = list(self.running.values()) if self._ranks else []
@@ -118,7 +124,7 @@ class Trainers:
                 env={**self._environments[k], "WEIGHTMESH_RESTART_COUNT": str(self._restarts[k])},
                 stdin=subprocess.DEVNULL if k else None,
                 start_new_session=True,
-                preexec_fn=ends_with_parent(signal.SIGTERM),
+                preexec_fn=ends_with_parent(signal.SIGTERM, WARNING if self.has_torchrun else ()),
             )
         except OSError as error:
             raise Stop(

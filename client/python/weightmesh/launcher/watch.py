@@ -7,7 +7,7 @@ import signal
 import time
 from typing import Callable
 
-from .children import GRACE_SECONDS, reap_orphans
+from .children import is_grace_over, reap_orphans
 from .job_link import JobLink
 from .messages import JOB_IS_OVER, Stop, describe_end, say
 from .node import Node
@@ -26,8 +26,8 @@ class Watch:
 
     running  A trainer that fails may start again.
     refused  `_stop` is set, because the job is over. The trainers may still save their model.
-    ending   `_endings` > 0: the trainers have got an ending signal. SIGKILL follows at `_kill_at`,
-             or with the third signal.
+    ending   `_endings` > 0: the trainers have got an ending signal. SIGKILL follows with the third
+             signal, or after a grace from `_ended_at` on.
 
     Only the first state restarts trainers, and no state returns to an earlier one.
     """
@@ -49,7 +49,7 @@ class Watch:
         self._absent = absent
         self._endings = 0
         self._warned_at = -math.inf
-        self._kill_at = math.inf
+        self._ended_at = math.inf  # when the launcher itself has sent SIGTERM
         self._seen: set[int] = set()
         self._finished = 0
         self._exit_code = 0  # of the first trainer that has failed
@@ -78,7 +78,12 @@ class Watch:
             return self._exit_code
         raise Stop(str(self._stop), self._exit_code or self._stop.exit_code)
 
-    def _may_restart(self) -> bool:
+    def _may_restart(self, code: int) -> bool:
+        # The trainer has saved before a time limit. torchrun hides the exit code of its workers.
+        if self._warned_at > -math.inf and code == 128 + signal.SIGUSR1:
+            return False
+        if self.is_stopped and self._trainers.has_torchrun:
+            return False
         self._job.poll()
         return not (self._endings or self._stop or self._job.flag("is_over"))
 
@@ -92,8 +97,10 @@ class Watch:
             if number in ENDING and self._endings == _SIGNALS_UNTIL_KILL - 1:
                 say("the next such signal kills the trainers")
         if self._signals.is_orphaned:
-            self._kill_at = min(self._kill_at, time.monotonic() + GRACE_SECONDS)
-        if self._endings >= _SIGNALS_UNTIL_KILL or time.monotonic() > self._kill_at:
+            self._ended_at = min(self._ended_at, time.monotonic())
+        waited = time.monotonic() - self._ended_at
+        is_late = all(is_grace_over(each.pid, waited) for each in self._trainers.running.values())
+        if self._endings >= _SIGNALS_UNTIL_KILL or is_late:
             self._trainers.send(signal.SIGKILL)
 
     def _follow_job(self) -> None:
@@ -115,7 +122,7 @@ class Watch:
         self._stop = stop
         self._endings += 1
         self._trainers.send(signal.SIGTERM)
-        self._kill_at = time.monotonic() + GRACE_SECONDS
+        self._ended_at = time.monotonic()
 
     def _report_exits(self) -> None:
         self._seen.intersection_update(self._trainers.ended)

@@ -1,0 +1,33 @@
+"""Takes Slurm's warning past torchrun, which would die of it, to the workers."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+from typing import Iterator, Sequence
+
+from .children import list_children
+
+_COMMANDS = {"torchrun", "torch.distributed.run", "torch.distributed.launch"}
+
+
+def is_in(command: Sequence[str]) -> bool:
+    """Also in the text of `sh -c`."""
+    return any(os.path.basename(word) in _COMMANDS for word in " ".join(command).split())
+
+
+def workers_of(trainer: int) -> list[int]:
+    """Empty if no torchrun runs in or below that process. A data loader's workers do not count."""
+    return [] if _is_worker(trainer) else list(_workers_below(trainer))
+
+
+def _workers_below(parent: int) -> Iterator[int]:
+    for child in list_children(parent):
+        yield from [child] if _is_worker(child) else _workers_below(child)
+
+
+def _is_worker(pid: int) -> bool:
+    with contextlib.suppress(OSError):
+        return b"TORCHELASTIC_RUN_ID=" in Path(f"/proc/{pid}/environ").read_bytes()
+    return False
