@@ -2,12 +2,12 @@
 weightmesh_python_tests(QUICK curves folder launched_example library)
 weightmesh_python_tests(
   QUICK checkpoint_file counting course exact_mean launcher launcher_words local_steps mesh outer_step own_checkpoint progress recorded restart
-        reports same_data streaming transfer trees whose_model
-  CI join_faults launched_slow_link launcher_job launcher_networks launcher_supervisor sites slow_link
+        epochs keeper reports same_data signals streaming transfer trees whose_model
+  CI join_faults launched_slow_link launcher_checkpoint launcher_job launcher_networks launcher_supervisor sites slow_link
   ALL huge_state shares sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
-  CI chaos checkpoint_module encoding examples frequent group launcher_torchrun master_weights module order outer_step_torch outside pitfalls
+  CI chaos checkpoint_module encoding examples frequent group keeper_torch launcher_torchrun master_weights module order outer_step_torch outside pitfalls
      readme replaced_weights resume_model resume_state several_models sickness streaming_torch training undoing whole_state
   ALL chaos_accuracy
   NEEDS module:numpy module:torch)

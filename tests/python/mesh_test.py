@@ -204,6 +204,11 @@ class Mistakes(MeshTest):
         names = re.findall(r"\w+", "".join(re.findall(r"^\| `[^|]*", described, re.MULTILINE)))
         self.assertCountEqual(inspect.signature(weightmesh.Mesh).parameters, names)
 
+    def test_help_describes_every_argument(self):
+        described = weightmesh.Mesh.__doc__.partition("Args:")[2].partition("Attributes:")[0]
+        names = ", ".join(re.findall(r"^ {6}(\w[\w, ]*):", described, re.MULTILINE)).split(", ")
+        self.assertCountEqual(inspect.signature(weightmesh.Mesh).parameters, names)
+
     def test_an_array_of_another_shape_is_an_error(self):
         model = arrays()
         with self.mesh(model, "r") as mesh:

@@ -12,7 +12,10 @@ from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 from ._model.arrays import ArrayWeights
 from ._model.trees import CONTAINERS, flatten
 from ._checkpoint.format import read_checkpoint
+from ._checkpoint.keeper import Keeper, NoKeeper, check_terms, retire_keepers
 from ._checkpoint.saver import Saver
+from ._help import ARGUMENTS_AND_ATTRIBUTES
+from ._loops import Loops
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST, LOCKSTEP
 from ._options import find_names, library_options, make_options
@@ -50,16 +53,13 @@ class Round(NamedTuple):
 class Mesh:
     """Averages the weights of a model with those of other replicas while all of them train.
 
-        mesh = weightmesh.Mesh(model, run_id="gpt-7", replicas_min=4)
-        for batch in data:
+        mesh = weightmesh.Mesh(model, local_steps="auto", state={"optimizer": optimizer}, checkpoint="run.pt")
+        for step in mesh.until(10_000):
             ...
             optimizer.step()
             mesh.step()
-        mesh.leave()
 
-    The mesh changes `model` in place. Under `weightmesh run` no other argument is needed. Most scripts
-    also give `state`, with the optimizer and its scheduler, and `resume`, the path of their checkpoint.
-    client/python/REFERENCE.md describes all arguments and attributes.
+    The mesh changes `model` in place. Under `weightmesh run` no other argument is needed.
 
     Blocks until the run starts. Raises ValueError or TypeError if an argument is wrong, and
     RuntimeError if the daemon refuses the replica: the message names the reason and the cure. A mesh
@@ -69,6 +69,8 @@ class Mesh:
     One thread at a time may use a Mesh. After a fork it belongs to the parent. A second Mesh of the same
     names and an equal model, as from a notebook's cell, makes the first one leave.
     """
+
+    __doc__ = (__doc__ or "") + ARGUMENTS_AND_ATTRIBUTES
 
     def __init__(
         self,
@@ -87,6 +89,9 @@ class Mesh:
         local_steps_from: int | None = None,
         outer_momentum: float | None = None,
         outer_rate: float | None = None,
+        checkpoint: str | os.PathLike | None = None,
+        checkpoint_every: float = 600,
+        checkpoint_frozen: bool | None = None,
         resume: str | os.PathLike | None = None,
         local: Sequence[str] = (),
         fragments: int | None = None,
@@ -111,7 +116,8 @@ class Mesh:
         allow_different_init: int | None = None,
     ):
         options = library_options(locals())
-        self._knows_step, start_step = start_step is not None or resume is not None, start_step or 0
+        self._knows_step = any(each is not None for each in (start_step, resume, checkpoint))
+        start_step = start_step or 0
         if int(start_step) != start_step or not 0 <= start_step < STEP_MAX // 2:
             raise ValueError(f"start_step is {start_step!r}; it must be a whole number from 0 to 2**46")
         self.status = "new"
@@ -124,8 +130,7 @@ class Mesh:
         self._why_left = "the replica has left its run: make a new Mesh"
         self._made_at = time.time()
         self._steps = int(start_step)
-        self._stop = None  # of the loop over `until`; None: the trainer counts its steps itself
-        self._reached = None  # the stop of the last such loop, until the next step
+        self._keeper = NoKeeper()
         self._weights = _read_weights(model, frozen, group, master_weights, local)
         self._untraced_step = self._weights.untraced(Mesh._step)
         self._state = State(state, self._weights.device_mesh)
@@ -137,14 +142,18 @@ class Mesh:
         # In a group the arguments of rank 0 count.
         given = self._steps, self._knows_step, resume, init, slow_link, options
         self._steps, self._knows_step, resume, init, slow_link, options = self._weights.holders.on_first(lambda: given)
+        terms = self._weights.ranks.on_first(lambda: check_terms(checkpoint, checkpoint_every, checkpoint_frozen))
+        retire_keepers(terms, self._weights.model)
         self._origin = None
         if not isinstance(self._weights, ArrayWeights):
             from ._checkpoint.origin import Origin  # it needs PyTorch
 
             self._origin = Origin(self._weights)
         self._weights.equalize(has_resumed=False)
-        if resume is not None:
-            self._act(lambda: self._resume(resume))
+        for path in terms and terms.path, resume:
+            if path is not None and self._resumed is None:
+                resume = path
+                self._act(lambda: self._resume(resume))
         self._weights.note_buffers()
         try:
             self._act(lambda: self._start(init, options, *slow_link))
@@ -152,13 +161,18 @@ class Mesh:
             self.leave()
             raise
         rank = self._weights.ranks.rank
-        self._saver = Saver(self._training.standing, self.replica_name)
+        self._saver = Saver(self._weights, self._state, self._origin, self._training, self.replica_name)
         if resume is not None and self._training.has_dropped_checkpoint and rank == 0:
             self._saver.protect(resume, self._resumed)
         self.seed = zlib.crc32(f"{self.run_id} {self.replica_name} {rank} {self.steps}".encode())
+        if terms is not None:
+            saved_step = self._resumed.step if self._resumed and resume == terms.path else 0
+            self._keeper = Keeper(terms, self._saver, self._weights, self.leave, is_saved=saved_step == self.steps)
+        self._loops = Loops(self._keeper, self._state.epochs)
 
     def _resume(self, path):
         checkpoint = self._weights.holders.on_first(lambda: read_checkpoint(path, self._weights.model))
+        self._state.readers.claim(path, self._weights.ranks)
         if checkpoint is not None:
             self._steps, self._record, self._resumed = checkpoint.version.step, checkpoint.course, checkpoint.version
             if self._origin is not None:
@@ -245,14 +259,16 @@ class Mesh:
         return self._untraced_step(self, loss)
 
     def _step(self, loss) -> Round:
-        self._reached = None
-        done = self._act(lambda: self._count_step(loss))
+        with self._keeper.busy():
+            self._loops.note_step(self._steps)
+            done = self._act(lambda: self._count_step(loss))
+            self._keeper.after_step(in_loop=self._loops.stop is not None)
         return Round(done.round, done.segments, done.arrived, done.rejoined, done.wait_seconds)
 
     def _count_step(self, loss):
         self._state.watch()
         self._weights.watch()
-        return self._training.step(loss, self._stop)
+        return self._training.step(loss, self._loops.stop)
 
     def until(self, stop: int, total: int | None = None) -> Iterator[int]:
         """Yields `steps` until the run has done `stop` steps: `for step in mesh.until(10_000)`.
@@ -261,17 +277,30 @@ class Mesh:
         local_steps a slower replica skips some numbers, so the others need not wait for it. The
         schedulers in `state` skip with it. Only `step` moves the count on.
 
-        `total` is the length of the whole run, if `stop` is only a stop on the way.
+        `total` is the length of the whole run, if `stop` is only a stop on the way. With `checkpoint`
+        any other loop ends with a consensus, and writes the common model.
         """
         if total is not None:
             self._training.run_steps = total
-        try:
-            while self._steps < stop:
-                self._stop = stop
-                yield self._steps
-            self._reached = stop
-        finally:
-            self._stop = None
+        return self._loops.until(self, stop, total)
+
+    def epochs(self, count: int, steps: int) -> Iterator[tuple[int, Iterator[int]]]:
+        """Of `count` epochs with `steps` steps each, yields those that the run has not finished.
+
+            for epoch, steps in mesh.epochs(10, 500):
+                for step in steps:
+                    ...
+                    mesh.step()
+                scheduler.step()
+
+        Epochs count from 0, and `steps` is a loop as of `until`. A scheduler in `state` that moves once
+        in each epoch is at the run's epoch after a resume or a join.
+        """
+        for name, value, least in ("count", count, 0), ("steps", steps, 1):
+            if not hasattr(value, "__index__") or value < least:
+                raise ValueError(f"{name} is {value!r}; it must be a whole number, {least} or more")
+        self._training.run_steps = int(count * steps)
+        return self._loops.epochs(self, int(count), int(steps))
 
     def consensus(self, epsilon: float | None = None, timeout: float | None = None) -> bool:
         """Makes the weights of all replicas equal: call it on each of them before saving the model.
@@ -288,7 +317,8 @@ class Mesh:
         return self._agree(epsilon, timeout, saves=False)
 
     def _agree(self, epsilon, timeout, saves):
-        stop = self._reached if self._stop is None else self._steps
+        reached = self._loops.reached
+        stop = (reached and reached.step) if self._loops.stop is None else self._steps
         self._act(lambda: self._weights.ranks.on_all(self._weights.look_outside))  # this also carries a wish to stop
         return self._act(lambda: self._training.agree(epsilon, timeout, stop, saves))
 
@@ -300,6 +330,8 @@ class Mesh:
         name the same one; it is replaced only by a later model of the run.
         `torch.load(path)["model"]` is the model's state_dict. Under FSDP2 `path` is
         a folder of torch.distributed.checkpoint.
+
+        After a loop over `until` whose stop the run had passed, the file of that stop stays as it is.
 
         With average=False there is no consensus, and the result is False. The replica saves its own
         weights, sends nothing, and waits for no other replica. So it may call this alone, at any step.
@@ -313,23 +345,13 @@ class Mesh:
         `state` that cannot be stored is left out, and an error in the log names it. Such an error also
         names what else a resume would not bring back.
         """
-        agreed = bool(average) and self.status != "left" and self._agree(None, None, saves=True)
-        state, course = self._state_to_save(frozen, agreed), self._training.course
-        record = course.record() if course.has_local_steps else None
-        self._weights.holders.on_first(lambda: self._saver.save(path, self._weights.model, state, record))
+        with self._keeper.busy():
+            self._state.epochs.undo_repeats()
+            agreed = bool(average) and self.status != "left" and self._agree(None, None, saves=True)
+            if not self._saver.spares(path, self._loops.reached if self._loops.stop is None else None):
+                with self._keeper.saving(path):
+                    self._saver.save(path, frozen, agreed)
         return agreed
-
-    def _state_to_save(self, frozen: bool | None, agreed: bool) -> dict:
-        """All ranks call it. In a group only the result of rank 0 is complete."""
-        state, origin = {}, self._origin
-        self._weights.holders.on_first(lambda: state.update(self._state.for_checkpoint(self._weights.model)))
-        if origin is not None:
-            if frozen is None:
-                origin.warn_if_mostly_base(state)
-            elif not frozen:
-                state.update(origin.without_base(self._training.unite if agreed else set))
-            origin.warn_of_losses(state)
-        return state
 
     def take_best(self, score: float | None) -> bool:
         """Gives all replicas the whole model of the one with the highest score; None ranks last.
@@ -368,13 +390,19 @@ class Mesh:
         return 0 if self.status == "left" else self._replica.replicas()
 
     def leave(self) -> None:
-        """Leaves the run in order, so that no other replica loses a part. The model stays as it is."""
+        """Leaves the run in order, so that no other replica loses a part. The model stays as it is.
+
+        With `checkpoint` it writes the steps that the file lacks, as after a `break`, unless an
+        exception is being handled. It raises the error of `save` if that fails.
+        """
         if self._replica is not None:
             self._replica.leave()
         if self._training is not None:
             self._training.standing.has_left = True
         self._weights.release()
+        self._state.readers.release()
         self.status = "left"
+        self._keeper.close()
 
     def __enter__(self) -> Mesh:
         return self
@@ -386,11 +414,12 @@ class Mesh:
         """Returns act(), which all ranks call together, and renews the attributes."""
         if self.status == "left":
             raise ValueError(self._why_left)
-        try:
-            with self._weights.holders.only_first_logs():
-                return act()
-        finally:
-            self._refresh()
+        with self._keeper.busy():
+            try:
+                with self._weights.holders.only_first_logs():
+                    return act()
+            finally:
+                self._refresh()
 
     def _refresh(self):
         self._assigned_stop = None

@@ -1,9 +1,11 @@
 """`weightmesh run torchrun`: the workers of each machine are one replica."""
 
 import importlib.metadata
+import signal
 import sys
 import unittest
 
+from launcher.launcher_job_test import SUPERVISOR
 from launcher.launcher_test import FIRST, TOKEN, LauncherTest, python
 
 # Without these, torchrun and gloo meet at the address of the machine's name.
@@ -25,15 +27,39 @@ with weightmesh.Mesh(model, group=torch.distributed.group.WORLD, round_deadline_
     tell("end", agreed=mesh.consensus(), weight=layer.bias.item(), run_id=mesh.run_id)
 torch.distributed.destroy_process_group()
 """
+WITH_CHECKPOINT = """
+import torch, weightmesh
+torch.distributed.init_process_group("gloo")
+mesh = weightmesh.Mesh(torch.nn.Linear(9, 1), group=torch.distributed.group.WORLD, checkpoint="run")
+for step in mesh.until(10**9):
+    mesh.step()
+    if step == 0:
+        tell("trains")
+"""
 
 
 class Torchrun(LauncherTest):
-    def test_torchrun_makes_one_replica_of_its_workers_on_each_machine(self):
+    def torchrun(self):
         torchrun = sys.executable, "-m", "torch.distributed.run", "--standalone"
         if importlib.metadata.version("torch").startswith("1."):
             # Its --standalone has a fixed port, and its default for output fails in Python 3.11.
             own_port = "--rdzv_backend=c10d", "--rdzv_endpoint=localhost:0"
             torchrun = *torchrun[:-1], *own_port, "--redirects=2", "--tee=2"
+        return torchrun
+
+    def test_slurms_warning_reaches_the_workers_and_spares_torchrun(self):
+        words = *self.torchrun(), "--nproc_per_node=2", "--no_python", *python(WITH_CHECKPOINT)
+        for before in [], ["-c", SUPERVISOR]:
+            options = {"cwd": self.new_folder(), "before": before, **ON_LOOPBACK}
+            launch = self.launch("--max-restarts=1", *words, **options)
+            launch.events("trains", 2)
+            launch.process.send_signal(signal.SIGUSR1)
+            self.assertEqual(launch.says("the trainer (.*)\n")[1], "has ended with exit code 1")
+            self.assertEqual(launch.wait(), 1)
+            self.assertTrue((options["cwd"] / "run").exists(), launch)
+
+    def test_torchrun_makes_one_replica_of_its_workers_on_each_machine(self):
+        torchrun = self.torchrun()
         words = "--nproc_per_node=2", "--no_python", *python(IN_A_GROUP)
         first = self.launch(
             *FIRST, *torchrun, *words, WEIGHTMESH_TOKEN=TOKEN, SEED="0", **ON_LOOPBACK

@@ -30,10 +30,10 @@ class UnfitCheckpoint(ValueError):
 
 
 def make_entries(
-    path: Path, weights: Mapping[str, Any], rest: Checkpoint, uses_torch: bool
+    path: Path, weights: Mapping[str, Any], rest: Checkpoint, uses_torch: bool, copies: bool = False
 ) -> dict[str, Any]:
     _check_for_nan(path, weights)
-    simplifier = Simplifier(uses_torch)
+    simplifier = Simplifier(uses_torch, copies)
     entries = {"format": FORMAT, **rest.version._asdict()}
     entries["model"] = simplifier.simplify(dict(weights), "model")
     entries["state"] = simplifier.simplify(rest.state, "state")

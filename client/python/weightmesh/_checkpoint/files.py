@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import abc
 import contextlib
+import functools
 import json
+import math
 import os
 import zipfile
 from pathlib import Path
-from typing import IO, Any, Mapping
+from typing import IO, Any, Callable, Mapping
 
 from .._standing import ModelVersion
 from .._state.encoding import decode, to_outline
@@ -39,17 +41,23 @@ class ZipCheckpoint(abc.ABC):
     def __init__(self, weights: Mapping[str, Any]) -> None:
         self._weights = weights
 
-    def write(self, path: Path, rest: Checkpoint, since: float) -> bool:
-        entries = make_entries(path, *self._to_store(rest), self._uses_torch)
+    def prepare(self, path: Path, rest: Checkpoint, copies: bool) -> Callable[[Path, float], bool]:
+        entries = make_entries(path, *self._to_store(rest), self._uses_torch, copies)
+        return functools.partial(self._write, self._completed(entries), rest.version)
+
+    def version(self, path: Path) -> ModelVersion | None:
+        return self._version_after(path, -math.inf) if path.is_file() else None
+
+    def _write(self, entries: Any, version: ModelVersion, path: Path, since: float) -> bool:
         target = Path(os.path.realpath(path))  # a symbolic link stays
         if target.exists() and not target.is_file():
             raise ValueError(f"{path} is a folder or a device. Name a file for the checkpoint")
-        if self._is_superseded(target, rest.version, since):
+        if self._is_superseded(target, version, since):
             return False
         with contextlib.closing(Draft(target)) as draft:
             with open(draft.location, "r+b") as file:
                 self._dump(entries, file)
-            return draft.commit(lambda: self._is_superseded(target, rest.version, since))
+            return draft.commit(lambda: self._is_superseded(target, version, since))
 
     def read(self, path: Path) -> Checkpoint | None:
         if path.exists() and not path.is_file():
@@ -67,14 +75,20 @@ class ZipCheckpoint(abc.ABC):
         return checkpoint
 
     def _is_superseded(self, path: Path, header: ModelVersion, since: float) -> bool:
+        found = self._version_after(path, since)
+        return found is not None and found.is_ahead_of(header)
+
+    def _version_after(self, path: Path, since: float) -> ModelVersion | None:
         try:
             with parsing(path), open(path, "rb") as file:
                 if os.fstat(file.fileno()).st_mtime <= since:
-                    return False
-                found = read_header(path, self._peek(path, zipfile.ZipFile(file)))
-                return found.is_ahead_of(header)
+                    return None
+                return read_header(path, self._peek(path, zipfile.ZipFile(file)))
         except (UnfitCheckpoint, PermissionError):
-            return False
+            return None
+
+    def _completed(self, entries: dict[str, Any]) -> dict[str, Any]:
+        return entries
 
     def _to_store(self, rest: Checkpoint) -> tuple[Mapping[str, Any], Checkpoint]:
         return self._weights, rest

@@ -15,6 +15,9 @@ these entries:
           ".model"       "notes": the same for the model. "hidden": trained parameters that its
                          state_dict lacks. "base": a checksum for each entry that `model` leaves
                          out, because the script builds it again.
+          ".schedules"   "owed": the name and Schedule.dump of each scheduler that lacks a step.
+                         "epochs": the names of those that move once in each epoch.
+          ".shared"      True: the data loaders are those of one of several writers of the file.
   types   only if needed. `model` and `state` hold nothing but None, bool, int, float, str, list,
           tuple, dict and tensors. Any other value is stored as the nearest of these, and `types`
           says what it was: see _state/values.py.
@@ -37,8 +40,9 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Mapping
+from typing import TYPE_CHECKING, Any, Callable, Mapping
 
+from .._standing import ModelVersion
 from .entries import Checkpoint
 from .files import ArrayFile, ZipCheckpoint
 
@@ -60,14 +64,33 @@ def write_checkpoint(
     Raises ValueError if a weight is NaN, TypeError if the state holds what cannot be stored, and
     OSError if the disk refuses. The earlier checkpoint then stays.
     """
-    try:
-        return _storage(model).write(Path(path), rest, since)
-    except OSError as error:
-        text = (
-            f"cannot write the checkpoint {os.fspath(path)}: {error.strerror or error}. An earlier "
-            "one there is unchanged. Its folder must be writable, and have room for a second one"
-        )
-        raise (OSError(error.errno, text) if error.errno else OSError(text)) from error
+    return prepare_checkpoint(path, model, rest, copies=False)(path, since)
+
+
+def prepare_checkpoint(
+    path: str | os.PathLike[str], model: Any, rest: Checkpoint, copies: bool
+) -> Callable[[str | os.PathLike[str], float], bool]:
+    """The part of write_checkpoint that reads the model. The result does the rest, for a path and
+    `since`. With `copies` model and state may change before that, except under FSDP2."""
+    prepared = _storage(model).prepare(Path(path), rest, copies)
+
+    def write(target: str | os.PathLike[str], since: float) -> bool:
+        try:
+            return prepared(Path(target), since)
+        except OSError as error:
+            text = (
+                f"cannot write the checkpoint {os.fspath(target)}: {error.strerror or error}. An "
+                "earlier one there is unchanged. Its folder must be writable, and have room for a "
+                "second one"
+            )
+            raise (OSError(error.errno, text) if error.errno else OSError(text)) from error
+
+    return write
+
+
+def stored_version(path: str | os.PathLike[str], model: Any) -> ModelVersion | None:
+    """Reads no tensor. None if no checkpoint is at `path`. Under FSDP2 all ranks call this."""
+    return _storage(model).version(Path(path))
 
 
 def read_checkpoint(path: str | os.PathLike[str], model: Any) -> Checkpoint | None:

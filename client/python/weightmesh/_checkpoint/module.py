@@ -56,8 +56,10 @@ class ModuleFile(ZipCheckpoint):
         self._contents.check(path, weights, rest)
         self._contents.load(path, weights, rest)
 
+    def _completed(self, entries: dict[str, Any]) -> dict[str, Any]:
+        return {**entries, "model": with_versions(entries["model"], self._module)}
+
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:
-        entries = {**entries, "model": with_versions(entries["model"], self._module)}
         # A program can turn the checksums off for all of its files, from PyTorch 2.6 on.
         lacks_checksums = not getattr(torch.serialization, "get_crc32_options", lambda: True)()
         if lacks_checksums:

@@ -26,7 +26,8 @@ _first_seen: weakref.WeakKeyDictionary[Any, dict[str, str | None]] = weakref.Wea
 
 
 class Origin:
-    """Make it before the mesh changes the module. All ranks call each method.
+    """Make it before the mesh changes the module. All ranks call each method. Of a group rank 0
+    may call them alone, unless it gives `unite`.
 
     The *base* is the frozen parameters that still have the values which the script gave them.
     """
@@ -34,6 +35,7 @@ class Origin:
     def __init__(self, weights: Any) -> None:
         self._module, self._ranks = weights.model, weights.ranks
         self._writes = weights.holders.rank == 0
+        self._is_group = weights.holders.count > 1
         self._reported: set[str] = set()
         self._has_weighed_base = False
         own = self._entries()
@@ -58,12 +60,13 @@ class Origin:
         """Keeps storing what a file of frozen=False has stored: a script may not rebuild it."""
         self._kept |= self._names - set(state.get(MODEL, {}).get("base", self._names))
 
-    def without_base(self, unite: Callable[[set[str]], set[str]]) -> dict[str, Any]:
+    def without_base(self, unite: Callable[[set[str]], set[str]] | None) -> dict[str, Any]:
         """The addition to a checkpoint's state that leaves the base out of it. `unite` adds the
         names of the other replicas, which may resume from this file."""
         own = self._entries()
         self._drop_changed(own)
-        self._kept = unite(self._kept)
+        if unite is not None:
+            self._kept = unite(self._ranks.on_first(lambda: self._kept))
         base = {
             name: whole_checksum(own[name]) if hasattr(own[name], "placements") else known
             for name, known in self._base.items()
@@ -71,7 +74,8 @@ class Origin:
         }
         return {MODEL: {"base": base}}
 
-    def warn_if_mostly_base(self, state: Mapping[str, Any]) -> None:
+    def warn_if_mostly_base(self, state: Mapping[str, Any], is_asked: bool) -> None:
+        """`is_asked`: the script has called Mesh.save."""
         if self._has_weighed_base:
             return
         self._has_weighed_base, own = True, self._entries()
@@ -80,9 +84,11 @@ class Origin:
         if base >= _REPORTED_BASE_BYTES_MIN and 2 * base > whole and self._ranks.rank == 0:
             _log.warning(
                 "%.0f of the checkpoint's %.0f MB are frozen parameters that have not changed. "
-                "save(path, frozen=False) leaves them out, and frozen=True keeps them silently",
+                "%s leaves them out, and %s=True keeps them silently",
                 base / 1e6,
                 whole / 1e6,
+                "save(path, frozen=False)" if is_asked else "Mesh(checkpoint_frozen=False)",
+                "frozen" if is_asked else "checkpoint_frozen",
             )
 
     def warn_of_losses(self, state: Mapping[str, Any]) -> None:
@@ -121,7 +127,7 @@ class Origin:
             names = self._names - self._kept if self._writes else ()
             return self._kept | {x for x in names if checksum(own.get(x)) != self._base[x]}
 
-        self._kept = set().union(*self._ranks.on_all(changed))
+        self._kept = changed() if self._is_group else set().union(*self._ranks.on_all(changed))
 
     def _find_unloaded(self, own: Mapping[str, Any]) -> dict[str, str | None]:
         """The checksums of the entries that no code loads, and that are not the module's memory."""

@@ -8,7 +8,7 @@ import os
 import pickle
 import zlib
 from pathlib import Path
-from typing import Any, Iterator
+from typing import Any, Callable, Iterator
 
 import torch
 from torch.distributed import tensor as dtensor
@@ -65,7 +65,19 @@ class ShardFolder:
                 "rank 0: install 2.7 or later, or start a torchrun for each replica"
             )
 
-    def write(self, path: Path, rest: Checkpoint, since: float) -> bool:
+    def prepare(self, path: Path, rest: Checkpoint, copies: bool) -> Callable[[Path, float], bool]:
+        """Never copies, because the ranks talk while they write."""
+        return lambda target, since: self._write(target, rest, since)
+
+    def version(self, path: Path) -> ModelVersion | None:
+        def read() -> ModelVersion | None:
+            with contextlib.suppress(UnfitCheckpoint, OSError):
+                return read_header(path, _read_manifest(path, path))
+            return None
+
+        return self._ranks.on_first(read)
+
+    def _write(self, path: Path, rest: Checkpoint, since: float) -> bool:
         path = Path(os.path.realpath(path.parent), path.name)
         ranks = self._ranks
         entries: dict[str, Any] = {}

@@ -9,9 +9,11 @@ from typing import Mapping
 
 from .._native import library as _library
 from .encoding import NeedsTransfer, decode, encode
+from .epochs import EpochSchedules
 from .extra_state import keep_own
 from .objects import Joiner, Split
 from .optimizer import is_optimizer, keeping_tensors, load_optimizer, note_types
+from .readers import Readers
 from .schedules import Schedule, get_rates, set_rates, unwrap
 from .values import Simplifier, unfit
 
@@ -19,6 +21,7 @@ _log = logging.getLogger("weightmesh")
 
 # What the blob needs besides the parts and their rates.
 _ROOM = _library.BLOB_BYTES_MAX - 8192
+_SCHEDULES = ".schedules"  # see _checkpoint/format.py
 
 
 class State:
@@ -40,14 +43,16 @@ class State:
             Simplifier(None).simplify(Split(own).data, f"state[{name!r}]")
             self._first_code[name], self._first_groups[name] = Joiner(own), _group_sizes(part, own)
         self._schedules = {k: Schedule(part) for k, part in self._parts.items() if Schedule.fits(unwrap(part))}
+        self.epochs = EpochSchedules(self._parts, self._schedules)
+        self.readers = Readers(self._parts)
         self._large = []  # the names of parts that have outgrown the blob
         self._told_unfit = set()
         self.is_empty = not self._parts
 
-    def for_checkpoint(self, model=None) -> dict:
+    def for_checkpoint(self, model=None, in_step: bool = False) -> dict:
         """The state_dicts that can be stored, and their notes. A part that cannot must not cost the
-        checkpoint. Logs what a resume would not bring back."""
-        dicts = {}
+        checkpoint. Logs what a resume would not bring back. `in_step`: the caller is Mesh.step."""
+        dicts = {**self._about_schedules(in_step), **self.readers.for_checkpoint()}
         for name, part in self._parts.items():
             own = part.state_dict()
             # Subclasses of Tensor stay whole if torch.load takes them.
@@ -65,6 +70,11 @@ class State:
                     self._told_lost.add((name, loss))
                     _log.error("a resume cannot restore state[%r]%s", name, loss)
         return dicts
+
+    def _about_schedules(self, in_step: bool) -> dict:
+        owed = [[k, each.dump(True)] for k, each in self._schedules.items() if in_step and each.lag and each.moves >= 0]
+        epochs = self.epochs.followers()
+        return {_SCHEDULES: {"owed": owed, "epochs": epochs}} if owed or epochs else {}
 
     def _losses(self, name, split: Split, model):
         for code in self._first_code[name].lacks(split)[:1]:
@@ -90,7 +100,7 @@ class State:
 
     def for_transfer(self) -> dict:
         """The state_dicts that can travel at present, and their notes."""
-        dicts = {}
+        dicts = self._about_schedules(in_step=False)
         for name in self._parts:
             values = self._read(name)
             dicts.update(values if self._encode(name, values, lambda _: 0) else {})
@@ -112,7 +122,8 @@ class State:
                 small += entry
                 room -= size
         schedules = [[name, each.dump(in_step)] for name, each in self._schedules.items()]
-        return {"small": small, "large": self._large, "rates": rates, "schedules": schedules}
+        epochs = self.epochs.followers()
+        return {"small": small, "large": self._large, "rates": rates, "schedules": schedules, "epochs": epochs}
 
     def _encode(self, name, values, attach=None):
         """None if the part cannot travel. That is no reason to end a training, and it may pass."""
@@ -127,15 +138,18 @@ class State:
     def load(self, dump: dict, large: dict, steps_since: int, in_step: bool) -> None:
         """Gives each part its state. The run has done `steps_since` steps since the dump."""
         small = {name: decode(encoded, None, self._device_mesh) for name, encoded in dump["small"]}
+        self.readers.before_join()
         self._load({**large, **small}, is_from_peer=True)
         for name, rates in dump["rates"]:
             set_rates(self._parts.get(name), rates)
         for name, dumped in dump["schedules"]:
             if name in self._schedules:
                 self._schedules[name].load(dumped, steps_since, in_step)
+        self.epochs.note_load({*large, *small}, dump.get("epochs", []), is_from_peer=True)
 
     def restore(self, dicts: dict, is_from_peer: bool) -> None:
         """Gives each part its state, which is from between two steps."""
+        self.readers.before_resume(dicts)
         self._load(dicts, is_from_peer)
         loaded = [part for name, part in self._parts.items() if name in dicts]
         own_rates = [(part, get_rates(part)) for part in loaded if hasattr(part, "param_groups")]
@@ -146,11 +160,18 @@ class State:
             set_rates(optimizer, rates)
         for schedule in self._schedules.values():
             schedule.skip(0)
+        about = dicts.get(_SCHEDULES, {})
+        for name, dumped in about.get("owed", ()):
+            if name in self._schedules:
+                self._schedules[name].load(dumped, 0, in_step=False)
+        self.epochs.note_load(dicts, about.get("epochs", []), is_from_peer)
 
     def _load(self, dicts, is_from_peer: bool) -> None:
         for name, part in self._parts.items():
             if name not in dicts:
                 _log.warning("the run has no state[%r], so it stays as it is", name)
+                continue
+            if self.readers.keeps_own(name, dicts[name], is_from_peer):
                 continue
             own, notes = part.state_dict(), dicts.get(_notes_of(name))
             joiner = Joiner(own)
@@ -170,6 +191,7 @@ class State:
 
     def watch(self) -> None:
         """Call it in each step."""
+        self.readers.note_step()
         for schedule in self._schedules.values():
             schedule.watch()
 

@@ -11,6 +11,7 @@ keys count all values from 0, each container after its items, and each key befor
 from __future__ import annotations
 
 import collections
+import copy
 import itertools
 import pathlib
 import sys
@@ -64,12 +65,15 @@ class Simplifier:
     """Makes values plain, and collects their `types`.
 
     If `uses_torch` is True, arrays become tensors on the CPU. If it is False, tensors become
-    arrays. If it is None, both stay as they are.
+    arrays. If it is None, both stay as they are. With `copies` the result shares no memory with
+    the value.
     """
 
-    def __init__(self, uses_torch: bool | None) -> None:
+    def __init__(self, uses_torch: bool | None, copies: bool = False) -> None:
         self.types: dict[int, tuple[Any, ...]] = {}
         self._uses_torch = uses_torch
+        self._copies = copies
+        self._copied: dict[int, Any] = {}  # for deepcopy, which keeps tied weights tied
         self._numbers = itertools.count()
         self._on_cpu: dict[tuple[Any, ...], Any] = {}  # keeps tied weights tied
 
@@ -89,7 +93,7 @@ class Simplifier:
                 return (value.detach(),)
             if self._uses_torch:
                 return (self._to_cpu(value.detach()),)
-            return value.detach().cpu().numpy(), "torch.Tensor"
+            return self._to_cpu(value.detach()).numpy(), "torch.Tensor"
         if "numpy" in sys.modules and (
             is_array(value) or isinstance(value, sys.modules["numpy"].generic)
         ):
@@ -157,7 +161,7 @@ class Simplifier:
             plain = self._convert(value.item(), place)
             return plain[0], "numpy.generic", dtype.str, *plain[1:]
         if not self._uses_torch:
-            return (value,)
+            return (value.copy() if self._copies else value,)
         if dtype.str in _TENSOR_TYPES:
             plain = sys.modules["torch"].from_numpy(value.copy())
         else:
@@ -165,6 +169,10 @@ class Simplifier:
         return plain, "numpy.ndarray", dtype.str, value.shape
 
     def _to_cpu(self, tensor: Any) -> Any:
+        if tensor.device.type == "cpu" and self._copies:
+            torch = sys.modules["torch"]
+            is_plain = type(tensor) is torch.Tensor and tensor.layout == torch.strided
+            return copy.deepcopy(tensor, self._copied) if is_plain else tensor.clone()
         if tensor.device.type == "cpu" or hasattr(tensor, "placements"):
             return tensor
         if tensor.is_sparse:

@@ -1,0 +1,357 @@
+"""Keeper: decides when the file of `Mesh(checkpoint=)` is written. It lives on the Mesh's thread.
+
+Writes by the clock and after a signal hold the replica's own weights, and need no other replica.
+They take place between two turns of the loop, where the script has stepped its schedulers, too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import signal
+import sys
+import threading
+import weakref
+from time import monotonic
+from typing import Any, Callable, ContextManager, Iterator, NamedTuple
+
+from .saver import Progress, Saver
+from .signals import force_exit_code, is_main_thread, signals
+
+_log = logging.getLogger("weightmesh")
+
+_RETRY_SECONDS = 60.0
+# A signal waits for the work at an epoch's end, and SIGKILL may come first. That costs at most this
+# much training.
+_AT_RISK_SECONDS = 60.0
+
+_keepers: weakref.WeakSet[Keeper] = weakref.WeakSet()
+
+
+class Terms(NamedTuple):
+    path: str
+    every_seconds: float
+    frozen: bool | None  # as for Mesh.save
+
+
+def check_terms(path: Any, every: Any, frozen: bool | None) -> Terms | None:
+    """Refuses at the start what would otherwise fail after minutes of training."""
+    if isinstance(every, bool) or not hasattr(every, "__float__") or not every >= 0:
+        raise ValueError(f"checkpoint_every is {every!r}; it must be seconds, 0 or more")
+    if path is None:
+        return None
+    if not isinstance(path, (str, os.PathLike)):
+        raise TypeError(f"checkpoint is {path!r}; it must be a path, such as 'run.pt'")
+    folder = os.path.dirname(os.path.realpath(path))
+    if not os.path.isdir(folder):
+        raise ValueError(f"the checkpoint {path} has no folder: make or mount {folder} first")
+    if not os.access(folder, os.W_OK | os.X_OK):
+        raise ValueError(f"the checkpoint {path} cannot be written: name a writable folder")
+    return Terms(os.path.join(os.getcwd(), path), float(every), frozen)
+
+
+def retire_keepers(terms: Terms | None, model: Any) -> None:
+    """A new Mesh takes this file and this model, so earlier ones of this thread write no more."""
+    for keeper in tuple(_keepers):
+        keeper.yield_to(terms and terms.path, model)
+
+
+class NoKeeper:
+    """The events of a Mesh, which need nothing without `checkpoint`. All ranks call each."""
+
+    def busy(self) -> ContextManager[None]:
+        """Surrounds each loop and each call of the Mesh."""
+        return contextlib.nullcontext()
+
+    def before_turn(self) -> None:
+        """A loop is about to yield a step."""
+
+    def after_step(self, in_loop: bool) -> None:
+        """Mesh.step is about to return."""
+
+    def at_stop(self, is_epoch: bool) -> None:
+        """A loop has ended, and the run goes on."""
+
+    def at_end(self, agree: Callable[[], bool], is_sure: bool) -> None:
+        """A loop has ended. `is_sure`: the script has said that no other follows."""
+
+    def after_end(self) -> None:
+        """The script's loop is about to end."""
+
+    @contextlib.contextmanager
+    def saving(self, path: str | os.PathLike[str]) -> Iterator[None]:
+        """Surrounds the write of Mesh.save."""
+        yield
+
+    def close(self) -> None:
+        """The Mesh has left its run."""
+
+
+class Keeper(NoKeeper):
+    """`leave` is the Mesh's method. `is_saved`: a write would add nothing to what is there."""
+
+    def __init__(
+        self, terms: Terms, saver: Saver, weights: Any, leave: Callable[[], None], is_saved: bool
+    ) -> None:
+        self._terms, self._saver, self._weights, self._ranks = terms, saver, weights, weights.ranks
+        self._leave = weakref.WeakMethod(leave)  # a Mesh that is dropped leaves its run
+        self._process, self._thread = os.getpid(), threading.get_ident()
+        self._saved = saver.progress() if is_saved else None
+        self._ended_with: Progress | None = None  # of the write at a loop's end, until a turn
+        self._written_at = monotonic()
+        self._shapes = _shapes_of(weights.model)
+        self._writer: threading.Thread | None = None
+        self._error: Exception | None = None  # of the last write
+        self._depth = 0  # of `busy`
+        self._steps_in_turn = 0
+        self._awaits_step = False  # the training goes on outside a loop
+        self._ends_by = 0  # the signal that has cut the training short
+        self._is_closed = False
+        _keepers.add(self)
+        with self.busy():  # catches the signals before a data loader forks its workers
+            pass
+
+    @contextlib.contextmanager
+    def busy(self) -> Iterator[None]:
+        self._depth += 1
+        if self._depth == 1 and self._is_open():
+            signals.hold(self)
+        try:
+            yield
+        finally:
+            self._depth -= 1
+            if self._is_open() and not (self._depth or self._awaits_step or sys.is_finalizing()):
+                self._become_idle()
+
+    def before_turn(self) -> None:
+        self._steps_in_turn, self._awaits_step = 0, False
+        self._look(in_step=False)
+
+    def after_step(self, in_loop: bool) -> None:
+        self._steps_in_turn += 1
+        self._awaits_step = not in_loop
+        if not in_loop or self._steps_in_turn > 1:
+            self._look(in_step=True)
+
+    def at_stop(self, is_epoch: bool) -> None:
+        self._awaits_step = not is_epoch
+        if is_epoch and self._is_open():
+            number, is_due, _ = self._ask_ranks(_AT_RISK_SECONDS)
+            if number or is_due:
+                self._write(in_step=False)
+
+    def at_end(self, agree: Callable[[], bool], is_sure: bool) -> None:
+        if not self._is_open():
+            return
+        self._await_writer()
+        number, _, _ = self._ask_ranks(math.inf)
+        agreed = not number and agree()
+        self._written_at = monotonic()
+        self._saved = self._ended_with = self._saver.progress()
+        with self._noting_failure():
+            self._saver.save(self._terms.path, self._terms.frozen, agreed, is_asked=False)
+            self._error = None
+        # The script is about to step that scheduler, and a resume needs the result.
+        self._awaits_step = not is_sure and self._saver.has_epoch_schedule()
+
+    def after_end(self) -> None:
+        if self._is_open() and not self._awaits_step:
+            number, _, _ = self._ask_ranks(math.inf)
+            if number:
+                self._end(number, in_step=False)
+
+    @contextlib.contextmanager
+    def saving(self, path: str | os.PathLike[str]) -> Iterator[None]:
+        self._await_writer()
+        yield
+        if os.path.realpath(path) == os.path.realpath(self._terms.path):
+            self._written_at, self._saved, self._error = monotonic(), self._saver.progress(), None
+
+    def close(self) -> None:
+        if not self._is_open():
+            return
+        error = sys.exc_info()[1]
+        code = error.code if isinstance(error, SystemExit) else error is not None
+        number = self._finish(has_failed=bool(code))
+        if number and error is None and not self._ends_by:
+            raise SystemExit(128 + number)
+        if number and not code:  # the script may have more to save
+            force_exit_code(128 + number)
+        if self._error is not None and error is None:
+            raise self._error
+
+    def yield_to(self, path: str | None, model: Any) -> None:
+        is_taken = path == self._terms.path or model is self._weights.model
+        if is_taken and self._is_open() and self._thread == threading.get_ident():
+            self._await_writer()
+            self._is_closed = True
+            signals.release(self)
+
+    # --- as a holder of signals ---
+
+    def is_busy(self) -> bool:
+        return bool(self._depth or self._awaits_step) or self._weights.shard is not None
+
+    def write_rest(self) -> None:
+        """Writes the steps of a loop that has not reached its end."""
+        self._await_writer()
+        if self._has_news() and _shapes_of(self._weights.model) != self._shapes:
+            self._warn_of_rest("the script has changed the model's parameters since")
+        else:
+            self._write(in_step=False)
+            self._await_writer()
+
+    def at_exit(self) -> None:
+        has_failed = hasattr(sys, "last_value")
+        if self._weights.shard is not None and self._has_news() and not has_failed:
+            has_failed = True  # the other ranks may never come
+            self._warn_of_rest("under FSDP2 one rank cannot write at its exit")
+        try:
+            number = self._finish(has_failed)
+        except SystemExit:  # of the script's handler
+            number = signal.SIGTERM
+        if number or (self._error is not None and not has_failed):
+            force_exit_code(128 + number if number else 1)
+
+    # --- the rest ---
+
+    def _is_open(self) -> bool:
+        return not self._is_closed and self._process == os.getpid()
+
+    def _has_news(self) -> bool:
+        return self._saved != self._saver.progress()
+
+    def _is_writing(self) -> bool:
+        return self._writer is not None and self._writer.is_alive()
+
+    def _ask_ranks(self, seconds: float) -> tuple[int, bool, bool]:
+        """The signal that any rank has got, whether the last write is older than `seconds`, and
+        whether a handler of the script waits."""
+        if self._error is not None:
+            seconds = min(seconds, _RETRY_SECONDS)
+        is_due = monotonic() >= self._written_at + seconds
+        own = signals.received(), is_due, signals.script_awaits()
+        numbers, dues, handlers = zip(*self._ranks.on_all(lambda: own))
+        return max(numbers), dues[0], any(handlers)
+
+    def _look(self, in_step: bool) -> None:
+        if not self._is_open():
+            return
+        signals.hold(self)
+        is_stale, self._ended_with = self._ended_with not in (None, self._saver.progress()), None
+        seconds = 0 if is_stale and not in_step else self._terms.every_seconds
+        number, is_due, has_handler = self._ask_ranks(seconds)
+        if number and has_handler and not self._ends_by:
+            # The loop gets one more turn, in which it can see a flag that the handler sets.
+            self._ends_by = number
+            self._write(in_step)
+            self._ranks.on_all(self._await_writer)
+            signals.tell_script()
+        elif number:
+            self._end(number, in_step)
+        elif is_due and not self._is_writing():
+            self._write(in_step)
+
+    def _end(self, number: int, in_step: bool) -> None:
+        self._write(in_step)
+        self._is_closed = True
+        try:
+            if leave := self._leave():  # the others must not wait for the disk
+                leave()
+            self._ranks.on_all(self._await_writer)  # torchrun ends all ranks when one has ended
+            if self._ranks.rank == 0 and self._error is None:
+                _log.warning(
+                    "%s in step %d: this replica ends, and its next start goes on from %s",
+                    *(signal.Signals(number).name, self._saver.progress().step, self._terms.path),
+                )
+            signals.tell_script()
+        finally:
+            self._give_signals_back()
+        if not is_main_thread():
+            force_exit_code(128 + number)
+        raise SystemExit(128 + number)
+
+    def _finish(self, has_failed: bool) -> int:
+        """Returns the signal that ends the script. After an exception the model may be spoiled,
+        unless a signal has caused it, as by killing a data loader's worker."""
+        self._depth += 1
+        self._await_writer()
+        is_cut = self._has_news() or self._awaits_step
+        if not has_failed or (signals.received() and self._weights.shard is None):
+            self.write_rest()
+        number = self._ends_by or signals.received() * is_cut
+        self._is_closed = True
+        try:
+            if number:
+                signals.tell_script()
+        finally:
+            self._give_signals_back()
+        return number
+
+    def _become_idle(self) -> None:
+        if signals.received() and self._has_news():
+            self._ends_by = signals.received()
+            if self._weights.shard is None:
+                self.write_rest()
+        has_duty = self._has_news() or self._ends_by or self._is_writing()
+        if not has_duty or not is_main_thread():  # that thread may never look again
+            signals.release(self)
+        signals.act_if_idle()
+
+    def _give_signals_back(self) -> None:
+        signals.release(self)
+        signals.act_if_idle()
+        signals.restore()
+
+    def _write(self, in_step: bool) -> None:
+        """Copies the replica's own model, and writes it meanwhile. In a group no rank waits for
+        another. Under FSDP2 all ranks write together, before this returns."""
+        self._await_writer()
+        self._written_at = monotonic()
+        if not self._has_news():
+            return
+        self._saved = self._saver.progress()
+        if self._weights.holders.rank > 0:
+            self._error = None
+            return
+        with self._noting_failure():
+            write = self._saver.copy_own(self._terms.path, self._terms.frozen, in_step)
+            if self._weights.shard is not None:
+                return self._run(write)
+            writer = threading.Thread(target=self._run, args=[write], daemon=False)
+            writer.start()
+            self._writer = writer
+
+    def _run(self, write: Callable[[], None]) -> None:
+        with self._noting_failure():
+            write()
+            self._error = None
+
+    def _await_writer(self) -> None:
+        if self._writer is not None:
+            self._writer.join()
+
+    @contextlib.contextmanager
+    def _noting_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, ValueError, MemoryError, RuntimeError, TypeError) as error:
+            if str(error) != str(self._error) and self._ranks.rank == 0:
+                _log.error("the checkpoint lags behind the training: %s", str(error) or "no memory")
+            # The traceback would keep the copy of the model.
+            error.__cause__ = error.__context__ = None
+            self._saved, self._error = None, error.with_traceback(None)
+
+    def _warn_of_rest(self, cause: str) -> None:
+        if self._ranks.rank == 0:
+            _log.warning(
+                "%s lacks the last steps: %s. Call mesh.leave() right after the training",
+                *(self._terms.path, cause),
+            )
+
+
+def _shapes_of(model: Any) -> list[tuple[Any, ...]]:
+    named = model.named_parameters() if hasattr(model, "named_parameters") else model.items()
+    return [(name, value.shape, value.dtype) for name, value in named]

@@ -1,0 +1,73 @@
+"""Loops: the iterators of Mesh.until and Mesh.epochs, and where the script stands in them."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any, Generator, Iterator
+
+from ._checkpoint.keeper import NoKeeper
+from ._checkpoint.saver import Stop
+from ._state.epochs import EpochSchedules
+
+
+class Loops:
+    """Each method gets the Mesh, which must not outlive the script's last reference to it."""
+
+    def __init__(self, keeper: NoKeeper, schedules: EpochSchedules) -> None:
+        self._keeper, self._schedules = keeper, schedules
+        self.stop: int | None = None  # of the present loop; None: the script counts its steps
+        self.reached: Stop | None = None  # the end of the last loop, until the next step
+        self._is_overrun = False
+
+    def note_step(self, step: int) -> None:
+        if self.reached is not None and self.stop is None:
+            self._schedules.forget_load()
+        self.reached = None
+        self._is_overrun = self.stop is not None and step >= self.stop
+
+    def until(self, mesh: Any, stop: int, total: int | None) -> Iterator[int]:
+        with self._keeper.busy():
+            turns = yield from self._turns(mesh, stop, total, is_epoch=False)
+            if not turns or (stop < mesh.steps and not self._is_overrun):
+                self._schedules.note_past_stop(is_present_step=stop == mesh.steps)
+            if total is None or stop >= total:
+                self._keeper.after_end()
+
+    def epochs(self, mesh: Any, count: int, steps: int) -> Iterator[tuple[int, Iterator[int]]]:
+        epoch, total = -1, count * steps
+        with self._keeper.busy():
+            while (epoch := max(epoch + 1, mesh.steps // steps)) < count:
+                self._schedules.begin_epoch(epoch)
+                turns = self._turns(mesh, (epoch + 1) * steps, total, is_epoch=True)
+                with contextlib.closing(turns):
+                    yield epoch, turns
+            # No epoch was left, or the script has not asked for the end of the last, as with `zip`.
+            if mesh.steps >= total and (self.reached is None or self.reached.step < total):
+                self._end(mesh, Stop(total, 0, self._is_overrun), total, is_epoch=True)
+            self._keeper.after_end()
+
+    def _turns(
+        self, mesh: Any, stop: int, total: int | None, is_epoch: bool
+    ) -> Generator[int, None, int]:
+        """Returns their number."""
+        turns = 0
+        if mesh.steps < stop:
+            self._schedules.undo_repeats()
+            self._schedules.forget_load()
+        try:
+            while mesh.steps < stop:
+                self.stop, turns = stop, turns + 1
+                self._keeper.before_turn()
+                yield mesh.steps
+        finally:
+            self.stop = None
+        self._end(mesh, Stop(stop, turns, self._is_overrun), total, is_epoch)
+        return turns
+
+    def _end(self, mesh: Any, stop: Stop, total: int | None, is_epoch: bool) -> None:
+        self.reached = stop
+        if total is not None and stop.step < total:
+            self._keeper.at_stop(is_epoch)
+        elif stop.turns or stop.step == mesh.steps:
+            self._schedules.undo_repeats()
+            self._keeper.at_end(lambda: mesh._agree(None, None, saves=True), total is not None)

@@ -1,0 +1,120 @@
+"""Finds the data loaders in `state`, so that no replica goes on with the batches of another."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import logging
+import os
+import re
+import reprlib
+import weakref
+from pathlib import Path
+from typing import Any, Mapping
+
+from .._folder import FolderLock
+from .._ranks.ranks import Ranks
+
+_log = logging.getLogger("weightmesh")
+
+_SHARED = ".shared"  # see _checkpoint/format.py
+_READER = re.compile("(?i)loader|sampler|dataset|reader|stream")
+# PyTorch's loaders have a _base_seed and a _shared_seed even if their order is fixed.
+_ORDER = re.compile(
+    "(?i)(?<!_base_)(?<!_shared_)seed|rng|generator|random|permutation|^_?(perm|order|indices)$"
+)
+_DATA = re.compile("(?i)(?<!meta)data|batch|position|cursor|shuffle|rng|random")
+
+
+class Readers:
+    """A *reader* is a part that can be iterated, or whose name or class says so. Its state has a
+    position, and perhaps also the *order* of the data: a seed, a generator or a permutation."""
+
+    def __init__(self, parts: Mapping[Any, Any]) -> None:
+        others = "param_groups", "named_parameters", "last_epoch"
+        self._parts = {k: x for k, x in parts.items() if not any(hasattr(x, n) for n in others)}
+        self._placed: set[Any] = set()  # these have a position of their own
+        self._lock: FolderLock | None = None
+        self._owns_file = True
+        self._ranks = 1
+        self._fresh: dict[Any, Any] = {}  # the states that a shared file has replaced
+
+    def claim(self, path: str | os.PathLike[str], ranks: Ranks) -> None:
+        """A checkpoint has the readers of one replica. Of those that share the file, only the first
+        to call this goes on with them."""
+        self._owns_file = ranks.on_first(lambda: self._take_lock(Path(os.path.abspath(path))))
+        self._ranks = ranks.count
+
+    def _take_lock(self, file: Path) -> bool:
+        self.release()
+        if any(self._is_reader(k, x.state_dict()) for k, x in self._parts.items()):
+            self._lock = FolderLock(file.parent, f"{file.name}.data")
+            weakref.finalize(self, self._lock.release)
+            with contextlib.suppress(OSError):  # the folder may be read-only
+                return self._lock.take()
+        return True
+
+    def release(self) -> None:
+        if self._lock is not None:
+            self._lock.release()
+
+    def for_checkpoint(self) -> dict[str, bool]:
+        return {} if self._owns_file else {_SHARED: True}
+
+    def before_resume(self, states: Mapping[Any, Any]) -> None:
+        for name, part in self._parts.items() if _SHARED in states else ():
+            if self._is_reader(name, states.get(name)) and _order_of(states.get(name)):
+                self._fresh[name] = copy.deepcopy(part.state_dict())
+
+    def before_join(self) -> None:
+        """The replica that has written a shared file may still read on from there."""
+        while self._fresh:
+            name, state = self._fresh.popitem()
+            self._parts[name].load_state_dict(state)
+
+    def note_step(self) -> None:
+        self._fresh.clear()
+        self._placed.update(self._parts)
+
+    def keeps_own(self, name: Any, state: Any, is_from_peer: bool) -> bool:
+        """Whether the part must not load `state`."""
+        if name not in self._parts:
+            return False
+        has_order = bool(_order_of(state))
+        if not self._is_reader(name, state):
+            if is_from_peer and _order_of(state) != _order_of(self._parts[name].state_dict()):
+                _log.warning(
+                    "state[%r] has taken another replica's seed. If that orders the data, both "
+                    'read the same batches: keep it in a part of its own, named "loader"',
+                    name,
+                )
+            return False
+        is_foreign = is_from_peer or not self._owns_file
+        if is_foreign and (has_order or name in self._placed):
+            _log.info("state[%r] reads data, so this replica keeps its own", name)
+            return True
+        self._placed.add(name)
+        if is_from_peer or (has_order and self._ranks > 1):
+            _log.warning(
+                "state[%r] has taken the place in the data of %s. Both read the same batches, "
+                "unless each has data or an order of its own: shuffle with mesh.seed",
+                *(name, "another replica" if is_from_peer else "rank 0 on each rank"),
+            )
+        return False
+
+    def _is_reader(self, name: Any, state: Any) -> bool:
+        part = self._parts[name]
+        names = f"{name} {type(part).__name__}"
+        iterates = hasattr(part, "__iter__") or hasattr(part, "__next__")
+        if (iterates and not isinstance(part, (Mapping, list))) or _READER.search(names):
+            return True
+        return bool(_DATA.search(names) and _order_of(state))
+
+
+def _order_of(state: Any) -> list[str]:
+    """The values that may order data, as texts."""
+    found = []
+    for key, value in state.items() if isinstance(state, Mapping) else ():
+        is_order = value is not None and _ORDER.search(str(key))
+        found += [reprlib.repr(value)] if is_order else _order_of(value)
+    return found

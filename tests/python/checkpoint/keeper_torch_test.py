@@ -1,0 +1,90 @@
+"""Mesh(checkpoint=) with PyTorch: groups, FSDP2, a frozen base, and a data loader's workers."""
+
+import multiprocessing
+import os
+import signal
+import unittest
+
+import torch
+import torch.distributed as dist
+
+from machine import needs
+from ranks.groups import GroupsTest
+
+
+def new_model():
+    torch.manual_seed(0)
+    return torch.nn.Sequential(torch.nn.Linear(4, 4).requires_grad_(False), torch.nn.Linear(4, 4))
+
+
+class KeeperWithTorch(GroupsTest):
+    def setUp(self):
+        super().setUp()
+        self.path = self.new_folder() / "run.pt"
+
+    def check_ranks(self, prepare):
+        """One rank gets a signal, the next job breaks its loop, and the third one finishes."""
+
+        def job(run, rank):
+            model = new_model()
+            options = {"checkpoint": self.path, "checkpoint_frozen": False, **prepare(model)}
+            try:
+                with self.mesh(model, "r", run_id=run, **options) as mesh:
+                    began = mesh.steps
+                    for step in mesh.until(8):
+                        if (step, rank) == (2, 1):
+                            signal.raise_signal(signal.SIGUSR1)
+                        mesh.step()
+                        if step == 4:
+                            break
+            except SystemExit as end:
+                return began, end.code
+            return began, 0
+
+        (ranks,) = self.run_groups(lambda _, rank: [job(run, rank) for run in "abcd"], 1)
+        self.assertEqual(ranks, [[(0, 128 + signal.SIGUSR1), (3, 0), (5, 0), (8, 0)]] * 2)
+
+    def test_a_group(self):
+        self.check_ranks(lambda _: {"group": dist.group.WORLD})
+        self.assertEqual(list(torch.load(self.path)["model"]), ["1.weight", "1.bias"])
+
+    @needs("module:torch.distributed.fsdp._fully_shard")
+    def test_shards(self):
+        from torch.distributed.device_mesh import init_device_mesh
+        from torch.distributed.fsdp import fully_shard
+
+        def shard(model):
+            fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+            return {}
+
+        self.check_ranks(shard)
+
+    def test_a_copy_keeps_its_values_and_its_ties(self):
+        model = torch.nn.Sequential(*[torch.nn.Linear(4, 4)] * 2)
+        with self.mesh(model, "r") as mesh:
+            write = mesh._saver.copy_own(self.path, None, in_step=False)
+            model[0].bias.data.zero_()
+            write()
+        found = torch.load(self.path)["model"]
+        self.assertTrue(found["0.bias"].all())
+        self.assertEqual(found["0.bias"].data_ptr(), found["1.bias"].data_ptr())
+
+    def test_the_signal_kills_the_workers_of_a_data_loader(self):
+        def work(*unused):
+            mesh = self.mesh(new_model(), "r", checkpoint=self.path)
+            loader = torch.utils.data.DataLoader(range(99), num_workers=1)
+            with self.assertRaises(SystemExit):
+                for step, _ in zip(mesh.until(9), loader):
+                    if step == 2:
+                        (worker,) = multiprocessing.active_children()
+                        signal.raise_signal(signal.SIGUSR1)
+                        os.kill(worker.pid, signal.SIGKILL)
+                        os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOWAIT)
+                    mesh.step()
+
+        self.run_groups(work, 1, workers=1)
+        self.assertEqual(torch.load(self.path)["step"], 3)
+
+
+if __name__ == "__main__":
+    unittest.main()
