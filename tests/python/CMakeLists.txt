@@ -8,7 +8,8 @@ weightmesh_python_tests(
   NEEDS module:numpy)
 weightmesh_python_tests(
   CI chaos checkpoint_module encoding examples frequent group keeper_torch launcher_torchrun master_weights module order outer_step_torch outside pitfalls
-     readme replaced_weights resume_model resume_state several_models sickness streaming_torch training undoing whole_state
+     readme replaced_weights resume_model resume_state several_models sickness streaming_torch training undoing updates
+     whole_state
   ALL chaos_accuracy
   NEEDS module:numpy module:torch)
 weightmesh_python_tests(CI notebook NEEDS module:numpy module:ipykernel)

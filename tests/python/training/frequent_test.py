@@ -105,16 +105,27 @@ class Frequent(MeshTest):
                 self.assertAlmostEqual(lost, 1 - 0.999**60, delta=0.003)
 
     def test_a_decay_of_unknown_size_is_not_corrected(self) -> None:
-        class AdamWOfAnotherKind(torch.optim.SGD):
-            def step(self) -> None:
-                with torch.no_grad():
-                    self.param_groups[0]["params"][1] *= 1 - 1e-3 * 2 / 3
+        """Adam adds its decay to the gradient. With this `eps` a step takes off two thirds of
+        rate * weight_decay: enough for the library to believe in all of it."""
 
         def make(values: Any) -> Any:
-            return AdamWOfAnotherKind(values, 0.01, weight_decay=0.1)
+            return torch.optim.Adam(values, 1.0, betas=(0.0, 0.0), eps=1.5, weight_decay=1e-3)
 
         _, moved, before = self.moves(2, make, torch.zeros(16, 24), local_steps_from=0)
-        self.assertLess((before + moved).norm(), 0.95 * before.norm())
+        with_gain = 1 - (1 - 1e-3 * 2 / 3 * (1 + 2**0.5)) ** 60
+        self.assertAlmostEqual(float(moved.norm() / before.norm()), with_gain, delta=0.005)
+
+    def test_a_second_optimizer_is_corrected_by_its_own_rate(self) -> None:
+        def make(values: Any) -> Any:
+            def steps(own: list[Any]) -> Any:
+                for rate, count in (0.015, 40), (0.01, STEPS):
+                    optimizer = torch.optim.AdamW(own, rate, weight_decay=0.1)
+                    yield from (optimizer.step() for _ in range(count))
+
+            return mock.Mock(step=steps(list(values)).__next__)
+
+        _, moved, before = self.moves(2, make, torch.zeros(16, 24))
+        self.assertAlmostEqual(float(moved.norm() / before.norm()), 1 - 0.999**60, delta=0.003)
 
 
 class IdleCalls(MeshTest):

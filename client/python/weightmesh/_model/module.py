@@ -60,7 +60,7 @@ class ModuleWeights(Weights):
         self._first_names = {name for name, _ in module.named_parameters()}
         self._read()
         super().__init__(self._describe())
-        self._updates, self._followed = Updates(self._owners), (None, None)
+        self._updates = Updates(self.optimizers, len(self._owners))
         self._device, self._why_copies = choose_device(self._homes)
         self.has_host_copies = bool(self._why_copies)
         self._devices = [value.device for value in self._values]
@@ -178,10 +178,6 @@ class ModuleWeights(Weights):
     def watch(self):
         self._steps += 1
         self.optimizers.watch(self._steps)
-        followed = self.optimizers.found, self._owners
-        if any(map(operator.is_not, followed, self._followed)):
-            self._followed = followed
-            self._updates.follow(*followed)
         self._updates.watch()
         if self._steps & (self._steps - 1) == 0:  # a look takes time, so looks get rarer
             self.look_outside()
@@ -217,7 +213,7 @@ class ModuleWeights(Weights):
             self._raise_versions = _version_raiser(self._values)
         self._undoing.before_mix()
         self._untrained[: len(self._owners)] = [not value.requires_grad for value in self._owners]
-        self.loaded.decay = self._updates.decays()
+        self.loaded.decay = self._updates.decays(self._owners)
         if self.memory != _library.CUDA:
             return None
         return torch.cuda.current_stream(self._device).cuda_stream
@@ -308,6 +304,7 @@ class ModuleWeights(Weights):
 
     def release(self):
         self._loads.release()
+        self.optimizers.release()
 
     # --- after a call of the library ---
 
@@ -318,7 +315,7 @@ class ModuleWeights(Weights):
         # In a GAN the generator's backward pass follows the other optimizer's step, and so this one.
         if not self.optimizers.are_several:
             self._raise_versions()
-        self._updates.after_mix()
+        self._updates.note_versions()
 
 
 def unwrap(module, in_group):

@@ -10,12 +10,19 @@ from typing import Any, Iterable
 import torch
 
 from .._state.values import local_part
+from . import step_calls
+from .followed import Followed
 
 _log = logging.getLogger("weightmesh")
 
-# The steps of a replica after which it looks for optimizers, and for copies of the weights in them.
-_SEARCH_STEPS = (1, 64)
+# The steps of a replica after which it looks for optimizers. Later ones show by their calls.
+_FIRST_SEARCH, _SECOND_SEARCH = 1, 64
+# It looks again after this many steps without an update, and then after twice as many.
+_IDLE_STEPS_MIN = 2
+# The steps of an optimizer after which the replica looks for copies of the weights in it.
 _COPY_STEPS = (1, 8, 64, 512)
+# An optimizer is out of use when others have updated its parameters in this many steps without it.
+_PASSED_OVER_MAX = 16
 # This many steps show whether the trainer calls the mesh after each of several optimizers.
 _TURN_STEPS = 128
 # State that is known to be no copy of the weights which the optimizer writes back.
@@ -27,25 +34,53 @@ class Optimizers:
 
     def __init__(self, module: torch.nn.Module, has_masters: bool) -> None:
         self._module = module
-        self.found: list[torch.optim.Optimizer] = []
+        self.followed: list[Followed] = []
+        self._by_id: weakref.WeakValueDictionary[int, Followed] = weakref.WeakValueDictionary()
+        # Those of other models, by their id and their number of groups.
+        self._others: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
+        self.idle_steps = 0  # since the last one in which an optimizer has shown an update
+        self._search_after = _IDLE_STEPS_MIN
         self._of_process: list[weakref.ref[Any]] = []
         self._looks_for_copies = not has_masters
         self.are_several = False  # there are optimizers with different parameters
-        self._versions: list[int] = []  # of their parameters, in the last step
-        self._movers: set[int] | None = set()  # the optimizers that stepped then; None: warned
+        self._versions: dict[Followed, int] = {}  # of their parameters, in the last step
+        self._movers: set[Followed] | None = set()  # those that stepped then; None: warned
+        self._past_movers: set[Followed] = set()
 
     def watch(self, step: int) -> None:
         """Call it in each step of this replica, counted from 1."""
-        if step in _SEARCH_STEPS and not self.found:
-            self._find()
-        if step in _COPY_STEPS and self._looks_for_copies:
-            self._look_for_copies()
-        if self.are_several and step <= _TURN_STEPS:
+        if step == _FIRST_SEARCH or (step == _SECOND_SEARCH and not self.followed):
+            self._search()
+            step_calls.listeners[id(self)] = self
+        self._note_updates()
+        if self._search_after <= self.idle_steps < step:  # a new one may step without a call
+            self._search_after = _IDLE_STEPS_MIN if self._search() else 2 * self.idle_steps
+        if self._looks_for_copies:
+            self._look_for_copies(_alive(x for x in self.followed if x.steps in _COPY_STEPS))
+        self.are_several = len({each.ids for each in self.followed}) > 1
+        if self.are_several and self.followed[-1].steps <= _TURN_STEPS:
             self._look_for_turns()
+
+    def note_call(self, optimizer: Any, is_wrapper: bool) -> None:
+        """For step_calls."""
+        if not self._follows(optimizer):
+            key = id(optimizer), len(vars(optimizer).get("param_groups", ()))
+            if key in self._others or not self._own([optimizer]):
+                self._others[key] = optimizer
+                return
+            self._follow(optimizer)
+        self._by_id[id(optimizer)].note_call(is_wrapper)
+
+    def release(self) -> None:
+        step_calls.listeners.pop(id(self), None)
+
+    def in_use(self) -> list[Followed]:
+        """Equal on all ranks, whenever each frees an old optimizer."""
+        return [each for each in self.followed if each.passed_over < _PASSED_OVER_MAX]
 
     def all_parameters(self) -> list[torch.Tensor]:
         """The parameters of all optimizers of the process, also of other models."""
-        alive = filter(None, (reference() for reference in self._of_process))
+        alive = [*filter(None, (each() for each in self._of_process)), *_alive(self.followed)]
         return [value for optimizer in alive for value in _parameters(optimizer)]
 
     def steps_taken(self) -> int:
@@ -60,14 +95,14 @@ class Optimizers:
 
     def rate(self) -> float:
         """The first learning rate; 0 if there is none, or if to read it would wait for a GPU."""
-        rates = [optimizer.param_groups[0].get("lr") for optimizer in self.found]
+        rates = [optimizer.param_groups[0].get("lr") for optimizer in _alive(self.in_use())]
         usable = [r for r in rates if r is not None and not getattr(r, "is_cuda", False)]
         return max(map(float, usable), default=0.0)
 
     @torch.no_grad()
     def heal(self) -> None:
         """The weights were unusable, and are replaced. The optimizer must not spoil them again."""
-        for optimizer in self.found:
+        for optimizer in _alive(self.followed):
             for parameter, state in optimizer.state.items():
                 for name, value in state.items():
                     if not _is_like(value, parameter):
@@ -77,9 +112,22 @@ class Optimizers:
                     elif "momentum" in name or not local_part(value).isfinite().all():
                         value.zero_()
 
+    def _note_updates(self) -> None:
+        for each in self.followed:
+            each.watch()
+        movers = [each for each in self.followed if each.has_updated]
+        self.idle_steps = 0 if movers else self.idle_steps + 1
+        for each in list(self.followed):
+            if each.has_updated:
+                each.passed_over = 0
+            elif each.passed_over < _PASSED_OVER_MAX:
+                each.passed_over += any(not each.ids.isdisjoint(other.ids) for other in movers)
+            elif each.optimizer() is None:
+                self.followed.remove(each)
+
     @torch.no_grad()
-    def _look_for_copies(self) -> None:
-        for optimizer in self.found:
+    def _look_for_copies(self, optimizers: list[Any]) -> None:
+        for optimizer in optimizers:
             trained = [value for value in optimizer.state if isinstance(value, torch.Tensor)]
             if not trained:
                 continue
@@ -104,9 +152,12 @@ class Optimizers:
         before, moved_before = self._versions, self._movers
         if moved_before is None:
             return
-        self._versions = [sum(value._version for value in _parameters(x)) for x in self.found]
-        self._movers = {k for k, version in enumerate(before) if version != self._versions[k]}
-        if moved_before and self._movers and moved_before.isdisjoint(self._movers):
+        self._versions = now = {each: each.version() for each in self.followed}
+        self._movers = {x for x in now if x.has_updated or now[x] != before.get(x, now[x])}
+        # After a change of phase the earlier optimizer does not come back.
+        comes_back = not self._past_movers.isdisjoint(self._movers)
+        self._past_movers = {each for each in self._past_movers | self._movers if each in now}
+        if moved_before and comes_back and moved_before.isdisjoint(self._movers):
             self._movers = None
             _log.warning(
                 "mesh.step() follows each of several optimizers. Each call counts as a step, and "
@@ -114,22 +165,38 @@ class Optimizers:
                 "once, after the last optimizer"
             )
 
-    def _present(self) -> list[torch.optim.Optimizer]:
-        self._find()
-        found, self.found = self.found, []  # the trainer may make more before its first step
-        return found
+    def _follows(self, optimizer: Any) -> bool:
+        known = self._by_id.get(id(optimizer))
+        return known is not None and known.optimizer() is optimizer
 
-    def _find(self) -> None:
+    def _follow(self, optimizer: Any) -> None:
+        self._by_id[id(optimizer)] = new = Followed(optimizer)
+        self.followed.append(new)
+
+    def _search(self) -> bool:
+        """Returns whether it has found a new one."""
+        new = [each for each in self._present() if not self._follows(each)]
+        for each in new:
+            self._follow(each)
+        return bool(new)
+
+    def _present(self) -> list[torch.optim.Optimizer]:
         kinds = [torch.optim.Optimizer]
         for kind in kinds:
             kinds += kind.__subclasses__()
         # A list of all objects would break the tuples that other threads are building.
         # isinstance would wake lazy modules and proxies.
         found = [each for each in gc.get_referrers(*kinds) if type(each) in kinds]
-        own = set(map(id, self._module.parameters()))
-        self.found = [each for each in found if not own.isdisjoint(map(id, _parameters(each)))]
-        self.are_several = len({frozenset(map(id, _parameters(x))) for x in self.found}) > 1
         self._of_process = list(map(weakref.ref, found))
+        return self._own(found)
+
+    def _own(self, optimizers: list[Any]) -> list[Any]:
+        own = set(map(id, self._module.parameters()))
+        return [each for each in optimizers if not own.isdisjoint(map(id, _parameters(each)))]
+
+
+def _alive(followed: Iterable[Followed]) -> list[Any]:
+    return [found for each in followed if (found := each.optimizer()) is not None]
 
 
 def _parameters(optimizer: Any) -> Iterable[torch.Tensor]:

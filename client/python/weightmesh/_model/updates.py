@@ -1,13 +1,13 @@
-"""Follows the updates of PyTorch's optimizers, by the version counters of their parameters."""
+"""Sums the weight decay of all optimizers, and notices steps that follow no update."""
 
 from __future__ import annotations
 
 import ctypes
 import logging
 import re
-from typing import Any, Iterable, Sequence
+from typing import Any, Sequence
 
-import torch
+from .optimizers import Optimizers
 
 _log = logging.getLogger("weightmesh")
 
@@ -15,98 +15,61 @@ _log = logging.getLogger("weightmesh")
 # because a GradScaler skips them.
 _FIRST_STEP, _LAST_STEP = 17, 48
 _SEEN_STEPS_MAX = 1024
-_WATCHED_MAX = 4  # parameters of a group, besides its last
-# These classes take rate * weight_decay off the weights. Others with similar names take less, as
-# AdamWScheduleFree does, and to correct too much would make the weights grow.
-_DECOUPLED = re.compile(r"(Fused|Paged)?(AdamW|Muon|Lion)(\d+bit)?")
 _LIKE_ADAM = re.compile(r"(Fused|Paged)?(AdamW?|Muon|Lion)(\d+bit)?")
 
 
-class _Group:
-    """A parameter group, and those of its parameters that the mesh mixes."""
-
-    def __init__(self, optimizer: Any, number: int, places: dict[int, int]) -> None:
-        self._optimizer, self._number = optimizer, number
-        own = [each for each in self._options()["params"] if id(each) in places]
-        # Half precision rounds the decay away.
-        self.places = [places[id(each)] for each in own if each.element_size() > 2]
-        self._watched = own[:: len(own) // _WATCHED_MAX + 1] + own[-1:]
-        self.version = self.read_version()
-        self.is_like_adam = bool(own and _LIKE_ADAM.fullmatch(type(optimizer).__name__))
-        self.decay = 0.0  # the sum over all updates
-
-    def read_version(self) -> int:
-        """A fused optimizer raises only the versions of its counters."""
-        state = getattr(self._optimizer, "state", {})
-        states = [each for each in map(state.get, self._watched) if isinstance(each, dict)]
-        tensors = [*self._watched, *(each.get("step") for each in states)]
-        return sum(getattr(each, "_version", 0) for each in tensors)
-
-    def add_decay(self) -> None:
-        """Counts none for an optimizer whose decay is unknown, or if to read it would wait."""
-        options, name = self._options(), type(self._optimizer).__name__
-        rate, decay = options.get("lr"), options.get("weight_decay")
-        if not all(map(_is_at_hand, (rate, decay))):
-            return
-        if options.get("decoupled_weight_decay", _DECOUPLED.fullmatch(name)):
-            self.decay += float(rate * decay)
-
-    def _options(self) -> Any:
-        """load_state_dict replaces the dictionaries, and a script may remove one."""
-        groups = self._optimizer.param_groups
-        return groups[self._number] if self._number < len(groups) else {}
-
-
 class Updates:
-    """`parameters` are the tensors of the mesh, in its order."""
+    """The mesh has so many `tensors`."""
 
-    def __init__(self, parameters: Sequence[Any]) -> None:
+    def __init__(self, optimizers: Optimizers, tensors: int) -> None:
         self.sums_decay = False
-        self._decays = (ctypes.c_double * len(parameters))()
-        self._groups: list[_Group] = []
-        self._steps = 0
+        self._optimizers = optimizers
+        self._decays = (ctypes.c_double * tensors)()
+        self._steps = self._summed_at = self._version = 0
         self._updates: int | None = 0  # from _FIRST_STEP on; None: they are judged
-
-    def follow(self, optimizers: Iterable[Any], parameters: Sequence[Any]) -> None:
-        """Call it when the optimizers or the parameters are new."""
-        places = {id(each): k for k, each in enumerate(parameters)}
-        self._groups = [
-            _Group(optimizer, number, places)
-            for optimizer in optimizers
-            for number in range(len(optimizer.param_groups))
-        ]
+        self._is_like_adam = False
 
     def watch(self) -> None:
-        """Call it in each step."""
-        if not self._is_watching():
-            return
+        """Call it in each step, after Optimizers.watch."""
         self._steps += 1
-        updated = [group for group in self._groups if group.version != group.read_version()]
-        for group in updated:
-            group.version = group.read_version()
-            group.add_decay()
+        before = self._version
+        self.note_versions()
         if self._updates is not None and self._steps >= _FIRST_STEP:
-            self._count(self._updates + bool(updated))
+            has_updated = not self._optimizers.idle_steps or self._version != before
+            self._count(self._updates + has_updated)
 
-    def after_mix(self) -> None:
-        """The mesh has raised the versions."""
-        for group in self._groups if self._is_watching() else ():
-            group.version = group.read_version()
+    def note_versions(self) -> None:
+        """Call it when the mesh has raised them."""
+        if self._updates is not None:
+            self._version = sum(each.version() for each in self._optimizers.followed)
 
-    def decays(self) -> int | None:
+    def decays(self, tensors: Sequence[Any]) -> int | None:
         """weightmesh_weights.decay. The library is cautious with a trainer that gives none."""
-        if not (self.sums_decay and any(group.is_like_adam for group in self._groups)):
-            return None
-        for group in self._groups:
-            for place in group.places if group.decay else ():  # a wrapper has the same, and none
-                self._decays[place] = group.decay
-        return ctypes.addressof(self._decays)
+        if self.sums_decay and self._steps > self._summed_at:
+            self._add_decays(tensors, self._steps - self._summed_at)
+            self._summed_at = self._steps
+            self._is_like_adam = any(
+                _LIKE_ADAM.fullmatch(each.name) and not each.ids.isdisjoint(map(id, tensors))
+                for each in self._optimizers.in_use()
+            )
+            if not self._is_like_adam:  # the library takes missing sums for 0
+                self._decays[:] = [0.0] * len(tensors)
+        return ctypes.addressof(self._decays) if self._is_like_adam else None
 
-    def _is_watching(self) -> bool:
-        return self.sums_decay or self._updates is not None
+    def _add_decays(self, tensors: Sequence[Any], steps: int) -> None:
+        blind_steps = steps if self._optimizers.idle_steps >= steps else 0
+        lost: dict[int, float] = {}
+        for each in sorted(self._optimizers.followed, key=lambda one: one.may_be_wrapper):
+            for parameters, share in each.take_decays(blind_steps):
+                for key in map(id, parameters):
+                    known = lost.get(key, 0.0)
+                    lost[key] = max(known, share) if each.may_be_wrapper else known + share
+        for k, value in enumerate(tensors):
+            if value.element_size() > 2:  # half precision rounds the decay away
+                self._decays[k] += lost.get(id(value), 0.0)
 
     def _count(self, updates: int) -> None:
-        """An optimizer that writes through `data` shows no update at all, and is not judged."""
+        """A replayed CUDA graph shows no update at all, and is not judged."""
         self._updates, steps = updates, self._steps - _FIRST_STEP + 1
         if self._steps < _LAST_STEP or (updates < 2 and self._steps < _SEEN_STEPS_MAX):
             return
@@ -119,7 +82,3 @@ class Updates:
                 updates,
                 steps,
             )
-
-
-def _is_at_hand(value: Any) -> bool:
-    return isinstance(value, (int, float)) or (torch.is_tensor(value) and not value.is_cuda)

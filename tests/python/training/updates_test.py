@@ -1,0 +1,172 @@
+"""What the mesh learns of optimizers that come late, take turns or leave no trace. No daemon."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import importlib
+import unittest
+import weakref
+from typing import Any
+from unittest import mock
+
+import torch
+
+import daemons  # noqa: F401 (it finds the package)
+
+from weightmesh._model.module import ModuleWeights
+
+HOOKS = importlib.import_module("torch.optim.optimizer")
+needs_hooks = unittest.skipUnless(torch.__version__ >= "2.0", "needs the hooks of PyTorch 2.0")
+
+
+class AdamW8bit(torch.optim.Optimizer):
+    """Raises no version, as that of bitsandbytes."""
+
+    def __init__(self, values: Any, lr: float, weight_decay: float) -> None:
+        super().__init__(values, {"lr": lr, "weight_decay": weight_decay})
+
+    def step(self) -> None:
+        for group in self.param_groups:
+            for value in group["params"]:
+                value.data.mul_(1 - group["lr"] * group["weight_decay"])
+                self.state[value]["step"] = self.state[value].get("step", 0) + 1
+
+
+class Trained(unittest.TestCase):
+    def setUp(self) -> None:
+        self.module = torch.nn.Linear(4, 4)
+        for value in self.module.parameters():
+            value.grad = torch.ones_like(value)
+        self.weights = ModuleWeights(self.module, False, None)
+        self.addCleanup(self.weights.release)
+        self.weights.serve_outer_step(lambda function: function)
+
+    def make(self, rate: float, kind: Any = torch.optim.AdamW, values: Any = None) -> Any:
+        return kind(values or self.module.parameters(), rate, weight_decay=0.1)
+
+    def train(self, *updates: Any, steps: int = 10) -> Any:
+        """The sums that the library gets, or None. Every second step has a round."""
+        for step in range(steps):
+            for update in updates:
+                update()
+            self.weights.watch()
+            if step % 2:
+                with self.weights.lent():
+                    pass
+        address = self.weights.loaded.decay
+        return address and list((ctypes.c_double * 2).from_address(address))
+
+    def assert_rates(self, rates: list[float], *updates: Any) -> None:
+        """Those by which the weight and the bias are corrected."""
+        before, after = self.train(*updates), self.train(*updates)
+        self.assertEqual([round(new - old, 6) for new, old in zip(after, before)], rates)
+
+
+class Followed(Trained):
+    def test_each_phase_has_its_own_rate(self) -> None:
+        kept = []
+        for kind in torch.optim.AdamW, AdamW8bit:
+            for rate in 0.1, 0.01:
+                kept.append(self.make(rate, kind))
+                self.assert_rates([rate] * 2, kept[-1].step)
+                self.assertEqual(self.weights.optimizers.rate(), rate)
+
+    def test_an_optimizer_that_waits_for_its_phase_does_not_count(self) -> None:
+        first, second = self.make(0.1), self.make(0.01)
+        self.assert_rates([0.1] * 2, first.step)
+        self.assert_rates([0.01] * 2, second.step)
+
+    def test_an_optimizer_that_raises_no_version(self) -> None:
+        self.assert_rates([0.1] * 2, self.make(0.1, AdamW8bit).step)
+
+    def test_a_class_with_a_similar_name_has_an_unknown_decay(self) -> None:
+        known = self.make(0.1, values=[self.module.weight])
+        other = self.make(0.1, type("AdamWScheduleFree", (AdamW8bit,), {}), [self.module.bias])
+        self.assert_rates([0.1, 0], known.step, other.step)
+
+    def test_a_group_that_is_added(self) -> None:
+        optimizer = self.make(0.1, values=[self.module.weight])
+        self.assert_rates([0.1, 0], optimizer.step)
+        optimizer.add_param_group({"params": [self.module.bias], "lr": 0.01})
+        self.assert_rates([0.1, 0.01], optimizer.step)
+        self.module.weight.grad = None
+        self.assert_rates([0, 0.01], optimizer.step)
+
+    def test_a_replayed_graph_changes_only_values(self) -> None:
+        optimizer = self.make(0.1)
+        optimizer.step()
+
+        def replay() -> None:
+            for state in optimizer.state.values():
+                state["exp_avg"].data.add_(1)
+
+        self.assert_rates([0.1] * 2, replay)
+        self.assert_rates([0, 0])
+
+    def test_the_optimizer_in_use_decides_whether_it_is_like_adam(self) -> None:
+        adam = self.make(0.1)
+        self.assertTrue(self.train(adam.step))
+        sgd = torch.optim.SGD(self.module.parameters(), 0.1, momentum=0.9)
+        self.assertIsNone(self.train(sgd.step, steps=20))
+        self.assertAlmostEqual(self.train(adam.step)[0], 0.1)
+
+    def test_the_old_optimizer_is_freed_and_the_new_one_is_healed(self) -> None:
+        optimizer = self.make(0.1)
+        self.train(optimizer.step)
+        old, optimizer = weakref.ref(optimizer), self.make(0.01)
+        self.train(optimizer.step)
+        moment = optimizer.state[self.module.bias]["exp_avg"].fill_(torch.nan)
+        self.weights.optimizers.heal()
+        gc.collect()
+        self.assertEqual((old(), moment.tolist()), (None, [0] * 4))
+
+    def test_a_late_optimizer_with_weights_of_its_own_is_named(self) -> None:
+        self.train(self.make(0.1).step)
+        late = self.make(0.001, AdamW8bit)
+        late.state[self.module.weight]["z"] = self.module.weight.detach().clone()
+        with self.assertLogs("weightmesh", "WARNING") as logs:
+            self.train(late.step)
+        self.assertIn("keeps weights of its own", logs.output[0])
+
+    def test_a_change_of_phase_is_not_taken_for_turns(self) -> None:
+        phases = [self.make(0.1, values=[value]) for value in self.module.parameters()]
+        with self.assertNoLogs("weightmesh", "WARNING"):
+            for each in phases:
+                self.train(each.step)
+
+
+@needs_hooks
+class FollowedWithoutHooks(Followed):
+    def setUp(self) -> None:
+        super().setUp()
+        for hooks in HOOKS._global_optimizer_pre_hooks, HOOKS._global_optimizer_post_hooks:
+            self.enterContext(mock.patch.dict(hooks, clear=True))
+
+
+@needs_hooks
+class Calls(Trained):
+    def test_all_updates_of_a_step_count(self) -> None:
+        first, second = self.make(0.1), self.make(0.01, values=[self.module.bias])
+        self.assert_rates([0.2, 0.21], first.step, first.step, second.step)
+
+    def test_an_update_through_a_subclass_or_a_wrapper_counts_once(self) -> None:
+        inner = self.make(0.1)
+
+        class AdamW(torch.optim.AdamW):
+            def step(self) -> None:
+                super().step()
+
+        wrapper = type("AdamW", (AdamW8bit,), {"step": lambda _: inner.step()})
+        for kind in AdamW, wrapper:
+            self.assert_rates([0.1] * 2, self.make(0.1, kind).step)
+
+    def test_a_compiled_step_counts_and_is_compiled_once(self) -> None:
+        graphs, optimizer = [], self.make(0.1)
+        step = torch.compile(optimizer.step, backend=lambda graph, _: graphs.append(graph) or graph)
+        self.assert_rates([0.1] * 2, step)
+        self.assertEqual(len(graphs), 1)
+
+
+if __name__ == "__main__":
+    unittest.main()
