@@ -28,7 +28,7 @@ class ScriptedMesh:
     `is_due`: the steps in which others wait in a consensus. `hears_stop`: that of an early stop.
     """
 
-    run_id, seed, best_score = "run", 0, None
+    run_id, seed, best_score, dropped_run = "run", 0, None, None
 
     def __init__(self, joins=None, rejoins=(), stride=1, donor=None, name="a", **news):
         self.replica_name, self.seed = name, ord(name)
@@ -36,7 +36,7 @@ class ScriptedMesh:
         self._is_due, self._hears_stop = news.get("is_due", ()), news.get("hears_stop")
         self._replicas = news.get("replicas", 1)
         self.should_stop = self.consensus_is_due = self.has_left = False
-        self.agreed, self.dumps, self.losses = [], {}, []
+        self.agreed, self.dumps, self.losses, self.totals = [], {}, [], set()
 
     def __call__(self, model, record, state, start_step, **unused):
         self.given_record = record
@@ -48,7 +48,8 @@ class ScriptedMesh:
     def patch(self):
         return mock.patch("weightmesh.integrations._member.ResumedMesh", self)
 
-    def until(self, stop):
+    def until(self, stop, total=None):
+        self.totals.add(total)
         self._stop = stop
         while self.steps < stop:
             yield self.steps

@@ -1,5 +1,6 @@
 """The callback for Lightning, with a scripted mesh and with a real one."""
 
+import datetime
 import logging
 import os
 import re
@@ -13,11 +14,13 @@ import lightning
 import torch
 from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, ModelCheckpoint
 from lightning.pytorch.callbacks import EMAWeightAveraging, StochasticWeightAveraging
-from lightning.pytorch.plugins.environments import LightningEnvironment
+from lightning.pytorch.callbacks import LambdaCallback
+from lightning.pytorch.plugins.environments import LightningEnvironment, SLURMEnvironment
 
 from integrations.frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
 
 from weightmesh._native.replica import Replica
+from weightmesh.integrations._member import NO_STOP
 from weightmesh.integrations.lightning import MeshCallback
 
 logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
@@ -386,6 +389,80 @@ class Lightning(FrameworkTest):
         more = {"folder": stopped[0].folder, "resume": "last"}
         resumed = self.scripted(ScriptedMesh(), {"max_steps": 6}, **more)
         self.assertEqual(list(resumed.steps), [4, 5, 6])
+
+    def test_sigusr1_counts_although_torchrun_has_passed_it_on_as_ignored(self):
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+        found = self.scripted(ScriptedMesh(), {"max_steps": 5}, callbacks=[TimeLimit()])
+        self.assertEqual(found.end[0], 3)
+
+    def test_lightnings_handler_for_slurm_gets_such_a_signal_too(self):
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+        connector = lightning.pytorch.trainer.connectors.signal_connector._SignalConnector
+        settings = {"max_steps": 5, "plugins": [SLURMEnvironment()]}
+        with mock.patch.object(connector, "_slurm_sigusr_handler_fn") as requeue:
+            self.scripted(ScriptedMesh(), settings, callbacks=[TimeLimit()])
+        requeue.assert_called_once()
+
+    def test_steps_without_an_exchange_gather_no_objects(self):
+        def work(k, rank):
+            settings = {"max_steps": 8, "devices": 2, "strategy": "ddp", "plugins": [Ranks(rank)]}
+            counts, gather = [], mock.Mock(wraps=torch.distributed.all_gather_object)
+            note = LambdaCallback(on_train_batch_start=lambda *_: counts.append(gather.call_count))
+            options = {"replicas_min": 1, "local_steps": 50, "local_steps_from": 0}
+            saving = {"train_time_interval": datetime.timedelta(hours=1)}
+            with mock.patch.object(torch.distributed, "all_gather_object", gather):
+                self.fit(settings, k, options, [note], saving=saving)
+            return counts[-1] - counts[2]
+
+        self.assertEqual(self.run_groups(work, groups=1), [[0, 0]])
+
+    def test_the_mesh_learns_the_length_of_the_whole_run(self):
+        stream = {"loaders": [torch.utils.data.DataLoader(Stream(X), 2)]}
+        for settings, more, steps in [
+            (BY_EPOCH, {}, 40),
+            (BY_STEPS, {}, 38),
+            ({**BY_EPOCH, "max_steps": 1000}, {}, 40),
+            ({"max_steps": 60}, {"model": Manual}, 30),
+            ({"max_steps": 25}, stream, 25),
+            ({"max_epochs": 1}, stream, NO_STOP),
+        ]:
+            with self.subTest(settings):
+                self.scripted(mesh := ScriptedMesh(), settings, **more)
+                self.assertEqual(mesh.totals, {steps})
+
+    def test_a_joiner_with_another_runs_checkpoint_takes_the_runs_model(self):
+        class Rising(Model):
+            def validation_step(self, x, index):
+                self.log("score", self.global_step / 80)  # always below the other run's
+
+        def fit(k, **more):
+            stopper = EarlyStopping("score", patience=3, mode="max")
+            saving = {"monitor": "score", "mode": "max", "save_top_k": 3}
+            return self.fit(BY_EPOCH, k, callbacks=[stopper], saving=saving, **more)
+
+        alone, latecomer = {"run_id": "last week", "replicas_min": 1}, Latecomer(after=3)
+        (old,) = self.run_replicas(lambda k: fit(k, options=alone), 1)
+        files = {path: path.read_bytes() for path in old.folder.glob("*.ckpt")}
+        more = {}, {}, {"folder": old.folder, "resume": old.folder / "epoch=2-step=30.ckpt"}
+        found = self.run_replicas(lambda k: fit(k, latecomer=latecomer, model=Rising, **more[k]), 3)
+        founder, _, joiner = found
+        self.assertEqual(list(founder.steps), list(range(1, 41)))
+        first = min(*joiner.steps, 30)
+        self.assertEqual(joiner.steps, {k: founder.steps[k] for k in range(first, 41)})
+        self.assertEqual([each.best[1] for each in found], [0.5] * 3)
+        self.assert_one_model([weights_in(each.best[0]) for each in found])
+        self.assertTrue(all(path.read_bytes() == content for path, content in files.items()))
+
+    def test_sigusr1_keeps_the_file_of_a_run_whose_model_was_dropped(self):
+        donor, settings = ScriptedMesh(), {"max_steps": 9}
+        self.scripted(donor, settings)
+        old = self.scripted(ScriptedMesh(), settings, callbacks=[TimeLimit()])
+        mesh, path = ScriptedMesh(5, donor=donor), old.folder / "last-signal.ckpt"
+        mesh.dropped_run, at_once = "old", LambdaCallback(on_train_start=lambda *_: signal_all())
+        with self.assertLogs("weightmesh", "WARNING"):
+            new = self.scripted(mesh, settings, callbacks=[at_once], folder=old.folder, resume=path)
+        self.assertEqual(weights_in(old.folder / "run-old" / path.name), old.weights)
+        self.assertEqual(weights_in(path), new.weights)
 
     def test_the_scripts_own_handler_of_sigusr1_stays(self):
         received = []

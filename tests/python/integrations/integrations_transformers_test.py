@@ -75,12 +75,13 @@ class Transformers(FrameworkTest):
             use_cpu=True,
             **settings,
         )
+        score = more.get("score", 1)
         trainer = Trainer(
             Model(),
             arguments,
             train_dataset=more.get("data", DATA),
             eval_dataset=DATA,
-            compute_metrics=lambda _: {"score": 2 if trainer.state.global_step == 4 else 1},
+            compute_metrics=lambda _: {"score": 2 if trainer.state.global_step == 4 else score},
             callbacks=[MeshCallback(**self.options(replica, **dict(options))), watch, *callbacks],
         )
         trainer.remove_callback(transformers.PrinterCallback)
@@ -370,21 +371,47 @@ class Transformers(FrameworkTest):
         self.assert_one_model([each.weights for each in found])
 
     @needs_hooks
-    def test_a_joiner_with_another_runs_checkpoint_is_refused(self):
-        alone = {"run_id": "last week", "replicas_min": 1}
-        (old,) = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, alone), 1)
-        starts, latecomer = [None, None, old.folder / "checkpoint-30"], Latecomer(after=3)
+    def test_a_joiner_with_another_runs_checkpoint_takes_the_runs_model(self):
+        best = {"load_best_model_at_end": True, "metric_for_best_model": "score"}
+        for step in 30, 40:  # after the last one the Trainer plans no epoch
+            with self.subTest(step):
+                old, found = self.join_with_old({**BY_EPOCH, **best}, step)
+                self.assertEqual([list(each.steps) for each in found[:2]], [[*range(1, 41)]] * 2)
+                founder, _, joiner = found
+                first = min(*joiner.steps, 30)
+                self.assertEqual(joiner.steps, {k: founder.steps[k] for k in range(first, 41)})
+                self.assertEqual([each.state.best_metric for each in found], [1] * 3)
+                kept = old.folder / "run-last+week/checkpoint-10/model.safetensors"
+                self.assertEqual(flat(load_file(kept)), old.weights)
 
-        def work(k):
-            try:
-                return list(self.fit(BY_EPOCH, k, latecomer=latecomer, resume=starts[k]).steps)
-            except RuntimeError as error:
-                latecomer.after_start(k)
-                return str(error)
+    def test_with_start_step_another_runs_checkpoint_replaces_the_runs_model(self):
+        _, found = self.join_with_old({**BY_EPOCH, "num_train_epochs": 10}, 70, start_step=70)
+        self.assertGreater(min(found[2].steps), 70)
+        for each in found:
+            self.assertEqual((max(each.steps), 69 in each.steps), (100, False))
+        self.assert_one_model([each.weights for each in found])
 
-        *founders, joiner = self.run_replicas(work, 3)
-        self.assertEqual(founders, [list(range(1, 41))] * 2)
-        self.assertIn("is of run last week at step 30", joiner)
+    def join_with_old(self, settings, step, **options):
+        """Replica 2 comes late, with the folder of a run that had a better score."""
+        alone, latecomer = {"run_id": "last week", "replicas_min": 1}, Latecomer(after=3)
+        (old,) = self.run_replicas(lambda k: self.fit(settings, k, alone, score=5), 1)
+        new, start = {"run_id": f"new {step}"}, old.folder / f"checkpoint-{step}"
+        late = {"options": {**new, **options}, "resume": start, "folder": old.folder}
+        more = {"options": new}, {"options": new}, late
+        return old, self.run_replicas(
+            lambda k: self.fit(settings, k, latecomer=latecomer, **more[k]), 3
+        )
+
+    def test_only_the_framework_saves_and_resumes(self):
+        for name in "resume", "checkpoint", "checkpoint_every":
+            self.assertRaisesRegex(TypeError, f"takes no {name}:", MeshCallback, **{name: 1})
+        with self.assertRaisesRegex(ValueError, "start_step=5, and the Trainer is at step 0"):
+            self.scripted(ScriptedMesh(), BY_STEPS, options={"start_step": 5})
+
+    def test_the_mesh_learns_the_length_of_the_whole_run(self):
+        for settings, steps in (BY_EPOCH, 40), (BY_STEPS, 38):
+            self.scripted(mesh := ScriptedMesh(), settings)
+            self.assertEqual(mesh.totals, {steps})
 
     def test_a_joiner_stops_early_with_the_others_and_gets_their_best_model(self):
         settings = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "max_steps": 80}

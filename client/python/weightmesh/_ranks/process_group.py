@@ -86,6 +86,11 @@ class ProcessGroupRanks(Ranks):
         self.broadcast(tensors)
         return result
 
+    def holds_on_any(self, flag: bool) -> bool:
+        count = torch.tensor([int(flag)], device="cpu")
+        dist.all_reduce(count, group=self.gloo)
+        return bool(count)
+
     def ask_to_stop(self) -> None:
         self._has_new_request |= not self._wants_stop
         self._wants_stop = True

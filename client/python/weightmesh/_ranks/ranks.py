@@ -27,6 +27,10 @@ class Ranks:
         """Only rank 0 acts, and all get its result. It may hold large tensors."""
         return act()
 
+    def holds_on_any(self, flag: bool) -> bool:
+        """Whether any rank gives True. It sends one number, so each step may call it."""
+        return flag
+
     def ask_to_stop(self) -> None:
         """One rank may call this alone. It sends nothing: the next message has the request."""
         self.knows_of_stop = True

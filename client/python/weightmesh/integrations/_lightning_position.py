@@ -57,6 +57,17 @@ def epochs_ended(position: Position, epoch_batches: float) -> int:
     return position.epoch + (position.batch >= epoch_batches)
 
 
+def last_step(trainer: Any, now: Position) -> float:
+    """By max_steps and max_epochs, if the rest goes on as `now`. Infinite if neither tells."""
+    ends, batches = [math.inf], trainer.num_training_batches
+    if trainer.max_steps >= 0:
+        ends.append(math.ceil(trainer.max_steps * max(now.step, 1) / max(now.global_step, 1)))
+    if trainer.max_epochs >= 0 and not math.isinf(batches):
+        steps = (trainer.max_epochs - now.epoch) * math.ceil(batches / now.accumulation)
+        ends.append(now.step - math.ceil(now.batch / now.accumulation) + steps)
+    return min(ends)
+
+
 def move(trainer: Any, target: Position, is_before_batch: bool) -> None:
     """Call it in on_train_batch_start with `is_before_batch`, or else in on_train_batch_end."""
     loop, batches = trainer.fit_loop.epoch_loop, trainer.num_training_batches

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import math
 import os
 from typing import Any, Callable
 
@@ -66,6 +68,22 @@ class SharedSaver:
         if not self._folder.save(f"{saver.state_key} {name}", self._version(), write, follow):
             saver._last_global_step_saved = trainer.global_step
             saver._last_checkpoint_saved = saver._last_checkpoint_saved or saver.last_model_path
+
+
+def forget_checkpoints(saver: Any) -> None:
+    """The saver then neither compares with the files that it knew, nor removes them."""
+    saver.best_k_models, saver.best_model_score, saver.current_score = {}, None, None
+    saver.best_model_path = saver.kth_best_model_path = saver.last_model_path = ""
+    saver.kth_value = torch.tensor(math.inf if saver.mode == "min" else -math.inf)
+
+
+def move_aside(path: str, known: os.stat_result, subfolder: str) -> None:
+    """Only if `path` still is the `known` file."""
+    with contextlib.suppress(FileNotFoundError):  # another replica has moved it
+        now = os.stat(path)
+        if os.path.samestat(now, known) and now.st_mtime_ns == known.st_mtime_ns:
+            folder, name = os.path.split(path)
+            os.renames(path, os.path.join(folder, subfolder, name))
 
 
 def _convert(value: Any, score: Callable[[Any], Any], path: Callable[[str], str]) -> Any:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import logging
+import urllib.parse
 import zlib
-from typing import Any, Iterable, Mapping, NamedTuple, cast
+from typing import Any, Callable, Iterable, Iterator, Mapping, NamedTuple, cast
 
 import torch
 
@@ -15,6 +17,9 @@ from . import _time_limit
 from ._averages import warn_of_copies
 from ._order import give_own_order
 
+_log = logging.getLogger("weightmesh")
+
+_LABEL_LENGTH_MAX = 80
 NO_STOP = 2**62  # a step that no run reaches
 BEST_NAME = "best-of-run"  # the best model, saved by a replica that came after it
 
@@ -34,13 +39,9 @@ class ResumedMesh(Mesh):
         self._given_record = record
         super().__init__(model, **arguments)
         resumed, training = cast(Any, self._resumed), cast(Any, self._training)
-        if training.has_dropped_checkpoint and resumed.run_id != self.run_id:
-            self.leave()  # the framework would keep that run's epochs and its best model
-            raise RuntimeError(
-                f"the checkpoint is of run {resumed.run_id} at step {resumed.step}, and run "
-                f"{self.run_id} has a model of its own at step {self.steps}. Join without the "
-                "checkpoint, or start a new job from it with this replica among the first"
-            )
+        is_foreign = training.has_dropped_checkpoint and resumed.run_id != self.run_id
+        # The run of the checkpoint, if it is another one, and this run's model has won over it.
+        self.dropped_run: str | None = resumed.run_id if is_foreign else None
 
     def _start(self, *arguments: Any) -> None:
         self._record = self._given_record
@@ -69,6 +70,7 @@ class Member:
 
     `state` has the framework's own parts. `start` is the step of its checkpoint, and what `record`
     has returned then. A warning names each of the `callbacks` that keeps a copy of the weights.
+    run_steps() is the length of the whole run, as far as the framework knows it by now.
     """
 
     def __init__(
@@ -79,12 +81,22 @@ class Member:
         start: tuple[int, Any],
         ranks: Ranks,
         callbacks: Iterable[Any],
+        run_steps: Callable[[], int],
     ) -> None:
         options, (step, record) = settings.options, start
         arguments = {**options, "state": {**state, **(options.get("state") or {})}}
         if ranks.count > 1:
             arguments.setdefault("group", torch.distributed.group.WORLD)
+        record = _record_for(arguments.pop("start_step", None), step, record)
         self.mesh = ResumedMesh(model, record, start_step=step, **arguments)
+        if self.mesh.dropped_run is not None and ranks.rank == 0:
+            _log.warning(
+                "the run keeps its own model, because the checkpoint is of another run (run %s, "
+                "step %d). Checkpoints that are in the way move to the subfolder %s. To make this "
+                "one replace the run's model, give MeshCallback start_step=%d",
+                *(self.mesh.dropped_run, step, self.dropped_folder, step),
+            )
+        self._run_steps = run_steps
         self.record = self.mesh.record
         self._model, self._callbacks = model, list(callbacks)
         self._ranks = ranks
@@ -111,6 +123,11 @@ class Member:
         shared_step = min(self.mesh.version().shared_step, self.steps)
         return ModelVersion(self.mesh.run_id, shared_step, self.steps, self.has_agreed)
 
+    @property
+    def dropped_folder(self) -> str:
+        """The name of the subfolder for checkpoints of mesh.dropped_run."""
+        return "run-" + urllib.parse.quote_plus(self.mesh.dropped_run or "")[-_LABEL_LENGTH_MAX:]
+
     def shuffle_apart(self, loader: Any) -> bool:
         """Returns whether the loader has changed."""
         mesh = self.mesh
@@ -124,7 +141,7 @@ class Member:
         """One step. `stop` is the next step at which the framework saves, evaluates or ends an
         epoch: a replica that is behind skips at most to there. Only a rejoin can pass it."""
         was_due, was_stopping = self.mesh.consensus_is_due, self.mesh.should_stop
-        for _ in self.mesh.until(max(stop, self.mesh.steps + 1)):
+        for _ in self._until(max(stop, self.mesh.steps + 1)):
             done = self.mesh.step(loss)
             break
         self.is_out_of_time = _time_limit.take_signal(self._ranks, self.mesh.steps)
@@ -140,7 +157,7 @@ class Member:
             self._callbacks = warn_of_copies(self._callbacks, self._model)
             was_stopping = self.mesh.should_stop
             # After a finished `until`, a consensus that the others have left returns at once.
-            next(self.mesh.until(self.mesh.steps), None)
+            next(self._until(self.mesh.steps), None)
             self._has_agreed = self.mesh.consensus()
             self._note_stop(was_stopping, has_exchanged=True)
             self._agreed_at = self.mesh.steps if self._has_agreed else None
@@ -159,6 +176,9 @@ class Member:
         is_better = best is not None and (score is None or best > score)
         return self._ranks.on_first(lambda: best if is_better else None)
 
+    def _until(self, stop: int) -> Iterator[int]:
+        return self.mesh.until(stop, total=max(stop, self._run_steps()))
+
     def _note_stop(self, was_stopping: bool, has_exchanged: bool) -> None:
         """A joiner has seen fewer evaluations, so its patience outlasts the others'. It trains on
         until its next exchange shows that they have stopped after the last consensus."""
@@ -168,10 +188,25 @@ class Member:
             self._agreed_at = None
 
 
+def _record_for(start_step: int | None, step: int, record: Any) -> Any:
+    """As for Mesh, a checkpoint that comes with `start_step` counts as one of this run."""
+    if start_step is not None and start_step > step:
+        raise ValueError(
+            f"MeshCallback has start_step={start_step}, and the Trainer is at step {step}: resume "
+            "from the framework's checkpoint of that step, or leave start_step out"
+        )
+    if record and start_step == step:
+        return {key: value for key, value in record.items() if key != "version"}
+    return record
+
+
 def check_options(options: Mapping[str, Any]) -> None:
-    for name in "start_step", "resume":
+    for name in "resume", "checkpoint", "checkpoint_every":
         if name in options:
-            raise TypeError(f"MeshCallback takes no {name}: resume from the framework's checkpoint")
+            raise TypeError(
+                f"MeshCallback takes no {name}: let the framework save, and resume from the "
+                "framework's checkpoint"
+            )
 
 
 def next_multiple(number: int, interval: int) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import json
 import os
 import shutil
 from pathlib import Path
@@ -23,6 +24,7 @@ class Saver:
         self._sign = 1 if self._args.greater_is_better else -1
         self._trainers_save = trainer._save_checkpoint
         folder.begin(member.steps)
+        self._dropped_run = member.mesh.dropped_run  # until its checkpoints are out of the way
 
     def save_checkpoint(self, *arguments: Any, **named: Any) -> None:
         """Takes the place of Trainer._save_checkpoint."""
@@ -53,8 +55,21 @@ class Saver:
             state.best_metric, state.best_model_checkpoint = self._sign * better, folder
             state.best_global_step = None
 
+    def _move_dropped_run(self) -> None:
+        """The Trainer would overwrite and rotate its checkpoints, and resume from the highest."""
+        folder = Path(self._args.output_dir)
+        for path in list(folder.glob("checkpoint-[0-9]*")):
+            aside = folder / self._member.dropped_folder / path.name
+            # Other replicas of this folder may have begun the run from one of them.
+            is_best = path == Path(self._state.best_model_checkpoint or "")
+            if _run_of(path) == self._dropped_run and not is_best and not aside.exists():
+                os.renames(path, aside)
+        self._dropped_run = None
+
     def _write(self, *arguments: Any, **named: Any) -> Notes:
         state = self._state
+        if self._dropped_run is not None and self._args.should_save:
+            self._move_dropped_run()
         state.stateful_callbacks[RECORD] = self._member.record()
         self._trainers_save(*arguments, **named)
         best = state.best_model_checkpoint
@@ -76,3 +91,11 @@ class Saver:
             state.best_metric, state.best_global_step = notes["metric"], notes["best_step"]
         best = notes["best"] and os.path.join(self._args.output_dir, notes["best"])
         state.best_model_checkpoint = best
+
+
+def _run_of(checkpoint: Path) -> str | None:
+    try:
+        state = json.loads((checkpoint / "trainer_state.json").read_bytes())
+        return str(state["stateful_callbacks"][RECORD]["version"][0])
+    except (OSError, ValueError, LookupError, TypeError):
+        return None

@@ -7,6 +7,7 @@ import inspect
 import logging
 import math
 import os
+import signal
 import sys
 import time
 from typing import TYPE_CHECKING, Any, Mapping
@@ -19,7 +20,7 @@ from . import _lightning_position as positions
 from . import _time_limit
 from ._averages import Average
 from ._lightning_position import Position
-from ._lightning_savers import SharedSaver
+from ._lightning_savers import SharedSaver, forget_checkpoints, move_aside
 from ._member import BEST_NAME, NO_STOP, Member, Settings, check_options, next_multiple
 
 # Lightning comes under two names, and their classes do not mix.
@@ -78,8 +79,11 @@ class MeshCallback(pl.Callback):
 
     def on_fit_start(self, trainer: Any, *unused: Any) -> None:
         # Where Lightning sees Slurm, it saves and requeues by a handler of its own.
-        if not getattr(trainer._accelerator_connector.cluster_environment, "auto_requeue", False):
+        cluster = trainer._accelerator_connector.cluster_environment
+        if not getattr(cluster, "auto_requeue", False):
             _time_limit.watch()
+        elif cluster.requeue_signal == signal.SIGUSR1:
+            _time_limit.leave_to_framework()
 
     def on_train_start(self, trainer: pl.Trainer, *unused: Any) -> None:
         # A checkpoint has been loaded by now.
@@ -131,6 +135,7 @@ class _Training:
         # or where the replica was whose state has arrived.
         self._own = self._known = positions.read_position(trainer)
         self._has_stepped = False
+        self._dropped_file: os.stat_result | None = None
         self._show_loss_at = 0  # a step
         self._loaders: Any = None  # those that have their own order
         self._ranks = world_ranks(trainer.world_size)
@@ -141,6 +146,8 @@ class _Training:
         }
         self._member = self._enter(settings, record if self._own.step else None)
         self.mesh, self.record = self._member.mesh, self._member.record
+        if self.mesh.dropped_run is not None:
+            self._forget_dropped_run()
         for shared in self._shared.values():
             shared.begin()
         self.shuffle_apart()
@@ -231,11 +238,25 @@ class _Training:
             shared.release()
         self.mesh.leave()
 
+    def _forget_dropped_run(self) -> None:
+        """Its scores would stop this run early, and make its model this run's best one."""
+        for saver in self._savers:
+            forget_checkpoints(saver)
+        for stopper in self._stoppers:
+            new = pl.callbacks.EarlyStopping(stopper.monitor, mode=stopper.mode).state_dict()
+            stopper.load_state_dict({**stopper.state_dict(), **new, "patience": stopper.patience})
+        # Lightning gives a new file another name if its own is taken. The signal's name is fixed.
+        path = str(self._trainer.ckpt_path)
+        if os.path.basename(path) == _SIGNAL_NAME and os.path.isfile(path):
+            self._dropped_file = os.stat(path)
+
     def _save_and_stop(self) -> None:
         self.agree()
         self.follow_run(is_before_batch=False)
         trainer, saver = self._trainer, next(iter(self._savers), None)
         path = os.path.join(saver.dirpath if saver else trainer.default_root_dir, _SIGNAL_NAME)
+        if self._dropped_file and self._ranks.rank == 0:
+            move_aside(path, self._dropped_file, self._member.dropped_folder)
         if id(saver) in self._shared:
             self._shared[id(saver)].save_as(path, trainer)
         else:
@@ -253,7 +274,7 @@ class _Training:
             settings = settings._replace(options={**settings.options, "local": local})
         others = [each for each in trainer.callbacks if not Average.fits(each)]
         start = self._own.step, record
-        return Member(model, settings, self._state(), start, self._ranks, others)
+        return Member(model, settings, self._state(), start, self._ranks, others, self._run_steps)
 
     def _callbacks(self, kind: type) -> list[Any]:
         return [each for each in self._trainer.callbacks if isinstance(each, kind)]
@@ -293,6 +314,9 @@ class _Training:
         epochs = max(self._epochs_ended(target), trainer.current_epoch)
         is_over = 0 <= trainer.max_steps <= target.global_step or 0 <= trainer.max_epochs <= epochs
         return is_over or self.mesh.should_stop
+
+    def _run_steps(self) -> int:
+        return int(min(positions.last_step(self._trainer, self._known), NO_STOP))
 
     def _next_stop(self, now: Position) -> int:
         """The first step from `now` on that Lightning must not skip."""
@@ -337,7 +361,7 @@ class _Training:
             return False
         seconds = time.monotonic() - saver._last_time_checked
         is_due = seconds >= saver._train_time_interval.total_seconds()
-        return self._ranks.on_first(lambda: bool(is_due))
+        return self._ranks.holds_on_any(is_due and self._ranks.rank == 0)
 
     def _take_best(self, saver: Any) -> None:
         """Gives a joiner a file with the run's best model. The module keeps the last weights."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import logging
 import math
@@ -68,7 +69,7 @@ class MeshCallback(transformers.TrainerCallback):
         if self._training is not None:  # the last training has ended with an error
             self._training.leave()
         _time_limit.watch()
-        self._training = _Training(_calling_trainer(), self._settings, parts["train_dataloader"])
+        self._training = _Training(_trainers_variables(), self._settings, parts["train_dataloader"])
         self.mesh = self._training.mesh
 
     def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
@@ -83,10 +84,10 @@ class MeshCallback(transformers.TrainerCallback):
 
 class _Training(transformers.TrainerCallback):
     """One call of Trainer.train. It adds itself as the last callback, so its hooks see what all
-    other callbacks have decided."""
+    other callbacks have decided. `variables` are those of the Trainer's loop over the epochs."""
 
-    def __init__(self, trainer: Any, settings: Settings, loader: Any) -> None:
-        self._trainer = trainer
+    def __init__(self, variables: dict[str, Any], settings: Settings, loader: Any) -> None:
+        self._trainer = trainer = variables["self"]
         self._averages_checkpoints = settings.averages_checkpoints
         self._args, self._state = trainer.args, trainer.state
         self._batches = _length(loader)  # of an epoch; 0: unknown
@@ -98,8 +99,12 @@ class _Training(transformers.TrainerCallback):
         start = self._state.global_step, self._state.stateful_callbacks.get(RECORD)
         ranks, callbacks = world_ranks(self._args.world_size), trainer.callback_handler.callbacks
         folder = SharedFolder(self._args.output_dir, ranks)
-        self._member = Member(trainer.model, settings, state, start, ranks, callbacks)
+        self._member = Member(
+            trainer.model, settings, state, start, ranks, callbacks, lambda: self._state.max_steps
+        )
         self.mesh = self._member.mesh
+        if self.mesh.dropped_run is not None:
+            self._forget_dropped_run()
         self._member.shuffle_apart(loader)
         self._saver = Saver(trainer, folder, self._member)
         self._trainers_epoch: Any = getattr(trainer, "_run_epoch", None)
@@ -114,6 +119,9 @@ class _Training(transformers.TrainerCallback):
         elif self.mesh.steps > 0 and self._is_consensus_step():  # the others may be about to save
             self._member.agree()
             self._set_step()
+        has_no_epoch = variables.get("epochs_trained", -1) >= self._state.num_train_epochs
+        if has_no_epoch and self._has_gone_back and self._trainers_epoch is not None:
+            trainer._finalize_training = functools.partial(self._train_and_finalize, variables)
 
     def step(self) -> None:
         loss = None if self._loss_sum is None else self._trainer._tr_loss - self._loss_sum
@@ -134,6 +142,7 @@ class _Training(transformers.TrainerCallback):
             callbacks.remove(self)
             if self._trainers_epoch is not None:
                 del self._trainer._run_epoch, self._trainer._save_checkpoint
+                vars(self._trainer).pop("_finalize_training", None)
             self.mesh.leave()
 
     def on_log(self, *unused: Any, **parts: Any) -> None:
@@ -167,6 +176,15 @@ class _Training(transformers.TrainerCallback):
     def on_evaluate(self, *unused: Any, **unused_too: Any) -> None:
         if self._trainer.control.should_training_stop and not self._was_ending:
             self._member.stop_run()
+
+    def _forget_dropped_run(self) -> None:
+        """Its scores would stop this run early, and make its model this run's best one."""
+        state = self._state
+        state.best_metric = state.best_model_checkpoint = state.best_global_step = None
+        state.log_history = []
+        for each in self._trainer.callback_handler.callbacks:
+            if isinstance(each, transformers.EarlyStoppingCallback):
+                each.early_stopping_patience_counter = 0
 
     def _agree_if_needed(self) -> None:
         control = self._trainer.control
@@ -257,14 +275,23 @@ class _Training(transformers.TrainerCallback):
             self.leave()
             raise
 
+    def _train_and_finalize(self, variables: dict[str, Any], *arguments: Any, **named: Any) -> Any:
+        """The Trainer runs no epoch after the last checkpoint of a run, but this run is earlier."""
+        trainer = self._trainer
+        del trainer._finalize_training
+        names = inspect.signature(vars(transformers.Trainer)["_run_epoch"]).parameters
+        given = {name: variables[name] for name in names if name not in ("self", "epoch")}
+        trainer.callback_handler.on_epoch_begin(self._args, self._state, trainer.control)
+        self._run_epoch(epoch=given["epochs_trained"], **given)
+        return trainer._finalize_training(*arguments, **named)
 
-def _calling_trainer() -> transformers.Trainer:
-    """A callback is not given its Trainer."""
+
+def _trainers_variables() -> dict[str, Any]:
+    """Of the method that calls the callback, which is not given its Trainer."""
     frame = inspect.currentframe()
     while frame is not None:
-        caller = frame.f_locals.get("self")
-        if isinstance(caller, transformers.Trainer):
-            return caller
+        if isinstance(frame.f_locals.get("self"), transformers.Trainer):
+            return dict(frame.f_locals)
         frame = frame.f_back
     raise RuntimeError("MeshCallback works only in a transformers.Trainer, or a subclass of it")
 
