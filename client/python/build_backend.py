@@ -1,4 +1,4 @@
-"""The build backend (PEP 517) of the wheel weightmesh. The recipe is in deploy/wheel."""
+"""The build backend (PEP 517 and 660) of the wheel weightmesh. The recipe is in deploy/wheel."""
 
 import importlib
 import sys
@@ -11,9 +11,14 @@ if not _RECIPE.is_dir():
         "21.3 copies only that: run `pip install --upgrade pip` first"
     )
 sys.path.insert(0, str(_RECIPE))
-_wheel = importlib.import_module("recipe").PackageWheel()
+_recipe = importlib.import_module("recipe")
+_wheel, _editable = _recipe.PackageWheel(), _recipe.EditableWheel()
 
 build_sdist = _wheel.build_sdist
 build_wheel = _wheel.build_wheel
 get_requires_for_build_wheel = _wheel.get_requires_for_build_wheel
 prepare_metadata_for_build_wheel = _wheel.prepare_metadata_for_build_wheel
+
+build_editable = _editable.build_wheel
+get_requires_for_build_editable = _editable.get_requires_for_build_wheel
+prepare_metadata_for_build_editable = _editable.prepare_metadata_for_build_wheel

@@ -22,6 +22,7 @@ FETCHER = "py-rattler==0.25.0"  # the last release for Python 3.8
 _CHANNEL_VARIABLE = "WEIGHTMESH_CONDA_CHANNEL"
 _HERE = Path(__file__).resolve().parent
 _PLATFORMS = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
+_CROSS_PACKAGES = "gxx_impl_{platform}=14", "sysroot_{platform}=" + GLIBC
 
 
 class FetchError(Exception):
@@ -42,30 +43,36 @@ def _packages() -> list[str]:
     ]
 
 
-def fetch() -> Path:
-    """Returns the folder in which the packages are installed. Only the first call downloads."""
+def fetch(cross_processor: str | None = None) -> Path:
+    """Returns the folder in which the packages are installed. Only the first call downloads.
+
+    With `cross_processor` it is another folder, which has only a compiler for that processor.
+    """
     if not serves_this_machine():
         raise FetchError("its packages need Linux with glibc, on x86-64 or aarch64")
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").resolve()
     cache /= "weightmesh/conda-forge"
-    prefix = cache / hashlib.sha256(" ".join(_packages()).encode()).hexdigest()[:12]
+    packages = _packages()
+    if cross_processor:
+        packages = [each.format(platform=_PLATFORMS[cross_processor]) for each in _CROSS_PACKAGES]
+    prefix = cache / hashlib.sha256(" ".join(packages).encode()).hexdigest()[:12]
     try:
         cache.mkdir(parents=True, exist_ok=True)
         with open(cache / "lock", "w") as lock:
             with contextlib.suppress(OSError):  # some file systems of clusters have no locks
                 fcntl.flock(lock, fcntl.LOCK_EX)
             if not (prefix / "complete").exists():
-                _install_in_child(prefix)
+                _install_in_child(prefix, packages)
     except OSError as error:
         raise FetchError(f"{error}. Set XDG_CACHE_HOME to a folder with 1.5 GB free") from error
     return prefix
 
 
-def _install_in_child(prefix: Path) -> None:
+def _install_in_child(prefix: Path, packages: list[str]) -> None:
     """In a child, so that the fetcher's threads are gone before the build starts programs."""
     print(f"Fetching compilers and libraries from conda-forge into {prefix}", flush=True)
     shutil.rmtree(prefix, ignore_errors=True)
-    command = [sys.executable, __file__, str(prefix), *_packages()]
+    command = [sys.executable, __file__, str(prefix), *packages]
     child = subprocess.run(command, stderr=subprocess.PIPE, text=True)
     if not (prefix / "complete").exists():
         raise FetchError(

@@ -17,3 +17,8 @@ build_sdist = _wheel.build_sdist
 build_wheel = _wheel.build_wheel
 get_requires_for_build_wheel = _wheel.get_requires_for_build_wheel
 prepare_metadata_for_build_wheel = _wheel.prepare_metadata_for_build_wheel
+
+# The programs have no sources that Python reads, so `pip install -e` installs the usual wheel.
+build_editable = build_wheel
+get_requires_for_build_editable = get_requires_for_build_wheel
+prepare_metadata_for_build_editable = prepare_metadata_for_build_wheel

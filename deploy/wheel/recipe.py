@@ -4,27 +4,57 @@ from __future__ import annotations
 
 import abc
 import base64
+import dataclasses
 import hashlib
 import os
 import re
-import shlex
 import shutil
 import sys
 import tempfile
 import textwrap
 import zipfile
 from pathlib import Path
-from typing import Mapping
+from typing import Mapping, NamedTuple
 
+import build_settings
+import conda_forge
 import toolchains
+from build_settings import Given, Settings
 from bundle import Bundle
 from toolchains import BuildError, Toolchain
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
+SOURCES = ROOT / "client/python/weightmesh"
+LIBRARY = "libweightmesh.so"
 (VERSION,) = re.findall(
     r"(?m)^project\(weightmesh VERSION ([\d.]+)", (ROOT / "CMakeLists.txt").read_text("utf-8")
 )
+
+
+class Build(NamedTuple):
+    """A folder in which CMake has finished."""
+
+    folder: Path
+    toolchain: Toolchain
+    settings: Settings
+
+    def copy(self, name: str, target: Path) -> None:
+        """Of a program or library. Raises BuildError if the wheel's tag would be wrong for it."""
+        source, toolchain = self.folder / name, self.toolchain
+        if not source.is_file():
+            sys.exit(f"{self.folder} has no {name}: build first, and give an absolute path")
+        image = source.read_bytes()
+        machine = int.from_bytes(image[18:20], "little")
+        if self.settings.is_cross and machine != build_settings.ELF_MACHINES[toolchain.processor]:
+            raise BuildError(f"{source} is not for {toolchain.processor}: name a cross-compiler")
+        minor = max(map(int, re.findall(rb"\0GLIBC_2\.(\d+)", image)), default=0)
+        if toolchain.prefix and minor > int(conda_forge.GLIBC.split(".")[1]):
+            raise BuildError(f"{source} needs glibc 2.{minor}: give CMake no compiler of your own")
+        shutil.copy(source, target)
+        # The system's strip knows only its own processor.
+        if self.settings.strips and (toolchain.prefix or not self.settings.is_cross):
+            toolchain.run("strip", target)
 
 
 class Wheel(abc.ABC):
@@ -37,16 +67,19 @@ class Wheel(abc.ABC):
     definitions: Mapping[str, str]  # for CMake
 
     @abc.abstractmethod
-    def _fill(self, package: Path, licences: Path, build: Path, toolchain: Toolchain) -> None:
+    def _fill(self, package: Path, licences: Path, build: Build) -> None:
         """Makes the folder `package` from a build. Raises BuildError if the result does not run."""
 
-    def get_requires_for_build_wheel(self, config_settings: object = None) -> list[str]:
+    def _read(self, given: Given) -> Settings:
+        return build_settings.read(given)
+
+    def get_requires_for_build_wheel(self, config_settings: Given = None) -> list[str]:
         if sys.platform != "linux":
             sys.exit("weightmesh runs on Linux only")
-        return toolchains.requirements()
+        return toolchains.requirements(self._read(config_settings))
 
     def prepare_metadata_for_build_wheel(
-        self, metadata_directory: str, config_settings: object = None
+        self, metadata_directory: str, config_settings: Given = None
     ) -> str:
         info = Path(metadata_directory, f"{self.package}-{VERSION}.dist-info")
         (info / "licenses").mkdir(parents=True)
@@ -64,55 +97,74 @@ class Wheel(abc.ABC):
     def build_wheel(
         self,
         wheel_directory: str,
-        config_settings: object = None,
+        config_settings: Given = None,
         metadata_directory: str | None = None,
     ) -> str:
         failures: list[str] = []
-        for toolchain in toolchains.candidates(failures):
+        settings = self._read(config_settings)
+        for toolchain in toolchains.candidates(settings, failures):
             print(f"Building {self.package} with {toolchain.name}", flush=True)
             try:
                 with tempfile.TemporaryDirectory(prefix="weightmesh-wheel-") as work:
-                    return self._build_with(toolchain, Path(work), Path(wheel_directory))
+                    return self._build_with(toolchain, settings, Path(work), Path(wheel_directory))
             except BuildError as error:
                 failures.append(f"With {toolchain.name}:\n{textwrap.indent(str(error), '    ')}")
         fix = "Mend one of these, or install wheels from another machine (deploy/wheel/README.md)"
         sys.exit("\n\n".join([f"No toolchain can build {self.package}.", *failures, fix]))
 
-    def build_sdist(self, sdist_directory: str, config_settings: object = None) -> str:
+    def build_sdist(self, sdist_directory: str, config_settings: Given = None) -> str:
         sys.exit("weightmesh has no source distribution: install it from the git repository")
 
-    def _build_with(self, toolchain: Toolchain, work: Path, wheels: Path) -> str:
-        build = self._compile(toolchain, ROOT / "build" if os.access(ROOT, os.W_OK) else work)
+    def _build_with(self, toolchain: Toolchain, settings: Settings, work: Path, out: Path) -> str:
+        builds = ROOT / "build" if os.access(ROOT, os.W_OK) else work
+        folder = settings.finished_build or self._compile(toolchain, settings, builds)
         tree = work / "tree"
         info = tree / self.prepare_metadata_for_build_wheel(str(tree))
-        self._fill(tree / self.package, info / "licenses", build, toolchain)
+        self._fill(tree / self.package, info / "licenses", Build(folder, toolchain, settings))
         tag = f"py3-none-{toolchain.wheel_platform}"
         (info / "WHEEL").write_text(
             f"Wheel-Version: 1.0\nGenerator: weightmesh ({toolchain.name})\n"
             f"Root-Is-Purelib: false\nTag: {tag}\n"
+            + (f"Build: {settings.build_tag}\n" if settings.build_tag else "")
         )
-        name = f"{self.package}-{VERSION}-{tag}.whl"
-        _pack(tree, info, wheels / name)
+        name = "-".join(filter(None, (self.package, VERSION, settings.build_tag, tag))) + ".whl"
+        _pack(tree, info, out / name)
         return name
 
-    def _compile(self, toolchain: Toolchain, builds: Path) -> Path:
-        """Returns a folder in `builds`. A later build with the same options goes on there."""
+    def _compile(self, toolchain: Toolchain, settings: Settings, builds: Path) -> Path:
+        """Returns a folder, by default in `builds`. A build with the same options goes on there."""
         options = [f"-DWEIGHTMESH_{off}=OFF" for off in ("BUILD_EXAMPLES", "BUILD_TESTS", "WERROR")]
         options += [f"-D{k}={v}" for k, v in {**self.definitions, **toolchain.definitions}.items()]
-        options += shlex.split(os.environ.get("CMAKE_ARGS", ""))
+        options += settings.configure_options
         # CMake remembers these from its first run.
         remembered = [toolchain.environment.get(k) for k in ("CC", "CXX", "CXXFLAGS", "LDFLAGS")]
         digest = hashlib.sha256(repr((ROOT, options, remembered)).encode()).hexdigest()
         build = builds / f"wheel-{self.package}-{digest[:8]}"
         options.append("-UCMAKE_MAKE_PROGRAM")  # a ninja from PyPI is elsewhere in each build
+        if settings.build_folder:
+            build = self._named_folder(toolchain, settings)
+            options.append("--fresh")  # another toolchain may have been there
         try:
             toolchain.run("cmake", "-S", ROOT, "-B", build, "--preset=release", *options)
         except BuildError:
-            shutil.rmtree(build, ignore_errors=True)  # it remembers the libraries that were too old
+            if not settings.build_folder:
+                shutil.rmtree(build, ignore_errors=True)  # it remembers libraries that were too old
             raise
-        jobs = toolchains.compilers_at_once()
-        toolchain.run("cmake", "--build", build, "--parallel", jobs, "--target", *self.targets)
+        options = ["--parallel", toolchains.compilers_at_once(), "--target", *self.targets]
+        toolchain.run("cmake", "--build", build, *options, *settings.build_options)
         return build
+
+    def _named_folder(self, toolchain: Toolchain, settings: Settings) -> Path:
+        fields = {
+            "build_type": settings.build_type,
+            "cache_tag": sys.implementation.cache_tag,
+            "state": "editable" if isinstance(self, EditableWheel) else "wheel",
+            "wheel_tag": f"py3-none-{toolchain.wheel_platform}",
+        }
+        try:
+            return Path(settings.build_folder.format(**fields)).resolve()
+        except (LookupError, ValueError):
+            sys.exit(f"In braces the setting build-dir may only have: {', '.join(fields)}")
 
 
 class PackageWheel(Wheel):
@@ -127,17 +179,49 @@ class PackageWheel(Wheel):
     )
     scripts = {"weightmesh": "weightmesh.launcher.main:main"}
     targets = ("weightmesh",)
-    definitions = {"WEIGHTMESH_CLIENT_ONLY": "ON", "WEIGHTMESH_PYTHON_FOLDER": "."}
+    definitions = {"WEIGHTMESH_CLIENT_ONLY": "ON"}
 
-    def _fill(self, package: Path, licences: Path, build: Path, toolchain: Toolchain) -> None:
-        toolchain.run("cmake", "--install", build, "--component=python", "--prefix", package.parent)
-        library = package / "libweightmesh.so"
-        toolchain.run("strip", library)
-        if toolchain.prefix:
-            toolchain.run("patchelf", "--remove-rpath", library)
-        # A Python from a cluster's module starts only in the user's own environment.
-        load = "import ctypes, sys; ctypes.CDLL(sys.argv[1])"
-        Toolchain("Python", {}, os.environ).run(sys.executable, "-c", load, library)
+    def _fill(self, package: Path, licences: Path, build: Build) -> None:
+        for file in [*SOURCES.rglob("*.py"), SOURCES / "py.typed"]:
+            copy = package / file.relative_to(SOURCES)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(file, copy)
+        (package / "version.txt").write_text(f"{VERSION}\n")
+        build.copy(f"lib/{LIBRARY}", package / LIBRARY)
+        if build.toolchain.prefix:
+            build.toolchain.run("patchelf", "--remove-rpath", package / LIBRARY)
+        if not build.settings.is_cross:
+            # A Python from a cluster's module starts only in the user's own environment.
+            python = Toolchain("Python", {}, {**os.environ, "WEIGHTMESH_LIBRARY": ""})
+            load = "import sys; sys.path[:0] = sys.argv[1:]; __import__('weightmesh').version()"
+            python.run(sys.executable, "-BSc", load, package.parent)
+
+
+class EditableWheel(PackageWheel):
+    """Of `pip install -e` (PEP 660). It points to the sources, and puts the library among them."""
+
+    def _read(self, given: Given) -> Settings:
+        settings = super()._read(given)
+        if settings.is_cross:
+            sys.exit(f"A library for {settings.processor} does not run here: use `pip wheel`")
+        if not os.access(SOURCES, os.W_OK):
+            sys.exit(f"`pip install -e` must write the library to {SOURCES}: leave out -e")
+        return settings
+
+    def _fill(self, package: Path, licences: Path, build: Build) -> None:
+        super()._fill(package, licences, build)
+        lines = f"{SOURCES.parent}\n"
+        (SOURCES / LIBRARY).unlink(missing_ok=True)  # a running trainer keeps the old file
+        if build.settings.rebuilds_on_import:
+            (SOURCES / LIBRARY).symlink_to(build.folder / "lib" / LIBRARY)
+            module = "_weightmesh_rebuild"
+            shutil.copy(HERE / "rebuild_on_import.py", package.with_name(f"{module}.py"))
+            arguments = str(build.folder), build.toolchain.environment.get("PATH", os.defpath)
+            lines += f"import {module}; {module}.Rebuilder{arguments!a}.install()\n"
+        else:
+            shutil.copy(package / LIBRARY, SOURCES)
+        shutil.rmtree(package)
+        package.with_suffix(".pth").write_bytes(os.fsencode(lines))
 
 
 class DaemonWheel(Wheel):
@@ -152,11 +236,18 @@ class DaemonWheel(Wheel):
     scripts = {program: f"weightmesh_daemon:{program}" for program in targets}
     definitions = {"WEIGHTMESH_CUDA_ARCHITECTURES": "75"}  # the linker drops the kernels
 
-    def _fill(self, package: Path, licences: Path, build: Path, toolchain: Toolchain) -> None:
+    def _read(self, given: Given) -> Settings:
+        settings = super()._read(given)
+        if settings.is_cross:
+            sys.exit(f"Build the daemon for {settings.processor} on a machine with that processor")
+        return dataclasses.replace(settings, build_folder="")  # that folder is the library's
+
+    def _fill(self, package: Path, licences: Path, build: Build) -> None:
+        toolchain = build.toolchain
         (package / "bin").mkdir(parents=True)
         shutil.copy(HERE / self.package / "__init__.py", package)
         for program in self.targets:
-            toolchain.run("strip", "-o", package / "bin" / program, build / "bin" / program)
+            build.copy(f"bin/{program}", package / "bin" / program)
         if toolchain.prefix:
             Bundle(package, toolchain, toolchain.prefix).fill(licences)
         for program in self.targets:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Iterator, Mapping
 
 import conda_forge
+from build_settings import Settings
 
 _CMAKE_MIN = 3, 25
 _CUDA_MAJOR = 12  # conda_packages.txt has the reason
@@ -38,11 +39,12 @@ class Toolchain:
     definitions: Mapping[str, object]
     environment: Mapping[str, str]
     prefix: Path | None = None
+    processor: str = platform.machine()  # on which the result runs
 
     @property
     def wheel_platform(self) -> str:
         system = f"manylinux_{conda_forge.GLIBC.replace('.', '_')}" if self.prefix else "linux"
-        return f"{system}_{platform.machine()}"
+        return f"{system}_{self.processor}"
 
     def run(self, *command: str | Path) -> None:
         """Passes the output on while the program runs. Raises BuildError."""
@@ -75,10 +77,17 @@ def compilers_at_once() -> str:
     return os.environ.get("CMAKE_BUILD_PARALLEL_LEVEL") or str(max(1, fitting))
 
 
-def _choice() -> str:
+def _choice(settings: Settings) -> str:
     choice = os.environ.get("WEIGHTMESH_TOOLCHAIN") or "auto"
     if choice not in ("auto", "system", "conda-forge"):
         sys.exit(f"WEIGHTMESH_TOOLCHAIN is {choice!r}; give auto, system or conda-forge")
+    if settings.is_portable and choice == "system":
+        sys.exit("portable=yes needs conda-forge's toolchain: unset WEIGHTMESH_TOOLCHAIN")
+    if settings.is_portable:
+        return "conda-forge"
+    if settings.is_cross and choice == "auto":
+        has_own = any("CMAKE_TOOLCHAIN_FILE" in each for each in settings.configure_options)
+        return "system" if has_own else "conda-forge"
     return choice
 
 
@@ -96,12 +105,14 @@ def _has_compiler() -> bool:
     return bool(os.environ.get("CXX")) or any(map(shutil.which, ("c++", "g++", "clang++")))
 
 
-def requirements() -> list[str]:
+def requirements(settings: Settings) -> list[str]:
     """What pip must install for the build."""
+    if settings.finished_build:
+        return []
     needed = []
-    if _choice() != "system" and conda_forge.serves_this_machine():
+    if _choice(settings) != "system" and conda_forge.serves_this_machine():
         needed.append(conda_forge.FETCHER)
-    if _choice() != "conda-forge" and _has_compiler():
+    if _choice(settings) != "conda-forge" and _has_compiler():
         if _release("cmake") < _CMAKE_MIN:
             needed.append("cmake>={}.{}".format(*_CMAKE_MIN))
         if not any(_release("ninja")):
@@ -109,8 +120,8 @@ def requirements() -> list[str]:
     return needed
 
 
-def _compiler(prefix: Path, name: str) -> Path:
-    return prefix / f"bin/{platform.machine()}-conda-linux-gnu-{name}"
+def _compiler(prefix: Path, name: str, processor: str = platform.machine()) -> Path:
+    return prefix / f"bin/{processor}-conda-linux-gnu-{name}"
 
 
 def _fetched_nvcc(prefix: Path) -> dict[str, object]:
@@ -123,12 +134,13 @@ def _fetched_nvcc(prefix: Path) -> dict[str, object]:
     }
 
 
-def _portable(prefix: Path) -> Toolchain:
-    target = prefix / f"{platform.machine()}-conda-linux-gnu"
+def _portable(prefix: Path, compilers: Path, processor: str) -> Toolchain:
+    """`compilers` differs from `prefix` in a cross-build. The kernels suit every processor."""
+    target = compilers / f"{processor}-conda-linux-gnu"
     definitions = {
         **_fetched_nvcc(prefix),
-        "CMAKE_C_COMPILER": _compiler(prefix, "gcc"),
-        "CMAKE_CXX_COMPILER": _compiler(prefix, "g++"),
+        "CMAKE_C_COMPILER": _compiler(compilers, "gcc", processor),
+        "CMAKE_CXX_COMPILER": _compiler(compilers, "g++", processor),
         "CMAKE_CXX_FLAGS": f'-isystem "{prefix}/include"',
         "CMAKE_CXX_STANDARD_LIBRARIES": "-ldl -lrt",  # part of libc only from glibc 2.34 on
         "CMAKE_DISABLE_FIND_PACKAGE_PkgConfig": "ON",
@@ -142,14 +154,19 @@ def _portable(prefix: Path) -> Toolchain:
         "WEIGHTMESH_LLD": "OFF",
         "WEIGHTMESH_MOLD": "OFF",
     }
+    if processor != platform.machine():
+        definitions.update(CMAKE_SYSTEM_NAME="Linux", CMAKE_SYSTEM_PROCESSOR=processor)
     environment = {k: v for k, v in os.environ.items() if _PORTABLE_VARIABLES.fullmatch(k)}
     environment.update(LC_ALL="C", PATH=f"{prefix}/bin:{target}/bin:{os.defpath}")
-    return Toolchain("conda-forge's toolchain", definitions, environment, prefix)
+    return Toolchain("conda-forge's toolchain", definitions, environment, prefix, processor)
 
 
-def candidates(failures: list[str]) -> Iterator[Toolchain]:
+def candidates(settings: Settings, failures: list[str]) -> Iterator[Toolchain]:
     """Fetches only when the caller asks for a toolchain that needs it. Appends to `failures`."""
-    choice = _choice()
+    choice, processor = _choice(settings), settings.processor
+    if settings.finished_build:
+        yield Toolchain("a finished build", {}, os.environ, processor=processor)
+        return
     tries_system = choice == "auto" and _has_compiler()
     nvcc = shutil.which("nvcc") or "/usr/local/cuda/bin/nvcc"
     if tries_system and _release(nvcc)[0] == _CUDA_MAJOR:
@@ -158,6 +175,7 @@ def candidates(failures: list[str]) -> Iterator[Toolchain]:
     if choice != "system":
         try:
             prefix = conda_forge.fetch()
+            compilers = conda_forge.fetch(processor) if settings.is_cross else prefix
         except conda_forge.FetchError as error:
             failures.append(f"Cannot fetch from conda-forge: {error}")
             print(failures[-1], flush=True)
@@ -165,6 +183,7 @@ def candidates(failures: list[str]) -> Iterator[Toolchain]:
             if tries_system:
                 name = "the system's toolchain and conda-forge's nvcc"
                 yield Toolchain(name, _fetched_nvcc(prefix), os.environ)
-            yield _portable(prefix)
+            yield _portable(prefix, compilers, processor)
     if tries_system or choice == "system":
-        yield Toolchain("the system's toolchain", {"WEIGHTMESH_CUDA": "AUTO"}, os.environ)
+        definitions = {"WEIGHTMESH_CUDA": "AUTO"}
+        yield Toolchain("the system's toolchain", definitions, os.environ, processor=processor)

@@ -16,7 +16,7 @@ class Loading(unittest.TestCase):
         folder = tempfile.TemporaryDirectory(prefix="weightmesh-")
         self.addCleanup(folder.cleanup)
         self.folder = pathlib.Path(folder.name)
-        shutil.copytree(PACKAGE, self.folder / "weightmesh")
+        shutil.copytree(PACKAGE, self.folder / "weightmesh", ignore=shutil.ignore_patterns("*.so"))
 
     def version(self, library=None):
         """Asks a new Python for the version; returns the last line of what it says."""

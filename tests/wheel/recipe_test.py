@@ -4,6 +4,7 @@ import contextlib
 import io
 import os
 import pathlib
+import platform
 import shutil
 import subprocess
 import sys
@@ -17,7 +18,8 @@ sys.path.insert(0, str(ROOT / "deploy/wheel"))
 
 import conda_forge  # noqa: E402
 import recipe  # noqa: E402
-import toolchains  # noqa: E402
+
+FOREIGN = "x86_64" if platform.machine() == "aarch64" else "aarch64"
 
 
 class WithPrograms(unittest.TestCase):
@@ -37,7 +39,7 @@ class EmptyWheel(recipe.PackageWheel):
         pass
 
 
-class Choice(WithPrograms):
+class WithToolchains(WithPrograms):
     """The system and conda-forge are folders of scripts."""
 
     def setUp(self):
@@ -50,10 +52,12 @@ class Choice(WithPrograms):
         self.fetch = self.enterContext(mock.patch.object(conda_forge, "fetch"))
         self.fetch.return_value = self.folder / "conda"
 
-    def built(self):
-        with zipfile.ZipFile(self.folder / EmptyWheel().build_wheel(self.folder)) as wheel:
+    def built(self, given=None):
+        with zipfile.ZipFile(self.folder / EmptyWheel().build_wheel(self.folder, given)) as wheel:
             return wheel.read(f"weightmesh-{recipe.VERSION}.dist-info/WHEEL").decode()
 
+
+class Choice(WithToolchains):
     def test_a_complete_system_fetches_nothing_and_promises_no_other_machine(self):
         self.assertRegex(self.built(), r"(?s)system's toolchain and nvcc.*none-linux_")
         self.fetch.assert_not_called()
@@ -95,10 +99,58 @@ class Choice(WithPrograms):
     def test_pip_brings_the_tools_that_are_old_or_missing(self):
         os.environ["WEIGHTMESH_TOOLCHAIN"] = "system"
         self.program("bin/cmake", "echo cmake version 3.22.1")
-        self.assertEqual(toolchains.requirements(), ["cmake>=3.25", "ninja"])
+        self.assertEqual(EmptyWheel().get_requires_for_build_wheel(), ["cmake>=3.25", "ninja"])
         self.program("bin/cmake", "echo cmake version 4.0.0")
         self.program("bin/ninja", "echo 1.11.1")
-        self.assertEqual(toolchains.requirements(), [])
+        self.assertEqual(EmptyWheel().get_requires_for_build_wheel(), [])
+
+
+class Settings(WithToolchains):
+    def commands(self, given):
+        """The arguments with which CMake configures, and builds."""
+        for cmake in "bin/cmake", "conda/bin/cmake":
+            self.program(cmake, f'echo "$*" >>{self.folder}/commands')
+        self.built(given)
+        return (self.folder / "commands").read_text().splitlines()[-2:]
+
+    def test_those_of_scikit_build_reach_cmake_and_win_over_the_recipe(self):
+        os.environ["SKBUILD_CMAKE_DEFINE"] = "A=1;B=2"
+        given = {"cmake.define.WEIGHTMESH_CUDA": "OFF", "skbuild.cmake.build-type": "Debug"}
+        given.update({"cmake.args": ["-DC=3", "-DD=4;-DE=5"], "logging.level": "INFO"})
+        configure, build = self.commands({**given, "build.verbose": "1", "build.tool-args": "-k0"})
+        self.assertRegex(configure, "CUDA=ON .*CUDA=OFF -DA=1 -DB=2 .*TYPE=Debug -DC=3 -DD=4 -DE=5")
+        self.assertIn("--verbose -- -k0", build)
+
+    def test_the_users_folder_is_used_and_survives_a_failure(self):
+        kept, given = self.program("Release/own"), {"build-dir": f"{self.folder}/{{build_type}}"}
+        self.assertIn(f"-B {kept.parent} ", self.commands(given)[0])
+        self.program("bin/cmake", "exit 1")
+        self.built(given)
+        self.assertTrue(kept.exists())
+
+    def test_a_portable_wheel_is_portable_or_is_not_built(self):
+        self.assertIn("manylinux_2_28", self.built({"portable": "yes"}))
+        self.fetch.side_effect = conda_forge.FetchError("no network")
+        self.assertRaisesRegex(SystemExit, "no network", self.built, {"portable": "yes"})
+
+    def test_another_processor_gets_its_compiler_and_its_tag(self):
+        configure, _ = self.commands({"processor": FOREIGN})
+        self.assertRegex(configure, f"CXX_COMPILER=[^ ]*/{FOREIGN}-conda.*PROCESSOR={FOREIGN}")
+        os.environ["_PYTHON_HOST_PLATFORM"] = f"linux-{FOREIGN}"
+        self.assertIn(f"none-manylinux_2_28_{FOREIGN}", self.built())
+        self.assertIn(f"none-linux_{FOREIGN}", self.built({"cmake.toolchain-file": "own.cmake"}))
+        self.assertRaisesRegex(SystemExit, "on a machine", recipe.DaemonWheel().build_wheel, "")
+
+    def test_what_cannot_be_followed_is_refused(self):
+        for given, text in [
+            ({"portabel": "yes"}, "no setting portabel.*portable"),
+            ({"portable": "perhaps"}, "give yes or no"),
+            ({"processor": "z80"}, "give x86_64 or aarch64"),
+            ({"build-dir": "{what}"}, "may only have"),
+            ({"build": "/any", "portable": "yes"}, "portable=yes can take effect"),
+        ]:
+            self.assertRaisesRegex(SystemExit, text, self.built, given)
+        self.built({"portabel": "yes", "strict-config": "no"})
 
 
 class Causes(WithPrograms):
