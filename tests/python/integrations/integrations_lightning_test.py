@@ -336,6 +336,10 @@ class Lightning(FrameworkTest):
                     self.assertEqual(common(each["state_dict"]), common(saved[0]["state_dict"]))
                     self.assertEqual(common(last.state), common(found[0].state))
 
+    def test_averaged_weights_cause_no_warning(self):
+        with self.assertNoLogs("weightmesh", "WARNING"):
+            self.fit({"max_steps": 4}, 0, {"replicas_min": 1}, [EMAWeightAveraging()])
+
     def test_replicas_in_one_folder_leave_the_files_of_one(self):
         folder, latecomer = self.new_folder(), Latecomer(after=11)
         saving = {"monitor": "score", "mode": "max", "save_top_k": 2, "save_last": True}

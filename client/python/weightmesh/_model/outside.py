@@ -21,6 +21,10 @@ _PARAMETER_SAMPLES, _BUFFER_SAMPLES = 2**12, 2**20
 _modules: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
 
 
+class ChangingState(torch.nn.Module):
+    """Its extra state is meant to change without being mixed."""
+
+
 class Outside:
     """Compares values, because a change through `data` or NumPy leaves no other trace."""
 
@@ -28,7 +32,11 @@ class Outside:
         self._module = _modules[id(module)] = module
         self._unmixed: dict[str, int] = {}  # fingerprints
         self._unknown: dict[int, int] = {}  # the same by id, of parameters that are in no mesh
-        self._reported: set[str] = set()
+        self._reported = {
+            f"{path}._extra_state"
+            for path, each in module.named_modules()
+            if isinstance(each, ChangingState)
+        }
         self._has_reported_unknown = False
 
     def note(self, unmixed: Mapping[str, Any]) -> None:

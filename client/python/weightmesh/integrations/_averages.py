@@ -8,6 +8,7 @@ from typing import Any, Iterable, Iterator, Mapping, Sequence
 
 import torch
 
+from .._model.outside import ChangingState
 from .._model.unmixed import matches
 
 _log = logging.getLogger("weightmesh")
@@ -17,7 +18,7 @@ _DEPTH_MAX = 3  # a callback, its object, a list in that
 _ITEMS_MAX = 10_000  # of one list or dictionary
 
 
-class Average(torch.nn.Module):
+class Average(ChangingState):
     """Shows the average of Lightning's WeightAveraging or StochasticWeightAveraging as extra state.
     So a joiner gets it, and a consensus gives all replicas that of one. `local` is as for Mesh."""
 
