@@ -18,6 +18,7 @@ from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.plugins.environments import LightningEnvironment, SLURMEnvironment
 
 from integrations.frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
+from integrations.lightning_models import Manual, Model, Normalized, Reloading, Tuned, X
 
 from weightmesh._native.replica import Replica
 from weightmesh.integrations._member import NO_STOP
@@ -25,66 +26,8 @@ from weightmesh.integrations.lightning import MeshCallback
 
 logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
 logging.getLogger("lightning.fabric").setLevel(logging.ERROR)
-# An epoch has 19 batches, which are 10 steps.
-X = torch.randn(38, 4, generator=torch.Generator().manual_seed(0))
 BY_EPOCH = {"max_epochs": 4, "accumulate_grad_batches": 2}
 BY_STEPS = {"max_steps": 38, "accumulate_grad_batches": 2, "val_check_interval": 8}
-
-
-class Model(lightning.LightningModule):
-    def __init__(self):
-        super().__init__()
-        self.backbone, self.head = torch.nn.Linear(4, 4), torch.nn.Linear(4, 1)
-        self.seen, self.validated = [], []
-
-    def training_step(self, x, index):
-        self.seen += x[:, 0].tolist()
-        return (self.head(self.backbone(x)) - x.sum(1, keepdim=True)).square().mean()
-
-    def validation_step(self, x, index):
-        self.validated.append(self.global_step)
-        self.log("score", 2.0 if self.global_step == 10 else 1.0)
-
-    def configure_optimizers(self):
-        optimizer = torch.optim.Adam([p for p in self.parameters() if p.requires_grad], 0.05)
-        by_step, by_epoch = (torch.optim.lr_scheduler.StepLR(optimizer, 1, k) for k in (0.99, 0.8))
-        return [optimizer], [{"scheduler": by_step, "interval": "step"}, by_epoch]
-
-
-class Tuned(Model):
-    def configure_optimizers(self):
-        return torch.optim.Adam(self.head.parameters(), 0.05)
-
-
-class Normalized(Model):
-    def __init__(self):
-        super().__init__()
-        self.backbone = torch.nn.Sequential(self.backbone, torch.nn.BatchNorm1d(4))
-
-    def configure_optimizers(self):
-        return torch.optim.Adam(self.parameters(), 0.05)
-
-
-class Reloading(Model):
-    def train_dataloader(self):
-        return torch.utils.data.DataLoader(X, 2)
-
-
-class Manual(Model):
-    """Lightning counts two steps for each batch."""
-
-    def __init__(self):
-        super().__init__()
-        self.automatic_optimization = False
-
-    def training_step(self, x, index):
-        self.manual_backward(super().training_step(x, index))
-        for optimizer in self.optimizers():
-            optimizer.step()
-            optimizer.zero_grad()
-
-    def configure_optimizers(self):
-        return [torch.optim.SGD(part.parameters(), 0.01) for part in (self.backbone, self.head)]
 
 
 class Watch(lightning.Callback):
