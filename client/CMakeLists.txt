@@ -12,6 +12,7 @@ add_library(weightmesh_client_objects OBJECT
   src/base/host_mapping.cc
   src/base/status.cc
   src/base/version.cc
+  src/consensus/call_rules.cc
   src/consensus/consensus.cc
   src/course/course_driver.cc
   src/course/course_settings.cc

@@ -173,6 +173,12 @@ struct alignas(64) ControlPage {
   // Daemon -> trainer, as in daemon/core/replica/standing.h. Older daemons leave them 0.
   std::atomic<uint32_t> is_outdated;
   std::atomic<uint32_t> is_apart;
+  // Trainer -> daemon, before kPublish and kMeet. Older trainers leave them 0.
+  std::atomic<uint64_t> stop;           // the step at which the trainer's loop ends; 0: unknown
+  std::atomic<uint32_t> meeting_terms;  // MeetingTermsWord (exact_mean.h)
+  // Daemon -> trainer, before `meetings`. Older daemons leave them 0.
+  std::atomic<uint32_t> meeting_result;  // MeetingResultWord
+  std::atomic<uint64_t> agreed_step;     // of the mean; 0: each replica keeps its own
 
   // Daemon -> trainer.
   alignas(64) std::atomic<uint64_t> commands_taken;

@@ -4,6 +4,8 @@
 
 #include <cstdint>
 
+#include "proto/census.h"
+
 namespace weightmesh {
 
 // How a trainer wants to agree with the others.
@@ -22,6 +24,46 @@ constexpr uint64_t MeetingWord(ConsensusWay way, uint64_t digest) {
 }
 constexpr ConsensusWay WayOfMeeting(uint64_t word) { return static_cast<ConsensusWay>(word & 3); }
 constexpr uint64_t DigestOfMeeting(uint64_t word) { return word >> 2; }
+
+// ControlPage::meeting_terms: how the trainer's present call waits (daemon/core/run/meeting.h).
+struct MeetingTerms {
+  uint32_t patience_ms = 0;   // below 2^28. 0: the call needs all replicas, as in older trainers
+  bool is_hard = false;       // the user has given that time
+  bool is_repeat = false;     // the weights are still the result of the last call
+  bool is_untrained = false;  // the step is 0, which the first meeting gives as 1
+};
+constexpr uint32_t MeetingTermsWord(const MeetingTerms& terms) {
+  return terms.patience_ms << 4 | (terms.is_untrained ? 4U : 0U) | (terms.is_repeat ? 2U : 0U) |
+         (terms.is_hard ? 1U : 0U);
+}
+constexpr MeetingTerms MeetingTermsOfWord(uint32_t word) {
+  return {word >> 4, (word & 1) != 0, (word & 2) != 0, (word & 4) != 0};
+}
+
+enum class MeetingState : uint8_t {
+  kUnknown = 0,   // the daemon is of an earlier release
+  kOfAll = 1,     // the consensus is one of all replicas
+  kOfSome = 2,    // the daemon will end the wait, or has ended it without some replicas
+  kAllEqual = 3,  // all members repeat their last call, so no weights move
+  // These end the call without a further round.
+  kNobodyCame = 4,
+  kMissed = 5,     // the run has had this consensus
+  kUnchanged = 6,  // the result of the last call still holds
+};
+
+// ControlPage::meeting_result. The census is valid at the end of a call, and its counts are below
+// 2^14.
+struct MeetingResult {
+  MeetingState state = MeetingState::kUnknown;
+  Census census = {};
+};
+constexpr uint32_t MeetingResultWord(const MeetingResult& result) {
+  return result.census.replicas << 18 | result.census.holders << 4 |
+         static_cast<uint32_t>(result.state);
+}
+constexpr MeetingResult MeetingResultOfWord(uint32_t word) {
+  return {static_cast<MeetingState>(word & 15), {word >> 4 & 0x3fff, word >> 18}};
+}
 
 // What is special about a delivery of the tree. All is 0 for any other delivery.
 struct TreeDelivery {

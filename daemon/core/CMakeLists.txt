@@ -40,6 +40,7 @@ add_library(weightmesh_core STATIC
   run/heal_watch.cc
   run/lead.cc
   run/link_meter.cc
+  run/meeting.cc
   run/quorum.cc
   run/run.cc
   run/run_table.cc
@@ -54,9 +55,12 @@ add_library(weightmesh_core STATIC
   replica/claims.cc
   replica/distance_sweep.cc
   replica/exact_agreement.cc
+  replica/exact_agreement_meeting.cc
   replica/first_copy.cc
+  replica/head_start.cc
   replica/inbox.cc
   replica/local_replica.cc
+  replica/local_replica_consensus.cc
   replica/local_replica_page.cc
   replica/local_replica_share.cc
   replica/local_replica_steps.cc

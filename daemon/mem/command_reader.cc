@@ -89,6 +89,7 @@ void CommandReader::Take(const Command& command, Sink sink) {
       if (arena_->step_page() != nullptr) {
         published.record = CopyOnce(arena_->step_page()->published[command.slot]);
         published.is_withheld = command.distance_bits == control_page::kWithheld;
+        published.stop = std::min(arena_->page()->stop.load(), kStepMax);
       }
       if (published.record.step <= kStepMax) sink(published);
       break;
@@ -107,6 +108,9 @@ void CommandReader::Take(const Command& command, Sink sink) {
     case CommandKind::kMeet: {
       MeetingRequested meeting{attach_, command.slot == 1, WayOfMeeting(command.distance_bits)};
       (meeting.first ? meeting.step : meeting.digest) = DigestOfMeeting(command.distance_bits);
+      meeting.step = std::min(meeting.step, kStepMax);
+      meeting.stop = arena_->page()->stop.load();
+      meeting.terms = MeetingTermsOfWord(arena_->page()->meeting_terms.load());
       return sink(meeting);
     }
     case CommandKind::kPullAgain:

@@ -160,20 +160,20 @@ TEST(Steps, ACheckpointOfAnotherRunBeginsARunAndReplacesNone) {
   }
 }
 
-TEST(Steps, OfTwoPartsOnlyTheLargerIsTheRun) {
+TEST(Steps, OnlyAPartWithLessThanHalfIsApart) {
   for (uint64_t seed = 1; seed <= 20; ++seed) {
     const auto count = static_cast<uint32_t>(2 + seed % 5);
     const uint64_t far = 1 + Hash64({seed, seed}) % ((1U << count) - 2);  // a bit for each machine
     const auto is_far = [far](uint32_t k) { return (far >> k & 1) != 0; };
     const auto twice = static_cast<uint32_t>(2 * std::popcount(far));
-    const bool far_wins = twice == count ? is_far(0) : twice > count;
     Machines machines(seed, count, count);
     machines.StartTrainers();
     machines.Run(absl::Seconds(5));
     machines.sim().Part([is_far](uint32_t a, uint32_t b) { return is_far(a) != is_far(b); });
     machines.Run(absl::Seconds(40));
     for (uint32_t k = 0; k < count; ++k) {
-      EXPECT_EQ(machines.trainer(k).is_apart(), is_far(k) != far_wins) << "seed " << seed;
+      EXPECT_EQ(machines.trainer(k).is_apart(), is_far(k) ? twice < count : twice > count)
+          << "seed " << seed;
     }
     machines.sim().Part(nullptr);
     ASSERT_TRUE(machines.Reunite(absl::Minutes(2))) << "seed " << seed;

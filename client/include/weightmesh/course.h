@@ -73,8 +73,8 @@ typedef struct weightmesh_course_options {
 /* Whether to call weightmesh_consensus. */
 typedef enum weightmesh_advice {
   WEIGHTMESH_AGREE = 1,
-  WEIGHTMESH_ALREADY_EQUAL = 2, /* the run has resumed behind the stop, with equal weights */
-  WEIGHTMESH_MISSED = 3         /* the others have had the consensus of this stop already */
+  WEIGHTMESH_ALREADY_EQUAL = 2, /* the run has resumed or agreed at a later step than the stop */
+  WEIGHTMESH_MISSED = 3         /* the replica has passed this stop */
 } weightmesh_advice;
 
 /* What holds now. */
@@ -123,7 +123,8 @@ WEIGHTMESH_API weightmesh_status weightmesh_course_step(weightmesh_handle* handl
                                                         uint64_t stop, weightmesh_round* result);
 
 /* weightmesh_consensus after the loop up to `stop`, or with 0 at any step. It returns
- * WEIGHTMESH_NO_CONSENSUS at once if the others have had that consensus without this replica. */
+ * WEIGHTMESH_NO_CONSENSUS at once if the others have had that consensus without this replica. It
+ * may move the step, in both directions. */
 WEIGHTMESH_API weightmesh_status weightmesh_course_consensus(weightmesh_handle* handle,
                                                              const weightmesh_weights* weights,
                                                              uint64_t stop, double epsilon,
@@ -196,6 +197,10 @@ typedef struct weightmesh_event {
   uint64_t has_loss; /* see weightmesh_course_drive */
   /* For MEASURED, as in weightmesh_round. pass_seconds does not include them. */
   double orthogonalize_seconds;
+  uint64_t run_steps; /* for STEP: the length of the run, if `stop` is only a stop on the way */
+  /* For AFTER_CONSENSUS: weightmesh_agreement.step, and whether the call has succeeded. */
+  uint64_t agreed_step;
+  uint64_t has_agreed;
 } weightmesh_event;
 
 /* Begins a course at options->start_step, and completes `options` for the entry, as

@@ -133,7 +133,9 @@ struct Agreement {
   uint64_t last_round = 0;        // the last of them, the same on all replicas
   uint64_t replicas = 0;          // number in the run, this one included
   double consensus_distance = 0;  // an estimate; the distance is at most this
-  bool rejoined = false;  // the others' values have replaced some that were not finite, or old
+  bool rejoined = false;     // the others' values have replaced some that were not finite, or old
+  uint64_t step = 0;         // of the weights, in a run that counts steps
+  std::string warning = {};  // not empty: show it to the user
 };
 
 }  // namespace weightmesh

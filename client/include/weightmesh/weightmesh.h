@@ -292,6 +292,10 @@ WEIGHTMESH_API weightmesh_status weightmesh_serve(weightmesh_handle* handle,
 WEIGHTMESH_API weightmesh_status weightmesh_set_step(weightmesh_handle* handle, uint64_t step,
                                                      const uint64_t* marks);
 
+/* The step at which the trainer's present loop ends, and at which it may call weightmesh_consensus;
+ * 0: unknown. It tells others whether to wait for this replica. A course calls this by itself. */
+WEIGHTMESH_API weightmesh_status weightmesh_set_stop(weightmesh_handle* handle, uint64_t stop);
+
 /* Stores bytes for replicas that join later, which find them in weightmesh_joined.blob. Use it for
  * what a trainer needs besides the weights: step, learning rate, position in the data. Each trainer
  * may store its own; a joining replica gets one that is about as new as its weights. The call
@@ -323,6 +327,15 @@ typedef struct weightmesh_agreement {
   uint64_t joined;   /* 1: the replica has joined the run again, as in weightmesh_round.rejoined */
   /* With WEIGHTMESH_NO_CONSENSUS: 1 if `replicas` have agreed, but are apart from the run. */
   uint64_t is_partial;
+
+  const char* warning; /* not NULL: show it to the user. Valid until the next call on the handle */
+  uint64_t is_half;    /* 1: only half of the run has this model, and the rest may have another */
+  /* The rest needs options.counts_steps. A course follows it by itself. */
+  uint64_t step;         /* go on from this step, which may be earlier than the trainer's */
+  uint64_t is_unchanged; /* 1: this is the result of the last call; the others have not called */
+  /* 1: the trainer is at its stop, and the others have called at an earlier step. Call again: if
+   * they train on, that waits for them at the stop. */
+  uint64_t is_early;
 } weightmesh_agreement;
 
 /* Exchanges rounds without training until all replicas agree, in any mode. They agree when the
@@ -330,17 +343,19 @@ typedef struct weightmesh_agreement {
  * not negative; differences below 1e-19 count as 0). The weights of any replica are then the model,
  * ready to be saved. Training may go on afterwards.
  *
- * All replicas must call this function, each when it gets there. The others wait until the last one
- * has called. All stop after the same round. Replicas may join and leave meanwhile. Those that
- * still train do not read one that waits. If they get 16 steps and two exchanges of the model
- * ahead, in a run that counts steps, it takes their mean and adds nothing to it.
+ * Call it on all replicas, each when it gets there. The callers wait a minute or `timeout_ms` for
+ * the others, and then those who are there average. Half of the run waits only 10 s for a replica
+ * that has just joined, or has passed its step and is not about to reach its stop. Replicas that
+ * still train do not read one that waits. The result has the highest step that half of the callers
+ * have reached. A caller that is 16 steps and two exchanges of the model behind adds nothing to it.
  *
- * WEIGHTMESH_OK means the model of the whole run: see weightmesh_totals.is_apart.
+ * WEIGHTMESH_OK means that at least half of the run has this model. With `timeout_ms`, a run that
+ * does not count steps needs all replicas.
  *
  * The n replicas get their exact mean, equal bit for bit, by a tree of about 2 ceil(log2 n) rounds.
- * Each sends about two models. round_deadline_ms does not limit these rounds. If a replica joins or
- * leaves meanwhile, has unusable weights or is of an earlier release, they gossip instead, and each
- * round about halves the distance.
+ * Each sends about two models. round_deadline_ms does not limit these rounds. If a replica dies
+ * meanwhile, the rest begin again. If one has unusable weights or is of an earlier release, they
+ * gossip instead, and each round about halves the distance.
  *
  * After WEIGHTMESH_OK every segment was compared, and all weights are finite. The call replaces NaN
  * and infinity by the values of other replicas. If no replica has finite values, all get
@@ -350,10 +365,11 @@ typedef struct weightmesh_agreement {
  * fp32 without fragments, the rounds only wait until all have called. The replicas then average in
  * fp32, a part of the model at a time. `rounds` does not count that.
  *
- * WEIGHTMESH_NO_CONSENSUS: not all replicas agreed within `timeout_ms`; `weights` hold the result
- * of the rounds so far. With 0 the call goes on while the replicas come closer. It gives up 60 s
- * after the last data, or after 16 whole rounds that brought them no closer and 60 s.
- * WEIGHTMESH_ALONE and _DRAINED are as in weightmesh_exchange. `result` may be NULL. */
+ * WEIGHTMESH_NO_CONSENSUS: too few replicas agreed in time, or the others have had this consensus;
+ * `weights` hold the result of the rounds so far. With 0 the call goes on while the replicas come
+ * closer. It gives up 60 s after the last data, or after 16 whole rounds that brought them no
+ * closer and 60 s. WEIGHTMESH_ALONE and _DRAINED are as in weightmesh_exchange. `result` may be
+ * NULL. */
 WEIGHTMESH_API weightmesh_status weightmesh_consensus(weightmesh_handle* handle,
                                                       const weightmesh_weights* weights,
                                                       double epsilon, uint64_t timeout_ms,

@@ -380,6 +380,8 @@ class Replica {
     result.last_round = raw.last_round;
     result.replicas = raw.replicas;
     result.consensus_distance = raw.consensus_distance;
+    result.step = raw.step;
+    if (raw.warning != nullptr) result.warning = raw.warning;
     result.rejoined = raw.rejoined != 0;
     return result;
   }

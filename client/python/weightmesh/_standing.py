@@ -13,7 +13,7 @@ class ModelVersion(NamedTuple):
     run_id: str
     shared_step: int  # up to this step the model has the run's training
     step: int
-    is_agreed: bool = False  # it is the mean of the whole run
+    is_agreed: bool = False  # it is the mean of at least half of the run
 
     def is_ahead_of(self, other: ModelVersion) -> bool:
         return self.run_id == other.run_id and self > other
@@ -43,10 +43,12 @@ class Standing:
         """The run's weights have replaced the model's."""
         self._shared_step, self._agreed_step = 0, None
 
-    def note_consensus(self, run_step: int, seconds: float) -> None:
-        """`run_step` is the highest step among its replicas. It has taken this many `seconds`."""
-        self._shared_step = max(self._shared_step, run_step)
-        self._agreed_step, self._agreed_at = self.step, time.time() - seconds
+    def note_consensus(self, seconds: float, is_half: bool) -> None:
+        """It has taken this many `seconds`. The other half of a run may have a later model, whose
+        file must stay."""
+        self._shared_step = self._agreed_step = self.step
+        if not is_half:
+            self._agreed_at = time.time() - seconds
 
     def version(self) -> ModelVersion:
         """No later version is behind it, until the weights are replaced."""

@@ -6,7 +6,7 @@ import logging
 from time import monotonic
 
 from ._native import library as _library
-from ._native.course import ALREADY_EQUAL, MISSED, Course, Kind, Saved
+from ._native.course import ALREADY_EQUAL, MISSED, STEP_MAX, Course, Kind, Saved
 from ._outer_optimizer import OuterOptimizer
 from ._state.handover import read_blob
 from ._state.packing import fingerprint
@@ -43,6 +43,7 @@ class Training:
         self.has_dropped_checkpoint = False  # the entry has replaced weights that were trained outside the run
         self.course = course
         self.out_of_reach = 0.0
+        self.run_steps = 0  # the length of the run, if a loop has named it
         self._replica = replica
         self._weights = weights
         self._state = state
@@ -51,6 +52,7 @@ class Training:
         self._symptoms = symptoms
         self._rates = Rates()
         self._agreement = None  # the transfer_id and the size of the last consensus that succeeded
+        self._united = None  # the result of `unite` since then
         self._shares = 0
         self._share_at = 0.0
         options = replica.options
@@ -156,7 +158,8 @@ class Training:
     def step(self, loss, stop: int | None) -> Result:
         """One step of the trainer. On a slow replica it may stand for several steps of the run."""
         course, results = self.course, []
-        self._drive(Kind.STEP, self._round_stages(results, in_step=True), stop, **self._read_loss(loss))
+        fields = {"run_steps": int(min(max(self.run_steps, 0), STEP_MAX)), **self._read_loss(loss)}
+        self._drive(Kind.STEP, self._round_stages(results, in_step=True), stop, **fields)
         if not results:
             self._follow_count()
             self._replica.serve()
@@ -202,15 +205,23 @@ class Training:
             yield results.append(result)
 
     def agree(self, epsilon, seconds, stop: int | None, saves: bool = False) -> bool:
+        end = monotonic() + (seconds or 0)
+        is_equal, is_early = self._agree_once(epsilon, seconds, stop, saves)
+        while is_equal and is_early and (not seconds or (seconds := end - monotonic()) > 0.001):
+            is_equal, is_early = self._agree_once(epsilon, seconds, stop, saves)
+        return is_equal
+
+    def _agree_once(self, epsilon, seconds, stop: int | None, saves: bool) -> tuple[bool, bool]:
+        """Whether it has succeeded, and weightmesh_agreement.is_early."""
         course, outer = self.course, self._outer
         plan = self._drive(Kind.BEFORE_CONSENSUS, stop=stop)
         began = monotonic()
         if plan.advice == ALREADY_EQUAL:
-            return True
+            return True, False
         if plan.advice == MISSED:
             if not (saves and stop < plan.step):
                 _log.warning("no consensus: the other replicas have had that of step %d already", stop)
-            return False
+            return False, False
         self._share(in_step=False)
         with self._weights.lent():
             self._prepare_call()
@@ -221,6 +232,7 @@ class Training:
                 outer.step(self._weights.averaged(), (), self._weights.labels())
             result = self._replica.agree(plan, epsilon, seconds)
             outcome, shared = self._outcome(result, asks_again=True)
+            outcome.update(agreed_step=result.agreed_step, has_agreed=result.agreed and not result.is_apart)
             self._drive(Kind.AFTER_CONSENSUS, self._consensus_stages(result, shared, course.step), **outcome)
             self._go_on_from(result)
         if not result.in_mesh:
@@ -229,19 +241,23 @@ class Training:
                     "no consensus in step %d: this replica is alone. Save its own weights, as mesh.save does",
                     course.step,
                 )
-            return False
-        self._agreement = None
+            return False, False
+        if result.is_unchanged:
+            return self.standing.version().is_agreed, False
+        self._agreement = self._united = None
         if result.agreed:
             totals = self._replica.totals
             self._agreement = totals.lineage ^ totals.last_round << 20, result.agreed_replicas
         is_equal = result.agreed and self._among_all(self._handover.equalize, course.step) and not result.is_apart
         if is_equal:
-            self.standing.note_consensus(course.consensus_step, monotonic() - began)
+            self.standing.note_consensus(monotonic() - began, result.is_half)
             announce(self.standing)
         self._share(in_step=False)
-        return is_equal
+        return is_equal, result.is_early
 
     def _consensus_stages(self, result: Result, shared: Saved | None, step_before: int):
+        if not result.rejoined and self.course.step < step_before:
+            self._state.skip(self.course.step - step_before)
         yield self._follow(result, shared, step_before)
 
     def take_best(self, score: float | None) -> bool:
@@ -251,12 +267,15 @@ class Training:
 
     def unite(self, names: set[str]) -> set[str]:
         """These names, and those that the other replicas of the last consensus give."""
+        if self._united is not None:  # the others may not save twice
+            return names | self._united
         common, known = set(), -1
         while self._agreement is not None and len(common) > known:
             known = len(common)
             if not self._among_all(self._handover.add_names, names, common):
                 break
-        return names.union(*self._replica.on_all(lambda: common))
+        self._united = names.union(*self._replica.on_all(lambda: common))
+        return self._united
 
     def report(self, name: str, value) -> None:
         self._replica.report(name, float(value.item() if hasattr(value, "item") else value))

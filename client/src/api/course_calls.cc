@@ -127,6 +127,7 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
 Status CourseCalls::Step(const weightmesh_weights* weights, uint64_t stop,
                          weightmesh_round* result) {
   const SyncPlanner before = planner_;
+  (void)attachment_->SetStop(stop);
   Status status = Drive(EventOf(WEIGHTMESH_EVENT_STEP, stop), weights, result);
   if (status.ok() && plan_.steps_taken != 0) status = attachment_->Serve(weights);  // no round
   if (status.code == WEIGHTMESH_INVALID) {  // such a call does nothing
@@ -202,6 +203,20 @@ Status CourseCalls::Exchange(weightmesh_event* event) {
 
 Status CourseCalls::Consensus(const weightmesh_weights* weights, uint64_t stop, double epsilon,
                               uint64_t timeout_ms, weightmesh_agreement* result) {
+  const WaitLimit limit(Clock::now(),
+                        std::chrono::milliseconds(std::min<uint64_t>(timeout_ms, UINT32_MAX)),
+                        /*is_hard=*/true);
+  Status status = ConsensusOnce(weights, stop, epsilon, timeout_ms, result);
+  while (status.ok() && result->is_early != 0 && (timeout_ms == 0 || !limit.IsOver())) {
+    status =
+        ConsensusOnce(weights, stop, epsilon, timeout_ms == 0 ? 0 : limit.Left().count(), result);
+  }
+  result->step = plan_.step;
+  return status;
+}
+
+Status CourseCalls::ConsensusOnce(const weightmesh_weights* weights, uint64_t stop, double epsilon,
+                                  uint64_t timeout_ms, weightmesh_agreement* result) {
   Status status = Drive(EventOf(WEIGHTMESH_EVENT_BEFORE_CONSENSUS, stop), nullptr, nullptr);
   if (plan_.advice == WEIGHTMESH_ALREADY_EQUAL) return status;
   if (plan_.advice == WEIGHTMESH_MISSED) {
@@ -216,6 +231,8 @@ Status CourseCalls::Consensus(const weightmesh_weights* weights, uint64_t stop, 
   weightmesh_event event = EventOf(WEIGHTMESH_EVENT_AFTER_CONSENSUS);
   event.rejoined = result->joined;
   event.round = result->last_round;
+  event.agreed_step = result->step;
+  event.has_agreed = status.ok();
   record_ = result->joined != 0 ? FetchRecord() : std::nullopt;
   Describe(status, &event);
   share_at_ = {};

@@ -41,6 +41,8 @@ class CourseCalls final : private CourseDriver::Trainer {
   weightmesh_record Record() const { return planner_.Record(); }
 
  private:
+  Status ConsensusOnce(const weightmesh_weights* weights, uint64_t stop, double epsilon,
+                       uint64_t timeout_ms, weightmesh_agreement* result);
   Status OnStage(weightmesh_stage stage, weightmesh_event* event) override;
   // Drives `event`. `sum` gets the rounds.
   Status Drive(const weightmesh_event& event, const weightmesh_weights* weights,

@@ -103,6 +103,9 @@ class StageCallbacks final : public CourseDriver::Trainer {
     plan_ = planner_.Plan();
     weightmesh_event event;
     Status status = ReadEvent(drive_.event, &event, &record_);
+    if (status.ok() && event.kind == WEIGHTMESH_EVENT_STEP && drive_.handle != nullptr) {
+      weightmesh_set_stop(drive_.handle, event.has_stop != 0 ? event.stop : 0);
+    }
     if (status.ok()) status = CourseDriver(&planner_, &plan_, this).Drive(event);
     if (drive_.handle != nullptr) weightmesh_stats(drive_.handle, drive_.totals);
     return status;

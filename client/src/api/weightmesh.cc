@@ -267,6 +267,11 @@ weightmesh_status weightmesh_set_step(weightmesh_handle* handle, uint64_t step,
                  [&](client::Attachment& attachment) { return attachment.SetStep(step, marks); });
 }
 
+weightmesh_status weightmesh_set_stop(weightmesh_handle* handle, uint64_t stop) {
+  return Guarded(handle, kForDaemon,
+                 [&](client::Attachment& attachment) { return attachment.SetStop(stop); });
+}
+
 weightmesh_status weightmesh_set_blob(weightmesh_handle* handle, const void* blob, size_t bytes) {
   return Guarded(handle, kForDaemon,
                  [&](client::Attachment& attachment) { return attachment.SetBlob(blob, bytes); });

@@ -17,12 +17,13 @@
 namespace weightmesh::client {
 namespace {
 
-constexpr uint64_t kTimeoutMsDefault = 60'000;
 constexpr uint64_t kTimeoutMsMax = 86'400'000;
 // After the timeout, the daemon has this many times the longest collect to say whether all agreed.
 constexpr int kCollectsWaited = 2;
 constexpr std::chrono::milliseconds kCollectPause{1};
 constexpr int kExactTriesMax = 3;
+// The marks before this one belong to the course.
+constexpr size_t kFirstTrainersMark = 3;
 
 // Whether the rounds of a consensus make progress. Data alone is none: it also comes from replicas
 // that still train, and will never agree.
@@ -74,64 +75,154 @@ Status Consensus::Run(const weightmesh_weights* given, double epsilon, uint64_t 
                    std::to_string(kTimeoutMsMax) + ", a day");
   }
   WaitLimit limit(Clock::now(),
-                  std::chrono::milliseconds(timeout_ms != 0 ? timeout_ms : kTimeoutMsDefault),
+                  std::chrono::milliseconds(timeout_ms != 0 ? timeout_ms : kConsensusPatienceMs),
                   /*is_hard=*/timeout_ms != 0);
-  weightmesh_round round = {};
+  caller_.timeout_ms = timeout_ms;
+  result->step = result->is_early = 0;
   Weights weights;
-  Status status = replica_.EnterRound(given, &weights, &round);
+  Status status = EndTraining(given, limit, &weights, result);
+  if (status.ok()) status = DescribeCaller(weights);
+  const auto last = std::exchange(replica_.agreed_, std::nullopt);
+  if (status.ok()) status = Average(weights, epsilon, &limit, result);
+  if (status.ok() && state_ == MeetingState::kUnchanged && last.has_value()) {
+    replica_.agreed_ = last;
+    *result = last->result;
+    result->is_unchanged = 1;
+    result->rounds = result->is_early = result->joined = result->healed = result->rejoined = 0;
+    result->warning = nullptr;
+    return status;
+  }
+  if (status.ok() || status.code == WEIGHTMESH_NO_CONSENSUS) {
+    if (Status ended = EndConsensus(weights, *result); !ended.ok()) status = ended;
+  }
+  if (status.ok()) status = Judge(weights, result);
+  if (status.code == WEIGHTMESH_GPU_FAILED) participation_.HandleFailure(status);
+  return status;
+}
+
+Status Consensus::EndTraining(const weightmesh_weights* given, const WaitLimit& limit,
+                              Weights* weights, weightmesh_agreement* result) {
+  weightmesh_round round = {};
+  Status status = replica_.EnterRound(given, weights, &round);
   // Pulls that still move are not cut off: if only one side mixed them, the mean would move.
   while (status.ok() && rounds()->HasPendingRound()) {
     const bool lets_run = plan_.request.mode != attach::Mode::kLockstep && !limit.IsOver() &&
                           !session_.progress().EndsWait();
-    status = replica_.MixRound(weights, &round, lets_run ? OpenPulls::kLetRun : OpenPulls::kEnd);
+    status = replica_.MixRound(*weights, &round, lets_run ? OpenPulls::kLetRun : OpenPulls::kEnd);
     if (round.warning != nullptr)
       replica_.watches_->WarnLater(std::exchange(round.warning, nullptr));
-    if (participation_.RejoinsAtOnce(status, weights, &round)) status = {};
+    if (participation_.RejoinsAtOnce(status, *weights, &round)) status = {};
     if (status.ok() && rounds()->HasPendingRound()) std::this_thread::sleep_for(kCollectPause);
   }
   result->joined = result->rejoined = round.rejoined;
   result->healed = round.healed;
-  if (!status.ok()) return status;
+  return status;
+}
 
+Status Consensus::Digest(const Weights& weights, uint64_t* digest) {
+  model_.flat->Touch(model_.flat->all(), /*writes=*/false);
+  WeightsDigest whole;
+  Status status = model_.processor->Digest(weights, plan_.tensor_parameters, &whole);
+  const auto marks = std::span(model_.steps.own().marks).subspan(kFirstTrainersMark);
+  *digest = XXH3_64bits_withSeed(marks.data(), marks.size_bytes(), whole.low);
+  return status;
+}
+
+Status Consensus::DescribeCaller(const Weights& weights) {
+  caller_.counts_steps = plan_.counts_steps();
+  caller_.step = plan_.counts_steps() ? model_.steps.own().step : 0;
+  caller_.stop = model_.steps.stop();
+  const auto& last = replica_.agreed_;
+  if (!last.has_value() || last->result.step != caller_.step ||
+      last->result.last_round != rounds()->newest_published()) {
+    return {};
+  }
+  uint64_t digest = 0;
+  Status status = Digest(weights, &digest);
+  caller_.is_unchanged = digest == last->digest;
+  return status;
+}
+
+Status Consensus::Average(const Weights& weights, double epsilon, WaitLimit* limit,
+                          weightmesh_agreement* result) {
   for (int tries = 1;; ++tries) {
-    status = Agree(weights, epsilon, &limit, result);
-    if (!status.ok() || !rounds()->agrees_after_barrier()) break;
-    status = AverageExactly(weights, epsilon, &limit, result);
-    if (status.ok() || status.code == WEIGHTMESH_GPU_FAILED) break;
+    Status status = Agree(weights, epsilon, limit, result);
+    if (!status.ok() || !rounds()->agrees_after_barrier()) return status;
+    if (state_ == MeetingState::kAllEqual || EndsWithoutMean(state_)) return status;
+    status = AverageExactly(weights, epsilon, limit, result);
+    if (status.ok() || status.code == WEIGHTMESH_GPU_FAILED) return status;
     // A replica may have left since the barrier. The next one is without it.
-    if (tries < kExactTriesMax && status.code != WEIGHTMESH_NO_CONSENSUS && !limit.IsOver() &&
+    caller_.is_unchanged = false;
+    if (tries < kExactTriesMax && status.code != WEIGHTMESH_NO_CONSENSUS && !limit->IsOver() &&
         !session_.progress().EndsWait()) {
       continue;
     }
-    status = {WEIGHTMESH_NO_CONSENSUS,
-              "all replicas have called weightmesh_consensus, but their mean in fp32 has failed (" +
-                  status.message + "). All must have release 0.2 or later"};
-    break;
+    return {WEIGHTMESH_NO_CONSENSUS,
+            "the replicas have met in weightmesh_consensus, but their mean in fp32 has failed (" +
+                status.message + "). All must have release 0.2 or later"};
   }
-  if (status.ok() || status.code == WEIGHTMESH_NO_CONSENSUS) {
-    if (Status ended = EndConsensus(weights, result->rounds); !ended.ok()) status = ended;
-  }
-  if (status.code == WEIGHTMESH_GPU_FAILED) participation_.HandleFailure(status);
-  if (!status.ok() || !replica_.IsApart()) return status;
-  result->is_partial = 1;
-  return {
-      WEIGHTMESH_NO_CONSENSUS,
-      "only a part of the run has this model, with " + std::to_string(result->replicas) +
-          " of its replicas: the others are out of reach, or have trained on and ended. Use their "
-          "model. If they are lost for good, keep this one, or start the job again from it"};
+}
+
+Status Consensus::Judge(const Weights& weights, weightmesh_agreement* result) {
+  MeetingResult answer = meeting();
+  const bool is_apart = replica_.IsApart();
+  if (answer.state == MeetingState::kUnknown) answer.census = {is_apart ? 0U : 1U, 1};
+  answer.census = Worse(answer.census, model_.steps.census());
+  const uint64_t agreed_step = std::min(session_.page().agreed_step.load(), kStepMax);
+  Conclusion conclusion = Conclude(caller_, answer, result->replicas, agreed_step);
+  replica_.consensus_warning_ = std::move(conclusion.warning);
+  result->warning =
+      replica_.consensus_warning_.empty() ? nullptr : replica_.consensus_warning_.c_str();
+  result->step = conclusion.step;
+  result->is_partial = conclusion.is_partial;
+  result->is_half = conclusion.is_half;
+  result->is_early = conclusion.is_early;
+  if (!conclusion.status.ok() || conclusion.step == 0) return conclusion.status;
+  model_.steps.Agreed(conclusion.step);
+  return Digest(weights, &replica_.agreed_.emplace(Attachment::Agreed{*result, 0}).digest);
 }
 
 // The weights may have become non-finite since the last publish.
-Status Consensus::EndConsensus(const Weights& weights, uint64_t round_count) {
+Status Consensus::EndConsensus(const Weights& weights, const weightmesh_agreement& result) {
   model_.flat->Touch(model_.flat->all(), /*writes=*/false);
   std::vector<uint8_t> non_finite(model_.segments());
   if (Status status = model_.processor->FindNonFinite(weights, non_finite); !status.ok())
     return status;
-  if (std::ranges::count(non_finite, 1) == 0) return model_.ResetOuter(weights);
+  if (std::ranges::count(non_finite, 1) == 0) {
+    const bool keeps_momentum = plan_.request.fragments != 0 && session_.page().has_side_runs == 1;
+    return keeps_momentum ? Status{} : model_.ResetOuter(weights);
+  }
   return {WEIGHTMESH_NO_CONSENSUS,
-          "this replica's weights hold NaN or infinity, and after " + std::to_string(round_count) +
+          "this replica's weights hold NaN or infinity, and after " +
+              std::to_string(result.rounds) +
               " rounds no other replica had finite ones to give in their place: go back to the "
               "last checkpoint, and look for the step that made them so"};
+}
+
+Clock::duration Consensus::TimeToEnd() const {
+  return kCollectsWaited * Microseconds(session_.page().collect_wait_us.load());
+}
+
+Clock::time_point Consensus::EndOf(WaitLimit* limit) {
+  if (limit->IsOver() && meeting().state == MeetingState::kOfSome &&
+      !std::exchange(has_extended_, true)) {
+    limit->Extend(TimeToEnd());
+    session_.FollowProgressUntil(limit->hard_end());
+  }
+  return limit->end();
+}
+
+// A replica that has joined again calls anew, with the step of its new weights.
+void Consensus::Call(WaitLimit* limit) {
+  if (plan_.counts_steps()) caller_.step = model_.steps.own().step;
+  Caller caller = caller_;
+  if (caller.timeout_ms != 0) caller.timeout_ms = limit->Left().count() + 1;
+  session_.page().meeting_terms.store(
+      plan_.request.is_transfer != 0 ? 0 : MeetingTermsWord(TermsOf(caller)));
+  session_.FollowProgressUntil(limit->hard_end());
+  const bool is_answered = rounds()->Meet([&] { return EndOf(limit); });
+  if (is_answered) limit->NoteProgress();
+  state_ = is_answered ? meeting().state : MeetingState::kUnknown;
 }
 
 Status Consensus::Agree(const Weights& weights, double epsilon, WaitLimit* limit,
@@ -139,25 +230,26 @@ Status Consensus::Agree(const Weights& weights, double epsilon, WaitLimit* limit
   weightmesh_round round = {};
   Status status;
   limit->NoteProgress();
-  session_.FollowProgressUntil(limit->hard_end());
   Approach approach;
-  const auto afterwards =
-      kCollectsWaited * std::chrono::microseconds(session_.page().collect_wait_us.load());
+  const Clock::duration afterwards = TimeToEnd();
   double wanted = epsilon;
-  if (rounds()->Meet(limit->end())) limit->NoteProgress();
-  do {
+  Call(limit);
+  for (bool goes_on = true; goes_on && !EndsWithoutMean(state_);) {
     // A replica that gives up says so, and goes on until the others know.
-    const bool gives_up = limit->IsOver() || rounds()->CannotHeal();
+    const Clock::time_point now = Clock::now();
+    const bool gives_up = now >= EndOf(limit) || rounds()->CannotHeal();
     if (gives_up) wanted = std::numeric_limits<double>::infinity();
     rounds()->Agree(wanted);
     status = replica_.ExchangeOnce(weights, &round);
-    if (participation_.RejoinsAtOnce(status, weights, &round)) {
-      session_.FollowProgressUntil(limit->hard_end());
-      rounds()->Agree(wanted);
-      status = replica_.ExchangeOnce(weights, &round);
-    }
+    const bool has_rejoined = participation_.RejoinsAtOnce(status, weights, &round);
     result->joined |= round.rejoined;
     result->healed |= round.healed;
+    if (has_rejoined) {
+      status = {};
+      caller_.is_unchanged = false;
+      Call(limit);
+      continue;
+    }
     const bool in_tree = status.ok() && session_.all_have_met();
     const bool is_progress = wanted == epsilon && (in_tree || approach.Add(round));
     if (is_progress) limit->NoteProgress();
@@ -167,20 +259,28 @@ Status Consensus::Agree(const Weights& weights, double epsilon, WaitLimit* limit
     }
     // A wait for replicas that have not begun must leave time to give up.
     const bool may_wait_on = in_tree || wanted != epsilon;
-    if (status.ok()) rounds()->Meet(limit->end() + (may_wait_on ? 1 : 0) * afterwards, digest.low);
+    const auto deadline = [&] { return EndOf(limit) + (may_wait_on ? 1 : 0) * afterwards; };
+    if (status.ok() && rounds()->Meet(deadline, digest.low)) state_ = meeting().state;
     if (is_progress) limit->NoteProgress();  // the meeting has waited for the others' transfers
-    if (round.round == 0) continue;
-    ++result->rounds;
-    result->last_round = round.round;
-  } while (status.ok() && !rounds()->HasAgreed() && Clock::now() < limit->end() + afterwards &&
-           !session_.progress().EndsWait());
+    if (round.round != 0) {
+      ++result->rounds;
+      result->last_round = round.round;
+    }
+    goes_on = status.ok() && !rounds()->HasAgreed() && Clock::now() < limit->end() + afterwards &&
+              !session_.progress().EndsWait();
+  }
   const bool has_healed = rounds() != nullptr && rounds()->has_healed();
   result->rejoined |= has_healed || result->joined != 0 || result->healed != 0 ? 1 : 0;
   if (rounds() == nullptr) return status;  // the replica is alone
-  const bool agreed = status.ok() && rounds()->HasAgreed() && wanted == epsilon;
+  const bool agreed =
+      status.ok() && !EndsWithoutMean(state_) && rounds()->HasAgreed() && wanted == epsilon;
   rounds()->EndAgreement();
   session_.FollowProgressUntil(Clock::time_point::max());
   if (!status.ok()) return status;
+  if (EndsWithoutMean(state_)) {
+    result->replicas = 1;
+    return {};
+  }
   const control_page::ControlPage& page = session_.page();
   result->replicas = agreed ? page.agreed_replicas.load() : 0;  // an older daemon leaves it 0
   if (result->replicas == 0) result->replicas = page.view_replicas.load(std::memory_order_acquire);
@@ -193,7 +293,10 @@ Status Consensus::Agree(const Weights& weights, double epsilon, WaitLimit* limit
               "give it more time, or a larger epsilon"};
 }
 
+// No round of the training run serves a joiner meanwhile. A failure of the GPU shows in the next
+// window.
 bool Consensus::EndsMeanRun() {
+  (void)replica_.ServeJoiner(*weights_);
   return session_.progress().EndsWait() || session_.link().IsGone() || Clock::now() >= hard_end_;
 }
 
@@ -235,9 +338,12 @@ Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLim
   auto given = WEIGHTMESH_INIT(weightmesh_weights);
   given.data = &data;
   given.count = 1;
+  std::vector<float> before;
+  weights_ = &weights;
+  only_receives_ |= rounds()->was_outdated();
   Attachment run;
   Status status = OpenMeanRun(given, window.size(), *limit, &run);
-  if (status.ok() && rounds()->was_outdated()) run.rounds()->OnlyReceive();
+  if (status.ok() && only_receives_) run.rounds()->OnlyReceive();
   for (uint32_t k = 0; status.ok() && k < windows; ++k) {
     session_.progress().SetText("waits until all replicas agree, part " + std::to_string(k + 1) +
                                 " of " + std::to_string(windows));
@@ -246,6 +352,7 @@ Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLim
     window.back() = 0;  // a window may be one parameter short
     status = EndsMeanRun() ? Interrupted() : flat.Read(weights, part.first, values);
     if (!status.ok()) break;
+    if (plan_.request.fragments != 0) before.assign(values.begin(), values.end());
     const bool is_hard = hard_end_ != Clock::time_point::max();
     weightmesh_agreement agreed = {};
     run.rounds()->Salt(k);  // so different windows are never mixed
@@ -253,6 +360,7 @@ Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLim
                                  &agreed);
     if (!status.ok()) break;
     status = flat.Write(weights, part.first, values);
+    if (plan_.request.fragments != 0) model_.stream->Shift(part.first, before, values);
     result->consensus_distance += agreed.consensus_distance;
     result->rejoined |= agreed.rejoined;
     limit->NoteProgress();

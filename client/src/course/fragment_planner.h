@@ -33,7 +33,7 @@ class FragmentPlanner {
                      StepTracker& tracker, Decision* decision);
   // After a round: the step of the round just published. The event has that of the round before.
   uint64_t StepOfPublishedRound(const weightmesh_event& event, const StepTracker& tracker) const;
-  // `run_steps`: the stop of the trainer's loop; 0: unknown.
+  // `run_steps`: the length of the run; 0: unknown.
   void CountStep(uint64_t run_steps) {
     rounds_in_step_ = 0;
     run_steps_ = run_steps;
@@ -43,6 +43,7 @@ class FragmentPlanner {
 
   uint64_t LocalSteps() const;
   uint64_t WarmUpEnd() const;
+  uint64_t run_steps() const { return run_steps_; }
   uint64_t last_rise() const { return last_rise_; }
   bool has_one_peer() const { return interval_.has_value() && interval_->has_one_peer; }
 

@@ -14,21 +14,8 @@ bool StepTracker::ConsensusIsDue() const {
 
 void StepTracker::AdviseOnConsensus(const weightmesh_event& event, Decision* decision) const {
   if (event.has_stop != 0 && event.stop < step_) {
-    const bool is_equal = bootstrap_step_ == step_ && settings_.founders_are_equal;
-    decision->advice = is_equal ? WEIGHTMESH_ALREADY_EQUAL : WEIGHTMESH_MISSED;
+    decision->advice = equal_step_ == step_ ? WEIGHTMESH_ALREADY_EQUAL : WEIGHTMESH_MISSED;
     return;
-  }
-  if (event.has_stop != 0) {
-    // The others may have ended it, and have not exchanged since. Then only a record shows that.
-    decision->wants_record = event.has_asked == 0;
-    if (decision->wants_record) return;
-    const auto stop = static_cast<int64_t>(std::min(event.stop, MaxRegisters::kStepEnd));
-    const int64_t newest = registers_.consensus_step();
-    if (stop > own_consensus_ &&
-        (newest > stop || (newest == stop && registers_.consensus_is_over()))) {
-      decision->advice = WEIGHTMESH_MISSED;
-      return;
-    }
   }
   decision->advice = WEIGHTMESH_AGREE;
 }
@@ -54,7 +41,8 @@ void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uin
     TakeOver(event);
     step_ = std::max(step_, round_step);
   } else if (event.has_founded != 0) {
-    bootstrap_step_ = step_ = event.step;
+    step_ = event.step;
+    if (settings_.founders_are_equal) equal_step_ = step_;
   } else if (is_round && event.heard_step != 0 && settings_.is_lockstep) {
     const uint64_t target = StepToCatchUp(event, round_step, steps_taken);
     // The others may have begun a consensus, and have not exchanged since.
@@ -64,6 +52,12 @@ void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uin
     step_ += decision->skipped;
     if (has_joined_) known_round_step = round_step;
     has_joined_ = false;
+  }
+  if (event.kind == WEIGHTMESH_EVENT_AFTER_CONSENSUS && event.agreed_step != 0) {
+    if (event.rejoined == 0)
+      decision->skipped = event.agreed_step - std::min(event.agreed_step, step_);
+    step_ = event.agreed_step;
+    if (event.has_agreed != 0) equal_step_ = step_;
   }
   if (is_round) ++rounds_since_join_;
   last_ = {.kind = event.kind,

@@ -10,7 +10,7 @@
 //            run. It is joined if the run's weights then replace its own, and otherwise as before.
 //
 // Invariants, which tests/client/course checks:
-// - Only a resume, a bootstrap and a join can lower the step.
+// - Only a resume, a bootstrap, a join and a consensus can lower the step.
 // - A replica that cannot know the step of a round stays behind. Replicas take the highest step
 //   that they receive, so one that is ahead would make all others skip.
 #pragma once
@@ -80,8 +80,8 @@ class StepTracker {
   uint64_t step_ = 0;
   MaxRegisters registers_;
   LastCall last_;
-  int64_t own_consensus_ = -1;  // the step of the last consensus that this replica was in
-  std::optional<uint64_t> bootstrap_step_;  // set if this replica is a founder of the run
+  int64_t own_consensus_ = -1;          // the step of the last consensus that this replica was in
+  std::optional<uint64_t> equal_step_;  // the last at which the run had one model
   bool has_joined_ = false;
   uint64_t rounds_since_join_ = 0;
 };

@@ -20,7 +20,8 @@ Status CheckEvent(const weightmesh_event& event) {
     return Invalid("event.record is null: pass the record of another replica");
   }
   const uint64_t recorded = event.record != nullptr ? event.record->step : 0;
-  if (std::max({event.step, event.heard_step, recorded}) >= MaxRegisters::kStepEnd) {
+  if (std::max({event.step, event.heard_step, event.agreed_step, recorded}) >=
+      MaxRegisters::kStepEnd) {
     return Invalid("a step of the event is 2^47 or more: a course ends before that");
   }
   for (const double seconds : {event.transfer_seconds, event.train_seconds, event.pass_seconds,
@@ -156,7 +157,7 @@ void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
       event.has_stop != 0 ? event.stop - std::min(event.stop, tracker_.step()) : 1;
   const uint64_t steps = stride_.CountStep(left);
   tracker_.set_step(tracker_.step() + steps);
-  fragments_.CountStep(event.has_stop != 0 ? event.stop : 0);
+  fragments_.CountStep(std::max(event.run_steps, event.has_stop != 0 ? event.stop : 0));
   decision->skipped = steps - 1;
   if (steps == 1 || has_logged_slowness_) return;
   has_logged_slowness_ = true;
@@ -169,7 +170,8 @@ void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
 // Only the first consensus is judged: a later one has more exchanges behind it.
 void SyncPlanner::WarnOfFewExchanges(Decision* decision) {
   const uint64_t steps = tracker_.step();
-  if (steps == 0 || std::exchange(has_judged_length_, true)) return;
+  if (steps == 0 || steps < fragments_.run_steps() || std::exchange(has_judged_length_, true))
+    return;
   // The warm-up phase begins with local steps that no link has asked for.
   const bool is_settled = Plan().has_outer_step != 0 || steps > LocalSteps();
   if (!is_settled || LocalSteps() <= WEIGHTMESH_FREQUENT_STEPS_MAX || !tracker_.last().in_mesh ||

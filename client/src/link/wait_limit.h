@@ -18,6 +18,8 @@ class WaitLimit {
     if (!is_hard_) end_ = Clock::now() + timeout_;
   }
 
+  void Extend(Clock::duration time) { end_ = Clock::now() + time; }
+
   bool IsOver() const { return Clock::now() >= end_; }
   Clock::time_point end() const { return end_; }
   // At least 1 ms, because 0 selects a default.

@@ -81,6 +81,26 @@ Status FragmentStream::Reset(const Weights& weights) {
   return status;
 }
 
+// A weight without momentum stays exactly without, and one that was not finite begins anew.
+void FragmentStream::Shift(uint64_t first, std::span<const float> before,
+                           std::span<const float> after) {
+  const auto shift = [&](size_t i, float* value) {
+    const float shifted = after[i] + (*value - before[i]);
+    if (std::isfinite(after[i])) *value = std::isfinite(shifted) ? shifted : after[i];
+  };
+  float* const outer = streamer_->outer_buffer() + first;
+  for (size_t i = 0; i < after.size(); ++i) shift(i, &outer[i]);
+  for (History& history : histories_) {
+    for (const StreamPart& part : history.parts) {
+      for (uint32_t k = 0; k < SamplesOf(part.parameters); ++k) {
+        const uint64_t place = part.first + SamplePlace(part.parameters, k);
+        if (place < first || place >= first + after.size()) continue;
+        shift(place - first, &history.left[part.first_sample + k]);
+      }
+    }
+  }
+}
+
 void FragmentStream::SampleOuterBuffer() {
   for (History& history : histories_) SampleOuterBuffer(history, &history.left);
 }
@@ -99,23 +119,25 @@ Status FragmentStream::TakeStaged(const Weights& weights) {
   return status.ok() ? Reset(weights) : status;
 }
 
-Status FragmentStream::Publish(const SealKey& key, uint64_t step, const Weights& weights,
-                               std::byte* slot, Anomaly* anomaly) {
+Status FragmentStream::Publish(const SealKey& key, std::optional<uint64_t> step,
+                               const Weights& weights, std::byte* slot, Anomaly* anomaly) {
   const auto fragment = static_cast<uint32_t>(key.round % model_.fragments);
   in_flight_ = fragment;
   flat_->Touch(flat_->Part(fragment, model_.fragments), /*writes=*/false);
   Status status = streamer_->Publish(fragment, key, weights, slot, &move_);
   if (!status.ok()) return status;
   History& history = histories_[fragment];
-  history.stride = step - std::min(step, std::exchange(history.step, step));
-  NoteDecay(weights, &history);
-  history.guard.BeginRound(history.stride);
+  if (step.has_value()) {
+    history.stride = *step - std::min(*step, std::exchange(history.step, *step));
+    NoteDecay(weights, &history);
+    history.guard.BeginRound(history.stride);
+  }
   const bool is_calm = move_.is_finite && !history.guard.IsFar(move_.squared);
   bool is_cut = false;
   if (move_.is_finite && !is_calm) status = FindCut(fragment, weights, &is_cut);
   if (!status.ok()) return status;
   if (is_calm) {
-    history.guard.EndRound(JumpGuard::Finding::kCalm, move_.squared);
+    if (step.has_value()) history.guard.EndRound(JumpGuard::Finding::kCalm, move_.squared);
   } else if (!is_cut) {
     // A move that comes again and again is real, and the guard lets it pass then.
     if (move_.is_finite) history.guard.EndRound(JumpGuard::Finding::kOtherIsFar, 0);

@@ -34,14 +34,20 @@ class FragmentStream {
 
   // The weights have changed, and not by training. The round in flight will leave them alone.
   Status Reset(const Weights& weights);
+  // A consensus has changed the weights from `first` on. The outer buffer moves as far, which keeps
+  // the momentum.
+  void Shift(uint64_t first, std::span<const float> before, std::span<const float> after);
+  // The round in flight will leave the weights and the outer buffer alone.
+  void DropRound() { in_flight_.reset(); }
   // Room for the whole model. TakeStaged makes it the weights; Reset gives it up.
   std::span<float> stage() { return {streamer_->outer_buffer(), flat_->size()}; }
   Status TakeStaged(const Weights& weights);
 
   // Publishes the fragment of key.round. If it is not finite or has jumped, all weights go back to
-  // the outer buffer first, and `*anomaly` says why. `step`: of the trainer, or the round.
-  Status Publish(const SealKey& key, uint64_t step, const Weights& weights, std::byte* slot,
-                 Anomaly* anomaly);
+  // the outer buffer first, and `*anomaly` says why. `step`: of the trainer, or the round; none in
+  // a barrier.
+  Status Publish(const SealKey& key, std::optional<uint64_t> step, const Weights& weights,
+                 std::byte* slot, Anomaly* anomaly);
   // Ends that round, as Streamer::Apply. `has_outer_step` is false if nothing has arrived, and in a
   // consensus.
   Status Apply(std::span<const Delivery> deliveries, float alpha, bool has_outer_step,

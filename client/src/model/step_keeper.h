@@ -8,6 +8,7 @@
 
 #include "client/include/weightmesh/weightmesh.h"
 #include "proto/attach.h"
+#include "proto/census.h"
 #include "proto/control_page.h"
 #include "proto/step_record.h"
 
@@ -40,16 +41,24 @@ class StepKeeper {
     shared_step_ = shared_step;
     shared_replicas_ = shared_replicas;
   }
+  void set_stop(uint64_t stop) { stop_ = stop; }
+  uint64_t stop() const { return stop_; }
   // A new attachment begins.
   void Attach() { is_back_ = false; }
   // The daemon says that the replica is one of `replicas` of `generation`, and whether these are
   // apart. A daemon that has restarted does not know the run from before. So a run that was founded
-  // again counts only when it has more than half as many replicas as that one had.
+  // again is counted beside that one.
   void See(uint64_t generation, uint64_t replicas, bool is_apart) {
-    is_back_ |= generation == generation_ || 2 * replicas > shared_replicas_;
-    is_apart_ = is_apart || !is_back_;
-    if (!is_apart_) shared_replicas_ = replicas;
+    if (generation == generation_ && JudgeModel(census_) != ModelOf::kHalf) is_back_ = true;
+    if (!is_back_) {
+      census_ = {static_cast<uint32_t>(replicas), static_cast<uint32_t>(shared_replicas_)};
+      is_back_ = JudgeModel(census_) == ModelOf::kMajority;
+    }
+    if (is_back_) census_ = {};
+    is_apart_ = is_apart || JudgeModel(census_) == ModelOf::kMinority;
+    if (!is_apart_ && is_back_) shared_replicas_ = replicas;
   }
+  Census census() const { return census_; }
   bool is_apart() const { return is_apart_; }
   // Weights of the run have replaced the replica's own.
   void Take(const StepRecord& run) {
@@ -68,6 +77,9 @@ class StepKeeper {
     generation_ = received.lineage;
     shared_step_ = published_step;
   }
+
+  // A consensus has given the replica the run's model of `step`.
+  void Agreed(uint64_t step) { own_.step = shared_step_ = step; }
 
   // Only the step and the registers are valid.
   const StepRecord& own() const { return own_; }
@@ -94,6 +106,8 @@ class StepKeeper {
   uint64_t shared_step_ = 0;
   uint64_t shared_replicas_ = 0;
   bool is_back_ = false;  // in the run, since the last attach
+  Census census_;         // until then
+  uint64_t stop_ = 0;
   bool is_apart_ = false;
 };
 

@@ -161,6 +161,13 @@ Status Attachment::SetStep(uint64_t step, const uint64_t* marks) {
   return {};
 }
 
+Status Attachment::SetStop(uint64_t stop) {
+  if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID)
+    return status;
+  model_.steps.set_stop(stop);
+  return {};
+}
+
 Status Attachment::SetStreaming(const weightmesh_streaming* given) {
   if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID)
     return status;
@@ -177,6 +184,7 @@ Status Attachment::SetStreaming(const weightmesh_streaming* given) {
 Status Attachment::ResetOuter(const weightmesh_weights* given) {
   Weights weights;
   Status status = CheckRoundCall(given, &weights);
+  agreed_.reset();
   if (status.ok()) watches_->Reset(weights);
   if (!status.ok() || model_.stream == nullptr) return status;
   status = model_.stream->Reset(weights);
@@ -297,8 +305,11 @@ bool Attachment::IsApart() {
   const control_page::ControlPage& page = session_.page();
   const bool is_apart = page.is_apart.load(std::memory_order_acquire) != 0;
   if (!plan_.counts_steps()) return is_apart;
+  // A joiner is in no view before its first round.
+  const bool is_uncounted = page.active_from.load() > page.mesh_newest_round.load() + 1;
   model_.steps.See(session_.step_page().lineage.load(),
-                   std::max<uint64_t>(page.view_replicas.load(), 1), is_apart);
+                   std::max<uint64_t>(page.view_replicas.load() + (is_uncounted ? 1 : 0), 1),
+                   is_apart);
   return model_.steps.is_apart();
 }
 

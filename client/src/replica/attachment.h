@@ -31,6 +31,7 @@ class Attachment {
   Status Publish(const weightmesh_weights* given, weightmesh_round* result);
   Status Mix(const weightmesh_weights* given, weightmesh_round* result);
   Status SetStep(uint64_t step, const uint64_t* marks);
+  Status SetStop(uint64_t stop);
   Status SetStreaming(const weightmesh_streaming* given);
   Status ResetOuter(const weightmesh_weights* given);
   Status Serve(const weightmesh_weights* given);
@@ -85,6 +86,14 @@ class Attachment {
   std::string fetched_blob_;  // of another replica, received by FetchBlob
   std::vector<std::string> scalar_names_;
   weightmesh_totals totals_ = {};
+
+  // The last consensus, if it has succeeded and the trainer has not replaced the weights since.
+  struct Agreed {
+    weightmesh_agreement result;
+    uint64_t digest;  // of the weights and the trainer's marks
+  };
+  std::optional<Agreed> agreed_;
+  std::string consensus_warning_;
 };
 
 }  // namespace weightmesh::client

@@ -103,9 +103,11 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
   const SealKey key = {session_.id().high ^ salt_, session_.id().low, next.round, 0};
   std::byte* const slot = session_.arena().Slot(next.slot);
   const uint64_t step = model_.plan.counts_steps() ? model_.steps.own().step : next.round;
-  Status status = model_.stream != nullptr
-                      ? model_.stream->Publish(key, step, weights, slot, &anomaly_)
-                      : model_.processor->Publish(key, weights, slot);
+  Status status =
+      model_.stream != nullptr
+          ? model_.stream->Publish(key, is_barrier() ? std::nullopt : std::optional(step), weights,
+                                   slot, &anomaly_)
+          : model_.processor->Publish(key, weights, slot);
   if (!status.ok()) return status;
   if (anomaly_ != Anomaly::kNone) result->healed = 1;
   // In lockstep the slot now belongs to the daemon, which keeps it until its sinks have read it.
@@ -113,6 +115,7 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
   const bool is_held = model_.plan.request.mode == attach::Mode::kLockstep && !is_withheld;
   if (model_.plan.counts_steps()) {
     session_.step_page().published[next.slot] = model_.steps.own();
+    session_.page().stop.store(model_.steps.stop(), std::memory_order_relaxed);
     pending_.step = model_.steps.own().step;
   }
   session_.page().slot_words[next.slot].store(
@@ -139,7 +142,7 @@ void RoundDriver::Agree(double distance) {
 }
 
 // Only gossip can tell whose weights have jumped, and keep them out of the mean.
-bool RoundDriver::Meet(Clock::time_point deadline, uint64_t digest) {
+bool RoundDriver::Meet(const std::function<Clock::time_point()>& deadline, uint64_t digest) {
   const control_page::ControlPage& page = session_.page();
   if (page.answers_meetings != 1 || !session_.commands().HasRoomForRound()) return true;
   ConsensusWay way = agrees_after_barrier() ? ConsensusWay::kBarrier : ConsensusWay::kTree;
@@ -147,13 +150,13 @@ bool RoundDriver::Meet(Clock::time_point deadline, uint64_t digest) {
   if (!agreement_.has_value() && model_.plan.counts_steps())
     digest = std::max<uint64_t>(model_.steps.own().step, 1);
   if (guard_.has_jumped()) way = ConsensusWay::kGossip;
+  session_.page().stop.store(model_.steps.stop(), std::memory_order_relaxed);
   session_.commands().PostMeet(newest_round_ + 1, !agreement_.has_value(),
                                MeetingWord(way, digest));
   session_.link().Ring();
   ++meetings_;
-  const Wake wake =
-      session_.Await([&] { return page.meetings.load(std::memory_order_acquire) >= meetings_; },
-                     [deadline] { return deadline; });
+  const Wake wake = session_.Await(
+      [&] { return page.meetings.load(std::memory_order_acquire) >= meetings_; }, deadline);
   if (model_.plan.counts_steps() && agreement_.has_value() && HasAgreed()) {
     model_.steps.Mixed(ReadReceived(session_.step_page()), guard_.newest_step());
   }
@@ -305,6 +308,8 @@ Status RoundDriver::MixFragment(const Weights& weights, weightmesh_round* result
       !agreement_.has_value() && deliveries_.front().halvings.own == 0 &&
       std::any_of(fragment_deliveries_.begin(), fragment_deliveries_.end(),
                   [](const Delivery& delivery) { return delivery.snapshot != nullptr; });
+  // Outside the training, a turn would only end the fragment's momentum.
+  if (is_barrier()) model_.stream->DropRound();
   ReachCount reach;
   Status status = model_.stream->Apply(fragment_deliveries_, Alpha(), has_outer_step, weights,
                                        fragment_mixes_, &reach);

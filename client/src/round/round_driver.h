@@ -7,6 +7,7 @@
 
 #include <algorithm>
 #include <cstdint>
+#include <functional>
 #include <optional>
 #include <vector>
 
@@ -56,7 +57,7 @@ class RoundDriver {
   // knows how the replicas go on, until `deadline` or while it works. A failure shows in the next
   // round. Returns false if the wait has ended without an answer. `digest`: of the weights, if
   // wants_digest().
-  bool Meet(Clock::time_point deadline, uint64_t digest = 0);
+  bool Meet(const std::function<Clock::time_point()>& deadline, uint64_t digest = 0);
   // In later agreements this replica takes the mean of the others. REQUIRES: the daemon has called
   // weights outdated, and so knows ConsensusWay::kReceive.
   void OnlyReceive() { only_receives_ = true; }

@@ -48,6 +48,7 @@ v1::NodeInfo ToProto(const NodeInfo& node);
 v1::RunConfig ToProto(const RunConfig& config);
 v1::FoundingRecord ToProto(const FoundingRecord& record);
 v1::LinkShare ToProto(const LinkShare& share);
+v1::Attendance ToProto(const Attendance& attendance);
 v1::ReplicaInfo ToProto(const ReplicaInfo& replica);
 // With protocol_version set to ours.
 v1::SyncMessage ToProto(const SyncMessage& message);
@@ -66,6 +67,7 @@ absl::StatusOr<RunConfig> FromProto(const v1::RunConfig& proto);
 absl::StatusOr<FoundingRecord> FromProto(const v1::FoundingRecord& proto);
 // Also checks that replica_id is the one of (run_id, name).
 absl::StatusOr<LinkShare> FromProto(const v1::LinkShare& proto);
+absl::StatusOr<Attendance> FromProto(const v1::Attendance& proto);
 absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string_view run_id);
 absl::StatusOr<RunState> FromProto(const v1::RunState& proto);
 absl::StatusOr<SyncMessage> FromProto(const v1::SyncMessage& proto);

@@ -22,7 +22,9 @@ bool Joining::FoundsAgain(const AttachRequested& event) const {
 
 void Joining::ChooseWeights(const AttachRequested& event, LocalReplica* replica) {
   const Lead lead = context_->LeadOf(replica->run());
-  const Newcomer newcomer{event.step - event.outside_steps, event.lineage, event.shared_step};
+  const bool yields = replica->run().yielders.contains(replica->replica());
+  const Newcomer newcomer{yields ? 0 : event.step - event.outside_steps, event.lineage,
+                          event.shared_step};
   if (lead.holders > 0 && !Outranks(newcomer, lead))
     return replica->TakeWeightsOf(lead.lineage, newcomer);
   replica->KeepWeights(NewLineage(context_->self().session, Value(event.attach)), event.step);
@@ -99,6 +101,7 @@ void Joining::CaughtUp(AttachId attach) {
   const bool joins = replica != nullptr && replica->state() == ReplicaState::kJoining;
   if (!joins || !replica->started()) return;
   replica->TakePart();
+  replica->run().yielders.erase(replica->replica());
   if (context_->is_draining()) replica->Drain();
   const ReplicaInfo& info = replica->run().Find(replica->replica())->info;
   context_->Inform(absl::StrCat("replica ", info.name, " has caught up with run ",

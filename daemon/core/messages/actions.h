@@ -92,6 +92,8 @@ struct UpdatePage {
   bool is_outdated = false;
   bool is_apart = false;
   PackedName waiter = {};
+  MeetingResult meeting = {};
+  uint64_t agreed_step = 0;
 
   // Grows with each change for which the trainer must be woken.
   uint64_t answers() const { return meetings + deferrals + copy_task; }

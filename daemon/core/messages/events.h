@@ -72,6 +72,7 @@ struct Published {
   StepRecord record = {};
   bool is_withheld = false;  // the weights have jumped, so nobody may read them
   uint32_t peers_max = 0;    // of this round, in a run with fragments; 0: as the run has it
+  uint64_t stop = 0;         // the step at which the trainer's loop ends; 0: unknown
 };
 struct PublishSkipped {
   AttachId attach{};
@@ -103,6 +104,8 @@ struct MeetingRequested {
   ConsensusWay way = ConsensusWay::kGossip;
   uint64_t digest = 0;  // of the weights, after TreeDelivery::wants_digest
   uint64_t step = 0;    // with `first`: of the weights; 0: not told
+  uint64_t stop = 0;    // as in Published
+  MeetingTerms terms = {};
 };
 // How the trainer's mix of one delivered segment ended.
 struct MixedSegmentResult {

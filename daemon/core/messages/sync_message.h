@@ -8,6 +8,7 @@
 
 #include "absl/time/time.h"
 #include "daemon/core/base/ids.h"
+#include "daemon/core/messages/attendance.h"
 #include "daemon/core/messages/job_record.h"
 #include "daemon/core/messages/link_share.h"
 #include "daemon/core/messages/run_config.h"
@@ -101,7 +102,14 @@ struct ReplicaInfo {
   // False: its daemon or its trainer is of a release without shares, or they are turned off.
   bool knows_shares = false;
   LinkShare share = {};
+  bool knows_meetings = true;  // false: its daemon is of a release whose consensus needs all
+  Attendance attendance = {};
 };
+
+// Whether a joiner may take the replica's weights, step and state.
+inline bool HasRunsWeights(const ReplicaInfo& info) {
+  return !info.is_outdated && !info.attendance.is_ahead;
+}
 
 // Whether the replica is in an exact agreement, and has not ended its tree.
 inline bool AwaitsTree(const ReplicaInfo& info) { return info.ready_from > info.tree_ended_at; }

@@ -42,7 +42,8 @@ bool Claims::Open(SlotId slot, const RoundPlan& plan, uint32_t own) {
 uint32_t Claims::FindClaimant(const SlotClaims& claims, uint32_t row, uint32_t sink) const {
   for (uint32_t hops = 0; hops < claims.view->size() && sink != own_; ++hops) {
     const Member& member = run_->MemberAt(sink);
-    if (IsLive(member.info.state) && !IsIdleIn(member.info, claims.round)) {
+    if (IsLive(member.info.state) && !IsIdleIn(member.info, claims.round) &&
+        !AreParted(member.info, run_->MemberAt(own_).info)) {
       return context_->HasPath(member) && !IsIgnored(sink) ? sink : kNobody;
     }
     const bool has_left = member.info.state == ReplicaState::kLeft;
@@ -58,6 +59,11 @@ uint32_t Claims::FindClaimant(const SlotClaims& claims, uint32_t row, uint32_t s
 bool Claims::IsIgnored(uint32_t sink) const {
   const ReplicaInfo& info = run_->MemberAt(sink).info;
   return info.published_round < ignored_until_[sink] || AwaitsTree(info);
+}
+
+void Claims::Ignore(uint32_t sink) {
+  ignored_until_.resize(run_->roster_size(), kNoRound);
+  ignored_until_[sink] = Next(run_->MemberAt(sink).info.published_round);
 }
 
 // A sink leaves claims behind if it had another view of a round, and so other sources.

@@ -36,6 +36,8 @@ class Claims {
   void SegmentRead(SlotId slot, SegmentId segment, uint32_t reader);
   // The sink asks for data of `round`. So it gets claims again, and needs no earlier round.
   void SinkAsked(uint32_t sink, Round round);
+  // The sink gets no claim until it publishes or asks again.
+  void Ignore(uint32_t sink);
   void EndAll();
 
   // Ends claims whose time is over, and looks whether the other sinks still live.

@@ -1,4 +1,4 @@
-// The three steps of an exact agreement, and the ways out of it.
+// The tree and the vote of an exact agreement, and the ways out of it.
 #include "daemon/core/replica/exact_agreement.h"
 
 #include <algorithm>
@@ -17,13 +17,23 @@ constexpr absl::Duration kQuietTime = absl::Seconds(3);
 // The tree ends if nobody has worked for so long, and for a round deadline. Gossip needs all
 // replicas, too, so a shorter time would not end the consensus sooner.
 constexpr absl::Duration kStandstillMax = absl::Seconds(15);
-// How far beyond the newest round the tree may begin. A replica that has just joined is ahead.
-constexpr uint64_t kFirstRoundAheadMax = 8;
+// After so many trees of one call have failed, gossip takes over.
+constexpr uint32_t kTreesMax = 4;
 
 }  // namespace
 
-void ExactAgreement::Begin(ConsensusWay way, Round round) {
+void ExactAgreement::Begin(ConsensusWay way, Round round, ConsensusCall call,
+                           absl::Duration patience) {
   way_ = way;
+  call.attempt = this->call().attempt;
+  this->call() = call;
+  called_from_ = round;
+  patience_ = patience;
+  half_since_ = absl::InfiniteFuture();
+  tries_ = 0;
+  absent_.clear();
+  ended_as_.reset();
+  meeting_.reset();
   if (way == ConsensusWay::kGossip) return Withdraw("its weights are suspect");
   phase_ = Phase::kReady;
   next_ = kNoRound;
@@ -36,7 +46,7 @@ void ExactAgreement::Meet(const MeetingRequested& meeting) {
   if (meeting.way != way_) return Withdraw("its weights are suspect");
   if (phase_ == Phase::kReady) next_ = kNoRound;
   if (phase_ != Phase::kAveraging || next_ <= last_) return;
-  uint64_t hash = meeting.digest;
+  uint64_t hash = meeting.digest ^ call().tree_key;
   for (uint32_t number : members_)
     hash = Hash64({hash, run_->MemberAt(number).info.replica_id.low});
   phase_ = Phase::kVoted;
@@ -45,8 +55,34 @@ void ExactAgreement::Meet(const MeetingRequested& meeting) {
   context_->TellHosts();
 }
 
+void ExactAgreement::Inform(absl::string_view text) {
+  context_->Emit(Log{LogLevel::kInfo, absl::StrCat("replica ", own().info.name, " of run ",
+                                                   run_->run_id(), " ", text)});
+}
+
+void ExactAgreement::Retry(absl::string_view reason) {
+  if (needs_all_ || ++tries_ >= kTreesMax) return Withdraw(reason);
+  Inform(absl::StrCat("begins its consensus again: ", reason));
+  own().info.tree_ended_at = agreed_at_;
+  phase_ = Phase::kBroken;
+  next_ = kNoRound;
+  meeting_.reset();
+}
+
+void ExactAgreement::BeginAgain() {
+  phase_ = Phase::kReady;
+  ++call().attempt;
+  call().tree_key = 0;
+  AnnounceRound();
+}
+
 void ExactAgreement::Withdraw(absl::string_view reason) {
-  const bool is_open = phase_ == Phase::kReady || is_averaging();
+  const bool is_open = phase_ != Phase::kNone && phase_ != Phase::kAgreed;
+  if (call().is_running()) {
+    call().state = ConsensusCall::State::kOver;
+    call().tree_key = 0;
+  }
+  meeting_.reset();
   ReplicaInfo& info = own().info;
   if (phase_ == Phase::kVoted) info.tree_ended_at = agreed_at_;
   phase_ = Phase::kNone;
@@ -54,30 +90,32 @@ void ExactAgreement::Withdraw(absl::string_view reason) {
   if (!is_open) return;
   info.ready_from = kNoRound;
   context_->TellHosts();
-  if (reason.empty()) return;
-  context_->Emit(
-      Log{LogLevel::kInfo, absl::StrCat("replica ", info.name, " of run ", run_->run_id(),
-                                        " agrees by gossip, which moves more data: ", reason)});
+  if (!reason.empty()) Inform(absl::StrCat("agrees by gossip, which moves more data: ", reason));
 }
 
 bool ExactAgreement::Publish(RoundPlan* plan, bool gives_up) {
   const bool agrees = plan->kind == RoundKind::kAgreement;
   const bool is_due = phase_ == Phase::kReady || (phase_ == Phase::kAveraging && next_ <= last_);
-  const bool withdraws = !is_due || !agrees || gives_up || plan->round != next_;
-  plan->is_idle = withdraws ? agrees && gives_up && own().info.is_outdated : is_ready();
+  const bool is_planned = is_due && plan->round == next_;
+  const bool stays = agrees && !gives_up;
+  if (stays && !is_planned && is_averaging()) Retry("its trainer has missed a round");
+  const bool waits = phase_ == Phase::kBroken || (is_ready() && (is_planned || !needs_all_));
+  const bool withdraws = !stays || !(is_planned || waits);
+  plan->is_idle = withdraws ? agrees && gives_up && own().info.is_outdated : waits;
   if (withdraws) {
-    Withdraw(agrees && !gives_up ? "its trainer has missed a round" : "");
-    if (agrees && !gives_up) own().info.gossips_in = plan->round;
+    Withdraw(stays ? "its trainer has missed a round" : "");
+    if (stays) own().info.gossips_in = plan->round;
     // A replica that is ready must hear of this round.
-    const auto waits = [](const auto& entry) {
+    const auto is_ready = [](const auto& entry) {
       return IsPresent(entry.second) && AwaitsTree(entry.second.info);
     };
-    if (std::any_of(run_->members().begin(), run_->members().end(), waits)) context_->TellHosts();
+    if (std::any_of(run_->members().begin(), run_->members().end(), is_ready))
+      context_->TellHosts();
     if (!plan->is_idle) return false;
   }
   plan->kind = RoundKind::kExact;
   plan->partners.clear();
-  if (plan->is_idle || way_ == ConsensusWay::kBarrier) return true;
+  if (plan->is_idle || rounds_.empty()) return true;
   const TreeRound& round = rounds_[Value(plan->round) - Value(first_)];
   for (uint32_t source : round.sources) plan->partners.push_back({members_[source], own().number});
   plan->alpha = round.alpha;
@@ -87,16 +125,30 @@ bool ExactAgreement::Publish(RoundPlan* plan, bool gives_up) {
 
 void ExactAgreement::Mixed(Round round, const MixSummary& mix) {
   if (phase_ != Phase::kAveraging || round != next_) return;
-  if (!mix.all_landed)
-    return Withdraw("a segment has not arrived, although it was asked for again");
   if (!mix.all_finite) return Withdraw("the weights of a replica are not finite, or have jumped");
+  if (!mix.all_landed) return Fail("a segment has not arrived, although it was asked for again");
   next_ = Next(round);
 }
 
-void ExactAgreement::Decide(absl::Time moved_at) {
-  if (phase_ == Phase::kReady && next_ == kNoRound) AwaitOthers();
-  if (is_averaging()) WatchOthers();
-  if (is_averaging() && context_->now() >= beat_at_) WatchProgress(moved_at);
+void ExactAgreement::Decide(absl::Time moved_at, bool is_meeting) {
+  do {
+    if (is_meeting && phase_ == Phase::kBroken) BeginAgain();
+    if (is_meeting && phase_ == Phase::kReady && next_ == kNoRound) AwaitOthers();
+    if (is_averaging()) WatchOthers();
+    if (is_averaging() && context_->now() >= beat_at_) WatchProgress(moved_at);
+  } while (is_meeting && phase_ == Phase::kBroken);  // at most kTreesMax times
+}
+
+absl::Time ExactAgreement::next_deadline(bool is_meeting) const {
+  if (is_averaging()) return beat_at_;
+  return is_meeting && waits() && !needs_all_ ? looks_at_ : absl::InfiniteFuture();
+}
+
+MeetingState ExactAgreement::state() const {
+  if (ended_as_.has_value()) return *ended_as_;
+  if (meeting_.has_value() && meeting_->are_equal) return MeetingState::kAllEqual;
+  const bool is_of_some = meeting_.has_value() ? !absent_.empty() : is_ready() && !needs_all_;
+  return is_of_some ? MeetingState::kOfSome : MeetingState::kOfAll;
 }
 
 // A founder counts even if its record still says that it waits for the start.
@@ -113,67 +165,14 @@ std::vector<uint32_t> ExactAgreement::MembersIn(Round round) const {
   return numbers;
 }
 
-// A record may still be that of the last consensus. In a barrier, the first news of a replica may
-// already be its vote.
-bool ExactAgreement::IsReady(const ReplicaInfo& info) const {
-  return info.ready_from > agreed_at_ &&
-         (AwaitsTree(info) || info.tree_ended_at >= own().info.ready_from);
-}
-
-// A replica follows only rounds that another one has published before it was ready. So no replica
-// publishes the first round of the tree too early.
-void ExactAgreement::AwaitOthers() {
-  ReplicaInfo& info = own().info;
-  const Round unpublished = std::max(info.ready_from, Next(info.published_round));
-  Round first = unpublished;
-  for (const auto& [replica, member] : run_->members()) {
-    if (IsPresent(member) && IsReady(member.info)) first = std::max(first, member.info.ready_from);
-  }
-  bool all_are_ready = true;
-  Round latest_ready{};
-  Round follows = Next(run_->newest_round());
-  for (uint32_t number : MembersIn(first)) {
-    const ReplicaInfo& other = run_->MemberAt(number).info;
-    if (!other.knows_tree) return Withdraw(absl::StrCat("update the daemon of ", other.name));
-    const bool is_ready = IsReady(other);
-    if (!is_ready && other.gossips_in >= info.ready_from) {
-      return Withdraw(
-          absl::StrCat("replica ", other.name,
-                       " has fallen back to gossip, or its library is too old for the exact mean"));
-    }
-    all_are_ready &= is_ready;
-    if (is_ready) latest_ready = std::max(latest_ready, other.ready_from);
-    const Round trained = is_ready ? Round{Value(other.ready_from) - 1} : other.published_round;
-    if (trained >= unpublished) follows = std::min(follows, trained);
-  }
-  if (!all_are_ready) {
-    if (follows <= run_->newest_round()) next_ = follows;
-    return;
-  }
-  if (latest_ready < unpublished) {  // the replica whose rounds this one has followed is gone
-    info.ready_from = unpublished;
-    context_->TellHosts();
-  }
-  BeginTree(first);
-}
-
-void ExactAgreement::BeginTree(Round first) {
-  members_ = MembersIn(first);
-  if (members_.size() < 2) return Withdraw("");
-  const auto place = std::find(members_.begin(), members_.end(), own().number);
-  if (place == members_.end() || Value(first) > Value(run_->newest_round()) + kFirstRoundAheadMax) {
-    return Withdraw("a replica joins or leaves");
-  }
+void ExactAgreement::BeginTree(Round first, absl::Span<const uint32_t> receivers, bool is_barrier) {
   first_ = next_ = last_ = first;
-  if (way_ != ConsensusWay::kBarrier) {
+  rounds_.clear();
+  if (!is_barrier) {
+    const auto place = std::ranges::find(members_, own().number);
     std::vector<uint64_t> sites;
     sites.reserve(members_.size());
-    std::vector<uint32_t> receivers;
-    for (uint32_t number : members_) {
-      const ReplicaInfo& info = run_->MemberAt(number).info;
-      if (info.is_outdated) receivers.push_back(static_cast<uint32_t>(sites.size()));
-      sites.push_back(Hash64(info.site));
-    }
+    for (uint32_t number : members_) sites.push_back(Hash64(run_->MemberAt(number).info.site));
     const std::vector<uint8_t> halvings = SharesToFollow(*run_, members_, kRoundMax);
     std::vector<uint32_t> slow;
     for (uint32_t k = 0; k < halvings.size(); ++k) {
@@ -188,10 +187,17 @@ void ExactAgreement::BeginTree(Round first) {
   beat_at_ = context_->now() + kBeatInterval;
 }
 
+bool ExactAgreement::HasLeftTree(const ReplicaInfo& other) const {
+  if (!AwaitsTree(other) || other.ready_from > first_) return true;
+  const ConsensusCall& theirs = other.attendance.call;
+  return !needs_all_ && (theirs.attempt != call().attempt ||
+                         (theirs.tree_key != 0 && theirs.tree_key != call().tree_key));
+}
+
 // A replica that has ended the tree may already have left, train again, or be ready for the next
 // consensus. The vote of one that is gone is not needed: all others have equal weights without it.
 void ExactAgreement::WatchOthers() {
-  const std::vector<uint32_t> present = MembersIn(last_);
+  const std::vector<uint32_t> present = needs_all_ ? MembersIn(last_) : members_;
   if (present != members_ && (phase_ == Phase::kAveraging || present.size() > members_.size())) {
     return Withdraw("a replica has come or gone");
   }
@@ -201,18 +207,20 @@ void ExactAgreement::WatchOthers() {
     const ReplicaInfo& other = member.info;
     if (other.tree_ended_at == last_) {
       if (phase_ != Phase::kVoted || other.tree_hash == own().info.tree_hash) continue;
-      return Withdraw(absl::StrCat(other.name, " has ended the tree with other weights"));
+      return Retry(absl::StrCat(other.name, " has ended the tree with other weights"));
     }
-    if (!IsLive(other.state) || member.host_gone) continue;
-    if (!AwaitsTree(other) || other.ready_from > first_) {
-      return Withdraw(absl::StrCat(other.name, " has left the tree"));
-    }
+    const bool is_gone = !IsLive(other.state) || member.host_gone;
+    if (is_gone && phase_ == Phase::kVoted) continue;
+    if (is_gone || HasLeftTree(other)) return Retry(absl::StrCat(other.name, " has left the tree"));
     all_agree = false;
   }
   if (!all_agree) return;
   phase_ = Phase::kAgreed;
   next_ = kNoRound;
   agreed_at_ = last_;
+  agreed_key_ = call().tree_key;
+  if (call().is_running()) call().state = ConsensusCall::State::kOver;
+  if (members_.size() < MembersIn(kRoundMax).size()) context_->TellHosts();
 }
 
 // A replica may wait long for transfers between others. Their beats show that these go on.
@@ -227,7 +235,7 @@ void ExactAgreement::WatchProgress(absl::Time moved_at) {
   }
   if (std::exchange(progress_, progress) != progress) progress_at_ = now;
   if (now - progress_at_ >= kStandstillMax + run_->config().round_deadline) {
-    return Withdraw("the tree stands still");
+    return Fail("the tree stands still");
   }
   if (now - std::max(progress_at_, told_at_) < kQuietTime) return;
   told_at_ = now;

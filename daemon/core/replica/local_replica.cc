@@ -131,7 +131,8 @@ bool LocalReplica::Accepts(Round round) const {
 
 bool LocalReplica::IsFarAhead(Round round) const {
   const Round active_from = run_->MemberAt(own_).info.active_from;
-  const Round known = std::max({run_->newest_round(), source_.passed_round(), active_from});
+  const Round known =
+      std::max({run_->newest_round(), source_.passed_round(), active_from, exact_.next_round()});
   return round > known && Value(round) - Value(known) > kRoundsAheadMax;
 }
 
@@ -148,11 +149,11 @@ void LocalReplica::WarnIfFarAhead(Round round) {
 
 // A replica that stood still would take the run's round number at its next publish, and the others
 // would mix its old weights. So it has to join again first.
-bool LocalReplica::CutOffIfStoodStill() {
+bool LocalReplica::CutOffIfStoodStill(bool publishes) {
   if (is_cut_off()) return true;
   if (state_ != ReplicaState::kActive || !started() || leaving_ || gone_) return false;
   if (exact_.is_averaging()) return false;  // the others are ahead, but nobody trains
-  if (counts_steps()) return CutOffIfMissedSteps();
+  if (counts_steps()) return CutOffIfMissedSteps(publishes);
   if (!standstill_.StoodStill(context_->now(), run_->newest_round())) return false;
   // If nobody else trains any more, nobody has newer weights.
   const auto trains = [this](const auto& entry) {
@@ -169,6 +170,7 @@ bool LocalReplica::CutOffIfStoodStill() {
 
 void LocalReplica::CutOff(std::string reason) {
   if (is_cut_off() || gone_) return;
+  if (started() && standing_.head_start().is_ahead()) run_->yielders.insert(replica_);
   page_.rejoins = true;
   context_->Emit(page_);
   context_->Emit(Log{LogLevel::kWarning, reason});
@@ -178,7 +180,7 @@ void LocalReplica::CutOff(std::string reason) {
 // The trainer comes to publish or to skip `round`. Returns false if the replica stood still before.
 bool LocalReplica::ComeTo(Round round) {
   standstill_.RoundBegins(context_->now(), times_.publish_wait);
-  if (CutOffIfStoodStill()) return false;
+  if (CutOffIfStoodStill(/*publishes=*/true)) return false;
   standstill_.RoundPublished(context_->now(), round);
   times_ = DeriveTimes(run_->config(), standstill_.round_time());
   return true;
@@ -193,7 +195,8 @@ bool LocalReplica::HasEnded(Round round) const {
 void LocalReplica::Publish(const Published& event) {
   const Round round = event.round;
   if (!Accepts(round)) return WarnIfFarAhead(round);
-  if (CutOffIfBehind(event.record) || CutOffIfOutdated(round) || !ComeTo(round)) return;
+  if (CutOffIfBehind(event.record) || CutOffIfOutdated(round) || CutOffIfAhead(round)) return;
+  if (!ComeTo(round)) return;
   if (counts_steps()) NoteStep(event);
   const absl::Time now = context_->now();
   if (has_published()) {
@@ -249,52 +252,6 @@ void LocalReplica::Collect(Round round, bool may_defer) {
   standstill_.WaitBegins(context_->now());
   sink_->Collect(round, may_defer);
   DeliverIfReady();
-}
-
-void LocalReplica::WantAgreement(Round round, double distance, bool first) {
-  if (!Accepts(round)) return;
-  if (first) sink_->ForgetDistances();
-  agreement_.Want(round, distance, first);
-  UpdateTrainer();
-}
-
-void LocalReplica::Meet(const MeetingRequested& meeting) {
-  ++meetings_;
-  standstill_.WaitBegins(context_->now());
-  if (!meeting.first && TakesPart(state_)) exact_.Meet(meeting);
-  if (!meeting.first || !Accepts(page_.next_round)) return;
-  agreement_.Close();
-  agrees_from_ = page_.next_round;
-  standing_.BeginConsensus(meeting.step, meeting.way == ConsensusWay::kReceive);
-  exact_.Begin(meeting.way, agrees_from_);
-}
-
-void LocalReplica::PullAgain(const PullAgainRequested& request) {
-  if (!TakesPart(state_) || gone_ || leaving_) return;
-  sink_->PullAgain(request.round, request.segments);
-  EndMeetingIfDecided();
-  DeliverIfReady();
-}
-
-void LocalReplica::EndMeetingIfDecided() {
-  const bool decides = TakesPart(state_) && started() && !gone_;
-  if (decides && (is_meeting() || exact_.is_averaging())) exact_.Decide(moved_at());
-  if (decides && !exact_.is_averaging() && sink_->pulled_round() != kNoRound) {
-    sink_->EndTreeRound();
-    DeliverIfReady();
-  }
-  if (!is_meeting()) return;
-  if (decides && exact_.waits()) return;
-  if (exact_.end().has_value()) statistics_.consensus_distance = 0;
-  standstill_.WaitEnds(context_->now());
-  UpdateTrainer();
-  if (decides && page_.agreed_at >= agrees_from_ && mixed_round() >= page_.agreed_at &&
-      !agreement_.gives_up()) {
-    standing_.Agreed();
-  }
-  if (decides) UpdateStanding();
-  page_.meetings = meetings_;
-  context_->Emit(page_);
 }
 
 bool LocalReplica::Mixed(Round round, absl::Span<const MixedSegmentResult> results) {
@@ -462,7 +419,7 @@ absl::Time LocalReplica::next_deadline() const {
   absl::Time next = source_.next_deadline();
   if (started()) next = std::min(next, sink_->next_deadline());
   if (copy_ != nullptr) next = std::min(next, copy_->next_deadline());
-  if (TakesPart(state_) && !gone_) next = std::min(next, exact_.next_deadline());
+  if (TakesPart(state_) && !gone_) next = std::min(next, exact_.next_deadline(is_meeting()));
   if (leaving_ && TakesPart(state_)) next = std::min(next, leave_deadline_);
   return next;
 }

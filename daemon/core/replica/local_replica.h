@@ -128,7 +128,7 @@ class LocalReplica {
   bool Accepts(Round round) const;
   bool IsFarAhead(Round round) const;
   void WarnIfFarAhead(Round round);
-  bool CutOffIfStoodStill();
+  bool CutOffIfStoodStill(bool publishes = false);
   bool ComeTo(Round round);
   bool is_meeting() const { return page_.meetings != meetings_ && !gone_; }
   bool HasEnded(Round round) const;
@@ -139,6 +139,11 @@ class LocalReplica {
   void SetState(ReplicaState state);
   void FinishLeaveWhenIdle();
 
+  // local_replica_consensus.cc
+  absl::Duration LastRoundTime() const;
+  bool WorksForMeeting() const;
+  void FollowMeeting();
+
   // local_replica_share.cc
   void FollowLink();
 
@@ -146,8 +151,9 @@ class LocalReplica {
   bool counts_steps() const { return run_->config().counts_steps; }
   bool has_published() const { return last_publish_ != absl::InfinitePast(); }
   bool CutOffIfBehind(const StepRecord& record);
-  bool CutOffIfMissedSteps();
+  bool CutOffIfMissedSteps(bool publishes);
   bool CutOffIfOutdated(Round round);
+  bool CutOffIfAhead(Round round);
   void NoteStep(const Published& event);
   StepRecord ReceivedRecord();
 
@@ -160,7 +166,6 @@ class LocalReplica {
   void UpdateStanding();
   void SetAgreement(UpdatePage* page) const;
   void ReportShortfall();
-  bool WorksForMeeting() const;
   void Pulse();
 
   const AttachId attach_;

@@ -35,6 +35,7 @@ void LocalReplica::UpdateTrainer() {
   const bool waits_for_all = lockstep || joining || agreement_.is_wanted();
   UpdatePage page = page_;
   page.next_round = couple ? std::max(Next(own), run_->newest_round()) : Next(own);
+  page.next_round = std::max(page.next_round, standing_.head_start().resumes_at());
   if (exact_.next_round() != kNoRound) page.next_round = std::max(Next(own), exact_.next_round());
   page.newest_round = run_->newest_round();
   page.view_replicas = run_->live_replicas();
@@ -86,7 +87,7 @@ std::vector<uint32_t> LocalReplica::NewestOf(std::vector<uint32_t> donors) const
   uint64_t newest = 0;
   for (const auto& [replica, member] : run_->members()) {
     const ReplicaInfo& info = member.info;
-    if (TakesPart(info.state) && info.record.lineage == lineage_ && !info.is_outdated &&
+    if (TakesPart(info.state) && info.record.lineage == lineage_ && HasRunsWeights(info) &&
         context_->IsReachable(member)) {
       newest = std::max(newest, info.record.round);
     }
@@ -94,7 +95,7 @@ std::vector<uint32_t> LocalReplica::NewestOf(std::vector<uint32_t> donors) const
   std::erase_if(donors, [&](uint32_t number) {
     const ReplicaInfo& info = run_->MemberAt(number).info;
     return newest != 0 &&
-           (info.is_outdated || info.record.round + StandstillWatch::kRoundsMin < newest);
+           (!HasRunsWeights(info) || info.record.round + StandstillWatch::kRoundsMin < newest);
   });
   return donors;
 }
@@ -108,7 +109,7 @@ std::vector<uint32_t> LocalReplica::DonorsAtOwnSite() const {
   for (const auto& [replica, member] : run_->members()) {
     const ReplicaInfo& info = member.info;
     const bool holds = TakesPart(info.state) && info.record.lineage == lineage_ &&
-                       !info.is_outdated && info.active_from <= Next(newest) &&
+                       HasRunsWeights(info) && info.active_from <= Next(newest) &&
                        Value(info.published_round) + lag_max >= Value(newest);
     if (holds && ShareSite(info, own) && context_->HasPath(member)) donors.push_back(member.number);
   }
@@ -122,7 +123,7 @@ uint64_t LocalReplica::ChooseDonor() const {
   std::vector<uint32_t> holders;
   for (const auto& [replica, member] : run_->members()) {
     const bool holds = TakesPart(member.info.state) && member.info.record.lineage == lineage_;
-    if (holds && !member.info.is_outdated && context_->IsReachable(member)) {
+    if (holds && HasRunsWeights(member.info) && context_->IsReachable(member)) {
       holders.push_back(member.number);
     }
   }
@@ -163,13 +164,6 @@ void LocalReplica::SetAgreement(UpdatePage* page) const {
           absl::StrCat("replica ", run_->Find(replica_)->info.name, " of run ", run_->run_id(),
                        " stops exchanging after round ", Value(end->round),
                        ": the consensus distance is ", end->distance)});
-}
-
-// A replica that is not ready may still be in the transfers of its last round. After that time only
-// the trainer's own limit ends the wait for it.
-bool LocalReplica::WorksForMeeting() const {
-  return is_meeting() &&
-         context_->now() < exact_.ready_since() + times_.round_deadline + 2 * sink_->TransferTime();
 }
 
 // Shows a trainer that waits long that its daemon works, and how far it has come.

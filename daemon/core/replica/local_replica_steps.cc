@@ -11,6 +11,7 @@ namespace weightmesh {
 void LocalReplica::TakeWeightsOf(uint64_t lineage, const Newcomer& own) {
   lineage_ = lineage;
   newcomer_ = own;
+  standing_.head_start().Join(/*returns=*/own.lineage != 0);
 }
 
 void LocalReplica::KeepWeights(uint64_t lineage, uint64_t step) {
@@ -38,8 +39,10 @@ void LocalReplica::FollowLead() {
   }
 }
 
-bool LocalReplica::CutOffIfMissedSteps() {
+// A caller gets the weights by its consensus. And a majority that pauses may be about to call one.
+bool LocalReplica::CutOffIfMissedSteps(bool publishes) {
   if (!standstill_.HasPaused(context_->now())) return false;
+  if (run_->MemberAt(own_).info.attendance.call.is_running()) return false;
   // If all wait in a consensus, that gives it their weights. They would not serve a join.
   const auto waits = [this](const auto& entry) {
     const Member& member = entry.second;
@@ -51,7 +54,7 @@ bool LocalReplica::CutOffIfMissedSteps() {
     return false;
   }
   const uint64_t newest = context_->LeadOf(*run_).step;
-  if (!standstill_.MissedSteps(newest)) return false;
+  if (!standstill_.MissedSteps(newest) || (!publishes && standing_.HaveMostStayed())) return false;
   const ReplicaInfo& own = run_->MemberAt(own_).info;
   CutOff(absl::StrCat("replica ", own.name, " of run ", run_->run_id(), " stood still after step ",
                       own.record.step, " while the run went on to step ", newest,
@@ -65,6 +68,17 @@ bool LocalReplica::CutOffIfOutdated(Round round) {
   CutOff(absl::StrCat("replica ", run_->MemberAt(own_).info.name, " of run ", run_->run_id(),
                       " has waited for a consensus while the others trained on: it takes their "
                       "weights over, and joins again"));
+  return true;
+}
+
+bool LocalReplica::CutOffIfAhead(Round round) {
+  HeadStart& head_start = standing_.head_start();
+  if (!head_start.is_ahead() || agreement_.Covers(round)) return false;
+  head_start.Update();
+  if (!head_start.must_yield()) return false;
+  CutOff(absl::StrCat("replica ", run_->MemberAt(own_).info.name, " of run ", run_->run_id(),
+                      " has trained on while the run waited at step ", head_start.run_step(),
+                      ": it takes the others' weights over, and joins again"));
   return true;
 }
 
@@ -86,8 +100,16 @@ void LocalReplica::NoteStep(const Published& event) {
   ReplicaInfo& own = run_->MemberAt(own_).info;
   const uint64_t previous = has_published() ? own.record.step : page_.heard.step;
   own.record = {lineage_, Value(event.round), event.record.step, previous, event.record.marks};
+  if (const std::optional<Meeting>& meeting = exact_.meeting();
+      meeting.has_value() && exact_.is_averaging()) {
+    own.record.step = own.record.previous_step = meeting->step;
+  }
   plan_.record = own.record;
-  standstill_.StepPublished(own.record.step, std::max(page_.heard.step, sink_->heard().step));
+  const bool trains = !agreement_.Covers(event.round);
+  if (trains || !has_published() || !own.attendance.call.is_running()) {
+    standstill_.StepPublished(own.record.step, std::max(page_.heard.step, sink_->heard().step));
+  }
+  if (trains) standing_.head_start().Trained(event.stop);
   if (std::exchange(withholds_, event.is_withheld) || !event.is_withheld) return;
   context_->Emit(
       Log{LogLevel::kWarning,

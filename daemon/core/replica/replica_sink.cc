@@ -151,6 +151,9 @@ void ReplicaSink::Route(uint32_t row) {
       GoToNextSource(row, Outcome::kDead);
     } else if (pull.hops > 0 && kind_ == RoundKind::kTraining && IsIdleIn(source.info, round_)) {
       GoToNextSource(row, Outcome::kNone);  // the first source is asked, for its marks
+    } else if (kind_ != RoundKind::kAgreement && source.info.attendance.is_ahead &&
+               !run_->MemberAt(own_).info.attendance.is_ahead) {
+      GoToNextSource(row, Outcome::kNone);
     } else {
       if (window_.Admit(row, pull.source)) Ask(row);
       return;

@@ -100,6 +100,8 @@ class ReplicaSink {
   // Whether a pull of the last collected round ended GONE: the others are far ahead of this
   // replica.
   bool left_behind() const { return left_behind_; }
+  // No pull waits for this source until it publishes again.
+  void NoteLateSource(uint32_t source);
   // The records of the present round's data, each field at its largest.
   const StepRecord& heard() const { return heard_; }
   // Newest round that the trainer has mixed.

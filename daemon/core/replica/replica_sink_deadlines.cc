@@ -151,6 +151,11 @@ void ReplicaSink::MeetDeadline() {
   AbandonAll(Outcome::kLate);
 }
 
+void ReplicaSink::NoteLateSource(uint32_t source) {
+  late_sources_.resize(run_->roster_size());
+  late_sources_[source] = run_->MemberAt(source).info.published_round;
+}
+
 // Whether the source had no snapshot that was new enough. In async, a source within
 // staleness_rounds_max has one; then the pull waited for this replica's other transfers from it.
 bool ReplicaSink::SourceWasLate(const SegmentPull& pull) const {

@@ -50,6 +50,7 @@ class ReplicaSource {
   void Forget(NodeId peer) { transfers_.Forget(peer); }
   // Answers DEAD to all requests that wait and to all that come. Transfers under way go on.
   void Close();
+  void IgnoreSink(uint32_t sink) { claims_.Ignore(sink); }
 
   // `pulled_round`: as in Claims::Tick.
   void Tick(Round pulled_round);

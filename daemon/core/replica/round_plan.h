@@ -43,6 +43,11 @@ inline bool IsIdleIn(const ReplicaInfo& info, Round round) {
   return AwaitsTree(info) && info.ready_from <= round;
 }
 
+// Whether the two have rounds of their own, because one is ahead (core/replica/head_start.h).
+inline bool AreParted(const ReplicaInfo& one, const ReplicaInfo& other) {
+  return one.attendance.is_ahead != other.attendance.is_ahead;
+}
+
 struct MixSummary {
   // In an agreement: the estimate of the consensus distance, when a DistanceSweep has just ended.
   std::optional<double> swept_distance;

@@ -17,10 +17,11 @@ bool Holds(const Member& member, IsReachableMember is_reachable) {
 Lead FindLead(const Run& run, IsReachableMember is_reachable) {
   Lead lead;
   for (const auto& [replica, member] : run.members()) {
-    const StepRecord& record = member.info.record;
-    const bool is_ahead = lead.lineage == 0 || record.step > lead.step ||
-                          (record.step == lead.step && record.lineage < lead.lineage);
-    if (is_ahead && Holds(member, is_reachable)) lead = {record.lineage, record.step, 0};
+    StepRecord record = member.info.record;
+    if (member.info.attendance.is_ahead) record.step = 0;
+    const bool leads = lead.lineage == 0 || record.step > lead.step ||
+                       (record.step == lead.step && record.lineage < lead.lineage);
+    if (leads && Holds(member, is_reachable)) lead = {record.lineage, record.step, 0};
   }
   for (const auto& [replica, member] : run.members()) {
     if (member.info.record.lineage != lead.lineage || !Holds(member, is_reachable)) continue;
@@ -38,6 +39,7 @@ StepRecord RecordBefore(const Run& run, uint64_t lineage, Round round,
   for (const auto& [replica, member] : run.members()) {
     StepRecord record = member.info.record;
     if (record.lineage != lineage || !Holds(member, is_reachable)) continue;
+    if (member.info.attendance.is_ahead) continue;
     if (round != kNoRound && record.round >= Value(round)) record.step = record.previous_step;
     largest.Raise(record);
   }

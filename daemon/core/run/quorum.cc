@@ -15,12 +15,10 @@ Round LastKnownRound(const ReplicaInfo& info) {
   return std::max({info.active_from, info.published_round, Round{info.record.round}});
 }
 
-// Whether the members that have outlasted `lost` outvote those that were lost with it.
-bool Outvotes(const Run& run, const Member& lost) {
+// The members that have outlasted `lost`, beside those that were lost with it.
+Census CountSides(const Run& run, const Member& lost) {
   const Round last = LastKnownRound(lost.info);
-  int surplus = 0;
-  const Member* lowest = &lost;
-  bool has_lowest = false;
+  Census census = {0, 0};
   for (const auto& [replica, member] : run.members()) {
     const ReplicaInfo& info = member.info;
     const bool has_met = info.active_from <= last && lost.info.active_from <= LastKnownRound(info);
@@ -31,20 +29,20 @@ bool Outvotes(const Run& run, const Member& lost) {
     } else if (!IsPresent(member)) {
       if (!has_met || LastKnownRound(info) <= last) continue;
     }
-    surplus += is_here ? 1 : -1;
-    if (info.name >= lowest->info.name) continue;
-    lowest = &member;
-    has_lowest = is_here;
+    census.holders += is_here ? 1 : 0;
+    ++census.replicas;
   }
-  return surplus > 0 || (surplus == 0 && has_lowest);
+  return census;
 }
 
 }  // namespace
 
-bool HasQuorum(const Run& run) {
-  return std::all_of(run.members().begin(), run.members().end(), [&run](const auto& entry) {
-    return !WasLost(entry.second) || Outvotes(run, entry.second);
-  });
+Census CountSurvivors(const Run& run) {
+  Census worst;
+  for (const auto& [replica, member] : run.members()) {
+    if (WasLost(member)) worst = Worse(worst, CountSides(run, member));
+  }
+  return worst;
 }
 
 }  // namespace weightmesh

@@ -212,7 +212,7 @@ const Run::KnownView& Run::Known(Round round) const {
   known.view =
       std::make_shared<const RoundView>(std::move(view), std::move(numbers), roster_.size());
   if (views_.size() >= kViewsKept) views_.erase(views_.begin());
-  known.has_quorum = HasQuorum(*this);
+  known.survivors = CountSurvivors(*this);
   return views_.emplace_back(std::move(known));
 }
 

@@ -22,6 +22,7 @@
 #include "daemon/core/run/schedule.h"
 #include "daemon/core/run/share_rule.h"
 #include "daemon/core/run/view.h"
+#include "proto/census.h"
 #include "proto/source_site.h"
 
 namespace weightmesh {
@@ -157,8 +158,8 @@ class Run {
   const View& view() const { return ViewOf(Next(newest_round_))->view(); }
   // The replicas of that view, without the dead that the schedule keeps.
   uint32_t live_replicas() const { return Known(Next(newest_round_)).live_replicas; }
-  // HasQuorum of core/run/quorum.h, as of the last change of a member. REQUIRES: started.
-  bool has_quorum() const { return Known(Next(newest_round_)).has_quorum; }
+  // As in core/run/quorum.h, at the last change of a member. REQUIRES: started.
+  Census survivors() const { return Known(Next(newest_round_)).survivors; }
   // From how many peers each replica of `view` pulls a segment; at least 1.
   uint32_t PeersIn(const RoundView& view) const {
     return std::min(config().peers, schedule_->PeersMax(view.size()));
@@ -222,6 +223,8 @@ class Run {
   absl::Time tells_too_many_until = absl::InfinitePast();
   // Other runs of this name that the log has warned of, by the digest of their founders.
   std::set<uint64_t> namesakes;
+  // Replicas of this node that were ahead (core/replica/head_start.h), until they have joined anew.
+  std::set<ReplicaId> yielders;
   std::string sites_logged;  // what the log has last said about the run's sites
 
   absl::Time started_at = absl::InfinitePast();  // when this node heard of the start
@@ -253,7 +256,7 @@ class Run {
     Round end{};
     std::shared_ptr<const RoundView> view;
     uint32_t live_replicas = 0;
-    bool has_quorum = true;
+    Census survivors = {};
   };
   const KnownView& Known(Round round) const;
   static bool TakesPart(const Member& member, Round round, bool keeps_the_dead);

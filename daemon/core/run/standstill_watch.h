@@ -48,6 +48,11 @@ class StandstillWatch {
   void StepPublished(uint64_t own, uint64_t newest);
   // Its weights hold the run's training up to `step`, although it has not published that.
   void StepReached(uint64_t step) { newest_step_ = std::max(newest_step_, step); }
+  // They hold it up to `step` and no further, whatever the replica has heard or taken alone.
+  void SetStep(uint64_t step) { newest_step_ = step; }
+  // A consensus has made up for all pauses so far.
+  void ForgetPause() { pause_ended_at_ = absl::InfinitePast(); }
+  uint64_t step() const { return newest_step_; }
   // The replica's daemon stood still for `time`, as its timer or the clocks of other daemons show.
   void DaemonStoodStill(absl::Time now, absl::Duration time);
 

@@ -54,7 +54,7 @@ std::set<NodeId> HostsAtOwnSite(const TopologySnapshot& topology, absl::string_v
   std::vector<Round> far_rounds;
   for (const ReplicaSnapshot& replica : topology.replicas) {
     if (site.empty() || replica.run_id != run_id || !TakesPart(replica.info.state)) continue;
-    if (replica.info.is_outdated) continue;
+    if (!HasRunsWeights(replica.info)) continue;
     if (replica.info.site == site) {
       near.push_back(&replica);
     } else if (replica.reachable) {
@@ -76,7 +76,7 @@ std::vector<std::string> BlobHosts(const TopologySnapshot& topology, absl::strin
   std::map<NodeId, Round> newest;  // newest published round of the replicas there
   for (const ReplicaSnapshot& replica : topology.replicas) {
     const bool has_one = replica.run_id == run_id && TakesPart(replica.info.state) &&
-                         !replica.info.is_outdated && replica.reachable &&
+                         HasRunsWeights(replica.info) && replica.reachable &&
                          replica.node != topology.self;
     if (!has_one) continue;
     Round& round = newest[replica.node];

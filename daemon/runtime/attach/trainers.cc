@@ -177,14 +177,21 @@ void Trainers::OnBlob(AttachId id, std::string blob) {
   model->second.blob_number = ++blobs_set_;
 }
 
-// A trainer that pauses or waits has the state of an old step.
+// A trainer that pauses or waits has the state of an old step. One that is apart may have that of a
+// step which the run has not reached, so it comes last.
 std::string Trainers::NewestBlob(const std::string& run_id, std::optional<AttachId> asker) const {
   const Model* newest = nullptr;
+  std::pair<bool, uint64_t> best;
   for (const auto& [id, model] : models_) {
     if (model.run_id != run_id || model.blob.empty() || id == asker) continue;
     const auto port = ports_.find(id);
-    if (port != ports_.end() && port->second->arena().page()->is_outdated.load() != 0) continue;
-    if (newest == nullptr || model.blob_number > newest->blob_number) newest = &model;
+    const auto* const page = port != ports_.end() ? port->second->arena().page() : nullptr;
+    if (page != nullptr && page->is_outdated.load() != 0) continue;
+    const std::pair<bool, uint64_t> rank(page == nullptr || page->is_apart.load() == 0,
+                                         model.blob_number);
+    if (newest != nullptr && rank <= best) continue;
+    newest = &model;
+    best = rank;
   }
   return newest != nullptr ? newest->blob : "";
 }

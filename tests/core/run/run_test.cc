@@ -63,9 +63,9 @@ TEST_F(RunTest, AJoinerHasTheRankOfItsIdAndTheLastNumber) {
 TEST_F(RunTest, FoundersWhoseLastReportIsFromBeforeTheStartCountForTheQuorum) {
   for (const uint64_t k : {3, 5}) run_.Put(MemberOf(k, ReplicaState::kWaiting));
   run_.SetHostGone(absl::UnixEpoch(), NodeId{1, 3}, true);
-  EXPECT_TRUE(run_.has_quorum());
+  EXPECT_NE(JudgeModel(run_.survivors()), ModelOf::kMinority);
   run_.SetHostGone(absl::UnixEpoch(), NodeId{1, 5}, true);
-  EXPECT_FALSE(run_.has_quorum());
+  EXPECT_EQ(JudgeModel(run_.survivors()), ModelOf::kMinority);
 }
 
 TEST_F(RunTest, AReplicaKeepsItsNumber) {

@@ -126,8 +126,7 @@ void StepTrainer::Copy() {
   if (task == control_page::CopyTask::kEnd) {
     model_.step = arena_->page.heard.step;
     has_entered_ = true;
-    phase_ = Phase::kComputing;
-    return;
+    return BeginTraining();
   }
   if (task == control_page::CopyTask::kTake) {
     model_.origin = copy[0].blocks[0].value;
@@ -190,7 +189,12 @@ void StepTrainer::AwaitFirstRound() {
   }
   round_ = Round{Value(page.active_from) - 1};
   has_entered_ = true;
-  Publish();
+  BeginTraining();
+}
+
+void StepTrainer::BeginTraining() {
+  phase_ = Phase::kComputing;
+  if (joins_) Publish();
 }
 
 void StepTrainer::TakeStep() {
@@ -216,7 +220,13 @@ void StepTrainer::Publish() {
     arena_->snapshots[slot][k] = Sealed(arena_->replica, round, k, Weights()[k]);
   }
   *oldest = SlotWord(Value(round), SlotState::kHeld);
-  Ring(Published{attach_, round, SlotId{slot}, {.step = model_.step}});
+  Ring(Published{attach_,
+                 round,
+                 SlotId{slot},
+                 {.step = model_.step, .marks = keeper_.own().marks},
+                 false,
+                 0,
+                 keeper_.stop()});
   Collect(round);
   phase_ = Phase::kCollecting;
 }

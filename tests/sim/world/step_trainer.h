@@ -21,14 +21,14 @@ struct StepModel {
   uint64_t outside_steps = 0;  // of a checkpoint
 };
 
-class StepTrainer final : public AttachedTrainer {
+class StepTrainer : public AttachedTrainer {
  public:
   // `node` must outlive the trainer, and the trainer the node's process.
   StepTrainer(SimNode* node, std::string name, FoundingRecord founding, StepModel model,
               absl::Duration step_time, std::string run_id = "run");
 
   // Does what is due. `now` counts from any fixed time.
-  void Poll(absl::Duration now);
+  virtual void Poll(absl::Duration now);
   void Kill();
   void PauseUntil(absl::Duration end) { paused_until_ = end; }
 
@@ -54,7 +54,7 @@ class StepTrainer final : public AttachedTrainer {
   void OnClockJump(absl::Duration /*jump*/) override {}
   void OnCutOff() override;
 
- private:
+ protected:
   enum class Phase : uint8_t {
     kOutside,
     kAttaching,
@@ -71,7 +71,8 @@ class StepTrainer final : public AttachedTrainer {
   void Copy();
   void CatchUp();
   void AwaitFirstRound();
-  void TakeStep();
+  virtual void BeginTraining();
+  virtual void TakeStep();
   void Publish();
   void Mix();
   void Collect(Round round);

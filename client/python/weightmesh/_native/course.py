@@ -78,6 +78,7 @@ Event = _struct(
     ("transfer_seconds train_seconds pass_seconds", c_double),
     ("has_loss", c_uint64),
     ("orthogonalize_seconds", c_double),
+    ("run_steps agreed_step has_agreed", c_uint64),
 )
 Drive = _struct(
     "weightmesh_drive",
@@ -186,11 +187,6 @@ class Course:
     @property
     def marks(self) -> list[int]:
         return list(map(max, self.plan.marks[:], self._raised[:]))
-
-    @property
-    def consensus_step(self) -> int:
-        """The highest step at which a replica of the run has begun a consensus."""
-        return max(int(self.plan.marks[0]) // 2 - 1, 0)
 
     def raise_mark(self, mark: Mark, value: int) -> None:
         self._raised[mark] = max(self._raised[mark], value)

@@ -184,6 +184,8 @@ class Agreement(Sized):
         ("consensus_distance", c_double),
         ("rejoined reserved", c_uint32),
         ("healed joined is_partial", c_uint64),
+        ("warning", c_char_p),
+        ("is_half step is_unchanged is_early", c_uint64),
     )
 
 
@@ -210,6 +212,7 @@ _FUNCTIONS = {
     "weightmesh_reset_outer": [_HANDLE, _WEIGHTS],
     "weightmesh_serve": [_HANDLE, _WEIGHTS],
     "weightmesh_set_step": [_HANDLE, c_uint64, POINTER(c_uint64)],
+    "weightmesh_set_stop": [_HANDLE, c_uint64],
     "weightmesh_set_blob": [_HANDLE, c_char_p, c_size_t],
     "weightmesh_fetch_blob": [_HANDLE, POINTER(c_void_p), POINTER(c_size_t)],
     "weightmesh_report": [_HANDLE, c_char_p, c_double],

@@ -53,6 +53,10 @@ class Result(NamedTuple):
     # Of a consensus.
     agreed: bool = False  # the replicas that took part have one model
     agreed_replicas: int = 0
+    agreed_step: int = 0  # these as in weightmesh_agreement
+    is_half: bool = False
+    is_early: bool = False
+    is_unchanged: bool = False
 
 
 def _on_first(call):
@@ -221,14 +225,18 @@ class Replica:
             )
         if status == _library.NO_CONSENSUS:
             _log.warning("no consensus: %s", _library.message(self._handle))
+        if done.warning:
+            _log.warning("%s", done.warning.decode())
         in_mesh, agreed = self._settle(status), status == _library.OK or bool(done.is_partial)
-        self.blob, self._round = b"", done.last_round
+        self.blob, self._round = b"", done.last_round or self._round
         self.look()
         healed = bool(done.rejoined and not done.joined)
         result = self._result(in_mesh, done.last_round, rejoined=bool(done.joined), fell_behind=not agreed, healed=healed)
         if not agreed:
             return result
-        return result._replace(agreed=True, agreed_replicas=done.replicas, is_apart=bool(done.is_partial))
+        more = {name: bool(getattr(done, name)) for name in ("is_half", "is_early", "is_unchanged")}
+        more.update(agreed_replicas=done.replicas, agreed_step=done.step, is_apart=bool(done.is_partial))
+        return result._replace(agreed=True, **more)
 
     def set_streaming(self, streaming: _library.Streaming) -> None:
         """For the next rounds of fragments."""

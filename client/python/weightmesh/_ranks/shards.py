@@ -93,8 +93,11 @@ class ShardedReplica:
         self._settle(all(one.in_mesh for one in results))
         if self.status != "training":
             return _ALONE
-        replicas = results[self._weights.shard].agreed_replicas
-        return _combine(results)._replace(agreed=all(one.agreed for one in results), agreed_replicas=replicas)
+        agreed = all(one.agreed for one in results)
+        if agreed and len({(one.agreed_replicas, one.agreed_step) for one in results}) > 1:
+            _log.warning("no consensus: a replica has come or gone, so the shards have met different replicas")
+            agreed = False
+        return _combine(results)._replace(agreed=agreed)
 
     def report(self, name: str, value: float) -> None:
         if self.status == "training":
@@ -169,7 +172,7 @@ def _position(joined: Result) -> tuple:
 def _combine(results) -> Result:
     """Rounds are those of shard 0: a consensus takes more of them in one run than in another."""
     largest = ("step", "heard", "fell_behind", "healed", "wait_seconds", "out_of_reach", "transfer_seconds")
-    largest += ("is_apart", "shared_step", "orthogonalize_seconds")
+    largest += ("is_apart", "shared_step", "orthogonalize_seconds", "is_half", "is_unchanged")
     summed = ("segments", "arrived", "late", "refused", "difference_squared")
     return results[0]._replace(
         marks=[max(values) for values in zip(*(one.marks for one in results))],

@@ -1,7 +1,9 @@
 """The learning rate schedulers in a Mesh's `state`. They follow when the replica skips steps."""
 from __future__ import annotations
 
+import copy
 import warnings
+from typing import Any
 
 _WRAPPERS_MAX = 3
 
@@ -24,6 +26,9 @@ class Schedule:
         self.owed = 0
         # How far it moves in a step. accelerate steps it once for each process.
         self._stride = 1
+        # No scheduler can step back. So after a consensus at an earlier step, it returns to its state
+        # and rates of that time until the run has taken these steps.
+        self.ahead, self._held = 0, None
 
     @staticmethod
     def fits(part) -> bool:
@@ -43,6 +48,11 @@ class Schedule:
             self.moves += int(has_moved)
         else:
             self.moves += 1 if has_moved else -1
+        if has_moved and self.ahead:
+            self.ahead -= 1
+            self._scheduler.load_state_dict(copy_containers(self._held[0]))
+            set_rates(self._scheduler, self._held[1])
+            self._seen = self._scheduler.last_epoch
         if self.owed and self.moves:
             owed, self.owed = self.owed, 0
             self.skip(owed)
@@ -56,11 +66,13 @@ class Schedule:
         return self._is_rising
 
     def skip(self, steps: int) -> None:
-        """Moves a scheduler that counts steps."""
+        """Moves a scheduler that counts steps; `steps` may be negative."""
         if self.moves == 0:
             self.owed += steps
         elif self.moves > 0:
-            steps *= self._stride
+            steps, self.ahead = max(steps - self.ahead, 0) * self._stride, max(self.ahead - steps, 0)
+            if self.ahead:
+                self._held = copy_containers(self._scheduler.state_dict()), get_rates(self._scheduler)
             # OneCycleLR raises an error beyond its end.
             end = getattr(self._scheduler, "total_steps", None)
             if end is not None:
@@ -72,13 +84,13 @@ class Schedule:
         self._seen = self._scheduler.last_epoch
 
     def dump(self, in_step: bool) -> list:
-        return [self.moves, self.owed + (self.lag if in_step else 0), self._stride]
+        return [self.moves, self.owed - self.ahead + (self.lag if in_step else 0), self._stride]
 
     def load(self, dumped: list, steps_since: int, in_step: bool) -> None:
         """The scheduler has got the state that it had on another replica, `steps_since` steps ago."""
         moves, lag, self._stride = dumped
         self.moves = moves or self.moves
-        self.owed = 0
+        self.owed = self.ahead = 0
         self.skip(steps_since + lag - (self.lag if in_step else 0))
 
 
@@ -92,6 +104,17 @@ def unwrap(part):
         inside = [value for each in level for value in getattr(each, "__dict__", {}).values()]
         level = [value for value in inside if hasattr(type(value), "step")]
     return part
+
+
+def copy_containers(value: Any) -> Any:
+    """A deep copy could reach the model, through a bound method."""
+    if isinstance(value, list):
+        return list(map(copy_containers, value))
+    if isinstance(value, dict):
+        value = copy.copy(value)
+        for key in value:
+            value[key] = copy_containers(value[key])
+    return value
 
 
 def get_rates(part) -> list:

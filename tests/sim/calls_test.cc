@@ -1,0 +1,241 @@
+// No pattern of consensuses costs training: seeded scripts in which a minority calls at random.
+//
+// WEIGHTMESH_CALLS_SEEDS sets the number of scripts, and WEIGHTMESH_TEST_SEED the first seed.
+#include <gtest/gtest.h>
+
+#include <algorithm>
+#include <cstdlib>
+#include <map>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "absl/strings/str_cat.h"
+#include "daemon/core/run/meeting.h"
+#include "tests/sim/world/calling_trainer.h"
+#include "tests/sim/world/simulator.h"
+
+namespace weightmesh::sim {
+namespace {
+
+// For the news of a call, and for the tree.
+constexpr absl::Duration kMeanTime = absl::Seconds(3);
+
+enum Habit : uint8_t {
+  kOneTooMany,
+  kTwice,
+  kOneTooFew,
+  kLate,
+  kJoins,
+  kByTheClock,
+  kDies,
+  kHabits
+};
+
+class CallingJob {
+ public:
+  explicit CallingJob(uint64_t seed) : seed_(seed) {}
+
+  // A joiner starts when the first machine has reached `joins_at`.
+  void Add(const CallScript& script, uint64_t joins_at = 0) {
+    machines_.push_back({script, joins_at, nullptr});
+  }
+  size_t size() const { return machines_.size(); }
+  const CallingTrainer& trainer(size_t k) const { return *machines_[k].trainer; }
+
+  // Returns false if a trainer hangs.
+  bool Play() {
+    SimOptions options;
+    options.seed = seed_;
+    options.nodes = options.seeds = size();
+    options.segments = 2;
+    options.control_jitter = absl::Milliseconds(seed_ % 3 * 30 + 1);
+    options.run.counts_steps = true;
+    options.run.round_deadline = absl::Seconds(5);
+    options.run.replicas_min = std::ranges::count(machines_, 0U, &Machine::joins_at);
+    Simulator sim(options);
+    const FoundingRecord founding = {options.run, Digest{1, 2}, kWeightsCopied, kNoRound, 2, 2};
+    sim.StartNodes();
+    for (bool runs = true; runs;) {
+      if (sim.elapsed() > absl::Minutes(20)) return false;
+      sim.RunFor(absl::Milliseconds(20));
+      runs = false;
+      for (uint32_t k = 0; k < size(); ++k) {
+        Machine& machine = machines_[k];
+        if (machine.trainer == nullptr) {
+          if (machine.joins_at != 0 && trainer(0).model().step < machine.joins_at) continue;
+          machine.trainer =
+              std::make_unique<CallingTrainer>(&sim.node(k), founding, machine.script, seed_);
+        }
+        machine.trainer->Poll(sim.elapsed());
+        runs |= machine.trainer->is_alive();
+      }
+    }
+    return true;
+  }
+
+  std::string Describe() const {
+    std::string text = absl::StrCat("seed ", seed_);
+    for (const Machine& machine : machines_) {
+      if (machine.trainer == nullptr) continue;
+      absl::StrAppend(&text, "\n", machine.trainer->steps_taken(), " steps:");
+      for (const CallReport& call : machine.trainer->calls()) {
+        absl::StrAppend(&text, " ", call.called_at, call.has_agreed ? "=" : "!", call.model.step,
+                        " (", static_cast<int>(call.model.training), ", ",
+                        absl::ToInt64Seconds(call.longest_wait), " s)");
+      }
+    }
+    return text;
+  }
+
+ private:
+  struct Machine {
+    CallScript script;
+    uint64_t joins_at = 0;
+    std::unique_ptr<CallingTrainer> trainer;
+  };
+
+  uint64_t seed_;
+  std::vector<Machine> machines_;
+};
+
+CallScript UsualScript(uint64_t epoch, absl::Duration step_time) {
+  CallScript script;
+  script.steps = 240;
+  script.epoch = epoch;
+  script.step_time = step_time;
+  return script;
+}
+
+void AddWithHabit(CallScript script, Habit habit, CounterRng* rng, CallingJob* job) {
+  const uint64_t stop = script.epoch * (1 + rng->Below(script.steps / script.epoch / 2));
+  if (habit == kOneTooMany) script.extra_call = 1 + rng->Below(script.steps - 1);
+  if (habit == kTwice) script.extra_call = stop;
+  if (habit == kOneTooFew) script.left_out_call = stop;
+  if (habit == kLate) script.late_call = stop;
+  if (habit == kByTheClock) script.period = script.step_time * (10 + rng->Below(80));
+  if (habit == kDies) script.dies_in_call = stop;
+  script.keeps_past_stops = rng->Below(2) == 0;
+  job->Add(script, habit == kJoins ? stop - rng->Below(12) : 0);
+}
+
+// Callers of one step that have succeeded have equal bits, and no wait passes the limit.
+void ExpectOneModelForEachStep(const CallingJob& job) {
+  std::map<uint64_t, double> models;
+  for (size_t k = 0; k < job.size(); ++k) {
+    for (const CallReport& call : job.trainer(k).calls()) {
+      EXPECT_LE(call.longest_wait, absl::Milliseconds(client::kConsensusPatienceMs) + kMeanTime);
+      if (!call.has_agreed) continue;
+      EXPECT_EQ(models.emplace(call.model.step, call.model.origin).first->second, call.model.origin)
+          << "machine " << k << ", step " << call.model.step;
+    }
+  }
+}
+
+uint64_t NumberOfVariable(const char* name, uint64_t usual) {
+  const char* const text = std::getenv(name);
+  return text == nullptr ? usual : std::strtoull(text, nullptr, 10);
+}
+
+TEST(Calls, TheMajorityLosesNothingWhateverTheRestCalls) {
+  const uint64_t first = NumberOfVariable("WEIGHTMESH_TEST_SEED", 1);
+  const uint64_t count = NumberOfVariable("WEIGHTMESH_CALLS_SEEDS", 100);
+  for (uint64_t seed = first; seed < first + count; ++seed) {
+    CounterRng rng(seed);
+    CallScript script = UsualScript(20 * (1 + rng.Below(4)), absl::Milliseconds(100));
+    if (rng.Below(3) == 0) script.step_time = absl::Seconds(1);
+    if (rng.Below(3) == 0) script.local_steps = 4;
+    if (rng.Below(4) == 0) script.validation = absl::Seconds(rng.Below(30));
+    if (rng.Below(4) == 0) script.writing = absl::Seconds(rng.Below(4));
+    const uint64_t odd = 1 + rng.Below(2);
+    const uint64_t steady = odd + 1 + rng.Below(2);
+    CallingJob job(seed);
+    for (uint64_t k = 0; k < steady; ++k) job.Add(script);
+    std::string habits = absl::StrCat("local steps ", script.local_steps, ", validation ",
+                                      absl::FormatDuration(script.validation), ", habits");
+    // Beside a machine that pauses alone, those that wait for it skip steps, with or without calls.
+    bool pauses_alone = false;
+    for (uint64_t k = 0; k < odd; ++k) {
+      const auto habit = static_cast<Habit>(rng.Below(kHabits));
+      absl::StrAppend(&habits, " ", habit);
+      pauses_alone |= habit == kLate ||
+                      (habit != kDies && script.validation + script.writing > absl::Seconds(3));
+      AddWithHabit(script, habit, &rng, &job);
+    }
+    const bool has_ended = job.Play();
+    SCOPED_TRACE(habits + "; " + job.Describe());
+    EXPECT_TRUE(has_ended);
+    if (!has_ended) continue;
+    ExpectOneModelForEachStep(job);
+    for (uint64_t k = 0; k < steady; ++k) {
+      const CallingTrainer& trainer = job.trainer(k);
+      for (const CallReport& call : trainer.calls()) {
+        EXPECT_TRUE(call.has_agreed && call.model.step == call.called_at) << call.called_at;
+      }
+      EXPECT_TRUE(pauses_alone || trainer.steps_taken() >= 0.95 * script.steps);
+      EXPECT_GE(trainer.model().training, 0.9 * script.steps);
+    }
+  }
+}
+
+TEST(Calls, AllMaySaveByTheirOwnClocks) {
+  for (uint64_t seed = 1; seed <= 50; ++seed) {
+    CounterRng rng(seed);
+    CallingJob job(seed);
+    for (uint64_t k = 0; k < 2 + seed % 4; ++k) {
+      CallScript script = UsualScript(240, absl::Milliseconds(100));
+      script.period = absl::Seconds(6 + rng.Unit());
+      job.Add(script, k == 3 ? 1 + rng.Below(100) : 0);
+    }
+    ASSERT_TRUE(job.Play()) << job.Describe();
+    SCOPED_TRACE(job.Describe());
+    ExpectOneModelForEachStep(job);
+    for (size_t k = 0; k < job.size(); ++k) {
+      EXPECT_TRUE(job.trainer(k).calls().back().has_agreed);
+      EXPECT_EQ(job.trainer(k).model().step, 240U);
+      EXPECT_GE(job.trainer(k).model().training, 0.9 * 240);
+    }
+  }
+}
+
+TEST(Calls, TheRunWaitsTenSecondsForOneThatHasPassedUnlessItsStopIsNear) {
+  for (const bool is_near : {false, true}) {
+    CallScript script = UsualScript(80, absl::Milliseconds(is_near ? 300 : 1000));
+    script.writing = absl::Minutes(2);
+    CallingJob job(1);
+    job.Add(script);
+    job.Add(script);
+    script.left_out_call = 80;
+    job.Add(script);
+    ASSERT_TRUE(job.Play());
+    SCOPED_TRACE(job.Describe());
+    const CallReport& call = job.trainer(0).calls().front();
+    EXPECT_TRUE(call.has_agreed);
+    EXPECT_EQ(call.longest_wait > kPassedWait + kMeanTime, is_near);
+    EXPECT_GE(job.trainer(0).steps_taken(), 238U);
+  }
+}
+
+TEST(Calls, LoopsOfDifferentLengthsEndWithOneModel) {
+  for (const auto& ends :
+       {std::vector<uint64_t>{30, 200, 210}, {100, 100, 160}, {20, 200}, {90, 91, 92, 93}}) {
+    CallingJob job(1);
+    double mean = 0;
+    for (const uint64_t end : ends) {
+      CallScript script = UsualScript(end, absl::Milliseconds(100));
+      script.steps = end;
+      job.Add(script);
+      mean += static_cast<double>(end) / static_cast<double>(ends.size());
+    }
+    ASSERT_TRUE(job.Play());
+    SCOPED_TRACE(job.Describe());
+    for (size_t k = 0; k < job.size(); ++k) {
+      EXPECT_TRUE(job.trainer(k).calls().back().has_agreed);
+      EXPECT_EQ(job.trainer(k).model().origin, job.trainer(0).model().origin);
+      EXPECT_GE(job.trainer(k).model().training, mean - 1e-6);
+    }
+  }
+}
+
+}  // namespace
+}  // namespace weightmesh::sim

@@ -1,0 +1,186 @@
+// The script, and the rounds of a call as in client/src/consensus/consensus.cc.
+#include "tests/sim/world/calling_trainer.h"
+
+#include <algorithm>
+#include <bit>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+
+namespace weightmesh::sim {
+
+CallingTrainer::CallingTrainer(SimNode* node, FoundingRecord founding, const CallScript& script,
+                               uint64_t seed)
+    : StepTrainer(node, absl::StrCat("machine ", node->index()), std::move(founding), {},
+                  script.step_time),
+      script_(script),
+      rng_(Hash64({seed, node->index()})) {
+  client::CourseSettings settings;
+  settings.local_steps = script.local_steps;
+  settings.warm_up_end = 0;
+  planner_ = client::SyncPlanner(settings, 0, nullptr);
+}
+
+weightmesh_event CallingTrainer::EventOf(weightmesh_event_kind kind) const {
+  weightmesh_event event = {};
+  event.kind = kind;
+  event.has_stop = event.in_mesh = 1;
+  event.stop = stop_;
+  event.step = model_.step;
+  std::ranges::copy(keeper_.own().marks, event.marks);
+  return event;
+}
+
+void CallingTrainer::Apply(const weightmesh_event& event) {
+  (void)client::CourseDriver(&planner_, &plan_, this).Apply(event);
+  StepRecord record{.step = model_.step = plan_.step};
+  std::ranges::copy(plan_.marks, record.marks.begin());
+  keeper_.Set(record);
+}
+
+void CallingTrainer::Look() {
+  const bool is_uncounted = arena_->active_from > Next(arena_->newest_round);
+  keeper_.See(lineage(), std::max(replicas() + (is_uncounted ? 1 : 0), 1U), is_apart());
+}
+
+void CallingTrainer::BeginTraining() {
+  weightmesh_event event = EventOf(WEIGHTMESH_EVENT_AFTER_ENTRY);
+  (joins_ ? event.rejoined : event.has_founded) = 1;
+  if (joins_)
+    event.rounds_before = Value(round_) - std::min(Value(round_), arena_->page.heard.round);
+  Apply(event);
+  phase_ = Phase::kComputing;
+  step_ends_at_ = now_ + script_.step_time;
+  meetings_ = 0;
+  keeper_.Attach();
+  Look();
+  caller_.is_unchanged = false;
+  if (stop_ == 0) {
+    stop_ = script_.epoch * (script_.keeps_past_stops ? 1 : model_.step / script_.epoch + 1);
+    saved_at_ = now_;
+  }
+  if (doing_ == Doing::kMeeting || doing_ == Doing::kAveraging) Meet(/*first=*/true);
+}
+
+void CallingTrainer::Poll(absl::Duration now) {
+  if (phase_ != Phase::kComputing && phase_ != Phase::kCollecting) return StepTrainer::Poll(now);
+  now_ = now;
+  if (now < paused_until_) return;
+  if (phase_ == Phase::kCollecting) {
+    if (arena_->collected_round == round_) EndRound();
+  } else if (doing_ == Doing::kTraining) {
+    FollowScript();
+  } else if (doing_ == Doing::kValidating) {
+    BeginCall(stop_);
+  } else if (doing_ == Doing::kAveraging) {
+    Meet(/*first=*/false);
+  } else if (arena_->page.meetings >= meetings_) {
+    EndMeeting();
+  }
+}
+
+void CallingTrainer::FollowScript() {
+  const bool is_extra = script_.extra_call != 0 && model_.step >= script_.extra_call;
+  ends_loop_ = model_.step >= stop_;
+  if (stop_ > script_.steps) {
+    Kill();
+  } else if (ends_loop_ && stop_ == script_.left_out_call) {
+    stop_ += script_.epoch;
+  } else if (ends_loop_) {
+    doing_ = Doing::kValidating;
+    if (model_.step > stop_) return;
+    PauseUntil(now_ + script_.validation + absl::Seconds(stop_ == script_.late_call ? 85 : 0));
+  } else if (is_extra || now_ >= saved_at_ + script_.period) {
+    if (is_extra) script_.extra_call = 0;
+    BeginCall(model_.step);
+  } else if (now_ >= step_ends_at_) {
+    ++steps_taken_;
+    ++model_.training;
+    model_.origin += rng_.Unit();
+    caller_.is_unchanged = false;
+    step_ends_at_ = now_ + script_.step_time;
+    keeper_.set_stop(stop_);
+    Apply(EventOf(WEIGHTMESH_EVENT_STEP));
+    if (plan_.is_round_due != 0) Publish();
+  }
+}
+
+void CallingTrainer::EndRound() {
+  const std::vector<std::optional<double>> values = TakeDelivered();
+  for (const auto& [own, peer] :
+       {std::pair(&model_.origin, values[0]), std::pair(&model_.training, values[1])}) {
+    if (peer.has_value())
+      *own = arena_->tree.copies ? *peer : *own + arena_->alpha * (*peer - *own);
+  }
+  phase_ = Phase::kComputing;
+  step_ends_at_ = now_ + script_.step_time;
+  Look();
+  keeper_.Mixed(arena_->page.heard, model_.step);
+  if (doing_ != Doing::kTraining) return;
+  weightmesh_event event = EventOf(WEIGHTMESH_EVENT_AFTER_ROUND);
+  event.round = Value(round_);
+  event.heard_step = arena_->page.heard.step;
+  Apply(event);
+}
+
+void CallingTrainer::BeginCall(uint64_t stop) {
+  calls_.push_back({stop});
+  weightmesh_event event = EventOf(WEIGHTMESH_EVENT_BEFORE_CONSENSUS);
+  event.stop = stop;
+  Apply(event);
+  if (plan_.advice == WEIGHTMESH_AGREE) return Meet(/*first=*/true);
+  EndCall(plan_.advice == WEIGHTMESH_ALREADY_EQUAL);
+}
+
+void CallingTrainer::Meet(bool first) {
+  if (first) {
+    caller_ = {true, model_.step, keeper_.stop(), 0, caller_.is_unchanged};
+    called_at_ = now_;
+    first_round_ = kNoRound;
+  }
+  const uint64_t digest = Hash64({std::bit_cast<uint64_t>(model_.origin)});
+  Ring(MeetingRequested{attach_, first, ConsensusWay::kTree, digest,
+                        std::max<uint64_t>(caller_.step, 1), caller_.stop,
+                        client::TermsOf(caller_)});
+  ++meetings_;
+  doing_ = Doing::kMeeting;
+}
+
+void CallingTrainer::EndMeeting() {
+  const UpdatePage& page = arena_->page;
+  const MeetingState state = page.meeting.state;
+  const bool has_begun = first_round_ != kNoRound;
+  if (!client::EndsWithoutMean(state) &&
+      !(has_begun && page.agreed_at >= first_round_ && round_ >= page.agreed_at)) {
+    if (page.all_have_met && has_begun && caller_.step == script_.dies_in_call) return Kill();
+    const Round round = std::max(arena_->next_round, Next(round_));
+    if (!has_begun) first_round_ = round;
+    Ring(AgreementWanted{attach_, round, 0, !has_begun});
+    doing_ = Doing::kAveraging;
+    return Publish();
+  }
+  CallReport& report = calls_.back();
+  report.longest_wait = std::max(report.longest_wait, now_ - called_at_);
+  if (state == MeetingState::kUnchanged) return EndCall(true);
+  const client::Conclusion conclusion =
+      client::Conclude(caller_, {state, Worse(page.meeting.census, keeper_.census())},
+                       page.agreed_replicas, page.agreed_step);
+  weightmesh_event event = EventOf(WEIGHTMESH_EVENT_AFTER_CONSENSUS);
+  event.agreed_step = conclusion.step;
+  event.has_agreed = caller_.is_unchanged = conclusion.status.ok();
+  Apply(event);
+  report.is_half = conclusion.is_half;
+  conclusion.is_early ? Meet(/*first=*/true) : EndCall(conclusion.status.ok());
+}
+
+void CallingTrainer::EndCall(bool has_agreed) {
+  calls_.back().has_agreed = has_agreed;
+  calls_.back().model = model_;
+  doing_ = Doing::kTraining;
+  if (ends_loop_ && model_.step == stop_) PauseUntil(now_ + script_.writing);
+  if (ends_loop_) stop_ += script_.epoch;
+  saved_at_ = now_;
+  step_ends_at_ = std::max(now_, paused_until_) + script_.step_time;
+}
+
+}  // namespace weightmesh::sim
