@@ -33,6 +33,17 @@ class Epochs(CheckpointTest):
         self.assertRaises(KeyError, self.run_epochs, 4, fails_after=1)
         self.assertEqual(self.run_epochs(4), [(2, 2), (3, 3)])
 
+    def test_state_that_changes_at_an_epochs_end_is_written_again(self):
+        best = Part(loss=9)
+        with self.start(state={"best": best}) as mesh:
+            for _, steps in mesh.epochs(2, 1):
+                for _ in steps:
+                    self.learn(mesh, seconds=60)
+                best.state = {"loss": 1}
+                break
+        with self.start(state={"best": best}):
+            self.assertEqual(best.state, {"loss": 1})
+
     def test_the_end_is_written_if_the_data_ends_each_epoch(self):
         with self.start() as mesh:
             for _, steps in mesh.epochs(2, 3):

@@ -141,6 +141,7 @@ class Keeper(NoKeeper):
             number, is_due, _ = self._ask_ranks(_AT_RISK_SECONDS)
             if number or is_due:
                 self._write(in_step=False)
+                self._saved = None  # the work that follows may change any state
 
     def at_end(self, agree: Callable[[], bool], is_sure: bool) -> None:
         if not self._is_open():
@@ -321,7 +322,10 @@ class Keeper(NoKeeper):
             if self._weights.shard is not None:
                 return self._run(write)
             writer = threading.Thread(target=self._run, args=[write], daemon=False)
-            writer.start()
+            try:
+                writer.start()
+            except RuntimeError:  # Python may start no thread during its exit
+                return self._run(write)
             self._writer = writer
 
     def _run(self, write: Callable[[], None]) -> None:
