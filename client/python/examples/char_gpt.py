@@ -74,15 +74,21 @@ def train(method, options, learn, test):
     """Returns the loss on the test text, and the seconds that a step took."""
     torch.manual_seed(1)  # all replicas begin with the same weights
     model = trained = GPT()
-    mesh = None
+    rate = options.ddp_lr if method == "DDP" else options.lr  # each method at its best one
+    optimizer = torch.optim.AdamW(model.parameters(), rate, (0.9, 0.99), weight_decay=0.1)
+    schedule = torch.optim.lr_scheduler.LambdaLR(
+        optimizer, lambda step: learning_rate(step / options.steps)
+    )
     if method == "DDP":
-        trained = DistributedDataParallel(model)
+        mesh, first, trained = None, 0, DistributedDataParallel(model)
     else:
         mesh = weightmesh.Mesh(  # (2)
             model,
             run_id="char-gpt",
             replicas_min=REPLICAS,
-            local_steps=options.local_steps,
+            state={"optimizer": optimizer, "schedule": schedule},
+            checkpoint=options.checkpoint,
+            local_steps=options.local_steps or None,
             local_steps_from=options.local_steps_from,
             fragments=options.fragments,
             wire=options.wire,
@@ -90,14 +96,10 @@ def train(method, options, learn, test):
             outer_rate=options.outer_rate,
             outer_momentum=options.outer_momentum,
         )
-    rate = options.lr if mesh else options.ddp_lr  # each method at its best one
-    optimizer = torch.optim.AdamW(model.parameters(), rate, (0.9, 0.99), weight_decay=0.1)
-    schedule = torch.optim.lr_scheduler.LambdaLR(
-        optimizer, lambda step: learning_rate(step / options.steps)
-    )
-    numbers = torch.Generator().manual_seed(1000 * options.seed + RANK)  # its own extracts
+        first = mesh.steps
+    numbers = torch.Generator().manual_seed(1000 * (options.seed + first) + RANK)  # its own extracts
     began = time.monotonic()
-    for step in range(1, options.steps + 1):
+    for step in mesh.until(options.steps) if mesh else range(options.steps):
         loss = trained(*draw_batch(learn, options.batch, numbers))
         optimizer.zero_grad()
         loss.backward()
@@ -108,7 +110,7 @@ def train(method, options, learn, test):
         schedule.step()
         if RANK == 0 and step % 100 == 0:
             print(f"{method}: step {step}, loss {loss.item():.3f}", flush=True)
-    seconds = (time.monotonic() - began) / options.steps
+    seconds = (time.monotonic() - began) / max(options.steps - first, 1)
     if mesh:
         mesh.consensus()  # all replicas get one common model
         mesh.leave()
@@ -124,16 +126,17 @@ def parse_options(arguments=None):
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--steps", type=int, default=960)
     parser.add_argument("--batch", type=int, default=12, help="extracts a replica reads in a step")
-    parser.add_argument("--lr", type=float, help="highest learning rate [0.012; local steps: 0.008]")
+    parser.add_argument("--lr", type=float, help="highest learning rate [0.008; plain gossip: 0.012]")
     parser.add_argument("--ddp-lr", type=float, default=0.005, help="the same for DDP")
     parser.add_argument("--seed", type=int, default=1, help="of the order of the extracts")
-    parser.add_argument("--local-steps", type=number_or_auto, help="steps between exchanges, or auto")
+    parser.add_argument("--local-steps", type=number_or_auto, default="auto", help="steps between exchanges; 0: plain gossip")
     parser.add_argument("--fragments", type=int, help="one of so many is always in flight")
     parser.add_argument("--local-steps-from", type=int, help="default: when the loss flattens")
     parser.add_argument("--wire", choices=["fp32", "bf16", "int8", "mod8", "mod4"])
     parser.add_argument("--peers", type=int, help="to pull each segment from")
     parser.add_argument("--outer-rate", type=float, help="default: the mesh chooses it")
     parser.add_argument("--outer-momentum", type=float, help="the same")
+    parser.add_argument("--checkpoint", help="a file to resume from and to write")
     parser.add_argument("--compare", action="store_true", help="train with DDP, too")
     options = parser.parse_args(arguments)
     if options.lr is None:

@@ -80,27 +80,34 @@ def train(method, options):
     """Returns the share of correct answers on new images, and the seconds that a step took."""
     torch.manual_seed(1)  # all replicas begin with the same weights
     model = trained = make_resnet()
-    mesh = None
-    if method == "DDP":
-        trained = DistributedDataParallel(model)
-    else:
-        mesh = weightmesh.Mesh(model, run_id="small-resnet", replicas_min=REPLICAS)  # (2)
     optimizer = torch.optim.SGD(model.parameters(), options.lr, momentum=0.9, weight_decay=1e-4)
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, options.lr, options.steps)
-    numbers = torch.Generator().manual_seed(1000 * options.seed + RANK)  # its own images
+    if method == "DDP":
+        mesh, first, trained = None, 0, DistributedDataParallel(model)
+    else:
+        mesh = weightmesh.Mesh(  # (2)
+            model,
+            run_id="small-resnet",
+            replicas_min=REPLICAS,
+            local_steps=None if options.plain else "auto",
+            state={"optimizer": optimizer, "schedule": schedule},
+            checkpoint=options.checkpoint,
+        )
+        first = mesh.steps
+    numbers = torch.Generator().manual_seed(1000 * (options.seed + first) + RANK)  # its own images
     began = time.monotonic()
-    for step in range(1, options.steps + 1):
+    for step in mesh.until(options.steps) if mesh else range(options.steps):
         images, digits = draw_batch(options.batch, numbers)
         loss = nn.functional.cross_entropy(trained(images), digits)
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
+        schedule.step()
         if mesh:
             mesh.step()  # (3)
-        schedule.step()
         if RANK == 0 and step % 50 == 0:
             print(f"{method}: step {step}, loss {loss.item():.3f}", flush=True)
-    seconds = (time.monotonic() - began) / options.steps
+    seconds = (time.monotonic() - began) / max(options.steps - first, 1)
     if mesh:
         mesh.consensus()  # all replicas get one common model
         mesh.leave()
@@ -116,6 +123,8 @@ def main():
     parser.add_argument("--batch", type=int, default=32, help="images a replica sees in a step")
     parser.add_argument("--lr", type=float, default=0.1, help="highest learning rate")
     parser.add_argument("--seed", type=int, default=1, help="of the images")
+    parser.add_argument("--plain", action="store_true", help="exchange all weights in each step")
+    parser.add_argument("--checkpoint", help="a file to resume from and to write")
     parser.add_argument("--compare", action="store_true", help="train with DDP, too")
     options = parser.parse_args()
     results = {"mesh": train("mesh", options)}

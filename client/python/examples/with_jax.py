@@ -43,14 +43,13 @@ def learn(weights: Any, x: Any) -> Any:
 
 def main() -> None:
     weights, compiled = new_weights(numpy.random.default_rng(0)), jax.jit(learn)
-    with weightmesh.Mesh(weights) as mesh:  # (2)
+    with weightmesh.Mesh(weights, local_steps="auto", checkpoint="wave.npz") as mesh:  # (2)
         random = numpy.random.default_rng(mesh.seed)
         for _ in mesh.until(STEPS):
             # On a CPU JAX may read the arrays where they are, so it must end before they change.
             learnt = jax.block_until_ready(compiled(weights, random.uniform(-2, 2, (64, 1))))
             jax.tree.map(numpy.copyto, weights, learnt)
             mesh.step()  # (3)
-        mesh.consensus()
     print(f"{mesh.steps} steps, test loss {loss(weights, numpy.linspace(-2, 2)[:, None]):.4f}")
 
 

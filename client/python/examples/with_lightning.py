@@ -31,7 +31,7 @@ def main():
         os.environ.pop(name, None)
     learn, test = read_texts()
     extracts = learn.unfold(0, LENGTH + 1, LENGTH)
-    callback = MeshCallback()
+    callback = MeshCallback(local_steps="auto")
     trainer = lightning.Trainer(
         max_steps=40, accumulate_grad_batches=2, callbacks=[callback], devices=1, barebones=True
     )

@@ -21,7 +21,7 @@ def main():
     shape = dict(vocab_size=SYMBOLS, n_positions=LENGTH, n_embd=64, n_layer=2, n_head=2)
     torch.manual_seed(1)
     model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**shape, bos_token_id=0, eos_token_id=0))
-    callback = MeshCallback()
+    callback = MeshCallback(local_steps="auto")
     with tempfile.TemporaryDirectory() as folder:
         arguments = transformers.TrainingArguments(
             folder,

@@ -22,6 +22,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       restartPolicy: Never
+      terminationGracePeriodSeconds: 120  # for one step and the checkpoint
       tolerations:
         - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
       # Only nodes that have a daemon.
@@ -54,6 +55,7 @@ spec:
             - name: WEIGHTMESH_RUN_ID
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
             - {name: REPLICAS, value: "4"}
+            - {name: CHECKPOINT, value: /checkpoints/spirals.pt}
             - {name: USER, value: trainer}  # PyTorch asks for the user's name, which the image does not know
           securityContext:
             allowPrivilegeEscalation: false
@@ -67,7 +69,11 @@ spec:
             - {name: daemon-started, mountPath: /run/daemon-started, readOnly: true}
             - {name: script, mountPath: /job, readOnly: true}
             - {name: scratch, mountPath: /tmp}
+            - {name: checkpoints, mountPath: /checkpoints}
       volumes:
+        # To keep the model, name a persistentVolumeClaim that is ReadWriteMany, and that user 10001 may write to.
+        - name: checkpoints
+          emptyDir: {sizeLimit: 1Gi}
         - name: script
           configMap: {name: spirals}
         - name: scratch

@@ -1,7 +1,8 @@
 """A small network learns to tell two spirals apart. Every pod of job.yaml runs this script.
 
 A pod that replaces a lost one runs it, too. It takes the model, the optimizer's state and the step
-from the other replicas, and ends together with them.
+from the other replicas, and ends together with them. If all pods were lost, they go on from the
+checkpoint, provided that its volume outlasts them.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from torch import nn
 
 import weightmesh
 
-STEPS = int(os.environ.get("STEPS", "3000"))
+EPOCHS = 6
+STEPS = int(os.environ.get("STEPS", "3000"))  # of all epochs
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 
 
@@ -34,20 +36,24 @@ def main() -> None:
         nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 2)
     ).to(DEVICE)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-    replicas = int(os.environ["REPLICAS"])
-    with weightmesh.Mesh(model, replicas_min=replicas, state={"optimizer": optimizer}) as mesh:
+    with weightmesh.Mesh(
+        model,
+        replicas_min=int(os.environ["REPLICAS"]),
+        local_steps="auto",
+        state={"optimizer": optimizer},
+        checkpoint=os.environ.get("CHECKPOINT", "/tmp/spirals.pt"),
+    ) as mesh:
         print(f"begins at step {mesh.steps}", flush=True)
         numbers = torch.Generator().manual_seed(mesh.seed)  # each replica has its own data
-        for step in mesh.until(STEPS):
-            points, spiral = draw(64, numbers)
-            loss = nn.functional.cross_entropy(model(points), spiral)
-            optimizer.zero_grad()
-            loss.backward()
-            optimizer.step()
-            mesh.step(loss)
-            if step % 500 == 0:
-                print(f"step {step}: loss {loss.item():.4f}, {mesh.status}", flush=True)
-        mesh.consensus()  # all replicas get one common model
+        for epoch, steps in mesh.epochs(EPOCHS, math.ceil(STEPS / EPOCHS)):
+            for _ in steps:
+                points, spiral = draw(64, numbers)
+                loss = nn.functional.cross_entropy(model(points), spiral)
+                optimizer.zero_grad()
+                loss.backward()
+                optimizer.step()
+                mesh.step(loss)
+            print(f"epoch {epoch}: loss {loss.item():.4f}, {mesh.status}", flush=True)
     points, spiral = draw(5000, torch.Generator().manual_seed(0))
     correct = (model(points).argmax(1) == spiral).float().mean().item()
     print(f"{100 * correct:.1f} % correct")

@@ -10,15 +10,16 @@ import unittest
 import numpy
 from machine import needs
 
-WATCHER = pathlib.Path(__file__).with_name("watched_example.py")
-FOLDER = pathlib.Path(__file__).parents[3] / "client/python/examples"
+WATCHER = pathlib.Path(__file__).resolve().with_name("watched_example.py")
+FOLDER = pathlib.Path(__file__).resolve().parents[3] / "client/python/examples"
 
 
 def run(*arguments):
     """The lines that two replicas of an example print."""
     environment = dict(os.environ, PYTHON=sys.executable, PYTHONDONTWRITEBYTECODE="1", WEIGHTMESH_RUN_ID="example")
     command = [FOLDER / "run.sh", "-n", "2", *arguments]
-    return subprocess.check_output(command, env=environment, text=True).splitlines()
+    with tempfile.TemporaryDirectory() as folder:  # for its checkpoint
+        return subprocess.check_output(command, env=environment, cwd=folder, text=True).splitlines()
 
 
 class Examples(unittest.TestCase):
@@ -44,7 +45,7 @@ class Examples(unittest.TestCase):
         self.assertLess(loss, ddp_loss + 0.1)
 
     def test_small_resnet(self):
-        correct, ddp_correct, apart = self.run_example("small_resnet.py")
+        correct, ddp_correct, apart = self.run_example("small_resnet.py", "--plain")
         self.assertTrue(all(apart["after"] < 0.01 * apart["before"]), apart)
         self.assertLess(apart["final"], 0.1 * apart["before"].max(), apart)
         self.assertGreater(correct, ddp_correct - 3)

@@ -30,6 +30,10 @@ class WatchedMesh(weightmesh.Mesh):
         models.append(model)
         super().__init__(model, round_deadline_ms=60_000, **options)
 
+    def until(self, stop):
+        """A replica that is held up skips no step."""
+        return range(stop)
+
     def step(self, *arguments):
         record["before"].append(weights())
         result = super().step(*arguments)
