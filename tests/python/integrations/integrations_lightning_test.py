@@ -331,11 +331,13 @@ class Lightning(FrameworkTest):
             return self.fit(settings, k, (), callbacks, loaders=loaders, saving={"save_top_k": 0})
 
         stopped, others = self.run_groups(work, groups=2)
-        self.assertEqual([each.end[0] for each in stopped + others], [3, 3, 20, 20])
+        self.assertEqual([len(each.seen) for each in stopped], [6, 6])  # three batches
+        # The others come to the consensus two steps later, and the common model has their step.
+        self.assertEqual([each.end[0] for each in stopped + others], [5, 5, 20, 20])
         self.assertEqual(weights_in(stopped[0].folder / "last-signal.ckpt"), stopped[1].weights)
         more = {"folder": stopped[0].folder, "resume": "last"}
-        resumed = self.scripted(ScriptedMesh(), {"max_steps": 6}, **more)
-        self.assertEqual(list(resumed.steps), [4, 5, 6])
+        resumed = self.scripted(ScriptedMesh(), {"max_steps": 8}, **more)
+        self.assertEqual(list(resumed.steps), [6, 7, 8])
 
     def test_sigusr1_counts_although_torchrun_has_passed_it_on_as_ignored(self):
         signal.signal(signal.SIGUSR1, signal.SIG_IGN)
