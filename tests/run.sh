@@ -346,14 +346,14 @@ test_old_transformers() {
 # transfers that fail, and a peer that lies.
 asan_tests='^((core|mem|client)_.*|process_(attach|consensus|fault|hostile_peer|join|start))_test$'
 # Tests that take long under AddressSanitizer, and run the same code as others.
-slow_tests='^sim_(agreement|async|contraction|draining|failures|founding|job|links|lockstep|overlap|partition|'
+slow_tests='^sim_(agreement|async|calls|contraction|draining|failures|founding|job|links|lockstep|overlap|partition|'
 slow_tests+='promises|shares|standstill|steps|streaming|swarm|swim)_test$'
 # The gate runs all tests under ThreadSanitizer but these. They are not about threads.
 unthreaded_tests='^(house_.*|(core_.*|mem_(arena.*|attach_fields|founding|host_device|schema)|control_(address|bad_input)'
 unthreaded_tests+='|control_convert_.*|runtime_(attach_sequences|doctor|journal)|client_(abi|int8|jump_guard|kernels|modulo_wire|piece_map)'
 unthreaded_tests+='|client_(calls_staged|course_simulation|release|same_data_watch|share_reach|snapshot_format|stream_reach))_test)$'
 # The tests that take a seed from WEIGHTMESH_TEST_SEED.
-seeded_tests='^(sim_swarm|python_launcher_supervisor|client_handle|control_(bad_input|event_log))_test$'
+seeded_tests='^(sim_(calls|swarm)|python_launcher_supervisor|client_handle|control_(bad_input|event_log))_test$'
 
 # Most tests wait for timers and sockets. So the sanitizers' builds begin beside those of the release, and get only
 # the processor time that these leave idle. The sanitizers' own steps build again, and report what fails.

@@ -209,6 +209,7 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
   if (mesh.consensus.has_value() && !replica.alone()) {
     log.result().agreement = replica.Consensus(tensors, *mesh.consensus);
     if (!log.result().agreement.agreed) options.on_notice(replica.message());
+    if (!log.result().agreement.warning.empty()) options.on_notice(log.result().agreement.warning);
   } else if (!lockstep && exchanged.published) {
     exchanged = replica.Mix(tensors);
     Count(exchanged, &log.result());
@@ -256,6 +257,7 @@ TrainingResult TrainWithLocalSteps(const Split& split, const TrainingOptions& op
   if (mesh.consensus.has_value() && !replica.alone()) {
     log.result().agreement = replica.ConsensusAt(tensors, options.rounds, *mesh.consensus);
     if (!log.result().agreement.agreed) options.on_notice(replica.message());
+    if (!log.result().agreement.warning.empty()) options.on_notice(log.result().agreement.warning);
   }
   log.result().local_steps = replica.Plan().local_steps;
   TrainingResult result = log.Finish(group.model(), split.score);

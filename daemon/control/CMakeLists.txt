@@ -29,6 +29,7 @@ add_library(weightmesh_control STATIC
   base/bind_failure.cc
   mesh/convert_mesh.cc
   mesh/convert_statistics.cc
+  peer/convert_attendance.cc
   peer/convert_job.cc
   peer/convert_transfer.cc
   peer/convert_links.cc

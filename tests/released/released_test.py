@@ -95,5 +95,9 @@ class ThirdRelease(FirstRelease):
     release = RELEASES / "6522e8a5"
 
 
+class FourthRelease(FirstRelease):
+    release = RELEASES / "9d42c733"
+
+
 if __name__ == "__main__":
     unittest.main()

@@ -209,6 +209,7 @@ class Mesh:
         self._waiting.prepare_join, self._waiting.open_state = handover.prepare_join, handover.open_state
         parts = self._replica, self._weights, self._state, handover, course, outer, Symptoms(options)
         self._training = Training(*parts, Standing(self.run_id, self._steps - options.outside_steps, self._made_at))
+        self._training.has_own_file = self._resumed is not None and not self._resumed.is_agreed
         self._training.enter(self._steps, self._record, self._knows_step)
 
     def _succeed(self, socket_path):
@@ -305,13 +306,11 @@ class Mesh:
     def consensus(self, epsilon: float | None = None, timeout: float | None = None) -> bool:
         """Makes the weights of all replicas equal: call it on each of them before saving the model.
 
-        They get their exact average with every `wire`, and each sends about two models. If a replica
-        comes or goes meanwhile, they gossip until the mean squared distance to the average model is
-        at most `epsilon`, by default 1e-6. Returns
-        False if the replicas did not agree within `timeout` seconds, or if this one is "alone" or in
-        a part that is cut off from the run.
-        Without a timeout it goes on while the replicas come closer, and a minute longer.
-        After `until(stop)` it returns False at once if the others have had that consensus already.
+        The callers get their exact average and its step, and each sends about two models. They wait
+        a minute or `timeout` seconds for the rest, and then average without it. Returns whether at
+        least half of the run has the result. It is False at once if this replica is "alone", or if
+        the others have had the consensus of this step. If weights are unusable, the replicas gossip
+        until their mean squared distance to the average is at most `epsilon`, by default 1e-6.
         Buffers and frozen parameters become those of one replica.
         """
         return self._agree(epsilon, timeout, saves=False)

@@ -41,6 +41,7 @@ class Training:
     ):
         self.standing = standing
         self.has_dropped_checkpoint = False  # the entry has replaced weights that were trained outside the run
+        self.has_own_file = False  # it resumes weights that no consensus has made equal to the others'
         self.course = course
         self.out_of_reach = 0.0
         self.run_steps = 0  # the length of the run, if a loop has named it
@@ -98,7 +99,7 @@ class Training:
             result, record, self._is_replaced = result._replace(step=0), None, True
             is_replaced = pretrained is None or bool(pretrained.replaced())
         if is_replaced:
-            self._log_replaced(step, result.step, taken, most_taken, is_new=knows_step and not step)
+            self._log_replaced(step, result.step, taken, most_taken, is_expected=knows_step and (not step or self.has_own_file))
         if result.start_id:
             self.course.drive(Kind.RESUME, record=record, step=result.step)
         outcome, shared = self._outcome(result, asks_again=True)
@@ -125,7 +126,7 @@ class Training:
         optimizers = self._weights.optimizers
         return 0 if optimizers is None else max(self._replica.on_all(optimizers.steps_taken))
 
-    def _log_replaced(self, own_step: int, step: int, taken: int, most_taken: int, is_new: bool) -> None:
+    def _log_replaced(self, own_step: int, step: int, taken: int, most_taken: int, is_expected: bool) -> None:
         """`taken` and `most_taken` are the counts of this replica's optimizer, and of the winner's."""
         text = f"this replica came with step {own_step}, and another's weights of step {step} have replaced its own"
         if most_taken:
@@ -138,7 +139,7 @@ class Training:
         else:
             text += f", although its optimizer has taken {taken} steps" if taken else ", which is right for a new model"
             text += ". Give Mesh start_step, so that the most trained weights win: a checkpoint's step, or else 0"
-        _log.log(logging.INFO if is_new else logging.WARNING, "%s", text)
+        _log.log(logging.INFO if is_expected else logging.WARNING, "%s", text)
 
     def _start(self, result: Result, record: Saved | None, pretrained: Pretrained | None) -> Saved | None:
         """Returns the record that belongs to the founders' weights."""
@@ -150,9 +151,8 @@ class Training:
             founders = result.start_id, self._replica.replicas()
             record = self._handover.start(*founders, own_step, result.step, may_differ, record, pretrained)
         if result.step > own_step and TAKEN not in (record or ()):
-            _log.warning(
-                "this replica has come with step %d, and goes on from another's step %d", own_step, result.step
-            )
+            level = logging.INFO if self.has_own_file else logging.WARNING
+            _log.log(level, "this replica has come with step %d, and goes on from another's step %d", own_step, result.step)
         return record
 
     def step(self, loss, stop: int | None) -> Result:

@@ -262,31 +262,6 @@ absl::StatusOr<LinkShare> FromProto(const v1::LinkShare& proto) {
                    .is_too_slow = proto.is_too_slow()};
 }
 
-absl::StatusOr<Attendance> FromProto(const v1::Attendance& proto) {
-  const v1::ConsensusCall& call = proto.call();
-  absl::Status status = CheckRound("agreed_round", proto.agreed_round(), kRoundMax);
-  if (!status.ok()) return status;
-  if (std::max({proto.agreed_step(), call.step(), call.attempt()}) > kStepMax) {
-    return Wrong("a step or an attempt of a consensus is above ", kStepMax);
-  }
-  const bool is_known = v1::ConsensusCall::State_IsValid(call.state());
-  const uint64_t ms = proto.time_to_stop_ms();
-  const bool has_stop = ms != 0 && std::cmp_less_equal(ms, absl::ToInt64Milliseconds(kRunAgeMax));
-  return Attendance{
-      .time_to_stop = has_stop ? absl::Milliseconds(ms) : absl::InfiniteDuration(),
-      .is_new = proto.is_new(),
-      .is_ahead = proto.is_ahead(),
-      .agreed_round = Round{proto.agreed_round()},
-      .agreed_step = proto.agreed_step(),
-      .call = {.state = static_cast<ConsensusCall::State>(is_known ? call.state() : 0),
-               .step = call.step(),
-               .outdated_at = call.outdated_at(),
-               .is_at_stop = call.is_at_stop(),
-               .is_repeat = call.is_repeat(),
-               .attempt = call.attempt(),
-               .tree_key = call.tree_key()}};
-}
-
 absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string_view run_id) {
   ReplicaInfo replica;
   absl::StatusOr<ReplicaId> id = NonZeroId<ReplicaId>("replica_id", proto.replica_id());

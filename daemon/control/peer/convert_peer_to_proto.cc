@@ -96,28 +96,6 @@ v1::LinkShare ToProto(const LinkShare& share) {
   return proto;
 }
 
-v1::Attendance ToProto(const Attendance& attendance) {
-  v1::Attendance proto;
-  if (attendance.time_to_stop <= kRunAgeMax) {
-    proto.set_time_to_stop_ms(
-        std::max<int64_t>(absl::ToInt64Milliseconds(attendance.time_to_stop), 1));
-  }
-  proto.set_is_new(attendance.is_new);
-  proto.set_is_ahead(attendance.is_ahead);
-  proto.set_agreed_round(Value(attendance.agreed_round));
-  proto.set_agreed_step(attendance.agreed_step);
-  if (attendance.call == ConsensusCall{}) return proto;
-  v1::ConsensusCall* const call = proto.mutable_call();
-  call->set_state(static_cast<v1::ConsensusCall::State>(attendance.call.state));
-  call->set_step(attendance.call.step);
-  call->set_outdated_at(attendance.call.outdated_at);
-  call->set_is_at_stop(attendance.call.is_at_stop);
-  call->set_is_repeat(attendance.call.is_repeat);
-  call->set_attempt(attendance.call.attempt);
-  call->set_tree_key(attendance.call.tree_key);
-  return proto;
-}
-
 v1::ReplicaInfo ToProto(const ReplicaInfo& replica) {
   v1::ReplicaInfo proto;
   *proto.mutable_replica_id() = ToProto(replica.replica_id);

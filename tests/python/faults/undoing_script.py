@@ -9,6 +9,7 @@ import contextlib
 import dataclasses
 import itertools
 import logging
+import math
 import multiprocessing
 import os
 import pickle
@@ -33,6 +34,11 @@ RHYTHMS = [
     {"local_steps": 6, "local_steps_from": 0, "fragments": 3},
     {"local_steps": "auto", "fragments": 3},
 ]
+# Beside these roles all replicas save at each multiple of EPOCH_STEPS.
+CALLERS = ["saves_once_more", "saves_by_the_clock", "skips_a_save", "joins_between_saves"]
+EPOCH_STEPS = 20
+# With local steps their outer step is this one, which doubles the progress.
+DOUBLING = {"outer_rate": 1, "outer_momentum": 0.5, "local_steps_from": 0}
 # Methods of Replica. Their number has no common factor with that of the settings, so that
 # consecutive seeds reach all pairs.
 ROLES = [
@@ -49,9 +55,11 @@ ROLES = [
     "joins_with_its_lone_file",
     "leaves",
     "dies",
+    *CALLERS,
 ]
+JOINERS = "joins_with_another_jobs_file", "joins_between_saves"
 ABSENCE_STEPS = 60  # that the run takes without a replica, at least
-_SECONDS_MAX = 150  # only a script that fails takes this long
+_SECONDS_MAX = 210  # only a script that fails takes this long
 
 
 @dataclasses.dataclass
@@ -66,10 +74,18 @@ class Script:
         dice = random.Random(seed)
         rhythm, wire = RHYTHMS[seed % len(RHYTHMS)], WIRES[seed % len(WIRES)]
         schedule = dice.choice(["hash_cycle", "hash_cycle", "exponential", "derangement"])
-        names = [ROLES[seed % len(ROLES)], *dice.sample(ROLES, dice.random() < 0.25)]
-        # Those that lose their daemons are fewer than the steady ones, which so stay the run.
-        lost = sum("loses_daemon" in name or "lone" in name for name in names)
-        names += ["trains"] * dice.randint(lost + 1, max(lost + 1, 2) + (dice.random() < 0.2))
+        names = [ROLES[seed % len(ROLES)]]
+        kin = [name for name in ROLES if (name in CALLERS) == (names[0] in CALLERS)]
+        names += dice.sample(kin, dice.random() < 0.25)
+        # The steady ones stay the run. For that they outnumber those that come back or are absent
+        # from a save, and are as many as the rest.
+        words = "for_a_while", "until_the_end", "lone", "sleeps", "gives_up", *CALLERS
+        rivals = set(names) - {"pauses", "leaves", "dies", "joins_with_another_jobs_file"}
+        least = max(sum(name in rivals for name in names), 1)
+        least += any(word in name for name in names for word in words)
+        names += ["trains"] * dice.randint(least, max(least, 2) + (dice.random() < 0.2))
+        if kin == CALLERS and "local_steps" in rhythm:
+            rhythm = {**rhythm, **DOUBLING}
         dice.shuffle(names)
         options = {**rhythm, "wire": wire, "schedule": schedule, "segments": 4}
         return cls(seed, options, dice.random() < 0.4, [(n, dice.randint(5, 20)) for n in names])
@@ -86,6 +102,7 @@ class Report:
     fall: float = 0  # the most by which its progress was below an earlier one
     agreed: bool = False  # the result of its last save
     progress: float = 0  # after that
+    saves: list = dataclasses.field(default_factory=list)  # stop, result, step, weights
     warnings: list = dataclasses.field(default_factory=list)
 
 
@@ -105,7 +122,7 @@ class Replica:
         log.addFilter(lambda record: self.report.warnings.append(record.getMessage()) or True)
         log.addHandler(logging.FileHandler(folder / f"{self.k}/trainer.log"))
         role, begin = script.roles[self.k]
-        if role != "joins_with_another_jobs_file":
+        if role not in JOINERS:
             self.enter(start_step=0)
             weightmesh.is_writer(folder / "out")
             self.train(begin)
@@ -116,6 +133,8 @@ class Replica:
     # --- roles ---
 
     def trains(self):
+        if self.stage.script.playing(*CALLERS):
+            return self.trains_epochs()
         self.ends_turn()
         while not self.stage.stop.value or self.mesh.steps < self.stage.stop.value:
             self.step(self.stage.stop.value or 10**9)
@@ -201,7 +220,37 @@ class Replica:
         self.ends_turn()
         os._exit(0)
 
+    def saves_once_more(self):
+        self.save()
+        self.trains_epochs()
+
+    def saves_by_the_clock(self):
+        self.trains_epochs(seconds=0.3)
+
+    def skips_a_save(self):
+        self.trains_epochs(left_out=2)
+
+    def joins_between_saves(self):
+        self.stage.await_steps(EPOCH_STEPS - 5)
+        self.enter(start_step=0)
+        self.trains_epochs(first=self.mesh.steps // EPOCH_STEPS + 1)
+
     # --- their parts ---
+
+    def trains_epochs(self, first=1, left_out=None, seconds=math.inf):
+        for epoch in itertools.count(first):
+            stop, due = epoch * EPOCH_STEPS, time.monotonic() + seconds
+            if epoch == first + 2:
+                self.stage.needed[self.k] = (self.stage.run_step() // EPOCH_STEPS + 4) * EPOCH_STEPS
+            for _ in self.mesh.until(stop):
+                self.take_step()
+                if time.monotonic() > due:
+                    self.save()
+                    due = math.inf
+            if epoch != left_out:
+                self.save(stop)
+            if 0 < self.stage.stop.value <= stop:
+                return
 
     def enter(self, **options):
         script = self.stage.script
@@ -209,19 +258,22 @@ class Replica:
             self.model,
             "run",
             replica_name=f"r{self.k}",
-            replicas_min=len(script.roles) - len(script.playing("joins_with_another_jobs_file")),
+            replicas_min=len(script.roles) - len(script.playing(*JOINERS)),
             socket_path=self.stage.daemons[self.k].socket,
             **script.options,
             **options,
         )
 
-    def step(self, stop, gain=1.0, pause=0.04):
-        for _ in itertools.islice(self.mesh.until(stop), 1):
-            time.sleep(pause)
-            self.model.weight.data += gain * (1 + torch.randn(1, 256))
-            self.report.steps += 1
-            done = self.mesh.step()
-            self.stage.steps[self.k] = self.mesh.steps
+    def step(self, stop, **options):
+        for _ in self.mesh.until(stop):
+            return self.take_step(**options)
+
+    def take_step(self, gain=1.0, pause=0.04):
+        time.sleep(pause)
+        self.model.weight.data += gain * (1 + torch.randn(1, 256))
+        self.report.steps += 1
+        done = self.mesh.step()
+        self.stage.steps[self.k] = self.mesh.steps
         self.look()
         return done
 
@@ -242,11 +294,10 @@ class Replica:
     def ends_turn(self, after=0):
         self.stage.needed[self.k] = max(self.stage.run_step(), 20) + after + 30
 
-    def save(self):
-        # A consensus would wait a minute for a replica that sleeps.
-        sleepers = self.stage.script.playing("sleeps_past_the_end")
-        average = not sleepers or self.k in sleepers
-        self.report.agreed = self.mesh.save(self.stage.folder / "model.pt", average)
+    def save(self, stop=None):
+        self.report.agreed = self.mesh.save(self.stage.folder / "model.pt")
+        weights = hash(tuple(self.model.weight[0].tolist()))
+        self.report.saves.append((stop, self.report.agreed, self.mesh.steps, weights))
         self.look()
         if weightmesh.is_writer(self.stage.folder / "out"):
             (self.stage.folder / "out/progress").write_text(repr(self.report.progress))

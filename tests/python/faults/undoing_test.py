@@ -14,7 +14,7 @@ import unittest
 
 import torch
 
-from faults.undoing_script import ROLES, Script, import_all, start
+from faults.undoing_script import CALLERS, ROLES, Script, import_all, start
 
 # A script mostly waits.
 SCRIPTS_AT_ONCE = int(os.environ.get("WEIGHTMESH_UNDOING_JOBS", 4))
@@ -23,8 +23,23 @@ SCRIPTS_AT_ONCE = int(os.environ.get("WEIGHTMESH_UNDOING_JOBS", 4))
 SHARE_KEPT = 0.7
 
 
+def judge_saves(script, steady, reports):
+    """The run has about the progress of one without saves, and one model for each step."""
+    models = {}
+    for report in reports.values():
+        for _, agreed, step, weights in report.saves:
+            assert not agreed or models.setdefault(step, weights) == weights, f"two at {step}"
+    gain = 2 if "outer_momentum" in script.options else 1
+    for report in steady:
+        for stop, agreed, step, _ in report.saves:
+            assert agreed and step == stop, f"the save of {stop} has given {agreed} at {step}"
+        assert report.progress >= SHARE_KEPT * gain * report.steps, f"only {report.progress}"
+
+
 def judge(script, folder, reports):
     steady = [reports[k] for k in script.playing("trains")]
+    if script.playing(*CALLERS):
+        judge_saves(script, steady, reports)
     share = sum(report.steps for report in steady) / len(script.roles)
     least = min(report.progress for report in steady)
     assert least >= SHARE_KEPT * share, f"progress {least} is below the share {share}"
@@ -32,16 +47,14 @@ def judge(script, folder, reports):
     saved = torch.load(folder / "model.pt")["model"]["weight"].mean().item()
     written = float((folder / "out/progress").read_text())
     agreed = [report.progress for report in reports.values() if report.agreed]
-    if script.playing("sleeps_past_the_end"):  # so each has saved its own weights
-        assert not agreed, f"True for {agreed}, and the run has {least}"
-        assert min(saved, written) >= 0.8 * least, f"files of {saved, written}, not {least}"
-        return
     assert all(report.agreed for report in steady), "the steady replicas have no consensus"
     for name, values in ("True", agreed), ("the checkpoint", [saved]), ("the writer", [written]):
         assert all(abs(value - least) < 0.01 for value in values), f"{name}: {values}, not {least}"
 
     for k in script.playing("saves_early"):
-        assert reports[k].agreed, "the replica that has waited lacks the run's model"
+        # Its own minute ends before that of the others, who wait for a sleeper.
+        may_fail = script.playing("sleeps_past_the_end")
+        assert reports[k].agreed or may_fail, "the replica that has waited lacks the run's model"
         if len(steady) + 1 == len(script.roles) and script.options.get("local_steps") != "auto":
             for report in steady:
                 assert report.fall < 0.15 * least, f"the wait has cost {report.fall} of {least}"

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import copy
 import logging
 import warnings
 from typing import Any, Collection, Mapping, NamedTuple
 
-from .schedules import Schedule, get_rates, set_rates, unwrap
+from .schedules import Schedule, copy_containers, get_rates, set_rates, unwrap
 
 _log = logging.getLogger("weightmesh")
 
@@ -102,13 +101,13 @@ class EpochSchedules:
 
     def _snapshot(self, name: Any) -> _Snapshot:
         part = self._all[name]
-        return _Snapshot(part.last_epoch, _copy_containers(part.state_dict()), get_rates(part))
+        return _Snapshot(part.last_epoch, copy_containers(part.state_dict()), get_rates(part))
 
     def _move(self, targets: Mapping[Any, int]) -> None:
         """No scheduler can step back. Several may share an optimizer, so all go back first."""
         if any(self._all[name].last_epoch > count for name, count in targets.items()):
             for name in targets:
-                self._all[name].load_state_dict(_copy_containers(self._loaded[name].state))
+                self._all[name].load_state_dict(copy_containers(self._loaded[name].state))
                 set_rates(self._all[name], self._loaded[name].rates)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # PyTorch misses the optimizer's step before it
@@ -116,14 +115,3 @@ class EpochSchedules:
                 for _ in range(int(targets[name] - self._all[name].last_epoch)):
                     self._all[name].step()
                 self._schedules[name].skip(0)
-
-
-def _copy_containers(value: Any) -> Any:
-    """A deep copy could reach the model, through a bound method."""
-    if isinstance(value, list):
-        return list(map(_copy_containers, value))
-    if isinstance(value, dict):
-        value = copy.copy(value)
-        for key in value:
-            value[key] = _copy_containers(value[key])
-    return value

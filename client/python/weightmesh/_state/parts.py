@@ -72,7 +72,11 @@ class State:
         return dicts
 
     def _about_schedules(self, in_step: bool) -> dict:
-        owed = [[k, each.dump(True)] for k, each in self._schedules.items() if in_step and each.lag and each.moves >= 0]
+        owed = [
+            [name, each.dump(in_step)]
+            for name, each in self._schedules.items()
+            if each.ahead or (in_step and each.lag and each.moves >= 0)
+        ]
         epochs = self.epochs.followers()
         return {_SCHEDULES: {"owed": owed, "epochs": epochs}} if owed or epochs else {}
 
@@ -196,7 +200,7 @@ class State:
             schedule.watch()
 
     def skip(self, steps: int) -> None:
-        """The replica leaves out so many steps of the run."""
+        """The replica leaves out so many steps of the run, or takes them again if that is negative."""
         for schedule in self._schedules.values() if steps else ():
             schedule.skip(steps)
 

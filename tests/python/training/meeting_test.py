@@ -1,0 +1,155 @@
+"""A consensus averages those who are there, at one step, and costs no training."""
+
+import threading
+import unittest
+from unittest import mock
+
+import numpy
+
+from meshes import SECONDS_MAX, MeshTest, Scheduler, in_threads
+
+STREAMS = {"local_steps": 6, "fragments": 3, "local_steps_from": 0}
+
+
+def models(count):
+    return [{"w": numpy.linspace(-1000, 1000, 3000, dtype=numpy.float32)} for _ in range(count)]
+
+
+def step(mesh, model, scheduler=None):
+    """Adds 1 in the mean."""
+    model["w"] += 2 * numpy.random.default_rng([mesh.seed, mesh.steps]).random(3000, numpy.float32)
+    if scheduler:
+        scheduler.step()
+    mesh.step()
+
+
+def train(mesh, model, stop):
+    for _ in mesh.until(stop):
+        step(mesh, model)
+
+
+def agree(mesh, model, **options):
+    return mesh.consensus(**options), mesh.steps, hash(model["w"].tobytes())
+
+
+class Meetings(MeshTest):
+    def in_each_mode(self, count, work):
+        for k, options in enumerate(({}, {"wire": "bf16"}, STREAMS)):
+            yield self.train(models(count), work, run_id=f"run {k}", **options)
+
+    def test_one_call_too_many_shifts_no_later_one(self):
+        def work(mesh, model):
+            stops = [20, 60, 120] if mesh.replica_name == "r0" else [60, 120]
+            return [train(mesh, model, stop) or agree(mesh, model) for stop in stops]
+
+        for odd, one, other in self.in_each_mode(3, work):
+            self.assertEqual([result[:2] for result in one], [(True, 60), (True, 120)])
+            self.assertEqual((other, odd), (one, [one[0], *one]))
+
+    def test_one_call_too_few_shifts_no_later_one(self):
+        def work(mesh, model):
+            stops = [120] if mesh.replica_name == "r0" else [60, 120]
+            return [train(mesh, model, stop) or agree(mesh, model) for stop in stops]
+
+        for odd, one, other in self.in_each_mode(3, work):
+            self.assertEqual([result[:2] for result in one], [(True, 60), (True, 120)])
+            self.assertEqual((other, odd), (one, one[1:]))
+
+    def test_those_who_are_there_average_when_the_wait_ends(self):
+        there, over = threading.Barrier(4), threading.Barrier(4)
+
+        def work(mesh, model):
+            train(mesh, model, 12)
+            there.wait(SECONDS_MAX)
+            result = mesh.replica_name != "r0" and agree(mesh, model, timeout=2)
+            over.wait(SECONDS_MAX)
+            return result or agree(mesh, model)
+
+        with self.assertLogs("weightmesh") as log:
+            for late, *results in self.in_each_mode(4, work):
+                self.assertEqual((late[0], results[0][0], len(set(results))), (False, True, 1))
+        self.assertIn("holds 3 replicas of the run's 4", "".join(log.output))
+
+    def test_a_second_call_averages_what_has_changed(self):
+        def work(mesh, model):
+            train(mesh, model, 12)
+            results = [agree(mesh, model), agree(mesh, model)]
+            model["w"][7] = int(mesh.replica_name[1])
+            return results, mesh.consensus(), model["w"][7]
+
+        for results in self.in_each_mode(2, work):
+            for (first, second), agreed, value in results:
+                self.assertEqual((first[0], first, agreed, value), (True, second, True, 0.5))
+
+    def test_schedulers_follow_the_step_of_the_result(self):
+        def work(k):
+            (model,), scheduler, calls_at = models(1), Scheduler(), [5, 30, 30, 30, 45][k]
+            with self.mesh(model, f"r{k}", replicas_min=5, state={"s": scheduler}) as mesh:
+                for _ in mesh.until(60):
+                    step(mesh, model, scheduler)
+                    if mesh.steps == calls_at:
+                        result, calls_at = agree(mesh, model), None
+                return result, mesh.consensus(), scheduler.last_epoch
+
+        ((result, *end),) = set(in_threads(work, *range(5)))
+        self.assertEqual([*result[:2], *end], [True, 30, True, 60])
+
+    def test_it_keeps_the_outer_momentum(self):
+        def progress(every, **options):
+            def work(mesh, model):
+                for stop in range(every, 601, every):
+                    train(mesh, model, stop)
+                    self.assertTrue(mesh.consensus())
+                return model["w"].mean()
+
+            options.update(local_steps=30, fragments=10, local_steps_from=0)
+            return self.train(models(2), work, run_id=f"{every} {options}", **options)[0]
+
+        for wire in "fp32", "mod4":
+            undisturbed = progress(600, wire=wire)
+            self.assertGreater(undisturbed, 1.4 * 600, "the outer step has no gain")
+            for every in 100, 20:
+                self.assertAlmostEqual(progress(every, wire=wire) / undisturbed, 1, delta=0.03)
+
+    def test_a_joiner_is_served_during_the_mean(self):
+        has_begun, has_joined = threading.Event(), threading.Event()
+
+        def stall(*unused):
+            """In the second of the mean's two windows."""
+            if weights["a"][0] == 1:
+                has_begun.set()
+                self.assertTrue(has_joined.wait(SECONDS_MAX))
+
+        def work(name):
+            options = {**STREAMS, "replicas_min": 2, "init": "own", "round_deadline_ms": 500}
+            self.assertTrue(name != "c" or has_begun.wait(SECONDS_MAX))
+            with self.mesh({"w": weights[name]}, name, **options) as mesh:
+                if name == "c":
+                    return has_joined.set() or bool(weights[name].all())
+                if name == "a":
+                    mesh._waiting.touch = stall
+                return mesh.consensus()
+
+        weights = {name: numpy.full(1_500_000, 2 * (name == "b"), "f4") for name in "abc"}
+        self.assertEqual(in_threads(work, *"abc"), [True] * 3)
+
+    def test_either_survivor_of_two_is_the_run_and_is_told(self):
+        with mock.patch("daemons.PATIENT", "--detection-target-ms=5000"):
+            near = self.start_daemon()
+            far = self.start_daemon(f"--seed={near.address}")
+
+        def enter(place):
+            run, name = place
+            socket = (near if name == run else far).socket
+            return self.mesh(*models(1), name, run_id=run, replicas_min=2, socket_path=socket)
+
+        meshes = [self.enterContext(mesh) for mesh in in_threads(enter, "aa", "bb", "ab", "ba")]
+        far.kill()
+        for mesh in meshes[:2]:
+            with self.assertLogs("weightmesh") as log:
+                self.assertTrue(mesh.consensus())
+            self.assertIn("holds one replica of the run's 2", "".join(log.output))
+
+
+if __name__ == "__main__":
+    unittest.main()
