@@ -154,6 +154,7 @@ class LocalReplica {
   bool CutOffIfMissedSteps(bool publishes);
   bool CutOffIfOutdated(Round round);
   bool CutOffIfAhead(Round round);
+  uint32_t CountReplicas() const;
   void NoteStep(const Published& event);
   StepRecord ReceivedRecord();
 

@@ -38,7 +38,7 @@ void LocalReplica::UpdateTrainer() {
   page.next_round = std::max(page.next_round, standing_.head_start().resumes_at());
   if (exact_.next_round() != kNoRound) page.next_round = std::max(Next(own), exact_.next_round());
   page.newest_round = run_->newest_round();
-  page.view_replicas = run_->live_replicas();
+  page.view_replicas = CountReplicas();
   page.publish_wait = times_.publish_wait;
   page.collect_wait =
       kCollectSlack + (waits_for_all ? times_.round_deadline : times_.overlap_grace);

@@ -20,6 +20,18 @@ void LocalReplica::KeepWeights(uint64_t lineage, uint64_t step) {
   page_.keeps_weights = true;
 }
 
+// After a change of lineage the trainer compares this count with its former run. So replicas that
+// have left, or that no daemon has claimed, must not count.
+uint32_t LocalReplica::CountReplicas() const {
+  const bool has_changed = newcomer_.lineage != 0 && newcomer_.lineage != lineage_;
+  if (!has_changed && !page_.keeps_weights) return run_->live_replicas();
+  return std::ranges::count_if(run_->members(), [this](const auto& entry) {
+    const Member& member = entry.second;
+    return IsPresent(member) && !member.node.IsZero() &&
+           member.info.active_from <= Next(run_->newest_round());
+  });
+}
+
 void LocalReplica::FollowLead() {
   if (TakesPart(state_) && started() && !gone_) UpdateStanding();
   if (lineage_ == 0 || !started() || !IsLive(state_) || leaving_ || is_cut_off()) return;
@@ -39,10 +51,11 @@ void LocalReplica::FollowLead() {
   }
 }
 
-// A caller gets the weights by its consensus. And a majority that pauses may be about to call one.
+// A majority that pauses keeps its weights until it trains again, because it may call a consensus.
 bool LocalReplica::CutOffIfMissedSteps(bool publishes) {
   if (!standstill_.HasPaused(context_->now())) return false;
-  if (run_->MemberAt(own_).info.attendance.call.is_running()) return false;
+  const bool calls = run_->MemberAt(own_).info.attendance.call.is_running();
+  if (calls && standing_.head_start().is_ahead()) return false;
   // If all wait in a consensus, that gives it their weights. They would not serve a join.
   const auto waits = [this](const auto& entry) {
     const Member& member = entry.second;
@@ -54,7 +67,8 @@ bool LocalReplica::CutOffIfMissedSteps(bool publishes) {
     return false;
   }
   const uint64_t newest = context_->LeadOf(*run_).step;
-  if (!standstill_.MissedSteps(newest) || (!publishes && standing_.HaveMostStayed())) return false;
+  if (!standstill_.MissedSteps(newest) || ((calls || !publishes) && standing_.HaveMostStayed()))
+    return false;
   const ReplicaInfo& own = run_->MemberAt(own_).info;
   CutOff(absl::StrCat("replica ", own.name, " of run ", run_->run_id(), " stood still after step ",
                       own.record.step, " while the run went on to step ", newest,

@@ -84,19 +84,19 @@ class Recorded(MeshTest):
     def test_fragments_without_a_start(self) -> None:
         options = {"local_steps": 20, "fragments": 6, "local_steps_from": 0, **OUTER}
         mixed = [7, 10, 14, 17, 20, 24, 27, 30, 37, 40, 44, 47, 50, 54, 57, 60, 64, 67, 70]
-        weights = [-0.92386, -0.39778, 0.11689, 1.06251, -0.92386, -0.39778, 0.11689, 1.07032]
+        weights = [-0.93188, -0.36366, 0.1117, 1.07859, -0.93188, -0.36366, 0.12244, 1.09157]
         self.check([31, 70], mixed, weights, **options)
 
     def test_few_fragments(self) -> None:
         options = {"local_steps": 6, "fragments": 3, "local_steps_from": 0, **OUTER}
         mixed = [*range(4, 11, 2), *range(14, 31, 2)]
-        weights = [-0.96019, -0.39343, 0.07242, 1.04828, -0.96019, -0.39343, 0.07437, 1.04047]
+        weights = [-0.96365, -0.39689, 0.08056, 1.05964, -0.96365, -0.39689, 0.08745, 1.05563]
         self.check([11, 30], mixed, weights, **options)
 
     def test_fragments_with_a_given_start(self) -> None:
         options = {"local_steps": 40, "fragments": 10, "local_steps_from": 50, **OUTER}
         mixed = [*range(6, 31, 3), *range(31, 40), *range(41, 51), *range(52, 129, 4)]
-        weights = [-0.8361, -0.31046, 0.18221, 1.15756, -0.8361, -0.31046, 0.17831, 1.14584]
+        weights = [-0.84864, -0.31168, 0.16729, 1.16151, -0.84864, -0.31168, 0.17315, 1.1576]
         self.check([39, 130], mixed, weights, **options)
 
     def test_fragments_with_the_usual_start(self) -> None:
