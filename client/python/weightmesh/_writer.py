@@ -129,7 +129,7 @@ class _Folder:
         note = self._read_note(version)
         if note is None or note.written_at <= own.replaces_until():
             return False
-        if own.is_apart or own.has_left:
+        if own.is_apart or own.has_left or (note.version.is_agreed and not version.is_agreed):
             return note.version > version
         return note.version.shared_step >= version.shared_step + _STEPS_BEHIND
 
@@ -138,7 +138,7 @@ class _Folder:
         version, began = own.version(), time.monotonic()
         while not own.is_apart and (note := self._read_note(version)) is not None:
             behind = version.shared_step - note.version.shared_step
-            has_missed_consensus = version.is_agreed and behind > 0
+            has_missed_consensus = version.is_agreed and note.version < version
             hangs = note.stands_still and behind >= _STEPS_BEHIND
             if not (note.is_apart or has_missed_consensus or hangs):
                 break

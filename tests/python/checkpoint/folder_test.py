@@ -17,7 +17,8 @@ from unittest import mock
 from daemons import DaemonTest
 
 import weightmesh
-from weightmesh import _folder
+from weightmesh import _folder, _writer
+from weightmesh._standing import Standing
 
 FORK = multiprocessing.get_context("fork")
 logging.getLogger("weightmesh").addHandler(logging.NullHandler())
@@ -114,6 +115,19 @@ class Writer(DaemonTest):
         self.assertTrue(first.take())
         late._lives = overtaken
         self.assertEqual((late.take(), second.is_held()), (False, True))
+
+    def test_a_writer_that_has_missed_the_consensus_of_its_step_yields(self) -> None:
+        def ask(folder: Any, standing: Standing) -> bool:
+            with mock.patch.multiple(_writer, _standing=standing, _GRACE_SECONDS=0):
+                return folder.ask(standing)
+
+        late, member = ((_writer._Folder(self.folder), Standing("run", 9, 0)) for _ in range(2))
+        self.addCleanup(_folder._release_all)
+        self.assertTrue(ask(*late))
+        member[1].note_consensus(0, is_half=False)
+        self.assertTrue(ask(*member))
+        _folder._release_all()
+        self.assertFalse(ask(*late))
 
     def test_a_folder_may_be_removed_and_stays_empty_at_the_end(self) -> None:
         first, second = self.start(), self.start()

@@ -1,6 +1,8 @@
 """A consensus averages those who are there, at one step, and costs no training."""
 
+import functools
 import threading
+import time
 import unittest
 from unittest import mock
 
@@ -69,6 +71,30 @@ class Meetings(MeshTest):
             for late, *results in self.in_each_mode(4, work):
                 self.assertEqual((late[0], results[0][0], len(set(results))), (False, True, 1))
         self.assertIn("holds 3 replicas of the run's 4", "".join(log.output))
+
+    def test_one_that_has_trained_on_returns_to_the_step_of_the_run(self):
+        def work(k, options):
+            (model,), scheduler, seen = models(1), Scheduler(), []
+            options = {"replicas_min": 3, "state": {"s": scheduler}, **options}
+            with self.mesh(model, f"r{k}", run_id=str(len(options)), **options) as mesh:
+                for number in mesh.until(10**9):
+                    if k > 0 and number == 12:
+                        self.assertTrue(mesh.consensus(timeout=2))
+                    if k == 0 and seen and number < seen[-1]:
+                        ends.append(number + 60)
+                    seen.append(number)
+                    time.sleep(0.01)  # a join takes half a second of steps
+                    step(mesh, model, scheduler)
+                    if ends and mesh.steps >= ends[0]:
+                        break
+                return agree(mesh, model), scheduler.last_epoch, seen
+
+        for options in {}, STREAMS:
+            ends = []
+            results = in_threads(functools.partial(work, options=options), 0, 1, 2)
+            for result, count, _ in results:
+                self.assertEqual((result, result[:2]), (results[0][0], (True, count)))
+            self.assertLess(max(numpy.diff(results[1][2])), 16)
 
     def test_a_second_call_averages_what_has_changed(self):
         def work(mesh, model):
