@@ -208,6 +208,20 @@ TEST(Steps, AReplicaThatHasMissedTheEndIsApartUntilItHasTrainedFurther) {
   EXPECT_GT(machines.trainer(0).model().step, machines.run_step());
 }
 
+TEST(Steps, AReplicaWhosePartnerEndsDuringItsReturnIsApart) {
+  Machines machines(1, 2, 2);
+  machines.StartTrainers();
+  machines.Run(absl::Seconds(5));
+  StepTrainer& late = machines.trainer(0);
+  late.PauseUntil(absl::Seconds(25));
+  ASSERT_TRUE(machines.Run(absl::Minutes(1), [&] { return late.lineage() == 0; }));
+  machines.trainer(1).Kill();
+  ASSERT_TRUE(machines.Run(absl::Minutes(1), [&] { return late.replicas() == 1; }));
+  machines.Run(absl::Seconds(3));
+  ASSERT_TRUE(machines.Run(absl::Minutes(1), [&] { return !late.is_apart(); }));
+  EXPECT_GT(late.model().step, machines.trainer(1).model().step);
+}
+
 TEST(Steps, TrainersFoundTheRunAgainSoonAfterAllDaemonsHaveRestarted) {
   for (uint64_t seed = 1; seed <= 20; ++seed) {
     Machines machines(seed, 5, 5);

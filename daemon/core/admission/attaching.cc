@@ -116,7 +116,9 @@ void Attaching::AttachJoiner(const AttachRequested& event, bool arena_is_ready) 
 // Trainers that wait for the start join it then.
 void Attaching::FoundAgain(const AttachRequested& event, bool arena_is_ready) {
   if (!arena_is_ready) return AwaitArena(event);
+  uint64_t missed_step = 0;
   if (const Run* before = runs_->Find(event.run_id)) {
+    missed_step = FindMissedStep(*before, event.step);
     if (!before->started()) {
       founding_->RefuseAll(*before, {{},
                                      attach::ReplyCode::kTooLate,
@@ -127,6 +129,7 @@ void Attaching::FoundAgain(const AttachRequested& event, bool arena_is_ready) {
   Run* run = runs_->Add(event.run_id, event.founding);
   LocalReplica* replica = AddReplica(event, run, ReplicaState::kWaiting);
   joining_->ChooseWeights(event, replica);
+  replica->NoteMissedStep(missed_step);
   founding_->Start(run, {replica->replica()});
 }
 

@@ -46,6 +46,8 @@ class LocalReplica {
   // keeps its own, which begin it. A founder gets its lineage from the first copy instead.
   void TakeWeightsOf(uint64_t lineage, const Newcomer& own);
   void KeepWeights(uint64_t lineage, uint64_t step);
+  // The replica founds its run again, and others had reached `step` without it; 0: none.
+  void NoteMissedStep(uint64_t step) { standing_.NoteMissedStep(step); }
   // Cuts the replica off if the lead has another lineage, or if nobody is left to give it weights.
   void FollowLead();
   // UpdatePage::invitation and weights_invitation.

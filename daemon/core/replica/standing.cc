@@ -32,6 +32,17 @@ bool HasAgreedWithoutTheRest(const Run& run, const ReplicaInfo& gone) {
 
 }  // namespace
 
+uint64_t FindMissedStep(const Run& run, uint64_t step) {
+  uint64_t missed = 0;
+  for (const auto& [replica, member] : run.members()) {
+    const ReplicaInfo& info = member.info;
+    const bool is_beyond = info.record.step >= step + StandstillWatch::kRoundsMin ||
+                           info.attendance.agreed_step > step;
+    if (is_beyond && !info.attendance.is_ahead) missed = std::max(missed, info.record.step);
+  }
+  return missed;
+}
+
 void Standing::BeginConsensus(uint64_t step, bool is_outdated) {
   knows_step_ = step != 0;
   standstill_->StepReached(step);

@@ -22,6 +22,9 @@
 
 namespace weightmesh {
 
+// The highest step of `run`, if weights of `step` lack its training or its last consensus; else 0.
+uint64_t FindMissedStep(const Run& run, uint64_t step);
+
 class Standing {
  public:
   // The pointers must outlive this. All methods require that `replica` is a member of the run.
@@ -42,6 +45,7 @@ class Standing {
   void Agreed(Round last, const std::optional<Meeting>& meeting);
   // Nobody has come to its consensus.
   void StayedAlone();
+  void NoteMissedStep(uint64_t step) { missed_step_ = step; }
   // Looks at the steps of the others. `waits`: for replicas that have not begun the consensus.
   void Update(bool waits);
 
