@@ -209,7 +209,8 @@ void ExactAgreement::WatchOthers() {
       if (phase_ != Phase::kVoted || other.tree_hash == own().info.tree_hash) continue;
       return Retry(absl::StrCat(other.name, " has ended the tree with other weights"));
     }
-    const bool is_gone = !IsLive(other.state) || member.host_gone;
+    // Some members may hear of its end, and others already of its return. All must judge alike.
+    const bool is_gone = !IsPresent(member) || other.active_from > first_;
     if (is_gone && phase_ == Phase::kVoted) continue;
     if (is_gone || HasLeftTree(other)) return Retry(absl::StrCat(other.name, " has left the tree"));
     all_agree = false;

@@ -352,6 +352,15 @@ TEST_P(ExactAgreementTest, NeedsNoVoteOfADeadReplica) {
   EXPECT_EQ(page_.agreed_at, kLast);
 }
 
+TEST_P(ExactAgreementTest, NeedsNoVoteOfAReplicaThatJoinsAgain) {
+  FollowTree();
+  Tells(2, [](ReplicaInfo* info) {
+    info->state = ReplicaState::kJoining;
+    ++info->life;
+  });
+  EXPECT_EQ(page_.agreed_at, kLast);
+}
+
 TEST_P(ExactAgreementTest, AnotherHashLeadsToGossip) {
   FollowTree();
   Tells(2, Votes(Own().tree_hash + 1));
