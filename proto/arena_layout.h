@@ -150,6 +150,12 @@ constexpr bool Streams(WireFormat wire, uint32_t fragments) {
   return fragments != 0 || IsModulo(wire);
 }
 
+// A run with a global model moves its weights by parcels (mail.h). Its rounds carry only their
+// StepRecord, so a fragment has one segment of one parameter.
+inline bool HasEmptyRounds(const std::vector<uint64_t>& bounds, uint32_t fragments) {
+  return fragments != 0 && bounds.size() == 2 && bounds.back() == 1;
+}
+
 // The size of the longest fragment, and the first parameter of a fragment. A fragment may be one
 // parameter shorter than the longest. REQUIRES: fragments >= 1.
 constexpr uint64_t FragmentParameters(uint64_t parameters, uint32_t fragments) {

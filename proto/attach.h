@@ -58,6 +58,10 @@ enum class MessageType : uint16_t {
   kTransferRequest = 11,
   kTransferTask = 12,
   kTransferReport = 13,
+  // mail.h
+  kMailRequest = 14,
+  kMailRoster = 15,
+  kMailNotes = 16,
 };
 
 struct MessageHeader {

@@ -7,6 +7,8 @@ add_library(weightmesh_core STATIC
   messages/run_config.cc
   messages/swim_message.cc
   messages/topology_change.cc
+  mail/mailbox.cc
+  mail/mailboxes.cc
   mesh/broadcast_queue.cc
   mesh/node_identity.cc
   mesh/last_members.cc

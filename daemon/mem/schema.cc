@@ -186,7 +186,9 @@ absl::StatusOr<Schema> MakeSchema(const attach::AttachRequest& request,
                                   const SchemaLimits& limits) {
   const absl::StatusOr<uint64_t> parameters = CheckTensors(request.tensors, limits);
   if (!parameters.ok()) return parameters.status();
-  const uint64_t covered = FragmentParameters(*parameters, std::max(request.fragments, 1u));
+  const uint64_t covered = HasEmptyRounds(request.segment_bounds, request.fragments)
+                               ? 1
+                               : FragmentParameters(*parameters, std::max(request.fragments, 1u));
   if (absl::Status bounds = CheckBounds(request.segment_bounds, covered, limits); !bounds.ok()) {
     return bounds;
   }

@@ -163,6 +163,7 @@ void Worker::On(const DataFrame& frame) {
   PullAnswer answer = frame.answer;
   answer.peer = sender->peer.node;
   answer.verdict = wire::Verdict::kData;
+  pull->landing.bytes = BytesDue(answer, pull->request, pull->landing.bytes);
   bool copied = false;
   if (Fits(answer, pull->request) && pull->landing.bytes == frame.data.bytes) {
     sink_->OnPullAnswer(answer);

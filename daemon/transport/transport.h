@@ -101,9 +101,9 @@ class Transport {
   virtual void Disconnect(NodeId node, bool force) = 0;
 
   // Asks request.peer for a segment. The data lands in `landing`, which must be registered memory
-  // and exactly as long as the segment. The pull ends as failed if the peer is not connected. It
-  // ends as kNoRoom at once if the transport has reached a limit (of pulls, frames or endpoints):
-  // then nothing was sent, and a later try may succeed.
+  // and exactly as long as the segment (BytesDue). The pull ends as failed if the peer is not
+  // connected. It ends as kNoRoom at once if the transport has reached a limit (of pulls, frames or
+  // endpoints): then nothing was sent, and a later try may succeed.
   virtual void Pull(const PullRequest& request, const MemoryRegion& landing) = 0;
 
   // Cancels a pull and tells the peer. If the transfer has begun already, data may land until

@@ -18,6 +18,7 @@
 #include "daemon/core/messages/swim_actions.h"
 #include "proto/attach.h"
 #include "proto/exact_mean.h"
+#include "proto/mail.h"
 #include "proto/outcome.h"
 #include "proto/packed_name.h"
 #include "proto/share_halvings.h"
@@ -145,6 +146,17 @@ struct EndTransfer {
   std::string message;
 };
 
+// For the trainer of a mailbox.
+struct ShowRoster {
+  AttachId attach{};
+  std::vector<mail::Member> members;
+};
+
+struct PassNote {
+  AttachId attach{};
+  mail::Note note;
+};
+
 // --- data plane ---
 
 // Transport::Pull into inbox buffer `buffer` of `attach`, segment request.segment. The first
@@ -153,7 +165,7 @@ struct StartPull {
   PullRequest request;
   AttachId attach{};
   uint32_t buffer = 0;
-  uint32_t chunk_bytes = 0;  // not 0: `buffer` is a slot of a transfer's window
+  uint32_t chunk_bytes = 0;  // not 0: `buffer` is a slot of a transfer or a mailbox
 };
 struct CancelPull {
   RequestId request_id{};
@@ -169,7 +181,7 @@ struct StartSend {
   AttachId attach{};
   SlotId slot{};
   SendId send_id{};
-  uint32_t chunk_bytes = 0;  // not 0: `slot` is one of a transfer's window
+  uint32_t chunk_bytes = 0;  // not 0: `slot` is one of a transfer or a mailbox
 };
 struct CutLink {  // Transport::Disconnect with force
   NodeId node;
@@ -256,12 +268,13 @@ struct Log {
   std::string text;
 };
 
-using Action = std::variant<AdmitReplica, RefuseAttach, ReportProgress, StartReplica, UpdatePage,
-                            Deliver, FinishLeave, CutOff, FreeArena, StartPull, CancelPull,
-                            AnswerPull, StartSend, CutLink, ForgetNode, ReleaseName, Sync, Probe,
-                            Gossip, AnswerGossip, swim::IndirectProbe, swim::AnswerIndirectProbe,
-                            Connect, KeepMembers, KeepGeneration, Drained, EndDaemon, Log,
-                            NotifyLauncher, AssignTask, EndTransfer, ShowScalars>;
+using Action =
+    std::variant<AdmitReplica, RefuseAttach, ReportProgress, StartReplica, UpdatePage, Deliver,
+                 FinishLeave, CutOff, FreeArena, StartPull, CancelPull, AnswerPull, StartSend,
+                 CutLink, ForgetNode, ReleaseName, Sync, Probe, Gossip, AnswerGossip,
+                 swim::IndirectProbe, swim::AnswerIndirectProbe, Connect, KeepMembers,
+                 KeepGeneration, Drained, EndDaemon, Log, NotifyLauncher, AssignTask, EndTransfer,
+                 ShowScalars, ShowRoster, PassNote>;
 using Actions = std::vector<Action>;
 
 }  // namespace weightmesh

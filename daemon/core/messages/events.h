@@ -15,6 +15,7 @@
 #include "daemon/core/messages/swim_actions.h"
 #include "daemon/core/messages/sync_message.h"
 #include "proto/exact_mean.h"
+#include "proto/mail.h"
 #include "proto/outcome.h"
 
 namespace weightmesh {
@@ -146,6 +147,17 @@ struct TransferRequested {
 struct TransferReported {
   AttachId attach{};
   transfer::Report report;
+};
+
+// A trainer has the window of a mailbox. EndTransfer and FreeArena follow at its end.
+struct MailboxRequested {
+  AttachId attach{};
+  mail::Request request;
+};
+
+struct MailNoted {
+  AttachId attach{};
+  std::vector<mail::Note> notes;
 };
 
 // --- data plane (transport.h) ---
@@ -289,13 +301,15 @@ struct LaunchChanged {
 // NodeCore::next_deadline() has come.
 struct TimerFired {};
 
-using Event = std::variant<
-    AttachRequested, TrainerGone, LeaveRequested, Published, PublishSkipped, CollectRequested,
-    CaughtUp, AgreementWanted, Mixed, PullRequested, PullCancelled, PullAnswered, PullEnded,
-    SendEnded, LinkDown, FramesRefused, SyncReceived, SyncAnswered, SyncFailed, SyncRefused,
-    ProbeAnswered, ProbeFailed, GossipReceived, IndirectProbeReceived, GossipAnswered, GossipFailed,
-    IndirectProbeAnswered, IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed,
-    SeedsFound, DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
-    LaunchChanged, PullAgainRequested, TransferRequested, TransferReported, ScalarsRead>;
+using Event =
+    std::variant<AttachRequested, TrainerGone, LeaveRequested, Published, PublishSkipped,
+                 CollectRequested, CaughtUp, AgreementWanted, Mixed, PullRequested, PullCancelled,
+                 PullAnswered, PullEnded, SendEnded, LinkDown, FramesRefused, SyncReceived,
+                 SyncAnswered, SyncFailed, SyncRefused, ProbeAnswered, ProbeFailed, GossipReceived,
+                 IndirectProbeReceived, GossipAnswered, GossipFailed, IndirectProbeAnswered,
+                 IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed, SeedsFound,
+                 DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
+                 LaunchChanged, PullAgainRequested, TransferRequested, TransferReported,
+                 ScalarsRead, MailboxRequested, MailNoted>;
 
 }  // namespace weightmesh

@@ -91,7 +91,10 @@ void NodeCore::Impl::On(const TransferRequested& event) {
   transfers_.On(event);
   joining_.TellInvitations();
 }
-void NodeCore::Impl::On(const CaughtUp& event) { joining_.CaughtUp(event.attach); }
+void NodeCore::Impl::On(const CaughtUp& event) {
+  joining_.CaughtUp(event.attach);
+  mailboxes_.Follow();
+}
 void NodeCore::Impl::On(const DrainRequested& event) { draining_.Begin(event); }
 
 void NodeCore::Impl::On(const LeaveRequested& event) {
@@ -103,7 +106,7 @@ void NodeCore::Impl::On(const LeaveRequested& event) {
 }
 
 void NodeCore::Impl::On(const TrainerGone& event) {
-  if (transfers_.On(event) || attaching_.Forget(event.attach)) return;
+  if (mailboxes_.On(event) || transfers_.On(event) || attaching_.Forget(event.attach)) return;
   LocalReplica* replica = replicas_.Find(event.attach);
   if (replica == nullptr || replica->gone()) return;
   const Run& run = replica->run();
@@ -115,6 +118,7 @@ void NodeCore::Impl::On(const TrainerGone& event) {
   }
   SpreadNews();
   const bool never_started = !replica->started() && !run.started();
+  mailboxes_.Follow();
   replicas_.FreeIdle();
   if (never_started) founding_.Forget(event.attach);
   for (auto& [run_id, other] : runs_) founding_.TryStart(other.get());
@@ -182,6 +186,10 @@ void NodeCore::Impl::On(const PullRequested& event) {
   const PullRequest& request = event.request;
   mesh_.FrameCame(request.peer);
   if (IsAboutChunk(request)) return transfers_.On(event);
+  if (IsAboutParcel(request)) {
+    if (!mailboxes_.Pass(event)) Emit(AnswerPull{AnswerTo(request, wire::Verdict::kDead)});
+    return;
+  }
   if (Run* run = request.record.round != 0 ? runs_.Find(request.run_key) : nullptr) {
     run->Hear(request.peer, request.reader, request.record);
   }
@@ -198,18 +206,20 @@ void NodeCore::Impl::On(const PullRequested& event) {
 
 void NodeCore::Impl::On(const PullCancelled& event) {
   mesh_.FrameCame(event.peer);
-  replicas_.PullCancelled(event.peer, event.request_id);
+  if (!mailboxes_.Pass(event)) replicas_.PullCancelled(event.peer, event.request_id);
 }
 
 void NodeCore::Impl::On(const PullAnswered& event) {
   const PullAnswer& answer = event.answer;
   mesh_.FrameCame(answer.peer);
+  if (mailboxes_.Pass(event)) return;
   ObserveRound(answer.run_key, answer.newest_round, answer.peer);
   replicas_.PullAnswered(answer);
   transfers_.Pass(event);
 }
 
 void NodeCore::Impl::On(const struct PullEnded& event) {
+  if (mailboxes_.Pass(event)) return;
   const std::optional<LocalReplicas::OpenPull> pull = replicas_.TakePull(event.request_id);
   if (!pull.has_value()) return transfers_.Pass(event);
   if (event.end == PullEnd::kLanded) mesh_.FrameCame(pull->peer);
@@ -217,6 +227,7 @@ void NodeCore::Impl::On(const struct PullEnded& event) {
 }
 
 void NodeCore::Impl::On(const SendEnded& event) {
+  if (mailboxes_.Pass(event)) return;
   replicas_.SendEnded(event.send_id, event.sent);
   transfers_.Pass(event);
 }
@@ -232,6 +243,7 @@ void NodeCore::Impl::On(const LinkReady& event) {
   if (!mesh_.LinkReady(event.node, event.session)) return;
   for (auto& [run_id, run] : runs_) start_gate_.TryStartReplicas(run.get());
   transfers_.Follow();
+  mailboxes_.Follow();
 }
 
 // --- syncs ---
@@ -272,6 +284,7 @@ void NodeCore::Impl::TickRuns() {
   }
   for (auto& [attach, replica] : replicas_) replica->FollowLead();
   transfers_.Tick();
+  mailboxes_.Follow();
   joining_.TellInvitations();
   ended_runs_.ForgetOld();
   mesh_.ForgetAndRemember([this](NodeId node) { return runs_.HasMemberOn(node); });
@@ -304,6 +317,7 @@ void NodeCore::Impl::TellHosts() {
 void NodeCore::Impl::Synced(const SyncMessage& message) {
   for (const RunState& state : message.runs) run_merging_.Merge(message.self, state);
   transfers_.Merge(message);
+  mailboxes_.Follow();
   joining_.TellInvitations();
   replicas_.EndMeetings();
 }

@@ -13,6 +13,7 @@
 #include "daemon/core/admission/joining.h"
 #include "daemon/core/admission/start_gate.h"
 #include "daemon/core/job/job.h"
+#include "daemon/core/mail/mailboxes.h"
 #include "daemon/core/mesh/mesh.h"
 #include "daemon/core/node/node_context.h"
 #include "daemon/core/node/node_core.h"
@@ -108,6 +109,8 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   void On(const PullAgainRequested& event);
   void On(const TransferRequested& event);
   void On(const TransferReported& event) { transfers_.On(event); }
+  void On(const MailboxRequested& event) { mailboxes_.On(event); }
+  void On(const MailNoted& event) { mailboxes_.On(event); }
   void On(const ScalarsRead& event) { TakeScalars(event, replicas_, this); }
   // Events of the data plane.
   void On(const PullRequested& event);
@@ -145,6 +148,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   RunTable runs_;
   LocalReplicas replicas_;
   TransferTable transfers_{options_.site, this, &runs_};
+  Mailboxes mailboxes_{this, &replicas_};
 
   // What happens to them.
   Job job_{options_.launch, this, &runs_};

@@ -218,6 +218,10 @@ void AttachServer::OnHeader(AttachId id, Connection* connection) {
   const bool is_of_transfer =
       (connection->stage == Stage::kHello && type == MessageType::kTransferRequest) ||
       (connection->stage == Stage::kTransfer && type == MessageType::kTransferReport);
+  const bool is_of_mailbox =
+      (connection->stage == Stage::kHello && type == MessageType::kMailRequest) ||
+      (connection->stage == Stage::kMailbox && type == MessageType::kMailNotes);
+  if (is_of_mailbox && header.payload_bytes <= mail::kNotesMax * sizeof(mail::Note)) return;
   if (is_of_transfer && header.payload_bytes <= transfer::kMessageBytesMax) return;
   if (connection->stage == Stage::kHello && type == MessageType::kAttachRequest) {
     if (receiving_bytes_ + header.payload_bytes > options_.receiving_bytes_max) {
@@ -261,9 +265,9 @@ void AttachServer::OnMessage(AttachId id, Connection* connection) {
   receiving_bytes_ -= std::exchange(connection->announced_bytes, 0);
   if (connection->stage == Stage::kAttached)
     return OnLaterMessage(id, connection, std::move(payload));
-  if (static_cast<MessageType>(connection->reader.header().type) != MessageType::kAttachRequest) {
-    return OnTransferMessage(id, connection, payload);
-  }
+  const auto type = static_cast<MessageType>(connection->reader.header().type);
+  if (type >= MessageType::kMailRequest) return OnMailMessage(id, connection, payload);
+  if (type != MessageType::kAttachRequest) return OnTransferMessage(id, connection, payload);
   attach::AttachRequest request;
   if (!attach::Decode(payload, &request)) {
     return Refuse(id, connection, ReplyCode::kInvalid,
@@ -303,6 +307,19 @@ void AttachServer::OnTransferMessage(AttachId id, Connection* connection,
     Refuse(id, connection, ReplyCode::kInvalid,
            "a message of a transfer cannot be decoded; use libweightmesh");
   }
+}
+
+void AttachServer::OnMailMessage(AttachId id, Connection* connection, const std::string& payload) {
+  if (connection->stage == Stage::kMailbox)
+    return handler_->OnNotes(id, mail::Decode<mail::Note>(payload));
+  const auto requests = mail::Decode<mail::Request>(payload);
+  if (requests.size() != 1 || !requests[0].IsValid()) {
+    return Refuse(id, connection, ReplyCode::kInvalid,
+                  "the request for a mailbox cannot be decoded; use libweightmesh");
+  }
+  connection->stage = Stage::kMailbox;
+  connection->deadline = absl::InfiniteFuture();
+  handler_->OnMailbox(id, requests[0]);
 }
 
 // --- sending ---
@@ -417,6 +434,7 @@ void AttachServer::Forget(AttachId id, absl::string_view reason) {
       return handler_->OnRefused(reason);
     case Stage::kAttached:
     case Stage::kTransfer:
+    case Stage::kMailbox:
     case Stage::kLeaving:
       return handler_->OnClosed(id, reason);
     case Stage::kLingering:

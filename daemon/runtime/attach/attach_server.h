@@ -22,6 +22,7 @@
 #include "daemon/runtime/loop/executor.h"
 #include "daemon/runtime/loop/timer.h"
 #include "proto/attach.h"
+#include "proto/mail.h"
 #include "proto/transfer.h"
 
 namespace weightmesh {
@@ -46,6 +47,9 @@ class AttachHandler {
   // In place of OnAttach: the connection is for a transfer. Its reports follow.
   virtual void OnTransfer(AttachId id, transfer::Request request) = 0;
   virtual void OnReport(AttachId id, transfer::Report report) = 0;
+  // The same for a mailbox.
+  virtual void OnMailbox(AttachId id, const mail::Request& request) = 0;
+  virtual void OnNotes(AttachId id, std::vector<mail::Note> notes) = 0;
   // The attachment has ended: the trainer is gone, has violated the protocol, or does not read.
   // Called exactly once for each OnAttach, unless Close was called before. `reason` is for the log.
   virtual void OnClosed(AttachId id, absl::string_view reason) = 0;
@@ -89,6 +93,9 @@ class AttachServer {
   void SendLeaveReply(AttachId id);
   void SendBlob(AttachId id, absl::string_view blob);
   void SendTask(AttachId id, const transfer::Task& task);
+  void SendMail(AttachId id, attach::MessageType type, absl::string_view rows) {
+    Send(id, type, rows, {});
+  }
 
   // Ends the attachment; there are no more callbacks for `id`. The socket closes when the trainer
   // has read all messages, at the latest after hello_timeout.
@@ -105,6 +112,7 @@ class AttachServer {
     kHello,      // the trainer must send its attach request before the deadline
     kAttached,   // the handler knows it
     kTransfer,   // the handler knows it as a transfer
+    kMailbox,    // or as a mailbox
     kLeaving,    // the handler knows that it leaves
     kLingering,  // ended: the trainer reads the last messages, before the deadline
   };
@@ -134,6 +142,7 @@ class AttachServer {
   void OnFault(AttachId id, Connection* connection);
   void OnMessage(AttachId id, Connection* connection);
   void OnLaterMessage(AttachId id, Connection* connection, std::string payload);
+  void OnMailMessage(AttachId id, Connection* connection, const std::string& payload);
   void OnTransferMessage(AttachId id, Connection* connection, const std::string& payload);
 
   void Send(AttachId id, attach::MessageType type, absl::string_view payload,

@@ -48,6 +48,7 @@ class SchemaFetch : public std::enable_shared_from_this<SchemaFetch> {
     absl::Status taken = part.ok() ? Take(*std::move(part)) : part.status();
     if (taken.ok() && !complete_) return AskNext();
     if (taken.ok()) {
+      request_.fragments = 1;  // lets the bounds be those of empty rounds
       absl::StatusOr<Schema> schema = MakeSchema(request_, options_.limits);
       if (schema.ok() && schema->digest == options_.digest) return done_(std::move(schema));
       taken = schema.ok() ? absl::DataLossError("it is another schema") : schema.status();

@@ -339,7 +339,31 @@ void Trainers::OnTransfer(AttachId id, transfer::Request request) {
     return Refuse(id, attach::ReplyCode::kInvalid,
                   "replica_name has control characters, or is not UTF-8");
   }
-  const auto done = [this, id, request = std::move(request)](const absl::Status& status) {
+  const TransferWindows::Shape shape = windows_.ShapeOfTransfer();
+  OpenWindow(id, shape, TransferRequested{id, std::move(request), shape.slots});
+}
+
+void Trainers::OnMailbox(AttachId id, const mail::Request& request) {
+  OpenWindow(id, {2 * request.slots, request.slot_bytes}, MailboxRequested{id, request});
+}
+
+void Trainers::OnNotes(AttachId id, std::vector<mail::Note> notes) {
+  feed_(MailNoted{id, std::move(notes)});
+}
+
+void Trainers::Run(const ShowRoster& action) {
+  if (server_ == nullptr) return;
+  server_->SendMail(action.attach, attach::MessageType::kMailRoster, mail::Encode(action.members));
+}
+
+void Trainers::Run(const PassNote& action) {
+  if (server_ == nullptr) return;
+  server_->SendMail(action.attach, attach::MessageType::kMailNotes,
+                    mail::Encode(std::vector{action.note}));
+}
+
+void Trainers::OpenWindow(AttachId id, TransferWindows::Shape shape, Event opened) {
+  const auto done = [this, id, opened = std::move(opened)](const absl::Status& status) {
     opening_.erase(id);
     if (!status.ok()) {
       windows_.Free(id);
@@ -349,10 +373,10 @@ void Trainers::OnTransfer(AttachId id, transfer::Request request) {
     const uint64_t bytes = window.region().bytes;
     if (server_ != nullptr)
       server_->SendArena(id, {.snapshot_bytes = bytes}, {window.descriptor()});
-    feed_(TransferRequested{id, request, static_cast<uint32_t>(bytes / transfer::kSlotBytes)});
+    feed_(opened);
   };
   opening_.insert(id);
-  if (const absl::Status opened = windows_.Open(id, done); !opened.ok()) done(opened);
+  if (const absl::Status made = windows_.Open(id, shape, done); !made.ok()) done(made);
 }
 
 void Trainers::OnReport(AttachId id, transfer::Report report) {
@@ -371,8 +395,7 @@ void Trainers::Run(const EndTransfer& action) {
 
 MemoryRegion Trainers::MemoryOf(const StartPull& action) const {
   if (action.chunk_bytes != 0) {
-    return PartOf(windows_.Find(action.attach)->region(), action.buffer * transfer::kSlotBytes,
-                  action.chunk_bytes);
+    return windows_.Slot(action.attach, action.buffer, action.chunk_bytes);
   }
   const SegmentId segment = action.request.segment;
   return CopiesFirstWeights(action.request)
@@ -382,8 +405,7 @@ MemoryRegion Trainers::MemoryOf(const StartPull& action) const {
 
 MemoryRegion Trainers::MemoryOf(const StartSend& action) const {
   if (action.chunk_bytes != 0) {
-    return PartOf(windows_.Find(action.attach)->region(), Value(action.slot) * transfer::kSlotBytes,
-                  action.chunk_bytes);
+    return windows_.Slot(action.attach, Value(action.slot), action.chunk_bytes);
   }
   const SegmentId segment = action.answer.segment;
   return action.slot == kFirstCopySlot ? arena(action.attach).FirstCopySegment(segment)

@@ -60,6 +60,8 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   void Run(const FreeArena& action);
   void Run(const AssignTask& action);
   void Run(const EndTransfer& action);
+  void Run(const ShowRoster& action);
+  void Run(const PassNote& action);
 
   // The memory that the action moves.
   MemoryRegion MemoryOf(const StartPull& action) const;
@@ -92,6 +94,8 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   void OnLeave(AttachId id) override;
   void OnTransfer(AttachId id, transfer::Request request) override;
   void OnReport(AttachId id, transfer::Report report) override;
+  void OnMailbox(AttachId id, const mail::Request& request) override;
+  void OnNotes(AttachId id, std::vector<mail::Note> notes) override;
   void OnClosed(AttachId id, absl::string_view reason) override;
   void OnRefused(absl::string_view reason) override;
 
@@ -117,6 +121,8 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   // Of the trainers of the run but `asker`; empty if there is none.
   std::string NewestBlob(const std::string& run_id, std::optional<AttachId> asker) const;
   void AnswerBlobRequest(AttachId id, const std::string& blob);
+  // Gives the trainer a window, and then the core the event `opened`.
+  void OpenWindow(AttachId id, TransferWindows::Shape shape, Event opened);
   void OnDoorbell(AttachId id);
   // Gives the core what all trainers report. Repeats itself while there are any.
   void ReadScalars();

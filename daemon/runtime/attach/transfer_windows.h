@@ -1,4 +1,4 @@
-// TransferWindows: the shared memory of the trainers that are in a transfer (proto/transfer.h).
+// TransferWindows: the shared memory of transfers and mailboxes (proto/transfer.h, mail.h).
 // Executor's thread.
 #pragma once
 
@@ -20,11 +20,20 @@ class TransferWindows {
   TransferWindows(ArenaBudget* budget, ArenaRegistry* registry)
       : budget_(budget), registry_(registry) {}
 
-  // Makes a window, a small one if the budget is short, and registers it. `done` is as in
-  // ArenaRegistry::Register. ResourceExhausted: there is no memory for one slot.
-  absl::Status Open(AttachId attach, std::function<void(const absl::Status&)> done);
+  struct Shape {
+    uint32_t slots = 0;
+    uint64_t slot_bytes = 0;
+  };
+  // It has fewer slots if the budget is short.
+  Shape ShapeOfTransfer() const;
+
+  // Makes a window, and registers it. `done` is as in ArenaRegistry::Register. ResourceExhausted:
+  // there is no memory for it.
+  absl::Status Open(AttachId attach, Shape shape, std::function<void(const absl::Status&)> done);
   // Null if the trainer has no window.
   const DeviceMemory* Find(AttachId attach) const;
+  // The first `bytes` of a slot. REQUIRES: the window has them.
+  MemoryRegion Slot(AttachId attach, uint32_t slot, uint32_t bytes) const;
   // Does nothing if the trainer has no window. REQUIRES: no transport uses it.
   void Free(AttachId attach);
 

@@ -73,13 +73,13 @@ void PathTrials::Settle(NodeId peer, absl::Duration patience, std::function<void
   Advance(peer);
 }
 
-std::optional<DataPath> PathTrials::Ask(NodeId peer) {
+std::optional<DataPath> PathTrials::Ask(NodeId peer, bool expects_answer) {
   Link* link = Find(peer);
   if (link == nullptr) return std::nullopt;
   const absl::Time now = Executor::Now();
   if (!options_.why_blocked(link->choice.best()).empty())
     link->choice.Broke(now, link->choice.best());
-  link->choice.Asked(now);
+  if (expects_answer) link->choice.Asked(now);
   WakeAt(link->choice.next_deadline());
   return link->choice.best();
 }

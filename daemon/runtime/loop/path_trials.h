@@ -63,7 +63,7 @@ class PathTrials {
   void Settle(NodeId peer, absl::Duration patience, std::function<void()> done);
 
   // The path for a pull that begins now; none if the peer has no link.
-  std::optional<DataPath> Ask(NodeId peer);
+  std::optional<DataPath> Ask(NodeId peer, bool expects_answer = true);
   // All paths to the peer have been cut.
   void WasCut(NodeId peer);
   // Looks at an event that came over `path`. True: the core must not see it.

@@ -65,7 +65,7 @@ void StreamLinks::Pull(const PullRequest& request, const MemoryRegion& landing) 
   const auto [pull, is_new] =
       pulls_.emplace(request.request_id, OpenPull{request, landing, end->id});
   WEIGHTMESH_CHECK(is_new, "a request id was used twice");
-  SetExpected(&pull->second, true);
+  SetExpected(&pull->second, !IsAboutParcel(request));
   ++end->transfers;
   const auto frame = MakeRequestFrame(link->peer.send_token, request, /*takes_push=*/true);
   Write(end, &frame, frame.bytes());
@@ -256,6 +256,8 @@ void StreamLinks::Take(End* end, const wire::PushFrame& frame, const PipeFrame& 
     if (Link* link = UsableLink(end->peer); link != nullptr && pull->pipe != end->id) {
       link->count.GiveUp();
     }
+    if (!pull->is_expected)
+      pull->landing.bytes = BytesDue(answer, pull->request, pull->landing.bytes);
     SetExpected(pull, true);
     pull->push_id = frame.push_id;
     ++end->transfers;

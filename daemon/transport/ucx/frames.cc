@@ -202,6 +202,7 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PullAnswerFrame& frame
   pull->endpoint->answered = true;
   MarkPathWorks(pull->endpoint);
   const bool with_data = answer.verdict == Verdict::kData;
+  if (with_data) pull->landing.bytes = BytesDue(answer, pull->request, pull->landing.bytes);
   if (!Fits(answer, pull->request) || (with_data && received.data_bytes != pull->landing.bytes)) {
     if (with_data) EndPull(pull, PullEnd::kFailed);
     return Refuse(received, peer, FrameRefusal::kUnfitting);

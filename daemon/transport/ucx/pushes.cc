@@ -129,6 +129,7 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushFrame& frame,
   }
   const bool begins = !pull->push_id.has_value();
   pull->push_id = frame.push_id;
+  if (begins) pull->landing.bytes = BytesDue(answer, pull->request, pull->landing.bytes);
   if (!Fits(answer, pull->request) || pull->landing.kind != MemoryKind::kHost ||
       frame.answer.bytes != pull->landing.bytes || frame.offset != pull->pushed_bytes) {
     EndPull(pull, PullEnd::kFailed);

@@ -118,6 +118,8 @@ class SimNode final : public SlotKeeper {
   void Run(const CutOff& action);
   void Run(const FreeArena& action);
   void Run(const AssignTask& action) { transfers_.at(action.attach)(action); }
+  void Run(const ShowRoster& action) { transfers_.at(action.attach)(action); }
+  void Run(const PassNote& action) { transfers_.at(action.attach)(action); }
   void Run(const EndTransfer& action) { transfers_.at(action.attach)(action); }
   void Run(const StartPull& action) { data_->StartPull(index_, action); }
   void Run(const CancelPull& action) { data_->CancelPull(index_, action.request_id); }

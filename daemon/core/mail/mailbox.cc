@@ -1,0 +1,284 @@
+// The pulls and sends of a mailbox.
+#include "daemon/core/mail/mailbox.h"
+
+#include <algorithm>
+#include <set>
+#include <utility>
+
+#include "daemon/core/base/hash.h"
+
+namespace weightmesh {
+namespace {
+
+constexpr uint32_t kMailPullsMax = 16;  // at one replica
+// A pull is made anew after this time, because its source may have lost it, or its path changed.
+constexpr absl::Duration kMailPullTime = absl::Seconds(30);
+// After a pull that has brought nothing. A request from the other side ends the pause.
+constexpr absl::Duration kMailPause = absl::Seconds(1);
+constexpr absl::Duration kParcelHangTime = absl::Seconds(15);
+// A send that takes so many times too long is held up at its other end, and leaves the window.
+constexpr int kHeldUpFactor = 3;
+
+}  // namespace
+
+Mailbox::Mailbox(const MailboxRequested& event, LocalReplica* replica, NodeContext* context)
+    : attach_(event.attach),
+      request_(event.request),
+      replica_(replica),
+      context_(context),
+      is_with_trainer_(size_t{2} * request_.slots) {
+  for (uint32_t slot = 0; slot < request_.slots; ++slot) {
+    is_with_trainer_[slot] = true;
+    free_slots_.push_back(request_.slots + slot);
+  }
+}
+
+Mailbox::Correspondent* Mailbox::Find(uint64_t peer) {
+  const auto found = peers_.find(peer);
+  return found == peers_.end() ? nullptr : &found->second;
+}
+
+void Mailbox::Follow() {
+  if (replica_ != nullptr) FollowMembers();
+  EndHungMoves();
+  Advance();
+}
+
+// A node that is only silent stays in the roster. Otherwise each doubt would move segments.
+void Mailbox::FollowMembers() {
+  std::vector<mail::Member> roster;
+  for (const auto& [id, member] : replica_->run().members()) {
+    const ReplicaInfo& info = member.info;
+    const bool is_there = IsLive(info.state) && !member.host_gone;
+    const Correspondent* known = Find(id.low);
+    if (known != nullptr &&
+        (!is_there || known->node != member.node || known->session != member.session)) {
+      Drop(id.low);
+    }
+    if (!is_there) continue;
+    const auto round_trip = absl::ToInt64Milliseconds(context_->LeastRoundTrip(member.node));
+    roster.push_back({id.low, info.site.empty() ? 0 : Hash64(info.site),
+                      static_cast<uint32_t>(round_trip), info.state == ReplicaState::kJoining,
+                      info.attendance.is_ahead});
+    if (id == replica_->replica()) continue;
+    peers_.try_emplace(id.low, Correspondent{member.number, member.node, member.session});
+  }
+  if (std::exchange(roster_, roster) != roster) context_->Emit(ShowRoster{attach_, roster_});
+}
+
+// Its open moves no longer count for a later replica of that name.
+void Mailbox::Drop(uint64_t peer) {
+  const auto dropped = peers_.extract(peer);
+  for (const PullRequest& request : dropped.mapped().held) {
+    if (!context_->mesh().HasPath(request.peer, dropped.mapped().session)) break;
+    context_->Emit(AnswerPull{AnswerTo(request, wire::Verdict::kDead)});
+  }
+  for (auto& [id, pull] : pulls_) {
+    if (pull.parcel.peer != peer) continue;
+    pull.parcel.peer = 0;
+    context_->Emit(CancelPull{id});
+  }
+  for (auto& [id, send] : sends_) {
+    if (send.parcel.peer == peer) send.parcel.peer = 0;
+  }
+}
+
+void Mailbox::EndHungMoves() {
+  const absl::Time now = context_->now();
+  std::set<NodeId> hung;
+  const auto look_at = [&](Move& move) {
+    if (now < move.since + kParcelHangTime + context_->LinkPatience(move.node)) return;
+    move.since = now;
+    if (move.node != context_->self().node_id) hung.insert(move.node);
+  };
+  for (auto& [id, send] : sends_) look_at(send);
+  for (auto& [id, pull] : pulls_) {
+    if (pull.parcel.bytes != 0) {
+      look_at(pull);
+    } else if (now >= pull.since + kMailPullTime) {
+      pull.since = now;
+      context_->Emit(CancelPull{id});
+    }
+  }
+  for (const NodeId node : hung) context_->mesh().CutLink(node, "a transfer over it hangs");
+}
+
+void Mailbox::Close() {
+  while (!peers_.empty()) Drop(peers_.begin()->first);
+  replica_ = nullptr;
+}
+
+bool Mailbox::On(const mail::Note& note) {
+  if (note.slot >= is_with_trainer_.size() || !is_with_trainer_[note.slot]) return false;
+  is_with_trainer_[note.slot] = false;
+  if (note.slot >= request_.slots) {
+    free_slots_.push_back(note.slot);
+    return note.kind == mail::Note::Kind::kRead;
+  }
+  queued_.push_back(note);
+  return note.kind == mail::Note::Kind::kSend && note.bytes - 1 < request_.slot_bytes;
+}
+
+void Mailbox::Advance() {
+  if (replica_ == nullptr) return;
+  for (auto& [peer, source] : peers_) Ask(peer, &source);
+  SendQueued();
+}
+
+// A third of the slots stays free, so that the next request leaves with a parcel's confirmation.
+void Mailbox::Ask(uint64_t peer, Correspondent* source) {
+  const size_t depth = std::clamp<size_t>(request_.slots * 2 / 3 / peers_.size(), 1, kMailPullsMax);
+  if (source->pulls >= depth || context_->now() < source->paused_until) return;
+  Mesh& mesh = context_->mesh();
+  if (!mesh.Answers(source->node, source->session)) return;
+  if (source->node != context_->self().node_id && !mesh.IsLinked(source->node)) return;
+  for (; source->pulls < depth && !free_slots_.empty(); ++source->pulls) {
+    PullRequest request;
+    request.peer = source->node;
+    request.request_id = context_->NewRequestId();
+    request.run_key = replica_->run().key();
+    request.source = replica_->run().MemberAt(source->number).info.replica_id;
+    request.reader = replica_->replica();
+    request.round = Round{request_.slot_bytes};
+    request.oldest_round = Round{wire::kParcel};
+    request.remaining_ms = absl::ToInt64Milliseconds(kMailPullTime);
+    request.takes_push = true;
+    request.round_trip_us = absl::ToInt64Microseconds(context_->LeastRoundTrip(source->node));
+    const mail::Note parcel = {peer, mail::Note::Kind::kArrived, free_slots_.back()};
+    free_slots_.pop_back();
+    pulls_.emplace(request.request_id, Move{parcel, source->node, context_->now()});
+    context_->Emit(StartPull{request, attach_, parcel.slot, request_.slot_bytes});
+  }
+}
+
+void Mailbox::SendQueued() {
+  if (queued_.empty()) return;
+  const absl::Time now = context_->now();
+  uint64_t bytes = 0;
+  uint32_t count = 0;
+  for (const auto& [id, send] : sends_) {
+    const absl::Duration usual = SendWindow::DelayMax(context_->LeastRoundTrip(send.node));
+    if (now > send.since + kHeldUpFactor * usual) continue;
+    bytes += send.parcel.bytes;
+    ++count;
+  }
+  for (const mail::Note& parcel : std::exchange(queued_, {})) {
+    Correspondent* const reader = Find(parcel.peer);
+    if (reader == nullptr) {
+      Return(parcel);
+      continue;
+    }
+    const bool is_full =
+        (count >= 2 && bytes >= window_.bytes()) || reader->sending_bytes >= window_.bytes();
+    if (is_full && !reader->held.empty()) full_at_ = now;
+    if (is_full || reader->held.empty()) {
+      queued_.push_back(parcel);
+      continue;
+    }
+    PullAnswer answer = AnswerTo(reader->held.front(), wire::Verdict::kData);
+    answer.round = Round{parcel.bytes};
+    reader->held.pop_front();
+    reader->sending_bytes += parcel.bytes;
+    bytes += parcel.bytes;
+    ++count;
+    const SendId id = context_->NewSendId();
+    sends_.emplace(id, Move{parcel, answer.peer, now});
+    context_->link(answer.peer).outbound.Begin(now, parcel.bytes);
+    context_->Emit(StartSend{answer, attach_, SlotId{parcel.slot}, id, parcel.bytes});
+  }
+}
+
+void Mailbox::Return(mail::Note parcel) {
+  parcel.kind = mail::Note::Kind::kSent;
+  parcel.bytes = static_cast<uint32_t>(window_.bytes() / 4);
+  is_with_trainer_[parcel.slot] = true;
+  context_->Emit(PassNote{attach_, parcel});
+}
+
+bool Mailbox::On(const PullRequested& event) {
+  const PullRequest& request = event.request;
+  if (replica_ == nullptr || request.source != replica_->replica()) return false;
+  Correspondent* const reader = Find(request.reader.low);
+  if (reader == nullptr || reader->node != request.peer ||
+      Value(request.round) < request_.slot_bytes) {
+    return false;
+  }
+  if (reader->held.size() >= kMailPullsMax) {
+    context_->Emit(AnswerPull{AnswerTo(reader->held.front(), wire::Verdict::kBusy)});
+    reader->held.pop_front();
+  }
+  reader->held.push_back(request);
+  reader->asked_at = context_->now();
+  reader->paused_until = absl::InfinitePast();
+  return true;
+}
+
+bool Mailbox::On(const PullCancelled& event) {
+  const auto is_it = [&](const PullRequest& held) { return held.request_id == event.request_id; };
+  for (auto& [peer, reader] : peers_) {
+    if (reader.node == event.peer && std::erase_if(reader.held, is_it) > 0) return true;
+  }
+  return false;
+}
+
+bool Mailbox::On(const PullAnswered& event) {
+  const auto found = pulls_.find(event.answer.request_id);
+  if (found == pulls_.end()) return false;
+  Move& pull = found->second;
+  if (event.answer.verdict != wire::Verdict::kData || pull.parcel.bytes != 0) return true;
+  pull.parcel.bytes = static_cast<uint32_t>(Value(event.answer.round));
+  pull.since = context_->now();
+  context_->link(pull.node).inbound.Begin(pull.since, pull.parcel.bytes);
+  context_->link(pull.node).PullOpened(pull.since);
+  return true;
+}
+
+bool Mailbox::On(const PullEnded& event) {
+  const auto found = pulls_.extract(event.request_id);
+  if (found.empty()) return false;
+  const auto& [parcel, node, since] = found.mapped();
+  const bool has_landed = event.end == PullEnd::kLanded;
+  if (parcel.bytes != 0) {
+    context_->link(node).inbound.End(context_->now(), parcel.bytes, has_landed);
+    context_->link(node).PullClosed(context_->now());
+  }
+  Correspondent* const source = Find(parcel.peer);
+  if (source != nullptr) --source->pulls;
+  if (source == nullptr || !has_landed) {
+    free_slots_.push_back(parcel.slot);
+    // A request of the source shows that its mailbox has opened since the refusal.
+    const bool may_repeat = source == nullptr || event.end == PullEnd::kCancelled ||
+                            (event.end == PullEnd::kNoData && source->asked_at > since);
+    if (!may_repeat) source->paused_until = context_->now() + kMailPause;
+    return true;
+  }
+  context_->link(node).bytes_received += parcel.bytes;
+  ++context_->link(node).pulls_landed;
+  replica_->CountParcel(source->number, parcel.bytes, /*is_sent=*/false);
+  is_with_trainer_[parcel.slot] = true;
+  context_->Emit(PassNote{attach_, parcel});
+  return true;
+}
+
+bool Mailbox::On(const SendEnded& event) {
+  const auto found = sends_.extract(event.send_id);
+  if (found.empty()) return false;
+  const auto& [parcel, node, since] = found.mapped();
+  LinkStatistics& link = context_->link(node);
+  link.outbound.End(context_->now(), parcel.bytes, event.sent);
+  Correspondent* const reader = Find(parcel.peer);
+  if (reader != nullptr) reader->sending_bytes -= parcel.bytes;
+  if (reader == nullptr || !event.sent) {
+    queued_.push_front(parcel);
+    return true;
+  }
+  link.bytes_sent += parcel.bytes;
+  ++link.sends_ended;
+  replica_->CountParcel(reader->number, parcel.bytes, /*is_sent=*/true);
+  window_.Confirmed(parcel.bytes, context_->now() - since, context_->LeastRoundTrip(node),
+                    full_at_ >= since);
+  Return(parcel);
+  return true;
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,87 @@
+// Mailbox: moves the parcels of one local replica (proto/mail.h). Core thread.
+//
+// It keeps a few pulls open at every other replica of the run. The other side holds these requests,
+// and answers one with each parcel. So a parcel takes half a round trip, over any path, and a
+// trainer that reads nothing gets nothing.
+#pragma once
+
+#include <cstdint>
+#include <deque>
+#include <map>
+#include <vector>
+
+#include "daemon/core/mail/send_window.h"
+#include "daemon/core/node/node_context.h"
+#include "daemon/core/replica/local_replica.h"
+#include "proto/mail.h"
+
+namespace weightmesh {
+
+class Mailbox {
+ public:
+  // `context` must outlive this, and `replica` the call of Close.
+  Mailbox(const MailboxRequested& event, LocalReplica* replica, NodeContext* context);
+
+  // Looks at the run's members and at the time. Call it several times a second, also after Close.
+  void Follow();
+  // Returns false if the note breaks the protocol.
+  bool On(const mail::Note& note);
+  // Starts all that can be started. Call it after each On.
+  void Advance();
+  void Close();
+
+  // From the transport. They return whether the event was for this mailbox.
+  bool On(const PullRequested& event);
+  bool On(const PullCancelled& event);
+  bool On(const PullAnswered& event);
+  bool On(const PullEnded& event);
+  bool On(const SendEnded& event);
+
+  // Null after Close.
+  const LocalReplica* replica() const { return replica_; }
+  // Whether no transport uses the window's memory.
+  bool is_idle() const { return pulls_.empty() && sends_.empty(); }
+
+ private:
+  struct Correspondent {
+    uint32_t number = 0;  // in the run's roster
+    NodeId node;
+    SessionId session = 0;
+    uint32_t pulls = 0;  // that are open
+    absl::Time paused_until = absl::InfinitePast();
+    absl::Time asked_at = absl::InfinitePast();  // when its last request came
+    std::deque<PullRequest> held = {};
+    uint64_t sending_bytes = 0;
+  };
+  // An open pull or send.
+  struct Move {
+    mail::Note parcel;  // of a pull: no bytes until its data begins
+    NodeId node;
+    absl::Time since;
+  };
+
+  Correspondent* Find(uint64_t peer);
+  void FollowMembers();
+  void Drop(uint64_t peer);
+  void EndHungMoves();
+  void Ask(uint64_t peer, Correspondent* source);
+  void SendQueued();
+  void Return(mail::Note parcel);
+
+  const AttachId attach_;
+  const mail::Request request_;
+  LocalReplica* replica_;
+  NodeContext* const context_;
+
+  std::vector<mail::Member> roster_;  // as the trainer knows it
+  std::map<uint64_t, Correspondent> peers_;
+  std::vector<bool> is_with_trainer_;  // by slot
+  std::vector<uint32_t> free_slots_;   // for pulls
+  std::deque<mail::Note> queued_;
+  std::map<RequestId, Move> pulls_;
+  std::map<SendId, Move> sends_;
+  SendWindow window_;
+  absl::Time full_at_ = absl::InfinitePast();
+};
+
+}  // namespace weightmesh

@@ -1,0 +1,54 @@
+// Opens and closes mailboxes, and frees their windows.
+#include "daemon/core/mail/mailboxes.h"
+
+namespace weightmesh {
+
+void Mailboxes::On(const MailboxRequested& event) {
+  LocalReplica* const replica =
+      replicas_.FindSource({event.request.replica_high, event.request.replica_low});
+  if (replica == nullptr || !replica->started() || replica->gone()) {
+    End(event.attach, "the replica of this mailbox is not attached");
+    return context_->Emit(FreeArena{event.attach});
+  }
+  for (auto& [attach, mailbox] : mailboxes_) {
+    if (mailbox.replica() == replica) End(attach, "the replica has opened another mailbox");
+  }
+  mailboxes_.try_emplace(event.attach, event, replica, context_);
+  Follow();
+}
+
+void Mailboxes::On(const MailNoted& event) {
+  const auto found = mailboxes_.find(event.attach);
+  if (found == mailboxes_.end() || found->second.replica() == nullptr) return;
+  for (const mail::Note& note : event.notes) {
+    if (found->second.On(note)) continue;
+    return End(event.attach, "a note of the mailbox is not due now; use libweightmesh");
+  }
+  found->second.Advance();
+}
+
+bool Mailboxes::On(const TrainerGone& event) {
+  for (auto& [attach, mailbox] : mailboxes_) {
+    const LocalReplica* const replica = mailbox.replica();
+    if (replica != nullptr && (attach == event.attach || replica->attach() == event.attach)) {
+      End(attach, "the trainer is gone");
+    }
+  }
+  return mailboxes_.contains(event.attach);
+}
+
+void Mailboxes::End(AttachId attach, const std::string& reason) {
+  if (const auto found = mailboxes_.find(attach); found != mailboxes_.end()) found->second.Close();
+  context_->Emit(EndTransfer{attach, attach::ReplyCode::kUnavailable, reason});
+}
+
+void Mailboxes::Follow() {
+  for (auto& [attach, mailbox] : mailboxes_) mailbox.Follow();
+  std::erase_if(mailboxes_, [this](const auto& entry) {
+    const bool is_free = entry.second.replica() == nullptr && entry.second.is_idle();
+    if (is_free) context_->Emit(FreeArena{entry.first});
+    return is_free;
+  });
+}
+
+}  // namespace weightmesh

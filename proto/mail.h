@@ -1,0 +1,76 @@
+// The messages between a trainer and its daemon about a *mailbox*, through which the replicas of a
+// run send each other *parcels*. A mailbox has a connection of its own to the attach socket.
+//
+//   trainer -> daemon   kMailRequest
+//   daemon  -> trainer  kArena            the window: its size, and one descriptor
+//   daemon  -> trainer  kMailRoster *     the run's replicas, whenever they change
+//   both ways           kMailNotes *
+//
+// The window has `slots` slots for parcels that leave, and then as many for those that arrive. Only
+// trainers read the bytes. As with datagrams, a parcel may be lost, repeated or overtaken.
+#pragma once
+
+#include <cstdint>
+#include <cstring>
+#include <string>
+#include <string_view>
+#include <type_traits>
+#include <vector>
+
+namespace weightmesh::mail {
+
+constexpr uint32_t kSlotsMax = 3 * 4096;
+constexpr uint32_t kSlotBytesMax = 1 << 20;
+constexpr uint32_t kNotesMax = 1024;  // in one message
+
+// All three structs are sent as they lie in memory.
+struct Request {
+  uint64_t replica_high = 0;  // of a replica that is attached to this daemon
+  uint64_t replica_low = 0;
+  uint32_t slots = 0;
+  uint32_t slot_bytes = 0;
+
+  bool IsValid() const { return slots - 1 < kSlotsMax && slot_bytes - 1 < kSlotBytesMax; }
+  uint64_t window_bytes() const { return uint64_t{2} * slots * slot_bytes; }
+};
+
+struct Note {
+  enum class Kind : uint32_t {
+    kSend = 1,     // from the trainer: the slot holds `bytes` for `peer`
+    kSent = 2,     // the slot is free again; `bytes`: the size of parcels that suits the link
+    kArrived = 3,  // the slot holds `bytes` from `peer`
+    kRead = 4,     // from the trainer: that slot is free again
+  };
+  uint64_t peer = 0;  // the low half of a replica's id
+  Kind kind{};
+  uint32_t slot = 0;
+  uint32_t bytes = 0;
+  uint32_t reserved = 0;
+};
+
+// A roster has the mailbox's own replica, too.
+struct Member {
+  uint64_t id = 0;    // as Note::peer
+  uint64_t site = 0;  // a hash of its name; 0: none
+  uint32_t round_trip_ms = 0;
+  uint16_t is_joining = 0;
+  uint16_t is_ahead = 0;  // see daemon/core/replica/head_start.h
+
+  friend bool operator==(const Member&, const Member&) = default;
+};
+
+template <typename Row>
+std::string Encode(const std::vector<Row>& rows) {
+  static_assert(std::has_unique_object_representations_v<Row>);
+  return {reinterpret_cast<const char*>(rows.data()), rows.size() * sizeof(Row)};
+}
+
+// Empty if `payload` is no whole number of rows.
+template <typename Row>
+std::vector<Row> Decode(std::string_view payload) {
+  std::vector<Row> rows(payload.size() % sizeof(Row) == 0 ? payload.size() / sizeof(Row) : 0);
+  if (!rows.empty()) std::memcpy(rows.data(), payload.data(), payload.size());
+  return rows;
+}
+
+}  // namespace weightmesh::mail
