@@ -28,6 +28,24 @@ add_library(weightmesh_client_objects OBJECT
   src/entry/join_fetcher.cc
   src/entry/participation.cc
   src/entry/retry_policy.cc
+  src/global/batch_watch.cc
+  src/global/code.cc
+  src/global/global_model.cc
+  src/global/layout.cc
+  src/global/meeting.cc
+  src/global/message.cc
+  src/global/move_watch.cc
+  src/global/orthogonalize.cc
+  src/global/outbox.cc
+  src/global/outer_step.cc
+  src/global/own_updates.cc
+  src/global/owner.cc
+  src/global/passes.cc
+  src/global/protocol.cc
+  src/global/repair.cc
+  src/global/roster.cc
+  src/global/schedule.cc
+  src/global/updater.cc
   src/guards/healer.cc
   src/guards/same_data_watch.cc
   src/guards/shared_noise.cc
@@ -36,12 +54,15 @@ add_library(weightmesh_client_objects OBJECT
   src/link/daemon_link.cc
   src/link/fork_lock.cc
   src/link/fork_safe_socket.cc
+  src/link/mailbox.cc
   src/link/progress_caller.cc
   src/link/socket_trouble.cc
   src/link/transfer_report.cc
   src/model/attach_plan.cc
   src/model/flat_weights.cc
   src/model/fragment_stream.cc
+  src/model/global_stream.cc
+  src/model/global_worker.cc
   src/model/local_model.cc
   src/model/orthogonalizer.cc
   src/replica/attachment.cc
@@ -55,6 +76,7 @@ add_library(weightmesh_client_objects OBJECT
   src/transfer/donor.cc
   src/transfer/transfer.cc
   src/weights/change_watch.cc
+  src/weights/code_kernels.cc
   src/weights/fragment_plan.cc
   src/weights/host_processor.cc
   src/weights/host_streamer.cc
@@ -71,6 +93,7 @@ target_link_libraries(weightmesh_client_objects PUBLIC weightmesh_contracts Thre
 if(WEIGHTMESH_HAS_CUDA)
   target_sources(weightmesh_client_objects PRIVATE
     src/gpu/gpu.cc
+    src/gpu/gpu_coder.cc
     src/gpu/gpu_mapper.cc
     src/gpu/gpu_processor.cc
     src/gpu/gpu_streamer.cc
@@ -89,9 +112,12 @@ set_target_properties(weightmesh_client_objects PROPERTIES
 # Equal bits on every CPU target, see src/weights/kernels.h; -O3 for the vectorizer, where anything is
 # optimized at all.
 target_compile_options(weightmesh_client_objects PRIVATE -ffp-contract=off ${weightmesh_most_optimized})
-set_source_files_properties(src/weights/kernels.cc PROPERTIES COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3>)
+set_source_files_properties(src/weights/kernels.cc src/weights/code_kernels.cc
+  PROPERTIES COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3>)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "^(x86_64|AMD64)$")
-  target_sources(weightmesh_client_objects PRIVATE src/weights/kernels_avx2.cc src/weights/kernels_avx512.cc)
+  target_sources(weightmesh_client_objects PRIVATE
+    src/weights/code_kernels_avx2.cc src/weights/kernels_avx2.cc src/weights/kernels_avx512.cc)
+  set_source_files_properties(src/weights/code_kernels_avx2.cc PROPERTIES COMPILE_OPTIONS "-O3;-mavx2;-mfma")
   set_source_files_properties(src/weights/kernels_avx2.cc PROPERTIES COMPILE_OPTIONS "-O3;-mavx2")
   # g++ 12 takes its own header's undefined vectors for a mistake.
   set_property(SOURCE src/weights/kernels_avx512.cc PROPERTY COMPILE_OPTIONS
@@ -101,7 +127,17 @@ endif()
 # These change no result. Without the first, g++ does not vectorize a choice between two sums. Without
 # the second, a short loop may cross a cache line, which costs a publish up to a tenth of its time.
 set_property(SOURCE src/weights/kernels.cc src/weights/kernels_avx2.cc src/weights/kernels_avx512.cc
+  src/weights/code_kernels.cc src/weights/code_kernels_avx2.cc
   APPEND PROPERTY COMPILE_OPTIONS -fno-trapping-math -falign-loops=64)
+find_path(WEIGHTMESH_EIGEN_INCLUDE Eigen/Core PATH_SUFFIXES eigen3)
+mark_as_advanced(WEIGHTMESH_EIGEN_INCLUDE)
+if(WEIGHTMESH_EIGEN_INCLUDE)
+  target_include_directories(weightmesh_client_objects SYSTEM PRIVATE ${WEIGHTMESH_EIGEN_INCLUDE})
+  set_source_files_properties(src/weights/code_kernels.cc src/weights/code_kernels_avx2.cc
+    PROPERTIES COMPILE_DEFINITIONS "WEIGHTMESH_HAS_EIGEN;EIGEN_MPL2_ONLY;EIGEN_NO_IO;EIGEN_NO_DEBUG")
+else()
+  message(WARNING "Eigen is missing, so the outer step of \"auto\" will be many times slower: install libeigen3-dev")
+endif()
 
 # What trainers link: target_link_libraries(trainer weightmesh), #include "weightmesh/weightmesh.hpp".
 add_library(weightmesh SHARED $<TARGET_OBJECTS:weightmesh_client_objects>)

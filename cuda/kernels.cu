@@ -13,6 +13,7 @@
 #include "cuda/kernel_tables.h"
 #include "cuda/stream_apply.h"
 #include "cuda/stream_publish.h"
+#include "cuda/update_kernels.h"
 
 namespace weightmesh::gpu {
 namespace {
@@ -315,6 +316,19 @@ extern "C" __global__ void __launch_bounds__(kRangeThreads, 2)
 extern "C" __global__ void __launch_bounds__(kRangeThreads, 4)
     weightmesh_stream_sample(StreamCall call) {
   SamplePart(call);
+}
+
+// The kernels of a global model, with a CUDA block for each pass.
+
+extern "C" __global__ void __launch_bounds__(update_code::kPassThreads, 2)
+    weightmesh_apply_steps(const update_code::ApplyPass* passes) {
+  update_code::ApplyToPiece(passes[blockIdx.x]);
+}
+
+extern "C" __global__ void __launch_bounds__(update_code::kPassThreads, 2)
+    weightmesh_encode_updates(const update_code::EncodePass* passes,
+                              update_code::Measure* measures) {
+  update_code::EncodePiece(passes[blockIdx.x], &measures[blockIdx.x]);
 }
 
 }  // namespace weightmesh::gpu

@@ -28,6 +28,7 @@
 #include <cmath>
 #include <cstdint>
 #include <cstring>
+#include <initializer_list>
 
 #ifdef __CUDACC__
 #define WEIGHTMESH_ANYWHERE __host__ __device__ __forceinline__

@@ -27,7 +27,7 @@ weightmesh_compile_as_test(weightmesh_fake_daemon)
 set(with_daemon weightmesh_fake_daemon weightmesh_client_objects)
 
 weightmesh_tests(client
-  QUICK abi int8 job_variables jump_guard kernels mix_pool modulo_wire outer_rule piece_map release segment_passes
+  QUICK abi global_code int8 job_variables jump_guard kernels mix_pool modulo_wire outer_rule piece_map release segment_passes
         snapshot_format retry_policy same_data_watch share_reach site_reach stream_reach streamer
   SOURCES $<TARGET_OBJECTS:client_c_header> $<TARGET_OBJECTS:client_released_trainer>
   LIBRARIES ${with_daemon} LABELS core)
@@ -47,6 +47,7 @@ weightmesh_tests(client_calls_staged OBJECTS_OF client_calls
   LIBRARIES ${with_daemon} weightmesh_weights_on_gpu GPU_DOUBLE
   ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_LOCKED=2048 GTEST_FILTER=-AttachTest.LeavesNoDescriptorToAnExecOrAfterDetach)
 
+weightmesh_tests(client_gpu_coder QUICK gpu_coder LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU)
 weightmesh_tests(client_gpu_trainer QUICK gpu_trainer LIBRARIES ${with_daemon} weightmesh_cuda_driver GPU)
 weightmesh_tests(client_gpu_faults QUICK gpu_faults LIBRARIES ${with_daemon} weightmesh_cuda_driver GPU_DOUBLE
   ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_DEVICES=2)

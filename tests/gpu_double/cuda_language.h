@@ -24,6 +24,10 @@ struct alignas(16) uint4 {
   uint32_t x, y, z, w;
 };
 
+// For an array that a kernel uses without those functions. Only its first element is checked.
+#define WEIGHTMESH_REACH(array) \
+  ((array) != nullptr ? weightmesh::gpu_double::Checked(array, false) : nullptr)
+
 inline void __syncthreads() { weightmesh::gpu_double::AwaitFibers(); }
 inline void __threadfence() {}
 

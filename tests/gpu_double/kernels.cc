@@ -32,7 +32,8 @@ const Kernel* FindKernel(const std::string& name) {
       GPU_DOUBLE_KERNEL(weightmesh_find_non_finite), GPU_DOUBLE_KERNEL(weightmesh_stream_measure),
       GPU_DOUBLE_KERNEL(weightmesh_stream_check),    GPU_DOUBLE_KERNEL(weightmesh_stream_encode),
       GPU_DOUBLE_KERNEL(weightmesh_stream_verify),   GPU_DOUBLE_KERNEL(weightmesh_stream_apply),
-      GPU_DOUBLE_KERNEL(weightmesh_stream_sample),
+      GPU_DOUBLE_KERNEL(weightmesh_stream_sample),   GPU_DOUBLE_KERNEL(weightmesh_apply_steps),
+      GPU_DOUBLE_KERNEL(weightmesh_encode_updates),
   };
   for (const Kernel& kernel : *kernels) {
     if (kernel.name == name) return &kernel;

@@ -41,7 +41,7 @@ target_compile_options(sim_tests PRIVATE -O1)
 set_target_properties(sim_tests PROPERTIES DISABLE_PRECOMPILE_HEADERS ON)
 
 # These also run the decisions of the client library.
-weightmesh_tests(sim_library QUICK calls SOURCES world/calling_trainer.cc
+weightmesh_tests(sim_library QUICK calls global SOURCES world/calling_trainer.cc
   LIBRARIES weightmesh_sim weightmesh_client_objects LABELS core)
 target_compile_options(sim_library_tests PRIVATE -O1)
 set_target_properties(sim_library_tests PROPERTIES DISABLE_PRECOMPILE_HEADERS ON)

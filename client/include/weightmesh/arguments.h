@@ -185,6 +185,14 @@ typedef struct weightmesh_options {
   /* With these two a join also copies the trainer's state: see transfer.h. [it does not] */
   uint64_t state_parts;
   int (*open_state)(int sends, struct weightmesh_transfer* transfer, void* progress_context);
+
+  /* The same on all replicas. 1: they keep one global model, in place of gossip. It needs a course
+   * with WEIGHTMESH_LOCAL_STEPS_AUTO (course.h). [0] */
+  uint64_t global_model;
+  /* With a global model, in Mbit/s; give the same to all replicas. Exchanges become so rare that
+   * their messages take no more in each direction. Joins, consensuses and short runs may. [the
+   * whole link] */
+  double bandwidth_mbit;
 } weightmesh_options;
 
 /* With more local steps, gossip cannot bear the gain of many replicas. */
@@ -219,6 +227,12 @@ typedef struct weightmesh_streaming {
   uint64_t replicas;
   uint64_t momentum_steps; /* for how many steps its momentum remembers a move [60] */
   uint64_t orthogonalizes; /* 1: there is time for weightmesh_weights.orthogonalize */
+
+  /* A course gives these for a global model, which ignores the fields above. */
+  uint64_t keeps_round; /* 1: the next weightmesh_step ends no round, and begins none */
+  uint64_t steps_taken; /* by the trainer since the last such call */
+  uint64_t run_steps;
+  double step_seconds;
 } weightmesh_streaming;
 
 /* NOLINTEND(modernize-use-using) */

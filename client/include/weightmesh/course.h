@@ -56,8 +56,9 @@ typedef struct weightmesh_record {
 typedef struct weightmesh_course_options {
   size_t struct_size;
   /* Steps from one exchange of a weight to its next; at least options.fragments. Needs lockstep.
-   * WEIGHTMESH_LOCAL_STEPS_AUTO sets options.fragments = 10, options.wire = WEIGHTMESH_MOD4 and
-   * options.peers = 2 where they are 0. [0: every step exchanges the whole model] */
+   * WEIGHTMESH_LOCAL_STEPS_AUTO sets options.fragments = 10, options.peers = 2 and, without
+   * options.global_model, options.wire = WEIGHTMESH_MOD4 where they are 0.
+   * [0: every step exchanges the whole model] */
   uint64_t local_steps;
   uint64_t given; /* which of the next three fields count */
   /* The end of the start, which has no outer step. Give four times the warm-up of the learning
@@ -136,6 +137,13 @@ WEIGHTMESH_API weightmesh_status weightmesh_course_look(weightmesh_handle* handl
                                                         weightmesh_plan* plan,
                                                         weightmesh_record* record);
 
+/* For a checkpoint that waits for nobody and sends nothing. With `is_shown` the global model takes
+ * the place of the weights. Call it with 0 before any other call, which brings them back. It leaves
+ * the weights as they are if the replica trains alone, or has no exact global model. */
+WEIGHTMESH_API weightmesh_status weightmesh_show_global(weightmesh_handle* handle,
+                                                        const weightmesh_weights* weights,
+                                                        int is_shown);
+
 /* --- The course without a handle ---
  *
  * It has no clock and does no I/O. The caller makes the calls of weightmesh.h, and submits what
@@ -201,6 +209,7 @@ typedef struct weightmesh_event {
   /* For AFTER_CONSENSUS: weightmesh_agreement.step, and whether the call has succeeded. */
   uint64_t agreed_step;
   uint64_t has_agreed;
+  uint64_t local_steps; /* for MEASURED, as in weightmesh_totals */
 } weightmesh_event;
 
 /* Begins a course at options->start_step, and completes `options` for the entry, as

@@ -92,6 +92,9 @@ struct Options {
   uint64_t outside_steps = 0;
   // As in weightmesh_weights: for the outer step of "auto". Must not throw.
   std::function<void(const weightmesh_matrix& matrix)> orthogonalize = {};
+  // Both as in weightmesh_options.
+  bool global_model = false;
+  double bandwidth_mbit = 0;
 };
 
 // weightmesh_course_options, for Replica::Enter. All but `record` must be the same on all replicas.

@@ -158,6 +158,16 @@ typedef struct weightmesh_totals {
    * that was cut in two, or it has missed what others have trained. shared_step stands still. */
   uint64_t is_apart;
   uint64_t shared_replicas; /* see options.lineage */
+
+  /* With a global model. The counts begin anew when the replica joins again. */
+  uint64_t local_steps;      /* from one update of a weight to its next, in the recent mean */
+  uint64_t bits;             /* of a weight in an update */
+  uint64_t owned_parameters; /* for which this replica takes the outer step */
+  uint64_t updates;          /* of single segments, that have entered the model */
+  uint64_t late_updates;     /* those of them that have missed an exchange */
+  uint64_t repairs;          /* segments that this replica had to copy */
+  uint64_t bytes_sent;       /* of messages, without the headers of the transport */
+  uint64_t bytes_received;
 } weightmesh_totals;
 
 /* Initializes a struct of this header: sets struct_size, and all other fields to zero. */

@@ -335,6 +335,8 @@ class Replica {
     raw->start_step = options.start_step;
     raw->outside_steps = options.outside_steps;
     raw->fragments = options.fragments;
+    raw->global_model = options.global_model ? 1 : 0;
+    raw->bandwidth_mbit = options.bandwidth_mbit;
   }
 
   // The result is valid until the next call of Point.

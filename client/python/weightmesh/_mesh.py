@@ -114,6 +114,8 @@ class Mesh:
         snapshot_memory: str | None = None,
         mix_threads: int | None = None,
         allow_different_init: int | None = None,
+        global_model: bool | None = None,
+        bandwidth_mbit: float | None = None,
     ):
         options = library_options(locals())
         self._knows_step = any(each is not None for each in (start_step, resume, checkpoint))

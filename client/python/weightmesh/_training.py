@@ -46,6 +46,7 @@ class Training:
         self.out_of_reach = 0.0
         self.run_steps = 0  # the length of the run, if a loop has named it
         self._replica = replica
+        self.showing_global = replica.showing_global
         self._weights = weights
         self._state = state
         self._handover = handover
@@ -357,6 +358,7 @@ class Training:
             measured = {
                 "replicas": totals.replicas,
                 "last_round": totals.last_round,
+                "local_steps": totals.local_steps,
                 "is_warming_up": self._state.is_warming_up(),
                 "has_arrived": bool(result.arrived),
                 "transfer_seconds": result.transfer_seconds,

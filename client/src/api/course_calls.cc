@@ -256,6 +256,7 @@ void CourseCalls::Describe(const Status& status, weightmesh_event* event) {
   std::ranges::copy(totals.marks, event->marks);
   event->replicas = totals.replicas;
   event->last_round = totals.last_round;
+  event->local_steps = totals.local_steps;
   event->record = record_.has_value() ? &*record_ : nullptr;
 }
 

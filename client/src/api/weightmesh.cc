@@ -261,6 +261,13 @@ weightmesh_status weightmesh_serve(weightmesh_handle* handle, const weightmesh_w
                  [&](client::Attachment& attachment) { return attachment.Serve(weights); });
 }
 
+weightmesh_status weightmesh_show_global(weightmesh_handle* handle,
+                                         const weightmesh_weights* weights, int is_shown) {
+  return Guarded(handle, kForDaemon, [&](client::Attachment& attachment) {
+    return attachment.ShowGlobal(weights, is_shown != 0);
+  });
+}
+
 weightmesh_status weightmesh_set_step(weightmesh_handle* handle, uint64_t step,
                                       const uint64_t* marks) {
   return Guarded(handle, kForDaemon,

@@ -104,6 +104,7 @@ Status Consensus::EndTraining(const weightmesh_weights* given, const WaitLimit& 
                               Weights* weights, weightmesh_agreement* result) {
   weightmesh_round round = {};
   Status status = replica_.EnterRound(given, weights, &round);
+  if (status.ok() && model_.global != nullptr) model_.global->Rest();
   // Pulls that still move are not cut off: if only one side mixed them, the mean would move.
   while (status.ok() && rounds()->HasPendingRound()) {
     const bool lets_run = plan_.request.mode != attach::Mode::kLockstep && !limit.IsOver() &&
@@ -158,8 +159,10 @@ Status Consensus::Average(const Weights& weights, double epsilon, WaitLimit* lim
       continue;
     }
     return {WEIGHTMESH_NO_CONSENSUS,
-            "the replicas have met in weightmesh_consensus, but their mean in fp32 has failed (" +
-                status.message + "). All must have release 0.2 or later"};
+            "the replicas have met in weightmesh_consensus, but their mean has failed (" +
+                status.message +
+                (model_.global != nullptr ? "): call it again"
+                                          : "). All must have release 0.2 or later")};
   }
 }
 
@@ -326,10 +329,26 @@ Status Consensus::OpenMeanRun(const weightmesh_weights& window, uint64_t size,
                        : run->Enter(Entry::kFoundOnly, &options, &tensor, &window, &joined);
 }
 
+Status Consensus::AverageGlobally(const Weights& weights, WaitLimit* limit,
+                                  weightmesh_agreement* result) {
+  const control_page::ControlPage& page = session_.page();
+  hard_end_ = limit->hard_end();
+  session_.progress().SetText("waits until all replicas agree");
+  Anomaly anomaly = Anomaly::kNone;
+  Status status = model_.global->Meet(
+      weights, {page.agreed_at.load(), page.agreed_replicas.load(), only_receives_}, limit,
+      [this] { return EndsMeanRun(); }, &anomaly);
+  if (anomaly != Anomaly::kNone) result->healed = result->rejoined = 1;
+  return status;
+}
+
 Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLimit* limit,
                                  weightmesh_agreement* result) {
   result->consensus_distance = 0;
   if (session_.page().agreed_replicas.load() < 2) return {};
+  weights_ = &weights;
+  only_receives_ |= rounds()->was_outdated();
+  if (model_.global != nullptr) return AverageGlobally(weights, limit, result);
   const FlatWeights& flat = *model_.flat;
   const uint32_t windows =
       std::clamp<uint64_t>(flat.size() / 750'000, 1, 32);  // each costs round trips
@@ -339,8 +358,6 @@ Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLim
   given.data = &data;
   given.count = 1;
   std::vector<float> before;
-  weights_ = &weights;
-  only_receives_ |= rounds()->was_outdated();
   Attachment run;
   Status status = OpenMeanRun(given, window.size(), *limit, &run);
   if (status.ok() && only_receives_) run.rounds()->OnlyReceive();

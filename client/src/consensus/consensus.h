@@ -2,7 +2,8 @@
 // Used by the handle's thread.
 //
 // Slots that are rounded, or hold a fragment, cannot give an exact mean. Their rounds are only a
-// barrier. The replicas then average in a short run of their own in fp32, a window at a time.
+// barrier. The replicas then average in a short run of their own in fp32, a window at a time. With
+// a global model they have one exchange of it instead.
 #pragma once
 
 #include <cstdint>
@@ -50,6 +51,7 @@ class Consensus {
   // After a barrier.
   Status AverageExactly(const Weights& weights, double epsilon, WaitLimit* limit,
                         weightmesh_agreement* result);
+  Status AverageGlobally(const Weights& weights, WaitLimit* limit, weightmesh_agreement* result);
   // Founds the run for that, whose model is the one tensor of `window`.
   Status OpenMeanRun(const weightmesh_weights& window, uint64_t size, const WaitLimit& limit,
                      Attachment* run);

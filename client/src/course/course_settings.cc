@@ -36,6 +36,8 @@ std::string SettingText(std::optional<double> value, bool is_short) {
 }
 
 std::string DescribeCourse(const CourseSettings& settings) {
+  if (settings.has_global_model)
+    return "local_steps=auto (global model; all trainers need one release)";
   // The "auto" of an earlier release chooses other local steps from the same measurements.
   const std::string steps = settings.is_auto() ? "auto (from 2; all trainers need one release)"
                                                : std::to_string(settings.local_steps);
@@ -54,6 +56,20 @@ Status CheckWithoutLocalSteps(const CourseSettings& settings) {
                                                                  : nullptr;
   if (name == nullptr) return {};
   return Invalid(std::string(name) + " is for training with local steps: set local_steps, too");
+}
+
+Status CheckGlobalModel(const CourseSettings& settings, const weightmesh_options& options) {
+  if (!(options.bandwidth_mbit >= 0) ||
+      (options.bandwidth_mbit != 0 && !settings.has_global_model)) {
+    return Invalid("bandwidth_mbit is " + SettingText(options.bandwidth_mbit, true) +
+                   ": give a positive number, together with global_model");
+  }
+  const bool is_for_gossip = !settings.is_auto() || settings.outer_rate.has_value() ||
+                             settings.outer_momentum.has_value() || options.wire > WEIGHTMESH_FP32;
+  if (!settings.has_global_model || !is_for_gossip) return {};
+  return Invalid(
+      "global_model chooses its own local steps, bits and outer step: give local_steps=\"auto\", "
+      "and no wire, outer_rate or outer_momentum");
 }
 
 Status CheckLocalSteps(const CourseSettings& settings) {
@@ -109,9 +125,11 @@ Status MakeCourseSettings(const weightmesh_course_options& given, weightmesh_opt
   if (has_start) settings->warm_up_end = given.local_steps_from;
   if (has_rate) settings->outer_rate = given.outer_rate;
   if (has_momentum) settings->outer_momentum = given.outer_momentum;
+  settings->has_global_model = options->global_model != 0;
+  if (Status status = CheckGlobalModel(*settings, *options); !status.ok()) return status;
   if (settings->is_auto()) {
     if (options->fragments == 0) options->fragments = kAutoFragments;
-    if (options->wire == 0) options->wire = kAutoWire;
+    if (options->wire == 0 && !settings->has_global_model) options->wire = kAutoWire;
     if (options->peers == 0) options->peers = kAutoPeers;
   }
   options->counts_steps = 1;

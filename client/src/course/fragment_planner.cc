@@ -24,6 +24,11 @@ constexpr uint64_t kMomentumSteps = 60;
 constexpr uint64_t kMomentumsInRun = 16;
 // A warm-up phase of a larger share of the run is worth a word.
 constexpr double kWarmUpShareMax = 0.5;
+// The rounds of a global model only keep the replicas at one step. They are so rare that they take
+// little of the link, that nobody waits for one, and that a slow replica can skip steps between
+// them.
+constexpr double kEmptyRoundRoom = 2;
+constexpr double kEmptyRoundsOfExchange = 4;
 // The first rounds of a replica are slow. The median of this many ignores one of them.
 constexpr uint64_t kNeedsMin = 3;
 // A joiner's step may jump in its second round, and its learning rate with it.
@@ -50,6 +55,7 @@ void FragmentPlanner::Load(uint64_t last_rise, bool lacks_record) {
 }
 
 uint64_t FragmentPlanner::WarmUpEnd() const {
+  if (settings_.has_global_model) return 0;
   const uint64_t warm_up = std::min(last_rise_, MaxRegisters::kStepEnd);
   return settings_.warm_up_end.value_or(std::max(kWarmUpPhaseSteps, kWarmUpPhaseFactor * warm_up));
 }
@@ -69,8 +75,8 @@ bool FragmentPlanner::DescribeFrequent(weightmesh_streaming* streaming) const {
 
 // Half way through the warm-up phase, the others know when the rate has stopped rising.
 bool FragmentPlanner::NeedsLastRise(const StepTracker& tracker) const {
-  return may_have_missed_rise_ && tracker.last().is_round() && tracker.last().in_mesh &&
-         2 * tracker.step() >= WarmUpEnd();
+  return !settings_.has_global_model && may_have_missed_rise_ && tracker.last().is_round() &&
+         tracker.last().in_mesh && 2 * tracker.step() >= WarmUpEnd();
 }
 
 StrideCounter FragmentPlanner::Plan(const weightmesh_event& event, double speed,
@@ -109,7 +115,12 @@ void FragmentPlanner::MeasureRound(const weightmesh_event& event, double speed,
   if (event.has_arrived != 0 && steps_taken != 0) {
     const double run_step_seconds = std::max(step_seconds_ * speed, 1e-6);
     double stride = event.transfer_seconds / run_step_seconds;
-    if (settings_.is_auto()) {
+    if (settings_.has_global_model) {
+      stride = std::max({kEmptyRoundRoom * event.transfer_seconds /
+                             std::max(run_step_seconds, kJudgedStepSeconds),
+                         static_cast<double>(event.local_steps) / kEmptyRoundsOfExchange,
+                         speed < 1 && step_seconds_ >= kJudgedStepSeconds ? 1 / speed : 0});
+    } else if (settings_.is_auto()) {
       const double passes =
           LeastPassSeconds(event.pass_seconds) / std::max(run_step_seconds, kJudgedStepSeconds);
       const double needed = StrideNeeded(stride, passes, settings_.fragments, replicas_);
@@ -160,6 +171,8 @@ uint64_t FragmentPlanner::PeersMax() const {
 
 IntervalLimits FragmentPlanner::Limits() const {
   const uint64_t fragments = settings_.fragments;
+  if (settings_.has_global_model)
+    return {fragments, IntervalChoice::kStrideMax * fragments, settings_.peers, settings_.peers};
   if (settings_.is_auto())
     return {kAutoLocalStepsMin, IntervalChoice::kStrideMax * fragments, 1, settings_.peers};
   const uint64_t peers = PeersMax();
@@ -184,7 +197,8 @@ void FragmentPlanner::ChooseInterval(StepTracker& tracker, Decision* decision) {
   if (step >= choice.until()) {
     const double need = choice.need();
     choice.Advance(step, Limits());
-    if (settings_.is_auto() && need != 0 && choice.interval() != logged_interval_) {
+    if (settings_.is_auto() && !settings_.has_global_model && need != 0 &&
+        choice.interval() != logged_interval_) {
       logged_interval_ = choice.interval();
       TellChoice(step, need, decision);
     }

@@ -43,9 +43,13 @@ SyncPlanner::SyncPlanner(const CourseSettings& settings, uint64_t step,
   Resume(step, record);
 }
 
-Status SyncPlanner::Handle(const weightmesh_event& event, weightmesh_plan* plan) {
+Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
   if (Status status = CheckEvent(event); !status.ok()) return status;
   offered_ = {};
+  if (settings_.has_global_model && FollowCalls(&event)) {
+    *plan = Plan();
+    return {};
+  }
   Decision decision;
   switch (event.kind) {
     case WEIGHTMESH_EVENT_RESUME:
@@ -91,15 +95,32 @@ Status SyncPlanner::Handle(const weightmesh_event& event, weightmesh_plan* plan)
   return {};
 }
 
+bool SyncPlanner::FollowCalls(weightmesh_event* event) {
+  if (event->kind == WEIGHTMESH_EVENT_BEFORE_ROUND && calls_.is_due) {
+    calls_.step_seconds = {calls_.step_seconds[1], calls_.step_seconds[2], event->train_seconds};
+  }
+  event->train_seconds += calls_.seconds;
+  if (event->kind < WEIGHTMESH_EVENT_AFTER_ENTRY) return false;
+  if (event->kind != WEIGHTMESH_EVENT_MEASURED) {
+    calls_.keeps_round &=
+        event->kind == WEIGHTMESH_EVENT_AFTER_ROUND && event->in_mesh != 0 && event->rejoined == 0;
+    return calls_.keeps_round;
+  }
+  if (event->local_steps != 0) calls_.local_steps = event->local_steps;
+  calls_.seconds = calls_.keeps_round ? event->train_seconds : 0;
+  calls_.is_due = false;
+  return std::exchange(calls_.keeps_round, false);
+}
+
 weightmesh_plan SyncPlanner::Plan() const {
   auto plan = WEIGHTMESH_INIT(weightmesh_plan);
   plan.step = tracker_.step();
-  plan.local_steps = LocalSteps();
+  plan.local_steps = settings_.has_global_model ? calls_.local_steps : LocalSteps();
   plan.has_outer_step =
       has_fragments() ? tracker_.step() >= fragments_.WarmUpEnd() : whole_model_.has_begun();
   plan.consensus_is_due = tracker_.last().in_mesh && tracker_.ConsensusIsDue();
   std::ranges::copy(RegistersToSend().values(), plan.marks);
-  plan.is_round_due = stride_.is_over();
+  plan.is_round_due = stride_.is_over() || calls_.is_due;
   plan.steps_taken = stride_.taken();
   plan.wants_loss = settings_.local_steps != 0 && !has_fragments() &&
                     !whole_model_.FirstLocalStep(tracker_).has_value();
@@ -108,6 +129,13 @@ weightmesh_plan SyncPlanner::Plan() const {
 
 weightmesh_streaming SyncPlanner::Streaming(bool knows_optimizer) const {
   auto streaming = WEIGHTMESH_INIT(weightmesh_streaming);
+  if (settings_.has_global_model) {
+    streaming.keeps_round = calls_.keeps_round ? 1 : 0;
+    streaming.steps_taken = calls_.is_due ? 1 : 0;
+    streaming.run_steps = fragments_.run_steps();
+    streaming.step_seconds = calls_.StepSeconds();
+    return streaming;
+  }
   streaming.peers = fragments_.has_one_peer() ? 1 : 0;
   streaming.local_steps = LocalSteps();
   // In their first steps the replicas agree on the direction, so their mean needs no gain.
@@ -147,7 +175,7 @@ void SyncPlanner::Resume(uint64_t step, const weightmesh_record* record) {
   const bool fits =
       known.local_steps == settings_.local_steps && known.fragments == settings_.fragments;
   tracker_.registers()[MaxRegisters::kLocalSteps] =
-      fits ? known.marks[MaxRegisters::kLocalSteps] : 0;
+      fits && !settings_.has_global_model ? known.marks[MaxRegisters::kLocalSteps] : 0;
   // A run with local_steps_from or without fragments has not watched the learning rate.
   fragments_.Load(known.warm_up_steps, step > 0 && known.warm_up_steps == 0 && !fits);
 }
@@ -159,6 +187,8 @@ void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
   tracker_.set_step(tracker_.step() + steps);
   fragments_.CountStep(std::max(event.run_steps, event.has_stop != 0 ? event.stop : 0));
   decision->skipped = steps - 1;
+  calls_.is_due = settings_.has_global_model;
+  calls_.keeps_round = calls_.is_due && !stride_.is_over();
   if (steps == 1 || has_logged_slowness_) return;
   has_logged_slowness_ = true;
   decision->notice = "this replica is slower than others, so it takes " +
@@ -173,14 +203,15 @@ void SyncPlanner::WarnOfFewExchanges(Decision* decision) {
   if (steps == 0 || steps < fragments_.run_steps() || std::exchange(has_judged_length_, true))
     return;
   // The warm-up phase begins with local steps that no link has asked for.
-  const bool is_settled = Plan().has_outer_step != 0 || steps > LocalSteps();
-  if (!is_settled || LocalSteps() <= WEIGHTMESH_FREQUENT_STEPS_MAX || !tracker_.last().in_mesh ||
-      replicas_ < 2 || steps >= kFewExchanges * LocalSteps()) {
+  const uint64_t local_steps = Plan().local_steps;
+  const bool is_settled = Plan().has_outer_step != 0 || steps > local_steps;
+  if (!is_settled || local_steps <= WEIGHTMESH_FREQUENT_STEPS_MAX || !tracker_.last().in_mesh ||
+      replicas_ < 2 || steps >= kFewExchanges * local_steps) {
     return;
   }
   decision->notice =
       "a run of " + std::to_string(steps) + " steps is too short for " +
-      std::to_string(LocalSteps()) +
+      std::to_string(local_steps) +
       " local steps. If it ends here, its model may be worse than that of one machine, above all "
       "with BatchNorm. Train longer, or take local_steps=\"auto\" and loop over mesh.until; in C "
       "give the stop";
@@ -215,12 +246,14 @@ void SyncPlanner::PlanStride(const weightmesh_event& event, Decision* decision) 
   if (tracker_.last().is_round()) AddToPace(event.train_seconds, &pace_);
   const uint64_t share = pace_.Share(tracker_.registers()[MaxRegisters::kPace]);
   const double speed = static_cast<double>(share) / static_cast<double>(pace_.local_steps());
+  calls_.speed = speed;
   stride_ = has_fragments() ? fragments_.Plan(event, speed, stride_.taken(), tracker_, decision)
                             : whole_model_.Plan(event, share, tracker_, decision);
 }
 
 uint64_t SyncPlanner::AddToPace(double seconds, Pace* pace) const {
   if (!has_fragments() && !whole_model_.has_begun()) return 0;
+  if (settings_.has_global_model) pace->JudgeEarly();
   return pace->Add(seconds, stride_.taken(), has_fragments() ? pace->local_steps() : 1,
                    tracker_.step());
 }

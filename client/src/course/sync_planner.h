@@ -10,6 +10,7 @@
 
 #include "client/src/course/fragment_planner.h"
 #include "client/src/course/pace.h"
+#include "client/src/course/step_calls.h"
 #include "client/src/course/whole_model_planner.h"
 
 namespace weightmesh::client {
@@ -22,7 +23,7 @@ class SyncPlanner {
 
   // Fills the whole of `plan`. INVALID if the event has an unknown kind or a value that is out of
   // range; nothing has changed then. `event.record` is null or a whole struct.
-  Status Handle(const weightmesh_event& event, weightmesh_plan* plan);
+  Status Handle(weightmesh_event event, weightmesh_plan* plan);
 
   // What the events MARKS and LOSS do.
   void RaiseRegisters(MaxRegisters::Values values) { tracker_.registers().Raise(values); }
@@ -39,6 +40,8 @@ class SyncPlanner {
 
  private:
   void Resume(uint64_t step, const weightmesh_record* record);
+  // Returns whether the event was one of a call between two rounds, and needs nothing else.
+  bool FollowCalls(weightmesh_event* event);
   void CountStep(const weightmesh_event& event, Decision* decision);
   void WarnOfFewExchanges(Decision* decision);
   void Follow(const weightmesh_event& event, Decision* decision);
@@ -56,6 +59,7 @@ class SyncPlanner {
   WholeModelPlanner whole_model_{settings_};
   FragmentPlanner fragments_{settings_};
   StrideCounter stride_;
+  StepCalls calls_;  // of a global model
   Pace pace_;
   // Sent with the next call only. If that reaches no other replica, these values are forgotten.
   MaxRegisters offered_;

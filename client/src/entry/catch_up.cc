@@ -125,8 +125,8 @@ Status CatchUp::Run(const Weights& weights, std::span<const float> exact, WaitLi
   }
   std::vector<SealKey> taken(session_.arena().segments());  // round 0: nothing yet
   // The round number under which the last pass is collected.
-  uint64_t pass = model_.stream == nullptr ? 0 : 1;
-  if (model_.stream == nullptr) {
+  uint64_t pass = model_.plan.streams() ? 1 : 0;
+  if (!model_.plan.streams()) {
     if (Status status = PullNewest(&limit, &taken, &pass); !status.ok()) return status;
   }
   // Ask before the others expect this replica: the daemon may have to ask several other daemons.
@@ -150,8 +150,9 @@ Status CatchUp::Run(const Weights& weights, std::span<const float> exact, WaitLi
 // Verifies again what was kept, because the trainer can write into the arena, too.
 Status CatchUp::FillIn(const std::vector<SealKey>& taken, std::span<const float> exact,
                        const Weights& weights) {
-  if (model_.stream != nullptr) {
+  if (model_.plan.streams()) {
     filled_in_ = true;
+    if (model_.global != nullptr) return model_.global->TakeGlobal(weights, UINT64_MAX);
     return model_.stream->TakeStaged(weights);
   }
   for (size_t segment = 0; segment < taken.size(); ++segment) {

@@ -27,7 +27,7 @@ Status TakeFirstWeights(const LocalModel& model, Session& session, Processor* co
                         const Weights& weights, bool* is_good) {
   std::vector<Delivery> deliveries(model.segments());
   std::vector<SegmentMix> mixes(model.segments());
-  if (model.stream != nullptr) {
+  if (model.plan.streams()) {
     std::fill_n(session.arena().mixed(), mixes.size(),
                 control_page::MixedSegment{static_cast<uint32_t>(Outcome::kArrived), 0, 0});
     return {};
@@ -47,7 +47,7 @@ Status TakeFirstWeights(const LocalModel& model, Session& session, Processor* co
 Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& weights,
                    WaitLimit limit, bool* has_lost) {
   ModelLayout layout;
-  if (model.stream == nullptr) {
+  if (!model.plan.streams()) {
     layout.arena = FirstCopyLayout(model.plan.request.segment_bounds);
     layout.pieces = PieceMap(model.plan.tensor_parameters, layout.arena, layout.wire);
     layout.is_statistic = model.layout.is_statistic;
@@ -55,7 +55,7 @@ Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& wei
   }
   const control_page::ControlPage& page = session.page();
   std::unique_ptr<Processor> copier;
-  Status status = model.stream == nullptr ? model.processor->ForLayout(&layout, &copier) : Status{};
+  Status status = !model.plan.streams() ? model.processor->ForLayout(&layout, &copier) : Status{};
   uint64_t done = 0;  // the last task
   uint64_t moving_pulses = 0;
   limit.NoteProgress();
@@ -68,7 +68,7 @@ Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& wei
       if (task != CopyTask::kOffer) {
         *has_lost = true;
         status = TakeFirstWeights(model, session, copier.get(), weights, &is_good);
-      } else if (model.stream == nullptr) {
+      } else if (!model.plan.streams()) {
         status = copier->Publish(FirstWeightsKey(page, 0), weights, session.arena().Slot(0));
       }
       bad_takes += is_good ? 0 : 1;
@@ -100,8 +100,8 @@ Status TransferFirstWeights(const LocalModel& model, Session& session, const Wei
   const auto founders = static_cast<uint32_t>(session.page().view_replicas.load());
   if (!lacks && (founders < 2 || model.plan.request.allow_different_init == 0)) return {};
   bool has_come = false;
-  Parts parts = lacks ? PartInto(model.stream->stage(), &has_come)
-                      : Parts{{model.flat->size() * sizeof(float)}};
+  Parts parts =
+      lacks ? PartInto(model.stage(), &has_come) : Parts{{model.flat->size() * sizeof(float)}};
   parts.read = [&](uint64_t, uint64_t offset, std::span<std::byte> to) {
     return model.flat->Read(weights, offset / sizeof(float),
                             {reinterpret_cast<float*>(to.data()), to.size() / sizeof(float)});
@@ -120,7 +120,7 @@ Status TransferFirstWeights(const LocalModel& model, Session& session, const Wei
   Status status = Transfer(model.plan, request, ends_wait).Run(parts);
   if (session.progress().has_ended_wait()) return Interrupted();
   if (!lacks) return {};  // whoever still lacks the weights joins later
-  if (status.ok() && has_come) return model.stream->TakeStaged(weights);
+  if (status.ok() && has_come) return model.TakeStaged(weights);
   if (status.code == WEIGHTMESH_REFUSED) return status;
   return Alone("the first weights did not arrive: " + status.message);
 }
@@ -133,7 +133,7 @@ Status CopyFirstWeights(const LocalModel& model, Session* session, const Weights
   bool has_lost = false;
   Status status = DoCopyTasks(model, *session, weights, limit, &has_lost);
   *must_join = session->is_gone() && !session->channel().in_child() && session->is_cut_off();
-  if (!status.ok() || model.stream == nullptr) return status;
+  if (!status.ok() || !model.plan.streams()) return status;
   status = TransferFirstWeights(model, *session, weights, limit.hard_end(), has_lost);
   *must_join = status.code == WEIGHTMESH_ALONE;
   return status.ok() ? model.ResetOuter(weights) : status;

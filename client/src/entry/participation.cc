@@ -98,6 +98,7 @@ bool Participation::PauseBeforeRetry(Clock::duration pause, Clock::time_point de
 
 Status Participation::Attach(const AttachPlan& plan, Try* last, attach::AttachReply* reply) {
   rounds_.reset();
+  if (model_.global != nullptr) model_.global->Close();
   Status status = session_.Open(plan, reply);
   *last = {reply->code, plan.request.joins != 0};
   if (!status.ok()) return status;
@@ -127,7 +128,21 @@ Status Participation::Found(const Weights& weights, Try* last, weightmesh_joined
     model_.steps.Take(first);
     joined->start_id = first.lineage;
   }
-  return status;
+  return status.ok() ? OpenGlobalModel(&weights) : status;
+}
+
+Status Participation::OpenGlobalModel(const Weights* weights) {
+  if (model_.global == nullptr) return {};
+  const StepRecord run = ReadReceived(session_.step_page());
+  if (weights != nullptr) {
+    if (Status status = model_.global->Found(*weights, run.step); !status.ok()) return status;
+  }
+  return model_.global->Open({.replica_high = session_.id().high,
+                              .replica_low = session_.id().low,
+                              .lineage = run.lineage,
+                              .step = run.step,
+                              .replicas = session_.page().view_replicas.load() + 1},
+                             /*joins=*/weights == nullptr);
 }
 
 Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit limit, Try* last,
@@ -139,7 +154,8 @@ Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit li
   CatchUp catch_up(&model_, &session_);
   std::vector<float> exact;
   uint64_t first_round = 0;
-  if (!catch_up.keeps_weights()) status = FetchFromDonor(&limit, last, &exact);
+  status =
+      catch_up.keeps_weights() ? OpenGlobalModel(&weights) : FetchFromDonor(&limit, last, &exact);
   limit.NoteProgress();
   session_.progress().SetText("waits for the newest weights of the other replicas, to join them");
   if (status.ok()) status = catch_up.Run(weights, exact, limit, &first_round);
@@ -172,6 +188,11 @@ Status Participation::FetchFromDonor(WaitLimit* limit, Try* last, std::vector<fl
   limit->NoteProgress();
   Status status = plan_.open_state != nullptr ? fetcher_.FetchState(limit) : Status{};
   if (!status.ok() || !rounds_->agrees_after_barrier()) return status;
+  if (model_.global != nullptr) {
+    status = OpenGlobalModel(nullptr);
+    if (status.ok()) status = model_.global->Fetch(limit, &session_.progress());
+    return session_.link().IsGone() ? session_.Gone() : status;
+  }
   if (model_.stream != nullptr) return fetcher_.FetchWeights(model_.stream->stage(), limit);
   exact->resize(model_.flat->size());
   status = fetcher_.FetchWeights(*exact, limit);
@@ -189,6 +210,7 @@ WaitLimit Participation::StartLimit() const {
 void Participation::End(State state, std::string why) {
   state_ = state;
   why_ = std::move(why);
+  if (model_.global != nullptr && !session_.channel().in_child()) model_.global->Close();
   session_.channel().Close();
 }
 
@@ -277,6 +299,7 @@ void Participation::HandleFailure(const Status& status) {
 Status Participation::Leave() {
   awaits_daemon_ = false;
   if (Status status = CheckAttached(); !status.ok()) return status;
+  if (model_.global != nullptr) model_.global->Flush();
   session_.link().Ring();
   Status status =
       LeaveMesh(&session_.channel(), session_.page(),

@@ -79,6 +79,8 @@ class Participation {
               weightmesh_joined* joined);
   // Fetches what the slots do not hold. `exact` is as in CatchUp::Run.
   Status FetchFromDonor(WaitLimit* limit, Try* last, std::vector<float>* exact);
+  // For a global model, if there is one: it begins as `weights`, or if null comes from the others.
+  Status OpenGlobalModel(const Weights* weights);
   WaitLimit StartLimit() const;
   void End(State state, std::string why);
   // Later calls look for the daemon, and join the run again.

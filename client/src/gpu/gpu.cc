@@ -141,6 +141,8 @@ Status Gpu::LoadKernels() {
       {"weightmesh_stream_verify", &kernels_.stream_verify},
       {"weightmesh_stream_apply", &kernels_.stream_apply},
       {"weightmesh_stream_sample", &kernels_.stream_sample},
+      {"weightmesh_apply_steps", &kernels_.apply_steps},
+      {"weightmesh_encode_updates", &kernels_.encode_updates},
   };
   if (result != CUDA_SUCCESS) module_ = nullptr;
   for (const auto& [name, function] : functions) {

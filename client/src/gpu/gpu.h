@@ -38,6 +38,7 @@ class Gpu {
     CUfunction find_non_finite;
     CUfunction stream_measure, stream_check, stream_encode, stream_verify, stream_apply;
     CUfunction stream_sample;
+    CUfunction apply_steps, encode_updates;
   };
   const Kernels& kernels() const { return kernels_; }
 

@@ -9,6 +9,7 @@
 #include <algorithm>
 
 #include "client/src/gpu/gpu.h"
+#include "client/src/gpu/gpu_coder.h"
 #include "client/src/gpu/gpu_memory.h"
 #include "client/src/gpu/gpu_streamer.h"
 #include "client/src/gpu/gpu_tables.h"
@@ -47,6 +48,10 @@ class GpuProcessor : public Processor {
   std::string TakeWarning() override { return mapper_->TakeWarning(); }
   Status ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) override;
   Status MakeStreamer(const FragmentedModel* model, std::unique_ptr<Streamer>* streamer) override;
+  Status MakeCoder(std::span<const float> global, std::unique_ptr<Coder>* coder) override {
+    mapper_->CancelStaging();
+    return MakeGpuCoder(gpu_.get(), global, coder);
+  }
   Status Copy(const Weights& weights, const float* from, size_t count, float* to) override;
   Status Check(const Weights& weights) override;
   Status Digest(const Weights& weights, const std::vector<uint64_t>& tensor_parameters,

@@ -171,7 +171,14 @@ Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
     return status;
   }
   request.reaches_sites = IsModulo(request.wire) ? 1 : 0;
-  request.knows_shares = 1;
+  plan->has_global_model = options.global_model != 0;
+  plan->bytes_a_second_max = options.bandwidth_mbit * 1e6 / 8;
+  const bool has_course = Text(options.settings).starts_with("local_steps=auto (global");
+  if (plan->has_global_model ? !has_course || options.fragments == 0
+                             : options.bandwidth_mbit != 0) {
+    return Invalid("options.global_model and bandwidth_mbit need a course: see course.h");
+  }
+  request.knows_shares = plan->has_global_model ? 0 : 1;
   if (options.alpha != 0) request.alpha = options.alpha;
   if (!(request.alpha > 0 && request.alpha <= 1)) {
     return Invalid("options.alpha is " + std::to_string(options.alpha) +
@@ -330,7 +337,8 @@ Status PlanTies(const float* const* data, AttachPlan* plan, uint64_t* parameters
 }
 
 Status PlanFragments(const weightmesh_options& options, uint64_t parameters, AttachPlan* plan) {
-  const uint64_t most = std::min<uint64_t>(kFragmentsMax, parameters);
+  const uint64_t most =
+      plan->has_global_model ? kFragmentsMax : std::min<uint64_t>(kFragmentsMax, parameters);
   if (options.fragments > most) return Invalid(OutOfRange("fragments", options.fragments, 1, most));
   plan->request.fragments = static_cast<uint32_t>(options.fragments);
   plan->touch = options.touch;
@@ -348,6 +356,8 @@ Status PlanFragments(const weightmesh_options& options, uint64_t parameters, Att
 // `parameters`: of the model, or of a fragment.
 Status PlanSegments(const weightmesh_options& options, uint64_t parameters, AttachPlan* plan) {
   std::vector<uint64_t>& bounds = plan->request.segment_bounds;
+  bounds = {0, 1};  // HasEmptyRounds
+  if (plan->has_global_model) return {};
   uint64_t segments = options.segments;
   if (options.segment_bounds != nullptr && segments == 0) {
     return Invalid(

@@ -52,6 +52,8 @@ struct AttachPlan {
   decltype(weightmesh_options::touch) touch = nullptr;
   decltype(weightmesh_options::open_state) open_state = nullptr;
   uint64_t state_parts = 0;
+  bool has_global_model = false;
+  double bytes_a_second_max = 0;
 
   bool streams() const { return Streams(request.wire, request.fragments); }
   // Whether a slot holds the weights themselves.

@@ -68,6 +68,10 @@ Status LocalModel::PrepareArithmetic(const Weights& weights) {
   if (!status.ok()) return status;
   flat = std::make_unique<FlatWeights>(&plan, processor.get());
   if (!plan.streams()) return {};
+  if (plan.has_global_model) {
+    global = std::make_unique<GlobalStream>(&plan, flat.get());
+    return global->Prepare(processor.get());
+  }
   stream = std::make_unique<FragmentStream>(plan, layout.arena, flat.get());
   return stream->Prepare(processor.get());
 }

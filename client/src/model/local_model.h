@@ -7,6 +7,7 @@
 #include "client/src/model/attach_plan.h"
 #include "client/src/model/flat_weights.h"
 #include "client/src/model/fragment_stream.h"
+#include "client/src/model/global_stream.h"
 #include "client/src/model/step_keeper.h"
 #include "client/src/weights/processor.h"
 
@@ -22,6 +23,11 @@ struct LocalModel {
   Status ResetOuter(const Weights& weights) const {
     return stream != nullptr ? stream->Reset(weights) : Status{};
   }
+  // If the run streams: room for the whole model, and the call that makes it the weights.
+  std::span<float> stage() const { return global != nullptr ? global->stage() : stream->stage(); }
+  Status TakeStaged(const Weights& weights) const {
+    return global != nullptr ? flat->Write(weights, 0, stage()) : stream->TakeStaged(weights);
+  }
   size_t segments() const { return layout.arena.segments.size(); }
 
   AttachPlan plan;
@@ -30,7 +36,9 @@ struct LocalModel {
   StepKeeper steps;    // if the run counts steps
   std::unique_ptr<Processor> processor;
   std::unique_ptr<FlatWeights> flat;
-  std::unique_ptr<FragmentStream> stream;  // if the run streams
+  // If the run streams, it has one of these.
+  std::unique_ptr<FragmentStream> stream;
+  std::unique_ptr<GlobalStream> global;
 
  private:
   Status PrepareArithmetic(const Weights& weights);

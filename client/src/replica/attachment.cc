@@ -18,6 +18,7 @@ Attachment::~Attachment() {
     (void)weights_donor_.release();
     (void)state_donor_.release();
     (void)model_.stream.release();
+    (void)model_.global.release();
     (void)model_.processor.release();
   } else if (participation_.is_attached()) {
     session_.link().Ring();  // for commands that were posted without a ring
@@ -35,6 +36,10 @@ Status Attachment::Enter(Entry entry, const weightmesh_options* options,
 }
 
 Status Attachment::CheckRoundCall(const weightmesh_weights* given, Weights* weights) {
+  if (model_.global != nullptr && model_.global->is_shown()) {
+    return Invalid(
+        "the global model is in the place of the weights: call weightmesh_show_global with 0");
+  }
   if (participation_.is_attached()) {
     Status status = model_.TakeWeights(given, weights);
     if (!status.ok()) {
@@ -114,8 +119,43 @@ Status Attachment::ExchangeOnce(const Weights& weights, weightmesh_round* result
 }
 
 Status Attachment::Step(const weightmesh_weights* given, weightmesh_round* result) {
+  const weightmesh_streaming terms = std::exchange(next_step_, {});
   Weights weights;
-  Status status = EnterRound(given, &weights, result);
+  Status status =
+      terms.keeps_round != 0 ? CheckRoundCall(given, &weights) : TurnRound(given, &weights, result);
+  if (!status.ok() || terms.steps_taken == 0 || result->rejoined != 0) return status;
+  return StepGlobal(weights, terms, result);
+}
+
+// A mailbox closes with its session, and the next round finds out why.
+Status Attachment::StepGlobal(const Weights& weights, const weightmesh_streaming& terms,
+                              weightmesh_round* result) {
+  Anomaly anomaly = Anomaly::kNone;
+  Status status = model_.global->Step(
+      weights, {model_.steps.own().step, terms.run_steps, terms.step_seconds},
+      [this] { return progress().EndsWait(); }, &anomaly, result);
+  if (anomaly != Anomaly::kNone) result->healed = 1;
+  watches_->AfterGlobalStep(anomaly, result);
+  if (status.ok()) status = ServeJoiner(weights);
+  participation_.HandleFailure(status);
+  if (status.ok() || status.code == WEIGHTMESH_GPU_FAILED) return status;
+  if (terms.keeps_round != 0 || session_.link().IsGone()) return {};
+  participation_.LoseDaemon(status.message);
+  return Alone(status.message);
+}
+
+Status Attachment::ShowGlobal(const weightmesh_weights* given, bool is_shown) {
+  Weights weights;
+  if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID)
+    return status;
+  const Status status = model_.TakeWeights(given, &weights);
+  return status.ok() && model_.global != nullptr ? model_.global->Show(weights, is_shown) : status;
+}
+
+Status Attachment::TurnRound(const weightmesh_weights* given, Weights* taken,
+                             weightmesh_round* result) {
+  Status status = EnterRound(given, taken, result);
+  const Weights& weights = *taken;
   if (status.ok()) status = CheckMode(false, "weightmesh_step");
   if (!status.ok()) return status;
   const OpenPulls open_pulls = plan_.request.fragments != 0 ? OpenPulls::kEnd : OpenPulls::kLetRun;
@@ -177,7 +217,10 @@ Status Attachment::SetStreaming(const weightmesh_streaming* given) {
   }
   weightmesh_streaming settings;
   const Status status = ReadStruct("streaming", given, &settings);
-  return status.ok() ? model_.stream->Set(settings) : status;
+  if (!status.ok()) return status;
+  if (model_.stream != nullptr) return model_.stream->Set(settings);
+  next_step_ = settings;
+  return {};
 }
 
 // A replica that is alone resets when it is back.
@@ -186,6 +229,7 @@ Status Attachment::ResetOuter(const weightmesh_weights* given) {
   Status status = CheckRoundCall(given, &weights);
   agreed_.reset();
   if (status.ok()) watches_->Reset(weights);
+  if (status.ok() && model_.global != nullptr) model_.global->NoteSet();
   if (!status.ok() || model_.stream == nullptr) return status;
   status = model_.stream->Reset(weights);
   participation_.HandleFailure(status);
@@ -317,6 +361,8 @@ Status Attachment::Stats(weightmesh_totals* totals) {
   *totals = totals_;
   if (plan_.counts_steps()) model_.steps.Describe(totals);
   Status status = participation_.CheckAttached();
+  if (model_.global != nullptr && status.code != WEIGHTMESH_INVALID)
+    model_.global->Describe(totals);
   totals->is_apart = !status.ok() || IsApart() ? 1 : 0;
   if (!status.ok()) return status;
   totals->replicas = session_.page().view_replicas.load(std::memory_order_acquire);

@@ -34,6 +34,7 @@ class Attachment {
   Status SetStop(uint64_t stop);
   Status SetStreaming(const weightmesh_streaming* given);
   Status ResetOuter(const weightmesh_weights* given);
+  Status ShowGlobal(const weightmesh_weights* given, bool is_shown);
   Status Serve(const weightmesh_weights* given);
   Status SetBlob(const void* blob, size_t bytes);
   Status FetchBlob(const void** blob, size_t* bytes);
@@ -66,6 +67,11 @@ class Attachment {
   Status PublishRound(const Weights& weights, RingDaemon ring, weightmesh_round* result);
   Status MixRound(const Weights& weights, weightmesh_round* result,
                   OpenPulls open_pulls = OpenPulls::kEnd);
+  // The two parts of Step: it ends one round and begins the next, and exchanges with a global
+  // model.
+  Status TurnRound(const weightmesh_weights* given, Weights* taken, weightmesh_round* result);
+  Status StepGlobal(const Weights& weights, const weightmesh_streaming& terms,
+                    weightmesh_round* result);
   // A whole round. REQUIRES: no round is pending.
   Status ExchangeOnce(const Weights& weights, weightmesh_round* result);
   // weightmesh_totals.is_apart of a replica that is attached. It also updates the model's steps.
@@ -86,6 +92,7 @@ class Attachment {
   std::string fetched_blob_;  // of another replica, received by FetchBlob
   std::vector<std::string> scalar_names_;
   weightmesh_totals totals_ = {};
+  weightmesh_streaming next_step_ = {};  // of a global model
 
   // The last consensus, if it has succeeded and the trainer has not replaced the weights since.
   struct Agreed {

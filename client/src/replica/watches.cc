@@ -16,6 +16,11 @@ constexpr uint32_t kReachExchanges = 4;
 constexpr uint32_t kReachRoundsMin = 10;
 constexpr double kOutOfReachMax = 0.5;
 
+constexpr char kSameBatches[] =
+    "the replicas take almost equal steps, so they seem to train on the same batches, and gain "
+    "nothing from each other: give each its own order of the data. In Python shuffle with "
+    "mesh.seed, in C with a seed from the replica's name";
+
 std::string DescribeAnomaly(Anomaly anomaly, bool streams) {
   const std::string fix = streams ? "so those of the last exchanges have replaced them"
                                   : "so those of other replicas have replaced them";
@@ -76,12 +81,18 @@ void Watches::AfterMix(const Weights& weights, const RoundDriver& rounds,
   if (samples_turns() && result->round != 0) turn_sampler_->AfterMix(weights);
   WarnLater(model_.processor->TakeWarning());
   if (rounds.is_agreeing()) return;  // a consensus has no place for a warning
-  if (result->round != 0 && result->segments != 0) WatchData(weights, *result, rounds.anomaly());
+  if (result->round != 0 && result->segments != 0 && model_.global == nullptr)
+    WatchData(weights, *result, rounds.anomaly());
   if (result->pulls[WEIGHTMESH_ARRIVED] != 0) WatchReach(result->out_of_reach);
   if (result->warning == nullptr && plan_.counts_steps()) Warn(NewWaiter(), result);
   if (result->warning != nullptr || queued_.empty() || result->segments == 0) return;
   Warn(std::move(queued_.front()), result);
   queued_.erase(queued_.begin());
+}
+
+void Watches::AfterGlobalStep(Anomaly anomaly, weightmesh_round* result) {
+  if (anomaly != Anomaly::kNone) Warn(NewAnomaly(anomaly), result);
+  if (model_.global->TakeSameBatches()) WarnLater(kSameBatches);
 }
 
 void Watches::Warn(std::string warning, weightmesh_round* result) {
@@ -154,11 +165,7 @@ void Watches::WatchData(const Weights& weights, const weightmesh_round& round, A
                                  .echo = is_async ? plan_.request.alpha : 0,
                                  .is_ahead = totals.heard_step < totals.shared_step});
   if (!has_watched) Reset(weights);
-  if (!has_found) return;
-  WarnLater(
-      "the replicas take almost equal steps, so they seem to train on the same batches, and gain "
-      "nothing from each other: give each its own order of the data. In Python shuffle with "
-      "mesh.seed, in C with a seed from the replica's name");
+  if (has_found) WarnLater(kSameBatches);
 }
 
 }  // namespace weightmesh::client

@@ -155,7 +155,9 @@ Status AttachReplica(const AttachPlan& plan, DaemonLink* link, ArenaMapping* are
     status = StatusOfRefusal(plan.socket_path, received);
   if (received.code == ReplyCode::kInvalid && plan.streams()) {
     status.message +=
-        " (a daemon before release 0.2 knows no fragments and no modulo wire: update it)";
+        plan.has_global_model
+            ? " (a daemon up to release 0.4.0 knows no global_model: update it)"
+            : " (a daemon before release 0.2 knows no fragments and no modulo wire: update it)";
   }
   if (status.ok() && !arena->mapped()) {
     status = Unfitting(channel, "started the replica without an arena");

@@ -104,7 +104,8 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
   std::byte* const slot = session_.arena().Slot(next.slot);
   const uint64_t step = model_.plan.counts_steps() ? model_.steps.own().step : next.round;
   Status status =
-      model_.stream != nullptr
+      model_.global != nullptr ? Status{}
+      : model_.stream != nullptr
           ? model_.stream->Publish(key, is_barrier() ? std::nullopt : std::optional(step), weights,
                                    slot, &anomaly_)
           : model_.processor->Publish(key, weights, slot);
@@ -192,7 +193,7 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
   const bool may_defer = open_pulls == OpenPulls::kLetRun;
   deferrals_ = may_defer ? page.deferrals.load(std::memory_order_acquire) : UINT64_MAX;
   session_.Send(CommandKind::kCollect, round, may_defer ? 1 : 0);
-  if (guards_ && model_.stream == nullptr && is_agreeing() && agreement_->first_round == round) {
+  if (guards_ && !model_.plan.streams() && is_agreeing() && agreement_->first_round == round) {
     if (Status status = guard_.MeasureLastTraining(weights); !status.ok()) return status;
   }
   Wake wake = AwaitCollected(round, result);
@@ -280,6 +281,13 @@ float RoundDriver::Alpha() const {
 
 Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmesh_round* result) {
   for (size_t segment = 0; segment < mixes_.size(); ++segment) ReadCollected(nth, segment);
+  if (model_.global != nullptr) {  // the round is empty, and tells the daemon only the distance
+    if (deliveries_[0].snapshot != nullptr)
+      mixes_[0].difference_squared = 2 * model_.global->Distance() / model_.plan.request.fragments;
+    CountMixed(nth, result);
+    result->transfer_seconds = 1e-6 * static_cast<double>(session_.page().busy_us.load());
+    return {};
+  }
   const bool must_converge = agreement_.has_value() && !is_barrier();
   // The steps of int8 are so large that the difference of two snapshots stays above a small epsilon
   // for ever. So an agreement mixes from the weights themselves, and ends at one step.

@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <cstring>
 
+#include "client/src/weights/host_coder.h"
 #include "client/src/weights/host_streamer.h"
 #include "client/src/weights/kernels.h"
 
@@ -17,6 +18,11 @@ Status HostProcessor::ForLayout(const ModelLayout* model, std::unique_ptr<Proces
 Status HostProcessor::MakeStreamer(const FragmentedModel* model,
                                    std::unique_ptr<Streamer>* streamer) {
   return MakeHostStreamer(model, &BestKernels(), &pool_, streamer);
+}
+
+Status HostProcessor::MakeCoder(std::span<const float> /*global*/, std::unique_ptr<Coder>* coder) {
+  *coder = std::make_unique<HostCoder>(&pool_);
+  return {};
 }
 
 Status HostProcessor::Copy(const Weights&, const float* from, size_t count, float* to) {

@@ -15,6 +15,7 @@ class HostProcessor : public Processor {
   SnapshotMapper* mapper() override { return &mapper_; }
   Status ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) override;
   Status MakeStreamer(const FragmentedModel* model, std::unique_ptr<Streamer>* streamer) override;
+  Status MakeCoder(std::span<const float> global, std::unique_ptr<Coder>* coder) override;
   Status Copy(const Weights& weights, const float* from, size_t count, float* to) override;
   Status Check(const Weights& weights) override;
   Status Digest(const Weights& weights, const std::vector<uint64_t>& tensor_parameters,

@@ -44,6 +44,7 @@ struct Delivery {
   PullHalvings halvings = {};  // also without a snapshot
 };
 
+class Coder;
 class Streamer;
 struct FragmentedModel;
 
@@ -63,6 +64,9 @@ class Processor {
   // RESOURCES if there is no memory for its buffers.
   virtual Status MakeStreamer(const FragmentedModel* model,
                               std::unique_ptr<Streamer>* streamer) = 0;
+
+  // The same for a global model, whose values lie in `global`.
+  virtual Status MakeCoder(std::span<const float> global, std::unique_ptr<Coder>* coder) = 0;
 
   // Copies `count` values from host memory into one tensor, or back.
   virtual Status Copy(const Weights& weights, const float* from, size_t count, float* to) = 0;

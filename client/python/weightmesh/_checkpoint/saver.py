@@ -95,11 +95,14 @@ class Saver:
         on_first(lambda: self._prepare(path, state, is_asked, copies=False)())
 
     def copy_own(self, path: str, frozen: bool | None, in_step: bool) -> Callable[[], None]:
-        """Returns the write of the replica's own model. Of a group only rank 0 calls this. Except
-        under FSDP2, another thread may write while the model trains on."""
+        """Returns the write of the global model, or else of the replica's own. Of a group only
+        rank 0 calls this. Except under FSDP2, which writes its own model, another thread may write
+        while the model trains on."""
         state = self._state.for_checkpoint(self._weights.model, in_step)
         self._add_origin(state, frozen, agreed=False, is_asked=False)
-        return self._prepare(path, state, is_asked=False, copies=True)
+        is_copied = self._weights.shard is None
+        with self._training.showing_global() if is_copied else contextlib.nullcontext():
+            return self._prepare(path, state, is_asked=False, copies=True)
 
     def _add_origin(self, state: Any, frozen: bool | None, agreed: bool, is_asked: bool) -> None:
         if self._origin is not None:

@@ -80,6 +80,10 @@ class Weights:
         finally:
             Weights.store(self)
 
+    def store_here(self) -> None:
+        """As `store`, but no other rank gets the values."""
+        self.store()
+
     def load(self, by_touch: bool = False) -> None:
         """Finds the present addresses of all tensors. ValueError if the model is no longer the same."""
         self.loaded.stream = self._fill(self._addresses)

@@ -121,6 +121,8 @@ class Options(Sized):
         ("touch", TOUCH),
         ("outside_steps shared_replicas state_parts", c_uint64),
         ("open_state", OPEN_STATE),
+        ("global_model", c_uint64),
+        ("bandwidth_mbit", c_double),
     )
 
 
@@ -129,7 +131,8 @@ class Streaming(Sized):
 
     _fields_ = fields(
         ("outer_rate outer_momentum", c_double),
-        ("peers local_steps chosen replicas momentum_steps orthogonalizes", c_uint64),
+        ("peers local_steps chosen replicas momentum_steps orthogonalizes keeps_round steps_taken run_steps", c_uint64),
+        ("step_seconds", c_double),
     )
 
 
@@ -162,6 +165,7 @@ class Totals(Sized):
         ("replicas last_round step heard_step", c_uint64),
         ("marks", c_uint64 * MARKS),
         ("id invitation lineage shared_step is_awaited is_apart shared_replicas", c_uint64),
+        ("local_steps bits owned_parameters updates late_updates repairs bytes_sent bytes_received", c_uint64),
     )
 
 
@@ -198,6 +202,7 @@ _FUNCTIONS = {
     "weightmesh_enter": _ENTER,
     "weightmesh_join": _ENTER,
     "weightmesh_exchange": _ROUND,
+    "weightmesh_show_global": [_HANDLE, _WEIGHTS, ctypes.c_int],
     "weightmesh_step": _ROUND,
     "weightmesh_consensus": [_HANDLE, _WEIGHTS, c_double, c_uint64, POINTER(Agreement)],
     "weightmesh_set_streaming": [_HANDLE, POINTER(Streaming)],

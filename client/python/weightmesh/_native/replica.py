@@ -5,12 +5,13 @@ and the `marks` of the weights: it is a Course, its plan, or a Result.
 """
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import logging
 import os
 import time
 import weakref
-from typing import Any, NamedTuple, Sequence
+from typing import Any, Iterator, NamedTuple, Sequence
 
 from . import library as _library
 from .library import library
@@ -194,7 +195,8 @@ class Replica:
             self.blob = _blob(done)
         arrived = done.pulls[_library.ARRIVED]
         fell_behind = self._in_lockstep and 0 < self._round < done.round - 1
-        self._round = done.round
+        if done.round or done.published or not self.options.global_model:
+            self._round = done.round
         return self._result(
             self._settle(status),
             done.round,
@@ -252,6 +254,25 @@ class Replica:
         if self.totals.is_awaited and self._handle is not None:
             with self._weights.shown(by_touch=bool(self.options.touch)), self.waiting:
                 library().weightmesh_serve(self._handle, self._weights.loaded)
+
+    @contextlib.contextmanager
+    def showing_global(self) -> Iterator[None]:
+        """Meanwhile the global model, if there is one, is in the place of this rank's weights."""
+        try:
+            self._show_global(True)
+            yield
+        finally:
+            self._show_global(False)
+
+    def _show_global(self, is_shown: bool) -> None:
+        if not self.options.global_model or self._handle is None:
+            return
+        with self.waiting:
+            self._weights.load(by_touch=True)
+            status = library().weightmesh_show_global(self._handle, self._weights.loaded, is_shown)
+            self._weights.store_here()
+        if status not in (_library.OK, _library.INVALID):  # at the exit the handle may be gone
+            raise _error(status, _library.message(self._handle))
 
     def share(self, blob: bytes) -> None:
         """Stores bytes for replicas that join."""

@@ -1,0 +1,27 @@
+// StepCalls: with a global model every step has a call of the library, also between two rounds.
+// This is what the planner knows of those calls. Plain data.
+#pragma once
+
+#include <algorithm>
+#include <array>
+#include <cstdint>
+
+namespace weightmesh::client {
+
+struct StepCalls {
+  // Of a step of the run. The median ignores a pause, and the first steps of a compiler.
+  double StepSeconds() const {
+    const auto [a, b, c] = step_seconds;
+    return speed * (a == 0 ? c : std::clamp(c, std::min(a, b), std::max(a, b)));
+  }
+
+  bool is_due = false;
+  bool keeps_round = false;  // that call
+  double seconds = 0;        // of the training since the last round, before that call's step
+  double speed = 1;          // the share of the run's steps that this replica takes
+  uint64_t local_steps = 2;  // as measured
+  // Of the last steps. The processes of a replica may differ in these.
+  std::array<double, 3> step_seconds = {};
+};
+
+}  // namespace weightmesh::client

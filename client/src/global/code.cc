@@ -1,0 +1,49 @@
+// Finds the pieces of a code.
+#include "client/src/global/code.h"
+
+#include "client/src/weights/code_kernels.h"
+
+namespace weightmesh::client::global {
+
+std::vector<PieceCode> PiecesOf(const Segment& segment, const Code& code) {
+  std::vector<PieceCode> pieces;
+  size_t offset = 0;
+  for (const Piece& piece : segment.pieces) {
+    if (offset >= code.size()) return {};
+    const uint32_t bits = pieces.emplace_back(PieceCode{&code[offset]}).bits();
+    if (bits != 0 && bits != 2 && bits != 4 && bits != 8 && bits != 32) return {};
+    offset += update_code::PieceBytes(bits, piece.size());
+  }
+  if (offset != code.size()) pieces.clear();
+  return pieces;
+}
+
+size_t AddPiece(const Piece& piece, uint32_t bits, uint8_t flags, float note, Code* code) {
+  const update_code::Header header = {static_cast<uint8_t>(piece.BitsFor(bits)), flags,
+                                      static_cast<uint16_t>((Fp32Bits(note) + 0x8000) >> 16)};
+  const size_t offset = code->size();
+  code->resize(offset + update_code::PieceBytes(header.bits, piece.size()));
+  std::memcpy(&(*code)[offset], &header, sizeof header);
+  return offset;
+}
+
+SharedCode EncodeSegment(const Segment& segment, std::span<const float> values, uint32_t bits) {
+  auto code = std::make_shared<Code>();
+  for (const Piece& piece : segment.pieces) {
+    const size_t offset = AddPiece(piece, bits, 0, 0, code.get());
+    BestCodeKernels().encode(&values[piece.first], piece.size(), &(*code)[offset]);
+  }
+  return code;
+}
+
+std::vector<float> DecodeSegment(const Segment& segment, const Code& code) {
+  std::vector<float> values(segment.size);
+  const std::vector<PieceCode> codes = PiecesOf(segment, code);
+  for (size_t k = 0; k < codes.size(); ++k) {
+    const Piece& piece = segment.pieces[k];
+    BestCodeKernels().decode(codes[k].data, piece.size(), &values[piece.first]);
+  }
+  return values;
+}
+
+}  // namespace weightmesh::client::global

@@ -1,0 +1,48 @@
+// Context: what the parts of the Protocol share. Pure. Times are in seconds.
+#pragma once
+
+#include <algorithm>
+#include <cstdint>
+
+#include "client/src/global/global_model.h"
+#include "client/src/global/outbox.h"
+#include "client/src/global/roster.h"
+
+namespace weightmesh::client::global {
+
+// Where the trainer is, and how fast.
+struct Tempo {
+  uint64_t step = 0;
+  double step_seconds = 0;
+  double local_steps = 2;
+  double momentum_steps = 60;
+};
+
+struct Counts {
+  uint64_t updates = 0;           // of this replica, that are in the model
+  uint64_t late_updates = 0;      // of these: they have missed an exchange
+  uint64_t repairs = 0;           // segments that it has copied, other than to join
+  uint64_t awaited_messages = 0;  // updates and steps of a consensus, and copies in both directions
+};
+
+struct Context {
+  Context(GlobalModel* global, PeerId self) : model(*global), roster(&model.layout(), self) {}
+
+  // After this time an answer is overdue.
+  double Patience() const { return 2 + 4 * latency; }
+  // A replica whose last exchange is more steps ago does not train.
+  uint64_t StepsOfPause() const { return 8 + static_cast<uint64_t>(4 * tempo.local_steps); }
+  bool is_left_out() const { return roster.own() != nullptr && roster.IsLeftOut(*roster.own()); }
+  // A replica that is ahead of a run that waits must not move its model.
+  bool may_update() const { return roster.own() != nullptr && roster.own()->trains(); }
+
+  GlobalModel& model;
+  Roster roster;
+  Outbox outbox{64 + size_t{32} * model.layout().count()};
+  double now = 0;
+  double latency = 1;  // from an update to its step, in the mean
+  Tempo tempo;
+  Counts counts;
+};
+
+}  // namespace weightmesh::client::global

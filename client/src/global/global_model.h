@@ -1,0 +1,85 @@
+// GlobalModel: a replica's copy g of the run's model, with the last steps of each segment, and with
+// what the replica's weights x have yet to get of them. It outlives the replica's sessions. Pure.
+//
+// Two replicas whose segments have the same Version::id have the same bits, unless one is_rounded.
+#pragma once
+
+#include <cstdint>
+#include <deque>
+#include <map>
+#include <span>
+#include <vector>
+
+#include "client/src/global/message.h"
+
+namespace weightmesh::client::global {
+
+// x += steps - own.
+struct Change {
+  std::vector<SharedCode> steps;  // at most update_code::kStepsAtOnce
+  SharedCode own;
+  bool is_exact = true;    // g has moved by these very steps, so a copy of g can follow them
+  bool has_merge = false;  // x - g now holds what another branch has trained
+};
+
+class GlobalModel {
+ public:
+  // `layout` must outlive this. No segment has a version at first.
+  explicit GlobalModel(const Layout* layout);
+
+  const Layout& layout() const { return layout_; }
+  // In the order of the segments. After a write, call Found or Forget.
+  std::span<float> values() { return values_; }
+  std::span<float> ValuesOf(uint32_t segment);
+
+  // The values begin a new history.
+  void Found(uint64_t step);
+  // The replica joins: any version wins over its own. One that it has already need not travel.
+  void Yield();
+  void Forget();
+
+  const Version& VersionOf(uint32_t segment) const { return segments_[segment].version; }
+  bool is_rounded(uint32_t segment) const { return segments_[segment].is_rounded; }
+  // The consensus whose result the version is; 0: none.
+  uint64_t MeetingOf(uint32_t segment) const { return segments_[segment].meeting; }
+  // The newest last. Older ones have no code.
+  const std::deque<Message>& HistoryOf(uint32_t segment) const {
+    return segments_[segment].history;
+  }
+  // How many steps of the history follow the version `id`; nothing if that is unknown.
+  std::optional<size_t> StepsSince(uint32_t segment, uint64_t id) const;
+  // Whether the update is sure to be in no step.
+  bool Lacks(const Message& update) const;
+  // By Piece::number: the note of the last step.
+  std::span<const float> notes() const { return notes_; }
+
+  // REQUIRES: the step follows the present version. An owner keeps more codes, for late replicas.
+  void AddStep(const Message& step, bool is_owner);
+  // With `merges` x stays as it is, so its next update averages the two branches.
+  void TakeCopy(const Message& copy, bool merges);
+  // Another replica has the same id.
+  void Confirm(uint32_t segment, const Version& version) { segments_[segment].version = version; }
+  // Rounded values become a branch of their own, because nobody has better ones.
+  void Adopt(uint32_t segment);
+
+  // By segment. Whoever applies one to x erases it.
+  std::map<uint32_t, Change>& changes() { return changes_; }
+
+ private:
+  struct State {
+    Version version;
+    std::deque<Message> history = {};
+    uint64_t meeting = 0;
+    bool is_rounded = false;
+  };
+
+  void Owe(uint32_t segment, SharedCode step);
+
+  const Layout& layout_;
+  std::vector<float> values_;
+  std::vector<float> notes_;
+  std::vector<State> segments_;
+  std::map<uint32_t, Change> changes_;
+};
+
+}  // namespace weightmesh::client::global

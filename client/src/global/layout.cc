@@ -1,0 +1,139 @@
+// Cuts tensors into tiles, and gives them owners.
+#include "client/src/global/layout.h"
+
+#include <algorithm>
+#include <cmath>
+#include <numeric>
+#include <optional>
+#include <utility>
+
+#include "proto/update_code.h"
+
+namespace weightmesh::client::global {
+namespace {
+
+// A result comes about so many times as soon as the next exchange. More segments are too small for
+// their headers, and for the orthogonalization.
+constexpr uint64_t kSegmentsOfOwner = 4;
+constexpr uint64_t kSegmentSizeWanted = 4096;
+constexpr uint64_t kSegmentSizeMin = 1024;
+constexpr uint64_t kOwnersMin = 4;  // more may join
+// A longer matrix is a table of embeddings, an output layer or an adapter of low rank.
+constexpr uint64_t kMatrixAspectMax = 16;
+constexpr uint64_t kMatrixExtentMin = 8;
+
+uint64_t PartsOf(uint64_t whole, uint64_t most) { return (whole + most - 1) / most; }
+
+std::vector<Piece> Cut(const TensorShape& tensor, uint64_t most) {
+  uint64_t rows = tensor.rows;
+  uint64_t columns = tensor.parameters / rows;
+  const uint64_t shorter = std::min(rows, columns);
+  const bool is_matrix = !tensor.is_statistic && shorter >= kMatrixExtentMin &&
+                         std::max(rows, columns) <= kMatrixAspectMax * shorter;
+  if (!is_matrix) columns *= std::exchange(rows, 1);
+  // The grid with the fewest tiles, unless they are far from square.
+  uint64_t across = PartsOf(columns, most);
+  uint64_t down = 1;
+  double least = INFINITY;
+  for (uint64_t parts = across; is_matrix && parts <= PartsOf(columns, kMatrixExtentMin); ++parts) {
+    const uint64_t width = PartsOf(columns, parts);
+    const uint64_t bands = PartsOf(rows, most / width);
+    const double aspect = std::log2(static_cast<double>(width * bands) / static_cast<double>(rows));
+    const double cost = static_cast<double>(parts * bands) * (1 + aspect * aspect / 20) *
+                        (width % update_code::kBlock == 0 ? 0.9 : 1);
+    if (cost < least) least = cost, across = parts, down = bands;
+  }
+  std::vector<Piece> pieces;
+  const uint64_t width =
+      is_matrix ? PartsOf(columns, across)
+                : PartsOf(PartsOf(columns, across), update_code::kBlock) * update_code::kBlock;
+  for (uint64_t band = 0; band < down; ++band) {
+    const uint64_t top = rows * band / down;
+    for (uint64_t left = 0; left < columns; left += width) {
+      pieces.push_back({.offset = top * columns + left,
+                        .stride = columns,
+                        .rows = static_cast<uint32_t>(rows * (band + 1) / down - top),
+                        .columns = static_cast<uint32_t>(std::min(width, columns - left)),
+                        .is_matrix = is_matrix,
+                        .is_statistic = tensor.is_statistic});
+    }
+  }
+  return pieces;
+}
+
+}  // namespace
+
+uint32_t Piece::BitsFor(uint32_t bits) const {
+  const bool is_tiny = size() * sizeof(float) <= update_code::BlockBytes(4);
+  return bits != 0 && (is_statistic || is_tiny) ? 32 : bits;
+}
+
+uint32_t Segment::CodeBytes(uint32_t bits) const {
+  uint32_t bytes = 0;
+  for (const Piece& piece : pieces)
+    bytes += update_code::PieceBytes(piece.BitsFor(bits), piece.size());
+  return bytes;
+}
+
+Layout::Layout(std::span<const TensorShape> tensors, uint32_t replicas) {
+  for (const TensorShape& tensor : tensors) parameters += tensor.parameters;
+  const uint64_t share = parameters / std::max<uint64_t>(replicas, kOwnersMin);
+  const uint64_t most = std::clamp<uint64_t>(share / kSegmentsOfOwner,
+                                             std::clamp(share, kSegmentSizeMin, kSegmentSizeWanted),
+                                             update_code::kPieceMax);
+  const uint32_t bytes_max = update_code::PieceBytes(2, most);
+  std::optional<size_t> shared;  // the segment that collects small tensors
+  uint64_t flat_first = 0;
+  for (uint32_t k = 0; k < tensors.size(); flat_first += tensors[k++].parameters) {
+    if (tensors[k].parameters == 0) continue;
+    for (Piece piece : Cut(tensors[k], most)) {
+      const uint32_t bytes = update_code::PieceBytes(piece.BitsFor(2), piece.size());
+      const bool is_small = 4 * bytes <= bytes_max;
+      if (!is_small || !shared.has_value() || segments[*shared].CodeBytes(2) + bytes > bytes_max) {
+        if (is_small) shared = segments.size();
+        segments.emplace_back();
+      }
+      Segment& segment = is_small ? segments[*shared] : segments.back();
+      piece.number = pieces++;
+      piece.tensor = k;
+      piece.flat_first = flat_first + piece.offset;
+      piece.first = std::exchange(segment.size, segment.size + piece.size());
+      segment.pieces.push_back(piece);
+    }
+  }
+  for (size_t k = 1; k < segments.size(); ++k)
+    segments[k].first = segments[k - 1].first + segments[k - 1].size;
+}
+
+// The finalizer of SplitMix64.
+uint64_t Affinity(uint64_t replica, uint64_t segment) {
+  uint64_t word = replica + (segment + 1) * 0x9e3779b97f4a7c15;
+  word = (word ^ word >> 30) * 0xbf58476d1ce4e5b9;
+  word = (word ^ word >> 27) * 0x94d049bb133111eb;
+  return word ^ word >> 31;
+}
+
+std::vector<uint64_t> AssignOwners(const Layout& layout, std::span<const uint64_t> replicas) {
+  std::vector<uint64_t> bytes;
+  for (const Segment& segment : layout.segments) bytes.push_back(segment.CodeBytes(2));
+  const uint64_t share = std::reduce(bytes.begin(), bytes.end()) / replicas.size();
+  std::vector<uint32_t> order(bytes.size());
+  std::iota(order.begin(), order.end(), 0);
+  std::ranges::stable_sort(order, std::greater(), [&](uint32_t segment) { return bytes[segment]; });
+  std::vector<uint64_t> loads(replicas.size());
+  std::vector<uint64_t> owners(bytes.size());
+  for (const uint32_t segment : order) {
+    // Among those with room only the hash decides.
+    const auto rank = [&](size_t k) {
+      return std::pair(std::max(loads[k] + bytes[segment], share + share / 32),
+                       Affinity(replicas[k], segment));
+    };
+    size_t best = 0;
+    for (size_t k = 1; k < replicas.size(); ++k) best = rank(k) < rank(best) ? k : best;
+    loads[best] += bytes[segment];
+    owners[segment] = replicas[best];
+  }
+  return owners;
+}
+
+}  // namespace weightmesh::client::global

@@ -1,0 +1,143 @@
+// A parcel is a checksum, a byte of flags, and its messages. Most numbers are varints.
+#include "client/src/global/message.h"
+
+#define XXH_INLINE_ALL
+#include <xxhash.h>
+
+#include <cstring>
+
+namespace weightmesh::client::global {
+namespace {
+
+struct ParcelWriter {
+  void Bytes(const void* from, size_t count) {
+    if (count != 0) std::memcpy(next, from, count);
+    next += count;
+  }
+  void Number(uint64_t value) {
+    for (; value >= 0x80; value >>= 7) *next++ = static_cast<uint8_t>(value | 0x80);
+    *next++ = static_cast<uint8_t>(value);
+  }
+
+  uint8_t* next;
+};
+
+struct ParcelReader {
+  void Bytes(void* to, size_t count) {
+    is_ok &= count <= left.size();
+    if (!is_ok || count == 0) return;
+    std::memcpy(to, left.data(), count);
+    left = left.subspan(count);
+  }
+  template <typename Value>
+  void Number(Value& value) {
+    uint64_t sum = 0;
+    uint8_t byte = 0x80;
+    for (int shift = 0; is_ok && byte >= 0x80 && shift < 64; shift += 7) {
+      Bytes(&byte, 1);
+      sum |= uint64_t{byte & 0x7fU} << shift;
+    }
+    value = static_cast<Value>(sum);
+  }
+
+  std::span<const uint8_t> left;
+  bool is_ok = true;
+};
+
+template <typename Stream, typename AnyMessage>
+void PassHeader(Stream& stream, AnyMessage& message) {
+  stream.Bytes(&message.kind, 1);
+  stream.Bytes(&message.flags, 1);
+  stream.Bytes(&message.version.id, sizeof message.version.id);
+  stream.Number(message.segment);
+  for (auto* number : {&message.version.training, &message.version.step, &message.step,
+                       &message.steps, &message.meeting, &message.detail}) {
+    stream.Number(*number);
+  }
+  if (message.kind == Message::Kind::kUpdate) stream.Bytes(&message.reach, sizeof message.reach);
+}
+
+bool FitsLayout(const Message& message, const Layout& layout) {
+  using Kind = Message::Kind;
+  if (message.kind > Kind::kVote || message.segment >= layout.count()) return false;
+  if (message.kind == Kind::kUpdate && message.tags.empty()) return false;
+  const bool has_values =
+      message.kind == Kind::kUpdate || message.kind == Kind::kStep || message.kind == Kind::kCopy;
+  if (message.code == nullptr) return !has_values;
+  return has_values && !PiecesOf(layout.segments[message.segment], *message.code).empty();
+}
+
+}  // namespace
+
+Version After(const Message& step) {
+  uint64_t id =
+      XXH3_64bits_withSeed(step.code->data(), step.code->size(), step.version.id + step.meeting);
+  id = XXH3_64bits_withSeed(step.tags.data(), step.tags.size() * sizeof(Tag), id);
+  return {step.version.training + std::max<uint64_t>(step.steps, 1), id, step.step};
+}
+
+uint64_t HashOf(std::span<const float> values) {
+  return XXH3_64bits(values.data(), values.size_bytes());
+}
+
+size_t BytesMax(const Message& message) {
+  return kMessageHeaderBytesMax + message.tags.size() * sizeof(Tag) +
+         (message.code != nullptr ? message.code->size() : 0);
+}
+
+// A small piece may be larger with 8 bits than with 32.
+size_t ParcelBytesMax(const Layout& layout) {
+  size_t largest = 0;
+  for (const Segment& segment : layout.segments) {
+    largest =
+        std::max(largest, segment.CodeBytes(32) + segment.pieces.size() * update_code::kBlock);
+  }
+  return kParcelHeaderBytes + kMessageHeaderBytesMax + kTagsMax * sizeof(Tag) + largest;
+}
+
+size_t WriteParcel(const Parcel& parcel, uint64_t lineage, std::span<uint8_t> to) {
+  uint8_t* const body = to.data() + sizeof(uint64_t);
+  ParcelWriter out{body};
+  out.Number(parcel.is_slow ? 1 : 0);
+  for (const Message& message : parcel.messages) {
+    PassHeader(out, message);
+    out.Number(message.tags.size());
+    out.Number(message.code != nullptr ? message.code->size() : 0);
+    out.Bytes(message.tags.data(), message.tags.size() * sizeof(Tag));
+    if (message.code != nullptr) out.Bytes(message.code->data(), message.code->size());
+  }
+  const uint64_t checksum = XXH3_64bits_withSeed(body, out.next - body, lineage);
+  std::memcpy(to.data(), &checksum, sizeof checksum);
+  return out.next - to.data();
+}
+
+std::optional<Parcel> ReadParcel(std::span<const uint8_t> bytes, uint64_t lineage,
+                                 const Layout& layout) {
+  ParcelReader in{bytes};
+  uint64_t checksum = 0;
+  in.Bytes(&checksum, sizeof checksum);
+  if (checksum != XXH3_64bits_withSeed(in.left.data(), in.left.size(), lineage))
+    return std::nullopt;
+  Parcel parcel;
+  in.Number(parcel.is_slow);
+  while (in.is_ok && !in.left.empty()) {
+    Message& message = parcel.messages.emplace_back();
+    PassHeader(in, message);
+    size_t tags = 0;
+    size_t code_bytes = 0;
+    in.Number(tags);
+    in.Number(code_bytes);
+    if (tags > kTagsMax || code_bytes > in.left.size()) return std::nullopt;
+    message.tags.resize(tags);
+    in.Bytes(message.tags.data(), tags * sizeof(Tag));
+    if (code_bytes != 0) {
+      auto code = std::make_shared<Code>(code_bytes);
+      in.Bytes(code->data(), code_bytes);
+      message.code = std::move(code);
+    }
+    in.is_ok &= FitsLayout(message, layout);
+  }
+  return in.is_ok ? std::optional(std::move(parcel)) : std::nullopt;
+}
+
+}  // namespace weightmesh::client::global

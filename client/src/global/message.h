@@ -1,0 +1,87 @@
+// What the replicas of a global model say to each other, and its bytes in a parcel. Pure.
+#pragma once
+
+#include <algorithm>
+#include <compare>
+#include <cstdint>
+#include <optional>
+#include <span>
+#include <vector>
+
+#include "client/src/global/code.h"
+
+namespace weightmesh::client::global {
+
+using PeerId = uint64_t;  // the low half of a replica's id
+using Tag = uint32_t;     // names one update
+
+// Of one segment of the global model. Where two branches meet, the greater version wins.
+struct Version {
+  uint64_t training = 0;  // 1 + the steps of all updates in it; 0: the replica has to ask for it
+  uint64_t id = 0;        // a hash of its first values and of all steps since
+  uint64_t step = 0;      // of the run, at its last exchange
+
+  friend auto operator<=>(const Version&, const Version&) = default;
+};
+
+struct Message {
+  enum class Kind : uint8_t {
+    kHello,   // only the parcel's flags
+    kUpdate,  // to the owner. It is in no step up to `version`.
+    kStep,    // from the owner. It follows `version`, and holds the updates of `tags`.
+    kAsk,     // for all that follows `version`. `tags`: the sender's open update.
+    kTell,    // the sender has `version`. It also ends each answer that is no copy.
+    kCopy,    // the values of `version`
+    kVote,    // the sender is in `meeting`. `detail`: the digest of its result, or 0.
+  };
+  enum Flag : uint8_t {
+    kIsSet = 1,        // kUpdate: the script has set weights, and others may do so at that step
+    kRests = 1,        // kHello: no exchange should wait for the sender, until its next update
+    kMayRound = 1,     // kAsk; in kCopy the values are rounded
+    kNeedsCopy = 2,    // kAsk: the sender's values are rounded
+    kIsFarBranch = 2,  // kCopy: the asker's branch has parted long ago
+    kLacksUpdate = 4,  // kTell: send that of `tags` again. kCopy: it is not in these values.
+    kIsAnswer = 8,     // kHello, kTell, kVote: it needs none
+  };
+
+  bool Has(Tag tag) const { return std::ranges::find(tags, tag) != tags.end(); }
+  bool Is(Flag flag) const { return (flags & flag) != 0; }
+
+  Kind kind = Kind::kHello;
+  uint8_t flags = 0;
+  uint32_t segment = 0;
+  Version version = {};
+  std::vector<Tag> tags = {};
+  uint64_t step = 0;     // kUpdate, kStep: of the run
+  uint64_t steps = 0;    // kUpdate, kStep: how many of a replica are in it, summed over `tags`
+  uint64_t meeting = 0;  // the consensus that it belongs to; 0: none
+  // kUpdate: how many replicas the meeting has. kAsk: the id of a version some steps back.
+  uint64_t detail = 0;
+  float reach = 0;  // kUpdate: the largest usual move of any piece, as a root mean square
+  SharedCode code = {};
+};
+
+// The version that a step leads to.
+Version After(const Message& step);
+uint64_t HashOf(std::span<const float> values);
+
+struct Parcel {
+  bool is_slow = false;  // its sender owns nothing, and nobody waits for it
+  std::vector<Message> messages = {};
+};
+
+constexpr uint32_t kTagsMax = 4096;
+constexpr size_t kParcelHeaderBytes = 9;
+// Of a message without its tags and its code.
+constexpr size_t kMessageHeaderBytesMax = 96;
+
+size_t BytesMax(const Message& message);
+size_t ParcelBytesMax(const Layout& layout);
+
+// Returns the size. REQUIRES: `to` has room for the header, and for BytesMax of each message.
+size_t WriteParcel(const Parcel& parcel, uint64_t lineage, std::span<uint8_t> to);
+// Nothing if the bytes are damaged, of another lineage, or do not fit the layout.
+std::optional<Parcel> ReadParcel(std::span<const uint8_t> bytes, uint64_t lineage,
+                                 const Layout& layout);
+
+}  // namespace weightmesh::client::global

@@ -1,0 +1,78 @@
+// The limits of a usual move, and the signs of a clamp.
+#include "client/src/global/move_watch.h"
+
+namespace weightmesh::client::global {
+namespace {
+
+constexpr double kUnusualFactor = 3;
+constexpr double kUnusualSingleFactor = 6;
+constexpr double kLargeFactor = 4;
+constexpr double kFarFactor = 100;
+// A usual size loses a tenth in so many steps. A move below the share is only a rounding error.
+constexpr double kFadingSteps = 30;
+constexpr double kIdleShare = 0.01;
+// In a piece of fewer values a clamp may show in one block only.
+constexpr uint32_t kFewValues = 4 * update_code::kBlock;
+
+double LengthOf(const MoveWatch::Move& move) {
+  return std::sqrt(double{move.measure.squared} / move.size);
+}
+
+}  // namespace
+
+void MoveWatch::Usual::Learn(double found, double steps) {
+  if (!(found > kIdleShare * size) || !std::isfinite(found)) return;
+  if (seen >= kSeenMin) found = std::min(found, kLargeFactor * For(steps));
+  const double kept = std::pow(0.9, std::min(steps / kFadingSteps, 1.0));
+  size = std::max(kept * size, found);
+  size_a_step = std::max(kept * size_a_step, found / steps);
+  seen = std::min(seen + 1, kSeenMin);
+}
+
+// No optimizer takes different weights to the very same extreme.
+std::pair<float, float> MoveWatch::FindBounds(const Move& move) const {
+  const update_code::Measure& now = move.measure;
+  const update_code::Measure& last = pieces_[move.piece].last;
+  const bool is_small = move.size < kFewValues;
+  const auto bound = [&](int32_t extreme, int32_t before, uint32_t blocks, float none) {
+    // Weights that began equal, as biases do, share an extreme until all of them have moved.
+    const bool is_clamp =
+        (blocks > 1 || is_small) && extreme == before && now.low < now.high && now.squared > 0;
+    return is_clamp ? FromOrderedBits(extreme) : none;
+  };
+  return {bound(now.low, last.low, now.blocks_at_low, -INFINITY),
+          bound(now.high, last.high, now.blocks_at_high, INFINITY)};
+}
+
+MoveWatch::Verdict MoveWatch::Judge(const Move& move) const {
+  const History& history = pieces_[move.piece];
+  const update_code::Measure& now = move.measure;
+  const double length = LengthOf(move);
+  const bool is_cut = now.low >= history.last.low && now.high <= history.last.high;
+  if (widest_.IsPassed(kFarFactor, length, move.steps) && !is_cut) return Verdict::kFar;
+  if (widest_.IsPassed(kLargeFactor, length, move.steps)) return Verdict::kLarge;
+  const bool is_unusual =
+      history.length.IsPassed(kUnusualFactor, length, move.steps) ||
+      history.largest.IsPassed(kUnusualSingleFactor, Fp32FromBits(now.largest), move.steps);
+  return is_unusual ? Verdict::kUnusual : Verdict::kUsual;
+}
+
+void MoveWatch::Learn(const Move& move) {
+  if (move.steps == 0) return;
+  History& history = pieces_[move.piece];
+  history.length.Learn(LengthOf(move), move.steps);
+  history.largest.Learn(Fp32FromBits(move.measure.largest), move.steps);
+  history.bounds = FindBounds(move);
+  history.last = move.measure;
+}
+
+void MoveWatch::Sum() {
+  widest_ = {};
+  for (const History& history : pieces_) {
+    const Usual& one = history.length;
+    widest_ = {std::max(widest_.size, one.size), std::max(widest_.size_a_step, one.size_a_step),
+               std::max(widest_.seen, one.seen)};
+  }
+}
+
+}  // namespace weightmesh::client::global

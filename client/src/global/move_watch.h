@@ -1,0 +1,75 @@
+// MoveWatch: judges each piece of a replica's updates by the earlier ones. Pure.
+//
+// The outer step must not amplify what a script has done to the weights, and no bad batch may reach
+// the others.
+#pragma once
+
+#include <algorithm>
+#include <cmath>
+#include <cstdint>
+#include <utility>
+#include <vector>
+
+#include "proto/update_passes.h"
+
+namespace weightmesh::client::global {
+
+class MoveWatch {
+ public:
+  enum class Verdict : uint8_t {
+    kUsual,
+    kUnusual,  // for this piece
+    kLarge,    // beyond what any piece usually does
+    kFar,      // over 100 times that
+  };
+
+  struct Move {
+    uint32_t piece = 0;  // its number
+    uint32_t size = 0;
+    double steps = 0;
+    update_code::Measure measure = {};
+  };
+
+  explicit MoveWatch(uint32_t pieces) : pieces_(pieces) {}
+
+  Verdict Judge(const Move& move) const;
+  void Learn(const Move& move);
+  // Call it after some calls of Learn.
+  void Sum();
+
+  // Whether it has seen enough to judge.
+  bool knows() const { return widest_.seen >= kSeenMin; }
+  // Message::reach.
+  double Reach(double steps) const { return widest_.For(steps); }
+  // The range to which the script clamps the piece; infinite where it does not.
+  std::pair<float, float> BoundsOf(uint32_t piece) const { return pieces_[piece].bounds; }
+
+ private:
+  static constexpr uint32_t kSeenMin = 2;
+
+  // The largest of the recent sizes.
+  struct Usual {
+    double For(double steps) const { return std::max(size, size_a_step * steps); }
+    bool IsPassed(double factor, double by, double steps) const {
+      return seen >= kSeenMin && by > factor * For(steps);
+    }
+    void Learn(double found, double steps);
+
+    double size = 0;
+    double size_a_step = 0;
+    uint32_t seen = 0;
+  };
+  struct History {
+    Usual length;
+    Usual largest;
+    update_code::Measure last = update_code::NoMeasure();
+    std::pair<float, float> bounds = {-INFINITY, INFINITY};
+  };
+
+  std::pair<float, float> FindBounds(const Move& move) const;
+
+  std::vector<History> pieces_;
+  Usual widest_;
+};
+
+}  // namespace weightmesh::client::global

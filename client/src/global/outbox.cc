@@ -1,0 +1,56 @@
+// Packs messages into parcels.
+#include "client/src/global/outbox.h"
+
+namespace weightmesh::client::global {
+
+void Outbox::Post(PeerId to, Message message) {
+  Queue& queue = queues_[to];
+  if (queue.messages.size() >= queued_max_) return;
+  if (message.code != nullptr) ++queue.unsent[message.segment];
+  queue.messages.emplace_back(++posted_, std::move(message));
+}
+
+std::optional<std::pair<PeerId, Parcel>> Outbox::Take(uint32_t ticket, const Limits& limits) {
+  Queue* oldest = nullptr;
+  PeerId to = 0;
+  for (auto& [peer, queue] : queues_) {
+    if (queue.messages.empty() || queue.parcels.size() >= limits.parcels) continue;
+    if (oldest != nullptr && oldest->messages.front().first < queue.messages.front().first)
+      continue;
+    oldest = &queue;
+    to = peer;
+  }
+  if (oldest == nullptr) return std::nullopt;
+  tickets_[ticket] = to;
+  std::vector<uint32_t>& segments = oldest->parcels[ticket];
+  Parcel parcel;
+  for (size_t bytes = kParcelHeaderBytes; !oldest->messages.empty(); oldest->messages.pop_front()) {
+    Message& message = oldest->messages.front().second;
+    bytes += BytesMax(message);
+    if (bytes > limits.bytes && !parcel.messages.empty()) break;
+    if (message.code != nullptr) segments.push_back(message.segment);
+    parcel.messages.push_back(std::move(message));
+  }
+  return std::pair(to, std::move(parcel));
+}
+
+void Outbox::Sent(uint32_t ticket) {
+  const auto to = tickets_.extract(ticket);
+  const auto found = to.empty() ? queues_.end() : queues_.find(to.mapped());
+  if (found == queues_.end()) return;
+  Queue& queue = found->second;
+  for (const uint32_t segment : queue.parcels[ticket]) {
+    if (--queue.unsent[segment] == 0) queue.unsent.erase(segment);
+  }
+  queue.parcels.erase(ticket);
+  if (queue.parcels.empty() && queue.messages.empty()) queues_.erase(found);
+}
+
+uint32_t Outbox::Unsent(PeerId to, uint32_t segment) const {
+  const auto queue = queues_.find(to);
+  if (queue == queues_.end()) return 0;
+  const auto found = queue->second.unsent.find(segment);
+  return found == queue->second.unsent.end() ? 0 : found->second;
+}
+
+}  // namespace weightmesh::client::global

@@ -1,0 +1,210 @@
+// The arithmetic of an owner.
+#include "client/src/global/outer_step.h"
+
+#include <algorithm>
+#include <cmath>
+#include <functional>
+#include <span>
+
+#include "client/src/global/orthogonalize.h"
+#include "client/src/weights/code_kernels.h"
+
+namespace weightmesh::client::global {
+namespace {
+
+constexpr float kDecayShare = 0.75;
+constexpr double kLengthFactorMax = 4;
+constexpr double kMomentumRateMax = 0.25;
+constexpr double kMomentumWeight = 1.5;
+// Fine-tuning moves a matrix by less than the first share in an exchange, and training from scratch
+// by more than the second. Rarer exchanges than the third number move it further.
+constexpr double kTuningPeak = 0.01;
+constexpr double kTrainingPeak = 0.04;
+constexpr double kPeakSteps = 20;
+
+void AddScaled(double factor, std::span<const float> from, std::span<float> to) {
+  const auto single = static_cast<float>(factor);
+  for (size_t i = 0; i < to.size(); ++i) to[i] += single * from[i];
+}
+
+// One piece of one update.
+struct Part {
+  PieceCode code;
+  double steps;
+  double reach;
+  double length = 0;
+};
+
+// The lower one of two.
+template <typename Projection>
+double Median(std::vector<Part> parts, Projection of) {
+  const auto middle = parts.begin() + (std::ssize(parts) - 1) / 2;
+  std::ranges::nth_element(parts, middle, {}, of);
+  return std::invoke(of, *middle);
+}
+
+class PieceStep {
+ public:
+  PieceStep(Reduction* reduction, size_t number, std::vector<Part> parts)
+      : reduction_(*reduction),
+        piece_(reduction->segment->pieces[number]),
+        peak_(reduction->peaks[number]),
+        parts_(std::move(parts)) {}
+
+  void AppendTo(Code* code) {
+    SumParts();
+    if (piece_.is_statistic && parts_.empty()) std::ranges::copy(global_, mean_.begin());
+    std::vector<float> full = mean_;
+    if (trained_count_ > 1) AddOuterStep(full);
+    const bool is_exact =
+        std::ranges::any_of(parts_, [](const Part& part) { return part.code.flags() & kExact; });
+    const auto bits = static_cast<uint32_t>(
+        is_exact || parts_.empty() ? 32 : Median(parts_, [](const Part& part) {
+          return part.code.bits();
+        }));
+    const size_t offset = AddPiece(piece_, bits, 0, peak_, code);
+    Encode(full, &(*code)[offset]);
+  }
+
+ private:
+  std::span<float> OwnPart(std::vector<float>& of_segment) const {
+    of_segment.resize(reduction_.segment->size);
+    return std::span(of_segment).subspan(piece_.first, piece_.size());
+  }
+  void Decode(const PieceCode& code) {
+    BestCodeKernels().decode(code.data, piece_.size(), values_.data());
+  }
+
+  // A piece that only one replica has trained, such as a rare expert, is within the others' reach.
+  // Replicas that never move have no say, and of two neither outvotes the other's habits.
+  double UsualLength() const {
+    std::vector<Part> moving = parts_;
+    std::erase_if(moving, [](const Part& part) { return part.reach <= 0; });
+    const double reach =
+        moving.empty() ? 0 : -Median(moving, [](const Part& part) { return -part.reach; });
+    return std::max(Median(parts_, &Part::length), reach);
+  }
+
+  // Sets mean_, pruned_ and the sums of the trained parts.
+  void SumParts() {
+    for (Part& part : parts_) {
+      Decode(part.code);
+      part.length = Length(values_);
+    }
+    std::erase_if(parts_, [](const Part& part) {
+      return !std::isfinite(part.length + part.reach + part.code.note());
+    });
+    if (parts_.empty()) return;
+    const auto count = static_cast<double>(parts_.size());
+    share_ = 1 / (is_final_ || piece_.is_statistic ? count
+                                                   : std::max<double>(reduction_.replicas, count));
+    pruned_.assign(piece_.size(), !piece_.is_statistic && count * share_ > 0.5 ? 1 : 0);
+    const double usual_length = UsualLength();
+    const double usual_steps = std::max(Median(parts_, &Part::steps), 1.0);
+    for (const Part& part : parts_) {
+      Decode(part.code);
+      const bool takes_zeros = is_final_ && !piece_.is_statistic;
+      for (size_t i = 0; i < values_.size(); ++i) {
+        const bool is_zero = Fp32Bits(values_[i]) == update_code::kPruned;
+        pruned_[i] &= is_zero ? 1 : 0;
+        if (takes_zeros && is_zero) mean_[i] -= static_cast<float>(share_) * global_[i];
+      }
+      const double limit =
+          kLengthFactorMax * usual_length * std::max(part.steps / usual_steps, 1.0);
+      const bool is_cut =
+          part.length > limit && (part.code.flags() & kTrusted) == 0 && !piece_.is_statistic;
+      const double factor = is_cut ? limit / part.length : 1;
+      AddScaled(factor * share_, values_, mean_);
+      if ((part.code.flags() & kPlain) != 0 || piece_.is_statistic || part.steps == 0) continue;
+      if (part.code.note() != 0) AddScaled(kDecayShare * part.code.note(), global_, values_);
+      AddScaled(factor, values_, trained_);
+      trained_lengths_ += factor * (part.code.note() != 0 ? Length(values_) : part.length);
+      trained_steps_ += part.steps;
+      ++trained_count_;
+    }
+  }
+
+  // Adds p - a, with the weight of the trained parts.
+  void AddOuterStep(std::span<float> full) {
+    const double steps = trained_steps_ / trained_count_;
+    const double length = Length(trained_);
+    const double noise =
+        length > 0 ? std::clamp(trained_lengths_ / length, 1.0, std::sqrt(trained_count_)) : 1;
+    const double rate =
+        std::min(steps / reduction_.momentum_steps, kMomentumRateMax) * trained_count_ * share_;
+    const std::span<float> momentum = OwnPart(reduction_.state.momentum);
+    const auto kept = static_cast<float>(1 - rate);
+    for (float& value : momentum) value = std::abs(value) > 0x1p-100F ? kept * value : 0;
+    AddScaled(rate / trained_steps_, trained_, momentum);
+
+    std::vector<float> push(full.size());
+    AddScaled(std::sqrt(noise), trained_, push);
+    AddScaled(kMomentumWeight * (noise - 1) * trained_steps_, momentum, push);
+    const double move = length / trained_count_ * std::sqrt(std::min(kPeakSteps / steps, 1.0));
+    peak_ = std::max(peak_, static_cast<float>(std::min(move / (Length(global_) + 1e-30), 1.0)));
+    const double turned =
+        !piece_.is_matrix
+            ? 0
+            : std::min(10 * (noise - 1), 1.0) *
+                  std::clamp((peak_ - kTuningPeak) / (kTrainingPeak - kTuningPeak), 0.0, 1.0);
+    AddScaled(-share_, trained_, full);
+    AddScaled(share_ * (1 - turned), push, full);
+    if (turned > 1e-3) Orthogonalize(push, piece_.rows, piece_.columns);
+    AddScaled(share_ * turned, push, full);
+  }
+
+  // Weights that no replica has moved stay as they are, whatever is owed.
+  void Encode(std::span<const float> full, uint8_t* code) {
+    std::vector<float> sent(is_final_ ? mean_ : std::vector(full.begin(), full.end()));
+    const bool carries = !piece_.is_statistic && Length(mean_) > 0 && (share_ < 1 || code[0] != 32);
+    const std::span<float> owed = carries ? OwnPart(reduction_.state.owed) : std::span<float>();
+    if (carries && trained_count_ == 0 && code[0] == 32) std::ranges::fill(owed, 0);
+    if (carries) AddScaled(1, owed, sent);
+    for (size_t i = 0; i < pruned_.size(); ++i) sent[i] = pruned_[i] != 0 ? -0.0F : sent[i] + 0.0F;
+    if (!BestCodeKernels().encode(sent.data(), piece_.size(), code)) {
+      for (size_t i = 0; i < sent.size(); ++i) sent[i] = piece_.is_statistic ? global_[i] : 0;
+      BestCodeKernels().encode(sent.data(), piece_.size(), code);
+      reduction_.state = {};
+      return;
+    }
+    Decode({code});
+    for (size_t i = 0; i < owed.size(); ++i)
+      owed[i] = pruned_[i] != 0 ? 0 : owed[i] + full[i] - values_[i];
+  }
+
+  Reduction& reduction_;
+  const Piece& piece_;
+  float& peak_;
+  std::vector<Part> parts_;
+  const bool is_final_ = reduction_.step.meeting != 0;
+  const std::span<const float> global_ = OwnPart(reduction_.global);
+
+  double share_ = 1;  // of one part
+  std::vector<float> values_ = std::vector<float>(piece_.size());
+  std::vector<float> mean_ = values_;
+  std::vector<uint32_t> pruned_;
+  // Sums over the parts that an optimizer has made: of v, and of its lengths and steps.
+  std::vector<float> trained_ = values_;
+  double trained_lengths_ = 0;
+  double trained_steps_ = 0;
+  double trained_count_ = 0;
+};
+
+}  // namespace
+
+void Reduction::Compute() {
+  std::vector<std::vector<Part>> parts(segment->pieces.size());
+  for (const Message& update : updates) {
+    const std::vector<PieceCode> codes = PiecesOf(*segment, *update.code);
+    for (size_t k = 0; k < codes.size(); ++k) {
+      if (codes[k].bits() != 0)
+        parts[k].push_back({codes[k], static_cast<double>(update.steps), update.reach});
+    }
+  }
+  auto code = std::make_shared<Code>();
+  for (size_t k = 0; k < parts.size(); ++k)
+    PieceStep(this, k, std::move(parts[k])).AppendTo(code.get());
+  step.code = std::move(code);
+}
+
+}  // namespace weightmesh::client::global

@@ -1,0 +1,45 @@
+// The outer step of a global model: the owner of a segment makes one step of its updates. Pure.
+//
+// For each piece, with k updates of H local steps, and d three quarters of their weight decay:
+//
+//   v_i = u_i - d, cut to four times the usual length;    a = mean of v_i
+//   r = mean length of v_i / length of a, within 1 and √k     how much of the updates is noise
+//   m += min(H/τ, 1/4)·(a - m);    p = √r·a + 1.5·(r - 1)·m
+//   s = Q(d + w·O(p) + (1 - w)·p + the last rounding error)
+//
+// O orthogonalizes a matrix. w is 0 without noise and in fine-tuning, and otherwise 1. So replicas
+// that agree get their plain mean.
+#pragma once
+
+#include <cstdint>
+#include <vector>
+
+#include "client/src/global/message.h"
+
+namespace weightmesh::client::global {
+
+// What is lost with the owner of a segment. Both are empty until they are needed.
+struct OuterState {
+  std::vector<float> momentum;  // for one local step
+  std::vector<float> owed;      // what earlier steps have not carried
+};
+
+// It holds all that it needs, so any thread can compute it.
+struct Reduction {
+  // Sets `step.code`, and moves `state` on. A step is always finite.
+  void Compute();
+
+  const Segment* segment = nullptr;
+  std::vector<Message> updates;
+  // How many replicas train. An update has the same weight whether it comes with all others or not.
+  uint32_t replicas = 1;
+  double momentum_steps = 60;  // τ
+  std::vector<float> global;
+  // Of each piece: its largest move so far, beside its weights. That tells fine-tuning apart.
+  std::vector<float> peaks;
+  OuterState state;
+  // With a `meeting` it is the plain mean, and the rest of the outer step is owed.
+  Message step;
+};
+
+}  // namespace weightmesh::client::global

@@ -1,0 +1,117 @@
+// Turns segments into the passes of their pieces.
+#include "client/src/global/passes.h"
+
+#include <cstring>
+
+namespace weightmesh::client::global {
+namespace {
+
+// The whole model goes in batches of so many segments, which bounds the memory of their codes.
+constexpr uint32_t kBatchSegments = 16;
+
+}  // namespace
+
+update_code::Tile Passes::TileOf(const Piece& piece, Ranges* touched) const {
+  touched->emplace_back(piece.flat_first, piece.flat_first + piece.span());
+  const bool has_gaps = piece.columns != piece.stride;
+  return {weights_.data[piece.tensor] + piece.offset, piece.stride,
+          has_gaps ? piece.columns : piece.size(), piece.size(), piece.is_statistic ? 1U : 0U};
+}
+
+void Passes::Apply(uint32_t segment, const Change& change, const MoveWatch& watch) {
+  const Segment& shape = model_.layout().segments[segment];
+  const size_t first = applies_.size();
+  for (const Piece& piece : shape.pieces) {
+    const auto [low, high] = watch.BoundsOf(piece.number);
+    applies_.push_back({TileOf(piece, &written_),
+                        &model_.ValuesOf(segment)[piece.first],
+                        change.is_exact ? 1U : 0U,
+                        0,
+                        {},
+                        nullptr,
+                        low,
+                        high});
+  }
+  for (const SharedCode& step : change.steps) {
+    auto* pass = &applies_[first];
+    for (const PieceCode code : PiecesOf(shape, *kept_.emplace_back(step))) {
+      pass->steps[pass->step_count++] = code.data;
+      ++pass;
+    }
+  }
+  if (change.own == nullptr) return;
+  auto* pass = &applies_[first];
+  for (const PieceCode code : PiecesOf(shape, *kept_.emplace_back(change.own)))
+    pass++->own = code.data;
+}
+
+void Passes::Replace(uint32_t segment, std::span<const float> values) {
+  const Segment& shape = model_.layout().segments[segment];
+  const std::vector<PieceCode> codes =
+      PiecesOf(shape, *kept_.emplace_back(EncodeSegment(shape, values, 32)));
+  for (size_t k = 0; k < codes.size(); ++k) {
+    applies_.push_back(
+        {TileOf(shape.pieces[k], &written_), nullptr, 0, 1, {codes[k].data}, nullptr, 0, 0});
+  }
+  access_.coder->Invalidate(model_.ValuesOf(segment));
+}
+
+void Passes::Encode(uint32_t segment, Code* code, bool is_update) {
+  uint8_t* next = code->data();
+  for (const Piece& piece : model_.layout().segments[segment].pieces) {
+    const float* const global =
+        is_update && !piece.is_statistic ? &model_.ValuesOf(segment)[piece.first] : nullptr;
+    encodes_.push_back({TileOf(piece, &read_), global, next, next[0]});
+    next += update_code::PieceBytes(next[0], piece.size());
+  }
+}
+
+void Passes::Touch(Ranges ranges, bool writes) const {
+  if (access_.touch == nullptr) return;
+  std::ranges::sort(ranges);
+  for (size_t k = 0; k < ranges.size();) {
+    auto [first, end] = ranges[k];
+    for (; k < ranges.size() && ranges[k].first <= end; ++k) end = std::max(end, ranges[k].second);
+    access_.touch(first, end - first, writes);
+  }
+}
+
+Status Passes::Run() {
+  Touch(std::exchange(written_, {}), /*writes=*/true);
+  Touch(std::exchange(read_, {}), /*writes=*/false);
+  measures_.resize(encodes_.size());
+  Status status = access_.coder->Run(weights_, std::exchange(applies_, {}),
+                                     std::exchange(encodes_, {}), measures_);
+  kept_.clear();
+  return status;
+}
+
+Status Passes::ReadAll(std::span<float> values) {
+  const Layout& layout = model_.layout();
+  for (uint32_t first = 0; first < layout.count(); first += kBatchSegments) {
+    std::vector<Code> codes(std::min(kBatchSegments, layout.count() - first));
+    for (uint32_t k = 0; k < codes.size(); ++k) {
+      for (const Piece& piece : layout.segments[first + k].pieces)
+        AddPiece(piece, 32, 0, 0, &codes[k]);
+      Encode(first + k, &codes[k], /*is_update=*/false);
+    }
+    if (Status status = Run(); !status.ok()) return status;
+    for (uint32_t k = 0; k < codes.size(); ++k) {
+      const Segment& segment = layout.segments[first + k];
+      std::ranges::copy(DecodeSegment(segment, codes[k]), &values[segment.first]);
+    }
+  }
+  return {};
+}
+
+Status Passes::ReplaceAll(std::span<const float> values) {
+  const Layout& layout = model_.layout();
+  Status status;
+  for (uint32_t k = 0; status.ok() && k < layout.count(); ++k) {
+    Replace(k, values.subspan(layout.segments[k].first, layout.segments[k].size));
+    if ((k + 1) % kBatchSegments == 0 || k + 1 == layout.count()) status = Run();
+  }
+  return status;
+}
+
+}  // namespace weightmesh::client::global

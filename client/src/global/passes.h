@@ -1,0 +1,60 @@
+// Passes: collects work on the trainer's weights x by segment, and has a Coder do it at once. Used
+// by the handle's thread.
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <span>
+#include <vector>
+
+#include "client/src/global/global_model.h"
+#include "client/src/global/move_watch.h"
+#include "client/src/weights/coder.h"
+
+namespace weightmesh::client::global {
+
+// How the library gets at x.
+struct Access {
+  Coder* coder = nullptr;
+  // As weightmesh_options.touch; may be empty.
+  std::function<void(uint64_t first, uint64_t count, bool writes)> touch = {};
+};
+
+class Passes {
+ public:
+  // All must outlive this.
+  Passes(GlobalModel* model, const Access* access, const Weights* weights)
+      : model_(*model), access_(*access), weights_(*weights) {}
+
+  // Each segment may have one of the next two, and then one Encode.
+  void Apply(uint32_t segment, const Change& change, const MoveWatch& watch);
+  // x = values. A copy of g in the coder no longer counts.
+  void Replace(uint32_t segment, std::span<const float> values);
+  // Fills the values of `code`, which must stay until Run. Without `is_update` they are x itself.
+  void Encode(uint32_t segment, Code* code, bool is_update = true);
+  // Afterwards there is no work, and `measures()` has one element for each piece that was encoded.
+  Status Run();
+  std::span<const update_code::Measure> measures() const { return measures_; }
+
+  // For the whole model, in the order of GlobalModel::values. They run at once.
+  Status ReadAll(std::span<float> values);
+  Status ReplaceAll(std::span<const float> values);
+
+ private:
+  using Ranges = std::vector<std::pair<uint64_t, uint64_t>>;  // of the flattened model
+
+  update_code::Tile TileOf(const Piece& piece, Ranges* touched) const;
+  void Touch(Ranges ranges, bool writes) const;
+
+  GlobalModel& model_;
+  const Access& access_;
+  const Weights& weights_;
+  std::vector<update_code::ApplyPass> applies_;
+  std::vector<update_code::EncodePass> encodes_;
+  std::vector<update_code::Measure> measures_;
+  std::vector<SharedCode> kept_;
+  Ranges read_;
+  Ranges written_;
+};
+
+}  // namespace weightmesh::client::global

@@ -1,0 +1,88 @@
+// Protocol: how the replicas of a run keep one global model, as one of them sees it in one session.
+// Messages and times go in, and messages come out. It has no clock, no I/O and no threads.
+//
+// Each segment has an owner. An *exchange* of a segment has two legs:
+//
+//   reduce  Each replica sends its update u = Q(x - g) to the owner.
+//   gather  The owner sends one step s to all. Then g += s, and x += s - u.
+//
+// Only the owner decides, and all add the same decoded bits. Any message may be lost, repeated or
+// late. `sim_global_test` checks that all then come to the same g, in which no update counts twice.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <span>
+#include <utility>
+
+#include "client/src/global/context.h"
+#include "client/src/global/meeting.h"
+#include "client/src/global/own_updates.h"
+#include "client/src/global/owner.h"
+#include "client/src/global/repair.h"
+
+namespace weightmesh::client::global {
+
+class Protocol {
+ public:
+  // `model` must outlive this. `seed` is random.
+  Protocol(GlobalModel* model, PeerId self, uint64_t seed)
+      : context_(model, self), updates_(&context_, &owner_, seed) {}
+
+  // Call it before each batch of other calls, and every kTickSeconds. `now` begins near 0.
+  static constexpr double kTickSeconds = 0.05;
+  void SetTime(double now);
+
+  // The side of the network.
+  void SetRoster(std::span<const mail::Member> members);
+  void Receive(PeerId from, const Parcel& parcel);
+  // As Outbox::Take.
+  std::optional<std::pair<PeerId, Parcel>> TakeParcel(uint32_t ticket,
+                                                      const Outbox::Limits& limits);
+  void Sent(uint32_t ticket) { context_.outbox.Sent(ticket); }
+  // Whether all replicas that answer have what this one has sent.
+  bool HasSentAll() const;
+
+  // The owner's arithmetic: Compute it on any thread, and give it back.
+  bool MayReduce() const { return owner_.has_candidates(); }
+  std::optional<Reduction> TakeReduction();
+  void Finish(Reduction* reduction);
+
+  // The side of the trainer.
+  Context& context() { return context_; }
+  OwnUpdates& updates() { return updates_; }
+  Meeting& meeting() { return meeting_; }
+  // No exchange waits for this replica, until its next update.
+  void Rest();
+  // Whether g is exact, and others train it with this replica.
+  bool HasCompany() const;
+  void BeginMeeting(uint64_t key, uint32_t members);
+  void EndMeeting();
+  // Whether an update of the segment can be submitted, once x has its Change.
+  bool IsReady(uint32_t segment) const {
+    return updates_.Find(segment) == nullptr && !repair_.IsBehind(segment);
+  }
+
+ private:
+  void Receive(PeerId from, const Message& message);
+  void AddStep(const Message& step);
+  void Moved(uint32_t segment);
+  void Reassign();
+  void Tick();
+  void WatchPeers();
+  void JudgeOwnSpeed();
+
+  Context context_;
+  Owner owner_{&context_};
+  OwnUpdates updates_;
+  Repair repair_{&context_, &owner_, &updates_};
+  Meeting meeting_{&context_};
+
+  double clock_ = 0;  // as it was last given
+  double ticked_at_ = 0;
+  bool is_slow_ = false;
+  double slow_until_ = 0;
+  double slow_seconds_ = 5;  // doubles each time, so that the owners do not change for ever
+};
+
+}  // namespace weightmesh::client::global

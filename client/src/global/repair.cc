@@ -1,0 +1,207 @@
+// Questions, and their answers.
+#include "client/src/global/repair.h"
+
+namespace weightmesh::client::global {
+namespace {
+
+using Kind = Message::Kind;
+
+// Branches that have parted so many steps ago are averaged. A shorter one is dropped, because the
+// other may hold the same updates.
+constexpr size_t kNearBranchSteps = 4;
+constexpr uint32_t kRoundedCopyBits = 8;
+// Copies from many sources at once would overrun a slow link. More are asked for while they are
+// quick.
+constexpr double kQuickCopySeconds = 0.5;
+constexpr size_t kQuestionsMin = 3;
+constexpr size_t kQuestionsMax = 128;
+
+}  // namespace
+
+bool Repair::NeedsCopy(uint32_t segment) const {
+  const GlobalModel& model = context_.model;
+  return model.VersionOf(segment).training == 0 || (model.is_rounded(segment) && !may_round_);
+}
+
+void Repair::Notice(PeerId from, uint32_t segment, const Version& version) {
+  const Version& own = context_.model.VersionOf(segment);
+  if (version.training == 0) return;
+  if (version.id == own.id) {
+    if (version <= own) return;
+    context_.model.Confirm(segment, version);
+    Moved(segment);
+  } else if (version > own) {
+    Want& want = wants_[segment];
+    if (version <= want.version) return;
+    want.version = version;
+    if (want.asked_at == INFINITY) want.source = from;
+  } else if (!context_.model.StepsSince(segment, version.id).has_value()) {
+    Tell(from, segment);
+  }
+}
+
+void Repair::Tell(PeerId to, uint32_t segment) {
+  if (context_.model.is_rounded(segment)) return;
+  context_.outbox.Post(
+      to, {.kind = Kind::kTell, .segment = segment, .version = context_.model.VersionOf(segment)});
+}
+
+void Repair::Moved(uint32_t segment) {
+  const auto found = wants_.find(segment);
+  if (found == wants_.end() || NeedsCopy(segment)) return;
+  if (found->second.version <= context_.model.VersionOf(segment)) wants_.erase(found);
+}
+
+void Repair::Ask(PeerId to, uint32_t segment) {
+  const GlobalModel& model = context_.model;
+  Message ask = {.kind = Kind::kAsk, .segment = segment, .version = model.VersionOf(segment)};
+  if (may_round_) ask.flags = Message::kMayRound;
+  if (!may_round_ && model.is_rounded(segment)) ask.flags = Message::kNeedsCopy;
+  const std::deque<Message>& history = model.HistoryOf(segment);
+  if (history.size() >= kNearBranchSteps) {
+    ask.detail = history[history.size() - kNearBranchSteps].version.id;
+  } else if (const Version& first = history.empty() ? ask.version : history[0].version;
+             first.training == 1) {
+    ask.detail = first.id;  // founders may begin with different weights
+  }
+  if (const Message* update = updates_.Find(segment))
+    ask.tags = update->tags, ask.meeting = update->meeting;
+  Peer& peer = *context_.roster.Find(to);
+  peer.asked_at = std::min(peer.asked_at, context_.now);
+  context_.outbox.Post(to, std::move(ask));
+}
+
+void Repair::Probe(uint32_t segment) {
+  const PeerId to = context_.roster.owners()[segment];
+  if (to == context_.roster.self()) {
+    const Message& update = *updates_.Find(segment);
+    if (!owner_.Holds(update)) updates_.Send(segment);
+  } else if (to != 0 && !wants_.contains(segment)) {
+    Ask(to, segment);
+  }
+}
+
+void Repair::OnAsk(PeerId from, const Message& ask) {
+  GlobalModel& model = context_.model;
+  const uint32_t segment = ask.segment;
+  const bool has_values = model.VersionOf(segment).training != 0 && !model.is_rounded(segment);
+  Message answer = {.kind = Kind::kTell,
+                    .flags = Message::kIsAnswer,
+                    .segment = segment,
+                    .version = has_values ? model.VersionOf(segment) : Version{},
+                    .tags = ask.tags};
+  if (ask.version > answer.version) Notice(from, segment, ask.version);
+  if (model.Lacks(ask) && !owner_.Holds(ask)) answer.flags |= Message::kLacksUpdate;
+  // Values that are on their way may be all that the asker lacks. If not, it asks again.
+  if (!has_values || ask.version > answer.version || context_.outbox.Unsent(from, segment) > 0) {
+    return context_.outbox.Post(from, answer);
+  }
+  owner_.Served(from, segment);
+  const std::deque<Message>& history = model.HistoryOf(segment);
+  const std::optional<size_t> count = model.StepsSince(segment, ask.version.id);
+  const auto first = history.end() - static_cast<ptrdiff_t>(count.value_or(0));
+  const Segment& shape = model.layout().segments[segment];
+  const uint32_t bits = ask.Is(Message::kMayRound) ? kRoundedCopyBits : 32;
+  uint64_t bytes = count.has_value() && !ask.Is(Message::kNeedsCopy) ? 0 : UINT32_MAX;
+  for (auto step = first; step != history.end(); ++step)
+    bytes += step->code ? step->code->size() : UINT32_MAX;
+  if (bytes <= uint64_t{2} * shape.CodeBytes(bits)) {
+    for (auto step = first; step != history.end(); ++step) context_.outbox.Post(from, *step);
+    return context_.outbox.Post(from, answer);
+  }
+  answer.kind = Kind::kCopy;
+  ++context_.counts.awaited_messages;
+  answer.flags = ask.flags & Message::kMayRound;
+  if (model.Lacks(ask)) answer.flags |= Message::kLacksUpdate;
+  const bool knows_past = history.size() >= kNearBranchSteps ||
+                          (history.empty() ? answer : history[0]).version.training == 1;
+  if (!count.has_value() && knows_past && ask.detail != 0 &&
+      !model.StepsSince(segment, ask.detail).has_value()) {
+    answer.flags |= Message::kIsFarBranch;
+  }
+  answer.meeting = model.MeetingOf(segment);
+  answer.code = EncodeSegment(shape, model.ValuesOf(segment), bits);
+  context_.outbox.Post(from, std::move(answer));
+}
+
+void Repair::OnTell(PeerId from, const Message& tell) {
+  const uint32_t segment = tell.segment;
+  const auto want = wants_.find(segment);
+  if (tell.Is(Message::kIsAnswer) && want != wants_.end() && want->second.source == from) {
+    want->second = {.tries = want->second.tries + (tell.version.training == 0 ? 1 : 0)};
+    Moved(segment);
+  }
+  Notice(from, segment, tell.version);
+  const Message* const update = updates_.Find(segment);
+  if (update != nullptr && tell.Is(Message::kLacksUpdate) && tell.tags == update->tags &&
+      context_.roster.owners()[segment] == from && context_.outbox.Unsent(from, segment) == 0) {
+    updates_.Send(segment);
+  }
+}
+
+bool Repair::OnCopy(const Message& copy) {
+  const uint32_t segment = copy.segment;
+  const Version own = context_.model.VersionOf(segment);
+  if (const auto want = wants_.find(segment); want != wants_.end()) {
+    const bool is_quick = context_.now - want->second.asked_at < kQuickCopySeconds;
+    questions_max_ = std::clamp(is_quick ? questions_max_ + 1 : questions_max_ - 1, kQuestionsMin,
+                                kQuestionsMax);
+    want->second.asked_at = INFINITY;
+  }
+  if (copy.version < own || (copy.version == own && !context_.model.is_rounded(segment)))
+    return false;
+  // Weights that have only stood still would pull the model back.
+  const bool has_kept_up =
+      own.training != 0 && own.step + context_.StepsOfPause() >= copy.version.step;
+  context_.model.TakeCopy(copy, copy.Is(Message::kIsFarBranch) && has_kept_up);
+  context_.counts.repairs += own.training != 0 ? 1 : 0;
+  const Message* const update = updates_.Find(segment);
+  if (update == nullptr || copy.version.id == own.id) return true;
+  if (!copy.Is(Message::kLacksUpdate) || copy.tags != update->tags) updates_.Close(segment);
+  return true;
+}
+
+// The owner first, and then the others in turn.
+PeerId Repair::ChooseSource(uint32_t segment, uint32_t tries) const {
+  if (tries % 2 == 0 && !context_.roster.Owns(segment)) return context_.roster.owners()[segment];
+  const std::vector<PeerId> others = context_.roster.Others();
+  return others.empty() ? 0 : others[(segment + tries / 2) % others.size()];
+}
+
+void Repair::Tick() {
+  GlobalModel& model = context_.model;
+  for (uint32_t segment = 0; segment < model.layout().count(); ++segment) {
+    if (NeedsCopy(segment)) wants_.try_emplace(segment);
+  }
+  for (auto next = wants_.begin(); next != wants_.end();) {
+    auto& [segment, want] = *next++;
+    const Peer* const source = context_.roster.Find(want.source);
+    if (source != nullptr && !source->is_silent) {
+      if (context_.now > want.asked_at + context_.Patience()) want.asked_at = INFINITY;
+      continue;
+    }
+    const PeerId chosen = ChooseSource(segment, want.tries += want.source != 0 ? 1 : 0);
+    const bool has_asked_all = chosen == 0 || want.tries > 2 * context_.roster.peers().size();
+    if (model.is_rounded(segment) && context_.roster.Owns(segment) && has_asked_all)
+      model.Adopt(segment);
+    want = {.source = chosen, .tries = want.tries};
+    Moved(segment);
+  }
+}
+
+void Repair::Advance() {
+  size_t open = std::ranges::count_if(
+      wants_, [](const auto& each) { return each.second.asked_at != INFINITY; });
+  // A slow link never catches up with all segments, so they take turns.
+  auto next = wants_.upper_bound(last_asked_);
+  for (size_t k = 0; k < wants_.size() && open < questions_max_; ++k, ++next) {
+    if (next == wants_.end()) next = wants_.begin();
+    auto& [segment, want] = *next;
+    if (want.asked_at != INFINITY || context_.roster.Find(want.source) == nullptr) continue;
+    want.asked_at = context_.now;
+    Ask(want.source, last_asked_ = segment);
+    ++open;
+  }
+}
+
+}  // namespace weightmesh::client::global

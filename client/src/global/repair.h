@@ -1,0 +1,63 @@
+// Repair: asks for the versions that this replica lacks, and answers such questions. Pure.
+//
+// One question serves a lost step, a lost update, another branch and a join. The answer is the
+// missing steps if their codes are still there, and otherwise a copy of the segment.
+#pragma once
+
+#include <cstdint>
+#include <map>
+
+#include "client/src/global/context.h"
+#include "client/src/global/own_updates.h"
+#include "client/src/global/owner.h"
+
+namespace weightmesh::client::global {
+
+class Repair {
+ public:
+  // All must outlive this.
+  Repair(Context* context, Owner* owner, OwnUpdates* updates)
+      : context_(*context), owner_(*owner), updates_(*updates) {}
+
+  // A message has shown that `from` has `version`. The one that is behind will ask.
+  void Notice(PeerId from, uint32_t segment, const Version& version);
+  void Tell(PeerId to, uint32_t segment);
+  // Asks the owner what has become of the open update.
+  void Probe(uint32_t segment);
+  void OnAsk(PeerId from, const Message& ask);
+  void OnTell(PeerId from, const Message& tell);
+  // Returns whether the copy was taken.
+  bool OnCopy(const Message& copy);
+  // The segment has another version.
+  void Moved(uint32_t segment);
+
+  // Whether rounded copies will do.
+  void set_may_round(bool may_round) { may_round_ = may_round; }
+  void Tick();
+  // Sends the questions for which there is room.
+  void Advance();
+
+  bool IsBehind(uint32_t segment) const { return wants_.contains(segment) || NeedsCopy(segment); }
+
+ private:
+  struct Want {
+    PeerId source = 0;
+    Version version = {};
+    double asked_at = INFINITY;
+    uint32_t tries = 0;
+  };
+
+  bool NeedsCopy(uint32_t segment) const;
+  void Ask(PeerId to, uint32_t segment);
+  PeerId ChooseSource(uint32_t segment, uint32_t tries) const;
+
+  Context& context_;
+  Owner& owner_;
+  OwnUpdates& updates_;
+  std::map<uint32_t, Want> wants_;
+  size_t questions_max_ = 4;  // that are open
+  uint32_t last_asked_ = 0;
+  bool may_round_ = false;
+};
+
+}  // namespace weightmesh::client::global

@@ -1,0 +1,70 @@
+// Roster: the replicas of a global model as one of them knows them, and who owns each segment.
+// Pure.
+//
+// Replicas need not agree on this. While they differ, a segment waits or gets two owners, and the
+// versions then decide.
+#pragma once
+
+#include <cmath>
+#include <cstdint>
+#include <map>
+#include <span>
+#include <vector>
+
+#include "client/src/global/message.h"
+#include "proto/mail.h"
+
+namespace weightmesh::client::global {
+
+struct Peer {
+  mail::Member member;
+  uint64_t step = 0;           // by which its next update should be here
+  bool is_slow = false;        // as it says itself: see Parcel
+  bool is_silent = false;      // its process does not answer
+  bool is_absent = false;      // it has missed an exchange here, and has sent no update since
+  double asked_at = INFINITY;  // of the oldest question since its last parcel
+  double greeted_at = 0;
+
+  bool trains() const { return member.is_joining == 0 && member.is_ahead == 0 && !is_silent; }
+};
+
+class Roster {
+ public:
+  // `layout` must outlive this.
+  Roster(const Layout* layout, PeerId self) : layout_(*layout), self_(self) {}
+
+  // Returns the replicas that are gone, or join anew. New ones count as training at `step`.
+  std::vector<PeerId> Set(std::span<const mail::Member> members, uint64_t step);
+  // Call it after a change of the members or their flags. Returns the owners from before.
+  std::vector<PeerId> Reassign();
+
+  PeerId self() const { return self_; }
+  // With this replica.
+  std::map<PeerId, Peer>& peers() { return peers_; }
+  const std::map<PeerId, Peer>& peers() const { return peers_; }
+  Peer* Find(PeerId id);
+  const Peer* own() const { return peers_.contains(self_) ? &peers_.at(self_) : nullptr; }
+  // Each replica begins with another one, so that they do not all send to the same at once.
+  std::vector<PeerId> Others() const;
+
+  // By segment; 0: there is none.
+  const std::vector<PeerId>& owners() const { return owners_; }
+  bool Owns(uint32_t segment) const { return owners_[segment] == self_; }
+  // Whether an exchange waits for that replica.
+  bool IsAwaited(const Peer& peer) const {
+    return peer.trains() && !peer.is_absent && !IsLeftOut(peer);
+  }
+  // Only a minority can be slower than the rest.
+  bool IsLeftOut(const Peer& peer) const { return peer.is_slow && are_slow_few_; }
+
+ private:
+  const Layout& layout_;
+  const PeerId self_;
+  std::map<PeerId, Peer> peers_;
+  bool are_slow_few_ = true;
+  std::vector<PeerId> able_;      // to own
+  std::vector<PeerId> assigned_;  // among those, by segment
+  std::vector<PeerId> owners_ = std::vector<PeerId>(layout_.count());
+};
+
+}  // namespace weightmesh::client::global

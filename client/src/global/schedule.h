@@ -1,0 +1,82 @@
+// Schedule: which segments a replica updates after a step, with how many bits, and whether its
+// trainer waits. Pure.
+//
+// Nobody chooses the local steps. Each owner has a *window* of open exchanges, and a step that
+// comes back makes room for the segment that has waited longest. So the slowest link of most
+// replicas sets the pace, and stays busy. A fast link is held back by a least *interval* instead.
+#pragma once
+
+#include <array>
+#include <cstdint>
+#include <vector>
+
+#include "client/src/global/protocol.h"
+
+namespace weightmesh::client::global {
+
+// What holds for one step of the trainer.
+struct StepTerms {
+  uint64_t step = 0;        // of the run
+  uint64_t run_steps = 0;   // its length; 0: unknown
+  double step_seconds = 0;  // of a step of the run, as the trainer has measured it
+  double link_rate = 0;     // bytes a second, as measured; 0: unknown
+  double rate_max = 0;      // and as the user allows; 0: any
+};
+
+class Schedule {
+ public:
+  // `layout` must outlive this.
+  explicit Schedule(const Layout* layout);
+
+  // x equals g, and the segments begin one after another.
+  void Restart(uint64_t step);
+  void BeginStep(const StepTerms& terms, Context* context);
+  // The trainer has spent this time on passes that have updated so many parameters.
+  void NoteCost(double seconds, uint64_t parameters);
+
+  // The caller submits an update of each.
+  std::vector<uint32_t> TakeDue(Protocol& protocol);
+  uint32_t bits() const { return bits_; }
+  // The most bits with which the exchange of a consensus is quick.
+  uint32_t BitsOfMeeting(const Context& context) const;
+
+  // The seconds of a step that may go into passes and waits.
+  double allowance() const { return allowance_; }
+  // Whether a wait would give more exchanges.
+  bool IsLate() const;
+  // Whether the run would be too short for its exchanges without a wait.
+  bool IsOverdue() const;
+  double local_steps() const { return local_steps_; }
+
+ private:
+  // In steps of the run since the restart.
+  struct Turn {
+    double sent_at = 0;
+    double free_at = 0;  // the interval counts from here
+    bool is_open = false;
+    bool is_first = true;
+  };
+
+  double DueAt(uint32_t segment) const;
+  // What one exchange of all segments puts on the busiest link, in each direction.
+  double ExchangeBytes(uint32_t bits, const Roster& roster) const;
+  double RateFor(double unknown) const;
+  void ChooseWindow(const Roster& roster);
+
+  const Layout& layout_;
+  std::vector<Turn> turns_;
+  StepTerms terms_;
+  double now_ = 0;
+  double interval_ = 0;
+  double steps_max_ = 0;
+  double allowance_ = 0;
+  uint32_t bits_ = 2;
+  size_t window_ = 1;
+  double local_steps_ = 2;
+  uint64_t sent_ = 0;
+  // Seconds for each parameter. A busy machine delays many passes, so the least counts.
+  std::array<double, 16> costs_ = {};
+  size_t cost_count_ = 0;
+};
+
+}  // namespace weightmesh::client::global

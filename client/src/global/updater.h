@@ -1,0 +1,86 @@
+// Updater: the trainer's side of the Protocol. It gives the weights x the steps that have come, and
+// makes the updates that are due. It outlives the replica's sessions. Used by the handle's thread.
+// It has no clock and does not wait.
+#pragma once
+
+#include <cstdint>
+#include <vector>
+
+#include "client/src/global/move_watch.h"
+#include "client/src/global/passes.h"
+#include "client/src/global/protocol.h"
+#include "client/src/global/schedule.h"
+#include "client/src/guards/jump_guard.h"
+
+namespace weightmesh::client::global {
+
+// Sums over some calls of Advance.
+struct Progress {
+  uint64_t parameters = 0;  // that were updated
+  // x was unusable, and g has replaced it.
+  Anomaly anomaly = Anomaly::kNone;
+};
+
+class Updater {
+ public:
+  // `model` and the coder must outlive this.
+  Updater(GlobalModel* model, Access access);
+
+  // g = x, as a new history.
+  Status Found(const Weights& weights, uint64_t step);
+  // x = g. REQUIRES: no update is open.
+  Status TakeGlobal(const Weights& weights, uint64_t step);
+  // The script has set x on purpose.
+  void NoteSet();
+
+  void BeginStep(const StepTerms& terms, Protocol& protocol);
+  // `is_outdated`: the replica takes the others' mean, and adds nothing to it.
+  void BeginMeeting(uint64_t key, uint32_t members, bool is_outdated, Protocol& protocol);
+  // Call Advance just before.
+  void EndMeeting(Protocol& protocol);
+  // Call it after each Begin, and again whenever more has come.
+  Status Advance(Protocol& protocol, const Weights& weights, Progress* progress);
+
+  Schedule& schedule() { return schedule_; }
+  Passes PassesOn(const Weights& weights) { return {&model_, &access_, &weights}; }
+  // An estimate of the sum of (x - g)².
+  double Distance() const;
+
+ private:
+  struct Local {
+    uint64_t taken = 0;        // the trainer's steps at the last update
+    double squared = 0;        // of that update
+    uint32_t far_updates = 0;  // in a row
+    bool is_set = false;       // since then; until the next, x gets no steps
+    bool has_merge = false;
+    bool has_met = false;  // it has an update in the present meeting
+  };
+  struct Draft {
+    uint32_t segment = 0;
+    std::vector<uint8_t> flags;  // by piece
+    std::shared_ptr<Code> code = {};
+    std::vector<MoveWatch::Move> moves = {};
+  };
+
+  void Restart(const Weights& weights, uint64_t step);
+  void TakeChanges(Protocol& protocol, Passes* passes);
+  std::vector<uint32_t> TakeDue(Protocol& protocol);
+  Draft Begin(uint32_t segment, const Weights& weights) const;
+  Status Encode(const Weights& weights, Passes* passes, std::span<Draft> drafts);
+  // Raises the flags. Returns whether the draft needs more bits for that.
+  bool Judge(Draft* draft, Anomaly* anomaly);
+  void Submit(const Draft& draft, const Weights& weights, Protocol& protocol);
+
+  GlobalModel& model_;
+  const Layout& layout_ = model_.layout();
+  const Access access_;
+  Schedule schedule_{&layout_};
+  MoveWatch watch_{layout_.pieces};
+  std::vector<Local> locals_;
+  std::vector<double> decays_;  // by piece: weights.decay at its last update
+  uint64_t taken_ = 0;          // steps of the trainer
+  uint32_t bits_ = 0;
+  bool is_meeting_ = false;
+};
+
+}  // namespace weightmesh::client::global

@@ -1,0 +1,169 @@
+// GpuCoder: launches the kernels of cuda/update_kernels.h on the trainer's stream.
+//
+// It keeps a copy of g on the GPU, so that only codes cross the bus. A *batch* of passes is one
+// copy to the GPU, two kernels, one copy back, and one wait. Where the GPU has too little room for
+// g, the values of each pass travel with it.
+#include "client/src/gpu/gpu_coder.h"
+
+#include <algorithm>
+#include <cstring>
+#include <set>
+#include <vector>
+
+#include "client/src/gpu/gpu_memory.h"
+#include "client/src/gpu/queued_work.h"
+
+namespace weightmesh::client {
+namespace {
+
+using update_code::ApplyPass;
+using update_code::EncodePass;
+using update_code::Measure;
+
+constexpr size_t kBatchBytesMax = 64 << 20;
+constexpr size_t kBatchAlignment = 16;
+// g may take this share of the memory that is free after the trainer's first step.
+constexpr size_t kFreeMemoryShare = 2;
+
+size_t CodeBytes(const uint8_t* code, const update_code::Tile& tile) {
+  return code != nullptr ? update_code::PieceBytes(code[0], tile.count) : 0;
+}
+
+class GpuCoder : public Coder {
+ public:
+  GpuCoder(const Gpu* gpu, std::span<const float> global) : gpu_(gpu), global_(global) {}
+
+  Status Prepare() {
+    const Status status = host_.Allocate(capacity_);
+    return status.ok() ? device_.Allocate(capacity_) : status;
+  }
+  Status Run(const Weights& weights, std::span<const ApplyPass> applies,
+             std::span<const EncodePass> encodes, std::span<Measure> measures) override;
+  void Invalidate(std::span<const float> global) override {
+    valid_.erase(valid_.lower_bound(global.data()),
+                 valid_.lower_bound(global.data() + global.size()));
+  }
+
+ private:
+  void PlaceGlobal();
+  bool HasRoom() const {
+    const size_t tables = applies_.size() * sizeof(ApplyPass) +
+                          encodes_.size() * (sizeof(EncodePass) + sizeof(Measure));
+    return sent_ + fetched_ + tables + pass_bytes_max_ <= capacity_;
+  }
+  // The batch has what goes to the GPU at its front, and what comes back at its end.
+  template <typename Value>
+  Value* Send(const Value* values, size_t count);
+  uint8_t* RoomToFetch(size_t bytes) {
+    fetched_ += AlignUp(bytes, kBatchAlignment);
+    return device_.get() + (capacity_ - fetched_);
+  }
+  const uint8_t* OnHost(const void* in_batch) const {
+    return host_.get() + (static_cast<const uint8_t*>(in_batch) - device_.get());
+  }
+  float* ReachGlobal(const float* values, size_t count, QueuedWork* work);
+  void Add(ApplyPass pass, QueuedWork* work);
+
+  const Gpu* const gpu_;
+  const std::span<const float> global_;
+  const size_t pass_bytes_max_ =
+      (update_code::kStepsAtOnce + 2) *
+      (sizeof(float) * std::min<size_t>(global_.size(), update_code::kPieceMax) + 512);
+  const size_t capacity_ = AlignUp(
+      pass_bytes_max_ + std::min(2 * global_.size() + (1 << 16), kBatchBytesMax), kBatchAlignment);
+  PinnedArray<uint8_t> host_{gpu_};
+  GpuArray<uint8_t> device_{gpu_};
+  GpuArray<float> device_global_{gpu_};
+  bool is_placed_ = false;
+  std::set<const float*>
+      valid_;  // the pieces of g that the GPU has, as far as x has had their steps
+
+  // Of the batch, with addresses for kernels.
+  std::vector<ApplyPass> applies_;
+  std::vector<EncodePass> encodes_;
+  size_t sent_ = 0;
+  size_t fetched_ = 0;
+};
+
+void GpuCoder::PlaceGlobal() {
+  size_t free = 0;
+  size_t total = 0;
+  if (std::exchange(is_placed_, true) || gpu_->driver().MemGetInfo(&free, &total) != CUDA_SUCCESS)
+    return;
+  if (global_.size_bytes() <= free / kFreeMemoryShare)
+    (void)device_global_.Allocate(global_.size());
+}
+
+template <typename Value>
+Value* GpuCoder::Send(const Value* values, size_t count) {
+  if (values == nullptr) return nullptr;
+  const size_t offset =
+      std::exchange(sent_, AlignUp(sent_ + count * sizeof(Value), kBatchAlignment));
+  std::memcpy(host_.get() + offset, values, count * sizeof(Value));
+  return reinterpret_cast<Value*>(device_.get() + offset);
+}
+
+float* GpuCoder::ReachGlobal(const float* values, size_t count, QueuedWork* work) {
+  if (values == nullptr) return nullptr;
+  PlaceGlobal();
+  if (device_global_.get() == nullptr) return Send(values, count);
+  float* const copy = device_global_.get() + (values - global_.data());
+  if (valid_.insert(values).second) work->Copy(values, count, copy);
+  return copy;
+}
+
+void GpuCoder::Add(ApplyPass pass, QueuedWork* work) {
+  if (pass.moves_global == 0) valid_.erase(pass.global);
+  pass.moves_global = valid_.contains(pass.global) ? 1 : 0;
+  pass.global = ReachGlobal(pass.global, pass.tile.count, work);
+  for (const uint8_t*& step : pass.steps) step = Send(step, CodeBytes(step, pass.tile));
+  pass.own = Send(pass.own, CodeBytes(pass.own, pass.tile));
+  applies_.push_back(pass);
+}
+
+Status GpuCoder::Run(const Weights& weights, std::span<const ApplyPass> applies,
+                     std::span<const EncodePass> encodes, std::span<Measure> measures) {
+  while (!applies.empty() || !encodes.empty()) {
+    QueuedWork work(*gpu_, weights.stream);
+    applies_.clear();
+    encodes_.clear();
+    sent_ = fetched_ = 0;
+    for (; !applies.empty() && HasRoom(); applies = applies.subspan(1)) Add(applies.front(), &work);
+    while (encodes_.size() < encodes.size() && HasRoom()) {
+      EncodePass pass = encodes[encodes_.size()];
+      pass.global = ReachGlobal(pass.global, pass.tile.count, &work);
+      pass.code = RoomToFetch(CodeBytes(pass.code, pass.tile));
+      encodes_.push_back(pass);
+    }
+    const ApplyPass* const apply_table = Send(applies_.data(), applies_.size());
+    const EncodePass* const encode_table = Send(encodes_.data(), encodes_.size());
+    uint8_t* const results = RoomToFetch(encodes_.size() * sizeof(Measure));
+    work.Copy(host_.get(), sent_, device_.get());
+    work.Launch(gpu_->kernels().apply_steps, applies_.size(), update_code::kPassThreads,
+                apply_table);
+    work.Launch(gpu_->kernels().encode_updates, encodes_.size(), update_code::kPassThreads,
+                encode_table, reinterpret_cast<Measure*>(results));
+    work.Copy(results, fetched_, host_.get() + (capacity_ - fetched_));
+    if (Status status = work.Wait("exchanging with the global model"); !status.ok()) return status;
+    for (size_t k = 0; k < encodes_.size(); ++k) {
+      constexpr size_t kHeader = sizeof(update_code::Header);
+      std::memcpy(encodes[k].code + kHeader, OnHost(encodes_[k].code) + kHeader,
+                  update_code::ValueBytes(encodes[k].bits, encodes[k].tile.count));
+      std::memcpy(&measures[k], OnHost(results) + k * sizeof(Measure), sizeof(Measure));
+    }
+    encodes = encodes.subspan(encodes_.size());
+    measures = measures.subspan(encodes_.size());
+  }
+  return {};
+}
+
+}  // namespace
+
+Status MakeGpuCoder(const Gpu* gpu, std::span<const float> global, std::unique_ptr<Coder>* coder) {
+  auto made = std::make_unique<GpuCoder>(gpu, global);
+  if (Status status = made->Prepare(); !status.ok()) return status;
+  *coder = std::move(made);
+  return {};
+}
+
+}  // namespace weightmesh::client

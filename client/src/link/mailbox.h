@@ -1,0 +1,49 @@
+// Mailbox: the trainer's end of proto/mail.h. Used by one thread at a time.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "client/src/link/attach_channel.h"
+#include "proto/mail.h"
+
+namespace weightmesh::client {
+
+class Mailbox {
+ public:
+  struct News {
+    std::optional<std::vector<mail::Member>> roster;
+    std::vector<mail::Note> notes;
+  };
+
+  Mailbox() = default;
+  ~Mailbox() { Close(); }
+  Mailbox(const Mailbox&) = delete;
+  Mailbox& operator=(const Mailbox&) = delete;
+
+  // Closes an earlier one. `news` gets the first roster. REFUSED: the daemon has no memory for it.
+  // All three return ALONE if the daemon or the replica's session has ended.
+  Status Open(const std::string& socket_path, const mail::Request& request, News* news);
+  // Adds what the daemon has sent, without a wait. Each note has a valid slot and size.
+  Status Receive(News* news);
+  Status Send(std::span<const mail::Note> notes);
+
+  std::span<uint8_t> Slot(uint32_t slot) const {
+    return {reinterpret_cast<uint8_t*>(window_) + uint64_t{slot} * request_.slot_bytes,
+            request_.slot_bytes};
+  }
+  int fd() const { return channel_.fd(); }
+
+ private:
+  void Close();
+  Status ReceiveOne(News* news);
+
+  AttachChannel channel_;
+  mail::Request request_;
+  std::byte* window_ = nullptr;
+};
+
+}  // namespace weightmesh::client

@@ -1,0 +1,219 @@
+// The waits of a step, of a join and of a consensus.
+#include "client/src/model/global_stream.h"
+
+#include <cmath>
+
+namespace weightmesh::client {
+namespace {
+
+using Seconds = std::chrono::duration<double>;
+
+constexpr std::chrono::milliseconds kGlobalLook{20};
+constexpr std::chrono::seconds kFlushTime{3};
+// A wait is worth its time if the allowance is at least this share of the real step. The allowance
+// of so many steps can be saved up.
+constexpr double kWaitShareMin = 0.25;
+constexpr double kSavedStepsMax = 8;
+
+Clock::time_point After(Clock::time_point time, double seconds) {
+  return time + std::chrono::duration_cast<Clock::duration>(Seconds(seconds));
+}
+
+global::Layout LayOutGlobalModel(const AttachPlan& plan) {
+  std::vector<global::TensorShape> shapes;
+  for (const attach::Tensor& tensor : plan.request.tensors) {
+    shapes.push_back({plan.tensor_parameters[shapes.size()],
+                      tensor.shape.empty() ? 1 : tensor.shape[0],
+                      tensor.kind == attach::TensorKind::kStatistic});
+  }
+  return {shapes, plan.request.replicas_min};
+}
+
+}  // namespace
+
+GlobalStream::GlobalStream(const AttachPlan* plan, const FlatWeights* flat)
+    : plan_(*plan), flat_(*flat), layout_(LayOutGlobalModel(*plan)) {}
+
+Status GlobalStream::Prepare(Processor* processor) {
+  if (Status status = processor->MakeCoder(model_.values(), &coder_); !status.ok()) return status;
+  const auto touch = [this](uint64_t first, uint64_t count, bool writes) {
+    flat_.Touch({first, count}, writes);
+  };
+  updater_ = std::make_unique<global::Updater>(&model_, global::Access{coder_.get(), touch});
+  return {};
+}
+
+std::span<float> GlobalStream::stage() {
+  model_.Forget();
+  return model_.values();
+}
+
+Status GlobalStream::Open(GlobalWorker::Options options, bool joins) {
+  Close();
+  if (joins) model_.Yield();
+  options.socket_path = plan_.socket_path;
+  options.reducers = plan_.mix_threads;
+  options.on_reduced = [this](const global::Reduction& reduction) { batch_watch_.See(reduction); };
+  worker_ = std::make_unique<GlobalWorker>(&model_, std::move(options));
+  waited_in_vain_at_ = UINT64_MAX;
+  stepped_at_ = Clock::now();
+  return worker_->Start();
+}
+
+bool GlobalStream::Await(std::unique_lock<std::mutex>& lock, Clock::time_point end,
+                         const EndsWait& ends_wait) {
+  if (Clock::now() >= end || !worker_->status().ok()) return false;
+  worker_->Await(lock, std::min(end, Clock::now() + kGlobalLook));
+  lock.unlock();
+  const bool goes_on = !ends_wait();
+  lock.lock();
+  return goes_on;
+}
+
+void GlobalStream::Flush() {
+  if (worker_ == nullptr) return;
+  auto lock = worker_->Lock();
+  const Clock::time_point end = Clock::now() + kFlushTime;
+  while (!worker_->protocol().HasSentAll() && Await(lock, end, [] { return false; })) continue;
+}
+
+Status GlobalStream::Fetch(WaitLimit* limit, ProgressCaller* progress) {
+  auto lock = worker_->Lock();
+  uint32_t fetched = 0;
+  do {
+    const uint32_t before = std::exchange(fetched, 0);
+    for (uint32_t k = 0; k < layout_.count(); ++k)
+      fetched += model_.VersionOf(k).training != 0 ? 1 : 0;
+    if (fetched == layout_.count()) return {};
+    if (fetched > before) limit->NoteProgress();
+    progress->SetText(
+        "waits for the weights of the other replicas, to join them: " + std::to_string(fetched) +
+        " of " + std::to_string(layout_.count()) + " segments");
+  } while (Await(lock, limit->end(), [progress] { return progress->EndsWait(); }));
+  if (progress->has_ended_wait()) return Interrupted();
+  if (!worker_->status().ok()) return worker_->status();
+  return {WEIGHTMESH_START_TIMEOUT,
+          std::to_string(layout_.count() - fetched) + " of " + std::to_string(layout_.count()) +
+              " segments did not arrive from the other replicas in time: look at their "
+              "daemons (weightmeshctl topology), or raise start_timeout_ms"};
+}
+
+Status GlobalStream::TakeGlobal(const Weights& weights, uint64_t step) {
+  const auto lock = worker_->Lock();
+  return updater_->TakeGlobal(weights, step);
+}
+
+Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
+                          const EndsWait& ends_wait, Anomaly* anomaly, weightmesh_round* result) {
+  auto lock = worker_->Lock();
+  const Clock::time_point begun = Clock::now();
+  global::Protocol& protocol = worker_->protocol();
+  const global::Context& context = protocol.context();
+  global::Schedule& schedule = updater_->schedule();
+  const GlobalWorker::Traffic& traffic = worker_->traffic();
+  terms.link_rate = traffic.recent_seconds > 0 ? traffic.recent_bytes / traffic.recent_seconds : 0;
+  terms.rate_max = plan_.bytes_a_second_max;
+  updater_->BeginStep(terms, protocol);
+  const bool is_wait_cheap =
+      schedule.allowance() >=
+      kWaitShareMin * (Seconds(begun - stepped_at_).count() - result->wait_seconds);
+  spare_seconds_ =
+      std::clamp(spare_seconds_, 0.0, kSavedStepsMax * schedule.allowance()) + schedule.allowance();
+
+  global::Progress progress;
+  double pass_seconds = 0;
+  uint64_t updates = UINT64_MAX;
+  Clock::time_point patience_ends;
+  for (bool goes_on = true; goes_on;) {
+    const Clock::time_point now = Clock::now();
+    const uint64_t parameters = progress.parameters;
+    if (Status status = updater_->Advance(protocol, weights, &progress); !status.ok())
+      return status;
+    pass_seconds += Seconds(Clock::now() - now).count();
+    if (progress.parameters != parameters) worker_->Wake();
+    if (std::exchange(updates, context.counts.updates) != context.counts.updates)
+      patience_ends = After(now, context.Patience());
+    if (now >= patience_ends) waited_in_vain_at_ = updates;
+    if (!context.may_update() || context.is_left_out()) break;
+    if (schedule.IsOverdue() && waited_in_vain_at_ != updates) {
+      goes_on = Await(lock, Clock::time_point::max(), ends_wait);
+    } else {
+      goes_on = is_wait_cheap && schedule.IsLate() &&
+                Await(lock, After(begun, spare_seconds_), ends_wait);
+    }
+  }
+  schedule.NoteCost(pass_seconds, progress.parameters);
+  stepped_at_ = Clock::now();
+  spare_seconds_ -= Seconds(stepped_at_ - begun).count();
+  result->wait_seconds += Seconds(stepped_at_ - begun).count() - pass_seconds;
+  *anomaly = progress.anomaly;
+  return worker_->status();
+}
+
+void GlobalStream::Rest() {
+  const auto lock = worker_->Lock();
+  worker_->protocol().Rest();
+  worker_->Wake();
+}
+
+Status GlobalStream::Meet(const Weights& weights, const MeetingTerms& terms, WaitLimit* limit,
+                          const EndsWait& ends_wait, Anomaly* anomaly) {
+  using State = global::Meeting::State;
+  auto lock = worker_->Lock();
+  global::Protocol& protocol = worker_->protocol();
+  updater_->BeginMeeting(terms.key, terms.members, terms.is_outdated, protocol);
+  worker_->Wake();
+  global::Progress progress;
+  Status status;
+  const uint64_t& awaited = protocol.context().counts.awaited_messages;
+  uint64_t seen = UINT64_MAX;
+  for (bool goes_on = true;; goes_on = Await(lock, limit->end(), ends_wait)) {
+    status = updater_->Advance(protocol, weights, &progress);
+    if (!status.ok() || !goes_on || protocol.meeting().state() != State::kOpen) break;
+    if (std::exchange(progress.parameters, 0) != 0) worker_->Wake();
+    if (std::exchange(seen, awaited) != awaited) limit->NoteProgress();
+  }
+  const State state = protocol.meeting().state();
+  updater_->EndMeeting(protocol);
+  worker_->Wake();
+  *anomaly = progress.anomaly;
+  if (!status.ok() || state == State::kAgreed) return status;
+  return Alone(state == State::kFailed ? "a replica has left it, or has stopped answering"
+                                       : "it has not ended in time");
+}
+
+// A replica that has nobody to exchange with knows more than g does.
+Status GlobalStream::Show(const Weights& weights, bool is_shown) {
+  const auto lock = worker_ != nullptr ? worker_->Lock() : std::unique_lock<std::mutex>();
+  global::Passes passes = updater_->PassesOn(weights);
+  if (is_shown == this->is_shown()) return {};
+  if (!is_shown) return passes.ReplaceAll(std::exchange(hidden_, std::vector<float>()));
+  if (worker_ == nullptr || !worker_->protocol().HasCompany()) return {};
+  hidden_.resize(layout_.parameters);
+  const Status status = passes.ReadAll(hidden_);
+  return status.ok() ? passes.ReplaceAll(model_.values()) : status;
+}
+
+void GlobalStream::Describe(weightmesh_totals* totals) {
+  totals->local_steps = std::lround(updater_->schedule().local_steps());
+  totals->bits = updater_->schedule().bits();
+  if (worker_ == nullptr) return;
+  const auto lock = worker_->Lock();
+  const global::Context& context = worker_->protocol().context();
+  totals->bytes_sent = worker_->traffic().bytes_sent;
+  totals->bytes_received = worker_->traffic().bytes_received;
+  totals->updates = context.counts.updates;
+  totals->late_updates = context.counts.late_updates;
+  totals->repairs = context.counts.repairs;
+  for (uint32_t k = 0; k < layout_.count(); ++k) {
+    totals->owned_parameters += context.roster.Owns(k) ? layout_.segments[k].size : 0;
+  }
+}
+
+bool GlobalStream::TakeSameBatches() {
+  if (worker_ == nullptr) return false;
+  const auto lock = worker_->Lock();
+  return batch_watch_.TakeFinding();
+}
+
+}  // namespace weightmesh::client

@@ -1,0 +1,89 @@
+// GlobalStream: the global model of a replica (client/src/global), with the clock and the waits
+// that those parts lack. It outlives the replica's sessions. Used by the handle's thread.
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <span>
+#include <vector>
+
+#include "client/src/global/batch_watch.h"
+#include "client/src/global/updater.h"
+#include "client/src/link/wait_limit.h"
+#include "client/src/model/flat_weights.h"
+#include "client/src/model/global_worker.h"
+
+namespace weightmesh::client {
+
+class GlobalStream {
+ public:
+  // Called a few times a second during a wait. True ends the wait.
+  using EndsWait = std::function<bool()>;
+
+  // Both must outlive this.
+  GlobalStream(const AttachPlan* plan, const FlatWeights* flat);
+  // Call it once, before all others. `processor` must outlive this.
+  Status Prepare(Processor* processor);
+
+  // These two REQUIRE that it is closed. The first gives room for the flattened model.
+  std::span<float> stage();
+  Status Found(const Weights& weights, uint64_t step) { return updater_->Found(weights, step); }
+
+  // For one session. It completes `options`.
+  Status Open(GlobalWorker::Options options, bool joins);
+  void Close() { worker_.reset(); }
+  // Waits a moment until the others have what this replica has sent.
+  void Flush();
+
+  // The rest REQUIRES that it is open. Each returns ALONE if the mailbox has closed.
+
+  // For a joiner: waits for all segments. START_TIMEOUT or INTERRUPTED if they do not come.
+  Status Fetch(WaitLimit* limit, ProgressCaller* progress);
+  Status TakeGlobal(const Weights& weights, uint64_t step);
+
+  // After each step of the trainer. Adds to `result`.
+  Status Step(const Weights& weights, global::StepTerms terms, const EndsWait& ends_wait,
+              Anomaly* anomaly, weightmesh_round* result);
+  void NoteSet() { updater_->NoteSet(); }
+  // The trainer begins a consensus, so no exchange should wait for it.
+  void Rest();
+
+  struct MeetingTerms {
+    uint64_t key = 0;
+    uint32_t members = 0;
+    bool is_outdated = false;
+  };
+  // The exchange of a consensus. ALONE also if a member has left or has another result.
+  Status Meet(const Weights& weights, const MeetingTerms& terms, WaitLimit* limit,
+              const EndsWait& ends_wait, Anomaly* anomaly);
+
+  // These also work while it is closed.
+
+  // weightmesh_show_global.
+  Status Show(const Weights& weights, bool is_shown);
+  bool is_shown() const { return !hidden_.empty(); }
+  void Describe(weightmesh_totals* totals);
+  double Distance() const { return updater_->Distance(); }
+  bool TakeSameBatches();
+
+ private:
+  // Returns false if the wait has ended. The trainer's callback runs without the lock.
+  bool Await(std::unique_lock<std::mutex>& lock, Clock::time_point end, const EndsWait& ends_wait);
+
+  const AttachPlan& plan_;
+  const FlatWeights& flat_;
+  const global::Layout layout_;
+  global::GlobalModel model_{&layout_};
+  global::BatchWatch batch_watch_;
+  std::unique_ptr<Coder> coder_;
+  std::unique_ptr<global::Updater> updater_;
+  std::vector<float> hidden_;  // x, while g is shown
+
+  Clock::time_point stepped_at_;
+  double spare_seconds_ = 0;                 // for waits
+  uint64_t waited_in_vain_at_ = UINT64_MAX;  // Counts::updates
+  std::unique_ptr<GlobalWorker> worker_;
+};
+
+}  // namespace weightmesh::client

@@ -1,0 +1,192 @@
+// The loops of the threads. Parcels are read, written and reduced outside the lock.
+#include "client/src/model/global_worker.h"
+
+#include <poll.h>
+#include <sys/eventfd.h>
+
+#include <cfenv>
+#include <csignal>
+#include <numeric>
+#include <random>
+#include <system_error>
+
+#include "client/src/link/fork_safe_socket.h"
+
+namespace weightmesh::client {
+namespace {
+
+constexpr uint64_t kSlotsOfPeer = 3;
+constexpr uint64_t kMailSlotsMin = 24;
+// Smaller messages share a parcel on any link.
+constexpr size_t kParcelBytesMin = 4096;
+constexpr double kRateSeconds = 4;
+
+uint64_t RandomSeed() {
+  std::random_device random;
+  return uint64_t{random()} << 32 | random();
+}
+
+}  // namespace
+
+GlobalWorker::GlobalWorker(global::GlobalModel* model, Options options)
+    : options_(std::move(options)),
+      layout_(model->layout()),
+      protocol_(model, options_.replica_low, RandomSeed()) {
+  protocol_.context().tempo.step = options_.step;
+}
+
+GlobalWorker::~GlobalWorker() {
+  {
+    const auto lock = Lock();
+    status_.code = WEIGHTMESH_ALONE;
+    Wake();
+  }
+  for (std::thread& thread : threads_) thread.join();
+}
+
+Status GlobalWorker::Start() {
+  doorbell_ = UniqueFd(AboveStandardStreams(eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)));
+  if (!doorbell_.valid()) return Resources("the system gives no descriptor: " + OpenFilesCure());
+  Mailbox::News news;
+  Status status = OpenMailbox(options_.replicas, &news);
+  if (status.ok()) status = Serve(news);
+  try {
+    for (uint32_t k = 0; status.ok() && k <= options_.reducers; ++k) {
+      threads_.emplace_back(&GlobalWorker::RunThread, this,
+                            k == 0 ? &GlobalWorker::ServeMailbox : &GlobalWorker::Reduce);
+    }
+  } catch (const std::system_error& error) {
+    return Resources(std::string("the system gives the global model no thread: ") + error.what() +
+                     "; raise the trainer's limit of threads (ulimit -u, pids.max)");
+  }
+  return status;
+}
+
+void GlobalWorker::Wake() {
+  (void)eventfd_write(doorbell_.get(), 1);
+  has_work_.notify_all();
+}
+
+void GlobalWorker::RunThread(void (GlobalWorker::*loop)()) {
+  sigset_t all;  // signals are for the trainer's threads
+  sigfillset(&all);
+  pthread_sigmask(SIG_BLOCK, &all, nullptr);
+  std::fesetenv(FE_DFL_ENV);  // a trainer that flushes subnormal numbers must have the same g
+  try {
+    (this->*loop)();
+  } catch (const std::bad_alloc&) {
+    const auto lock = Lock();
+    status_ = Alone("out of memory");
+  }
+  moved_.notify_all();
+}
+
+Status GlobalWorker::OpenMailbox(uint64_t replicas, Mailbox::News* news) {
+  {
+    const auto lock = Lock();
+    for (uint32_t slot = 0; slot < sent_bytes_.size(); ++slot) protocol_.Sent(slot);
+  }
+  const auto slots = static_cast<uint32_t>(
+      std::clamp<uint64_t>(kSlotsOfPeer * replicas, kMailSlotsMin, mail::kSlotsMax));
+  sent_bytes_.assign(slots, 0);
+  free_slots_.resize(slots);
+  std::iota(free_slots_.begin(), free_slots_.end(), 0);
+  const auto slot_bytes =
+      static_cast<uint32_t>(AlignUp(global::ParcelBytesMax(layout_), kRegionAlignment));
+  return mailbox_.Open(options_.socket_path,
+                       {options_.replica_high, options_.replica_low, slots, slot_bytes}, news);
+}
+
+void GlobalWorker::ServeMailbox() {
+  Status status;
+  while (status.ok()) {
+    pollfd watched[] = {{mailbox_.fd(), POLLIN, 0}, {doorbell_.get(), POLLIN, 0}};
+    poll(watched, 2, static_cast<int>(1000 * global::Protocol::kTickSeconds));
+    eventfd_t rings = 0;
+    if (watched[1].revents != 0) (void)eventfd_read(doorbell_.get(), &rings);
+    Mailbox::News news;
+    if (watched[0].revents != 0) status = mailbox_.Receive(&news);
+    if (status.ok() && news.roster.has_value() &&
+        3 * news.roster->size() > 2 * sent_bytes_.size()) {
+      status = OpenMailbox(news.roster->size(), &news);
+    }
+    if (status.ok()) status = Serve(news);
+  }
+  const auto lock = Lock();
+  status_ = status;
+}
+
+Status GlobalWorker::Serve(const Mailbox::News& news) {
+  using Kind = mail::Note::Kind;
+  std::vector<mail::Note> notes;
+  std::vector<std::optional<global::Parcel>> parcels;
+  for (const mail::Note& note : news.notes) {
+    if (note.kind == Kind::kSent) continue;
+    parcels.push_back(
+        global::ReadParcel(mailbox_.Slot(note.slot).first(note.bytes), options_.lineage, layout_));
+    notes.push_back({note.peer, Kind::kRead, note.slot, note.bytes});
+  }
+
+  auto lock = Lock();
+  if (!status_.ok()) return status_;
+  const Clock::time_point now = Clock::now();
+  const std::chrono::duration<double> pause = now - std::exchange(served_at_, now);
+  protocol_.SetTime(std::chrono::duration<double>(now - begun_).count());
+  if (news.roster.has_value()) protocol_.SetRoster(*news.roster);
+  if (free_slots_.size() < sent_bytes_.size()) unmeasured_seconds_ += pause.count();
+  for (const mail::Note& note : news.notes) {
+    if (note.kind != Kind::kSent) continue;
+    protocol_.Sent(note.slot);
+    free_slots_.push_back(note.slot);
+    parcel_bytes_ = note.bytes;
+    const double kept = std::exp(-unmeasured_seconds_ / kRateSeconds);
+    traffic_.recent_seconds =
+        kept * traffic_.recent_seconds + std::exchange(unmeasured_seconds_, 0);
+    traffic_.recent_bytes = kept * traffic_.recent_bytes + sent_bytes_[note.slot];
+    traffic_.bytes_sent += sent_bytes_[note.slot];
+  }
+  for (size_t k = 0; k < parcels.size(); ++k) {
+    traffic_.bytes_received += notes[k].bytes;
+    if (parcels[k].has_value()) protocol_.Receive(notes[k].peer, *parcels[k]);
+  }
+  const size_t first_sent = notes.size();
+  const global::Outbox::Limits limits = {
+      std::max<size_t>(
+          sent_bytes_.size() / std::max<size_t>(protocol_.context().roster.peers().size(), 2), 1),
+      std::clamp(parcel_bytes_, kParcelBytesMin, mailbox_.Slot(0).size())};
+  for (; !free_slots_.empty(); free_slots_.pop_back()) {
+    auto taken = protocol_.TakeParcel(free_slots_.back(), limits);
+    if (!taken.has_value()) break;
+    notes.push_back({taken->first, Kind::kSend, free_slots_.back()});
+    parcels.emplace_back(std::move(taken->second));
+  }
+  const bool may_reduce = protocol_.MayReduce();
+  lock.unlock();
+  if (may_reduce) has_work_.notify_all();
+  if (first_sent != 0) moved_.notify_all();
+
+  for (size_t k = first_sent; k < notes.size(); ++k) {
+    notes[k].bytes = sent_bytes_[notes[k].slot] =
+        global::WriteParcel(*parcels[k], options_.lineage, mailbox_.Slot(notes[k].slot));
+  }
+  return mailbox_.Send(notes);
+}
+
+void GlobalWorker::Reduce() {
+  for (auto lock = Lock(); status_.ok();) {
+    std::optional<global::Reduction> reduction = protocol_.TakeReduction();
+    if (!reduction.has_value()) {
+      has_work_.wait(lock);
+      continue;
+    }
+    lock.unlock();
+    reduction->Compute();
+    lock.lock();
+    options_.on_reduced(*reduction);
+    protocol_.Finish(&*reduction);
+    Wake();
+    moved_.notify_all();
+  }
+}
+
+}  // namespace weightmesh::client

@@ -1,0 +1,90 @@
+// GlobalWorker: runs the global::Protocol of one session on threads of its own: one for the
+// mailbox, and others for the owner's arithmetic. So a trainer that computes or evaluates holds
+// nobody up.
+#pragma once
+
+#include <condition_variable>
+#include <cstdint>
+#include <functional>
+#include <mutex>
+#include <string>
+#include <thread>
+#include <vector>
+
+#include "client/src/base/unique_fd.h"
+#include "client/src/global/protocol.h"
+#include "client/src/link/mailbox.h"
+
+namespace weightmesh::client {
+
+class GlobalWorker {
+ public:
+  struct Options {
+    std::string socket_path = {};
+    uint64_t replica_high = 0;
+    uint64_t replica_low = 0;
+    uint64_t lineage = 0;
+    uint64_t step = 0;
+    uint64_t replicas = 1;  // a guess
+    uint32_t reducers = 1;
+    // Called under the lock, before the step is sent.
+    std::function<void(const global::Reduction&)> on_reduced = {};
+  };
+  struct Traffic {
+    uint64_t bytes_sent = 0;
+    uint64_t bytes_received = 0;
+    // Of the time with parcels on their way. Older ones count less.
+    double recent_bytes = 0;
+    double recent_seconds = 0;
+  };
+
+  // `model` must outlive this, and from now on needs the lock.
+  GlobalWorker(global::GlobalModel* model, Options options);
+  ~GlobalWorker();
+
+  // Call it once. Fails as Mailbox::Open, or with RESOURCES.
+  Status Start();
+
+  // All others need this lock.
+  std::unique_lock<std::mutex> Lock() { return std::unique_lock(mutex_); }
+  global::Protocol& protocol() { return protocol_; }
+  const Traffic& traffic() const { return traffic_; }
+  // Not OK once the mailbox has closed.
+  const Status& status() const { return status_; }
+  // The caller has given the protocol something to do.
+  void Wake();
+  // Returns when the protocol may have moved, at the latest at `end`.
+  void Await(std::unique_lock<std::mutex>& lock, Clock::time_point end) {
+    moved_.wait_until(lock, end);
+  }
+
+ private:
+  void RunThread(void (GlobalWorker::*loop)());
+  Status OpenMailbox(uint64_t replicas, Mailbox::News* news);
+  void ServeMailbox();
+  Status Serve(const Mailbox::News& news);
+  void Reduce();
+
+  const Options options_;
+  const global::Layout& layout_;
+  const Clock::time_point begun_ = Clock::now();
+  UniqueFd doorbell_;
+  std::vector<std::thread> threads_;
+
+  // Of the mailbox's thread.
+  Mailbox mailbox_;
+  std::vector<uint32_t> sent_bytes_;  // by slot
+  std::vector<uint32_t> free_slots_;
+  size_t parcel_bytes_ = 0;
+  double unmeasured_seconds_ = 0;
+  Clock::time_point served_at_ = begun_;
+
+  std::mutex mutex_;
+  std::condition_variable moved_;
+  std::condition_variable has_work_;
+  global::Protocol protocol_;
+  Traffic traffic_;
+  Status status_;
+};
+
+}  // namespace weightmesh::client

@@ -1,0 +1,157 @@
+// The code of updates and steps of a global model, for one block of values. CPUs and GPUs compile
+// these very functions, and get the same bits: all sums are of integers, and all products that
+// enter a sum are exact.
+//
+// A block has a scale of 16 bits, and then 2, 4 or 8 bits for each of its 128 values. Byte j holds
+// the values j, j + bytes, j + 2·bytes and so on, which suits vector units. With 32 bits a block is
+// its values, without scale and padding.
+//
+//   dense   only with 2 bits: the levels ±0.5 and ±1.5, which are best for normal values
+//   sparse  whole levels around 0. The lowest code means that the *weight* is exactly 0, as after
+//           pruning. It is decoded as -0, so it adds nothing.
+#pragma once
+
+#include <cstdint>
+#include <cstring>
+
+#include "proto/byte_ranges.h"
+
+namespace weightmesh::update_code {
+
+constexpr uint32_t kBlock = 128;
+constexpr uint32_t kPieceMax = 1 << 16;   // values
+constexpr uint32_t kPruned = 0x80000000;  // -0
+constexpr uint32_t kMagnitude = 0x7fffffff;
+constexpr int32_t kSmallest = 0x0d800000;  // 2^-100; a block below it counts as zeros
+constexpr int32_t kLargest = 0x7e000000;   // 2^125; a value above it counts as not finite
+
+// Begins the code of each piece.
+struct Header {
+  uint8_t bits;  // 0: there are no values
+  uint8_t flags;
+  uint16_t note;  // a bf16
+};
+
+WEIGHTMESH_ANYWHERE constexpr uint32_t BlockBytes(uint32_t bits) {
+  return bits * kBlock / 8 + (bits % 32 != 0 ? 2 : 0);
+}
+WEIGHTMESH_ANYWHERE constexpr uint32_t ValueBytes(uint32_t bits, uint32_t count) {
+  return bits == 32 ? 4 * count : (count + kBlock - 1) / kBlock * BlockBytes(bits);
+}
+// With the header; a multiple of 4.
+WEIGHTMESH_ANYWHERE constexpr uint32_t PieceBytes(uint32_t bits, uint32_t count) {
+  return 4 + ((ValueBytes(bits, count) + 3) & ~3U);
+}
+
+template <typename Value>
+WEIGHTMESH_ANYWHERE Value Least(Value a, Value b) {
+  return a < b ? a : b;
+}
+template <typename Value>
+WEIGHTMESH_ANYWHERE Value Most(Value a, Value b) {
+  return a > b ? a : b;
+}
+
+struct Magnitudes {
+  int32_t largest;  // as bits
+  float squared;    // the sum, to about 1 %
+};
+
+template <uint32_t kBits>
+WEIGHTMESH_ANYWHERE void Pack(const float* __restrict values, float scale, bool is_sparse,
+                              uint8_t* __restrict block) {
+  constexpr uint32_t kBytes = kBits * kBlock / 8;
+  constexpr int32_t kMiddle = 1 << (kBits - 1);
+  const uint32_t rounded = (Fp32Bits(scale) + 0x8000) >> 16;
+  block[0] = static_cast<uint8_t>(rounded);
+  block[1] = static_cast<uint8_t>(rounded >> 8 | (is_sparse ? 0x80 : 0));
+  // The levels are found in fixed point, so that no sum is rounded.
+  const float factor = rounded != 0 ? 512 / Fp32FromBits(rounded << 16) : 0;
+  const int32_t shift = 512 * kMiddle + (is_sparse ? 256 : 0);
+  const int32_t lowest = is_sparse ? 1 : 0;
+  int32_t codes[kBlock];
+  for (uint32_t i = 0; i < kBlock; ++i) {
+    const int32_t level = (static_cast<int32_t>(values[i] * factor) + shift) >> 9;
+    const int32_t code = Least(Most(level, lowest), 2 * kMiddle - 1);
+    codes[i] = Fp32Bits(values[i]) == kPruned ? 0 : code;
+  }
+  for (uint32_t j = 0; j < kBytes; ++j) {
+    int32_t byte = 0;
+    for (uint32_t k = 0; k < 8 / kBits; ++k) byte |= codes[j + k * kBytes] << (k * kBits);
+    block[2 + j] = static_cast<uint8_t>(byte);
+  }
+}
+
+// `values` has kBlock elements, of which those from `count` on are 0. A rounded block is undefined
+// if the result's `largest` is above kLargest.
+WEIGHTMESH_ANYWHERE Magnitudes EncodeBlock(const float* __restrict values, uint32_t count,
+                                           uint32_t bits, uint8_t* __restrict block) {
+  int32_t top = 0;
+  uint32_t zeros = 0;
+  for (uint32_t i = 0; i < kBlock; ++i) {
+    const auto magnitude = static_cast<int32_t>(Fp32Bits(values[i]) & kMagnitude);
+    top = Most(top, magnitude);
+    zeros += magnitude == 0 ? 1 : 0;
+  }
+  if (bits == 32) memcpy(block, values, sizeof(float) * count);
+  if (top > kLargest) return {top, 0};
+  const float largest = top >= kSmallest ? Fp32FromBits(top) : 0;
+  const float factor = top >= kSmallest ? 1024.5F / largest : 0;
+  int32_t sum = 0;
+  int32_t squares = 0;
+  for (uint32_t i = 0; i < kBlock; ++i) {
+    const auto size = static_cast<int32_t>(Fp32FromBits(Fp32Bits(values[i]) & kMagnitude) * factor);
+    sum += size;
+    squares += size * size;
+  }
+  const float unit = largest * 0x1p-10F;
+  if (bits == 2) {
+    // For normal values this is 1.25 σ, and 1.57 times their mean magnitude.
+    const float typical = static_cast<float>(squares) / static_cast<float>(Most(sum, 1));
+    const float spread = typical * static_cast<float>(count) / static_cast<float>(Most(sum, 1));
+    const bool is_sparse = zeros > kBlock - count || spread > 2.75F || spread < 1.1F;
+    Pack<2>(values, (is_sparse ? typical : 0.8F * typical) * unit, is_sparse, block);
+  } else if (bits == 4) {
+    Pack<4>(values, largest / 7, true, block);
+  } else if (bits == 8) {
+    Pack<8>(values, largest / 127, true, block);
+  }
+  return {top, static_cast<float>(squares) * unit * unit};
+}
+
+template <uint32_t kBits>
+WEIGHTMESH_ANYWHERE void Unpack(const uint8_t* __restrict block, float* __restrict values) {
+  constexpr uint32_t kBytes = kBits * kBlock / 8;
+  const bool is_sparse = (block[1] & 0x80) != 0;
+  const float scale = Fp32FromBits((block[0] | (block[1] & 0x7fU) << 8) << 16);
+  const float middle = static_cast<float>(1 << (kBits - 1)) - (is_sparse ? 0 : 0.5F);
+  const int32_t pruned = is_sparse ? 0 : -1;
+  int32_t bytes[kBytes];
+  for (uint32_t j = 0; j < kBytes; ++j) bytes[j] = block[2 + j];
+  for (uint32_t k = 0; k < 8 / kBits; ++k) {
+    for (uint32_t j = 0; j < kBytes; ++j) {
+      const int32_t code = bytes[j] >> (k * kBits) & ((1 << kBits) - 1);
+      const uint32_t value = Fp32Bits((static_cast<float>(code) - middle) * scale);
+      values[j + k * kBytes] = Fp32FromBits(code == pruned ? kPruned : value);
+    }
+  }
+}
+
+// The block that begins with value `first` of a piece's code. It fills kBlock `values`.
+WEIGHTMESH_ANYWHERE void DecodeBlock(const uint8_t* __restrict piece, uint32_t first,
+                                     uint32_t count, float* __restrict values) {
+  const uint32_t bits = piece[0];
+  const uint8_t* const block = piece + sizeof(Header) + size_t{first / kBlock} * BlockBytes(bits);
+  if (bits == 2) return Unpack<2>(block, values);
+  if (bits == 4) return Unpack<4>(block, values);
+  if (bits == 8) return Unpack<8>(block, values);
+  for (uint32_t i = 0; i < kBlock; ++i) values[i] = 0;
+  if (bits == 32) memcpy(values, block, sizeof(float) * count);
+}
+
+// A value of the global model after a step. The step of a running statistic is its new value.
+WEIGHTMESH_ANYWHERE float AfterStep(float global, float step, bool is_statistic) {
+  return is_statistic ? step : Fp32Bits(step) == kPruned ? 0 : global + step;
+}
+
+}  // namespace weightmesh::update_code

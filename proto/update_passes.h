@@ -1,0 +1,154 @@
+// The two passes of a replica over its weights x, for one block of a piece (update_code.h): one
+// encodes the update x - g, and one adds the steps of the global model g. For CPUs and GPUs.
+#pragma once
+
+#include <cstdint>
+
+#include "proto/update_code.h"
+
+namespace weightmesh::update_code {
+
+// A tile of a tensor. Its values of g, and those of its code, follow each other row by row.
+struct Tile {
+  float* weights;  // the first one
+  uint64_t stride;
+  uint32_t columns;
+  uint32_t count;
+  uint32_t is_statistic;
+};
+
+// What the encoding finds in some blocks.
+struct Measure {
+  int32_t largest;  // of x - g, as in Magnitudes
+  float squared;
+  int32_t low;  // OrderedBits of x
+  int32_t high;
+  uint32_t blocks_at_low;
+  uint32_t blocks_at_high;
+};
+
+WEIGHTMESH_ANYWHERE Measure NoMeasure() { return {0, 0, INT32_MAX, INT32_MIN, 0, 0}; }
+
+WEIGHTMESH_ANYWHERE Measure Joined(const Measure& a, const Measure& b) {
+  return {Most(a.largest, b.largest),
+          a.squared + b.squared,
+          Least(a.low, b.low),
+          Most(a.high, b.high),
+          (a.low <= b.low ? a.blocks_at_low : 0) + (b.low <= a.low ? b.blocks_at_low : 0),
+          (a.high >= b.high ? a.blocks_at_high : 0) + (b.high >= a.high ? b.blocks_at_high : 0)};
+}
+
+struct EncodePass {
+  Tile tile;
+  const float* global;  // null: the code gets x itself, as that of a running statistic does
+  uint8_t* code;        // of the piece; its header is not written
+  uint32_t bits;
+};
+
+constexpr uint32_t kStepsAtOnce = 6;
+constexpr uint32_t kPassThreads = 128;  // of a GPU, for one piece
+
+struct ApplyPass {
+  Tile tile;
+  float* global;          // null: the one step replaces x
+  uint32_t moves_global;  // 0: it has had the steps already
+  uint32_t step_count;
+  const uint8_t* steps[kStepsAtOnce];
+  const uint8_t* own;  // the update of this replica that is in those steps, or null
+  float low;           // the steps take no weight beyond these
+  float high;
+};
+
+// The weights of a block in place, or null if they are not in one row.
+WEIGHTMESH_ANYWHERE float* InPlace(const Tile& tile, uint32_t first, uint32_t count) {
+  const uint32_t column = first % tile.columns;
+  return column + count <= tile.columns ? tile.weights + first / tile.columns * tile.stride + column
+                                        : nullptr;
+}
+
+template <bool kToTile>
+WEIGHTMESH_ANYWHERE void CopyBlock(const Tile& tile, uint32_t first, uint32_t count,
+                                   float* values) {
+  for (uint32_t done = 0; done < count;) {
+    const uint32_t run = Least(count - done, tile.columns - (first + done) % tile.columns);
+    float* const row = InPlace(tile, first + done, run);
+    for (uint32_t i = 0; i < run; ++i)
+      kToTile ? row[i] = values[done + i] : values[done + i] = row[i];
+    done += run;
+  }
+}
+
+WEIGHTMESH_ANYWHERE Measure EncodeUpdate(const EncodePass& pass, uint32_t first, uint32_t count) {
+  float copy[kBlock];
+  float update[kBlock];
+  const float* __restrict x = InPlace(pass.tile, first, count);
+  if (x == nullptr) CopyBlock<false>(pass.tile, first, count, copy), x = copy;
+  const float* const g = pass.global != nullptr ? pass.global + first : x;
+  int32_t low = INT32_MAX;
+  int32_t high = INT32_MIN;
+  for (uint32_t i = 0; i < count; ++i) {
+    const uint32_t difference = Fp32Bits(x[i] - g[i]);
+    update[i] = Fp32FromBits((Fp32Bits(x[i]) & kMagnitude) == 0 ? kPruned : difference);
+    low = Least(low, OrderedBits(x[i]));
+    high = Most(high, OrderedBits(x[i]));
+  }
+  for (uint32_t i = 0; pass.global == nullptr && i < count; ++i) update[i] = x[i];
+  for (uint32_t i = count; i < kBlock; ++i) update[i] = 0;
+  uint8_t* const block =
+      pass.code + sizeof(Header) + size_t{first / kBlock} * BlockBytes(pass.bits);
+  const Magnitudes found = EncodeBlock(update, count, pass.bits, block);
+  return {found.largest, found.squared, low, high, 1, 1};
+}
+
+// x += steps - own. A weight that the script has set to 0 stays 0, unlike one that was always 0. A
+// running statistic stays between its old value and that of g, so a variance stays positive.
+WEIGHTMESH_ANYWHERE void ApplySteps(const ApplyPass& pass, uint32_t first, uint32_t count) {
+  const bool is_statistic = pass.tile.is_statistic != 0;
+  float sum[kBlock];
+  float other[kBlock];
+  if (pass.global == nullptr) {
+    DecodeBlock(pass.steps[0], first, count, sum);
+    return CopyBlock<true>(pass.tile, first, count, sum);
+  }
+  float* __restrict const g = pass.global + first;
+  for (uint32_t i = 0; pass.step_count == 0 && i < kBlock; ++i) sum[i] = 0;
+  for (uint32_t k = 0; k < pass.step_count; ++k) {
+    float* const step = k == 0 ? sum : other;
+    DecodeBlock(pass.steps[k], first, count, step);
+    for (uint32_t i = 0; pass.moves_global != 0 && i < count; ++i) {
+      g[i] = AfterStep(g[i], step[i], is_statistic);
+    }
+    for (uint32_t i = 0; k > 0 && i < kBlock; ++i) sum[i] += other[i];
+  }
+  if (pass.own != nullptr && pass.own[0] != 0) {
+    DecodeBlock(pass.own, first, count, other);
+  } else {
+    if (is_statistic) return;
+    for (float& value : other) value = 0;
+  }
+  float copy[kBlock];
+  float* const in_place = InPlace(pass.tile, first, count);
+  if (in_place == nullptr) CopyBlock<false>(pass.tile, first, count, copy);
+  float* const x = in_place != nullptr ? in_place : copy;
+  // A rare case needs g, and most blocks spare its memory traffic.
+  const float low = pass.low;
+  const float high = pass.high;
+  uint32_t zeros = 0;
+  for (uint32_t i = 0; i < count; ++i) zeros += (Fp32Bits(x[i]) & kMagnitude) == 0 ? 1 : 0;
+  for (uint32_t i = 0; zeros != 0 && !is_statistic && i < count; ++i) {
+    if ((Fp32Bits(x[i]) & kMagnitude) == 0 && g[i] != sum[i]) sum[i] = other[i];
+  }
+  // NaN stays NaN, because Least and Most then give their second argument.
+  if (is_statistic) {
+    for (uint32_t i = 0; i < count; ++i) {
+      x[i] = Least(Most(x[i], g[i]), Most(Least(x[i], g[i]), x[i] + (g[i] - other[i])));
+    }
+  } else {
+    for (uint32_t i = 0; i < count; ++i) {
+      x[i] = Least(Most(x[i], high), Most(Least(x[i], low), x[i] + (sum[i] - other[i])));
+    }
+  }
+  if (in_place == nullptr) CopyBlock<true>(pass.tile, first, count, copy);
+}
+
+}  // namespace weightmesh::update_code

@@ -1,0 +1,73 @@
+"""Mesh(global_model=True) through a real daemon."""
+
+from __future__ import annotations
+
+import unittest
+
+import numpy
+
+from meshes import MeshTest
+
+GLOBAL = {"local_steps": "auto", "global_model": True, "start_step": 0}
+
+
+def model():
+    return {"w": numpy.ones((96, 64), "f"), "norm.running_var": numpy.ones(64, "f")}
+
+
+class GlobalModel(MeshTest):
+    def test_noisy_replicas_gain_and_end_with_one_model_that_keeps_its_zeros(self):
+        def work(mesh, own):
+            chance = numpy.random.default_rng(mesh.seed)
+            for step in mesh.until(200):
+                own["w"] += 1e-4 * (1 + 5 * chance.standard_normal((96, 64), "f"))
+                own["w"][::2] *= step < 100
+                own["norm.running_var"] *= chance.uniform(0.8, 1, 64)
+                self.clock.seconds += 1000  # beside such a step every wait is short
+                mesh.step()
+                self.assertGreater(own["norm.running_var"].min(), 0)
+            return mesh.consensus()
+
+        models = [model() for _ in range(4)]
+        self.assertEqual(self.train(models, work, **GLOBAL), [True] * 4)
+        for other in models[1:]:
+            numpy.testing.assert_equal(other, models[0])
+        self.assertFalse(models[0]["w"][::2].any())
+        self.assertGreater(models[0]["w"][1::2].mean() - 1, 1.5 * 200 * 1e-4)
+
+    def test_a_joiner_gets_the_global_model(self):
+        first, late = model(), model()
+        first["w"] *= numpy.arange(64)
+        with self.mesh(first, "first", **GLOBAL) as mesh, self.meanwhile(mesh.step):
+            self.mesh(late, "late", **GLOBAL).leave()
+        numpy.testing.assert_equal(late, first)
+
+    def test_a_checkpoint_sees_the_global_model_and_leaves_the_weights(self):
+        def work(mesh, own):
+            own["w"] += 1
+            with mesh._training.showing_global():
+                shown = own["w"].mean()
+            return shown, own["w"].mean(), mesh.consensus(), own["w"].mean()
+
+        self.assertEqual(self.train([model(), model()], work, **GLOBAL), [(1, 2, True, 2)] * 2)
+
+    def test_a_bandwidth_makes_exchanges_rarer(self):
+        def work(mesh, own):
+            for _ in mesh.until(400):
+                own["w"] += 1
+                self.clock.seconds += 10
+                mesh.step()
+            return mesh._replica.look().bytes_sent / 400, mesh.consensus()
+
+        for sent, agreed in self.train([model(), model()], work, bandwidth_mbit=2e-4, **GLOBAL):
+            self.assertTrue(agreed)
+            self.assertTrue(125 < sent < 275, sent)
+
+    def test_settings_of_gossip_are_refused(self):
+        for wrong in {"wire": "mod4"}, {"outer_rate": 0.5}, {"local_steps": 30}:
+            with self.assertRaisesRegex(ValueError, "chooses its own"):
+                self.mesh(model(), "r", **{**GLOBAL, **wrong})
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,136 @@
+// The protocol of a global model under faults. WEIGHTMESH_GLOBAL_SEEDS sets the number of seeds.
+#include <gtest/gtest.h>
+
+#include <cstdlib>
+#include <set>
+
+#include "tests/sim/world/global_world.h"
+
+namespace weightmesh::client::global {
+namespace {
+
+// Ends the run with a consensus, and returns its weights.
+std::vector<float> ExpectOneModel(GlobalWorld* world) {
+  EXPECT_EQ(world->Meet(), world->replicas.size());
+  GlobalWorld::Replica& first = world->replicas.begin()->second;
+  for (auto& [id, replica] : world->replicas) {
+    EXPECT_TRUE(replica.x == first.x) << id;
+    EXPECT_TRUE(std::ranges::equal(replica.model.values(), first.x)) << id;
+  }
+  for (uint32_t k = 0; k < world->layout.count(); ++k) {
+    std::set<Tag> counted;
+    for (Version version = first.model.VersionOf(k); world->steps.contains({k, version.id});) {
+      const Message& step = world->steps.at({k, version.id});
+      for (const Tag tag : step.tags) EXPECT_TRUE(counted.insert(tag).second) << "counts twice";
+      version = step.version;
+    }
+    EXPECT_GE(counted.size(), world->replicas.size());
+  }
+  return first.x;
+}
+
+void ExpectTraining(GlobalWorld* world, double share_min, double share_max) {
+  const auto [low, high] = std::ranges::minmax(ExpectOneModel(world));
+  EXPECT_GE((low - 1) / static_cast<double>(world->step), share_min);
+  EXPECT_LE((high - 1) / static_cast<double>(world->step), share_max);
+}
+
+void Disturb(GlobalWorld* world) {
+  const PeerId victim = world->Anyone();
+  const auto trains = [](const auto& each) { return !each.second.is_joining; };
+  switch (world->random() % 5) {
+    case 0:
+      if (std::ranges::count_if(world->replicas, trains) > 2) world->Kill(victim);
+      break;
+    case 1:
+      return world->Add(/*joins=*/true);
+    case 2:
+      world->replicas.at(victim).hangs_until = world->now() + 15 * world->Uniform();
+      break;
+    case 3:
+      for (auto& [id, replica] : world->replicas) replica.side = world->Uniform() < 0.4 ? 1 : 0;
+      world->Announce();
+      world->RunFor(15 * world->Uniform());
+      for (auto& [id, replica] : world->replicas) replica.side = 0;
+      return world->Announce();
+    default:
+      world->faults = 0.05 * world->Uniform();
+  }
+}
+
+TEST(SimGlobal, ReplicasThatAgreeGetEveryStepOnceAndNeedNoRepair) {
+  for (const uint32_t count : {1, 2, 5, 16}) {
+    GlobalWorld world(count, count);
+    world.RunFor(20);
+    ExpectTraining(&world, 0.995, 1.005);
+    for (auto& [id, replica] : world.replicas) {
+      EXPECT_EQ(replica.protocol.context().counts.repairs, 0);
+      EXPECT_LT(replica.updater.schedule().local_steps(), 3);
+    }
+  }
+}
+
+TEST(SimGlobal, AfterAnyFaultsAllHaveOneModelWithMostOfTheTraining) {
+  const char* const given = std::getenv("WEIGHTMESH_GLOBAL_SEEDS");
+  for (int seed = 0; seed < (given != nullptr ? std::stoi(given) : 20); ++seed) {
+    SCOPED_TRACE(seed);
+    GlobalWorld world(2 + seed % 7, seed);
+    for (int k = 0; k < 6; ++k) {
+      world.RunFor(1 + 10 * world.Uniform());
+      Disturb(&world);
+    }
+    world.faults = 0;
+    world.RunFor(60);
+    ExpectTraining(&world, 0.7, 1.05);
+  }
+}
+
+TEST(SimGlobal, HundredsOfReplicasOutliveAnOwnerAndTakeAJoiner) {
+  GlobalWorld world(256, 1);
+  world.RunFor(1.1);
+  world.Kill(world.replicas.at(1).protocol.context().roster.owners()[0]);
+  world.Add(/*joins=*/true);
+  world.RunFor(10);
+  ExpectTraining(&world, 0.9, 1.05);
+}
+
+TEST(SimGlobal, AReplicaThatIsAlwaysLateOwnsNothingAndHoldsNobodyUp) {
+  GlobalWorld world(5, 1, 1 << 15);
+  world.replicas.at(1).delay = 3;
+  world.RunFor(60);
+  GlobalWorld::Replica& other = world.replicas.at(2);
+  EXPECT_EQ(std::ranges::count(other.protocol.context().roster.owners(), 1), 0);
+  EXPECT_LT(other.updater.schedule().local_steps(), 3);
+  ExpectTraining(&world, 0.9, 1.05);
+}
+
+TEST(SimGlobal, AConsensusFailsWithoutAMemberAndTheNextLosesNothing) {
+  GlobalWorld world(4, 1);
+  world.RunFor(10);
+  EXPECT_EQ(world.Meet([&] { world.Kill(2); }), 0);
+  ExpectTraining(&world, 0.95, 1.02);
+}
+
+TEST(SimGlobal, NeitherNanNorAWildUpdateEntersTheModel) {
+  for (const float wild : {NAN, INFINITY, 1e9F, 100.0F}) {
+    GlobalWorld world(4, 1);
+    world.RunFor(10);
+    for (float& weight : world.replicas.at(3).x) weight += wild;
+    world.RunFor(10);
+    ExpectTraining(&world, 0.95, 1.05);
+  }
+}
+
+TEST(SimGlobal, WeightsThatAllReplicasSetStay) {
+  GlobalWorld world(4, 1);
+  world.RunFor(10);
+  for (auto& [id, replica] : world.replicas) {
+    std::ranges::fill(replica.x, -5000);
+    replica.updater.NoteSet();
+  }
+  world.RunFor(4);
+  for (const float weight : ExpectOneModel(&world)) ASSERT_NEAR(weight, -4980, 3);
+}
+
+}  // namespace
+}  // namespace weightmesh::client::global

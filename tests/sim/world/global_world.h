@@ -1,0 +1,172 @@
+// GlobalWorld: replicas of a global model in virtual time, with the library's real protocol and
+// arithmetic. The network loses, repeats and reorders parcels, and each replica hears late of the
+// others' coming and going.
+#pragma once
+
+#include <functional>
+#include <map>
+#include <memory>
+#include <random>
+#include <vector>
+
+#include "client/src/global/updater.h"
+#include "client/src/weights/host_coder.h"
+
+namespace weightmesh::client::global {
+
+struct GlobalWorld {
+  static constexpr double kTick = 0.05;
+  static constexpr uint64_t kTicksOfStep = 4;
+
+  struct Replica {
+    Replica(const Layout* layout, PeerId id, Coder* coder)
+        : x(layout->parameters, 1),
+          model(layout),
+          updater(&model, {coder}),
+          protocol(&model, id, Affinity(id, 0)) {}
+    Weights weights() const { return {&data}; }
+
+    std::vector<float> x;
+    float* data = x.data();
+    GlobalModel model;
+    Updater updater;
+    Protocol protocol;
+    bool is_joining = false;
+    int side = 0;  // of a partition
+    double hangs_until = 0;
+    double delay = 0;  // of its parcels
+    double roster_at = 0;
+    uint32_t tickets = 0;
+    std::multimap<double, std::function<void()>> events;
+  };
+
+  GlobalWorld(uint32_t count, uint64_t seed, uint64_t parameters = 4096)
+      : layout(std::vector<TensorShape>{{parameters}}, count), random(seed) {
+    while (replicas.size() < count) Add(/*joins=*/false);
+    for (auto& [id, replica] : replicas) ShowRoster(&replica);
+  }
+
+  double now() const { return kTick * static_cast<double>(ticks); }
+  double Uniform() { return static_cast<double>(random() % 10000) / 10000; }
+  PeerId Anyone() {
+    return std::next(replicas.begin(), static_cast<int>(random() % replicas.size()))->first;
+  }
+
+  void Add(bool joins) {
+    ++last_id;
+    Replica& added = replicas.try_emplace(last_id, &layout, last_id, &coder).first->second;
+    added.is_joining = joins;
+    joins ? Announce() : (void)added.updater.Found(added.weights(), 0);
+  }
+  // Its parcels that are on their way are lost, so a gather may reach only some.
+  void Kill(PeerId id) {
+    replicas.erase(id);
+    Announce();
+  }
+  void Announce() {
+    for (auto& [id, replica] : replicas)
+      replica.roster_at = std::min(replica.roster_at, now() + 2 * Uniform());
+  }
+  void ShowRoster(Replica* to) {
+    std::vector<mail::Member> members;
+    for (const auto& [id, other] : replicas) {
+      if (other.side == to->side) members.push_back({.id = id, .is_joining = other.is_joining});
+    }
+    to->roster_at = INFINITY;
+    to->protocol.SetRoster(members);
+  }
+
+  void RunFor(double seconds) {
+    for (const double end = now() + seconds; now() < end;) {
+      if (++ticks % kTicksOfStep == 0 && trains) ++step;
+      for (auto& [id, replica] : replicas) {
+        if (now() >= replica.hangs_until) Run(id, replica);
+      }
+    }
+  }
+
+  void Run(PeerId id, Replica& replica) {
+    Protocol& protocol = replica.protocol;
+    protocol.SetTime(now());
+    if (now() >= replica.roster_at) ShowRoster(&replica);
+    while (!replica.events.empty() && replica.events.begin()->first <= now()) {
+      replica.events.extract(replica.events.begin()).mapped()();
+    }
+    if (ticks % kTicksOfStep == 0) replica.is_joining ? TryToEnter(replica) : Train(id, replica);
+    while (std::optional<Reduction> reduction = protocol.TakeReduction()) {
+      reduction->Compute();
+      steps[{reduction->step.segment, After(reduction->step).id}] = reduction->step;
+      protocol.Finish(&*reduction);
+    }
+    while (const auto parcel = protocol.TakeParcel(++replica.tickets, {3, 4096})) {
+      const double arrival = now() + replica.delay + (Uniform() < faults ? 3 : kTick) * Uniform();
+      replica.events.emplace(arrival,
+                             [&protocol, ticket = replica.tickets] { protocol.Sent(ticket); });
+      if (Uniform() >= faults) Carry(id, parcel->first, parcel->second, arrival);
+      if (Uniform() < faults) Carry(id, parcel->first, parcel->second, arrival + 2 * Uniform());
+    }
+  }
+
+  void Carry(PeerId from, PeerId to, const Parcel& parcel, double arrival) {
+    if (!replicas.contains(to)) return;
+    Replica& reader = replicas.at(to);
+    reader.events.emplace(arrival, [this, from, parcel, &reader] {
+      if (replicas.contains(from) && replicas.at(from).side == reader.side)
+        reader.protocol.Receive(from, parcel);
+    });
+  }
+
+  void TryToEnter(Replica& replica) {
+    for (uint32_t k = 0; k < layout.count(); ++k) {
+      if (replica.model.VersionOf(k).training == 0) return;
+    }
+    (void)replica.updater.TakeGlobal(replica.weights(), step);
+    replica.is_joining = false;
+    Announce();
+  }
+
+  void Train(PeerId id, Replica& replica) {
+    if (trains) {
+      learn(id, replica.x);
+      replica.updater.BeginStep({.step = step, .step_seconds = kTicksOfStep * kTick},
+                                replica.protocol);
+    }
+    Progress progress;
+    (void)replica.updater.Advance(replica.protocol, replica.weights(), &progress);
+  }
+
+  // Returns how many replicas have succeeded.
+  size_t Meet(const std::function<void()>& meanwhile = [] {}) {
+    trains = false;
+    for (auto& [id, each] : replicas)
+      each.updater.BeginMeeting(ticks, replicas.size(), false, each.protocol);
+    meanwhile();
+    const auto count = [this](Meeting::State state) {
+      return std::ranges::count_if(
+          replicas, [&](auto& each) { return each.second.protocol.meeting().state() == state; });
+    };
+    for (int k = 0; k < 100 && count(Meeting::State::kOpen) > 0; ++k) RunFor(0.5);
+    const size_t agreed = count(Meeting::State::kAgreed);
+    for (auto& [id, each] : replicas) Train(id, each), each.updater.EndMeeting(each.protocol);
+    return agreed;
+  }
+
+  const Layout layout;
+  std::mt19937_64 random;
+  MixPool pool{1};
+  HostCoder coder{&pool};
+  std::map<PeerId, Replica> replicas;
+  PeerId last_id = 0;
+  uint64_t ticks = 0;
+  uint64_t step = 0;
+  bool trains = true;
+  double faults = 0;  // the chance of each, for a parcel
+  // By default a weight counts the steps that are in it.
+  std::function<void(PeerId, std::vector<float>&)> learn = [](PeerId, std::vector<float>& x) {
+    for (float& weight : x) ++weight;
+  };
+  std::map<std::pair<uint32_t, uint64_t>, Message>
+      steps;  // of all branches, by segment and Version::id
+};
+
+}  // namespace weightmesh::client::global
