@@ -123,8 +123,6 @@ struct OuterStep {
   // It does not pass these at all.
   float floor = -kLargestFp32;
   float ceiling = kLargestFp32;
-  // s shrinks by this factor first. So the lead leaves out a weight decay of that size.
-  float keep = 1;
 };
 
 WEIGHTMESH_ANYWHERE bool HasLimits(const OuterStep& outer) {
@@ -153,7 +151,7 @@ WEIGHTMESH_ANYWHERE void StepWeight(const StepFactors& factors, const OuterStep&
                                     float* x) {
   const float w =
       Between(-factors.limit, factors.limit, y - RoundedProduct(factors.per_pull, pull));
-  const float trail = ((y == 0) & (*s != 0)) ? w : RoundedProduct(outer.keep, *s);
+  const float trail = ((y == 0) & (*s != 0)) ? w : *s;
   const float behind = trail - w;
   *s = averages ? w : trail - RoundedProduct(outer.rate, behind);
   const float ahead = w - RoundedProduct(outer.lead, behind);

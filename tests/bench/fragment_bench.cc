@@ -31,7 +31,7 @@ constexpr uint32_t kFragmentPeers = 2;
 constexpr SealKey kFragmentKey = {1, 2, 3, 0};
 // The outer steps of many local steps, and of few.
 constexpr client::OuterStep kReplacingStep = {0.55f, 0.4f, true};
-constexpr client::OuterStep kAddingStep = {.rate = 0.25f, .lead = 0.2f, .keep = 0.999f};
+constexpr client::OuterStep kAddingStep = {.rate = 0.25f, .lead = 0.2f};
 
 // Lowers `*best` to the CPU time of `work`.
 template <typename Work>

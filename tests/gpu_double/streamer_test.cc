@@ -172,7 +172,7 @@ TEST(GpuStreamerTest, GivesTheBitsOfTheCpuInEveryShape) {
                              client::kUsualOuterStep,
                              {0.55f, 0.4f, false},
                              {1, 0, true},
-                             {.rate = 0.25f, .lead = 0.2f, .keep = 0.99f}};
+                             {.rate = 0.25f, .lead = 0.2f}};
   for (const WireFormat wire : client::kStreamWires) {
     for (const client::StreamShape& shape : client::AwkwardShapes()) {
       TwinsAndPeers run(shape, wire);

@@ -121,7 +121,8 @@ TEST_F(CourseCallsTest, WithAutoAReplicaThatJoinsEndsWithTheOther) {
 }
 
 TEST_F(CourseCallsTest, AResumeGoesOnFromTheRecord) {
-  course.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
+  course.local_steps = 30;
+  options.fragments = 10;
   course.record = WEIGHTMESH_INIT(weightmesh_record);
   course.record->warm_up_steps = 100;
   options.start_step = 390;

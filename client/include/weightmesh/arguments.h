@@ -46,16 +46,11 @@ typedef struct weightmesh_weights {
    * no outer step. Examples are a frozen layer, and a moving average of other weights. */
   const uint8_t* untrained;
 
-  /* The rest serves the outer step of frequent exchanges: see weightmesh_streaming.replicas. */
   /* NULL, or in host memory a number for each tensor: the share by which weight decay has shrunk it
    * in a step, summed over the trainer's steps so far. For AdamW add rate·weight_decay in each
-   * step. Give it only for an optimizer like Adam, also if all numbers are 0: the outer step then
-   * begins earlier, and backs off later. Without it that step multiplies the decay, too. */
+   * step. Without it the outer step of "auto" multiplies the decay, too. */
   const double* decay;
-  /* May be NULL; it brings about a third of that step's benefit. With the momentum
-   * m = weights - outer, it adds share·(O(m) - m) to both, except where a weight is 0. O(m) has the
-   * singular vectors and the Frobenius norm of m, and about equal singular values, as in Muon. It
-   * must have finished writing `outer` when it returns, and must not use the handle. */
+  /* Never called: the library orthogonalizes by itself. */
   void (*orthogonalize)(const weightmesh_matrix* matrix, void* context);
   void* context;
 } weightmesh_weights;
@@ -186,21 +181,21 @@ typedef struct weightmesh_options {
   uint64_t state_parts;
   int (*open_state)(int sends, struct weightmesh_transfer* transfer, void* progress_context);
 
-  /* The same on all replicas. 1: they keep one global model, in place of gossip. It needs a course
-   * with WEIGHTMESH_LOCAL_STEPS_AUTO (course.h). [0] */
-  uint64_t global_model;
-  /* With a global model, in Mbit/s; give the same to all replicas. Exchanges become so rare that
+  /* With "auto" (course.h), in Mbit/s; give the same to all replicas. Exchanges become so rare that
    * their messages take no more in each direction. Joins, consensuses and short runs may. [the
    * whole link] */
   double bandwidth_mbit;
 } weightmesh_options;
 
-/* With more local steps, gossip cannot bear the gain of many replicas. */
+/* No run is too short for so few local steps. */
 #define WEIGHTMESH_FREQUENT_STEPS_MAX 5
 
 typedef enum weightmesh_choice {
   WEIGHTMESH_CHOOSE_RATE = 1,
-  WEIGHTMESH_CHOOSE_MOMENTUM = 2
+  WEIGHTMESH_CHOOSE_MOMENTUM = 2,
+  /* Only a course with "auto" sets these, for the next weightmesh_step. */
+  WEIGHTMESH_KEEP_ROUND = 4, /* it ends no round, and begins none */
+  WEIGHTMESH_COUNT_STEP = 8  /* it follows a step of the trainer */
 } weightmesh_choice;
 
 /* How the next rounds of a run with options.fragments end. The same on all replicas in a round.
@@ -222,15 +217,11 @@ typedef struct weightmesh_streaming {
   /* The values that the library chooses, whatever their fields hold: a sum of weightmesh_choice.
    * It needs local_steps. */
   uint64_t chosen;
-  /* If this is set and both values are chosen, few local steps have the outer step of *frequent
-   * exchanges*, whose gain follows this number of replicas. [0] */
-  uint64_t replicas;
-  uint64_t momentum_steps; /* for how many steps its momentum remembers a move [60] */
-  uint64_t orthogonalizes; /* 1: there is time for weightmesh_weights.orthogonalize */
+  uint64_t replicas; /* these three have no effect */
+  uint64_t momentum_steps;
+  uint64_t orthogonalizes;
 
-  /* A course gives these for a global model, which ignores the fields above. */
-  uint64_t keeps_round; /* 1: the next weightmesh_step ends no round, and begins none */
-  uint64_t steps_taken; /* by the trainer since the last such call */
+  /* A course with "auto" gives these. */
   uint64_t run_steps;
   double step_seconds;
 } weightmesh_streaming;

@@ -1,7 +1,7 @@
 /* course.h: the library decides when a replica exchanges, and at which step it is.
  *
  * The *course* of a run says after which steps a round is due, how many steps a slow replica skips,
- * and which outer step and peers hold. All replicas switch at the same step, and a loop up to a
+ * and which outer step holds. All replicas switch at the same step, and a loop up to a
  * `stop` ends together on all of them, also on those that came late. In a loop:
  *
  *   course.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
@@ -56,14 +56,13 @@ typedef struct weightmesh_record {
 typedef struct weightmesh_course_options {
   size_t struct_size;
   /* Steps from one exchange of a weight to its next; at least options.fragments. Needs lockstep.
-   * WEIGHTMESH_LOCAL_STEPS_AUTO sets options.fragments = 10, options.peers = 2 and, without
-   * options.global_model, options.wire = WEIGHTMESH_MOD4 where they are 0.
-   * [0: every step exchanges the whole model] */
+   * With WEIGHTMESH_LOCAL_STEPS_AUTO the replicas keep one global model, and options.wire only
+   * chooses the bits of their updates. It sets options.fragments and options.peers where they are
+   * 0. [0: every step exchanges the whole model] */
   uint64_t local_steps;
   uint64_t given; /* which of the next three fields count */
   /* The end of the start, which has no outer step. Give four times the warm-up of the learning
-   * rate if that is more than the default, and 0 for a trained model. [240; at most 60 while
-   * "auto" has frequent exchanges and the trainer gives weightmesh_weights.decay] */
+   * rate if that is more than the default, and 0 for a trained model. [240; 0 with "auto"] */
   uint64_t local_steps_from;
   double outer_rate; /* see weightmesh_streaming [as suits the local steps] */
   double outer_momentum;
@@ -112,9 +111,8 @@ WEIGHTMESH_API weightmesh_status weightmesh_course_enter(const weightmesh_course
                                                          weightmesh_joined* joined,
                                                          weightmesh_handle** handle);
 
-/* Call it after each optimizer step. It counts the step, and exchanges the rounds that are due:
- * with local steps mostly none, and on a fast link up to a few. `result` has their sum, and may be
- * NULL. Its `warning` also tells what the course has chosen.
+/* Call it after each optimizer step. It counts the step, and exchanges what is due. `result` may be
+ * NULL.
  *
  * `stop` is the step at which the trainer's loop ends. Up to there a replica that is slow or has
  * paused skips steps, so compute the learning rate from weightmesh_plan.step. With 0 the trainer
@@ -200,11 +198,10 @@ typedef struct weightmesh_event {
   uint64_t has_arrived;    /* 1: the round has mixed something */
   double transfer_seconds; /* as in weightmesh_round */
   double train_seconds;    /* from the end of the last call to the beginning of this round */
-  double pass_seconds;     /* what a recent round has cost the trainer, without its waits */
+  double pass_seconds;     /* not read */
 
-  uint64_t has_loss; /* see weightmesh_course_drive */
-  /* For MEASURED, as in weightmesh_round. pass_seconds does not include them. */
-  double orthogonalize_seconds;
+  uint64_t has_loss;            /* see weightmesh_course_drive */
+  double orthogonalize_seconds; /* not read */
   uint64_t run_steps; /* for STEP: the length of the run, if `stop` is only a stop on the way */
   /* For AFTER_CONSENSUS: weightmesh_agreement.step, and whether the call has succeeded. */
   uint64_t agreed_step;

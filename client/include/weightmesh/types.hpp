@@ -90,10 +90,9 @@ struct Options {
   uint32_t fragments = 0;
   // How many steps of start_step were not taken with this run, as in weightmesh_options.
   uint64_t outside_steps = 0;
-  // As in weightmesh_weights: for the outer step of "auto". Must not throw.
+  // Never called: the library orthogonalizes by itself.
   std::function<void(const weightmesh_matrix& matrix)> orthogonalize = {};
-  // Both as in weightmesh_options.
-  bool global_model = false;
+  // As in weightmesh_options.
   double bandwidth_mbit = 0;
 };
 
@@ -101,8 +100,8 @@ struct Options {
 struct CourseOptions {
   // Steps from one exchange of a weight to its next; needs Options::fragments. 0: every step
   // exchanges the whole model. WEIGHTMESH_LOCAL_STEPS_AUTO: the fewest that the links and the
-  // machines allow. If Options::fragments is 0, it takes 10, and WEIGHTMESH_MOD4 and 2 peers in
-  // place of the defaults.
+  // machines allow, with one global model. Leave Options::fragments 0 for that: otherwise the
+  // default of Options::wire counts as given.
   uint64_t local_steps = 0;
   std::optional<uint64_t> local_steps_from;  // the end of the start, which has no outer step [240]
   std::optional<double> outer_rate;

@@ -99,7 +99,6 @@ class Replica {
         first_round_(other.first_round_),
         blob_(std::move(other.blob_)),
         progress_(std::move(other.progress_)),
-        orthogonalize_(std::move(other.orthogonalize_)),
         stream_(other.stream_),
         data_(std::move(other.data_)) {}
   Replica& operator=(Replica&& other) noexcept {
@@ -109,7 +108,6 @@ class Replica {
     std::swap(first_round_, other.first_round_);
     std::swap(blob_, other.blob_);
     std::swap(progress_, other.progress_);
-    std::swap(orthogonalize_, other.orthogonalize_);
     std::swap(stream_, other.stream_);
     std::swap(data_, other.data_);
     return *this;
@@ -274,7 +272,6 @@ class Replica {
     weightmesh_options raw = WEIGHTMESH_INIT(weightmesh_options);
     Fill(options, &raw);
     stream_ = options.stream;
-    orthogonalize_ = options.orthogonalize;
     if (options.progress) {
       progress_ = std::make_unique<Progress>(options.progress);
       raw.progress = [](const char* message, void* progress) {
@@ -335,7 +332,6 @@ class Replica {
     raw->start_step = options.start_step;
     raw->outside_steps = options.outside_steps;
     raw->fragments = options.fragments;
-    raw->global_model = options.global_model ? 1 : 0;
     raw->bandwidth_mbit = options.bandwidth_mbit;
   }
 
@@ -351,12 +347,6 @@ class Replica {
       has_decay = has_decay || tensor.decay != 0;
     }
     if (has_decay) weights.decay = decay_.data();
-    if (orthogonalize_) {
-      weights.orthogonalize = [](const weightmesh_matrix* matrix, void* replica) {
-        static_cast<Replica*>(replica)->orthogonalize_(*matrix);
-      };
-      weights.context = this;
-    }
     weights.data = data_.data();
     weights.count = data_.size();
     weights.stream = stream_;
@@ -419,7 +409,6 @@ class Replica {
   uint64_t first_round_ = 0;
   std::string blob_;
   std::unique_ptr<Progress> progress_;  // its address must not change while the handle lives
-  std::function<void(const weightmesh_matrix&)> orthogonalize_;
   void* stream_ = nullptr;
   std::vector<void*> data_;  // these two are reused by every call
   std::vector<double> decay_;

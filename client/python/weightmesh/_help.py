@@ -72,7 +72,6 @@ ARGUMENTS_AND_ATTRIBUTES = """
       socket_path: of the daemon. Default: WEIGHTMESH_SOCKET, or /run/weightmesh/attach.sock.
       slots: how many published rounds stay in memory, 2 to 8. Default: 3.
       snapshot_memory: where they are: "host" (default), or "cuda" for GPUDirect RDMA.
-      global_model: with local_steps="auto", keep one global model in place of gossip.
       bandwidth_mbit: the rate at which a global model's exchanges aim, at most.
       mix_threads: the threads that publish and mix on a CPU, 1 (default) to 64.
       allow_different_init: the number by which weightmesh.h names `init`. It overrides `init`.

@@ -114,7 +114,6 @@ class Mesh:
         snapshot_memory: str | None = None,
         mix_threads: int | None = None,
         allow_different_init: int | None = None,
-        global_model: bool | None = None,
         bandwidth_mbit: float | None = None,
     ):
         options = library_options(locals())

@@ -60,11 +60,10 @@ class Training:
         options = replica.options
         self._by_touch = bool(options.touch)
         self._is_replaced = False  # the weights, and no outer buffer knows that yet
-        self._pass_seconds = 0.0  # of the last round
         if course.has_local_steps or options.wire in (_library.MOD8, _library.MOD4):
             weights.watch_checkpoints()
         if course.is_auto:
-            weights.serve_outer_step(replica.waiting.guarded)
+            weights.sum_decays()
         weights.warn_of_host_copies()
         course.fetch_records = lambda: replica.on_all(lambda: read_blob(replica.fetch()))
 
@@ -200,7 +199,7 @@ class Training:
                     outer.forget()  # there was no average of weights of one age
                 if outer and course.plan.has_outer_step and (result.rejoined or result.segments):
                     outer.step(self._weights.averaged(), self._weights.gaps(result.mixed), self._weights.labels())
-            self._pass_seconds = max(course.lap() - result.wait_seconds - result.orthogonalize_seconds, 0)
+            course.lap()
             if result.arrived:
                 self.out_of_reach = result.out_of_reach
             yield results.append(result)
@@ -363,8 +362,6 @@ class Training:
                 "has_arrived": bool(result.arrived),
                 "transfer_seconds": result.transfer_seconds,
                 "train_seconds": train_seconds,
-                "pass_seconds": self._pass_seconds,
-                "orthogonalize_seconds": result.orthogonalize_seconds,
             }
             self.course.describe(**self._replica.on_all(lambda: measured)[0])
 

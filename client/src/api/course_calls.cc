@@ -44,7 +44,6 @@ void AddRound(const weightmesh_round& round, weightmesh_round* sum) {
   sum->difference_squared += before.difference_squared;
   sum->wait_seconds += before.wait_seconds;
   sum->transfer_seconds += before.transfer_seconds;
-  sum->orthogonalize_seconds += before.orthogonalize_seconds;
   sum->healed |= before.healed;
   if (round.rejoined != 0) return;
   sum->rejoined = before.rejoined;
@@ -66,12 +65,6 @@ Status BeginCourse(const weightmesh_course_options* given, weightmesh_options* o
   if (!status.ok()) return status;
   *course = SyncPlanner(checked, options->start_step, known.record != nullptr ? &record : nullptr);
   return {};
-}
-
-bool KnowsOptimizer(const weightmesh_weights* weights) {
-  weightmesh_weights known;
-  return weights != nullptr && ReadStruct("weights", weights, &known).ok() &&
-         known.decay != nullptr;
 }
 
 std::optional<weightmesh_record> TakeRecord(const void** blob, size_t* bytes) {
@@ -180,7 +173,6 @@ Status CourseCalls::OnStage(weightmesh_stage stage, weightmesh_event* event) {
 }
 
 Status CourseCalls::Exchange(weightmesh_event* event) {
-  const Clock::time_point begun = Clock::now();
   if (Status status = Prepare(); !status.ok()) return status;
   weightmesh_round round = {};
   round_status_ = planner_.settings().waits_for_round() ? attachment_->Exchange(weights_, &round)
@@ -193,9 +185,6 @@ Status CourseCalls::Exchange(weightmesh_event* event) {
   Describe(round_status_, event);
   event->has_arrived = round.pulls[WEIGHTMESH_ARRIVED] != 0;
   event->transfer_seconds = round.transfer_seconds;
-  event->orthogonalize_seconds = round.orthogonalize_seconds;
-  event->pass_seconds =
-      std::max(SecondsSince(begun) - round.wait_seconds - round.orthogonalize_seconds, 0.0);
   if (round.rejoined != 0) share_at_ = {};
   AddRound(round, sum_);
   return {};
@@ -243,7 +232,7 @@ Status CourseCalls::ConsensusOnce(const weightmesh_weights* weights, uint64_t st
 Status CourseCalls::Prepare() {
   Status status = attachment_->SetStep(plan_.step, plan_.marks);
   if (!status.ok() || planner_.settings().fragments == 0) return status;
-  const weightmesh_streaming streaming = planner_.Streaming(KnowsOptimizer(weights_));
+  const weightmesh_streaming streaming = planner_.Streaming();
   return attachment_->SetStreaming(&streaming);
 }
 

@@ -18,9 +18,6 @@ namespace weightmesh::client {
 Status BeginCourse(const weightmesh_course_options* given, weightmesh_options* options,
                    SyncPlanner* course, std::string* settings);
 
-// Whether the caller's struct, which may be null or short, has weightmesh_weights.decay.
-bool KnowsOptimizer(const weightmesh_weights* weights);
-
 // Cuts the record off a blob of another replica, if it has one. What is left is the trainer's.
 std::optional<weightmesh_record> TakeRecord(const void** blob, size_t* bytes);
 

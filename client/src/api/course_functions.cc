@@ -124,7 +124,7 @@ class StageCallbacks final : public CourseDriver::Trainer {
   void Exchange() {
     weightmesh_set_step(drive_.handle, plan_.step, plan_.marks);
     if (planner_.settings().fragments != 0) {
-      const weightmesh_streaming streaming = planner_.Streaming(KnowsOptimizer(drive_.weights));
+      const weightmesh_streaming streaming = planner_.Streaming();
       weightmesh_set_streaming(drive_.handle, &streaming);
     }
     const auto call = planner_.settings().waits_for_round() ? weightmesh_exchange : weightmesh_step;

@@ -11,9 +11,8 @@
 namespace weightmesh::client {
 namespace {
 
-// What "auto" gives the options that are 0. The links decide the rest.
+// What "auto" gives the options that are 0. They only shape its empty rounds.
 constexpr uint64_t kAutoFragments = 10;
-constexpr uint32_t kAutoWire = WEIGHTMESH_MOD4;
 constexpr uint32_t kAutoPeers = 2;
 // No product of local steps overflows.
 constexpr uint64_t kGivenLocalStepsMax = 1 << 24;
@@ -36,10 +35,8 @@ std::string SettingText(std::optional<double> value, bool is_short) {
 }
 
 std::string DescribeCourse(const CourseSettings& settings) {
-  if (settings.has_global_model)
-    return "local_steps=auto (global model; all trainers need one release)";
-  // The "auto" of an earlier release chooses other local steps from the same measurements.
-  const std::string steps = settings.is_auto() ? "auto (from 2; all trainers need one release)"
+  // The entry knows a global model by this text (attach_plan.cc).
+  const std::string steps = settings.is_auto() ? "auto (global; all trainers need one release)"
                                                : std::to_string(settings.local_steps);
   const bool is_short = settings.fragments == 0;
   return "local_steps=" + steps + ", local_steps_from=" +
@@ -56,20 +53,6 @@ Status CheckWithoutLocalSteps(const CourseSettings& settings) {
                                                                  : nullptr;
   if (name == nullptr) return {};
   return Invalid(std::string(name) + " is for training with local steps: set local_steps, too");
-}
-
-Status CheckGlobalModel(const CourseSettings& settings, const weightmesh_options& options) {
-  if (!(options.bandwidth_mbit >= 0) ||
-      (options.bandwidth_mbit != 0 && !settings.has_global_model)) {
-    return Invalid("bandwidth_mbit is " + SettingText(options.bandwidth_mbit, true) +
-                   ": give a positive number, together with global_model");
-  }
-  const bool is_for_gossip = !settings.is_auto() || settings.outer_rate.has_value() ||
-                             settings.outer_momentum.has_value() || options.wire > WEIGHTMESH_FP32;
-  if (!settings.has_global_model || !is_for_gossip) return {};
-  return Invalid(
-      "global_model chooses its own local steps, bits and outer step: give local_steps=\"auto\", "
-      "and no wire, outer_rate or outer_momentum");
 }
 
 Status CheckLocalSteps(const CourseSettings& settings) {
@@ -125,17 +108,13 @@ Status MakeCourseSettings(const weightmesh_course_options& given, weightmesh_opt
   if (has_start) settings->warm_up_end = given.local_steps_from;
   if (has_rate) settings->outer_rate = given.outer_rate;
   if (has_momentum) settings->outer_momentum = given.outer_momentum;
-  settings->has_global_model = options->global_model != 0;
-  if (Status status = CheckGlobalModel(*settings, *options); !status.ok()) return status;
   if (settings->is_auto()) {
     if (options->fragments == 0) options->fragments = kAutoFragments;
-    if (options->wire == 0 && !settings->has_global_model) options->wire = kAutoWire;
     if (options->peers == 0) options->peers = kAutoPeers;
   }
   options->counts_steps = 1;
   settings->fragments = options->fragments;
   if (options->peers != 0) settings->peers = options->peers;
-  if (options->wire != 0) settings->wire = options->wire;
   settings->is_lockstep = options->mode == 0 || options->mode == WEIGHTMESH_LOCKSTEP;
   settings->founders_are_equal = options->allow_different_init != 1;
 

@@ -17,9 +17,7 @@ struct CourseSettings {
   std::optional<double> outer_momentum;
   uint64_t fragments = 0;
   uint64_t peers = 1;
-  uint32_t wire = WEIGHTMESH_FP32;
   bool is_lockstep = true;
-  bool has_global_model = false;
   bool founders_are_equal = true;  // their weights, after the bootstrap
 
   bool is_auto() const { return local_steps == WEIGHTMESH_LOCAL_STEPS_AUTO; }

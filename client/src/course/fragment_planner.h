@@ -1,12 +1,13 @@
 // FragmentPlanner: plans the next round of a run with fragments. Pure.
 //
 //   warm-up phase  Before WarmUpEnd(). There is no outer step, and the replicas choose their sync
-//                  interval together. Each rise of the learning rate moves the end. The frequent
-//                  exchanges of "auto" get their outer step earlier.
-//   main phase     The given local steps hold. With "auto" the replicas go on choosing.
+//                  interval together. Each rise of the learning rate moves the end.
+//   main phase     The given local steps hold.
 //
-// Invariant: the step of a round follows from the step and the number of the round before, and from
-// the registers. So all settled replicas compute the same step.
+// With "auto" the rounds are empty, and the replicas choose their interval for the whole run.
+//
+// Invariant: the step of a round follows from the step of the round before, and from the registers.
+// So all settled replicas compute the same step.
 #pragma once
 
 #include <array>
@@ -33,35 +34,24 @@ class FragmentPlanner {
                      StepTracker& tracker, Decision* decision);
   // After a round: the step of the round just published. The event has that of the round before.
   uint64_t StepOfPublishedRound(const weightmesh_event& event, const StepTracker& tracker) const;
-  // `run_steps`: the length of the run; 0: unknown.
-  void CountStep(uint64_t run_steps) {
-    rounds_in_step_ = 0;
-    run_steps_ = run_steps;
-  }
-  // Sets the fields from `replicas` on, if "auto" has frequent exchanges. Returns whether it has.
-  bool DescribeFrequent(weightmesh_streaming* streaming) const;
 
   uint64_t LocalSteps() const;
   uint64_t WarmUpEnd() const;
-  uint64_t run_steps() const { return run_steps_; }
   uint64_t last_rise() const { return last_rise_; }
-  bool has_one_peer() const { return interval_.has_value() && interval_->has_one_peer; }
 
  private:
   void MeasureRound(const weightmesh_event& event, double speed, uint64_t steps_taken);
-  double LeastPassSeconds(double newest);
   void LearnWarmUp(const weightmesh_event& event, const StepTracker& tracker, Decision* decision);
-  void ChooseInterval(StepTracker& tracker, Decision* decision);
-  uint64_t StepOfNextRound(uint64_t last_round, const StepTracker& tracker) const;
-  void TellChoice(uint64_t step, double need, Decision* decision);
+  void ChooseStride(StepTracker& tracker);
+  uint64_t StepOfNextRound(const StepTracker& tracker) const;
   IntervalChoice SharedChoice(uint64_t step, const StepTracker& tracker) const;
-  uint64_t PeersMax() const;
-  IntervalLimits Limits() const;
+  void Advance(uint64_t step, IntervalChoice* choice) const;
+  // How many times a round takes its need.
+  uint64_t Peers() const;
   // What the registers give after a round of `step`; none: the given local steps hold.
-  std::optional<SyncInterval> IntervalAt(uint64_t step, const StepTracker& tracker) const;
-  // The step of the round that follows the round number `round`, which was published at `step`.
-  uint64_t StepAfter(uint64_t step, uint64_t round,
-                     const std::optional<SyncInterval>& interval) const;
+  std::optional<uint64_t> StrideAt(uint64_t step, const StepTracker& tracker) const;
+  // The step of the round that follows one at `step`.
+  uint64_t StepAfter(uint64_t step, std::optional<uint64_t> stride) const;
   bool IsChosenAt(uint64_t step) const { return settings_.is_auto() || step < WarmUpEnd(); }
 
   CourseSettings settings_;
@@ -72,22 +62,13 @@ class FragmentPlanner {
   // Set by a resume without a record: a rise then counts at any step. Cleared by a round or a join.
   bool lacks_record_ = false;
 
-  std::optional<SyncInterval> interval_;  // none: the given local steps hold
-  SyncInterval logged_interval_;
-  bool has_told_of_phase_ = false;
-  uint64_t rounds_in_step_ = 0;
+  std::optional<uint64_t> stride_;  // none: the given local steps hold
   double steps_owed_ = 0;  // below 1: a slow replica's share of a stride is no whole number
 
   // Measurements.
   uint64_t replicas_ = 0;
-  uint64_t run_steps_ = 0;
-  bool is_run_short_ = false;  // its length has lowered the last need
-  double spare_seconds_ = 0;   // for the orthogonalization; negative: it has taken too long
   uint64_t peers_in_flight_ = 1;
-  double step_seconds_ = 0;
-  // Rings of the last rounds. Among 16 passes even a busy replica mostly has one without a delay.
-  std::array<double, 16> pass_seconds_ = {};
-  std::array<double, 5> needs_ = {};
+  std::array<double, 5> needs_ = {};  // a ring of the last rounds
   uint64_t need_count_ = 0;
 };
 

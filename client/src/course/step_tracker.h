@@ -30,7 +30,6 @@ struct Decision {
   bool wants_record = false;
   uint64_t advice = 0;
   std::string notice;
-  bool is_news = false;
 };
 
 class StepTracker {

@@ -24,8 +24,7 @@ Status CheckEvent(const weightmesh_event& event) {
       MaxRegisters::kStepEnd) {
     return Invalid("a step of the event is 2^47 or more: a course ends before that");
   }
-  for (const double seconds : {event.transfer_seconds, event.train_seconds, event.pass_seconds,
-                               event.orthogonalize_seconds}) {
+  for (const double seconds : {event.transfer_seconds, event.train_seconds}) {
     if (!std::isfinite(seconds) || seconds < 0) {
       return Invalid("a time of the event is " + std::to_string(seconds) +
                      ": give finite seconds, at least 0");
@@ -46,7 +45,7 @@ SyncPlanner::SyncPlanner(const CourseSettings& settings, uint64_t step,
 Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
   if (Status status = CheckEvent(event); !status.ok()) return status;
   offered_ = {};
-  if (settings_.has_global_model && FollowCalls(&event)) {
+  if (settings_.is_auto() && FollowCalls(&event)) {
     *plan = Plan();
     return {};
   }
@@ -90,7 +89,6 @@ Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
   plan->skipped = decision.skipped;
   plan->wants_record = decision.wants_record ? 1 : 0;
   plan->advice = decision.advice;
-  plan->is_news = decision.is_news ? 1 : 0;
   decision.notice.copy(plan->notice, sizeof plan->notice - 1);
   return {};
 }
@@ -115,7 +113,7 @@ bool SyncPlanner::FollowCalls(weightmesh_event* event) {
 weightmesh_plan SyncPlanner::Plan() const {
   auto plan = WEIGHTMESH_INIT(weightmesh_plan);
   plan.step = tracker_.step();
-  plan.local_steps = settings_.has_global_model ? calls_.local_steps : LocalSteps();
+  plan.local_steps = settings_.is_auto() ? calls_.local_steps : LocalSteps();
   plan.has_outer_step =
       has_fragments() ? tracker_.step() >= fragments_.WarmUpEnd() : whole_model_.has_begun();
   plan.consensus_is_due = tracker_.last().in_mesh && tracker_.ConsensusIsDue();
@@ -127,22 +125,16 @@ weightmesh_plan SyncPlanner::Plan() const {
   return plan;
 }
 
-weightmesh_streaming SyncPlanner::Streaming(bool knows_optimizer) const {
+weightmesh_streaming SyncPlanner::Streaming() const {
   auto streaming = WEIGHTMESH_INIT(weightmesh_streaming);
-  if (settings_.has_global_model) {
-    streaming.keeps_round = calls_.keeps_round ? 1 : 0;
-    streaming.steps_taken = calls_.is_due ? 1 : 0;
-    streaming.run_steps = fragments_.run_steps();
+  if (settings_.is_auto()) {
+    streaming.chosen = (calls_.keeps_round ? WEIGHTMESH_KEEP_ROUND : 0) |
+                       (calls_.is_due ? WEIGHTMESH_COUNT_STEP : 0);
+    streaming.run_steps = run_steps_;
     streaming.step_seconds = calls_.StepSeconds();
-    return streaming;
   }
-  streaming.peers = fragments_.has_one_peer() ? 1 : 0;
-  streaming.local_steps = LocalSteps();
-  // In their first steps the replicas agree on the direction, so their mean needs no gain.
-  const uint64_t begin = fragments_.DescribeFrequent(&streaming) && knows_optimizer
-                             ? settings_.warm_up_end.value_or(streaming.momentum_steps)
-                             : fragments_.WarmUpEnd();
-  if (tracker_.step() < begin) return streaming;
+  streaming.local_steps = Plan().local_steps;
+  if (tracker_.step() < fragments_.WarmUpEnd()) return streaming;
   streaming.outer_rate = settings_.outer_rate.value_or(0);
   streaming.outer_momentum = settings_.outer_momentum.value_or(0);
   if (!settings_.outer_rate.has_value()) streaming.chosen |= WEIGHTMESH_CHOOSE_RATE;
@@ -175,7 +167,7 @@ void SyncPlanner::Resume(uint64_t step, const weightmesh_record* record) {
   const bool fits =
       known.local_steps == settings_.local_steps && known.fragments == settings_.fragments;
   tracker_.registers()[MaxRegisters::kLocalSteps] =
-      fits && !settings_.has_global_model ? known.marks[MaxRegisters::kLocalSteps] : 0;
+      fits && !settings_.is_auto() ? known.marks[MaxRegisters::kLocalSteps] : 0;
   // A run with local_steps_from or without fragments has not watched the learning rate.
   fragments_.Load(known.warm_up_steps, step > 0 && known.warm_up_steps == 0 && !fits);
 }
@@ -185,9 +177,9 @@ void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
       event.has_stop != 0 ? event.stop - std::min(event.stop, tracker_.step()) : 1;
   const uint64_t steps = stride_.CountStep(left);
   tracker_.set_step(tracker_.step() + steps);
-  fragments_.CountStep(std::max(event.run_steps, event.has_stop != 0 ? event.stop : 0));
+  run_steps_ = std::max(event.run_steps, event.has_stop != 0 ? event.stop : 0);
   decision->skipped = steps - 1;
-  calls_.is_due = settings_.has_global_model;
+  calls_.is_due = settings_.is_auto();
   calls_.keeps_round = calls_.is_due && !stride_.is_over();
   if (steps == 1 || has_logged_slowness_) return;
   has_logged_slowness_ = true;
@@ -200,8 +192,7 @@ void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
 // Only the first consensus is judged: a later one has more exchanges behind it.
 void SyncPlanner::WarnOfFewExchanges(Decision* decision) {
   const uint64_t steps = tracker_.step();
-  if (steps == 0 || steps < fragments_.run_steps() || std::exchange(has_judged_length_, true))
-    return;
+  if (steps == 0 || steps < run_steps_ || std::exchange(has_judged_length_, true)) return;
   // The warm-up phase begins with local steps that no link has asked for.
   const uint64_t local_steps = Plan().local_steps;
   const bool is_settled = Plan().has_outer_step != 0 || steps > local_steps;
@@ -253,7 +244,7 @@ void SyncPlanner::PlanStride(const weightmesh_event& event, Decision* decision) 
 
 uint64_t SyncPlanner::AddToPace(double seconds, Pace* pace) const {
   if (!has_fragments() && !whole_model_.has_begun()) return 0;
-  if (settings_.has_global_model) pace->JudgeEarly();
+  if (settings_.is_auto()) pace->JudgeEarly();
   return pace->Add(seconds, stride_.taken(), has_fragments() ? pace->local_steps() : 1,
                    tracker_.step());
 }

@@ -1,5 +1,5 @@
-// SyncPlanner: when a round is due, how many steps a slow replica skips, and which outer step and
-// peers hold. Events go in, and a plan comes out; weightmesh/course.h describes both. It has no
+// SyncPlanner: when a round is due, how many steps a slow replica skips, and which outer step
+// holds. Events go in, and a plan comes out; weightmesh/course.h describes both. It has no
 // clock and no I/O, and is trivially copyable.
 //
 // StepTracker knows where the replica is. WholeModelPlanner or FragmentPlanner says how far away
@@ -34,8 +34,7 @@ class SyncPlanner {
   // The plan, without what only the last event has decided.
   weightmesh_plan Plan() const;
   weightmesh_record Record() const;
-  // `knows_optimizer`: the trainer gives weightmesh_weights.decay.
-  weightmesh_streaming Streaming(bool knows_optimizer = false) const;
+  weightmesh_streaming Streaming() const;
   const CourseSettings& settings() const { return settings_; }
 
  private:
@@ -64,6 +63,7 @@ class SyncPlanner {
   // Sent with the next call only. If that reaches no other replica, these values are forgotten.
   MaxRegisters offered_;
   uint64_t replicas_ = 0;
+  uint64_t run_steps_ = 0;  // the length of the run; 0: unknown
   bool has_logged_slowness_ = false;
   bool has_judged_length_ = false;
 };

@@ -6,6 +6,7 @@
 
 #include "client/src/global/global_model.h"
 #include "client/src/global/outbox.h"
+#include "client/src/global/outer_step.h"
 #include "client/src/global/roster.h"
 
 namespace weightmesh::client::global {
@@ -16,6 +17,7 @@ struct Tempo {
   double step_seconds = 0;
   double local_steps = 2;
   double momentum_steps = 60;
+  std::optional<GivenStep> given = {};
 };
 
 struct Counts {

@@ -55,7 +55,8 @@ class PieceStep {
     SumParts();
     if (piece_.is_statistic && parts_.empty()) std::ranges::copy(global_, mean_.begin());
     std::vector<float> full = mean_;
-    if (trained_count_ > 1) AddOuterStep(full);
+    if (trained_count_ > 1)
+      reduction_.given.has_value() ? AddGivenStep(*reduction_.given, full) : AddOuterStep(full);
     const bool is_exact =
         std::ranges::any_of(parts_, [](const Part& part) { return part.code.flags() & kExact; });
     const auto bits = static_cast<uint32_t>(
@@ -116,12 +117,26 @@ class PieceStep {
       const double factor = is_cut ? limit / part.length : 1;
       AddScaled(factor * share_, values_, mean_);
       if ((part.code.flags() & kPlain) != 0 || piece_.is_statistic || part.steps == 0) continue;
-      if (part.code.note() != 0) AddScaled(kDecayShare * part.code.note(), global_, values_);
+      if (part.code.note() != 0 && !reduction_.given.has_value())
+        AddScaled(kDecayShare * part.code.note(), global_, values_);
       AddScaled(factor, values_, trained_);
       trained_lengths_ += factor * (part.code.note() != 0 ? Length(values_) : part.length);
       trained_steps_ += part.steps;
       ++trained_count_;
     }
+  }
+
+  std::span<float> FadeMomentum(float kept) {
+    const std::span<float> momentum = OwnPart(reduction_.state.momentum);
+    for (float& value : momentum) value = std::abs(value) > 0x1p-100F ? kept * value : 0;
+    return momentum;
+  }
+
+  void AddGivenStep(const GivenStep& given, std::span<float> full) {
+    if (given.lead == 0) return;
+    const std::span<float> momentum = FadeMomentum(given.momentum);
+    AddScaled(share_, trained_, momentum);
+    AddScaled(given.lead, momentum, full);
   }
 
   // Adds p - a, with the weight of the trained parts.
@@ -132,9 +147,7 @@ class PieceStep {
         length > 0 ? std::clamp(trained_lengths_ / length, 1.0, std::sqrt(trained_count_)) : 1;
     const double rate =
         std::min(steps / reduction_.momentum_steps, kMomentumRateMax) * trained_count_ * share_;
-    const std::span<float> momentum = OwnPart(reduction_.state.momentum);
-    const auto kept = static_cast<float>(1 - rate);
-    for (float& value : momentum) value = std::abs(value) > 0x1p-100F ? kept * value : 0;
+    const std::span<float> momentum = FadeMomentum(static_cast<float>(1 - rate));
     AddScaled(rate / trained_steps_, trained_, momentum);
 
     std::vector<float> push(full.size());

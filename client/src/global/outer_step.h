@@ -18,6 +18,12 @@
 
 namespace weightmesh::client::global {
 
+// The user's outer values take the place of that rule:  m = momentum·m + a;  s = Q(a + lead·m).
+struct GivenStep {
+  float momentum = 0;
+  float lead = 0;
+};
+
 // What is lost with the owner of a segment. Both are empty until they are needed.
 struct OuterState {
   std::vector<float> momentum;  // for one local step
@@ -34,6 +40,7 @@ struct Reduction {
   // How many replicas train. An update has the same weight whether it comes with all others or not.
   uint32_t replicas = 1;
   double momentum_steps = 60;  // τ
+  std::optional<GivenStep> given;
   std::vector<float> global;
   // Of each piece: its largest move so far, beside its weights. That tells fine-tuning apart.
   std::vector<float> peaks;

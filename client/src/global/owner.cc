@@ -165,6 +165,7 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
            (peer.trains() && peer.step + context_.StepsOfPause() >= step.step);
   });
   reduction.momentum_steps = context_.tempo.momentum_steps;
+  reduction.given = context_.tempo.given;
   reduction.global.assign(model.ValuesOf(segment).begin(), model.ValuesOf(segment).end());
   for (const Piece& piece : reduction.segment->pieces)
     reduction.peaks.push_back(model.notes()[piece.number]);

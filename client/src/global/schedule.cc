@@ -77,7 +77,7 @@ void Schedule::BeginStep(const StepTerms& terms, Context* context) {
                        kIntervalMin);
   const bool has_room =
       ExchangeBytes(4, roster) <= RateFor(0) * judged * std::max(interval_, kFourBitStepsMax);
-  bits_ = replicas < 2 ? 32 : has_room ? 4 : 2;
+  bits_ = replicas < 2 ? 32 : terms.bits != 0 ? terms.bits : has_room ? 4 : 2;
   if (terms.rate_max > 0) {
     interval_ = std::max(interval_, ExchangeBytes(bits_, roster) / terms.rate_max /
                                         std::max(terms.step_seconds, 1e-6));
@@ -86,7 +86,7 @@ void Schedule::BeginStep(const StepTerms& terms, Context* context) {
   if (sent_ == 0) local_steps_ = std::max(interval_, now_);
   ChooseWindow(roster);
   context->tempo = {terms.step, terms.step_seconds, local_steps_,
-                    std::clamp(run / kMomentumsOfRun, 1.0, kMomentumStepsMax)};
+                    std::clamp(run / kMomentumsOfRun, 1.0, kMomentumStepsMax), terms.given};
 }
 
 // A larger window would only make the steps older. It covers the wait for the end of a trainer's
@@ -163,7 +163,7 @@ uint32_t Schedule::BitsOfMeeting(const Context& context) const {
   const double bytes =
       RateFor(INFINITY) * std::max(kMeetingSeconds, kMeetingSteps * terms_.step_seconds);
   for (const uint32_t bits : {32, 8, 4}) {
-    if (ExchangeBytes(bits, context.roster) <= bytes) return bits;
+    if (bits <= terms_.bits || ExchangeBytes(bits, context.roster) <= bytes) return bits;
   }
   return 2;
 }

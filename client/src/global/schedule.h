@@ -21,6 +21,8 @@ struct StepTerms {
   double step_seconds = 0;  // of a step of the run, as the trainer has measured it
   double link_rate = 0;     // bytes a second, as measured; 0: unknown
   double rate_max = 0;      // and as the user allows; 0: any
+  uint32_t bits = 0;        // the user's; 0: none
+  std::optional<GivenStep> given = {};
 };
 
 class Schedule {

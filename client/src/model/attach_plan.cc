@@ -136,6 +136,20 @@ Status PlanRejoin(const weightmesh_options& options, AttachPlan* plan) {
                 kRejoinTimeoutDefaultMs, &plan->rejoin_timeout_ms);
 }
 
+// The options of a trainer that was compiled for an earlier release have no field to say so.
+Status PlanGlobalModel(const weightmesh_options& options, AttachPlan* plan) {
+  plan->has_global_model =
+      Text(options.settings).starts_with("local_steps=auto (global") && options.fragments != 0;
+  plan->bytes_a_second_max = options.bandwidth_mbit * 1e6 / 8;
+  if (options.bandwidth_mbit != 0 && !(options.bandwidth_mbit > 0 && plan->has_global_model))
+    return Invalid("bandwidth_mbit must be positive, and needs local_steps=\"auto\"");
+  if (!plan->has_global_model) return {};
+  plan->request.wire = WireFormat::kFp32;
+  if (options.wire != 0 && options.wire != WEIGHTMESH_MOD4)
+    plan->update_bits = options.wire == WEIGHTMESH_FP32 ? 32 : 8;
+  return {};
+}
+
 Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
   attach::AttachRequest& request = plan->request;
   request.seed = options.seed;
@@ -170,14 +184,8 @@ Status PlanNumbers(const weightmesh_options& options, AttachPlan* plan) {
       bad(status = PlanStaleness(options, &request))) {
     return status;
   }
+  if (bad(status = PlanGlobalModel(options, plan))) return status;
   request.reaches_sites = IsModulo(request.wire) ? 1 : 0;
-  plan->has_global_model = options.global_model != 0;
-  plan->bytes_a_second_max = options.bandwidth_mbit * 1e6 / 8;
-  const bool has_course = Text(options.settings).starts_with("local_steps=auto (global");
-  if (plan->has_global_model ? !has_course || options.fragments == 0
-                             : options.bandwidth_mbit != 0) {
-    return Invalid("options.global_model and bandwidth_mbit need a course: see course.h");
-  }
   request.knows_shares = plan->has_global_model ? 0 : 1;
   if (options.alpha != 0) request.alpha = options.alpha;
   if (!(request.alpha > 0 && request.alpha <= 1)) {
@@ -456,8 +464,7 @@ Status ReadWeights(const weightmesh_weights* given, AttachPlan* plan, Weights* w
   Status status = ReadCallersWeights(given, &callers);
   if (status.ok()) status = CheckPointers(callers, plan->tensor_parameters.size());
   if (!status.ok()) return status;
-  *weights = {DataOf(callers), callers.stream,        callers.untrained,
-              callers.decay,   callers.orthogonalize, callers.context};
+  *weights = {DataOf(callers), callers.stream, callers.untrained, callers.decay};
   return plan->ties.Check(weights->data, plan->request.tensors);
 }
 

@@ -14,26 +14,12 @@ namespace {
 
 // With fewer fragments, too many steps would be lost if the result replaced the weights.
 constexpr uint32_t kReplacingFragmentsMin = 6;
-// With frequent exchanges most of y − s is momentum. A reach for all of it would be coarse.
-constexpr float kFrequentOwnShare = 0.125;
-// No weight decay takes more from one exchange to the next.
-constexpr double kDecayMax = 0.1;
-
-// An optimizer leaves out a tensor without a gradient. To correct its decay would make it grow.
-bool HasDecayed(const TensorSight& sight, float keep) {
-  size_t moved = 0;
-  for (size_t i = 0; i < sight.left.size(); ++i) {
-    const float move = std::abs(sight.now[i] - sight.left[i]);
-    moved += 2 * move >= (1 - keep) * std::abs(sight.left[i]) ? 1 : 0;
-  }
-  return 2 * moved > sight.left.size();
-}
 
 }  // namespace
 
 FragmentStream::FragmentStream(const AttachPlan& plan, const ArenaLayout& arena,
                                const FlatWeights* flat)
-    : flat_(flat), peers_(plan.request.peers), orthogonalizer_(plan, flat) {
+    : flat_(flat), peers_(plan.request.peers) {
   model_.tensor_parameters = plan.tensor_parameters;
   for (const attach::Tensor& tensor : plan.request.tensors) {
     model_.is_statistic.push_back(tensor.kind == attach::TensorKind::kStatistic);
@@ -49,8 +35,6 @@ FragmentStream::FragmentStream(const AttachPlan& plan, const ArenaLayout& arena,
     History& history = histories_[fragment];
     history.parts = PartsOf(model_, fragment);
     history.left.resize(CountSamples(history.parts));
-    history.decays.resize(history.parts.size());
-    history.keeps.resize(history.parts.size(), 1);
     history.first_part = rule_.tensors();
     for (const StreamPart& part : history.parts) {
       rule_.Add(plan.request.tensors[part.tensor].name, part.parameters);
@@ -67,8 +51,6 @@ Status FragmentStream::Set(const weightmesh_streaming& settings) {
   }
   terms_ = terms;
   peers_max_ = settings.peers;
-  has_time_to_orthogonalize_ = settings.orthogonalizes != 0;
-  streamer_->SetOwnShare(terms.is_frequent() ? kFrequentOwnShare : 1);
   streamer_->SetDistantHalvings(DistantHalvings(terms));
   return {};
 }
@@ -129,7 +111,6 @@ Status FragmentStream::Publish(const SealKey& key, std::optional<uint64_t> step,
   History& history = histories_[fragment];
   if (step.has_value()) {
     history.stride = *step - std::min(*step, std::exchange(history.step, *step));
-    NoteDecay(weights, &history);
     history.guard.BeginRound(history.stride);
   }
   const bool is_calm = move_.is_finite && !history.guard.IsFar(move_.squared);
@@ -172,21 +153,10 @@ Status FragmentStream::Sample(const Weights& weights, const History& history,
   return samples->empty() ? Status{} : streamer_->Sample(weights, samples->data());
 }
 
-// A sum that is not finite, or that the trainer has begun anew, counts as no decay.
-void FragmentStream::NoteDecay(const Weights& weights, History* history) {
-  for (size_t k = 0; k < history->parts.size(); ++k) {
-    const double sum = weights.decay != nullptr ? weights.decay[history->parts[k].tensor] : 0;
-    const double decay = sum - std::exchange(history->decays[k], sum);
-    history->keeps[k] = decay > 0 && decay <= kDecayMax ? static_cast<float>(1 - decay) : 1;
-  }
-}
-
 void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
                                  const Weights& weights) {
   OuterTerms terms = terms_;
   terms.has_begun &= has_outer_step;
-  terms.knows_optimizer = weights.decay != nullptr;
-  was_frequent_ = terms.is_frequent();
   // A round takes the same share of the local steps as of the model, but at least one step.
   const bool is_round_short =
       model_.fragments >= kReplacingFragmentsMin &&
@@ -206,9 +176,6 @@ void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
     OuterStep& step = steps_[part.tensor];
     step = rule_.Choose(history.first_part + k, terms, sight);
     if (!is_round_short) step.replaces = 0;
-    if (!was_frequent_) continue;
-    if (HasDecayed(sight, history.keeps[k])) step.keep = history.keeps[k];
-    orthogonalizer_.AddStep(part, step);
   }
 }
 
@@ -235,29 +202,6 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, 
   return status.ok() ? Sample(weights, history, &history.left) : status;
 }
 
-// The watches must not take a turn for training. So the samples follow it, as s does.
-double FragmentStream::Orthogonalize(const Weights& weights) {
-  if (ended_ == nullptr || !was_frequent_ || weights.orthogonalize == nullptr) return 0;
-  const auto begun = std::chrono::steady_clock::now();
-  for (const uint32_t tensor : orthogonalizer_.TakeDue(ended_->parts, has_time_to_orthogonalize_)) {
-    AddOuterBuffer(tensor, -1);
-    orthogonalizer_.Turn(tensor, weights, streamer_->outer_buffer());
-    AddOuterBuffer(tensor, 1);
-  }
-  return std::chrono::duration<double>(std::chrono::steady_clock::now() - begun).count();
-}
-
-void FragmentStream::AddOuterBuffer(uint32_t tensor, float factor) {
-  for (History& history : histories_) {
-    const auto part = std::ranges::lower_bound(history.parts, tensor, {}, &StreamPart::tensor);
-    if (part == history.parts.end() || part->tensor != tensor) continue;
-    const float* const outer = streamer_->outer_buffer() + part->first;
-    for (uint32_t k = 0; k < SamplesOf(part->parameters); ++k) {
-      history.left[part->first_sample + k] += factor * outer[SamplePlace(part->parameters, k)];
-    }
-  }
-}
-
 // The outer buffer has gone a known share of the way to the average, which gives that average.
 void FragmentStream::ShowTurn(const Weights& weights, SameDataWatch* watch) const {
   if (ended_ == nullptr) return;
@@ -268,7 +212,7 @@ void FragmentStream::ShowTurn(const Weights& weights, SameDataWatch* watch) cons
     if (weights.untrained != nullptr && weights.untrained[part.tensor] != 0) continue;
     const size_t count = SamplesOf(part.parameters);
     for (size_t i = part.first_sample; i < part.first_sample + count; ++i) {
-      const float outer = steps_[part.tensor].keep * outer_before_[i];
+      const float outer = outer_before_[i];
       pulls[i] = (pulls[i] - outer) / steps_[part.tensor].rate - (published_[i] - outer);
     }
     const auto own = [&](std::span<const float> all) {

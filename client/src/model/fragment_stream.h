@@ -14,7 +14,6 @@
 #include "client/src/guards/same_data_watch.h"
 #include "client/src/model/attach_plan.h"
 #include "client/src/model/flat_weights.h"
-#include "client/src/model/orthogonalizer.h"
 #include "client/src/weights/outer_rule.h"
 #include "client/src/weights/streamer.h"
 
@@ -52,8 +51,6 @@ class FragmentStream {
   // consensus.
   Status Apply(std::span<const Delivery> deliveries, float alpha, bool has_outer_step,
                const Weights& weights, std::span<SegmentMix> results, ReachCount* reach);
-  // Call it after Apply. Returns the seconds that the trainer has spent on it.
-  double Orthogonalize(const Weights& weights);
   // Shows the round that Apply has just ended.
   void ShowTurn(const Weights& weights, SameDataWatch* watch) const;
   // As OuterRule::TakeWarning.
@@ -66,23 +63,18 @@ class FragmentStream {
     uint64_t step = 0;    // of the last publish
     uint64_t stride = 0;  // from the one before
     std::vector<StreamPart> parts;
-    size_t first_part = 0;       // its number in rule_
-    std::vector<float> left;     // the samples after the last round
-    std::vector<double> decays;  // of each part: weights.decay at the last publish
-    std::vector<float> keeps;    // of each part: what the decay since the publish before has left
+    size_t first_part = 0;    // its number in rule_
+    std::vector<float> left;  // the samples after the last round
   };
 
   // Call it when the weights equal the outer buffer.
   void SampleOuterBuffer();
   void SampleOuterBuffer(const History& history, std::vector<float>* samples) const;
-  // Adds a multiple of a tensor's part of the outer buffer to its samples in `left`.
-  void AddOuterBuffer(uint32_t tensor, float factor);
   // Whether the move of the fragment that was just published is mostly pruning or clamping. No bad
   // batch does that.
   Status FindCut(uint32_t fragment, const Weights& weights, bool* is_cut);
   // Of the fragment that was published last.
   Status Sample(const Weights& weights, const History& history, std::vector<float>* samples);
-  static void NoteDecay(const Weights& weights, History* history);
   // Sets steps_ for the tensors of that fragment.
   void ChooseSteps(const History& history, bool has_outer_step, const Weights& weights);
 
@@ -92,8 +84,6 @@ class FragmentStream {
   std::unique_ptr<Streamer> streamer_;
   OuterTerms terms_;
   OuterRule rule_;
-  Orthogonalizer orthogonalizer_;
-  bool has_time_to_orthogonalize_ = false;
   uint64_t peers_max_ = 0;
   std::vector<History> histories_;
   std::optional<uint32_t> in_flight_;
@@ -107,7 +97,6 @@ class FragmentStream {
   std::vector<float> left_before_;
   std::vector<float> outer_before_;
   std::vector<float> outer_after_;  // and from after it
-  bool was_frequent_ = false;       // its outer step
 };
 
 }  // namespace weightmesh::client

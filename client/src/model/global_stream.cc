@@ -3,6 +3,8 @@
 
 #include <cmath>
 
+#include "client/src/weights/outer_rule.h"
+
 namespace weightmesh::client {
 namespace {
 
@@ -40,6 +42,18 @@ Status GlobalStream::Prepare(Processor* processor) {
     flat_.Touch({first, count}, writes);
   };
   updater_ = std::make_unique<global::Updater>(&model_, global::Access{coder_.get(), touch});
+  return {};
+}
+
+Status GlobalStream::Set(weightmesh_streaming settings) {
+  settings.chosen &= WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
+  OuterTerms terms;
+  if (Status status = ReadOuterTerms(settings, &terms); !status.ok()) return status;
+  given_.reset();
+  if (terms.rate.has_value() || terms.momentum.has_value()) {
+    const OuterStep step = OuterStepFor(terms, 1);
+    given_ = {.momentum = 1 + step.lead - step.rate, .lead = step.lead};
+  }
   return {};
 }
 
@@ -113,6 +127,9 @@ Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
   const GlobalWorker::Traffic& traffic = worker_->traffic();
   terms.link_rate = traffic.recent_seconds > 0 ? traffic.recent_bytes / traffic.recent_seconds : 0;
   terms.rate_max = plan_.bytes_a_second_max;
+  terms.bits = plan_.update_bits;
+  terms.given = given_;
+  if (terms.step_seconds == 0) terms.step_seconds = Seconds(begun - stepped_at_).count();
   updater_->BeginStep(terms, protocol);
   const bool is_wait_cheap =
       schedule.allowance() >=

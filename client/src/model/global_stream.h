@@ -26,6 +26,9 @@ class GlobalStream {
   // Call it once, before all others. `processor` must outlive this.
   Status Prepare(Processor* processor);
 
+  // Takes the outer step. INVALID names a value that is out of range.
+  Status Set(weightmesh_streaming settings);
+
   // These two REQUIRE that it is closed. The first gives room for the flattened model.
   std::span<float> stage();
   Status Found(const Weights& weights, uint64_t step) { return updater_->Found(weights, step); }
@@ -80,6 +83,7 @@ class GlobalStream {
   std::unique_ptr<global::Updater> updater_;
   std::vector<float> hidden_;  // x, while g is shown
 
+  std::optional<global::GivenStep> given_;
   Clock::time_point stepped_at_;
   double spare_seconds_ = 0;                 // for waits
   uint64_t waited_in_vain_at_ = UINT64_MAX;  // Counts::updates

@@ -121,9 +121,10 @@ Status Attachment::ExchangeOnce(const Weights& weights, weightmesh_round* result
 Status Attachment::Step(const weightmesh_weights* given, weightmesh_round* result) {
   const weightmesh_streaming terms = std::exchange(next_step_, {});
   Weights weights;
-  Status status =
-      terms.keeps_round != 0 ? CheckRoundCall(given, &weights) : TurnRound(given, &weights, result);
-  if (!status.ok() || terms.steps_taken == 0 || result->rejoined != 0) return status;
+  Status status = (terms.chosen & WEIGHTMESH_KEEP_ROUND) != 0 ? CheckRoundCall(given, &weights)
+                                                              : TurnRound(given, &weights, result);
+  if (!status.ok() || (terms.chosen & WEIGHTMESH_COUNT_STEP) == 0 || result->rejoined != 0)
+    return status;
   return StepGlobal(weights, terms, result);
 }
 
@@ -139,7 +140,7 @@ Status Attachment::StepGlobal(const Weights& weights, const weightmesh_streaming
   if (status.ok()) status = ServeJoiner(weights);
   participation_.HandleFailure(status);
   if (status.ok() || status.code == WEIGHTMESH_GPU_FAILED) return status;
-  if (terms.keeps_round != 0 || session_.link().IsGone()) return {};
+  if ((terms.chosen & WEIGHTMESH_KEEP_ROUND) != 0 || session_.link().IsGone()) return {};
   participation_.LoseDaemon(status.message);
   return Alone(status.message);
 }
@@ -220,7 +221,7 @@ Status Attachment::SetStreaming(const weightmesh_streaming* given) {
   if (!status.ok()) return status;
   if (model_.stream != nullptr) return model_.stream->Set(settings);
   next_step_ = settings;
-  return {};
+  return model_.global->Set(settings);
 }
 
 // A replica that is alone resets when it is back.

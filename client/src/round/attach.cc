@@ -156,7 +156,7 @@ Status AttachReplica(const AttachPlan& plan, DaemonLink* link, ArenaMapping* are
   if (received.code == ReplyCode::kInvalid && plan.streams()) {
     status.message +=
         plan.has_global_model
-            ? " (a daemon up to release 0.4.0 knows no global_model: update it)"
+            ? " (a daemon up to release 0.4.0 cannot serve this \"auto\": update it)"
             : " (a daemon before release 0.2 knows no fragments and no modulo wire: update it)";
   }
   if (status.ok() && !arena->mapped()) {

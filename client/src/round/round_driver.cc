@@ -328,7 +328,6 @@ Status RoundDriver::MixFragment(const Weights& weights, weightmesh_round* result
     std::copy_n(fragment_mixes_.begin() + first, mixes_.size(), mixes_.begin());
     CountMixed(nth, result);
   }
-  result->orthogonalize_seconds = model_.stream->Orthogonalize(weights);
   if (!agreement_.has_value()) result->warning = model_.stream->TakeWarning();
   result->out_of_reach = static_cast<double>(reach.out_of_reach) /
                          static_cast<double>(std::max<uint64_t>(reach.parameters, 1));

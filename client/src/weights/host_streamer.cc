@@ -87,7 +87,6 @@ class HostStreamer : public Streamer {
   Status Restart(const Weights& weights) override { return CopyAll(weights, /*to_outer=*/true); }
   Status Restore(const Weights& weights) override { return CopyAll(weights, /*to_outer=*/false); }
   float* outer_buffer() override { return s_.get(); }
-  void SetOwnShare(float share) override { ledger_.set_own_share(share); }
   void SetDistantHalvings(uint32_t halvings) override { ledger_.set_distant_halvings(halvings); }
   Status Publish(uint32_t fragment, const SealKey& key, const Weights& weights, std::byte* slot,
                  Move* move) override;

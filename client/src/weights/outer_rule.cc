@@ -20,11 +20,6 @@ constexpr double kMomentumOfFewSteps = 0.7;
 // A smaller gain does not make up for the steps that are lost if the result replaces the weights.
 constexpr double kReplacingGainMin = 1.5;
 
-// With frequent exchanges.
-constexpr uint64_t kUsualMomentumSteps = 60;
-// A larger lead amplifies the differences between the replicas. The memory grows instead.
-constexpr double kFrequentLeadMax = 0.4;
-
 // A replica is distant if it exchanges a weight more rarely than once in this many steps, and than
 // once in two of the others' exchanges.
 constexpr uint64_t kNearStepsMax = 128;
@@ -40,18 +35,6 @@ bool IsGiven(const OuterTerms& terms) { return terms.rate || terms.momentum; }
 
 OuterStep MakeStep(double rate, double lead, bool replaces) {
   return {static_cast<float>(rate), static_cast<float>(lead), replaces ? 1u : 0u};
-}
-
-// Adam divides by the noise of one replica's batch, so the mean of n replicas moves up to √n times
-// too slowly. A change of the gain leaves the momentum 1 + lead − rate as it is.
-OuterStep FrequentStep(const OuterTerms& terms, double strength) {
-  const double more = std::sqrt(static_cast<double>(terms.replicas));
-  const auto memory =
-      static_cast<double>(terms.momentum_steps != 0 ? terms.momentum_steps : kUsualMomentumSteps);
-  const double renewed =
-      std::min(static_cast<double>(terms.local_steps) / memory, kFrequentLeadMax / more);
-  const double lead = strength * more * renewed;
-  return MakeStep(renewed + lead, lead, /*replaces=*/false);
 }
 
 void LimitByClamps(const ChangeFindings& findings, OuterStep* step) {
@@ -74,8 +57,6 @@ Status ReadOuterTerms(const weightmesh_streaming& settings, OuterTerms* terms) {
   *terms = {};
   terms->has_begun = true;
   terms->local_steps = settings.local_steps;
-  terms->replicas = settings.replicas;
-  terms->momentum_steps = settings.momentum_steps;
   if ((settings.chosen & WEIGHTMESH_CHOOSE_RATE) == 0) {
     terms->rate = settings.outer_rate == 0 ? 1 : settings.outer_rate;
   }
@@ -98,7 +79,6 @@ OuterStep OuterStepFor(const OuterTerms& terms, double strength) {
     const double momentum = terms.momentum.value_or(usual);
     return MakeStep(rate, momentum + rate - 1, rate != 1 || momentum != 0);
   }
-  if (terms.is_frequent()) return FrequentStep(terms, strength);
   if (terms.local_steps <= 1) return {};
   // The outer buffer trails the weights by equally many steps, however often it is renewed.
   const auto steps = static_cast<double>(std::min(terms.local_steps, kUsualSteps));
@@ -124,9 +104,7 @@ OuterStep OuterRule::Choose(size_t number, const OuterTerms& terms, const Tensor
   const ChangeFindings findings = tensor.change.Look(sight, /*heeds_small_jumps=*/!IsGiven(terms));
   const bool has_window = tensor.overshoot.Look(sight.left, sight.published, terms.local_steps);
   const OvershootWatch& watch = tensor.overshoot;
-  OuterStep step =
-      OuterStepFor(terms, terms.is_frequent() && terms.knows_optimizer ? watch.frequent_strength()
-                                                                       : watch.strength());
+  OuterStep step = OuterStepFor(terms, watch.strength());
   if (findings.has_jumped && step.rate != 1) WarnOfJump(tensor);
   if (!findings.is_training) step = {};
   if (has_window && IsGiven(terms)) {

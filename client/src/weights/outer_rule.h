@@ -1,7 +1,7 @@
 // OuterRule: chooses the outer step of each tensor, with fragments and without. Pure.
 //
 // With rate η and lead λ (streamer.h), steady progress is multiplied by the *gain* η / (η − λ). The
-// full gain follows the number of local steps, or with frequent exchanges that of the replicas.
+// full gain follows the number of local steps.
 // OvershootWatch says how much of it a tensor gets. ChangeWatch keeps the step from amplifying what
 // no optimizer did.
 #pragma once
@@ -23,17 +23,6 @@ struct OuterTerms {
   // The user's, if any. With one of them the step is fixed, and the other has its usual value.
   std::optional<double> rate;
   std::optional<double> momentum;
-  // As in weightmesh_streaming.
-  uint64_t replicas = 0;
-  uint64_t momentum_steps = 0;
-  // The trainer gives weightmesh_weights.decay, so its optimizer is like Adam. Others may have a
-  // long momentum of their own, and back off sooner.
-  bool knows_optimizer = false;
-
-  bool is_frequent() const {
-    return has_begun && !rate && !momentum && replicas != 0 &&
-           local_steps <= WEIGHTMESH_FREQUENT_STEPS_MAX;
-  }
 };
 
 // Reads a caller's settings. INVALID names a value that is out of range.

@@ -27,9 +27,6 @@ constexpr Fade kOpposition = {0.08, 0.25};
 constexpr Fade kRun = {0.25, 0.4};
 // So moves along a straight line count as a run of about six.
 constexpr double kPersistenceMax = 0.7;
-// The same GPT passes the first length only in its first steps. At four times the best learning
-// rate, the lengths stay near the second.
-constexpr Fade kLength = {0.3, 0.5};
 
 double Cosine(std::span<const float> a, std::span<const float> b) {
   double both = 0;
@@ -89,7 +86,6 @@ bool OvershootWatch::Look(std::span<const float> left, std::span<const float> pu
   const double run = length_ * (1 + kept) / (1 - kept);
   const double unopposed = kOpposition.StrengthAt(opposition_ - chance);
   strength_ = std::min(unopposed, kRun.StrengthAt(run));
-  frequent_strength_ = std::min(unopposed, kLength.StrengthAt(length_));
   return true;
 }
 

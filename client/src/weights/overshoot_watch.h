@@ -4,8 +4,6 @@
 // two signs of too strong a step:
 // - The local steps oppose the move before them. So that move went past the minimum.
 // - The moves grow: they keep their direction for a distance that is large beside the weights.
-//   Adam needs the gain of frequent exchanges while a new model still grows in one direction, so
-//   there only the length of a move counts.
 #pragma once
 
 #include <cstdint>
@@ -22,7 +20,6 @@ class OvershootWatch {
 
   // From 0, no outer step, to 1.
   double strength() const { return strength_; }
-  double frequent_strength() const { return frequent_strength_; }
 
  private:
   void BeginWindow(std::span<const float> left);
@@ -37,7 +34,6 @@ class OvershootWatch {
   double persistence_ = 0;  // the cosine of two moves
   double length_ = 0;       // of a move, as a share of the weights' norm
   double strength_ = 1;
-  double frequent_strength_ = 1;
 };
 
 }  // namespace weightmesh::client

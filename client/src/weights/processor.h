@@ -30,8 +30,6 @@ struct Weights {
   // As in weightmesh_weights.
   const uint8_t* untrained = nullptr;
   const double* decay = nullptr;
-  void (*orthogonalize)(const weightmesh_matrix*, void*) = nullptr;
-  void* context = nullptr;
 };
 
 // A snapshot of one segment.

@@ -71,8 +71,8 @@ OwnRange StreamLedger::ChooseHeader(const StreamRange& range) const {
     largest = std::max(largest, measures_[k].largest);
     extent.low = std::min(extent.low, measures_[k].extent.low);
     extent.high = std::max(extent.high, measures_[k].extent.high);
-    wanted = std::max(wanted, stretches_[plan().pieces[k].stretch].Unit(WireBits(model_->wire),
-                                                                        own_share_, period));
+    wanted =
+        std::max(wanted, stretches_[plan().pieces[k].stretch].Unit(WireBits(model_->wire), period));
   }
   OwnRange own = {{0, 0}, largest < kOrderedInfinity ? 1u : 0u};
   if (model_->wire == WireFormat::kInt8) {

@@ -37,7 +37,6 @@ class StreamLedger {
   void Forget();
 
   // As the functions of Streamer.
-  void set_own_share(float share) { own_share_ = share; }
   void set_distant_halvings(uint32_t halvings) { distant_halvings_ = halvings; }
 
   void Begin(uint32_t fragment) { fragment_ = fragment; }
@@ -62,7 +61,6 @@ class StreamLedger {
   const FragmentedModel* const model_;
   const std::vector<FragmentPlan> plans_;
   uint32_t fragment_ = 0;
-  float own_share_ = 1;
   uint32_t distant_halvings_ = kHalvingsMax + 1;
   std::vector<StretchReach> stretches_;  // of the whole model
   std::vector<PieceMeasure> measures_;

@@ -320,7 +320,7 @@ WEIGHTMESH_LOOP size_t StepOrdinary(const StepFactors factors, const OuterStep o
     const auto published = Load<Floats>(y + i);
     const auto old = Load<Floats>(x + i);
     const Floats w = published - factors.per_pull * Load<Floats>(pull + i);
-    const Floats trail = outer.keep * Load<Floats>(s + i);
+    const Floats trail = Load<Floats>(s + i);
     const Floats behind = trail - w;
     const Floats target = w - outer.lead * behind;
     const Floats added = old - (published - target);

@@ -5,7 +5,7 @@
 // whole model. With x the trainer's weights and Q the wire's rounding, a round computes
 //
 //   w = y + alpha · sum over the peers that arrived of (Q(y_peer) - Q(y))
-//   s *= keep;   e = w - s;   s += rate · e;   x = w + lead · e,   or   x += (w + lead · e) - y
+//   e = w - s;   s += rate · e;   x = w + lead · e,   or   x += (w + lead · e) - y
 //
 // StepWeight has the exceptions: pruned weights, and the limits of OuterStep.
 //
@@ -79,9 +79,6 @@ class Streamer {
   // calls Restore or Restart.
   virtual float* outer_buffer() = 0;
 
-  // The share of y - s for which the reach of a modulo wire allows in later publishes; at first 1.
-  // The rest is momentum, which all replicas have in common.
-  virtual void SetOwnShare(float share) = 0;
   // Replicas with at least so many halvings are distant; at first none is.
   virtual void SetDistantHalvings(uint32_t halvings) = 0;
 

@@ -16,11 +16,11 @@ class StretchReach {
   void BeginRound() { round_ = {}; }
   void AddMove(float move) { round_.move = std::max<double>(round_.move, move); }
 
-  // The unit that gives the wanted reach with codes of `bits` bits. `own_share` is that of
-  // Streamer::SetOwnShare. A reader takes part in one of `period` exchanges.
-  float Unit(uint32_t bits, float own_share, uint32_t period) const {
+  // The unit that gives the wanted reach with codes of `bits` bits. A reader takes part in one of
+  // `period` exchanges.
+  float Unit(uint32_t bits, uint32_t period) const {
     const double seen = std::max(any_.seen, far_.seen);
-    const double margin = std::max(own_share * round_.move, seen / 2);
+    const double margin = std::max(round_.move, seen / 2);
     double reach = drift_ + (knows_distance_ ? seen + margin : 3 * round_.move);
     if (period > 1) reach = std::max(reach + period * margin / 2, 2 * slow_.seen);
     // 8 bits have 128 units to each side. Three quarters of them are to spare.

@@ -4,7 +4,7 @@ loss    each task at a fixed total batch: one machine, DDP, and the mesh by `wei
 worth   the GPT with 16 sequences on each machine: how many times as many steps one machine needs
 stress  a rate that is four times too high, SGD with momentum, and kills
 
-The fine-tuning needs `pip install timm scikit-learn transformers`, and downloads two models.
+The fine-tuning needs `pip install peft timm scikit-learn transformers`, and downloads three models.
 """
 
 from __future__ import annotations
@@ -97,14 +97,15 @@ class Runner:
                 check=True,
             )
             model.load_state_dict(torch.load(folder / "model.pt")["model"])
-            local_steps, out_of_reach = json.loads((folder / "seen.json").read_text())
+            seen = [json.loads(file.read_text()) for file in folder.glob("seen-*")]
         with torch.no_grad():
             tested = task.draw(data[1], task.tested, torch.Generator().manual_seed(5))
             loss = float(task.loss(model, *tested))
         told = f"{run}: {loss:.4f}"
-        if local_steps:
-            told += f", mostly {statistics.mode(local_steps)} local steps"
-            told += f", {statistics.mean(out_of_reach):.1%} out of reach"
+        if seen:
+            local_steps, bits = zip(*seen)
+            told += f", {statistics.median(local_steps):.0f} local steps"
+            told += f", {max(bits):.3f} bits a weight and step on the busiest link"
         print(told, file=sys.stderr)
         return loss
 
@@ -190,6 +191,7 @@ def print_stress(runner: Runner, options: argparse.Namespace) -> None:
     for name in (each for each in options.tasks if not TASKS[each].is_pretrained):
         usual = usual_run(name)
         troubles = {
+            "none": usual,
             "a rate four times too high": usual._replace(rate=4 * usual.rate),
             "SGD with momentum": usual._replace(rate=SGD_RATE, has_sgd=True),
             "one is killed every 100 steps": usual._replace(kill_every=100),

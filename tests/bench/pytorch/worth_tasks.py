@@ -12,6 +12,8 @@ import torch
 from torch import nn
 
 CONTEXT = 8  # letters from which the model `letters` guesses the next
+STRETCH = 24  # symbols in an example of `lstm` and `lora`
+DISTILGPT2 = "distilbert/distilgpt2"
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 PACKAGES = "asyncio", "email", "http", "importlib", "logging", "multiprocessing", "unittest", "xml"
 
@@ -65,6 +67,46 @@ def _draw_letters(text: Any, count: int, chance: torch.Generator) -> tuple[Any, 
     begins = torch.randint(len(text) - CONTEXT, (count, 1), generator=chance)
     letters = text[begins + torch.arange(CONTEXT + 1)].long()
     return letters[:, :-1], letters[:, -1]
+
+
+class _Recurrent(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(char_gpt.SYMBOLS, 32)
+        self.lstm = nn.LSTM(32, 128, batch_first=True)
+        self.head = nn.Linear(128, char_gpt.SYMBOLS)
+
+    def forward(self, letters: Any) -> Any:
+        return self.head(self.lstm(self.embedding(letters))[0]).transpose(1, 2)
+
+
+def _draw_stretches(text: Any, count: int, chance: torch.Generator) -> tuple[Any, Any]:
+    begins = torch.randint(len(text) - STRETCH, (count, 1), generator=chance)
+    symbols = text[begins + torch.arange(STRETCH + 1)].long()
+    return symbols[:, :-1], symbols[:, 1:]
+
+
+def _lora() -> Any:
+    import peft
+    import transformers
+
+    transformers.logging.set_verbosity_error()
+    transformers.logging.disable_progress_bar()
+    base = transformers.GPT2LMHeadModel.from_pretrained(DISTILGPT2)
+    return peft.get_peft_model(base, peft.LoraConfig(r=16, lora_alpha=32, fan_in_fan_out=True))
+
+
+def _tokens() -> tuple[Any, Any]:
+    import transformers
+
+    tokenizer = transformers.AutoTokenizer.from_pretrained(DISTILGPT2, model_max_length=10**9)
+    texts = (" ".join(bytes(each[:1_500_000].tolist()).decode().split()) for each in _texts())
+    learn, test = (torch.tensor(tokenizer.encode(each)) for each in texts)
+    return learn, test
+
+
+def _tokens_loss(model: Any, inputs: Any, labels: Any) -> Any:
+    return nn.functional.cross_entropy(model(inputs).logits.flatten(0, 1), labels.flatten())
 
 
 def _resnet() -> Any:
@@ -134,6 +176,8 @@ TASKS = {
         _letters, _texts, _draw_letters, _classes_loss, 1000, 256, 0.04, 20_000, clips=False
     ),
     "gpt": Task(*_GPT, steps=960, batch=48, rate=0.005, tested=1000),
+    "lstm": Task(_Recurrent, _texts, _draw_stretches, _classes_loss, 800, 32, 0.02, 2000),
+    "lora": Task(_lora, _tokens, _draw_stretches, _tokens_loss, 80, 4, 2e-3, 128, True),
     "resnet18": Task(_resnet, _digits, _draw_rows, _classes_loss, 60, 64, 3e-3, 1191, True),
     "minilm": Task(_MiniLM, _source_lines, _draw_rows, _classes_loss, 90, 32, 2e-4, 768, True),
 }

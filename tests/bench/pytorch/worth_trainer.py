@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import statistics
 import sys
 import time
 from pathlib import Path
@@ -16,7 +17,7 @@ from worth_tasks import TASKS, Task
 import weightmesh
 from weightmesh._native import course
 
-# What a step adds to the trainer's clock. Beside it, the rounds of many replicas on few cores are
+# How long a step lasts by the trainer's clock. Beside it, the rounds of many replicas on few cores are
 # as short as those of separate machines on a fast link.
 GPU_SECONDS = 4.0
 # On the slow link the model in fp32 needs as long as this many steps.
@@ -43,23 +44,9 @@ class Run(NamedTuple):
     kill_every: int = 0  # steps, for the last replica
 
 
-class Surroundings:
-    """Shows "auto" the times of a GPU and of a link. Weights and transfers are real."""
-
-    def __init__(self, run: Run) -> None:
-        self.gpu_seconds = 0.0
-        describe = course.Course.describe
-        # A round has a tenth of the model from each of two peers, at 0.52 bytes a weight.
-        round_steps = SLOW_LINK_STEPS * 0.1 * min(run.replicas - 1, 2) * 0.52 / 4
-
-        def on_slow_link(own: Any, *record: Any, **fields: Any) -> None:
-            if "transfer_seconds" in fields:
-                fields["transfer_seconds"] = round_steps * GPU_SECONDS
-            describe(own, *record, **fields)
-
-        vars(course)["monotonic"] = lambda: time.monotonic() + self.gpu_seconds
-        if run.method == "auto-slow":
-            type.__setattr__(course.Course, "describe", on_slow_link)
+def options_of(run: Run, parameters: int) -> dict[str, Any]:
+    mbit = 32e-6 * parameters / SLOW_LINK_STEPS / GPU_SECONDS
+    return {**MESHES[run.method], "bandwidth_mbit": mbit if run.method == "auto-slow" else None}
 
 
 def make_optimizer(model: torch.nn.Module, run: Run, task: Task) -> torch.optim.Optimizer:
@@ -71,20 +58,22 @@ def make_optimizer(model: torch.nn.Module, run: Run, task: Task) -> torch.optim.
 
 
 def train(run: Run, folder: Path) -> None:
-    """Writes model.pt, and what the first replica has seen into seen.json."""
+    """Writes model.pt, and its local steps and the bits on its link into seen-NUMBER."""
     task, own = TASKS[run.task], int(os.environ.get("WEIGHTMESH_LOCAL_REPLICA", 0))
     learn, _ = torch.load(folder / "data.pt")
     torch.manual_seed(run.seed)
     model = task.model().train()
     optimizer = make_optimizer(model, run, task)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda k: task.rate_share(k, run.steps))
-    mesh, surroundings, share = None, Surroundings(run), slice(None)
+    mesh, share = None, slice(None)
+    local_steps: list[int] = []
+    vars(course)["monotonic"] = lambda: GPU_SECONDS * len(local_steps)
+    parameters = sum(each.numel() for each in model.parameters() if each.requires_grad)
     if run.method in MESHES:
         state = {"optimizer": optimizer, "schedule": schedule}
-        mesh = weightmesh.Mesh(model, state=state, **MESHES[run.method])
+        mesh = weightmesh.Mesh(model, state=state, start_step=0, **options_of(run, parameters))
         share = slice(own, None, run.replicas)
     torch.manual_seed(1000 * run.seed + own)  # for dropout
-    local_steps, out_of_reach = [], []
     for step in mesh.until(run.steps) if mesh else range(run.steps):
         chance = torch.Generator().manual_seed(10**6 * run.seed + step)
         inputs, labels = task.draw(learn, run.batch, chance)
@@ -95,19 +84,19 @@ def train(run: Run, folder: Path) -> None:
         optimizer.step()
         schedule.step()
         if mesh:
-            surroundings.gpu_seconds += GPU_SECONDS
+            local_steps.append(mesh.local_steps)
             time.sleep(SECONDS_WITH_KILLS if run.kill_every else 0)
             if own == run.replicas - 1 and is_killed(run, step):
                 os.kill(os.getpid(), signal.SIGKILL)
             mesh.step()
-            local_steps.append(mesh.local_steps)
-            out_of_reach.append(mesh.out_of_reach)
     if mesh is None:
         torch.save({"model": model.state_dict()}, folder / "model.pt")
-    elif not mesh.save(folder / "model.pt"):
+        return
+    totals = mesh._replica.look()
+    bits = 8 * max(totals.bytes_sent, totals.bytes_received) / parameters / run.steps
+    (folder / f"seen-{own}").write_text(json.dumps([statistics.median(local_steps or [0]), bits]))
+    if not mesh.save(folder / "model.pt"):
         sys.exit("the replicas did not agree")
-    if own == 0:
-        (folder / "seen.json").write_text(json.dumps([local_steps, out_of_reach]))
 
 
 def is_killed(run: Run, step: int) -> bool:

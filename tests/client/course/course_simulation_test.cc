@@ -13,9 +13,8 @@ TEST(CourseSimulationTest, AllReplicasSwitchAtOneStepAndNoneWaitsForEver) {
     EXPECT_EQ(CourseWorld(seed, &tally).Run(), "") << "seed " << seed;
   }
   // The worlds have met all that they stand for.
-  for (const uint64_t count :
-       {tally.joins, tally.resumes, tally.switches, tally.skipped_steps, tally.repeated_steps,
-        tally.consensuses, tally.returns, tally.restarts}) {
+  for (const uint64_t count : {tally.joins, tally.resumes, tally.switches, tally.skipped_steps,
+                               tally.consensuses, tally.returns, tally.restarts}) {
     EXPECT_GT(count, 1000u);
   }
 }

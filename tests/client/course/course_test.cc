@@ -17,6 +17,11 @@ class CourseTest : public testing::Test {
 
   weightmesh_status Init() { return weightmesh_course_init(&course_, &given_, &options_); }
 
+  void GiveNumbers() {
+    given_.local_steps = 100;
+    options_.fragments = 10;
+  }
+
   void Found() {
     options_.settings = nullptr;
     ASSERT_EQ(Init(), WEIGHTMESH_OK) << weightmesh_message(nullptr);
@@ -59,14 +64,11 @@ class CourseTest : public testing::Test {
       Tell(WEIGHTMESH_EVENT_STEP, event);
       while (plan_.is_round_due != 0) {
         std::copy_n(plan_.marks, WEIGHTMESH_MARKS, event.marks);
-        event.train_seconds = static_cast<double>(plan_.steps_taken) * step_seconds_;
+        const bool is_auto = given_.local_steps == WEIGHTMESH_LOCAL_STEPS_AUTO;
+        event.train_seconds = is_auto ? 1 : static_cast<double>(plan_.steps_taken);
         event.transfer_seconds = transfer_seconds_;
-        event.pass_seconds = pass_seconds_;
-        const bool turns = Streaming().orthogonalizes != 0;
-        event.orthogonalize_seconds = turns ? orthogonalize_seconds_ : 0;
-        turns_ += turns ? 1 : 0;
         event.has_arrived = 1;
-        event.last_round = ++rounds_;
+        event.last_round = rounds_ += (Streaming().chosen & WEIGHTMESH_KEEP_ROUND) == 0 ? 1 : 0;
         event.is_warming_up = plan_.step <= warm_up_steps_;
         TellOutcome(WEIGHTMESH_EVENT_AFTER_ROUND, event);
       }
@@ -96,142 +98,36 @@ class CourseTest : public testing::Test {
   weightmesh_plan plan_ = WEIGHTMESH_INIT(weightmesh_plan);
   weightmesh_course course_ = {};
   double transfer_seconds_ = 0.1;
-  double pass_seconds_ = 0;
-  double step_seconds_ = 1;
   uint64_t warm_up_steps_ = 0;
-  double orthogonalize_seconds_ = 0;
   uint64_t run_steps_ = 0;
   uint64_t rounds_ = 0;
-  uint64_t turns_ = 0;
   std::string notices_;
 };
 
-TEST_F(CourseTest, PassesOfUnderAMillisecondCostNoLocalSteps) {
-  step_seconds_ = pass_seconds_ = 0.0005;
-  transfer_seconds_ = 0.0001;
+TEST_F(CourseTest, TheRoundsOfAutoAreSoRareThatNobodyWaits) {
+  transfer_seconds_ = 2.2;
+  run_steps_ = 1100;
   Found();
   TrainTo(100);
-  EXPECT_EQ(plan_.local_steps, 10u);
+  EXPECT_EQ(TrainTo(1100), 200u);
+  EXPECT_EQ(Streaming().run_steps, 1100u);
+  EXPECT_EQ(notices_, "");
 }
 
-TEST_F(CourseTest, AutoCountsItsOwnPasses) {
-  pass_seconds_ = 0.2;
+TEST_F(CourseTest, AutoHasNoWarmUpPhaseAndKeepsAGivenStartAndGivenValues) {
+  warm_up_steps_ = 100;
   Found();
-  TrainTo(100);
-  EXPECT_EQ(plan_.local_steps, 50u);
-  EXPECT_EQ(TrainTo(1100), 200u);  // so the passes take 4 % of the time
-  EXPECT_PRED_FORMAT2(testing::IsSubstring, "no higher rate than one replica bears", notices_);
-}
-
-TEST_F(CourseTest, AutoTakesTwoLocalStepsWhereRoundsAreCheapAndGivesThemUp) {
-  transfer_seconds_ = pass_seconds_ = 0.002;
-  Found();
-  TrainTo(10);
-  EXPECT_EQ(plan_.local_steps, 2u);
-  EXPECT_EQ(TrainTo(12), options_.fragments);
-  EXPECT_EQ(Streaming().replicas, 3u);
-  TrainTo(239);
-  EXPECT_EQ(Streaming().chosen, 0u);
-  TrainTo(240);
-  EXPECT_NE(Streaming().chosen, 0u);
-  transfer_seconds_ = 0.1;
-  TrainTo(270);
-  EXPECT_EQ(plan_.local_steps, 10u);
-  EXPECT_EQ(Streaming().replicas, 0u);
-  EXPECT_PRED_FORMAT2(testing::IsNotSubstring, "learning rate", notices_);
-}
-
-TEST_F(CourseTest, OneSlowStepDoesNotEndFrequentExchanges) {
-  transfer_seconds_ = 0.002;
-  Found();
-  for (uint64_t step = 1; step < 100; ++step) {
-    pass_seconds_ = step % 7 == 0 ? 0.2 : 0.002;
-    TrainTo(step);
-    ASSERT_TRUE(step < 10 || plan_.local_steps == 2) << step;
-  }
-}
-
-TEST_F(CourseTest, PassesThatMostlyWaitForAProcessorCostNoLocalSteps) {
-  Found();
-  for (uint64_t step = 1; step < 100; ++step) {
-    pass_seconds_ = step % 12 == 1 ? 0.002 : 0.2;
-    TrainTo(step);
-    ASSERT_EQ(plan_.local_steps, 10u) << step;
-  }
-}
-
-TEST_F(CourseTest, FrequentExchangesKeepAGivenStartAndGivenValues) {
-  transfer_seconds_ = pass_seconds_ = 0.002;
-  given_.given = WEIGHTMESH_GIVEN_START;
+  EXPECT_EQ(Streaming().chosen, WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM);
+  given_.given = WEIGHTMESH_GIVEN_START | WEIGHTMESH_GIVEN_OUTER_RATE;
   given_.local_steps_from = 50;
+  given_.outer_rate = 0.5;
   Found();
   TrainTo(49);
   EXPECT_EQ(Streaming().chosen, 0u);
-  TrainTo(50);
-  EXPECT_NE(Streaming().chosen, 0u);
-  given_.given = WEIGHTMESH_GIVEN_OUTER_RATE;
-  given_.local_steps_from = 0;
-  given_.outer_rate = 0.5;
-  Found();
-  TrainTo(239);
   EXPECT_EQ(Streaming().outer_rate, 0);
-  TrainTo(240);
+  TrainTo(50);
+  EXPECT_EQ(Streaming().chosen, WEIGHTMESH_CHOOSE_MOMENTUM);
   EXPECT_EQ(Streaming().outer_rate, 0.5);
-  EXPECT_EQ(Streaming().replicas, 0u);
-}
-
-TEST_F(CourseTest, TheOrthogonalizationGetsItsShareOfTheTimeAndCostsNoLocalSteps) {
-  transfer_seconds_ = pass_seconds_ = 0.002;
-  orthogonalize_seconds_ = 0.5;
-  Found();
-  TrainTo(1010);
-  EXPECT_EQ(plan_.local_steps, 2u);
-  EXPECT_NEAR(static_cast<double>(turns_), 100, 3);  // a twentieth of 1,000 seconds
-}
-
-TEST_F(CourseTest, AutoGivesAShortRunEnoughExchanges) {
-  struct Case {
-    double transfer_seconds;
-    double pass_seconds;
-    uint64_t run_steps;
-    uint64_t local_steps;
-  };
-  for (const Case& each : {Case{0.01, 0.3, 60, 2}, Case{0.01, 0.3, 90, 3}, Case{0.01, 0.3, 600, 20},
-                           Case{0.01, 0.3, 6000, 70}, Case{3, 0, 30, 3}, Case{3, 0, 90, 5},
-                           Case{3, 0, 250, 20}, Case{3, 0, 6000, 40}, Case{500, 0, 400, 40}}) {
-    transfer_seconds_ = each.transfer_seconds;
-    pass_seconds_ = each.pass_seconds;
-    run_steps_ = each.run_steps;
-    Found();
-    TrainTo(run_steps_);
-    EXPECT_EQ(plan_.local_steps, each.local_steps) << each.transfer_seconds << " " << run_steps_;
-  }
-  EXPECT_PRED_FORMAT2(testing::IsSubstring, "a run of 90 steps needs so many", notices_);
-}
-
-TEST_F(CourseTest, AShortRunHasAShortMomentum) {
-  transfer_seconds_ = 0.002;
-  run_steps_ = 160;
-  Found();
-  TrainTo(10);
-  EXPECT_EQ(Streaming().momentum_steps, 10u);
-}
-
-TEST_F(CourseTest, ARunThatIsMostlyItsStartIsTold) {
-  step_seconds_ = 0.002;
-  transfer_seconds_ = 0.003;
-  run_steps_ = 300;
-  Found();
-  TrainTo(run_steps_);
-  EXPECT_PRED_FORMAT2(testing::IsNotSubstring, "local_steps_from", notices_) << "a toy model";
-  step_seconds_ = 1;
-  transfer_seconds_ = 1.5;
-  for (const uint64_t steps : {2000, 300}) {
-    run_steps_ = steps;
-    Found();
-    TrainTo(steps);
-    EXPECT_EQ(notices_.find("give local_steps_from=0") != std::string::npos, steps == 300);
-  }
 }
 
 TEST_F(CourseTest, ARunThatIsTooShortForItsLocalStepsIsToldOnce) {
@@ -250,6 +146,7 @@ TEST_F(CourseTest, ARunThatIsTooShortForItsLocalStepsIsToldOnce) {
 }
 
 TEST_F(CourseTest, AResumeKeepsTheWarmUpAndTheChoice) {
+  GiveNumbers();
   warm_up_steps_ = 1000;
   Found();
   TrainTo(300);
@@ -262,16 +159,18 @@ TEST_F(CourseTest, AResumeKeepsTheWarmUpAndTheChoice) {
 }
 
 TEST_F(CourseTest, AResumeWithoutARecordFindsAWarmUpThatGoesOn) {
+  GiveNumbers();
   warm_up_steps_ = 1000;
   Found();
   TrainTo(300);
   Resume(/*has_record=*/false);
-  TrainTo(301);
+  TrainTo(310);
   EXPECT_EQ(TrainToEndOfStart(), 4000u);
-  EXPECT_PRED_FORMAT2(testing::IsSubstring, "still rises in step 301", notices_);
+  EXPECT_PRED_FORMAT2(testing::IsSubstring, "still rises in step 310", notices_);
 }
 
 TEST_F(CourseTest, ALaterRiseOfTheRateIsNoWarmUp) {
+  GiveNumbers();
   Found();
   TrainTo(300);
   Resume(/*has_record=*/true);

@@ -11,8 +11,8 @@ namespace {
 
 constexpr uint64_t kLastStep = 1500;
 constexpr size_t kWorldReplicasMax = 7;
-// No step of a run has more rounds: those of "auto", and two for each replica that joins.
-constexpr uint64_t kRoundsInAStepMax = 5 + 2 * kWorldReplicasMax;
+// No step of a run has more rounds: one, and two for each replica that joins.
+constexpr uint64_t kRoundsInAStepMax = 1 + 2 * kWorldReplicasMax;
 
 weightmesh_event Happening(weightmesh_event_kind kind) {
   weightmesh_event event = {};
@@ -116,7 +116,6 @@ void CourseWorld::Join(uint64_t rounds_before) {
 void CourseWorld::Disturb() {
   if (Below(40) == 0) {
     transfer_seconds_ = std::exp2(static_cast<double>(Below(14)) - 10);
-    pass_seconds_ = std::exp2(static_cast<double>(Below(8)) - 10);
   }
   if (Below(60) == 0) {
     replicas_[Below(replicas_.size())].step_seconds = static_cast<double>(1 + Below(2) * Below(5));
@@ -215,6 +214,12 @@ void CourseWorld::Train(Replica* replica) {
     replica->train_seconds += replica->step_seconds;
     Submit(replica, step);
     tally_->skipped_steps += replica->plan.skipped;
+    if ((replica->course.Streaming().chosen & WEIGHTMESH_KEEP_ROUND) == 0) continue;
+    weightmesh_event call = Happening(WEIGHTMESH_EVENT_BEFORE_ROUND);
+    call.train_seconds = std::exchange(replica->train_seconds, 0);
+    Submit(replica, call);
+    call.kind = WEIGHTMESH_EVENT_AFTER_ROUND;
+    SubmitOutcome(replica, call);
   }
   Require(replica->plan.step <= stop_, "no replica goes beyond the stop");
 }
@@ -242,7 +247,6 @@ void CourseWorld::Round() {
     Require(exchanges[k] == exchanges[0], "no replica waits for a round that the others lack");
     Require(published[k].step == published[0].step, "all replicas publish a round at one step");
   }
-  if (exchanges[0] && published[0].step == history_.back().step) ++tally_->repeated_steps;
   history_.push_back(published[0]);
   const std::vector<Published> heard = Hear(published);
   for (size_t k = 0; k < replicas_.size(); ++k) {
@@ -266,7 +270,6 @@ void CourseWorld::Round() {
       event.has_arrived = 1;
       event.transfer_seconds = transfer_seconds_ * static_cast<double>(1 + Below(10)) / 10;
     }
-    event.pass_seconds = pass_seconds_;
     event.train_seconds = std::exchange(replica.train_seconds, 0);
     const uint64_t step_before = replica.plan.step;
     SubmitOutcome(&replica, event);
@@ -355,12 +358,11 @@ void CourseWorld::CompareSettled() {
   if (std::exchange(local_steps_, first.plan.local_steps) != local_steps_) ++tally_->switches;
   for (const Replica& replica : replicas_) {
     if (!replica.IsSettled()) continue;
-    Require(replica.plan.local_steps == first.plan.local_steps &&
-                replica.course.Streaming().peers == first.course.Streaming().peers,
-            "all replicas switch their local steps and peers at one step");
+    Require(replica.plan.local_steps == first.plan.local_steps,
+            "all replicas switch their local steps at one step");
     Require(replica.plan.has_outer_step == first.plan.has_outer_step, "the start ends at one step");
   }
-  if (settings_.fragments != 0 && !settings_.warm_up_end.has_value()) {
+  if (settings_.fragments != 0 && !settings_.is_auto() && !settings_.warm_up_end.has_value()) {
     Require(first.plan.has_outer_step == 0 || first.plan.step >= 3 * warm_up_steps_,
             "the start outlasts the warm-up");
   }

@@ -17,9 +17,8 @@ namespace weightmesh::client {
 struct CourseTally {
   uint64_t joins = 0;
   uint64_t resumes = 0;
-  uint64_t switches = 0;        // of the local steps
-  uint64_t skipped_steps = 0;   // by slow replicas
-  uint64_t repeated_steps = 0;  // rounds at the step of the round before
+  uint64_t switches = 0;       // of the local steps
+  uint64_t skipped_steps = 0;  // by slow replicas
   uint64_t consensuses = 0;
   uint64_t returns = 0;   // of replicas that were alone
   uint64_t restarts = 0;  // of all daemons
@@ -82,8 +81,7 @@ class CourseWorld : private CourseDriver::Trainer {
   CourseSettings settings_;
   uint64_t warm_up_steps_ = 0;
   uint64_t stop_ = 0;
-  double transfer_seconds_ = 0;  // on the slowest link
-  double pass_seconds_ = 0;
+  double transfer_seconds_ = 0;   // on the slowest link
   std::deque<Replica> replicas_;  // the first is settled
   std::deque<Replica> alone_;     // they have no daemon
   uint64_t round_ = 0;

@@ -16,56 +16,44 @@
 namespace weightmesh::client {
 namespace {
 
-constexpr uint64_t kTenFragments = 10;
 constexpr uint64_t kReplicas = 4;
-constexpr IntervalLimits kFreeLimits = {3, 1000, 1, 2};
+constexpr uint64_t kSources = 2;
 
 // The interval of each of the first `steps` steps. The choice goes through its word in every step.
-std::vector<SyncInterval> IntervalsOf(const std::function<double(uint64_t step)>& need,
-                                      uint64_t steps) {
-  uint64_t word = IntervalChoice::First(0, kTenFragments, /*is_free=*/true, kReplicas).word();
-  std::vector<SyncInterval> intervals;
+std::vector<uint64_t> IntervalsOf(const std::function<double(uint64_t step)>& need,
+                                  uint64_t steps) {
+  uint64_t word = IntervalChoice::First(0, /*is_free=*/true, kReplicas).word();
+  std::vector<uint64_t> intervals;
   for (uint64_t step = 0; step < steps; ++step) {
-    IntervalChoice choice(word, kTenFragments);
-    choice.Advance(step, kFreeLimits);
+    IntervalChoice choice(word);
+    choice.Advance(step, IntervalChoice::kStrideMax, kSources);
     choice.ReportNeed(need(step) / 10, step, kReplicas);  // of a replica on a faster link
     choice.ReportNeed(need(step), step, kReplicas);
     choice.ReportNeed(need(step) / 10, step, kReplicas);
     EXPECT_GE(choice.word(), word) << "a word may only grow";
     word = choice.word();
-    intervals.push_back(choice.interval());
+    intervals.push_back(choice.stride());
   }
   return intervals;
 }
 
 TEST(IntervalChoiceTest, TheSlowestLinkDecides) {
-  const std::vector<std::pair<double, SyncInterval>> cases = {
-      {0.001, {3}}, {0.19, {5}}, {0.3, {10}},     {0.7, {20}},
-      {1.05, {30}}, {2.5, {60}}, {4, {50, true}}, {1e9, {1000, true}}};
+  const std::vector<std::pair<double, uint64_t>> cases = {{0.001, 1}, {0.3, 1}, {0.7, 2},
+                                                          {1.05, 3},  {2.5, 6}, {1e9, 100}};
   for (const auto& [need, interval] : cases) {
     EXPECT_EQ(IntervalsOf([fixed = need](uint64_t) { return fixed; }, 100).back(), interval)
         << need;
   }
 }
 
-TEST(IntervalChoiceTest, TheReportSaysHowManyPeersTheRunHas) {
-  for (const auto& [peers, local_steps] : {std::pair(1, 10U), {2, 20}, {4, 20}}) {
-    IntervalChoice reported = IntervalChoice::First(0, kTenFragments, /*is_free=*/true, kReplicas);
-    reported.ReportNeed(0.7, 4, kReplicas, peers);
-    IntervalChoice choice(reported.word(), kTenFragments);
-    choice.Advance(choice.until(), kFreeLimits);
-    EXPECT_EQ(choice.interval(), SyncInterval{local_steps}) << peers;
-  }
-}
-
 TEST(IntervalChoiceTest, FollowsALinkThatChanges) {
-  const std::vector<SyncInterval> intervals =
+  const std::vector<uint64_t> intervals =
       IntervalsOf([](uint64_t step) { return step >= 300 && step < 1200 ? 8 : 0.3; }, 2000);
   for (uint64_t step = 0; step < intervals.size(); ++step) {
-    if (step < 300 || step >= 1400) {
-      EXPECT_EQ(intervals[step], SyncInterval{10}) << step;
+    if (step < 300 || step >= 1200 + 20 * 17) {
+      EXPECT_EQ(intervals[step], 1U) << step;
     } else if (step >= 320 && step < 1200) {
-      EXPECT_EQ(intervals[step], (SyncInterval{90, true})) << step;
+      EXPECT_EQ(intervals[step], 17U) << step;
     }
   }
 }
@@ -74,7 +62,7 @@ TEST(IntervalChoiceTest, NoiseDoesNotChangeTheIntervalAgainAndAgain) {
   for (uint64_t seed = 0; seed < 20; ++seed) {
     std::mt19937_64 chance(seed);
     const double mean = static_cast<double>(1 + seed % 5) / 2.1;  // two peers just fill the steps
-    const std::vector<SyncInterval> intervals = IntervalsOf(
+    const std::vector<uint64_t> intervals = IntervalsOf(
         [&](uint64_t) { return mean * (0.95 + static_cast<double>(chance() % 100) / 1000); }, 1500);
     int changes = 0;
     for (size_t k = 1; k < intervals.size(); ++k)
@@ -84,33 +72,20 @@ TEST(IntervalChoiceTest, NoiseDoesNotChangeTheIntervalAgainAndAgain) {
 }
 
 TEST(IntervalChoiceTest, AReplicaThatChoosesLateMakesTheSameWord) {
-  IntervalChoice early = IntervalChoice::First(0, kTenFragments, /*is_free=*/false, kReplicas);
+  IntervalChoice early = IntervalChoice::First(0, /*is_free=*/false, kReplicas);
   early.ReportNeed(0.7, 15, kReplicas);
   IntervalChoice late = early;
-  for (uint64_t step = 30; step <= 95; ++step) early.Advance(step, kFreeLimits);
-  late.Advance(95, kFreeLimits);
+  for (uint64_t step = 30; step <= 95; ++step)
+    early.Advance(step, IntervalChoice::kStrideMax, kSources);
+  late.Advance(95, IntervalChoice::kStrideMax, kSources);
   EXPECT_EQ(late.word(), early.word());
   EXPECT_EQ(late.until(), 110u);
 }
 
 TEST(IntervalChoiceTest, TheWordKeepsItsEncoding) {
-  IntervalChoice choice = IntervalChoice::First(100, kTenFragments, /*is_free=*/false, kReplicas);
+  IntervalChoice choice = IntervalChoice::First(100, /*is_free=*/false, kReplicas);
   choice.ReportNeed(1, 115, kReplicas);
   EXPECT_EQ(choice.word(), uint64_t{130} << 24 | 3 << 13 | 320);
-}
-
-TEST(IntervalChoiceTest, ThePassesGetATwentiethOfTheTime) {
-  EXPECT_DOUBLE_EQ(StrideNeeded(/*transfer=*/0.1, /*passes=*/0.2, kTenFragments, 4), 4);
-  EXPECT_DOUBLE_EQ(StrideNeeded(30, 0.2, kTenFragments, 4), 30);
-  EXPECT_DOUBLE_EQ(StrideNeeded(0.1, 50, kTenFragments, 4), 9);  // the loss matters, too
-  // Two rounds in a step cost two passes and one transfer.
-  EXPECT_DOUBLE_EQ(StrideNeeded(0.03, 0.01, kTenFragments, 4), 0.5);
-}
-
-TEST(IntervalChoiceTest, ManyReplicasPayMoreOnlyForSeveralRoundsInAStep) {
-  EXPECT_DOUBLE_EQ(StrideNeeded(/*transfer=*/0, /*passes=*/0.08, kTenFragments, 4), 1.6);
-  EXPECT_DOUBLE_EQ(StrideNeeded(0, 0.08, kTenFragments, 1000), 0.4);
-  EXPECT_DOUBLE_EQ(StrideNeeded(0, 0.15, kTenFragments, 1000), 3);
 }
 
 TEST(PaceTest, OnePauseIsNoSlownessAndAFastReplicaThatLeftIsForgotten) {

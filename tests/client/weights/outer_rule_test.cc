@@ -263,64 +263,6 @@ TEST(OuterRuleTest, PositiveValuesStayPositive) {
   }
 }
 
-double MomentumOf(const OuterStep& step) { return 1 + step.lead - step.rate; }
-
-TEST(OuterRuleTest, WithFrequentExchangesTheGainFollowsTheReplicas) {
-  for (const uint64_t replicas : {2, 4, 16, 4096}) {
-    for (uint64_t steps = 1; steps <= WEIGHTMESH_FREQUENT_STEPS_MAX; ++steps) {
-      for (const uint64_t momentum_steps : {0, 1, 60}) {
-        const OuterTerms terms = {true, steps, {}, {}, replicas, momentum_steps};
-        const OuterStep step = OuterStepFor(terms, 1);
-        EXPECT_NEAR(GainOf(step), 1 + std::sqrt(replicas), 1e-3);
-        EXPECT_LE(step.lead, 0.4f);
-        EXPECT_EQ(step.replaces, 0u);
-        EXPECT_EQ(OuterStepFor(terms, 0).lead, 0);
-        EXPECT_NEAR(MomentumOf(OuterStepFor(terms, 0.3)), MomentumOf(step), 1e-6);
-      }
-    }
-  }
-  EXPECT_NEAR(MomentumOf(OuterStepFor({true, 2, {}, {}, 16}, 1)), 1 - 2.0 / 60, 1e-6);
-  EXPECT_NEAR(MomentumOf(OuterStepFor({true, 2, {}, {}, 4, 20}, 1)), 1 - 2.0 / 20, 1e-6);
-}
-
-TEST(OuterRuleTest, TheReplicasChangeNeitherGivenValuesNorTheStepOfManyLocalSteps) {
-  for (OuterTerms terms : {OuterTerms{true, 2, 0.5, {}}, OuterTerms{true, 2, {}, 0.5},
-                           OuterTerms{true, 6, {}, {}}, OuterTerms{false, 2, {}, {}}}) {
-    const OuterStep before = OuterStepFor(terms, 1);
-    terms.replicas = 16;
-    EXPECT_EQ(OuterStepFor(terms, 1).rate, before.rate);
-    EXPECT_EQ(OuterStepFor(terms, 1).lead, before.lead);
-  }
-}
-
-// The samples move by `move` in each turn, along a line or to new places. Their size is about 1.
-double FrequentGain(float move, bool is_straight, uint64_t last_replicas = 16,
-                    bool knows_optimizer = true) {
-  Training chance(kNone, 1, 0, 0);
-  OuterRule rule;
-  rule.Add("layer", kPartSamplesMax);
-  std::vector<float> x = chance.x;
-  OuterStep step;
-  for (int turn = 0; turn < 75; ++turn) {
-    const std::vector<float> left = x;
-    for (size_t i = 0; i < x.size(); ++i) {
-      x[i] = is_straight ? x[i] + move * chance.x[(i + 1) % x.size()]
-                         : std::sqrt(1 - move * move) * x[i] + move * chance.Noise();
-    }
-    const OuterTerms terms = {true, 2, {}, {}, turn == 74 ? last_replicas : 16, 0, knows_optimizer};
-    step = rule.Choose(0, terms, {left, x, x, {std::ranges::min(x), std::ranges::max(x), move}, 2});
-  }
-  return GainOf(step);
-}
-
-TEST(OuterRuleTest, FrequentExchangesBackOffFromLongMovesOnlyAlsoWhenReplicasCome) {
-  EXPECT_NEAR(FrequentGain(0.015f, /*is_straight=*/true), 5, 1e-3);
-  EXPECT_NEAR(FrequentGain(0.015f, /*is_straight=*/true, 25), 6, 1e-3);
-  EXPECT_LT(FrequentGain(0.015f, /*is_straight=*/true, 16, /*knows_optimizer=*/false), 1.5);
-  EXPECT_NEAR(FrequentGain(0.2f, /*is_straight=*/false), 1, 1e-3);
-  EXPECT_NEAR(FrequentGain(0.2f, /*is_straight=*/false, 25), 1, 1e-3);
-}
-
 TEST(OuterRuleTest, ATensorThatIsNotTrainedHasNoOuterStep) {
   Training paused(kGiven, 1, 0.01f, 0.01f), untrained(kGiven, 1, 0.01f, 0.01f);
   paused.Turns(10);

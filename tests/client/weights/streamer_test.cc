@@ -101,7 +101,7 @@ void ExpectPlainRound(uint32_t fragment, const OuterStep& outer, std::mt19937* r
       }
       moves += std::pow(y[at] - s[at], 2);
       const double w = y[at] + (double{qb[k]} + qc[k] - 2.0 * qa[k]) / 3;
-      const double kept = double{outer.keep} * s[at];
+      const double kept = s[at];
       const double e = w - kept;
       s[at] = static_cast<float>(kept + outer.rate * e);
       x[at] = static_cast<float>(w + outer.lead * e + (outer.replaces ? 0 : x[at] - y[at]));
@@ -118,11 +118,8 @@ void ExpectPlainRound(uint32_t fragment, const OuterStep& outer, std::mt19937* r
 }
 
 TEST(StreamerTest, FollowsTheFormulasInEveryShape) {
-  const OuterStep steps[] = {{},
-                             kUsualOuterStep,
-                             {0.55f, 0.4f, false},
-                             {1, 0, true},
-                             {.rate = 0.25f, .lead = 0.2f, .keep = 0.99f}};
+  const OuterStep steps[] = {
+      {}, kUsualOuterStep, {0.55f, 0.4f, false}, {1, 0, true}, {.rate = 0.25f, .lead = 0.2f}};
   std::mt19937 random(2);
   size_t rounds = 0;
   for (const WireFormat wire : kStreamWires) {
@@ -193,7 +190,7 @@ TEST(StreamerTest, ALongStepGivesTheBitsOfSingleWeights) {
   const OuterStep steps[] = {{},
                              {1, 0, true},
                              {0.55f, 0.4f, true, 0.3f},
-                             {.rate = 0.25f, .lead = 0.2f, .keep = 0.99f},
+                             {.rate = 0.25f, .lead = 0.2f},
                              {.low = -0.1f},
                              {.high = 0.1f},
                              {.floor = -0.1f},

@@ -131,7 +131,7 @@ class Kernels(MeshTest):
                 (_, first), (_, second) = self.trained(self.places, torch.float32, options)
                 self.assertTrue(first == second != Model(["cpu"]).bits())
 
-    def test_frequent_exchanges_orthogonalize_as_on_the_cpu(self):
+    def test_auto_takes_its_outer_step_as_on_the_cpu(self):
         def work(mesh, model):
             dice = torch.Generator().manual_seed(ord(mesh.replica_name[-1]))
             for _ in mesh.until(20):
@@ -139,19 +139,15 @@ class Kernels(MeshTest):
                 for value in model.weights:
                     value.data += (1e-3 * (1 + torch.randn(value.shape, generator=dice))).to(value)
                 mesh.step()
+            mesh.consensus()
             return torch.cat([value.detach().cpu().flatten() for value in model.weights])
 
-        def trained(places, name):
+        def trained(places, name, **options):
             models = [Model(places) for _ in range(2)]
-            for value in models[0].weights:  # a tensor of one sign has limits, and is left out
-                value.data[::2] *= -1
-            options = {"local_steps": "auto", "local_steps_from": 0, "wire": "fp32"}
-            return self.train(models, work, run_id=name, **options)[0]
+            return self.train(models, work, run_id=name, local_steps="auto", wire="fp32", **options)[0]
 
         expected, found = trained(["cpu"], "cpu"), trained(self.places, "gpu")
-        with mock.patch("weightmesh._model.module.turn"):
-            plain = trained(["cpu"], "plain")
-        # A GPU's products are in bfloat16.
+        plain = trained(["cpu"], "plain", outer_rate=1, outer_momentum=0)
         self.assertLess((found - expected).norm(), 0.1 * (plain - expected).norm())
 
     def test_a_resume_and_a_join_bring_weights_and_state(self):

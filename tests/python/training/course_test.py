@@ -1,4 +1,4 @@
-"""What a course keeps across a resume, and "auto" with several rounds in a step."""
+"""What a course keeps across a resume, and "auto" on a fast link."""
 
 from __future__ import annotations
 
@@ -97,32 +97,23 @@ class Resuming(CourseTest):
         mixed = self.rounds_after_a_resume(150, 270, local_steps=20)
         self.assertEqual(mixed, [*range(151, 225), 244, 264])
 
-    def test_auto_keeps_its_choice(self) -> None:
-        # With one round in a step, the first step would only publish.
-        self.assertEqual(self.rounds_after_a_resume(20, 23, local_steps="auto"), [21, 22, 23])
 
-
-class SeveralRoundsInAStep(CourseTest):
+class FastLink(CourseTest):
     def test_each_weight_is_averaged_every_second_step_and_no_step_is_lost(self) -> None:
         models = {name: model() for name in "ab"}
         options = {"local_steps": "auto", "wire": "fp32", "local_steps_from": 0, "replicas_min": 2}
 
-        def train(name: str) -> list[int]:
-            rounds = []
+        def train(name: str) -> tuple[int, bool]:
             with self.mesh(models[name], name, outer_rate=1, outer_momentum=0, **options) as mesh:
                 for step in mesh.until(40):
                     models[name]["w"] += update(name, step)
-                    rounds.append(self.step(mesh).round)
-            return rounds
+                    self.step(mesh)
+                return mesh.local_steps, mesh.consensus()
 
-        for rounds in in_threads(train, "a", "b"):
-            self.assertEqual({b - a for a, b in zip(rounds[10:], rounds[12:])}, {10})
+        self.assertEqual(in_threads(train, "a", "b"), [(2, True)] * 2)
         updates = numpy.array([[update(name, step) for step in range(40)] for name in "ab"])
-        a, b = (each["w"] for each in models.values())
-        numpy.testing.assert_allclose((a + b) / 2, model()["w"] + updates.sum(1).mean(0), atol=1e-5)
-        # The replicas differ only by their last steps.
-        last = numpy.cumsum((updates[0] - updates[1])[:-4:-1], axis=0)
-        self.assertLess(abs(numpy.vstack([0 * a, last]) - (a - b)).min(0).max(), 1e-5)
+        expected = model()["w"] + updates.sum(1).mean(0)
+        numpy.testing.assert_allclose(models["a"]["w"], expected, atol=1e-5)
 
     def test_a_replica_that_joins_falls_into_step_and_moves_nobody(self) -> None:
         seen: dict[str, dict[int, tuple[int, int]]] = {name: {} for name in "abc"}

@@ -1,4 +1,4 @@
-"""Mesh(global_model=True) through a real daemon."""
+"""The global model of "auto", through a real daemon."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import numpy
 
 from meshes import MeshTest
 
-GLOBAL = {"local_steps": "auto", "global_model": True, "start_step": 0}
+GLOBAL = {"local_steps": "auto", "start_step": 0}
 
 
 def model():
@@ -63,10 +63,24 @@ class GlobalModel(MeshTest):
             self.assertTrue(agreed)
             self.assertTrue(125 < sent < 275, sent)
 
-    def test_settings_of_gossip_are_refused(self):
-        for wrong in {"wire": "mod4"}, {"outer_rate": 0.5}, {"local_steps": 30}:
-            with self.assertRaisesRegex(ValueError, "chooses its own"):
-                self.mesh(model(), "r", **{**GLOBAL, **wrong})
+    def test_a_bandwidth_that_cannot_hold_is_refused(self):
+        for wrong in {"bandwidth_mbit": -1, **GLOBAL}, {"bandwidth_mbit": 5, "local_steps": 30}:
+            with self.assertRaisesRegex(ValueError, "bandwidth_mbit must be positive, and needs"):
+                self.mesh(model(), "r", **wrong)
+
+    def test_the_wire_gives_the_bits_and_outer_values_give_the_gain(self):
+        def work(mesh, own):
+            for _ in mesh.until(200):
+                own["w"] += 1 + mesh.replica_name.endswith("1")
+                self.clock.seconds += 1000
+                mesh.step()
+            return mesh._replica.look().bits, mesh.consensus(), own["w"].mean() / 300
+
+        given = {"outer_rate": 1, "outer_momentum": 0.5, "peers": 1, "fragments": 3, **GLOBAL}
+        for wire, bits in ("fp32", 32), ("mod8", 8), ("mod4", 4):
+            *found, gain = self.train([model(), model()], work, run_id=wire, wire=wire, **given)[0]
+            self.assertEqual(found, [bits, True])
+            self.assertAlmostEqual(gain, 2, delta=0.1)
 
 
 if __name__ == "__main__":

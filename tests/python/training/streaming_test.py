@@ -228,26 +228,9 @@ class ComingAndGoing(MeshTest):
 
 
 class Choosing(MeshTest):
-    def test_auto_takes_the_fewest_local_steps_on_all_replicas_at_once(self):
-        def work(mesh, model):
-            found = []
-            for step in mesh.until(50):
-                self.clock.seconds += 1000  # beside such a step every transfer is short
-                model["w"] += update(number(mesh), step)
-                mesh.step()
-                found.append(mesh.local_steps)
-            return found
-
-        with self.assertLogs("weightmesh") as logs:
-            one, other = self.train([{"w": start()}, {"w": start()}], work, local_steps="auto")
-        self.assertEqual(one, other)
-        self.assertEqual(one, [10] * 7 + [2] * 43)
-        told = "takes 2 local steps from step 8 on, with 10 fragments, wire mod4 and 1 peer"
-        self.assertEqual(sum(told in line for line in logs.output), 2)
-
     def test_the_start_lasts_four_warm_ups(self):
         scheduler = Scheduler(warm_up=100)
-        with self.mesh({"w": start()}, "r0", state={"s": scheduler}, local_steps="auto") as mesh:
+        with self.mesh({"w": start()}, "r0", state={"s": scheduler}, local_steps=10, fragments=10) as mesh:
             starting = []
             for _ in mesh.until(450):
                 scheduler.step()

@@ -40,13 +40,13 @@ class Trained(unittest.TestCase):
             value.grad = torch.ones_like(value)
         self.weights = ModuleWeights(self.module, False, None)
         self.addCleanup(self.weights.release)
-        self.weights.serve_outer_step(lambda function: function)
+        self.weights.sum_decays()
 
     def make(self, rate: float, kind: Any = torch.optim.AdamW, values: Any = None) -> Any:
         return kind(values or self.module.parameters(), rate, weight_decay=0.1)
 
     def train(self, *updates: Any, steps: int = 10) -> Any:
-        """The sums that the library gets, or None. Every second step has a round."""
+        """The sums that the library gets. Every second step has a round."""
         for step in range(steps):
             for update in updates:
                 update()
@@ -55,7 +55,7 @@ class Trained(unittest.TestCase):
                 with self.weights.lent():
                     pass
         address = self.weights.loaded.decay
-        return address and list((ctypes.c_double * 2).from_address(address))
+        return list((ctypes.c_double * 2).from_address(address))
 
     def assert_rates(self, rates: list[float], *updates: Any) -> None:
         """Those by which the weight and the bias are corrected."""
@@ -103,13 +103,6 @@ class Followed(Trained):
 
         self.assert_rates([0.1] * 2, replay)
         self.assert_rates([0, 0])
-
-    def test_the_optimizer_in_use_decides_whether_it_is_like_adam(self) -> None:
-        adam = self.make(0.1)
-        self.assertTrue(self.train(adam.step))
-        sgd = torch.optim.SGD(self.module.parameters(), 0.1, momentum=0.9)
-        self.assertIsNone(self.train(sgd.step, steps=20))
-        self.assertAlmostEqual(self.train(adam.step)[0], 0.1)
 
     def test_the_old_optimizer_is_freed_and_the_new_one_is_healed(self) -> None:
         optimizer = self.make(0.1)

@@ -16,7 +16,6 @@ from .devices import choose_device, wait_for
 from .layout import memory_order
 from .loads import Loads
 from .mapped import move_mapped
-from .momentum import turn
 from .optimizers import Optimizers
 from .outside import Outside
 from .trees import CONTAINERS, children
@@ -284,13 +283,8 @@ class ModuleWeights(Weights):
 
     # --- for local steps ---
 
-    def serve_outer_step(self, guarded):
-        super().serve_outer_step(guarded)
+    def sum_decays(self):
         self._updates.sums_decay = True
-
-    def _turn(self, matrix):
-        with contextlib.suppress(torch.cuda.OutOfMemoryError):  # nothing has changed then
-            turn(self._value(matrix.tensor), matrix, self._values[matrix.tensor].device)
 
     def wait(self):
         wait_for(self._homes)

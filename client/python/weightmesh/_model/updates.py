@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import logging
-import re
 from typing import Any, Sequence
 
 from .optimizers import Optimizers
@@ -15,7 +14,6 @@ _log = logging.getLogger("weightmesh")
 # because a GradScaler skips them.
 _FIRST_STEP, _LAST_STEP = 17, 48
 _SEEN_STEPS_MAX = 1024
-_LIKE_ADAM = re.compile(r"(Fused|Paged)?(AdamW?|Muon|Lion)(\d+bit)?")
 
 
 class Updates:
@@ -27,7 +25,6 @@ class Updates:
         self._decays = (ctypes.c_double * tensors)()
         self._steps = self._summed_at = self._version = 0
         self._updates: int | None = 0  # from _FIRST_STEP on; None: they are judged
-        self._is_like_adam = False
 
     def watch(self) -> None:
         """Call it in each step, after Optimizers.watch."""
@@ -44,17 +41,11 @@ class Updates:
             self._version = sum(each.version() for each in self._optimizers.followed)
 
     def decays(self, tensors: Sequence[Any]) -> int | None:
-        """weightmesh_weights.decay. The library is cautious with a trainer that gives none."""
+        """weightmesh_weights.decay."""
         if self.sums_decay and self._steps > self._summed_at:
             self._add_decays(tensors, self._steps - self._summed_at)
             self._summed_at = self._steps
-            self._is_like_adam = any(
-                _LIKE_ADAM.fullmatch(each.name) and not each.ids.isdisjoint(map(id, tensors))
-                for each in self._optimizers.in_use()
-            )
-            if not self._is_like_adam:  # the library takes missing sums for 0
-                self._decays[:] = [0.0] * len(tensors)
-        return ctypes.addressof(self._decays) if self._is_like_adam else None
+        return ctypes.addressof(self._decays) if self.sums_decay else None
 
     def _add_decays(self, tensors: Sequence[Any], steps: int) -> None:
         blind_steps = steps if self._optimizers.idle_steps >= steps else 0

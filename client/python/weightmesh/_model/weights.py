@@ -10,7 +10,6 @@ from typing import ContextManager, Mapping, NamedTuple, Sequence
 
 from .._native import library as _library
 from .._ranks.ranks import Ranks
-from .momentum import turn
 from .pieces import Piece, cover, flat
 
 
@@ -128,12 +127,8 @@ class Weights:
             value, mask = self._hidden.pop()
             value[mask] = -math.inf
 
-    def serve_outer_step(self, guarded) -> None:
-        """Gives the library what the outer step of frequent exchanges asks of a framework."""
-        self.loaded.orthogonalize = _library.ORTHOGONALIZE(lambda matrix, _: guarded(self._turn, matrix.contents))
-
-    def _turn(self, matrix: _library.Matrix) -> None:
-        turn(self._value(matrix.tensor), matrix)
+    def sum_decays(self) -> None:
+        """From now on the library gets weightmesh_weights.decay, if the framework knows it."""
 
     def averaged(self) -> list:
         """The float32 values on which the library works, between `load` and `store`: NumPy arrays or

@@ -168,8 +168,7 @@ class Course:
 
     def _do_stage(self, stage: int, stages: Iterator[None] | None) -> None:
         if stage == _NOTICE:
-            level = logging.INFO if self.plan.is_news else logging.WARNING
-            _log.log(level, "%s", self.plan.notice.decode())
+            _log.warning("%s", self.plan.notice.decode())
         elif stage == _RECORD:  # each shard has fetched one
             if records := list(map(_read_record, filter(None, self.fetch_records()))):
                 marks = [max(each.marks[0] for each in records)]

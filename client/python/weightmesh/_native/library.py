@@ -121,9 +121,13 @@ class Options(Sized):
         ("touch", TOUCH),
         ("outside_steps shared_replicas state_parts", c_uint64),
         ("open_state", OPEN_STATE),
-        ("global_model", c_uint64),
         ("bandwidth_mbit", c_double),
     )
+
+    @property
+    def has_global_model(self) -> bool:
+        """Once a Course has completed the options."""
+        return bool((self.settings or b"").startswith(b"local_steps=auto"))
 
 
 class Streaming(Sized):
@@ -131,7 +135,7 @@ class Streaming(Sized):
 
     _fields_ = fields(
         ("outer_rate outer_momentum", c_double),
-        ("peers local_steps chosen replicas momentum_steps orthogonalizes keeps_round steps_taken run_steps", c_uint64),
+        ("peers local_steps chosen replicas momentum_steps orthogonalizes run_steps", c_uint64),
         ("step_seconds", c_double),
     )
 

@@ -50,7 +50,6 @@ class Result(NamedTuple):
     in_flight: bool = False  # the last round goes on, so nothing was mixed or published
     out_of_reach: float = 0.0  # the share of the arrived weights that a modulo wire could not read
     transfer_seconds: float = 0.0  # with fragments: for how long data was on its way
-    orthogonalize_seconds: float = 0.0
     # Of a consensus.
     agreed: bool = False  # the replicas that took part have one model
     agreed_replicas: int = 0
@@ -195,7 +194,7 @@ class Replica:
             self.blob = _blob(done)
         arrived = done.pulls[_library.ARRIVED]
         fell_behind = self._in_lockstep and 0 < self._round < done.round - 1
-        if done.round or done.published or not self.options.global_model:
+        if done.round or done.published or not self.options.has_global_model:
             self._round = done.round
         return self._result(
             self._settle(status),
@@ -213,7 +212,6 @@ class Replica:
             in_flight=bool(done.in_flight),
             out_of_reach=done.out_of_reach,
             transfer_seconds=done.transfer_seconds,
-            orthogonalize_seconds=done.orthogonalize_seconds,
         )
 
     @_on_first
@@ -265,7 +263,7 @@ class Replica:
             self._show_global(False)
 
     def _show_global(self, is_shown: bool) -> None:
-        if not self.options.global_model or self._handle is None:
+        if not self.options.has_global_model or self._handle is None:
             return
         with self.waiting:
             self._weights.load(by_touch=True)

@@ -172,7 +172,7 @@ def _position(joined: Result) -> tuple:
 def _combine(results) -> Result:
     """Rounds are those of shard 0: a consensus takes more of them in one run than in another."""
     largest = ("step", "heard", "fell_behind", "healed", "wait_seconds", "out_of_reach", "transfer_seconds")
-    largest += ("is_apart", "shared_step", "orthogonalize_seconds", "is_half", "is_unchanged")
+    largest += ("is_apart", "shared_step", "is_half", "is_unchanged")
     summed = ("segments", "arrived", "late", "refused", "difference_squared")
     return results[0]._replace(
         marks=[max(values) for values in zip(*(one.marks for one in results))],

@@ -1,0 +1,102 @@
+"""The outer step of "auto" with PyTorch: gain, weight decay and orthogonalization."""
+
+from __future__ import annotations
+
+import copy
+import unittest
+from typing import Any
+
+import numpy
+import torch
+
+from meshes import MeshTest
+
+STEPS = 160  # so the momentum lasts 10 steps
+FUSED = {"fused": True} if torch.__version__ >= "2.4" else {}
+
+
+def singular_values(matrix: Any) -> Any:
+    return numpy.linalg.svd(numpy.asarray(matrix), compute_uv=False)
+
+
+def layers(count: int) -> list[Any]:
+    return [torch.nn.Linear(24, 16) for _ in range(count)]
+
+
+class OuterStep(MeshTest):
+    def trained(self, learn: Any, size: float, **options: Any) -> tuple[Any, Any]:
+        """The module before and after four replicas have added noise that sums to 0, and have
+        taken the steps of the generator `learn`. All start with weights of about `size`."""
+        torch.manual_seed(0)
+        before = layers(1)[0].requires_grad_(False)
+        for value in before.parameters():
+            value.normal_(0, size)
+
+        def work(mesh: Any, module: Any) -> Any:
+            number = int(mesh.replica_name[-1])
+            chance, sign = torch.Generator().manual_seed(number // 2), (-1) ** number
+            for _ in zip(mesh.until(STEPS), learn(module)):
+                for value in module.parameters():
+                    value.data += sign * 0.01 * torch.randn(value.shape, generator=chance)
+                self.clock.seconds += 1000  # beside such a step every transfer is short
+                mesh.step()
+            self.assertTrue(mesh.consensus())
+            return module.requires_grad_(False)
+
+        modules = [copy.deepcopy(before).requires_grad_() for _ in range(4)]
+        options.update(local_steps="auto", wire="fp32", start_step=0, run_id=f"r{size}")
+        return before, self.train(modules, work, **options)[0]
+
+    def test_noise_brings_a_gain_and_only_a_new_matrix_moves_in_all_its_directions(self) -> None:
+        left, _, right = torch.linalg.svd(torch.randn(16, 24), full_matrices=False)
+        move = 1e-3 * left @ torch.diag(torch.linspace(0.5, 5, 16)) @ right
+
+        def learn(module: Any) -> Any:
+            while True:
+                yield module.weight.data.add_(move)
+
+        for size, is_new in (0.01, True), (10, False):
+            before, after = self.trained(learn, size)
+            moved = after.weight - before.weight
+            self.assertAlmostEqual(float(moved.norm() / move.norm()) / STEPS, 2**0.5 + 1.5, delta=0.3)
+            values = singular_values(moved)
+            self.assertEqual(values[0] / values[-1] < 4, is_new)  # 10 without the orthogonalization
+
+    def test_the_gain_leaves_most_of_each_optimizers_weight_decay_alone(self) -> None:
+        def learn(module: Any) -> Any:
+            module.weight.grad = torch.zeros(16, 24)
+            for rate, count, more in (0.015, 40, {}), (0.005, 120, FUSED):
+                optimizer = torch.optim.AdamW([module.weight], rate, weight_decay=0.1, **more)
+                yield from (optimizer.step() for _ in range(count))
+
+        before, after = self.trained(learn, 1)
+        gain = float((before.weight.norm() / after.weight.norm()).log()) / 0.12
+        self.assertAlmostEqual(gain, 0.75 + 0.25 * (2**0.5 + 1.5), delta=0.15)
+
+
+class IdleCalls(MeshTest):
+    def accumulate(self, calls: int, skipped: int = 0) -> None:
+        module = layers(1)[0]
+        optimizer = torch.optim.AdamW(module.parameters(), **FUSED)
+        with self.mesh(module, "a", run_id=f"r{calls}") as mesh:
+            for step in range(300):
+                module(torch.ones(24)).sum().backward()
+                if step >= skipped and step % calls == calls - 1:
+                    optimizer.step()
+                    optimizer.zero_grad()
+                mesh.step()
+
+    def test_calls_that_follow_no_update_are_named_once(self) -> None:
+        for calls in 2, 128:
+            with self.subTest(calls), self.assertLogs("weightmesh", "WARNING") as logs:
+                self.accumulate(calls)
+            self.assertEqual(len(logs.output), 1)
+            self.assertIn("call it only after optimizer.step()", logs.output[0])
+
+    def test_the_first_steps_of_a_grad_scaler_are_not(self) -> None:
+        with self.assertNoLogs("weightmesh", "WARNING"):
+            self.accumulate(1, skipped=20)
+
+
+if __name__ == "__main__":
+    unittest.main()
