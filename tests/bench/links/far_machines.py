@@ -18,45 +18,32 @@ _QUEUE_PACKETS = 10_000  # so long that the tap devices and VDE's sockets drop n
 _IPERF_SECONDS_MAX = 40
 
 
-class FarMachines(Machines):
-    """`loss_percent` applies to each direction. TCP uses BBR, which finds the link's rate soon."""
+class DelayingMachines(Machines):
+    """A base for networks in which some ports of the hub are far away."""
 
-    def __init__(self, mbit: int, round_trip_ms: int, loss_percent: int) -> None:
-        super().__init__(2, mbit, queue_ms=200)
-        self._faults = "-d", round_trip_ms // 2, "-l", loss_percent
-
-    def _shape(self) -> None:
+    def _delay(self, port: str, delay_ms: int, loss_percent: int = 0) -> None:
+        """Both figures apply to each direction."""
         ip = f"ip -n {self._hub}"
+        near_tap, far_tap, far = f"{port}-tap0", f"{port}-tap1", f"{port}-far"
         configure(
             f"ip netns exec {self._hub} sysctl -q net.unix.max_dgram_qlen={_QUEUE_PACKETS}",
-            f"{ip} link add name far up type bridge",
-            f"{ip} link set port1 master far",
+            f"{ip} link add name {far} up type bridge",
+            f"{ip} link set {port} master {far}",
         )
-        for tap, bridge in ("tap0", "hub"), ("tap1", "far"):
+        for tap, bridge in (near_tap, "hub"), (far_tap, far):
             configure(
                 f"{ip} tuntap add {tap} mode tap",
                 f"{ip} link set {tap} master {bridge} txqueuelen {_QUEUE_PACKETS} up",
             )
-        sockets = self.folder / "switch"
-        switch = self._start_relay("vde_switch", "--hub", "--tap", "tap1", "--sock", sockets)
+        sockets = self.folder / f"{port}-switch"
+        switch = self._start_relay("vde_switch", "--hub", "--tap", far_tap, "--sock", sockets)
         if not becomes_ready(switch, (sockets / "ctl").exists):
             raise RuntimeError("vde_switch did not start")
-        wire = self._start_relay("wirefilter", "-v", f"{sockets}:tap://tap0", *self._faults)
-        show = f"{ip} link show tap0".split()
+        faults = "-d", delay_ms, "-l", loss_percent
+        wire = self._start_relay("wirefilter", "-v", f"{sockets}:tap://{near_tap}", *faults)
+        show = f"{ip} link show {near_tap}".split()
         if not becomes_ready(wire, lambda: b"state UP" in subprocess.check_output(show)):
             raise RuntimeError("wirefilter did not start")
-        # The queues are in the network, as on the internet, so a sender cannot see them.
-        for device in "port0", "tap0":
-            self._limit(self._hub, device, burst_kb=32)
-        for k, name in enumerate(self._names):
-            configure(f"ip -n {name} route add {address(1 - k)} dev wire congctl bbr")
-
-    def limit_socket_buffers(self, kib: int) -> None:
-        """No TCP connection of the two machines gets larger buffers."""
-        for name in self._names:
-            for setting in "tcp_rmem", "tcp_wmem":
-                limits = f"net.ipv4.{setting}=4096 {kib << 10} {kib << 10}"
-                subprocess.run(["ip", "netns", "exec", name, "sysctl", "-q", limits], check=True)
 
     def _start_relay(self, *command: object) -> subprocess.Popen[bytes]:
         """A relay has priority, or busy cores would add delay. It ends when its input closes."""
@@ -67,6 +54,30 @@ class FarMachines(Machines):
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )
+
+
+class FarMachines(DelayingMachines):
+    """`loss_percent` applies to each direction. TCP uses BBR, which finds the link's rate soon."""
+
+    def __init__(self, mbit: int, round_trip_ms: int, loss_percent: int) -> None:
+        super().__init__(2, mbit, queue_ms=200)
+        self._round_trip_ms = round_trip_ms
+        self._loss_percent = loss_percent
+
+    def _shape(self) -> None:
+        self._delay("port1", self._round_trip_ms // 2, self._loss_percent)
+        # The queues are in the network, as on the internet, so a sender cannot see them.
+        for device in "port0", "port1-tap0":
+            self._limit(self._hub, device, burst_kb=32)
+        for k, name in enumerate(self._names):
+            configure(f"ip -n {name} route add {address(1 - k)} dev wire congctl bbr")
+
+    def limit_socket_buffers(self, kib: int) -> None:
+        """No TCP connection of the two machines gets larger buffers."""
+        for name in self._names:
+            for setting in "tcp_rmem", "tcp_wmem":
+                limits = f"net.ipv4.{setting}=4096 {kib << 10} {kib << 10}"
+                subprocess.run(["ip", "netns", "exec", name, "sysctl", "-q", limits], check=True)
 
 
 def iperf_mbit(machines: Machines) -> float:

@@ -58,7 +58,12 @@ class SiteMachines(Machines):
             subprocess.run(["ip", "-n", name, "-batch", "-"], input=batch.encode(), check=True)
 
 
-def outputs_of(machines: Machines, commands: Sequence[Sequence[object]], build: Path) -> list[str]:
+def outputs_of(
+    machines: Machines,
+    commands: Sequence[Sequence[object]],
+    build: Path,
+    seconds_max: float = _RUN_SECONDS_MAX,
+) -> list[str]:
     """Runs one command on each machine. Their errors go into the files `errors-*`."""
     environment = {
         **os.environ,
@@ -74,13 +79,13 @@ def outputs_of(machines: Machines, commands: Sequence[Sequence[object]], build: 
         with (machines.folder / f"errors-{k}").open("w") as errors:
             options = {"env": environment, "stdout": subprocess.PIPE, "stderr": errors}
             processes.append(machines.start(k, command, stdin=subprocess.DEVNULL, **options))
-    end = time.monotonic() + _RUN_SECONDS_MAX
+    end = time.monotonic() + seconds_max
     outputs = []
     for k, process in enumerate(processes):
         try:
             outputs.append(process.communicate(timeout=end - time.monotonic())[0].decode())
         except subprocess.TimeoutExpired:
-            raise RuntimeError(f"no end after {_RUN_SECONDS_MAX} s") from None
+            raise RuntimeError(f"no end after {seconds_max} s") from None
         if process.returncode != 0:
             raise RuntimeError((machines.folder / f"errors-{k}").read_text()[-1000:])
     return outputs

@@ -5,6 +5,7 @@ A sleep stands for the work of a GPU. The weights and the transfers are real.
 
 from __future__ import annotations
 
+import itertools
 import statistics
 import threading
 import time
@@ -24,13 +25,28 @@ if TYPE_CHECKING:
 STREAMS = {"local_steps": 30, "fragments": 10, "wire": "mod4", "peers": 2}
 AUTO = {"local_steps": "auto"}
 _TENSORS = 50
+_COLUMNS = 1000
 _RUN_SECONDS_MAX = 600
 
 
-def _weights(megabytes: int) -> Any:
-    """Equal on all replicas. Every page is written, so it counts as resident."""
-    row = numpy.random.default_rng(1).standard_normal(megabytes * 10**6 // 4 // _TENSORS, "f")
-    return numpy.tile(row, (_TENSORS, 1))
+class PretendedTraining:
+    """Matrices that begin equal on all replicas, and move by noise, as in a pretraining.
+
+    So the outer step of "auto" does all its work. A step moves only one matrix, to spare the cores.
+    """
+
+    def __init__(self, megabytes: int, replica: int) -> None:
+        shape = megabytes * 10**6 // 4 // _TENSORS // _COLUMNS, _COLUMNS
+        first = numpy.random.default_rng(0).standard_normal(shape, "f")
+        self.weights = numpy.tile(first, (_TENSORS, 1, 1))  # every page is written, so resident
+        self._move = 0.1 * numpy.random.default_rng(1 + replica).standard_normal(shape, "f")
+        self._turns = itertools.cycle(range(_TENSORS))
+
+    def step(self, seconds: float) -> None:
+        end = time.monotonic() + seconds
+        self.weights[next(self._turns)] += self._move
+        self.weights[:, ::64, 0] += 0.01 * self._move[::64, 0]  # all segments differ
+        time.sleep(max(end - time.monotonic(), 0))
 
 
 def _mesh(machines: Machines, k: int, weights: Any, options: dict[str, Any]) -> weightmesh.Mesh:
@@ -44,12 +60,6 @@ def _mesh(machines: Machines, k: int, weights: Any, options: dict[str, Any]) -> 
         socket_path=machines.socket(k),
         **options,
     )
-
-
-def _compute(weights: Any, k: int, seconds: float) -> None:
-    end = time.monotonic() + seconds
-    weights[:, ::65536] += 1e-3 * (k + 1)  # a cheap update that makes all segments differ
-    time.sleep(max(end - time.monotonic(), 0))
 
 
 @dataclass(frozen=True)
@@ -93,17 +103,17 @@ class HiddenTransfer:
         ]
 
     def _train_alone(self, k: int) -> float:
-        weights, steps, began = _weights(self.megabytes), 6, time.monotonic()
+        training, steps, began = PretendedTraining(self.megabytes, k), 6, time.monotonic()
         for _ in range(steps):
-            _compute(weights, k, self.step_seconds)
+            training.step(self.step_seconds)
         return (time.monotonic() - began) / steps
 
     def _train(self, machines: Machines, k: int) -> tuple[float, float, int]:
-        weights, due, arrived = _weights(self.megabytes), 0, 0
-        with _mesh(machines, k, weights, self.options) as mesh:
+        training, due, arrived = PretendedTraining(self.megabytes, k), 0, 0
+        with _mesh(machines, k, training.weights, self.options) as mesh:
             began = time.monotonic()
             for _ in range(self.steps):
-                _compute(weights, k, self.step_seconds)
+                training.step(self.step_seconds)
                 done = mesh.step()
                 due, arrived = due + done.segments, arrived + done.arrived
             return (time.monotonic() - began) / self.steps, arrived / max(due, 1), mesh.local_steps
@@ -140,8 +150,8 @@ class StreamingMemory:
     def _train(self, machines: Machines, k: int) -> tuple[int, int]:
         import weightmesh  # noqa: F401  (its modules are no memory of a run)
 
-        weights = _weights(self.megabytes)
-        weights += k
+        training = PretendedTraining(self.megabytes, k)
+        training.weights += k
         daemon, before = daemon_of(machines.socket(k)), resident_bytes(None)
         samples, is_done = [0], threading.Event()
 
@@ -150,12 +160,12 @@ class StreamingMemory:
                 samples.append(resident_bytes(daemon) - before)
 
         threading.Thread(target=watch, daemon=True).start()
-        with _mesh(machines, k, weights, {**self.options, "local_steps_from": 0}) as mesh:
+        with _mesh(machines, k, training.weights, {**self.options, "local_steps_from": 0}) as mesh:
             for _ in range(45):
-                _compute(weights, k, 0)
+                training.step(0)
                 mesh.step()
-            training = resident_bytes(daemon) - before
+            usual = resident_bytes(daemon) - before
             if not mesh.consensus():
                 raise RuntimeError("no consensus")
         is_done.set()
-        return training, max(training, *samples)
+        return usual, max(usual, *samples)

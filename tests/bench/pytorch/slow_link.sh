@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
-# Compares DDP, torchft and weightmesh over one slow link. Run it as root, after a release build.
+# Starts slow_link.py with torchft and matplotlib. Run it as root, after a release build.
 #
-# Usage: slow_link.sh loss     trains a GPT for an equal time by each, and draws slow_link.svg beside this file
-#        slow_link.sh costs    time, bytes and memory of a model of 100 MB at 100 Mbit/s
+# Usage: slow_link.sh METHOD [OPTION...]    --help lists both, and SLOW_LINK.md explains them
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 

@@ -1,0 +1,82 @@
+"""The kept runs of slow_link.py: their file, their table and their picture."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+from pathlib import Path
+from typing import Any, Dict
+
+from slow_link_task import Workload
+
+Run = Dict[str, Any]
+
+_RUNS = Path(__file__).resolve().with_name("slow_link.jsonl")
+# Titles, and Okabe and Ito's colours, which colour-blind readers can tell apart.
+_LINES = {
+    "auto": ('weightmesh, "auto"', {"color": "#0072b2", "linewidth": 2.8}),
+    "ideal": ("DDP on an infinite link", {"color": "#777777", "linestyle": "--"}),
+    "alone": ("one machine", {"color": "#000000"}),
+    "ddp": ("DDP", {"color": "#cc79a7"}),
+    "powersgd": ("DDP with PowerSGD", {"color": "#009e73"}),
+    "diloco": ("torchft, DiLoCo", {"color": "#e69f00"}),
+    "streaming": ("torchft, streaming DiLoCo", {"color": "#d55e00"}),
+}
+
+
+def keep(run: Run) -> None:
+    """Replaces an earlier run with the same settings and seed."""
+    with _RUNS.open("a+") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.seek(0)
+        runs = {(_command(each), each["seed"]): each for each in [*map(json.loads, file), run]}
+        file.truncate(0)
+        file.writelines(json.dumps(runs[key]) + "\n" for key in sorted(runs))
+
+
+def report() -> None:
+    runs = [json.loads(line) for line in _RUNS.read_text().splitlines()]
+    runs = sorted((run for run in runs if "curve" in run), key=lambda run: run["loss"])
+    best = []
+    print("| arguments | loss | steps | seconds | link in use |\n|---|---|---|---|---|")
+    for line in _LINES:
+        own = [run for run in runs if _line(run) == line]
+        best += [run for run in own if run["seed"] == Workload.seed][:1]
+        for run in own:
+            seed = "" if run["seed"] == Workload.seed else f" --seed {run['seed']}"
+            loss = f"**{run['loss']:.3f}**" if run in best else f"{run['loss']:.3f}"
+            busy = f"{100 * run['link_busy']:.0f} %" if "link_busy" in run else ""
+            counts = f"{run['steps']:.0f} | {run['seconds']:.0f}"
+            print(f"| `{_command(run)}{seed}` | {loss} | {counts} | {busy} |")
+    _draw(sorted(best, key=lambda run: -run["loss"]))
+
+
+def _command(run: Run) -> str:
+    flags = (f"--{name.replace('_', '-')} {value:g}" for name, value in run["settings"].items())
+    return " ".join([run["method"], *flags])
+
+
+def _line(run: Run) -> str:
+    return "streaming" if run["settings"].get("fragments", 1) > 1 else str(run["method"])
+
+
+def _draw(runs: list[Run]) -> None:
+    import matplotlib
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(8.5, 4), layout="constrained")
+    axes = figure.subplots()
+    for run in runs:
+        title, style = _LINES[_line(run)]
+        axes.plot(*zip(*run["curve"]), label=f"{run['loss']:.2f}  {title}", **style)
+    axes.set(xlabel="seconds", ylabel="test loss", xlim=(0, None), ylim=(1.5, 3.5))
+    figure.suptitle(
+        f"{Workload.machines} machines whose links carry {Workload.bits} bits a weight and step\n"
+        "A model of 1.3 million weights; each rival with the best of its settings",
+        fontsize=11,
+    )
+    axes.legend(frameon=False, loc="center left", bbox_to_anchor=(1, 0.5))
+    axes.grid(alpha=0.3)
+    axes.spines[["top", "right"]].set_visible(False)
+    with matplotlib.rc_context({"svg.hashsalt": "weightmesh", "svg.fonttype": "none"}):
+        figure.savefig(_RUNS.with_suffix(".svg"), metadata={"Date": None})
