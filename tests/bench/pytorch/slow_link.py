@@ -14,10 +14,9 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-sys.path[:0] = [
-    str(Path(__file__).resolve().parents[3] / folder)
-    for folder in ("client/python", "client/python/examples", "tests/bench/links")
-]
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "tests/bench/links"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "client/python/examples"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "client/python"))
 
 import slow_link_costs
 import slow_link_report

@@ -21,7 +21,7 @@ _START_SECONDS_MAX = 300
 # What a healthy job prints. Every other line counts as a warning.
 _NEWS = re.compile(
     r"^\s*$|starts when it has|shows the mesh|to ask the daemon|waits for its founders"
-    r"|waits until all replicas agree|weightmesh run .*--join"
+    r"|waits until all replicas agree|--join |on each other machine|Trying for"
 )
 
 
@@ -66,7 +66,7 @@ class Scenario:
         return Network(mbits, count // self.sites if self.sites else 0, self.round_trip_ms)
 
     def _launches(self, network: Network) -> Iterator[list[object]]:
-        launcher = sys.executable, "-B", "-m", "weightmesh", "run"
+        launcher = sys.executable, "-B", "-m", "weightmesh", "run", "--address=wire"
         fields = json.dumps(asdict(self.workload))
         for k, site in enumerate(network.site_of):
             role = [f"--join={address(0)}" if k else f"--replicas={network.count}"]

@@ -37,6 +37,7 @@ class Settings:
     rate: float = RATE
     batches: int = 1  # whose gradients are accumulated
     wire_bits: int = 32  # DDP and PowerSGD: 32 or 16
+    link_clock: int = 0  # with 1 they are charged only for their bytes, and never for busy cores
     rank: int = 1  # of PowerSGD's approximation
     local_steps: int = 200  # this and the rest are for DiLoCo
     outer_rate: float = 0.7
@@ -114,7 +115,7 @@ class Race:
             "steps": first["steps"],
             "seconds": round(seconds, 1),
             "link_busy": round(8e-6 * sent / seconds / task.mbit, 2),
-            "core_wait": round(sum(each["wait"] for each in results) / len(ranks) / seconds, 3),
+            "core_wait": round(sum(each["wait"] for each in results) / len(ranks), 3),
             "curve": task.curve([*first["snapshots"], (seconds, mean)]),
         }
 
@@ -154,24 +155,26 @@ class Race:
         os.environ["GLOO_SOCKET_IFNAME"] = "wire"
         self._use_diloco(rank) if self._method == "diloco" else self._use_ddp(rank)
         self._barrier.wait()
-        began, waited = time.monotonic(), _core_wait_seconds()
+        real_began, waited = time.monotonic(), _core_wait_seconds()
+        began = self._clock(0)
         for step in itertools.count():
             # The exchange may overlap with the whole of the last batch.
             time.sleep((settings.batches - 1) * step_seconds)
             due = time.monotonic() + step_seconds
             task.backward(step, rank, settings.batches)
-            progress = self._common_progress(step, began)
+            seconds = self._clock(step + 1) - began
+            progress = self._common_progress(step, seconds)
             task.optimizer.param_groups[0]["lr"] = settings.rate * schedule(progress)
             task.optimizer.step()
             if rank == 0:
-                task.snapshot_if_due(time.monotonic() - began)
+                task.snapshot_if_due(self._clock(step + 1) - began)
             if progress >= 1:
                 break
             sleep_until(due)
         result = {
-            "seconds": time.monotonic() - began,
+            "seconds": self._clock(step + 1) - began,
             "steps": step + 1,
-            "wait": _core_wait_seconds() - waited,
+            "wait": (_core_wait_seconds() - waited) / (time.monotonic() - real_began),
             "weights": task.weights(),
             "snapshots": task.snapshots,
         }
@@ -182,11 +185,21 @@ class Race:
         self._barrier.wait()
         os._exit(0)  # a fragment may still be on its way
 
-    def _common_progress(self, step: int, began: float) -> float:
+    def _clock(self, steps: int) -> float:
+        """Seconds since some moment, after so many steps."""
+        if not self._settings.link_clock:
+            return time.monotonic()
+        sent = int(Path("/proc/self/net/dev").read_text().partition("wire:")[2].split()[8])
+        computing = steps * self._workload.step_seconds
+        return (self._settings.batches - 1) * computing + max(
+            computing, 8e-6 * sent / self._task.mbit
+        )
+
+    def _common_progress(self, step: int, seconds: float) -> float:
         """The first rank at a step reads the clock for all, because DDP needs equal rates."""
         with self._progress.get_lock():
             if not self._progress[step]:
-                self._progress[step] = (time.monotonic() - began) / self._workload.seconds
+                self._progress[step] = seconds / self._workload.seconds
             return float(self._progress[step])
 
     def _use_ddp(self, rank: int) -> None:
