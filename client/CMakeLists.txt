@@ -30,6 +30,7 @@ add_library(weightmesh_client_objects OBJECT
   src/entry/retry_policy.cc
   src/global/batch_watch.cc
   src/global/code.cc
+  src/global/gather.cc
   src/global/global_model.cc
   src/global/layout.cc
   src/global/meeting.cc

@@ -2,6 +2,7 @@
 #include <gtest/gtest.h>
 
 #include <cstdlib>
+#include <numeric>
 #include <set>
 
 #include "tests/sim/world/global_world.h"
@@ -74,7 +75,8 @@ TEST(SimGlobal, AfterAnyFaultsAllHaveOneModelWithMostOfTheTraining) {
   const char* const given = std::getenv("WEIGHTMESH_GLOBAL_SEEDS");
   for (int seed = 0; seed < (given != nullptr ? std::stoi(given) : 20); ++seed) {
     SCOPED_TRACE(seed);
-    GlobalWorld world(2 + seed % 7, seed);
+    const std::vector<uint64_t> sites[] = {{0}, {1, 2}, {0}, {1, 2, 1, 0, 3, 2}};
+    GlobalWorld world(2 + seed % 7 + seed % 2 * 3, seed, 4096, sites[seed % 4]);
     for (int k = 0; k < 6; ++k) {
       world.RunFor(1 + 10 * world.Uniform());
       Disturb(&world);
@@ -104,6 +106,37 @@ TEST(SimGlobal, AReplicaThatIsAlwaysLateOwnsNothingAndHoldsNobodyUp) {
   ExpectTraining(&world, 0.9, 1.05);
 }
 
+TEST(SimGlobal, ASegmentCrossesASlowUplinkOnceEachWayAndBothSitesCountByTheirSize) {
+  for (const std::vector<uint64_t>& sites : {std::vector<uint64_t>{1, 2}, {1, 2, 2, 2}}) {
+    GlobalWorld world(16, 1, 1 << 14, sites);
+    world.uplink_delay = 1;
+    world.learn = [&](PeerId id, std::vector<float>& x) {
+      const auto others = static_cast<float>(sites.size() - 1);
+      for (float& weight : x) weight += world.SiteOf(id) == 1 ? 1 + others / 4 : 0.75F;
+    };
+    world.RunFor(40);
+    ExpectTraining(&world, 0.98, 1.02);
+    EXPECT_LE(world.codes_between_sites, 2 * world.steps.size());
+    for (auto& [id, replica] : world.replicas)
+      EXPECT_EQ(replica.protocol.context().counts.late_updates, 0);
+  }
+}
+
+TEST(SimGlobal, SitesGetTheGainOfAllTheirReplicas) {
+  const auto gain = [](const std::vector<uint64_t>& sites) {
+    GlobalWorld world(16, 1, 4096, sites);
+    world.learn = [&](PeerId, std::vector<float>& x) {
+      for (float& weight : x) weight += static_cast<float>(1 + 30 * (world.Uniform() - 0.5));
+    };
+    world.RunFor(20);
+    const std::vector<float> x = ExpectOneModel(&world);
+    return std::reduce(x.begin(), x.end()) / static_cast<double>(x.size() * world.step);
+  };
+  const double without = gain({0});
+  EXPECT_GT(without, 3);
+  EXPECT_NEAR(gain({1, 2, 3}), without, 0.1 * without);
+}
+
 TEST(SimGlobal, AConsensusFailsWithoutAMemberAndTheNextLosesNothing) {
   GlobalWorld world(4, 1);
   world.RunFor(10);
@@ -113,7 +146,7 @@ TEST(SimGlobal, AConsensusFailsWithoutAMemberAndTheNextLosesNothing) {
 
 TEST(SimGlobal, NeitherNanNorAWildUpdateEntersTheModel) {
   for (const float wild : {NAN, INFINITY, 1e9F, 100.0F}) {
-    GlobalWorld world(4, 1);
+    GlobalWorld world(4, 1, 4096, {0, 1});
     world.RunFor(10);
     for (float& weight : world.replicas.at(3).x) weight += wild;
     world.RunFor(10);
@@ -122,14 +155,16 @@ TEST(SimGlobal, NeitherNanNorAWildUpdateEntersTheModel) {
 }
 
 TEST(SimGlobal, WeightsThatAllReplicasSetStay) {
-  GlobalWorld world(4, 1);
-  world.RunFor(10);
-  for (auto& [id, replica] : world.replicas) {
-    std::ranges::fill(replica.x, -5000);
-    replica.updater.NoteSet();
+  for (const uint64_t site : {0, 1}) {
+    GlobalWorld world(4, 1, 4096, {site, 2 * site});
+    world.RunFor(10);
+    for (auto& [id, replica] : world.replicas) {
+      std::ranges::fill(replica.x, -5000);
+      replica.updater.NoteSet();
+    }
+    world.RunFor(4);
+    for (const float weight : ExpectOneModel(&world)) ASSERT_NEAR(weight, -4980, 3);
   }
-  world.RunFor(4);
-  for (const float weight : ExpectOneModel(&world)) ASSERT_NEAR(weight, -4980, 3);
 }
 
 }  // namespace

@@ -224,6 +224,7 @@ typedef struct weightmesh_streaming {
   /* A course with "auto" gives these. */
   uint64_t run_steps;
   double step_seconds;
+  uint64_t is_from_scratch; /* as in weightmesh_totals, before a resume */
 } weightmesh_streaming;
 
 /* NOLINTEND(modernize-use-using) */

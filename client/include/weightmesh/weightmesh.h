@@ -168,6 +168,7 @@ typedef struct weightmesh_totals {
   uint64_t repairs;          /* segments that this replica had to copy */
   uint64_t bytes_sent;       /* of messages, without the headers of the transport */
   uint64_t bytes_received;
+  uint64_t is_from_scratch; /* 1: the matrices have moved too far for fine-tuning */
 } weightmesh_totals;
 
 /* Initializes a struct of this header: sets struct_size, and all other fields to zero. */

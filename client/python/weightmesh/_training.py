@@ -358,6 +358,7 @@ class Training:
                 "replicas": totals.replicas,
                 "last_round": totals.last_round,
                 "local_steps": totals.local_steps,
+                "is_from_scratch": totals.is_from_scratch,
                 "is_warming_up": self._state.is_warming_up(),
                 "has_arrived": bool(result.arrived),
                 "transfer_seconds": result.transfer_seconds,

@@ -246,6 +246,7 @@ void CourseCalls::Describe(const Status& status, weightmesh_event* event) {
   event->replicas = totals.replicas;
   event->last_round = totals.last_round;
   event->local_steps = totals.local_steps;
+  event->is_from_scratch = totals.is_from_scratch;
   event->record = record_.has_value() ? &*record_ : nullptr;
 }
 

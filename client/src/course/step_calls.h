@@ -20,6 +20,9 @@ struct StepCalls {
   double seconds = 0;        // of the training since the last round, before that call's step
   double speed = 1;          // the share of the run's steps that this replica takes
   uint64_t local_steps = 2;  // as measured
+  // weightmesh_totals.is_from_scratch, at present and in the checkpoint.
+  bool is_from_scratch = false;
+  bool was_from_scratch = false;
   // Of the last steps. The processes of a replica may differ in these.
   std::array<double, 3> step_seconds = {};
 };

@@ -13,13 +13,14 @@ constexpr uint64_t kWatchedStepsMax = 2000;
 }  // namespace
 
 void BatchWatch::See(const Reduction& reduction) {
+  if (reduction.step.is_sum()) return;
   if (watched_ == nullptr || reduction.step.step > watched_at_ + kWatchedStepsMax)
     watched_ = reduction.segment;
   if (watched_ != reduction.segment || reduction.updates.size() < 2 || reduction.step.meeting != 0)
     return;
   watched_at_ = reduction.step.step;
-  const Message& one = reduction.updates[0];
-  const Message& other = reduction.updates[1];
+  const Message& one = reduction.updates.end()[-2];
+  const Message& other = reduction.updates.back();  // sums come first
   // Updates of different steps differ with any batches.
   if (std::tie(one.step, one.steps) != std::tie(other.step, other.steps)) return;
   if (watch_.is_watching()) {

@@ -18,6 +18,7 @@ struct Tempo {
   double local_steps = 2;
   double momentum_steps = 60;
   std::optional<GivenStep> given = {};
+  bool is_from_scratch = false;  // as its checkpoint says
 };
 
 struct Counts {

@@ -50,6 +50,10 @@ class GlobalModel {
   std::optional<size_t> StepsSince(uint32_t segment, uint64_t id) const;
   // Whether the update is sure to be in no step.
   bool Lacks(const Message& update) const;
+  // The opposite, except for an update of a version that has yet to come here.
+  bool MayHave(const Message& update) const {
+    return update.version <= VersionOf(update.segment) && !Lacks(update);
+  }
   // By Piece::number: the note of the last step.
   std::span<const float> notes() const { return notes_; }
 

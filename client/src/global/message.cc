@@ -19,6 +19,12 @@ struct ParcelWriter {
     *next++ = static_cast<uint8_t>(value);
   }
 
+  template <typename Value>
+  void List(const std::vector<Value>& values) {
+    Number(values.size());
+    Bytes(values.data(), values.size() * sizeof(Value));
+  }
+
   uint8_t* next;
 };
 
@@ -40,6 +46,15 @@ struct ParcelReader {
     value = static_cast<Value>(sum);
   }
 
+  template <typename Value>
+  void List(std::vector<Value>& values) {
+    size_t count = 0;
+    Number(count);
+    is_ok &= count <= left.size() / sizeof(Value);
+    values.resize(is_ok ? count : 0);
+    Bytes(values.data(), values.size() * sizeof(Value));
+  }
+
   std::span<const uint8_t> left;
   bool is_ok = true;
 };
@@ -54,13 +69,26 @@ void PassHeader(Stream& stream, AnyMessage& message) {
                        &message.steps, &message.meeting, &message.detail}) {
     stream.Number(*number);
   }
-  if (message.kind == Message::Kind::kUpdate) stream.Bytes(&message.reach, sizeof message.reach);
+  stream.List(message.tags);
+  if (message.kind != Message::Kind::kUpdate) return;
+  stream.Bytes(&message.reach, sizeof message.reach);
+  stream.List(message.senders);
+  if (!message.is_sum()) return;
+  stream.Number(message.weight);
+  stream.List(message.spreads);
 }
 
 bool FitsLayout(const Message& message, const Layout& layout) {
   using Kind = Message::Kind;
   if (message.kind > Kind::kVote || message.segment >= layout.count()) return false;
-  if (message.kind == Kind::kUpdate && message.tags.empty()) return false;
+  if (message.tags.size() > kTagsMax) return false;
+  if (message.kind == Kind::kUpdate &&
+      message.tags.size() != std::max<size_t>(message.senders.size(), 1))
+    return false;
+  if (message.is_sum() &&
+      (message.spreads.size() != layout.segments[message.segment].pieces.size() ||
+       message.weight > message.tags.size()))
+    return false;
   const bool has_values =
       message.kind == Kind::kUpdate || message.kind == Kind::kStep || message.kind == Kind::kCopy;
   if (message.code == nullptr) return !has_values;
@@ -81,7 +109,8 @@ uint64_t HashOf(std::span<const float> values) {
 }
 
 size_t BytesMax(const Message& message) {
-  return kMessageHeaderBytesMax + message.tags.size() * sizeof(Tag) +
+  return kMessageHeaderBytesMax + (message.tags.size() + message.senders.size()) * sizeof(Tag) +
+         message.spreads.size() * sizeof(float) +
          (message.code != nullptr ? message.code->size() : 0);
 }
 
@@ -89,10 +118,10 @@ size_t BytesMax(const Message& message) {
 size_t ParcelBytesMax(const Layout& layout) {
   size_t largest = 0;
   for (const Segment& segment : layout.segments) {
-    largest =
-        std::max(largest, segment.CodeBytes(32) + segment.pieces.size() * update_code::kBlock);
+    largest = std::max(largest, segment.CodeBytes(32) +
+                                    segment.pieces.size() * (update_code::kBlock + sizeof(float)));
   }
-  return kParcelHeaderBytes + kMessageHeaderBytesMax + kTagsMax * sizeof(Tag) + largest;
+  return kParcelHeaderBytes + kMessageHeaderBytesMax + 2 * sizeof(Tag) * kTagsMax + largest;
 }
 
 size_t WriteParcel(const Parcel& parcel, uint64_t lineage, std::span<uint8_t> to) {
@@ -101,10 +130,7 @@ size_t WriteParcel(const Parcel& parcel, uint64_t lineage, std::span<uint8_t> to
   out.Number(parcel.is_slow ? 1 : 0);
   for (const Message& message : parcel.messages) {
     PassHeader(out, message);
-    out.Number(message.tags.size());
-    out.Number(message.code != nullptr ? message.code->size() : 0);
-    out.Bytes(message.tags.data(), message.tags.size() * sizeof(Tag));
-    if (message.code != nullptr) out.Bytes(message.code->data(), message.code->size());
+    message.code != nullptr ? out.List(*message.code) : out.Number(0);
   }
   const uint64_t checksum = XXH3_64bits_withSeed(body, out.next - body, lineage);
   std::memcpy(to.data(), &checksum, sizeof checksum);
@@ -123,18 +149,9 @@ std::optional<Parcel> ReadParcel(std::span<const uint8_t> bytes, uint64_t lineag
   while (in.is_ok && !in.left.empty()) {
     Message& message = parcel.messages.emplace_back();
     PassHeader(in, message);
-    size_t tags = 0;
-    size_t code_bytes = 0;
-    in.Number(tags);
-    in.Number(code_bytes);
-    if (tags > kTagsMax || code_bytes > in.left.size()) return std::nullopt;
-    message.tags.resize(tags);
-    in.Bytes(message.tags.data(), tags * sizeof(Tag));
-    if (code_bytes != 0) {
-      auto code = std::make_shared<Code>(code_bytes);
-      in.Bytes(code->data(), code_bytes);
-      message.code = std::move(code);
-    }
+    Code code;
+    in.List(code);
+    if (!code.empty()) message.code = std::make_shared<Code>(std::move(code));
     in.is_ok &= FitsLayout(message, layout);
   }
   return in.is_ok ? std::optional(std::move(parcel)) : std::nullopt;

@@ -45,6 +45,7 @@ struct Message {
   };
 
   bool Has(Tag tag) const { return std::ranges::find(tags, tag) != tags.end(); }
+  bool is_sum() const { return !senders.empty(); }
   bool Is(Flag flag) const { return (flags & flag) != 0; }
 
   Kind kind = Kind::kHello;
@@ -59,6 +60,11 @@ struct Message {
   uint64_t detail = 0;
   float reach = 0;  // kUpdate: the largest usual move of any piece, as a root mean square
   SharedCode code = {};
+
+  // A kUpdate of a delegate is a *sum*: the mean of `weight` updates. Others have had no values.
+  uint32_t weight = 1;
+  std::vector<uint32_t> senders = {};  // by tag: the low half of a PeerId
+  std::vector<float> spreads = {};     // by piece: their mean length, over the length of their mean
 };
 
 // The version that a step leads to.
@@ -72,8 +78,8 @@ struct Parcel {
 
 constexpr uint32_t kTagsMax = 4096;
 constexpr size_t kParcelHeaderBytes = 9;
-// Of a message without its tags and its code.
-constexpr size_t kMessageHeaderBytesMax = 96;
+// Of a message without its lists and its code.
+constexpr size_t kMessageHeaderBytesMax = 112;
 
 size_t BytesMax(const Message& message);
 size_t ParcelBytesMax(const Layout& layout);

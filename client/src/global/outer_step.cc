@@ -14,6 +14,7 @@ namespace {
 
 constexpr float kDecayShare = 0.75;
 constexpr double kLengthFactorMax = 4;
+constexpr double kSpreadMax = 1e3;
 constexpr double kMomentumRateMax = 0.25;
 constexpr double kMomentumWeight = 1.5;
 // Fine-tuning moves a matrix by less than the first share in an exchange, and training from scratch
@@ -27,11 +28,13 @@ void AddScaled(double factor, std::span<const float> from, std::span<float> to) 
   for (size_t i = 0; i < to.size(); ++i) to[i] += single * from[i];
 }
 
-// One piece of one update.
+// One piece of one update, or of a sum.
 struct Part {
   PieceCode code;
   double steps;
   double reach;
+  double weight;
+  double spread;
   double length = 0;
 };
 
@@ -43,6 +46,12 @@ double Median(std::vector<Part> parts, Projection of) {
   return std::invoke(of, *middle);
 }
 
+// Replicas that never move have no say, and of two neither outvotes the other's habits.
+double UsualReach(std::vector<Part> parts) {
+  std::erase_if(parts, [](const Part& part) { return !(part.reach > 0); });
+  return parts.empty() ? 0 : -Median(parts, [](const Part& part) { return -part.reach; });
+}
+
 class PieceStep {
  public:
   PieceStep(Reduction* reduction, size_t number, std::vector<Part> parts)
@@ -51,39 +60,41 @@ class PieceStep {
         peak_(reduction->peaks[number]),
         parts_(std::move(parts)) {}
 
-  void AppendTo(Code* code) {
+  void AppendStep(Code* code) {
     SumParts();
     if (piece_.is_statistic && parts_.empty()) std::ranges::copy(global_, mean_.begin());
     std::vector<float> full = mean_;
     if (trained_count_ > 1)
       reduction_.given.has_value() ? AddGivenStep(*reduction_.given, full) : AddOuterStep(full);
-    const bool is_exact =
-        std::ranges::any_of(parts_, [](const Part& part) { return part.code.flags() & kExact; });
-    const auto bits = static_cast<uint32_t>(
-        is_exact || parts_.empty() ? 32 : Median(parts_, [](const Part& part) {
-          return part.code.bits();
-        }));
-    const size_t offset = AddPiece(piece_, bits, 0, peak_, code);
+    const size_t offset = AddPiece(piece_, parts_.empty() ? 32 : Bits(), 0, peak_, code);
     Encode(full, &(*code)[offset]);
   }
 
+  // Returns the spread.
+  float AppendSum(Code* code) {
+    SumParts();
+    uint8_t flags = trained_count_ < static_cast<double>(parts_.size()) ? kPlain : 0;
+    double decay = 0;
+    for (const Part& part : parts_) flags |= part.code.flags(), decay += share_ * part.code.note();
+    const size_t offset =
+        AddPiece(piece_, parts_.empty() ? 0 : Bits(), flags, static_cast<float>(decay), code);
+    if (!parts_.empty()) Encode(mean_, &(*code)[offset]);
+    const double length = Length(trained_);
+    return length > 0 ? static_cast<float>(std::min(trained_lengths_ / length, kSpreadMax)) : 1;
+  }
+
  private:
+  uint32_t Bits() const {
+    if (std::ranges::any_of(parts_, [](const Part& part) { return part.code.flags() & kExact; }))
+      return 32;
+    return static_cast<uint32_t>(Median(parts_, [](const Part& part) { return part.code.bits(); }));
+  }
   std::span<float> OwnPart(std::vector<float>& of_segment) const {
     of_segment.resize(reduction_.segment->size);
     return std::span(of_segment).subspan(piece_.first, piece_.size());
   }
   void Decode(const PieceCode& code) {
     BestCodeKernels().decode(code.data, piece_.size(), values_.data());
-  }
-
-  // A piece that only one replica has trained, such as a rare expert, is within the others' reach.
-  // Replicas that never move have no say, and of two neither outvotes the other's habits.
-  double UsualLength() const {
-    std::vector<Part> moving = parts_;
-    std::erase_if(moving, [](const Part& part) { return part.reach <= 0; });
-    const double reach =
-        moving.empty() ? 0 : -Median(moving, [](const Part& part) { return -part.reach; });
-    return std::max(Median(parts_, &Part::length), reach);
   }
 
   // Sets mean_, pruned_ and the sums of the trained parts.
@@ -93,14 +104,18 @@ class PieceStep {
       part.length = Length(values_);
     }
     std::erase_if(parts_, [](const Part& part) {
-      return !std::isfinite(part.length + part.reach + part.code.note());
+      return !std::isfinite(part.length + part.reach + part.spread + part.code.note());
     });
     if (parts_.empty()) return;
-    const auto count = static_cast<double>(parts_.size());
-    share_ = 1 / (is_final_ || piece_.is_statistic ? count
-                                                   : std::max<double>(reduction_.replicas, count));
+    double count = 0;
+    for (const Part& part : parts_) count += part.weight;
+    share_ = 1 / (is_final_ || piece_.is_statistic || reduction_.step.is_sum()
+                      ? count
+                      : std::max<double>(reduction_.replicas, count));
     pruned_.assign(piece_.size(), !piece_.is_statistic && count * share_ > 0.5 ? 1 : 0);
-    const double usual_length = UsualLength();
+    // A piece that only one replica has trained, such as a rare expert, is within the others'
+    // reach.
+    const double usual_length = std::max(Median(parts_, &Part::length), UsualReach(parts_));
     const double usual_steps = std::max(Median(parts_, &Part::steps), 1.0);
     for (const Part& part : parts_) {
       Decode(part.code);
@@ -108,21 +123,23 @@ class PieceStep {
       for (size_t i = 0; i < values_.size(); ++i) {
         const bool is_zero = Fp32Bits(values_[i]) == update_code::kPruned;
         pruned_[i] &= is_zero ? 1 : 0;
-        if (takes_zeros && is_zero) mean_[i] -= static_cast<float>(share_) * global_[i];
+        if (takes_zeros && is_zero)
+          mean_[i] -= static_cast<float>(part.weight * share_) * global_[i];
       }
       const double limit =
           kLengthFactorMax * usual_length * std::max(part.steps / usual_steps, 1.0);
       const bool is_cut =
           part.length > limit && (part.code.flags() & kTrusted) == 0 && !piece_.is_statistic;
-      const double factor = is_cut ? limit / part.length : 1;
+      const double factor = part.weight * (is_cut ? limit / part.length : 1);
       AddScaled(factor * share_, values_, mean_);
       if ((part.code.flags() & kPlain) != 0 || piece_.is_statistic || part.steps == 0) continue;
       if (part.code.note() != 0 && !reduction_.given.has_value())
         AddScaled(kDecayShare * part.code.note(), global_, values_);
       AddScaled(factor, values_, trained_);
-      trained_lengths_ += factor * (part.code.note() != 0 ? Length(values_) : part.length);
-      trained_steps_ += part.steps;
-      ++trained_count_;
+      trained_lengths_ +=
+          factor * part.spread * (part.code.note() != 0 ? Length(values_) : part.length);
+      trained_steps_ += part.weight * part.steps;
+      trained_count_ += part.weight;
     }
   }
 
@@ -205,18 +222,37 @@ class PieceStep {
 
 }  // namespace
 
+bool IsFromScratch(const Layout& layout, std::span<const float> peaks) {
+  int64_t surplus = 0;
+  for (const Segment& segment : layout.segments) {
+    for (const Piece& piece : segment.pieces) {
+      if (piece.is_matrix)
+        surplus += int64_t{piece.size()} * (peaks[piece.number] >= kTrainingPeak ? 1 : -1);
+    }
+  }
+  return surplus > 0;
+}
+
 void Reduction::Compute() {
   std::vector<std::vector<Part>> parts(segment->pieces.size());
   for (const Message& update : updates) {
     const std::vector<PieceCode> codes = PiecesOf(*segment, *update.code);
+    const double steps = static_cast<double>(update.steps) /
+                         static_cast<double>(std::max<size_t>(update.tags.size(), 1));
     for (size_t k = 0; k < codes.size(); ++k) {
-      if (codes[k].bits() != 0)
-        parts[k].push_back({codes[k], static_cast<double>(update.steps), update.reach});
+      if (codes[k].bits() == 0 || update.weight == 0) continue;
+      parts[k].push_back({codes[k], steps, update.reach, static_cast<double>(update.weight),
+                          update.is_sum() ? update.spreads[k] : 1});
     }
   }
+  if (step.is_sum())
+    step.weight = parts[0].size(), step.reach = static_cast<float>(UsualReach(parts[0]));
   auto code = std::make_shared<Code>();
-  for (size_t k = 0; k < parts.size(); ++k)
-    PieceStep(this, k, std::move(parts[k])).AppendTo(code.get());
+  for (size_t k = 0; k < parts.size(); ++k) {
+    PieceStep piece(this, k, std::move(parts[k]));
+    step.is_sum() ? step.spreads.push_back(piece.AppendSum(code.get()))
+                  : piece.AppendStep(code.get());
+  }
   step.code = std::move(code);
 }
 

@@ -24,6 +24,10 @@ struct GivenStep {
   float lead = 0;
 };
 
+// Whether most weights of the matrices have moved too far for fine-tuning. `peaks` are by
+// Piece::number, and otherwise as in Reduction.
+bool IsFromScratch(const Layout& layout, std::span<const float> peaks);
+
 // What is lost with the owner of a segment. Both are empty until they are needed.
 struct OuterState {
   std::vector<float> momentum;  // for one local step
@@ -45,7 +49,8 @@ struct Reduction {
   // Of each piece: its largest move so far, beside its weights. That tells fine-tuning apart.
   std::vector<float> peaks;
   OuterState state;
-  // With a `meeting` it is the plain mean, and the rest of the outer step is owed.
+  // With a `meeting` it is the plain mean, and the rest of the outer step is owed. Or it is a
+  // delegate's sum.
   Message step;
 };
 

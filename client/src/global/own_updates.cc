@@ -24,7 +24,7 @@ const Message* OwnUpdates::Find(uint32_t segment) const {
 
 void OwnUpdates::Send(uint32_t segment) {
   const auto found = open_.find(segment);
-  const PeerId to = context_.roster.owners()[segment];
+  const PeerId to = context_.roster.targets()[segment];
   if (found == open_.end() || to == 0) return;
   Message& update = found->second.update;
   update.version = context_.model.VersionOf(segment);

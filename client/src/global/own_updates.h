@@ -21,7 +21,7 @@ class OwnUpdates {
   void Submit(Message update);
   // Null if there is none.
   const Message* Find(uint32_t segment) const;
-  // To the present owner, if there is such an update.
+  // To the present owner or delegate, if there is such an update.
   void Send(uint32_t segment);
   // The model has the update, or may have it. So x gives it up.
   void Close(uint32_t segment);

@@ -1,4 +1,4 @@
-// When an exchange closes, and who gets its step.
+// The steps of an owner, the sums of a delegate, and who gets them.
 #include "client/src/global/owner.h"
 
 #include <utility>
@@ -6,72 +6,93 @@
 namespace weightmesh::client::global {
 namespace {
 
-// After most updates have come, the rest get the longest of these times.
-constexpr double kGraceSeconds = 0.1;
-constexpr double kGraceSteps = 2;
-constexpr double kGraceLatencies = 0.6;  // below 1, because the wait adds to the latency
-// Weights that were set wait for so many exchanges, until all replicas have come to that step.
-constexpr size_t kSetDelayMax = 16;
+constexpr double kSumPauseMax = 30;
 
 }  // namespace
 
+std::vector<PeerId> Owner::SendersOf(const Peer& from, const Message& update) const {
+  if (!update.is_sum()) return {from.member.id};
+  std::vector<PeerId> senders;
+  for (const auto& [id, peer] : context_.roster.peers()) {
+    if (peer.member.site == from.member.site &&
+        std::ranges::count(update.senders, static_cast<uint32_t>(id)) > 0)
+      senders.push_back(id);
+  }
+  return senders;
+}
+
 bool Owner::Hold(PeerId from, const Message& update) {
-  Peer* const peer = context_.roster.Find(from);
-  if (peer == nullptr) return false;
-  peer->step = update.step + 2 * update.steps;
-  peer->is_absent = false;
-  const Version& version = context_.model.VersionOf(update.segment);
-  if (update.version <= version && !context_.model.Lacks(update)) return false;
-  Gather& gather = gathers_[update.segment];
-  gather.held[from] = {update, context_.now};
-  if (update.version.id == version.id) gather.follows[from] = true;
+  if (context_.roster.Find(from) == nullptr) return false;
+  std::vector<PeerId> senders = SendersOf(*context_.roster.Find(from), update);
+  for (const PeerId id : senders) {
+    Peer& peer = *context_.roster.Find(id);
+    peer.step = update.step + 2 * update.steps / update.tags.size();
+    peer.is_absent = false;
+  }
+  if (context_.model.MayHave(update)) return false;
+  Exchange& exchange = ExchangeOf(update.segment);
+  exchange.gather.Add(from, {update, std::move(senders), context_.now});
+  if (update.version.id == context_.model.VersionOf(update.segment).id)
+    exchange.follows[from] = true;
   candidates_.insert(update.segment);
   return true;
 }
 
 bool Owner::Holds(const Message& like) const {
-  const auto found = gathers_.find(like.segment);
-  return found != gathers_.end() && std::ranges::any_of(found->second.held, [&](const auto& each) {
-           return each.second.update.tags == like.tags &&
-                  each.second.update.meeting == like.meeting;
-         });
+  const auto found = exchanges_.find(like.segment);
+  return found != exchanges_.end() && found->second.gather.Has(like);
 }
 
 void Owner::Moved(uint32_t segment) {
-  const auto found = gathers_.find(segment);
-  if (found == gathers_.end()) return;
-  std::erase_if(found->second.held, [&](const auto& each) {
-    const Message& update = each.second.update;
-    return update.version <= context_.model.VersionOf(segment) && !context_.model.Lacks(update);
-  });
-  if (!found->second.held.empty()) candidates_.insert(segment);
+  const auto found = exchanges_.find(segment);
+  if (found == exchanges_.end()) return;
+  Exchange& exchange = found->second;
+  exchange.gather.Prune();
+  std::erase_if(exchange.sums,
+                [this](const auto& each) { return !context_.model.Lacks(each.second.message); });
+  if (!exchange.gather.empty()) candidates_.insert(segment);
 }
 
 // The earlier owner's last step may be on its way. Another one beside it would cost copies.
 void Owner::Reassigned(uint32_t segment, PeerId before) {
-  if (!context_.roster.Owns(segment) && !gathers_.contains(segment)) return;
-  Gather& gather = gathers_[segment];
-  gather.state = {};
-  gather.follows.clear();
-  if (context_.roster.Find(before) != nullptr) gather.opens_at = context_.now + context_.latency;
+  if (!context_.roster.Gathers(segment) && !exchanges_.contains(segment)) return;
+  Exchange& exchange = ExchangeOf(segment);
+  exchange.state = {};
+  exchange.sums.clear();
+  exchange.follows.clear();
+  if (context_.roster.Owns(segment) && context_.roster.Find(before) != nullptr)
+    exchange.opens_at = context_.now + context_.latency;
   candidates_.insert(segment);
 }
 
 void Owner::Forget(PeerId peer) {
-  for (auto& [segment, gather] : gathers_) {
-    gather.held.erase(peer);
-    gather.follows.erase(peer);
+  for (auto& [segment, exchange] : exchanges_) {
+    exchange.gather.Forget(peer);
+    exchange.follows.erase(peer);
   }
 }
 
 void Owner::Served(PeerId peer, uint32_t segment) {
-  if (context_.roster.Owns(segment)) gathers_[segment].follows[peer] = true;
+  if (context_.roster.Gathers(segment)) ExchangeOf(segment).follows[peer] = true;
 }
 
 void Owner::Tick() {
-  for (const auto& [segment, gather] : gathers_) {
-    if (!gather.held.empty()) candidates_.insert(segment);
+  for (auto& [segment, exchange] : exchanges_) {
+    if (!exchange.gather.empty()) candidates_.insert(segment);
+    for (auto& [is_of_meeting, sum] : exchange.sums) {
+      const PeerId owner = context_.roster.owners()[segment];
+      if (context_.now >= sum.repeat_at && context_.outbox.Unsent(owner, segment) == 0)
+        SendSum(&sum);
+    }
   }
+}
+
+void Owner::SendSum(Sum* sum) {
+  const uint32_t segment = sum->message.segment;
+  sum->pause = std::max(std::min(1.5 * sum->pause, kSumPauseMax), context_.Patience());
+  sum->repeat_at = context_.now + sum->pause;
+  sum->message.version = context_.model.VersionOf(segment);
+  context_.outbox.Post(context_.roster.owners()[segment], sum->message);
 }
 
 std::optional<uint32_t> Owner::TakeCandidate() {
@@ -79,125 +100,97 @@ std::optional<uint32_t> Owner::TakeCandidate() {
   return candidates_.extract(candidates_.begin()).value();
 }
 
-bool Owner::HasWaitedEnough(const Gather& gather) {
-  std::vector<double> arrivals;
-  std::vector<Peer*> missing;
-  double last = 0;
-  for (auto& [id, peer] : context_.roster.peers()) {
-    const auto held = gather.held.find(id);
-    if (held != gather.held.end()) last = std::max(last, held->second.since);
-    if (!context_.roster.IsAwaited(peer)) continue;
-    held != gather.held.end() ? arrivals.push_back(held->second.since) : missing.push_back(&peer);
-  }
-  if (missing.empty()) return true;
-  const Tempo& tempo = context_.tempo;
-  double end = last + context_.Patience() + 2 * tempo.local_steps * tempo.step_seconds;
-  if (arrivals.size() > missing.size()) {
-    std::ranges::sort(arrivals);
-    end = arrivals[(arrivals.size() + missing.size()) / 2] +
-          std::max({kGraceSeconds, kGraceSteps * tempo.step_seconds,
-                    kGraceLatencies * context_.latency});
-  }
-  if (context_.now < end) return false;
-  for (Peer* peer : missing) peer->is_absent = true;
-  Tick();  // other exchanges may wait for the same replicas
-  return true;
+Gather::Choice Owner::Choose(uint32_t segment) {
+  Exchange& exchange = ExchangeOf(segment);
+  std::optional<uint64_t> site;
+  if (!context_.roster.Owns(segment)) site = context_.roster.own()->member.site;
+  Gather::Choice chosen = exchange.gather.ChooseMeeting(site);
+  const auto sent = exchange.sums.find(true);
+  const auto is_new = [&](const Gather::Held* held) {
+    return sent == exchange.sums.end() || !sent->second.message.Has(held->update.tags.front());
+  };
+  if (std::ranges::any_of(chosen, is_new)) return chosen;
+  return exchange.sums.contains(false) ? Gather::Choice() : exchange.gather.ChooseTraining(site);
 }
 
-// If a script sets weights on all replicas, these updates must meet in one exchange. Otherwise each
-// would look wild, and the first ones would move the replicas that have the new weights already.
-std::vector<PeerId> Owner::ChooseTraining(const Gather& gather) {
-  std::vector<PeerId> chosen;
-  uint64_t unset_step = UINT64_MAX;
-  uint64_t set_step = UINT64_MAX;
-  for (const auto& [id, held] : gather.held) {
-    const Message& update = held.update;
-    if (update.meeting != 0 || !context_.model.Lacks(update)) continue;
-    chosen.push_back(id);
-    const bool is_set = update.Is(Message::kIsSet);
-    const bool is_old =
-        is_set && context_.model.StepsSince(update.segment, update.version.id) >= kSetDelayMax;
-    uint64_t& step = is_set ? set_step : unset_step;
-    step = std::min(step, is_old ? 0 : update.step);
+Message Owner::ResultOf(uint32_t segment, const Gather::Choice& chosen) const {
+  const bool is_step = context_.roster.Owns(segment);
+  Message result = {.kind = is_step ? Message::Kind::kStep : Message::Kind::kUpdate,
+                    .segment = segment,
+                    .version = context_.model.VersionOf(segment)};
+  for (const Gather::Held* held : chosen) {
+    const Message& update = held->update;
+    result.tags.insert(result.tags.end(), update.tags.begin(), update.tags.end());
+    result.step = std::max(result.step, update.step);
+    result.steps += update.steps;
+    result.meeting = update.meeting;
+    if (is_step) continue;
+    result.flags |= update.flags;
+    result.detail = update.detail;
+    result.senders.push_back(static_cast<uint32_t>(held->senders.front()));
   }
-  if (chosen.empty() || !HasWaitedEnough(gather)) return {};
-  if (unset_step < set_step) {
-    std::erase_if(chosen, [&](PeerId id) { return gather.held.at(id).update.Is(Message::kIsSet); });
-  }
-  return chosen;
-}
-
-std::vector<PeerId> Owner::ChooseMeeting(const Gather& gather) const {
-  std::map<uint64_t, std::vector<PeerId>> meetings;
-  for (const auto& [id, held] : gather.held) {
-    if (held.update.meeting == 0 || !context_.model.Lacks(held.update)) continue;
-    std::vector<PeerId>& members = meetings[held.update.meeting];
-    members.push_back(id);
-    if (members.size() >= held.update.detail) return members;
-  }
-  return {};
+  if (is_step && result.meeting == 0) result.step = std::max(result.step, result.version.step + 1);
+  return result;
 }
 
 std::optional<Reduction> Owner::Close(uint32_t segment) {
-  Gather& gather = gathers_[segment];
+  Exchange& exchange = ExchangeOf(segment);
   GlobalModel& model = context_.model;
-  if (!context_.roster.Owns(segment) || gather.is_reducing || context_.now < gather.opens_at)
+  if (!context_.roster.Gathers(segment) || exchange.is_reducing || context_.now < exchange.opens_at)
     return std::nullopt;
-  std::vector<PeerId> chosen = ChooseMeeting(gather);
-  if (chosen.empty()) chosen = ChooseTraining(gather);
+  const Gather::Choice chosen = Choose(segment);
   if (chosen.empty()) return std::nullopt;
 
   Reduction reduction;
   reduction.segment = &model.layout().segments[segment];
-  Message& step = reduction.step = {
-      .kind = Message::Kind::kStep, .segment = segment, .version = model.VersionOf(segment)};
-  for (const PeerId id : chosen) {
-    const Message& update = reduction.updates.emplace_back(gather.held.at(id).update);
-    step.tags.push_back(update.tags.front());
-    step.step = std::max(step.step, update.step);
-    step.steps += update.steps;
-    step.meeting = update.meeting;
-  }
-  if (step.meeting == 0) step.step = std::max(step.step, step.version.step + 1);
+  reduction.step = ResultOf(segment, chosen);
+  for (const Gather::Held* held : chosen) reduction.updates.push_back(held->update);
   reduction.replicas = std::ranges::count_if(context_.roster.peers(), [&](const auto& each) {
     const Peer& peer = each.second;
-    return gather.held.contains(each.first) ||
-           (peer.trains() && peer.step + context_.StepsOfPause() >= step.step);
+    return exchange.gather.HasFrom(each.first) ||
+           (peer.trains() && peer.step + context_.StepsOfPause() >= reduction.step.step);
   });
   reduction.momentum_steps = context_.tempo.momentum_steps;
   reduction.given = context_.tempo.given;
   reduction.global.assign(model.ValuesOf(segment).begin(), model.ValuesOf(segment).end());
   for (const Piece& piece : reduction.segment->pieces)
-    reduction.peaks.push_back(model.notes()[piece.number]);
-  reduction.state = std::move(gather.state);
-  gather.is_reducing = true;
+    reduction.peaks.push_back(context_.tempo.is_from_scratch ? 1 : model.notes()[piece.number]);
+  reduction.state = std::move(exchange.state);
+  exchange.is_reducing = true;
   return reduction;
 }
 
 bool Owner::Finish(Reduction* reduction) {
-  const Message& step = reduction->step;
-  Gather& gather = gathers_[step.segment];
-  gather.is_reducing = false;
-  candidates_.insert(step.segment);
-  if (step.version != context_.model.VersionOf(step.segment) || !context_.roster.Owns(step.segment))
-    return false;
-  gather.state = std::move(reduction->state);
-  SendStep(step, &gather);
-  return true;
+  const Message& result = reduction->step;
+  const uint32_t segment = result.segment;
+  Exchange& exchange = ExchangeOf(segment);
+  exchange.is_reducing = false;
+  candidates_.insert(segment);
+  const bool has_role =
+      context_.roster.Gathers(segment) && context_.roster.Owns(segment) != result.is_sum();
+  if (!has_role || result.version != context_.model.VersionOf(segment)) return false;
+  // A larger sum may replace that of a meeting, and must not make up for its rounding.
+  if (!result.is_sum() || result.meeting == 0) exchange.state = std::move(reduction->state);
+  if (result.is_sum()) SendSum(&(exchange.sums[result.meeting != 0] = {result}));
+  return !result.is_sum();
 }
 
 // A link that cannot carry all steps gets none until its replica asks.
-void Owner::SendStep(const Message& step, Gather* gather) {
-  std::optional<Version> version;
-  for (const PeerId id : context_.roster.Others()) {
-    const Peer& peer = *context_.roster.Find(id);
-    bool& follows = gather->follows.try_emplace(id, peer.member.is_joining == 0).first->second;
+void Owner::SendStep(const Message& step) {
+  Roster& roster = context_.roster;
+  if (!roster.Gathers(step.segment)) return;
+  Exchange& exchange = ExchangeOf(step.segment);
+  for (const PeerId id : roster.Others()) {
+    const Peer& peer = *roster.Find(id);
+    const bool has_sent = exchange.gather.HasFrom(id);
+    if (!has_sent && roster.SourceOf(peer, step.segment) != roster.self()) continue;
+    bool& follows = exchange.follows.try_emplace(id, peer.member.is_joining == 0).first->second;
     if (follows && context_.outbox.Unsent(id, step.segment) < (peer.is_slow ? 2 : 3)) {
       context_.outbox.Post(id, step);
-    } else if ((std::exchange(follows, false) && !peer.is_slow) || gather->held.contains(id)) {
-      if (!version.has_value()) version = After(step);
-      context_.outbox.Post(
-          id, {.kind = Message::Kind::kTell, .segment = step.segment, .version = *version});
+    } else if ((std::exchange(follows, false) && !peer.is_slow) || has_sent) {
+      context_.outbox.Post(id, {.kind = Message::Kind::kTell,
+                                .segment = step.segment,
+                                .version = context_.model.VersionOf(step.segment)});
     }
   }
 }

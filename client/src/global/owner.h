@@ -1,9 +1,8 @@
-// Owner: collects the updates that come to this replica, decides when an exchange has enough of
-// them, and sends its step. Pure.
+// Owner: reduces the updates that come to this replica, and sends each step on. Pure.
 //
-// An update that misses an exchange enters the next one. It enters only if the history shows that
-// no step since its version has it. So on each branch it counts at most once, whoever the owners
-// are.
+// In every other site one replica is the owner's *delegate* for the segment. It reduces its site's
+// updates to one *sum* for the owner, and passes the step to its site. So a segment crosses an
+// uplink once in each direction.
 #pragma once
 
 #include <cstdint>
@@ -13,6 +12,7 @@
 #include <vector>
 
 #include "client/src/global/context.h"
+#include "client/src/global/gather.h"
 #include "client/src/global/outer_step.h"
 
 namespace weightmesh::client::global {
@@ -29,7 +29,7 @@ class Owner {
   bool Holds(const Message& like) const;
   // The segment has another version.
   void Moved(uint32_t segment);
-  // `before`: the earlier owner of a segment that has another now.
+  // `before`: the earlier owner of a segment that has another owner or delegate now.
   void Reassigned(uint32_t segment, PeerId before);
   void Forget(PeerId peer);
   // That replica has all steps of the segment, or will have them.
@@ -41,30 +41,41 @@ class Owner {
   bool has_candidates() const { return !candidates_.empty(); }
   // Nothing if it is not. Finish must follow.
   std::optional<Reduction> Close(uint32_t segment);
-  // Sends the step to the others. Returns false if its version has been overtaken meanwhile.
+  // Returns whether it is a step for the model: no sum, and not overtaken meanwhile.
   bool Finish(Reduction* reduction);
+  // To those that get it from this replica. Call it when the model has the step, before Moved.
+  void SendStep(const Message& step);
 
  private:
-  struct Held {
-    Message update;
-    double since = 0;
+  // Until a step has it.
+  struct Sum {
+    Message message;
+    double repeat_at = 0;
+    double pause = 0;
   };
-  struct Gather {
-    std::map<PeerId, Held> held;
+  struct Exchange {
+    explicit Exchange(Context* context) : gather(context) {}
+
+    Gather gather;
     OuterState state;
-    std::map<PeerId, bool>
-        follows;  // whether a replica has got all steps; missing: unless it joins
+    std::map<bool, Sum> sums;  // by whether it is of a meeting
+    // Whether a replica has got all steps; missing: unless it joins.
+    std::map<PeerId, bool> follows;
     double opens_at = 0;
     bool is_reducing = false;
   };
 
-  std::vector<PeerId> ChooseTraining(const Gather& gather);
-  std::vector<PeerId> ChooseMeeting(const Gather& gather) const;
-  bool HasWaitedEnough(const Gather& gather);
-  void SendStep(const Message& step, Gather* gather);
+  Exchange& ExchangeOf(uint32_t segment) {
+    return exchanges_.try_emplace(segment, &context_).first->second;
+  }
+  std::vector<PeerId> SendersOf(const Peer& from, const Message& update) const;
+  Gather::Choice Choose(uint32_t segment);
+  // Without the code.
+  Message ResultOf(uint32_t segment, const Gather::Choice& chosen) const;
+  void SendSum(Sum* sum);
 
   Context& context_;
-  std::map<uint32_t, Gather> gathers_;
+  std::map<uint32_t, Exchange> exchanges_;
   std::set<uint32_t> candidates_;
 };
 

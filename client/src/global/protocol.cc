@@ -52,7 +52,7 @@ void Protocol::WatchPeers() {
 void Protocol::JudgeOwnSpeed() {
   Peer* const own = context_.roster.Find(context_.roster.self());
   if (own == nullptr) return;
-  const bool is_late = updates_.lateness() > (is_slow_ ? kFastLateness : kSlowLateness) ||
+  const bool is_late = updates_.lateness() > (own->is_slow ? kFastLateness : kSlowLateness) ||
                        context_.now < slow_until_;
   const bool owns = std::ranges::count(context_.roster.owners(), context_.roster.self()) > 0;
   repair_.set_may_round(is_late && context_.is_left_out() && !owns &&
@@ -61,7 +61,7 @@ void Protocol::JudgeOwnSpeed() {
   for (uint32_t segment = 0; !is_late && segment < context_.model.layout().count(); ++segment) {
     if (context_.model.is_rounded(segment)) return;
   }
-  own->is_slow = is_slow_ = is_late;
+  own->is_slow = is_late;
   if (is_late)
     slow_until_ = context_.now + (slow_seconds_ = std::min(2 * slow_seconds_, kSlowSecondsMax));
   for (const PeerId id : context_.roster.Others())
@@ -80,9 +80,14 @@ void Protocol::SetRoster(std::span<const mail::Member> members) {
 }
 
 void Protocol::Reassign() {
-  const std::vector<PeerId> before = context_.roster.Reassign();
+  Roster& roster = context_.roster;
+  const std::vector<PeerId> before = roster.owners();
+  const std::vector<PeerId> targets = roster.targets();
+  roster.Reassign();
   for (uint32_t segment = 0; segment < before.size(); ++segment) {
-    if (before[segment] == context_.roster.owners()[segment]) continue;
+    if (before[segment] == roster.owners()[segment] &&
+        targets[segment] == roster.targets()[segment])
+      continue;
     owner_.Reassigned(segment, before[segment]);
     updates_.Send(segment);
   }
@@ -132,7 +137,8 @@ void Protocol::Receive(PeerId from, const Message& message) {
 }
 
 void Protocol::AddStep(const Message& step) {
-  context_.model.AddStep(step, context_.roster.Owns(step.segment));
+  context_.model.AddStep(step, context_.roster.Gathers(step.segment));
+  owner_.SendStep(step);
   updates_.Follow(step);
   Moved(step.segment);
 }
@@ -147,7 +153,7 @@ std::optional<std::pair<PeerId, Parcel>> Protocol::TakeParcel(uint32_t ticket,
                                                               const Outbox::Limits& limits) {
   auto taken = context_.outbox.Take(ticket, limits);
   if (!taken.has_value()) return taken;
-  taken->second.is_slow = is_slow_;
+  taken->second.is_slow = context_.roster.own() != nullptr && context_.roster.own()->is_slow;
   context_.roster.Find(taken->first)->greeted_at = context_.now;
   return taken;
 }

@@ -80,7 +80,6 @@ class Protocol {
 
   double clock_ = 0;  // as it was last given
   double ticked_at_ = 0;
-  bool is_slow_ = false;
   double slow_until_ = 0;
   double slow_seconds_ = 5;  // doubles each time, so that the owners do not change for ever
 };

@@ -72,7 +72,12 @@ void Repair::Ask(PeerId to, uint32_t segment) {
 }
 
 void Repair::Probe(uint32_t segment) {
-  const PeerId to = context_.roster.owners()[segment];
+  const PeerId to = context_.roster.targets()[segment];
+  // Behind a delegate, too, each replica must find out for itself whether the owner is silent.
+  if (const PeerId owner = context_.roster.owners()[segment]; owner != to) {
+    double& asked_at = context_.roster.Find(owner)->asked_at;
+    asked_at = std::min(asked_at, context_.now);
+  }
   if (to == context_.roster.self()) {
     const Message& update = *updates_.Find(segment);
     if (!owner_.Holds(update)) updates_.Send(segment);
@@ -134,7 +139,7 @@ void Repair::OnTell(PeerId from, const Message& tell) {
   Notice(from, segment, tell.version);
   const Message* const update = updates_.Find(segment);
   if (update != nullptr && tell.Is(Message::kLacksUpdate) && tell.tags == update->tags &&
-      context_.roster.owners()[segment] == from && context_.outbox.Unsent(from, segment) == 0) {
+      context_.roster.targets()[segment] == from && context_.outbox.Unsent(from, segment) == 0) {
     updates_.Send(segment);
   }
 }
@@ -161,9 +166,10 @@ bool Repair::OnCopy(const Message& copy) {
   return true;
 }
 
-// The owner first, and then the others in turn.
+// The owner or its delegate first, and then the others in turn.
 PeerId Repair::ChooseSource(uint32_t segment, uint32_t tries) const {
-  if (tries % 2 == 0 && !context_.roster.Owns(segment)) return context_.roster.owners()[segment];
+  if (tries % 2 == 0 && !context_.roster.Owns(segment) && context_.roster.own() != nullptr)
+    return context_.roster.SourceOf(*context_.roster.own(), segment);
   const std::vector<PeerId> others = context_.roster.Others();
   return others.empty() ? 0 : others[(segment + tries / 2) % others.size()];
 }

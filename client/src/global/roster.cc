@@ -1,4 +1,4 @@
-// Who may own, and who takes the place of a silent owner.
+// Who may own, who takes the place of a silent owner, and who speaks for a site.
 #include "client/src/global/roster.h"
 
 #include <utility>
@@ -25,7 +25,7 @@ std::vector<PeerId> Roster::Set(std::span<const mail::Member> members, uint64_t 
 }
 
 // Only this replica may find an owner silent, so that must not move the segments of other owners.
-std::vector<PeerId> Roster::Reassign() {
+void Roster::Reassign() {
   int surplus = 0;
   for (const auto& [id, peer] : peers_)
     surplus += peer.member.is_joining != 0 ? 0 : peer.is_slow ? -1 : 1;
@@ -34,7 +34,11 @@ std::vector<PeerId> Roster::Reassign() {
   for (const auto& [id, peer] : peers_) {
     if (peer.member.is_joining == 0 && !IsLeftOut(peer)) able.push_back(id);
   }
-  if (able.empty()) return std::exchange(owners_, std::vector<PeerId>(layout_.count()));
+  delegates_.clear();
+  if (able.empty() || own() == nullptr) {
+    owners_ = targets_ = std::vector<PeerId>(layout_.count());
+    return;
+  }
   if (std::exchange(able_, able) != able) assigned_ = AssignOwners(layout_, able);
   std::erase_if(able, [this](PeerId id) { return peers_.at(id).is_silent; });
   std::vector<PeerId> owners = assigned_;
@@ -44,7 +48,34 @@ std::vector<PeerId> Roster::Reassign() {
                     ? self_
                     : std::ranges::min(able, {}, [k](PeerId id) { return Affinity(id, k); });
   }
-  return std::exchange(owners_, std::move(owners));
+  owners_ = std::move(owners);
+  ChooseDelegates(able);
+  for (uint32_t k = 0; k < targets_.size(); ++k) targets_[k] = TargetOf(*own(), k);
+}
+
+void Roster::ChooseDelegates(const std::vector<PeerId>& able) {
+  std::map<uint64_t, size_t> sizes;
+  for (const auto& [id, peer] : peers_) ++sizes[peer.member.site];
+  std::map<uint64_t, std::vector<PeerId>> sites;
+  for (const PeerId id : able) sites[peers_.at(id).member.site].push_back(id);
+  for (const auto& [site, members] : sites) {
+    if (site == 0 || sizes[site] < 2) continue;
+    std::vector<PeerId>& delegates = delegates_[site] = owners_;
+    for (uint32_t k = 0; k < delegates.size(); ++k) {
+      if (peers_.at(owners_[k]).member.site != site)
+        delegates[k] = std::ranges::min(members, {}, [k](PeerId id) { return Affinity(id, k); });
+    }
+  }
+}
+
+PeerId Roster::TargetOf(const Peer& peer, uint32_t segment) const {
+  const auto found = delegates_.find(peer.member.site);
+  return (found != delegates_.end() ? found->second : owners_)[segment];
+}
+
+PeerId Roster::SourceOf(const Peer& peer, uint32_t segment) const {
+  const PeerId target = TargetOf(peer, segment);
+  return target != peer.member.id ? target : owners_[segment];
 }
 
 Peer* Roster::Find(PeerId id) {

@@ -35,8 +35,8 @@ class Roster {
 
   // Returns the replicas that are gone, or join anew. New ones count as training at `step`.
   std::vector<PeerId> Set(std::span<const mail::Member> members, uint64_t step);
-  // Call it after a change of the members or their flags. Returns the owners from before.
-  std::vector<PeerId> Reassign();
+  // Call it after a change of the members or their flags.
+  void Reassign();
 
   PeerId self() const { return self_; }
   // With this replica.
@@ -50,6 +50,15 @@ class Roster {
   // By segment; 0: there is none.
   const std::vector<PeerId>& owners() const { return owners_; }
   bool Owns(uint32_t segment) const { return owners_[segment] == self_; }
+  // By segment: who gets this replica's update. That is its site's delegate, or else the owner.
+  const std::vector<PeerId>& targets() const { return targets_; }
+  bool Gathers(uint32_t segment) const { return targets_[segment] == self_; }
+  // From whom `peer` gets the steps.
+  PeerId SourceOf(const Peer& peer, uint32_t segment) const;
+  // Whether its updates come to this replica through a delegate.
+  bool IsAbroad(const Peer& peer) const {
+    return delegates_.contains(peer.member.site) && peer.member.site != own()->member.site;
+  }
   // Whether an exchange waits for that replica.
   bool IsAwaited(const Peer& peer) const {
     return peer.trains() && !peer.is_absent && !IsLeftOut(peer);
@@ -58,6 +67,9 @@ class Roster {
   bool IsLeftOut(const Peer& peer) const { return peer.is_slow && are_slow_few_; }
 
  private:
+  void ChooseDelegates(const std::vector<PeerId>& able);
+  PeerId TargetOf(const Peer& peer, uint32_t segment) const;
+
   const Layout& layout_;
   const PeerId self_;
   std::map<PeerId, Peer> peers_;
@@ -65,6 +77,9 @@ class Roster {
   std::vector<PeerId> able_;      // to own
   std::vector<PeerId> assigned_;  // among those, by segment
   std::vector<PeerId> owners_ = std::vector<PeerId>(layout_.count());
+  // By site and segment. In the owner's site it is the owner. A site of one replica has none.
+  std::map<uint64_t, std::vector<PeerId>> delegates_;
+  std::vector<PeerId> targets_ = owners_;
 };
 
 }  // namespace weightmesh::client::global

@@ -85,8 +85,9 @@ void Schedule::BeginStep(const StepTerms& terms, Context* context) {
   interval_ = std::min(std::ceil(interval_), steps_max_);
   if (sent_ == 0) local_steps_ = std::max(interval_, now_);
   ChooseWindow(roster);
-  context->tempo = {terms.step, terms.step_seconds, local_steps_,
-                    std::clamp(run / kMomentumsOfRun, 1.0, kMomentumStepsMax), terms.given};
+  context->tempo = {terms.step,   terms.step_seconds,
+                    local_steps_, std::clamp(run / kMomentumsOfRun, 1.0, kMomentumStepsMax),
+                    terms.given,  terms.is_from_scratch};
 }
 
 // A larger window would only make the steps older. It covers the wait for the end of a trainer's

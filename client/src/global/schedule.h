@@ -23,6 +23,7 @@ struct StepTerms {
   double rate_max = 0;      // and as the user allows; 0: any
   uint32_t bits = 0;        // the user's; 0: none
   std::optional<GivenStep> given = {};
+  bool is_from_scratch = false;
 };
 
 class Schedule {

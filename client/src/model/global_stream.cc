@@ -219,6 +219,7 @@ void GlobalStream::Describe(weightmesh_totals* totals) {
   const global::Context& context = worker_->protocol().context();
   totals->bytes_sent = worker_->traffic().bytes_sent;
   totals->bytes_received = worker_->traffic().bytes_received;
+  totals->is_from_scratch = global::IsFromScratch(layout_, model_.notes()) ? 1 : 0;
   totals->updates = context.counts.updates;
   totals->late_updates = context.counts.late_updates;
   totals->repairs = context.counts.repairs;

@@ -133,7 +133,11 @@ Status Attachment::StepGlobal(const Weights& weights, const weightmesh_streaming
                               weightmesh_round* result) {
   Anomaly anomaly = Anomaly::kNone;
   Status status = model_.global->Step(
-      weights, {model_.steps.own().step, terms.run_steps, terms.step_seconds},
+      weights,
+      {.step = model_.steps.own().step,
+       .run_steps = terms.run_steps,
+       .step_seconds = terms.step_seconds,
+       .is_from_scratch = terms.is_from_scratch != 0},
       [this] { return progress().EndsWait(); }, &anomaly, result);
   if (anomaly != Anomaly::kNone) result->healed = 1;
   watches_->AfterGlobalStep(anomaly, result);

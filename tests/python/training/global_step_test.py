@@ -62,6 +62,23 @@ class OuterStep(MeshTest):
             values = singular_values(moved)
             self.assertEqual(values[0] / values[-1] < 4, is_new)  # 10 without the orthogonalization
 
+    def test_a_resumed_run_knows_that_it_trains_from_scratch(self) -> None:
+        def is_from_scratch(name: str, stop: int, move: float) -> list[int]:
+            def work(mesh: Any, module: Any) -> int:
+                for _ in mesh.until(stop):
+                    module.weight.data += move * torch.randn(16, 24)
+                    self.clock.seconds += 1000
+                    mesh.step()
+                return mesh._replica.look().is_from_scratch
+
+            options = {"checkpoint": folder / name, "run_id": f"{name}{stop}"}
+            return self.train(layers(2), work, local_steps="auto", **options)
+
+        folder = self.new_folder()
+        for name, move in ("new.pt", 0.05), ("tuned.pt", 1e-4):
+            found = is_from_scratch(name, 20, move) + is_from_scratch(name, 40, 1e-4)
+            self.assertEqual(found, [name == "new.pt"] * 4)
+
     def test_the_gain_leaves_most_of_each_optimizers_weight_decay_alone(self) -> None:
         def learn(module: Any) -> Any:
             module.weight.grad = torch.zeros(16, 24)

@@ -40,14 +40,18 @@ struct GlobalWorld {
     std::multimap<double, std::function<void()>> events;
   };
 
-  GlobalWorld(uint32_t count, uint64_t seed, uint64_t parameters = 4096)
-      : layout(std::vector<TensorShape>{{parameters}}, count), random(seed) {
+  GlobalWorld(uint32_t count, uint64_t seed, uint64_t parameters = 4096,
+              std::vector<uint64_t> places = {0})
+      : layout(std::vector<TensorShape>{{parameters}}, count),
+        sites(std::move(places)),
+        random(seed) {
     while (replicas.size() < count) Add(/*joins=*/false);
     for (auto& [id, replica] : replicas) ShowRoster(&replica);
   }
 
   double now() const { return kTick * static_cast<double>(ticks); }
   double Uniform() { return static_cast<double>(random() % 10000) / 10000; }
+  uint64_t SiteOf(PeerId id) const { return sites[id % sites.size()]; }
   PeerId Anyone() {
     return std::next(replicas.begin(), static_cast<int>(random() % replicas.size()))->first;
   }
@@ -70,7 +74,8 @@ struct GlobalWorld {
   void ShowRoster(Replica* to) {
     std::vector<mail::Member> members;
     for (const auto& [id, other] : replicas) {
-      if (other.side == to->side) members.push_back({.id = id, .is_joining = other.is_joining});
+      if (other.side == to->side)
+        members.push_back({.id = id, .site = SiteOf(id), .is_joining = other.is_joining});
     }
     to->roster_at = INFINITY;
     to->protocol.SetRoster(members);
@@ -95,7 +100,8 @@ struct GlobalWorld {
     if (ticks % kTicksOfStep == 0) replica.is_joining ? TryToEnter(replica) : Train(id, replica);
     while (std::optional<Reduction> reduction = protocol.TakeReduction()) {
       reduction->Compute();
-      steps[{reduction->step.segment, After(reduction->step).id}] = reduction->step;
+      if (!reduction->step.is_sum())
+        steps[{reduction->step.segment, After(reduction->step).id}] = reduction->step;
       protocol.Finish(&*reduction);
     }
     while (const auto parcel = protocol.TakeParcel(++replica.tickets, {3, 4096})) {
@@ -110,9 +116,17 @@ struct GlobalWorld {
   void Carry(PeerId from, PeerId to, const Parcel& parcel, double arrival) {
     if (!replicas.contains(to)) return;
     Replica& reader = replicas.at(to);
-    reader.events.emplace(arrival, [this, from, parcel, &reader] {
+    size_t size = kParcelHeaderBytes;
+    for (const Message& message : parcel.messages) {
+      size += BytesMax(message);
+      codes_between_sites += SiteOf(from) != SiteOf(to) && message.code != nullptr ? 1 : 0;
+    }
+    std::vector<uint8_t> bytes(size);
+    bytes.resize(WriteParcel(parcel, 0, bytes));
+    if (SiteOf(from) != SiteOf(to)) arrival += uplink_delay;
+    reader.events.emplace(arrival, [this, from, bytes, &reader] {
       if (replicas.contains(from) && replicas.at(from).side == reader.side)
-        reader.protocol.Receive(from, parcel);
+        reader.protocol.Receive(from, ReadParcel(bytes, 0, layout).value());
     });
   }
 
@@ -152,6 +166,9 @@ struct GlobalWorld {
   }
 
   const Layout layout;
+  const std::vector<uint64_t> sites;  // the replicas take them in turn
+  double uplink_delay = 0;
+  uint64_t codes_between_sites = 0;
   std::mt19937_64 random;
   MixPool pool{1};
   HostCoder coder{&pool};

@@ -137,6 +137,7 @@ class Streaming(Sized):
         ("outer_rate outer_momentum", c_double),
         ("peers local_steps chosen replicas momentum_steps orthogonalizes run_steps", c_uint64),
         ("step_seconds", c_double),
+        ("is_from_scratch", c_uint64),
     )
 
 
@@ -170,6 +171,7 @@ class Totals(Sized):
         ("marks", c_uint64 * MARKS),
         ("id invitation lineage shared_step is_awaited is_apart shared_replicas", c_uint64),
         ("local_steps bits owned_parameters updates late_updates repairs bytes_sent bytes_received", c_uint64),
+        ("is_from_scratch", c_uint64),
     )
 
 

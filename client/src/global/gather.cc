@@ -1,0 +1,166 @@
+// How long an exchange waits, and for whom.
+#include "client/src/global/gather.h"
+
+#include <algorithm>
+#include <set>
+
+namespace weightmesh::client::global {
+namespace {
+
+// After most updates have come, the rest get the longest of these times.
+constexpr double kGraceSeconds = 0.1;
+constexpr double kGraceSteps = 2;
+constexpr double kGraceLatencies = 0.6;  // below 1, because the wait adds to the latency
+// Other sites always come after the owner's. If they have one of so many replicas, they are no
+// stragglers, and their uplinks set the pace.
+constexpr size_t kReplicasForOneAbroad = 5;
+// Weights that were set wait for so many exchanges, until all replicas have come to that step.
+constexpr size_t kSetDelayMax = 16;
+
+}  // namespace
+
+void Gather::Add(PeerId from, Held held) {
+  const Message& update = held.update;
+  const Slot slot = !update.is_sum()      ? Slot::kOwn
+                    : update.meeting == 0 ? Slot::kSum
+                                          : Slot::kMeetingSum;
+  held_[{from, slot}] = std::move(held);
+}
+
+void Gather::Forget(PeerId from) {
+  std::erase_if(held_, [from](const auto& each) { return each.first.first == from; });
+}
+
+void Gather::Prune() {
+  std::erase_if(held_,
+                [this](const auto& each) { return context_.model.MayHave(each.second.update); });
+}
+
+bool Gather::HasFrom(PeerId from) const {
+  const auto found = held_.lower_bound({from, Slot::kOwn});
+  return found != held_.end() && found->first.first == from;
+}
+
+bool Gather::Has(const Message& like) const {
+  return std::ranges::any_of(held_, [&](const auto& each) {
+    const Message& update = each.second.update;
+    return !update.is_sum() && update.tags == like.tags && update.meeting == like.meeting;
+  });
+}
+
+Gather::Choice Gather::Usable(uint64_t meeting, bool takes_sums) const {
+  Choice usable;
+  for (const auto& [key, held] : held_) {
+    const Message& update = held.update;
+    if (update.meeting == meeting && (takes_sums || !update.is_sum()) &&
+        context_.model.Lacks(update))
+      usable.push_back(&held);
+  }
+  std::ranges::stable_sort(usable, std::greater(), [](const Held* held) {
+    return std::pair(held->update.tags.size(), held->update.is_sum() ? held->since : 0);
+  });
+  Choice chosen;
+  std::set<Tag> summed;
+  for (const Held* held : usable) {
+    const std::vector<Tag>& tags = held->update.tags;
+    if (std::ranges::any_of(tags, [&](Tag tag) { return summed.contains(tag); })) continue;
+    if (held->update.is_sum()) summed.insert(tags.begin(), tags.end());
+    chosen.push_back(held);
+  }
+  return chosen;
+}
+
+// A delegate has waited for its whole site already.
+std::map<PeerId, double> Gather::Arrivals() const {
+  std::map<PeerId, double> arrivals;
+  const std::map<PeerId, Peer>& peers = context_.roster.peers();
+  for (const auto& [key, held] : held_) {
+    for (const PeerId id : held.senders) arrivals[id] = held.since;
+    if (key.second != Slot::kSum) continue;
+    const uint64_t site = peers.at(key.first).member.site;
+    for (const auto& [id, peer] : peers) {
+      if (peer.member.site == site) arrivals[id] = held.since;
+    }
+  }
+  return arrivals;
+}
+
+double Gather::Grace() const {
+  return std::max({kGraceSeconds, kGraceSteps * context_.tempo.step_seconds,
+                   kGraceLatencies * context_.latency});
+}
+
+bool Gather::HasWaitedEnough(std::optional<uint64_t> site) {
+  const std::map<PeerId, double> arrivals = Arrivals();
+  std::vector<double> times;
+  std::vector<Peer*> missing;
+  size_t abroad = 0;
+  double last = 0;
+  for (auto& [id, peer] : context_.roster.peers()) {
+    const auto arrival = arrivals.find(id);
+    if (arrival != arrivals.end()) last = std::max(last, arrival->second);
+    if (!context_.roster.IsAwaited(peer) || peer.member.site != site.value_or(peer.member.site))
+      continue;
+    arrival != arrivals.end() ? times.push_back(arrival->second) : missing.push_back(&peer);
+    abroad += arrival == arrivals.end() && context_.roster.IsAbroad(peer) ? 1 : 0;
+  }
+  if (missing.empty()) return true;
+  const Tempo& tempo = context_.tempo;
+  const size_t awaited = times.size() + missing.size();
+  double end = last + context_.Patience() + 2 * tempo.local_steps * tempo.step_seconds;
+  if (times.size() > missing.size() && kReplicasForOneAbroad * abroad < awaited) {
+    std::ranges::sort(times);
+    end = times[awaited / 2] + Grace();
+  }
+  if (context_.now < end) return false;
+  // They keep their weight for a while, also if the segment has stood still: their updates may
+  // come.
+  for (Peer* peer : missing) peer->is_absent = true, peer->step = std::max(peer->step, tempo.step);
+  return true;
+}
+
+// If a script sets weights on all replicas, these updates must meet in one exchange. Otherwise each
+// would look wild, and the first ones would move the replicas that have the new weights already.
+Gather::Choice Gather::ChooseTraining(std::optional<uint64_t> site) {
+  Choice chosen = Usable(0, /*takes_sums=*/!site.has_value());
+  if (chosen.empty() || !HasWaitedEnough(site)) return {};
+  uint64_t unset_step = UINT64_MAX;
+  uint64_t set_step = UINT64_MAX;
+  for (const Held* held : chosen) {
+    const Message& update = held->update;
+    const bool is_set = update.Is(Message::kIsSet);
+    const bool is_old =
+        is_set && context_.model.StepsSince(update.segment, update.version.id) >= kSetDelayMax;
+    uint64_t& step = is_set ? set_step : unset_step;
+    step = std::min(step, is_old ? 0 : update.step);
+  }
+  if (unset_step < set_step)
+    std::erase_if(chosen, [](const Held* held) { return held->update.Is(Message::kIsSet); });
+  return chosen;
+}
+
+// A delegate does not know who of its site is a member. If more come, it sends a larger sum.
+Gather::Choice Gather::ChooseMeeting(std::optional<uint64_t> site) const {
+  std::set<uint64_t, std::greater<>> meetings;
+  for (const auto& [key, held] : held_) meetings.insert(held.update.meeting);
+  meetings.erase(0);
+  for (const uint64_t meeting : meetings) {
+    Choice chosen = Usable(meeting, /*takes_sums=*/!site.has_value());
+    if (chosen.empty()) continue;
+    size_t members = 0;
+    double last = 0;
+    for (const Held* held : chosen)
+      members += held->update.tags.size(), last = std::max(last, held->since);
+    if (members >= chosen.front()->update.detail) return chosen;
+    if (!site.has_value()) continue;
+    const auto is_there = [&](const auto& each) {
+      return each.second.member.site == site && each.second.trains();
+    };
+    const bool has_all =
+        std::ssize(chosen) >= std::ranges::count_if(context_.roster.peers(), is_there);
+    return has_all || context_.now >= last + Grace() ? chosen : Choice();
+  }
+  return {};
+}
+
+}  // namespace weightmesh::client::global

@@ -1,0 +1,58 @@
+// Gather: the updates of one segment that wait at this replica, and which of them go on now. Pure.
+//
+// An update that misses an exchange enters the next one. It enters only if the history shows that
+// no step since its version has it, and if no sum beside it has. So on each branch it counts at
+// most once, whoever the owners and delegates are.
+#pragma once
+
+#include <map>
+#include <optional>
+#include <utility>
+#include <vector>
+
+#include "client/src/global/context.h"
+
+namespace weightmesh::client::global {
+
+class Gather {
+ public:
+  struct Held {
+    Message update;
+    std::vector<PeerId> senders;  // whose updates are in it
+    double since = 0;
+  };
+  using Choice = std::vector<const Held*>;
+
+  // `context` must outlive this.
+  explicit Gather(Context* context) : context_(*context) {}
+
+  void Add(PeerId from, Held held);
+  void Forget(PeerId from);
+  // Drops what the model may have.
+  void Prune();
+
+  bool empty() const { return held_.empty(); }
+  bool HasFrom(PeerId from) const;
+  // Whether it has the update with the tag and the meeting of `like`.
+  bool Has(const Message& like) const;
+
+  // Both are empty while it must wait. A delegate gives its `site`, and waits only for that.
+  // Replicas for which the first has waited in vain become absent.
+  Choice ChooseTraining(std::optional<uint64_t> site);
+  Choice ChooseMeeting(std::optional<uint64_t> site) const;
+
+ private:
+  // A newer message replaces that of its sender and kind.
+  enum class Slot : uint8_t { kOwn, kSum, kMeetingSum };
+
+  // Those of one meeting, or with 0 of the training, that can enter one step together.
+  Choice Usable(uint64_t meeting, bool takes_sums) const;
+  std::map<PeerId, double> Arrivals() const;
+  double Grace() const;
+  bool HasWaitedEnough(std::optional<uint64_t> site);
+
+  Context& context_;
+  std::map<std::pair<PeerId, Slot>, Held> held_;
+};
+
+}  // namespace weightmesh::client::global
