@@ -72,7 +72,9 @@ ARGUMENTS_AND_ATTRIBUTES = """
       socket_path: of the daemon. Default: WEIGHTMESH_SOCKET, or /run/weightmesh/attach.sock.
       slots: how many published rounds stay in memory, 2 to 8. Default: 3.
       snapshot_memory: where they are: "host" (default), or "cuda" for GPUDirect RDMA.
-      bandwidth_mbit: the rate at which a global model's exchanges aim, at most.
+      bandwidth_mbit: the rate that the exchanges of "auto" may take in each direction.
+      share_moments: with "auto", also average Adam's second moments. It helps where the replicas
+        have different kinds of data.
       mix_threads: the threads that publish and mix on a CPU, 1 (default) to 64.
       allow_different_init: the number by which weightmesh.h names `init`. It overrides `init`.
 

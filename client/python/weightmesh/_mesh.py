@@ -115,6 +115,7 @@ class Mesh:
         mix_threads: int | None = None,
         allow_different_init: int | None = None,
         bandwidth_mbit: float | None = None,
+        share_moments: bool = False,
     ):
         options = library_options(locals())
         self._knows_step = any(each is not None for each in (start_step, resume, checkpoint))
@@ -132,7 +133,9 @@ class Mesh:
         self._made_at = time.time()
         self._steps = int(start_step)
         self._keeper = NoKeeper()
-        self._weights = _read_weights(model, frozen, group, master_weights, local)
+        self._weights = _read_weights(model, frozen, group, master_weights, local, share_moments)
+        if share_moments and (local_steps != "auto" or self._weights.moments is None):
+            raise ValueError('share_moments needs local_steps="auto", and a PyTorch module without FSDP2')
         self._untraced_step = self._weights.untraced(Mesh._step)
         self._state = State(state, self._weights.device_mesh)
         self._waiting = Waiting()
@@ -270,7 +273,13 @@ class Mesh:
     def _count_step(self, loss):
         self._state.watch()
         self._weights.watch()
-        return self._training.step(loss, self._loops.stop)
+        moments = self._weights.moments
+        if moments is not None:
+            moments.measure()
+        result = self._training.step(loss, self._loops.stop)
+        if moments is not None and not (result.rejoined or result.healed):
+            moments.follow()
+        return result
 
     def until(self, stop: int, total: int | None = None) -> Iterator[int]:
         """Yields `steps` until the run has done `stop` steps: `for step in mesh.until(10_000)`.
@@ -434,7 +443,7 @@ class Mesh:
             self._has_heard_stop = bool(course.marks[Mark.STOP])
 
 
-def _read_weights(model, frozen, group, master_weights, local):
+def _read_weights(model, frozen, group, master_weights, local, share_moments):
     is_tree = isinstance(model, CONTAINERS)
     if is_tree and not any(hasattr(leaf, "named_parameters") or is_tensor(leaf) for leaf in flatten(model).values()):
         if master_weights is not None or local or group is not None:
@@ -453,5 +462,5 @@ def _read_weights(model, frozen, group, master_weights, local):
     if is_sharded(module):
         return ShardWeights(module, frozen, master_weights, local, group)
     if group is not None:
-        return GroupWeights(module, frozen, master_weights, local, group)
-    return ModuleWeights(module, frozen, master_weights, local)
+        return GroupWeights(module, frozen, master_weights, local, group, share_moments)
+    return ModuleWeights(module, frozen, master_weights, local, share_moments)

@@ -23,8 +23,9 @@ class GroupWeights(ModuleWeights):
         master_weights: Callable[[Any], Any] | None,
         local: Sequence[str],
         group: Any,
+        share_moments: bool = False,
     ) -> None:
-        super().__init__(module, frozen, master_weights, local)
+        super().__init__(module, frozen, master_weights, local, share_moments)
         self._ranks = ProcessGroupRanks(group)
         self.ranks = self.holders = self._ranks
         self.has_host_copies = self.ranks.on_first(lambda: self.has_host_copies)

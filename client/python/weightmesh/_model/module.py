@@ -16,6 +16,7 @@ from .devices import choose_device, wait_for
 from .layout import memory_order
 from .loads import Loads
 from .mapped import move_mapped
+from .moments import Moments
 from .optimizers import Optimizers
 from .outside import Outside
 from .trees import CONTAINERS, children
@@ -38,7 +39,7 @@ class ModuleWeights(Weights):
     are mixed as such. The rest of state_dict() is `unmixed`, but for the names that match `local`.
     """
 
-    def __init__(self, module: torch.nn.Module, frozen: bool, master_weights, local=()):
+    def __init__(self, module: torch.nn.Module, frozen: bool, master_weights, local=(), share_moments: bool = False):
         if master_weights is not None and not callable(master_weights):
             raise TypeError("master_weights must be a function from a parameter to its float32 copy")
         self.model = self._module = module
@@ -57,6 +58,7 @@ class ModuleWeights(Weights):
         self._loads = Loads()
         self._includes_frozen = frozen
         self._first_names = {name for name, _ in module.named_parameters()}
+        self._shares_moments = share_moments
         self._read()
         super().__init__(self._describe())
         self._updates = Updates(self.optimizers, len(self._owners))
@@ -96,6 +98,9 @@ class ModuleWeights(Weights):
         self._mixed_names = {*mixed, *self._statistics}
         mixed = {name: value for name, value in mixed.items() if value.numel()}
         self._homes = {local_part(value).device for value in (mixed or self._statistics).values()}
+        if self._shares_moments and mixed:
+            self.moments = Moments(list(mixed.values()), self.optimizers)
+            self._statistics["second moments"] = self.moments.means
         own = self._select({**mixed, **self._statistics})
         self._names = list(own)
         self._owners = list(own.values())  # as the module holds them

@@ -32,6 +32,7 @@ class Weights:
     shard = None  # the number of this part of a sharded model
     device_mesh = None  # of such a model
     optimizers = None  # Optimizers, of a PyTorch module
+    moments = None  # with share_moments
     has_unmixed = False
     has_host_copies = False  # the same on all holders
     frozen_names = ()
