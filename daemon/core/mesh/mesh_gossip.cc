@@ -166,8 +166,11 @@ void Mesh::OnNotice(const swim::Notice& notice) {
       membership_.Moves(now(), node);
       return FollowNews(node.node_id);
     case swim::NoticeKind::kDefended:
-      return Warn(absl::StrCat("this daemon was held for dead or suspect by ",
-                               DescribeAccuser(notice.by), "; it has told the mesh that it lives"));
+      return Inform(absl::StrCat("this daemon was suspected by ", DescribeAccuser(notice.by),
+                                 "; it has told the mesh that it lives"));
+    case swim::NoticeKind::kRevived:
+      return Warn(absl::StrCat("this daemon was held for dead by ", DescribeAccuser(notice.by),
+                               "; it has told the mesh that it lives"));
     // Another process of a node counts once it speaks for itself: mesh_claims.cc.
     case swim::NoticeKind::kRestarted:
       return FollowNews(node.node_id);

@@ -45,6 +45,8 @@ const char* NoticeKindName(NoticeKind kind) {
       return "forgotten";
     case NoticeKind::kDefended:
       return "defended";
+    case NoticeKind::kRevived:
+      return "revived";
     case NoticeKind::kContested:
       return "contested";
   }

@@ -43,7 +43,7 @@ void Swim::MergeMessage(absl::Time now, const Message& message, SwimActions* act
     MemberUpdate update = message.updates[k];
     // A whole message also contains old deaths. When the halves of a parted mesh meet, each would
     // kill the other by them. A suspicion is enough: a node that is really dead does not refute it.
-    if (message.whole && update.state == MemberState::kDead &&
+    if (message.whole && update.state == MemberState::kDead && update.node.node_id != self_ &&
         Find(update.node.node_id) != nullptr) {
       update.state = MemberState::kSuspect;
       update.accusers = {from};
@@ -205,8 +205,8 @@ void Swim::MergeSelf(const MemberUpdate& update, NodeId from, SwimActions* actio
   queue_.Push(self_);
   if (!is_doubted) return;
   health_.Refuted();
-  Append(NoticeKind::kDefended, *self, update.accusers.empty() ? from : update.accusers[0],
-         actions);
+  Append(update.state == MemberState::kSuspect ? NoticeKind::kDefended : NoticeKind::kRevived,
+         *self, update.accusers.empty() ? from : update.accusers[0], actions);
 }
 
 bool Swim::Suspect(absl::Time now, Member* member, const std::vector<NodeId>& accusers,

@@ -68,7 +68,8 @@ enum class NoticeKind {
   kRestarted,  // another process of the node lives, and the known one is gone
   kChanged,    // the node has another address or record
   kForgotten,  // the node has been dead for so long that it is forgotten
-  kDefended,   // `by` suspected this node itself, or held it for dead; it has refuted that
+  kDefended,   // `by` suspected this node itself, which has refuted that
+  kRevived,    // the same, but `by` held it for dead
   kContested,  // `node` is another process that uses this node's id
 };
 const char* NoticeKindName(NoticeKind kind);  // "joined", …

@@ -288,7 +288,7 @@ TEST_F(GossipTest, ThisNodeRefutesItsOwnDeath) {
   const auto answer = Call(From(1, {own}));
   ASSERT_TRUE(answer.ok());
   EXPECT_GT(answer->incarnation, 100u);
-  EXPECT_TRUE(LogSays("was held for dead or suspect by node"));
+  EXPECT_TRUE(LogSays("was held for dead by node"));
 }
 
 TEST_F(GossipTest, TheReasonFromTheFailureDetectorIsShown) {

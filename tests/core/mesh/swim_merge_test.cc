@@ -85,6 +85,7 @@ TEST_F(SwimTest, ASuspicionIsRefutedAtOnce) {
   EXPECT_EQ(swim_.self().incarnation, 2u) << "it is refuted already";
   Tell(2, Update(0, 7, MemberState::kDead));
   EXPECT_EQ(swim_.self().incarnation, 8u);
+  EXPECT_THAT(TakeNotices(), ElementsAre("revived 0"));
   EXPECT_EQ(swim_.self().state, MemberState::kAlive);
 }
 
