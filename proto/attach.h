@@ -62,6 +62,7 @@ enum class MessageType : uint16_t {
   kMailRequest = 14,
   kMailRoster = 15,
   kMailNotes = 16,
+  kMailReport = 17,
 };
 
 struct MessageHeader {

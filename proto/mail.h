@@ -5,6 +5,7 @@
 //   daemon  -> trainer  kArena            the window: its size, and one descriptor
 //   daemon  -> trainer  kMailRoster *     the run's replicas, whenever they change
 //   both ways           kMailNotes *
+//   trainer -> daemon   kMailReport *     for operators
 //
 // The window has `slots` slots for parcels that leave, and then as many for those that arrive. Only
 // trainers read the bytes. As with datagrams, a parcel may be lost, repeated or overtaken.
@@ -23,7 +24,10 @@ constexpr uint32_t kSlotsMax = 3 * 4096;
 constexpr uint32_t kSlotBytesMax = 1 << 20;
 constexpr uint32_t kNotesMax = 1024;  // in one message
 
-// All three structs are sent as they lie in memory.
+// The settings of a run with a global model begin so.
+constexpr std::string_view kGlobalSettings = "local_steps=auto (global";
+
+// All these structs are sent as they lie in memory.
 struct Request {
   uint64_t replica_high = 0;  // of a replica that is attached to this daemon
   uint64_t replica_low = 0;
@@ -37,7 +41,7 @@ struct Request {
 struct Note {
   enum class Kind : uint32_t {
     kSend = 1,     // from the trainer: the slot holds `bytes` for `peer`
-    kSent = 2,     // the slot is free again; `bytes`: the size of parcels that suits the link
+    kSent = 2,     // the slot is free again; `bytes`: the size of parcels that suits `peer`
     kArrived = 3,  // the slot holds `bytes` from `peer`
     kRead = 4,     // from the trainer: that slot is free again
   };
@@ -57,6 +61,20 @@ struct Member {
   uint16_t is_ahead = 0;  // see daemon/core/replica/head_start.h
 
   friend bool operator==(const Member&, const Member&) = default;
+};
+
+// Fields as GlobalPart of proto/weightmesh/v1/global_part.proto.
+struct Report {
+  uint64_t parameters = 0;  // 0: there is no report
+  uint64_t owned_parameters = 0;
+  uint64_t updates = 0;
+  uint64_t late_updates = 0;
+  uint64_t repairs = 0;
+  uint32_t local_steps = 0;
+  uint16_t bits = 0;
+  uint16_t is_left_out = 0;
+
+  friend bool operator==(const Report&, const Report&) = default;
 };
 
 template <typename Row>

@@ -8,6 +8,7 @@ add_library(weightmesh_ctl STATIC
   new_certificates.cc
   render.cc
   render_doctor.cc
+  render_owners.cc
   render_schedule.cc
   render_sites.cc
   render_stats.cc

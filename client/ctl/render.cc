@@ -79,7 +79,7 @@ std::string RenderTopology(const v1::Topology& topology) {
   return absl::StrCat(Counted(topology.nodes_size(), "daemon", "daemons"), ", ",
                       Counted(topology.replicas_size(), "replica", "replicas"), ", as seen by ",
                       ShortId(topology.self()), "\n\n", nodes.ToText(), "\n", replicas.ToText(),
-                      reasons, RenderSites(topology));
+                      reasons, RenderOwners(topology), RenderSites(topology));
 }
 
 std::string RenderLinks(const v1::LinkList& links) {
@@ -143,14 +143,19 @@ std::string RenderRuns(const v1::RunList& runs) {
                {"SEED", Align::kRight}});
   for (const v1::Run& run : runs.runs()) {
     const v1::RunConfig& config = run.founding().config();
+    const auto of_gossip = [&run](const std::string& text) {
+      return run.has_global_model() ? "-" : text;
+    };
     table.AddRow({run.run_id(), RunStateWord(run), absl::StrCat(run.newest_round()),
                   absl::StrCat(run.replicas()), absl::StrCat(run.live_replicas()),
-                  absl::StrCat(run.local_replicas()), ScheduleText(config), ModeText(config),
-                  EnumWord(v1::WireFormat_Name(config.wire()), "WIRE_FORMAT_"),
-                  FormatNumber(config.alpha()),
+                  absl::StrCat(run.local_replicas()),
+                  run.has_global_model() ? "global model" : ScheduleText(config),
+                  of_gossip(ModeText(config)),
+                  of_gossip(EnumWord(v1::WireFormat_Name(config.wire()), "WIRE_FORMAT_")),
+                  of_gossip(FormatNumber(config.alpha())),
                   FormatMicroseconds(1e3 * static_cast<double>(config.round_deadline_ms())),
                   absl::StrCat(run.founding().parameters()),
-                  absl::StrCat(run.founding().segments()), absl::StrCat(config.seed())});
+                  of_gossip(absl::StrCat(run.founding().segments())), absl::StrCat(config.seed())});
   }
   return table.ToText();
 }

@@ -16,6 +16,9 @@ struct StatsParts {
 };
 std::string RenderStats(const v1::Stats& stats, const StatsParts& parts);
 
+// A part of each of those two; empty if no replica keeps a global model.
+std::string RenderOwners(const v1::Topology& topology);
+std::string RenderOwners(const v1::Stats& stats);
 // The end of RenderTopology; empty if no replica names a site.
 std::string RenderSites(const v1::Topology& topology);
 std::string RenderLinks(const v1::LinkList& links);

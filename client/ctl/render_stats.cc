@@ -171,7 +171,7 @@ std::string RenderStats(const v1::Stats& stats, const StatsParts& parts) {
   std::string text = absl::StrCat("daemon ", ShortId(stats.node_id()), ", up ",
                                   FormatMicroseconds(1e3 * static_cast<double>(stats.uptime_ms())),
                                   ", ", Refused(stats), "; ~ marks a median\n\n",
-                                  RoundsTable(stats), "\n", PullsTable(stats));
+                                  RoundsTable(stats), "\n", PullsTable(stats), RenderOwners(stats));
   if (!stats.run_scalars().empty()) absl::StrAppend(&text, "\n", RunScalarsTable(stats));
   for (const v1::ReplicaStats& replica : stats.replicas()) {
     if (replica.shortfall().empty()) continue;

@@ -30,6 +30,7 @@ add_library(weightmesh_control STATIC
   mesh/convert_mesh.cc
   mesh/convert_statistics.cc
   peer/convert_attendance.cc
+  peer/convert_global_part.cc
   peer/convert_job.cc
   peer/convert_transfer.cc
   peer/convert_links.cc

@@ -7,6 +7,7 @@ add_library(weightmesh_core STATIC
   messages/run_config.cc
   messages/swim_message.cc
   messages/topology_change.cc
+  mail/lanes.cc
   mail/mailbox.cc
   mail/mailboxes.cc
   mesh/broadcast_queue.cc

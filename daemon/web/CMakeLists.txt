@@ -33,6 +33,7 @@ set(page
   mesh.js
   names.js
   outcomes.js
+  owner_table.js
   pictures.css
   pulls.js
   pulls_chart.js

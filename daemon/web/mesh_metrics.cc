@@ -68,6 +68,32 @@ const ReplicaMetric kReplicaMetrics[] = {
      [](const ReplicaStatsSnapshot& r) { return r.shortfall.empty() ? 0.0 : 1.0; }},
 };
 
+template <auto field>
+double OfGlobalPart(const ReplicaStatsSnapshot& replica) {
+  return static_cast<double>(replica.info.global_part.*field);
+}
+
+// Only replicas with a global model have these.
+const ReplicaMetric kGlobalMetrics[] = {
+    {"weightmesh_owned_ratio", "gauge", "Share of the global model that the replica owns.",
+     [](const ReplicaStatsSnapshot& r) {
+       return OfGlobalPart<&mail::Report::owned_parameters>(r) /
+              OfGlobalPart<&mail::Report::parameters>(r);
+     }},
+    {"weightmesh_left_out", "gauge", "1 while the replica is too slow to own segments.",
+     OfGlobalPart<&mail::Report::is_left_out>},
+    {"weightmesh_local_steps", "gauge", "Steps between two updates of a segment.",
+     OfGlobalPart<&mail::Report::local_steps>},
+    {"weightmesh_update_weight_bytes", "gauge", "Size of a weight in an update; 0.25 is 2 bits.",
+     [](const ReplicaStatsSnapshot& r) { return r.info.global_part.bits / 8.0; }},
+    {"weightmesh_updates_total", "counter", "Updates of segments that are in the global model.",
+     OfGlobalPart<&mail::Report::updates>},
+    {"weightmesh_updates_late_total", "counter", "Updates that have missed an exchange.",
+     OfGlobalPart<&mail::Report::late_updates>},
+    {"weightmesh_repairs_total", "counter", "Segments of the global model that were copied anew.",
+     OfGlobalPart<&mail::Report::repairs>},
+};
+
 struct HistogramMetric {
   const char* name;
   const char* help;
@@ -160,7 +186,7 @@ const LinkMetric kLinkMetrics[] = {
      Statistic<&LinkStatistics::bytes_received>},
     {"weightmesh_link_sent_bytes_total", "Bytes of segments sent to that daemon.",
      Statistic<&LinkStatistics::bytes_sent>},
-    {"weightmesh_link_busy_seconds_total", "Time with at least one open pull from that daemon.",
+    {"weightmesh_link_busy_seconds_total", "Time with a pull from that daemon, or a parcel to it.",
      [](const LinkStatistics& link) { return static_cast<double>(link.busy_us) / 1e6; }},
     {"weightmesh_link_failures_total", "How often the link broke.",
      Statistic<&LinkStatistics::failures>},
@@ -183,6 +209,13 @@ void AddReplicas(const std::vector<ReplicaStatsReport>& replicas, MetricsText* t
   for (const ReplicaMetric& metric : kReplicaMetrics) {
     text->Begin(metric.name, metric.type, metric.help);
     for (const ReplicaStatsReport& replica : replicas) {
+      text->Add(LabelsOf(replica), metric.value(replica.snapshot));
+    }
+  }
+  for (const ReplicaMetric& metric : kGlobalMetrics) {
+    text->Begin(metric.name, metric.type, metric.help);
+    for (const ReplicaStatsReport& replica : replicas) {
+      if (replica.snapshot.info.global_part.parameters == 0) continue;
       text->Add(LabelsOf(replica), metric.value(replica.snapshot));
     }
   }

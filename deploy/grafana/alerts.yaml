@@ -12,10 +12,12 @@ groups:
             It trains without the others. `weightmeshctl topology` on that node names those that cannot be
             reached, and why. `weightmeshctl doctor` looks for the cause.
 
+      # The rounds of a run with a global model carry no weights. It has the next alert instead.
       - alert: WeightmeshPullsNotArriving
         expr: >-
           sum by (run) (rate(weightmesh_pulls_total{outcome!~"arrived|cancelled"}[5m]))
           / sum by (run) (rate(weightmesh_pulls_total[5m])) > 0.1
+          unless on (run) weightmesh_updates_total
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -23,6 +25,14 @@ groups:
           description: >-
             The replicas mix less, and drift apart. `weightmeshctl stats` shows how the pulls end. If most are
             LATE, the round deadline is too short for the network, or a machine is slower than the others.
+
+      - alert: WeightmeshUpdatesNotArriving
+        expr: increase(weightmesh_updates_total[15m]) == 0 and delta(weightmesh_replica_step[15m]) > 2 * weightmesh_local_steps
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No update of replica {{ $labels.replica }} of run {{ $labels.run }} enters the global model"
+          description: It trains in vain. `weightmeshctl links` on that node shows its paths to the owners.
 
       - alert: WeightmeshReplicaShortfall
         expr: weightmesh_shortfall == 1

@@ -59,6 +59,29 @@ tests:
                 The replicas mix less, and drift apart. `weightmeshctl stats` shows how the pulls end. If most are
                 LATE, the round deadline is too short for the network, or a machine is slower than the others.
 
+  - name: with a global model updates count, and pulls do not
+    interval: 1m
+    input_series:
+      - {series: 'weightmesh_pulls_total{run="r", replica="well", outcome="late"}', values: "0+20x30"}
+      - {series: 'weightmesh_updates_total{run="r", replica="well"}', values: "0+9x30"}
+      - {series: 'weightmesh_replica_step{run="r", replica="well"}', values: "0+60x30"}
+      - {series: 'weightmesh_local_steps{run="r", replica="well"}', values: "16x30"}
+      - {series: 'weightmesh_updates_total{run="r", replica="resting"}', values: "9x30"}
+      - {series: 'weightmesh_replica_step{run="r", replica="resting"}', values: "60x30"}
+      - {series: 'weightmesh_local_steps{run="r", replica="resting"}', values: "16x30"}
+      - {series: 'weightmesh_updates_total{run="r", replica="x"}', values: "9x30"}
+      - {series: 'weightmesh_replica_step{run="r", replica="x"}', values: "0+60x30"}
+      - {series: 'weightmesh_local_steps{run="r", replica="x"}', values: "16x30"}
+    alert_rule_test:
+      - {eval_time: 25m, alertname: WeightmeshPullsNotArriving}
+      - eval_time: 25m
+        alertname: WeightmeshUpdatesNotArriving
+        exp_alerts:
+          - exp_labels: {severity: warning, run: r, replica: x}
+            exp_annotations:
+              summary: No update of replica x of run r enters the global model
+              description: It trains in vain. `weightmeshctl links` on that node shows its paths to the owners.
+
   - name: a node that is lost twice, and one that is restarted once
     interval: 1m
     input_series:

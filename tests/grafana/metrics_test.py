@@ -18,7 +18,8 @@ class Metrics(DaemonTest):
         text = "".join(file.read_text() for file in files)
         missing = set(re.findall(r"\b(?:weightmesh|process)_[a-z_]+", text))
         self.assertTrue(missing)
-        url, end = self.start_letter_mesh() + "metrics", time.monotonic() + 60
+        url = self.start_letter_mesh(options=["--local-steps=auto"]) + "metrics"
+        end = time.monotonic() + 60
         fetch = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
         while missing and time.monotonic() < end:
             time.sleep(0.2)

@@ -93,14 +93,14 @@ class DaemonTest(unittest.TestCase):
         daemon.start()
         return daemon
 
-    def start_letter_mesh(self, programs=BUILD / "bin"):
+    def start_letter_mesh(self, programs=BUILD / "bin", options=()):
         """Two daemons with a trainer each. Returns the URL of the first daemon's page."""
         first = self.start_daemon(programs=programs, http="127.0.0.1:0")
         second = self.start_daemon(f"--seed={first.address}", programs=programs)
         for k, daemon in enumerate((first, second)):
             command = [f"{programs}/letter_trainer", f"--socket={daemon.socket}", f"--replica={k}"]
             command += ["--replicas=2", "--rounds=1000000", "--pace-ms=100", "--report-every=10"]
-            self.start_process(command, stdout=subprocess.DEVNULL)
+            self.start_process([*command, *options], stdout=subprocess.DEVNULL)
         return re.search(r"(http://\S+) shows the mesh", first.log.read_text())[1] + "/"
 
     def enter_machines(self, machines):

@@ -28,6 +28,7 @@ std::string SampleMetrics() {
                       testing::SampleStats(),
                       {testing::SampleRun()},
                       testing::SampleLinks()};
+  reports.stats.replicas[0].snapshot.info.global_part = {1000, 250, 90, 7, 3, 16, 2};
   reports.stats.run_scalars["letters"] = {{"loss", 0.625, 3}};
   return Metrics("0.1.0", true, &reports, kUsage);
 }

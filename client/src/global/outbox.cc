@@ -27,7 +27,7 @@ std::optional<std::pair<PeerId, Parcel>> Outbox::Take(uint32_t ticket, const Lim
   for (size_t bytes = kParcelHeaderBytes; !oldest->messages.empty(); oldest->messages.pop_front()) {
     Message& message = oldest->messages.front().second;
     bytes += BytesMax(message);
-    if (bytes > limits.bytes && !parcel.messages.empty()) break;
+    if (bytes > limits.bytes(to) && !parcel.messages.empty()) break;
     if (message.code != nullptr) segments.push_back(message.segment);
     parcel.messages.push_back(std::move(message));
   }

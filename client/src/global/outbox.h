@@ -3,6 +3,7 @@
 
 #include <cstdint>
 #include <deque>
+#include <functional>
 #include <map>
 #include <optional>
 #include <utility>
@@ -22,8 +23,8 @@ class Outbox {
   void Forget(PeerId peer) { queues_.erase(peer); }
 
   struct Limits {
-    size_t parcels = 1;  // on their way to one replica
-    size_t bytes = 0;    // of a parcel with several messages
+    size_t parcels = 1;                   // on their way to one replica
+    std::function<size_t(PeerId)> bytes;  // of a parcel with several messages
   };
   // The next parcel, for the replica that has waited longest. Sent(ticket) must follow.
   std::optional<std::pair<PeerId, Parcel>> Take(uint32_t ticket, const Limits& limits);

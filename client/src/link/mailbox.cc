@@ -70,6 +70,11 @@ Status Mailbox::Receive(News* news) {
   return status;
 }
 
+Status Mailbox::Send(const mail::Report& report) {
+  return channel_.Send(attach::MessageType::kMailReport, mail::Encode(std::vector{report}),
+                       Clock::now() + kMailAnswerTime);
+}
+
 Status Mailbox::Send(std::span<const mail::Note> notes) {
   Status status;
   while (status.ok() && !notes.empty()) {

@@ -25,11 +25,12 @@ class Mailbox {
   Mailbox& operator=(const Mailbox&) = delete;
 
   // Closes an earlier one. `news` gets the first roster. REFUSED: the daemon has no memory for it.
-  // All three return ALONE if the daemon or the replica's session has ended.
+  // All of these return ALONE if the daemon or the replica's session has ended.
   Status Open(const std::string& socket_path, const mail::Request& request, News* news);
   // Adds what the daemon has sent, without a wait. Each note has a valid slot and size.
   Status Receive(News* news);
   Status Send(std::span<const mail::Note> notes);
+  Status Send(const mail::Report& report);
 
   std::span<uint8_t> Slot(uint32_t slot) const {
     return {reinterpret_cast<uint8_t*>(window_) + uint64_t{slot} * request_.slot_bytes,

@@ -159,6 +159,7 @@ Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
                 Await(lock, After(begun, spare_seconds_), ends_wait);
     }
   }
+  worker_->set_bits(schedule.bits());
   schedule.NoteCost(pass_seconds, progress.parameters);
   stepped_at_ = Clock::now();
   spare_seconds_ -= Seconds(stepped_at_ - begun).count();
@@ -216,16 +217,14 @@ void GlobalStream::Describe(weightmesh_totals* totals) {
   totals->bits = updater_->schedule().bits();
   if (worker_ == nullptr) return;
   const auto lock = worker_->Lock();
-  const global::Context& context = worker_->protocol().context();
+  const mail::Report report = worker_->Describe();
   totals->bytes_sent = worker_->traffic().bytes_sent;
   totals->bytes_received = worker_->traffic().bytes_received;
   totals->is_from_scratch = global::IsFromScratch(layout_, model_.notes()) ? 1 : 0;
-  totals->updates = context.counts.updates;
-  totals->late_updates = context.counts.late_updates;
-  totals->repairs = context.counts.repairs;
-  for (uint32_t k = 0; k < layout_.count(); ++k) {
-    totals->owned_parameters += context.roster.Owns(k) ? layout_.segments[k].size : 0;
-  }
+  totals->updates = report.updates;
+  totals->late_updates = report.late_updates;
+  totals->repairs = report.repairs;
+  totals->owned_parameters = report.owned_parameters;
 }
 
 bool GlobalStream::TakeSameBatches() {

@@ -20,6 +20,7 @@ constexpr uint64_t kMailSlotsMin = 24;
 // Smaller messages share a parcel on any link.
 constexpr size_t kParcelBytesMin = 4096;
 constexpr double kRateSeconds = 4;
+constexpr std::chrono::seconds kMailReportInterval{1};
 
 uint64_t RandomSeed() {
   std::random_device random;
@@ -111,6 +112,7 @@ void GlobalWorker::ServeMailbox() {
       status = OpenMailbox(news.roster->size(), &news);
     }
     if (status.ok()) status = Serve(news);
+    if (status.ok() && served_at_ >= report_due_) status = Report();
   }
   const auto lock = Lock();
   status_ = status;
@@ -138,7 +140,7 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
     if (note.kind != Kind::kSent) continue;
     protocol_.Sent(note.slot);
     free_slots_.push_back(note.slot);
-    parcel_bytes_ = note.bytes;
+    parcel_bytes_[note.peer] = note.bytes;
     const double kept = std::exp(-unmeasured_seconds_ / kRateSeconds);
     traffic_.recent_seconds =
         kept * traffic_.recent_seconds + std::exchange(unmeasured_seconds_, 0);
@@ -153,7 +155,9 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
   const global::Outbox::Limits limits = {
       std::max<size_t>(
           sent_bytes_.size() / std::max<size_t>(protocol_.context().roster.peers().size(), 2), 1),
-      std::clamp(parcel_bytes_, kParcelBytesMin, mailbox_.Slot(0).size())};
+      [this](global::PeerId to) {
+        return std::clamp(parcel_bytes_[to], kParcelBytesMin, mailbox_.Slot(0).size());
+      }};
   for (; !free_slots_.empty(); free_slots_.pop_back()) {
     auto taken = protocol_.TakeParcel(free_slots_.back(), limits);
     if (!taken.has_value()) break;
@@ -170,6 +174,28 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
         global::WriteParcel(*parcels[k], options_.lineage, mailbox_.Slot(notes[k].slot));
   }
   return mailbox_.Send(notes);
+}
+
+mail::Report GlobalWorker::Describe() {
+  const global::Context& context = protocol_.context();
+  mail::Report report = {.parameters = layout_.parameters,
+                         .updates = context.counts.updates,
+                         .late_updates = context.counts.late_updates,
+                         .repairs = context.counts.repairs,
+                         .bits = static_cast<uint16_t>(bits_),
+                         .is_left_out = context.is_left_out()};
+  if (bits_ != 0) report.local_steps = std::lround(context.tempo.local_steps);
+  for (uint32_t k = 0; k < layout_.count(); ++k)
+    report.owned_parameters += context.roster.Owns(k) ? layout_.segments[k].size : 0;
+  return report;
+}
+
+Status GlobalWorker::Report() {
+  report_due_ = served_at_ + kMailReportInterval;
+  auto lock = Lock();
+  const mail::Report report = Describe();
+  lock.unlock();
+  return mailbox_.Send(report);
 }
 
 void GlobalWorker::Reduce() {

@@ -6,6 +6,7 @@
 #include <condition_variable>
 #include <cstdint>
 #include <functional>
+#include <map>
 #include <mutex>
 #include <string>
 #include <thread>
@@ -49,6 +50,9 @@ class GlobalWorker {
   std::unique_lock<std::mutex> Lock() { return std::unique_lock(mutex_); }
   global::Protocol& protocol() { return protocol_; }
   const Traffic& traffic() const { return traffic_; }
+  // For operators. The worker passes it to the daemon.
+  mail::Report Describe();
+  void set_bits(uint32_t bits) { bits_ = bits; }
   // Not OK once the mailbox has closed.
   const Status& status() const { return status_; }
   // The caller has given the protocol something to do.
@@ -63,6 +67,7 @@ class GlobalWorker {
   Status OpenMailbox(uint64_t replicas, Mailbox::News* news);
   void ServeMailbox();
   Status Serve(const Mailbox::News& news);
+  Status Report();
   void Reduce();
 
   const Options options_;
@@ -75,15 +80,17 @@ class GlobalWorker {
   Mailbox mailbox_;
   std::vector<uint32_t> sent_bytes_;  // by slot
   std::vector<uint32_t> free_slots_;
-  size_t parcel_bytes_ = 0;
+  std::map<global::PeerId, size_t> parcel_bytes_;
   double unmeasured_seconds_ = 0;
   Clock::time_point served_at_ = begun_;
+  Clock::time_point report_due_ = begun_;
 
   std::mutex mutex_;
   std::condition_variable moved_;
   std::condition_variable has_work_;
   global::Protocol protocol_;
   Traffic traffic_;
+  uint32_t bits_ = 0;
   Status status_;
 };
 

@@ -75,7 +75,10 @@ v1::Link LinkToProto(const LinkSnapshot& link) {
   proto.set_requests_refused(Sum(statistics.requests_refused));
   proto.set_cuts(statistics.cuts);
   *proto.mutable_pull_time_us() = ToProto(statistics.pull_time_us);
-  if (statistics.busy_us > 0) {
+  // The pull of an empty round is open while it waits for its source, and nothing moves meanwhile.
+  if (2 * statistics.parcel_bytes_sent > statistics.bytes_sent) {
+    proto.set_goodput_bytes_per_second(statistics.outbound.rate());
+  } else if (statistics.busy_us > 0) {
     proto.set_goodput_bytes_per_second(1e6 * static_cast<double>(statistics.bytes_received) /
                                        static_cast<double>(statistics.busy_us));
   }
@@ -170,6 +173,7 @@ v1::RunList ToProto(const std::vector<RunSnapshot>& runs) {
     v1::Run* row = proto.add_runs();
     row->set_run_id(run.run_id);
     *row->mutable_founding() = Details(run.founding);
+    row->set_has_global_model(run.founding.config.has_global_model());
     row->set_started(run.started);
     row->set_newest_round(Value(run.newest_round));
     row->set_replicas(run.replicas);

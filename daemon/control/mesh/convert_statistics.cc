@@ -2,6 +2,7 @@
 #include <algorithm>
 
 #include "daemon/control/mesh/convert_mesh.h"
+#include "daemon/control/peer/convert_peer.h"
 #include "daemon/core/base/clean_text.h"
 #include "proto/control_page.h"
 
@@ -88,6 +89,8 @@ void FillReplica(const ReplicaStatsReport& report, bool with_segments, v1::Repli
   proto->set_consensus_distance_is_bound(snapshot.consensus_distance_is_bound);
   proto->set_view_agreement(snapshot.view_agreement);
   proto->set_shortfall(snapshot.shortfall);
+  if (snapshot.info.global_part.parameters != 0)
+    *proto->mutable_global_part() = ToProto(snapshot.info.global_part);
   for (const ReportedScalar& scalar : report.scalars) {
     v1::Scalar* row = proto->add_scalars();
     row->set_name(CleanText(scalar.name, control_page::kScalarNameBytesMax));

@@ -23,6 +23,9 @@ v1::Id ToProto(const Id128<Tag>& id) {
   return proto;
 }
 
+v1::GlobalPart ToProto(const mail::Report& part);
+mail::Report FromProto(const v1::GlobalPart& proto);
+
 // The fields that v1::ReplicaInfo and v1::ReplicaDetails share: daemons send each other the id as
 // numbers, and operators see it as text.
 template <typename Proto>
@@ -42,6 +45,8 @@ void SetAllButId(const ReplicaInfo& replica, Proto* proto) {
   proto->set_bytes_from_own_site(replica.site_traffic.from_own_site);
   proto->set_bytes_from_other_sites(replica.site_traffic.from_other_sites);
   proto->set_bytes_to_other_sites(replica.site_traffic.to_other_sites);
+  if (replica.global_part.parameters != 0)
+    *proto->mutable_global_part() = ToProto(replica.global_part);
 }
 
 v1::NodeInfo ToProto(const NodeInfo& node);

@@ -2,6 +2,8 @@
 #include "daemon/core/mail/mailbox.h"
 
 #include <algorithm>
+#include <array>
+#include <cstdlib>
 #include <set>
 #include <utility>
 
@@ -16,8 +18,12 @@ constexpr absl::Duration kMailPullTime = absl::Seconds(30);
 // After a pull that has brought nothing. A request from the other side ends the pause.
 constexpr absl::Duration kMailPause = absl::Seconds(1);
 constexpr absl::Duration kParcelHangTime = absl::Seconds(15);
-// A send that takes so many times too long is held up at its other end, and leaves the window.
-constexpr int kHeldUpFactor = 3;
+
+// Each change sends the trainer the whole roster, so small ones are left out.
+uint32_t RoundTripToTell(absl::Duration round_trip, int64_t told_ms) {
+  const int64_t ms = absl::ToInt64Milliseconds(round_trip);
+  return static_cast<uint32_t>(std::abs(ms - told_ms) > 2 + told_ms / 8 ? ms : told_ms);
+}
 
 }  // namespace
 
@@ -47,6 +53,8 @@ void Mailbox::Follow() {
 // A node that is only silent stays in the roster. Otherwise each doubt would move segments.
 void Mailbox::FollowMembers() {
   std::vector<mail::Member> roster;
+  std::array<uint32_t, Lanes::kPlaces> replicas = {};
+  const std::string& site = replica_->run().Find(replica_->replica())->info.site;
   for (const auto& [id, member] : replica_->run().members()) {
     const ReplicaInfo& info = member.info;
     const bool is_there = IsLive(info.state) && !member.host_gone;
@@ -56,13 +64,21 @@ void Mailbox::FollowMembers() {
       Drop(id.low);
     }
     if (!is_there) continue;
-    const auto round_trip = absl::ToInt64Milliseconds(context_->LeastRoundTrip(member.node));
-    roster.push_back({id.low, info.site.empty() ? 0 : Hash64(info.site),
-                      static_cast<uint32_t>(round_trip), info.state == ReplicaState::kJoining,
-                      info.attendance.is_ahead});
+    const Lanes::Place place = member.node == context_->self().node_id ? Lanes::kThisMachine
+                               : info.site == site                     ? Lanes::kThisSite
+                                                                       : Lanes::kOtherSite;
+    ++replicas[place];
+    roster.push_back({id.low, info.site.empty() ? 0 : Hash64(info.site), 0,
+                      info.state == ReplicaState::kJoining, info.attendance.is_ahead});
     if (id == replica_->replica()) continue;
-    peers_.try_emplace(id.low, Correspondent{member.number, member.node, member.session});
+    if (!peers_.contains(id.low)) peers_[id.low] = {member.number, member.node, member.session};
+    Correspondent& peer = *Find(id.low);
+    peer.way.place = place;
+    peer.way.round_trip = context_->LeastRoundTrip(member.node);
+    roster.back().round_trip_ms = peer.told_round_trip_ms =
+        RoundTripToTell(peer.way.round_trip, peer.told_round_trip_ms);
   }
+  lanes_.SetReplicas(replicas);
   if (std::exchange(roster_, roster) != roster) context_->Emit(ShowRoster{attach_, roster_});
 }
 
@@ -154,13 +170,10 @@ void Mailbox::Ask(uint64_t peer, Correspondent* source) {
 void Mailbox::SendQueued() {
   if (queued_.empty()) return;
   const absl::Time now = context_->now();
-  uint64_t bytes = 0;
-  uint32_t count = 0;
+  lanes_.BeginTurn(now);
   for (const auto& [id, send] : sends_) {
-    const absl::Duration usual = SendWindow::DelayMax(context_->LeastRoundTrip(send.node));
-    if (now > send.since + kHeldUpFactor * usual) continue;
-    bytes += send.parcel.bytes;
-    ++count;
+    if (Correspondent* reader = Find(send.parcel.peer))
+      lanes_.Count(&reader->way, send.parcel.bytes, send.since);
   }
   for (const mail::Note& parcel : std::exchange(queued_, {})) {
     Correspondent* const reader = Find(parcel.peer);
@@ -168,29 +181,25 @@ void Mailbox::SendQueued() {
       Return(parcel);
       continue;
     }
-    const bool is_full =
-        (count >= 2 && bytes >= window_.bytes()) || reader->sending_bytes >= window_.bytes();
-    if (is_full && !reader->held.empty()) full_at_ = now;
-    if (is_full || reader->held.empty()) {
+    if (reader->held.empty() || !lanes_.Admit(&reader->way, parcel.bytes)) {
       queued_.push_back(parcel);
       continue;
     }
     PullAnswer answer = AnswerTo(reader->held.front(), wire::Verdict::kData);
     answer.round = Round{parcel.bytes};
     reader->held.pop_front();
-    reader->sending_bytes += parcel.bytes;
-    bytes += parcel.bytes;
-    ++count;
     const SendId id = context_->NewSendId();
     sends_.emplace(id, Move{parcel, answer.peer, now});
     context_->link(answer.peer).outbound.Begin(now, parcel.bytes);
+    context_->link(answer.peer).PullOpened(now);  // only the sender can time a parcel
     context_->Emit(StartSend{answer, attach_, SlotId{parcel.slot}, id, parcel.bytes});
   }
 }
 
 void Mailbox::Return(mail::Note parcel) {
   parcel.kind = mail::Note::Kind::kSent;
-  parcel.bytes = static_cast<uint32_t>(window_.bytes() / 4);
+  const Correspondent* const reader = Find(parcel.peer);
+  parcel.bytes = reader == nullptr ? 0 : static_cast<uint32_t>(lanes_.ParcelBytes(reader->way));
   is_with_trainer_[parcel.slot] = true;
   context_->Emit(PassNote{attach_, parcel});
 }
@@ -229,7 +238,6 @@ bool Mailbox::On(const PullAnswered& event) {
   pull.parcel.bytes = static_cast<uint32_t>(Value(event.answer.round));
   pull.since = context_->now();
   context_->link(pull.node).inbound.Begin(pull.since, pull.parcel.bytes);
-  context_->link(pull.node).PullOpened(pull.since);
   return true;
 }
 
@@ -240,7 +248,6 @@ bool Mailbox::On(const PullEnded& event) {
   const bool has_landed = event.end == PullEnd::kLanded;
   if (parcel.bytes != 0) {
     context_->link(node).inbound.End(context_->now(), parcel.bytes, has_landed);
-    context_->link(node).PullClosed(context_->now());
   }
   Correspondent* const source = Find(parcel.peer);
   if (source != nullptr) --source->pulls;
@@ -266,17 +273,17 @@ bool Mailbox::On(const SendEnded& event) {
   const auto& [parcel, node, since] = found.mapped();
   LinkStatistics& link = context_->link(node);
   link.outbound.End(context_->now(), parcel.bytes, event.sent);
+  link.PullClosed(context_->now());
   Correspondent* const reader = Find(parcel.peer);
-  if (reader != nullptr) reader->sending_bytes -= parcel.bytes;
   if (reader == nullptr || !event.sent) {
     queued_.push_front(parcel);
     return true;
   }
   link.bytes_sent += parcel.bytes;
+  link.parcel_bytes_sent += parcel.bytes;
   ++link.sends_ended;
   replica_->CountParcel(reader->number, parcel.bytes, /*is_sent=*/true);
-  window_.Confirmed(parcel.bytes, context_->now() - since, context_->LeastRoundTrip(node),
-                    full_at_ >= since);
+  lanes_.Confirmed(&reader->way, parcel.bytes, since, context_->now());
   Return(parcel);
   return true;
 }

@@ -10,7 +10,7 @@
 #include <map>
 #include <vector>
 
-#include "daemon/core/mail/send_window.h"
+#include "daemon/core/mail/lanes.h"
 #include "daemon/core/node/node_context.h"
 #include "daemon/core/replica/local_replica.h"
 #include "proto/mail.h"
@@ -51,7 +51,8 @@ class Mailbox {
     absl::Time paused_until = absl::InfinitePast();
     absl::Time asked_at = absl::InfinitePast();  // when its last request came
     std::deque<PullRequest> held = {};
-    uint64_t sending_bytes = 0;
+    Lanes::Reader way = {};
+    uint32_t told_round_trip_ms = 0;
   };
   // An open pull or send.
   struct Move {
@@ -80,8 +81,7 @@ class Mailbox {
   std::deque<mail::Note> queued_;
   std::map<RequestId, Move> pulls_;
   std::map<SendId, Move> sends_;
-  SendWindow window_;
-  absl::Time full_at_ = absl::InfinitePast();
+  Lanes lanes_;
 };
 
 }  // namespace weightmesh

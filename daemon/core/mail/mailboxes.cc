@@ -27,6 +27,13 @@ void Mailboxes::On(const MailNoted& event) {
   found->second.Advance();
 }
 
+void Mailboxes::On(const MailReported& event) {
+  const auto found = mailboxes_.find(event.attach);
+  const LocalReplica* const replica = found == mailboxes_.end() ? nullptr : found->second.replica();
+  if (replica == nullptr || !replicas_.IsNewestLife(*replica)) return;
+  if (Member* own = replica->run().Find(replica->replica())) own->info.global_part = event.report;
+}
+
 bool Mailboxes::On(const TrainerGone& event) {
   for (auto& [attach, mailbox] : mailboxes_) {
     const LocalReplica* const replica = mailbox.replica();

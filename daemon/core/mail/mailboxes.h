@@ -18,6 +18,7 @@ class Mailboxes {
   // It replaces an earlier mailbox of the replica.
   void On(const MailboxRequested& event);
   void On(const MailNoted& event);
+  void On(const MailReported& event);
   // A mailbox ends with its connection, and with its replica. Returns whether it was the former.
   bool On(const TrainerGone& event);
 

@@ -1,4 +1,4 @@
-// SendWindow: how many bytes of parcels may be on their way. Pure.
+// SendWindow: how many bytes of parcels may be on their way through one bottleneck. Pure.
 //
 // TCP alone would fill the link's queue until packets are lost, and the daemons' own calls would
 // wait there. So the window grows only while parcels are confirmed quickly.
@@ -13,27 +13,42 @@ namespace weightmesh {
 
 class SendWindow {
  public:
-  static constexpr uint64_t kBytesMin = 16 << 10;
+  static constexpr uint64_t kBytesMin = 16 << 10;  // of all senders together
   static constexpr uint64_t kBytesMax = 64 << 20;
 
-  static absl::Duration DelayMax(absl::Duration round_trip) {
-    return absl::Milliseconds(150) + 2 * round_trip;
+  // So many mailboxes send through the bottleneck.
+  void set_senders(uint32_t senders) { senders_ = std::max(senders, 1U); }
+  uint64_t bytes() const { return std::max(bytes_, kBytesMin / senders_); }
+
+  // A lone sender needs two parcels of any size to keep the link busy.
+  bool HasRoom(uint32_t parcels, uint64_t sending_bytes) const {
+    return parcels < (senders_ == 1 ? 2 : 1) || sending_bytes < bytes();
   }
 
-  uint64_t bytes() const { return bytes_; }
+  // A parcel that takes longer is held up at its other end.
+  absl::Duration HeldUpAfter(absl::Duration round_trip) const {
+    return 3 * std::max(DelayMax(round_trip), mean_delay_);
+  }
 
   // `was_full`: another parcel has waited for room meanwhile.
-  void Confirmed(uint64_t bytes, absl::Duration delay, absl::Duration round_trip, bool was_full) {
+  void Confirmed(uint64_t sent, absl::Duration delay, absl::Duration round_trip, bool was_full) {
+    mean_delay_ += (std::min(delay, HeldUpAfter(round_trip)) - mean_delay_) / 8;
     if (delay > DelayMax(round_trip)) {
-      bytes_ = std::max(bytes_ - std::min(bytes, bytes_) / 4, kBytesMin);
+      bytes_ = bytes() - std::min(sent, bytes()) / 4;
     } else if (was_full) {
       const bool is_quick = 4 * (delay - round_trip) < DelayMax(round_trip);
-      bytes_ = std::min(bytes_ + bytes / (is_quick ? 2 : 8), kBytesMax);
+      bytes_ = std::min(bytes() + sent / (is_quick ? 2 : 8), kBytesMax);
     }
   }
 
  private:
-  uint64_t bytes_ = kBytesMin;
+  static absl::Duration DelayMax(absl::Duration round_trip) {
+    return absl::Milliseconds(150) + 2 * round_trip;
+  }
+
+  uint32_t senders_ = 1;
+  uint64_t bytes_ = 0;
+  absl::Duration mean_delay_;
 };
 
 }  // namespace weightmesh

@@ -160,6 +160,11 @@ struct MailNoted {
   std::vector<mail::Note> notes;
 };
 
+struct MailReported {
+  AttachId attach{};
+  mail::Report report;
+};
+
 // --- data plane (transport.h) ---
 
 struct PullRequested {
@@ -310,6 +315,6 @@ using Event =
                  IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed, SeedsFound,
                  DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
                  LaunchChanged, PullAgainRequested, TransferRequested, TransferReported,
-                 ScalarsRead, MailboxRequested, MailNoted>;
+                 ScalarsRead, MailboxRequested, MailNoted, MailReported>;
 
 }  // namespace weightmesh

@@ -10,6 +10,7 @@
 #include "daemon/core/base/ids.h"
 #include "proto/arena_layout.h"
 #include "proto/attach.h"
+#include "proto/mail.h"
 
 namespace weightmesh {
 
@@ -45,6 +46,7 @@ struct RunConfig {
 
   // The rounds in which every parameter has one turn.
   uint32_t cycle_rounds() const { return fragments == 0 ? 1 : fragments; }
+  bool has_global_model() const { return settings.starts_with(mail::kGlobalSettings); }
 };
 
 // InvalidArgument names the first field out of range, its value and its range.

@@ -14,6 +14,7 @@
 #include "daemon/core/messages/run_config.h"
 #include "daemon/core/messages/scalars.h"
 #include "daemon/core/messages/transfer_member.h"
+#include "proto/mail.h"
 #include "proto/step_record.h"
 
 namespace weightmesh {
@@ -104,6 +105,7 @@ struct ReplicaInfo {
   LinkShare share = {};
   bool knows_meetings = true;  // false: its daemon is of a release whose consensus needs all
   Attendance attendance = {};
+  mail::Report global_part = {};
 };
 
 // Whether a joiner may take the replica's weights, step and state.

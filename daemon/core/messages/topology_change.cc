@@ -12,13 +12,16 @@ bool Same(const NodeSnapshot& a, const NodeSnapshot& b) {
 }
 
 bool Same(const ReplicaSnapshot& a, const ReplicaSnapshot& b, bool with_rounds) {
+  const mail::Report& part = a.info.global_part;
   const bool same_rounds = a.info.published_round == b.info.published_round &&
                            a.info.mixed_round == b.info.mixed_round &&
-                           a.info.record.step == b.info.record.step;
+                           a.info.record.step == b.info.record.step && part == b.info.global_part;
   return a.info.name == b.info.name && a.info.state == b.info.state && a.node == b.node &&
          a.info.site == b.info.site && a.sites_ignored_reason == b.sites_ignored_reason &&
          a.share_period == b.share_period && a.share_reason == b.share_reason && a.rank == b.rank &&
-         a.reachable == b.reachable && (same_rounds || !with_rounds);
+         part.owned_parameters == b.info.global_part.owned_parameters &&
+         part.is_left_out == b.info.global_part.is_left_out && a.reachable == b.reachable &&
+         (same_rounds || !with_rounds);
 }
 
 std::map<ReplicaKey, const ReplicaSnapshot*> ReplicasOf(const TopologySnapshot& topology,

@@ -111,6 +111,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   void On(const TransferReported& event) { transfers_.On(event); }
   void On(const MailboxRequested& event) { mailboxes_.On(event); }
   void On(const MailNoted& event) { mailboxes_.On(event); }
+  void On(const MailReported& event) { mailboxes_.On(event); }
   void On(const ScalarsRead& event) { TakeScalars(event, replicas_, this); }
   // Events of the data plane.
   void On(const PullRequested& event);

@@ -50,6 +50,8 @@ ReplicaSnapshot OperatorView::SnapshotOf(const Run& run, const Member& member) c
     snapshot.share_period = SharePeriod(member.info.share.halvings, run.founding().segments);
     snapshot.share_reason = DescribeShare(run, member.info.share);
   }
+  if (!IsLive(member.info.state) || member.host_gone)
+    snapshot.info.global_part.owned_parameters = 0;
   for (const auto& [attach, replica] : replicas_) {
     if (replica->replica() != replica_id || !replicas_.IsNewestLife(*replica)) continue;
     snapshot.info.published_round = replica->published_round();
@@ -91,6 +93,7 @@ std::vector<ReplicaStatsSnapshot> OperatorView::Stats(absl::string_view run_id) 
     snapshot.attach = attach;
     snapshot.info = member->info;
     snapshot.info.state = replica->state();
+    if (!IsLive(replica->state())) snapshot.info.global_part.owned_parameters = 0;
     snapshot.info.published_round = replica->published_round();
     snapshot.info.mixed_round = replica->mixed_round();
     snapshot.statistics = replica->statistics();
@@ -142,6 +145,12 @@ absl::StatusOr<ScheduleSnapshot> OperatorView::ScheduleOf(absl::string_view run_
   if (!run->started()) {
     return absl::FailedPreconditionError(
         absl::StrCat("run ", run_id, " has not started: its view is not fixed yet"));
+  }
+  if (run->config().has_global_model()) {
+    return absl::FailedPreconditionError(
+        absl::StrCat("run ", run_id,
+                     " keeps a global model, so its weights follow no schedule; `weightmeshctl "
+                     "topology` shows the owners"));
   }
   if (Value(segment) >= run->founding().segments) {
     return absl::OutOfRangeError(absl::StrCat("run ", run_id, " has segments 0 to ",

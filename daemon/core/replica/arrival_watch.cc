@@ -34,7 +34,9 @@ ShortfallCause CauseOf(Outcome outcome, ShortfallCause why_late) {
 }  // namespace
 
 void ArrivalWatch::Count(Outcome outcome, ShortfallCause why_late) {
-  ++pulls_[static_cast<size_t>(CauseOf(outcome, why_late))];
+  const ShortfallCause cause = CauseOf(outcome, why_late);
+  const bool is_harmless = has_empty_rounds_ && cause != ShortfallCause::kUnreachable;
+  ++pulls_[static_cast<size_t>(is_harmless ? ShortfallCause::kNone : cause)];
 }
 
 void ArrivalWatch::RoundBegins(absl::Time now, double rate) {

@@ -17,6 +17,9 @@ class ArrivalWatch {
   static constexpr absl::Duration kSpan = absl::Seconds(10);
   static constexpr uint32_t kRoundsMin = 2;
 
+  // An empty round that is missed loses no weights. It shows only whether data gets through.
+  explicit ArrivalWatch(bool has_empty_rounds) : has_empty_rounds_(has_empty_rounds) {}
+
   // A pull has its outcome. `why_late` counts only for LATE.
   void Count(Outcome outcome, ShortfallCause why_late);
   // A round begins. `rate`: of the transfers, in bytes a second.
@@ -26,6 +29,7 @@ class ArrivalWatch {
   const Shortfall& shortfall() const { return shortfall_; }
 
  private:
+  const bool has_empty_rounds_;
   std::array<uint64_t, kShortfallCauseCount> pulls_{};  // by cause; kNone: they have arrived
   absl::Time span_began_at_;
   uint32_t rounds_ = 0;

@@ -253,7 +253,7 @@ class ReplicaSink {
   PullWindow window_;
   DistanceSweep sweep_;
   SiteDistance site_distance_;
-  ArrivalWatch arrivals_;
+  ArrivalWatch arrivals_{run_->config().has_global_model()};
   CatchUpProgress caught_up_;
   // With sites: how long the uplink needs for a round, and how many replicas share it.
   absl::Duration uplink_time_;

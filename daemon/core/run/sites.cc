@@ -27,7 +27,7 @@ std::vector<absl::string_view> SitesToFollow(const Run& run, absl::Span<const ui
 }
 
 std::string WhySitesAreIgnored(const Run& run, const RoundView& view) {
-  if (view.view().has_sites()) return "";
+  if (view.view().has_sites() || run.config().has_global_model()) return "";
   std::set<absl::string_view> names;
   const ReplicaInfo* blind = nullptr;
   for (uint32_t rank = 0; rank < view.size(); ++rank) {

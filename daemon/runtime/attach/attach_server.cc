@@ -220,7 +220,8 @@ void AttachServer::OnHeader(AttachId id, Connection* connection) {
       (connection->stage == Stage::kTransfer && type == MessageType::kTransferReport);
   const bool is_of_mailbox =
       (connection->stage == Stage::kHello && type == MessageType::kMailRequest) ||
-      (connection->stage == Stage::kMailbox && type == MessageType::kMailNotes);
+      (connection->stage == Stage::kMailbox &&
+       (type == MessageType::kMailNotes || type == MessageType::kMailReport));
   if (is_of_mailbox && header.payload_bytes <= mail::kNotesMax * sizeof(mail::Note)) return;
   if (is_of_transfer && header.payload_bytes <= transfer::kMessageBytesMax) return;
   if (connection->stage == Stage::kHello && type == MessageType::kAttachRequest) {
@@ -310,6 +311,11 @@ void AttachServer::OnTransferMessage(AttachId id, Connection* connection,
 }
 
 void AttachServer::OnMailMessage(AttachId id, Connection* connection, const std::string& payload) {
+  if (static_cast<MessageType>(connection->reader.header().type) == MessageType::kMailReport) {
+    mail::Report report;  // that of a later release may be longer
+    payload.copy(reinterpret_cast<char*>(&report), sizeof report);
+    return handler_->OnMailReport(id, report);
+  }
   if (connection->stage == Stage::kMailbox)
     return handler_->OnNotes(id, mail::Decode<mail::Note>(payload));
   const auto requests = mail::Decode<mail::Request>(payload);

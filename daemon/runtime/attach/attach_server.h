@@ -50,6 +50,7 @@ class AttachHandler {
   // The same for a mailbox.
   virtual void OnMailbox(AttachId id, const mail::Request& request) = 0;
   virtual void OnNotes(AttachId id, std::vector<mail::Note> notes) = 0;
+  virtual void OnMailReport(AttachId id, const mail::Report& report) = 0;
   // The attachment has ended: the trainer is gone, has violated the protocol, or does not read.
   // Called exactly once for each OnAttach, unless Close was called before. `reason` is for the log.
   virtual void OnClosed(AttachId id, absl::string_view reason) = 0;

@@ -37,7 +37,8 @@ void MessageReader::CheckHeader() {
     fault_ = Fault::kVersion;
   } else if (header_.payload_bytes > attach::kPayloadBytesMax) {
     fault_ = Fault::kTooLong;
-  } else if (type < attach::MessageType::kAttachRequest || type > attach::MessageType::kMailNotes) {
+  } else if (type < attach::MessageType::kAttachRequest ||
+             type > attach::MessageType::kMailReport) {
     fault_ = Fault::kHeader;
   }
 }

@@ -351,6 +351,10 @@ void Trainers::OnNotes(AttachId id, std::vector<mail::Note> notes) {
   feed_(MailNoted{id, std::move(notes)});
 }
 
+void Trainers::OnMailReport(AttachId id, const mail::Report& report) {
+  feed_(MailReported{id, report});
+}
+
 void Trainers::Run(const ShowRoster& action) {
   if (server_ == nullptr) return;
   server_->SendMail(action.attach, attach::MessageType::kMailRoster, mail::Encode(action.members));

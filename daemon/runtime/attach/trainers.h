@@ -96,6 +96,7 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   void OnReport(AttachId id, transfer::Report report) override;
   void OnMailbox(AttachId id, const mail::Request& request) override;
   void OnNotes(AttachId id, std::vector<mail::Note> notes) override;
+  void OnMailReport(AttachId id, const mail::Report& report) override;
   void OnClosed(AttachId id, absl::string_view reason) override;
   void OnRefused(absl::string_view reason) override;
 

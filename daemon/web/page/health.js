@@ -76,9 +76,10 @@ function viewNotes(disagreeMs) {
 // What needs attention, worst first: [{tone, text}]. Screen readers read each new text, so it holds
 // no figures that change all the time.
 export function notesOf({nodes, replicas, local, lastMinute, disagreeMs}) {
+  const hasEmptyRounds = local.some((row) => row.global_part);
   const notes = [
     ...nodeNotes(nodes), ...replicaNotes(replicas), ...shortfallNotes(local),
-    ...pullNotes(lastMinute), ...viewNotes(disagreeMs)
+    ...(hasEmptyRounds ? [] : pullNotes(lastMinute)), ...viewNotes(disagreeMs)
   ];
   return notes.sort((a, b) => (b.tone === 'bad') - (a.tone === 'bad'));
 }

@@ -3,6 +3,7 @@ import {Alarm} from './alarm.js';
 import {showDaemonTable} from './daemon_table.js';
 import {find, setText} from './elements.js';
 import {showEvents} from './event_list.js';
+import {showOwnerTable} from './owner_table.js';
 import {showPulls} from './pulls.js';
 import {scrollToReplica, showReplicaList, showReplicaTable} from './replica_table.js';
 import {showReports} from './reports.js';
@@ -25,6 +26,7 @@ let answers = null;
 let view = null;
 
 function showSegments({run}) {
+  find('segment').parentElement.hidden = find('segments').hidden = Boolean(run?.has_global_model);
   const last = Math.max(0, (run?.founding.segments ?? 0) - 1);
   find('segment').max = last;
   setText(find('segments'), `0 to ${last}`);
@@ -43,6 +45,7 @@ function show() {
   showReplicaList(view, choice.replica);
   showReplicaTable(view, choice.replica);
   showRing(view, choice.replica);
+  showOwnerTable(view);
   showSiteTable(view);
   showReports(view, choice.replica);
   showPulls(view);
@@ -78,7 +81,10 @@ function listen() {
 
 listen();
 watch({
-  choice: () => ({run: view?.run?.started ? view.run.run_id : null, segment: choice.segment}),
+  choice: () => ({
+    run: view?.run?.started && !view.run.has_global_model ? view.run.run_id : null,
+    segment: choice.segment
+  }),
   onAnswers(newest) {
     alarm.onAnswers(newest.time);
     viewer.remember(newest);

@@ -74,6 +74,7 @@ export function readReplicas({topology, stats, schedule}, runId, nodes) {
              node: nodes.get(nodeId) ?? null,
              site: readSite(info, rank, reason),
              share: {period: row.share_period || 1, reason: row.share_reason ?? ''},
+             part: info.global_part ?? null,
              state: enumWord(info.state, 'REPLICA_STATE_'),
              round: Number(info.published_round),
              step: Number(info.step ?? 0),

@@ -37,7 +37,7 @@ function showShares(replicas) {
   });
 }
 
-export function showReplicaTable({replicas}, selected) {
+export function showReplicaTable({run, replicas}, selected) {
   showShares(replicas);
   const nameOf = new Map(replicas.map((replica) => [replica.id, replica.name]));
   showRows(find('replica-rows'), byAttention(replicas), {
@@ -52,7 +52,8 @@ export function showReplicaTable({replicas}, selected) {
       setClass(state, `state ${replica.condition.tone}`);
       setText(round, replica.round > 0 ? formatCount(replica.round) : '–');
       setText(step, replica.step > 0 ? formatCount(replica.step) : '–');
-      setText(source, replica.sources.map((id) => nameOf.get(id) ?? '–').join(', ') || '–');
+      const names = replica.sources.map((id) => nameOf.get(id) ?? '–').join(', ');
+      setText(source, run.has_global_model && replica.site.inView ? 'the owners' : names || '–');
       setText(given, givenText(replica.given));
       setClass(row, replica.id === selected ? 'selected' : '');
     },

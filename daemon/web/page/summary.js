@@ -20,14 +20,14 @@ function showRuns({runs, run}) {
 }
 
 // "letter: lockstep, hash cycle, fp32, 18 segments, 19,000 parameters"
-function factsOf({run_id: id, founding}) {
+function factsOf({run_id: id, founding, has_global_model: isGlobal}) {
+  const parameters = formatCounted(Number(founding.parameters), 'parameter');
+  if (isGlobal) return `${id}: one global model, ${parameters}`;
   const {mode, schedule, wire, fragments} = founding.config;
   const words =
       [enumWord(mode, 'MODE_'), enumWord(schedule, 'SCHEDULE_'), enumWord(wire, 'WIRE_FORMAT_')];
   if (fragments) words.push(formatCounted(fragments, 'fragment'));
-  words.push(
-      formatCounted(founding.segments, 'segment'),
-      formatCounted(Number(founding.parameters), 'parameter'));
+  words.push(formatCounted(founding.segments, 'segment'), parameters);
   return `${id}: ${words.join(', ')}`;
 }
 
@@ -43,6 +43,12 @@ function showHealth({run, headline, notes}) {
 
 const mean = (values) => values.reduce((sum, value) => sum + value, 0) / values.length;
 
+function updatesInTime(local) {
+  const sumOf = (name) => local.reduce((sum, row) => sum + Number(row.global_part?.[name] ?? 0), 0);
+  const all = sumOf('updates');
+  return ['Updates in time', formatShare(all - sumOf('late_updates'), all), 'of this daemon'];
+}
+
 // [name, value, unit or addition]
 function figuresOf({run, local, lastMinute, history, time}) {
   if (run === null || !run.started) return [];
@@ -57,7 +63,9 @@ function figuresOf({run, local, lastMinute, history, time}) {
   const ended = Object.values(pulls).reduce((sum, count) => sum + count, 0);
   const distance = mean(local.map((row) => row.consensus_distance));
   figures.push(
-      ['Pulls that arrived', formatShare(pulls.arrived ?? 0, ended), 'in the last minute'],
+      run.has_global_model ?
+          updatesInTime(local) :
+          ['Pulls that arrived', formatShare(pulls.arrived ?? 0, ended), 'in the last minute'],
       ['Received', `${formatBytes(perSecond(now.grown.received))}/s`, 'by this daemon'],
       ['Distance between replicas', formatNumber(distance), 'consensus distance'],
   );

@@ -104,7 +104,8 @@ struct GlobalWorld {
         steps[{reduction->step.segment, After(reduction->step).id}] = reduction->step;
       protocol.Finish(&*reduction);
     }
-    while (const auto parcel = protocol.TakeParcel(++replica.tickets, {3, 4096})) {
+    while (const auto parcel =
+               protocol.TakeParcel(++replica.tickets, {3, [](auto) { return 4096; }})) {
       const double arrival = now() + replica.delay + (Uniform() < faults ? 3 : kTick) * Uniform();
       replica.events.emplace(arrival,
                              [&protocol, ticket = replica.tickets] { protocol.Sent(ticket); });

@@ -81,6 +81,16 @@ class PageTest(DaemonTest):
             expect(page.locator("#daemon-rows")).to_contain_text("UCX found no RDMA path")
             expect(page.locator("#event-list li")).to_have_count(3)
             expect(page.locator("#sites")).to_be_hidden()
+            expect(page.locator("#owners")).to_be_hidden()
+
+    def test_shows_the_owners_of_a_global_model(self):
+        with self.open(self.serve(STATES["global"]()).url) as page:
+            rows = page.locator("#owner-rows tr")
+            expect(rows.first.locator("td")).to_have_text(["25.0 %", "16", "2", "4,000", "40", "3"])
+            expect(rows.last).to_contain_text("too slow")
+            expect(page.locator("#run-facts")).to_contain_text("one global model")
+            expect(page.locator("#figures")).to_contain_text("Updates in time99.0 %")
+            expect(page.locator("#segment")).to_be_hidden()
 
     def test_shows_sites_and_the_bytes_between_them(self):
         with self.open(self.serve(STATES["sites"]()).url) as page:

@@ -27,11 +27,12 @@ class FakeMesh:
 
     `dead`, `lost`: numbers of daemons whose replicas died, or that cannot be reached.
     `slow`: numbers of daemons with a slow link. `started`: whether the run has.
-    `sites`: their names, by daemon. `sites_ignored`: why the run ignores them.
+    `sites`: their names, by daemon. `sites_ignored`: why the run ignores them. `is_global`: it has a global model.
     """
 
     def __init__(self, nodes, per_node=1, dead=(), lost=(), slow=(), started=True, trainers=True, sites=(),
-                 sites_ignored=""):
+                 sites_ignored="", is_global=False):
+        self.is_global = is_global
         self.nodes, self.per_node = nodes, per_node
         self.dead, self.lost, self.slow = set(dead), set(lost), set(slow)
         self.started, self.trainers = started, trainers
@@ -73,10 +74,17 @@ class FakeMesh:
                 "reachable": node not in self.lost and node not in self.dead,
                 "sites_ignored_reason": self.sites_ignored,
             })
+            rows[-1]["info"].update(self.global_part(node))
             if node < len(self.sites):
                 rows[-1]["info"].update(site=self.sites[node], bytes_from_own_site=str(3 << 30),
                                         bytes_from_other_sites=str(1 << 30), bytes_to_other_sites=str(2 << 30))
         return rows
+
+    def global_part(self, node):
+        owned = 0 if node in self.slow else 1200 // (self.nodes - len(self.slow))
+        part = {"parameters": "1200", "owned_parameters": str(owned), "updates": "4000", "late_updates": "40",
+                "repairs": "3", "local_steps": 16, "bits": 2, "is_left_out": node in self.slow}
+        return {"global_part": part} if self.is_global else {}
 
     def counts(self, pulls):
         late = pulls // 400 if self.slow else 0
@@ -106,7 +114,7 @@ class FakeMesh:
                 "view_agreement": 1,
                 "scalars": [{"name": "loss", "value": loss}, {"name": "accuracy", "value": 1 - loss / 4},
                             {"name": "learning_rate", "value": 0.1}] if done > 0 else [],
-                "sources": sources, "segments": [], "requests_late": "0",
+                "sources": sources, "segments": [], "requests_late": "0", **self.global_part(0),
             })
         means = [{"run_id": RUN, "name": each["name"], "mean": each["value"], "replicas": len(self.names)}
                  for row in rows[:1] for each in row["scalars"]]
@@ -150,7 +158,7 @@ class FakeMesh:
                   "replicas_min": len(self.names) + (0 if self.started else 2), "replicas_max": 0}
         founding = {"config": config, "schema_digest": "", "weights_digest": "", "start_round": "0",
                     "parameters": "19000", "segments": SEGMENTS}
-        return {"runs": [{"run_id": RUN, "founding": founding, "started": self.started,
+        return {"runs": [{"run_id": RUN, "founding": founding, "started": self.started, "has_global_model": self.is_global,
                           "newest_round": str(self.round()), "replicas": len(self.names),
                           "local_replicas": self.per_node, "live_replicas": len(self.names)}]}
 

@@ -13,6 +13,7 @@ from .ctl import USER_CERTIFICATE, DaemonClient
 from .ports import Hosts
 
 _SPEED_SECONDS = 1.0
+_PART_COLUMNS = "OWNS", "LOCAL STEPS", "LATE UPDATES", "REPAIRS"
 
 
 def _find_daemons(ctl: Path) -> Iterator[DaemonClient]:
@@ -70,9 +71,29 @@ def _describe_shares(topology: Any, run_id: str) -> Iterator[str]:
             yield f"  {name} takes part in 1 of {period} exchanges: {each['share_reason']}"
 
 
+def _describe_parts(replicas: list[Any]) -> list[str]:
+    """The cells of _PART_COLUMNS for the replicas of one machine."""
+    parts = [each["info"]["global_part"] for each in replicas if "global_part" in each["info"]]
+    if not parts:
+        return [""] * len(_PART_COLUMNS)
+    owned = sum(int(part["owned_parameters"]) / int(part["parameters"]) for part in parts)
+    updates, late, repairs = (
+        sum(int(part[name]) for part in parts) for name in ("updates", "late_updates", "repairs")
+    )
+    return [
+        "too slow" if all(part["is_left_out"] for part in parts) else f"{100 * owned:.1f} %",
+        str(max(part["local_steps"] for part in parts) or ""),
+        f"{late} of {updates}",
+        str(repairs),
+    ]
+
+
 def _describe_machines(topology: Any, links: Any, run_ids: set[str]) -> Iterator[list[str]]:
     paths = {link["node_id"]: link for link in links["links"]}
-    yield ["MACHINE", "REPLICAS", "STEP", "PATH"]
+    has_parts = any(
+        each["run_id"] in run_ids and "global_part" in each["info"] for each in topology["replicas"]
+    )
+    yield ["MACHINE", "REPLICAS", "STEP", *(_PART_COLUMNS if has_parts else ()), "PATH"]
     for node in topology["nodes"]:
         node_id = node["info"]["node_id"]
         own = [
@@ -89,7 +110,9 @@ def _describe_machines(topology: Any, links: Any, run_ids: set[str]) -> Iterator
             parts = link.get("transport"), link.get("device"), link.get("encrypted") and "encrypted"
             path = ", ".join(filter(None, parts)) or "not used yet"
         names = " ".join(sorted({each["info"]["name"] for each in own})) or "none"
-        yield [node["info"]["control_address"], names, str(_step(own)[1]) if own else "", path]
+        step = str(_step(own)[1]) if own else ""
+        parts_cells = _describe_parts(own) if has_parts else []
+        yield [node["info"]["control_address"], names, step, *parts_cells, path]
 
 
 def _describe(daemon: DaemonClient) -> str:

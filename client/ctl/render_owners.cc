@@ -1,0 +1,50 @@
+// Who owns how much of a global model, as text.
+#include <functional>
+#include <string>
+
+#include "absl/strings/str_cat.h"
+#include "client/ctl/render.h"
+#include "client/ctl/table.h"
+#include "client/ctl/units.h"
+
+namespace weightmesh::ctl {
+namespace {
+
+// `details` gives the message of a replica that has its name and its part.
+template <typename Replicas, typename Details>
+std::string OwnersTable(const Replicas& replicas, const Details& details) {
+  Table table({{"RUN"},
+               {"REPLICA"},
+               {"OWNS", Align::kRight},
+               {"LOCAL STEPS", Align::kRight},
+               {"BITS", Align::kRight},
+               {"UPDATES", Align::kRight},
+               {"LATE", Align::kRight},
+               {"REPAIRS", Align::kRight},
+               {"NOTE", Align::kLeft, /*is_optional=*/true}});
+  bool has_rows = false;
+  for (const auto& replica : replicas) {
+    if (!details(replica).has_global_part()) continue;
+    const v1::GlobalPart& part = details(replica).global_part();
+    has_rows = true;
+    table.AddRow({replica.run_id(), details(replica).name(),
+                  FormatShare(part.owned_parameters(), part.parameters()),
+                  part.local_steps() == 0 ? "-" : absl::StrCat(part.local_steps()),
+                  part.bits() == 0 ? "-" : absl::StrCat(part.bits()), absl::StrCat(part.updates()),
+                  absl::StrCat(part.late_updates()), absl::StrCat(part.repairs()),
+                  part.is_left_out() ? "too slow to own" : "-"});
+  }
+  return has_rows ? absl::StrCat("\n", table.ToText()) : "";
+}
+
+}  // namespace
+
+std::string RenderOwners(const v1::Topology& topology) {
+  return OwnersTable(topology.replicas(), std::mem_fn(&v1::Replica::info));
+}
+
+std::string RenderOwners(const v1::Stats& stats) {
+  return OwnersTable(stats.replicas(), std::identity());
+}
+
+}  // namespace weightmesh::ctl

@@ -1,0 +1,30 @@
+// Converts what a trainer reports of the global model. It is only shown, so any value is valid.
+#include "daemon/control/peer/convert_peer.h"
+
+namespace weightmesh {
+
+v1::GlobalPart ToProto(const mail::Report& part) {
+  v1::GlobalPart proto;
+  proto.set_parameters(part.parameters);
+  proto.set_owned_parameters(part.owned_parameters);
+  proto.set_updates(part.updates);
+  proto.set_late_updates(part.late_updates);
+  proto.set_repairs(part.repairs);
+  proto.set_local_steps(part.local_steps);
+  proto.set_bits(part.bits);
+  proto.set_is_left_out(part.is_left_out != 0);
+  return proto;
+}
+
+mail::Report FromProto(const v1::GlobalPart& proto) {
+  return {.parameters = proto.parameters(),
+          .owned_parameters = proto.owned_parameters(),
+          .updates = proto.updates(),
+          .late_updates = proto.late_updates(),
+          .repairs = proto.repairs(),
+          .local_steps = proto.local_steps(),
+          .bits = static_cast<uint16_t>(proto.bits()),
+          .is_left_out = proto.is_left_out()};
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,80 @@
+// The load of each lane, and which readers are slow.
+#include "daemon/core/mail/lanes.h"
+
+#include <algorithm>
+
+namespace weightmesh {
+namespace {
+
+constexpr size_t kLaneWaitsMax = 32;
+// A reader is slow after so many more long waits than usual ones. A lost packet causes fewer.
+constexpr int kSlownessOfSlow = 6;
+constexpr int kSlownessMax = 2 * kSlownessOfSlow;
+// A busy processor alone causes such waits.
+constexpr absl::Duration kLaneJitter = absl::Milliseconds(15);
+
+}  // namespace
+
+// The replicas of a machine share its link, and those of a site its uplink. All replicas share the
+// link of a slow reader.
+void Lanes::SetReplicas(const std::array<uint32_t, kPlaces>& replicas) {
+  uint32_t nearer = 0;
+  for (size_t place = 0; place < kPlaces; ++place) {
+    lanes_[place][0].window.set_senders(nearer);
+    nearer += replicas[place];
+  }
+  for (auto& [usual, slow] : lanes_) slow.window.set_senders(nearer - 1);
+}
+
+void Lanes::BeginTurn(absl::Time now) {
+  now_ = now;
+  ++turn_;
+  for (auto& pair : lanes_) {
+    for (Lane& lane : pair) lane.bytes = lane.parcels = 0;
+  }
+}
+
+// A parcel that is held up leaves the window, and its reader gets no more meanwhile.
+void Lanes::Count(Reader* reader, uint64_t bytes, absl::Time sent_at) {
+  Lane& lane = LaneOf(*reader);
+  if (now_ > sent_at + lane.window.HeldUpAfter(reader->round_trip)) {
+    reader->held_up_in = turn_;
+    return;
+  }
+  lane.bytes += bytes;
+  ++lane.parcels;
+}
+
+bool Lanes::Admit(Reader* reader, uint64_t bytes) {
+  if (reader->held_up_in == turn_) return false;
+  Lane& lane = LaneOf(*reader);
+  if (!lane.window.HasRoom(lane.parcels, lane.bytes)) {
+    lane.full_at = now_;
+    return false;
+  }
+  Count(reader, bytes, now_);
+  return true;
+}
+
+void Lanes::Confirmed(Reader* reader, uint64_t bytes, absl::Time sent_at, absl::Time now) {
+  Lane& lane = LaneOf(*reader);
+  lane.window.Confirmed(bytes, now - sent_at, reader->round_trip, lane.full_at >= sent_at);
+  JudgeSpeed(reader, std::max(now - sent_at - reader->round_trip, absl::ZeroDuration()));
+}
+
+// The usual wait is below the median, because half of the readers may be in a site without a name.
+void Lanes::JudgeSpeed(Reader* reader, absl::Duration wait) {
+  std::deque<absl::Duration>& waits = waits_[reader->place];
+  if (waits.size() == kLaneWaitsMax) waits.pop_front();
+  waits.push_back(wait);
+  std::array<absl::Duration, kLaneWaitsMax> sorted;
+  const size_t third = waits.size() / 3;
+  std::nth_element(sorted.begin(), sorted.begin() + third,
+                   std::copy(waits.begin(), waits.end(), sorted.begin()));
+  const absl::Duration usual = sorted[third] + kLaneJitter;
+  const int change = wait > 3 * usual ? 1 : wait < 1.5 * usual ? -1 : 0;
+  reader->slowness = std::clamp(reader->slowness + change, 0, kSlownessMax);
+  reader->is_slow = reader->slowness >= (reader->is_slow ? 1 : kSlownessOfSlow);
+}
+
+}  // namespace weightmesh

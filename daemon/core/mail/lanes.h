@@ -1,0 +1,58 @@
+// Lanes: which parcels of a mailbox may leave now. Pure.
+//
+// A *lane* is a SendWindow for the readers behind one bottleneck. Readers on this machine, in this
+// site and in other sites each have one, and a second one for those that are much slower than the
+// rest. So a full lane holds up no other.
+#pragma once
+
+#include <array>
+#include <cstdint>
+#include <deque>
+
+#include "absl/time/time.h"
+#include "daemon/core/mail/send_window.h"
+
+namespace weightmesh {
+
+class Lanes {
+ public:
+  enum Place : uint8_t { kThisMachine, kThisSite, kOtherSite, kPlaces };
+  // The caller keeps one for each reader, and sets the first two fields.
+  struct Reader {
+    Place place = kThisSite;
+    absl::Duration round_trip;
+    int slowness = 0;
+    bool is_slow = false;
+    uint64_t held_up_in = 0;  // a turn
+  };
+
+  // How many replicas of the run each place has, with the own one.
+  void SetReplicas(const std::array<uint32_t, kPlaces>& replicas);
+
+  // A *turn*: Count each parcel that is on its way, then Admit those that wait.
+  void BeginTurn(absl::Time now);
+  void Count(Reader* reader, uint64_t bytes, absl::Time sent_at);
+  bool Admit(Reader* reader, uint64_t bytes);
+
+  void Confirmed(Reader* reader, uint64_t bytes, absl::Time sent_at, absl::Time now);
+  // The size of parcels that suits the reader.
+  uint64_t ParcelBytes(const Reader& reader) { return LaneOf(reader).window.bytes() / 4; }
+
+ private:
+  struct Lane {
+    SendWindow window;
+    absl::Time full_at = absl::InfinitePast();
+    uint32_t parcels = 0;  // in this turn
+    uint64_t bytes = 0;
+  };
+
+  Lane& LaneOf(const Reader& reader) { return lanes_[reader.place][reader.is_slow ? 1 : 0]; }
+  void JudgeSpeed(Reader* reader, absl::Duration wait);
+
+  std::array<std::array<Lane, 2>, kPlaces> lanes_;
+  std::array<std::deque<absl::Duration>, kPlaces> waits_;  // the last delays beyond the round trip
+  uint64_t turn_ = 0;
+  absl::Time now_;
+};
+
+}  // namespace weightmesh
