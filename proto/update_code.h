@@ -57,22 +57,68 @@ struct Magnitudes {
   float squared;    // the sum, to about 1 %
 };
 
+// The *sizes* of a block are its magnitudes times this, as integers of at most 1024.
+WEIGHTMESH_ANYWHERE float SizeFactor(int32_t largest) {
+  return largest >= kSmallest ? 1024.5F / Fp32FromBits(largest) : 0;
+}
+
+// What the scale of a block depends on.
+struct Sizes {
+  int32_t largest;  // magnitude, as bits
+  int32_t sum;
+  int32_t squares;
+  bool has_zeros;
+};
+
+WEIGHTMESH_ANYWHERE float UnitOf(const Sizes& sizes) {
+  return sizes.largest >= kSmallest ? Fp32FromBits(sizes.largest) * 0x1p-10F : 0;
+}
+WEIGHTMESH_ANYWHERE Magnitudes MagnitudesOf(const Sizes& sizes) {
+  return {sizes.largest, static_cast<float>(sizes.squares) * UnitOf(sizes) * UnitOf(sizes)};
+}
+
+// A value's code is (int(value · factor) + shift) >> 9, and at least `lowest`. That is fixed point,
+// so no sum is rounded.
+struct Levels {
+  float factor;
+  int32_t shift;
+  int32_t lowest;
+};
+
 template <uint32_t kBits>
-WEIGHTMESH_ANYWHERE void Pack(const float* __restrict values, float scale, bool is_sparse,
-                              uint8_t* __restrict block) {
-  constexpr uint32_t kBytes = kBits * kBlock / 8;
+WEIGHTMESH_ANYWHERE Levels WriteScale(const Sizes& sizes, uint32_t count, uint8_t* block) {
   constexpr int32_t kMiddle = 1 << (kBits - 1);
+  bool is_sparse = true;
+  float scale = sizes.largest >= kSmallest ? Fp32FromBits(sizes.largest) / (kMiddle - 1) : 0;
+  if (kBits == 2) {
+    const auto sum = static_cast<float>(Most(sizes.sum, 1));
+    // For normal values this is 1.25 σ, and 1.57 times their mean magnitude.
+    const float typical = static_cast<float>(sizes.squares) / sum;
+    const float spread = typical * static_cast<float>(count) / sum;
+    is_sparse = sizes.has_zeros || spread > 2.75F || spread < 1.1F;
+    scale = (is_sparse ? typical : 0.8F * typical) * UnitOf(sizes);
+  }
   const uint32_t rounded = (Fp32Bits(scale) + 0x8000) >> 16;
   block[0] = static_cast<uint8_t>(rounded);
   block[1] = static_cast<uint8_t>(rounded >> 8 | (is_sparse ? 0x80 : 0));
-  // The levels are found in fixed point, so that no sum is rounded.
-  const float factor = rounded != 0 ? 512 / Fp32FromBits(rounded << 16) : 0;
-  const int32_t shift = 512 * kMiddle + (is_sparse ? 256 : 0);
-  const int32_t lowest = is_sparse ? 1 : 0;
+  return {rounded != 0 ? 512 / Fp32FromBits(rounded << 16) : 0,
+          512 * kMiddle + (is_sparse ? 256 : 0), is_sparse ? 1 : 0};
+}
+
+WEIGHTMESH_ANYWHERE bool IsSparse(const uint8_t* block) { return (block[1] & 0x80) != 0; }
+WEIGHTMESH_ANYWHERE float ScaleOf(const uint8_t* block) {
+  return Fp32FromBits((block[0] | (block[1] & 0x7fU) << 8) << 16);
+}
+
+template <uint32_t kBits>
+WEIGHTMESH_ANYWHERE void Pack(const float* __restrict values, const Sizes& sizes, uint32_t count,
+                              uint8_t* __restrict block) {
+  constexpr uint32_t kBytes = kBits * kBlock / 8;
+  const Levels levels = WriteScale<kBits>(sizes, count, block);
   int32_t codes[kBlock];
   for (uint32_t i = 0; i < kBlock; ++i) {
-    const int32_t level = (static_cast<int32_t>(values[i] * factor) + shift) >> 9;
-    const int32_t code = Least(Most(level, lowest), 2 * kMiddle - 1);
+    const int32_t level = (static_cast<int32_t>(values[i] * levels.factor) + levels.shift) >> 9;
+    const int32_t code = Least(Most(level, levels.lowest), (1 << kBits) - 1);
     codes[i] = Fp32Bits(values[i]) == kPruned ? 0 : code;
   }
   for (uint32_t j = 0; j < kBytes; ++j) {
@@ -95,8 +141,7 @@ WEIGHTMESH_ANYWHERE Magnitudes EncodeBlock(const float* __restrict values, uint3
   }
   if (bits == 32) memcpy(block, values, sizeof(float) * count);
   if (top > kLargest) return {top, 0};
-  const float largest = top >= kSmallest ? Fp32FromBits(top) : 0;
-  const float factor = top >= kSmallest ? 1024.5F / largest : 0;
+  const float factor = SizeFactor(top);
   int32_t sum = 0;
   int32_t squares = 0;
   for (uint32_t i = 0; i < kBlock; ++i) {
@@ -104,26 +149,18 @@ WEIGHTMESH_ANYWHERE Magnitudes EncodeBlock(const float* __restrict values, uint3
     sum += size;
     squares += size * size;
   }
-  const float unit = largest * 0x1p-10F;
-  if (bits == 2) {
-    // For normal values this is 1.25 σ, and 1.57 times their mean magnitude.
-    const float typical = static_cast<float>(squares) / static_cast<float>(Most(sum, 1));
-    const float spread = typical * static_cast<float>(count) / static_cast<float>(Most(sum, 1));
-    const bool is_sparse = zeros > kBlock - count || spread > 2.75F || spread < 1.1F;
-    Pack<2>(values, (is_sparse ? typical : 0.8F * typical) * unit, is_sparse, block);
-  } else if (bits == 4) {
-    Pack<4>(values, largest / 7, true, block);
-  } else if (bits == 8) {
-    Pack<8>(values, largest / 127, true, block);
-  }
-  return {top, static_cast<float>(squares) * unit * unit};
+  const Sizes sizes = {top, sum, squares, zeros > kBlock - count};
+  if (bits == 2) Pack<2>(values, sizes, count, block);
+  if (bits == 4) Pack<4>(values, sizes, count, block);
+  if (bits == 8) Pack<8>(values, sizes, count, block);
+  return MagnitudesOf(sizes);
 }
 
 template <uint32_t kBits>
 WEIGHTMESH_ANYWHERE void Unpack(const uint8_t* __restrict block, float* __restrict values) {
   constexpr uint32_t kBytes = kBits * kBlock / 8;
-  const bool is_sparse = (block[1] & 0x80) != 0;
-  const float scale = Fp32FromBits((block[0] | (block[1] & 0x7fU) << 8) << 16);
+  const bool is_sparse = IsSparse(block);
+  const float scale = ScaleOf(block);
   const float middle = static_cast<float>(1 << (kBits - 1)) - (is_sparse ? 0 : 0.5F);
   const int32_t pruned = is_sparse ? 0 : -1;
   int32_t bytes[kBytes];

@@ -22,6 +22,9 @@ weightmesh_benchmark(memory_bench
 weightmesh_benchmark(fragment_bench
   SOURCES fragment_bench.cc stream_kernels.cc stream_kernels.h
   LIBRARIES weightmesh_client_objects)
+weightmesh_benchmark(global_bench
+  SOURCES global_bench.cc stream_kernels.cc stream_kernels.h
+  LIBRARIES weightmesh_client_objects)
 # What a user would otherwise run, at its best.
 set_source_files_properties(stream_kernels.cc PROPERTIES COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3>)
 

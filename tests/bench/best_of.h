@@ -6,6 +6,7 @@
 
 #include <algorithm>
 #include <chrono>
+#include <ctime>
 #include <functional>
 #include <limits>
 #include <vector>
@@ -26,6 +27,19 @@ inline std::vector<double> BestOf(int tries, const std::vector<std::function<voi
     for (size_t i = 0; i < works.size(); ++i) best[i] = std::min(best[i], SecondsOf(works[i]));
   }
   return best;
+}
+
+// Lowers `*best` to the CPU time of `work`.
+template <typename Work>
+void TimeOnCpu(double* best, const Work& work) {
+  const auto now = [] {
+    timespec time = {};
+    clock_gettime(CLOCK_THREAD_CPUTIME_ID, &time);
+    return static_cast<double>(time.tv_sec) + 1e-9 * static_cast<double>(time.tv_nsec);
+  };
+  const double begun = now();
+  work();
+  *best = std::min(*best, now() - begun);
 }
 
 }  // namespace weightmesh::bench

@@ -7,7 +7,6 @@
 #include <algorithm>
 #include <cstdio>
 #include <cstdlib>
-#include <ctime>
 #include <limits>
 #include <memory>
 #include <optional>
@@ -18,6 +17,7 @@
 
 #include "absl/strings/str_format.h"
 #include "client/src/weights/host_streamer.h"
+#include "tests/bench/best_of.h"
 #include "tests/bench/options.h"
 #include "tests/bench/report.h"
 #include "tests/bench/stream_kernels.h"
@@ -32,19 +32,6 @@ constexpr SealKey kFragmentKey = {1, 2, 3, 0};
 // The outer steps of many local steps, and of few.
 constexpr client::OuterStep kReplacingStep = {0.55f, 0.4f, true};
 constexpr client::OuterStep kAddingStep = {.rate = 0.25f, .lead = 0.2f};
-
-// Lowers `*best` to the CPU time of `work`.
-template <typename Work>
-void TimeOnCpu(double* best, const Work& work) {
-  const auto now = [] {
-    timespec time = {};
-    clock_gettime(CLOCK_THREAD_CPUTIME_ID, &time);
-    return static_cast<double>(time.tv_sec) + 1e-9 * static_cast<double>(time.tv_nsec);
-  };
-  const double begun = now();
-  work();
-  *best = std::min(*best, now() - begun);
-}
 
 void Require(bool holds) {
   if (!holds) std::abort();

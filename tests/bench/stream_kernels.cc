@@ -89,4 +89,29 @@ WEIGHTMESH_CLONES void StreamFragmentMix(const float* __restrict y, const uint32
   }
 }
 
+// A turn of these has `bits` vectors of code.
+using Words = uint32_t __attribute__((vector_size(32), aligned(4), may_alias));
+static_assert(8 * sizeof(Words) == kTurnParameters);
+
+WEIGHTMESH_CLONES void StreamEncode(const float* x, const float* g, size_t count, uint32_t bits,
+                                    uint32_t* code) {
+  for (size_t first = 0; first + kTurnParameters <= count; first += kTurnParameters) {
+    Words sum = {};
+    for (size_t i = first; i < first + kTurnParameters; i += 8)
+      sum |= *reinterpret_cast<const Words*>(x + i) ^ *reinterpret_cast<const Words*>(g + i);
+    for (uint32_t k = 0; k < bits; ++k, code += 8) *reinterpret_cast<Words*>(code) = sum;
+  }
+}
+
+WEIGHTMESH_CLONES void StreamApply(const uint32_t* a, const uint32_t* b, uint32_t bits,
+                                   size_t count, float* x) {
+  for (size_t first = 0; first + kTurnParameters <= count; first += kTurnParameters) {
+    Words sum = {};
+    for (uint32_t k = 0; k < bits; ++k, a += 8, b += 8)
+      sum += *reinterpret_cast<const Words*>(a) ^ *reinterpret_cast<const Words*>(b);
+    for (size_t i = first; i < first + kTurnParameters; i += 8)
+      *reinterpret_cast<Words*>(x + i) ^= sum & 1;
+  }
+}
+
 }  // namespace weightmesh::bench

@@ -26,4 +26,11 @@ void StreamFragmentPublish(const float* x, const float* s, size_t count, float* 
 void StreamFragmentMix(const float* y, const uint32_t* a, const uint32_t* b, size_t wire_bytes,
                        size_t count, float* s, float* x);
 
+// The traffic of a global model, whose codes have `bits` for each value.
+//
+// Reads x and g, writes the code.
+void StreamEncode(const float* x, const float* g, size_t count, uint32_t bits, uint32_t* code);
+// Reads two codes and x, writes x.
+void StreamApply(const uint32_t* a, const uint32_t* b, uint32_t bits, size_t count, float* x);
+
 }  // namespace weightmesh::bench

@@ -8,7 +8,8 @@
 
 namespace weightmesh::client {
 
-constexpr CodeKernels kBaselineCodeKernels = code_loops::kAll;
+constexpr CodeKernels kBaselineCodeKernels =
+    code_loops::With(code_loops::EncodeUpdates, code_loops::ApplySteps);
 
 const CodeKernels& BestCodeKernels() {
 #if defined(__x86_64__)

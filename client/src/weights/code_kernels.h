@@ -2,15 +2,25 @@
 #pragma once
 
 #include <cstdint>
+#include <span>
 
 #include "proto/update_passes.h"
 
 namespace weightmesh::client {
 
+// A *band* is one tile, or several that continue each other's rows. Memory gives those long rows
+// faster than the short ones of each tile.
+inline bool ContinuesBand(const update_code::Tile& left, const update_code::Tile& right) {
+  return right.weights == left.weights + left.columns && right.stride == left.stride &&
+         right.columns == left.columns && right.count == left.count &&
+         left.columns % update_code::kBlock == 0 && left.columns < left.count;
+}
+
 // The first five give the same bits on every target. `code` begins with its header.
 struct CodeKernels {
-  update_code::Measure (*encode_update)(const update_code::EncodePass& pass);
-  void (*apply_steps)(const update_code::ApplyPass& pass);
+  void (*encode_updates)(std::span<const update_code::EncodePass> band,
+                         update_code::Measure* measures);
+  void (*apply_steps)(std::span<const update_code::ApplyPass> band);
   // Returns false if a value is not finite.
   bool (*encode)(const float* values, uint32_t count, uint8_t* code);
   void (*decode)(const uint8_t* code, uint32_t count, float* values);

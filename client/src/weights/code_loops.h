@@ -27,20 +27,25 @@ template <typename Work>
   for (uint32_t i = 0; i < kBlock; i += 16) __builtin_prefetch(ahead + i);
 }
 
-[[gnu::flatten]] static update_code::Measure EncodeUpdate(const update_code::EncodePass& pass) {
-  update_code::Measure measure = update_code::NoMeasure();
-  ForBlocks(pass.tile.count, [&](uint32_t first, uint32_t count) {
-    FetchAhead(pass.tile, first);
-    measure = Joined(measure, update_code::EncodeUpdate(pass, first, count));
-  });
-  return measure;
+[[gnu::flatten]] static void EncodeUpdates(std::span<const update_code::EncodePass> band,
+                                           update_code::Measure* measures) {
+  for (const update_code::EncodePass& pass : band) {
+    update_code::Measure measure = update_code::NoMeasure();
+    ForBlocks(pass.tile.count, [&](uint32_t first, uint32_t count) {
+      FetchAhead(pass.tile, first);
+      measure = Joined(measure, update_code::EncodeUpdate(pass, first, count));
+    });
+    *measures++ = measure;
+  }
 }
 
-[[gnu::flatten]] static void ApplySteps(const update_code::ApplyPass& pass) {
-  ForBlocks(pass.tile.count, [&](uint32_t first, uint32_t count) {
-    FetchAhead(pass.tile, first);
-    update_code::ApplySteps(pass, first, count);
-  });
+[[gnu::flatten]] static void ApplySteps(std::span<const update_code::ApplyPass> band) {
+  for (const update_code::ApplyPass& pass : band) {
+    ForBlocks(pass.tile.count, [&](uint32_t first, uint32_t count) {
+      FetchAhead(pass.tile, first);
+      update_code::ApplySteps(pass, first, count);
+    });
+  }
 }
 
 static bool Encode(const float* values, uint32_t size, uint8_t* code) {
@@ -132,7 +137,9 @@ static void Multiply(const float* square, const float* matrix, size_t rows, size
 
 #endif
 
-constexpr CodeKernels kAll = {EncodeUpdate, ApplySteps,   Encode, Decode,
-                              AddStep,      SumOfSquares, Gram,   Multiply};
+// All kernels, with these two passes.
+static constexpr CodeKernels With(decltype(EncodeUpdates)* encode, decltype(ApplySteps)* apply) {
+  return {encode, apply, Encode, Decode, AddStep, SumOfSquares, Gram, Multiply};
+}
 
 }  // namespace weightmesh::client::code_loops

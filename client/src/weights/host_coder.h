@@ -1,6 +1,9 @@
 // HostCoder: the Coder for weights in host memory. Its threads share the passes.
 #pragma once
 
+#include <algorithm>
+#include <vector>
+
 #include "client/src/weights/code_kernels.h"
 #include "client/src/weights/coder.h"
 #include "client/src/weights/mix_pool.h"
@@ -15,19 +18,35 @@ class HostCoder : public Coder {
   Status Run(const Weights& /*weights*/, std::span<const update_code::ApplyPass> applies,
              std::span<const update_code::EncodePass> encodes,
              std::span<update_code::Measure> measures) override {
-    auto apply = [&](size_t k) {
-      update_code::ApplyPass pass = applies[k];
-      pass.moves_global = 0;
-      BestCodeKernels().apply_steps(pass);
-    };
-    auto encode = [&](size_t k) { measures[k] = BestCodeKernels().encode_update(encodes[k]); };
-    pool_.Run(applies.size(), apply);
-    pool_.Run(encodes.size(), encode);
+    std::vector<update_code::ApplyPass> own(applies.begin(), applies.end());
+    for (update_code::ApplyPass& pass : own) pass.moves_global = 0;
+    ForBands(applies, [&](size_t first, size_t count) {
+      BestCodeKernels().apply_steps(std::span(own).subspan(first, count));
+    });
+    ForBands(encodes, [&](size_t first, size_t count) {
+      update_code::Measure sums[kBandTilesMax];  // threads would share the lines of `measures`
+      BestCodeKernels().encode_updates(encodes.subspan(first, count), sums);
+      std::copy_n(sums, count, &measures[first]);
+    });
     return {};
   }
   void Invalidate(std::span<const float> /*global*/) override {}
 
  private:
+  // Wider bands would leave threads without work.
+  static constexpr size_t kBandTilesMax = 12;
+
+  template <typename Pass, typename Work>
+  void ForBands(std::span<const Pass> passes, const Work& work) {
+    std::vector<size_t> bounds = {0};
+    for (size_t k = 1; k <= passes.size(); ++k) {
+      const bool is_full = k == passes.size() || k - bounds.back() == kBandTilesMax;
+      if (is_full || !ContinuesBand(passes[k - 1].tile, passes[k].tile)) bounds.push_back(k);
+    }
+    auto run = [&](size_t band) { work(bounds[band], bounds[band + 1] - bounds[band]); };
+    pool_.Run(bounds.size() - 1, run);
+  }
+
   MixPool& pool_;
 };
 
