@@ -55,8 +55,10 @@ fi
 declare -A rows_of=(
   [memory_bench]="publish mix"
   [fragment_bench]="fragment"
+  [global_bench]="global-encode global-apply"
   [gpu_bench]="gpu"
   [host_copies]="host-copies"
+  [gpu_counts]="global-waits global-bus"
   [core_bench]="schedule core-steps"
   [pull_bench]="pull"
   [link_bench]="link"
@@ -71,8 +73,8 @@ declare -A rows_of=(
 benchmarks=()
 gpu=
 if ldconfig -p | grep -q 'libcuda\.so\.1'; then gpu=gpu_bench; fi  # only where there is a driver
-for benchmark in $gpu memory_bench fragment_bench core_bench pull_bench link_bench process_bench \
-                 overlap_pace membership_bench churn_bench join_bench mesh_bench model_bench host_copies; do
+for benchmark in $gpu memory_bench fragment_bench global_bench core_bench pull_bench link_bench process_bench \
+                 overlap_pace membership_bench churn_bench join_bench mesh_bench model_bench host_copies gpu_counts; do
   for beginning in ${rows_of[$benchmark]}; do
     if [[ "$beginning" == "$only"* || "$only" == "$beginning"* ]]; then
       benchmarks+=("$benchmark")
@@ -105,8 +107,8 @@ build_benchmarks() (
     if [ -f "tests/bench/$benchmark.cc" ]; then targets+=("$benchmark"); fi
     # The others measure functions within their own process.
     case "$benchmark" in
-      memory_bench|fragment_bench|core_bench|pull_bench|link_bench) ;;
-      host_copies) targets+=(weightmeshd weightmesh) ;;
+      memory_bench|fragment_bench|global_bench|core_bench|pull_bench|link_bench) ;;
+      host_copies|gpu_counts) targets+=(weightmeshd weightmesh) ;;
       model_bench) targets+=(weightmeshd weightmeshctl weightmesh) ;;
       *) targets+=(weightmeshd gossip_trainer) ;;
     esac
@@ -121,18 +123,20 @@ trap 'rm -rf "$rows"' EXIT
 failed=()
 json=${json:-$build/bench.json}
 
-# measure_host_copies ROOT OPTION...: on a GPU if there is one, else on the driver's double.
-measure_host_copies() (
-  cd "$1" && [ -f tests/bench/pytorch/host_copies.py ] || exit 0
-  left_out() { echo "host-copies: left out, because $1"; exit 0; }
+# measure_with_cuda ROOT SCRIPT OPTION...: on a GPU if there is one, else on the driver's double.
+# Only the double counts calls.
+measure_with_cuda() (
+  script=tests/bench/pytorch/$2.py
+  cd "$1" && [ -f "$script" ] || exit 0
+  left_out() { echo "$script: left out, because $1"; exit 0; }
   python=("$(tests/python/environment.sh --print)/bin/python")
   [ -x "${python[0]}" ] || left_out "tests/python/environment.sh has not installed PyTorch"
-  if [ -z "$gpu" ]; then
-    grep -q gpu_double_runtime "$build/build.ninja" || left_out "there is neither a GPU nor CUDA 13"
+  if [ -z "$gpu" ] || [ "$2" = gpu_counts ]; then
+    grep -q gpu_double_runtime "$build/build.ninja" || left_out "the driver's double needs CUDA 13"
     cmake --build "$build" --target gpu_double_runtime >/dev/null || exit 1
     python=(tests/gpu_double/with_pytorch.sh "$build" "${python[0]}")
   fi
-  WEIGHTMESH_BUILD=$PWD/$build "${python[@]}" -B tests/bench/pytorch/host_copies.py "${@:2}"
+  WEIGHTMESH_BUILD=$PWD/$build "${python[@]}" -B "$script" "${@:3}"
 )
 
 # measure ROOT BENCHMARK FILE: appends the rows of the tree at ROOT to FILE, if it has the benchmark.
@@ -142,8 +146,8 @@ measure() {
     # This tree's script measures both revisions. The other revision may be unable to do a row.
     [ "$1" = . ] || options+=(--failures "$rows/failures")
     /usr/bin/python3 -B tests/bench/links/model_bench.py --checkout "$1" --build "$1/$build" "${options[@]}"
-  elif [ "$2" = host_copies ]; then
-    measure_host_copies "$1" "${options[@]}"
+  elif [ "$2" = host_copies ] || [ "$2" = gpu_counts ]; then
+    measure_with_cuda "$1" "$2" "${options[@]}"
   elif [ "$1" = . ] || [ -x "$1/$build/bin/$2" ]; then
     (cd "$1" && "$build/bin/$2" "${options[@]}")
   fi

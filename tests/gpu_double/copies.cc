@@ -7,6 +7,7 @@
 #include "tests/gpu_double/address_space.h"
 #include "tests/gpu_double/calls.h"
 #include "tests/gpu_double/contexts.h"
+#include "tests/gpu_double/counts.h"
 #include "tests/gpu_double/fault_guard.h"
 #include "tests/gpu_double/report.h"
 #include "tests/gpu_double/streams.h"
@@ -83,6 +84,10 @@ extern "C" {
 CUresult cuMemcpyAsync(CUdeviceptr to, CUdeviceptr from, size_t bytes, CUstream stream) {
   GPU_DOUBLE_CALL(kContext)
   const CUcontext context = CurrentContext();
+  if (IsGpuAddress(to) != IsGpuAddress(from)) {
+    cuDoubleCounts()->bus_bytes += bytes;
+    cuDoubleCounts()->pageable_copies += FindRange(IsGpuAddress(to) ? from : to) == nullptr ? 1 : 0;
+  }
   return Queue(stream, {"copy", [=] { return Copy(context, to, from, bytes); }});
 }
 
@@ -97,6 +102,11 @@ CUresult cuMemsetD8Async(CUdeviceptr to, unsigned char value, size_t bytes, CUst
   GPU_DOUBLE_CALL(kContext)
   const CUcontext context = CurrentContext();
   return Queue(stream, {"fill", [=] { return Fill(context, to, value, bytes); }});
+}
+
+Counts* cuDoubleCounts() {
+  static thread_local Counts counts;
+  return &counts;
 }
 
 // No function of CUDA: with it a test plays a network card that writes into GPU memory.

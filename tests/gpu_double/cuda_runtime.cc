@@ -7,6 +7,8 @@
 #include <array>
 #include <mutex>
 
+#include "tests/gpu_double/counts.h"
+
 namespace {
 
 thread_local int current_device = 0;
@@ -93,7 +95,9 @@ cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t bytes, cudaMemcpy
                             cudaStream_t stream) {
   const cudaError_t error =
       InContext([&] { return cuMemcpyAsync(Address(to), Address(from), bytes, stream); });
-  return error != cudaSuccess ? error : cudaStreamSynchronize(stream);
+  if (error != cudaSuccess) return error;
+  --weightmesh::gpu_double::cuDoubleCounts()->waits;  // the true runtime does not wait here
+  return cudaStreamSynchronize(stream);
 }
 cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned flags, int) {
   DRIVER(cuStreamCreate(stream, flags));

@@ -6,6 +6,7 @@
 
 #include "tests/gpu_double/calls.h"
 #include "tests/gpu_double/contexts.h"
+#include "tests/gpu_double/counts.h"
 #include "tests/gpu_double/report.h"
 
 namespace weightmesh::gpu_double {
@@ -166,6 +167,7 @@ CUresult cuStreamSynchronize(CUstream handle) {
   if (stream->captures) {
     return Misuse(CUDA_ERROR_STREAM_CAPTURE_UNSUPPORTED, "the stream captures a graph");
   }
+  ++cuDoubleCounts()->waits;
   return Wait({stream, stream->queued});
 }
 

@@ -3,6 +3,7 @@
 Importing this does not initialize CUDA, so the test can still fork.
 """
 
+import ctypes
 import os
 from unittest import mock
 
@@ -47,4 +48,36 @@ class Work(TorchDispatchMode):
             self.to_gpu += source.nbytes * (source.is_cuda < result.is_cuda)
             self.waits += source.is_cuda > result.is_cuda
         self.waits += name in ("_local_scalar_dense", "nonzero") and arguments[0].is_cuda
+        return result
+
+
+class AllWork(TorchDispatchMode):
+    """On the double: the waits and the bytes over the bus of this thread, with the library's. Each
+    copy of pageable memory counts as a wait."""
+
+    waits = bus_bytes = operators = 0
+
+    def __enter__(self):
+        self._add_driver(-1)
+        return super().__enter__()
+
+    def __exit__(self, *error):
+        self._add_driver(1)
+        return super().__exit__(*error)
+
+    def _add_driver(self, sign):
+        counts = ctypes.CDLL("libcuda.so.1").cuDoubleCounts  # tests/gpu_double/counts.h
+        counts.restype = ctypes.POINTER(ctypes.c_uint64)
+        waits, pageable_copies, bus_bytes = counts()[:3]
+        self.waits += sign * (waits + pageable_copies)
+        self.bus_bytes += sign * bus_bytes
+
+    def __torch_dispatch__(self, operator, types, arguments=(), named=None):
+        """torch_on_double does these without the driver."""
+        result, name = operator(*arguments, **(named or {})), operator.overloadpacket.__name__
+        self.operators += not operator.is_view
+        if name in ("copy_", "_to_copy") and arguments[name == "copy_"].is_cuda != result.is_cuda:
+            self.waits += 1
+            self.bus_bytes += arguments[name == "copy_"].nbytes
+        self.waits += name in ("nonzero", "equal", "masked_select") and arguments[0].is_cuda
         return result

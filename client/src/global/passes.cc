@@ -8,6 +8,9 @@ namespace {
 
 // The whole model goes in batches of so many segments, which bounds the memory of their codes.
 constexpr uint32_t kBatchSegments = 16;
+// A call of `touch` costs the trainer more than this share of the model. So a read also covers the
+// small tensors between two matrices.
+constexpr uint64_t kTouchGapShare = 1024;
 
 }  // namespace
 
@@ -69,16 +72,19 @@ void Passes::Encode(uint32_t segment, Code* code, bool is_update) {
 void Passes::Touch(Ranges ranges, bool writes) const {
   if (access_.touch == nullptr) return;
   std::ranges::sort(ranges);
+  const uint64_t gap = writes ? 0 : model_.layout().parameters / kTouchGapShare;
   for (size_t k = 0; k < ranges.size();) {
     auto [first, end] = ranges[k];
-    for (; k < ranges.size() && ranges[k].first <= end; ++k) end = std::max(end, ranges[k].second);
+    for (; k < ranges.size() && ranges[k].first <= end + gap; ++k)
+      end = std::max(end, ranges[k].second);
     access_.touch(first, end - first, writes);
   }
 }
 
 Status Passes::Run() {
-  Touch(std::exchange(written_, {}), /*writes=*/true);
+  read_.insert(read_.end(), written_.begin(), written_.end());
   Touch(std::exchange(read_, {}), /*writes=*/false);
+  Touch(std::exchange(written_, {}), /*writes=*/true);
   measures_.resize(encodes_.size());
   Status status = access_.coder->Run(weights_, std::exchange(applies_, {}),
                                      std::exchange(encodes_, {}), measures_);

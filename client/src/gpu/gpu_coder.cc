@@ -45,6 +45,13 @@ class GpuCoder : public Coder {
   }
 
  private:
+  // A piece of g that comes with the batch. A copy straight from g would wait, as g is pageable.
+  struct Renewal {
+    const float* from;
+    size_t count;
+    float* to;
+  };
+
   void PlaceGlobal();
   bool HasRoom() const {
     const size_t tables = applies_.size() * sizeof(ApplyPass) +
@@ -61,8 +68,8 @@ class GpuCoder : public Coder {
   const uint8_t* OnHost(const void* in_batch) const {
     return host_.get() + (static_cast<const uint8_t*>(in_batch) - device_.get());
   }
-  float* ReachGlobal(const float* values, size_t count, QueuedWork* work);
-  void Add(ApplyPass pass, QueuedWork* work);
+  float* ReachGlobal(const float* values, size_t count);
+  void Add(ApplyPass pass);
 
   const Gpu* const gpu_;
   const std::span<const float> global_;
@@ -75,10 +82,11 @@ class GpuCoder : public Coder {
   GpuArray<uint8_t> device_{gpu_};
   GpuArray<float> device_global_{gpu_};
   bool is_placed_ = false;
-  std::set<const float*>
-      valid_;  // the pieces of g that the GPU has, as far as x has had their steps
+  // The pieces of g that the GPU has, as far as x has had their steps.
+  std::set<const float*> valid_;
 
   // Of the batch, with addresses for kernels.
+  std::vector<Renewal> renewals_;
   std::vector<ApplyPass> applies_;
   std::vector<EncodePass> encodes_;
   size_t sent_ = 0;
@@ -103,19 +111,19 @@ Value* GpuCoder::Send(const Value* values, size_t count) {
   return reinterpret_cast<Value*>(device_.get() + offset);
 }
 
-float* GpuCoder::ReachGlobal(const float* values, size_t count, QueuedWork* work) {
+float* GpuCoder::ReachGlobal(const float* values, size_t count) {
   if (values == nullptr) return nullptr;
   PlaceGlobal();
   if (device_global_.get() == nullptr) return Send(values, count);
   float* const copy = device_global_.get() + (values - global_.data());
-  if (valid_.insert(values).second) work->Copy(values, count, copy);
+  if (valid_.insert(values).second) renewals_.push_back({Send(values, count), count, copy});
   return copy;
 }
 
-void GpuCoder::Add(ApplyPass pass, QueuedWork* work) {
+void GpuCoder::Add(ApplyPass pass) {
   if (pass.moves_global == 0) valid_.erase(pass.global);
   pass.moves_global = valid_.contains(pass.global) ? 1 : 0;
-  pass.global = ReachGlobal(pass.global, pass.tile.count, work);
+  pass.global = ReachGlobal(pass.global, pass.tile.count);
   for (const uint8_t*& step : pass.steps) step = Send(step, CodeBytes(step, pass.tile));
   pass.own = Send(pass.own, CodeBytes(pass.own, pass.tile));
   applies_.push_back(pass);
@@ -125,13 +133,14 @@ Status GpuCoder::Run(const Weights& weights, std::span<const ApplyPass> applies,
                      std::span<const EncodePass> encodes, std::span<Measure> measures) {
   while (!applies.empty() || !encodes.empty()) {
     QueuedWork work(*gpu_, weights.stream);
+    renewals_.clear();
     applies_.clear();
     encodes_.clear();
     sent_ = fetched_ = 0;
-    for (; !applies.empty() && HasRoom(); applies = applies.subspan(1)) Add(applies.front(), &work);
+    for (; !applies.empty() && HasRoom(); applies = applies.subspan(1)) Add(applies.front());
     while (encodes_.size() < encodes.size() && HasRoom()) {
       EncodePass pass = encodes[encodes_.size()];
-      pass.global = ReachGlobal(pass.global, pass.tile.count, &work);
+      pass.global = ReachGlobal(pass.global, pass.tile.count);
       pass.code = RoomToFetch(CodeBytes(pass.code, pass.tile));
       encodes_.push_back(pass);
     }
@@ -139,6 +148,7 @@ Status GpuCoder::Run(const Weights& weights, std::span<const ApplyPass> applies,
     const EncodePass* const encode_table = Send(encodes_.data(), encodes_.size());
     uint8_t* const results = RoomToFetch(encodes_.size() * sizeof(Measure));
     work.Copy(host_.get(), sent_, device_.get());
+    for (const Renewal& each : renewals_) work.Copy(each.from, each.count, each.to);
     work.Launch(gpu_->kernels().apply_steps, applies_.size(), update_code::kPassThreads,
                 apply_table);
     work.Launch(gpu_->kernels().encode_updates, encodes_.size(), update_code::kPassThreads,

@@ -33,9 +33,12 @@ class Undoing:
         if self._sample is None:
             return
         now = self._sample.float()
-        if self._mixed and now.shape == self._before.shape:
-            left = float((now - self._before).square().sum())
-            self._times = self._times + 1 if left < _LEFT_MAX * self._mixed else 0
+        if self._mixed is not None and (now.shape, now.device) == (self._before.shape, self._before.device):
+            # Both in one wait for a GPU.
+            mixed, left = torch.stack([self._mixed, (now - self._before).square().sum()]).tolist()
+            if mixed:
+                self._times = self._times + 1 if left < _LEFT_MAX * mixed else 0
+        self._mixed = None
         self._before = now
         if self._times == _TIMES:
             self._sample = None
@@ -46,4 +49,4 @@ class Undoing:
 
     def after_mix(self) -> None:
         if self._sample is not None:
-            self._mixed = float((self._sample - self._before).square().sum())
+            self._mixed = (self._sample - self._before).square().sum()

@@ -1,0 +1,139 @@
+"""Counts on the driver's double what mesh.step(loss) asks of a GPU, with "auto" on a fast link.
+
+The model has the 148 tensors of GPT-2. Two replicas are threads with one daemon, and the second has
+its model on the CPU. The link counts as fast because each step begins only when all exchanges have
+ended. So every weight is exchanged in every second step, which is the most.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import Any, Iterator
+
+import torch
+
+sys.path[:0] = [
+    str(Path(__file__).parents[2] / name) for name in ("python", "bench/links")
+]
+
+import gpus  # noqa: E402
+from meshes import SECONDS_MAX, MeshTest  # noqa: E402
+from rows import Row  # noqa: E402
+
+FIRST_STEPS, STEPS = (
+    6,
+    6,
+)  # the first ones bring the global model to the GPU, and are not counted
+WAITS_MAX, BYTES_MAX = 6, 1.5
+TYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}
+
+
+def gpt2(width: int, dtype: torch.dtype, device: str) -> torch.nn.Module:
+    norm = [(width,)] * 2
+    layer = [*norm, (3 * width, width), (3 * width,), (width, width), (width,)]
+    layer += [*norm, (4 * width, width), (4 * width,), (width, 4 * width), (width,)]
+    shapes = [
+        (50257 * width // 768, width),
+        (1024 * width // 768, width),
+        *12 * layer,
+        *norm,
+    ]
+    torch.manual_seed(1)
+    return torch.nn.ParameterList((torch.rand(x) + 1).to(device, dtype) for x in shapes)
+
+
+def await_exchanges(mesh: Any) -> None:
+    """Returns when the threads of this process have rested for a while, and nothing has come."""
+    updates, seconds = -1, 0.0
+    while (
+        updates != mesh._replica.look().updates or time.process_time() > seconds + 0.01
+    ):
+        updates, seconds = mesh._replica.look().updates, time.process_time()
+        time.sleep(0.15)
+
+
+def rows(name: str, width: int) -> Iterator[Row]:
+    replicas, together = MeshTest(), threading.Barrier(2, timeout=10 * SECONDS_MAX)
+
+    def work(mesh: Any, model: Any) -> tuple[list[Any], Any]:
+        optimizer, counts = (
+            torch.optim.SGD(model.parameters(), lr=0.01, foreach=True),
+            [],
+        )
+        for value in model:
+            value.grad = torch.rand_like(value)
+        for _ in range(FIRST_STEPS + STEPS):
+            optimizer.step()
+            loss = model[-1].sum()
+            together.wait()
+            await_exchanges(mesh)
+            together.wait()
+            replicas.clock.seconds += (
+                1000  # the slow kernels of the double must not count
+            )
+            with gpus.AllWork() as counted:
+                mesh.step(loss)
+            counts.append(counted)
+        return counts[FIRST_STEPS:], mesh._replica.look()
+
+    models = [gpt2(width, TYPES[name], device) for device in ("cuda", "cpu")]
+    parameters = sum(value.numel() for value in models[0].parameters())
+    try:
+        replicas.setUp()
+        counts, totals = replicas.train(models, work, local_steps="auto", start_step=0)[
+            0
+        ]
+    finally:
+        replicas.doCleanups()
+    waits = [each.waits for each in counts]
+    operators = sum(each.operators for each in counts) / STEPS
+    detail = f"{min(waits)} to {max(waits)}; {operators:.0f} operators of PyTorch"
+    what = "waits for the GPU in a step"
+    yield Row(
+        f"global-waits-{name}",
+        what,
+        sum(waits) / STEPS,
+        "less",
+        WAITS_MAX,
+        detail,
+        "",
+        "waits",
+    )
+    detail = f"{parameters:,} parameters, {totals.local_steps} local steps, {totals.bits} bits"
+    crossed = sum(each.bus_bytes for each in counts) / STEPS / parameters
+    what = "over the bus, for a parameter and step"
+    yield Row(
+        f"global-bus-{name}", what, crossed, "less", BYTES_MAX, detail, unit="bytes"
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", default="", help="rows whose name begins with this")
+    parser.add_argument(
+        "--json", default=os.devnull, help="append the rows to this file"
+    )
+    parser.add_argument(
+        "--width", type=int, default=768, help="GPT-2's 768 needs 8 GB of memory"
+    )
+    parser.add_argument(
+        "--check", action="store_true", help="fail if a row misses its bar"
+    )
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    with open(options.json, "a") as file:
+        for row in (row for name in TYPES for row in rows(name, options.width)):
+            if row.name.startswith(options.only):
+                print(row.as_text(), flush=True)
+                print(row.as_json(), file=file)
+            if options.check and not 0 < row.figure <= (row.bar or 0):
+                sys.exit(1)
+
+
+if __name__ == "__main__":
+    main()

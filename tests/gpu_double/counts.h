@@ -1,0 +1,17 @@
+// Counts: the calls of one thread that would take time on a GPU. tests/python/gpus.py reads them.
+#pragma once
+
+#include <cstdint>
+
+namespace weightmesh::gpu_double {
+
+struct Counts {
+  uint64_t waits = 0;            // for a stream
+  uint64_t pageable_copies = 0;  // CUDA may wait in each of them
+  uint64_t bus_bytes = 0;        // of copies between the host and a GPU
+};
+
+// No function of CUDA. The counts of the calling thread.
+extern "C" Counts* cuDoubleCounts();
+
+}  // namespace weightmesh::gpu_double
