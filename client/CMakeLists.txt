@@ -65,6 +65,7 @@ add_library(weightmesh_client_objects OBJECT
   src/model/global_stream.cc
   src/model/global_worker.cc
   src/model/local_model.cc
+  src/model/tensor_plan.cc
   src/replica/attachment.cc
   src/replica/rounding_watch.cc
   src/replica/turn_sampler.cc

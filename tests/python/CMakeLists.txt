@@ -7,14 +7,14 @@ weightmesh_python_tests(
   ALL huge_state shares sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
-  CI chaos checkpoint_module encoding examples global_step group keeper_torch launcher_torchrun master_weights module order outer_step_torch outside pitfalls
+  CI chaos checkpoint_module encoding examples global_step global_torch group keeper_torch launcher_torchrun master_weights module order outer_step_torch outside pitfalls
      readme replaced_weights resume_model resume_state several_models sickness streaming_torch training undoing updates
      whole_state
   ALL chaos_accuracy
   NEEDS module:numpy module:torch)
 weightmesh_python_tests(CI notebook NEEDS module:numpy module:ipykernel)
 # FSDP2
-weightmesh_python_tests(CI checkpoint_shards shards NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
+weightmesh_python_tests(CI checkpoint_shards global_ranks shards NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
 weightmesh_python_tests(CI integrations_lightning NEEDS module:lightning)
 weightmesh_python_tests(CI integrations_transformers mapped_weights NEEDS module:torch module:transformers module:accelerate)
 # CUDA tensors
@@ -36,6 +36,10 @@ if(WEIGHTMESH_TEST_ON_GPU OR has_cuda_13)
   endforeach()
   weightmesh_script_test(NAME bench_host_copies_smoke TIER ALL ${common}
     ${CMAKE_SOURCE_DIR}/tests/bench/pytorch/host_copies.py --smoke)
+  if(NOT WEIGHTMESH_TEST_ON_GPU)
+    weightmesh_script_test(NAME bench_gpu_counts TIER CI ${common}
+      ${CMAKE_SOURCE_DIR}/tests/bench/pytorch/gpu_counts.py --width 64 --check)
+  endif()
 elseif(WEIGHTMESH_GPU_DOUBLE)
   weightmesh_left_out(python_devices_test CI "needs the headers of CUDA 13")
 endif()

@@ -17,7 +17,9 @@ typedef struct weightmesh_tensor {
   size_t rank;           /* 0: a scalar */
   uint32_t format;       /* of the values: 0 or WEIGHTMESH_FP32 */
   uint32_t kind;         /* weightmesh_kind [WEIGHTMESH_WEIGHT] */
-  uint64_t reserved[4];  /* 0 */
+  /* 0. A shard gives its *whole shape* in the first two: the first extent of the whole tensor, and
+   * the product of its other extents. By them a global model tells a matrix from a table. */
+  uint64_t reserved[4];
 } weightmesh_tensor;
 
 /* A tensor as a row-major matrix, for weightmesh_weights.orthogonalize. */

@@ -36,6 +36,7 @@ struct Tensor {
   float* data = nullptr;
   weightmesh_kind kind = WEIGHTMESH_WEIGHT;  // WEIGHTMESH_STATISTIC: a running mean or variance
   double decay = 0;                          // the sum so far, as in weightmesh_weights
+  uint64_t whole_shape[2] = {};              // of a shard, as in weightmesh_tensor
 };
 
 // weightmesh_options. Empty or 0 selects the default, which is given in brackets.

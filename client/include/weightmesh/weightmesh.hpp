@@ -283,6 +283,7 @@ class Replica {
     for (size_t i = 0; i < tensors.size(); ++i) {
       described[i].name = tensors[i].name.c_str();
       described[i].shape = tensors[i].shape.data();
+      for (const int k : {0, 1}) described[i].reserved[k] = tensors[i].whole_shape[k];
       described[i].rank = tensors[i].shape.size();
       described[i].kind = tensors[i].kind;
     }

@@ -335,10 +335,12 @@ class Mesh:
         """Writes a checkpoint for `resume`: the model, `steps` and `state`. Call it on each replica.
 
         A consensus comes first, and the result says whether it succeeded. If not, or without a mesh,
-        the replica saves its own weights. The file is written all or nothing, and several replicas may
-        name the same one; it is replaced only by a later model of the run.
-        `torch.load(path)["model"]` is the model's state_dict. Under FSDP2 `path` is
-        a folder of torch.distributed.checkpoint.
+        the replica saves its own weights. With "auto" it then saves the global model, if others train on
+        and the script has changed no weights since its last step.
+
+        The file is written all or nothing, and several replicas may name the same one; it is replaced
+        only by a later model of the run. `torch.load(path)["model"]` is the model's state_dict. Under
+        FSDP2 `path` is a folder of torch.distributed.checkpoint.
 
         After a loop over `until` whose stop the run had passed, the file of that stop stays as it is.
 
@@ -359,7 +361,7 @@ class Mesh:
             agreed = bool(average) and self.status != "left" and self._agree(None, None, saves=True)
             if not self._saver.spares(path, self._loops.reached if self._loops.stop is None else None):
                 with self._keeper.saving(path):
-                    self._saver.save(path, frozen, agreed)
+                    self._saver.save(path, frozen, agreed, wants_own=not average)
         return agreed
 
     def take_best(self, score: float | None) -> bool:

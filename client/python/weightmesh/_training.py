@@ -1,10 +1,13 @@
 """What happens at the entry, in a step and in a consensus. The library's course says when."""
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 from time import monotonic
+from typing import ContextManager
 
+from ._model.samples import are_equal
 from ._native import library as _library
 from ._native.course import ALREADY_EQUAL, MISSED, STEP_MAX, Course, Kind, Saved
 from ._outer_optimizer import OuterOptimizer
@@ -46,7 +49,6 @@ class Training:
         self.out_of_reach = 0.0
         self.run_steps = 0  # the length of the run, if a loop has named it
         self._replica = replica
-        self.showing_global = replica.showing_global
         self._weights = weights
         self._state = state
         self._handover = handover
@@ -60,6 +62,7 @@ class Training:
         options = replica.options
         self._by_touch = bool(options.touch)
         self._is_replaced = False  # the weights, and no outer buffer knows that yet
+        self._sample = None  # of the weights as the mesh has left them; None: the script has changed them
         if course.has_local_steps or options.wire in (_library.MOD8, _library.MOD4):
             weights.watch_checkpoints()
         if course.is_auto:
@@ -163,6 +166,8 @@ class Training:
         if not results:
             self._follow_count()
             self._replica.serve()
+        elif course.is_auto:
+            self._sample = self._weights.sample(is_after_call=True)
         result = functools.reduce(_summed, results) if results else _NO_EXCHANGE
         if results and result.in_mesh:
             self._rates.judge(course)
@@ -205,11 +210,23 @@ class Training:
             yield results.append(result)
 
     def agree(self, epsilon, seconds, stop: int | None, saves: bool = False) -> bool:
-        end = monotonic() + (seconds or 0)
+        end, was_untouched = monotonic() + (seconds or 0), self.is_untouched()
         is_equal, is_early = self._agree_once(epsilon, seconds, stop, saves)
         while is_equal and is_early and (not seconds or (seconds := end - monotonic()) > 0.001):
             is_equal, is_early = self._agree_once(epsilon, seconds, stop, saves)
+        self._sample = self._weights.sample(is_after_call=True) if was_untouched else None
         return is_equal
+
+    def is_untouched(self) -> bool:
+        """Whether there is a global model, and the script has changed no weights since its last step."""
+        if self._sample is None or self.standing.has_left:
+            return False
+        return all(self._replica.on_all(lambda: are_equal(self._sample, self._weights.sample(is_after_call=False))))
+
+    def showing_global(self) -> ContextManager[None]:
+        """As that of Replica, unless the library has yet to learn that the weights were replaced."""
+        self._is_replaced |= self._weights.has_loaded_checkpoint()
+        return contextlib.nullcontext() if self._is_replaced else self._replica.showing_global()
 
     def _agree_once(self, epsilon, seconds, stop: int | None, saves: bool) -> tuple[bool, bool]:
         """Whether it has succeeded, and weightmesh_agreement.is_early."""

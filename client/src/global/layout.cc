@@ -27,9 +27,10 @@ uint64_t PartsOf(uint64_t whole, uint64_t most) { return (whole + most - 1) / mo
 std::vector<Piece> Cut(const TensorShape& tensor, uint64_t most) {
   uint64_t rows = tensor.rows;
   uint64_t columns = tensor.parameters / rows;
-  const uint64_t shorter = std::min(rows, columns);
-  const bool is_matrix = !tensor.is_statistic && shorter >= kMatrixExtentMin &&
-                         std::max(rows, columns) <= kMatrixAspectMax * shorter;
+  const auto [shorter, longer] =
+      std::minmax({std::max(rows, tensor.whole[0]), std::max(columns, tensor.whole[1])});
+  const bool is_matrix =
+      !tensor.is_statistic && shorter >= kMatrixExtentMin && longer <= kMatrixAspectMax * shorter;
   if (!is_matrix) columns *= std::exchange(rows, 1);
   // The grid with the fewest tiles, unless they are far from square.
   uint64_t across = PartsOf(columns, most);

@@ -4,6 +4,7 @@
 // about square, because the orthogonalization gains least from a few long rows.
 #pragma once
 
+#include <array>
 #include <cstdint>
 #include <span>
 #include <vector>
@@ -14,6 +15,7 @@ struct TensorShape {
   uint64_t parameters = 0;  // 0: it is tied to an earlier one
   uint64_t rows = 1;        // its first extent
   bool is_statistic = false;
+  std::array<uint64_t, 2> whole = {};  // rows and columns, if it is a shard
 };
 
 // The part of a tensor in a segment.

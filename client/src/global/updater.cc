@@ -47,6 +47,11 @@ void Updater::NoteSet() {
   for (Local& local : locals_) local.is_set = true;
 }
 
+bool Updater::HasUnsentSet() const {
+  return std::ranges::any_of(locals_,
+                             [](const Local& local) { return local.is_set || local.has_merge; });
+}
+
 void Updater::BeginStep(const StepTerms& terms, Protocol& protocol) {
   ++taken_;
   schedule_.BeginStep(terms, &protocol.context());

@@ -32,6 +32,8 @@ class Updater {
   Status TakeGlobal(const Weights& weights, uint64_t step);
   // The script has set x on purpose.
   void NoteSet();
+  // Whether x holds such values, or those of another branch, that are in no update yet.
+  bool HasUnsentSet() const;
 
   void BeginStep(const StepTerms& terms, Protocol& protocol);
   // `is_outdated`: the replica takes the others' mean, and adds nothing to it.

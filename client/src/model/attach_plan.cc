@@ -10,10 +10,10 @@
 #include <cstdlib>
 #include <cstring>
 #include <string_view>
-#include <unordered_set>
 
 #include "client/src/base/caller_struct.h"
 #include "client/src/base/version.h"
+#include "client/src/model/tensor_plan.h"
 #include "client/src/weights/kernels.h"
 #include "proto/automatic_segments.h"
 #include "proto/control_page.h"
@@ -34,23 +34,6 @@ Status Choose(const char* field, uint64_t value, uint64_t first, uint64_t last, 
   if (value == 0) value = fallback;
   if (value < first || value > last) return Invalid(OutOfRange(field, value, first, last));
   *to = static_cast<To>(value);
-  return {};
-}
-
-Status CheckName(const std::string& what, const char* name) {
-  if (name == nullptr || *name == '\0') return Invalid(what + " is empty: give it a name");
-  const size_t bytes = strnlen(name, kNameBytesMax + 1);
-  if (bytes > kNameBytesMax) {
-    return Invalid(what + " is longer than " + std::to_string(kNameBytesMax) +
-                   " bytes: shorten it");
-  }
-  for (size_t i = 0; i < bytes; ++i) {
-    const auto byte = static_cast<unsigned char>(name[i]);
-    if (byte < 0x20 || byte == 0x7f) {
-      return Invalid(what + " holds a control character at byte " + std::to_string(i) +
-                     ": use printable text");
-    }
-  }
   return {};
 }
 
@@ -258,75 +241,6 @@ Status PlanSteps(const weightmesh_options& options, AttachPlan* plan) {
   if (request.settings.size() > kSettingsBytesMax) {
     return Invalid("options.settings has " + std::to_string(request.settings.size()) +
                    " bytes: at most " + std::to_string(kSettingsBytesMax) + "; give a hash");
-  }
-  return {};
-}
-
-Status PlanTensor(const weightmesh_tensor& tensor, size_t index, AttachPlan* plan) {
-  std::string what = "tensors[" + std::to_string(index) + "]";
-  if (Status status = CheckName(what + ".name", tensor.name); !status.ok()) return status;
-  what += " ('" + std::string(tensor.name) + "')";
-  if (tensor.rank > kTensorRankMax) {
-    return Invalid(what + " has rank " + std::to_string(tensor.rank) + ": at most " +
-                   std::to_string(kTensorRankMax));
-  }
-  if (tensor.rank > 0 && tensor.shape == nullptr) {
-    return Invalid(what + " has rank " + std::to_string(tensor.rank) +
-                   " and a null shape: point shape to its extents");
-  }
-  if (tensor.format != 0 && tensor.format != WEIGHTMESH_FP32) {
-    return Invalid(what + " has format " + std::to_string(tensor.format) +
-                   ": only WEIGHTMESH_FP32 is mixed; give the fp32 master weights");
-  }
-  if (tensor.kind > WEIGHTMESH_STATISTIC) {
-    return Invalid(what + " has kind " + std::to_string(tensor.kind) +
-                   ": give WEIGHTMESH_WEIGHT or WEIGHTMESH_STATISTIC");
-  }
-  for (const uint64_t reserved : tensor.reserved) {
-    if (reserved == 0) continue;
-    return Invalid(what + " sets a reserved field: leave it 0, or install the library of the " +
-                   "release whose header the trainer was compiled with");
-  }
-  uint64_t parameters = 1;
-  for (size_t axis = 0; axis < tensor.rank; ++axis) {
-    const uint64_t extent = tensor.shape[axis];
-    if (extent == 0) {
-      return Invalid(what + " has extent 0 on axis " + std::to_string(axis) +
-                     ": leave empty tensors out");
-    }
-    if (__builtin_mul_overflow(parameters, extent, &parameters) || parameters > kParametersMax) {
-      return Invalid(what + " has more than 2^44 parameters: check its shape");
-    }
-  }
-  plan->tensor_parameters.push_back(parameters);
-  attach::Tensor described;
-  described.name = tensor.name;
-  described.shape.assign(tensor.shape, tensor.shape + tensor.rank);
-  if (tensor.kind == WEIGHTMESH_STATISTIC) described.kind = attach::TensorKind::kStatistic;
-  plan->request.tensors.push_back(std::move(described));
-  return {};
-}
-
-Status PlanTensors(const weightmesh_tensor* tensors, size_t tensor_count, AttachPlan* plan) {
-  if (tensors == nullptr || tensor_count == 0) {
-    return Invalid("tensors is empty: describe at least one tensor of the model");
-  }
-  if (tensor_count > attach::kPayloadBytesMax / 16) {
-    return Invalid("weights.count is " + std::to_string(tensor_count) + ": at most " +
-                   std::to_string(attach::kPayloadBytesMax / 16));
-  }
-  std::unordered_set<std::string_view> names;
-  uint64_t parameters = 0;
-  for (size_t i = 0; i < tensor_count; ++i) {
-    if (Status status = PlanTensor(tensors[i], i, plan); !status.ok()) return status;
-    if (!names.insert(tensors[i].name).second) {
-      return Invalid("tensors[" + std::to_string(i) + "] has the name '" + tensors[i].name +
-                     "' of an earlier tensor: give every tensor its own name");
-    }
-    parameters += plan->tensor_parameters.back();
-    if (parameters > kParametersMax) {
-      return Invalid("the model has more than 2^44 parameters: check the shapes");
-    }
   }
   return {};
 }

@@ -2,6 +2,7 @@
 // environment (the variables of `weightmesh run`, LOCAL_RANK, WEIGHTMESH_CPU) and the hostname.
 #pragma once
 
+#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <string>
@@ -37,7 +38,8 @@ constexpr uint64_t kParametersMax = 1ull << 44;  // so that no size of an arena 
 struct AttachPlan {
   std::string socket_path;
   attach::AttachRequest request;
-  std::vector<uint64_t> tensor_parameters;  // of each tensor; 0: tied to an earlier one
+  std::vector<uint64_t> tensor_parameters;            // of each tensor; 0: tied to an earlier one
+  std::vector<std::array<uint64_t, 2>> whole_shapes;  // as in weightmesh_tensor
   TensorMemory ties;
   uint64_t shared_replicas = 0;
   uint32_t mix_threads = 1;

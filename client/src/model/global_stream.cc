@@ -24,9 +24,9 @@ Clock::time_point After(Clock::time_point time, double seconds) {
 global::Layout LayOutGlobalModel(const AttachPlan& plan) {
   std::vector<global::TensorShape> shapes;
   for (const attach::Tensor& tensor : plan.request.tensors) {
-    shapes.push_back({plan.tensor_parameters[shapes.size()],
-                      tensor.shape.empty() ? 1 : tensor.shape[0],
-                      tensor.kind == attach::TensorKind::kStatistic});
+    shapes.push_back(
+        {plan.tensor_parameters[shapes.size()], tensor.shape.empty() ? 1 : tensor.shape[0],
+         tensor.kind == attach::TensorKind::kStatistic, plan.whole_shapes[shapes.size()]});
   }
   return {shapes, plan.request.replicas_min};
 }
@@ -200,13 +200,14 @@ Status GlobalStream::Meet(const Weights& weights, const MeetingTerms& terms, Wai
                                        : "it has not ended in time");
 }
 
-// A replica that has nobody to exchange with knows more than g does.
+// A replica that has nobody to exchange with, or whose script has set x, knows more than g does.
 Status GlobalStream::Show(const Weights& weights, bool is_shown) {
   const auto lock = worker_ != nullptr ? worker_->Lock() : std::unique_lock<std::mutex>();
   global::Passes passes = updater_->PassesOn(weights);
   if (is_shown == this->is_shown()) return {};
   if (!is_shown) return passes.ReplaceAll(std::exchange(hidden_, std::vector<float>()));
-  if (worker_ == nullptr || !worker_->protocol().HasCompany()) return {};
+  if (worker_ == nullptr || !worker_->protocol().HasCompany() || updater_->HasUnsentSet())
+    return {};
   hidden_.resize(layout_.parameters);
   const Status status = passes.ReadAll(hidden_);
   return status.ok() ? passes.ReplaceAll(model_.values()) : status;

@@ -1,6 +1,7 @@
 // The code, the parcels, the layout and the orthogonalization of a global model.
 #include <gtest/gtest.h>
 
+#include <functional>
 #include <map>
 #include <numeric>
 #include <random>
@@ -32,6 +33,74 @@ TEST(GlobalCode, IsNearTheBestUniformCodeWithEqualBitsOnEveryCpu) {
     AddPiece(layout.segments[0].pieces[0], bits, 0, 0, &baseline);
     kBaselineCodeKernels.encode(values.data(), values.size(), baseline.data());
     EXPECT_EQ(baseline, *code);
+  }
+}
+
+// Both passes over a band of 8 rows. Returns the bytes of all that they write.
+std::vector<Code> PassOverBand(const CodeKernels& kernels, std::vector<float> x,
+                               std::vector<float> g, const std::vector<uint32_t>& bits) {
+  const auto count = static_cast<uint32_t>(x.size() / bits.size());
+  const uint32_t columns = count / 8;
+  const std::vector<float> moves = NormalValues(count);
+  std::vector<Code> codes(2 * bits.size());
+  std::vector<update_code::EncodePass> encodes;
+  std::vector<update_code::ApplyPass> applies;
+  for (size_t k = 0; k < bits.size(); ++k) {
+    Code& own = codes[2 * k];
+    AddPiece({.columns = count}, bits[k], 0, 0, &own);
+    Code& step = codes[2 * k + 1] = own;
+    kernels.encode(moves.data(), count, step.data());
+    step[sizeof(update_code::Header) + 2] = 0;  // pruned by the others
+    const update_code::Tile tile = {&x[k * columns], x.size() / 8, columns, count, 0};
+    encodes.push_back({tile, &g[k * count], own.data(), bits[k]});
+    applies.push_back({tile, &g[k * count], 0, 1, {step.data()}, own.data(), -INFINITY, INFINITY});
+  }
+  std::vector<update_code::Measure> measures(bits.size());
+  const size_t band = ContinuesBand(encodes[0].tile, encodes[1].tile) ? bits.size() : 1;
+  for (size_t k = 0; k < bits.size(); k += band) {
+    kernels.encode_updates(std::span(encodes).subspan(k, band), &measures[k]);
+    kernels.apply_steps(std::span(applies).subspan(k, band));
+  }
+  for (const auto bytes : {std::as_bytes(std::span(x)), std::as_bytes(std::span(measures))})
+    std::memcpy(codes.emplace_back(bytes.size()).data(), bytes.data(), bytes.size());
+  return codes;
+}
+
+TEST(GlobalCode, ThePassesGiveEqualBitsOnEveryCpu) {
+  const std::vector<uint32_t> bits = {2, 2, 2, 4, 4, 8};
+  const std::function<float(float)> kinds[] = {
+      [](float value) { return value; },
+      [](float value) { return std::clamp(value, -2.5F, 2.5F); },
+      [](float value) { return value > 2.7F ? 0 : value; },
+      [](float value) { return value > 3.3F    ? NAN
+                               : value < -3.3F ? INFINITY
+                                               : value; },
+      [](float value) { return std::round(value * 64) + 0.5F; },  // some updates are 0
+      [](float value) { return std::pow(value, 9.0F); },
+      [](float value) { return value * 0x1p-102F; },
+      [](float value) { return value * 0x1p123F; }};
+  for (const size_t columns : {9, 50, 128, 200, 333, 512}) {
+    for (const auto& kind : kinds) {
+      std::vector<float> x = NormalValues(8 * columns * bits.size());
+      std::ranges::transform(x, x.begin(), kind);
+      std::vector<float> g(x.rbegin(), x.rend());
+      std::ranges::replace_if(
+          g, [](float value) { return !std::isfinite(value); }, 1);
+      EXPECT_TRUE(PassOverBand(BestCodeKernels(), x, g, bits) ==
+                  PassOverBand(kBaselineCodeKernels, x, g, bits))
+          << columns << " columns of kind " << &kind - kinds;
+    }
+  }
+}
+
+TEST(GlobalCode, AShardIsAMatrixIfTheWholeTensorIsOne) {
+  const auto is_matrix = [](uint64_t rows, uint64_t columns, uint64_t shards) {
+    const TensorShape shard = {rows / shards * columns, rows / shards, false, {rows, columns}};
+    return Layout({&shard, 1}, 4).segments[0].pieces[0].is_matrix;
+  };
+  for (const uint64_t shards : {1, 8, 256}) {
+    EXPECT_TRUE(is_matrix(768, 3072, shards)) << shards;
+    EXPECT_FALSE(is_matrix(50'257, 768, shards)) << shards;
   }
 }
 

@@ -304,6 +304,16 @@ class Lightning(FrameworkTest):
         self.assertEqual(sorted(path.name for path in mounted.glob("[!.]*")), names)
         self.assertEqual(found.best, (str(mounted / names[0]), 2))
 
+    def test_with_auto_a_join_and_a_resume_end_with_equal_bits(self):
+        latecomer, auto = Latecomer(after=3), {"local_steps": "auto"}
+        first = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, auto, latecomer=latecomer), 3)
+        starts, again = [None, first[0].folder / "epoch=2-step=30.ckpt"], {"run_id": "again", **auto}
+        second = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, again, resume=starts[k]), 2)
+        self.assertGreater(min(second[0].steps), 30)
+        for found in first, second:
+            for each in found:
+                self.assertEqual((each.weights, max(each.saved)), (found[0].weights, 40))
+
     def test_a_joiner_saves_the_common_model_and_a_resume_goes_on_from_it(self):
         latecomer, local = Latecomer(after=3), {"local_steps": 4, "local_steps_from": 22}
         found = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, local, latecomer=latecomer), 3)

@@ -72,6 +72,16 @@ class Followed(Trained):
                 self.assert_rates([rate] * 2, kept[-1].step)
                 self.assertEqual(self.weights.optimizers.rate(), rate)
 
+    def test_half_precision_decays_by_its_masters(self) -> None:
+        master = self.module.weight.detach().clone()
+        master.grad = torch.ones_like(master)
+        self.module.bfloat16()
+        self.weights = ModuleWeights(self.module, False, {self.module.weight: master}.get)
+        self.addCleanup(self.weights.release)
+        self.weights.sum_decays()
+        optimizers = [self.make(0.1, values=[each]) for each in (master, self.module.bias)]
+        self.assert_rates([0.1, 0], *(each.step for each in optimizers))
+
     def test_an_optimizer_that_waits_for_its_phase_does_not_count(self) -> None:
         first, second = self.make(0.1), self.make(0.01)
         self.assert_rates([0.1] * 2, first.step)

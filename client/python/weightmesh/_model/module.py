@@ -5,7 +5,7 @@ import contextlib
 import functools
 import logging
 import operator
-from typing import Mapping
+from typing import ContextManager, Mapping
 
 import torch
 
@@ -19,6 +19,7 @@ from .mapped import move_mapped
 from .moments import Moments
 from .optimizers import Optimizers
 from .outside import Outside
+from .samples import Samples
 from .trees import CONTAINERS, children
 from .undoing import Undoing
 from .unmixed import list_names, matches, read_values, warn_of_bytes, write_values
@@ -200,24 +201,26 @@ class ModuleWeights(Weights):
         places = [list(map(torch.Tensor.data_ptr, self._values))]
         if not all(map(torch.Tensor.is_contiguous, self._values)):
             places.append(list(map(torch.Tensor.stride, self._values)))
+        masters = [None] * len(self._owners)
         if self._find_master is not None:
-            places.append([m is not None and m.data_ptr() for m in self._masters(self._owners)])
+            masters = self._masters(self._owners)
+            places.append([m is not None and m.data_ptr() for m in masters])
         if places != self._places:
             move_mapped(self._owners, self._module)  # the trainer may have assigned to `data`
             places[0] = list(map(torch.Tensor.data_ptr, self._values))
             self._copies = Copies(self._device)
-            masters = self._masters(self._owners)
             for k, value in enumerate(self._values):
                 self._place(k, value, masters[k])
+            self.optimizers.note_masters(masters)
             self._undoing.watch([v for v, master in zip(self._values, masters) if master is None])
             addresses[: len(places[0])] = places[0]
             for k, copy in self._copies.items():
                 addresses[k] = copy.data_ptr()
-            self._places = places
+            self._places, self._samples = places, None
             self._raise_versions = _version_raiser(self._values)
         self._undoing.before_mix()
         self._untrained[: len(self._owners)] = [not value.requires_grad for value in self._owners]
-        self.loaded.decay = self._updates.decays(self._owners)
+        self.loaded.decay = self._updates.decays(self._owners, masters)
         if self.memory != _library.CUDA:
             return None
         return torch.cuda.current_stream(self._device).cuda_stream
@@ -290,6 +293,16 @@ class ModuleWeights(Weights):
 
     def sum_decays(self):
         self._updates.sums_decay = True
+
+    def keeping_bits(self) -> ContextManager[None]:
+        self.load(by_touch=True)  # the script may have replaced tensors
+        return self._copies.keeping_bits()
+
+    def sample(self, is_after_call: bool) -> list:
+        if not is_after_call:
+            self.load(by_touch=True)
+        self._samples = self._samples or Samples(self._values)
+        return self._samples.take()
 
     def wait(self):
         wait_for(self._homes)

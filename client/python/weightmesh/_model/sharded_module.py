@@ -5,6 +5,7 @@ import torch.distributed as dist
 
 from .._ranks.process_group import ProcessGroupRanks
 from .._state.values import local_part
+from .layout import memory_order
 from .module import ModuleWeights
 
 
@@ -52,6 +53,14 @@ class ShardWeights(ModuleWeights):
             elif local_part(value).numel():  # a short tensor has no rows for the last ranks
                 own[f"{name} (1 of {self.shards} shards)"] = value
         return own
+
+    def _describe(self):
+        tensors = super()._describe()
+        for k, value in enumerate(self._owners):
+            if _is_cut(value):
+                rows = value.shape[int(memory_order(local_part(value))[1][:1] or 0)]
+                tensors[k] = tensors[k]._replace(whole_shape=(rows, value.numel() // rows))
+        return tensors
 
     def _fill(self, addresses):
         self._reshard()

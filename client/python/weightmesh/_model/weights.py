@@ -11,6 +11,7 @@ from typing import ContextManager, Mapping, NamedTuple, Sequence
 from .._native import library as _library
 from .._ranks.ranks import Ranks
 from .pieces import Piece, cover, flat
+from .samples import Samples
 
 
 class Tensor(NamedTuple):
@@ -19,6 +20,7 @@ class Tensor(NamedTuple):
     name: str
     shape: Sequence[int]  # in the order of memory, the slowest dimension first
     is_statistic: bool = False  # a running statistic: weightmesh_kind
+    whole_shape: tuple[int, int] = (0, 0)  # of a shard, as in weightmesh_tensor
 
 
 class Weights:
@@ -83,6 +85,14 @@ class Weights:
     def store_here(self) -> None:
         """As `store`, but no other rank gets the values."""
         self.store()
+
+    def keeping_bits(self) -> ContextManager[None]:
+        """Surrounds calls that replace the float32 values, and then bring them back."""
+        return contextlib.nullcontext()
+
+    def sample(self, is_after_call: bool) -> list:
+        """Samples.take of the weights. `is_after_call`: the script has not run since `store`."""
+        return Samples(list(self.model.values())).take()
 
     def load(self, by_touch: bool = False) -> None:
         """Finds the present addresses of all tensors. ValueError if the model is no longer the same."""
@@ -158,6 +168,7 @@ class Weights:
         for place, tensor in zip(described, self.tensors):
             place.name = tensor.name.encode()
             place.shape = (ctypes.c_uint64 * len(tensor.shape))(*tensor.shape)
+            place.reserved[:2] = tensor.whole_shape
             place.rank = len(tensor.shape)
             place.kind = _library.STATISTIC if tensor.is_statistic else _library.WEIGHT
         return described

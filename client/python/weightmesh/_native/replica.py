@@ -256,15 +256,17 @@ class Replica:
     @contextlib.contextmanager
     def showing_global(self) -> Iterator[None]:
         """Meanwhile the global model, if there is one, is in the place of this rank's weights."""
-        try:
-            self._show_global(True)
+        if not self.options.has_global_model or self._handle is None:
             yield
-        finally:
-            self._show_global(False)
+            return
+        with self._weights.keeping_bits():  # or this rank would differ from the others of its group
+            try:
+                self._show_global(True)
+                yield
+            finally:
+                self._show_global(False)
 
     def _show_global(self, is_shown: bool) -> None:
-        if not self.options.has_global_model or self._handle is None:
-            return
         with self.waiting:
             self._weights.load(by_touch=True)
             status = library().weightmesh_show_global(self._handle, self._weights.loaded, is_shown)

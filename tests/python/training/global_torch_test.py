@@ -1,0 +1,172 @@
+"""The global model with PyTorch: half precision, unusual memory, and what a checkpoint holds."""
+
+from __future__ import annotations
+
+import threading
+import unittest
+from typing import Any, Callable
+from unittest import mock
+
+import torch
+
+from meshes import MeshTest
+
+AUTO = {"local_steps": "auto", "start_step": 0}
+HALVES = torch.bfloat16, torch.float16
+
+torch.set_num_threads(1)
+
+
+def matrix(dtype: torch.dtype = torch.float32) -> Any:
+    return torch.nn.ParameterList(
+        [torch.linspace(1.1, 1.4, 4096).view(64, 64).to(dtype)]
+    )
+
+
+def values(state: Any) -> list[Any]:
+    return [value.tolist() for value in state.values()]
+
+
+class GlobalTest(MeshTest):
+    def steps(self, mesh: Any, stop: int, move: Callable[[int], Any]) -> None:
+        while mesh.steps < stop:
+            move(mesh.steps)
+            self.clock.seconds += 1000  # beside such a step every wait is short
+            mesh.step()
+
+
+class Types(GlobalTest):
+    def moved(self, dtype: torch.dtype, unit: float, has_masters: bool = False) -> Any:
+        """How far three replicas get, in units. Each moves few weights in a step, by one unit. So
+        most steps of the global model are smaller than that."""
+        models = [matrix(dtype) for _ in range(3)]
+        masters = {x[0]: x[0].detach().float() for x in models if has_masters}
+
+        def work(mesh: Any, model: Any) -> bool:
+            dice, own = torch.Generator().manual_seed(mesh.seed), model[0].data
+
+            def move(_: int) -> None:
+                chosen = torch.rand(64, 64, generator=dice) < 0.05
+                own.copy_(masters.get(model[0], own).add_(unit * chosen))
+
+            self.steps(mesh, 100, move)
+            return bool(mesh.consensus())
+
+        options = {
+            "run_id": f"{dtype} {unit} {has_masters}",
+            "master_weights": masters.get,
+            **AUTO,
+        }
+        self.assertEqual(self.train(models, work, **options), [True] * 3)
+        found = [masters.get(x[0], x[0].detach()) for x in models]
+        for model, each in zip(models, found):
+            self.assertTrue(each.equal(found[0]) and model[0].equal(each.to(dtype)))
+        return (found[0].float() - matrix(dtype)[0].detach().float()) / unit
+
+    def test_half_precision_gets_as_far_as_float32(self) -> None:
+        for dtype, has_masters in (
+            (HALVES[0], False),
+            (HALVES[1], False),
+            (HALVES[0], True),
+        ):
+            with self.subTest(dtype=dtype, has_masters=has_masters):
+                unit = torch.finfo(dtype).eps / (16 if has_masters else 1)
+                wanted, found = (
+                    self.moved(torch.float32, unit),
+                    self.moved(dtype, unit, has_masters),
+                )
+                self.assertAlmostEqual(
+                    float(found.mean() / wanted.mean()), 1, delta=0.15
+                )
+                self.assertLess(found.std(), 1.2 * wanted.std())
+
+    def test_a_replica_that_does_not_train_follows_steps_below_its_precision(
+        self,
+    ) -> None:
+        def work(mesh: Any, model: Any) -> float:
+            self.steps(
+                mesh, 200, lambda _: model[0].data.add_(2**-12)
+            )  # bfloat16 rounds it away
+            return float((model[0].detach().float() - matrix()[0].detach()).mean())
+
+        exact, rounded = self.train([matrix(), matrix(torch.bfloat16)], work, **AUTO)
+        self.assertAlmostEqual(exact, 100 * 2**-12, delta=0.005)
+        self.assertAlmostEqual(rounded, exact, delta=0.005)
+
+    def test_tied_weights_in_channels_last_learn_and_end_equal(self) -> None:
+        def network() -> Any:
+            layers = [torch.nn.Conv2d(16, 16, 3, padding=1) for _ in range(3)]
+            layers[2].weight = layers[0].weight
+            model: Any = torch.nn.Sequential(*layers, torch.nn.BatchNorm2d(16))
+            return model.to(memory_format=torch.channels_last)
+
+        def work(mesh: Any, model: Any) -> Any:
+            optimizer, losses = torch.optim.AdamW(model.parameters(), 3e-3), []
+
+            def move(_: int) -> None:
+                images = torch.randn(8, 16, 3, 3)
+                losses.append((model(images) - images).square().mean())
+                optimizer.zero_grad()
+                losses[-1].backward()
+                optimizer.step()
+
+            self.steps(mesh, 80, move)
+            self.assertLess(losses[-1], losses[0] / 3)
+            return mesh.consensus(), values(model.state_dict())
+
+        with self.assertNoLogs("weightmesh", "WARNING"):
+            first, second = self.train([network(), network()], work, **AUTO)
+        self.assertTrue(first[0] and first == second)
+
+
+class Unanswered(GlobalTest):
+    def saves_own(
+        self, before: Callable[[Any, Any], Any], average: bool = True
+    ) -> bool:
+        """Whether a `save` that the other replica does not answer writes the caller's weights."""
+        path, has_saved = self.new_folder() / "model.pt", threading.Event()
+
+        def work(mesh: Any, model: Any) -> Any:
+            self.steps(
+                mesh, 9, lambda _: model[0].data.add_(1e-3 * torch.randn(64, 64))
+            )
+            if mesh.replica_name == "r1":
+                return self.repeat(mesh.step, lambda _: has_saved.wait(0.01))
+            try:
+                before(mesh, model)
+                agree = mesh._replica.agree
+                with mock.patch.object(
+                    mesh._replica, "agree", lambda *x: agree(*x[:2], 0.05)
+                ):
+                    self.assertFalse(mesh.save(path, average))
+            finally:
+                has_saved.set()
+            saved = torch.load(path)["model"]["0"]
+            torch.testing.assert_close(saved, model[0].data, atol=0.05, rtol=0)
+            return saved.equal(model[0])
+
+        return bool(
+            self.train([matrix(), matrix()], work, run_id=path.parent.name, **AUTO)[0]
+        )
+
+    def test_the_global_model_is_saved(self) -> None:
+        self.assertFalse(self.saves_own(lambda *_: None))
+
+    def test_own_weights_are_saved_if_they_are_wanted_or_new(self) -> None:
+        def load(mesh: Any, model: Any) -> None:
+            model.load_state_dict({"0": model[0] + 1})
+            mesh.step()  # this sends only some segments
+
+        self.assertTrue(self.saves_own(lambda *_: None, average=False))
+        self.assertTrue(self.saves_own(lambda _, model: model[0].data.mul_(1.001)))
+        self.assertTrue(self.saves_own(load))
+
+    def test_the_only_replica_saves_its_last_step(self) -> None:
+        path, model = self.new_folder() / "model.pt", matrix()
+        with self.mesh(model, "r", checkpoint=path, checkpoint_every=0, **AUTO) as mesh:
+            self.steps(mesh, 1, lambda _: model[0].data.add_(1))
+        self.assertTrue(torch.load(path)["model"]["0"].equal(model[0]))
+
+
+if __name__ == "__main__":
+    unittest.main()
