@@ -29,6 +29,7 @@ FIRST_STEPS, STEPS = (
     6,
     6,
 )  # the first ones bring the global model to the GPU, and are not counted
+RUN_STEPS = 80  # so short a run has 2 local steps, however slow the kernels of the double are
 WAITS_MAX, BYTES_MAX = 6, 1.5
 TYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}
 
@@ -67,15 +68,14 @@ def rows(name: str, width: int) -> Iterator[Row]:
         )
         for value in model:
             value.grad = torch.rand_like(value)
-        for _ in range(FIRST_STEPS + STEPS):
+        for _ in mesh.until(FIRST_STEPS + STEPS, total=RUN_STEPS):
+            began = time.monotonic()
             optimizer.step()
             loss = model[-1].sum()
             together.wait()
             await_exchanges(mesh)
             together.wait()
-            replicas.clock.seconds += (
-                1000  # the slow kernels of the double must not count
-            )
+            replicas.clock.seconds += time.monotonic() - began
             with gpus.AllWork() as counted:
                 mesh.step(loss)
             counts.append(counted)

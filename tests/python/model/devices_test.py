@@ -150,6 +150,18 @@ class Kernels(MeshTest):
         plain = trained(["cpu"], "plain", outer_rate=1, outer_momentum=0)
         self.assertLess((found - expected).norm(), 0.1 * (plain - expected).norm())
 
+    def test_auto_in_half_precision_has_timed_checkpoints_and_ends_with_equal_bits(self):
+        def work(mesh, model):
+            model.learn(mesh, 8)
+            return mesh.consensus(), model.bits()
+
+        path = self.new_folder() / "model.pt"
+        models = [Model(places, torch.bfloat16) for places in (self.places, ["cpu"])]
+        untrained, options = models[0].bits(), {"checkpoint": path, "checkpoint_every": 0}
+        first, second = self.train(models, work, local_steps="auto", **options)
+        self.assertTrue(first[0] and first == second and first[1] != untrained)
+        self.assertTrue([x.flatten().tolist() for x in torch.load(path)["model"].values()] == first[1])
+
     def test_a_resume_and_a_join_bring_weights_and_state(self):
         path = self.new_folder() / "model.pt"
         saved, resumed, joined = (Model(self.places, torch.bfloat16) for _ in range(3))

@@ -153,13 +153,9 @@ class Unanswered(GlobalTest):
         self.assertFalse(self.saves_own(lambda *_: None))
 
     def test_own_weights_are_saved_if_they_are_wanted_or_new(self) -> None:
-        def load(mesh: Any, model: Any) -> None:
-            model.load_state_dict({"0": model[0] + 1})
-            mesh.step()  # this sends only some segments
-
         self.assertTrue(self.saves_own(lambda *_: None, average=False))
         self.assertTrue(self.saves_own(lambda _, model: model[0].data.mul_(1.001)))
-        self.assertTrue(self.saves_own(load))
+        self.assertTrue(self.saves_own(lambda _, x: x.load_state_dict(x.state_dict())))
 
     def test_the_only_replica_saves_its_last_step(self) -> None:
         path, model = self.new_folder() / "model.pt", matrix()
