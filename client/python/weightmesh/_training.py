@@ -221,7 +221,10 @@ class Training:
         """Whether there is a global model, and the script has changed no weights since its last step."""
         if self._sample is None or self.standing.has_left:
             return False
-        return all(self._replica.on_all(lambda: are_equal(self._sample, self._weights.sample(is_after_call=False))))
+        try:
+            return all(self._replica.on_all(lambda: are_equal(self._sample, self._weights.sample(is_after_call=False))))
+        except ValueError:  # the model has other tensors by now
+            return False
 
     def showing_global(self) -> ContextManager[None]:
         """As that of Replica, unless the library has yet to learn that the weights were replaced."""

@@ -17,18 +17,13 @@ from typing import Any, Iterator
 
 import torch
 
-sys.path[:0] = [
-    str(Path(__file__).parents[2] / name) for name in ("python", "bench/links")
-]
+sys.path[:0] = [str(Path(__file__).parents[2] / name) for name in ("python", "bench/links")]
 
 import gpus  # noqa: E402
 from meshes import SECONDS_MAX, MeshTest  # noqa: E402
 from rows import Row  # noqa: E402
 
-FIRST_STEPS, STEPS = (
-    6,
-    6,
-)  # the first ones bring the global model to the GPU, and are not counted
+FIRST_STEPS, STEPS = (6, 6)  # the first ones bring the global model to the GPU, and are not counted
 RUN_STEPS = 80  # so short a run has 2 local steps, however slow the kernels of the double are
 WAITS_MAX, BYTES_MAX = 6, 1.5
 TYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}
@@ -38,12 +33,7 @@ def gpt2(width: int, dtype: torch.dtype, device: str) -> torch.nn.Module:
     norm = [(width,)] * 2
     layer = [*norm, (3 * width, width), (3 * width,), (width, width), (width,)]
     layer += [*norm, (4 * width, width), (4 * width,), (width, 4 * width), (width,)]
-    shapes = [
-        (50257 * width // 768, width),
-        (1024 * width // 768, width),
-        *12 * layer,
-        *norm,
-    ]
+    shapes = [(50257 * width // 768, width), (1024 * width // 768, width), *12 * layer, *norm]
     torch.manual_seed(1)
     return torch.nn.ParameterList((torch.rand(x) + 1).to(device, dtype) for x in shapes)
 
@@ -51,9 +41,7 @@ def gpt2(width: int, dtype: torch.dtype, device: str) -> torch.nn.Module:
 def await_exchanges(mesh: Any) -> None:
     """Returns when the threads of this process have rested for a while, and nothing has come."""
     updates, seconds = -1, 0.0
-    while (
-        updates != mesh._replica.look().updates or time.process_time() > seconds + 0.01
-    ):
+    while updates != mesh._replica.look().updates or time.process_time() > seconds + 0.01:
         updates, seconds = mesh._replica.look().updates, time.process_time()
         time.sleep(0.15)
 
@@ -62,10 +50,7 @@ def rows(name: str, width: int) -> Iterator[Row]:
     replicas, together = MeshTest(), threading.Barrier(2, timeout=10 * SECONDS_MAX)
 
     def work(mesh: Any, model: Any) -> tuple[list[Any], Any]:
-        optimizer, counts = (
-            torch.optim.SGD(model.parameters(), lr=0.01, foreach=True),
-            [],
-        )
+        optimizer, counts = (torch.optim.SGD(model.parameters(), lr=0.01, foreach=True), [])
         for value in model:
             value.grad = torch.rand_like(value)
         for _ in mesh.until(FIRST_STEPS + STEPS, total=RUN_STEPS):
@@ -85,9 +70,7 @@ def rows(name: str, width: int) -> Iterator[Row]:
     parameters = sum(value.numel() for value in models[0].parameters())
     try:
         replicas.setUp()
-        counts, totals = replicas.train(models, work, local_steps="auto", start_step=0)[
-            0
-        ]
+        counts, totals = replicas.train(models, work, local_steps="auto", start_step=0)[0]
     finally:
         replicas.doCleanups()
     waits = [each.waits for each in counts]
@@ -95,39 +78,25 @@ def rows(name: str, width: int) -> Iterator[Row]:
     detail = f"{min(waits)} to {max(waits)}; {operators:.0f} operators of PyTorch"
     what = "waits for the GPU in a step"
     yield Row(
-        f"global-waits-{name}",
-        what,
-        sum(waits) / STEPS,
-        "less",
-        WAITS_MAX,
-        detail,
-        "",
-        "waits",
+        f"global-waits-{name}", what, sum(waits) / STEPS, "less", WAITS_MAX, detail, "", "waits"
     )
     detail = f"{parameters:,} parameters, {totals.local_steps} local steps, {totals.bits} bits"
     crossed = sum(each.bus_bytes for each in counts) / STEPS / parameters
     what = "over the bus, for a parameter and step"
-    yield Row(
-        f"global-bus-{name}", what, crossed, "less", BYTES_MAX, detail, unit="bytes"
-    )
+    yield Row(f"global-bus-{name}", what, crossed, "less", BYTES_MAX, detail, unit="bytes")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", default="", help="rows whose name begins with this")
-    parser.add_argument(
-        "--json", default=os.devnull, help="append the rows to this file"
-    )
-    parser.add_argument(
-        "--width", type=int, default=768, help="GPT-2's 768 needs 8 GB of memory"
-    )
-    parser.add_argument(
-        "--check", action="store_true", help="fail if a row misses its bar"
-    )
+    parser.add_argument("--json", default=os.devnull, help="append the rows to this file")
+    parser.add_argument("--width", type=int, default=768, help="GPT-2's 768 needs several GB")
+    parser.add_argument("--check", action="store_true", help="fail if a row misses its bar")
     options = parser.parse_args()
     torch.set_num_threads(1)
+    names = [name for name in TYPES if options.only.endswith(name)] or TYPES
     with open(options.json, "a") as file:
-        for row in (row for name in TYPES for row in rows(name, options.width)):
+        for row in (row for name in names for row in rows(name, options.width)):
             if row.name.startswith(options.only):
                 print(row.as_text(), flush=True)
                 print(row.as_json(), file=file)

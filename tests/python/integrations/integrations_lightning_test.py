@@ -307,7 +307,8 @@ class Lightning(FrameworkTest):
     def test_with_auto_a_join_and_a_resume_end_with_equal_bits(self):
         latecomer, auto = Latecomer(after=3), {"local_steps": "auto"}
         first = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, auto, latecomer=latecomer), 3)
-        starts, again = [None, first[0].folder / "epoch=2-step=30.ckpt"], {"run_id": "again", **auto}
+        starts = [None, first[0].folder / "epoch=2-step=30.ckpt"]
+        again = {"run_id": "again", **auto}
         second = self.run_replicas(lambda k: self.fit(BY_EPOCH, k, again, resume=starts[k]), 2)
         self.assertGreater(min(second[0].steps), 30)
         for found in first, second:

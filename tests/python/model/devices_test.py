@@ -160,7 +160,8 @@ class Kernels(MeshTest):
         untrained, options = models[0].bits(), {"checkpoint": path, "checkpoint_every": 0}
         first, second = self.train(models, work, local_steps="auto", **options)
         self.assertTrue(first[0] and first == second and first[1] != untrained)
-        self.assertTrue([x.flatten().tolist() for x in torch.load(path)["model"].values()] == first[1])
+        saved = torch.load(path)["model"].values()
+        self.assertTrue([value.flatten().tolist() for value in saved] == first[1])
 
     def test_a_resume_and_a_join_bring_weights_and_state(self):
         path = self.new_folder() / "model.pt"

@@ -44,10 +44,7 @@ class RanksTest(GroupsTest):
         return step
 
     def assert_joins_and_resumes(self, wrap: Callable[[Any], Any]) -> None:
-        folder, trains, has_joined = (
-            self.new_folder(),
-            *(multiprocessing.Event() for _ in "ab"),
-        )
+        folder, trains, has_joined = (self.new_folder(), *(multiprocessing.Event() for _ in "ab"))
 
         def work(group: int, _: int) -> Any:
             model, resumed = wrap(network(group)), wrap(network(2))
@@ -56,9 +53,7 @@ class RanksTest(GroupsTest):
             with self.mesh(model, f"r{group}", **options) as mesh:
                 step = self.trainer(mesh, model)
                 losses = [step() for _ in range(5 if group else 40)]
-                self.assertLess(
-                    losses[0 if group else -1], 0.8
-                )  # an untrained model has 1
+                self.assertLess(losses[0 if group else -1], 0.8)  # an untrained model has 1
                 (has_joined if group else trains).set()
                 while not all(mesh._replica.on_all(has_joined.is_set)):
                     step()
@@ -67,9 +62,7 @@ class RanksTest(GroupsTest):
                 self.assertTrue(mesh.save(folder / "model"))
             options.update(run_id="again", resume=folder / "model", replicas_min=2)
             with self.mesh(resumed, f"r{group}", **options) as again:
-                self.assertTrue(
-                    (again.steps, whole(resumed)) == (mesh.steps, whole(model))
-                )
+                self.assertTrue((again.steps, whole(resumed)) == (mesh.steps, whole(model)))
                 self.assertLess(self.trainer(again, resumed)(), 0.8)
                 self.assertTrue(again.consensus())
             return whole(model), whole(resumed)
@@ -79,31 +72,21 @@ class RanksTest(GroupsTest):
 
 
 class Groups(RanksTest):
-    def test_ranks_stay_equal_around_checkpoints_and_get_only_what_has_changed(
-        self,
-    ) -> None:
+    def test_ranks_stay_equal_around_checkpoints_and_get_only_what_has_changed(self) -> None:
         folder = self.new_folder()
 
         def work(group: int, _: int) -> Any:
             model, seen = network().bfloat16(), []
-            options = {
-                "checkpoint": folder / f"{group}.pt",
-                "checkpoint_every": 0,
-                **AUTO,
-            }
+            options = {"checkpoint": folder / f"{group}.pt", "checkpoint_every": 0, **AUTO}
             options.update(group=torch.distributed.group.WORLD, replicas_min=2)
             with self.mesh(model, f"r{group}", **options) as mesh:
                 step, ranks = self.trainer(mesh, model), mesh._weights.ranks
-                with mock.patch.object(
-                    ranks, "broadcast", wraps=ranks.broadcast
-                ) as broadcast:
+                with mock.patch.object(ranks, "broadcast", wraps=ranks.broadcast) as broadcast:
                     for _ in range(30):
                         step()
                         seen.append(whole(model))
                 self.assertTrue(mesh.consensus())
-            sent = sum(
-                x.numel() for call in broadcast.call_args_list for x in call.args[0]
-            )
+            sent = sum(x.numel() for call in broadcast.call_args_list for x in call.args[0])
             self.assertTrue(0 < sent < 0.75 * sum(map(len, seen)), sent)
             return seen
 
@@ -124,19 +107,14 @@ class Shards(RanksTest):
             with self.mesh(model, f"r{group}", replicas_min=2, **options) as mesh:
                 shapes = [tuple(each.reserved[:2]) for each in mesh._weights.describe()]
                 self.assertEqual(shapes, [(33, 33), (33, 1)] * 4)
-                self.trainer(
-                    mesh, model
-                )()  # the last layer is due only in the second step
+                self.trainer(mesh, model)()  # the last layer is due only in the second step
                 read_checkpoint(options["checkpoint"], saved)
                 found = [
-                    x[3].weight.full_tensor().equal(network()[3].weight)
-                    for x in (saved, model)
+                    x[3].weight.full_tensor().equal(network()[3].weight) for x in (saved, model)
                 ]
                 return found, mesh.consensus()
 
-        self.assertEqual(
-            self.run_groups(work, groups=2), [[([True, False], True)] * 2] * 2
-        )
+        self.assertEqual(self.run_groups(work, groups=2), [[([True, False], True)] * 2] * 2)
 
     def test_all_shards_recover_from_nan(self) -> None:
         def work(group: int, _: int) -> Any:

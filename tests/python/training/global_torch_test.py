@@ -18,9 +18,7 @@ torch.set_num_threads(1)
 
 
 def matrix(dtype: torch.dtype = torch.float32) -> Any:
-    return torch.nn.ParameterList(
-        [torch.linspace(1.1, 1.4, 4096).view(64, 64).to(dtype)]
-    )
+    return torch.nn.ParameterList([torch.linspace(1.1, 1.4, 4096).view(64, 64).to(dtype)])
 
 
 def values(state: Any) -> list[Any]:
@@ -52,11 +50,7 @@ class Types(GlobalTest):
             self.steps(mesh, 100, move)
             return bool(mesh.consensus())
 
-        options = {
-            "run_id": f"{dtype} {unit} {has_masters}",
-            "master_weights": masters.get,
-            **AUTO,
-        }
+        options = {"run_id": f"{dtype} {unit} {has_masters}", "master_weights": masters.get, **AUTO}
         self.assertEqual(self.train(models, work, **options), [True] * 3)
         found = [masters.get(x[0], x[0].detach()) for x in models]
         for model, each in zip(models, found):
@@ -64,29 +58,19 @@ class Types(GlobalTest):
         return (found[0].float() - matrix(dtype)[0].detach().float()) / unit
 
     def test_half_precision_gets_as_far_as_float32(self) -> None:
-        for dtype, has_masters in (
-            (HALVES[0], False),
-            (HALVES[1], False),
-            (HALVES[0], True),
-        ):
+        for dtype, has_masters in ((HALVES[0], False), (HALVES[1], False), (HALVES[0], True)):
             with self.subTest(dtype=dtype, has_masters=has_masters):
                 unit = torch.finfo(dtype).eps / (16 if has_masters else 1)
                 wanted, found = (
                     self.moved(torch.float32, unit),
                     self.moved(dtype, unit, has_masters),
                 )
-                self.assertAlmostEqual(
-                    float(found.mean() / wanted.mean()), 1, delta=0.15
-                )
+                self.assertAlmostEqual(float(found.mean() / wanted.mean()), 1, delta=0.15)
                 self.assertLess(found.std(), 1.2 * wanted.std())
 
-    def test_a_replica_that_does_not_train_follows_steps_below_its_precision(
-        self,
-    ) -> None:
+    def test_a_replica_that_does_not_train_follows_steps_below_its_precision(self) -> None:
         def work(mesh: Any, model: Any) -> float:
-            self.steps(
-                mesh, 200, lambda _: model[0].data.add_(2**-12)
-            )  # bfloat16 rounds it away
+            self.steps(mesh, 200, lambda _: model[0].data.add_(2**-12))  # bfloat16 rounds it away
             return float((model[0].detach().float() - matrix()[0].detach()).mean())
 
         exact, rounded = self.train([matrix(), matrix(torch.bfloat16)], work, **AUTO)
@@ -120,24 +104,18 @@ class Types(GlobalTest):
 
 
 class Unanswered(GlobalTest):
-    def saves_own(
-        self, before: Callable[[Any, Any], Any], average: bool = True
-    ) -> bool:
+    def saves_own(self, before: Callable[[Any, Any], Any], average: bool = True) -> bool:
         """Whether a `save` that the other replica does not answer writes the caller's weights."""
         path, has_saved = self.new_folder() / "model.pt", threading.Event()
 
         def work(mesh: Any, model: Any) -> Any:
-            self.steps(
-                mesh, 9, lambda _: model[0].data.add_(1e-3 * torch.randn(64, 64))
-            )
+            self.steps(mesh, 9, lambda _: model[0].data.add_(1e-3 * torch.randn(64, 64)))
             if mesh.replica_name == "r1":
                 return self.repeat(mesh.step, lambda _: has_saved.wait(0.01))
             try:
                 before(mesh, model)
                 agree = mesh._replica.agree
-                with mock.patch.object(
-                    mesh._replica, "agree", lambda *x: agree(*x[:2], 0.05)
-                ):
+                with mock.patch.object(mesh._replica, "agree", lambda *x: agree(*x[:2], 0.05)):
                     self.assertFalse(mesh.save(path, average))
             finally:
                 has_saved.set()
@@ -145,9 +123,7 @@ class Unanswered(GlobalTest):
             torch.testing.assert_close(saved, model[0].data, atol=0.05, rtol=0)
             return saved.equal(model[0])
 
-        return bool(
-            self.train([matrix(), matrix()], work, run_id=path.parent.name, **AUTO)[0]
-        )
+        return bool(self.train([matrix(), matrix()], work, run_id=path.parent.name, **AUTO)[0])
 
     def test_the_global_model_is_saved(self) -> None:
         self.assertFalse(self.saves_own(lambda *_: None))

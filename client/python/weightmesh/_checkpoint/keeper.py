@@ -40,22 +40,16 @@ class Terms(NamedTuple):
 def check_terms(path: Any, every: Any, frozen: bool | None) -> Terms | None:
     """Refuses at the start what would otherwise fail after minutes of training."""
     if isinstance(every, bool) or not hasattr(every, "__float__") or not every >= 0:
-        raise ValueError(
-            f"checkpoint_every is {every!r}; it must be seconds, 0 or more"
-        )
+        raise ValueError(f"checkpoint_every is {every!r}; it must be seconds, 0 or more")
     if path is None:
         return None
     if not isinstance(path, (str, os.PathLike)):
         raise TypeError(f"checkpoint is {path!r}; it must be a path, such as 'run.pt'")
     folder = os.path.dirname(os.path.realpath(path))
     if not os.path.isdir(folder):
-        raise ValueError(
-            f"the checkpoint {path} has no folder: make or mount {folder} first"
-        )
+        raise ValueError(f"the checkpoint {path} has no folder: make or mount {folder} first")
     if not os.access(folder, os.W_OK | os.X_OK):
-        raise ValueError(
-            f"the checkpoint {path} cannot be written: name a writable folder"
-        )
+        raise ValueError(f"the checkpoint {path} cannot be written: name a writable folder")
     return Terms(os.path.join(os.getcwd(), path), float(every), frozen)
 
 
@@ -100,25 +94,13 @@ class Keeper(NoKeeper):
     """`leave` is the Mesh's method. `is_saved`: a write would add nothing to what is there."""
 
     def __init__(
-        self,
-        terms: Terms,
-        saver: Saver,
-        weights: Any,
-        leave: Callable[[], None],
-        is_saved: bool,
+        self, terms: Terms, saver: Saver, weights: Any, leave: Callable[[], None], is_saved: bool
     ) -> None:
-        self._terms, self._saver, self._weights, self._ranks = (
-            terms,
-            saver,
-            weights,
-            weights.ranks,
-        )
+        self._terms, self._saver, self._weights, self._ranks = terms, saver, weights, weights.ranks
         self._leave = weakref.WeakMethod(leave)  # a Mesh that is dropped leaves its run
         self._process, self._thread = os.getpid(), threading.get_ident()
         self._saved = saver.progress() if is_saved else None
-        self._ended_with: Progress | None = (
-            None  # of the write at a loop's end, until a turn
-        )
+        self._ended_with: Progress | None = None  # of the write at a loop's end, until a turn
         self._written_at = monotonic()
         self._shapes = _shapes_of(weights.model)
         self._writer: threading.Thread | None = None
@@ -141,9 +123,7 @@ class Keeper(NoKeeper):
             yield
         finally:
             self._depth -= 1
-            if self._is_open() and not (
-                self._depth or self._awaits_step or sys.is_finalizing()
-            ):
+            if self._is_open() and not (self._depth or self._awaits_step or sys.is_finalizing()):
                 self._become_idle()
 
     def before_turn(self) -> None:
@@ -173,9 +153,7 @@ class Keeper(NoKeeper):
         self._written_at = monotonic()
         self._saved = self._ended_with = self._saver.progress()
         with self._noting_failure():
-            self._saver.save(
-                self._terms.path, self._terms.frozen, agreed, is_asked=False
-            )
+            self._saver.save(self._terms.path, self._terms.frozen, agreed, is_asked=False)
             self._error = None
         # The script is about to step that scheduler, and a resume needs the result.
         self._awaits_step = not is_sure and self._saver.has_epoch_schedule()
@@ -191,11 +169,7 @@ class Keeper(NoKeeper):
         self._await_writer()
         yield
         if os.path.realpath(path) == os.path.realpath(self._terms.path):
-            self._written_at, self._saved, self._error = (
-                monotonic(),
-                self._saver.progress(),
-                None,
-            )
+            self._written_at, self._saved, self._error = monotonic(), self._saver.progress(), None
 
     def close(self) -> None:
         if not self._is_open():
@@ -268,10 +242,7 @@ class Keeper(NoKeeper):
         if not self._is_open():
             return
         signals.hold(self)
-        is_stale, self._ended_with = (
-            self._ended_with not in (None, self._saver.progress()),
-            None,
-        )
+        is_stale, self._ended_with = self._ended_with not in (None, self._saver.progress()), None
         seconds = 0 if is_stale and not in_step else self._terms.every_seconds
         number, is_due, has_handler = self._ask_ranks(seconds)
         if number and has_handler and not self._ends_by:
@@ -291,17 +262,11 @@ class Keeper(NoKeeper):
         try:
             if leave := self._leave():  # the others must not wait for the disk
                 leave()
-            self._ranks.on_all(
-                self._await_writer
-            )  # torchrun ends all ranks when one has ended
+            self._ranks.on_all(self._await_writer)  # torchrun ends all ranks when one has ended
             if self._ranks.rank == 0 and self._error is None:
                 _log.warning(
                     "%s in step %d: this replica ends, and its next start goes on from %s",
-                    *(
-                        signal.Signals(number).name,
-                        self._saver.progress().step,
-                        self._terms.path,
-                    ),
+                    *(signal.Signals(number).name, self._saver.progress().step, self._terms.path),
                 )
             signals.tell_script()
         finally:
@@ -379,10 +344,7 @@ class Keeper(NoKeeper):
             yield
         except (OSError, ValueError, MemoryError, RuntimeError, TypeError) as error:
             if str(error) != str(self._error) and self._ranks.rank == 0:
-                _log.error(
-                    "the checkpoint lags behind the training: %s",
-                    str(error) or "no memory",
-                )
+                _log.error("the checkpoint lags behind the training: %s", str(error) or "no memory")
             # The traceback would keep the copy of the model.
             error.__cause__ = error.__context__ = None
             self._saved, self._error = None, error.with_traceback(None)
@@ -396,9 +358,5 @@ class Keeper(NoKeeper):
 
 
 def _shapes_of(model: Any) -> list[tuple[Any, ...]]:
-    named = (
-        model.named_parameters()
-        if hasattr(model, "named_parameters")
-        else model.items()
-    )
+    named = model.named_parameters() if hasattr(model, "named_parameters") else model.items()
     return [(name, value.shape, value.dtype) for name, value in named]

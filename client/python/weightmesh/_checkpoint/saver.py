@@ -42,26 +42,12 @@ class Saver:
     """All ranks have one, and call its methods together."""
 
     def __init__(
-        self,
-        weights: Any,
-        state: State,
-        origin: Origin | None,
-        training: Any,
-        replica_name: str,
+        self, weights: Any, state: State, origin: Origin | None, training: Any, replica_name: str
     ) -> None:
-        self._weights, self._state, self._origin, self._training = (
-            weights,
-            state,
-            origin,
-            training,
-        )
+        self._weights, self._state, self._origin, self._training = weights, state, origin, training
         self._standing, self._replica_name = training.standing, replica_name
-        self._protected: tuple[os.stat_result, str] | None = (
-            None  # a file, and its later label
-        )
-        self._misnamed: tuple[int, int, str] | None = (
-            None  # a past stop, the true step, a new file
-        )
+        self._protected: tuple[os.stat_result, str] | None = None  # a file, and its later label
+        self._misnamed: tuple[int, int, str] | None = None  # a past stop, the true step, a new file
         self._paths: set[str] = set()  # that were saved to at that stop
         self._has_told_misnamed = False
 
@@ -92,9 +78,7 @@ class Saver:
         is_past = stop.step < own.step and not stop.is_overrun
         find = functools.partial(stored_version, path, self._weights.model)
         found = self._weights.holders.on_first(find) if is_past else None
-        self._watch_names(
-            os.fspath(path), stop.step, is_new_and_late=is_past and found is None
-        )
+        self._watch_names(os.fspath(path), stop.step, is_new_and_late=is_past and found is None)
         if found is None or not stop.step <= found.step < own.step:
             return False
         # A resume gives the run a new name.
@@ -117,9 +101,7 @@ class Saver:
         is_global = not (agreed or wants_own) and self._training.is_untouched()
         on_first(lambda: self._write(path, state, is_asked, is_global))
 
-    def copy_own(
-        self, path: str, frozen: bool | None, in_step: bool
-    ) -> Callable[[], None]:
+    def copy_own(self, path: str, frozen: bool | None, in_step: bool) -> Callable[[], None]:
         """Returns the write of the global model, or else of the replica's own. Of a group only
         rank 0 calls this. Except under FSDP2, another thread may write during the training."""
         state = self._state.for_checkpoint(self._weights.model, in_step)
@@ -135,16 +117,12 @@ class Saver:
         with self._training.showing_global() if is_global else contextlib.nullcontext():
             self._prepare(path, state, is_asked, copies=False)()
 
-    def _add_origin(
-        self, state: Any, frozen: bool | None, agreed: bool, is_asked: bool
-    ) -> None:
+    def _add_origin(self, state: Any, frozen: bool | None, agreed: bool, is_asked: bool) -> None:
         if self._origin is not None:
             if frozen is None:
                 self._origin.warn_if_mostly_base(state, is_asked)
             elif not frozen:
-                state.update(
-                    self._origin.without_base(self._training.unite if agreed else None)
-                )
+                state.update(self._origin.without_base(self._training.unite if agreed else None))
             self._origin.warn_of_losses(state)
 
     def _prepare(
@@ -152,9 +130,7 @@ class Saver:
     ) -> Callable[[], None]:
         version, since = self._standing.version(), self._standing.replaces_until()
         course = self._training.course
-        rest = Checkpoint(
-            version, state, course.record() if course.has_local_steps else None
-        )
+        rest = Checkpoint(version, state, course.record() if course.has_local_steps else None)
         write_to = prepare_checkpoint(path, self._weights.model, rest, copies)
 
         def write() -> None:

@@ -12,18 +12,14 @@ from .pieces import Piece, batches, flat
 
 _HALVES = torch.bfloat16, torch.float16
 
-_Links = Dict[
-    int, torch.Tensor
-]  # by the number of a copy: a tensor, permuted into its order
+_Links = Dict[int, torch.Tensor]  # by the number of a copy: a tensor, permuted into its order
 _Views = Sequence[torch.Tensor]
 
 
 def check_types(tensor: torch.Tensor, master: torch.Tensor | None) -> None:
     if master is None and tensor.dtype not in (torch.float32, torch.float64, *_HALVES):
         raise TypeError(f"weights of type {tensor.dtype} cannot be mixed; use float32")
-    if master is not None and (
-        master.shape != tensor.shape or master.dtype != torch.float32
-    ):
+    if master is not None and (master.shape != tensor.shape or master.dtype != torch.float32):
         raise ValueError(
             f"master_weights gave {master.dtype} of shape {tuple(master.shape)} for a parameter "
             f"of shape {tuple(tensor.shape)}; it must give float32 of the parameter's shape"
@@ -49,12 +45,7 @@ class Copies(Dict[int, torch.Tensor]):
         if master is not None:
             self[k], self._mastered[k] = source, permuted(tensor.data, tensor)
         is_alike = source.device == self._device and source.stride() == tensor.stride()
-        if (
-            is_alike
-            and source.dtype == torch.float32
-            and is_dense(source)
-            and is_aligned(source)
-        ):
+        if is_alike and source.dtype == torch.float32 and is_dense(source) and is_aligned(source):
             return
         self._sources[k] = permuted(source, tensor)
         crosses = source.device != self._device and source.dtype not in _HALVES
@@ -83,20 +74,14 @@ class Copies(Dict[int, torch.Tensor]):
     def keeping_bits(self) -> Iterator[None]:
         """Restores the tensors of other types, which a load and a store may round anew."""
         linked = [*self._sources.values(), *self._mastered.values()]
-        kept = [
-            (each, each.to("cpu", copy=True))
-            for each in linked
-            if each.dtype != torch.float32
-        ]
+        kept = [(each, each.to("cpu", copy=True)) for each in linked if each.dtype != torch.float32]
         try:
             yield
         finally:
             for tensor, before in kept:
                 tensor.copy_(before)
 
-    def _batches(
-        self, links: _Links, pieces: Iterable[Piece]
-    ) -> Iterator[tuple[_Views, _Views]]:
+    def _batches(self, links: _Links, pieces: Iterable[Piece]) -> Iterator[tuple[_Views, _Views]]:
         """Views of tensors of one type and device, and views of their copies with equal shapes."""
         kinds: dict[Any, list[Piece]] = {}
         for piece in pieces if links else ():
@@ -150,25 +135,18 @@ def _joined(
 
 def _split(whole: torch.Tensor, views: _Views) -> list[torch.Tensor]:
     parts = whole.split([view.numel() for view in views]) if len(views) > 1 else [whole]
-    return [
-        part if view.dim() == 1 else part.view(view.shape)
-        for part, view in zip(parts, views)
-    ]
+    return [part if view.dim() == 1 else part.view(view.shape) for part, view in zip(parts, views)]
 
 
 def _copy_all(targets: _Views, sources: _Views) -> None:
-    if (
-        hasattr(torch, "_foreach_copy_") and targets[0].device == sources[0].device
-    ):  # from 2.1 on
+    if hasattr(torch, "_foreach_copy_") and targets[0].device == sources[0].device:  # from 2.1 on
         torch._foreach_copy_(list(targets), list(sources))
     else:
         for target, source in zip(targets, sources):
             target.copy_(source)
 
 
-def _empty(
-    count: int, dtype: torch.dtype, device: torch.device, crosses: bool
-) -> torch.Tensor:
+def _empty(count: int, dtype: torch.dtype, device: torch.device, crosses: bool) -> torch.Tensor:
     """Host memory is page-locked if its content `crosses` the bus."""
     if crosses and device.type == "cpu":
         with contextlib.suppress(RuntimeError):  # the system may lock no more memory

@@ -35,27 +35,17 @@ class Optimizers:
     def __init__(self, module: torch.nn.Module, has_masters: bool) -> None:
         self._module = module
         self.followed: list[Followed] = []
-        self._by_id: weakref.WeakValueDictionary[int, Followed] = (
-            weakref.WeakValueDictionary()
-        )
+        self._by_id: weakref.WeakValueDictionary[int, Followed] = weakref.WeakValueDictionary()
         # Those of other models, by their id and their number of groups.
-        self._others: weakref.WeakValueDictionary[Any, Any] = (
-            weakref.WeakValueDictionary()
-        )
-        self.idle_steps = (
-            0  # since the last one in which an optimizer has shown an update
-        )
+        self._others: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
+        self.idle_steps = 0  # since the last one in which an optimizer has shown an update
         self._search_after = _IDLE_STEPS_MIN
         self._of_process: list[weakref.ref[Any]] = []
         self._looks_for_copies = not has_masters
         self._master_ids: set[int] = set()
         self.are_several = False  # there are optimizers with different parameters
-        self._versions: dict[
-            Followed, int
-        ] = {}  # of their parameters, in the last step
-        self._movers: set[Followed] | None = (
-            set()
-        )  # those that stepped then; None: warned
+        self._versions: dict[Followed, int] = {}  # of their parameters, in the last step
+        self._movers: set[Followed] | None = set()  # those that stepped then; None: warned
         self._past_movers: set[Followed] = set()
 
     def watch(self, step: int) -> None:
@@ -64,16 +54,10 @@ class Optimizers:
             self._search()
             step_calls.listeners[id(self)] = self
         self._note_updates()
-        if (
-            self._search_after <= self.idle_steps < step
-        ):  # a new one may step without a call
-            self._search_after = (
-                _IDLE_STEPS_MIN if self._search() else 2 * self.idle_steps
-            )
+        if self._search_after <= self.idle_steps < step:  # a new one may step without a call
+            self._search_after = _IDLE_STEPS_MIN if self._search() else 2 * self.idle_steps
         if self._looks_for_copies:
-            self._look_for_copies(
-                _alive(x for x in self.followed if x.steps in _COPY_STEPS)
-            )
+            self._look_for_copies(_alive(x for x in self.followed if x.steps in _COPY_STEPS))
         self.are_several = len({each.ids for each in self.followed}) > 1
         if self.are_several and self.followed[-1].steps <= _TURN_STEPS:
             self._look_for_turns()
@@ -102,39 +86,23 @@ class Optimizers:
 
     def all_parameters(self) -> list[torch.Tensor]:
         """The parameters of all optimizers of the process, also of other models."""
-        alive = [
-            *filter(None, (each() for each in self._of_process)),
-            *_alive(self.followed),
-        ]
+        alive = [*filter(None, (each() for each in self._of_process)), *_alive(self.followed)]
         return [value for optimizer in alive for value in _parameters(optimizer)]
 
     def steps_taken(self) -> int:
         """The highest step count in the optimizers' state, or 0."""
         found = self._present()
-        places = [
-            x for each in found for x in (*_state(each).values(), *each.param_groups)
-        ]
-        return max(
-            (_count(x.get("step")) for x in places if isinstance(x, dict)), default=0
-        )
+        places = [x for each in found for x in (*_state(each).values(), *each.param_groups)]
+        return max((_count(x.get("step")) for x in places if isinstance(x, dict)), default=0)
 
     def stepped(self) -> set[int]:
         """The ids of the parameters for which an optimizer has state."""
-        return {
-            id(key)
-            for each in self._present()
-            for key, state in _state(each).items()
-            if state
-        }
+        return {id(key) for each in self._present() for key, state in _state(each).items() if state}
 
     def rate(self) -> float:
         """The first learning rate; 0 if there is none, or if to read it would wait for a GPU."""
-        rates = [
-            optimizer.param_groups[0].get("lr") for optimizer in _alive(self.in_use())
-        ]
-        usable = [
-            r for r in rates if r is not None and not getattr(r, "is_cuda", False)
-        ]
+        rates = [optimizer.param_groups[0].get("lr") for optimizer in _alive(self.in_use())]
+        usable = [r for r in rates if r is not None and not getattr(r, "is_cuda", False)]
         return max(map(float, usable), default=0.0)
 
     @torch.no_grad()
@@ -159,18 +127,14 @@ class Optimizers:
             if each.has_updated:
                 each.passed_over = 0
             elif each.passed_over < _PASSED_OVER_MAX:
-                each.passed_over += any(
-                    not each.ids.isdisjoint(other.ids) for other in movers
-                )
+                each.passed_over += any(not each.ids.isdisjoint(other.ids) for other in movers)
             elif each.optimizer() is None:
                 self.followed.remove(each)
 
     @torch.no_grad()
     def _look_for_copies(self, optimizers: list[Any]) -> None:
         for optimizer in optimizers:
-            trained = [
-                value for value in optimizer.state if isinstance(value, torch.Tensor)
-            ]
+            trained = [value for value in optimizer.state if isinstance(value, torch.Tensor)]
             if not trained:
                 continue
             parameter = max(trained, key=torch.numel)
@@ -178,9 +142,7 @@ class Optimizers:
             for name, value in optimizer.state[parameter].items():
                 if _is_moment(name) or not _is_like(value, parameter):
                     continue
-                if (
-                    local_part(value).to(weights) - weights
-                ).norm() < 0.5 * weights.norm():
+                if (local_part(value).to(weights) - weights).norm() < 0.5 * weights.norm():
                     self._looks_for_copies = False
                     _log.warning(
                         "the optimizer %s keeps weights of its own (%r), which are not mixed and "
@@ -197,14 +159,10 @@ class Optimizers:
         if moved_before is None:
             return
         self._versions = now = {each: each.version() for each in self.followed}
-        self._movers = {
-            x for x in now if x.has_updated or now[x] != before.get(x, now[x])
-        }
+        self._movers = {x for x in now if x.has_updated or now[x] != before.get(x, now[x])}
         # After a change of phase the earlier optimizer does not come back.
         comes_back = not self._past_movers.isdisjoint(self._movers)
-        self._past_movers = {
-            each for each in self._past_movers | self._movers if each in now
-        }
+        self._past_movers = {each for each in self._past_movers | self._movers if each in now}
         if moved_before and comes_back and moved_before.isdisjoint(self._movers):
             self._movers = None
             _log.warning(
@@ -240,11 +198,7 @@ class Optimizers:
 
     def _own(self, optimizers: list[Any]) -> list[Any]:
         own = self._master_ids.union(map(id, self._module.parameters()))
-        return [
-            each
-            for each in optimizers
-            if not own.isdisjoint(map(id, _parameters(each)))
-        ]
+        return [each for each in optimizers if not own.isdisjoint(map(id, _parameters(each)))]
 
 
 def _alive(followed: Iterable[Followed]) -> list[Any]:
@@ -252,11 +206,7 @@ def _alive(followed: Iterable[Followed]) -> list[Any]:
 
 
 def _parameters(optimizer: Any) -> Iterable[torch.Tensor]:
-    return (
-        value
-        for group in vars(optimizer).get("param_groups", ())
-        for value in group["params"]
-    )
+    return (value for group in vars(optimizer).get("param_groups", ()) for value in group["params"])
 
 
 def _state(optimizer: Any) -> Any:
@@ -276,8 +226,4 @@ def _is_moment(name: object) -> bool:
 
 def _is_like(value: Any, parameter: Any) -> bool:
     is_float = isinstance(value, torch.Tensor) and value.is_floating_point()
-    return (
-        is_float
-        and isinstance(parameter, torch.Tensor)
-        and value.shape == parameter.shape
-    )
+    return is_float and isinstance(parameter, torch.Tensor) and value.shape == parameter.shape

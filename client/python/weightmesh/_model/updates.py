@@ -47,20 +47,14 @@ class Updates:
             self._summed_at = self._steps
         return ctypes.addressof(self._decays) if self.sums_decay else None
 
-    def _add_decays(
-        self, tensors: Sequence[Any], masters: Sequence[Any], steps: int
-    ) -> None:
+    def _add_decays(self, tensors: Sequence[Any], masters: Sequence[Any], steps: int) -> None:
         blind_steps = steps if self._optimizers.idle_steps >= steps else 0
         lost: dict[int, float] = {}
-        for each in sorted(
-            self._optimizers.followed, key=lambda one: one.may_be_wrapper
-        ):
+        for each in sorted(self._optimizers.followed, key=lambda one: one.may_be_wrapper):
             for parameters, share in each.take_decays(blind_steps):
                 for key in map(id, parameters):
                     known = lost.get(key, 0.0)
-                    lost[key] = (
-                        max(known, share) if each.may_be_wrapper else known + share
-                    )
+                    lost[key] = max(known, share) if each.may_be_wrapper else known + share
         for k, (value, master) in enumerate(zip(tensors, masters)):
             if master is not None:
                 self._decays[k] += lost.get(id(master)) or lost.get(id(value), 0.0)
