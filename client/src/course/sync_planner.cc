@@ -208,8 +208,9 @@ void SyncPlanner::WarnOfFewExchanges(Decision* decision) {
       "a run of " + std::to_string(steps) + " steps is too short for " +
       std::to_string(local_steps) +
       " local steps. If it ends here, its model may be worse than that of one machine, above all "
-      "with BatchNorm. Train longer, or take local_steps=\"auto\" and loop over mesh.until; in C "
-      "give the stop";
+      "with BatchNorm. Train longer, or " +
+      (settings_.is_auto() ? "" : "take local_steps=\"auto\" and ") +
+      "loop over mesh.until; in C give the stop";
 }
 
 void SyncPlanner::Follow(const weightmesh_event& event, Decision* decision) {

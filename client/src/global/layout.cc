@@ -62,6 +62,15 @@ std::vector<Piece> Cut(const TensorShape& tensor, uint64_t most) {
   return pieces;
 }
 
+uint64_t BusiestOwnersBytes(const Layout& layout, uint64_t replicas) {
+  std::vector<uint64_t> ids(replicas);
+  std::iota(ids.begin(), ids.end(), 0);
+  const std::vector<uint64_t> owners = AssignOwners(layout, ids);
+  std::vector<uint64_t> loads(replicas);
+  for (uint32_t k = 0; k < layout.count(); ++k) loads[owners[k]] += layout.segments[k].CodeBytes(2);
+  return std::ranges::max(loads);
+}
+
 }  // namespace
 
 uint32_t Piece::BitsFor(uint32_t bits) const {
@@ -82,6 +91,20 @@ Layout::Layout(std::span<const TensorShape> tensors, uint32_t replicas) {
   const uint64_t most = std::clamp<uint64_t>(share / kSegmentsOfOwner,
                                              std::clamp(share, kSegmentSizeMin, kSegmentSizeWanted),
                                              update_code::kPieceMax);
+  // With a segment or two for each owner, one too many doubles an owner's traffic.
+  uint64_t best = most;
+  uint64_t least = UINT64_MAX;
+  for (uint64_t size = most; most < kSegmentSizeWanted && size <= 3 * most / 2; size += most / 8) {
+    Fill(tensors, size);
+    const uint64_t bytes = BusiestOwnersBytes(*this, std::max<uint64_t>(replicas, kOwnersMin));
+    if (bytes < least) least = bytes, best = size;
+  }
+  Fill(tensors, best);
+}
+
+void Layout::Fill(std::span<const TensorShape> tensors, uint64_t most) {
+  segments.clear();
+  pieces = 0;
   const uint32_t bytes_max = update_code::PieceBytes(2, most);
   std::optional<size_t> shared;  // the segment that collects small tensors
   uint64_t flat_first = 0;

@@ -55,6 +55,10 @@ struct Layout {
   std::vector<Segment> segments;
   uint64_t parameters = 0;
   uint32_t pieces = 0;
+
+ private:
+  // With segments of at `most` so many parameters.
+  void Fill(std::span<const TensorShape> tensors, uint64_t most);
 };
 
 // The owner of each segment, among `replicas`. Owners get about equal bytes, and most segments keep

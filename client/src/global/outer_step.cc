@@ -17,6 +17,10 @@ constexpr double kLengthFactorMax = 4;
 constexpr double kSpreadMax = 1e3;
 constexpr double kMomentumRateMax = 0.25;
 constexpr double kMomentumWeight = 1.5;
+// That weight is halved if the decay takes this share within the momentum's memory. The largest
+// decay of about so many steps counts, because a schedule that is too high at its peak stays so.
+constexpr double kHalvingDecay = 0.25;
+constexpr double kDecayMemorySteps = 3000;
 // Fine-tuning moves a matrix by less than the first share in an exchange, and training from scratch
 // by more than the second. Rarer exchanges than the third number move it further.
 constexpr double kTuningPeak = 0.01;
@@ -57,6 +61,7 @@ class PieceStep {
   PieceStep(Reduction* reduction, size_t number, std::vector<Part> parts)
       : reduction_(*reduction),
         piece_(reduction->segment->pieces[number]),
+        number_(number),
         peak_(reduction->peaks[number]),
         parts_(std::move(parts)) {}
 
@@ -139,6 +144,7 @@ class PieceStep {
       trained_lengths_ +=
           factor * part.spread * (part.code.note() != 0 ? Length(values_) : part.length);
       trained_steps_ += part.weight * part.steps;
+      trained_decays_ += part.weight * part.code.note();
       trained_count_ += part.weight;
     }
   }
@@ -156,6 +162,14 @@ class PieceStep {
     AddScaled(given.lead, momentum, full);
   }
 
+  double MomentumWeight(double steps) {
+    reduction_.state.decays.resize(reduction_.segment->pieces.size());
+    double& decay = reduction_.state.decays[number_];
+    decay =
+        std::max(decay * std::exp(-steps / kDecayMemorySteps), trained_decays_ / trained_steps_);
+    return kMomentumWeight / (1 + std::pow(decay * reduction_.momentum_steps / kHalvingDecay, 2));
+  }
+
   // Adds p - a, with the weight of the trained parts.
   void AddOuterStep(std::span<float> full) {
     const double steps = trained_steps_ / trained_count_;
@@ -169,7 +183,7 @@ class PieceStep {
 
     std::vector<float> push(full.size());
     AddScaled(std::sqrt(noise), trained_, push);
-    AddScaled(kMomentumWeight * (noise - 1) * trained_steps_, momentum, push);
+    AddScaled(MomentumWeight(steps) * (noise - 1) * trained_steps_, momentum, push);
     const double move = length / trained_count_ * std::sqrt(std::min(kPeakSteps / steps, 1.0));
     peak_ = std::max(peak_, static_cast<float>(std::min(move / (Length(global_) + 1e-30), 1.0)));
     const double turned =
@@ -204,6 +218,7 @@ class PieceStep {
 
   Reduction& reduction_;
   const Piece& piece_;
+  const size_t number_;
   float& peak_;
   std::vector<Part> parts_;
   const bool is_final_ = reduction_.step.meeting != 0;
@@ -213,10 +228,11 @@ class PieceStep {
   std::vector<float> values_ = std::vector<float>(piece_.size());
   std::vector<float> mean_ = values_;
   std::vector<uint32_t> pruned_;
-  // Sums over the parts that an optimizer has made: of v, and of its lengths and steps.
+  // Sums over the parts that an optimizer has made: of v, and of its lengths, steps and decays.
   std::vector<float> trained_ = values_;
   double trained_lengths_ = 0;
   double trained_steps_ = 0;
+  double trained_decays_ = 0;
   double trained_count_ = 0;
 };
 

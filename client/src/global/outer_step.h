@@ -4,11 +4,12 @@
 //
 //   v_i = u_i - d, cut to four times the usual length;    a = mean of v_i
 //   r = mean length of v_i / length of a, within 1 and √k     how much of the updates is noise
-//   m += min(H/τ, 1/4)·(a - m);    p = √r·a + 1.5·(r - 1)·m
+//   m += min(H/τ, 1/4)·(a - m);    p = √r·a + 1.5·b·(r - 1)·m
 //   s = Q(d + w·O(p) + (1 - w)·p + the last rounding error)
 //
 // O orthogonalizes a matrix. w is 0 without noise and in fine-tuning, and otherwise 1. So replicas
-// that agree get their plain mean.
+// that agree get their plain mean. b is about 1, and falls if the decay takes much of a weight
+// within τ steps: at so high a learning rate, more momentum is only more noise.
 #pragma once
 
 #include <cstdint>
@@ -28,10 +29,11 @@ struct GivenStep {
 // Piece::number, and otherwise as in Reduction.
 bool IsFromScratch(const Layout& layout, std::span<const float> peaks);
 
-// What is lost with the owner of a segment. Both are empty until they are needed.
+// What is lost with the owner of a segment. All are empty until they are needed.
 struct OuterState {
   std::vector<float> momentum;  // for one local step
   std::vector<float> owed;      // what earlier steps have not carried
+  std::vector<double> decays;   // by piece: the largest of a recent local step
 };
 
 // It holds all that it needs, so any thread can compute it.

@@ -68,7 +68,7 @@ void Mailbox::FollowMembers() {
                                : info.site == site                     ? Lanes::kThisSite
                                                                        : Lanes::kOtherSite;
     ++replicas[place];
-    roster.push_back({id.low, info.site.empty() ? 0 : Hash64(info.site), 0,
+    roster.push_back({id.low, info.site.empty() ? member.node.low : Hash64(info.site), 0,
                       info.state == ReplicaState::kJoining, info.attendance.is_ahead});
     if (id == replica_->replica()) continue;
     if (!peers_.contains(id.low)) peers_[id.low] = {member.number, member.node, member.session};

@@ -8,6 +8,7 @@
 
 #include "client/src/global/message.h"
 #include "client/src/global/orthogonalize.h"
+#include "client/src/global/outer_step.h"
 #include "client/src/weights/code_kernels.h"
 
 namespace weightmesh::client::global {
@@ -136,6 +137,31 @@ TEST(GlobalCode, SegmentsCoverTheModelOnceAndOwnersGetEqualShares) {
   }
   EXPECT_EQ(std::ranges::count(covered, 1), layout.parameters);
   for (const auto& [owner, share] : shares) EXPECT_LT(share, layout.parameters / 8 * 5 / 4);
+}
+
+TEST(GlobalCode, NoOwnerOfASmallModelGetsTwiceItsShare) {
+  const Layout layout(std::vector<TensorShape>{{2048, 128}, {16384, 128}, {128}, {16384, 128}}, 16);
+  EXPECT_LE(layout.count(), 16);
+  for (const Segment& segment : layout.segments) EXPECT_LT(segment.size, layout.parameters / 12);
+}
+
+TEST(GlobalCode, TheMomentumBacksOffWhereTheDecayOutrunsIt) {
+  const Layout layout(std::vector<TensorShape>{{128}}, 1);
+  const auto gain = [&](float decay) {
+    Reduction reduction;
+    reduction.segment = layout.segments.data();
+    reduction.peaks = {0};
+    for (const float move : {9.0F, -7.0F, 9.0F, -7.0F}) {
+      auto code = std::make_shared<Code>();
+      AddPiece(reduction.segment->pieces[0], 32, 0, decay, code.get());
+      BestCodeKernels().encode(std::vector<float>(128, move).data(), 128, code->data());
+      reduction.updates.push_back({.tags = {1}, .steps = 10, .code = code});
+    }
+    for (int k = 0; k < 50; ++k) reduction.Compute();
+    return DecodeSegment(*reduction.segment, *reduction.step.code)[0];
+  };
+  EXPECT_NEAR(gain(0.001F), std::sqrt(2) + 1.5, 0.01);
+  EXPECT_NEAR(gain(0.25F / 6), std::sqrt(2) + 0.75, 0.01);
 }
 
 TEST(GlobalCode, OrthogonalizationLevelsTheSingularValuesAndKeepsTheLength) {
