@@ -45,8 +45,7 @@ ARGUMENTS_AND_ATTRIBUTES = """
         matches any text.
       local_steps: exchange each weight only after so many steps, for slow networks. An outer
         optimizer makes up for that. "auto" takes the fewest that cost little time, and follows the
-        link; it sets fragments=10, wire="mod4" and peers=2 unless they are given. See `until` for
-        slower machines.
+        link; it keeps one global model in place of gossip. See `until` for slower machines.
       fragments: with local_steps: one of so many parts of the model is always on its way while the
         trainer computes. Without it the trainer waits for each exchange of the whole model.
       local_steps_from: the step at which the warm-up phase ends. Give 0 for a trained model on a
