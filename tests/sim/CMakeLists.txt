@@ -33,8 +33,8 @@ target_precompile_headers(weightmesh_sim REUSE_FROM weightmesh_pch)
 
 weightmesh_tests(sim
   QUICK agreement async check contraction draining exact_agreement failures first_copy founding golden job links lockstep
-        lost_machines overlap partition peers promises routes scale shares simulator sites standstill steps streaming swarm
-        swim transfer
+        lost_machines mail overlap partition peers promises routes scale shares simulator sites standstill steps streaming
+        swarm swim transfer
   SOURCES world/launched_machines.cc world/streaming_trainer.cc LIBRARIES weightmesh_sim LABELS core)
 # The linker takes the simulator's inline functions from these files, so they must be optimized, too.
 target_compile_options(sim_tests PRIVATE -O1)

@@ -12,6 +12,9 @@ constexpr int kSlownessOfSlow = 6;
 constexpr int kSlownessMax = 2 * kSlownessOfSlow;
 // A busy processor alone causes such waits.
 constexpr absl::Duration kLaneJitter = absl::Milliseconds(15);
+// The longest delay fades over so many parcels. Its limit keeps a pause from hiding later deaths.
+constexpr int kLongestDelayParcels = 64;
+constexpr absl::Duration kLongestDelayMax = absl::Seconds(2);
 
 }  // namespace
 
@@ -59,6 +62,8 @@ bool Lanes::Admit(Reader* reader, uint64_t bytes) {
 void Lanes::Confirmed(Reader* reader, uint64_t bytes, absl::Time sent_at, absl::Time now) {
   Lane& lane = LaneOf(*reader);
   lane.window.Confirmed(bytes, now - sent_at, reader->round_trip, lane.full_at >= sent_at);
+  longest_delay_ -= longest_delay_ / kLongestDelayParcels;
+  longest_delay_ = std::clamp(now - sent_at, longest_delay_, kLongestDelayMax);
   JudgeSpeed(reader, std::max(now - sent_at - reader->round_trip, absl::ZeroDuration()));
 }
 

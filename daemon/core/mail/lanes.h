@@ -37,6 +37,8 @@ class Lanes {
   void Confirmed(Reader* reader, uint64_t bytes, absl::Time sent_at, absl::Time now);
   // The size of parcels that suits the reader.
   uint64_t ParcelBytes(const Reader& reader) { return LaneOf(reader).window.bytes() / 4; }
+  // Of the recent parcels.
+  absl::Duration longest_delay() const { return longest_delay_; }
 
  private:
   struct Lane {
@@ -51,6 +53,7 @@ class Lanes {
 
   std::array<std::array<Lane, 2>, kPlaces> lanes_;
   std::array<std::deque<absl::Duration>, kPlaces> waits_;  // the last delays beyond the round trip
+  absl::Duration longest_delay_ = SendWindow::kFirstDelay;
   uint64_t turn_ = 0;
   absl::Time now_;
 };

@@ -281,6 +281,7 @@ bool Mailbox::On(const SendEnded& event) {
   }
   link.bytes_sent += parcel.bytes;
   link.parcel_bytes_sent += parcel.bytes;
+  link.pull_time_us.Add(absl::ToInt64Microseconds(context_->now() - since));
   ++link.sends_ended;
   replica_->CountParcel(reader->number, parcel.bytes, /*is_sent=*/true);
   lanes_.Confirmed(&reader->way, parcel.bytes, since, context_->now());

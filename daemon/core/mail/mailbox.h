@@ -39,6 +39,9 @@ class Mailbox {
 
   // Null after Close.
   const LocalReplica* replica() const { return replica_; }
+  absl::Duration longest_delay() const {
+    return peers_.empty() ? absl::ZeroDuration() : lanes_.longest_delay();
+  }
   // Whether no transport uses the window's memory.
   bool is_idle() const { return pulls_.empty() && sends_.empty(); }
 

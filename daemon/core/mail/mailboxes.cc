@@ -1,6 +1,8 @@
 // Opens and closes mailboxes, and frees their windows.
 #include "daemon/core/mail/mailboxes.h"
 
+#include <algorithm>
+
 namespace weightmesh {
 
 void Mailboxes::On(const MailboxRequested& event) {
@@ -50,7 +52,12 @@ void Mailboxes::End(AttachId attach, const std::string& reason) {
 }
 
 void Mailboxes::Follow() {
-  for (auto& [attach, mailbox] : mailboxes_) mailbox.Follow();
+  absl::Duration delay;
+  for (auto& [attach, mailbox] : mailboxes_) {
+    mailbox.Follow();
+    delay = std::max(delay, mailbox.longest_delay());
+  }
+  context_->mesh().set_parcel_delay(delay);
   std::erase_if(mailboxes_, [this](const auto& entry) {
     const bool is_free = entry.second.replica() == nullptr && entry.second.is_idle();
     if (is_free) context_->Emit(FreeArena{entry.first});

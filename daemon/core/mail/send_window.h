@@ -16,6 +16,9 @@ class SendWindow {
   static constexpr uint64_t kBytesMin = 16 << 10;  // of all senders together
   static constexpr uint64_t kBytesMax = 64 << 20;
 
+  // Until parcels have shown otherwise, the link may be a slow one.
+  static constexpr absl::Duration kFirstDelay = absl::Seconds(1);
+
   // So many mailboxes send through the bottleneck.
   void set_senders(uint32_t senders) { senders_ = std::max(senders, 1U); }
   uint64_t bytes() const { return std::max(bytes_, kBytesMin / senders_); }
@@ -48,7 +51,7 @@ class SendWindow {
 
   uint32_t senders_ = 1;
   uint64_t bytes_ = 0;
-  absl::Duration mean_delay_;
+  absl::Duration mean_delay_ = kFirstDelay;
 };
 
 }  // namespace weightmesh

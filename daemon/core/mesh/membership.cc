@@ -21,6 +21,8 @@ constexpr int kOverdueFactor = 3;
 constexpr absl::Duration kFarthestTrip = absl::Milliseconds(300);
 // The busiest daemon may take so many times as long as the usual one.
 constexpr int kBacklogsOfACall = 16;
+// A call may lose packets, or have to open a connection.
+constexpr int kParcelDelaysOfACall = 4;
 // The first sync with a node opens a connection, which costs as much as ten calls. About so many
 // are open at a time.
 constexpr int kFirstSyncsAtOnce = 2;
@@ -316,7 +318,9 @@ absl::Duration Membership::CallTimeout(NodeId node) const {
   if (peer == nullptr) return absl::ZeroDuration();
   const bool is_first = !peer->round_trip.is_measured() && !peer->sync_has_failed && !is_large();
   // The node's own round trip may be from a time when all was quick.
-  const absl::Duration busy = std::min(kBacklogsOfACall * Backlog(), RoundTrip::kTimeoutMax);
+  const absl::Duration busy =
+      std::min(std::max(kBacklogsOfACall * Backlog(), kParcelDelaysOfACall * parcel_delay_),
+               RoundTrip::kTimeoutMax);
   if (is_first) return std::max(kFirstCallTimeout, busy);
   // Messages of the node still come, but not the answer to the last sync. So a queue has filled.
   const absl::Duration overdue = peer->sync_is_unanswered && peer->heard_at > peer->synced_at

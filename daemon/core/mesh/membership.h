@@ -232,6 +232,8 @@ class Membership {
   // What calls take beyond any distance: time in the queues of busy machines or full links. Calls
   // that can wait pause for it, so that slow calls do not cause more calls.
   absl::Duration Backlog() const;
+  // How long the slowest parcels take. Calls wait in the same queues, which fill between two syncs.
+  void set_parcel_delay(absl::Duration delay) { parcel_delay_ = delay; }
   // The round trip to the node with empty queues; zero if it is not known.
   absl::Duration LeastRoundTrip(NodeId node) const;
 
@@ -342,6 +344,7 @@ class Membership {
   uint64_t nodes_lost_ = 0;
   size_t unheard_syncs_ = 0;    // open syncs with peers that did not answer when they began
   RoundTrip usual_round_trip_;  // of the syncs with all peers
+  absl::Duration parcel_delay_;
   std::vector<Seed> seeds_;
   absl::Time next_seed_;
   absl::Time next_lost_sync_ = absl::InfinitePast();

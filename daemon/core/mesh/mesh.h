@@ -88,6 +88,7 @@ class Mesh {
   absl::Duration CallTimeout(NodeId node) const { return membership_.CallTimeout(node); }
   absl::Duration LeastRoundTrip(NodeId node) const { return membership_.LeastRoundTrip(node); }
   absl::Duration Backlog() const { return membership_.Backlog(); }
+  void set_parcel_delay(absl::Duration delay) { membership_.set_parcel_delay(delay); }
   // The longest CallTimeout among the nodes that answer.
   absl::Duration LongestCallTimeout() const;
   // Whether the data plane is connected to the node's present process.

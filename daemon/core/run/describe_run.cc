@@ -34,14 +34,18 @@ std::string DescribeStart(const Run& run) {
           ? ""
           : absl::StrCat("; more than replicas_min, ", replicas_min,
                          ": if they are two jobs, give each its own run_id, and set replicas_max");
+  const RunConfig& config = run.config();
+  const std::string way =
+      config.has_global_model()
+          ? "one global model"
+          : absl::StrCat(ScheduleName(config.schedule), ", ", ModeName(config.mode), ", ",
+                         WireName(config.wire), ", ", run.founding().segments, " segments");
   return absl::StrCat("run ", run.run_id(), " starts with ", founders.size(), " replicas (",
-                      DescribeReplicas(run, founders), more,
-                      "): ", ScheduleName(run.config().schedule), ", ", ModeName(run.config().mode),
-                      ", ", WireName(run.config().wire), ", ", run.founding().segments,
-                      " segments; round_deadline ", absl::FormatDuration(times.round_deadline),
-                      ", probe_timeout ", absl::FormatDuration(times.probe_timeout),
-                      ", overlap_grace ", absl::FormatDuration(times.overlap_grace),
-                      ", publish_wait ", absl::FormatDuration(times.publish_wait));
+                      DescribeReplicas(run, founders), more, "): ", way, "; round_deadline ",
+                      absl::FormatDuration(times.round_deadline), ", probe_timeout ",
+                      absl::FormatDuration(times.probe_timeout), ", overlap_grace ",
+                      absl::FormatDuration(times.overlap_grace), ", publish_wait ",
+                      absl::FormatDuration(times.publish_wait));
 }
 
 std::string DescribeNamesakeCure(absl::string_view run_id) {

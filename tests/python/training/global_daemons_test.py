@@ -57,6 +57,7 @@ class GlobalDaemons(MeshTest):
             self.await_owners(len(daemons))
             yield
         self.assertTrue(all(in_threads(lambda mesh: mesh.consensus(), *meshes[:staying])))
+        in_threads(lambda mesh: mesh.leave(), *meshes)
         for other in models[1:staying]:
             numpy.testing.assert_equal(other, models[0])
         self.assertGreater(models[0]["w"][1::3].mean(), 1)
@@ -103,15 +104,19 @@ class GlobalDaemons(MeshTest):
     def test_operators_see_the_owners(self):
         other = self.follower(http="127.0.0.1:0")
         page = re.search(r"(http://\S+) shows the mesh", other.log.read_text())[1]
+        fetch = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
         with self.training([self.daemon, other]):
             row = r"r1 +50.0 % +[1-9]\d* +[24] +[1-9]\d+ +\d+ +\d+"
             self.assertRegex(ctl(self.daemon, "topology"), row)
             self.assertRegex(ctl(other, "stats"), row)
             self.assertRegex(ctl(other, "runs"), rf"global model +- +- +- .* {PARAMETERS} +- ")
-            with urllib.request.urlopen(f"{page}/metrics") as answer:
+            with fetch(f"{page}/metrics") as answer:
                 metrics = answer.read().decode()
             for line in r"owned_ratio\S+ 0.5\n", r"updates_total\S+ [1-9]":
                 self.assertRegex(metrics, f"\nweightmesh_{line}")
+            self.repeat(
+                lambda: ask(other, "stats")["replicas"][0], lambda own: own["consensus_distance"]
+            )
             topology = ask(self.daemon, "topology")
             head, _, cells = status._describe_machines(topology, {"links": []}, {self.id()})
             self.assertEqual(dict(zip(head, cells))["OWNS"], "50.0 %")

@@ -1,0 +1,182 @@
+// Mailboxes in a simulated mesh, whose trainers send all that they can.
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <deque>
+
+#include "tests/sim/linked_mesh.h"
+#include "tests/sim/world/mail_trainer.h"
+
+namespace weightmesh::sim::mail_test {
+namespace {
+
+using ::testing::IsEmpty;
+
+constexpr double kRate = 200e3;
+constexpr int kSeconds = 10;
+
+// The routers lose nothing, so a queue shows all that the senders put into it.
+SimLink LinkOf(double rate) { return {rate, absl::Microseconds(250), absl::Seconds(30)}; }
+
+SimOptions Machines(uint32_t count) {
+  SimOptions options = OptionsOf({.replicas = count, .model_bytes = 4, .mode = Mode::kOverlap});
+  options.links.assign(count, LinkOf(kRate));
+  options.run.counts_steps = options.copies_first = true;
+  options.run.settings = mail::kGlobalSettings;
+  options.step = absl::Seconds(1);
+  return options;
+}
+
+SimOptions TwoSites(uint32_t north, uint32_t south, double uplink_rate) {
+  SimOptions options = Machines(north + south);
+  options.sites.assign(north, "north");
+  options.sites.resize(north + south, "south");
+  options.uplinks = {{"north", LinkOf(uplink_rate)}, {"south", LinkOf(uplink_rate)}};
+  return options;
+}
+
+struct Post {
+  explicit Post(SimOptions options, uint32_t parcel_bytes = 5000) : sim(std::move(options)) {
+    sim.Watch(&warnings);
+    sim.StartAll();
+    EXPECT_TRUE(RunUntilAll(&sim, absl::Minutes(1), Trains));
+    for (uint32_t k = 0; k < sim.trainers(); ++k)
+      boxes.emplace_back(&sim, sim.trainer(k), parcel_bytes);
+    sim.RunFor(absl::Seconds(kSeconds));
+  }
+  ~Post() { EXPECT_EQ(sim.Audit(), ""); }
+
+  // Returns the mean delay of a call's packet from the first node to the last.
+  absl::Duration Measure() {
+    for (MailTrainer& box : boxes) box.bytes_from().clear();
+    absl::Duration delays;
+    for (int k = 0; k < 10 * kSeconds; ++k) {
+      sim.RunFor(absl::Milliseconds(100));
+      delays += sim.network().PacketDelay(0, sim.nodes() - 1);
+    }
+    return delays / (10 * kSeconds);
+  }
+  // Of that time, as a multiple of kRate: from one box to those from `first` to `last`.
+  double Rate(size_t from, size_t first, size_t last) {
+    uint64_t bytes = 0;
+    for (size_t k = first; k <= last; ++k) bytes += boxes[k].bytes_from()[boxes[from].id()];
+    return static_cast<double>(bytes) / kSeconds / kRate;
+  }
+
+  Warnings warnings;
+  Simulator sim;
+  std::deque<MailTrainer> boxes;
+};
+
+TEST(SimMail, FillsTheLinkAndKeepsItsQueueShort) {
+  for (const auto& [bytes, share] : {std::pair(5000U, 0.8), std::pair(64000U, 0.6)}) {
+    Post post(Machines(12), bytes);
+    EXPECT_LT(post.Measure(), absl::Seconds(0.15 + 3 * bytes / kRate));
+    EXPECT_GT(post.Rate(0, 1, 11), share);
+    EXPECT_THAT(post.warnings.lines(), IsEmpty());
+  }
+}
+
+TEST(SimMail, ASiteSharesItsUplinkAndStaysFastWithin) {
+  Post post(TwoSites(8, 3, kRate / 2));
+  EXPECT_LT(post.Measure(), absl::Milliseconds(500));
+  for (size_t k = 0; k < 8; ++k) {
+    EXPECT_GT(post.Rate(k, 8, 10), 0.7 / 2 / 8);
+    EXPECT_GT(post.Rate(k, 0, 7), 0.7);
+    for (size_t other = 0; other < post.boxes.size(); ++other) {
+      const auto& roster = post.boxes[k].roster();
+      const auto member = std::ranges::find(roster, post.boxes[other].id(), &mail::Member::id);
+      ASSERT_NE(member, roster.end());
+      EXPECT_EQ(member->site, Hash64(post.sim.options().sites[other]));
+    }
+  }
+  EXPECT_THAT(post.warnings.lines(), IsEmpty());
+}
+
+TEST(SimMail, FindsSitesThatHaveNoNames) {
+  SimOptions options = TwoSites(4, 4, kRate / 4);
+  options.names_sites = false;
+  Post post(options);
+  post.sim.RunFor(absl::Seconds(2 * kSeconds));
+  EXPECT_LT(post.Measure(), absl::Milliseconds(500));
+  EXPECT_GT(post.Rate(0, 0, 3), 0.7);
+  EXPECT_THAT(post.warnings.lines(), IsEmpty());
+}
+
+TEST(SimMail, ASlowLinkHoldsNoOtherUp) {
+  SimOptions options = Machines(8);
+  options.links[0] = LinkOf(kRate / 10);
+  Post post(options);
+  post.Measure();
+  for (size_t k = 1; k < 8; ++k) {
+    EXPECT_GT(post.Rate(k, 1, 7), 0.8);
+    EXPECT_GT(post.Rate(k, 0, 0), 0.05 / 7);
+  }
+  EXPECT_THAT(post.warnings.lines(), IsEmpty());
+}
+
+TEST(SimMail, ATrainerThatHangsAndADaemonThatStopsHoldNoOtherUp) {
+  Post post(Machines(5));
+  post.boxes[3].Hang();
+  post.sim.node(4).Stop();
+  post.Measure();
+  EXPECT_GT(post.Rate(0, 1, 2), 0.75);
+  post.sim.node(4).Resume();
+}
+
+TEST(SimMail, GoesOnAfterAPartition) {
+  for (const int seconds : {1, 4, 60}) {
+    Post post(Machines(3));
+    post.sim.Part([](uint32_t a, uint32_t b) { return a + b == 1; });
+    post.sim.RunFor(absl::Seconds(seconds));
+    post.sim.Part(nullptr);
+    post.sim.RunFor(absl::Seconds(30));
+    post.Measure();
+    EXPECT_GT(post.Rate(0, 1, 1), 0.3) << seconds;
+    EXPECT_GT(post.Rate(1, 0, 0), 0.3) << seconds;
+  }
+}
+
+TEST(SimMail, GoesOnWithADaemonThatHasRestarted) {
+  SimOptions plain = Machines(3);
+  plain.run.counts_steps = plain.copies_first = false;  // the simulated joiner tells no steps
+  plain.run.settings.clear();
+  Post post(plain);
+  post.sim.node(2).Kill();
+  post.sim.node(2).Start();
+  post.sim.RunFor(absl::Seconds(1));
+  SimTrainer& again = post.sim.AddTrainer(2, 2, [&](TrainerOptions* options) {
+    options->name = post.sim.trainer(2).name();
+    options->joins = true;
+  });
+  again.Start();
+  ASSERT_TRUE(post.sim.RunUntil([&] { return Trains(again); }, absl::Minutes(1)));
+  post.boxes.emplace_back(&post.sim, again, 5000);
+  post.Measure();
+  EXPECT_GT(post.Rate(0, 3, 3), 0.3);
+  EXPECT_GT(post.Rate(3, 0, 0), 0.3);
+}
+
+TEST(SimMail, ADrainAndAFalseNoteFreeTheWindow) {
+  Post post(Machines(4));
+  post.sim.node(3).Drain(absl::Seconds(30), /*ends=*/false);
+  post.boxes[2].Post({.kind = mail::Note::Kind::kRead, .slot = mail::kSlotsMax});
+  post.sim.RunFor(absl::Seconds(20));
+  EXPECT_TRUE(post.sim.node(3).drained());
+  EXPECT_TRUE(post.boxes[3].is_freed());
+  EXPECT_TRUE(post.boxes[2].is_freed());
+  EXPECT_EQ(post.boxes[0].roster().size(), 3U);
+  post.Measure();
+  EXPECT_GT(post.Rate(0, 1, 1), 0.8);
+}
+
+TEST(SimMail, MissedEmptyRoundsAreNoShortfall) {
+  Post post(Machines(2));
+  post.sim.trainer(1).Stop();
+  post.sim.RunFor(absl::Minutes(1));
+  EXPECT_GT(post.sim.StatisticsOf(0).pulls[static_cast<size_t>(Outcome::kLate)], 5U);
+  EXPECT_EQ(post.sim.node(0).core().Stats("").front().shortfall, "");
+}
+
+}  // namespace
+}  // namespace weightmesh::sim::mail_test
