@@ -147,7 +147,8 @@ class Node:
     def _show(self, warning: str) -> None:
         if re.match(rf"warning node \w+ at {re.escape(str(self.address))} ", warning):
             return  # this machine's launch before a restart
-        if " has left the mesh" in warning and self._job.is_ending:
+        # On a slow link a daemon may be gone before the news of its leave has come.
+        if re.search(" has left the mesh| is silent: ", warning) and self._job.is_ending:
             return
         if re.search("a caller was refused: .* authority", warning):
             warning = "a machine with another token calls at this port"
