@@ -17,7 +17,8 @@ class Symptoms:
     def __init__(self, options):
         self._options = options
         self._replicas = 0
-        self._tells_late = options.mode in (0, _library.LOCKSTEP)  # other modes do not wait
+        # Other modes do not wait, and the rounds of a global model carry no weights.
+        self._tells_late = options.mode in (0, _library.LOCKSTEP) and not options.has_global_model
         self._steps_in_flight = 0  # None: the user has been told of long rounds
         self._in_flight_since = 0.0
 

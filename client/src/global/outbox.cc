@@ -10,6 +10,15 @@ void Outbox::Post(PeerId to, Message message) {
   queue.messages.emplace_back(++posted_, std::move(message));
 }
 
+void Outbox::WithdrawUpdates(PeerId to, uint32_t segment) {
+  if (Unsent(to, segment) == 0) return;
+  Queue& queue = queues_[to];
+  queue.unsent[segment] -= std::erase_if(queue.messages, [segment](const auto& each) {
+    return each.second.kind == Message::Kind::kUpdate && each.second.segment == segment;
+  });
+  if (queue.parcels.empty() && queue.messages.empty()) queues_.erase(to);
+}
+
 std::optional<std::pair<PeerId, Parcel>> Outbox::Take(uint32_t ticket, const Limits& limits) {
   Queue* oldest = nullptr;
   PeerId to = 0;

@@ -19,6 +19,8 @@ class Outbox {
   explicit Outbox(size_t queued_max) : queued_max_(queued_max) {}
 
   void Post(PeerId to, Message message);
+  // Drops the queued updates of a segment that has another owner or delegate now.
+  void WithdrawUpdates(PeerId to, uint32_t segment);
   // Drops what is queued for a replica that is gone.
   void Forget(PeerId peer) { queues_.erase(peer); }
 

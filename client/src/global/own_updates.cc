@@ -49,8 +49,8 @@ void OwnUpdates::Follow(const Message& step) {
   const bool is_usual = open.update.meeting == 0 && open.update.flags == 0;
   if (is_usual && !open.is_late && (is_in || is_of_most) && !context_.roster.Owns(step.segment)) {
     open.is_late = !is_in;
-    lateness_ +=
-        ((is_in ? 0 : 1) - lateness_) / std::clamp(context_.model.layout().count(), 16U, 256U);
+    judged_ = std::min(judged_ + 1, std::clamp(context_.model.layout().count(), 16U, 256U));
+    lateness_ += ((is_in ? 0 : 1) - lateness_) / judged_;
   }
   if (!is_in) return;
   ++context_.counts.updates;

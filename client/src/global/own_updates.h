@@ -52,6 +52,7 @@ class OwnUpdates {
   uint64_t submitted_ = 0;
   std::map<uint32_t, Open> open_;
   double lateness_ = 0;
+  uint32_t judged_ = 3;  // updates in that mean; it begins with some punctual ones
 };
 
 }  // namespace weightmesh::client::global

@@ -32,7 +32,8 @@ bool Owner::Hold(PeerId from, const Message& update) {
   if (context_.model.MayHave(update)) return false;
   Exchange& exchange = ExchangeOf(update.segment);
   exchange.gather.Add(from, {update, std::move(senders), context_.now});
-  if (update.version.id == context_.model.VersionOf(update.segment).id)
+  if (update.version.id == context_.model.VersionOf(update.segment).id &&
+      !context_.roster.Find(from)->is_slow)
     exchange.follows[from] = true;
   candidates_.insert(update.segment);
   return true;
@@ -185,7 +186,7 @@ void Owner::SendStep(const Message& step) {
     const bool has_sent = exchange.gather.HasFrom(id);
     if (!has_sent && roster.SourceOf(peer, step.segment) != roster.self()) continue;
     bool& follows = exchange.follows.try_emplace(id, peer.member.is_joining == 0).first->second;
-    if (follows && context_.outbox.Unsent(id, step.segment) < (peer.is_slow ? 2 : 3)) {
+    if (follows && context_.outbox.Unsent(id, step.segment) < (roster.IsLeftOut(peer) ? 1 : 3)) {
       context_.outbox.Post(id, step);
     } else if ((std::exchange(follows, false) && !peer.is_slow) || has_sent) {
       context_.outbox.Post(id, {.kind = Message::Kind::kTell,

@@ -88,6 +88,7 @@ void Protocol::Reassign() {
     if (before[segment] == roster.owners()[segment] &&
         targets[segment] == roster.targets()[segment])
       continue;
+    context_.outbox.WithdrawUpdates(targets[segment], segment);
     owner_.Reassigned(segment, before[segment]);
     updates_.Send(segment);
   }

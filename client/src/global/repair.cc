@@ -10,6 +10,8 @@ using Kind = Message::Kind;
 // other may hold the same updates.
 constexpr size_t kNearBranchSteps = 4;
 constexpr uint32_t kRoundedCopyBits = 8;
+// A slow replica that lacks more steps cannot follow them, and gets only what it asks for.
+constexpr size_t kFollowingStepsMax = 2;
 // Copies from many sources at once would overrun a slow link. More are asked for while they are
 // quick.
 constexpr double kQuickCopySeconds = 0.5;
@@ -81,8 +83,10 @@ void Repair::Probe(uint32_t segment) {
   if (to == context_.roster.self()) {
     const Message& update = *updates_.Find(segment);
     if (!owner_.Holds(update)) updates_.Send(segment);
-  } else if (to != 0 && !wants_.contains(segment)) {
-    Ask(to, segment);
+  } else if (to != 0 && !wants_.contains(segment) &&
+             (!context_.is_left_out() || context_.outbox.Unsent(to, segment) == 0)) {
+    // On a slow link the answers must take turns.
+    context_.is_left_out() ? (void)(wants_[segment] = {to}) : Ask(to, segment);
   }
 }
 
@@ -101,7 +105,6 @@ void Repair::OnAsk(PeerId from, const Message& ask) {
   if (!has_values || ask.version > answer.version || context_.outbox.Unsent(from, segment) > 0) {
     return context_.outbox.Post(from, answer);
   }
-  owner_.Served(from, segment);
   const std::deque<Message>& history = model.HistoryOf(segment);
   const std::optional<size_t> count = model.StepsSince(segment, ask.version.id);
   const auto first = history.end() - static_cast<ptrdiff_t>(count.value_or(0));
@@ -112,8 +115,10 @@ void Repair::OnAsk(PeerId from, const Message& ask) {
     bytes += step->code ? step->code->size() : UINT32_MAX;
   if (bytes <= uint64_t{2} * shape.CodeBytes(bits)) {
     for (auto step = first; step != history.end(); ++step) context_.outbox.Post(from, *step);
+    if (count <= kFollowingStepsMax || !ask.Is(Message::kMayRound)) owner_.Served(from, segment);
     return context_.outbox.Post(from, answer);
   }
+  if (!ask.Is(Message::kMayRound)) owner_.Served(from, segment);
   answer.kind = Kind::kCopy;
   ++context_.counts.awaited_messages;
   answer.flags = ask.flags & Message::kMayRound;
@@ -162,7 +167,10 @@ bool Repair::OnCopy(const Message& copy) {
   context_.counts.repairs += own.training != 0 ? 1 : 0;
   const Message* const update = updates_.Find(segment);
   if (update == nullptr || copy.version.id == own.id) return true;
-  if (!copy.Is(Message::kLacksUpdate) || copy.tags != update->tags) updates_.Close(segment);
+  if (copy.Is(Message::kLacksUpdate) && copy.tags == update->tags) return true;
+  updates_.Close(segment);
+  ++context_.counts.updates;
+  ++context_.counts.late_updates;
   return true;
 }
 
@@ -199,8 +207,9 @@ void Repair::Advance() {
   size_t open = std::ranges::count_if(
       wants_, [](const auto& each) { return each.second.asked_at != INFINITY; });
   // A slow link never catches up with all segments, so they take turns.
+  const size_t open_max = may_round_ ? questions_max_ + 1 - kQuestionsMin : questions_max_;
   auto next = wants_.upper_bound(last_asked_);
-  for (size_t k = 0; k < wants_.size() && open < questions_max_; ++k, ++next) {
+  for (size_t k = 0; k < wants_.size() && open < open_max; ++k, ++next) {
     if (next == wants_.end()) next = wants_.begin();
     auto& [segment, want] = *next;
     if (want.asked_at != INFINITY || context_.roster.Find(want.source) == nullptr) continue;

@@ -135,7 +135,8 @@ std::vector<uint32_t> Schedule::TakeDue(Protocol& protocol) {
       turn.free_at =
           std::max(turn.sent_at, std::min(now_ - 1, turn.sent_at + steps_max_ - interval_));
     }
-    const bool has_room = ++places[context.roster.owners()[segment]] <= window_;
+    const bool has_room =
+        ++places[context.roster.owners()[segment]] <= (context.is_left_out() ? 1 : window_);
     if (!has_room || now_ < DueAt(segment) || !protocol.IsReady(segment)) continue;
     if (!turn.is_first) {
       const double steps = std::min(now_ - turn.sent_at, 8 + 4 * local_steps_);

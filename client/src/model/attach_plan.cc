@@ -128,6 +128,7 @@ Status PlanGlobalModel(const weightmesh_options& options, AttachPlan* plan) {
     return Invalid("bandwidth_mbit must be positive, and needs local_steps=\"auto\"");
   if (!plan->has_global_model) return {};
   plan->request.wire = WireFormat::kFp32;
+  plan->request.slots = control_page::kSlotsMax;  // they are empty, and a slow reader holds some
   if (options.wire != 0 && options.wire != WEIGHTMESH_MOD4)
     plan->update_bits = options.wire == WEIGHTMESH_FP32 ? 32 : 8;
   return {};

@@ -18,6 +18,11 @@ constexpr int kTransfersBehindMax = 2;
 constexpr int kUplinkFactor = 2;
 // A long time of the uplink fades by this factor with each shorter one.
 constexpr double kUplinkTimeKept = 0.8;
+constexpr absl::Duration kEmptyPullTime = absl::Seconds(1);
+// It may wait behind parcels, and their mailbox finds a link that hangs.
+constexpr absl::Duration kEmptyPullStuckTime = absl::Minutes(1);
+// A joiner learns the run's step from its first rounds.
+constexpr uint64_t kAwaitedEmptyRounds = 2;
 
 }  // namespace
 
@@ -39,7 +44,9 @@ void ReplicaSink::Tick() {
 
 // A transfer that is in quarantine for so long never ends by itself.
 absl::Duration ReplicaSink::StuckAfter(NodeId peer) const {
-  return std::max(2 * times_.round_deadline, context_->LinkPatience(peer));
+  const absl::Duration least =
+      run_->config().has_global_model() ? kEmptyPullStuckTime : absl::ZeroDuration();
+  return std::max({least, 2 * times_.round_deadline, context_->LinkPatience(peer)});
 }
 
 void ReplicaSink::LeaveSilentSources() {
@@ -126,6 +133,23 @@ absl::Time ReplicaSink::HardDeadline() const {
 // When the open pulls are LATE, unless more data moves until then.
 absl::Time ReplicaSink::EndOfPatience() {
   if (!FollowsProgress()) return hard_deadline_;
+  // An empty round keeps the replicas at one step. So it waits for their steps, not for a full
+  // link.
+  if (kind_ == RoundKind::kTraining && run_->config().has_global_model() &&
+      training_rounds_ > kAwaitedEmptyRounds) {
+    const absl::Time waits_since = std::max(collected_at_, awake_since_);
+    absl::Time end = waits_since;
+    for (const SegmentPull& pull : pulls_) {
+      if (!IsOpen(pull.state)) continue;
+      const Member& source = run_->MemberAt(pull.source);
+      const bool awaits_step = UseOf(pull.state) == PullWindow::Use::kWaiting &&
+                               source.info.global_part.is_left_out == 0;
+      const absl::Duration way = kEmptyPullTime + 4 * context_->LeastRoundTrip(source.node);
+      end = std::max(end, awaits_step ? waits_since + times_.round_deadline
+                                      : std::max(pull.asked_at, pull.waited_until) + way);
+    }
+    return end;
+  }
   absl::Duration patience = times_.round_deadline;
   absl::Duration for_stragglers = times_.round_deadline;
   for (uint32_t source : window_.sources()) {

@@ -29,6 +29,7 @@ void ReplicaSink::Collect(Round round, bool may_defer) {
     if (spans_steps) EndGrace();
   }
   WakeBy(std::min(hard_deadline_, grace_ends_at_));
+  if (run_->config().has_global_model()) WakeBy(EndOfPatience());
   FinishCollect();
 }
 
