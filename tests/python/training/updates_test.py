@@ -73,7 +73,7 @@ class Followed(Trained):
                 self.assertEqual(self.weights.optimizers.rate(), rate)
 
     def test_half_precision_decays_by_its_masters(self) -> None:
-        master = self.module.weight.detach().clone()
+        master = self.module.weight.detach().clone().requires_grad_()
         master.grad = torch.ones_like(master)
         self.module.bfloat16()
         self.weights = ModuleWeights(self.module, False, {self.module.weight: master}.get)
