@@ -12,7 +12,6 @@ add_library(letter_training STATIC
   learner.cc
   mlp.cc
   options.cc
-  orthogonalize.cc
   training.cc
   unfair_gossip.cc
   weights_file.cc)

@@ -21,6 +21,7 @@ constexpr int64_t kRoundDeadlineMsMin = 10;
 constexpr int64_t kSegmentsMax = 65536;
 constexpr int64_t kPeersMax = 4;
 constexpr int64_t kFragmentsMax = 256;
+constexpr uint32_t kUsualFragments = 10;
 constexpr int64_t kStalenessRoundsMax = 1024;
 // The best one for --method allreduce on the validation rows. All methods take it.
 constexpr double kAdamWLearningRate = 0.04;
@@ -169,33 +170,31 @@ void AddLocalStepsOptions(CLI::App& app, Options* options, Words* words) {
   MeshOptions& mesh = options->mesh;
   app.option_defaults()->group("Slow links");
   CLI::Option* const local_steps =
-      app.add_option("--local-steps", words->local_steps,
-                     "Exchange each weight only after so many optimizer steps; needs --fragments. "
-                     "auto: the fewest that the links allow. Without --fragments that takes 10 of "
-                     "them, and by default --wire mod4 and --peers 2")
+      app.add_option(
+             "--local-steps", words->local_steps,
+             "Exchange each weight only after so many optimizer steps; needs --fragments. "
+             "auto: the fewest that the links allow, with one global model. It ignores --peers "
+             "and --fragments, and sends 2 or 4 bits a weight unless --wire asks for more")
           ->check(CLI::IsMember({"auto"}) | CLI::Range(int64_t{1}, kRoundsMax));
   app.add_option("--fragments", mesh.fragments,
                  "One of so many parts of the model is always on its way")
       ->check(CLI::Range(int64_t{1}, kFragmentsMax))
       ->needs(local_steps);
   app.add_option("--local-steps-from", mesh.course.local_steps_from,
-                 "The outer step begins after this step [240]")
+                 "The outer step begins after this step [240; auto: 0]")
       ->check(CLI::Range(int64_t{0}, kRoundsMax))
       ->needs(local_steps);
 }
 
 // As Conflict.
-std::string ConflictOfLocalSteps(const CLI::App& app, const Options& options) {
+std::string ConflictOfLocalSteps(const Options& options) {
   const MeshOptions& mesh = options.mesh;
   if (options.method != Method::kMesh || mesh.mode != WEIGHTMESH_LOCKSTEP || mesh.join) {
     return "--local-steps needs --method mesh and --mode lockstep, and no --join";
   }
-  const bool names_a_default = (app.count("--wire") > 0 && mesh.wire == WEIGHTMESH_FP32) ||
-                               (app.count("--peers") > 0 && mesh.peers == 1);
   const bool is_auto = mesh.course.local_steps == WEIGHTMESH_LOCAL_STEPS_AUTO;
-  if (mesh.fragments == 0 && (!is_auto || names_a_default)) {
-    return "--local-steps with a number, with --wire fp32 or with --peers 1 needs --fragments: "
-           "give 10";
+  if (mesh.fragments == 0 && !is_auto) {
+    return "--local-steps with a number needs --fragments: give 10";
   }
   return "";
 }
@@ -260,7 +259,7 @@ std::string Conflict(const CLI::App& app, const Options& options) {
   if (options.all_replicas && !options.weights_file.empty()) {
     return "--weights holds one model: choose one replica with --replica";
   }
-  return options.mesh.course.local_steps != 0 ? ConflictOfLocalSteps(app, options) : "";
+  return options.mesh.course.local_steps != 0 ? ConflictOfLocalSteps(options) : "";
 }
 
 void Interpret(const Words& words, const CLI::App& app, Options* options) {
@@ -273,6 +272,10 @@ void Interpret(const Words& words, const CLI::App& app, Options* options) {
     options->mesh.course.local_steps = words.local_steps == "auto"
                                            ? WEIGHTMESH_LOCAL_STEPS_AUTO
                                            : std::stoull(words.local_steps, nullptr, 0);
+  }
+  if (words.local_steps == "auto") {
+    // With fragments the library takes Options::wire as given, even at its default.
+    options->mesh.fragments = app.count("--wire") > 0 ? kUsualFragments : 0;
   }
   options->mesh.seed = options->training.seed;
   options->score_on = words.validate ? ScoreOn::kValidation : ScoreOn::kTest;

@@ -10,7 +10,6 @@
 
 #include "client/examples/group.h"
 #include "client/examples/lars.h"
-#include "client/examples/orthogonalize.h"
 #include "client/examples/unfair_gossip.h"
 
 namespace letter {
@@ -225,7 +224,6 @@ TrainingResult TrainWithLocalSteps(const Split& split, const TrainingOptions& op
   Group group(&split.train, GroupOf(options, options.replica));
   std::vector<weightmesh::Tensor> tensors = TensorsOf(group.model());
   NameReplica(options, &mesh);
-  mesh.orthogonalize = Orthogonalize;
   weightmesh::Replica replica = weightmesh::Replica::Enter(mesh, mesh.course, tensors);
 
   RoundLog log(options);
@@ -237,12 +235,12 @@ TrainingResult TrainWithLocalSteps(const Split& split, const TrainingOptions& op
     const double learning_rate = log.Begin(step);
     const double loss = group.Train(learning_rate);
 
-    // The decay also tells the library that the optimizer is like Adam.
+    // The outer step must not take the weight decay for progress.
     if (options.optimizer == Optimizer::kAdamW) {
       for (auto& tensor : tensors) tensor.decay += learning_rate * AdamW::kWeightDecay;
     }
 
-    // Most of these calls only count. On a slow replica one may stand for several steps.
+    // The exchange goes on in the background. On a slow replica a call may stand for several steps.
     const weightmesh::RoundResult exchanged = replica.Advance(tensors, options.rounds);
     step = replica.Plan().step;
 

@@ -68,7 +68,7 @@ declare -A rows_of=(
   [churn_bench]="churn"
   [join_bench]="join-time join-donors"
   [mesh_bench]="round-fp32 round-bf16 slow-link"
-  [model_bench]="size far stream dead-path fragments job shares"
+  [model_bench]="size far stream dead-path fragments job shares example"
 )
 benchmarks=()
 gpu=
@@ -109,7 +109,7 @@ build_benchmarks() (
     case "$benchmark" in
       memory_bench|fragment_bench|global_bench|core_bench|pull_bench|link_bench) ;;
       host_copies|gpu_counts) targets+=(weightmeshd weightmesh) ;;
-      model_bench) targets+=(weightmeshd weightmeshctl weightmesh) ;;
+      model_bench) targets+=(weightmeshd weightmeshctl weightmesh letter_trainer) ;;
       *) targets+=(weightmeshd gossip_trainer) ;;
     esac
   done

@@ -200,8 +200,14 @@ TEST(CommandLine, TakesLocalSteps) {
   ExpectUsageError({"--local-steps", "often"}, "--local-steps");
   ExpectUsageError({"--fragments", "6"}, "--local-steps");
   ExpectUsageError({"--local-steps", "30"}, "needs --fragments");
-  ExpectUsageError({"--local-steps", "auto", "--wire", "fp32"}, "needs --fragments");
   ExpectUsageError({"--local-steps", "auto", "--mode", "overlap"}, "--mode lockstep");
+}
+
+TEST(CommandLine, AutoHasFragmentsOnlyToSayThatTheWireIsGiven) {
+  EXPECT_NE(Parse({"--local-steps", "auto", "--wire", "fp32"}).options.value().mesh.fragments, 0u);
+  EXPECT_EQ(Parse({"--local-steps", "auto", "--fragments", "6"}).options.value().mesh.fragments,
+            0u);
+  EXPECT_TRUE(Parse({"--local-steps", "auto", "--peers", "1"}).options.has_value());
 }
 
 TEST(CommandLine, ErrorsNameTheOptionAndTheCure) {

@@ -5,7 +5,7 @@ The rows size-* compare the start and a round with the time of one model on the 
 compare rounds with iperf3 at a round trip of 150 ms; they need iperf3, vde-switch and
 vde-wirefilter. stream_scenarios.py has the rows stream-* and dead-path, and
 streaming_scenarios.py the rows fragments-*. job_scenarios.py and join_scenarios.py have the
-rows job-*.
+rows job-*, and example_scenarios.py the rows example-*.
 Exit status: 0 everything ran, whatever the figures; 1 a scenario failed.
 """
 
@@ -24,6 +24,7 @@ import numpy
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "client/python/examples"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "testing"))
 
+from example_scenarios import EXAMPLES, LetterTrainer
 from far_machines import FAR_NEEDS, FarMachines, iperf_mbit
 from job_scenarios import JOBS, Job
 from join_scenarios import JOINS
@@ -184,6 +185,7 @@ AnyScenario = (
     | HiddenTransfer
     | StreamingMemory
     | ShareScenario
+    | LetterTrainer
 )
 
 SCENARIOS: tuple[AnyScenario, ...] = (
@@ -201,14 +203,15 @@ SCENARIOS: tuple[AnyScenario, ...] = (
     DeadPath("dead-path"),
     HiddenTransfer("fragments-100mb", megabytes=100, step_seconds=0.1, steps=300),
     HiddenTransfer("fragments-500mb", 500, 0.5, steps=90, options=AUTO),
-    HiddenTransfer("fragments-auto-100mb", 100, 0.1, steps=600, options=AUTO),
+    HiddenTransfer("fragments-auto-100mb", 100, 0.1, steps=600, options=AUTO, bar=1.08),
     HiddenTransfer("fragments-auto-1gb", 1000, 0.5, steps=120, options=AUTO, replicas=2, mbit=0),
-    StreamingMemory("fragments-auto-memory", megabytes=100, options=AUTO),
+    StreamingMemory("fragments-auto-memory", 100, options=AUTO, replicas=4, mbit=100, bar=8),
     StreamingMemory("fragments-memory-100mb", megabytes=100),
     StreamingMemory("fragments-memory-1gb", megabytes=1000),
     *JOBS,
     *JOINS,
     *SHARES,
+    *EXAMPLES,
 )
 
 

@@ -73,6 +73,7 @@ class HiddenTransfer:
     options: dict[str, Any] = field(default_factory=lambda: STREAMS)
     replicas: int = 4
     mbit: int = 100  # 0: not shaped
+    bar: float = 1.1
 
     needs = ("networks",)
 
@@ -96,7 +97,7 @@ class HiddenTransfer:
                 against="no mesh",
                 figure=with_mesh / without,
                 better="less",
-                bar=1.1,
+                bar=self.bar,
                 detail=f"{1000 * with_mesh:.1f} against {1000 * without:.1f} ms; "
                 f"{max(local_steps)} local steps in the end",
             )
@@ -121,18 +122,23 @@ class HiddenTransfer:
 
 @dataclass(frozen=True)
 class StreamingMemory:
-    """Two machines. The peak is that of a start with other weights, training and a consensus."""
+    """The peak is that of a start with other weights, training and a consensus."""
 
     name: str
     megabytes: int
     options: dict[str, Any] = field(default_factory=lambda: STREAMS)
+    replicas: int = 2
+    mbit: int = 0  # 0: not shaped
+    bar: float = 7
 
     needs = ("networks",)
 
     def measure(self, build: Path) -> list[Row]:
-        with Machines(2, 0) as machines:
+        with Machines(self.replicas, self.mbit) as machines:
             machines.start_daemons(build)
-            results = run_replicas(lambda k: self._train(machines, k), 2, _RUN_SECONDS_MAX)
+            results = run_replicas(
+                lambda k: self._train(machines, k), self.replicas, _RUN_SECONDS_MAX
+            )
         training, peak = (max(each) / (self.megabytes * 10**6 / 4) for each in zip(*results))
         return [
             Row(
@@ -142,7 +148,7 @@ class StreamingMemory:
                 figure=peak,
                 unit="B/param",
                 better="less",
-                bar=7,
+                bar=self.bar,
                 detail=f"{training:.2f} while it trains",
             )
         ]
@@ -161,8 +167,10 @@ class StreamingMemory:
 
         threading.Thread(target=watch, daemon=True).start()
         with _mesh(machines, k, training.weights, {**self.options, "local_steps_from": 0}) as mesh:
-            for _ in range(45):
-                training.step(0)
+            # "auto" does not wait for its exchanges, and needs a few to fill its buffers.
+            steps, seconds = (150, 0.1) if self.options == AUTO else (45, 0)
+            for _ in range(steps):
+                training.step(seconds)
                 mesh.step()
             usual = resident_bytes(daemon) - before
             if not mesh.consensus():
