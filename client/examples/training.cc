@@ -46,10 +46,14 @@ class RoundLog {
   }
 
   // Waits until the round has taken at least --pace-ms.
+  void KeepPace() const {
+    if (options_.pace.count() > 0) std::this_thread::sleep_until(round_start_ + options_.pace);
+  }
+
   void End(size_t round, double loss) {
     result_.rounds = round + 1;
     result_.final_loss = loss;
-    if (options_.pace.count() > 0) std::this_thread::sleep_until(round_start_ + options_.pace);
+    KeepPace();
   }
 
   TrainingResult& result() { return result_; }
@@ -234,6 +238,8 @@ TrainingResult TrainWithLocalSteps(const Split& split, const TrainingOptions& op
   while (step < options.rounds && (mesh.outlives_drain || !replica.drained())) {
     const double learning_rate = log.Begin(step);
     const double loss = group.Train(learning_rate);
+    // Before the exchange: if a wait there shortened the pause, this replica would seem faster.
+    log.KeepPace();
 
     // The outer step must not take the weight decay for progress.
     if (options.optimizer == Optimizer::kAdamW) {

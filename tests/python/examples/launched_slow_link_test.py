@@ -4,7 +4,6 @@ import functools
 import json
 import os
 import pathlib
-import re
 import secrets
 import sys
 import unittest
@@ -26,7 +25,7 @@ MODEL_BYTES = 4 * 16_282
 
 @needs("networks")
 class LaunchedOverSlowLinks(DaemonTest):
-    def test_three_machines_choose_together_and_end_with_one_model(self):
+    def test_three_machines_send_short_codes_and_end_with_one_model(self):
         machines = self.enter_machines(Machines(3, mbit=2))
         folder = self.new_folder()
         environment = {
@@ -47,16 +46,14 @@ class LaunchedOverSlowLinks(DaemonTest):
         for launch in launches:
             self.assertEqual(launch.wait(), 0, launch)
 
-        choices = [re.findall(r"takes \d+ local steps from step \d+", k.errors()) for k in launches]
-        self.assertTrue(choices[0], launches[0])
-        self.assertEqual(choices, [choices[0]] * 3)
         for k, launch in enumerate(launches):
             self.assertIn(f"after {STEPS} rounds", launch.output())
             result = json.loads((folder / f"result-{k}").read_text())
             self.assertEqual((result["agreed"], result["rounds_alone"]), (True, 0))
             self.assertGreater(result["pulls"]["ARRIVED"], 0)
-            self.assertGreater(result["accuracy"], 0.8)
-            self.assertLess(machines.sent_bytes(k), STEPS * MODEL_BYTES / 2)
+            self.assertIn(result["local_steps"], range(2, STEPS // 4))
+            self.assertGreater(result["accuracy"], 0.93)
+            self.assertLess(machines.sent_bytes(k), STEPS * MODEL_BYTES / 8)
         self.assertEqual(len({(folder / f"weights-{k}").read_bytes() for k in range(3)}), 1)
 
 
