@@ -13,7 +13,7 @@ from job_scenarios import SiteMachines, outputs_of
 from machines import address
 from rows import Row
 
-_COUNT, _MBIT, _PACE_MS, _SEEDS = 16, 1, 30, (1, 2)
+_COUNT, _MBIT, _PACE_MS, _SEEDS = 16, 1, 100, (1, 2)
 
 
 @dataclass(frozen=True)
