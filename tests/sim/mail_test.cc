@@ -115,6 +115,16 @@ TEST(SimMail, ASlowLinkHoldsNoOtherUp) {
   EXPECT_THAT(post.warnings.lines(), IsEmpty());
 }
 
+TEST(SimMail, AnEmptyRoundDoesNotWaitBehindTheParcelsOfASlowLink) {
+  SimOptions options = Machines(8);
+  options.run.mode = Mode::kLockstep;
+  options.links[0] = LinkOf(kRate / 10);
+  Post post(options, 20'000);
+  const uint64_t before = post.sim.trainer(1).steps();
+  post.sim.RunFor(absl::Seconds(60));
+  EXPECT_GE(post.sim.trainer(1).steps() - before, 24);  // a step and a pull get a second each
+}
+
 TEST(SimMail, ATrainerThatHangsAndADaemonThatStopsHoldNoOtherUp) {
   Post post(Machines(5));
   post.boxes[3].Hang();

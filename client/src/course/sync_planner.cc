@@ -204,6 +204,13 @@ void SyncPlanner::WarnOfFewExchanges(Decision* decision) {
       replicas_ < 2 || steps >= kFewExchanges * local_steps) {
     return;
   }
+  if (settings_.is_auto() && run_steps_ != 0) {  // only a replica that is left out does not wait
+    decision->notice =
+        "this replica's link is too slow to help much: it exchanges a weight every " +
+        std::to_string(local_steps) +
+        " steps, and a save waits for it. Leave it out, or give it a faster link";
+    return;
+  }
   decision->notice =
       "a run of " + std::to_string(steps) + " steps is too short for " +
       std::to_string(local_steps) +
