@@ -9,7 +9,7 @@ namespace {
 // No weight decay takes more from one exchange to the next.
 constexpr double kDecayShareMax = 0.5;
 // The open exchanges of a consensus. More would only take memory.
-constexpr size_t kMeetingWindowBytes = 8 << 20;
+constexpr size_t kMeetingWindowBytes = 4 << 20;
 constexpr size_t kMeetingWindowOfOwner = 4;
 
 }  // namespace

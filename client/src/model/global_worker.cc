@@ -2,6 +2,8 @@
 #include "client/src/model/global_worker.h"
 
 #include <poll.h>
+#include <pthread.h>
+#include <sched.h>
 #include <sys/eventfd.h>
 
 #include <cfenv>
@@ -199,6 +201,9 @@ Status GlobalWorker::Report() {
 }
 
 void GlobalWorker::Reduce() {
+  // Otherwise this thread takes the core from the trainer that has just woken it.
+  const sched_param usual = {};
+  (void)pthread_setschedparam(pthread_self(), SCHED_BATCH, &usual);
   for (auto lock = Lock(); status_.ok();) {
     std::optional<global::Reduction> reduction = protocol_.TakeReduction();
     if (!reduction.has_value()) {

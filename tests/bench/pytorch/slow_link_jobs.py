@@ -21,7 +21,7 @@ _START_SECONDS_MAX = 300
 # What a healthy job prints. Every other line counts as a warning.
 _NEWS = re.compile(
     r"^\s*$|starts when it has|shows the mesh|to ask the daemon|waits for its founders"
-    r"|waits until all replicas agree|--join |on each other machine|Trying for"
+    r"|waits until all (replicas|founders)|--join |on each other machine|Trying for"
 )
 
 

@@ -2,6 +2,7 @@
 from __future__ import annotations
 
 import logging
+import math
 
 import torch
 
@@ -34,10 +35,9 @@ class Undoing:
             return
         now = self._sample.float()
         if self._mixed is not None and (now.shape, now.device) == (self._before.shape, self._before.device):
-            # Both in one wait for a GPU.
-            mixed, left = torch.stack([self._mixed, (now - self._before).square().sum()]).tolist()
-            if mixed:
-                self._times = self._times + 1 if left < _LEFT_MAX * mixed else 0
+            left = float((now - self._before).square().sum() / self._mixed)  # one wait for a GPU
+            if math.isfinite(left):  # otherwise nothing was mixed
+                self._times = self._times + 1 if left < _LEFT_MAX else 0
         self._mixed = None
         self._before = now
         if self._times == _TIMES:
