@@ -17,7 +17,7 @@ find proto daemon client cuda tests -name '*.h' | LC_ALL=C sort | xargs awk '
     name = space substr(line, 1, RLENGTH)
     sub(/:$/, "", name)
     types++
-    if (name in header) {
+    if (name in header && header[name] != FILENAME) {  # within one it is a specialization
       printf "%s is defined in %s and in %s; rename one\n", name, header[name], FILENAME
       clashes++
     }

@@ -14,7 +14,7 @@ constexpr size_t kHistoryMax = 64;
 // The codes that are kept, in bytes for each parameter. Beyond the first number a copy is cheaper.
 constexpr double kHistoryBytesMax = 4;
 constexpr double kOwnersHistoryBytes = 1.1;
-constexpr double kOthersHistoryBytes = 0.55;
+constexpr double kOthersHistoryBytes = 0.52;   // one step of 2 or 4 bits
 constexpr double kFreeHistoryBytes = 8 << 20;  // for the whole model
 
 }  // namespace

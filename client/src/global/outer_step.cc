@@ -94,7 +94,8 @@ class PieceStep {
       return 32;
     return static_cast<uint32_t>(Median(parts_, [](const Part& part) { return part.code.bits(); }));
   }
-  std::span<float> OwnPart(std::vector<float>& of_segment) const {
+  template <typename Value>
+  std::span<Value> OwnPart(std::vector<Value>& of_segment) const {
     of_segment.resize(reduction_.segment->size);
     return std::span(of_segment).subspan(piece_.first, piece_.size());
   }
@@ -201,9 +202,9 @@ class PieceStep {
   void Encode(std::span<const float> full, uint8_t* code) {
     std::vector<float> sent(is_final_ ? mean_ : std::vector(full.begin(), full.end()));
     const bool carries = !piece_.is_statistic && Length(mean_) > 0 && (share_ < 1 || code[0] != 32);
-    const std::span<float> owed = carries ? OwnPart(reduction_.state.owed) : std::span<float>();
+    const auto owed = carries ? OwnPart(reduction_.state.owed) : std::span<uint16_t>();
     if (carries && trained_count_ == 0 && code[0] == 32) std::ranges::fill(owed, 0);
-    if (carries) AddScaled(1, owed, sent);
+    for (size_t i = 0; i < owed.size(); ++i) sent[i] += Fp32FromBits(uint32_t{owed[i]} << 16);
     for (size_t i = 0; i < pruned_.size(); ++i) sent[i] = pruned_[i] != 0 ? -0.0F : sent[i] + 0.0F;
     if (!BestCodeKernels().encode(sent.data(), piece_.size(), code)) {
       for (size_t i = 0; i < sent.size(); ++i) sent[i] = piece_.is_statistic ? global_[i] : 0;
@@ -212,8 +213,10 @@ class PieceStep {
       return;
     }
     Decode({code});
-    for (size_t i = 0; i < owed.size(); ++i)
-      owed[i] = pruned_[i] != 0 ? 0 : owed[i] + full[i] - values_[i];
+    for (size_t i = 0; i < owed.size(); ++i) {
+      const float rest = Fp32FromBits(uint32_t{owed[i]} << 16) + full[i] - values_[i];
+      owed[i] = static_cast<uint16_t>(pruned_[i] != 0 ? 0 : (Fp32Bits(rest) + 0x8000) >> 16);
+    }
   }
 
   Reduction& reduction_;

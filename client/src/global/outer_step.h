@@ -32,7 +32,7 @@ bool IsFromScratch(const Layout& layout, std::span<const float> peaks);
 // What is lost with the owner of a segment. All are empty until they are needed.
 struct OuterState {
   std::vector<float> momentum;  // for one local step
-  std::vector<float> owed;      // what earlier steps have not carried
+  std::vector<uint16_t> owed;   // what earlier steps have not carried, in bf16
   std::vector<double> decays;   // by piece: the largest of a recent local step
 };
 

@@ -5,6 +5,7 @@
 #include <pthread.h>
 #include <sched.h>
 #include <sys/eventfd.h>
+#include <sys/resource.h>
 
 #include <cfenv>
 #include <csignal>
@@ -22,6 +23,7 @@ constexpr uint64_t kMailSlotsMin = 24;
 // Smaller messages share a parcel on any link.
 constexpr size_t kParcelBytesMin = 4096;
 constexpr double kRateSeconds = 4;
+constexpr int kReducerNiceness = 10;
 constexpr std::chrono::seconds kMailReportInterval{1};
 
 uint64_t RandomSeed() {
@@ -204,6 +206,8 @@ void GlobalWorker::Reduce() {
   // Otherwise this thread takes the core from the trainer that has just woken it.
   const sched_param usual = {};
   (void)pthread_setschedparam(pthread_self(), SCHED_BATCH, &usual);
+  // On Linux this holds for one thread. A busy machine then exchanges more rarely, and trains on.
+  (void)setpriority(PRIO_PROCESS, 0, getpriority(PRIO_PROCESS, 0) + kReducerNiceness);
   for (auto lock = Lock(); status_.ok();) {
     std::optional<global::Reduction> reduction = protocol_.TakeReduction();
     if (!reduction.has_value()) {

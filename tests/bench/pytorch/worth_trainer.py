@@ -17,8 +17,8 @@ from worth_tasks import TASKS, Task
 import weightmesh
 from weightmesh._native import course
 
-# How long a step lasts by the trainer's clock. Beside it, the rounds of many replicas on few cores are
-# as short as those of separate machines on a fast link.
+# How long a step lasts by the trainer's clock. Beside it, the rounds of many replicas on few
+# cores are as short as those of separate machines on a fast link.
 GPU_SECONDS = 4.0
 # On the slow link the model in fp32 needs as long as this many steps.
 SLOW_LINK_STEPS = 100

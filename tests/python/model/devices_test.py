@@ -144,7 +144,8 @@ class Kernels(MeshTest):
 
         def trained(places, name, **options):
             models = [Model(places) for _ in range(2)]
-            return self.train(models, work, run_id=name, local_steps="auto", wire="fp32", **options)[0]
+            options.update(local_steps="auto", wire="fp32")
+            return self.train(models, work, run_id=name, **options)[0]
 
         expected, found = trained(["cpu"], "cpu"), trained(self.places, "gpu")
         plain = trained(["cpu"], "plain", outer_rate=1, outer_momentum=0)

@@ -58,7 +58,8 @@ class OuterStep(MeshTest):
         for size, is_new in (0.01, True), (10, False):
             before, after = self.trained(learn, size)
             moved = after.weight - before.weight
-            self.assertAlmostEqual(float(moved.norm() / move.norm()) / STEPS, 2**0.5 + 1.5, delta=0.3)
+            gain = float(moved.norm() / move.norm()) / STEPS
+            self.assertAlmostEqual(gain, 2**0.5 + 1.5, delta=0.3)
             values = singular_values(moved)
             self.assertEqual(values[0] / values[-1] < 4, is_new)  # 10 without the orthogonalization
 

@@ -230,7 +230,8 @@ class ComingAndGoing(MeshTest):
 class Choosing(MeshTest):
     def test_the_start_lasts_four_warm_ups(self):
         scheduler = Scheduler(warm_up=100)
-        with self.mesh({"w": start()}, "r0", state={"s": scheduler}, local_steps=10, fragments=10) as mesh:
+        options = {"state": {"s": scheduler}, "local_steps": 10, "fragments": 10}
+        with self.mesh({"w": start()}, "r0", **options) as mesh:
             starting = []
             for _ in mesh.until(450):
                 scheduler.step()
