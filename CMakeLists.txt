@@ -196,7 +196,7 @@ endif()
 function(weightmesh_require name found minimal)
   if(found AND found VERSION_LESS minimal)
     message(FATAL_ERROR "The daemon needs ${name} ${minimal} or newer, and this machine has ${found}. Build on "
-                        "Debian 12 or 13, or install with pip, which fetches what is missing (deploy/wheel/README.md)")
+                        "Debian 12 or 13, or install with pip, which fetches what is missing (client/docs/install.md)")
   endif()
 endfunction()
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")

@@ -43,7 +43,9 @@ install(FILES ${systemd}/weightmeshd-rdma.conf ${systemd}/weightmeshd-gpu.conf
         DESTINATION ${CMAKE_INSTALL_DATADIR}/weightmesh COMPONENT service EXCLUDE_FROM_ALL)
 install(FILES ${systemd}/weightmeshd.textproto DESTINATION /etc/weightmesh
         COMPONENT service EXCLUDE_FROM_ALL)
-install(FILES ${systemd}/README.md ${CMAKE_SOURCE_DIR}/proto/weightmesh/v1/daemon_config.proto
+install(FILES ${CMAKE_SOURCE_DIR}/deploy/docs/systemd.md RENAME README.md
+        DESTINATION ${CMAKE_INSTALL_DATADIR}/doc/weightmesh COMPONENT service EXCLUDE_FROM_ALL)
+install(FILES ${CMAKE_SOURCE_DIR}/proto/weightmesh/v1/daemon_config.proto
         DESTINATION ${CMAKE_INSTALL_DATADIR}/doc/weightmesh COMPONENT service EXCLUDE_FROM_ALL)
 
 # Every package has its changelog and copyright.

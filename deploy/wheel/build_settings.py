@@ -23,7 +23,7 @@ _WITHOUT_EFFECT = (
 
 @dataclasses.dataclass(frozen=True)
 class Settings:
-    """README.md describes them. Relative paths begin in the folder of the pyproject.toml."""
+    """See client/docs/install.md. Relative paths begin in the folder of the pyproject.toml."""
 
     finished_build: Path | None
     is_portable: bool

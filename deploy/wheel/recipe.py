@@ -109,7 +109,7 @@ class Wheel(abc.ABC):
                     return self._build_with(toolchain, settings, Path(work), Path(wheel_directory))
             except BuildError as error:
                 failures.append(f"With {toolchain.name}:\n{textwrap.indent(str(error), '    ')}")
-        fix = "Mend one of these, or install wheels from another machine (deploy/wheel/README.md)"
+        fix = "Mend one of these, or install wheels from another machine (deploy/docs/wheels.md)"
         sys.exit("\n\n".join([f"No toolchain can build {self.package}.", *failures, fix]))
 
     def build_sdist(self, sdist_directory: str, config_settings: Given = None) -> str:

@@ -303,7 +303,7 @@ TEST_F(TlsAccess, ACertificateMustFitItsNode) {
   EXPECT_TRUE(absl::IsPermissionDenied(refused.status())) << refused.status();
 }
 
-// Both daemons get a new authority in three steps, as daemon/README.md says, while one calls the
+// Both daemons get a new authority in three steps, as deploy/docs/tls.md says, while one calls the
 // other without a pause.
 TEST_F(TlsAccess, AnAuthorityIsReplacedWithoutAFailedCall) {
   const TemporaryFolder folder;

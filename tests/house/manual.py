@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 PACKAGE = "client/python/weightmesh"
-REFERENCE = "client/python/REFERENCE.md"
-WARNINGS = "client/WARNINGS.md"
+REFERENCE = "client/docs/reference.md"
+WARNINGS = "client/docs/warnings.md"
 SOURCES = f"{PACKAGE}/**/*.py", "client/src/**/*.cc", "proto/shortfall.h"
 
 

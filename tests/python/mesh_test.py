@@ -200,7 +200,7 @@ class Mistakes(MeshTest):
                 self.mesh(model, "r", **options)
 
     def test_every_argument_has_a_name_and_is_described(self):
-        described = (HEADER.parents[2] / "python/REFERENCE.md").read_text().partition("## Methods")[0]
+        described = (HEADER.parents[3] / "client/docs/reference.md").read_text().partition("## Methods")[0]
         names = re.findall(r"\w+", "".join(re.findall(r"^\| `[^|]*", described, re.MULTILINE)))
         self.assertCountEqual(inspect.signature(weightmesh.Mesh).parameters, names)
 

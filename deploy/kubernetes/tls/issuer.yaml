@@ -14,7 +14,7 @@ spec:
   isCA: true
   commonName: weightmesh
   secretName: weightmesh-authority
-  duration: 87600h  # ten years; replacing it is a matter of steps: see "Renewing certificates" in daemon/README.md
+  duration: 87600h  # ten years; replacing it is a matter of steps: see "Renewing certificates" in deploy/docs/tls.md
   privateKey: {algorithm: ECDSA, size: 256}
   issuerRef: {name: weightmesh-root}
 ---

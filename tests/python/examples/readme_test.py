@@ -15,7 +15,7 @@ from launcher.launches import Launch
 import torch
 
 README = (CHECKOUT / "README.md").read_text(encoding="utf-8")
-FROM_DDP = (CHECKOUT / "client/python/FROM_DDP.md").read_text(encoding="utf-8")
+FROM_DDP = (CHECKOUT / "client/docs/from-ddp.md").read_text(encoding="utf-8")
 LINE = shlex.split(re.search(r"(?m)^weightmesh run --local .*", README)[0], comments=True)
 
 
