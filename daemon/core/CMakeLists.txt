@@ -55,17 +55,18 @@ add_library(weightmesh_core STATIC
   run/view.cc
   replica/arrival_watch.cc
   replica/awaited_arenas.cc
+  replica/catch_up_planner.cc
   replica/claims.cc
   replica/distance_sweep.cc
   replica/exact_agreement.cc
   replica/exact_agreement_meeting.cc
   replica/first_copy.cc
+  replica/gossip_planner.cc
   replica/head_start.cc
   replica/inbox.cc
   replica/local_replica.cc
   replica/local_replica_consensus.cc
   replica/local_replica_page.cc
-  replica/local_replica_share.cc
   replica/local_replica_steps.cc
   replica/local_replicas.cc
   replica/published_snapshots.cc
@@ -75,6 +76,7 @@ add_library(weightmesh_core STATIC
   replica/replica_sink_delivery.cc
   replica/replica_sink_repeats.cc
   replica/replica_source.cc
+  replica/round_rules.cc
   replica/site_distance.cc
   replica/standing.cc
   replica/transfers.cc

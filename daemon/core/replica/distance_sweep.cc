@@ -7,7 +7,7 @@ namespace weightmesh {
 
 void DistanceSweep::Begin(const RoundPlan& plan) {
   const bool is_fair_sample = plan.view->size() >= 2 && plan.view->view().is_uniform();
-  if (plan.kind != RoundKind::kAgreement || !is_fair_sample) return Reset();
+  if (!is_fair_sample) return Reset();
   if (rows_.size() != plan.partners.size()) {
     rows_.assign(plan.partners.size(), Row{});
     sum_ = 0;

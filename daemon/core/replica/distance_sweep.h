@@ -20,8 +20,7 @@ class DistanceSweep {
  public:
   // Forgets what was measured.
   void Reset() { rows_.clear(); }
-  // A round begins. Any other round than one of an agreement ends the sweep, and so does one that
-  // follows sites or shares.
+  // A round of the agreement begins. One that follows sites or shares ends the sweep.
   void Begin(const RoundPlan& plan);
 
   // Whether the sweep still needs `row`, and from which source. REQUIRES for SourceOf: it does.

@@ -5,8 +5,6 @@
 #include <utility>
 
 #include "absl/strings/str_cat.h"
-#include "daemon/core/base/hash.h"
-#include "daemon/core/run/shares.h"
 #include "daemon/core/run/sites.h"
 
 namespace weightmesh {
@@ -47,6 +45,7 @@ void LocalReplica::Start() {
   statistics_.sources.resize(run_->roster_size());
   sink_ = std::make_unique<ReplicaSink>(attach_, own_, run_, context_, &statistics_, segment_bytes_,
                                         follows_progress_);
+  gossip_ = std::make_unique<GossipPlanner>(own_, segment_bytes_.size(), run_, context_);
   const bool founds = state_ == ReplicaState::kWaiting;
   if (founds) SetState(ReplicaState::kActive);
   UpdateTrainer();
@@ -82,24 +81,10 @@ void LocalReplica::ContinueFirstCopy() {
   context_->Emit(page_);
 }
 
-// One pass over all segments. Each segment's donor is drawn by replica and round, so that replicas
-// that join together, and later passes, ask other donors. It is one of the own site, unless the
-// pass before has brought nothing new.
-void LocalReplica::CatchUp(Round round) {
+void LocalReplica::BeginCatchUp(Round round) {
   if (round <= caught_up_ || !run_->IsPlausible(context_->now(), round)) return;
   caught_up_ = round;
-  plan_ = {round, RoundKind::kCatchUp, run_->ViewOf(Next(run_->newest_round())), {}};
-  if (plan_.view->view().has_shares()) plan_.view = plan_.view->Uniform();  // for its redirects
-  plan_.record.lineage = lineage_;
-  std::vector<uint32_t> all(plan_.view->size());
-  for (uint32_t rank = 0; rank < all.size(); ++rank) all[rank] = plan_.view->NumberOf(rank);
-  all = PreferFast(*run_, NewestOf(std::move(all)));
-  const std::vector<uint32_t> near = DonorsAtOwnSite();
-  for (uint32_t segment = 0; !all.empty() && segment < segment_bytes_.size(); ++segment) {
-    const uint64_t draw = Hash64({replica_.high, replica_.low, Value(round), segment});
-    const bool stays = !near.empty() && !sink_->caught_up().HasFailed(segment);
-    plan_.partners.push_back({stays ? near[draw % near.size()] : all[draw % all.size()], own_});
-  }
+  plan_ = catch_up().PlanPass(round, segment_bytes_.size(), sink_->caught_up());
   sink_->Begin(plan_, times_);
   UpdateTrainer();
 }
@@ -210,7 +195,7 @@ void LocalReplica::Publish(const Published& event) {
   withholds_ ? source_.Withhold(round) : source_.Publish(event.slot, plan_, own_);
   sink_->Begin(plan_, times_);
   ReportShortfall();
-  FollowLink();
+  gossip_->FollowLink(plan_, sink_->round_bytes());
   UpdateTrainer();
 }
 
@@ -218,22 +203,12 @@ void LocalReplica::PlanRound(Round round, uint32_t peers_max) {
   plan_.round = round;
   plan_.kind = agreement_.Covers(round) ? RoundKind::kAgreement : RoundKind::kTraining;
   const std::shared_ptr<const RoundView> before = std::exchange(plan_.view, run_->ViewOf(round));
-  if (plan_.view != before) LogSites();
+  if (plan_.view != before) gossip_->LogSites(*plan_.view);
   if (exact_.Publish(&plan_, agreement_.gives_up())) return agreement_.ForgetPace();
   if (!plan_.view->view().is_uniform() && agreement_.HasUniformSources(round)) {
     plan_.view = plan_.view->Uniform();
   }
-  uint32_t peers = run_->PeersIn(*plan_.view);
-  if (peers_max != 0 && run_->config().fragments != 0 && plan_.kind == RoundKind::kTraining) {
-    peers = std::min(peers, peers_max);
-  }
-  plan_.alpha = AlphaOfEach(run_->config().alpha, peers);
-  plan_.partners.clear();
-  for (uint32_t nth = 0; nth < peers; ++nth) {
-    for (uint32_t segment = 0; segment < segment_bytes_.size(); ++segment) {
-      plan_.partners.push_back(run_->PartnersOf(*plan_.view, round, SegmentId{segment}, own_, nth));
-    }
-  }
+  gossip_->ChoosePartners(peers_max, &plan_);
 }
 
 void LocalReplica::SkipPublish(Round round) {
@@ -246,7 +221,7 @@ void LocalReplica::SkipPublish(Round round) {
 void LocalReplica::Collect(Round round, bool may_defer) {
   if (!started() || gone_) return;
   if (HasEnded(round)) return context_->Emit(sink_->DeliverNothing(round));
-  if (state_ == ReplicaState::kJoining) CatchUp(round);
+  if (state_ == ReplicaState::kJoining) BeginCatchUp(round);
   const bool collects = TakesPart(state_) || state_ == ReplicaState::kJoining;
   if (!collects || leaving_) return;
   standstill_.WaitBegins(context_->now());

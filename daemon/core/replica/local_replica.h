@@ -1,5 +1,8 @@
 // LocalReplica: one trainer's replica on this daemon, from attach to the last transfer. Core
 // thread.
+//
+// A class plans each kind of round: FirstCopy, CatchUpPlanner, GossipPlanner, Agreement and
+// ExactAgreement.
 #pragma once
 
 #include <cstdint>
@@ -9,8 +12,10 @@
 
 #include "absl/time/time.h"
 #include "daemon/core/messages/events.h"
+#include "daemon/core/replica/catch_up_planner.h"
 #include "daemon/core/replica/exact_agreement.h"
 #include "daemon/core/replica/first_copy.h"
+#include "daemon/core/replica/gossip_planner.h"
 #include "daemon/core/replica/replica_sink.h"
 #include "daemon/core/replica/replica_source.h"
 #include "daemon/core/replica/round_plan.h"
@@ -138,7 +143,8 @@ class LocalReplica {
   bool is_meeting() const { return page_.meetings != meetings_ && !gone_; }
   bool HasEnded(Round round) const;
   void PlanRound(Round round, uint32_t peers_max);
-  void CatchUp(Round round);
+  CatchUpPlanner catch_up() const { return {own_, lineage_, run_, context_}; }
+  void BeginCatchUp(Round round);
   bool IsMoving() const;
   void DeliverIfReady();
   void SetState(ReplicaState state);
@@ -148,9 +154,6 @@ class LocalReplica {
   absl::Duration LastRoundTime() const;
   bool WorksForMeeting() const;
   void FollowMeeting();
-
-  // local_replica_share.cc
-  void FollowLink();
 
   // local_replica_steps.cc
   bool counts_steps() const { return run_->config().counts_steps; }
@@ -165,10 +168,7 @@ class LocalReplica {
 
   // local_replica_page.cc
   void UpdateTrainer();
-  std::vector<uint32_t> NewestOf(std::vector<uint32_t> donors) const;
-  std::vector<uint32_t> DonorsAtOwnSite() const;
   uint64_t ChooseDonor() const;
-  void LogSites();
   void UpdateStanding();
   void SetAgreement(UpdatePage* page) const;
   void ReportShortfall();
@@ -191,9 +191,10 @@ class LocalReplica {
   uint32_t own_ = 0;  // number in the run's roster
   ReplicaStatistics statistics_;
   ReplicaSource source_;
-  std::unique_ptr<ReplicaSink> sink_;  // from the start on
-  std::unique_ptr<FirstCopy> copy_;    // of a founder that copies, until that is over
-  RoundPlan plan_;                     // of the newest round
+  std::unique_ptr<ReplicaSink> sink_;      // from the start on
+  std::unique_ptr<GossipPlanner> gossip_;  // the same
+  std::unique_ptr<FirstCopy> copy_;        // of a founder that copies, until that is over
+  RoundPlan plan_;                         // of the newest round
   Agreement agreement_;
   ExactAgreement exact_;
   uint64_t meetings_ = 0;  // that the trainer has asked for
@@ -203,7 +204,6 @@ class LocalReplica {
   Round agrees_from_{};  // the first round of the newest consensus
   DerivedTimes times_;   // by the rounds so far
   bool warned_far_ahead_ = false;
-  bool warned_too_slow_ = false;
   absl::Time last_publish_ = absl::InfinitePast();
   absl::Time moved_at_ = absl::InfinitePast();
   absl::Time pulsed_at_ = absl::InfinitePast();

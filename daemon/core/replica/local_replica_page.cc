@@ -1,13 +1,9 @@
 // What a local replica writes to its trainer's control page.
 #include <algorithm>
 #include <tuple>
-#include <vector>
 
 #include "absl/strings/str_cat.h"
-#include "daemon/core/base/hash.h"
 #include "daemon/core/replica/local_replica.h"
-#include "daemon/core/run/shares.h"
-#include "daemon/core/run/sites.h"
 
 namespace weightmesh {
 namespace {
@@ -16,10 +12,6 @@ namespace {
 constexpr absl::Duration kCollectSlack = absl::Seconds(1);
 // Shorter than kCollectSlack, so that the trainer sees a pulse before it gives up.
 constexpr absl::Duration kPulseInterval = absl::Milliseconds(400);
-// A replica that joins gets another donor this often, so one that does not answer is passed over.
-constexpr absl::Duration kDonorTime = absl::Seconds(5);
-// A donor at the own site is not preferred if it is so far behind the run, and two rounds more.
-constexpr absl::Duration kDonorLagMax = absl::Seconds(15);
 
 }  // namespace
 
@@ -82,70 +74,8 @@ void LocalReplica::UpdateStanding() {
   context_->Emit(page_);
 }
 
-// Leaves out the donors that wait or stand still while others train.
-std::vector<uint32_t> LocalReplica::NewestOf(std::vector<uint32_t> donors) const {
-  uint64_t newest = 0;
-  for (const auto& [replica, member] : run_->members()) {
-    const ReplicaInfo& info = member.info;
-    if (TakesPart(info.state) && info.record.lineage == lineage_ && HasRunsWeights(info) &&
-        context_->IsReachable(member)) {
-      newest = std::max(newest, info.record.round);
-    }
-  }
-  std::erase_if(donors, [&](uint32_t number) {
-    const ReplicaInfo& info = run_->MemberAt(number).info;
-    return newest != 0 &&
-           (!HasRunsWeights(info) || info.record.round + StandstillWatch::kRoundsMin < newest);
-  });
-  return donors;
-}
-
-// As numbers in the run's roster.
-std::vector<uint32_t> LocalReplica::DonorsAtOwnSite() const {
-  const ReplicaInfo& own = run_->MemberAt(own_).info;
-  const Round newest = run_->newest_round();
-  const auto lag_max = static_cast<uint64_t>(kDonorLagMax / run_->UsualRoundTime()) + 2;
-  std::vector<uint32_t> donors;
-  for (const auto& [replica, member] : run_->members()) {
-    const ReplicaInfo& info = member.info;
-    const bool holds = TakesPart(info.state) && info.record.lineage == lineage_ &&
-                       HasRunsWeights(info) && info.active_from <= Next(newest) &&
-                       Value(info.published_round) + lag_max >= Value(newest);
-    if (holds && ShareSite(info, own) && context_->HasPath(member)) donors.push_back(member.number);
-  }
-  return PreferFast(*run_, std::move(donors));
-}
-
-// 0 if the replica needs none, or if no replica has the weights. Donors take turns, which also
-// spreads the load of a large model.
 uint64_t LocalReplica::ChooseDonor() const {
-  if (state_ != ReplicaState::kJoining) return 0;
-  std::vector<uint32_t> holders;
-  for (const auto& [replica, member] : run_->members()) {
-    const bool holds = TakesPart(member.info.state) && member.info.record.lineage == lineage_;
-    if (holds && HasRunsWeights(member.info) && context_->IsReachable(member)) {
-      holders.push_back(member.number);
-    }
-  }
-  const std::vector<uint32_t> near = DonorsAtOwnSite();
-  holders = near.empty() ? PreferFast(*run_, std::move(holders)) : near;
-  if (holders.empty()) return 0;
-  const auto turn = static_cast<uint64_t>((context_->now() - waits_since_) / kDonorTime);
-  const uint32_t donor = holders[(Hash64({replica_.low, Value(attach_)}) + turn) % holders.size()];
-  return run_->MemberAt(donor).info.replica_id.low;
-}
-
-// The log gets a line when the run begins to follow its sites, or to ignore them.
-void LocalReplica::LogSites() {
-  if (run_->config().is_transfer) return;
-  const std::string reason = WhySitesAreIgnored(*run_, *plan_.view);
-  std::string text;
-  if (plan_.view->view().has_sites()) text = "follows its sites";
-  if (!reason.empty())
-    text = absl::StrCat("ignores its sites, so more crosses between them: ", reason);
-  if (std::exchange(run_->sites_logged, text) == text || text.empty()) return;
-  context_->Emit(Log{reason.empty() ? LogLevel::kInfo : LogLevel::kWarning,
-                     absl::StrCat("run ", run_->run_id(), " ", text)});
+  return state_ == ReplicaState::kJoining ? catch_up().ChooseDonor(attach_, waits_since_) : 0;
 }
 
 void LocalReplica::SetAgreement(UpdatePage* page) const {

@@ -7,7 +7,6 @@
 #include <utility>
 
 #include "daemon/core/base/check.h"
-#include "daemon/core/run/shares.h"
 #include "daemon/core/run/sites.h"
 
 namespace weightmesh {
@@ -15,8 +14,6 @@ namespace {
 
 // How often a trainer may find corrupt segments in one round of the tree.
 constexpr uint8_t kCorruptDeliveriesMax = 4;
-// However long the deadline is, a slow first step of another replica holds this one up no longer.
-constexpr absl::Duration kOpeningTimeMax = absl::Seconds(5);
 
 uint32_t RemainingMs(absl::Duration left) {
   const int64_t ms = absl::ToInt64Milliseconds(left);
@@ -39,14 +36,31 @@ ReplicaSink::ReplicaSink(AttachId attach, uint32_t own, Run* run, StepContext* c
       pulls_(run->config().peers * segment_bytes_.size()),
       frozen_segments_(pulls_.size()),
       inbox_(pulls_.size()),
-      window_(run, context, &segment_bytes_),
-      caught_up_(segment_bytes_.size()) {}
+      window_(run, context, &segment_bytes_) {}
+
+RoundRules* ReplicaSink::RulesOf(RoundKind kind) {
+  switch (kind) {
+    case RoundKind::kAgreement:
+      return &agreement_;
+    case RoundKind::kExact:
+      return &exact_;
+    case RoundKind::kCatchUp:
+      return &catch_up_;
+    case RoundKind::kFirstCopy:
+      return &first_copy_;
+    case RoundKind::kTraining:
+      break;
+  }
+  return training_.get();
+}
 
 void ReplicaSink::Begin(const RoundPlan& plan, const DerivedTimes& times) {
   GiveUpRound();
   MeasureUplink();
-  if (plan.kind == RoundKind::kTraining) {
-    if (++training_rounds_ == 1) opening_ends_at_ = context_->now() + kOpeningTimeMax;
+  rules_ = RulesOf(plan.kind);
+  if (rules_ != &agreement_) ForgetDistances();
+  rules_->Begin(plan);
+  if (traits().trains) {
     // The window's rate leaves out the time of each segment's first piece. A warning needs it all.
     const double seconds = absl::ToDoubleSeconds(progress_at_ - began_at_);
     const double mean = seconds > 0 ? static_cast<double>(bytes_landed_) / seconds : window_.rate();
@@ -54,11 +68,10 @@ void ReplicaSink::Begin(const RoundPlan& plan, const DerivedTimes& times) {
   }
   phase_ = Phase::kPulling;
   round_ = plan.round;
-  kind_ = plan.kind;
   view_ = plan.view;
   alpha_ = plan.alpha;
   tree_ = {};
-  if (kind_ == RoundKind::kExact && !plan.partners.empty()) {
+  if (repeats() && !plan.partners.empty()) {
     tree_ = {plan.tree.copies, plan.tree.wants_digest, kCorruptDeliveriesMax};
   }
   record_ = plan.record;
@@ -73,24 +86,23 @@ void ReplicaSink::Begin(const RoundPlan& plan, const DerivedTimes& times) {
   left_behind_ = false;
   late_sources_.resize(run_->roster_size());
   statistics_->sources.resize(run_->roster_size());
-  if (kind_ == RoundKind::kCatchUp) caught_up_.BeginPass(run_->newest_round());
   std::fill(pulls_.begin(), pulls_.end(), SegmentPull{});
   window_.Begin(hard_deadline_, view_.get(), own_);
-  sweep_.Begin(plan);
-  if (kind_ == RoundKind::kAgreement) StartPulls(plan, /*of_sweep=*/true);
-  StartPulls(plan, /*of_sweep=*/false);
+  StartPulls(plan, /*go_first=*/true);
+  StartPulls(plan, /*go_first=*/false);
 }
 
-// Starts the pulls that the sweep needs, or all others, in the order of the round.
-void ReplicaSink::StartPulls(const RoundPlan& plan, bool of_sweep) {
+// Starts the pulls that go first, or all others, in the order of the round.
+void ReplicaSink::StartPulls(const RoundPlan& plan, bool go_first) {
   const size_t rows = std::min(pulls_.size(), plan.partners.size());
   const uint32_t first = FirstSegmentOf(round_, segments());
   for (uint32_t place = 0; place < segments(); ++place) {
     const uint32_t segment = (first + place) % segments();
     for (uint32_t row = segment; row < rows; row += segments()) {
-      if (sweep_.Needs(row) != of_sweep || plan.partners[row].source == own_) continue;
-      if (kind_ == RoundKind::kCatchUp && !caught_up_.Needs(row)) continue;
-      pulls_[row].source = of_sweep ? sweep_.SourceOf(row) : plan.partners[row].source;
+      if (plan.partners[row].source == own_) continue;
+      const auto choice = rules_->Choose(row, plan.partners[row].source);
+      if (!choice.has_value() || choice->goes_first != go_first) continue;
+      pulls_[row].source = choice->source;
       bytes_due_ += segment_bytes_[segment];
       SetState(&pulls_[row], PullState::kDue);
       Route(row);
@@ -123,8 +135,7 @@ void ReplicaSink::GiveUpRound() {
 PullWindow::Use ReplicaSink::UseOf(PullState state) {
   if (!IsOpen(state) || state == PullState::kDue || state == PullState::kPaused)
     return PullWindow::Use::kNone;
-  const bool waits = state == PullState::kWaiting || state == PullState::kRenewing;
-  return waits ? PullWindow::Use::kWaiting : PullWindow::Use::kInFlight;
+  return AwaitsSnapshot(state) ? PullWindow::Use::kWaiting : PullWindow::Use::kInFlight;
 }
 
 void ReplicaSink::SetState(SegmentPull* pull, PullState state) {
@@ -140,7 +151,7 @@ void ReplicaSink::SetState(SegmentPull* pull, PullState state) {
 // Asks the pull's source, or the next one that can be reached, when the window has room.
 void ReplicaSink::Route(uint32_t row) {
   SegmentPull& pull = pulls_[row];
-  if (kind_ == RoundKind::kExact) {
+  if (repeats()) {
     if (!context_->HasPath(run_->MemberAt(pull.source))) return Pause(row);
     if (window_.Admit(row, pull.source)) Ask(row);
     return;
@@ -149,10 +160,7 @@ void ReplicaSink::Route(uint32_t row) {
     const Member& source = run_->MemberAt(pull.source);
     if (!context_->HasPath(source)) {
       GoToNextSource(row, Outcome::kDead);
-    } else if (pull.hops > 0 && kind_ == RoundKind::kTraining && IsIdleIn(source.info, round_)) {
-      GoToNextSource(row, Outcome::kNone);  // the first source is asked, for its marks
-    } else if (kind_ != RoundKind::kAgreement && source.info.attendance.is_ahead &&
-               !run_->MemberAt(own_).info.attendance.is_ahead) {
+    } else if (rules_->PassesOver(pull, round_)) {
       GoToNextSource(row, Outcome::kNone);
     } else {
       if (window_.Admit(row, pull.source)) Ask(row);
@@ -195,9 +203,7 @@ PullRequest ReplicaSink::RequestFor(uint32_t row, const Member& source) const {
   request.source = source.info.replica_id;
   request.reader = run_->MemberAt(own_).info.replica_id;
   request.round = round_;
-  request.oldest_round = kind_ == RoundKind::kCatchUp ? Round{1} : kNoRound;
-  if (kind_ == RoundKind::kExact) request.oldest_round = round_;
-  if (kind_ == RoundKind::kFirstCopy) request.oldest_round = Round{wire::kFirstWeights};
+  request.oldest_round = rules_->OldestWanted(round_);
   request.segment = SegmentOf(row);
   request.takes_push = true;
   request.round_trip_us =
@@ -217,7 +223,7 @@ PullRequest ReplicaSink::RequestFor(uint32_t row, const Member& source) const {
 void ReplicaSink::GoToNextSource(uint32_t row, Outcome failure) {
   SegmentPull& pull = pulls_[row];
   if (pull.first_failure == Outcome::kNone) pull.first_failure = failure;
-  if (kind_ == RoundKind::kFirstCopy) {
+  if (traits().fallback == RoundRules::Fallback::kNone) {
     pull.source = own_;
     return;
   }
@@ -296,8 +302,7 @@ void ReplicaSink::Answered(SegmentId segment, uint32_t buffer, const PullAnswer&
       SetState(&pull, PullState::kWaiting);
       pull.source_round = answer.round;
       WakeBy(context_->now() + times_.probe_timeout);
-      if (kind_ != RoundKind::kCatchUp && kind_ != RoundKind::kExact &&
-          late_sources_[pull.source] == answer.round) {
+      if (traits().is_in_step && late_sources_[pull.source] == answer.round) {
         FailQueued(pull.source, Outcome::kLate);
         Abandon(row, Outcome::kLate);
       } else {
@@ -365,10 +370,10 @@ void ReplicaSink::Ended(SegmentId segment, uint32_t buffer, PullEnd end) {
 // The pull's source does not send the segment.
 void ReplicaSink::Refused(uint32_t row, Outcome verdict) {
   SegmentPull& pull = pulls_[row];
-  const bool is_idle = verdict == Outcome::kSkipped && kind_ == RoundKind::kTraining &&
+  const bool is_idle = verdict == Outcome::kSkipped && traits().trains &&
                        IsIdleIn(run_->MemberAt(pull.source).info, round_);
   statistics_->sources[pull.source].failed += is_idle ? 0 : 1;
-  if (kind_ == RoundKind::kExact) return FailOrRepeat(row, verdict);
+  if (repeats()) return FailOrRepeat(row, verdict);
   if (verdict == Outcome::kGone || verdict == Outcome::kBusy) return Fail(&pull, verdict);
   SetState(&pull, PullState::kDue);
   GoToNextSource(row, is_idle ? Outcome::kNone : verdict);
@@ -389,11 +394,7 @@ void ReplicaSink::CountLanded(uint32_t row, const SegmentPull& pull, LinkStatist
   link->bytes_received += bytes;
   link->pull_time_us.Add(us);
   ++link->pulls_landed;
-  if (kind_ != RoundKind::kTraining) return;
-  const absl::Duration round_trip = context_->LeastRoundTrip(run_->MemberAt(pull.source).node);
-  const absl::Time began = std::max(pull.asked_at + round_trip, pull.waited_until);
-  MeterTransfer(*run_, own_, pull.source, {round_, began, context_->now(), bytes},
-                &run_->own_link().received);
+  rules_->Landed(pull, round_, bytes);
 }
 
 }  // namespace weightmesh

@@ -7,7 +7,7 @@
 // both stay as they are until it has mixed (daemon/RULES.md, "A round").
 //
 // A round deadline that the trainer gave is a hard limit. Without one the round *follows progress*:
-// replica_sink_deadlines.cc has the rules.
+// replica_sink_deadlines.cc has the rules. round_rules.h has a class for each kind of round.
 #pragma once
 
 #include <algorithm>
@@ -21,11 +21,9 @@
 #include "absl/types/span.h"
 #include "daemon/core/messages/events.h"
 #include "daemon/core/replica/arrival_watch.h"
-#include "daemon/core/replica/catch_up_progress.h"
-#include "daemon/core/replica/distance_sweep.h"
 #include "daemon/core/replica/inbox.h"
 #include "daemon/core/replica/pull_window.h"
-#include "daemon/core/replica/round_plan.h"
+#include "daemon/core/replica/round_rules.h"
 #include "daemon/core/replica/site_distance.h"
 #include "daemon/core/replica/step_context.h"
 #include "daemon/core/run/run.h"
@@ -63,7 +61,7 @@ class ReplicaSink {
   void EndTreeRound();
 
   // An agreement begins: distances from before it do not count.
-  void ForgetDistances() { sweep_.Reset(); }
+  void ForgetDistances() { agreement_.ForgetDistances(); }
   // Another replica has read a segment of this one. It may publish only when it has them all.
   void SegmentWasSent() { progress_at_ = context_->now(); }
 
@@ -107,7 +105,7 @@ class ReplicaSink {
   // Newest round that the trainer has mixed.
   Round mixed_round() const { return mixed_round_; }
 
-  const CatchUpProgress& caught_up() const { return caught_up_; }
+  const CatchUpProgress& caught_up() const { return catch_up_.progress(); }
 
  private:
   // The life of a round. Each phase follows from the one before; Begin and Skip start anew from
@@ -119,46 +117,13 @@ class ReplicaSink {
     kCollected,   // every pull has its outcome
     kDelivered,   // TakeDelivery: the trainer mixes. Mixed ends the round.
   };
-  // The life of one segment's pull.
-  enum class PullState : uint8_t {
-    kNone,      // there is nothing to pull, or it is mixed
-    kDue,       // its source is to be asked when the window has room
-    kPaused,    // of the tree: it has failed or has no path, and is due again at the next tick
-    kAsked,     // the source has not answered yet
-    kWaiting,   // the source has no snapshot yet that will do
-    kQueued,    // the source will send the data after other transfers
-    kMoving,    // the data is coming
-    kEnding,    // this source will not send it; the transport has yet to let go of the buffer
-    kRenewing,  // as kEnding, but the source is asked again: it forgets a request that waits long
-    kLanded,    // the data is in the inbox
-    kFailed,    // no source has sent it
-  };
-  struct SegmentPull {
-    PullState state = PullState::kNone;
-    uint32_t source = 0;  // its number in the roster
-    uint32_t hops = 0;    // redirects or repeats so far
-    uint32_t buffer = 0;  // 0 or 1, among those of its row
-    RequestId request{};
-    Outcome failure = Outcome::kNone;        // kEnding: of this source; kFailed: the pull's outcome
-    Outcome first_failure = Outcome::kNone;  // of the first source that failed
-    Round source_round{};  // kWaiting: the newest one published; from kMoving on: the data's
-    absl::Time asked_at;
-    absl::Time waited_until;  // for its source to publish
-    ShortfallCause why_late = ShortfallCause::kSlowSource;
-  };
 
-  // Whether the pull has no outcome yet.
-  static bool IsOpen(PullState state) {
-    return state != PullState::kNone && state != PullState::kLanded && state != PullState::kFailed;
-  }
-  // Whether the source has answered that the data will come later.
-  static bool IsPromised(PullState state) {
-    return state == PullState::kWaiting || state == PullState::kQueued;
-  }
+  RoundRules* RulesOf(RoundKind kind);
+  const RoundRules::Traits& traits() const { return rules_->traits(); }
+  bool repeats() const { return traits().fallback == RoundRules::Fallback::kRepeat; }
   static PullWindow::Use UseOf(PullState state);
   bool WaitsForAllPulls() const;
-  bool IsOpeningRound() const;
-  bool FollowsProgress() const { return follows_progress_ || kind_ == RoundKind::kExact; }
+  bool FollowsProgress() const { return follows_progress_ || repeats(); }
 
   uint32_t segments() const { return static_cast<uint32_t>(segment_bytes_.size()); }
   SegmentId SegmentOf(uint32_t row) const { return SegmentId{row % segments()}; }
@@ -171,7 +136,7 @@ class ReplicaSink {
   }
 
   void SetState(SegmentPull* pull, PullState state);
-  void StartPulls(const RoundPlan& plan, bool of_sweep);
+  void StartPulls(const RoundPlan& plan, bool go_first);
   void Route(uint32_t row);
   void AskQueued();
   void Ask(uint32_t row);
@@ -207,8 +172,6 @@ class ReplicaSink {
   void EndGrace();
   void Freeze();
   void TellShares();
-  bool HasPathToMost() const;
-  std::optional<double> Sweep(absl::Span<const MixedSegmentResult> results);
   void Count(uint32_t row, Outcome outcome);
   void CountLanded(uint32_t row, const SegmentPull& pull, LinkStatistics* link);
   void WatchHeal(bool with_returned);
@@ -222,10 +185,19 @@ class ReplicaSink {
   const uint64_t model_bytes_;
   const bool follows_progress_;
 
+  const RoundRules::Reader reader_ = {own_, run_, context_};
+  const std::unique_ptr<TrainingRound> training_ = run_->config().has_global_model()
+                                                       ? std::make_unique<EmptyRound>(reader_)
+                                                       : std::make_unique<TrainingRound>(reader_);
+  AgreementRound agreement_{reader_};
+  ExactRound exact_{reader_};
+  CatchUpRound catch_up_{reader_, segment_bytes_.size()};
+  FirstCopyRound first_copy_{reader_};
+
   // The round.
   Phase phase_ = Phase::kNone;
   Round round_{};
-  RoundKind kind_ = RoundKind::kTraining;
+  RoundRules* rules_ = training_.get();
   std::shared_ptr<const RoundView> view_;
   double alpha_ = 0;
   TreeDelivery tree_;
@@ -251,16 +223,12 @@ class ReplicaSink {
   // What outlives a round.
   Inbox inbox_;
   PullWindow window_;
-  DistanceSweep sweep_;
   SiteDistance site_distance_;
   ArrivalWatch arrivals_{run_->config().has_global_model()};
-  CatchUpProgress caught_up_;
   // With sites: how long the uplink needs for a round, and how many replicas share it.
   absl::Duration uplink_time_;
   uint32_t site_size_ = 0;
   bool left_behind_ = false;
-  uint64_t training_rounds_ = 0;  // that have begun
-  absl::Time opening_ends_at_ = absl::InfinitePast();
   Round mixed_round_{};
   // By number in the roster: the newest round that a source had published when this replica missed
   // a deadline because of it. Until the source publishes another one, its pulls are LATE at once.

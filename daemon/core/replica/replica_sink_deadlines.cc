@@ -18,11 +18,6 @@ constexpr int kTransfersBehindMax = 2;
 constexpr int kUplinkFactor = 2;
 // A long time of the uplink fades by this factor with each shorter one.
 constexpr double kUplinkTimeKept = 0.8;
-constexpr absl::Duration kEmptyPullTime = absl::Seconds(1);
-// It may wait behind parcels, and their mailbox finds a link that hangs.
-constexpr absl::Duration kEmptyPullStuckTime = absl::Minutes(1);
-// A joiner learns the run's step from its first rounds.
-constexpr uint64_t kAwaitedEmptyRounds = 2;
 
 }  // namespace
 
@@ -31,9 +26,9 @@ void ReplicaSink::Tick() {
   // A tick that is so late means that this daemon was paused. Answers may be unread, so the sources
   // get more time.
   if (context_->now() - next_deadline_ >= times_.probe_timeout) awake_since_ = context_->now();
-  if (kind_ == RoundKind::kExact) RepeatPulls();
+  if (repeats()) RepeatPulls();
   LeaveSilentSources();
-  if (kind_ != RoundKind::kExact) MeetDeadline();
+  if (!repeats()) MeetDeadline();
   if (context_->now() >= grace_ends_at_) EndGrace();
   const auto stuck_after = [this](NodeId peer) { return StuckAfter(peer); };
   for (NodeId peer : inbox_.FindStuck(context_->now(), stuck_after)) context_->CutLink(peer);
@@ -44,9 +39,8 @@ void ReplicaSink::Tick() {
 
 // A transfer that is in quarantine for so long never ends by itself.
 absl::Duration ReplicaSink::StuckAfter(NodeId peer) const {
-  const absl::Duration least =
-      run_->config().has_global_model() ? kEmptyPullStuckTime : absl::ZeroDuration();
-  return std::max({least, 2 * times_.round_deadline, context_->LinkPatience(peer)});
+  return std::max(
+      {training_->StuckTimeMin(), 2 * times_.round_deadline, context_->LinkPatience(peer)});
 }
 
 void ReplicaSink::LeaveSilentSources() {
@@ -93,7 +87,7 @@ bool ReplicaSink::SourceIsSilent(const SegmentPull& pull) {
 
 // Learns from the round that has just ended.
 void ReplicaSink::MeasureUplink() {
-  if (view_ == nullptr || kind_ != RoundKind::kTraining) return;
+  if (view_ == nullptr || !traits().trains) return;
   const bool has_sites = view_->SiteOf(own_, own_) != SourceSite::kNoSites;
   site_size_ = has_sites ? view_->view().SiteSize(view_->RankOf(own_)) : 0;
   const absl::Duration busy = window_.far_busy_time();
@@ -106,14 +100,14 @@ void ReplicaSink::MeasureUplink() {
 // With sites, a replica's own rate says little: its sources may need the uplink while it does not.
 absl::Duration ReplicaSink::TransferTime() const {
   if (window_.rate() == 0) return absl::ZeroDuration();
-  const bool all_may_cross = kind_ == RoundKind::kExact || kind_ == RoundKind::kAgreement;
+  const bool all_may_cross = traits().needs_every_source;
   return std::max(absl::Seconds(static_cast<double>(round_bytes()) / window_.rate()),
                   uplink_time_ * (all_may_cross ? site_size_ : 1));
 }
 
 // An agreement needs every segment from its source, so it has no stragglers.
 absl::Time ReplicaSink::StragglersBeginAt() const {
-  if (kind_ == RoundKind::kAgreement || kind_ == RoundKind::kExact) return absl::InfiniteFuture();
+  if (traits().needs_every_source) return absl::InfiniteFuture();
   return began_at_ + kStragglerFactor * (window_.median_source_ended_at() - began_at_);
 }
 
@@ -123,8 +117,7 @@ absl::Time ReplicaSink::StragglersBeginAt() const {
 absl::Time ReplicaSink::HardDeadline() const {
   if (FollowsProgress()) return absl::InfiniteFuture();
   const absl::Time full = began_at_ + times_.round_deadline;
-  if (!ran_out_of_time_ || kind_ == RoundKind::kCatchUp || run_->newest_round() < round_)
-    return full;
+  if (!ran_out_of_time_ || !traits().is_in_step || run_->newest_round() < round_) return full;
   const absl::Time half = began_at_ + times_.round_deadline / 2;
   if (run_->newest_round() > round_) return half;
   return std::clamp(run_->newest_round_at() + times_.round_deadline, half, full);
@@ -133,23 +126,8 @@ absl::Time ReplicaSink::HardDeadline() const {
 // When the open pulls are LATE, unless more data moves until then.
 absl::Time ReplicaSink::EndOfPatience() {
   if (!FollowsProgress()) return hard_deadline_;
-  // An empty round keeps the replicas at one step. So it waits for their steps, not for a full
-  // link.
-  if (kind_ == RoundKind::kTraining && run_->config().has_global_model() &&
-      training_rounds_ > kAwaitedEmptyRounds) {
-    const absl::Time waits_since = std::max(collected_at_, awake_since_);
-    absl::Time end = waits_since;
-    for (const SegmentPull& pull : pulls_) {
-      if (!IsOpen(pull.state)) continue;
-      const Member& source = run_->MemberAt(pull.source);
-      const bool awaits_step = UseOf(pull.state) == PullWindow::Use::kWaiting &&
-                               source.info.global_part.is_left_out == 0;
-      const absl::Duration way = kEmptyPullTime + 4 * context_->LeastRoundTrip(source.node);
-      end = std::max(end, awaits_step ? waits_since + times_.round_deadline
-                                      : std::max(pull.asked_at, pull.waited_until) + way);
-    }
-    return end;
-  }
+  const absl::Time waits_since = std::max(collected_at_, awake_since_);
+  if (const auto end = rules_->EndOfWait(pulls_, waits_since, times_)) return *end;
   absl::Duration patience = times_.round_deadline;
   absl::Duration for_stragglers = times_.round_deadline;
   for (uint32_t source : window_.sources()) {
@@ -159,7 +137,6 @@ absl::Time ReplicaSink::EndOfPatience() {
     for_stragglers = std::max(for_stragglers, context_->CallTimeout(node));
   }
   patience += kTransfersBehindMax * TransferTime();
-  const absl::Time waits_since = std::max(collected_at_, awake_since_);
   return std::min(std::max(waits_since, progress_at_) + patience,
                   std::max(waits_since, StragglersBeginAt()) + for_stragglers);
 }
@@ -183,8 +160,7 @@ void ReplicaSink::NoteLateSource(uint32_t source) {
 // Whether the source had no snapshot that was new enough. In async, a source within
 // staleness_rounds_max has one; then the pull waited for this replica's other transfers from it.
 bool ReplicaSink::SourceWasLate(const SegmentPull& pull) const {
-  const bool has_round = kind_ != RoundKind::kCatchUp && kind_ != RoundKind::kFirstCopy;
-  if (UseOf(pull.state) != PullWindow::Use::kWaiting || !has_round) return false;
+  if (!AwaitsSnapshot(pull.state) || !traits().is_in_step) return false;
   return run_->config().mode != Mode::kAsync ||
          pull.source_round < OldestRound(run_->config(), round_);
 }
@@ -194,7 +170,7 @@ bool ReplicaSink::SourceWasLate(const SegmentPull& pull) const {
 bool ReplicaSink::GoesOnAfterStep() {
   if (!may_defer_) return false;
   if (window_.has_pulls_in_flight()) return true;
-  if (IsOpeningRound() && context_->now() < StragglersBeginAt()) return true;
+  if (training_->IsOpening() && context_->now() < StragglersBeginAt()) return true;
   return std::any_of(window_.sources().begin(), window_.sources().end(), [this](uint32_t source) {
     const NodeId node = run_->MemberAt(source).node;
     // If the link takes most of a step here, it may take more than a step at the source.

@@ -7,13 +7,7 @@
 namespace weightmesh {
 
 bool ReplicaSink::WaitsForAllPulls() const {
-  return run_->config().mode == Mode::kLockstep || kind_ != RoundKind::kTraining;
-}
-
-// Overlap, async: these rounds also wait for a source that has not published yet. They are two,
-// because the first step of a warm-up may move nothing (daemon/RULES.md, "A round").
-bool ReplicaSink::IsOpeningRound() const {
-  return training_rounds_ <= 2 && context_->now() < opening_ends_at_;
+  return run_->config().mode == Mode::kLockstep || !traits().trains;
 }
 
 void ReplicaSink::Collect(Round round, bool may_defer) {
@@ -36,7 +30,7 @@ void ReplicaSink::Collect(Round round, bool may_defer) {
 // Freezes the round if the trainer waits for it and no pull has to be waited for.
 void ReplicaSink::FinishCollect() {
   if (phase_ != Phase::kCollecting) return;
-  if (!WaitsForAllPulls() && !window_.has_pulls_in_flight() && !IsOpeningRound()) EndGrace();
+  if (!WaitsForAllPulls() && !window_.has_pulls_in_flight() && !training_->IsOpening()) EndGrace();
   if (open_pulls_ == 0) Freeze();
 }
 
@@ -108,11 +102,12 @@ MixSummary ReplicaSink::Mixed(Round round, absl::Span<const MixedSegmentResult> 
   }
   phase_ = Phase::kNone;
   mixed_round_ = round;
-  MixSummary mix{Sweep(results), /*all_landed=*/true, /*all_finite=*/true};
+  MixSummary mix{std::nullopt, /*all_landed=*/true, /*all_finite=*/true};
+  rules_->Mixed(*view_, pulls_, results, &mix);
   double difference_squared = 0;
   uint64_t bytes_mixed = 0;
   bool with_returned = false;
-  const bool by_sites = kind_ != RoundKind::kExact && view_->SiteOf(own_, own_) == SourceSite::kOwn;
+  const bool by_sites = rules_ != &exact_ && view_->SiteOf(own_, own_) == SourceSite::kOwn;
   if (!by_sites) site_distance_ = {};
   for (uint32_t row = 0; row < pulls_.size(); ++row) {
     const SegmentPull& pull = pulls_[row];
@@ -128,7 +123,6 @@ MixSummary ReplicaSink::Mixed(Round round, absl::Span<const MixedSegmentResult> 
       continue;
     }
     ++statistics_->sources[pull.source].arrived;
-    if (kind_ == RoundKind::kCatchUp) caught_up_.Mixed(row, pull.source_round);
     with_returned = with_returned || run_->heal_watch().Awaits(pull.source);
     statistics_->staleness.Add(Value(round_) - std::min(Value(round_), Value(pull.source_round)));
     const uint64_t bytes = segment_bytes_[Value(SegmentOf(row))];
@@ -137,51 +131,19 @@ MixSummary ReplicaSink::Mixed(Round round, absl::Span<const MixedSegmentResult> 
     if (by_sites)
       site_distance_.Add(*view_, own_, pull.source, results[row].difference_squared, bytes);
   }
-  if (bytes_mixed == 0 || kind_ == RoundKind::kExact) return mix;
+  if (bytes_mixed == 0 || rules_ == &exact_) return mix;
   // The estimate (n-1)/(2n)·|x_i - x_source|² (daemon/RULES.md, "Mixing"), scaled to one model.
   const double n = view_->size();
   const auto whole_bytes = static_cast<double>(model_bytes_ * run_->config().cycle_rounds());
   statistics_->consensus_distance = ClampDistance(
       by_sites ? site_distance_.EndRound(*view_) * whole_bytes
                : (n - 1) / (2 * n) * difference_squared * (whole_bytes / bytes_mixed));
-  if (kind_ != RoundKind::kCatchUp) WatchHeal(with_returned);
+  if (traits().is_in_step) WatchHeal(with_returned);
   return mix;
 }
 
-// Whether data comes from more than half of the replicas that take part. Any two replicas of which
-// that is true share a source, so they cannot agree on two different models.
-bool ReplicaSink::HasPathToMost() const {
-  int surplus = 0;
-  for (uint32_t rank = 0; rank < view_->size(); ++rank) {
-    const Member& member = run_->MemberAt(view_->NumberOf(rank));
-    if (IsLive(member.info.state) && !member.host_gone)
-      surplus += context_->HasPath(member) ? 1 : -1;
-  }
-  return surplus > 0;
-}
-
-// Adds the round to the sweep. Returns the consensus distance if that ends the sweep.
-std::optional<double> ReplicaSink::Sweep(absl::Span<const MixedSegmentResult> results) {
-  if (kind_ != RoundKind::kAgreement) return std::nullopt;
-  const bool redirects_count = HasPathToMost();
-  for (uint32_t row = 0; row < pulls_.size(); ++row) {
-    const SegmentPull& pull = pulls_[row];
-    const Outcome outcome = pull.state == PullState::kLanded ? results[row].outcome : pull.failure;
-    const bool is_detour = pull.first_failure == Outcome::kDead && !redirects_count;
-    if (outcome == Outcome::kArrived && !is_detour) {
-      sweep_.Measured(row, results[row].difference_squared);
-    } else if (outcome == Outcome::kRefused || (outcome == Outcome::kDead && !is_detour)) {
-      sweep_.ReplaceSource(row);
-    }
-  }
-  const std::optional<double> sum = sweep_.TakeSum();
-  if (!sum.has_value()) return std::nullopt;
-  const double n = view_->size();
-  return ClampDistance((n - 1) / (2 * n) * *sum / run_->PeersIn(*view_));
-}
-
 void ReplicaSink::Count(uint32_t row, Outcome outcome) {
-  if (kind_ == RoundKind::kTraining) arrivals_.Count(outcome, pulls_[row].why_late);
+  if (traits().trains) arrivals_.Count(outcome, pulls_[row].why_late);
   ++statistics_->pulls[static_cast<size_t>(outcome)];
   ++statistics_->segments[Value(SegmentOf(row))].pulls[static_cast<size_t>(outcome)];
 }

@@ -14,7 +14,7 @@ constexpr uint32_t kRepeatsMax = 8;  // of one pull
 // REQUIRES: the pull has no request open.
 void ReplicaSink::FailOrRepeat(uint32_t row, Outcome outcome) {
   SegmentPull& pull = pulls_[row];
-  if (kind_ != RoundKind::kExact || ++pull.hops > kRepeatsMax) return Fail(&pull, outcome);
+  if (!repeats() || ++pull.hops > kRepeatsMax) return Fail(&pull, outcome);
   Pause(row);
 }
 
@@ -58,7 +58,7 @@ void ReplicaSink::PullAgain(Round round, absl::Span<const MixedSegmentResult> re
 }
 
 void ReplicaSink::EndTreeRound() {
-  if (kind_ != RoundKind::kExact) return;
+  if (rules_ != &exact_) return;
   AbandonAll(Outcome::kLate);
   FinishCollect();
 }
