@@ -183,7 +183,7 @@ install(FILES ${CMAKE_CURRENT_BINARY_DIR}/weightmesh.pc
 # The Python package, with a library of its own. The wheel (python/pyproject.toml) is made from the same files.
 set(WEIGHTMESH_PYTHON_FOLDER lib/python3/dist-packages CACHE STRING "Folder of Python packages")
 install(DIRECTORY python/weightmesh DESTINATION ${WEIGHTMESH_PYTHON_FOLDER} COMPONENT python
-        FILES_MATCHING PATTERN "*.py" PATTERN py.typed)
+        FILES_MATCHING PATTERN "*.py" PATTERN py.typed PATTERN __pycache__ EXCLUDE)
 install(FILES $<TARGET_FILE:weightmesh> DESTINATION ${WEIGHTMESH_PYTHON_FOLDER}/weightmesh
         RENAME libweightmesh.so COMPONENT python)
 file(CONFIGURE OUTPUT version.txt CONTENT "${PROJECT_VERSION}\n")

@@ -55,7 +55,7 @@ struct Note {
 // A roster has the mailbox's own replica, too.
 struct Member {
   uint64_t id = 0;    // as Note::peer
-  uint64_t site = 0;  // a hash of its name; 0: none
+  uint64_t site = 0;  // a hash of its name, or else of its machine; 0: none
   uint32_t round_trip_ms = 0;
   uint16_t is_joining = 0;
   uint16_t is_ahead = 0;  // see daemon/core/replica/head_start.h

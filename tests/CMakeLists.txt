@@ -64,7 +64,7 @@ set(WEIGHTMESH_GPU_DOUBLE "")
 if(WEIGHTMESH_HAS_CUDA AND NOT WEIGHTMESH_SANITIZER MATCHES "^(thread|fuzzer)$")
   set(WEIGHTMESH_GPU_DOUBLE ${CMAKE_BINARY_DIR}/gpu_double)
 elseif(NOT WEIGHTMESH_SANITIZER)
-  weightmesh_left_out(gpu_tests QUICK "there is no CUDA Toolkit")
+  weightmesh_left_out(gpu_tests CI "there is no CUDA Toolkit")
 endif()
 option(WEIGHTMESH_TEST_ON_GPU "Run the tests that need a GPU on this machine's, not on the double" OFF)
 # PyTorch runs on the double only with the headers of its own release of CUDA.

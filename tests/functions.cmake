@@ -2,6 +2,8 @@
 #
 # A test has the labels of its folder and of its tier, and "builds:TARGET" for what must be built before it runs.
 set(tiers QUICK CI ALL)
+# These begin first, so that no long test runs alone at the end.
+set(long_tests "^python_(undoing|launcher|launcher_job|integrations_lightning)_test$")
 
 # weightmesh_script_test(NAME <name> TIER <tier> [NEEDS <need>...] [BUILDS <target>...] [LABELS <label>...]
 #                        [ENVIRONMENT <NAME=value>...] COMMAND <word>...)
@@ -28,6 +30,9 @@ function(weightmesh_script_test)
   add_test(NAME ${arg_NAME} COMMAND ${arg_COMMAND} WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR})
   set_tests_properties(${arg_NAME} PROPERTIES
     TIMEOUT ${seconds} SKIP_RETURN_CODE 77 LABELS "${arg_LABELS}" ENVIRONMENT "${arg_ENVIRONMENT}")
+  if(arg_NAME MATCHES ${long_tests})
+    set_tests_properties(${arg_NAME} PROPERTIES COST 1000)
+  endif()
   # Only this tier may measure time.
   if(arg_TIER STREQUAL "ALL")
     set_tests_properties(${arg_NAME} PROPERTIES RUN_SERIAL ON)
@@ -88,18 +93,19 @@ endfunction()
 
 # weightmesh_tests(<name> [QUICK <stem>...] [CI <stem>...] [ALL <stem>...] [SOURCES <file>...]
 #                  [LIBRARIES <target>...] [RUNS <target>...] [LABELS <label>...] [ENVIRONMENT <NAME=value>...]
-#                  [GPU | GPU_DOUBLE] [UCX_WITH_CUDA] [OBJECTS_OF <name>])
+#                  [OPTIMIZED] [GPU | GPU_DOUBLE] [UCX_WITH_CUDA] [OBJECTS_OF <name>])
 #
 # The GoogleTest program bin/tests/<name>_tests. Its file STEM_test.cc is the test FOLDER_STEM_test. Without stems the
-# whole program is the quick test <name>_test.
+# whole program is the test <name>_test, of the tier CI.
 # The files are compiled as one. A file that reuses a name of another one takes a namespace of its own, STEM_test.
 # RUNS: programs that the tests start.
+# OPTIMIZED: for tests that compute longer than they compile.
 # GPU: needs a GPU. Runs with the test double of CUDA's driver, and is left out where there is none; with
 # WEIGHTMESH_TEST_ON_GPU it runs on a real one. GPU_DOUBLE: needs the double, for its faults or settings.
 # UCX_WITH_CUDA: the tests and their daemons load that UCX.
 # OBJECTS_OF: takes the compiled files of that program. The tests are FOLDER_STEM_gpu_test.
 function(weightmesh_tests name)
-  cmake_parse_arguments(PARSE_ARGV 1 arg "GPU;GPU_DOUBLE;UCX_WITH_CUDA" "OBJECTS_OF"
+  cmake_parse_arguments(PARSE_ARGV 1 arg "OPTIMIZED;GPU;GPU_DOUBLE;UCX_WITH_CUDA" "OBJECTS_OF"
                         "${tiers};SOURCES;LIBRARIES;RUNS;LABELS;ENVIRONMENT")
   if(arg_UNPARSED_ARGUMENTS)
     message(FATAL_ERROR "weightmesh_tests(${name}) does not understand '${arg_UNPARSED_ARGUMENTS}'")
@@ -133,6 +139,10 @@ function(weightmesh_tests name)
   set_target_properties(${program} PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_RUNTIME_OUTPUT_DIRECTORY}/tests)
   target_link_libraries(${program} PRIVATE ${arg_LIBRARIES} weightmesh_test_main)
   weightmesh_compile_as_test(${program})
+  if(arg_OPTIMIZED)
+    target_compile_options(${program} PRIVATE -O1)
+    set_target_properties(${program} PROPERTIES DISABLE_PRECOMPILE_HEADERS ON)
+  endif()
   if(arg_RUNS)
     add_dependencies(${program} ${arg_RUNS})
   endif()
@@ -148,7 +158,7 @@ function(weightmesh_tests name)
   endforeach()
   if(NOT tests)
     set(tests ${name}_test)
-    weightmesh_script_test(NAME ${tests} TIER QUICK ${common})
+    weightmesh_script_test(NAME ${tests} TIER CI ${common})
   endif()
   set_tests_properties(${tests} PROPERTIES ENVIRONMENT_MODIFICATION "${libraries}")
 endfunction()

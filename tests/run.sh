@@ -2,11 +2,11 @@
 # Installs packages, builds, and runs the tests.
 #
 # Usage: tests/run.sh [OPTION]...
-#   --ci                    the gate of CI: the steps lint, manifests, release, asan, tsan and wheels. A skipped test
+#   --ci                    the gate of CI: the steps lint, manifests, release and asan. A skipped test
 #                           fails, unless tests/gate/allowed_skips.txt names it
-#   --all                   every check that there is: the gate with whole-asan and whole-tsan, and the steps long,
+#   --all                   every check that there is: the gate with whole-asan, and the steps whole-tsan, wheels, long,
 #                           new-seeds, bare-wheels, clang, fuzz, old-pytorch, old-transformers, released, slurm, rdma,
-#                           kubelet and debian-13
+#                           kubelet and debian-13. The step tsan is the threaded part of whole-tsan
 #   --step NAME             only this step, as strict as in CI; may be given several times
 #   --quick                 the quick tests, as without options
 #   --minutes N             has no effect
@@ -31,7 +31,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 
 usage_error() { printf 'tests/run.sh: %s; see --help\n' "$1" >&2; exit 2; }
 
-gate=(lint manifests release asan tsan wheels)
+gate=(manifests release lint asan)
 everything=(lint manifests release long new-seeds wheels bare-wheels clang whole-asan whole-tsan fuzz old-pytorch
             old-transformers released slurm rdma kubelet debian-13)
 
@@ -78,7 +78,7 @@ case "$preset" in
   *) usage_error "no preset '$preset'" ;;
 esac
 for name in "${chosen[@]}"; do
-  printf '%s\n' "${gate[@]}" "${everything[@]}" | grep -qxF -- "$name" ||
+  printf '%s\n' asan tsan "${everything[@]}" | grep -qxF -- "$name" ||
     usage_error "no step '$name' among: asan tsan ${everything[*]}"
 done
 if [ "$all" = yes ]; then
@@ -207,6 +207,8 @@ run_tests() {
   # ThreadSanitizer of g++ 12 fails with the larger address randomisation of newer kernels.
   if [ "$1" = tsan ] && setarch -R true 2>/dev/null; then prefix=(setarch -R); fi
   rm -f "$results"
+  # Thousands of processes import the package, and none may write bytecode.
+  /usr/bin/python3 -m compileall -q client/python/weightmesh
   summary+=("$results")
   # Many tests mostly wait, so more run than there are cores. By default CTest keeps only the first kilobyte of a
   # test's output, and skips come later.
@@ -345,58 +347,48 @@ test_old_transformers() {
 # The gate's tests under AddressSanitizer. The process tests cover a daemon's start, trainers that come and go,
 # transfers that fail, and a peer that lies.
 asan_tests='^((core|mem|client)_.*|process_(attach|consensus|fault|hostile_peer|join|start))_test$'
+# The gate leaves out these sweeps there, whose code other tests run, too.
+sweeps='^client_(calls_staged|course_simulation|outer_rule|same_data_watch|.*_reach)_test$'
 # Tests that take long under AddressSanitizer, and run the same code as others.
 slow_tests='^sim_(agreement|async|calls|contraction|draining|failures|founding|job|links|lockstep|overlap|partition|'
 slow_tests+='promises|shares|standstill|steps|streaming|swarm|swim)_test$'
-# The gate runs all tests under ThreadSanitizer but these. They are not about threads.
+# The step tsan runs all tests under ThreadSanitizer but these. They are not about threads.
 unthreaded_tests='^(house_.*|(core_.*|mem_(arena.*|attach_fields|founding|host_device|schema)|control_(address|bad_input)'
 unthreaded_tests+='|control_convert_.*|runtime_(attach_sequences|doctor|journal)|client_(abi|int8|jump_guard|kernels|modulo_wire|piece_map)'
 unthreaded_tests+='|client_(calls_staged|course_simulation|release|same_data_watch|share_reach|snapshot_format|stream_reach))_test)$'
 # The tests that take a seed from WEIGHTMESH_TEST_SEED.
 seeded_tests='^(sim_(calls|swarm)|python_launcher_supervisor|client_handle|control_(bad_input|event_log))_test$'
 
-# Most tests wait for timers and sockets. So the sanitizers' builds begin beside those of the release, and get only
-# the processor time that these leave idle. The sanitizers' own steps build again, and report what fails.
-# The wheels are built in the same way, but only once, so their output is kept.
-compile_ahead() {
+# Most tests wait for timers and sockets. So the sanitizer's build and the linters begin beside those of the release,
+# and get only the processor time that these leave idle. Their own steps do the rest, and report what fails.
+work_ahead() {
   [ "${chosen[*]}" = "${gate[*]}" ] || return 0
   export -f configure build_tests
   # Linux may share the processor between sessions first. Then only the session's own priority counts.
   # shellcheck disable=SC2016 # the inner shell expands these
   jobs=$jobs setsid chrt --idle 0 bash -c 'echo 19 >/proc/self/autogroup
-    build_tests asan-gate -R "$0"; build_tests tsan -E "$1"' "$asan_tests" "$unthreaded_tests" &>/dev/null &
+    "$0" -B tests/gate/lint.py --jobs "$jobs" & build_tests asan-gate -R "$1" -E "$2"; wait' \
+    "$environment/bin/python" "$asan_tests" "$sweeps" &>/dev/null &
   ahead=$!
-  CMAKE_BUILD_PARALLEL_LEVEL=$jobs setsid chrt --idle 0 bash -c 'echo 19 >/proc/self/autogroup
-    exec deploy/wheel/build.sh' &>build/wheels.log &
-  wheels_ahead=$!
-  trap 'kill -- ${ahead:+"-$ahead"} ${wheels_ahead:+"-$wheels_ahead"} 2>/dev/null' EXIT
+  trap '[ -z "$ahead" ] || kill -- "-$ahead" 2>/dev/null' EXIT
 }
 
-finish_compiling_ahead() {
+finish_work_ahead() {
   wait "$ahead"
   ahead=
 }
 
-build_wheels() {
-  local status=0
-  [ -n "$wheels_ahead" ] || { deploy/wheel/build.sh; return; }
-  wait "$wheels_ahead" || status=$?
-  wheels_ahead=
-  cat build/wheels.log
-  return "$status"
-}
-
 ahead=
-wheels_ahead=
 for name in "${chosen[@]}"; do
   case "$name" in
     lint)
+      [ -z "$ahead" ] || timed "linters and build: asan-gate, the rest" finish_work_ahead
       check "clang-format" check_format
       check "tests: the linter" /usr/bin/python3 -B tests/gate/clang_tidy_test.py
       check "ruff, mypy, clang-tidy" "$environment/bin/python" -B tests/gate/lint.py --jobs "$jobs" ;;
     manifests) check "Kubernetes manifests" tests/kubernetes/check.sh ;;
     release)
-      step "build: release" build_tests release "${up_to_ci[@]}" && compile_ahead && run_tests release "${up_to_ci[@]}" ;;
+      step "build: release" build_tests release "${up_to_ci[@]}" && work_ahead && run_tests release "${up_to_ci[@]}" ;;
     long) step "build: release" build release && run=long run_tests release -L '^tier:all$' -LE '^(released|slurm)$' ;;
     new-seeds)
       seed=${WEIGHTMESH_TEST_SEED:-$((RANDOM + 2))}
@@ -404,16 +396,15 @@ for name in "${chosen[@]}"; do
       WEIGHTMESH_TEST_SEED=$seed run=new-seeds build_and_test release -R "$seeded_tests" ;;
     wheels)
       step "build: release" build release "${programs[@]}" &&
-        step "build: wheels" build_wheels && check "wheels: installed" tests/wheel/installed.sh build/release
+        step "build: wheels" deploy/wheel/build.sh &&
+        check "wheels: installed" tests/wheel/installed.sh build/release
       check "wheels: actionlint" tests/wheel/workflows.sh ;;
     bare-wheels)
       step "build: wheels" deploy/wheel/build.sh &&
         check "wheels: bare Debian 11 to 13" python3 -B tests/wheel/bare_roots.py build/wheels
       check "the README's lines: bare Debian 11 and 13" python3 -B -u tests/wheel/readme_line.py
       check "wheels: from git" tests/wheel/installed.sh --git ;;
-    asan)
-      [ -z "$ahead" ] || timed "build: asan-gate and tsan, the rest" finish_compiling_ahead
-      build_and_test asan-gate -R "$asan_tests" ;;
+    asan) build_and_test asan-gate -R "$asan_tests" -E "$sweeps" ;;
     tsan) build_and_test tsan -E "$unthreaded_tests" ;;
     whole-asan) build_and_test asan "${up_to_ci[@]}" -LE '^netns$' -E "$slow_tests" ;;
     whole-tsan) build_and_test tsan ;;

@@ -27,19 +27,21 @@ weightmesh_compile_as_test(weightmesh_fake_daemon)
 set(with_daemon weightmesh_fake_daemon weightmesh_client_objects)
 
 weightmesh_tests(client
-  QUICK abi global_code int8 job_variables jump_guard kernels mix_pool modulo_wire outer_rule piece_map release segment_passes
-        snapshot_format retry_policy same_data_watch share_reach site_reach stream_reach streamer
+  QUICK abi global_code int8 job_variables jump_guard kernels mix_pool modulo_wire piece_map release segment_passes
+        snapshot_format retry_policy streamer
   SOURCES $<TARGET_OBJECTS:client_c_header> $<TARGET_OBJECTS:client_released_trainer>
   LIBRARIES ${with_daemon} LABELS core)
 target_compile_definitions(client_tests PRIVATE WEIGHTMESH_VERSION="${PROJECT_VERSION}")
+weightmesh_tests(client_sweeps CI outer_rule same_data_watch share_reach site_reach stream_reach
+  LIBRARIES weightmesh_client_objects LABELS core OPTIMIZED)
 
-weightmesh_tests(client_course QUICK course course_simulation interval_choice
+weightmesh_tests(client_course QUICK course interval_choice CI course_simulation
   SOURCES course/course_world.cc LIBRARIES weightmesh_client_objects LABELS core)
 
 # These run with the weights on the host, and on a GPU.
 set(calls attach blob consensus draining fork handle join progress rejoin round tied_weights)
 weightmesh_tests(client_calls QUICK ${calls} LIBRARIES ${with_daemon} LABELS core)
-weightmesh_tests(client_calls_gpu QUICK ${calls} OBJECTS_OF client_calls
+weightmesh_tests(client_calls_gpu CI ${calls} OBJECTS_OF client_calls
   LIBRARIES ${with_daemon} weightmesh_weights_on_gpu GPU
   ENVIRONMENT GTEST_FILTER=-AttachTest.LeavesNoDescriptorToAnExecOrAfterDetach)  # the driver has its own
 # And with so little locked memory that the snapshots are staged.
@@ -47,7 +49,7 @@ weightmesh_tests(client_calls_staged OBJECTS_OF client_calls
   LIBRARIES ${with_daemon} weightmesh_weights_on_gpu GPU_DOUBLE
   ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_LOCKED=2048 GTEST_FILTER=-AttachTest.LeavesNoDescriptorToAnExecOrAfterDetach)
 
-weightmesh_tests(client_gpu_coder QUICK gpu_coder LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU)
-weightmesh_tests(client_gpu_trainer QUICK gpu_trainer LIBRARIES ${with_daemon} weightmesh_cuda_driver GPU)
-weightmesh_tests(client_gpu_faults QUICK gpu_faults LIBRARIES ${with_daemon} weightmesh_cuda_driver GPU_DOUBLE
+weightmesh_tests(client_gpu_coder CI gpu_coder LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU)
+weightmesh_tests(client_gpu_trainer CI gpu_trainer LIBRARIES ${with_daemon} weightmesh_cuda_driver GPU)
+weightmesh_tests(client_gpu_faults CI gpu_faults LIBRARIES ${with_daemon} weightmesh_cuda_driver GPU_DOUBLE
   ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_DEVICES=2)

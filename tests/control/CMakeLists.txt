@@ -16,7 +16,7 @@ if(WEIGHTMESH_SANITIZER STREQUAL "thread")
 endif()
 
 weightmesh_tests(control
-  QUICK address bad_input convert_job convert_mesh convert_peer event_log grpc_log peer_client server services watch
+  CI address bad_input convert_job convert_mesh convert_peer event_log grpc_log peer_client server services watch
         watch_feed
         watch_limits watched_state
   LIBRARIES weightmesh_fake_mesh)
@@ -25,6 +25,6 @@ weightmesh_tests(control_stream SOURCES pipe_message_test.cc stream_test.cc
 
 # Not under ThreadSanitizer: it cannot see how OpenSSL, which is not built for it, orders its threads.
 if(NOT WEIGHTMESH_SANITIZER STREQUAL "thread")
-  weightmesh_tests(control_tls QUICK tls tls_access LIBRARIES weightmesh_fake_mesh)
+  weightmesh_tests(control_tls CI tls tls_access LIBRARIES weightmesh_fake_mesh)
   weightmesh_tests(control_stream_tls SOURCES stream_tls_test.cc LIBRARIES weightmesh_conformance weightmesh_fake_mesh)
 endif()

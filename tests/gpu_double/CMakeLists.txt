@@ -46,7 +46,7 @@ if(has_cuda_13)
   set_target_properties(gpu_double_runtime PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${folder})
 endif()
 
-weightmesh_tests(gpu_kernels QUICK kernels streamer LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU)
+weightmesh_tests(gpu_kernels CI kernels streamer LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU)
 weightmesh_tests(gpu_kernels_staged OBJECTS_OF gpu_kernels LIBRARIES weightmesh_client_objects weightmesh_cuda_driver
   GPU_DOUBLE ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_LOCKED=0 GTEST_FILTER=-KernelsTest.*)  # those lock memory themselves
-weightmesh_tests(gpu_double QUICK double rules SOURCES fibers.cc LIBRARIES weightmesh_cuda_driver GPU_DOUBLE)
+weightmesh_tests(gpu_double CI double rules SOURCES fibers.cc LIBRARIES weightmesh_cuda_driver GPU_DOUBLE)

@@ -43,8 +43,7 @@ if(WEIGHTMESH_GPU_DOUBLE)
 endif()
 
 weightmesh_tests(process
-  QUICK attach bit_identity consensus fault join slow_trainer small_mesh start tls
-  CI hostile_peer
+  CI attach bit_identity consensus fault hostile_peer join slow_trainer small_mesh start tls
   LIBRARIES weightmesh_process_testing weightmesh_control weightmesh_transport_ucx ucx::ucp ucx::ucs)
 
 # A sanitizer needs /proc, descriptors and much address space itself, and slows sixteen processes down.
@@ -60,8 +59,8 @@ weightmesh_tests(process_more
             PkgConfig::cpp_httplib letter_training
   RUNS letter_trainer)
 
-weightmesh_tests(process_streaming QUICK course streaming LIBRARIES weightmesh_process_testing)
-weightmesh_tests(process_streaming_gpu QUICK course streaming OBJECTS_OF process_streaming
+weightmesh_tests(process_streaming CI course streaming LIBRARIES weightmesh_process_testing)
+weightmesh_tests(process_streaming_gpu CI course streaming OBJECTS_OF process_streaming
   LIBRARIES weightmesh_process_testing weightmesh_weights_on_gpu GPU)
 
 # The daemon refuses GPU snapshots if its UCX has no CUDA, which is so on most machines.

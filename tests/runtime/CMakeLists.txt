@@ -6,19 +6,19 @@ weightmesh_compile_as_test(weightmesh_mini_mesh)
 set(mini_mesh weightmesh_mini_mesh weightmesh_client_objects)
 
 weightmesh_tests(runtime
-  QUICK attach_limits attach_listener attach_policy attach_sequences attach_server blob_fetch conversation data_events
+  CI attach_limits attach_listener attach_policy attach_sequences attach_server blob_fetch conversation data_events
         data_plane executor heartbeat message_reader race registration schema_fetch snapshot_devices timer tracer
         trainer_port
   SOURCES attach_world.cc LIBRARIES ${mini_mesh} LABELS core)
 
-weightmesh_tests(runtime_gpu QUICK gpu_replicas gpu_snapshots SOURCES snapshot_trainer.cc
+weightmesh_tests(runtime_gpu CI gpu_replicas gpu_snapshots SOURCES snapshot_trainer.cc
   LIBRARIES ${mini_mesh} weightmesh_cuda_driver GPU_DOUBLE ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_DEVICES=2)
 
 if(WEIGHTMESH_CORE_ONLY)
   return()
 endif()
 
-weightmesh_tests(runtime_node QUICK doctor journal LIBRARIES weightmesh_runtime)
+weightmesh_tests(runtime_node CI doctor journal LIBRARIES weightmesh_runtime)
 
 if(ucx_with_cuda)
   weightmesh_tests(runtime_gpu_ucx CI gpu_ucx SOURCES snapshot_trainer.cc

@@ -16,7 +16,7 @@ weightmesh_tests(transport_conformance SOURCES conformance_loopback.cc
   LIBRARIES weightmesh_conformance weightmesh_fault_transport LABELS core)
 weightmesh_tests(transport QUICK fault fault_seed pipe_count port_range received_frame stopped_transfer stream_links
   LIBRARIES weightmesh_transport_node weightmesh_fault_transport LABELS core)
-weightmesh_tests(transport_gpu QUICK gpu_copies
+weightmesh_tests(transport_gpu CI gpu_copies
   LIBRARIES weightmesh_transport_node GPU_DOUBLE ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_DEVICES=2)
 
 if(NOT WEIGHTMESH_CORE_ONLY)
@@ -27,6 +27,6 @@ if(NOT WEIGHTMESH_CORE_ONLY)
   weightmesh_tests(transport_ucx_conformance SOURCES conformance_ucx.cc
     LIBRARIES weightmesh_conformance weightmesh_transport_ucx)
   weightmesh_tests(transport_ucx
-    QUICK data_port network_device path_report tcp_guard ucx_frames ucx_peer_death ucx_transport wanted_devices
+    CI data_port network_device path_report tcp_guard ucx_frames ucx_peer_death ucx_transport wanted_devices
     LIBRARIES weightmesh_transport_node weightmesh_transport_ucx ucx::ucp ucx::ucs RUNS transport_ucx_peer_process)
 endif()

@@ -1,5 +1,5 @@
 # Tests of the HTTP server: real requests on loopback, with a fake core behind it.
-weightmesh_tests(web QUICK curves http_port metrics site
+weightmesh_tests(web CI curves http_port metrics site
   LIBRARIES weightmesh_fake_mesh weightmesh_web PkgConfig::cpp_httplib)
 
 # Files are embedded as they are for the page.
