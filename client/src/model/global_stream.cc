@@ -151,13 +151,11 @@ Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
     if (std::exchange(updates, context.counts.updates) != context.counts.updates)
       patience_ends = After(now, context.Patience());
     if (now >= patience_ends) waited_in_vain_at_ = updates;
-    if (!context.may_update() || context.is_left_out()) break;
-    if (schedule.IsOverdue() && waited_in_vain_at_ != updates) {
-      goes_on = Await(lock, Clock::time_point::max(), ends_wait);
-    } else {
-      goes_on = is_wait_cheap && schedule.IsLate() &&
-                Await(lock, After(begun, spare_seconds_), ends_wait);
-    }
+    // The others' next updates may need this replica's next round, so patience limits each wait.
+    if (!context.may_update() || context.is_left_out() || waited_in_vain_at_ == updates) break;
+    goes_on = schedule.IsOverdue() ? Await(lock, Clock::time_point::max(), ends_wait)
+                                   : is_wait_cheap && schedule.IsLate() &&
+                                         Await(lock, After(begun, spare_seconds_), ends_wait);
   }
   worker_->set_bits(schedule.bits());
   schedule.NoteCost(pass_seconds, progress.parameters);
