@@ -122,7 +122,19 @@ TEST(SimMail, AnEmptyRoundDoesNotWaitBehindTheParcelsOfASlowLink) {
   Post post(options, 20'000);
   const uint64_t before = post.sim.trainer(1).steps();
   post.sim.RunFor(absl::Seconds(60));
-  EXPECT_GE(post.sim.trainer(1).steps() - before, 24);  // a step and a pull get a second each
+  EXPECT_GE(post.sim.trainer(1).steps() - before, 45);  // a step takes a second
+}
+
+TEST(SimMail, AReplicaThatIsLeftOutDoesNotRunAheadOfOthersThatWaitForTheirLinks) {
+  SimOptions options = Machines(3);
+  options.run.mode = Mode::kLockstep;
+  Post post(options);
+  post.boxes[0].Report({.parameters = 1, .is_left_out = 1});
+  post.sim.trainer(1).Stop();
+  post.sim.trainer(2).Stop();
+  const uint64_t before = post.sim.trainer(0).steps();
+  post.sim.RunFor(absl::Minutes(1));
+  EXPECT_LE(post.sim.trainer(0).steps() - before, 2);
 }
 
 TEST(SimMail, ATrainerThatHangsAndADaemonThatStopsHoldNoOtherUp) {

@@ -17,7 +17,9 @@ constexpr uint32_t kMailPullsMax = 16;  // at one replica
 constexpr absl::Duration kMailPullTime = absl::Seconds(30);
 // After a pull that has brought nothing. A request from the other side ends the pause.
 constexpr absl::Duration kMailPause = absl::Seconds(1);
+// A parcel hangs if it takes this much longer than at the least rate, in bytes a second.
 constexpr absl::Duration kParcelHangTime = absl::Seconds(15);
+constexpr double kParcelRateMin = 4000;
 
 // Each change sends the trainer the whole roster, so small ones are left out.
 uint32_t RoundTripToTell(absl::Duration round_trip, int64_t told_ms) {
@@ -103,7 +105,9 @@ void Mailbox::EndHungMoves() {
   const absl::Time now = context_->now();
   std::set<NodeId> hung;
   const auto look_at = [&](Move& move) {
-    if (now < move.since + kParcelHangTime + context_->LinkPatience(move.node)) return;
+    const absl::Duration way =
+        absl::Seconds(move.parcel.bytes / kParcelRateMin) + context_->LinkPatience(move.node);
+    if (now < move.since + kParcelHangTime + way) return;
     move.since = now;
     if (move.node != context_->self().node_id) hung.insert(move.node);
   };

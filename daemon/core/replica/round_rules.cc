@@ -14,6 +14,9 @@ constexpr uint64_t kEarlyRounds = 2;
 // However long the deadline is, a slow first step of another replica holds this one up no longer.
 constexpr absl::Duration kOpeningTimeMax = absl::Seconds(5);
 constexpr absl::Duration kEmptyPullTime = absl::Seconds(1);
+// The others may wait for their links, which a replica that is left out never does. If it went on
+// meanwhile, they would have to skip its steps. Its own wait holds nobody up.
+constexpr absl::Duration kLeftOutWaitTime = absl::Minutes(5);
 // It may wait behind parcels, and their mailbox finds a link that hangs.
 constexpr absl::Duration kEmptyPullStuckTime = absl::Minutes(1);
 
@@ -47,12 +50,14 @@ void TrainingRound::Landed(const SegmentPull& pull, Round round, uint64_t bytes)
 
 std::optional<absl::Time> EmptyRound::EndOfWait(Pulls pulls, absl::Time since,
                                                 const DerivedTimes& times) const {
-  if (is_early()) return std::nullopt;
+  if (is_early()) return since + times.round_deadline;
+  if (run().MemberAt(own()).info.global_part.is_left_out != 0) return since + kLeftOutWaitTime;
   absl::Time end = since;
   for (const SegmentPull& pull : pulls) {
     if (!IsOpen(pull.state)) continue;
     const Member& source = run().MemberAt(pull.source);
     const bool awaits_step = AwaitsSnapshot(pull.state) && source.info.global_part.is_left_out == 0;
+    if (!awaits_step && congested_.contains(pull.source)) continue;
     const absl::Duration way = kEmptyPullTime + 4 * context().LeastRoundTrip(source.node);
     end = std::max(end, awaits_step ? since + times.round_deadline
                                     : std::max(pull.asked_at, pull.waited_until) + way);
@@ -61,6 +66,17 @@ std::optional<absl::Time> EmptyRound::EndOfWait(Pulls pulls, absl::Time since,
 }
 
 absl::Duration EmptyRound::StuckTimeMin() const { return kEmptyPullStuckTime; }
+
+void EmptyRound::Mixed(const RoundView& /*view*/, Pulls pulls, Results /*results*/,
+                       MixSummary* /*summary*/) {
+  for (const SegmentPull& pull : pulls) {
+    if (pull.state == PullState::kLanded) {
+      congested_.erase(pull.source);
+    } else if (pull.failure == Outcome::kLate && pull.why_late != ShortfallCause::kLateSource) {
+      congested_.insert(pull.source);
+    }
+  }
+}
 
 std::optional<RoundRules::Choice> AgreementRound::Choose(uint32_t row, uint32_t planned) const {
   return sweep_.Needs(row) ? Choice{sweep_.SourceOf(row), /*goes_first=*/true} : Choice{planned};

@@ -4,6 +4,7 @@
 
 #include <cstdint>
 #include <optional>
+#include <set>
 
 #include "absl/types/span.h"
 #include "daemon/core/replica/catch_up_progress.h"
@@ -101,6 +102,10 @@ class EmptyRound final : public TrainingRound {
   std::optional<absl::Time> EndOfWait(Pulls pulls, absl::Time since,
                                       const DerivedTimes& times) const override;
   absl::Duration StuckTimeMin() const override;
+  void Mixed(const RoundView& view, Pulls pulls, Results results, MixSummary* summary) override;
+
+ private:
+  std::set<uint32_t> congested_;  // sources whose last pull was held up on its way
 };
 
 class AgreementRound final : public RoundRules {

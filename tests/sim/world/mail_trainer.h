@@ -30,6 +30,7 @@ class MailTrainer {
   }
 
   void Post(const mail::Note& note) { node_.Post(kDelay, MailNoted{attach_, {note}}); }
+  void Report(const mail::Report& report) { node_.Post(kDelay, MailReported{attach_, report}); }
   void Hang() { hangs_ = true; }
 
   uint64_t id() const { return self_; }
