@@ -106,6 +106,48 @@ TEST(SimGlobal, AReplicaThatIsAlwaysLateOwnsNothingAndHoldsNobodyUp) {
   ExpectTraining(&world, 0.9, 1.05);
 }
 
+TEST(SimGlobal, ADownlinkThatCannotCarryTheStepsTakesItsTurnsAndGetsTheConsensus) {
+  GlobalWorld world(5, 1, 1 << 16);
+  GlobalWorld::Replica& slow = world.replicas.at(1);
+  slow.downlink_rate = 1000;  // a rounded model takes a minute, and an exact segment 16 s
+  world.RunFor(500);
+  EXPECT_EQ(std::ranges::count(world.replicas.at(2).protocol.context().roster.owners(), 1), 0);
+  for (uint32_t k = 0; k < world.layout.count(); ++k)
+    EXPECT_GT(slow.model.VersionOf(k).step, world.step / 2) << k;
+  // Its first updates come after the others have counted without it.
+  ExpectTraining(&world, 0.8, 1.25);
+}
+
+TEST(SimGlobal, OnAFullLinkAReplicaOwnsAgainAfterAHangAndAfterASlowSpell) {
+  GlobalWorld world(5, 1, 1 << 16);
+  for (auto& [id, replica] : world.replicas) replica.downlink_rate = 8000;
+  world.RunFor(20);
+  const auto owns = [&] {
+    return std::ranges::count(world.replicas.at(2).protocol.context().roster.owners(), 1) > 0;
+  };
+  world.replicas.at(1).hangs_until = world.now() + 100;
+  world.RunFor(400);
+  EXPECT_TRUE(owns());
+  world.replicas.at(1).downlink_rate = 800;
+  world.RunFor(400);
+  EXPECT_FALSE(owns());
+  world.replicas.at(1).downlink_rate = 8000;
+  world.RunFor(600);
+  EXPECT_TRUE(owns());
+  ExpectOneModel(&world);
+}
+
+TEST(SimGlobal, AShortRunWaitsForASlowLinkButNotForOneSlowOwner) {
+  for (const PeerId slow_links : {1, 5}) {
+    GlobalWorld world(5, 1, 1 << 16);
+    world.run_steps = 100;
+    for (PeerId id = 1; id <= slow_links; ++id) world.replicas.at(id).delay = 2;
+    world.RunFor(3);
+    GlobalWorld::Replica& last = world.replicas.at(5);
+    EXPECT_EQ(last.updater.schedule().IsOverdue(last.protocol.context().roster), slow_links == 5);
+  }
+}
+
 TEST(SimGlobal, ASegmentCrossesASlowUplinkOnceEachWayAndBothSitesCountByTheirSize) {
   for (const std::vector<uint64_t>& sites : {std::vector<uint64_t>{1, 2}, {1, 2, 2, 2}}) {
     GlobalWorld world(16, 1, 1 << 14, sites);

@@ -25,14 +25,16 @@ struct Counts {
   uint64_t updates = 0;           // of this replica, that are in the model
   uint64_t late_updates = 0;      // of these: they have missed an exchange
   uint64_t repairs = 0;           // segments that it has copied, other than to join
-  uint64_t awaited_messages = 0;  // updates and steps of a consensus, and copies in both directions
+  uint64_t awaited_messages = 0;  // those that show the progress of a consensus, and all copies
 };
 
 struct Context {
   Context(GlobalModel* global, PeerId self) : model(*global), roster(&model.layout(), self) {}
 
-  // After this time an answer is overdue.
-  double Patience() const { return 2 + 4 * latency; }
+  // After this time an answer is overdue. Over a slow link it may wait behind a copy of a segment.
+  double Patience(bool is_slow = false) const {
+    return (is_slow || is_left_out() ? 60 : 2) + 4 * latency;
+  }
   // A replica whose last exchange is more steps ago does not train.
   uint64_t StepsOfPause() const { return 8 + static_cast<uint64_t>(4 * tempo.local_steps); }
   bool is_left_out() const { return roster.own() != nullptr && roster.IsLeftOut(*roster.own()); }

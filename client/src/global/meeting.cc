@@ -7,6 +7,8 @@ namespace {
 constexpr uint64_t kGivenUp = 2;  // true digests are odd
 // All members begin at about the same time. One that is unheard of for so many patiences is lost.
 constexpr double kRollCallPatiences = 3;
+// The others wait for a slow member only while its votes show progress.
+constexpr double kVotePauseMax = 10;
 
 }  // namespace
 
@@ -18,6 +20,8 @@ void Meeting::Begin(uint64_t key, uint32_t members) {
   has_result_.assign(missing_, false);
   sum_ = 0;
   votes_.clear();
+  progress_.clear();
+  moved_.clear();
   for (const auto& [id, vote] : std::exchange(early_, {})) {
     if (vote.key == key) votes_[id] = vote.digest;
   }
@@ -38,16 +42,18 @@ void Meeting::Announce(uint64_t digest) {
 }
 
 void Meeting::SendVote(PeerId to, uint8_t flags) {
-  context_.outbox.Post(
-      to, {.kind = Message::Kind::kVote, .flags = flags, .meeting = key_, .detail = digest_});
+  context_.outbox.Post(to, {.kind = Message::Kind::kVote,
+                            .flags = flags,
+                            .steps = moved_.size() + has_result_.size() - missing_,
+                            .meeting = key_,
+                            .detail = digest_});
 }
 
 void Meeting::Moved(uint32_t segment) {
   GlobalModel& model = context_.model;
-  if (state_ != State::kOpen || has_result_[segment] || model.MeetingOf(segment) != key_ ||
-      model.is_rounded(segment)) {
-    return;
-  }
+  if (state_ != State::kOpen || has_result_[segment] || model.is_rounded(segment)) return;
+  moved_.insert(segment);
+  if (model.MeetingOf(segment) != key_) return;
   has_result_[segment] = true;
   results_[segment].assign(model.ValuesOf(segment).begin(), model.ValuesOf(segment).end());
   model.changes().erase(segment);
@@ -68,6 +74,10 @@ void Meeting::OnVote(PeerId from, const Message& vote) {
     return;
   }
   if (asks) SendVote(from, Message::kIsAnswer);
+  if (vote.steps > progress_[from]) {
+    progress_[from] = vote.steps;
+    ++context_.counts.awaited_messages;
+  }
   uint64_t& digest = votes_[from];
   if (vote.detail != 0) digest = vote.detail;
   Count();
@@ -96,7 +106,8 @@ void Meeting::Count() {
 }
 
 void Meeting::Tick() {
-  if (state_ != State::kOpen || context_.now < repeated_at_ + context_.Patience() / 2) return;
+  const double pause = std::min(context_.Patience() / 2, kVotePauseMax);
+  if (state_ != State::kOpen || context_.now < repeated_at_ + pause) return;
   repeated_at_ = context_.now;
   for (auto& [id, peer] : context_.roster.peers()) {
     const auto vote = votes_.find(id);

@@ -8,6 +8,7 @@
 
 #include <cstdint>
 #include <map>
+#include <set>
 #include <vector>
 
 #include "client/src/global/context.h"
@@ -55,12 +56,14 @@ class Meeting {
   uint32_t members_ = 0;
   std::vector<bool> has_result_;
   std::map<uint32_t, std::vector<float>> results_;
+  std::set<uint32_t> moved_;  // segments that have got a version in this meeting
   uint32_t missing_ = 0;
   uint64_t sum_ = 0;     // of the results' ids
   uint64_t digest_ = 0;  // once all are there
   Vote earlier_;         // a member may still lack it
   std::map<PeerId, uint64_t> votes_;
-  std::map<PeerId, Vote> early_;  // for a meeting that has not begun here
+  std::map<PeerId, uint64_t> progress_;  // as the last votes have told it
+  std::map<PeerId, Vote> early_;         // for a meeting that has not begun here
   double began_at_ = 0;
   double repeated_at_ = 0;
 };

@@ -32,7 +32,7 @@ struct Message {
     kAsk,     // for all that follows `version`. `tags`: the sender's open update.
     kTell,    // the sender has `version`. It also ends each answer that is no copy.
     kCopy,    // the values of `version`
-    kVote,    // the sender is in `meeting`. `detail`: the digest of its result, or 0.
+    kVote,    // of `meeting`. `steps`: the sender's progress. `detail`: its digest, or 0.
   };
   enum Flag : uint8_t {
     kIsSet = 1,        // kUpdate: the script has set weights, and others may do so at that step

@@ -10,13 +10,18 @@ void Outbox::Post(PeerId to, Message message) {
   queue.messages.emplace_back(++posted_, std::move(message));
 }
 
-void Outbox::WithdrawUpdates(PeerId to, uint32_t segment) {
-  if (Unsent(to, segment) == 0) return;
-  Queue& queue = queues_[to];
-  queue.unsent[segment] -= std::erase_if(queue.messages, [segment](const auto& each) {
-    return each.second.kind == Message::Kind::kUpdate && each.second.segment == segment;
+void Outbox::Withdraw(PeerId to, const std::function<bool(const Message&)>& is_void) {
+  const auto found = queues_.find(to);
+  if (found == queues_.end()) return;
+  Queue& queue = found->second;
+  std::erase_if(queue.messages, [&](const auto& each) {
+    const Message& message = each.second;
+    if (!is_void(message)) return false;
+    if (message.code != nullptr && --queue.unsent[message.segment] == 0)
+      queue.unsent.erase(message.segment);
+    return true;
   });
-  if (queue.parcels.empty() && queue.messages.empty()) queues_.erase(to);
+  if (queue.parcels.empty() && queue.messages.empty()) queues_.erase(found);
 }
 
 std::optional<std::pair<PeerId, Parcel>> Outbox::Take(uint32_t ticket, const Limits& limits) {

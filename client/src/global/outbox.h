@@ -19,8 +19,8 @@ class Outbox {
   explicit Outbox(size_t queued_max) : queued_max_(queued_max) {}
 
   void Post(PeerId to, Message message);
-  // Drops the queued updates of a segment that has another owner or delegate now.
-  void WithdrawUpdates(PeerId to, uint32_t segment);
+  // Drops those of the queued messages.
+  void Withdraw(PeerId to, const std::function<bool(const Message&)>& is_void);
   // Drops what is queued for a replica that is gone.
   void Forget(PeerId peer) { queues_.erase(peer); }
 
@@ -35,6 +35,7 @@ class Outbox {
 
   // How many messages with values of `segment` are queued or on their way.
   uint32_t Unsent(PeerId to, uint32_t segment) const;
+  bool HasValues(PeerId to) const { return !IsEmpty(to) && !queues_.at(to).unsent.empty(); }
   bool IsEmpty(PeerId to) const { return !queues_.contains(to); }
 
  private:

@@ -36,6 +36,7 @@ class OwnUpdates {
 
   // The share of recent updates that have missed their exchange.
   double lateness() const { return lateness_; }
+  void CountAllAsLate() { lateness_ = 1; }
 
  private:
   struct Open {

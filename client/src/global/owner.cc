@@ -7,6 +7,7 @@ namespace weightmesh::client::global {
 namespace {
 
 constexpr double kSumPauseMax = 30;
+constexpr uint32_t kUnsentStepsMax = 3;  // of one segment, for one replica
 
 }  // namespace
 
@@ -75,6 +76,17 @@ void Owner::Forget(PeerId peer) {
 
 void Owner::Served(PeerId peer, uint32_t segment) {
   if (context_.roster.Gathers(segment)) ExchangeOf(segment).follows[peer] = true;
+}
+
+void Owner::StopServing(PeerId peer) {
+  for (auto& [segment, exchange] : exchanges_) exchange.follows[peer] = false;
+  std::vector<Message> answers;  // in the place of copies, so that it need not wait to ask again
+  context_.outbox.Withdraw(peer, [&](const Message& message) {
+    if (message.kind != Message::Kind::kCopy) return message.kind == Message::Kind::kStep;
+    answers.push_back({Message::Kind::kTell, Message::kIsAnswer, message.segment, message.version});
+    return true;
+  });
+  for (Message& answer : answers) context_.outbox.Post(peer, std::move(answer));
 }
 
 void Owner::Tick() {
@@ -185,10 +197,14 @@ void Owner::SendStep(const Message& step) {
     const Peer& peer = *roster.Find(id);
     const bool has_sent = exchange.gather.HasFrom(id);
     if (!has_sent && roster.SourceOf(peer, step.segment) != roster.self()) continue;
-    bool& follows = exchange.follows.try_emplace(id, peer.member.is_joining == 0).first->second;
-    if (follows && context_.outbox.Unsent(id, step.segment) < (roster.IsLeftOut(peer) ? 1 : 3)) {
+    const bool keeps_up = peer.member.is_joining == 0 && !peer.is_silent && !roster.IsLeftOut(peer);
+    bool& follows = exchange.follows.try_emplace(id, keeps_up).first->second;
+    if (follows && context_.outbox.Unsent(id, step.segment) < kUnsentStepsMax) {
       context_.outbox.Post(id, step);
-    } else if ((std::exchange(follows, false) && !peer.is_slow) || has_sent) {
+      continue;
+    }
+    if (follows && roster.IsLeftOut(peer)) StopServing(id);
+    if ((std::exchange(follows, false) && !peer.is_slow) || has_sent) {
       context_.outbox.Post(id, {.kind = Message::Kind::kTell,
                                 .segment = step.segment,
                                 .version = context_.model.VersionOf(step.segment)});

@@ -34,6 +34,8 @@ class Owner {
   void Forget(PeerId peer);
   // That replica has all steps of the segment, or will have them.
   void Served(PeerId peer, uint32_t segment);
+  // That replica gets no steps until it asks, because they would only clog its link.
+  void StopServing(PeerId peer);
   void Tick();
 
   // A segment whose exchange may be complete.
@@ -59,7 +61,7 @@ class Owner {
     Gather gather;
     OuterState state;
     std::map<bool, Sum> sums;  // by whether it is of a meeting
-    // Whether a replica has got all steps; missing: unless it joins.
+    // Whether a replica has got all steps; missing: unless it joins, is silent or is slow.
     std::map<PeerId, bool> follows;
     double opens_at = 0;
     bool is_reducing = false;

@@ -12,6 +12,8 @@ constexpr double kGreetingSeconds = 60;
 // A replica is slow from the first share of late updates on, until they are below the second.
 constexpr double kSlowLateness = 0.6;
 constexpr double kFastLateness = 0.35;
+// A replica that lacks most versions sends few updates. It is slow if that lasts so long.
+constexpr double kBehindSecondsMax = 60;
 constexpr double kSlowSecondsMax = 600;
 
 }  // namespace
@@ -36,8 +38,11 @@ void Protocol::WatchPeers() {
   bool has_news = false;
   for (auto& [id, peer] : context_.roster.peers()) {
     if (id == context_.roster.self()) continue;
-    if (context_.now > peer.asked_at + std::max(context_.Patience(), kSilenceSecondsMin)) {
-      has_news |= !std::exchange(peer.is_silent, true);
+    const double patience = context_.Patience(context_.roster.IsLeftOut(peer));
+    if (context_.now > peer.asked_at + std::max(patience, kSilenceSecondsMin) &&
+        !std::exchange(peer.is_silent, true)) {
+      has_news = true;
+      owner_.StopServing(id);
     }
     const bool is_doubted = context_.now > peer.asked_at + 1;
     if (context_.now < peer.greeted_at + (is_doubted ? 1 : kGreetingSeconds) ||
@@ -48,22 +53,30 @@ void Protocol::WatchPeers() {
   if (has_news) Reassign();
 }
 
-// A replica that is fast again fetches exact values before it owns any.
 void Protocol::JudgeOwnSpeed() {
   Peer* const own = context_.roster.Find(context_.roster.self());
   if (own == nullptr) return;
+  if (own->is_slow || own->member.is_joining != 0 || !repair_.IsBehindInMost())
+    kept_up_at_ = context_.now;
+  if (context_.now > kept_up_at_ + kBehindSecondsMax) updates_.CountAllAsLate();
   const bool is_late = updates_.lateness() > (own->is_slow ? kFastLateness : kSlowLateness) ||
                        context_.now < slow_until_;
+  if (is_late != own->is_slow) SetOwnSpeed(own, is_late);
   const bool owns = std::ranges::count(context_.roster.owners(), context_.roster.self()) > 0;
   repair_.set_may_round(is_late && context_.is_left_out() && !owns &&
                         meeting_.state() == Meeting::State::kNone);
-  if (is_late == own->is_slow) return;
+}
+
+// A replica that is fast again fetches exact and current values before it owns any.
+void Protocol::SetOwnSpeed(Peer* own, bool is_late) {
   for (uint32_t segment = 0; !is_late && segment < context_.model.layout().count(); ++segment) {
-    if (context_.model.is_rounded(segment)) return;
+    if (context_.model.is_rounded(segment) || repair_.IsBehind(segment)) return;
   }
   own->is_slow = is_late;
-  if (is_late)
+  if (is_late) {
     slow_until_ = context_.now + (slow_seconds_ = std::min(2 * slow_seconds_, kSlowSecondsMax));
+    repair_.TakeBackQuestions();
+  }
   for (const PeerId id : context_.roster.Others())
     context_.outbox.Post(id, {.flags = Message::kIsAnswer});
   Reassign();
@@ -88,7 +101,11 @@ void Protocol::Reassign() {
     if (before[segment] == roster.owners()[segment] &&
         targets[segment] == roster.targets()[segment])
       continue;
-    context_.outbox.WithdrawUpdates(targets[segment], segment);
+    if (context_.outbox.Unsent(targets[segment], segment) != 0) {
+      context_.outbox.Withdraw(targets[segment], [segment](const Message& message) {
+        return message.kind == Message::Kind::kUpdate && message.segment == segment;
+      });
+    }
     owner_.Reassigned(segment, before[segment]);
     updates_.Send(segment);
   }
@@ -99,6 +116,7 @@ void Protocol::Receive(PeerId from, const Parcel& parcel) {
   if (peer == nullptr || from == context_.roster.self()) return;
   peer->asked_at = INFINITY;
   const bool was_silent = std::exchange(peer->is_silent, false);
+  if (parcel.is_slow && !peer->is_slow) owner_.StopServing(from);
   if (std::exchange(peer->is_slow, parcel.is_slow) != parcel.is_slow || was_silent) Reassign();
   for (const Message& message : parcel.messages) Receive(from, message);
   repair_.Advance();

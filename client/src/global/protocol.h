@@ -71,6 +71,7 @@ class Protocol {
   void Tick();
   void WatchPeers();
   void JudgeOwnSpeed();
+  void SetOwnSpeed(Peer* own, bool is_late);
 
   Context context_;
   Owner owner_{&context_};
@@ -80,6 +81,7 @@ class Protocol {
 
   double clock_ = 0;  // as it was last given
   double ticked_at_ = 0;
+  double kept_up_at_ = 0;
   double slow_until_ = 0;
   double slow_seconds_ = 5;  // doubles each time, so that the owners do not change for ever
 };

@@ -11,7 +11,7 @@ using Kind = Message::Kind;
 constexpr size_t kNearBranchSteps = 4;
 constexpr uint32_t kRoundedCopyBits = 8;
 // A slow replica that lacks more steps cannot follow them, and gets only what it asks for.
-constexpr size_t kFollowingStepsMax = 2;
+constexpr size_t kFollowingStepsMax = 8;
 // Copies from many sources at once would overrun a slow link. More are asked for while they are
 // quick.
 constexpr double kQuickCopySeconds = 0.5;
@@ -101,10 +101,13 @@ void Repair::OnAsk(PeerId from, const Message& ask) {
                     .tags = ask.tags};
   if (ask.version > answer.version) Notice(from, segment, ask.version);
   if (model.Lacks(ask) && !owner_.Holds(ask)) answer.flags |= Message::kLacksUpdate;
-  // Values that are on their way may be all that the asker lacks. If not, it asks again.
-  if (!has_values || ask.version > answer.version || context_.outbox.Unsent(from, segment) > 0) {
+  // Values that are on their way may be all that the asker lacks. If not, it asks again. A slow
+  // link carries one answer at a time.
+  const bool is_slow = context_.roster.IsLeftOut(*context_.roster.Find(from));
+  const bool is_busy =
+      is_slow ? context_.outbox.HasValues(from) : context_.outbox.Unsent(from, segment) > 0;
+  if (!has_values || ask.version > answer.version || is_busy)
     return context_.outbox.Post(from, answer);
-  }
   const std::deque<Message>& history = model.HistoryOf(segment);
   const std::optional<size_t> count = model.StepsSince(segment, ask.version.id);
   const auto first = history.end() - static_cast<ptrdiff_t>(count.value_or(0));
@@ -113,12 +116,13 @@ void Repair::OnAsk(PeerId from, const Message& ask) {
   uint64_t bytes = count.has_value() && !ask.Is(Message::kNeedsCopy) ? 0 : UINT32_MAX;
   for (auto step = first; step != history.end(); ++step)
     bytes += step->code ? step->code->size() : UINT32_MAX;
-  if (bytes <= uint64_t{2} * shape.CodeBytes(bits)) {
+  const bool can_follow =
+      !ask.Is(Message::kMayRound) || count.value_or(SIZE_MAX) <= kFollowingStepsMax;
+  can_follow ? owner_.Served(from, segment) : owner_.StopServing(from);
+  if (bytes <= (is_slow ? 1 : 2) * uint64_t{shape.CodeBytes(bits)}) {
     for (auto step = first; step != history.end(); ++step) context_.outbox.Post(from, *step);
-    if (count <= kFollowingStepsMax || !ask.Is(Message::kMayRound)) owner_.Served(from, segment);
     return context_.outbox.Post(from, answer);
   }
-  if (!ask.Is(Message::kMayRound)) owner_.Served(from, segment);
   answer.kind = Kind::kCopy;
   ++context_.counts.awaited_messages;
   answer.flags = ask.flags & Message::kMayRound;
@@ -153,7 +157,8 @@ bool Repair::OnCopy(const Message& copy) {
   const uint32_t segment = copy.segment;
   const Version own = context_.model.VersionOf(segment);
   if (const auto want = wants_.find(segment); want != wants_.end()) {
-    const bool is_quick = context_.now - want->second.asked_at < kQuickCopySeconds;
+    const double asked_at = want->second.asked_at;
+    const bool is_quick = asked_at != INFINITY && context_.now - asked_at < kQuickCopySeconds;
     questions_max_ = std::clamp(is_quick ? questions_max_ + 1 : questions_max_ - 1, kQuestionsMin,
                                 kQuestionsMax);
     want->second.asked_at = INFINITY;
@@ -182,6 +187,13 @@ PeerId Repair::ChooseSource(uint32_t segment, uint32_t tries) const {
   return others.empty() ? 0 : others[(segment + tries / 2) % others.size()];
 }
 
+void Repair::TakeBackQuestions() {
+  for (const PeerId id : context_.roster.Others())
+    context_.outbox.Withdraw(id, [](const Message& message) { return message.kind == Kind::kAsk; });
+  for (auto& [segment, want] : wants_) want.asked_at = INFINITY;
+  questions_max_ = kQuestionsMin;
+}
+
 void Repair::Tick() {
   GlobalModel& model = context_.model;
   for (uint32_t segment = 0; segment < model.layout().count(); ++segment) {
@@ -206,8 +218,9 @@ void Repair::Tick() {
 void Repair::Advance() {
   size_t open = std::ranges::count_if(
       wants_, [](const auto& each) { return each.second.asked_at != INFINITY; });
-  // A slow link never catches up with all segments, so they take turns.
-  const size_t open_max = may_round_ ? questions_max_ + 1 - kQuestionsMin : questions_max_;
+  // A slow link never catches up with all segments, so they take turns. It gets one copy at a time,
+  // because several would take so long that the daemon finds them hung.
+  const size_t open_max = questions_max_ - (context_.is_left_out() ? kQuestionsMin - 1 : 0);
   auto next = wants_.upper_bound(last_asked_);
   for (size_t k = 0; k < wants_.size() && open < open_max; ++k, ++next) {
     if (next == wants_.end()) next = wants_.begin();

@@ -33,11 +33,14 @@ class Repair {
 
   // Whether rounded copies will do.
   void set_may_round(bool may_round) { may_round_ = may_round; }
+  // The replica has turned out to be slow, so the answers would clog its link. It asks anew.
+  void TakeBackQuestions();
   void Tick();
   // Sends the questions for which there is room.
   void Advance();
 
   bool IsBehind(uint32_t segment) const { return wants_.contains(segment) || NeedsCopy(segment); }
+  bool IsBehindInMost() const { return 2 * wants_.size() > context_.model.layout().count(); }
 
  private:
   struct Want {

@@ -156,9 +156,14 @@ bool Schedule::IsLate() const {
   return false;
 }
 
-bool Schedule::IsOverdue() const {
-  return std::ranges::any_of(
-      turns_, [this](const Turn& turn) { return now_ >= turn.sent_at + steps_max_; });
+// A few slow owners are no reason to wait, because they are about to lose their segments.
+bool Schedule::IsOverdue(const Roster& roster) const {
+  std::map<PeerId, bool> is_overdue;
+  for (uint32_t k = 0; k < turns_.size(); ++k)
+    is_overdue[roster.owners()[k]] |= now_ >= turns_[k].sent_at + steps_max_;
+  const auto count =
+      std::ranges::count_if(is_overdue, [](const auto& each) { return each.second; });
+  return 2 * count >= std::ssize(is_overdue);
 }
 
 uint32_t Schedule::BitsOfMeeting(const Context& context) const {

@@ -48,7 +48,7 @@ class Schedule {
   // Whether a wait would give more exchanges.
   bool IsLate() const;
   // Whether the run would be too short for its exchanges without a wait.
-  bool IsOverdue() const;
+  bool IsOverdue(const Roster& roster) const;
   double local_steps() const { return local_steps_; }
 
  private:

@@ -34,7 +34,9 @@ struct GlobalWorld {
     bool is_joining = false;
     int side = 0;  // of a partition
     double hangs_until = 0;
-    double delay = 0;  // of its parcels
+    double delay = 0;                 // of its parcels
+    double downlink_rate = INFINITY;  // in bytes a second
+    double downlink_free_at = 0;
     double roster_at = 0;
     uint32_t tickets = 0;
     std::multimap<double, std::function<void()>> events;
@@ -106,12 +108,25 @@ struct GlobalWorld {
     }
     while (const auto parcel =
                protocol.TakeParcel(++replica.tickets, {3, [](auto) { return 4096; }})) {
-      const double arrival = now() + replica.delay + (Uniform() < faults ? 3 : kTick) * Uniform();
+      const double arrival = PassDownlink(parcel->first, parcel->second) + replica.delay +
+                             (Uniform() < faults ? 3 : kTick) * Uniform();
       replica.events.emplace(arrival,
                              [&protocol, ticket = replica.tickets] { protocol.Sent(ticket); });
       if (Uniform() >= faults) Carry(id, parcel->first, parcel->second, arrival);
       if (Uniform() < faults) Carry(id, parcel->first, parcel->second, arrival + 2 * Uniform());
     }
+  }
+
+  // Returns when the parcel is through.
+  double PassDownlink(PeerId to, const Parcel& parcel) {
+    if (!replicas.contains(to)) return now();
+    Replica& reader = replicas.at(to);
+    double& time = reader.downlink_free_at = std::max(reader.downlink_free_at, now());
+    for (const Message& message : parcel.messages) {
+      if (message.code != nullptr)
+        time += static_cast<double>(message.code->size()) / reader.downlink_rate;
+    }
+    return time;
   }
 
   void Carry(PeerId from, PeerId to, const Parcel& parcel, double arrival) {
@@ -143,8 +158,9 @@ struct GlobalWorld {
   void Train(PeerId id, Replica& replica) {
     if (trains) {
       learn(id, replica.x);
-      replica.updater.BeginStep({.step = step, .step_seconds = kTicksOfStep * kTick},
-                                replica.protocol);
+      replica.updater.BeginStep(
+          {.step = step, .run_steps = run_steps, .step_seconds = kTicksOfStep * kTick},
+          replica.protocol);
     }
     Progress progress;
     (void)replica.updater.Advance(replica.protocol, replica.weights(), &progress);
@@ -160,7 +176,16 @@ struct GlobalWorld {
       return std::ranges::count_if(
           replicas, [&](auto& each) { return each.second.protocol.meeting().state() == state; });
     };
-    for (int k = 0; k < 100 && count(Meeting::State::kOpen) > 0; ++k) RunFor(0.5);
+    // The library gives up when it has seen no progress for some time.
+    std::map<PeerId, std::pair<uint64_t, double>> progress;
+    for (bool is_patient = true; is_patient && count(Meeting::State::kOpen) > 0; RunFor(0.5)) {
+      for (auto& [id, each] : replicas) {
+        const uint64_t seen = each.protocol.context().counts.awaited_messages;
+        auto& last = progress.try_emplace(id, seen, now()).first->second;
+        if (last.first != seen) last = {seen, now()};
+        is_patient &= now() < last.second + 50;
+      }
+    }
     const size_t agreed = count(Meeting::State::kAgreed);
     for (auto& [id, each] : replicas) Train(id, each), each.updater.EndMeeting(each.protocol);
     return agreed;
@@ -177,6 +202,7 @@ struct GlobalWorld {
   PeerId last_id = 0;
   uint64_t ticks = 0;
   uint64_t step = 0;
+  uint64_t run_steps = 0;
   bool trains = true;
   double faults = 0;  // the chance of each, for a parcel
   // By default a weight counts the steps that are in it.
