@@ -5,7 +5,7 @@ import ctypes
 
 from ._native import library as _library
 from ._state.packing import PARTS
-from . import _names
+from . import _names, _unlaunched
 
 # Options that have names here and numbers in weightmesh.h.
 _NUMBERS = {
@@ -27,7 +27,11 @@ def library_options(arguments: dict) -> dict:
 def find_names(given: dict) -> dict:
     """The names of the run and of the replica. Those that are not given come from the environment."""
     finders = {"run_id": _names.run_id, "replica_name": _names.replica_name}
-    return {name: str(given.get(name, "")) or find() for name, find in finders.items()}
+    try:
+        return {name: str(given.get(name, "")) or find() for name, find in finders.items()}
+    except ValueError as error:
+        _unlaunched.shorten(error)
+        raise
 
 
 def make_options(given: dict, memory: int, waiting) -> _library.Options:

@@ -16,12 +16,28 @@ _LEVELS_A_DOUBLING = 64
 _APART_MIN = 1.2
 # At a milestone of a schedule, one step of difference changes the rate once.
 _TIMES = 3
+_SLOWNESS = "this replica is slower than others"
 
 
 class Rates:
     def __init__(self) -> None:
         self._judged_step = -1
         self._times = 0
+        self._first_rate = 0.0
+        self._has_changed = False
+        self._advice = ""  # it waits for a change of the rate
+
+    def show_notice(self, text: str, rate: float, has_scheduler: bool) -> None:
+        """Logs a notice of the library. `rate` is 0 if it is unknown.
+
+        A slow replica skips steps. That harms only a schedule that counts steps by itself, so the
+        advice about it is no warning while the rate is constant, or has a scheduler in `state`.
+        """
+        if text.startswith(_SLOWNESS) and (has_scheduler or (rate and not self._has_changed)):
+            _log.info("%s", text)
+            self._advice = "" if has_scheduler else text
+        else:
+            _log.warning("%s", text)
 
     def is_due(self, step: int) -> bool:
         return step % _EVERY_STEPS == 0 and self._times < _TIMES
@@ -29,6 +45,11 @@ class Rates:
     def tell(self, rate: float, progress: Course) -> None:
         if not 0 < rate < math.inf:
             return
+        self._first_rate = self._first_rate or rate
+        self._has_changed |= rate != self._first_rate
+        if self._advice and self._has_changed:
+            _log.warning("%s", self._advice)
+            self._advice = ""
         level = round(_LEVELS // 2 + _LEVELS_A_DOUBLING * math.log2(rate))
         level = min(max(level, 0), _LEVELS - 1)
         progress.raise_mark(Mark.RATE_HIGH, progress.step * _LEVELS + level)

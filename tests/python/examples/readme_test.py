@@ -32,7 +32,9 @@ class Readme(DaemonTest):
         return launch
 
     def test_all_replicas_learn_one_model_and_save_it(self):
-        self.check_script(README)
+        launch = self.check_script(README)
+        self.assertRegex(launch.errors(), "training begins\nweightmesh: saved .* 300 to model.pt\n")
+        self.assertNotIn("is_writer", launch.errors())
 
     @unittest.skipUnless(hasattr(torch.amp, "GradScaler"), "needs PyTorch 2.3")
     def test_so_does_the_script_for_those_who_come_from_ddp(self):
@@ -50,8 +52,9 @@ class Readme(DaemonTest):
         self.assertEqual(len(set(accuracies)), 1, launch)
         self.assertGreater(float(accuracies[0]), 95, launch)
         self.assertNotRegex(launch.errors(), "same batches|replaced|alone|no consensus|Warning")
-        self.assertNotRegex(launch.errors(), "calls of|too short|reach")
+        self.assertNotRegex(launch.errors(), "calls of|too short|reach|is slower")
         self.assertIn("0.weight", torch.load(folder / "model.pt")["model"])
+        return launch
 
 
 if __name__ == "__main__":

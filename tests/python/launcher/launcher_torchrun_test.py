@@ -58,6 +58,12 @@ class Torchrun(LauncherTest):
             self.assertEqual(launch.wait(), 1)
             self.assertTrue((options["cwd"] / "run").exists(), launch)
 
+    def test_workers_without_a_mesh_are_told_so(self):
+        launch = self.launch(
+            *self.torchrun(), "--nproc_per_node=2", "--no_python", "true", **ON_LOOPBACK
+        )
+        self.assert_ends(launch, 0, "has shared nothing")
+
     def test_torchrun_makes_one_replica_of_its_workers_on_each_machine(self):
         torchrun = self.torchrun()
         words = "--nproc_per_node=2", "--no_python", *python(IN_A_GROUP)
@@ -68,7 +74,8 @@ class Torchrun(LauncherTest):
         second = self.launch(f"--join={TOKEN}@{member}", *torchrun, *words, SEED="2", **ON_LOOPBACK)
         ends = []
         for launch in (first, second):
-            self.assert_ends(launch, 0)
+            self.assert_ends(launch, 0, "training begins")
+            self.assertNotIn("has shared nothing", launch.errors())
             ends += launch.events("end", 2)
         self.assertTrue(ends[0]["agreed"] and ends[0]["weight"] > 10, ends)
         self.assertEqual(ends, [ends[0]] * 4)

@@ -19,7 +19,7 @@ _KILL_SECONDS_MAX = 30  # a process that waits for a dead disk or GPU does not e
 _PAUSE_SECONDS = 0.02
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
-_PARENT, _TERMINAL = 1, 4
+_PARENT, _GROUP, _TERMINAL, _FOREGROUND_GROUP = 1, 2, 4, 5
 _libc = ctypes.CDLL(None)
 
 
@@ -54,6 +54,11 @@ def _status(pid: int, field: int) -> int:
 
 def has_terminal(pid: int) -> bool:
     return _status(pid, _TERMINAL) != 0
+
+
+def is_in_background(pid: int) -> bool:
+    """Whether its terminal belongs to another job, as after `&` or Ctrl-Z."""
+    return has_terminal(pid) and _status(pid, _GROUP) != _status(pid, _FOREGROUND_GROUP)
 
 
 def ancestors() -> Iterator[int]:

@@ -11,11 +11,12 @@ import socket
 import time
 from pathlib import Path
 
-from .. import _once
-from . import ended_job, job_token, ports, slurm
+from .. import _news, _once
+from . import ended_job, job_token, own_files, ports, slurm
 from .addresses import CONTROL_PORT
 from .children import end_children
 from .command_line import Request
+from .console import Console
 from .ctl import Ctl, DaemonClient
 from .folder import boot_id
 from .handshakes import Handshakes, peer_name
@@ -23,6 +24,7 @@ from .job_link import JobLink
 from .job_token import Token
 from .join_files import JoinFiles, JoinTarget
 from .messages import JOB_IS_OVER, Stop, report_error, say
+from .narrator import Narrator
 from .node import Node
 from .programs import Programs
 from .rendezvous import Rendezvous
@@ -71,6 +73,8 @@ class Launch:
         self._job = JobLink()
         self._node: Node | None = None
         self._watch: Watch | None = None
+        self._console: Console | None = None
+        self._narrator: Narrator | None = None
         host = re.sub(r"[^A-Za-z0-9_-]", "_", socket.gethostname().partition(".")[0]) or "machine"
         self._title = f"task {task.number} on {host}" if task else host
         # Containers and clones may have the same name.
@@ -193,10 +197,16 @@ class Launch:
         if request.local > 1:
             (said := self._folder / "said").mkdir()
             common[_once.VARIABLE] = str(said)
-        trainers = Trainers(request, common, self._machine)
         has_copies = self._task is not None or (request.local > 1 and not request.ranks)
-        if has_copies and not (self._task and self._task.number):
+        is_speaker = not (self._task and self._task.number)
+        if has_copies and is_speaker and own_files.may_collide(request.command):
             say(_ONE_FOLDER)
+        self._console = console = Console(request.local, "rank" if request.ranks else "replica")
+        self._narrator = narrator = Narrator(self._folder / "news", console)
+        common[_news.FOLDER_VARIABLE] = str(narrator.folder)
+        trainers = Trainers(
+            request, common, self._machine, console, lambda: narrator.follow(self._job.has_trained)
+        )
         late_at = time.monotonic() + request.join_seconds
 
         def absent() -> str:
@@ -228,6 +238,19 @@ class Launch:
         is_lost = not has_finished if self._is_first else job.flag("opener_is_lost")
         if job.flag("is_over") and is_lost and self._request.token_file and not self._join_files:
             ended_job.note_end(self._request.token_file, self._token)
+        self._conclude(code == 0 and not is_stopped, signals)
+
+    def _conclude(self, has_succeeded: bool, signals: Signals) -> None:
+        """Says the last words, and waits until the trainers' output is written."""
+        if self._narrator is None or self._console is None or self._node is None:
+            return
+        knows_all = self._node.daemon.poll() == 0  # otherwise its last state may be missing
+        asks_for_help = not {"-h", "--help"}.isdisjoint(self._request.command)
+        should_have_trained = has_succeeded and knows_all and not asks_for_help
+        self._narrator.conclude(self._job.has_trained, should_have_trained)
+        while not self._console.finish(_PAUSE_SECONDS):
+            if any(number in ENDING for number in signals.wait(0)):
+                break
 
     def _await_daemon(self, node: Node, signals: Signals) -> None:
         """Waits until the daemon has drained, and kills it after a timeout or an ending signal."""

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import signal
+from typing import Callable
 
 # The launcher's exit code if there is no job to join. Programs rarely use this number.
 JOB_IS_OVER = 80
+
+_write: Callable[[bytes], object] = functools.partial(os.write, 2)
 
 
 class Stop(RuntimeError):
@@ -18,10 +22,16 @@ class Stop(RuntimeError):
         self.exit_code = exit_code
 
 
+def redirect(write: Callable[[bytes], object]) -> None:
+    """From now on `write` puts the lines on standard error, which it shares with others."""
+    global _write
+    _write = write
+
+
 def say(text: str, speaker: str = "weightmesh") -> None:
     """Never fails: the launcher must clean up, also when its terminal is gone."""
     with contextlib.suppress(OSError):
-        os.write(2, f"{speaker}: {text}\n".encode(errors="backslashreplace"))
+        _write(f"{speaker}: {text}\n".encode(errors="backslashreplace"))
 
 
 def report_error(error: Exception) -> int:

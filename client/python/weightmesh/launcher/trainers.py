@@ -15,6 +15,7 @@ from typing import Callable, Mapping, Sequence
 from . import torchrun
 from .children import ends_with_parent
 from .command_line import Request
+from .console import Console
 from .environments import trainer_environments
 from .messages import Stop, describe_end, say
 from .signals import WARNING
@@ -48,10 +49,19 @@ class Trainers:
     """Starts them, each in a session of its own. The first one gets the standard input.
 
     A trainer that fails may start again. With --ranks all start again with it, because they form a
-    process group.
+    process group. Each poll() calls `on_poll`.
     """
 
-    def __init__(self, request: Request, common: Mapping[str, str], machine: str) -> None:
+    def __init__(
+        self,
+        request: Request,
+        common: Mapping[str, str],
+        machine: str,
+        console: Console,
+        on_poll: Callable[[], None],
+    ) -> None:
+        self._console = console
+        self._on_poll = on_poll
         self._command = resolve_command(request.command)
         self.has_torchrun = torchrun.is_in(self._command)
         self._make_environments = functools.partial(
@@ -75,6 +85,7 @@ class Trainers:
 
     def poll(self, may_restart: Callable[[int], bool]) -> None:
         """Updates `running` and `ended`. `may_restart` gets the return code."""
+        self._on_poll()
         for k in list(self.running):
             code = self.running[k].poll()
             if code is None:
@@ -95,6 +106,8 @@ class Trainers:
             self._unlogged, self._log_at = {}, 0.0
 
     def send(self, number: int) -> None:
+        if number == signal.SIGWINCH:
+            self._console.follow_window()
         # The kernel drops SIGTSTP for a process without a terminal.
         number = signal.SIGSTOP if number == signal.SIGTSTP else number
         for process in self.running.values():
@@ -118,17 +131,22 @@ class Trainers:
             self._start(each)
 
     def _start(self, k: int) -> None:
-        try:
-            self.running[k] = subprocess.Popen(
-                self._command,
-                env={**self._environments[k], "WEIGHTMESH_RESTART_COUNT": str(self._restarts[k])},
-                stdin=subprocess.DEVNULL if k else None,
-                start_new_session=True,
-                preexec_fn=ends_with_parent(signal.SIGTERM, WARNING if self.has_torchrun else ()),
-            )
-        except OSError as error:
-            raise Stop(
-                f"cannot start {self._command[0]}: {error.strerror}. If it is a script, check its "
-                "first line",
-                126,
-            ) from None
+        environment = {**self._environments[k], "WEIGHTMESH_RESTART_COUNT": str(self._restarts[k])}
+        prepare = ends_with_parent(signal.SIGTERM, WARNING if self.has_torchrun else ())
+        with self._console.streams(k) as (output, errors):
+            try:
+                self.running[k] = subprocess.Popen(
+                    self._command,
+                    env=environment,
+                    stdin=subprocess.DEVNULL if k else None,
+                    stdout=output,
+                    stderr=errors,
+                    start_new_session=True,
+                    preexec_fn=prepare,
+                )
+            except OSError as error:
+                raise Stop(
+                    f"cannot start {self._command[0]}: {error.strerror}. If it is a script, check "
+                    "its first line",
+                    126,
+                ) from None

@@ -1,0 +1,63 @@
+"""What a Mesh tells its launcher, which shows it to the user.
+
+Each kind of news is one small file in the launcher's private folder, and the last writer wins. So a
+trainer never waits for the launcher. launcher/narrator.py reads the files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import threading
+import time
+from pathlib import Path
+from typing import Callable
+
+from ._folder import write_note
+
+FOLDER_VARIABLE = "WEIGHTMESH_NEWS_FOLDER"
+MESH = "mesh"  # it exists once a Mesh is being made
+START = "start"  # the step at which the training begins
+SAVE = "save"  # [path, step]
+PROGRESS = "progress"  # [step, total or 0, replicas, time.monotonic()]; the launcher must create it
+_PROGRESS_SECONDS = 0.25
+
+
+def _path(name: str) -> Path | None:
+    folder = os.environ.get(FOLDER_VARIABLE)
+    return Path(folder, name) if folder else None
+
+
+def _tell(name: str, value: object) -> None:
+    if (path := _path(name)) is not None:
+        with contextlib.suppress(OSError):  # the folder may be hidden from a container
+            write_note(path, value, threading.get_native_id())
+
+
+def tell_save(path: str | os.PathLike[str], step: int) -> None:
+    """Any thread may call it."""
+    _tell(SAVE, [os.path.abspath(path), step])
+
+
+class News:
+    """Of one Mesh. Only rank 0 tells its steps."""
+
+    def __init__(self, rank: int) -> None:
+        _tell(MESH, True)
+        self._is_first = rank == 0
+        progress = _path(PROGRESS)
+        is_wanted = self._is_first and progress is not None and os.path.exists(progress)
+        self._due_at = 0.0 if is_wanted else math.inf
+
+    def tell_start(self, step: int, replicas: Callable[[], int]) -> None:
+        """replicas() is 0 if this one is alone."""
+        if self._is_first and _path(START) and replicas():
+            _tell(START, step)
+
+    def tell_step(self, step: int, total: float, replicas: Callable[[], int]) -> None:
+        """`total` is the length of the run, or 0."""
+        now = time.monotonic()
+        if now >= self._due_at:
+            self._due_at = now + _PROGRESS_SECONDS
+            _tell(PROGRESS, [step, int(total) if total < math.inf else 0, replicas(), now])

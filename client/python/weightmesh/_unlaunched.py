@@ -1,0 +1,43 @@
+"""Replaces the traceback of a script that was started without a launcher by one line."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from types import TracebackType
+
+_LINE = "_weightmesh_line"  # the attribute of an exception that has its line
+_has_hook = False
+
+
+def shorten(error: ValueError) -> None:
+    """`error` says that the run has no name. Nothing changes for a script that catches it."""
+    global _has_hook
+    words = getattr(sys, "argv", None) or [""]
+    if not os.path.isfile(words[0]):  # a prompt, or `python -c`
+        return
+    setattr(error, _LINE, _advice(words) or str(error))
+    if _has_hook:
+        return
+    _has_hook, usual = True, sys.excepthook
+
+    def hook(kind: type[BaseException], value: BaseException, frames: TracebackType | None) -> None:
+        if hasattr(value, _LINE):
+            print(f"weightmesh: {getattr(value, _LINE)}", file=sys.stderr)
+        else:
+            usual(kind, value, frames)
+
+    sys.excepthook = hook
+
+
+def _advice(words: list[str]) -> str:
+    """Empty under Slurm's arrays and torchrun, for which the error has advice of its own."""
+    if os.environ.get("SLURM_ARRAY_JOB_ID") or os.environ.get("TORCHELASTIC_RUN_ID"):
+        return ""
+    module = getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", "")
+    command = ["-m", module.rpartition(".__main__")[0] or module, *words[1:]] if module else words
+    return (
+        f"start this script with `weightmesh run --local 2 {shlex.join(command)}`, or give Mesh a "
+        "run_id if you run the daemon yourself"
+    )

@@ -1,0 +1,116 @@
+"""Narrator: tells the user when the training begins, how far it is, and what it has saved."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import math
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+from .. import _news
+from .._folder import read_note
+from .console import Console
+from .messages import say
+
+# Each replica writes the same checkpoint, and a script may save in every step.
+_SAVE_LINE_SECONDS = 60.0
+# The speed is the mean over this many reports.
+_REPORTS_MAX = 100
+_STALE_SECONDS = 10.0
+_STEPS_MAX = 2**46  # the callbacks give a later stop to a run that has none
+_NO_MESH = (
+    "no trainer on this machine has joined the run, so the script has shared nothing with other "
+    "replicas. It must make a weightmesh.Mesh (in C++ a weightmesh::Replica) and call step() after "
+    "each optimizer step: see client/docs/python.md"
+)
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'s' * (number != 1)}"
+
+
+def describe_progress(step: int, total: int, replicas: int, steps_per_second: float) -> str:
+    """`total` and `steps_per_second` may be 0."""
+    has_end = step <= total < _STEPS_MAX and total > 0
+    parts = [f"step {step} of {total} ({100 * step // total} %)" if has_end else f"step {step}"]
+    if steps_per_second > 0:
+        digits = ".0f" if steps_per_second >= 100 else ".3g"
+        parts.append(f"{steps_per_second:{digits}} steps/s")
+    if steps_per_second > 0 and has_end:
+        minutes, seconds = divmod(math.ceil((total - step) / steps_per_second), 60)
+        parts.append(f"{minutes // 60}:{minutes % 60:02}:{seconds:02} left")
+    return ", ".join([*parts, _count(replicas, "replica") if replicas else "alone"])
+
+
+class Narrator:
+    """Makes `folder`, in which Python trainers leave their news. Of other trainers it only knows
+    `has_trained`, the daemon's word that one of them has been in a run."""
+
+    def __init__(self, folder: Path, console: Console) -> None:
+        self.folder = folder
+        self._console = console
+        self._has_told_start = False
+        self._told_save: Any = None
+        self._told_save_at = -math.inf
+        self._reports: collections.deque[Any] = collections.deque(maxlen=_REPORTS_MAX)
+        folder.mkdir()
+        if console.shows_progress:
+            (folder / _news.PROGRESS).touch()
+
+    def follow(self, has_trained: bool) -> None:
+        """Call it a few times a second while the trainers run."""
+        save = self._read(_news.SAVE)  # first, so that the start before it is not missed
+        self._tell_start(has_trained)
+        if time.monotonic() > self._told_save_at + _SAVE_LINE_SECONDS:
+            self._tell_save(save)
+        if self._console.shows_progress:
+            self._console.show_progress(self._describe_progress())
+
+    def conclude(self, has_trained: bool, should_have_trained: bool) -> None:
+        """Call it when the trainers have ended."""
+        self._console.show_progress("")
+        self._tell_start(has_trained=False)  # the daemon's word would come too late now
+        self._tell_save(self._read(_news.SAVE))
+        # A Mesh that stays alone says so itself.
+        if should_have_trained and not has_trained and not self._read(_news.MESH):
+            say(_NO_MESH)
+
+    def _read(self, name: str) -> Any:
+        with contextlib.suppress(OSError):
+            return read_note(self.folder / name)
+
+    def _tell_start(self, has_trained: bool) -> None:
+        if self._has_told_start:
+            return
+        step = self._read(_news.START)
+        if step is not None or (has_trained and not self._read(_news.MESH)):
+            self._has_told_start = True
+            say(f"training goes on from step {step}" if step else "training begins")
+
+    def _tell_save(self, save: Any) -> None:
+        if save is not None and save != self._told_save:
+            self._told_save, self._told_save_at = save, time.monotonic()
+            path, step = save
+            with contextlib.suppress(OSError, ValueError):
+                path = Path(path).relative_to(os.getcwd())
+            say(f"saved the model of step {step} to {path}")
+
+    def _describe_progress(self) -> str:
+        report, reports = self._read(_news.PROGRESS), self._reports
+        if report is None:
+            return ""
+        if not reports or report != reports[-1]:
+            reports.append(report)
+        step, total, replicas, now = report
+        if step < reports[0][0]:  # the script has begun another training
+            reports.clear()
+            reports.append(report)
+        first_step, _, _, began = reports[0]
+        speed = (step - first_step) / (now - began) if now > began else 0
+        # The script may evaluate, or wait for others.
+        if speed and time.monotonic() > now + max(_STALE_SECONDS, 2 / speed):
+            speed = 0
+        return f"weightmesh: {describe_progress(step, total, replicas, speed)}"

@@ -1,0 +1,170 @@
+"""Relay: copies the trainers' output to one of the launcher's streams, on a thread of its own."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import select
+import termios
+import threading
+import time
+from typing import Collection, Sequence
+
+from .lines import Lines
+
+_READ_BYTES = 1 << 16
+_TICK_SECONDS = 0.1
+# A line that stays unfinished for this long is a prompt or a progress bar.
+_PROMPT_SECONDS = 0.3
+_WINDOW_SIZE_BYTES = 8
+# What the kernel holds for one source takes no more reads than this.
+_CATCH_UP_READS_MAX = 32
+_OUTPUT_FLAGS = 1  # the index in termios.tcgetattr
+
+
+class Relay:
+    """Source k's lines reach the descriptor `target` behind prefixes[k].
+
+    If `target` is a terminal, each source is a pseudo-terminal, so that programs keep their colours
+    and their line buffering. Only the sources in `interactive` may show an unfinished line.
+    Methods may be called on any thread.
+    """
+
+    def __init__(
+        self, target: int, prefixes: Sequence[bytes], interactive: Collection[int]
+    ) -> None:
+        self._target = target
+        self._is_terminal = os.isatty(target)
+        self._interactive = interactive
+        self._lines = Lines(prefixes)
+        self._lock = threading.Lock()  # guards all that follows, and the writes to `target`
+        self._readers: dict[int, int] = {}  # the source of each descriptor
+        self._held_since: dict[int, float] = {}
+        self._is_broken = False
+        self._is_ending = False
+        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._thread.start()
+
+    def open(self, source: int) -> int:
+        """Returns a descriptor for a new process. The caller closes it."""
+        reader, writer = self._open_terminal() or os.pipe()
+        os.set_blocking(reader, False)
+        with self._lock:
+            self._readers[reader] = source
+        return writer
+
+    def say(self, line: bytes) -> None:
+        """Writes the line behind all that the sources have written so far."""
+        with self._lock:
+            self._catch_up()
+            self._write(self._lines.say(line))
+
+    def show_status(self, status: bytes | None) -> None:
+        """As in Lines; None forgets it. Does not wait for a terminal that is paused."""
+        if not self._lock.acquire(blocking=False):
+            return
+        try:
+            if status is None:
+                self._lines.forget_status()
+            elif _await(select.POLLOUT, [self._target], 0):
+                self._write(self._lines.show_status(status))
+        finally:
+            self._lock.release()
+
+    def copy_window_size(self) -> None:
+        for reader in tuple(self._readers) if self._is_terminal else ():
+            self._copy_window_size(reader)
+
+    def finish(self, seconds: float) -> bool:
+        """Passes on the rest. False: that takes longer, because the stream's reader is slow."""
+        self._is_ending = True
+        self._thread.join(seconds)
+        return not self._thread.is_alive()
+
+    def _open_terminal(self) -> tuple[int, int] | None:
+        """None for other targets, and in a container without pseudo-terminals."""
+        if not self._is_terminal:
+            return None
+        try:
+            reader, writer = os.openpty()
+        except OSError:
+            return None
+        attributes = termios.tcgetattr(writer)
+        attributes[_OUTPUT_FLAGS] &= ~termios.OPOST  # the real terminal translates line ends
+        termios.tcsetattr(writer, termios.TCSANOW, attributes)
+        self._copy_window_size(reader)
+        return reader, writer
+
+    def _copy_window_size(self, reader: int) -> None:
+        with contextlib.suppress(OSError):
+            size = fcntl.ioctl(self._target, termios.TIOCGWINSZ, bytes(_WINDOW_SIZE_BYTES))
+            fcntl.ioctl(reader, termios.TIOCSWINSZ, size)
+
+    def _run(self) -> None:
+        while not self._is_ending:
+            ready = _await(select.POLLIN, tuple(self._readers), _TICK_SECONDS)
+            with self._lock:
+                for reader in ready:
+                    self._copy(reader)
+                self._release_prompts()
+        with self._lock:
+            self._catch_up()
+            for reader in tuple(self._readers):
+                self._close(reader)
+            self._write(self._lines.show_status(b""))
+
+    def _catch_up(self) -> None:
+        for reader in tuple(self._readers):
+            for _ in range(_CATCH_UP_READS_MAX):
+                if not self._copy(reader):
+                    break
+
+    def _copy(self, reader: int) -> bool:
+        """Returns whether there may be more."""
+        if reader not in self._readers:
+            return False
+        try:
+            data = os.read(reader, _READ_BYTES)
+        except BlockingIOError:
+            return False
+        except OSError:  # the end of a pseudo-terminal
+            data = b""
+        source = self._readers[reader]
+        if b"\n" in data:
+            self._held_since.pop(source, None)
+        self._write(self._lines.add(source, data))
+        # The trainer learns of a closed stream as it would without the relay.
+        if not data or self._is_broken:
+            self._close(reader)
+        return reader in self._readers
+
+    def _close(self, reader: int) -> None:
+        self._write(self._lines.end(self._readers.pop(reader)))
+        os.close(reader)
+
+    def _release_prompts(self) -> None:
+        now = time.monotonic()
+        for source in self._interactive:
+            if not self._lines.holds(source):
+                self._held_since.pop(source, None)
+            elif now > self._held_since.setdefault(source, now) + _PROMPT_SECONDS:
+                self._write(self._lines.release(source))
+
+    def _write(self, data: bytes) -> None:
+        while data and not self._is_broken:
+            try:
+                data = data[os.write(self._target, data) :]
+            except BlockingIOError:
+                _await(select.POLLOUT, [self._target], _TICK_SECONDS)
+            except OSError as error:  # a full disk may have room again later
+                self._is_broken = error.errno not in (errno.ENOSPC, errno.EDQUOT)
+                return
+
+
+def _await(event: int, descriptors: Collection[int], seconds: float) -> list[int]:
+    poll = select.poll()
+    for each in descriptors:
+        poll.register(each, event)
+    return [each for each, _ in poll.poll(1000 * seconds)]
