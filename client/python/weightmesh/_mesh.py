@@ -18,6 +18,7 @@ from ._help import ARGUMENTS_AND_ATTRIBUTES
 from ._loops import Loops
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST, LOCKSTEP
+from ._news import News
 from ._options import find_names, library_options, make_options
 from ._outer_optimizer import OuterOptimizer
 from ._native.course import STEP_MAX, Course, Mark
@@ -136,6 +137,7 @@ class Mesh:
         self._weights = _read_weights(model, frozen, group, master_weights, local, share_moments)
         if share_moments and (local_steps != "auto" or self._weights.moments is None):
             raise ValueError('share_moments needs local_steps="auto", and a PyTorch module without FSDP2')
+        self._news = News(self._weights.ranks.rank)
         self._untraced_step = self._weights.untraced(Mesh._step)
         self._state = State(state, self._weights.device_mesh)
         self._waiting = Waiting()
@@ -173,6 +175,7 @@ class Mesh:
             saved_step = self._resumed.step if self._resumed and resume == terms.path else 0
             self._keeper = Keeper(terms, self._saver, self._weights, self.leave, is_saved=saved_step == self.steps)
         self._loops = Loops(self._keeper, self._state.epochs)
+        self._news.tell_start(self.steps, self.replicas)
 
     def _resume(self, path):
         checkpoint = self._weights.holders.on_first(lambda: read_checkpoint(path, self._weights.model))
@@ -267,6 +270,7 @@ class Mesh:
         with self._keeper.busy():
             self._loops.note_step(self._steps)
             done = self._act(lambda: self._count_step(loss))
+            self._news.tell_step(self._steps, max(self._training.run_steps, self._loops.stop or 0), self.replicas)
             self._keeper.after_step(in_loop=self._loops.stop is not None)
         return Round(done.round, done.segments, done.arrived, done.rejoined, done.wait_seconds)
 

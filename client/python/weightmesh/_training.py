@@ -68,6 +68,10 @@ class Training:
         if course.is_auto:
             weights.sum_decays()
         weights.warn_of_host_copies()
+        rates = self._rates  # `self` in the lambda would keep a dropped Mesh in its run
+        course.show_notice = lambda text: rates.show_notice(
+            text, weights.optimizers.rate() if weights.optimizers else 0, state.has_scheduler
+        )
         course.fetch_records = lambda: replica.on_all(lambda: read_blob(replica.fetch()))
 
     def enter(self, step: int, record: Saved | None, knows_step: bool) -> None:

@@ -9,6 +9,7 @@ import os
 import urllib.parse
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple
 
+from .._news import tell_save
 from .._standing import ModelVersion
 from .._state.parts import State
 from .entries import Checkpoint
@@ -135,7 +136,9 @@ class Saver:
 
         def write() -> None:
             self._move_protected(path)
-            if write_to(path, since) or version.is_agreed:
+            if write_to(path, since):
+                return tell_save(path, version.step)
+            if version.is_agreed:
                 return
             text = f"{os.fspath(path)} stays as it is: another replica has saved a later step there"
             if version.steps_outside(version.run_id):

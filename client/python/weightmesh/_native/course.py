@@ -118,6 +118,7 @@ class Course:
         )
         self.has_local_steps, self.is_auto = steps is not None, steps == AUTO
         self.fetch_records: Callable[[], Iterable[Saved | None]] = list
+        self.show_notice: Callable[[str], None] = _log.warning
         self._course = (c_uint64 * 512)()
         self._lap_began = monotonic()
         self._raised = _MARKS()  # since the last event
@@ -168,7 +169,7 @@ class Course:
 
     def _do_stage(self, stage: int, stages: Iterator[None] | None) -> None:
         if stage == _NOTICE:
-            _log.warning("%s", self.plan.notice.decode())
+            self.show_notice(self.plan.notice.decode())
         elif stage == _RECORD:  # each shard has fetched one
             if records := list(map(_read_record, filter(None, self.fetch_records()))):
                 marks = [max(each.marks[0] for each in records)]

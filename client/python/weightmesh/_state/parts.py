@@ -43,6 +43,7 @@ class State:
             Simplifier(None).simplify(Split(own).data, f"state[{name!r}]")
             self._first_code[name], self._first_groups[name] = Joiner(own), _group_sizes(part, own)
         self._schedules = {k: Schedule(part) for k, part in self._parts.items() if Schedule.fits(unwrap(part))}
+        self.has_scheduler = bool(self._schedules)
         self.epochs = EpochSchedules(self._parts, self._schedules)
         self.readers = Readers(self._parts)
         self._large = []  # the names of parts that have outgrown the blob
