@@ -22,6 +22,7 @@ _START_SECONDS_MAX = 300
 _NEWS = re.compile(
     r"^\s*$|starts when it has|shows the mesh|to ask the daemon|waits for its founders"
     r"|waits until all (replicas|founders)|--join |on each other machine|Trying for"
+    r"|training begins|training goes on from|saved the model of"
 )
 
 
