@@ -23,6 +23,7 @@ _log = logging.getLogger("weightmesh")
 _NOTE = ".weightmesh-written"
 # A writer gets this time to show that it was in a consensus, or to end a write that it has begun.
 _GRACE_SECONDS = 5.0
+_NOTE_SECONDS = 1.0
 _POLL_SECONDS = 0.02
 _STEPS_BEHIND = 16  # fewer are usual among replicas that train together
 
@@ -83,13 +84,14 @@ class _Folder:
         self._stands_still = False
 
     def ask(self, own: Standing | None) -> bool:
-        if own is not None and self._has_later_model(own):
+        is_behind = own is not None and self._has_later_model(own)
+        if is_behind:
             self._lock.release()
         elif self._lock.take() or (own is not None and self._take_over(own)):
             self._granted_step = None if own is None else own.step
             self.write_note()
             return True
-        if not self._has_warned:
+        if not self._has_warned and (is_behind or not self._has_writer_of_run(own)):
             self._has_warned = True
             _log.warning(
                 "another process writes to %s, or has left a later model there. If it is of "
@@ -114,6 +116,15 @@ class _Folder:
         except (OSError, ValueError, TypeError):
             return None
         return note if note.version.run_id == own.run_id else None
+
+    def _has_writer_of_run(self, own: Standing | None) -> bool:
+        """A writer leaves its note right after it has taken the lock."""
+        end = time.monotonic() + _NOTE_SECONDS
+        while own is not None and time.monotonic() < end:
+            if self._read_note(own.version()) is not None:
+                return True
+            time.sleep(_POLL_SECONDS)
+        return False
 
     def _watch_steps(self) -> None:
         if _standing is not None:

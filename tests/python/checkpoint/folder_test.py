@@ -91,6 +91,16 @@ class Writer(DaemonTest):
                 os.kill(writer[0].pid, signal.SIGCONT)
                 self.assertEqual(self.ask(writer, successor), [False, True])
 
+    def test_only_a_writer_of_another_run_is_worth_a_warning(self) -> None:
+        self.assertEqual(
+            self.ask(self.start(lambda: _writer.announce(Standing("a", 0, 0)))), [True]
+        )
+        self.enterContext(mock.patch.dict(_writer._folders))
+        for run_id, expected in ("a", self.assertNoLogs), ("b", self.assertLogs):
+            own = mock.patch.object(_writer, "_standing", Standing(run_id, 0, 0))
+            with own, expected("weightmesh"):
+                self.assertFalse(weightmesh.is_writer(self.folder))
+
     def test_a_fork_does_not_write_and_does_not_keep_the_folder(self) -> None:
         first, second = self.start(), self.start()
         self.assertEqual(self.ask(first), [True])
