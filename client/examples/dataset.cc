@@ -55,8 +55,11 @@ Rows ReadFile(const std::string& path) {
   }
   Rows rows;
   std::string line;
+  bool has_blank_line = false;  // an error only if a row follows
   while (std::getline(file, line)) {
-    if (!ParseLine(line, &rows)) {
+    if (line.find_first_not_of(" \t\r") == std::string::npos) {
+      has_blank_line = true;
+    } else if (has_blank_line || !ParseLine(line, &rows)) {
       throw std::runtime_error("data file '" + path + "', line " + std::to_string(rows.size() + 1) +
                                ": expected a capital letter and 16 integers of 0-15" + kCure);
     }

@@ -9,6 +9,7 @@
 #include <fstream>
 #include <numeric>
 #include <set>
+#include <sstream>
 #include <stdexcept>
 
 #include "tests/examples/letter_data.h"
@@ -81,8 +82,16 @@ TEST(LoadLetter, NamesTheLineThatIsWrong) {
   for (const char* bad :
        {"t,2,8,3,5,1,8,13,0,6,6,10,8,0,8,0,8", "T,2,8,3", "T,2,8,3,5,1,8,13,0,6,6,10,8,0,8,0,16",
         "T,2,8,3,5,1,8,13,0,6,6,10,8,0,8,0,8,9", "T,2,x,3,5,1,8,13,0,6,6,10,8,0,8,0,8", ""}) {
-    EXPECT_THAT(ErrorOf(TextFile(good + bad + "\n").path()), HasSubstr("line 2:")) << bad;
+    EXPECT_THAT(ErrorOf(TextFile(good + bad + "\n" + good).path()), HasSubstr("line 2:")) << bad;
   }
+}
+
+TEST(LoadLetter, TakesBlankLinesAtTheEnd) {
+  std::ostringstream whole;
+  whole << std::ifstream(LetterFile()).rdbuf() << "\n\r\n \t\n\n";
+  const Split split = LoadLetter(TextFile(whole.str()).path(), ScoreOn::kTest);
+  EXPECT_EQ(split.score.labels, Letter().score.labels);
+  EXPECT_EQ(split.score.inputs, Letter().score.inputs);
 }
 
 TEST(ShardRows, AreDisjointAndComplete) {
