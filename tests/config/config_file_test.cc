@@ -60,6 +60,18 @@ TEST(ConfigFile, FirstCharacterChoosesTheFormatWithoutAnExtension) {
   EXPECT_FALSE(ParseConfig("weightmeshd.txtpb", kJson).ok());
 }
 
+TEST(ConfigFile, YamlIsToldTheAcceptedFormats) {
+  const auto names_the_formats =
+      AllOf(HasSubstr("JSON"), HasSubstr("protobuf's text format"), HasSubstr("YAML is not"));
+  for (const char* const yaml : {"listen_address: 127.0.0.1:0\n", "site: office\n", "---\n",
+                                 "seeds:\n  - a:1\n", "log:\n  level: LEVEL_DEBUG\n"}) {
+    EXPECT_THAT(ErrorOf("weightmeshd.conf", yaml), names_the_formats) << yaml;
+  }
+  EXPECT_THAT(ErrorOf("a.yaml", "listenAddress: a:1\n"), names_the_formats);
+  EXPECT_TRUE(ParseConfig("a.yaml", kText).ok());
+  EXPECT_THAT(ErrorOf("a.conf", "limits { runs_max: -1 }"), ::testing::Not(HasSubstr("YAML")));
+}
+
 TEST(ConfigFile, TextErrorsNameLineColumnAndTheFields) {
   EXPECT_THAT(ErrorOf("a.textproto", "seeds: \"a:1\"\nlisten_adress: \"x\"\n"),
               AllOf(StartsWith("a.textproto:2:"), HasSubstr("\"listen_adress\""),

@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "absl/status/status.h"
+#include "absl/strings/ascii.h"
 #include "absl/strings/match.h"
 #include "absl/strings/numbers.h"
 #include "absl/strings/str_cat.h"
@@ -27,6 +28,10 @@ namespace {
 using google::protobuf::Descriptor;
 using google::protobuf::EnumDescriptor;
 using google::protobuf::FieldDescriptor;
+
+constexpr absl::string_view kFormats =
+    "; the file must be JSON, or protobuf's text format, as in: seeds: \"10.0.0.1:7473\" "
+    "log { level: LEVEL_DEBUG }. YAML is not accepted";
 
 std::string FieldNames(const Descriptor& message) {
   std::string names;
@@ -58,6 +63,7 @@ std::string Quoted(const std::string& message, int n) {
 }
 
 // Says what to do about an error of protobuf's text parser; empty if `message` is clear enough.
+// An error of syntax usually comes from a file in another format.
 std::string Advice(const std::string& message) {
   const google::protobuf::FileDescriptor& file = *v1::DaemonConfig::descriptor()->file();
   for (int i = 0; i < file.message_type_count(); ++i) {
@@ -72,7 +78,9 @@ std::string Advice(const std::string& message) {
       return absl::StrCat("; allowed: ", ValueNames(*field->enum_type()));
     }
   }
-  return "";
+  const bool is_about_a_value = absl::StrContains(absl::AsciiStrToLower(message), "integer") ||
+                                absl::StrContains(message, "field");
+  return is_about_a_value ? "" : std::string(kFormats);
 }
 
 // Keeps the first error, as "file:line:column: message".
@@ -82,7 +90,10 @@ class FirstError : public google::protobuf::io::ErrorCollector {
 
   void AddError(int line, int column, const std::string& message) override {
     if (!text_.empty()) return;
-    text_ = absl::StrCat(name_, ":", line + 1, ":", column + 1, ": ", message, Advice(message));
+    const bool is_yaml = absl::EndsWith(name_, ".yaml") || absl::EndsWith(name_, ".yml");
+    const std::string advice = is_yaml ? std::string(kFormats) : Advice(message);
+    text_ = absl::StrCat(name_, ":", line + 1, ":", column + 1, ": ",
+                         advice.empty() ? message : absl::StripSuffix(message, "."), advice);
   }
 
   const std::string& text() const { return text_; }
