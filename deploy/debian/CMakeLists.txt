@@ -39,7 +39,7 @@ install(FILES weightmesh.zsh DESTINATION ${CMAKE_INSTALL_DATADIR}/zsh/vendor-com
 set(systemd ${CMAKE_SOURCE_DIR}/deploy/systemd)
 install(FILES ${systemd}/weightmeshd.service ${systemd}/weightmeshd-nvidia.service DESTINATION lib/systemd/system
         COMPONENT service EXCLUDE_FROM_ALL)
-install(FILES ${systemd}/weightmeshd-rdma.conf ${systemd}/weightmeshd-gpu.conf
+install(FILES ${systemd}/weightmeshd-rdma.conf ${systemd}/weightmeshd-gpu.conf ${systemd}/weightmeshd-low-port.conf
         DESTINATION ${CMAKE_INSTALL_DATADIR}/weightmesh COMPONENT service EXCLUDE_FROM_ALL)
 install(FILES ${systemd}/weightmeshd.textproto DESTINATION /etc/weightmesh
         COMPONENT service EXCLUDE_FROM_ALL)

@@ -32,6 +32,7 @@ for key in Wants After; do
     complain "with weightmeshd-gpu.conf the daemon may start before the GPU's devices exist: $key is missing"
 done
 check_unit 20 weightmeshd-rdma.conf weightmeshd-gpu.conf
+check_unit 20 weightmeshd-low-port.conf
 
 config=$source/weightmeshd.textproto
 effective=$("$weightmeshd" --config "$config" --print-config) || complain "the default configuration is wrong"

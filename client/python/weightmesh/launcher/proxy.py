@@ -19,7 +19,11 @@ from .addresses import Address, is_loopback, parse_address
 _HEAD_BYTES_MAX = 16384
 _FIXES = {
     401: "refuses the user or the password: correct them in https_proxy",
-    403: "forbids it. Many allow only port 443: start a machine of the job with --port 443",
+    403: (
+        "forbids it. Many allow only port 443: start a machine of the job with --port 443, which "
+        "needs root or `sysctl net.ipv4.ip_unprivileged_port_start=443`. Or let a router or "
+        "container map port 443 to its port 7473, and start it with --address HOST:443"
+    ),
     407: "wants a valid user and password: set https_proxy=http://USER:PASSWORD@HOST:PORT",
 }
 
