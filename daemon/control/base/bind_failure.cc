@@ -23,7 +23,9 @@ std::string DescribeError(int error) {
     case EADDRNOTAVAIL:
       return "it is not an address of this machine; choose one that `ip address` shows";
     case EACCES:
-      return "this user may not use that port; choose one from 1024 on";
+      return "this user may not use that port; choose one from 1024 on, to which a router or "
+             "container may map it. Or allow it, by `sysctl net.ipv4.ip_unprivileged_port_start="
+             "PORT`, or under systemd by the drop-in weightmeshd-low-port.conf";
     default:
       return std::strerror(error);
   }
