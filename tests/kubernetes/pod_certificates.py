@@ -28,7 +28,7 @@ class PodCertificates:
         usages = {"digital signature": "digitalSignature", "server auth": "serverAuth", "client auth": "clientAuth"}
         usages = [usages[usage] for usage in wanted["key-usages"].split(",")]
         extensions = self.folder / "extensions"
-        extensions.write_text(f"subjectAltName=critical,URI:{re.sub(r'[$]{POD_NAME}', pod.name, wanted['uri-sans'])}\n"
+        extensions.write_text(f"subjectAltName=critical,URI:{re.sub(r'[$]{POD_NAME}', pod.name, wanted['uri-sans'])},DNS:{wanted['dns-names']}\n"
                               f"keyUsage=critical,{','.join(u for u in usages if not u.endswith('Auth'))}\n"
                               f"extendedKeyUsage={','.join(u for u in usages if u.endswith('Auth'))}\n")
         run("openssl", "x509", "-req", "-in", self.folder / "request.pem", "-CA", self.folder / "ca.pem", "-CAkey",

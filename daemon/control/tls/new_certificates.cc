@@ -118,13 +118,15 @@ absl::StatusOr<KeyPair> Authority::Sign(const Identity& identity, ValidTime vali
   valid.until = std::min(valid.until, valid_until_);
   CertificatePtr draft = Draft(key.get(), identity.name.substr(0, kCommonNameBytesMax), valid);
   const bool is_peer = identity.role == Role::kPeer;
+  std::string names = absl::StrCat("URI:", SpiffeId(identity));
+  if (is_peer) absl::StrAppend(&names, ",DNS:", kDaemonDnsName);
   const absl::Status done =
       Finish({{NID_subject_key_identifier, "hash"},
               {NID_authority_key_identifier, "keyid:always"},
               {NID_basic_constraints, "critical,CA:FALSE"},
               {NID_key_usage, "critical,digitalSignature"},
               {NID_ext_key_usage, is_peer ? "serverAuth,clientAuth" : "clientAuth"},
-              {NID_subject_alt_name, absl::StrCat("URI:", SpiffeId(identity))}},
+              {NID_subject_alt_name, names}},
              issuer->front().get(), issuer_key.get(), draft.get());
   if (!done.ok()) return done;
   return ToPair(std::move(draft), key.get());

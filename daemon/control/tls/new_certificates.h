@@ -5,10 +5,15 @@
 #include <utility>
 
 #include "absl/status/statusor.h"
+#include "absl/strings/string_view.h"
 #include "absl/time/time.h"
 #include "daemon/control/tls/identity.h"
 
 namespace weightmesh {
+
+// Every peer's certificate has this name, because standard TLS clients verify a server by a DNS
+// name. Daemons ignore it, so certificates without it stay valid.
+inline constexpr absl::string_view kDaemonDnsName = "weightmeshd";
 
 // A certificate and its private key, both as PEM.
 struct KeyPair {

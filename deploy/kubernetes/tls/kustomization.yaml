@@ -31,6 +31,7 @@ patches:
                   volumeAttributes:
                     csi.cert-manager.io/issuer-name: weightmesh
                     csi.cert-manager.io/uri-sans: spiffe://weightmesh/peer/${POD_NAME}
+                    csi.cert-manager.io/dns-names: weightmeshd  # for grpcurl and other standard clients
                     csi.cert-manager.io/key-usages: digital signature,server auth,client auth
                     csi.cert-manager.io/duration: 168h
                     csi.cert-manager.io/certificate-file: certificate.pem
