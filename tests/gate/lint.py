@@ -10,6 +10,7 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
 import clang_tidy
@@ -73,6 +74,9 @@ def main() -> int:
     print(f"Files to check: {len(python)} in Python, {len(compiled)} in C or C++", flush=True)
     passed = run_module("ruff", "check", "--no-cache", "--config", GATE / "ruff.toml", *python)
     passed &= check_types([file for file in python if not is_test(file)], unlinted)
+    # For the libtorch example.
+    torch = Path(sysconfig.get_path("platlib"), "torch/include")
+    os.environ["CPLUS_INCLUDE_PATH"] = f"{torch}:{torch}/torch/csrc/api/include"
     passed &= clang_tidy.check(compiled, BUILD, jobs)
     return 0 if passed else 1
 

@@ -1,16 +1,16 @@
 # Tests of the Python package, most with a real daemon.
 weightmesh_python_tests(QUICK curves folder launched_example library)
 weightmesh_python_tests(
-  QUICK checkpoint_file counting course exact_mean launcher launcher_words local_steps mesh outer_step own_checkpoint progress recorded restart
+  QUICK checkpoint_file counting course exact_mean launcher launcher_output launcher_words local_steps mesh outer_step own_checkpoint progress recorded restart
         epochs global_daemons global_model keeper meeting reports same_data signals streaming transfer trees whose_model
-  CI join_faults launched_slow_link launcher_checkpoint launcher_job launcher_networks launcher_supervisor sites slow_link
-  ALL huge_state shares sites_timing
+  CI daemon_name join_faults launched_slow_link launcher_checkpoint launcher_job launcher_networks launcher_supervisor sites slow_link
+  ALL grpc_clients huge_state shares sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
-  CI chaos checkpoint_module encoding examples global_step global_torch group keeper_torch launcher_torchrun master_weights module order outer_step_torch outside pitfalls
-     readme replaced_weights resume_model resume_state several_models sickness streaming_torch training undoing updates
+  CI chaos checkpoint_module encoding examples getting_started global_step global_torch group keeper_torch launcher_torchrun master_weights module order outer_step_torch outside pitfalls
+     readme replaced_weights resume_model resume_state several_models sickness slowness streaming_torch training undoing updates
      whole_state
-  ALL chaos_accuracy
+  ALL chaos_accuracy libtorch
   NEEDS module:numpy module:torch)
 weightmesh_python_tests(CI notebook NEEDS module:numpy module:ipykernel)
 # FSDP2
