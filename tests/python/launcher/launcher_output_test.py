@@ -122,6 +122,10 @@ class Streams(OutputTest):
         self.assertCountEqual(launch.output().splitlines(), ["first half", "other"])
         self.assertIn("\nOTHER\n", launch.errors())
 
+    def test_a_progress_bar_shows_in_a_file_before_its_end(self):
+        launch = self.launch("--local=2", *python("os.write(2, b'\\r7 % done'); time.sleep(600)"))
+        launch.says("7 % done")
+
     def test_much_buffered_output_arrives_before_the_launchers_words(self):
         code = f"{TURNS}for _ in range(20000): print(str(k) * 77)\nsys.exit('last words')"
         launch = self.launch("--local=2", *python(code))

@@ -26,8 +26,9 @@ class Lines:
         self._cut: set[int] = set()  # sources whose open line was ended for them
         self._status = b""  # what stands below the output
 
-    def holds(self, source: int) -> bool:
-        return bool(self._held[source])
+    def held(self) -> dict[int, bytes]:
+        """The unfinished lines, by their source."""
+        return {source: text for source, text in enumerate(self._held) if text}
 
     def add(self, source: int, data: bytes) -> bytes:
         if source in self._cut:

@@ -28,7 +28,9 @@ class Relay:
     """Source k's lines reach the descriptor `target` behind prefixes[k].
 
     If `target` is a terminal, each source is a pseudo-terminal, so that programs keep their colours
-    and their line buffering. Only the sources in `interactive` may show an unfinished line.
+    and their line buffering. An unfinished line shows only if it is a progress bar, or its source
+    is in `interactive`.
+
     Methods may be called on any thread.
     """
 
@@ -146,10 +148,9 @@ class Relay:
 
     def _release_prompts(self) -> None:
         now = time.monotonic()
-        for source in self._interactive:
-            if not self._lines.holds(source):
-                self._held_since.pop(source, None)
-            elif now > self._held_since.setdefault(source, now) + _PROMPT_SECONDS:
+        for source, text in self._lines.held().items():
+            is_late = now > self._held_since.setdefault(source, now) + _PROMPT_SECONDS
+            if is_late and (source in self._interactive or b"\r" in text):
                 self._write(self._lines.release(source))
 
     def _write(self, data: bytes) -> None:
