@@ -7,7 +7,8 @@
 #                  processor. By default package, daemon and aarch64
 #   --from BUILD   packs both wheels from a finished build into BUILD/wheels, for machines with the same libraries
 #
-# Needs Python 3.10 with venv, PyPI and conda-forge. --from needs only Python and strip.
+# Needs Python 3.10 with venv, PyPI and conda-forge; the folder locks has the hashes of all downloads.
+# --from needs only Python and strip.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 own=$(uname -m)
@@ -44,14 +45,16 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 python3 -m venv "$work/tools"
 export PATH=$work/tools/bin:$PATH PIP_DISABLE_PIP_VERSION_CHECK=1
-pip install --quiet --no-compile auditwheel==6.8.2 patchelf 'pip>=22.1'
+pip install --quiet --no-compile --only-binary :all: --require-hashes --requirement "$here/locks/tools.txt"
 mkdir -p build/wheels
 
 # build NAME FOLDER PROCESSOR
 build() {
   local platform=manylinux_2_28_$3
   rm -rf build/wheels/"$1"-*"$3.whl" "$work/repaired"
-  WEIGHTMESH_TOOLCHAIN=conda-forge pip wheel --quiet --no-deps --config-settings "processor=$3" --wheel-dir "$work" "$2"
+  # In an isolated build pip would download the fetcher again, without a hash.
+  WEIGHTMESH_TOOLCHAIN=conda-forge pip wheel --quiet --no-deps --no-build-isolation \
+    --config-settings "processor=$3" --wheel-dir "$work" "$2"
   if [ "$3" = "$own" ]; then
     # Only `repair` can leave out the libraries of the GPU's driver. It must find nothing to add.
     auditwheel repair --plat "$platform" --only-plat --exclude libcuda.so.1 --exclude libnvidia-ml.so.1 \

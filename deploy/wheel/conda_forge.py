@@ -1,6 +1,11 @@
 """Fetches compilers, nvcc and libraries from conda-forge into the user's cache, without root.
 
-As a program: conda_forge.py PREFIX PACKAGE...
+The files in locks/ fix each download by its SHA-256. As a program, which needs py-rattler:
+
+  conda_forge.py PREFIX FILE.lock           installs the files of a lock
+  conda_forge.py PREFIX PACKAGE...          installs the newest releases of any packages
+  conda_forge.py --lock HOST [PROCESSOR]    locks the newest files for a build on the processor
+                                            HOST, or for its cross-compiler
 """
 
 from __future__ import annotations
@@ -12,10 +17,13 @@ import hashlib
 import importlib
 import os
 import platform
+import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
+from typing import Any
 
 GLIBC = "2.28"
 FETCHER = "py-rattler==0.25.0"  # the last release for Python 3.8
@@ -33,14 +41,25 @@ def serves_this_machine() -> bool:
     return platform.machine() in _PLATFORMS and platform.libc_ver()[0] == "glibc"
 
 
-def _packages() -> list[str]:
+def _channel() -> str:
+    return os.environ.get(_CHANNEL_VARIABLE) or "conda-forge"
+
+
+def _lines_of(file: Path) -> list[str]:
+    lines = file.read_text(encoding="utf-8").splitlines()
+    return [line for line in lines if line and not line.startswith("#")]
+
+
+def packages_for(host: str, cross_processor: str | None = None) -> list[str]:
+    if cross_processor:
+        return [each.format(platform=_PLATFORMS[cross_processor]) for each in _CROSS_PACKAGES]
     lists = _HERE / "conda_packages.txt", _HERE.parent / "docker/gpu_packages.txt"
-    return [
-        line.format(platform=_PLATFORMS[platform.machine()])
-        for file in lists
-        for line in file.read_text(encoding="utf-8").splitlines()
-        if line and not line.startswith("#")
-    ]
+    return [line.format(platform=_PLATFORMS[host]) for file in lists for line in _lines_of(file)]
+
+
+def lock_of(host: str, cross_processor: str | None = None) -> Path:
+    name = f"{host}-for-{cross_processor}" if cross_processor else host
+    return _HERE / f"locks/{name}.lock"
 
 
 def fetch(cross_processor: str | None = None) -> Path:
@@ -52,27 +71,30 @@ def fetch(cross_processor: str | None = None) -> Path:
         raise FetchError("its packages need Linux with glibc, on x86-64 or aarch64")
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").resolve()
     cache /= "weightmesh/conda-forge"
-    packages = _packages()
-    if cross_processor:
-        packages = [each.format(platform=_PLATFORMS[cross_processor]) for each in _CROSS_PACKAGES]
-    prefix = cache / hashlib.sha256(" ".join(packages).encode()).hexdigest()[:12]
+    locked = lock_of(platform.machine(), cross_processor)
+    if locked.exists():
+        wanted, content = [str(locked)], _lines_of(locked)
+    else:
+        print(f"There is no {locked}, so the build takes the newest packages", flush=True)
+        wanted = content = packages_for(platform.machine(), cross_processor)
+    prefix = cache / hashlib.sha256(" ".join(content).encode()).hexdigest()[:12]
     try:
         cache.mkdir(parents=True, exist_ok=True)
         with open(cache / "lock", "w") as lock:
             with contextlib.suppress(OSError):  # some file systems of clusters have no locks
                 fcntl.flock(lock, fcntl.LOCK_EX)
             if not (prefix / "complete").exists():
-                _install_in_child(prefix, packages)
+                _install_in_child(prefix, wanted)
     except OSError as error:
         raise FetchError(f"{error}. Set XDG_CACHE_HOME to a folder with 1.5 GB free") from error
     return prefix
 
 
-def _install_in_child(prefix: Path, packages: list[str]) -> None:
+def _install_in_child(prefix: Path, wanted: list[str]) -> None:
     """In a child, so that the fetcher's threads are gone before the build starts programs."""
     print(f"Fetching compilers and libraries from conda-forge into {prefix}", flush=True)
     shutil.rmtree(prefix, ignore_errors=True)
-    command = [sys.executable, __file__, str(prefix), *packages]
+    command = [sys.executable, __file__, str(prefix), *wanted]
     child = subprocess.run(command, stderr=subprocess.PIPE, text=True)
     if not (prefix / "complete").exists():
         raise FetchError(
@@ -82,25 +104,67 @@ def _install_in_child(prefix: Path, packages: list[str]) -> None:
         )
 
 
-async def _install(prefix: Path, packages: list[str]) -> None:
+async def _solve(packages: list[str], host: str, cache: Path) -> list[Any]:
+    """Returns the newest records that suit the processor `host`."""
     rattler = importlib.import_module("rattler")
     # The packages must suit the oldest system that the wheels promise, whatever this one is.
     oldest = {"__glibc": GLIBC, "__linux": "4.18", "__unix": "0"}
     records = await rattler.solve(
-        [os.environ.get(_CHANNEL_VARIABLE) or "conda-forge"],
+        [_channel()],
         [rattler.MatchSpec(package) for package in packages],
-        gateway=rattler.Gateway(cache_dir=prefix.parent / "index"),
+        gateway=rattler.Gateway(cache_dir=cache / "index"),
+        platforms=[_PLATFORMS[host], "noarch"],
         virtual_packages=[
             rattler.GenericVirtualPackage(rattler.PackageName(name), rattler.Version(version), "0")
             for name, version in oldest.items()
         ],
     )
+    return list(records)
+
+
+def _locked_records(lock: Path) -> list[Any]:
+    """The fetcher refuses a download whose SHA-256 differs from its record's."""
+    rattler = importlib.import_module("rattler")
+    channel, records = rattler.Channel(_channel()).base_url.rstrip("/"), []
+    for line in _lines_of(lock):
+        path, digest, licence = line.split(" ", 2)
+        subdir, file = path.split("/")
+        name, version, build = re.sub(r"\.(conda|tar\.bz2)$", "", file).rsplit("-", 2)
+        facts = {"sha256": bytes.fromhex(digest), "license": licence}
+        package = rattler.PackageRecord(name, version, build, 0, subdir, **facts)
+        records.append(rattler.RepoDataRecord(package, file, f"{channel}/{path}", channel))
+    return records
+
+
+async def _install(prefix: Path, wanted: list[str]) -> None:
+    if wanted[0].endswith(".lock"):
+        records = _locked_records(Path(wanted[0]))
+    else:
+        records = await _solve(wanted, platform.machine(), prefix.parent)
+    rattler = importlib.import_module("rattler")
     await rattler.install(records, prefix, prefix.parent / "packages", show_progress=False)
     (prefix / "complete").touch()
 
 
+async def _write_lock(host: str, cross_processor: str | None = None) -> None:
+    packages = packages_for(host, cross_processor)
+    with tempfile.TemporaryDirectory() as cache:
+        records = await _solve(packages, host, Path(cache))
+    lines = [
+        "# The files of https://conda.anaconda.org/conda-forge, with SHA-256 and licence.",
+        f"# Written by: conda_forge.py --lock {host} {cross_processor or ''}".rstrip(),
+        f"# For: {' '.join(packages)}",
+    ]
+    for each in sorted(records, key=lambda record: record.file_name):
+        lines.append(f"{each.subdir}/{each.file_name} {each.sha256.hex()} {each.license}")
+    lock_of(host, cross_processor).write_text("\n".join([*lines, ""]), encoding="utf-8")
+
+
 if __name__ == "__main__":
+    if len(sys.argv) < 3:
+        sys.exit(__doc__)
+    first, *rest = sys.argv[1:]
     try:
-        asyncio.run(_install(Path(sys.argv[1]), sys.argv[2:]))
+        asyncio.run(_write_lock(*rest) if first == "--lock" else _install(Path(first), rest))
     except Exception as failure:  # the fetcher's errors have no common base
         sys.exit(f"{type(failure).__name__}: {failure}")

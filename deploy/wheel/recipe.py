@@ -85,10 +85,15 @@ class Wheel(abc.ABC):
         (info / "licenses").mkdir(parents=True)
         for licence in ("LICENSE", "deploy/debian/copyright"):
             shutil.copy(ROOT / licence, info / "licenses")
+        url = os.environ.get("WEIGHTMESH_PROJECT_URL", "").strip()
         (info / "METADATA").write_text(
             f"Metadata-Version: 2.1\nName: {self.package.replace('_', '-')}\nVersion: {VERSION}\n"
             "Requires-Python: >=3.8\nClassifier: Operating System :: POSIX :: Linux\n"
             + self.metadata
+            + (f"Project-URL: Repository, {url}\n" if url else "")
+            + "Description-Content-Type: text/markdown\n\n"
+            + (HERE / "description.md").read_text("utf-8"),
+            "utf-8",
         )
         scripts = "".join(f"{name} = {function}\n" for name, function in self.scripts.items())
         (info / "entry_points.txt").write_text(f"[console_scripts]\n{scripts}")

@@ -3,10 +3,11 @@
 #
 # Usage: installed.sh BUILD     from the wheels that deploy/wheel/build.sh has left in build/wheels. Their daemon also
 #                               trains beside that of BUILD
+#        installed.sh --wheels FOLDER   from the wheels in FOLDER, as before they are published
 #        installed.sh --git     from a git URL of the last commit, with the packages of this Debian
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
-[ $# = 1 ] || { sed -n '2,6s/^# \{0,1\}//p' "$0" >&2; exit 2; }
+[[ $# = 1 && $1 != --wheels || $# = 2 && $1 = --wheels ]] || { sed -n '2,7s/^# \{0,1\}//p' "$0" >&2; exit 2; }
 
 fail() { printf 'installed.sh: %s\n' "$1" >&2; exit 1; }
 
@@ -20,6 +21,8 @@ if [ "$1" = --git ]; then
   url=git+file://$root@$(git -C "$root" rev-parse HEAD)
   # With the options of the preset release, the compiler cache has most files.
   CMAKE_ARGS=-DWEIGHTMESH_WERROR=ON "${install[@]}" "$url#subdirectory=client/python" "$url#subdirectory=deploy/wheel"
+elif [ "$1" = --wheels ]; then
+  "${install[@]}" --no-index --find-links "$(realpath -e "$2")" 'weightmesh[daemon]'
 else
   build=$(realpath -e "$1")
   "${install[@]}" --no-index --find-links "$root/build/wheels" 'weightmesh[daemon]'
@@ -47,7 +50,10 @@ if [ "$1" = --git ]; then
     fail "pip has not built both wheels with the system's libraries and an nvcc"
   exit 0
 fi
-python3 -B "$root/tests/wheel/portable.py" "$build" || fail "the wheels are not portable"
+if [ "$1" != --wheels ]; then
+  "${install[@]}" "$(cd "$root/deploy/wheel" && python3 -Bc 'import conda_forge; print(conda_forge.FETCHER)')"
+  python3 -B "$root/tests/wheel/portable.py" "$build" || fail "the wheels are not portable"
+fi
 # UCX opens its modules at run time, and is silent if one cannot be loaded. The loader tells what it has loaded.
 LD_DEBUG=files timeout 300 weightmeshd --check --listen 127.0.0.1:0 --http none --state-directory state \
   --attach-socket attach.sock >loaded 2>&1 || fail "weightmeshd --check fails: $(grep -v '^ *[0-9]*:' loaded)"

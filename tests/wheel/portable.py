@@ -36,6 +36,15 @@ class Portable(unittest.TestCase):
         (self.folder / "libgcc_s.so.1").symlink_to(PREFIX / "lib/libgcc_s.so.1")
         self.on_old_glibc = [str(LOADER), "--library-path", f"{LOADER.parent}:{self.folder}"]
 
+    def test_the_fetcher_refuses_a_file_with_another_hash(self):
+        locked = conda_forge.lock_of("x86_64").read_text()
+        lock = self.folder / "wrong.lock"
+        lock.write_text(re.search(r"\S+/libzlib-\S+", locked)[0] + f" {'0' * 64} Zlib\n")
+        command = sys.executable, "-B", conda_forge.__file__, self.folder / "prefix", lock
+        done = subprocess.run(command, capture_output=True, text=True)
+        self.assertIn("hash mismatch", done.stderr)
+        self.assertFalse((self.folder / "prefix/complete").exists())
+
     def launch(self, programs, *options):
         command = "weightmesh", "run", "--address=127.0.0.1", "--port=0", *options, TRAINER, 50
         environment = {**os.environ, "WEIGHTMESH_PROGRAMS": str(programs)}

@@ -1,6 +1,7 @@
 """Which toolchain the wheels' recipe takes, and what it says when none works."""
 
 import contextlib
+import email
 import io
 import os
 import pathlib
@@ -103,6 +104,41 @@ class Choice(WithToolchains):
         self.program("bin/cmake", "echo cmake version 4.0.0")
         self.program("bin/ninja", "echo 1.11.1")
         self.assertEqual(EmptyWheel().get_requires_for_build_wheel(), [])
+
+
+class Metadata(WithPrograms):
+    def test_the_pages_of_both_wheels_get_a_description_and_the_repository(self):
+        self.enterContext(mock.patch.dict(os.environ, WEIGHTMESH_PROJECT_URL="https://a.test/b"))
+        for wheel in recipe.PackageWheel(), recipe.DaemonWheel():
+            info = self.folder / wheel.prepare_metadata_for_build_wheel(self.folder)
+            metadata = email.message_from_string((info / "METADATA").read_text())
+            self.assertEqual(metadata["Project-URL"], "Repository, https://a.test/b")
+            self.assertEqual(metadata["Description-Content-Type"], "text/markdown")
+            self.assertIn("weightmesh run", metadata.get_payload())
+
+
+class Locks(WithPrograms):
+    def test_each_is_of_the_present_lists_and_has_a_hash_for_each_file(self):
+        for target in None, "aarch64":
+            _, _, wanted, *files = conda_forge.lock_of("x86_64", target).read_text().splitlines()
+            self.assertEqual(wanted.split()[2:], conda_forge.packages_for("x86_64", target))
+            self.assertTrue(files)
+            for line in files:
+                self.assertRegex(line, r"^(linux-64|noarch)/[\w.+-]+ [0-9a-f]{64} \w")
+        tools = (ROOT / "deploy/wheel/locks/tools.txt").read_text()
+        self.assertIn(f"\n{conda_forge.FETCHER} ", tools)
+
+    def test_the_fetcher_gets_the_lock_and_a_changed_lock_gets_another_folder(self):
+        lock = self.folder / "any.lock"
+        self.enterContext(mock.patch.dict(os.environ, XDG_CACHE_HOME=str(self.folder)))
+        self.enterContext(mock.patch.object(conda_forge, "lock_of", return_value=lock))
+        install = self.enterContext(mock.patch.object(conda_forge, "_install_in_child"))
+        prefixes = set()
+        for digit in "01":
+            lock.write_text(f"noarch/a-1-0.conda {digit * 64} MIT\n")
+            prefixes.add(conda_forge.fetch())
+            self.assertEqual(install.call_args.args[1], [str(lock)])
+        self.assertEqual(len(prefixes), 2)
 
 
 class Settings(WithToolchains):

@@ -8,7 +8,7 @@ if [ ! -e "$prefix/complete" ]; then
   venv=$(mktemp -d)
   trap 'rm -rf "$venv"' EXIT
   python3 -m venv "$venv"
-  "$venv/bin/pip" install --quiet "$(cd deploy/wheel && python3 -Bc 'import conda_forge; print(conda_forge.FETCHER)')"
+  "$venv/bin/pip" install --quiet --require-hashes --requirement deploy/wheel/locks/tools.txt
   "$venv/bin/python" deploy/wheel/conda_forge.py "$prefix" actionlint=1.7 || [ -e "$prefix/complete" ]
 fi
 "$prefix/bin/actionlint" -verbose .github/workflows/*.yml
