@@ -17,7 +17,11 @@ jobs:
           persist-credentials: false
       - name: Make room for PyTorch and three builds
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - name: Fetch nvcc and the CUDA headers, for the tests on the mock driver
+        run: python3 -m pip install --target "$RUNNER_TEMP/cuda" 'cuda-toolkit[nvcc,cudart,cccl,crt,nvvm]==13.0.2'
       - name: Run the gate on Debian 12, with the right to make network namespaces
         run: >-
           docker run --rm --init --privileged --shm-size 4g --env CI --volume "$PWD:/src:ro"
-          buildpack-deps:bookworm-scm sh -c 'cp -r /src /weightmesh && /weightmesh/.ci/run'
+          --volume "$RUNNER_TEMP/cuda/nvidia/cu13:/usr/local/cuda:ro" buildpack-deps:bookworm-scm
+          sh -c 'cp -r /src /weightmesh && /weightmesh/.ci/run &&
+          grep HAS_CUDA:INTERNAL=ON /weightmesh/build/release/CMakeCache.txt'

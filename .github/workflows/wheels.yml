@@ -1,4 +1,5 @@
-# Builds the wheels. For a tag vVERSION it publishes them, once the gate has passed.
+# Builds the wheels, and trains with them. For a tag vVERSION it publishes those files, once the gate has passed.
+# deploy/docs/wheels.md says what PyPI needs to know first.
 name: wheels
 on:
   push:
@@ -12,11 +13,8 @@ jobs:
   build:
     strategy:
       matrix:
-        include:
-          - {runner: ubuntu-24.04, wheel: package}
-          - {runner: ubuntu-24.04, wheel: daemon}
-          - {runner: ubuntu-24.04-arm, wheel: package}
-    runs-on: ${{ matrix.runner }}
+        wheel: [package, daemon]
+    runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
@@ -26,21 +24,67 @@ jobs:
         if: github.ref_type == 'tag'
         run: grep -F "project(weightmesh VERSION ${GITHUB_REF_NAME#v} " CMakeLists.txt
       - run: deploy/wheel/build.sh ${{ matrix.wheel }}
+        env:
+          WEIGHTMESH_PROJECT_URL: ${{ github.server_url }}/${{ github.repository }}
       - uses: actions/upload-artifact@v4
         with:
-          name: ${{ matrix.wheel }}-${{ runner.arch }}
+          name: release-${{ matrix.wheel }}
           path: build/wheels/*.whl
           if-no-files-found: error
-  publish:
-    if: github.event_name == 'push'
-    needs: [tests, build]
+  train:
+    needs: build
     runs-on: ubuntu-24.04
-    environment: pypi
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Make room for PyTorch
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: release-*
+          path: dist
+          merge-multiple: true
+      - run: tests/wheel/installed.sh --wheels dist
+  # PyPI takes one pending publisher for each environment, so each name has a job of its own. The daemon comes first,
+  # because weightmesh[daemon] needs it.
+  publish-daemon:
+    if: github.event_name == 'push'
+    needs: [tests, train]
+    runs-on: ubuntu-24.04
+    environment: pypi-daemon
     permissions:
       id-token: write  # PyPI's trusted publishing needs no stored secret
     steps:
       - uses: actions/download-artifact@v4
         with:
+          name: release-daemon
           path: dist
-          merge-multiple: true
       - uses: pypa/gh-action-pypi-publish@release/v1
+  publish-package:
+    needs: publish-daemon
+    runs-on: ubuntu-24.04
+    environment: pypi
+    permissions:
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: release-package
+          path: dist
+      - uses: pypa/gh-action-pypi-publish@release/v1
+  # No trainer has run this wheel, and it has no daemon. So it is not published, and no other job waits for it.
+  aarch64:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: deploy/wheel/build.sh aarch64
+      - uses: actions/upload-artifact@v4
+        with:
+          name: package-aarch64
+          path: build/wheels/*.whl
+          if-no-files-found: error
