@@ -8,6 +8,7 @@
 //   trainer -> daemon   kBlob *                sets the blob for replicas that join
 //   trainer -> daemon   kBlobRequest *         while it joins: asks for the others' blob
 //   daemon  -> trainer  kBlobReply *           one for each request
+//   trainer -> daemon   kTrainerReport *       its checkpoints, if the daemon takes such reports
 //   trainer -> daemon   kLeave                 the replica leaves the run in order
 //   daemon  -> trainer  kLeaveReply
 // The attachment ends when either side closes the socket, so also when the trainer dies.
@@ -63,6 +64,8 @@ enum class MessageType : uint16_t {
   kMailRoster = 15,
   kMailNotes = 16,
   kMailReport = 17,
+  // steering.h
+  kTrainerReport = 18,
 };
 
 struct MessageHeader {

@@ -13,6 +13,7 @@ add_library(weightmesh_ctl STATIC
   render_sites.cc
   render_stats.cc
   secret_authority.cc
+  steer.cc
   table.cc
   trace.cc
   trace_collector.cc

@@ -7,6 +7,8 @@
 #include <utility>
 #include <vector>
 
+#include "client/ctl/steer.h"
+
 namespace weightmesh::ctl {
 namespace {
 
@@ -97,7 +99,7 @@ void AddNewCertificates(CLI::App* app, CommandLine* line) {
     made->add_option(option, *names, meaning)->type_name("NAME")->allow_extra_args(false);
   };
   add_names("--peer", &wanted.peers, "A daemon: the name of its node; may be repeated");
-  add_names("--operator", &wanted.operators, "Somebody who may also drain; may be repeated");
+  add_names("--operator", &wanted.operators, "Somebody who may also steer; may be repeated");
   add_names("--viewer", &wanted.viewers, "Somebody who may only look; may be repeated");
   made->add_option("--domain", wanted.domain, "Trust domain: the same one in the whole mesh")
       ->capture_default_str();
@@ -121,6 +123,39 @@ void AddTrace(CLI::App* trace, CommandLine* line, Raw* raw) {
   trace->add_option("--output-file", line->output_file, "The file to write")
       ->type_name("FILE")
       ->capture_default_str();
+}
+
+void AddSteering(CLI::App* app, CommandLine* line) {
+  const auto add = [app, line](const char* name, Command command, const char* description) {
+    CLI::App* added = app->add_subcommand(name, description);
+    added->callback([line, command] { line->command = command; });
+    added
+        ->add_option("--wait-ms", line->wait_ms,
+                     "How long to wait for the result; the action goes on afterwards")
+        ->check(CLI::Range(int64_t{1}, int64_t{3600000}))
+        ->capture_default_str();
+    return added;
+  };
+  const auto add_machine = [line](CLI::App* command) {
+    return command
+        ->add_option(
+            "machine", line->machine,
+            "A host name, an address, a node id or a replica's name, as `topology` shows them")
+        ->type_name("MACHINE");
+  };
+  const char* const only_run = "The run; not needed when only one trains";
+  AddRun(add("checkpoint", Command::kCheckpoint,
+             "Make all trainers of a run write their checkpoints now"),
+         line, only_run);
+  AddRun(add("stop", Command::kStop,
+             "Make all trainers of a run average their weights, save that model and end"),
+         line, only_run);
+  add_machine(add("evict", Command::kEvict,
+                  "Make a machine leave the job, and keep it out until it is admitted"))
+      ->required();
+  add_machine(add("admit", Command::kAdmit, "Let an evicted machine join again"))->required();
+  add_machine(add("undrain", Command::kUndrain,
+                  "Let a drained daemon accept trainers again: that of MACHINE, or else this one"));
 }
 
 void AddCommands(CLI::App* app, CommandLine* line, Raw* raw) {
@@ -162,12 +197,13 @@ void AddCommands(CLI::App* app, CommandLine* line, Raw* raw) {
       line, raw);
   CLI::App* drain = add("drain", Command::kDrain,
                         "Make this daemon's replicas leave their runs in order, and wait until "
-                        "they have. The daemon accepts no trainer afterwards");
+                        "they have. The daemon then accepts no trainer until `undrain`");
   drain
       ->add_option("--deadline-ms", line->deadline_ms,
                    "How long a trainer may need to reach its last round; 0: the daemon's "
                    "drain_deadline_ms")
       ->check(CLI::Range(int64_t{0}, int64_t{3600000}));
+  AddSteering(app, line);
   add("doctor", Command::kDoctor,
       "Look for what usually goes wrong: ports, clocks, devices, limits of the machine. Pulls 64 "
       "MiB of test data. Exit code 0 only if all is well");
@@ -181,7 +217,7 @@ std::variant<CommandLine, ExitCode> ParseCommandLine(int argc, const char* const
   CommandLine line;
   line.daemon = default_daemon;
   Raw raw;
-  CLI::App app("Shows a running mesh as one of its daemons sees it, examines and drains a daemon.");
+  CLI::App app("Shows a running mesh, steers its jobs, and examines and drains a daemon.");
   app.footer(
       "Examples:\n"
       "  weightmeshctl doctor\n"
@@ -193,10 +229,12 @@ std::variant<CommandLine, ExitCode> ParseCommandLine(int argc, const char* const
       "  weightmeshctl schedule --run letters --round 7 --all-segments\n"
       "  weightmeshctl --daemon 10.0.0.2:7473 --output json links\n"
       "  weightmeshctl --daemon 10.0.0.2:7473 drain\n"
+      "  weightmeshctl checkpoint --run letters\n"
+      "  weightmeshctl evict node-c\n"
       "  weightmeshctl --tls ./certificates/operator/me topology\n"
       "  weightmeshctl certificates new ./certificates --peer node-a --peer node-b --operator me\n"
       "Exit codes: 0 success, or Ctrl-C with --watch or trace; 1 the daemon refuses or does not "
-      "answer, or doctor has found a problem; 2 wrong usage.");
+      "answer, an action is not complete, or doctor has found a problem; 2 wrong usage.");
   app.require_subcommand(1);
   app.fallthrough();  // options of all commands may also follow the command
   AddGlobalOptions(&app, &line, &raw);
@@ -211,6 +249,10 @@ std::variant<CommandLine, ExitCode> ParseCommandLine(int argc, const char* const
                      line.command == Command::kTrace)) {
     std::fputs("weightmeshctl: drain, doctor and trace end by themselves; leave out --watch\n",
                stderr);
+    return ExitCode{kUsageError};
+  }
+  if (line.watch && IsSteering(line.command)) {
+    std::fputs("weightmeshctl: an action on a job ends by itself; leave out --watch\n", stderr);
     return ExitCode{kUsageError};
   }
   line.json = raw.output == "json";

@@ -21,6 +21,11 @@ enum class Command {
   kEvents,
   kTrace,
   kDrain,
+  kCheckpoint,
+  kStop,
+  kEvict,
+  kAdmit,
+  kUndrain,
   kDoctor,
   kNewCertificates
 };
@@ -45,6 +50,8 @@ struct CommandLine {
   absl::Duration trace_length;
   std::string output_file;   // trace
   uint64_t deadline_ms = 0;  // drain; 0: the daemon's default
+  std::string machine;       // evict, admit, undrain
+  uint64_t wait_ms = 60000;  // those, checkpoint and stop
   NewCertificates new_certificates;
 };
 

@@ -119,6 +119,11 @@ absl::StatusOr<std::string> Look(const CommandLine& line, MeshClient* client) {
       return Show(line, client->ListEvents({}), RenderEvents);
     case Command::kTrace:
     case Command::kDrain:
+    case Command::kCheckpoint:
+    case Command::kStop:
+    case Command::kEvict:
+    case Command::kAdmit:
+    case Command::kUndrain:
     case Command::kDoctor:
     case Command::kNewCertificates:
       break;  // main.cc

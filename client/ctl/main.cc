@@ -1,4 +1,4 @@
-// weightmeshctl: shows a running mesh, examines and drains a daemon.
+// weightmeshctl: shows a running mesh, steers its jobs, and examines and drains a daemon.
 #include <algorithm>
 #include <cstdio>
 #include <cstdlib>
@@ -16,6 +16,7 @@
 #include "client/ctl/mesh_client.h"
 #include "client/ctl/new_certificates.h"
 #include "client/ctl/render.h"
+#include "client/ctl/steer.h"
 #include "client/ctl/trace.h"
 #include "client/ctl/watch.h"
 #include "daemon/control/base/json.h"
@@ -50,6 +51,13 @@ int Examine(const CommandLine& line, MeshClient* client) {
   return all_is_well ? 0 : kMeshSaysNo;
 }
 
+int RunSteering(const CommandLine& line, MeshClient* client) {
+  const absl::StatusOr<SteerOutcome> outcome = Steer(line, client);
+  if (!outcome.ok()) PrintError(outcome.status());
+  if (outcome.ok()) std::fputs(outcome->text.c_str(), stdout);
+  return outcome.ok() && outcome->is_complete ? 0 : kMeshSaysNo;
+}
+
 int Run(const CommandLine& line) {
   if (line.command == Command::kNewCertificates) {
     const absl::StatusOr<std::string> made = MakeCertificates(line.new_certificates, absl::Now());
@@ -82,6 +90,7 @@ int Run(const CommandLine& line) {
     if (!done.ok()) PrintError(done);
     return done.ok() ? 0 : kMeshSaysNo;
   }
+  if (IsSteering(line.command)) return RunSteering(line, &*client);
   if (line.command == Command::kDoctor) return Examine(line, &*client);
   const absl::StatusOr<std::string> answer = Look(line, &*client);
   if (!answer.ok()) {

@@ -220,6 +220,28 @@ absl::StatusOr<v1::DrainReply> MeshClient::Drain(const v1::DrainRequest& request
   return impl_->Ask(&v1::MeshService::Stub::Drain, request);
 }
 
+absl::StatusOr<v1::SaveReply> MeshClient::Checkpoint(const v1::CheckpointRequest& request) {
+  return impl_->Ask(&v1::MeshService::Stub::Checkpoint, request,
+                    absl::Milliseconds(request.wait_ms()));
+}
+
+absl::StatusOr<v1::SaveReply> MeshClient::Stop(const v1::StopRequest& request) {
+  return impl_->Ask(&v1::MeshService::Stub::Stop, request, absl::Milliseconds(request.wait_ms()));
+}
+
+absl::StatusOr<v1::MachineReply> MeshClient::Evict(const v1::EvictRequest& request) {
+  return impl_->Ask(&v1::MeshService::Stub::Evict, request, absl::Milliseconds(request.wait_ms()));
+}
+
+absl::StatusOr<v1::MachineReply> MeshClient::Admit(const v1::AdmitRequest& request) {
+  return impl_->Ask(&v1::MeshService::Stub::Admit, request, absl::Milliseconds(request.wait_ms()));
+}
+
+absl::StatusOr<v1::MachineReply> MeshClient::Undrain(const v1::UndrainRequest& request) {
+  return impl_->Ask(&v1::MeshService::Stub::Undrain, request,
+                    absl::Milliseconds(request.wait_ms()));
+}
+
 absl::StatusOr<v1::Examination> MeshClient::Examine() {
   return impl_->Ask(&v1::MeshService::Stub::Examine, v1::ExamineRequest(), kExaminationMax);
 }

@@ -33,6 +33,12 @@ class MeshClient {
   absl::StatusOr<v1::EventList> ListEvents(const v1::ListEventsRequest& request);
   absl::StatusOr<v1::TraceReply> Trace(const v1::TraceRequest& request);
   absl::StatusOr<v1::DrainReply> Drain(const v1::DrainRequest& request);
+  // These may take the request's wait_ms longer than the others.
+  absl::StatusOr<v1::SaveReply> Checkpoint(const v1::CheckpointRequest& request);
+  absl::StatusOr<v1::SaveReply> Stop(const v1::StopRequest& request);
+  absl::StatusOr<v1::MachineReply> Evict(const v1::EvictRequest& request);
+  absl::StatusOr<v1::MachineReply> Admit(const v1::AdmitRequest& request);
+  absl::StatusOr<v1::MachineReply> Undrain(const v1::UndrainRequest& request);
   // May take 30 s longer than the others.
   absl::StatusOr<v1::Examination> Examine();
 

@@ -17,7 +17,7 @@ std::string Counted(int count, const char* one, const char* many) {
   return absl::StrCat(count, " ", count == 1 ? one : many);
 }
 
-std::string NodeState(const v1::Node& node, const std::string& self) {
+std::string Reachability(const v1::Node& node, const std::string& self) {
   if (node.info().node_id() == self) return "this daemon";
   const std::string silent = FormatMicroseconds(1e3 * static_cast<double>(node.silent_ms()));
   if (node.reachable()) {
@@ -26,10 +26,28 @@ std::string NodeState(const v1::Node& node, const std::string& self) {
   return absl::StrCat("unreachable for ", silent, ": ", node.unreachable_reason());
 }
 
+std::string NodeState(const v1::Node& node, const std::string& self) {
+  std::string state = Reachability(node, self);
+  if (node.is_evicted()) return "evicted, " + state;
+  if (!node.reachable() || node.readiness() <= v1::READINESS_OPEN) return state;
+  return absl::StrCat(EnumWord(v1::Readiness_Name(node.readiness()), "READINESS_"), ", ", state);
+}
+
+std::string OrDash(const std::string& text) { return text.empty() ? "-" : text; }
+
+std::string LastCheckpoint(const v1::TrainerStatus& trainer) {
+  if (!trainer.checkpoint_error().empty()) return "failed";
+  if (trainer.checkpoint_path().empty()) return "-";
+  return absl::StrCat("step ", trainer.checkpoint_step(), ", ",
+                      FormatMicroseconds(1e3 * static_cast<double>(trainer.checkpoint_age_ms())),
+                      " ago");
+}
+
 std::string StateWord(const v1::Replica& replica) {
   const std::string word =
       EnumWord(v1::ReplicaState_Name(replica.info().state()), "REPLICA_STATE_");
-  return replica.reachable() ? word : absl::StrCat(word, ", unreachable");
+  const bool has_left = replica.info().state() == v1::REPLICA_STATE_LEFT;
+  return replica.reachable() || has_left ? word : absl::StrCat(word, ", unreachable");
 }
 
 std::string RunStateWord(const v1::Run& run) {
@@ -45,22 +63,28 @@ std::string ScheduleText(const v1::RunConfig& config) {
 }  // namespace
 
 std::string RenderTopology(const v1::Topology& topology) {
-  Table nodes({{"NODE"}, {"ADDRESS"}, {"VERSION"}, {"STATE"}});
+  const Column host{"HOST", Align::kLeft, /*is_optional=*/true};
+  Table nodes({{"NODE"}, host, {"ADDRESS"}, {"VERSION"}, {"STATE"}});
+  std::map<std::string, std::string> hosts;
   for (const v1::Node& node : topology.nodes()) {
-    nodes.AddRow({ShortId(node.info().node_id()), node.info().control_address(),
-                  node.info().version(), NodeState(node, topology.self())});
+    hosts[node.info().node_id()] = node.host_name();
+    nodes.AddRow({ShortId(node.info().node_id()), OrDash(node.host_name()),
+                  node.info().control_address(), node.info().version(),
+                  NodeState(node, topology.self())});
   }
   Table replicas({{"RUN"},
                   {"RANK", Align::kRight},
                   {"REPLICA"},
                   {"NAME"},
                   {"NODE"},
+                  host,
                   {"SITE", Align::kLeft, /*is_optional=*/true},
                   {"STATE"},
                   {"PUBLISHED", Align::kRight},
                   {"MIXED", Align::kRight},
                   {"STEP", Align::kRight, /*is_optional=*/true},
-                  {"SHARE", Align::kRight, /*is_optional=*/true}});
+                  {"SHARE", Align::kRight, /*is_optional=*/true},
+                  {"CHECKPOINT", Align::kLeft, /*is_optional=*/true}});
   std::string reasons;
   for (const v1::Replica& replica : topology.replicas()) {
     if (!replica.share_reason().empty()) {
@@ -71,10 +95,11 @@ std::string RenderTopology(const v1::Topology& topology) {
     replicas.AddRow(
         {replica.run_id(), replica.rank() < 0 ? "-" : absl::StrCat(replica.rank()),
          ShortId(replica.info().replica_id()), replica.info().name(), ShortId(replica.node_id()),
-         replica.info().site().empty() ? "-" : replica.info().site(), StateWord(replica),
+         OrDash(hosts[replica.node_id()]), OrDash(replica.info().site()), StateWord(replica),
          absl::StrCat(replica.info().published_round()), absl::StrCat(replica.info().mixed_round()),
          replica.info().step() == 0 ? "-" : absl::StrCat(replica.info().step()),
-         replica.share_period() > 1 ? absl::StrCat("1/", replica.share_period()) : "-"});
+         replica.share_period() > 1 ? absl::StrCat("1/", replica.share_period()) : "-",
+         LastCheckpoint(replica.trainer())});
   }
   return absl::StrCat(Counted(topology.nodes_size(), "daemon", "daemons"), ", ",
                       Counted(topology.replicas_size(), "replica", "replicas"), ", as seen by ",

@@ -32,6 +32,7 @@ add_library(weightmesh_control STATIC
   peer/convert_attendance.cc
   peer/convert_global_part.cc
   peer/convert_job.cc
+  peer/convert_steering.cc
   peer/convert_transfer.cc
   peer/convert_links.cc
   peer/convert_peer_from_proto.cc

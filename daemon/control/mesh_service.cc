@@ -10,6 +10,7 @@
 #include "absl/strings/str_cat.h"
 #include "daemon/control/base/unary_reply.h"
 #include "daemon/control/mesh/convert_mesh.h"
+#include "daemon/control/peer/convert_steering.h"
 #include "daemon/control/watch/watches.h"
 #include "proto/weightmesh/v1/mesh.grpc.pb.h"
 
@@ -17,6 +18,8 @@ namespace weightmesh {
 namespace {
 
 constexpr uint64_t kDrainDeadlineMaxMs = 3'600'000;
+constexpr uint64_t kSteerWaitMaxMs = 3'600'000;
+constexpr uint64_t kSteerWaitDefaultMs = 60'000;
 
 template <typename Response>
 using Reply = std::shared_ptr<UnaryReply<Response>>;
@@ -145,6 +148,36 @@ class MeshServiceImpl final : public Service {
     return reply->reactor();
   }
 
+  grpc::ServerUnaryReactor* Checkpoint(grpc::CallbackServerContext*,
+                                       const v1::CheckpointRequest* request,
+                                       v1::SaveReply* response) override {
+    return Steer(SteerAction::kCheckpoint, request->run_id(), request->wait_ms(), response,
+                 ToSaveReply);
+  }
+
+  grpc::ServerUnaryReactor* Stop(grpc::CallbackServerContext*, const v1::StopRequest* request,
+                                 v1::SaveReply* response) override {
+    return Steer(SteerAction::kStop, request->run_id(), request->wait_ms(), response, ToSaveReply);
+  }
+
+  grpc::ServerUnaryReactor* Evict(grpc::CallbackServerContext*, const v1::EvictRequest* request,
+                                  v1::MachineReply* response) override {
+    return Steer(SteerAction::kEvict, request->machine(), request->wait_ms(), response,
+                 ToMachineReply);
+  }
+
+  grpc::ServerUnaryReactor* Admit(grpc::CallbackServerContext*, const v1::AdmitRequest* request,
+                                  v1::MachineReply* response) override {
+    return Steer(SteerAction::kAdmit, request->machine(), request->wait_ms(), response,
+                 ToMachineReply);
+  }
+
+  grpc::ServerUnaryReactor* Undrain(grpc::CallbackServerContext*, const v1::UndrainRequest* request,
+                                    v1::MachineReply* response) override {
+    return Steer(SteerAction::kUndrain, request->machine(), request->wait_ms(), response,
+                 ToMachineReply);
+  }
+
   grpc::ServerUnaryReactor* Examine(grpc::CallbackServerContext*, const v1::ExamineRequest*,
                                     v1::Examination* response) override {
     const Reply<v1::Examination> reply = MakeReply(response);
@@ -166,6 +199,24 @@ class MeshServiceImpl final : public Service {
   }
 
  private:
+  template <typename Response>
+  grpc::ServerUnaryReactor* Steer(SteerAction action, const std::string& name, uint64_t wait_ms,
+                                  Response* response, Response (*convert)(const SteerResult&)) {
+    const Reply<Response> reply = MakeReply(response);
+    if (wait_ms > kSteerWaitMaxMs) {
+      reply->Fail(absl::InvalidArgumentError(
+          absl::StrCat("wait_ms is ", wait_ms, "; it must be at most ", kSteerWaitMaxMs)));
+      return reply->reactor();
+    }
+    const auto wait = static_cast<int64_t>(wait_ms != 0 ? wait_ms : kSteerWaitDefaultMs);
+    source_->Steer({action, name, absl::Milliseconds(wait)},
+                   [reply, convert](const absl::StatusOr<SteerResult>& result) {
+                     if (!result.ok()) return reply->Fail(result.status());
+                     reply->Send(convert(*result));
+                   });
+    return reply->reactor();
+  }
+
   // Adds the known runs to a NotFound, unless the source fails.
   template <typename Response>
   void Fail(const Reply<Response>& reply, const std::string& run_id, const absl::Status& status) {

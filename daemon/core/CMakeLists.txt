@@ -100,6 +100,13 @@ add_library(weightmesh_core STATIC
   sync/run_reporting.cc
   sync/run_scalars.cc
   admission/start_gate.cc
+  steering/evictions.cc
+  steering/machine_names.cc
+  steering/orders.cc
+  steering/steer_calls.cc
+  steering/steer_calls_machines.cc
+  steering/steered_trainers.cc
+  steering/steering.cc
   transfer/chain.cc
   transfer/chunk_window.cc
   transfer/local_transfer.cc

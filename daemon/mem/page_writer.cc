@@ -6,6 +6,7 @@
 
 #include "daemon/core/base/check.h"
 #include "proto/run_scalars.h"
+#include "proto/steering.h"
 
 namespace weightmesh {
 namespace {
@@ -32,6 +33,7 @@ void PageWriter::Update(const UpdatePage& update) {
     }
   }
   control_page::ControlPage* const page = arena_->page();
+  steering::RequestWords(page).Put(update.request);
   page->publish_wait_us.store(CeilMicroseconds(update.publish_wait), std::memory_order_release);
   page->collect_wait_us.store(CeilMicroseconds(update.collect_wait), std::memory_order_release);
   page->view_replicas.store(update.view_replicas, std::memory_order_release);

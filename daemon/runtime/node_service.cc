@@ -6,6 +6,7 @@
 
 #include "absl/status/status.h"
 #include "absl/strings/str_cat.h"
+#include "absl/time/clock.h"
 #include "daemon/runtime/trace_reply.h"
 
 namespace weightmesh {
@@ -84,6 +85,9 @@ void NodeService::Stats(std::string run_id, bool with_segments, Done<StatsReport
       Trainers::SnapshotPlace place = trainers_->SnapshotsOf(snapshot.attach);
       replica.snapshot_memory = std::move(place.memory);
       replica.snapshot_memory_reason = std::move(place.reason);
+      if (!snapshot.trainer.checkpoint_path.empty()) {
+        replica.checkpoint_at = absl::Now() - snapshot.trainer.checkpoint_age;
+      }
       replica.snapshot = std::move(snapshot);
       report.replicas.push_back(std::move(replica));
     }
@@ -153,6 +157,17 @@ void NodeService::Drain(absl::Duration deadline, Done<std::vector<ReplicaSnapsho
   });
 }
 
+void NodeService::Steer(SteerRequest request, Done<SteerResult> done) {
+  AskLater<SteerResult>(std::move(done), [this, request = std::move(request)](auto later) {
+    steer_calls_.emplace(++last_call_, std::move(later));
+    loop_->Feed(SteerRequested{last_call_, request});
+  });
+}
+
+void NodeService::Answer(const AnswerSteer& action) {
+  if (auto call = steer_calls_.extract(action.call)) call.mapped()(action.result);
+}
+
 void NodeService::Examine(Done<v1::Examination> done) {
   AskLater<v1::Examination>(std::move(done),
                             [this](auto later) { doctor_->Examine(std::move(later)); });
@@ -160,8 +175,11 @@ void NodeService::Examine(Done<v1::Examination> done) {
 
 void NodeService::WhyNotReady(Done<std::string> done) {
   Ask<std::string>(std::move(done), [this] {
+    if (loop_->core().is_evicted()) {
+      return "an operator has evicted this machine: it accepts no trainer until it is admitted";
+    }
     return loop_->core().is_draining() ? "the daemon drains: its replicas leave, and it accepts no "
-                                         "trainer until it has been restarted"
+                                         "trainer until it is undrained or restarted"
                                        : "";
   });
 }

@@ -50,6 +50,7 @@ class NodeService final : public MeshSource, public PeerHandler, public PipeHand
   void Events(uint64_t after, Done<EventsReport> done) override;
   void Trace(uint64_t after, Done<v1::TraceReply> done) override;
   void Drain(absl::Duration deadline, Done<std::vector<ReplicaSnapshot>> done) override;
+  void Steer(SteerRequest request, Done<SteerResult> done) override;
   void Examine(Done<v1::Examination> done) override;
   void WhyNotReady(Done<std::string> done) override;
 
@@ -70,6 +71,7 @@ class NodeService final : public MeshSource, public PeerHandler, public PipeHand
   // Pass the core's answers to the callers. Called on the core's thread.
   void Answer(const AnswerGossip& action);
   void Answer(const swim::AnswerIndirectProbe& action);
+  void Answer(const AnswerSteer& action);
 
  private:
   template <typename T>
@@ -95,6 +97,7 @@ class NodeService final : public MeshSource, public PeerHandler, public PipeHand
   // Calls that the core has not answered yet. Used on the core's thread.
   std::map<swim::CallId, Done<swim::Message>> gossip_;
   std::map<swim::CallId, Done<IndirectProbeResult>> indirect_probes_;
+  std::map<uint64_t, Done<SteerResult>> steer_calls_;
   uint64_t last_call_ = 0;
 };
 

@@ -2,10 +2,12 @@
 #include "daemon/runtime/part_options.h"
 
 #include <spdlog/spdlog.h>
+#include <sys/utsname.h>
 
 #include <utility>
 
 #include "daemon/control/base/address.h"
+#include "daemon/core/base/clean_text.h"
 #include "daemon/runtime/seed_resolver.h"
 
 namespace weightmesh {
@@ -41,6 +43,9 @@ std::vector<std::string> SeedsOf(const v1::DaemonConfig& config, bool named) {
 NodeCoreOptions CoreOptions(const v1::DaemonConfig& config, const NodeInfo& self) {
   NodeCoreOptions options;
   options.self = self;
+  if (utsname system{}; uname(&system) == 0) {
+    options.host_name = CleanText(system.nodename, kHostNameBytesMax);
+  }
   options.site = config.site();
   options.equal_shares = config.equal_shares();
   options.seeds = SeedsOf(config, /*named=*/false);

@@ -219,6 +219,13 @@ void AddReplicas(const std::vector<ReplicaStatsReport>& replicas, MetricsText* t
       text->Add(LabelsOf(replica), metric.value(replica.snapshot));
     }
   }
+  text->Begin("weightmesh_checkpoint_timestamp_seconds", "gauge",
+              "When the trainer last wrote a checkpoint, in Unix time; 0 if it has not yet.");
+  for (const ReplicaStatsReport& replica : replicas) {
+    const TrainerStatus& trainer = replica.snapshot.trainer;
+    if (!trainer.is_steerable && trainer.checkpoint_path.empty()) continue;
+    text->Add(LabelsOf(replica), static_cast<double>(absl::ToUnixSeconds(replica.checkpoint_at)));
+  }
   AddPulls(replicas, text);
   for (const HistogramMetric& metric : kHistograms) {
     text->Begin(metric.name, "histogram", metric.help);

@@ -78,6 +78,15 @@ void FakeMeshSource::Trace(uint64_t after, Done<v1::TraceReply> done) {
   Answer(reply, done);
 }
 
+void FakeMeshSource::Steer(SteerRequest request, Done<SteerResult> done) {
+  const NodeId node{1, 2};
+  const auto step = static_cast<uint64_t>(absl::ToInt64Seconds(request.wait));
+  Answer(SteerResult{request.name,
+                     {{request.name, "a/0", node, "a", SaveState::kSaved, step, "/data/run.pt"}},
+                     {{node, request.name, "10.0.0.1:7473"}}},
+         done);
+}
+
 void FakeMeshSource::Drain(absl::Duration deadline, Done<std::vector<ReplicaSnapshot>> done) {
   ReplicaSnapshot leaving = SampleTopology().replicas[0];
   leaving.info.state = ReplicaState::kDraining;

@@ -30,6 +30,9 @@ class FakeMeshSource : public MeshSource {
   void Trace(uint64_t after, Done<v1::TraceReply> done) override;
   // Replica 0 leaves at once. Its left_at is the deadline in seconds.
   void Drain(absl::Duration deadline, Done<std::vector<ReplicaSnapshot>> done) override;
+  // Answers with one replica and one node. Their names are the request's, and the step is its wait
+  // in seconds.
+  void Steer(SteerRequest request, Done<SteerResult> done) override;
   void Examine(Done<v1::Examination> done) override;
   // Ready until Drain.
   void WhyNotReady(Done<std::string> done) override;

@@ -40,8 +40,9 @@ using ::testing::IsSupersetOf;
 // Written out here once more, so that a change of access.cc must be meant.
 bool MayCall(Role role, const std::string& path) {
   if (absl::StrContains(path, "PeerService")) return role == Role::kPeer;
-  if (absl::EndsWith(path, "/Drain") || absl::EndsWith(path, "/Examine")) {
-    return role == Role::kOperator;
+  for (const char* method :
+       {"/Drain", "/Examine", "/Checkpoint", "/Stop", "/Evict", "/Admit", "/Undrain"}) {
+    if (absl::EndsWith(path, method)) return role == Role::kOperator;
   }
   return true;
 }

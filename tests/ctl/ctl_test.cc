@@ -67,6 +67,18 @@ class Ctl : public ::testing::Test {
   std::unique_ptr<ControlServer> server_;
 };
 
+TEST_F(Ctl, AnActionGetsItsNameAndItsWait) {
+  EXPECT_THAT(Ask("checkpoint --run gpt").out,
+              HasSubstr("run gpt: 1 of 1 replicas have saved step 60"));
+  EXPECT_THAT(Ask("stop --wait-ms 7000").out, HasSubstr("stopped and saved step 7;"));
+  EXPECT_THAT(Ask("evict node-c").out, AllOf(StartsWith("node-c ("), HasSubstr("is evicted")));
+  EXPECT_THAT(Ask("admit -- -c").out, AllOf(StartsWith("-c ("), HasSubstr("is admitted")));
+  EXPECT_THAT(Ask("undrain").out, HasSubstr("accepts trainers"));
+  for (const char* wrong : {"evict", "stop --watch", "stop --wait-ms 0", "stop now"}) {
+    EXPECT_EQ(Ask(wrong).exit_code, 2) << wrong;
+  }
+}
+
 TEST_F(Ctl, EveryCommandAnswers) {
   const struct {
     const char* arguments;

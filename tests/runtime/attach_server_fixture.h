@@ -32,6 +32,9 @@ class RecordingHandler : public AttachHandler {
   }
   void OnArenaReady(AttachId id) override { Note("arena ready", id); }
   void OnBlob(AttachId id, std::string blob) override { Note("blob " + blob, id); }
+  void OnTrainerReport(AttachId id, steering::Report report) override {
+    Note("report of " + report.path, id);
+  }
   void OnBlobRequest(AttachId id) override { Note("blob request", id); }
   void OnLeave(AttachId id) override { Note("leave", id); }
   void OnTransfer(AttachId id, transfer::Request) override { Note("transfer", id); }

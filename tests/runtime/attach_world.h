@@ -130,6 +130,7 @@ class AttachWorld final : public ActionHandler {
   void Run(const Drained&) {}
   void Run(const EndDaemon&) {}
   void Run(const NotifyLauncher&) {}
+  void Run(const AnswerSteer&) {}
   void Run(const Log&) {}
 
   const Options options_;

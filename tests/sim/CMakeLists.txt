@@ -34,7 +34,7 @@ target_precompile_headers(weightmesh_sim REUSE_FROM weightmesh_pch)
 # The linker takes the simulator's inline functions from the tests, so they must be optimized, too.
 weightmesh_tests(sim
   QUICK check draining exact_agreement first_copy golden job lost_machines mail overlap peers routes scale simulator sites
-        streaming transfer
+        steering streaming transfer
   CI agreement async contraction failures founding links lockstep partition promises shares standstill steps swarm swim
   SOURCES world/launched_machines.cc world/streaming_trainer.cc LIBRARIES weightmesh_sim LABELS core OPTIMIZED)
 

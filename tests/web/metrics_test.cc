@@ -30,6 +30,8 @@ std::string SampleMetrics() {
                       testing::SampleLinks()};
   reports.stats.replicas[0].snapshot.info.global_part = {1000, 250, 90, 7, 3, 16, 2};
   reports.stats.run_scalars["letters"] = {{"loss", 0.625, 3}};
+  reports.stats.replicas[0].snapshot.trainer.is_steerable = true;
+  reports.stats.replicas[0].checkpoint_at = absl::FromUnixSeconds(1'795'867'800);
   return Metrics("0.1.0", true, &reports, kUsage);
 }
 

@@ -9,6 +9,7 @@
 #include "absl/strings/str_cat.h"
 #include "daemon/control/base/message_limits.h"
 #include "daemon/control/peer/convert_peer.h"
+#include "daemon/control/peer/convert_steering.h"
 #include "daemon/core/base/clean_text.h"
 
 namespace weightmesh {
@@ -90,6 +91,9 @@ void FillNode(const NodeSnapshot& node, v1::Node* row) {
   row->set_reachable(node.reachable);
   row->set_unreachable_reason(CleanText(node.unreachable_reason, kReasonBytesMax));
   row->set_silent_ms(WholeMilliseconds(node.silent));
+  row->set_host_name(node.host_name);
+  row->set_readiness(static_cast<v1::Readiness>(node.readiness));
+  row->set_is_evicted(node.is_evicted);
 }
 
 void FillReplica(const ReplicaSnapshot& replica, v1::Replica* row) {
@@ -101,6 +105,7 @@ void FillReplica(const ReplicaSnapshot& replica, v1::Replica* row) {
   row->set_sites_ignored_reason(replica.sites_ignored_reason);
   row->set_share_period(replica.share_period);
   row->set_share_reason(replica.share_reason);
+  if (replica.trainer != TrainerStatus{}) *row->mutable_trainer() = ToProto(replica.trainer);
 }
 
 }  // namespace

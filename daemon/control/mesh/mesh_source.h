@@ -24,6 +24,7 @@ struct ReplicaStatsReport {
   std::vector<ReportedScalar> scalars;
   std::string snapshot_memory;  // as in mesh.proto
   std::string snapshot_memory_reason;
+  absl::Time checkpoint_at = absl::UnixEpoch();  // by the system's clock; the epoch: there is none
 };
 
 struct StatsReport {
@@ -102,6 +103,8 @@ class MeshSource {
   // As for MeshService.Drain; returns the replicas that leave. A zero `deadline`: the configured
   // one.
   virtual void Drain(absl::Duration deadline, Done<std::vector<ReplicaSnapshot>> done) = 0;
+  // As for the methods of MeshService with the names of SteerAction.
+  virtual void Steer(SteerRequest request, Done<SteerResult> done) = 0;
   // As for MeshService.Examine.
   virtual void Examine(Done<v1::Examination> done) = 0;
   // Why trainers cannot attach, for people; empty: they can.

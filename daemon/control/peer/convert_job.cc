@@ -54,6 +54,8 @@ v1::JobState ToProto(const JobState& state) {
   proto.set_opener_is_lost(state.first_node_is_lost);
   proto.set_awaits_lost(state.awaits_lost);
   proto.set_hopeless(state.hopeless);
+  proto.set_is_stopped(state.is_stopped);
+  proto.set_is_evicted(state.is_evicted);
   return proto;
 }
 

@@ -10,6 +10,7 @@
 #include "daemon/control/base/message_limits.h"
 #include "daemon/control/peer/convert_job.h"
 #include "daemon/control/peer/convert_peer.h"
+#include "daemon/control/peer/convert_steering.h"
 #include "daemon/control/peer/convert_transfer.h"
 #include "daemon/control/peer/field_checks.h"
 #include "daemon/core/run/view.h"
@@ -375,6 +376,7 @@ absl::StatusOr<SyncMessage> FromProto(const v1::SyncMessage& proto) {
   message.uptime = Milliseconds(proto.uptime_ms());
   message.hints = {proto.asks_to_wait(), proto.relays()};
   message.job = FromProto(proto.job());
+  message.steering = FromProto(proto.steering());
   if (proto.has_transfers()) message.transfers = FromProto(proto.transfers());
   absl::Status count = CheckCount("SyncMessage.runs", proto.runs_size(), kRunsPerSyncMax);
   if (!count.ok()) return count;

@@ -1,6 +1,7 @@
 // Messages between daemons: the core's form to protobuf.
 #include "daemon/control/peer/convert_job.h"
 #include "daemon/control/peer/convert_peer.h"
+#include "daemon/control/peer/convert_steering.h"
 #include "daemon/control/peer/convert_transfer.h"
 #include "daemon/control/peer/protocol_version.h"
 
@@ -140,6 +141,9 @@ v1::SyncMessage ToProto(const SyncMessage& message) {
   proto.set_asks_to_wait(message.hints.asks_to_wait);
   proto.set_relays(message.hints.relays);
   if (message.job.machine != 0) *proto.mutable_job() = ToProto(message.job);
+  if (message.steering.readiness != Readiness::kUnknown) {
+    *proto.mutable_steering() = ToProto(message.steering);
+  }
   if (message.transfers.has_value()) *proto.mutable_transfers() = ToProto(*message.transfers);
   for (const RunState& run : message.runs) *proto.add_runs() = RunToProto(run);
   return proto;

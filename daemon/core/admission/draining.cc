@@ -17,6 +17,7 @@ constexpr absl::Duration kFarewell = absl::Seconds(1);
 
 void Draining::Begin(const DrainRequested& event) {
   Drain drain;
+  drain.requested_at = context_->now();
   drain.deadline = context_->now() + event.deadline;
   drain.leaves_mesh = event.leaves_mesh;
   if (event.follows_progress) drain.patience = event.deadline;
@@ -45,20 +46,33 @@ void Draining::Begin(const DrainRequested& event) {
   context_->SpreadNews();
 }
 
+void Draining::End(absl::Time begun_by) {
+  if (!drain_.has_value() || drain_->leaves_mesh || drain_->requested_at > begun_by) return;
+  drain_.reset();
+  context_->Inform("this daemon accepts trainers again");
+  context_->SpreadNews();
+}
+
+Readiness Draining::readiness() const {
+  if (!drain_.has_value()) return Readiness::kOpen;
+  if (drain_->leaves_mesh) return Readiness::kEnding;
+  return HasReplicas() && !drain_->done ? Readiness::kDraining : Readiness::kDrained;
+}
+
 bool Draining::HasReplicas() const {
   return std::any_of(replicas_->begin(), replicas_->end(), [](const auto& entry) {
     return IsLive(entry.second->state()) && !entry.second->gone();
   });
 }
 
-void Draining::Continue() {
+void Draining::Continue(bool is_needed) {
   if (!drain_.has_value() || drain_->done) return;
   if (HasReplicas()) {
     if (context_->now() >= drain_->deadline) FollowProgress();
     if (context_->now() < drain_->deadline) return;
     EndOverdue();
   }
-  if (drain_->leaves_mesh && !HasLeftMesh()) return;
+  if (drain_->leaves_mesh && !HasLeftMesh(is_needed)) return;
   drain_->done = true;
   context_->Emit(Drained{});
 }
@@ -85,9 +99,9 @@ void Draining::EndOverdue() {
 }
 
 // Tells the others once. Returns true when all of them have heard, or the time for that is over.
-bool Draining::HasLeftMesh() {
+bool Draining::HasLeftMesh(bool is_needed) {
   if (drain_->farewell_ends == absl::InfiniteFuture()) {
-    drain_->stays_for_job = job_->MustStay();
+    drain_->stays_for_job = job_->MustStay() || is_needed;
     if (drain_->stays_for_job) return false;
     drain_->farewell_ends = context_->now() + kFarewell;
     context_->mesh().Leave();

@@ -29,14 +29,20 @@ class Draining {
 
   // Begins to drain, or changes the deadline.
   void Begin(const DrainRequested& event);
-  // True from the first Begin on.
+  // Trainers may attach again, unless the drain was requested after `begun_by` or the daemon ends.
+  // Replicas that have announced their last round still leave, and may then join again.
+  void End(absl::Time begun_by);
+  // True from Begin until End.
   bool has_begun() const { return drain_.has_value(); }
-  // To be called after every event: emits Drained once all replicas have left.
-  void Continue();
+  Readiness readiness() const;
+  // To be called after every event: emits Drained once all replicas have left. While
+  // `is_needed` holds, a daemon that ends stays in the mesh.
+  void Continue(bool is_needed);
   absl::Time next_deadline() const;
 
  private:
   struct Drain {
+    absl::Time requested_at;
     absl::Time deadline;
     absl::Duration patience;  // after the last transfer; zero: the deadline is a hard limit
     bool leaves_mesh = false;
@@ -48,7 +54,7 @@ class Draining {
   bool HasReplicas() const;
   void FollowProgress();
   void EndOverdue();
-  bool HasLeftMesh();
+  bool HasLeftMesh(bool is_needed);
 
   NodeContext* const context_;
   LocalReplicas* const replicas_;

@@ -70,8 +70,10 @@ Job::Job(const Launch& launch, NodeContext* context, const RunTable* runs)
 
 // --- the launcher ---
 
-void Job::LaunchChanged(const Launch& launch) {
+void Job::LaunchChanged(Launch launch) {
   if (!is_launched()) return;
+  // The job goes on without an evicted machine, which may come back to it when it is admitted.
+  if (state_.is_evicted) launch.has_finished = false;
   NoteRuns();
   if (record_.has_trained && launch.trainers_finished > launch_.trainers_finished) {
     uint64_t progress = 0;
@@ -108,6 +110,15 @@ void Job::Tick() {
   NoteRuns();
   ReopenIfTrainingGoesOn();
   WarnOfOtherRuns();
+  NotifyLauncherOfChange();
+}
+
+void Job::Steer(bool is_stopped, bool is_evicted) {
+  is_evicted |= state_.is_evicted;
+  if (!is_launched() || (is_stopped == state_.is_stopped && is_evicted == state_.is_evicted))
+    return;
+  state_.is_stopped = is_stopped;
+  state_.is_evicted = is_evicted;
   NotifyLauncherOfChange();
 }
 

@@ -31,9 +31,11 @@ class Job {
 
   // --- the launcher ---
 
-  void LaunchChanged(const Launch& launch);
+  void LaunchChanged(Launch launch);
   // To be called several times a second. Emits NotifyLauncher after a change.
   void Tick();
+  // Sets the fields of JobState. An eviction is final for the launch.
+  void Steer(bool is_stopped, bool is_evicted);
   // Whether a daemon that has drained must stay, for others that do not know how its launch
   // ended.
   bool MustStay();

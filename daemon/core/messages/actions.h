@@ -15,6 +15,7 @@
 #include "daemon/core/messages/pull.h"
 #include "daemon/core/messages/run_config.h"
 #include "daemon/core/messages/scalars.h"
+#include "daemon/core/messages/steering.h"
 #include "daemon/core/messages/swim_actions.h"
 #include "proto/attach.h"
 #include "proto/exact_mean.h"
@@ -24,6 +25,7 @@
 #include "proto/share_halvings.h"
 #include "proto/shortfall.h"
 #include "proto/source_site.h"
+#include "proto/steering.h"
 #include "proto/transfer.h"
 
 namespace weightmesh {
@@ -95,6 +97,7 @@ struct UpdatePage {
   PackedName waiter = {};
   MeetingResult meeting = {};
   uint64_t agreed_step = 0;
+  steering::Request request = {};  // of an operator
 
   // Grows with each change for which the trainer must be woken.
   uint64_t answers() const { return meetings + deferrals + copy_task; }
@@ -262,6 +265,11 @@ struct NotifyLauncher {
 
 // --- people ---
 
+struct AnswerSteer {
+  uint64_t call = 0;
+  absl::StatusOr<SteerResult> result{SteerResult{}};
+};
+
 enum class LogLevel { kDebug, kInfo, kWarning };
 struct Log {
   LogLevel level{};
@@ -274,7 +282,7 @@ using Action =
                  CutLink, ForgetNode, ReleaseName, Sync, Probe, Gossip, AnswerGossip,
                  swim::IndirectProbe, swim::AnswerIndirectProbe, Connect, KeepMembers,
                  KeepGeneration, Drained, EndDaemon, Log, NotifyLauncher, AssignTask, EndTransfer,
-                 ShowScalars, ShowRoster, PassNote>;
+                 ShowScalars, ShowRoster, PassNote, AnswerSteer>;
 using Actions = std::vector<Action>;
 
 }  // namespace weightmesh

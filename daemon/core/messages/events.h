@@ -17,6 +17,7 @@
 #include "proto/exact_mean.h"
 #include "proto/mail.h"
 #include "proto/outcome.h"
+#include "proto/steering.h"
 
 namespace weightmesh {
 
@@ -135,6 +136,11 @@ struct CopyTaskDone {
 // a second. Answered by ShowScalars.
 struct ScalarsRead {
   std::map<AttachId, std::vector<ReportedScalar>> trainers;
+};
+
+struct TrainerReported {
+  AttachId attach{};
+  steering::Report report;
 };
 
 // A trainer takes part in a transfer, and has a window of `slots`. EndTransfer follows, and then
@@ -298,6 +304,12 @@ struct DrainRequested {
   bool follows_progress = false;  // the deadline counts from the last transfer of a replica
 };
 
+// An operator's call. Answered by AnswerSteer, at the latest soon after request.wait.
+struct SteerRequested {
+  uint64_t call = 0;  // never used twice
+  SteerRequest request;
+};
+
 // The launcher of this daemon tells what has become of its trainers.
 struct LaunchChanged {
   Launch launch;
@@ -306,15 +318,14 @@ struct LaunchChanged {
 // NodeCore::next_deadline() has come.
 struct TimerFired {};
 
-using Event =
-    std::variant<AttachRequested, TrainerGone, LeaveRequested, Published, PublishSkipped,
-                 CollectRequested, CaughtUp, AgreementWanted, Mixed, PullRequested, PullCancelled,
-                 PullAnswered, PullEnded, SendEnded, LinkDown, FramesRefused, SyncReceived,
-                 SyncAnswered, SyncFailed, SyncRefused, ProbeAnswered, ProbeFailed, GossipReceived,
-                 IndirectProbeReceived, GossipAnswered, GossipFailed, IndirectProbeAnswered,
-                 IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed, SeedsFound,
-                 DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
-                 LaunchChanged, PullAgainRequested, TransferRequested, TransferReported,
-                 ScalarsRead, MailboxRequested, MailNoted, MailReported>;
+using Event = std::variant<
+    AttachRequested, TrainerGone, LeaveRequested, Published, PublishSkipped, CollectRequested,
+    CaughtUp, AgreementWanted, Mixed, PullRequested, PullCancelled, PullAnswered, PullEnded,
+    SendEnded, LinkDown, FramesRefused, SyncReceived, SyncAnswered, SyncFailed, SyncRefused,
+    ProbeAnswered, ProbeFailed, GossipReceived, IndirectProbeReceived, GossipAnswered, GossipFailed,
+    IndirectProbeAnswered, IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed,
+    SeedsFound, DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
+    LaunchChanged, PullAgainRequested, TransferRequested, TransferReported, ScalarsRead,
+    MailboxRequested, MailNoted, MailReported, TrainerReported, SteerRequested>;
 
 }  // namespace weightmesh

@@ -49,6 +49,8 @@ struct JobState {
   bool first_node_is_lost = false;
   bool awaits_lost = false;
   std::string hopeless = {};
+  bool is_stopped = false;
+  bool is_evicted = false;
 
   friend bool operator==(const JobState&, const JobState&) = default;
 };

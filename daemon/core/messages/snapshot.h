@@ -17,6 +17,9 @@ struct NodeSnapshot {
   bool reachable = true;
   std::string unreachable_reason;
   absl::Duration silent;  // the time since its last sign of life; zero for this node
+  std::string host_name = {};
+  Readiness readiness = Readiness::kUnknown;
+  bool is_evicted = false;
 };
 
 struct ReplicaSnapshot {
@@ -28,6 +31,7 @@ struct ReplicaSnapshot {
   std::string sites_ignored_reason = {};  // of its run
   uint32_t share_period = 1;              // it takes part in one of so many exchanges
   std::string share_reason = {};
+  TrainerStatus trainer = {};
 };
 
 struct TopologySnapshot {
@@ -47,6 +51,7 @@ struct ReplicaStatsSnapshot {
   double view_agreement = 0;
   std::string shortfall;  // why little arrives, and the cure; empty if enough does
   uint32_t share_period = 1;
+  TrainerStatus trainer = {};
 };
 
 struct RunSnapshot {

@@ -13,6 +13,7 @@
 #include "daemon/core/messages/link_share.h"
 #include "daemon/core/messages/run_config.h"
 #include "daemon/core/messages/scalars.h"
+#include "daemon/core/messages/steering.h"
 #include "daemon/core/messages/transfer_member.h"
 #include "proto/mail.h"
 #include "proto/step_record.h"
@@ -178,6 +179,7 @@ struct SyncMessage {
   RouteHints hints = {};
   JobRecord job = {};
   std::optional<std::vector<TransferMember>> transfers = {};  // none: the sender is too old
+  SteeringRecord steering = {};
 };
 
 }  // namespace weightmesh

@@ -8,7 +8,13 @@ namespace {
 
 bool Same(const NodeSnapshot& a, const NodeSnapshot& b) {
   return a.info == b.info && a.reachable == b.reachable &&
-         a.unreachable_reason == b.unreachable_reason;
+         a.unreachable_reason == b.unreachable_reason && a.host_name == b.host_name &&
+         a.readiness == b.readiness && a.is_evicted == b.is_evicted;
+}
+
+bool SameButForAge(TrainerStatus a, const TrainerStatus& b) {
+  a.checkpoint_age = b.checkpoint_age;
+  return a == b;
 }
 
 bool Same(const ReplicaSnapshot& a, const ReplicaSnapshot& b, bool with_rounds) {
@@ -21,7 +27,7 @@ bool Same(const ReplicaSnapshot& a, const ReplicaSnapshot& b, bool with_rounds) 
          a.share_period == b.share_period && a.share_reason == b.share_reason && a.rank == b.rank &&
          part.owned_parameters == b.info.global_part.owned_parameters &&
          part.is_left_out == b.info.global_part.is_left_out && a.reachable == b.reachable &&
-         (same_rounds || !with_rounds);
+         SameButForAge(a.trainer, b.trainer) && (same_rounds || !with_rounds);
 }
 
 std::map<ReplicaKey, const ReplicaSnapshot*> ReplicasOf(const TopologySnapshot& topology,

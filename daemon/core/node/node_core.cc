@@ -45,6 +45,7 @@ absl::Duration NodeCore::LongestCallTimeout() const { return impl_->mesh().Longe
 bool NodeCore::CallsAreSlow() const { return impl_->mesh().Backlog() > absl::ZeroDuration(); }
 uint64_t NodeCore::nodes_lost() const { return impl_->mesh().nodes_lost(); }
 bool NodeCore::is_draining() const { return impl_->is_draining(); }
+bool NodeCore::is_evicted() const { return impl_->is_evicted(); }
 bool NodeCore::HasRun(absl::string_view run_id) const { return impl_->HasRun(run_id); }
 bool NodeCore::Knows(NodeId node) const { return impl_->mesh().Find(node) != nullptr; }
 absl::StatusOr<ScheduleSnapshot> NodeCore::ScheduleOf(absl::string_view run_id, Round round,
@@ -67,7 +68,7 @@ void NodeCore::Impl::Step(absl::Time now, const Event& event, Actions* actions) 
   if (now_ > wakes_at_) StoodStill(now_ - wakes_at_);
   actions_ = actions;
   std::visit([this](const auto& e) { On(e); }, event);
-  draining_.Continue();
+  draining_.Continue(/*is_needed=*/steer_calls_.AwaitsStop());
   actions_ = nullptr;
 }
 
@@ -77,6 +78,7 @@ SyncMessage NodeCore::Impl::MakeSync(const SyncMessage* asked) {
   message.runs = run_reporting_.Report(asked);
   message.job = job_.Record();
   message.transfers = transfers_.Report();
+  message.steering = steering_.Record();
   return message;
 }
 
@@ -85,6 +87,7 @@ SyncMessage NodeCore::Impl::MakeSync(const SyncMessage* asked) {
 void NodeCore::Impl::On(const AttachRequested& event) { attaching_.Request(event); }
 void NodeCore::Impl::On(const ArenaReady& event) {
   attaching_.ArenaIsReady(event.attach);
+  steering_.Tick();  // no sync may show the new trainer with the answers of its predecessor
   joining_.TellInvitations();
 }
 void NodeCore::Impl::On(const TransferRequested& event) {
@@ -94,6 +97,10 @@ void NodeCore::Impl::On(const TransferRequested& event) {
 void NodeCore::Impl::On(const CaughtUp& event) {
   joining_.CaughtUp(event.attach);
   mailboxes_.Follow();
+}
+void NodeCore::Impl::On(const TrainerReported& event) {
+  steering_.On(event);
+  steer_calls_.AnswerFinished();
 }
 void NodeCore::Impl::On(const DrainRequested& event) { draining_.Begin(event); }
 
@@ -286,6 +293,8 @@ void NodeCore::Impl::TickRuns() {
   transfers_.Tick();
   mailboxes_.Follow();
   joining_.TellInvitations();
+  steering_.Tick();
+  steer_calls_.AnswerFinished();
   ended_runs_.ForgetOld();
   mesh_.ForgetAndRemember([this](NodeId node) { return runs_.HasMemberOn(node); });
 }
@@ -320,6 +329,8 @@ void NodeCore::Impl::Synced(const SyncMessage& message) {
   mailboxes_.Follow();
   joining_.TellInvitations();
   replicas_.EndMeetings();
+  steering_.Merge(message);
+  steer_calls_.AnswerFinished();
 }
 
 // No process speaks for a founder that no node has claimed, or whose node has a new process.

@@ -40,6 +40,7 @@ struct NodeCoreOptions {
   uint32_t sends_per_peer_max = 2;
   Launch launch = {};
   bool equal_shares = false;
+  std::string host_name = {};
 };
 
 class NodeCore {
@@ -82,6 +83,8 @@ class NodeCore {
   uint64_t nodes_lost() const;
   // Whether the replicas of this node leave, and new trainers are refused.
   bool is_draining() const;
+  // Whether the reason for that is an eviction.
+  bool is_evicted() const;
   // Whether this node knows the other node, even if that one is silent.
   bool Knows(NodeId node) const;
   // NotFound: no such run; FailedPrecondition: not started; OutOfRange: no such segment.

@@ -20,6 +20,8 @@
 #include "daemon/core/node/operator_view.h"
 #include "daemon/core/replica/local_replicas.h"
 #include "daemon/core/run/run_table.h"
+#include "daemon/core/steering/steer_calls.h"
+#include "daemon/core/steering/steering.h"
 #include "daemon/core/sync/ended_runs.h"
 #include "daemon/core/sync/lost_nodes.h"
 #include "daemon/core/sync/namesakes.h"
@@ -39,6 +41,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   SyncMessage MakeSync(const SyncMessage* asked);
   const OperatorView& operator_view() const { return operator_view_; }
   bool HasRun(absl::string_view run_id) const { return runs_.Find(run_id) != nullptr; }
+  bool is_evicted() const { return steering_.IsEvicted(self().node_id); }
 
   // NodeContext.
   const NodeInfo& self() const override { return options_.self; }
@@ -91,6 +94,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   void NodeForgotten(NodeId node) override {
     lost_nodes_.Forgotten(node);
     transfers_.Forget(node);
+    steering_.Forget(node);
   }
 
   // Events of trainers.
@@ -113,6 +117,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   void On(const MailNoted& event) { mailboxes_.On(event); }
   void On(const MailReported& event) { mailboxes_.On(event); }
   void On(const ScalarsRead& event) { TakeScalars(event, replicas_, this); }
+  void On(const TrainerReported& event);
   // Events of the data plane.
   void On(const PullRequested& event);
   void On(const PullCancelled& event);
@@ -122,6 +127,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   void On(const LinkOffered& event);
   void On(const LinkReady& event);
   void On(const DrainRequested& event);
+  void On(const SteerRequested& event) { steer_calls_.On(event); }
   void On(const LaunchChanged& event) { job_.LaunchChanged(event.launch); }
   // Syncs, as far as the job decides on them.
   void On(const SyncReceived& event);
@@ -160,6 +166,9 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   Attaching attaching_{&options_,  this,      &runs_,       &replicas_, &ended_runs_,
                        &founding_, &joining_, &start_gate_, &job_};
   Draining draining_{this, &replicas_, &attaching_, &founding_, &job_};
+  Steering steering_{
+      options_.host_name, options_.launch.machine, this, &replicas_, &draining_, &job_};
+  SteerCalls steer_calls_{this, &runs_, &steering_};
   LostNodes lost_nodes_{this, &runs_, &replicas_};
   Namesakes namesakes_{this};
   SplitBrain split_brain_{this, &replicas_, &namesakes_};
@@ -168,7 +177,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
 
   // What this node tells others, and operators.
   RunReporting run_reporting_{this, &runs_, &replicas_, &ended_runs_};
-  OperatorView operator_view_{this, &runs_, &replicas_};
+  OperatorView operator_view_{this, &runs_, &replicas_, &steering_};
 };
 
 }  // namespace weightmesh

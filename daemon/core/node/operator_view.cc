@@ -25,6 +25,12 @@ TopologySnapshot OperatorView::Topology(absl::Time now, absl::string_view run_id
         peer.info, !peer.silent(), peer.silent() ? peer.silence->reason : "",
         peer.heard_at == absl::InfinitePast() ? absl::ZeroDuration() : now - peer.heard_at});
   }
+  for (NodeSnapshot& node : topology.nodes) {
+    NodeStanding standing = steering_.StandingOf(node.info.node_id);
+    node.host_name = std::move(standing.host_name);
+    node.readiness = standing.readiness;
+    node.is_evicted = steering_.IsEvicted(node.info.node_id);
+  }
   for (const auto& [name, run] : runs_) {
     if (!run_id.empty() && name != run_id) continue;
     const std::string reason =
@@ -46,6 +52,7 @@ ReplicaSnapshot OperatorView::SnapshotOf(const Run& run, const Member& member) c
   const auto rank = run.started() ? run.view().RankOf(replica_id) : std::nullopt;
   snapshot.rank = rank.has_value() ? static_cast<int32_t>(*rank) : -1;
   snapshot.reachable = context_.HasPath(member);
+  snapshot.trainer = steering_.RowOf(member).value_or(TrainerRow{}).status;
   if (IsPresent(member)) {
     snapshot.share_period = SharePeriod(member.info.share.halvings, run.founding().segments);
     snapshot.share_reason = DescribeShare(run, member.info.share);
@@ -98,6 +105,7 @@ std::vector<ReplicaStatsSnapshot> OperatorView::Stats(absl::string_view run_id) 
     snapshot.info.mixed_round = replica->mixed_round();
     snapshot.statistics = replica->statistics();
     snapshot.shortfall = replica->ShortfallText();
+    snapshot.trainer = steering_.RowOf(*member).value_or(TrainerRow{}).status;
     snapshot.share_period = SharePeriod(member->info.share.halvings, run.founding().segments);
     for (uint32_t number = 0; number < run.roster_size(); ++number) {
       snapshot.source_names.push_back(run.MemberAt(number).info.name);

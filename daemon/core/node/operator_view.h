@@ -11,14 +11,16 @@
 #include "daemon/core/node/node_context.h"
 #include "daemon/core/replica/local_replicas.h"
 #include "daemon/core/run/run_table.h"
+#include "daemon/core/steering/steering.h"
 
 namespace weightmesh {
 
 class OperatorView {
  public:
   // All must outlive this.
-  OperatorView(const NodeContext* context, const RunTable* runs, const LocalReplicas* replicas)
-      : context_(*context), runs_(*runs), replicas_(*replicas) {}
+  OperatorView(const NodeContext* context, const RunTable* runs, const LocalReplicas* replicas,
+               const Steering* steering)
+      : context_(*context), runs_(*runs), replicas_(*replicas), steering_(*steering) {}
 
   // As the methods of NodeCore with these names say.
   TopologySnapshot Topology(absl::Time now, absl::string_view run_id) const;
@@ -35,6 +37,7 @@ class OperatorView {
   const NodeContext& context_;
   const RunTable& runs_;
   const LocalReplicas& replicas_;
+  const Steering& steering_;
 };
 
 }  // namespace weightmesh

@@ -26,6 +26,7 @@ LocalReplica::LocalReplica(const AttachRequested& request, ReplicaId replica, Ru
       waits_since_(context->now()),
       start_deadline_(context->now() + request.start_timeout),
       follows_progress_(request.follows_progress),
+      returns_(request.returns()),
       source_(attach_, replica, run, context, &statistics_, segment_bytes_, sends_per_peer_max,
               follows_progress_),
       agreement_(replica, run),

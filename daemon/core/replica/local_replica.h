@@ -39,6 +39,8 @@ class LocalReplica {
   ReplicaState state() const { return state_; }
   // Since when it waits for the run's start.
   absl::Time waits_since() const { return waits_since_; }
+  // As AttachRequested::returns.
+  bool returns() const { return returns_; }
   // When the replica gives up waiting for the run's start.
   absl::Time start_deadline() const { return start_deadline_; }
 
@@ -57,6 +59,8 @@ class LocalReplica {
   void FollowLead();
   // UpdatePage::invitation and weights_invitation.
   void Invite(uint64_t invitation, uint64_t weights_invitation);
+  // UpdatePage::request.
+  void Ask(steering::Request request);
   // Ends the attachment, and tells the trainer to join the run again. Ignored if it has ended.
   void CutOff(std::string reason);
   // The replica has caught up: it becomes active from a round that all others can hear of in time.
@@ -182,6 +186,7 @@ class LocalReplica {
   const absl::Time waits_since_;
   const absl::Time start_deadline_;
   const bool follows_progress_;
+  const bool returns_;
 
   ReplicaState state_ = ReplicaState::kWaiting;
   bool gone_ = false;

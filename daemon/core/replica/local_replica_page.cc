@@ -63,6 +63,12 @@ void LocalReplica::Invite(uint64_t invitation, uint64_t weights_invitation) {
   context_->Emit(page_);
 }
 
+void LocalReplica::Ask(steering::Request request) {
+  if (!started() || gone_ || page_.request == request) return;
+  page_.request = request;
+  context_->Emit(page_);
+}
+
 void LocalReplica::UpdateStanding() {
   if (!exact_.is_averaging()) standing_.Update(exact_.is_ready());
   const ReplicaInfo* const waiter = standing_.FindWaiter();

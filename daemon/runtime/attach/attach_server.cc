@@ -44,6 +44,7 @@ void SendLimitReached(absl::string_view reason, int socket, MessageWriter* write
 // Whether an attached trainer may send this message.
 bool MayFollowAttach(MessageType type, uint32_t payload_bytes) {
   if (type == MessageType::kBlob) return payload_bytes <= attach::kBlobBytesMax;
+  if (type == MessageType::kTrainerReport) return payload_bytes <= steering::kReportBytesMax;
   return (type == MessageType::kArenaReady || type == MessageType::kBlobRequest ||
           type == MessageType::kLeave) &&
          payload_bytes == 0;
@@ -286,6 +287,11 @@ void AttachServer::OnLaterMessage(AttachId id, Connection* connection, std::stri
       return handler_->OnBlob(id, std::move(payload));
     case MessageType::kBlobRequest:
       return handler_->OnBlobRequest(id);
+    case MessageType::kTrainerReport:
+      if (steering::Report report; steering::Decode(payload, &report)) {
+        return handler_->OnTrainerReport(id, std::move(report));
+      }
+      return Refuse(id, connection, ReplyCode::kInvalid, "a report cannot be decoded");
     case MessageType::kArenaReady:
       return handler_->OnArenaReady(id);
     default:

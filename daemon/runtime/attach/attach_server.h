@@ -23,6 +23,7 @@
 #include "daemon/runtime/loop/timer.h"
 #include "proto/attach.h"
 #include "proto/mail.h"
+#include "proto/steering.h"
 #include "proto/transfer.h"
 
 namespace weightmesh {
@@ -42,6 +43,8 @@ class AttachHandler {
   virtual void OnBlob(AttachId id, std::string blob) = 0;
   // The trainer asks for the blob of the others. Answer with SendBlob.
   virtual void OnBlobRequest(AttachId id) = 0;
+  // The trainer tells of its checkpoints and its plan.
+  virtual void OnTrainerReport(AttachId id, steering::Report report) = 0;
   // The trainer leaves in order. Answer with SendLeaveReply. Called at most once for each id.
   virtual void OnLeave(AttachId id) = 0;
   // In place of OnAttach: the connection is for a transfer. Its reports follow.

@@ -223,6 +223,10 @@ void Trainers::AnswerBlobRequest(AttachId id, const std::string& blob) {
   if (server_ != nullptr) server_->SendBlob(id, blob);
 }
 
+void Trainers::OnTrainerReport(AttachId id, steering::Report report) {
+  feed_(TrainerReported{id, std::move(report)});
+}
+
 // Reads the trainer's last commands first, since it has posted them before it left.
 void Trainers::OnLeave(AttachId id) {
   OnDoorbell(id);

@@ -91,6 +91,7 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   void OnArenaReady(AttachId id) override;
   void OnBlob(AttachId id, std::string blob) override;
   void OnBlobRequest(AttachId id) override;
+  void OnTrainerReport(AttachId id, steering::Report report) override;
   void OnLeave(AttachId id) override;
   void OnTransfer(AttachId id, transfer::Request request) override;
   void OnReport(AttachId id, transfer::Report report) override;

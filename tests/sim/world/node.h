@@ -114,6 +114,7 @@ class SimNode final : public SlotKeeper {
   void Run(const UpdatePage& action);
   void Run(const Deliver& action);
   void Run(const ShowScalars&) {}
+  void Run(const AnswerSteer&) {}
   void Run(const FinishLeave& action);
   void Run(const CutOff& action);
   void Run(const FreeArena& action);

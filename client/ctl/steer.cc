@@ -1,0 +1,115 @@
+// One call for each command, and its answer as text.
+#include "client/ctl/steer.h"
+
+#include <cstdint>
+#include <set>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+#include "client/ctl/table.h"
+#include "client/ctl/units.h"
+#include "daemon/control/base/json.h"
+#include "daemon/core/base/clean_text.h"
+
+namespace weightmesh::ctl {
+namespace {
+
+std::string CleanLine(const std::string& line) { return CleanText(line, line.size()) + "\n"; }
+
+template <typename Request>
+Request RequestForRun(const CommandLine& line) {
+  Request request;
+  request.set_run_id(line.run);
+  request.set_wait_ms(line.wait_ms);
+  return request;
+}
+
+template <typename Request>
+Request RequestForMachine(const CommandLine& line) {
+  Request request;
+  request.set_machine(line.machine);
+  request.set_wait_ms(line.wait_ms);
+  return request;
+}
+
+template <typename Reply>
+absl::StatusOr<SteerOutcome> OutcomeOf(const CommandLine& line, const absl::StatusOr<Reply>& reply,
+                                       SteerOutcome (*describe)(Command, const Reply&)) {
+  if (!reply.ok()) return reply.status();
+  SteerOutcome outcome = describe(line.command, *reply);
+  if (!line.json) return outcome;
+  absl::StatusOr<std::string> json = ToJson(*reply, /*one_line=*/false);
+  if (!json.ok()) return json.status();
+  return SteerOutcome{*std::move(json), outcome.is_complete};
+}
+
+}  // namespace
+
+bool IsSteering(Command command) {
+  return command == Command::kCheckpoint || command == Command::kStop ||
+         command == Command::kEvict || command == Command::kAdmit || command == Command::kUndrain;
+}
+
+SteerOutcome DescribeSaves(Command command, const v1::SaveReply& reply) {
+  Table table({{"REPLICA"}, {"HOST"}, {"STEP", Align::kRight}, {"CHECKPOINT"}});
+  std::set<uint64_t> steps;
+  int saved = 0;
+  int unable = 0;
+  for (const v1::ReplicaSave& save : reply.replicas()) {
+    const bool has_saved = save.state() == v1::SAVE_STATE_SAVED;
+    saved += has_saved ? 1 : 0;
+    unable += save.state() == v1::SAVE_STATE_UNABLE ? 1 : 0;
+    if (has_saved) steps.insert(save.step());
+    const std::string shard = save.run_id() == reply.run_id() ? "" : " of " + save.run_id();
+    table.AddRow({save.name() + shard, save.host_name().empty() ? "-" : save.host_name(),
+                  has_saved ? absl::StrCat(save.step()) : "-",
+                  has_saved ? save.path() : "none: " + save.problem()});
+  }
+  const bool is_complete = saved > 0 && saved + unable == reply.replicas_size();
+  std::string summary =
+      absl::StrCat("run ", reply.run_id(), ": ", saved, " of ", reply.replicas_size(),
+                   " replicas have ", command == Command::kStop ? "stopped and saved" : "saved");
+  if (steps.size() == 1) absl::StrAppend(&summary, " step ", *steps.begin());
+  if (steps.size() > 1)
+    absl::StrAppend(&summary, " steps ", *steps.begin(), " to ", *steps.rbegin());
+  if (command == Command::kStop && is_complete) {
+    absl::StrAppend(&summary, "; start the trainers again to resume");
+  }
+  return {table.ToText() + CleanLine(summary), is_complete};
+}
+
+SteerOutcome DescribeMachines(Command command, const v1::MachineReply& reply) {
+  const char* result = " accepts trainers";
+  if (command == Command::kEvict) result = " is evicted until you admit it";
+  if (command == Command::kAdmit) result = " is admitted";
+  SteerOutcome outcome{"", true};
+  for (const v1::SteeredNode& node : reply.nodes()) {
+    const std::string name = absl::StrCat(node.host_name(), node.host_name().empty() ? "(" : " (",
+                                          ShortId(node.node_id()), " at ", node.control_address());
+    outcome.is_complete = outcome.is_complete && node.problem().empty();
+    outcome.text +=
+        CleanLine(absl::StrCat(name, ")", node.problem().empty() ? result : ": " + node.problem()));
+  }
+  return outcome;
+}
+
+absl::StatusOr<SteerOutcome> Steer(const CommandLine& line, MeshClient* client) {
+  switch (line.command) {
+    case Command::kCheckpoint:
+      return OutcomeOf(line, client->Checkpoint(RequestForRun<v1::CheckpointRequest>(line)),
+                       DescribeSaves);
+    case Command::kStop:
+      return OutcomeOf(line, client->Stop(RequestForRun<v1::StopRequest>(line)), DescribeSaves);
+    case Command::kEvict:
+      return OutcomeOf(line, client->Evict(RequestForMachine<v1::EvictRequest>(line)),
+                       DescribeMachines);
+    case Command::kAdmit:
+      return OutcomeOf(line, client->Admit(RequestForMachine<v1::AdmitRequest>(line)),
+                       DescribeMachines);
+    default:
+      return OutcomeOf(line, client->Undrain(RequestForMachine<v1::UndrainRequest>(line)),
+                       DescribeMachines);
+  }
+}
+
+}  // namespace weightmesh::ctl

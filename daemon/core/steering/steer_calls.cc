@@ -1,0 +1,178 @@
+// The open calls, and the actions on runs: checkpoint and stop.
+#include "daemon/core/steering/steer_calls.h"
+
+#include <algorithm>
+#include <optional>
+#include <set>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+#include "daemon/core/base/clean_text.h"
+
+namespace weightmesh {
+namespace {
+
+// A replica that joins its run again is gone for a moment, and may still answer afterwards.
+constexpr absl::Duration kReturnAwaited = absl::Seconds(3);
+
+bool IsOnRun(SteerAction action) {
+  return action == SteerAction::kCheckpoint || action == SteerAction::kStop;
+}
+
+// Names the replicas that cannot follow, with the reason of the first.
+std::string DescribeUnable(const std::vector<ReplicaSave>& replicas) {
+  std::vector<std::string> names;
+  std::string problem;
+  for (const ReplicaSave& replica : replicas) {
+    if (replica.state != SaveState::kUnable) continue;
+    if (names.empty()) problem = replica.problem;
+    if (replica.problem == problem) names.push_back(replica.name);
+  }
+  return names.empty() ? "" : absl::StrCat(problem, " (", ListNames(names), ")");
+}
+
+}  // namespace
+
+void SteerCalls::On(const SteerRequested& event) {
+  const SteerRequest& request = event.request;
+  Call call{request.action, context_->now() + request.wait};
+  absl::Status begun = absl::ResourceExhaustedError(absl::StrCat(
+      kSteerCallsMax, " actions wait for their results here; try again later, or elsewhere"));
+  if (calls_.size() < kSteerCallsMax) {
+    begun = IsOnRun(request.action) ? BeginSave(request.name, &call)
+                                    : BeginOnMachine(request.name, &call);
+  }
+  if (!begun.ok()) return context_->Emit(AnswerSteer{event.call, begun});
+  calls_.emplace(event.call, std::move(call));
+  AnswerFinished();
+}
+
+void SteerCalls::AnswerFinished() {
+  for (auto entry = calls_.begin(); entry != calls_.end();) {
+    Call& call = entry->second;
+    const bool is_finished = IsOnRun(call.action) ? UpdateSaves(&call) : UpdateNodes(&call);
+    if (is_finished || context_->now() >= call.deadline) {
+      context_->Emit(AnswerSteer{entry->first, std::move(call.result)});
+      entry = calls_.erase(entry);
+    } else {
+      ++entry;
+    }
+  }
+}
+
+bool SteerCalls::AwaitsStop() const {
+  return std::ranges::any_of(
+      calls_, [](const auto& entry) { return entry.second.action == SteerAction::kStop; });
+}
+
+bool SteerCalls::Trains(const Member& member) const {
+  return TakesPart(member.info.state) && !member.host_gone;
+}
+
+bool SteerCalls::HasStopped(const Member& member) const {
+  const std::optional<TrainerRow> row = steering_->RowOf(member);
+  return row.has_value() && row->has_stopped;
+}
+
+// A run that has stopped counts if none trains, so that a repeated stop gets the same answer.
+absl::StatusOr<std::string> SteerCalls::FindRun(const std::string& name) const {
+  std::set<std::string> training;
+  std::set<std::string> stopped;
+  for (const auto& [run_id, run] : runs_) {
+    if (run->config().is_transfer) continue;
+    for (const auto& [replica, member] : run->members()) {
+      if (Trains(member)) training.emplace(WithoutShard(run_id));
+      if (HasStopped(member)) stopped.emplace(WithoutShard(run_id));
+    }
+  }
+  const std::string whole(WithoutShard(name));
+  if (training.contains(whole) || stopped.contains(whole)) return whole;
+  const std::set<std::string>& known = training.empty() ? stopped : training;
+  if (known.empty()) return absl::FailedPreconditionError("no run trains in this mesh");
+  if (name.empty() && known.size() == 1) return *known.begin();
+  const std::string list = ListNames({known.begin(), known.end()});
+  if (name.empty()) return absl::InvalidArgumentError("name one of the runs: " + list);
+  return absl::NotFoundError(absl::StrCat("no run named \"", CleanText(name, kHostNameBytesMax),
+                                          "\" trains; there are ", list));
+}
+
+std::string SteerCalls::WhyUnable(const Member& member) const {
+  if (!context_->IsReachable(member)) return "";  // it may come back
+  if (steering_->StandingOf(member.node).readiness == Readiness::kUnknown) {
+    return "the daemon is of an earlier release: upgrade it";
+  }
+  const std::optional<TrainerRow> row = steering_->RowOf(member);
+  if (row.has_value() && row->status.is_steerable) return "";
+  return "the trainer takes no requests: it needs Mesh(checkpoint=), a MeshCallback or "
+         "weightmesh_poll_requests, and must have begun to train";
+}
+
+absl::Status SteerCalls::BeginSave(const std::string& name, Call* call) {
+  const absl::StatusOr<std::string> found = FindRun(name);
+  if (!found.ok()) return found.status();
+  const bool stops = call->action == SteerAction::kStop;
+  std::vector<ReplicaSave>& replicas = call->result.replicas;
+  bool trains = false;
+  for (const auto& [run_id, run] : runs_) {
+    if (WithoutShard(run_id) != *found || run->config().is_transfer) continue;
+    for (const auto& [replica, member] : run->members()) {
+      if (!Trains(member) && !(stops && HasStopped(member))) continue;
+      trains |= Trains(member);
+      const std::string problem = WhyUnable(member);
+      replicas.push_back({.run_id = run_id,
+                          .name = member.info.name,
+                          .node = member.node,
+                          .host_name = steering_->StandingOf(member.node).host_name,
+                          .state = problem.empty() ? SaveState::kPending : SaveState::kUnable,
+                          .problem = problem});
+    }
+  }
+  if (replicas.empty()) return absl::FailedPreconditionError("run " + *found + " has stopped");
+  std::ranges::stable_sort(replicas, {}, &ReplicaSave::name);
+  const std::string unable = DescribeUnable(replicas);
+  if (stops && !unable.empty()) {
+    return absl::FailedPreconditionError(absl::StrCat(
+        "run ", *found, " trains on, because not all of its replicas can stop: ", unable));
+  }
+  if (std::ranges::count(replicas, SaveState::kPending, &ReplicaSave::state) == 0) {
+    return absl::FailedPreconditionError(
+        absl::StrCat("no trainer of run ", *found, " can write a checkpoint: ", unable));
+  }
+  call->result.run_id = *found;
+  call->seen_at.assign(replicas.size(), context_->now());
+  const OrderKind kind = stops ? OrderKind::kStop : OrderKind::kCheckpoint;
+  if (trains) call->order = steering_->Give({.kind = kind, .run_id = *found});
+  return absl::OkStatus();
+}
+
+bool SteerCalls::UpdateSaves(Call* call) const {
+  bool is_finished = true;
+  for (size_t k = 0; k < call->result.replicas.size(); ++k) {
+    ReplicaSave& save = call->result.replicas[k];
+    if (save.state != SaveState::kPending) continue;
+    Run* const run = runs_.Find(save.run_id);
+    const Member* member =
+        run == nullptr ? nullptr : run->Find(MakeReplicaId(save.run_id, save.name));
+    const std::optional<TrainerRow> row =
+        member == nullptr ? std::nullopt : steering_->RowOf(*member);
+    if (member != nullptr && context_->IsReachable(*member)) call->seen_at[k] = context_->now();
+    if (row.has_value() && (row->has_stopped || std::ranges::count(row->answered, call->order))) {
+      save.problem = row->status.checkpoint_error;
+      save.state = save.problem.empty() ? SaveState::kSaved : SaveState::kFailed;
+      if (save.state == SaveState::kFailed) continue;
+      save.step = row->status.checkpoint_step;
+      save.path = row->status.checkpoint_path;
+    } else if (context_->now() >= call->seen_at[k] + kReturnAwaited) {
+      save.state = SaveState::kLost;
+      save.problem = member != nullptr && IsLive(member->info.state)
+                         ? "its daemon does not answer"
+                         : "it has left the run or died, without an answer";
+    } else {
+      save.problem = "it has not answered yet, and saves after its present step";
+      is_finished = false;
+    }
+  }
+  return is_finished;
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,70 @@
+// SteerCalls: checks an operator's call, starts its action, and answers when that is complete or
+// the caller's time is over; core thread.
+//
+// An action that some daemon or trainer could not carry out is refused as a whole, except for a
+// checkpoint, which is useful even if only one trainer writes it.
+//
+// steer_calls.cc has the actions on runs, and steer_calls_machines.cc those on machines.
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <string>
+#include <vector>
+
+#include "absl/status/status.h"
+#include "absl/status/statusor.h"
+#include "absl/time/time.h"
+#include "daemon/core/node/node_context.h"
+#include "daemon/core/run/run_table.h"
+#include "daemon/core/steering/machine_names.h"
+#include "daemon/core/steering/steering.h"
+
+namespace weightmesh {
+
+class SteerCalls {
+ public:
+  // All must outlive this.
+  SteerCalls(NodeContext* context, const RunTable* runs, Steering* steering)
+      : context_(context), runs_(*runs), steering_(steering) {}
+
+  // AnswerSteer follows exactly once, perhaps in a later Step.
+  void On(const SteerRequested& event);
+  // To be called after each sync and each report of a trainer, and several times a second.
+  void AnswerFinished();
+  // Whether an operator still waits for the result of a stop.
+  bool AwaitsStop() const;
+
+ private:
+  struct Call {
+    SteerAction action = SteerAction::kCheckpoint;
+    absl::Time deadline;
+    OrderId order = 0;
+    SteerResult result = {};
+    std::vector<absl::Time> seen_at = {};  // of result.replicas: when each was last reachable
+  };
+
+  // steer_calls.cc. The two Update methods return whether the call has nothing left to wait for.
+  absl::Status BeginSave(const std::string& name, Call* call);
+  absl::StatusOr<std::string> FindRun(const std::string& name) const;
+  bool Trains(const Member& member) const;
+  bool HasStopped(const Member& member) const;
+  std::string WhyUnable(const Member& member) const;
+  bool UpdateSaves(Call* call) const;
+
+  // steer_calls_machines.cc
+  absl::Status BeginOnMachine(const std::string& name, Call* call);
+  std::vector<NamedNode> AllNodes() const;
+  absl::Status Evict(const NamedNode& node);
+  void Admit(const NamedNode& node);
+  absl::Status Undrain(const NamedNode& node);
+  bool Answers(NodeId node) const;
+  bool UpdateNodes(Call* call) const;
+
+  NodeContext* const context_;
+  const RunTable& runs_;
+  Steering* const steering_;
+  std::map<uint64_t, Call> calls_;  // at most kSteerCallsMax
+};
+
+}  // namespace weightmesh

@@ -1,0 +1,129 @@
+// The actions on machines: evict, admit and undrain.
+#include <map>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+#include "daemon/core/steering/steer_calls.h"
+
+namespace weightmesh {
+namespace {
+
+absl::Status CannotSteer(const NamedNode& node, absl::string_view why) {
+  return absl::FailedPreconditionError(
+      absl::StrCat(DescribeMachine(node.node, node.host_name, node.control_address), " ", why));
+}
+
+}  // namespace
+
+bool SteerCalls::Answers(NodeId node) const {
+  const Peer* peer = context_->mesh().Find(node);
+  return node == context_->self().node_id || (peer != nullptr && !peer->silent());
+}
+
+// The mesh forgets a daemon that is gone, but an evicted machine must keep its names.
+std::vector<NamedNode> SteerCalls::AllNodes() const {
+  std::map<NodeId, NamedNode> nodes;
+  const auto add = [&](const NodeInfo& info) {
+    const NodeStanding standing = steering_->StandingOf(info.node_id);
+    nodes[info.node_id] = {
+        info.node_id, standing.machine,     standing.host_name, info.control_address,
+        {},           Answers(info.node_id)};
+  };
+  add(context_->self());
+  for (const auto& [node, peer] : context_->mesh().peers()) add(peer.info);
+  for (const auto& [node, row] : steering_->evictions().all()) {
+    if (Answers(node)) continue;
+    nodes[node] = {node, row.machine, row.host_name, row.control_address};
+  }
+  for (const auto& [run_id, run] : runs_) {
+    for (const auto& [replica, member] : run->members()) {
+      const auto host = nodes.find(member.node);
+      if (host != nodes.end()) host->second.replica_names.push_back(member.info.name);
+    }
+  }
+  std::vector<NamedNode> all;
+  all.reserve(nodes.size());
+  for (auto& [node, named] : nodes) all.push_back(std::move(named));
+  return all;
+}
+
+absl::Status SteerCalls::BeginOnMachine(const std::string& name, Call* call) {
+  const bool means_self = name.empty() && call->action == SteerAction::kUndrain;
+  const absl::StatusOr<std::vector<NamedNode>> found =
+      FindMachine(means_self ? context_->self().node_id.ToString() : name, AllNodes());
+  if (!found.ok()) return found.status();
+  for (const NamedNode& node : *found) {
+    const bool is_old = steering_->StandingOf(node.node).readiness == Readiness::kUnknown &&
+                        steering_->evictions().VersionOf(node.node) == 0;
+    if (is_old && call->action != SteerAction::kAdmit) {
+      return CannotSteer(node,
+                         "has a daemon of an earlier release, which cannot do that; end or "
+                         "restart it on its machine");
+    }
+  }
+  for (const NamedNode& node : *found) {
+    absl::Status begun;
+    if (call->action == SteerAction::kEvict) begun = Evict(node);
+    if (call->action == SteerAction::kAdmit) Admit(node);
+    if (call->action == SteerAction::kUndrain) begun = Undrain(node);
+    if (!begun.ok()) return begun;
+    call->result.nodes.push_back({node.node, node.host_name, node.control_address});
+  }
+  return absl::OkStatus();
+}
+
+absl::Status SteerCalls::Evict(const NamedNode& node) {
+  const Evictions& evictions = steering_->evictions();
+  if (evictions.Find(node.node, node.machine) != nullptr) return absl::OkStatus();
+  if (steering_->Change({node.node, node.machine, node.host_name, node.control_address,
+                         evictions.VersionOf(node.node) + 1})) {
+    return absl::OkStatus();
+  }
+  return absl::ResourceExhaustedError(absl::StrCat(
+      kEvictionsMax, " machines are evicted already; admit one that no longer exists"));
+}
+
+void SteerCalls::Admit(const NamedNode& node) {
+  while (const Eviction* row = steering_->evictions().Find(node.node, node.machine)) {
+    Eviction admitted = *row;
+    ++admitted.version;
+    steering_->Change(admitted);
+  }
+}
+
+// This daemon may not have heard of a recent drain yet, so it gives the order in any case.
+absl::Status SteerCalls::Undrain(const NamedNode& node) {
+  if (steering_->evictions().Find(node.node, node.machine) != nullptr) {
+    return CannotSteer(node, "is evicted; admit it instead");
+  }
+  if (steering_->StandingOf(node.node).readiness == Readiness::kEnding) {
+    return CannotSteer(node, "drains because its daemon ends; start that again");
+  }
+  steering_->Give({.kind = OrderKind::kUndrain, .target = node.node});
+  return absl::OkStatus();
+}
+
+bool SteerCalls::UpdateNodes(Call* call) const {
+  bool is_finished = true;
+  for (SteeredNode& node : call->result.nodes) {
+    const NodeStanding standing = steering_->StandingOf(node.node);
+    const bool answers = Answers(node.node);
+    bool is_done = answers && standing.readiness == Readiness::kOpen;
+    if (call->action == SteerAction::kAdmit) is_done = !answers || !standing.knows_eviction;
+    if (call->action == SteerAction::kEvict) {
+      is_done = standing.readiness == Readiness::kEnding ||
+                (standing.knows_eviction && standing.readiness == Readiness::kDrained);
+    }
+    if (is_done) {
+      node.problem = "";
+    } else if (answers) {
+      node.problem = "its daemon has not confirmed it yet";
+      is_finished = false;
+    } else {
+      node.problem = "its daemon does not answer, and is told when it does again";
+    }
+  }
+  return is_finished;
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,174 @@
+// The record of a sync, and what follows from it on this daemon.
+#include "daemon/core/steering/steering.h"
+
+#include <algorithm>
+#include <set>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+#include "daemon/core/steering/machine_names.h"
+
+namespace weightmesh {
+namespace {
+
+// How long after their last transfer the replicas of an evicted daemon may still take to leave.
+constexpr absl::Duration kEvictionPatience = absl::Seconds(5);
+
+}  // namespace
+
+Steering::Steering(std::string host_name, MachineId machine, NodeContext* context,
+                   const LocalReplicas* replicas, Draining* draining, Job* job)
+    : host_name_(std::move(host_name)),
+      machine_(machine),
+      context_(context),
+      draining_(draining),
+      job_(job),
+      trainers_(context, replicas, &orders_) {}
+
+// --- operators of this daemon ---
+
+OrderId Steering::Give(Order order) {
+  const NodeInfo& self = context_->self();
+  order.origin = self.node_id;
+  order.id =
+      MakeRunKey(absl::StrCat(self.node_id.ToString(), " ", self.session, " ", ++orders_given_));
+  Take(order);
+  Follow();
+  SpreadToAll();
+  return order.id;
+}
+
+bool Steering::Change(const Eviction& row) {
+  if (!Take(row)) return false;
+  Follow();
+  SpreadToAll();
+  return true;
+}
+
+void Steering::SpreadToAll() {
+  context_->mesh().SpreadNews([this] {
+    std::set<NodeId> all;
+    for (const auto& [node, other] : others_) all.insert(node);
+    return all;
+  });
+}
+
+// --- other daemons, trainers and time ---
+
+SteeringRecord Steering::Record() const {
+  return {.host_name = host_name_,
+          .readiness = draining_->readiness(),
+          .is_evicted = is_evicted_,
+          .trainers = trainers_.Report(),
+          .orders = orders_.Report(context_->now()),
+          .evictions = evictions_.Report()};
+}
+
+void Steering::Merge(const SyncMessage& message) {
+  const SteeringRecord& theirs = message.steering;
+  others_[message.self.node_id] = {
+      {theirs.host_name, message.job.machine, theirs.readiness, theirs.is_evicted},
+      theirs.trainers,
+      context_->now()};
+  for (const Eviction& row : theirs.evictions) Take(row);
+  for (const Order& order : theirs.orders) Take(order);
+  if (!theirs.evictions.empty() || !theirs.orders.empty()) Follow();
+}
+
+void Steering::On(const TrainerReported& event) {
+  trainers_.Take(event.attach, event.report);
+  Follow();
+}
+
+void Steering::Tick() {
+  orders_.ForgetOld(context_->now());
+  Follow();
+}
+
+void Steering::Take(const Order& order) {
+  if (!orders_.Add(context_->now(), order)) return;
+  const std::string who = absl::StrCat("an operator at ", Describe(order.origin));
+  if (order.kind != OrderKind::kUndrain) {
+    const char* const what = order.kind == OrderKind::kStop ? " to stop" : " for a checkpoint";
+    return context_->Inform(absl::StrCat(who, " asks run ", order.run_id, what));
+  }
+  context_->Inform(absl::StrCat(who, " undrains ", Describe(order.target)));
+  if (order.target != context_->self().node_id || is_evicted_) return;
+  draining_->End(/*begun_by=*/context_->now() - order.age);
+}
+
+bool Steering::Take(const Eviction& row) {
+  const bool was_evicted = evictions_.VersionOf(row.node) % 2 == 1;
+  if (!evictions_.Merge(row)) return false;
+  if (row.holds() != was_evicted) {
+    context_->Inform(absl::StrCat("an operator has ", row.holds() ? "evicted " : "admitted ",
+                                  DescribeMachine(row.node, row.host_name, row.control_address)));
+  }
+  return true;
+}
+
+std::string Steering::Describe(NodeId node) const {
+  const Peer* peer = context_->mesh().Find(node);
+  if (peer == nullptr && node != context_->self().node_id) return "node " + node.ToString();
+  const NodeInfo& info = peer != nullptr ? peer->info : context_->self();
+  return DescribeMachine(node, StandingOf(node).host_name, info.control_address);
+}
+
+void Steering::Follow() {
+  trainers_.Follow([this](const Run& run) { return IsStopping(run); });
+  FollowEviction();
+  // The launcher ends its trainers, so it hears of an eviction when their replicas have left.
+  job_->Steer(trainers_.AnyStops(), is_evicted_ && draining_->readiness() != Readiness::kDraining);
+}
+
+void Steering::FollowEviction() {
+  const bool is_evicted = IsEvicted(context_->self().node_id);
+  if (std::exchange(is_evicted_, is_evicted) == is_evicted) return;
+  if (is_evicted) {
+    drains_for_eviction_ = !draining_->has_begun();
+    if (drains_for_eviction_) {
+      draining_->Begin({.deadline = kEvictionPatience, .follows_progress = true});
+    }
+  } else if (drains_for_eviction_) {
+    draining_->End(/*begun_by=*/context_->now());
+  }
+  SpreadToAll();
+}
+
+bool Steering::IsStopping(const Run& run) const {
+  return std::ranges::any_of(run.members(), [this](const auto& entry) {
+    if (!context_->IsReachable(entry.second)) return false;
+    const std::optional<TrainerRow> row = RowOf(entry.second);
+    return row.has_value() && row->status.stops;
+  });
+}
+
+// --- what is known ---
+
+NodeStanding Steering::StandingOf(NodeId node) const {
+  if (node == context_->self().node_id) {
+    return {host_name_, machine_, draining_->readiness(), is_evicted_};
+  }
+  const auto found = others_.find(node);
+  return found == others_.end() ? NodeStanding{} : found->second.standing;
+}
+
+bool Steering::IsEvicted(NodeId node) const {
+  return !evictions_.all().empty() && evictions_.Find(node, StandingOf(node).machine) != nullptr;
+}
+
+std::optional<TrainerRow> Steering::RowOf(const Member& member) const {
+  if (member.node == context_->self().node_id) return trainers_.Find(member.info.replica_id);
+  const auto other = others_.find(member.node);
+  if (other == others_.end()) return std::nullopt;
+  const std::vector<TrainerRow>& rows = other->second.trainers;
+  const auto found = std::ranges::find(rows, member.info.replica_id, &TrainerRow::replica);
+  if (found == rows.end()) return std::nullopt;
+  TrainerRow row = *found;
+  if (!row.status.checkpoint_path.empty()) {
+    row.status.checkpoint_age += context_->now() - other->second.told_at;
+  }
+  return row;
+}
+
+}  // namespace weightmesh

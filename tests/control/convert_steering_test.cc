@@ -1,0 +1,60 @@
+// A SteeringRecord on its way between daemons.
+#include "daemon/control/peer/convert_steering.h"
+
+#include <gtest/gtest.h>
+
+#include <string>
+
+#include "daemon/control/base/message_limits.h"
+#include "daemon/core/base/clean_text.h"
+#include "daemon/core/messages/sync_message.h"
+
+namespace weightmesh::convert_steering_test {
+
+TEST(ConvertSteering, ARecordComesBackAsItWasSent) {
+  const TrainerStatus status{true, true, 1, 2, "/data/run.pt", 3, absl::Seconds(4), "no space"};
+  const SteeringRecord record{"node-a",
+                              Readiness::kDrained,
+                              true,
+                              {{{5, 6}, status, true, {7, 8}}},
+                              {{9, OrderKind::kStop, "run", {10, 11}, {12, 13}, absl::Seconds(14)}},
+                              {{{15, 16}, 17, "node-b", "10.0.0.2:7473", 18}}};
+  EXPECT_EQ(FromProto(ToProto(record)), record);
+}
+
+TEST(ConvertSteering, AnOlderDaemonIsToldFromANewerOne) {
+  v1::SteeringRecord proto;
+  EXPECT_EQ(FromProto(proto).readiness, Readiness::kUnknown);
+  proto.set_readiness(static_cast<v1::Readiness>(7));
+  proto.add_orders()->set_kind(static_cast<v1::OrderKind>(4));
+  EXPECT_EQ(FromProto(proto).readiness, Readiness::kDrained);
+  EXPECT_TRUE(FromProto(proto).orders.empty());
+}
+
+TEST(ConvertSteering, ARecordOfAPeerIsCutToItsLimits) {
+  const std::string text = "\x1b[2J" + std::string(5000, 'x');
+  v1::SteeringRecord proto;
+  proto.set_host_name(text);
+  proto.add_evictions()->set_version(UINT64_MAX);
+  proto.add_trainers()->mutable_status()->set_checkpoint_path(text);
+  for (size_t k = 0; k <= kReplicasPerSenderMax; ++k) {
+    proto.add_trainers();
+    proto.mutable_trainers(0)->add_answered(k);
+    proto.add_orders()->set_kind(v1::ORDER_KIND_STOP);
+    proto.add_evictions()->set_version(1);
+  }
+  proto.mutable_orders(0)->set_age_ms(UINT64_MAX);
+  const SteeringRecord record = FromProto(proto);
+  EXPECT_EQ(record.trainers.size(), kReplicasPerSenderMax);
+  EXPECT_EQ(record.trainers[0].answered.size(), kOrdersMax);
+  EXPECT_EQ(record.orders.size(), kOrdersMax);
+  EXPECT_EQ(record.orders[0].age, kRunAgeMax);
+  EXPECT_EQ(record.evictions.size(), kEvictionsMax);
+  EXPECT_EQ(record.evictions[0].version, 1U);
+  for (const std::string& each : {record.host_name, record.trainers[0].status.checkpoint_path}) {
+    EXPECT_TRUE(IsCleanText(each));
+    EXPECT_LT(each.size(), 1100U);
+  }
+}
+
+}  // namespace weightmesh::convert_steering_test

@@ -1,0 +1,90 @@
+// The results of an operator's actions as text, and whether they count as complete.
+#include "client/ctl/steer.h"
+
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <string>
+
+#include "client/ctl/render.h"
+
+namespace weightmesh::ctl::steer_test {
+namespace {
+
+using ::testing::AllOf;
+using ::testing::ContainsRegex;
+using ::testing::HasSubstr;
+
+v1::SaveReply WithSecondReplica(v1::SaveState state) {
+  v1::SaveReply reply;
+  reply.set_run_id("gpt");
+  for (const std::string host : {"a", "b"}) {
+    v1::ReplicaSave& save = *reply.add_replicas();
+    save.set_run_id("gpt");
+    save.set_name(host + "/0");
+    save.set_host_name(host);
+    save.set_state(host == "a" ? v1::SAVE_STATE_SAVED : state);
+    save.set_step(120);
+    save.set_path("/data/gpt.pt");
+    save.set_problem("the reason");
+  }
+  return reply;
+}
+
+TEST(Steer, AStopNamesItsStepAndPaths) {
+  const SteerOutcome outcome =
+      DescribeSaves(Command::kStop, WithSecondReplica(v1::SAVE_STATE_SAVED));
+  EXPECT_TRUE(outcome.is_complete);
+  EXPECT_EQ(outcome.text,
+            "REPLICA  HOST  STEP  CHECKPOINT\n"
+            "a/0      a      120  /data/gpt.pt\n"
+            "b/0      b      120  /data/gpt.pt\n"
+            "run gpt: 2 of 2 replicas have stopped and saved step 120; start the trainers again to "
+            "resume\n");
+}
+
+TEST(Steer, ACheckpointIsCompleteWhenAllThatCanHaveSaved) {
+  for (const v1::SaveState state : {v1::SAVE_STATE_UNABLE, v1::SAVE_STATE_PENDING,
+                                    v1::SAVE_STATE_FAILED, v1::SAVE_STATE_LOST}) {
+    const SteerOutcome outcome = DescribeSaves(Command::kCheckpoint, WithSecondReplica(state));
+    EXPECT_EQ(outcome.is_complete, state == v1::SAVE_STATE_UNABLE);
+    EXPECT_THAT(outcome.text, AllOf(HasSubstr("-  none: the reason\n"), HasSubstr("1 of 2")));
+  }
+}
+
+TEST(Steer, AMachineThatHasNotConfirmedIsNoSuccess) {
+  v1::MachineReply reply;
+  v1::SteeredNode& node = *reply.add_nodes();
+  node.set_node_id("0123456789");
+  node.set_host_name("a\x1b");
+  node.set_control_address("10.0.0.1:7473");
+  node.set_problem("silent");
+  const SteerOutcome outcome = DescribeMachines(Command::kEvict, reply);
+  EXPECT_FALSE(outcome.is_complete);
+  EXPECT_EQ(outcome.text, "a? (01234567 at 10.0.0.1:7473): silent\n");
+}
+
+TEST(Steer, TheTopologyShowsHostsDrainsAndCheckpoints) {
+  v1::Topology topology;
+  for (const std::string host : {"drain-me", "evict-me"}) {
+    v1::Node& node = *topology.add_nodes();
+    node.mutable_info()->set_node_id(host);
+    node.set_host_name(host + ".lan");
+    node.set_reachable(true);
+    node.set_readiness(v1::READINESS_DRAINED);
+    node.set_is_evicted(host == "evict-me");
+  }
+  v1::Replica& replica = *topology.add_replicas();
+  replica.set_node_id("drain-me");
+  replica.mutable_info()->set_state(v1::REPLICA_STATE_LEFT);
+  replica.mutable_trainer()->set_checkpoint_path("gpt.pt");
+  replica.mutable_trainer()->set_checkpoint_step(7);
+  replica.mutable_trainer()->set_checkpoint_age_ms(2500);
+  EXPECT_THAT(RenderTopology(topology),
+              AllOf(ContainsRegex("drain-me +drain-me.lan +drained, reachable\n"),
+                    ContainsRegex("evict-me.lan +evicted, reachable\n"),
+                    ContainsRegex("drain-me.lan +left +0 +0 +step 7, 2.50 s ago\n")));
+}
+
+}  // namespace
+}  // namespace weightmesh::ctl::steer_test

@@ -1,0 +1,141 @@
+// SteeredMesh: daemons with a trainer each that follows an operator's requests, and that operator.
+#pragma once
+
+#include <algorithm>
+#include <cstdint>
+#include <functional>
+#include <map>
+#include <memory>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "absl/strings/str_cat.h"
+#include "tests/sim/world/simulator.h"
+#include "tests/sim/world/step_trainer.h"
+
+namespace weightmesh::sim {
+
+// It reports as client/src/replica/operator_link.cc does. At a stop it saves its own step.
+class SteeredTrainer final : public StepTrainer {
+ public:
+  using StepTrainer::StepTrainer;
+
+  void Poll(absl::Duration now) override {
+    StepTrainer::Poll(now);
+    if (!is_steerable || phase_ != Phase::kComputing || now < paused_until_) return;
+    if (std::exchange(reported_in_, attach_) != attach_) {
+      report_.answered = 0;
+      Ring(TrainerReported{attach_, report_});
+    }
+    const steering::Request request = arena_->page.request;
+    if (request.ticket <= report_.answered) return;
+    ++saves;
+    report_.answered = request.ticket;
+    report_.step = model_.step;
+    report_.path = name_ + ".pt";
+    report_.error = disk_error;
+    Ring(TrainerReported{attach_, report_});
+    if (request.stops && disk_error.empty()) Kill();
+  }
+
+  bool is_steerable = true;
+  std::string disk_error;
+  uint32_t saves = 0;
+
+ private:
+  AttachId reported_in_{};
+  steering::Report report_{.is_steerable = true};
+};
+
+class SteeredMesh final : private Observer {
+ public:
+  static constexpr absl::Duration kStepTime = absl::Milliseconds(100);
+
+  // The daemons of the last `spare` nodes do not run yet. No trainer does.
+  SteeredMesh(uint64_t seed, uint32_t nodes, uint32_t spare = 0)
+      : sim_(OptionsFor(seed, nodes + spare)) {
+    sim_.Watch(this);
+    for (uint32_t k = 0; k < nodes; ++k) sim_.node(k).Start();
+  }
+
+  // Replica "replica <node>" of a run that starts with `founders`.
+  SteeredTrainer& Start(uint32_t node, uint32_t founders, uint64_t step = 0,
+                        const std::string& run_id = "run") {
+    FoundingRecord founding{sim_.options().run, Digest{1, 2}, kWeightsCopied, kNoRound, 2, 2};
+    founding.config.replicas_min = founders;
+    return *trainers_.emplace_back(
+        std::make_unique<SteeredTrainer>(&sim_.node(node), absl::StrCat("replica ", node), founding,
+                                         StepModel{.step = step, .origin = 1}, kStepTime, run_id));
+  }
+
+  // Runs until `done`, or returns false after `limit`.
+  bool Run(
+      absl::Duration limit, const std::function<bool()>& done = [] { return false; }) {
+    for (const absl::Duration end = sim_.elapsed() + limit; sim_.elapsed() < end;) {
+      if (done()) return true;
+      sim_.RunFor(absl::Milliseconds(20));
+      for (const auto& trainer : trainers_) trainer->Poll(sim_.elapsed());
+    }
+    return false;
+  }
+
+  // Returns the number of the call, for Await.
+  uint64_t Call(uint32_t node, SteerAction action, std::string name = "",
+                absl::Duration wait = absl::Seconds(10)) {
+    sim_.node(node).Post(absl::ZeroDuration(),
+                         SteerRequested{++calls_, {action, std::move(name), wait}});
+    return calls_;
+  }
+  absl::StatusOr<SteerResult> Await(uint64_t call) {
+    if (Run(absl::Minutes(2), [&] { return answers_.contains(call); })) return answers_.at(call);
+    return absl::DeadlineExceededError("the daemon has not answered");
+  }
+  absl::StatusOr<SteerResult> Ask(uint32_t node, SteerAction action, std::string name = "") {
+    return Await(Call(node, action, std::move(name)));
+  }
+
+  // How the daemon `viewer` shows `node` to operators.
+  NodeSnapshot Shown(uint32_t viewer, uint32_t node) {
+    for (NodeSnapshot& each : sim_.node(viewer).core().Topology(absl::UnixEpoch(), "").nodes) {
+      if (each.info.node_id == sim_.node(node).id()) return std::move(each);
+    }
+    return {};
+  }
+  size_t CountInLog(uint32_t node, const std::string& words) {
+    return std::ranges::count_if(sim_.node(node).log(), [&words](const std::string& line) {
+      return line.find(words) != std::string::npos;
+    });
+  }
+
+  Simulator& sim() { return sim_; }
+  const std::vector<std::unique_ptr<SteeredTrainer>>& trainers() const { return trainers_; }
+
+ private:
+  static SimOptions OptionsFor(uint64_t seed, uint32_t nodes) {
+    SimOptions options;
+    options.seed = seed;
+    options.nodes = nodes;
+    options.segments = 2;
+    options.keepalive = absl::Seconds(2);
+    options.run.counts_steps = true;
+    options.run.round_deadline = absl::Seconds(1);
+    return options;
+  }
+
+  void OnStep(absl::Time /*now*/, uint32_t /*node*/, const Event& /*event*/,
+              absl::Span<const Action> actions) override {
+    for (const Action& action : actions) {
+      if (const auto* answer = std::get_if<AnswerSteer>(&action)) {
+        answers_.emplace(answer->call, answer->result);
+      }
+    }
+  }
+
+  std::vector<std::unique_ptr<SteeredTrainer>> trainers_;
+  std::map<uint64_t, absl::StatusOr<SteerResult>> answers_;
+  uint64_t calls_ = 0;
+  Simulator sim_;
+};
+
+}  // namespace weightmesh::sim
