@@ -67,6 +67,7 @@ add_library(weightmesh_client_objects OBJECT
   src/model/local_model.cc
   src/model/tensor_plan.cc
   src/replica/attachment.cc
+  src/replica/operator_link.cc
   src/replica/rounding_watch.cc
   src/replica/turn_sampler.cc
   src/replica/watches.cc
@@ -165,7 +166,7 @@ install(TARGETS weightmesh EXPORT weightmesh
         LIBRARY COMPONENT library NAMELINK_COMPONENT development)
 install(FILES include/weightmesh/arguments.h include/weightmesh/constants.h include/weightmesh/course.h
               include/weightmesh/outer.h include/weightmesh/retry.h include/weightmesh/transfer.h
-              include/weightmesh/types.hpp
+              include/weightmesh/steering.h include/weightmesh/types.hpp
               include/weightmesh/weightmesh.h include/weightmesh/weightmesh.hpp
         DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/weightmesh COMPONENT development)
 set(cmake_folder ${CMAKE_INSTALL_LIBDIR}/cmake/weightmesh)

@@ -229,6 +229,7 @@ void PrintEvaluation(const Options& options, const Split& split) {
 
 void Run(Options options) {
   const size_t rounds = options.training.rounds;
+  options.mesh.requires_daemon = options.training.replicas > 1;
   options.training.on_progress = [rounds,
                                   head = LineHead(options.training)](const Progress& progress) {
     std::printf("%sround %zu/%zu  loss %.4f  accuracy %.2f %%  learning rate %.3f\n", head.c_str(),

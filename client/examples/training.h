@@ -86,7 +86,8 @@ struct TrainingResult {
 // on from the run's current round, with its learning rate, to the same last round.
 //
 // While there is no daemon, it trains on alone and reports that by on_notice. Throws
-// weightmesh::Error when the daemon refuses the replica, or when there is no run to join.
+// weightmesh::Error when the daemon refuses the replica, when there is no run to join, or when
+// `mesh.requires_daemon` and there is none at the start.
 TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, MeshOptions mesh);
 
 // The same for slow links, by `mesh.course`: the library decides after which steps a fragment is

@@ -59,6 +59,7 @@ weightmesh_tests(process_more
             PkgConfig::cpp_httplib letter_training
   RUNS letter_trainer)
 
+weightmesh_tests(process_steering CI steering LIBRARIES weightmesh_process_testing)
 weightmesh_tests(process_streaming CI course streaming LIBRARIES weightmesh_process_testing)
 weightmesh_tests(process_streaming_gpu CI course streaming OBJECTS_OF process_streaming
   LIBRARIES weightmesh_process_testing weightmesh_weights_on_gpu GPU)

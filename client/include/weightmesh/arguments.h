@@ -187,6 +187,9 @@ typedef struct weightmesh_options {
    * their messages take no more in each direction. Joins, consensuses and short runs may. [the
    * whole link] */
   double bandwidth_mbit;
+  /* 1: an entry that finds no daemon is WEIGHTMESH_REFUSED instead of WEIGHTMESH_ALONE. Set it if
+   * training alone from the start would be a mistake. A daemon that dies later is no error. [0] */
+  uint64_t requires_daemon;
 } weightmesh_options;
 
 /* No run is too short for so few local steps. */

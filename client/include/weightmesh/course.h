@@ -40,7 +40,7 @@ extern "C" {
 typedef struct weightmesh_record {
   size_t struct_size;
   uint64_t step;
-  uint64_t marks[WEIGHTMESH_MARKS]; /* the course uses the first three */
+  uint64_t marks[WEIGHTMESH_MARKS]; /* the course uses the first three, and the last for a stop */
   /* The options under which the marks were made. With others a resume leaves the marks out. */
   uint64_t local_steps;
   uint64_t fragments;

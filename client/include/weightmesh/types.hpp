@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "weightmesh/course.h"
+#include "weightmesh/steering.h"
 
 namespace weightmesh {
 
@@ -95,6 +96,9 @@ struct Options {
   std::function<void(const weightmesh_matrix& matrix)> orthogonalize = {};
   // As in weightmesh_options.
   double bandwidth_mbit = 0;
+  // If no daemon answers at the start, the constructor, Enter and Join throw Error. Otherwise the
+  // replica trains alone.
+  bool requires_daemon = false;
 };
 
 // weightmesh_course_options, for Replica::Enter. All but `record` must be the same on all replicas.
@@ -126,6 +130,12 @@ struct RoundResult {
   bool healed = false;      // the others' values have replaced unusable ones: reset the optimizer
   double out_of_reach = 0;  // modulo wires: the share of the arrived weights that was not mixed
   double transfer_seconds = 0;  // with fragments: for how long data was on its way
+};
+
+// What an operator or another replica asks of the trainer; see weightmesh_requests.
+struct Requests {
+  uint64_t checkpoint = 0;  // not 0: save now, and give this number to Replica::ReportCheckpoint
+  bool stop = false;        // take part in a consensus, save that model, and end
 };
 
 // The result of Consensus.

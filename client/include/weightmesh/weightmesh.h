@@ -60,6 +60,7 @@
  * parameter in host memory. Weights that become NaN or jump go back to it.
  *
  * course.h has calls that decide by themselves when a round is due, and which outer step holds.
+ * steering.h lets an operator ask for a checkpoint or a stop.
  *
  * Struct sizes: structs begin with struct_size. The caller sets it to sizeof the struct;
  * WEIGHTMESH_INIT does this. New fields are only added at the end, so the trainer and the library
@@ -397,6 +398,11 @@ WEIGHTMESH_API weightmesh_status weightmesh_report(weightmesh_handle* handle, co
  * daemon of an earlier release or after a failure, `*replicas` is 0 and `*mean` is NaN. */
 WEIGHTMESH_API weightmesh_status weightmesh_reported(weightmesh_handle* handle, const char* name,
                                                      double* mean, uint32_t* replicas);
+
+/* Gives a 32-bit seed for the order of the data, as Mesh.seed in Python. It follows from the
+ * run_id, the replica_name and the step at the entry. So it differs between replicas and after a
+ * resume. It succeeds on a replica that is alone, too. */
+WEIGHTMESH_API weightmesh_status weightmesh_data_seed(weightmesh_handle* handle, uint64_t* seed);
 
 /* Fills `totals`. */
 WEIGHTMESH_API weightmesh_status weightmesh_stats(weightmesh_handle* handle,

@@ -40,6 +40,7 @@
 #include <vector>
 
 #include "weightmesh/course.h"
+#include "weightmesh/steering.h"
 #include "weightmesh/types.hpp"
 #include "weightmesh/weightmesh.h"
 
@@ -205,6 +206,29 @@ class Replica {
     return replicas == 0 ? std::nullopt : std::optional<double>(mean);
   }
 
+  // For the order of the data: see weightmesh_data_seed.
+  uint64_t DataSeed() {
+    uint64_t seed = 0;
+    CheckLocal(weightmesh_data_seed(handle_, &seed));
+    return seed;
+  }
+
+  // Call it in every step, or never: see steering.h.
+  Requests PollRequests() {
+    weightmesh_requests raw = WEIGHTMESH_INIT(weightmesh_requests);
+    CheckLocal(weightmesh_poll_requests(handle_, &raw));
+    return {raw.checkpoint, raw.stop != 0};
+  }
+  // Call it after every checkpoint, with Requests::checkpoint or 0. `error` is empty after a
+  // success.
+  void ReportCheckpoint(uint64_t request, uint64_t step, const std::string& path,
+                        const std::string& error = {}) {
+    CheckLocal(weightmesh_report_checkpoint(handle_, request, step, path.c_str(),
+                                            error.empty() ? nullptr : error.c_str()));
+  }
+  // On a course: sets Requests::stop on all replicas.
+  void RequestStop() { CheckLocal(weightmesh_course_request_stop(handle_)); }
+
   // Stores bytes for replicas that join later, which find them in blob(): step, learning rate,
   // position in the data. At most WEIGHTMESH_BLOB_BYTES_MAX bytes.
   void SetBlob(const std::string& bytes) {
@@ -334,6 +358,7 @@ class Replica {
     raw->outside_steps = options.outside_steps;
     raw->fragments = options.fragments;
     raw->bandwidth_mbit = options.bandwidth_mbit;
+    raw->requires_daemon = options.requires_daemon ? 1 : 0;
   }
 
   // The result is valid until the next call of Point.
@@ -362,6 +387,11 @@ class Replica {
     if (status != WEIGHTMESH_OK && !alone_) {
       throw Error(status, weightmesh_message(handle_));
     }
+  }
+
+  // For a call that needs no daemon, and so says nothing about alone().
+  void CheckLocal(weightmesh_status status) const {
+    if (status != WEIGHTMESH_OK) throw Error(status, weightmesh_message(handle_));
   }
 
   Agreement Agreed(weightmesh_status status, const weightmesh_agreement& raw) {

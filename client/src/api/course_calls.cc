@@ -100,6 +100,10 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
   plan_ = planner_.Plan();
   status = attachment_->Enter(Entry::kEither, &completed, tensors, weights, joined);
   if (!status.ok() && status.code != WEIGHTMESH_ALONE) return status;
+  if (const uint32_t wanted = attachment_->replicas_min(); !status.ok() && wanted > 1) {
+    pending_ = "the run needs " + std::to_string(wanted) + " replicas, but " + status.message +
+               ". Set options.requires_daemon to make this an error";
+  }
 
   weightmesh_event event = EventOf(WEIGHTMESH_EVENT_AFTER_ENTRY);
   event.rejoined = joined->round != 0;
@@ -114,13 +118,14 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
   Describe(status, &event);
   weightmesh_round rounds = {};
   if (Status driven = Drive(event, weights, &rounds); !driven.ok()) status = driven;
+  attachment_->set_entry_step(plan_.step);
   return status.code == WEIGHTMESH_DRAINED ? Alone(status.message) : status;
 }
 
 Status CourseCalls::Step(const weightmesh_weights* weights, uint64_t stop,
                          weightmesh_round* result) {
   const SyncPlanner before = planner_;
-  (void)attachment_->SetStop(stop);
+  (void)attachment_->SetPlan(stop, stop < MaxRegisters::kStepEnd ? stop : 0, plan_.local_steps);
   Status status = Drive(EventOf(WEIGHTMESH_EVENT_STEP, stop), weights, result);
   if (status.ok() && plan_.steps_taken != 0) status = attachment_->Serve(weights);  // no round
   if (status.code == WEIGHTMESH_INVALID) {  // such a call does nothing
@@ -142,7 +147,16 @@ Status CourseCalls::Drive(const weightmesh_event& event, const weightmesh_weight
   round_status_ = {};
   Status status = CourseDriver(&planner_, &plan_, this).Drive(event);
   weights_ = nullptr;
+  if (asks_to_stop_) RequestStop();  // a join replaces the marks
   return status;
+}
+
+void CourseCalls::RequestStop() {
+  asks_to_stop_ = true;
+  plan_.marks[MaxRegisters::kStop] = 1;
+  MaxRegisters stop;
+  stop[MaxRegisters::kStop] = 1;
+  planner_.RaiseRegisters(stop.values());
 }
 
 Status CourseCalls::OnStage(weightmesh_stage stage, weightmesh_event* event) {

@@ -34,6 +34,9 @@ class CourseCalls final : private CourseDriver::Trainer {
   Status Step(const weightmesh_weights* weights, uint64_t stop, weightmesh_round* result);
   Status Consensus(const weightmesh_weights* weights, uint64_t stop, double epsilon,
                    uint64_t timeout_ms, weightmesh_agreement* result);
+  void RequestStop();
+  // Whether any replica has called that.
+  bool should_stop() const { return asks_to_stop_ || plan_.marks[MaxRegisters::kStop] != 0; }
   const weightmesh_plan& plan() const { return plan_; }
   weightmesh_record Record() const { return planner_.Record(); }
 
@@ -64,6 +67,7 @@ class CourseCalls final : private CourseDriver::Trainer {
   std::optional<weightmesh_record> fetched_;  // at WEIGHTMESH_STAGE_RECORD
   Clock::time_point training_began_;
   Clock::time_point share_at_;
+  bool asks_to_stop_ = false;
   std::string pending_;  // warnings for the result of the next step
   std::string warning_;  // of the last result
 };

@@ -1,4 +1,5 @@
 // The functions of weightmesh/course.h that take no handle. No exception leaves them.
+#include <algorithm>
 #include <array>
 #include <cstring>
 #include <new>
@@ -8,6 +9,7 @@
 
 #include "client/include/weightmesh/course.h"
 #include "client/src/api/course_calls.h"
+#include "client/src/api/plan_report.h"
 #include "client/src/api/refusal.h"
 #include "client/src/base/caller_struct.h"
 #include "client/src/course/sync_planner.h"
@@ -104,7 +106,9 @@ class StageCallbacks final : public CourseDriver::Trainer {
     weightmesh_event event;
     Status status = ReadEvent(drive_.event, &event, &record_);
     if (status.ok() && event.kind == WEIGHTMESH_EVENT_STEP && drive_.handle != nullptr) {
-      weightmesh_set_stop(drive_.handle, event.has_stop != 0 ? event.stop : 0);
+      const uint64_t stop = event.has_stop != 0 ? event.stop : 0;
+      const uint64_t end = std::max(stop, event.run_steps);
+      SetPlanOf(drive_.handle, stop, end < MaxRegisters::kStepEnd ? end : 0, plan_.local_steps);
     }
     if (status.ok()) status = CourseDriver(&planner_, &plan_, this).Drive(event);
     if (drive_.handle != nullptr) weightmesh_stats(drive_.handle, drive_.totals);

@@ -11,7 +11,9 @@
 #include <utility>
 
 #include "client/include/weightmesh/course.h"
+#include "client/include/weightmesh/steering.h"
 #include "client/src/api/handle_table.h"
+#include "client/src/api/plan_report.h"
 #include "client/src/api/refusal.h"
 #include "client/src/base/caller_struct.h"
 #include "client/src/base/status.h"
@@ -197,6 +199,12 @@ weightmesh_status OnCourse(weightmesh_handle* handle, const char* waits_for, con
 
 }  // namespace
 
+void client::SetPlanOf(weightmesh_handle* handle, uint64_t stop, uint64_t run_steps,
+                       uint64_t local_steps) {
+  Guarded(handle, kForDaemon,
+          [&](Attachment& attachment) { return attachment.SetPlan(stop, run_steps, local_steps); });
+}
+
 weightmesh_status client::RefuseWithoutHandle(Status status) {
   thread_local std::string message;
   message = std::move(status.message);
@@ -346,6 +354,38 @@ weightmesh_status weightmesh_course_look(weightmesh_handle* handle, weightmesh_p
                     *result.get() = course.Record();
                     return result.status();
                   });
+}
+
+weightmesh_status weightmesh_course_request_stop(weightmesh_handle* handle) {
+  return OnCourse(handle, kForDaemon, "plan", static_cast<weightmesh_plan*>(nullptr),
+                  [](client::CourseCalls& course, weightmesh_plan*) {
+                    course.RequestStop();
+                    return client::Status{};
+                  });
+}
+
+weightmesh_status weightmesh_poll_requests(weightmesh_handle* handle,
+                                           weightmesh_requests* requests) {
+  return Guarded(handle, kForDaemon, [&](client::Handle* entered) {
+    if (requests == nullptr) return client::Invalid("requests is null: pass a weightmesh_requests");
+    client::ResultStruct<weightmesh_requests> result("requests", requests);
+    if (!result.status().ok()) return result.status();
+    client::Status status = entered->attachment.operators().Poll(result.get());
+    if (entered->course.has_value() && entered->course->should_stop()) result.get()->stop = 1;
+    return status;
+  });
+}
+
+weightmesh_status weightmesh_report_checkpoint(weightmesh_handle* handle, uint64_t request,
+                                               uint64_t step, const char* path, const char* error) {
+  return Guarded(handle, kForDaemon, [&](client::Attachment& attachment) {
+    return attachment.operators().ReportCheckpoint(request, step, path, error);
+  });
+}
+
+weightmesh_status weightmesh_data_seed(weightmesh_handle* handle, uint64_t* seed) {
+  return Guarded(handle, kForDaemon,
+                 [&](client::Attachment& attachment) { return attachment.DataSeed(seed); });
 }
 
 weightmesh_status weightmesh_report(weightmesh_handle* handle, const char* name, double value) {

@@ -15,11 +15,12 @@ namespace weightmesh::client {
 
 class MaxRegisters {
  public:
-  // The further registers are the trainer's.
+  // The registers between these are the trainer's.
   enum Index : uint8_t {
-    kConsensus,   // 2 · (its step + 1), plus 1 when it is over
-    kLocalSteps,  // with fragments an IntervalChoice; otherwise see Proposal
-    kPace,        // see pace.h
+    kConsensus,                    // 2 · (its step + 1), plus 1 when it is over
+    kLocalSteps,                   // with fragments an IntervalChoice; otherwise see Proposal
+    kPace,                         // see pace.h
+    kStop = WEIGHTMESH_MARKS - 1,  // 1: a replica has asked all to stop
   };
   using Values = std::span<const uint64_t, WEIGHTMESH_MARKS>;
 

@@ -37,6 +37,9 @@ Status Participation::Enter(Entry entry, const weightmesh_options* options,
     status = Invalid("options.lineage is set: it is for weightmesh_join");
   }
   if (status.ok()) status = EnterPatiently(entry, *weights, joined);
+  if (status.code == WEIGHTMESH_ALONE && plan_.requires_daemon) {
+    status = Refused(status.message.substr(0, status.message.rfind("; training goes on alone")));
+  }
   if (status.ok()) {
     plan_.request.outside_steps = 0;
     joined->replicas = session_.page().view_replicas.load(std::memory_order_acquire);

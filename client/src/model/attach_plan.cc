@@ -124,6 +124,7 @@ Status PlanGlobalModel(const weightmesh_options& options, AttachPlan* plan) {
   plan->has_global_model =
       Text(options.settings).starts_with("local_steps=auto (global") && options.fragments != 0;
   plan->bytes_a_second_max = options.bandwidth_mbit * 1e6 / 8;
+  plan->requires_daemon = options.requires_daemon != 0;
   if (options.bandwidth_mbit != 0 && !(options.bandwidth_mbit > 0 && plan->has_global_model))
     return Invalid("bandwidth_mbit must be positive, and needs local_steps=\"auto\"");
   if (!plan->has_global_model) return {};

@@ -57,6 +57,7 @@ struct AttachPlan {
   bool has_global_model = false;
   uint32_t update_bits = 0;  // 0: as the link allows
   double bytes_a_second_max = 0;
+  bool requires_daemon = false;
 
   bool streams() const { return Streams(request.wire, request.fragments); }
   // Whether a slot holds the weights themselves.

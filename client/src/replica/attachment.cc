@@ -10,6 +10,19 @@
 #include "proto/run_scalars.h"
 
 namespace weightmesh::client {
+namespace {
+
+// As zlib's crc32, which Python uses for Mesh.seed.
+uint32_t Crc32(const std::string& text) {
+  uint32_t crc = 0xffffffff;
+  for (const char byte : text) {
+    crc ^= static_cast<unsigned char>(byte);
+    for (int bit = 0; bit < 8; ++bit) crc = (crc >> 1) ^ ((crc & 1) != 0 ? 0xedb88320 : 0);
+  }
+  return ~crc;
+}
+
+}  // namespace
 
 Attachment::~Attachment() {
   if (session_.channel().in_child()) {
@@ -32,7 +45,18 @@ Status Attachment::Enter(Entry entry, const weightmesh_options* options,
   Status status = participation_.Enter(entry, options, tensors, given, &weights, joined);
   if (model_.flat != nullptr) watches_.emplace(&model_, &session_);
   if (status.ok()) watches_->Reset(weights);
+  if (plan_.counts_steps()) entry_step_ = model_.steps.own().step;
   return status;
+}
+
+// Python has the rank of a group in the place of the 0.
+Status Attachment::DataSeed(uint64_t* seed) const {
+  if (seed == nullptr) return Invalid("seed is null: pass the place for the result");
+  if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID)
+    return status;
+  const attach::AttachRequest& request = plan_.request;
+  *seed = Crc32(request.run_id + " " + request.replica_name + " 0 " + std::to_string(entry_step_));
+  return {};
 }
 
 Status Attachment::CheckRoundCall(const weightmesh_weights* given, Weights* weights) {
@@ -211,6 +235,12 @@ Status Attachment::SetStop(uint64_t stop) {
     return status;
   model_.steps.set_stop(stop);
   return {};
+}
+
+Status Attachment::SetPlan(uint64_t stop, uint64_t run_steps, uint64_t local_steps) {
+  Status status = SetStop(stop);
+  if (status.ok()) operators_.ReportPlan(run_steps, local_steps);
+  return status;
 }
 
 Status Attachment::SetStreaming(const weightmesh_streaming* given) {

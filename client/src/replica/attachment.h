@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "client/src/entry/participation.h"
+#include "client/src/replica/operator_link.h"
 #include "client/src/replica/watches.h"
 #include "client/src/transfer/donor.h"
 
@@ -42,6 +43,14 @@ class Attachment {
   Status Reported(const char* name, double* mean, uint32_t* replicas);
   Status Stats(weightmesh_totals* totals);
   Status Leave() { return participation_.Leave(); }
+
+  // SetStop, and tells operators how long the run is (0: unknown) and its local steps.
+  Status SetPlan(uint64_t stop, uint64_t run_steps, uint64_t local_steps);
+  OperatorLink& operators() { return operators_; }
+  // weightmesh_data_seed. A course may know a later step of the entry than Enter does.
+  Status DataSeed(uint64_t* seed) const;
+  void set_entry_step(uint64_t step) { entry_step_ = step; }
+  uint32_t replicas_min() const { return plan_.request.replicas_min; }
 
   // From now on `tail` follows the trainer's bytes in the blob.
   Status SetBlobTail(std::string tail);
@@ -85,6 +94,8 @@ class Attachment {
   const AttachPlan& plan_ = model_.plan;
   Session session_;
   Participation participation_{&model_, &session_};
+  OperatorLink operators_{&participation_, &session_};
+  uint64_t entry_step_ = 0;
   std::optional<Watches> watches_;  // unless the entry was refused
   std::unique_ptr<Donor> weights_donor_ = std::make_unique<Donor>();
   std::unique_ptr<Donor> state_donor_ = std::make_unique<Donor>();

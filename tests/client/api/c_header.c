@@ -2,6 +2,7 @@
 #include "weightmesh/course.h"
 #include "weightmesh/outer.h"
 #include "weightmesh/retry.h"
+#include "weightmesh/steering.h"
 #include "weightmesh/transfer.h"
 #include "weightmesh/weightmesh.h"
 

@@ -1,0 +1,64 @@
+/* steering.h: lets an operator ask a trainer for a checkpoint, or stop its run.
+ *
+ * After each step:
+ *
+ *   weightmesh_requests requests = WEIGHTMESH_INIT(weightmesh_requests);
+ *   weightmesh_poll_requests(handle, &requests);
+ *   if (requests.stop) weightmesh_course_consensus(handle, &weights, 0, 1e-6, 0, NULL);
+ *   if (requests.checkpoint || requests.stop) {
+ *     weightmesh_course_look(handle, &plan, &record);
+ *     error = save(path, &weights, &record);
+ *     weightmesh_report_checkpoint(handle, requests.checkpoint, plan.step, path, error);
+ *     if (requests.stop && error == NULL) break;
+ *   }
+ *
+ * The conventions are those of weightmesh.h. None of these calls waits for other replicas, and all
+ * succeed on a replica that is alone.
+ */
+#ifndef WEIGHTMESH_STEERING_H_
+#define WEIGHTMESH_STEERING_H_
+
+#include "weightmesh/weightmesh.h"
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+
+/* NOLINTBEGIN(modernize-use-using): this is C. */
+
+/* The exit code of a stopped trainer and its launcher. A supervisor should not start them again. */
+#define WEIGHTMESH_EXIT_STOPPED 80
+
+typedef struct weightmesh_requests {
+  size_t struct_size;
+  /* Not 0: an operator waits for a checkpoint. It stays until weightmesh_report_checkpoint gets
+   * this number. */
+  uint64_t checkpoint;
+  /* 1: take part in a consensus, save that model, and end. An operator's stop also sets
+   * `checkpoint`, and is withdrawn if the report has an error. */
+  uint64_t stop;
+} weightmesh_requests;
+
+/* Fills `requests`. The first call promises that the trainer follows them, so call it in every step
+ * from then on. Until then an operator is told that this trainer cannot be steered. */
+WEIGHTMESH_API weightmesh_status weightmesh_poll_requests(weightmesh_handle* handle,
+                                                          weightmesh_requests* requests);
+
+/* Tells operators that the model of `step` is in `path`, or else why it could not be written. Call
+ * it after every checkpoint. `request` is weightmesh_requests.checkpoint from before the write, or
+ * 0. `error` is NULL after a success. Texts are cut after 1024 and 512 bytes. */
+WEIGHTMESH_API weightmesh_status weightmesh_report_checkpoint(weightmesh_handle* handle,
+                                                              uint64_t request, uint64_t step,
+                                                              const char* path, const char* error);
+
+/* Sets weightmesh_requests.stop on all replicas that follow a course: here at once, and elsewhere
+ * by the next exchanges or the next consensus. It is for early stopping. */
+WEIGHTMESH_API weightmesh_status weightmesh_course_request_stop(weightmesh_handle* handle);
+
+/* NOLINTEND(modernize-use-using) */
+
+#ifdef __cplusplus
+}
+#endif
+
+#endif /* WEIGHTMESH_STEERING_H_ */

@@ -1,0 +1,13 @@
+// The one call on a handle that weightmesh_course_drive needs beyond those of weightmesh.h.
+#pragma once
+
+#include <cstdint>
+
+#include "client/include/weightmesh/weightmesh.h"
+
+namespace weightmesh::client {
+
+// Attachment::SetPlan. A handle that cannot be used is ignored.
+void SetPlanOf(weightmesh_handle* handle, uint64_t stop, uint64_t run_steps, uint64_t local_steps);
+
+}  // namespace weightmesh::client

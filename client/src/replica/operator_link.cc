@@ -1,0 +1,84 @@
+// When a report is due, and which request is still open.
+#include "client/src/replica/operator_link.h"
+
+#include <algorithm>
+#include <chrono>
+#include <cstring>
+#include <string>
+#include <utility>
+
+namespace weightmesh::client {
+namespace {
+
+// A daemon that reads nothing for so long counts as lost.
+constexpr std::chrono::seconds kReportWait{3};
+
+std::string AtMost(const char* text, size_t bytes_max) { return {text, strnlen(text, bytes_max)}; }
+
+}  // namespace
+
+bool OperatorLink::IsHeard() const {
+  return participation_.is_attached() && !session_.channel().in_child() &&
+         steering::RequestWords(&session_.page()).takes_reports();
+}
+
+Status OperatorLink::Poll(weightmesh_requests* requests) {
+  if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID) {
+    return status;
+  }
+  has_changed_ |= !std::exchange(report_.is_steerable, true);
+  Send();
+  if (!IsHeard()) return {};
+  const steering::Request request = steering::RequestWords(&session_.page()).Get();
+  const bool is_open = request.ticket > report_.answered;
+  requests->checkpoint = is_open ? request.ticket : 0;
+  requests->stop = request.stops && (is_open || report_.error.empty()) ? 1 : 0;
+  return {};
+}
+
+Status OperatorLink::ReportCheckpoint(uint64_t request, uint64_t step, const char* path,
+                                      const char* error) {
+  if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID) {
+    return status;
+  }
+  if (error == nullptr ? path == nullptr || *path == '\0' : *error == '\0') {
+    return Invalid("path or error is empty: name the checkpoint, or say why it was not written");
+  }
+  Send();  // a new attachment begins without answers
+  report_.error = error == nullptr ? "" : AtMost(error, steering::kErrorBytesMax);
+  if (error == nullptr) {
+    report_.path = AtMost(path, steering::kPathBytesMax);
+    report_.step = step;
+    saved_at_ = Clock::now();
+  }
+  // A higher ticket is one of an earlier daemon.
+  if (IsHeard() && request <= steering::RequestWords(&session_.page()).Get().ticket) {
+    report_.answered = std::max(report_.answered, request);
+  }
+  has_changed_ = true;
+  Send();
+  return {};
+}
+
+void OperatorLink::ReportPlan(uint64_t run_steps, uint64_t local_steps) {
+  has_changed_ |= std::exchange(report_.run_steps, run_steps) != run_steps;
+  has_changed_ |= std::exchange(report_.local_steps, local_steps) != local_steps;
+  Send();
+}
+
+void OperatorLink::Send() {
+  if (!IsHeard()) return;
+  steering::RequestWords words(&session_.page());
+  if (words.has_report() && !has_changed_) return;
+  if (!words.has_report()) report_.answered = 0;
+  words.NoteReport();
+  has_changed_ = false;
+  const Clock::time_point now = Clock::now();
+  report_.age_ms = std::chrono::duration_cast<std::chrono::milliseconds>(now - saved_at_).count();
+  const Status status = session_.channel().Send(attach::MessageType::kTrainerReport,
+                                                steering::Encode(report_), now + kReportWait);
+  // The next round finds out why a daemon has hung up, and may join again at once.
+  if (!status.ok() && !session_.link().IsGone()) participation_.LoseDaemon(status.message);
+}
+
+}  // namespace weightmesh::client
