@@ -66,3 +66,42 @@ groups:
           description: >-
             They are three times as far apart as an hour ago. Look for pulls that do not arrive, and for a
             learning rate that is too high for gossip.
+
+      # A trainer that tells no steps still has rounds.
+      - alert: WeightmeshRunStalled
+        expr: >-
+          sum by (run) (changes(weightmesh_replica_step[15m]) + changes(weightmesh_replica_round[15m])) == 0
+          and on (run) weightmesh_replica_info{state="active"}
+          and on (run) weightmesh_replica_info{state="active"} offset 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "Run {{ $labels.run }} has made no step for 15 minutes"
+          description: >-
+            Its trainers are attached, but hang or pause. Their logs say what they wait for. Look at the data
+            loader, the GPUs and the disk.
+
+      # NaN and infinity are the only values that do not give 0 when subtracted from themselves.
+      - alert: WeightmeshLossNotFinite
+        expr: >-
+          weightmesh_reported_value{name="loss"} - weightmesh_reported_value{name="loss"} != 0
+          and on (run, replica) weightmesh_replica_info{state="active"}
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The loss of replica {{ $labels.replica }} of run {{ $labels.run }} is not finite"
+          description: >-
+            If this holds for one replica, check its data and its GPU, or `weightmeshctl evict` its machine. If it
+            holds for all, resume from a checkpoint with a lower learning rate.
+
+      # The time is 0 until the first checkpoint, so a new run has 30 minutes for that.
+      - alert: WeightmeshCheckpointOld
+        expr: >-
+          time() - max by (run) (weightmesh_checkpoint_timestamp_seconds) > 1800
+          and on (run) weightmesh_replica_info{state="active"}
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Run {{ $labels.run }} has no recent checkpoint"
+          description: >-
+            If all of its machines fail, the training since then is lost. `weightmeshctl checkpoint` writes one,
+            or says why it cannot.

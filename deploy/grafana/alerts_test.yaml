@@ -117,3 +117,79 @@ tests:
               description: >-
                 They are three times as far apart as an hour ago. Look for pulls that do not arrive, and for a
                 learning rate that is too high for gossip.
+
+  - name: one run hangs, while one trains, one only has rounds, and one has ended
+    interval: 1m
+    input_series:
+      - {series: 'weightmesh_replica_step{run="hangs", replica="x"}', values: "0+10x9 90x30"}
+      - {series: 'weightmesh_replica_round{run="hangs", replica="x"}', values: "0+1x9 9x30"}
+      - {series: 'weightmesh_replica_info{run="hangs", replica="x", state="active"}', values: "1x40"}
+      - {series: 'weightmesh_replica_step{run="trains", replica="x"}', values: "0+10x40"}
+      - {series: 'weightmesh_replica_round{run="trains", replica="x"}', values: "0+1x40"}
+      - {series: 'weightmesh_replica_info{run="trains", replica="x", state="active"}', values: "1x40"}
+      - {series: 'weightmesh_replica_step{run="rounds", replica="x"}', values: "0x40"}
+      - {series: 'weightmesh_replica_round{run="rounds", replica="x"}', values: "0+1x40"}
+      - {series: 'weightmesh_replica_info{run="rounds", replica="x", state="active"}', values: "1x40"}
+      - {series: 'weightmesh_replica_step{run="ended", replica="x"}', values: "90x40"}
+      - {series: 'weightmesh_replica_round{run="ended", replica="x"}', values: "9x40"}
+      - {series: 'weightmesh_replica_info{run="ended", replica="x", state="left"}', values: "1x40"}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: WeightmeshRunStalled}
+      - {eval_time: 22m, alertname: WeightmeshRunStalled}
+      - eval_time: 26m
+        alertname: WeightmeshRunStalled
+        exp_alerts:
+          - exp_labels: {severity: critical, run: hangs}
+            exp_annotations:
+              summary: Run hangs has made no step for 15 minutes
+              description: >-
+                Its trainers are attached, but hang or pause. Their logs say what they wait for. Look at the data
+                loader, the GPUs and the disk.
+
+  - name: two losses stay NaN and infinite, and one overflows for a moment
+    interval: 1m
+    input_series:
+      - {series: 'weightmesh_reported_value{run="r", replica="nan", name="loss"}', values: "2 2 NaN NaN NaN NaN"}
+      - {series: 'weightmesh_reported_value{run="r", replica="inf", name="loss"}', values: "2 2 Inf Inf Inf Inf"}
+      - {series: 'weightmesh_reported_value{run="r", replica="well", name="loss"}', values: "2 2 Inf 2 2 2"}
+      - {series: 'weightmesh_reported_value{run="r", replica="well", name="best"}', values: "Inf Inf Inf Inf Inf Inf"}
+      - {series: 'weightmesh_replica_info{run="r", replica="nan", state="active"}', values: "1x5"}
+      - {series: 'weightmesh_replica_info{run="r", replica="inf", state="active"}', values: "1x5"}
+      - {series: 'weightmesh_replica_info{run="r", replica="well", state="active"}', values: "1x5"}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: WeightmeshLossNotFinite}
+      - eval_time: 5m
+        alertname: WeightmeshLossNotFinite
+        exp_alerts:
+          - exp_labels: {severity: critical, run: r, replica: nan, name: loss}
+            exp_annotations:
+              summary: The loss of replica nan of run r is not finite
+              description: &not_finite >-
+                If this holds for one replica, check its data and its GPU, or `weightmeshctl evict` its machine. If it
+                holds for all, resume from a checkpoint with a lower learning rate.
+          - exp_labels: {severity: critical, run: r, replica: inf, name: loss}
+            exp_annotations:
+              summary: The loss of replica inf of run r is not finite
+              description: *not_finite
+
+  - name: one run stops saving after ten minutes, and in another only one replica saves
+    interval: 1m
+    input_series:
+      - {series: 'weightmesh_checkpoint_timestamp_seconds{run="old", replica="x"}', values: "0x9 600x70"}
+      - {series: 'weightmesh_replica_info{run="old", replica="x", state="active"}', values: "1x80"}
+      - {series: 'weightmesh_checkpoint_timestamp_seconds{run="well", replica="x"}', values: "0+60x80"}
+      - {series: 'weightmesh_checkpoint_timestamp_seconds{run="well", replica="y"}', values: "0x80"}
+      - {series: 'weightmesh_replica_info{run="well", replica="y", state="active"}', values: "1x80"}
+      - {series: 'weightmesh_checkpoint_timestamp_seconds{run="ended", replica="x"}', values: "1x80"}
+      - {series: 'weightmesh_replica_info{run="ended", replica="x", state="left"}', values: "1x80"}
+    alert_rule_test:
+      - {eval_time: 69m, alertname: WeightmeshCheckpointOld}
+      - eval_time: 72m
+        alertname: WeightmeshCheckpointOld
+        exp_alerts:
+          - exp_labels: {severity: warning, run: old}
+            exp_annotations:
+              summary: Run old has no recent checkpoint
+              description: >-
+                If all of its machines fail, the training since then is lost. `weightmeshctl checkpoint` writes one,
+                or says why it cannot.
