@@ -2,8 +2,9 @@
 weightmesh_python_tests(QUICK curves folder launched_example library)
 weightmesh_python_tests(
   QUICK checkpoint_file counting course exact_mean launcher launcher_words local_steps mesh outer_step own_checkpoint progress recorded restart
-        epochs global_daemons global_model keeper meeting reports same_data signals streaming transfer trees whose_model
-  CI join_faults launched_slow_link launcher_checkpoint launcher_job launcher_networks launcher_supervisor sites slow_link
+        epochs global_daemons global_model keeper meeting reports same_data signals steering streaming transfer trees whose_model
+  CI join_faults launched_slow_link launcher_checkpoint launcher_job launcher_networks launcher_steering launcher_supervisor
+     sites slow_link
   ALL huge_state shares sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(

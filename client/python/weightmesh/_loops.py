@@ -70,4 +70,4 @@ class Loops:
             self._keeper.at_stop(is_epoch)
         elif stop.turns or stop.step == mesh.steps:
             self._schedules.undo_repeats()
-            self._keeper.at_end(lambda: mesh._agree(None, None, saves=True), total is not None)
+            self._keeper.at_end(mesh._agree_to_save, total is not None)

@@ -171,7 +171,8 @@ class Mesh:
         self.seed = zlib.crc32(f"{self.run_id} {self.replica_name} {rank} {self.steps}".encode())
         if terms is not None:
             saved_step = self._resumed.step if self._resumed and resume == terms.path else 0
-            self._keeper = Keeper(terms, self._saver, self._weights, self.leave, is_saved=saved_step == self.steps)
+            parts = self._saver, self._weights, self._replica, self.leave, self._agree_to_save
+            self._keeper = Keeper(terms, *parts, is_saved=saved_step == self.steps)
         self._loops = Loops(self._keeper, self._state.epochs)
 
     def _resume(self, path):
@@ -331,6 +332,9 @@ class Mesh:
         self._act(lambda: self._weights.ranks.on_all(self._weights.look_outside))  # this also carries a wish to stop
         return self._act(lambda: self._training.agree(epsilon, timeout, stop, saves))
 
+    def _agree_to_save(self) -> bool:
+        return self._agree(None, None, saves=True)
+
     def save(self, path: str | os.PathLike, average: bool = True, *, frozen: bool | None = None) -> bool:
         """Writes a checkpoint for `resume`: the model, `steps` and `state`. Call it on each replica.
 
@@ -358,10 +362,12 @@ class Mesh:
         """
         with self._keeper.busy():
             self._state.epochs.undo_repeats()
-            agreed = bool(average) and self.status != "left" and self._agree(None, None, saves=True)
+            agreed = bool(average) and self.status != "left" and self._agree_to_save()
             if not self._saver.spares(path, self._loops.reached if self._loops.stop is None else None):
                 with self._keeper.saving(path):
                     self._saver.save(path, frozen, agreed, wants_own=not average)
+                if self._saver.last is not None:
+                    self._replica.report_checkpoint(0, *self._saver.last)
         return agreed
 
     def take_best(self, score: float | None) -> bool:

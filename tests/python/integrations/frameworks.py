@@ -13,6 +13,7 @@ import torch.distributed as dist
 from ranks.groups import GroupsTest
 from meshes import PATIENT, SECONDS_MAX, on_each_wait
 
+from weightmesh._native.replica import Request
 from weightmesh._standing import ModelVersion
 
 torch.set_num_threads(1)
@@ -26,6 +27,7 @@ class ScriptedMesh:
     once each. `stride`: how many steps a slow replica's step stands for. `donor`: the mesh of an
     earlier training, whose `state` of three steps before comes with a join and a rejoin.
     `is_due`: the steps in which others wait in a consensus. `hears_stop`: that of an early stop.
+    `requests`: those of an operator, by step.
     """
 
     run_id, seed, best_score, dropped_run = "run", 0, None, None
@@ -35,6 +37,7 @@ class ScriptedMesh:
         self._joins, self._rejoins, self._stride, self._donor = joins, dict(rejoins), stride, donor
         self._is_due, self._hears_stop = news.get("is_due", ()), news.get("hears_stop")
         self._replicas = news.get("replicas", 1)
+        self._requests, self.reports = news.get("requests", {}), []
         self.should_stop = self.consensus_is_due = self.has_left = False
         self.agreed, self.dumps, self.losses, self.totals = [], {}, [], set()
 
@@ -75,6 +78,12 @@ class ScriptedMesh:
 
     def request_stop(self):
         self.should_stop = True
+
+    def poll_request(self):
+        return self._requests.get(self.steps, Request())
+
+    def report_checkpoint(self, ticket, step, path):
+        self.reports.append((ticket, step, path))
 
     def version(self):
         return ModelVersion(self.run_id, self.steps, self.steps)

@@ -20,7 +20,7 @@ from lightning.pytorch.plugins.environments import LightningEnvironment, SLURMEn
 from integrations.frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
 from integrations.lightning_models import Manual, Model, Normalized, Reloading, Tuned, X
 
-from weightmesh._native.replica import Replica
+from weightmesh._native.replica import Replica, Request
 from weightmesh.integrations._member import NO_STOP
 from weightmesh.integrations.lightning import MeshCallback
 
@@ -112,6 +112,15 @@ class Lightning(FrameworkTest):
             result = self.fit(settings, **more)
         self.assertTrue(mesh.has_left)
         return result
+
+    def test_an_operator_gets_a_checkpoint_and_then_a_stop(self):
+        mesh = ScriptedMesh(requests={3: Request(1), 6: Request(2, stops=True)})
+        with self.assertLogs("weightmesh", "WARNING"):
+            found = self.scripted(mesh, {"max_steps": 9}, saving={"every_n_train_steps": 4})
+        asked, regular = f"{found.folder}/last-signal.ckpt", f"{found.folder}/epoch=0-step=4.ckpt"
+        self.assertEqual(mesh.reports, [(1, 3, asked), (0, 4, regular), (2, 6, asked)])
+        self.assertEqual((found.end[0], mesh.agreed), (6, [3, 4, 6]))
+        self.assertEqual(torch.load(asked, weights_only=False)["global_step"], 6)
 
     def test_the_loss_is_reported_as_often_as_lightning_logs(self):
         class Constant(Model):

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 
 from integrations.frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
 
-from weightmesh._native.replica import Replica
+from weightmesh._native.replica import Replica, Request
 from weightmesh.integrations.transformers import MeshCallback
 
 transformers.logging.set_verbosity_error()
@@ -108,6 +108,15 @@ class Transformers(FrameworkTest):
         with mock.patch.object(Replica, "report") as report:
             self.fit({"max_steps": 10}, options={"replicas_min": 1})
         self.assertEqual(report.call_args_list, [mock.call("loss", 1)] * 2)
+
+    def test_an_operator_gets_a_checkpoint_and_then_a_stop(self):
+        mesh = ScriptedMesh(requests={3: Request(1), 6: Request(2, stops=True)})
+        with self.assertLogs("weightmesh", "WARNING"):
+            found = self.scripted(mesh, {"max_steps": 9, "save_steps": 4})
+        self.assertEqual((found.saved, mesh.agreed), ([3, 4, 6], [3, 4, 6]))
+        answers = (1, 3), (0, 4), (2, 6)
+        expected = [(*each, f"{found.folder}/checkpoint-{each[1]}") for each in answers]
+        self.assertEqual((mesh.reports, found.state.global_step), (expected, 6))
 
     def test_sigusr1_saves_one_model_and_stops(self):
         class TimeLimit(transformers.TrainerCallback):

@@ -3,6 +3,7 @@
 import codecs
 import json
 import os
+import re
 import socket
 import ssl
 import subprocess
@@ -65,7 +66,8 @@ class Launches(JobTest):
         jobs = [each for each in status.output().split("\n\n") if "run watched" in each]
         self.assertEqual(len(jobs), 2, status)
         self.assertRegex(jobs[0], r"2 machines\nrun watched: 2 replicas, step [1-9]\d*, .*\n")
-        self.assertRegex(jobs[0], rf"127.0.0.\d:{self.port} +\S+ +\d+ +stream, direct, encrypted")
+        machine = rf"127.0.0.\d:{self.port} +{re.escape(socket.gethostname())} +[0-9a-f]{{8}}"
+        self.assertRegex(jobs[0], rf"{machine} +\S+ +\d+ +stream, direct, encrypted")
         self.assertIn(launches[0].says(r"(http://\S+) shows")[1], status.output())
 
     def test_the_daemon_gets_the_site(self):

@@ -1,8 +1,8 @@
 """Keeper: decides when the file of `Mesh(checkpoint=)` is written. It lives on the Mesh's thread.
 
-Writes by the clock and after a signal need no other replica: they hold the global model, or else
-the replica's own weights. They take place between two turns of the loop, where the script has
-stepped its schedulers, too.
+Writes by the clock, after a signal and for an operator need no other replica: they hold the global
+model, or else the replica's own weights. Only an operator's stop begins with a consensus. All take
+place between two turns of the loop, where the script has stepped its schedulers, too.
 """
 
 from __future__ import annotations
@@ -16,8 +16,10 @@ import sys
 import threading
 import weakref
 from time import monotonic
-from typing import Any, Callable, ContextManager, Iterator, NamedTuple
+from typing import Any, Callable, ContextManager, Iterator, NamedTuple, NoReturn
 
+from .._native.replica import Request
+from ..launcher.messages import JOB_IS_OVER
 from .saver import Progress, Saver
 from .signals import force_exit_code, is_main_thread, signals
 
@@ -91,13 +93,26 @@ class NoKeeper:
 
 
 class Keeper(NoKeeper):
-    """`leave` is the Mesh's method. `is_saved`: a write would add nothing to what is there."""
+    """`leave` and `agree` are methods of the Mesh. `is_saved`: a write would add nothing to what is
+    there."""
 
     def __init__(
-        self, terms: Terms, saver: Saver, weights: Any, leave: Callable[[], None], is_saved: bool
+        self,
+        terms: Terms,
+        saver: Saver,
+        weights: Any,
+        replica: Any,
+        leave: Callable[[], None],
+        agree: Callable[[], bool],
+        is_saved: bool,
     ) -> None:
         self._terms, self._saver, self._weights, self._ranks = terms, saver, weights, weights.ranks
         self._leave = weakref.WeakMethod(leave)  # a Mesh that is dropped leaves its run
+        self._agree = weakref.WeakMethod(agree)
+        self._replica = replica
+        # What an operator newly asks of any rank. Only a rank with a daemon has a ticket.
+        self._request, self._is_asked = Request(), False
+        self._answers: int | None = None  # the ticket, or 0, of a write that is not reported yet
         self._process, self._thread = os.getpid(), threading.get_ident()
         self._saved = saver.progress() if is_saved else None
         self._ended_with: Progress | None = None  # of the write at a loop's end, until a turn
@@ -111,6 +126,7 @@ class Keeper(NoKeeper):
         self._ends_by = 0  # the signal that has cut the training short
         self._is_closed = False
         _keepers.add(self)
+        replica.poll_request()  # from now on operators may ask
         with self.busy():  # catches the signals before a data loader forks its workers
             pass
 
@@ -150,11 +166,8 @@ class Keeper(NoKeeper):
         self._await_writer()
         number, _, _ = self._ask_ranks(math.inf)
         agreed = not number and agree()
-        self._written_at = monotonic()
-        self._saved = self._ended_with = self._saver.progress()
-        with self._noting_failure():
-            self._saver.save(self._terms.path, self._terms.frozen, agreed, is_asked=False)
-            self._error = None
+        self._ended_with = self._saver.progress()
+        self._write_now(agreed, in_step=False)
         # The script is about to step that scheduler, and a resume needs the result.
         self._awaits_step = not is_sure and self._saver.has_epoch_schedule()
 
@@ -230,12 +243,17 @@ class Keeper(NoKeeper):
 
     def _ask_ranks(self, seconds: float) -> tuple[int, bool, bool]:
         """The signal that any rank has got, whether the last write is older than `seconds`, and
-        whether a handler of the script waits."""
+        whether a handler of the script waits. It also renews the operator's request."""
         if self._error is not None:
             seconds = min(seconds, _RETRY_SECONDS)
         is_due = monotonic() >= self._written_at + seconds
-        own = signals.received(), is_due, signals.script_awaits()
-        numbers, dues, handlers = zip(*self._ranks.on_all(lambda: own))
+        if not self._is_writing():
+            self._report()
+        ticket, stops = self._replica.poll_request()
+        is_new = ticket not in (0, self._answers)
+        own = signals.received(), is_due, signals.script_awaits(), is_new, stops
+        numbers, dues, handlers, asks, stoppers = zip(*self._ranks.on_all(lambda: own))
+        self._request, self._is_asked = Request(ticket, any(stoppers)), any(asks)
         return max(numbers), dues[0], any(handlers)
 
     def _look(self, in_step: bool) -> None:
@@ -253,11 +271,27 @@ class Keeper(NoKeeper):
             signals.tell_script()
         elif number:
             self._end(number, in_step)
+        elif self._request.stops:
+            self._stop(in_step)
+        elif self._is_asked:
+            self._saved = None  # the file may be gone, or not be this replica's
+            self._write(in_step)
         elif is_due and not self._is_writing():
             self._write(in_step)
 
+    def _stop(self, in_step: bool) -> None:
+        """Returns only if the write has failed, because an exit would then lose the training."""
+        self._await_writer()
+        agree = self._agree()
+        self._write_now(agree is not None and agree(), in_step)
+        if all(self._ranks.on_all(lambda: self._error is None)):
+            self._exit("stopped by an operator", JOB_IS_OVER)
+
     def _end(self, number: int, in_step: bool) -> None:
         self._write(in_step)
+        self._exit(signal.Signals(number).name, 128 + number)
+
+    def _exit(self, cause: str, code: int) -> NoReturn:
         self._is_closed = True
         try:
             if leave := self._leave():  # the others must not wait for the disk
@@ -266,14 +300,14 @@ class Keeper(NoKeeper):
             if self._ranks.rank == 0 and self._error is None:
                 _log.warning(
                     "%s in step %d: this replica ends, and its next start goes on from %s",
-                    *(signal.Signals(number).name, self._saver.progress().step, self._terms.path),
+                    *(cause, self._saver.progress().step, self._terms.path),
                 )
             signals.tell_script()
         finally:
             self._give_signals_back()
         if not is_main_thread():
-            force_exit_code(128 + number)
-        raise SystemExit(128 + number)
+            force_exit_code(code)
+        raise SystemExit(code)
 
     def _finish(self, has_failed: bool) -> int:
         """Returns the signal that ends the script. After an exception the model may be spoiled,
@@ -315,6 +349,7 @@ class Keeper(NoKeeper):
         if not self._has_news():
             return
         self._saved = self._saver.progress()
+        self._answers = 0 if self._request.stops else self._request.ticket  # a stop needs the mean
         if self._weights.holders.rank > 0:
             self._error = None
             return
@@ -329,6 +364,24 @@ class Keeper(NoKeeper):
                 return self._run(write)
             self._writer = writer
 
+    def _write_now(self, agreed: bool, in_step: bool) -> None:
+        """All ranks call it, and it returns when the file is complete. That answers any request."""
+        self._written_at, self._saved = monotonic(), self._saver.progress()
+        with self._noting_failure():
+            path, frozen = self._terms.path, self._terms.frozen
+            self._saver.save(path, frozen, agreed, is_asked=False, in_step=in_step)
+            self._error = None
+        self._answers = self._replica.poll_request().ticket
+        self._report()
+
+    def _report(self) -> None:
+        """Tells the daemon how the last write has ended. No write may be running."""
+        ticket, self._answers = self._answers, None
+        if ticket is not None and self._error is not None:
+            self._replica.report_checkpoint(ticket, 0, "", str(self._error) or "no memory")
+        elif ticket is not None and self._saver.last is not None:
+            self._replica.report_checkpoint(ticket, *self._saver.last)
+
     def _run(self, write: Callable[[], None]) -> None:
         with self._noting_failure():
             write()
@@ -337,6 +390,7 @@ class Keeper(NoKeeper):
     def _await_writer(self) -> None:
         if self._writer is not None:
             self._writer.join()
+        self._report()
 
     @contextlib.contextmanager
     def _noting_failure(self) -> Iterator[None]:

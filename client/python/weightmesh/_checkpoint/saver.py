@@ -50,6 +50,7 @@ class Saver:
         self._misnamed: tuple[int, int, str] | None = None  # a past stop, the true step, a new file
         self._paths: set[str] = set()  # that were saved to at that stop
         self._has_told_misnamed = False
+        self.last: tuple[int, str] | None = None  # the step and the path of this rank's last write
 
     def protect(self, path: str | os.PathLike[str], version: ModelVersion) -> None:
         """The run has rejected the model of this checkpoint, so a save must move the file aside."""
@@ -91,12 +92,13 @@ class Saver:
         agreed: bool,
         is_asked: bool = True,
         wants_own: bool = False,
+        in_step: bool = False,
     ) -> None:
         """`is_asked`: the script has called Mesh.save. Without a consensus the global model is
         written, unless the script `wants_own` weights or has changed them."""
         on_first = self._weights.holders.on_first
         state: dict[str, Any] = {}  # in a group only that of rank 0 is complete
-        on_first(lambda: state.update(self._state.for_checkpoint(self._weights.model)))
+        on_first(lambda: state.update(self._state.for_checkpoint(self._weights.model, in_step)))
         self._add_origin(state, frozen, agreed, is_asked)
         is_global = not (agreed or wants_own) and self._training.is_untouched()
         on_first(lambda: self._write(path, state, is_asked, is_global))
@@ -135,12 +137,15 @@ class Saver:
 
         def write() -> None:
             self._move_protected(path)
-            if write_to(path, since) or version.is_agreed:
+            is_written = write_to(path, since)
+            self.last = version.step, os.path.abspath(path)
+            if is_written or version.is_agreed:
                 return
             text = f"{os.fspath(path)} stays as it is: another replica has saved a later step there"
             if version.steps_outside(version.run_id):
                 own = _beside(path, f"alone-{self._replica_name}")
                 write_to(own, since)
+                self.last = version.step, os.path.abspath(own)
                 lost = f"This one has lost the run in step {version.shared_step}"
                 _log.warning("%s", f"{text}. {lost}, and saves to {own}")
             elif is_asked:

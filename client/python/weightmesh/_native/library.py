@@ -122,6 +122,7 @@ class Options(Sized):
         ("outside_steps shared_replicas state_parts", c_uint64),
         ("open_state", OPEN_STATE),
         ("bandwidth_mbit", c_double),
+        ("requires_daemon", c_uint64),
     )
 
     @property
@@ -199,6 +200,12 @@ class Agreement(Sized):
     )
 
 
+class Requests(Sized):
+    """weightmesh_requests"""
+
+    _fields_ = fields(("checkpoint stop", c_uint64))
+
+
 _HANDLE = c_void_p
 _OTHER = POINTER(Sized)  # a struct of another module
 _WEIGHTS = POINTER(Weights)
@@ -228,6 +235,8 @@ _FUNCTIONS = {
     "weightmesh_fetch_blob": [_HANDLE, POINTER(c_void_p), POINTER(c_size_t)],
     "weightmesh_report": [_HANDLE, c_char_p, c_double],
     "weightmesh_reported": [_HANDLE, c_char_p, POINTER(c_double), POINTER(c_uint32)],
+    "weightmesh_poll_requests": [_HANDLE, POINTER(Requests)],
+    "weightmesh_report_checkpoint": [_HANDLE, c_uint64, c_uint64, c_char_p, c_char_p],
     "weightmesh_stats": [_HANDLE, POINTER(Totals)],
     "weightmesh_message": [_HANDLE],
     "weightmesh_leave": [_HANDLE],

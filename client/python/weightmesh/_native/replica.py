@@ -59,6 +59,13 @@ class Result(NamedTuple):
     is_unchanged: bool = False
 
 
+class Request(NamedTuple):
+    """What an operator asks of a replica, as in weightmesh_requests."""
+
+    ticket: int = 0  # 0: nothing
+    stops: bool = False
+
+
 def _on_first(call):
     """All ranks of a group make such a call together, and get the result of rank 0."""
 
@@ -101,6 +108,7 @@ class Replica:
         self._round = 0
         self._marks = (ctypes.c_uint64 * _library.MARKS)()
         self._done = _library.Round()  # the library overwrites it in each call
+        self._requests = _library.Requests()  # the same
         self._in_lockstep = options.mode in (0, _library.LOCKSTEP)
         waits = self._in_lockstep and not options.fragments
         self._exchange = library().weightmesh_exchange if waits else library().weightmesh_step
@@ -111,7 +119,8 @@ class Replica:
         replicas, this one waits for it, because the others cannot start without this one."""
         result = self._attach(library().weightmesh_enter, position)
         if not result.in_mesh and self.options.replicas_min > 1:
-            _log.warning("%s; the run needs this replica, so it waits for the daemon", _library.message(self._handle))
+            why = _library.message(self._handle).replace("; training goes on alone", "")
+            _log.warning("%s; the run needs this replica, so it waits for the daemon", why)
             tries = Tries(RetryReason.NO_DAEMON)
             while not result.in_mesh and tries.await_next():
                 result = self._attach(library().weightmesh_enter, position)
@@ -299,6 +308,18 @@ class Replica:
         if self._handle is not None:
             library().weightmesh_reported(self._handle, name.encode(), mean, replicas)
         return mean.value if replicas.value else None
+
+    def poll_request(self) -> Request:
+        """Of this rank's daemon. The first call promises to follow such requests."""
+        if self._handle is None or library().weightmesh_poll_requests(self._handle, self._requests) != _library.OK:
+            return Request()
+        return Request(self._requests.checkpoint, bool(self._requests.stop))
+
+    def report_checkpoint(self, ticket: int, step: int, path: str, error: str | None = None) -> None:
+        """Tells operators of a write, and answers the request of `ticket` unless that is 0."""
+        if self._handle is not None:
+            reason = error and error.encode(errors="replace")
+            library().weightmesh_report_checkpoint(self._handle, ticket, step, os.fsencode(path), reason)
 
     def look(self) -> _library.Totals:
         """Renews `totals`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import urllib.parse
 import zlib
 from typing import Any, Callable, Iterable, Iterator, Mapping, NamedTuple, cast
@@ -11,6 +12,7 @@ from typing import Any, Callable, Iterable, Iterator, Mapping, NamedTuple, cast
 import torch
 
 from .._mesh import Mesh
+from .._native.replica import Request
 from .._ranks.ranks import Ranks
 from .._standing import ModelVersion
 from . import _time_limit
@@ -60,6 +62,13 @@ class ResumedMesh(Mesh):
         with contextlib.suppress(ValueError):  # the script uses all names
             cast(Any, self._replica).report("loss", loss)
 
+    def poll_request(self) -> Request:
+        request: Request = cast(Any, self._replica).poll_request()
+        return request
+
+    def report_checkpoint(self, ticket: int, step: int, path: str) -> None:
+        cast(Any, self._replica).report_checkpoint(ticket, step, path)
+
     def version(self) -> ModelVersion:
         version: ModelVersion = cast(Any, self._training).standing.version()
         return version
@@ -100,7 +109,11 @@ class Member:
         self.record = self.mesh.record
         self._model, self._callbacks = model, list(callbacks)
         self._ranks = ranks
-        self.is_out_of_time = False  # SIGUSR1 has come, before the end of the last step
+        # These hold from the end of one step to the end of the next.
+        self.is_out_of_time = False  # SIGUSR1 or an operator's stop has come
+        self.is_asked_to_save = False  # by an operator
+        self._ticket, self._stops = 0, False  # of that request
+        self.mesh.poll_request()  # from now on operators may ask
         self._own_order = settings.own_order
         self._has_agreed: bool | None = None  # in this step; None: it has not tried
         self._agreed_at: int | None = None  # the last consensus, until an exchange follows
@@ -144,12 +157,33 @@ class Member:
         for _ in self._until(max(stop, self.mesh.steps + 1)):
             done = self.mesh.step(loss)
             break
-        self.is_out_of_time = _time_limit.take_signal(self._ranks, self.mesh.steps)
         self._has_agreed = None
         self._note_stop(was_stopping, has_exchanged=done.round != 0 or done.rejoined)
         # A replica learns of a consensus one step early, so that it can reach the others' step.
         if self.mesh.consensus_is_due and (was_due or self.mesh.steps >= stop):
             self.agree()
+        self._take_requests()  # that consensus may have been the one of a stop
+
+    def note_checkpoint(self, path: str, step: int | None = None) -> None:
+        """Tells operators of a checkpoint. One of the present step answers their request."""
+        ticket = self._ticket if step is None else 0
+        if step is None and self._stops:  # the stop may have reached this rank's daemon later
+            ticket = self.mesh.poll_request().ticket
+        path = path if "://" in path else os.path.abspath(path)
+        self.mesh.report_checkpoint(ticket, self.steps if step is None else step, path)
+
+    def _take_requests(self) -> None:
+        """Unless there is one, the ranks exchange a single number."""
+        own = self.mesh.poll_request()
+        self.is_out_of_time = self.is_asked_to_save = self._stops = False
+        self._ticket = own.ticket
+        if not self._ranks.holds_on_any(_time_limit.has_signal() or bool(own.ticket)):
+            return
+        tickets, stops = zip(*self._ranks.on_all(lambda: own))
+        self.is_asked_to_save, self._stops = any(tickets), any(stops)
+        self.is_out_of_time = _time_limit.take_signal(self._ranks, self.mesh.steps) or self._stops
+        if self._stops and self._ranks.rank == 0:
+            _log.warning("at an operator's request this replica saves a checkpoint and stops")
 
     def agree(self) -> None:
         """Gives all replicas the common model, at most once in a step."""

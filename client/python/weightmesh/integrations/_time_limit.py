@@ -32,8 +32,13 @@ def _is_unhandled() -> bool:
     return is_main and signal.getsignal(signal.SIGUSR1) in (signal.SIG_DFL, signal.SIG_IGN)
 
 
+def has_signal() -> bool:
+    """Whether this rank has received it."""
+    return bool(_received)
+
+
 def take_signal(ranks: Ranks, step: int) -> bool:
-    """Whether any rank has newly received it. All call this in each step, and so stop together."""
+    """Whether any rank has newly received it. All call this together, and so stop together."""
     if not ranks.holds_on_any(bool(_received)):
         return False
     _received.clear()

@@ -128,6 +128,8 @@ class _Training:
     def __init__(self, trainer: Any, settings: Settings, record: Any) -> None:
         self._trainer, self._module = trainer, trainer.lightning_module
         self._savers = self._callbacks(pl.callbacks.ModelCheckpoint)
+        self._averages_checkpoints = settings.averages_checkpoints
+        self._noted_save = 0  # the global_step of the savers' last checkpoint
         self._averaged_savers = self._savers if settings.averages_checkpoints else []
         self._stoppers = self._callbacks(pl.callbacks.EarlyStopping)
         self._deferred: list[_Deferred] = []
@@ -180,18 +182,30 @@ class _Training:
             # Lightning has divided the loss by the number of batches in a step.
             self.mesh.show_loss(loss.item() * self._trainer.accumulate_grad_batches)
 
+    def _note_saves(self) -> None:
+        """Lightning has no hook that names the file of a checkpoint."""
+        for saver in self._savers:
+            path = getattr(saver, "_last_checkpoint_saved", "")
+            if path and saver._last_global_step_saved > self._noted_save:
+                self._noted_save = saver._last_global_step_saved
+                self._member.note_checkpoint(path, self._noted_save)
+
     def end_batch(self, loss: Any) -> None:
         position = positions.read_position(self._trainer)
         if position.step != self._own.step:  # else the batch has only accumulated gradients
             self._own = self._known = position
             self._has_stepped = True
             self._show_loss(loss, position.step)
+            self._note_saves()
             self._member.step(loss, self._next_stop(position))
             if self._is_consensus_step():  # now, because a consensus may change the step
                 self._member.agree()
             self.follow_run(is_before_batch=False)
             if self._member.is_out_of_time:
-                self._save_and_stop()
+                self._save_for_resume(averages=True)
+                self._trainer.should_stop = True
+            elif self._member.is_asked_to_save:
+                self._save_for_resume(self._averages_checkpoints)
         if any(map(self._is_time_to_save, self._averaged_savers)):
             self.agree()
             self.follow_run(is_before_batch=False)
@@ -250,9 +264,10 @@ class _Training:
         if os.path.basename(path) == _SIGNAL_NAME and os.path.isfile(path):
             self._dropped_file = os.stat(path)
 
-    def _save_and_stop(self) -> None:
-        self.agree()
-        self.follow_run(is_before_batch=False)
+    def _save_for_resume(self, averages: bool) -> None:
+        if averages:
+            self.agree()
+            self.follow_run(is_before_batch=False)
         trainer, saver = self._trainer, next(iter(self._savers), None)
         path = os.path.join(saver.dirpath if saver else trainer.default_root_dir, _SIGNAL_NAME)
         if self._dropped_file and self._ranks.rank == 0:
@@ -261,7 +276,7 @@ class _Training:
             self._shared[id(saver)].save_as(path, trainer)
         else:
             trainer.save_checkpoint(path)
-        trainer.should_stop = True
+        self._member.note_checkpoint(path)
 
     def _enter(self, settings: Settings, record: Any) -> Member:
         trainer, model = self._trainer, self._module

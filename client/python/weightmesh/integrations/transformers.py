@@ -6,6 +6,7 @@ import functools
 import inspect
 import logging
 import math
+import os
 from typing import Any
 
 import transformers
@@ -156,12 +157,19 @@ class _Training(transformers.TrainerCallback):
     def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
         control = self._trainer.control
         control.should_training_stop |= self._member.is_out_of_time
+        control.should_save |= self._member.is_asked_to_save
         self._agree_if_needed()
+        control.should_save |= self._member.is_asked_to_save  # a consensus may have moved the step
         if self._member.is_out_of_time:  # an evaluation may take too long, and may veto the save
             control.should_evaluate = False
             control.should_save = control.should_training_stop = True
 
     def on_save(self, *unused: Any, **unused_too: Any) -> None:
+        folder = self._args.output_dir
+        path = os.path.join(folder, f"checkpoint-{self._state.global_step}")
+        if not os.path.isdir(path) and os.path.isdir(folder):  # another replica's is later
+            path = transformers.trainer_utils.get_last_checkpoint(folder) or path
+        self._member.note_checkpoint(path)
         if self._member.is_out_of_time and self._args.save_total_limit == 1:
             self._state.best_model_checkpoint = None  # or the Trainer's end removes the new one
 

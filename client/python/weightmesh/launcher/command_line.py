@@ -15,6 +15,16 @@ from .slurm import SlurmTask
 
 _REPLICAS_MAX = 4096
 _LOCAL_MAX = 64  # what a daemon takes by default
+# The commands that steer a job, and what each does.
+ON_RUNS = {
+    "checkpoint": "Makes all trainers of the job write their checkpoints now.",
+    "stop": "Makes all trainers average, save and end. The same commands resume the job.",
+}
+ON_MACHINES = {
+    "evict": "Makes a machine leave the job, and keeps it out until it is admitted.",
+    "admit": "Lets an evicted machine join again.",
+    "undrain": "Lets a drained machine train again.",
+}
 _EXAMPLES = """examples:
   weightmesh run --local 4 train.py               four replicas on this machine
   weightmesh run --replicas 3 train.py            first machine; prints the line for the others
@@ -23,7 +33,8 @@ _EXAMPLES = """examples:
 
 The exit code is that of the first trainer that fails, or 128 + the signal that has ended it.
 The launcher's own are 1: it has failed, 2: wrong usage, 126 and 127: the command cannot start,
-and 80: the job is over, so a supervisor should not start this line again."""
+and 80: the job is over or stopped, or this machine is evicted, so a supervisor should not start
+this line again."""
 
 
 @dataclasses.dataclass
@@ -126,6 +137,26 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
     add("command", nargs=argparse.REMAINDER, help="a Python script or any program, with arguments")
 
 
+def _add_steering_options(command: argparse.ArgumentParser, name: str) -> None:
+    add = command.add_argument
+    if name in ON_MACHINES:
+        add(
+            "machine",
+            nargs="?" if name == "undrain" else None,
+            help="a host name, an address, a node id or a replica's name, as `weightmesh status` "
+            "shows them" + " [this machine]" * (name == "undrain"),
+        )
+    add("--run", metavar="RUN_ID", help="needed only if there are several runs")
+    add(
+        "--wait-seconds",
+        type=_number_up_to(3600),
+        default=60,
+        metavar="S",
+        help="how long to wait for the result; the action goes on afterwards [60]",
+    )
+    add("--json", action="store_true", help="print the result as JSON")
+
+
 def parse(arguments: Sequence[str], version: str) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="weightmesh", allow_abbrev=False)
     parser.add_argument("--version", action="version", version=f"weightmesh {version}")
@@ -145,7 +176,10 @@ def parse(arguments: Sequence[str], version: str) -> argparse.Namespace:
     token = actions.add_parser("token", help=about, description=about)
     token.add_argument("file", nargs="?", help="a new file that only you can read [print it]")
     about = "Shows the jobs that run on this machine."
-    actions.add_parser("status", help=about, description=about)
+    status = actions.add_parser("status", help=about, description=about)
+    status.add_argument("--watch", action="store_true", help="show it anew until Ctrl-C")
+    for name, about in {**ON_RUNS, **ON_MACHINES}.items():
+        _add_steering_options(actions.add_parser(name, help=about, description=about), name)
     return parser.parse_args(arguments)
 
 

@@ -48,6 +48,11 @@ class DaemonClient(NamedTuple):
             raise RuntimeError(done.stderr.strip())
         return json.loads(done.stdout)
 
+    def show(self, *words: str) -> int:
+        """Runs a command with this process's output, and returns its exit code."""
+        line = [str(self.program), *self._options(), *words]
+        return subprocess.run(line, env=_environment(), check=False).returncode
+
     def line_for_user(self) -> str:
         return shlex.join([self.program.name, *self._options()])
 
@@ -55,13 +60,16 @@ class DaemonClient(NamedTuple):
         return [f"--daemon={self.address}", f"--tls={self.certificate}"]
 
 
+def _environment() -> dict[str, str]:
+    """Variables such as WEIGHTMESH_KEY are meant for another mesh."""
+    return {k: v for k, v in os.environ.items() if not k.startswith("WEIGHTMESH_")}
+
+
 def _run(program: Path, *words: str, given: str = "") -> subprocess.CompletedProcess[str]:
-    # Variables such as WEIGHTMESH_KEY are meant for another mesh.
-    environment = {k: v for k, v in os.environ.items() if not k.startswith("WEIGHTMESH_")}
     return subprocess.run(
         [str(program), *words],
         input=given,
-        env=environment,
+        env=_environment(),
         capture_output=True,
         encoding="utf-8",
         errors="replace",

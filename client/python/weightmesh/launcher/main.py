@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import Callable
 
 from .._version import VERSION
-from . import command_line, job_token
+from . import command_line, job_token, steering
 from .folder import PrivateFolder
 from .guard import run_guarded
 from .job_token import Token
 from .launch import Launch
 from .messages import report_error
 from .programs import Programs
-from .status import show_status
+from .status import show_status, watch_status
 from .trainers import resolve_command
 
 
@@ -59,8 +59,10 @@ def _act() -> int:
         _write_token(options.file)
         return 0
     if options.action == "status":
-        show_status(Programs.find().ctl)
+        (watch_status if options.watch else show_status)(Programs.find().ctl)
         return 0
+    if options.action != "run":
+        return steering.steer(Programs.find().ctl, options)
     return _run(command_line.make_request(options, os.environ))
 
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import os
+import re
+import sys
 import time
 from pathlib import Path
 from typing import Any, Iterator
@@ -12,11 +15,15 @@ from .addresses import CONTROL_PORT, Address, parse_address
 from .ctl import USER_CERTIFICATE, DaemonClient
 from .ports import Hosts
 
+NO_JOB = "no job of yours runs on this machine; `weightmesh run` starts one"
 _SPEED_SECONDS = 1.0
+_LOOKS_MAX = 60  # with --watch the speed is the mean over so many looks
+_CLEAR_SCREEN = "\x1b[H\x1b[2J"
+_STATES = {f"READINESS_{word.upper()}": word for word in ("draining", "drained", "ending")}
 _PART_COLUMNS = "OWNS", "LOCAL STEPS", "LATE UPDATES", "REPAIRS"
 
 
-def _find_daemons(ctl: Path) -> Iterator[DaemonClient]:
+def find_daemons(ctl: Path) -> Iterator[DaemonClient]:
     """By their command lines, because a launcher may have another TMPDIR, or a private one."""
     network = os.readlink("/proc/self/ns/net")
     for process in sorted(Path("/proc").glob("[0-9]*"), key=lambda path: int(path.name)):
@@ -33,6 +40,17 @@ def _find_daemons(ctl: Path) -> Iterator[DaemonClient]:
             yield DaemonClient(ctl, address, folder / "tls" / USER_CERTIFICATE)
 
 
+def whole_run_id(run_id: str) -> str:
+    """Under FSDP2 each shard has a run of its own, which adds "#0", "#1", … to the name."""
+    return re.sub(r"(?<=.)#[0-9]+$", "", run_id)
+
+
+def _describe_time(seconds: float) -> str:
+    if seconds < 100:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"
+
+
 def _count(number: int, noun: str) -> str:
     return f"{number} {noun}{'s' * (number != 1)}"
 
@@ -42,6 +60,12 @@ def _step(replicas: list[Any]) -> tuple[str, int]:
     step = max((int(each["info"]["step"]) for each in replicas), default=0)
     rounds = max((int(each["info"]["published_round"]) for each in replicas), default=0)
     return ("round", rounds) if rounds and not step else ("step", step)
+
+
+def _trainers(topology: Any, run_id: str) -> list[Any]:
+    """What the trainers of the run have told. Those of older releases tell nothing."""
+    own = [each for each in topology["replicas"] if each["run_id"] == run_id]
+    return [each["trainer"] for each in own if each["reachable"] and "trainer" in each]
 
 
 def _describe_run(run: Any, before: Any, now: Any, seconds: float) -> str:
@@ -54,7 +78,29 @@ def _describe_run(run: Any, before: Any, now: Any, seconds: float) -> str:
     )
     speed = max(0, step - earlier[1]) / seconds
     pace = f"{speed:.3g} {unit}s a second" if speed else f"no exchange in the last {seconds:.0f} s"
-    return f"run {name}: {live}, {unit} {step}, {pace}"
+    trainers = _trainers(now, name)
+    end = max((int(each["run_steps"]) for each in trainers), default=0) if unit == "step" else 0
+    local_steps = max((int(each["local_steps"]) for each in trainers), default=0)
+    parts = [live, f"{unit} {step}" + f" of {end}" * (end > 0), pace]
+    if speed and end > step:
+        parts.append(f"{_describe_time((end - step) / speed)} left")
+    parts += [_count(local_steps, "local step")] * (local_steps > 1)
+    parts += ["stopping"] * any(each["stops"] for each in trainers)
+    return f"run {name}: {', '.join(parts)}"
+
+
+def _describe_checkpoints(trainers: list[Any]) -> Iterator[str]:
+    saved = [each for each in trainers if each["checkpoint_path"]]
+    if saved:
+        last = min(saved, key=lambda each: int(each["checkpoint_age_ms"]))
+        age = _describe_time(int(last["checkpoint_age_ms"]) / 1000)
+        step, path = last["checkpoint_step"], last["checkpoint_path"]
+        yield f"  last checkpoint: step {step}, {age} ago, in {path}"
+    elif any(each["is_steerable"] for each in trainers):
+        yield "  no checkpoint yet"
+    errors = [each["checkpoint_error"] for each in trainers if each["checkpoint_error"]]
+    if errors:
+        yield f"  {_count(len(errors), 'replica')} cannot save: {errors[0]}"
 
 
 def _describe_reports(stats: Any, run_id: str) -> Iterator[str]:
@@ -93,7 +139,8 @@ def _describe_machines(topology: Any, links: Any, run_ids: set[str]) -> Iterator
     has_parts = any(
         each["run_id"] in run_ids and "global_part" in each["info"] for each in topology["replicas"]
     )
-    yield ["MACHINE", "REPLICAS", "STEP", *(_PART_COLUMNS if has_parts else ()), "PATH"]
+    part_columns = _PART_COLUMNS if has_parts else ()
+    yield ["MACHINE", "HOST", "NODE", "REPLICAS", "STEP", *part_columns, "PATH"]
     for node in topology["nodes"]:
         node_id = node["info"]["node_id"]
         own = [
@@ -112,14 +159,23 @@ def _describe_machines(topology: Any, links: Any, run_ids: set[str]) -> Iterator
         names = " ".join(sorted({each["info"]["name"] for each in own})) or "none"
         step = str(_step(own)[1]) if own else ""
         parts_cells = _describe_parts(own) if has_parts else []
-        yield [node["info"]["control_address"], names, step, *parts_cells, path]
+        state = "evicted" if node.get("is_evicted") else _STATES.get(node.get("readiness"))
+        path = f"{state}; {path}" if state and (node["reachable"] or state == "evicted") else path
+        place = node["info"]["control_address"], node.get("host_name", ""), node_id[:8]
+        yield [*place, names, step, *parts_cells, path]
 
 
-def _describe(daemon: DaemonClient) -> str:
-    before, asked_at = daemon.ask("topology"), time.monotonic()
+def _describe(daemon: DaemonClient, looks: collections.deque[tuple[Any, float]]) -> str:
+    """Adds to `looks`, the daemon's earlier topologies and their times."""
+    if not looks:
+        looks.append((daemon.ask("topology"), time.monotonic()))
     time.sleep(_SPEED_SECONDS)
+    before, asked_at = looks[0]
     now = daemon.ask("topology")
     seconds = time.monotonic() - asked_at
+    if _step(before["replicas"])[1] == 0:  # the run may have begun at the step of a checkpoint
+        looks.clear()
+    looks.append((now, time.monotonic()))
     runs = [
         run
         for run in daemon.ask("runs")["runs"]
@@ -131,6 +187,7 @@ def _describe(daemon: DaemonClient) -> str:
     for run in runs:
         lines += [_describe_run(run, before, now, seconds)]
         lines += _describe_reports(stats, run["run_id"])
+        lines += _describe_checkpoints(_trainers(now, run["run_id"]))
         lines += _describe_shares(now, run["run_id"])
     lines += [] if runs else ["no trainer has come"]
     page = daemon.ask("config")["config"].get("http_address", "")
@@ -141,15 +198,39 @@ def _describe(daemon: DaemonClient) -> str:
     return "\n".join(lines)
 
 
+def _describe_jobs(ctl: Path) -> Iterator[str]:
+    """Yields the text of all jobs again and again. Raises as show_status does."""
+    earlier: dict[DaemonClient, collections.deque[tuple[Any, float]]] = {}
+    while True:
+        problem, texts = NO_JOB, []
+        earlier = {
+            daemon: earlier.get(daemon, collections.deque(maxlen=_LOOKS_MAX))
+            for daemon in find_daemons(ctl)
+        }
+        for daemon, looks in earlier.items():
+            try:
+                texts.append(_describe(daemon, looks))
+            except RuntimeError as error:  # it may be starting, or ending
+                problem = f"the daemon at {daemon.address} does not answer: {error}"
+        if not texts:
+            raise RuntimeError(problem)
+        yield "\n\n".join(texts)
+
+
 def show_status(ctl: Path) -> None:
     """RuntimeError: there is no job, or no daemon answers."""
-    problem = "no job of yours runs on this machine; `weightmesh run` starts one"
-    texts = []
-    for daemon in _find_daemons(ctl):
-        try:
-            texts.append(_describe(daemon))
-        except RuntimeError as error:  # it may be starting, or ending
-            problem = f"the daemon at {daemon.address} does not answer: {error}"
-    if not texts:
-        raise RuntimeError(problem)
-    print("\n\n".join(texts))
+    print(next(_describe_jobs(ctl)))
+
+
+def watch_status(ctl: Path) -> None:
+    """Returns at Ctrl-C, or when the jobs have ended. At the start it raises as show_status."""
+    texts = _describe_jobs(ctl)
+    with contextlib.suppress(KeyboardInterrupt):
+        text = next(texts)
+        while True:
+            print(_CLEAR_SCREEN + text if sys.stdout.isatty() else text + "\n", flush=True)
+            try:
+                text = next(texts)
+            except RuntimeError as error:
+                print(error)
+                return

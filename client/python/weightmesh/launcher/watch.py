@@ -19,6 +19,11 @@ _SIGNALS_UNTIL_KILL = 3
 # A trainer that ends this soon after SIGUSR1 or SIGUSR2 has saved and stopped. It has not finished.
 _WARNED_SECONDS = 300
 TOO_LATE = "the job has ended: its other trainers have finished, so nothing is left to join"
+_STOPPED = "an operator has stopped the job. The same commands resume it from its checkpoint"
+_EVICTED = (
+    "an operator has evicted this machine. To bring it back, run `weightmesh admit` on a machine "
+    "of the job, and start this line again"
+)
 
 
 class Watch:
@@ -52,6 +57,7 @@ class Watch:
         self._ended_at = math.inf  # when the launcher itself has sent SIGTERM
         self._seen: set[int] = set()
         self._finished = 0
+        self._was_steered = False  # a trainer has ended at an operator's stop
         self._exit_code = 0  # of the first trainer that has failed
         self._stop: Stop | None = None  # why the launcher has ended the trainers
         self.failure = ""  # the first trainer that has ended without finishing the job
@@ -74,6 +80,8 @@ class Watch:
             if trainers.running:
                 self._node.watch()
             reap_orphans([self._node.daemon.pid, *(each.pid for each in trainers.running.values())])
+        if self._was_steered and not self._exit_code:
+            raise Stop(_STOPPED, JOB_IS_OVER)
         if self._stop is None or (self._finished and self._stop.exit_code == JOB_IS_OVER):
             return self._exit_code
         raise Stop(str(self._stop), self._exit_code or self._stop.exit_code)
@@ -85,7 +93,8 @@ class Watch:
         if self.is_stopped and self._trainers.has_torchrun:
             return False
         self._job.poll()
-        return not (self._endings or self._stop or self._job.flag("is_over"))
+        has_ended = any(map(self._job.flag, ("is_over", "is_stopped", "is_evicted")))
+        return not (self._endings or self._stop or has_ended)
 
     def _pass_signals_on(self) -> None:
         for number in self._signals.wait(_WATCH_SECONDS):
@@ -107,7 +116,9 @@ class Watch:
         job = self._job
         if self._stop is not None or self._endings:
             return
-        if job.flag("is_over") and not job.has_trained:
+        if job.flag("is_evicted"):
+            self._end_trainers(Stop(_EVICTED, JOB_IS_OVER))
+        elif job.flag("is_over") and not job.has_trained:
             self._end_trainers(Stop(TOO_LATE, JOB_IS_OVER))
         elif job.flag("has_refused"):  # the others here may still save their model
             self._stop = Stop(TOO_LATE, JOB_IS_OVER)
@@ -130,6 +141,12 @@ class Watch:
             if k in self._seen:
                 continue
             self._seen.add(k)
+            # torchrun hides the exit code of its workers.
+            is_orderly = code in (0, JOB_IS_OVER) or (code == 1 and self._trainers.has_torchrun)
+            if is_orderly and self._job.flag("is_stopped"):
+                self._was_steered = True
+                self._finished += 1
+                continue
             self._finished += code == 0 and not self.is_stopped
             if self._stop is None:
                 self._exit_code = self._exit_code or (code if code >= 0 else 128 - code)

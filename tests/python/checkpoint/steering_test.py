@@ -1,0 +1,132 @@
+"""weightmeshctl asks the trainers of a real daemon for a checkpoint or a stop."""
+
+import json
+import re
+import subprocess
+import threading
+import time
+import unittest
+import urllib.request
+from unittest import mock
+
+from checkpoint.keeper_test import CheckpointTest, full_disk, new_model, stored
+from daemons import BUILD
+from meshes import in_threads
+
+STOPPED = 80
+
+
+class Steering(CheckpointTest):
+    def ask(self, *words):
+        command = BUILD / "bin/weightmeshctl", f"--daemon={self.daemon.address}", *words
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        return self.start_process(command, **pipes)
+
+    def learn_until_answer(self, mesh, *words):
+        """Returns the exit code and the text."""
+        asked = self.ask(*words)
+        self.repeat(lambda: self.learn(mesh), until=lambda _: asked.poll() is not None)
+        return asked.returncode, asked.stdout.read()
+
+    def test_a_checkpoint_is_written_each_time_and_the_training_goes_on(self):
+        with self.assertNoLogs("weightmesh", "WARNING"), self.start() as mesh:
+            for _ in range(2):
+                self.path.unlink(missing_ok=True)
+                code, text = self.learn_until_answer(mesh, "--output=json", "checkpoint")
+                self.assertEqual(code, 0, text)
+                (saved,) = json.loads(text)["replicas"]
+                self.assertEqual(saved["path"], str(self.path))
+                self.assertEqual(stored(self.path), (int(saved["step"]),) * 2)
+            events = self.ask("events").communicate()[0]
+        self.assertEqual(events.count("asks run job-1 for a checkpoint"), 2, events)
+        self.assertIn(f"has saved step {saved['step']} to {self.path}", events)
+
+    def test_a_trainer_without_a_checkpoint_is_neither_saved_nor_stopped(self):
+        with self.start(checkpoint=None) as mesh:
+            self.learn(mesh)
+            for action, words in ("checkpoint", "no trainer of run"), ("stop", "trains on"):
+                code, text = self.learn_until_answer(mesh, action)
+                self.assertEqual(code, 1)
+                self.assertRegex(text, rf"{words}.*Mesh\(checkpoint=\)")
+
+    def test_a_stop_that_cannot_save_loses_nothing(self):
+        with self.assertLogs("weightmesh", "WARNING"), self.start() as mesh:
+            with full_disk():
+                code, text = self.learn_until_answer(mesh, "stop")
+            self.assertEqual(code, 1)
+            self.assertIn("No space", text)
+            asked = self.ask("stop")
+            with self.assertRaises(SystemExit) as raised:
+                self.repeat(lambda: self.learn(mesh), until=lambda _: False)
+        self.assertEqual((raised.exception.code, asked.wait()), (STOPPED, 0))
+        self.assertEqual(stored(self.path), (mesh.steps, mesh.steps))
+
+    def stop_three(self, name, **options):
+        """Replica k adds k in each step. Returns the step of the stop, and the saved weight."""
+        paths = [self.folder / f"{name}-{k}.npz" for k in range(3)]
+        asked = []
+        trains = threading.Barrier(3, action=lambda: asked.append(self.ask("stop")))
+
+        def work(k):
+            model = new_model()
+            mesh = self.mesh(model, f"r{k}", replicas_min=3, checkpoint=paths[k], **options)
+            with self.assertRaises(SystemExit):
+                for turn, _ in enumerate(mesh.until(10**9)):
+                    if turn == 0:
+                        trains.wait()
+                    model["w"] += k
+                    mesh.step()
+            return mesh.steps
+
+        with self.assertLogs("weightmesh", "WARNING") as logs:
+            (step,) = set(in_threads(work, 0, 1, 2))
+        self.assertTrue(all("stopped by an operator" in line for line in logs.output), logs.output)
+        text = asked[0].communicate()[0]
+        self.assertEqual(asked[0].returncode, 0, text)
+        self.assertIn(f"3 of 3 replicas have stopped and saved step {step};", text)
+        (saved,) = set(map(stored, paths))
+        self.assertEqual(saved[0], step)
+        return saved
+
+    def test_all_stop_with_one_model_and_resume_on_the_same_daemon(self):
+        # On another thread than the main one, a stop would also set this process's exit code.
+        self.enterContext(mock.patch("weightmesh._checkpoint.keeper.force_exit_code"))
+        kinds = {"gossip": {}, "overlap": {"mode": "overlap"}, "auto": {"local_steps": "auto"}}
+        for name, options in kinds.items():
+            with self.subTest(name):
+                first = self.stop_three(name, run_id=name, **options)
+                second = self.stop_three(name, run_id=name, **options)
+                self.assertGreater(second[0], first[0])
+                self.assertGreater(second[1], first[1])
+
+    def test_a_drained_daemon_is_shown_and_takes_its_trainer_back(self):
+        with self.assertLogs("weightmesh", "WARNING"), self.start() as mesh:
+            self.assertEqual(self.learn_until_answer(mesh, "drain")[0], 0)
+            self.assertIn("drained, this daemon", self.ask("topology").communicate()[0])
+            code, text = self.learn_until_answer(mesh, "undrain")
+            self.assertEqual(code, 0, text)
+            self.repeat(lambda: self.learn(mesh), until=lambda _: mesh.status == "training")
+            self.assertEqual(self.learn_until_answer(mesh, "checkpoint")[0], 0)
+
+    def test_the_time_of_the_last_checkpoint_is_a_metric(self):
+        self.daemon = self.start_daemon(http="127.0.0.1:0")
+        page = re.search(r"(http://\S+) shows the mesh", self.daemon.log.read_text())[1]
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+        def times():
+            with opener.open(f"{page}/metrics") as answer:
+                text = answer.read().decode()
+            pattern = r"(?m)^weightmesh_checkpoint_timestamp_seconds\{.*\} (.*)$"
+            return list(map(float, re.findall(pattern, text)))
+
+        with self.start() as mesh:
+            self.assertEqual(self.repeat(times, until=bool)[-1], [0])
+            self.learn(mesh)
+            before = time.time()
+            mesh.save(self.folder / "extra.npz")
+            (saved_at,) = self.repeat(times, until=any)[-1]
+            self.assertTrue(before - 1 <= saved_at <= time.time())
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,145 @@
+"""An operator steers a job of six machines, two of which are behind NAT."""
+
+import functools
+import json
+import re
+import signal
+import sys
+import unittest
+
+import numpy
+from daemons import BUILD, CHECKOUT
+from launcher.jobs import JOB_IS_OVER
+from launcher.launcher_test import TOKEN, LauncherTest
+from launcher.launches import TRAINER, Launch, eventually
+from machine import needs
+
+sys.path[:0] = [str(CHECKOUT / "client/python/examples"), str(CHECKOUT / "tests/bench/links")]
+
+from machines import address  # noqa: E402
+from sites import PRIVATE, Site, Sites  # noqa: E402
+
+SITES = [Site.OPEN] * 4 + [Site.DIALS_OUT] * 2
+EVICTED = 5
+
+
+@needs("networks", "iptables")
+class Steering(LauncherTest):
+    def setUp(self):
+        super().setUp()
+        self.sites = self.enterContext(Sites(SITES))
+        self.token_file = self.folder / "token"
+        self.token_file.write_text(TOKEN)
+
+    def on(self, machine, *words):
+        """Each machine has a host name of its own."""
+        named = "unshare", "--uts", "sh", "-c", f'hostname host-{machine} && exec "$@"', "sh"
+        spawn = functools.partial(self.sites.start, machine)
+        return self.weightmesh(*words, inside=named, spawn=spawn)
+
+    def path(self, machine):
+        return self.folder / f"model-{machine}.npz"
+
+    def start(self, machine):
+        words = [f"--join={address(0)}" if machine else f"--replicas={len(SITES)}"]
+        if SITES[machine] != Site.OPEN:  # they share a kernel and an address, as no real ones do
+            words += [f"--address={PRIVATE}:{7480 + machine}", f"--port={7480 + machine}"]
+        words += TRAINER.with_name("steered_trainer.py"), self.path(machine)
+        return self.on(machine, "run", f"--token-file={self.token_file}", *words)
+
+    def steer(self, machine, *words, code=0):
+        command = self.on(machine, *words)
+        self.assert_ends(command, code)
+        return command.output() + command.errors()
+
+    def ctl(self, role, *words):
+        """Asks machine 1 with a certificate of that role."""
+        program, folder = BUILD / "bin/weightmeshctl", self.folder / "tls"
+        new = "certificates", "new", folder, f"--{role}=me", f"--secret-file={self.token_file}"
+        self.assert_ends(Launch(self.folder, [program, *new]), 0)
+        options = f"--daemon={address(1)}:7473", f"--tls={folder}/{role}/me"
+        spawn = functools.partial(self.sites.start, 2)
+        command = Launch(self.folder, [program, *options, *words], spawn)
+        command.wait()
+        return command
+
+    def await_replicas(self, launches, count):
+        """Each has taken a step with so many replicas since the call."""
+
+        def has_stepped(launch, seen):
+            return launch.events("step", seen + 1)[-1]["replicas"] == count
+
+        for launch in launches:
+            seen = len(launch.events("step"))
+            eventually(functools.partial(has_stepped, launch, seen), launch.errors)
+
+    def stored(self, machine):
+        with numpy.load(self.path(machine)) as file:
+            return int(file["step"]), file["model.w"]
+
+    def checkpoint_through_a_machine_behind_nat(self):
+        saves = json.loads(self.steer(4, "checkpoint", "--json"))["replicas"]
+        self.assertEqual([each["host_name"] for each in saves], [f"host-{k}" for k in range(6)])
+        for k, save in enumerate(saves):
+            self.assertEqual(save["path"], str(self.path(k)))
+            self.assertEqual(int(save["step"]), self.stored(k)[0])
+
+    def watch_the_status(self):
+        status = self.on(1, "status", "--watch")
+        pace = r"6 replicas, step \d+ of 1000000, [\d.]+ steps a second, [\d.]+ h left"
+        eventually(lambda: len(re.findall(pace, status.output())) >= 2, status.__str__)
+        status.process.send_signal(signal.SIGINT)
+        self.assert_ends(status, 0)
+        self.assertRegex(status.output(), r"  loss 0.5, .*\n  last checkpoint: step \d+, \d+ s ago")
+        self.assertRegex(status.output(), rf"{PRIVATE}:7485 +host-5 +[0-9a-f]{{8}} +host-5-")
+
+    def refuse_other_roles(self):
+        actions = "checkpoint", "stop", "evict host-3", "admit host-3", "undrain"
+        for role in "viewer", "peer":
+            for action in actions:
+                self.assert_ends(self.ctl(role, *action.split()), 1, "operator")
+
+    def evict_and_admit(self, launches):
+        self.assertRegex(self.steer(0, "evict", "host-6", code=1), "there are host-0 .* host-5 ")
+        self.assertIn("is evicted", self.steer(4, "evict", f"host-{EVICTED}"))
+        self.assert_ends(launches[EVICTED], JOB_IS_OVER, "has evicted this machine")
+        self.await_replicas(launches[:EVICTED], 5)
+        self.assertIn("is evicted", self.steer(2, "evict", f"host-{EVICTED}"))
+        again = self.start(EVICTED)
+        self.assert_ends(again, JOB_IS_OVER, "has evicted this machine")
+        self.assertEqual(again.output(), "")
+        self.assertIn("is admitted", self.steer(0, "admit", f"host-{EVICTED}"))
+        launches[EVICTED] = self.start(EVICTED)
+        self.await_replicas(launches, 6)
+
+    def test_checkpoint_evict_stop_and_resume_lose_no_training(self):
+        launches = [self.start(k) for k in range(len(SITES))]
+        self.await_replicas(launches, 6)
+        self.checkpoint_through_a_machine_behind_nat()
+        self.watch_the_status()
+        self.refuse_other_roles()
+        self.evict_and_admit(launches)
+        events = self.ctl("viewer", "events").output()
+        self.assertRegex(events, "(?s)host-4 .* for a checkpoint.*evicted host-5.*admitted host-5")
+
+        before = min(launch.events("step")[-1]["step"] for launch in launches)
+        text = self.steer(3, "stop")
+        for launch in launches:
+            self.assert_ends(launch, JOB_IS_OVER, "an operator has stopped the job")
+        step, weights = self.stored(0)
+        self.assertIn(f"6 of 6 replicas have stopped and saved step {step};", text)
+        self.assertGreater(step, before)
+        for k in range(len(SITES)):
+            self.assertEqual(self.stored(k)[0], step)
+            numpy.testing.assert_array_equal(self.stored(k)[1], weights)
+
+        launches = [self.start(k) for k in range(len(SITES))]
+        self.await_replicas(launches, 6)
+        for launch in launches:
+            (entered,) = launch.events("entered")
+            self.assertEqual((entered["step"], entered["weight"]), (step, weights[0]))
+            self.assertNotIn("an operator", launch.errors())
+
+
+if __name__ == "__main__":
+    unittest.main()
