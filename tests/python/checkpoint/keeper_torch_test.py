@@ -9,12 +9,21 @@ import torch
 import torch.distributed as dist
 
 from machine import needs
+from operators import Operator
 from ranks.groups import GroupsTest
 
 
 def new_model():
     torch.manual_seed(0)
     return torch.nn.Sequential(torch.nn.Linear(4, 4).requires_grad_(False), torch.nn.Linear(4, 4))
+
+
+def shard(model):
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+    return {}
 
 
 class KeeperWithTorch(GroupsTest):
@@ -44,19 +53,44 @@ class KeeperWithTorch(GroupsTest):
         (ranks,) = self.run_groups(lambda _, rank: [job(run, rank) for run in "abcd"], 1)
         self.assertEqual(ranks, [[(0, 128 + signal.SIGUSR1), (3, 0), (5, 0), (8, 0)]] * 2)
 
+    def check_steering(self, prepare, saves):
+        """An operator takes a checkpoint of two replicas, and stops them. All resume from that."""
+        operator = Operator(self)
+
+        def job(group, rank, stop):
+            model = new_model()
+            options = {"checkpoint": self.path, "replicas_min": 2, **prepare(model)}
+            mesh = self.mesh(model, f"r{group}", run_id=f"to-{stop}", **options)
+            if stop == 0:
+                return mesh.steps
+            with self.assertRaises(SystemExit) as raised:
+                for step in mesh.until(stop):
+                    if (group, rank, step) == (0, 0, 3):
+                        operator.begin()
+                    mesh.step()
+            self.assertEqual(raised.exception.code, 80)
+            return mesh.steps
+
+        ends = self.run_groups(lambda group, rank: job(group, rank, 10**9), 2)
+        saved, stopped = operator.saves()
+        step = ends[0][0]
+        self.assertEqual([path for _, path in saved], [str(self.path)] * saves)
+        self.assertEqual((ends, stopped), ([[step] * 2] * 2, [(step, str(self.path))] * saves))
+        self.assertEqual(self.run_groups(lambda group, rank: job(group, rank, 0), 2), ends)
+
+    def test_an_operator_steers_groups(self):
+        self.check_steering(lambda _: {"group": dist.group.WORLD}, saves=2)
+
+    @needs("module:torch.distributed.fsdp._fully_shard")
+    def test_an_operator_steers_shards(self):
+        self.check_steering(shard, saves=4)
+
     def test_a_group(self):
         self.check_ranks(lambda _: {"group": dist.group.WORLD})
         self.assertEqual(list(torch.load(self.path)["model"]), ["1.weight", "1.bias"])
 
     @needs("module:torch.distributed.fsdp._fully_shard")
     def test_shards(self):
-        from torch.distributed.device_mesh import init_device_mesh
-        from torch.distributed.fsdp import fully_shard
-
-        def shard(model):
-            fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
-            return {}
-
         self.check_ranks(shard)
 
     def test_a_copy_keeps_its_values_and_its_ties(self):

@@ -19,6 +19,7 @@ from lightning.pytorch.plugins.environments import LightningEnvironment, SLURMEn
 
 from integrations.frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
 from integrations.lightning_models import Manual, Model, Normalized, Reloading, Tuned, X
+from operators import Operator
 
 from weightmesh._native.replica import Replica, Request
 from weightmesh.integrations._member import NO_STOP
@@ -421,6 +422,25 @@ class Lightning(FrameworkTest):
         self.assertEqual([each.best[1] for each in found], [0.5] * 3)
         self.assert_one_model([weights_in(each.best[0]) for each in found])
         self.assertTrue(all(path.read_bytes() == content for path, content in files.items()))
+
+    def test_an_operator_stops_two_replicas_with_one_model(self):
+        operator = Operator(self)
+
+        def begin(trainer, *unused):
+            if trainer.global_step == 3:
+                operator.begin()
+
+        def fit(k):
+            callbacks = [LambdaCallback(on_train_batch_start=begin)] * (k == 0)
+            return self.fit({"max_steps": 10**6}, k, callbacks=callbacks)
+
+        found = self.run_replicas(fit, 2)
+        step, paths = found[0].end[0], [f"{each.folder}/last-signal.ckpt" for each in found]
+        self.assertEqual(operator.saves()[1], [(step, path) for path in paths])
+        for path in paths:
+            saved = torch.load(path, weights_only=False)
+            self.assertEqual(saved["global_step"], step)
+            self.assertEqual(flat(saved["state_dict"]), found[0].weights)
 
     def test_sigusr1_keeps_the_file_of_a_run_whose_model_was_dropped(self):
         donor, settings = ScriptedMesh(), {"max_steps": 9}

@@ -13,6 +13,7 @@ import transformers
 from safetensors.torch import load_file
 
 from integrations.frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
+from operators import Operator
 
 from weightmesh._native.replica import Replica, Request
 from weightmesh.integrations.transformers import MeshCallback
@@ -117,6 +118,22 @@ class Transformers(FrameworkTest):
         answers = (1, 3), (0, 4), (2, 6)
         expected = [(*each, f"{found.folder}/checkpoint-{each[1]}") for each in answers]
         self.assertEqual((mesh.reports, found.state.global_step), (expected, 6))
+
+    def test_an_operator_stops_two_replicas_with_one_model(self):
+        operator = Operator(self)
+
+        class Begin(transformers.TrainerCallback):
+            def on_step_begin(self, args, state, control, **unused):
+                if state.global_step == 3:
+                    operator.begin()
+
+        settings = {"max_steps": 10**6}
+        found = self.run_replicas(lambda k: self.fit(settings, k, callbacks=[Begin()][k:]), 2)
+        step = found[0].state.global_step
+        paths = [f"{each.folder}/checkpoint-{step}" for each in found]
+        self.assertEqual(operator.saves()[1], [(step, path) for path in paths])
+        for path in paths:
+            self.assertEqual(flat(load_file(f"{path}/model.safetensors")), found[0].weights)
 
     def test_sigusr1_saves_one_model_and_stops(self):
         class TimeLimit(transformers.TrainerCallback):

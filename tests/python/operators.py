@@ -1,0 +1,28 @@
+"""Operator: asks a daemon for a checkpoint and then for a stop, while a test's trainers run."""
+
+import json
+import subprocess
+
+from daemons import BUILD
+
+_SCRIPT = 'for action in checkpoint stop; do "$@" $action >"$0/$action.json" || exit; done'
+
+
+class Operator:
+    """Make it in the test's process. A trainer's process may call `begin`."""
+
+    def __init__(self, test):
+        self._test, self._folder = test, test.new_folder()
+        ctl = BUILD / "bin/weightmeshctl", f"--daemon={test.daemon.address}", "--output=json"
+        command = "sh", "-c", f"read line; {_SCRIPT}", self._folder, *ctl
+        self._process = test.start_process(command, stdin=subprocess.PIPE, bufsize=0)
+
+    def begin(self):
+        self._process.stdin.write(b"\n")
+
+    def saves(self):
+        """Waits for the end. Returns the steps and paths of the checkpoint, and of the stop."""
+        self._test.assertEqual(self._process.wait(), 0)
+        texts = [(self._folder / f"{each}.json").read_text() for each in ("checkpoint", "stop")]
+        replies = [json.loads(text)["replicas"] for text in texts]
+        return [[(int(save["step"]), save["path"]) for save in reply] for reply in replies]
