@@ -10,7 +10,6 @@
 #include <cstdint>
 #include <cstdio>
 #include <exception>
-#include <random>
 #include <stdexcept>
 #include <string>
 #include <vector>
@@ -50,11 +49,11 @@ void Train() {
   const std::vector<weightmesh::Tensor> tensors = TensorsOf(*model);
   weightmesh::Options options;  // the launcher gives the names and the socket
   options.copy_first_weights = true;
+  options.requires_daemon = true;
   weightmesh::CourseOptions course;
   course.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
   auto replica = weightmesh::Replica::Enter(options, course, tensors);
-  if (replica.alone()) throw std::runtime_error(replica.message());
-  torch::manual_seed(std::random_device()());  // different batches on each replica
+  torch::manual_seed(replica.DataSeed());  // different batches on each replica
 
   while (replica.Plan().step < kSteps) {
     const torch::Tensor batch = torch::randint(kPoints, {kBatch}, torch::kLong);
