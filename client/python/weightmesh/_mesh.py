@@ -18,6 +18,7 @@ from ._help import ARGUMENTS_AND_ATTRIBUTES
 from ._loops import Loops
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST, LOCKSTEP
+from ._news import News
 from ._options import find_names, library_options, make_options
 from ._outer_optimizer import OuterOptimizer
 from ._native.course import STEP_MAX, Course, Mark
@@ -136,6 +137,7 @@ class Mesh:
         self._weights = _read_weights(model, frozen, group, master_weights, local, share_moments)
         if share_moments and (local_steps != "auto" or self._weights.moments is None):
             raise ValueError('share_moments needs local_steps="auto", and a PyTorch module without FSDP2')
+        self._news = News(self._weights.ranks.rank)
         self._untraced_step = self._weights.untraced(Mesh._step)
         self._state = State(state, self._weights.device_mesh)
         self._waiting = Waiting()
@@ -171,8 +173,10 @@ class Mesh:
         self.seed = zlib.crc32(f"{self.run_id} {self.replica_name} {rank} {self.steps}".encode())
         if terms is not None:
             saved_step = self._resumed.step if self._resumed and resume == terms.path else 0
-            self._keeper = Keeper(terms, self._saver, self._weights, self.leave, is_saved=saved_step == self.steps)
+            parts = self._saver, self._weights, self._replica, self.leave, self._agree_to_save
+            self._keeper = Keeper(terms, *parts, is_saved=saved_step == self.steps)
         self._loops = Loops(self._keeper, self._state.epochs)
+        self._news.tell_start(self.steps, self.replicas)
 
     def _resume(self, path):
         checkpoint = self._weights.holders.on_first(lambda: read_checkpoint(path, self._weights.model))
@@ -267,6 +271,7 @@ class Mesh:
         with self._keeper.busy():
             self._loops.note_step(self._steps)
             done = self._act(lambda: self._count_step(loss))
+            self._news.tell_step(self._steps, max(self._training.run_steps, self._loops.stop or 0), self.replicas)
             self._keeper.after_step(in_loop=self._loops.stop is not None)
         return Round(done.round, done.segments, done.arrived, done.rejoined, done.wait_seconds)
 
@@ -331,6 +336,9 @@ class Mesh:
         self._act(lambda: self._weights.ranks.on_all(self._weights.look_outside))  # this also carries a wish to stop
         return self._act(lambda: self._training.agree(epsilon, timeout, stop, saves))
 
+    def _agree_to_save(self) -> bool:
+        return self._agree(None, None, saves=True)
+
     def save(self, path: str | os.PathLike, average: bool = True, *, frozen: bool | None = None) -> bool:
         """Writes a checkpoint for `resume`: the model, `steps` and `state`. Call it on each replica.
 
@@ -358,10 +366,12 @@ class Mesh:
         """
         with self._keeper.busy():
             self._state.epochs.undo_repeats()
-            agreed = bool(average) and self.status != "left" and self._agree(None, None, saves=True)
+            agreed = bool(average) and self.status != "left" and self._agree_to_save()
             if not self._saver.spares(path, self._loops.reached if self._loops.stop is None else None):
                 with self._keeper.saving(path):
                     self._saver.save(path, frozen, agreed, wants_own=not average)
+                if self._saver.last is not None:
+                    self._replica.report_checkpoint(0, *self._saver.last)
         return agreed
 
     def take_best(self, score: float | None) -> bool:
