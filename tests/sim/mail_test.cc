@@ -137,6 +137,19 @@ TEST(SimMail, AReplicaThatIsLeftOutDoesNotRunAheadOfOthersThatWaitForTheirLinks)
   EXPECT_LE(post.sim.trainer(0).steps() - before, 2);
 }
 
+TEST(SimMail, NobodyKeepsASnapshotForAReplicaThatIsLeftOut) {
+  SimOptions options = Machines(3);
+  options.run.mode = Mode::kLockstep;
+  options.step = absl::Milliseconds(100);
+  Post post(options);
+  post.boxes[0].Report({.parameters = 1, .is_left_out = 1});
+  post.sim.RunFor(absl::Seconds(5));
+  post.sim.trainer(0).Stop();
+  const uint64_t before = post.sim.trainer(1).steps();
+  post.sim.RunFor(absl::Seconds(4));
+  EXPECT_GE(post.sim.trainer(1).steps() - before, 7);
+}
+
 TEST(SimMail, ATrainerThatHangsAndADaemonThatStopsHoldNoOtherUp) {
   Post post(Machines(5));
   post.boxes[3].Hang();

@@ -42,6 +42,7 @@ bool Claims::Open(SlotId slot, const RoundPlan& plan, uint32_t own) {
 uint32_t Claims::FindClaimant(const SlotClaims& claims, uint32_t row, uint32_t sink) const {
   for (uint32_t hops = 0; hops < claims.view->size() && sink != own_; ++hops) {
     const Member& member = run_->MemberAt(sink);
+    if (member.info.global_part.is_left_out != 0) return kNobody;  // nobody waits for it
     if (IsLive(member.info.state) && !IsIdleIn(member.info, claims.round) &&
         !AreParted(member.info, run_->MemberAt(own_).info)) {
       return context_->HasPath(member) && !IsIgnored(sink) ? sink : kNobody;
