@@ -72,7 +72,7 @@ export function showDaemonTable({nodes, self}) {
       const [name, stateCell, ...numbers] = row.children;
       setText(name.firstChild, node.address);
       const version = node.version === self.version ? '' : `, version ${node.version}`;
-      setText(name.lastChild, shortId(node.id) + version);
+      setText(name.lastChild, `${node.host} ${shortId(node.id)}`.trim() + version);
       setText(stateCell, state.word);
       setClass(stateCell, `state ${state.tone}`);
       linkTexts(node.link).forEach((text, k) => setText(numbers[k], text));

@@ -18,6 +18,7 @@ export function readNodes({topology, links}) {
   const nodes = topology.nodes.map((node) => ({
                                      id: node.info.node_id,
                                      address: node.info.control_address,
+                                     host: node.host_name ?? '',
                                      version: node.info.version,
                                      isSelf: node.info.node_id === topology.self,
                                      reachable: node.reachable,
