@@ -225,8 +225,22 @@ TEST(Steering, AnEvictedMachineIsKnownByItsLaunchAndDoesNotFinishTheJob) {
   mesh.Run(absl::Minutes(15));
   EXPECT_FALSE(mesh.sim().node(1).job().record.first_node_has_finished);
   EXPECT_FALSE(mesh.sim().node(1).job().is_evicted);
+  EXPECT_EQ(Problem(mesh.Ask(1, SteerAction::kEvict, World::AddressOf(0))), "") << "once more";
   launch(2, {.machine = 7, .trainers = 1});
   EXPECT_TRUE(mesh.Run(kActionTime, [&] { return mesh.sim().node(2).job().is_evicted; }));
+}
+
+TEST(Steering, AMachineThatIsCutOffIsEvictedWhenItComesBack) {
+  SteeredMesh mesh(1, 3);
+  Train(&mesh, 3);
+  mesh.sim().Part([](uint32_t a, uint32_t b) { return (a == 2) != (b == 2); });
+  EXPECT_THAT(Problem(mesh.Ask(0, SteerAction::kEvict, "replica 2")), HasSubstr("does not answer"));
+  mesh.Run(absl::Seconds(30));
+  EXPECT_EQ(Problem(mesh.Ask(1, SteerAction::kEvict, "replica 2")), "") << "it counts as lost";
+  mesh.sim().Part(nullptr);
+  mesh.Run(absl::Minutes(1));
+  EXPECT_TRUE(mesh.sim().node(2).core().is_evicted());
+  EXPECT_EQ(mesh.trainers()[0]->replicas(), 2U);
 }
 
 TEST(Steering, AnUndrainReachesItsDaemonAndSparesALaterDrain) {

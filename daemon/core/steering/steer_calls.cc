@@ -104,7 +104,7 @@ std::string SteerCalls::WhyUnable(const Member& member) const {
   const std::optional<TrainerRow> row = steering_->RowOf(member);
   if (row.has_value() && row->status.is_steerable) return "";
   return "the trainer takes no requests: it needs Mesh(checkpoint=), a MeshCallback or "
-         "weightmesh_poll_requests, and must have begun to train";
+         "weightmesh_poll_requests, of a release after 0.4, and must have begun to train";
 }
 
 absl::Status SteerCalls::BeginSave(const std::string& name, Call* call) {

@@ -8,6 +8,9 @@
 namespace weightmesh {
 namespace {
 
+// A daemon that has been silent for so long is out of the job, whether it knows that or not.
+constexpr absl::Duration kSilenceOfGone = absl::Seconds(5);
+
 absl::Status CannotSteer(const NamedNode& node, absl::string_view why) {
   return absl::FailedPreconditionError(
       absl::StrCat(DescribeMachine(node.node, node.host_name, node.control_address), " ", why));
@@ -111,7 +114,10 @@ bool SteerCalls::UpdateNodes(Call* call) const {
     bool is_done = answers && standing.readiness == Readiness::kOpen;
     if (call->action == SteerAction::kAdmit) is_done = !answers || !standing.knows_eviction;
     if (call->action == SteerAction::kEvict) {
-      is_done = standing.readiness == Readiness::kEnding ||
+      const Peer* peer = context_->mesh().Find(node.node);
+      const bool is_gone =
+          !answers && (peer == nullptr || context_->now() >= peer->silence->since + kSilenceOfGone);
+      is_done = is_gone || standing.readiness == Readiness::kEnding ||
                 (standing.knows_eviction && standing.readiness == Readiness::kDrained);
     }
     if (is_done) {

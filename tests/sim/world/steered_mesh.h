@@ -16,12 +16,19 @@
 
 namespace weightmesh::sim {
 
-// It reports as client/src/replica/operator_link.cc does. At a stop it saves its own step.
+// It reports as client/src/replica/operator_link.cc does. At a stop it saves its own step. After a
+// drain it tries to join again.
 class SteeredTrainer final : public StepTrainer {
  public:
   using StepTrainer::StepTrainer;
 
   void Poll(absl::Duration now) override {
+    if (phase_ == Phase::kComputing && arena_->leaves_at != kNoRound &&
+        arena_->next_round >= arena_->leaves_at) {
+      Ring(LeaveRequested{attach_});
+      Ring(TrainerGone{attach_});
+      Detach(absl::Seconds(1));
+    }
     StepTrainer::Poll(now);
     if (!is_steerable || phase_ != Phase::kComputing || now < paused_until_) return;
     if (std::exchange(reported_in_, attach_) != attach_) {
