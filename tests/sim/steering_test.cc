@@ -208,7 +208,7 @@ TEST(Steering, AnEvictedDaemonStaysOutAlsoAfterARestartUntilItIsAdmitted) {
 
 TEST(Steering, AnEvictedMachineIsKnownByItsLaunchAndDoesNotFinishTheJob) {
   SteeredMesh mesh(1, 0, /*spare=*/3);
-  const auto launch = [&mesh](uint32_t node, Launch given) {
+  const auto launch = [&mesh](uint32_t node, const Launch& given) {
     mesh.sim().node(node).SetSeeds({World::AddressOf(1)});
     mesh.sim().node(node).SetLaunch(given);
     mesh.sim().node(node).Start();

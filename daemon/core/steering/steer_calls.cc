@@ -97,7 +97,7 @@ absl::StatusOr<std::string> SteerCalls::FindRun(const std::string& name) const {
 }
 
 std::string SteerCalls::WhyUnable(const Member& member) const {
-  if (!context_->IsReachable(member)) return "";  // it may come back
+  if (!context_->IsReachable(member)) return "";  // it may come back, and answer then
   if (steering_->StandingOf(member.node).readiness == Readiness::kUnknown) {
     return "the daemon is of an earlier release: upgrade it";
   }

@@ -1,4 +1,4 @@
-"""An operator steers a job of six machines, two of which are behind NAT."""
+"""An operator steers jobs by `weightmesh`: on one machine, and on six with two behind NAT."""
 
 import functools
 import json
@@ -21,6 +21,23 @@ from sites import PRIVATE, Site, Sites  # noqa: E402
 
 SITES = [Site.OPEN] * 4 + [Site.DIALS_OUT] * 2
 EVICTED = 5
+STEERED_TRAINER = TRAINER.with_name("steered_trainer.py")
+
+
+class OneMachine(LauncherTest):
+    def test_one_of_two_jobs_stops_and_its_trainers_do_not_restart(self):
+        names = [f"{self.folder.name}-{k}" for k in range(2)]  # other tests may run jobs, too
+        launches = []
+        for name in names:
+            words = "--local=2", "--max-restarts=3", STEERED_TRAINER, self.folder / f"{name}.npz"
+            launches.append(self.launch(*words, WEIGHTMESH_RUN_ID=name))
+            launches[-1].events("step", 20)
+        self.assert_ends(self.weightmesh("stop"), 2, ", ".join(names))
+        self.assert_ends(self.weightmesh("stop", "--run=other"), 1, ", ".join(names))
+        self.assert_ends(self.weightmesh("stop", f"--run={names[0]}"), 0)
+        self.assert_ends(launches[0], JOB_IS_OVER, "an operator has stopped the job")
+        self.assertEqual(len(launches[0].events("entered")), 2)
+        launches[1].events("step", len(launches[1].events("step")) + 20)
 
 
 @needs("networks", "iptables")
@@ -44,7 +61,7 @@ class Steering(LauncherTest):
         words = [f"--join={address(0)}" if machine else f"--replicas={len(SITES)}"]
         if SITES[machine] != Site.OPEN:  # they share a kernel and an address, as no real ones do
             words += [f"--address={PRIVATE}:{7480 + machine}", f"--port={7480 + machine}"]
-        words += TRAINER.with_name("steered_trainer.py"), self.path(machine)
+        words += STEERED_TRAINER, self.path(machine)
         return self.on(machine, "run", f"--token-file={self.token_file}", *words)
 
     def steer(self, machine, *words, code=0):
@@ -52,13 +69,15 @@ class Steering(LauncherTest):
         self.assert_ends(command, code)
         return command.output() + command.errors()
 
-    def ctl(self, role, *words):
-        """Asks machine 1 with a certificate of that role."""
+    def ctl(self, role, *words, machine=1):
+        """Asks that machine's daemon with a certificate of that role."""
         program, folder = BUILD / "bin/weightmeshctl", self.folder / "tls"
         new = "certificates", "new", folder, f"--{role}=me", f"--secret-file={self.token_file}"
         self.assert_ends(Launch(self.folder, [program, *new]), 0)
-        options = f"--daemon={address(1)}:7473", f"--tls={folder}/{role}/me"
-        spawn = functools.partial(self.sites.start, 2)
+        is_open = SITES[machine] == Site.OPEN
+        place = f"{address(machine)}:7473" if is_open else f"{PRIVATE}:{7480 + machine}"
+        options = f"--daemon={place}", f"--tls={folder}/{role}/me"
+        spawn = functools.partial(self.sites.start, machine)
         command = Launch(self.folder, [program, *options, *words], spawn)
         command.wait()
         return command
@@ -73,11 +92,20 @@ class Steering(LauncherTest):
             seen = len(launch.events("step"))
             eventually(functools.partial(has_stepped, launch, seen), launch.errors)
 
+    def await_news_of_trainers(self, machine):
+        def count():
+            topology = self.ctl("viewer", "--output=json", "topology", machine=machine).output()
+            live = [each for each in json.loads(topology)["replicas"] if each["reachable"]]
+            return sum(each.get("trainer", {}).get("is_steerable", False) for each in live)
+
+        eventually(lambda: count() == len(SITES), count)
+
     def stored(self, machine):
         with numpy.load(self.path(machine)) as file:
             return int(file["step"]), file["model.w"]
 
     def checkpoint_through_a_machine_behind_nat(self):
+        self.await_news_of_trainers(4)
         saves = json.loads(self.steer(4, "checkpoint", "--json"))["replicas"]
         self.assertEqual([each["host_name"] for each in saves], [f"host-{k}" for k in range(6)])
         for k, save in enumerate(saves):
@@ -123,6 +151,7 @@ class Steering(LauncherTest):
         self.assertRegex(events, "(?s)host-4 .* for a checkpoint.*evicted host-5.*admitted host-5")
 
         before = min(launch.events("step")[-1]["step"] for launch in launches)
+        self.await_news_of_trainers(3)
         text = self.steer(3, "stop")
         for launch in launches:
             self.assert_ends(launch, JOB_IS_OVER, "an operator has stopped the job")

@@ -58,6 +58,16 @@ class Torchrun(LauncherTest):
             self.assertEqual(launch.wait(), 1)
             self.assertTrue((options["cwd"] / "run").exists(), launch)
 
+    def test_an_operators_stop_ends_torchrun_for_good(self):
+        words = *self.torchrun(), "--nproc_per_node=2", "--no_python", *python(WITH_CHECKPOINT)
+        options = {"cwd": self.folder, "WEIGHTMESH_RUN_ID": self.folder.name, **ON_LOOPBACK}
+        launch = self.launch("--max-restarts=1", *words, **options)
+        launch.events("trains", 2)
+        self.assert_ends(self.weightmesh("stop", f"--run={self.folder.name}"), 0)
+        self.assertEqual(launch.wait(), 80, launch)
+        self.assertEqual(len(launch.events("trains")), 2)
+        self.assertTrue((self.folder / "run").exists(), launch)
+
     def test_torchrun_makes_one_replica_of_its_workers_on_each_machine(self):
         torchrun = self.torchrun()
         words = "--nproc_per_node=2", "--no_python", *python(IN_A_GROUP)
