@@ -9,6 +9,7 @@ import os
 import urllib.parse
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple
 
+from .._news import tell_save
 from .._standing import ModelVersion
 from .._state.parts import State
 from .entries import Checkpoint
@@ -139,6 +140,8 @@ class Saver:
             self._move_protected(path)
             is_written = write_to(path, since)
             self.last = version.step, os.path.abspath(path)
+            if is_written:
+                tell_save(path, version.step)
             if is_written or version.is_agreed:
                 return
             text = f"{os.fspath(path)} stays as it is: another replica has saved a later step there"
