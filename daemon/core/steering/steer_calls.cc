@@ -97,14 +97,14 @@ absl::StatusOr<std::string> SteerCalls::FindRun(const std::string& name) const {
 }
 
 std::string SteerCalls::WhyUnable(const Member& member) const {
-  if (!context_->IsReachable(member)) return "";  // it may come back
+  if (!context_->IsReachable(member)) return "";  // it may come back, and answer then
   if (steering_->StandingOf(member.node).readiness == Readiness::kUnknown) {
     return "the daemon is of an earlier release: upgrade it";
   }
   const std::optional<TrainerRow> row = steering_->RowOf(member);
   if (row.has_value() && row->status.is_steerable) return "";
   return "the trainer takes no requests: it needs Mesh(checkpoint=), a MeshCallback or "
-         "weightmesh_poll_requests, and must have begun to train";
+         "weightmesh_poll_requests, of a release after 0.4, and must have begun to train";
 }
 
 absl::Status SteerCalls::BeginSave(const std::string& name, Call* call) {
