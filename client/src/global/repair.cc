@@ -199,11 +199,12 @@ void Repair::Tick() {
   for (uint32_t segment = 0; segment < model.layout().count(); ++segment) {
     if (NeedsCopy(segment)) wants_.try_emplace(segment);
   }
+  const double patience = context_.Patience() * (may_round_ ? kRoundedCopyBits / 32.0 : 1);
   for (auto next = wants_.begin(); next != wants_.end();) {
     auto& [segment, want] = *next++;
     const Peer* const source = context_.roster.Find(want.source);
     if (source != nullptr && !source->is_silent) {
-      if (context_.now > want.asked_at + context_.Patience()) want.asked_at = INFINITY;
+      if (context_.now > want.asked_at + patience) want.asked_at = INFINITY;
       continue;
     }
     const PeerId chosen = ChooseSource(segment, want.tries += want.source != 0 ? 1 : 0);
