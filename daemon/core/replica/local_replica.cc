@@ -164,8 +164,8 @@ void LocalReplica::CutOff(std::string reason) {
 }
 
 // The trainer comes to publish or to skip `round`. Returns false if the replica stood still before.
-bool LocalReplica::ComeTo(Round round) {
-  standstill_.RoundBegins(context_->now(), times_.publish_wait);
+bool LocalReplica::ComeTo(Round round, uint64_t step) {
+  standstill_.RoundBegins(context_->now(), times_.publish_wait, step);
   if (CutOffIfStoodStill(/*publishes=*/true)) return false;
   standstill_.RoundPublished(context_->now(), round);
   times_ = DeriveTimes(run_->config(), standstill_.round_time());
@@ -182,7 +182,7 @@ void LocalReplica::Publish(const Published& event) {
   const Round round = event.round;
   if (!Accepts(round)) return WarnIfFarAhead(round);
   if (CutOffIfBehind(event.record) || CutOffIfOutdated(round) || CutOffIfAhead(round)) return;
-  if (!ComeTo(round)) return;
+  if (!ComeTo(round, event.record.step)) return;
   if (counts_steps()) NoteStep(event);
   const absl::Time now = context_->now();
   if (has_published()) {

@@ -143,7 +143,7 @@ class LocalReplica {
   bool IsFarAhead(Round round) const;
   void WarnIfFarAhead(Round round);
   bool CutOffIfStoodStill(bool publishes = false);
-  bool ComeTo(Round round);
+  bool ComeTo(Round round, uint64_t step = 0);
   bool is_meeting() const { return page_.meetings != meetings_ && !gone_; }
   bool HasEnded(Round round) const;
   void PlanRound(Round round, uint32_t peers_max);

@@ -38,10 +38,13 @@ void StandstillWatch::WaitEnds(absl::Time now) {
   waits_since_ = absl::InfiniteFuture();
 }
 
-void StandstillWatch::RoundBegins(absl::Time now, absl::Duration slot_wait) {
+void StandstillWatch::RoundBegins(absl::Time now, absl::Duration slot_wait, uint64_t step) {
   WaitEnds(now);
   if (last_round_ == kNoRound) return;
-  if (IsPause(now - last_at_ - waited_ - slot_wait)) pause_ended_at_ = now;
+  const uint64_t stride = step - std::min(step, own_step_.value_or(step));
+  const auto usual_rounds = static_cast<int64_t>(
+      std::max<uint64_t>(1, stride / std::max<uint64_t>(1, own_strides_.Median())));
+  if (IsPause((now - last_at_ - waited_ - slot_wait) / usual_rounds)) pause_ended_at_ = now;
 }
 
 void StandstillWatch::RoundGoesOn(absl::Time now) {

@@ -38,8 +38,9 @@ class StandstillWatch {
   void WaitBegins(absl::Time now) { waits_since_ = now; }
   void WaitEnds(absl::Time now);
   // The replica is about to publish its next round, or to skip it. Before that it may have waited
-  // for a free slot, `slot_wait` at most.
-  void RoundBegins(absl::Time now, absl::Duration slot_wait);
+  // for a free slot, `slot_wait` at most. A round with more steps than usual may take longer, so
+  // give its `step` if that is known.
+  void RoundBegins(absl::Time now, absl::Duration slot_wait, uint64_t step = 0);
   // The trainer has done a step, and its round goes on. That step was no pause, unless it was long.
   void RoundGoesOn(absl::Time now);
   // The replica has published or skipped `round`.

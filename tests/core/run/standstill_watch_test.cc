@@ -124,6 +124,17 @@ TEST_F(StandstillWatchTest, WithLocalStepsTwoLongRoundsAreAStandstill) {
   EXPECT_TRUE(watch_.MissedSteps(360));
 }
 
+TEST_F(StandstillWatchTest, ARoundWithFarMoreStepsThanBeforeIsNoPause) {
+  for (uint64_t step = 1; step <= 12; ++step) {
+    Train(1, 1, absl::Milliseconds(250));
+    watch_.StepPublished(step, step);
+  }
+  watch_.RoundBegins(now_ += absl::Seconds(10), absl::ZeroDuration(), /*step=*/52);
+  EXPECT_FALSE(watch_.HasPaused(now_));
+  watch_.RoundBegins(now_, absl::ZeroDuration(), /*step=*/13);
+  EXPECT_TRUE(watch_.HasPaused(now_));
+}
+
 TEST_F(StandstillWatchTest, ASlowReplicaIsJudgedByTheStepsSinceItsLastRound) {
   for (uint64_t step = 1; step <= 100; ++step) watch_.StepPublished(step, 3 * step);
   EXPECT_FALSE(watch_.MissedSteps(347));
