@@ -13,7 +13,7 @@ constexpr double kIntervalOfPassesMax = 60;
 constexpr double kLocalStepsMax = 1000;
 // A run has the first number of exchanges whatever the passes cost, and waits for the second.
 constexpr double kRunExchanges = 30;
-constexpr double kRunExchangesMin = 16;
+constexpr double kRunExchangesMin = 24;
 // The share of a step that passes and waits may take. Many replicas gain more from them.
 constexpr double kCostShareMin = 0.05;
 constexpr double kCostShareOfReplica = 0.0125;
