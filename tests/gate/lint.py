@@ -20,6 +20,7 @@ BUILD = Path("build/lint")
 PACKAGE = Path("client/python/weightmesh")
 FOLDERS = ("client", "cuda", "daemon", "deploy", "proto", "tests")
 NEED_CUDA = (Path("client/src/gpu"), Path("tests/gpu_double"))
+NEEDS_TORCH = Path("client/examples/libtorch")
 PARTLY_TYPED_LIBRARIES = ("lightning", "torch", "transformers")
 
 
@@ -74,10 +75,12 @@ def main() -> int:
     print(f"Files to check: {len(python)} in Python, {len(compiled)} in C or C++", flush=True)
     passed = run_module("ruff", "check", "--no-cache", "--config", GATE / "ruff.toml", *python)
     passed &= check_types([file for file in python if not is_test(file)], unlinted)
-    # For the libtorch example.
+    with_torch = [file for file in compiled if file.parent == NEEDS_TORCH]
+    passed &= clang_tidy.check([file for file in compiled if file not in with_torch], BUILD, jobs)
+    # PyTorch brings its own version of fmt, which the other files must not see.
     torch = Path(sysconfig.get_path("platlib"), "torch/include")
     os.environ["CPLUS_INCLUDE_PATH"] = f"{torch}:{torch}/torch/csrc/api/include"
-    passed &= clang_tidy.check(compiled, BUILD, jobs)
+    passed &= clang_tidy.check(with_torch, BUILD, jobs)
     return 0 if passed else 1
 
 
