@@ -13,7 +13,9 @@ constexpr double kIntervalOfPassesMax = 60;
 constexpr double kLocalStepsMax = 1000;
 // A run has the first number of exchanges whatever the passes cost, and waits for the second.
 constexpr double kRunExchanges = 30;
-constexpr double kRunExchangesMin = 24;
+constexpr double kRunExchangesMin = 16;
+// A result comes so many steps after its update, which matters most in the shortest runs.
+constexpr double kResultSteps = 2;
 // The share of a step that passes and waits may take. Many replicas gain more from them.
 constexpr double kCostShareMin = 0.05;
 constexpr double kCostShareOfReplica = 0.0125;
@@ -68,7 +70,8 @@ void Schedule::BeginStep(const StepTerms& terms, Context* context) {
   const double run = terms.run_steps != 0 ? static_cast<double>(terms.run_steps) : INFINITY;
   const auto replicas = static_cast<double>(roster.peers().size());
   allowance_ = judged * std::clamp(kCostShareOfReplica * replicas, kCostShareMin, kCostShareMax);
-  steps_max_ = std::clamp(std::floor(run / kRunExchangesMin), kIntervalMin, kLocalStepsMax);
+  steps_max_ =
+      std::clamp(std::floor(run / kRunExchangesMin) - kResultSteps, kIntervalMin, kLocalStepsMax);
 
   const double cost =
       std::ranges::min(std::span(costs_).first(std::clamp<size_t>(cost_count_, 1, costs_.size())));
