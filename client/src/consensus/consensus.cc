@@ -132,6 +132,10 @@ Status Consensus::Digest(const Weights& weights, uint64_t* digest) {
 Status Consensus::DescribeCaller(const Weights& weights) {
   caller_.counts_steps = plan_.counts_steps();
   caller_.step = plan_.counts_steps() ? model_.steps.own().step : 0;
+  // The others will not reach the end of this replica's loop, so it must not wait for them there.
+  if (model_.steps.stop() == caller_.step && replica_.operators_.CutsRunShort(caller_.step)) {
+    model_.steps.set_stop(caller_.step + 1);
+  }
   caller_.stop = model_.steps.stop();
   const auto& last = replica_.agreed_;
   if (!last.has_value() || last->result.step != caller_.step ||

@@ -30,10 +30,19 @@ Status OperatorLink::Poll(weightmesh_requests* requests) {
   Send();
   if (!IsHeard()) return {};
   const steering::Request request = steering::RequestWords(&session_.page()).Get();
-  const bool is_open = request.ticket > report_.answered;
-  requests->checkpoint = is_open ? request.ticket : 0;
-  requests->stop = request.stops && (is_open || report_.error.empty()) ? 1 : 0;
+  requests->checkpoint = request.ticket > report_.answered ? request.ticket : 0;
+  requests->stop = IsStopped(request) ? 1 : 0;
   return {};
+}
+
+// After a failed write the trainer trains on.
+bool OperatorLink::IsStopped(const steering::Request& request) const {
+  return request.stops && (request.ticket > report_.answered || report_.error.empty());
+}
+
+bool OperatorLink::CutsRunShort(uint64_t step) const {
+  return step < report_.run_steps && IsHeard() &&
+         IsStopped(steering::RequestWords(&session_.page()).Get());
 }
 
 Status OperatorLink::ReportCheckpoint(uint64_t request, uint64_t step, const char* path,

@@ -19,12 +19,15 @@ class OperatorLink {
   // The functions of weightmesh/steering.h.
   Status Poll(weightmesh_requests* requests);
   Status ReportCheckpoint(uint64_t request, uint64_t step, const char* path, const char* error);
+  // Whether an operator has stopped the run, which had further steps to go after `step`.
+  bool CutsRunShort(uint64_t step) const;
   // The fields of steering::Report.
   void ReportPlan(uint64_t run_steps, uint64_t local_steps);
 
  private:
   // Whether the replica is attached to a daemon that takes reports.
   bool IsHeard() const;
+  bool IsStopped(const steering::Request& request) const;
   // Sends the report if it has changed, or if the daemon of this attachment lacks it.
   void Send();
 
