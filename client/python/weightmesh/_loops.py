@@ -22,12 +22,14 @@ class Loops:
     def note_step(self, step: int) -> None:
         if self.reached is not None and self.stop is None:
             self._schedules.forget_load()
+        self._schedules.note_step(step)
         self.reached = None
         self._is_overrun = self.stop is not None and step >= self.stop
 
     def until(self, mesh: Any, stop: int, total: int | None) -> Iterator[int]:
         with self._keeper.busy():
-            turns = yield from self._turns(mesh, stop, total, is_epoch=False)
+            last_stop = self.reached.step if self.reached is not None else 0
+            turns = yield from self._turns(mesh, last_stop, stop, total, is_epoch=False)
             if not turns or (stop < mesh.steps and not self._is_overrun):
                 self._schedules.note_past_stop(is_present_step=stop == mesh.steps)
             if total is None or stop >= total:
@@ -38,7 +40,7 @@ class Loops:
         with self._keeper.busy():
             while (epoch := max(epoch + 1, mesh.steps // steps)) < count:
                 self._schedules.begin_epoch(epoch)
-                turns = self._turns(mesh, (epoch + 1) * steps, total, is_epoch=True)
+                turns = self._turns(mesh, epoch * steps, (epoch + 1) * steps, total, is_epoch=True)
                 with contextlib.closing(turns):
                     yield epoch, turns
             # No epoch was left, or the script has not asked for the end of the last, as with `zip`.
@@ -47,13 +49,12 @@ class Loops:
             self._keeper.after_end()
 
     def _turns(
-        self, mesh: Any, stop: int, total: int | None, is_epoch: bool
+        self, mesh: Any, last_stop: int, stop: int, total: int | None, is_epoch: bool
     ) -> Generator[int, None, int]:
         """Returns their number."""
         turns = 0
         if mesh.steps < stop:
-            self._schedules.undo_repeats()
-            self._schedules.forget_load()
+            self._schedules.begin_loop(mesh.steps, last_stop)
         try:
             while mesh.steps < stop:
                 self.stop, turns = stop, turns + 1

@@ -1,5 +1,6 @@
 """weightmeshctl asks the trainers of a real daemon for a checkpoint or a stop."""
 
+import itertools
 import json
 import re
 import subprocess
@@ -11,9 +12,18 @@ from unittest import mock
 
 from checkpoint.keeper_test import CheckpointTest, full_disk, new_model, stored
 from daemons import BUILD
-from meshes import in_threads
+from meshes import Scheduler, in_threads
 
 STOPPED = 80
+RARE = {"local_steps": 100, "local_steps_from": 0}  # no replica waits for another
+
+
+def epochs(mesh):
+    return (turns for _, turns in mesh.epochs(4, 10))
+
+
+def stops(mesh):
+    return (mesh.until(stop, total=40) for stop in (10, 20, 30, 40))
 
 
 class Steering(CheckpointTest):
@@ -98,6 +108,53 @@ class Steering(CheckpointTest):
                 second = self.stop_three(name, run_id=name, **options)
                 self.assertGreater(second[0], first[0])
                 self.assertGreater(second[1], first[1])
+
+    def stop_at(self, steps, loops, name):
+        """A stop finds each replica at its step. Returns the paths of their checkpoints."""
+        paths = [self.folder / f"{name}-{k}.npz" for k in range(len(steps))]
+        asked = []
+        arrived = threading.Barrier(len(steps), action=lambda: asked.append(self.ask("stop")))
+
+        def work(k):
+            schedule = Scheduler()
+            options = {"run_id": name, "replicas_min": len(steps), "checkpoint": paths[k], **RARE}
+            mesh = self.mesh(new_model(), f"r{k}", state={"s": schedule}, **options)
+            with self.assertRaises(SystemExit):
+                for turns in loops(mesh):
+                    for _ in turns:
+                        mesh.step()
+                        if mesh.steps == steps[k]:
+                            arrived.wait()
+                            self.repeat(mesh._replica.poll_request, until=lambda x: x.stops)
+                    schedule.step()
+
+        with self.assertLogs("weightmesh", "WARNING"):
+            in_threads(work, *range(len(steps)))
+        self.assertEqual(asked[0].wait(), 0)
+        return paths
+
+    def resume(self, path, loops, last):
+        """Returns the scheduler's count in each step up to `last`."""
+        schedule, counts = Scheduler(), {}
+        with self.start(checkpoint=path, state={"s": schedule}, **RARE) as mesh:
+            for turns in loops(mesh):
+                for step in turns:
+                    counts[step] = schedule.last_epoch
+                    mesh.step()
+                    if step == last:
+                        return counts
+                schedule.step()
+
+    def test_a_stop_before_an_epochs_end_that_one_replica_has_passed(self):
+        self.enterContext(mock.patch("weightmesh._checkpoint.keeper.force_exit_code"))
+        for loops, ahead in itertools.product((epochs, stops), (20, 22)):
+            with self.subTest(loops.__name__, ahead=ahead):
+                paths = self.stop_at((18, 18, ahead), loops, f"{loops.__name__}{ahead}")
+                self.assertEqual([stored(path)[0] for path in paths], [18] * 3)
+                for path in paths:
+                    self.resume(path, loops, last=18)  # its checkpoint, too, is before that end
+                    counts = self.resume(path, loops, last=30)
+                    self.assertEqual([counts[20], counts[29], counts[30]], [2, 2, 3])
 
     def test_a_drained_daemon_is_shown_and_takes_its_trainer_back(self):
         with self.assertLogs("weightmesh", "WARNING"), self.start() as mesh:

@@ -17,6 +17,8 @@ these entries:
                          out, because the script builds it again.
           ".schedules"   "owed": the name and Schedule.dump of each scheduler that lacks a step.
                          "epochs": the names of those that move once in each epoch.
+                         "passed": the last stop of a loop, and the names of those that have
+                         moved for it. That stop can lie after `step`.
           ".shared"      True: the data loaders are those of one of several writers of the file.
   types   only if needed. `model` and `state` hold nothing but None, bool, int, float, str, list,
           tuple, dict and tensors. Any other value is stored as the nearest of these, and `types`

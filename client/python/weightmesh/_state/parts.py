@@ -78,8 +78,8 @@ class State:
             for name, each in self._schedules.items()
             if each.ahead or (in_step and each.lag and each.moves >= 0)
         ]
-        epochs = self.epochs.followers()
-        return {_SCHEDULES: {"owed": owed, "epochs": epochs}} if owed or epochs else {}
+        epochs = self.epochs.dump()
+        return {_SCHEDULES: {"owed": owed, **epochs}} if owed or epochs else {}
 
     def _losses(self, name, split: Split, model):
         for code in self._first_code[name].lacks(split)[:1]:
@@ -127,8 +127,7 @@ class State:
                 small += entry
                 room -= size
         schedules = [[name, each.dump(in_step)] for name, each in self._schedules.items()]
-        epochs = self.epochs.followers()
-        return {"small": small, "large": self._large, "rates": rates, "schedules": schedules, "epochs": epochs}
+        return {"small": small, "large": self._large, "rates": rates, "schedules": schedules, **self.epochs.dump()}
 
     def _encode(self, name, values, attach=None):
         """None if the part cannot travel. That is no reason to end a training, and it may pass."""
@@ -150,7 +149,7 @@ class State:
         for name, dumped in dump["schedules"]:
             if name in self._schedules:
                 self._schedules[name].load(dumped, steps_since, in_step)
-        self.epochs.note_load({*large, *small}, dump.get("epochs", []), is_from_peer=True)
+        self.epochs.note_load({*large, *small}, dump, is_from_peer=True)
 
     def restore(self, dicts: dict, is_from_peer: bool) -> None:
         """Gives each part its state, which is from between two steps."""
@@ -169,7 +168,7 @@ class State:
         for name, dumped in about.get("owed", ()):
             if name in self._schedules:
                 self._schedules[name].load(dumped, 0, in_step=False)
-        self.epochs.note_load(dicts, about.get("epochs", []), is_from_peer)
+        self.epochs.note_load(dicts, about, is_from_peer)
 
     def _load(self, dicts, is_from_peer: bool) -> None:
         for name, part in self._parts.items():
