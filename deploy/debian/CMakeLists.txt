@@ -28,7 +28,7 @@ function(man_page program section summary)
   install(FILES ${page} DESTINATION ${CMAKE_INSTALL_MANDIR}/man${section} COMPONENT daemon)
 endfunction()
 man_page(weightmeshd 8 "the daemon that shares the weights of training jobs")
-man_page(weightmeshctl 1 "shows a running mesh, and drains a daemon")
+man_page(weightmeshctl 1 "shows a running mesh, steers its jobs, and drains a daemon")
 
 set(bash_completions ${CMAKE_INSTALL_DATADIR}/bash-completion/completions)
 install(FILES weightmesh.bash DESTINATION ${bash_completions} RENAME weightmeshd COMPONENT daemon)
