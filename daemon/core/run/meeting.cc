@@ -136,7 +136,7 @@ bool HasRunGoneOn(Attendees attendees, const ReplicaInfo& own) {
 
 std::optional<uint64_t> StepOfWaitingRun(Attendees attendees) {
   const std::vector<Attendee> callers = SelectAttendees(attendees, [](const Attendee& each) {
-    return each.calls && !CallOf(each).is_repeat && !each.info->is_outdated && !IsNewcomer(each);
+    return each.calls && !CallOf(each).is_repeat && HasRunsWeights(*each.info) && !IsNewcomer(each);
   });
   if (callers.empty()) return std::nullopt;
   if (JudgeModel(CountCallers(attendees, callers)) == ModelOf::kMinority) return std::nullopt;

@@ -60,7 +60,7 @@ Meeting DecideMeeting(absl::Span<const Attendee> attendees, uint32_t own,
                       const MeetingTimes& times);
 
 // The step at which the run waits, if its callers are at least half of it and outnumber those that
-// have passed them.
+// have passed them. A caller that is ahead, new or outdated does not stand for the run.
 std::optional<uint64_t> StepOfWaitingRun(absl::Span<const Attendee> attendees);
 
 // Whether a replica has trained since the last consensus of `own`.
