@@ -137,46 +137,52 @@ uint64_t NumberOfVariable(const char* name, uint64_t usual) {
   return text == nullptr ? usual : std::strtoull(text, nullptr, 10);
 }
 
+void ExpectMajorityLosesNothing(uint64_t seed) {
+  CounterRng rng(seed);
+  CallScript script = UsualScript(20 * (1 + rng.Below(4)), absl::Milliseconds(100));
+  if (rng.Below(3) == 0) script.step_time = absl::Seconds(1);
+  if (rng.Below(3) == 0) script.local_steps = 4;
+  if (rng.Below(4) == 0) script.validation = absl::Seconds(rng.Below(30));
+  if (rng.Below(4) == 0) script.writing = absl::Seconds(rng.Below(4));
+  const uint64_t odd = 1 + rng.Below(2);
+  const uint64_t steady = odd + 1 + rng.Below(2);
+  CallingJob job(seed);
+  for (uint64_t k = 0; k < steady; ++k) job.Add(script);
+  std::string habits = absl::StrCat("local steps ", script.local_steps, ", validation ",
+                                    absl::FormatDuration(script.validation), ", habits");
+  // Beside a machine that pauses alone, those that wait for it skip steps, with or without calls.
+  bool pauses_alone = false;
+  for (uint64_t k = 0; k < odd; ++k) {
+    const auto habit = static_cast<Habit>(rng.Below(kHabits));
+    absl::StrAppend(&habits, " ", habit);
+    pauses_alone |=
+        habit == kLate || (habit != kDies && script.validation + script.writing > absl::Seconds(3));
+    AddWithHabit(script, habit, &rng, &job);
+  }
+  const bool has_ended = job.Play();
+  SCOPED_TRACE(habits + "; " + job.Describe());
+  ASSERT_TRUE(has_ended);
+  ExpectOneModelForEachStep(job);
+  for (uint64_t k = 0; k < steady; ++k) {
+    const CallingTrainer& trainer = job.trainer(k);
+    for (const CallReport& call : trainer.calls()) {
+      EXPECT_TRUE(call.has_agreed && call.model.step == call.called_at) << call.called_at;
+    }
+    EXPECT_TRUE(pauses_alone || trainer.steps_taken() >= 0.95 * script.steps);
+    EXPECT_GE(trainer.model().training, 0.9 * script.steps);
+  }
+}
+
 TEST(Calls, TheMajorityLosesNothingWhateverTheRestCalls) {
   const uint64_t first = NumberOfVariable("WEIGHTMESH_TEST_SEED", 1);
   const uint64_t count = NumberOfVariable("WEIGHTMESH_CALLS_SEEDS", 100);
-  for (uint64_t seed = first; seed < first + count; ++seed) {
-    CounterRng rng(seed);
-    CallScript script = UsualScript(20 * (1 + rng.Below(4)), absl::Milliseconds(100));
-    if (rng.Below(3) == 0) script.step_time = absl::Seconds(1);
-    if (rng.Below(3) == 0) script.local_steps = 4;
-    if (rng.Below(4) == 0) script.validation = absl::Seconds(rng.Below(30));
-    if (rng.Below(4) == 0) script.writing = absl::Seconds(rng.Below(4));
-    const uint64_t odd = 1 + rng.Below(2);
-    const uint64_t steady = odd + 1 + rng.Below(2);
-    CallingJob job(seed);
-    for (uint64_t k = 0; k < steady; ++k) job.Add(script);
-    std::string habits = absl::StrCat("local steps ", script.local_steps, ", validation ",
-                                      absl::FormatDuration(script.validation), ", habits");
-    // Beside a machine that pauses alone, those that wait for it skip steps, with or without calls.
-    bool pauses_alone = false;
-    for (uint64_t k = 0; k < odd; ++k) {
-      const auto habit = static_cast<Habit>(rng.Below(kHabits));
-      absl::StrAppend(&habits, " ", habit);
-      pauses_alone |= habit == kLate ||
-                      (habit != kDies && script.validation + script.writing > absl::Seconds(3));
-      AddWithHabit(script, habit, &rng, &job);
-    }
-    const bool has_ended = job.Play();
-    SCOPED_TRACE(habits + "; " + job.Describe());
-    EXPECT_TRUE(has_ended);
-    if (!has_ended) continue;
-    ExpectOneModelForEachStep(job);
-    for (uint64_t k = 0; k < steady; ++k) {
-      const CallingTrainer& trainer = job.trainer(k);
-      for (const CallReport& call : trainer.calls()) {
-        EXPECT_TRUE(call.has_agreed && call.model.step == call.called_at) << call.called_at;
-      }
-      EXPECT_TRUE(pauses_alone || trainer.steps_taken() >= 0.95 * script.steps);
-      EXPECT_GE(trainer.model().training, 0.9 * script.steps);
-    }
-  }
+  for (uint64_t seed = first; seed < first + count; ++seed) ExpectMajorityLosesNothing(seed);
 }
+
+// The joiner hears that the calls of the majority end one by one.
+TEST(Calls, AJoinerDoesNotTakeACallerThatIsAheadForTheRun) { ExpectMajorityLosesNothing(30612); }
+
+TEST(Calls, TwoThatPauseTogetherCostOneDeadline) { ExpectMajorityLosesNothing(30428); }
 
 TEST(Calls, AllMaySaveByTheirOwnClocks) {
   for (uint64_t seed = 1; seed <= 50; ++seed) {

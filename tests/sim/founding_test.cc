@@ -271,13 +271,13 @@ TEST(Founding, LostMessagesOnlyDelayTheStart) {
     simulator.StartAll();
     ASSERT_TRUE(simulator.RunUntil([&] { return AllSettled(simulator); }, absl::Seconds(40)))
         << "seed " << seed;
+    ASSERT_TRUE(simulator.RunToEnd());  // views differ while replicas leave
     simulator.RunFor(absl::Seconds(5));
     ExpectOneView(simulator, "run");
     for (uint32_t k = 0; k < 6; ++k) {
       EXPECT_EQ(simulator.trainer(k).refusal(), attach::ReplyCode::kOk)
           << simulator.trainer(k).refusal_message();
     }
-    ASSERT_TRUE(simulator.RunToEnd());
     EXPECT_EQ(simulator.Audit(), "");
   }
 }

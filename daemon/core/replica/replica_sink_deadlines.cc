@@ -142,10 +142,18 @@ absl::Time ReplicaSink::EndOfPatience() {
 }
 
 // At the deadline every open pull is LATE. If a source was late for a whole round, the next pulls
-// do not wait for it.
+// do not wait for it, nor for others that have been at its round all that time. Otherwise each
+// replica that pauses would cost a deadline, in which the rest of the run leaves this one behind.
 void ReplicaSink::MeetDeadline() {
   if (open_pulls_ == 0 || context_->now() < EndOfPatience()) return;
   ran_out_of_time_ = bytes_landed_ > 0 && 2 * TransferTime() > times_.round_deadline;
+  std::optional<Round> late_round;
+  for (const SegmentPull& pull : pulls_) {
+    if (SourceWasLate(pull)) late_round = std::max(late_round, std::optional(pull.source_round));
+  }
+  for (uint32_t other = 0; other < run_->roster_size(); ++other) {
+    if (run_->MemberAt(other).info.published_round <= late_round) NoteLateSource(other);
+  }
   for (const SegmentPull& pull : pulls_) {
     if (SourceWasLate(pull)) late_sources_[pull.source] = pull.source_round;
   }
