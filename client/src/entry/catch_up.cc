@@ -39,6 +39,14 @@ Status UnroundBf16(const FlatWeights& flat, std::span<const float> exact, const 
   return {};
 }
 
+// The ring of the pass's own delivery may still be unread, so a ring does not end the pause.
+Wake PauseAfterPass(DaemonLink* link) {
+  const Clock::time_point end = Clock::now() + kLook;
+  Wake wake = Wake::kRung;
+  while (wake == Wake::kRung && Clock::now() < end) wake = link->Wait(end);
+  return wake;
+}
+
 }  // namespace
 
 Status CatchUp::KeepDelivered(std::vector<SealKey>* taken) {
@@ -110,8 +118,7 @@ Status CatchUp::PullNewest(WaitLimit* limit, std::vector<SealKey>* taken, uint64
                   " segments did not arrive from the other replicas in time: look at their "
                   "daemons (weightmeshctl topology), or raise start_timeout_ms"};
     }
-    if (oldest == 0 && session_.link().Wait(Clock::now() + kLook) == Wake::kGone)
-      return session_.Gone();
+    if (oldest == 0 && PauseAfterPass(&session_.link()) == Wake::kGone) return session_.Gone();
   }
   session_.FollowProgressUntil(Clock::time_point::max());
   return {};

@@ -93,9 +93,11 @@ void LocalReplica::BeginCatchUp(Round round) {
 void LocalReplica::TakePart() {
   if (state_ != ReplicaState::kJoining || !started()) return;
   Member* member = run_->Find(replica_);
-  member->info.active_from = std::max(run_->AnnouncedRound(), Next(caught_up_));
+  member->info.active_from = run_->AnnouncedRound();
   const size_t segments = statistics_.segments.size();
-  sink_->Skip(caught_up_);            // the last pass may still be open
+  // Failed passes count faster than rounds. The trainer would take the last pass's delivery for
+  // that of each round up to its number, so clear it. This also ends a pass that is still open.
+  context_->Emit(sink_->DeliverNothing(kNoRound));
   statistics_ = ReplicaStatistics{};  // they count rounds, and the passes were none
   statistics_.segments.resize(segments);
   statistics_.sources.resize(run_->roster_size());

@@ -20,7 +20,7 @@ constexpr absl::Duration kPulseInterval = absl::Milliseconds(400);
 void LocalReplica::UpdateTrainer() {
   const bool joining = state_ == ReplicaState::kJoining;
   const Round active_from = run_->MemberAt(own_).info.active_from;
-  Round own = std::max({source_.passed_round(), run_->founding().start_round, caught_up_});
+  Round own = std::max(source_.passed_round(), run_->founding().start_round);
   if (active_from > Next(own)) own = Round{Value(active_from) - 1};
   const bool lockstep = run_->config().mode == Mode::kLockstep;
   const bool couple = !lockstep || sink_->left_behind() || joining;

@@ -101,7 +101,7 @@ MixSummary ReplicaSink::Mixed(Round round, absl::Span<const MixedSegmentResult> 
     return {};
   }
   phase_ = Phase::kNone;
-  mixed_round_ = round;
+  if (rules_ != &catch_up_) mixed_round_ = round;
   MixSummary mix{std::nullopt, /*all_landed=*/true, /*all_finite=*/true};
   rules_->Mixed(*view_, pulls_, results, &mix);
   double difference_squared = 0;

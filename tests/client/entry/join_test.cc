@@ -81,6 +81,7 @@ class JoinTest : public testing::Test {
   TestModel model_;
   std::vector<float> others_;  // the weights of the other replicas
   std::atomic<uint64_t> newest_{7};
+  std::atomic<bool> has_collected_{false};
   int passes_ = 0;     // used by the daemon's thread only
   FakeDaemon daemon_;  // declared last, because its thread uses the members above
   weightmesh_options options_ = WEIGHTMESH_INIT(weightmesh_options);
@@ -259,6 +260,24 @@ TEST_F(JoinTest, IfSegmentsAreMissingTheErrorCountsThemAndTheWeightsStay) {
   EXPECT_EQ(model_.Flat(), own);
   EXPECT_TRUE(daemon_.WaitForHangUp()) << "the mesh must not wait for it";
   EXPECT_EQ(Posted(CommandKind::kCaughtUp), 0u);
+}
+
+// A slower machine can only make fewer passes.
+TEST_F(JoinTest, ARingDoesNotShortenThePauseAfterAFailedPass) {
+  options_.start_timeout_ms = 400;
+  daemon_.on_collect = [this](uint64_t) {
+    for (uint32_t k = 0; k < kSegments; ++k) daemon_.SetOutcome(k, WEIGHTMESH_DEAD);
+    has_collected_ = true;
+    return true;
+  };
+  const std::jthread ringer([this](const std::stop_token& stop) {
+    while (!stop.stop_requested()) {
+      if (has_collected_) daemon_.RingTrainer();
+      std::this_thread::yield();
+    }
+  });
+  EXPECT_EQ(Join(), WEIGHTMESH_START_TIMEOUT);
+  EXPECT_LE(Posted(CommandKind::kCollect), 1U + 400 / 20);
 }
 
 TEST_F(JoinTest, SegmentsAreVerifiedAgainBeforeTheyAreCopied) {

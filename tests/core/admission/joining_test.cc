@@ -247,6 +247,26 @@ TEST_F(JoiningTest, ItTakesPartFromARoundThatAllCanHearOf) {
   EXPECT_EQ(harness_.All<StartPull>().size(), 3u);
 }
 
+// While no donor can be reached, passes fail much faster than the run's rounds go by.
+TEST_F(JoiningTest, FailedPassesDoNotDelayItsFirstRound) {
+  harness_.Hear(1, ReplicaState::kActive, 40);
+  Join();
+  CatchUp(900, 40);
+  const std::vector<MixedSegmentResult> results(3, {Outcome::kArrived, 0});
+  harness_.Step(Mixed{kJoiner, Round{900}, results});
+  const Actions& actions = harness_.Step(CaughtUp{kJoiner});
+  EXPECT_EQ(InfoOf(kName).active_from, Round{42});
+  EXPECT_EQ(InfoOf(kName).mixed_round, kNoRound);
+  EXPECT_EQ(harness_.Only<UpdatePage>().next_round, Round{42});
+  ASSERT_TRUE(std::holds_alternative<Deliver>(actions.front())) << "before the trainer may begin";
+  EXPECT_EQ(harness_.Only<Deliver>().round, kNoRound);
+
+  harness_.Step(Published{kJoiner, Round{42}, SlotId{0}});
+  for (const StartPull& pull : harness_.All<StartPull>()) harness_.Land(pull);
+  harness_.Step(CollectRequested{kJoiner, Round{42}});
+  EXPECT_EQ(harness_.Only<Deliver>().round, Round{42});
+}
+
 // The trainer stood still for longer than a pass takes, and continues with an earlier pass.
 TEST_F(JoiningTest, AnOpenPassDoesNotCountAsARoundWhenTheReplicaTakesPart) {
   Join();

@@ -19,6 +19,10 @@ void PullsEndOnce::OnStep(absl::Time, uint32_t node, const Event& event,
   if (const auto* again = std::get_if<PullAgainRequested>(&event)) {
     pulls_again_.insert({node, again->attach});
   }
+  // A joiner's rounds are counted apart from its passes.
+  if (const auto* joined = std::get_if<CaughtUp>(&event)) {
+    delivered_.erase({node, joined->attach});
+  }
   for (const Action& action : actions) {
     if (const auto* start = std::get_if<StartPull>(&action)) Start(node, *start);
     if (const auto* deliver = std::get_if<weightmesh::Deliver>(&action)) Deliver(node, *deliver);
@@ -42,9 +46,10 @@ void PullsEndOnce::Start(uint32_t node, const StartPull& action) {
 }
 
 void PullsEndOnce::Deliver(uint32_t node, const weightmesh::Deliver& action) {
-  Round& newest = delivered_[{node, action.attach}];
+  const auto [entry, is_first] = delivered_.try_emplace({node, action.attach}, action.round);
+  Round& newest = entry->second;
   const bool is_repeated = pulls_again_.erase({node, action.attach}) > 0;
-  if (action.round < newest || (action.round == newest && !is_repeated)) {
+  if (action.round < newest || (action.round == newest && !is_first && !is_repeated)) {
     ledger_->Violate(absl::StrCat("node ", node, " delivers round ", Value(action.round),
                                   " after round ", Value(newest)));
   }
