@@ -6,6 +6,14 @@
 #include <utility>
 
 namespace weightmesh {
+namespace {
+
+// Whether the replica that took part in `round` has ended. Another may have joined under its name.
+bool HasEndedSince(const ReplicaInfo& info, Round round) {
+  return !IsLive(info.state) || info.state == ReplicaState::kJoining || info.active_from > round;
+}
+
+}  // namespace
 
 Claims::Claims(Run* run, StepContext* context, PublishedSnapshots* snapshots, uint32_t segments,
                bool follows_progress)
@@ -43,7 +51,7 @@ uint32_t Claims::FindClaimant(const SlotClaims& claims, uint32_t row, uint32_t s
   for (uint32_t hops = 0; hops < claims.view->size() && sink != own_; ++hops) {
     const Member& member = run_->MemberAt(sink);
     if (member.info.global_part.is_left_out != 0) return kNobody;  // nobody waits for it
-    if (IsLive(member.info.state) && !IsIdleIn(member.info, claims.round) &&
+    if (!HasEndedSince(member.info, claims.round) && !IsIdleIn(member.info, claims.round) &&
         !AreParted(member.info, run_->MemberAt(own_).info)) {
       return context_->HasPath(member) && !IsIgnored(sink) ? sink : kNobody;
     }
@@ -146,7 +154,7 @@ void Claims::CheckSinks(uint32_t slot) {
   for (uint32_t row = 0; claims.open > 0 && row < claims.sinks.size(); ++row) {
     if (claims.sinks[row] == kNobody) continue;
     const Member& sink = run_->MemberAt(claims.sinks[row]);
-    if (!context_->HasPath(sink)) {
+    if (!context_->HasPath(sink) || HasEndedSince(sink.info, claims.round)) {
       const uint32_t reader = FindClaimant(claims, row, claims.sinks[row]);
       if (reader == kNobody) {
         End(slot, row);

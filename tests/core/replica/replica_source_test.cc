@@ -363,6 +363,23 @@ TEST_F(ClaimTest, TheClaimOfASinkThatDiesPassesToItsOwnSink) {
   EXPECT_TRUE(harness_.keeper.HasReleased(Round{1})) << "after claim_time";
 }
 
+// A sink may join again so quickly that this daemon never hears of its end. Then it would wait for
+// its first round, while this replica waits for a slot.
+TEST(Claims, ASinkThatHasJoinedAgainLosesItsEarlierClaims) {
+  for (const ReplicaState state : {ReplicaState::kJoining, ReplicaState::kActive}) {
+    CoreHarness harness(Config(Mode::kLockstep));
+    harness.StartRun(1);
+    harness.Publish(1, 0);
+    SyncMessage message = harness.MessageOf(1, state, {0, 1}, true);
+    ReplicaInfo& successor = message.runs[0].replicas[0];
+    successor.life = 2;
+    if (state == ReplicaState::kActive) successor.active_from = Round{2};
+    harness.Step(SyncReceived{message});
+    harness.Advance(absl::Milliseconds(200));
+    EXPECT_TRUE(harness.keeper.HasReleased(Round{1})) << ReplicaStateName(state);
+  }
+}
+
 // Otherwise two replicas that leave in the same round could wait for each other until claim_time.
 TEST_F(ClaimTest, TheClaimOfASinkThatWasReadAndLeftPassesToNobody) {
   harness_.peers_answer_syncs = false;

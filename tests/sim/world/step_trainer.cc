@@ -50,6 +50,8 @@ void StepTrainer::Poll(absl::Duration now) {
       if (now < step_ends_at_) return;
       TakeStep();
       return Publish();
+    case Phase::kAwaitingSlot:
+      return Publish();
     case Phase::kCollecting:
       return Mix();
     case Phase::kAttaching:
@@ -210,8 +212,12 @@ void StepTrainer::Publish() {
     const bool is_free = control_page::SlotWordState(word) == SlotState::kReadable;
     if (is_free && (oldest == nullptr || word < *oldest)) oldest = &word;
   }
-  phase_ = Phase::kComputing;
   if (oldest == nullptr) {
+    if (std::exchange(phase_, Phase::kAwaitingSlot) != Phase::kAwaitingSlot) {
+      waits_until_ = now_ + arena_->publish_wait;
+    }
+    if (now_ < waits_until_) return;
+    phase_ = Phase::kComputing;
     round_ = round;
     return Ring(PublishSkipped{attach_, round});
   }

@@ -62,6 +62,7 @@ class StepTrainer : public AttachedTrainer {
     kCatchingUp,
     kAwaitingRound,
     kComputing,
+    kAwaitingSlot,
     kCollecting,
     kDead
   };
