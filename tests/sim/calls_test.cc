@@ -184,6 +184,19 @@ TEST(Calls, AJoinerDoesNotTakeACallerThatIsAheadForTheRun) { ExpectMajorityLoses
 
 TEST(Calls, TwoThatPauseTogetherCostOneDeadline) { ExpectMajorityLosesNothing(30428); }
 
+// The mean moves an early caller 30 steps on. Its slow write must not pass for the time of those.
+TEST(Calls, APauseAfterSkippedStepsDoesNotDragTheRunBack) {
+  CallScript script = UsualScript(120, absl::Milliseconds(100));
+  CallingJob job(1);
+  job.Add(script);
+  job.Add(script);
+  script.extra_call = 90;
+  script.writing = absl::Seconds(18);
+  job.Add(script);
+  ASSERT_TRUE(job.Play());
+  EXPECT_GE(job.trainer(0).model().training, 0.97 * script.steps) << job.Describe();
+}
+
 TEST(Calls, AllMaySaveByTheirOwnClocks) {
   for (uint64_t seed = 1; seed <= 50; ++seed) {
     CounterRng rng(seed);

@@ -167,7 +167,10 @@ void LocalReplica::CutOff(std::string reason) {
 
 // The trainer comes to publish or to skip `round`. Returns false if the replica stood still before.
 bool LocalReplica::ComeTo(Round round, uint64_t step) {
-  standstill_.RoundBegins(context_->now(), times_.publish_wait, step);
+  // A trainer skips to the step of a consensus, or of faster replicas. That takes no time.
+  const uint64_t heard = page_.heard.step <= step ? page_.heard.step : 0;
+  const uint64_t from = std::max(run_->MemberAt(own_).info.record.step, heard);
+  standstill_.RoundBegins(context_->now(), times_.publish_wait, step - std::min(step, from));
   if (CutOffIfStoodStill(/*publishes=*/true)) return false;
   standstill_.RoundPublished(context_->now(), round);
   times_ = DeriveTimes(run_->config(), standstill_.round_time());

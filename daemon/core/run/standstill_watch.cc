@@ -38,12 +38,12 @@ void StandstillWatch::WaitEnds(absl::Time now) {
   waits_since_ = absl::InfiniteFuture();
 }
 
-void StandstillWatch::RoundBegins(absl::Time now, absl::Duration slot_wait, uint64_t step) {
+void StandstillWatch::RoundBegins(absl::Time now, absl::Duration slot_wait, uint64_t steps) {
   WaitEnds(now);
   if (last_round_ == kNoRound) return;
-  const uint64_t stride = step - std::min(step, own_step_.value_or(step));
   const auto usual_rounds = static_cast<int64_t>(
-      std::max<uint64_t>(1, stride / std::max<uint64_t>(1, own_strides_.Median())));
+      std::max<uint64_t>(1, steps / std::max<uint64_t>(1, computed_steps_.Median())));
+  if (steps > 0) computed_steps_.Add(steps);
   if (IsPause((now - last_at_ - waited_ - slot_wait) / usual_rounds)) pause_ended_at_ = now;
 }
 

@@ -39,8 +39,8 @@ class StandstillWatch {
   void WaitEnds(absl::Time now);
   // The replica is about to publish its next round, or to skip it. Before that it may have waited
   // for a free slot, `slot_wait` at most. A round with more steps than usual may take longer, so
-  // give its `step` if that is known.
-  void RoundBegins(absl::Time now, absl::Duration slot_wait, uint64_t step = 0);
+  // give the `steps` that the trainer has computed since the last round, if they are known.
+  void RoundBegins(absl::Time now, absl::Duration slot_wait, uint64_t steps = 0);
   // The trainer has done a step, and its round goes on. That step was no pause, unless it was long.
   void RoundGoesOn(absl::Time now);
   // The replica has published or skipped `round`.
@@ -83,6 +83,7 @@ class StandstillWatch {
   absl::Time pause_ended_at_ = absl::InfinitePast();
   RoundClock lengths_;
   RecentMedian<uint64_t> advances_;  // from each published round number to the next one
+  RecentMedian<uint64_t> computed_steps_;
   // Of the last publish, and from each publish to the next one.
   std::optional<uint64_t> own_step_;
   uint64_t newest_step_ = 0;

@@ -129,9 +129,9 @@ TEST_F(StandstillWatchTest, ARoundWithFarMoreStepsThanBeforeIsNoPause) {
     Train(1, 1, absl::Milliseconds(250));
     watch_.StepPublished(step, step);
   }
-  watch_.RoundBegins(now_ += absl::Seconds(10), absl::ZeroDuration(), /*step=*/52);
+  watch_.RoundBegins(now_ += absl::Seconds(10), absl::ZeroDuration(), /*steps=*/40);
   EXPECT_FALSE(watch_.HasPaused(now_));
-  watch_.RoundBegins(now_, absl::ZeroDuration(), /*step=*/13);
+  watch_.RoundBegins(now_, absl::ZeroDuration(), /*steps=*/1);
   EXPECT_TRUE(watch_.HasPaused(now_));
 }
 
