@@ -1,10 +1,11 @@
 # Tests of the Python package, most with a real daemon.
 weightmesh_python_tests(QUICK curves folder launched_example library)
 weightmesh_python_tests(
-  QUICK checkpoint_file counting course exact_mean launcher launcher_output launcher_words local_steps mesh outer_step own_checkpoint progress recorded restart
-        epochs global_daemons global_model keeper meeting reports same_data signals steering streaming transfer trees whose_model
-  CI daemon_name join_faults launched_slow_link launcher_checkpoint launcher_job launcher_networks launcher_steering launcher_supervisor
-     sites slow_link
+  QUICK checkpoint_file counting course epochs exact_mean global_model keeper launcher local_steps mesh own_checkpoint
+        progress recorded reports restart signals steering streaming transfer trees
+  CI daemon_name global_daemons join_faults launched_slow_link launcher_checkpoint launcher_job launcher_networks
+     launcher_output launcher_steering launcher_supervisor launcher_words meeting outer_step same_data sites slow_link
+     whose_model
   ALL grpc_clients huge_state shares sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(

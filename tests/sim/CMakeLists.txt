@@ -33,11 +33,11 @@ target_precompile_headers(weightmesh_sim REUSE_FROM weightmesh_pch)
 
 # The linker takes the simulator's inline functions from the tests, so they must be optimized, too.
 weightmesh_tests(sim
-  QUICK check draining exact_agreement first_copy golden job lost_machines mail overlap peers routes scale simulator sites
-        steering streaming transfer
-  CI agreement async contraction failures founding links lockstep partition promises shares standstill steps swarm swim
+  CI agreement async check contraction draining exact_agreement failures first_copy founding golden job links lockstep
+     lost_machines mail overlap partition peers promises routes scale shares simulator sites standstill steering steps
+     streaming swarm swim transfer
   SOURCES world/launched_machines.cc world/streaming_trainer.cc LIBRARIES weightmesh_sim LABELS core OPTIMIZED)
 
 # These also run the decisions of the client library.
-weightmesh_tests(sim_library QUICK calls global SOURCES world/calling_trainer.cc
+weightmesh_tests(sim_library CI calls global SOURCES world/calling_trainer.cc
   LIBRARIES weightmesh_sim weightmesh_client_objects LABELS core OPTIMIZED)
