@@ -9,7 +9,7 @@ import socket
 import unittest
 
 from launcher.jobs import JOB_IS_OVER, TRAINER, JobTest
-from launcher.launches import Launch, eventually, read_process
+from launcher.launches import Launch, eventually, read_process, state_and_parent
 from machine import needs
 
 
@@ -204,6 +204,17 @@ class Signals(JobTest):
         self.start_process(["sh", "-c", 'kill "$@"', "sh", *map(str, pids)]).wait()
         self.assert_ends(launch, 128 + signal.SIGTERM)
 
+    def test_a_job_goes_on_that_is_continued_as_soon_as_its_trainer_has_stopped(self):
+        go = self.folder / "go"
+        launch = self.launch(TRAINER, "--steps=1", f"--after={go}", before=["-c", STOPS_LATE])
+        trainer = launch.events("ready")[0]["pid"]
+        launch.process.send_signal(signal.SIGTSTP)
+        eventually(lambda: state_and_parent(trainer)[0] == "T", launch.__str__)
+        self.assertEqual(state_and_parent(launch.process.pid)[0], "T", "SIGCONT would be lost")
+        launch.process.send_signal(signal.SIGCONT)
+        go.touch()
+        self.assert_ends(launch, 0)
+
     def supervised(self, *words):
         """Under a process without a terminal that passes signals to all below it, as Slurm does."""
         return self.launch(*words, before=["-c", SUPERVISOR])
@@ -213,6 +224,15 @@ class Signals(JobTest):
 RENAMED = """
 import runpy, socket, sys
 socket.gethostname = lambda: "another-container"
+del sys.argv[:2]
+runpy.run_module("weightmesh", run_name="__main__")
+"""
+
+# Runs it as on a busy machine, where it may lose the processor just before it stops itself.
+STOPS_LATE = """
+import os, runpy, sys, time
+kill = os.kill
+os.kill = lambda pid, number: time.sleep(pid == os.getpid()) or kill(pid, number)
 del sys.argv[:2]
 runpy.run_module("weightmesh", run_name="__main__")
 """

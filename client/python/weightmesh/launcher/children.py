@@ -44,16 +44,26 @@ def ends_with_parent(signal_number: int, ignored: Collection[int] = ()) -> Calla
     return prepare
 
 
-def _status(pid: int, field: int) -> int:
-    """A number of /proc/PID/stat, counted from the state on. 0 if the process has ended."""
+def _fields(pid: int) -> list[bytes]:
+    """Those of /proc/PID/stat, from the state on. Empty if the process has ended."""
     try:
-        return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[field])
-    except (OSError, IndexError):
-        return 0
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    except OSError:
+        return []
+
+
+def _status(pid: int, field: int) -> int:
+    fields = _fields(pid)
+    return int(fields[field]) if field < len(fields) else 0
 
 
 def has_terminal(pid: int) -> bool:
     return _status(pid, _TERMINAL) != 0
+
+
+def is_stopped(pid: int) -> bool:
+    """Whether it waits for SIGCONT, also under a debugger."""
+    return _fields(pid)[:1] in ([b"T"], [b"t"])
 
 
 def is_in_background(pid: int) -> bool:

@@ -10,7 +10,7 @@ import signal
 import time
 from typing import Iterator
 
-from .children import ancestors, has_terminal
+from .children import ancestors, has_terminal, is_stopped
 
 ENDING = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
 WARNING = signal.SIGUSR1, signal.SIGUSR2
@@ -18,6 +18,7 @@ _OTHERS = *WARNING, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH
 # A signal to all processes of a job reaches all within this time.
 _SPREAD_SECONDS = 0.3
 _BYTES_MAX = 4096
+_PAUSE_MILLISECONDS = 5
 
 
 def passed_on() -> list[signal.Signals]:
@@ -59,7 +60,17 @@ class Signals:
             os.read(self._wakeups, _BYTES_MAX)
         while self._witness(0):
             pass
-        return self._take()
+        numbers = self._take()
+        if numbers[-1:] == [signal.SIGTSTP]:
+            self._await_outer_stop()
+        return numbers
+
+    def _await_outer_stop(self) -> None:
+        """The trainers must stop after the outer process, which would miss an earlier SIGCONT."""
+        poll = select.poll()
+        poll.register(self._pipe, select.POLLIN)
+        while not is_stopped(os.getppid()) and not poll.poll(_PAUSE_MILLISECONDS):
+            pass
 
     def has_reached_all(self, number: int) -> bool:
         """Whether the sender of this new signal, such as Slurm, has sent it to the trainers."""
