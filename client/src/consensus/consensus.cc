@@ -154,13 +154,22 @@ Status Consensus::Average(const Weights& weights, double epsilon, WaitLimit* lim
     Status status = Agree(weights, epsilon, limit, result);
     if (!status.ok() || !rounds()->agrees_after_barrier()) return status;
     if (state_ == MeetingState::kAllEqual || EndsWithoutMean(state_)) return status;
-    status = AverageExactly(weights, epsilon, limit, result);
+    // They may have met just before the timeout, for example at that of an earlier caller.
+    WaitLimit extended = *limit;
+    extended.Extend(TimeToEnd());
+    WaitLimit* const for_mean = MeanOutlastsTimeout() && !has_extended_ ? &extended : limit;
+    status = AverageExactly(weights, epsilon, for_mean, result);
     if (status.ok() || status.code == WEIGHTMESH_GPU_FAILED) return status;
     // A replica may have left since the barrier. The next one is without it.
     caller_.is_unchanged = false;
     if (tries < kExactTriesMax && status.code != WEIGHTMESH_NO_CONSENSUS && !limit->IsOver() &&
         !session_.progress().EndsWait()) {
       continue;
+    }
+    if (Clock::now() >= for_mean->hard_end()) {
+      return {WEIGHTMESH_NO_CONSENSUS,
+              "the replicas have met in weightmesh_consensus, but the timeout has ended their "
+              "mean: give it more time, or no timeout"};
     }
     return {WEIGHTMESH_NO_CONSENSUS,
             "the replicas have met in weightmesh_consensus, but their mean has failed (" +
@@ -210,9 +219,14 @@ Clock::duration Consensus::TimeToEnd() const {
   return kCollectsWaited * Microseconds(session_.page().collect_wait_us.load());
 }
 
+bool Consensus::MeanOutlastsTimeout() const {
+  return plan_.request.is_transfer == 0 && TermsOf(caller_).is_hard;
+}
+
 Clock::time_point Consensus::EndOf(WaitLimit* limit) {
-  if (limit->IsOver() && meeting().state == MeetingState::kOfSome &&
-      !std::exchange(has_extended_, true)) {
+  const bool averages = meeting().state == MeetingState::kOfSome ||
+                        (MeanOutlastsTimeout() && session_.all_have_met());
+  if (limit->IsOver() && averages && !std::exchange(has_extended_, true)) {
     limit->Extend(TimeToEnd());
     session_.FollowProgressUntil(limit->hard_end());
   }
@@ -377,8 +391,8 @@ Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLim
     const bool is_hard = hard_end_ != Clock::time_point::max();
     weightmesh_agreement agreed = {};
     run.rounds()->Salt(k);  // so different windows are never mixed
-    status = Consensus(&run).Run(&given, epsilon / windows, is_hard ? limit->Left().count() : 0,
-                                 &agreed);
+    const auto left_ms = std::min<uint64_t>(limit->Left().count(), kTimeoutMsMax);
+    status = Consensus(&run).Run(&given, epsilon / windows, is_hard ? left_ms : 0, &agreed);
     if (!status.ok()) break;
     status = flat.Write(weights, part.first, values);
     if (plan_.request.fragments != 0) model_.stream->Shift(part.first, before, values);

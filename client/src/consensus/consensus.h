@@ -38,6 +38,8 @@ class Consensus {
   // When `limit` is over, the daemon lets those who are there average. They get time for that once.
   Clock::time_point EndOf(WaitLimit* limit);
   Clock::duration TimeToEnd() const;
+  // Whether the caller's timeout ends only the wait for the others, and TimeToEnd() follows it.
+  bool MeanOutlastsTimeout() const;
   MeetingResult meeting() const {
     return MeetingResultOfWord(session_.page().meeting_result.load());
   }

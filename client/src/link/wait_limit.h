@@ -18,7 +18,7 @@ class WaitLimit {
     if (!is_hard_) end_ = Clock::now() + timeout_;
   }
 
-  void Extend(Clock::duration time) { end_ = Clock::now() + time; }
+  void Extend(Clock::duration time) { end_ = std::max(end_, Clock::now()) + time; }
 
   bool IsOver() const { return Clock::now() >= end_; }
   Clock::time_point end() const { return end_; }

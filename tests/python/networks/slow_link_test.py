@@ -109,6 +109,18 @@ class SlowLink(DaemonTest):
         # Each model is at most the root of epsilon away from the average.
         self.assertLessEqual(numpy.linalg.norm(a - b), 2e-3)
 
+    def test_a_tree_that_has_begun_outlasts_the_timeout(self):
+        there = multiprocessing.Barrier(2)
+
+        def work(mesh, weights):
+            there.wait(RUN_SECONDS_MAX)
+            return mesh.consensus(timeout=3), weights.tobytes()
+
+        # The first of the tree's two rounds moves half of the model.
+        models = {name: initial_weights(k, link_seconds=7) for k, name in enumerate("ab")}
+        a, b = self.train(models, work, init="own", round_deadline_ms=60_000)
+        self.assertEqual((a[0], b[0], a[1] == b[1]), (True, True, True))
+
     def test_async_mixes_pulls_that_outlive_many_steps(self):
         # A segment takes 0.5 s, which is up to 50 steps.
         self.assert_every_weight_gets_mixed(mode="async", segments=4)

@@ -72,6 +72,24 @@ class Meetings(MeshTest):
                 self.assertEqual((late[0], results[0][0], len(set(results))), (False, True, 1))
         self.assertIn("holds 3 replicas of the run's 4", "".join(log.output))
 
+    def test_a_mean_that_has_begun_outlasts_the_timeout(self):
+        def work(mesh, model):
+            before = model["w"][0]
+
+            def stall(*unused):
+                """In the second of the mean's three windows."""
+                if model["w"][0] != before:
+                    time.sleep(max(0, end - time.monotonic()))
+
+            mesh._waiting.touch = stall
+            there.wait(SECONDS_MAX)
+            end = time.monotonic() + 3.2
+            return mesh.consensus(timeout=3), set(numpy.unique(model["w"]))
+
+        there = threading.Barrier(2)
+        pair = [{"w": numpy.full(2_250_000, value, "f4")} for value in (0, 2)]
+        self.assertEqual(self.train(pair, work, init="own", **STREAMS), [(True, {1})] * 2)
+
     def test_one_that_has_trained_on_returns_to_the_step_of_the_run(self):
         def work(k, options):
             (model,), scheduler, seen = models(1), Scheduler(), []
@@ -83,6 +101,7 @@ class Meetings(MeshTest):
                     if k == 0 and seen and number < seen[-1]:
                         ends.append(number + 60)
                     seen.append(number)
+                    self.assertLess(len(seen), 100 * SECONDS_MAX, "r0 has not returned")
                     time.sleep(0.01)  # a join takes half a second of steps
                     step(mesh, model, scheduler)
                     if ends and mesh.steps >= ends[0]:
