@@ -15,6 +15,7 @@ from xml.etree import ElementTree
 
 ALLOWED = Path(__file__).with_name("allowed_skips.txt")
 NAMES_SHOWN = 3  # for one reason
+LINES_SHOWN, COLUMNS_SHOWN = 12, 200  # of a failed test
 
 # How a test says that a part of it did not run.
 SKIPS = (
@@ -24,6 +25,15 @@ SKIPS = (
     r"^Left out: (?P<why>.*)",  # scripts
     r"^(?P<part>.*): left out, because (?P<why>.*)",  # benchmarks
 )
+
+
+def repeat_failure(name: str, seconds: float, output: str) -> None:
+    """Shows the first failure, or else the last lines, because CI may keep only a log's end."""
+    failure = re.search(r"^(FAIL|ERROR): |^.*: Failure$", output, re.M)
+    lines = output[failure.start() :].splitlines() if failure else output.splitlines()
+    print(f"{name}, after {seconds:.0f} s:", file=sys.stderr)
+    for line in lines[:LINES_SHOWN] if failure else lines[-LINES_SHOWN:]:
+        print(f"  {line[:COLUMNS_SHOWN]}", file=sys.stderr)
 
 
 class Results:
@@ -47,6 +57,7 @@ class Results:
             self.passed += output.count("[       OK ]")
         if test.get("status") != "run":
             self.failed.append(name)
+            repeat_failure(name, float(test.get("time", 0)), output)
         elif not google:
             self.passed += max(int(ran[1]) - len(skips), 0) if ran else 1
 

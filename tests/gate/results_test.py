@@ -11,7 +11,7 @@ GOOGLE_SKIP = "a.cc:3: Skipped\nthe reason\n[  SKIPPED ]"
 UNITTEST = "test_a (a.A.test_a){} ... skipped 'the reason'\n\nRan 2 tests in 0.0s\n"
 
 
-def judge(output, *options, status=0, run="release", name="some_test", program="sh"):
+def judge(output, *options, status=0, run="release", name="some_test", program="sh", of="stdout"):
     """The exit status and the lines of results.py, after a test has printed `output`."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "output").write_text(output)
@@ -23,7 +23,7 @@ def judge(output, *options, status=0, run="release", name="some_test", program="
         results = Path(__file__).resolve().with_name("results.py")
         command = [sys.executable, results, *options, f"{run}.xml"]
         done = subprocess.run(command, cwd=folder, capture_output=True, text=True)
-    return done.returncode, done.stdout.splitlines()
+    return done.returncode, getattr(done, of).splitlines()
 
 
 class Results(unittest.TestCase):
@@ -41,6 +41,13 @@ class Results(unittest.TestCase):
         lines = ["FAILED: lint", "FAILED: release some_test", "4 passed, 2 failed, 0 skipped"]
         output = GOOGLE.format("A.Two", "[  FAILED  ]")
         self.assertEqual(judge(output, "--passed=3", "--failed=lint", status=1), (1, lines))
+
+    def test_the_cause_of_a_failure_is_repeated(self):
+        noise = "noise\n" * 100
+        for cause, after in ("ERROR: test_a", noise), ("a.cc:3: Failure", noise), ("it hangs", ""):
+            _, lines = judge(f"{noise}{cause}\n{after}", status=1, of="stderr")
+            self.assertIn(f"  {cause}", lines)
+            self.assertLess(len(lines), 20)
 
     def test_a_program_that_is_missing_is_no_skip(self):
         lines = ["FAILED: release some_test", "0 passed, 1 failed, 0 skipped"]
