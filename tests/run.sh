@@ -344,9 +344,8 @@ test_old_transformers() {
   done
 }
 
-# The gate's tests under AddressSanitizer. The process tests cover a daemon's start, trainers that come and go,
-# transfers that fail, and a peer that lies.
-asan_tests='^((core|mem|client)_.*|process_(attach|consensus|fault|hostile_peer|join|start))_test$'
+# The gate's tests under AddressSanitizer. Those of real daemons are left to whole-asan, because gRPC is slow to compile.
+asan_tests='^(core|mem|client)_.*_test$'
 # The gate leaves out these sweeps there, whose code other tests run, too.
 sweeps='^client_(calls_staged|course_simulation|outer_rule|same_data_watch|.*_reach)_test$'
 # Tests that take long under AddressSanitizer, and run the same code as others.
