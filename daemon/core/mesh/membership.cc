@@ -117,6 +117,7 @@ Peer* Membership::AddPeer(absl::Time now, const NodeInfo& info) {
   by_address_.emplace(Hash64(info.control_address), info.node_id);
   peer->info = info;
   peer->next_sync = stirred_at_ = now;
+  peer->excused_until = now + kFirstSilenceExcused;
   if (is_large()) {
     const absl::Duration spacing = SyncSpacing(options_.sync_interval, peers_not_lost());
     peer->next_sync += spacing * InTurn(info.node_id, now);
@@ -206,6 +207,7 @@ SignOfLife Membership::FrameCame(absl::Time now, NodeId node) {
   Peer* peer = PeerOf(node);
   if (peer == nullptr) return {};
   SignOfLife sign = Heard(now, peer);
+  peer->excused_until = absl::InfinitePast();
   if (peer->path_loss != nullptr) {
     sign.path_was_lost_for = now - peer->path_loss->since;
     peer->path_loss.reset();
@@ -231,10 +233,17 @@ SignOfLife Membership::Heard(absl::Time now, Peer* peer) {
 bool Membership::MarkSilent(absl::Time now, NodeId node, absl::string_view reason) {
   Peer* peer = PeerOf(node);
   if (peer == nullptr || peer->silent()) return false;
-  SetSilence(peer, std::make_unique<Silence>(Silence{std::string(reason), now}));
+  const bool is_excused = now < peer->excused_until;
+  SetSilence(peer, std::make_unique<Silence>(Silence{std::string(reason), now, is_excused}));
   ++nodes_lost_;
   stirred_at_ = now;
   return true;
+}
+
+bool Membership::EndExcuse(absl::Time now, NodeId node) {
+  Peer* peer = PeerOf(node);
+  return peer != nullptr && peer->silent() && !peer->HasLeft() && now >= peer->excused_until &&
+         std::exchange(peer->silence->is_excused, false);
 }
 
 void Membership::Explain(NodeId node, absl::string_view reason) {
@@ -285,7 +294,11 @@ std::vector<NodeId> Membership::SyncAnswered(absl::Time now, absl::string_view a
     }
     peer->sync_is_unanswered = false;
     EndSync(peer);
-    if (peer->info.node_id != from.node_id) displaced.push_back(peer->info.node_id);
+    if (peer->info.node_id == from.node_id) {
+      peer->excused_until = absl::InfinitePast();
+    } else {
+      displaced.push_back(peer->info.node_id);
+    }
   }
   return displaced;
 }

@@ -46,6 +46,7 @@ struct Claimant {
 struct Silence {
   std::string reason;
   absl::Time since;
+  bool is_excused = false;  // the first connection to the node may still come about
 };
 
 // Of a node that answers no pulls. It may still answer calls.
@@ -63,6 +64,7 @@ struct PathLoss {
 struct Peer {
   std::unique_ptr<Silence> silence;     // null: it is not silent
   std::unique_ptr<PathLoss> path_loss;  // null: it answers pulls, or was not asked for any
+  absl::Time excused_until;             // InfinitePast once it has answered a sync or sent data
   absl::Time heard_at = absl::InfinitePast();
   absl::Time next_swim_news = absl::InfinitePast();  // when Swim is to be told that it lives
   SessionId left_session = 0;                        // of a process that has left; 0: none
@@ -122,6 +124,8 @@ struct SignOfLife {
 
 // The first call to a daemon may take this long: it opens a connection, over any distance.
 constexpr absl::Duration kFirstCallTimeout = absl::Seconds(5);
+// A new daemon behind NAT is silent until it has dialed this one and then a tunnel.
+constexpr absl::Duration kFirstSilenceExcused = absl::Seconds(10);
 
 // A near daemon that takes longer to answer a sync is silent. Longer than every interval.
 absl::Duration SyncTimeout(absl::Duration sync_interval);
@@ -207,6 +211,8 @@ class Membership {
   SignOfLife FrameCame(absl::Time now, NodeId node);
   // The node is silent from now on. Returns false when it was silent before.
   bool MarkSilent(absl::Time now, NodeId node, absl::string_view reason);
+  // True once, if an excused silence has lasted too long.
+  bool EndExcuse(absl::Time now, NodeId node);
   // How often any node has become silent.
   uint64_t nodes_lost() const { return nodes_lost_; }
   // Replaces the reason of a silence.

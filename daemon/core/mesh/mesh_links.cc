@@ -115,10 +115,14 @@ void Mesh::CallUnanswered(NodeId node, absl::string_view reason) {
 }
 
 void Mesh::MarkSilent(NodeId node, absl::string_view reason) {
-  if (!membership_.MarkSilent(now(), node, reason)) return;
-  Warn(absl::StrCat("node ", node.ToString(), " at ", Find(node)->info.control_address,
-                    " is silent: ", reason, "; pulls are redirected around it"));
-  ProbeBySwim(node);
+  const bool is_new = membership_.MarkSilent(now(), node, reason);
+  if (!is_new && !membership_.EndExcuse(now(), node)) return;
+  if (Find(node)->silence->is_excused) {
+    Inform(absl::StrCat(Describe(node), " has not been reached yet: ", reason));
+  } else {
+    Warn(absl::StrCat(Describe(node), " is silent: ", reason, "; pulls are redirected around it"));
+  }
+  if (is_new) ProbeBySwim(node);
 }
 
 void Mesh::ProbeBySwim(NodeId node) {

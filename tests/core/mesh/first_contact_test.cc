@@ -1,0 +1,56 @@
+// What a daemon says of a new node that it cannot call, as one behind NAT.
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <string>
+#include <vector>
+
+#include "absl/strings/match.h"
+#include "tests/testing/core_harness.h"
+
+namespace weightmesh {
+namespace {
+
+using ::testing::ElementsAre;
+using ::testing::HasSubstr;
+using ::testing::IsEmpty;
+using testing_support::CoreHarness;
+
+class FirstContactTest : public testing::Test {
+ protected:
+  FirstContactTest() { harness_.Step(SyncReceived{Message()}); }
+
+  SyncMessage Message() { return harness_.MessageOf(1, ReplicaState::kWaiting, {1}, false); }
+
+  // All syncs with node 1 fail for so long. Returns the warnings of its silence.
+  std::vector<std::string> FailSyncs(int seconds) {
+    std::vector<std::string> warnings;
+    for (int k = 0; k < seconds; ++k) {
+      harness_.Advance(absl::Seconds(1));
+      harness_.Step(SyncFailed{CoreHarness::AddressOf(1), "no route"});
+      for (const Log& log : harness_.All<Log>()) {
+        const bool counts =
+            log.level == LogLevel::kWarning && absl::StrContains(log.text, "silent");
+        if (counts) warnings.push_back(log.text);
+      }
+    }
+    return warnings;
+  }
+
+  CoreHarness harness_;
+};
+
+TEST_F(FirstContactTest, ANewNodeIsAvoidedAtOnceAndReportedOnlyIfItStaysSilent) {
+  EXPECT_THAT(FailSyncs(4), IsEmpty());
+  EXPECT_FALSE(harness_.core().Topology(harness_.now, "").nodes.at(1).reachable);
+  EXPECT_THAT(FailSyncs(10), ElementsAre(HasSubstr("node1:7070 is silent: no route")));
+  EXPECT_THAT(FailSyncs(60), IsEmpty());
+}
+
+TEST_F(FirstContactTest, ANodeThatHasAnsweredIsReportedAtOnce) {
+  harness_.Step(SyncAnswered{CoreHarness::AddressOf(1), Message()});
+  EXPECT_THAT(FailSyncs(2), ElementsAre(HasSubstr("is silent: no route")));
+}
+
+}  // namespace
+}  // namespace weightmesh
