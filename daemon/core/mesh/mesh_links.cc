@@ -146,7 +146,11 @@ void Mesh::On(const LinkDoubted& event) { membership_.LinkCut(now(), event.node)
 
 void Mesh::On(const LinkFailed& event) {
   membership_.LinkFailed(now(), event.node);
-  Warn(absl::StrCat("no data link to node ", event.node.ToString(), ": ", event.reason));
+  std::string text =
+      absl::StrCat("no data link to node ", event.node.ToString(), ": ", event.reason);
+  const Peer* peer = Find(event.node);
+  if (peer != nullptr && now() < peer->excused_until) return Inform(std::move(text));
+  Warn(std::move(text));
 }
 
 bool Mesh::LinkReady(NodeId node, SessionId session) {

@@ -6,12 +6,14 @@
 #include <vector>
 
 #include "absl/strings/match.h"
+#include "daemon/core/mesh/membership.h"
 #include "tests/testing/core_harness.h"
 
 namespace weightmesh {
 namespace {
 
 using ::testing::ElementsAre;
+using ::testing::Field;
 using ::testing::HasSubstr;
 using ::testing::IsEmpty;
 using testing_support::CoreHarness;
@@ -50,6 +52,15 @@ TEST_F(FirstContactTest, ANewNodeIsAvoidedAtOnceAndReportedOnlyIfItStaysSilent) 
 TEST_F(FirstContactTest, ANodeThatHasAnsweredIsReportedAtOnce) {
   harness_.Step(SyncAnswered{CoreHarness::AddressOf(1), Message()});
   EXPECT_THAT(FailSyncs(2), ElementsAre(HasSubstr("is silent: no route")));
+}
+
+TEST_F(FirstContactTest, AFailedLinkToANewNodeIsAWarningOnlyLater) {
+  const LinkFailed failure{CoreHarness::NodeOf(1), "no route"};
+  harness_.Step(failure);
+  EXPECT_THAT(harness_.All<Log>(), ElementsAre(Field(&Log::level, LogLevel::kInfo)));
+  harness_.Advance(kFirstSilenceExcused);
+  harness_.Step(failure);
+  EXPECT_THAT(harness_.All<Log>(), ElementsAre(Field(&Log::level, LogLevel::kWarning)));
 }
 
 }  // namespace
