@@ -237,7 +237,7 @@ TEST(Job, TheMachinesThatAreLeftResumeFromACheckpointButNotFromNothing) {
   EXPECT_EQ(OriginOf(*all[1]), 1024);
 }
 
-TEST(Job, ATrainerThatFailsBeforeTheStartEndsTheWaitOfAll) {
+TEST(Job, ATrainerThatFailsBeforeTheStartEndsTheWaitOfFixedMachines) {
   for (uint32_t failing = 0; failing < 4; ++failing) {
     LaunchedMachines machines(failing + 1);
     std::vector<SimLaunch*> all;
@@ -245,7 +245,8 @@ TEST(Job, ATrainerThatFailsBeforeTheStartEndsTheWaitOfAll) {
       all.push_back(&machines.Start({.machine = k,
                                      .replicas = 4,
                                      .before = (k == failing ? 0 : 2 * k) * kSecond,
-                                     .fails = k == failing}));
+                                     .fails = k == failing,
+                                     .is_fixed = true}));
     }
     ASSERT_TRUE(machines.Run(15 * kSecond, AreGone(all))) << failing;
     for (const SimLaunch* launch : all) {

@@ -135,13 +135,16 @@ void Attaching::FoundAgain(const AttachRequested& event, bool arena_is_ready) {
 
 // A run of an earlier job under the same run_id does not keep the new job out, once the daemons
 // agree that the earlier run is over, or where it never started and nobody waits for it any more.
+// Nor do other machines keep the job's first one out. They are refused when they hear of its run.
 void Attaching::ForgetStaleRun(const AttachRequested& event) {
   const Run* run = runs_->Find(event.run_id);
   if (run == nullptr) return;
   const bool has_ended = ended_runs_->IsOver(*run) && ended_runs_->EndIsAgreed(*run);
-  const bool is_abandoned = run->digest() != FoundingDigest(event.founding) && !run->started() &&
-                            !replicas_->HasReplicaOf(*run) && !context_->HasReachableMember(*run);
-  if (has_ended || is_abandoned) ended_runs_->Forget(event.run_id);
+  const bool yields =
+      run->digest() != FoundingDigest(event.founding) && !run->started() &&
+      !replicas_->HasReplicaOf(*run) &&
+      (!context_->HasReachableMember(*run) || job_->SetsTerms(context_->self().node_id));
+  if (has_ended || yields) ended_runs_->Forget(event.run_id);
 }
 
 void Attaching::AttachFounder(const AttachRequested& event, bool arena_is_ready) {
@@ -150,7 +153,11 @@ void Attaching::AttachFounder(const AttachRequested& event, bool arena_is_ready)
   if (run != nullptr && run->digest() != FoundingDigest(event.founding)) {
     RefuseAttach refusal = RefuseMismatch(event, event.founding, *run, *context_);
     // The trainer may come back with newer weights than the founders had. It can join with these.
-    if (run->started()) refusal.code = attach::ReplyCode::kTooLate;
+    if (run->started()) {
+      refusal.code = attach::ReplyCode::kTooLate;
+    } else if (job_->MayGetTerms() && !job_->HasTerms(*run) && !replicas_->HasReplicaOf(*run)) {
+      AwaitTerms(&refusal);
+    }
     return context_->Emit(std::move(refusal));
   }
   if (run != nullptr && run->started()) {

@@ -6,6 +6,7 @@
 
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_join.h"
+#include "daemon/core/admission/founding_mismatch.h"
 #include "daemon/core/run/describe_run.h"
 
 namespace weightmesh {
@@ -31,6 +32,13 @@ bool Founding::AllAgree(const Run& run, const std::vector<ReplicaId>& waiting) c
 bool Founding::HasEnough(const Run& run) const {
   const std::vector<ReplicaId> waiting = run.Waiting();
   return waiting.size() >= job_->FoundersNeeded(run, waiting);
+}
+
+bool Founding::WinsOver(const Run& run, NodeId from, const RunState& theirs) const {
+  if (run.started() || theirs.started) return run.started();
+  if (job_->SetsTerms(from)) return false;
+  return job_->HasTerms(run) ||
+         (context_->HasReachableMember(run) && run.digest() < FoundingDigest(theirs.founding));
 }
 
 void Founding::TryStart(Run* run) {
@@ -130,6 +138,16 @@ void Founding::RefuseAll(const Run& run, RefuseAttach refusal) {
     refusal.attach = attach;
     Refuse(refusal);
   }
+}
+
+void Founding::RefuseLosers(const Run& run, const NodeInfo& from, const RunState& winner) {
+  RefuseAttach refusal = RefuseLosingRecord(run, from, winner.founding);
+  if (winner.started) {
+    refusal.code = attach::ReplyCode::kTooLate;  // the trainers can join it
+  } else if (job_->MayGetTerms() && !job_->SetsTerms(from.node_id)) {
+    AwaitTerms(&refusal);
+  }
+  RefuseAll(run, std::move(refusal));
 }
 
 void Founding::RefuseOverdue() {

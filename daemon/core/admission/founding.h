@@ -27,6 +27,8 @@ class Founding {
   void TryStart(Run* run);
   // Whether as many replicas wait for `run` as it needs.
   bool HasEnough(const Run& run) const;
+  // Whether the record of `run` wins over another one, which the daemon `from` reports.
+  bool WinsOver(const Run& run, NodeId from, const RunState& theirs) const;
   // Starts `run` with `founders`, and refuses the replicas here that are not among them.
   void Start(Run* run, const std::vector<ReplicaId>& founders, uint64_t origin = 0);
   // Another daemon reports that the run has started `age` ago. Refuses the trainers here that have
@@ -44,6 +46,8 @@ class Founding {
   void RefuseAll(const Run& run, RefuseAttach refusal);
   // The same for all whose start_timeout is over.
   void RefuseOverdue();
+  // The same because the daemon `from` has founded the run otherwise, and its record has won.
+  void RefuseLosers(const Run& run, const NodeInfo& from, const RunState& winner);
   // Forgets a replica whose run has not started.
   void Forget(AttachId attach);
 

@@ -59,4 +59,11 @@ RefuseAttach RefuseLosingRecord(const Run& run, const NodeInfo& from,
   return refusal;
 }
 
+void AwaitTerms(RefuseAttach* refusal) {
+  *refusal = {refusal->attach, attach::ReplyCode::kNoRun,
+              absl::StrCat("waits for the trainer of the job's first machine, which decides "
+                           "between two machines that differ: ",
+                           refusal->message)};
+}
+
 }  // namespace weightmesh

@@ -17,4 +17,8 @@ RefuseAttach RefuseMismatch(const AttachRequested& event, const FoundingRecord& 
 RefuseAttach RefuseLosingRecord(const Run& run, const NodeInfo& from,
                                 const FoundingRecord& founding);
 
+// Makes the trainer try again. The others may be the wrong ones, as the job's first machine will
+// show.
+void AwaitTerms(RefuseAttach* refusal);
+
 }  // namespace weightmesh

@@ -5,6 +5,8 @@
 #include <tuple>
 #include <utility>
 
+#include "daemon/core/steering/orders.h"
+
 namespace weightmesh {
 namespace {
 
@@ -109,16 +111,22 @@ void Job::Tick() {
       others_, [this](const auto& entry) { return context_->mesh().Find(entry.first) == nullptr; });
   NoteRuns();
   ReopenIfTrainingGoesOn();
+  NoteTrainingBeyondStop();
   WarnOfOtherRuns();
   NotifyLauncherOfChange();
 }
 
-void Job::Steer(bool is_stopped, bool is_evicted) {
-  is_evicted |= state_.is_evicted;
-  if (!is_launched() || (is_stopped == state_.is_stopped && is_evicted == state_.is_evicted))
+void Job::Steer(JobOrders orders) {
+  if (!is_launched()) return;
+  orders.is_evicted |= orders_.is_evicted;
+  if (orders.stopped_runs != orders_.stopped_runs) {
+    stop_received_at_ = context_->now();
+    outlasts_stop_ = false;
+  } else if (orders.trainer_stops == orders_.trainer_stops &&
+             orders.is_evicted == orders_.is_evicted) {
     return;
-  state_.is_stopped = is_stopped;
-  state_.is_evicted = is_evicted;
+  }
+  orders_ = std::move(orders);
   NotifyLauncherOfChange();
 }
 
@@ -136,6 +144,8 @@ void Job::NotifyLauncherOfChange() {
                               std::ranges::none_of(present, [](const auto& entry) {
                                 return entry.second != nullptr && entry.second->opens;
                               });
+  state_.is_stopped = orders_.trainer_stops || HasStopped();
+  state_.is_evicted = orders_.is_evicted;
   state_.hopeless = WhyHopeless();
   state_.record = record_;
   if (state_ == sent_state_) return;
@@ -289,14 +299,33 @@ void Job::NoteRuns() {
   if (has_begun() && !launch_.is_fixed) ForgetFailure();
 }
 
+bool Job::Trains(const Run& run) const {
+  return IsTraining(run) && std::ranges::any_of(run.members(), [this](const auto& member) {
+           return member.second.info.state != ReplicaState::kJoining &&
+                  context_->IsReachable(member.second);
+         });
+}
+
 bool Job::Trains() const {
-  return std::ranges::any_of(runs_, [this](const auto& entry) {
-    const Run& run = *entry.second;
-    return IsTraining(run) && std::ranges::any_of(run.members(), [this](const auto& member) {
-             return member.second.info.state != ReplicaState::kJoining &&
-                    context_->IsReachable(member.second);
-           });
-  });
+  return std::ranges::any_of(runs_, [this](const auto& entry) { return Trains(*entry.second); });
+}
+
+bool Job::HasStopped() const {
+  const bool is_sure =
+      record_.has_trained || state_.is_over || context_->now() >= stop_received_at_ + kNewsDelayMax;
+  return is_told_to_stop() && is_sure && !Trains();
+}
+
+// A job may have several runs, and an operator may stop only one of them.
+void Job::NoteTrainingBeyondStop() {
+  if (!is_told_to_stop() || context_->now() < stop_received_at_ + kLastStepsTime) return;
+  bool other_trains = false;
+  for (const auto& [run_id, run] : runs_) {
+    if (!Trains(*run)) continue;
+    if (orders_.stopped_runs.contains(std::string(WithoutShard(run_id)))) return;
+    other_trains = true;
+  }
+  outlasts_stop_ = other_trains;
 }
 
 // A trainer may finish early, as one that helps for an hour. Its machine may then join again.

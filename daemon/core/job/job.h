@@ -7,6 +7,9 @@
 // job, as after a restart, unless one's machine has *finished* the other's job, or the first
 // machine of either has finished.
 //
+// An operator's stop is one of the whole job, unless a part of the job trains on. Each daemon knows
+// the order, so trainers that were loading, joining or cut off meanwhile do not undo it.
+//
 // job.cc keeps the record, and job_founding.cc has the rules for runs.
 #pragma once
 
@@ -24,6 +27,13 @@
 
 namespace weightmesh {
 
+// What operators have asked of a job, as far as one daemon knows.
+struct JobOrders {
+  std::set<std::string> stopped_runs = {};  // without those of which a replica could not save
+  bool trainer_stops = false;               // one of this daemon follows a stop
+  bool is_evicted = false;                  // final for the launch
+};
+
 class Job {
  public:
   // `context` and `runs` must outlive this.
@@ -34,8 +44,9 @@ class Job {
   void LaunchChanged(Launch launch);
   // To be called several times a second. Emits NotifyLauncher after a change.
   void Tick();
-  // Sets the fields of JobState. An eviction is final for the launch.
-  void Steer(bool is_stopped, bool is_evicted);
+  void Steer(JobOrders orders);
+  // Whether an operator has asked the whole job to stop. That concerns later trainers, too.
+  bool is_told_to_stop() const { return !orders_.stopped_runs.empty() && !outlasts_stop_; }
   // Whether a daemon that has drained must stay, for others that do not know how its launch
   // ended.
   bool MustStay();
@@ -56,6 +67,13 @@ class Job {
   std::string Obstacle(const Run& run, const std::vector<ReplicaId>& waiting) const;
   // How many founders `run` needs.
   size_t FoundersNeeded(const Run& run, const std::vector<ReplicaId>& waiting) const;
+  // Whether the trainers of `node` decide the model and settings of the job. Those of the first
+  // machine do so until the job has begun, so that another machine's mistake ends only that one.
+  bool SetsTerms(NodeId node) const;
+  // Whether such a trainer waits for `run`.
+  bool HasTerms(const Run& run) const;
+  // Whether such a trainer may still come from another machine.
+  bool MayGetTerms() const { return !launch_.opens && has_open_terms(); }
 
  private:
   // The launch of another daemon, as of its last sync.
@@ -70,6 +88,7 @@ class Job {
 
   bool is_launched() const { return launch_.machine != 0; }
   bool has_begun() const { return !record_.runs.empty(); }
+  bool has_open_terms() const { return is_launched() && !launch_.is_fixed && !has_begun(); }
   // The launches whose daemons answer. Null: its record has not come yet.
   std::map<NodeId, const Other*> Present() const;
 
@@ -82,7 +101,10 @@ class Job {
   void NoteRuns();
   void ReopenIfTrainingGoesOn();
   void NotifyLauncherOfChange();
+  void NoteTrainingBeyondStop();
+  bool Trains(const Run& run) const;
   bool Trains() const;
+  bool HasStopped() const;
   bool AwaitsLostMachine() const;
 
   // job_founding.cc
@@ -109,6 +131,9 @@ class Job {
   absl::Time changed_at_ = absl::InfinitePast();     // of the launcher's last message
   absl::Time waits_since_ = absl::InfiniteFuture();  // since when a replica here waits for a start
   std::set<RunKey> warned_;
+  JobOrders orders_;
+  absl::Time stop_received_at_;
+  bool outlasts_stop_ = false;  // another run has trained on after the stopped ones
 };
 
 }  // namespace weightmesh

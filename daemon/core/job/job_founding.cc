@@ -35,10 +35,14 @@ bool AwaitsStart(const Run& run) { return !run.started() && !run.config().is_tra
 }  // namespace
 
 std::string Job::Refusal(const std::string& run_id, const RunConfig& config) {
-  if (!state_.is_over || config.is_transfer) return "";
-  if (launch_.opens && record_.has_trained && !record_.runs.contains(MakeRunKey(run_id))) return "";
+  if (config.is_transfer) return "";
+  const bool has_stopped = HasStopped();
+  const bool is_next_run =
+      launch_.opens && record_.has_trained && !record_.runs.contains(MakeRunKey(run_id));
+  if (is_next_run || !(has_stopped || state_.is_over)) return "";
   state_.has_refused = true;
   NotifyLauncherOfChange();
+  if (has_stopped) return "an operator has stopped the job. The same commands resume it";
   return absl::StrCat("the job has ended: another trainer has finished it, and no replica of run ",
                       run_id, " is left to join. Start the first machine again for a new job");
 }
@@ -51,7 +55,7 @@ std::string Job::Obstacle(const Run& run, const std::vector<ReplicaId>& waiting)
     return "listens whether the job is running already";
   }
   const bool has_run = record_.runs.contains(run.key());
-  if (record_.ends_at != 0 && (has_run || !record_.has_trained))
+  if ((record_.ends_at != 0 || is_told_to_stop()) && (has_run || !record_.has_trained))
     return "waits for the end of the job";
 
   const bool is_patient = context_->now() < waits_since_ + kTrainerAwaited;
@@ -90,6 +94,19 @@ size_t Job::FoundersNeeded(const Run& run, const std::vector<ReplicaId>& waiting
   return Resumes(run, waiting) ? std::clamp<size_t>(TrainersPresent(), 1, wanted) : wanted;
 }
 
+bool Job::SetsTerms(NodeId node) const {
+  if (!has_open_terms()) return false;
+  if (node == context_->self().node_id) return launch_.opens;
+  const auto other = others_.find(node);
+  return !launch_.opens && other != others_.end() && other->second.opens;
+}
+
+bool Job::HasTerms(const Run& run) const {
+  return std::ranges::any_of(run.members(), [this](const auto& entry) {
+    return SetsTerms(entry.second.node) && context_->IsReachable(entry.second);
+  });
+}
+
 size_t Job::TrainersPresent() const {
   size_t trainers = launch_.trainers;
   for (const auto& [node, other] : Present()) {
@@ -98,9 +115,11 @@ size_t Job::TrainersPresent() const {
   return trainers;
 }
 
-// A trainer that will not come, or nothing.
+// A trainer that will not come, or nothing. Unless the machines are fixed, another machine's launch
+// may be started again. This one must end for that.
 std::string Job::DescribeLoss() const {
-  if (!record_.failure.empty() || !launch_.is_fixed) return record_.failure;
+  if (!launch_.is_fixed) return has_begun() ? "" : launch_.failure;
+  if (!record_.failure.empty()) return record_.failure;
   for (const auto& [node, other] : others_) {
     const Peer* peer = context_->mesh().Find(node);
     if (peer != nullptr && peer->silent() && other.trainers > 0 &&

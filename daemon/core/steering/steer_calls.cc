@@ -14,9 +14,16 @@ namespace {
 
 // A replica that joins its run again is gone for a moment, and may still answer afterwards.
 constexpr absl::Duration kReturnAwaited = absl::Seconds(3);
+constexpr uint64_t kRoundsUntilReport = 2;
 
 bool IsOnRun(SteerAction action) {
   return action == SteerAction::kCheckpoint || action == SteerAction::kStop;
+}
+
+// Its trainer says only after its entry that it takes requests.
+bool HasJustJoined(const Run& run, const Member& member) {
+  const Round first = member.info.active_from;
+  return first != kNoRound && Value(run.newest_round()) <= Value(first) + kRoundsUntilReport;
 }
 
 // Names the replicas that cannot follow, with the reason of the first.
@@ -118,7 +125,7 @@ absl::Status SteerCalls::BeginSave(const std::string& name, Call* call) {
     for (const auto& [replica, member] : run->members()) {
       if (!Trains(member) && !(stops && HasStopped(member))) continue;
       trains |= Trains(member);
-      const std::string problem = WhyUnable(member);
+      const std::string problem = stops && HasJustJoined(*run, member) ? "" : WhyUnable(member);
       replicas.push_back({.run_id = run_id,
                           .name = member.info.name,
                           .node = member.node,

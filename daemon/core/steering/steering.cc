@@ -72,16 +72,19 @@ void Steering::Merge(const SyncMessage& message) {
       context_->now()};
   for (const Eviction& row : theirs.evictions) Take(row);
   for (const Order& order : theirs.orders) Take(order);
+  NoteFailedStops(theirs.trainers);
   if (!theirs.evictions.empty() || !theirs.orders.empty()) Follow();
 }
 
 void Steering::On(const TrainerReported& event) {
   trainers_.Take(event.attach, event.report);
+  NoteFailedStops(trainers_.Report());
   Follow();
 }
 
 void Steering::Tick() {
   orders_.ForgetOld(context_->now());
+  std::erase_if(failed_stops_, [this](OrderId id) { return !orders_.all().contains(id); });
   Follow();
 }
 
@@ -115,10 +118,31 @@ std::string Steering::Describe(NodeId node) const {
 }
 
 void Steering::Follow() {
-  trainers_.Follow([this](const Run& run) { return IsStopping(run); });
+  trainers_.Follow([this](const Run& run) { return job_->is_told_to_stop() || IsStopping(run); });
   FollowEviction();
   // The launcher ends its trainers, so it hears of an eviction when their replicas have left.
-  job_->Steer(trainers_.AnyStops(), is_evicted_ && draining_->readiness() != Readiness::kDraining);
+  job_->Steer({.stopped_runs = StoppedRuns(),
+               .trainer_stops = trainers_.AnyStops(),
+               .is_evicted = is_evicted_ && draining_->readiness() != Readiness::kDraining});
+}
+
+void Steering::NoteFailedStops(const std::vector<TrainerRow>& rows) {
+  for (const TrainerRow& row : rows) {
+    if (row.status.stops || row.status.checkpoint_error.empty()) continue;
+    for (const OrderId id : row.answered) {
+      if (orders_.all().contains(id)) failed_stops_.insert(id);
+    }
+  }
+}
+
+std::set<std::string> Steering::StoppedRuns() const {
+  std::set<std::string> runs;
+  for (const auto& [id, entry] : orders_.all()) {
+    if (entry.order.kind == OrderKind::kStop && !failed_stops_.contains(id)) {
+      runs.insert(entry.order.run_id);
+    }
+  }
+  return runs;
 }
 
 void Steering::FollowEviction() {

@@ -8,6 +8,7 @@
 #include <cstdint>
 #include <map>
 #include <optional>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -71,6 +72,8 @@ class Steering {
   bool Take(const Eviction& row);
   std::string Describe(NodeId node) const;
   bool IsStopping(const Run& run) const;
+  void NoteFailedStops(const std::vector<TrainerRow>& rows);
+  std::set<std::string> StoppedRuns() const;
   void Follow();
   void FollowEviction();
   void SpreadToAll();
@@ -84,6 +87,7 @@ class Steering {
   Evictions evictions_;
   SteeredTrainers trainers_;
   std::map<NodeId, Other> others_;  // at most one for each peer of the mesh
+  std::set<OrderId> failed_stops_;  // of orders_: a replica could not save, and trains on
   uint64_t orders_given_ = 0;
   bool is_evicted_ = false;
   bool drains_for_eviction_ = false;  // no operator has asked for the drain itself

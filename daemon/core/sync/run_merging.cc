@@ -7,7 +7,6 @@
 #include <vector>
 
 #include "absl/strings/str_cat.h"
-#include "daemon/core/admission/founding_mismatch.h"
 
 namespace weightmesh {
 
@@ -73,16 +72,12 @@ Run* RunMerging::SettleRecord(const NodeInfo& from, const RunState& state) {
   if (run != nullptr && run->digest() == digest) return run;
   if (!has_live) return nullptr;
   if (run != nullptr) {
-    const bool ours_wins =
-        run->started() ||
-        (!state.started && context_->HasReachableMember(*run) && run->digest() < digest);
+    const bool ours_wins = founding_->WinsOver(*run, from.node_id, state);
     if (ours_wins && run->started() && state.started) {
       namesakes_->Warn(run, from, state, DescribeDifference(run->founding(), state.founding));
     }
     if (ours_wins) return nullptr;
-    RefuseAttach refusal = RefuseLosingRecord(*run, from, state.founding);
-    if (state.started) refusal.code = attach::ReplyCode::kTooLate;  // the trainers can join it
-    founding_->RefuseAll(*run, std::move(refusal));
+    founding_->RefuseLosers(*run, from, state);
     runs_->Erase(state.run_id);
   }
   ended_runs_->MakeRoom(runs_max_, /*even_live=*/false);

@@ -46,20 +46,27 @@ void SimLaunch::Poll(absl::Duration now) {
   now_ = now;
   if (end_ != End::kNone) return;
   const JobState& job = node_->job();
+  if (job.is_stopped && (!has_trained() || (!trains() && !ends_at_.has_value()))) {
+    launch_.trainers_finished = 1;
+    return Leave(End::kStopped);
+  }
+  if (job.is_evicted) return Leave(End::kOver);
   if (job.is_over && (!job.record.has_trained || job.has_refused)) return Leave(End::kOver);
   hopeless_ = job.hopeless;
   if (!hopeless_.empty()) return Leave(End::kHopeless);
   if (!enters_at_.has_value() && (launch_.opens || job.has_met)) enters_at_ = now + line_.before;
   if (!enters_at_.has_value() || now < *enters_at_) return;
-  if (line_.fails) {
+  if (line_.fails || (trainer_ != nullptr && trainer_->has_mismatched)) {
     launch_.failure = absl::StrCat("the trainer of machine ", line_.machine, " has failed");
     return Leave(End::kFailed);
   }
   if (trainer_ == nullptr) {
     trainers_.push_back(
-        std::make_unique<StepTrainer>(node_, absl::StrCat("launch ", node_->index()), founding_,
-                                      line_.model, LaunchedMachines::kStepTime, line_.run_id));
+        std::make_unique<SteeredTrainer>(node_, absl::StrCat("launch ", node_->index()), founding_,
+                                         line_.model, LaunchedMachines::kStepTime, line_.run_id));
     trainer_ = trainers_.back().get();
+    trainer_->is_steerable = line_.is_steerable;
+    trainer_->disk_error = line_.disk_error;
   }
   trainer_->Poll(now);
   if (!ends_at_.has_value() && has_trained() && trainer_->model().step >= line_.steps) {
@@ -75,7 +82,7 @@ void SimLaunch::Leave(End end) {
   end_ = end;
   if (trainer_ != nullptr) trainer_->Kill();
   launch_.trainers = 0;
-  launch_.has_finished = end == End::kFinished || end == End::kOver;
+  launch_.has_finished = end == End::kFinished || end == End::kOver || end == End::kStopped;
   node_->SetLaunch(launch_);
   node_->Drain(absl::Seconds(10), /*ends=*/true);
 }
@@ -99,7 +106,8 @@ LaunchedMachines::LaunchedMachines(uint64_t seed) : sim_(OptionsForLaunches(seed
 SimLaunch& LaunchedMachines::Start(Line line) {
   const auto number = static_cast<uint32_t>(launches_.size());
   if (line.model.origin == 0) line.model.origin = std::ldexp(1, static_cast<int>(number));
-  FoundingRecord founding{sim_.options().run, Digest{1, 2}, kWeightsCopied, kNoRound, 2, 2};
+  FoundingRecord founding{
+      sim_.options().run, Digest{1, line.schema}, kWeightsCopied, kNoRound, 2, 2};
   founding.config.replicas_min = line.replicas;
   return *launches_.emplace_back(std::make_unique<SimLaunch>(&sim_.node(kLaunchesMax + number),
                                                              std::move(line), std::move(founding)));

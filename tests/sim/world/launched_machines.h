@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "tests/sim/world/simulator.h"
-#include "tests/sim/world/step_trainer.h"
+#include "tests/sim/world/steered_mesh.h"
 
 namespace weightmesh::sim {
 
@@ -28,11 +28,14 @@ struct Line {
   std::string run_id = "run";
   uint32_t joins_at = 0;   // the machine in --join
   MachineId identity = 0;  // 0: that of all other launches of this machine
+  uint64_t schema = 2;     // stands for the shapes of the model
+  bool is_steerable = false;
+  std::string disk_error = {};  // of each save that an operator asks for
 };
 
 class SimLaunch {
  public:
-  enum class End : uint8_t { kNone, kFinished, kOver, kFailed, kHopeless, kKilled };
+  enum class End : uint8_t { kNone, kFinished, kOver, kStopped, kFailed, kHopeless, kKilled };
 
   SimLaunch(SimNode* node, Line line, FoundingRecord founding);
 
@@ -64,8 +67,8 @@ class SimLaunch {
   absl::Duration now_;
   std::optional<absl::Duration> enters_at_;
   std::optional<absl::Duration> ends_at_;
-  std::vector<std::unique_ptr<StepTrainer>> trainers_;
-  StepTrainer* trainer_ = nullptr;
+  std::vector<std::unique_ptr<SteeredTrainer>> trainers_;
+  SteeredTrainer* trainer_ = nullptr;
 };
 
 class LaunchedMachines {

@@ -46,7 +46,13 @@ class SteeredTrainer final : public StepTrainer {
     if (request.stops && disk_error.empty()) Kill();
   }
 
+  void OnRefused(attach::ReplyCode code, const std::string& message) override {
+    has_mismatched |= code == attach::ReplyCode::kMismatch;
+    StepTrainer::OnRefused(code, message);
+  }
+
   bool is_steerable = true;
+  bool has_mismatched = false;
   std::string disk_error;
   uint32_t saves = 0;
 

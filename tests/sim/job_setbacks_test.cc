@@ -1,0 +1,133 @@
+// Jobs of launchers: an operator stops one, or a machine has a mistake in its script.
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <algorithm>
+#include <cstdint>
+#include <vector>
+
+#include "absl/strings/str_cat.h"
+#include "tests/sim/world/launched_machines.h"
+
+namespace weightmesh::sim::job_setbacks_test {
+
+using End = SimLaunch::End;
+using ::testing::HasSubstr;
+
+constexpr absl::Duration kSecond = absl::Seconds(1);
+
+void Stop(SimLaunch& launch, const std::string& run_id = "") {
+  launch.node().Post(absl::ZeroDuration(),
+                     SteerRequested{1, {SteerAction::kStop, run_id, 10 * kSecond}});
+}
+
+bool AwaitEnd(LaunchedMachines* machines, const std::vector<SimLaunch*>& all) {
+  return machines->Run(30 * kSecond,
+                       [&all] { return std::ranges::all_of(all, &SimLaunch::is_gone); });
+}
+
+std::vector<SimLaunch*> Train(LaunchedMachines* machines, uint32_t count, Line line) {
+  std::vector<SimLaunch*> all;
+  line.is_steerable = true;
+  for (; line.machine < count; ++line.machine) all.push_back(&machines->Start(line));
+  EXPECT_TRUE(machines->Mix(all, 15 * kSecond));
+  machines->Run(kSecond);
+  return all;
+}
+
+// The stop comes at each moment from its daemon's start until after its join.
+TEST(JobSetbacks, AStopReachesAMachineThatLoadsOrJoinsAndTheSameLinesResume) {
+  for (int tenths = 0; tenths < 40; ++tenths) {
+    SCOPED_TRACE(absl::StrCat(tenths, " tenths"));
+    LaunchedMachines machines(tenths + 1);
+    std::vector<SimLaunch*> all = Train(&machines, 2, {.replicas = 2});
+    all.push_back(&machines.Start({.machine = 2,
+                                   .replicas = 2,
+                                   .model = {3, 1, 3},
+                                   .before = 2 * kSecond,
+                                   .is_steerable = true}));
+    machines.Run(tenths * kSecond / 10);
+    Stop(*all[1]);
+    ASSERT_TRUE(AwaitEnd(&machines, all));
+    for (const SimLaunch* launch : all) EXPECT_EQ(launch->end(), End::kStopped);
+    const StepModel saved = all[0]->trainer()->model();
+    if (all[2]->has_trained()) {
+      EXPECT_LE(all[2]->trainer()->model().step, saved.step + 3);
+    }
+    for (const SimLaunch* again : Train(&machines, 3, {.replicas = 2, .model = saved})) {
+      EXPECT_GT(again->trainer()->model().step, saved.step);
+    }
+  }
+}
+
+TEST(JobSetbacks, ATrainerThatRestartsAtAStopTrainsNoMore) {
+  for (const uint32_t restarting : {0U, 1U}) {
+    LaunchedMachines machines(1);
+    const std::vector<SimLaunch*> all = Train(&machines, 2, {});
+    all[restarting]->RestartTrainer({3, 1, 3}, absl::Hours(1));
+    machines.Run(3 * kSecond);
+    Stop(*all[restarting]);
+    ASSERT_TRUE(AwaitEnd(&machines, all));
+    for (const SimLaunch* launch : all) EXPECT_EQ(launch->end(), End::kStopped);
+  }
+}
+
+TEST(JobSetbacks, AJobWhoseStopHasFailedTakesNewMachinesAndFinishes) {
+  LaunchedMachines machines(1);
+  const Line line = {.steps = 200, .disk_error = "the disk is full"};
+  std::vector<SimLaunch*> all = Train(&machines, 2, line);
+  Stop(*all[0]);
+  machines.Run(3 * kSecond);
+  all.push_back(&machines.Start({.machine = 2, .steps = 200, .is_steerable = true}));
+  ASSERT_TRUE(machines.Mix(all, 10 * kSecond));
+  ASSERT_TRUE(AwaitEnd(&machines, all));
+  for (const SimLaunch* launch : all) {
+    EXPECT_EQ(launch->end(), End::kFinished);
+    EXPECT_FALSE(launch->node().job().is_stopped);
+  }
+}
+
+TEST(JobSetbacks, TheOthersWaitForAMachineThatFailsBeforeTheStart) {
+  for (uint32_t failing = 0; failing < 3; ++failing) {
+    SCOPED_TRACE(absl::StrCat("machine ", failing));
+    LaunchedMachines machines(failing + 1);
+    std::vector<SimLaunch*> all;
+    for (uint32_t k = 0; k < 3; ++k) {
+      all.push_back(&machines.Start(
+          {.machine = k, .replicas = 3, .before = 2 * kSecond, .fails = k == failing}));
+    }
+    machines.Run(absl::Minutes(2));
+    for (const SimLaunch* launch : all) {
+      ASSERT_EQ(launch->end(), launch == all[failing] ? End::kFailed : End::kNone);
+      EXPECT_THAT(launch->node().job().record.failure,
+                  HasSubstr(absl::StrCat("machine ", failing)));
+    }
+    all[failing] = &machines.Start({.machine = failing, .replicas = 3});
+    EXPECT_TRUE(machines.Mix(all, 15 * kSecond));
+  }
+}
+
+// The three trainers come in each order and together, and either model has the lower digest.
+TEST(JobSetbacks, OnlyTheMachineWhoseModelDiffersFromTheFirstOnesEnds) {
+  for (uint32_t order = 0; order < 27; ++order) {
+    for (const auto& [right, wrong] : {std::pair<uint64_t, uint64_t>{2, 3}, {3, 2}}) {
+      SCOPED_TRACE(absl::StrCat("order ", order, ", schema ", right));
+      LaunchedMachines machines(order + 1);
+      std::vector<SimLaunch*> all;
+      for (uint32_t k = 0, rest = order; k < 3; ++k, rest /= 3) {
+        all.push_back(&machines.Start({.machine = k,
+                                       .replicas = 3,
+                                       .before = rest % 3 * 4 * kSecond,
+                                       .schema = k == 1 ? wrong : right}));
+      }
+      machines.Run(15 * kSecond);
+      for (const SimLaunch* launch : all) {
+        ASSERT_EQ(launch->end(), launch == all[1] ? End::kFailed : End::kNone);
+      }
+      all[1] = &machines.Start({.machine = 1, .replicas = 3, .schema = right});
+      ASSERT_TRUE(machines.Mix(all, 15 * kSecond));
+    }
+  }
+}
+
+}  // namespace weightmesh::sim::job_setbacks_test
