@@ -62,6 +62,9 @@ def job_faults(objects):
                    if rule["action"] == "Ignore" for condition in rule.get("onPodConditions", [])]
         if "DisruptionTarget" not in ignored:
             yield "a pod whose node is taken away counts as a failure"
+        if not any(rule["action"] == "FailIndex" and 80 in rule.get("onExitCodes", {}).get("values", [])
+                   for rule in spec.get("podFailurePolicy", {}).get("rules", [])):
+            yield "a pod that an operator has stopped is replaced, and resumes the job"
         pod = spec["template"]["spec"]
         if any("hostPath" in volume for volume in pod["volumes"]) and "podAffinity" not in pod.get("affinity", {}):
             yield "a pod may come to a node that has no daemon"

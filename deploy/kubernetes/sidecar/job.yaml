@@ -15,6 +15,9 @@ spec:
       # A pod that is evicted, or whose node is lost, is replaced any number of times.
       - action: Ignore
         onPodConditions: [{type: DisruptionTarget, status: "True"}]
+      # An operator has stopped the job, so the pod must not resume it.
+      - action: FailIndex
+        onExitCodes: {containerName: trainer, operator: In, values: [80]}
   template:
     metadata:
       labels:
