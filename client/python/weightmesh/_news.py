@@ -19,6 +19,7 @@ from ._folder import write_note
 FOLDER_VARIABLE = "WEIGHTMESH_NEWS_FOLDER"
 MESH = "mesh"  # it exists once a Mesh is being made
 START = "start"  # the step at which the training begins
+ENTERED = "entered-"  # and the trainer's number: CLOCK_BOOTTIME when its last Mesh was ready
 SAVE = "save"  # [path, step]
 PROGRESS = "progress"  # [step, total or 0, replicas, time.monotonic()]; the launcher must create it
 _PROGRESS_SECONDS = 0.25
@@ -52,6 +53,8 @@ class News:
 
     def tell_start(self, step: int, replicas: Callable[[], int]) -> None:
         """replicas() is 0 if this one is alone."""
+        trainer = os.environ.get("WEIGHTMESH_LOCAL_REPLICA", "")
+        _tell(ENTERED + trainer, time.clock_gettime(time.CLOCK_BOOTTIME))
         if self._is_first and _path(START) and replicas():
             _tell(START, step)
 

@@ -6,6 +6,7 @@ import pathlib
 import re
 import signal
 import socket
+import sys
 import unittest
 
 from launcher.jobs import JOB_IS_OVER, TRAINER, JobTest
@@ -120,17 +121,33 @@ class Ends(JobTest):
         self.assert_ends(self.start(1, "--steps=10"), 0)
         self.launch(*self.line(1), TRAINER, before=["-c", RENAMED]).says("waits for the next")
 
-    def test_a_trainer_that_fails_before_the_start_ends_the_wait_of_all(self):
-        for failing in 0, 2:
-            go = self.folder / f"go-{failing}"
-            fails = "--fail-at=0", "--before", go
-            launches = [self.start(k, *fails * (k == failing), replicas=3) for k in range(3)]
-            for launch in launches:
-                launch.events("ready")
-            go.touch()
-            for launch in launches:
-                self.assert_ends(launch, 1, "has ended with exit code 1")
-            launches[1].says(r"the trainer of \S+ has ended .* would wait for ever")
+    def test_the_others_wait_for_a_machine_that_fails_before_the_start(self):
+        first, second = (self.start(k, "--steps=3", replicas=3) for k in range(2))
+        self.assert_ends(self.start(2, "--fail-at=0"), 1, "has ended with exit code 1")
+        for launch in first, second:
+            launch.says(r"the trainer of \S+ has ended with exit code 1 .* This machine waits")
+        for launch in first, second, self.start(2, "--steps=3"):
+            self.assert_ends(launch, 0)
+
+    def test_a_first_machine_that_fails_before_the_start_keeps_the_token_that_it_drew(self):
+        go, line = self.folder / "go", (*self.line(0)[1:], TRAINER, "--steps=3")
+        first = self.launch(*line, "--fail-at=0", f"--before={go}")
+        invitation = first.line_for_others()[3]
+        second = self.launch(f"--join={invitation}", *self.line(1)[2:], TRAINER, "--steps=3")
+        second.events("ready")
+        go.touch()
+        self.assert_ends(first, 1)
+        second.says("This machine waits for it")
+        for launch in self.launch(*line), second:
+            self.assert_ends(launch, 0)
+        self.assert_nothing_stays()
+
+    def test_a_launch_ends_if_one_of_its_own_trainers_fails_before_the_start(self):
+        script = 'exec "$@" --fail-at=$((WEIGHTMESH_LOCAL_REPLICA * 99))'
+        launch = self.launch(
+            *self.line(0, "--local=2"), "sh", "-c", script, "sh", sys.executable, TRAINER
+        )
+        self.assert_ends(launch, 1, "would wait for ever")
 
     def test_machines_that_wait_in_different_runs_are_told(self):
         for k, launch in enumerate([self.start(k, f"--run-id=day-{k}") for k in range(2)]):

@@ -2,6 +2,7 @@
 
 import functools
 import json
+import os
 import re
 import signal
 import sys
@@ -9,8 +10,8 @@ import unittest
 
 import numpy
 from daemons import BUILD, CHECKOUT
-from launcher.jobs import JOB_IS_OVER
-from launcher.launcher_test import TOKEN, LauncherTest
+from launcher.jobs import JOB_IS_OVER, JobTest
+from launcher.launcher_test import TOKEN, LauncherTest, python
 from launcher.launches import TRAINER, Launch, eventually
 from machine import needs
 
@@ -38,6 +39,34 @@ class OneMachine(LauncherTest):
         self.assert_ends(launches[0], JOB_IS_OVER, "an operator has stopped the job")
         self.assertEqual(len(launches[0].events("entered")), 2)
         launches[1].events("step", len(launches[1].events("step")) + 20)
+
+
+class Stops(JobTest):
+    def test_a_stop_ends_trainers_that_load_and_the_same_lines_resume_after_an_eviction(self):
+        name = self.folder.name  # other tests may run jobs, too
+
+        def start(machine, *options, command=(STEERED_TRAINER, self.checkpoint)):
+            return self.launch(*self.line(machine, *options), *command, WEIGHTMESH_RUN_ID=name)
+
+        loads = python("tell('ready'); time.sleep(600)")
+        restarts = '[ "$WEIGHTMESH_RESTART_COUNT" = 0 ] || exec sleep 600; exec "$@"'
+        restarts = "sh", "-c", restarts, "sh", sys.executable, STEERED_TRAINER, self.checkpoint
+        first, second = start(0), start(1)
+        third, fourth = start(2, "--max-restarts=1", command=restarts), start(3, command=loads)
+        fourth.events("ready")
+        third.events("step")
+        (trainer,) = set(third.descendants()[1:]) - {third.daemon()}
+        os.kill(trainer, signal.SIGKILL)
+        third.says("restart 1 of 1")
+        self.assert_ends(self.weightmesh("evict", f"--run={name}", f"127.0.0.1:{self.port}"), 0)
+        self.assert_ends(first, JOB_IS_OVER, "has evicted this machine")
+        self.assert_ends(self.weightmesh("stop", f"--run={name}"), 0)
+        for launch in second, third, fourth:
+            self.assert_ends(launch, JOB_IS_OVER, "an operator has stopped the job")
+        for launch in start(0), start(1):
+            self.assertGreater(
+                launch.events("entered")[0]["step"], second.events("step")[-1]["step"]
+            )
 
 
 @needs("networks", "iptables")

@@ -31,9 +31,10 @@ WITH_CHECKPOINT = """
 import torch, weightmesh
 torch.distributed.init_process_group("gloo")
 mesh = weightmesh.Mesh(torch.nn.Linear(9, 1), group=torch.distributed.group.WORLD, checkpoint="run")
+began = mesh.steps
 for step in mesh.until(10**9):
     mesh.step()
-    if step == 0:
+    if step == began:
         tell("trains")
 """
 
@@ -59,7 +60,8 @@ class Torchrun(LauncherTest):
             self.assertTrue((options["cwd"] / "run").exists(), launch)
 
     def test_an_operators_stop_ends_torchrun_for_good(self):
-        words = *self.torchrun(), "--nproc_per_node=2", "--no_python", *python(WITH_CHECKPOINT)
+        words = *self.torchrun(), "--max_restarts=3", "--nproc_per_node=2", "--no_python"
+        words += python(WITH_CHECKPOINT)
         options = {"cwd": self.folder, "WEIGHTMESH_RUN_ID": self.folder.name, **ON_LOOPBACK}
         launch = self.launch("--max-restarts=1", *words, **options)
         launch.events("trains", 2)
@@ -67,6 +69,14 @@ class Torchrun(LauncherTest):
         self.assertEqual(launch.wait(), 80, launch)
         self.assertEqual(len(launch.events("trains")), 2)
         self.assertTrue((self.folder / "run").exists(), launch)
+
+    def test_ctrl_c_reaches_the_workers_and_they_save(self):
+        words = *self.torchrun(), "--nproc_per_node=2", "--no_python", *python(WITH_CHECKPOINT)
+        launch = self.launch(*words, cwd=self.folder, **ON_LOOPBACK)
+        launch.events("trains", 2)
+        launch.process.send_signal(signal.SIGINT)
+        launch.says("saved the model of step")
+        self.assertNotEqual(launch.wait(), 0)
 
     def test_workers_without_a_mesh_are_told_so(self):
         launch = self.launch(

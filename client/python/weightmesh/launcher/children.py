@@ -19,7 +19,7 @@ _KILL_SECONDS_MAX = 30  # a process that waits for a dead disk or GPU does not e
 _PAUSE_SECONDS = 0.02
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
-_PARENT, _GROUP, _TERMINAL, _FOREGROUND_GROUP = 1, 2, 4, 5
+_PARENT, _GROUP, _TERMINAL, _FOREGROUND_GROUP, _START = 1, 2, 4, 5, 19
 _libc = ctypes.CDLL(None)
 
 
@@ -59,6 +59,11 @@ def _status(pid: int, field: int) -> int:
 
 def has_terminal(pid: int) -> bool:
     return _status(pid, _TERMINAL) != 0
+
+
+def started_at(pid: int) -> float:
+    """By CLOCK_BOOTTIME; 0 if the process has ended."""
+    return _status(pid, _START) / os.sysconf("SC_CLK_TCK")
 
 
 def is_stopped(pid: int) -> bool:

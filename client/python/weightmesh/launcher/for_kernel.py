@@ -22,25 +22,26 @@ from .messages import JOB_IS_OVER, say
 from .node import Node
 from .programs import Programs
 from .signals import Signals
+from .watch import describe_wait
 
 _WATCH_SECONDS = 0.25
 
 
 class _KernelLaunch(Launch):
     def _train(self, node: Node, replicas: int, signals: Signals) -> int:
-        job, start_error = self._job, ""
+        job, failure = self._job, ""
         variables = {**self._variables(node, replicas), "WEIGHTMESH_REPLICA_PREFIX": self._machine}
         say(json.dumps(variables), speaker=READY)
         while STOP not in (asked := signals.wait(_WATCH_SECONDS)):
             job.poll()
-            if FINISH in asked or (AGAIN in asked and job.is_ending):
+            if FINISH in asked or (AGAIN in asked and (job.is_ending or job.flag("is_stopped"))):
                 job.update(trainers=0, trainers_finished=1)
                 return JOB_IS_OVER
             if AGAIN in asked:
                 say(self._join_line(node) if self._is_first else "still in the job")
                 say(json.dumps(variables), speaker=READY)
-            if job.start_error != start_error and (start_error := job.start_error):
-                say(f"{start_error} before the run's start: start the other machines again")
+            if job.awaited_failure != failure and (failure := job.awaited_failure):
+                say(describe_wait(failure))
             node.show_warnings()
             node.watch()
         return 0

@@ -75,6 +75,13 @@ class JobLink:
         """Why the run can never start. Empty: it still can."""
         return str(self._state.get("hopeless", ""))
 
+    @property
+    def awaited_failure(self) -> str:
+        """How another machine has failed before the job's start, if it may come again."""
+        is_own = self._record.get("failed_machine") == self._record.get("machine")
+        is_awaited = not (is_own or self.has_begun or self._launch.get("is_fixed"))
+        return str(self._record.get("failure", "")) if is_awaited else ""
+
     def _send(self, message: dict[str, object]) -> None:
         if self._socket is not None:
             with contextlib.suppress(OSError):  # the daemon has died; open() sends all again

@@ -45,14 +45,14 @@ class JoinTarget(NamedTuple):
         return f"{self.token.digits}@{self.address}\n"
 
 
-def _write(path: Path, text: str) -> None:
+def write_private(path: Path, text: str) -> None:
     """Only the user can read the file."""
     path.unlink(missing_ok=True)
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
         file.write(text)
 
 
-def _read(path: Path) -> str:
+def read_private(path: Path) -> str:
     """The file's line; empty if it is not whole yet, or of another user."""
     with contextlib.suppress(OSError), path.open(errors="replace") as file:
         line = file.readline()
@@ -72,20 +72,20 @@ class JoinFiles:
         self.kept = Path(tempfile.gettempdir(), f"weightmesh-job.{task.step}.{task.number}.{own}")
 
     def of_earlier_launch(self) -> JoinTarget | None:
-        line = _read(self.kept)
+        line = read_private(self.kept)
         return JoinTarget.parse(line, self.kept) if line else None
 
     # --- task 0 ---
 
     def publish(self, target: JoinTarget) -> None:
         is_new = self.of_earlier_launch() is None
-        _write(self.kept, target.line())
+        write_private(self.kept, target.line())
         for number in range(1, self._task.count) if is_new else ():
             path = self._published[number] = (
                 self._folder / f"{self._prefix}{number}.{time.time_ns()}"
             )
             try:
-                _write(path, target.line())
+                write_private(path, target.line())
             except OSError as error:
                 raise Stop(f"cannot write {path}: {error.strerror}; {_FIX}") from None
 
@@ -110,10 +110,10 @@ class JoinFiles:
         while True:
             # Listing the folder also makes NFS forget that a file was missing.
             for path in sorted(self._folder.glob(f"{self._prefix}{self._task.number}.*"))[:1]:
-                if line := _read(path):
+                if line := read_private(path):
                     self._taken = path
                     self.raise_if_withdrawn()
-                    _write(self.kept, line)
+                    write_private(self.kept, line)
             if target := self.of_earlier_launch():
                 return target
             if time.monotonic() > end:
@@ -125,7 +125,7 @@ class JoinFiles:
 
     def raise_if_withdrawn(self) -> None:
         """Raises Stop if task 0 has ended before this task has reached it."""
-        line = _read(self._taken) if self._taken else ""
+        line = read_private(self._taken) if self._taken else ""
         if line.startswith(_ENDED):
             raise Stop(f"the job has ended: {line[len(_ENDED) :].strip()}")
 

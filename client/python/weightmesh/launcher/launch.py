@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from .. import _news, _once
-from . import ended_job, job_token, own_files, ports, slurm
+from . import ended_job, job_token, own_files, ports, slurm, unused_token
 from .addresses import CONTROL_PORT
 from .children import end_children
 from .command_line import Request
@@ -30,7 +30,7 @@ from .programs import Programs
 from .rendezvous import Rendezvous
 from .signals import ENDING, Signals
 from .trainers import Trainers
-from .watch import TOO_LATE, Watch
+from .watch import STOPPED, TOO_LATE, Watch
 
 _PAUSE_SECONDS = 0.25
 _DRAIN_SECONDS_MAX = 60
@@ -70,6 +70,7 @@ class Launch:
         self._join_files = JoinFiles(task, request.command) if task else None
         self._is_first = not request.members and not (task and task.number)
         self._token = request.token or Token.draw()
+        self._draws_token = self._is_first and request.is_open and not (request.token or task)
         self._job = JobLink()
         self._node: Node | None = None
         self._watch: Watch | None = None
@@ -99,6 +100,9 @@ class Launch:
         request, join_files = self._request, self._join_files
         if self._is_first and request.is_open and request.token_file:
             ended_job.raise_if_ended(request.token_file, self._token)
+        if self._draws_token and (unused := unused_token.take(request)):
+            self._token = unused
+            say("the last start here could not begin its job, so this one has the same token")
         earlier = join_files.of_earlier_launch() if join_files else None
         members, target = request.members, earlier
         if join_files and not self._is_first:
@@ -135,7 +139,7 @@ class Launch:
         elif join_files:
             join_files.publish(JoinTarget(self._token, node.address))
         if self._job.flag("is_over"):
-            raise Stop(TOO_LATE, JOB_IS_OVER)
+            raise Stop(STOPPED if self._job.flag("is_stopped") else TOO_LATE, JOB_IS_OVER)
         node.show_warnings()
         if not (self._task and self._task.number):
             self._announce(node, ctl, hosts, replicas)
@@ -204,9 +208,7 @@ class Launch:
         self._console = console = Console(request.local, "rank" if request.ranks else "replica")
         self._narrator = narrator = Narrator(self._folder / "news", console)
         common[_news.FOLDER_VARIABLE] = str(narrator.folder)
-        trainers = Trainers(
-            request, common, self._machine, console, lambda: narrator.follow(self._job.has_trained)
-        )
+        trainers = Trainers(request, common, self._machine, console, narrator)
         late_at = time.monotonic() + request.join_seconds
 
         def absent() -> str:
@@ -236,8 +238,13 @@ class Launch:
         if self._join_files and (has_finished or is_stopped or not job.has_begun):
             self._join_files.kept.unlink(missing_ok=True)
         is_lost = not has_finished if self._is_first else job.flag("opener_is_lost")
-        if job.flag("is_over") and is_lost and self._request.token_file and not self._join_files:
+        was_steered = job.flag("is_stopped") or (watch is not None and watch.was_steered)
+        has_ended = job.flag("is_over") and not was_steered
+        if has_ended and is_lost and self._request.token_file and not self._join_files:
             ended_job.note_end(self._request.token_file, self._token)
+        has_mistake = watch is not None and (job.awaited_failure or (code and not is_stopped))
+        if self._draws_token and has_mistake and not job.has_begun:
+            unused_token.keep(self._request, self._token)
         self._conclude(code == 0 and not is_stopped, signals)
 
     def _conclude(self, has_succeeded: bool, signals: Signals) -> None:

@@ -78,6 +78,13 @@ class Narrator:
         if should_have_trained and not has_trained and not self._read(_news.MESH):
             say(_NO_MESH)
 
+    def entered_at(self, trainer: str) -> float:
+        """When the trainer of this WEIGHTMESH_LOCAL_REPLICA has last entered a run, by
+        CLOCK_BOOTTIME. -inf: never. inf: trainers here tell no news."""
+        if not self._read(_news.MESH):
+            return math.inf
+        return float(self._read(_news.ENTERED + trainer) or -math.inf)
+
     def _read(self, name: str) -> Any:
         with contextlib.suppress(OSError):
             return read_note(self.folder / name)

@@ -10,14 +10,15 @@ import signal
 import subprocess
 import sys
 import time
-from typing import Callable, Mapping, Sequence
+from typing import Callable, Collection, Mapping, Sequence
 
 from . import torchrun
-from .children import ends_with_parent
+from .children import ends_with_parent, started_at
 from .command_line import Request
 from .console import Console
 from .environments import trainer_environments
 from .messages import Stop, describe_end, say
+from .narrator import Narrator
 from .signals import WARNING
 
 # `kill` sends these to one process. A trainer that saves a checkpoint then still has its workers.
@@ -49,7 +50,7 @@ class Trainers:
     """Starts them, each in a session of its own. The first one gets the standard input.
 
     A trainer that fails may start again. With --ranks all start again with it, because they form a
-    process group. Each poll() calls `on_poll`.
+    process group.
     """
 
     def __init__(
@@ -58,10 +59,10 @@ class Trainers:
         common: Mapping[str, str],
         machine: str,
         console: Console,
-        on_poll: Callable[[], None],
+        narrator: Narrator,
     ) -> None:
         self._console = console
-        self._on_poll = on_poll
+        self._narrator = narrator
         self._command = resolve_command(request.command)
         self.has_torchrun = torchrun.is_in(self._command)
         self._make_environments = functools.partial(
@@ -83,9 +84,9 @@ class Trainers:
             return "the trainer"
         return ", ".join(f"trainer {k}" for k in sorted(numbers))
 
-    def poll(self, may_restart: Callable[[int], bool]) -> None:
+    def poll(self, may_restart: Callable[[int], bool], has_trained: bool) -> None:
         """Updates `running` and `ended`. `may_restart` gets the return code."""
-        self._on_poll()
+        self._narrator.follow(has_trained)
         for k in list(self.running):
             code = self.running[k].poll()
             if code is None:
@@ -105,12 +106,18 @@ class Trainers:
                 say(f"{self.name(*numbers)}{': each' * (len(numbers) > 1)} {text}")
             self._unlogged, self._log_at = {}, 0.0
 
-    def send(self, number: int) -> None:
+    def is_loading(self, k: int) -> bool:
+        """Whether it has surely not entered a run since its start, or since torchrun's restart."""
+        pid = self.running[k].pid
+        began = max(map(started_at, [pid, *torchrun.workers_of(pid)]))
+        return self._narrator.entered_at(self._environments[k]["WEIGHTMESH_LOCAL_REPLICA"]) < began
+
+    def send(self, number: int, only: Collection[int] | None = None) -> None:
         if number == signal.SIGWINCH:
             self._console.follow_window()
         # The kernel drops SIGTSTP for a process without a terminal.
         number = signal.SIGSTOP if number == signal.SIGTSTP else number
-        for process in self.running.values():
+        for process in (each for k, each in self.running.items() if only is None or k in only):
             workers = torchrun.workers_of(process.pid) if number in WARNING else []
             self.has_torchrun |= bool(workers)
             for pid in workers or [process.pid]:

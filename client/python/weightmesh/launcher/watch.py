@@ -19,11 +19,18 @@ _SIGNALS_UNTIL_KILL = 3
 # A trainer that ends this soon after SIGUSR1 or SIGUSR2 has saved and stopped. It has not finished.
 _WARNED_SECONDS = 300
 TOO_LATE = "the job has ended: its other trainers have finished, so nothing is left to join"
-_STOPPED = "an operator has stopped the job. The same commands resume it from its checkpoint"
+STOPPED = "an operator has stopped the job. The same commands resume it from its checkpoint"
 _EVICTED = (
     "an operator has evicted this machine. To bring it back, run `weightmesh admit` on a machine "
     "of the job, and start this line again"
 )
+
+
+def describe_wait(failure: str) -> str:
+    return (
+        f"{failure} before the run's start. This machine waits for it, by default for 10 minutes: "
+        "fix that one, and start its line again"
+    )
 
 
 class Watch:
@@ -34,7 +41,8 @@ class Watch:
     ending   `_endings` > 0: the trainers have got an ending signal. SIGKILL follows with the third
              signal, or after a grace from `_ended_at` on.
 
-    Only the first state restarts trainers, and no state returns to an earlier one.
+    Only the first state restarts trainers, and no state returns to an earlier one. At an operator's
+    stop the trainers in the run end by themselves. The launcher dismisses all others.
     """
 
     def __init__(
@@ -57,7 +65,9 @@ class Watch:
         self._ended_at = math.inf  # when the launcher itself has sent SIGTERM
         self._seen: set[int] = set()
         self._finished = 0
-        self._was_steered = False  # a trainer has ended at an operator's stop
+        self._dismissed_at: dict[int, float] = {}
+        self._told_failure = ""  # of another machine
+        self.was_steered = False  # a trainer has ended at an operator's stop
         self._exit_code = 0  # of the first trainer that has failed
         self._stop: Stop | None = None  # why the launcher has ended the trainers
         self.failure = ""  # the first trainer that has ended without finishing the job
@@ -72,7 +82,7 @@ class Watch:
         trainers = self._trainers
         while trainers.running:
             self._pass_signals_on()
-            trainers.poll(self._may_restart)
+            trainers.poll(self._may_restart, self._job.has_trained)
             self._job.poll()  # afterwards, to get the reason if the daemon refused a trainer
             self._follow_job()
             self._report_exits()
@@ -80,8 +90,8 @@ class Watch:
             if trainers.running:
                 self._node.watch()
             reap_orphans([self._node.daemon.pid, *(each.pid for each in trainers.running.values())])
-        if self._was_steered and not self._exit_code:
-            raise Stop(_STOPPED, JOB_IS_OVER)
+        if self.was_steered:  # with any other code a supervisor would undo the stop
+            raise Stop(STOPPED, JOB_IS_OVER)
         if self._stop is None or (self._finished and self._stop.exit_code == JOB_IS_OVER):
             return self._exit_code
         raise Stop(str(self._stop), self._exit_code or self._stop.exit_code)
@@ -94,7 +104,7 @@ class Watch:
             return False
         self._job.poll()
         has_ended = any(map(self._job.flag, ("is_over", "is_stopped", "is_evicted")))
-        return not (self._endings or self._stop or has_ended)
+        return not (self._endings or self._stop or has_ended or self.was_steered)
 
     def _pass_signals_on(self) -> None:
         for number in self._signals.wait(_WATCH_SECONDS):
@@ -118,6 +128,8 @@ class Watch:
             return
         if job.flag("is_evicted"):
             self._end_trainers(Stop(_EVICTED, JOB_IS_OVER))
+        elif job.flag("is_stopped") or self._dismissed_at:
+            self._dismiss_others()
         elif job.flag("is_over") and not job.has_trained:
             self._end_trainers(Stop(TOO_LATE, JOB_IS_OVER))
         elif job.flag("has_refused"):  # the others here may still save their model
@@ -128,6 +140,20 @@ class Watch:
         elif not job.has_begun and not self.failure and (absent := self._absent()):
             self.failure = absent
             job.update(failure=absent)
+        elif job.awaited_failure != self._told_failure:
+            self._told_failure = job.awaited_failure
+            if self._told_failure:
+                say(describe_wait(self._told_failure))
+
+    def _dismiss_others(self) -> None:
+        trainers, now = self._trainers, time.monotonic()
+        for k, process in trainers.running.items():
+            if k in self._dismissed_at:
+                if is_grace_over(process.pid, now - self._dismissed_at[k]):
+                    trainers.send(signal.SIGKILL, only=[k])
+            elif not self._job.has_trained or trainers.is_loading(k):
+                self.was_steered, self._dismissed_at[k] = True, now
+                trainers.send(signal.SIGTERM, only=[k])
 
     def _end_trainers(self, stop: Stop) -> None:
         self._stop = stop
@@ -141,10 +167,8 @@ class Watch:
             if k in self._seen:
                 continue
             self._seen.add(k)
-            # torchrun hides the exit code of its workers.
-            is_orderly = code in (0, JOB_IS_OVER) or (code == 1 and self._trainers.has_torchrun)
-            if is_orderly and self._job.flag("is_stopped"):
-                self._was_steered = True
+            if self._job.flag("is_stopped") or k in self._dismissed_at:
+                self.was_steered = True
                 self._finished += 1
                 continue
             self._finished += code == 0 and not self.is_stopped
