@@ -11,11 +11,13 @@ from meshes import PATIENT, SECONDS_MAX
 import weightmesh
 
 PRELUDE = """
-import os, sys, threading, numpy
+import os, sys, threading, time, numpy
 from signal import *
 sys.path.insert(0, {package!r})
 import weightmesh
 from weightmesh._checkpoint.files import ArrayFile
+signal(SIGINT, default_int_handler); signal(SIGHUP, SIG_DFL)  # the test may ignore them
+PATH = {options!r}["checkpoint"]
 weights = numpy.zeros(100, "f")
 start = lambda: weightmesh.Mesh(dict(w=weights), **{options!r})
 def learn(mesh, number=0):
@@ -28,6 +30,10 @@ def train(mesh, number=0):
         learn(mesh, number)
 """
 TERM, USR1, KILLED = 128 + signal.SIGTERM, 128 + signal.SIGUSR1, -signal.SIGTERM
+INTERRUPTED = -signal.SIGINT
+HASTY = (
+    "from weightmesh._checkpoint import interrupt as i; i._PATIENCE_SECONDS_MIN=i._ECHO_SECONDS=0"
+)
 
 
 class Signals(CheckpointTest):
@@ -97,6 +103,41 @@ class Signals(CheckpointTest):
     def test_a_model_that_could_not_be_written_fails_the_script(self):
         patch = "ArrayFile._dump = lambda *_: os.close(-1)"
         self.check(1, False, patch, "train(start()); print('on')", prints="on")
+
+    def test_a_closed_terminal_saves_unless_the_script_uses_that_signal(self):
+        self.check(128 + signal.SIGHUP, 3, "train(start(), SIGHUP)")
+        self.check(0, 9, "signal(SIGHUP, lambda *_: print(1)); train(start(), SIGHUP)", prints="1")
+        self.check(0, 9, "signal(SIGHUP, SIG_IGN); train(start(), SIGHUP)")
+
+    def test_ctrl_c_saves_and_raises(self):
+        self.check(INTERRUPTED, 3, "train(start(), SIGINT)")
+        self.check(INTERRUPTED, 3, "mesh = start()", "for _ in range(9): learn(mesh, SIGINT)")
+        self.check(INTERRUPTED, 3, "signal(SIGINT, SIG_DFL); train(start(), SIGINT)")
+        self.check(0, 9, "signal(SIGINT, SIG_IGN); train(start(), SIGINT)")
+        self.check(INTERRUPTED, 9, "train(mesh := start()); raise_signal(SIGINT); print('on')")
+
+    def test_a_script_goes_on_after_ctrl_c(self):
+        seen = "print(numpy.load(PATH)['step'], mesh.status)"
+        loop = "mesh = start()", "for _ in mesh.until(9):", " try: learn(mesh, SIGINT)"
+        self.check(0, 9, *loop, f" except KeyboardInterrupt: {seen}", prints="3 training")
+        handler = f"signal(SIGINT, lambda *_: {seen})"
+        self.check(0, 9, handler, "train(mesh := start(), SIGINT)", prints="3 training")
+
+    def test_ctrl_c_finds_the_handler_that_a_script_has_put_back(self):
+        own = "mesh = start(); old = signal(SIGINT, print); learn(mesh); signal(SIGINT, old)"
+        self.check(INTERRUPTED, 3, own, "train(mesh, SIGINT)")
+
+    def test_ctrl_c_ends_a_step_that_hangs_and_a_loop_that_breaks(self):
+        loop = HASTY, "mesh = start()", "for step in mesh.until(9):"
+        hang, leave = "raise_signal(SIGINT); time.sleep(600)", "raise_signal(SIGINT); break"
+        self.check(INTERRUPTED, 2, *loop, f" if step == 2: {hang}", " learn(mesh)")
+        self.check(INTERRUPTED, 1, *loop[1:], f" learn(mesh); {leave}", "time.sleep(600)")
+
+    def test_a_second_ctrl_c_ends_the_write_and_leaves_the_earlier_file(self):
+        slow = "ArrayFile._dump = lambda *_: raise_signal(SIGINT) or time.sleep(600)"
+        first = HASTY, "mesh = start(); learn(mesh); mesh.save(PATH)"
+        self.check(INTERRUPTED, 1, *first, slow, "train(mesh, SIGINT)")
+        self.assertEqual(list(self.folder.glob(f"*{self.path.name}*")), [self.path])
 
     def test_a_mesh_in_another_thread(self):
         thread = "t = threading.Thread(target=lambda: train(start(), SIGTERM)); t.start(); t.join()"

@@ -124,6 +124,7 @@ class Keeper(NoKeeper):
         self._steps_in_turn = 0
         self._awaits_step = False  # the training goes on outside a loop
         self._ends_by = 0  # the signal that has cut the training short
+        self._is_interrupted = False  # Ctrl-C waits on any rank
         self._is_closed = False
         _keepers.add(self)
         replica.poll_request()  # from now on operators may ask
@@ -149,14 +150,19 @@ class Keeper(NoKeeper):
     def after_step(self, in_loop: bool) -> None:
         self._steps_in_turn += 1
         self._awaits_step = not in_loop
-        if not in_loop or self._steps_in_turn > 1:
+        # Ctrl-C raises here, inside the loop's body, where the script may catch it.
+        is_interrupted = (
+            signals.is_interrupted() if self._ranks.count == 1 else self._is_interrupted
+        )
+        signals.interrupt.note_step()
+        if not in_loop or self._steps_in_turn > 1 or is_interrupted:
             self._look(in_step=True)
 
     def at_stop(self, is_epoch: bool) -> None:
         self._awaits_step = not is_epoch
         if is_epoch and self._is_open():
             number, is_due, _ = self._ask_ranks(_AT_RISK_SECONDS)
-            if number or is_due:
+            if number or is_due or self._is_interrupted:
                 self._write(in_step=False)
                 self._saved = None  # the work that follows may change any state
 
@@ -165,7 +171,7 @@ class Keeper(NoKeeper):
             return
         self._await_writer()
         number, _, _ = self._ask_ranks(math.inf)
-        agreed = not number and agree()
+        agreed = not (number or self._is_interrupted) and agree()
         self._ended_with = self._saver.progress()
         self._write_now(agreed, in_step=False)
         # The script is about to step that scheduler, and a resume needs the result.
@@ -176,6 +182,8 @@ class Keeper(NoKeeper):
             number, _, _ = self._ask_ranks(math.inf)
             if number:
                 self._end(number, in_step=False)
+            if self._is_interrupted:
+                self._interrupt(in_step=False)
 
     @contextlib.contextmanager
     def saving(self, path: str | os.PathLike[str]) -> Iterator[None]:
@@ -227,6 +235,8 @@ class Keeper(NoKeeper):
             number = self._finish(has_failed)
         except SystemExit:  # of the script's handler
             number = signal.SIGTERM
+        except KeyboardInterrupt:
+            number = signal.SIGINT
         if number or (self._error is not None and not has_failed):
             force_exit_code(128 + number if number else 1)
 
@@ -252,7 +262,9 @@ class Keeper(NoKeeper):
         ticket, stops = self._replica.poll_request()
         is_new = ticket not in (0, self._answers)
         own = signals.received(), is_due, signals.script_awaits(), is_new, stops
-        numbers, dues, handlers, asks, stoppers = zip(*self._ranks.on_all(lambda: own))
+        answers = self._ranks.on_all(lambda: (*own, signals.is_interrupted()))
+        numbers, dues, handlers, asks, stoppers, interrupts = zip(*answers)
+        self._is_interrupted = any(interrupts)
         self._request, self._is_asked = Request(ticket, any(stoppers)), any(asks)
         return max(numbers), dues[0], any(handlers)
 
@@ -273,6 +285,8 @@ class Keeper(NoKeeper):
             self._end(number, in_step)
         elif self._request.stops:
             self._stop(in_step)
+        elif self._is_interrupted and in_step:
+            self._interrupt(in_step)
         elif self._is_asked:
             self._saved = None  # the file may be gone, or not be this replica's
             self._write(in_step)
@@ -286,6 +300,19 @@ class Keeper(NoKeeper):
         self._write_now(agree is not None and agree(), in_step)
         if all(self._ranks.on_all(lambda: self._error is None)):
             self._exit("stopped by an operator", JOB_IS_OVER)
+
+    def _interrupt(self, in_step: bool) -> None:
+        """The Mesh stays in its run, because the script may catch KeyboardInterrupt."""
+        self._is_interrupted = False
+        with signals.interrupt.saving():
+            self._write(in_step)
+            self._ranks.on_all(self._await_writer)
+        if self._ranks.rank == 0 and self._error is None:
+            step = self._saver.progress().step
+            _log.warning(
+                "Ctrl-C in step %d: the next start goes on from %s", step, self._terms.path
+            )
+        signals.pass_interrupt_on()
 
     def _end(self, number: int, in_step: bool) -> None:
         self._write(in_step)
@@ -304,18 +331,17 @@ class Keeper(NoKeeper):
                 )
             signals.tell_script()
         finally:
-            self._give_signals_back()
+            signals.give_back(self)
         if not is_main_thread():
             force_exit_code(code)
         raise SystemExit(code)
 
     def _finish(self, has_failed: bool) -> int:
-        """Returns the signal that ends the script. After an exception the model may be spoiled,
-        unless a signal has caused it, as by killing a data loader's worker."""
+        """Returns the signal that ends the script."""
         self._depth += 1
         self._await_writer()
         is_cut = self._has_news() or self._awaits_step
-        if not has_failed or (signals.received() and self._weights.shard is None):
+        if not has_failed or (signals.is_cause() and self._weights.shard is None):
             self.write_rest()
         number = self._ends_by or signals.received() * is_cut
         self._is_closed = True
@@ -323,23 +349,22 @@ class Keeper(NoKeeper):
             if number:
                 signals.tell_script()
         finally:
-            self._give_signals_back()
+            signals.give_back(self)
         return number
 
     def _become_idle(self) -> None:
-        if signals.received() and self._has_news():
+        if signals.is_cause() and self._has_news():
             self._ends_by = signals.received()
             if self._weights.shard is None:
-                self.write_rest()
+                with signals.interrupt.saving():
+                    self.write_rest()
         has_duty = self._has_news() or self._ends_by or self._is_writing()
         if not has_duty or not is_main_thread():  # that thread may never look again
             signals.release(self)
-        signals.act_if_idle()
-
-    def _give_signals_back(self) -> None:
-        signals.release(self)
-        signals.act_if_idle()
-        signals.restore()
+        if signals.is_interrupted() and isinstance(sys.exc_info()[1], GeneratorExit):
+            signals.interrupt.hurry()  # Python ignores an exception of a loop that it closes
+        else:
+            signals.act_if_idle()
 
     def _write(self, in_step: bool) -> None:
         """Copies the replica's own model, and writes it meanwhile. In a group no rank waits for
@@ -355,7 +380,8 @@ class Keeper(NoKeeper):
             return
         with self._noting_failure():
             write = self._saver.copy_own(self._terms.path, self._terms.frozen, in_step)
-            if self._weights.shard is not None:
+            # A second Ctrl-C can end a write only on the main thread.
+            if self._weights.shard is not None or signals.interrupt.is_saving:
                 return self._run(write)
             writer = threading.Thread(target=self._run, args=[write], daemon=False)
             try:
@@ -402,6 +428,9 @@ class Keeper(NoKeeper):
             # The traceback would keep the copy of the model.
             error.__cause__ = error.__context__ = None
             self._saved, self._error = None, error.with_traceback(None)
+        except KeyboardInterrupt:
+            self._saved = None
+            raise
 
     def _warn_of_rest(self, cause: str) -> None:
         if self._ranks.rank == 0:
