@@ -15,9 +15,11 @@ import torch
 from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, ModelCheckpoint
 from lightning.pytorch.callbacks import EMAWeightAveraging, StochasticWeightAveraging
 from lightning.pytorch.callbacks import LambdaCallback
-from lightning.pytorch.plugins.environments import LightningEnvironment, SLURMEnvironment
+from lightning.pytorch.plugins.environments import SLURMEnvironment
 
+from integrations.endings import Endings, ending_in
 from integrations.frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
+from integrations.lightning_hooks import Hooks, Ranks, TimeLimit
 from integrations.lightning_models import Manual, Model, Normalized, Reloading, Tuned, X
 from operators import Operator
 
@@ -53,32 +55,16 @@ class Watch(lightning.Callback):
                 self._latecomer.after_step(trainer.global_step)
 
 
-class TimeLimit(lightning.Callback):
-    def on_train_batch_start(self, trainer, *unused):
-        if trainer.global_step == 2:
-            signal_all()
-
-
-class Ranks(LightningEnvironment):
-    """The test has started two processes."""
-
-    creates_processes_externally = True
-
-    def __init__(self, rank):
-        super().__init__()
-        self.local_rank = lambda: rank
-
-
 def weights_in(path):
     return flat(torch.load(path)["state_dict"])
 
 
-class Lightning(FrameworkTest):
+class Lightning(FrameworkTest, Endings, Hooks):
     def fit(self, settings, replica=0, options=(), callbacks=(), latecomer=None, **more):
         warnings.simplefilter("ignore")
         torch.manual_seed(0)
         model, watch = more.get("model", Model)(), Watch(replica, latecomer)
-        folder = more.get("folder") or self.new_folder()
+        folder, model.rate = more.get("folder") or self.new_folder(), more.get("rate", 0.05)
         saver = ModelCheckpoint(folder, **more.get("saving", {"save_top_k": -1}))
         mesh = MeshCallback(**self.options(replica, **dict(options)))
         trainer = lightning.Trainer(
@@ -94,9 +80,11 @@ class Lightning(FrameworkTest):
             latecomer.before_start(replica)
         loaders = torch.utils.data.DataLoader(X, 2, True), torch.utils.data.DataLoader(X, 38)
         loaders = more.get("loaders", loaders)
-        trainer.fit(model, *loaders, ckpt_path=more.get("resume"))
+        with ending_in(more.get("ends")) as end:
+            trainer.fit(model, *loaders, ckpt_path=more.get("resume"))
         names = re.findall(r"(epoch=\d+)-step=(\d+)", " ".join(os.listdir(folder)))
         return types.SimpleNamespace(
+            error=end.error,
             folder=folder,
             saved={int(step): epoch for epoch, step in names},
             steps=watch.steps,
@@ -117,7 +105,8 @@ class Lightning(FrameworkTest):
     def test_an_operator_gets_a_checkpoint_and_then_a_stop(self):
         mesh = ScriptedMesh(requests={3: Request(1), 6: Request(2, stops=True)})
         with self.assertLogs("weightmesh", "WARNING"):
-            found = self.scripted(mesh, {"max_steps": 9}, saving={"every_n_train_steps": 4})
+            saving = {"every_n_train_steps": 4}
+            found = self.scripted(mesh, {"max_steps": 9}, saving=saving, ends=SystemExit)
         asked, regular = f"{found.folder}/last-signal.ckpt", f"{found.folder}/epoch=0-step=4.ckpt"
         self.assertEqual(mesh.reports, [(1, 3, asked), (0, 4, regular), (2, 6, asked)])
         self.assertEqual((found.end[0], mesh.agreed), (6, [3, 4, 6]))
@@ -432,7 +421,7 @@ class Lightning(FrameworkTest):
 
         def fit(k):
             callbacks = [LambdaCallback(on_train_batch_start=begin)] * (k == 0)
-            return self.fit({"max_steps": 10**6}, k, callbacks=callbacks)
+            return self.fit({"max_steps": 10**6}, k, callbacks=callbacks, ends=SystemExit)
 
         found = self.run_replicas(fit, 2)
         step, paths = found[0].end[0], [f"{each.folder}/last-signal.ckpt" for each in found]

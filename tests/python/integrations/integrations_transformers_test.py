@@ -12,6 +12,7 @@ import torch
 import transformers
 from safetensors.torch import load_file
 
+from integrations.endings import Endings, ending_in
 from integrations.frameworks import FrameworkTest, Latecomer, ScriptedMesh, Stream, flat, signal_all
 from operators import Operator
 
@@ -59,7 +60,20 @@ class Watch(transformers.TrainerCallback):
         self.evaluated.append(state.global_step)
 
 
-class Transformers(FrameworkTest):
+class Transformers(FrameworkTest, Endings):
+    CTRL_C = KeyboardInterrupt
+
+    def before_step(self, step, act):
+        class Hook(transformers.TrainerCallback):
+            def on_step_begin(self, args, state, control, **unused):
+                if state.global_step + 1 == step:
+                    act()
+
+        return Hook()
+
+    def rate_in(self, found, step):
+        return found.steps[step][1]
+
     def fit(
         self, settings, replica=0, options=(), callbacks=(), latecomer=None, resume=None, **more
     ):
@@ -69,7 +83,7 @@ class Transformers(FrameworkTest):
             per_device_train_batch_size=2,
             per_device_eval_batch_size=38,
             gradient_accumulation_steps=2,
-            learning_rate=0.05,
+            learning_rate=more.get("rate", 0.05),
             logging_steps=5,
             disable_tqdm=True,
             report_to="none",
@@ -88,8 +102,10 @@ class Transformers(FrameworkTest):
         trainer.remove_callback(transformers.PrinterCallback)
         if latecomer:
             latecomer.before_start(replica)
-        trainer.train(resume_from_checkpoint=resume and str(resume))
+        with ending_in(more.get("ends")) as end:
+            trainer.train(resume_from_checkpoint=resume and str(resume))
         return types.SimpleNamespace(
+            error=end.error,
             folder=folder,
             saved=sorted(int(path.name.split("-")[1]) for path in folder.glob("checkpoint-*")),
             steps=watch.steps,
@@ -113,7 +129,7 @@ class Transformers(FrameworkTest):
     def test_an_operator_gets_a_checkpoint_and_then_a_stop(self):
         mesh = ScriptedMesh(requests={3: Request(1), 6: Request(2, stops=True)})
         with self.assertLogs("weightmesh", "WARNING"):
-            found = self.scripted(mesh, {"max_steps": 9, "save_steps": 4})
+            found = self.scripted(mesh, {"max_steps": 9, "save_steps": 4}, ends=SystemExit)
         self.assertEqual((found.saved, mesh.agreed), ([3, 4, 6], [3, 4, 6]))
         answers = (1, 3), (0, 4), (2, 6)
         expected = [(*each, f"{found.folder}/checkpoint-{each[1]}") for each in answers]
@@ -127,8 +143,10 @@ class Transformers(FrameworkTest):
                 if state.global_step == 3:
                     operator.begin()
 
-        settings = {"max_steps": 10**6}
-        found = self.run_replicas(lambda k: self.fit(settings, k, callbacks=[Begin()][k:]), 2)
+        def fit(k):
+            return self.fit({"max_steps": 10**6}, k, callbacks=[Begin()][k:], ends=SystemExit)
+
+        found = self.run_replicas(fit, 2)
         step = found[0].state.global_step
         paths = [f"{each.folder}/checkpoint-{step}" for each in found]
         self.assertEqual(operator.saves()[1], [(step, path) for path in paths])

@@ -8,6 +8,8 @@ X = torch.randn(38, 4, generator=torch.Generator().manual_seed(0))
 
 
 class Model(lightning.LightningModule):
+    rate = 0.05
+
     def __init__(self):
         super().__init__()
         self.backbone, self.head = torch.nn.Linear(4, 4), torch.nn.Linear(4, 1)
@@ -22,7 +24,7 @@ class Model(lightning.LightningModule):
         self.log("score", 2.0 if self.global_step == 10 else 1.0)
 
     def configure_optimizers(self):
-        optimizer = torch.optim.Adam([p for p in self.parameters() if p.requires_grad], 0.05)
+        optimizer = torch.optim.Adam([p for p in self.parameters() if p.requires_grad], self.rate)
         by_step, by_epoch = (torch.optim.lr_scheduler.StepLR(optimizer, 1, k) for k in (0.99, 0.8))
         return [optimizer], [{"scheduler": by_step, "interval": "step"}, by_epoch]
 

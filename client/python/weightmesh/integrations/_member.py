@@ -15,8 +15,10 @@ from .._mesh import Mesh
 from .._native.replica import Request
 from .._ranks.ranks import Ranks
 from .._standing import ModelVersion
+from ..launcher.messages import JOB_IS_OVER
 from . import _time_limit
 from ._averages import warn_of_copies
+from ._ending import Ending, end_script
 from ._order import give_own_order
 
 _log = logging.getLogger("weightmesh")
@@ -119,6 +121,12 @@ class Member:
         self._agreed_at: int | None = None  # the last consensus, until an exchange follows
         self._has_asked_to_stop = False  # with several ranks, mesh.should_stop lags behind
         self.stopped_at: int | None = None  # the step at which other replicas have stopped the run
+        self.ending = Ending(ranks)
+
+    @property
+    def has_signal(self) -> bool:
+        """SIGTERM, SIGHUP or Ctrl-C has come. These leave no time for a consensus."""
+        return bool(self.ending.number or self.ending.is_interrupted)
 
     @property
     def steps(self) -> int:
@@ -164,6 +172,21 @@ class Member:
             self.agree()
         self._take_requests()  # that consensus may have been the one of a stop
 
+    def end_if_asked(self, path: str, make_exit: Callable[[int], SystemExit] | None = None) -> None:
+        """Call it after this step's checkpoint. After a stop or a signal it raises, so that the
+        script does not go on as if the job were complete. `make_exit` is for Ending.act."""
+        if self._stops:
+            self._ranks.on_all(lambda: None)  # torchrun ends all ranks when one has ended
+            end_script(SystemExit(JOB_IS_OVER))
+        if self.has_signal:
+            self.ending.act(self.steps, path, make_exit)
+
+    def leave(self) -> None:
+        try:
+            self.mesh.leave()
+        finally:
+            self.ending.close()
+
     def note_checkpoint(self, path: str, step: int | None = None) -> None:
         """Tells operators of a checkpoint. One of the present step answers their request."""
         ticket = self._ticket if step is None else 0
@@ -177,8 +200,10 @@ class Member:
         own = self.mesh.poll_request()
         self.is_out_of_time = self.is_asked_to_save = self._stops = False
         self._ticket = own.ticket
-        if not self._ranks.holds_on_any(_time_limit.has_signal() or bool(own.ticket)):
+        has_news = self.ending.look() or _time_limit.has_signal() or bool(own.ticket)
+        if not self._ranks.holds_on_any(has_news):
             return
+        self.ending.take()
         tickets, stops = zip(*self._ranks.on_all(lambda: own))
         self.is_asked_to_save, self._stops = any(tickets), any(stops)
         self.is_out_of_time = _time_limit.take_signal(self._ranks, self.mesh.steps) or self._stops

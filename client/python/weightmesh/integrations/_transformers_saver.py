@@ -71,7 +71,14 @@ class Saver:
         if self._dropped_run is not None and self._args.should_save:
             self._move_dropped_run()
         state.stateful_callbacks[RECORD] = self._member.record()
-        self._trainers_save(*arguments, **named)
+        folder = Path(self._args.output_dir, f"checkpoint-{state.global_step}")
+        is_new = not folder.exists()
+        try:
+            self._trainers_save(*arguments, **named)
+        except KeyboardInterrupt:  # the Trainer would take half a checkpoint for its last one
+            if is_new and _run_of(folder) is None:
+                shutil.rmtree(folder, ignore_errors=True)
+            raise
         best = state.best_model_checkpoint
         return {
             "step": state.global_step,

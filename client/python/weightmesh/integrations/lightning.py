@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import functools
 import importlib.util
-import inspect
 import logging
 import math
 import os
@@ -19,9 +19,12 @@ from .._ranks.process_group import world_ranks
 from . import _lightning_position as positions
 from . import _time_limit
 from ._averages import Average
+from ._bookmark import Bookmark, first_rates, scale_rates
+from ._lightning_best import take_best
 from ._lightning_position import Position
+from ._lightning_resume import bookmark_for, make_exit, take_sigterm
 from ._lightning_savers import SharedSaver, forget_checkpoints, move_aside
-from ._member import BEST_NAME, NO_STOP, Member, Settings, check_options, next_multiple
+from ._member import NO_STOP, Member, Settings, check_options, next_multiple
 
 # Lightning comes under two names, and their classes do not mix.
 if TYPE_CHECKING:
@@ -51,6 +54,9 @@ class MeshCallback(pl.Callback):
     shuffles with a seed of its own, unless own_order is False. With own_order=True it also shuffles
     a sampler that has no seed. Replicas may share a folder.
 
+    At an operator's stop, SIGTERM or Ctrl-C the Trainer saves, and `fit` ends the script. The next
+    `fit` without a ckpt_path goes on from there.
+
     Attributes:
       mesh: the Mesh, from the beginning of the training on.
     """
@@ -69,6 +75,8 @@ class MeshCallback(pl.Callback):
         self._settings = Settings({"run_id": run_id, **options}, average_checkpoints, own_order)
         self._record: Any = None  # from a checkpoint, or from the end of the last training
         self._training: _Training | None = None
+        self._bookmark: Bookmark | None = None  # of the present call of Trainer.fit
+        self._rates: list[float] = []
 
     def state_dict(self) -> dict[str, Any]:
         record = self._record if self._training is None else self._training.record()
@@ -77,7 +85,14 @@ class MeshCallback(pl.Callback):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self._record = state_dict.get("record")
 
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        if stage == "fit":
+            self._bookmark = None
+            keep = functools.partial(setattr, self, "_bookmark")
+            bookmark_for(trainer, self._settings.options["run_id"] or "", keep)
+
     def on_fit_start(self, trainer: Any, *unused: Any) -> None:
+        self._rates = first_rates(trainer.optimizers)  # before a checkpoint replaces them
         # Where Lightning sees Slurm, it saves and requeues by a handler of its own.
         cluster = trainer._accelerator_connector.cluster_environment
         if not getattr(cluster, "auto_requeue", False):
@@ -87,7 +102,12 @@ class MeshCallback(pl.Callback):
 
     def on_train_start(self, trainer: pl.Trainer, *unused: Any) -> None:
         # A checkpoint has been loaded by now.
-        self._training = _Training(trainer, self._settings, self._record)
+        bookmark = self._bookmark
+        if bookmark is not None:
+            schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+            scale_rates(bookmark.rate_factors(self._rates), trainer.optimizers, schedulers)
+        take_sigterm(trainer)
+        self._training = _Training(trainer, self._settings, self._record, bookmark)
         self.mesh = self._training.mesh
 
     def on_train_epoch_start(self, *unused: Any) -> None:
@@ -113,9 +133,22 @@ class MeshCallback(pl.Callback):
     def on_train_end(self, *unused: Any) -> None:
         if self._training is not None:
             self._training.finish()
-        self.on_exception()
+        self._leave()
+
+    def on_fit_end(self, *unused: Any) -> None:
+        bookmark, self._bookmark = self._bookmark, None
+        if bookmark is not None:
+            bookmark.finish()
 
     def on_exception(self, *unused: Any) -> None:
+        self._bookmark = None
+        try:
+            if self._training is not None:
+                self._training.abort()
+        finally:
+            self._leave()
+
+    def _leave(self) -> None:
         training, self._training = self._training, None
         if training is not None:
             self._record = training.record()
@@ -125,7 +158,10 @@ class MeshCallback(pl.Callback):
 class _Training:
     """One call of Trainer.fit. It is itself a part of `state`, and gives joiners the position."""
 
-    def __init__(self, trainer: Any, settings: Settings, record: Any) -> None:
+    def __init__(
+        self, trainer: Any, settings: Settings, record: Any, bookmark: Bookmark | None
+    ) -> None:
+        self._bookmark = bookmark
         self._trainer, self._module = trainer, trainer.lightning_module
         self._savers = self._callbacks(pl.callbacks.ModelCheckpoint)
         self._averages_checkpoints = settings.averages_checkpoints
@@ -189,6 +225,8 @@ class _Training:
             if path and saver._last_global_step_saved > self._noted_save:
                 self._noted_save = saver._last_global_step_saved
                 self._member.note_checkpoint(path, self._noted_save)
+                if self._bookmark is not None and not saver.save_weights_only:
+                    self._bookmark.note_checkpoint(self._noted_save, path)
 
     def end_batch(self, loss: Any) -> None:
         position = positions.read_position(self._trainer)
@@ -198,12 +236,14 @@ class _Training:
             self._show_loss(loss, position.step)
             self._note_saves()
             self._member.step(loss, self._next_stop(position))
-            if self._is_consensus_step():  # now, because a consensus may change the step
-                self._member.agree()
+            if self._is_consensus_step() and not self._member.has_signal:
+                self._member.agree()  # now, because a consensus may change the step
             self.follow_run(is_before_batch=False)
-            if self._member.is_out_of_time:
-                self._save_for_resume(averages=True)
-                self._trainer.should_stop = True
+            if self._member.is_out_of_time or self._member.has_signal:
+                self._place_bookmark()
+                path = self._save_for_resume(averages=self._member.is_out_of_time)
+                self._member.end_if_asked(path, functools.partial(make_exit, self._trainer))
+                self._trainer.should_stop |= self._member.is_out_of_time
             elif self._member.is_asked_to_save:
                 self._save_for_resume(self._averages_checkpoints)
         if any(map(self._is_time_to_save, self._averaged_savers)):
@@ -245,12 +285,28 @@ class _Training:
         if is_whole and self._has_run_ended() and self._member.has_agreed:
             for saver in self._savers:
                 if saver.monitor is not None and saver.save_top_k != 0:
-                    self._take_best(saver)
+                    take_best(self._trainer, saver, self._member)
+        if self._member.ending.is_cause():  # that signal ends the script before its last lines
+            self._place_bookmark()
+        elif self._bookmark is not None and self._has_run_ended():
+            self._bookmark.is_placed = False
+
+    def abort(self) -> None:
+        """An exception ends the training."""
+        if self._member.ending.is_cause():
+            self._place_bookmark()
+            if self._member.ending.may_save_at_error() and self._has_stepped:
+                self._save_for_resume(averages=False)
+
+    def _place_bookmark(self) -> None:
+        self._note_saves()
+        if self._bookmark is not None:
+            self._bookmark.place()
 
     def leave(self) -> None:
         for shared in self._shared.values():
             shared.release()
-        self.mesh.leave()
+        self._member.leave()
 
     def _forget_dropped_run(self) -> None:
         """Its scores would stop this run early, and make its model this run's best one."""
@@ -264,7 +320,7 @@ class _Training:
         if os.path.basename(path) == _SIGNAL_NAME and os.path.isfile(path):
             self._dropped_file = os.stat(path)
 
-    def _save_for_resume(self, averages: bool) -> None:
+    def _save_for_resume(self, averages: bool) -> str:
         if averages:
             self.agree()
             self.follow_run(is_before_batch=False)
@@ -276,7 +332,10 @@ class _Training:
             self._shared[id(saver)].save_as(path, trainer)
         else:
             trainer.save_checkpoint(path)
+        if self._bookmark is not None:
+            self._bookmark.note_checkpoint(trainer.global_step, path)
         self._member.note_checkpoint(path)
+        return path
 
     def _enter(self, settings: Settings, record: Any) -> Member:
         trainer, model = self._trainer, self._module
@@ -377,42 +436,6 @@ class _Training:
         seconds = time.monotonic() - saver._last_time_checked
         is_due = seconds >= saver._train_time_interval.total_seconds()
         return self._ranks.holds_on_any(is_due and self._ranks.rank == 0)
-
-    def _take_best(self, saver: Any) -> None:
-        """Gives a joiner a file with the run's best model. The module keeps the last weights."""
-        trainer, module = self._trainer, self._module
-        if self.mesh.replicas() < 2:
-            return
-        last = {
-            name: value.to("cpu", copy=True) if isinstance(value, torch.Tensor) else value
-            for name, value in module.state_dict().items()
-        }
-        try:
-            sign = 1 if saver.mode == "max" else -1
-            has_own = trainer.is_global_zero and self._load_best(saver)
-            own = sign * float(saver.best_model_score) if has_own else None
-            better = self._member.take_best(own)
-            if better is not None:
-                name = f"{BEST_NAME}-{saver.monitor.replace('/', '-')}{saver.FILE_EXTENSION}"
-                saver.best_model_path = os.path.join(saver.dirpath, name)
-                saver.best_model_score = torch.tensor(sign * better)
-                trainer.save_checkpoint(saver.best_model_path, weights_only=True)
-        finally:
-            module.load_state_dict(last)
-
-    def _load_best(self, saver: Any) -> bool:
-        if saver.best_model_score is None or not saver.best_model_path:
-            return False
-        load = self._trainer.strategy.checkpoint_io.load_checkpoint
-        # The Trainer has written this file itself, and its hyperparameters may be any objects.
-        takes_flag = "weights_only" in inspect.signature(load).parameters
-        try:
-            found = load(saver.best_model_path, **({"weights_only": False} if takes_flag else {}))
-        except OSError as error:
-            _log.warning("the best checkpoint cannot be offered to the other replicas: %s", error)
-            return False
-        self._module.load_state_dict(found["state_dict"], strict=False)
-        return True
 
 
 class _Deferred:

@@ -7,7 +7,7 @@ import inspect
 import logging
 import math
 import os
-from typing import Any
+from typing import Any, Callable
 
 import transformers
 from transformers import TrainerControl, TrainerState, TrainingArguments
@@ -15,6 +15,7 @@ from transformers import TrainerControl, TrainerState, TrainingArguments
 from .._mesh import Mesh
 from .._ranks.process_group import world_ranks
 from . import _time_limit
+from ._bookmark import Bookmark, first_rates, scale_rates
 from ._member import Member, Settings, check_options, next_multiple
 from ._shared_folder import SharedFolder
 from ._transformers_saver import RECORD, Saver
@@ -36,6 +37,9 @@ class MeshCallback(transformers.TrainerCallback):
     two evaluations holds the replica's own weights, and costs no traffic and no wait. Each replica
     shuffles with a seed of its own, unless own_order is False. With own_order=True it also shuffles
     a sampler that has no seed. Replicas may share a folder.
+
+    At an operator's stop, SIGTERM or Ctrl-C the Trainer saves, and `train` raises SystemExit or
+    KeyboardInterrupt. The next `train()` goes on from there, unless it is given another start.
 
     Attributes:
       mesh: the Mesh, from the beginning of the training on.
@@ -63,6 +67,28 @@ class MeshCallback(transformers.TrainerCallback):
                 _HOOKS_SINCE,
             )
         self._training: _Training | None = None
+        self._bookmark: Bookmark | None = None  # of the present call of Trainer.train
+        self._rate_factors: list[float] = []
+        _wrap_train()
+
+    def _train(self, trainer: Any, train: Callable[..., Any], given: dict[str, Any]) -> Any:
+        """Surrounds Trainer.train, which has no hook before it reads a checkpoint."""
+        args, name = trainer.args, self._settings.options["run_id"] or ""
+        bookmark = Bookmark(str(args.output_dir), name, trainer.model, world_ranks(args.world_size))
+        if given.get("resume_from_checkpoint") is None:
+            given["resume_from_checkpoint"] = bookmark.find()
+        # The Trainer keeps an optimizer that it has made, for the next call.
+        rates = first_rates(filter(None, [trainer.optimizer]))
+        rates = vars(trainer).setdefault("_weightmesh_rates", rates) or [args.learning_rate]
+        self._bookmark, self._rate_factors = bookmark, bookmark.rate_factors(rates)
+        try:
+            return train(**given)
+        except BaseException:
+            if self._training is not None:
+                self._training.abort()
+            raise
+        finally:
+            self._bookmark, self._rate_factors = None, []
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
@@ -70,7 +96,10 @@ class MeshCallback(transformers.TrainerCallback):
         if self._training is not None:  # the last training has ended with an error
             self._training.leave()
         _time_limit.watch()
-        self._training = _Training(_trainers_variables(), self._settings, parts["train_dataloader"])
+        variables, loader = _trainers_variables(), parts["train_dataloader"]
+        trainer = variables["self"]
+        scale_rates(self._rate_factors, [trainer.optimizer], [trainer.lr_scheduler])
+        self._training = _Training(variables, self._settings, loader, self._bookmark)
         self.mesh = self._training.mesh
 
     def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
@@ -87,8 +116,13 @@ class _Training(transformers.TrainerCallback):
     """One call of Trainer.train. It adds itself as the last callback, so its hooks see what all
     other callbacks have decided. `variables` are those of the Trainer's loop over the epochs."""
 
-    def __init__(self, variables: dict[str, Any], settings: Settings, loader: Any) -> None:
+    def __init__(
+        self, variables: dict[str, Any], settings: Settings, loader: Any, bookmark: Bookmark | None
+    ) -> None:
         self._trainer = trainer = variables["self"]
+        self._bookmark = bookmark
+        self._ends_at_save = False
+        self._saved_step = trainer.state.global_step
         self._averages_checkpoints = settings.averages_checkpoints
         self._args, self._state = trainer.args, trainer.state
         self._batches = _length(loader)  # of an epoch; 0: unknown
@@ -134,6 +168,25 @@ class _Training(transformers.TrainerCallback):
             has_run_ended = self.mesh.steps >= self._state.max_steps or self.mesh.should_stop
             if self._args.load_best_model_at_end and has_run_ended and self._member.has_agreed:
                 self._saver.take_best()
+            if self._member.ending.is_cause():  # that signal ends the script before its last lines
+                self._place_bookmark()
+            elif self._bookmark is not None:
+                self._bookmark.is_placed &= not has_run_ended
+                self._bookmark.finish()
+        finally:
+            self.leave()
+
+    def abort(self) -> None:
+        """An exception ends the training. The Trainer has no hook for that."""
+        try:
+            if self in self._trainer.callback_handler.callbacks and self._member.ending.is_cause():
+                self._place_bookmark()
+                if (
+                    self._member.ending.may_save_at_error()
+                    and self._saved_step != self._state.global_step
+                ):
+                    self._trainer._save_checkpoint(self._trainer.model, None)
+                    self._note_save()
         finally:
             self.leave()
 
@@ -144,7 +197,7 @@ class _Training(transformers.TrainerCallback):
             if self._trainers_epoch is not None:
                 del self._trainer._run_epoch, self._trainer._save_checkpoint
                 vars(self._trainer).pop("_finalize_training", None)
-            self.mesh.leave()
+            self._member.leave()
 
     def on_log(self, *unused: Any, **parts: Any) -> None:
         if "loss" in parts["logs"]:
@@ -155,7 +208,14 @@ class _Training(transformers.TrainerCallback):
             self._loss_sum = self._trainer._tr_loss.clone()
 
     def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
-        control = self._trainer.control
+        control, member = self._trainer.control, self._member
+        script_ends = member.ending.has_told_script and control.should_training_stop
+        self._ends_at_save = member.is_out_of_time or (member.has_signal and not script_ends)
+        if self._ends_at_save:
+            self._place_bookmark()
+        if self._ends_at_save and not member.is_out_of_time:
+            control.should_evaluate, control.should_save = False, True
+            return
         control.should_training_stop |= self._member.is_out_of_time
         control.should_save |= self._member.is_asked_to_save
         self._agree_if_needed()
@@ -165,11 +225,10 @@ class _Training(transformers.TrainerCallback):
             control.should_save = control.should_training_stop = True
 
     def on_save(self, *unused: Any, **unused_too: Any) -> None:
-        folder = self._args.output_dir
-        path = os.path.join(folder, f"checkpoint-{self._state.global_step}")
-        if not os.path.isdir(path) and os.path.isdir(folder):  # another replica's is later
-            path = transformers.trainer_utils.get_last_checkpoint(folder) or path
-        self._member.note_checkpoint(path)
+        path = self._note_save()
+        if self._ends_at_save:
+            self._ends_at_save = False
+            self._member.end_if_asked(path)
         if self._member.is_out_of_time and self._args.save_total_limit == 1:
             self._state.best_model_checkpoint = None  # or the Trainer's end removes the new one
 
@@ -184,6 +243,20 @@ class _Training(transformers.TrainerCallback):
     def on_evaluate(self, *unused: Any, **unused_too: Any) -> None:
         if self._trainer.control.should_training_stop and not self._was_ending:
             self._member.stop_run()
+
+    def _note_save(self) -> str:
+        folder, self._saved_step = self._args.output_dir, self._state.global_step
+        path = os.path.join(folder, f"checkpoint-{self._saved_step}")
+        if not os.path.isdir(path) and os.path.isdir(folder):  # another replica's is later
+            path = transformers.trainer_utils.get_last_checkpoint(folder) or path
+        if self._bookmark is not None:
+            self._bookmark.note_checkpoint(self._saved_step, path)
+        self._member.note_checkpoint(path)
+        return path
+
+    def _place_bookmark(self) -> None:
+        if self._bookmark is not None:
+            self._bookmark.place()
 
     def _forget_dropped_run(self) -> None:
         """Its scores would stop this run early, and make its model this run's best one."""
@@ -279,8 +352,8 @@ class _Training(transformers.TrainerCallback):
                 self._member.agree()
                 if not self._member.is_out_of_time:
                     self._saver.remove_all_but_best()
-        except BaseException:  # the Trainer has no hook for errors
-            self.leave()
+        except BaseException:
+            self.abort()
             raise
 
     def _train_and_finalize(self, variables: dict[str, Any], *arguments: Any, **named: Any) -> Any:
@@ -292,6 +365,27 @@ class _Training(transformers.TrainerCallback):
         trainer.callback_handler.on_epoch_begin(self._args, self._state, trainer.control)
         self._run_epoch(epoch=given["epochs_trained"], **given)
         return trainer._finalize_training(*arguments, **named)
+
+
+def _wrap_train() -> None:
+    """A callback may be added to a Trainer at any time, and is not told. So this wraps the class's
+    method, once. A Trainer without a MeshCallback is not affected."""
+    train = transformers.Trainer.train
+    if hasattr(train, "finds_bookmark"):
+        return
+
+    @functools.wraps(train)
+    def wrapper(trainer: Any, *arguments: Any, **named: Any) -> Any:
+        own = [
+            each for each in trainer.callback_handler.callbacks if isinstance(each, MeshCallback)
+        ]
+        given = dict(zip(list(inspect.signature(train).parameters)[1:], arguments), **named)
+        if not own or given.get("trial") is not None:
+            return train(trainer, *arguments, **named)
+        return own[0]._train(trainer, functools.partial(train, trainer), given)
+
+    vars(wrapper)["finds_bookmark"] = True
+    transformers.Trainer.train = wrapper  # type: ignore[method-assign,assignment,unused-ignore]
 
 
 def _trainers_variables() -> dict[str, Any]:

@@ -1,0 +1,180 @@
+"""Bookmark: a small file that names the checkpoint from which a stopped training goes on.
+
+Only a stop or a signal makes one. Later checkpoints move it on, and the training's end removes it.
+So a script starts at step 0 in the folder of a finished job, as it does without the callback.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import hashlib
+import logging
+import os
+import secrets
+from pathlib import Path
+from typing import Any, Iterable, Sequence
+
+import torch
+
+from .._folder import read_note, write_note
+from .._ranks.ranks import Ranks
+
+_log = logging.getLogger("weightmesh")
+
+_STAMP_BYTES = 1 << 20
+# A script may train several times in one folder, as in a cross-validation.
+_finished: collections.Counter[tuple[Path, str]] = collections.Counter()
+
+
+class Bookmark:
+    """Of one training. `name` tells it from others in `folder`. Replicas may share the file.
+
+    All `ranks` make the object, before the framework loads a checkpoint, and call `find`. Only
+    rank 0 acts on the other methods.
+    """
+
+    def __init__(self, folder: str, name: str, model: torch.nn.Module, ranks: Ranks) -> None:
+        self._key = Path(folder).absolute(), name
+        label = _digest(f"{name} {_finished[self._key]}".encode())
+        self._file = self._key[0] / f".weightmesh-stopped-{label}"
+        self._ranks, self._writes = ranks, ranks.rank == 0 and "://" not in folder
+        self._model = _digest(
+            repr([_describe(*each) for each in model.named_parameters()]).encode()
+        )
+        self._at_start = self._read()
+        self._last: tuple[int, str] | None = None  # this replica's checkpoint: its step and path
+        self._rates: list[float] = []
+        self._has_resumed = False
+        self.is_placed = False  # a signal has come, and the run has not ended in spite of it
+
+    def find(self, after_step: int = 0) -> str | None:
+        """The checkpoint to resume from, if the script names none."""
+        path = self._ranks.on_first(lambda: self._find(after_step))
+        self._has_resumed = path is not None
+        return path
+
+    def rate_factors(self, rates: Sequence[float]) -> list[float]:
+        """Takes the learning rates that the script has chosen. Returns by how much the user has
+        changed each since the checkpoint of `find`; empty if not at all. All ranks call it."""
+        self._rates = [float(each) for each in rates]
+        if not self._has_resumed:
+            return []
+        old = self._ranks.on_first(lambda: self._at_start["rates"])
+        if old == self._rates or len(old) != len(rates):
+            return []
+        return [now / then if then else 1.0 for now, then in zip(self._rates, old)]
+
+    def note_checkpoint(self, step: int, path: str) -> None:
+        """The checkpoint must be complete."""
+        self._last = step, path
+        if self._writes and (self.is_placed or self._file.exists()):
+            self._write(step, path)
+
+    def place(self) -> None:
+        """The training is being cut short."""
+        self.is_placed = True
+        if self._last is not None:
+            self.note_checkpoint(*self._last)
+
+    def finish(self) -> None:
+        """The training has returned."""
+        if not self.is_placed:
+            _finished[self._key] += 1
+            if self._writes:
+                with contextlib.suppress(OSError):
+                    self._file.unlink()
+
+    def _read(self) -> Any:
+        """None if it is missing or damaged."""
+        with contextlib.suppress(OSError):
+            note = read_note(self._file) if self._writes else None
+            if isinstance(note, dict) and {"model", "rates", "checkpoints"} <= note.keys():
+                return note
+        return None
+
+    def _resolve(self, path: str) -> str:
+        return path if "://" in path else os.path.normpath(self._file.parent / path)
+
+    def _intact(self, note: Any) -> list[list[Any]]:
+        """Its checkpoints as [step, path, stamp], the newest first."""
+        entries = note["checkpoints"] if note and note["model"] == self._model else []
+        return [each for each in entries if _stamp(self._resolve(each[1])) == each[2]]
+
+    def _find(self, after_step: int) -> str | None:
+        if self._at_start is None:
+            return None
+        for step, path, _ in self._intact(self._at_start)[:1]:
+            _log.info("the training was stopped, and goes on from %s", self._resolve(path))
+            return self._resolve(path) if step > after_step else None
+        is_other = self._at_start["model"] != self._model
+        _log.warning(
+            "a training in %s was stopped, but this replica cannot go on from there: %s",
+            self._file.parent,
+            "the model has other parameters now" if is_other else "its checkpoint is gone",
+        )
+        return None
+
+    def _write(self, step: int, path: str) -> None:
+        stamp, note = _stamp(path), self._read()
+        is_of_this_job = self._has_resumed or note != self._at_start
+        entries = self._intact(note) if is_of_this_job else []
+        if stamp is None or (note != self._at_start and entries and entries[0][0] > step):
+            return
+        if "://" not in path:  # another machine may have the folder elsewhere
+            path = os.path.relpath(path, self._file.parent)
+        # The framework may remove a checkpoint before the next one is noted here.
+        entries = [[step, path, stamp], *[each for each in entries if each[1] != path][-1:]]
+        note = {"model": self._model, "rates": self._rates, "checkpoints": entries}
+        try:
+            self._file.parent.mkdir(parents=True, exist_ok=True)
+            write_note(self._file, note, secrets.randbits(32))
+        except OSError as error:
+            _log.error("to resume, the script must pass %s to the Trainer: %s", path, error)
+
+
+def scale_rates(factors: Sequence[float], optimizers: Iterable[Any], schedulers: Any) -> None:
+    """`factors` has one number for all groups of parameters, or one for each."""
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    if len(set(factors)) == 1:
+        factors = [factors[0]] * len(groups)
+    factor_of = {id(group): factor for group, factor in zip(groups, factors)}
+    for group, factor in zip(groups, factors):
+        for key in group.keys() & {"lr", "initial_lr", "max_lr", "min_lr"}:
+            group[key] = group[key] * factor
+    pending = list(schedulers) if factors else []
+    while pending:
+        scheduler = pending.pop()
+        scheduler = getattr(scheduler, "scheduler", scheduler)  # inside accelerate's wrapper
+        pending += getattr(scheduler, "_schedulers", ())
+        for name in vars(scheduler).keys() & {"base_lrs", "max_lrs", "_last_lr"}:
+            pairs = zip(getattr(scheduler, name), scheduler.optimizer.param_groups)
+            setattr(scheduler, name, [rate * factor_of.get(id(each), 1) for rate, each in pairs])
+
+
+def first_rates(optimizers: Iterable[Any]) -> list[float]:
+    """Of each group of parameters, before any schedule."""
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    return [float(group.get("initial_lr", group.get("lr")) or 0) for group in groups]
+
+
+def _describe(name: str, parameter: torch.Tensor) -> tuple[str, tuple[int, ...]]:
+    is_lazy = isinstance(parameter, torch.nn.parameter.UninitializedParameter)
+    return name, () if is_lazy else tuple(parameter.shape)
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:12]
+
+
+def _stamp(path: str) -> str | None:
+    """Tells a checkpoint from a later one of the same name. None: it is gone, or incomplete."""
+    if "://" in path:
+        return ""
+    try:
+        with open(
+            os.path.join(path, "trainer_state.json") if os.path.isdir(path) else path, "rb"
+        ) as file:
+            return _digest(file.read(_STAMP_BYTES))
+    except OSError:
+        return None

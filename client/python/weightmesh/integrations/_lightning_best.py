@@ -1,0 +1,52 @@
+"""The end of a Lightning run, at which the replicas compare their best checkpoints."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import os
+from typing import Any
+
+import torch
+
+from ._member import BEST_NAME, Member
+
+_log = logging.getLogger("weightmesh")
+
+
+def take_best(trainer: Any, saver: Any, member: Member) -> None:
+    """Gives a joiner a file with the run's best model. The module keeps the last weights."""
+    module = trainer.lightning_module
+    if member.mesh.replicas() < 2:
+        return
+    last = {
+        name: value.to("cpu", copy=True) if isinstance(value, torch.Tensor) else value
+        for name, value in module.state_dict().items()
+    }
+    try:
+        sign = 1 if saver.mode == "max" else -1
+        has_own = trainer.is_global_zero and _load_best(trainer, saver)
+        own = sign * float(saver.best_model_score) if has_own else None
+        better = member.take_best(own)
+        if better is not None:
+            name = f"{BEST_NAME}-{saver.monitor.replace('/', '-')}{saver.FILE_EXTENSION}"
+            saver.best_model_path = os.path.join(saver.dirpath, name)
+            saver.best_model_score = torch.tensor(sign * better)
+            trainer.save_checkpoint(saver.best_model_path, weights_only=True)
+    finally:
+        module.load_state_dict(last)
+
+
+def _load_best(trainer: Any, saver: Any) -> bool:
+    if saver.best_model_score is None or not saver.best_model_path:
+        return False
+    load = trainer.strategy.checkpoint_io.load_checkpoint
+    # The Trainer has written this file itself, and its hyperparameters may be any objects.
+    takes_flag = "weights_only" in inspect.signature(load).parameters
+    try:
+        found = load(saver.best_model_path, **({"weights_only": False} if takes_flag else {}))
+    except OSError as error:
+        _log.warning("the best checkpoint cannot be offered to the other replicas: %s", error)
+        return False
+    trainer.lightning_module.load_state_dict(found["state_dict"], strict=False)
+    return True

@@ -1,0 +1,63 @@
+"""How a Lightning Trainer ends at a signal, and finds its checkpoint at the next start."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import os
+import signal
+import sys
+from typing import Any, Callable
+
+from .._checkpoint.signals import is_main_thread
+from .._ranks.process_group import world_ranks
+from ._bookmark import Bookmark
+
+
+def bookmark_for(trainer: Any, run_id: str, keep: Callable[[Bookmark], None]) -> None:
+    """For the hook `setup`. No hook can change the checkpoint of a fit, so this replaces the method
+    that reads it, for one call. That call gives the fit's bookmark to keep()."""
+    if any(getattr(each, "_early_exit", False) for each in trainer.callbacks):
+        return  # a Tuner's search
+    connector = trainer._checkpoint_connector
+    vars(connector).pop("resume_start", None)
+    # Lightning is about to fill in a missing dirpath, with a folder that is new at each start.
+    given = getattr(trainer.checkpoint_callback, "dirpath", None)
+    given = vars(trainer).setdefault("_weightmesh_dirpath", given)
+    is_own = given is not None and "://" not in str(given)
+    folder = str(given if is_own else trainer.default_root_dir)
+    name = run_id if is_own else f"{run_id} {os.path.basename(sys.argv[0] if sys.argv else '')}"
+
+    def resume_start(checkpoint_path: Any = None, *arguments: Any, **named: Any) -> None:
+        del connector.resume_start
+        bookmark = Bookmark(folder, name, trainer.lightning_module, world_ranks(trainer.world_size))
+        keep(bookmark)
+        if not checkpoint_path and (checkpoint_path := bookmark.find(trainer.global_step)):
+            # The Trainer has written this file itself, and its hyperparameters may be any objects.
+            takes_flag = "weights_only" in inspect.signature(connector.resume_start).parameters
+            if takes_flag and not arguments and named.get("weights_only") is None:
+                named["weights_only"] = False
+        connector.resume_start(checkpoint_path, *arguments, **named)
+
+    connector.resume_start = resume_start
+
+
+def take_sigterm(trainer: Any) -> None:
+    """Removes Lightning's handler. That ends without a checkpoint, and with exit code 0."""
+    present, connector = signal.getsignal(signal.SIGTERM), trainer._signal_connector
+    if is_main_thread() and type(present).__module__ == type(connector).__module__:
+        before = connector._original_handlers.get(signal.SIGTERM)
+        signal.signal(signal.SIGTERM, before if callable(before) else signal.SIG_DFL)
+
+
+def make_exit(trainer: Any, code: int) -> SystemExit:
+    """A script may catch the exception that Lightning raises after SIGTERM."""
+    if code != 128 + signal.SIGTERM:
+        return SystemExit(code)
+    connector = trainer._signal_connector
+    connector.received_sigterm = True
+    package = type(connector).__module__.partition(".trainer.")[0]
+    end: SystemExit = importlib.import_module(f"{package}.utilities.exceptions").SIGTERMException(
+        code
+    )
+    return end

@@ -1,0 +1,84 @@
+"""Endings: what both callbacks do at a stop or a signal, and at the next start."""
+
+import contextlib
+import signal
+import time
+import types
+from unittest import mock
+
+from integrations.frameworks import ScriptedMesh
+
+from weightmesh._checkpoint import interrupt
+from weightmesh._native.replica import Request
+from weightmesh.integrations import _bookmark
+
+NINE = {"max_steps": 9}
+
+
+@contextlib.contextmanager
+def ending_in(kind):
+    """Yields a record, whose `error` must be of that kind afterwards. None: there is none."""
+    end = types.SimpleNamespace(error=None)
+    kinds = kind or ()
+    try:
+        yield end
+    except kinds as error:
+        end.error = error
+    assert (end.error is None) == (kind is None), f"the training has not raised {kind}"
+
+
+class Endings:
+    """For a test with `scripted`, `before_step(step, act)` and CTRL_C, which `fit` then raises."""
+
+    def start_anew(self, settings=NINE, mesh=None, **more):
+        """As a new process."""
+        _bookmark._finished.clear()
+        usual = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL}
+        for number, handler in usual.items():
+            self.addCleanup(signal.signal, number, signal.signal(number, handler))
+        return self.scripted(mesh or ScriptedMesh(), settings, **more)
+
+    def cut_short(self, number, ends=SystemExit, **more):
+        """In step 5."""
+        mesh, sender = ScriptedMesh(), self.before_step(5, lambda: signal.raise_signal(number))
+        with self.assertLogs("weightmesh", "WARNING"):
+            found = self.start_anew(mesh=mesh, callbacks=[sender], ends=ends, **more)
+        self.assertEqual(mesh.agreed, [])
+        return found
+
+    def assert_goes_on(self, folder, step, **more):
+        """And the finished job's folder does not change the next one."""
+        found = self.start_anew(folder=folder, **more)
+        self.assertEqual(list(found.steps), list(range(step + 1, 10)))
+        self.assertEqual(list(folder.glob(".weightmesh-stopped*")), [])
+        return found
+
+    def test_the_same_script_goes_on_after_a_stop_and_starts_anew_after_the_end(self):
+        mesh = ScriptedMesh(requests={5: Request(1, stops=True)})
+        with self.assertLogs("weightmesh", "WARNING"):
+            stopped = self.start_anew(mesh=mesh, ends=SystemExit)
+        self.assertEqual(stopped.error.code, 80)
+        resumed = self.assert_goes_on(stopped.folder, 5)
+        self.assertEqual(resumed.steps[9], self.assert_goes_on(stopped.folder, 0).steps[9])
+
+    def test_the_same_script_goes_on_after_a_signal(self):
+        found = self.cut_short(signal.SIGTERM)
+        self.assertEqual(found.error.code, 143)
+        self.assertEqual(signal.getsignal(signal.SIGTERM), signal.SIG_DFL)
+        self.assert_goes_on(found.folder, 5)
+        self.assert_goes_on(self.cut_short(signal.SIGINT, self.CTRL_C).folder, 5)
+
+    def test_ctrl_c_in_a_step_that_hangs_saves_the_steps_before(self):
+        hang = self.before_step(5, lambda: signal.raise_signal(signal.SIGINT) or time.sleep(600))
+        with mock.patch.multiple(interrupt, _PATIENCE_SECONDS_MIN=0, _PATIENCE_STEPS=0):
+            found = self.start_anew(callbacks=[hang], ends=self.CTRL_C)
+        self.assert_goes_on(found.folder, 4)
+
+    def test_an_edited_learning_rate_takes_effect(self):
+        found = self.assert_goes_on(self.cut_short(signal.SIGTERM).folder, 5, rate=0.01)
+        self.assertAlmostEqual(self.rate_in(found, 7), self.rate_in(self.start_anew(rate=0.01), 7))
+
+    def test_another_training_in_the_same_folder_does_not_take_the_checkpoint(self):
+        folder = self.cut_short(signal.SIGTERM, options={"run_id": "stopped"}).folder
+        self.assertEqual(len(self.start_anew({"max_steps": 2}, folder=folder).steps), 2)
+        self.assert_goes_on(folder, 5, options={"run_id": "stopped"})
