@@ -20,6 +20,8 @@ add_library(weightmesh_client_objects OBJECT
   src/course/interval_choice.cc
   src/course/loss_curve.cc
   src/course/pace.cc
+  src/course/step_pace.cc
+  src/course/step_times.cc
   src/course/step_tracker.cc
   src/course/sync_planner.cc
   src/course/whole_model_planner.cc

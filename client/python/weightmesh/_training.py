@@ -204,6 +204,7 @@ class Training:
                 outcome, shared = self._outcome(result, asks_again=False)
                 yield course.describe(**outcome)  # it finds the step
                 yield self._follow(result, shared, step_before, in_step, train_seconds)  # it plans
+                self._state.skip(course.plan.skipped)  # a slow replica may sit the next stride out
                 if outer and (result.rejoined or result.fell_behind or result.healed or not result.arrived):
                     outer.forget()  # there was no average of weights of one age
                 if outer and course.plan.has_outer_step and (result.rejoined or result.segments):

@@ -13,13 +13,10 @@ namespace {
 // The warm-up phase lasts this many steps, or this many times as long as the learning rate rises.
 constexpr uint64_t kWarmUpPhaseSteps = 240;
 constexpr uint64_t kWarmUpPhaseFactor = 4;
-// "auto" compares the speed of its replicas over so many steps.
-constexpr uint64_t kAutoPaceSteps = 30;
 // A shorter step counts as this long, because its time is mostly noise.
 constexpr double kJudgedStepSeconds = 0.02;
 // The rounds of a global model only keep the replicas at one step. They are so rare that they take
-// little of the link, that nobody waits for one, and that a slow replica can skip steps between
-// them.
+// little of the link, and that nobody waits for one.
 constexpr double kEmptyRoundRoom = 2;
 constexpr double kEmptyRoundsOfExchange = 4;
 // The first rounds of a replica are slow. The median of this many ignores one of them.
@@ -35,7 +32,7 @@ uint64_t DivideUp(uint64_t dividend, uint64_t divisor) {
 
 uint64_t FragmentPlanner::LocalSteps() const {
   if (stride_.has_value()) return *stride_ * settings_.fragments;
-  return settings_.is_auto() ? kAutoPaceSteps : settings_.local_steps;
+  return settings_.is_auto() ? settings_.fragments : settings_.local_steps;
 }
 
 void FragmentPlanner::Load(uint64_t last_rise, bool lacks_record) {
@@ -85,8 +82,7 @@ void FragmentPlanner::MeasureRound(const weightmesh_event& event, double speed,
     if (settings_.is_auto()) {
       stride = std::max({kEmptyRoundRoom * event.transfer_seconds /
                              std::max(run_step_seconds, kJudgedStepSeconds),
-                         static_cast<double>(event.local_steps) / kEmptyRoundsOfExchange,
-                         speed < 1 && step_seconds >= kJudgedStepSeconds ? 1 / speed : 0});
+                         static_cast<double>(event.local_steps) / kEmptyRoundsOfExchange});
     }
     needs_[need_count_++ % needs_.size()] = stride / static_cast<double>(peers_in_flight_);
   }
@@ -143,7 +139,8 @@ void FragmentPlanner::ChooseStride(StepTracker& tracker) {
     auto needs = needs_;
     const size_t count = std::min<size_t>(need_count_, needs.size());
     std::ranges::sort(needs, std::greater());  // the unused places hold 0, and come last
-    choice.ReportNeed((needs[(count - 1) / 2] + needs[count / 2]) / 2, step, replicas_);
+    const double median = (needs[(count - 1) / 2] + needs[count / 2]) / 2;
+    choice.ReportNeed(std::max(median, step_need_), step, replicas_);
   }
   tracker.registers().Raise(MaxRegisters::kLocalSteps, choice.word());
 }

@@ -26,6 +26,8 @@ class FragmentPlanner {
   void Load(uint64_t last_rise, bool lacks_record);
   void RaiseLastRise(uint64_t step) { last_rise_ = std::max(last_rise_, step); }
   void BecomeJoined() { may_have_missed_rise_ = true; }
+  // One step of this replica needs a stride of so many steps.
+  void set_step_need(double steps) { step_need_ = steps; }
   // Whether Plan needs the last rise from the record of another replica.
   bool NeedsLastRise(const StepTracker& tracker) const;
   // Handles WEIGHTMESH_EVENT_MEASURED. `speed`: the share of the run's steps that this replica
@@ -70,6 +72,7 @@ class FragmentPlanner {
   uint64_t peers_in_flight_ = 1;
   std::array<double, 5> needs_ = {};  // a ring of the last rounds
   uint64_t need_count_ = 0;
+  double step_need_ = 0;
 };
 
 }  // namespace weightmesh::client

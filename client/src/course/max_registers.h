@@ -19,7 +19,7 @@ class MaxRegisters {
   enum Index : uint8_t {
     kConsensus,                    // 2 · (its step + 1), plus 1 when it is over
     kLocalSteps,                   // with fragments an IntervalChoice; otherwise see Proposal
-    kPace,                         // see pace.h
+    kPace,                         // see pace.h and step_pace.h
     kStop = WEIGHTMESH_MARKS - 1,  // 1: a replica has asked all to stop
   };
   using Values = std::span<const uint64_t, WEIGHTMESH_MARKS>;

@@ -16,9 +16,6 @@ constexpr double kStepSecondsMin = 0x1p-12;
 constexpr uint64_t kSearchExchanges = 8;
 // A smaller difference in speed is noise.
 constexpr double kSlowerMin = 1.2;
-constexpr double kEarlySlowerMin = 2;
-constexpr uint64_t kEarlySteps = 3;
-constexpr double kEarlySeconds = 0.2;
 
 }  // namespace
 
@@ -26,10 +23,7 @@ uint64_t Pace::Add(double seconds, uint64_t steps, uint64_t steps_min, uint64_t 
   if (steps == 0) return 0;
   summed_seconds_ += seconds;
   summed_steps_ += steps;
-  const bool ends_early = judges_early_ && step_seconds_[0] == 0 && summed_steps_ >= kEarlySteps &&
-                          summed_seconds_ >= kEarlySeconds;
-  if (summed_steps_ < steps_min && !ends_early) return 0;
-  whole_measurements_ += summed_steps_ >= steps_min ? 1 : 0;
+  if (summed_steps_ < steps_min) return 0;
   const double mean = summed_seconds_ / static_cast<double>(summed_steps_);
   step_seconds_ = {step_seconds_[1], std::max(mean, kStepSecondsMin)};
   summed_seconds_ = 0;
@@ -49,7 +43,7 @@ uint64_t Pace::Share(uint64_t word) {
   if (step_seconds_[0] == 0) return local_steps_;
   const auto level = static_cast<double>(std::min(level_, earlier_level_));
   const double slower = StepSeconds() / (kStepSecondsMin * std::exp2(level / kPaceLevelsADoubling));
-  if (slower < (whole_measurements_ < 2 ? kEarlySlowerMin : kSlowerMin)) return local_steps_;
+  if (slower < kSlowerMin) return local_steps_;
   const double share = std::nearbyint(static_cast<double>(local_steps_) / slower);
   return static_cast<uint64_t>(std::max(share, 1.0));
 }

@@ -21,16 +21,12 @@ class Pace {
   // not count as slowness.
   uint64_t Share(uint64_t word);
 
-  // The first measurements may have few steps, and then show only a much slower replica.
-  void JudgeEarly() { judges_early_ = true; }
   uint64_t local_steps() const { return local_steps_; }
 
  private:
   double StepSeconds() const;
 
   uint64_t local_steps_;
-  bool judges_early_ = false;
-  uint64_t whole_measurements_ = 0;
   double summed_seconds_ = 0;
   uint64_t summed_steps_ = 0;
   std::array<double, 2> step_seconds_ = {};  // of the last two measurements; 0: none

@@ -22,6 +22,13 @@ class StrideCounter {
     return steps;
   }
 
+  // For a caller that decides by itself. The trainer has taken `taken` of these steps.
+  void Pass(uint64_t steps, uint64_t taken) {
+    passed_ += steps;
+    taken_ += taken;
+  }
+
+  uint64_t left() const { return length_ - std::min(length_, passed_); }
   bool is_over() const { return passed_ >= length_; }
   uint64_t length() const { return length_; }
   uint64_t share() const { return share_; }

@@ -70,7 +70,8 @@ Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
       break;
     case WEIGHTMESH_EVENT_BEFORE_ROUND: {
       Pace pace = pace_;  // the processes of a replica measure different times
-      offered_[MaxRegisters::kPace] = AddToPace(event.train_seconds, &pace);
+      offered_[MaxRegisters::kPace] = settings_.is_auto() ? step_pace_.Offer(PaceRound())
+                                                          : AddToPace(event.train_seconds, &pace);
       break;
     }
     case WEIGHTMESH_EVENT_BEFORE_CONSENSUS:
@@ -96,6 +97,9 @@ Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
 bool SyncPlanner::FollowCalls(weightmesh_event* event) {
   if (event->kind == WEIGHTMESH_EVENT_BEFORE_ROUND && calls_.is_due) {
     calls_.step_seconds = {calls_.step_seconds[1], calls_.step_seconds[2], event->train_seconds};
+  }
+  if (event->kind == WEIGHTMESH_EVENT_MEASURED && calls_.is_due) {
+    step_pace_.AddStep(event->train_seconds);
   }
   event->train_seconds += calls_.seconds;
   if (event->kind < WEIGHTMESH_EVENT_AFTER_ENTRY) return false;
@@ -177,18 +181,30 @@ void SyncPlanner::Resume(uint64_t step, const weightmesh_record* record) {
 }
 
 void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
-  const uint64_t left =
-      event.has_stop != 0 ? event.stop - std::min(event.stop, tracker_.step()) : 1;
-  const uint64_t steps = stride_.CountStep(left);
+  has_stop_ = event.has_stop != 0;
+  const uint64_t left = has_stop_ ? event.stop - std::min(event.stop, tracker_.step()) : 1;
+  uint64_t steps = 1;
+  if (settings_.is_auto()) {
+    if (has_stop_)
+      steps = step_pace_.CountStep(std::max<uint64_t>(std::min(left, stride_.left()), 1));
+    stride_.Pass(steps, 1);
+    calls_.speed = has_stop_ ? 1 / step_pace_.slowness() : 1;
+    if (steps > 1) NoteSlowness(std::lround(100 * calls_.speed), 100, decision);
+  } else {
+    steps = stride_.CountStep(left);
+    if (steps > 1) NoteSlowness(stride_.share(), stride_.length(), decision);
+  }
   tracker_.set_step(tracker_.step() + steps);
-  run_steps_ = std::max(event.run_steps, event.has_stop != 0 ? event.stop : 0);
+  run_steps_ = std::max(event.run_steps, has_stop_ ? event.stop : 0);
   decision->skipped = steps - 1;
   calls_.is_due = settings_.is_auto();
   calls_.keeps_round = calls_.is_due && !stride_.is_over();
-  if (steps == 1 || has_logged_slowness_) return;
-  has_logged_slowness_ = true;
-  decision->notice = "this replica is slower than others, so it takes " +
-                     std::to_string(stride_.share()) + " of " + std::to_string(stride_.length()) +
+}
+
+void SyncPlanner::NoteSlowness(uint64_t share, uint64_t steps, Decision* decision) {
+  if (std::exchange(has_logged_slowness_, true)) return;
+  decision->notice = "this replica is slower than others, so it takes " + std::to_string(share) +
+                     " of " + std::to_string(steps) +
                      " local steps, and skips the rest. Every schedule must follow the run's step: "
                      "in Python that is mesh.steps, and the schedulers in `state` do so";
 }
@@ -246,17 +262,38 @@ void SyncPlanner::PlanStride(const weightmesh_event& event, Decision* decision) 
                            !settings_.warm_up_end.has_value() && event.has_asked == 0;
   if (decision->wants_record) return;
   replicas_ = event.replicas;
+  if (settings_.is_auto()) return PlanEmptyRound(event, decision);
   if (tracker_.last().is_round()) AddToPace(event.train_seconds, &pace_);
   const uint64_t share = pace_.Share(tracker_.registers()[MaxRegisters::kPace]);
   const double speed = static_cast<double>(share) / static_cast<double>(pace_.local_steps());
-  calls_.speed = speed;
   stride_ = has_fragments() ? fragments_.Plan(event, speed, stride_.taken(), tracker_, decision)
                             : whole_model_.Plan(event, share, tracker_, decision);
 }
 
+// The trainer's loop must see the step that leads to its stop or to a consensus.
+void SyncPlanner::PlanEmptyRound(const weightmesh_event& event, Decision* decision) {
+  const bool is_round = tracker_.last().is_round();
+  if (is_round) {
+    step_pace_.EndRound(PaceRound(), tracker_.registers()[MaxRegisters::kPace],
+                        event.has_arrived != 0);
+  }
+  fragments_.set_step_need(has_stop_ ? step_pace_.NeededStride() : 0);
+  stride_ = fragments_.Plan(event, calls_.speed, stride_.taken(), tracker_, decision);
+  const uint64_t steps = stride_.length();
+  const bool may_skip = is_round && event.has_stop != 0 && tracker_.step() + steps < event.stop &&
+                        !tracker_.has_joined() && !tracker_.ConsensusIsDue();
+  if (!may_skip || !step_pace_.SitsOut(steps)) return;
+  stride_.Pass(steps, 0);
+  tracker_.set_step(tracker_.step() + steps);
+  decision->skipped = steps;
+}
+
+StepPace::Round SyncPlanner::PaceRound() const {
+  return {tracker_.step(), fragments_.LocalSteps() / settings_.fragments, replicas_};
+}
+
 uint64_t SyncPlanner::AddToPace(double seconds, Pace* pace) const {
   if (!has_fragments() && !whole_model_.has_begun()) return 0;
-  if (settings_.is_auto()) pace->JudgeEarly();
   return pace->Add(seconds, stride_.taken(), has_fragments() ? pace->local_steps() : 1,
                    tracker_.step());
 }

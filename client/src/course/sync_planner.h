@@ -11,6 +11,7 @@
 #include "client/src/course/fragment_planner.h"
 #include "client/src/course/pace.h"
 #include "client/src/course/step_calls.h"
+#include "client/src/course/step_pace.h"
 #include "client/src/course/whole_model_planner.h"
 
 namespace weightmesh::client {
@@ -45,6 +46,10 @@ class SyncPlanner {
   void WarnOfFewExchanges(Decision* decision);
   void Follow(const weightmesh_event& event, Decision* decision);
   void PlanStride(const weightmesh_event& event, Decision* decision);
+  // The same for a global model.
+  void PlanEmptyRound(const weightmesh_event& event, Decision* decision);
+  StepPace::Round PaceRound() const;
+  void NoteSlowness(uint64_t share, uint64_t steps, Decision* decision);
   // Counts the steps since the last round in `pace`. Returns Pace::Add.
   uint64_t AddToPace(double seconds, Pace* pace) const;
   MaxRegisters RegistersToSend() const;
@@ -60,10 +65,12 @@ class SyncPlanner {
   StrideCounter stride_;
   StepCalls calls_;  // of a global model
   Pace pace_;
+  StepPace step_pace_;  // in its place, with a global model
   // Sent with the next call only. If that reaches no other replica, these values are forgotten.
   MaxRegisters offered_;
   uint64_t replicas_ = 0;
   uint64_t run_steps_ = 0;  // the length of the run; 0: unknown
+  bool has_stop_ = false;   // the last step
   bool has_logged_slowness_ = false;
   bool has_judged_length_ = false;
 };

@@ -1,0 +1,42 @@
+// StepTimes: how long a replica's steps take at present, from the times of its last steps. Pure.
+//
+// One or two long steps, such as an evaluation, are no change of speed, and neither is noise. After
+// a lasting change the earlier steps are forgotten, so the estimate follows within a few steps.
+#pragma once
+
+#include <array>
+#include <cstddef>
+#include <cstdint>
+
+namespace weightmesh::client {
+
+class StepTimes {
+ public:
+  static constexpr size_t kKept = 60;
+
+  void Add(double seconds);
+
+  // 0 until there are enough steps.
+  double Usual() const { return usual_; }
+  // The same, but a rise of the speed counts only slowly. Others measure themselves against this.
+  double Cautious() const;
+  // The shortest of the last few steps. It follows a gradual slowdown sooner than Usual does.
+  double RecentLeast() const;
+  // The steps since the last change, at most kKept.
+  size_t steady_steps() const { return steady_steps_; }
+  bool is_full() const { return count_ >= kKept; }
+
+ private:
+  double At(size_t age) const { return seconds_[(count_ - 1 - age) % kKept]; }
+  double Estimate(size_t steps) const;
+  double SteadyMedian() const;
+  // Returns how many of the last steps show a change; 0: there is none.
+  size_t FindChange() const;
+
+  std::array<double, kKept> seconds_ = {};  // a ring
+  uint64_t count_ = 0;
+  size_t steady_steps_ = 0;
+  double usual_ = 0;
+};
+
+}  // namespace weightmesh::client
