@@ -1,6 +1,7 @@
 // Takes samples of two updates.
 #include "client/src/global/batch_watch.h"
 
+#include <algorithm>
 #include <tuple>
 
 namespace weightmesh::client::global {
@@ -9,11 +10,42 @@ namespace {
 constexpr uint32_t kBatchSamplesMax = 512;
 // A segment that has had no exchange here for so many steps has another owner.
 constexpr uint64_t kWatchedStepsMax = 2000;
+// Different batches may give equal updates if only weight decay moves the weights, or if Adam's
+// first step follows a gradient whose signs are plain. Chance does not repeat so many changes of
+// sign.
+constexpr size_t kSignChangesMin = 48;
+
+// With short steps only a run's first updates are of one step, and those are equal in every bit.
+bool HasEqualUpdates(const Reduction& reduction) {
+  const auto equal = std::ranges::adjacent_find(
+      reduction.updates, [](const Message& a, const Message& b) { return *a.code == *b.code; });
+  if (equal == reduction.updates.end()) return false;
+  const Segment& segment = *reduction.segment;
+  const std::vector<PieceCode> codes = PiecesOf(segment, *equal->code);
+  const std::vector<float> moves = DecodeSegment(segment, *equal->code);
+  size_t changes = 0;
+  size_t moved = 0;
+  size_t growing = 0;
+  float last = 0;
+  for (size_t k = 0; k < codes.size(); ++k) {
+    const Piece& piece = segment.pieces[k];
+    if ((codes[k].flags() & kPlain) != 0) continue;
+    for (size_t i = piece.first; i < piece.first + piece.size(); ++i) {
+      if (moves[i] == 0) continue;
+      ++moved;
+      growing += (moves[i] > 0) == (reduction.global[i] > 0) ? 1 : 0;
+      changes += (std::exchange(last, moves[i]) > 0) != (moves[i] > 0) ? 1 : 0;
+    }
+  }
+  return changes >= kSignChangesMin && growing >= moved / 3;
+}
 
 }  // namespace
 
 void BatchWatch::See(const Reduction& reduction) {
-  if (reduction.step.is_sum()) return;
+  if (has_found_) return;
+  has_found_ = reduction.step.meeting == 0 && HasEqualUpdates(reduction);
+  if (has_found_ || reduction.step.is_sum()) return;
   if (watched_ == nullptr || reduction.step.step > watched_at_ + kWatchedStepsMax)
     watched_ = reduction.segment;
   if (watched_ != reduction.segment || reduction.updates.size() < 2 || reduction.step.meeting != 0)
@@ -42,7 +74,7 @@ void BatchWatch::See(const Reduction& reduction) {
       watch_.See(piece.number, {before, published, pulls});
     }
   }
-  has_finding_ |= watch_.EndRound({});
+  has_found_ = watch_.EndRound({});
 }
 
 }  // namespace weightmesh::client::global

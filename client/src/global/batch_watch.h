@@ -13,13 +13,14 @@ class BatchWatch {
  public:
   void See(const Reduction& reduction);
   // True, once, if the replicas train on the same batches.
-  bool TakeFinding() { return std::exchange(has_finding_, false); }
+  bool TakeFinding() { return has_found_ && !std::exchange(is_taken_, true); }
 
  private:
   SameDataWatch watch_{{}};
   const Segment* watched_ = nullptr;  // one is enough
   uint64_t watched_at_ = 0;           // the step of its last exchange
-  bool has_finding_ = false;
+  bool has_found_ = false;
+  bool is_taken_ = false;
 };
 
 }  // namespace weightmesh::client::global

@@ -75,6 +75,27 @@ class SameData(MeshTest):
             with self.subTest(options):
                 self.assertEqual(self.count_in(work, f"later {options}", options), 2)
 
+    def count_after_one_equal_move(self, run_id: str, move: Any) -> int:
+        """With short steps, only the first updates of "auto" are sure to be of the same step."""
+
+        def work(mesh: Any, model: dict[str, Any]) -> None:
+            own = numpy.random.default_rng(mesh.seed)
+            for step in range(30):
+                for value in model.values():
+                    value += 1e-3 * (move(value) if step == 0 else own.normal(size=1000))
+                self.clock.seconds += 1000  # beside such a step every wait is short
+                mesh.step()
+
+        return self.count_in(work, run_id, {"local_steps": "auto"})
+
+    def test_with_auto_the_first_update_is_enough(self) -> None:
+        signs = numpy.random.default_rng(1).choice([-1, 1], 1000)
+        self.assertGreater(self.count_after_one_equal_move("same", lambda _: signs), 0)
+
+    def test_weight_decay_and_a_plain_gradient_are_equal_with_any_batches(self) -> None:
+        self.assertEqual(self.count_after_one_equal_move("decay", lambda value: -value), 0)
+        self.assertEqual(self.count_after_one_equal_move("plain", lambda _: 1), 0)
+
     def test_different_batches_raise_no_alarm(self) -> None:
         for options in SETTINGS:
             with self.subTest(options):
