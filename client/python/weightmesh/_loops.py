@@ -3,11 +3,46 @@
 from __future__ import annotations
 
 import contextlib
+import logging
+from time import monotonic
 from typing import Any, Generator, Iterator
 
 from ._checkpoint.keeper import NoKeeper
 from ._checkpoint.saver import Stop
+from ._model.samples import are_equal
 from ._state.epochs import EpochSchedules
+
+_log = logging.getLogger("weightmesh")
+
+# A loop without a step is reported after so many turns, or after so many seconds if it trains.
+_IDLE_TURNS_MAX = 1000
+_IDLE_SECONDS_MAX = 5
+_TRAINING_TURNS_MIN = 3
+
+
+class _StepWatch:
+    """Notices a loop that never calls Mesh.step. To accumulate gradients, a loop may take several
+    turns for one step, but then its weights stay as they are."""
+
+    def __init__(self) -> None:
+        self._began_at = monotonic()
+        self._turns = self._training_turns = 0
+        self._sample: list[Any] | None = None
+
+    def has_warned(self, mesh: Any) -> bool:
+        """Call it after each turn without a step."""
+        self._turns += 1
+        if monotonic() >= self._began_at + _IDLE_SECONDS_MAX:
+            before, self._sample = self._sample, mesh._weights.sample(is_after_call=False)
+            self._training_turns += before is not None and not are_equal(before, self._sample)
+        if self._turns < _IDLE_TURNS_MAX and self._training_turns < _TRAINING_TURNS_MIN:
+            return False
+        _log.warning(
+            "the loop has repeated step %d for %d turns, and nothing is synced, because only "
+            "mesh.step() moves it on. Call that after optimizer.step()",
+            *(mesh.steps, self._turns),
+        )
+        return True
 
 
 class Loops:
@@ -18,8 +53,10 @@ class Loops:
         self.stop: int | None = None  # of the present loop; None: the script counts its steps
         self.reached: Stop | None = None  # the end of the last loop, until the next step
         self._is_overrun = False
+        self._awaits_first_step = True  # and has not warned of that
 
     def note_step(self, step: int) -> None:
+        self._awaits_first_step = False
         if self.reached is not None and self.stop is None:
             self._schedules.forget_load()
         self._schedules.note_step(step)
@@ -52,7 +89,7 @@ class Loops:
         self, mesh: Any, last_stop: int, stop: int, total: int | None, is_epoch: bool
     ) -> Generator[int, None, int]:
         """Returns their number."""
-        turns = 0
+        turns, watch = 0, _StepWatch()
         if mesh.steps < stop:
             self._schedules.begin_loop(mesh.steps, last_stop)
         try:
@@ -60,6 +97,8 @@ class Loops:
                 self.stop, turns = stop, turns + 1
                 self._keeper.before_turn()
                 yield mesh.steps
+                if self._awaits_first_step and watch.has_warned(mesh):
+                    self._awaits_first_step = False
         finally:
             self.stop = None
         self._end(mesh, Stop(stop, turns, self._is_overrun), total, is_epoch)
