@@ -118,7 +118,8 @@ WEIGHTMESH_API weightmesh_status weightmesh_course_enter(const weightmesh_course
  *
  * `stop` is the step at which the trainer's loop ends. Up to there a replica that is slow or has
  * paused skips steps, so compute the learning rate from weightmesh_plan.step. With 0 the trainer
- * counts by itself, and only a join moves the step. "auto" also takes it for the run's length. */
+ * counts by itself, and only a join moves the step. After such a jump the step stays where the
+ * others have stopped, for as many calls. "auto" also takes `stop` for the run's length. */
 WEIGHTMESH_API weightmesh_status weightmesh_course_step(weightmesh_handle* handle,
                                                         const weightmesh_weights* weights,
                                                         uint64_t stop, weightmesh_round* result);
@@ -168,7 +169,7 @@ typedef enum weightmesh_event_kind {
   WEIGHTMESH_EVENT_BEFORE_ROUND = 6,     /* train_seconds */
   WEIGHTMESH_EVENT_BEFORE_CONSENSUS = 7, /* has_stop, stop */
   /* These three read the fields from has_stop to marks. With `rejoined`, `record` is that of
-   * another replica, or NULL. */
+   * another replica, or NULL. A round without a heard_step also reads `replicas`. */
   WEIGHTMESH_EVENT_AFTER_ENTRY = 8,
   WEIGHTMESH_EVENT_AFTER_ROUND = 9,
   WEIGHTMESH_EVENT_AFTER_CONSENSUS = 10,

@@ -57,6 +57,7 @@ class Training:
         self._rates = Rates()
         self._agreement = None  # the transfer_id and the size of the last consensus that succeeded
         self._united = None  # the result of `unite` since then
+        self._counted_from = 0  # the step before the trainer's last one
         self._shares = 0
         self._share_at = 0.0
         options = replica.options
@@ -164,7 +165,7 @@ class Training:
 
     def step(self, loss, stop: int | None) -> Result:
         """One step of the trainer. On a slow replica it may stand for several steps of the run."""
-        course, results = self.course, []
+        course, results, self._counted_from = self.course, [], self.course.step
         fields = {"run_steps": int(min(max(self.run_steps, 0), STEP_MAX)), **self._read_loss(loss)}
         self._drive(Kind.STEP, self._round_stages(results, in_step=True), stop, **fields)
         if not results:
@@ -173,6 +174,8 @@ class Training:
         elif course.is_auto:
             self._sample = self._weights.sample(is_after_call=True)
         result = functools.reduce(_summed, results) if results else _NO_EXCHANGE
+        if result.rejoined and stop is None:
+            self._state.prepare_rewind()
         if results and result.in_mesh:
             self._rates.judge(course)
         if result.in_mesh and (monotonic() >= self._share_at or results and self._shares < _FIRST_SHARES):
@@ -182,7 +185,7 @@ class Training:
     def _follow_count(self) -> None:
         """The course has counted a step."""
         course = self.course
-        self._state.skip(course.plan.skipped)
+        self._state.skip(course.step - self._counted_from - 1)
         self.standing.step = course.step
         if self._rates.is_due(course.step) and self._weights.optimizers is not None:
             self._rates.tell(self._weights.optimizers.rate(), course)
@@ -281,8 +284,6 @@ class Training:
         return is_equal, result.is_early
 
     def _consensus_stages(self, result: Result, shared: Saved | None, step_before: int):
-        if not result.rejoined and self.course.step < step_before:
-            self._state.skip(self.course.step - step_before)
         yield self._follow(result, shared, step_before)
 
     def take_best(self, score: float | None) -> bool:
@@ -346,6 +347,8 @@ class Training:
             newest = max(filter(None, replica.on_all(lambda: shared)), key=lambda one: one["step"], default=None)
         fields = {name: getattr(result, name) for name in ("in_mesh", "rejoined", "rounds_before", "round", "step")}
         fields.update(record=newest, has_founded=bool(result.start_id), heard_step=result.heard, marks=tuple(result.marks))
+        if result.round and not result.heard:
+            fields["replicas"] = min(replica.on_all(lambda: replica.totals.replicas))
         return fields, shared
 
     def _follow(
@@ -353,7 +356,10 @@ class Training:
     ) -> None:
         """Takes the step and the state that go with the weights after a call."""
         course = self.course
-        self._state.skip(course.plan.skipped)
+        goes_back = course.step < step_before and not (result.rejoined or is_entry)
+        self._state.skip(course.step - step_before if goes_back else course.plan.skipped)
+        if goes_back and in_step:  # the steps beyond the run's end must not rank its checkpoint
+            self.standing.note_replaced()
         self._follow_standing(result, is_entry)
         if result.rejoined:
             self._replica.on_all(lambda: self._handover.take(shared, course.step, in_step))
@@ -371,7 +377,7 @@ class Training:
             self._replica.options.outside_steps = 0
         if result.rejoined:
             standing.note_replaced()
-        standing.follow(self.course.step, result.shared_step, result.is_apart or not result.in_mesh)
+        standing.follow(self.course.step, min(result.shared_step, self.course.step), result.is_apart or not result.in_mesh)
         if is_entry or standing.is_apart != was_apart:
             announce(standing)
 

@@ -133,7 +133,8 @@ Status CourseCalls::Step(const weightmesh_weights* weights, uint64_t stop,
     plan_ = planner_.Plan();
     return status;
   }
-  plan_.skipped = result->rejoined != 0 ? 0 : plan_.step - before.Plan().step - 1;
+  plan_.skipped =
+      result->rejoined != 0 ? 0 : plan_.step - std::min(plan_.step, before.Plan().step + 1);
   if (Clock::now() >= share_at_) ShareRecord();
   warning_ = std::exchange(pending_, "");
   result->warning = warning_.empty() ? nullptr : warning_.c_str();

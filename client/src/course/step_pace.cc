@@ -104,8 +104,7 @@ bool StepPace::SitsOut(uint64_t stride) {
   const auto steps = static_cast<double>(stride);
   const bool is_put_off =
       slowness_ > kStridesAheadMax * steps && rounds_sat_out_ < kRoundsSatOutMax;
-  if (NeededStride() == 0 || silent_rounds_ > 0 || (owed_steps_ < steps && !is_put_off))
-    return false;
+  if (NeededStride() == 0 || (owed_steps_ < steps && !is_put_off)) return false;
   owed_steps_ = std::max(owed_steps_ - steps, 0.0);
   ++rounds_sat_out_;
   return true;

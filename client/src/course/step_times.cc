@@ -14,6 +14,8 @@ constexpr double kFirstEstimateSeconds = 0.4;
 // differ by these seconds, and by the time of as many steps.
 constexpr size_t kChangeSteps = 3;
 constexpr double kChangeSeconds = 2;
+// A smaller rise of the speed can wait for the estimate.
+constexpr double kFasterMin = 1.1;
 
 }  // namespace
 
@@ -55,7 +57,8 @@ double StepTimes::SteadyMedian() const {
 
 // Some scripts take many short steps after a long one. So short steps are compared with the median.
 size_t StepTimes::FindChange() const {
-  const double median = SteadyMedian();
+  const bool may_be_faster = std::max({At(0), At(1), At(2)}) * kFasterMin < usual_;
+  const double median = may_be_faster ? SteadyMedian() : 0;
   double least = INFINITY;
   double most = 0;
   for (size_t steps = 1; steps < steady_steps_; ++steps) {

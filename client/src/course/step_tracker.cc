@@ -2,11 +2,30 @@
 #include "client/src/course/step_tracker.h"
 
 #include <algorithm>
+#include <utility>
 
 namespace weightmesh::client {
 
 // A joiner's first round is at most this many rounds away, whatever its daemon reports.
 constexpr uint64_t kRoundsBeforeMax = 4096;
+
+// A smaller surplus is not worth a notice.
+constexpr uint64_t kToldSurplusMin = 16;
+
+void StepTracker::Count(uint64_t steps, bool has_stop, Decision* decision) {
+  counts_itself_ = !has_stop;
+  if (has_stop) surplus_ = {};
+  const uint64_t before = std::exchange(step_, surplus_.Limit(step_ + steps));
+  if (step_ > before || surplus_.steps() < kToldSurplusMin ||
+      std::exchange(has_told_surplus_, true))
+    return;
+  decision->notice =
+      "the other replicas have stopped at step " + std::to_string(step_) +
+      ", and this one has jumped over steps that its loop still counts. So its step "
+      "and its schedulers stay there for up to " +
+      std::to_string(surplus_.steps()) +
+      " more turns. To end with the others, loop over mesh.until; in C give the stop";
+}
 
 bool StepTracker::ConsensusIsDue() const {
   return !registers_.consensus_is_over() && registers_.consensus_step() > own_consensus_;
@@ -36,6 +55,7 @@ void StepTracker::ReceiveRegisters(const weightmesh_event& event) {
 void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uint64_t steps_taken,
                          Decision* decision) {
   const bool is_round = event.kind == WEIGHTMESH_EVENT_AFTER_ROUND;
+  const uint64_t step_before = step_;
   uint64_t known_round_step = 0;
   if (event.rejoined != 0) {
     TakeOver(event);
@@ -59,6 +79,7 @@ void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uin
     step_ = event.agreed_step;
     if (event.has_agreed != 0) equal_step_ = step_;
   }
+  if (counts_itself_) FollowSurplus(event, step_before, round_step, steps_taken, decision);
   if (is_round) ++rounds_since_join_;
   last_ = {.kind = event.kind,
            .in_mesh = event.in_mesh != 0,
@@ -70,6 +91,25 @@ void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uin
     registers_.EndConsensus();
     own_consensus_ = registers_.consensus_step();
   }
+}
+
+// Replicas that are silent may only pause. With gossip the step must then go on, because that tells
+// them that their weights are outdated.
+void StepTracker::FollowSurplus(const weightmesh_event& event, uint64_t step_before,
+                                uint64_t round_step, uint64_t steps_taken, Decision* decision) {
+  if (event.kind != WEIGHTMESH_EVENT_AFTER_ROUND) return surplus_.Meet(step_);
+  if (event.rejoined != 0 || (surplus_.steps() != 0 && step_ > step_before))
+    return surplus_.Jump(step_before, step_);
+  if (event.in_mesh == 0 || event.round == 0) return;
+  silent_rounds_ = event.heard_step == 0 ? silent_rounds_ + 1 : 0;
+  Surplus::Others others = {.heard_step = event.heard_step,
+                            .round_step = round_step,
+                            .stride = std::max<uint64_t>(steps_taken, 1)};
+  if (ConsensusIsDue()) others.waits_at = registers_.consensus_step();
+  others.have_stopped =
+      silent_rounds_ > 0 && (event.replicas == 1 || (settings_.is_auto() && silent_rounds_ > 1));
+  const uint64_t counted = std::exchange(step_, surplus_.Follow(step_, others));
+  decision->skipped += step_ - std::min(step_, counted);
 }
 
 // The trainer's loop must see the step that leads to its stop or to a consensus.

@@ -10,7 +10,7 @@
 //            run. It is joined if the run's weights then replace its own, and otherwise as before.
 //
 // Invariants, which tests/client/course checks:
-// - Only a resume, a bootstrap, a join and a consensus can lower the step.
+// - Only a resume, a bootstrap, a join, a consensus and a Surplus can lower the step.
 // - A replica that cannot know the step of a round stays behind. Replicas take the highest step
 //   that they receive, so one that is ahead would make all others skip.
 #pragma once
@@ -21,6 +21,7 @@
 
 #include "client/src/course/course_settings.h"
 #include "client/src/course/max_registers.h"
+#include "client/src/course/surplus.h"
 
 namespace weightmesh::client {
 
@@ -52,6 +53,8 @@ class StepTracker {
 
   uint64_t step() const { return step_; }
   void set_step(uint64_t step) { step_ = step; }
+  // The trainer has taken a step, which stands for `steps` of the run.
+  void Count(uint64_t steps, bool has_stop, Decision* decision);
   const MaxRegisters& registers() const { return registers_; }
   MaxRegisters& registers() { return registers_; }
   const LastCall& last() const { return last_; }
@@ -72,6 +75,8 @@ class StepTracker {
 
  private:
   void TakeOver(const weightmesh_event& event);
+  void FollowSurplus(const weightmesh_event& event, uint64_t step_before, uint64_t round_step,
+                     uint64_t steps_taken, Decision* decision);
   uint64_t StepToCatchUp(const weightmesh_event& event, uint64_t round_step,
                          uint64_t steps_taken) const;
 
@@ -81,6 +86,10 @@ class StepTracker {
   LastCall last_;
   int64_t own_consensus_ = -1;          // the step of the last consensus that this replica was in
   std::optional<uint64_t> equal_step_;  // the last at which the run had one model
+  Surplus surplus_;
+  bool counts_itself_ = false;  // the trainer's last step had no stop
+  uint64_t silent_rounds_ = 0;  // in a row
+  bool has_told_surplus_ = false;
   bool has_joined_ = false;
   uint64_t rounds_since_join_ = 0;
 };

@@ -194,7 +194,7 @@ void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
     steps = stride_.CountStep(left);
     if (steps > 1) NoteSlowness(stride_.share(), stride_.length(), decision);
   }
-  tracker_.set_step(tracker_.step() + steps);
+  tracker_.Count(steps, has_stop_, decision);
   run_steps_ = std::max(event.run_steps, has_stop_ ? event.stop : 0);
   decision->skipped = steps - 1;
   calls_.is_due = settings_.is_auto();
@@ -280,8 +280,8 @@ void SyncPlanner::PlanEmptyRound(const weightmesh_event& event, Decision* decisi
   fragments_.set_step_need(has_stop_ ? step_pace_.NeededStride() : 0);
   stride_ = fragments_.Plan(event, calls_.speed, stride_.taken(), tracker_, decision);
   const uint64_t steps = stride_.length();
-  const bool may_skip = is_round && event.has_stop != 0 && tracker_.step() + steps < event.stop &&
-                        !tracker_.has_joined() && !tracker_.ConsensusIsDue();
+  const bool may_skip = is_round && tracker_.last().in_mesh && event.has_stop != 0 &&
+                        tracker_.step() + steps < event.stop && !tracker_.ConsensusIsDue();
   if (!may_skip || !step_pace_.SitsOut(steps)) return;
   stride_.Pass(steps, 0);
   tracker_.set_step(tracker_.step() + steps);

@@ -248,6 +248,7 @@ void CourseWorld::Round() {
     Require(published[k].step == published[0].step, "all replicas publish a round at one step");
   }
   history_.push_back(published[0]);
+  CompareSettled();
   const std::vector<Published> heard = Hear(published);
   for (size_t k = 0; k < replicas_.size(); ++k) {
     Replica& replica = replicas_[k];
@@ -273,7 +274,7 @@ void CourseWorld::Round() {
     event.train_seconds = std::exchange(replica.train_seconds, 0);
     const uint64_t step_before = replica.plan.step;
     SubmitOutcome(&replica, event);
-    Require(!replica.IsSettled() || replica.plan.step == step_before,
+    Require(!replica.IsSettled() || followed_step_ == step_before,
             "a join makes no other replica skip");
     ++replica.rounds;
   }
@@ -338,6 +339,7 @@ Status CourseWorld::OnStage(weightmesh_stage stage, weightmesh_event* event) {
     event->record = &record_;
   } else if (stage == WEIGHTMESH_STAGE_FOLLOW) {
     Require(driven_->plan.wants_record == 0, "a course asks once");
+    followed_step_ = driven_->plan.step;
     const auto rate = static_cast<double>(std::min(driven_->plan.step, warm_up_steps_));
     const double before = std::exchange(driven_->rate, rate);
     event->is_warming_up = before >= 0 && rate > before;
@@ -360,7 +362,10 @@ void CourseWorld::CompareSettled() {
     if (!replica.IsSettled()) continue;
     Require(replica.plan.local_steps == first.plan.local_steps,
             "all replicas switch their local steps at one step");
-    Require(replica.plan.has_outer_step == first.plan.has_outer_step, "the start ends at one step");
+    // A replica that sits out a stride is at the next round already, where it is compared again.
+    Require(replica.plan.has_outer_step == first.plan.has_outer_step ||
+                replica.plan.step != first.plan.step,
+            "the start ends at one step");
   }
   if (settings_.fragments != 0 && !settings_.is_auto() && !settings_.warm_up_end.has_value()) {
     Require(first.plan.has_outer_step == 0 || first.plan.step >= 3 * warm_up_steps_,

@@ -90,6 +90,7 @@ class CourseWorld : private CourseDriver::Trainer {
   uint64_t local_steps_ = 0;
   Replica* driven_ = nullptr;      // by Submit
   weightmesh_record record_ = {};  // that it has asked for
+  uint64_t followed_step_ = 0;     // after its call, before it sits out a stride
   std::string broken_;
 };
 

@@ -31,9 +31,14 @@ class TimedRun : private CourseDriver::Trainer {
 
   TimedRun(const Terms& terms, StepSeconds seconds)
       : terms_(terms), seconds_(std::move(seconds)), replicas_(terms.replicas) {
+    CourseSettings settings;
+    settings.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
+    settings.fragments = 10;
+    weightmesh_event entry = {};
+    entry.has_founded = 1;
     for (Replica& replica : replicas_) {
-      replica.course = {{.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO, .fragments = 10}, 0, nullptr};
-      Submit(&replica, WEIGHTMESH_EVENT_AFTER_ENTRY, {.has_founded = 1});
+      replica.course = {settings, 0, nullptr};
+      Submit(&replica, WEIGHTMESH_EVENT_AFTER_ENTRY, entry);
     }
     while (Train()) Round();
   }
@@ -70,7 +75,8 @@ class TimedRun : private CourseDriver::Trainer {
         replica.now += replica.last_seconds = seconds_(k, replica.plan.step);
         Submit(&replica, WEIGHTMESH_EVENT_STEP, {});
         if ((replica.course.Streaming().chosen & WEIGHTMESH_KEEP_ROUND) == 0) break;
-        const weightmesh_event call = {.train_seconds = replica.last_seconds};
+        weightmesh_event call = {};
+        call.train_seconds = replica.last_seconds;
         Submit(&replica, WEIGHTMESH_EVENT_BEFORE_ROUND, call);
         Submit(&replica, WEIGHTMESH_EVENT_AFTER_ROUND, call);
       }
@@ -88,7 +94,8 @@ class TimedRun : private CourseDriver::Trainer {
     for (const size_t k : cycle) before.push_back(replicas_[k].published);
     for (size_t k = 0; k < cycle.size(); ++k) {
       Replica& replica = replicas_[cycle[k]];
-      weightmesh_event event = {.train_seconds = std::exchange(replica.last_seconds, 0)};
+      weightmesh_event event = {};
+      event.train_seconds = std::exchange(replica.last_seconds, 0);
       Submit(&replica, WEIGHTMESH_EVENT_BEFORE_ROUND, event);
       Published& own = replica.published;
       own.marks.Raise(replica.plan.marks);

@@ -204,6 +204,11 @@ class State:
         for schedule in self._schedules.values() if steps else ():
             schedule.skip(steps)
 
+    def prepare_rewind(self) -> None:
+        """The step has jumped in a loop with its own counter, which may thus pass the run's end."""
+        for schedule in self._schedules.values():
+            schedule.prepare_rewind()
+
     def is_warming_up(self) -> bool:
         return any([schedule.is_warming_up() for schedule in self._schedules.values()])
 

@@ -5,6 +5,8 @@ import copy
 import warnings
 from typing import Any
 
+from .rewinding import Rewinder
+
 _WRAPPERS_MAX = 3
 
 
@@ -29,6 +31,16 @@ class Schedule:
         # No scheduler can step back. So after a consensus at an earlier step, it returns to its state
         # and rates of that time until the run has taken these steps.
         self.ahead, self._held = 0, None
+        self._rewinder = None
+
+    def prepare_rewind(self) -> None:
+        """From now on the scheduler really goes back with the step, at most to its present state."""
+        self._rewinder = Rewinder(self._scheduler, self._snapshot)
+
+    def _snapshot(self):
+        scheduler = self._scheduler
+        state, rates = copy_containers(scheduler.state_dict()), get_rates(scheduler)
+        return lambda: (scheduler.load_state_dict(copy_containers(state)), set_rates(scheduler, rates))
 
     @staticmethod
     def fits(part) -> bool:
@@ -50,10 +62,9 @@ class Schedule:
             self.moves += 1 if has_moved else -1
         if has_moved and self.ahead:
             self.ahead -= 1
-            self._scheduler.load_state_dict(copy_containers(self._held[0]))
-            set_rates(self._scheduler, self._held[1])
+            self._held()
             self._seen = self._scheduler.last_epoch
-        if self.owed and self.moves:
+        if (self.owed or self._rewinder) and self.moves:
             owed, self.owed = self.owed, 0
             self.skip(owed)
 
@@ -69,10 +80,10 @@ class Schedule:
         """Moves a scheduler that counts steps; `steps` may be negative."""
         if self.moves == 0:
             self.owed += steps
-        elif self.moves > 0:
+        elif self.moves > 0 and (self.ahead or not self._rewinder or not self._rewinder.move(steps * self._stride)):
             steps, self.ahead = max(steps - self.ahead, 0) * self._stride, max(self.ahead - steps, 0)
             if self.ahead:
-                self._held = copy_containers(self._scheduler.state_dict()), get_rates(self._scheduler)
+                self._held = self._snapshot()
             # OneCycleLR raises an error beyond its end.
             end = getattr(self._scheduler, "total_steps", None)
             if end is not None:
@@ -91,6 +102,7 @@ class Schedule:
         moves, lag, self._stride = dumped
         self.moves = moves or self.moves
         self.owed = self.ahead = 0
+        self._rewinder = None
         self.skip(steps_since + lag - (self.lag if in_step else 0))
 
 

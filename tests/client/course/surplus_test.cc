@@ -1,0 +1,146 @@
+// A loop with its own counter, whose replica has paused and has taken over the run's step.
+#include <gtest/gtest.h>
+
+#include <algorithm>
+#include <string>
+#include <utility>
+
+#include "client/src/course/course_driver.h"
+
+namespace weightmesh::client {
+namespace {
+
+CourseSettings Given(uint64_t local_steps, uint64_t fragments) {
+  CourseSettings settings;
+  settings.local_steps = local_steps;
+  settings.fragments = fragments;
+  settings.warm_up_end = 0;
+  return settings;
+}
+
+// The others take one step in each of this replica's turns, up to their end.
+class SurplusTest : public testing::TestWithParam<CourseSettings>, private CourseDriver::Trainer {
+ protected:
+  enum class End : uint8_t { kLeave, kConsensus, kSilence };
+
+  void SetUp() override {
+    weightmesh_event entry = {};
+    entry.in_mesh = entry.has_founded = 1;
+    Submit(WEIGHTMESH_EVENT_AFTER_ENTRY, entry);
+    Turn(100);
+  }
+
+  void Pause(uint64_t steps) {
+    others_step_ += steps;
+    has_paused_ = true;
+  }
+
+  void Turn(uint64_t turns) {
+    for (; turns > 0; --turns) {
+      const bool have_ended = others_step_ >= others_end_;
+      others_step_ += have_ended ? 0 : 1;
+      Submit(WEIGHTMESH_EVENT_STEP, {});
+      while (plan_.is_round_due != 0) Exchange(have_ended);
+    }
+  }
+
+  void Exchange(bool have_ended) {
+    weightmesh_event event = {};
+    event.in_mesh = 1;
+    event.replicas = 3;
+    std::ranges::copy(plan_.marks, event.marks);
+    if ((course_.Streaming().chosen & WEIGHTMESH_KEEP_ROUND) != 0)
+      return Submit(WEIGHTMESH_EVENT_AFTER_ROUND, event);
+    const uint64_t earlier = std::exchange(published_step_, others_step_);
+    if (std::exchange(has_paused_, false)) {
+      event.rejoined = 1;
+      event.step = others_step_;
+      return Submit(WEIGHTMESH_EVENT_AFTER_ROUND, event);
+    }
+    event.round = 1;
+    event.heard_step = GetParam().fragments != 0 ? earlier : others_step_;
+    if (have_ended && end_ == End::kConsensus) {
+      event.marks[MaxRegisters::kConsensus] = MaxRegisters::ConsensusAt(others_end_);
+    } else if (have_ended) {
+      event.heard_step = 0;
+      event.replicas = end_ == End::kLeave ? 1 : 3;
+    }
+    Submit(WEIGHTMESH_EVENT_AFTER_ROUND, event);
+  }
+
+  void Submit(weightmesh_event_kind kind, weightmesh_event event) {
+    event.kind = kind;
+    ASSERT_TRUE(CourseDriver(&course_, &plan_, this).Apply(event).ok());
+  }
+
+  Status OnStage(weightmesh_stage stage, weightmesh_event* /*event*/) override {
+    if (stage == WEIGHTMESH_STAGE_NOTICE) notices_ += plan_.notice;
+    return {};
+  }
+
+  SyncPlanner course_{GetParam(), 0, nullptr};
+  weightmesh_plan plan_ = {};
+  uint64_t others_step_ = 0;
+  uint64_t others_end_ = 400;
+  uint64_t published_step_ = 0;
+  End end_ = End::kLeave;
+  bool has_paused_ = false;
+  std::string notices_;
+};
+
+TEST_P(SurplusTest, EndsAtItsOwnCountIfTheOthersLeave) {
+  Pause(224);
+  Turn(50);
+  EXPECT_EQ(plan_.step, 374u);
+  EXPECT_EQ(notices_, "");
+  Turn(250);
+  EXPECT_EQ(plan_.step, 400u);
+  EXPECT_PRED_FORMAT2(testing::IsSubstring, "loop over mesh.until", notices_);
+}
+
+TEST_P(SurplusTest, StaysAtTheStepOfTheirConsensus) {
+  end_ = End::kConsensus;
+  Pause(60);
+  Turn(20);
+  Pause(100);
+  Turn(140);
+  EXPECT_EQ(plan_.step, 400u);
+  Turn(140);
+  EXPECT_EQ(plan_.step, 400u);
+}
+
+TEST_P(SurplusTest, GoesOnToItsOwnEndIfTheOthersDieEarly) {
+  others_end_ = 250;
+  Pause(100);
+  Turn(300);
+  EXPECT_EQ(plan_.step, 400u);
+}
+
+TEST_P(SurplusTest, TakesTheStepOfTheOthersAgainIfTheyGoOn) {
+  others_end_ = 250;
+  end_ = GetParam().is_auto() ? End::kSilence : End::kLeave;
+  Pause(100);
+  Turn(90);
+  EXPECT_LE(plan_.step, 250u);
+  others_step_ = 290;
+  others_end_ = 400;
+  Turn(20);
+  EXPECT_EQ(plan_.step, 310u);
+  Turn(190);
+  EXPECT_EQ(plan_.step, 400u);
+}
+
+TEST_P(SurplusTest, ALoopWithoutAJumpCountsEveryStep) {
+  others_end_ = 150;
+  end_ = End::kConsensus;
+  Turn(300);
+  EXPECT_EQ(plan_.step, 400u);
+  EXPECT_EQ(notices_, "");
+}
+
+INSTANTIATE_TEST_SUITE_P(Courses, SurplusTest,
+                         testing::Values(Given(0, 0), Given(4, 0), Given(8, 4),
+                                         Given(WEIGHTMESH_LOCAL_STEPS_AUTO, 10)));
+
+}  // namespace
+}  // namespace weightmesh::client

@@ -1,0 +1,97 @@
+"""Loops that do not follow the run's step: one without mesh.step, and one with its own counter."""
+
+import itertools
+import threading
+import unittest
+from unittest import mock
+
+import torch
+
+from meshes import MeshTest
+
+END = 400
+
+
+class WithoutStep(MeshTest):
+    def turn(self, turns, trains, step_every=None):
+        """Each turn takes a second."""
+        model, seconds = torch.nn.Linear(2, 2), itertools.count()
+        self.enterContext(mock.patch("weightmesh._loops.monotonic", lambda: next(seconds)))
+        with self.mesh(model, "r", start_step=0) as mesh:
+            for turn, _ in zip(range(1, turns + 1), mesh.until(300)):
+                model.bias.data += trains
+                if step_every and turn % step_every == 0:
+                    mesh.step()
+
+    def test_a_loop_that_trains_is_told_once_within_seconds(self):
+        with self.assertLogs("weightmesh", "WARNING") as logs:
+            self.turn(50, trains=True)
+        self.assertEqual(len(logs.output), 1)
+        self.assertIn("repeated step 0 for 8 turns", logs.output[0])
+
+    def test_any_loop_is_told_after_many_turns(self):
+        with self.assertLogs("weightmesh", "WARNING") as logs:
+            self.turn(1001, trains=False)
+        self.assertIn("only mesh.step() moves it on", logs.output[0])
+
+    def test_gradient_accumulation_is_no_fault(self):
+        with self.assertNoLogs("weightmesh", "WARNING"):
+            self.turn(1500, trains=False, step_every=128)
+
+
+class OwnCounter(MeshTest):
+    def ends_with(self, make_scheduler, steps_first):
+        """A replica finds its daemon in the middle of the run, and so jumps as after a pause.
+        Returns its step, its scheduler's, its rate and its checkpoint's step at the end."""
+        folder = self.new_folder()
+
+        def enter(name, **options):
+            model = torch.nn.Linear(2, 2)
+            optimizer = torch.optim.SGD(model.parameters(), 1)
+            scheduler = make_scheduler(optimizer)
+            state = {"optimizer": optimizer, "scheduler": scheduler}
+            options.update(state=state, run_id=folder.name, checkpoint=folder / name)
+            mesh = self.mesh(model, name, **options)
+            calls = [optimizer.step, *[scheduler.step, mesh.step][:: 1 if steps_first else -1]]
+            return mesh, scheduler, lambda: [call() for call in calls]
+
+        first, _, first_turn = enter("first")
+        late, scheduler, turn = enter("late", socket_path=folder / "socket")
+        for _ in range(END - 50):
+            first_turn()
+        (folder / "socket").symlink_to(self.daemon.socket)
+        has_joined = threading.Event()
+
+        def go_on():
+            if not has_joined.is_set():
+                first._replica.exchange(first._training.course)  # it counts no step
+            elif first.steps < END:
+                first_turn()
+            else:
+                first.leave()
+
+        with self.meanwhile(go_on), late:
+            turns = self.repeat(turn, lambda _: late.steps >= END - 50 or has_joined.wait(0.2))
+            has_joined.set()
+            for _ in range(END - len(turns)):
+                turn()
+        rate = scheduler.optimizer.param_groups[0]["lr"]
+        return late.steps, scheduler.last_epoch, rate, torch.load(folder / "late")["step"]
+
+    def test_the_step_the_scheduler_and_the_checkpoint_stop_at_the_end_of_the_run(self):
+        def linear(optimizer):
+            return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: END - step)
+
+        for steps_first in True, False:
+            self.assertEqual(self.ends_with(linear, steps_first), (END, END, 0, END))
+
+    def test_a_scheduler_that_cannot_pass_its_end_raises_no_error(self):
+        def one_cycle(optimizer):
+            return torch.optim.lr_scheduler.OneCycleLR(optimizer, 1, total_steps=END)
+
+        step, count, rate, _ = self.ends_with(one_cycle, steps_first=True)
+        self.assertEqual((step, count, round(rate, 4)), (END, END - 1, 0))
+
+
+if __name__ == "__main__":
+    unittest.main()
