@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <numeric>
 
 namespace weightmesh::client {
 namespace {
@@ -20,7 +21,9 @@ constexpr double kFasterMin = 1.1;
 }  // namespace
 
 void StepTimes::Add(double seconds) {
-  seconds_[count_++ % kKept] = seconds;
+  std::shift_right(seconds_.begin(), seconds_.end(), 1);
+  seconds_[0] = seconds;
+  ++count_;
   steady_steps_ = std::min(steady_steps_ + 1, kKept);
   if (const size_t steps = usual_ > 0 ? FindChange() : 0; steps != 0) steady_steps_ = steps;
   const double estimate = Estimate(steady_steps_);
@@ -30,26 +33,25 @@ void StepTimes::Add(double seconds) {
 }
 
 double StepTimes::Cautious() const {
-  return usual_ > 0 ? std::max(usual_, Estimate(std::min<uint64_t>(count_, kKept))) : 0;
+  const size_t kept = std::min<uint64_t>(count_, kKept);
+  return usual_ > 0 && steady_steps_ < kept ? std::max(usual_, Estimate(kept)) : usual_;
 }
 
 double StepTimes::RecentLeast() const {
-  return count_ < kChangeSteps ? 0 : std::min({At(0), At(1), At(2)});
+  return count_ < kChangeSteps ? 0 : std::min({seconds_[0], seconds_[1], seconds_[2]});
 }
 
 // A pause lies in only one half. One step between the halves is left out, so two in a row do, too.
 double StepTimes::Estimate(size_t steps) const {
   const auto mean = [this](size_t first, size_t end) {
-    double sum = 0;
-    for (size_t age = first; age < end; ++age) sum += At(age);
+    const double sum = std::reduce(seconds_.data() + first, seconds_.data() + end);
     return sum / static_cast<double>(end - first);
   };
-  return steps < 3 ? At(0) : std::min(mean(0, steps / 2), mean(steps / 2 + 1, steps));
+  return steps < 3 ? seconds_[0] : std::min(mean(0, steps / 2), mean(steps / 2 + 1, steps));
 }
 
 double StepTimes::SteadyMedian() const {
-  std::array<double, kKept> steady = {};
-  for (size_t age = 0; age < steady_steps_; ++age) steady[age] = At(age);
+  std::array<double, kKept> steady = seconds_;
   double* const middle = steady.data() + steady_steps_ / 2;
   std::nth_element(steady.data(), middle, steady.data() + steady_steps_);
   return *middle;
@@ -57,13 +59,14 @@ double StepTimes::SteadyMedian() const {
 
 // Some scripts take many short steps after a long one. So short steps are compared with the median.
 size_t StepTimes::FindChange() const {
-  const bool may_be_faster = std::max({At(0), At(1), At(2)}) * kFasterMin < usual_;
+  const bool may_be_faster =
+      std::max({seconds_[0], seconds_[1], seconds_[2]}) * kFasterMin < usual_;
   const double median = may_be_faster ? SteadyMedian() : 0;
   double least = INFINITY;
   double most = 0;
   for (size_t steps = 1; steps < steady_steps_; ++steps) {
-    least = std::min(least, At(steps - 1));
-    most = std::max(most, At(steps - 1));
+    least = std::min(least, seconds_[steps - 1]);
+    most = std::max(most, seconds_[steps - 1]);
     if (least <= usual_ && most >= median) break;
     const auto differ = [steps](double shorter, double longer) {
       return static_cast<double>(steps) * (longer - shorter) >=

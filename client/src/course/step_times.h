@@ -27,13 +27,12 @@ class StepTimes {
   bool is_full() const { return count_ >= kKept; }
 
  private:
-  double At(size_t age) const { return seconds_[(count_ - 1 - age) % kKept]; }
   double Estimate(size_t steps) const;
   double SteadyMedian() const;
   // Returns how many of the last steps show a change; 0: there is none.
   size_t FindChange() const;
 
-  std::array<double, kKept> seconds_ = {};  // a ring
+  std::array<double, kKept> seconds_ = {};  // the newest first
   uint64_t count_ = 0;
   size_t steady_steps_ = 0;
   double usual_ = 0;
