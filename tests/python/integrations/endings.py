@@ -28,7 +28,7 @@ def ending_in(kind):
 
 
 class Endings:
-    """For a test with `scripted`, `before_step(step, act)` and CTRL_C, which `fit` then raises."""
+    """For a test with `scripted`, the hooks `before_step` and `in_evaluation`, `rate_in` and CTRL_C."""
 
     def start_anew(self, settings=NINE, mesh=None, **more):
         """As a new process."""
@@ -73,6 +73,12 @@ class Endings:
         with mock.patch.multiple(interrupt, _PATIENCE_SECONDS_MIN=0, _PATIENCE_STEPS=0):
             found = self.start_anew(callbacks=[hang], ends=self.CTRL_C)
         self.assert_goes_on(found.folder, 4)
+
+    def test_sigterm_ends_an_evaluation(self):
+        settings, hook = self.in_evaluation(5, lambda: signal.raise_signal(signal.SIGTERM))
+        found = self.start_anew({**NINE, **settings}, callbacks=[hook], ends=SystemExit)
+        self.assertEqual(found.error.code, 143)
+        self.assert_goes_on(found.folder, 5, settings={**NINE, **settings})
 
     def test_an_edited_learning_rate_takes_effect(self):
         found = self.assert_goes_on(self.cut_short(signal.SIGTERM).folder, 5, rate=0.01)

@@ -71,6 +71,11 @@ class Transformers(FrameworkTest, Endings):
 
         return Hook()
 
+    def in_evaluation(self, step, act):
+        hook = transformers.TrainerCallback()
+        hook.on_prediction_step = lambda *_, **__: act()
+        return {"eval_strategy": "steps", "eval_steps": step}, hook
+
     def rate_in(self, found, step):
         return found.steps[step][1]
 

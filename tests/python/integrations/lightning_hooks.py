@@ -33,5 +33,9 @@ class Hooks:
 
         return lightning.pytorch.callbacks.LambdaCallback(on_train_batch_start=hook)
 
+    def in_evaluation(self, step, act):
+        hook = lightning.pytorch.callbacks.LambdaCallback(on_validation_start=lambda *_: act())
+        return {"val_check_interval": step}, hook
+
     def rate_in(self, found, step):
         return found.steps[step][2][0]

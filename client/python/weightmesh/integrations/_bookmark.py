@@ -73,8 +73,8 @@ class Bookmark:
 
     def place(self) -> None:
         """The training is being cut short."""
-        self.is_placed = True
-        if self._last is not None:
+        was_placed, self.is_placed = self.is_placed, True
+        if self._last is not None and not was_placed:
             self.note_checkpoint(*self._last)
 
     def finish(self) -> None:

@@ -60,6 +60,14 @@ class Ending:
         if make_exit is not None or not has_handler:
             end_script((make_exit or SystemExit)(128 + self.number))
 
+    def leave_evaluation(self, make_exit: Callable[[int], SystemExit] = SystemExit) -> None:
+        """SIGKILL may come before the next step, so this raises after SIGTERM. The checkpoint then
+        follows as after an error."""
+        is_unhandled = not (signals.script_awaits() or self.has_told_script)
+        if signals.received() and is_unhandled and self.may_save_at_error():
+            signals.tell_script()
+            end_script(make_exit(128 + signals.received()))
+
     def close(self) -> None:
         signals.interrupt.is_saving = False
         signals.give_back(self)

@@ -126,6 +126,10 @@ class MeshCallback(pl.Callback):
         if self._training is not None:
             self._training.agree()
 
+    def on_validation_batch_end(self, *unused: Any) -> None:
+        if self._training is not None:
+            self._training.end_validation_batch()
+
     def on_train_epoch_end(self, *unused: Any) -> None:
         if self._training is not None:
             self._training.end_epoch()
@@ -249,6 +253,11 @@ class _Training:
         if any(map(self._is_time_to_save, self._averaged_savers)):
             self.agree()
             self.follow_run(is_before_batch=False)
+
+    def end_validation_batch(self) -> None:
+        if self._member.ending.is_cause():
+            self._place_bookmark()
+            self._member.ending.leave_evaluation(functools.partial(make_exit, self._trainer))
 
     def end_epoch(self) -> None:
         if self._agrees_after_epoch(self._trainer.current_epoch):

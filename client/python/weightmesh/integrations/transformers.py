@@ -69,7 +69,6 @@ class MeshCallback(transformers.TrainerCallback):
         self._training: _Training | None = None
         self._bookmark: Bookmark | None = None  # of the present call of Trainer.train
         self._rate_factors: list[float] = []
-        _wrap_train()
 
     def _train(self, trainer: Any, train: Callable[..., Any], given: dict[str, Any]) -> Any:
         """Surrounds Trainer.train, which has no hook before it reads a checkpoint."""
@@ -240,6 +239,11 @@ class _Training(transformers.TrainerCallback):
             control.should_log = control.should_evaluate = control.should_save = False
         self._agree_if_needed()
 
+    def on_prediction_step(self, *unused: Any, **unused_too: Any) -> None:
+        if self._member.ending.is_cause():
+            self._place_bookmark()
+            self._member.ending.leave_evaluation()
+
     def on_evaluate(self, *unused: Any, **unused_too: Any) -> None:
         if self._trainer.control.should_training_stop and not self._was_ending:
             self._member.stop_run()
@@ -369,10 +373,8 @@ class _Training(transformers.TrainerCallback):
 
 def _wrap_train() -> None:
     """A callback may be added to a Trainer at any time, and is not told. So this wraps the class's
-    method, once. A Trainer without a MeshCallback is not affected."""
+    method. A Trainer without a MeshCallback is not affected."""
     train = transformers.Trainer.train
-    if hasattr(train, "finds_bookmark"):
-        return
 
     @functools.wraps(train)
     def wrapper(trainer: Any, *arguments: Any, **named: Any) -> Any:
@@ -384,7 +386,6 @@ def _wrap_train() -> None:
             return train(trainer, *arguments, **named)
         return own[0]._train(trainer, functools.partial(train, trainer), given)
 
-    vars(wrapper)["finds_bookmark"] = True
     transformers.Trainer.train = wrapper  # type: ignore[method-assign,assignment,unused-ignore]
 
 
@@ -403,3 +404,6 @@ def _length(loader: Any) -> int:
         return len(loader)
     except TypeError:  # a stream
         return 0
+
+
+_wrap_train()
