@@ -7,6 +7,7 @@ add_library(weightmesh_client_objects OBJECT
   src/api/course_functions.cc
   src/api/handle_table.cc
   src/api/outer_calls.cc
+  src/api/resume_functions.cc
   src/api/transfer_functions.cc
   src/api/weightmesh.cc
   src/base/host_mapping.cc
@@ -30,6 +31,7 @@ add_library(weightmesh_client_objects OBJECT
   src/entry/join_fetcher.cc
   src/entry/participation.cc
   src/entry/retry_policy.cc
+  src/entry/start_choice.cc
   src/global/batch_watch.cc
   src/global/code.cc
   src/global/gather.cc
@@ -168,7 +170,7 @@ install(TARGETS weightmesh EXPORT weightmesh
         LIBRARY COMPONENT library NAMELINK_COMPONENT development)
 install(FILES include/weightmesh/arguments.h include/weightmesh/constants.h include/weightmesh/course.h
               include/weightmesh/outer.h include/weightmesh/retry.h include/weightmesh/transfer.h
-              include/weightmesh/steering.h include/weightmesh/types.hpp
+              include/weightmesh/resume.h include/weightmesh/steering.h include/weightmesh/types.hpp
               include/weightmesh/weightmesh.h include/weightmesh/weightmesh.hpp
         DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/weightmesh COMPONENT development)
 set(cmake_folder ${CMAKE_INSTALL_LIBDIR}/cmake/weightmesh)

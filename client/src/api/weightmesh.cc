@@ -11,6 +11,7 @@
 #include <utility>
 
 #include "client/include/weightmesh/course.h"
+#include "client/include/weightmesh/resume.h"
 #include "client/include/weightmesh/steering.h"
 #include "client/src/api/handle_table.h"
 #include "client/src/api/plan_report.h"
@@ -229,6 +230,13 @@ weightmesh_status weightmesh_enter(const weightmesh_options* options,
                                    const weightmesh_weights* weights, weightmesh_joined* joined,
                                    weightmesh_handle** handle) {
   return Enter(client::Entry::kEither, kForStart, options, tensors, weights, joined, handle);
+}
+
+weightmesh_status weightmesh_enter_yielding(const weightmesh_options* options,
+                                            const weightmesh_tensor* tensors,
+                                            const weightmesh_weights* weights,
+                                            weightmesh_joined* joined, weightmesh_handle** handle) {
+  return Enter(client::Entry::kYielding, kForStart, options, tensors, weights, joined, handle);
 }
 
 weightmesh_status weightmesh_exchange(weightmesh_handle* handle, const weightmesh_weights* weights,

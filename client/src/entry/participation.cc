@@ -66,10 +66,13 @@ Status Participation::EnterPatiently(Entry entry, const Weights& weights,
     Status status;
     if (entry != Entry::kJoin) status = Found(weights, &last, joined);
     if (entry == Entry::kFoundOnly && !awaits_daemon(status)) return status;
-    const bool is_late = last.reply == ReplyCode::kTooLate && entry == Entry::kEither;
+    const bool is_late =
+        last.reply == ReplyCode::kTooLate && (entry == Entry::kEither || entry == Entry::kYielding);
     if (entry == Entry::kJoin || is_late ||
         (last.was_interrupted_by_run && entry != Entry::kFoundOnly)) {
-      status = Join(plan_, weights, StartLimit(), &last, joined);
+      AttachPlan plan = plan_;
+      if (entry == Entry::kYielding) plan.request.outside_steps = plan.request.step;
+      status = Join(std::move(plan), weights, StartLimit(), &last, joined);
       if (entry == Entry::kFound || !plan_.counts_steps()) entry = Entry::kJoin;
     }
     const Clock::time_point now = Clock::now();

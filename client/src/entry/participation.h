@@ -22,6 +22,7 @@ enum class Entry {
   kFound,      // as one of the replicas that start the run
   kJoin,       // after the start
   kEither,     // as the run needs it
+  kYielding,   // as kEither, but as a joiner it takes the run's weights, whatever its step
   kFoundOnly,  // as kFound, but it fails if the others begin without it
 };
 

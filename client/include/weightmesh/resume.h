@@ -1,0 +1,93 @@
+/* resume.h: which checkpoint a run resumes. The library reads no file. Trainers describe what they
+ * have found, and these functions decide.
+ *
+ * A *job* is one training from its first step on. It may consist of many runs with different names,
+ * so each checkpoint holds the number of its job.
+ *
+ * The daemons give all founders the weights of the highest step, whatever job those are of. So
+ * after their entry the founders tell each other what they hold, and each calls
+ * weightmesh_choose_start with the same list.
+ */
+#ifndef WEIGHTMESH_RESUME_H_
+#define WEIGHTMESH_RESUME_H_
+
+#include "weightmesh/weightmesh.h"
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+
+/* NOLINTBEGIN(modernize-use-using): this is C. */
+
+typedef enum weightmesh_holding {
+  WEIGHTMESH_HOLDS_NOTHING = 0,
+  WEIGHTMESH_HOLDS_CHECKPOINT = 1, /* the file that the job keeps by itself */
+  WEIGHTMESH_HOLDS_NAMED_FILE = 2, /* a file that the script has asked for */
+  WEIGHTMESH_HOLDS_WEIGHTS = 3,    /* that the script has loaded, and of which no job is known */
+  WEIGHTMESH_HOLDS_UNUSABLE = 4 /* a checkpoint that is damaged, unreadable or of another model */
+} weightmesh_holding;
+
+/* What one replica has brought. 0 means no, none or unknown. */
+typedef struct weightmesh_holder {
+  size_t struct_size;
+  uint64_t holds; /* a weightmesh_holding */
+  uint64_t step;
+  uint64_t shared_step; /* the later steps were taken alone */
+  uint64_t job;
+  uint64_t job_is_guessed; /* from the name of a run, because the file is of release 0.5 or older */
+  uint64_t is_of_run;      /* a run with the present name has written the file */
+  uint64_t saved_at_ms;    /* by the clock of its machine */
+  uint64_t started_over;   /* the number of the request by which its job began */
+  uint64_t starts_over;    /* the number of the user's present request to start over */
+  uint64_t is_first;       /* the user has started the job on this machine */
+  uint64_t entered_step;   /* the start_step of its entry */
+} weightmesh_holder;
+
+typedef enum weightmesh_start_verdict {
+  WEIGHTMESH_RESUME = 1,     /* the job of `best` goes on */
+  WEIGHTMESH_BEGIN = 2,      /* no founder has a trained model */
+  WEIGHTMESH_START_OVER = 3, /* a new job begins with the weights of `best` */
+  /* After these nothing may start: */
+  WEIGHTMESH_WHICH_JOB = 4,    /* the files are of several jobs */
+  WEIGHTMESH_NONE_USABLE = 5,  /* the job seems to have files, such as that of `best` */
+  WEIGHTMESH_WHICH_REQUEST = 6 /* founders have different requests to start over */
+} weightmesh_start_verdict;
+
+typedef struct weightmesh_start {
+  size_t struct_size;
+  uint64_t verdict; /* a weightmesh_start_verdict */
+  uint64_t best;    /* an index into the founders */
+  /* The daemons have chosen other weights or another step. All founders leave, and enter again. */
+  uint64_t enters_again;
+} weightmesh_start;
+
+/* NOLINTEND(modernize-use-using) */
+
+/* Decides for `count` founders, whose entry has ended at `run_step`. `yields` has room for `count`
+ * flags. 1 says that this founder's weights do not count: it goes on as one with step 0, and must
+ * not overwrite its file. The result depends on nothing else. WEIGHTMESH_INVALID: an argument is
+ * NULL, 0 or out of range. */
+WEIGHTMESH_API weightmesh_status weightmesh_choose_start(const weightmesh_holder* const* founders,
+                                                         size_t count, uint64_t run_step,
+                                                         weightmesh_start* start, uint8_t* yields);
+
+/* How many steps of a joiner's file count against a run that trains; the others are
+ * options.outside_steps. Of `run` it reads `job`, `started_over`, and `holds`, which is what the
+ * run began with. WEIGHTMESH_INVALID: as above. */
+WEIGHTMESH_API weightmesh_status weightmesh_count_steps(const weightmesh_holder* joiner,
+                                                        const weightmesh_holder* run,
+                                                        uint64_t* steps);
+
+/* As weightmesh_enter, but if the run trains already, none of start_step counts against it. So
+ * options.prepare_join always gets the run's blob, from which a trainer can learn the run's job. */
+WEIGHTMESH_API weightmesh_status weightmesh_enter_yielding(const weightmesh_options* options,
+                                                           const weightmesh_tensor* tensors,
+                                                           const weightmesh_weights* weights,
+                                                           weightmesh_joined* joined,
+                                                           weightmesh_handle** handle);
+
+#ifdef __cplusplus
+}
+#endif
+
+#endif /* WEIGHTMESH_RESUME_H_ */

@@ -1,0 +1,61 @@
+// The pure functions of weightmesh/resume.h. No exception leaves them.
+#include <algorithm>
+#include <new>
+#include <vector>
+
+#include "client/include/weightmesh/resume.h"
+#include "client/src/base/caller_struct.h"
+#include "client/src/entry/start_choice.h"
+#include "proto/step_record.h"
+
+namespace weightmesh::client {
+namespace {
+
+bool ReadHolder(const weightmesh_holder* given, weightmesh_holder* holder) {
+  return given != nullptr && ReadStruct("holder", given, holder).ok() &&
+         holder->holds <= WEIGHTMESH_HOLDS_UNUSABLE && holder->step <= kStepMax;
+}
+
+}  // namespace
+}  // namespace weightmesh::client
+
+weightmesh_status weightmesh_choose_start(const weightmesh_holder* const* founders, size_t count,
+                                          uint64_t run_step, weightmesh_start* start,
+                                          uint8_t* yields) {
+  namespace client = weightmesh::client;
+  if (founders == nullptr || count == 0 || start == nullptr || yields == nullptr) {
+    return WEIGHTMESH_INVALID;
+  }
+  try {
+    client::ResultStruct<weightmesh_start> result("start", start);
+    std::vector<weightmesh_holder> holders;
+    for (size_t k = 0; k < count; ++k) {
+      if (!client::ReadHolder(founders[k], &holders.emplace_back())) return WEIGHTMESH_INVALID;
+    }
+    const client::StartChoice choice = client::ChooseStart(holders, run_step);
+    result.get()->verdict = choice.verdict;
+    result.get()->best = choice.best;
+    result.get()->enters_again = choice.enters_again ? 1 : 0;
+    std::copy(choice.yields.begin(), choice.yields.end(), yields);
+    return result.status().code;
+  } catch (const std::bad_alloc&) {
+    return WEIGHTMESH_RESOURCES;
+  }
+}
+
+weightmesh_status weightmesh_count_steps(const weightmesh_holder* joiner,
+                                         const weightmesh_holder* run, uint64_t* steps) {
+  namespace client = weightmesh::client;
+  try {
+    weightmesh_holder own = {};
+    weightmesh_holder others = {};
+    if (steps == nullptr || !client::ReadHolder(joiner, &own) ||
+        !client::ReadHolder(run, &others)) {
+      return WEIGHTMESH_INVALID;
+    }
+    *steps = client::CountSteps(own, others);
+    return WEIGHTMESH_OK;
+  } catch (const std::bad_alloc&) {  // for the message about a wrong size
+    return WEIGHTMESH_INVALID;
+  }
+}

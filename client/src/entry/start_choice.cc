@@ -1,0 +1,192 @@
+// The choice of the job, and then of its best file.
+#include "client/src/entry/start_choice.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace weightmesh::client {
+namespace {
+
+using Holder = weightmesh_holder;
+using Holders = std::vector<const Holder*>;
+
+// A replica that was cut off steps faster, and learns less in a step. But it may also be the only
+// survivor, so its steps must count for something.
+constexpr uint64_t kLoneStepsPerSharedStep = 4;
+
+template <typename Predicate>
+Holders Those(Holders holders, Predicate holds) {
+  std::erase_if(holders, [&](const Holder* one) { return !holds(*one); });
+  return holders;
+}
+
+Holders Holding(const Holders& holders, weightmesh_holding what) {
+  return Those(holders, [what](const Holder& one) {
+    return one.holds == what && (one.step > 0 || what == WEIGHTMESH_HOLDS_UNUSABLE);
+  });
+}
+
+Holders OfJob(const Holders& holders, uint64_t job) {
+  return Those(holders, [job](const Holder& one) { return one.job == job; });
+}
+
+bool HasFirst(const Holders& holders) {
+  return std::ranges::any_of(holders, [](const Holder* one) { return one->is_first != 0; });
+}
+
+std::pair<uint64_t, uint64_t> Worth(const Holder* one) {
+  const uint64_t shared = std::min(one->shared_step, one->step);
+  return {kLoneStepsPerSharedStep * shared + (one->step - shared), shared};
+}
+
+// A resume of release 0.5 or older has left no trace but a later file with a higher step.
+bool MayPrecede(const Holders& files, const Holder& newest) {
+  return std::ranges::all_of(files, [&](const Holder* one) {
+    return one->job_is_guessed != 0 && one->step < newest.step;
+  });
+}
+
+// The files of the job at which all signs point; empty if there is none. REQUIRES: there are
+// `files`.
+Holders Undisputed(const Holders& files, const Holders& unusable) {
+  const Holder& newest = **std::ranges::max_element(files, {}, &Holder::saved_at_ms);
+  Holders chosen = OfJob(files, newest.job);
+  const size_t votes = chosen.size() + OfJob(unusable, newest.job).size();
+  const auto objects = [&](const Holder* one) {
+    if (one->job == newest.job || one->job == 0) return false;
+    const Holders rival = OfJob(files, one->job);
+    const size_t rival_votes = rival.size() + OfJob(unusable, one->job).size();
+    if (rival_votes > votes) return true;
+    return !MayPrecede(rival, newest) && (rival_votes == votes || HasFirst(rival));
+  };
+  if (std::ranges::any_of(files, objects) || std::ranges::any_of(unusable, objects)) return {};
+  return chosen;
+}
+
+// As Undisputed, but the run's own name settles a dispute.
+Holders FilesOfJob(const Holders& files, const Holders& unusable) {
+  Holders undisputed = Undisputed(files, unusable);
+  const Holders of_run = Those(files, [](const Holder& one) { return one.is_of_run != 0; });
+  if (of_run.empty()) return undisputed;
+  if (undisputed.empty()) return Undisputed(of_run, {});
+  return OfJob(of_run, undisputed.front()->job).empty() ? Holders{} : undisputed;
+}
+
+class Chooser {
+ public:
+  Chooser(std::span<const Holder> founders, uint64_t run_step) : run_step_(run_step) {
+    for (const Holder& one : founders) all_.push_back(&one);
+  }
+
+  StartChoice Choose() const {
+    const Holders asking = Those(all_, [](const Holder& one) { return one.starts_over != 0; });
+    if (!asking.empty()) return FollowRequest(asking);
+    const Holders loaded = ChosenByDaemons(Holding(all_, WEIGHTMESH_HOLDS_WEIGHTS));
+    const Holders checkpoints = Holding(all_, WEIGHTMESH_HOLDS_CHECKPOINT);
+    const auto is_later = [this](const Holder* one) { return one->step > run_step_; };
+    if (!loaded.empty() && std::ranges::none_of(checkpoints, is_later)) {
+      return FollowDaemons(loaded.front());
+    }
+    const Holders unusable = Holding(all_, WEIGHTMESH_HOLDS_UNUSABLE);
+    if (!checkpoints.empty()) {
+      const Holders files = FilesOfJob(checkpoints, unusable);
+      return files.empty() ? Refuse(WEIGHTMESH_WHICH_JOB, checkpoints)
+                           : Resume(OfJob(checkpoints, files.front()->job));
+    }
+    if (HasFirst(unusable) || 2 * unusable.size() >= all_.size()) {
+      return Refuse(WEIGHTMESH_NONE_USABLE, unusable);
+    }
+    const Holders named = Holding(all_, WEIGHTMESH_HOLDS_NAMED_FILE);
+    if (named.empty()) {
+      const Holders weights = Holding(all_, WEIGHTMESH_HOLDS_WEIGHTS);
+      return weights.empty() ? Begin(WEIGHTMESH_BEGIN, {}) : Resume(weights);
+    }
+    // The script has asked for each of these files. So in doubt the highest step wins.
+    const Holders files = FilesOfJob(named, {});
+    if (!files.empty()) return Resume(OfJob(named, files.front()->job));
+    const Holders highest = ChosenByDaemons(named);
+    return highest.empty() ? Resume(named) : FollowDaemons(highest.front());
+  }
+
+ private:
+  // A request holds until a founder has a model of the job that has begun by it.
+  StartChoice FollowRequest(const Holders& asking) const {
+    const uint64_t request = asking.front()->starts_over;
+    if (std::ranges::any_of(asking, [&](const auto* one) { return one->starts_over != request; })) {
+      return Refuse(WEIGHTMESH_WHICH_REQUEST, asking);
+    }
+    const Holders begun = Those(all_, [&](const Holder& one) {
+      return one.started_over == request && one.holds != WEIGHTMESH_HOLDS_NOTHING &&
+             one.holds != WEIGHTMESH_HOLDS_NAMED_FILE;
+    });
+    if (begun.empty()) return Begin(WEIGHTMESH_START_OVER, asking);
+    const Holders usable = Those(OfJob(all_, begun.front()->job), [](const Holder& one) {
+      return one.holds == WEIGHTMESH_HOLDS_CHECKPOINT || one.holds == WEIGHTMESH_HOLDS_WEIGHTS;
+    });
+    return usable.empty() ? Refuse(WEIGHTMESH_NONE_USABLE, begun) : Resume(usable);
+  }
+
+  Holders ChosenByDaemons(const Holders& holders) const {
+    return Those(holders, [this](const Holder& one) { return one.entered_step == run_step_; });
+  }
+
+  StartChoice FollowDaemons(const Holder* best) const {
+    return Make(WEIGHTMESH_RESUME, best, [this](const Holder* one) {
+      return one->holds == WEIGHTMESH_HOLDS_UNUSABLE || one->entered_step > run_step_;
+    });
+  }
+
+  StartChoice Resume(const Holders& files) const {
+    const Holder* best = *std::ranges::max_element(files, {}, Worth);
+    const auto yields = [&](const Holder* one) {
+      const bool is_outdone = one->step >= best->step && Worth(one) < Worth(best);
+      return is_outdone || std::ranges::find(files, one) == files.end();
+    };
+    StartChoice choice = Make(WEIGHTMESH_RESUME, best, yields);
+    choice.enters_again = run_step_ != best->step || best->entered_step != best->step ||
+                          std::ranges::any_of(ChosenByDaemons(all_), yields);
+    return choice;
+  }
+
+  // All but `givers` yield.
+  StartChoice Begin(weightmesh_start_verdict verdict, const Holders& givers) const {
+    StartChoice choice = Make(verdict, givers.empty() ? all_[0] : givers[0], [&](const auto* one) {
+      return std::ranges::find(givers, one) == givers.end();
+    });
+    choice.enters_again = run_step_ != 0;
+    return choice;
+  }
+
+  StartChoice Refuse(weightmesh_start_verdict verdict, const Holders& causes) const {
+    return Make(verdict, causes.front(), [](const Holder*) { return true; });
+  }
+
+  template <typename Predicate>
+  StartChoice Make(weightmesh_start_verdict verdict, const Holder* best, Predicate yields) const {
+    StartChoice choice{verdict, static_cast<size_t>(best - all_.front())};
+    for (const Holder* one : all_) choice.yields.push_back(yields(one));
+    return choice;
+  }
+
+  const uint64_t run_step_;
+  Holders all_;
+};
+
+}  // namespace
+
+StartChoice ChooseStart(std::span<const weightmesh_holder> founders, uint64_t run_step) {
+  return Chooser(founders, run_step).Choose();
+}
+
+uint64_t CountSteps(const weightmesh_holder& joiner, const weightmesh_holder& run) {
+  const bool is_checkpoint = joiner.holds == WEIGHTMESH_HOLDS_CHECKPOINT;
+  if (!is_checkpoint && joiner.holds != WEIGHTMESH_HOLDS_NAMED_FILE) return 0;
+  // A script may name an earlier file of its job under a new name of the run, to go back to it.
+  const bool continues = joiner.job == run.job && (is_checkpoint || joiner.is_of_run != 0);
+  // A machine that has lost its file may have begun the run again before the others were back.
+  const bool was_begun_again = joiner.is_of_run != 0 && run.holds == WEIGHTMESH_HOLDS_NOTHING &&
+                               (run.started_over == 0 || run.started_over == joiner.started_over);
+  return continues || was_begun_again ? std::min(joiner.step, joiner.shared_step) : 0;
+}
+
+}  // namespace weightmesh::client
