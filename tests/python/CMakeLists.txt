@@ -3,13 +3,13 @@ weightmesh_python_tests(QUICK curves folder launched_example library)
 weightmesh_python_tests(
   QUICK checkpoint_file counting course epochs exact_mean global_model keeper launcher local_steps mesh own_checkpoint
         progress recorded reports restart signals steering streaming transfer trees
-  CI daemon_name global_daemons join_faults launched_slow_link launcher_checkpoint launcher_job launcher_networks
+  CI daemon_name global_daemons job join_faults launched_slow_link launcher_checkpoint launcher_job launcher_networks
      launcher_output launcher_steering launcher_supervisor launcher_words meeting outer_step same_data sites slow_link
      whose_model
   ALL grpc_clients huge_state shares sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
-  CI chaos checkpoint_module encoding examples getting_started global_step global_torch group keeper_torch launcher_torchrun loops master_weights module order outer_step_torch outside pitfalls
+  CI chaos checkpoint_module edits encoding examples getting_started global_step global_torch group keeper_torch launcher_torchrun loops master_weights module order outer_step_torch outside pitfalls
      readme replaced_weights resume_model resume_state several_models sickness slowness streaming_torch training undoing updates
      whole_state
   ALL chaos_accuracy libtorch

@@ -23,13 +23,17 @@ ARGUMENTS_AND_ATTRIBUTES = """
       checkpoint: a path in a folder that exists. The mesh resumes from it, writes it by the clock,
         and writes the common model at the end of a loop over `until` or `epochs`. After SIGTERM or
         SIGUSR1 it writes at the next step, runs the script's own handler, and raises SystemExit
-        with 128 plus the signal's number. Replicas may share the file.
+        with 128 plus the signal's number. Replicas may share the file. An edited learning rate or
+        schedule takes effect. A file of another job is never overwritten, but moved aside.
+      start_over: a name, such as "second-try". All replicas then begin a new job, and move their
+        files of `checkpoint` aside. That happens once for each name, so a restart resumes. It is
+        enough that one replica gives it. WEIGHTMESH_START_OVER overrides it.
       checkpoint_every: the seconds between two writes by the clock. Default: 600.
       checkpoint_frozen: as `frozen` of `save`. False leaves the base of LoRA out of that file.
       resume: the path of a checkpoint from `save`. It gives the model, `state` and the step, unless
-        the file of `checkpoint` exists. A missing file means a first start, and a damaged one
-        raises ValueError. Resume only from files that you trust: before PyTorch 2.10 a crafted one
-        can corrupt memory.
+        the file of `checkpoint` exists. The file's learning rate replaces the script's. A missing
+        file means a first start, and a damaged one raises ValueError. Resume only from files that
+        you trust: before PyTorch 2.10 a crafted one can corrupt memory.
       start_step: for checkpoints of another kind: their step, and 0 for a new model. Load the model
         and `state` first. Without it the run begins at step 0, with the weights whose optimizer has
         counted the most steps.

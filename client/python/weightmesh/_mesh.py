@@ -11,8 +11,8 @@ from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
 from ._model.arrays import ArrayWeights
 from ._model.trees import CONTAINERS, flatten
-from ._checkpoint.format import read_checkpoint
 from ._checkpoint.keeper import Keeper, NoKeeper, check_terms, retire_keepers
+from ._checkpoint.resumption import ENTRIES_MAX, EnterAgain, Resumption, Wishes, read_start_over
 from ._checkpoint.saver import Saver
 from ._help import ARGUMENTS_AND_ATTRIBUTES
 from ._loops import Loops
@@ -117,6 +117,7 @@ class Mesh:
         allow_different_init: int | None = None,
         bandwidth_mbit: float | None = None,
         share_moments: bool = False,
+        start_over: str | None = None,
     ):
         options = library_options(locals())
         self._knows_step = any(each is not None for each in (start_step, resume, checkpoint))
@@ -139,16 +140,16 @@ class Mesh:
             raise ValueError('share_moments needs local_steps="auto", and a PyTorch module without FSDP2')
         self._news = News(self._weights.ranks.rank)
         self._untraced_step = self._weights.untraced(Mesh._step)
-        self._state = State(state, self._weights.device_mesh)
+        self._state = State(state, self._weights.device_mesh, checkpoint)
         self._waiting = Waiting()
         self._replica = self._training = None
-        self._record = None  # of the course, from the checkpoint
-        self._resumed = None  # the ModelVersion of that checkpoint
+        self._record = self._resumed = None  # the course's record and the ModelVersion of a checkpoint
         slow_link = local_steps, local_steps_from, outer_momentum, outer_rate
         # In a group the arguments of rank 0 count.
         given = self._steps, self._knows_step, resume, init, slow_link, options
         self._steps, self._knows_step, resume, init, slow_link, options = self._weights.holders.on_first(lambda: given)
         terms = self._weights.ranks.on_first(lambda: check_terms(checkpoint, checkpoint_every, checkpoint_frozen))
+        start_over = self._weights.ranks.on_first(lambda: read_start_over(start_over, terms))
         retire_keepers(terms, self._weights.model)
         self._origin = None
         if not isinstance(self._weights, ArrayWeights):
@@ -156,38 +157,35 @@ class Mesh:
 
             self._origin = Origin(self._weights)
         self._weights.equalize(has_resumed=False)
-        for path in terms and terms.path, resume:
-            if path is not None and self._resumed is None:
-                resume = path
-                self._act(lambda: self._resume(resume))
-        self._weights.note_buffers()
+        wishes = Wishes(terms and terms.path, resume, start_over, self._steps, init == "own", local)
+        self._resumption = Resumption(wishes, self._weights, self._state, self._origin)
         try:
-            self._act(lambda: self._start(init, options, *slow_link))
+            self._act(lambda: self._enter(init, options, *slow_link))
         except BaseException:  # Ctrl-C, too. The exception may keep this object alive.
             self.leave()
             raise
-        rank = self._weights.ranks.rank
-        self._saver = Saver(self._weights, self._state, self._origin, self._training, self.replica_name)
-        if resume is not None and self._training.has_dropped_checkpoint and rank == 0:
-            self._saver.protect(resume, self._resumed)
-        self.seed = zlib.crc32(f"{self.run_id} {self.replica_name} {rank} {self.steps}".encode())
+        shelf = self._resumption.shelve(self._training.standing, self._training.has_dropped_checkpoint)
+        self._saver = Saver(self._weights, self._state, self._origin, self._training, self.replica_name, shelf)
+        self.seed = zlib.crc32(f"{self.run_id} {self.replica_name} {self._weights.ranks.rank} {self.steps}".encode())
         if terms is not None:
-            saved_step = self._resumed.step if self._resumed and resume == terms.path else 0
+            saved = self._resumption.saved_version(self._training.standing)
             parts = self._saver, self._weights, self._replica, self.leave, self._agree_to_save
-            self._keeper = Keeper(terms, *parts, is_saved=saved_step == self.steps)
+            self._keeper = Keeper(terms, *parts, saved)
         self._loops = Loops(self._keeper, self._state.epochs)
-        self._news.tell_start(self.steps, self.replicas)
+        self._news.tell_start(self.steps, self.replicas, may_be_finished=terms is not None)
 
-    def _resume(self, path):
-        checkpoint = self._weights.holders.on_first(lambda: read_checkpoint(path, self._weights.model))
-        self._state.readers.claim(path, self._weights.ranks)
-        if checkpoint is not None:
-            self._steps, self._record, self._resumed = checkpoint.version.step, checkpoint.course, checkpoint.version
-            if self._origin is not None:
-                self._origin.note_resume(checkpoint.state)
-            self._weights.equalize(has_resumed=True)
-            with self._weights.masters_follow():
-                self._state.restore(checkpoint.state, is_from_peer=False)
+    def _enter(self, *arguments):
+        for _ in range(ENTRIES_MAX):
+            # It loads before it leaves, so the other founders cannot start without it meanwhile.
+            self._steps, self._record, self._resumed = self._resumption.load()
+            if self._replica is not None:
+                self._replica.leave()
+            try:
+                return self._start(*arguments)
+            except EnterAgain as again:
+                self._resumption.plan_next(again)
+                cause = str(again.__cause__ or "they kept changing. Start again")
+        raise RuntimeError(f"the replicas could not compare their checkpoints: {cause}")
 
     def _start(self, init, given, local_steps, begin, momentum, rate):
         if init not in _INIT:
@@ -197,7 +195,7 @@ class Mesh:
         given.update(self._weights.ranks.on_first(lambda: find_names(given)))
         options = make_options(given, self._weights.memory, self._waiting)
         options.settings = _UNMIXED if self._weights.has_unmixed else b""
-        options.outside_steps = self._resumed.steps_outside(options.run_id.decode()) if self._resumed else 0
+        options.outside_steps = self._resumption.outside_steps(options.run_id.decode(), self._resumed)
         course = Course(options, local_steps, begin, rate, momentum)
         # With fragments the library has the outer optimizer.
         outer = None if local_steps is None or options.fragments else OuterOptimizer(momentum, rate, int(local_steps))
@@ -213,18 +211,20 @@ class Mesh:
         self.run_id = options.run_id.decode()
         self.replica_name = options.replica_name.decode()
         self._succeed(options.socket_path or os.environ.get("WEIGHTMESH_SOCKET", "").encode())
-        self._handover = handover = Handover(self._replica.options, self._weights, self._state)
-        self._waiting.prepare_join, self._waiting.open_state = handover.prepare_join, handover.open_state
+        standing, resumption = Standing(self.run_id, self._steps - options.outside_steps, self._made_at), self._resumption
+        self._handover = handover = Handover(self._replica.options, self._weights, self._state, standing, resumption.has_paths)
+        self._waiting.prepare_join = lambda blob: handover.prepare_join(blob) and resumption.prepare_join(standing, blob)
+        self._waiting.open_state = handover.open_state
         parts = self._replica, self._weights, self._state, handover, course, outer, Symptoms(options)
-        self._training = Training(*parts, Standing(self.run_id, self._steps - options.outside_steps, self._made_at))
+        self._training = Training(*parts, standing)
         self._training.has_own_file = self._resumed is not None and not self._resumed.is_agreed
-        self._training.enter(self._steps, self._record, self._knows_step)
+        self._training.enter(self._steps, self._record, self._knows_step, resumption)
 
     def _succeed(self, socket_path):
         """Takes the place of this thread's earlier Mesh of the same names."""
         key = os.getpid(), threading.get_ident(), socket_path, self.run_id, self.replica_name
         earlier = _meshes.get(key)
-        if earlier is not None and earlier.status != "left":
+        if earlier not in (None, self) and earlier.status != "left":
             if earlier._weights.tensors != self._weights.tensors:
                 raise RuntimeError(
                     f"this process has another Mesh in run {self.run_id}, with another model: call its "
@@ -298,6 +298,7 @@ class Mesh:
         """
         if total is not None:
             self._training.run_steps = total
+        self._news.tell_loop(self._steps, stop if total is None else total)
         return self._loops.until(self, stop, total)
 
     def epochs(self, count: int, steps: int) -> Iterator[tuple[int, Iterator[int]]]:
@@ -316,6 +317,7 @@ class Mesh:
             if not hasattr(value, "__index__") or value < least:
                 raise ValueError(f"{name} is {value!r}; it must be a whole number, {least} or more")
         self._training.run_steps = int(count * steps)
+        self._news.tell_loop(self._steps, count * steps)
         return self._loops.epochs(self, int(count), int(steps))
 
     def consensus(self, epsilon: float | None = None, timeout: float | None = None) -> bool:

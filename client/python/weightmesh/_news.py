@@ -7,6 +7,7 @@ trainer never waits for the launcher. launcher/narrator.py reads the files.
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import os
 import threading
@@ -16,10 +17,14 @@ from typing import Callable
 
 from ._folder import write_note
 
+_log = logging.getLogger("weightmesh")
+
 FOLDER_VARIABLE = "WEIGHTMESH_NEWS_FOLDER"
 MESH = "mesh"  # it exists once a Mesh is being made
 START = "start"  # the step at which the training begins
 ENTERED = "entered-"  # and the trainer's number: CLOCK_BOOTTIME when its last Mesh was ready
+FINISHED = "finished"  # the step of a resumed job, if a loop has found nothing left to do
+KEPT = "kept"  # where the old checkpoint is, after the job has started over
 SAVE = "save"  # [path, step]
 PROGRESS = "progress"  # [step, total or 0, replicas, time.monotonic()]; the launcher must create it
 _PROGRESS_SECONDS = 0.25
@@ -41,25 +46,46 @@ def tell_save(path: str | os.PathLike[str], step: int) -> None:
     _tell(SAVE, [os.path.abspath(path), step])
 
 
+def tell_kept(path: Path) -> None:
+    _tell(KEPT, os.path.abspath(path))
+
+
 class News:
     """Of one Mesh. Only rank 0 tells its steps."""
 
     def __init__(self, rank: int) -> None:
         _tell(MESH, True)
         self._is_first = rank == 0
+        self._untold_start: int | None = None  # until it is clear that the training goes on
         progress = _path(PROGRESS)
         is_wanted = self._is_first and progress is not None and os.path.exists(progress)
         self._due_at = 0.0 if is_wanted else math.inf
 
-    def tell_start(self, step: int, replicas: Callable[[], int]) -> None:
+    def tell_start(self, step: int, replicas: Callable[[], int], may_be_finished: bool) -> None:
         """replicas() is 0 if this one is alone."""
         trainer = os.environ.get("WEIGHTMESH_LOCAL_REPLICA", "")
         _tell(ENTERED + trainer, time.clock_gettime(time.CLOCK_BOOTTIME))
-        if self._is_first and _path(START) and replicas():
-            _tell(START, step)
+        if self._is_first and replicas():
+            self._untold_start = step
+            if not (step and may_be_finished):
+                self._tell_start()
+
+    def tell_loop(self, step: int, end: float) -> None:
+        """The script asks for a loop. As far as it has said, its training ends at `end`."""
+        if self._untold_start is None or step < end:
+            self._tell_start()
+        else:
+            _log.info("the job has done %d steps, so the loop to step %s trains nothing", step, end)
+            _tell(FINISHED, step)
+
+    def _tell_start(self) -> None:
+        if self._untold_start is not None:
+            _tell(START, self._untold_start)
+            self._untold_start = None
 
     def tell_step(self, step: int, total: float, replicas: Callable[[], int]) -> None:
         """`total` is the length of the run, or 0."""
+        self._tell_start()
         now = time.monotonic()
         if now >= self._due_at:
             self._due_at = now + _PROGRESS_SECONDS

@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from typing import NamedTuple
 
+from ._job import Job
+
 
 class ModelVersion(NamedTuple):
     """Versions of one run compare as tuples. So steps that were taken alone count only among models
@@ -30,10 +32,20 @@ class Standing:
         self.began_at = began_at  # older files are of an earlier job, whatever name it had
         self.is_apart = False
         self.has_left = False
-        self._run_id = run_id
+        self.run_id = run_id
+        self.job, self.job_at = Job(0), began_at  # and since when the model is of that job
+        self.is_resumed = False  # the run has begun with a file of its job
+        self.request = ""  # the name by which this replica was asked to start over
         self.step = self._shared_step = shared_step
         self._agreed_step: int | None = None  # own step of the last consensus that succeeded
         self._agreed_at = began_at
+
+    def take_job(self, job: Job, is_resumed: bool) -> None:
+        """A request to start over is settled from now on, even if the job is older."""
+        if self.job.number not in (0, job.number):
+            self.job_at = time.time()
+        self.job = job._replace(start_over=self.request or job.start_over)
+        self.is_resumed = is_resumed
 
     def follow(self, step: int, shared_step: int, is_apart: bool) -> None:
         self.step, self.is_apart = step, is_apart
@@ -55,7 +67,7 @@ class Standing:
         if not self.is_apart:
             self._shared_step = max(self._shared_step, self.step)
         is_agreed = self._agreed_step == self.step
-        return ModelVersion(self._run_id, self._shared_step, self.step, is_agreed)
+        return ModelVersion(self.run_id, self._shared_step, self.step, is_agreed)
 
     def replaces_until(self) -> float:
         """The model replaces a file that was written until then, whatever version that has."""

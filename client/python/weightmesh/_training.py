@@ -75,27 +75,30 @@ class Training:
         )
         course.fetch_records = lambda: replica.on_all(lambda: read_blob(replica.fetch()))
 
-    def enter(self, step: int, record: Saved | None, knows_step: bool) -> None:
+    def enter(self, step: int, record: Saved | None, knows_step: bool, resumption) -> None:
         """`record`: of the course, from the checkpoint of `step`. `knows_step`: the script has told
-        the step or named a checkpoint, so 0 means a new model."""
+        the step or named a checkpoint, so 0 means a new model. Raises what Resumption.meet does."""
         self.course.drive(Kind.RESUME, record=record, step=step)
         taken = 0 if knows_step else self._steps_taken()
         options, pretrained, entry = self._replica.options, None, self.course
         copies_first = options.allow_different_init == _library.COPY_FIRST and options.replicas_min > 1
         if taken and not knows_step and copies_first:
             pretrained, entry = Pretrained(self._weights, taken), Result(False, SIGNAL_STEP)
-        tries, is_replaced = Tries(RetryReason.FOUNDER_LOST), False
+        tries, is_replaced, asks_run = Tries(RetryReason.FOUNDER_LOST), False, resumption.asks_run
         while True:
             with self._weights.lent():
                 self._weights.hide_infinities()
                 before = fingerprint(self._weights.all(), _SAMPLES)
-                result = self._replica.enter(entry)
+                result, entered = self._replica.enter(entry, asks_run), entry.step
                 has_changed = fingerprint(self._weights.all(), _SAMPLES) != before
                 is_replaced |= step in (0, result.step) and has_changed
             if options.outside_steps and result.step < step and any(self._replica.on_all(lambda: has_changed)):
                 self.has_dropped_checkpoint = True
                 self.course.drive(Kind.RESUME, step=0)
             try:
+                if resumption.meet(self._replica, self._handover, self.standing, result, entered):
+                    self.course.drive(Kind.RESUME, step=0)
+                    step, is_replaced = 0, False
                 record = self._replica.on_all(lambda: self._start(result, record, pretrained))[0]
                 break
             except TransferError as error:  # a founder was lost

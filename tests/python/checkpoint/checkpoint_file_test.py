@@ -70,7 +70,7 @@ class EitherKind:
 
     def test_format_1_still_opens(self):
         model = self.model(0)
-        version, state, course = read_checkpoint(FOLDER / self.sample, model)
+        version, state, course, *_ = read_checkpoint(FOLDER / self.sample, model)
         self.assertEqual((version.step, values(model), course), (7, {7}, None))
         assert_same(state, state_without_torch())
 
@@ -156,7 +156,7 @@ class EitherKind:
         self.assertFalse(draft.exists())
 
     def test_a_paused_writer_or_a_disk_without_locks_stops_nobody(self):
-        with _draft._turn(self.path), mock.patch.object(_draft, "_TURN_WAIT_SECONDS_MAX", 0):
+        with _draft.turn(self.path), mock.patch.object(_draft, "_TURN_WAIT_SECONDS_MAX", 0):
             self.assertTrue(self.write(1))
         with mock.patch("fcntl.flock", side_effect=OSError(errno.ENOLCK, "")):
             self.assertTrue(self.write(2))

@@ -109,7 +109,7 @@ class Shards(GroupsTest):
     def test_format_1_opens_with_more_ranks_and_in_plain_pytorch(self):
         def work(group, rank):
             model = sharded(0)
-            version, state, _ = read_checkpoint(FOLDER / "format_1.shards", model)
+            version, state, *_ = read_checkpoint(FOLDER / "format_1.shards", model)
             self.assertEqual((version.step, values(model)), (7, {7}))
             assert_same(state, state_without_torch())
             self.write(8)

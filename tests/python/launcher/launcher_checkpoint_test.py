@@ -19,6 +19,16 @@ try:
 finally:
     tell("end", step=mesh.steps)
 """
+SHORT = """
+import numpy, os, weightmesh
+mesh = weightmesh.Mesh([numpy.zeros(100, "f")], checkpoint=os.environ["FILE"], checkpoint_every=0)
+tell("begins", step=mesh.steps)
+for step in mesh.until(9):
+    mesh.step()
+    if step == 4 and os.environ["WEIGHTMESH_RESTART_COUNT"] in os.environ.get("FAILS", ""):
+        mesh.leave()
+        raise SystemExit(3)
+"""
 
 
 class Checkpoints(LauncherTest):
@@ -35,6 +45,41 @@ class Checkpoints(LauncherTest):
             self.assertNotIn("restart 1", launch.errors())
             self.assert_ends(launch, 128 + number)
             ends = [each["step"] for each in launch.events("end", 2)]
+
+    def test_a_finished_job_says_so_and_starts_over_on_request(self):
+        (token := self.folder / "token").write_text(TOKEN)
+        token.chmod(0o600)
+
+        def run(*words, code=0, **variables):
+            words = f"--token-file={token}", *words, *python(SHORT)
+            launch = self.launch(*words, cwd=self.folder, FILE="run", **variables)
+            self.assertEqual(launch.wait(), code, launch)
+            return [each["step"] for each in launch.events("begins")], launch.errors()
+
+        self.assertEqual(run()[0], [0])
+        steps, said = run()
+        self.assertEqual(steps, [9])
+        self.assertRegex(said, "the job is finished.*--start-over")
+        self.assertNotRegex(said, "goes on|saved")
+        steps, said = run("--start-over", "--max-restarts=1", FAILS="0")
+        self.assertEqual(steps, [0, 5])
+        self.assertRegex(said, r"has started over.* kept as .*/run\.job-\w+-step-9\n")
+        # A supervisor repeats the line after a failure.
+        self.assertEqual(run("--start-over", FAILS="0", code=3)[0], [0])
+        self.assertEqual(run("--start-over")[0], [5])
+        self.assertEqual(len([*self.folder.glob("run*"), *self.folder.glob("token*")]), 4)
+
+    def test_the_first_machine_starts_the_others_over(self):
+        for words in (), ("--start-over",):
+            first = self.launch(*FIRST, *words, *python(SHORT), cwd=self.folder, FILE="a")
+            (place,) = first.says(r"--join (\S+)").groups()
+            other = self.launch("--join", place, *python(SHORT), cwd=self.folder, FILE="b")
+            for launch in first, other:
+                self.assertEqual(launch.wait(), 0, launch)
+                self.assertEqual(launch.events("begins")[0]["step"], 0)
+        self.assertEqual(len(list(self.folder.glob("[ab].job-*-step-9"))), 2)
+        wrong = self.launch("--join", place, "--start-over", *python(SHORT))
+        self.assert_ends(wrong, 2, "is for the first machine")
 
     def test_a_trainer_with_a_checkpoint_has_a_longer_grace(self):
         launch = self.launch(*python(ENDLESS), cwd=self.folder)

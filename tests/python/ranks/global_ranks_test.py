@@ -70,8 +70,41 @@ class RanksTest(GroupsTest):
         first, second = self.run_groups(work, groups=2)
         self.assertTrue(first[0] == first[1] == second[0] == second[1])
 
+    def assert_finds_its_job(self, wrap: Callable[[Any], Any]) -> None:
+        """The third replica has the file of an older job. At last the first one starts over."""
+        folder = self.new_folder()
+
+        def work(group: int, _: int) -> Any:
+            def job(run_id: str, replicas: int, stop: int, **options: Any) -> Any:
+                model = wrap(network())
+                options.update(checkpoint=folder / str(group), group=torch.distributed.group.WORLD)
+                options.update(run_id=run_id, replicas_min=replicas, local_steps="auto")
+                with self.mesh(model, f"r{group}", **options) as mesh:
+                    began, step = (mesh.steps, whole(model)), self.trainer(mesh, model)
+                    for _ in mesh.until(stop):
+                        step()
+                return began, (mesh.steps, whole(model))
+
+            if group == 2:
+                job("old", 1, 9)
+                has_old.set()
+            self.assertTrue(has_old.wait(SECONDS_MAX))
+            first = job("first", 2, 3) if group < 2 else None
+            resumed, _ = job("second", 3, 4)
+            return first, resumed, job("third", 3, 1, start_over=None if group else "anew")[0]
+
+        has_old = multiprocessing.Event()
+        results = [each for group in self.run_groups(work, groups=3) for each in group]
+        new, stopped = results[0][0]
+        self.assertTrue(all(each[1:] == (stopped, new) for each in results))
+        kept = {"2.old-step-9", *(f"{group}.second-step-4" for group in range(3))}
+        self.assertEqual({path.name for path in folder.glob("*-step-*")}, kept)
+
 
 class Groups(RanksTest):
+    def test_groups_find_their_job_and_start_over(self) -> None:
+        self.assert_finds_its_job(lambda model: model)
+
     def test_ranks_stay_equal_around_checkpoints_and_get_only_what_has_changed(self) -> None:
         folder = self.new_folder()
 
@@ -128,6 +161,9 @@ class Shards(RanksTest):
                 return loss < 0.8, mesh.consensus()
 
         self.assertEqual(self.run_groups(work, groups=2), [[(True, True)] * 2] * 2)
+
+    def test_shards_find_their_job_and_start_over(self) -> None:
+        self.assert_finds_its_job(shard)
 
     def test_shards_join_and_resume(self) -> None:
         self.assert_joins_and_resumes(shard)

@@ -11,7 +11,7 @@ from .._model.entries import NotTaken, added_names, assign, buffers_of, hidden_p
 from .._model.unmixed import list_names
 from .._state.objects import Joiner, Split
 from .._state.packing import checksum
-from .entries import MODEL, Checkpoint, UnfitCheckpoint, check_model
+from .entries import MODEL, Checkpoint, FatalCheckpoint, UnfitCheckpoint, check_model
 
 
 class Contents:
@@ -65,7 +65,7 @@ class Contents:
         try:
             assign(self._module, {**self.own, **joined})
         except NotTaken as error:
-            raise UnfitCheckpoint(f"the checkpoint {path} does not fit: {error}") from None
+            raise FatalCheckpoint(f"the checkpoint {path} does not fit: {error}") from None
         parameters = dict(self._module.named_parameters())
         for name, value in about.get("hidden", {}).items():
             parameters[name].detach().copy_(value)

@@ -35,7 +35,7 @@ class Draft:
         self._is_folder = is_folder
         _make_folders(path.parent)
         self.location = _draft_name(path)
-        with _turn(path):
+        with turn(path):
             _remove_abandoned_drafts(path)
             if is_folder:
                 self.location.mkdir()
@@ -43,16 +43,16 @@ class Draft:
             self._holder = os.open(held, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
             lock(self._holder)
 
-    def commit(self, is_superseded: Callable[[], bool]) -> bool:
-        """Puts the draft in its place, unless is_superseded(). No other writer acts between the
-        two. The files inside a folder must have been synced."""
+    def commit(self, may_replace: Callable[[], bool]) -> bool:
+        """Puts the draft in its place if may_replace(). No other writer acts between the two. The
+        files inside a folder must have been synced."""
         now = time.time()
         os.utime(self.location, (now, now))  # the file system's clock is coarse, or a server's
         os.fsync(self._holder)
         if self._is_folder:
             _sync_folder(self.location)
-        with _turn(self._path):
-            if is_superseded():
+        with turn(self._path):
+            if not may_replace():
                 return False
             if self._is_folder:
                 self._link()
@@ -135,7 +135,7 @@ def _is_abandoned(draft: Path, is_local: bool) -> bool:
     return time.time() - max(file.stat().st_mtime for file in files) > _DRAFT_IDLE_SECONDS_MAX
 
 
-def _turn(path: Path) -> ContextManager[None]:
+def turn(path: Path) -> ContextManager[None]:
     """Keeps the other writers of `path` out."""
     return FolderLock(path.parent, f"{path.name}.turn").held(_TURN_WAIT_SECONDS_MAX)
 

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import json
+import time
 from pathlib import Path
-from typing import Any, Container, Iterator, Mapping, NamedTuple
+from typing import Any, Callable, Container, Iterator, Mapping, NamedTuple
 
+from .._job import Job
 from .._standing import ModelVersion
 from .._state.extra_state import EXTRA
 from .._state.objects import Split
 from .._state.values import Simplifier, is_array, is_tensor, local_part, restore, tensors_in
 
 FORMAT = 1
-HEADER = ("format", *ModelVersion._fields)  # the entries that can be read without the tensors
+HEADER = ("format", *ModelVersion._fields, "job")  # these can be read without the tensors
 MODEL = ".model"  # in "state": what the model needs beside its state_dict
 
 
@@ -23,10 +25,40 @@ class Checkpoint(NamedTuple):
     version: ModelVersion
     state: dict[str, Any]  # for each name, what that part's state_dict() returned
     course: dict[str, Any] | None = None  # the record of the run's course
+    job: Job | None = None
+    saved_at: float = 0.0  # of one that was read, and has a job
+
+
+class Header(NamedTuple):
+    """What a checkpoint says of itself."""
+
+    version: ModelVersion
+    job: Job
+    saved_at: float  # as time.time() of the machine that has written it
+
+
+class Replacing(NamedTuple):
+    """How a write treats what is at its path."""
+
+    since: float  # a later version of the run stays, if it was written after this time.time()
+    make_room: Callable[[Path], None] = lambda _: None  # may move it aside
+
+    def is_allowed(self, path: Path, is_superseded: bool) -> bool:
+        """Makes room if it is."""
+        if not is_superseded:
+            self.make_room(path)
+        return not is_superseded
+
+
+Write = Callable[[Path, Replacing], bool]  # returns whether it has replaced the path
 
 
 class UnfitCheckpoint(ValueError):
     """A checkpoint cannot be used. The message has its path, the cause and the fix."""
+
+
+class FatalCheckpoint(UnfitCheckpoint):
+    """The replica must not go on without that checkpoint, even if the others have theirs."""
 
 
 def make_entries(
@@ -39,6 +71,8 @@ def make_entries(
     entries["state"] = simplifier.simplify(rest.state, "state")
     if rest.course is not None:
         entries["course"] = json.dumps(rest.course)
+    if rest.job is not None:
+        entries["job"] = json.dumps([rest.job.number, rest.job.start_over, time.time()])
     if simplifier.types:
         entries["types"] = simplifier.types
     return entries
@@ -48,7 +82,7 @@ def restore_entries(entries: Mapping[str, Any]) -> tuple[dict[str, Any], Checkpo
     """Undoes make_entries: the weights, and the rest."""
     weights, state = restore([entries["model"], entries["state"]], entries.get("types", {}))
     course = json.loads(entries.get("course", "null"))
-    return dict(weights), Checkpoint(_version(entries), dict(state), course)
+    return dict(weights), Checkpoint(_version(entries), dict(state), course, *_job(entries))
 
 
 def read_header(path: Path, entries: Any) -> ModelVersion:
@@ -56,7 +90,7 @@ def read_header(path: Path, entries: Any) -> ModelVersion:
     if not isinstance(entries, Mapping) or not isinstance(entries.get("format"), int):
         raise foreign(path, "it has no number of a format")
     if entries["format"] > FORMAT:
-        raise UnfitCheckpoint(
+        raise FatalCheckpoint(
             f"the checkpoint {path} has format {entries['format']}, and this release of weightmesh "
             f"reads formats up to {FORMAT}. Install a later release"
         )
@@ -64,6 +98,19 @@ def read_header(path: Path, entries: Any) -> ModelVersion:
     if not isinstance(run_id, str) or not isinstance(step, int) or step < 0:
         raise foreign(path, "it has no run_id or no step")
     return _version(entries)
+
+
+def whole_header(path: Path, entries: Any, changed_at: float) -> Header:
+    """As read_header. `changed_at` is the time of the file."""
+    version, (job, saved_at) = read_header(path, entries), _job(entries)
+    return Header(version, job or Job.of_run(version.run_id), saved_at or changed_at)
+
+
+def _job(entries: Mapping[str, Any]) -> tuple[Job | None, float]:
+    if "job" not in entries:
+        return None, 0.0
+    number, start_over, saved_at, *_ = json.loads(entries["job"])
+    return Job(int(number), str(start_over)), float(saved_at)
 
 
 def _version(entries: Mapping[str, Any]) -> ModelVersion:
@@ -119,8 +166,7 @@ def foreign(path: Path, cause: str) -> UnfitCheckpoint:
 
 def damaged(path: Path, cause: str) -> UnfitCheckpoint:
     return UnfitCheckpoint(
-        f"the checkpoint {path} is damaged: {cause}. Replace it by a copy from another replica. "
-        "Or delete it: the replica then takes the others' weights, or begins anew if there are none"
+        f"the checkpoint {path} is damaged: {cause}. Another replica's file can take its place"
     )
 
 

@@ -10,7 +10,7 @@ import math
 import os
 import zipfile
 from pathlib import Path
-from typing import IO, Any, Callable, Mapping
+from typing import IO, Any, Mapping
 
 from .._standing import ModelVersion
 from .._state.encoding import decode, to_outline
@@ -18,7 +18,11 @@ from .._state.values import is_array
 from .entries import (
     HEADER,
     Checkpoint,
+    FatalCheckpoint,
+    Header,
+    Replacing,
     UnfitCheckpoint,
+    Write,
     check_model,
     damaged,
     foreign,
@@ -26,6 +30,7 @@ from .entries import (
     parsing,
     read_header,
     restore_entries,
+    whole_header,
 )
 from .draft import Draft
 
@@ -41,27 +46,35 @@ class ZipCheckpoint(abc.ABC):
     def __init__(self, weights: Mapping[str, Any]) -> None:
         self._weights = weights
 
-    def prepare(self, path: Path, rest: Checkpoint, copies: bool) -> Callable[[Path, float], bool]:
+    def prepare(self, path: Path, rest: Checkpoint, copies: bool) -> Write:
         entries = make_entries(path, *self._to_store(rest), self._uses_torch, copies)
         return functools.partial(self._write, self._completed(entries), rest.version)
 
     def version(self, path: Path) -> ModelVersion | None:
         return self._version_after(path, -math.inf) if path.is_file() else None
 
-    def _write(self, entries: Any, version: ModelVersion, path: Path, since: float) -> bool:
+    @classmethod
+    def header(cls, path: Path) -> Header:
+        with open(path, "rb") as file, parsing(path):
+            entries = cls._peek(path, zipfile.ZipFile(file))
+            return whole_header(path, entries, os.fstat(file.fileno()).st_mtime)
+
+    def _write(self, entries: Any, version: ModelVersion, path: Path, terms: Replacing) -> bool:
         target = Path(os.path.realpath(path))  # a symbolic link stays
         if target.exists() and not target.is_file():
             raise ValueError(f"{path} is a folder or a device. Name a file for the checkpoint")
-        if self._is_superseded(target, version, since):
+        is_superseded = functools.partial(self._is_superseded, target, version, terms.since)
+        if is_superseded():
             return False
         with contextlib.closing(Draft(target)) as draft:
             with open(draft.location, "r+b") as file:
                 self._dump(entries, file)
-            return draft.commit(lambda: self._is_superseded(target, version, since))
+            return draft.commit(lambda: terms.is_allowed(target, is_superseded()))
 
     def read(self, path: Path) -> Checkpoint | None:
         if path.exists() and not path.is_file():
-            raise foreign(path, "it is not a file; only a model under FSDP2 is saved as a folder")
+            cause = "it is not a file; only a model under FSDP2 is saved as a folder"
+            raise FatalCheckpoint(*foreign(path, cause).args)
         try:
             file = open(path, "rb")  # noqa: SIM115
         except FileNotFoundError:
@@ -100,8 +113,9 @@ class ZipCheckpoint(abc.ABC):
     @abc.abstractmethod
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None: ...
 
+    @staticmethod
     @abc.abstractmethod
-    def _peek(self, path: Path, archive: zipfile.ZipFile) -> Any:
+    def _peek(path: Path, archive: zipfile.ZipFile) -> Any:
         """The entries, without reading any tensor."""
 
     @abc.abstractmethod
@@ -120,7 +134,7 @@ class ArrayFile(ZipCheckpoint):
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:
         import numpy
 
-        members = {name: entries[name] for name in HEADER}
+        members = {name: entries[name] for name in HEADER if name in entries}
 
         def add(name: str, array: Any) -> Any:
             if not is_array(array):
@@ -136,7 +150,8 @@ class ArrayFile(ZipCheckpoint):
                 with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
                     numpy.save(member, value, allow_pickle=False)
 
-    def _peek(self, path: Path, archive: zipfile.ZipFile) -> Any:
+    @staticmethod
+    def _peek(path: Path, archive: zipfile.ZipFile) -> Any:
         import numpy
 
         if not {"format.npy", "run_id.npy", "step.npy"} <= set(archive.namelist()):

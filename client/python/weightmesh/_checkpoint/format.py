@@ -9,6 +9,8 @@ these entries:
   shared_step, is_agreed
           how much of the run's training the model has: see _standing.py. They may be missing, and
           then count as `step` and False.
+  job     a JSON list: the number of the job (_job.py), the name by which it has started over, and
+          the time of the write. Files of release 0.5 or older lack it.
   model   the model's state_dict.
   state   for each name of Mesh's `state`, that part's state_dict. Only if needed, it also has:
           ".notes.NAME"  where that part had functions and classes: see _state/objects.py.
@@ -19,6 +21,8 @@ these entries:
                          "epochs": the names of those that move once in each epoch.
                          "passed": the last stop of a loop, and the names of those that have
                          moved for it. That stop can lie after `step`.
+          ".settings"    the optimizers and schedulers as the script has built them: see
+                         _state/settings.py.
           ".shared"      True: the data loaders are those of one of several writers of the file.
   types   only if needed. `model` and `state` hold nothing but None, bool, int, float, str, list,
           tuple, dict and tensors. Any other value is stored as the nearest of these, and `types`
@@ -45,7 +49,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Callable, Mapping
 
 from .._standing import ModelVersion
-from .entries import Checkpoint
+from .entries import Checkpoint, Header, Replacing
 from .files import ArrayFile, ZipCheckpoint
 
 if TYPE_CHECKING:
@@ -66,19 +70,19 @@ def write_checkpoint(
     Raises ValueError if a weight is NaN, TypeError if the state holds what cannot be stored, and
     OSError if the disk refuses. The earlier checkpoint then stays.
     """
-    return prepare_checkpoint(path, model, rest, copies=False)(path, since)
+    return prepare_checkpoint(path, model, rest, copies=False)(path, Replacing(since))
 
 
 def prepare_checkpoint(
     path: str | os.PathLike[str], model: Any, rest: Checkpoint, copies: bool
-) -> Callable[[str | os.PathLike[str], float], bool]:
-    """The part of write_checkpoint that reads the model. The result does the rest, for a path and
-    `since`. With `copies` model and state may change before that, except under FSDP2."""
+) -> Callable[[str | os.PathLike[str], Replacing], bool]:
+    """The part of write_checkpoint that reads the model. The result does the rest, for any path.
+    With `copies` model and state may change before that, except under FSDP2."""
     prepared = _storage(model).prepare(Path(path), rest, copies)
 
-    def write(target: str | os.PathLike[str], since: float) -> bool:
+    def write(target: str | os.PathLike[str], terms: Replacing) -> bool:
         try:
-            return prepared(Path(target), since)
+            return prepared(Path(target), terms)
         except OSError as error:
             text = (
                 f"cannot write the checkpoint {os.fspath(target)}: {error.strerror or error}. An "
@@ -95,6 +99,12 @@ def stored_version(path: str | os.PathLike[str], model: Any) -> ModelVersion | N
     return _storage(model).version(Path(path))
 
 
+def header_reader(model: Any) -> Callable[[Path], Header]:
+    """The result reads no tensor, and any thread of one rank may call it. It raises ValueError and
+    OSError."""
+    return _kind(model).header
+
+
 def read_checkpoint(path: str | os.PathLike[str], model: Any) -> Checkpoint | None:
     """Loads the weights into `model`, in place. Returns None if nothing is at `path`.
 
@@ -108,13 +118,17 @@ def read_checkpoint(path: str | os.PathLike[str], model: Any) -> Checkpoint | No
 
 
 def _storage(model: Any) -> ZipCheckpoint | ShardFolder:
+    return _kind(model)(model)
+
+
+def _kind(model: Any) -> type[ZipCheckpoint] | type[ShardFolder]:
     if isinstance(model, Mapping):
-        return ArrayFile(model)
+        return ArrayFile
     from .._model.sharded_module import is_sharded  # these need PyTorch
     from .module import ModuleFile
 
     if not is_sharded(model):
-        return ModuleFile(model)
+        return ModuleFile
     from .shards import ShardFolder
 
-    return ShardFolder(model)
+    return ShardFolder

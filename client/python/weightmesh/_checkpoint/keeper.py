@@ -19,6 +19,7 @@ from time import monotonic
 from typing import Any, Callable, ContextManager, Iterator, NamedTuple, NoReturn
 
 from .._native.replica import Request
+from .._standing import ModelVersion
 from ..launcher.messages import JOB_IS_OVER
 from .saver import Progress, Saver
 from .signals import force_exit_code, is_main_thread, signals
@@ -93,8 +94,7 @@ class NoKeeper:
 
 
 class Keeper(NoKeeper):
-    """`leave` and `agree` are methods of the Mesh. `is_saved`: a write would add nothing to what is
-    there."""
+    """`leave` and `agree` are methods of the Mesh. `saved` is what the file holds of this job."""
 
     def __init__(
         self,
@@ -104,7 +104,7 @@ class Keeper(NoKeeper):
         replica: Any,
         leave: Callable[[], None],
         agree: Callable[[], bool],
-        is_saved: bool,
+        saved: ModelVersion | None,
     ) -> None:
         self._terms, self._saver, self._weights, self._ranks = terms, saver, weights, weights.ranks
         self._leave = weakref.WeakMethod(leave)  # a Mesh that is dropped leaves its run
@@ -114,7 +114,10 @@ class Keeper(NoKeeper):
         self._request, self._is_asked = Request(), False
         self._answers: int | None = None  # the ticket, or 0, of a write that is not reported yet
         self._process, self._thread = os.getpid(), threading.get_ident()
-        self._saved = saver.progress() if is_saved else None
+        progress = saver.progress()
+        self._saved = progress if progress.step == (saved.step if saved else 0) else None
+        # If the training ends without a step, the file has the final model already.
+        self._final = self._saved if saved and saved.is_agreed else None
         self._ended_with: Progress | None = None  # of the write at a loop's end, until a turn
         self._written_at = monotonic()
         self._shapes = _shapes_of(weights.model)
@@ -173,7 +176,10 @@ class Keeper(NoKeeper):
         number, _, _ = self._ask_ranks(math.inf)
         agreed = not (number or self._is_interrupted) and agree()
         self._ended_with = self._saver.progress()
-        self._write_now(agreed, in_step=False)
+        if self._final == self._ended_with._replace(is_agreed=False):
+            self._saved = self._ended_with
+        else:
+            self._write_now(agreed, in_step=False)
         # The script is about to step that scheduler, and a resume needs the result.
         self._awaits_step = not is_sure and self._saver.has_epoch_schedule()
 

@@ -73,7 +73,8 @@ class ModuleFile(ZipCheckpoint):
         if writer.error is not None:
             raise writer.error
 
-    def _peek(self, path: Path, archive: zipfile.ZipFile) -> Any:
+    @staticmethod
+    def _peek(path: Path, archive: zipfile.ZipFile) -> Any:
         names = {name.partition("/")[2]: name for name in archive.namelist()}
         if "data.pkl" not in names or "constants.pkl" in names:  # the second is TorchScript's
             raise foreign(path, "torch.save has not written it")

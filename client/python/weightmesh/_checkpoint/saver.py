@@ -6,21 +6,18 @@ import contextlib
 import functools
 import logging
 import os
-import urllib.parse
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple
 
 from .._news import tell_save
-from .._standing import ModelVersion
 from .._state.parts import State
-from .entries import Checkpoint
+from .entries import Checkpoint, Replacing
 from .format import prepare_checkpoint, stored_version
+from .shelf import Shelf, beside
 
 if TYPE_CHECKING:
     from .origin import Origin
 
 _log = logging.getLogger("weightmesh")
-
-_LABEL_LENGTH_MAX = 80
 
 
 class Progress(NamedTuple):
@@ -43,27 +40,21 @@ class Saver:
     """All ranks have one, and call its methods together."""
 
     def __init__(
-        self, weights: Any, state: State, origin: Origin | None, training: Any, replica_name: str
+        self,
+        weights: Any,
+        state: State,
+        origin: Origin | None,
+        training: Any,
+        replica_name: str,
+        shelf: Shelf,
     ) -> None:
         self._weights, self._state, self._origin, self._training = weights, state, origin, training
         self._standing, self._replica_name = training.standing, replica_name
-        self._protected: tuple[os.stat_result, str] | None = None  # a file, and its later label
+        self._shelf = shelf
         self._misnamed: tuple[int, int, str] | None = None  # a past stop, the true step, a new file
         self._paths: set[str] = set()  # that were saved to at that stop
         self._has_told_misnamed = False
         self.last: tuple[int, str] | None = None  # the step and the path of this rank's last write
-
-    def protect(self, path: str | os.PathLike[str], version: ModelVersion) -> None:
-        """The run has rejected the model of this checkpoint, so a save must move the file aside."""
-        label = f"{version.run_id}-step-{version.step}"
-        with contextlib.suppress(OSError):
-            self._protected = os.stat(path), label
-        _log.warning(
-            "the run keeps its own model, because %s is of another run or was trained alone (run "
-            "%s, step %d). A save there moves it to %s. To go on from it, start a new job with "
-            "this replica among the first",
-            *(path, version.run_id, version.step, _beside(path, label)),
-        )
 
     def progress(self) -> Progress:
         version = self._standing.version()
@@ -131,14 +122,15 @@ class Saver:
     def _prepare(
         self, path: str | os.PathLike[str], state: Any, is_asked: bool, copies: bool
     ) -> Callable[[], None]:
-        version, since = self._standing.version(), self._standing.replaces_until()
-        course = self._training.course
-        rest = Checkpoint(version, state, course.record() if course.has_local_steps else None)
+        version, course = self._standing.version(), self._training.course
+        make_room = functools.partial(self._shelf.make_room, is_asked=is_asked)
+        terms = Replacing(self._standing.replaces_until(), make_room)
+        record = course.record() if course.has_local_steps else None
+        rest = Checkpoint(version, state, record, self._standing.job)
         write_to = prepare_checkpoint(path, self._weights.model, rest, copies)
 
         def write() -> None:
-            self._move_protected(path)
-            is_written = write_to(path, since)
+            is_written = write_to(path, terms)
             self.last = version.step, os.path.abspath(path)
             if is_written:
                 tell_save(path, version.step)
@@ -146,8 +138,8 @@ class Saver:
                 return
             text = f"{os.fspath(path)} stays as it is: another replica has saved a later step there"
             if version.steps_outside(version.run_id):
-                own = _beside(path, f"alone-{self._replica_name}")
-                write_to(own, since)
+                own = beside(path, f"alone-{self._replica_name}")
+                write_to(own, terms)
                 self.last = version.step, os.path.abspath(own)
                 lost = f"This one has lost the run in step {version.shared_step}"
                 _log.warning("%s", f"{text}. {lost}, and saves to {own}")
@@ -172,17 +164,3 @@ class Saver:
                 "new file %s, and in those of other past stops. Loop over mesh.epochs",
                 *self._misnamed,
             )
-
-    def _move_protected(self, path: str | os.PathLike[str]) -> None:
-        if self._protected is None or not os.path.exists(path):
-            return
-        (before, label), now = self._protected, os.stat(path)
-        if os.path.samestat(before, now) and before.st_mtime_ns == now.st_mtime_ns:
-            # A link to a file is the user's, and one to a folder of shards is the checkpoint.
-            found = os.path.realpath(path) if os.path.isfile(path) else path
-            os.replace(found, _beside(found, label))
-
-
-def _beside(path: str | os.PathLike[str], label: str) -> str:
-    safe = urllib.parse.quote(label.replace("/", "-"))[-_LABEL_LENGTH_MAX:]
-    return f"{os.fspath(path).rstrip('/')}.{safe}"

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import pickle
 import zlib
 from pathlib import Path
-from typing import Any, Callable, Iterator
+from typing import Any, Iterator
 
 import torch
 from torch.distributed import tensor as dtensor
@@ -26,13 +27,17 @@ from .._state.values import torch_dtype
 from .entries import (
     HEADER,
     Checkpoint,
+    Header,
+    Replacing,
     UnfitCheckpoint,
+    Write,
     damaged,
     foreign,
     make_entries,
     parsing,
     read_header,
     restore_entries,
+    whole_header,
 )
 from .contents import Contents
 from .draft import Draft, find_folder
@@ -65,9 +70,9 @@ class ShardFolder:
                 "rank 0: install 2.7 or later, or start a torchrun for each replica"
             )
 
-    def prepare(self, path: Path, rest: Checkpoint, copies: bool) -> Callable[[Path, float], bool]:
+    def prepare(self, path: Path, rest: Checkpoint, copies: bool) -> Write:
         """Never copies, because the ranks talk while they write."""
-        return lambda target, since: self._write(target, rest, since)
+        return lambda target, terms: self._write(target, rest, terms)
 
     def version(self, path: Path) -> ModelVersion | None:
         def read() -> ModelVersion | None:
@@ -77,25 +82,32 @@ class ShardFolder:
 
         return self._ranks.on_first(read)
 
-    def _write(self, path: Path, rest: Checkpoint, since: float) -> bool:
+    @staticmethod
+    def header(path: Path) -> Header:
+        """One rank may call this alone."""
+        with parsing(path):
+            return whole_header(path, _read_manifest(path, path), path.stat().st_mtime)
+
+    def _write(self, path: Path, rest: Checkpoint, terms: Replacing) -> bool:
         path = Path(os.path.realpath(path.parent), path.name)
         ranks = self._ranks
         entries: dict[str, Any] = {}
         drafts: list[Draft] = []
+        is_superseded = functools.partial(_is_superseded, path, rest.version, terms.since)
 
         def begin() -> Path | None:
             if path.is_dir() and not (path / _MANIFEST).exists() and any(path.iterdir()):
                 raise ValueError(f"the folder {path} holds other files. Name a new path")
-            if _is_superseded(path, rest.version, since):
+            if is_superseded():
                 return None
             drafts.append(Draft(path, is_folder=True))
             return drafts[0].location
 
         def finish(files: dict[str, int]) -> bool:
-            header = {name: entries[name] for name in HEADER}
+            header = {name: entries[name] for name in HEADER if name in entries}
             manifest = {**header, "files": files, "outline": to_outline(entries, _about)}
             _write_manifest(drafts[0].location, manifest)
-            return drafts[0].commit(lambda: _is_superseded(path, rest.version, since))
+            return drafts[0].commit(lambda: terms.is_allowed(path, is_superseded()))
 
         weights, rest = self._contents.to_store(rest)
         ranks.on_all(lambda: entries.update(make_entries(path, weights, rest, True)))

@@ -213,6 +213,7 @@ _ENTER = [POINTER(Options), POINTER(Tensor), _WEIGHTS, POINTER(Joined), POINTER(
 _ROUND = [_HANDLE, _WEIGHTS, POINTER(Round)]
 _FUNCTIONS = {
     "weightmesh_enter": _ENTER,
+    "weightmesh_enter_yielding": _ENTER,
     "weightmesh_join": _ENTER,
     "weightmesh_exchange": _ROUND,
     "weightmesh_show_global": [_HANDLE, _WEIGHTS, ctypes.c_int],
@@ -243,6 +244,8 @@ _FUNCTIONS = {
     "weightmesh_detach": [_HANDLE],
     "weightmesh_transfer_state": [POINTER(Options), _OTHER, c_char_p, c_size_t],
     "weightmesh_next_try": [c_uint32, c_uint64, c_uint64, c_uint64, _OTHER],
+    "weightmesh_choose_start": [c_void_p, c_size_t, c_uint64, _OTHER, c_void_p],
+    "weightmesh_count_steps": [_OTHER, _OTHER, POINTER(c_uint64)],
 }
 # Of the functions that return no status.
 _RESULTS = {"weightmesh_message": c_char_p, "weightmesh_outer_new": c_void_p, "weightmesh_outer_places": c_size_t}

@@ -114,16 +114,18 @@ class Replica:
         self._exchange = library().weightmesh_exchange if waits else library().weightmesh_step
 
     @_on_first
-    def enter(self, position) -> Result:
+    def enter(self, position, yields: bool = False) -> Result:
         """Founds or joins the run. The daemon may come up a little later. If the run needs several
-        replicas, this one waits for it, because the others cannot start without this one."""
-        result = self._attach(library().weightmesh_enter, position)
+        replicas, this one waits for it, because the others cannot start without this one.
+        `yields`: as a joiner it takes the run's weights, whatever its step."""
+        function = library().weightmesh_enter_yielding if yields else library().weightmesh_enter
+        result = self._attach(function, position)
         if not result.in_mesh and self.options.replicas_min > 1:
             why = _library.message(self._handle).replace("; training goes on alone", "")
             _log.warning("%s; the run needs this replica, so it waits for the daemon", why)
             tries = Tries(RetryReason.NO_DAEMON)
             while not result.in_mesh and tries.await_next():
-                result = self._attach(library().weightmesh_enter, position)
+                result = self._attach(function, position)
         self._settle(_library.OK if result.in_mesh else _library.ALONE)
         has_copied = self.options.allow_different_init == _library.COPY_FIRST and result.start_id
         if has_copied and self.totals.replicas > 1 and any((value != value).any() for value in self._weights.all()):

@@ -47,13 +47,13 @@ class ShardedReplica:
         """What concerns only this rank's shard."""
         return getattr(self._shard, name)
 
-    def enter(self, position) -> Result:
+    def enter(self, position, yields: bool = False) -> Result:
         """Shard 0 goes first. So a group cannot found one run while another group founds the next."""
         is_first = self._weights.shard == 0
         try:
-            result = self.on_all(lambda: self._shard.enter(position) if is_first else None)[0]
+            result = self.on_all(lambda: self._shard.enter(position, yields) if is_first else None)[0]
             if result.start_id:
-                results = self.on_all(lambda: result if is_first else self._shard.enter(position))
+                results = self.on_all(lambda: result if is_first else self._shard.enter(position, yields))
                 are_founders = all(one.start_id and one.step == result.step for one in results)
                 result = results[self._weights.shard] if are_founders else result._replace(start_id=0)
             if result.in_mesh and not result.start_id:  # the run has started: all must join it at once

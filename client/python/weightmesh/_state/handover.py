@@ -11,10 +11,12 @@ import logging
 import struct
 from typing import Any
 
+from .._job import Job
 from .._model.weights import Weights
 from .._native import library as _library
 from .._native.retry import RetryReason, Tries
 from .._native.transfer import InvalidTransfer, Transfer, TransferError, UnfitReplicas
+from .._standing import Standing
 from .packing import STATE, Packed
 from .parts import State
 from .pretrained import SIGNAL_STEP, TAKEN, Pretrained
@@ -25,8 +27,18 @@ _SCORE, _COURSE, _NAMES = ".score", ".course", ".names"  # no tensor has these n
 
 
 class Handover:
-    def __init__(self, options: _library.Options, weights: Weights, state: State) -> None:
+    """`needs_job`: the replica has files, so as a joiner it must learn the run's job."""
+
+    def __init__(
+        self,
+        options: _library.Options,
+        weights: Weights,
+        state: State,
+        standing: Standing,
+        needs_job: bool,
+    ) -> None:
         self._options = options
+        self._standing, self._needs_job = standing, needs_job
         self._weights = weights
         self._state = state
         self._fetched: Packed | None = None  # in a join
@@ -42,7 +54,8 @@ class Handover:
         """`record` has at least "id" and "step"."""
         if self._weights.holders.rank > 0:
             return b""
-        return json.dumps({**record, "state": self._state.dump(in_step)}).encode()
+        job = self._standing.job, self._standing.is_resumed
+        return json.dumps({**record, "job": job, "state": self._state.dump(in_step)}).encode()
 
     def open_state(self, sends: bool, address: int) -> bool:
         """options.open_state, with the address of the library's Transfer."""
@@ -78,7 +91,7 @@ class Handover:
         self._needs_transfer = False
         record = read_blob(blob)
         if record is None:
-            needs_blob = self._weights.has_unmixed or not self._state.is_empty
+            needs_blob = self._weights.has_unmixed or not self._state.is_empty or self._needs_job
             return not needs_blob or not self._for_blob.note_failure()
         self._for_blob = Tries(RetryReason.NO_BLOB)
         self._needs_transfer = self._weights.has_unmixed or bool(record["state"]["large"])
@@ -102,6 +115,8 @@ class Handover:
         fetched = self._weights.holders.on_first(lambda: packed.received(self._weights.device_mesh))
         large = fetched.pop(STATE, None) or {}
         self._weights.take(fetched)
+        if record is not None and "job" in record:
+            self._standing.take_job(Job(*record["job"][0]), record["job"][1])
         if record is not None:
             with self._weights.masters_follow():
                 self._state.load(record["state"], large, max(step - record["step"], 0), in_step)
@@ -171,6 +186,13 @@ class Handover:
         if replicas > 1:
             new = self._copy(transfer_id, replicas, len(new), {_NAMES: new}).get(_NAMES, new)
         common.update(new)
+
+    def broadcast(self, transfer_id: int, replicas: int, rank: int, value: list[Any]) -> Any:
+        """Returns the plain `value` of the highest rank. Only rank 0 of a replica calls it."""
+        packed = Packed({_NAMES: value})
+        transfer = Transfer(meeting=transfer_id, replicas=replicas, rank=rank)
+        transfer.run(self._options, packed.parts())
+        return packed.received().get(_NAMES, value)
 
     def _copy(
         self, transfer_id: int, replicas: int, rank: int, values: Any, takes_state: bool = True

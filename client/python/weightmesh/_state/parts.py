@@ -15,6 +15,7 @@ from .objects import Joiner, Split
 from .optimizer import is_optimizer, keeping_tensors, load_optimizer, note_types
 from .readers import Readers
 from .schedules import Schedule, get_rates, set_rates, unwrap
+from .settings import Settings
 from .values import Simplifier, unfit
 
 _log = logging.getLogger("weightmesh")
@@ -27,7 +28,7 @@ _SCHEDULES = ".schedules"  # see _checkpoint/format.py
 class State:
     """The objects of Mesh's `state`, which have `state_dict` and `load_state_dict`."""
 
-    def __init__(self, parts: Mapping | None, device_mesh=None):
+    def __init__(self, parts: Mapping | None, device_mesh=None, checkpoint=None):
         self._parts = dict(parts or {})
         self._device_mesh = device_mesh
         # What the script has built, and so will have before a resume: the code, and the parameter groups.
@@ -46,6 +47,7 @@ class State:
         self.has_scheduler = bool(self._schedules)
         self.epochs = EpochSchedules(self._parts, self._schedules)
         self.readers = Readers(self._parts)
+        self._settings = Settings(self._parts, checkpoint)
         self._large = []  # the names of parts that have outgrown the blob
         self._told_unfit = set()
         self.is_empty = not self._parts
@@ -54,6 +56,7 @@ class State:
         """The state_dicts that can be stored, and their notes. A part that cannot must not cost the
         checkpoint. Logs what a resume would not bring back. `in_step`: the caller is Mesh.step."""
         dicts = {**self._about_schedules(in_step), **self.readers.for_checkpoint()}
+        dicts.update(self._settings.for_checkpoint())
         for name, part in self._parts.items():
             own = part.state_dict()
             # Subclasses of Tensor stay whole if torch.load takes them.
@@ -151,10 +154,17 @@ class State:
                 self._schedules[name].load(dumped, steps_since, in_step)
         self.epochs.note_load({*large, *small}, dump, is_from_peer=True)
 
-    def restore(self, dicts: dict, is_from_peer: bool) -> None:
+    def resume(self, dicts: dict, follows_edits: bool) -> None:
+        """Restores a checkpoint. `follows_edits`: what the user has edited in the script since then
+        takes effect. ValueError if it cannot."""
+        self.readers.keep_first()
+        self.restore(dicts, is_from_peer=False, follows_edits=follows_edits)
+
+    def restore(self, dicts: dict, is_from_peer: bool, follows_edits: bool = False) -> None:
         """Gives each part its state, which is from between two steps."""
         self.readers.before_resume(dicts)
-        self._load(dicts, is_from_peer)
+        replaced = self._settings.replaced(dicts) if follows_edits else ()
+        self._load(dicts, is_from_peer, left_out=replaced)
         loaded = [part for name, part in self._parts.items() if name in dicts]
         own_rates = [(part, get_rates(part)) for part in loaded if hasattr(part, "param_groups")]
         for part in loaded:
@@ -162,6 +172,8 @@ class State:
             set_rates(part, getattr(unwrap(part), "_last_lr", ()))
         for optimizer, rates in own_rates:  # of two schedulers only one knows the last rate
             set_rates(optimizer, rates)
+        if follows_edits:
+            self._settings.follow_edits(dicts)
         for schedule in self._schedules.values():
             schedule.skip(0)
         about = dicts.get(_SCHEDULES, {})
@@ -170,8 +182,10 @@ class State:
                 self._schedules[name].load(dumped, 0, in_step=False)
         self.epochs.note_load(dicts, about, is_from_peer)
 
-    def _load(self, dicts, is_from_peer: bool) -> None:
+    def _load(self, dicts, is_from_peer: bool, left_out=()) -> None:
         for name, part in self._parts.items():
+            if name in left_out:
+                continue
             if name not in dicts:
                 _log.warning("the run has no state[%r], so it stays as it is", name)
                 continue

@@ -38,6 +38,7 @@ class Readers:
         self._owns_file = True
         self._ranks = 1
         self._fresh: dict[Any, Any] = {}  # the states that a shared file has replaced
+        self._first: dict[Any, Any] = {}  # the states before any file
 
     def claim(self, path: str | os.PathLike[str], ranks: Ranks) -> None:
         """A checkpoint has the readers of one replica. Of those that share the file, only the first
@@ -61,6 +62,19 @@ class Readers:
     def for_checkpoint(self) -> dict[str, bool]:
         return {} if self._owns_file else {_SHARED: True}
 
+    def keep_first(self) -> None:
+        """A file is about to be loaded, which may turn out to be of another job."""
+        for name, part in self._parts.items():
+            if name not in self._first and self._is_reader(name, state := part.state_dict()):
+                self._first[name] = copy.deepcopy(state)
+
+    def start_anew(self) -> None:
+        """Forgets the positions of that file."""
+        self._placed.clear()
+        self._fresh.clear()
+        for name, state in self._first.items():
+            self._parts[name].load_state_dict(copy.deepcopy(state))
+
     def before_resume(self, states: Mapping[Any, Any]) -> None:
         for name, part in self._parts.items() if _SHARED in states else ():
             if self._is_reader(name, states.get(name)) and _order_of(states.get(name)):
@@ -74,6 +88,7 @@ class Readers:
 
     def note_step(self) -> None:
         self._fresh.clear()
+        self._first.clear()
         self._placed.update(self._parts)
 
     def keeps_own(self, name: Any, state: Any, is_from_peer: bool) -> bool:

@@ -58,6 +58,7 @@ class Request:
     restarts_max: int
     daemon_options: list[str]
     log_file: str | None
+    starts_over: bool
 
 
 def _number_up_to(most: int, least: int = 1) -> Callable[[str], int]:
@@ -119,6 +120,11 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
         default=0,
         metavar="N",
         help="start a trainer that fails again, at most N times [0]",
+    )
+    add(
+        "--start-over",
+        action="store_true",
+        help="begin a new job on all machines, and move their old checkpoints aside",
     )
     add(
         "--ranks",
@@ -218,6 +224,8 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
             "--join needs the job's token: write TOKEN@HOST:PORT as the first machine has printed "
             f"it, or give --token-file, or set {job_token.VARIABLE}"
         )
+    if joins and options.start_over:
+        raise ValueError("--start-over is for the first machine, and holds for all: omit it here")
     if options.replicas is not None and options.replicas < options.local:
         raise ValueError(
             f"--replicas {options.replicas} is less than --local {options.local}: it counts the "
@@ -246,4 +254,5 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
         restarts_max=options.max_restarts,
         daemon_options=[f"--site={options.site}"] * bool(options.site) + options.daemon_option,
         log_file=options.log_file,
+        starts_over=options.start_over,
     )

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from .. import _news, _once
-from . import ended_job, job_token, own_files, ports, slurm, unused_token
+from . import ended_job, job_token, own_files, ports, slurm, start_over, unused_token
 from .addresses import CONTROL_PORT
 from .children import end_children
 from .command_line import Request
@@ -193,6 +193,7 @@ class Launch:
             "WEIGHTMESH_RUN_ID": self._run_id,
             "WEIGHTMESH_REPLICAS_MIN": str(replicas),
             "WEIGHTMESH_MUST_JOIN": str(int(self._request.is_open)),
+            **start_over.variables(self._request, self._is_first),
         }
 
     def _train(self, node: Node, replicas: int, signals: Signals) -> int:
@@ -245,6 +246,8 @@ class Launch:
         has_mistake = watch is not None and (job.awaited_failure or (code and not is_stopped))
         if self._draws_token and has_mistake and not job.has_begun:
             unused_token.keep(self._request, self._token)
+        if self._is_first and watch is not None:
+            start_over.conclude(self._request, code)
         self._conclude(code == 0 and not is_stopped, signals)
 
     def _conclude(self, has_succeeded: bool, signals: Signals) -> None:

@@ -74,6 +74,12 @@ class Narrator:
         self._console.show_progress("")
         self._tell_start(has_trained=False)  # the daemon's word would come too late now
         self._tell_save(self._read(_news.SAVE))
+        step = self._read(_news.FINISHED)
+        if should_have_trained and not self._has_told_start and step is not None:
+            say(
+                f"the job is finished: its checkpoint has all {step} steps, so nothing was "
+                "trained. To train anew and keep that file, add --start-over"
+            )
         # A Mesh that stays alone says so itself.
         if should_have_trained and not has_trained and not self._read(_news.MESH):
             say(_NO_MESH)
@@ -95,6 +101,8 @@ class Narrator:
         step = self._read(_news.START)
         if step is not None or (has_trained and not self._read(_news.MESH)):
             self._has_told_start = True
+            if kept := self._read(_news.KEPT):
+                say(f"the job has started over, and the old checkpoint is kept as {kept}")
             say(f"training goes on from step {step}" if step else "training begins")
 
     def _tell_save(self, save: Any) -> None:

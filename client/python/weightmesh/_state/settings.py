@@ -1,0 +1,375 @@
+"""Settings: lets the user's edits of optimizers and schedulers take effect when a job resumes.
+
+load_state_dict brings the old learning rate and run length back. So a checkpoint also holds the
+settings as the script had built them. A setting is *edited* if the script now builds another value.
+Each value is then merged from three:
+
+  saved  what the checkpoint has.
+  old    what the old settings give at that step. If `saved` differs, the script has changed the
+         value while it ran.
+  new    what the present settings give at that step.
+
+To find the last two, the schedulers take all their steps once more. That is only after an edit.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import warnings
+import weakref
+from typing import Any, Iterator, Mapping, NamedTuple
+
+from .objects import Joiner, Split
+from .schedules import copy_containers, get_rates, unwrap
+from .values import is_tensor, tensors_in
+
+_log = logging.getLogger("weightmesh")
+
+_SETTINGS = ".settings"  # see _checkpoint/format.py
+# These choose an implementation, and the optimizer's tensors are on the device that it needs.
+_NO_SETTINGS = "params", "param_names", "foreach", "fused", "capturable", "differentiable"
+# An optimizer makes the tensors for these only in its first step. SGD is an exception.
+_NEED_TENSORS = "amsgrad", "centered", "momentum"
+# Of a file without settings, these are taken to be as the script has built them.
+_CONSTANTS = {
+    *("initial_lr", "max_lr", "min_lr", "base_lrs", "max_lrs", "min_lrs", "T_max", "T_0", "T_mult"),
+    *("eta_min", "total_steps", "total_iters", "step_size", "milestones", "_milestones", "gamma"),
+    *("factor", "start_factor", "end_factor", "power", "patience", "_schedule_phases"),
+}
+_CLOSE = 1e-6  # a rate may be a float32 tensor
+
+# For each optimizer, its checkpoint and schedulers, and the settings when a Mesh first saw them. So
+# a later Mesh of the process does not take their progress for an edit.
+_first_seen: weakref.WeakKeyDictionary[Any, tuple[list[Any], Any]] = weakref.WeakKeyDictionary()
+
+
+class _Values(NamedTuple):
+    """Of one optimizer, as plain data."""
+
+    groups: list[dict[str, Any]]
+    schedulers: dict[Any, Any]  # their state_dicts, by their names in `state`
+
+
+class Settings:
+    """`checkpoint` is the argument of Mesh."""
+
+    def __init__(self, parts: Mapping[Any, Any], checkpoint: object) -> None:
+        self._units: list[_Unit] = []
+        for name, part in parts.items():
+            if _has_groups(part) and self._unit_of(part) is None:
+                self._units.append(_Unit(name, part, {}))
+        for name, part in parts.items():
+            optimizer = getattr(scheduler := unwrap(part), "optimizer", None)
+            if _has_groups(optimizer) and _is_scheduler(scheduler):
+                if (unit := self._unit_of(optimizer)) is None:
+                    self._units.append(unit := _Unit(name, optimizer, {}))
+                unit.schedulers[name] = scheduler
+        for unit in self._units:
+            unit.note_first(str(checkpoint))
+
+    def _unit_of(self, optimizer: Any) -> _Unit | None:
+        groups = optimizer.param_groups  # a wrapper has those of its optimizer
+        return next((each for each in self._units if each.optimizer.param_groups is groups), None)
+
+    def for_checkpoint(self) -> dict[str, Any]:
+        return {_SETTINGS: {each.name: each.built for each in self._units}} if self._units else {}
+
+    def replaced(self, dicts: Mapping[Any, Any]) -> list[Any]:
+        """The names of schedulers that are of another class by now, and so must not load `dicts`.
+        ValueError if an optimizer is."""
+        stored = dicts.get(_SETTINGS, {})
+        units = [each for each in self._units if each.name in stored]
+        return [name for each in units for name in each.replaced(stored[each.name])]
+
+    def follow_edits(self, dicts: Mapping[Any, Any]) -> None:
+        """The parts have loaded `dicts`. ValueError if an edit cannot take effect."""
+        for unit in self._units:
+            if unit.name in dicts:
+                unit.follow_edits(dicts.get(_SETTINGS, {}).get(unit.name), dicts)
+
+
+class _Unit:
+    """An optimizer, and its schedulers in `state`. Its name is that of the first of them."""
+
+    def __init__(self, name: Any, optimizer: Any, schedulers: dict[Any, Any]) -> None:
+        self.name, self.optimizer, self.schedulers = name, optimizer, schedulers
+        self.built: dict[str, Any] = {}
+
+    def note_first(self, checkpoint: str) -> None:
+        kinds = {name: _kind(each) for name, each in self.schedulers.items()}
+        inner = getattr(self.optimizer, "optimizer", self.optimizer)
+        self.built = {"kind": type(inner).__name__, "kinds": kinds, **self._read()._asdict()}
+        try:
+            own = [checkpoint, *map(weakref.ref, self.schedulers.values())]
+            seen, built = _first_seen.get(self.optimizer, ([], self.built))
+            if seen == own and built["kinds"] == kinds and self._fits(built["groups"]):
+                self.built = built
+            _first_seen[self.optimizer] = own, self.built
+        except TypeError:  # an object that allows no weak reference
+            pass
+
+    def replaced(self, stored: Mapping[str, Any]) -> list[Any]:
+        if stored["kind"] != self.built["kind"]:
+            raise self._refusal(f"its class was {stored['kind']}, and is {self.built['kind']} now")
+        kinds = self.built["kinds"]
+        return [name for name in kinds if stored["kinds"].get(name, kinds[name]) != kinds[name]]
+
+    def follow_edits(self, stored: Mapping[str, Any] | None, dicts: Mapping[Any, Any]) -> None:
+        names = [name for name in self.schedulers if name in dicts]  # a new one begins now
+        built = _Values(self.built["groups"], {k: self.built["schedulers"][k] for k in names})
+        saved = self._read()
+        if stored is None:
+            was = self._guess(built, saved)
+        else:
+            was = _Values(stored["groups"], stored["schedulers"])
+        if not (self._fits(was.groups) and self._fits(built.groups)):
+            return  # the load has warned
+        replaced = [name for name in self.replaced(stored) if name in names] if stored else []
+        edits = list(_differences(was, built, replaced))
+        has_new_function = any(_has_new_function(self.schedulers[name]) for name in names)
+        edits += ["the function of the rate"] * has_new_function
+        if not edits:
+            return
+        self._check_tensors(was, built)
+        counts = {name: _count(dicts[name]) for name in names}
+        for name in replaced:
+            if _count(built.schedulers[name]) is None:
+                counts[name] = None
+            elif counts[name] is None:
+                raise self._refusal(f"the earlier class of state[{name!r}] counts no steps")
+        is_known = not (replaced or has_new_function or was.schedulers.keys() - set(names))
+        old = self._replay(was, counts) if is_known else None
+        try:
+            new = self._replay(built, counts)
+        except (ValueError, ArithmeticError) as error:
+            raise self._refusal(f"{', '.join(edits)} does not suit that step ({error})") from None
+        for name in replaced:
+            saved.schedulers[name] = new.schedulers[name]
+        self._write(self._merge(was, built, old, new, saved))
+        for name in names:
+            if hasattr(self.schedulers[name], "_last_lr"):
+                self.schedulers[name]._last_lr = get_rates(self.optimizer)
+        _log.info("the script has changed %s, and the job goes on with that", ", ".join(edits))
+
+    def _merge(
+        self, was: _Values, built: _Values, old: _Values | None, new: _Values, saved: _Values
+    ) -> _Values:
+        """Without `old` the schedule is another one, and its rates count as they are."""
+        groups = []
+        for k, now in enumerate(saved.groups):
+            before = old.groups[k] if old else {**was.groups[k], "lr": now.get("lr")}
+            group = _merge(was.groups[k], built.groups[k], before, new.groups[k], now)
+            rates = now.get("lr"), before.get("lr"), new.groups[k].get("lr")
+            if all(isinstance(each, (int, float)) for each in rates):
+                group["lr"] = _merge_rate(*rates)
+            groups.append(group)
+        states = {}
+        for name, state in new.schedulers.items():
+            first, now = was.schedulers.get(name, {}), saved.schedulers[name]
+            before = old.schedulers.get(name, now) if old else now
+            if _count(now) is None:  # its steps could not be repeated
+                before = first
+            states[name] = _merge(first, built.schedulers[name], before, state, now)
+        return _Values(groups, states)
+
+    def _guess(self, built: _Values, saved: _Values) -> _Values:
+        """The old settings of a file of release 0.5 or older."""
+        if not self._fits(built.groups):
+            return built
+        groups = [_with_constants(*pair) for pair in zip(built.groups, saved.groups)]
+        states = {k: _with_constants(x, saved.schedulers[k]) for k, x in built.schedulers.items()}
+        unclear = set()
+        for first, own, now in zip(groups, built.groups, saved.groups):
+            if own.get("initial_lr") and own.get("lr") is not None and first["initial_lr"]:
+                first["lr"] = own["lr"] * first["initial_lr"] / own["initial_lr"]
+            keys = {"weight_decay", "eps"} | ({"lr", "betas", "momentum"} if not states else set())
+            unclear |= {k for k in keys & own.keys() & now.keys() if not _is_same(own[k], now[k])}
+        if unclear:
+            _log.warning(
+                "state[%r] takes its %s from a checkpoint of an earlier release, which does not "
+                "show whether the script was edited. If it was, set that after the Mesh is made",
+                *(self.name, " and ".join(sorted(unclear))),
+            )
+        return _Values(groups, states)
+
+    def _check_tensors(self, was: _Values, built: _Values) -> None:
+        for old, new in zip(was.groups, built.groups):
+            for key in _NEED_TENSORS:
+                is_new = new.get(key) and not old.get(key, True)
+                if is_new and (key, self.built["kind"]) != ("momentum", "SGD"):
+                    raise self._refusal(f"its {key} was {old[key]}, and is {new[key]} now")
+
+    def _refusal(self, cause: str) -> ValueError:
+        return ValueError(
+            f"state[{self.name!r}] cannot resume from the checkpoint: {cause}. Undo that edit, or "
+            'begin a new job with `weightmesh run --start-over` or Mesh(start_over="a new name")'
+        )
+
+    def _fits(self, groups: list[Any]) -> bool:
+        return len(groups) == len(self.optimizer.param_groups)
+
+    def _read(self) -> _Values:
+        groups = [
+            {k: x for k, x in _plain(_without(group, _NO_SETTINGS)).items() if _is_setting(x)}
+            for group in self.optimizer.param_groups
+        ]
+        states = {k: _plain(Split(x.state_dict()).data) for k, x in self.schedulers.items()}
+        return _Values(groups, states)
+
+    def _write(self, values: _Values) -> None:
+        for name, state in values.schedulers.items():
+            if name in self.schedulers:
+                own = self.schedulers[name].state_dict()
+                state = _with_tensors(Joiner(own).join(copy_containers(state), None), own)
+                self.schedulers[name].load_state_dict(state)
+        for group, settings in zip(self.optimizer.param_groups, values.groups):
+            for key, value in settings.items():
+                if is_tensor(group.get(key)):  # a compiled optimizer keeps the address
+                    group[key].fill_(value)
+                elif not _is_same(_plain(group.get(key)), value) or key == "lr":
+                    group[key] = _with_tensors(value, group.get(key))
+
+    def _replay(self, first: _Values, counts: Mapping[Any, int | None]) -> _Values:
+        """What these settings give at those counts. It leaves the parts like that."""
+        self._write(first)
+        moves = {
+            name: count - (_count(first.schedulers[name]) or 0)
+            for name, count in counts.items()
+            if count is not None and name in first.schedulers
+        }
+        most = max(moves.values(), default=0)
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # PyTorch misses the optimizer's step before it
+            for k in range(most):
+                for name, count in moves.items():  # one may count steps, and another epochs
+                    if (k + 1) * count // most > k * count // most:
+                        self.schedulers[name].step()
+        groups, states = self._read()
+        return _Values(groups, {name: states[name] for name in counts})
+
+
+def _merge(was: Any, built: Any, old: Any, new: Any, saved: Any) -> dict[str, Any]:
+    """A value that the script has changed while it ran stays, unless it is edited, too."""
+    merged = dict(saved)
+    for key in built.keys() & new.keys():
+        is_edited = not _is_same(was.get(key), built[key])
+        if is_edited or key not in saved or _is_same(old.get(key), saved[key]):
+            merged[key] = new[key]
+    return merged
+
+
+def _merge_rate(saved: Any, old: Any, new: Any) -> Any:
+    """A decay by the script or on a plateau applies to the new rate, too. The saved rate may be the
+    new one already, if it has come from a peer."""
+    if _is_same(old, new):
+        return saved
+    return new if _is_same(saved, old) or _is_same(saved, new) or not old else new * saved / old
+
+
+def _differences(was: _Values, built: _Values, replaced: list[Any]) -> Iterator[str]:
+    pairs = [*zip(was.groups, built.groups)]
+    for name, state in was.schedulers.items():
+        if name in replaced or name not in built.schedulers:
+            yield f"the scheduler state[{name!r}]"
+        else:
+            pairs.append((state, built.schedulers[name]))
+    found = {k for old, new in pairs for k in old if k in new and not _is_same(old[k], new[k])}
+    yield from sorted(map(str, found - {"_last_lr"}))
+
+
+def _has_new_function(scheduler: Any) -> bool:
+    """A checkpoint holds no function of a LambdaLR, but it has its last result."""
+    if any(map(_has_new_function, getattr(scheduler, "_schedulers", ()))):
+        return True
+    if "LambdaLR" not in (kind.__name__ for kind in type(scheduler).__mro__):
+        return False
+    rows = zip(scheduler.lr_lambdas, scheduler.base_lrs, getattr(scheduler, "_last_lr", ()))
+    return scheduler.last_epoch > 0 and any(
+        not _is_same(float(base * function(scheduler.last_epoch)), float(rate))
+        for function, base, rate in rows
+        if not getattr(function, "__dict__", None)  # such an object may count its calls
+    )
+
+
+def _count(state: Any) -> int | None:
+    """How often the scheduler has moved. None if it needs an argument for that."""
+    if not isinstance(state, Mapping) or "patience" in state:
+        return None
+    if "last_epoch" not in state and state.get("_schedulers"):  # ChainedScheduler
+        return _count(state["_schedulers"][0])
+    return int(state["last_epoch"]) if "last_epoch" in state else None
+
+
+def _kind(scheduler: Any) -> str:
+    inner = ", ".join(map(_kind, getattr(scheduler, "_schedulers", ())))
+    return type(scheduler).__name__ + (f"({inner})" if inner else "")
+
+
+def _with_constants(own: Any, saved: Any) -> Any:
+    result = {key: saved.get(key, x) if key in _CONSTANTS else x for key, x in own.items()}
+    if len(own.get("_schedulers", ())) == len(saved.get("_schedulers", ())) > 0:
+        result["_schedulers"] = list(map(_with_constants, own["_schedulers"], saved["_schedulers"]))
+    return result
+
+
+def _has_groups(part: Any) -> bool:
+    groups = getattr(part, "param_groups", None)
+    return isinstance(groups, list) and all(isinstance(each, dict) for each in groups)
+
+
+def _is_scheduler(part: Any) -> bool:
+    """Other objects have an optimizer, too. Their state holds its state, or tensors."""
+    state = part.state_dict() if hasattr(part, "step") and hasattr(part, "state_dict") else None
+    if _has_groups(part) or not isinstance(state, dict):
+        return False
+    levels = state, *(each for each in state.values() if isinstance(each, dict))
+    has_groups = any("param_groups" in each for each in levels)
+    return not has_groups and all(each.numel() == 1 for each in tensors_in(state))
+
+
+def _without(values: Mapping[str, Any], keys: tuple[str, ...]) -> dict[str, Any]:
+    return {key: value for key, value in values.items() if key not in keys}
+
+
+def _is_setting(value: Any) -> bool:
+    if type(value) in (list, tuple):
+        return all(map(_is_setting, value))
+    return value is None or type(value) in (bool, int, float, str)
+
+
+def _plain(value: Any) -> Any:
+    """A copy, with numbers in place of tensors that hold one."""
+    if type(value) in (list, tuple):
+        return type(value)(map(_plain, value))
+    if isinstance(value, dict):
+        value = copy_containers(value)
+        for key in value:
+            value[key] = _plain(value[key])
+    elif hasattr(value, "item") and math.prod(getattr(value, "shape", (0,))) == 1:
+        return value.item()
+    return value
+
+
+def _with_tensors(value: Any, own: Any) -> Any:
+    """Undoes `_plain` where `own` has a tensor."""
+    if is_tensor(own) and isinstance(value, (int, float)):
+        return own.new_full(own.shape, value)
+    if isinstance(value, dict) and isinstance(own, dict):
+        for key in value.keys() & own.keys():
+            value[key] = _with_tensors(value[key], own[key])
+    elif type(value) in (list, tuple) and type(own) is type(value) and len(own) == len(value):
+        return type(value)(map(_with_tensors, value, own))
+    return value
+
+
+def _is_same(first: Any, second: Any) -> bool:
+    if isinstance(first, Mapping) and isinstance(second, Mapping):
+        return first.keys() == second.keys() and all(_is_same(first[k], second[k]) for k in first)
+    if isinstance(first, (list, tuple)) and isinstance(second, (list, tuple)):
+        return len(first) == len(second) and all(map(_is_same, first, second))
+    if isinstance(first, float) and isinstance(second, (int, float)):
+        return math.isclose(first, second, rel_tol=_CLOSE) or (first != first and second != second)
+    if hasattr(first, "tolist") or hasattr(second, "tolist"):
+        return _is_same(*(x.tolist() if hasattr(x, "tolist") else x for x in (first, second)))
+    return bool(first == second)

@@ -1,0 +1,72 @@
+"""The name by which `--start-over` reaches the trainers. A job starts over once for each name.
+
+A supervisor repeats the line after a failure, and that must resume the new job. So the name
+outlasts such a launch, in a file beside the token's file. Without one the name is that of the
+token, or of Slurm's job.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import signal
+import zlib
+from pathlib import Path
+
+from .._job import FIRST_VARIABLE, START_OVER_VARIABLE
+from .command_line import Request
+from .messages import say
+
+
+def variables(request: Request, is_first: bool) -> dict[str, str]:
+    """For the trainers of this launch."""
+    found = {FIRST_VARIABLE: str(int(is_first))}
+    if is_first and request.starts_over:
+        found[START_OVER_VARIABLE] = _name(request)
+    return found
+
+
+def conclude(request: Request, code: int) -> None:
+    """The same line starts over again after the job's end or Ctrl-C, or if it draws a token."""
+    if not request.starts_over or _is_batch(request):
+        return
+    repeats = request.token is None
+    if request.token_file and code in (0, 128 + signal.SIGINT):
+        with contextlib.suppress(OSError):
+            _path(request.token_file).unlink()
+            repeats = True
+    if repeats and code:
+        say("to resume this job, leave out --start-over")
+
+
+def _is_batch(request: Request) -> bool:
+    return request.task is not None or ("SLURM_JOB_ID" in os.environ and not os.isatty(0))
+
+
+def _path(token_file: str) -> Path:
+    return Path(f"{token_file}.start-over")
+
+
+def _name(request: Request) -> str:
+    if _is_batch(request):  # a requeued job keeps its number, and counts its steps anew
+        parts = "SLURM_CLUSTER_NAME", "SLURM_JOB_ID", "SLURM_STEP_ID"
+        command = zlib.crc32(os.fsencode(" ".join(request.command)))
+        return ".".join(["slurm", *(os.environ.get(part, "") for part in parts), f"{command:x}"])
+    name = secrets.token_hex(8)
+    if request.token is None:
+        return name
+    if request.token_file:
+        path, run_id = _path(request.token_file), request.token.run_id()
+        with contextlib.suppress(OSError, UnicodeError):
+            if (earlier := path.read_text()).startswith(run_id):
+                say(
+                    "this line has started over before and was cut short, so it resumes that job. "
+                    f"To start over again, delete {path}"
+                )
+                return earlier
+        with contextlib.suppress(OSError):  # the folder may be read-only
+            path.write_text(name := f"{run_id}-{name}")
+            return name
+    say("--start-over holds once for this token. To start over again, make a new token")
+    return request.token.run_id()
