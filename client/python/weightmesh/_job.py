@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 # The launcher sets these for its trainers.
 START_OVER_VARIABLE = "WEIGHTMESH_START_OVER"
+# A digest of that name, on all machines. A framework loads its checkpoint before it meets the run.
+JOB_START_OVER_VARIABLE = "WEIGHTMESH_JOB_START_OVER"
 FIRST_VARIABLE = "WEIGHTMESH_FIRST_MACHINE"
 
 

@@ -72,6 +72,7 @@ class Mesh:
     """
 
     __doc__ = (__doc__ or "") + ARGUMENTS_AND_ATTRIBUTES
+    _read_start_over = staticmethod(read_start_over)
 
     def __init__(
         self,
@@ -149,7 +150,7 @@ class Mesh:
         given = self._steps, self._knows_step, resume, init, slow_link, options
         self._steps, self._knows_step, resume, init, slow_link, options = self._weights.holders.on_first(lambda: given)
         terms = self._weights.ranks.on_first(lambda: check_terms(checkpoint, checkpoint_every, checkpoint_frozen))
-        start_over = self._weights.ranks.on_first(lambda: read_start_over(start_over, terms))
+        start_over = self._weights.ranks.on_first(lambda: self._read_start_over(start_over, terms))
         retire_keepers(terms, self._weights.model)
         self._origin = None
         if not isinstance(self._weights, ArrayWeights):

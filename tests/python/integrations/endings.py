@@ -28,7 +28,7 @@ def ending_in(kind):
 
 
 class Endings:
-    """For a test with `scripted`, the hooks `before_step` and `in_evaluation`, `rate_in` and CTRL_C."""
+    """For a test with `scripted`, `before_step` and `in_evaluation`, `rate_in` and CTRL_C."""
 
     def start_anew(self, settings=NINE, mesh=None, **more):
         """As a new process."""
@@ -83,6 +83,14 @@ class Endings:
     def test_an_edited_learning_rate_takes_effect(self):
         found = self.assert_goes_on(self.cut_short(signal.SIGTERM).folder, 5, rate=0.01)
         self.assertAlmostEqual(self.rate_in(found, 7), self.rate_in(self.start_anew(rate=0.01), 7))
+
+    def test_a_request_to_start_over_holds_once_and_keeps_the_old_checkpoint(self):
+        folder, options = self.cut_short(signal.SIGTERM).folder, {"start_over": "again"}
+        (old,) = folder.glob("[!.]*")
+        again = self.cut_short(signal.SIGTERM, folder=folder, options=options, resume=old)
+        self.assertEqual(list(again.steps)[:4], [1, 2, 3, 4])
+        self.assertEqual(len(list(folder.glob(f"before-*/{old.name}"))), 1)
+        self.assert_goes_on(folder, 5, options=options)
 
     def test_another_training_in_the_same_folder_does_not_take_the_checkpoint(self):
         folder = self.cut_short(signal.SIGTERM, options={"run_id": "stopped"}).folder

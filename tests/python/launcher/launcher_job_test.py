@@ -45,6 +45,13 @@ class Restarts(JobTest):
         without_token = self.launch(*self.line(0)[1:], TRAINER)
         without_token.says("a machine with another token calls at this port.* --token-file")
 
+    def test_a_machine_that_waits_learns_that_the_job_starts_over(self):
+        second = self.start(1)
+        second.says("does not answer")
+        first = self.start(0, options=["--start-over"])
+        own, learned = (each.events("ready")[0]["environment"] for each in (first, second))
+        self.assertEqual(own["WEIGHTMESH_JOB_START_OVER"], learned["WEIGHTMESH_JOB_START_OVER"])
+
     def test_a_failed_trainer_starts_again_and_joins(self):
         first = self.start(0)
         second = self.start(1, "--fail-at=10", options=["--max-restarts=1"])

@@ -69,8 +69,8 @@ def read_start_over(name: Any, checkpoint: Any) -> str:
     found = os.environ.get(START_OVER_VARIABLE) or name or ""
     if found and checkpoint is None:
         _log.warning(
-            "starting over concerns only Mesh(checkpoint=). For other checkpoints, such as a "
-            "Trainer's, name a new folder on all machines"
+            "starting over concerns only Mesh(checkpoint=) and the callbacks. For other "
+            "checkpoints, name a new folder on all machines"
         )
     return found if checkpoint is not None else ""
 

@@ -17,7 +17,7 @@ from typing import Any, Iterable, Sequence
 
 import torch
 
-from .._folder import read_note, write_note
+from .._folder import FolderLock, read_note, write_note
 from .._ranks.ranks import Ranks
 
 _log = logging.getLogger("weightmesh")
@@ -36,8 +36,8 @@ class Bookmark:
 
     def __init__(self, folder: str, name: str, model: torch.nn.Module, ranks: Ranks) -> None:
         self._key = Path(folder).absolute(), name
-        label = _digest(f"{name} {_finished[self._key]}".encode())
-        self._file = self._key[0] / f".weightmesh-stopped-{label}"
+        self._label = _digest(name.encode())
+        self._file = self._key[0] / f".weightmesh-stopped-{self._label}-{_finished[self._key]}"
         self._ranks, self._writes = ranks, ranks.rank == 0 and "://" not in folder
         self._model = _digest(
             repr([_describe(*each) for each in model.named_parameters()]).encode()
@@ -47,6 +47,24 @@ class Bookmark:
         self._rates: list[float] = []
         self._has_resumed = False
         self.is_placed = False  # a signal has come, and the run has not ended in spite of it
+
+    def start_over(self, request: str, patterns: Sequence[str], given: Any) -> Any:
+        """Once for each `request`, removes the bookmarks and moves the checkpoints that match
+        `patterns` to a subfolder. Returns the script's checkpoint `given`, or None if that is one
+        of them. All ranks call it, before `find`."""
+        folder = self._file.parent
+        aside = folder / f"before-{_digest(request.encode())}"
+
+        def act() -> bool:
+            if self._writes:
+                with FolderLock(folder, "saver").held():
+                    self._move_aside(patterns, aside, request)
+                self._at_start = self._read()
+            if not isinstance(given, (str, os.PathLike)) or os.path.exists(given):
+                return False
+            return (aside / os.path.relpath(given, folder)).exists()
+
+        return None if self._ranks.on_first(act) else given
 
     def find(self, after_step: int = 0) -> str | None:
         """The checkpoint to resume from, if the script names none."""
@@ -84,6 +102,27 @@ class Bookmark:
             if self._writes:
                 with contextlib.suppress(OSError):
                     self._file.unlink()
+
+    def _move_aside(self, patterns: Sequence[str], aside: Path, request: str) -> None:
+        folder = self._file.parent
+        file = folder / ".weightmesh-started-over"
+        note = read_note(file)
+        # The trainings that have started over here. The first has moved the checkpoints of all.
+        labels = note.get(request, []) if isinstance(note, dict) else []
+        if self._label in labels:
+            return
+        for path in list(folder.glob(f".weightmesh-stopped-{self._label}-*")):
+            path.unlink()
+        old = [path for pattern in patterns for path in folder.glob(pattern) if not labels]
+        moves = {path: aside / path.relative_to(folder) for path in old}
+        if any(new.exists() for new in moves.values()):
+            raise FileExistsError(f"{aside} holds checkpoints of an earlier job: move it away")
+        for path, new in moves.items():
+            new.parent.mkdir(parents=True, exist_ok=True)
+            path.rename(new)
+        write_note(file, {request: [*labels, self._label]})
+        if old:
+            _log.warning("the job starts over, and its old checkpoints are kept in %s", aside)
 
     def _read(self) -> Any:
         """None if it is missing or damaged."""

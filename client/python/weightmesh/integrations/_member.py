@@ -11,6 +11,7 @@ from typing import Any, Callable, Iterable, Iterator, Mapping, NamedTuple, cast
 
 import torch
 
+from .._job import JOB_START_OVER_VARIABLE, START_OVER_VARIABLE
 from .._mesh import Mesh
 from .._native.replica import Request
 from .._ranks.ranks import Ranks
@@ -35,6 +36,12 @@ class Settings(NamedTuple):
     averages_checkpoints: bool
     own_order: bool | None
 
+    @property
+    def start_over(self) -> str:
+        """The name of the user's request to start over; empty if there is none."""
+        given = os.environ.get(JOB_START_OVER_VARIABLE) or os.environ.get(START_OVER_VARIABLE)
+        return given or self.options.get("start_over") or ""
+
 
 class ResumedMesh(Mesh):
     """A Mesh whose record of the course and of the model is in a framework's checkpoint."""
@@ -46,6 +53,11 @@ class ResumedMesh(Mesh):
         is_foreign = training.has_dropped_checkpoint and resumed.run_id != self.run_id
         # The run of the checkpoint, if it is another one, and this run's model has won over it.
         self.dropped_run: str | None = resumed.run_id if is_foreign else None
+
+    @staticmethod
+    def _read_start_over(name: Any, checkpoint: Any) -> str:
+        """The bookmark has followed that request, before the framework has loaded anything."""
+        return ""
 
     def _start(self, *arguments: Any) -> None:
         self._record = self._given_record
@@ -260,6 +272,8 @@ def _record_for(start_step: int | None, step: int, record: Any) -> Any:
 
 
 def check_options(options: Mapping[str, Any]) -> None:
+    if not isinstance(options.get("start_over") or "", str):
+        raise TypeError('start_over must be a name, such as "second-try": it holds once for each')
     for name in "resume", "checkpoint", "checkpoint_every":
         if name in options:
             raise TypeError(

@@ -89,7 +89,7 @@ class MeshCallback(pl.Callback):
         if stage == "fit":
             self._bookmark = None
             keep = functools.partial(setattr, self, "_bookmark")
-            bookmark_for(trainer, self._settings.options["run_id"] or "", keep)
+            bookmark_for(trainer, self._settings, keep)
 
     def on_fit_start(self, trainer: Any, *unused: Any) -> None:
         self._rates = first_rates(trainer.optimizers)  # before a checkpoint replaces them

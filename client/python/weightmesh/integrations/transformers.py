@@ -74,8 +74,12 @@ class MeshCallback(transformers.TrainerCallback):
         """Surrounds Trainer.train, which has no hook before it reads a checkpoint."""
         args, name = trainer.args, self._settings.options["run_id"] or ""
         bookmark = Bookmark(str(args.output_dir), name, trainer.model, world_ranks(args.world_size))
-        if given.get("resume_from_checkpoint") is None:
-            given["resume_from_checkpoint"] = bookmark.find()
+        start = given.get("resume_from_checkpoint")
+        if request := self._settings.start_over:
+            start = bookmark.start_over(request, ["checkpoint-[0-9]*"], start)
+            if start is True:  # the Trainer would refuse a folder without checkpoints
+                start = transformers.trainer_utils.get_last_checkpoint(args.output_dir)
+        given["resume_from_checkpoint"] = bookmark.find() if start is None else start
         # The Trainer keeps an optimizer that it has made, for the next call.
         rates = first_rates(filter(None, [trainer.optimizer]))
         rates = vars(trainer).setdefault("_weightmesh_rates", rates) or [args.learning_rate]

@@ -25,10 +25,12 @@ class Contact(NamedTuple):
     is_closed: bool = False  # the machine answers, and nothing listens at the port
     own_host: str | None = None  # this machine's address on the way to the member
     replicas: int = 0  # as the member's certificate names them
+    start_over: str = ""  # the same for JOB_START_OVER_VARIABLE
 
 
-def peer_name(machine: str, replicas: int) -> str:
+def peer_name(machine: str, replicas: int, start_over: str = "") -> str:
     """The name in a daemon's certificate. Launchers of release 0.2 read `replicas` from it."""
+    machine += f".anew-{start_over}" if start_over else ""
     return f"{machine}.of-{replicas}" if replicas else f"{machine}.joins"
 
 
@@ -83,7 +85,9 @@ class Handshakes:
                 tls.recv(1)  # the daemon greets when it has checked this side's certificate
         for _, name in certificate.get("subjectAltName", ()):
             if found := re.fullmatch(r"spiffe://.*/peer/.*\.(?:of-(\d+)|joins)", name):
-                return Contact(own_host=own_host, replicas=int(found[1] or 0))
+                anew = re.search(r"\.anew-([0-9a-f]{8})\.[^.]+$", name)
+                contact = Contact(own_host=own_host, replicas=int(found[1] or 0))
+                return contact._replace(start_over=anew[1] if anew else "")
         return Contact(
             f"`weightmesh run` has not started the daemon at {member}: join through another one",
             is_final=True,

@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 from .. import _news, _once
+from .._job import JOB_START_OVER_VARIABLE
 from . import ended_job, job_token, own_files, ports, slurm, start_over, unused_token
 from .addresses import CONTROL_PORT
 from .children import end_children
@@ -71,6 +72,7 @@ class Launch:
         self._is_first = not request.members and not (task and task.number)
         self._token = request.token or Token.draw()
         self._draws_token = self._is_first and request.is_open and not (request.token or task)
+        self._start_over: dict[str, str] = {}  # variables for the trainers
         self._job = JobLink()
         self._node: Node | None = None
         self._watch: Watch | None = None
@@ -125,7 +127,9 @@ class Launch:
             may_return=may_return,
             trainers=request.local,
         )
-        options = [f"--tls={ctl.certify('peer', peer_name(self._machine, replicas))}"]
+        self._start_over = start_over.variables(request, self._is_first)
+        name = peer_name(self._machine, replicas, self._learn_start_over(rendezvous))
+        options = [f"--tls={ctl.certify('peer', name)}"]
         options += [f"--seed={member}" for member in members]
         former = earlier.address.port if earlier and self._is_first else 0
         free = ports.ports_to_try(request, hosts, self._token, former)
@@ -136,6 +140,7 @@ class Launch:
             if join_files:
                 join_files.acknowledge()
             replicas = self._job.replicas or rendezvous.replicas
+            self._learn_start_over(rendezvous)
         elif join_files:
             join_files.publish(JoinTarget(self._token, node.address))
         if self._job.flag("is_over"):
@@ -144,6 +149,11 @@ class Launch:
         if not (self._task and self._task.number):
             self._announce(node, ctl, hosts, replicas)
         return node, replicas
+
+    def _learn_start_over(self, rendezvous: Rendezvous | None) -> str:
+        if rendezvous and rendezvous.start_over:
+            self._start_over[JOB_START_OVER_VARIABLE] = rendezvous.start_over
+        return self._start_over.get(JOB_START_OVER_VARIABLE, "")
 
     @property
     def _run_id(self) -> str:
@@ -193,7 +203,7 @@ class Launch:
             "WEIGHTMESH_RUN_ID": self._run_id,
             "WEIGHTMESH_REPLICAS_MIN": str(replicas),
             "WEIGHTMESH_MUST_JOIN": str(int(self._request.is_open)),
-            **start_over.variables(self._request, self._is_first),
+            **self._start_over,
         }
 
     def _train(self, node: Node, replicas: int, signals: Signals) -> int:

@@ -41,6 +41,11 @@ class Rendezvous:
     def replicas(self) -> int:
         return max(contact.replicas for contact in self._contacts.values())
 
+    @property
+    def start_over(self) -> str:
+        """The job's JOB_START_OVER_VARIABLE; empty if it has none, or no member has answered."""
+        return max(contact.start_over for contact in self._contacts.values())
+
     def await_job(self, node: Node, job: JobLink, join_files: JoinFiles | None) -> None:
         """Returns when the daemon has found the job, even one that is over. Else raises Stop."""
         began = tried_at = time.monotonic()
@@ -65,6 +70,8 @@ class Rendezvous:
                     join_files.raise_if_withdrawn()
                 self._try_members()
                 tried_at, pause = time.monotonic(), self._pause_after(pause)
+        if all(contact.problem for contact in self._contacts.values()):
+            self._try_members()  # for `start_over`: the member may have come since the last try
 
     def _pause_after(self, last_pause: float) -> float:
         """All machines of a job may call one member. If that is slow, more calls make it slower."""

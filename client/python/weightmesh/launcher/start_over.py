@@ -14,7 +14,7 @@ import signal
 import zlib
 from pathlib import Path
 
-from .._job import FIRST_VARIABLE, START_OVER_VARIABLE
+from .._job import FIRST_VARIABLE, JOB_START_OVER_VARIABLE, START_OVER_VARIABLE
 from .command_line import Request
 from .messages import say
 
@@ -23,7 +23,8 @@ def variables(request: Request, is_first: bool) -> dict[str, str]:
     """For the trainers of this launch."""
     found = {FIRST_VARIABLE: str(int(is_first))}
     if is_first and request.starts_over:
-        found[START_OVER_VARIABLE] = _name(request)
+        found[START_OVER_VARIABLE] = name = _name(request)
+        found[JOB_START_OVER_VARIABLE] = f"{zlib.crc32(name.encode()):08x}"
     return found
 
 
