@@ -10,7 +10,7 @@ weightmesh_python_tests(
   NEEDS module:numpy)
 weightmesh_python_tests(
   CI chaos checkpoint_module edits encoding examples getting_started global_step global_torch group keeper_torch launcher_torchrun loops master_weights module order outer_step_torch outside pitfalls
-     readme replaced_weights resume_model resume_state several_models sickness slowness streaming_torch training undoing updates
+     readme replaced_weights resume_model resume_state several_models shadows sickness slowness streaming_torch training undoing updates
      whole_state
   ALL chaos_accuracy libtorch
   NEEDS module:numpy module:torch)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 
-from ._native.course import Course, Mark
+from ._native.course import HAS_SHADOWS, Course, Mark
 
 _log = logging.getLogger("weightmesh")
 
@@ -52,12 +52,13 @@ class Rates:
             self._advice = ""
         level = round(_LEVELS // 2 + _LEVELS_A_DOUBLING * math.log2(rate))
         level = min(max(level, 0), _LEVELS - 1)
-        progress.raise_mark(Mark.RATE_HIGH, progress.step * _LEVELS + level)
+        flag = progress.marks[Mark.RATE_HIGH] & HAS_SHADOWS
+        progress.raise_mark(Mark.RATE_HIGH, flag | progress.step * _LEVELS + level)
         progress.raise_mark(Mark.RATE_LOW, progress.step * _LEVELS + _LEVELS - 1 - level)
 
     def judge(self, progress: Course) -> None:
         """Call it after an exchange."""
-        step, high = divmod(progress.marks[Mark.RATE_HIGH], _LEVELS)
+        step, high = divmod(progress.marks[Mark.RATE_HIGH] & ~HAS_SHADOWS, _LEVELS)
         if step in (0, self._judged_step) or self._times >= _TIMES:
             return
         self._judged_step = step

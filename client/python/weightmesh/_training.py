@@ -9,7 +9,7 @@ from typing import ContextManager
 
 from ._model.samples import are_equal
 from ._native import library as _library
-from ._native.course import ALREADY_EQUAL, MISSED, STEP_MAX, Course, Kind, Saved
+from ._native.course import ALREADY_EQUAL, HAS_SHADOWS, MISSED, STEP_MAX, Course, Kind, Mark, Saved
 from ._outer_optimizer import OuterOptimizer
 from ._state.handover import read_blob
 from ._state.packing import fingerprint
@@ -58,6 +58,7 @@ class Training:
         self._agreement = None  # the transfer_id and the size of the last consensus that succeeded
         self._united = None  # the result of `unite` since then
         self._counted_from = 0  # the step before the trainer's last one
+        self._own_steps = 0  # of the trainer, since its shadows were those of all replicas
         self._shares = 0
         self._share_at = 0.0
         options = replica.options
@@ -69,6 +70,8 @@ class Training:
         if course.is_auto:
             weights.sum_decays()
         weights.warn_of_host_copies()
+        if weights.optimizers is not None:
+            weights.optimizers.state_parts = state.parts()
         rates = self._rates  # `self` in the lambda would keep a dropped Mesh in its run
         course.show_notice = lambda text: rates.show_notice(
             text, weights.optimizers.rate() if weights.optimizers else 0, state.has_scheduler
@@ -169,6 +172,7 @@ class Training:
     def step(self, loss, stop: int | None) -> Result:
         """One step of the trainer. On a slow replica it may stand for several steps of the run."""
         course, results, self._counted_from = self.course, [], self.course.step
+        self._own_steps += 1
         fields = {"run_steps": int(min(max(self.run_steps, 0), STEP_MAX)), **self._read_loss(loss)}
         self._drive(Kind.STEP, self._round_stages(results, in_step=True), stop, **fields)
         if not results:
@@ -245,6 +249,8 @@ class Training:
     def _agree_once(self, epsilon, seconds, stop: int | None, saves: bool) -> tuple[bool, bool]:
         """Whether it has succeeded, and weightmesh_agreement.is_early."""
         course, outer = self.course, self._outer
+        if self._weights.shadows(self._state.parts()):  # the consensus tells all replicas
+            course.raise_mark(Mark.RATE_HIGH, course.marks[Mark.RATE_HIGH] | HAS_SHADOWS)
         plan = self._drive(Kind.BEFORE_CONSENSUS, stop=stop)
         began = monotonic()
         if plan.advice == ALREADY_EQUAL:
@@ -280,11 +286,22 @@ class Training:
             totals = self._replica.totals
             self._agreement = totals.lineage ^ totals.last_round << 20, result.agreed_replicas
         is_equal = result.agreed and self._among_all(self._handover.equalize, course.step) and not result.is_apart
+        if result.agreed and result.agreed_replicas > 1 and result.marks[Mark.RATE_HIGH] & HAS_SHADOWS:
+            self._among_all(self._sync_shadows)
         if is_equal:
             self.standing.note_consensus(monotonic() - began, result.is_half)
             announce(self.standing)
         self._share(in_step=False)
         return is_equal, result.is_early
+
+    def _sync_shadows(self, transfer_id: int, replicas: int) -> None:
+        shadows = self._weights.shadows(self._state.parts())
+        if shadows is not None:
+            from ._model.shadow_sync import common_shadows  # it needs PyTorch
+
+            terms = self._own_steps, self._replica.options, transfer_id, replicas
+            shadows.take(self._weights.holders.on_first(lambda: common_shadows(shadows, *terms)))
+        self._own_steps = 0
 
     def _consensus_stages(self, result: Result, shared: Saved | None, step_before: int):
         yield self._follow(result, shared, step_before)

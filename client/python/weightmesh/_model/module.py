@@ -20,6 +20,7 @@ from .moments import Moments
 from .optimizers import Optimizers
 from .outside import Outside
 from .samples import Samples
+from .shadows import Shadows
 from .trees import CONTAINERS, children
 from .undoing import Undoing
 from .unmixed import list_names, matches, read_values, warn_of_bytes, write_values
@@ -280,6 +281,9 @@ class ModuleWeights(Weights):
                 master.copy_(torch.where(master.to(value.dtype) == value, master, value.to(master.dtype)))
         if pauses:
             self.load()
+
+    def shadows(self, parts):
+        return Shadows(parts, self._module)
 
     def note_buffers(self):
         self._outside.note(self.unmixed())

@@ -5,13 +5,14 @@ from __future__ import annotations
 import gc
 import logging
 import weakref
-from typing import Any, Iterable
+from typing import Any, Iterable, Mapping
 
 import torch
 
 from .._state.values import local_part
 from . import step_calls
 from .followed import Followed
+from .shadows import Shadows
 
 _log = logging.getLogger("weightmesh")
 
@@ -42,6 +43,7 @@ class Optimizers:
         self._search_after = _IDLE_STEPS_MIN
         self._of_process: list[weakref.ref[Any]] = []
         self._looks_for_copies = not has_masters
+        self.state_parts: Mapping[Any, Any] = {}  # of the Mesh's `state`
         self._master_ids: set[int] = set()
         self.are_several = False  # there are optimizers with different parameters
         self._versions: dict[Followed, int] = {}  # of their parameters, in the last step
@@ -144,15 +146,21 @@ class Optimizers:
                     continue
                 if (local_part(value).to(weights) - weights).norm() < 0.5 * weights.norm():
                     self._looks_for_copies = False
+                    if value.dtype == parameter.dtype and self._is_in_state(value):
+                        return
                     _log.warning(
                         "the optimizer %s keeps weights of its own (%r), which are not mixed and "
                         "undo what the mesh sets. If they are float32 copies, give Mesh "
-                        "master_weights. Otherwise use an optimizer without them, or give it in "
-                        "`state` and let it write its final weights before the consensus",
+                        "master_weights. Otherwise give it the optimizer in `state`",
                         type(optimizer).__name__,
                         name,
                     )
                     return
+
+    def _is_in_state(self, value: torch.Tensor) -> bool:
+        """A join and a consensus then keep it in line with the weights."""
+        shadows = Shadows(self.state_parts, self._module).values()
+        return any(each.tensor.data_ptr() == local_part(value).data_ptr() for each in shadows)
 
     def _look_for_turns(self) -> None:
         before, moved_before = self._versions, self._movers

@@ -216,6 +216,10 @@ class Weights:
         """Takes such values of another replica. RuntimeError if they do not fit."""
         raise NotImplementedError
 
+    def shadows(self, parts: Mapping):
+        """The Shadows in these parts of `state`; None without PyTorch."""
+        return None
+
     def equalize(self, has_resumed: bool) -> None:
         """Gives all `holders` the whole model of the first one."""
 

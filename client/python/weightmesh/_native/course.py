@@ -33,6 +33,10 @@ class Mark(enum.IntEnum):
     STOP = 5  # 1: a replica has asked all to stop
 
 
+# The highest bit of RATE_HIGH, which no step reaches: a replica has shadows in `state`.
+HAS_SHADOWS = 2**63
+
+
 class Kind(enum.IntEnum):
     """weightmesh_event_kind"""
 

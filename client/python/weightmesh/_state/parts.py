@@ -218,6 +218,9 @@ class State:
         for schedule in self._schedules.values() if steps else ():
             schedule.skip(steps)
 
+    def parts(self) -> Mapping:
+        return self._parts
+
     def prepare_rewind(self) -> None:
         """The step has jumped in a loop with its own counter, which may thus pass the run's end."""
         for schedule in self._schedules.values():
