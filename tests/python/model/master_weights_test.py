@@ -43,6 +43,25 @@ class OldMaster(Trainer):
         return {"master": self.master - 1}
 
 
+class Undeclared(MeshTest):
+    def test_masters_in_an_optimizers_state_are_found_and_its_first_weights_are_not(self):
+        def work(mesh, model):
+            optimizer, weight = torch.optim.SGD(model.parameters(), 1), model.weight
+            state = optimizer.state[weight]
+            state.update(first=weight.detach().float(), wide=weight.detach().float())
+            for step in range(40):
+                state["wide"] += (step > 0) * (1 + int(mesh.replica_name[1])) / 8
+                weight.data.copy_(state["wide"])
+                mesh.step()
+            return state["wide"].mean().item(), state["first"].mean().item()
+
+        with self.assertNoLogs("weightmesh", "WARNING"):
+            results = self.train([Trainer(1).model, Trainer(1).model], work, start_step=0)
+        self.assertEqual(results[0], results[1])
+        self.assertAlmostEqual(results[0][0], 1 + 39 * 3 / 16, delta=0.1)
+        self.assertEqual(results[0][1], 1)
+
+
 class MasterWeights(MeshTest):
     def resumed(self, in_state):
         path, saved, resumed = self.new_folder() / "last.pt", Trainer(3 + 2**-12), Trainer(1)

@@ -184,6 +184,7 @@ class ModuleWeights(Weights):
     def watch(self):
         self._steps += 1
         self.optimizers.watch(self._steps)
+        self._find_master = self._find_master or self.optimizers.masters.found
         self._updates.watch()
         if self._steps & (self._steps - 1) == 0:  # a look takes time, so looks get rarer
             self.look_outside()

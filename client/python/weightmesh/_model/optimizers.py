@@ -12,6 +12,7 @@ import torch
 from .._state.values import local_part
 from . import step_calls
 from .followed import Followed
+from .masters import MasterSearch
 from .shadows import Shadows
 
 _log = logging.getLogger("weightmesh")
@@ -21,7 +22,7 @@ _FIRST_SEARCH, _SECOND_SEARCH = 1, 64
 # It looks again after this many steps without an update, and then after twice as many.
 _IDLE_STEPS_MIN = 2
 # The steps of an optimizer after which the replica looks for copies of the weights in it.
-_COPY_STEPS = (1, 8, 64, 512)
+_COPY_STEPS = (1, 2, 4, 8, 64, 512)
 # An optimizer is out of use when others have updated its parameters in this many steps without it.
 _PASSED_OVER_MAX = 16
 # This many steps show whether the trainer calls the mesh after each of several optimizers.
@@ -43,6 +44,7 @@ class Optimizers:
         self._search_after = _IDLE_STEPS_MIN
         self._of_process: list[weakref.ref[Any]] = []
         self._looks_for_copies = not has_masters
+        self.masters = MasterSearch()
         self.state_parts: Mapping[Any, Any] = {}  # of the Mesh's `state`
         self._master_ids: set[int] = set()
         self.are_several = False  # there are optimizers with different parameters
@@ -58,7 +60,7 @@ class Optimizers:
         self._note_updates()
         if self._search_after <= self.idle_steps < step:  # a new one may step without a call
             self._search_after = _IDLE_STEPS_MIN if self._search() else 2 * self.idle_steps
-        if self._looks_for_copies:
+        if self._looks_for_copies and self.masters.found is None:
             self._look_for_copies(_alive(x for x in self.followed if x.steps in _COPY_STEPS))
         self.are_several = len({each.ids for each in self.followed}) > 1
         if self.are_several and self.followed[-1].steps <= _TURN_STEPS:
@@ -140,6 +142,9 @@ class Optimizers:
             if not trained:
                 continue
             parameter = max(trained, key=torch.numel)
+            names = optimizer.state[parameter]
+            if [x for x in names if self.masters.may_be_master(optimizer, parameter, x)]:
+                continue
             weights = local_part(parameter).float()
             for name, value in optimizer.state[parameter].items():
                 if _is_moment(name) or not _is_like(value, parameter):
