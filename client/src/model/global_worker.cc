@@ -22,6 +22,7 @@ constexpr uint64_t kSlotsOfPeer = 3;
 constexpr uint64_t kMailSlotsMin = 24;
 // Smaller messages share a parcel on any link.
 constexpr size_t kParcelBytesMin = 4096;
+constexpr double kCappedParcelSeconds = 0.05;
 constexpr double kRateSeconds = 4;
 constexpr int kReducerNiceness = 10;
 constexpr std::chrono::seconds kMailReportInterval{1};
@@ -93,6 +94,7 @@ Status GlobalWorker::OpenMailbox(uint64_t replicas, Mailbox::News* news) {
   }
   const auto slots = static_cast<uint32_t>(
       std::clamp<uint64_t>(kSlotsOfPeer * replicas, kMailSlotsMin, mail::kSlotsMax));
+  arrived_.clear();
   sent_bytes_.assign(slots, 0);
   free_slots_.resize(slots);
   std::iota(free_slots_.begin(), free_slots_.end(), 0);
@@ -126,8 +128,15 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
   using Kind = mail::Note::Kind;
   std::vector<mail::Note> notes;
   std::vector<std::optional<global::Parcel>> parcels;
+  const double seconds = std::chrono::duration<double>(Clock::now() - begun_).count();
+  inbound_.SetTime(seconds, rate_max_);
+  outbound_.SetTime(seconds, rate_max_);
   for (const mail::Note& note : news.notes) {
-    if (note.kind == Kind::kSent) continue;
+    if (note.kind != Kind::kSent) arrived_.push_back(note);
+  }
+  for (; !arrived_.empty() && inbound_.is_open(); arrived_.pop_front()) {
+    const mail::Note& note = arrived_.front();
+    inbound_.Spend(note.bytes);
     parcels.push_back(
         global::ReadParcel(mailbox_.Slot(note.slot).first(note.bytes), options_.lineage, layout_));
     notes.push_back({note.peer, Kind::kRead, note.slot, note.bytes});
@@ -156,28 +165,43 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
     if (parcels[k].has_value()) protocol_.Receive(notes[k].peer, *parcels[k]);
   }
   const size_t first_sent = notes.size();
-  const global::Outbox::Limits limits = {
-      std::max<size_t>(
-          sent_bytes_.size() / std::max<size_t>(protocol_.context().roster.peers().size(), 2), 1),
-      [this](global::PeerId to) {
-        return std::clamp(parcel_bytes_[to], kParcelBytesMin, mailbox_.Slot(0).size());
-      }};
-  for (; !free_slots_.empty(); free_slots_.pop_back()) {
-    auto taken = protocol_.TakeParcel(free_slots_.back(), limits);
-    if (!taken.has_value()) break;
-    notes.push_back({taken->first, Kind::kSend, free_slots_.back()});
-    parcels.emplace_back(std::move(taken->second));
-  }
+  TakeParcels(&notes, &parcels);
   const bool may_reduce = protocol_.MayReduce();
   lock.unlock();
   if (may_reduce) has_work_.notify_all();
   if (first_sent != 0) moved_.notify_all();
 
   for (size_t k = first_sent; k < notes.size(); ++k) {
-    notes[k].bytes = sent_bytes_[notes[k].slot] =
+    const uint32_t bytes = sent_bytes_[notes[k].slot] =
         global::WriteParcel(*parcels[k], options_.lineage, mailbox_.Slot(notes[k].slot));
+    outbound_.Spend(static_cast<double>(bytes) -
+                    std::exchange(notes[k].bytes, bytes));  // it was a bound
   }
   return mailbox_.Send(notes);
+}
+
+void GlobalWorker::TakeParcels(std::vector<mail::Note>* notes,
+                               std::vector<std::optional<global::Parcel>>* parcels) {
+  // Under a cap a large parcel would keep the other replicas waiting.
+  const size_t bytes_max =
+      rate_max_ > 0 ? static_cast<size_t>(std::min(rate_max_ * kCappedParcelSeconds, 1e9))
+                    : SIZE_MAX;
+  const global::Outbox::Limits limits = {
+      std::max<size_t>(
+          sent_bytes_.size() / std::max<size_t>(protocol_.context().roster.peers().size(), 2), 1),
+      [&](global::PeerId to) {
+        return std::clamp(std::min(parcel_bytes_[to], bytes_max), kParcelBytesMin,
+                          mailbox_.Slot(0).size());
+      }};
+  for (; !free_slots_.empty() && outbound_.is_open(); free_slots_.pop_back()) {
+    auto taken = protocol_.TakeParcel(free_slots_.back(), limits);
+    if (!taken.has_value()) break;
+    uint32_t bytes = global::kParcelHeaderBytes;
+    for (const global::Message& message : taken->second.messages) bytes += BytesMax(message);
+    outbound_.Spend(bytes);
+    notes->push_back({taken->first, mail::Note::Kind::kSend, free_slots_.back(), bytes});
+    parcels->emplace_back(std::move(taken->second));
+  }
 }
 
 mail::Report GlobalWorker::Describe() {

@@ -3,8 +3,10 @@
 // nobody up.
 #pragma once
 
+#include <atomic>
 #include <condition_variable>
 #include <cstdint>
+#include <deque>
 #include <functional>
 #include <map>
 #include <mutex>
@@ -14,6 +16,7 @@
 
 #include "client/src/base/unique_fd.h"
 #include "client/src/global/protocol.h"
+#include "client/src/global/rate_cap.h"
 #include "client/src/link/mailbox.h"
 
 namespace weightmesh::client {
@@ -28,6 +31,7 @@ class GlobalWorker {
     uint64_t step = 0;
     uint64_t replicas = 1;  // a guess
     uint32_t reducers = 1;
+    double rate_max = 0;  // bytes a second in each direction; 0: any
     // Called under the lock, before the step is sent.
     std::function<void(const global::Reduction&)> on_reduced = {};
   };
@@ -53,6 +57,7 @@ class GlobalWorker {
   // For operators. The worker passes it to the daemon.
   mail::Report Describe();
   void set_bits(uint32_t bits) { bits_ = bits; }
+  void set_rate_max(double rate) { rate_max_ = rate; }
   // Not OK once the mailbox has closed.
   const Status& status() const { return status_; }
   // The caller has given the protocol something to do.
@@ -67,12 +72,15 @@ class GlobalWorker {
   Status OpenMailbox(uint64_t replicas, Mailbox::News* news);
   void ServeMailbox();
   Status Serve(const Mailbox::News& news);
+  void TakeParcels(std::vector<mail::Note>* notes,
+                   std::vector<std::optional<global::Parcel>>* parcels);
   Status Report();
   void Reduce();
 
   const Options options_;
   const global::Layout& layout_;
   const Clock::time_point begun_ = Clock::now();
+  std::atomic<double> rate_max_ = options_.rate_max;
   UniqueFd doorbell_;
   std::vector<std::thread> threads_;
 
@@ -81,6 +89,9 @@ class GlobalWorker {
   std::vector<uint32_t> sent_bytes_;  // by slot
   std::vector<uint32_t> free_slots_;
   std::map<global::PeerId, size_t> parcel_bytes_;
+  global::RateCap outbound_;
+  global::RateCap inbound_;
+  std::deque<mail::Note> arrived_;  // parcels that wait for the cap
   double unmeasured_seconds_ = 0;
   Clock::time_point served_at_ = begun_;
   Clock::time_point report_due_ = begun_;
