@@ -34,9 +34,11 @@ add_library(weightmesh_client_objects OBJECT
   src/entry/start_choice.cc
   src/global/batch_watch.cc
   src/global/code.cc
+  src/global/follow_watch.cc
   src/global/gather.cc
   src/global/global_model.cc
   src/global/layout.cc
+  src/global/loads.cc
   src/global/meeting.cc
   src/global/message.cc
   src/global/move_watch.cc
@@ -47,6 +49,7 @@ add_library(weightmesh_client_objects OBJECT
   src/global/owner.cc
   src/global/passes.cc
   src/global/protocol.cc
+  src/global/record.cc
   src/global/repair.cc
   src/global/roster.cc
   src/global/schedule.cc

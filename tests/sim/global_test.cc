@@ -1,9 +1,7 @@
-// The protocol of a global model under faults. WEIGHTMESH_GLOBAL_SEEDS sets the number of seeds.
+// The protocol of a global model on slow links, with sites, and in a consensus.
 #include <gtest/gtest.h>
 
-#include <cstdlib>
 #include <numeric>
-#include <set>
 
 #include "tests/sim/world/global_world.h"
 
@@ -17,15 +15,8 @@ std::vector<float> ExpectOneModel(GlobalWorld* world) {
   for (auto& [id, replica] : world->replicas) {
     EXPECT_TRUE(replica.x == first.x) << id;
     EXPECT_TRUE(std::ranges::equal(replica.model.values(), first.x)) << id;
-  }
-  for (uint32_t k = 0; k < world->layout.count(); ++k) {
-    std::set<Tag> counted;
-    for (Version version = first.model.VersionOf(k); world->steps.contains({k, version.id});) {
-      const Message& step = world->steps.at({k, version.id});
-      for (const Tag tag : step.tags) EXPECT_TRUE(counted.insert(tag).second) << "counts twice";
-      version = step.version;
-    }
-    EXPECT_GE(counted.size(), world->replicas.size());
+    for (uint32_t k = 0; k < world->layout.count(); ++k)
+      EXPECT_TRUE(replica.model.RecordOf(k) == first.model.RecordOf(k)) << id;
   }
   return first.x;
 }
@@ -34,29 +25,6 @@ void ExpectTraining(GlobalWorld* world, double share_min, double share_max) {
   const auto [low, high] = std::ranges::minmax(ExpectOneModel(world));
   EXPECT_GE((low - 1) / static_cast<double>(world->step), share_min);
   EXPECT_LE((high - 1) / static_cast<double>(world->step), share_max);
-}
-
-void Disturb(GlobalWorld* world) {
-  const PeerId victim = world->Anyone();
-  const auto trains = [](const auto& each) { return !each.second.is_joining; };
-  switch (world->random() % 5) {
-    case 0:
-      if (std::ranges::count_if(world->replicas, trains) > 2) world->Kill(victim);
-      break;
-    case 1:
-      return world->Add(/*joins=*/true);
-    case 2:
-      world->replicas.at(victim).hangs_until = world->now() + 15 * world->Uniform();
-      break;
-    case 3:
-      for (auto& [id, replica] : world->replicas) replica.side = world->Uniform() < 0.4 ? 1 : 0;
-      world->Announce();
-      world->RunFor(15 * world->Uniform());
-      for (auto& [id, replica] : world->replicas) replica.side = 0;
-      return world->Announce();
-    default:
-      world->faults = 0.05 * world->Uniform();
-  }
 }
 
 TEST(SimGlobal, ReplicasThatAgreeGetEveryStepOnceAndNeedNoRepair) {
@@ -71,29 +39,35 @@ TEST(SimGlobal, ReplicasThatAgreeGetEveryStepOnceAndNeedNoRepair) {
   }
 }
 
+// The exact accounts are in global_books_test.cc. This has the rounding, and the outer step. The
+// steps of a replica that was cut off enter after the others have shared out its weight.
 TEST(SimGlobal, AfterAnyFaultsAllHaveOneModelWithMostOfTheTraining) {
-  const char* const given = std::getenv("WEIGHTMESH_GLOBAL_SEEDS");
-  for (int seed = 0; seed < (given != nullptr ? std::stoi(given) : 20); ++seed) {
+  for (int seed = 0; seed < 20; ++seed) {
     SCOPED_TRACE(seed);
     const std::vector<uint64_t> sites[] = {{0}, {1, 2}, {0}, {1, 2, 1, 0, 3, 2}};
     GlobalWorld world(2 + seed % 7 + seed % 2 * 3, seed, 4096, sites[seed % 4]);
     for (int k = 0; k < 6; ++k) {
       world.RunFor(1 + 10 * world.Uniform());
-      Disturb(&world);
+      world.Disturb();
     }
     world.faults = 0;
     world.RunFor(60);
-    ExpectTraining(&world, 0.7, 1.05);
+    ExpectTraining(&world, 0.93, 1.07);
   }
 }
 
 TEST(SimGlobal, HundredsOfReplicasOutliveAnOwnerAndTakeAJoiner) {
-  GlobalWorld world(256, 1);
-  world.RunFor(1.1);
-  world.Kill(world.replicas.at(1).protocol.context().roster.owners()[0]);
-  world.Add(/*joins=*/true);
-  world.RunFor(10);
-  ExpectTraining(&world, 0.9, 1.05);
+  // In the second world each replica owns a segment.
+  for (const auto& [count, parameters] : {std::pair(256, 4096), {48, 48 * 1024}}) {
+    GlobalWorld world(count, 1, parameters);
+    world.RunFor(1.1);
+    const std::vector<PeerId>& owners = world.replicas.at(1).protocol.context().roster.owners();
+    EXPECT_EQ(std::set(owners.begin(), owners.end()).size(), parameters / 1024);
+    world.Kill(owners[0]);
+    world.Add(/*joins=*/true);
+    world.RunFor(10);
+    ExpectTraining(&world, 0.9, 1.05);
+  }
 }
 
 TEST(SimGlobal, AReplicaThatIsAlwaysLateOwnsNothingAndHoldsNobodyUp) {
@@ -114,8 +88,7 @@ TEST(SimGlobal, ADownlinkThatCannotCarryTheStepsTakesItsTurnsAndGetsTheConsensus
   EXPECT_EQ(std::ranges::count(world.replicas.at(2).protocol.context().roster.owners(), 1), 0);
   for (uint32_t k = 0; k < world.layout.count(); ++k)
     EXPECT_GT(slow.model.VersionOf(k).step, world.step / 2) << k;
-  // Its first updates come after the others have counted without it.
-  ExpectTraining(&world, 0.8, 1.25);
+  ExpectTraining(&world, 0.93, 1.02);
 }
 
 TEST(SimGlobal, OnAFullLinkAReplicaOwnsAgainAfterAHangAndAfterASlowSpell) {
@@ -140,7 +113,7 @@ TEST(SimGlobal, OnAFullLinkAReplicaOwnsAgainAfterAHangAndAfterASlowSpell) {
 TEST(SimGlobal, AShortRunWaitsForASlowLinkButNotForOneSlowOwner) {
   for (const PeerId slow_links : {1, 5}) {
     GlobalWorld world(5, 1, 1 << 16);
-    world.run_steps = 100;
+    world.terms.run_steps = 100;
     for (PeerId id = 1; id <= slow_links; ++id) world.replicas.at(id).delay = 2;
     world.RunFor(3);
     GlobalWorld::Replica& last = world.replicas.at(5);
@@ -196,17 +169,20 @@ TEST(SimGlobal, NeitherNanNorAWildUpdateEntersTheModel) {
   }
 }
 
-TEST(SimGlobal, WeightsThatAllReplicasSetStay) {
-  for (const uint64_t site : {0, 1}) {
-    GlobalWorld world(4, 1, 4096, {site, 2 * site});
-    world.RunFor(10);
-    for (auto& [id, replica] : world.replicas) {
-      std::ranges::fill(replica.x, -5000);
-      replica.updater.NoteSet();
-    }
-    world.RunFor(4);
-    for (const float weight : ExpectOneModel(&world)) ASSERT_NEAR(weight, -4980, 3);
-  }
+TEST(SimGlobal, AJoinerKnowsHowFarTheWeightsHaveOnceMoved) {
+  GlobalWorld world(2, 1, 1 << 14);
+  world.learn = [&](PeerId, std::vector<float>& x) {
+    const double size = 0.1 * std::pow(0.9, world.step) + 1e-4;
+    for (float& weight : x) weight += static_cast<float>(size * (world.Uniform() - 0.5));
+  };
+  world.RunFor(20);
+  world.trains = false;  // so no step can tell the joiners
+  world.RunFor(1);
+  const std::vector<Record::Piece> before = world.replicas.at(1).model.RecordOf(0).pieces;
+  ASSERT_GT(before[0].peak, 0.01);
+  for (int k = 0; k < 2; ++k) world.Add(/*joins=*/true);
+  world.RunFor(15);
+  EXPECT_TRUE(world.replicas.at(4).model.RecordOf(0).pieces == before);
 }
 
 }  // namespace

@@ -55,6 +55,13 @@ typedef struct weightmesh_weights {
   /* Never called: the library orthogonalizes by itself. */
   void (*orthogonalize)(const weightmesh_matrix* matrix, void* context);
   void* context;
+
+  /* The present learning rate; 0: unknown. If it rises a hundredfold, as at a warm restart, "auto"
+   * then does not take the larger moves for a bad batch. */
+  double learning_rate;
+  /* For weightmesh_reset_outer: NULL, or in host memory a byte for each tensor. 1: the trainer has
+   * replaced it. NULL stands for all. */
+  const uint8_t* replaced;
 } weightmesh_weights;
 
 /* Options of an attach. 0 or NULL selects the default, which is given in brackets.

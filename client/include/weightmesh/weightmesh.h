@@ -170,6 +170,7 @@ typedef struct weightmesh_totals {
   uint64_t bytes_sent;       /* of messages, without the headers of the transport */
   uint64_t bytes_received;
   uint64_t is_from_scratch; /* 1: the matrices have moved too far for fine-tuning */
+  uint64_t dropped_updates; /* that the model is without: too late, undone by a reset, or lost */
 } weightmesh_totals;
 
 /* Initializes a struct of this header: sets struct_size, and all other fields to zero. */
@@ -288,7 +289,9 @@ WEIGHTMESH_API weightmesh_status weightmesh_set_streaming(weightmesh_handle* han
                                                           const weightmesh_streaming* streaming);
 
 /* Call it after the trainer has replaced `weights`, as from a checkpoint. The outer buffer becomes
- * `weights`, and the round in flight will not change them. Does nothing without an outer buffer. */
+ * `weights`, and the round in flight will not change them. Does nothing without an outer buffer.
+ * With a global model this concerns only the tensors that have moved further than in an update. If
+ * most replicas have replaced one, its outer momentum ends, and older updates of it are dropped. */
 WEIGHTMESH_API weightmesh_status weightmesh_reset_outer(weightmesh_handle* handle,
                                                         const weightmesh_weights* weights);
 

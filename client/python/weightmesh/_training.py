@@ -243,8 +243,8 @@ class Training:
 
     def showing_global(self) -> ContextManager[None]:
         """As that of Replica, unless the library has yet to learn that the weights were replaced."""
-        self._is_replaced |= self._weights.has_loaded_checkpoint()
-        return contextlib.nullcontext() if self._is_replaced else self._replica.showing_global()
+        is_replaced = self._is_replaced or self._weights.has_loads()
+        return contextlib.nullcontext() if is_replaced else self._replica.showing_global()
 
     def _agree_once(self, epsilon, seconds, stop: int | None, saves: bool) -> tuple[bool, bool]:
         """Whether it has succeeded, and weightmesh_agreement.is_early."""
@@ -336,9 +336,11 @@ class Training:
 
     def _prepare_call(self) -> None:
         # An outer step would take the jump to a checkpoint for progress, and continue it.
-        if self._weights.has_loaded_checkpoint() or self._is_replaced:
+        # A load before each exchange is a part of the training. With "auto" the library finds that out.
+        load = self._weights.take_loads()
+        if self._is_replaced or (load and (self.course.is_auto or not load.is_habit)):
+            self._replica.reset_outer(None if self._is_replaced else load.tensors)
             self._is_replaced = False
-            self._replica.reset_outer()
             if self._outer:
                 self._outer.forget()
 

@@ -19,13 +19,14 @@ using SharedCode = std::shared_ptr<const Code>;
 constexpr uint8_t kPlain = 1;    // no optimizer made this move, so it gets no outer step
 constexpr uint8_t kExact = 2;    // it is too large to be rounded, also on the way back
 constexpr uint8_t kTrusted = 4;  // it is meant, however large it is
+// The script has replaced the weights. In a step: most replicas have, so the piece begins anew.
+constexpr uint8_t kReset = 8;
 
 // A view of one piece of a code.
 struct PieceCode {
   uint32_t bits() const { return data[0]; }
   uint8_t flags() const { return data[1]; }
-  // In an update: the share by which weight decay has shrunk the piece. In a step:
-  // Reduction::peaks.
+  // In an update: the share by which weight decay has shrunk the piece. In a step: its peak.
   float note() const { return Fp32FromBits((data[2] | uint32_t{data[3]} << 8) << 16); }
 
   const uint8_t* data;

@@ -22,8 +22,10 @@ struct Tempo {
 };
 
 struct Counts {
-  uint64_t updates = 0;           // of this replica, that are in the model
+  uint64_t settled_updates = 0;   // of this replica, that have had their step
+  uint64_t updates = 0;           // of these: they have entered the model
   uint64_t late_updates = 0;      // of these: they have missed an exchange
+  uint64_t dropped_updates = 0;   // the model is without them, also if their branch has lost
   uint64_t repairs = 0;           // segments that it has copied, other than to join
   uint64_t awaited_messages = 0;  // those that show the progress of a consensus, and all copies
 };

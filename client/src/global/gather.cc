@@ -32,8 +32,10 @@ void Gather::Forget(PeerId from) {
 }
 
 void Gather::Prune() {
-  std::erase_if(held_,
-                [this](const auto& each) { return context_.model.MayHave(each.second.update); });
+  std::erase_if(held_, [this](const auto& each) {
+    const Message& update = each.second.update;
+    return update.IsSettledBy(context_.model.RecordOf(update.segment));
+  });
 }
 
 bool Gather::HasFrom(PeerId from) const {
@@ -52,19 +54,19 @@ Gather::Choice Gather::Usable(uint64_t meeting, bool takes_sums) const {
   Choice usable;
   for (const auto& [key, held] : held_) {
     const Message& update = held.update;
-    if (update.meeting == meeting && (takes_sums || !update.is_sum()) &&
-        context_.model.Lacks(update))
-      usable.push_back(&held);
+    if (update.meeting == meeting && (takes_sums || !update.is_sum())) usable.push_back(&held);
   }
   std::ranges::stable_sort(usable, std::greater(), [](const Held* held) {
     return std::pair(held->update.tags.size(), held->update.is_sum() ? held->since : 0);
   });
   Choice chosen;
-  std::set<Tag> summed;
+  std::set<uint32_t> senders;
   for (const Held* held : usable) {
     const std::vector<Tag>& tags = held->update.tags;
-    if (std::ranges::any_of(tags, [&](Tag tag) { return summed.contains(tag); })) continue;
-    if (held->update.is_sum()) summed.insert(tags.begin(), tags.end());
+    if (std::ranges::any_of(tags, [&](const Tag& tag) { return senders.contains(tag.sender); }))
+      continue;
+    for (const Tag& tag : tags) senders.insert(tag.sender);
+    if (senders.size() > kTagsMax) break;
     chosen.push_back(held);
   }
   return chosen;

@@ -1,8 +1,8 @@
 // Gather: the updates of one segment that wait at this replica, and which of them go on now. Pure.
 //
-// An update that misses an exchange enters the next one. It enters only if the history shows that
-// no step since its version has it, and if no sum beside it has. So on each branch it counts at
-// most once, whoever the owners and delegates are.
+// An update that misses an exchange enters the next one. It enters only if the segment's record
+// lacks it, and if no sum beside it has it. So on each branch it counts at most once, whoever the
+// owners and delegates are.
 #pragma once
 
 #include <map>
@@ -28,7 +28,7 @@ class Gather {
 
   void Add(PeerId from, Held held);
   void Forget(PeerId from);
-  // Drops what the model may have.
+  // Removes what the record has settled.
   void Prune();
 
   bool empty() const { return held_.empty(); }

@@ -1,6 +1,7 @@
 // Steps, copies and the history of each segment.
 #include "client/src/global/global_model.h"
 
+#include <cmath>
 #include <functional>
 #include <utility>
 
@@ -9,8 +10,6 @@
 namespace weightmesh::client::global {
 namespace {
 
-// An update that is so many exchanges late is lost.
-constexpr size_t kHistoryMax = 64;
 // The codes that are kept, in bytes for each parameter. Beyond the first number a copy is cheaper.
 constexpr double kHistoryBytesMax = 4;
 constexpr double kOwnersHistoryBytes = 1.1;
@@ -20,67 +19,78 @@ constexpr double kFreeHistoryBytes = 8 << 20;  // for the whole model
 }  // namespace
 
 GlobalModel::GlobalModel(const Layout* layout)
-    : layout_(*layout),
-      values_(layout->parameters),
-      notes_(layout->pieces),
-      segments_(layout->count()) {}
+    : layout_(*layout), values_(layout->parameters), segments_(layout->count()) {
+  for (uint32_t k = 0; k < layout_.count(); ++k)
+    segments_[k].record.pieces.resize(layout_.segments[k].pieces.size());
+}
 
 std::span<float> GlobalModel::ValuesOf(uint32_t segment) {
   return values().subspan(layout_.segments[segment].first, layout_.segments[segment].size);
 }
 
 void GlobalModel::Found(uint64_t step) {
-  for (uint32_t k = 0; k < layout_.count(); ++k) segments_[k] = {{1, HashOf(ValuesOf(k)), step}};
+  Forget();
+  for (uint32_t k = 0; k < layout_.count(); ++k) {
+    Record& record = segments_[k].record;
+    record.origin = HashOf(ValuesOf(k));
+    record.version = {1, record.origin, step};
+  }
   changes_.clear();
 }
 
 void GlobalModel::Yield() {
-  for (State& state : segments_) state = {{.id = state.is_rounded ? 0 : state.version.id}};
+  for (State& state : segments_) {
+    state.record.version = {.id = state.is_rounded ? 0 : state.record.version.id};
+    state = {std::move(state.record)};
+  }
   changes_.clear();
 }
 
-void GlobalModel::Forget() { std::ranges::fill(segments_, State{}); }
-
-std::optional<size_t> GlobalModel::StepsSince(uint32_t segment, uint64_t id) const {
-  const State& state = segments_[segment];
-  if (state.version.id == id) return 0;
-  for (size_t count = 1; count <= state.history.size(); ++count) {
-    if (state.history[state.history.size() - count].version.id == id) return count;
+// The peaks stay, because a run that is founded again does not become fine-tuning.
+void GlobalModel::Forget() {
+  for (State& state : segments_) {
+    state = {{.version = {}, .pieces = std::move(state.record.pieces)}};
+    for (Record::Piece& piece : state.record.pieces) piece.reset_at = 0;
   }
-  return std::nullopt;
 }
 
-bool GlobalModel::Lacks(const Message& update) const {
-  const std::optional<size_t> count = StepsSince(update.segment, update.version.id);
-  const auto newest = HistoryOf(update.segment).rbegin();
-  const auto has_it = [&](const Message& step) {
-    return std::ranges::any_of(update.tags, [&](Tag tag) { return step.Has(tag); });
-  };
-  return count.has_value() && std::none_of(newest, newest + static_cast<ptrdiff_t>(*count), has_it);
+std::optional<size_t> GlobalModel::StepsSince(uint32_t segment, uint64_t id) const {
+  if (VersionOf(segment).id == id) return 0;
+  const std::vector<Version>& earlier = segments_[segment].earlier;
+  const auto found = std::ranges::find(earlier, id, &Version::id);
+  return found != earlier.end() ? std::optional<size_t>(earlier.end() - found) : std::nullopt;
+}
+
+bool GlobalModel::IsLongPast(uint32_t segment, uint64_t training) const {
+  const std::vector<Version>& earlier = segments_[segment].earlier;
+  return earlier.size() == kStepsRemembered && training < earlier.front().training;
 }
 
 void GlobalModel::AddStep(const Message& step, bool is_owner) {
   const Segment& segment = layout_.segments[step.segment];
+  State& state = segments_[step.segment];
+  Record& record = state.record;
+  if (state.earlier.size() == kStepsRemembered) state.earlier.erase(state.earlier.begin());
+  state.earlier.push_back(std::exchange(record.version, After(step)));
+  record.meeting = step.meeting;
+  record.Add(step.tags);
   const std::vector<PieceCode> codes = PiecesOf(segment, *step.code);
   for (size_t k = 0; k < codes.size(); ++k) {
     const Piece& piece = segment.pieces[k];
     BestCodeKernels().add_step(codes[k].data, piece.size(), piece.is_statistic,
                                &values_[segment.first + piece.first]);
-    notes_[piece.number] = codes[k].note();
+    if (std::isfinite(codes[k].note())) record.pieces[k].peak = codes[k].note();
+    if ((codes[k].flags() & kReset) != 0) record.pieces[k].reset_at = record.version.training;
   }
-  State& state = segments_[step.segment];
-  state.version = After(step);
-  state.meeting = step.meeting;
-  state.history.push_back(step);
-  if (state.history.size() > kHistoryMax) state.history.pop_front();
+  state.steps.push_back(step);
   const double least = is_owner ? kOwnersHistoryBytes : kOthersHistoryBytes;
   double room = kMessageHeaderBytesMax +
                 segment.size * std::clamp(kFreeHistoryBytes / static_cast<double>(values_.size()),
                                           least, kHistoryBytesMax);
-  for (auto kept = state.history.rbegin(); kept != state.history.rend() && kept->code; ++kept) {
-    room -= static_cast<double>(kept->code->size());
-    if (room < 0) kept->code.reset();
-  }
+  auto kept = state.steps.end();
+  while (kept != state.steps.begin() && (room -= static_cast<double>(kept[-1].code->size())) >= 0)
+    --kept;
+  state.steps.erase(state.steps.begin(), kept);
   Owe(step.segment, step.code);
 }
 
@@ -93,15 +103,18 @@ void GlobalModel::TakeCopy(const Message& copy, bool merges) {
     moves[i] -= before;
   }
   State& state = segments_[copy.segment];
-  if (!merges && state.version.training != 0) Owe(copy.segment, EncodeSegment(segment, moves, 32));
+  if (!merges && state.record.version.training != 0)
+    Owe(copy.segment, EncodeSegment(segment, moves, 32));
   changes_[copy.segment].is_exact = false;
   changes_[copy.segment].has_merge |= merges;
-  state = {copy.version, {}, copy.meeting, copy.Is(Message::kMayRound)};
+  state = {.record = *copy.record, .is_rounded = copy.Is(Message::kMayRound)};
 }
 
 void GlobalModel::Adopt(uint32_t segment) {
-  const Version before = VersionOf(segment);
-  segments_[segment] = {{before.training, HashOf(ValuesOf(segment)), before.step}};
+  State& state = segments_[segment];
+  state = {std::move(state.record)};
+  state.record.version.id = HashOf(ValuesOf(segment));
+  state.record.meeting = 0;
 }
 
 // A trainer that pauses takes no changes, so they are summed before they outgrow the model.

@@ -1,11 +1,11 @@
-// GlobalModel: a replica's copy g of the run's model, with the last steps of each segment, and with
-// what the replica's weights x have yet to get of them. It outlives the replica's sessions. Pure.
+// GlobalModel: a replica's copy g of the run's model, with the record and the last steps of each
+// segment, and with what the replica's weights x have yet to get of them. It outlives the replica's
+// sessions. Pure.
 //
 // Two replicas whose segments have the same Version::id have the same bits, unless one is_rounded.
 #pragma once
 
 #include <cstdint>
-#include <deque>
 #include <map>
 #include <span>
 #include <vector>
@@ -24,6 +24,8 @@ struct Change {
 
 class GlobalModel {
  public:
+  static constexpr size_t kStepsRemembered = 64;
+
   // `layout` must outlive this. No segment has a version at first.
   explicit GlobalModel(const Layout* layout);
 
@@ -38,31 +40,25 @@ class GlobalModel {
   void Yield();
   void Forget();
 
-  const Version& VersionOf(uint32_t segment) const { return segments_[segment].version; }
+  const Record& RecordOf(uint32_t segment) const { return segments_[segment].record; }
+  const Version& VersionOf(uint32_t segment) const { return RecordOf(segment).version; }
   bool is_rounded(uint32_t segment) const { return segments_[segment].is_rounded; }
-  // The consensus whose result the version is; 0: none.
-  uint64_t MeetingOf(uint32_t segment) const { return segments_[segment].meeting; }
-  // The newest last. Older ones have no code.
-  const std::deque<Message>& HistoryOf(uint32_t segment) const {
-    return segments_[segment].history;
-  }
-  // How many steps of the history follow the version `id`; nothing if that is unknown.
+  // The last few, the newest last.
+  const std::vector<Message>& StepsOf(uint32_t segment) const { return segments_[segment].steps; }
+  // How many steps have followed the version `id`; nothing if it is long past, or of another
+  // branch.
   std::optional<size_t> StepsSince(uint32_t segment, uint64_t id) const;
-  // Whether the update is sure to be in no step.
-  bool Lacks(const Message& update) const;
-  // The opposite, except for an update of a version that has yet to come here.
-  bool MayHave(const Message& update) const {
-    return update.version <= VersionOf(update.segment) && !Lacks(update);
-  }
-  // By Piece::number: the note of the last step.
-  std::span<const float> notes() const { return notes_; }
+  // Whether more than kStepsRemembered steps have followed that Version::training.
+  bool IsLongPast(uint32_t segment, uint64_t training) const;
 
   // REQUIRES: the step follows the present version. An owner keeps more codes, for late replicas.
   void AddStep(const Message& step, bool is_owner);
   // With `merges` x stays as it is, so its next update averages the two branches.
   void TakeCopy(const Message& copy, bool merges);
   // Another replica has the same id.
-  void Confirm(uint32_t segment, const Version& version) { segments_[segment].version = version; }
+  void Confirm(uint32_t segment, const Version& version) {
+    segments_[segment].record.version = version;
+  }
   // Rounded values become a branch of their own, because nobody has better ones.
   void Adopt(uint32_t segment);
 
@@ -71,9 +67,9 @@ class GlobalModel {
 
  private:
   struct State {
-    Version version;
-    std::deque<Message> history = {};
-    uint64_t meeting = 0;
+    Record record;
+    std::vector<Version> earlier = {};  // the newest last
+    std::vector<Message> steps = {};
     bool is_rounded = false;
   };
 
@@ -81,7 +77,6 @@ class GlobalModel {
 
   const Layout& layout_;
   std::vector<float> values_;
-  std::vector<float> notes_;
   std::vector<State> segments_;
   std::map<uint32_t, Change> changes_;
 };

@@ -53,7 +53,7 @@ void Meeting::Moved(uint32_t segment) {
   GlobalModel& model = context_.model;
   if (state_ != State::kOpen || has_result_[segment] || model.is_rounded(segment)) return;
   moved_.insert(segment);
-  if (model.MeetingOf(segment) != key_) return;
+  if (model.RecordOf(segment).meeting != key_) return;
   has_result_[segment] = true;
   results_[segment].assign(model.ValuesOf(segment).begin(), model.ValuesOf(segment).end());
   model.changes().erase(segment);

@@ -9,6 +9,12 @@
 namespace weightmesh::client::global {
 namespace {
 
+// As varints.
+constexpr size_t kTagBytesMax = 14;
+constexpr size_t kRecordHeaderBytesMax = 56;
+constexpr size_t kRecordPieceBytesMax = 14;
+constexpr size_t kRecordSenderBytesMax = 24;
+
 struct ParcelWriter {
   void Bytes(const void* from, size_t count) {
     if (count != 0) std::memcpy(next, from, count);
@@ -23,6 +29,16 @@ struct ParcelWriter {
   void List(const std::vector<Value>& values) {
     Number(values.size());
     Bytes(values.data(), values.size() * sizeof(Value));
+  }
+  template <typename Row, typename Pass>
+  void Rows(const std::vector<Row>& rows, size_t /*count_max*/, const Pass& pass) {
+    Number(rows.size());
+    for (const Row& row : rows) pass(row);
+  }
+  // The usual count takes no byte.
+  void Numbers(const Tag& tag) {
+    Number(uint64_t{tag.number} << 1 | (tag.count != 1 ? 1 : 0));
+    if (tag.count != 1) Number(tag.count);
   }
 
   uint8_t* next;
@@ -54,6 +70,20 @@ struct ParcelReader {
     values.resize(is_ok ? count : 0);
     Bytes(values.data(), values.size() * sizeof(Value));
   }
+  template <typename Row, typename Pass>
+  void Rows(std::vector<Row>& rows, size_t count_max, const Pass& pass) {
+    size_t count = 0;
+    Number(count);
+    is_ok &= count <= std::min(count_max, left.size());
+    rows.resize(is_ok ? count : 0);
+    for (Row& row : rows) pass(row);
+  }
+  void Numbers(Tag& tag) {
+    uint64_t both = 0;
+    Number(both);
+    tag.number = static_cast<uint32_t>(both >> 1);
+    if (both % 2 != 0) Number(tag.count);
+  }
 
   std::span<const uint8_t> left;
   bool is_ok = true;
@@ -66,10 +96,13 @@ void PassHeader(Stream& stream, AnyMessage& message) {
   stream.Bytes(&message.version.id, sizeof message.version.id);
   stream.Number(message.segment);
   for (auto* number : {&message.version.training, &message.version.step, &message.step,
-                       &message.steps, &message.meeting, &message.detail}) {
+                       &message.steps, &message.meeting, &message.detail, &message.since}) {
     stream.Number(*number);
   }
-  stream.List(message.tags);
+  stream.Rows(message.tags, kTagsMax, [&](auto& tag) {
+    stream.Bytes(&tag.sender, sizeof tag.sender);
+    stream.Numbers(tag);
+  });
   if (message.kind != Message::Kind::kUpdate) return;
   stream.Bytes(&message.reach, sizeof message.reach);
   stream.List(message.senders);
@@ -78,10 +111,39 @@ void PassHeader(Stream& stream, AnyMessage& message) {
   stream.List(message.spreads);
 }
 
+// Its version is the message's.
+template <typename Stream, typename AnyRecord>
+void PassRecord(Stream& stream, AnyRecord& record) {
+  stream.Bytes(&record.origin, sizeof record.origin);
+  stream.Number(record.meeting);
+  stream.Number(record.fullest_step);
+  stream.Number(record.forgotten_at);
+  stream.Rows(record.pieces, update_code::kPieceMax, [&](auto& piece) {
+    stream.Bytes(&piece.peak, sizeof piece.peak);
+    stream.Number(piece.reset_at);
+  });
+  stream.Rows(record.senders, Record::kSendersMax, [&](auto& sender) {
+    stream.Bytes(&sender.id, sizeof sender.id);
+    stream.Number(sender.last);
+    stream.Number(sender.included);
+    stream.Number(sender.seen_at);
+  });
+}
+
+size_t RecordBytesMax(size_t pieces, size_t senders) {
+  return kRecordHeaderBytesMax + pieces * kRecordPieceBytesMax + senders * kRecordSenderBytesMax;
+}
+
 bool FitsLayout(const Message& message, const Layout& layout) {
   using Kind = Message::Kind;
   if (message.kind > Kind::kVote || message.segment >= layout.count()) return false;
-  if (message.tags.size() > kTagsMax) return false;
+  // An answer repeats the tags of its question, and must still fit a parcel.
+  if (message.kind != Kind::kUpdate && message.kind != Kind::kStep && message.tags.size() > 1)
+    return false;
+  if (message.record != nullptr &&
+      (!message.record->IsValid() ||
+       message.record->pieces.size() != layout.segments[message.segment].pieces.size()))
+    return false;
   if (message.kind == Kind::kUpdate &&
       message.tags.size() != std::max<size_t>(message.senders.size(), 1))
     return false;
@@ -109,19 +171,22 @@ uint64_t HashOf(std::span<const float> values) {
 }
 
 size_t BytesMax(const Message& message) {
-  return kMessageHeaderBytesMax + (message.tags.size() + message.senders.size()) * sizeof(Tag) +
-         message.spreads.size() * sizeof(float) +
+  const Record* const record = message.record.get();
+  return kMessageHeaderBytesMax + message.tags.size() * kTagBytesMax +
+         message.senders.size() * sizeof(uint32_t) + message.spreads.size() * sizeof(float) +
+         (record != nullptr ? RecordBytesMax(record->pieces.size(), record->senders.size()) : 0) +
          (message.code != nullptr ? message.code->size() : 0);
 }
 
-// A small piece may be larger with 8 bits than with 32.
+// A small piece may be larger with 8 bits than with 32. No tags outgrow the fullest record.
 size_t ParcelBytesMax(const Layout& layout) {
   size_t largest = 0;
   for (const Segment& segment : layout.segments) {
-    largest = std::max(largest, segment.CodeBytes(32) +
-                                    segment.pieces.size() * (update_code::kBlock + sizeof(float)));
+    largest =
+        std::max(largest, segment.CodeBytes(32) + segment.pieces.size() * update_code::kBlock +
+                              RecordBytesMax(segment.pieces.size(), Record::kSendersMax));
   }
-  return kParcelHeaderBytes + kMessageHeaderBytesMax + 2 * sizeof(Tag) * kTagsMax + largest;
+  return kParcelHeaderBytes + kMessageHeaderBytesMax + kTagBytesMax + largest;
 }
 
 size_t WriteParcel(const Parcel& parcel, uint64_t lineage, std::span<uint8_t> to) {
@@ -130,6 +195,7 @@ size_t WriteParcel(const Parcel& parcel, uint64_t lineage, std::span<uint8_t> to
   out.Number(parcel.is_slow ? 1 : 0);
   for (const Message& message : parcel.messages) {
     PassHeader(out, message);
+    if (message.kind == Message::Kind::kCopy) PassRecord(out, *message.record);
     message.code != nullptr ? out.List(*message.code) : out.Number(0);
   }
   const uint64_t checksum = XXH3_64bits_withSeed(body, out.next - body, lineage);
@@ -149,6 +215,11 @@ std::optional<Parcel> ReadParcel(std::span<const uint8_t> bytes, uint64_t lineag
   while (in.is_ok && !in.left.empty()) {
     Message& message = parcel.messages.emplace_back();
     PassHeader(in, message);
+    if (message.kind == Message::Kind::kCopy) {
+      Record record = {message.version};
+      PassRecord(in, record);
+      message.record = std::make_shared<Record>(std::move(record));
+    }
     Code code;
     in.List(code);
     if (!code.empty()) message.code = std::make_shared<Code>(std::move(code));

@@ -2,36 +2,27 @@
 #pragma once
 
 #include <algorithm>
-#include <compare>
 #include <cstdint>
+#include <memory>
 #include <optional>
 #include <span>
 #include <vector>
 
 #include "client/src/global/code.h"
+#include "client/src/global/record.h"
 
 namespace weightmesh::client::global {
 
 using PeerId = uint64_t;  // the low half of a replica's id
-using Tag = uint32_t;     // names one update
-
-// Of one segment of the global model. Where two branches meet, the greater version wins.
-struct Version {
-  uint64_t training = 0;  // 1 + the steps of all updates in it; 0: the replica has to ask for it
-  uint64_t id = 0;        // a hash of its first values and of all steps since
-  uint64_t step = 0;      // of the run, at its last exchange
-
-  friend auto operator<=>(const Version&, const Version&) = default;
-};
 
 struct Message {
   enum class Kind : uint8_t {
     kHello,   // only the parcel's flags
-    kUpdate,  // to the owner. It is in no step up to `version`.
+    kUpdate,  // to the owner. Its sender has `version`.
     kStep,    // from the owner. It follows `version`, and holds the updates of `tags`.
     kAsk,     // for all that follows `version`. `tags`: the sender's open update.
     kTell,    // the sender has `version`. It also ends each answer that is no copy.
-    kCopy,    // the values of `version`
+    kCopy,    // the values of `version`, and their `record`
     kVote,    // of `meeting`. `steps`: the sender's progress. `detail`: its digest, or 0.
   };
   enum Flag : uint8_t {
@@ -39,12 +30,19 @@ struct Message {
     kRests = 1,        // kHello: no exchange should wait for the sender, until its next update
     kMayRound = 1,     // kAsk; in kCopy the values are rounded
     kNeedsCopy = 2,    // kAsk: the sender's values are rounded
-    kIsFarBranch = 2,  // kCopy: the asker's branch has parted long ago
-    kLacksUpdate = 4,  // kTell: send that of `tags` again. kCopy: it is not in these values.
+    kIsMerge = 2,      // kUpdate: it leads from `version` to a branch that has lost
+    kWantsUpdate = 4,  // kTell, kCopy: that of `tags` is lost, so send it again
     kIsAnswer = 8,     // kHello, kTell, kVote: it needs none
   };
 
-  bool Has(Tag tag) const { return std::ranges::find(tags, tag) != tags.end(); }
+  bool Has(const Tag& tag) const {
+    return std::ranges::any_of(
+        tags, [&](const Tag& own) { return own.sender == tag.sender && own.number == tag.number; });
+  }
+  // Whether the segment's record has settled the fate of any update of `tags`.
+  bool IsSettledBy(const Record& books) const {
+    return std::ranges::any_of(tags, [&](const Tag& tag) { return books.HasSettled(tag, since); });
+  }
   bool is_sum() const { return !senders.empty(); }
   bool Is(Flag flag) const { return (flags & flag) != 0; }
 
@@ -56,10 +54,11 @@ struct Message {
   uint64_t step = 0;     // kUpdate, kStep: of the run
   uint64_t steps = 0;    // kUpdate, kStep: how many of a replica are in it, summed over `tags`
   uint64_t meeting = 0;  // the consensus that it belongs to; 0: none
-  // kUpdate: how many replicas the meeting has. kAsk: the id of a version some steps back.
-  uint64_t detail = 0;
-  float reach = 0;  // kUpdate: the largest usual move of any piece, as a root mean square
+  uint64_t detail = 0;   // kUpdate: how many replicas the meeting has
+  uint64_t since = 0;    // kUpdate, kAsk: the Version::training at which the update has begun
+  float reach = 0;       // kUpdate: the largest usual move of any piece, as a root mean square
   SharedCode code = {};
+  std::shared_ptr<const Record> record = {};
 
   // A kUpdate of a delegate is a *sum*: the mean of `weight` updates. Others have had no values.
   uint32_t weight = 1;
@@ -76,10 +75,9 @@ struct Parcel {
   std::vector<Message> messages = {};
 };
 
-constexpr uint32_t kTagsMax = 4096;
 constexpr size_t kParcelHeaderBytes = 9;
 // Of a message without its lists and its code.
-constexpr size_t kMessageHeaderBytesMax = 112;
+constexpr size_t kMessageHeaderBytesMax = 128;
 
 size_t BytesMax(const Message& message);
 size_t ParcelBytesMax(const Layout& layout);

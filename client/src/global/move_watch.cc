@@ -11,6 +11,7 @@ constexpr double kFarFactor = 100;
 // A usual size loses a tenth in so many steps. A move below the share is only a rounding error.
 constexpr double kFadingSteps = 30;
 constexpr double kIdleShare = 0.01;
+constexpr double kTypicalRate = 0.125;
 // In a piece of fewer values a clamp may show in one block only.
 constexpr uint32_t kFewValues = 4 * update_code::kBlock;
 
@@ -20,13 +21,19 @@ double LengthOf(const MoveWatch::Move& move) {
 
 }  // namespace
 
-void MoveWatch::Usual::Learn(double found, double steps) {
+void MoveWatch::Usual::Learn(double found, const Span& span) {
   if (!(found > kIdleShare * size) || !std::isfinite(found)) return;
-  if (seen >= kSeenMin) found = std::min(found, kLargeFactor * For(steps));
-  const double kept = std::pow(0.9, std::min(steps / kFadingSteps, 1.0));
+  if (seen >= kSeenMin) found = std::min(found, kLargeFactor * For(span));
+  const double kept = std::pow(0.9, std::min(span.steps / kFadingSteps, 1.0));
   size = std::max(kept * size, found);
-  size_a_step = std::max(kept * size_a_step, found / steps);
+  size_a_step = std::max(kept * size_a_step, found / span.steps);
+  size_a_rate = std::max(kept * size_a_rate, span.rates > 0 ? found / span.rates : 0);
   seen = std::min(seen + 1, kSeenMin);
+}
+
+void MoveWatch::Usual::Widen(const Usual& other) {
+  *this = {std::max(size, other.size), std::max(size_a_step, other.size_a_step),
+           std::max(size_a_rate, other.size_a_rate), std::max(seen, other.seen)};
 }
 
 // No optimizer takes different weights to the very same extreme.
@@ -49,30 +56,35 @@ MoveWatch::Verdict MoveWatch::Judge(const Move& move) const {
   const update_code::Measure& now = move.measure;
   const double length = LengthOf(move);
   const bool is_cut = now.low >= history.last.low && now.high <= history.last.high;
-  if (widest_.IsPassed(kFarFactor, length, move.steps) && !is_cut) return Verdict::kFar;
-  if (widest_.IsPassed(kLargeFactor, length, move.steps)) return Verdict::kLarge;
+  if (widest_.IsPassed(kFarFactor, length, move.span) &&
+      widest_ever_.IsPassed(kLargeFactor, length, {move.span.steps}) && !is_cut)
+    return Verdict::kFar;
+  if (widest_.IsPassed(kLargeFactor, length, move.span)) return Verdict::kLarge;
   const bool is_unusual =
-      history.length.IsPassed(kUnusualFactor, length, move.steps) ||
-      history.largest.IsPassed(kUnusualSingleFactor, Fp32FromBits(now.largest), move.steps);
+      history.length.IsPassed(kUnusualFactor, length, move.span) ||
+      history.largest.IsPassed(kUnusualSingleFactor, Fp32FromBits(now.largest), move.span);
   return is_unusual ? Verdict::kUnusual : Verdict::kUsual;
 }
 
 void MoveWatch::Learn(const Move& move) {
-  if (move.steps == 0) return;
+  if (move.span.steps == 0) return;
   History& history = pieces_[move.piece];
-  history.length.Learn(LengthOf(move), move.steps);
-  history.largest.Learn(Fp32FromBits(move.measure.largest), move.steps);
+  const double length = LengthOf(move);
+  history.length.Learn(length, move.span);
+  history.largest.Learn(Fp32FromBits(move.measure.largest), move.span);
+  if (length > 0 && std::isfinite(length)) {
+    const double rate = history.typical > 0 ? kTypicalRate : 1;
+    history.typical = std::pow(history.typical, 1 - rate) * std::pow(length, rate);
+    history.typical_steps += rate * (move.span.steps - history.typical_steps);
+  }
   history.bounds = FindBounds(move);
   history.last = move.measure;
 }
 
 void MoveWatch::Sum() {
   widest_ = {};
-  for (const History& history : pieces_) {
-    const Usual& one = history.length;
-    widest_ = {std::max(widest_.size, one.size), std::max(widest_.size_a_step, one.size_a_step),
-               std::max(widest_.seen, one.seen)};
-  }
+  for (const History& history : pieces_) widest_.Widen(history.length);
+  widest_ever_.Widen(widest_);
 }
 
 }  // namespace weightmesh::client::global

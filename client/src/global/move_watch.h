@@ -20,13 +20,18 @@ class MoveWatch {
     kUsual,
     kUnusual,  // for this piece
     kLarge,    // beyond what any piece usually does
-    kFar,      // over 100 times that
+    kFar,      // over 100 times that, and beyond what was ever usual
   };
 
+  // The training behind an update.
+  struct Span {
+    double steps = 0;
+    double rates = 0;  // the sum of their learning rates; 0: unknown
+  };
   struct Move {
     uint32_t piece = 0;  // its number
     uint32_t size = 0;
-    double steps = 0;
+    Span span;
     update_code::Measure measure = {};
   };
 
@@ -40,7 +45,13 @@ class MoveWatch {
   // Whether it has seen enough to judge.
   bool knows() const { return widest_.seen >= kSeenMin; }
   // Message::reach.
-  double Reach(double steps) const { return widest_.For(steps); }
+  double Reach(const Span& span) const { return widest_.For(span); }
+  // The root mean square of the piece's moves, over many exchanges; 0: unknown. Unlike the verdicts
+  // it hardly follows training that diverges.
+  double Typical(uint32_t piece, double steps) const {
+    const History& history = pieces_[piece];
+    return history.typical * std::max(steps / history.typical_steps, 1.0);
+  }
   // The range to which the script clamps the piece; infinite where it does not.
   std::pair<float, float> BoundsOf(uint32_t piece) const { return pieces_[piece].bounds; }
 
@@ -49,19 +60,25 @@ class MoveWatch {
 
   // The largest of the recent sizes.
   struct Usual {
-    double For(double steps) const { return std::max(size, size_a_step * steps); }
-    bool IsPassed(double factor, double by, double steps) const {
-      return seen >= kSeenMin && by > factor * For(steps);
+    double For(const Span& span) const {
+      return std::max({size, size_a_step * span.steps, size_a_rate * span.rates});
     }
-    void Learn(double found, double steps);
+    bool IsPassed(double factor, double by, const Span& span) const {
+      return seen >= kSeenMin && by > factor * For(span);
+    }
+    void Learn(double found, const Span& span);
+    void Widen(const Usual& other);
 
     double size = 0;
     double size_a_step = 0;
+    double size_a_rate = 0;
     uint32_t seen = 0;
   };
   struct History {
     Usual length;
     Usual largest;
+    double typical = 0;
+    double typical_steps = 1;
     update_code::Measure last = update_code::NoMeasure();
     std::pair<float, float> bounds = {-INFINITY, INFINITY};
   };
@@ -70,6 +87,7 @@ class MoveWatch {
 
   std::vector<History> pieces_;
   Usual widest_;
+  Usual widest_ever_;
 };
 
 }  // namespace weightmesh::client::global

@@ -39,8 +39,22 @@ struct Part {
   double reach;
   double weight;
   double spread;
+  size_t update;  // its place in Reduction::updates
   double length = 0;
+
+  bool Is(uint8_t flag) const { return (code.flags() & flag) != 0; }
 };
+
+// Whether the parts that pass `test` are those of most replicas.
+template <typename Test>
+bool AreMost(const std::vector<Part>& parts, double replicas, const Test& test) {
+  double all = 0;
+  double passed = 0;
+  for (const Part& part : parts) all += part.weight, passed += test(part) ? part.weight : 0;
+  return 2 * passed > std::max(all, replicas);
+}
+
+bool IsReset(const Part& part) { return part.Is(kReset); }
 
 // The lower one of two.
 template <typename Projection>
@@ -62,25 +76,32 @@ class PieceStep {
       : reduction_(*reduction),
         piece_(reduction->segment->pieces[number]),
         number_(number),
-        peak_(reduction->peaks[number]),
+        peak_(reduction->pieces[number].peak),
         parts_(std::move(parts)) {}
 
   void AppendStep(Code* code) {
-    SumParts();
+    const double replicas = is_final_ ? 0 : reduction_.replicas;
+    const bool is_reset = AreMost(parts_, replicas, IsReset);
+    // Nor may the momentum undo weights that the script has set without a word.
+    const auto is_set = [](const Part& part) { return part.Is(kExact) && !part.Is(kTrusted); };
+    if (is_reset || (!is_final_ && AreMost(parts_, replicas, is_set))) ClearState();
+    SumParts(is_reset || is_final_ ? 0 : replicas);
     if (piece_.is_statistic && parts_.empty()) std::ranges::copy(global_, mean_.begin());
     std::vector<float> full = mean_;
     if (trained_count_ > 1)
       reduction_.given.has_value() ? AddGivenStep(*reduction_.given, full) : AddOuterStep(full);
-    const size_t offset = AddPiece(piece_, parts_.empty() ? 32 : Bits(), 0, peak_, code);
+    const size_t offset =
+        AddPiece(piece_, parts_.empty() ? 2 : Bits(), is_reset ? kReset : 0, peak_, code);
     Encode(full, &(*code)[offset]);
   }
 
   // Returns the spread.
   float AppendSum(Code* code) {
-    SumParts();
+    SumParts(reduction_.step.weight);
     uint8_t flags = trained_count_ < static_cast<double>(parts_.size()) ? kPlain : 0;
     double decay = 0;
     for (const Part& part : parts_) flags |= part.code.flags(), decay += share_ * part.code.note();
+    if (!std::ranges::all_of(parts_, IsReset)) flags &= ~kReset;
     const size_t offset =
         AddPiece(piece_, parts_.empty() ? 0 : Bits(), flags, static_cast<float>(decay), code);
     if (!parts_.empty()) Encode(mean_, &(*code)[offset]);
@@ -103,8 +124,14 @@ class PieceStep {
     BestCodeKernels().decode(code.data, piece_.size(), values_.data());
   }
 
-  // Sets mean_, pruned_ and the sums of the trained parts.
-  void SumParts() {
+  void ClearState() {
+    OuterState& state = reduction_.state;
+    if (!state.momentum.empty()) std::ranges::fill(OwnPart(state.momentum), 0);
+    if (!state.owed.empty()) std::ranges::fill(OwnPart(state.owed), 0);
+  }
+
+  // Sets mean_, pruned_ and the sums of the trained parts. The mean is over at least `replicas`.
+  void SumParts(double replicas) {
     for (Part& part : parts_) {
       Decode(part.code);
       part.length = Length(values_);
@@ -115,9 +142,7 @@ class PieceStep {
     if (parts_.empty()) return;
     double count = 0;
     for (const Part& part : parts_) count += part.weight;
-    share_ = 1 / (is_final_ || piece_.is_statistic || reduction_.step.is_sum()
-                      ? count
-                      : std::max<double>(reduction_.replicas, count));
+    share_ = 1 / (piece_.is_statistic ? count : std::max(replicas, count));
     pruned_.assign(piece_.size(), !piece_.is_statistic && count * share_ > 0.5 ? 1 : 0);
     // A piece that only one replica has trained, such as a rare expert, is within the others'
     // reach.
@@ -239,33 +264,58 @@ class PieceStep {
   double trained_count_ = 0;
 };
 
+// By piece: the parts that count.
+std::vector<std::vector<Part>> ChooseParts(const Reduction& reduction) {
+  std::vector<std::vector<Part>> parts(reduction.pieces.size());
+  for (size_t place = 0; place < reduction.updates.size(); ++place) {
+    const Message& update = reduction.updates[place];
+    const std::vector<PieceCode> codes = PiecesOf(*reduction.segment, *update.code);
+    const double steps =
+        static_cast<double>(update.steps) / static_cast<double>(update.tags.size());
+    for (size_t k = 0; k < codes.size(); ++k) {
+      const bool is_outdated = update.since < reduction.pieces[k].reset_at;
+      if (codes[k].bits() == 0 || update.weight == 0 || is_outdated) continue;
+      parts[k].push_back({codes[k], steps, update.reach, static_cast<double>(update.weight),
+                          update.is_sum() ? update.spreads[k] : 1, place});
+    }
+  }
+  const double replicas = reduction.step.meeting != 0 ? 0 : reduction.replicas;
+  for (std::vector<Part>& each : parts) {
+    if (!reduction.step.is_sum() && AreMost(each, replicas, IsReset))
+      std::erase_if(each, std::not_fn(IsReset));
+  }
+  return parts;
+}
+
 }  // namespace
 
-bool IsFromScratch(const Layout& layout, std::span<const float> peaks) {
+bool IsFromScratch(const GlobalModel& model) {
   int64_t surplus = 0;
-  for (const Segment& segment : layout.segments) {
-    for (const Piece& piece : segment.pieces) {
-      if (piece.is_matrix)
-        surplus += int64_t{piece.size()} * (peaks[piece.number] >= kTrainingPeak ? 1 : -1);
+  for (uint32_t k = 0; k < model.layout().count(); ++k) {
+    const Record::Piece* books = model.RecordOf(k).pieces.data();
+    for (const Piece& piece : model.layout().segments[k].pieces) {
+      const int sign = books++->peak >= kTrainingPeak ? 1 : -1;
+      if (piece.is_matrix) surplus += sign * int64_t{piece.size()};
     }
   }
   return surplus > 0;
 }
 
 void Reduction::Compute() {
-  std::vector<std::vector<Part>> parts(segment->pieces.size());
-  for (const Message& update : updates) {
-    const std::vector<PieceCode> codes = PiecesOf(*segment, *update.code);
-    const double steps = static_cast<double>(update.steps) /
-                         static_cast<double>(std::max<size_t>(update.tags.size(), 1));
-    for (size_t k = 0; k < codes.size(); ++k) {
-      if (codes[k].bits() == 0 || update.weight == 0) continue;
-      parts[k].push_back({codes[k], steps, update.reach, static_cast<double>(update.weight),
-                          update.is_sum() ? update.spreads[k] : 1});
-    }
+  std::vector<std::vector<Part>> parts = ChooseParts(*this);
+  std::vector<bool> is_used(updates.size());
+  for (const std::vector<Part>& each : parts) {
+    for (const Part& part : each) is_used[part.update] = true;
   }
-  if (step.is_sum())
-    step.weight = parts[0].size(), step.reach = static_cast<float>(UsualReach(parts[0]));
+  step.tags.clear();
+  for (size_t place = 0; place < updates.size(); ++place) {
+    for (const Tag& tag : updates[place].tags)
+      step.tags.push_back({tag.sender, tag.number, is_used[place] ? tag.count : 0});
+  }
+  if (step.is_sum()) {
+    step.weight = std::ranges::count(is_used, true);
+    step.reach = static_cast<float>(UsualReach(parts[0]));
+  }
   auto code = std::make_shared<Code>();
   for (size_t k = 0; k < parts.size(); ++k) {
     PieceStep piece(this, k, std::move(parts[k]));

@@ -10,12 +10,15 @@
 // O orthogonalizes a matrix. w is 0 without noise and in fine-tuning, and otherwise 1. So replicas
 // that agree get their plain mean. b is about 1, and falls if the decay takes much of a weight
 // within τ steps: at so high a learning rate, more momentum is only more noise.
+//
+// If most replicas have *reset* a piece, as by loading a checkpoint, it gets the mean of only their
+// updates, and its momentum ends. Updates that have begun before that step are dropped.
 #pragma once
 
 #include <cstdint>
 #include <vector>
 
-#include "client/src/global/message.h"
+#include "client/src/global/global_model.h"
 
 namespace weightmesh::client::global {
 
@@ -25,9 +28,8 @@ struct GivenStep {
   float lead = 0;
 };
 
-// Whether most weights of the matrices have moved too far for fine-tuning. `peaks` are by
-// Piece::number, and otherwise as in Reduction.
-bool IsFromScratch(const Layout& layout, std::span<const float> peaks);
+// Whether most weights of the matrices have moved too far for fine-tuning.
+bool IsFromScratch(const GlobalModel& model);
 
 // What is lost with the owner of a segment. All are empty until they are needed.
 struct OuterState {
@@ -38,7 +40,7 @@ struct OuterState {
 
 // It holds all that it needs, so any thread can compute it.
 struct Reduction {
-  // Sets `step.code`, and moves `state` on. A step is always finite.
+  // Sets `step.code` and `step.tags`, and moves `state` on. A step is always finite.
   void Compute();
 
   const Segment* segment = nullptr;
@@ -48,8 +50,8 @@ struct Reduction {
   double momentum_steps = 60;  // τ
   std::optional<GivenStep> given;
   std::vector<float> global;
-  // Of each piece: its largest move so far, beside its weights. That tells fine-tuning apart.
-  std::vector<float> peaks;
+  // A piece's *peak* is its largest move so far, beside its weights. That tells fine-tuning apart.
+  std::vector<Record::Piece> pieces;
   OuterState state;
   // With a `meeting` it is the plain mean, and the rest of the outer step is owed. Or it is a
   // delegate's sum.

@@ -1,6 +1,8 @@
 // Sends updates, and measures how they fare.
 #include "client/src/global/own_updates.h"
 
+#include <utility>
+
 namespace weightmesh::client::global {
 namespace {
 
@@ -12,8 +14,14 @@ constexpr double kProbePauseMax = 30;
 void OwnUpdates::Submit(Message update) {
   const uint32_t segment = update.segment;
   update.kind = Message::Kind::kUpdate;
-  update.tags = {static_cast<Tag>(Affinity(seed_, ++submitted_))};
+  update.version = context_.model.VersionOf(segment);
+  Account& account = accounts_[segment];
+  const uint32_t merged = std::exchange(account.merged, 0);
+  update.tags = {{sender_, ++account.made}};
+  if (update.Is(Message::kIsMerge) && merged != 0)
+    update.tags[0].count = account.made - (account.dropped - merged);
   open_[segment] = {std::move(update), context_.now};
+  Settle(segment);
   Send(segment);
 }
 
@@ -27,21 +35,46 @@ void OwnUpdates::Send(uint32_t segment) {
   const PeerId to = context_.roster.targets()[segment];
   if (found == open_.end() || to == 0) return;
   Message& update = found->second.update;
-  update.version = context_.model.VersionOf(segment);
+  if (!update.Is(Message::kIsMerge)) update.version = context_.model.VersionOf(segment);
   found->second.overdue_at = context_.now + context_.Patience();
   to == context_.roster.self() ? (void)owner_.Hold(to, update) : context_.outbox.Post(to, update);
 }
 
-void OwnUpdates::Close(uint32_t segment) {
-  const auto closed = open_.extract(segment);
-  if (closed.empty()) return;
-  Change& change = context_.model.changes()[segment];
-  if (closed.mapped().is_in_weights) change.own = closed.mapped().update.code;
+void OwnUpdates::Settle(uint32_t segment) {
+  const Record& record = context_.model.RecordOf(segment);
+  Account& account = accounts_[segment];
+  Counts& counts = context_.counts;
+  const auto found = open_.find(segment);
+  const bool closes = found != open_.end() && found->second.update.IsSettledBy(record);
+  const uint32_t settled = account.made - (found != open_.end() && !closes ? 1 : 0);
+  const Record::Sender* const books = record.Find(sender_);
+  const uint32_t dropped = settled - std::min(settled, books != nullptr ? books->included : 0);
+  if (closes) {
+    const Open open = std::move(open_.extract(found).mapped());
+    // x gives the update up, whether the model has it or not.
+    Change& change = context_.model.changes()[segment];
+    if (open.is_in_weights) change.own = open.update.code;
+    const uint64_t entered = dropped <= account.dropped ? 1 : 0;
+    ++counts.settled_updates;
+    counts.updates += entered;
+    counts.late_updates += open.is_late ? entered : 0;
+  }
+  counts.dropped_updates += dropped;
+  counts.dropped_updates -= std::exchange(account.dropped, dropped);
+  account.merged = std::min(account.merged, dropped);
 }
 
-void OwnUpdates::Follow(const Message& step) {
+void OwnUpdates::FollowCopy(uint32_t segment, bool merges) {
+  if (const auto found = open_.find(segment); found != open_.end()) found->second.is_late = true;
+  Account& account = accounts_[segment];
+  const uint32_t before = account.dropped;
+  Settle(segment);
+  if (merges && account.dropped > before) account.merged += account.dropped - before;
+}
+
+void OwnUpdates::FollowStep(const Message& step) {
   const auto found = open_.find(step.segment);
-  if (found == open_.end()) return;
+  if (found == open_.end()) return Settle(step.segment);
   Open& open = found->second;
   const bool is_in = step.Has(open.update.tags.front());
   // Only a step of most replicas shows that this one is slower than they are.
@@ -52,13 +85,10 @@ void OwnUpdates::Follow(const Message& step) {
     judged_ = std::min(judged_ + 1, std::clamp(context_.model.layout().count(), 16U, 256U));
     lateness_ += ((is_in ? 0 : 1) - lateness_) / judged_;
   }
-  if (!is_in) return;
-  ++context_.counts.updates;
-  context_.counts.late_updates += open.is_late ? 1 : 0;
   // A pause of the whole run says little of the next exchange.
   const double latency = std::min(context_.now - open.since, 0.1 + 3 * context_.latency);
-  if (is_usual) context_.latency += kLatencyRate * (latency - context_.latency);
-  Close(step.segment);
+  if (is_in && is_usual) context_.latency += kLatencyRate * (latency - context_.latency);
+  Settle(step.segment);
 }
 
 void OwnUpdates::Detach() {

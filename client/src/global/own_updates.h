@@ -1,5 +1,5 @@
-// OwnUpdates: the updates of this replica, from their submission until a step has them. Each
-// segment has at most one. Pure.
+// OwnUpdates: the updates of this replica, from their submission until the segment's record has
+// settled them. Each segment has at most one. Pure.
 #pragma once
 
 #include <cstdint>
@@ -13,9 +13,12 @@ namespace weightmesh::client::global {
 
 class OwnUpdates {
  public:
-  // Both must outlive this. `seed` makes the tags differ from those of all other sessions.
+  // Both must outlive this. `seed` is random.
   OwnUpdates(Context* context, Owner* owner, uint64_t seed)
-      : context_(*context), owner_(*owner), seed_(seed) {}
+      : context_(*context),
+        owner_(*owner),
+        sender_(static_cast<uint32_t>(seed)),
+        accounts_(context->model.layout().count()) {}
 
   // Sets kind, tag and version. REQUIRES: the segment has no open update, and no Change.
   void Submit(Message update);
@@ -23,10 +26,9 @@ class OwnUpdates {
   const Message* Find(uint32_t segment) const;
   // To the present owner or delegate, if there is such an update.
   void Send(uint32_t segment);
-  // The model has the update, or may have it. So x gives it up.
-  void Close(uint32_t segment);
-  // The same if `step` has it.
-  void Follow(const Message& step);
+  // Call one of these when the segment has got a step or a copy. `merges`: as in TakeCopy.
+  void FollowStep(const Message& step);
+  void FollowCopy(uint32_t segment, bool merges);
   // x has been replaced, and no longer holds the open updates.
   void Detach();
   // The open updates of a consensus become ordinary ones.
@@ -47,10 +49,20 @@ class OwnUpdates {
     bool is_in_weights = true;
   };
 
+  // Counts of updates.
+  struct Account {
+    uint32_t made = 0;
+    uint32_t dropped = 0;
+    uint32_t merged = 0;  // of those: x still holds them, for the next update
+  };
+
+  // Closes the open update if the record has settled it, and counts the dropped ones anew.
+  void Settle(uint32_t segment);
+
   Context& context_;
   Owner& owner_;
-  const uint64_t seed_;
-  uint64_t submitted_ = 0;
+  const uint32_t sender_;
+  std::vector<Account> accounts_;  // by segment
   std::map<uint32_t, Open> open_;
   double lateness_ = 0;
   uint32_t judged_ = 3;  // updates in that mean; it begins with some punctual ones

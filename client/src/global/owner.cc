@@ -9,6 +9,12 @@ namespace {
 constexpr double kSumPauseMax = 30;
 constexpr uint32_t kUnsentStepsMax = 3;  // of one segment, for one replica
 
+// Whether the delegate has dropped that replica's update from its sum.
+bool IsDroppedIn(const Message& update, PeerId id) {
+  const auto found = std::ranges::find(update.senders, static_cast<uint32_t>(id));
+  return found != update.senders.end() && update.tags[found - update.senders.begin()].count == 0;
+}
+
 }  // namespace
 
 std::vector<PeerId> Owner::SendersOf(const Peer& from, const Message& update) const {
@@ -22,15 +28,28 @@ std::vector<PeerId> Owner::SendersOf(const Peer& from, const Message& update) co
   return senders;
 }
 
+// Training that is so far behind the model does not lower the loss, also if only its replica has
+// such data. The few steps before a pause do no harm. On another branch a merge might add that
+// branch to itself.
+bool Owner::IsUseless(const Message& update) const {
+  const GlobalModel& model = context_.model;
+  if (update.Is(Message::kIsMerge))
+    return !model.StepsSince(update.segment, update.version.id).has_value();
+  return model.IsLongPast(update.segment, update.since) && !update.Is(Message::kIsSet) &&
+         update.steps / update.tags.size() > context_.StepsOfPause();
+}
+
 bool Owner::Hold(PeerId from, const Message& update) {
   if (context_.roster.Find(from) == nullptr) return false;
   std::vector<PeerId> senders = SendersOf(*context_.roster.Find(from), update);
   for (const PeerId id : senders) {
     Peer& peer = *context_.roster.Find(id);
-    peer.step = update.step + 2 * update.steps / update.tags.size();
+    peer.step = IsUseless(update) || IsDroppedIn(update, id)
+                    ? 0
+                    : update.step + 2 * update.steps / update.tags.size();
     peer.is_absent = false;
   }
-  if (context_.model.MayHave(update)) return false;
+  if (update.IsSettledBy(context_.model.RecordOf(update.segment))) return false;
   Exchange& exchange = ExchangeOf(update.segment);
   exchange.gather.Add(from, {update, std::move(senders), context_.now});
   if (update.version.id == context_.model.VersionOf(update.segment).id &&
@@ -50,8 +69,9 @@ void Owner::Moved(uint32_t segment) {
   if (found == exchanges_.end()) return;
   Exchange& exchange = found->second;
   exchange.gather.Prune();
+  const Record& record = context_.model.RecordOf(segment);
   std::erase_if(exchange.sums,
-                [this](const auto& each) { return !context_.model.Lacks(each.second.message); });
+                [&](const auto& each) { return each.second.message.IsSettledBy(record); });
   if (!exchange.gather.empty()) candidates_.insert(segment);
 }
 
@@ -104,7 +124,7 @@ void Owner::SendSum(Sum* sum) {
   const uint32_t segment = sum->message.segment;
   sum->pause = std::max(std::min(1.5 * sum->pause, kSumPauseMax), context_.Patience());
   sum->repeat_at = context_.now + sum->pause;
-  sum->message.version = context_.model.VersionOf(segment);
+  if (!sum->message.Is(Message::kIsMerge)) sum->message.version = context_.model.VersionOf(segment);
   context_.outbox.Post(context_.roster.owners()[segment], sum->message);
 }
 
@@ -133,13 +153,13 @@ Message Owner::ResultOf(uint32_t segment, const Gather::Choice& chosen) const {
                     .version = context_.model.VersionOf(segment)};
   for (const Gather::Held* held : chosen) {
     const Message& update = held->update;
-    result.tags.insert(result.tags.end(), update.tags.begin(), update.tags.end());
     result.step = std::max(result.step, update.step);
     result.steps += update.steps;
     result.meeting = update.meeting;
     if (is_step) continue;
     result.flags |= update.flags;
     result.detail = update.detail;
+    result.since = result.version.training;
     result.senders.push_back(static_cast<uint32_t>(held->senders.front()));
   }
   if (is_step && result.meeting == 0) result.step = std::max(result.step, result.version.step + 1);
@@ -157,18 +177,29 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
   Reduction reduction;
   reduction.segment = &model.layout().segments[segment];
   reduction.step = ResultOf(segment, chosen);
-  for (const Gather::Held* held : chosen) reduction.updates.push_back(held->update);
+  std::set<PeerId> senders;
+  for (const Gather::Held* held : chosen) {
+    Message& update = reduction.updates.emplace_back(held->update);
+    if (IsUseless(update)) update.weight = 0;
+    for (const PeerId id : held->senders) {
+      if (update.weight != 0 && !IsDroppedIn(update, id)) senders.insert(id);
+    }
+  }
   reduction.replicas = std::ranges::count_if(context_.roster.peers(), [&](const auto& each) {
     const Peer& peer = each.second;
-    return exchange.gather.HasFrom(each.first) ||
+    return senders.contains(each.first) ||
            (peer.trains() && peer.step + context_.StepsOfPause() >= reduction.step.step);
   });
   reduction.momentum_steps = context_.tempo.momentum_steps;
   reduction.given = context_.tempo.given;
   reduction.global.assign(model.ValuesOf(segment).begin(), model.ValuesOf(segment).end());
-  for (const Piece& piece : reduction.segment->pieces)
-    reduction.peaks.push_back(context_.tempo.is_from_scratch ? 1 : model.notes()[piece.number]);
-  reduction.state = std::move(exchange.state);
+  const Record& record = model.RecordOf(segment);
+  reduction.pieces = record.pieces;
+  for (Record::Piece& piece : reduction.pieces)
+    piece.peak = context_.tempo.is_from_scratch ? 1 : piece.peak;
+  // A reset that another replica has decided makes this one's state stale, too.
+  if (exchange.reset_at == record.LastReset()) reduction.state = std::move(exchange.state);
+  exchange.state = {};
   exchange.is_reducing = true;
   return reduction;
 }
@@ -184,6 +215,7 @@ bool Owner::Finish(Reduction* reduction) {
   if (!has_role || result.version != context_.model.VersionOf(segment)) return false;
   // A larger sum may replace that of a meeting, and must not make up for its rounding.
   if (!result.is_sum() || result.meeting == 0) exchange.state = std::move(reduction->state);
+  exchange.reset_at = context_.model.RecordOf(segment).LastReset();
   if (result.is_sum()) SendSum(&(exchange.sums[result.meeting != 0] = {result}));
   return !result.is_sum();
 }
@@ -193,6 +225,8 @@ void Owner::SendStep(const Message& step) {
   Roster& roster = context_.roster;
   if (!roster.Gathers(step.segment)) return;
   Exchange& exchange = ExchangeOf(step.segment);
+  if (roster.Owns(step.segment))
+    exchange.reset_at = context_.model.RecordOf(step.segment).LastReset();
   for (const PeerId id : roster.Others()) {
     const Peer& peer = *roster.Find(id);
     const bool has_sent = exchange.gather.HasFrom(id);

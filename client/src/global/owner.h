@@ -23,7 +23,7 @@ class Owner {
   explicit Owner(Context* context) : context_(*context) {}
 
   // Also for a segment of another owner: the sender may know of a change first. Returns false
-  // if the model may have the update already.
+  // if the record has settled the update.
   bool Hold(PeerId from, const Message& update);
   // Whether it holds an update with the segment, the tags and the meeting of `like`.
   bool Holds(const Message& like) const;
@@ -60,6 +60,7 @@ class Owner {
 
     Gather gather;
     OuterState state;
+    uint64_t reset_at = 0;     // the last one that `state` has followed
     std::map<bool, Sum> sums;  // by whether it is of a meeting
     // Whether a replica has got all steps; missing: unless it joins, is silent or is slow.
     std::map<PeerId, bool> follows;
@@ -71,8 +72,9 @@ class Owner {
     return exchanges_.try_emplace(segment, &context_).first->second;
   }
   std::vector<PeerId> SendersOf(const Peer& from, const Message& update) const;
+  bool IsUseless(const Message& update) const;
   Gather::Choice Choose(uint32_t segment);
-  // Without the code.
+  // Without the code and the tags.
   Message ResultOf(uint32_t segment, const Gather::Choice& chosen) const;
   void SendSum(Sum* sum);
 

@@ -3,6 +3,8 @@
 
 #include <cstring>
 
+#include "client/src/weights/code_kernels.h"
+
 namespace weightmesh::client::global {
 namespace {
 
@@ -21,31 +23,33 @@ update_code::Tile Passes::TileOf(const Piece& piece, Ranges* touched) const {
           has_gaps ? piece.columns : piece.size(), piece.size(), piece.is_statistic ? 1U : 0U};
 }
 
-void Passes::Apply(uint32_t segment, const Change& change, const MoveWatch& watch) {
+void Passes::Apply(uint32_t segment, const Change& change, const MoveWatch& watch,
+                   const std::function<bool(const Piece&)>& is_held) {
   const Segment& shape = model_.layout().segments[segment];
-  const size_t first = applies_.size();
-  for (const Piece& piece : shape.pieces) {
+  std::vector<std::vector<PieceCode>> steps;
+  for (const SharedCode& step : change.steps)
+    steps.push_back(PiecesOf(shape, *kept_.emplace_back(step)));
+  std::vector<PieceCode> own;
+  if (change.own != nullptr) own = PiecesOf(shape, *kept_.emplace_back(change.own));
+  for (size_t k = 0; k < shape.pieces.size(); ++k) {
+    const Piece& piece = shape.pieces[k];
+    const std::span<float> global = model_.ValuesOf(segment).subspan(piece.first, piece.size());
+    if (is_held != nullptr && is_held(piece)) {
+      access_.coder->Invalidate(global);
+      continue;
+    }
     const auto [low, high] = watch.BoundsOf(piece.number);
     applies_.push_back({TileOf(piece, &written_),
-                        &model_.ValuesOf(segment)[piece.first],
+                        global.data(),
                         change.is_exact ? 1U : 0U,
                         0,
                         {},
-                        nullptr,
+                        own.empty() ? nullptr : own[k].data,
                         low,
                         high});
+    update_code::ApplyPass& pass = applies_.back();
+    for (const std::vector<PieceCode>& step : steps) pass.steps[pass.step_count++] = step[k].data;
   }
-  for (const SharedCode& step : change.steps) {
-    auto* pass = &applies_[first];
-    for (const PieceCode code : PiecesOf(shape, *kept_.emplace_back(step))) {
-      pass->steps[pass->step_count++] = code.data;
-      ++pass;
-    }
-  }
-  if (change.own == nullptr) return;
-  auto* pass = &applies_[first];
-  for (const PieceCode code : PiecesOf(shape, *kept_.emplace_back(change.own)))
-    pass++->own = code.data;
 }
 
 void Passes::Replace(uint32_t segment, std::span<const float> values) {
@@ -89,6 +93,27 @@ Status Passes::Run() {
   Status status = access_.coder->Run(weights_, std::exchange(applies_, {}),
                                      std::exchange(encodes_, {}), measures_);
   kept_.clear();
+  return status;
+}
+
+Status Passes::Sample(std::span<const Piece* const> pieces,
+                      std::vector<std::vector<float>>* samples) {
+  samples->clear();
+  if (pieces.empty()) return {};
+  std::vector<Code> codes(pieces.size());
+  for (const Piece* piece : pieces) {
+    Piece head = *piece;
+    head.stride = head.columns = std::min(
+        piece->columns != piece->stride ? piece->columns : piece->size(), update_code::kBlock);
+    head.rows = 1;
+    Code& code = codes[samples->size()];
+    samples->emplace_back(head.size());
+    AddPiece(head, 32, 0, 0, &code);
+    encodes_.push_back({TileOf(head, &read_), nullptr, code.data(), 32});
+  }
+  Status status = Run();
+  for (size_t k = 0; k < codes.size(); ++k)
+    BestCodeKernels().decode(codes[k].data(), (*samples)[k].size(), (*samples)[k].data());
   return status;
 }
 

@@ -20,6 +20,12 @@ struct Access {
   std::function<void(uint64_t first, uint64_t count, bool writes)> touch = {};
 };
 
+// Whether an optimizer moves the piece at present.
+inline bool IsTrained(const Piece& piece, const Weights& weights) {
+  return !piece.is_statistic &&
+         (weights.untrained == nullptr || weights.untrained[piece.tensor] == 0);
+}
+
 class Passes {
  public:
   // All must outlive this.
@@ -27,7 +33,9 @@ class Passes {
       : model_(*model), access_(*access), weights_(*weights) {}
 
   // Each segment may have one of the next two, and then one Encode.
-  void Apply(uint32_t segment, const Change& change, const MoveWatch& watch);
+  // The pieces for which `is_held` is true stay as they are.
+  void Apply(uint32_t segment, const Change& change, const MoveWatch& watch,
+             const std::function<bool(const Piece&)>& is_held = {});
   // x = values. A copy of g in the coder no longer counts.
   void Replace(uint32_t segment, std::span<const float> values);
   // Fills the values of `code`, which must stay until Run. Without `is_update` they are x itself.
@@ -35,6 +43,9 @@ class Passes {
   // Afterwards there is no work, and `measures()` has one element for each piece that was encoded.
   Status Run();
   std::span<const update_code::Measure> measures() const { return measures_; }
+
+  // The first few values of x in each piece. REQUIRES: there is no work.
+  Status Sample(std::span<const Piece* const> pieces, std::vector<std::vector<float>>* samples);
 
   // For the whole model, in the order of GlobalModel::values. They run at once.
   Status ReadAll(std::span<float> values);

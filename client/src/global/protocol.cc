@@ -148,7 +148,7 @@ void Protocol::Receive(PeerId from, const Message& message) {
     case Message::Kind::kTell:
       return repair_.OnTell(from, message);
     case Message::Kind::kCopy:
-      if (repair_.OnCopy(message)) Moved(message.segment);
+      if (repair_.OnCopy(from, message)) Moved(message.segment);
       return;
     case Message::Kind::kVote:
       return meeting_.OnVote(from, message);
@@ -158,7 +158,7 @@ void Protocol::Receive(PeerId from, const Message& message) {
 void Protocol::AddStep(const Message& step) {
   context_.model.AddStep(step, context_.roster.Gathers(step.segment));
   owner_.SendStep(step);
-  updates_.Follow(step);
+  updates_.FollowStep(step);
   Moved(step.segment);
 }
 

@@ -7,7 +7,8 @@
 //   gather  The owner sends one step s to all. Then g += s, and x += s - u.
 //
 // Only the owner decides, and all add the same decoded bits. Any message may be lost, repeated or
-// late. `sim_global_test` checks that all then come to the same g, in which no update counts twice.
+// late. `sim_global_books_test` checks that all then come to the same g, and that each update is
+// in it once, or is counted as dropped.
 #pragma once
 
 #include <cstdint>

@@ -6,9 +6,9 @@ namespace {
 
 using Kind = Message::Kind;
 
-// Branches that have parted so many steps ago are averaged. A shorter one is dropped, because the
-// other may hold the same updates.
-constexpr size_t kNearBranchSteps = 4;
+// A branch that loses with so many updates of one replica is averaged with the winner. A shorter
+// one is dropped, because the winner may hold the other replicas' updates of those steps.
+constexpr uint32_t kMergedUpdatesMin = 4;
 constexpr uint32_t kRoundedCopyBits = 8;
 // A slow replica that lacks more steps cannot follow them, and gets only what it asks for.
 constexpr size_t kFollowingStepsMax = 8;
@@ -59,15 +59,8 @@ void Repair::Ask(PeerId to, uint32_t segment) {
   Message ask = {.kind = Kind::kAsk, .segment = segment, .version = model.VersionOf(segment)};
   if (may_round_) ask.flags = Message::kMayRound;
   if (!may_round_ && model.is_rounded(segment)) ask.flags = Message::kNeedsCopy;
-  const std::deque<Message>& history = model.HistoryOf(segment);
-  if (history.size() >= kNearBranchSteps) {
-    ask.detail = history[history.size() - kNearBranchSteps].version.id;
-  } else if (const Version& first = history.empty() ? ask.version : history[0].version;
-             first.training == 1) {
-    ask.detail = first.id;  // founders may begin with different weights
-  }
   if (const Message* update = updates_.Find(segment))
-    ask.tags = update->tags, ask.meeting = update->meeting;
+    ask.tags = update->tags, ask.meeting = update->meeting, ask.since = update->since;
   Peer& peer = *context_.roster.Find(to);
   peer.asked_at = std::min(peer.asked_at, context_.now);
   context_.outbox.Post(to, std::move(ask));
@@ -100,7 +93,8 @@ void Repair::OnAsk(PeerId from, const Message& ask) {
                     .version = has_values ? model.VersionOf(segment) : Version{},
                     .tags = ask.tags};
   if (ask.version > answer.version) Notice(from, segment, ask.version);
-  if (model.Lacks(ask) && !owner_.Holds(ask)) answer.flags |= Message::kLacksUpdate;
+  if (!ask.tags.empty() && !ask.IsSettledBy(model.RecordOf(segment)) && !owner_.Holds(ask))
+    answer.flags |= Message::kWantsUpdate;
   // Values that are on their way may be all that the asker lacks. If not, it asks again. A slow
   // link carries one answer at a time.
   const bool is_slow = context_.roster.IsLeftOut(*context_.roster.Find(from));
@@ -108,32 +102,25 @@ void Repair::OnAsk(PeerId from, const Message& ask) {
       is_slow ? context_.outbox.HasValues(from) : context_.outbox.Unsent(from, segment) > 0;
   if (!has_values || ask.version > answer.version || is_busy)
     return context_.outbox.Post(from, answer);
-  const std::deque<Message>& history = model.HistoryOf(segment);
+  const std::vector<Message>& steps = model.StepsOf(segment);
   const std::optional<size_t> count = model.StepsSince(segment, ask.version.id);
-  const auto first = history.end() - static_cast<ptrdiff_t>(count.value_or(0));
+  const bool has_steps = count.value_or(SIZE_MAX) <= steps.size() && !ask.Is(Message::kNeedsCopy);
+  const auto missing = std::span(steps).last(has_steps ? *count : 0);
   const Segment& shape = model.layout().segments[segment];
   const uint32_t bits = ask.Is(Message::kMayRound) ? kRoundedCopyBits : 32;
-  uint64_t bytes = count.has_value() && !ask.Is(Message::kNeedsCopy) ? 0 : UINT32_MAX;
-  for (auto step = first; step != history.end(); ++step)
-    bytes += step->code ? step->code->size() : UINT32_MAX;
+  uint64_t bytes = 0;
+  for (const Message& step : missing) bytes += step.code->size();
   const bool can_follow =
       !ask.Is(Message::kMayRound) || count.value_or(SIZE_MAX) <= kFollowingStepsMax;
   can_follow ? owner_.Served(from, segment) : owner_.StopServing(from);
-  if (bytes <= (is_slow ? 1 : 2) * uint64_t{shape.CodeBytes(bits)}) {
-    for (auto step = first; step != history.end(); ++step) context_.outbox.Post(from, *step);
+  if (has_steps && bytes <= (is_slow ? 1 : 2) * uint64_t{shape.CodeBytes(bits)}) {
+    for (const Message& step : missing) context_.outbox.Post(from, step);
     return context_.outbox.Post(from, answer);
   }
   answer.kind = Kind::kCopy;
   ++context_.counts.awaited_messages;
-  answer.flags = ask.flags & Message::kMayRound;
-  if (model.Lacks(ask)) answer.flags |= Message::kLacksUpdate;
-  const bool knows_past = history.size() >= kNearBranchSteps ||
-                          (history.empty() ? answer : history[0]).version.training == 1;
-  if (!count.has_value() && knows_past && ask.detail != 0 &&
-      !model.StepsSince(segment, ask.detail).has_value()) {
-    answer.flags |= Message::kIsFarBranch;
-  }
-  answer.meeting = model.MeetingOf(segment);
+  answer.flags = (answer.flags & Message::kWantsUpdate) | (ask.flags & Message::kMayRound);
+  answer.record = std::make_shared<Record>(model.RecordOf(segment));
   answer.code = EncodeSegment(shape, model.ValuesOf(segment), bits);
   context_.outbox.Post(from, std::move(answer));
 }
@@ -146,14 +133,19 @@ void Repair::OnTell(PeerId from, const Message& tell) {
     Moved(segment);
   }
   Notice(from, segment, tell.version);
+  SendAgainIfWanted(from, tell);
+}
+
+void Repair::SendAgainIfWanted(PeerId from, const Message& answer) {
+  const uint32_t segment = answer.segment;
   const Message* const update = updates_.Find(segment);
-  if (update != nullptr && tell.Is(Message::kLacksUpdate) && tell.tags == update->tags &&
+  if (update != nullptr && answer.Is(Message::kWantsUpdate) && answer.tags == update->tags &&
       context_.roster.targets()[segment] == from && context_.outbox.Unsent(from, segment) == 0) {
     updates_.Send(segment);
   }
 }
 
-bool Repair::OnCopy(const Message& copy) {
+bool Repair::OnCopy(PeerId from, const Message& copy) {
   const uint32_t segment = copy.segment;
   const Version own = context_.model.VersionOf(segment);
   if (const auto want = wants_.find(segment); want != wants_.end()) {
@@ -168,14 +160,13 @@ bool Repair::OnCopy(const Message& copy) {
   // Weights that have only stood still would pull the model back.
   const bool has_kept_up =
       own.training != 0 && own.step + context_.StepsOfPause() >= copy.version.step;
-  context_.model.TakeCopy(copy, copy.Is(Message::kIsFarBranch) && has_kept_up);
+  const Record& record = context_.model.RecordOf(segment);
+  const bool merges = has_kept_up && (record.origin != copy.record->origin ||
+                                      record.MostMissingFrom(*copy.record) >= kMergedUpdatesMin);
+  context_.model.TakeCopy(copy, merges);
   context_.counts.repairs += own.training != 0 ? 1 : 0;
-  const Message* const update = updates_.Find(segment);
-  if (update == nullptr || copy.version.id == own.id) return true;
-  if (copy.Is(Message::kLacksUpdate) && copy.tags == update->tags) return true;
-  updates_.Close(segment);
-  ++context_.counts.updates;
-  ++context_.counts.late_updates;
+  updates_.FollowCopy(segment, merges);
+  SendAgainIfWanted(from, copy);
   return true;
 }
 

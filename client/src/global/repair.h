@@ -27,7 +27,7 @@ class Repair {
   void OnAsk(PeerId from, const Message& ask);
   void OnTell(PeerId from, const Message& tell);
   // Returns whether the copy was taken.
-  bool OnCopy(const Message& copy);
+  bool OnCopy(PeerId from, const Message& copy);
   // The segment has another version.
   void Moved(uint32_t segment);
 
@@ -52,6 +52,7 @@ class Repair {
 
   bool NeedsCopy(uint32_t segment) const;
   void Ask(PeerId to, uint32_t segment);
+  void SendAgainIfWanted(PeerId from, const Message& answer);
   PeerId ChooseSource(uint32_t segment, uint32_t tries) const;
 
   Context& context_;

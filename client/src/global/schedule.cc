@@ -31,7 +31,8 @@ constexpr double kMeetingSteps = 16;
 constexpr double kMomentumStepsMax = 60;
 constexpr double kMomentumsOfRun = 16;
 // Of a parcel with one message, without tags and code.
-constexpr double kUsualHeaderBytes = 36;
+constexpr double kUsualHeaderBytes = 38;
+constexpr double kUsualTagBytes = 6;
 
 }  // namespace
 
@@ -50,7 +51,7 @@ double Schedule::ExchangeBytes(uint32_t bits, const Roster& roster) const {
   double most = 0;
   for (uint32_t k = 0; k < layout_.count(); ++k) {
     const double bytes =
-        layout_.segments[k].CodeBytes(bits) + kUsualHeaderBytes + replicas * sizeof(Tag) / 2;
+        layout_.segments[k].CodeBytes(bits) + kUsualHeaderBytes + replicas * kUsualTagBytes / 2;
     all += bytes;
     most = std::max(most, owned[roster.owners()[k]] += bytes);
   }

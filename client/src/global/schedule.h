@@ -24,6 +24,7 @@ struct StepTerms {
   uint32_t bits = 0;        // the user's; 0: none
   std::optional<GivenStep> given = {};
   bool is_from_scratch = false;
+  double learning_rate = 0;  // 0: unknown
 };
 
 class Schedule {
@@ -49,6 +50,7 @@ class Schedule {
   bool IsLate() const;
   // Whether the run would be too short for its exchanges without a wait.
   bool IsOverdue(const Roster& roster) const;
+  double interval() const { return interval_; }
   double local_steps() const { return local_steps_; }
 
  private:

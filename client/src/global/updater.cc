@@ -21,7 +21,8 @@ Updater::Updater(GlobalModel* model, Access access)
       decays_(layout_.pieces) {}
 
 void Updater::Restart(const Weights& weights, uint64_t step) {
-  std::ranges::fill(locals_, Local{taken_});
+  for (uint32_t k = 0; k < layout_.count(); ++k) locals_[k] = Fresh(k), loads_.Clear(k);
+  follow_watch_.Restart();
   for (const Segment& segment : layout_.segments) {
     for (const Piece& piece : segment.pieces)
       decays_[piece.number] = weights.decay != nullptr ? weights.decay[piece.tensor] : 0;
@@ -32,9 +33,9 @@ void Updater::Restart(const Weights& weights, uint64_t step) {
 }
 
 Status Updater::Found(const Weights& weights, uint64_t step) {
-  Restart(weights, step);
   Status status = PassesOn(weights).ReadAll(model_.values());
   model_.Found(step);
+  Restart(weights, step);
   return status;
 }
 
@@ -43,24 +44,27 @@ Status Updater::TakeGlobal(const Weights& weights, uint64_t step) {
   return PassesOn(weights).ReplaceAll(model_.values());
 }
 
-void Updater::NoteSet() {
-  for (Local& local : locals_) local.is_set = true;
+bool Updater::HasUnsentSet() const {
+  return loads_.MayHoldReset() || std::ranges::any_of(locals_, &Local::has_merge);
 }
 
-bool Updater::HasUnsentSet() const {
-  return std::ranges::any_of(locals_,
-                             [](const Local& local) { return local.is_set || local.has_merge; });
+MoveWatch::Span Updater::SpanOf(uint32_t segment) const {
+  const MoveWatch::Span& before = locals_[segment].taken;
+  return {taken_.steps - before.steps, taken_.rates - before.rates};
 }
 
 void Updater::BeginStep(const StepTerms& terms, Protocol& protocol) {
-  ++taken_;
+  ++taken_.steps;
+  if (std::isfinite(terms.learning_rate)) taken_.rates += std::abs(terms.learning_rate);
   schedule_.BeginStep(terms, &protocol.context());
   bits_ = schedule_.bits();
+  follow_watch_.BeginStep(protocol.context(), schedule_.interval());
 }
 
 void Updater::BeginMeeting(uint64_t key, uint32_t members, bool is_outdated, Protocol& protocol) {
   bits_ = is_outdated ? 0 : watch_.knows() ? schedule_.BitsOfMeeting(protocol.context()) : 32;
   is_meeting_ = true;
+  follow_watch_.Restart();
   for (Local& local : locals_) local.has_met = false;
   protocol.BeginMeeting(key, members);
 }
@@ -80,14 +84,19 @@ double Updater::Distance() const {
 void Updater::TakeChanges(Protocol& protocol, Passes* passes) {
   for (const auto& [segment, values] : std::exchange(protocol.meeting().results(), {})) {
     passes->Replace(segment, values);
-    locals_[segment] = {taken_};
+    locals_[segment] = Fresh(segment);
+    loads_.Clear(segment);
   }
   std::erase_if(model_.changes(), [&](const auto& entry) {
     const auto& [segment, change] = entry;
     if (protocol.meeting().HasResult(segment)) return false;
-    locals_[segment].has_merge |= change.has_merge;
-    locals_[segment].is_set ? access_.coder->Invalidate(model_.ValuesOf(segment))
-                            : passes->Apply(segment, change, watch_);
+    Local& local = locals_[segment];
+    local.has_merge |= change.has_merge;
+    // The training since a replica's own reset is not outdated by it.
+    if (protocol.updates().Find(segment) == nullptr && std::exchange(local.has_reset, false))
+      local.since = model_.VersionOf(segment).training;
+    passes->Apply(segment, change, watch_,
+                  [this](const Piece& piece) { return loads_.Holds(piece); });
     return true;
   });
 }
@@ -117,14 +126,13 @@ Updater::Draft Updater::Begin(uint32_t segment, const Weights& weights) const {
   const Local& local = locals_[segment];
   Draft draft = {segment, {}};
   for (const Piece& piece : layout_.segments[segment].pieces) {
-    const bool is_untrained = weights.untrained != nullptr && weights.untrained[piece.tensor] != 0;
-    const bool is_set = local.is_set || local.has_merge;
+    const bool is_set = loads_.Holds(piece) || local.has_merge;
     const auto [low, high] = watch_.BoundsOf(piece.number);
     // The rounding of a consensus would take weights beyond their clamp.
     const bool is_exact =
         (is_set && !watch_.knows()) || (is_meeting_ && (low != -INFINITY || high != INFINITY));
-    draft.flags.push_back((is_set || is_untrained || piece.is_statistic ? kPlain | kTrusted : 0) |
-                          (is_exact ? kExact : 0));
+    draft.flags.push_back((is_set || !IsTrained(piece, weights) ? kPlain | kTrusted : 0) |
+                          (is_exact ? kExact : 0) | (loads_.IsReset(piece) ? kReset : 0));
   }
   return draft;
 }
@@ -146,9 +154,8 @@ Status Updater::Encode(const Weights& weights, Passes* passes, std::span<Draft> 
   const update_code::Measure* measure = passes->measures().data();
   for (Draft& draft : drafts) {
     draft.moves.clear();
-    const auto steps = static_cast<double>(taken_ - locals_[draft.segment].taken);
     for (const Piece& piece : layout_.segments[draft.segment].pieces) {
-      draft.moves.push_back({piece.number, piece.size(), steps, *measure++});
+      draft.moves.push_back({piece.number, piece.size(), SpanOf(draft.segment), *measure++});
     }
   }
   return {};
@@ -162,9 +169,13 @@ bool Updater::Judge(Draft* draft, Anomaly* anomaly) {
   bool needs_bits = false;
   for (size_t k = 0; k < draft->moves.size(); ++k) {
     if (draft->moves[k].measure.largest > update_code::kLargest) *anomaly = Anomaly::kNotFinite;
-    if (layout_.segments[draft->segment].pieces[k].is_statistic) continue;
+    const Piece& piece = layout_.segments[draft->segment].pieces[k];
+    if (piece.is_statistic) continue;
     uint8_t& flags = draft->flags[k];
     const Verdict verdict = watch_.Judge(draft->moves[k]);
+    // The sample of a load may have missed what the script has changed.
+    if (loads_.IsLoaded(piece) && verdict >= Verdict::kUnusual)
+      flags |= kTrusted | (verdict >= Verdict::kLarge ? kReset : 0);
     is_far |= verdict == Verdict::kFar && (flags & kTrusted) == 0;
     needs_bits |= verdict >= Verdict::kLarge && (flags & kExact) == 0;
     flags |=
@@ -178,15 +189,21 @@ bool Updater::Judge(Draft* draft, Anomaly* anomaly) {
 
 void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& protocol) {
   Local& local = locals_[draft.segment];
-  Message update = {.segment = draft.segment,
+  const MoveWatch::Span span = SpanOf(draft.segment);
+  const uint64_t training = model_.VersionOf(draft.segment).training;
+  Message update = {.flags = static_cast<uint8_t>(local.has_merge ? Message::kIsMerge : 0),
+                    .segment = draft.segment,
                     .step = protocol.context().tempo.step,
-                    .steps = taken_ - local.taken,
+                    .steps = static_cast<uint64_t>(span.steps),
+                    .since = local.since,
                     .code = draft.code};
-  update.reach = static_cast<float>(watch_.Reach(static_cast<double>(update.steps)));
+  update.reach = static_cast<float>(watch_.Reach(span));
   if (is_meeting_)
     update.meeting = protocol.meeting().key(), update.detail = protocol.meeting().members();
-  const bool may_meet_others = !local.has_merge;
-  local = {.taken = taken_, .far_updates = local.far_updates, .has_met = local.has_met};
+  local = {.taken = taken_,
+           .since = training,
+           .far_updates = local.far_updates,
+           .has_met = local.has_met};
   uint8_t* header = draft.code->data();
   for (size_t k = 0; k < draft.moves.size(); ++k) {
     const Piece& piece = layout_.segments[draft.segment].pieces[k];
@@ -194,23 +211,45 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     header[offsetof(update_code::Header, flags)] = draft.flags[k];
     header += update_code::PieceBytes(header[0], piece.size());
     decays_[piece.number] = weights.decay != nullptr ? weights.decay[piece.tensor] : 0;
-    if ((draft.flags[k] & kExact) != 0 && may_meet_others) update.flags = Message::kIsSet;
-    if ((draft.flags[k] & kTrusted) != 0) continue;
+    if ((draft.flags[k] & (kExact | kReset)) != 0 && update.flags == 0)
+      update.flags = Message::kIsSet;
+    local.has_reset |= (draft.flags[k] & kReset) != 0;
+    // The moves of a script that loads in each step must become usual.
+    const bool is_habit =
+        loads_.IsLoaded(piece) && !loads_.Holds(piece) && IsTrained(piece, weights);
+    if ((draft.flags[k] & kTrusted) != 0 && !is_habit) continue;
     if (!watch_.knows())
       update.reach =
           std::max(update.reach, std::sqrt(move.measure.squared / static_cast<float>(move.size)));
     local.squared += move.measure.squared;
     watch_.Learn(move);
   }
+  if (local.has_reset) update.since = training;
+  loads_.Sent(draft.segment);
   protocol.updates().Submit(std::move(update));
 }
 
 Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* progress) {
   Passes passes = PassesOn(weights);
+  const auto typical = [this](uint32_t segment, const Piece& piece) {
+    return watch_.Typical(piece.number, SpanOf(segment).steps);
+  };
+  Status status = loads_.Judge(protocol, weights, typical, &passes);
+  if (status.ok() && !is_meeting_)
+    status = follow_watch_.BeforeChanges(model_, weights, loads_, &passes);
+  if (!status.ok()) return status;
   TakeChanges(protocol, &passes);
+  status = Update(protocol, weights, &passes, progress);
+  if (status.ok()) status = follow_watch_.AfterChanges(&passes);
+  if (const Lapse lapse = follow_watch_.TakeLapse(); lapse != Lapse::kNone) progress->lapse = lapse;
+  return status;
+}
+
+Status Updater::Update(Protocol& protocol, const Weights& weights, Passes* passes,
+                       Progress* progress) {
   std::vector<Draft> drafts;
   for (const uint32_t segment : TakeDue(protocol)) drafts.push_back(Begin(segment, weights));
-  Status status = Encode(weights, &passes, drafts);
+  Status status = Encode(weights, passes, drafts);
   if (!status.ok() || drafts.empty()) return status;
 
   Anomaly anomaly = Anomaly::kNone;
@@ -219,16 +258,18 @@ Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* pr
   if (anomaly != Anomaly::kNone) {  // a bad batch spoils all weights
     progress->anomaly = anomaly;
     protocol.updates().Detach();
+    follow_watch_.Restart();
     for (uint32_t k = 0; status.ok() && k < layout_.count(); ++k) {
       if (protocol.meeting().HasResult(k)) continue;
-      locals_[k].is_set = false;
-      passes.Replace(k, model_.ValuesOf(k));
-      status = passes.Run();
+      loads_.Clear(k);
+      locals_[k].has_merge = false;
+      passes->Replace(k, model_.ValuesOf(k));
+      status = passes->Run();
     }
     for (Draft& draft : drafts) std::ranges::fill(draft.flags, kPlain);
   }
   if (status.ok() && (encodes_again || anomaly != Anomaly::kNone))
-    status = Encode(weights, &passes, drafts);
+    status = Encode(weights, passes, drafts);
   if (!status.ok()) return status;
   for (const Draft& draft : drafts) {
     Submit(draft, weights, protocol);

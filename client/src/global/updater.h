@@ -6,6 +6,8 @@
 #include <cstdint>
 #include <vector>
 
+#include "client/src/global/follow_watch.h"
+#include "client/src/global/loads.h"
 #include "client/src/global/move_watch.h"
 #include "client/src/global/passes.h"
 #include "client/src/global/protocol.h"
@@ -19,6 +21,7 @@ struct Progress {
   uint64_t parameters = 0;  // that were updated
   // x was unusable, and g has replaced it.
   Anomaly anomaly = Anomaly::kNone;
+  Lapse lapse = Lapse::kNone;
 };
 
 class Updater {
@@ -30,9 +33,9 @@ class Updater {
   Status Found(const Weights& weights, uint64_t step);
   // x = g. REQUIRES: no update is open.
   Status TakeGlobal(const Weights& weights, uint64_t step);
-  // The script has set x on purpose.
-  void NoteSet();
-  // Whether x holds such values, or those of another branch, that are in no update yet.
+  // As Loads::Note.
+  void NoteSet(const uint8_t* tensors = nullptr) { loads_.Note(tensors); }
+  // Whether x holds a reset, or the values of another branch, that are in no update yet.
   bool HasUnsentSet() const;
 
   void BeginStep(const StepTerms& terms, Protocol& protocol);
@@ -50,10 +53,11 @@ class Updater {
 
  private:
   struct Local {
-    uint64_t taken = 0;        // the trainer's steps at the last update
-    double squared = 0;        // of that update
-    uint32_t far_updates = 0;  // in a row
-    bool is_set = false;       // since then; until the next, x gets no steps
+    MoveWatch::Span taken = {};  // the training up to the last update
+    uint64_t since = 0;          // Message::since of the next one
+    bool has_reset = false;      // the last one has, and x lacks its result
+    double squared = 0;          // of that update
+    uint32_t far_updates = 0;    // in a row
     bool has_merge = false;
     bool has_met = false;  // it has an update in the present meeting
   };
@@ -65,7 +69,10 @@ class Updater {
   };
 
   void Restart(const Weights& weights, uint64_t step);
+  Local Fresh(uint32_t segment) const { return {taken_, model_.VersionOf(segment).training}; }
+  MoveWatch::Span SpanOf(uint32_t segment) const;
   void TakeChanges(Protocol& protocol, Passes* passes);
+  Status Update(Protocol& protocol, const Weights& weights, Passes* passes, Progress* progress);
   std::vector<uint32_t> TakeDue(Protocol& protocol);
   Draft Begin(uint32_t segment, const Weights& weights) const;
   Status Encode(const Weights& weights, Passes* passes, std::span<Draft> drafts);
@@ -78,9 +85,11 @@ class Updater {
   const Access access_;
   Schedule schedule_{&layout_};
   MoveWatch watch_{layout_.pieces};
+  Loads loads_{&layout_};
+  FollowWatch follow_watch_{&layout_};
   std::vector<Local> locals_;
   std::vector<double> decays_;  // by piece: weights.decay at its last update
-  uint64_t taken_ = 0;          // steps of the trainer
+  MoveWatch::Span taken_;       // all training so far
   uint32_t bits_ = 0;
   bool is_meeting_ = false;
 };

@@ -67,6 +67,7 @@ Status GlobalStream::Open(GlobalWorker::Options options, bool joins) {
   if (joins) model_.Yield();
   options.socket_path = plan_.socket_path;
   options.reducers = plan_.mix_threads;
+  options.rate_max = plan_.bytes_a_second_max;
   options.on_reduced = [this](const global::Reduction& reduction) { batch_watch_.See(reduction); };
   worker_ = std::make_unique<GlobalWorker>(&model_, std::move(options));
   waited_in_vain_at_ = UINT64_MAX;
@@ -118,7 +119,8 @@ Status GlobalStream::TakeGlobal(const Weights& weights, uint64_t step) {
 }
 
 Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
-                          const EndsWait& ends_wait, Anomaly* anomaly, weightmesh_round* result) {
+                          const EndsWait& ends_wait, global::Progress* found,
+                          weightmesh_round* result) {
   auto lock = worker_->Lock();
   const Clock::time_point begun = Clock::now();
   global::Protocol& protocol = worker_->protocol();
@@ -129,8 +131,13 @@ Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
   terms.rate_max = plan_.bytes_a_second_max;
   terms.bits = plan_.update_bits;
   terms.given = given_;
+  terms.learning_rate = weights.learning_rate;
   if (terms.step_seconds == 0) terms.step_seconds = Seconds(begun - stepped_at_).count();
   updater_->BeginStep(terms, protocol);
+  // The cap holds for the course's clock, which may be the trainer's own.
+  course_seconds_ += terms.step_seconds;
+  real_seconds_ += Seconds(begun - stepped_at_).count();
+  worker_->set_rate_max(terms.rate_max * std::max(course_seconds_ / real_seconds_, 1.0));
   const bool is_wait_cheap =
       schedule.allowance() >=
       kWaitShareMin * (Seconds(begun - stepped_at_).count() - result->wait_seconds);
@@ -148,7 +155,7 @@ Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
       return status;
     pass_seconds += Seconds(Clock::now() - now).count();
     if (progress.parameters != parameters) worker_->Wake();
-    if (std::exchange(updates, context.counts.updates) != context.counts.updates)
+    if (std::exchange(updates, context.counts.settled_updates) != context.counts.settled_updates)
       patience_ends = After(now, context.Patience());
     if (now >= patience_ends) waited_in_vain_at_ = updates;
     // The others' next updates may need this replica's next round, so patience limits each wait.
@@ -162,8 +169,9 @@ Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
   schedule.NoteCost(pass_seconds, progress.parameters);
   stepped_at_ = Clock::now();
   spare_seconds_ -= Seconds(stepped_at_ - begun).count();
+  real_seconds_ += Seconds(stepped_at_ - begun).count();
   result->wait_seconds += Seconds(stepped_at_ - begun).count() - pass_seconds;
-  *anomaly = progress.anomaly;
+  *found = progress;
   return worker_->status();
 }
 
@@ -220,9 +228,10 @@ void GlobalStream::Describe(weightmesh_totals* totals) {
   const mail::Report report = worker_->Describe();
   totals->bytes_sent = worker_->traffic().bytes_sent;
   totals->bytes_received = worker_->traffic().bytes_received;
-  totals->is_from_scratch = global::IsFromScratch(layout_, model_.notes()) ? 1 : 0;
+  totals->is_from_scratch = global::IsFromScratch(model_) ? 1 : 0;
   totals->updates = report.updates;
   totals->late_updates = report.late_updates;
+  totals->dropped_updates = worker_->protocol().context().counts.dropped_updates;
   totals->repairs = report.repairs;
   totals->owned_parameters = report.owned_parameters;
 }

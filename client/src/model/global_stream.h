@@ -47,8 +47,8 @@ class GlobalStream {
 
   // After each step of the trainer. Adds to `result`.
   Status Step(const Weights& weights, global::StepTerms terms, const EndsWait& ends_wait,
-              Anomaly* anomaly, weightmesh_round* result);
-  void NoteSet() { updater_->NoteSet(); }
+              global::Progress* found, weightmesh_round* result);
+  void NoteSet(const uint8_t* tensors) { updater_->NoteSet(tensors); }
   // The trainer begins a consensus, so no exchange should wait for it.
   void Rest();
 
@@ -85,8 +85,11 @@ class GlobalStream {
 
   std::optional<global::GivenStep> given_;
   Clock::time_point stepped_at_;
+  // The time of all steps, as the course has measured it, and as this clock has.
+  double course_seconds_ = 0;
+  double real_seconds_ = 0;
   double spare_seconds_ = 0;                 // for waits
-  uint64_t waited_in_vain_at_ = UINT64_MAX;  // Counts::updates
+  uint64_t waited_in_vain_at_ = UINT64_MAX;  // Counts::settled_updates
   std::unique_ptr<GlobalWorker> worker_;
 };
 

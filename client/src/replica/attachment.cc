@@ -155,16 +155,16 @@ Status Attachment::Step(const weightmesh_weights* given, weightmesh_round* resul
 // A mailbox closes with its session, and the next round finds out why.
 Status Attachment::StepGlobal(const Weights& weights, const weightmesh_streaming& terms,
                               weightmesh_round* result) {
-  Anomaly anomaly = Anomaly::kNone;
+  global::Progress found;
   Status status = model_.global->Step(
       weights,
       {.step = model_.steps.own().step,
        .run_steps = terms.run_steps,
        .step_seconds = terms.step_seconds,
        .is_from_scratch = terms.is_from_scratch != 0},
-      [this] { return progress().EndsWait(); }, &anomaly, result);
-  if (anomaly != Anomaly::kNone) result->healed = 1;
-  watches_->AfterGlobalStep(anomaly, result);
+      [this] { return progress().EndsWait(); }, &found, result);
+  if (found.anomaly != Anomaly::kNone) result->healed = 1;
+  watches_->AfterGlobalStep(found, result);
   if (status.ok()) status = ServeJoiner(weights);
   participation_.HandleFailure(status);
   if (status.ok() || status.code == WEIGHTMESH_GPU_FAILED) return status;
@@ -264,7 +264,7 @@ Status Attachment::ResetOuter(const weightmesh_weights* given) {
   Status status = CheckRoundCall(given, &weights);
   agreed_.reset();
   if (status.ok()) watches_->Reset(weights);
-  if (status.ok() && model_.global != nullptr) model_.global->NoteSet();
+  if (status.ok() && model_.global != nullptr) model_.global->NoteSet(weights.replaced);
   if (!status.ok() || model_.stream == nullptr) return status;
   status = model_.stream->Reset(weights);
   participation_.HandleFailure(status);

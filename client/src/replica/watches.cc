@@ -40,6 +40,29 @@ std::string DescribeAnomaly(Anomaly anomaly, bool streams) {
   return "";
 }
 
+std::string DescribeLapse(global::Lapse lapse) {
+  switch (lapse) {
+    case global::Lapse::kNoSteps:
+      return "this replica's weights have stopped following the run: nothing of the others' "
+             "training has arrived for a long time, so it trains by itself. Look at its link with "
+             "weightmeshctl links, and at whether the other trainers hang";
+    case global::Lapse::kDropped:
+      return "this replica adds nothing to the model: its link is so much slower than the others' "
+             "that its updates come over " +
+             std::to_string(global::GlobalModel::kStepsRemembered) +
+             " exchanges late. They would not lower the loss, and are dropped. Give it a faster "
+             "link, "
+             "or take it out of the job";
+    case global::Lapse::kUndone:
+      return "this replica's weights have stopped following the run: the script or its optimizer "
+             "overwrites what the mesh changes, so it learns nothing from the others. Change the "
+             "weights in place, or give Mesh the optimizer's copies as master_weights";
+    case global::Lapse::kNone:
+      break;
+  }
+  return "";
+}
+
 }  // namespace
 
 Watches::Watches(const LocalModel* model, Session* session)
@@ -90,8 +113,10 @@ void Watches::AfterMix(const Weights& weights, const RoundDriver& rounds,
   queued_.erase(queued_.begin());
 }
 
-void Watches::AfterGlobalStep(Anomaly anomaly, weightmesh_round* result) {
-  if (anomaly != Anomaly::kNone) Warn(NewAnomaly(anomaly), result);
+void Watches::AfterGlobalStep(const global::Progress& found, weightmesh_round* result) {
+  if (found.anomaly != Anomaly::kNone) Warn(NewAnomaly(found.anomaly), result);
+  std::string lapse = DescribeLapse(found.lapse);
+  result->warning == nullptr ? Warn(std::move(lapse), result) : WarnLater(std::move(lapse));
   if (model_.global->TakeSameBatches()) WarnLater(kSameBatches);
 }
 

@@ -25,7 +25,7 @@ class Watches {
   void BeforeMix(const Weights& weights);
   // After a call that was OK.
   void AfterPublish(const Weights& weights, const RoundDriver& rounds, weightmesh_round* result);
-  void AfterGlobalStep(Anomaly anomaly, weightmesh_round* result);
+  void AfterGlobalStep(const global::Progress& found, weightmesh_round* result);
   void AfterMix(const Weights& weights, const RoundDriver& rounds, weightmesh_round* result);
   // Keeps a warning, unless it is empty, for the next round that has none of its own.
   void WarnLater(std::string warning);

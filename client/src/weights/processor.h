@@ -30,6 +30,8 @@ struct Weights {
   // As in weightmesh_weights.
   const uint8_t* untrained = nullptr;
   const double* decay = nullptr;
+  double learning_rate = 0;
+  const uint8_t* replaced = nullptr;
 };
 
 // A snapshot of one segment.

@@ -1,6 +1,9 @@
 // The code, the parcels, the layout and the orthogonalization of a global model.
 #include <gtest/gtest.h>
 
+#define XXH_INLINE_ALL
+#include <xxhash.h>
+
 #include <functional>
 #include <map>
 #include <numeric>
@@ -9,6 +12,7 @@
 #include "client/src/global/message.h"
 #include "client/src/global/orthogonalize.h"
 #include "client/src/global/outer_step.h"
+#include "client/src/global/rate_cap.h"
 #include "client/src/weights/code_kernels.h"
 
 namespace weightmesh::client::global {
@@ -109,7 +113,7 @@ TEST(GlobalCode, AParcelThatIsDamagedOrOfAnotherLineageIsDropped) {
   const Layout layout(std::vector<TensorShape>{{200}}, 1);
   const Message step = {.kind = Message::Kind::kStep,
                         .version = {7, 8, 9},
-                        .tags = {1, 2},
+                        .tags = {{1, 2}, {3, 400, 0}},
                         .steps = 300,
                         .code = EncodeSegment(layout.segments[0], NormalValues(200), 2)};
   std::vector<uint8_t> bytes(ParcelBytesMax(layout));
@@ -117,8 +121,53 @@ TEST(GlobalCode, AParcelThatIsDamagedOrOfAnotherLineageIsDropped) {
   EXPECT_EQ(After(ReadParcel(bytes, 5, layout).value_or(Parcel{}).messages.at(0)), After(step));
   EXPECT_FALSE(ReadParcel(bytes, 6, layout));
   EXPECT_FALSE(ReadParcel(bytes, 5, Layout(std::vector<TensorShape>{{900}}, 1)));
-  for (size_t size = 0; size < bytes.size(); ++size)
-    EXPECT_FALSE(ReadParcel(std::span(bytes).first(size), 5, layout));
+  // Each part gets a right checksum, or that alone would refuse it.
+  for (size_t size = kParcelHeaderBytes + 1; size < bytes.size(); ++size) {
+    const uint64_t checksum = XXH3_64bits_withSeed(&bytes[8], size - 8, 5);
+    std::memcpy(bytes.data(), &checksum, sizeof checksum);
+    EXPECT_FALSE(ReadParcel(std::span(bytes).first(size), 5, layout)) << size;
+  }
+}
+
+TEST(GlobalCode, ACopyCarriesTheFullestRecordInOneParcel) {
+  const Layout layout(std::vector<TensorShape>{{200}, {7}}, 1);
+  const Segment& segment = layout.segments[0];
+  Record record = {{UINT64_MAX, 8, UINT64_MAX}, 1, UINT64_MAX, {}, {}, kTagsMax, UINT64_MAX};
+  record.pieces.assign(segment.pieces.size(), {0.5F, UINT64_MAX});
+  for (uint32_t id = 0; id < Record::kSendersMax; ++id)
+    record.senders.push_back({id, UINT32_MAX, UINT32_MAX, UINT64_MAX});
+  const Message copy = {.kind = Message::Kind::kCopy,
+                        .version = record.version,
+                        .code = EncodeSegment(segment, NormalValues(segment.size), 32),
+                        .record = std::make_shared<Record>(record)};
+  std::vector<uint8_t> bytes(ParcelBytesMax(layout));
+  ASSERT_LE(kParcelHeaderBytes + BytesMax(copy), bytes.size());
+  bytes.resize(WriteParcel({false, {copy}}, 5, bytes));
+  EXPECT_LE(bytes.size(), kParcelHeaderBytes + BytesMax(copy));
+  EXPECT_TRUE(*ReadParcel(bytes, 5, layout).value_or(Parcel{}).messages.at(0).record == record);
+}
+
+TEST(GlobalCode, ARecordForgetsSendersThatHaveGoneAndNeverTakesTheirUpdatesAgain) {
+  Record record;
+  for (uint32_t session = 1; session <= 1000; ++session) {
+    record.version.training = session;
+    record.Add(std::vector<Tag>{{0, session}, {session, 1}});
+  }
+  EXPECT_EQ(record.senders.size(), 4 + Record::kSpareSenders);
+  EXPECT_EQ(record.Find(0)->included, 1000);
+  for (uint32_t session = 1; session <= 1000; ++session)
+    EXPECT_TRUE(record.HasSettled({session, 1}, session - 1)) << session;
+  EXPECT_FALSE(record.HasSettled({1000, 2}, 1000));
+  EXPECT_FALSE(record.HasSettled({1001, 1}, 1000));
+}
+
+TEST(GlobalCode, ACapPassesItsRateAndSavesUpOneSecond) {
+  RateCap cap;
+  double passed = 0;
+  for (int tick = 1000; tick <= 2000; ++tick) {
+    for (cap.SetTime(tick / 100.0, 1e6); cap.is_open(); cap.Spend(25e3)) passed += 25e3;
+  }
+  EXPECT_NEAR(passed, 11e6, 25e3);
 }
 
 TEST(GlobalCode, SegmentsCoverTheModelOnceAndOwnersGetEqualShares) {
@@ -150,12 +199,12 @@ TEST(GlobalCode, TheMomentumBacksOffWhereTheDecayOutrunsIt) {
   const auto gain = [&](float decay) {
     Reduction reduction;
     reduction.segment = layout.segments.data();
-    reduction.peaks = {0};
+    reduction.pieces.resize(1);
     for (const float move : {9.0F, -7.0F, 9.0F, -7.0F}) {
       auto code = std::make_shared<Code>();
       AddPiece(reduction.segment->pieces[0], 32, 0, decay, code.get());
       BestCodeKernels().encode(std::vector<float>(128, move).data(), 128, code->data());
-      reduction.updates.push_back({.tags = {1}, .steps = 10, .code = code});
+      reduction.updates.push_back({.tags = {Tag{}}, .steps = 10, .code = code});
     }
     for (int k = 0; k < 50; ++k) reduction.Compute();
     return DecodeSegment(*reduction.segment, *reduction.step.code)[0];

@@ -3,10 +3,12 @@
 // others' coming and going.
 #pragma once
 
+#include <array>
 #include <functional>
 #include <map>
 #include <memory>
 #include <random>
+#include <set>
 #include <vector>
 
 #include "client/src/global/updater.h"
@@ -24,10 +26,10 @@ struct GlobalWorld {
           model(layout),
           updater(&model, {coder}),
           protocol(&model, id, Affinity(id, 0)) {}
-    Weights weights() const { return {&data}; }
+    Weights weights() const { return {data.data()}; }
 
     std::vector<float> x;
-    float* data = x.data();
+    std::array<float*, 2> data = {x.data(), x.data() + x.size() / 2};  // of the tensors
     GlobalModel model;
     Updater updater;
     Protocol protocol;
@@ -42,9 +44,10 @@ struct GlobalWorld {
     std::multimap<double, std::function<void()>> events;
   };
 
+  // The model has one or two `tensors`.
   GlobalWorld(uint32_t count, uint64_t seed, uint64_t parameters = 4096,
-              std::vector<uint64_t> places = {0})
-      : layout(std::vector<TensorShape>{{parameters}}, count),
+              std::vector<uint64_t> places = {0}, uint32_t tensors = 1)
+      : layout(std::vector<TensorShape>(tensors, {parameters / tensors}), count),
         sites(std::move(places)),
         random(seed) {
     while (replicas.size() < count) Add(/*joins=*/false);
@@ -102,8 +105,10 @@ struct GlobalWorld {
     if (ticks % kTicksOfStep == 0) replica.is_joining ? TryToEnter(replica) : Train(id, replica);
     while (std::optional<Reduction> reduction = protocol.TakeReduction()) {
       reduction->Compute();
-      if (!reduction->step.is_sum())
-        steps[{reduction->step.segment, After(reduction->step).id}] = reduction->step;
+      if (!reduction->step.is_sum()) {
+        steps[{reduction->step.segment, After(reduction->step).id}] = {reduction->step,
+                                                                       reduction->replicas};
+      }
       protocol.Finish(&*reduction);
     }
     while (const auto parcel =
@@ -158,12 +163,38 @@ struct GlobalWorld {
   void Train(PeerId id, Replica& replica) {
     if (trains) {
       learn(id, replica.x);
-      replica.updater.BeginStep(
-          {.step = step, .run_steps = run_steps, .step_seconds = kTicksOfStep * kTick},
-          replica.protocol);
+      terms.step = step;
+      replica.updater.BeginStep(terms, replica.protocol);
     }
     Progress progress;
     (void)replica.updater.Advance(replica.protocol, replica.weights(), &progress);
+    if (progress.lapse != Lapse::kNone) lapses.emplace(id, progress.lapse);
+    anomalies += progress.anomaly != Anomaly::kNone ? 1 : 0;
+    advanced(id);
+  }
+
+  // One fault: a death, a join, a hang, a partition, or a network that loses parcels.
+  void Disturb() {
+    const PeerId victim = Anyone();
+    const auto is_in = [](const auto& each) { return !each.second.is_joining; };
+    switch (random() % 5) {
+      case 0:
+        if (std::ranges::count_if(replicas, is_in) > 2) Kill(victim);
+        break;
+      case 1:
+        return Add(/*joins=*/true);
+      case 2:
+        replicas.at(victim).hangs_until = now() + 15 * Uniform();
+        break;
+      case 3:
+        for (auto& [id, replica] : replicas) replica.side = Uniform() < 0.4 ? 1 : 0;
+        Announce();
+        RunFor(15 * Uniform());
+        for (auto& [id, replica] : replicas) replica.side = 0;
+        return Announce();
+      default:
+        faults = 0.05 * Uniform();
+    }
   }
 
   // Returns how many replicas have succeeded.
@@ -202,15 +233,22 @@ struct GlobalWorld {
   PeerId last_id = 0;
   uint64_t ticks = 0;
   uint64_t step = 0;
-  uint64_t run_steps = 0;
+  StepTerms terms = {.step_seconds = kTicksOfStep * kTick};
   bool trains = true;
   double faults = 0;  // the chance of each, for a parcel
   // By default a weight counts the steps that are in it.
   std::function<void(PeerId, std::vector<float>&)> learn = [](PeerId, std::vector<float>& x) {
     for (float& weight : x) ++weight;
   };
-  std::map<std::pair<uint32_t, uint64_t>, Message>
-      steps;  // of all branches, by segment and Version::id
+  std::function<void(PeerId)> advanced = [](PeerId) {};
+  std::set<std::pair<PeerId, Lapse>> lapses;
+  uint64_t anomalies = 0;
+  struct Step {
+    Message message;
+    uint32_t replicas = 0;  // as in Reduction
+  };
+  // Of all branches, by segment and Version::id.
+  std::map<std::pair<uint32_t, uint64_t>, Step> steps;
 };
 
 }  // namespace weightmesh::client::global

@@ -3,23 +3,44 @@
 from __future__ import annotations
 
 import functools
-from collections import OrderedDict
-from typing import Any
+from collections import OrderedDict, deque
+from typing import Any, Sequence
 
 import torch
+
+from .weights import Load
+
+_HABIT_EXCHANGES = 2
 
 
 class Loads:
     def __init__(self) -> None:
-        self.was_loaded = False
+        self._modules: dict[int, torch.nn.Module] = {}  # that were loaded, by id
+        self._earlier: deque[frozenset[int]] = deque([frozenset()], _HABIT_EXCHANGES)  # those ids
         self._places: list[tuple[Any, Any]] = []  # a module's hooks, and the handle of this one
 
-    def __call__(self, *unused: Any) -> None:
-        self.was_loaded = True
+    def __call__(self, module: torch.nn.Module, *unused: Any) -> None:
+        self._modules[id(module)] = module
+
+    def has_any(self) -> bool:
+        return bool(self._modules)
+
+    def take(self, tensors: Sequence[torch.Tensor]) -> Load | None:
+        """Those of the `tensors` that were loaded since the last call."""
+        modules, self._modules = self._modules, {}
+        is_habit = all(modules.keys() <= each for each in self._earlier)
+        self._earlier.append(frozenset(modules))
+        if not modules:
+            return None
+        members = (each for one in modules.values() for each in (one._parameters, one._buffers))
+        loaded = {id(value) for each in members for value in each.values()}
+        return Load(
+            frozenset(k for k, value in enumerate(tensors) if id(value) in loaded), is_habit
+        )
 
     def watch(self, model: torch.nn.Module) -> None:
         for module in model.modules():
-            if module._parameters:
+            if module._parameters or module._buffers:
                 hooks: Any = module._load_state_dict_post_hooks
                 self._places.append((hooks, module.register_load_state_dict_post_hook(self)))
                 # Otherwise the file of torch.save(model) would need this package.

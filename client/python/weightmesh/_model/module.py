@@ -222,6 +222,7 @@ class ModuleWeights(Weights):
             self._raise_versions = _version_raiser(self._values)
         self._undoing.before_mix()
         self._untrained[: len(self._owners)] = [not value.requires_grad for value in self._owners]
+        self.loaded.learning_rate = self.optimizers.rate() if self._updates.sums_decay else 0
         self.loaded.decay = self._updates.decays(self._owners, masters)
         if self.memory != _library.CUDA:
             return None
@@ -315,9 +316,11 @@ class ModuleWeights(Weights):
     def watch_checkpoints(self):
         self._loads.watch(self._module)
 
-    def has_loaded_checkpoint(self):
-        was_loaded, self._loads.was_loaded = self._loads.was_loaded, False
-        return was_loaded
+    def has_loads(self):
+        return self._loads.has_any()
+
+    def take_loads(self):
+        return self._loads.take(self._owners)
 
     def release(self):
         self._loads.release()

@@ -6,7 +6,7 @@ import contextlib
 import ctypes
 import itertools
 import math
-from typing import ContextManager, Mapping, NamedTuple, Sequence
+from typing import Collection, ContextManager, Mapping, NamedTuple, Sequence
 
 from .._native import library as _library
 from .._ranks.ranks import Ranks
@@ -21,6 +21,13 @@ class Tensor(NamedTuple):
     shape: Sequence[int]  # in the order of memory, the slowest dimension first
     is_statistic: bool = False  # a running statistic: weightmesh_kind
     whole_shape: tuple[int, int] = (0, 0)  # of a shard, as in weightmesh_tensor
+
+
+class Load(NamedTuple):
+    """The calls of load_state_dict between two exchanges."""
+
+    tensors: frozenset[int]
+    is_habit: bool  # the script has loaded these before each of the last exchanges, too
 
 
 class Weights:
@@ -248,11 +255,26 @@ class Weights:
         """Returns when the device has done the work that the trainer gave it."""
 
     def watch_checkpoints(self) -> None:
-        """From now on `has_loaded_checkpoint` works, until `release`."""
+        """From now on the next two work, until `release`."""
 
-    def has_loaded_checkpoint(self) -> bool:
-        """Whether the trainer has called load_state_dict since the last question."""
+    def has_loads(self) -> bool:
+        """Whether the trainer has called load_state_dict since the last `take_loads`."""
         return False
+
+    def take_loads(self) -> Load | None:
+        """Call it before each exchange, after `load`."""
+        return None
+
+    @contextlib.contextmanager
+    def naming(self, replaced: Collection[int] | None):
+        """Meanwhile `loaded` tells the library that the trainer has replaced these tensors; None: all."""
+        if replaced is not None:
+            names = (ctypes.c_uint8 * len(self.tensors))(*(k in replaced for k in range(len(self.tensors))))
+            self.loaded.replaced = ctypes.addressof(names)
+        try:
+            yield
+        finally:
+            self.loaded.replaced = None
 
     def release(self) -> None:
         """Removes from the model what the mesh has added to it."""

@@ -92,6 +92,8 @@ class Weights(Sized):
         ("untrained decay", c_void_p),
         ("orthogonalize", ORTHOGONALIZE),
         ("context", c_void_p),
+        ("learning_rate", c_double),
+        ("replaced", c_void_p),
     )
 
 
@@ -172,7 +174,7 @@ class Totals(Sized):
         ("marks", c_uint64 * MARKS),
         ("id invitation lineage shared_step is_awaited is_apart shared_replicas", c_uint64),
         ("local_steps bits owned_parameters updates late_updates repairs bytes_sent bytes_received", c_uint64),
-        ("is_from_scratch", c_uint64),
+        ("is_from_scratch dropped_updates", c_uint64),
     )
 
 

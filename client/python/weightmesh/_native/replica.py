@@ -11,7 +11,7 @@ import logging
 import os
 import time
 import weakref
-from typing import Any, Iterator, NamedTuple, Sequence
+from typing import Any, Collection, Iterator, NamedTuple, Sequence
 
 from . import library as _library
 from .library import library
@@ -253,9 +253,9 @@ class Replica:
         """For the next rounds of fragments."""
         library().weightmesh_set_streaming(self._handle, streaming)
 
-    def reset_outer(self) -> None:
-        """The trainer has replaced the weights. A failure shows in the next round."""
-        with self.waiting:
+    def reset_outer(self, replaced: Collection[int] | None) -> None:
+        """The trainer has replaced these tensors; None: all. A failure shows in the next round."""
+        with self.waiting, self._weights.naming(replaced):
             library().weightmesh_reset_outer(self._handle, self._weights.loaded)
 
     def serve(self) -> None:

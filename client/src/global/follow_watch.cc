@@ -1,0 +1,155 @@
+// How long steps may fail to come, and when a Change counts as undone.
+#include "client/src/global/follow_watch.h"
+
+#include <algorithm>
+
+namespace weightmesh::client::global {
+namespace {
+
+// Steps have stopped if none comes in so many intervals, and in so many patiences. By then the
+// protocol has replaced a silent owner.
+constexpr double kLapseIntervals = 4;
+constexpr double kLapseStepsMin = 8;
+constexpr double kLapsePatiences = 4;
+constexpr double kLapseSecondsMin = 20;
+
+// A reset costs up to so many updates of each segment. An update that enters makes up for some
+// drops.
+constexpr double kDropsOfSegmentMax = 2;
+constexpr double kDropsOfEntry = 3;
+
+constexpr uint32_t kProbes = 4;
+constexpr uint32_t kProbeValuesMin = 16;
+constexpr size_t kSamplesOfLook = 4;
+// A Change is undone if the first share of it is taken back, and if less than the second share of
+// its squared length is left.
+constexpr double kUndoneShare = 0.8;
+constexpr double kLeftShareMax = 0.7;
+constexpr uint32_t kUndoneTimes = 3;
+// A look costs four small passes, so a piece that has kept its Change is left alone for a while.
+constexpr double kRestSteps = 16;
+constexpr double kRestIntervals = 2;
+
+bool IsUndone(const std::vector<std::vector<float>>& look) {
+  double changed = 0;
+  double taken_back = 0;
+  double left = 0;
+  for (size_t i = 0; i < look[0].size(); ++i) {
+    const double change = double{look[1][i]} - look[0][i];
+    const double answer = (double{look[2][i]} - look[1][i]) - (double{look[3][i]} - look[2][i]);
+    changed += change * change;
+    taken_back -= change * answer;
+    left += (change + answer) * (change + answer);
+  }
+  return taken_back > kUndoneShare * changed && left < kLeftShareMax * changed;
+}
+
+}  // namespace
+
+void FollowWatch::Restart() {
+  followed_at_ = now_;
+  for (Probe& probe : probes_) probe.samples.clear();
+}
+
+// A pause of the trainer does not count, because all may have paused.
+void FollowWatch::BeginStep(const Context& context, double interval) {
+  const double gap = context.now - std::exchange(stepped_at_, context.now);
+  now_ = {now_.steps + 1,
+          now_.seconds + std::min(std::max(gap, 0.0), 2 * context.tempo.step_seconds)};
+  interval_ = interval;
+  if (context.counts.settled_updates < counts_.settled_updates) counts_ = {};  // a new session
+  const auto settled =
+      static_cast<double>(context.counts.settled_updates - counts_.settled_updates);
+  const auto entered = static_cast<double>(context.counts.updates - counts_.updates);
+  counts_ = context.counts;
+  const auto is_silent = [](const auto& each) { return each.second.is_silent; };
+  const auto& peers = context.roster.peers();
+  // A replica that finds most others silent takes steps of its own.
+  const bool is_cut_off = 2 * std::ranges::count_if(peers, is_silent) > std::ssize(peers);
+  if ((settled > 0 && !is_cut_off) || !context.may_update()) followed_at_ = now_;
+  Tell(Lapse::kNoSteps,
+       now_.steps > followed_at_.steps + kLapseStepsMin + kLapseIntervals * interval &&
+           now_.seconds >
+               followed_at_.seconds + kLapseSecondsMin + kLapsePatiences * context.Patience(),
+       &has_told_of_no_steps_);
+
+  const double drops_max = kDropsOfSegmentMax * layout_.count();
+  drops_ = std::clamp(drops_ + settled - entered - kDropsOfEntry * entered, 0.0, 2 * drops_max);
+  if (drops_ == 0 || drops_ > drops_max) Tell(Lapse::kDropped, drops_ > 0, &has_told_of_drops_);
+}
+
+// They are spread evenly over the trained weights.
+void FollowWatch::ChooseProbes(const Weights& weights) {
+  std::vector<Probe> all;
+  uint64_t parameters = 0;
+  for (uint32_t segment = 0; segment < layout_.count(); ++segment) {
+    for (const Piece& piece : layout_.segments[segment].pieces) {
+      if (!IsTrained(piece, weights) || piece.size() < kProbeValuesMin) continue;
+      all.push_back({segment, &piece});
+      parameters += piece.size();
+    }
+  }
+  uint64_t passed = 0;
+  for (const Probe& probe : all) {
+    passed += probe.piece->size();
+    if (2 * kProbes * passed > (2 * probes_.size() + 1) * parameters) probes_.push_back(probe);
+  }
+}
+
+Status FollowWatch::BeforeChanges(GlobalModel& model, const Weights& weights, const Loads& loads,
+                                  Passes* passes) {
+  if (model.changes().empty() && !has_probes_) return {};
+  if (!std::exchange(has_probes_, true)) ChooseProbes(weights);
+  const auto changes = [&](const Probe& probe) {
+    return model.changes().contains(probe.segment) && !loads.Holds(*probe.piece);
+  };
+  std::vector<Probe*> due;
+  for (Probe& probe : probes_) {
+    if (probe.samples.empty() ? changes(probe) && now_.steps >= probe.due_at
+                              : now_.steps > probe.sampled_at)
+      due.push_back(&probe);
+  }
+  if (Status status = Sample(due, passes); !status.ok()) return status;
+  for (Probe& probe : probes_) {
+    if (probe.samples.size() == kSamplesOfLook) Judge(&probe);
+    if (probe.samples.size() > 1 && changes(probe)) probe.samples.clear();  // that spoils the look
+  }
+  return {};
+}
+
+Status FollowWatch::AfterChanges(Passes* passes) {
+  std::vector<Probe*> due;
+  for (Probe& probe : probes_) {
+    if (probe.samples.size() == 1) due.push_back(&probe);
+  }
+  return Sample(due, passes);
+}
+
+Status FollowWatch::Sample(const std::vector<Probe*>& probes, Passes* passes) const {
+  std::vector<const Piece*> pieces(probes.size());
+  std::ranges::transform(probes, pieces.begin(), &Probe::piece);
+  std::vector<std::vector<float>> samples;
+  if (Status status = passes->Sample(pieces, &samples); !status.ok()) return status;
+  for (size_t k = 0; k < probes.size(); ++k) {
+    probes[k]->samples.push_back(std::move(samples[k]));
+    probes[k]->sampled_at = now_.steps;
+  }
+  return {};
+}
+
+// Half of a model may be a copy of the other half that the script renews in each step.
+void FollowWatch::Judge(Probe* probe) {
+  probe->undone = IsUndone(std::exchange(probe->samples, {})) ? probe->undone + 1 : 0;
+  if (probe->undone == 0 || probe->undone > kUndoneTimes)
+    probe->due_at = now_.steps + kRestSteps + kRestIntervals * interval_;
+  const size_t count =
+      std::ranges::count_if(probes_, [](const Probe& each) { return each.undone >= kUndoneTimes; });
+  if (count == 0 || 2 * count > probes_.size())
+    Tell(Lapse::kUndone, count != 0, &has_told_of_undoing_);
+}
+
+void FollowWatch::Tell(Lapse lapse, bool holds, bool* is_told) {
+  if (!std::exchange(*is_told, holds) && holds) news_ = lapse;
+}
+
+}  // namespace weightmesh::client::global

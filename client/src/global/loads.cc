@@ -1,0 +1,119 @@
+// Measures on samples how far a load has moved each tensor.
+#include "client/src/global/loads.h"
+
+#include <cmath>
+#include <map>
+#include <utility>
+
+#include "client/src/weights/code_kernels.h"
+
+namespace weightmesh::client::global {
+namespace {
+
+// A reset moves a tensor at least so many times as far as its typical update does.
+constexpr double kResetFactor = 2;
+
+// Without a load, x is g before its pending steps, plus the last update if x has not given that up,
+// plus the training since. Each of these terms has a sign, and the codes of its pieces.
+using Terms = std::vector<std::pair<float, std::vector<PieceCode>>>;
+
+Terms KnownTerms(Protocol& protocol, uint32_t segment) {
+  GlobalModel& model = protocol.context().model;
+  const Segment& shape = model.layout().segments[segment];
+  Terms terms;
+  if (const Message* update = protocol.updates().Find(segment))
+    terms.emplace_back(1, PiecesOf(shape, *update->code));
+  const auto found = model.changes().find(segment);
+  if (found == model.changes().end()) return terms;
+  for (const SharedCode& step : found->second.steps) terms.emplace_back(-1, PiecesOf(shape, *step));
+  if (found->second.own != nullptr) terms.emplace_back(1, PiecesOf(shape, *found->second.own));
+  return terms;
+}
+
+// The sum of squares of what `sample` has beyond g and the terms, in piece `k` of the segment.
+double Unexplained(std::vector<float> sample, const float* global, const Terms& terms, size_t k) {
+  std::vector<float> values(sample.size());
+  for (size_t i = 0; i < sample.size(); ++i) sample[i] -= global[i];
+  for (const auto& [sign, codes] : terms) {
+    BestCodeKernels().decode(codes[k].data, values.size(), values.data());
+    for (size_t i = 0; i < sample.size(); ++i) sample[i] -= sign * values[i];
+  }
+  return BestCodeKernels().sum_of_squares(sample.data(), sample.size());
+}
+
+}  // namespace
+
+void Loads::Note(const uint8_t* tensors) {
+  for (uint32_t segment = 0; segment < layout_.count(); ++segment) {
+    for (const Piece& piece : layout_.segments[segment].pieces) {
+      if (tensors != nullptr && tensors[piece.tensor] == 0) continue;
+      pieces_[piece.number].is_new = true;
+      unjudged_.insert(segment);
+    }
+  }
+}
+
+Status Loads::Judge(Protocol& protocol, const Weights& weights, const Typical& typical,
+                    Passes* passes) {
+  const std::set<uint32_t> segments = std::exchange(unjudged_, {});
+  // Of two resets in a row the second has to show in its update. Otherwise a script that loads in
+  // each step might never get a step again.
+  const auto is_measured = [&](const Piece& piece) {
+    const State& state = pieces_[piece.number];
+    return state.is_new && !state.was_reset && IsTrained(piece, weights);
+  };
+  std::vector<const Piece*> measured;
+  for (const uint32_t segment : segments) {
+    for (const Piece& piece : layout_.segments[segment].pieces) {
+      if (is_measured(piece)) measured.push_back(&piece);
+    }
+  }
+  std::vector<std::vector<float>> samples;
+  if (Status status = passes->Sample(measured, &samples); !status.ok()) return status;
+
+  std::map<uint32_t, double> excess;  // by tensor, as a sum of squares
+  auto sample = samples.begin();
+  for (const uint32_t segment : segments) {
+    const Terms terms = KnownTerms(protocol, segment);
+    const std::vector<Piece>& pieces = layout_.segments[segment].pieces;
+    for (size_t k = 0; k < pieces.size(); ++k) {
+      if (!is_measured(pieces[k])) continue;
+      const double limit = std::pow(kResetFactor * typical(segment, pieces[k]), 2) *
+                           static_cast<double>(sample->size());
+      const float* const global = &protocol.context().model.ValuesOf(segment)[pieces[k].first];
+      excess[pieces[k].tensor] += Unexplained(std::move(*sample++), global, terms, k) - limit;
+    }
+  }
+  std::erase_if(excess, [](const auto& each) { return each.second <= 0; });
+
+  const bool is_meeting = protocol.meeting().state() != Meeting::State::kNone;
+  for (const uint32_t segment : segments) {
+    for (const Piece& piece : layout_.segments[segment].pieces) {
+      State& state = pieces_[piece.number];
+      if (!std::exchange(state.is_new, false)) continue;
+      // Statistics and untrained tensors have no typical move, and go with the trained ones.
+      const bool is_reset =
+          IsTrained(piece, weights) ? excess.contains(piece.tensor) : !excess.empty();
+      state.kind = std::max(state.kind, is_reset     ? Kind::kReset
+                                        : is_meeting ? Kind::kFinal
+                                                     : Kind::kSmall);
+    }
+  }
+  return {};
+}
+
+void Loads::Sent(uint32_t segment) {
+  for (const Piece& piece : layout_.segments[segment].pieces)
+    pieces_[piece.number] = {.was_reset = IsReset(piece)};
+}
+
+void Loads::Clear(uint32_t segment) {
+  for (const Piece& piece : layout_.segments[segment].pieces) pieces_[piece.number] = {};
+}
+
+bool Loads::MayHoldReset() const {
+  return std::ranges::any_of(
+      pieces_, [](const State& state) { return state.is_new || state.kind >= Kind::kFinal; });
+}
+
+}  // namespace weightmesh::client::global

@@ -1,0 +1,174 @@
+// Accounts for every update of a global model. WEIGHTMESH_GLOBAL_SEEDS sets the number of seeds.
+#include <gtest/gtest.h>
+
+#include <deque>
+#include <numeric>
+#include <set>
+
+#include "tests/sim/world/global_world.h"
+#include "tests/testing/environment.h"
+
+namespace weightmesh::client::global::books_test {
+namespace {
+
+constexpr uint32_t kReplicasMax = 32;
+
+// In each step replica i adds 1 to weight i of every segment, and the outer step is the plain mean.
+// So an update shows whose steps it has, and the model shows which updates it has.
+class Audit {
+ public:
+  explicit Audit(GlobalWorld* world) : world_(*world) {
+    start_.resize(world_.layout.parameters);
+    std::iota(start_.begin(), start_.end(), 1.0F);  // equal extremes would look like a clamp
+    for (float& weight : start_) weight = 100 + weight / 128;
+    for (auto& [id, replica] : world_.replicas) {
+      std::ranges::copy(start_, replica.x.begin());
+      (void)replica.updater.Found(replica.weights(), 0);
+    }
+    world_.terms.bits = 32;
+    world_.terms.given = GivenStep{};
+    world_.learn = [this](PeerId id, std::vector<float>& x) {
+      ++trained_[id];
+      for (const Segment& segment : world_.layout.segments) ++x[segment.first + id];
+    };
+    world_.advanced = [this](PeerId id) { NoteUpdates(id); };
+  }
+
+  // Ends the run with a consensus. Returns the updates that its replicas report as dropped.
+  uint64_t Close() {
+    EXPECT_EQ(world_.Meet(), world_.replicas.size());
+    std::map<PeerId, uint64_t> found;
+    for (uint32_t k = 0; k < world_.layout.count(); ++k) CheckSegment(k, &found);
+    uint64_t all_dropped = 0;
+    for (auto& [id, replica] : world_.replicas) {
+      EXPECT_TRUE(replica.x == world_.replicas.begin()->second.x) << id;
+      const uint64_t dropped = replica.protocol.context().counts.dropped_updates;
+      EXPECT_EQ(found[id] + dropped, made_[id]) << "updates of replica " << id;
+      EXPECT_EQ(sent_steps_[id], trained_[id] * world_.layout.count()) << id;
+      all_dropped += dropped;
+    }
+    return all_dropped;
+  }
+
+ private:
+  struct Update {
+    PeerId sender = 0;
+    std::vector<float> values;  // by replica
+  };
+  using Name = std::tuple<uint32_t, uint32_t, uint32_t>;
+  static Name NameOf(uint32_t segment, const Tag& tag) { return {segment, tag.sender, tag.number}; }
+
+  void NoteUpdates(PeerId id) {
+    for (uint32_t k = 0; k < world_.layout.count(); ++k) {
+      const Message* const update = world_.replicas.at(id).protocol.updates().Find(k);
+      if (update == nullptr || updates_.contains(NameOf(k, update->tags[0]))) continue;
+      const Segment& segment = world_.layout.segments[k];
+      std::vector<float> values = DecodeSegment(segment, *update->code);
+      values.resize(kReplicasMax);
+      ++made_[id];
+      sent_steps_[id] += update->steps;
+      // Only the difference from a branch that has lost may hold more than the sender's new steps.
+      const bool is_merge = (PiecesOf(segment, *update->code)[0].flags() & kTrusted) != 0;
+      EXPECT_TRUE(is_merge || update->tags[0].count == 1);
+      for (PeerId i = 0; !is_merge && i < kReplicasMax; ++i)
+        EXPECT_NEAR(values[i], i == id ? update->steps : 0, 0.05) << i << " in one of " << id;
+      updates_[NameOf(k, update->tags[0])] = {id, std::move(values)};
+    }
+  }
+
+  // Replays the steps that have led to the segment's last version.
+  void CheckSegment(uint32_t k, std::map<PeerId, uint64_t>* all_found) {
+    GlobalWorld::Replica& first = world_.replicas.begin()->second;
+    std::deque<GlobalWorld::Step> steps;
+    for (uint64_t id = first.model.VersionOf(k).id; world_.steps.contains({k, id});
+         id = steps.front().message.version.id)
+      steps.push_front(world_.steps.at({k, id}));
+    std::vector<double> sums(kReplicasMax);
+    std::set<Name> seen;
+    std::map<PeerId, uint32_t> found;
+    for (const auto& [step, replicas] : steps) {
+      const size_t count =
+          std::max<size_t>(step.tags.size() - std::ranges::count(step.tags, 0, &Tag::count),
+                           step.meeting != 0 ? 0 : replicas);
+      for (const Tag& tag : step.tags) {
+        EXPECT_TRUE(seen.insert(NameOf(k, tag)).second) << "an update counts twice";
+        if (tag.count == 0) continue;
+        const Update& update = updates_.at(NameOf(k, tag));
+        found[update.sender] = std::max(found[update.sender] + 1, tag.count);
+        for (PeerId i = 0; i < kReplicasMax; ++i)
+          sums[i] += update.values[i] / static_cast<double>(count);
+      }
+    }
+    for (const auto& [id, count] : found) (*all_found)[id] += count;
+    const uint64_t offset = world_.layout.segments[k].first;
+    for (PeerId i = 0; i < kReplicasMax; ++i)
+      EXPECT_NEAR(first.x[offset + i] - start_[offset + i], sums[i], 0.05) << "weight " << i;
+  }
+
+  GlobalWorld& world_;
+  std::vector<float> start_;
+  std::map<Name, Update> updates_;
+  std::map<PeerId, uint64_t> trained_;     // steps
+  std::map<PeerId, uint64_t> sent_steps_;  // summed over the segments
+  std::map<PeerId, uint64_t> made_;        // updates
+};
+
+TEST(SimGlobalBooks, AfterAnyFaultsEachUpdateIsInTheModelOnceOrCountsAsDropped) {
+  for (uint64_t k = 0; k < FromEnvironment("WEIGHTMESH_GLOBAL_SEEDS", 30) && !HasFailure(); ++k) {
+    const uint64_t seed = TestSeed() + k;
+    SCOPED_TRACE("WEIGHTMESH_TEST_SEED=" + std::to_string(seed));
+    const std::vector<uint64_t> sites[] = {{0}, {1, 2}, {0}, {1, 2, 1, 0, 3, 2}};
+    GlobalWorld world(2 + seed % 7 + seed % 2 * 3, seed, 2048, sites[seed % 4]);
+    Audit audit(&world);
+    for (int fault = 0; fault < 6; ++fault) {
+      world.RunFor(1 + 10 * world.Uniform());
+      world.Disturb();
+    }
+    world.faults = 0;
+    world.RunFor(40);
+    audit.Close();
+  }
+}
+
+TEST(SimGlobalBooks, LostParcelsAndJoinsCostNoUpdate) {
+  for (const uint64_t site : {0, 1}) {
+    GlobalWorld world(6, TestSeed(), 2048, {site, 2 * site});
+    Audit audit(&world);
+    world.faults = 0.02;
+    world.RunFor(20);
+    world.Add(/*joins=*/true);
+    world.RunFor(20);
+    world.faults = 0;
+    EXPECT_EQ(audit.Close(), 0);
+    EXPECT_TRUE(world.lapses.empty());
+  }
+}
+
+// The link carries a rounded model in 15 exchanges, or in 100.
+TEST(SimGlobalBooks, LateUpdatesEnterAndVeryLateOnesAreDroppedOpenly) {
+  for (const uint64_t site : {0, 1}) {
+    for (const bool is_very_late : {false, true}) {
+      GlobalWorld world(5, TestSeed(), 1 << 14, {site, 2 * site});
+      Audit audit(&world);
+      GlobalWorld::Replica& slow = world.replicas.at(1);
+      slow.protocol.updates().CountAllAsLate();
+      world.RunFor(0.15);
+      slow.downlink_rate = is_very_late ? 400 : 3000;
+      world.RunFor(150);
+      const Counts counts = slow.protocol.context().counts;
+      world.RunFor(200);
+      const Counts& now = slow.protocol.context().counts;
+      EXPECT_GT(now.settled_updates, counts.settled_updates + 15);
+      EXPECT_EQ(is_very_late ? now.updates - counts.updates
+                             : now.dropped_updates - counts.dropped_updates,
+                0);
+      EXPECT_EQ(world.lapses.contains({1, Lapse::kDropped}), is_very_late);
+      slow.downlink_rate = INFINITY;
+      world.RunFor(20);
+      EXPECT_EQ(audit.Close(), now.dropped_updates) << "the others lose none";
+    }
+  }
+}
+
+}  // namespace
+}  // namespace weightmesh::client::global::books_test

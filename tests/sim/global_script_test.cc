@@ -1,0 +1,142 @@
+// What a script does to the weights of a global model besides training them: it loads others,
+// overwrites them, or changes the learning rate.
+#include <gtest/gtest.h>
+
+#include <numeric>
+
+#include "tests/sim/world/global_world.h"
+
+namespace weightmesh::client::global::script_test {
+namespace {
+
+constexpr std::array<uint8_t, 2> kSecondTensor = {0, 1};
+
+// A step adds 1 on average. The noise gives the outer step its momentum.
+void AddNoisyStep(GlobalWorld* world, std::span<float> x, float mean = 1) {
+  for (float& weight : x) weight += mean + static_cast<float>(16 * (world->Uniform() - 0.5));
+}
+
+double MeanOf(std::span<const float> values) {
+  return std::reduce(values.begin(), values.end(), 0.0) / static_cast<double>(values.size());
+}
+
+// After a consensus.
+std::span<const float> EndOf(GlobalWorld* world) {
+  EXPECT_EQ(world->Meet(), world->replicas.size());
+  return world->replicas.begin()->second.x;
+}
+
+TEST(SimGlobalScript, WeightsThatAllReplicasSetStay) {
+  for (const uint64_t site : {0, 1}) {
+    GlobalWorld world(4, 1, 4096, {site, 2 * site});
+    world.RunFor(10);
+    for (auto& [id, replica] : world.replicas) {
+      std::ranges::fill(replica.x, -5000);
+      replica.updater.NoteSet();
+    }
+    world.RunFor(4);
+    for (const float weight : EndOf(&world)) ASSERT_NEAR(weight, -4980, 3);
+  }
+}
+
+// Replica 1 may have a slow link, or skip the step of the rollback, as a slow trainer does.
+TEST(SimGlobalScript, NothingThatARollbackDiscardsComesBack) {
+  enum class Odd : uint8_t { kNone, kLate, kSkips };
+  for (const uint64_t site : {0, 1}) {
+    for (const Odd odd : {Odd::kNone, Odd::kLate, Odd::kSkips}) {
+      SCOPED_TRACE(testing::Message() << "site " << site << ", " << static_cast<int>(odd));
+      GlobalWorld world(5, 1, 1 << 14, {site, 2 * site}, /*tensors=*/2);
+      if (odd != Odd::kNone) world.replicas.at(1).delay = 2;
+      world.learn = [&](PeerId id, std::vector<float>& x) {
+        const std::span<float> second = std::span(x).last(x.size() / 2);
+        if (world.step == 200 && (id != 1 || odd != Odd::kSkips)) {
+          std::ranges::fill(second, 1);
+          world.replicas.at(id).updater.NoteSet(kSecondTensor.data());
+        }
+        AddNoisyStep(&world, std::span(x).first(x.size() / 2));
+        AddNoisyStep(&world, second, world.step < 200 ? 1 : 0);
+      };
+      world.RunFor(70);
+      const std::span<const float> x = EndOf(&world);
+      EXPECT_NEAR(MeanOf(x.last(x.size() / 2)), 1, 4);
+      EXPECT_GT(MeanOf(x.first(x.size() / 2)), 2 * 350) << "the other tensor keeps its momentum";
+    }
+  }
+}
+
+TEST(SimGlobalScript, ALoadThatLeavesTheWeightsNearlyAsTheyWereChangesNothing) {
+  const auto progress = [](uint64_t every, const uint8_t* tensors) {
+    GlobalWorld world(4, 1, 4096, {0}, /*tensors=*/2);
+    world.learn = [&](PeerId id, std::vector<float>& x) {
+      AddNoisyStep(&world, x);
+      if (world.step % every == 0) world.replicas.at(id).updater.NoteSet(tensors);
+    };
+    world.RunFor(40);
+    EXPECT_TRUE(world.lapses.empty());
+    // The model follows before any consensus.
+    return MeanOf(world.replicas.at(1).x) / static_cast<double>(world.step);
+  };
+  const double without = progress(UINT64_MAX, nullptr);
+  EXPECT_GT(without, 2);
+  for (const uint64_t every : {1, 5, 50}) {
+    EXPECT_NEAR(progress(every, nullptr), without, 0.05 * without) << every;
+    EXPECT_NEAR(progress(every, kSecondTensor.data()), without, 0.05 * without) << every;
+  }
+}
+
+TEST(SimGlobalScript, AReplicaThatOverwritesItsWeightsIsToldAndNoOtherIs) {
+  for (const bool loads : {false, true}) {
+    GlobalWorld world(4, 1);
+    std::vector<float> masters(4096, 1);
+    world.learn = [&](PeerId id, std::vector<float>& x) {
+      AddNoisyStep(&world, id == 1 ? masters : x);
+      if (id == 1) std::ranges::copy(masters, x.begin());
+      if (id == 1 && loads) world.replicas.at(id).updater.NoteSet();
+    };
+    world.RunFor(loads ? 24 : 16);
+    EXPECT_EQ(world.lapses, (decltype(world.lapses){{1, Lapse::kUndone}})) << loads;
+  }
+}
+
+// Its every step takes back as much as the mean with an idle replica has changed.
+TEST(SimGlobalScript, AReplicaThatPullsItsOwnWayIsNotTold) {
+  GlobalWorld world(2, 1);
+  world.learn = [](PeerId id, std::vector<float>& x) {
+    for (float& weight : x) weight += id == 1 ? 1 : 0;
+  };
+  world.RunFor(60);
+  EXPECT_TRUE(world.lapses.empty());
+}
+
+TEST(SimGlobalScript, AReplicaThatHearsNothingOfTheOthersIsTold) {
+  GlobalWorld world(4, 1);
+  world.RunFor(5);
+  world.replicas.at(1).downlink_rate = 1e-3;
+  world.replicas.at(1).side = 1;  // and no daemon tells of it
+  world.RunFor(60);
+  EXPECT_EQ(world.lapses, (decltype(world.lapses){{1, Lapse::kNoSteps}}));
+}
+
+// The rate falls a thousandfold, and returns. The library has seen its peak, or is told the rate.
+TEST(SimGlobalScript, AWarmRestartIsNoBadBatch) {
+  for (const bool is_told : {false, true}) {
+    GlobalWorld world(2, 1, 1024);
+    const auto rate = [&] {
+      return world.step >= 2400 ? 1
+             : is_told          ? 1e-3
+                                : std::pow(1e-3, static_cast<double>(world.step) / 2400);
+    };
+    world.learn = [&](PeerId, std::vector<float>& x) {
+      world.terms.learning_rate = is_told ? rate() : 0;
+      for (float& weight : x) weight += static_cast<float>(rate());
+    };
+    world.RunFor(479.9);
+    const double before = MeanOf(world.replicas.at(1).x);
+    world.RunFor(4);
+    EXPECT_NEAR(MeanOf(EndOf(&world)) - before, 20, 1.1) << is_told;
+    EXPECT_EQ(world.anomalies, 0) << is_told;
+  }
+}
+
+}  // namespace
+}  // namespace weightmesh::client::global::script_test
