@@ -16,6 +16,7 @@ fuzz_target(attach_reply weightmesh_client_objects weightmesh_core)
 fuzz_target(attach_request weightmesh_edges)
 fuzz_target(control_page weightmesh_mem)
 fuzz_target(frames weightmesh_transport)
+fuzz_target(parcels weightmesh_client_objects weightmesh_core)
 fuzz_target(stream_frames weightmesh_transport)
 
 if(NOT WEIGHTMESH_CORE_ONLY)

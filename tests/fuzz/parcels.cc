@@ -1,0 +1,178 @@
+// Fuzz target: other replicas send arbitrary parcels to the protocol of a global model, while its
+// trainer steps, loads weights and meets them.
+//
+// The input is a list of steps: each has a byte for its kind, and then its values. A parcel is raw
+// bytes with a right checksum, or a message whose small numbers often name what the replica has.
+#define XXH_INLINE_ALL
+#include <xxhash.h>
+
+#include <cstdlib>
+#include <vector>
+
+#include "client/src/global/updater.h"
+#include "client/src/weights/host_coder.h"
+#include "tests/fuzz/input.h"
+
+namespace weightmesh::fuzz {
+namespace {
+
+namespace global = client::global;
+
+constexpr int kParcelStepsMax = 200;
+constexpr uint32_t kOwnSender = 1;
+
+class Parcels {
+ public:
+  explicit Parcels(Input* input) : input_(*input) { (void)updater_.Found(weights_, 0); }
+
+  void Run() {
+    SetRoster(0b111);
+    for (int step = 0; step < kParcelStepsMax && !input_.AtEnd(); ++step) {
+      One();
+      while (std::optional<global::Reduction> reduction = protocol_.TakeReduction()) {
+        reduction->Compute();
+        protocol_.Finish(&*reduction);
+      }
+      // Whatever it has heard, the replica sends only what fits a slot, and what others can read.
+      while (const auto taken = protocol_.TakeParcel(0, {1, [](auto) { return 4096; }})) {
+        if (!ReadParcel(Write(taken->second), 0, layout_).has_value()) std::abort();
+        protocol_.Sent(0);
+      }
+    }
+  }
+
+ private:
+  void One() {
+    switch (input_.Byte() % 10) {
+      case 0: {
+        const std::string body = input_.Bytes(input_.Byte());
+        std::vector<uint8_t> bytes(sizeof(uint64_t));
+        bytes.insert(bytes.end(), body.begin(), body.end());
+        return Receive(std::move(bytes));
+      }
+      case 1: {
+        std::vector<uint8_t> bytes = Write({false, {AnyMessage()}});
+        const size_t place = input_.Take<uint16_t>() % bytes.size();
+        bytes[place] = input_.Byte();
+        return Receive(std::move(bytes));
+      }
+      case 2:
+      case 3:
+      case 4:
+        return Receive(Write({input_.Byte() % 8 == 7, {AnyMessage()}}));
+      case 5:
+        for (int tick = input_.Byte() % 32; tick >= 0; --tick) protocol_.SetTime(now_ += 0.5);
+        return;
+      case 6:
+        return SetRoster(input_.Byte());
+      case 7:
+        return updater_.NoteSet();
+      case 8:
+        if (protocol_.meeting().state() == global::Meeting::State::kNone)
+          return updater_.BeginMeeting(1 + input_.Byte() % 2, 2, false, protocol_);
+        Advance();
+        return updater_.EndMeeting(protocol_);
+      default:
+        for (float& weight : x_) weight += 0.01F;
+        updater_.BeginStep({.step = ++step_, .step_seconds = 0.1}, protocol_);
+        return Advance();
+    }
+  }
+
+  void Advance() {
+    global::Progress progress;
+    (void)updater_.Advance(protocol_, weights_, &progress);
+  }
+
+  // The low bits say who is there, and the next ones who is in another site.
+  void SetRoster(uint8_t bits) {
+    std::vector<mail::Member> members;
+    for (uint64_t id = 1; id <= 4; ++id) {
+      if ((bits >> (id - 1) & 1) != 0) members.push_back({id, 1U + (bits >> (id + 3) & 1U)});
+    }
+    protocol_.SetRoster(members);
+  }
+
+  uint64_t Near(uint64_t known) {
+    const uint8_t choice = input_.Byte();
+    return choice == 255 ? input_.Take<uint64_t>() : choice < 128 ? known : known + choice % 8 - 3;
+  }
+
+  global::Message AnyMessage() {
+    using Kind = global::Message::Kind;
+    global::Message message;
+    message.kind = static_cast<Kind>(input_.Byte() % 7);
+    message.flags = input_.Byte();
+    message.segment = input_.Byte() % layout_.count();
+    const global::Segment& segment = layout_.segments[message.segment];
+    global::Record record = model_.RecordOf(message.segment);
+    message.version = {Near(record.version.training), Near(record.version.id), Near(step_)};
+    message.step = Near(step_), message.steps = Near(3), message.meeting = Near(0);
+    message.detail = Near(2), message.since = Near(record.version.training);
+    for (int count = input_.Byte() % 4 == 3 ? 2 : 1; count > 0; --count) {
+      message.tags.push_back(
+          {kOwnSender + input_.Byte() % 4U, input_.Byte(), static_cast<uint32_t>(Near(1))});
+      if (message.flags >= 128) message.senders.push_back(input_.Byte() % 5);
+    }
+    message.weight = Near(1);
+    message.spreads.assign(segment.pieces.size(), static_cast<float>(input_.Byte()));
+    if (message.kind == Kind::kCopy) {
+      record.origin = Near(record.origin), record.meeting = message.meeting;
+      if (input_.Byte() % 2 != 0) record.senders.clear();
+      record.Add(message.tags);
+      message.record = std::make_shared<global::Record>(record);
+    } else if (message.kind != Kind::kUpdate && message.kind != Kind::kStep) {
+      return message;
+    }
+    auto code = std::make_shared<global::Code>();
+    for (const global::Piece& piece : segment.pieces) {
+      constexpr uint32_t kBits[] = {0, 2, 4, 8, 32};
+      const uint32_t bits = kBits[input_.Byte() % 5];
+      const size_t offset = AddPiece(piece, bits, input_.Byte(), 0, code.get());
+      std::fill(code->begin() + static_cast<ptrdiff_t>(offset) + 2, code->end(), input_.Byte());
+    }
+    message.code = std::move(code);
+    return message;
+  }
+
+  std::vector<uint8_t> Write(const global::Parcel& parcel) const {
+    size_t size = global::kParcelHeaderBytes;
+    for (const global::Message& message : parcel.messages) size += BytesMax(message);
+    if (size > ParcelBytesMax(layout_)) std::abort();
+    std::vector<uint8_t> bytes(size);
+    bytes.resize(WriteParcel(parcel, 0, bytes));
+    return bytes;
+  }
+
+  void Receive(std::vector<uint8_t> bytes) {
+    const uint64_t checksum =
+        XXH3_64bits_withSeed(bytes.data() + sizeof checksum, bytes.size() - sizeof checksum, 0);
+    std::memcpy(bytes.data(), &checksum, sizeof checksum);
+    if (const auto parcel = ReadParcel(bytes, 0, layout_))
+      protocol_.Receive(1 + input_.Byte() % 5, *parcel);
+  }
+
+  Input& input_;
+  // A matrix, a vector, a tiny one and a running statistic.
+  const global::Layout layout_{
+      std::vector<global::TensorShape>{{384, 16}, {700}, {3}, {8, 8, true}}, 3};
+  std::vector<float> x_ = std::vector<float>(layout_.parameters, 1);
+  float* const tensors_[4] = {x_.data(), &x_[384], &x_[1084], &x_[1087]};
+  const client::Weights weights_ = {tensors_};
+  client::MixPool pool_{1};
+  client::HostCoder coder_{&pool_};
+  global::GlobalModel model_{&layout_};
+  global::Updater updater_{&model_, {&coder_}};
+  global::Protocol protocol_{&model_, 1, kOwnSender};
+  double now_ = 0;
+  uint64_t step_ = 0;
+};
+
+}  // namespace
+}  // namespace weightmesh::fuzz
+
+extern "C" int LLVMFuzzerTestOneInput(const uint8_t* data, size_t size) {
+  weightmesh::fuzz::Input input(data, size);
+  weightmesh::fuzz::Parcels(&input).Run();
+  return 0;
+}
