@@ -96,7 +96,7 @@ class KeeperWithTorch(GroupsTest):
     def test_a_copy_keeps_its_values_and_its_ties(self):
         model = torch.nn.Sequential(*[torch.nn.Linear(4, 4)] * 2)
         with self.mesh(model, "r") as mesh:
-            write = mesh._saver.copy_own(self.path, None, in_step=False)
+            write = mesh._saver.copy_own(self.path, None, in_step=False, is_global=True)
             model[0].bias.data.zero_()
             write()
         found = torch.load(self.path)["model"]

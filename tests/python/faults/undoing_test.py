@@ -55,7 +55,7 @@ def judge(script, folder, reports):
         # Its own minute ends before that of the others, who wait for a sleeper.
         may_fail = script.playing("sleeps_past_the_end")
         assert reports[k].agreed or may_fail, "the replica that has waited lacks the run's model"
-        if len(steady) + 1 == len(script.roles) and script.options.get("local_steps") != "auto":
+        if len(steady) + 1 == len(script.roles):
             for report in steady:
                 assert report.fall < 0.15 * least, f"the wait has cost {report.fall} of {least}"
                 assert any(f"r{k} waits" in line for line in report.warnings), "nobody is told"

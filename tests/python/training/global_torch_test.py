@@ -9,7 +9,7 @@ from unittest import mock
 
 import torch
 
-from meshes import MeshTest
+from meshes import MeshTest, in_threads
 
 AUTO = {"local_steps": "auto", "start_step": 0}
 HALVES = torch.bfloat16, torch.float16
@@ -138,6 +138,95 @@ class Unanswered(GlobalTest):
         with self.mesh(model, "r", checkpoint=path, checkpoint_every=0, **AUTO) as mesh:
             self.steps(mesh, 1, lambda _: model[0].data.add_(1))
         self.assertTrue(torch.load(path)["model"]["0"].equal(model[0]))
+
+    def test_a_last_write_has_the_steps_that_are_in_no_exchange_yet(self) -> None:
+        folder, barrier = self.new_folder(), threading.Barrier(2)
+
+        def work(name: str) -> Any:
+            model, path = matrix(), folder / name
+            terms = {"checkpoint": path, "checkpoint_every": 0, "bandwidth_mbit": 1e-9, **AUTO}
+            with self.mesh(model, name, replicas_min=2, **terms) as mesh:
+                self.steps(mesh, 5, lambda _: model[0].data.add_(1))
+                mesh._keeper._await_writer()
+                timed = torch.load(path)["model"]["0"]
+                barrier.wait(60)
+            last = torch.load(path)["model"]["0"]
+            return [round(float((each - matrix()[0].data).mean())) for each in (timed, last)]
+
+        for timed, last in in_threads(work, "r0", "r1"):
+            self.assertLess(timed, 5)
+            self.assertEqual(last, 5)
+
+
+class Loads(GlobalTest):
+    def test_a_teacher_that_is_loaded_in_each_step_keeps_nobody_from_the_others(self) -> None:
+        def work(mesh: Any, model: Any) -> float:
+            student, teacher = model
+
+            def move(_: int) -> None:
+                student[0].data += 0.01 * (mesh.replica_name == "r0")
+                teacher.load_state_dict(student.state_dict())
+
+            self.steps(mesh, 200, move)
+            return float((student[0] - matrix()[0]).detach().mean())
+
+        plain = {"start_step": 0, "outer_rate": 1, "outer_momentum": 0, "frozen": True}
+        for steps, fragments in ("auto", None), (6, 3):
+            with self.subTest(steps):
+                models = [
+                    torch.nn.ModuleList([matrix(), matrix().requires_grad_(False)]) for _ in "ab"
+                ]
+                terms = {
+                    "local_steps": steps,
+                    "fragments": fragments,
+                    "local_steps_from": 0,
+                    **plain,
+                }
+                for moved in self.train(models, work, run_id=str(steps), **terms):
+                    self.assertAlmostEqual(moved, 1, delta=0.2)
+
+    def test_a_rollback_of_one_layer_stays_and_leaves_the_other_its_momentum(self) -> None:
+        def work(mesh: Any, model: Any) -> list[float]:
+            dice = torch.Generator().manual_seed(mesh.seed)
+
+            def move(step: int) -> None:
+                if step == 100:
+                    model[1].load_state_dict(matrix().state_dict())
+                for layer, mean in zip(model, (1, step < 100)):
+                    layer[0].data += 1e-4 * (mean + 5 * torch.randn(64, 64, generator=dice))
+
+            self.steps(mesh, 200, move)
+            self.assertTrue(mesh.consensus())
+            return [1e4 * float((layer[0] - matrix()[0]).detach().mean()) for layer in model]
+
+        models = [torch.nn.ModuleList([matrix(), matrix()]) for _ in range(3)]
+        kept, rolled_back = self.train(models, work, **AUTO)[0]
+        self.assertGreater(kept, 1.5 * 200)
+        self.assertAlmostEqual(rolled_back, 0, delta=10)
+
+    def test_a_rate_that_returns_to_its_peak_is_no_bad_batch(self) -> None:
+        model = matrix()
+        optimizer = torch.optim.SGD(model.parameters(), 1e-5)
+        model[0].grad = -torch.rand(64, 64)
+
+        def move(step: int) -> None:
+            optimizer.param_groups[0]["lr"] = 1e-5 if step < 50 else 1e-1
+            optimizer.step()
+
+        with self.mesh(model, "r", **AUTO) as mesh, self.assertNoLogs("weightmesh", "WARNING"):
+            self.steps(mesh, 70, move)
+        moved = (model[0] - matrix()[0]).detach()
+        torch.testing.assert_close(moved, -2.0005 * model[0].grad, atol=1e-3, rtol=0)
+
+    def test_a_script_that_overwrites_the_weights_is_told(self) -> None:
+        def work(mesh: Any, model: Any) -> None:
+            masters, dice = model[0].detach().clone(), torch.Generator().manual_seed(mesh.seed)
+            noise = lambda: 1e-3 * torch.randn(64, 64, generator=dice)  # noqa: E731
+            self.steps(mesh, 200, lambda _: model[0].data.copy_(masters.add_(noise())))
+
+        with self.assertLogs("weightmesh", "WARNING") as logs:
+            self.train([matrix(), matrix()], work, **AUTO)
+        self.assertEqual(sum("stopped following the run" in line for line in logs.output), 2)
 
 
 if __name__ == "__main__":

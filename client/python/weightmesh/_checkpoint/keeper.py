@@ -1,8 +1,10 @@
 """Keeper: decides when the file of `Mesh(checkpoint=)` is written. It lives on the Mesh's thread.
 
-Writes by the clock, after a signal and for an operator need no other replica: they hold the global
-model, or else the replica's own weights. Only an operator's stop begins with a consensus. All take
-place between two turns of the loop, where the script has stepped its schedulers, too.
+Writes by the clock, after a signal and for an operator need no other replica. While the training
+goes on they hold the global model, if there is one. A last write holds the replica's own weights,
+which also have the steps that are in no exchange yet. Only an operator's stop begins with a
+consensus. All take place between two turns of the loop, where the script has stepped its
+schedulers, too.
 """
 
 from __future__ import annotations
@@ -124,6 +126,7 @@ class Keeper(NoKeeper):
         self._writer: threading.Thread | None = None
         self._error: Exception | None = None  # of the last write
         self._depth = 0  # of `busy`
+        self._lacks_local_steps = False  # the last write was of the global model
         self._steps_in_turn = 0
         self._awaits_step = False  # the training goes on outside a loop
         self._ends_by = 0  # the signal that has cut the training short
@@ -166,7 +169,7 @@ class Keeper(NoKeeper):
         if is_epoch and self._is_open():
             number, is_due, _ = self._ask_ranks(_AT_RISK_SECONDS)
             if number or is_due or self._is_interrupted:
-                self._write(in_step=False)
+                self._write(in_step=False, is_last=bool(number or self._is_interrupted))
                 self._saved = None  # the work that follows may change any state
 
     def at_end(self, agree: Callable[[], bool], is_sure: bool) -> None:
@@ -197,6 +200,7 @@ class Keeper(NoKeeper):
         yield
         if os.path.realpath(path) == os.path.realpath(self._terms.path):
             self._written_at, self._saved, self._error = monotonic(), self._saver.progress(), None
+            self._lacks_local_steps = False
 
     def close(self) -> None:
         if not self._is_open():
@@ -295,9 +299,9 @@ class Keeper(NoKeeper):
             self._interrupt(in_step)
         elif self._is_asked:
             self._saved = None  # the file may be gone, or not be this replica's
-            self._write(in_step)
+            self._write(in_step, is_last=False)
         elif is_due and not self._is_writing():
-            self._write(in_step)
+            self._write(in_step, is_last=False)
 
     def _stop(self, in_step: bool) -> None:
         """Returns only if the write has failed, because an exit would then lose the training."""
@@ -372,20 +376,21 @@ class Keeper(NoKeeper):
         else:
             signals.act_if_idle()
 
-    def _write(self, in_step: bool) -> None:
-        """Copies the replica's own model, and writes it meanwhile. In a group no rank waits for
-        another. Under FSDP2 all ranks write together, before this returns."""
+    def _write(self, in_step: bool, is_last: bool = True) -> None:
+        """Copies the model, and writes it meanwhile. In a group no rank waits for another. Under
+        FSDP2 all ranks write together, before this returns. `is_last`: the training may end."""
         self._await_writer()
         self._written_at = monotonic()
-        if not self._has_news():
+        if not self._has_news() and not (is_last and self._lacks_local_steps):
             return
         self._saved = self._saver.progress()
+        self._lacks_local_steps = not is_last and bool(self._replica.options.has_global_model)
         self._answers = 0 if self._request.stops else self._request.ticket  # a stop needs the mean
         if self._weights.holders.rank > 0:
             self._error = None
             return
         with self._noting_failure():
-            write = self._saver.copy_own(self._terms.path, self._terms.frozen, in_step)
+            write = self._saver.copy_own(self._terms.path, self._terms.frozen, in_step, not is_last)
             # A second Ctrl-C can end a write only on the main thread.
             if self._weights.shard is not None or signals.interrupt.is_saving:
                 return self._run(write)
@@ -399,9 +404,10 @@ class Keeper(NoKeeper):
     def _write_now(self, agreed: bool, in_step: bool) -> None:
         """All ranks call it, and it returns when the file is complete. That answers any request."""
         self._written_at, self._saved = monotonic(), self._saver.progress()
+        self._lacks_local_steps = False
         with self._noting_failure():
             path, frozen = self._terms.path, self._terms.frozen
-            self._saver.save(path, frozen, agreed, is_asked=False, in_step=in_step)
+            self._saver.save(path, frozen, agreed, is_asked=False, wants_own=True, in_step=in_step)
             self._error = None
         self._answers = self._replica.poll_request().ticket
         self._report()

@@ -95,14 +95,16 @@ class Saver:
         is_global = not (agreed or wants_own) and self._training.is_untouched()
         on_first(lambda: self._write(path, state, is_asked, is_global))
 
-    def copy_own(self, path: str, frozen: bool | None, in_step: bool) -> Callable[[], None]:
-        """Returns the write of the global model, or else of the replica's own. Of a group only
-        rank 0 calls this. Except under FSDP2, another thread may write during the training."""
+    def copy_own(
+        self, path: str, frozen: bool | None, in_step: bool, is_global: bool
+    ) -> Callable[[], None]:
+        """Returns the write of the replica's own model, or of the global one if there is any. Of a
+        group only rank 0 calls this. Except under FSDP2, another thread may write meanwhile."""
         state = self._state.for_checkpoint(self._weights.model, in_step)
         self._add_origin(state, frozen, agreed=False, is_asked=False)
         if self._weights.shard is not None:
-            return lambda: self._write(path, state, is_asked=False, is_global=True)
-        with self._training.showing_global():
+            return lambda: self._write(path, state, is_asked=False, is_global=is_global)
+        with self._training.showing_global() if is_global else contextlib.nullcontext():
             return self._prepare(path, state, is_asked=False, copies=True)
 
     def _write(
