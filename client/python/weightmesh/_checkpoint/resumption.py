@@ -99,7 +99,7 @@ class Resumption:
         """Raises what read_checkpoint does, except for trouble that the other replicas can mend."""
         if self._start is None:
             self._start = self._read()
-            self._weights.has_loaded_checkpoint()  # an earlier entry watches for the script's loads
+            self._weights.take_loads()  # an earlier entry watches for the script's loads
             self._weights.note_buffers()
             self.asks_run = self._start.step > 0 and self._report.holds != Holding.WEIGHTS
             self.asks_run |= self._start.step == _START_OVER_STEP

@@ -262,7 +262,7 @@ class Weights:
         return False
 
     def take_loads(self) -> Load | None:
-        """Call it before each exchange, after `load`."""
+        """Call it before each exchange, after `load`. Other calls only forget the loads."""
         return None
 
     @contextlib.contextmanager
