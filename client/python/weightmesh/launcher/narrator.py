@@ -78,7 +78,7 @@ class Narrator:
         if should_have_trained and not self._has_told_start and step is not None:
             say(
                 f"the job is finished: its checkpoint has all {step} steps, so nothing was "
-                "trained. To train anew and keep that file, add --start-over"
+                "trained. To train anew and keep that file, give the first machine --start-over"
             )
         # A Mesh that stays alone says so itself.
         if should_have_trained and not has_trained and not self._read(_news.MESH):
