@@ -58,8 +58,18 @@ class Finding(unittest.TestCase):
 
     def test_an_optimizer_shows_only_its_copy(self):
         noisy = lambda value: value + 0.5 * torch.randn_like(value)  # noqa: E731
-        found = self.found(optimizer_with(self.model, a=noisy, b=torch.randn_like))
+        found = self.found(optimizer_with(self.model, a=noisy, b=lambda x: torch.randn_like(x) / 2))
         self.assertEqual([(k[-4:], x.is_trained) for k, x in found.items()], [("'a')", True)] * 4)
+
+    def test_so_it_does_if_that_has_strayed_far(self):
+        far, squares = (lambda x: x + 9 * torch.randn_like(x)), (lambda x: 99 * torch.rand_like(x))
+        found = self.found(optimizer_with(self.model, a=far, b=squares))
+        self.assertEqual([name[-4:] for name in found], ["'a')"] * 4)
+
+    def test_an_optimizer_is_searched_once_also_if_it_is_not_in_the_state(self):
+        optimizer = optimizer_with(self.model, z=torch.clone)
+        for parts in {}, {"optimizer": optimizer}:
+            self.assertEqual(len(Shadows(parts, self.model, [optimizer])), 4)
 
     def test_an_average_comes_with_its_statistics_and_its_count(self):
         average = torch.optim.swa_utils.AveragedModel(self.model)

@@ -43,6 +43,20 @@ class RanksTest(GroupsTest):
 
         return step
 
+    def assert_averages_end_equal(self, wrap: Callable[[Any], Any]) -> None:
+        def work(group: int, _: int) -> Any:
+            model, average = wrap(network()), wrap(network())
+            options = {"group": torch.distributed.group.WORLD, "replicas_min": 2, **AUTO}
+            with self.mesh(model, f"r{group}", state={"average": average}, **options) as mesh:
+                own = getattr(average[0].weight, "_local_tensor", average[0].weight).data
+                before = own.add_(group / 100).sum().item()
+                self.assertTrue(mesh.consensus())
+            return before, own.sum().item()
+
+        first, second = self.run_groups(work, groups=2)
+        for (before, after), (_, other) in zip(first, second):
+            self.assertEqual((after, other), (before, before))
+
     def assert_joins_and_resumes(self, wrap: Callable[[Any], Any]) -> None:
         folder, trains, has_joined = (self.new_folder(), *(multiprocessing.Event() for _ in "ab"))
 
@@ -129,6 +143,9 @@ class Groups(RanksTest):
     def test_a_group_joins_and_resumes(self) -> None:
         self.assert_joins_and_resumes(lambda model: model)
 
+    def test_a_consensus_makes_an_average_in_the_state_equal(self) -> None:
+        self.assert_averages_end_equal(lambda model: model)
+
 
 class Shards(RanksTest):
     def test_a_timed_checkpoint_holds_the_global_model(self) -> None:
@@ -167,6 +184,9 @@ class Shards(RanksTest):
 
     def test_shards_join_and_resume(self) -> None:
         self.assert_joins_and_resumes(shard)
+
+    def test_a_consensus_makes_an_average_in_the_state_equal(self) -> None:
+        self.assert_averages_end_equal(shard)
 
 
 if __name__ == "__main__":

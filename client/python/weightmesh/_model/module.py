@@ -285,7 +285,7 @@ class ModuleWeights(Weights):
             self.load()
 
     def shadows(self, parts):
-        return Shadows(parts, self._module)
+        return Shadows(parts, self._module, self.optimizers.alive())
 
     def note_buffers(self):
         self._outside.note(self.unmixed())

@@ -88,6 +88,9 @@ class Optimizers:
         """Equal on all ranks, whenever each frees an old optimizer."""
         return [each for each in self.followed if each.passed_over < _PASSED_OVER_MAX]
 
+    def alive(self) -> list[Any]:
+        return _alive(self.in_use())
+
     def all_parameters(self) -> list[torch.Tensor]:
         """The parameters of all optimizers of the process, also of other models."""
         alive = [*filter(None, (each() for each in self._of_process)), *_alive(self.followed)]

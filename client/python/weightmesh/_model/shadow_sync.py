@@ -21,8 +21,6 @@ from .shadows import Shadow, Shadows
 # Takes a rank and values. Returns those values of the highest rank that may differ from the given.
 _Broadcast = Callable[[int, Dict[str, Any]], Dict[str, Any]]
 
-# Each part of a mean costs a byte for each weight. More parts would remove little more noise.
-_PARTS_MAX = 8
 _CODE_MAX = 127
 _SENDER = ".sender"  # no shadow has this name
 
@@ -35,7 +33,7 @@ def common_shadows(
     numbers = itertools.count(1)
 
     def broadcast(rank: int, values: dict[str, Any]) -> dict[str, Any]:
-        packed, meeting = Packed(values), transfer_id ^ next(numbers) << 56
+        packed, meeting = Packed(values), transfer_id ^ next(numbers) << 48
         Transfer(meeting=meeting, replicas=replicas, rank=rank).run(options, packed.parts())
         return packed.received()
 
@@ -53,7 +51,7 @@ def _means(
     counts: dict[str, int] = {}
     differing = set()
     token = secrets.token_hex(8) if codes else None  # until this replica has sent
-    for _ in range(min(replicas, _PARTS_MAX)):
+    for _ in range(replicas):
         own = {**codes, _SENDER: token}
         sent = {**own, **broadcast(int(token is not None), own)}
         if sent[_SENDER] is None:

@@ -4,7 +4,7 @@ second iterate of an optimizer. They are known by their values, whatever class h
 from __future__ import annotations
 
 import collections
-from typing import Any, Dict, Iterator, Mapping, NamedTuple, Tuple
+from typing import Any, Dict, Iterable, Iterator, Mapping, NamedTuple, Tuple
 
 import torch
 
@@ -15,6 +15,9 @@ _SAMPLES = 1024
 # A copy points roughly the same way as its parameter, and is about as long. A moment does neither.
 _COSINE_MIN = 0.3
 _LENGTH_RATIO_MAX = 10
+# With other data on each replica, an optimizer's copy may stray by more than this many times the
+# weights. Moments of that size have no signs.
+_STRAYED_RATIO_MIN = 2
 _INDEX_END = 2**31  # a larger key is an id, which differs between processes
 
 _Path = Tuple[Any, ...]  # of keys and positions
@@ -30,15 +33,22 @@ class Shadow(NamedTuple):
 class Shadows(Dict[str, Shadow]):
     """By a name that is the same on all replicas. `parameters` are this rank's parts of them."""
 
-    def __init__(self, parts: Mapping[Any, Any], module: torch.nn.Module) -> None:
+    def __init__(
+        self, parts: Mapping[Any, Any], module: torch.nn.Module, optimizers: Iterable[Any] = ()
+    ) -> None:
+        """`optimizers` are searched too, whether or not they are among the `parts`."""
         self.parameters = [local_part(each).detach() for each in module.parameters()]
         self._parts, self._states = parts, {name: x.state_dict() for name, x in parts.items()}
+        for k, optimizer in enumerate(optimizers):  # its state_dict may need the other ranks
+            states = [getattr(optimizer, "state", {}).get(each) for each in module.parameters()]
+            self._states[f".optimizer {k}"] = {"param_groups": (), "state": states}
         self._samples: dict[int, tuple[list[int], torch.Tensor]] = {}
         tensors = *self.parameters, *map(local_part, module.buffers())
         own = {each.data_ptr() for each in tensors if is_plain_tensor(each)}
         families = collections.defaultdict(list)
         for path, tensor, is_trained in _leaves(self._states, (), False):
             if tensor.numel() and tensor.data_ptr() not in own:
+                own.add(tensor.data_ptr())
                 families[_family(path)].append((path, tensor, is_trained))
         for family in families.values():
             self._add(family)
@@ -51,15 +61,15 @@ class Shadows(Dict[str, Shadow]):
             if torch.is_tensor(value) and value.shape == target.shape:
                 with torch.inference_mode(target.is_inference()):
                     written[self[name].part].append(target.copy_(value))
-        for name, tensors in written.items():  # a state_dict may have returned copies
+        for name in written.keys() & self._parts.keys():  # a state_dict may have returned copies
             part = self._parts[name]
             present = {x.data_ptr() for _, x, _ in _leaves(part.state_dict(), (), False)}
-            if any(each.data_ptr() not in present for each in tensors):
+            if any(each.data_ptr() not in present for each in written[name]):
                 part.load_state_dict(self._states[name])
 
     def _add(self, family: list[tuple[_Path, torch.Tensor, bool]]) -> None:
         """A small tensor may mislead, so a family is judged as a whole."""
-        matches = [self._match(tensor) for _, tensor, _ in family]
+        matches = [self._match(tensor, is_trained) for _, tensor, is_trained in family]
         votes = sum(
             tensor.numel() * (1 if match[1] else -1)
             for (_, tensor, _), match in zip(family, matches)
@@ -71,7 +81,7 @@ class Shadows(Dict[str, Shadow]):
             if match is not None or is_companion:
                 self[repr(path)] = Shadow(tensor, path[0], match[0] if match else None, is_trained)
 
-    def _match(self, tensor: torch.Tensor) -> tuple[int, bool] | None:
+    def _match(self, tensor: torch.Tensor, is_trained: bool) -> tuple[int, bool] | None:
         """The nearest parameter of the tensor's size, and whether the tensor is a copy of it."""
         size = tensor.numel()
         if size not in self._samples:
@@ -86,7 +96,8 @@ class Shadows(Dict[str, Shadow]):
         best = int(cosines.argmax())
         ratio = float(own.norm() / samples[best].norm())
         is_copy = cosines[best] > _COSINE_MIN and 1 / _LENGTH_RATIO_MAX < ratio < _LENGTH_RATIO_MAX
-        return numbers[best], bool(is_copy)
+        has_strayed = is_trained and ratio > _STRAYED_RATIO_MIN and own.min() < 0
+        return numbers[best], bool(is_copy or has_strayed)
 
 
 def _leaves(value: Any, path: _Path, is_trained: bool) -> Iterator[tuple[_Path, Any, bool]]:
