@@ -160,8 +160,8 @@ const weightmesh_holder& DaemonsChoice(const std::vector<weightmesh_holder>& fou
 }
 
 void ExpectRow(const Row& row, const std::vector<size_t>& order) {
-  std::vector<weightmesh_holder> founders;
-  for (size_t k : order) founders.push_back(row.disks[k]);
+  std::vector<weightmesh_holder> founders(order.size());
+  for (size_t k = 0; k < order.size(); ++k) founders[k] = row.disks[order[k]];
   for (weightmesh_holder& one : founders) one.entered_step = FirstEntry(one);
   StartChoice choice = ChooseStart(founders, DaemonsChoice(founders).entered_step);
   ASSERT_EQ(choice.verdict, row.verdict);
