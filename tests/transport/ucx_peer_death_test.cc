@@ -59,7 +59,7 @@ class SourceProcess {
 
   void Signal(int number) { kill(pid_, number); }
 
-  // Waits until the process has stopped itself.
+  // Waits until the process has stopped.
   void WaitForStop() {
     int status = 0;
     EXPECT_EQ(waitpid(pid_, &status, WUNTRACED), pid_);
@@ -157,6 +157,7 @@ TEST_F(PeerDeathTest, ForcedDisconnectEndsPullsThatAStoppedSourceNeverAnswered) 
   source.Connect(reader_, 100);
   PullSmall();
   source.Signal(SIGSTOP);
+  source.WaitForStop();
   std::vector<RequestId> silent;
   for (int i = 0; i < 10; ++i)
     silent.push_back(reader_.PullFrom(kSource, reader_.Allocate(1024), 1));
