@@ -78,7 +78,7 @@ case "$preset" in
   *) usage_error "no preset '$preset'" ;;
 esac
 for name in "${chosen[@]}"; do
-  printf '%s\n' asan tsan "${everything[@]}" | grep -qxF -- "$name" ||
+  grep -qxF -- "$name" <<<"$(printf '%s\n' asan tsan "${everything[@]}")" ||
     usage_error "no step '$name' among: asan tsan ${everything[*]}"
 done
 if [ "$all" = yes ]; then
