@@ -149,8 +149,9 @@ class Unanswered(GlobalTest):
                 self.steps(mesh, 5, lambda _: model[0].data.add_(1))
                 mesh._keeper._await_writer()
                 timed = torch.load(path)["model"]["0"]
+                mesh._keeper.write_rest()  # as after a signal, while the other replica is there
+                last = torch.load(path)["model"]["0"]
                 barrier.wait(60)
-            last = torch.load(path)["model"]["0"]
             return [round(float((each - matrix()[0].data).mean())) for each in (timed, last)]
 
         for timed, last in in_threads(work, "r0", "r1"):
