@@ -56,6 +56,11 @@ typedef struct weightmesh_transfer {
   void* context;
   /* The last callback, with the result. May be NULL. */
   void (*end)(weightmesh_status status, const char* message, void* context);
+
+  /* The library sets it for open_state, if struct_size includes it. 1: the link is slow, so the
+   * joiner asks for *brief* state. The sender may then shorten what a few steps restore, such as
+   * Adam's moments. It need not, so its bytes must tell their form. */
+  uint64_t is_brief;
 } weightmesh_transfer;
 
 /* NOLINTEND(modernize-use-using) */

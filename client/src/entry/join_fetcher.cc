@@ -15,21 +15,22 @@ constexpr std::chrono::seconds kStateAgeMax{60};
 
 }  // namespace
 
-Status JoinFetcher::FetchState(WaitLimit* limit) {
+Status JoinFetcher::FetchState(WaitLimit* limit, bool is_brief) {
   const uint64_t lineage = session_.step_page().lineage.load();
   if (lineage != 0 && lineage == state_lineage_ && Clock::now() < state_at_ + kStateAgeMax)
     return {};
   state_lineage_ = 0;
   const auto run = [&](Transfer* transfer) {
     Parts parts;
-    Status status = OpenState(model_.plan, /*sends=*/false, &parts);
+    Status status = OpenState(model_.plan, /*sends=*/false, is_brief, &parts);
     if (!status.ok() || parts.sizes.empty()) return status;
     status = transfer->Run(parts);
     if (status.ok()) state_lineage_ = lineage;
     state_at_ = Clock::now();
     return status;
   };
-  return Fetch({.parts = static_cast<uint32_t>(model_.plan.state_parts)},
+  return Fetch({.transfer_id = is_brief ? kBriefState : 0,
+                .parts = static_cast<uint32_t>(model_.plan.state_parts)},
                "waits for the run's state", run, limit);
 }
 
@@ -72,7 +73,7 @@ Status JoinFetcher::Fetch(transfer::Request request, const std::string& waits_fo
     patience_ = std::max(patience_, DecideNextTry(reason, tries).patience);
     request.patience_ms =
         (is_state ? patience_ : std::min(patience_, limit->Left() / (is_optional ? 4 : 1))).count();
-    request.transfer_id = uint64_t{1} << 63 | uint64_t{random()} << 31 | uint64_t{random()} << 8 |
+    request.transfer_id = kOfJoiner | uint64_t{random()} << 31 | uint64_t{random()} << 8 |
                           static_cast<uint8_t>(request.transfer_id);
     request.invitee = page.donor.load();
     if (request.invitee == 0) request.patience_ms = 0;

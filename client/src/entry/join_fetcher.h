@@ -24,7 +24,8 @@ class JoinFetcher {
   // answered. ALONE: the session has ended. REFUSED: the donor is of an earlier release.
   //
   // A link that breaks ends the session, but not this transfer. The next try keeps its result.
-  Status FetchState(WaitLimit* limit);
+  // `is_brief`: as in weightmesh_transfer.
+  Status FetchState(WaitLimit* limit, bool is_brief);
   Status FetchWeights(std::span<float> stage, WaitLimit* limit);
   // The trainer has taken the state.
   void ForgetState() { state_lineage_ = 0; }

@@ -192,7 +192,8 @@ Status Participation::FetchFromDonor(WaitLimit* limit, Try* last, std::vector<fl
     }
   }
   limit->NoteProgress();
-  Status status = plan_.open_state != nullptr ? fetcher_.FetchState(limit) : Status{};
+  Status status =
+      plan_.open_state != nullptr ? fetcher_.FetchState(limit, /*is_brief=*/false) : Status{};
   if (!status.ok() || !rounds_->agrees_after_barrier()) return status;
   if (model_.global != nullptr) {
     status = OpenGlobalModel(nullptr);

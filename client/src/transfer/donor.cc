@@ -34,9 +34,10 @@ void RunDonor(const std::shared_ptr<Transfer>& transfer, std::future<Parts> open
 
 }  // namespace
 
-Status OpenState(const AttachPlan& plan, bool sends, Parts* parts) {
+Status OpenState(const AttachPlan& plan, bool sends, bool is_brief, Parts* parts) {
   auto given = WEIGHTMESH_INIT(weightmesh_transfer);
   given.parts = plan.state_parts;
+  given.is_brief = is_brief ? 1 : 0;
   if (plan.open_state(sends ? 1 : 0, &given, plan.progress_context) != 0) return {};
   given.parts = plan.state_parts;
   Status status = PartsOf(given, parts);
@@ -74,8 +75,9 @@ Status Donor::SendWeights(uint64_t transfer_id, const LocalModel& model, const W
 
 Status Donor::SendState(uint64_t transfer_id, const AttachPlan& plan) {
   if (!IsInvited(transfer_id)) return {};
+  const bool is_brief = (transfer_id & (kOfJoiner | UINT8_MAX)) == (kOfJoiner | kBriefState);
   return Send(plan, transfer_id, plan.state_parts,
-              [&](Parts* parts) { return OpenState(plan, /*sends=*/true, parts); });
+              [&](Parts* parts) { return OpenState(plan, /*sends=*/true, is_brief, parts); });
 }
 
 Status Donor::Send(const AttachPlan& plan, uint64_t transfer_id, uint64_t parts,

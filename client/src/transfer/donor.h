@@ -19,8 +19,12 @@ inline uint32_t JoinStretches(uint64_t parameters) {
   return std::clamp<uint64_t>(parameters / 1'500'000, 1, 16);
 }
 
+// Each transfer_id of a joiner has this bit. With this low byte the joiner asks for brief state.
+constexpr uint64_t kOfJoiner = uint64_t{1} << 63;
+constexpr uint64_t kBriefState = 1;
+
 // Calls options.open_state. Leaves `parts` without sizes if the trainer does without the transfer.
-Status OpenState(const AttachPlan& plan, bool sends, Parts* parts);
+Status OpenState(const AttachPlan& plan, bool sends, bool is_brief, Parts* parts);
 
 class Donor {
  public:

@@ -94,6 +94,7 @@ class Transfer(_library.Sized):
         ("write", _COPY),
         ("context", _CONTEXT),
         ("end", _END),
+        ("is_brief", _NUMBER),
     )
 
     def describe(self, parts: Parts) -> None:
