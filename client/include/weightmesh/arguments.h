@@ -18,7 +18,9 @@ typedef struct weightmesh_tensor {
   uint32_t format;       /* of the values: 0 or WEIGHTMESH_FP32 */
   uint32_t kind;         /* weightmesh_kind [WEIGHTMESH_WEIGHT] */
   /* 0. A shard gives its *whole shape* in the first two: the first extent of the whole tensor, and
-   * the product of its other extents. By them a global model tells a matrix from a table. */
+   * the product of its other extents. By them a global model tells a matrix from a table.
+   * 1 in the third marks a *table* of any shape: embeddings or an output layer. A replica does not
+   * orthogonalize the steps of what it has marked, so marks may differ between replicas. */
   uint64_t reserved[4];
 } weightmesh_tensor;
 

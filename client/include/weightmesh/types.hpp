@@ -38,6 +38,7 @@ struct Tensor {
   weightmesh_kind kind = WEIGHTMESH_WEIGHT;  // WEIGHTMESH_STATISTIC: a running mean or variance
   double decay = 0;                          // the sum so far, as in weightmesh_weights
   uint64_t whole_shape[2] = {};              // of a shard, as in weightmesh_tensor
+  bool is_table = false;                     // embeddings or an output layer, as there
 };
 
 // weightmesh_options. Empty or 0 selects the default, which is given in brackets.

@@ -308,6 +308,7 @@ class Replica {
       described[i].name = tensors[i].name.c_str();
       described[i].shape = tensors[i].shape.data();
       for (const int k : {0, 1}) described[i].reserved[k] = tensors[i].whole_shape[k];
+      described[i].reserved[2] = tensors[i].is_table ? 1 : 0;
       described[i].rank = tensors[i].shape.size();
       described[i].kind = tensors[i].kind;
     }

@@ -40,6 +40,7 @@ struct AttachPlan {
   attach::AttachRequest request;
   std::vector<uint64_t> tensor_parameters;            // of each tensor; 0: tied to an earlier one
   std::vector<std::array<uint64_t, 2>> whole_shapes;  // as in weightmesh_tensor
+  std::vector<bool> is_table;                         // the same
   TensorMemory ties;
   uint64_t shared_replicas = 0;
   uint32_t mix_threads = 1;

@@ -28,7 +28,7 @@ Status PlanTensor(const weightmesh_tensor& tensor, size_t index, AttachPlan* pla
     return Invalid(what + " has kind " + std::to_string(tensor.kind) +
                    ": give WEIGHTMESH_WEIGHT or WEIGHTMESH_STATISTIC");
   }
-  if (tensor.reserved[2] != 0 || tensor.reserved[3] != 0) {
+  if (tensor.reserved[2] > 1 || tensor.reserved[3] != 0) {
     return Invalid(what + " sets a reserved field: leave it 0, or install the library of the " +
                    "release whose header the trainer was compiled with");
   }
@@ -44,6 +44,7 @@ Status PlanTensor(const weightmesh_tensor& tensor, size_t index, AttachPlan* pla
     }
   }
   plan->tensor_parameters.push_back(parameters);
+  plan->is_table.push_back(tensor.reserved[2] == 1);
   attach::Tensor described;
   described.name = tensor.name;
   const uint64_t rows = tensor.reserved[0];

@@ -181,6 +181,7 @@ TEST_F(AbiTest, FieldsOfALaterReleaseAreInvalidAndNamed) {
   } kTable[] = {
       {[](auto* t) { t->format = WEIGHTMESH_BF16; }, "('tensor1') has format 2"},
       {[](auto* t) { t->kind = 3; }, "('tensor1') has kind 3"},
+      {[](auto* t) { t->reserved[2] = 2; }, "('tensor1') sets a reserved field"},
       {[](auto* t) { t->reserved[3] = 1; }, "('tensor1') sets a reserved field"},
       {[](auto* t) { t->reserved[0] = 1; }, "('tensor1') does not fit into its whole shape"},
   };
