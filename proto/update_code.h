@@ -1,6 +1,5 @@
-// The code of updates and steps of a global model, for one block of values. CPUs and GPUs compile
-// these very functions, and get the same bits: all sums are of integers, and all products that
-// enter a sum are exact.
+// The code of updates and steps of a global model, for one block of values. CPUs and GPUs get the
+// same bits: all sums are of integers, and all products that enter a sum are exact.
 //
 // A block has a scale of 16 bits, and then 2, 4 or 8 bits for each of its 128 values. Byte j holds
 // the values j, j + bytes, j + 2·bytes and so on, which suits vector units. With 32 bits a block is

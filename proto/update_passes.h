@@ -1,5 +1,6 @@
 // The two passes of a replica over its weights x, for one block of a piece (update_code.h): one
-// encodes the update x - g, and one adds the steps of the global model g. For CPUs and GPUs.
+// encodes the update x - g, and one adds the steps of the global model g.
+// cuda/update_kernels.h does the same on a GPU, with the same bits.
 #pragma once
 
 #include <cstdint>

@@ -199,6 +199,10 @@ typedef struct weightmesh_options {
   /* 1: an entry that finds no daemon is WEIGHTMESH_REFUSED instead of WEIGHTMESH_ALONE. Set it if
    * training alone from the start would be a mistake. A daemon that dies later is no error. [0] */
   uint64_t requires_daemon;
+  /* With "auto"; may differ between replicas: where a GPU reads the global model, a
+   * weightmesh_memory. WEIGHTMESH_CUDA: from a copy on the GPU. That takes 4 bytes a parameter, and
+   * spares the bus as many in each exchange. Needs `memory` = WEIGHTMESH_CUDA. [the host] */
+  uint64_t global_memory;
 } weightmesh_options;
 
 /* No run is too short for so few local steps. */

@@ -100,6 +100,8 @@ struct Options {
   // If no daemon answers at the start, the constructor, Enter and Join throw Error. Otherwise the
   // replica trains alone.
   bool requires_daemon = false;
+  // WEIGHTMESH_CUDA: the GPU keeps a copy of the global model, as in weightmesh_options.
+  weightmesh_memory global_memory = WEIGHTMESH_HOST;
 };
 
 // weightmesh_course_options, for Replica::Enter. All but `record` must be the same on all replicas.

@@ -56,6 +56,7 @@ struct AttachPlan {
   decltype(weightmesh_options::open_state) open_state = nullptr;
   uint64_t state_parts = 0;
   bool has_global_model = false;
+  weightmesh_memory global_memory = WEIGHTMESH_HOST;
   uint32_t update_bits = 0;  // 0: as the link allows
   double bytes_a_second_max = 0;
   bool requires_daemon = false;

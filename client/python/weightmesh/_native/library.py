@@ -124,7 +124,7 @@ class Options(Sized):
         ("outside_steps shared_replicas state_parts", c_uint64),
         ("open_state", OPEN_STATE),
         ("bandwidth_mbit", c_double),
-        ("requires_daemon", c_uint64),
+        ("requires_daemon global_memory", c_uint64),
     )
 
     @property
