@@ -28,6 +28,18 @@ std::span<float> GlobalModel::ValuesOf(uint32_t segment) {
   return values().subspan(layout_.segments[segment].first, layout_.segments[segment].size);
 }
 
+void GlobalModel::Read(Layout::Place place, uint64_t first, std::span<float> to) const {
+  const Piece& piece = layout_.PieceAt(place);
+  const float* const values = &values_[layout_.segments[place.segment].first + piece.first];
+  for (uint64_t row = 0; row < piece.rows; ++row) {
+    const uint64_t left = piece.flat_first + row * piece.stride;
+    const uint64_t begin = std::max(left, first);
+    const uint64_t end = std::min(left + piece.columns, first + to.size());
+    if (begin < end)
+      std::copy_n(values + row * piece.columns + (begin - left), end - begin, &to[begin - first]);
+  }
+}
+
 void GlobalModel::Found(uint64_t step) {
   Forget();
   for (uint32_t k = 0; k < layout_.count(); ++k) {

@@ -33,6 +33,8 @@ class GlobalModel {
   // In the order of the segments. After a write, call Found or Forget.
   std::span<float> values() { return values_; }
   std::span<float> ValuesOf(uint32_t segment);
+  // `to` is the flattened model from `first` on. Fills in the values that the piece has there.
+  void Read(Layout::Place place, uint64_t first, std::span<float> to) const;
 
   // The values begin a new history.
   void Found(uint64_t step);

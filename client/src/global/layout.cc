@@ -55,7 +55,7 @@ std::vector<Piece> Cut(const TensorShape& tensor, uint64_t most) {
                         .stride = columns,
                         .rows = static_cast<uint32_t>(rows * (band + 1) / down - top),
                         .columns = static_cast<uint32_t>(std::min(width, columns - left)),
-                        .is_matrix = is_matrix,
+                        .is_matrix = is_matrix && !tensor.is_table,
                         .is_statistic = tensor.is_statistic});
     }
   }
@@ -104,6 +104,7 @@ Layout::Layout(std::span<const TensorShape> tensors, uint32_t replicas) {
 
 void Layout::Fill(std::span<const TensorShape> tensors, uint64_t most) {
   segments.clear();
+  places_.clear();
   pieces = 0;
   const uint32_t bytes_max = update_code::PieceBytes(2, most);
   std::optional<size_t> shared;  // the segment that collects small tensors
@@ -122,11 +123,25 @@ void Layout::Fill(std::span<const TensorShape> tensors, uint64_t most) {
       piece.tensor = k;
       piece.flat_first = flat_first + piece.offset;
       piece.first = std::exchange(segment.size, segment.size + piece.size());
+      places_.push_back({static_cast<uint32_t>(&segment - segments.data()),
+                         static_cast<uint32_t>(segment.pieces.size())});
       segment.pieces.push_back(piece);
     }
   }
   for (size_t k = 1; k < segments.size(); ++k)
     segments[k].first = segments[k - 1].first + segments[k - 1].size;
+}
+
+// Both the first and the last values of the pieces are in the order of their numbers.
+std::span<const Layout::Place> Layout::PlacesIn(uint64_t first, uint64_t count) const {
+  const auto ends_before = [&](Place place) {
+    return PieceAt(place).flat_first + PieceAt(place).span() <= first;
+  };
+  const auto begins_in_time = [&](Place place) {
+    return PieceAt(place).flat_first < first + count;
+  };
+  return {std::ranges::partition_point(places_, ends_before),
+          std::ranges::partition_point(places_, begins_in_time)};
 }
 
 // The finalizer of SplitMix64.

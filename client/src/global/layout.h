@@ -16,6 +16,7 @@ struct TensorShape {
   uint64_t rows = 1;        // its first extent
   bool is_statistic = false;
   std::array<uint64_t, 2> whole = {};  // rows and columns, if it is a shard
+  bool is_table = false;  // of embeddings, or an output layer. It has no effect on the tiles.
 };
 
 // The part of a tensor in a segment.
@@ -27,8 +28,8 @@ struct Piece {
   uint64_t stride = 0;      // from one of its rows to the next
   uint32_t rows = 1;
   uint32_t columns = 0;
-  uint32_t first = 0;  // among the values of its segment
-  bool is_matrix = false;
+  uint32_t first = 0;      // among the values of its segment
+  bool is_matrix = false;  // its owner may orthogonalize it
   bool is_statistic = false;
 
   uint32_t size() const { return rows * columns; }
@@ -52,6 +53,14 @@ struct Layout {
 
   uint32_t count() const { return static_cast<uint32_t>(segments.size()); }
 
+  struct Place {
+    uint32_t segment = 0;
+    uint32_t piece = 0;  // in it
+  };
+  const Piece& PieceAt(Place place) const { return segments[place.segment].pieces[place.piece]; }
+  // The pieces that may have values in that stretch of the flattened model.
+  std::span<const Place> PlacesIn(uint64_t first, uint64_t count) const;
+
   std::vector<Segment> segments;
   uint64_t parameters = 0;
   uint32_t pieces = 0;
@@ -59,6 +68,8 @@ struct Layout {
  private:
   // With segments of at `most` so many parameters.
   void Fill(std::span<const TensorShape> tensors, uint64_t most);
+
+  std::vector<Place> places_;  // by Piece::number
 };
 
 // The owner of each segment, among `replicas`. Owners get about equal bytes, and most segments keep

@@ -207,16 +207,32 @@ Status GlobalStream::Meet(const Weights& weights, const MeetingTerms& terms, Wai
                                        : "it has not ended in time");
 }
 
+std::unique_lock<std::mutex> GlobalStream::LockIfOpen() {
+  return worker_ != nullptr ? worker_->Lock() : std::unique_lock<std::mutex>();
+}
+
 // A replica that has nobody to exchange with, or whose script has set x, knows more than g does.
+bool GlobalStream::IsWorthSaving() {
+  if (worker_ == nullptr || updater_->HasUnsentSet()) return false;
+  const auto lock = worker_->Lock();
+  return worker_->protocol().HasCompany();
+}
+
+void GlobalStream::Read(uint64_t first, std::span<float> to) {
+  for (const global::Layout::Place place : layout_.PlacesIn(first, to.size())) {
+    const auto lock = LockIfOpen();
+    model_.Read(place, first, to);
+  }
+}
+
 Status GlobalStream::Show(const Weights& weights, bool is_shown) {
-  const auto lock = worker_ != nullptr ? worker_->Lock() : std::unique_lock<std::mutex>();
   global::Passes passes = updater_->PassesOn(weights);
   if (is_shown == this->is_shown()) return {};
   if (!is_shown) return passes.ReplaceAll(std::exchange(hidden_, std::vector<float>()));
-  if (worker_ == nullptr || !worker_->protocol().HasCompany() || updater_->HasUnsentSet())
-    return {};
+  if (!IsWorthSaving()) return {};
   hidden_.resize(layout_.parameters);
   const Status status = passes.ReadAll(hidden_);
+  const auto lock = worker_->Lock();
   return status.ok() ? passes.ReplaceAll(model_.values()) : status;
 }
 

@@ -63,6 +63,10 @@ class GlobalStream {
 
   // These also work while it is closed.
 
+  // Whether a checkpoint should hold g, and not x.
+  bool IsWorthSaving();
+  // That stretch of the flattened g. Steps go on meanwhile. REQUIRES: it is within the model.
+  void Read(uint64_t first, std::span<float> to);
   // weightmesh_show_global.
   Status Show(const Weights& weights, bool is_shown);
   bool is_shown() const { return !hidden_.empty(); }
@@ -71,6 +75,7 @@ class GlobalStream {
   bool TakeSameBatches();
 
  private:
+  std::unique_lock<std::mutex> LockIfOpen();
   // Returns false if the wait has ended. The trainer's callback runs without the lock.
   bool Await(std::unique_lock<std::mutex>& lock, Clock::time_point end, const EndsWait& ends_wait);
 

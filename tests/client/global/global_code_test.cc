@@ -188,6 +188,30 @@ TEST(GlobalCode, SegmentsCoverTheModelOnceAndOwnersGetEqualShares) {
   for (const auto& [owner, share] : shares) EXPECT_LT(share, layout.parameters / 8 * 5 / 4);
 }
 
+TEST(GlobalCode, AnyStretchOfTheFlattenedModelCanBeRead) {
+  const Layout layout(std::vector<TensorShape>{{3}, {70'100, 701}, {0}, {5}, {9009, 9}}, 8);
+  GlobalModel model(&layout);
+  for (uint32_t k = 0; k < layout.count(); ++k) {
+    for (const Piece& piece : layout.segments[k].pieces) {
+      for (uint32_t i = 0; i < piece.size(); ++i) {
+        const uint64_t place =
+            piece.flat_first + i / piece.columns * piece.stride + i % piece.columns;
+        model.ValuesOf(k)[piece.first + i] = static_cast<float>(place);
+      }
+    }
+  }
+  for (const uint64_t size : {37, 10'000, 100'000}) {
+    for (uint64_t first = 0; first < layout.parameters; first += size) {
+      std::vector<float> read(std::min(size, layout.parameters - first));
+      std::vector<float> right = read;
+      std::iota(right.begin(), right.end(), static_cast<float>(first));
+      for (const Layout::Place place : layout.PlacesIn(first, read.size()))
+        model.Read(place, first, read);
+      ASSERT_EQ(read, right);
+    }
+  }
+}
+
 TEST(GlobalCode, NoOwnerOfASmallModelGetsTwiceItsShare) {
   const Layout layout(std::vector<TensorShape>{{2048, 128}, {16384, 128}, {128}, {16384, 128}}, 16);
   EXPECT_LE(layout.count(), 16);
