@@ -27,6 +27,8 @@ global::Layout LayOutGlobalModel(const AttachPlan& plan) {
     shapes.push_back(
         {plan.tensor_parameters[shapes.size()], tensor.shape.empty() ? 1 : tensor.shape[0],
          tensor.kind == attach::TensorKind::kStatistic, plan.whole_shapes[shapes.size()]});
+    const size_t holder = tensor.tied_to != 0 ? tensor.tied_to - 1 : shapes.size() - 1;
+    if (plan.is_table[shapes.size() - 1]) shapes[holder].is_table = true;
   }
   return {shapes, plan.request.replicas_min};
 }
