@@ -16,7 +16,7 @@ weightmesh_python_tests(
   NEEDS module:numpy module:torch)
 weightmesh_python_tests(CI notebook NEEDS module:numpy module:ipykernel)
 # FSDP2
-weightmesh_python_tests(CI checkpoint_shards global_ranks shards NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
+weightmesh_python_tests(CI brief checkpoint_shards global_ranks shards NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
 weightmesh_python_tests(CI integrations_lightning NEEDS module:lightning)
 weightmesh_python_tests(CI integrations_transformers mapped_weights NEEDS module:torch module:transformers module:accelerate)
 # CUDA tensors

@@ -58,8 +58,10 @@ def join(model, optimizer, options, ready):
         seconds = time.monotonic() - began
         has_joined.set()
         ready.unlink()
-    moments = [optimizer.state[parameter]["exp_avg"] for parameter in model.parameters()]
-    if not all(bool((each == 0.1).all()) for each in moments):
+    states = [optimizer.state[parameter] for parameter in model.parameters()]
+    is_brief = options["local_steps"] == "auto" and not states[0]["exp_avg"].any()
+    due = {"exp_avg": 0.0 if is_brief else 0.1, "exp_avg_sq": 0.001}
+    if not all(each[name].allclose(torch.tensor(due[name])) for each in states for name in due):
         raise RuntimeError("the optimizer's state has not arrived")
     size = 4 * LAYERS * WIDTH**2
     outer = size if options["local_steps"] else 0  # every replica keeps these buffers

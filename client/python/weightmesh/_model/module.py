@@ -235,6 +235,11 @@ class ModuleWeights(Weights):
     def _value(self, k):
         return self._copies[k] if k in self._copies else self._values[k].data
 
+    def finder(self):
+        numbered = [*enumerate(self._values), *enumerate(self._masters(self._owners))]
+        numbers = {(value.device, _view(value)): k for k, value in numbered if value is not None}
+        return lambda value: numbers.get((value.device, _view(value)))
+
     def _place(self, k: int, value: torch.Tensor, master: torch.Tensor | None) -> None:
         """Decides whether the library can work on the tensor itself, or needs a copy of it."""
         if value.device != self._devices[k] and not self.tensors[k].is_statistic:

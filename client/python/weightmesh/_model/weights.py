@@ -6,7 +6,7 @@ import contextlib
 import ctypes
 import itertools
 import math
-from typing import Collection, ContextManager, Mapping, NamedTuple, Sequence
+from typing import Any, Callable, Collection, ContextManager, Mapping, NamedTuple, Sequence
 
 from .._native import library as _library
 from .._ranks.ranks import Ranks
@@ -160,6 +160,14 @@ class Weights:
     def all(self) -> list:
         """The same with running statistics."""
         return list(map(self._value, self._own(True).values()))
+
+    def value(self, k: int) -> Any:
+        """That of tensor k, as the last call of the library has left it."""
+        return self._value(k)
+
+    def finder(self) -> Callable[[Any], int | None]:
+        """A function that gives k for tensor k, and for an optimizer's float32 copy of it."""
+        raise NotImplementedError
 
     def _own(self, with_statistics: bool) -> dict:
         """For each address, the first tensor that lies there."""

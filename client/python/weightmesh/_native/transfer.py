@@ -97,6 +97,10 @@ class Transfer(_library.Sized):
         ("is_brief", _NUMBER),
     )
 
+    def asks_for_brief(self) -> bool:
+        """Of the library's own struct, which may end before that field."""
+        return bool(self.struct_size > Transfer.is_brief.offset and self.is_brief)
+
     def describe(self, parts: Parts) -> None:
         _under_way.add(parts)
         self.parts, self.sizes, self.context = len(parts.sizes), parts.sizes, parts

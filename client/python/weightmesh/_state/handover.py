@@ -59,18 +59,28 @@ class Handover:
 
     def open_state(self, sends: bool, address: int) -> bool:
         """options.open_state, with the address of the library's Transfer."""
-        packed = self._snapshot() if sends else self._begin_fetch()
+        transfer = Transfer.from_address(address)
+        packed = self._snapshot(transfer.asks_for_brief()) if sends else self._begin_fetch()
         if packed is not None:
             parts = packed.parts()
             parts.on_end = self._end_send if sends else self._end_fetch
-            Transfer.from_address(address).describe(parts)
+            transfer.describe(parts)
         return packed is not None
 
-    def _snapshot(self) -> Packed | None:
-        values = {**self._weights.unmixed(), STATE: self._state.for_transfer()}
+    def _shortens(self) -> bool:
+        """Under "auto" all trainers have one release, so a joiner knows stand-ins."""
+        return self._options.has_global_model and self._weights.optimizers is not None
+
+    def _snapshot(self, is_brief: bool) -> Packed | None:
+        shortener = None
+        if self._shortens():
+            from .brief import Shortener  # it needs PyTorch
+
+            shortener = Shortener(self._weights.finder(), is_brief)
         # Frozen parameters may be most of the model, and usually stay as they are.
         constant = () if self._has_moving_frozen else self._weights.frozen_names
         try:
+            values = {**self._weights.unmixed(), STATE: self._state.for_transfer(shortener)}
             return Packed(values, may_change=values.keys() - constant)
         except (MemoryError, RuntimeError) as error:  # PyTorch raises the second
             _log.warning("a replica that joins needs a copy of the state, which failed: %r", error)
@@ -109,10 +119,19 @@ class Handover:
         if error is not None:
             self._fetched, self._fetch_error = None, error
 
+    def _unpack(self, packed: Packed) -> dict[str, Any]:
+        weights = self._weights
+        values = packed.received(weights.device_mesh)
+        if self._shortens():
+            from .brief import fill_up
+
+            values[STATE] = fill_up(values.get(STATE), weights.value, weights.device_mesh)
+        return values
+
     def take(self, record: dict[str, Any] | None, step: int, in_step: bool) -> None:
         """The weights of the run have replaced the model's, at `step`."""
         packed, self._fetched = self._fetched or Packed({}), None
-        fetched = self._weights.holders.on_first(lambda: packed.received(self._weights.device_mesh))
+        fetched = self._weights.holders.on_first(lambda: self._unpack(packed))
         large = fetched.pop(STATE, None) or {}
         self._weights.take(fetched)
         if record is not None and "job" in record:

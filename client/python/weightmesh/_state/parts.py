@@ -5,7 +5,7 @@ import json
 import logging
 import math
 import sys
-from typing import Mapping
+from typing import TYPE_CHECKING, Mapping
 
 from .._native import library as _library
 from .encoding import NeedsTransfer, decode, encode
@@ -17,6 +17,9 @@ from .readers import Readers
 from .schedules import Schedule, get_rates, set_rates, unwrap
 from .settings import Settings
 from .values import Simplifier, unfit
+
+if TYPE_CHECKING:
+    from .brief import Shortener
 
 _log = logging.getLogger("weightmesh")
 
@@ -106,12 +109,15 @@ class State:
     def _read(self, name) -> dict:
         return self._with_notes(name, Split(self._parts[name].state_dict()))
 
-    def for_transfer(self) -> dict:
+    def for_transfer(self, shortener: Shortener | None = None) -> dict:
         """The state_dicts that can travel at present, and their notes."""
         dicts = self._about_schedules(in_step=False)
         for name in self._parts:
             values = self._read(name)
-            dicts.update(values if self._encode(name, values, lambda _: 0) else {})
+            if self._encode(name, values, lambda _: 0):
+                dicts.update(values)
+                if shortener is not None:
+                    dicts[name] = shortener.shorten(values[name], values.get(_notes_of(name), ()))
         return dicts
 
     def dump(self, in_step: bool) -> dict:

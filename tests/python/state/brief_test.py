@@ -1,0 +1,178 @@
+"""Under "auto" a joiner gets no weights inside the state, and on request only little of Adam's."""
+
+from __future__ import annotations
+
+import ctypes
+import multiprocessing
+import unittest
+from typing import Any, Callable
+from unittest import mock
+
+import torch
+
+from ranks.groups import GroupsTest
+from ranks.shards_test import shard
+
+from weightmesh._native.transfer import Parts, Transfer
+from weightmesh._state import brief
+from weightmesh._state.packing import STATE, Packed
+from weightmesh._state.parts import State
+from weightmesh._state.values import local_part
+
+AUTO = {"local_steps": "auto", "start_step": 0}
+MOMENTS = "exp_avg", "exp_avg_sq", "max_exp_avg_sq"
+
+torch.set_num_threads(1)
+
+
+def product(rows: int, columns: int) -> Any:
+    """With a row and a column of zeros."""
+    return torch.outer(torch.linspace(0, 1, rows), torch.linspace(0, 2, columns))
+
+
+class Handed:
+    """An optimizer that has stepped with `gradient`, and a new one with its brief state."""
+
+    def __init__(self, gradient: Any, kind: Any = torch.optim.AdamW, **options: Any) -> None:
+        self.weights = [torch.zeros_like(gradient, requires_grad=True) for _ in range(2)]
+        donor, self.joiner = (kind([each], lr=1, **options) for each in self.weights)
+        for each in self.weights:
+            each.grad = gradient
+        for _ in range(3):
+            donor.step()
+        values = State({"o": donor}).for_transfer(brief.Shortener(lambda _: None, True))
+        sender, received = Packed({STATE: values}).parts(), Packed({})
+        self.bytes, receiver = sender.sizes[0], received.parts()
+        wire = ctypes.create_string_buffer(self.bytes)
+        receiver.wants(0, self.bytes)
+        for parts in sender, receiver:
+            parts.copy(parts is sender, 0, 0, ctypes.addressof(wire), self.bytes)
+        State({"o": self.joiner}).restore(brief.fill_up(received.received()[STATE], None), True)
+        self.exact, self.brief = donor.state[self.weights[0]], self.joiner.state[self.weights[1]]
+
+
+class Moments(unittest.TestCase):
+    def assert_brief(self, handed: Handed, tolerance: float = 1e-5) -> None:
+        self.assertTrue(handed.exact["exp_avg"].any())
+        self.assertEqual(handed.brief.keys(), handed.exact.keys())
+        for name, value in handed.exact.items():
+            expected = value * (name != "exp_avg")
+            limits = {"rtol": tolerance * (name in MOMENTS), "atol": 0}
+            torch.testing.assert_close(handed.brief[name], expected, **limits)
+
+    def test_adam_and_its_kin_send_rows_and_columns(self) -> None:
+        for name, options in ("Adam", {}), ("AdamW", {"amsgrad": True}), ("NAdam", {}):
+            with self.subTest(name):
+                handed = Handed(product(300, 200), getattr(torch.optim, name), **options)
+                self.assert_brief(handed)
+                self.assertLess(handed.bytes, 8000)
+
+    def test_any_shape_and_order_of_memory_in_several_bands(self) -> None:
+        kernels = product(100, 72).view(100, 8, 3, 3)
+        last = kernels.contiguous(memory_format=torch.channels_last)
+        for gradient in kernels, last, product(100, 72)[None], torch.arange(9.0), torch.ones(()):
+            with self.subTest(gradient.stride()), mock.patch.object(brief, "_BAND_ELEMENTS", 500):
+                self.assert_brief(handed := Handed(gradient))
+                self.assertLess(handed.bytes, 4000)
+
+    def test_types_stay(self) -> None:
+        self.assert_brief(Handed(product(300, 200).bfloat16()), tolerance=0.04)
+        self.assert_brief(Handed(product(30, 20).double() * 1e-30))
+
+    def test_a_layer_without_gradients_stays_at_zero(self) -> None:
+        self.assertFalse(Handed(torch.zeros(30, 20)).brief["exp_avg_sq"].any())
+
+    def test_float16_gets_no_new_zeros(self) -> None:
+        moment = (torch.eye(100) * 1e-6).half()
+        data = {"param_groups": [], "state": {0: dict.fromkeys(MOMENTS, moment)}}
+        filled = brief.fill_up(brief.Shortener(lambda _: None, True).shorten(data, ()), None)
+        self.assertTrue(filled["state"][0]["exp_avg_sq"].diagonal().all())
+
+    def test_steps_are_not_huge_where_small_rows_meet_small_columns(self) -> None:
+        handed = Handed(torch.block_diag(torch.ones(8, 8), torch.full((8, 8), 1e-3)))
+        handed.brief["step"] += 10_000
+        handed.brief["exp_avg_sq"] /= 1 - 0.999**3  # as after a long run
+        for _ in range(20):
+            handed.joiner.step()
+        self.assertLess(handed.weights[1].abs().max(), 20)  # the donor moves by 1 in each step
+
+    def test_other_state_stays_exact(self) -> None:
+        noise = torch.arange(600.0).sin().view(30, 20)
+        for handed in (
+            Handed(noise, torch.optim.SGD, momentum=0.9),
+            Handed(noise, torch.optim.Adamax),
+            Handed(noise * 1j),
+            Handed(noise.masked_fill(noise > 0.99, 1e30)),
+        ):
+            torch.testing.assert_close(handed.brief, handed.exact, rtol=0, atol=0)
+
+
+class Joins(GroupsTest):
+    def join(self, make: Callable[[bool], Any], is_brief: bool, workers: int = 1) -> Any:
+        """`make(is_donor)` gives a model, its optimizer and options. Returns the bytes of the
+        state, and for each rank of the donor and the joiner the state of the weight."""
+        trains, has_joined = (multiprocessing.get_context("fork").Event() for _ in range(2))
+        self.enterContext(mock.patch.object(Transfer, "asks_for_brief", lambda _: is_brief))
+        spy = mock.patch.object(Parts, "wants", autospec=True, side_effect=Parts.wants)
+        wants = self.enterContext(spy)
+
+        def work(group: int, _: int) -> Any:
+            model, optimizer, options = make(group == 0)
+            options["group"] = torch.distributed.group.WORLD if workers > 1 else None
+            if group:
+                trains.wait()
+            state = {"optimizer": optimizer, "model": model}
+            with self.mesh(model, f"r{group}", state=state, **options, **AUTO) as mesh:
+                (has_joined if group else trains).set()
+                while not mesh._weights.ranks.on_first(has_joined.is_set):
+                    mesh.step()
+            own = optimizer.state[model.weight]
+            found = {name: (type(x), local_part(x).numpy()) for name, x in own.items()}
+            return max((call.args[2] for call in wants.call_args_list), default=0), found
+
+        donor, joiner = self.run_groups(work, groups=2, workers=workers)
+        return joiner[0][0], [(one[1], other[1]) for one, other in zip(donor, joiner)]
+
+    def assert_joins(self, wrap: Callable[[Any], Any], is_brief: bool, workers: int = 1) -> None:
+        def make(is_donor: bool) -> Any:
+            model = wrap(torch.nn.Linear(200, 100, bias=False))
+            optimizer = torch.optim.AdamW(model.parameters())
+            if is_donor:
+                (model(torch.arange(200.0)) @ torch.arange(100.0)).backward()
+                optimizer.step()
+            return model, optimizer, {}
+
+        size, ranks = self.join(make, is_brief, workers)
+        self.assertAlmostEqual(size, 2500 if is_brief else 162_000, delta=2000)
+        for donor, joiner in ranks:
+            for name, (kind, value) in donor.items():
+                value *= not (is_brief and name == "exp_avg")
+                self.assertIs(joiner[name][0], kind)
+                torch.testing.assert_close(joiner[name][1], value, rtol=1e-5 * is_brief, atol=0)
+
+    def test_without_the_request_the_moments_are_exact(self) -> None:
+        self.assert_joins(lambda model: model, is_brief=False)
+
+    def test_all_ranks_of_a_group_get_brief_state(self) -> None:
+        self.assert_joins(lambda model: model, is_brief=True, workers=2)
+
+    def test_each_shard_gets_its_own(self) -> None:
+        self.assert_joins(shard, is_brief=True, workers=2)
+
+    def test_masters_come_from_the_weights_with_all_their_digits(self) -> None:
+        def make(is_donor: bool) -> Any:
+            model = torch.nn.Linear(200, 100, bias=False).bfloat16()
+            optimizer = torch.optim.SGD(model.parameters(), 1)
+            if not is_donor:
+                return model, optimizer, {}
+            master = optimizer.state[model.weight]["wide"] = torch.full((100, 200), 3 + 2**-12)
+            model.weight.data.copy_(master)
+            return model, optimizer, {"master_weights": lambda _: master}
+
+        size, ranks = self.join(make, is_brief=False, workers=2)
+        self.assertLess(size, 2000)
+        self.assertEqual([set(joiner["wide"][1].flat) for _, joiner in ranks], [{3 + 2**-12}] * 2)
+
+
+if __name__ == "__main__":
+    unittest.main()
