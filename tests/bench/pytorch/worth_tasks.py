@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import collections
 import pathlib
 import random
+import re
 import sysconfig
 from typing import Any, Callable, NamedTuple
 
@@ -13,6 +15,7 @@ from torch import nn
 
 CONTEXT = 8  # letters from which the model `letters` guesses the next
 STRETCH = 24  # symbols in an example of `lstm` and `lora`
+WORDS, WORDS_WIDTH = 4096, 384  # of the model `words`
 DISTILGPT2 = "distilbert/distilgpt2"
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 PACKAGES = "asyncio", "email", "http", "importlib", "logging", "multiprocessing", "unittest", "xml"
@@ -84,6 +87,26 @@ def _draw_stretches(text: Any, count: int, chance: torch.Generator) -> tuple[Any
     begins = torch.randint(len(text) - STRETCH, (count, 1), generator=chance)
     symbols = text[begins + torch.arange(STRETCH + 1)].long()
     return symbols[:, :-1], symbols[:, 1:]
+
+
+def _words_gpt() -> Any:
+    """5.1 million weights. Its matrices consist of several tiles of a global model."""
+    model = char_gpt.GPT(WORDS_WIDTH, layers=2, heads=6)
+    model.letters = nn.Embedding(WORDS, WORDS_WIDTH)
+    model.output = nn.Linear(WORDS_WIDTH, WORDS, bias=False)
+    model.output.weight = model.letters.weight
+    nn.init.normal_(model.letters.weight, std=0.02)
+    return model
+
+
+def _words() -> tuple[Any, Any]:
+    """Words, signs and indented line breaks. 0 stands for all the rare ones."""
+    word = re.compile(rb"[A-Z]?[a-z]+|[A-Z]+|\n *|\S")
+    texts = [word.findall(each.numpy().tobytes()) for each in _texts()]
+    common = collections.Counter(texts[0]).most_common(WORDS - 1)
+    numbers = {each: k + 1 for k, (each, _) in enumerate(common)}
+    learn, test = (torch.tensor([numbers.get(each, 0) for each in text]) for text in texts)
+    return learn, test
 
 
 def _lora() -> Any:
@@ -176,6 +199,7 @@ TASKS = {
         _letters, _texts, _draw_letters, _classes_loss, 1000, 256, 0.04, 20_000, clips=False
     ),
     "gpt": Task(*_GPT, steps=960, batch=48, rate=0.005, tested=1000),
+    "words": Task(_words_gpt, _words, *_GPT[2:], steps=480, batch=8, rate=0.0015, tested=256),
     "lstm": Task(_Recurrent, _texts, _draw_stretches, _classes_loss, 800, 32, 0.02, 2000),
     "lora": Task(_lora, _tokens, _draw_stretches, _tokens_loss, 80, 4, 2e-3, 128, True),
     "resnet18": Task(_resnet, _digits, _draw_rows, _classes_loss, 60, 64, 3e-3, 1191, True),
