@@ -4,8 +4,9 @@
 The rows size-* compare the start and a round with the time of one model on the link. The rows far-*
 compare rounds with iperf3 at a round trip of 150 ms; they need iperf3, vde-switch and
 vde-wirefilter. stream_scenarios.py has the rows stream-* and dead-path, and
-streaming_scenarios.py the rows fragments-*. job_scenarios.py and join_scenarios.py have the
-rows job-*, and example_scenarios.py the rows example-*.
+streaming_scenarios.py the rows fragments-*. job_scenarios.py, join_scenarios.py and
+large_scenarios.py have the rows job-*, and example_scenarios.py the rows example-*.
+job-auto-536m runs only if --only names it.
 Exit status: 0 everything ran, whatever the figures; 1 a scenario failed.
 """
 
@@ -28,6 +29,7 @@ from example_scenarios import EXAMPLES, LetterTrainer
 from far_machines import FAR_NEEDS, FarMachines, iperf_mbit
 from job_scenarios import JOBS, Job
 from join_scenarios import JOINS
+from large_scenarios import HUGE, LARGE, Large
 from machine import lack
 from machines import BUILD, CHECKOUT, Machines
 from replicas import run_replicas
@@ -178,6 +180,7 @@ class Far(Scenario):
 AnyScenario = (
     Scenario
     | Job
+    | Large
     | StreamOverLink
     | StreamWithSmallBuffers
     | StreamOnLoopback
@@ -210,6 +213,7 @@ SCENARIOS: tuple[AnyScenario, ...] = (
     StreamingMemory("fragments-memory-1gb", megabytes=1000),
     *JOBS,
     *JOINS,
+    *LARGE,
     *SHARES,
     *EXAMPLES,
 )
@@ -261,7 +265,7 @@ def main() -> int:
     os.environ["WEIGHTMESH_LIBRARY"] = str(options.build.resolve() / "lib/libweightmesh.so")
     results = [
         report(scenario, options)
-        for scenario in SCENARIOS
+        for scenario in ((HUGE,) if options.only.startswith(HUGE.name) else SCENARIOS)
         if scenario.name.startswith(options.only) or options.only.startswith(scenario.name)
     ]
     return 0 if all(results) else 1

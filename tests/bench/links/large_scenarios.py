@@ -1,0 +1,85 @@
+"""What "auto" costs with the shapes of large transformers, by the launcher. For model_bench.py."""
+
+from __future__ import annotations
+
+import json
+import statistics
+import sys
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Iterator, Mapping
+
+from job_scenarios import outputs_of
+from large_trainer import Workload
+from machines import Machines, address
+from rows import Row
+
+_QUEUE_MS = 100
+_AFTER_FILE = "sh", "-c", 'until [ -e "$0" ]; do sleep 0.2; done; exec "$@"'
+
+
+class _BurstMachines(Machines):
+    def _limit(self, name: str, device: str, burst_kb: int) -> None:
+        """The burst lasts 8 ms, and has at least ten packets."""
+        super()._limit(name, device, max(16, self._mbit))
+
+
+@dataclass(frozen=True)
+class Large:
+    """`rows` has the end of each row's name, and its bar."""
+
+    name: str
+    load: Workload
+    rows: Mapping[str, float | None] = field(hash=False)
+    founders: int = 2
+    mbit: int = 1000
+
+    @property
+    def needs(self) -> tuple[str, ...]:
+        return ("networks", "module:torch") if self.load.has_joiner else ("networks",)
+
+    def measure(self, build: Path) -> list[Row]:
+        with _BurstMachines(self.founders + self.load.has_joiner, self.mbit, _QUEUE_MS) as machines:
+            outputs = outputs_of(machines, list(self._launches(machines)), build)
+        results, weights = list(map(json.loads, outputs)), self.load.weights()
+        mean = {k: statistics.mean(x[k] for x in results[: self.founders]) for k in results[0]}
+        to_ns, each = 1e9 * mean["local_steps"] / weights, "for a weight and exchange"
+        join, link = results[-1]["entry"], 32e-6 * weights / self.mbit
+        figures = {
+            "threads": (mean["threads"] * to_ns, "ns", f"the library's threads, {each}"),
+            "daemon": (mean["daemon"] * to_ns, "ns", f"the daemon's processor time, {each}"),
+            "slowdown": (mean["clock"] / self.load.step_seconds, "", "a step against one alone"),
+            "memory": (mean["bytes"] / weights, "bytes", "peak of trainer and daemon for a weight"),
+            "local-steps": (mean["local_steps"], "steps", "from one exchange to the next"),
+            "consensus": (mean["consensus"], "s", "a global average"),
+            "time": (join / link, "models", f"to the first step: {join:.1f} against {link:.1f} s"),
+        }
+        what = f'"auto", {weights / 1e6:.0f}M weights, {len(results)} machines, {self.mbit} Mbit/s'
+        rows = []
+        for name, bar in self.rows.items():
+            figure, unit, detail = figures[name]
+            rows.append(Row(f"{self.name}-{name}", what, figure, "less", bar, detail, unit=unit))
+        return rows
+
+    def _launches(self, machines: Machines) -> Iterator[list[object]]:
+        launcher = sys.executable, "-B", "-m", "weightmesh", "run"
+        trainer = Path(__file__).resolve().with_name("large_trainer.py")
+        begun = machines.folder / "begun"
+        for k in range(machines.count):
+            option = f"--join={address(0)}" if k else f"--replicas={self.founders}"
+            wait, role = ((), "founder") if k < self.founders else ((*_AFTER_FILE, begun), "joiner")
+            yield [*wait, *launcher, option, trainer, role, begun, json.dumps(self.load)]
+
+
+# Times depend on the processor, so only another revision can judge them.
+_TIMES = dict.fromkeys(["threads", "daemon", "local-steps", "consensus"])
+_GPT2 = Workload(layers=12, width=768, words=50257, step_seconds=1, steps=80)
+_JOINED = Workload(layers=3, width=256, words=2000, step_seconds=0.25, steps=400, has_joiner=True)
+LARGE = (
+    Large("job-auto-gpt2", _GPT2, {**_TIMES, "slowdown": 1.05, "memory": 8.6}),
+    Large("job-auto-join", _JOINED, {"time": 1.0}, founders=3, mbit=8),
+)
+# It needs 14 GB of memory.
+HUGE = Large(
+    "job-auto-536m", _GPT2._replace(layers=24, width=1280, step_seconds=2, steps=110), _TIMES
+)

@@ -1,0 +1,116 @@
+"""One machine of large_scenarios.py: a trainer under `weightmesh run`. It prints figures as JSON.
+
+Usage: large_trainer.py founder|joiner BEGUN_FILE WORKLOAD_JSON
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy
+from resident import daemon_of
+
+_FIRST_SIZE, _STEP_SIZE = 0.02, 0.001  # of a weight and its move, as in training from scratch
+_STRETCH = 1 << 17  # weights that take one piece of the noise
+_LONG_RUN = 10**6  # steps, of which only the first are taken
+
+
+class Workload(NamedTuple):
+    """A transformer's tensors. A step adds noise to them, and a sleep stands for the GPU."""
+
+    layers: int
+    width: int
+    words: int
+    step_seconds: float
+    steps: int
+    has_joiner: bool = False  # then AdamW is in the state
+
+    def shapes(self) -> list[tuple[int, int]]:
+        width = self.width
+        layer = [(3 * width, width), (width, width), (4 * width, width), (width, 4 * width)]
+        return [(self.words, width), *self.layers * [*layer, (1, width), (1, width)]]
+
+    def weights(self) -> int:
+        return sum(rows * columns for rows, columns in self.shapes())
+
+
+class Meter:
+    """Of this process and its daemon."""
+
+    def __init__(self) -> None:
+        self._daemon = Path("/proc", str(daemon_of(os.environ["WEIGHTMESH_SOCKET"])))
+
+    def peak_bytes(self) -> int:
+        texts = [(each / "status").read_text() for each in (Path("/proc/self"), self._daemon)]
+        return sum(1024 * int(text.partition("VmHWM:")[2].split()[0]) for text in texts)
+
+    def seconds(self) -> dict[str, float]:
+        ticks = (self._daemon / "stat").read_text().rpartition(")")[2].split()[11:13]
+        return {
+            "clock": time.monotonic(),
+            "threads": time.process_time() - time.thread_time(),
+            "daemon": sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK"),
+        }
+
+
+def _with_adam(arrays: list[Any], has_moments: bool) -> tuple[Any, dict[str, Any]]:
+    import torch
+
+    model = torch.nn.ParameterList(map(torch.from_numpy, arrays))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-9)
+    for parameter in model if has_moments else ():
+        parameter.grad = torch.randn_like(parameter)
+        optimizer.step()
+        parameter.grad = None
+    return model, {"optimizer": optimizer}
+
+
+def _train(mesh: Any, arrays: list[Any], load: Workload, meter: Meter, begun: Path) -> Any:
+    """Returns the meter's seconds for a step in the second half."""
+    dice = numpy.random.default_rng(mesh.seed)
+    noise = _STEP_SIZE * dice.standard_normal(4 * _STRETCH, numpy.float32)
+    parts = [x.reshape(-1)[k : k + _STRETCH] for x in arrays for k in range(0, x.size, _STRETCH)]
+    before, steps = meter.seconds(), 0
+    for step in mesh.until(_LONG_RUN):
+        if step >= load.steps:
+            break
+        if step >= load.steps // 10:
+            begun.touch()
+        if step <= load.steps // 2:
+            before, steps = meter.seconds(), 0
+        end = time.monotonic() + load.step_seconds
+        for part in parts:
+            part += noise[dice.integers(3 * _STRETCH) :][: part.size]
+        time.sleep(max(end - time.monotonic(), 0))
+        mesh.step()
+        steps += 1
+    return {name: (now - before[name]) / max(steps, 1) for name, now in meter.seconds().items()}
+
+
+def main(joins: bool, begun: Path, load: Workload) -> None:
+    import weightmesh  # large_scenarios.py imports this file before it knows the checkout
+
+    dice = numpy.random.default_rng(0)
+    arrays = [dice.standard_normal(shape, numpy.float32) for shape in load.shapes()]
+    for array in arrays:
+        array *= _FIRST_SIZE
+    named = {f"tensor{k}": array for k, array in enumerate(arrays)}
+    model, state = _with_adam(arrays, not joins) if load.has_joiner else (named, None)
+    meter = Meter()
+    own_bytes, began = meter.peak_bytes(), time.monotonic()
+    with weightmesh.Mesh(model, local_steps="auto", state=state) as mesh:
+        figures = {"entry": time.monotonic() - began, **_train(mesh, arrays, load, meter, begun)}
+        figures["local_steps"], began = mesh.local_steps, time.monotonic()
+        if not mesh.consensus():
+            raise RuntimeError("the replicas have not agreed")
+        figures.update(consensus=time.monotonic() - began, bytes=meter.peak_bytes() - own_bytes)
+    print(json.dumps(figures))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1] == "joiner", Path(sys.argv[2]), Workload(*json.loads(sys.argv[3])))
