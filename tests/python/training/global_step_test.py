@@ -11,6 +11,8 @@ import torch
 
 from meshes import MeshTest
 
+from weightmesh._model.tables import find_tables
+
 STEPS = 160  # so the momentum lasts 10 steps
 FUSED = {"fused": True} if torch.__version__ >= "2.4" else {}
 
@@ -23,12 +25,28 @@ def layers(count: int) -> list[Any]:
     return [torch.nn.Linear(24, 16) for _ in range(count)]
 
 
+class Tables(unittest.TestCase):
+    def tables(self, *parts: Any) -> list[int]:
+        found = find_tables(torch.nn.Sequential(*parts))
+        return [k for k, part in enumerate(parts) if id(part.weight) in found]
+
+    def test_output_layers_have_the_shape_of_embeddings(self) -> None:
+        bag, linear = torch.nn.EmbeddingBag(50, 8), torch.nn.Linear
+        self.assertEqual(self.tables(bag, linear(8, 50), linear(8, 32)), [0, 1])
+        self.assertEqual(self.tables(bag, linear(8, 50), linear(50, 8), linear(8, 50)), [0, 3])
+        self.assertEqual(self.tables(linear(8, 50)), [])
+
+    def test_a_hidden_layer_with_the_shape_of_the_positions_is_none(self) -> None:
+        parts = torch.nn.Embedding(8, 8), torch.nn.Linear(8, 8), torch.nn.Linear(8, 32)
+        self.assertEqual(self.tables(*parts), [0])
+
+
 class OuterStep(MeshTest):
-    def trained(self, learn: Any, size: float, **options: Any) -> tuple[Any, Any]:
+    def trained(self, learn: Any, size: float, layer: Any = None, **options: Any) -> Any:
         """The module before and after four replicas have added noise that sums to 0, and have
         taken the steps of the generator `learn`. All start with weights of about `size`."""
         torch.manual_seed(0)
-        before = layers(1)[0].requires_grad_(False)
+        before = (layer or layers(1)[0]).requires_grad_(False)
         for value in before.parameters():
             value.normal_(0, size)
 
@@ -55,13 +73,14 @@ class OuterStep(MeshTest):
             while True:
                 yield module.weight.data.add_(move)
 
-        for size, is_new in (0.01, True), (10, False):
-            before, after = self.trained(learn, size)
+        table = torch.nn.Embedding(16, 24)
+        for size, layer, is_level in (0.01, None, True), (10, None, False), (0.009, table, False):
+            before, after = self.trained(learn, size, layer)
             moved = after.weight - before.weight
             gain = float(moved.norm() / move.norm()) / STEPS
             self.assertAlmostEqual(gain, 2**0.5 + 1.5, delta=0.3)
             values = singular_values(moved)
-            self.assertEqual(values[0] / values[-1] < 4, is_new)  # 10 without the orthogonalization
+            self.assertEqual(values[0] / values[-1] < 4, is_level)  # 10 if not orthogonalized
 
     def test_a_resumed_run_knows_that_it_trains_from_scratch(self) -> None:
         def is_from_scratch(name: str, stop: int, move: float) -> list[int]:

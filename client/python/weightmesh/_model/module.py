@@ -21,6 +21,7 @@ from .optimizers import Optimizers
 from .outside import Outside
 from .samples import Samples
 from .shadows import Shadows
+from .tables import find_tables
 from .trees import CONTAINERS, children
 from .undoing import Undoing
 from .unmixed import list_names, matches, read_values, warn_of_bytes, write_values
@@ -63,6 +64,8 @@ class ModuleWeights(Weights):
         self._shares_moments = share_moments
         self._read()
         super().__init__(self._describe())
+        tables = find_tables(module)
+        self.tables = [k for k, value in enumerate(self._owners) if id(value) in tables]
         self._updates = Updates(self.optimizers, len(self._owners))
         self._device, self._why_copies = choose_device(self._homes)
         self.has_host_copies = bool(self._why_copies)

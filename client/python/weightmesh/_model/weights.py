@@ -45,6 +45,7 @@ class Weights:
     has_unmixed = False
     has_host_copies = False  # the same on all holders
     frozen_names = ()
+    tables = ()  # the numbers of embeddings and output layers
     is_unchanged = False  # the caller says so between `load` and `store`: no other rank needs them
 
     def __init__(self, tensors: Sequence[Tensor]):
@@ -186,6 +187,8 @@ class Weights:
             place.reserved[:2] = tensor.whole_shape
             place.rank = len(tensor.shape)
             place.kind = _library.STATISTIC if tensor.is_statistic else _library.WEIGHT
+        for k in self.tables:
+            described[k].reserved[2] = 1
         return described
 
     def gaps(self, mixed: bytes) -> list:

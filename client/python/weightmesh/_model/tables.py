@@ -1,0 +1,30 @@
+"""Finds a module's *tables*: its embeddings and output layers, which are not orthogonalized."""
+
+from __future__ import annotations
+
+import collections
+
+from torch import nn
+
+
+def find_tables(module: nn.Module) -> set[int]:
+    """The ids of their parameters.
+
+    An output layer is a Linear with the shape of an embedding. A hidden layer may have that shape
+    by chance, as when there are as many positions as features. So the Linear must be the last one,
+    or else the only one of its shape and not square.
+    """
+    tables = _matrices(module, nn.Embedding, nn.EmbeddingBag)
+    linears = _matrices(module, nn.Linear)
+    shapes = {each.shape for each in tables}
+    counts = collections.Counter(each.shape for each in linears)
+    for each in linears:
+        stands_out = counts[each.shape] == 1 and each.shape[0] != each.shape[1]
+        if each.shape in shapes and (each is linears[-1] or stands_out):
+            tables.append(each)
+    return set(map(id, tables))
+
+
+def _matrices(module: nn.Module, *kinds: type[nn.Module]) -> list[nn.Parameter]:
+    layers = [each for each in module.modules() if isinstance(each, kinds)]
+    return [x for each in layers for x in each.parameters(recurse=False) if x.dim() == 2]
