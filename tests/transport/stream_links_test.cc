@@ -161,6 +161,22 @@ TEST(StreamLinks, AMessageIsLargeOnlyIfOthersFollowIt) {
   EXPECT_EQ(SegmentsQueuedOf(100), 3U);
 }
 
+TEST(StreamLinks, AParcelLeavesWholeAndTheNextOneWaits) {
+  ScriptedStream stream({});
+  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  stream.links.Accept(kPeer, stream.NewPipe());
+  const std::vector<std::byte> parcel(1 << 20);
+  for (uint64_t id = 1; id <= 2; ++id) {
+    PullRequest request = RequestOf(id);
+    request.oldest_round = Round{wire::kParcel};
+    stream.pipes[0]->Bring(
+        FrameOf(MakeRequestFrame(kReceiveToken, request, /*takes_push=*/true).frame));
+    stream.Settle();
+    stream.links.Send(DataFor(id), HostRegion(parcel), SendId{id});
+    EXPECT_EQ(stream.pipes[0]->unsent_bytes() >> 16, parcel.size() >> 16);
+  }
+}
+
 void BringRequest(ScriptedPipe* pipe, uint64_t id) {
   pipe->Bring(FrameOf(MakeRequestFrame(kReceiveToken, RequestOf(id), /*takes_push=*/true).frame));
 }

@@ -159,10 +159,10 @@ StreamLinks::End* StreamLinks::Dial(Link* link, const std::string& target) {
 }
 
 StreamLinks::End* StreamLinks::AnswerEnd(Link* link, RequestId request_id, bool is_last) {
-  const auto asked = asked_over_.find(std::pair(link->peer.node, request_id));
-  if (asked != asked_over_.end()) {
-    End* end = FindEnd(asked->second);
-    if (is_last) asked_over_.erase(asked);
+  const auto asked = requests_.find(std::pair(link->peer.node, request_id));
+  if (asked != requests_.end()) {
+    End* end = FindEnd(asked->second.pipe);
+    if (is_last) requests_.erase(asked);
     if (end != nullptr && !end->is_retired) return end;
   }
   End* end = FindEnd(link->asked_over);
@@ -193,7 +193,7 @@ void StreamLinks::CloseIfDone(End* end) {
 bool StreamLinks::Drop(PipeId id) {
   const auto dropped = ends_.extract(id);
   dialed_ -= dropped.mapped().dialed.has_value() ? 1 : 0;
-  absl::erase_if(asked_over_, [id](const auto& request) { return request.second == id; });
+  absl::erase_if(requests_, [id](const auto& request) { return request.second.pipe == id; });
   if (dropped.mapped().transfers == 0) return false;
   std::vector<RequestId> pulls;
   for (const auto& [request_id, pull] : pulls_) {

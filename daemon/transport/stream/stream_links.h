@@ -156,7 +156,12 @@ class StreamLinks {
     PipeId pipe{};
     wire::WithRecord<wire::PushFrame> header;
     MemoryRegion data;
+    bool is_parcel = false;
     uint64_t pushed_bytes = 0;
+  };
+  struct OpenRequest {
+    PipeId pipe{};
+    bool is_for_parcel = false;
   };
 
   // stream_links.cc: links and pipes.
@@ -212,8 +217,8 @@ class StreamLinks {
   std::set<PipeId> replying_;  // since the last FlushReplies
   size_t dialed_ = 0;
   absl::flat_hash_map<RequestId, OpenPull> pulls_;
-  absl::flat_hash_map<uint64_t, OpenSend> sends_;                         // by push_id
-  absl::flat_hash_map<std::pair<NodeId, RequestId>, PipeId> asked_over_;  // of open requests
+  absl::flat_hash_map<uint64_t, OpenSend> sends_;  // by push_id
+  absl::flat_hash_map<std::pair<NodeId, RequestId>, OpenRequest> requests_;
   absl::Time now_;
   // The open pulls, but for those that wait for a publish.
   uint64_t expected_bytes_ = 0;

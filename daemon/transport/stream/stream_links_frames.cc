@@ -95,13 +95,16 @@ void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendI
   if (link == nullptr || sends_.size() >= options_.sends_max) {
     return sink_.OnSendEnded(send_id, false);
   }
+  const auto request = requests_.find(std::pair(answer.peer, answer.request_id));
+  const bool is_parcel = request != requests_.end() && request->second.is_for_parcel;
   End* end = AnswerEnd(link, answer.request_id, /*is_last=*/true);
   const uint64_t push_id = ++last_push_id_;
   wire::PushFrame push{MakeAnswerFrame(link->peer.send_token, answer, data.bytes).frame, 0,
                        push_id};
   push.answer.header.type = static_cast<uint16_t>(wire::FrameType::kPush);
   push.answer.verdict = static_cast<uint32_t>(wire::Verdict::kData);
-  const OpenSend& send = sends_[push_id] = OpenSend{send_id, end->id, {push, answer.record}, data};
+  const OpenSend& send = sends_[push_id] =
+      OpenSend{send_id, end->id, {push, answer.record}, data, is_parcel};
   ++end->transfers;
   end->sending_bytes += data.bytes;
   // The reader learns at once that the transfer has begun, even if others go first. It measures the
@@ -118,9 +121,12 @@ void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendI
 }
 
 void StreamLinks::ContinuePushes(End* end) {
-  while (!end->pushes.empty() && end->pipe->unsent_bytes() < QueuedBytesMax(end->sending_bytes)) {
+  while (!end->pushes.empty()) {
     const uint64_t push_id = end->pushes.front();
     OpenSend& send = sends_.at(push_id);
+    // A parcel has the size that suits the link, so it leaves in one message.
+    const bool ends_parcel = send.is_parcel && send.pushed_bytes > 0;
+    if (!ends_parcel && end->pipe->unsent_bytes() >= QueuedBytesMax(end->sending_bytes)) return;
     const uint64_t bytes = std::min(kStreamPieceBytes, send.data.bytes - send.pushed_bytes);
     const std::optional<absl::string_view> piece =
         OnHost(PartOf(send.data, send.pushed_bytes, bytes));
@@ -204,8 +210,8 @@ void StreamLinks::Take(End* end, const wire::PullRequestFrame& frame, const Pipe
     link->asked_over = end->id;
   PullRequest request = ToPullRequest(end->peer, frame);
   request.record = RecordIn(frame, whole);
-  if (asked_over_.size() >= options_.requests_max) asked_over_.clear();
-  asked_over_[{end->peer, request.request_id}] = end->id;
+  if (requests_.size() >= options_.requests_max) requests_.clear();
+  requests_[{end->peer, request.request_id}] = {end->id, IsAboutParcel(request)};
   sink_.OnPullRequest(request);
 }
 
@@ -228,7 +234,7 @@ void StreamLinks::Take(End* end, const wire::PullAnswerFrame& frame, const PipeF
 }
 
 void StreamLinks::Take(End* end, const wire::PullCancelFrame& frame, const PipeFrame& /*whole*/) {
-  asked_over_.erase(std::pair(end->peer, RequestId{frame.request_id}));
+  requests_.erase(std::pair(end->peer, RequestId{frame.request_id}));
   sink_.OnPullCancel(end->peer, RequestId{frame.request_id});
 }
 
