@@ -86,6 +86,16 @@ WEIGHTMESH_API weightmesh_status weightmesh_enter_yielding(const weightmesh_opti
                                                            weightmesh_joined* joined,
                                                            weightmesh_handle** handle);
 
+/* For a checkpoint that waits for nobody, sends nothing and leaves the weights alone. Copies
+ * `count` values of the global model, from `first` on, to the host memory `to`. The values are
+ * those of all tensors in their order, tied ones once. Exchanges go on meanwhile, so segments may
+ * differ in age. `is_worth_saving` may be NULL. It becomes 0 if the trainer's own weights are the
+ * better checkpoint, as for weightmesh_show_global. A `count` of 0 asks only that, in any run.
+ * WEIGHTMESH_INVALID: the run has no global model, or that ends before the last value. */
+WEIGHTMESH_API weightmesh_status weightmesh_read_global(weightmesh_handle* handle, uint64_t first,
+                                                        uint64_t count, float* to,
+                                                        int* is_worth_saving);
+
 #ifdef __cplusplus
 }
 #endif

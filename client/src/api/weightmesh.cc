@@ -284,6 +284,14 @@ weightmesh_status weightmesh_show_global(weightmesh_handle* handle,
   });
 }
 
+weightmesh_status weightmesh_read_global(weightmesh_handle* handle, uint64_t first, uint64_t count,
+                                         float* to, int* is_worth_saving) {
+  if (is_worth_saving != nullptr) *is_worth_saving = 0;
+  return Guarded(handle, kForDaemon, [&](client::Attachment& attachment) {
+    return attachment.ReadGlobal(first, count, to, is_worth_saving);
+  });
+}
+
 weightmesh_status weightmesh_set_step(weightmesh_handle* handle, uint64_t step,
                                       const uint64_t* marks) {
   return Guarded(handle, kForDaemon,

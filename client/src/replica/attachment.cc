@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <bit>
 #include <cstring>
+#include <numeric>
 #include <utility>
 
 #include "client/src/base/caller_struct.h"
@@ -179,6 +180,22 @@ Status Attachment::ShowGlobal(const weightmesh_weights* given, bool is_shown) {
     return status;
   const Status status = model_.TakeWeights(given, &weights);
   return status.ok() && model_.global != nullptr ? model_.global->Show(weights, is_shown) : status;
+}
+
+Status Attachment::ReadGlobal(uint64_t first, uint64_t count, float* to, int* is_worth_saving) {
+  if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID)
+    return status;
+  if (model_.global == nullptr)
+    return count == 0 ? Status() : Invalid("the run has no global model: save the weights");
+  const std::vector<uint64_t>& sizes = plan_.tensor_parameters;
+  const uint64_t parameters = std::reduce(sizes.begin(), sizes.end());
+  if (first > parameters || count > parameters - first || (count != 0 && to == nullptr)) {
+    return Invalid("`to` is null, or the values end after the model: pass room for a part of its " +
+                   std::to_string(parameters) + " parameters");
+  }
+  if (is_worth_saving != nullptr) *is_worth_saving = model_.global->IsWorthSaving() ? 1 : 0;
+  if (count != 0) model_.global->Read(first, {to, count});
+  return {};
 }
 
 Status Attachment::TurnRound(const weightmesh_weights* given, Weights* taken,
