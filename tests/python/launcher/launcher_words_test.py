@@ -198,6 +198,10 @@ class Slurm(unittest.TestCase):
         self.assertEqual(self.values("OMP_NUM_THREADS", 2), ["4", "4"])
         self.assertEqual(self.values("OMP_NUM_THREADS", SLURM_CPUS_PER_TASK="3"), ["3"])
 
+    def test_torchrun_waits_as_long_for_a_checkpoint_as_the_launcher(self):
+        name = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
+        self.assertEqual(self.values(name) + self.values(name, **{name: "9"}), ["120", "9"])
+
     def test_accelerate_does_not_see_the_tasks_of_pmi(self):
         self.assertEqual(self.values("PMI_SIZE", PMI_SIZE="7"), [None])
 

@@ -14,7 +14,7 @@ from typing import Callable, Collection, Iterator
 GRACE_SECONDS = 5  # from SIGTERM to SIGKILL
 # A process has a memory file of this name while SIGTERM makes it write a checkpoint.
 CHECKPOINT_MARK = "checkpoint-of-weightmesh"
-_CHECKPOINT_GRACE_SECONDS = 120
+CHECKPOINT_GRACE_SECONDS = 120
 _KILL_SECONDS_MAX = 30  # a process that waits for a dead disk or GPU does not end at all
 _PAUSE_SECONDS = 0.02
 _PR_SET_PDEATHSIG = 1
@@ -90,7 +90,7 @@ def list_children(parent: int = 0) -> set[int]:
 
 def is_grace_over(pid: int, seconds: float) -> bool:
     """Whether SIGKILL is due, this long after SIGTERM."""
-    return seconds > GRACE_SECONDS and (seconds > _CHECKPOINT_GRACE_SECONDS or not _saves(pid))
+    return seconds > GRACE_SECONDS and (seconds > CHECKPOINT_GRACE_SECONDS or not _saves(pid))
 
 
 def _saves(pid: int) -> bool:

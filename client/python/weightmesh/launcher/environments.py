@@ -6,6 +6,7 @@ from typing import Mapping
 
 from . import gpus, slurm
 from .addresses import LOOPBACK, try_port
+from .children import CHECKPOINT_GRACE_SECONDS
 from .messages import say
 
 
@@ -26,6 +27,8 @@ def trainer_environments(
     """
     on_node, tasks = (task.on_node, task.count_on_node) if task else (0, 1)
     shared = slurm.hide_tasks(common)
+    # After a signal torchrun would kill a worker that has written its checkpoint for 30 s.
+    shared.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(CHECKPOINT_GRACE_SECONDS))
     if count * tasks > 1:
         threads = max(1, slurm.cores_of_task(common, task) // count)
         shared.setdefault("OMP_NUM_THREADS", str(threads))
