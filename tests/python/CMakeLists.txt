@@ -2,7 +2,7 @@
 weightmesh_python_tests(QUICK curves folder launched_example library)
 weightmesh_python_tests(
   QUICK checkpoint_file counting course epochs exact_mean global_model keeper launcher local_steps mesh own_checkpoint
-        progress recorded reports restart signals steering streaming transfer trees
+        progress recorded reports restart signals steering streaming transfer trees writes
   CI daemon_name global_daemons job join_faults launched_slow_link launcher_checkpoint launcher_job launcher_networks
      launcher_output launcher_steering launcher_supervisor launcher_words meeting outer_step same_data sites slow_link
      whose_model
@@ -15,6 +15,7 @@ weightmesh_python_tests(
   ALL chaos_accuracy libtorch
   NEEDS module:numpy module:torch)
 weightmesh_python_tests(CI notebook NEEDS module:numpy module:ipykernel)
+weightmesh_python_tests(CI bucket NEEDS module:numpy module:s3fs module:moto)
 # FSDP2
 weightmesh_python_tests(CI brief checkpoint_shards global_ranks shards NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
 weightmesh_python_tests(CI integrations_lightning NEEDS module:lightning)

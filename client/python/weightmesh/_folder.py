@@ -183,10 +183,10 @@ def read_note(path: Path) -> Any:
 def lock_domain(folder: Path) -> bytes:
     """Equal for processes that surely see each other's locks in `folder`. Two mounts of FUSE on one
     machine do not, and have different devices."""
-    return b"%d@%s" % (folder.stat().st_dev, _machine())
+    return b"%d@%s" % (folder.stat().st_dev, machine())
 
 
-def _machine() -> bytes:
+def machine() -> bytes:
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_bytes().strip()
     except OSError:

@@ -20,11 +20,12 @@ ARGUMENTS_AND_ATTRIBUTES = """
       state: a mapping from names to objects with `state_dict` and `load_state_dict`, such as the
         optimizer and its scheduler. A replica that takes over weights gets their state, too. A data
         loader whose state holds its seed stays each replica's own.
-      checkpoint: a path in a folder that exists. The mesh resumes from it, writes it by the clock,
-        and writes the common model at the end of a loop over `until` or `epochs`. After SIGTERM or
-        SIGUSR1 it writes at the next step, runs the script's own handler, and raises SystemExit
-        with 128 plus the signal's number. Replicas may share the file. An edited learning rate or
-        schedule takes effect. A file of another job is never overwritten, but moved aside.
+      checkpoint: a URL such as s3://bucket/run.pt, or a path in a folder that exists. The mesh
+        resumes from it, writes it by the clock, and writes the common model at the end of a loop
+        over `until` or `epochs`. After SIGTERM or SIGUSR1 it writes at the next step, runs the
+        script's own handler, and raises SystemExit with 128 plus the signal's number. Replicas may
+        share the file. An edited learning rate or schedule takes effect. A file of another job
+        is never overwritten, but moved aside.
       start_over: a name, such as "second-try". All replicas then begin a new job, and move their
         files of `checkpoint` aside. That happens once for each name, so a restart resumes. It is
         enough that one replica gives it. WEIGHTMESH_START_OVER overrides it.

@@ -11,9 +11,10 @@ from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
 from ._model.arrays import ArrayWeights
 from ._model.trees import CONTAINERS, flatten
-from ._checkpoint.keeper import Keeper, NoKeeper, check_terms, retire_keepers
+from ._checkpoint.keeper import Keeper, NoKeeper, retire_keepers
 from ._checkpoint.resumption import ENTRIES_MAX, EnterAgain, Resumption, Wishes, read_start_over
 from ._checkpoint.saver import Saver
+from ._checkpoint.terms import check_terms
 from ._help import ARGUMENTS_AND_ATTRIBUTES
 from ._loops import Loops
 from ._state.handover import Handover
@@ -149,7 +150,8 @@ class Mesh:
         # In a group the arguments of rank 0 count.
         given = self._steps, self._knows_step, resume, init, slow_link, options
         self._steps, self._knows_step, resume, init, slow_link, options = self._weights.holders.on_first(lambda: given)
-        terms = self._weights.ranks.on_first(lambda: check_terms(checkpoint, checkpoint_every, checkpoint_frozen))
+        is_sharded = self._weights.shard is not None
+        terms = self._weights.ranks.on_first(lambda: check_terms(checkpoint, checkpoint_every, checkpoint_frozen, is_sharded))
         start_over = self._weights.ranks.on_first(lambda: self._read_start_over(start_over, terms))
         retire_keepers(terms, self._weights.model)
         self._origin = None

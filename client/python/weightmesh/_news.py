@@ -41,13 +41,13 @@ def _tell(name: str, value: object) -> None:
             write_note(path, value, threading.get_native_id())
 
 
-def tell_save(path: str | os.PathLike[str], step: int) -> None:
+def tell_save(path: str, step: int) -> None:
     """Any thread may call it."""
-    _tell(SAVE, [os.path.abspath(path), step])
+    _tell(SAVE, [path, step])
 
 
-def tell_kept(path: Path) -> None:
-    _tell(KEPT, os.path.abspath(path))
+def tell_kept(path: str) -> None:
+    _tell(KEPT, path)
 
 
 class News:

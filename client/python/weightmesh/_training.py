@@ -1,12 +1,11 @@
 """What happens at the entry, in a step and in a consensus. The library's course says when."""
 from __future__ import annotations
 
-import contextlib
 import functools
 import logging
 from time import monotonic
-from typing import ContextManager
 
+from ._checkpoint.global_copy import GlobalCopy
 from ._model.samples import are_equal
 from ._native import library as _library
 from ._native.course import ALREADY_EQUAL, HAS_SHADOWS, MISSED, STEP_MAX, Course, Kind, Mark, Saved
@@ -241,10 +240,12 @@ class Training:
         except ValueError:  # the model has other tensors by now
             return False
 
-    def showing_global(self) -> ContextManager[None]:
-        """As that of Replica, unless the library has yet to learn that the weights were replaced."""
-        is_replaced = self._is_replaced or self._weights.has_loads()
-        return contextlib.nullcontext() if is_replaced else self._replica.showing_global()
+    def global_copy(self) -> GlobalCopy | None:
+        """None if a checkpoint should hold this rank's own weights. The library may have yet to learn
+        that they were replaced."""
+        if self._is_replaced or self._weights.has_loads() or not self._replica.read_global(0, 0, 0):
+            return None
+        return GlobalCopy(self._weights.stretches(), self._replica.read_global)
 
     def _agree_once(self, epsilon, seconds, stop: int | None, saves: bool) -> tuple[bool, bool]:
         """Whether it has succeeded, and weightmesh_agreement.is_early."""

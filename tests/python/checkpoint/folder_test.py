@@ -76,7 +76,7 @@ class Writer(DaemonTest):
                 self.folder = self.new_folder()
 
                 def prepare() -> None:
-                    _folder._machine = lambda: b"machine %d;" % os.getpid()
+                    _folder.machine = lambda: b"machine %d;" % os.getpid()
                     _folder._BEAT_SECONDS = 0.01
 
                 first, second = self.start(prepare), self.start(prepare)

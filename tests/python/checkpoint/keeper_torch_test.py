@@ -93,10 +93,28 @@ class KeeperWithTorch(GroupsTest):
     def test_shards(self):
         self.check_ranks(shard)
 
+    @needs("module:torch.distributed.fsdp._fully_shard")
+    @needs("module:fsspec")
+    def test_a_group_takes_a_url_and_shards_refuse_it_at_the_start(self):
+        def work(*unused):
+            model, url, began = new_model(), "memory://runs/run.pt", []
+            for run in "ab":
+                options = {"run_id": run, "checkpoint_every": 0, "group": dist.group.WORLD}
+                with self.mesh(model, "r", checkpoint=url, **options) as mesh:
+                    began.append(mesh.steps)
+                    for _ in mesh.until(3):
+                        mesh.step()
+            shard(model)
+            for name in "checkpoint", "resume":
+                self.assertRaisesRegex(ValueError, "FSDP2", self.mesh, model, "r", **{name: url})
+            return began
+
+        self.assertEqual(self.run_groups(work, 1), [[[0, 3]] * 2])
+
     def test_a_copy_keeps_its_values_and_its_ties(self):
         model = torch.nn.Sequential(*[torch.nn.Linear(4, 4)] * 2)
         with self.mesh(model, "r") as mesh:
-            write = mesh._saver.copy_own(self.path, None, in_step=False, is_global=True)
+            write = mesh._saver.prepare_own(self.path, None, in_step=False, goes_on=True)
             model[0].bias.data.zero_()
             write()
         found = torch.load(self.path)["model"]

@@ -71,6 +71,14 @@ class Costs(MeshTest):
                 found.append(work_of_steps(mesh, 1).operators)
         self.assertEqual(found[0], found[1])
 
+    def test_a_save_fetches_one_tensor_at_a_time_into_a_file_for_the_cpu(self):
+        path, spy = self.new_folder() / "model.pt", mock.patch("torch.save", wraps=torch.save)
+        with self.mesh(filled(3), "a") as mesh, spy as save:
+            mesh.save(path)
+        self.assertTrue(save.call_args.args[0]["model"]["0"].is_cuda)
+        torch.testing.assert_close(torch.load(path)["model"]["0"], torch.full([4096], 3.0))
+        self.assertEqual(torch.serialization.location_tag(filled(3)[0].untyped_storage()), "cuda:0")
+
     def test_an_outer_step_waits_once_for_the_gpu(self):
         def work(mesh, model):
             return work_of_steps(mesh, 2).waits

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import ctypes
 import unittest
 
 import numpy
 
 from meshes import MeshTest
+
+from weightmesh._native.library import library
 
 GLOBAL = {"local_steps": "auto", "start_step": 0}
 
@@ -45,8 +48,15 @@ class GlobalModel(MeshTest):
     def test_a_checkpoint_sees_the_global_model_and_leaves_the_weights(self):
         def work(mesh, own):
             own["w"] += 1
-            with mesh._training.showing_global():
+            self.assertEqual(mesh._training.global_copy()(own["w"]).mean(), 1)
+            address, read = own["w"].ctypes.data, mesh._replica.read_global
+            for wrong in (97 * 64, 1, address), (1, 2**64 - 1, address), (0, 1, 0):
+                self.assertRaisesRegex(ValueError, "6208 parameters", read, *wrong)
+            arguments = mesh._replica._handle, ctypes.byref(mesh._weights.loaded)
+            with mesh._weights.lent():
+                library().weightmesh_show_global(*arguments, 1)
                 shown = own["w"].mean()
+                library().weightmesh_show_global(*arguments, 0)
             return shown, own["w"].mean(), mesh.consensus(), own["w"].mean()
 
         self.assertEqual(self.train([model(), model()], work, **GLOBAL), [(1, 2, True, 2)] * 2)

@@ -133,6 +133,36 @@ class Unanswered(GlobalTest):
         self.assertTrue(self.saves_own(lambda _, model: model[0].data.mul_(1.001)))
         self.assertTrue(self.saves_own(lambda _, x: x.load_state_dict(x.state_dict())))
 
+    def test_a_timed_checkpoint_has_the_global_model_of_any_tensor_and_changes_none(self) -> None:
+        def build() -> Any:
+            def new(k: int) -> Any:
+                return torch.linspace(k, k + 1, 120).view(2, 3, 4, 5)
+
+            plain, masked = torch.nn.Parameter(new(1)), new(2)
+            masked[0] = -torch.inf
+            others = new(3).bfloat16(), new(4).double() + 2**-40, new(5)[..., 1:3], masked
+            last = [x.to(memory_format=torch.channels_last) for x in (new(6), new(7).half())]
+            model = torch.nn.ParameterList([new(0).bfloat16(), plain, plain, *others, *last])
+            return model, torch.nn.ParameterList([new(0)])
+
+        def work(name: str) -> None:
+            model, masters = build()
+            terms = {"state": {"m": masters}, "master_weights": {model[0]: masters[0]}.get, **AUTO}
+            with self.mesh(model, name, replicas_min=2, **terms) as mesh:
+                for value in (*model.parameters(), *masters):
+                    value.data -= 2
+                before = values(model.state_dict()), [value._version for value in model]
+                mesh._saver.prepare_own(folder / name, None, in_step=False, goes_on=True)()
+                barrier.wait(60)
+            self.assertEqual((values(model.state_dict()), [x._version for x in model]), before)
+
+        folder, barrier = self.new_folder(), threading.Barrier(2)
+        with mock.patch("weightmesh._checkpoint.global_copy._PIECE_ELEMENTS", 37):
+            in_threads(work, "r0", "r1")
+        saved, expected = torch.load(folder / "r0"), [each.state_dict() for each in build()]
+        torch.testing.assert_close([saved["model"], saved["state"]["m"]], expected, atol=0, rtol=0)
+        self.assertEqual(saved["model"]["1"].data_ptr(), saved["model"]["2"].data_ptr())
+
     def test_the_only_replica_saves_its_last_step(self) -> None:
         path, model = self.new_folder() / "model.pt", matrix()
         with self.mesh(model, "r", checkpoint=path, checkpoint_every=0, **AUTO) as mesh:

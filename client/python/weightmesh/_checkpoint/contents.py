@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any, Mapping
 
 import torch
@@ -12,6 +11,7 @@ from .._model.unmixed import list_names
 from .._state.objects import Joiner, Split
 from .._state.packing import checksum
 from .entries import MODEL, Checkpoint, FatalCheckpoint, UnfitCheckpoint, check_model
+from .places import Place
 
 
 class Contents:
@@ -33,7 +33,7 @@ class Contents:
         about.update({name: value for name, value in more.items() if value})
         return split.data, rest._replace(state={**rest.state, MODEL: about}) if about else rest
 
-    def check(self, path: Path, weights: Mapping[str, Any], rest: Checkpoint) -> None:
+    def check(self, path: Place, weights: Mapping[str, Any], rest: Checkpoint) -> None:
         """Raises UnfitCheckpoint. It reads only the shapes of the checkpoint's tensors."""
         about = rest.state.get(MODEL, {})
         base, buffers = about.get("base", {}), buffers_of(self._module)
@@ -58,7 +58,7 @@ class Contents:
                 "same seed"
             )
 
-    def load(self, path: Path, weights: Mapping[str, Any], rest: Checkpoint) -> None:
+    def load(self, path: Place, weights: Mapping[str, Any], rest: Checkpoint) -> None:
         """Call `check` first."""
         about = rest.state.get(MODEL, {})
         joined = Joiner(dict(self.own), keeps_tensors=True).join(weights, about.get("notes"))

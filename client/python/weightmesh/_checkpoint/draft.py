@@ -24,7 +24,11 @@ _HOLDER = ".holder"  # in the draft of a folder: the file that its writer locks
 
 
 class Draft:
-    """The next content of `path`, under a hidden name beside it. Write to `location`, then commit.
+    """The next content of `path`, under a hidden name beside it. Call `write`, or fill the
+    folder at `location`, and then commit.
+
+    A file is opened once, written in order and closed before it is renamed. A bucket's mount allows
+    nothing else.
 
     The writer holds a lock on its draft. A new Draft removes those of writers that have died.
     A folder cannot be replaced in one step. So `path` becomes a symbolic link to the folder.
@@ -33,25 +37,31 @@ class Draft:
     def __init__(self, path: Path, is_folder: bool = False) -> None:
         self._path = path
         self._is_folder = is_folder
-        _make_folders(path.parent)
+        make_folders(path.parent)
         self.location = _draft_name(path)
         with turn(path):
             _remove_abandoned_drafts(path)
             if is_folder:
                 self.location.mkdir()
             held = self.location / _HOLDER if is_folder else self.location
-            self._holder = os.open(held, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
-            lock(self._holder)
+            self._file = open(held, "xb")  # noqa: SIM115
+            lock(self._file.fileno())
+
+    def write(self, data: bytes) -> int:
+        return self._file.write(data)
 
     def commit(self, may_replace: Callable[[], bool]) -> bool:
         """Puts the draft in its place if may_replace(). No other writer acts between the two. The
         files inside a folder must have been synced."""
-        now = time.time()
-        os.utime(self.location, (now, now))  # the file system's clock is coarse, or a server's
-        os.fsync(self._holder)
+        self._file.flush()
+        os.fsync(self._file.fileno())
         if self._is_folder:
             _sync_folder(self.location)
         with turn(self._path):
+            self._file.close()
+            now = time.time()
+            with contextlib.suppress(OSError):  # not all file systems can
+                os.utime(self.location, (now, now))  # their clock is coarse, or a server's
             if not may_replace():
                 return False
             if self._is_folder:
@@ -63,7 +73,8 @@ class Draft:
 
     def close(self) -> None:
         """Removes the draft if it was not committed, and else the folder that it has replaced."""
-        os.close(self._holder)
+        with contextlib.suppress(OSError):  # a write has failed already
+            self._file.close()
         _remove(self.location)
 
     def _link(self) -> None:
@@ -140,9 +151,9 @@ def turn(path: Path) -> ContextManager[None]:
     return FolderLock(path.parent, f"{path.name}.turn").held(_TURN_WAIT_SECONDS_MAX)
 
 
-def _make_folders(folder: Path) -> None:
+def make_folders(folder: Path) -> None:
     if not folder.is_dir():
-        _make_folders(folder.parent)
+        make_folders(folder.parent)
         folder.mkdir(exist_ok=True)
         _sync_folder(folder.parent)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from pathlib import Path
 from typing import Any, Callable, Container, Iterator, Mapping, NamedTuple
 
 from .._job import Job
@@ -13,6 +12,7 @@ from .._standing import ModelVersion
 from .._state.extra_state import EXTRA
 from .._state.objects import Split
 from .._state.values import Simplifier, is_array, is_tensor, local_part, restore, tensors_in
+from .places import Place
 
 FORMAT = 1
 HEADER = ("format", *ModelVersion._fields, "job")  # these can be read without the tensors
@@ -41,16 +41,16 @@ class Replacing(NamedTuple):
     """How a write treats what is at its path."""
 
     since: float  # a later version of the run stays, if it was written after this time.time()
-    make_room: Callable[[Path], None] = lambda _: None  # may move it aside
+    make_room: Callable[[Place], None] = lambda _: None  # may move it aside
 
-    def is_allowed(self, path: Path, is_superseded: bool) -> bool:
+    def is_allowed(self, path: Place, is_superseded: bool) -> bool:
         """Makes room if it is."""
         if not is_superseded:
             self.make_room(path)
         return not is_superseded
 
 
-Write = Callable[[Path, Replacing], bool]  # returns whether it has replaced the path
+Write = Callable[[Place, Replacing], bool]  # returns whether it has replaced the path
 
 
 class UnfitCheckpoint(ValueError):
@@ -62,10 +62,8 @@ class FatalCheckpoint(UnfitCheckpoint):
 
 
 def make_entries(
-    path: Path, weights: Mapping[str, Any], rest: Checkpoint, uses_torch: bool, copies: bool = False
+    weights: Mapping[str, Any], rest: Checkpoint, simplifier: Simplifier
 ) -> dict[str, Any]:
-    _check_for_nan(path, weights)
-    simplifier = Simplifier(uses_torch, copies)
     entries = {"format": FORMAT, **rest.version._asdict()}
     entries["model"] = simplifier.simplify(dict(weights), "model")
     entries["state"] = simplifier.simplify(rest.state, "state")
@@ -85,7 +83,7 @@ def restore_entries(entries: Mapping[str, Any]) -> tuple[dict[str, Any], Checkpo
     return dict(weights), Checkpoint(_version(entries), dict(state), course, *_job(entries))
 
 
-def read_header(path: Path, entries: Any) -> ModelVersion:
+def read_header(path: Place, entries: Any) -> ModelVersion:
     """Raises UnfitCheckpoint if `entries` are foreign or of a later format."""
     if not isinstance(entries, Mapping) or not isinstance(entries.get("format"), int):
         raise foreign(path, "it has no number of a format")
@@ -100,7 +98,7 @@ def read_header(path: Path, entries: Any) -> ModelVersion:
     return _version(entries)
 
 
-def whole_header(path: Path, entries: Any, changed_at: float) -> Header:
+def whole_header(path: Place, entries: Any, changed_at: float) -> Header:
     """As read_header. `changed_at` is the time of the file."""
     version, (job, saved_at) = read_header(path, entries), _job(entries)
     return Header(version, job or Job.of_run(version.run_id), saved_at or changed_at)
@@ -118,12 +116,12 @@ def _version(entries: Mapping[str, Any]) -> ModelVersion:
     return ModelVersion(entries["run_id"], int(entries.get("shared_step", step)), step, is_agreed)
 
 
-def _check_for_nan(path: Path, weights: Mapping[str, Any]) -> None:
+def check_for_nan(path: Place, weights: Mapping[str, Any]) -> None:
     for name, value in weights.items():
         if is_tensor(value):
             has_nan = any(map(_has_nan, tensors_in(Split(local_part(value)).data)))
         else:
-            has_nan = is_array(value) and (value != value).any()
+            has_nan = is_array(value) and value.size and value.min() != value.min()
         if has_nan:
             raise ValueError(
                 f"{name} holds NaN, so the checkpoint {path} is not written, and an earlier one "
@@ -132,6 +130,9 @@ def _check_for_nan(path: Path, weights: Mapping[str, Any]) -> None:
 
 
 def _has_nan(tensor: Any) -> bool:
+    with contextlib.suppress(RuntimeError, TypeError):  # not all types have a sum
+        if tensor.is_floating_point() and not tensor.sum().isnan():  # one pass, and no memory
+            return False
     try:
         return bool((tensor.is_floating_point() or tensor.is_complex()) and tensor.isnan().any())
     except NotImplementedError:  # a quantized subclass has few operators
@@ -139,7 +140,7 @@ def _has_nan(tensor: Any) -> bool:
 
 
 def check_model(
-    path: Path, saved: Mapping[str, Any], own: Mapping[str, Any], grown: Container[str] = ()
+    path: Place, saved: Mapping[str, Any], own: Mapping[str, Any], grown: Container[str] = ()
 ) -> None:
     """Raises UnfitCheckpoint unless both have the same names, and but for extra state and the
     `grown` buffers the same shapes."""
@@ -157,21 +158,21 @@ def check_model(
         )
 
 
-def foreign(path: Path, cause: str) -> UnfitCheckpoint:
+def foreign(path: Place, cause: str) -> UnfitCheckpoint:
     return UnfitCheckpoint(
         f"{path} is not a checkpoint of Mesh.save for this kind of model: {cause}. Name another "
         "path. To begin with its weights, load them yourself before you make the Mesh"
     )
 
 
-def damaged(path: Path, cause: str) -> UnfitCheckpoint:
+def damaged(path: Place, cause: str) -> UnfitCheckpoint:
     return UnfitCheckpoint(
         f"the checkpoint {path} is damaged: {cause}. Another replica's file can take its place"
     )
 
 
 @contextlib.contextmanager
-def parsing(path: Path) -> Iterator[None]:
+def parsing(path: Place) -> Iterator[None]:
     """Reports errors as damage. The parsers of zip, pickle and JSON raise many kinds of them."""
     try:
         yield

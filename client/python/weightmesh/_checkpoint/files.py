@@ -8,13 +8,15 @@ import functools
 import json
 import math
 import os
+import stat
+import types
 import zipfile
-from pathlib import Path
-from typing import IO, Any, Mapping
+from typing import IO, Any, Mapping, cast
 
 from .._standing import ModelVersion
 from .._state.encoding import decode, to_outline
 from .._state.values import is_array
+from .capture import Capture, Capturer, check_room
 from .entries import (
     HEADER,
     Checkpoint,
@@ -23,6 +25,7 @@ from .entries import (
     Replacing,
     UnfitCheckpoint,
     Write,
+    check_for_nan,
     check_model,
     damaged,
     foreign,
@@ -33,9 +36,16 @@ from .entries import (
     whole_header,
 )
 from .draft import Draft
+from .places import Place, read_file, resolved
+from .upload import Upload
+from .url import StoreError, Url
 
 _ZIP_START = b"PK\x03\x04"
 _DOS_FOLDER = 0x10  # in the attributes of a zip file's member
+
+
+def new_draft(path: Place) -> Draft | Upload:
+    return Upload(path) if isinstance(path, Url) else Draft(path)
 
 
 class ZipCheckpoint(abc.ABC):
@@ -46,59 +56,86 @@ class ZipCheckpoint(abc.ABC):
     def __init__(self, weights: Mapping[str, Any]) -> None:
         self._weights = weights
 
-    def prepare(self, path: Path, rest: Checkpoint, copies: bool) -> Write:
-        entries = make_entries(path, *self._to_store(rest), self._uses_torch, copies)
-        return functools.partial(self._write, self._completed(entries), rest.version)
+    def prepare(self, path: Place, rest: Checkpoint, capture: Capture) -> Write:
+        weights, stored = self._to_store(rest)
+        if capture.copies:
+            check_room([weights, stored.state])
+        capturer = Capturer(self._uses_torch, capture, streams=self._uses_torch)
+        entries = self._completed(make_entries(weights, stored, capturer))
+        if not capture.copies:
+            check_for_nan(path, entries["model"])
 
-    def version(self, path: Path) -> ModelVersion | None:
-        return self._version_after(path, -math.inf) if path.is_file() else None
+        def write(target: Place, terms: Replacing) -> bool:
+            if capture.copies:  # here the training does not wait for it
+                check_for_nan(path, entries["model"])
+            return self._write(entries, rest.version, target, terms)
+
+        return write
+
+    def version(self, path: Place) -> ModelVersion | None:
+        return None if _is_no_file(path) else self._version_after(path, -math.inf)
 
     @classmethod
-    def header(cls, path: Path) -> Header:
-        with open(path, "rb") as file, parsing(path):
-            entries = cls._peek(path, zipfile.ZipFile(file))
-            return whole_header(path, entries, os.fstat(file.fileno()).st_mtime)
+    def header(cls, path: Place) -> Header:
+        return cls._dated_header(path)[0]
 
-    def _write(self, entries: Any, version: ModelVersion, path: Path, terms: Replacing) -> bool:
-        target = Path(os.path.realpath(path))  # a symbolic link stays
-        if target.exists() and not target.is_file():
+    @classmethod
+    def _dated_header(cls, path: Place) -> tuple[Header, float]:
+        """With the time of the write. That of a bucket is coarse, and by another clock."""
+
+        def parse(file: IO[bytes]) -> tuple[Header, float]:
+            with parsing(path):
+                changed_at = 0.0 if isinstance(path, Url) else os.fstat(file.fileno()).st_mtime
+                header = whole_header(path, cls._peek(path, zipfile.ZipFile(file)), changed_at)
+                return header, header.saved_at if isinstance(path, Url) else changed_at
+
+        if _is_no_file(path):  # a pipe would block
+            raise foreign(path, "it is not a file")
+        return read_file(path, parse, is_whole=False)
+
+    def _write(self, entries: Any, version: ModelVersion, path: Place, terms: Replacing) -> bool:
+        if _is_no_file(path):
             raise ValueError(f"{path} is a folder or a device. Name a file for the checkpoint")
+        target = resolved(path)
         is_superseded = functools.partial(self._is_superseded, target, version, terms.since)
         if is_superseded():
             return False
-        with contextlib.closing(Draft(target)) as draft:
-            with open(draft.location, "r+b") as file:
-                self._dump(entries, file)
+        with contextlib.closing(new_draft(target)) as draft:
+            stream = types.SimpleNamespace(write=draft.write, flush=lambda: None)  # it cannot seek
+            self._dump(entries, cast(IO[bytes], stream))
             return draft.commit(lambda: terms.is_allowed(target, is_superseded()))
 
-    def read(self, path: Path) -> Checkpoint | None:
-        if path.exists() and not path.is_file():
+    def read(self, path: Place) -> Checkpoint | None:
+        if _is_no_file(path):
             cause = "it is not a file; only a model under FSDP2 is saved as a folder"
             raise FatalCheckpoint(*foreign(path, cause).args)
+
+        def parse(file: IO[bytes]) -> tuple[dict[str, Any], Checkpoint]:
+            with parsing(path):
+                archive = _open_whole_archive(path, file)
+                read_header(path, self._peek(path, archive))
+                file.seek(0)
+                return restore_entries(self._parse(path, file))
+
         try:
-            file = open(path, "rb")  # noqa: SIM115
+            weights, checkpoint = read_file(path, parse, is_whole=True)
         except FileNotFoundError:
             return None
-        with file, parsing(path):
-            archive = _open_whole_archive(path, file)
-            read_header(path, self._peek(path, archive))
-            file.seek(0)
-            weights, checkpoint = restore_entries(self._parse(path, file))
         self._assign(path, weights, checkpoint)
         return checkpoint
 
-    def _is_superseded(self, path: Path, header: ModelVersion, since: float) -> bool:
+    def _is_superseded(self, path: Place, header: ModelVersion, since: float) -> bool:
         found = self._version_after(path, since)
         return found is not None and found.is_ahead_of(header)
 
-    def _version_after(self, path: Path, since: float) -> ModelVersion | None:
+    def _version_after(self, path: Place, since: float) -> ModelVersion | None:
         try:
-            with parsing(path), open(path, "rb") as file:
-                if os.fstat(file.fileno()).st_mtime <= since:
-                    return None
-                return read_header(path, self._peek(path, zipfile.ZipFile(file)))
-        except (UnfitCheckpoint, PermissionError):
+            header, written_at = self._dated_header(path)
+        except StoreError:
+            raise
+        except (UnfitCheckpoint, OSError):
             return None
+        return header.version if written_at > since else None
 
     def _completed(self, entries: dict[str, Any]) -> dict[str, Any]:
         return entries
@@ -107,7 +144,7 @@ class ZipCheckpoint(abc.ABC):
         return self._weights, rest
 
     @abc.abstractmethod
-    def _assign(self, path: Path, weights: dict[str, Any], rest: Checkpoint) -> None:
+    def _assign(self, path: Place, weights: dict[str, Any], rest: Checkpoint) -> None:
         """Checks the weights, and gives them to the model."""
 
     @abc.abstractmethod
@@ -115,18 +152,18 @@ class ZipCheckpoint(abc.ABC):
 
     @staticmethod
     @abc.abstractmethod
-    def _peek(path: Path, archive: zipfile.ZipFile) -> Any:
+    def _peek(path: Place, archive: zipfile.ZipFile) -> Any:
         """The entries, without reading any tensor."""
 
     @abc.abstractmethod
-    def _parse(self, path: Path, file: IO[bytes]) -> Any:
+    def _parse(self, path: Place, file: IO[bytes]) -> Any:
         """The entries."""
 
 
 class ArrayFile(ZipCheckpoint):
     """The checkpoint of a mapping from names to NumPy arrays."""
 
-    def _assign(self, path: Path, weights: dict[str, Any], rest: Checkpoint) -> None:
+    def _assign(self, path: Place, weights: dict[str, Any], rest: Checkpoint) -> None:
         check_model(path, weights, self._weights)
         for name, value in weights.items():
             self._weights[name][...] = value
@@ -151,7 +188,7 @@ class ArrayFile(ZipCheckpoint):
                     numpy.save(member, value, allow_pickle=False)
 
     @staticmethod
-    def _peek(path: Path, archive: zipfile.ZipFile) -> Any:
+    def _peek(path: Place, archive: zipfile.ZipFile) -> Any:
         import numpy
 
         if not {"format.npy", "run_id.npy", "step.npy"} <= set(archive.namelist()):
@@ -162,14 +199,22 @@ class ArrayFile(ZipCheckpoint):
             if f"{name}.npy" in archive.namelist()
         }
 
-    def _parse(self, path: Path, file: IO[bytes]) -> Any:
+    def _parse(self, path: Place, file: IO[bytes]) -> Any:
         import numpy
 
         with numpy.load(file, allow_pickle=False) as members:
             return decode(json.loads(members["outline"].item()), {"tensor": members.__getitem__})
 
 
-def _open_whole_archive(path: Path, file: IO[bytes]) -> zipfile.ZipFile:
+def _is_no_file(path: Place) -> bool:
+    """Whether something else than a file is there."""
+    try:
+        return not isinstance(path, Url) and not stat.S_ISREG(path.stat().st_mode)
+    except OSError:
+        return False
+
+
+def _open_whole_archive(path: Place, file: IO[bytes]) -> zipfile.ZipFile:
     """Compares every member with its CRC, which torch.load does not."""
     start = file.read(len(_ZIP_START))
     if not start:

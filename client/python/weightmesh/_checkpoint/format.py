@@ -44,21 +44,24 @@ They are stored in one of three ways:
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Callable, Mapping
+import contextlib
+from typing import Any, Callable, Iterator, Mapping
 
 from .._standing import ModelVersion
-from .entries import Checkpoint, Header, Replacing
+from .capture import Capture
+from .entries import Checkpoint, FatalCheckpoint, Header, Replacing, UnfitCheckpoint, Write
 from .files import ArrayFile, ZipCheckpoint
+from .places import Named, Place, locate
+from .url import StoreError, Url
 
-if TYPE_CHECKING:
-    from .shards import ShardFolder
+URL_CURE = (
+    "Check the network and the endpoint, that the bucket exists, and that the keys may list, read, "
+    "write and delete there"
+)
+_DISK_CURE = "Its folder must be writable, and have room for a second one"
 
 
-def write_checkpoint(
-    path: str | os.PathLike[str], model: Any, rest: Checkpoint, since: float
-) -> bool:
+def write_checkpoint(path: Named, model: Any, rest: Checkpoint, since: float) -> bool:
     """Replaces the checkpoint at `path`. Several processes may do so at once.
 
     `model` is an unwrapped torch.nn.Module, or a mapping from names to NumPy arrays. Under FSDP2
@@ -70,42 +73,64 @@ def write_checkpoint(
     Raises ValueError if a weight is NaN, TypeError if the state holds what cannot be stored, and
     OSError if the disk refuses. The earlier checkpoint then stays.
     """
-    return prepare_checkpoint(path, model, rest, copies=False)(path, Replacing(since))
+    place = locate(path)
+    with writing(place):
+        return prepare_checkpoint(place, model, rest, Capture())(place, Replacing(since))
 
 
-def prepare_checkpoint(
-    path: str | os.PathLike[str], model: Any, rest: Checkpoint, copies: bool
-) -> Callable[[str | os.PathLike[str], Replacing], bool]:
+def prepare_checkpoint(path: Place, model: Any, rest: Checkpoint, capture: Capture) -> Write:
     """The part of write_checkpoint that reads the model. The result does the rest, for any path.
-    With `copies` model and state may change before that, except under FSDP2."""
-    prepared = _storage(model).prepare(Path(path), rest, copies)
-
-    def write(target: str | os.PathLike[str], terms: Replacing) -> bool:
-        try:
-            return prepared(Path(target), terms)
-        except OSError as error:
-            text = (
-                f"cannot write the checkpoint {os.fspath(target)}: {error.strerror or error}. An "
-                "earlier one there is unchanged. Its folder must be writable, and have room for a "
-                "second one"
-            )
-            raise (OSError(error.errno, text) if error.errno else OSError(text)) from error
-
+    If `capture` copies, model and state may change before that, and this may raise NoRoom."""
+    write: Write = _storage(model, path).prepare(path, rest, capture)
     return write
 
 
-def stored_version(path: str | os.PathLike[str], model: Any) -> ModelVersion | None:
+@contextlib.contextmanager
+def writing(path: Place) -> Iterator[None]:
+    """Adds the checkpoint and the cure to an OSError."""
+    try:
+        yield
+    except OSError as error:
+        text = (
+            f"cannot write the checkpoint {path}: {error.strerror or error}. An earlier one there "
+            f"is unchanged. {URL_CURE if isinstance(path, Url) else _DISK_CURE}"
+        )
+        raise (OSError(error.errno, text) if error.errno else OSError(text)) from error
+
+
+@contextlib.contextmanager
+def reading(path: Place) -> Iterator[None]:
+    """A store that fails must not look like a missing or damaged file, or the job begins anew."""
+    try:
+        yield
+    except StoreError as error:
+        raise FatalCheckpoint(f"cannot read the checkpoint {path}: {error}. {URL_CURE}") from None
+
+
+def stored_version(path: Place, model: Any) -> ModelVersion | None:
     """Reads no tensor. None if no checkpoint is at `path`. Under FSDP2 all ranks call this."""
-    return _storage(model).version(Path(path))
+    version: ModelVersion | None = _storage(model, path).version(path)
+    return version
 
 
-def header_reader(model: Any) -> Callable[[Path], Header]:
+def header_reader(model: Any) -> Callable[[Place], Header]:
     """The result reads no tensor, and any thread of one rank may call it. It raises ValueError and
     OSError."""
-    return _kind(model).header
+    peek: Callable[[Place], Header] = _kind(model).header
+    return peek
 
 
-def read_checkpoint(path: str | os.PathLike[str], model: Any) -> Checkpoint | None:
+def find_header(peek: Callable[[Place], Header], path: Place) -> Header | None:
+    """None if no checkpoint is there. `peek` is a header_reader. Raises StoreError."""
+    try:
+        return peek(path)
+    except StoreError:
+        raise
+    except (UnfitCheckpoint, OSError):
+        return None
+
+
+def read_checkpoint(path: Named, model: Any) -> Checkpoint | None:
     """Loads the weights into `model`, in place. Returns None if nothing is at `path`.
 
     Under FSDP2 all ranks call this. The state's tensors are on the CPU, but DTensors are sharded
@@ -114,14 +139,29 @@ def read_checkpoint(path: str | os.PathLike[str], model: Any) -> Checkpoint | No
     Raises ValueError if the checkpoint is damaged, foreign, of a later format or of another model.
     The model is then unchanged.
     """
-    return _storage(model).read(Path(path))
+    place = locate(path)
+    with reading(place):
+        found: Checkpoint | None = _storage(model, place).read(place)
+    return found
 
 
-def _storage(model: Any) -> ZipCheckpoint | ShardFolder:
-    return _kind(model)(model)
+def refuse_shards_at_url(path: Place) -> None:
+    if isinstance(path, Url):
+        raise ValueError(
+            f"under FSDP2 a checkpoint is a folder, so it cannot be at {path}. Name a folder that "
+            "the ranks share"
+        )
 
 
-def _kind(model: Any) -> type[ZipCheckpoint] | type[ShardFolder]:
+def _storage(model: Any, path: Place) -> Any:
+    kind = _kind(model)
+    if not issubclass(kind, ZipCheckpoint):
+        refuse_shards_at_url(path)
+    return kind(model)
+
+
+def _kind(model: Any) -> Any:
+    """A subclass of ZipCheckpoint, or ShardFolder."""
     if isinstance(model, Mapping):
         return ArrayFile
     from .._model.sharded_module import is_sharded  # these need PyTorch

@@ -4,12 +4,13 @@ Writes by the clock, after a signal and for an operator need no other replica. W
 goes on they hold the global model, if there is one. A last write holds the replica's own weights,
 which also have the steps that are in no exchange yet. Only an operator's stop begins with a
 consensus. All take place between two turns of the loop, where the script has stepped its
-schedulers, too.
+schedulers, too. Only a write beside the training needs a copy.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import math
 import os
@@ -17,14 +18,19 @@ import signal
 import sys
 import threading
 import weakref
-from time import monotonic
-from typing import Any, Callable, ContextManager, Iterator, NamedTuple, NoReturn
+from time import monotonic, time
+from typing import Any, Callable, ContextManager, Iterator, NoReturn
 
 from .._native.replica import Request
 from .._standing import ModelVersion
 from ..launcher.messages import JOB_IS_OVER
+from .capture import NoRoom
+from .election import Election
+from .lease import Lease
+from .places import Named, Place, locate, resolved
 from .saver import Progress, Saver
 from .signals import force_exit_code, is_main_thread, signals
+from .terms import Terms
 
 _log = logging.getLogger("weightmesh")
 
@@ -34,28 +40,6 @@ _RETRY_SECONDS = 60.0
 _AT_RISK_SECONDS = 60.0
 
 _keepers: weakref.WeakSet[Keeper] = weakref.WeakSet()
-
-
-class Terms(NamedTuple):
-    path: str
-    every_seconds: float
-    frozen: bool | None  # as for Mesh.save
-
-
-def check_terms(path: Any, every: Any, frozen: bool | None) -> Terms | None:
-    """Refuses at the start what would otherwise fail after minutes of training."""
-    if isinstance(every, bool) or not hasattr(every, "__float__") or not every >= 0:
-        raise ValueError(f"checkpoint_every is {every!r}; it must be seconds, 0 or more")
-    if path is None:
-        return None
-    if not isinstance(path, (str, os.PathLike)):
-        raise TypeError(f"checkpoint is {path!r}; it must be a path, such as 'run.pt'")
-    folder = os.path.dirname(os.path.realpath(path))
-    if not os.path.isdir(folder):
-        raise ValueError(f"the checkpoint {path} has no folder: make or mount {folder} first")
-    if not os.access(folder, os.W_OK | os.X_OK):
-        raise ValueError(f"the checkpoint {path} cannot be written: name a writable folder")
-    return Terms(os.path.join(os.getcwd(), path), float(every), frozen)
 
 
 def retire_keepers(terms: Terms | None, model: Any) -> None:
@@ -87,7 +71,7 @@ class NoKeeper:
         """The script's loop is about to end."""
 
     @contextlib.contextmanager
-    def saving(self, path: str | os.PathLike[str]) -> Iterator[None]:
+    def saving(self, path: Named) -> Iterator[None]:
         """Surrounds the write of Mesh.save."""
         yield
 
@@ -124,6 +108,9 @@ class Keeper(NoKeeper):
         self._written_at = monotonic()
         self._shapes = _shapes_of(weights.model)
         self._writer: threading.Thread | None = None
+        self._election: Election | None = None
+        self._known_step = progress.step  # of the last write that has set `_written_at`
+        self._has_told_stall = False
         self._error: Exception | None = None  # of the last write
         self._depth = 0  # of `busy`
         self._lacks_local_steps = False  # the last write was of the global model
@@ -195,12 +182,12 @@ class Keeper(NoKeeper):
                 self._interrupt(in_step=False)
 
     @contextlib.contextmanager
-    def saving(self, path: str | os.PathLike[str]) -> Iterator[None]:
+    def saving(self, path: Named) -> Iterator[None]:
         self._await_writer()
         yield
-        if os.path.realpath(path) == os.path.realpath(self._terms.path):
+        if resolved(locate(path)) == resolved(self._terms.path):
             self._written_at, self._saved, self._error = monotonic(), self._saver.progress(), None
-            self._lacks_local_steps = False
+            self._lacks_local_steps, self._known_step = False, self._saved.step
 
     def close(self) -> None:
         if not self._is_open():
@@ -215,7 +202,7 @@ class Keeper(NoKeeper):
         if self._error is not None and error is None:
             raise self._error
 
-    def yield_to(self, path: str | None, model: Any) -> None:
+    def yield_to(self, path: Place | None, model: Any) -> None:
         is_taken = path == self._terms.path or model is self._weights.model
         if is_taken and self._is_open() and self._thread == threading.get_ident():
             self._await_writer()
@@ -234,7 +221,7 @@ class Keeper(NoKeeper):
             self._warn_of_rest("the script has changed the model's parameters since")
         else:
             self._write(in_step=False)
-            self._await_writer()
+            self._report()
 
     def at_exit(self) -> None:
         has_failed = hasattr(sys, "last_value")
@@ -301,7 +288,29 @@ class Keeper(NoKeeper):
             self._saved = None  # the file may be gone, or not be this replica's
             self._write(in_step, is_last=False)
         elif is_due and not self._is_writing():
-            self._write(in_step, is_last=False)
+            if is_stale or not self._has_news() or self._weights.holders.rank > 0:
+                self._write(in_step, is_last=False)
+            else:
+                self._write_if_elected(in_step)
+
+    def _write_if_elected(self, in_step: bool) -> None:
+        """Each step calls it, until this replica or another one has done the write that is due."""
+        path, every_seconds, _ = self._terms
+
+        def poll() -> tuple[bool, Any]:
+            if self._election is None:
+                self._election = self._saver.elect(path, self._known_step, every_seconds)
+            return self._election.is_over, self._election.recent
+
+        is_over, recent = self._saver.writers.on_first(poll)
+        if not is_over:
+            return
+        election, self._election = self._election, None
+        if recent is None:
+            return self._write(in_step, is_last=False, won=election.lease if election else None)
+        self._written_at = monotonic() - max(time() - recent.saved_at, 0)
+        self._known_step, self._answers, self._error = recent.version.step, 0, None
+        self._saver.note_saved(path, recent.version.step)
 
     def _stop(self, in_step: bool) -> None:
         """Returns only if the write has failed, because an exit would then lose the training."""
@@ -325,7 +334,7 @@ class Keeper(NoKeeper):
         signals.pass_interrupt_on()
 
     def _end(self, number: int, in_step: bool) -> None:
-        self._write(in_step)
+        self._write(in_step, exits=True)
         self._exit(signal.Signals(number).name, 128 + number)
 
     def _exit(self, cause: str, code: int) -> NoReturn:
@@ -376,35 +385,56 @@ class Keeper(NoKeeper):
         else:
             signals.act_if_idle()
 
-    def _write(self, in_step: bool, is_last: bool = True) -> None:
-        """Copies the model, and writes it meanwhile. In a group no rank waits for another. Under
-        FSDP2 all ranks write together, before this returns. `is_last`: the training may end."""
+    def _write(
+        self, in_step: bool, is_last: bool = True, exits: bool = False, won: Lease | None = None
+    ) -> None:
+        """`is_last`: the training may end, so nothing is copied. A thread writes if there is a
+        copy, or while the replica `exits`. In a group no rank waits for another. Under FSDP2 all
+        ranks write together, before this returns."""
         self._await_writer()
         self._written_at = monotonic()
         if not self._has_news() and not (is_last and self._lacks_local_steps):
             return
         self._saved = self._saver.progress()
+        self._known_step = self._saved.step
         self._lacks_local_steps = not is_last and bool(self._replica.options.has_global_model)
         self._answers = 0 if self._request.stops else self._request.ticket  # a stop needs the mean
         if self._weights.holders.rank > 0:
             self._error = None
             return
-        with self._noting_failure():
-            write = self._saver.copy_own(self._terms.path, self._terms.frozen, in_step, not is_last)
+        with self._noting_failure(), contextlib.ExitStack() as unless_handed_on:
+            if won is not None:
+                unless_handed_on.callback(won.close)
+            prepared, goes_on = self._prepare(in_step, goes_on=not is_last)
+            write = functools.partial(prepared, won)
             # A second Ctrl-C can end a write only on the main thread.
-            if self._weights.shard is not None or signals.interrupt.is_saving:
+            needs_this_thread = self._weights.shard is not None or signals.interrupt.is_saving
+            if needs_this_thread or not (goes_on or exits):
                 return self._run(write)
+            self._weights.wait()  # the thread has another CUDA stream
             writer = threading.Thread(target=self._run, args=[write], daemon=False)
             try:
                 writer.start()
             except RuntimeError:  # Python may start no thread during its exit
                 return self._run(write)
             self._writer = writer
+            unless_handed_on.pop_all()
+
+    def _prepare(self, in_step: bool, goes_on: bool) -> tuple[Callable[..., None], bool]:
+        """The write, and whether the training may go on beside it."""
+        arguments = self._terms.path, self._terms.frozen, in_step
+        try:
+            return self._saver.prepare_own(*arguments, goes_on), goes_on
+        except NoRoom as error:
+            if not self._has_told_stall:
+                _log.warning("the training waits for each checkpoint: %s. Add memory", str(error))
+            self._has_told_stall = True
+        return self._saver.prepare_own(*arguments, goes_on=False), False
 
     def _write_now(self, agreed: bool, in_step: bool) -> None:
         """All ranks call it, and it returns when the file is complete. That answers any request."""
         self._written_at, self._saved = monotonic(), self._saver.progress()
-        self._lacks_local_steps = False
+        self._lacks_local_steps, self._known_step = False, self._saved.step
         with self._noting_failure():
             path, frozen = self._terms.path, self._terms.frozen
             self._saver.save(path, frozen, agreed, is_asked=False, wants_own=True, in_step=in_step)
@@ -426,6 +456,9 @@ class Keeper(NoKeeper):
             self._error = None
 
     def _await_writer(self) -> None:
+        election, self._election = self._election, None
+        if election is not None:
+            election.cancel()
         if self._writer is not None:
             self._writer.join()
         self._report()

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import io
 import pickle
 import threading
 import types
 import zipfile
-from pathlib import Path
 from typing import IO, Any, Mapping, cast
 
 import torch
@@ -18,6 +18,7 @@ from .._state.values import tensors_in
 from .contents import Contents
 from .entries import Checkpoint, foreign
 from .files import ZipCheckpoint
+from .places import Place
 
 # Before this release `weights_only` could easily be made to run code, and at first it refused
 # floats. A crafted file can still corrupt memory before 2.10, so a checkpoint must be trusted.
@@ -38,6 +39,17 @@ _TENSOR_PARTS = {
     ("torch.storage", "UntypedStorage"),
 }
 _safe_globals_lock = threading.Lock()  # PyTorch has one list for the process
+_dumping = threading.local()
+_TAG_PRIORITY = -7473  # before PyTorch's own, and unlike that of any other package
+
+
+def _tag_device(_storage: Any) -> str | None:
+    """torch.save fetches one tensor at a time from a GPU. Its file must open without one."""
+    return "cpu" if getattr(_dumping, "is_on", False) else None
+
+
+with contextlib.suppress(TypeError):  # a reloaded module has the priority of its first import
+    torch.serialization.register_package(_TAG_PRIORITY, _tag_device, lambda *_: None)
 
 
 class ModuleFile(ZipCheckpoint):
@@ -52,7 +64,7 @@ class ModuleFile(ZipCheckpoint):
     def _to_store(self, rest: Checkpoint) -> tuple[Mapping[str, Any], Checkpoint]:
         return self._contents.to_store(rest)
 
-    def _assign(self, path: Path, weights: dict[str, Any], rest: Checkpoint) -> None:
+    def _assign(self, path: Place, weights: dict[str, Any], rest: Checkpoint) -> None:
         self._contents.check(path, weights, rest)
         self._contents.load(path, weights, rest)
 
@@ -66,15 +78,17 @@ class ModuleFile(ZipCheckpoint):
             torch.serialization.set_crc32_options(True)
         writer = _ErrorKeeper(file)
         try:
+            _dumping.is_on = True
             torch.save(entries, cast(IO[bytes], writer))
         finally:
+            _dumping.is_on = False
             if lacks_checksums:
                 torch.serialization.set_crc32_options(False)
         if writer.error is not None:
             raise writer.error
 
     @staticmethod
-    def _peek(path: Path, archive: zipfile.ZipFile) -> Any:
+    def _peek(path: Place, archive: zipfile.ZipFile) -> Any:
         names = {name.partition("/")[2]: name for name in archive.namelist()}
         if "data.pkl" not in names or "constants.pkl" in names:  # the second is TorchScript's
             raise foreign(path, "torch.save has not written it")
@@ -83,7 +97,7 @@ class ModuleFile(ZipCheckpoint):
         except (pickle.UnpicklingError, AttributeError, TypeError) as error:
             raise foreign(path, "it holds objects that are not data") from error
 
-    def _parse(self, path: Path, file: IO[bytes]) -> Any:
+    def _parse(self, path: Place, file: IO[bytes]) -> Any:
         try:
             return _load(file, self._weights)
         except pickle.UnpicklingError as error:
@@ -141,7 +155,7 @@ class _ErrorKeeper:
         try:
             if self.error is None:
                 self._file.write(data)
-        except (OSError, KeyboardInterrupt) as error:
+        except (OSError, MemoryError, KeyboardInterrupt) as error:
             self.error = error
         return len(data)
 

@@ -13,6 +13,7 @@ import secrets
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Sequence
 
+from .._folder import FolderLock
 from .._job import FIRST_VARIABLE, START_OVER_VARIABLE, Job, number_of
 from .._native.course import STEP_MAX
 from .._native.resume import Holder, Holding, Verdict, count_steps
@@ -22,9 +23,12 @@ from .._state.handover import read_blob
 from .._state.parts import State
 from .._state.values import is_tensor
 from .entries import Checkpoint, FatalCheckpoint, Header, UnfitCheckpoint
-from .format import header_reader, read_checkpoint
+from .format import find_header, header_reader, read_checkpoint, reading
 from .founders import Report, choose, describe_refusal, gather
+from .lease import UrlLock
+from .places import Place, locate, resolved
 from .shelf import Shelf
+from .url import Url
 
 if TYPE_CHECKING:
     from .origin import Origin
@@ -39,7 +43,7 @@ _TROUBLE_STEP, _START_OVER_STEP = 1, STEP_MAX // 2
 class Wishes(NamedTuple):
     """Arguments of Mesh."""
 
-    checkpoint: str | None
+    checkpoint: Place | None
     resume: Any
     start_over: str
     start_step: int
@@ -120,7 +124,7 @@ class Resumption:
         )
         start = None if starts_over else self._read_checkpoint()
         if start is None and wishes.resume is not None:
-            start = self._read_file(wishes.resume, Holding.NAMED_FILE)
+            start = self._read_file(locate(wishes.resume), Holding.NAMED_FILE)
         if start is None:
             start = Start(wishes.start_step)
             holds = Holding.WEIGHTS if start.step else Holding.NOTHING
@@ -142,14 +146,14 @@ class Resumption:
             self._report = report._replace(trouble=trouble)
             return Start(_TROUBLE_STEP)
 
-    def _read_file(self, path: Any, holds: Holding) -> Start | None:
+    def _read_file(self, path: Place, holds: Holding) -> Start | None:
         weights, state = self._weights, self._state
         if self._local is None:
             self._local = {name: value.clone() for name, value in self._local_tensors().items()}
         found: Checkpoint | None = weights.holders.on_first(
             lambda: read_checkpoint(path, weights.model)
         )
-        state.readers.claim(path, weights.ranks)
+        state.readers.claim(_lock_of_readers(path), weights.ranks)
         if found is None:
             return None
         if self._origin is not None:
@@ -165,7 +169,7 @@ class Resumption:
             job = found.job or Job.of_run(found.version.run_id)
             header = Header(found.version, job, found.saved_at)
         self._header = header
-        report = _report_of(header, holds, os.fspath(path))
+        report = _report_of(header, holds, str(path))
         self._report = report._replace(continues_job=not is_base)
         return Start(found.version.step, found.course, found.version)
 
@@ -173,10 +177,8 @@ class Resumption:
         peek = header_reader(self._weights.model)
 
         def read() -> Header | None:
-            try:
-                return peek(Path(path))
-            except (UnfitCheckpoint, OSError):
-                return None
+            with reading(path):
+                return find_header(peek, path)
 
         header: Header | None = self._weights.ranks.on_first(read)
         return header
@@ -288,7 +290,7 @@ class Resumption:
                 *(report.path, report.run_id, report.step),
             )
         if path is not None:
-            shelf.clear(Path(os.path.realpath(path) if os.path.isfile(path) else path))
+            shelf.clear(resolved(path))
         return shelf
 
     def saved_version(self, standing: Standing) -> ModelVersion | None:
@@ -355,6 +357,13 @@ class Resumption:
         names = ", ".join(each.replica for each in reports if each.trouble)
         if not self._report.trouble and self._weights.ranks.rank == 0:
             _log.warning("the job begins at step 0: the only files, of %s, are unusable", names)
+
+
+def _lock_of_readers(path: Place) -> FolderLock | UrlLock:
+    if isinstance(path, Url):
+        return UrlLock(path, "data")
+    file = Path(os.path.abspath(path))
+    return FolderLock(file.parent, f"{file.name}.data")
 
 
 def _report_of(header: Header | None, holds: Holding, path: str) -> Report:

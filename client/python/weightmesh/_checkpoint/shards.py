@@ -9,11 +9,12 @@ import os
 import pickle
 import zlib
 from pathlib import Path
-from typing import Any, Iterator
+from typing import Any, Iterator, cast
 
 import torch
 from torch.distributed import tensor as dtensor
 from torch.distributed.checkpoint.api import CheckpointException
+from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_loader import load
@@ -24,6 +25,7 @@ from .._ranks.process_group import ProcessGroupRanks
 from .._standing import ModelVersion
 from .._state.encoding import decode, to_outline
 from .._state.values import torch_dtype
+from .capture import Capture, Capturer
 from .entries import (
     HEADER,
     Checkpoint,
@@ -31,6 +33,7 @@ from .entries import (
     Replacing,
     UnfitCheckpoint,
     Write,
+    check_for_nan,
     damaged,
     foreign,
     make_entries,
@@ -70,9 +73,9 @@ class ShardFolder:
                 "rank 0: install 2.7 or later, or start a torchrun for each replica"
             )
 
-    def prepare(self, path: Path, rest: Checkpoint, copies: bool) -> Write:
-        """Never copies, because the ranks talk while they write."""
-        return lambda target, terms: self._write(target, rest, terms)
+    def prepare(self, path: Path, rest: Checkpoint, capture: Capture) -> Write:
+        """`capture` must not copy, because the ranks talk while they write."""
+        return lambda target, terms: self._write(cast(Path, target), rest, terms, capture)
 
     def version(self, path: Path) -> ModelVersion | None:
         def read() -> ModelVersion | None:
@@ -88,7 +91,7 @@ class ShardFolder:
         with parsing(path):
             return whole_header(path, _read_manifest(path, path), path.stat().st_mtime)
 
-    def _write(self, path: Path, rest: Checkpoint, terms: Replacing) -> bool:
+    def _write(self, path: Path, rest: Checkpoint, terms: Replacing, capture: Capture) -> bool:
         path = Path(os.path.realpath(path.parent), path.name)
         ranks = self._ranks
         entries: dict[str, Any] = {}
@@ -110,7 +113,9 @@ class ShardFolder:
             return drafts[0].commit(lambda: terms.is_allowed(path, is_superseded()))
 
         weights, rest = self._contents.to_store(rest)
-        ranks.on_all(lambda: entries.update(make_entries(path, weights, rest, True)))
+        capturer = Capturer(True, capture, streams=False)
+        ranks.on_all(lambda: entries.update(make_entries(weights, rest, capturer)))
+        ranks.on_all(lambda: check_for_nan(path, entries["model"]))
         try:
             folder = ranks.on_first(begin)
             if folder is None:
@@ -118,8 +123,11 @@ class ShardFolder:
             if not all(ranks.on_all(folder.is_dir)):
                 raise ValueError(f"not all ranks see {path.parent}. Name a folder that they share")
             stored = {name: value for name, value in entries.items() if name != "types"}
+            # Only rank 0 has the global model's values of the tensors that are not sharded.
+            planner = DefaultSavePlanner(dedup_save_to_lowest_rank=True)
             with _first_error():
-                save(stored, storage_writer=FileSystemWriter(folder), process_group=self._group)
+                writer = FileSystemWriter(folder)
+                save(stored, storage_writer=writer, planner=planner, process_group=self._group)
             names = ranks.on_first(lambda: [file.name for file in folder.glob("*.distcp")])
             files = self._checksums(folder, [_METADATA, *names])
             return ranks.on_first(lambda: finish(files))

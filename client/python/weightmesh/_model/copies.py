@@ -70,17 +70,6 @@ class Copies(Dict[int, torch.Tensor]):
         for tensors, copies in self._batches(self._mastered, pieces):
             _store(tensors, copies)
 
-    @contextlib.contextmanager
-    def keeping_bits(self) -> Iterator[None]:
-        """Restores the tensors of other types, which a load and a store may round anew."""
-        linked = [*self._sources.values(), *self._mastered.values()]
-        kept = [(each, each.to("cpu", copy=True)) for each in linked if each.dtype != torch.float32]
-        try:
-            yield
-        finally:
-            for tensor, before in kept:
-                tensor.copy_(before)
-
     def _batches(self, links: _Links, pieces: Iterable[Piece]) -> Iterator[tuple[_Views, _Views]]:
         """Views of tensors of one type and device, and views of their copies with equal shapes."""
         kinds: dict[Any, list[Piece]] = {}

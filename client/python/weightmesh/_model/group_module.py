@@ -42,9 +42,6 @@ class GroupWeights(ModuleWeights):
         values = self.model.named_buffers() if has_resumed else self._everything()
         self._ranks.broadcast([value.detach() for _, value in values])
 
-    def store_here(self) -> None:
-        super().store()
-
     def store(self) -> None:
         super().store()
         was_unchanged, self.is_unchanged = self.is_unchanged, False

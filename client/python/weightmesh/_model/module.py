@@ -5,7 +5,7 @@ import contextlib
 import functools
 import logging
 import operator
-from typing import ContextManager, Mapping
+from typing import Mapping
 
 import torch
 
@@ -308,9 +308,8 @@ class ModuleWeights(Weights):
     def sum_decays(self):
         self._updates.sums_decay = True
 
-    def keeping_bits(self) -> ContextManager[None]:
-        self.load(by_touch=True)  # the script may have replaced tensors
-        return self._copies.keeping_bits()
+    def _held(self, k):
+        return self._values[k], self._masters([self._owners[k]])[0]
 
     def sample(self, is_after_call: bool) -> list:
         if not is_after_call:

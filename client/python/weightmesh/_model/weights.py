@@ -23,6 +23,15 @@ class Tensor(NamedTuple):
     whole_shape: tuple[int, int] = (0, 0)  # of a shard, as in weightmesh_tensor
 
 
+class Stretch(NamedTuple):
+    """Where one of the script's tensors or arrays lies in the flattened model."""
+
+    value: Any
+    master: Any  # the optimizer's float32 copy, or None
+    first: int
+    is_masked: bool  # it holds -inf, where the library has 0
+
+
 class Load(NamedTuple):
     """The calls of load_state_dict between two exchanges."""
 
@@ -90,13 +99,14 @@ class Weights:
         finally:
             Weights.store(self)
 
-    def store_here(self) -> None:
-        """As `store`, but no other rank gets the values."""
-        self.store()
+    def stretches(self) -> list[Stretch]:
+        """Tied weights once. No other rank has to take part."""
+        with self.shown(by_touch=True):  # the script may have replaced tensors
+            return [Stretch(*self._held(k), first, k in self._masked) for k, first in zip(*self._flattened())]
 
-    def keeping_bits(self) -> ContextManager[None]:
-        """Surrounds calls that replace the float32 values, and then bring them back."""
-        return contextlib.nullcontext()
+    def _held(self, k: int) -> tuple:
+        """The script's own tensor k, and its master."""
+        return self._value(k), None
 
     def sample(self, is_after_call: bool) -> list:
         """Samples.take of the weights. `is_after_call`: the script has not run since `store`."""

@@ -5,13 +5,12 @@ and the `marks` of the weights: it is a Course, its plan, or a Result.
 """
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import logging
 import os
 import time
 import weakref
-from typing import Any, Collection, Iterator, NamedTuple, Sequence
+from typing import Any, Collection, NamedTuple, Sequence
 
 from . import library as _library
 from .library import library
@@ -264,26 +263,13 @@ class Replica:
             with self._weights.shown(by_touch=bool(self.options.touch)), self.waiting:
                 library().weightmesh_serve(self._handle, self._weights.loaded)
 
-    @contextlib.contextmanager
-    def showing_global(self) -> Iterator[None]:
-        """Meanwhile the global model, if there is one, is in the place of this rank's weights."""
-        if not self.options.has_global_model or self._handle is None:
-            yield
-            return
-        with self._weights.keeping_bits():  # or this rank would differ from the others of its group
-            try:
-                self._show_global(True)
-                yield
-            finally:
-                self._show_global(False)
-
-    def _show_global(self, is_shown: bool) -> None:
-        with self.waiting:
-            self._weights.load(by_touch=True)
-            status = library().weightmesh_show_global(self._handle, self._weights.loaded, is_shown)
-            self._weights.store_here()
-        if status not in (_library.OK, _library.INVALID):  # at the exit the handle may be gone
+    def read_global(self, first: int, count: int, address: int) -> bool:
+        """weightmesh_read_global. Returns whether the global model is worth saving."""
+        is_worth = ctypes.c_int()
+        status = library().weightmesh_read_global(self._handle, first, count, address, is_worth)
+        if count and status != _library.OK:  # without a handle the answer is only False
             raise _error(status, _library.message(self._handle))
+        return bool(is_worth.value)
 
     def share(self, blob: bytes) -> None:
         """Stores bytes for replicas that join."""

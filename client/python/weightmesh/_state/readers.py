@@ -5,14 +5,11 @@ from __future__ import annotations
 import contextlib
 import copy
 import logging
-import os
 import re
 import reprlib
 import weakref
-from pathlib import Path
 from typing import Any, Mapping
 
-from .._folder import FolderLock
 from .._ranks.ranks import Ranks
 
 _log = logging.getLogger("weightmesh")
@@ -34,25 +31,25 @@ class Readers:
         others = "param_groups", "named_parameters", "last_epoch"
         self._parts = {k: x for k, x in parts.items() if not any(hasattr(x, n) for n in others)}
         self._placed: set[Any] = set()  # these have a position of their own
-        self._lock: FolderLock | None = None
+        self._lock: Any = None
         self._owns_file = True
         self._ranks = 1
         self._fresh: dict[Any, Any] = {}  # the states that a shared file has replaced
         self._first: dict[Any, Any] = {}  # the states before any file
 
-    def claim(self, path: str | os.PathLike[str], ranks: Ranks) -> None:
+    def claim(self, lock: Any, ranks: Ranks) -> None:
         """A checkpoint has the readers of one replica. Of those that share the file, only the first
-        to call this goes on with them."""
-        self._owns_file = ranks.on_first(lambda: self._take_lock(Path(os.path.abspath(path))))
+        to take its `lock`, a FolderLock or a UrlLock, goes on with them."""
+        self._owns_file = ranks.on_first(lambda: self._take_lock(lock))
         self._ranks = ranks.count
 
-    def _take_lock(self, file: Path) -> bool:
+    def _take_lock(self, lock: Any) -> bool:
         self.release()
         if any(self._is_reader(k, x.state_dict()) for k, x in self._parts.items()):
-            self._lock = FolderLock(file.parent, f"{file.name}.data")
+            self._lock = lock
             weakref.finalize(self, self._lock.release)
             with contextlib.suppress(OSError):  # the folder may be read-only
-                return self._lock.take()
+                return bool(lock.take())
         return True
 
     def release(self) -> None:

@@ -1,0 +1,65 @@
+"""Place: where a checkpoint is, on a disk or at a URL."""
+
+from __future__ import annotations
+
+import os
+import re
+import urllib.parse
+from pathlib import Path
+from typing import IO, Callable, TypeVar, Union
+
+from .url import Url
+
+T = TypeVar("T")
+Place = Union[Path, Url]
+Named = Union[str, "os.PathLike[str]", Url]  # as the script has given it, or a Place
+
+_URL = re.compile(r"[A-Za-z][\w+.:-]*://")
+_URL_AS_PATH = re.compile(r"(s3a?|gc?s|az|abfss?|https?|s?ftp|hdfs):/(?!/)")
+_LABEL_LENGTH_MAX = 80
+
+
+def locate(named: Named) -> Place:
+    """Raises ValueError for a URL that cannot work."""
+    if isinstance(named, Url):
+        return named
+    text = str(named)
+    if match := _URL_AS_PATH.match(text):  # it would silently be a folder on the local disk
+        raise ValueError(
+            f"the checkpoint begins with {match[0]}, because pathlib drops a slash of a URL. Give "
+            f"a str that begins with {match[0]}/"
+        )
+    if text.startswith("file://"):
+        return Path(text[len("file://") :])
+    if not _URL.match(text):
+        return Path(named)
+    url = Url(text)
+    url.check()
+    return url
+
+
+def full_name(place: Place) -> str:
+    """For people. It has no secret."""
+    return str(place) if isinstance(place, Url) else os.path.abspath(place)
+
+
+def resolved(place: Place) -> Place:
+    """What a write replaces. A link to a file stays, and a link to a folder of shards does not."""
+    if isinstance(place, Url):
+        return place
+    if os.path.isdir(place):
+        return Path(os.path.realpath(place.parent), place.name)
+    return Path(os.path.realpath(place))
+
+
+def beside(place: Place, label: str) -> Place:
+    safe = urllib.parse.quote(label.replace("/", "-"))[-_LABEL_LENGTH_MAX:]
+    return place.with_name(f"{place.name}.{safe}")
+
+
+def read_file(place: Place, parse: Callable[[IO[bytes]], T], is_whole: bool) -> T:
+    """As Url.read."""
+    if isinstance(place, Url):
+        return place.read(parse, is_whole)
+    with open(place, "rb") as file:
+        return parse(file)

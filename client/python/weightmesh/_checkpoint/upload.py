@@ -1,0 +1,76 @@
+"""Upload: replaces the object at a URL all or nothing, as a Draft does on a disk."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import secrets
+import time
+from typing import Callable
+
+from .url import S3, Url
+
+# fsspec copies what it gets. Pieces that end at multiples of this size bound that memory, and give
+# the parts of an upload one size, which some stores demand.
+_PIECE_BYTES = 1 << 20
+_DRAFT_SECONDS_MAX = 24 * 3600
+
+
+class Upload:
+    """S3 shows an upload only once it is completed. Other stores may write in place, so they get a
+    draft under another name."""
+
+    def __init__(self, url: Url) -> None:
+        self._url = self._draft = url
+        self._is_direct = url.scheme in S3
+        self._size, self._is_committed = 0, False
+        if not self._is_direct:
+            _remove_old_drafts(url)
+            stamp = f"{int(time.time())}-{secrets.token_hex(6)}"
+            self._draft = url.with_name(f".{url.name}.draft-{stamp}")
+        with self._draft.reached(writes=True) as (system, path):
+            self._file = system.open(path, "wb", autocommit=not self._is_direct)
+
+    def write(self, data: bytes) -> int:
+        rest, before = memoryview(data), self._size
+        with self._url.reached(writes=True):
+            while rest:
+                piece = rest[: _PIECE_BYTES - self._size % _PIECE_BYTES]
+                self._file.write(bytes(piece))
+                rest, self._size = rest[len(piece) :], self._size + len(piece)
+        return self._size - before
+
+    def commit(self, may_replace: Callable[[], bool]) -> bool:
+        """Puts the upload in its place if may_replace(). Only a Lease keeps other writers out."""
+        with self._url.reached(writes=True):
+            self._file.close()
+        if not may_replace():
+            return False
+        if self._is_direct:
+            with self._url.reached(writes=True):
+                self._file.commit()
+        else:
+            self._draft.rename(self._url)
+        self._is_committed = True
+        return True
+
+    def close(self) -> None:
+        """Removes what was not committed, if the store answers."""
+        if self._is_committed:
+            return
+        with contextlib.suppress(OSError), self._url.reached(writes=True):
+            if self._is_direct:
+                self._file.closed = True  # or it would send the rest when it is dropped
+                self._file.discard()
+            else:
+                self._file.close()
+                self._draft.unlink()
+
+
+def _remove_old_drafts(url: Url) -> None:
+    pattern = re.compile(rf"\.{re.escape(url.name)}\.draft-(\d+)-[0-9a-f]{{12}}")
+    with contextlib.suppress(OSError), url.reached(writes=True) as (system, path):
+        for other in system.ls(path.rpartition("/")[0], detail=False):
+            match = pattern.fullmatch(other.rpartition("/")[2])
+            if match and int(match[1]) < time.time() - _DRAFT_SECONDS_MAX:
+                system.rm_file(other)

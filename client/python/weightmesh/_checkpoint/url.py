@@ -1,0 +1,215 @@
+"""Url: an object in a bucket or on a server, through fsspec. Any thread may use it."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import importlib
+import os
+import re
+import tempfile
+import urllib.parse
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import IO, Any, Callable, Iterator, TypeVar, cast
+
+T = TypeVar("T")
+
+S3 = "s3", "s3a"
+_WEB = "http", "https"
+# A password may contain any character. An object's name may contain an @, too.
+_PARTS = re.compile(r"(.*?)://(?:([^/]*:[^?]*|[^/]*)@)?([^?]*)\??(.*)", re.DOTALL)
+_SECRET_LENGTH_MIN = 4  # of a part of a secret; a shorter one would match the words of a message
+_READ_ATTEMPTS_MAX = 4
+_PEEK_BYTES = 1 << 18
+
+
+class StoreError(OSError):
+    """The store has refused or has not answered. That says nothing about the object."""
+
+
+@dataclasses.dataclass(frozen=True, repr=False)
+class Url:
+    """Its methods are those of Path, where Path has them. They raise only FileNotFoundError and
+    StoreError. Neither these nor str() show the URL's user, password or query."""
+
+    _text: str
+    _sibling: str = ""  # the name of another object in the same folder
+
+    def __repr__(self) -> str:
+        return f"{self.scheme}://{self._renamed(self._parts()[2])}"
+
+    @property
+    def scheme(self) -> str:
+        return self._parts()[0]
+
+    @property
+    def name(self) -> str:
+        return str(self).rpartition("/")[2]
+
+    def with_name(self, name: str) -> Url:
+        return Url(self._text, name)
+
+    def check(self) -> None:
+        """Raises ValueError if no checkpoint can have this URL. It asks no server."""
+        if "::" in self.scheme or re.search(r"::\w+://", self._text):
+            raise ValueError("a checkpoint cannot have a chain of URLs: name the object itself")
+        if self.scheme in S3 and self._parts()[1]:
+            raise ValueError(
+                f"the URL of {self} has keys: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+            )
+        if not self.name or (self.scheme in S3 and "/" not in self._parts()[2]):
+            raise ValueError(f"{self} names no object: add a name, such as run.pt")
+        try:
+            importlib.import_module("fsspec").get_filesystem_class(self.scheme)
+        except (ImportError, ValueError) as error:
+            needed = "s3fs" if self.scheme in S3 else f"fsspec, and its package for {self.scheme}"
+            raise ValueError(f"cannot use {self}: {error}. Run pip install {needed}") from None
+
+    @contextlib.contextmanager
+    def reached(self, writes: bool = False) -> Iterator[tuple[Any, str]]:
+        """Surrounds calls of fsspec, and gives the file system and the object's path in it."""
+        if writes and self.scheme in _WEB:
+            raise StoreError(f"{self.scheme} can only be read")
+        try:
+            system, path = _connect(self._text, os.getpid())
+            system.invalidate_cache()  # other replicas write there, too
+            yield system, self._renamed(path)
+        except (MemoryError, StoreError):
+            raise
+        except Exception as error:  # each store has its own kinds
+            # fsspec reports any failure of a web server as a missing file.
+            if isinstance(error, FileNotFoundError) and not writes and self.scheme not in _WEB:
+                raise FileNotFoundError(str(self)) from None
+            cause = (error.__cause__ if self.scheme in _WEB else None) or error
+            raise StoreError(self._without_secrets(f"{type(cause).__name__}: {cause}")) from None
+
+    def exists(self) -> bool:
+        return self._describe() is not None
+
+    def read_bytes(self) -> bytes:
+        with self.reached() as (system, path):
+            return bytes(system.cat_file(path))
+
+    def write_bytes(self, content: bytes) -> None:
+        with self.reached(writes=True) as (system, path):
+            system.pipe_file(path, content)
+
+    def unlink(self, missing_ok: bool = False) -> None:
+        if not missing_ok or self.exists():
+            with self.reached(writes=True) as (system, path):
+                system.rm_file(path)
+
+    def rename(self, target: Url) -> None:
+        """Within one folder. A bucket copies the object, and then removes it."""
+        with self.reached(writes=True) as (system, path), target.reached(True) as (_, new_path):
+            if system.async_impl:  # its `mv` takes a name with brackets for a pattern
+                system.cp_file(path, new_path)
+                system.rm_file(path)
+            else:
+                system.mv(path, new_path)
+
+    def read(self, parse: Callable[[IO[bytes]], T], is_whole: bool) -> T:
+        """Returns parse(file), and tries again if a writer has replaced the object meanwhile.
+        `is_whole`: `parse` reads everything, so it gets a temporary copy."""
+        now = self._describe()
+        for _ in range(_READ_ATTEMPTS_MAX):
+            if now is None:
+                raise FileNotFoundError(str(self))
+            try:
+                with self._downloaded() if is_whole else self._opened() as file:
+                    return parse(file)
+            except (OSError, ValueError):
+                before, now = now, self._describe()
+                if now == before:
+                    raise
+        raise StoreError("it is replaced faster than it can be read, so raise checkpoint_every")
+
+    def _describe(self) -> Any:
+        """It changes with the object. None if that is missing."""
+        with contextlib.suppress(FileNotFoundError), self.reached() as (system, path):
+            about = system.info(path)
+            return {key: about[key] for key in about.keys() - {"time", "atime", "url"}}
+
+    @contextlib.contextmanager
+    def _downloaded(self) -> Iterator[IO[bytes]]:
+        size, folder = (self._describe() or {}).get("size") or 0, tempfile.gettempdir()
+        disk = os.statvfs(folder)
+        if disk.f_blocks and size > disk.f_bavail * disk.f_frsize:
+            raise StoreError(f"{folder} has no room for its {size / 1e6:.0f} MB, so set TMPDIR")
+        with tempfile.TemporaryFile() as file:  # it has no name, so a kill leaves nothing behind
+            with self.reached() as (system, path):
+                # One request gets one version of the object, even if a writer replaces it.
+                options = {"max_concurrency": 1} if self.scheme in S3 else {}
+                system.get_file(path, f"/proc/self/fd/{file.fileno()}", **options)
+            yield file
+
+    @contextlib.contextmanager
+    def _opened(self) -> Iterator[IO[bytes]]:
+        with self.reached() as (system, path):
+            reader = _Reader(self, system.open(path, "rb", block_size=_PEEK_BYTES))
+        with contextlib.closing(reader):
+            yield cast(IO[bytes], reader)
+
+    def _parts(self) -> tuple[str, ...]:
+        """The scheme, the user with the password, the host with the path, and the query."""
+        match = _PARTS.fullmatch(self._text)
+        assert match is not None
+        return match.groups("")
+
+    def _renamed(self, path: str) -> str:
+        return path[: path.rfind("/") + 1] + self._sibling if self._sibling else path
+
+    def _without_secrets(self, message: str) -> str:
+        _, user, _, query = self._parts()
+        parts = re.split("[:/&=]", f"{user}/{query}/{urllib.parse.unquote(f'{user}/{query}')}")
+        secrets = [user, query, *(part for part in parts if len(part) >= _SECRET_LENGTH_MIN)]
+        for secret in sorted(filter(None, secrets), key=len, reverse=True):
+            message = message.replace(secret, "***")
+        return message
+
+
+class _Reader:
+    """Raises a failed read again in `close`, because zipfile reports it as a damaged file."""
+
+    def __init__(self, url: Url, file: Any) -> None:
+        self._url, self._file = url, file
+        self._error: OSError | None = None
+        self.seek, self.tell, self.seekable = file.seek, file.tell, file.seekable
+
+    def read(self, size: int = -1) -> bytes:
+        try:
+            with self._url.reached():
+                return bytes(self._file.read(size))
+        except OSError as error:
+            self._error = error
+            raise
+
+    def close(self) -> None:
+        with self._url.reached():
+            self._file.close()
+        if self._error is not None:
+            raise self._error from None
+
+
+class _LastingExecutor(ThreadPoolExecutor):
+    """Python stops its executors before the write at exit, and asyncio needs one to find a host."""
+
+    def submit(self, function: Callable[..., T], /, *arguments: Any, **named: Any) -> Future[T]:
+        with contextlib.suppress(RuntimeError):
+            return super().submit(function, *arguments, **named)
+        done: Future[T] = Future()
+        try:
+            done.set_result(function(*arguments, **named))
+        except Exception as error:
+            done.set_exception(error)
+        return done
+
+
+@functools.lru_cache(maxsize=16)
+def _connect(text: str, _process: int) -> tuple[Any, str]:
+    """A fork must not use its parent's connections."""
+    system, path = importlib.import_module("fsspec.core").url_to_fs(text)
+    if system.async_impl:
+        system.loop.set_default_executor(_LastingExecutor())
+    return system, path
