@@ -11,6 +11,7 @@ add_library(weightmesh_client_objects OBJECT
   src/api/transfer_functions.cc
   src/api/weightmesh.cc
   src/base/host_mapping.cc
+  src/base/spare_cores.cc
   src/base/status.cc
   src/base/version.cc
   src/consensus/call_rules.cc
@@ -37,6 +38,7 @@ add_library(weightmesh_client_objects OBJECT
   src/global/follow_watch.cc
   src/global/gather.cc
   src/global/global_model.cc
+  src/global/joining.cc
   src/global/layout.cc
   src/global/loads.cc
   src/global/meeting.cc
@@ -53,6 +55,7 @@ add_library(weightmesh_client_objects OBJECT
   src/global/repair.cc
   src/global/roster.cc
   src/global/schedule.cc
+  src/global/turns.cc
   src/global/updater.cc
   src/guards/healer.cc
   src/guards/same_data_watch.cc
@@ -72,6 +75,7 @@ add_library(weightmesh_client_objects OBJECT
   src/model/global_stream.cc
   src/model/global_worker.cc
   src/model/local_model.cc
+  src/model/reducers.cc
   src/model/tensor_plan.cc
   src/replica/attachment.cc
   src/replica/operator_link.cc
@@ -125,28 +129,19 @@ set_source_files_properties(src/weights/kernels.cc src/weights/code_kernels.cc
   PROPERTIES COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3>)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "^(x86_64|AMD64)$")
   target_sources(weightmesh_client_objects PRIVATE
-    src/weights/code_kernels_avx2.cc src/weights/kernels_avx2.cc src/weights/kernels_avx512.cc)
+    src/weights/code_kernels_avx2.cc src/weights/code_kernels_avx512.cc src/weights/kernels_avx2.cc src/weights/kernels_avx512.cc)
   set_source_files_properties(src/weights/code_kernels_avx2.cc PROPERTIES COMPILE_OPTIONS "-O3;-mavx2;-mfma")
   set_source_files_properties(src/weights/kernels_avx2.cc PROPERTIES COMPILE_OPTIONS "-O3;-mavx2")
   # g++ 12 takes its own header's undefined vectors for a mistake.
-  set_property(SOURCE src/weights/kernels_avx512.cc PROPERTY COMPILE_OPTIONS
-    -O3 -mavx512f -mavx512bw -mavx512vl -mavx512dq
+  set_property(SOURCE src/weights/kernels_avx512.cc src/weights/code_kernels_avx512.cc PROPERTY COMPILE_OPTIONS
+    -O3 -mfma -mavx512f -mavx512bw -mavx512vl -mavx512dq
     "$<$<CXX_COMPILER_ID:GNU>:-Wno-uninitialized;-Wno-maybe-uninitialized>")
 endif()
 # These change no result. Without the first, g++ does not vectorize a choice between two sums. Without
 # the second, a short loop may cross a cache line, which costs a publish up to a tenth of its time.
 set_property(SOURCE src/weights/kernels.cc src/weights/kernels_avx2.cc src/weights/kernels_avx512.cc
-  src/weights/code_kernels.cc src/weights/code_kernels_avx2.cc
+  src/weights/code_kernels.cc src/weights/code_kernels_avx2.cc src/weights/code_kernels_avx512.cc
   APPEND PROPERTY COMPILE_OPTIONS -fno-trapping-math -falign-loops=64)
-find_path(WEIGHTMESH_EIGEN_INCLUDE Eigen/Core PATH_SUFFIXES eigen3)
-mark_as_advanced(WEIGHTMESH_EIGEN_INCLUDE)
-if(WEIGHTMESH_EIGEN_INCLUDE)
-  target_include_directories(weightmesh_client_objects SYSTEM PRIVATE ${WEIGHTMESH_EIGEN_INCLUDE})
-  set_source_files_properties(src/weights/code_kernels.cc src/weights/code_kernels_avx2.cc
-    PROPERTIES COMPILE_DEFINITIONS "WEIGHTMESH_HAS_EIGEN;EIGEN_MPL2_ONLY;EIGEN_NO_IO;EIGEN_NO_DEBUG")
-else()
-  message(WARNING "Eigen is missing, so the outer step of \"auto\" will be many times slower: install libeigen3-dev")
-endif()
 
 # What trainers link: target_link_libraries(trainer weightmesh), #include "weightmesh/weightmesh.hpp".
 add_library(weightmesh SHARED $<TARGET_OBJECTS:weightmesh_client_objects>)

@@ -30,7 +30,7 @@ class Parcels {
     for (int step = 0; step < kParcelStepsMax && !input_.AtEnd(); ++step) {
       One();
       while (std::optional<global::Reduction> reduction = protocol_.TakeReduction()) {
-        reduction->Compute();
+        reduction->Compute(&scratch_);
         protocol_.Finish(&*reduction);
       }
       // Whatever it has heard, the replica sends only what fits a slot, and what others can read.
@@ -58,8 +58,10 @@ class Parcels {
       }
       case 2:
       case 3:
-      case 4:
-        return Receive(Write({input_.Byte() % 8 == 7, {AnyMessage()}}));
+      case 4: {
+        const uint8_t flags = input_.Byte() % 8;
+        return Receive(Write({flags == 7, {AnyMessage()}, flags == 6}));
+      }
       case 5:
         for (int tick = input_.Byte() % 32; tick >= 0; --tick) protocol_.SetTime(now_ += 0.5);
         return;
@@ -164,6 +166,7 @@ class Parcels {
   global::GlobalModel model_{&layout_};
   global::Updater updater_{&model_, {&coder_}};
   global::Protocol protocol_{&model_, 1, kOwnSender};
+  global::Scratch scratch_;
   double now_ = 0;
   uint64_t step_ = 0;
 };

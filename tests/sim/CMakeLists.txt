@@ -39,5 +39,5 @@ weightmesh_tests(sim
   SOURCES world/launched_machines.cc world/streaming_trainer.cc LIBRARIES weightmesh_sim LABELS core OPTIMIZED)
 
 # These also run the decisions of the client library.
-weightmesh_tests(sim_library CI calls global global_books global_script SOURCES world/calling_trainer.cc
+weightmesh_tests(sim_library CI calls global global_books global_join global_script SOURCES world/calling_trainer.cc
   LIBRARIES weightmesh_sim weightmesh_client_objects LABELS core OPTIMIZED)

@@ -120,6 +120,7 @@ TEST(SimGlobalBooks, AfterAnyFaultsEachUpdateIsInTheModelOnceOrCountsAsDropped) 
     const std::vector<uint64_t> sites[] = {{0}, {1, 2}, {0}, {1, 2, 1, 0, 3, 2}};
     GlobalWorld world(2 + seed % 7 + seed % 2 * 3, seed, 2048, sites[seed % 4]);
     Audit audit(&world);
+    world.interleaves = seed % 3 != 0;
     for (int fault = 0; fault < 6; ++fault) {
       world.RunFor(1 + 10 * world.Uniform());
       world.Disturb();
@@ -142,6 +143,23 @@ TEST(SimGlobalBooks, LostParcelsAndJoinsCostNoUpdate) {
     EXPECT_EQ(audit.Close(), 0);
     EXPECT_TRUE(world.lapses.empty());
   }
+}
+
+TEST(SimGlobalBooks, AModelOfMoreSegmentsThanATickLooksAtOutlivesLossesAHangAndAJoin) {
+  GlobalWorld world(3, TestSeed(), 5 * Rota::kLooksMax * 1024, {0}, 1, /*owners=*/1000);
+  ASSERT_GT(world.layout.count(), 3 * Rota::kLooksMax);
+  Audit audit(&world);
+  world.parcel_bytes = 1 << 18;
+  world.faults = 0.02;
+  world.RunFor(1);
+  world.replicas.at(1).hangs_until = world.now() + 2;
+  world.Add(/*joins=*/true);
+  world.RunFor(2);
+  world.faults = 0;
+  world.RunFor(1);
+  world.trains = false;
+  world.RunFor(30);
+  audit.Close();
 }
 
 // The link carries a rounded model in 15 exchanges, or in 100.

@@ -117,7 +117,7 @@ TEST(SimGlobal, AShortRunWaitsForASlowLinkButNotForOneSlowOwner) {
     for (PeerId id = 1; id <= slow_links; ++id) world.replicas.at(id).delay = 2;
     world.RunFor(3);
     GlobalWorld::Replica& last = world.replicas.at(5);
-    EXPECT_EQ(last.updater.schedule().IsOverdue(last.protocol.context().roster), slow_links == 5);
+    EXPECT_EQ(last.updater.schedule().IsOverdue(), slow_links == 5);
   }
 }
 

@@ -36,7 +36,7 @@ std::string SettingText(std::optional<double> value, bool is_short) {
 
 std::string DescribeCourse(const CourseSettings& settings) {
   // The entry knows a global model by this text (attach_plan.cc).
-  const std::string steps = settings.is_auto() ? "auto (global 2; all trainers need one release)"
+  const std::string steps = settings.is_auto() ? "auto (global 3; all trainers need one release)"
                                                : std::to_string(settings.local_steps);
   const bool is_short = settings.fragments == 0;
   return "local_steps=" + steps + ", local_steps_from=" +

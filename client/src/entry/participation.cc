@@ -147,8 +147,8 @@ Status Participation::OpenGlobalModel(const Weights* weights) {
                               .replica_low = session_.id().low,
                               .lineage = run.lineage,
                               .step = run.step,
-                              .replicas = session_.page().view_replicas.load() + 1},
-                             /*joins=*/weights == nullptr);
+                              .replicas = session_.page().view_replicas.load() + 1,
+                              .joins = weights == nullptr});
 }
 
 Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit limit, Try* last,
@@ -192,14 +192,10 @@ Status Participation::FetchFromDonor(WaitLimit* limit, Try* last, std::vector<fl
     }
   }
   limit->NoteProgress();
+  if (model_.global != nullptr) return FetchGlobalModel(limit);
   Status status =
       plan_.open_state != nullptr ? fetcher_.FetchState(limit, /*is_brief=*/false) : Status{};
   if (!status.ok() || !rounds_->agrees_after_barrier()) return status;
-  if (model_.global != nullptr) {
-    status = OpenGlobalModel(nullptr);
-    if (status.ok()) status = model_.global->Fetch(limit, &session_.progress());
-    return session_.link().IsGone() ? session_.Gone() : status;
-  }
   if (model_.stream != nullptr) return fetcher_.FetchWeights(model_.stream->stage(), limit);
   exact->resize(model_.flat->size());
   status = fetcher_.FetchWeights(*exact, limit);
@@ -207,6 +203,16 @@ Status Participation::FetchFromDonor(WaitLimit* limit, Try* last, std::vector<fl
   *exact = std::vector<float>();
   warning_ = "this replica has joined with weights that the wire has rounded: " + status.message;
   return {};
+}
+
+// The rounded model shows how fast the link is, so it comes before the state.
+Status Participation::FetchGlobalModel(WaitLimit* limit) {
+  bool is_brief = false;
+  Status status = OpenGlobalModel(nullptr);
+  if (status.ok()) status = model_.global->FetchRounded(limit, &session_.progress(), &is_brief);
+  if (status.ok() && plan_.open_state != nullptr) status = fetcher_.FetchState(limit, is_brief);
+  if (status.ok()) status = model_.global->Fetch(limit, &session_.progress());
+  return session_.link().IsGone() ? session_.Gone() : status;
 }
 
 WaitLimit Participation::StartLimit() const {

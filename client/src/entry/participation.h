@@ -82,6 +82,7 @@ class Participation {
   Status FetchFromDonor(WaitLimit* limit, Try* last, std::vector<float>* exact);
   // For a global model, if there is one: it begins as `weights`, or if null comes from the others.
   Status OpenGlobalModel(const Weights* weights);
+  Status FetchGlobalModel(WaitLimit* limit);
   WaitLimit StartLimit() const;
   void End(State state, std::string why);
   // Later calls look for the daemon, and join the run again.

@@ -29,9 +29,15 @@ size_t AddPiece(const Piece& piece, uint32_t bits, uint8_t flags, float note, Co
 
 SharedCode EncodeSegment(const Segment& segment, std::span<const float> values, uint32_t bits) {
   auto code = std::make_shared<Code>();
+  code->reserve(segment.CodeBytes(bits));
   for (const Piece& piece : segment.pieces) {
     const size_t offset = AddPiece(piece, bits, 0, 0, code.get());
-    BestCodeKernels().encode(&values[piece.first], piece.size(), &(*code)[offset]);
+    if (bits == 32) {
+      std::memcpy(&(*code)[offset + sizeof(update_code::Header)], &values[piece.first],
+                  piece.size() * sizeof(float));
+    } else {
+      BestCodeKernels().encode(&values[piece.first], piece.size(), &(*code)[offset]);
+    }
   }
   return code;
 }

@@ -27,6 +27,7 @@ struct Counts {
   uint64_t late_updates = 0;      // of these: they have missed an exchange
   uint64_t dropped_updates = 0;   // the model is without them, also if their branch has lost
   uint64_t repairs = 0;           // segments that it has copied, other than to join
+  uint64_t adoptions = 0;         // rounded segments whose exact values are lost
   uint64_t awaited_messages = 0;  // those that show the progress of a consensus, and all copies
 };
 
@@ -36,6 +37,10 @@ struct Context {
   // After this time an answer is overdue. Over a slow link it may wait behind a copy of a segment.
   double Patience(bool is_slow = false) const {
     return (is_slow || is_left_out() ? 60 : 2) + 4 * latency;
+  }
+  // The latency is that of small messages. While large ones come, an answer may wait behind them.
+  bool IsOverdue(double asked_at, double patience) const {
+    return now > std::clamp(bulk_came_at, asked_at, asked_at + 2 * patience) + patience;
   }
   // A replica whose last exchange is more steps ago does not train.
   uint64_t StepsOfPause() const { return 8 + static_cast<uint64_t>(4 * tempo.local_steps); }
@@ -47,7 +52,8 @@ struct Context {
   Roster roster;
   Outbox outbox{64 + size_t{32} * model.layout().count()};
   double now = 0;
-  double latency = 1;  // from an update to its step, in the mean
+  double latency = 1;       // from an update to its step, in the mean
+  double bulk_came_at = 0;  // the last copy, or values of a consensus
   Tempo tempo;
   Counts counts;
 };

@@ -61,6 +61,7 @@ void FollowWatch::BeginStep(const Context& context, double interval) {
   const auto settled =
       static_cast<double>(context.counts.settled_updates - counts_.settled_updates);
   const auto entered = static_cast<double>(context.counts.updates - counts_.updates);
+  if (counts_.adoptions == 0 && context.counts.adoptions != 0) news_ = Lapse::kRounded;
   counts_ = context.counts;
   const auto is_silent = [](const auto& each) { return each.second.is_silent; };
   const auto& peers = context.roster.peers();

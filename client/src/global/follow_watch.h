@@ -17,7 +17,7 @@
 
 namespace weightmesh::client::global {
 
-enum class Lapse : uint8_t { kNone, kNoSteps, kDropped, kUndone };
+enum class Lapse : uint8_t { kNone, kNoSteps, kDropped, kUndone, kRounded };
 
 class FollowWatch {
  public:

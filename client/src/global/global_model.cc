@@ -5,6 +5,7 @@
 #include <functional>
 #include <utility>
 
+#include "client/src/base/huge_pages.h"
 #include "client/src/weights/code_kernels.h"
 
 namespace weightmesh::client::global {
@@ -12,16 +13,59 @@ namespace {
 
 // The codes that are kept, in bytes for each parameter. Beyond the first number a copy is cheaper.
 constexpr double kHistoryBytesMax = 4;
-constexpr double kOwnersHistoryBytes = 1.1;
+constexpr double kOwnersHistoryBytes = 0.8;    // three steps of 2 bits
 constexpr double kOthersHistoryBytes = 0.52;   // one step of 2 or 4 bits
 constexpr double kFreeHistoryBytes = 8 << 20;  // for the whole model
+
+void AddCodes(const Segment& segment, const std::vector<PieceCode>& codes,
+              std::span<float> values) {
+  for (size_t k = 0; k < codes.size(); ++k) {
+    const Piece& piece = segment.pieces[k];
+    BestCodeKernels().add_step(codes[k].data, piece.size(), piece.is_statistic,
+                               &values[piece.first]);
+  }
+}
 
 }  // namespace
 
 GlobalModel::GlobalModel(const Layout* layout)
-    : layout_(*layout), values_(layout->parameters), segments_(layout->count()) {
-  for (uint32_t k = 0; k < layout_.count(); ++k)
+    : layout_(*layout),
+      values_(ZerosInHugePages(layout->parameters)),
+      segments_(layout->count()),
+      has_moved_(layout->count()) {
+  for (uint32_t k = 0; k < layout_.count(); ++k) {
     segments_[k].record.pieces.resize(layout_.segments[k].pieces.size());
+    Count(k, 1);
+  }
+}
+
+void GlobalModel::Count(uint32_t segment, int sign) {
+  if (VersionOf(segment).training == 0) missing_ += sign;
+  const Record::Piece* books = RecordOf(segment).pieces.data();
+  for (const Piece& piece : layout_.segments[segment].pieces) {
+    const int vote = books++->peak >= kTrainingPeak ? sign : -sign;
+    if (piece.is_matrix) scratch_surplus_ += vote * int64_t{piece.size()};
+  }
+}
+
+template <typename Edit>
+void GlobalModel::EditRecord(uint32_t segment, const Edit& edit) {
+  Count(segment, -1);
+  edit(segments_[segment].record);
+  Count(segment, 1);
+  if (!has_moved_[segment]) moved_.push_back(segment);
+  has_moved_[segment] = true;
+}
+
+std::vector<uint32_t> GlobalModel::TakeMoved() {
+  for (const uint32_t segment : moved_) has_moved_[segment] = false;
+  return std::exchange(moved_, {});
+}
+
+void GlobalModel::ForgetSteps(uint32_t segment) {
+  segments_[segment].earlier.clear();
+  segments_[segment].steps.clear();
+  rounded_.erase(segment);
 }
 
 std::span<float> GlobalModel::ValuesOf(uint32_t segment) {
@@ -43,26 +87,36 @@ void GlobalModel::Read(Layout::Place place, uint64_t first, std::span<float> to)
 void GlobalModel::Found(uint64_t step) {
   Forget();
   for (uint32_t k = 0; k < layout_.count(); ++k) {
-    Record& record = segments_[k].record;
-    record.origin = HashOf(ValuesOf(k));
-    record.version = {1, record.origin, step};
+    EditRecord(k, [&](Record& record) {
+      record.origin = HashOf(ValuesOf(k));
+      record.version = {1, record.origin, step};
+    });
   }
   changes_.clear();
 }
 
 void GlobalModel::Yield() {
-  for (State& state : segments_) {
-    state.record.version = {.id = state.is_rounded ? 0 : state.record.version.id};
-    state = {std::move(state.record)};
+  for (uint32_t k = 0; k < layout_.count(); ++k) {
+    Confirm(k, {.id = is_rounded(k) ? 0 : VersionOf(k).id});
+    ForgetSteps(k);
   }
   changes_.clear();
+  is_followed_ = false;
+}
+
+void GlobalModel::BeginFollowing() {
+  changes_.clear();
+  is_followed_ = true;
 }
 
 // The peaks stay, because a run that is founded again does not become fine-tuning.
 void GlobalModel::Forget() {
-  for (State& state : segments_) {
-    state = {{.version = {}, .pieces = std::move(state.record.pieces)}};
-    for (Record::Piece& piece : state.record.pieces) piece.reset_at = 0;
+  for (uint32_t k = 0; k < layout_.count(); ++k) {
+    EditRecord(k, [](Record& record) {
+      record = {.version = {}, .pieces = std::move(record.pieces)};
+      for (Record::Piece& piece : record.pieces) piece.reset_at = 0;
+    });
+    ForgetSteps(k);
   }
 }
 
@@ -81,19 +135,18 @@ bool GlobalModel::IsLongPast(uint32_t segment, uint64_t training) const {
 void GlobalModel::AddStep(const Message& step, bool is_owner) {
   const Segment& segment = layout_.segments[step.segment];
   State& state = segments_[step.segment];
-  Record& record = state.record;
   if (state.earlier.size() == kStepsRemembered) state.earlier.erase(state.earlier.begin());
-  state.earlier.push_back(std::exchange(record.version, After(step)));
-  record.meeting = step.meeting;
-  record.Add(step.tags);
   const std::vector<PieceCode> codes = PiecesOf(segment, *step.code);
-  for (size_t k = 0; k < codes.size(); ++k) {
-    const Piece& piece = segment.pieces[k];
-    BestCodeKernels().add_step(codes[k].data, piece.size(), piece.is_statistic,
-                               &values_[segment.first + piece.first]);
-    if (std::isfinite(codes[k].note())) record.pieces[k].peak = codes[k].note();
-    if ((codes[k].flags() & kReset) != 0) record.pieces[k].reset_at = record.version.training;
-  }
+  AddCodes(segment, codes, ValuesOf(step.segment));
+  EditRecord(step.segment, [&](Record& record) {
+    state.earlier.push_back(std::exchange(record.version, After(step)));
+    record.meeting = step.meeting;
+    record.Add(step.tags);
+    for (size_t k = 0; k < codes.size(); ++k) {
+      if (std::isfinite(codes[k].note())) record.pieces[k].peak = codes[k].note();
+      if ((codes[k].flags() & kReset) != 0) record.pieces[k].reset_at = record.version.training;
+    }
+  });
   state.steps.push_back(step);
   const double least = is_owner ? kOwnersHistoryBytes : kOthersHistoryBytes;
   double room = kMessageHeaderBytesMax +
@@ -103,30 +156,52 @@ void GlobalModel::AddStep(const Message& step, bool is_owner) {
   while (kept != state.steps.begin() && (room -= static_cast<double>(kept[-1].code->size())) >= 0)
     --kept;
   state.steps.erase(state.steps.begin(), kept);
-  Owe(step.segment, step.code);
+  if (is_followed_) Owe(step.segment, step.code);
+}
+
+void GlobalModel::SetValues(uint32_t segment, std::vector<float> values, bool moves_weights) {
+  const std::span<float> own = ValuesOf(segment);
+  for (size_t i = 0; i < own.size(); ++i) {
+    const float before = std::exchange(own[i], values[i]);
+    values[i] -= before;
+  }
+  if (!is_followed_) return;
+  if (moves_weights) Owe(segment, EncodeSegment(layout_.segments[segment], values, 32));
+  changes_[segment].is_exact = false;
+  changes_[segment].has_merge |= !moves_weights;
 }
 
 void GlobalModel::TakeCopy(const Message& copy, bool merges) {
+  SetValues(copy.segment, DecodeSegment(layout_.segments[copy.segment], *copy.code), !merges);
+  EditRecord(copy.segment, [&](Record& record) { record = *copy.record; });
+  ForgetSteps(copy.segment);
+  if (copy.Is(Message::kMayRound)) rounded_.insert(copy.segment);
+}
+
+// Steps are small, and may overtake a copy.
+bool GlobalModel::Refine(const Message& copy) {
+  const std::vector<Message>& steps = StepsOf(copy.segment);
+  const size_t later = StepsSince(copy.segment, copy.version.id).value_or(SIZE_MAX);
+  if (copy.Is(Message::kMayRound) || later > steps.size() || rounded_.erase(copy.segment) == 0)
+    return false;
   const Segment& segment = layout_.segments[copy.segment];
-  std::vector<float> moves = DecodeSegment(segment, *copy.code);
-  const std::span<float> values = ValuesOf(copy.segment);
-  for (size_t i = 0; i < moves.size(); ++i) {
-    const float before = std::exchange(values[i], moves[i]);
-    moves[i] -= before;
-  }
-  State& state = segments_[copy.segment];
-  if (!merges && state.record.version.training != 0)
-    Owe(copy.segment, EncodeSegment(segment, moves, 32));
-  changes_[copy.segment].is_exact = false;
-  changes_[copy.segment].has_merge |= merges;
-  state = {.record = *copy.record, .is_rounded = copy.Is(Message::kMayRound)};
+  std::vector<float> values = DecodeSegment(segment, *copy.code);
+  for (const Message& step : std::span(steps).last(later))
+    AddCodes(segment, PiecesOf(segment, *step.code), values);
+  SetValues(copy.segment, std::move(values), /*moves_weights=*/true);
+  return true;
+}
+
+void GlobalModel::Confirm(uint32_t segment, const Version& version) {
+  EditRecord(segment, [&](Record& record) { record.version = version; });
 }
 
 void GlobalModel::Adopt(uint32_t segment) {
-  State& state = segments_[segment];
-  state = {std::move(state.record)};
-  state.record.version.id = HashOf(ValuesOf(segment));
-  state.record.meeting = 0;
+  EditRecord(segment, [&](Record& record) {
+    record.version.id = HashOf(ValuesOf(segment));
+    record.meeting = 0;
+  });
+  ForgetSteps(segment);
 }
 
 // A trainer that pauses takes no changes, so they are summed before they outgrow the model.
@@ -136,8 +211,9 @@ void GlobalModel::Owe(uint32_t segment, SharedCode step) {
   const Segment& shape = layout_.segments[segment];
   size_t bytes = 0;
   for (const SharedCode& each : change.steps) bytes += each->size();
-  if (change.steps.size() <= update_code::kStepsAtOnce && bytes < size_t{2} * shape.CodeBytes(32))
-    return;
+  const bool is_small =
+      change.steps.size() <= update_code::kStepsAtOnce && bytes <= shape.CodeBytes(32);
+  if (is_small || change.steps.size() == 1) return;
   std::vector<float> sum(shape.size);
   for (const SharedCode& each : change.steps) {
     std::ranges::transform(sum, DecodeSegment(shape, *each), sum.begin(), std::plus());

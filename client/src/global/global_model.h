@@ -7,6 +7,7 @@
 
 #include <cstdint>
 #include <map>
+#include <set>
 #include <span>
 #include <vector>
 
@@ -44,7 +45,14 @@ class GlobalModel {
 
   const Record& RecordOf(uint32_t segment) const { return segments_[segment].record; }
   const Version& VersionOf(uint32_t segment) const { return RecordOf(segment).version; }
-  bool is_rounded(uint32_t segment) const { return segments_[segment].is_rounded; }
+  bool is_rounded(uint32_t segment) const { return rounded_.contains(segment); }
+  const std::set<uint32_t>& rounded() const { return rounded_; }
+  // How many segments have no version.
+  uint32_t missing() const { return missing_; }
+  // Whether most weights of the matrices have moved too far for fine-tuning.
+  bool is_from_scratch() const { return scratch_surplus_ > 0; }
+  // The segments that have got another version since the last call.
+  std::vector<uint32_t> TakeMoved();
   // The last few, the newest last.
   const std::vector<Message>& StepsOf(uint32_t segment) const { return segments_[segment].steps; }
   // How many steps have followed the version `id`; nothing if it is long past, or of another
@@ -57,13 +65,16 @@ class GlobalModel {
   void AddStep(const Message& step, bool is_owner);
   // With `merges` x stays as it is, so its next update averages the two branches.
   void TakeCopy(const Message& copy, bool merges);
+  // Makes rounded values exact, if the copy is of their version or a recent one. Returns whether it
+  // was.
+  bool Refine(const Message& copy);
   // Another replica has the same id.
-  void Confirm(uint32_t segment, const Version& version) {
-    segments_[segment].record.version = version;
-  }
+  void Confirm(uint32_t segment, const Version& version);
   // Rounded values become a branch of their own, because nobody has better ones.
   void Adopt(uint32_t segment);
 
+  // x is about to equal g. From now until Yield it is owed each change.
+  void BeginFollowing();
   // By segment. Whoever applies one to x erases it.
   std::map<uint32_t, Change>& changes() { return changes_; }
 
@@ -72,15 +83,26 @@ class GlobalModel {
     Record record;
     std::vector<Version> earlier = {};  // the newest last
     std::vector<Message> steps = {};
-    bool is_rounded = false;
   };
 
+  // Each change of a record goes through here.
+  template <typename Edit>
+  void EditRecord(uint32_t segment, const Edit& edit);
+  void Count(uint32_t segment, int sign);
+  void ForgetSteps(uint32_t segment);
+  void SetValues(uint32_t segment, std::vector<float> values, bool moves_weights);
   void Owe(uint32_t segment, SharedCode step);
 
   const Layout& layout_;
   std::vector<float> values_;
   std::vector<State> segments_;
   std::map<uint32_t, Change> changes_;
+  bool is_followed_ = false;
+  std::set<uint32_t> rounded_;
+  uint32_t missing_ = 0;
+  int64_t scratch_surplus_ = 0;  // weights
+  std::vector<uint32_t> moved_;
+  std::vector<bool> has_moved_;  // by segment
 };
 
 }  // namespace weightmesh::client::global

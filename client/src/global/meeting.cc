@@ -16,8 +16,7 @@ void Meeting::Begin(uint64_t key, uint32_t members) {
   earlier_ = {std::exchange(key_, key), digest_};
   members_ = members;
   state_ = State::kOpen;
-  missing_ = context_.model.layout().count();
-  has_result_.assign(missing_, false);
+  for (uint32_t k = 0; k < context_.model.layout().count(); ++k) missing_.insert(missing_.end(), k);
   sum_ = 0;
   votes_.clear();
   progress_.clear();
@@ -42,23 +41,24 @@ void Meeting::Announce(uint64_t digest) {
 }
 
 void Meeting::SendVote(PeerId to, uint8_t flags) {
-  context_.outbox.Post(to, {.kind = Message::Kind::kVote,
-                            .flags = flags,
-                            .steps = moved_.size() + has_result_.size() - missing_,
-                            .meeting = key_,
-                            .detail = digest_});
+  context_.outbox.Post(to,
+                       {.kind = Message::Kind::kVote,
+                        .flags = flags,
+                        .steps = moved_.size() + context_.model.layout().count() - missing_.size(),
+                        .meeting = key_,
+                        .detail = digest_});
 }
 
 void Meeting::Moved(uint32_t segment) {
   GlobalModel& model = context_.model;
-  if (state_ != State::kOpen || has_result_[segment] || model.is_rounded(segment)) return;
+  if (state_ != State::kOpen || HasResult(segment) || model.is_rounded(segment)) return;
   moved_.insert(segment);
   if (model.RecordOf(segment).meeting != key_) return;
-  has_result_[segment] = true;
-  results_[segment].assign(model.ValuesOf(segment).begin(), model.ValuesOf(segment).end());
+  missing_.erase(segment);
+  results_[segment] = EncodeSegment(model.layout().segments[segment], model.ValuesOf(segment), 32);
   model.changes().erase(segment);
   sum_ += model.VersionOf(segment).id;
-  if (--missing_ == 0) Announce(sum_ | 1);
+  if (missing_.empty()) Announce(sum_ | 1);
 }
 
 void Meeting::OnVote(PeerId from, const Message& vote) {

@@ -36,9 +36,13 @@ class Meeting {
   State state() const { return state_; }
   uint64_t key() const { return key_; }
   uint32_t members() const { return members_; }
-  bool HasResult(uint32_t segment) const { return state_ != State::kNone && has_result_[segment]; }
-  // By segment. Whoever writes one into x erases it.
-  std::map<uint32_t, std::vector<float>>& results() { return results_; }
+  bool HasResult(uint32_t segment) const {
+    return state_ != State::kNone && !missing_.contains(segment);
+  }
+  // The segments without a result.
+  const std::set<uint32_t>& missing() const { return missing_; }
+  // By segment, in 32 bits. Whoever writes one into x erases it.
+  std::map<uint32_t, SharedCode>& results() { return results_; }
 
  private:
   struct Vote {
@@ -54,13 +58,12 @@ class Meeting {
   State state_ = State::kNone;
   uint64_t key_ = 0;
   uint32_t members_ = 0;
-  std::vector<bool> has_result_;
-  std::map<uint32_t, std::vector<float>> results_;
+  std::set<uint32_t> missing_;
+  std::map<uint32_t, SharedCode> results_;
   std::set<uint32_t> moved_;  // segments that have got a version in this meeting
-  uint32_t missing_ = 0;
-  uint64_t sum_ = 0;     // of the results' ids
-  uint64_t digest_ = 0;  // once all are there
-  Vote earlier_;         // a member may still lack it
+  uint64_t sum_ = 0;          // of the results' ids
+  uint64_t digest_ = 0;       // once all are there
+  Vote earlier_;              // a member may still lack it
   std::map<PeerId, uint64_t> votes_;
   std::map<PeerId, uint64_t> progress_;  // as the last votes have told it
   std::map<PeerId, Vote> early_;         // for a meeting that has not begun here

@@ -9,6 +9,10 @@
 namespace weightmesh::client::global {
 namespace {
 
+// The flags of a parcel.
+constexpr uint8_t kSlowSender = 1;
+constexpr uint8_t kRoundedSender = 2;
+
 // As varints.
 constexpr size_t kTagBytesMax = 14;
 constexpr size_t kRecordHeaderBytesMax = 56;
@@ -192,7 +196,7 @@ size_t ParcelBytesMax(const Layout& layout) {
 size_t WriteParcel(const Parcel& parcel, uint64_t lineage, std::span<uint8_t> to) {
   uint8_t* const body = to.data() + sizeof(uint64_t);
   ParcelWriter out{body};
-  out.Number(parcel.is_slow ? 1 : 0);
+  out.Number((parcel.is_slow ? kSlowSender : 0) | (parcel.is_rounded ? kRoundedSender : 0));
   for (const Message& message : parcel.messages) {
     PassHeader(out, message);
     if (message.kind == Message::Kind::kCopy) PassRecord(out, *message.record);
@@ -210,8 +214,10 @@ std::optional<Parcel> ReadParcel(std::span<const uint8_t> bytes, uint64_t lineag
   in.Bytes(&checksum, sizeof checksum);
   if (checksum != XXH3_64bits_withSeed(in.left.data(), in.left.size(), lineage))
     return std::nullopt;
-  Parcel parcel;
-  in.Number(parcel.is_slow);
+  uint8_t flags = 0;
+  in.Number(flags);
+  Parcel parcel = {.is_slow = (flags & kSlowSender) != 0,
+                   .is_rounded = (flags & kRoundedSender) != 0};
   while (in.is_ok && !in.left.empty()) {
     Message& message = parcel.messages.emplace_back();
     PassHeader(in, message);

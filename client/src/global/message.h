@@ -22,7 +22,7 @@ struct Message {
     kStep,    // from the owner. It follows `version`, and holds the updates of `tags`.
     kAsk,     // for all that follows `version`. `tags`: the sender's open update.
     kTell,    // the sender has `version`. It also ends each answer that is no copy.
-    kCopy,    // the values of `version`, and their `record`
+    kCopy,    // the values of `version`, and their `record`. `detail`: milliseconds of a step
     kVote,    // of `meeting`. `steps`: the sender's progress. `detail`: its digest, or 0.
   };
   enum Flag : uint8_t {
@@ -73,6 +73,7 @@ uint64_t HashOf(std::span<const float> values);
 struct Parcel {
   bool is_slow = false;  // its sender owns nothing, and nobody waits for it
   std::vector<Message> messages = {};
+  bool is_rounded = false;  // its sender has joined, and owns nothing until its model is exact
 };
 
 constexpr size_t kParcelHeaderBytes = 9;

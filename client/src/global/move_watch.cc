@@ -31,9 +31,9 @@ void MoveWatch::Usual::Learn(double found, const Span& span) {
   seen = std::min(seen + 1, kSeenMin);
 }
 
-void MoveWatch::Usual::Widen(const Usual& other) {
-  *this = {std::max(size, other.size), std::max(size_a_step, other.size_a_step),
-           std::max(size_a_rate, other.size_a_rate), std::max(seen, other.seen)};
+MoveWatch::Usual MoveWatch::Usual::operator+(const Usual& other) const {
+  return {std::max(size, other.size), std::max(size_a_step, other.size_a_step),
+          std::max(size_a_rate, other.size_a_rate), std::max(seen, other.seen)};
 }
 
 // No optimizer takes different weights to the very same extreme.
@@ -71,6 +71,7 @@ void MoveWatch::Learn(const Move& move) {
   History& history = pieces_[move.piece];
   const double length = LengthOf(move);
   history.length.Learn(length, move.span);
+  lengths_.Set(move.piece, history.length);
   history.largest.Learn(Fp32FromBits(move.measure.largest), move.span);
   if (length > 0 && std::isfinite(length)) {
     const double rate = history.typical > 0 ? kTypicalRate : 1;
@@ -82,9 +83,8 @@ void MoveWatch::Learn(const Move& move) {
 }
 
 void MoveWatch::Sum() {
-  widest_ = {};
-  for (const History& history : pieces_) widest_.Widen(history.length);
-  widest_ever_.Widen(widest_);
+  widest_ = lengths_.sum();
+  widest_ever_ = widest_ever_ + widest_;
 }
 
 }  // namespace weightmesh::client::global

@@ -10,6 +10,7 @@
 #include <utility>
 #include <vector>
 
+#include "client/src/global/sum_tree.h"
 #include "proto/update_passes.h"
 
 namespace weightmesh::client::global {
@@ -35,7 +36,7 @@ class MoveWatch {
     update_code::Measure measure = {};
   };
 
-  explicit MoveWatch(uint32_t pieces) : pieces_(pieces) {}
+  explicit MoveWatch(uint32_t pieces) : pieces_(pieces), lengths_(pieces) {}
 
   Verdict Judge(const Move& move) const;
   void Learn(const Move& move);
@@ -67,7 +68,8 @@ class MoveWatch {
       return seen >= kSeenMin && by > factor * For(span);
     }
     void Learn(double found, const Span& span);
-    void Widen(const Usual& other);
+    // The wider one, in each respect.
+    Usual operator+(const Usual& other) const;
 
     double size = 0;
     double size_a_step = 0;
@@ -86,6 +88,7 @@ class MoveWatch {
   std::pair<float, float> FindBounds(const Move& move) const;
 
   std::vector<History> pieces_;
+  SumTree<Usual> lengths_;
   Usual widest_;
   Usual widest_ever_;
 };

@@ -4,6 +4,8 @@
 #include <cstddef>
 #include <span>
 
+#include "client/src/global/scratch.h"
+
 namespace weightmesh::client::global {
 
 // The root mean square.
@@ -11,6 +13,6 @@ double Length(std::span<const float> values);
 
 // Makes the singular values of a row-major matrix about equal. It keeps the singular vectors, the
 // Length, and rows or columns of zeros.
-void Orthogonalize(std::span<float> matrix, size_t rows, size_t columns);
+void Orthogonalize(std::span<float> matrix, size_t rows, size_t columns, Scratch* scratch);
 
 }  // namespace weightmesh::client::global

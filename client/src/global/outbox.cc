@@ -7,7 +7,9 @@ void Outbox::Post(PeerId to, Message message) {
   Queue& queue = queues_[to];
   if (queue.messages.size() >= queued_max_) return;
   if (message.code != nullptr) ++queue.unsent[message.segment];
-  queue.messages.emplace_back(++posted_, std::move(message));
+  queue.bytes += BytesMax(message);
+  posted_bytes_ += BytesMax(message);
+  queue.messages.emplace_back(posted_bytes_, std::move(message));
 }
 
 void Outbox::Withdraw(PeerId to, const std::function<bool(const Message&)>& is_void) {
@@ -17,6 +19,7 @@ void Outbox::Withdraw(PeerId to, const std::function<bool(const Message&)>& is_v
   std::erase_if(queue.messages, [&](const auto& each) {
     const Message& message = each.second;
     if (!is_void(message)) return false;
+    queue.bytes -= BytesMax(message);
     if (message.code != nullptr && --queue.unsent[message.segment] == 0)
       queue.unsent.erase(message.segment);
     return true;
@@ -29,6 +32,7 @@ std::optional<std::pair<PeerId, Parcel>> Outbox::Take(uint32_t ticket, const Lim
   PeerId to = 0;
   for (auto& [peer, queue] : queues_) {
     if (queue.messages.empty() || queue.parcels.size() >= limits.parcels) continue;
+    if (limits.wants_full && queue.bytes < limits.bytes(peer)) continue;
     if (oldest != nullptr && oldest->messages.front().first < queue.messages.front().first)
       continue;
     oldest = &queue;
@@ -42,6 +46,7 @@ std::optional<std::pair<PeerId, Parcel>> Outbox::Take(uint32_t ticket, const Lim
     Message& message = oldest->messages.front().second;
     bytes += BytesMax(message);
     if (bytes > limits.bytes(to) && !parcel.messages.empty()) break;
+    oldest->bytes -= BytesMax(message);
     if (message.code != nullptr) segments.push_back(message.segment);
     parcel.messages.push_back(std::move(message));
   }

@@ -27,12 +27,14 @@ class Outbox {
   struct Limits {
     size_t parcels = 1;                   // on their way to one replica
     std::function<size_t(PeerId)> bytes;  // of a parcel with several messages
+    bool wants_full = false;              // more is about to come, so smaller parcels wait
   };
   // The next parcel, for the replica that has waited longest. Sent(ticket) must follow.
   std::optional<std::pair<PeerId, Parcel>> Take(uint32_t ticket, const Limits& limits);
   // The parcel has arrived, or is lost.
   void Sent(uint32_t ticket);
 
+  uint64_t posted_bytes() const { return posted_bytes_; }
   // How many messages with values of `segment` are queued or on their way.
   uint32_t Unsent(PeerId to, uint32_t segment) const;
   bool HasValues(PeerId to) const { return !IsEmpty(to) && !queues_.at(to).unsent.empty(); }
@@ -43,12 +45,13 @@ class Outbox {
     std::deque<std::pair<uint64_t, Message>> messages;  // each with its place among all
     std::map<uint32_t, std::vector<uint32_t>> parcels;  // by ticket: the segments of their values
     std::map<uint32_t, uint32_t> unsent;                // by segment
+    size_t bytes = 0;                                   // BytesMax of the messages
   };
 
   const size_t queued_max_;
   std::map<PeerId, Queue> queues_;
   std::map<uint32_t, PeerId> tickets_;
-  uint64_t posted_ = 0;
+  uint64_t posted_bytes_ = 0;
 };
 
 }  // namespace weightmesh::client::global

@@ -21,15 +21,17 @@ constexpr double kMomentumWeight = 1.5;
 // decay of about so many steps counts, because a schedule that is too high at its peak stays so.
 constexpr double kHalvingDecay = 0.25;
 constexpr double kDecayMemorySteps = 3000;
-// Fine-tuning moves a matrix by less than the first share in an exchange, and training from scratch
-// by more than the second. Rarer exchanges than the third number move it further.
-constexpr double kTuningPeak = 0.01;
-constexpr double kTrainingPeak = 0.04;
+// Exchanges of more local steps move a matrix further, which does not count for its peak.
 constexpr double kPeakSteps = 20;
 
+void Combine(double a, std::span<const float> x, double b, std::span<const float> y,
+             std::span<float> sum) {
+  BestCodeKernels().combine(static_cast<float>(a), x.data(), static_cast<float>(b), y.data(),
+                            sum.data(), sum.size());
+}
+
 void AddScaled(double factor, std::span<const float> from, std::span<float> to) {
-  const auto single = static_cast<float>(factor);
-  for (size_t i = 0; i < to.size(); ++i) to[i] += single * from[i];
+  Combine(1, to, factor, from, to);
 }
 
 // One piece of one update, or of a sum.
@@ -72,12 +74,16 @@ double UsualReach(std::vector<Part> parts) {
 
 class PieceStep {
  public:
-  PieceStep(Reduction* reduction, size_t number, std::vector<Part> parts)
+  PieceStep(Reduction* reduction, size_t number, std::vector<Part> parts, Scratch* scratch)
       : reduction_(*reduction),
+        scratch_(*scratch),
         piece_(reduction->segment->pieces[number]),
         number_(number),
         peak_(reduction->pieces[number].peak),
-        parts_(std::move(parts)) {}
+        parts_(std::move(parts)) {
+    std::ranges::fill(mean_, 0);
+    std::ranges::fill(trained_, 0);
+  }
 
   void AppendStep(Code* code) {
     const double replicas = is_final_ ? 0 : reduction_.replicas;
@@ -87,7 +93,9 @@ class PieceStep {
     if (is_reset || (!is_final_ && AreMost(parts_, replicas, is_set))) ClearState();
     SumParts(is_reset || is_final_ ? 0 : replicas);
     if (piece_.is_statistic && parts_.empty()) std::ranges::copy(global_, mean_.begin());
-    std::vector<float> full = mean_;
+    has_moved_ = Length(mean_) > 0;
+    const std::span<float> full = is_final_ ? scratch_.Take(piece_.size()) : mean_;
+    if (is_final_) std::ranges::copy(mean_, full.begin());
     if (trained_count_ > 1)
       reduction_.given.has_value() ? AddGivenStep(*reduction_.given, full) : AddOuterStep(full);
     const size_t offset =
@@ -98,6 +106,7 @@ class PieceStep {
   // Returns the spread.
   float AppendSum(Code* code) {
     SumParts(reduction_.step.weight);
+    has_moved_ = Length(mean_) > 0;
     uint8_t flags = trained_count_ < static_cast<double>(parts_.size()) ? kPlain : 0;
     double decay = 0;
     for (const Part& part : parts_) flags |= part.code.flags(), decay += share_ * part.code.note();
@@ -120,9 +129,7 @@ class PieceStep {
     of_segment.resize(reduction_.segment->size);
     return std::span(of_segment).subspan(piece_.first, piece_.size());
   }
-  void Decode(const PieceCode& code) {
-    BestCodeKernels().decode(code.data, piece_.size(), values_.data());
-  }
+  double LengthOf(double squares) const { return std::sqrt(squares / piece_.size()); }
 
   void ClearState() {
     OuterState& state = reduction_.state;
@@ -132,10 +139,8 @@ class PieceStep {
 
   // Sets mean_, pruned_ and the sums of the trained parts. The mean is over at least `replicas`.
   void SumParts(double replicas) {
-    for (Part& part : parts_) {
-      Decode(part.code);
-      part.length = Length(values_);
-    }
+    for (Part& part : parts_)
+      part.length = LengthOf(kernels_.squares_of_code(part.code.data, piece_.size()));
     std::erase_if(parts_, [](const Part& part) {
       return !std::isfinite(part.length + part.reach + part.spread + part.code.note());
     });
@@ -149,26 +154,27 @@ class PieceStep {
     const double usual_length = std::max(Median(parts_, &Part::length), UsualReach(parts_));
     const double usual_steps = std::max(Median(parts_, &Part::steps), 1.0);
     for (const Part& part : parts_) {
-      Decode(part.code);
-      const bool takes_zeros = is_final_ && !piece_.is_statistic;
-      for (size_t i = 0; i < values_.size(); ++i) {
-        const bool is_zero = Fp32Bits(values_[i]) == update_code::kPruned;
-        pruned_[i] &= is_zero ? 1 : 0;
-        if (takes_zeros && is_zero)
-          mean_[i] -= static_cast<float>(part.weight * share_) * global_[i];
-      }
       const double limit =
           kLengthFactorMax * usual_length * std::max(part.steps / usual_steps, 1.0);
       const bool is_cut =
           part.length > limit && (part.code.flags() & kTrusted) == 0 && !piece_.is_statistic;
       const double factor = part.weight * (is_cut ? limit / part.length : 1);
-      AddScaled(factor * share_, values_, mean_);
-      if ((part.code.flags() & kPlain) != 0 || piece_.is_statistic || part.steps == 0) continue;
-      if (part.code.note() != 0 && !reduction_.given.has_value())
-        AddScaled(kDecayShare * part.code.note(), global_, values_);
-      AddScaled(factor, values_, trained_);
-      trained_lengths_ +=
-          factor * part.spread * (part.code.note() != 0 ? Length(values_) : part.length);
+      const bool takes_zeros = is_final_ && !piece_.is_statistic;
+      const bool is_trained = !part.Is(kPlain) && !piece_.is_statistic && part.steps != 0;
+      const float decay = reduction_.given.has_value() ? 0 : kDecayShare * part.code.note();
+      const double squares = kernels_.add_summand(
+          {.code = part.code.data,
+           .count = piece_.size(),
+           .global = global_.data(),
+           .pruned = pruned_.data(),
+           .mean = mean_.data(),
+           .share = static_cast<float>(factor * share_),
+           .zero_share = takes_zeros ? static_cast<float>(part.weight * share_) : 0,
+           .trained = is_trained ? trained_.data() : nullptr,
+           .factor = static_cast<float>(factor),
+           .decay = decay});
+      if (!is_trained) continue;
+      trained_lengths_ += factor * part.spread * (decay != 0 ? LengthOf(squares) : part.length);
       trained_steps_ += part.weight * part.steps;
       trained_decays_ += part.weight * part.code.note();
       trained_count_ += part.weight;
@@ -177,7 +183,7 @@ class PieceStep {
 
   std::span<float> FadeMomentum(float kept) {
     const std::span<float> momentum = OwnPart(reduction_.state.momentum);
-    for (float& value : momentum) value = std::abs(value) > 0x1p-100F ? kept * value : 0;
+    kernels_.scale(kept, 0x1p-100F, momentum.data(), momentum.size());
     return momentum;
   }
 
@@ -207,9 +213,10 @@ class PieceStep {
     const std::span<float> momentum = FadeMomentum(static_cast<float>(1 - rate));
     AddScaled(rate / trained_steps_, trained_, momentum);
 
-    std::vector<float> push(full.size());
-    AddScaled(std::sqrt(noise), trained_, push);
-    AddScaled(MomentumWeight(steps) * (noise - 1) * trained_steps_, momentum, push);
+    AddScaled(-share_, trained_, full);
+    const std::span<float> push = trained_;
+    Combine(std::sqrt(noise), trained_, MomentumWeight(steps) * (noise - 1) * trained_steps_,
+            momentum, push);
     const double move = length / trained_count_ * std::sqrt(std::min(kPeakSteps / steps, 1.0));
     peak_ = std::max(peak_, static_cast<float>(std::min(move / (Length(global_) + 1e-30), 1.0)));
     const double turned =
@@ -217,34 +224,27 @@ class PieceStep {
             ? 0
             : std::min(10 * (noise - 1), 1.0) *
                   std::clamp((peak_ - kTuningPeak) / (kTrainingPeak - kTuningPeak), 0.0, 1.0);
-    AddScaled(-share_, trained_, full);
-    AddScaled(share_ * (1 - turned), push, full);
-    if (turned > 1e-3) Orthogonalize(push, piece_.rows, piece_.columns);
-    AddScaled(share_ * turned, push, full);
+    if (turned < 1) AddScaled(share_ * (1 - turned), push, full);
+    if (turned > 1e-3) Orthogonalize(push, piece_.rows, piece_.columns, &scratch_);
+    if (turned > 0) AddScaled(share_ * turned, push, full);
   }
 
   // Weights that no replica has moved stay as they are, whatever is owed.
   void Encode(std::span<const float> full, uint8_t* code) {
-    std::vector<float> sent(is_final_ ? mean_ : std::vector(full.begin(), full.end()));
-    const bool carries = !piece_.is_statistic && Length(mean_) > 0 && (share_ < 1 || code[0] != 32);
+    const bool carries = !piece_.is_statistic && has_moved_ && (share_ < 1 || code[0] != 32);
     const auto owed = carries ? OwnPart(reduction_.state.owed) : std::span<uint16_t>();
     if (carries && trained_count_ == 0 && code[0] == 32) std::ranges::fill(owed, 0);
-    for (size_t i = 0; i < owed.size(); ++i) sent[i] += Fp32FromBits(uint32_t{owed[i]} << 16);
-    for (size_t i = 0; i < pruned_.size(); ++i) sent[i] = pruned_[i] != 0 ? -0.0F : sent[i] + 0.0F;
-    if (!BestCodeKernels().encode(sent.data(), piece_.size(), code)) {
-      for (size_t i = 0; i < sent.size(); ++i) sent[i] = piece_.is_statistic ? global_[i] : 0;
-      BestCodeKernels().encode(sent.data(), piece_.size(), code);
-      reduction_.state = {};
+    if (kernels_.encode_result(
+            {code, piece_.size(), mean_.data(), pruned_.data(), full.data(), owed.data()}))
       return;
-    }
-    Decode({code});
-    for (size_t i = 0; i < owed.size(); ++i) {
-      const float rest = Fp32FromBits(uint32_t{owed[i]} << 16) + full[i] - values_[i];
-      owed[i] = static_cast<uint16_t>(pruned_[i] != 0 ? 0 : (Fp32Bits(rest) + 0x8000) >> 16);
-    }
+    std::ranges::fill(mean_, 0);
+    kernels_.encode(piece_.is_statistic ? global_.data() : mean_.data(), piece_.size(), code);
+    reduction_.state = {};
   }
 
+  const CodeKernels& kernels_ = BestCodeKernels();
   Reduction& reduction_;
+  Scratch& scratch_;
   const Piece& piece_;
   const size_t number_;
   float& peak_;
@@ -253,11 +253,12 @@ class PieceStep {
   const std::span<const float> global_ = OwnPart(reduction_.global);
 
   double share_ = 1;  // of one part
-  std::vector<float> values_ = std::vector<float>(piece_.size());
-  std::vector<float> mean_ = values_;
-  std::vector<uint32_t> pruned_;
+  // What is sent. Outside a consensus the outer step is added to it.
+  const std::span<float> mean_ = scratch_.Take(piece_.size());
+  bool has_moved_ = false;
+  std::vector<uint8_t> pruned_ = std::vector<uint8_t>(piece_.size());
   // Sums over the parts that an optimizer has made: of v, and of its lengths, steps and decays.
-  std::vector<float> trained_ = values_;
+  const std::span<float> trained_ = scratch_.Take(piece_.size());
   double trained_lengths_ = 0;
   double trained_steps_ = 0;
   double trained_decays_ = 0;
@@ -289,19 +290,7 @@ std::vector<std::vector<Part>> ChooseParts(const Reduction& reduction) {
 
 }  // namespace
 
-bool IsFromScratch(const GlobalModel& model) {
-  int64_t surplus = 0;
-  for (uint32_t k = 0; k < model.layout().count(); ++k) {
-    const Record::Piece* books = model.RecordOf(k).pieces.data();
-    for (const Piece& piece : model.layout().segments[k].pieces) {
-      const int sign = books++->peak >= kTrainingPeak ? 1 : -1;
-      if (piece.is_matrix) surplus += sign * int64_t{piece.size()};
-    }
-  }
-  return surplus > 0;
-}
-
-void Reduction::Compute() {
+void Reduction::Compute(Scratch* scratch) {
   std::vector<std::vector<Part>> parts = ChooseParts(*this);
   std::vector<bool> is_used(updates.size());
   for (const std::vector<Part>& each : parts) {
@@ -318,7 +307,8 @@ void Reduction::Compute() {
   }
   auto code = std::make_shared<Code>();
   for (size_t k = 0; k < parts.size(); ++k) {
-    PieceStep piece(this, k, std::move(parts[k]));
+    scratch->Reset();
+    PieceStep piece(this, k, std::move(parts[k]), scratch);
     step.is_sum() ? step.spreads.push_back(piece.AppendSum(code.get()))
                   : piece.AppendStep(code.get());
   }

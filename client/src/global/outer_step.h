@@ -19,6 +19,7 @@
 #include <vector>
 
 #include "client/src/global/global_model.h"
+#include "client/src/global/scratch.h"
 
 namespace weightmesh::client::global {
 
@@ -27,9 +28,6 @@ struct GivenStep {
   float momentum = 0;
   float lead = 0;
 };
-
-// Whether most weights of the matrices have moved too far for fine-tuning.
-bool IsFromScratch(const GlobalModel& model);
 
 // What is lost with the owner of a segment. All are empty until they are needed.
 struct OuterState {
@@ -41,7 +39,7 @@ struct OuterState {
 // It holds all that it needs, so any thread can compute it.
 struct Reduction {
   // Sets `step.code` and `step.tags`, and moves `state` on. A step is always finite.
-  void Compute();
+  void Compute(Scratch* scratch);
 
   const Segment* segment = nullptr;
   std::vector<Message> updates;

@@ -82,7 +82,9 @@ void OwnUpdates::FollowStep(const Message& step) {
   const bool is_usual = open.update.meeting == 0 && open.update.flags == 0;
   if (is_usual && !open.is_late && (is_in || is_of_most) && !context_.roster.Owns(step.segment)) {
     open.is_late = !is_in;
-    judged_ = std::min(judged_ + 1, std::clamp(context_.model.layout().count(), 16U, 256U));
+    // One step of a large model has hundreds of updates, and one late step makes no slow replica.
+    const uint32_t segments = context_.model.layout().count();
+    judged_ = std::min(judged_ + 1, std::max(std::clamp(segments, 16U, 256U), segments / 4));
     lateness_ += ((is_in ? 0 : 1) - lateness_) / judged_;
   }
   // A pause of the whole run says little of the next exchange.
@@ -103,7 +105,8 @@ void OwnUpdates::LeaveMeeting() {
 
 std::vector<uint32_t> OwnUpdates::TakeOverdue() {
   std::vector<uint32_t> overdue;
-  for (auto& [segment, open] : open_) {
+  for (const uint32_t segment : rota_.Next(open_)) {
+    Open& open = open_.at(segment);
     if (context_.now < open.overdue_at) continue;
     open.overdue_at = context_.now + context_.Patience() +
                       std::min((context_.now - open.since) / 4, kProbePauseMax);

@@ -8,6 +8,7 @@
 
 #include "client/src/global/context.h"
 #include "client/src/global/owner.h"
+#include "client/src/global/rota.h"
 
 namespace weightmesh::client::global {
 
@@ -33,7 +34,7 @@ class OwnUpdates {
   void Detach();
   // The open updates of a consensus become ordinary ones.
   void LeaveMeeting();
-  // The segments whose step is overdue. Each comes ever more rarely.
+  // Some segments whose step is overdue. Each comes ever more rarely.
   std::vector<uint32_t> TakeOverdue();
 
   // The share of recent updates that have missed their exchange.
@@ -64,8 +65,10 @@ class OwnUpdates {
   const uint32_t sender_;
   std::vector<Account> accounts_;  // by segment
   std::map<uint32_t, Open> open_;
+  Rota rota_;
   double lateness_ = 0;
-  uint32_t judged_ = 3;  // updates in that mean; it begins with some punctual ones
+  // The updates in that mean. It begins with some punctual ones.
+  uint32_t judged_ = std::max(3U, context_.model.layout().count() / 64);
 };
 
 }  // namespace weightmesh::client::global

@@ -54,7 +54,8 @@ bool Owner::Hold(PeerId from, const Message& update) {
   exchange.gather.Add(from, {update, std::move(senders), context_.now});
   if (update.version.id == context_.model.VersionOf(update.segment).id &&
       !context_.roster.Find(from)->is_slow)
-    exchange.follows[from] = true;
+    exchange.follows[from] = epoch_;
+  waiting_.insert(update.segment);
   candidates_.insert(update.segment);
   return true;
 }
@@ -73,6 +74,7 @@ void Owner::Moved(uint32_t segment) {
   std::erase_if(exchange.sums,
                 [&](const auto& each) { return each.second.message.IsSettledBy(record); });
   if (!exchange.gather.empty()) candidates_.insert(segment);
+  if (exchange.gather.empty() && exchange.sums.empty()) waiting_.erase(segment);
 }
 
 // The earlier owner's last step may be on its way. Another one beside it would cost copies.
@@ -82,12 +84,14 @@ void Owner::Reassigned(uint32_t segment, PeerId before) {
   exchange.state = {};
   exchange.sums.clear();
   exchange.follows.clear();
+  exchange.began_in = epoch_;
   if (context_.roster.Owns(segment) && context_.roster.Find(before) != nullptr)
     exchange.opens_at = context_.now + context_.latency;
-  candidates_.insert(segment);
+  if (!exchange.gather.empty()) candidates_.insert(segment);
 }
 
 void Owner::Forget(PeerId peer) {
+  stopped_in_.erase(peer);
   for (auto& [segment, exchange] : exchanges_) {
     exchange.gather.Forget(peer);
     exchange.follows.erase(peer);
@@ -95,11 +99,11 @@ void Owner::Forget(PeerId peer) {
 }
 
 void Owner::Served(PeerId peer, uint32_t segment) {
-  if (context_.roster.Gathers(segment)) ExchangeOf(segment).follows[peer] = true;
+  if (context_.roster.Gathers(segment)) ExchangeOf(segment).follows[peer] = epoch_;
 }
 
 void Owner::StopServing(PeerId peer) {
-  for (auto& [segment, exchange] : exchanges_) exchange.follows[peer] = false;
+  stopped_in_[peer] = epoch_++;
   std::vector<Message> answers;  // in the place of copies, so that it need not wait to ask again
   context_.outbox.Withdraw(peer, [&](const Message& message) {
     if (message.kind != Message::Kind::kCopy) return message.kind == Message::Kind::kStep;
@@ -110,7 +114,8 @@ void Owner::StopServing(PeerId peer) {
 }
 
 void Owner::Tick() {
-  for (auto& [segment, exchange] : exchanges_) {
+  for (const uint32_t segment : rota_.Next(waiting_)) {
+    Exchange& exchange = ExchangeOf(segment);
     if (!exchange.gather.empty()) candidates_.insert(segment);
     for (auto& [is_of_meeting, sum] : exchange.sums) {
       const PeerId owner = context_.roster.owners()[segment];
@@ -122,6 +127,7 @@ void Owner::Tick() {
 
 void Owner::SendSum(Sum* sum) {
   const uint32_t segment = sum->message.segment;
+  waiting_.insert(segment);
   sum->pause = std::max(std::min(1.5 * sum->pause, kSumPauseMax), context_.Patience());
   sum->repeat_at = context_.now + sum->pause;
   if (!sum->message.Is(Message::kIsMerge)) sum->message.version = context_.model.VersionOf(segment);
@@ -232,13 +238,16 @@ void Owner::SendStep(const Message& step) {
     const bool has_sent = exchange.gather.HasFrom(id);
     if (!has_sent && roster.SourceOf(peer, step.segment) != roster.self()) continue;
     const bool keeps_up = peer.member.is_joining == 0 && !peer.is_silent && !roster.IsLeftOut(peer);
-    bool& follows = exchange.follows.try_emplace(id, keeps_up).first->second;
+    uint64_t& epoch =
+        exchange.follows.try_emplace(id, keeps_up ? exchange.began_in : 0).first->second;
+    const bool follows = epoch > stopped_in_[id];
     if (follows && context_.outbox.Unsent(id, step.segment) < kUnsentStepsMax) {
       context_.outbox.Post(id, step);
       continue;
     }
     if (follows && roster.IsLeftOut(peer)) StopServing(id);
-    if ((std::exchange(follows, false) && !peer.is_slow) || has_sent) {
+    epoch = 0;
+    if ((follows && !peer.is_slow) || has_sent) {
       context_.outbox.Post(id, {.kind = Message::Kind::kTell,
                                 .segment = step.segment,
                                 .version = context_.model.VersionOf(step.segment)});

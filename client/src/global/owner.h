@@ -14,6 +14,7 @@
 #include "client/src/global/context.h"
 #include "client/src/global/gather.h"
 #include "client/src/global/outer_step.h"
+#include "client/src/global/rota.h"
 
 namespace weightmesh::client::global {
 
@@ -56,20 +57,22 @@ class Owner {
     double pause = 0;
   };
   struct Exchange {
-    explicit Exchange(Context* context) : gather(context) {}
+    Exchange(Context* context, uint64_t epoch) : gather(context), began_in(epoch) {}
 
     Gather gather;
     OuterState state;
     uint64_t reset_at = 0;     // the last one that `state` has followed
     std::map<bool, Sum> sums;  // by whether it is of a meeting
-    // Whether a replica has got all steps; missing: unless it joins, is silent or is slow.
-    std::map<PeerId, bool> follows;
+    // The epoch in which a replica has got all steps; 0: it has not. If it is missing, that is
+    // `began_in`, unless it joins, is silent or is slow.
+    std::map<PeerId, uint64_t> follows;
+    uint64_t began_in;
     double opens_at = 0;
     bool is_reducing = false;
   };
 
   Exchange& ExchangeOf(uint32_t segment) {
-    return exchanges_.try_emplace(segment, &context_).first->second;
+    return exchanges_.try_emplace(segment, &context_, epoch_).first->second;
   }
   std::vector<PeerId> SendersOf(const Peer& from, const Message& update) const;
   bool IsUseless(const Message& update) const;
@@ -81,6 +84,11 @@ class Owner {
   Context& context_;
   std::map<uint32_t, Exchange> exchanges_;
   std::set<uint32_t> candidates_;
+  std::set<uint32_t> waiting_;  // segments that may hold updates or sums
+  Rota rota_;
+  // Each StopServing ends an *epoch*. The replica follows only what it has got in a later one.
+  uint64_t epoch_ = 1;
+  std::map<PeerId, uint64_t> stopped_in_;
 };
 
 }  // namespace weightmesh::client::global

@@ -52,10 +52,9 @@ void Passes::Apply(uint32_t segment, const Change& change, const MoveWatch& watc
   }
 }
 
-void Passes::Replace(uint32_t segment, std::span<const float> values) {
+void Passes::Replace(uint32_t segment, SharedCode values) {
   const Segment& shape = model_.layout().segments[segment];
-  const std::vector<PieceCode> codes =
-      PiecesOf(shape, *kept_.emplace_back(EncodeSegment(shape, values, 32)));
+  const std::vector<PieceCode> codes = PiecesOf(shape, *kept_.emplace_back(std::move(values)));
   for (size_t k = 0; k < codes.size(); ++k) {
     applies_.push_back(
         {TileOf(shape.pieces[k], &written_), nullptr, 0, 1, {codes[k].data}, nullptr, 0, 0});
@@ -86,13 +85,17 @@ void Passes::Touch(Ranges ranges, bool writes) const {
 }
 
 Status Passes::Run() {
-  read_.insert(read_.end(), written_.begin(), written_.end());
-  Touch(std::exchange(read_, {}), /*writes=*/false);
-  Touch(std::exchange(written_, {}), /*writes=*/true);
-  measures_.resize(encodes_.size());
-  Status status = access_.coder->Run(weights_, std::exchange(applies_, {}),
-                                     std::exchange(encodes_, {}), measures_);
-  kept_.clear();
+  if (applies_.empty() && encodes_.empty()) return {};
+  Status status;
+  RunUnlocked([&] {
+    read_.insert(read_.end(), written_.begin(), written_.end());
+    Touch(std::exchange(read_, {}), /*writes=*/false);
+    Touch(std::exchange(written_, {}), /*writes=*/true);
+    measures_.resize(encodes_.size());
+    status = access_.coder->Run(weights_, std::exchange(applies_, {}), std::exchange(encodes_, {}),
+                                measures_);
+    kept_.clear();
+  });
   return status;
 }
 
@@ -135,11 +138,14 @@ Status Passes::ReadAll(std::span<float> values) {
   return {};
 }
 
-Status Passes::ReplaceAll(std::span<const float> values) {
+Status Passes::ReplaceAll(std::span<const float> values,
+                          const std::function<bool(uint32_t)>& is_due) {
   const Layout& layout = model_.layout();
   Status status;
   for (uint32_t k = 0; status.ok() && k < layout.count(); ++k) {
-    Replace(k, values.subspan(layout.segments[k].first, layout.segments[k].size));
+    const Segment& segment = layout.segments[k];
+    if (is_due == nullptr || is_due(k))
+      Replace(k, EncodeSegment(segment, values.subspan(segment.first, segment.size), 32));
     if ((k + 1) % kBatchSegments == 0 || k + 1 == layout.count()) status = Run();
   }
   return status;

@@ -20,6 +20,9 @@ struct Access {
   std::function<void(uint64_t first, uint64_t count, bool writes)> touch = {};
 };
 
+// Runs `work` while other threads may call the Protocol. Empty: nobody else does.
+using Unlocked = std::function<void(const std::function<void()>& work)>;
+
 // Whether an optimizer moves the piece at present.
 inline bool IsTrained(const Piece& piece, const Weights& weights) {
   return !piece.is_statistic &&
@@ -28,16 +31,20 @@ inline bool IsTrained(const Piece& piece, const Weights& weights) {
 
 class Passes {
  public:
-  // All must outlive this.
-  Passes(GlobalModel* model, const Access* access, const Weights* weights)
-      : model_(*model), access_(*access), weights_(*weights) {}
+  // The first three must outlive this. The coder runs `unlocked`.
+  Passes(GlobalModel* model, const Access* access, const Weights* weights, Unlocked unlocked = {})
+      : model_(*model), access_(*access), weights_(*weights), unlocked_(std::move(unlocked)) {}
+
+  void RunUnlocked(const std::function<void()>& work) const {
+    unlocked_ ? unlocked_(work) : work();
+  }
 
   // Each segment may have one of the next two, and then one Encode.
   // The pieces for which `is_held` is true stay as they are.
   void Apply(uint32_t segment, const Change& change, const MoveWatch& watch,
              const std::function<bool(const Piece&)>& is_held = {});
-  // x = values. A copy of g in the coder no longer counts.
-  void Replace(uint32_t segment, std::span<const float> values);
+  // x = values, in 32 bits. A copy of g in the coder no longer counts.
+  void Replace(uint32_t segment, SharedCode values);
   // Fills the values of `code`, which must stay until Run. Without `is_update` they are x itself.
   void Encode(uint32_t segment, Code* code, bool is_update = true);
   // Afterwards there is no work, and `measures()` has one element for each piece that was encoded.
@@ -49,7 +56,9 @@ class Passes {
 
   // For the whole model, in the order of GlobalModel::values. They run at once.
   Status ReadAll(std::span<float> values);
-  Status ReplaceAll(std::span<const float> values);
+  // `is_due` is asked just before a segment's values are read; empty: all are.
+  Status ReplaceAll(std::span<const float> values,
+                    const std::function<bool(uint32_t segment)>& is_due = {});
 
  private:
   using Ranges = std::vector<std::pair<uint64_t, uint64_t>>;  // of the flattened model
@@ -60,6 +69,7 @@ class Passes {
   GlobalModel& model_;
   const Access& access_;
   const Weights& weights_;
+  const Unlocked unlocked_;
   std::vector<update_code::ApplyPass> applies_;
   std::vector<update_code::EncodePass> encodes_;
   std::vector<update_code::Measure> measures_;

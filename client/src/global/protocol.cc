@@ -15,6 +15,8 @@ constexpr double kFastLateness = 0.35;
 // A replica that lacks most versions sends few updates. It is slow if that lasts so long.
 constexpr double kBehindSecondsMax = 60;
 constexpr double kSlowSecondsMax = 600;
+// For each pinned segment. Further ones count as lost.
+constexpr size_t kHeldMessagesMax = 32;
 
 }  // namespace
 
@@ -27,6 +29,7 @@ void Protocol::Tick() {
   ticked_at_ = context_.now;
   WatchPeers();
   JudgeOwnSpeed();
+  FollowJoin();
   for (const uint32_t segment : updates_.TakeOverdue()) repair_.Probe(segment);
   owner_.Tick();
   meeting_.Tick();
@@ -39,7 +42,7 @@ void Protocol::WatchPeers() {
   for (auto& [id, peer] : context_.roster.peers()) {
     if (id == context_.roster.self()) continue;
     const double patience = context_.Patience(context_.roster.IsLeftOut(peer));
-    if (context_.now > peer.asked_at + std::max(patience, kSilenceSecondsMin) &&
+    if (context_.IsOverdue(peer.asked_at, std::max(patience, kSilenceSecondsMin)) &&
         !std::exchange(peer.is_silent, true)) {
       has_news = true;
       owner_.StopServing(id);
@@ -59,26 +62,48 @@ void Protocol::JudgeOwnSpeed() {
   if (own->is_slow || own->member.is_joining != 0 || !repair_.IsBehindInMost())
     kept_up_at_ = context_.now;
   if (context_.now > kept_up_at_ + kBehindSecondsMax) updates_.CountAllAsLate();
-  const bool is_late = updates_.lateness() > (own->is_slow ? kFastLateness : kSlowLateness) ||
-                       context_.now < slow_until_;
-  if (is_late != own->is_slow) SetOwnSpeed(own, is_late);
-  const bool owns = std::ranges::count(context_.roster.owners(), context_.roster.self()) > 0;
-  repair_.set_may_round(is_late && context_.is_left_out() && !owns &&
-                        meeting_.state() == Meeting::State::kNone);
+  is_late_ = updates_.lateness() > (own->is_slow ? kFastLateness : kSlowLateness) ||
+             context_.now < slow_until_;
+  if (is_late_ != own->is_slow) SetOwnSpeed(own, is_late_);
+}
+
+void Protocol::FollowJoin() {
+  joining_.Advance();
+  ChooseAim();
+  Peer* const own = context_.roster.Find(context_.roster.self());
+  const bool is_rounded = joining_.stage() != Joining::Stage::kDone;
+  if (own == nullptr || std::exchange(own->is_rounded, is_rounded) == is_rounded) return;
+  GreetAll();
+  Reassign();
+}
+
+// Until a brief joiner is in the run, the state of its optimizer has the link.
+void Protocol::ChooseAim() {
+  using Aim = Repair::Aim;
+  const Peer* const own = context_.roster.own();
+  const bool is_brief = joining_.stage() == Joining::Stage::kBrief;
+  const bool enters = joining_.stage() == Joining::Stage::kRounded ||
+                      (is_brief && (own == nullptr || own->member.is_joining != 0));
+  const bool is_slow =
+      is_late_ && context_.is_left_out() && context_.roster.owned_parameters() == 0;
+  if (meeting_.state() != Meeting::State::kNone) return repair_.SetAim(Aim::kExact);
+  repair_.SetAim(enters || is_slow ? Aim::kRounded : is_brief ? Aim::kRefined : Aim::kExact);
+}
+
+void Protocol::GreetAll() {
+  for (const PeerId id : context_.roster.Others())
+    context_.outbox.Post(id, {.flags = Message::kIsAnswer});
 }
 
 // A replica that is fast again fetches exact and current values before it owns any.
 void Protocol::SetOwnSpeed(Peer* own, bool is_late) {
-  for (uint32_t segment = 0; !is_late && segment < context_.model.layout().count(); ++segment) {
-    if (context_.model.is_rounded(segment) || repair_.IsBehind(segment)) return;
-  }
+  if (!is_late && (!context_.model.rounded().empty() || repair_.IsBehindInAny())) return;
   own->is_slow = is_late;
   if (is_late) {
     slow_until_ = context_.now + (slow_seconds_ = std::min(2 * slow_seconds_, kSlowSecondsMax));
     repair_.TakeBackQuestions();
   }
-  for (const PeerId id : context_.roster.Others())
-    context_.outbox.Post(id, {.flags = Message::kIsAnswer});
+  GreetAll();
   Reassign();
 }
 
@@ -87,7 +112,10 @@ void Protocol::SetRoster(std::span<const mail::Member> members) {
     context_.outbox.Forget(gone);
     owner_.Forget(gone);
     meeting_.Forget(gone);
+    std::erase_if(held_messages_, [gone](const auto& held) { return held.first == gone; });
   }
+  // A new replica would give this one segments.
+  if (joining_.stage() != Joining::Stage::kDone) GreetAll();
   Reassign();
   Tick();
 }
@@ -96,35 +124,70 @@ void Protocol::Reassign() {
   Roster& roster = context_.roster;
   const std::vector<PeerId> before = roster.owners();
   const std::vector<PeerId> targets = roster.targets();
-  roster.Reassign();
+  if (!roster.Reassign()) return;
+  const auto has_moved = [&](uint32_t k) {
+    return before[k] != roster.owners()[k] || targets[k] != roster.targets()[k];
+  };
+  for (const PeerId id : roster.Others()) {
+    context_.outbox.Withdraw(id, [&](const Message& message) {
+      return message.kind == Message::Kind::kUpdate && targets[message.segment] == id &&
+             has_moved(message.segment);
+    });
+  }
   for (uint32_t segment = 0; segment < before.size(); ++segment) {
-    if (before[segment] == roster.owners()[segment] &&
-        targets[segment] == roster.targets()[segment])
-      continue;
-    if (context_.outbox.Unsent(targets[segment], segment) != 0) {
-      context_.outbox.Withdraw(targets[segment], [segment](const Message& message) {
-        return message.kind == Message::Kind::kUpdate && message.segment == segment;
-      });
-    }
+    if (!has_moved(segment)) continue;
     owner_.Reassigned(segment, before[segment]);
     updates_.Send(segment);
   }
+  repair_.Review();
 }
 
-void Protocol::Receive(PeerId from, const Parcel& parcel) {
+void Protocol::Receive(PeerId from, const Parcel& parcel, const std::function<void()>& pause) {
   Peer* const peer = context_.roster.Find(from);
   if (peer == nullptr || from == context_.roster.self()) return;
   peer->asked_at = INFINITY;
   const bool was_silent = std::exchange(peer->is_silent, false);
   if (parcel.is_slow && !peer->is_slow) owner_.StopServing(from);
-  if (std::exchange(peer->is_slow, parcel.is_slow) != parcel.is_slow || was_silent) Reassign();
-  for (const Message& message : parcel.messages) Receive(from, message);
+  const bool has_news = peer->is_slow != parcel.is_slow || peer->is_rounded != parcel.is_rounded;
+  peer->is_slow = parcel.is_slow;
+  peer->is_rounded = parcel.is_rounded;
+  if (has_news || was_silent) Reassign();
+  for (const Message& message : parcel.messages) {
+    Receive(from, message);
+    if (joining_.stage() != Joining::Stage::kDone) FollowJoin();
+    if (pause != nullptr) pause();
+  }
   repair_.Advance();
 }
 
+void Protocol::Pin(uint32_t segment) {
+  is_pinned_[segment] = true;
+  pinned_.push_back(segment);
+}
+
+bool Protocol::Unpin() {
+  for (const uint32_t segment : std::exchange(pinned_, {})) is_pinned_[segment] = false;
+  if (held_reductions_.empty() && held_messages_.empty()) return false;
+  for (const auto& [from, message] : std::exchange(held_messages_, {})) Receive(from, message);
+  for (Reduction& reduction : std::exchange(held_reductions_, {})) Finish(&reduction);
+  repair_.Advance();
+  return true;
+}
+
 void Protocol::Receive(PeerId from, const Message& message) {
-  if (message.code != nullptr && (message.meeting != 0 || message.kind == Message::Kind::kCopy))
+  // A kTell must stay behind the steps of its answer.
+  const bool may_move = message.kind == Message::Kind::kStep ||
+                        message.kind == Message::Kind::kCopy ||
+                        message.kind == Message::Kind::kTell;
+  if (may_move && is_pinned_[message.segment]) {
+    if (held_messages_.size() < kHeldMessagesMax * pinned_.size())
+      held_messages_.emplace_back(from, message);
+    return;
+  }
+  if (message.code != nullptr && (message.meeting != 0 || message.kind == Message::Kind::kCopy)) {
     ++context_.counts.awaited_messages;
+    context_.bulk_came_at = context_.now;
+  }
   switch (message.kind) {
     case Message::Kind::kHello:
       if (message.Is(Message::kRests)) {
@@ -148,6 +211,7 @@ void Protocol::Receive(PeerId from, const Message& message) {
     case Message::Kind::kTell:
       return repair_.OnTell(from, message);
     case Message::Kind::kCopy:
+      joining_.Note(message);
       if (repair_.OnCopy(from, message)) Moved(message.segment);
       return;
     case Message::Kind::kVote:
@@ -173,6 +237,7 @@ std::optional<std::pair<PeerId, Parcel>> Protocol::TakeParcel(uint32_t ticket,
   auto taken = context_.outbox.Take(ticket, limits);
   if (!taken.has_value()) return taken;
   taken->second.is_slow = context_.roster.own() != nullptr && context_.roster.own()->is_slow;
+  taken->second.is_rounded = joining_.stage() != Joining::Stage::kDone;
   context_.roster.Find(taken->first)->greeted_at = context_.now;
   return taken;
 }
@@ -193,6 +258,7 @@ std::optional<Reduction> Protocol::TakeReduction() {
 }
 
 void Protocol::Finish(Reduction* reduction) {
+  if (is_pinned_[reduction->step.segment]) return held_reductions_.push_back(std::move(*reduction));
   if (owner_.Finish(reduction)) AddStep(reduction->step);
 }
 
@@ -203,9 +269,7 @@ void Protocol::Rest() {
 }
 
 bool Protocol::HasCompany() const {
-  for (uint32_t segment = 0; segment < context_.model.layout().count(); ++segment) {
-    if (context_.model.is_rounded(segment)) return false;
-  }
+  if (!context_.model.rounded().empty()) return false;
   const auto trains = [](const auto& each) { return each.second.trains(); };
   return context_.may_update() && std::ranges::count_if(context_.roster.peers(), trains) > 1;
 }

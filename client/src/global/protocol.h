@@ -12,11 +12,13 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <optional>
 #include <span>
 #include <utility>
 
 #include "client/src/global/context.h"
+#include "client/src/global/joining.h"
 #include "client/src/global/meeting.h"
 #include "client/src/global/own_updates.h"
 #include "client/src/global/owner.h"
@@ -36,7 +38,8 @@ class Protocol {
 
   // The side of the network.
   void SetRoster(std::span<const mail::Member> members);
-  void Receive(PeerId from, const Parcel& parcel);
+  // It calls `pause` between two messages, when the trainer and the arithmetic may have a turn.
+  void Receive(PeerId from, const Parcel& parcel, const std::function<void()>& pause = {});
   // As Outbox::Take.
   std::optional<std::pair<PeerId, Parcel>> TakeParcel(uint32_t ticket,
                                                       const Outbox::Limits& limits);
@@ -53,6 +56,14 @@ class Protocol {
   Context& context() { return context_; }
   OwnUpdates& updates() { return updates_; }
   Meeting& meeting() { return meeting_; }
+  // Call it before the first roster. Without it a joiner copies the exact model at once.
+  void BeginRoundedJoin() { joining_.Begin(); }
+  const Joining& joining() const { return joining_; }
+  // The segment's values and Change stay as they are until Unpin, whatever else is called. So the
+  // trainer's passes need no lock.
+  void Pin(uint32_t segment);
+  // Returns whether anything has waited for that.
+  bool Unpin();
   // No exchange waits for this replica, until its next update.
   void Rest();
   // Whether g is exact, and others train it with this replica.
@@ -73,16 +84,27 @@ class Protocol {
   void WatchPeers();
   void JudgeOwnSpeed();
   void SetOwnSpeed(Peer* own, bool is_late);
+  void FollowJoin();
+  void ChooseAim();
+  void GreetAll();
 
   Context context_;
   Owner owner_{&context_};
   OwnUpdates updates_;
   Repair repair_{&context_, &owner_, &updates_};
   Meeting meeting_{&context_};
+  Joining joining_{&context_};
+
+  std::vector<bool> is_pinned_ = std::vector<bool>(context_.model.layout().count());
+  std::vector<uint32_t> pinned_;
+  // These wait for Unpin.
+  std::vector<std::pair<PeerId, Message>> held_messages_;
+  std::vector<Reduction> held_reductions_;
 
   double clock_ = 0;  // as it was last given
   double ticked_at_ = 0;
   double kept_up_at_ = 0;
+  bool is_late_ = false;
   double slow_until_ = 0;
   double slow_seconds_ = 5;  // doubles each time, so that the owners do not change for ever
 };

@@ -31,6 +31,11 @@ struct Tag {
 
 constexpr uint32_t kTagsMax = 4096;  // of one step
 
+// Fine-tuning moves a matrix by less than the first share in an exchange, and training from scratch
+// by more than the second.
+constexpr double kTuningPeak = 0.01;
+constexpr double kTrainingPeak = 0.04;
+
 struct Record {
   // Beyond twice the senders of its fullest step, a record keeps so many that have fallen silent.
   static constexpr uint32_t kSpareSenders = 64;

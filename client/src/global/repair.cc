@@ -13,16 +13,21 @@ constexpr uint32_t kRoundedCopyBits = 8;
 // A slow replica that lacks more steps cannot follow them, and gets only what it asks for.
 constexpr size_t kFollowingStepsMax = 8;
 // Copies from many sources at once would overrun a slow link. More are asked for while they are
-// quick.
+// quick. A joiner has nothing else on its link, and its copies queue behind the run's traffic.
 constexpr double kQuickCopySeconds = 0.5;
+constexpr double kQuickFirstCopySeconds = 2;
 constexpr size_t kQuestionsMin = 3;
 constexpr size_t kQuestionsMax = 128;
+// A silent replica may come back with the exact values.
+constexpr double kAdoptionDelay = 60;
 
 }  // namespace
 
 bool Repair::NeedsCopy(uint32_t segment) const {
   const GlobalModel& model = context_.model;
-  return model.VersionOf(segment).training == 0 || (model.is_rounded(segment) && !may_round_);
+  if (model.VersionOf(segment).training == 0) return true;
+  if (!model.is_rounded(segment) || may_round()) return false;
+  return aim_ == Aim::kExact || wants_.contains(segment) || context_.roster.Owns(segment);
 }
 
 void Repair::Notice(PeerId from, uint32_t segment, const Version& version) {
@@ -33,10 +38,12 @@ void Repair::Notice(PeerId from, uint32_t segment, const Version& version) {
     context_.model.Confirm(segment, version);
     Moved(segment);
   } else if (version > own) {
+    // A second rounded copy would only delay a joiner's first step.
+    if (is_entering() && own.training != 0) return;
     Want& want = wants_[segment];
     if (version <= want.version) return;
     want.version = version;
-    if (want.asked_at == INFINITY) want.source = from;
+    if (!asked_at_.contains(segment)) want.source = from;
   } else if (!context_.model.StepsSince(segment, version.id).has_value()) {
     Tell(from, segment);
   }
@@ -49,16 +56,18 @@ void Repair::Tell(PeerId to, uint32_t segment) {
 }
 
 void Repair::Moved(uint32_t segment) {
+  if (NeedsCopy(segment)) return (void)wants_.try_emplace(segment);
   const auto found = wants_.find(segment);
-  if (found == wants_.end() || NeedsCopy(segment)) return;
-  if (found->second.version <= context_.model.VersionOf(segment)) wants_.erase(found);
+  if (found == wants_.end() || found->second.version > context_.model.VersionOf(segment)) return;
+  wants_.erase(found);
+  asked_at_.erase(segment);
 }
 
 void Repair::Ask(PeerId to, uint32_t segment) {
   const GlobalModel& model = context_.model;
   Message ask = {.kind = Kind::kAsk, .segment = segment, .version = model.VersionOf(segment)};
-  if (may_round_) ask.flags = Message::kMayRound;
-  if (!may_round_ && model.is_rounded(segment)) ask.flags = Message::kNeedsCopy;
+  if (may_round()) ask.flags = Message::kMayRound;
+  if (!may_round() && model.is_rounded(segment)) ask.flags = Message::kNeedsCopy;
   if (const Message* update = updates_.Find(segment))
     ask.tags = update->tags, ask.meeting = update->meeting, ask.since = update->since;
   Peer& peer = *context_.roster.Find(to);
@@ -110,8 +119,8 @@ void Repair::OnAsk(PeerId from, const Message& ask) {
   const uint32_t bits = ask.Is(Message::kMayRound) ? kRoundedCopyBits : 32;
   uint64_t bytes = 0;
   for (const Message& step : missing) bytes += step.code->size();
-  const bool can_follow =
-      !ask.Is(Message::kMayRound) || count.value_or(SIZE_MAX) <= kFollowingStepsMax;
+  const bool can_follow = !ask.Is(Message::kMayRound) || !context_.roster.Find(from)->is_slow ||
+                          count.value_or(SIZE_MAX) <= kFollowingStepsMax;
   can_follow ? owner_.Served(from, segment) : owner_.StopServing(from);
   if (has_steps && bytes <= (is_slow ? 1 : 2) * uint64_t{shape.CodeBytes(bits)}) {
     for (const Message& step : missing) context_.outbox.Post(from, step);
@@ -120,6 +129,7 @@ void Repair::OnAsk(PeerId from, const Message& ask) {
   answer.kind = Kind::kCopy;
   ++context_.counts.awaited_messages;
   answer.flags = (answer.flags & Message::kWantsUpdate) | (ask.flags & Message::kMayRound);
+  answer.detail = std::llround(1e3 * context_.tempo.step_seconds);
   answer.record = std::make_shared<Record>(model.RecordOf(segment));
   answer.code = EncodeSegment(shape, model.ValuesOf(segment), bits);
   context_.outbox.Post(from, std::move(answer));
@@ -130,6 +140,7 @@ void Repair::OnTell(PeerId from, const Message& tell) {
   const auto want = wants_.find(segment);
   if (tell.Is(Message::kIsAnswer) && want != wants_.end() && want->second.source == from) {
     want->second = {.tries = want->second.tries + (tell.version.training == 0 ? 1 : 0)};
+    asked_at_.erase(segment);
     Moved(segment);
   }
   Notice(from, segment, tell.version);
@@ -148,15 +159,19 @@ void Repair::SendAgainIfWanted(PeerId from, const Message& answer) {
 bool Repair::OnCopy(PeerId from, const Message& copy) {
   const uint32_t segment = copy.segment;
   const Version own = context_.model.VersionOf(segment);
-  if (const auto want = wants_.find(segment); want != wants_.end()) {
-    const double asked_at = want->second.asked_at;
-    const bool is_quick = asked_at != INFINITY && context_.now - asked_at < kQuickCopySeconds;
+  if (wants_.contains(segment)) {
+    const auto asked = asked_at_.extract(segment);
+    const bool is_quick =
+        !asked.empty() && context_.now - asked.mapped() <
+                              (is_entering() ? kQuickFirstCopySeconds : kQuickCopySeconds);
     questions_max_ = std::clamp(is_quick ? questions_max_ + 1 : questions_max_ - 1, kQuestionsMin,
                                 kQuestionsMax);
-    want->second.asked_at = INFINITY;
   }
-  if (copy.version < own || (copy.version == own && !context_.model.is_rounded(segment)))
-    return false;
+  if (context_.model.Refine(copy)) {
+    SendAgainIfWanted(from, copy);
+    return true;
+  }
+  if (copy.version <= own) return false;
   // Weights that have only stood still would pull the model back.
   const bool has_kept_up =
       own.training != 0 && own.step + context_.StepsOfPause() >= copy.version.step;
@@ -181,46 +196,72 @@ PeerId Repair::ChooseSource(uint32_t segment, uint32_t tries) const {
 void Repair::TakeBackQuestions() {
   for (const PeerId id : context_.roster.Others())
     context_.outbox.Withdraw(id, [](const Message& message) { return message.kind == Kind::kAsk; });
-  for (auto& [segment, want] : wants_) want.asked_at = INFINITY;
+  asked_at_.clear();
   questions_max_ = kQuestionsMin;
 }
 
-void Repair::Tick() {
-  GlobalModel& model = context_.model;
-  for (uint32_t segment = 0; segment < model.layout().count(); ++segment) {
-    if (NeedsCopy(segment)) wants_.try_emplace(segment);
+bool Repair::MayAdopt(uint32_t segment) const {
+  const auto may_return = [this](const auto& each) {
+    return each.second.is_silent && context_.now < each.second.asked_at + kAdoptionDelay;
+  };
+  return context_.model.is_rounded(segment) && context_.roster.Owns(segment) &&
+         std::ranges::none_of(context_.roster.peers(), may_return);
+}
+
+void Repair::FindSource(uint32_t segment) {
+  Want& want = wants_[segment];
+  const Peer* const source = context_.roster.Find(want.source);
+  if (source != nullptr && !source->is_silent) return;
+  const PeerId chosen = ChooseSource(segment, want.tries += want.source != 0 ? 1 : 0);
+  const bool has_asked_all = chosen == 0 || want.tries > 2 * context_.roster.peers().size();
+  if (has_asked_all && MayAdopt(segment)) {
+    context_.model.Adopt(segment);
+    ++context_.counts.adoptions;
   }
-  const double patience = context_.Patience() * (may_round_ ? kRoundedCopyBits / 32.0 : 1);
-  for (auto next = wants_.begin(); next != wants_.end();) {
-    auto& [segment, want] = *next++;
-    const Peer* const source = context_.roster.Find(want.source);
-    if (source != nullptr && !source->is_silent) {
-      if (context_.now > want.asked_at + patience) want.asked_at = INFINITY;
-      continue;
-    }
-    const PeerId chosen = ChooseSource(segment, want.tries += want.source != 0 ? 1 : 0);
-    const bool has_asked_all = chosen == 0 || want.tries > 2 * context_.roster.peers().size();
-    if (model.is_rounded(segment) && context_.roster.Owns(segment) && has_asked_all)
-      model.Adopt(segment);
-    want = {.source = chosen, .tries = want.tries};
-    Moved(segment);
+  want = {.source = chosen, .tries = want.tries};
+  asked_at_.erase(segment);
+  Moved(segment);
+}
+
+void Repair::SetAim(Aim aim) {
+  if (std::exchange(aim_, aim) != aim) Review();
+}
+
+void Repair::Review() {
+  if (wants_.empty() && context_.model.missing() == 0 && context_.model.rounded().empty()) return;
+  for (uint32_t segment = 0; segment < context_.model.layout().count(); ++segment) {
+    if (IsBehind(segment)) FindSource(segment);
   }
 }
 
+void Repair::Tick() {
+  const bool asks_for_less = may_round() && context_.is_left_out();
+  const double patience = context_.Patience() * (asks_for_less ? kRoundedCopyBits / 32.0 : 1);
+  std::erase_if(asked_at_,
+                [&](const auto& each) { return context_.IsOverdue(each.second, patience); });
+  for (const uint32_t segment : rota_.Next(wants_)) FindSource(segment);
+}
+
 void Repair::Advance() {
-  size_t open = std::ranges::count_if(
-      wants_, [](const auto& each) { return each.second.asked_at != INFINITY; });
   // A slow link never catches up with all segments, so they take turns. It gets one copy at a time,
-  // because several would take so long that the daemon finds them hung.
-  const size_t open_max = questions_max_ - (context_.is_left_out() ? kQuestionsMin - 1 : 0);
+  // because several would take so long that the daemon finds them hung. So does a joiner that
+  // trains, whose steps would wait behind them.
+  const bool is_sparing = context_.is_left_out() || aim_ == Aim::kRefined;
+  const size_t open_max = questions_max_ - (is_sparing ? kQuestionsMin - 1 : 0);
+  const std::set<uint32_t>& rounded = context_.model.rounded();
+  for (auto each = rounded.begin();
+       aim_ == Aim::kRefined && each != rounded.end() && wants_.size() < open_max;) {
+    const uint32_t segment = *each++;
+    if (!wants_.contains(segment)) FindSource(segment);
+  }
   auto next = wants_.upper_bound(last_asked_);
-  for (size_t k = 0; k < wants_.size() && open < open_max; ++k, ++next) {
+  for (size_t k = 0; k < wants_.size() && asked_at_.size() < open_max; ++k, ++next) {
     if (next == wants_.end()) next = wants_.begin();
-    auto& [segment, want] = *next;
-    if (want.asked_at != INFINITY || context_.roster.Find(want.source) == nullptr) continue;
-    want.asked_at = context_.now;
-    Ask(want.source, last_asked_ = segment);
-    ++open;
+    const auto& [segment, want] = *next;
+    if (k == 2 * kQuestionsMax) return (void)(last_asked_ = segment - 1);  // the next call goes on
+    if (context_.roster.Find(want.source) != nullptr &&
+        asked_at_.emplace(segment, context_.now).second)
+      Ask(want.source, last_asked_ = segment);
   }
 }
 

@@ -10,6 +10,7 @@
 #include "client/src/global/context.h"
 #include "client/src/global/own_updates.h"
 #include "client/src/global/owner.h"
+#include "client/src/global/rota.h"
 
 namespace weightmesh::client::global {
 
@@ -31,8 +32,15 @@ class Repair {
   // The segment has another version.
   void Moved(uint32_t segment);
 
-  // Whether rounded copies will do.
-  void set_may_round(bool may_round) { may_round_ = may_round; }
+  // What becomes of rounded values.
+  enum class Aim : uint8_t {
+    kExact,    // the segment waits for the exact ones
+    kRefined,  // it trains on, and a few segments at a time become exact
+    kRounded,  // they will do, also in new copies
+  };
+  void SetAim(Aim aim);
+  // Looks at all segments. Call it when the owners or the replicas have changed.
+  void Review();
   // The replica has turned out to be slow, so the answers would clog its link. It asks anew.
   void TakeBackQuestions();
   void Tick();
@@ -40,28 +48,36 @@ class Repair {
   void Advance();
 
   bool IsBehind(uint32_t segment) const { return wants_.contains(segment) || NeedsCopy(segment); }
+  bool IsBehindInAny() const { return !wants_.empty(); }
   bool IsBehindInMost() const { return 2 * wants_.size() > context_.model.layout().count(); }
 
  private:
   struct Want {
     PeerId source = 0;
     Version version = {};
-    double asked_at = INFINITY;
     uint32_t tries = 0;
   };
 
+  bool may_round() const { return aim_ == Aim::kRounded; }
+  // Whether the replica fetches the model for its first step.
+  bool is_entering() const { return may_round() && !context_.is_left_out(); }
   bool NeedsCopy(uint32_t segment) const;
   void Ask(PeerId to, uint32_t segment);
   void SendAgainIfWanted(PeerId from, const Message& answer);
   PeerId ChooseSource(uint32_t segment, uint32_t tries) const;
+  // Gives the want a source that answers, unless it has one.
+  void FindSource(uint32_t segment);
+  bool MayAdopt(uint32_t segment) const;
 
   Context& context_;
   Owner& owner_;
   OwnUpdates& updates_;
   std::map<uint32_t, Want> wants_;
+  std::map<uint32_t, double> asked_at_;  // of the wants with an open question
+  Rota rota_;
   size_t questions_max_ = 4;  // that are open
   uint32_t last_asked_ = 0;
-  bool may_round_ = false;
+  Aim aim_ = Aim::kExact;
 };
 
 }  // namespace weightmesh::client::global

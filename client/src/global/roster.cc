@@ -24,20 +24,36 @@ std::vector<PeerId> Roster::Set(std::span<const mail::Member> members, uint64_t 
   return gone;
 }
 
+// Rounded joiners own only if nobody else can.
+std::vector<PeerId> Roster::AbleToOwn() const {
+  std::vector<PeerId> exact;
+  std::vector<PeerId> rounded;
+  for (const auto& [id, peer] : peers_) {
+    if (peer.member.is_joining == 0 && !IsLeftOut(peer))
+      (peer.is_rounded ? rounded : exact).push_back(id);
+  }
+  return exact.empty() ? rounded : exact;
+}
+
 // Only this replica may find an owner silent, so that must not move the segments of other owners.
-void Roster::Reassign() {
+bool Roster::Reassign() {
   int surplus = 0;
   for (const auto& [id, peer] : peers_)
     surplus += peer.member.is_joining != 0 ? 0 : peer.is_slow ? -1 : 1;
   are_slow_few_ = surplus > 0;
-  std::vector<PeerId> able;
-  for (const auto& [id, peer] : peers_) {
-    if (peer.member.is_joining == 0 && !IsLeftOut(peer)) able.push_back(id);
-  }
+  std::vector<PeerId> able = AbleToOwn();
+  std::vector<Candidate> candidates;
+  candidates.reserve(peers_.size());
+  for (const auto& [id, peer] : peers_)
+    candidates.push_back(
+        {id, peer.member.site, std::ranges::binary_search(able, id), peer.is_silent});
+  if (std::exchange(candidates_, candidates) == candidates) return false;
+  ++generation_;
+  owned_parameters_ = 0;
   delegates_.clear();
   if (able.empty() || own() == nullptr) {
     owners_ = targets_ = std::vector<PeerId>(layout_.count());
-    return;
+    return true;
   }
   if (std::exchange(able_, able) != able) assigned_ = AssignOwners(layout_, able);
   std::erase_if(able, [this](PeerId id) { return peers_.at(id).is_silent; });
@@ -50,7 +66,11 @@ void Roster::Reassign() {
   }
   owners_ = std::move(owners);
   ChooseDelegates(able);
-  for (uint32_t k = 0; k < targets_.size(); ++k) targets_[k] = TargetOf(*own(), k);
+  for (uint32_t k = 0; k < targets_.size(); ++k) {
+    targets_[k] = TargetOf(*own(), k);
+    owned_parameters_ += Owns(k) ? layout_.segments[k].size : 0;
+  }
+  return true;
 }
 
 void Roster::ChooseDelegates(const std::vector<PeerId>& able) {

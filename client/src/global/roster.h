@@ -20,6 +20,7 @@ struct Peer {
   mail::Member member;
   uint64_t step = 0;           // by which its next update should be here
   bool is_slow = false;        // as it says itself: see Parcel
+  bool is_rounded = false;     // likewise
   bool is_silent = false;      // its process does not answer
   bool is_absent = false;      // it has missed an exchange here, and has sent no update since
   double asked_at = INFINITY;  // of the oldest question since its last parcel
@@ -35,8 +36,11 @@ class Roster {
 
   // Returns the replicas that are gone, or join anew. New ones count as training at `step`.
   std::vector<PeerId> Set(std::span<const mail::Member> members, uint64_t step);
-  // Call it after a change of the members or their flags.
-  void Reassign();
+  // Call it after a change of the members or their flags. Returns false, and is quick, if that
+  // changes no role.
+  bool Reassign();
+  // Counts the calls that have returned true.
+  uint64_t generation() const { return generation_; }
 
   PeerId self() const { return self_; }
   // With this replica.
@@ -50,6 +54,7 @@ class Roster {
   // By segment; 0: there is none.
   const std::vector<PeerId>& owners() const { return owners_; }
   bool Owns(uint32_t segment) const { return owners_[segment] == self_; }
+  uint64_t owned_parameters() const { return owned_parameters_; }
   // By segment: who gets this replica's update. That is its site's delegate, or else the owner.
   const std::vector<PeerId>& targets() const { return targets_; }
   bool Gathers(uint32_t segment) const { return targets_[segment] == self_; }
@@ -67,6 +72,17 @@ class Roster {
   bool IsLeftOut(const Peer& peer) const { return peer.is_slow && are_slow_few_; }
 
  private:
+  // What the roles depend on.
+  struct Candidate {
+    PeerId id;
+    uint64_t site;
+    bool is_able;
+    bool is_silent;
+
+    friend bool operator==(const Candidate&, const Candidate&) = default;
+  };
+
+  std::vector<PeerId> AbleToOwn() const;
   void ChooseDelegates(const std::vector<PeerId>& able);
   PeerId TargetOf(const Peer& peer, uint32_t segment) const;
 
@@ -74,6 +90,9 @@ class Roster {
   const PeerId self_;
   std::map<PeerId, Peer> peers_;
   bool are_slow_few_ = true;
+  std::vector<Candidate> candidates_;
+  uint64_t generation_ = 0;
+  uint64_t owned_parameters_ = 0;
   std::vector<PeerId> able_;      // to own
   std::vector<PeerId> assigned_;  // among those, by segment
   std::vector<PeerId> owners_ = std::vector<PeerId>(layout_.count());

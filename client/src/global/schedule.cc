@@ -2,7 +2,6 @@
 #include "client/src/global/schedule.h"
 
 #include <cmath>
-#include <numeric>
 
 namespace weightmesh::client::global {
 namespace {
@@ -27,6 +26,10 @@ constexpr double kFourBitStepsMax = 4;
 // A consensus may take the longer of these for more than 2 bits.
 constexpr double kMeetingSeconds = 2;
 constexpr double kMeetingSteps = 16;
+// Beyond this it is not worth 32 bits, because 8 carry the last local steps to within a hundredth.
+constexpr double kExactMeetingBytesMax = 256 << 20;
+// The window of a slow replica is so small a part of an owner's segments.
+constexpr size_t kSlowWindowParts = 64;
 // The momentum lasts this many steps, or fits this many times into the run.
 constexpr double kMomentumStepsMax = 60;
 constexpr double kMomentumsOfRun = 16;
@@ -39,12 +42,17 @@ constexpr double kUsualTagBytes = 6;
 Schedule::Schedule(const Layout* layout) : layout_(*layout), turns_(layout->count()) {}
 
 void Schedule::Restart(uint64_t step) {
-  std::ranges::fill(turns_, Turn{});
+  turns_ = Turns(layout_.count());
+  ranked_for_.reset();
+  exchange_bytes_.clear();
   terms_.step = step;
   now_ = 0;
 }
 
-double Schedule::ExchangeBytes(uint32_t bits, const Roster& roster) const {
+double Schedule::ExchangeBytes(uint32_t bits, const Roster& roster) {
+  if (std::exchange(sized_for_, roster.generation()) != roster.generation())
+    exchange_bytes_.clear();
+  if (exchange_bytes_.contains(bits)) return exchange_bytes_[bits];
   const auto replicas = static_cast<double>(roster.peers().size());
   std::map<PeerId, double> owned;
   double all = 0;
@@ -55,7 +63,7 @@ double Schedule::ExchangeBytes(uint32_t bits, const Roster& roster) const {
     all += bytes;
     most = std::max(most, owned[roster.owners()[k]] += bytes);
   }
-  return all + (replicas - 2) * most;
+  return exchange_bytes_[bits] = all + (replicas - 2) * most;
 }
 
 double Schedule::RateFor(double unknown) const {
@@ -112,69 +120,55 @@ void Schedule::NoteCost(double seconds, uint64_t parameters) {
     costs_[cost_count_++ % costs_.size()] = seconds / static_cast<double>(parameters);
 }
 
-double Schedule::DueAt(uint32_t segment) const {
-  const Turn& turn = turns_[segment];
-  return turn.is_first ? 1 + std::floor(interval_ * segment / layout_.count())
-                       : turn.free_at + interval_;
-}
-
 // All replicas get a step at about the same time, whatever their own step is. So the interval
 // counts from then, and their next updates meet.
-std::vector<uint32_t> Schedule::TakeDue(Protocol& protocol) {
+void Schedule::Follow(Protocol& protocol, uint32_t segment) {
   const Context& context = protocol.context();
-  std::vector<uint32_t> order(layout_.count());
-  std::iota(order.begin(), order.end(), 0);
-  std::ranges::stable_sort(order, {}, [&](uint32_t k) { return context.model.VersionOf(k).step; });
+  const Turn& turn = turns_.Of(segment);
+  const bool is_open = protocol.updates().Find(segment) != nullptr;
   // A slow replica meets nobody, so it only keeps its own link busy.
-  if (context.is_left_out())
-    std::ranges::stable_sort(order, {}, [&](uint32_t k) {
-      return protocol.updates().Find(k) != nullptr ? -1 : turns_[k].sent_at;
-    });
-  std::map<PeerId, size_t> places;
-  std::vector<uint32_t> due;
-  for (const uint32_t segment : order) {
-    Turn& turn = turns_[segment];
-    if (turn.is_open && protocol.updates().Find(segment) == nullptr) {
-      turn.is_open = false;
-      turn.free_at =
-          std::max(turn.sent_at, std::min(now_ - 1, turn.sent_at + steps_max_ - interval_));
-    }
-    const bool has_room =
-        ++places[context.roster.owners()[segment]] <= (context.is_left_out() ? 1 : window_);
-    if (!has_room || now_ < DueAt(segment) || !protocol.IsReady(segment)) continue;
+  const double own_order = !context.is_left_out() ? 0 : is_open ? -1 : turn.sent_at;
+  turns_.Place(segment, context.roster.owners()[segment],
+               {own_order, context.model.VersionOf(segment).step, segment});
+  if (!turn.is_open || is_open) return;
+  const double free_at = std::min(now_ - 1, turn.sent_at + steps_max_ - interval_);
+  turns_.Set(segment, {turn.sent_at, std::max(turn.sent_at, free_at), false, false});
+}
+
+void Schedule::Follow(Protocol& protocol) {
+  const Context& context = protocol.context();
+  const std::pair order(context.roster.generation(), context.is_left_out());
+  if (std::exchange(ranked_for_, order) != order) {
+    for (uint32_t segment = 0; segment < layout_.count(); ++segment) Follow(protocol, segment);
+  }
+  for (const uint32_t segment : context.model.TakeMoved()) Follow(protocol, segment);
+  for (const uint32_t segment : std::exchange(taken_, {})) Follow(protocol, segment);
+  const size_t owned = layout_.count() / context.roster.peers().size();
+  turns_.Fit(context.is_left_out() ? 1 + owned / kSlowWindowParts : window_);
+}
+
+std::vector<uint32_t> Schedule::TakeDue(Protocol& protocol) {
+  Follow(protocol);
+  for (const uint32_t segment : turns_.Due(now_, interval_)) {
+    if (!protocol.IsReady(segment)) continue;
+    const Turn& turn = turns_.Of(segment);
     if (!turn.is_first) {
       const double steps = std::min(now_ - turn.sent_at, 8 + 4 * local_steps_);
       local_steps_ += (steps - local_steps_) / static_cast<double>(std::min<uint64_t>(
                                                    ++sent_, std::max(layout_.count(), 8U)));
     }
-    turn = {now_, now_, true, false};
-    due.push_back(segment);
+    turns_.Set(segment, {now_, now_, true, false});
+    taken_.push_back(segment);
   }
-  return due;
+  return taken_;
 }
 
-bool Schedule::IsLate() const {
-  for (uint32_t k = 0; k < turns_.size(); ++k) {
-    if ((turns_[k].is_open ? turns_[k].sent_at : DueAt(k)) < now_) return true;
-  }
-  return false;
-}
-
-// A few slow owners are no reason to wait, because they are about to lose their segments.
-bool Schedule::IsOverdue(const Roster& roster) const {
-  std::map<PeerId, bool> is_overdue;
-  for (uint32_t k = 0; k < turns_.size(); ++k)
-    is_overdue[roster.owners()[k]] |= now_ >= turns_[k].sent_at + steps_max_;
-  const auto count =
-      std::ranges::count_if(is_overdue, [](const auto& each) { return each.second; });
-  return 2 * count >= std::ssize(is_overdue);
-}
-
-uint32_t Schedule::BitsOfMeeting(const Context& context) const {
+uint32_t Schedule::BitsOfMeeting(const Context& context) {
   const double bytes =
       RateFor(INFINITY) * std::max(kMeetingSeconds, kMeetingSteps * terms_.step_seconds);
   for (const uint32_t bits : {32, 8, 4}) {
-    if (bits <= terms_.bits || ExchangeBytes(bits, context.roster) <= bytes) return bits;
+    const double most = bits == 32 ? std::min(bytes, kExactMeetingBytesMax) : bytes;
+    if (bits <= terms_.bits || ExchangeBytes(bits, context.roster) <= most) return bits;
   }
   return 2;
 }

@@ -8,9 +8,11 @@
 
 #include <array>
 #include <cstdint>
+#include <map>
 #include <vector>
 
 #include "client/src/global/protocol.h"
+#include "client/src/global/turns.h"
 
 namespace weightmesh::client::global {
 
@@ -42,34 +44,34 @@ class Schedule {
   std::vector<uint32_t> TakeDue(Protocol& protocol);
   uint32_t bits() const { return bits_; }
   // The most bits with which the exchange of a consensus is quick.
-  uint32_t BitsOfMeeting(const Context& context) const;
+  uint32_t BitsOfMeeting(const Context& context);
 
   // The seconds of a step that may go into passes and waits.
   double allowance() const { return allowance_; }
   // Whether a wait would give more exchanges.
-  bool IsLate() const;
-  // Whether the run would be too short for its exchanges without a wait.
-  bool IsOverdue(const Roster& roster) const;
+  bool IsLate() const { return turns_.IsAnyLate(now_, interval_); }
+  // Whether the run would be too short for its exchanges without a wait. A few slow owners are no
+  // reason, because they are about to lose their segments.
+  bool IsOverdue() const { return turns_.HaveMostOwnersWaitedSince(now_ - steps_max_); }
   double interval() const { return interval_; }
   double local_steps() const { return local_steps_; }
 
  private:
-  // In steps of the run since the restart.
-  struct Turn {
-    double sent_at = 0;
-    double free_at = 0;  // the interval counts from here
-    bool is_open = false;
-    bool is_first = true;
-  };
-
-  double DueAt(uint32_t segment) const;
+  // Brings the turns up to date.
+  void Follow(Protocol& protocol);
+  void Follow(Protocol& protocol, uint32_t segment);
   // What one exchange of all segments puts on the busiest link, in each direction.
-  double ExchangeBytes(uint32_t bits, const Roster& roster) const;
+  double ExchangeBytes(uint32_t bits, const Roster& roster);
   double RateFor(double unknown) const;
   void ChooseWindow(const Roster& roster);
 
   const Layout& layout_;
-  std::vector<Turn> turns_;
+  Turns turns_;
+  // Roster::generation and Context::is_left_out, for which the turns are ranked.
+  std::optional<std::pair<uint64_t, bool>> ranked_for_;
+  std::vector<uint32_t> taken_;                // by the last TakeDue
+  uint64_t sized_for_ = 0;                     // a Roster::generation
+  std::map<uint32_t, double> exchange_bytes_;  // by bits
   StepTerms terms_;
   double now_ = 0;
   double interval_ = 0;

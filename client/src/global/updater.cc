@@ -1,15 +1,15 @@
 // From x to updates, and from steps to x.
 #include "client/src/global/updater.h"
 
-#include <numeric>
-
 namespace weightmesh::client::global {
 namespace {
 
 // No weight decay takes more from one exchange to the next.
 constexpr double kDecayShareMax = 0.5;
 // The open exchanges of a consensus. More would only take memory.
-constexpr size_t kMeetingWindowBytes = 4 << 20;
+constexpr size_t kMeetingWindowParts = 32;  // parameters for each byte
+constexpr size_t kMeetingWindowBytesMin = 4 << 20;
+constexpr size_t kMeetingWindowBytesMax = 32 << 20;
 constexpr size_t kMeetingWindowOfOwner = 4;
 
 }  // namespace
@@ -20,14 +20,20 @@ Updater::Updater(GlobalModel* model, Access access)
       locals_(layout_.count()),
       decays_(layout_.pieces) {}
 
+void Updater::Refresh(uint32_t segment) {
+  locals_[segment] = {taken_, model_.VersionOf(segment).training};
+  distances_.Set(segment, 0);
+  loads_.Clear(segment);
+}
+
 void Updater::Restart(const Weights& weights, uint64_t step) {
-  for (uint32_t k = 0; k < layout_.count(); ++k) locals_[k] = Fresh(k), loads_.Clear(k);
+  for (uint32_t k = 0; k < layout_.count(); ++k) Refresh(k);
   follow_watch_.Restart();
   for (const Segment& segment : layout_.segments) {
     for (const Piece& piece : segment.pieces)
       decays_[piece.number] = weights.decay != nullptr ? weights.decay[piece.tensor] : 0;
   }
-  model_.changes().clear();
+  model_.BeginFollowing();
   access_.coder->Invalidate(model_.values());
   schedule_.Restart(step);
 }
@@ -39,9 +45,12 @@ Status Updater::Found(const Weights& weights, uint64_t step) {
   return status;
 }
 
-Status Updater::TakeGlobal(const Weights& weights, uint64_t step) {
+Status Updater::TakeGlobal(const Weights& weights, uint64_t step, const Unlocked& unlocked) {
   Restart(weights, step);
-  return PassesOn(weights).ReplaceAll(model_.values());
+  return PassesOn(weights, unlocked).ReplaceAll(model_.values(), [this](uint32_t segment) {
+    model_.changes().erase(segment);
+    return true;
+  });
 }
 
 bool Updater::HasUnsentSet() const {
@@ -75,17 +84,11 @@ void Updater::EndMeeting(Protocol& protocol) {
   schedule_.Restart(UINT64_MAX);
 }
 
-double Updater::Distance() const {
-  return std::accumulate(locals_.begin(), locals_.end(), 0.0,
-                         [](double sum, const Local& local) { return sum + local.squared; });
-}
-
 // After its result, a segment of x must stay as it is until the meeting has ended.
 void Updater::TakeChanges(Protocol& protocol, Passes* passes) {
   for (const auto& [segment, values] : std::exchange(protocol.meeting().results(), {})) {
     passes->Replace(segment, values);
-    locals_[segment] = Fresh(segment);
-    loads_.Clear(segment);
+    Refresh(segment);
   }
   std::erase_if(model_.changes(), [&](const auto& entry) {
     const auto& [segment, change] = entry;
@@ -95,6 +98,7 @@ void Updater::TakeChanges(Protocol& protocol, Passes* passes) {
     // The training since a replica's own reset is not outdated by it.
     if (protocol.updates().Find(segment) == nullptr && std::exchange(local.has_reset, false))
       local.since = model_.VersionOf(segment).training;
+    protocol.Pin(segment);
     passes->Apply(segment, change, watch_,
                   [this](const Piece& piece) { return loads_.Holds(piece); });
     return true;
@@ -109,12 +113,12 @@ std::vector<uint32_t> Updater::TakeDue(Protocol& protocol) {
   std::vector<uint32_t> due;
   size_t bytes = 0;
   size_t open = 0;
-  for (uint32_t k = 0; k < layout_.count() && meeting.state() == Meeting::State::kOpen; ++k) {
-    if (meeting.HasResult(k)) continue;
+  const size_t bytes_max = std::clamp<size_t>(layout_.parameters / kMeetingWindowParts,
+                                              kMeetingWindowBytesMin, kMeetingWindowBytesMax);
+  for (const uint32_t k : meeting.missing()) {
+    if (meeting.state() != Meeting::State::kOpen) break;
     bytes += layout_.segments[k].CodeBytes(std::max(bits_, 2U));
-    if (++open > kMeetingWindowOfOwner * context.roster.peers().size() &&
-        bytes > kMeetingWindowBytes)
-      break;
+    if (++open > kMeetingWindowOfOwner * context.roster.peers().size() && bytes > bytes_max) break;
     if (!protocol.IsReady(k)) continue;
     // A copy of a later version has taken the place of the result.
     std::exchange(locals_[k].has_met, true) ? meeting.Fail() : due.push_back(k);
@@ -138,18 +142,21 @@ Updater::Draft Updater::Begin(uint32_t segment, const Weights& weights) const {
 }
 
 Status Updater::Encode(const Weights& weights, Passes* passes, std::span<Draft> drafts) {
-  for (Draft& draft : drafts) {
-    draft.code = std::make_shared<Code>();
-    const uint8_t* flags = draft.flags.data();
-    for (const Piece& piece : layout_.segments[draft.segment].pieces) {
-      const double decay =
-          weights.decay != nullptr ? weights.decay[piece.tensor] - decays_[piece.number] : 0;
-      AddPiece(piece, (*flags++ & kExact) != 0 && bits_ != 0 ? 32 : bits_, 0,
-               decay > 0 && decay <= kDecayShareMax ? static_cast<float>(decay) : 0,
-               draft.code.get());
+  if (drafts.empty()) return passes->Run();
+  passes->RunUnlocked([&] {
+    for (Draft& draft : drafts) {
+      draft.code = std::make_shared<Code>();
+      const uint8_t* flags = draft.flags.data();
+      for (const Piece& piece : layout_.segments[draft.segment].pieces) {
+        const double decay =
+            weights.decay != nullptr ? weights.decay[piece.tensor] - decays_[piece.number] : 0;
+        AddPiece(piece, (*flags++ & kExact) != 0 && bits_ != 0 ? 32 : bits_, 0,
+                 decay > 0 && decay <= kDecayShareMax ? static_cast<float>(decay) : 0,
+                 draft.code.get());
+      }
+      passes->Encode(draft.segment, draft.code.get());
     }
-    passes->Encode(draft.segment, draft.code.get());
-  }
+  });
   if (Status status = passes->Run(); !status.ok()) return status;
   const update_code::Measure* measure = passes->measures().data();
   for (Draft& draft : drafts) {
@@ -204,6 +211,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
            .since = training,
            .far_updates = local.far_updates,
            .has_met = local.has_met};
+  double squared = 0;
   uint8_t* header = draft.code->data();
   for (size_t k = 0; k < draft.moves.size(); ++k) {
     const Piece& piece = layout_.segments[draft.segment].pieces[k];
@@ -221,16 +229,18 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     if (!watch_.knows())
       update.reach =
           std::max(update.reach, std::sqrt(move.measure.squared / static_cast<float>(move.size)));
-    local.squared += move.measure.squared;
+    squared += move.measure.squared;
     watch_.Learn(move);
   }
+  distances_.Set(draft.segment, squared);
   if (local.has_reset) update.since = training;
   loads_.Sent(draft.segment);
   protocol.updates().Submit(std::move(update));
 }
 
-Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* progress) {
-  Passes passes = PassesOn(weights);
+Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* progress,
+                        const Unlocked& unlocked) {
+  Passes passes = PassesOn(weights, unlocked);
   const auto typical = [this](uint32_t segment, const Piece& piece) {
     return watch_.Typical(piece.number, SpanOf(segment).steps);
   };
@@ -240,6 +250,7 @@ Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* pr
   if (!status.ok()) return status;
   TakeChanges(protocol, &passes);
   status = Update(protocol, weights, &passes, progress);
+  progress->has_news |= protocol.Unpin();
   if (status.ok()) status = follow_watch_.AfterChanges(&passes);
   if (const Lapse lapse = follow_watch_.TakeLapse(); lapse != Lapse::kNone) progress->lapse = lapse;
   return status;
@@ -248,7 +259,10 @@ Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* pr
 Status Updater::Update(Protocol& protocol, const Weights& weights, Passes* passes,
                        Progress* progress) {
   std::vector<Draft> drafts;
-  for (const uint32_t segment : TakeDue(protocol)) drafts.push_back(Begin(segment, weights));
+  for (const uint32_t segment : TakeDue(protocol)) {
+    protocol.Pin(segment);
+    drafts.push_back(Begin(segment, weights));
+  }
   Status status = Encode(weights, passes, drafts);
   if (!status.ok() || drafts.empty()) return status;
 
@@ -259,13 +273,13 @@ Status Updater::Update(Protocol& protocol, const Weights& weights, Passes* passe
     progress->anomaly = anomaly;
     protocol.updates().Detach();
     follow_watch_.Restart();
-    for (uint32_t k = 0; status.ok() && k < layout_.count(); ++k) {
-      if (protocol.meeting().HasResult(k)) continue;
-      loads_.Clear(k);
-      locals_[k].has_merge = false;
-      passes->Replace(k, model_.ValuesOf(k));
-      status = passes->Run();
-    }
+    status = passes->ReplaceAll(model_.values(), [&](uint32_t segment) {
+      if (protocol.meeting().HasResult(segment)) return false;
+      model_.changes().erase(segment);
+      loads_.Clear(segment);
+      locals_[segment].has_merge = false;
+      return true;
+    });
     for (Draft& draft : drafts) std::ranges::fill(draft.flags, kPlain);
   }
   if (status.ok() && (encodes_again || anomaly != Anomaly::kNone))
@@ -275,6 +289,7 @@ Status Updater::Update(Protocol& protocol, const Weights& weights, Passes* passe
     Submit(draft, weights, protocol);
     progress->parameters += layout_.segments[draft.segment].size;
   }
+  progress->has_news = true;
   watch_.Sum();
   return {};
 }

@@ -12,6 +12,7 @@
 #include "client/src/global/passes.h"
 #include "client/src/global/protocol.h"
 #include "client/src/global/schedule.h"
+#include "client/src/global/sum_tree.h"
 #include "client/src/guards/jump_guard.h"
 
 namespace weightmesh::client::global {
@@ -19,6 +20,7 @@ namespace weightmesh::client::global {
 // Sums over some calls of Advance.
 struct Progress {
   uint64_t parameters = 0;  // that were updated
+  bool has_news = false;    // for the protocol's other threads
   // x was unusable, and g has replaced it.
   Anomaly anomaly = Anomaly::kNone;
   Lapse lapse = Lapse::kNone;
@@ -32,7 +34,7 @@ class Updater {
   // g = x, as a new history.
   Status Found(const Weights& weights, uint64_t step);
   // x = g. REQUIRES: no update is open.
-  Status TakeGlobal(const Weights& weights, uint64_t step);
+  Status TakeGlobal(const Weights& weights, uint64_t step, const Unlocked& unlocked = {});
   // As Loads::Note.
   void NoteSet(const uint8_t* tensors = nullptr) { loads_.Note(tensors); }
   // Whether x holds a reset, or the values of another branch, that are in no update yet.
@@ -41,22 +43,24 @@ class Updater {
   void BeginStep(const StepTerms& terms, Protocol& protocol);
   // `is_outdated`: the replica takes the others' mean, and adds nothing to it.
   void BeginMeeting(uint64_t key, uint32_t members, bool is_outdated, Protocol& protocol);
-  // Call Advance just before.
+  // Call Advance just before, without `unlocked`.
   void EndMeeting(Protocol& protocol);
   // Call it after each Begin, and again whenever more has come.
-  Status Advance(Protocol& protocol, const Weights& weights, Progress* progress);
+  Status Advance(Protocol& protocol, const Weights& weights, Progress* progress,
+                 const Unlocked& unlocked = {});
 
   Schedule& schedule() { return schedule_; }
-  Passes PassesOn(const Weights& weights) { return {&model_, &access_, &weights}; }
+  Passes PassesOn(const Weights& weights, const Unlocked& unlocked = {}) {
+    return {&model_, &access_, &weights, unlocked};
+  }
   // An estimate of the sum of (x - g)².
-  double Distance() const;
+  double Distance() const { return distances_.sum(); }
 
  private:
   struct Local {
     MoveWatch::Span taken = {};  // the training up to the last update
     uint64_t since = 0;          // Message::since of the next one
     bool has_reset = false;      // the last one has, and x lacks its result
-    double squared = 0;          // of that update
     uint32_t far_updates = 0;    // in a row
     bool has_merge = false;
     bool has_met = false;  // it has an update in the present meeting
@@ -69,7 +73,8 @@ class Updater {
   };
 
   void Restart(const Weights& weights, uint64_t step);
-  Local Fresh(uint32_t segment) const { return {taken_, model_.VersionOf(segment).training}; }
+  // x has become g.
+  void Refresh(uint32_t segment);
   MoveWatch::Span SpanOf(uint32_t segment) const;
   void TakeChanges(Protocol& protocol, Passes* passes);
   Status Update(Protocol& protocol, const Weights& weights, Passes* passes, Progress* progress);
@@ -88,8 +93,9 @@ class Updater {
   Loads loads_{&layout_};
   FollowWatch follow_watch_{&layout_};
   std::vector<Local> locals_;
-  std::vector<double> decays_;  // by piece: weights.decay at its last update
-  MoveWatch::Span taken_;       // all training so far
+  SumTree<double> distances_{layout_.count()};  // the squares of each segment's last update
+  std::vector<double> decays_;                  // by piece: weights.decay at its last update
+  MoveWatch::Span taken_;                       // all training so far
   uint32_t bits_ = 0;
   bool is_meeting_ = false;
 };

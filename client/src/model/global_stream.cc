@@ -64,11 +64,11 @@ std::span<float> GlobalStream::stage() {
   return model_.values();
 }
 
-Status GlobalStream::Open(GlobalWorker::Options options, bool joins) {
+Status GlobalStream::Open(GlobalWorker::Options options) {
   Close();
-  if (joins) model_.Yield();
+  if (options.joins) model_.Yield();
   options.socket_path = plan_.socket_path;
-  options.reducers = plan_.mix_threads;
+  options.reducers = plan_.mix_threads > 1 ? plan_.mix_threads : Reducers::CountFor(layout_);
   options.rate_max = plan_.bytes_a_second_max;
   options.on_reduced = [this](const global::Reduction& reduction) { batch_watch_.See(reduction); };
   worker_ = std::make_unique<GlobalWorker>(&model_, std::move(options));
@@ -83,8 +83,23 @@ bool GlobalStream::Await(std::unique_lock<std::mutex>& lock, Clock::time_point e
   worker_->Await(lock, std::min(end, Clock::now() + kGlobalLook));
   lock.unlock();
   const bool goes_on = !ends_wait();
-  lock.lock();
+  lock = worker_->Lock();
   return goes_on;
+}
+
+global::Unlocked GlobalStream::Unlocking(std::unique_lock<std::mutex>& lock) {
+  return [this, &lock](const std::function<void()>& work) {
+    lock.unlock();
+    work();
+    lock = worker_->Lock();
+  };
+}
+
+Status GlobalStream::Advance(std::unique_lock<std::mutex>& lock, const Weights& weights,
+                             global::Progress* progress) {
+  Status status = updater_->Advance(worker_->protocol(), weights, progress, Unlocking(lock));
+  if (std::exchange(progress->has_news, false)) worker_->Wake();
+  return status;
 }
 
 void GlobalStream::Flush() {
@@ -94,14 +109,27 @@ void GlobalStream::Flush() {
   while (!worker_->protocol().HasSentAll() && Await(lock, end, [] { return false; })) continue;
 }
 
+Status GlobalStream::FetchRounded(WaitLimit* limit, ProgressCaller* progress, bool* is_brief) {
+  const auto waits = [is_brief](const global::Joining& joining) {
+    *is_brief = joining.is_brief();
+    return joining.stage() == global::Joining::Stage::kRounded;
+  };
+  return FetchWhile(waits, limit, progress);
+}
+
 Status GlobalStream::Fetch(WaitLimit* limit, ProgressCaller* progress) {
+  return FetchWhile([](const global::Joining& joining) { return joining.Awaited() != 0; }, limit,
+                    progress);
+}
+
+Status GlobalStream::FetchWhile(const std::function<bool(const global::Joining&)>& waits,
+                                WaitLimit* limit, ProgressCaller* progress) {
   auto lock = worker_->Lock();
+  const global::Joining& joining = worker_->protocol().joining();
   uint32_t fetched = 0;
   do {
-    const uint32_t before = std::exchange(fetched, 0);
-    for (uint32_t k = 0; k < layout_.count(); ++k)
-      fetched += model_.VersionOf(k).training != 0 ? 1 : 0;
-    if (fetched == layout_.count()) return {};
+    if (!waits(joining)) return {};
+    const uint32_t before = std::exchange(fetched, layout_.count() - joining.Awaited());
     if (fetched > before) limit->NoteProgress();
     progress->SetText(
         "waits for the weights of the other replicas, to join them: " + std::to_string(fetched) +
@@ -116,8 +144,8 @@ Status GlobalStream::Fetch(WaitLimit* limit, ProgressCaller* progress) {
 }
 
 Status GlobalStream::TakeGlobal(const Weights& weights, uint64_t step) {
-  const auto lock = worker_->Lock();
-  return updater_->TakeGlobal(weights, step);
+  auto lock = worker_->Lock();
+  return updater_->TakeGlobal(weights, step, Unlocking(lock));
 }
 
 Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
@@ -152,20 +180,16 @@ Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
   Clock::time_point patience_ends;
   for (bool goes_on = true; goes_on;) {
     const Clock::time_point now = Clock::now();
-    const uint64_t parameters = progress.parameters;
-    if (Status status = updater_->Advance(protocol, weights, &progress); !status.ok())
-      return status;
+    if (Status status = Advance(lock, weights, &progress); !status.ok()) return status;
     pass_seconds += Seconds(Clock::now() - now).count();
-    if (progress.parameters != parameters) worker_->Wake();
     if (std::exchange(updates, context.counts.settled_updates) != context.counts.settled_updates)
       patience_ends = After(now, context.Patience());
     if (now >= patience_ends) waited_in_vain_at_ = updates;
     // The others' next updates may need this replica's next round, so patience limits each wait.
     if (!context.may_update() || context.is_left_out() || waited_in_vain_at_ == updates) break;
-    goes_on = schedule.IsOverdue(context.roster)
-                  ? Await(lock, Clock::time_point::max(), ends_wait)
-                  : is_wait_cheap && schedule.IsLate() &&
-                        Await(lock, After(begun, spare_seconds_), ends_wait);
+    goes_on = schedule.IsOverdue() ? Await(lock, Clock::time_point::max(), ends_wait)
+                                   : is_wait_cheap && schedule.IsLate() &&
+                                         Await(lock, After(begun, spare_seconds_), ends_wait);
   }
   worker_->set_bits(schedule.bits());
   schedule.NoteCost(pass_seconds, progress.parameters);
@@ -195,11 +219,11 @@ Status GlobalStream::Meet(const Weights& weights, const MeetingTerms& terms, Wai
   const uint64_t& awaited = protocol.context().counts.awaited_messages;
   uint64_t seen = UINT64_MAX;
   for (bool goes_on = true;; goes_on = Await(lock, limit->end(), ends_wait)) {
-    status = updater_->Advance(protocol, weights, &progress);
+    status = Advance(lock, weights, &progress);
     if (!status.ok() || !goes_on || protocol.meeting().state() != State::kOpen) break;
-    if (std::exchange(progress.parameters, 0) != 0) worker_->Wake();
     if (std::exchange(seen, awaited) != awaited) limit->NoteProgress();
   }
+  if (status.ok()) status = updater_->Advance(protocol, weights, &progress);
   const State state = protocol.meeting().state();
   updater_->EndMeeting(protocol);
   worker_->Wake();
@@ -234,8 +258,9 @@ Status GlobalStream::Show(const Weights& weights, bool is_shown) {
   if (!IsWorthSaving()) return {};
   hidden_.resize(layout_.parameters);
   const Status status = passes.ReadAll(hidden_);
-  const auto lock = worker_->Lock();
-  return status.ok() ? passes.ReplaceAll(model_.values()) : status;
+  auto lock = worker_->Lock();
+  return status.ok() ? updater_->PassesOn(weights, Unlocking(lock)).ReplaceAll(model_.values())
+                     : status;
 }
 
 void GlobalStream::Describe(weightmesh_totals* totals) {
@@ -246,7 +271,7 @@ void GlobalStream::Describe(weightmesh_totals* totals) {
   const mail::Report report = worker_->Describe();
   totals->bytes_sent = worker_->traffic().bytes_sent;
   totals->bytes_received = worker_->traffic().bytes_received;
-  totals->is_from_scratch = global::IsFromScratch(model_) ? 1 : 0;
+  totals->is_from_scratch = model_.is_from_scratch() ? 1 : 0;
   totals->updates = report.updates;
   totals->late_updates = report.late_updates;
   totals->dropped_updates = worker_->protocol().context().counts.dropped_updates;

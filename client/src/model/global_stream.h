@@ -34,14 +34,16 @@ class GlobalStream {
   Status Found(const Weights& weights, uint64_t step) { return updater_->Found(weights, step); }
 
   // For one session. It completes `options`.
-  Status Open(GlobalWorker::Options options, bool joins);
+  Status Open(GlobalWorker::Options options);
   void Close() { worker_.reset(); }
   // Waits a moment until the others have what this replica has sent.
   void Flush();
 
   // The rest REQUIRES that it is open. Each returns ALONE if the mailbox has closed.
 
-  // For a joiner: waits for all segments. START_TIMEOUT or INTERRUPTED if they do not come.
+  // For a joiner. The first waits until it knows whether the join is brief (global::Joining), and
+  // the second until it can train. START_TIMEOUT or INTERRUPTED if the segments do not come.
+  Status FetchRounded(WaitLimit* limit, ProgressCaller* progress, bool* is_brief);
   Status Fetch(WaitLimit* limit, ProgressCaller* progress);
   Status TakeGlobal(const Weights& weights, uint64_t step);
 
@@ -76,6 +78,11 @@ class GlobalStream {
 
  private:
   std::unique_lock<std::mutex> LockIfOpen();
+  global::Unlocked Unlocking(std::unique_lock<std::mutex>& lock);
+  Status Advance(std::unique_lock<std::mutex>& lock, const Weights& weights,
+                 global::Progress* progress);
+  Status FetchWhile(const std::function<bool(const global::Joining&)>& waits, WaitLimit* limit,
+                    ProgressCaller* progress);
   // Returns false if the wait has ended. The trainer's callback runs without the lock.
   bool Await(std::unique_lock<std::mutex>& lock, Clock::time_point end, const EndsWait& ends_wait);
 

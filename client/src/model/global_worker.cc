@@ -3,9 +3,7 @@
 
 #include <poll.h>
 #include <pthread.h>
-#include <sched.h>
 #include <sys/eventfd.h>
-#include <sys/resource.h>
 
 #include <cfenv>
 #include <csignal>
@@ -20,12 +18,23 @@ namespace {
 
 constexpr uint64_t kSlotsOfPeer = 3;
 constexpr uint64_t kMailSlotsMin = 24;
+constexpr uint64_t kMailboxBytesWanted = 64 << 20;
 // Smaller messages share a parcel on any link.
 constexpr size_t kParcelBytesMin = 4096;
 constexpr double kCappedParcelSeconds = 0.05;
 constexpr double kRateSeconds = 4;
-constexpr int kReducerNiceness = 10;
+// Each parcel costs the daemons time. So while more steps are being computed, one that is not full
+// waits for the shorter of these.
+constexpr double kLingerSeconds = 0.03;
+constexpr double kLingerSteps = 0.125;
 constexpr std::chrono::seconds kMailReportInterval{1};
+
+// The daemon needs one for each replica, and a third of them free.
+uint32_t SlotsFor(uint64_t replicas, uint64_t slot_bytes) {
+  const uint64_t slots =
+      std::clamp(kMailboxBytesWanted / 2 / slot_bytes, replicas * 3 / 2, kSlotsOfPeer * replicas);
+  return std::clamp<uint64_t>(slots, kMailSlotsMin, mail::kSlotsMax);
+}
 
 uint64_t RandomSeed() {
   std::random_device random;
@@ -39,12 +48,15 @@ GlobalWorker::GlobalWorker(global::GlobalModel* model, Options options)
       layout_(model->layout()),
       protocol_(model, options_.replica_low, RandomSeed()) {
   protocol_.context().tempo.step = options_.step;
+  if (options_.joins && layout_.parameters >= global::Joining::kRoundedParametersMin)
+    protocol_.BeginRoundedJoin();
 }
 
 GlobalWorker::~GlobalWorker() {
   {
     const auto lock = Lock();
     status_.code = WEIGHTMESH_ALONE;
+    reducers_.Stop();
     Wake();
   }
   for (std::thread& thread : threads_) thread.join();
@@ -70,7 +82,18 @@ Status GlobalWorker::Start() {
 
 void GlobalWorker::Wake() {
   (void)eventfd_write(doorbell_.get(), 1);
-  has_work_.notify_all();
+  reducers_.Wake();
+}
+
+void GlobalWorker::NoteMove() {
+  has_moved_ = true;
+  moved_.notify_all();
+}
+
+bool GlobalWorker::Lingers() {
+  const double seconds =
+      std::min(kLingerSeconds, kLingerSteps * protocol_.context().tempo.step_seconds);
+  return reducers_.is_busy() && Clock::now() < flushed_at_ + std::chrono::duration<double>(seconds);
 }
 
 void GlobalWorker::RunThread(void (GlobalWorker::*loop)()) {
@@ -84,7 +107,9 @@ void GlobalWorker::RunThread(void (GlobalWorker::*loop)()) {
     const auto lock = Lock();
     status_ = Alone("out of memory");
   }
-  moved_.notify_all();
+  const auto lock = Lock();
+  reducers_.Stop();
+  NoteMove();
 }
 
 Status GlobalWorker::OpenMailbox(uint64_t replicas, Mailbox::News* news) {
@@ -92,14 +117,13 @@ Status GlobalWorker::OpenMailbox(uint64_t replicas, Mailbox::News* news) {
     const auto lock = Lock();
     for (uint32_t slot = 0; slot < sent_bytes_.size(); ++slot) protocol_.Sent(slot);
   }
-  const auto slots = static_cast<uint32_t>(
-      std::clamp<uint64_t>(kSlotsOfPeer * replicas, kMailSlotsMin, mail::kSlotsMax));
+  const auto slot_bytes =
+      static_cast<uint32_t>(AlignUp(global::ParcelBytesMax(layout_), kRegionAlignment));
+  const uint32_t slots = SlotsFor(replicas, slot_bytes);
   arrived_.clear();
   sent_bytes_.assign(slots, 0);
   free_slots_.resize(slots);
   std::iota(free_slots_.begin(), free_slots_.end(), 0);
-  const auto slot_bytes =
-      static_cast<uint32_t>(AlignUp(global::ParcelBytesMax(layout_), kRegionAlignment));
   return mailbox_.Open(options_.socket_path,
                        {options_.replica_high, options_.replica_low, slots, slot_bytes}, news);
 }
@@ -114,7 +138,8 @@ void GlobalWorker::ServeMailbox() {
     Mailbox::News news;
     if (watched[0].revents != 0) status = mailbox_.Receive(&news);
     if (status.ok() && news.roster.has_value() &&
-        3 * news.roster->size() > 2 * sent_bytes_.size()) {
+        (news.roster->size() >= sent_bytes_.size() ||
+         SlotsFor(news.roster->size(), mailbox_.Slot(0).size()) > 2 * sent_bytes_.size())) {
       status = OpenMailbox(news.roster->size(), &news);
     }
     if (status.ok()) status = Serve(news);
@@ -153,23 +178,26 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
     if (note.kind != Kind::kSent) continue;
     protocol_.Sent(note.slot);
     free_slots_.push_back(note.slot);
-    parcel_bytes_[note.peer] = note.bytes;
+    parcel_bytes_[last_reader_ = note.peer] = note.bytes;
     const double kept = std::exp(-unmeasured_seconds_ / kRateSeconds);
     traffic_.recent_seconds =
         kept * traffic_.recent_seconds + std::exchange(unmeasured_seconds_, 0);
     traffic_.recent_bytes = kept * traffic_.recent_bytes + sent_bytes_[note.slot];
     traffic_.bytes_sent += sent_bytes_[note.slot];
   }
+  const auto give_way = [&] {
+    lock.unlock();
+    lock = Lock();
+  };
   for (size_t k = 0; k < parcels.size(); ++k) {
     traffic_.bytes_received += notes[k].bytes;
-    if (parcels[k].has_value()) protocol_.Receive(notes[k].peer, *parcels[k]);
+    if (parcels[k].has_value()) protocol_.Receive(notes[k].peer, *parcels[k], give_way);
   }
   const size_t first_sent = notes.size();
   TakeParcels(&notes, &parcels);
-  const bool may_reduce = protocol_.MayReduce();
+  reducers_.Wake();
+  if (first_sent != 0) NoteMove();
   lock.unlock();
-  if (may_reduce) has_work_.notify_all();
-  if (first_sent != 0) moved_.notify_all();
 
   for (size_t k = first_sent; k < notes.size(); ++k) {
     const uint32_t bytes = sent_bytes_[notes[k].slot] =
@@ -192,7 +220,10 @@ void GlobalWorker::TakeParcels(std::vector<mail::Note>* notes,
       [&](global::PeerId to) {
         return std::clamp(std::min(parcel_bytes_[to], bytes_max), kParcelBytesMin,
                           mailbox_.Slot(0).size());
-      }};
+      },
+      Lingers()};
+  if (!limits.wants_full) flushed_at_ = served_at_;
+  full_at_ = protocol_.context().outbox.posted_bytes() + limits.bytes(last_reader_);
   for (; !free_slots_.empty() && outbound_.is_open(); free_slots_.pop_back()) {
     auto taken = protocol_.TakeParcel(free_slots_.back(), limits);
     if (!taken.has_value()) break;
@@ -207,14 +238,13 @@ void GlobalWorker::TakeParcels(std::vector<mail::Note>* notes,
 mail::Report GlobalWorker::Describe() {
   const global::Context& context = protocol_.context();
   mail::Report report = {.parameters = layout_.parameters,
+                         .owned_parameters = context.roster.owned_parameters(),
                          .updates = context.counts.updates,
                          .late_updates = context.counts.late_updates,
                          .repairs = context.counts.repairs,
                          .bits = static_cast<uint16_t>(bits_),
                          .is_left_out = context.is_left_out()};
   if (bits_ != 0) report.local_steps = std::lround(context.tempo.local_steps);
-  for (uint32_t k = 0; k < layout_.count(); ++k)
-    report.owned_parameters += context.roster.Owns(k) ? layout_.segments[k].size : 0;
   return report;
 }
 
@@ -227,25 +257,11 @@ Status GlobalWorker::Report() {
 }
 
 void GlobalWorker::Reduce() {
-  // Otherwise this thread takes the core from the trainer that has just woken it.
-  const sched_param usual = {};
-  (void)pthread_setschedparam(pthread_self(), SCHED_BATCH, &usual);
-  // On Linux this holds for one thread. A busy machine then exchanges more rarely, and trains on.
-  (void)setpriority(PRIO_PROCESS, 0, getpriority(PRIO_PROCESS, 0) + kReducerNiceness);
-  for (auto lock = Lock(); status_.ok();) {
-    std::optional<global::Reduction> reduction = protocol_.TakeReduction();
-    if (!reduction.has_value()) {
-      has_work_.wait(lock);
-      continue;
-    }
-    lock.unlock();
-    reduction->Compute();
-    lock.lock();
-    options_.on_reduced(*reduction);
-    protocol_.Finish(&*reduction);
+  reducers_.Run([this] {
+    if (Lingers() && protocol_.context().outbox.posted_bytes() < full_at_) return;
     Wake();
-    moved_.notify_all();
-  }
+    NoteMove();
+  });
 }
 
 }  // namespace weightmesh::client

@@ -18,6 +18,7 @@
 #include "client/src/global/protocol.h"
 #include "client/src/global/rate_cap.h"
 #include "client/src/link/mailbox.h"
+#include "client/src/model/reducers.h"
 
 namespace weightmesh::client {
 
@@ -30,6 +31,7 @@ class GlobalWorker {
     uint64_t lineage = 0;
     uint64_t step = 0;
     uint64_t replicas = 1;  // a guess
+    bool joins = false;
     uint32_t reducers = 1;
     double rate_max = 0;  // bytes a second in each direction; 0: any
     // Called under the lock, before the step is sent.
@@ -51,7 +53,10 @@ class GlobalWorker {
   Status Start();
 
   // All others need this lock.
-  std::unique_lock<std::mutex> Lock() { return std::unique_lock(mutex_); }
+  std::unique_lock<std::mutex> Lock() {
+    const std::lock_guard next(next_in_line_);
+    return std::unique_lock(mutex_);
+  }
   global::Protocol& protocol() { return protocol_; }
   const Traffic& traffic() const { return traffic_; }
   // For operators. The worker passes it to the daemon.
@@ -62,9 +67,9 @@ class GlobalWorker {
   const Status& status() const { return status_; }
   // The caller has given the protocol something to do.
   void Wake();
-  // Returns when the protocol may have moved, at the latest at `end`.
+  // Returns when the protocol may have moved since the last call, at the latest at `end`.
   void Await(std::unique_lock<std::mutex>& lock, Clock::time_point end) {
-    moved_.wait_until(lock, end);
+    moved_.wait_until(lock, end, [this] { return std::exchange(has_moved_, false); });
   }
 
  private:
@@ -76,6 +81,8 @@ class GlobalWorker {
                    std::vector<std::optional<global::Parcel>>* parcels);
   Status Report();
   void Reduce();
+  void NoteMove();
+  bool Lingers();
 
   const Options options_;
   const global::Layout& layout_;
@@ -89,6 +96,7 @@ class GlobalWorker {
   std::vector<uint32_t> sent_bytes_;  // by slot
   std::vector<uint32_t> free_slots_;
   std::map<global::PeerId, size_t> parcel_bytes_;
+  global::PeerId last_reader_ = 0;
   global::RateCap outbound_;
   global::RateCap inbound_;
   std::deque<mail::Note> arrived_;  // parcels that wait for the cap
@@ -96,10 +104,14 @@ class GlobalWorker {
   Clock::time_point served_at_ = begun_;
   Clock::time_point report_due_ = begun_;
 
+  std::mutex next_in_line_;  // a thread that unlocks and calls Lock comes after one that waits
   std::mutex mutex_;
   std::condition_variable moved_;
-  std::condition_variable has_work_;
+  bool has_moved_ = false;
   global::Protocol protocol_;
+  Reducers reducers_{&protocol_, &mutex_, options_.on_reduced};
+  Clock::time_point flushed_at_ = begun_;  // when parcels of any size could last leave
+  uint64_t full_at_ = 0;                   // the Outbox::posted_bytes at which a parcel may be full
   Traffic traffic_;
   uint32_t bits_ = 0;
   Status status_;

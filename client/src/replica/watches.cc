@@ -57,6 +57,10 @@ std::string DescribeLapse(global::Lapse lapse) {
       return "this replica's weights have stopped following the run: the script or its optimizer "
              "overwrites what the mesh changes, so it learns nothing from the others. Change the "
              "weights in place, or give Mesh the optimizer's copies as master_weights";
+    case global::Lapse::kRounded:
+      return "the run goes on from weights that were rounded to 8 bits, because all replicas with "
+             "the exact ones have gone before this one had them. If that matters, as in "
+             "fine-tuning, resume from one of their checkpoints";
     case global::Lapse::kNone:
       break;
   }

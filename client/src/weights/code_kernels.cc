@@ -1,8 +1,6 @@
 // The loops for the baseline, and the choice of a CPU target.
 #include "client/src/weights/code_kernels.h"
 
-#include <string_view>
-
 #include "client/src/weights/code_loops.h"
 #include "client/src/weights/kernels.h"
 
@@ -11,13 +9,17 @@ namespace weightmesh::client {
 constexpr CodeKernels kBaselineCodeKernels =
     code_loops::With(code_loops::EncodeUpdates, code_loops::ApplySteps);
 
-const CodeKernels& BestCodeKernels() {
+const CodeKernels& CodeKernelsFor([[maybe_unused]] std::string_view target) {
 #if defined(__x86_64__)
-  static const bool has_avx2 =
-      BestKernels().target != std::string_view("baseline") && __builtin_cpu_supports("fma");
-  if (has_avx2) return kAvx2CodeKernels;
+  if (target != "baseline" && __builtin_cpu_supports("fma"))
+    return target == "avx2" ? kAvx2CodeKernels : kAvx512CodeKernels;
 #endif
   return kBaselineCodeKernels;
+}
+
+const CodeKernels& BestCodeKernels() {
+  static const CodeKernels& best = CodeKernelsFor(BestKernels().target);
+  return best;
 }
 
 }  // namespace weightmesh::client

@@ -1,11 +1,8 @@
 // The functions of code_kernels.h, for the CPU target of the including file.
 #pragma once
 
-#if defined(WEIGHTMESH_HAS_EIGEN)
-#include <Eigen/Core>
-#endif
-
 #include "client/src/weights/code_kernels.h"
+#include "client/src/weights/matrix_loops.h"
 
 namespace weightmesh::client::code_loops {
 
@@ -27,8 +24,8 @@ template <typename Work>
   for (uint32_t i = 0; i < kBlock; i += 16) __builtin_prefetch(ahead + i);
 }
 
-[[gnu::flatten]] static void EncodeUpdates(std::span<const update_code::EncodePass> band,
-                                           update_code::Measure* measures) {
+[[gnu::flatten]] static inline void EncodeUpdates(std::span<const update_code::EncodePass> band,
+                                                  update_code::Measure* measures) {
   for (const update_code::EncodePass& pass : band) {
     update_code::Measure measure = update_code::NoMeasure();
     ForBlocks(pass.tile.count, [&](uint32_t first, uint32_t count) {
@@ -39,7 +36,7 @@ template <typename Work>
   }
 }
 
-[[gnu::flatten]] static void ApplySteps(std::span<const update_code::ApplyPass> band) {
+[[gnu::flatten]] static inline void ApplySteps(std::span<const update_code::ApplyPass> band) {
   for (const update_code::ApplyPass& pass : band) {
     ForBlocks(pass.tile.count, [&](uint32_t first, uint32_t count) {
       FetchAhead(pass.tile, first);
@@ -48,7 +45,7 @@ template <typename Work>
   }
 }
 
-static bool Encode(const float* values, uint32_t size, uint8_t* code) {
+[[gnu::flatten]] static bool Encode(const float* values, uint32_t size, uint8_t* code) {
   uint8_t* block = code + sizeof(update_code::Header);
   bool is_finite = true;
   ForBlocks(size, [&](uint32_t first, uint32_t count) {
@@ -61,7 +58,7 @@ static bool Encode(const float* values, uint32_t size, uint8_t* code) {
   return is_finite;
 }
 
-static void Decode(const uint8_t* code, uint32_t size, float* values) {
+[[gnu::flatten]] static void Decode(const uint8_t* code, uint32_t size, float* values) {
   ForBlocks(size, [&](uint32_t first, uint32_t count) {
     float padded[kBlock];
     update_code::DecodeBlock(code, first, count, count == kBlock ? values + first : padded);
@@ -69,7 +66,8 @@ static void Decode(const uint8_t* code, uint32_t size, float* values) {
   });
 }
 
-static void AddStep(const uint8_t* code, uint32_t size, bool is_statistic, float* global) {
+[[gnu::flatten]] static void AddStep(const uint8_t* code, uint32_t size, bool is_statistic,
+                                     float* global) {
   ForBlocks(size, [&](uint32_t first, uint32_t count) {
     float step[kBlock];
     update_code::DecodeBlock(code, first, count, step);
@@ -78,68 +76,108 @@ static void AddStep(const uint8_t* code, uint32_t size, bool is_statistic, float
   });
 }
 
-static double SumOfSquares(const float* values, size_t count) {
-  constexpr size_t kLanes = 32;
-  double lanes[kLanes] = {};
-  for (; count >= kLanes; count -= kLanes, values += kLanes) {
-    for (size_t k = 0; k < kLanes; ++k) lanes[k] += double{values[k]} * values[k];
+// A sum of squares in so many lanes, so that its order is the same on every target.
+constexpr size_t kSquareLanes = 32;
+
+[[gnu::always_inline]] static inline void AddSquares(const float* values, size_t count,
+                                                     double* __restrict lanes) {
+  for (; count >= kSquareLanes; count -= kSquareLanes, values += kSquareLanes) {
+    for (size_t k = 0; k < kSquareLanes; ++k) lanes[k] += double{values[k]} * values[k];
   }
+  for (size_t k = 0; k < count; ++k) lanes[k] += double{values[k]} * values[k];
+}
+
+static double SumOfLanes(const double* lanes) {
   double sum = 0;
-  for (size_t k = 0; k < kLanes; ++k)
-    sum += lanes[k] + (k < count ? double{values[k]} * values[k] : 0);
+  for (size_t k = 0; k < kSquareLanes; ++k) sum += lanes[k];
   return sum;
 }
 
-#if defined(WEIGHTMESH_HAS_EIGEN)
-
-// Eigen reads a row-major matrix as its transpose.
-template <typename Matrix, typename Value>
-static Eigen::Map<Matrix> Transposed(Value* values, size_t rows, size_t columns) {
-  return {values, static_cast<Eigen::Index>(columns), static_cast<Eigen::Index>(rows)};
+static double SumOfSquares(const float* values, size_t count) {
+  double lanes[kSquareLanes] = {};
+  AddSquares(values, count, lanes);
+  return SumOfLanes(lanes);
 }
 
-static void Gram(const float* matrix, size_t rows, size_t columns, float* product) {
-  const auto tall = Transposed<const Eigen::MatrixXf>(matrix, rows, columns);
-  auto result = Transposed<Eigen::MatrixXf>(product, rows, rows);
-  result.triangularView<Eigen::Lower>() = tall.transpose() * tall;
-  result.triangularView<Eigen::StrictlyUpper>() = result.transpose();
+[[gnu::flatten]] static double SquaresOfCode(const uint8_t* code, uint32_t size) {
+  double lanes[kSquareLanes] = {};
+  ForBlocks(size, [&](uint32_t first, uint32_t count) {
+    float values[kBlock];
+    update_code::DecodeBlock(code, first, count, values);
+    AddSquares(values, count, lanes);
+  });
+  return SumOfLanes(lanes);
 }
 
-static void Multiply(const float* square, const float* matrix, size_t rows, size_t columns,
-                     float* product) {
-  Transposed<Eigen::MatrixXf>(product, rows, columns).noalias() =
-      Transposed<const Eigen::MatrixXf>(matrix, rows, columns) *
-      Transposed<const Eigen::MatrixXf>(square, rows, rows);
-}
-
-#else
-
-static void Gram(const float* matrix, size_t rows, size_t columns, float* product) {
-  for (size_t i = 0; i < rows; ++i) {
-    for (size_t j = 0; j <= i; ++j) {
-      float sum = 0;
-      for (size_t k = 0; k < columns; ++k) sum += matrix[i * columns + k] * matrix[j * columns + k];
-      product[i * rows + j] = product[j * rows + i] = sum;
+[[gnu::flatten]] static double AddSummand(const Summand& given) {
+  const Summand part = given;  // which no store can change
+  double lanes[kSquareLanes] = {};
+  ForBlocks(part.count, [&](uint32_t first, uint32_t count) {
+    float u[kBlock];
+    update_code::DecodeBlock(part.code, first, count, u);
+    const auto is_zero = [&](uint32_t i) { return Fp32Bits(u[i]) == update_code::kPruned; };
+    const float* const g = part.global + first;
+    float* const mean = part.mean + first;
+    uint8_t* const pruned = part.pruned + first;
+    for (uint32_t i = 0; i < count; ++i) pruned[i] &= is_zero(i) ? 1 : 0;
+    for (uint32_t i = 0; part.zero_share != 0 && i < count; ++i)
+      mean[i] -= (is_zero(i) ? part.zero_share : 0) * g[i];
+    for (uint32_t i = 0; i < count; ++i) mean[i] += part.share * u[i];
+    if (part.trained == nullptr) return;
+    if (part.decay != 0) {
+      for (uint32_t i = 0; i < count; ++i) u[i] += part.decay * g[i];
+      AddSquares(u, count, lanes);
     }
-  }
+    float* const trained = part.trained + first;
+    for (uint32_t i = 0; i < count; ++i) trained[i] += part.factor * u[i];
+  });
+  return SumOfLanes(lanes);
 }
 
-static void Multiply(const float* square, const float* matrix, size_t rows, size_t columns,
-                     float* product) {
-  memset(product, 0, rows * columns * sizeof(float));
-  for (size_t i = 0; i < rows; ++i) {
-    for (size_t k = 0; k < rows; ++k) {
-      for (size_t j = 0; j < columns; ++j)
-        product[i * columns + j] += square[i * rows + k] * matrix[k * columns + j];
+[[gnu::flatten]] static bool EncodeResult(const Outgoing& given) {
+  const Outgoing result = given;
+  const uint32_t bits = result.code[0];
+  uint8_t* block = result.code + sizeof(update_code::Header);
+  bool is_finite = true;
+  ForBlocks(result.count, [&](uint32_t first, uint32_t count) {
+    uint16_t nothing[kBlock];
+    if (result.owed == nullptr) memset(nothing, 0, sizeof nothing);
+    uint16_t* __restrict const owed = result.owed != nullptr ? result.owed + first : nothing;
+    const uint8_t* const pruned = result.pruned + first;
+    const float* const sent = result.sent + first;
+    const float* const full = result.full + first;
+    float values[kBlock];
+    for (uint32_t i = 0; i < count; ++i) {
+      const uint32_t sum = Fp32Bits(sent[i] + Fp32FromBits(uint32_t{owed[i]} << 16) + 0.0F);
+      const uint32_t kept = pruned[i] - 1U;
+      values[i] = Fp32FromBits((sum & kept) | (update_code::kPruned & ~kept));
     }
-  }
+    for (uint32_t i = count; i < kBlock; ++i) values[i] = 0;
+    is_finite &=
+        update_code::EncodeBlock(values, count, bits, block).largest <= update_code::kLargest;
+    block += update_code::BlockBytes(bits);
+    update_code::DecodeBlock(result.code, first, count, values);
+    for (uint32_t i = 0; i < count; ++i) {
+      const float rest = Fp32FromBits(uint32_t{owed[i]} << 16) + full[i] - values[i];
+      owed[i] = static_cast<uint16_t>((Fp32Bits(rest) + 0x8000) >> 16 & (pruned[i] - 1U));
+    }
+  });
+  return is_finite;
 }
 
-#endif
+static void Scale(float factor, float negligible, float* values, size_t count) {
+  for (size_t i = 0; i < count; ++i)
+    values[i] = factor * (fabsf(values[i]) > negligible ? values[i] : 0);
+}
+
+static void Combine(float a, const float* x, float b, const float* y, float* sum, size_t count) {
+  for (size_t i = 0; i < count; ++i) sum[i] = a * x[i] + b * y[i];
+}
 
 // All kernels, with these two passes.
 static constexpr CodeKernels With(decltype(EncodeUpdates)* encode, decltype(ApplySteps)* apply) {
-  return {encode, apply, Encode, Decode, AddStep, SumOfSquares, Gram, Multiply};
+  return {encode,        apply,      Encode,       Decode, AddStep, SumOfSquares,
+          SquaresOfCode, AddSummand, EncodeResult, Scale,  Combine, matrix_loops::FilterSpectrum};
 }
 
 }  // namespace weightmesh::client::code_loops

@@ -14,6 +14,7 @@
 #include "client/src/global/outer_step.h"
 #include "client/src/global/rate_cap.h"
 #include "client/src/weights/code_kernels.h"
+#include "client/src/weights/kernels.h"
 
 namespace weightmesh::client::global {
 namespace {
@@ -34,10 +35,16 @@ TEST(GlobalCode, IsNearTheBestUniformCodeWithEqualBitsOnEveryCpu) {
     std::vector<float> errors = DecodeSegment(layout.segments[0], *code);
     std::ranges::transform(errors, values, errors.begin(), std::minus());
     EXPECT_LE(Length(errors), error * Length(values)) << bits;
-    Code baseline;
-    AddPiece(layout.segments[0].pieces[0], bits, 0, 0, &baseline);
-    kBaselineCodeKernels.encode(values.data(), values.size(), baseline.data());
-    EXPECT_EQ(baseline, *code);
+    for (const Kernels* cpu : RunnableKernels()) {
+      Code other;
+      AddPiece(layout.segments[0].pieces[0], bits, 0, 0, &other);
+      CodeKernelsFor(cpu->target).encode(values.data(), values.size(), other.data());
+      EXPECT_EQ(other, *code) << cpu->target;
+      std::vector<float> sums[2] = {values, values};
+      kBaselineCodeKernels.add_step(other.data(), values.size(), false, sums[0].data());
+      CodeKernelsFor(cpu->target).add_step(other.data(), values.size(), false, sums[1].data());
+      EXPECT_EQ(sums[0], sums[1]) << cpu->target;
+    }
   }
 }
 
@@ -230,23 +237,77 @@ TEST(GlobalCode, TheMomentumBacksOffWhereTheDecayOutrunsIt) {
       BestCodeKernels().encode(std::vector<float>(128, move).data(), 128, code->data());
       reduction.updates.push_back({.tags = {Tag{}}, .steps = 10, .code = code});
     }
-    for (int k = 0; k < 50; ++k) reduction.Compute();
+    Scratch scratch;
+    for (int k = 0; k < 50; ++k) reduction.Compute(&scratch);
     return DecodeSegment(*reduction.segment, *reduction.step.code)[0];
   };
   EXPECT_NEAR(gain(0.001F), std::sqrt(2) + 1.5, 0.01);
   EXPECT_NEAR(gain(0.25F / 6), std::sqrt(2) + 0.75, 0.01);
 }
 
-TEST(GlobalCode, OrthogonalizationLevelsTheSingularValuesAndKeepsTheLength) {
+// Its singular vectors are those of the cosine transform.
+std::vector<float> WithSingularValues(size_t rows, size_t columns,
+                                      const std::vector<double>& values) {
+  const auto wave = [](size_t k, size_t size) {
+    const auto count = static_cast<double>(size);
+    std::vector<double> vector(size);
+    for (size_t i = 0; i < size; ++i)
+      vector[i] = std::sqrt(2 / count) *
+                  std::cos(M_PI * static_cast<double>((2 * i + 1) * (2 * k + 1)) / 4 / count);
+    return vector;
+  };
+  std::vector<double> sums(rows * columns);
+  for (size_t k = 0; k < values.size(); ++k) {
+    const std::vector<double> right = wave(k, columns);
+    double* sum = sums.data();
+    for (const double left : wave(k, rows)) {
+      for (const double value : right) *sum++ += values[k] * left * value;
+    }
+  }
+  return {sums.begin(), sums.end()};
+}
+
+double RelativeError(std::vector<float> found, const std::vector<float>& right) {
+  std::ranges::transform(found, right, found.begin(), std::minus());
+  return Length(found) / Length(right);
+}
+
+TEST(GlobalCode, TheSpectrumsFilterIsRightForAnyShapeOnEveryCpu) {
+  for (const auto& [rows, columns] :
+       {std::pair<size_t, size_t>(1, 50), {8, 8}, {9, 131}, {131, 37}, {64, 64}, {75, 70}}) {
+    for (const size_t rank : {size_t{1}, std::min(rows, columns)}) {
+      std::vector<double> values(rank);
+      double norm = 0;
+      for (size_t k = 0; k < rank; ++k)
+        norm = std::hypot(norm, std::pow(values[k] = 30 * std::pow(0.9, k), 2));
+      const std::vector<float> before = WithSingularValues(rows, columns, values);
+      for (double& value : values) value += 90 * value / (1 + 1900 * value * value / norm);
+      for (const Kernels* cpu : RunnableKernels()) {
+        std::vector<float> matrix = before;
+        std::vector<float> room(Spectrum::RoomFor(rows, columns), NAN);
+        CodeKernelsFor(cpu->target)
+            .filter_spectrum({matrix.data(), rows, columns, 1900, 90, room.data()});
+        EXPECT_LT(RelativeError(matrix, WithSingularValues(rows, columns, values)), 1e-3)
+            << rows << " by " << columns << " on " << cpu->target;
+      }
+    }
+  }
+}
+
+TEST(GlobalCode, OrthogonalizationLevelsTheSingularValuesAndKeepsTheLengthAndTheZeros) {
+  const float levels[] = {1.047, 0.983, 0.589, 0.448,
+                          0.476, 0.593, 0.772, 1.000};  // one weighted Halley step, over the last
   for (const size_t columns : {8, 24}) {
     std::vector<float> matrix(192);
     for (size_t k = 0; k < 8; ++k)
       matrix[k * columns + (k + 1) % 8] = static_cast<float>(1 + k * k);
     const double length = Length(matrix);
-    Orthogonalize(matrix, matrix.size() / columns, columns);
+    Scratch scratch;
+    Orthogonalize(matrix, matrix.size() / columns, columns, &scratch);
     EXPECT_NEAR(Length(matrix), length, 1e-4);
+    EXPECT_EQ(std::ranges::count(matrix, 0), 192 - 8);
     for (size_t k = 0; k < 8; ++k)
-      EXPECT_GT(matrix[k * columns + (k + 1) % 8], std::ranges::max(matrix) / 2);
+      EXPECT_NEAR(matrix[k * columns + (k + 1) % 8] / matrix[7 * columns], levels[k], 2e-3);
   }
 }
 

@@ -44,10 +44,10 @@ struct GlobalWorld {
     std::multimap<double, std::function<void()>> events;
   };
 
-  // The model has one or two `tensors`.
+  // The model has one or two `tensors`, and is laid out for at least so many `owners`.
   GlobalWorld(uint32_t count, uint64_t seed, uint64_t parameters = 4096,
-              std::vector<uint64_t> places = {0}, uint32_t tensors = 1)
-      : layout(std::vector<TensorShape>(tensors, {parameters / tensors}), count),
+              std::vector<uint64_t> places = {0}, uint32_t tensors = 1, uint32_t owners = 0)
+      : layout(std::vector<TensorShape>(tensors, {parameters / tensors}), std::max(count, owners)),
         sites(std::move(places)),
         random(seed) {
     while (replicas.size() < count) Add(/*joins=*/false);
@@ -65,6 +65,8 @@ struct GlobalWorld {
     ++last_id;
     Replica& added = replicas.try_emplace(last_id, &layout, last_id, &coder).first->second;
     added.is_joining = joins;
+    if (joins && joiners_rate != 0)
+      added.downlink_rate = joiners_rate, added.protocol.BeginRoundedJoin();
     joins ? Announce() : (void)added.updater.Found(added.weights(), 0);
   }
   // Its parcels that are on their way are lost, so a gather may reach only some.
@@ -95,24 +97,43 @@ struct GlobalWorld {
     }
   }
 
-  void Run(PeerId id, Replica& replica) {
-    Protocol& protocol = replica.protocol;
-    protocol.SetTime(now());
-    if (now() >= replica.roster_at) ShowRoster(&replica);
-    while (!replica.events.empty() && replica.events.begin()->first <= now()) {
+  static void Deliver(Replica& replica, double until) {
+    while (!replica.events.empty() && replica.events.begin()->first <= until) {
       replica.events.extract(replica.events.begin()).mapped()();
     }
-    if (ticks % kTicksOfStep == 0) replica.is_joining ? TryToEnter(replica) : Train(id, replica);
+  }
+
+  void Reduce(Protocol& protocol) {
     while (std::optional<Reduction> reduction = protocol.TakeReduction()) {
-      reduction->Compute();
+      reduction->Compute(&scratch);
       if (!reduction->step.is_sum()) {
         steps[{reduction->step.segment, After(reduction->step).id}] = {reduction->step,
                                                                        reduction->replicas};
       }
       protocol.Finish(&*reduction);
     }
+  }
+
+  Unlocked UnlockedOf(Replica& replica) {
+    if (!interleaves) return {};
+    return [this, &replica, until = now()](const std::function<void()>& work) mutable {
+      advanced(replica.protocol.context().roster.self());
+      Deliver(replica, until += kTick / 2);
+      Reduce(replica.protocol);
+      work();
+    };
+  }
+
+  void Run(PeerId id, Replica& replica) {
+    Protocol& protocol = replica.protocol;
+    protocol.SetTime(now());
+    if (now() >= replica.roster_at) ShowRoster(&replica);
+    Deliver(replica, now());
+    if (ticks % kTicksOfStep == 0)
+      replica.is_joining ? TryToEnter(replica) : Train(id, replica, UnlockedOf(replica));
+    Reduce(protocol);
     while (const auto parcel =
-               protocol.TakeParcel(++replica.tickets, {3, [](auto) { return 4096; }})) {
+               protocol.TakeParcel(++replica.tickets, {3, [this](auto) { return parcel_bytes; }})) {
       const double arrival = PassDownlink(parcel->first, parcel->second) + replica.delay +
                              (Uniform() < faults ? 3 : kTick) * Uniform();
       replica.events.emplace(arrival,
@@ -140,6 +161,7 @@ struct GlobalWorld {
     size_t size = kParcelHeaderBytes;
     for (const Message& message : parcel.messages) {
       size += BytesMax(message);
+      if (message.kind == Message::Kind::kCopy) ++copies[message.code->front()];
       codes_between_sites += SiteOf(from) != SiteOf(to) && message.code != nullptr ? 1 : 0;
     }
     std::vector<uint8_t> bytes(size);
@@ -152,22 +174,20 @@ struct GlobalWorld {
   }
 
   void TryToEnter(Replica& replica) {
-    for (uint32_t k = 0; k < layout.count(); ++k) {
-      if (replica.model.VersionOf(k).training == 0) return;
-    }
-    (void)replica.updater.TakeGlobal(replica.weights(), step);
+    if (replica.protocol.joining().Awaited() != 0) return;
+    (void)replica.updater.TakeGlobal(replica.weights(), step, UnlockedOf(replica));
     replica.is_joining = false;
     Announce();
   }
 
-  void Train(PeerId id, Replica& replica) {
+  void Train(PeerId id, Replica& replica, const Unlocked& unlocked = {}) {
     if (trains) {
       learn(id, replica.x);
       terms.step = step;
       replica.updater.BeginStep(terms, replica.protocol);
     }
     Progress progress;
-    (void)replica.updater.Advance(replica.protocol, replica.weights(), &progress);
+    (void)replica.updater.Advance(replica.protocol, replica.weights(), &progress, unlocked);
     if (progress.lapse != Lapse::kNone) lapses.emplace(id, progress.lapse);
     anomalies += progress.anomaly != Anomaly::kNone ? 1 : 0;
     advanced(id);
@@ -224,8 +244,13 @@ struct GlobalWorld {
 
   const Layout layout;
   const std::vector<uint64_t> sites;  // the replicas take them in turn
+  size_t parcel_bytes = 4096;
   double uplink_delay = 0;
   uint64_t codes_between_sites = 0;
+  std::map<uint32_t, uint64_t> copies;  // that were carried, by bits
+  double joiners_rate = 0;              // of their downlinks; 0: they copy the exact model at once
+  bool interleaves = false;             // the protocol goes on during the trainers' passes
+  Scratch scratch;
   std::mt19937_64 random;
   MixPool pool{1};
   HostCoder coder{&pool};

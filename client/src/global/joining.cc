@@ -1,0 +1,43 @@
+// When a join is brief.
+#include "client/src/global/joining.h"
+
+namespace weightmesh::client::global {
+namespace {
+
+// The weights and two moments.
+constexpr double kExactStateBytes = 3 * sizeof(float);
+// A joiner waits for the exact state if that takes at most the longer of these.
+constexpr double kExactJoinSteps = 30;
+constexpr double kExactJoinSeconds = 5;
+
+}  // namespace
+
+void Joining::Note(const Message& copy) {
+  first_copy_at_ = std::min(first_copy_at_, context_.now);
+  bytes_ += static_cast<double>(copy.code->size());
+  step_seconds_ = std::max(step_seconds_, static_cast<double>(copy.detail) / 1e3);
+}
+
+// A replica that returns may need too few copies for a measurement.
+bool Joining::IsExactStateQuick() const {
+  const auto parameters = static_cast<double>(context_.model.layout().parameters);
+  return 2 * bytes_ > parameters &&
+         (context_.now - first_copy_at_) * kExactStateBytes * parameters / bytes_ <=
+             std::max(kExactJoinSteps * step_seconds_, kExactJoinSeconds);
+}
+
+void Joining::Advance() {
+  if (context_.model.missing() != 0) return;
+  if (stage_ == Stage::kRounded) {
+    is_brief_ = !IsExactStateQuick();
+    stage_ = is_brief_ ? Stage::kBrief : Stage::kExact;
+  }
+  if (context_.model.rounded().empty()) stage_ = Stage::kDone;
+}
+
+uint32_t Joining::Awaited() const {
+  const GlobalModel& model = context_.model;
+  return model.missing() + (stage_ == Stage::kExact ? model.rounded().size() : 0);
+}
+
+}  // namespace weightmesh::client::global

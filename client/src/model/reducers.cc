@@ -1,0 +1,60 @@
+// A thread that finds more work wakes the next one.
+#include "client/src/model/reducers.h"
+
+#include <pthread.h>
+#include <sched.h>
+#include <sys/resource.h>
+
+#include "client/src/base/spare_cores.h"
+
+namespace weightmesh::client {
+namespace {
+
+constexpr int kReducerNiceness = 10;
+constexpr uint64_t kReducersMax = 16;  // more would wait for the lock
+// Each has about 2 MB of its own.
+constexpr uint64_t kParametersOfReducer = 4 << 20;
+
+}  // namespace
+
+uint32_t Reducers::CountFor(const global::Layout& layout) {
+  return std::min<uint64_t>(
+      {1 + layout.parameters / kParametersOfReducer, kReducersMax, SpareCores(AllowedCores())});
+}
+
+void Reducers::Wake() {
+  if (protocol_.MayReduce()) has_work_.notify_one();
+}
+
+void Reducers::Stop() {
+  is_stopped_ = true;
+  has_work_.notify_all();
+}
+
+void Reducers::Run(const std::function<void()>& on_result) {
+  // Otherwise this thread takes the core from the trainer that has just woken it.
+  const sched_param usual = {};
+  (void)pthread_setschedparam(pthread_self(), SCHED_BATCH, &usual);
+  // On Linux this holds for one thread. A busy machine then exchanges more rarely, and trains on.
+  (void)setpriority(PRIO_PROCESS, 0, getpriority(PRIO_PROCESS, 0) + kReducerNiceness);
+  global::Scratch scratch;
+  bool has_result = false;
+  for (std::unique_lock lock(mutex_); !is_stopped_;) {
+    std::optional<global::Reduction> reduction = protocol_.TakeReduction();
+    busy_ += reduction.has_value() ? 1 : 0;
+    if (std::exchange(has_result, reduction.has_value())) on_result();
+    if (!reduction.has_value()) {
+      has_work_.wait(lock);
+      continue;
+    }
+    Wake();
+    lock.unlock();
+    reduction->Compute(&scratch);
+    lock.lock();
+    --busy_;
+    on_reduced_(*reduction);
+    protocol_.Finish(&*reduction);
+  }
+}
+
+}  // namespace weightmesh::client

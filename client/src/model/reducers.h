@@ -1,0 +1,42 @@
+// Reducers: the loop of the threads that do an owner's arithmetic, at low priority.
+#pragma once
+
+#include <condition_variable>
+#include <cstdint>
+#include <functional>
+#include <mutex>
+
+#include "client/src/global/protocol.h"
+
+namespace weightmesh::client {
+
+class Reducers {
+ public:
+  // The threads that the model can keep busy, within the spare cores.
+  static uint32_t CountFor(const global::Layout& layout);
+
+  // `mutex` guards `protocol` and this; both must outlive this. `on_reduced` runs under the lock.
+  Reducers(global::Protocol* protocol, std::mutex* mutex,
+           std::function<void(const global::Reduction&)> on_reduced)
+      : protocol_(*protocol), mutex_(*mutex), on_reduced_(std::move(on_reduced)) {}
+
+  // Each thread calls this. It returns after Stop. `on_result` runs under the lock after each
+  // result, when the thread has taken its next work.
+  void Run(const std::function<void()>& on_result);
+
+  // These need the lock.
+  void Wake();
+  void Stop();
+  // Whether more results are about to come.
+  bool is_busy() const { return busy_ != 0; }
+
+ private:
+  global::Protocol& protocol_;
+  std::mutex& mutex_;
+  const std::function<void(const global::Reduction&)> on_reduced_;
+  std::condition_variable has_work_;
+  uint32_t busy_ = 0;
+  bool is_stopped_ = false;
+};
+
+}  // namespace weightmesh::client

@@ -1,0 +1,213 @@
+// CodeKernels::filter_spectrum, for the CPU target of the including file.
+//
+// The Gram matrix, its Cholesky factor and both triangular solves are sums of the same form, over
+// one block of registers. A tile fits the second cache, so it is packed only once. General
+// libraries pack for each of these operations, and would be one more thing that a build can lack.
+#pragma once
+
+#if defined(__FMA__)
+#include <immintrin.h>
+#elif defined(__aarch64__)
+#include <arm_neon.h>
+#endif
+
+#include <cmath>
+#include <cstring>
+
+#include "client/src/weights/code_kernels.h"
+
+namespace weightmesh::client::matrix_loops {
+namespace {  // the types differ between the targets
+
+#if defined(__AVX512F__)
+constexpr size_t kLanes = 16;
+#elif defined(__AVX2__)
+constexpr size_t kLanes = 8;
+#else
+constexpr size_t kLanes = 4;
+#endif
+using Vector [[gnu::vector_size(kLanes * sizeof(float))]] = float;
+
+// A *panel* is so many columns of a matrix, row after row. A *block* is so many rows of a panel.
+constexpr size_t kColumns = 2 * kLanes;
+constexpr size_t kRows = kLanes == 16 ? 8 : 4;
+static_assert(kColumns <= Spectrum::kPadding);
+
+// sum - factor·values
+inline Vector Less(Vector sum, float factor, Vector values) {
+#if defined(__AVX512F__)
+  return _mm512_fnmadd_ps(_mm512_set1_ps(factor), values, sum);
+#elif defined(__AVX2__) && defined(__FMA__)
+  return _mm256_fnmadd_ps(_mm256_set1_ps(factor), values, sum);
+#elif defined(__aarch64__)
+  return vfmsq_n_f32(sum, values, factor);
+#else
+  return sum - factor * values;
+#endif
+}
+
+// One row of a panel.
+struct Row {
+  static Row At(const float* from) {
+    Row row;
+    memcpy(&row.left, from, sizeof(Vector));
+    memcpy(&row.right, from + kLanes, sizeof(Vector));
+    return row;
+  }
+  void Store(float* to) const {
+    memcpy(to, &left, sizeof(Vector));
+    memcpy(to + kLanes, &right, sizeof(Vector));
+  }
+  void Subtract(float factor, const Row& other) {
+    left = Less(left, factor, other.left), right = Less(right, factor, other.right);
+  }
+  void Scale(float factor) { left *= factor, right *= factor; }
+
+  Vector left = {};
+  Vector right = {};
+};
+
+// A matrix as its panels, one after another.
+struct Panels {
+  float* At(size_t row, size_t column) const {
+    return values + (column / kColumns * rows + row) * kColumns + column % kColumns;
+  }
+
+  float* values;
+  size_t rows;
+};
+
+// block[r] -= Σ factors(k, r) · row k of `panel`, for k below `count`. The factors are in a panel,
+// too, and kIsTransposed swaps their indices.
+template <bool kIsTransposed>
+inline void SubtractProducts(const float* factors, const float* panel, size_t count, Row* block) {
+  for (size_t k = 0; k < count; ++k) {
+    const Row row = Row::At(panel + k * kColumns);
+#pragma GCC unroll 8
+    for (size_t r = 0; r < kRows; ++r)
+      block[r].Subtract(factors[kIsTransposed ? r * kColumns + k : k * kColumns + r], row);
+  }
+}
+
+// Calls `visit` with the place in a panel and the value, for the columns from `first` on of the
+// matrix or its transpose.
+template <typename Visit>
+inline void ForPanel(const Spectrum& of, bool is_transposed, size_t first, const Visit& visit) {
+  const size_t width = update_code::Least(kColumns, (is_transposed ? of.rows : of.columns) - first);
+  for (size_t j = 0; is_transposed && j < width; ++j) {
+    float* const row = of.matrix + (first + j) * of.columns;
+    for (size_t i = 0; i < of.columns; ++i) visit(i * kColumns + j, row[i]);
+  }
+  for (size_t i = 0; !is_transposed && i < of.rows; ++i) {
+    float* const row = of.matrix + i * of.columns + first;
+    for (size_t j = 0; j < width; ++j) visit(i * kColumns + j, row[j]);
+  }
+}
+
+inline void Pack(const Spectrum& of, bool is_transposed, size_t first, size_t rows, float* panel) {
+  memset(panel, 0, rows * kColumns * sizeof(float));
+  ForPanel(of, is_transposed, first, [panel](size_t place, float value) { panel[place] = value; });
+}
+
+// The rows that the upper triangle of a square matrix has in the panel of column `first`.
+inline size_t UpperRows(const Panels& square, size_t first) {
+  return update_code::Least(first + kColumns, square.rows);
+}
+
+// The upper triangle of -tallᵀ·tall. Returns the Frobenius norm.
+inline float NegatedGram(const Panels& tall, const Panels& square) {
+  Vector squares = {};
+  for (size_t j = 0; j < square.rows; j += kColumns) {
+    for (size_t i = 0; i < UpperRows(square, j); i += kRows) {
+      Row block[kRows];
+      SubtractProducts<false>(tall.At(0, i), tall.At(0, j), tall.rows, block);
+#pragma GCC unroll 8
+      for (size_t r = 0; r < kRows; ++r) {
+        block[r].Store(square.At(i + r, j));
+        squares += (i < j ? 2.0F : 1.0F) *
+                   (block[r].left * block[r].left + block[r].right * block[r].right);
+      }
+    }
+  }
+  float sum = 0;
+  for (size_t k = 0; k < kLanes; ++k) sum += squares[k];
+  return sqrtf(sum);
+}
+
+// Replaces the first `rows` of `panel` by U⁻ᵀ·panel. Cholesky's method is the same on the panels of
+// the square matrix itself: it finds the `inverses` of U's diagonal from row `known` on.
+inline void SolveForward(const Panels& upper, float* inverses, size_t known, size_t rows,
+                         float* panel) {
+  for (size_t i = 0; i < rows; i += kRows) {
+    Row block[kRows];
+#pragma GCC unroll 8
+    for (size_t r = 0; r < kRows; ++r) block[r] = Row::At(panel + (i + r) * kColumns);
+    SubtractProducts<false>(upper.At(0, i), panel, i, block);
+    const float* const corner = upper.At(i, i);
+#pragma GCC unroll 8
+    for (size_t r = 0; r < kRows; ++r) {
+#pragma GCC unroll 8
+      for (size_t k = 0; k < r; ++k) block[r].Subtract(corner[k * kColumns + r], block[k]);
+      if (i >= known) {
+        block[r].Store(panel + (i + r) * kColumns);
+        inverses[i + r] = 1 / sqrtf(corner[r * kColumns + r]);
+      }
+      block[r].Scale(inverses[i + r]);
+      block[r].Store(panel + (i + r) * kColumns);
+    }
+  }
+}
+
+// Replaces `panel` by U⁻¹·panel.
+inline void SolveBackward(const Panels& upper, const float* inverses, float* panel) {
+  for (size_t end = upper.rows; end > 0; end -= kRows) {
+    const size_t i = end - kRows;
+    Row block[kRows];
+#pragma GCC unroll 8
+    for (size_t r = 0; r < kRows; ++r) block[r] = Row::At(panel + (i + r) * kColumns);
+    for (size_t k = end, count = 0; k < upper.rows; k += count) {
+      count = update_code::Least(kColumns - k % kColumns, upper.rows - k);
+      SubtractProducts<true>(upper.At(i, k), panel + k * kColumns, count, block);
+    }
+    const float* const corner = upper.At(i, i);
+#pragma GCC unroll 8
+    for (size_t done = 0; done < kRows; ++done) {
+      const size_t r = kRows - 1 - done;
+#pragma GCC unroll 8
+      for (size_t k = kRows - 1; k > r; --k) block[r].Subtract(corner[r * kColumns + k], block[k]);
+      block[r].Scale(inverses[i + r]);
+      block[r].Store(panel + (i + r) * kColumns);
+    }
+  }
+}
+
+[[gnu::flatten]] inline void FilterSpectrum(const Spectrum& of) {
+  const bool is_tall = of.rows > of.columns;
+  const size_t longer = is_tall ? of.rows : of.columns;
+  const size_t shorter = ((is_tall ? of.columns : of.rows) + kRows - 1) / kRows * kRows;
+  const size_t padded = (shorter + kColumns - 1) / kColumns * kColumns;
+  float* const inverses = of.room;
+  float* const panel = inverses + padded;
+  const Panels square = {panel + shorter * kColumns, shorter};
+  const Panels tall = {square.values + shorter * padded, longer};
+
+  for (size_t j = 0; j < shorter; j += kColumns) Pack(of, !is_tall, j, longer, tall.At(0, j));
+  const float scale = -of.damping / NegatedGram(tall, square);
+  for (size_t j = 0; j < shorter; j += kColumns) {
+    const size_t rows = UpperRows(square, j);
+    float* const values = square.At(0, j);
+    for (size_t k = 0; k < rows * kColumns; ++k) values[k] *= scale;
+    for (size_t i = j; i < rows; ++i) *square.At(i, i) += 1;
+    SolveForward(square, inverses, j, rows, values);
+  }
+  for (size_t j = 0; j < longer; j += kColumns) {
+    Pack(of, is_tall, j, shorter, panel);
+    SolveForward(square, inverses, shorter, shorter, panel);
+    SolveBackward(square, inverses, panel);
+    ForPanel(of, is_tall, j,
+             [panel, gain = of.gain](size_t place, float& value) { value += gain * panel[place]; });
+  }
+}
+
+}  // namespace
+}  // namespace weightmesh::client::matrix_loops

@@ -1,0 +1,142 @@
+// The parts that keep a large global model quick and small.
+#include <gtest/gtest.h>
+
+#include <numeric>
+#include <random>
+
+#include "client/src/base/spare_cores.h"
+#include "client/src/global/global_model.h"
+#include "client/src/global/outbox.h"
+#include "client/src/global/rota.h"
+#include "client/src/global/sum_tree.h"
+#include "client/src/global/turns.h"
+#include "tests/testing/temporary_folder.h"
+
+namespace weightmesh::client::global::size_test {
+namespace {
+
+TEST(GlobalSize, TurnsGiveWhatAScanOfAllSegmentsGives) {
+  constexpr uint32_t kCount = 40;
+  std::mt19937 random(1);
+  Turns turns(kCount);
+  std::vector<std::pair<Turns::Rank, PeerId>> places(kCount);
+  const auto place = [&](uint32_t k) {
+    places[k] = {{0, random() % 20, k}, random() % 3};
+    turns.Place(k, places[k].second, places[k].first);
+  };
+  for (uint32_t k = 0; k < kCount; ++k) place(k);
+  for (int change = 0; change < 1000; ++change) {
+    const auto time = [&] { return static_cast<double>(random() % 10); };
+    place(random() % kCount);
+    turns.Set(random() % kCount, {time(), time(), random() % 2 == 0, false});
+    const size_t window = 1 + random() % 12;
+    turns.Fit(window);
+    const double now = time();
+    std::map<PeerId, size_t> seen;
+    std::set<PeerId> waiting;
+    std::vector<uint32_t> due;
+    bool is_late = false;
+    for (const auto& [rank, owner] : std::map(places.begin(), places.end())) {
+      const uint32_t k = std::get<2>(rank);
+      const Turn& turn = turns.Of(k);
+      const double due_at = turn.is_first ? 1 + std::floor(3.0 * k / kCount) : turn.free_at + 3;
+      if (++seen[owner] <= window && !turn.is_open && due_at <= now) due.push_back(k);
+      is_late |= (turn.is_open ? turn.sent_at : due_at) < now;
+      if (turn.sent_at <= now) waiting.insert(owner);
+    }
+    ASSERT_EQ(turns.Due(now, 3), due);
+    ASSERT_EQ(turns.IsAnyLate(now, 3), is_late);
+    ASSERT_EQ(turns.HaveMostOwnersWaitedSince(now), 2 * waiting.size() >= seen.size());
+  }
+}
+
+TEST(GlobalSize, ARotaGivesEachSegmentItsLookAndASumForgetsAHugeValue) {
+  std::set<uint32_t> segments;
+  SumTree<double> tree(3 * Rota::kLooksMax);
+  for (uint32_t k = 0; k < 3 * Rota::kLooksMax; ++k) segments.insert(k), tree.Set(k, INFINITY);
+  Rota rota;
+  for (int tick = 0; tick < 3; ++tick) {
+    EXPECT_EQ(tree.sum(), INFINITY);
+    for (const uint32_t k : rota.Next(segments)) tree.Set(k, 1);
+  }
+  EXPECT_EQ(tree.sum(), segments.size());
+}
+
+Message StepOfOnes(const GlobalModel& model) {
+  const Segment& segment = model.layout().segments[0];
+  return {.kind = Message::Kind::kStep,
+          .version = model.VersionOf(0),
+          .code = EncodeSegment(segment, std::vector<float>(segment.size, 1), 2)};
+}
+
+TEST(GlobalSize, APausedTrainerIsOwedAllStepsInFourBytesAWeight) {
+  const Layout layout(std::vector<TensorShape>{{1024}}, 1);
+  GlobalModel model(&layout);
+  model.Found(0);
+  model.BeginFollowing();
+  for (int steps = 1; steps < 30; ++steps) {
+    model.AddStep(StepOfOnes(model), false);
+    size_t bytes = 0;
+    float sum = 0;
+    for (const SharedCode& code : model.changes().at(0).steps)
+      bytes += code->size(), sum += DecodeSegment(layout.segments[0], *code)[0];
+    EXPECT_LE(bytes, layout.segments[0].CodeBytes(32));
+    EXPECT_EQ(sum, steps);
+  }
+}
+
+TEST(GlobalSize, AnExactCopyCountsAlthoughAStepHasOvertakenIt) {
+  const Layout layout(std::vector<TensorShape>{{1024}}, 1);
+  GlobalModel owner(&layout);
+  std::iota(owner.values().begin(), owner.values().end(), 0.1F);
+  owner.Found(0);
+  const auto copy = [&](uint8_t flags, uint32_t bits) {
+    return Message{.flags = flags,
+                   .version = owner.VersionOf(0),
+                   .code = EncodeSegment(layout.segments[0], owner.values(), bits),
+                   .record = std::make_shared<Record>(owner.RecordOf(0))};
+  };
+  GlobalModel joiner(&layout);
+  joiner.TakeCopy(copy(Message::kMayRound, 8), false);
+  const Message exact = copy(0, 32);
+  for (GlobalModel* model : {&owner, &joiner}) model->AddStep(StepOfOnes(*model), false);
+  EXPECT_FALSE(std::ranges::equal(joiner.values(), owner.values()));
+  EXPECT_TRUE(joiner.Refine(exact));
+  EXPECT_TRUE(std::ranges::equal(joiner.values(), owner.values()));
+  EXPECT_FALSE(joiner.Refine(exact));
+}
+
+TEST(GlobalSize, WhileMoreIsComingOnlyFullParcelsLeave) {
+  Outbox outbox(100);
+  Outbox::Limits limits = {8, [](PeerId) { return kParcelHeaderBytes + 10 * BytesMax({}); }, true};
+  const auto take = [&](uint32_t ticket) {
+    const auto taken = outbox.Take(ticket, limits);
+    return taken.has_value() ? taken->second.messages.size() : 0;
+  };
+  for (int k = 0; k < 13; ++k) outbox.Post(1, {});
+  EXPECT_EQ(take(1), 10);
+  EXPECT_EQ(take(2), 0);
+  limits.wants_full = false;
+  EXPECT_EQ(take(2), 3);
+}
+
+TEST(GlobalSize, HalfOfTheLeastQuotaIsSpare) {
+  const TemporaryFolder root;
+  EXPECT_EQ(SpareCores(64, root.path()), 64);
+  for (const char* folder : {"proc/self", "sys/fs/cgroup/pod/job", "sys/fs/cgroup/cpu"})
+    std::filesystem::create_directories(root / folder);
+  root.Write("proc/self/cgroup", "0::/pod/job\n");
+  root.Write("sys/fs/cgroup/pod/job/cpu.max", "max 100000\n");
+  root.Write("sys/fs/cgroup/pod/cpu.max", "800000 100000\n");
+  EXPECT_EQ(SpareCores(64, root.path()), 4);
+  EXPECT_EQ(SpareCores(8, root.path()), 8);
+  root.Write("proc/self/cgroup", "5:cpuset:/\n4:cpu,cpuacct:/only/on/the/host\n");
+  root.Write("sys/fs/cgroup/cpu/cpu.cfs_period_us", "100000\n");
+  for (const auto& [quota, cores] : {std::pair("-1\n", 64), {"50000\n", 1}, {"600000\n", 3}}) {
+    root.Write("sys/fs/cgroup/cpu/cpu.cfs_quota_us", quota);
+    EXPECT_EQ(SpareCores(64, root.path()), cores);
+  }
+}
+
+}  // namespace
+}  // namespace weightmesh::client::global::size_test

@@ -1,0 +1,147 @@
+// A joiner of a global model trains first, and becomes exact later.
+#include <gtest/gtest.h>
+
+#include "tests/sim/world/global_world.h"
+#include "tests/testing/environment.h"
+
+namespace weightmesh::client::global::join_test {
+namespace {
+
+constexpr uint64_t kParameters = 1 << 15;
+constexpr double kExactSeconds = 16;  // for the model, on a slow link
+
+// The weights differ, so that rounding shows. Each step adds kMove to all of them.
+struct JoinWorld : GlobalWorld {
+  static constexpr float kMove = 0x1p-16F;
+
+  explicit JoinWorld(uint32_t count, uint64_t seed = 1, std::vector<uint64_t> places = {0})
+      : GlobalWorld(count, seed, kParameters, std::move(places)) {
+    for (float& weight : start) weight = static_cast<float>(1 + Uniform());
+    for (auto& [id, replica] : replicas) {
+      std::ranges::copy(start, replica.x.begin());
+      (void)replica.updater.Found(replica.weights(), 0);
+    }
+    learn = [](PeerId, std::vector<float>& x) {
+      for (float& weight : x) weight += kMove;
+    };
+    terms.rate_max = 3000;  // so a slow joiner can follow the steps
+    joiners_rate = sizeof(float) * kParameters / kExactSeconds;
+    RunFor(5);
+  }
+
+  // Returns at the joiner's first step.
+  Replica& Join() {
+    Add(/*joins=*/true);
+    for (auto& [id, replica] : replicas) ShowRoster(&replica);
+    Replica& joiner = replicas.at(last_id);
+    for (const double end = now() + 100; joiner.is_joining && now() < end;) RunFor(kTick / 2);
+    return joiner;
+  }
+  bool IsOwner(PeerId id) {
+    return std::ranges::any_of(replicas, [id](auto& each) {
+      return std::ranges::count(each.second.protocol.context().roster.owners(), id) > 0;
+    });
+  }
+  // After a consensus: the largest difference between the moves of two weights of one segment. A
+  // rounded copy has about 1000 times kMove.
+  float RoundingInModel() {
+    EXPECT_EQ(Meet(), replicas.size());
+    std::vector<float> moves = replicas.begin()->second.x;
+    for (auto& [id, replica] : replicas) EXPECT_TRUE(replica.x == moves) << id;
+    std::ranges::transform(moves, start, moves.begin(), std::minus());
+    float largest = 0;
+    for (const Segment& segment : layout.segments) {
+      const auto [low, high] =
+          std::ranges::minmax(std::span(moves).subspan(segment.first, segment.size));
+      largest = std::max(largest, high - low);
+    }
+    return largest;
+  }
+
+  std::vector<float> start = std::vector<float>(kParameters);
+};
+
+TEST(SimGlobalJoin, OnASlowLinkItTrainsFirstAndOwnsOnlyWhenEachSegmentHasComeOnceMore) {
+  for (const uint64_t site : {0, 1}) {
+    JoinWorld world(3, 1, {site, 2 * site});
+    const double begun = world.now();
+    GlobalWorld::Replica& joiner = world.Join();
+    EXPECT_LT(world.now() - begun, kExactSeconds / 2);
+    EXPECT_TRUE(joiner.protocol.joining().is_brief());
+    EXPECT_EQ(world.copies[32], 0);
+    while (!joiner.model.rounded().empty() && world.now() < 200) {
+      ASSERT_FALSE(world.IsOwner(4));
+      world.RunFor(GlobalWorld::kTick / 2);
+    }
+    EXPECT_GT(joiner.protocol.context().counts.updates, world.layout.count());
+    world.RunFor(30);
+    EXPECT_TRUE(world.IsOwner(4));
+    EXPECT_LT(world.RoundingInModel(), JoinWorld::kMove);
+    EXPECT_EQ(world.copies[8], world.layout.count());
+    EXPECT_EQ(world.copies[32], world.layout.count());
+    EXPECT_EQ(joiner.protocol.context().counts.dropped_updates, 0);
+    EXPECT_TRUE(world.lapses.empty());
+  }
+}
+
+TEST(SimGlobalJoin, ItWaitsForTheExactStateIfThatTakesFewSteps) {
+  JoinWorld world(3);
+  world.terms.step_seconds = 10;
+  world.RunFor(1);
+  GlobalWorld::Replica& joiner = world.Join();
+  EXPECT_FALSE(joiner.is_joining);
+  EXPECT_FALSE(joiner.protocol.joining().is_brief());
+  EXPECT_TRUE(joiner.model.rounded().empty());
+}
+
+TEST(SimGlobalJoin, AConsensusWaitsForTheExactValues) {
+  JoinWorld world(2);
+  GlobalWorld::Replica& joiner = world.Join();
+  world.RunFor(2.5);
+  ASSERT_FALSE(joiner.model.rounded().empty());
+  EXPECT_FALSE(joiner.protocol.HasCompany());
+  EXPECT_LT(world.RoundingInModel(), JoinWorld::kMove);
+}
+
+TEST(SimGlobalJoin, TheOnlyExactReplicaMayHang) {
+  JoinWorld world(1);
+  world.Join();
+  world.replicas.at(1).hangs_until = world.now() + 30;
+  world.RunFor(120);
+  EXPECT_LT(world.RoundingInModel(), JoinWorld::kMove);
+}
+
+TEST(SimGlobalJoin, IfAllExactReplicasDieTheJoinersTrainOnAndSaySo) {
+  JoinWorld world(1);
+  world.Join();
+  world.Join();
+  world.Kill(1);
+  world.RunFor(120);
+  EXPECT_TRUE(world.IsOwner(2) && world.IsOwner(3));
+  EXPECT_TRUE(world.lapses.contains({2, Lapse::kRounded}) ||
+              world.lapses.contains({3, Lapse::kRounded}));
+  EXPECT_GT(world.RoundingInModel(), 100 * JoinWorld::kMove);
+}
+
+TEST(SimGlobalJoin, AfterAnyFaultsNoRoundingIsInTheModelUnlessAReplicaHasSaidSo) {
+  for (uint64_t k = 0; k < FromEnvironment("WEIGHTMESH_GLOBAL_SEEDS", 10); ++k) {
+    const uint64_t seed = TestSeed() + k;
+    SCOPED_TRACE("WEIGHTMESH_TEST_SEED=" + std::to_string(seed));
+    JoinWorld world(2 + seed % 3, seed, {seed % 2, seed % 2 * 2});
+    world.interleaves = true;
+    world.Add(/*joins=*/true);
+    for (int fault = 0; fault < 4; ++fault) {
+      world.RunFor(1 + 8 * world.Uniform());
+      world.Disturb();
+    }
+    world.faults = 0;
+    world.RunFor(90);
+    const float rounding = world.RoundingInModel();
+    const auto tells = [](const auto& lapse) { return lapse.second == Lapse::kRounded; };
+    EXPECT_TRUE(rounding < 10 * JoinWorld::kMove || std::ranges::any_of(world.lapses, tells))
+        << rounding;
+  }
+}
+
+}  // namespace
+}  // namespace weightmesh::client::global::join_test
