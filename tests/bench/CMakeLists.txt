@@ -28,6 +28,8 @@ weightmesh_benchmark(global_bench
 # What a user would otherwise run, at its best.
 set_source_files_properties(stream_kernels.cc PROPERTIES COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O3>)
 
+weightmesh_benchmark(owner_bench SOURCES owner_bench.cc LIBRARIES weightmesh_client_objects)
+weightmesh_benchmark(protocol_bench SOURCES protocol_bench.cc LIBRARIES weightmesh_client_objects)
 weightmesh_benchmark(core_bench SOURCES core_bench.cc LIBRARIES weightmesh_sim)
 
 add_library(weightmesh_bench_pull STATIC

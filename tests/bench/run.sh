@@ -56,6 +56,8 @@ declare -A rows_of=(
   [memory_bench]="publish mix"
   [fragment_bench]="fragment"
   [global_bench]="global-encode global-apply"
+  [owner_bench]="owner-cores"
+  [protocol_bench]="protocol"
   [gpu_bench]="gpu"
   [host_copies]="host-copies"
   [gpu_counts]="global-waits global-bus"
@@ -73,7 +75,8 @@ declare -A rows_of=(
 benchmarks=()
 gpu=
 if ldconfig -p | grep -q 'libcuda\.so\.1'; then gpu=gpu_bench; fi  # only where there is a driver
-for benchmark in $gpu memory_bench fragment_bench global_bench core_bench pull_bench link_bench process_bench \
+for benchmark in $gpu memory_bench fragment_bench global_bench owner_bench protocol_bench \
+                 core_bench pull_bench link_bench process_bench \
                  overlap_pace membership_bench churn_bench join_bench mesh_bench model_bench host_copies gpu_counts; do
   for beginning in ${rows_of[$benchmark]}; do
     if [[ "$beginning" == "$only"* || "$only" == "$beginning"* ]]; then
@@ -107,7 +110,7 @@ build_benchmarks() (
     if [ -f "tests/bench/$benchmark.cc" ]; then targets+=("$benchmark"); fi
     # The others measure functions within their own process.
     case "$benchmark" in
-      memory_bench|fragment_bench|global_bench|core_bench|pull_bench|link_bench) ;;
+      memory_bench|fragment_bench|global_bench|owner_bench|protocol_bench|core_bench|pull_bench|link_bench) ;;
       host_copies|gpu_counts) targets+=(weightmeshd weightmesh) ;;
       model_bench) targets+=(weightmeshd weightmeshctl weightmesh letter_trainer) ;;
       *) targets+=(weightmeshd gossip_trainer) ;;
