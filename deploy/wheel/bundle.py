@@ -17,7 +17,7 @@ from toolchains import BuildError, Toolchain
 _OF_THE_SYSTEM = re.compile(
     r"(ld-linux.*|lib(c|m|dl|rt|pthread|resolv|gcc_s|cuda|nvidia-ml))\.so(\.\d+)*"
 )
-_HEADERS_ONLY = "cli11", "cpp-httplib", "eigen", "xxhash"  # their code is inside the programs
+_HEADERS_ONLY = "cli11", "cpp-httplib", "xxhash"  # their code is inside the programs
 
 
 class Bundle:

@@ -130,7 +130,7 @@ client_room() {
 }
 client_room base
 client_room link
-client_room weights '<Eigen/Core>'
+client_room weights
 client_room course '"client/include/weightmesh/course\.h"'
 client_room gpu '<cuda\.h>' '"client/src/weights/[a-z_]+\.h"' '"cuda/[a-z_]+\.h"'
 # Each of these may include only the rooms before it, and those above.
@@ -143,7 +143,7 @@ for name in $upper_rooms; do
   lower_rooms+=("$name")
 done
 allow "the client library" client/src client/include -- "$standard" '<[a-z_]+\.h>' \
-  '<(sys|linux)/[a-z_]+\.h>' '<Eigen/Core>' '[<"]weightmesh/(course|steering|types|weightmesh)\.(h|hpp)[>"]' '"(arguments|constants)\.h"' \
+  '<(sys|linux)/[a-z_]+\.h>' '[<"]weightmesh/(course|steering|types|weightmesh)\.(h|hpp)[>"]' '"(arguments|constants)\.h"' \
   '"client/(src|src/[a-z]+|include/weightmesh)/[a-z_0-9]+\.(h|hpp)"' '"cuda/[a-z_]+\.h"' "$contract"
 
 allow "an example (the public face only)" client/examples -- "$standard" '<[a-z_]+\.h>' \
