@@ -56,6 +56,11 @@ class Finding(unittest.TestCase):
         for part in (*optimizers, torch.nn.Linear(32, 32), self.model):
             self.assertEqual(self.found(part), {})
 
+    def test_first_moments_that_are_larger_than_the_weights_are_no_copies(self):
+        for name in "exp_avg", "momentum_buffer":
+            optimizer = optimizer_with(self.model, **{name: lambda x: 100 * torch.randn_like(x)})
+            self.assertEqual(self.found(optimizer), {})
+
     def test_an_optimizer_shows_only_its_copy(self):
         noisy = lambda value: value + 0.5 * torch.randn_like(value)  # noqa: E731
         found = self.found(optimizer_with(self.model, a=noisy, b=lambda x: torch.randn_like(x) / 2))

@@ -18,6 +18,8 @@ _LENGTH_RATIO_MAX = 10
 # With other data on each replica, an optimizer's copy may stray by more than this many times the
 # weights. Moments of that size have no signs.
 _STRAYED_RATIO_MIN = 2
+# These hold gradients, which may be larger than the weights.
+_FIRST_MOMENTS = "exp_avg", "momentum_buffer"
 _INDEX_END = 2**31  # a larger key is an id, which differs between processes
 
 _Path = Tuple[Any, ...]  # of keys and positions
@@ -47,7 +49,7 @@ class Shadows(Dict[str, Shadow]):
         own = {each.data_ptr() for each in tensors if is_plain_tensor(each)}
         families = collections.defaultdict(list)
         for path, tensor, is_trained in _leaves(self._states, (), False):
-            if tensor.numel() and tensor.data_ptr() not in own:
+            if tensor.numel() and tensor.data_ptr() not in own and path[-1] not in _FIRST_MOMENTS:
                 own.add(tensor.data_ptr())
                 families[_family(path)].append((path, tensor, is_trained))
         for family in families.values():
