@@ -80,7 +80,8 @@ else()
             device_language.h stream_apply.h stream_call.h stream_publish.h stream_threads.h
             ${CMAKE_SOURCE_DIR}/proto/block_table.h
             ${CMAKE_SOURCE_DIR}/proto/modulo_wire.h ${CMAKE_SOURCE_DIR}/proto/stream_step.h
-            update_kernels.h ${CMAKE_SOURCE_DIR}/proto/update_code.h ${CMAKE_SOURCE_DIR}/proto/update_passes.h
+            update_kernels.h warp_code.h
+            ${CMAKE_SOURCE_DIR}/proto/update_code.h ${CMAKE_SOURCE_DIR}/proto/update_passes.h
     COMMENT "Compiling the kernels for GPUs"
     VERBATIM)
 

@@ -21,6 +21,8 @@ extern const uint4 threadIdx;
 extern const uint4 blockIdx;
 
 void __syncthreads();
+int __reduce_add_sync(uint32_t lanes, int value);
+int __reduce_max_sync(uint32_t lanes, int value);
 uint64_t __umul64hi(uint64_t a, uint64_t b);
 uint32_t __float_as_uint(float value);
 float __fadd_rn(float a, float b);

@@ -320,12 +320,12 @@ extern "C" __global__ void __launch_bounds__(kRangeThreads, 4)
 
 // The kernels of a global model, with a CUDA block for each pass.
 
-extern "C" __global__ void __launch_bounds__(update_code::kPassThreads, 2)
+extern "C" __global__ void __launch_bounds__(update_code::kPassThreads, 8)
     weightmesh_apply_steps(const update_code::ApplyPass* passes) {
   update_code::ApplyToPiece(passes[blockIdx.x]);
 }
 
-extern "C" __global__ void __launch_bounds__(update_code::kPassThreads, 2)
+extern "C" __global__ void __launch_bounds__(update_code::kPassThreads, 8)
     weightmesh_encode_updates(const update_code::EncodePass* passes,
                               update_code::Measure* measures) {
   update_code::EncodePiece(passes[blockIdx.x], &measures[blockIdx.x]);

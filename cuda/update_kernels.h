@@ -1,42 +1,122 @@
-// The passes of proto/update_passes.h on a GPU. A CUDA block works on a piece, and each of its
-// threads on whole blocks of the code.
+// The passes of proto/update_passes.h on a GPU, with the same bits. A CUDA block works on a piece,
+// and each of its warps on one block of the code at a time.
 #pragma once
 
 #include "cuda/device_language.h"
+#include "cuda/warp_code.h"
 #include "proto/update_passes.h"
-
-// The test double has a GPU's memory at other addresses, and translates them here.
-#ifndef WEIGHTMESH_REACH
-#define WEIGHTMESH_REACH(array) (array)
-#endif
 
 namespace weightmesh::update_code {
 
-__device__ __forceinline__ void ApplyToPiece(ApplyPass pass) {
-  pass.tile.weights = WEIGHTMESH_REACH(pass.tile.weights);
-  pass.global = WEIGHTMESH_REACH(pass.global);
-  pass.own = WEIGHTMESH_REACH(pass.own);
-  for (const uint8_t*& step : pass.steps) step = WEIGHTMESH_REACH(step);
-  for (uint32_t first = threadIdx.x * kBlock; first < pass.tile.count;
-       first += kPassThreads * kBlock) {
-    ApplySteps(pass, first, Least(kBlock, pass.tile.count - first));
+constexpr uint32_t kValuesAtOnce = kPassThreads / kLanes * kBlock;
+
+__device__ __forceinline__ uint32_t FirstOfWarp() { return threadIdx.x / kLanes * kBlock; }
+
+__device__ __forceinline__ float* WeightAt(const Tile& tile, uint32_t index) {
+  return tile.weights + index / tile.columns * tile.stride + index % tile.columns;
+}
+
+__device__ __forceinline__ void LoadWeights(const Tile& tile, uint32_t first, LaneValues& x) {
+#pragma unroll
+  for (uint32_t k = 0; k < kOfLane; ++k)
+    x[k] = first + InBlock(k) < tile.count ? __ldcs(WeightAt(tile, first + InBlock(k))) : 0;
+}
+__device__ __forceinline__ void StoreWeights(const Tile& tile, uint32_t first,
+                                             const LaneValues& x) {
+#pragma unroll
+  for (uint32_t k = 0; k < kOfLane; ++k) {
+    if (first + InBlock(k) < tile.count) __stcs(WeightAt(tile, first + InBlock(k)), x[k]);
   }
 }
 
-__device__ __forceinline__ void EncodePiece(EncodePass pass, Measure* result) {
-  pass.tile.weights = WEIGHTMESH_REACH(pass.tile.weights);
-  pass.global = WEIGHTMESH_REACH(pass.global);
-  pass.code = WEIGHTMESH_REACH(pass.code);
-  __shared__ Measure of_threads[kPassThreads];
-  Measure sum = NoMeasure();
-  for (uint32_t first = threadIdx.x * kBlock; first < pass.tile.count;
-       first += kPassThreads * kBlock) {
-    sum = Joined(sum, EncodeUpdate(pass, first, Least(kBlock, pass.tile.count - first)));
+__device__ __forceinline__ bool IsZero(float value) { return (Fp32Bits(value) & kMagnitude) == 0; }
+
+// As ApplySteps.
+__device__ __forceinline__ void ApplyInWarp(const ApplyPass& pass, const Tile& tile,
+                                            uint32_t first) {
+  const uint32_t count = Least(kBlock, tile.count - first);
+  const bool is_statistic = tile.is_statistic != 0;
+  const bool moves_global = pass.moves_global != 0;
+  LaneValues x;
+  if (pass.global == nullptr) {
+    DecodeInWarp(pass.steps[0], first, count, x);
+    return StoreWeights(tile, first, x);
   }
-  of_threads[threadIdx.x] = sum;
+  LoadWeights(tile, first, x);
+  // g may lie beyond the bus, so a lane reads only the values that it needs.
+  LaneValues g;
+#pragma unroll
+  for (uint32_t k = 0; k < kOfLane; ++k) {
+    const bool is_needed = InBlock(k) < count && (moves_global || is_statistic || IsZero(x[k]));
+    g[k] = is_needed ? __ldcs(pass.global + first + InBlock(k)) : 0;
+  }
+  LaneValues sum = {};
+  for (uint32_t number = 0; number < pass.step_count; ++number) {
+    LaneValues step;
+    DecodeInWarp(pass.steps[number], first, count, step);
+#pragma unroll
+    for (uint32_t k = 0; k < kOfLane; ++k) {
+      if (moves_global) g[k] = AfterStep(g[k], step[k], is_statistic);
+      sum[k] = number == 0 ? step[k] : sum[k] + step[k];
+    }
+  }
+  if (moves_global) StoreInWarp(g, count, pass.global + first);
+  LaneValues own = {};
+  if (pass.own != nullptr && __ldcs(pass.own) != 0) {
+    DecodeInWarp(pass.own, first, count, own);
+  } else if (is_statistic) {
+    return;
+  }
+#pragma unroll
+  for (uint32_t k = 0; k < kOfLane; ++k) {
+    const float gain = is_statistic ? g[k] : IsZero(x[k]) && g[k] != sum[k] ? own[k] : sum[k];
+    const float low = Least(x[k], is_statistic ? g[k] : pass.low);
+    const float high = Most(x[k], is_statistic ? g[k] : pass.high);
+    x[k] = Least(high, Most(low, x[k] + (gain - own[k])));
+  }
+  StoreWeights(tile, first, x);
+}
+
+// `pass` stays in the table: a copy would need a stack frame, because a loop indexes its steps.
+__device__ __forceinline__ void ApplyToPiece(const ApplyPass& pass) {
+  const Tile tile = pass.tile;
+  for (uint32_t first = FirstOfWarp(); first < tile.count; first += kValuesAtOnce)
+    ApplyInWarp(pass, tile, first);
+}
+
+// As EncodeUpdate. All lanes must call it.
+__device__ __forceinline__ Measure EncodeUpdateInWarp(const EncodePass& pass, uint32_t first) {
+  const uint32_t count = Least(kBlock, pass.tile.count - first);
+  LaneValues values;
+  LaneValues g = {};
+  LoadWeights(pass.tile, first, values);
+  if (pass.global != nullptr) LoadInWarp(pass.global + first, count, g);
+  int32_t low = INT32_MAX;
+  int32_t high = INT32_MIN;
+#pragma unroll
+  for (uint32_t k = 0; k < kOfLane; ++k) {
+    if (InBlock(k) >= count) continue;
+    const float x = values[k];
+    low = Least(low, OrderedBits(x));
+    high = Most(high, OrderedBits(x));
+    if (pass.global != nullptr) values[k] = IsZero(x) ? Fp32FromBits(kPruned) : x - g[k];
+  }
+  const Magnitudes found =
+      EncodeInWarp(values, count, pass.bits, pass.code + BlockOffset(first, pass.bits));
+  return {found.largest, found.squared, ~WarpMost(~low), WarpMost(high), 1, 1};
+}
+
+__device__ __forceinline__ void EncodePiece(EncodePass pass, Measure* result) {
+  __shared__ Measure of_blocks[kPieceMax / kBlock];
+  for (uint32_t first = FirstOfWarp(); first < pass.tile.count; first += kValuesAtOnce) {
+    const Measure measure = EncodeUpdateInWarp(pass, first);
+    if (InBlock(0) == 0) of_blocks[first / kBlock] = measure;
+  }
   __syncthreads();
   if (threadIdx.x != 0) return;
-  for (uint32_t k = 1; k < kPassThreads; ++k) sum = Joined(sum, of_threads[k]);
+  // In the CPU's order, because the sum of the squares is rounded.
+  Measure sum = NoMeasure();
+  for (uint32_t k = 0; k * kBlock < pass.tile.count; ++k) sum = Joined(sum, of_blocks[k]);
   *result = sum;
 }
 

@@ -8,7 +8,7 @@ namespace weightmesh::gpu_double {
 struct Counts {
   uint64_t waits = 0;            // for a stream
   uint64_t pageable_copies = 0;  // CUDA may wait in each of them
-  uint64_t bus_bytes = 0;        // of copies between the host and a GPU
+  uint64_t bus_bytes = 0;        // between the host and a GPU, by copies and by kernels
 };
 
 // No function of CUDA. The counts of the calling thread.

@@ -24,12 +24,15 @@ struct alignas(16) uint4 {
   uint32_t x, y, z, w;
 };
 
-// For an array that a kernel uses without those functions. Only its first element is checked.
-#define WEIGHTMESH_REACH(array) \
-  ((array) != nullptr ? weightmesh::gpu_double::Checked(array, false) : nullptr)
-
 inline void __syncthreads() { weightmesh::gpu_double::AwaitFibers(); }
 inline void __threadfence() {}
+
+inline int __reduce_add_sync(uint32_t lanes, int value) {
+  return weightmesh::gpu_double::MeetInWarp(lanes, value).sum;
+}
+inline int __reduce_max_sync(uint32_t lanes, int value) {
+  return weightmesh::gpu_double::MeetInWarp(lanes, value).most;
+}
 
 inline uint64_t __umul64hi(uint64_t a, uint64_t b) {
   return static_cast<uint64_t>(static_cast<unsigned __int128>(a) * b >> 64);

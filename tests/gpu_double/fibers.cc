@@ -7,6 +7,7 @@
 #include <cstdio>
 #include <cstdlib>
 #include <numeric>
+#include <utility>
 
 namespace weightmesh::gpu_double {
 namespace {
@@ -18,6 +19,7 @@ struct Fiber {
   void* resume[5];  // for the builtins setjmp and longjmp
   bool started;     // it has a stack
   bool done;
+  bool at_barrier;
 };
 
 Fiber fibers[kFibersMax];
@@ -85,13 +87,16 @@ Order::Order(uint32_t count, uint64_t* random) : count_(count) {
 void RunFibers(uint32_t count, uint64_t* random, const std::function<void()>& body,
                void (*enter)(uint32_t fiber)) {
   current_body = &body;
-  for (uint32_t i = 0; i < count; ++i) fibers[i].done = false;
+  for (uint32_t i = 0; i < count; ++i) fibers[i].done = fibers[i].at_barrier = false;
+  bool has_yielded = false;
   for (uint32_t running = count; running > 0;) {
+    const bool is_barrier_closed = std::exchange(has_yielded, false);
     Order order(count, random);
     for (uint32_t i = 0; i < count; ++i) {
       const uint32_t number = order.Next();
       Fiber& fiber = fibers[number];
-      if (fiber.done) continue;
+      if (fiber.done || (fiber.at_barrier && is_barrier_closed)) continue;
+      fiber.at_barrier = false;
       current = &fiber;
       enter(number);
       if (fiber.started) {
@@ -100,11 +105,17 @@ void RunFibers(uint32_t count, uint64_t* random, const std::function<void()>& bo
         Start(&fiber);
       }
       if (fiber.done) --running;
+      has_yielded |= !fiber.done && !fiber.at_barrier;
     }
   }
 }
 
-void AwaitFibers() { Switch(current->resume, scheduler); }
+void AwaitFibers() {
+  current->at_barrier = true;
+  YieldFiber();
+}
+
+void YieldFiber() { Switch(current->resume, scheduler); }
 
 void DropFibers() {
   for (Fiber& fiber : fibers) fiber.started = false;

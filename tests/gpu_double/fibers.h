@@ -38,6 +38,8 @@ void RunFibers(uint32_t count, uint64_t* random, const std::function<void()>& bo
 
 // For the running fiber: returns when all fibers have come to a barrier or have ended.
 void AwaitFibers();
+// The same, but it returns once the fibers that are not at a barrier have had their turn.
+void YieldFiber();
 
 // After RunFibers was left by a jump.
 void DropFibers();

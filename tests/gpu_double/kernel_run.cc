@@ -3,9 +3,11 @@
 
 #include <algorithm>
 #include <cstdio>
+#include <numeric>
 
 #include "tests/gpu_double/address_space.h"
 #include "tests/gpu_double/calls.h"
+#include "tests/gpu_double/counts.h"
 #include "tests/gpu_double/fault_guard.h"
 #include "tests/gpu_double/report.h"
 
@@ -23,6 +25,12 @@ int running_gpu = 0;
 // What ended the kernel. No std::string, because the jump out of the kernel runs no destructors.
 CUresult problem = CUDA_SUCCESS;
 char problem_text[200];
+
+struct Warp {
+  uint32_t arrivals;
+  WarpValues meetings[2];  // a lane may come to the next one while others still read the last one
+};
+Warp warps[kFibersMax / kWarpLanes];
 
 uint64_t* Random() {
   static uint64_t state = static_cast<uint64_t>(NumberSetting("SEED", 1));
@@ -51,7 +59,27 @@ Window OpenWindow(uintptr_t address, size_t bytes, bool write) {
   }
   const uintptr_t begin = address - (access.address - access.range->begin);
   return {begin, begin + access.range->bytes, access.host - address,
-          (access.range->writers >> running_gpu & 1) != 0};
+          (access.range->writers >> running_gpu & 1) != 0,
+          access.range->IsHostMemory() ? &cuDoubleCounts()->bus_bytes : nullptr};
+}
+
+const WarpValues& MeetInWarp(uint32_t lanes, int32_t value) {
+  Warp& warp = warps[threadIdx.x / kWarpLanes];
+  const uint32_t meeting = warp.arrivals / kWarpLanes;
+  WarpValues& values = warp.meetings[meeting % 2];
+  values.of_lanes[threadIdx.x % kWarpLanes] = value;
+  if (++warp.arrivals % kWarpLanes == 0) {
+    values.sum =
+        static_cast<int32_t>(std::accumulate(values.of_lanes, std::end(values.of_lanes), 0U));
+    values.most = std::ranges::max(values.of_lanes);
+  }
+  YieldFiber();
+  if (lanes != UINT32_MAX || warp.arrivals / kWarpLanes == meeting) {
+    problem = CUDA_ERROR_ILLEGAL_INSTRUCTION;
+    std::snprintf(problem_text, sizeof problem_text, "meets only a part of its warp");
+    LeaveGuarded();
+  }
+  return values;
 }
 
 CUresult RunKernel(int gpu, const Grid& grid, const std::function<void()>& body) {
@@ -59,6 +87,7 @@ CUresult RunKernel(int gpu, const Grid& grid, const std::function<void()>& body)
   problem = CUDA_ERROR_ILLEGAL_ADDRESS;
   std::snprintf(problem_text, sizeof problem_text, "touches memory that is not mapped");
   std::fill(std::begin(windows), std::end(windows), Window{});
+  for (Warp& warp : warps) warp.arrivals = 0;
   if (RunGuarded([&] { RunBlocks(grid, body); })) return CUDA_SUCCESS;
   DropFibers();
   return Misuse(problem, "block " + std::to_string(blockIdx.x) + ", thread " +

@@ -24,6 +24,7 @@ struct Window {
   uintptr_t end = 0;
   uintptr_t distance = 0;  // to add to an address
   bool writable = false;
+  uint64_t* bus_bytes = nullptr;  // counts the accesses, if this is host memory
 };
 constexpr size_t kWindows = 256;  // by address / 4 KiB
 extern Window windows[kWindows];
@@ -41,8 +42,21 @@ inline T* Checked(T* pointer, bool write) {
       address % sizeof(T) != 0) {
     window = OpenWindow(address, sizeof(T), write);
   }
+  if (window.bus_bytes != nullptr) *window.bus_bytes += sizeof(T);
   return reinterpret_cast<T*>(address + window.distance);
 }
+
+constexpr uint32_t kWarpLanes = 32;
+
+struct WarpValues {
+  int32_t of_lanes[kWarpLanes];
+  int32_t sum;
+  int32_t most;
+};
+
+// What the lanes of this thread's warp have passed, until the thread's next call. Ends the kernel
+// unless the mask `lanes` names all of them, and all of them come.
+const WarpValues& MeetInWarp(uint32_t lanes, int32_t value);
 
 struct Grid {
   uint32_t blocks = 0;

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks what the compiler says about the kernels for GPUs: no kernel keeps registers in memory
-# (spills), and those that move weights do so 16 bytes at a time.
+# (spills) or has a stack frame, and those that move weights do so 16 bytes at a time.
 #
 # Usage: kernels.sh ROOT NVCC
 set -euo pipefail
@@ -20,6 +20,8 @@ kernels=$(grep -c "entry function" "$work/report")
 grep -q " 0 bytes spill stores, 0 bytes spill loads" "$work/report" || complain "there is no report on spills"
 ! grep "spill" "$work/report" | grep -qv " 0 bytes spill stores, 0 bytes spill loads" ||
   complain "a kernel spills registers"
+# The driver allocates stacks at the launch, when the trainer may have filled the GPU.
+[ "$(grep -c " 0 bytes stack frame" "$work/report")" -eq "$kernels" ] || complain "a kernel has a stack frame"
 
 # The vector loads and stores in the assembly of each kernel.
 for kernel in publish_fp32 publish_bf16 publish_int8 mix_fp32 mix_bf16 mix_int8 find_non_finite; do

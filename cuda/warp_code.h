@@ -1,0 +1,138 @@
+// One block of proto/update_code.h in the registers of a warp. Device code for kernels.cu.
+//
+// Lane j has the values j, j + 32, j + 64 and j + 96. So a warp reads and writes adjacent
+// addresses, and each byte of the code belongs to one lane.
+#pragma once
+
+#include "cuda/device_language.h"
+#include "proto/update_code.h"
+
+namespace weightmesh::update_code {
+
+constexpr uint32_t kLanes = 32;
+constexpr uint32_t kAllLanes = 0xffffffff;
+constexpr uint32_t kOfLane = kBlock / kLanes;
+
+using LaneValues = float[kOfLane];
+
+// The place in the block of this lane's value or byte k.
+__device__ __forceinline__ uint32_t InBlock(uint32_t k) {
+  return threadIdx.x % kLanes + k * kLanes;
+}
+
+// All lanes must call these two, and all get the result.
+#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ < 800
+__device__ __forceinline__ int32_t WarpSum(int32_t value) {
+  for (int bit = kLanes / 2; bit > 0; bit /= 2) value += __shfl_xor_sync(kAllLanes, value, bit);
+  return value;
+}
+__device__ __forceinline__ int32_t WarpMost(int32_t value) {
+  for (int bit = kLanes / 2; bit > 0; bit /= 2)
+    value = Most(value, __shfl_xor_sync(kAllLanes, value, bit));
+  return value;
+}
+#else
+__device__ __forceinline__ int32_t WarpSum(int32_t value) {
+  return __reduce_add_sync(kAllLanes, value);
+}
+__device__ __forceinline__ int32_t WarpMost(int32_t value) {
+  return __reduce_max_sync(kAllLanes, value);
+}
+#endif
+
+// Of the block that begins with value `first`, in the code of its piece.
+__device__ __forceinline__ size_t BlockOffset(uint32_t first, uint32_t bits) {
+  return sizeof(Header) + size_t{first / kBlock} * BlockBytes(bits);
+}
+
+// The values from `count` on become 0.
+__device__ __forceinline__ void LoadInWarp(const float* from, uint32_t count, LaneValues& values) {
+#pragma unroll
+  for (uint32_t k = 0; k < kOfLane; ++k)
+    values[k] = InBlock(k) < count ? __ldcs(from + InBlock(k)) : 0;
+}
+__device__ __forceinline__ void StoreInWarp(const LaneValues& values, uint32_t count, float* to) {
+#pragma unroll
+  for (uint32_t k = 0; k < kOfLane; ++k) {
+    if (InBlock(k) < count) __stcs(to + InBlock(k), values[k]);
+  }
+}
+
+template <uint32_t kBits>
+__device__ __forceinline__ void PackInWarp(const LaneValues& values, const Sizes& sizes,
+                                           uint32_t count, uint8_t* block) {
+  constexpr uint32_t kBytes = kBits * kOfLane / 8;
+  uint8_t scale[2];
+  const Levels levels = WriteScale<kBits>(sizes, count, scale);
+  if (InBlock(0) < 2) __stcs(block + InBlock(0), InBlock(0) == 0 ? scale[0] : scale[1]);
+  int32_t bytes[kBytes] = {};
+#pragma unroll
+  for (uint32_t k = 0; k < kOfLane; ++k) {
+    const int32_t level = (static_cast<int32_t>(values[k] * levels.factor) + levels.shift) >> 9;
+    const int32_t code = Least(Most(level, levels.lowest), (1 << kBits) - 1);
+    bytes[k % kBytes] |= (Fp32Bits(values[k]) == kPruned ? 0 : code) << (k / kBytes * kBits);
+  }
+#pragma unroll
+  for (uint32_t k = 0; k < kBytes; ++k)
+    __stcs(block + 2 + InBlock(k), static_cast<uint8_t>(bytes[k]));
+}
+
+// As EncodeBlock. All lanes must call it.
+__device__ __forceinline__ Magnitudes EncodeInWarp(const LaneValues& values, uint32_t count,
+                                                   uint32_t bits, uint8_t* block) {
+  int32_t top = 0;
+#pragma unroll
+  for (const float value : values)
+    top = Most(top, static_cast<int32_t>(Fp32Bits(value) & kMagnitude));
+  top = WarpMost(top);
+  if (bits == 32) StoreInWarp(values, count, reinterpret_cast<float*>(block));
+  if (top > kLargest) return {top, 0};
+  // The sum of the sizes stays below this, so the bits above it can count the zeros.
+  constexpr int32_t kZero = 1 << 20;
+  const float factor = SizeFactor(top);
+  int32_t sum = 0;
+  int32_t squares = 0;
+#pragma unroll
+  for (const float value : values) {
+    const uint32_t magnitude = Fp32Bits(value) & kMagnitude;
+    const auto size = static_cast<int32_t>(Fp32FromBits(magnitude) * factor);
+    sum += magnitude == 0 ? kZero : size;
+    squares += size * size;
+  }
+  sum = WarpSum(sum);
+  const bool has_zeros = static_cast<uint32_t>(sum / kZero) > kBlock - count;
+  const Sizes sizes = {top, sum % kZero, WarpSum(squares), has_zeros};
+  if (bits == 2) PackInWarp<2>(values, sizes, count, block);
+  if (bits == 4) PackInWarp<4>(values, sizes, count, block);
+  if (bits == 8) PackInWarp<8>(values, sizes, count, block);
+  return MagnitudesOf(sizes);
+}
+
+template <uint32_t kBits>
+__device__ __forceinline__ void UnpackInWarp(const uint8_t* block, LaneValues& values) {
+  constexpr uint32_t kBytes = kBits * kOfLane / 8;
+  const uint8_t scale[] = {__ldcs(block), __ldcs(block + 1)};
+  int32_t bytes[kBytes];
+#pragma unroll
+  for (uint32_t k = 0; k < kBytes; ++k) bytes[k] = __ldcs(block + 2 + InBlock(k));
+  const float middle = static_cast<float>(1 << (kBits - 1)) - (IsSparse(scale) ? 0 : 0.5F);
+#pragma unroll
+  for (uint32_t k = 0; k < kOfLane; ++k) {
+    const int32_t code = bytes[k % kBytes] >> (k / kBytes * kBits) & ((1 << kBits) - 1);
+    const float value = __fmul_rn(static_cast<float>(code) - middle, ScaleOf(scale));
+    values[k] = IsSparse(scale) && code == 0 ? Fp32FromBits(kPruned) : value;
+  }
+}
+
+// As DecodeBlock.
+__device__ __forceinline__ void DecodeInWarp(const uint8_t* piece, uint32_t first, uint32_t count,
+                                             LaneValues& values) {
+  const uint32_t bits = __ldcs(piece);
+  const uint8_t* const block = piece + BlockOffset(first, bits);
+  if (bits == 2) return UnpackInWarp<2>(block, values);
+  if (bits == 4) return UnpackInWarp<4>(block, values);
+  if (bits == 8) return UnpackInWarp<8>(block, values);
+  LoadInWarp(reinterpret_cast<const float*>(block), bits == 32 ? count : 0, values);
+}
+
+}  // namespace weightmesh::update_code
