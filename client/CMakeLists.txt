@@ -105,6 +105,7 @@ add_library(weightmesh_client_objects OBJECT
 target_link_libraries(weightmesh_client_objects PUBLIC weightmesh_contracts Threads::Threads)
 if(WEIGHTMESH_HAS_CUDA)
   target_sources(weightmesh_client_objects PRIVATE
+    src/gpu/coder_trial.cc
     src/gpu/gpu.cc
     src/gpu/gpu_coder.cc
     src/gpu/gpu_mapper.cc

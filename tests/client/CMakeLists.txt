@@ -50,6 +50,8 @@ weightmesh_tests(client_calls_staged OBJECTS_OF client_calls
   ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_LOCKED=2048 GTEST_FILTER=-AttachTest.LeavesNoDescriptorToAnExecOrAfterDetach)
 
 weightmesh_tests(client_gpu_coder CI gpu_coder LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU)
+weightmesh_tests(client_gpu_coder_limits CI gpu_coder_limits
+  LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU_DOUBLE)
 weightmesh_tests(client_gpu_trainer CI gpu_trainer LIBRARIES ${with_daemon} weightmesh_cuda_driver GPU)
 weightmesh_tests(client_gpu_faults CI gpu_faults LIBRARIES ${with_daemon} weightmesh_cuda_driver GPU_DOUBLE
   ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_DEVICES=2)

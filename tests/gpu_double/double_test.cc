@@ -10,27 +10,13 @@
 #include "tests/gpu_double/driver_function.h"
 #include "tests/gpu_double/fibers.h"
 #include "tests/gpu_double/gpu.h"
+#include "tests/gpu_double/setting.h"
 #include "tests/gpu_double/stream_capture.h"
 
 namespace weightmesh {
 namespace {
 
 CUdeviceptr AddressOf(const void* pointer) { return reinterpret_cast<CUdeviceptr>(pointer); }
-
-// Sets a variable while it lives.
-class Setting {
- public:
-  Setting(const char* name, const char* value)
-      : name_("WEIGHTMESH_GPU_DOUBLE_" + std::string(name)) {
-    ::setenv(name_.c_str(), value, 1);
-  }
-  ~Setting() { ::unsetenv(name_.c_str()); }
-  Setting(const Setting&) = delete;
-  Setting& operator=(const Setting&) = delete;
-
- private:
-  const std::string name_;
-};
 
 // These read settings that a process reads once, so each has a child process. GoogleTest runs
 // suites of this name first, when this process has not opened the driver.

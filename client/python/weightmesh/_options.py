@@ -2,10 +2,14 @@
 from __future__ import annotations
 
 import ctypes
+import logging
 
+from ._model.weights import Weights
 from ._native import library as _library
 from ._state.packing import PARTS
 from . import _names, _unlaunched
+
+_log = logging.getLogger("weightmesh")
 
 # Options that have names here and numbers in weightmesh.h.
 _NUMBERS = {
@@ -13,6 +17,7 @@ _NUMBERS = {
     "wire": {name: number for number, name in _library.WIRES.items()},
     "schedule": {"hash_cycle": 1, "derangement": 2, "exponential": 3},
     "snapshot_memory": {"host": 1, "cuda": 2},
+    "global_memory": {"host": 1, "cuda": 2},
 }
 _TEXTS = {"socket_path", "run_id", "replica_name"}
 _FIELDS = dict(_library.Options._fields_)
@@ -54,6 +59,20 @@ def make_options(given: dict, memory: int, waiting) -> _library.Options:
     if "replicas_min" not in given:
         options.replicas_min = _names.replicas_min()
     return options
+
+
+def place_global_model(options: _library.Options, weights: Weights) -> None:
+    """Logs where a GPU reads the global model. Host copies have a warning, and need none on a GPU."""
+    if weights.has_host_copies:
+        options.global_memory = 0
+    elif options.has_global_model and options.memory == _library.CUDA and weights.ranks.rank == 0:
+        if options.global_memory == _library.CUDA:
+            _log.info("the global model has a copy on the GPU, which takes 4 bytes per parameter")
+        else:
+            _log.info(
+                'the global model is in host memory. global_memory="cuda" spares the bus, '
+                "and takes 4 bytes per parameter on the GPU"
+            )
 
 
 def _check_number(name, value, kind):

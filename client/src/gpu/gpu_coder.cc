@@ -1,8 +1,8 @@
 // GpuCoder: launches the kernels of cuda/update_kernels.h on the trainer's stream.
 //
-// It keeps a copy of g on the GPU, so that only codes cross the bus. A *batch* of passes is one
-// copy to the GPU, two kernels, one copy back, and one wait. Where the GPU has too little room for
-// g, the values of each pass travel with it.
+// A *batch* of passes is one copy to the GPU, two kernels, one copy back, and one wait. The kernels
+// read g in locked host memory, or in a copy on the GPU that follows by the steps. Values of g that
+// are in neither place travel with the batch.
 #include "client/src/gpu/gpu_coder.h"
 
 #include <algorithm>
@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "client/src/gpu/gpu_memory.h"
+#include "client/src/gpu/locked_values.h"
 #include "client/src/gpu/queued_work.h"
 
 namespace weightmesh::client {
@@ -22,8 +23,17 @@ using update_code::Measure;
 
 constexpr size_t kBatchBytesMax = 64 << 20;
 constexpr size_t kBatchAlignment = 16;
-// g may take this share of the memory that is free after the trainer's first step.
-constexpr size_t kFreeMemoryShare = 2;
+// What a pass takes beside its codes and g: its rows in the tables, and all gaps for alignment.
+constexpr size_t kPassExtraBytes = 512;
+
+// A batch holds the largest pass. Beyond that it takes less of the GPU than a gossip run with 10
+// fragments does, so that a trainer that fits with those also fits with a global model.
+size_t BatchBytes(size_t parameters) {
+  const size_t piece = update_code::PieceBytes(
+      32, std::clamp<size_t>(parameters, update_code::kBlock, update_code::kPieceMax));
+  const size_t pass = (update_code::kStepsAtOnce + 2) * piece + kPassExtraBytes;
+  return AlignUp(std::clamp(parameters * 3 / 8, pass + (1 << 16), kBatchBytesMax), kBatchAlignment);
+}
 
 size_t CodeBytes(const uint8_t* code, const update_code::Tile& tile) {
   return code != nullptr ? update_code::PieceBytes(code[0], tile.count) : 0;
@@ -33,10 +43,7 @@ class GpuCoder : public Coder {
  public:
   GpuCoder(const Gpu* gpu, std::span<const float> global) : gpu_(gpu), global_(global) {}
 
-  Status Prepare() {
-    const Status status = host_.Allocate(capacity_);
-    return status.ok() ? device_.Allocate(capacity_) : status;
-  }
+  Status Prepare(weightmesh_memory memory, std::string* warning);
   Status Run(const Weights& weights, std::span<const ApplyPass> applies,
              std::span<const EncodePass> encodes, std::span<Measure> measures) override;
   void Invalidate(std::span<const float> global) override {
@@ -52,11 +59,19 @@ class GpuCoder : public Coder {
     float* to;
   };
 
-  void PlaceGlobal();
-  bool HasRoom() const {
+  bool HasRoom(const ApplyPass& pass) const {
+    size_t bytes = CodeBytes(pass.own, pass.tile);
+    for (const uint8_t* step : pass.steps) bytes += CodeBytes(step, pass.tile);
+    return HasRoom(pass.tile, bytes);
+  }
+  bool HasRoom(const EncodePass& pass) const {
+    return HasRoom(pass.tile, CodeBytes(pass.code, pass.tile));
+  }
+  bool HasRoom(const update_code::Tile& tile, size_t code_bytes) const {
+    const size_t pass = code_bytes + tile.count * sizeof(float) + kPassExtraBytes;
     const size_t tables = applies_.size() * sizeof(ApplyPass) +
                           encodes_.size() * (sizeof(EncodePass) + sizeof(Measure));
-    return sent_ + fetched_ + tables + pass_bytes_max_ <= capacity_;
+    return sent_ + fetched_ + tables + pass <= capacity_;
   }
   // The batch has what goes to the GPU at its front, and what comes back at its end.
   template <typename Value>
@@ -73,15 +88,12 @@ class GpuCoder : public Coder {
 
   const Gpu* const gpu_;
   const std::span<const float> global_;
-  const size_t pass_bytes_max_ =
-      (update_code::kStepsAtOnce + 2) *
-      (sizeof(float) * std::min<size_t>(global_.size(), update_code::kPieceMax) + 512);
-  const size_t capacity_ = AlignUp(
-      pass_bytes_max_ + std::min(2 * global_.size() + (1 << 16), kBatchBytesMax), kBatchAlignment);
+  const size_t capacity_ = BatchBytes(global_.size());
   PinnedArray<uint8_t> host_{gpu_};
   GpuArray<uint8_t> device_{gpu_};
+  // Only one of these two is in use.
+  LockedValues host_global_{gpu_};
   GpuArray<float> device_global_{gpu_};
-  bool is_placed_ = false;
   // The pieces of g that the GPU has, as far as x has had their steps.
   std::set<const float*> valid_;
 
@@ -93,13 +105,21 @@ class GpuCoder : public Coder {
   size_t fetched_ = 0;
 };
 
-void GpuCoder::PlaceGlobal() {
-  size_t free = 0;
-  size_t total = 0;
-  if (std::exchange(is_placed_, true) || gpu_->driver().MemGetInfo(&free, &total) != CUDA_SUCCESS)
-    return;
-  if (global_.size_bytes() <= free / kFreeMemoryShare)
-    (void)device_global_.Allocate(global_.size());
+Status GpuCoder::Prepare(weightmesh_memory memory, std::string* warning) {
+  Status status = host_.Allocate(capacity_);
+  if (status.ok()) status = device_.Allocate(capacity_);
+  if (!status.ok()) return status;
+  if (memory == WEIGHTMESH_CUDA) {
+    status = device_global_.Allocate(global_.size());
+    if (!status.ok()) status.message += ", or leave global_memory at its default, the host";
+  } else if (const CUresult result = host_global_.Lock(global_); result != CUDA_SUCCESS) {
+    *warning = "the CUDA driver cannot lock the global model's " +
+               std::to_string(global_.size_bytes()) + " bytes of host memory (" +
+               gpu_->driver().Describe(result) +
+               "), so each exchange copies them twice, which is slower. If the GPU has room for "
+               "them, set global_memory to \"cuda\"";
+  }
+  return status;
 }
 
 template <typename Value>
@@ -113,7 +133,7 @@ Value* GpuCoder::Send(const Value* values, size_t count) {
 
 float* GpuCoder::ReachGlobal(const float* values, size_t count) {
   if (values == nullptr) return nullptr;
-  PlaceGlobal();
+  if (float* const in_place = host_global_.Reach(values, count)) return in_place;
   if (device_global_.get() == nullptr) return Send(values, count);
   float* const copy = device_global_.get() + (values - global_.data());
   if (valid_.insert(values).second) renewals_.push_back({Send(values, count), count, copy});
@@ -137,8 +157,10 @@ Status GpuCoder::Run(const Weights& weights, std::span<const ApplyPass> applies,
     applies_.clear();
     encodes_.clear();
     sent_ = fetched_ = 0;
-    for (; !applies.empty() && HasRoom(); applies = applies.subspan(1)) Add(applies.front());
-    while (encodes_.size() < encodes.size() && HasRoom()) {
+    for (; !applies.empty() && HasRoom(applies.front()); applies = applies.subspan(1))
+      Add(applies.front());
+    while (applies.empty() && encodes_.size() < encodes.size() &&
+           HasRoom(encodes[encodes_.size()])) {
       EncodePass pass = encodes[encodes_.size()];
       pass.global = ReachGlobal(pass.global, pass.tile.count);
       pass.code = RoomToFetch(CodeBytes(pass.code, pass.tile));
@@ -169,9 +191,10 @@ Status GpuCoder::Run(const Weights& weights, std::span<const ApplyPass> applies,
 
 }  // namespace
 
-Status MakeGpuCoder(const Gpu* gpu, std::span<const float> global, std::unique_ptr<Coder>* coder) {
+Status MakeGpuCoder(const Gpu* gpu, std::span<const float> global, weightmesh_memory memory,
+                    std::unique_ptr<Coder>* coder, std::string* warning) {
   auto made = std::make_unique<GpuCoder>(gpu, global);
-  if (Status status = made->Prepare(); !status.ok()) return status;
+  if (Status status = made->Prepare(memory, warning); !status.ok()) return status;
   *coder = std::move(made);
   return {};
 }

@@ -3,13 +3,17 @@
 
 #include <memory>
 #include <span>
+#include <string>
 
 #include "client/src/gpu/gpu.h"
 #include "client/src/weights/coder.h"
 
 namespace weightmesh::client {
 
-// `gpu` and `global` must outlive the coder.
-Status MakeGpuCoder(const Gpu* gpu, std::span<const float> global, std::unique_ptr<Coder>* coder);
+// `gpu` and `global` must outlive the coder, which takes all its memory now. `memory` is
+// weightmesh_options.global_memory. RESOURCES if the GPU has too little. Sets `warning` if the
+// driver cannot lock `global`.
+Status MakeGpuCoder(const Gpu* gpu, std::span<const float> global, weightmesh_memory memory,
+                    std::unique_ptr<Coder>* coder, std::string* warning);
 
 }  // namespace weightmesh::client

@@ -8,8 +8,8 @@
 
 #include <algorithm>
 
+#include "client/src/gpu/coder_trial.h"
 #include "client/src/gpu/gpu.h"
-#include "client/src/gpu/gpu_coder.h"
 #include "client/src/gpu/gpu_memory.h"
 #include "client/src/gpu/gpu_streamer.h"
 #include "client/src/gpu/gpu_tables.h"
@@ -24,8 +24,9 @@ constexpr uint64_t kStagedWindows = 16;
 
 class GpuProcessor : public Processor {
  public:
-  GpuProcessor(std::unique_ptr<Gpu> gpu, attach::SnapshotMemory snapshots, const ModelLayout* model)
-      : gpu_(std::move(gpu)), model_(model) {
+  GpuProcessor(std::unique_ptr<Gpu> gpu, attach::SnapshotMemory snapshots, const ModelLayout* model,
+               weightmesh_memory global_memory)
+      : gpu_(std::move(gpu)), model_(model), global_memory_(global_memory) {
     if (snapshots == attach::SnapshotMemory::kCuda) {
       mapper_ = std::make_unique<SharedGpuMapper>(gpu_.get());
     } else {
@@ -33,7 +34,10 @@ class GpuProcessor : public Processor {
     }
   }
   GpuProcessor(const GpuProcessor& first, const ModelLayout* model)
-      : gpu_(first.gpu_), model_(model), mapper_(first.mapper_) {}
+      : gpu_(first.gpu_),
+        model_(model),
+        global_memory_(first.global_memory_),
+        mapper_(first.mapper_) {}
   ~GpuProcessor() override {
     if (own_stream_ == nullptr) return;
     const Gpu::Current current(*gpu_);
@@ -45,12 +49,14 @@ class GpuProcessor : public Processor {
 
   SnapshotMapper* mapper() override { return mapper_.get(); }
   std::string gpu_uuid() const override { return gpu_->uuid(); }
-  std::string TakeWarning() override { return mapper_->TakeWarning(); }
+  std::string TakeWarning() override {
+    return coder_warning_.empty() ? mapper_->TakeWarning() : std::exchange(coder_warning_, "");
+  }
   Status ForLayout(const ModelLayout* model, std::unique_ptr<Processor>* other) override;
   Status MakeStreamer(const FragmentedModel* model, std::unique_ptr<Streamer>* streamer) override;
   Status MakeCoder(std::span<const float> global, std::unique_ptr<Coder>* coder) override {
     mapper_->CancelStaging();
-    return MakeGpuCoder(gpu_.get(), global, coder);
+    return MakeTriedCoder(gpu_.get(), own_stream_, global, global_memory_, coder, &coder_warning_);
   }
   Status Copy(const Weights& weights, const float* from, size_t count, float* to) override;
   Status Check(const Weights& weights) override;
@@ -95,6 +101,8 @@ class GpuProcessor : public Processor {
 
   const std::shared_ptr<Gpu> gpu_;
   const ModelLayout* const model_;
+  const weightmesh_memory global_memory_;
+  std::string coder_warning_;
   std::shared_ptr<GpuMapper> mapper_;
   CUstream own_stream_ = nullptr;  // for work that does not touch the weights
   std::vector<SegmentWindow> whole_window_;
@@ -362,10 +370,11 @@ Status GpuProcessor::FindNonFinite(const Weights& weights, std::span<uint8_t> fo
 }  // namespace
 
 Status MakeGpuProcessor(const Weights& weights, attach::SnapshotMemory snapshots,
-                        const ModelLayout* model, std::unique_ptr<Processor>* processor) {
+                        const ModelLayout* model, std::unique_ptr<Processor>* processor,
+                        weightmesh_memory global_memory) {
   std::unique_ptr<Gpu> gpu;
   if (Status status = Gpu::Open(weights.data[0], &gpu); !status.ok()) return status;
-  auto made = std::make_unique<GpuProcessor>(std::move(gpu), snapshots, model);
+  auto made = std::make_unique<GpuProcessor>(std::move(gpu), snapshots, model, global_memory);
   Status status = made->Prepare();
   *processor = std::move(made);
   return status;

@@ -14,6 +14,7 @@ namespace weightmesh::client {
 // has no kernels, if there is no driver, or if the weights are not on one GPU; RESOURCES if the GPU
 // has too little memory.
 Status MakeGpuProcessor(const Weights& weights, attach::SnapshotMemory snapshots,
-                        const ModelLayout* model, std::unique_ptr<Processor>* processor);
+                        const ModelLayout* model, std::unique_ptr<Processor>* processor,
+                        weightmesh_memory global_memory = WEIGHTMESH_HOST);
 
 }  // namespace weightmesh::client

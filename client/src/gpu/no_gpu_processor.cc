@@ -4,7 +4,7 @@
 namespace weightmesh::client {
 
 Status MakeGpuProcessor(const Weights&, attach::SnapshotMemory, const ModelLayout*,
-                        std::unique_ptr<Processor>*) {
+                        std::unique_ptr<Processor>*, weightmesh_memory) {
   return Refused(
       "options.memory is WEIGHTMESH_CUDA, and this libweightmesh was built without the CUDA "
       "Toolkit: install a library that was built with it");

@@ -127,6 +127,15 @@ Status PlanGlobalModel(const weightmesh_options& options, AttachPlan* plan) {
   plan->requires_daemon = options.requires_daemon != 0;
   if (options.bandwidth_mbit != 0 && !(options.bandwidth_mbit > 0 && plan->has_global_model))
     return Invalid("bandwidth_mbit must be positive, and needs local_steps=\"auto\"");
+  if (options.global_memory > WEIGHTMESH_CUDA) {
+    return Invalid("options.global_memory is " + std::to_string(options.global_memory) +
+                   ": give WEIGHTMESH_HOST or WEIGHTMESH_CUDA");
+  }
+  if (options.global_memory == WEIGHTMESH_CUDA) {
+    if (!plan->has_global_model || options.memory != WEIGHTMESH_CUDA)
+      return Invalid(R"(global_memory="cuda" needs local_steps="auto", and weights on a GPU)");
+    plan->global_memory = WEIGHTMESH_CUDA;
+  }
   if (!plan->has_global_model) return {};
   plan->request.wire = WireFormat::kFp32;
   plan->request.slots = control_page::kSlotsMax;  // they are empty, and a slow reader holds some

@@ -14,7 +14,8 @@ namespace {
 Status MakeProcessor(const AttachPlan& plan, const Weights& weights, const ModelLayout* model,
                      std::unique_ptr<Processor>* processor) {
   if (plan.memory == WEIGHTMESH_CUDA)
-    return MakeGpuProcessor(weights, plan.request.snapshot_memory, model, processor);
+    return MakeGpuProcessor(weights, plan.request.snapshot_memory, model, processor,
+                            plan.global_memory);
   try {
     *processor = std::make_unique<HostProcessor>(model, plan.mix_threads);
   } catch (const std::system_error& error) {

@@ -20,13 +20,20 @@ import torch
 sys.path[:0] = [str(Path(__file__).parents[2] / name) for name in ("python", "bench/links")]
 
 import gpus  # noqa: E402
-from meshes import SECONDS_MAX, MeshTest  # noqa: E402
+from meshes import SECONDS_MAX, MeshTest, in_threads  # noqa: E402
 from rows import Row  # noqa: E402
 
 FIRST_STEPS, STEPS = (6, 6)  # the first ones bring the global model to the GPU, and are not counted
 RUN_STEPS = 80  # so short a run has 2 local steps, however slow the kernels of the double are
-WAITS_MAX, BYTES_MAX = 6, 1.5
-TYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}
+STEP_SECONDS = 10
+WAITS_MAX = 6
+# By global_memory. From the host, each exchange reads the global model's 4 bytes once.
+BYTES_MAX = {"cuda": 1.5, "host": 3.5}
+CASES = {
+    "fp32": (torch.float32, "cuda"),
+    "bf16": (torch.bfloat16, "cuda"),
+    "host": (torch.float32, "host"),
+}
 
 
 def gpt2(width: int, dtype: torch.dtype, device: str) -> torch.nn.Module:
@@ -54,23 +61,30 @@ def rows(name: str, width: int) -> Iterator[Row]:
         for value in model:
             value.grad = torch.rand_like(value)
         for _ in mesh.until(FIRST_STEPS + STEPS, total=RUN_STEPS):
-            began = time.monotonic()
             optimizer.step()
             loss = model[-1].sum()
             together.wait()
             await_exchanges(mesh)
             together.wait()
-            replicas.clock.seconds += time.monotonic() - began
+            # A slower replica would take two rounds in a step, and the barrier would block it.
+            replicas.clock.seconds += STEP_SECONDS
             with gpus.AllWork() as counted:
                 mesh.step(loss)
             counts.append(counted)
         return counts[FIRST_STEPS:], mesh._replica.look()
 
-    models = [gpt2(width, TYPES[name], device) for device in ("cuda", "cpu")]
+    dtype, memory = CASES[name]
+    models = [gpt2(width, dtype, device) for device in ("cuda", "cpu")]
     parameters = sum(value.numel() for value in models[0].parameters())
+
+    def train(k: int) -> tuple[list[Any], Any]:
+        options = {"local_steps": "auto", "start_step": 0, "global_memory": (memory, None)[k]}
+        with replicas.mesh(models[k], f"r{k}", replicas_min=2, **options) as mesh:
+            return work(mesh, models[k])
+
     try:
         replicas.setUp()
-        counts, totals = replicas.train(models, work, local_steps="auto", start_step=0)[0]
+        counts, totals = in_threads(train, 0, 1)[0]
     finally:
         replicas.doCleanups()
     waits = [each.waits for each in counts]
@@ -83,7 +97,7 @@ def rows(name: str, width: int) -> Iterator[Row]:
     detail = f"{parameters:,} parameters, {totals.local_steps} local steps, {totals.bits} bits"
     crossed = sum(each.bus_bytes for each in counts) / STEPS / parameters
     what = "over the bus, for a parameter and step"
-    yield Row(f"global-bus-{name}", what, crossed, "less", BYTES_MAX, detail, unit="bytes")
+    yield Row(f"global-bus-{name}", what, crossed, "less", BYTES_MAX[memory], detail, unit="bytes")
 
 
 def main() -> None:
@@ -94,7 +108,7 @@ def main() -> None:
     parser.add_argument("--check", action="store_true", help="fail if a row misses its bar")
     options = parser.parse_args()
     torch.set_num_threads(1)
-    names = [name for name in TYPES if options.only.endswith(name)] or TYPES
+    names = [name for name in CASES if options.only.endswith(name)] or CASES
     with open(options.json, "a") as file:
         for row in (row for name in names for row in rows(name, options.width)):
             if row.name.startswith(options.only):

@@ -66,6 +66,8 @@ TEST_F(AbiTest, WrongOptionsAreInvalidAndNamed) {
       {[](auto* o) { o->memory = 3; }, "options.memory is 3"},
       {[](auto* o) { o->snapshot_memory = 3; }, "options.snapshot_memory is 3"},
       {[](auto* o) { o->snapshot_memory = WEIGHTMESH_CUDA; }, "options.memory is not"},
+      {[](auto* o) { o->global_memory = 3; }, "options.global_memory is 3"},
+      {[](auto* o) { o->global_memory = WEIGHTMESH_CUDA; }, "and weights on a GPU"},
       {[](auto* o) { o->peers = 5; }, "options.peers is 5: give 1 to 4"},
       {[](auto* o) { o->staleness_rounds_max = 8; }, "options.mode is not WEIGHTMESH_ASYNC"},
       {[](auto* o) { o->mode = WEIGHTMESH_OVERLAP, o->staleness_rounds_max = 8; },

@@ -7,6 +7,7 @@
 
 #include "client/src/global/passes.h"
 #include "client/src/weights/host_coder.h"
+#include "tests/client/gpu/coder_twins.h"
 #include "tests/gpu_double/gpu.h"
 
 namespace weightmesh::client::global {
@@ -51,10 +52,26 @@ TEST(GpuCoder, GivesTheCodesAndWeightsOfTheCpu) {
   std::unique_ptr<Gpu> gpu;
   std::unique_ptr<Coder> coder;
   ASSERT_TRUE(Gpu::Open(on_gpu.data(), &gpu).ok());
-  ASSERT_TRUE(MakeGpuCoder(gpu.get(), of_gpu.values(), &coder).ok());
+  std::string warning;
+  ASSERT_TRUE(MakeGpuCoder(gpu.get(), of_gpu.values(), WEIGHTMESH_CUDA, &coder, &warning).ok());
   EXPECT_TRUE(ExchangeAlone(&of_cpu, &host, {&data[0]}) ==
               ExchangeAlone(&of_gpu, coder.get(), {&data[1], device.stream()}));
   EXPECT_TRUE(on_gpu.Read() == x);
+}
+
+TEST(GpuCoder, GivesTheBitsOfTheCpuForRandomPasses) {
+  std::vector<CoderTwins::Shape> shapes = {{256, 256}};
+  for (const uint32_t columns : {1, 8, 31, 32, 33, 127, 128, 129, 300}) {
+    for (uint32_t rows = 1; rows <= 7; ++rows) shapes.push_back({rows, columns});
+  }
+  for (const weightmesh_memory memory : {WEIGHTMESH_HOST, WEIGHTMESH_CUDA}) {
+    CoderTwins twins(shapes);
+    ASSERT_TRUE(twins.MakeCoder(memory).ok());
+    ASSERT_EQ(twins.warning(), "");
+    for (int exchange = 0; exchange < 4; ++exchange) twins.ExpectEqualExchange();
+    for (const float value : {NAN, INFINITY, -INFINITY})
+      EXPECT_GT(twins.MeasureWith(value).largest, update_code::kLargest);
+  }
 }
 
 }  // namespace

@@ -4,6 +4,7 @@ CMakeLists.txt gives this test two GPUs of the driver's double, or the real ones
 """
 
 import math
+import os
 import unittest
 from unittest import mock
 
@@ -96,6 +97,35 @@ class Costs(MeshTest):
             mesh.step()
             outer.step(mesh._weights.averaged())
             self.assertLess(torch.cuda.max_memory_allocated() - before, model[0].nbytes)
+
+
+class GlobalModel(MeshTest):
+    def lines_of_training(self, **options):
+        def work(mesh, model):
+            model.learn(mesh, 6)
+            return mesh.consensus(), model.bits()
+
+        options.update(local_steps="auto", socket_path=self.start_daemon().socket)
+        with self.assertLogs("weightmesh", "INFO") as logs:
+            first, second = self.train([Model(["cuda"]) for _ in range(2)], work, **options)
+        self.assertTrue(first[0] and first == second and first[1] != Model(["cpu"]).bits())
+        return "\n".join(logs.output)
+
+    def test_a_line_says_where_it_is(self):
+        for memory, place in (None, "is in host memory"), ("cuda", "has a copy on the GPU"):
+            lines = self.lines_of_training(global_memory=memory)
+            self.assertIn(f"INFO:weightmesh:the global model {place}", lines)
+            self.assertNotRegex(lines, "WARNING.*global model")
+
+    def test_host_copies_keep_it_on_the_host(self):
+        self.addCleanup(devices._find_obstacle.cache_clear)
+        with gpus.old_driver():
+            self.assertNotIn("copy on the GPU", self.lines_of_training(global_memory="cuda"))
+
+    @unittest.skipUnless(gpus.IS_DOUBLE, "only the double can break a kernel")
+    def test_a_wrong_kernel_gives_a_warning_and_does_no_harm(self):
+        with mock.patch.dict(os.environ, WEIGHTMESH_GPU_DOUBLE_BROKEN="weightmesh_apply_steps"):
+            self.assertRegex(self.lines_of_training(), "WARNING.*other results than the CPU")
 
 
 class Kernels(MeshTest):

@@ -1,0 +1,113 @@
+// The CPU and the GPU exchange the same sample, with every kind of tile and of code.
+#include "client/src/gpu/coder_trial.h"
+
+#include <algorithm>
+#include <cmath>
+#include <vector>
+
+#include "client/src/gpu/copying_coder.h"
+
+namespace weightmesh::client {
+namespace {
+
+constexpr size_t kSampleValues = 4096;
+constexpr uint8_t kSampleBits[] = {2, 4, 8, 32};
+
+struct TrialSample {
+  TrialSample() {
+    for (size_t i = 0; i < kSampleValues; ++i) {
+      global[i] = std::sin(static_cast<float>(i));
+      weights[i] = i % 300 == 0 ? 0 : global[i] + std::sin(static_cast<float>(i * i)) / 16;
+    }
+  }
+
+  std::vector<float> global = std::vector<float>(kSampleValues);
+  std::vector<float> weights = std::vector<float>(kSampleValues);
+  std::vector<std::vector<uint8_t>> codes;
+  std::vector<update_code::Measure> measures;
+};
+
+// Encodes a tile with each number of bits, and applies these codes as steps.
+Status ExchangeTile(Coder* coder, const Weights& weights, const update_code::Tile& tile,
+                    float* global, TrialSample* sample) {
+  std::vector<update_code::EncodePass> encodes;
+  update_code::ApplyPass apply = {tile, global, 1, 0, {}, nullptr, -1, 1};
+  for (const uint8_t bits : kSampleBits) {
+    uint8_t* const code =
+        sample->codes.emplace_back(update_code::PieceBytes(bits, tile.count)).data();
+    code[0] = bits;
+    encodes.push_back({tile, tile.is_statistic != 0 ? nullptr : global, code, bits});
+    apply.steps[apply.step_count++] = code;
+  }
+  apply.own = apply.steps[0];
+  sample->measures.resize(sample->codes.size());
+  const auto measures = std::span(sample->measures).last(encodes.size());
+  if (Status status = coder->Run(weights, {}, encodes, measures); !status.ok()) return status;
+  for (const update_code::EncodePass& pass : encodes)
+    BestCodeKernels().add_step(pass.code, tile.count, tile.is_statistic != 0, global);
+  // Another exact update shows whether the coder's own g has followed.
+  return coder->Run(weights, {&apply, 1}, std::span(encodes).last(1), measures.last(1));
+}
+
+// `x` is where the coder reaches the sample's weights.
+Status ExchangeSample(Coder* coder, const Weights& weights, float* x, TrialSample* sample) {
+  // The matrix has gaps, more blocks than a kernel has warps, and its g in whole pages.
+  const update_code::Tile matrix = {x + 1501, 57, 50, 650, 0};
+  const update_code::Tile statistic = {x, 40, 40, 40, 1};
+  Status status = ExchangeTile(coder, weights, matrix, &sample->global[1501], sample);
+  if (status.ok()) status = ExchangeTile(coder, weights, statistic, sample->global.data(), sample);
+  if (!status.ok()) return status;
+  const update_code::ApplyPass replace = {{x + 100, 9, 8, 40, 0},        nullptr, 0, 1,
+                                          {sample->codes.back().data()}, nullptr, 0, 0};
+  return coder->Run(weights, {&replace, 1}, {}, {});
+}
+
+Status ExchangeOnGpu(const Gpu* gpu, CUstream stream, weightmesh_memory memory,
+                     TrialSample* sample) {
+  const auto copy = [&](const float* from, float* to) {
+    QueuedWork work(*gpu, stream);
+    work.Copy(from, kSampleValues, to);
+    return work.Wait("trying the kernels");
+  };
+  GpuArray<float> x(gpu);
+  std::unique_ptr<Coder> coder;
+  std::string unused_warning;
+  Status status = x.Allocate(kSampleValues);
+  if (status.ok()) status = MakeGpuCoder(gpu, sample->global, memory, &coder, &unused_warning);
+  if (status.ok()) status = copy(sample->weights.data(), x.get());
+  if (status.ok()) status = ExchangeSample(coder.get(), {.stream = stream}, x.get(), sample);
+  return status.ok() ? copy(x.get(), sample->weights.data()) : status;
+}
+
+template <typename Element>
+bool HaveSameBits(const std::vector<Element>& a, const std::vector<Element>& b) {
+  return std::ranges::equal(std::as_bytes(std::span(a)), std::as_bytes(std::span(b)));
+}
+
+}  // namespace
+
+Status MakeTriedCoder(const Gpu* gpu, CUstream stream, std::span<const float> global,
+                      weightmesh_memory memory, std::unique_ptr<Coder>* coder,
+                      std::string* warning) {
+  TrialSample expected;
+  TrialSample found = expected;
+  MixPool pool(1);
+  HostCoder cpu(&pool);
+  Status status = ExchangeSample(&cpu, {}, expected.weights.data(), &expected);
+  if (status.ok()) status = ExchangeOnGpu(gpu, stream, memory, &found);
+  if (!status.ok()) return status;
+  if (found.codes == expected.codes && HaveSameBits(found.weights, expected.weights) &&
+      HaveSameBits(found.measures, expected.measures)) {
+    return MakeGpuCoder(gpu, global, memory, coder, warning);
+  }
+  *warning =
+      "the GPU's kernels gave other results than the CPU for a sample. So the global model stays "
+      "in host memory, and the CPU works on copies of the weights, which is correct but slower. "
+      "Check the GPU with nvidia-smi -q; if it is healthy, report this with that output";
+  auto copying = std::make_unique<CopyingCoder>(gpu);
+  status = copying->Prepare();
+  *coder = std::move(copying);
+  return status;
+}
+
+}  // namespace weightmesh::client

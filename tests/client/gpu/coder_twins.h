@@ -1,0 +1,157 @@
+// CoderTwins: gives the same random passes to a coder for a GPU and to that of the CPU.
+#pragma once
+
+#include <gtest/gtest.h>
+
+#include <cmath>
+#include <random>
+
+#include "client/src/gpu/coder_trial.h"
+#include "client/src/weights/host_coder.h"
+#include "tests/gpu_double/gpu.h"
+
+namespace weightmesh::client {
+
+class CoderTwins {
+ public:
+  struct Shape {
+    uint32_t rows;
+    uint32_t columns;
+  };
+
+  // Each row has a gap behind it, and every fifth tile is a running statistic.
+  explicit CoderTwins(const std::vector<Shape>& shapes) {
+    for (const auto [rows, columns] : shapes) {
+      const uint32_t is_statistic = tiles_.size() % 5 == 4 ? 1 : 0;
+      tiles_.push_back(
+          {{nullptr, columns + 3, columns, rows * columns, is_statistic}, x_.size(), g_.size()});
+      const std::vector<float> x = RandomValues(rows * (columns + 3));
+      const std::vector<float> g = RandomValues(rows * columns);
+      x_.insert(x_.end(), x.begin(), x.end());
+      g_.insert(g_.end(), g.begin(), g.end());
+    }
+    on_gpu_ = std::make_unique<weightmesh::GpuArray<float>>(device_, x_);
+    EXPECT_TRUE(Gpu::Open(on_gpu_->data(), &gpu_).ok());
+  }
+
+  Status MakeCoder(weightmesh_memory memory) {
+    return MakeTriedCoder(gpu_.get(), device_.stream(), g_, memory, &coder_, &warning_);
+  }
+  const std::string& warning() const { return warning_; }
+
+  // One call applies steps to all tiles, and encodes them.
+  void ExpectEqualExchange() {
+    std::vector<update_code::ApplyPass> applies;
+    std::vector<update_code::EncodePass> encodes;
+    for (const Place& place : tiles_) {
+      applies.push_back(RandomApply(place));
+      const float* const global = place.tile.is_statistic != 0 ? nullptr : &g_[place.in_g];
+      encodes.push_back({place.tile, global, nullptr, RandomBits()});
+    }
+    MixPool pool(1);
+    HostCoder cpu(&pool);
+    const std::vector<Bytes> expected = Run(&cpu, x_.data(), applies, encodes);
+    const std::vector<Bytes> found = Run(coder_.get(), on_gpu_->data(), applies, encodes);
+    for (size_t k = 0; k < found.size(); ++k) ASSERT_TRUE(found[k] == expected[k]) << "tile " << k;
+    EXPECT_EQ(std::memcmp(on_gpu_->Read().data(), x_.data(), x_.size() * sizeof(float)), 0);
+  }
+
+  // What the GPU finds in the first tile after a step, if its first weight was `value`.
+  update_code::Measure MeasureWith(float value) {
+    x_[0] = value;
+    on_gpu_->Write(x_);
+    update_code::Tile tile = tiles_[0].tile;
+    tile.weights = on_gpu_->data();
+    Bytes code = EmptyCode(4, tile.count);
+    const update_code::ApplyPass apply = {tile, g_.data(), 0, 1, {code.data()}, nullptr, -1, 1};
+    const update_code::EncodePass encode = {tile, g_.data(), code.data(), 4};
+    update_code::Measure measure = {};
+    EXPECT_TRUE(
+        coder_->Run({.stream = device_.stream()}, {&apply, 1}, {&encode, 1}, {&measure, 1}).ok());
+    return measure;
+  }
+
+ private:
+  using Bytes = std::vector<uint8_t>;
+  struct Place {
+    update_code::Tile tile;
+    size_t in_x;
+    size_t in_g;
+  };
+
+  bool OneIn(uint32_t cases) { return dice_() % cases == 0; }
+  uint32_t RandomBits() { return std::array{0U, 2U, 2U, 4U, 8U, 32U}[dice_() % 6]; }
+
+  std::vector<float> RandomValues(uint32_t count) {
+    const float scale = std::array{1.0F, 1.0F, 1.0F, 0.01F, 0.0F, 1e-39F, 1e9F}[dice_() % 7];
+    const uint32_t zeros = OneIn(2) ? 4 : 1000;
+    std::vector<float> values(count);
+    for (float& value : values) {
+      const uint32_t number = dice_();
+      value = (static_cast<float>(number) * 0x1p-31F - 1) * (number % zeros == 0 ? 0 : scale);
+    }
+    return values;
+  }
+
+  static Bytes EmptyCode(uint32_t bits, uint32_t count) {
+    Bytes code(update_code::PieceBytes(bits, count));
+    code[0] = static_cast<uint8_t>(bits);
+    return code;
+  }
+
+  const uint8_t* RandomCode(uint32_t count) {
+    uint8_t* const code = codes_.emplace_back(EmptyCode(RandomBits(), count)).data();
+    EXPECT_TRUE(BestCodeKernels().encode(RandomValues(count).data(), count, code));
+    return code;
+  }
+
+  // Also adds the steps to g.
+  update_code::ApplyPass RandomApply(const Place& place) {
+    const update_code::Tile& tile = place.tile;
+    if (OneIn(8)) return {tile, nullptr, 0, 1, {RandomCode(tile.count)}, nullptr, 0, 0};
+    const float bound = OneIn(2) ? 0.75F : INFINITY;
+    const uint8_t* const own = OneIn(4) ? nullptr : RandomCode(tile.count);
+    update_code::ApplyPass pass = {tile, &g_[place.in_g], 1, 0, {}, own, -bound, bound};
+    pass.step_count = dice_() % (update_code::kStepsAtOnce + 1);
+    for (const uint8_t*& step : std::span(pass.steps, pass.step_count)) {
+      step = RandomCode(tile.count);
+      BestCodeKernels().add_step(step, tile.count, tile.is_statistic != 0, pass.global);
+    }
+    if (OneIn(4)) {
+      pass.global[0] += 1;
+      pass.moves_global = 0;
+    }
+    return pass;
+  }
+
+  // For each tile: its code, and then its measure.
+  std::vector<Bytes> Run(Coder* coder, float* x, std::span<update_code::ApplyPass> applies,
+                         std::span<update_code::EncodePass> encodes) {
+    std::vector<Bytes> results;
+    for (size_t k = 0; k < tiles_.size(); ++k) {
+      applies[k].tile.weights = encodes[k].tile.weights = x + tiles_[k].in_x;
+      encodes[k].code =
+          results.emplace_back(EmptyCode(encodes[k].bits, encodes[k].tile.count)).data();
+    }
+    std::vector<update_code::Measure> measures(tiles_.size());
+    EXPECT_EQ(coder->Run({.stream = device_.stream()}, applies, encodes, measures).message, "");
+    for (size_t k = 0; k < tiles_.size(); ++k) {
+      const auto* const bytes = reinterpret_cast<const uint8_t*>(&measures[k]);
+      results[k].insert(results[k].end(), bytes, bytes + sizeof measures[k]);
+    }
+    return results;
+  }
+
+  std::mt19937 dice_{1};
+  std::vector<Place> tiles_;
+  std::vector<float> x_;
+  std::vector<float> g_;
+  std::vector<Bytes> codes_;
+  const weightmesh::Gpu device_;
+  std::unique_ptr<weightmesh::GpuArray<float>> on_gpu_;
+  std::unique_ptr<Gpu> gpu_;
+  std::unique_ptr<Coder> coder_;
+  std::string warning_;
+};
+
+}  // namespace weightmesh::client

@@ -1,0 +1,69 @@
+// The coder on a GPU that has little memory, locks none, or computes wrongly.
+#include <gmock/gmock.h>
+
+#include "tests/client/gpu/coder_twins.h"
+#include "tests/gpu_double/setting.h"
+
+namespace weightmesh::client {
+namespace {
+
+using testing::HasSubstr;
+
+size_t FreeBytes(const weightmesh::Gpu& device) {
+  size_t free = 0;
+  size_t total = 0;
+  Check(device.cuda(), device.cuda().MemGetInfo(&free, &total));
+  return free;
+}
+
+std::vector<CoderTwins::Shape> FewTiles() { return {20, {7, 45}}; }
+
+TEST(GpuCoderLimits, TakesLessOfTheGpuThanTenFragmentsUnlessAsked) {
+  const std::vector<float> global(8 << 20);
+  const weightmesh::Gpu device;
+  const weightmesh::GpuArray<float> x(device, std::vector<float>{1});
+  std::unique_ptr<Gpu> gpu;
+  ASSERT_TRUE(Gpu::Open(x.data(), &gpu).ok());
+  const size_t before = FreeBytes(device);
+  std::unique_ptr<Coder> coder;
+  std::string warning;
+  ASSERT_TRUE(MakeGpuCoder(gpu.get(), global, WEIGHTMESH_HOST, &coder, &warning).ok());
+  uint8_t code[8] = {32};
+  const update_code::EncodePass pass = {{x.data(), 1, 1, 1, 0}, global.data(), code, 32};
+  update_code::Measure measure = {};
+  ASSERT_TRUE(coder->Run({.stream = device.stream()}, {}, {&pass, 1}, {&measure, 1}).ok());
+  EXPECT_LT(before - FreeBytes(device), global.size() * sizeof(float) / 10);
+
+  const Setting memory("MEMORY", "20000000");
+  const Status status = MakeGpuCoder(gpu.get(), global, WEIGHTMESH_CUDA, &coder, &warning);
+  EXPECT_EQ(status.code, WEIGHTMESH_RESOURCES);
+  EXPECT_THAT(status.message, HasSubstr("global_memory"));
+}
+
+TEST(GpuCoderLimits, ThousandsOfPassesAllocateNothing) {
+  CoderTwins twins(std::vector<CoderTwins::Shape>(2000, {1, 3}));
+  ASSERT_TRUE(twins.MakeCoder(WEIGHTMESH_HOST).ok());
+  const Setting faults("FAULTS", "cuMemAlloc:1=719,cuMemHostAlloc:1=719");
+  twins.ExpectEqualExchange();
+}
+
+TEST(GpuCoderLimits, SendsTheGlobalModelIfItCannotBeLocked) {
+  const Setting locked("LOCKED", "0");
+  CoderTwins twins(FewTiles());
+  ASSERT_TRUE(twins.MakeCoder(WEIGHTMESH_HOST).ok());
+  EXPECT_THAT(twins.warning(), HasSubstr("cannot lock the global model"));
+  twins.ExpectEqualExchange();
+}
+
+TEST(GpuCoderLimits, UsesTheCpuIfAKernelIsWrong) {
+  for (const char* kernel : {"weightmesh_apply_steps", "weightmesh_encode_updates"}) {
+    const Setting broken("BROKEN", kernel);
+    CoderTwins twins(FewTiles());
+    ASSERT_TRUE(twins.MakeCoder(WEIGHTMESH_HOST).ok());
+    EXPECT_THAT(twins.warning(), HasSubstr("other results than the CPU"));
+    twins.ExpectEqualExchange();
+  }
+}
+
+}  // namespace
+}  // namespace weightmesh::client
