@@ -50,3 +50,16 @@ weightmesh_tests(gpu_kernels CI kernels streamer LIBRARIES weightmesh_client_obj
 weightmesh_tests(gpu_kernels_staged OBJECTS_OF gpu_kernels LIBRARIES weightmesh_client_objects weightmesh_cuda_driver
   GPU_DOUBLE ENVIRONMENT WEIGHTMESH_GPU_DOUBLE_LOCKED=0 GTEST_FILTER=-KernelsTest.*)  # those lock memory themselves
 weightmesh_tests(gpu_double CI double rules SOURCES fibers.cc LIBRARIES weightmesh_cuda_driver GPU_DOUBLE)
+
+# The tests of the kernels again, on nvcc's PTX. Before 80 a warp adds by other instructions.
+if(NOT WEIGHTMESH_SANITIZER AND NOT WEIGHTMESH_TEST_ON_GPU)
+  string(JOIN , nvcc ${WEIGHTMESH_NVCC} ${WEIGHTMESH_NVCC_FLAGS})
+  foreach(architecture 75 90)
+    weightmesh_script_test(NAME gpu_double_ptx_${architecture}_test TIER ALL
+      BUILDS gpu_kernels_tests client_gpu_coder_tests
+      COMMAND ${test_python} -B with_ptx.py --nvcc ${nvcc} --architecture ${architecture}
+              --compiler ${CMAKE_CXX_COMPILER} --include ${WEIGHTMESH_CUDA_INCLUDE}
+              --objects $<JOIN:$<TARGET_OBJECTS:gpu_double>,$<COMMA>>
+              $<TARGET_FILE:client_gpu_coder_tests> $<TARGET_FILE:gpu_kernels_tests>)
+  endforeach()
+endif()
