@@ -159,6 +159,32 @@ class Joins(GroupsTest):
     def test_each_shard_gets_its_own(self) -> None:
         self.assert_joins(shard, is_brief=True, workers=2)
 
+    def test_over_a_slow_link_the_library_asks_and_the_weights_become_exact(self) -> None:
+        trains, has_joined = (multiprocessing.get_context("fork").Event() for _ in range(2))
+
+        def work(group: int, _: int) -> Any:
+            model = torch.nn.Linear(512, 512, bias=False)
+            optimizer = torch.optim.AdamW(model.parameters())
+            if group:
+                trains.wait()
+            else:
+                model.weight.sum().backward()
+                optimizer.step()
+            options = {"state": {"optimizer": optimizer}, "bandwidth_mbit": 1, **AUTO}
+            with self.mesh(model, f"r{group}", **options) as mesh:
+                first = model.weight.detach().clone()
+                (has_joined if group else trains).set()
+                while not has_joined.is_set():
+                    mesh.step()
+                self.assertTrue(mesh.consensus())
+            moment = optimizer.state[model.weight]["exp_avg"]
+            return first.numpy(), model.weight.detach().numpy(), bool(moment.any())
+
+        [(exact, kept, _)], [(rounded, last, has_moment)] = self.run_groups(work, 2, workers=1)
+        self.assertAlmostEqual(abs(rounded - exact).max() / abs(exact).max(), 1 / 254, delta=1e-3)
+        self.assertFalse(has_moment)
+        self.assertTrue((kept == exact).all() and (last == exact).all())
+
     def test_masters_come_from_the_weights_with_all_their_digits(self) -> None:
         def make(is_donor: bool) -> Any:
             model = torch.nn.Linear(200, 100, bias=False).bfloat16()
