@@ -10,6 +10,7 @@ from unittest import mock
 
 import torch
 
+from meshes import SECONDS_MAX
 from ranks.groups import GroupsTest
 from ranks.shards_test import shard
 
@@ -120,12 +121,13 @@ class Joins(GroupsTest):
             model, optimizer, options = make(group == 0)
             options["group"] = torch.distributed.group.WORLD if workers > 1 else None
             if group:
-                trains.wait()
+                self.assertTrue(trains.wait(SECONDS_MAX))
             state = {"optimizer": optimizer, "model": model}
             with self.mesh(model, f"r{group}", state=state, **options, **AUTO) as mesh:
                 (has_joined if group else trains).set()
-                while not mesh._weights.ranks.on_first(has_joined.is_set):
-                    mesh.step()
+                if not group:
+                    on_first = mesh._weights.ranks.on_first
+                    self.repeat(mesh.step, until=lambda _: on_first(has_joined.is_set))
             own = optimizer.state[model.weight]
             found = {name: (type(x), local_part(x).numpy()) for name, x in own.items()}
             return max((call.args[2] for call in wants.call_args_list), default=0), found
@@ -198,6 +200,18 @@ class Joins(GroupsTest):
         size, ranks = self.join(make, is_brief=False, workers=2)
         self.assertLess(size, 2000)
         self.assertEqual([set(joiner["wide"][1].flat) for _, joiner in ranks], [{3 + 2**-12}] * 2)
+
+    def test_a_joiner_mixes_the_masters_of_its_donor_from_its_first_step_on(self) -> None:
+        first, late = (torch.nn.Linear(200, 100, bias=False).bfloat16() for _ in range(2))
+        old, new = (torch.optim.SGD(each.parameters(), 1) for each in (first, late))
+        master = old.state[first.weight]["wide"] = first.weight.detach().float()
+        donor = self.mesh(first, "a", state={"o": old}, master_weights=lambda _: master, **AUTO)
+        options = {"state": {"o": new}, **AUTO}
+        with donor, self.meanwhile(donor.step), self.mesh(late, "b", **options) as mesh:
+            late.weight.grad = torch.zeros_like(late.weight)
+            new.step()
+            mesh.step()
+            self.assertEqual(mesh._weights.finder()(new.state[late.weight]["wide"]), 0)
 
 
 if __name__ == "__main__":

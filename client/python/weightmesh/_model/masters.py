@@ -15,6 +15,7 @@ _CHANGED_SHARE_MIN = 0.05
 class MasterSearch:
     def __init__(self) -> None:
         self.found: Callable[[Any], Any] | None = None  # as Mesh's master_weights
+        self.of_donor: set[Any] = set()  # the names of entries that need no more proof
         self._first: dict[tuple[int, Any], torch.Tensor] = {}  # samples of parameters
 
     def may_be_master(self, optimizer: Any, parameter: torch.Tensor, name: Any) -> bool:
@@ -24,7 +25,8 @@ class MasterSearch:
             return False
         sample = parameter.reshape(-1)[:: parameter.numel() // _SAMPLES | 1].cpu().clone()
         first = self._first.setdefault((id(parameter), name), sample)
-        if first.shape == sample.shape and (first != sample).float().mean() >= _CHANGED_SHARE_MIN:
+        changed = (first != sample).float().mean() if first.shape == sample.shape else 0
+        if changed >= _CHANGED_SHARE_MIN or name in self.of_donor:
             reference = weakref.ref(optimizer)
             self.found = lambda each: _master(reference(), each, name)
         return True

@@ -55,6 +55,16 @@ def fill_up(data: Any, weight: Callable[[int], Any], device_mesh: Any = None) ->
     return decode(outline, {"attached": make}, device_mesh)
 
 
+def keys_of_weights(data: Any) -> Iterator[Any]:
+    """The keys under which stand-ins for synced weights lie, at any depth."""
+    for item in data if isinstance(data, (list, tuple)) else ():
+        yield from keys_of_weights(item)
+    for key, item in data.items() if isinstance(data, dict) else ():
+        if isinstance(item, dict) and _STAND_IN in item and item[_STAND_IN][1] == "weight":
+            yield key
+        yield from keys_of_weights(item)
+
+
 def _stand_in(tensor: Any, kind: str, *details: Any) -> dict[str, Any]:
     outline = encode(tensor, "a tensor", lambda own: [str(own.dtype), *own.shape])
     return {_STAND_IN: [outline, kind, *details]}

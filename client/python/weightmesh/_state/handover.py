@@ -23,7 +23,8 @@ from .pretrained import SIGNAL_STEP, TAKEN, Pretrained
 
 _log = logging.getLogger("weightmesh")
 
-_SCORE, _COURSE, _NAMES = ".score", ".course", ".names"  # no tensor has these names
+# No tensor has these names.
+_SCORE, _COURSE, _NAMES, _MASTERS = ".score", ".course", ".names", ".masters"
 
 
 class Handover:
@@ -123,8 +124,9 @@ class Handover:
         weights = self._weights
         values = packed.received(weights.device_mesh)
         if self._shortens():
-            from .brief import fill_up
+            from .brief import fill_up, keys_of_weights
 
+            values[_MASTERS] = set(keys_of_weights(values.get(STATE)))
             values[STATE] = fill_up(values.get(STATE), weights.value, weights.device_mesh)
         return values
 
@@ -133,6 +135,8 @@ class Handover:
         packed, self._fetched = self._fetched or Packed({}), None
         fetched = self._weights.holders.on_first(lambda: self._unpack(packed))
         large = fetched.pop(STATE, None) or {}
+        if self._weights.optimizers is not None:
+            self._weights.optimizers.masters.of_donor = fetched.pop(_MASTERS, set())
         self._weights.take(fetched)
         if record is not None and "job" in record:
             self._standing.take_job(Job(*record["job"][0]), record["job"][1])
