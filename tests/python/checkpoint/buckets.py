@@ -1,5 +1,6 @@
 """Bucket: moto's S3 server on loopback, with a check of the key and faults on request."""
 
+import json
 import logging
 import os
 import re
@@ -32,6 +33,8 @@ class Bucket:
         variables.update(AWS_ACCESS_KEY_ID=KEY, AWS_SECRET_ACCESS_KEY="the-tests-secret")
         variables.update(AWS_ENDPOINT_URL=self.endpoint, FSSPEC_S3_ENDPOINT_URL=self.endpoint)
         variables.update(AWS_EC2_METADATA_DISABLED="true", AWS_DEFAULT_REGION="us-east-1")
+        as_after_hours = {"connector_args": {"use_dns_cache": False}}
+        variables["FSSPEC_S3"] = json.dumps({"config_kwargs": as_after_hours})
         options = {"endpoint_url": self.endpoint, "default_block_size": 5 << 20}
         self._patches = (
             mock.patch.dict(os.environ, variables, clear=True),
