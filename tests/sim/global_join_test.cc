@@ -84,6 +84,31 @@ TEST(SimGlobalJoin, OnASlowLinkItTrainsFirstAndOwnsOnlyWhenEachSegmentHasComeOnc
   }
 }
 
+TEST(SimGlobalJoin, ItCountsAsSlowOnlyIfItsLinkCannotCarryTheSteps) {
+  for (const bool is_slow : {false, true}) {
+    JoinWorld world(3);
+    world.terms.rate_max = 0;
+    for (auto& [id, replica] : world.replicas) replica.downlink_rate = world.joiners_rate;
+    world.RunFor(10);
+    GlobalWorld::Replica& joiner = world.Join();
+    joiner.downlink_rate /= is_slow ? 10 : 1;
+    const Context& context = joiner.protocol.context();
+    while (!context.is_left_out() && !world.IsOwner(4) && world.now() < 400) world.RunFor(0.2);
+    EXPECT_EQ(context.is_left_out(), is_slow);
+    EXPECT_EQ(world.IsOwner(4), !is_slow);
+  }
+}
+
+TEST(SimGlobalJoin, ItCatchesUpWithALoneReplicaThatNoLinkHoldsBack) {
+  JoinWorld world(1);
+  world.terms.rate_max = 0;
+  world.RunFor(5);
+  world.Join();
+  world.RunFor(5 * kExactSeconds);
+  EXPECT_TRUE(world.IsOwner(2));
+  EXPECT_EQ(world.copies[32], world.layout.count());
+}
+
 TEST(SimGlobalJoin, ItWaitsForTheExactStateIfThatTakesFewSteps) {
   JoinWorld world(3);
   world.terms.step_seconds = 10;

@@ -72,6 +72,16 @@ void OwnUpdates::FollowCopy(uint32_t segment, bool merges) {
   if (merges && account.dropped > before) account.merged += account.dropped - before;
 }
 
+void OwnUpdates::Judge(bool is_late) {
+  // A joiner's own copies delay it. It is slow only if it cannot follow the steps.
+  const Peer* const own = context_.roster.own();
+  if (own != nullptr && own->is_rounded && !own->is_slow) return;
+  // One step of a large model has hundreds of updates, and one late step makes no slow replica.
+  const uint32_t segments = context_.model.layout().count();
+  judged_ = std::min(judged_ + 1, std::max(std::clamp(segments, 16U, 256U), segments / 4));
+  lateness_ += ((is_late ? 1 : 0) - lateness_) / judged_;
+}
+
 void OwnUpdates::FollowStep(const Message& step) {
   const auto found = open_.find(step.segment);
   if (found == open_.end()) return Settle(step.segment);
@@ -82,10 +92,7 @@ void OwnUpdates::FollowStep(const Message& step) {
   const bool is_usual = open.update.meeting == 0 && open.update.flags == 0;
   if (is_usual && !open.is_late && (is_in || is_of_most) && !context_.roster.Owns(step.segment)) {
     open.is_late = !is_in;
-    // One step of a large model has hundreds of updates, and one late step makes no slow replica.
-    const uint32_t segments = context_.model.layout().count();
-    judged_ = std::min(judged_ + 1, std::max(std::clamp(segments, 16U, 256U), segments / 4));
-    lateness_ += ((is_in ? 0 : 1) - lateness_) / judged_;
+    Judge(open.is_late);
   }
   // A pause of the whole run says little of the next exchange.
   const double latency = std::min(context_.now - open.since, 0.1 + 3 * context_.latency);

@@ -59,6 +59,7 @@ class OwnUpdates {
 
   // Closes the open update if the record has settled it, and counts the dropped ones anew.
   void Settle(uint32_t segment);
+  void Judge(bool is_late);
 
   Context& context_;
   Owner& owner_;
