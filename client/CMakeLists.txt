@@ -35,28 +35,21 @@ add_library(weightmesh_client_objects OBJECT
   src/entry/start_choice.cc
   src/global/batch_watch.cc
   src/global/code.cc
-  src/global/follow_watch.cc
   src/global/gather.cc
   src/global/global_model.cc
   src/global/joining.cc
   src/global/layout.cc
-  src/global/loads.cc
   src/global/meeting.cc
   src/global/message.cc
-  src/global/move_watch.cc
   src/global/orthogonalize.cc
   src/global/outbox.cc
   src/global/outer_step.cc
   src/global/own_updates.cc
   src/global/owner.cc
-  src/global/passes.cc
   src/global/protocol.cc
   src/global/record.cc
   src/global/repair.cc
   src/global/roster.cc
-  src/global/schedule.cc
-  src/global/turns.cc
-  src/global/updater.cc
   src/guards/healer.cc
   src/guards/same_data_watch.cc
   src/guards/shared_noise.cc
@@ -88,6 +81,13 @@ add_library(weightmesh_client_objects OBJECT
   src/round/session.cc
   src/transfer/donor.cc
   src/transfer/transfer.cc
+  src/updater/follow_watch.cc
+  src/updater/loads.cc
+  src/updater/move_watch.cc
+  src/updater/passes.cc
+  src/updater/schedule.cc
+  src/updater/turns.cc
+  src/updater/updater.cc
   src/weights/change_watch.cc
   src/weights/code_kernels.cc
   src/weights/fragment_plan.cc

@@ -12,7 +12,7 @@
 #include <vector>
 
 #include "absl/strings/str_format.h"
-#include "client/src/global/passes.h"
+#include "client/src/updater/passes.h"
 #include "client/src/weights/host_coder.h"
 #include "client/src/weights/kernels.h"
 #include "tests/bench/best_of.h"

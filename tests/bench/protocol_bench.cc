@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "absl/strings/str_format.h"
-#include "client/src/global/schedule.h"
+#include "client/src/updater/schedule.h"
 #include "tests/bench/best_of.h"
 #include "tests/bench/options.h"
 #include "tests/bench/report.h"

@@ -9,7 +9,7 @@
 #include <cstdlib>
 #include <vector>
 
-#include "client/src/global/updater.h"
+#include "client/src/updater/updater.h"
 #include "client/src/weights/host_coder.h"
 #include "tests/fuzz/input.h"
 

@@ -135,7 +135,10 @@ client_room course '"client/include/weightmesh/course\.h"'
 client_room gpu '<cuda\.h>' '"client/src/weights/[a-z_]+\.h"' '"cuda/[a-z_]+\.h"'
 # Each of these may include only the rooms before it, and those above.
 client_room global '"client/src/(guards|weights)/[a-z_]+\.h"'
-forbid client/src/global client/src/global '<(chrono|ctime|thread|mutex|random)>' "time and threads stay outside"
+client_room updater '"client/src/(global|guards|weights)/[a-z_]+\.h"'
+for room in client/src/global client/src/updater; do
+  forbid $room $room '<(chrono|ctime|thread|mutex|random)>' "time and threads stay outside"
+done
 upper_rooms="guards model transfer round entry replica consensus api"
 lower_rooms=()
 for name in $upper_rooms; do

@@ -9,10 +9,10 @@
 #include <vector>
 
 #include "client/src/global/batch_watch.h"
-#include "client/src/global/updater.h"
 #include "client/src/link/wait_limit.h"
 #include "client/src/model/flat_weights.h"
 #include "client/src/model/global_worker.h"
+#include "client/src/updater/updater.h"
 
 namespace weightmesh::client {
 

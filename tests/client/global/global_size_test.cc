@@ -8,8 +8,8 @@
 #include "client/src/global/global_model.h"
 #include "client/src/global/outbox.h"
 #include "client/src/global/rota.h"
-#include "client/src/global/sum_tree.h"
-#include "client/src/global/turns.h"
+#include "client/src/updater/sum_tree.h"
+#include "client/src/updater/turns.h"
 #include "tests/testing/temporary_folder.h"
 
 namespace weightmesh::client::global::size_test {

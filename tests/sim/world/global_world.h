@@ -11,7 +11,7 @@
 #include <set>
 #include <vector>
 
-#include "client/src/global/updater.h"
+#include "client/src/updater/updater.h"
 #include "client/src/weights/host_coder.h"
 
 namespace weightmesh::client::global {

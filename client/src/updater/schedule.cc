@@ -1,5 +1,5 @@
 // The interval, the window and the bits.
-#include "client/src/global/schedule.h"
+#include "client/src/updater/schedule.h"
 
 #include <cmath>
 

@@ -1,5 +1,5 @@
 // Measures on samples how far a load has moved each tensor.
-#include "client/src/global/loads.h"
+#include "client/src/updater/loads.h"
 
 #include <cmath>
 #include <map>

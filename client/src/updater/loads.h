@@ -12,8 +12,8 @@
 #include <set>
 #include <vector>
 
-#include "client/src/global/passes.h"
 #include "client/src/global/protocol.h"
+#include "client/src/updater/passes.h"
 
 namespace weightmesh::client::global {
 

@@ -1,5 +1,5 @@
 // From x to updates, and from steps to x.
-#include "client/src/global/updater.h"
+#include "client/src/updater/updater.h"
 
 namespace weightmesh::client::global {
 namespace {

@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "client/src/global/global_model.h"
-#include "client/src/global/move_watch.h"
+#include "client/src/updater/move_watch.h"
 #include "client/src/weights/coder.h"
 
 namespace weightmesh::client::global {

@@ -12,7 +12,7 @@
 #include <vector>
 
 #include "client/src/global/protocol.h"
-#include "client/src/global/turns.h"
+#include "client/src/updater/turns.h"
 
 namespace weightmesh::client::global {
 

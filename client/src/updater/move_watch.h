@@ -10,7 +10,7 @@
 #include <utility>
 #include <vector>
 
-#include "client/src/global/sum_tree.h"
+#include "client/src/updater/sum_tree.h"
 #include "proto/update_passes.h"
 
 namespace weightmesh::client::global {

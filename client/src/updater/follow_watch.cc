@@ -1,5 +1,5 @@
 // How long steps may fail to come, and when a Change counts as undone.
-#include "client/src/global/follow_watch.h"
+#include "client/src/updater/follow_watch.h"
 
 #include <algorithm>
 

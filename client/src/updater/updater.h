@@ -6,14 +6,14 @@
 #include <cstdint>
 #include <vector>
 
-#include "client/src/global/follow_watch.h"
-#include "client/src/global/loads.h"
-#include "client/src/global/move_watch.h"
-#include "client/src/global/passes.h"
 #include "client/src/global/protocol.h"
-#include "client/src/global/schedule.h"
-#include "client/src/global/sum_tree.h"
 #include "client/src/guards/jump_guard.h"
+#include "client/src/updater/follow_watch.h"
+#include "client/src/updater/loads.h"
+#include "client/src/updater/move_watch.h"
+#include "client/src/updater/passes.h"
+#include "client/src/updater/schedule.h"
+#include "client/src/updater/sum_tree.h"
 
 namespace weightmesh::client::global {
 

@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "client/src/global/context.h"
-#include "client/src/global/loads.h"
-#include "client/src/global/passes.h"
+#include "client/src/updater/loads.h"
+#include "client/src/updater/passes.h"
 
 namespace weightmesh::client::global {
 

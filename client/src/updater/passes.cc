@@ -1,5 +1,5 @@
 // Turns segments into the passes of their pieces.
-#include "client/src/global/passes.h"
+#include "client/src/updater/passes.h"
 
 #include <cstring>
 

@@ -1,5 +1,5 @@
 // The limits of a usual move, and the signs of a clamp.
-#include "client/src/global/move_watch.h"
+#include "client/src/updater/move_watch.h"
 
 namespace weightmesh::client::global {
 namespace {

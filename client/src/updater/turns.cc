@@ -1,5 +1,5 @@
 // The sorted sets behind the windows.
-#include "client/src/global/turns.h"
+#include "client/src/updater/turns.h"
 
 #include <cmath>
 
