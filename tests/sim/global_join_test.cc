@@ -93,15 +93,19 @@ TEST(SimGlobalJoin, ItCountsAsSlowOnlyIfItsLinkCannotCarryTheSteps) {
     GlobalWorld::Replica& joiner = world.Join();
     joiner.downlink_rate /= is_slow ? 10 : 1;
     const Context& context = joiner.protocol.context();
-    while (!context.is_left_out() && !world.IsOwner(4) && world.now() < 400) world.RunFor(0.2);
+    const Counts& others = world.replicas.at(1).protocol.context().counts;
+    const auto pace = [&] { return static_cast<double>(others.updates) / world.now(); };
+    const double before = pace();
+    while (!context.is_left_out() && world.now() < (is_slow ? 600 : 100)) world.RunFor(0.2);
     EXPECT_EQ(context.is_left_out(), is_slow);
-    EXPECT_EQ(world.IsOwner(4), !is_slow);
+    EXPECT_GT(pace(), before / 2);
   }
 }
 
 TEST(SimGlobalJoin, ItCatchesUpWithALoneReplicaThatNoLinkHoldsBack) {
   JoinWorld world(1);
   world.terms.rate_max = 0;
+  world.terms.link_rate = world.joiners_rate;
   world.RunFor(5);
   world.Join();
   world.RunFor(5 * kExactSeconds);

@@ -18,6 +18,10 @@ constexpr double kQuickCopySeconds = 0.5;
 constexpr double kQuickFirstCopySeconds = 2;
 constexpr size_t kQuestionsMin = 3;
 constexpr size_t kQuestionsMax = 128;
+// Copies queue behind a window of the run's exchanges, which grows with the model. With one more
+// question for so many segments they get about half of the link.
+constexpr size_t kSegmentsOfExactQuestion = 128;
+constexpr size_t kSegmentsOfRoundedQuestion = 16;
 // A silent replica may come back with the exact values.
 constexpr double kAdoptionDelay = 60;
 
@@ -237,23 +241,31 @@ void Repair::Review() {
 void Repair::Tick() {
   const bool asks_for_less = may_round() && context_.is_left_out();
   const double patience = context_.Patience() * (asks_for_less ? kRoundedCopyBits / 32.0 : 1);
-  std::erase_if(asked_at_,
-                [&](const auto& each) { return context_.IsOverdue(each.second, patience); });
+  for (const uint32_t segment : question_rota_.Next(asked_at_)) {
+    if (context_.IsOverdue(asked_at_[segment], patience)) asked_at_.erase(segment);
+  }
   for (const uint32_t segment : rota_.Next(wants_)) FindSource(segment);
 }
 
+// A slow link gets one copy at a time, because several would take so long that the daemon finds
+// them hung. A joiner that trains is sparing, too, because its steps wait behind the copies.
+size_t Repair::Window() const {
+  const size_t sparing = questions_max_ + 1 - kQuestionsMin;
+  if (context_.is_left_out()) return sparing;
+  return (aim_ == Aim::kRefined ? sparing : questions_max_) +
+         context_.model.layout().count() /
+             (may_round() ? kSegmentsOfRoundedQuestion : kSegmentsOfExactQuestion);
+}
+
+// A slow link never catches up with all segments, so they take turns.
 void Repair::Advance() {
-  // A slow link never catches up with all segments, so they take turns. It gets one copy at a time,
-  // because several would take so long that the daemon finds them hung. So does a joiner that
-  // trains, whose steps would wait behind them.
-  const bool is_sparing = context_.is_left_out() || aim_ == Aim::kRefined;
-  const size_t open_max = questions_max_ - (is_sparing ? kQuestionsMin - 1 : 0);
+  const size_t open_max = Window();
   const std::set<uint32_t>& rounded = context_.model.rounded();
-  for (auto each = rounded.begin();
-       aim_ == Aim::kRefined && each != rounded.end() && wants_.size() < open_max;) {
-    const uint32_t segment = *each++;
-    if (!wants_.contains(segment)) FindSource(segment);
+  while (aim_ == Aim::kRefined && wants_.size() < std::min(open_max, rounded.size())) {
+    const auto found = rounded.upper_bound(last_refined_);
+    FindSource(last_refined_ = found != rounded.end() ? *found : *rounded.begin());
   }
+  if (asked_at_.size() == wants_.size()) return;
   auto next = wants_.upper_bound(last_asked_);
   for (size_t k = 0; k < wants_.size() && asked_at_.size() < open_max; ++k, ++next) {
     if (next == wants_.end()) next = wants_.begin();

@@ -67,6 +67,8 @@ class Repair {
   PeerId ChooseSource(uint32_t segment, uint32_t tries) const;
   // Gives the want a source that answers, unless it has one.
   void FindSource(uint32_t segment);
+  // Of the questions that may be open.
+  size_t Window() const;
   bool MayAdopt(uint32_t segment) const;
 
   Context& context_;
@@ -75,8 +77,10 @@ class Repair {
   std::map<uint32_t, Want> wants_;
   std::map<uint32_t, double> asked_at_;  // of the wants with an open question
   Rota rota_;
+  Rota question_rota_;
   size_t questions_max_ = 4;  // that are open
   uint32_t last_asked_ = 0;
+  uint32_t last_refined_ = 0;
   Aim aim_ = Aim::kExact;
 };
 

@@ -71,6 +71,14 @@ double Schedule::RateFor(double unknown) const {
                   terms_.rate_max > 0 ? terms_.rate_max : INFINITY);
 }
 
+// No window holds a lone replica back, so its steps would outrun the copies of its joiner.
+double Schedule::RateAllowed(const Roster& roster) const {
+  const auto is_rounded = [](const auto& each) { return each.second.is_rounded; };
+  if (2 * std::ranges::count_if(roster.peers(), is_rounded) >= std::ssize(roster.peers()))
+    return RateFor(INFINITY) / 2;
+  return terms_.rate_max > 0 ? terms_.rate_max : INFINITY;
+}
+
 void Schedule::BeginStep(const StepTerms& terms, Context* context) {
   now_ += static_cast<double>(terms.step > terms_.step ? terms.step - terms_.step : 1);
   terms_ = terms;
@@ -90,10 +98,9 @@ void Schedule::BeginStep(const StepTerms& terms, Context* context) {
   const bool has_room =
       ExchangeBytes(4, roster) <= RateFor(0) * judged * std::max(interval_, kFourBitStepsMax);
   bits_ = replicas < 2 ? 32 : terms.bits != 0 ? terms.bits : has_room ? 4 : 2;
-  if (terms.rate_max > 0) {
-    interval_ = std::max(interval_, ExchangeBytes(bits_, roster) / terms.rate_max /
-                                        std::max(terms.step_seconds, 1e-6));
-  }
+  const double rate = RateAllowed(roster);
+  interval_ =
+      std::max(interval_, ExchangeBytes(bits_, roster) / rate / std::max(terms.step_seconds, 1e-6));
   interval_ = std::min(std::ceil(interval_), steps_max_);
   if (sent_ == 0) local_steps_ = std::max(interval_, now_);
   ChooseWindow(roster);

@@ -63,6 +63,7 @@ class Schedule {
   // What one exchange of all segments puts on the busiest link, in each direction.
   double ExchangeBytes(uint32_t bits, const Roster& roster);
   double RateFor(double unknown) const;
+  double RateAllowed(const Roster& roster) const;
   void ChooseWindow(const Roster& roster);
 
   const Layout& layout_;
