@@ -102,11 +102,12 @@ def measure_writes(replicas, size, path, found):
         del saved
         with measuring(found, "mesh.save"):
             mesh.save(path, average=False)
-        path.unlink()  # both of the next writes make a new file
+        mesh.step()
+        path.unlink()  # both of the next writes get the pages that a file has just freed
         with measuring(found, "torch.save with fsync"):
             save_plainly(model, optimizer, path)
-        path.unlink()
         mesh.step()
+        path.unlink()
         with measuring(found, "from SIGTERM to the exit"), replicas.assertRaises(SystemExit):
             signal.raise_signal(signal.SIGTERM)
             mesh._keeper.after_step(in_loop=False)
