@@ -110,6 +110,14 @@ TEST(SimGlobal, OnAFullLinkAReplicaOwnsAgainAfterAHangAndAfterASlowSpell) {
   ExpectOneModel(&world);
 }
 
+TEST(SimGlobal, ThePassesKeepToTheirShareOfAStepAlthoughOneWasQuick) {
+  GlobalWorld world(2, 1);
+  Schedule& schedule = world.replicas.at(1).updater.schedule();
+  for (const double seconds : {0.095, 0.06, 0.095, 3.0, 0.095}) schedule.NoteCost(seconds, 4096);
+  world.RunFor(1);
+  EXPECT_EQ(schedule.interval(), 10);  // a twentieth of 0.2 s in each step
+}
+
 TEST(SimGlobal, AShortRunWaitsForASlowLinkButNotForOneSlowOwner) {
   for (const PeerId slow_links : {1, 5}) {
     GlobalWorld world(5, 1, 1 << 16);

@@ -192,7 +192,7 @@ Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
                                          Await(lock, After(begun, spare_seconds_), ends_wait);
   }
   worker_->set_bits(schedule.bits());
-  schedule.NoteCost(pass_seconds, progress.parameters);
+  schedule.NoteCost(pass_seconds, progress.parameters / 2);
   stepped_at_ = Clock::now();
   spare_seconds_ -= Seconds(stepped_at_ - begun).count();
   real_seconds_ += Seconds(stepped_at_ - begun).count();

@@ -90,9 +90,7 @@ void Schedule::BeginStep(const StepTerms& terms, Context* context) {
   steps_max_ =
       std::clamp(std::floor(run / kRunExchangesMin) - kResultSteps, kIntervalMin, kLocalStepsMax);
 
-  const double cost =
-      std::ranges::min(std::span(costs_).first(std::clamp<size_t>(cost_count_, 1, costs_.size())));
-  const double passes = cost * static_cast<double>(layout_.parameters) / allowance_;
+  const double passes = Cost() * static_cast<double>(layout_.parameters) / allowance_;
   interval_ = std::max(std::min({passes, kIntervalOfPassesMax, std::floor(run / kRunExchanges)}),
                        kIntervalMin);
   const bool has_room =
@@ -120,6 +118,16 @@ void Schedule::ChooseWindow(const Roster& roster) {
       layout_.count() / static_cast<double>(std::max<size_t>(roster.peers().size(), 1));
   window_ =
       static_cast<size_t>(std::max(1.0, owned / 8) + std::ceil(owned * idle_steps / local_steps_));
+}
+
+// The median. But passes may also wait for a busy core or for the GPU's other work, which fewer
+// exchanges would not spare.
+double Schedule::Cost() const {
+  auto sorted = costs_;
+  const std::span known =
+      std::span(sorted).first(std::clamp<size_t>(cost_count_, 1, sorted.size()));
+  std::ranges::sort(known);
+  return std::min(known[known.size() / 2], 2 * known[0]);
 }
 
 void Schedule::NoteCost(double seconds, uint64_t parameters) {

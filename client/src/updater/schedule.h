@@ -37,7 +37,7 @@ class Schedule {
   // x equals g, and the segments begin one after another.
   void Restart(uint64_t step);
   void BeginStep(const StepTerms& terms, Context* context);
-  // The trainer has spent this time on passes that have updated so many parameters.
+  // The trainer has spent this time on both passes over so many parameters.
   void NoteCost(double seconds, uint64_t parameters);
 
   // The caller submits an update of each.
@@ -62,6 +62,7 @@ class Schedule {
   void Follow(Protocol& protocol, uint32_t segment);
   // What one exchange of all segments puts on the busiest link, in each direction.
   double ExchangeBytes(uint32_t bits, const Roster& roster);
+  double Cost() const;
   double RateFor(double unknown) const;
   double RateAllowed(const Roster& roster) const;
   void ChooseWindow(const Roster& roster);
@@ -82,7 +83,7 @@ class Schedule {
   size_t window_ = 1;
   double local_steps_ = 2;
   uint64_t sent_ = 0;
-  // Seconds for each parameter. A busy machine delays many passes, so the least counts.
+  // Seconds for each parameter.
   std::array<double, 16> costs_ = {};
   size_t cost_count_ = 0;
 };

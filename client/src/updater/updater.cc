@@ -85,7 +85,7 @@ void Updater::EndMeeting(Protocol& protocol) {
 }
 
 // After its result, a segment of x must stay as it is until the meeting has ended.
-void Updater::TakeChanges(Protocol& protocol, Passes* passes) {
+void Updater::TakeChanges(Protocol& protocol, Passes* passes, Progress* progress) {
   for (const auto& [segment, values] : std::exchange(protocol.meeting().results(), {})) {
     passes->Replace(segment, values);
     Refresh(segment);
@@ -99,6 +99,7 @@ void Updater::TakeChanges(Protocol& protocol, Passes* passes) {
     if (protocol.updates().Find(segment) == nullptr && std::exchange(local.has_reset, false))
       local.since = model_.VersionOf(segment).training;
     protocol.Pin(segment);
+    progress->parameters += layout_.segments[segment].size;
     passes->Apply(segment, change, watch_,
                   [this](const Piece& piece) { return loads_.Holds(piece); });
     return true;
@@ -248,7 +249,7 @@ Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* pr
   if (status.ok() && !is_meeting_)
     status = follow_watch_.BeforeChanges(model_, weights, loads_, &passes);
   if (!status.ok()) return status;
-  TakeChanges(protocol, &passes);
+  TakeChanges(protocol, &passes, progress);
   status = Update(protocol, weights, &passes, progress);
   progress->has_news |= protocol.Unpin();
   if (status.ok()) status = follow_watch_.AfterChanges(&passes);

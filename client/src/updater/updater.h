@@ -19,7 +19,7 @@ namespace weightmesh::client::global {
 
 // Sums over some calls of Advance.
 struct Progress {
-  uint64_t parameters = 0;  // that were updated
+  uint64_t parameters = 0;  // that were encoded, plus those that have got a Change
   bool has_news = false;    // for the protocol's other threads
   // x was unusable, and g has replaced it.
   Anomaly anomaly = Anomaly::kNone;
@@ -76,7 +76,7 @@ class Updater {
   // x has become g.
   void Refresh(uint32_t segment);
   MoveWatch::Span SpanOf(uint32_t segment) const;
-  void TakeChanges(Protocol& protocol, Passes* passes);
+  void TakeChanges(Protocol& protocol, Passes* passes, Progress* progress);
   Status Update(Protocol& protocol, const Weights& weights, Passes* passes, Progress* progress);
   std::vector<uint32_t> TakeDue(Protocol& protocol);
   Draft Begin(uint32_t segment, const Weights& weights) const;
