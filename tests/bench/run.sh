@@ -61,6 +61,7 @@ declare -A rows_of=(
   [gpu_bench]="gpu"
   [host_copies]="host-copies"
   [gpu_counts]="global-waits global-bus"
+  [checkpoints]="checkpoint"
   [core_bench]="schedule core-steps"
   [pull_bench]="pull"
   [link_bench]="link"
@@ -76,7 +77,7 @@ benchmarks=()
 gpu=
 if ldconfig -p | grep -q 'libcuda\.so\.1'; then gpu=gpu_bench; fi  # only where there is a driver
 for benchmark in $gpu memory_bench fragment_bench global_bench owner_bench protocol_bench \
-                 core_bench pull_bench link_bench process_bench \
+                 core_bench pull_bench link_bench process_bench checkpoints \
                  overlap_pace membership_bench churn_bench join_bench mesh_bench model_bench host_copies gpu_counts; do
   for beginning in ${rows_of[$benchmark]}; do
     if [[ "$beginning" == "$only"* || "$only" == "$beginning"* ]]; then
@@ -111,7 +112,7 @@ build_benchmarks() (
     # The others measure functions within their own process.
     case "$benchmark" in
       memory_bench|fragment_bench|global_bench|owner_bench|protocol_bench|core_bench|pull_bench|link_bench) ;;
-      host_copies|gpu_counts) targets+=(weightmeshd weightmesh) ;;
+      checkpoints|host_copies|gpu_counts) targets+=(weightmeshd weightmesh) ;;
       model_bench) targets+=(weightmeshd weightmeshctl weightmesh letter_trainer) ;;
       *) targets+=(weightmeshd gossip_trainer) ;;
     esac
@@ -126,15 +127,15 @@ trap 'rm -rf "$rows"' EXIT
 failed=()
 json=${json:-$build/bench.json}
 
-# measure_with_cuda ROOT SCRIPT OPTION...: on a GPU if there is one, else on the driver's double.
+# measure_with_pytorch ROOT SCRIPT OPTION...: CUDA runs on a GPU if there is one, else on the driver's double.
 # Only the double counts calls.
-measure_with_cuda() (
+measure_with_pytorch() (
   script=tests/bench/pytorch/$2.py
   cd "$1" && [ -f "$script" ] || exit 0
   left_out() { echo "$script: left out, because $1"; exit 0; }
   python=("$(tests/python/environment.sh --print)/bin/python")
   [ -x "${python[0]}" ] || left_out "tests/python/environment.sh has not installed PyTorch"
-  if [ -z "$gpu" ] || [ "$2" = gpu_counts ]; then
+  if [[ "$2" = gpu_counts || ("$2" = host_copies && -z "$gpu") ]]; then
     grep -q gpu_double_runtime "$build/build.ninja" || left_out "the driver's double needs CUDA 13"
     cmake --build "$build" --target gpu_double_runtime >/dev/null || exit 1
     python=(tests/gpu_double/with_pytorch.sh "$build" "${python[0]}")
@@ -149,8 +150,8 @@ measure() {
     # This tree's script measures both revisions. The other revision may be unable to do a row.
     [ "$1" = . ] || options+=(--failures "$rows/failures")
     /usr/bin/python3 -B tests/bench/links/model_bench.py --checkout "$1" --build "$1/$build" "${options[@]}"
-  elif [ "$2" = host_copies ] || [ "$2" = gpu_counts ]; then
-    measure_with_cuda "$1" "$2" "${options[@]}"
+  elif [ -f "tests/bench/pytorch/$2.py" ]; then
+    measure_with_pytorch "$1" "$2" "${options[@]}"
   elif [ "$1" = . ] || [ -x "$1/$build/bin/$2" ]; then
     (cd "$1" && "$build/bin/$2" "${options[@]}")
   fi
