@@ -7,7 +7,7 @@ import logging
 from time import monotonic
 from typing import Any, Generator, Iterator
 
-from ._checkpoint.keeper import NoKeeper
+from ._checkpoint.no_keeper import NoKeeper
 from ._checkpoint.saver import Stop
 from ._model.samples import are_equal
 from ._state.epochs import EpochSchedules

@@ -11,7 +11,8 @@ from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
 from ._model.arrays import ArrayWeights
 from ._model.trees import CONTAINERS, flatten
-from ._checkpoint.keeper import Keeper, NoKeeper, retire_keepers
+from ._checkpoint.keeper import Keeper, retire_keepers
+from ._checkpoint.no_keeper import NoKeeper
 from ._checkpoint.resumption import ENTRIES_MAX, EnterAgain, Resumption, Wishes, read_start_over
 from ._checkpoint.saver import Saver
 from ._checkpoint.terms import check_terms

@@ -292,6 +292,12 @@ weightmesh_status weightmesh_read_global(weightmesh_handle* handle, uint64_t fir
   });
 }
 
+weightmesh_status weightmesh_awaits_exact(weightmesh_handle* handle, int* awaits) {
+  if (awaits != nullptr) *awaits = 0;
+  return Guarded(handle, kForDaemon,
+                 [&](client::Attachment& attachment) { return attachment.AwaitsExact(awaits); });
+}
+
 weightmesh_status weightmesh_set_step(weightmesh_handle* handle, uint64_t step,
                                       const uint64_t* marks) {
   return Guarded(handle, kForDaemon,

@@ -35,6 +35,13 @@ void Joining::Advance() {
   if (context_.model.rounded().empty()) stage_ = Stage::kDone;
 }
 
+bool Joining::AwaitsExact() const {
+  const auto is_exact = [](const auto& each) {
+    return each.second.trains() && !each.second.is_rounded;
+  };
+  return stage_ == Stage::kBrief && std::ranges::any_of(context_.roster.peers(), is_exact);
+}
+
 uint32_t Joining::Awaited() const {
   const GlobalModel& model = context_.model;
   return model.missing() + (stage_ == Stage::kExact ? model.rounded().size() : 0);

@@ -38,6 +38,8 @@ class Joining {
   bool is_brief() const { return is_brief_; }
   // The copies that it needs before it can train, as far as it knows.
   uint32_t Awaited() const;
+  // Whether it trains from rounded values beside a replica that has exact ones.
+  bool AwaitsExact() const;
 
  private:
   bool IsExactStateQuick() const;

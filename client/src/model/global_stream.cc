@@ -244,6 +244,11 @@ bool GlobalStream::IsWorthSaving() {
   return worker_->protocol().HasCompany();
 }
 
+bool GlobalStream::AwaitsExact() {
+  const auto lock = LockIfOpen();
+  return worker_ != nullptr && worker_->protocol().joining().AwaitsExact();
+}
+
 void GlobalStream::Read(uint64_t first, std::span<float> to) {
   for (const global::Layout::Place place : layout_.PlacesIn(first, to.size())) {
     const auto lock = LockIfOpen();

@@ -67,6 +67,8 @@ class GlobalStream {
 
   // Whether a checkpoint should hold g, and not x.
   bool IsWorthSaving();
+  // As Joining::AwaitsExact.
+  bool AwaitsExact();
   // That stretch of the flattened g. Steps go on meanwhile. REQUIRES: it is within the model.
   void Read(uint64_t first, std::span<float> to);
   // weightmesh_show_global.

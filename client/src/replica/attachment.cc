@@ -198,6 +198,13 @@ Status Attachment::ReadGlobal(uint64_t first, uint64_t count, float* to, int* is
   return {};
 }
 
+Status Attachment::AwaitsExact(int* awaits) {
+  if (awaits == nullptr) return Invalid("`awaits` is null: pass the address of an int");
+  Status status = participation_.CheckAttached();
+  if (status.ok() && model_.global != nullptr) *awaits = model_.global->AwaitsExact() ? 1 : 0;
+  return status;
+}
+
 Status Attachment::TurnRound(const weightmesh_weights* given, Weights* taken,
                              weightmesh_round* result) {
   Status status = EnterRound(given, taken, result);

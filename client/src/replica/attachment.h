@@ -37,6 +37,7 @@ class Attachment {
   Status ResetOuter(const weightmesh_weights* given);
   Status ShowGlobal(const weightmesh_weights* given, bool is_shown);
   Status ReadGlobal(uint64_t first, uint64_t count, float* to, int* is_worth_saving);
+  Status AwaitsExact(int* awaits);
   Status Serve(const weightmesh_weights* given);
   Status SetBlob(const void* blob, size_t bytes);
   Status FetchBlob(const void** blob, size_t* bytes);

@@ -17,7 +17,8 @@
 #include "client/src/weights/code_kernels.h"
 
 namespace weightmesh::client::matrix_loops {
-namespace {  // the types differ between the targets
+// The types differ between the targets, so the linker must not merge their functions.
+namespace {  // NOLINT(google-build-namespaces)
 
 #if defined(__AVX512F__)
 constexpr size_t kLanes = 16;

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ctypes
 import multiprocessing
+import os
+import tempfile
 import unittest
 from typing import Any, Callable
 from unittest import mock
@@ -186,6 +188,26 @@ class Joins(GroupsTest):
         self.assertAlmostEqual(abs(rounded - exact).max() / abs(exact).max(), 1 / 254, delta=1e-3)
         self.assertFalse(has_moment)
         self.assertTrue((kept == exact).all() and (last == exact).all())
+
+    def test_a_rounded_joiner_writes_no_checkpoint(self) -> None:
+        trains, has_left = (multiprocessing.get_context("fork").Event() for _ in range(2))
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+
+        def work(group: int, _: int) -> None:
+            options = {"checkpoint": f"{folder}/{group}.pt", "bandwidth_mbit": 0.5}
+            if group:
+                trains.wait()
+                options["checkpoint_every"] = 0
+            model = torch.nn.Linear(512, 512, bias=False)
+            with self.mesh(model, f"r{group}", local_steps="auto", **options) as mesh:
+                trains.set()
+                mesh.step()
+                while not group and not has_left.is_set():
+                    mesh.step()
+            has_left.set()
+
+        self.run_groups(work, 2, workers=1)
+        self.assertEqual(os.listdir(folder), ["0.pt"])
 
     def test_masters_come_from_the_weights_with_all_their_digits(self) -> None:
         def make(is_donor: bool) -> Any:

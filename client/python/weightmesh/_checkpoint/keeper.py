@@ -19,7 +19,7 @@ import sys
 import threading
 import weakref
 from time import monotonic, time
-from typing import Any, Callable, ContextManager, Iterator, NoReturn
+from typing import Any, Callable, Iterator, NoReturn
 
 from .._native.replica import Request
 from .._standing import ModelVersion
@@ -27,6 +27,7 @@ from ..launcher.messages import JOB_IS_OVER
 from .capture import NoRoom
 from .election import Election
 from .lease import Lease
+from .no_keeper import NoKeeper
 from .places import Named, Place, locate, resolved
 from .saver import Progress, Saver
 from .signals import force_exit_code, is_main_thread, signals
@@ -46,37 +47,6 @@ def retire_keepers(terms: Terms | None, model: Any) -> None:
     """A new Mesh takes this file and this model, so earlier ones of this thread write no more."""
     for keeper in tuple(_keepers):
         keeper.yield_to(terms and terms.path, model)
-
-
-class NoKeeper:
-    """The events of a Mesh, which need nothing without `checkpoint`. All ranks call each."""
-
-    def busy(self) -> ContextManager[None]:
-        """Surrounds each loop and each call of the Mesh."""
-        return contextlib.nullcontext()
-
-    def before_turn(self) -> None:
-        """A loop is about to yield a step."""
-
-    def after_step(self, in_loop: bool) -> None:
-        """Mesh.step is about to return."""
-
-    def at_stop(self, is_epoch: bool) -> None:
-        """A loop has ended, and the run goes on."""
-
-    def at_end(self, agree: Callable[[], bool], is_sure: bool) -> None:
-        """A loop has ended. `is_sure`: the script has said that no other follows."""
-
-    def after_end(self) -> None:
-        """The script's loop is about to end."""
-
-    @contextlib.contextmanager
-    def saving(self, path: Named) -> Iterator[None]:
-        """Surrounds the write of Mesh.save."""
-        yield
-
-    def close(self) -> None:
-        """The Mesh has left its run."""
 
 
 class Keeper(NoKeeper):
@@ -405,6 +375,8 @@ class Keeper(NoKeeper):
         with self._noting_failure(), contextlib.ExitStack() as unless_handed_on:
             if won is not None:
                 unless_handed_on.callback(won.close)
+            if self._saver.writers.holds_on_any(self._replica.awaits_exact()):
+                return self._leave_to_others(is_last)
             prepared, goes_on = self._prepare(in_step, goes_on=not is_last)
             write = functools.partial(prepared, won)
             # A second Ctrl-C can end a write only on the main thread.
@@ -419,6 +391,15 @@ class Keeper(NoKeeper):
                 return self._run(write)
             self._writer = writer
             unless_handed_on.pop_all()
+
+    def _leave_to_others(self, is_last: bool) -> None:
+        """A resume might prefer a joiner's rounded weights to the others' exact ones."""
+        cause = "this joiner leaves checkpoints to the others until its weights are exact"
+        ticket, self._answers = self._answers, None
+        if ticket:
+            self._replica.report_checkpoint(ticket, 0, "", cause)
+        if is_last and self._ranks.rank == 0:
+            _log.warning("%s", cause)
 
     def _prepare(self, in_step: bool, goes_on: bool) -> tuple[Callable[..., None], bool]:
         """The write, and whether the training may go on beside it."""

@@ -218,6 +218,7 @@ _FUNCTIONS = {
     "weightmesh_enter_yielding": _ENTER,
     "weightmesh_join": _ENTER,
     "weightmesh_exchange": _ROUND,
+    "weightmesh_awaits_exact": [_HANDLE, POINTER(c_int)],
     "weightmesh_read_global": [_HANDLE, c_uint64, c_uint64, c_void_p, POINTER(c_int)],
     "weightmesh_step": _ROUND,
     "weightmesh_consensus": [_HANDLE, _WEIGHTS, c_double, c_uint64, POINTER(Agreement)],
