@@ -47,8 +47,10 @@ class GlobalStream {
   Status Fetch(WaitLimit* limit, ProgressCaller* progress);
   Status TakeGlobal(const Weights& weights, uint64_t step);
 
-  // After each step of the trainer. Adds to `result`.
-  Status Step(const Weights& weights, global::StepTerms terms, const EndsWait& ends_wait,
+  // After each step of the trainer. Adds to `result`. `is_behind`: another replica is at a later
+  // round.
+  Status Step(const Weights& weights, global::StepTerms terms,
+              const std::function<bool()>& is_behind, const EndsWait& ends_wait,
               global::Progress* found, weightmesh_round* result);
   void NoteSet(const uint8_t* tensors) { updater_->NoteSet(tensors); }
   // The trainer begins a consensus, so no exchange should wait for it.

@@ -163,6 +163,7 @@ Status Attachment::StepGlobal(const Weights& weights, const weightmesh_streaming
        .run_steps = terms.run_steps,
        .step_seconds = terms.step_seconds,
        .is_from_scratch = terms.is_from_scratch != 0},
+      [this] { return session_.page().mesh_newest_round.load() > rounds()->newest_published(); },
       [this] { return progress().EndsWait(); }, &found, result);
   if (found.anomaly != Anomaly::kNone) result->healed = 1;
   watches_->AfterGlobalStep(found, result);

@@ -73,6 +73,17 @@ class GlobalModel(MeshTest):
             self.assertTrue(agreed)
             self.assertTrue(125 < sent < 275, sent)
 
+    def test_a_replica_that_is_behind_does_not_wait_for_the_link(self):
+        def work(mesh, own):
+            # Only a short loop over `until` waits, here for about 20 exchanges.
+            for _ in mesh.until(40) if mesh.replica_name.endswith("0") else range(41):
+                own["w"] += 1
+                mesh.step()
+            return mesh._replica.look().bytes_sent * 4 / own["w"].size
+
+        models = [{"w": numpy.ones(2**20, "f")} for _ in range(2)]
+        self.assertLess(self.train(models, work, bandwidth_mbit=0.5, **GLOBAL)[0], 3)
+
     def test_a_bandwidth_that_cannot_hold_is_refused(self):
         for wrong in {"bandwidth_mbit": -1, **GLOBAL}, {"bandwidth_mbit": 5, "local_steps": 30}:
             with self.assertRaisesRegex(ValueError, "bandwidth_mbit must be positive, and needs"):
