@@ -153,8 +153,10 @@ TEST(SimGlobalJoin, IfAllExactReplicasDieTheJoinersTrainOnAndSaySo) {
 }
 
 TEST(SimGlobalJoin, AfterAnyFaultsNoRoundingIsInTheModelUnlessAReplicaHasSaidSo) {
-  for (uint64_t k = 0; k < FromEnvironment("WEIGHTMESH_GLOBAL_SEEDS", 10); ++k) {
-    const uint64_t seed = TestSeed() + k;
+  std::vector<uint64_t> seeds = {215, 231};  // a rounded segment is on a branch that loses
+  for (uint64_t k = 0; k < FromEnvironment("WEIGHTMESH_GLOBAL_SEEDS", 10); ++k)
+    seeds.push_back(TestSeed() + k);
+  for (const uint64_t seed : seeds) {
     SCOPED_TRACE("WEIGHTMESH_TEST_SEED=" + std::to_string(seed));
     JoinWorld world(2 + seed % 3, seed, {seed % 2, seed % 2 * 2});
     world.interleaves = true;

@@ -180,8 +180,11 @@ bool Repair::OnCopy(PeerId from, const Message& copy) {
   const bool has_kept_up =
       own.training != 0 && own.step + context_.StepsOfPause() >= copy.version.step;
   const Record& record = context_.model.RecordOf(segment);
-  const bool merges = has_kept_up && (record.origin != copy.record->origin ||
-                                      record.MostMissingFrom(*copy.record) >= kMergedUpdatesMin);
+  // The difference from rounded values would take their rounding into the model.
+  const bool are_exact = !context_.model.is_rounded(segment) && !copy.Is(Message::kMayRound);
+  const bool merges = has_kept_up && are_exact &&
+                      (record.origin != copy.record->origin ||
+                       record.MostMissingFrom(*copy.record) >= kMergedUpdatesMin);
   context_.model.TakeCopy(copy, merges);
   context_.counts.repairs += own.training != 0 ? 1 : 0;
   updates_.FollowCopy(segment, merges);
