@@ -153,7 +153,9 @@ TEST(SimGlobalJoin, IfAllExactReplicasDieTheJoinersTrainOnAndSaySo) {
 }
 
 TEST(SimGlobalJoin, AfterAnyFaultsNoRoundingIsInTheModelUnlessAReplicaHasSaidSo) {
-  std::vector<uint64_t> seeds = {215, 231};  // a rounded segment is on a branch that loses
+  // A rounded segment is on a branch that loses; in the last a slow joiner recovers in the
+  // consensus.
+  std::vector<uint64_t> seeds = {215, 231, 347};
   for (uint64_t k = 0; k < FromEnvironment("WEIGHTMESH_GLOBAL_SEEDS", 10); ++k)
     seeds.push_back(TestSeed() + k);
   for (const uint64_t seed : seeds) {

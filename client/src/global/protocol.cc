@@ -97,6 +97,7 @@ void Protocol::GreetAll() {
 
 // A replica that is fast again fetches exact and current values before it owns any.
 void Protocol::SetOwnSpeed(Peer* own, bool is_late) {
+  if (!is_late && meeting_.state() != Meeting::State::kNone) return;  // new owners would fail it
   if (!is_late && (!context_.model.rounded().empty() || repair_.IsBehindInAny())) return;
   own->is_slow = is_late;
   if (is_late) {
