@@ -70,7 +70,7 @@ class ProtocolSubject {
         protocol_.SetTime(now_ += global::Protocol::kTickSeconds);
         schedule.BeginStep({.step = step, .step_seconds = 1}, &protocol_.context());
         due = schedule.TakeDue(protocol_);
-        waits_ = schedule.IsOverdue() || schedule.IsLate();
+        waits_ = schedule.IsOverdue(/*is_behind=*/false) || schedule.IsLate();
       });
       sum += step > steps ? seconds : 0;
       for (const uint32_t segment : due)

@@ -125,7 +125,8 @@ TEST(SimGlobal, AShortRunWaitsForASlowLinkButNotForOneSlowOwner) {
     for (PeerId id = 1; id <= slow_links; ++id) world.replicas.at(id).delay = 2;
     world.RunFor(3);
     GlobalWorld::Replica& last = world.replicas.at(5);
-    EXPECT_EQ(last.updater.schedule().IsOverdue(), slow_links == 5);
+    EXPECT_EQ(last.updater.schedule().IsOverdue(/*is_behind=*/false), slow_links == 5);
+    EXPECT_FALSE(last.updater.schedule().IsOverdue(/*is_behind=*/true));
   }
 }
 

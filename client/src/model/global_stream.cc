@@ -187,9 +187,7 @@ Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
     if (now >= patience_ends) waited_in_vain_at_ = updates;
     // The others' next updates may need this replica's next round, so patience limits each wait.
     if (!context.may_update() || context.is_left_out() || waited_in_vain_at_ == updates) break;
-    // Only the foremost replicas wait for the link. Such a wait may outlast a round's deadline, so
-    // the others would fall ever further behind, and miss the consensus.
-    goes_on = schedule.IsOverdue() && !is_behind()
+    goes_on = schedule.IsOverdue(is_behind())
                   ? Await(lock, Clock::time_point::max(), ends_wait)
                   : is_wait_cheap && schedule.IsLate() &&
                         Await(lock, After(begun, spare_seconds_), ends_wait);

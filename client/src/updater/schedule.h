@@ -52,7 +52,11 @@ class Schedule {
   bool IsLate() const { return turns_.IsAnyLate(now_, interval_); }
   // Whether the run would be too short for its exchanges without a wait. A few slow owners are no
   // reason, because they are about to lose their segments.
-  bool IsOverdue() const { return turns_.HaveMostOwnersWaitedSince(now_ - steps_max_); }
+  // Only the foremost replicas wait. A wait may outlast a round's deadline, so one that `is_behind`
+  // would fall back ever further, and miss the consensus.
+  bool IsOverdue(bool is_behind) const {
+    return !is_behind && turns_.HaveMostOwnersWaitedSince(now_ - steps_max_);
+  }
   double interval() const { return interval_; }
   double local_steps() const { return local_steps_; }
 
