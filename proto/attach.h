@@ -66,6 +66,9 @@ enum class MessageType : uint16_t {
   kMailReport = 17,
   // steering.h
   kTrainerReport = 18,
+  // collective.h
+  kSeatRequest = 19,
+  kSeatAnswer = 20,
 };
 
 struct MessageHeader {

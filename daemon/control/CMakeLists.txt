@@ -34,6 +34,7 @@ add_library(weightmesh_control STATIC
   peer/convert_job.cc
   peer/convert_steering.cc
   peer/convert_transfer.cc
+  peer/convert_letter.cc
   peer/convert_links.cc
   peer/convert_peer_from_proto.cc
   peer/convert_peer_to_proto.cc

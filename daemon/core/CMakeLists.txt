@@ -7,6 +7,12 @@ add_library(weightmesh_core STATIC
   messages/run_config.cc
   messages/swim_message.cc
   messages/topology_change.cc
+  collective/courier.cc
+  collective/gathers.cc
+  collective/roster.cc
+  collective/seat.cc
+  collective/seating.cc
+  collective/seats.cc
   mail/lanes.cc
   mail/mailbox.cc
   mail/mailboxes.cc

@@ -5,6 +5,7 @@ add_library(weightmesh_edges STATIC
   attach/attach_listener.cc
   attach/attach_policy.cc
   attach/attach_server.cc
+  attach/attach_server_sides.cc
   attach/blob_fetch.cc
   attach/message_reader.cc
   attach/message_writer.cc

@@ -7,6 +7,7 @@
 #include "absl/status/status.h"
 #include "absl/strings/str_cat.h"
 #include "absl/time/clock.h"
+#include "daemon/core/messages/letter.h"
 #include "daemon/runtime/trace_reply.h"
 
 namespace weightmesh {
@@ -245,6 +246,16 @@ void NodeService::Answer(const swim::AnswerIndirectProbe& action) {
   if (auto probe = indirect_probes_.extract(action.call)) {
     probe.mapped()(IndirectProbeResult{action.message, action.ack});
   }
+}
+
+void NodeService::OnLetter(std::shared_ptr<const collective::Letter> letter,
+                           Done<v1::LetterReply> done) {
+  Ask<v1::LetterReply>(std::move(done), [this, letter]() -> absl::StatusOr<v1::LetterReply> {
+    if (absl::Status here = CheckCallee(letter->meant_for); !here.ok()) return here;
+    if (!loop_->core().Knows(letter->self.node_id)) return absl::AbortedError("sync first");
+    loop_->Feed(LetterReceived{letter});
+    return v1::LetterReply();
+  });
 }
 
 void NodeService::OnProbe(NodeInfo, Done<NodeInfo> done) {

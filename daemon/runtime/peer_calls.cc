@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "daemon/control/peer/convert_letter.h"
 #include "daemon/runtime/attach/blob_fetch.h"
 
 namespace weightmesh {
@@ -112,6 +113,20 @@ void PeerCalls::Run(const Connect& action) {
            if (linked.ok()) return Feed(LinkReady{node, *linked});
            Feed(LinkFailed{node, ReasonOf(linked.status())});
          });
+}
+
+// An older daemon has no seats, so another try would not help.
+void PeerCalls::Run(const SendLetter& action) {
+  options_.router->Call<v1::LetterReply>(
+      {action.letter->meant_for, action.address}, action.timeout,
+      [this, letter = action.letter](const std::string& address, absl::Duration timeout,
+                                     Done<v1::LetterReply> done) {
+        options_.peers->PassLetter(address, ToProto(*letter), timeout, std::move(done));
+      },
+      [this, attach = action.attach,
+       call = action.call](const absl::StatusOr<v1::LetterReply>& reply) {
+        Feed(LetterEnded{attach, call, reply.ok() || absl::IsUnimplemented(reply.status())});
+      });
 }
 
 void PeerCalls::LinkTo(const Callee& callee, absl::Duration timeout, Done<SessionId> done) {

@@ -38,6 +38,8 @@ weightmesh_tests(sim
      streaming swarm swim transfer
   SOURCES world/launched_machines.cc world/streaming_trainer.cc LIBRARIES weightmesh_sim LABELS core OPTIMIZED)
 
+weightmesh_tests(sim_seats CI collective LIBRARIES weightmesh_sim LABELS core OPTIMIZED)
+
 # These also run the decisions of the client library.
 weightmesh_tests(sim_library CI calls global global_books global_join global_script SOURCES world/calling_trainer.cc
   LIBRARIES weightmesh_sim weightmesh_client_objects LABELS core OPTIMIZED)

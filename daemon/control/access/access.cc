@@ -47,6 +47,7 @@ WEIGHTMESH_DEMAND(Access::kMesh, PeerService, GetBlob);
 WEIGHTMESH_DEMAND(Access::kMesh, PeerService, TryBack);
 WEIGHTMESH_DEMAND(Access::kMesh, PeerService, OpenPipe);
 WEIGHTMESH_DEMAND(Access::kMesh, PeerService, AwaitTunnels);
+WEIGHTMESH_DEMAND(Access::kMesh, PeerService, PassLetter);
 
 #undef WEIGHTMESH_DEMAND
 

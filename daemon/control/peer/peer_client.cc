@@ -352,6 +352,14 @@ void PeerClient::GetBlob(absl::string_view address, const NodeInfo& self, const 
       [](const v1::BlobReply& answer) { return BlobFromProto(answer); }, std::move(done));
 }
 
+void PeerClient::PassLetter(absl::string_view address, v1::Letter letter, absl::Duration timeout,
+                            Done<v1::LetterReply> done) {
+  impl_->Make(
+      "PassLetter", &AsyncStub::PassLetter, address, std::move(letter), timeout,
+      [](const v1::LetterReply& answer) { return absl::StatusOr<v1::LetterReply>(answer); },
+      std::move(done));
+}
+
 void PeerClient::Look(absl::string_view address, const NodeInfo& self, uint32_t padding_bytes,
                       absl::Duration timeout, Done<v1::ProbeReply> done) {
   auto request = RequestFrom<v1::ProbeRequest>(self);

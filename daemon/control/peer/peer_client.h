@@ -77,6 +77,10 @@ class PeerClient {
   void TryBack(absl::string_view address, v1::TryBackRequest request, absl::Duration timeout,
                Done<v1::TryBackReply> done);
 
+  // Unimplemented: that daemon's release is too old.
+  void PassLetter(absl::string_view address, v1::Letter letter, absl::Duration timeout,
+                  Done<v1::LetterReply> done);
+
   // Probe, for what its whole reply says of the way there. With `padding_bytes` it has a connection
   // of its own, which large packets that vanish would block.
   void Look(absl::string_view address, const NodeInfo& self, uint32_t padding_bytes,

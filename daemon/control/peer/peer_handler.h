@@ -2,6 +2,7 @@
 #pragma once
 
 #include <functional>
+#include <memory>
 #include <string>
 
 #include "absl/status/statusor.h"
@@ -12,6 +13,9 @@
 #include "proto/weightmesh/v1/peer.pb.h"
 
 namespace weightmesh {
+namespace collective {
+struct Letter;
+}  // namespace collective
 
 // Several gRPC threads call the methods at the same time, with messages that FromProto has checked.
 // The methods must not block. Each calls `done` at most once, on any thread, perhaps before it
@@ -43,6 +47,9 @@ class PeerHandler {
   virtual void OnGetBlob(std::string run_id, Done<std::string> done) = 0;
   // Answers when the caller's ports have been tried.
   virtual void OnTryBack(v1::TryBackRequest request, Done<v1::TryBackReply> done) = 0;
+  // Answers when the core has the letter. Aborted: it does not know the sender.
+  virtual void OnLetter(std::shared_ptr<const collective::Letter> letter,
+                        Done<v1::LetterReply> done) = 0;
 };
 
 }  // namespace weightmesh

@@ -16,6 +16,7 @@
 #include "daemon/control/base/address.h"
 #include "daemon/control/base/message_limits.h"
 #include "daemon/control/base/unary_reply.h"
+#include "daemon/control/peer/convert_letter.h"
 #include "daemon/control/peer/convert_links.h"
 #include "daemon/control/peer/convert_peer.h"
 #include "daemon/control/peer/protocol_version.h"
@@ -72,7 +73,8 @@ using MembershipMethods = Rpc::WithCallbackMethod_Sync<Rpc::WithCallbackMethod_G
     Rpc::WithCallbackMethod_IndirectProbe<Rpc::WithCallbackMethod_Probe<Rpc::Service>>>>;
 using UnaryMethods = Rpc::WithCallbackMethod_Connect<
     Rpc::WithCallbackMethod_GetSchema<Rpc::WithCallbackMethod_GetBlob<
-        Rpc::WithCallbackMethod_TryBack<Rpc::WithCallbackMethod_AwaitTunnels<MembershipMethods>>>>>;
+        Rpc::WithCallbackMethod_TryBack<Rpc::WithCallbackMethod_AwaitTunnels<
+            Rpc::WithCallbackMethod_PassLetter<MembershipMethods>>>>>>;
 
 class PeerServiceImpl final : public Rpc::WithRawCallbackMethod_OpenPipe<UnaryMethods> {
  public:
@@ -143,6 +145,13 @@ class PeerServiceImpl final : public Rpc::WithRawCallbackMethod_OpenPipe<UnaryMe
                                     const v1::TryBackRequest* request,
                                     v1::TryBackReply* response) override {
     return Serve(*context, *request, response, CheckTryBack, &PeerHandler::OnTryBack,
+                 std::identity());
+  }
+
+  grpc::ServerUnaryReactor* PassLetter(grpc::CallbackServerContext* context,
+                                       const v1::Letter* request,
+                                       v1::LetterReply* response) override {
+    return Serve(*context, *request, response, LetterFromProto, &PeerHandler::OnLetter,
                  std::identity());
   }
 

@@ -2,6 +2,7 @@
 // data.
 #pragma once
 
+#include <memory>
 #include <string>
 #include <variant>
 #include <vector>
@@ -29,6 +30,10 @@
 #include "proto/transfer.h"
 
 namespace weightmesh {
+namespace collective {
+struct Answer;
+struct Letter;
+}  // namespace collective
 
 // --- trainers ---
 
@@ -160,6 +165,11 @@ struct PassNote {
   mail::Note note;
 };
 
+struct AnswerSeat {
+  AttachId attach{};
+  std::shared_ptr<const collective::Answer> answer;
+};
+
 // --- data plane ---
 
 // Transport::Pull into inbox buffer `buffer` of `attach`, segment request.segment. The first
@@ -235,6 +245,14 @@ struct Connect {
   std::string address;
   absl::Duration timeout;
 };
+// Answered by LetterEnded.
+struct SendLetter {
+  AttachId attach{};
+  uint64_t call = 0;
+  std::shared_ptr<const collective::Letter> letter;
+  std::string address = {};
+  absl::Duration timeout = {};
+};
 
 // --- the daemon itself ---
 
@@ -282,7 +300,7 @@ using Action =
                  CutLink, ForgetNode, ReleaseName, Sync, Probe, Gossip, AnswerGossip,
                  swim::IndirectProbe, swim::AnswerIndirectProbe, Connect, KeepMembers,
                  KeepGeneration, Drained, EndDaemon, Log, NotifyLauncher, AssignTask, EndTransfer,
-                 ShowScalars, ShowRoster, PassNote, AnswerSteer>;
+                 ShowScalars, ShowRoster, PassNote, AnswerSteer, AnswerSeat, SendLetter>;
 using Actions = std::vector<Action>;
 
 }  // namespace weightmesh

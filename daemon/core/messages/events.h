@@ -2,6 +2,7 @@
 #pragma once
 
 #include <map>
+#include <memory>
 #include <string>
 #include <variant>
 #include <vector>
@@ -20,6 +21,10 @@
 #include "proto/steering.h"
 
 namespace weightmesh {
+namespace collective {
+struct Letter;
+struct Request;
+}  // namespace collective
 
 // --- trainers ---
 
@@ -171,6 +176,12 @@ struct MailReported {
   mail::Report report;
 };
 
+// Of the agent of a torchrun script (proto/collective.h). Answered by AnswerSeat.
+struct SeatRequested {
+  AttachId attach{};
+  std::shared_ptr<const collective::Request> request;
+};
+
 // --- data plane (transport.h) ---
 
 struct PullRequested {
@@ -288,6 +299,17 @@ struct LinkFailed {
   std::string reason;
 };
 
+// From a node that the core knows.
+struct LetterReceived {
+  std::shared_ptr<const collective::Letter> letter;
+};
+// Each SendLetter gets exactly one.
+struct LetterEnded {
+  AttachId attach{};
+  uint64_t call = 0;
+  bool has_arrived = false;
+};
+
 // The control addresses that the names among the seeds have now. They replace all earlier ones.
 struct SeedsFound {
   std::vector<std::string> addresses;
@@ -318,14 +340,16 @@ struct LaunchChanged {
 // NodeCore::next_deadline() has come.
 struct TimerFired {};
 
-using Event = std::variant<
-    AttachRequested, TrainerGone, LeaveRequested, Published, PublishSkipped, CollectRequested,
-    CaughtUp, AgreementWanted, Mixed, PullRequested, PullCancelled, PullAnswered, PullEnded,
-    SendEnded, LinkDown, FramesRefused, SyncReceived, SyncAnswered, SyncFailed, SyncRefused,
-    ProbeAnswered, ProbeFailed, GossipReceived, IndirectProbeReceived, GossipAnswered, GossipFailed,
-    IndirectProbeAnswered, IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed,
-    SeedsFound, DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
-    LaunchChanged, PullAgainRequested, TransferRequested, TransferReported, ScalarsRead,
-    MailboxRequested, MailNoted, MailReported, TrainerReported, SteerRequested>;
+using Event =
+    std::variant<AttachRequested, TrainerGone, LeaveRequested, Published, PublishSkipped,
+                 CollectRequested, CaughtUp, AgreementWanted, Mixed, PullRequested, PullCancelled,
+                 PullAnswered, PullEnded, SendEnded, LinkDown, FramesRefused, SyncReceived,
+                 SyncAnswered, SyncFailed, SyncRefused, ProbeAnswered, ProbeFailed, GossipReceived,
+                 IndirectProbeReceived, GossipAnswered, GossipFailed, IndirectProbeAnswered,
+                 IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed, SeedsFound,
+                 DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
+                 LaunchChanged, PullAgainRequested, TransferRequested, TransferReported,
+                 ScalarsRead, MailboxRequested, MailNoted, MailReported, TrainerReported,
+                 SteerRequested, SeatRequested, LetterReceived, LetterEnded>;
 
 }  // namespace weightmesh

@@ -12,6 +12,7 @@
 #include "daemon/core/admission/founding.h"
 #include "daemon/core/admission/joining.h"
 #include "daemon/core/admission/start_gate.h"
+#include "daemon/core/collective/seats.h"
 #include "daemon/core/job/job.h"
 #include "daemon/core/mail/mailboxes.h"
 #include "daemon/core/mesh/mesh.h"
@@ -118,6 +119,9 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   void On(const MailReported& event) { mailboxes_.On(event); }
   void On(const ScalarsRead& event) { TakeScalars(event, replicas_, this); }
   void On(const TrainerReported& event);
+  void On(const SeatRequested& event) { seats_.On(event); }
+  void On(const LetterReceived& event) { seats_.On(event); }
+  void On(const LetterEnded& event) { seats_.On(event); }
   // Events of the data plane.
   void On(const PullRequested& event);
   void On(const PullCancelled& event);
@@ -156,6 +160,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   LocalReplicas replicas_;
   TransferTable transfers_{options_.site, this, &runs_};
   Mailboxes mailboxes_{this, &replicas_};
+  collective::Seats seats_{this};
 
   // What happens to them.
   Job job_{options_.launch, this, &runs_};

@@ -223,6 +223,11 @@ void AttachServer::OnHeader(AttachId id, Connection* connection) {
       (connection->stage == Stage::kHello && type == MessageType::kMailRequest) ||
       (connection->stage == Stage::kMailbox &&
        (type == MessageType::kMailNotes || type == MessageType::kMailReport));
+  if (type == MessageType::kSeatRequest &&
+      (connection->stage == Stage::kSeat ||
+       (connection->stage == Stage::kHello && header.payload_bytes <= kReadBytes))) {
+    return;
+  }
   if (is_of_mailbox && header.payload_bytes <= mail::kNotesMax * sizeof(mail::Note)) return;
   if (is_of_transfer && header.payload_bytes <= transfer::kMessageBytesMax) return;
   if (connection->stage == Stage::kHello && type == MessageType::kAttachRequest) {
@@ -268,6 +273,7 @@ void AttachServer::OnMessage(AttachId id, Connection* connection) {
   if (connection->stage == Stage::kAttached)
     return OnLaterMessage(id, connection, std::move(payload));
   const auto type = static_cast<MessageType>(connection->reader.header().type);
+  if (type == MessageType::kSeatRequest) return OnSeatMessage(id, connection, payload);
   if (type >= MessageType::kMailRequest) return OnMailMessage(id, connection, payload);
   if (type != MessageType::kAttachRequest) return OnTransferMessage(id, connection, payload);
   attach::AttachRequest request;
@@ -298,40 +304,6 @@ void AttachServer::OnLaterMessage(AttachId id, Connection* connection, std::stri
       connection->stage = Stage::kLeaving;
       return handler_->OnLeave(id);
   }
-}
-
-void AttachServer::OnTransferMessage(AttachId id, Connection* connection,
-                                     const std::string& payload) {
-  transfer::Request request;
-  transfer::Report report;
-  if (connection->stage == Stage::kHello && transfer::Decode(payload, &request)) {
-    connection->stage = Stage::kTransfer;
-    connection->deadline = absl::InfiniteFuture();
-    handler_->OnTransfer(id, std::move(request));
-  } else if (connection->stage == Stage::kTransfer && transfer::Decode(payload, &report)) {
-    handler_->OnReport(id, std::move(report));
-  } else {
-    Refuse(id, connection, ReplyCode::kInvalid,
-           "a message of a transfer cannot be decoded; use libweightmesh");
-  }
-}
-
-void AttachServer::OnMailMessage(AttachId id, Connection* connection, const std::string& payload) {
-  if (static_cast<MessageType>(connection->reader.header().type) == MessageType::kMailReport) {
-    mail::Report report;  // that of a later release may be longer
-    payload.copy(reinterpret_cast<char*>(&report), sizeof report);
-    return handler_->OnMailReport(id, report);
-  }
-  if (connection->stage == Stage::kMailbox)
-    return handler_->OnNotes(id, mail::Decode<mail::Note>(payload));
-  const auto requests = mail::Decode<mail::Request>(payload);
-  if (requests.size() != 1 || !requests[0].IsValid()) {
-    return Refuse(id, connection, ReplyCode::kInvalid,
-                  "the request for a mailbox cannot be decoded; use libweightmesh");
-  }
-  connection->stage = Stage::kMailbox;
-  connection->deadline = absl::InfiniteFuture();
-  handler_->OnMailbox(id, requests[0]);
 }
 
 // --- sending ---
@@ -447,6 +419,7 @@ void AttachServer::Forget(AttachId id, absl::string_view reason) {
     case Stage::kAttached:
     case Stage::kTransfer:
     case Stage::kMailbox:
+    case Stage::kSeat:
     case Stage::kLeaving:
       return handler_->OnClosed(id, reason);
     case Stage::kLingering:

@@ -47,9 +47,9 @@ ssize_t SendOnce(int socket, absl::string_view bytes,
 absl::Status MessageWriter::Add(attach::MessageType type, absl::string_view payload,
                                 absl::Span<const int> descriptors) {
   const size_t bytes = sizeof(attach::MessageHeader) + payload.size();
-  if (unsent_bytes_ + bytes > kUnsentBytesMax) {
+  if (unsent_bytes_ + bytes > unsent_bytes_max_) {
     return absl::ResourceExhaustedError(
-        absl::StrCat("the trainer does not read its attach socket: more than ", kUnsentBytesMax,
+        absl::StrCat("the trainer does not read its attach socket: more than ", unsent_bytes_max_,
                      " bytes would wait; check whether it hangs"));
   }
   if (descriptors.size() > attach::kDescriptorCount) {

@@ -23,6 +23,8 @@ class MessageWriter {
 
   // Sets the protocol version in all later headers.
   void set_version(uint16_t version) { version_ = version; }
+  // For a connection with larger messages.
+  void RaiseLimitBy(size_t bytes) { unsent_bytes_max_ = kUnsentBytesMax + bytes; }
 
   // Queues one message, with duplicates of `descriptors`. ResourceExhausted, and nothing is queued,
   // if more than kUnsentBytesMax would wait or descriptors run out.
@@ -45,6 +47,7 @@ class MessageWriter {
   uint16_t version_ = attach::kVersion;
   std::deque<Message> messages_;
   size_t unsent_bytes_ = 0;
+  size_t unsent_bytes_max_ = kUnsentBytesMax;
 };
 
 }  // namespace weightmesh

@@ -370,6 +370,14 @@ void Trainers::Run(const PassNote& action) {
                     mail::Encode(std::vector{action.note}));
 }
 
+void Trainers::OnSeatRequest(AttachId id, collective::Request request) {
+  feed_(SeatRequested{id, std::make_shared<const collective::Request>(std::move(request))});
+}
+
+void Trainers::Run(const AnswerSeat& action) {
+  if (server_ != nullptr) server_->SendSeatAnswer(action.attach, *action.answer);
+}
+
 void Trainers::OpenWindow(AttachId id, TransferWindows::Shape shape, Event opened) {
   const auto done = [this, id, opened = std::move(opened)](const absl::Status& status) {
     opening_.erase(id);

@@ -3,6 +3,7 @@
 
 #include "absl/strings/numbers.h"
 #include "absl/strings/strip.h"
+#include "daemon/core/messages/letter.h"
 #include "tests/sim/world/data_plane.h"
 #include "tests/sim/world/node.h"
 
@@ -123,6 +124,22 @@ void ControlPlane::Probe(uint32_t node, const struct Probe& action) {
   };
   call.fail = [id = action.node](std::string reason) -> Event {
     return ProbeFailed{id, std::move(reason)};
+  };
+  Start(std::move(call));
+}
+
+void ControlPlane::PassLetter(uint32_t node, const SendLetter& action) {
+  const auto callee = IndexOf(*world_, action.address);
+  Call call{node, callee, action.timeout, nullptr, nullptr};
+  call.serve = [this, callee, action](const Reply& reply) {
+    SimNode* const peer = world_->nodes[*callee];
+    const bool is_taken = !IsAnother(action.letter->meant_for, peer) &&
+                          peer->core().Knows(action.letter->self.node_id);
+    if (is_taken) peer->Step(LetterReceived{action.letter});
+    reply(LetterEnded{action.attach, action.call, is_taken});
+  };
+  call.fail = [action](const std::string&) -> Event {
+    return LetterEnded{action.attach, action.call, false};
   };
   Start(std::move(call));
 }

@@ -1,0 +1,173 @@
+// Field by field.
+#include "daemon/control/peer/convert_letter.h"
+
+#include <algorithm>
+#include <functional>
+#include <utility>
+
+#include "daemon/control/peer/convert_peer.h"
+#include "daemon/control/peer/field_checks.h"
+#include "daemon/control/peer/protocol_version.h"
+
+namespace weightmesh::collective {
+namespace {
+
+void Write(const Key& key, v1::GatherKey* proto) {
+  proto->set_count(key.count);
+  proto->set_purpose(static_cast<uint32_t>(key.purpose));
+  proto->set_step(key.step);
+}
+
+void Write(const SeatStatus& status, v1::SeatStatus* proto) {
+  const Place& place = status.place;
+  proto->set_world(place.world);
+  proto->set_id(place.id);
+  proto->set_connections(place.connections);
+  proto->set_machines(place.machines);
+  proto->set_ranks(place.ranks);
+  proto->set_seat(place.seat + 1);
+  proto->set_generation(place.generation);
+  proto->set_tenure(place.tenure);
+  proto->set_first_gate(place.first_gate + 1);
+  proto->set_count(place.count);
+  proto->set_step(place.step);
+  proto->set_reached_gate(place.reached_gate);
+  proto->set_version(status.version);
+  proto->set_name(status.name);
+  proto->set_loop(static_cast<uint32_t>(status.loop));
+  proto->set_step_us(status.step_us);
+  proto->set_awaited_gate(status.awaited_gate);
+  proto->set_hangs(status.hangs);
+  proto->set_has_finished(status.has_finished);
+  proto->set_has_left(status.has_left);
+  for (const Wait& wait : status.waits) {
+    v1::SeatStatus::Wait& row = *proto->add_waits();
+    Write(wait.key, row.mutable_key());
+    row.set_passed_gate(wait.passed_gate);
+    row.set_arbiter(wait.arbiter + 1);
+    row.mutable_lacks()->Add(wait.lacks.begin(), wait.lacks.end());
+  }
+}
+
+void Write(const Piece& piece, v1::SeatNote* proto) {
+  Write(piece.key, proto->mutable_key());
+  proto->mutable_piece()->set_seat(piece.seat);
+  proto->mutable_piece()->set_value_bytes(piece.value_bytes);
+  proto->mutable_piece()->set_index(piece.index);
+  proto->mutable_piece()->set_data(*piece.bytes);
+}
+
+void Write(const Skip& skip, v1::SeatNote* proto) {
+  Write(skip.key, proto->mutable_key());
+  proto->set_skip(true);
+}
+
+void Write(const Verdict& verdict, v1::SeatNote* proto) {
+  Write(verdict.key, proto->mutable_key());
+  proto->mutable_seats()->Add(verdict.seats.begin(), verdict.seats.end());
+  proto->set_verdict(true);
+}
+
+void Write(const Grant& grant, v1::SeatNote* proto) {
+  proto->mutable_seats()->Add(grant.present.begin(), grant.present.end());
+  proto->mutable_grant()->set_seat(grant.seat);
+  proto->mutable_grant()->set_tenure(grant.tenure);
+  proto->mutable_grant()->set_is_late(grant.is_late);
+  proto->mutable_grant()->set_memo(grant.memo);
+}
+
+// Each returns whether the value is possible.
+
+bool Read(const v1::GatherKey& proto, Key* key) {
+  *key = {proto.count(), Purpose{proto.purpose()}, proto.step()};
+  return key->IsValid();
+}
+
+bool Read(const google::protobuf::RepeatedField<uint32_t>& proto, std::vector<uint32_t>* seats) {
+  seats->assign(proto.begin(), proto.end());
+  return std::ranges::adjacent_find(*seats, std::greater_equal()) == seats->end() &&
+         (seats->empty() || seats->back() < kMachinesMax);
+}
+
+bool Read(const v1::SeatStatus& proto, SeatStatus* status) {
+  *status = {.place = {.world = proto.world(),
+                       .id = proto.id(),
+                       .connections = proto.connections(),
+                       .machines = proto.machines(),
+                       .ranks = proto.ranks(),
+                       .seat = proto.seat() - 1,
+                       .generation = proto.generation(),
+                       .tenure = proto.tenure(),
+                       .first_gate = proto.first_gate() - 1,
+                       .count = proto.count(),
+                       .step = proto.step(),
+                       .reached_gate = proto.reached_gate()},
+             .version = proto.version(),
+             .name = CleanText(proto.name(), kNameBytesMax),
+             .loop = Loop{proto.loop()},
+             .step_us = std::min(proto.step_us(), kCountMax),
+             .awaited_gate = proto.awaited_gate(),
+             .hangs = proto.hangs(),
+             .has_finished = proto.has_finished(),
+             .has_left = proto.has_left()};
+  for (const v1::SeatStatus::Wait& row : proto.waits()) {
+    if (status->waits.size() == kWaitsMax) return false;
+    Wait& wait = status->waits.emplace_back(Wait{{}, row.passed_gate(), row.arbiter() - 1});
+    if (!Read(row.key(), &wait.key) || !Read(row.lacks(), &wait.lacks)) return false;
+  }
+  return status->place.IsValid();
+}
+
+bool Read(const v1::SeatNote& proto, std::vector<Note>* notes) {
+  Key key;
+  std::vector<uint32_t> seats;
+  if (!Read(proto.key(), &key) || !Read(proto.seats(), &seats)) return false;
+  if (proto.has_skip()) notes->emplace_back(Skip{key});
+  if (proto.has_verdict()) notes->emplace_back(Verdict{key, seats});
+  if (const auto& grant = proto.grant(); proto.has_grant()) {
+    notes->emplace_back(Grant{grant.seat(), grant.tenure(), grant.is_late(), seats, grant.memo()});
+    return grant.memo().size() <= kMemoBytesMax;
+  }
+  if (!proto.has_piece()) return true;
+  const auto& piece = proto.piece();
+  const uint32_t bytes = piece.value_bytes();
+  notes->emplace_back(Piece{key, piece.seat(), bytes, piece.index(),
+                            std::make_shared<const std::string>(piece.data())});
+  return bytes <= kValueBytesMax && piece.index() < PiecesOf(bytes) &&
+         piece.data().size() == std::min(kPieceBytes, bytes - piece.index() * kPieceBytes);
+}
+
+}  // namespace
+}  // namespace weightmesh::collective
+
+namespace weightmesh {
+
+v1::Letter ToProto(const collective::Letter& letter) {
+  v1::Letter proto;
+  StampProtocolVersion(&proto);
+  *proto.mutable_self() = ToProto(letter.self);
+  *proto.mutable_meant_for() = ToProto(letter.meant_for);
+  proto.set_to(letter.to);
+  collective::Write(letter.status, proto.mutable_status());
+  for (const collective::Note& note : letter.notes) {
+    std::visit([&](const auto& each) { collective::Write(each, proto.add_notes()); }, note);
+  }
+  return proto;
+}
+
+absl::StatusOr<std::shared_ptr<const collective::Letter>> LetterFromProto(const v1::Letter& proto) {
+  absl::StatusOr<NodeInfo> self = FromProto(proto.self());
+  if (!self.ok()) return Within(self.status(), "Letter.self");
+  collective::Letter letter{*std::move(self), CalleeFromProto(proto.meant_for()), proto.to(), {}};
+  if (!collective::Read(proto.status(), &letter.status)) {
+    return Wrong("Letter.status has a seat, a count or a wait beyond the limits");
+  }
+  for (const v1::SeatNote& note : proto.notes()) {
+    if (!collective::Read(note, &letter.notes)) {
+      return Wrong("Letter.notes has a key, a seat or a size beyond the limits");
+    }
+  }
+  return std::make_shared<const collective::Letter>(std::move(letter));
+}
+
+}  // namespace weightmesh

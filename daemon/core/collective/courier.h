@@ -1,0 +1,75 @@
+// Courier: sends one seat's status and notes to other seats, again and again until they have
+// arrived; core thread.
+#pragma once
+
+#include <cstdint>
+#include <deque>
+#include <map>
+#include <memory>
+#include <utility>
+
+#include "daemon/core/mail/send_window.h"
+#include "daemon/core/messages/letter.h"
+#include "daemon/core/node/node_context.h"
+
+namespace weightmesh::collective {
+
+// A node, and Letter::to.
+using Address = std::pair<NodeId, uint64_t>;
+
+class Courier {
+ public:
+  // The pointers must outlive this. Letters to this node go into `local`.
+  Courier(AttachId attach, NodeContext* context, std::deque<SendLetter>* local)
+      : attach_(attach), context_(context), local_(local) {}
+
+  // The status goes there with the next Flush. Forgets what was under way.
+  void Open(const Address& address) { lines_[address] = {.number = ++last_number_}; }
+  void Close(const Address& address) { lines_.erase(address); }
+  bool IsOpen(const Address& address) const { return lines_.contains(address); }
+
+  void Post(const Address& address, Note note);
+  // All known seats get the status. Unless it is urgent, it waits for earlier letters to arrive.
+  void Announce(bool is_urgent);
+  void Flush(const SeatStatus& status);
+  void Ended(uint64_t call, bool has_arrived);
+
+  // Whether all known seats have all that is meant for them.
+  bool IsDone() const;
+  // The usual time of a call.
+  absl::Duration delay() const { return delay_; }
+
+ private:
+  enum class Due : uint8_t { kNo, kSoon, kNow };
+  struct Line {
+    uint64_t number = 0;
+    Due status = Due::kNow;
+    std::deque<Note> notes = {};
+    uint32_t calls = 0;
+    absl::Time paused_until = absl::InfinitePast();
+  };
+  struct Call {
+    std::shared_ptr<const Letter> letter;
+    uint64_t line = 0;
+    uint64_t bytes = 0;
+    absl::Time sent_at;
+  };
+
+  // Returns whether a letter has left.
+  bool Send(const Address& address, Line& line, const SeatStatus& status);
+  uint64_t BytesUnderWay() const;
+
+  const AttachId attach_;
+  NodeContext* const context_;
+  std::deque<SendLetter>* const local_;
+  std::map<Address, Line> lines_;
+  std::map<uint64_t, Call> calls_;
+  uint64_t last_number_ = 0;  // of a line or a call
+  Address last_served_{context_->self().node_id, 0};
+  SendWindow window_;
+  uint64_t bytes_under_way_ = 0;  // during Flush
+  absl::Time full_at_ = absl::InfinitePast();
+  absl::Duration delay_;
+};
+
+}  // namespace weightmesh::collective

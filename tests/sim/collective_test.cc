@@ -1,0 +1,313 @@
+// The seats and collectives of `weightmesh run --ddp` in a simulated mesh.
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <algorithm>
+#include <array>
+#include <cstdlib>
+#include <deque>
+#include <span>
+
+#include "daemon/core/base/hash.h"
+#include "daemon/core/collective/seat.h"
+#include "tests/sim/world/scripted_agent.h"
+
+namespace weightmesh::collective {
+namespace {
+
+using ::testing::ElementsAre;
+using ::testing::HasSubstr;
+using ::testing::IsEmpty;
+
+uint64_t Seeds(uint64_t usual) {
+  const char* const given = std::getenv("WEIGHTMESH_COLLECTIVE_SEEDS");
+  return given != nullptr ? std::stoull(given) : usual;
+}
+
+sim::SimOptions MeshOf(uint64_t nodes, uint64_t seed) {
+  sim::SimOptions options;
+  options.nodes = nodes;
+  options.seed = seed;
+  options.control_delay = absl::Milliseconds(50);
+  options.control_jitter = {};
+  return options;
+}
+
+// Agent k wishes for seat k. The last node is a spare one.
+struct Job {
+  explicit Job(const Script& given, uint64_t seed = 1, uint32_t agents_of_node = 1)
+      : script(given), sim(MeshOf(given.machines + 1, seed)) {
+    sim.StartNodes();
+    sim.RunFor(absl::Seconds(3));
+    for (uint32_t k = 0; k < script.machines; ++k) Add(k / agents_of_node, k);
+  }
+  ScriptedAgent& Add(uint32_t node, uint64_t wish = kNone) {
+    return agents.emplace_back(&sim, node, Mix64(agents.size() + 1), wish, script);
+  }
+  void RunTo(uint64_t step, size_t k = 0) {
+    ASSERT_TRUE(sim.RunUntil([&] { return agents[k].step >= step; }, absl::Minutes(5)));
+  }
+  void KillMachine(uint32_t k) {
+    agents[k].is_over = true;
+    sim.node(k).Kill();
+  }
+  void Finish() {
+    EXPECT_TRUE(sim.RunUntil([&] { return std::ranges::all_of(agents, &ScriptedAgent::is_over); },
+                             absl::Minutes(9)));
+    for (const ScriptedAgent& agent : agents) {
+      for (const auto& [key, values] : agent.results) {
+        for (const auto& [seat, value] : values) ASSERT_TRUE(value == agent.ValueOf(seat, key));
+      }
+    }
+  }
+  // Of the machines that have finished.
+  void ExpectAgreement() const {
+    std::map<Key, ScriptedAgent::Values> first;
+    for (const ScriptedAgent& agent : agents) {
+      if (!agent.has_finished) continue;
+      for (const auto& [key, values] : agent.results) {
+        ASSERT_TRUE(first.emplace(key, values).first->second == values) << "count " << key.count;
+      }
+    }
+  }
+  void ExpectExact() const {
+    for (const ScriptedAgent& agent : agents) {
+      EXPECT_TRUE(agent.has_finished) << agent.last.text;
+      EXPECT_EQ(agent.meetings, agents[0].meetings);
+      for (const auto& [key, values] : agent.results) ASSERT_EQ(values.size(), script.machines);
+    }
+  }
+
+  Script script;
+  sim::Simulator sim;
+  std::deque<ScriptedAgent> agents;
+};
+
+TEST(SimCollective, AGatherTakesHalfARoundTrip) {
+  Job job({.machines = 8});
+  job.Finish();
+  job.ExpectExact();
+  for (const ScriptedAgent& agent : job.agents) {
+    EXPECT_EQ(agent.results.size(), 42);
+    EXPECT_EQ(agent.waits[20] + agent.waits[21], absl::Milliseconds(100));
+    EXPECT_THAT(agent.notices, IsEmpty());
+  }
+}
+
+TEST(SimCollective, AllAreExactAndMeetInOneOrderThroughLossAndDisorder) {
+  for (uint64_t seed = 1; seed <= Seeds(30); ++seed) {
+    SCOPED_TRACE(seed);
+    CounterRng random(seed);
+    Job job({.machines = 1 + random.Below(6),
+             .gathers_every = random.Below(4) * 3,
+             .padding_bytes = random.Below(2) * 20'000},
+            seed, 1 + random.Below(2));
+    for (ScriptedAgent& agent : job.agents) {
+      agent.script.step_time = absl::Milliseconds(1 + random.Below(200));
+      agent.script.meets_every = std::array{0, 0, 7, 9, 13}[random.Below(5)];
+    }
+    job.sim.Lose(0, 0.01);
+    job.sim.Disorder(absl::Milliseconds(150), 0.1);
+    job.Finish();
+    job.ExpectExact();
+  }
+}
+
+TEST(SimCollective, SurvivorsAgreeOnWhoWasAbsent) {
+  for (uint64_t seed = 1; seed <= Seeds(60); ++seed) {
+    SCOPED_TRACE(seed);
+    CounterRng random(seed);
+    Job job({.machines = 6, .steps = 30, .meets_every = 7, .padding_bytes = seed % 2 * 20'000},
+            seed);
+    job.sim.Disorder(absl::Milliseconds(100), 0.1);
+    job.RunTo(3);
+    // Each victim reaches only some machines in its last moments. Low seats are the arbiters.
+    for (const uint64_t victim : {3 + random.Below(3), uint64_t{0}, uint64_t{1}}) {
+      job.sim.control().Block([victim, deaf = random.Next()](uint32_t from, uint32_t to) {
+        return from == victim && (deaf >> to & 1) != 0;
+      });
+      job.sim.RunFor(absl::Milliseconds(random.Below(600)));
+      random.Below(2) == 0 ? job.KillMachine(victim) : job.agents[victim].Kill();
+      job.sim.control().Block(nullptr);
+      job.sim.RunFor(absl::Milliseconds(random.Below(7000)));
+    }
+    job.Finish();
+    job.ExpectAgreement();
+    for (const ScriptedAgent& agent : job.agents) {
+      if (!agent.has_finished) continue;
+      for (const auto& [key, values] : agent.results)
+        ASSERT_TRUE(values.contains(agent.place.seat));
+    }
+    EXPECT_GE(std::ranges::count_if(job.agents, &ScriptedAgent::has_finished), 3);
+  }
+}
+
+TEST(SimCollective, AValueThatOnlyOneMachineHasGotCountsForAll) {
+  Job job({.step_time = absl::Seconds(1)});
+  job.RunTo(3);
+  job.sim.RunFor(absl::Milliseconds(800));
+  job.sim.control().Block([](uint32_t from, uint32_t to) { return from == 3 && to != 2; });
+  job.sim.RunFor(absl::Milliseconds(600));
+  job.KillMachine(3);
+  job.Finish();
+  job.ExpectAgreement();
+  EXPECT_EQ(job.agents[0].results[{4}].size(), 4);
+  EXPECT_EQ(job.agents[0].results[{5}].size(), 3);
+  EXPECT_THAT(job.agents[0].present, ElementsAre(0, 1, 2));
+}
+
+TEST(SimCollective, ARestartedDaemonChangesNoResult) {
+  for (uint64_t seed = 1; seed <= Seeds(20); ++seed) {
+    SCOPED_TRACE(seed);
+    Job job({.meets_every = 3}, seed);
+    job.RunTo(5);
+    job.sim.RunFor(absl::Milliseconds(seed * 37 % 500));
+    job.sim.node(seed % 4).Kill();
+    job.sim.RunFor(absl::Seconds(1));
+    job.sim.node(seed % 4).Start();
+    job.agents[seed % 4].Connect();
+    job.Finish();
+    job.ExpectExact();
+  }
+}
+
+TEST(SimCollective, BothSidesOfAPartitionTrainOnAndAreExactAfterwards) {
+  for (uint64_t seed = 1; seed <= Seeds(8); ++seed) {
+    SCOPED_TRACE(seed);
+    Job job({.steps = 900, .meets_every = 50}, seed);
+    job.RunTo(5);
+    job.sim.Part([edge = seed % 3](uint32_t a, uint32_t b) { return (a <= edge) != (b <= edge); });
+    job.sim.RunFor(absl::Seconds(20 + seed % 8 * 5));
+    for (const ScriptedAgent& agent : job.agents) EXPECT_GT(agent.step, 20);
+    job.sim.Part(nullptr);
+    job.Finish();
+    for (ScriptedAgent& agent : job.agents) EXPECT_EQ(agent.results[{900}].size(), 4);
+  }
+}
+
+TEST(SimCollective, ABroadcastOutlastsAnOutageOfItsSource) {
+  Job job({.source = 0});
+  job.RunTo(5);
+  job.sim.Part([](uint32_t a, uint32_t b) { return (a == 3) != (b == 3); });
+  job.sim.RunFor(absl::Seconds(12));
+  job.sim.Part(nullptr);
+  job.Finish();
+  job.ExpectAgreement();
+  for (const auto& [key, values] : job.agents[3].results) EXPECT_TRUE(values.contains(0));
+}
+
+TEST(SimCollective, NobodyRunsAwayFromASlowMachineAndItIsNamed) {
+  Job job({.step_time = absl::Milliseconds(250), .gathers_every = 0});
+  job.agents[2].script.step_time = absl::Seconds(2);
+  job.RunTo(20, 2);
+  EXPECT_EQ(job.agents[1].step, 20 + kLeadSteps);
+  job.Finish();
+  EXPECT_THAT(job.agents[0].notices, ElementsAre(HasSubstr("host2 (rank 2) is slow")));
+  EXPECT_THAT(job.agents[1].notices, IsEmpty());
+}
+
+TEST(SimCollective, EqualMachinesNeverWaitAtAGate) {
+  Job job({.steps = 300, .step_time = absl::Milliseconds(20), .gathers_every = 0});
+  job.RunTo(100);
+  const absl::Duration begun = job.sim.elapsed();
+  job.RunTo(300);
+  EXPECT_EQ(job.sim.elapsed() - begun, 200 * absl::Milliseconds(20));
+}
+
+TEST(SimCollective, TheOthersWaitWhileOneEvaluates) {
+  Job job({.gathers_every = 0});
+  job.agents[0].script.meets_every = 30;
+  job.agents[0].script.evaluation_time = absl::Minutes(3);
+  job.sim.RunFor(absl::Minutes(3));
+  for (const ScriptedAgent& agent : job.agents) EXPECT_LE(agent.step, 31);
+  job.Finish();
+  job.ExpectExact();
+  EXPECT_THAT(job.agents[1].notices, IsEmpty());
+}
+
+TEST(SimCollective, AScriptThatHangsIsLeftBehindAfterItsTimeout) {
+  Job job({.patience_ms = 200'000});
+  job.RunTo(5);
+  job.agents[1].script.step_time = absl::Hours(1);
+  job.sim.RunFor(absl::Seconds(199));
+  EXPECT_LE(job.agents[0].step, 7);
+  EXPECT_THAT(job.agents[0].notices, testing::Contains(HasSubstr("the script of host1 (rank 1)")));
+  job.sim.RunFor(absl::Seconds(20));
+  EXPECT_TRUE(job.agents[0].has_finished);
+}
+
+TEST(SimCollective, LateMachinesTakeTheFreeSeatsOfAMovableLoop) {
+  for (uint64_t seed = 1; seed <= Seeds(30); ++seed) {
+    SCOPED_TRACE(seed);
+    CounterRng random(seed);
+    Job job({.steps = 600,
+             .step_time = absl::Milliseconds(20 + random.Below(100)),
+             .gathers_every = std::array<uint64_t, 3>{1, 5, 50}[seed % 3],
+             .meets_every = 6,
+             .is_movable = true},
+            seed);
+    job.sim.Disorder(absl::Milliseconds(150), 0.1);
+    job.RunTo(5);
+    job.KillMachine(0);
+    job.agents[2].Kill();
+    for (const uint32_t node : {2, 4}) {
+      job.sim.RunFor(absl::Milliseconds(random.Below(6000)));
+      job.Add(node);
+    }
+    job.Finish();
+    job.ExpectAgreement();
+    for (const size_t k : {1, 3, 4, 5}) {
+      EXPECT_EQ(job.agents[k].results[{600 / job.script.gathers_every}].size(), 4);
+    }
+  }
+}
+
+TEST(SimCollective, ALateMachineIsRefusedWithTheCauseAndDisturbsNobody) {
+  for (const bool is_movable : {false, true}) {
+    Job job({.steps = 400, .is_movable = is_movable});
+    job.RunTo(5);
+    const ScriptedAgent& spare = job.Add(4);
+    job.script.ranks = 2;
+    const ScriptedAgent& unfit = job.Add(4);
+    job.Finish();
+    EXPECT_EQ(spare.last.reply, Reply::kNoPlace);
+    EXPECT_THAT(spare.last.text, HasSubstr(is_movable ? "no rank is free" : "cannot be moved"));
+    EXPECT_THAT(unfit.last.text, HasSubstr("--nproc-per-node 1: give all machines the same"));
+    EXPECT_LE(std::ranges::max(std::span(job.agents[0].waits).subspan(5)), absl::Milliseconds(100));
+  }
+}
+
+TEST(SimCollective, TheStartWaitsForAMachineThatIsBeingFixed) {
+  for (const uint32_t k : {0, 2}) {
+    Job job({});
+    job.agents[k].script.load_time = absl::Minutes(1);
+    job.sim.RunFor(absl::Seconds(5));
+    job.agents[k].Kill();
+    job.sim.RunFor(absl::Minutes(1));
+    const ScriptedAgent& fixed = job.Add(k, k == 0 ? 0 : kNone);
+    job.Finish();
+    EXPECT_EQ(fixed.place.seat, k);
+    for (const auto& [key, values] : job.agents[1].results) EXPECT_EQ(values.size(), 4);
+  }
+}
+
+TEST(SimCollective, MachinesThatFailTogetherBeginAnew) {
+  Job job({});
+  job.RunTo(5);
+  for (uint32_t k = 0; k < 4; ++k) {
+    job.agents[k].Kill();
+    job.Add(k, k == 0 ? 0 : kNone);
+    job.sim.RunFor(absl::Seconds(1));
+  }
+  job.Finish();
+  for (size_t k = 4; k < 8; ++k) EXPECT_EQ(job.agents[k].results.size(), 42);
+}
+
+TEST(SimCollective, AValueBeyondTheLimitIsRefused) {
+  Job job({.machines = 1, .padding_bytes = kValueBytesMax});
+  job.Finish();
+  EXPECT_THAT(job.agents[0].last.text, HasSubstr("beyond the limit"));
+}
+
+}  // namespace
+}  // namespace weightmesh::collective

@@ -1,0 +1,173 @@
+// ScriptedAgent: a machine of `weightmesh run --ddp`, as its daemon sees it.
+#pragma once
+
+#include <functional>
+#include <map>
+#include <memory>
+#include <optional>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "absl/strings/str_cat.h"
+#include "proto/collective.h"
+#include "tests/sim/world/simulator.h"
+
+namespace weightmesh::collective {
+
+struct Script {
+  uint64_t machines = 4;
+  uint64_t ranks = 1;
+  uint64_t steps = 40;
+  absl::Duration step_time = absl::Milliseconds(100);
+  uint64_t gathers_every = 1;           // steps; 0: never
+  uint64_t meets_every = 0;             // and at the end
+  absl::Duration evaluation_time = {};  // after each of its own meetings
+  absl::Duration load_time = {};
+  size_t padding_bytes = 0;
+  uint64_t source = kNone;
+  uint64_t patience_ms = 0;
+  bool is_movable = false;
+};
+
+class ScriptedAgent {
+ public:
+  using Values = std::map<uint32_t, std::string>;
+
+  ScriptedAgent(sim::Simulator* sim, uint32_t node, uint64_t id, uint64_t wish, const Script& given)
+      : script(given),
+        place{.id = id, .machines = given.machines, .ranks = given.ranks, .seat = wish},
+        sim_(*sim),
+        node_(sim->node(node)) {
+    then_ = [this] {
+      if (place.first_gate == kNone) return Join();
+      Sleep(script.load_time, [this] { Gather([this] { Begin(); }); });
+    };
+    Connect();
+  }
+
+  // Also after the daemon's restart.
+  void Connect() {
+    ++place.connections;
+    attach_ = node_.OpenWindow(nullptr, [this](const Action& action) {
+      node_.process().PostToSelf({}, [this, answer = std::get<AnswerSeat>(action).answer] {
+        if (!is_over) Take(*answer);
+      });
+    });
+    is_entering_ = true;
+    Send({.place = place, .present = present, .value = absl::StrCat("host", node_.index())});
+  }
+  void Kill() {
+    is_over = true;
+    node_.Post({}, TrainerGone{attach_});
+  }
+  std::string ValueOf(uint64_t seat, const Key& key) const {
+    std::string value = absl::StrCat(seat, " ", key.count, " ", key.step);
+    for (size_t k = 0; k < script.padding_bytes; ++k) value += static_cast<char>(k % 251 + seat);
+    return value;
+  }
+
+  Script script;
+  Place place;
+  std::vector<uint32_t> present;
+  uint64_t step = 0;
+  std::map<Key, Values> results;
+  std::vector<Key> meetings;  // in their order
+  std::vector<absl::Duration> waits;
+  std::vector<std::string> notices;
+  Answer last;
+  bool is_over = false;
+  bool has_finished = false;
+
+ private:
+  using Then = std::function<void()>;
+
+  void Begin() {
+    Put({Ask::kBegin}, script.is_movable ? "memo" : "", [this] { Step(); });
+  }
+  void Join() {
+    Put({Ask::kJoin}, "", [this] {
+      step = last.key.step;
+      count_ = std::stoull(last.values.begin()->second);
+      Begin();
+    });
+  }
+  void Step() {
+    if (step >= script.steps) {
+      return Put({Ask::kFinish}, "", [this] {
+        has_finished = true;
+        Kill();
+      });
+    }
+    Put({Ask::kGate, {count_}}, "", [this] {
+      Sleep(script.step_time, [this] {
+        ++step;
+        IsDue(script.gathers_every) ? Gather([this] { Evaluate(); }) : Evaluate();
+      });
+    });
+  }
+  void Evaluate() {
+    const Key key{count_, Purpose::kMeeting, step};
+    if (!(IsDue(script.meets_every) || step == script.steps) || results.contains(key))
+      return Step();
+    Put({Ask::kGather, key}, ValueOf(place.seat, key),
+        [this] { Sleep(script.evaluation_time, [this] { Step(); }); });
+  }
+  void Gather(const Then& then) {
+    Put({.ask = Ask::kGather, .key = {count_}, .source = script.source},
+        ValueOf(place.seat, {count_}), [this, then, begun = sim_.elapsed()] {
+          ++count_;
+          waits.push_back(sim_.elapsed() - begun);
+          then();
+        });
+  }
+  bool IsDue(uint64_t every) const { return every != 0 && step % every == 0; }
+
+  void Sleep(absl::Duration time, Then then) {
+    then_ = std::move(then);
+    node_.process().PostToSelf(time, [this] {
+      if (!is_over) std::exchange(then_, nullptr)();
+    });
+  }
+  void Put(Terms terms, std::string value, Then then) {
+    terms.step = step;
+    terms.step_us = absl::ToInt64Microseconds(script.step_time);
+    terms.patience_ms = script.patience_ms;
+    open_.emplace_back(Request{.terms = terms, .value = std::move(value)}, std::move(then));
+    Send(open_.back().first);
+  }
+  void Send(const Request& request) {
+    node_.Post({}, SeatRequested{attach_, std::make_shared<const Request>(request)});
+  }
+  void Take(const Answer& answer) {
+    if (answer.reply == Reply::kNotice) return notices.push_back(answer.text);
+    last = answer;
+    place = answer.place;
+    present = answer.present;
+    if (answer.reply >= Reply::kRefused) return Kill();
+    if (std::exchange(is_entering_, false)) {
+      return open_.empty() ? std::exchange(then_, nullptr)() : Send(open_.back().first);
+    }
+    const bool is_welcome = answer.key.purpose == Purpose::kWelcome;
+    if (answer.reply == Reply::kSummons) {
+      return Put({Ask::kGather, answer.key},
+                 is_welcome ? absl::StrCat(count_) : ValueOf(place.seat, answer.key),
+                 [this] { Send(open_.back().first); });
+    }
+    const auto [request, then] = std::move(open_.back());
+    open_.pop_back();
+    if (request.terms.ask == Ask::kGather && !is_welcome) results[answer.key] = answer.values;
+    if (answer.key.purpose == Purpose::kMeeting) meetings.push_back(answer.key);
+    then();
+  }
+
+  sim::Simulator& sim_;
+  sim::SimNode& node_;
+  AttachId attach_{};
+  uint64_t count_ = 0;
+  bool is_entering_ = false;
+  Then then_;                                   // after the entry or a sleep
+  std::vector<std::pair<Request, Then>> open_;  // a summons lies on the request that it has cut
+};
+
+}  // namespace weightmesh::collective
