@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import unittest
 from typing import Any
+from unittest import mock
 
 import numpy
 import torch
@@ -31,14 +32,17 @@ class Tables(unittest.TestCase):
         return [k for k, part in enumerate(parts) if id(part.weight) in found]
 
     def test_output_layers_have_the_shape_of_embeddings(self) -> None:
-        bag, linear = torch.nn.EmbeddingBag(50, 8), torch.nn.Linear
-        self.assertEqual(self.tables(bag, linear(8, 50), linear(8, 32)), [0, 1])
-        self.assertEqual(self.tables(bag, linear(8, 50), linear(50, 8), linear(8, 50)), [0, 3])
-        self.assertEqual(self.tables(linear(8, 50)), [])
+        bag, linear = torch.nn.EmbeddingBag(500, 8), torch.nn.Linear
+        self.assertEqual(self.tables(bag, linear(8, 500), linear(8, 32)), [0, 1])
+        self.assertEqual(self.tables(bag, linear(8, 500), linear(500, 8), linear(8, 500)), [0, 3])
+        self.assertEqual(self.tables(linear(8, 500)), [])
 
     def test_a_hidden_layer_with_the_shape_of_the_positions_is_none(self) -> None:
-        parts = torch.nn.Embedding(8, 8), torch.nn.Linear(8, 8), torch.nn.Linear(8, 32)
+        parts = torch.nn.Embedding(512, 512), torch.nn.Linear(512, 512), torch.nn.Linear(512, 32)
         self.assertEqual(self.tables(*parts), [0])
+
+    def test_a_vocabulary_of_bytes_is_none(self) -> None:
+        self.assertEqual(self.tables(torch.nn.Embedding(256, 8), torch.nn.Linear(8, 256)), [])
 
 
 class OuterStep(MeshTest):
@@ -74,6 +78,7 @@ class OuterStep(MeshTest):
                 yield module.weight.data.add_(move)
 
         table = torch.nn.Embedding(16, 24)
+        self.enterContext(mock.patch("weightmesh._model.tables._ROWS_MIN", 16))
         for size, layer, is_level in (0.01, None, True), (10, None, False), (0.009, table, False):
             before, after = self.trained(learn, size, layer)
             moved = after.weight - before.weight

@@ -1,10 +1,14 @@
-"""Finds a module's *tables*: its embeddings and output layers, which are not orthogonalized."""
+"""Finds a module's *tables*: large embeddings and output layers, which are not orthogonalized."""
 
 from __future__ import annotations
 
 import collections
 
 from torch import nn
+
+# A vocabulary of characters has no rare rows to protect. Sixteen replicas of a GPT learn clearly
+# more if its embeddings are orthogonalized.
+_ROWS_MIN = 257
 
 
 def find_tables(module: nn.Module) -> set[int]:
@@ -14,7 +18,7 @@ def find_tables(module: nn.Module) -> set[int]:
     by chance, as when there are as many positions as features. So the Linear must be the last one,
     or else the only one of its shape and not square.
     """
-    tables = _matrices(module, nn.Embedding, nn.EmbeddingBag)
+    tables = [x for x in _matrices(module, nn.Embedding, nn.EmbeddingBag) if len(x) >= _ROWS_MIN]
     linears = _matrices(module, nn.Linear)
     shapes = {each.shape for each in tables}
     counts = collections.Counter(each.shape for each in linears)
