@@ -77,7 +77,7 @@ enum class Ask : uint64_t {
   kBegin = 1,   // the training begins. `value` is that memo; empty: no machine may come late.
   kGate = 2,    // may the next step begin? `key` has the count and the step.
   kGather = 3,  // kGo has the values, which are the same on all machines that reach each other
-  kPeek = 4,    // kSummons if another machine waits for this one
+  kPeek = 4,    // kSummons if another machine waits for this one in a meeting or a welcome
   kJoin = 5,    // a late machine is ready. kGo has the key and the values of its welcome.
   kFinish = 6,  // the script has ended. Waits for the machines that end at the same step.
 };

@@ -356,7 +356,7 @@ unthreaded_tests='^(house_.*|(core_.*|mem_(arena.*|attach_fields|founding|host_d
 unthreaded_tests+='|control_convert_.*|runtime_(attach_sequences|doctor|journal)|client_(abi|int8|jump_guard|kernels|modulo_wire|piece_map)'
 unthreaded_tests+='|client_(calls_staged|course_simulation|release|same_data_watch|share_reach|snapshot_format|stream_reach))_test)$'
 # The tests that take a seed from WEIGHTMESH_TEST_SEED.
-seeded_tests='^(sim_(calls|global_books|global_join|swarm)|python_launcher_supervisor|client_handle|control_(bad_input|event_log))_test$'
+seeded_tests='^(sim_(calls|collective|global_books|global_join|swarm)|python_launcher_supervisor|client_handle|control_(bad_input|event_log))_test$'
 
 # Most tests wait for timers and sockets. So the sanitizer's build and the linters begin beside those of the release,
 # and get only the processor time that these leave idle. Their own steps do the rest, and report what fails.

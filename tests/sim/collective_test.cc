@@ -4,13 +4,14 @@
 
 #include <algorithm>
 #include <array>
-#include <cstdlib>
 #include <deque>
+#include <numeric>
 #include <span>
 
 #include "daemon/core/base/hash.h"
 #include "daemon/core/collective/seat.h"
 #include "tests/sim/world/scripted_agent.h"
+#include "tests/testing/environment.h"
 
 namespace weightmesh::collective {
 namespace {
@@ -19,9 +20,10 @@ using ::testing::ElementsAre;
 using ::testing::HasSubstr;
 using ::testing::IsEmpty;
 
-uint64_t Seeds(uint64_t usual) {
-  const char* const given = std::getenv("WEIGHTMESH_COLLECTIVE_SEEDS");
-  return given != nullptr ? std::stoull(given) : usual;
+std::vector<uint64_t> Seeds(uint64_t usual) {
+  std::vector<uint64_t> seeds(FromEnvironment("WEIGHTMESH_COLLECTIVE_SEEDS", usual));
+  std::iota(seeds.begin(), seeds.end(), TestSeed());
+  return seeds;
 }
 
 sim::SimOptions MeshOf(uint64_t nodes, uint64_t seed) {
@@ -95,7 +97,7 @@ TEST(SimCollective, AGatherTakesHalfARoundTrip) {
 }
 
 TEST(SimCollective, AllAreExactAndMeetInOneOrderThroughLossAndDisorder) {
-  for (uint64_t seed = 1; seed <= Seeds(30); ++seed) {
+  for (const uint64_t seed : Seeds(30)) {
     SCOPED_TRACE(seed);
     CounterRng random(seed);
     Job job({.machines = 1 + random.Below(6),
@@ -114,7 +116,7 @@ TEST(SimCollective, AllAreExactAndMeetInOneOrderThroughLossAndDisorder) {
 }
 
 TEST(SimCollective, SurvivorsAgreeOnWhoWasAbsent) {
-  for (uint64_t seed = 1; seed <= Seeds(60); ++seed) {
+  for (const uint64_t seed : Seeds(60)) {
     SCOPED_TRACE(seed);
     CounterRng random(seed);
     Job job({.machines = 6, .steps = 30, .meets_every = 7, .padding_bytes = seed % 2 * 20'000},
@@ -157,7 +159,7 @@ TEST(SimCollective, AValueThatOnlyOneMachineHasGotCountsForAll) {
 }
 
 TEST(SimCollective, ARestartedDaemonChangesNoResult) {
-  for (uint64_t seed = 1; seed <= Seeds(20); ++seed) {
+  for (const uint64_t seed : Seeds(20)) {
     SCOPED_TRACE(seed);
     Job job({.meets_every = 3}, seed);
     job.RunTo(5);
@@ -172,7 +174,7 @@ TEST(SimCollective, ARestartedDaemonChangesNoResult) {
 }
 
 TEST(SimCollective, BothSidesOfAPartitionTrainOnAndAreExactAfterwards) {
-  for (uint64_t seed = 1; seed <= Seeds(8); ++seed) {
+  for (const uint64_t seed : Seeds(8)) {
     SCOPED_TRACE(seed);
     Job job({.steps = 900, .meets_every = 50}, seed);
     job.RunTo(5);
@@ -237,7 +239,7 @@ TEST(SimCollective, AScriptThatHangsIsLeftBehindAfterItsTimeout) {
 }
 
 TEST(SimCollective, LateMachinesTakeTheFreeSeatsOfAMovableLoop) {
-  for (uint64_t seed = 1; seed <= Seeds(30); ++seed) {
+  for (const uint64_t seed : Seeds(30)) {
     SCOPED_TRACE(seed);
     CounterRng random(seed);
     Job job({.steps = 600,

@@ -15,6 +15,7 @@ constexpr Key kFirstKey = {};
 constexpr absl::Duration kStartPatience = absl::Minutes(10);
 // A broadcast has no estimate, so it outlasts a longer outage of its source.
 constexpr absl::Duration kSourceAwaited = absl::Seconds(30);
+constexpr absl::Duration kExitBarrierMax = absl::Minutes(5);  // as torchrun's
 constexpr absl::Duration kQuietWait = absl::Minutes(2);
 constexpr absl::Duration kJudgedStepMin = absl::Milliseconds(20);
 // A machine is named if its steps are so much longer than usual, and have cost that time.
@@ -183,6 +184,7 @@ bool Seat::Insists(const Key& key) const {
 std::optional<Key> Seat::FindSummons() const {
   const Key& own = terms_.key;
   const auto is_due = [&](const Key& key) {
+    if (terms_.ask == Ask::kPeek) return key.purpose != Purpose::kScript;
     if (key.purpose == Purpose::kWelcome)
       return terms_.ask == Ask::kGate && key.step == terms_.step;
     if (key.purpose != Purpose::kMeeting) return false;
@@ -256,7 +258,6 @@ std::optional<Answer> Seat::Conclude() {
   }
   if (terms_.ask == Ask::kEnter) return ConcludeEntry();
   if (terms_.ask == Ask::kBegin) return Answer{};
-  if (terms_.ask == Ask::kPeek) return Answer{IsAwaited() ? Reply::kSummons : Reply::kGo};
   if (terms_.ask == Ask::kGather) {
     if (auto values = gathers_.Result(terms_.key)) {
       if (terms_.key.purpose == Purpose::kScript) status_.place.count = terms_.key.count + 1;
@@ -265,11 +266,14 @@ std::optional<Answer> Seat::Conclude() {
     if (terms_.key == kFirstKey) return ConcludeEntry();
   }
   if (const std::optional<Key> key = FindSummons()) return Answer{Reply::kSummons, *key};
+  if (terms_.ask == Ask::kPeek) return Answer{};
   if (terms_.ask == Ask::kGather) return std::nullopt;
   if (terms_.ask == Ask::kJoin) return ConcludeJoin();
   const bool waits = !Awaited().empty();
   if (terms_.ask == Ask::kFinish) {
-    return waits || !roster_.expected().empty() ? std::nullopt : std::optional(Answer{});
+    const bool is_over =
+        (!waits && roster_.expected().empty()) || context_->now() >= asked_at_ + kExitBarrierMax;
+    return is_over ? std::optional(Answer{}) : std::nullopt;
   }
   if (waits) {
     const uint64_t gate = place().reached_gate - Lead();

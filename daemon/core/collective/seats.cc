@@ -10,6 +10,7 @@ namespace {
 
 constexpr absl::Duration kLeftSeatKept = absl::Minutes(10);
 constexpr absl::Duration kLastWordsTime = absl::Seconds(3);
+constexpr absl::Duration kOftenWithin = absl::Seconds(10);
 // Beyond so many, the oldest left ones go. The attach server limits the others.
 constexpr size_t kSeatsKeptMax = 256;
 
@@ -20,6 +21,7 @@ Seats::~Seats() = default;
 
 void Seats::On(const SeatRequested& event) {
   const Request& request = *event.request;
+  if (request.terms.ask == Ask::kGather) gathered_at_ = context_->now();
   if (const auto found = seats_.find(event.attach); found != seats_.end()) {
     found->second->Take(request);
   } else if (request.terms.ask == Ask::kEnter) {
@@ -64,6 +66,8 @@ void Seats::CarryLocalLetters() {
     seats_.at(sent.attach)->Ended(sent.call, /*has_arrived=*/true);
   }
 }
+
+bool Seats::GatherOften() const { return context_->now() < gathered_at_ + kOftenWithin; }
 
 bool Seats::HasLastWords() const {
   return std::ranges::any_of(seats_, [this](const auto& entry) {

@@ -29,6 +29,7 @@ class Seats {
 
   // Whether the daemon must stay a moment, to tell others that a seat is left.
   bool HasLastWords() const;
+  bool GatherOften() const;
 
  private:
   void CarryLocalLetters();
@@ -36,6 +37,7 @@ class Seats {
   NodeContext* const context_;
   std::map<AttachId, std::unique_ptr<Seat>> seats_;
   std::deque<SendLetter> local_;
+  absl::Time gathered_at_ = absl::InfinitePast();
 };
 
 }  // namespace weightmesh::collective

@@ -29,6 +29,12 @@ void Lanes::SetReplicas(const std::array<uint32_t, kPlaces>& replicas) {
   for (auto& [usual, slow] : lanes_) slow.window.set_senders(nearer - 1);
 }
 
+void Lanes::SetShared(bool is_shared) {
+  for (auto& pair : lanes_) {
+    for (Lane& lane : pair) lane.window.set_is_shared(is_shared);
+  }
+}
+
 void Lanes::BeginTurn(absl::Time now) {
   now_ = now;
   ++turn_;

@@ -28,6 +28,8 @@ class Lanes {
 
   // How many replicas of the run each place has, with the own one.
   void SetReplicas(const std::array<uint32_t, kPlaces>& replicas);
+  // As in SendWindow.
+  void SetShared(bool is_shared);
 
   // A *turn*: Count each parcel that is on its way, then Admit those that wait.
   void BeginTurn(absl::Time now);

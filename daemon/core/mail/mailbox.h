@@ -24,6 +24,7 @@ class Mailbox {
 
   // Looks at the run's members and at the time. Call it several times a second, also after Close.
   void Follow();
+  void SetShared(bool is_shared) { lanes_.SetShared(is_shared); }
   // Returns false if the note breaks the protocol.
   bool On(const mail::Note& note);
   // Starts all that can be started. Call it after each On.

@@ -35,6 +35,10 @@ class Mailboxes {
 
   // Call it when members may have changed, and several times a second.
   void Follow();
+  // As in SendWindow.
+  void SetShared(bool is_shared) {
+    for (auto& [attach, mailbox] : mailboxes_) mailbox.SetShared(is_shared);
+  }
 
  private:
   void End(AttachId attach, const std::string& reason);

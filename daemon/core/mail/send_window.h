@@ -21,6 +21,8 @@ class SendWindow {
 
   // So many mailboxes send through the bottleneck.
   void set_senders(uint32_t senders) { senders_ = std::max(senders, 1U); }
+  // A script waits for collectives that stand in the same queue, so that must be shorter.
+  void set_is_shared(bool is_shared) { is_shared_ = is_shared; }
   uint64_t bytes() const { return std::max(bytes_, kBytesMin / senders_); }
 
   // A lone sender needs two parcels of any size to keep the link busy.
@@ -45,11 +47,13 @@ class SendWindow {
   }
 
  private:
-  static absl::Duration DelayMax(absl::Duration round_trip) {
-    return absl::Milliseconds(150) + 2 * round_trip;
+  absl::Duration DelayMax(absl::Duration round_trip) const {
+    const absl::Duration spared = std::min(round_trip, absl::Milliseconds(is_shared_ ? 100 : 0));
+    return absl::Milliseconds(150) + 2 * round_trip - spared;
   }
 
   uint32_t senders_ = 1;
+  bool is_shared_ = false;
   uint64_t bytes_ = 0;
   absl::Duration mean_delay_ = kFirstDelay;
 };

@@ -293,6 +293,7 @@ void NodeCore::Impl::TickRuns() {
   for (auto& [attach, replica] : replicas_) replica->FollowLead();
   transfers_.Tick();
   seats_.Tick();
+  mailboxes_.SetShared(seats_.GatherOften());
   mailboxes_.Follow();
   joining_.TellInvitations();
   steering_.Tick();

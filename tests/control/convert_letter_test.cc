@@ -1,0 +1,81 @@
+// Letters between seats, as protocol buffers.
+#include "daemon/control/peer/convert_letter.h"
+
+#include <google/protobuf/text_format.h>
+#include <gtest/gtest.h>
+
+namespace weightmesh::collective {
+namespace {
+
+v1::Letter SampleLetter(const char* more = "") {
+  v1::Letter proto = ToProto(Letter{{{1, 2}, 3, "host:1", "v"}, {4, 5}, 6, {}});
+  for (const char* text : {R"pb(
+                             status {
+                               world: 1
+                               id: 2
+                               connections: 3
+                               machines: 9
+                               ranks: 4
+                               seat: 5
+                               generation: 6
+                               tenure: 7
+                               first_gate: 8
+                               count: 10
+                               step: 11
+                               reached_gate: 12
+                               version: 13
+                               name: "a"
+                               loop: 2
+                               step_us: 14
+                               awaited_gate: 15
+                               hangs: true
+                               has_finished: true
+                               has_left: true
+                               waits {
+                                 key { count: 1 purpose: 2 step: 3 }
+                                 passed_gate: 4
+                                 arbiter: 5
+                                 lacks: [ 6, 7 ]
+                               }
+                             }
+                             notes {
+                               key { count: 1 }
+                               piece { seat: 2 value_bytes: 8194 index: 1 data: "xy" }
+                             }
+                             notes {
+                               key { count: 2 }
+                               skip: true
+                             }
+                             notes {
+                               key { count: 3 }
+                               seats: [ 1, 2 ]
+                               verdict: true
+                             }
+                             notes {
+                               seats: 3
+                               grant { seat: 4 tenure: 5 is_late: true memo: "m" }
+                             })pb",
+                           more}) {
+    EXPECT_TRUE(google::protobuf::TextFormat::MergeFromString(text, &proto));
+  }
+  return proto;
+}
+
+TEST(ConvertLetter, EveryFieldSurvivesAndAnUnknownNoteIsLeftOut) {
+  const auto letter = LetterFromProto(SampleLetter("notes {}"));
+  ASSERT_TRUE(letter.ok()) << letter.status();
+  EXPECT_EQ(ToProto(**letter).DebugString(), SampleLetter().DebugString());
+}
+
+TEST(ConvertLetter, WhatNoDaemonSendsIsRefused) {
+  for (const char* fault :
+       {"status { id: 0 }", "status { seat: 10 }", "status { seat: 0 }",
+        "status { machines: 1025 }", "status { waits { key { purpose: 3 } } }",
+        "status { waits { lacks: [2, 2] } }", "notes { seats: 1024 verdict: true }",
+        "notes { piece { value_bytes: 1 } }", "notes { piece { value_bytes: 8192 index: 1 } }"}) {
+    EXPECT_TRUE(absl::IsInvalidArgument(LetterFromProto(SampleLetter(fault)).status())) << fault;
+  }
+}
+
+}  // namespace
+}  // namespace weightmesh::collective
