@@ -9,6 +9,8 @@ import os
 import re
 import time
 
+from .launcher import messages
+
 VARIABLE = "WEIGHTMESH_SAID_FOLDER"
 # Trainers that say the same within this time say it for the same reason.
 SECONDS = 30.0
@@ -17,6 +19,12 @@ SECONDS = 30.0
 def kind_of(text: str) -> str:
     """The same for texts that differ only in numbers, such as those in the names of replicas."""
     return hashlib.sha256(re.sub(r"\d[\d.e+-]*", "0", text).encode(errors="replace")).hexdigest()
+
+
+def say(text: str) -> None:
+    """As a line of the launcher, which the script's settings of `logging` cannot hide."""
+    if is_news(logging.makeLogRecord({"msg": text})):
+        messages.say(text)
 
 
 def is_news(record: logging.LogRecord) -> bool:

@@ -11,6 +11,7 @@ from typing import Any, Callable, Iterable, Iterator, Mapping, NamedTuple, cast
 
 import torch
 
+from .. import _once
 from .._job import JOB_START_OVER_VARIABLE, START_OVER_VARIABLE
 from .._mesh import Mesh
 from .._native.replica import Request
@@ -160,6 +161,15 @@ class Member:
     def dropped_folder(self) -> str:
         """The name of the subfolder for checkpoints of mesh.dropped_run."""
         return "run-" + urllib.parse.quote_plus(self.mesh.dropped_run or "")[-_LABEL_LENGTH_MAX:]
+
+    def tell_epochs(self, epochs: float) -> None:
+        """For a run that is counted in epochs. Under DDP the machines would share each."""
+        if self._ranks.rank == 0 and (replicas := self.mesh.replicas()) > 1:
+            _once.say(
+                f"each replica makes all epochs, so these {replicas} make {replicas * epochs:g} "
+                f"passes over the data in place of {epochs:g}. For DDP's steps, divide the epochs, "
+                "or use `weightmesh run --ddp` without the callback"
+            )
 
     def shuffle_apart(self, loader: Any) -> bool:
         """Returns whether the loader has changed."""

@@ -192,6 +192,8 @@ class _Training:
             self._forget_dropped_run()
         for shared in self._shared.values():
             shared.begin()
+        if trainer.max_epochs > 0:
+            self._member.tell_epochs(trainer.max_epochs)
         self.shuffle_apart()
         if self._is_consensus_step():  # the others may be about to save
             self._member.agree()

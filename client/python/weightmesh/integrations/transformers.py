@@ -144,6 +144,8 @@ class _Training(transformers.TrainerCallback):
         if self.mesh.dropped_run is not None:
             self._forget_dropped_run()
         self._member.shuffle_apart(loader)
+        if self._args.max_steps <= 0:
+            self._member.tell_epochs(self._args.num_train_epochs)
         self._saver = Saver(trainer, folder, self._member)
         self._trainers_epoch: Any = getattr(trainer, "_run_epoch", None)
         if self._trainers_epoch is not None:
