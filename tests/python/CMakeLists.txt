@@ -9,7 +9,7 @@ weightmesh_python_tests(
   ALL grpc_clients huge_state shares sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
-  CI chaos checkpoint_module edits encoding examples getting_started global_step global_torch group keeper_torch launcher_torchrun loops master_weights module order outer_step_torch outside pitfalls
+  CI chaos checkpoint_module ddp_faults ddp_scripts edits encoding examples getting_started global_step global_torch group keeper_torch launcher_torchrun loops master_weights module order outer_step_torch outside pitfalls
      readme replaced_weights resume_model resume_state several_models shadows sickness slowness streaming_torch training undoing updates
      whole_state
   ALL chaos_accuracy libtorch
@@ -20,12 +20,13 @@ weightmesh_python_tests(CI bucket NEEDS module:numpy module:s3fs module:moto)
 weightmesh_python_tests(CI brief checkpoint_shards global_ranks shards NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
 weightmesh_python_tests(CI integrations_lightning NEEDS module:lightning)
 weightmesh_python_tests(CI integrations_transformers mapped_weights NEEDS module:torch module:transformers module:accelerate)
+weightmesh_python_tests(ALL ddp_frameworks NEEDS module:lightning module:transformers module:accelerate)
 # CUDA tensors
 if(WEIGHTMESH_TEST_ON_GPU OR has_cuda_13)
   set(needs module:torch)
   set(devices_ranks_needs module:lightning module:transformers module:accelerate)
   set(python ${test_python})
-  set(labels ${gpu_label} builds:weightmeshd builds:weightmesh)
+  set(labels ${gpu_label} builds:weightmeshd builds:weightmeshctl builds:weightmesh)
   if(NOT WEIGHTMESH_TEST_ON_GPU)
     list(APPEND needs module:nvidia.cu13)
     list(PREPEND python ${CMAKE_SOURCE_DIR}/tests/gpu_double/with_pytorch.sh ${CMAKE_BINARY_DIR})
@@ -33,7 +34,7 @@ if(WEIGHTMESH_TEST_ON_GPU OR has_cuda_13)
   endif()
   set(common NEEDS ${needs} LABELS ${labels} ENVIRONMENT WEIGHTMESH_BUILD=${CMAKE_BINARY_DIR} PYTHON=${test_python}
       PYTHONPATH=${CMAKE_CURRENT_SOURCE_DIR} COMMAND ${python} -B)
-  foreach(stem devices devices_ranks)
+  foreach(stem ddp_devices devices devices_ranks)
     weightmesh_find_test(file ${stem}_test.py)
     weightmesh_script_test(NAME python_${stem}_test TIER CI NEEDS ${${stem}_needs} ${common} ${file} --verbose)
   endforeach()

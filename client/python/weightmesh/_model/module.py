@@ -42,6 +42,8 @@ class ModuleWeights(Weights):
     are mixed as such. The rest of state_dict() is `unmixed`, but for the names that match `local`.
     """
 
+    allows_open_graphs = False  # a mix may come between a forward and a backward pass
+
     def __init__(self, module: torch.nn.Module, frozen: bool, master_weights, local=(), share_moments: bool = False):
         if master_weights is not None and not callable(master_weights):
             raise TypeError("master_weights must be a function from a parameter to its float32 copy")
@@ -340,7 +342,7 @@ class ModuleWeights(Weights):
         self._copies.store(self._written_pieces())
         self._undoing.after_mix()
         # In a GAN the generator's backward pass follows the other optimizer's step, and so this one.
-        if not self.optimizers.are_several:
+        if not (self.optimizers.are_several or self.allows_open_graphs):
             self._raise_versions()
         self._updates.note_versions()
 

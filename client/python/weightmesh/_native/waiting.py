@@ -4,6 +4,7 @@ from __future__ import annotations
 import ctypes
 import threading
 import time
+from typing import Callable
 
 # The module `signal` only adds enums to this one, and that costs more than the calls themselves.
 import _signal as signal
@@ -24,6 +25,7 @@ class Waiting:
     """
 
     def __init__(self):
+        self.ends_wait: Callable[[], bool] = bool
         self.prepare_join = lambda blob: True
         self.open_state = lambda sends, address: False
         self.state_callback = _library.OPEN_STATE(self._open_state)
@@ -75,6 +77,8 @@ class Waiting:
         self._received.append((number, frame))
 
     def _progress(self, message, _context):
+        if self.guarded(self.ends_wait):
+            return 1
         self._line.show(message.decode(errors="replace"), time.monotonic() - self._began)
         return 1 if self._received or self._error else 0
 

@@ -8,7 +8,8 @@ import os
 import re
 from typing import Callable, Mapping, Sequence
 
-from . import job_token
+from ..ddp import plan
+from . import job_token, torchrun
 from .addresses import CONTROL_PORT, Address, parse_address
 from .job_token import Token
 from .slurm import SlurmTask
@@ -26,6 +27,7 @@ ON_MACHINES = {
     "undrain": "Lets a drained machine train again.",
 }
 _EXAMPLES = """examples:
+  weightmesh run --ddp --nnodes 3 --nproc-per-node 8 train.py   a torchrun script, unchanged
   weightmesh run --local 4 train.py               four replicas on this machine
   weightmesh run --replicas 3 train.py            first machine; prints the line for the others
   weightmesh run --join TOKEN@HOST:PORT train.py  every other machine, now or later
@@ -59,6 +61,8 @@ class Request:
     daemon_options: list[str]
     log_file: str | None
     starts_over: bool
+    ddp: plan.Plan | None = None
+    socket: str | None = None
 
 
 def _number_up_to(most: int, least: int = 1) -> Callable[[str], int]:
@@ -82,6 +86,7 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
     role = run.add_mutually_exclusive_group()
     role.add_argument(
         "--replicas",
+        "--nnodes",
         type=_number_up_to(_REPLICAS_MAX),
         metavar="N",
         help="let other machines join; training starts when there are N replicas in all",
@@ -139,6 +144,7 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
         help="for weightmeshd, as in --daemon-option=--require-encryption; may be repeated",
     )
     add("--log-file", metavar="FILE", help="keep the daemon's log there")
+    plan.add_options(run, _number_up_to)
     add("-m", dest="module", nargs=argparse.REMAINDER, help="a Python module, with arguments")
     add("command", nargs=argparse.REMAINDER, help="a Python script or any program, with arguments")
 
@@ -207,6 +213,32 @@ def _find_token(in_join: str, file: str | None, environment: Mapping[str, str]) 
     return Token(text, job_token.VARIABLE) if text else None
 
 
+def _read_ddp(
+    options: argparse.Namespace, command: Sequence[str], environment: Mapping[str, str]
+) -> plan.Plan | None:
+    ddp = plan.read_plan(options)
+    if ddp is None:
+        return None
+    if torchrun.is_in(command[:3]):
+        raise ValueError("--ddp takes the place of torchrun: give it the script itself")
+    task = SlurmTask.find(environment)
+    seat = task.number * options.local if task else 0
+    if options.socket is None:
+        if options.join is None and ddp.seat not in (None, seat):
+            raise ValueError(f"this launch has node rank {seat}: other machines need --join")
+        return ddp if options.join is not None else ddp._replace(seat=seat)
+    index = environment.get("JOB_COMPLETION_INDEX", str(seat) if task else "")
+    if ddp.seat is None and index.isdecimal():
+        ddp = ddp._replace(seat=int(index))
+    if ddp.seat is None or not (options.replicas or task):
+        raise ValueError("--socket needs --nnodes, and --node-rank or an indexed Job of Kubernetes")
+    if options.join is not None or options.local > 1 or options.max_restarts:
+        raise ValueError("--socket runs one machine once: omit --join, --local and --max-restarts")
+    if not (environment.get("WEIGHTMESH_RUN_ID") or task):
+        raise ValueError("--socket needs the job's name: set WEIGHTMESH_RUN_ID on all machines")
+    return ddp
+
+
 def make_request(options: argparse.Namespace, environment: Mapping[str, str]) -> Request:
     """ValueError says what is wrong, and the fix."""
     command = options.command[1:] if options.command[:1] == ["--"] else options.command
@@ -255,4 +287,6 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
         daemon_options=[f"--site={options.site}"] * bool(options.site) + options.daemon_option,
         log_file=options.log_file,
         starts_over=options.start_over,
+        ddp=_read_ddp(options, command, environment),
+        socket=options.socket,
     )

@@ -52,6 +52,8 @@ def _read(line: str) -> command_line.Request:
     if words and re.match(r"\w*@", words[0]):
         words.insert(0, "--join")
     options = command_line.parse(["run", *words], VERSION)
+    if options.ddp:
+        raise ValueError("a notebook cannot be a rank of a --ddp job: run the script in a terminal")
     if options.join is None and (options.replicas is None or options.local > 1):
         raise ValueError(
             "a notebook is one replica: give the line that the first machine has printed, or "

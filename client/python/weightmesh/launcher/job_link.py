@@ -10,6 +10,8 @@ import json
 import socket
 from typing import Any
 
+from .messages import describe_end
+
 _STATE_BYTES_MAX = 256 << 10
 
 
@@ -81,6 +83,14 @@ class JobLink:
         is_own = self._record.get("failed_machine") == self._record.get("machine")
         is_awaited = not (is_own or self.has_begun or self._launch.get("is_fixed"))
         return str(self._record.get("failure", "")) if is_awaited else ""
+
+    @property
+    def final_failure(self) -> str:
+        """How a trainer has failed before the job's start, if no other can take its place."""
+        failure = str(self._record.get("failure", ""))
+        is_final = self._launch.get("is_fixed") or self._launch.get("failure")
+        has_failed = not failure.endswith(describe_end(0))
+        return failure if is_final and has_failed and not self.has_begun else ""
 
     def _send(self, message: dict[str, object]) -> None:
         if self._socket is not None:

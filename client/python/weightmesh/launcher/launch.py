@@ -13,6 +13,7 @@ from pathlib import Path
 
 from .. import _news, _once
 from .._job import JOB_START_OVER_VARIABLE
+from ..ddp import plan
 from . import ended_job, job_token, own_files, ports, slurm, start_over, unused_token
 from .addresses import CONTROL_PORT
 from .children import end_children
@@ -192,6 +193,7 @@ class Launch:
         else:
             how, options[1] = "keep the token secret", f"{self._token.digits}@{node.address}"
         options += ["--local", str(request.local)] * (request.local > 1)
+        options += request.ddp.options() if request.ddp else []
         options += ["--ranks"] * request.ranks
         options += ["--max-restarts", str(request.restarts_max)] * (request.restarts_max > 0)
         line = shlex.join(["weightmesh", "run", *options, *request.command])
@@ -214,7 +216,13 @@ class Launch:
             common[_once.VARIABLE] = str(said)
         has_copies = self._task is not None or (request.local > 1 and not request.ranks)
         is_speaker = not (self._task and self._task.number)
-        if has_copies and is_speaker and own_files.may_collide(request.command):
+        if request.ddp:
+            common["TORCHELASTIC_MAX_RESTARTS"] = str(request.restarts_max)
+            if request.ddp.ranks not in ("", "1"):  # as torchrun does
+                common.setdefault("OMP_NUM_THREADS", "1")
+        elif is_speaker and plan.looks_like_ddp(request.command):
+            say(f"the script seems to make no Mesh, so it would share nothing. {plan.FLAG_ADVICE}")
+        elif has_copies and is_speaker and own_files.may_collide(request.command):
             say(_ONE_FOLDER)
         self._console = console = Console(request.local, "rank" if request.ranks else "replica")
         self._narrator = narrator = Narrator(self._folder / "news", console)
@@ -267,7 +275,7 @@ class Launch:
         knows_all = self._node.daemon.poll() == 0  # otherwise its last state may be missing
         asks_for_help = not {"-h", "--help"}.isdisjoint(self._request.command)
         should_have_trained = has_succeeded and knows_all and not asks_for_help
-        self._narrator.conclude(self._job.has_trained, should_have_trained)
+        self._narrator.conclude(self._job.has_trained, should_have_trained, bool(self._request.ddp))
         while not self._console.finish(_PAUSE_SECONDS):
             if any(number in ENDING for number in signals.wait(0)):
                 break

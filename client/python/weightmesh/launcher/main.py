@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Callable
 
 from .._version import VERSION
-from . import command_line, job_token, steering
+from . import command_line, job_token, slurm, steering
 from .folder import PrivateFolder
 from .guard import run_guarded
 from .job_token import Token
@@ -43,6 +43,13 @@ def _start_again_without(token: Token) -> None:
 
 
 def _run(request: command_line.Request) -> int:
+    if request.ddp is not None and request.socket is not None:
+        agent = request.ddp.agent(resolve_command(request.command))
+        own = {
+            "WEIGHTMESH_SOCKET": request.socket,
+            "WEIGHTMESH_REPLICAS_MIN": str(request.replicas),
+        }
+        os.execve(agent[0], agent, {**slurm.hide_tasks(os.environ), **own})
     if request.token is not None and request.shows_token:
         _start_again_without(request.token)
     os.environ.pop(job_token.VARIABLE, None)  # no child needs it

@@ -12,6 +12,7 @@ from typing import Any
 
 from .. import _news
 from .._folder import read_note
+from ..ddp.plan import FLAG_ADVICE
 from .console import Console
 from .messages import say
 
@@ -24,8 +25,9 @@ _STEPS_MAX = 2**46  # the callbacks give a later stop to a run that has none
 _NO_MESH = (
     "no trainer on this machine has joined the run, so the script has shared nothing with other "
     "replicas. It must make a weightmesh.Mesh (in C++ a weightmesh::Replica) and call step() after "
-    "each optimizer step: see client/docs/python.md"
+    f"each optimizer step: see client/docs/python.md. {FLAG_ADVICE}"
 )
+_NO_DDP = "the script has trained no DistributedDataParallel model, so no weights were shared"
 
 
 def _count(number: int, noun: str) -> str:
@@ -69,7 +71,7 @@ class Narrator:
         if self._console.shows_progress:
             self._console.show_progress(self._describe_progress())
 
-    def conclude(self, has_trained: bool, should_have_trained: bool) -> None:
+    def conclude(self, has_trained: bool, should_have_trained: bool, is_ddp: bool = False) -> None:
         """Call it when the trainers have ended."""
         self._console.show_progress("")
         self._tell_start(has_trained=False)  # the daemon's word would come too late now
@@ -82,7 +84,7 @@ class Narrator:
             )
         # A Mesh that stays alone says so itself.
         if should_have_trained and not has_trained and not self._read(_news.MESH):
-            say(_NO_MESH)
+            say(_NO_DDP if is_ddp else _NO_MESH)
 
     def entered_at(self, trainer: str) -> float:
         """When the trainer of this WEIGHTMESH_LOCAL_REPLICA has last entered a run, by

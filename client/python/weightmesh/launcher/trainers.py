@@ -17,7 +17,7 @@ from .children import ends_with_parent, started_at
 from .command_line import Request
 from .console import Console
 from .environments import trainer_environments
-from .messages import Stop, describe_end, say
+from .messages import JOB_IS_OVER, Stop, describe_end, say
 from .narrator import Narrator
 from .signals import WARNING
 
@@ -64,7 +64,8 @@ class Trainers:
         self._console = console
         self._narrator = narrator
         self._command = resolve_command(request.command)
-        self.has_torchrun = torchrun.is_in(self._command)
+        self.ddp = request.ddp
+        self.has_torchrun = not self.ddp and torchrun.is_in(self._command)
         self._make_environments = functools.partial(
             trainer_environments, common, machine, request.local, request.ranks, request.task
         )
@@ -93,6 +94,9 @@ class Trainers:
                 continue
             process = self.running.pop(k)
             text = describe_end(code)
+            if self.ddp and code == JOB_IS_OVER:  # the agent has said why
+                self.ended[k] = code
+                continue
             if code != 0 and self._restarts[k] < self._restarts_max and may_restart(code):
                 text += f"; restart {self._restarts[k] + 1} of {self._restarts_max}"
                 self._restart(k, process)
@@ -137,13 +141,19 @@ class Trainers:
             self._restarts[each] += 1
             self._start(each)
 
+    def _command_of(self, k: int) -> list[str]:
+        if self.ddp is None:
+            return self._command
+        seat = None if self.ddp.seat is None else self.ddp.seat + k
+        return self.ddp._replace(seat=seat).agent(self._command)
+
     def _start(self, k: int) -> None:
         environment = {**self._environments[k], "WEIGHTMESH_RESTART_COUNT": str(self._restarts[k])}
         prepare = ends_with_parent(signal.SIGTERM, WARNING if self.has_torchrun else ())
         with self._console.streams(k) as (output, errors):
             try:
                 self.running[k] = subprocess.Popen(
-                    self._command,
+                    self._command_of(k),
                     env=environment,
                     stdin=subprocess.DEVNULL if k else None,
                     stdout=output,

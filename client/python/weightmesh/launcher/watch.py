@@ -20,6 +20,8 @@ _SIGNALS_UNTIL_KILL = 3
 _WARNED_SECONDS = 300
 TOO_LATE = "the job has ended: its other trainers have finished, so nothing is left to join"
 STOPPED = "an operator has stopped the job. The same commands resume it from its checkpoint"
+_DDP_STOPPED = "an operator has stopped the job. Resume it by the script's own means"
+_UNLESS_BEGUN = ". But if it had passed init_process_group, the job begins without it"
 _EVICTED = (
     "an operator has evicted this machine. To bring it back, run `weightmesh admit` on a machine "
     "of the job, and start this line again"
@@ -91,7 +93,7 @@ class Watch:
                 self._node.watch()
             reap_orphans([self._node.daemon.pid, *(each.pid for each in trainers.running.values())])
         if self.was_steered:  # with any other code a supervisor would undo the stop
-            raise Stop(STOPPED, JOB_IS_OVER)
+            raise Stop(_DDP_STOPPED if trainers.ddp else STOPPED, JOB_IS_OVER)
         if self._stop is None or (self._finished and self._stop.exit_code == JOB_IS_OVER):
             return self._exit_code
         raise Stop(str(self._stop), self._exit_code or self._stop.exit_code)
@@ -126,6 +128,7 @@ class Watch:
         job = self._job
         if self._stop is not None or self._endings:
             return
+        awaits_ranks = self._trainers.ddp and self._trainers.running
         if job.flag("is_evicted"):
             self._end_trainers(Stop(_EVICTED, JOB_IS_OVER))
         elif job.flag("is_stopped") or self._dismissed_at:
@@ -134,8 +137,8 @@ class Watch:
             self._end_trainers(Stop(TOO_LATE, JOB_IS_OVER))
         elif job.flag("has_refused"):  # the others here may still save their model
             self._stop = Stop(TOO_LATE, JOB_IS_OVER)
-        elif job.start_error:
-            text = f"{job.start_error} before the run's start, so the others would wait for ever"
+        elif error := job.start_error or (awaits_ranks and job.final_failure):
+            text = f"{error} before the run's start, so the others would wait for ever"
             self._end_trainers(Stop(text))
         elif not job.has_begun and not self.failure and (absent := self._absent()):
             self.failure = absent
@@ -143,7 +146,7 @@ class Watch:
         elif job.awaited_failure != self._told_failure:
             self._told_failure = job.awaited_failure
             if self._told_failure:
-                say(describe_wait(self._told_failure))
+                say(describe_wait(self._told_failure) + _UNLESS_BEGUN * bool(self._trainers.ddp))
 
     def _dismiss_others(self) -> None:
         trainers, now = self._trainers, time.monotonic()

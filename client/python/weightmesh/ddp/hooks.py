@@ -1,0 +1,59 @@
+"""The entry into a rank. PyTorch loads only a backend that the script names, and has no hook for
+most of what a Rank must know, so functions are replaced."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import sys
+from typing import Any
+
+import torch
+
+_RELEASE_MIN = 1, 13
+_NEEDED = (
+    "distributed.Backend.register_backend",
+    "distributed.FileStore",
+    "distributed.utils._sync_module_states",
+    "nn.parallel.distributed._get_default_group",
+    "nn.Module._apply",
+    "_C._distributed_c10d._create_work_from_future",
+)
+
+
+def unfit(cause: object) -> SystemExit:
+    return SystemExit(
+        f"weightmesh: the hooks of --ddp do not fit PyTorch {torch.__version__} ({cause}). Install "
+        "a release from 1.13 to 2.16, or a newer weightmesh"
+    )
+
+
+def install() -> None:
+    if tuple(map(int, torch.__version__.split(".")[:2])) < _RELEASE_MIN:
+        raise unfit("it is too old")
+    try:
+        importlib.import_module("torch.distributed.utils")
+        for path in _NEEDED:
+            functools.reduce(getattr, path.split("."), torch)
+        from . import group_hooks, model_hooks
+        from .rank import Rank
+
+        rank = Rank()
+        group_hooks.install(rank, unfit)
+        model_hooks.install(rank)
+    except (AttributeError, ImportError, TypeError) as error:
+        raise unfit(error) from None
+
+
+def refuse_sharding() -> None:
+    from . import guards
+    from .patching import around
+
+    fsdp = sys.modules["torch.distributed.fsdp"]
+
+    def refuse(*unused: Any, **unused_too: Any) -> None:
+        guards.refuse_sharding("FSDP")
+
+    around(fsdp.FullyShardedDataParallel, "__init__")(refuse)
+    if hasattr(fsdp, "fully_shard"):
+        around(fsdp, "fully_shard")(refuse)

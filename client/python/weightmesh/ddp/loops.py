@@ -1,0 +1,179 @@
+"""The loop that trains: a script's own, or that of a framework, whose position can be set."""
+
+from __future__ import annotations
+
+import math
+import os
+import struct
+import sys
+import traceback
+from typing import Any, Callable
+
+from ..integrations import _lightning_position as positions
+from .words import Site
+
+
+class Loop:
+    """A script's own loop. The methods are called at a step's first forward pass."""
+
+    is_movable = False
+
+    def start(self) -> int:
+        return 0
+
+    def length(self) -> int:
+        """0: unknown."""
+        return 0
+
+    def save(self) -> str:
+        """All ranks call it. Returns the path of the checkpoint; empty if there is none."""
+        return ""
+
+    def foresee(self, site: Site) -> bytes:
+        """The value of the gather that follows the one at `site`; empty if it is not known."""
+        return b""
+
+    def position(self) -> Any:
+        """All that a late machine needs, beside the weights and the optimizers."""
+
+    def move_later(self, join: Callable[[], Any]) -> None:
+        """Called before the training. When that begins, the loop goes to position join()."""
+
+
+def find_loop() -> Loop:
+    """By the callers, while the model is being wrapped."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module = frame.f_globals.get("__name__", "")
+        if module == "transformers.trainer" and "self" in frame.f_locals:
+            return _Transformers(frame.f_locals["self"])
+        is_lightning = module.endswith(".trainer.trainer") and "lightning" in module
+        if is_lightning and "self" in frame.f_locals:
+            return _Lightning(frame.f_locals["self"])
+    return Loop()
+
+
+def _rates(optimizers: list[Any]) -> list[Any]:
+    return [group.get("lr") for each in optimizers for group in each.param_groups]
+
+
+def _set_rates(optimizers: list[Any], rates: list[Any]) -> None:
+    for group, rate in zip((group for each in optimizers for group in each.param_groups), rates):
+        group["lr"] = rate
+
+
+class _Transformers(Loop):
+    _SUMS = "_globalstep_last_logged", "_total_loss_scalar", "_initial_global_step"
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self.is_movable = hasattr(trainer, "_run_epoch")  # from 5.3 on
+
+    def start(self) -> int:
+        return int(self._trainer.state.global_step)
+
+    def length(self) -> int:
+        return int(self._trainer.state.max_steps)
+
+    def save(self) -> str:
+        self._trainer._save_checkpoint(self._trainer.model, None)
+        return os.path.join(self._trainer.args.output_dir, f"checkpoint-{self.start()}")
+
+    def foresee(self, site: Site) -> bytes:
+        """For each line of its log, the Trainer gathers the loss, and then its operations."""
+        own = [name for file, _, name in site.calls if file.endswith("transformers/trainer.py")]
+        is_loss = own[:1] == ["_maybe_log_save_evaluate"] and "nested_gather" in str(site.functions)
+        return struct.pack("f", self._trainer.current_flos) if is_loss else b""
+
+    def _stateful(self) -> list[Any]:
+        kind = sys.modules["transformers.trainer_callback"].ExportableState
+        return [each for each in self._trainer.callback_handler.callbacks if isinstance(each, kind)]
+
+    def position(self) -> Any:
+        trainer = self._trainer
+        return {
+            "state": {k: x for k, x in vars(trainer.state).items() if "process_zero" not in k},
+            "sums": {k: getattr(trainer, k) for k in self._SUMS if hasattr(trainer, k)},
+            "loss": float(trainer._tr_loss),
+            "scheduler": trainer.lr_scheduler.state_dict(),
+            "rates": _rates([trainer.optimizer]),
+            "callbacks": [each.state().get("attributes", {}) for each in self._stateful()],
+        }
+
+    def _take(self, position: Any) -> None:
+        trainer = self._trainer
+        vars(trainer.state).update(position["state"])
+        if not os.path.isdir(trainer.state.best_model_checkpoint or ""):
+            trainer.state.best_model_checkpoint = None
+        vars(trainer).update(position["sums"])
+        trainer._tr_loss.fill_(position["loss"])
+        trainer.lr_scheduler.load_state_dict(position["scheduler"])
+        _set_rates([trainer.optimizer], position["rates"])
+        for callback, attributes in zip(self._stateful(), position["callbacks"]):
+            vars(callback).update(attributes)
+
+    def move_later(self, join: Callable[[], Any]) -> None:
+        """The Trainer skips epochs and batches as if it resumed, so it reads torchrun's samples."""
+        trainer, run_epoch, has_joined = self._trainer, self._trainer._run_epoch, False
+
+        def skip_to_others(*, epoch: int, **given: Any) -> None:
+            nonlocal has_joined
+            if not has_joined:
+                has_joined = True
+                self._take(join())
+            epochs, steps = divmod(self.start(), given["num_update_steps_per_epoch"])
+            if epoch < epochs:
+                return
+            del trainer._run_epoch
+            trainer.args.ignore_data_skip = False
+            given.update(
+                resume_from_checkpoint=os.devnull,  # it has no state of random numbers
+                epochs_trained=epoch,
+                steps_trained_in_current_epoch=steps * trainer.args.gradient_accumulation_steps,
+            )
+            run_epoch(epoch=epoch, **given)
+
+        trainer._run_epoch = skip_to_others
+
+
+class _Lightning(Loop):
+    is_movable = True
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+
+    def start(self) -> int:
+        return positions.read_position(self._trainer).step
+
+    def length(self) -> int:
+        last = positions.last_step(self._trainer, positions.read_position(self._trainer))
+        return int(last) if math.isfinite(last) else 0
+
+    def save(self) -> str:
+        trainer = self._trainer
+        folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
+        path = os.path.join(folder, "last.ckpt")
+        trainer.save_checkpoint(path)
+        return path
+
+    def _parts(self) -> dict[Any, Any]:
+        schedulers = enumerate(each.scheduler for each in self._trainer.lr_scheduler_configs)
+        return {**{each.state_key: each for each in self._trainer.callbacks}, **dict(schedulers)}
+
+    def position(self) -> Any:
+        states = {name: part.state_dict() for name, part in self._parts().items()}
+        return [*positions.read_position(self._trainer)], states, _rates(self._trainer.optimizers)
+
+    def move_later(self, join: Callable[[], Any]) -> None:
+        trainer, strategy = self._trainer, self._trainer.strategy
+
+        def move(*arguments: Any) -> None:
+            del strategy.on_train_batch_start
+            position, states, rates = join()
+            positions.move(trainer, positions.Position(*position), is_before_batch=True)
+            for name, part in self._parts().items():
+                if states.get(name):
+                    part.load_state_dict(states[name])
+            _set_rates(trainer.optimizers, rates)
+            strategy.on_train_batch_start(*arguments)
+
+        strategy.on_train_batch_start = move

@@ -1,0 +1,97 @@
+"""What the user has asked of `--ddp`, and the options that say it."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import re
+import sys
+from pathlib import Path
+from typing import Callable, NamedTuple, Sequence
+
+MACHINES_MAX = 1024
+_RANKS_MAX = 256
+_BY_DEVICES = "auto", "gpu", "cpu"
+_DDP_WORDS = re.compile(rb"DistributedDataParallel|init_process_group|Accelerator\(|Trainer\(")
+FLAG_ADVICE = "A torchrun script runs unchanged with `weightmesh run --ddp`"
+
+
+class Plan(NamedTuple):
+    ranks: str  # of a machine: a number, one of _BY_DEVICES, or empty for the first machine's
+    seat: int | None  # the node rank; None: any
+    steps: int  # of the run; 0: unknown
+    is_exact: bool  # a collective without some rank is an error
+
+    def agent(self, command: Sequence[str]) -> list[str]:
+        return [sys.executable, "-m", "weightmesh.ddp", json.dumps(self), *command]
+
+    def options(self) -> list[str]:
+        """For another machine."""
+        words = ["--ddp", *["--nproc-per-node", self.ranks] * bool(self.ranks)]
+        words += ["--steps", str(self.steps)] * bool(self.steps)
+        return words + ["--exact-collectives"] * self.is_exact
+
+
+def add_options(
+    run: argparse.ArgumentParser, number_up_to: Callable[[int, int], Callable[[str], int]]
+) -> None:
+    add = run.add_argument_group("torchrun scripts").add_argument
+    add("--ddp", action="store_true", help="run a DistributedDataParallel script unchanged")
+    add(
+        "--nproc-per-node",
+        "--nproc_per_node",
+        type=lambda text: text if text in _BY_DEVICES else str(number_up_to(_RANKS_MAX, 1)(text)),
+        metavar="N",
+        help="ranks on each machine, or gpu for one on each GPU [1, or as on the first machine]",
+    )
+    add(
+        "--node-rank",
+        "--node_rank",
+        type=number_up_to(MACHINES_MAX - 1, 0),
+        metavar="K",
+        help="this machine's number [0 on the first machine, Slurm's task, or any free one]",
+    )
+    add(
+        "--steps",
+        type=number_up_to(10**9 - 1, 1),
+        metavar="N",
+        help="the run's length, so that a short run syncs often enough [from the framework]",
+    )
+    add(
+        "--exact-collectives",
+        action="store_true",
+        help="make a collective without some rank an error instead of an estimate",
+    )
+    add(
+        "--socket",
+        metavar="PATH",
+        help="use the daemon that runs there, as under Kubernetes; needs WEIGHTMESH_RUN_ID",
+    )
+
+
+def read_plan(options: argparse.Namespace) -> Plan | None:
+    """ValueError if an option lacks --ddp, or does not go with it."""
+    if not options.ddp:
+        for name in "nproc_per_node", "node_rank", "steps", "exact_collectives", "socket":
+            if (value := getattr(options, name)) is not None and value is not False:
+                raise ValueError(f"--{name.replace('_', '-')} is for a torchrun script: add --ddp")
+        return None
+    if options.ranks:
+        raise ValueError("--ddp sets the ranks itself: give --nproc-per-node in place of --ranks")
+    if options.start_over:
+        raise ValueError("under --ddp the script decides whether it resumes: omit --start-over")
+    if (options.replicas or 0) > MACHINES_MAX:
+        raise ValueError(f"--ddp takes at most {MACHINES_MAX} machines: lower --nnodes")
+    ranks = options.nproc_per_node or ""
+    return Plan(ranks, options.node_rank, options.steps or 0, options.exact_collectives)
+
+
+def looks_like_ddp(command: Sequence[str]) -> bool:
+    """By the text of the script. It may still make a Mesh in another file."""
+    for word in command:
+        with contextlib.suppress(OSError):
+            if word.endswith(".py"):
+                text = Path(word).read_bytes()
+                return bool(_DDP_WORDS.search(text)) and b"mesh" not in text.lower()
+    return False

@@ -1,0 +1,81 @@
+"""`weightmesh run --ddp` with a script's own loop, when machines die or an operator acts."""
+
+import os
+import signal
+import unittest
+
+import torch
+from ddp.ddp_jobs import PLAIN, DdpTest
+from ddp.plain_scripts import digest
+from launcher.jobs import JOB_IS_OVER
+from launcher.launches import eventually
+
+RESCUED = "weightmesh-model.pt"
+
+
+class Faults(DdpTest):
+    def saved(self, path):
+        return digest(torch.load(self.folder / path).values())
+
+    def test_the_others_outlive_rank_0_and_keep_the_model(self):
+        first, second, third = (self.machine(k, PLAIN, "lasts") for k in range(3))
+        self.await_note(first, 0, "sum", 3)
+        first.kill()
+        second.says("rank 0 is lost")
+        eventually((self.folder / "disk1" / RESCUED).exists, second.__str__)
+        self.assert_ends(self.machine(0, PLAIN, "lasts"), JOB_IS_OVER, "own option to resume")
+        self.assertEqual(len(self.notes(0, "variables")), 1)
+        (self.folder / "end").touch()
+        for launch in second, third:
+            self.assert_ends(launch, 0, "were estimates, because ranks were absent: all_reduce at")
+            self.assertEqual(launch.errors().count("is an estimate without rank 0"), 1)
+        self.assertEqual(list(dict.fromkeys(self.assert_equal_on([1, 2], "sum"))), [111, 120])
+        self.assertEqual(self.assert_equal_on([1, 2], "last"), [self.saved(f"disk1/{RESCUED}")])
+        self.assertEqual(os.listdir(self.folder / "disk2"), [])
+
+    def test_rank_0_dies_after_the_training(self):
+        (self.folder / RESCUED).write_text("another job's")
+        self.assert_ends(self.ddp("--local=2", PLAIN, "dies_in_last_save"), 9, "rank 0 is lost")
+        self.assertEqual(self.assert_equal_on([0, 1], "last"), [self.saved(RESCUED)])
+        self.assertEqual((self.folder / "weightmesh-model.1.pt").read_text(), "another job's")
+
+    def assert_saves_and_fails(self, words, error):
+        first, second = (self.machine(k, *words, count=2) for k in range(2))
+        self.await_note(second, 1, "sum")
+        first.process.terminate()
+        self.assertEqual((first.wait(), second.wait()), (128 + signal.SIGTERM, 1))
+        self.assertRegex(second.errors(), error)
+        self.assertNotEqual(self.saved(f"disk1/{RESCUED}"), self.notes(1, "begun")[0])
+
+    def test_a_broadcast_has_no_estimate(self):
+        self.assert_saves_and_fails([PLAIN, "broadcasts"], "from rank 0 at .* cannot be estimated")
+
+    def test_an_option_forbids_estimates(self):
+        self.assert_saves_and_fails(["--exact-collectives", PLAIN, "lasts"], "lacks rank 0")
+        self.assertEqual(set(self.notes(1, "sum")), {11})
+
+    def test_a_job_outlives_its_daemon_is_stopped_and_resumes(self):
+        launch = self.ddp("--local=2", "--steps=99999", PLAIN, "lasts")
+        self.await_note(launch, 0, "sum")
+        launch.daemon_may_end = True
+        os.kill(launch.daemon(), signal.SIGKILL)
+        launch.says("is back in its run")
+
+        def status():
+            (asked := self.weightmesh("status")).wait()
+            return asked.output()
+
+        eventually(lambda: "of 99999" in status(), status)
+        self.assertIn(RESCUED, self.stop(launch))
+        self.assert_ends(launch, JOB_IS_OVER, "the job stops after step")
+        self.assertEqual(set(self.assert_equal_on([0, 1], "sum")), {11})
+        (self.folder / RESCUED).rename(self.folder / "own.pt")
+        (self.folder / "end").touch()
+        self.assert_healthy(self.ddp("--local=2", PLAIN, "lasts"))
+        first, resumed = self.assert_equal_on([0, 1], "begun")
+        self.assertEqual(resumed, self.saved("own.pt"))
+        self.assertNotEqual(resumed, first)
+
+
+if __name__ == "__main__":
+    unittest.main()

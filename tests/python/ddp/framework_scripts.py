@@ -1,0 +1,93 @@
+"""Ordinary torchrun scripts with transformers and Lightning, which train slowly until the test
+tells them to hurry. Arguments: the framework, and perhaps a checkpoint."""
+
+import sys
+import time
+
+import torch
+from plain_scripts import RANK, SIZE, digest, is_told, note
+
+EPOCHS, EPOCH_STEPS = 8, 40
+torch.manual_seed(0)
+POINTS = torch.randn(EPOCH_STEPS * 4 * SIZE, 8)
+ROWS = [{"x": x, "labels": x.sum(0, keepdim=True), "number": k} for k, x in enumerate(POINTS)]
+
+
+def note_step(step, optimizer, numbers):
+    note("step", [step, optimizer.param_groups[0]["lr"], numbers.tolist()])
+    time.sleep(0 if is_told("hurry") else 0.4)
+
+
+def with_transformers(checkpoint=None):
+    import transformers
+
+    class Model(torch.nn.Linear):
+        def forward(self, x, labels, number, **counts):
+            if self.training:
+                note_step(trainer.state.global_step, trainer.optimizer, number)
+            errors = (super().forward(x) - labels).square()
+            return {"loss": errors.sum() / counts.get("num_items_in_batch", len(x))}
+
+    arguments = transformers.TrainingArguments(
+        "out",
+        use_cpu=True,
+        num_train_epochs=EPOCHS,
+        per_device_train_batch_size=4,
+        learning_rate=0.05,
+        logging_steps=7,
+        eval_strategy="epoch",
+        save_strategy="epoch",
+        metric_for_best_model="loss",
+        ddp_find_unused_parameters=False,
+        disable_tqdm=True,
+    )
+    torch.distributed.broadcast_object_list(name := [time.time() if RANK == 0 else None])
+    note("name", name)
+    trainer = transformers.Trainer(Model(8, 1), arguments, None, ROWS, ROWS[:16])
+    trainer.floating_point_ops = lambda inputs: 10**RANK
+    trainer.train(checkpoint)
+    note("operations", trainer.state.total_flos)
+    return trainer.model, trainer.state.global_step, trainer.evaluate()["eval_loss"]
+
+
+def with_lightning(checkpoint=None):
+    import lightning
+
+    class Model(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = torch.nn.Linear(8, 1)
+            self.register_buffer("beyond_a_collective", torch.zeros(5 << 20), persistent=False)
+
+        def loss(self, batch):
+            return (self.layer(batch["x"]) - batch["labels"]).square().mean()
+
+        def training_step(self, batch):
+            note_step(self.global_step, self.optimizers(), batch["number"])
+            return self.loss(batch)
+
+        def validation_step(self, batch):
+            self.log("loss", self.loss(batch), sync_dist=True, batch_size=4)
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.AdamW(self.parameters(), 0.05)
+            return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.7)]
+
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        strategy="ddp",
+        num_nodes=SIZE,
+        max_epochs=EPOCHS,
+        max_time={"hours": 1},  # a broadcast in each step
+        callbacks=[lightning.pytorch.callbacks.ModelCheckpoint(monitor="loss")],
+        enable_progress_bar=False,
+    )
+    model, loaders = Model(), [torch.utils.data.DataLoader(rows, 4) for rows in (ROWS, ROWS[:16])]
+    trainer.fit(model, *loaders, ckpt_path=checkpoint)
+    note("name", trainer.checkpoint_callback.dirpath)
+    return model, trainer.global_step, trainer.validate(model, loaders[1])[0]["loss"]
+
+
+if __name__ == "__main__":
+    model, step, loss = globals()[f"with_{sys.argv[1]}"](*sys.argv[2:])
+    note("last", [digest(model.parameters()), step, loss])

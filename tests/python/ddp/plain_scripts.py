@@ -1,0 +1,287 @@
+"""Ordinary torchrun scripts, but for a look at the rounds. The arguments name functions."""
+
+import copy
+import json
+import os
+import sys
+import time
+
+import torch
+from torch import distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+RANK, SIZE = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
+DEVICE = os.environ.get("DEVICE", "cpu")
+
+
+def note(event, value=None):
+    with open(f"{os.environ['NOTES']}/{RANK}.notes", "a") as file:
+        print(json.dumps([event, value]), file=file)
+
+
+def is_told(word):
+    return os.path.exists(f"{os.environ['NOTES']}/{word}")
+
+
+def digest(tensors):
+    return sum(float(each.detach().cpu().double().square().sum()) for each in tensors)
+
+
+class Learner:
+    """Each rank sees only its own input, so only a shared model knows all of them."""
+
+    def __init__(self, wrap=DistributedDataParallel):
+        torch.manual_seed(RANK)
+        self.net = nn.Sequential(nn.Linear(SIZE, 16), nn.Tanh(), nn.Linear(16, 1)).to(DEVICE)
+        self.model = wrap(self.net)
+        self.optimizer = torch.optim.SGD(self.net.parameters(), 0.02)
+
+    def loss(self, model=None, rank=RANK):
+        point = torch.eye(SIZE)[rank : rank + 1] * (1 + torch.randn(4, 1) / 100)
+        return ((model or self.model)(3 * point.to(DEVICE)) - (-1) ** rank).square().mean()
+
+    def train(self, steps, before_backward=None):
+        for _ in range(steps):
+            self.optimizer.zero_grad()
+            loss = self.loss()
+            if before_backward:
+                before_backward(loss.detach().clone())
+            loss.backward()
+            self.optimizer.step()
+            time.sleep(0.01)
+
+    def digest(self):
+        return digest(self.net.parameters())
+
+
+def collectives():
+    def own(rank=RANK):
+        return torch.tensor([[1, 2], [3, 4]]).to(DEVICE) * (rank + 1)
+
+    def same(found, wanted):
+        assert torch.equal(found.cpu(), wanted.cpu()), (found, wanted)
+
+    everyones, last = torch.stack([own(k).cpu() for k in range(SIZE)]), SIZE - 1
+    folds = {"SUM": everyones.sum(0), "PRODUCT": everyones.prod(0), "MAX": own(last), "MIN": own(0)}
+    for name, wanted in folds.items():
+        dist.all_reduce(value := own().t(), getattr(dist.ReduceOp, name), async_op=True).wait()
+        same(value.t(), wanted)
+    dist.all_reduce(value := own().bfloat16(), dist.ReduceOp.AVG, dist.new_group(backend="gloo"))
+    same(value, everyones.bfloat16().mean(0))
+    dist.reduce(value := own(), last)
+    same(value, folds["SUM"] if last == RANK else own())
+    dist.broadcast(value := own(), last)
+    same(value, own(last))
+    dist.all_gather(parts := [own() for _ in range(SIZE)], own())
+    same(torch.stack(parts), everyones)
+    dist.gather(-own(), parts if RANK == 1 else None, 1)
+    same(torch.stack(parts), -everyones if RANK == 1 else everyones)
+    dist.scatter(value, parts if RANK == 1 else None, 1)
+    same(value, -own())
+    dist.reduce_scatter(value, [own(k) for k in range(SIZE)])
+    same(value, SIZE * own())
+    dist.all_to_all_single(row := torch.zeros(SIZE), torch.arange(SIZE) + 10.0 * RANK)
+    same(row, RANK + 10.0 * torch.arange(SIZE))
+    dist.all_reduce(large := torch.arange(300_000) + RANK)
+    same(large, SIZE * torch.arange(300_000) + sum(range(SIZE)))
+    dist.all_gather_object(found := [None] * SIZE, "x" * RANK)
+    assert found == ["x" * k for k in range(SIZE)]
+    dist.gather_object(RANK, found if RANK == 0 else None)
+    dist.scatter_object_list(mine := [None], found)
+    dist.broadcast_object_list(words := [RANK, {RANK}], src=last)
+    assert (mine, words) == ([RANK], [last, {last}])
+    dist.monitored_barrier()
+    local = int(os.environ["LOCAL_WORLD_SIZE"])
+    machines = [dist.new_group(list(range(k, k + local))) for k in range(0, SIZE, local)]
+    dist.all_reduce(count := torch.ones(1), group=machines[RANK // local])
+    note("collectives", [dist.get_backend(), dist.get_world_size(), count.item()])
+    for call in (
+        lambda: dist.all_reduce(torch.empty(5 << 20)),
+        lambda: dist.broadcast_object_list([bytes(20 << 20 if RANK == 0 else 0)]),
+        lambda: dist.all_reduce(torch.empty(1 + RANK)),
+    ):
+        try:
+            call()
+        except RuntimeError as error:
+            note("error", str(error))
+
+
+def evaluates():
+    learner = Learner()
+    note("first", learner.digest())
+    average = copy.deepcopy(learner.net)
+    for _ in range(60):  # a moving average reads the weights in each step
+        learner.train(1)
+        for kept, new in zip(average.state_dict().values(), learner.net.state_dict().values()):
+            kept.lerp_(new, 0.01)
+    note("apart", learner.digest())
+    with torch.no_grad():
+        note("loss", max(float(learner.loss(learner.net, k)) for k in range(SIZE)))
+    note("common", learner.digest())
+
+    learner.train(5)
+    if RANK == 0:  # the others wait between their next forward and backward pass, or before
+        torch.save(learner.net, "whole.pt")
+    learner.train(1, lambda loss: (dist.all_reduce(loss), note("common", learner.digest())))
+
+    for steps in 3, 1:  # the last step follows a regular evaluation
+        learner.train(steps)
+        learner.net[0].bias.data.clamp_(-0.3, 0.3)  # which is no swap
+        learner.model.eval().train()
+        note("common", learner.digest())
+
+    learner.train(4)
+    if RANK == 0:  # it swaps the average in
+        trained = [each.data for each in learner.net.parameters()]
+        for each, kept in zip(learner.net.parameters(), average.parameters()):
+            each.data = kept.data.clone()
+        note("swapped", [digest(x.state_dict().values()) for x in (learner.net, average)])
+    for _ in range(2):
+        dist.barrier()
+    if RANK == 0:
+        note("swapped", [learner.digest(), digest(average.parameters())])
+        for each, data in zip(learner.net.parameters(), trained):
+            each.data = data
+    note("common", digest(learner.net.state_dict().values()))
+
+    learner.train(5)
+    if RANK == 0:
+        torch.save(dict(learner.net.named_parameters()), "last.pt")
+    return learner
+
+
+def adversaries():
+    """The generator's graph is open while the critic learns."""
+    generator, critic = Learner(), Learner()
+    for _ in range(20):
+        critic.net.requires_grad_(False)
+        fake = generator.model(torch.randn(4, SIZE)).expand(4, SIZE)
+        critic.net.requires_grad_(True)
+        made_with = generator.digest()
+        for learner, sample, sign in (critic, fake.detach(), 1), (generator, fake, -1):
+            learner.optimizer.zero_grad()
+            (sign * critic.model(sample)).sigmoid().mean().backward()
+            assert generator.digest() == made_with
+            learner.optimizer.step()
+    dist.barrier()
+    note("adversaries", [generator.digest(), critic.digest()])
+
+
+def compiled():
+    graphs = []
+
+    def backend(graph, inputs):
+        graphs.append(graph)
+        return graph.forward
+
+    for wrap in (
+        lambda net: DistributedDataParallel(torch.compile(net, backend=backend, fullgraph=True)),
+        lambda net: torch.compile(DistributedDataParallel(net), backend=backend),
+    ):
+        torch.compiler.reset()
+        learner = Learner(wrap)
+        learner.train(20)
+        learner.model.eval()
+        note("compiled", [learner.digest(), len(graphs)])
+
+
+def compresses():
+    from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+
+    learner = Learner()
+    learner.model.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    learner.train(3)
+    note("compressed", digest(copy.deepcopy(learner.model).parameters()))
+
+
+def uneven():
+    """Rank 0 pauses for longer than a round waits, and has fewer batches."""
+    learner = Learner()
+    with learner.model.join():
+        learner.train(10)
+        time.sleep(0 if RANK else 7)
+        learner.train(20)
+        (mesh,) = sys.modules["weightmesh._mesh"]._meshes.values()
+        note("round", [mesh.steps, mesh._replica.totals.last_round])
+        learner.train(10 * RANK)
+    dist.barrier()
+    note("uneven", learner.digest())
+
+
+def lasts(broadcasts=False):
+    """Until the test ends it."""
+    learner = Learner()
+    if os.path.exists("own.pt"):
+        learner.net.load_state_dict(torch.load("own.pt"))
+    learner.train(1, lambda _: note("begun", learner.digest()))
+    while True:
+        learner.train(5)
+        dist.all_reduce(sums := torch.tensor([10**RANK, is_told("end")]))
+        note("sum", sums[0].item())
+        if broadcasts:
+            dist.broadcast(sums, 0)
+        if sums[1]:
+            return learner
+
+
+def broadcasts():
+    lasts(broadcasts=True)
+
+
+def dies_in_last_save():
+    learner = Learner()
+    learner.train(10)
+    dist.destroy_process_group()
+    note("last", learner.digest())
+    if RANK == 0:
+        os._exit(9)
+    sys.exit()
+
+
+def wrong():
+    """Each attempt must end at the latest in its first step."""
+    from torch.distributed import fsdp, optim
+
+    def by_hand(learner, pack):
+        learner.loss().backward()
+        dist.all_reduce(pack([each.grad for each in learner.net.parameters()]))
+
+    def past_wrapper(learner):
+        learner.model = learner.net
+        learner.train(1)
+
+    def gathers_features(learner):
+        learner.loss()
+        dist.all_gather([torch.zeros(4, 8) for _ in range(SIZE)], torch.ones(4, 8))
+
+    layer = nn.Linear(2, 2)
+    for attempt in (
+        lambda: Learner(wrap=lambda net: net).train(1),
+        lambda: by_hand(Learner(wrap=lambda net: net), lambda gradients: gradients[0].data),
+        lambda: by_hand(Learner(wrap=lambda net: net), nn.utils.parameters_to_vector),
+        lambda: fsdp.FullyShardedDataParallel(layer),
+        lambda: getattr(fsdp, "fully_shard", fsdp.FullyShardedDataParallel)(layer),
+        lambda: optim.ZeroRedundancyOptimizer(layer.parameters(), torch.optim.Adam),
+        lambda: DistributedDataParallel(nn.SyncBatchNorm(2)),
+        lambda: DistributedDataParallel(nn.Linear(2, 2 + RANK)),
+        lambda: dist.send(torch.ones(1), 1 - RANK),
+        lambda: __import__("weightmesh").Mesh(layer),
+        lambda: past_wrapper(Learner()),
+        lambda: gathers_features(Learner()),
+    ):
+        try:
+            attempt()
+            note("refusal", "none")
+        except SystemExit as refusal:
+            note("refusal", str(refusal))
+
+
+if __name__ == "__main__":
+    if DEVICE != "cpu":
+        import gpus  # noqa: F401
+    note("variables", {k: x for k, x in os.environ.items() if k.endswith(("RANK", "WORLD_SIZE"))})
+    dist.init_process_group("gloo")
+    last = [globals()[name]() for name in sys.argv[1:]][-1]
+    dist.destroy_process_group()
+    note("last", last and last.digest())
