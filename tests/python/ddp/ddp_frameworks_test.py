@@ -62,6 +62,13 @@ class Frameworks(DdpTest):
     def test_lightning_stops_and_resumes(self):
         self.stops_and_resumes("lightning")
 
+    def test_the_callbacks_say_that_each_replica_makes_all_epochs(self):
+        for framework in "transformers", "lightning":
+            words = "--local=2", FRAMEWORKS, framework
+            launch = self.launch(*words, cwd=self.folder, NOTES=str(self.folder))
+            launch.says("all epochs, so these 2 make 16 passes over the data in place of 8")
+            launch.kill()
+
 
 if __name__ == "__main__":
     unittest.main()

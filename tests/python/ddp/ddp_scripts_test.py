@@ -68,7 +68,8 @@ class Scripts(DdpTest):
         self.assert_ends(self.ddp("--local=2", PLAIN, "wrong"), 0)
         causes = [
             *("trains without DistributedDataParallel", "reduces gradients", "reduces gradients"),
-            *("with FSDP", "with FSDP", "with ZeRO", "SyncBatchNorm", "rank 1 has another model"),
+            *["with FSDP"] * 2 * hasattr(torch, "compiler"),
+            *("with ZeRO", "SyncBatchNorm", "rank 1 has another model"),
             *("send or recv", "Omit --ddp", "averaged no gradients", "gathers features"),
         ]
         refusals = self.assert_equal_on(range(2), "refusal")

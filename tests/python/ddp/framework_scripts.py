@@ -1,6 +1,8 @@
 """Ordinary torchrun scripts with transformers and Lightning, which train slowly until the test
 tells them to hurry. Arguments: the framework, and perhaps a checkpoint."""
 
+import importlib
+import os
 import sys
 import time
 
@@ -11,6 +13,14 @@ EPOCHS, EPOCH_STEPS = 8, 40
 torch.manual_seed(0)
 POINTS = torch.randn(EPOCH_STEPS * 4 * SIZE, 8)
 ROWS = [{"x": x, "labels": x.sum(0, keepdim=True), "number": k} for k, x in enumerate(POINTS)]
+
+
+def callbacks(framework):
+    """Without --ddp a script needs one."""
+    if "RANK" in os.environ:
+        return []
+    module = importlib.import_module(f"weightmesh.integrations.{framework}")
+    return [module.MeshCallback(local_steps="auto")]
 
 
 def note_step(step, optimizer, numbers):
@@ -41,9 +51,11 @@ def with_transformers(checkpoint=None):
         ddp_find_unused_parameters=False,
         disable_tqdm=True,
     )
-    torch.distributed.broadcast_object_list(name := [time.time() if RANK == 0 else None])
-    note("name", name)
-    trainer = transformers.Trainer(Model(8, 1), arguments, None, ROWS, ROWS[:16])
+    if SIZE > 1:
+        torch.distributed.broadcast_object_list(name := [time.time() if RANK == 0 else None])
+        note("name", name)
+    parts = Model(8, 1), arguments, None, ROWS, ROWS[:16]
+    trainer = transformers.Trainer(*parts, callbacks=callbacks("transformers"))
     trainer.floating_point_ops = lambda inputs: 10**RANK
     trainer.train(checkpoint)
     note("operations", trainer.state.total_flos)
@@ -73,13 +85,15 @@ def with_lightning(checkpoint=None):
             optimizer = torch.optim.AdamW(self.parameters(), 0.05)
             return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.7)]
 
+    saver = lightning.pytorch.callbacks.ModelCheckpoint(monitor="loss")
     trainer = lightning.Trainer(
+        logger=SIZE > 1,
         accelerator="cpu",
-        strategy="ddp",
+        strategy="ddp" if SIZE > 1 else "auto",
         num_nodes=SIZE,
         max_epochs=EPOCHS,
         max_time={"hours": 1},  # a broadcast in each step
-        callbacks=[lightning.pytorch.callbacks.ModelCheckpoint(monitor="loss")],
+        callbacks=[saver, *callbacks("lightning")],
         enable_progress_bar=False,
     )
     model, loaders = Model(), [torch.utils.data.DataLoader(rows, 4) for rows in (ROWS, ROWS[:16])]

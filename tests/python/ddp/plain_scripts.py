@@ -1,6 +1,7 @@
 """Ordinary torchrun scripts, but for a look at the rounds. The arguments name functions."""
 
 import copy
+import functools
 import json
 import os
 import sys
@@ -241,7 +242,13 @@ def dies_in_last_save():
 
 def wrong():
     """Each attempt must end at the latest in its first step."""
-    from torch.distributed import fsdp, optim
+    from torch.distributed import optim
+
+    shardings = []
+    if hasattr(torch, "compiler"):  # the FSDP of PyTorch 1.13 does not load in Python 3.11
+        from torch.distributed import fsdp
+
+        shardings = fsdp.FullyShardedDataParallel, fsdp.fully_shard
 
     def by_hand(learner, pack):
         learner.loss().backward()
@@ -260,8 +267,7 @@ def wrong():
         lambda: Learner(wrap=lambda net: net).train(1),
         lambda: by_hand(Learner(wrap=lambda net: net), lambda gradients: gradients[0].data),
         lambda: by_hand(Learner(wrap=lambda net: net), nn.utils.parameters_to_vector),
-        lambda: fsdp.FullyShardedDataParallel(layer),
-        lambda: getattr(fsdp, "fully_shard", fsdp.FullyShardedDataParallel)(layer),
+        *(functools.partial(each, layer) for each in shardings),
         lambda: optim.ZeroRedundancyOptimizer(layer.parameters(), torch.optim.Adam),
         lambda: DistributedDataParallel(nn.SyncBatchNorm(2)),
         lambda: DistributedDataParallel(nn.Linear(2, 2 + RANK)),
