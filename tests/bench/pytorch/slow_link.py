@@ -24,14 +24,16 @@ from machines import BUILD
 from slow_link_jobs import SCENARIOS
 from slow_link_rivals import Race, Settings, without_link
 from slow_link_task import Workload
+from slow_link_unchanged import UNCHANGED
 
+JOBS = {**SCENARIOS, **UNCHANGED}
 RIVALS = "alone", "ideal", "ddp", "powersgd", "diloco"
 
 
 def measure(method: str, changes: dict[str, Any], settings: Settings) -> dict[str, Any]:
-    if method in SCENARIOS:
-        workload = replace(SCENARIOS[method].workload, **changes)
-        return replace(SCENARIOS[method], workload=workload).run(with_curve=method == "auto")
+    if method in JOBS:
+        workload = replace(JOBS[method].workload, **changes)
+        return replace(JOBS[method], workload=workload).run(with_curve=method == "auto")
     if method in ("alone", "ideal"):
         return without_link(Workload(**changes), settings, 0 if method == "alone" else None)
     return Race(method, Workload(**changes), settings).run()
@@ -39,7 +41,7 @@ def measure(method: str, changes: dict[str, Any], settings: Settings) -> dict[st
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("method", choices=[*SCENARIOS, *RIVALS, "report", "costs"])
+    parser.add_argument("method", choices=[*JOBS, *RIVALS, "report", "costs"])
     parser.add_argument("--keep", action="store_true", help="put the run into slow_link.jsonl")
     groups = {"workload": asdict(Workload()), "settings of a rival": asdict(Settings())}
     for title, defaults in groups.items():

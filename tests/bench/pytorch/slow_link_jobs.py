@@ -17,7 +17,7 @@ from slow_link_network import Network
 from slow_link_task import Task, Workload
 
 _TRAINER = Path(__file__).resolve().with_name("slow_link_trainer.py")
-_START_SECONDS_MAX = 300
+START_SECONDS_MAX = 300
 # What a healthy job prints. Every other line counts as a warning.
 _NEWS = re.compile(
     r"^\s*$|starts when it has|shows the mesh|to ask the daemon|waits for its founders"
@@ -39,11 +39,11 @@ class Scenario:
         """Figures are means over the machines. A slower one is left out, and has its own."""
         task = Task(self.workload)
         with self._network(task.mbit) as network:
-            seconds_max = _START_SECONDS_MAX + 4 * self.workload.seconds
+            seconds_max = START_SECONDS_MAX + 4 * self.workload.seconds
             try:
                 outputs_of(network, list(self._launches(network)), BUILD, seconds_max)
             finally:
-                warnings = list(_warnings(network))
+                warnings = list(warnings_of(network))
                 sys.stderr.writelines(warnings)
             results = [torch.load(network.folder / f"result-{k}") for k in range(network.count)]
             task.model.load_state_dict(torch.load(network.folder / "model.pt")["model"])
@@ -77,7 +77,7 @@ class Scenario:
             yield [*launcher, *role, _TRAINER, fields, k, step_seconds, network.folder]
 
 
-def _warnings(network: Network) -> Iterator[str]:
+def warnings_of(network: Network) -> Iterator[str]:
     for file in sorted(network.folder.glob("errors-*")):
         for line in file.read_text().splitlines():
             if not _NEWS.search(line):

@@ -74,12 +74,17 @@ class Task:
         self._text = _read([file for k, file in enumerate(files) if k % 10])
         self._test = _draw(_read(files[::10]), _TEST_LETTERS, seed=5)
 
-    def backward(self, step: int, rank: int | None, batches: int = 1) -> None:
-        """Sets the gradients by a machine's share of `batches` batches. None takes all shares."""
-        letters = _draw(self._text, batches * _BATCH, 10**6 * self.workload.seed + step)
+    def draw(self, step: int, batches: int = 1) -> torch.Tensor:
+        return _draw(self._text, batches * _BATCH, 10**6 * self.workload.seed + step)
+
+    def backward(self, step: int, rank: int | None, batches: int = 1) -> torch.Tensor:
+        """Sets the gradients by a machine's share of `batches` batches, and returns its loss. None
+        takes all shares."""
+        letters = self.draw(step, batches)
         share = letters if rank is None else letters[rank :: self.workload.machines]
         self.optimizer.zero_grad()
-        torch.autograd.backward(self._loss(share))
+        torch.autograd.backward(loss := self._loss(share))
+        return loss.detach()
 
     def weights(self) -> torch.Tensor:
         return nn.utils.parameters_to_vector(self.model.parameters()).detach()
