@@ -29,7 +29,11 @@ class Scripts(DdpTest):
     def test_two_machines_of_two_ranks(self):
         compiles = ["compiled"] * hasattr(torch, "compiler")
         scripts = "collectives", "adversaries", *compiles, "compresses", "evaluates"
-        self.assert_healthy(self.ddp("--local=2", "--nproc-per-node=2", PLAIN, *scripts))
+        cache = {"TORCHINDUCTOR_CACHE_DIR": str(self.folder / "compiler")}
+        launch = self.ddp("--local=2", "--nproc-per-node=2", PLAIN, *scripts, **cache)
+        for event in "collectives", "adversaries", *compiles, "compressed":
+            self.await_note(launch, 0, event)
+        self.assert_healthy(launch)
         ranks = range(4)
         names = "RANK", "LOCAL_RANK", "GROUP_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"
         self.assertEqual([self.notes(2, "variables")[0][name] for name in names], list("20142"))

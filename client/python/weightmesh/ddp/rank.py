@@ -154,6 +154,8 @@ class Rank:
     def after_update(self, optimizer: Any) -> None:
         self.guards.check_update(optimizer)
         self._habits.note_update(optimizer)
+        if self._met_at == self.passes.step and self.models.is_trained_by(optimizer):
+            self._met_at = -1  # that was between the backward pass and this update
 
     def _pass_gate(self, replica: Replica) -> bool:
         """False if this rank alone calls the model."""
@@ -344,10 +346,8 @@ class Rank:
             path = self._loop.save()
         is_checkpoint = bool(path)
         if not path and self.link.is_lowest:
-            path, error = (
-                str(self._rescue.path),
-                self._rescue.write(replica.model, self._run_step()),
-            )
+            path = str(self._rescue.path)
+            error = self._rescue.write(replica.model, self._run_step())
         path = path if "://" in path else os.path.abspath(path)
         results = self._collectives.compare("an operator's checkpoint", [path, error])
         path, error = results[min(results)]
