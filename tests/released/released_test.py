@@ -99,5 +99,9 @@ class FourthRelease(FirstRelease):
     release = RELEASES / "9d42c733"
 
 
+class FifthRelease(FirstRelease):
+    release = RELEASES / "9dc736fb"
+
+
 if __name__ == "__main__":
     unittest.main()
