@@ -31,7 +31,7 @@ class Scripts(DdpTest):
         scripts = "collectives", "adversaries", *compiles, "compresses", "evaluates"
         cache = {"TORCHINDUCTOR_CACHE_DIR": str(self.folder / "compiler")}
         launch = self.ddp("--local=2", "--nproc-per-node=2", PLAIN, *scripts, **cache)
-        for event in "collectives", "adversaries", *compiles, "compressed":
+        for event in ("collectives", "adversaries", *compiles, "compressed"):
             self.await_note(launch, 0, event)
         self.assert_healthy(launch)
         ranks = range(4)
