@@ -170,7 +170,7 @@ struct alignas(64) ControlPage {
   // Daemon -> trainer: TreeDeliveryWord (exact_mean.h) of collected_round. Older daemons leave it
   // 0.
   std::atomic<uint64_t> tree_delivery;
-  // Daemon -> trainer, as in daemon/core/replica/standing.h. Older daemons leave them 0.
+  // Daemon -> trainer, as in daemon/core/consensus/standing.h. Older daemons leave them 0.
   std::atomic<uint32_t> is_outdated;
   std::atomic<uint32_t> is_apart;
   // Trainer -> daemon, before kPublish and kMeet. Older trainers leave them 0.

@@ -1,5 +1,5 @@
 // What a trainer and its daemon tell each other about the exact mean of a consensus
-// (daemon/core/replica/exact_agreement.h), as words of the control page.
+// (daemon/core/consensus/exact_agreement.h), as words of the control page.
 #pragma once
 
 #include <cstdint>

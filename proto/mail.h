@@ -58,7 +58,7 @@ struct Member {
   uint64_t site = 0;  // a hash of its name, or else of its machine; 0: none
   uint32_t round_trip_ms = 0;
   uint16_t is_joining = 0;
-  uint16_t is_ahead = 0;  // see daemon/core/replica/head_start.h
+  uint16_t is_ahead = 0;  // see daemon/core/consensus/head_start.h
 
   friend bool operator==(const Member&, const Member&) = default;
 };

@@ -1,23 +1,32 @@
 # The pure state machine: Abseil and xxHash only.
 add_library(weightmesh_core STATIC
+  admission/attach_limits.cc
+  admission/attaching.cc
+  admission/draining.cc
+  admission/founding.cc
+  admission/founding_mismatch.cc
+  admission/joining.cc
+  admission/start_gate.cc
   base/clean_text.cc
   base/hash.cc
   base/ids.cc
   base/rate_meter.cc
-  messages/run_config.cc
-  messages/swim_message.cc
-  messages/topology_change.cc
   collective/courier.cc
   collective/gathers.cc
   collective/roster.cc
   collective/seat.cc
   collective/seating.cc
   collective/seats.cc
+  consensus/exact_agreement.cc
+  consensus/exact_agreement_meeting.cc
+  consensus/head_start.cc
+  consensus/standing.cc
+  job/job.cc
+  job/job_founding.cc
   mail/lanes.cc
   mail/mailbox.cc
   mail/mailboxes.cc
   mesh/broadcast_queue.cc
-  mesh/node_identity.cc
   mesh/last_members.cc
   mesh/member_table.cc
   mesh/membership.cc
@@ -29,6 +38,7 @@ add_library(weightmesh_core STATIC
   mesh/mesh_claims.cc
   mesh/mesh_gossip.cc
   mesh/mesh_links.cc
+  mesh/node_identity.cc
   mesh/probe_order.cc
   mesh/suspicion.cc
   mesh/swim.cc
@@ -37,10 +47,25 @@ add_library(weightmesh_core STATIC
   mesh/swim_probe.cc
   mesh/tenure.cc
   mesh/unread_reports.cc
+  messages/run_config.cc
+  messages/swim_message.cc
+  messages/topology_change.cc
+  node/node_context.cc
+  node/node_core.cc
+  node/operator_view.cc
   paths/link_plan.cc
   paths/path_choice.cc
   paths/relay_pace.cc
   paths/routes.cc
+  replica/awaited_arenas.cc
+  replica/first_copy.cc
+  replica/local_replica.cc
+  replica/local_replica_consensus.cc
+  replica/local_replica_page.cc
+  replica/local_replica_steps.cc
+  replica/local_replicas.cc
+  round/catch_up_planner.cc
+  round/gossip_planner.cc
   run/agreement.cc
   run/describe_run.cc
   run/exact_tree.cc
@@ -59,53 +84,21 @@ add_library(weightmesh_core STATIC
   run/sites.cc
   run/standstill_watch.cc
   run/view.cc
-  replica/arrival_watch.cc
-  replica/awaited_arenas.cc
-  replica/catch_up_planner.cc
-  replica/claims.cc
-  replica/distance_sweep.cc
-  replica/exact_agreement.cc
-  replica/exact_agreement_meeting.cc
-  replica/first_copy.cc
-  replica/gossip_planner.cc
-  replica/head_start.cc
-  replica/inbox.cc
-  replica/local_replica.cc
-  replica/local_replica_consensus.cc
-  replica/local_replica_page.cc
-  replica/local_replica_steps.cc
-  replica/local_replicas.cc
-  replica/published_snapshots.cc
-  replica/pull_window.cc
-  replica/replica_sink.cc
-  replica/replica_sink_deadlines.cc
-  replica/replica_sink_delivery.cc
-  replica/replica_sink_repeats.cc
-  replica/replica_source.cc
-  replica/round_rules.cc
-  replica/site_distance.cc
-  replica/standing.cc
-  replica/transfers.cc
-  replica/waiting_requests.cc
-  admission/attach_limits.cc
-  admission/attaching.cc
-  admission/draining.cc
-  sync/ended_runs.cc
-  admission/founding.cc
-  admission/founding_mismatch.cc
-  job/job.cc
-  job/job_founding.cc
-  admission/joining.cc
-  sync/lost_nodes.cc
-  sync/namesakes.cc
-  sync/split_brain.cc
-  node/node_context.cc
-  node/node_core.cc
-  node/operator_view.cc
-  sync/run_merging.cc
-  sync/run_reporting.cc
-  sync/run_scalars.cc
-  admission/start_gate.cc
+  sink/arrival_watch.cc
+  sink/distance_sweep.cc
+  sink/inbox.cc
+  sink/pull_window.cc
+  sink/replica_sink.cc
+  sink/replica_sink_deadlines.cc
+  sink/replica_sink_delivery.cc
+  sink/replica_sink_repeats.cc
+  sink/round_rules.cc
+  sink/site_distance.cc
+  source/claims.cc
+  source/published_snapshots.cc
+  source/replica_source.cc
+  source/transfers.cc
+  source/waiting_requests.cc
   steering/evictions.cc
   steering/machine_names.cc
   steering/orders.cc
@@ -113,6 +106,13 @@ add_library(weightmesh_core STATIC
   steering/steer_calls_machines.cc
   steering/steered_trainers.cc
   steering/steering.cc
+  sync/ended_runs.cc
+  sync/lost_nodes.cc
+  sync/namesakes.cc
+  sync/run_merging.cc
+  sync/run_reporting.cc
+  sync/run_scalars.cc
+  sync/split_brain.cc
   transfer/chain.cc
   transfer/chunk_window.cc
   transfer/local_transfer.cc

@@ -55,7 +55,11 @@ room messages base
 room mesh base messages
 room paths base messages
 room run base messages
-room replica base messages run
+room round base messages run
+room sink base messages run round
+room source base messages run round
+room consensus base messages run round
+room replica base messages run round sink source consensus
 allow "daemon/core" daemon/core -- "$standard" '<xxhash\.h>' '"absl/[a-z_/]+\.h"' "$core" "$contract"
 forbid "daemon/core" daemon/core '<(chrono|ctime|thread|future|random|iostream|fstream|filesystem)>' \
   "time, randomness, threads and files are passed in or stay outside"

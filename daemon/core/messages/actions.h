@@ -96,7 +96,7 @@ struct UpdatePage {
   uint32_t agreed_replicas = 0;
   bool all_have_met = false;
   absl::Duration busy_time = {};
-  // core/replica/standing.h
+  // core/consensus/standing.h
   bool is_outdated = false;
   bool is_apart = false;
   PackedName waiter = {};

@@ -34,7 +34,7 @@ struct ConsensusCall {
 struct Attendance {
   // Until the trainer's loop ends, from its last publish on. Infinite: unknown.
   absl::Duration time_to_stop = absl::InfiniteDuration();
-  bool is_new = false;  // these two as in core/replica/head_start.h
+  bool is_new = false;  // these two as in core/consensus/head_start.h
   bool is_ahead = false;
   // The last round and the step of its newest consensus with at least half of the run.
   Round agreed_round{};

@@ -104,7 +104,7 @@ struct AgreementWanted {
   bool first = false;   // whether this is the first such round
 };
 // The trainer waits before a round of an agreement, until the daemon knows how the replicas go on
-// (core/replica/exact_agreement.h). Answered by UpdatePage::meetings.
+// (core/consensus/exact_agreement.h). Answered by UpdatePage::meetings.
 struct MeetingRequested {
   AttachId attach{};
   bool first = false;  // the agreement begins

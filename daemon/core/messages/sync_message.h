@@ -77,7 +77,7 @@ struct ReplicaInfo {
   Round content_at{};
   Round stops_after{};
   double consensus_distance = 0;  // its estimate of (1/n)·Σ‖xᵢ − x̄‖² at that time
-  // Of its newest exact agreement (core/replica/exact_agreement.h).
+  // Of its newest exact agreement (core/consensus/exact_agreement.h).
   Round ready_from{};       // it waits for the tree from this round on; kNoRound: it has withdrawn
   Round tree_ended_at{};    // the last round of the tree, once the replica has mixed it
   Round gossips_in{};       // the last round in which it has agreed without the tree
@@ -98,7 +98,7 @@ struct ReplicaInfo {
   // In an agreement: the round from which the replica is ready to ignore the sites.
   Round uniform_from{};
   SiteTraffic site_traffic = {};
-  bool is_outdated = false;                  // see core/replica/standing.h
+  bool is_outdated = false;                  // see core/consensus/standing.h
   bool is_foreign = false;                   // all steps of first_step were taken in another run
   std::vector<ReportedScalar> scalars = {};  // as AddScalar admits them
   // False: its daemon or its trainer is of a release without shares, or they are turned off.

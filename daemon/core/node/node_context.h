@@ -11,7 +11,7 @@
 #include "daemon/core/mesh/mesh.h"
 #include "daemon/core/messages/actions.h"
 #include "daemon/core/messages/sync_message.h"
-#include "daemon/core/replica/step_context.h"
+#include "daemon/core/round/step_context.h"
 #include "daemon/core/run/run.h"
 
 namespace weightmesh {

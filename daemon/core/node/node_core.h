@@ -20,7 +20,7 @@
 #include "daemon/core/messages/last_member.h"
 #include "daemon/core/messages/snapshot.h"
 #include "daemon/core/messages/sync_message.h"
-#include "daemon/core/replica/slot_keeper.h"
+#include "daemon/core/round/slot_keeper.h"
 
 namespace weightmesh {
 

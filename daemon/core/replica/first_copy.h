@@ -25,10 +25,10 @@
 
 #include "absl/time/time.h"
 #include "absl/types/span.h"
-#include "daemon/core/replica/replica_sink.h"
-#include "daemon/core/replica/transfers.h"
-#include "daemon/core/replica/waiting_requests.h"
 #include "daemon/core/run/first_weights.h"
+#include "daemon/core/sink/replica_sink.h"
+#include "daemon/core/source/transfers.h"
+#include "daemon/core/source/waiting_requests.h"
 #include "proto/control_page.h"
 
 namespace weightmesh {

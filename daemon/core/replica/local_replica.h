@@ -11,19 +11,19 @@
 #include <vector>
 
 #include "absl/time/time.h"
+#include "daemon/core/consensus/exact_agreement.h"
+#include "daemon/core/consensus/standing.h"
 #include "daemon/core/messages/events.h"
-#include "daemon/core/replica/catch_up_planner.h"
-#include "daemon/core/replica/exact_agreement.h"
 #include "daemon/core/replica/first_copy.h"
-#include "daemon/core/replica/gossip_planner.h"
-#include "daemon/core/replica/replica_sink.h"
-#include "daemon/core/replica/replica_source.h"
-#include "daemon/core/replica/round_plan.h"
-#include "daemon/core/replica/standing.h"
-#include "daemon/core/replica/step_context.h"
+#include "daemon/core/round/catch_up_planner.h"
+#include "daemon/core/round/gossip_planner.h"
+#include "daemon/core/round/round_plan.h"
+#include "daemon/core/round/step_context.h"
 #include "daemon/core/run/agreement.h"
 #include "daemon/core/run/run.h"
 #include "daemon/core/run/standstill_watch.h"
+#include "daemon/core/sink/replica_sink.h"
+#include "daemon/core/source/replica_source.h"
 
 namespace weightmesh {
 

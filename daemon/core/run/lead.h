@@ -1,7 +1,7 @@
 // Lead: whose weights count in a run that counts steps; pure.
 //
 // A *holder* is a replica that takes part and has weights of the run. The holder with the highest
-// step leads, unless it is ahead of a run that waits (core/replica/head_start.h). Replicas of
+// step leads, unless it is ahead of a run that waits (core/consensus/head_start.h). Replicas of
 // another lineage than the leader's give up their weights and join.
 #pragma once
 

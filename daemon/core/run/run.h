@@ -223,7 +223,8 @@ class Run {
   absl::Time tells_too_many_until = absl::InfinitePast();
   // Other runs of this name that the log has warned of, by the digest of their founders.
   std::set<uint64_t> namesakes;
-  // Replicas of this node that were ahead (core/replica/head_start.h), until they have joined anew.
+  // Replicas of this node that were ahead (core/consensus/head_start.h), until they have joined
+  // anew.
   std::set<ReplicaId> yielders;
   std::string sites_logged;  // what the log has last said about the run's sites
 

@@ -35,7 +35,7 @@ class Schedule {
 
   // Whether the source is uniformly random among the other replicas. Then (n-1)/(2n)·mean
   // |x_i - x_source|² estimates the consensus distance without bias. Otherwise it is only a bound.
-  // In a view with sites it is uniform within each site (core/replica/site_distance.h).
+  // In a view with sites it is uniform within each site (core/sink/site_distance.h).
   virtual bool source_is_uniform() const = 0;
 };
 

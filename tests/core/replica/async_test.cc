@@ -6,8 +6,8 @@
 #include <utility>
 #include <vector>
 
-#include "daemon/core/replica/replica_sink.h"
-#include "daemon/core/replica/replica_source.h"
+#include "daemon/core/sink/replica_sink.h"
+#include "daemon/core/source/replica_source.h"
 #include "tests/testing/core_harness.h"
 
 namespace weightmesh::async_test {

@@ -1,5 +1,5 @@
 // Pulling segments: redirects, outcomes, the inbox with its quarantine, and round numbers.
-#include "daemon/core/replica/replica_sink.h"
+#include "daemon/core/sink/replica_sink.h"
 
 #include <gtest/gtest.h>
 

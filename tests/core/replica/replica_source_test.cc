@@ -1,5 +1,5 @@
 // Serving snapshots: the answers to requests, leases, claims, and the end of a replica.
-#include "daemon/core/replica/replica_source.h"
+#include "daemon/core/source/replica_source.h"
 
 #include <gtest/gtest.h>
 

@@ -1,5 +1,5 @@
 // RequestQueue behaves like a std::deque, and finds a request without looking at the others.
-#include "daemon/core/replica/request_queue.h"
+#include "daemon/core/source/request_queue.h"
 
 #include <gtest/gtest.h>
 

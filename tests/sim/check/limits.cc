@@ -9,7 +9,7 @@
 #include "daemon/core/base/hash.h"
 #include "daemon/core/mesh/swim.h"
 #include "daemon/core/mesh/swim_policy.h"
-#include "daemon/core/replica/transfers.h"
+#include "daemon/core/source/transfers.h"
 
 namespace weightmesh::sim {
 namespace {

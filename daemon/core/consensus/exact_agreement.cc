@@ -1,0 +1,251 @@
+// The tree and the vote of an exact agreement, and the ways out of it.
+#include "daemon/core/consensus/exact_agreement.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+#include "daemon/core/base/hash.h"
+#include "daemon/core/run/shares.h"
+
+namespace weightmesh {
+namespace {
+
+constexpr absl::Duration kBeatInterval = absl::Seconds(1);
+// Without news of progress a replica syncs with the others this often.
+constexpr absl::Duration kQuietTime = absl::Seconds(3);
+// The tree ends if nobody has worked for so long, and for a round deadline. Gossip needs all
+// replicas, too, so a shorter time would not end the consensus sooner.
+constexpr absl::Duration kStandstillMax = absl::Seconds(15);
+// After so many trees of one call have failed, gossip takes over.
+constexpr uint32_t kTreesMax = 4;
+
+}  // namespace
+
+void ExactAgreement::Begin(ConsensusWay way, Round round, ConsensusCall call,
+                           absl::Duration patience) {
+  way_ = way;
+  call.attempt = this->call().attempt;
+  this->call() = call;
+  called_from_ = round;
+  patience_ = patience;
+  half_since_ = absl::InfiniteFuture();
+  tries_ = 0;
+  absent_.clear();
+  ended_as_.reset();
+  meeting_.reset();
+  if (way == ConsensusWay::kGossip) return Withdraw("its weights are suspect");
+  phase_ = Phase::kReady;
+  next_ = kNoRound;
+  ready_since_ = context_->now();
+  own().info.ready_from = round;
+  context_->TellHosts();
+}
+
+void ExactAgreement::Meet(const MeetingRequested& meeting) {
+  if (meeting.way != way_) return Withdraw("its weights are suspect");
+  if (phase_ == Phase::kReady) next_ = kNoRound;
+  if (phase_ != Phase::kAveraging || next_ <= last_) return;
+  uint64_t hash = meeting.digest ^ call().tree_key;
+  for (uint32_t number : members_)
+    hash = Hash64({hash, run_->MemberAt(number).info.replica_id.low});
+  phase_ = Phase::kVoted;
+  own().info.tree_ended_at = last_;
+  own().info.tree_hash = hash;
+  context_->TellHosts();
+}
+
+void ExactAgreement::Inform(absl::string_view text) {
+  context_->Emit(Log{LogLevel::kInfo, absl::StrCat("replica ", own().info.name, " of run ",
+                                                   run_->run_id(), " ", text)});
+}
+
+void ExactAgreement::Retry(absl::string_view reason) {
+  if (needs_all_ || ++tries_ >= kTreesMax) return Withdraw(reason);
+  Inform(absl::StrCat("begins its consensus again: ", reason));
+  own().info.tree_ended_at = agreed_at_;
+  phase_ = Phase::kBroken;
+  next_ = kNoRound;
+  meeting_.reset();
+}
+
+void ExactAgreement::BeginAgain() {
+  phase_ = Phase::kReady;
+  ++call().attempt;
+  call().tree_key = 0;
+  AnnounceRound();
+}
+
+void ExactAgreement::Withdraw(absl::string_view reason) {
+  const bool is_open = phase_ != Phase::kNone && phase_ != Phase::kAgreed;
+  if (call().is_running()) {
+    call().state = ConsensusCall::State::kOver;
+    call().tree_key = 0;
+  }
+  meeting_.reset();
+  ReplicaInfo& info = own().info;
+  if (phase_ == Phase::kVoted) info.tree_ended_at = agreed_at_;
+  phase_ = Phase::kNone;
+  next_ = kNoRound;
+  if (!is_open) return;
+  info.ready_from = kNoRound;
+  context_->TellHosts();
+  if (!reason.empty()) Inform(absl::StrCat("agrees by gossip, which moves more data: ", reason));
+}
+
+bool ExactAgreement::Publish(RoundPlan* plan, bool gives_up) {
+  const bool agrees = plan->kind == RoundKind::kAgreement;
+  const bool is_due = phase_ == Phase::kReady || (phase_ == Phase::kAveraging && next_ <= last_);
+  const bool is_planned = is_due && plan->round == next_;
+  const bool stays = agrees && !gives_up;
+  if (stays && !is_planned && is_averaging()) Retry("its trainer has missed a round");
+  const bool waits = phase_ == Phase::kBroken || (is_ready() && (is_planned || !needs_all_));
+  const bool withdraws = !stays || !(is_planned || waits);
+  plan->is_idle = withdraws ? agrees && gives_up && own().info.is_outdated : waits;
+  if (withdraws) {
+    Withdraw(stays ? "its trainer has missed a round" : "");
+    if (stays) own().info.gossips_in = plan->round;
+    // A replica that is ready must hear of this round.
+    const auto is_ready = [](const auto& entry) {
+      return IsPresent(entry.second) && AwaitsTree(entry.second.info);
+    };
+    if (std::any_of(run_->members().begin(), run_->members().end(), is_ready))
+      context_->TellHosts();
+    if (!plan->is_idle) return false;
+  }
+  plan->kind = RoundKind::kExact;
+  plan->partners.clear();
+  if (plan->is_idle || rounds_.empty()) return true;
+  const TreeRound& round = rounds_[Value(plan->round) - Value(first_)];
+  for (uint32_t source : round.sources) plan->partners.push_back({members_[source], own().number});
+  plan->alpha = round.alpha;
+  plan->tree = {round.copies, /*wants_digest=*/plan->round == last_};
+  return true;
+}
+
+void ExactAgreement::Mixed(Round round, const MixSummary& mix) {
+  if (phase_ != Phase::kAveraging || round != next_) return;
+  if (!mix.all_finite) return Withdraw("the weights of a replica are not finite, or have jumped");
+  if (!mix.all_landed) return Fail("a segment has not arrived, although it was asked for again");
+  next_ = Next(round);
+}
+
+void ExactAgreement::Decide(absl::Time moved_at, bool is_meeting) {
+  do {
+    if (is_meeting && phase_ == Phase::kBroken) BeginAgain();
+    if (is_meeting && phase_ == Phase::kReady && next_ == kNoRound) AwaitOthers();
+    if (is_averaging()) WatchOthers();
+    if (is_averaging() && context_->now() >= beat_at_) WatchProgress(moved_at);
+  } while (is_meeting && phase_ == Phase::kBroken);  // at most kTreesMax times
+}
+
+absl::Time ExactAgreement::next_deadline(bool is_meeting) const {
+  if (is_averaging()) return beat_at_;
+  return is_meeting && waits() && !needs_all_ ? looks_at_ : absl::InfiniteFuture();
+}
+
+MeetingState ExactAgreement::state() const {
+  if (ended_as_.has_value()) return *ended_as_;
+  if (meeting_.has_value() && meeting_->are_equal) return MeetingState::kAllEqual;
+  const bool is_of_some = meeting_.has_value() ? !absent_.empty() : is_ready() && !needs_all_;
+  return is_of_some ? MeetingState::kOfSome : MeetingState::kOfAll;
+}
+
+// A founder counts even if its record still says that it waits for the start.
+std::vector<uint32_t> ExactAgreement::MembersIn(Round round) const {
+  const auto view = run_->ViewOf(round);
+  std::vector<uint32_t> numbers;
+  for (uint32_t rank = 0; rank < view->size(); ++rank) {
+    const Member& member = run_->MemberAt(view->NumberOf(rank));
+    const bool stays = member.info.left_at == kNoRound || round < member.info.left_at;
+    if (IsLive(member.info.state) && !member.host_gone && stays) {
+      numbers.push_back(member.number);
+    }
+  }
+  return numbers;
+}
+
+void ExactAgreement::BeginTree(Round first, absl::Span<const uint32_t> receivers, bool is_barrier) {
+  first_ = next_ = last_ = first;
+  rounds_.clear();
+  if (!is_barrier) {
+    const auto place = std::ranges::find(members_, own().number);
+    std::vector<uint64_t> sites;
+    sites.reserve(members_.size());
+    for (uint32_t number : members_) sites.push_back(Hash64(run_->MemberAt(number).info.site));
+    const std::vector<uint8_t> halvings = SharesToFollow(*run_, members_, kRoundMax);
+    std::vector<uint32_t> slow;
+    for (uint32_t k = 0; k < halvings.size(); ++k) {
+      if (halvings[k] > 0) slow.push_back(k);
+    }
+    rounds_ = PlanExactTree(sites, segment_bytes_, static_cast<uint32_t>(place - members_.begin()),
+                            receivers, slow);
+    last_ = Round{Value(first) + rounds_.size() - 1};
+  }
+  phase_ = Phase::kAveraging;
+  progress_at_ = told_at_ = context_->now();
+  beat_at_ = context_->now() + kBeatInterval;
+}
+
+bool ExactAgreement::HasLeftTree(const ReplicaInfo& other) const {
+  if (!AwaitsTree(other) || other.ready_from > first_) return true;
+  const ConsensusCall& theirs = other.attendance.call;
+  return !needs_all_ && (theirs.attempt != call().attempt ||
+                         (theirs.tree_key != 0 && theirs.tree_key != call().tree_key));
+}
+
+// A replica that has ended the tree may already have left, train again, or be ready for the next
+// consensus. The vote of one that is gone is not needed: all others have equal weights without it.
+void ExactAgreement::WatchOthers() {
+  const std::vector<uint32_t> present = needs_all_ ? MembersIn(last_) : members_;
+  if (present != members_ && (phase_ == Phase::kAveraging || present.size() > members_.size())) {
+    return Withdraw("a replica has come or gone");
+  }
+  bool all_agree = phase_ == Phase::kVoted;
+  for (uint32_t number : members_) {
+    const Member& member = run_->MemberAt(number);
+    const ReplicaInfo& other = member.info;
+    if (other.tree_ended_at == last_) {
+      if (phase_ != Phase::kVoted || other.tree_hash == own().info.tree_hash) continue;
+      return Retry(absl::StrCat(other.name, " has ended the tree with other weights"));
+    }
+    // Some members may hear of its end, and others already of its return. All must judge alike.
+    const bool is_gone = !IsPresent(member) || other.active_from > first_;
+    if (is_gone && phase_ == Phase::kVoted) continue;
+    if (is_gone || HasLeftTree(other)) return Retry(absl::StrCat(other.name, " has left the tree"));
+    all_agree = false;
+  }
+  if (!all_agree) return;
+  phase_ = Phase::kAgreed;
+  next_ = kNoRound;
+  agreed_at_ = last_;
+  agreed_key_ = call().tree_key;
+  if (call().is_running()) call().state = ConsensusCall::State::kOver;
+  if (members_.size() < MembersIn(kRoundMax).size()) context_->TellHosts();
+}
+
+// A replica may wait long for transfers between others. Their beats show that these go on.
+void ExactAgreement::WatchProgress(absl::Time moved_at) {
+  const absl::Time now = context_->now();
+  if (moved_at >= beat_at_ - kBeatInterval) ++own().info.tree_beats;
+  beat_at_ = now + kBeatInterval;
+  uint64_t progress = 0;
+  for (uint32_t number : members_) {
+    const ReplicaInfo& info = run_->MemberAt(number).info;
+    progress += info.tree_beats + Value(info.published_round);
+  }
+  if (std::exchange(progress_, progress) != progress) progress_at_ = now;
+  if (now - progress_at_ >= kStandstillMax + run_->config().round_deadline) {
+    return Fail("the tree stands still");
+  }
+  if (now - std::max(progress_at_, told_at_) < kQuietTime) return;
+  told_at_ = now;
+  context_->TellHosts();
+}
+
+std::optional<Agreement::End> ExactAgreement::end() const {
+  if (phase_ != Phase::kAgreed) return std::nullopt;
+  return Agreement::End{last_, /*distance=*/0, static_cast<uint32_t>(members_.size())};
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,174 @@
+// Step 1 of an exact agreement: the wait for the others, and the plan of the tree.
+#include <algorithm>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+#include "daemon/core/base/hash.h"
+#include "daemon/core/consensus/exact_agreement.h"
+
+namespace weightmesh {
+namespace {
+
+// A caller that waits looks at the time this often.
+constexpr absl::Duration kMeetingLook = absl::Milliseconds(100);
+// How far beyond the newest round a tree of all replicas may begin. One that has just joined is
+// ahead.
+constexpr uint64_t kFirstRoundAheadMax = 8;
+
+}  // namespace
+
+// A record may still be that of the last consensus. In a barrier, the first news of a replica may
+// already be its vote.
+bool ExactAgreement::IsReady(const ReplicaInfo& info) const {
+  const ConsensusCall& theirs = info.attendance.call;
+  if (theirs.state == ConsensusCall::State::kNone || theirs.tree_key == 0) {
+    if (theirs.is_running() && AwaitsTree(info)) return true;
+    return info.ready_from > agreed_at_ &&
+           (AwaitsTree(info) || info.tree_ended_at >= own().info.ready_from);
+  }
+  return theirs.is_running() && theirs.tree_key != agreed_key_ &&
+         (AwaitsTree(info) || info.record.round <= Value(info.tree_ended_at));
+}
+
+Round ExactAgreement::Unpublished() const {
+  return std::max(own().info.ready_from, Next(own().info.published_round));
+}
+
+void ExactAgreement::AnnounceRound() {
+  own().info.ready_from = Unpublished();
+  context_->TellHosts();
+}
+
+// A replica follows only rounds that another one has published before it was ready. So no replica
+// publishes the first round of the tree too early.
+void ExactAgreement::AwaitOthers() {
+  looks_at_ = context_->now() + kMeetingLook;
+  Round first = Unpublished();
+  for (const auto& [replica, member] : run_->members()) {
+    if (IsPresent(member) && IsReady(member.info)) first = std::max(first, member.info.ready_from);
+  }
+  const std::vector<uint32_t> numbers = MembersIn(first);
+  std::vector<Attendee> attendees;
+  Round follows = Next(run_->newest_round());
+  needs_all_ = !call().is_running();
+  for (uint32_t number : numbers) {
+    const ReplicaInfo& other = run_->MemberAt(number).info;
+    if (!other.knows_tree) return Withdraw(absl::StrCat("update the daemon of ", other.name));
+    const bool is_ready = IsReady(other);
+    if (!is_ready && other.gossips_in >= called_from_) {
+      return Withdraw(
+          absl::StrCat("replica ", other.name,
+                       " has fallen back to gossip, or its library is too old for the exact mean"));
+    }
+    needs_all_ |= !other.knows_meetings || (is_ready && !other.attendance.call.is_running());
+    attendees.push_back({&other, is_ready});
+    const Round trained = is_ready ? Round{Value(other.ready_from) - 1} : other.published_round;
+    if (trained >= Unpublished()) follows = std::min(follows, trained);
+  }
+  needs_all_ |= std::ranges::count(numbers, own().number) == 0;
+  if (!needs_all_) {
+    FollowMeeting(attendees, numbers);
+  } else if (std::ranges::all_of(attendees, &Attendee::calls)) {
+    PlanTreeOfAll(numbers);
+  }
+  const bool has_closed = call().state == ConsensusCall::State::kClosed;
+  if (is_ready() && !has_closed && follows <= run_->newest_round()) next_ = follows;
+}
+
+// The members' latest round. If the replica whose rounds this one has followed is gone, the others
+// must hear of those rounds.
+Round ExactAgreement::FirstRoundOf(absl::Span<const uint32_t> members) {
+  Round first{};
+  for (uint32_t number : members) first = std::max(first, run_->MemberAt(number).info.ready_from);
+  if (first < Unpublished()) AnnounceRound();
+  return std::max(first, Unpublished());
+}
+
+void ExactAgreement::PlanTreeOfAll(const std::vector<uint32_t>& numbers) {
+  const Round first = FirstRoundOf(numbers);
+  if (numbers.size() < 2) return Withdraw("");
+  if (std::ranges::count(numbers, own().number) == 0 ||
+      Value(first) > Value(run_->newest_round()) + kFirstRoundAheadMax) {
+    return Withdraw("a replica joins or leaves");
+  }
+  members_ = numbers;
+  std::vector<uint32_t> receivers;
+  for (uint32_t k = 0; k < numbers.size(); ++k) {
+    if (run_->MemberAt(numbers[k]).info.is_outdated) receivers.push_back(k);
+  }
+  BeginTree(first, receivers, /*is_barrier=*/way_ == ConsensusWay::kBarrier);
+}
+
+void ExactAgreement::FollowMeeting(absl::Span<const Attendee> attendees,
+                                   absl::Span<const uint32_t> numbers) {
+  for (const Attendee& each : attendees) {
+    if (!each.calls || each.info->attendance.call.attempt <= call().attempt) continue;
+    call().attempt = each.info->attendance.call.attempt;
+    context_->TellHosts();
+  }
+  const absl::Time now = context_->now();
+  const auto place =
+      static_cast<uint32_t>(std::ranges::find(numbers, own().number) - numbers.begin());
+  const MeetingTimes times = {patience_, now - ready_since_, now - std::min(now, half_since_)};
+  Meeting meeting = DecideMeeting(attendees, place, times);
+  half_since_ = meeting.has_half ? std::min(now, half_since_) : absl::InfiniteFuture();
+  if (*meeting.reason != '\0') Inform(absl::StrCat("waits no longer: ", meeting.reason));
+  if (meeting.next == Meeting::Next::kClose) {
+    call().state = ConsensusCall::State::kClosed;
+    AnnounceRound();
+    meeting = DecideMeeting(attendees, place, times);
+  }
+  switch (meeting.next) {
+    case Meeting::Next::kWait:
+    case Meeting::Next::kClose:
+      if (!call().is_repeat || !HasRunGoneOn(attendees, own().info)) return;
+      call().is_repeat = false;
+      return context_->TellHosts();
+    case Meeting::Next::kMissed:
+      return EndWithoutMean(MeetingState::kMissed);
+    case Meeting::Next::kUnchanged:
+      return EndWithoutMean(MeetingState::kUnchanged);
+    case Meeting::Next::kAverage:
+      return PlanTree(std::move(meeting), numbers);
+  }
+}
+
+void ExactAgreement::EndWithoutMean(MeetingState state) {
+  Withdraw("");
+  ended_as_ = state;
+}
+
+void ExactAgreement::PlanTree(Meeting meeting, absl::Span<const uint32_t> numbers) {
+  if (numbers.size() == 1) return Withdraw("");
+  if (meeting.members.size() == 1) {
+    EndWithoutMean(MeetingState::kNobodyCame);
+    meeting_ = std::move(meeting);
+    return;
+  }
+  members_.clear();
+  absent_.clear();
+  for (uint32_t k = 0; k < numbers.size(); ++k) {
+    (std::ranges::binary_search(meeting.members, k) ? members_ : absent_).push_back(numbers[k]);
+  }
+  // A barrier takes a whole cycle of round numbers, so that no fragment loses its turn.
+  const uint64_t skipped = run_->config().counts_steps ? run_->config().cycle_rounds() - 1 : 0;
+  const Round first{Value(FirstRoundOf(members_)) + skipped};
+  if (!run_->IsPlausible(context_->now(), first)) return Withdraw("a caller's round is impossible");
+  uint64_t key = Hash64({Value(first), call().attempt, meeting.step, meeting.are_equal});
+  for (uint32_t number : members_) key = Hash64({key, run_->MemberAt(number).info.replica_id.low});
+  for (uint32_t receiver : meeting.receivers) key = Hash64({key, receiver});
+  key |= 1;
+  // Members begin again when they hear of the next attempt. If this replica is none, it waits.
+  for (uint32_t number : members_) {
+    const uint64_t theirs = run_->MemberAt(number).info.attendance.call.tree_key;
+    if (theirs == 0 || theirs == key) continue;
+    ++call().attempt;
+    return context_->TellHosts();
+  }
+  call().tree_key = key;
+  if (!absent_.empty() || tries_ > 0) context_->TellHosts();
+  BeginTree(first, meeting.receivers, way_ == ConsensusWay::kBarrier || meeting.are_equal);
+  meeting_ = std::move(meeting);
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,157 @@
+// Compares the step that a replica has received with those that the others have reached.
+#include "daemon/core/consensus/standing.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+
+namespace weightmesh {
+namespace {
+
+// Whether `gone` has ended with a consensus in which none of the remaining replicas was.
+bool HasAgreedWithoutTheRest(const Run& run, const ReplicaInfo& gone) {
+  const bool knew_members = gone.attendance.call.tree_key != 0;
+  if (knew_members && gone.attendance.call.state == ConsensusCall::State::kOver &&
+      gone.attendance.agreed_round < gone.tree_ended_at) {
+    return false;  // they were a minority
+  }
+  const bool by_tree = gone.tree_ended_at != kNoRound && gone.tree_ended_at == gone.published_round;
+  if (!by_tree && gone.stops_after == kNoRound) return false;
+  return std::none_of(run.members().begin(), run.members().end(), [&](const auto& entry) {
+    const ReplicaInfo& info = entry.second.info;
+    if (!IsPresent(entry.second) || info.active_from > gone.published_round) return false;
+    if (by_tree && knew_members && gone.attendance.agreed_round == gone.tree_ended_at) {
+      return info.tree_ended_at >= gone.tree_ended_at;
+    }
+    // The tree may have ended before its members learnt of a joiner.
+    return !by_tree || info.active_from == kNoRound || gone.state != ReplicaState::kLeft ||
+           info.tree_ended_at >= gone.tree_ended_at;
+  });
+}
+
+}  // namespace
+
+uint64_t FindMissedStep(const Run& run, uint64_t step) {
+  uint64_t missed = 0;
+  for (const auto& [replica, member] : run.members()) {
+    const ReplicaInfo& info = member.info;
+    const bool is_beyond = info.record.step >= step + StandstillWatch::kRoundsMin ||
+                           info.attendance.agreed_step > step;
+    if (is_beyond && !info.attendance.is_ahead) missed = std::max(missed, info.record.step);
+  }
+  return missed;
+}
+
+void Standing::BeginConsensus(uint64_t step, bool is_outdated) {
+  knows_step_ = step != 0;
+  standstill_->StepReached(step);
+  own().is_outdated |= is_outdated;
+}
+
+// A trainer that calls early within its loop may do so again and again. Each time its weights would
+// hold the mean back, so they count only if they are nearly new.
+uint64_t Standing::OutdatedAt(bool is_within_loop) const {
+  if (!knows_step_) return UINT64_MAX;
+  const uint64_t step = head_start_.is_ahead() ? head_start_.run_step() : standstill_->step();
+  return step + standstill_->StepsOfStandstill() / (is_within_loop ? 4 : 1);
+}
+
+void Standing::Averages(uint64_t step) {
+  own().is_outdated = own().attendance.call.outdated_at <= step;
+  head_start_.Averages(step);
+}
+
+void Standing::Agreed(Round last, const std::optional<Meeting>& meeting) {
+  ReplicaInfo& info = own();
+  const bool was_outdated = std::exchange(info.is_outdated, false);
+  if (meeting.has_value()) {
+    standstill_->SetStep(meeting->step);
+    if (JudgeModel(meeting->census) == ModelOf::kMinority) return StayedAlone();
+    standstill_->ForgetPause();
+  } else if (was_outdated) {
+    standstill_->StepReached(context_->LeadOf(*run_).step);
+  }
+  info.attendance.agreed_round = last;
+  info.attendance.agreed_step = meeting.has_value() ? meeting->step : info.attendance.call.step;
+}
+
+void Standing::StayedAlone() {
+  own().is_outdated = knows_step_ && standstill_->MissedSteps(context_->LeadOf(*run_).step);
+}
+
+bool Standing::HaveMostStayed() const {
+  if (own().is_outdated) return false;
+  const uint64_t near = standstill_->StepsOfStandstill();
+  int surplus = 0;
+  for (const auto& [replica, member] : run_->members()) {
+    if (!IsPresent(member)) continue;
+    if (!member.info.knows_meetings) return false;
+    const uint64_t step = StepOf(member.info);
+    if (member.info.attendance.is_new || member.info.is_outdated) continue;
+    if (step + near > standstill_->step()) surplus += step < standstill_->step() + near ? 1 : -1;
+  }
+  return surplus > 0;
+}
+
+void Standing::Update(bool waits) {
+  ReplicaInfo& info = own();
+  if (info.record.lineage == 0 || run_->config().is_transfer) return;
+  head_start_.Update();
+  if (waits && head_start_.must_yield()) {  // its weights lack what the run trains meanwhile
+    standstill_->SetStep(head_start_.run_step());
+    ConsensusCall& call = info.attendance.call;
+    if (std::exchange(call.outdated_at, OutdatedAt()) != OutdatedAt()) context_->TellHosts();
+  }
+  uint64_t of_present = 0;
+  const ReplicaInfo* gone = nullptr;  // the one with the highest step
+  for (const auto& [replica, member] : run_->members()) {
+    if (member.info.record.lineage != info.record.lineage) continue;
+    if (member.info.attendance.is_ahead) continue;
+    const StepRecord& record = member.info.record;
+    if (IsPresent(member)) {
+      of_present = std::max(of_present, record.step);
+    } else if (gone == nullptr || record.step > gone->record.step) {
+      gone = &member.info;
+    }
+  }
+  const bool is_behind = standstill_->MissedSteps(of_present);
+  if (!is_behind && gone != nullptr &&
+      (standstill_->MissedSteps(gone->record.step) || HasAgreedWithoutTheRest(*run_, *gone))) {
+    missed_step_ = gone->record.step;
+  }
+  // Those that are gone may have taken some steps after their last publish.
+  if (of_present >= missed_step_ + standstill_->StepsOfStandstill()) missed_step_ = 0;
+
+  const bool is_outdated =
+      is_behind && (info.is_outdated || (waits && knows_step_ &&
+                                         !(info.attendance.call.is_running() && HaveMostStayed())));
+  if (std::exchange(info.is_outdated, is_outdated) == is_outdated) return;
+  context_->TellHosts();
+  if (!is_outdated) return;
+  context_->Emit(Log{LogLevel::kInfo,
+                     absl::StrCat("replica ", info.name, " of run ", run_->run_id(),
+                                  " waits in a consensus, and others have trained on to step ",
+                                  of_present, ": it will get their weights")});
+}
+
+Census Standing::census() const {
+  if (run_->config().is_transfer) return {};
+  return is_outdated() || missed_step_ != 0 ? Census{0, std::max(run_->live_replicas(), 1U)}
+                                            : run_->survivors();
+}
+
+bool Standing::is_apart() const {
+  return head_start_.is_ahead() || JudgeModel(census()) == ModelOf::kMinority;
+}
+
+const ReplicaInfo* Standing::FindWaiter() const {
+  for (const auto& [replica, member] : run_->members()) {
+    const ReplicaInfo& info = member.info;
+    const bool waits = info.is_outdated && AwaitsTree(info) && TakesPart(info.state);
+    if (waits && !member.host_gone && replica != replica_) return &info;
+  }
+  return nullptr;
+}
+
+}  // namespace weightmesh

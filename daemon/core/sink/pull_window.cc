@@ -1,0 +1,158 @@
+// The order of a round, the queues of its sources, and when there is room for a pull.
+#include "daemon/core/sink/pull_window.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace weightmesh {
+namespace {
+
+// However large the segments are, this many pulls fit: one moves while the next is asked for.
+constexpr uint32_t kPullsOfSourceMin = 2;
+constexpr uint32_t kPullsMin = 4;
+
+}  // namespace
+
+// Steps by the golden ratio leave the most even gaps, after any number of rounds.
+uint32_t FirstSegmentOf(Round round, uint32_t segments) {
+  constexpr uint64_t kGoldenRatio = 0x9e3779b97f4a7c15;  // its fraction, times 2^64
+  return static_cast<uint32_t>(((Value(round) - 1) * kGoldenRatio >> 32) * segments >> 32);
+}
+
+PullWindow::PullWindow(const Run* run, StepContext* context,
+                       const std::vector<uint64_t>* segment_bytes)
+    : run_(run),
+      context_(context),
+      segment_bytes_(segment_bytes),
+      is_moving_(segment_bytes->size() * run->config().peers * kBuffersPerPeer),
+      queued_(segment_bytes->size() * run->config().peers) {}
+
+void PullWindow::Begin(absl::Time hard_deadline, const RoundView* view, uint32_t own) {
+  view_ = view;
+  own_ = own;
+  has_sites_ = view->SiteOf(own, own) != SourceSite::kNoSites;
+  for (uint32_t source : active_) sources_[source] = Source{};
+  active_.clear();
+  sources_.resize(run_->roster_size());
+  next_place_ = 0;
+  busy_time_ = absl::ZeroDuration();
+  hard_deadline_ = hard_deadline;
+  near_ = far_ = {};
+}
+
+bool PullWindow::Admit(uint32_t row, uint32_t source) {
+  Source& from = sources_[source];
+  if (!std::exchange(from.is_active, true)) {
+    active_.push_back(source);
+    from.is_far = view_->SiteOf(source, own_) == SourceSite::kOther;
+    ++GroupOf(from).active;
+    longest_round_trip_.reset();
+  }
+  if (from.first == kNoRow && HasRoom(row, source)) return true;
+  queued_[row] = {kNoRow, next_place_++};
+  (from.first == kNoRow ? from.first : queued_[from.last].next) = row;
+  from.last = row;
+  ++rows_queued_;
+  return false;
+}
+
+std::optional<uint32_t> PullWindow::TakeNext() {
+  if (rows_queued_ == 0) return std::nullopt;
+  std::optional<uint32_t> best;
+  for (uint32_t source : active_) {
+    const uint32_t row = sources_[source].first;
+    if (row == kNoRow) continue;
+    if (best.has_value() && queued_[sources_[*best].first].place < queued_[row].place) continue;
+    if (HasRoom(row, source)) best = source;
+  }
+  return best.has_value() ? TakeQueued(*best) : std::nullopt;
+}
+
+std::optional<uint32_t> PullWindow::TakeQueued(uint32_t source) {
+  Source& from = sources_[source];
+  if (from.first == kNoRow) return std::nullopt;
+  --rows_queued_;
+  return std::exchange(from.first, queued_[from.first].next);
+}
+
+bool PullWindow::HasRoom(uint32_t row, uint32_t source) {
+  const Source& from = sources_[source];
+  const uint64_t of_source = from.bytes + BytesOf(row);
+  const uint64_t of_all = bytes_in_flight_ + BytesOf(row);
+  if (std::max(of_source, of_all) <= kWindowBytesMin) return true;
+  // Pulls share the link. Too many at once would all miss the deadline, and delay the next round.
+  const double seconds_left = absl::ToDoubleSeconds(hard_deadline_ - context_->now());
+  if (in_flight_ > 0 && rate() > 0 && static_cast<double>(of_all) > rate() * seconds_left) {
+    return false;
+  }
+  if (from.pulls == 0) return true;
+  if (in_flight_ >= kPullsMin && of_all > meter_.WindowBytes(LongestRoundTrip())) return false;
+  const NodeId node = run_->MemberAt(source).node;
+  return from.pulls < kPullsOfSourceMin ||
+         of_source <= context_->link(node).inbound.WindowBytes(context_->LeastRoundTrip(node));
+}
+
+absl::Duration PullWindow::LongestRoundTrip() {
+  if (longest_round_trip_.has_value()) return *longest_round_trip_;
+  absl::Duration longest;
+  for (uint32_t source : active_) {
+    longest = std::max(longest, context_->LeastRoundTrip(run_->MemberAt(source).node));
+  }
+  return longest_round_trip_.emplace(longest);
+}
+
+void PullWindow::Change(uint32_t row, uint32_t source, Use before, Use after) {
+  Source& from = sources_[source];
+  Group& group = GroupOf(from);
+  const uint64_t bytes = BytesOf(row);
+  if (before == Use::kNone) {
+    group.with_pulls += from.pulls++ == 0;
+    from.bytes += bytes;
+  } else if (before == Use::kWaiting) {
+    --from.waiting;
+  } else {
+    if (--in_flight_ == 0) busy_time_ += context_->now() - busy_since_;
+    if (--group.in_flight == 0) group.busy_time += context_->now() - group.busy_since;
+    bytes_in_flight_ -= bytes;
+  }
+  if (after == Use::kNone) {
+    group.with_pulls -= --from.pulls == 0;
+    from.bytes -= bytes;
+  } else if (after == Use::kWaiting) {
+    ++from.waiting;
+  } else {
+    if (in_flight_++ == 0) busy_since_ = context_->now();
+    if (group.in_flight++ == 0) group.busy_since = context_->now();
+    bytes_in_flight_ += bytes;
+  }
+}
+
+void PullWindow::TransferBegan(uint32_t row, uint32_t buffer, LinkStatistics* link) {
+  if (std::exchange(is_moving_[row * kBuffersPerPeer + buffer], 1) == 1) return;
+  link->inbound.Begin(context_->now(), BytesOf(row));
+  meter_.Begin(context_->now(), BytesOf(row));
+}
+
+void PullWindow::TransferEnded(uint32_t row, uint32_t buffer, bool landed, LinkStatistics* link) {
+  if (std::exchange(is_moving_[row * kBuffersPerPeer + buffer], 0) == 0) return;
+  link->inbound.End(context_->now(), BytesOf(row), landed);
+  meter_.End(context_->now(), BytesOf(row), landed);
+}
+
+void PullWindow::Landed(uint32_t source) {
+  Source& from = sources_[source];
+  from.landed_at = context_->now();
+  if (from.pulls > 0 || from.first != kNoRow) return;
+  Group& group = GroupOf(from);
+  if (++group.ended >= group.with_pulls) {
+    group.median_ended_at = std::min(group.median_ended_at, from.landed_at);
+  }
+}
+
+absl::Time PullWindow::median_source_ended_at() const {
+  if (!has_sites_) return near_.median_ended_at;
+  if (near_.active == 0) return far_.median_ended_at;
+  return std::max(near_.median_ended_at, far_.median_ended_at);
+}
+
+}  // namespace weightmesh

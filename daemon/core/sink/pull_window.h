@@ -1,0 +1,131 @@
+// PullWindow: which of a round's pulls a replica asks for next. Core thread.
+//
+// A reader that asks for everything at once overflows the queues of the network. So it keeps one
+// window in bytes over all sources (RateMeter::WindowBytes), and fills it in the order of the
+// round. No source can hold up the others: each may always have one pull, none gets more than its
+// own link carries, and a pull that waits for a publish takes no room from other sources.
+#pragma once
+
+#include <cstdint>
+#include <limits>
+#include <optional>
+#include <vector>
+
+#include "absl/time/time.h"
+#include "daemon/core/base/rate_meter.h"
+#include "daemon/core/round/step_context.h"
+#include "daemon/core/run/run.h"
+
+namespace weightmesh {
+
+// The segment with which all readers begin `round`. If only a part of each round arrives, every
+// segment has its turn equally often.
+uint32_t FirstSegmentOf(Round round, uint32_t segments);
+
+// Rows are those of RoundPlan, and sources are numbers in the run's roster.
+class PullWindow {
+ public:
+  // What a pull takes of the window.
+  enum class Use : uint8_t {
+    kNone,
+    kWaiting,   // its source has not published yet
+    kInFlight,  // it is asked for, queued at its source, or moving
+  };
+
+  // All pointers must outlive the window.
+  PullWindow(const Run* run, StepContext* context, const std::vector<uint64_t>* segment_bytes);
+
+  // A round begins. Pulls that cannot end by `hard_deadline` are held back. REQUIRES: no pull of
+  // the round before is queued or uses the window. `view` must live until the next Begin.
+  void Begin(absl::Time hard_deadline, const RoundView* view, uint32_t own);
+  // Returns true if `row` may be asked of `source` at once. Otherwise it is queued.
+  bool Admit(uint32_t row, uint32_t source);
+  // Takes the next row out of the queues for which there is room.
+  std::optional<uint32_t> TakeNext();
+  // Takes the next row out of one source's queue, whether there is room or not.
+  std::optional<uint32_t> TakeQueued(uint32_t source);
+  void Change(uint32_t row, uint32_t source, Use before, Use after);
+
+  // Data begins to move into `buffer` (0 or 1) of `row`; the transport lets go of that buffer. A
+  // transfer may outlive its round.
+  void TransferBegan(uint32_t row, uint32_t buffer, LinkStatistics* link);
+  void TransferEnded(uint32_t row, uint32_t buffer, bool landed, LinkStatistics* link);
+  // A pull of this round has landed, and no longer uses the window.
+  void Landed(uint32_t source);
+
+  // The sources of this round.
+  const std::vector<uint32_t>& sources() const { return active_; }
+  bool HasPulls(uint32_t source) const { return sources_[source].pulls > 0; }
+  bool IsWaitingFor(uint32_t source) const { return sources_[source].waiting > 0; }
+  // When a pull of this round last landed from the source; InfinitePast if none has.
+  absl::Time LandedAt(uint32_t source) const { return sources_[source].landed_at; }
+  bool has_pulls_in_flight() const { return in_flight_ > 0; }
+  bool is_receiving() const { return meter_.is_busy(); }
+  // When half of the sources had sent all their segments; InfiniteFuture until then. With sites it
+  // is half of the sources at other sites, too, because the uplink sets the pace of a round.
+  absl::Time median_source_ended_at() const;
+  // For how long pulls of this round were in flight. Waits for a publish do not count.
+  absl::Duration busy_time() const { return busy_time_; }
+  // The same for the pulls from other sites.
+  absl::Duration far_busy_time() const { return far_.busy_time; }
+  // Of all sources together, in bytes a second; 0: not measured yet.
+  double rate() const { return meter_.rate(); }
+
+ private:
+  static constexpr uint32_t kNoRow = std::numeric_limits<uint32_t>::max();
+  struct Source {
+    uint32_t first = kNoRow;  // of its queue, a list within queued_
+    uint32_t last = kNoRow;
+    uint32_t pulls = 0;    // that use the window
+    uint32_t waiting = 0;  // of these
+    uint64_t bytes = 0;    // of `pulls`
+    bool is_active = false;
+    bool is_far = false;  // at another site
+    absl::Time landed_at = absl::InfinitePast();
+  };
+  // The sources at other sites, or all other sources.
+  struct Group {
+    uint32_t active = 0;
+    uint32_t with_pulls = 0;
+    uint32_t ended = 0;
+    absl::Time median_ended_at = absl::InfiniteFuture();
+    uint32_t in_flight = 0;
+    absl::Time busy_since;
+    absl::Duration busy_time;
+  };
+  struct QueuedRow {
+    uint32_t next = kNoRow;
+    uint32_t place = 0;  // in the order of the round
+  };
+
+  uint64_t BytesOf(uint32_t row) const { return (*segment_bytes_)[row % segment_bytes_->size()]; }
+  Group& GroupOf(const Source& source) { return source.is_far ? far_ : near_; }
+  bool HasRoom(uint32_t row, uint32_t source);
+  absl::Duration LongestRoundTrip();
+
+  const Run* const run_;
+  StepContext* const context_;
+  const std::vector<uint64_t>* const segment_bytes_;
+  RateMeter meter_;
+  std::vector<uint8_t> is_moving_;  // for both buffers of each row
+
+  // The round.
+  const RoundView* view_ = nullptr;
+  uint32_t own_ = 0;
+  bool has_sites_ = false;
+  std::vector<Source> sources_;
+  std::vector<uint32_t> active_;
+  std::vector<QueuedRow> queued_;  // by row
+  uint32_t rows_queued_ = 0;
+  uint32_t next_place_ = 0;
+  uint32_t in_flight_ = 0;
+  uint64_t bytes_in_flight_ = 0;
+  Group near_;
+  Group far_;
+  std::optional<absl::Duration> longest_round_trip_;  // among active_
+  absl::Time busy_since_;                             // while pulls are in flight
+  absl::Duration busy_time_;
+  absl::Time hard_deadline_;
+};
+
+}  // namespace weightmesh

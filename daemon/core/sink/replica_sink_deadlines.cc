@@ -1,0 +1,208 @@
+// What ends a pull without an answer: a silent source, the deadline, or the end of progress.
+//
+// A round that follows progress ends when nothing has come or gone for round_deadline, or for as
+// long as the links explain. It also ends when only stragglers are left: sources that need several
+// times as long as the median source.
+#include <algorithm>
+
+#include "daemon/core/sink/replica_sink.h"
+
+namespace weightmesh {
+namespace {
+
+// A source that takes so many times as long as the median source is a straggler.
+constexpr int kStragglerFactor = 3;
+// A source may publish so many transfer times late, because it still pulls its round before.
+constexpr int kTransfersBehindMax = 2;
+// Others may pull more segments over the uplink than this replica, and need so many times as long.
+constexpr int kUplinkFactor = 2;
+// A long time of the uplink fades by this factor with each shorter one.
+constexpr double kUplinkTimeKept = 0.8;
+
+}  // namespace
+
+void ReplicaSink::Tick() {
+  if (context_->now() < next_deadline_) return;
+  // A tick that is so late means that this daemon was paused. Answers may be unread, so the sources
+  // get more time.
+  if (context_->now() - next_deadline_ >= times_.probe_timeout) awake_since_ = context_->now();
+  if (repeats()) RepeatPulls();
+  LeaveSilentSources();
+  if (!repeats()) MeetDeadline();
+  if (context_->now() >= grace_ends_at_) EndGrace();
+  const auto stuck_after = [this](NodeId peer) { return StuckAfter(peer); };
+  for (NodeId peer : inbox_.FindStuck(context_->now(), stuck_after)) context_->CutLink(peer);
+  AskQueued();
+  FinishCollect();
+  ScheduleTick();
+}
+
+// A transfer that is in quarantine for so long never ends by itself.
+absl::Duration ReplicaSink::StuckAfter(NodeId peer) const {
+  return std::max(
+      {training_->StuckTimeMin(), 2 * times_.round_deadline, context_->LinkPatience(peer)});
+}
+
+void ReplicaSink::LeaveSilentSources() {
+  for (uint32_t row = 0; open_pulls_ > 0 && row < pulls_.size(); ++row) {
+    SegmentPull& pull = pulls_[row];
+    const bool is_silent = SourceIsSilent(pull);
+    const bool is_forgotten = FollowsProgress() && pull.state == PullState::kWaiting &&
+                              context_->now() - pull.asked_at >= times_.round_deadline;
+    if (is_silent && pull.state == PullState::kMoving) {
+      Quarantine(row);
+      Refused(row, Outcome::kDead);
+    } else if (is_silent || is_forgotten) {
+      SetState(&pull, is_silent ? PullState::kEnding : PullState::kRenewing);
+      pull.failure = Outcome::kDead;
+      context_->Emit(CancelPull{pull.request});
+    }
+  }
+}
+
+absl::Time ReplicaSink::SilentSince(const SegmentPull& pull) const {
+  return std::max({pull.asked_at, awake_since_, window_.LandedAt(pull.source)});
+}
+
+// A source is silent if it has not answered for probe_timeout, and its link does not explain that.
+// One that has promised data may take longer, as long as its node gives signs of life.
+bool ReplicaSink::SourceIsSilent(const SegmentPull& pull) {
+  const bool is_asked = pull.state == PullState::kAsked;
+  const bool is_moving = pull.state == PullState::kMoving && FollowsProgress();
+  if (!is_asked && !is_moving && !IsPromised(pull.state)) return false;
+  const Member& source = run_->MemberAt(pull.source);
+  const absl::Duration silence = context_->now() - SilentSince(pull);
+  if ((is_asked || is_moving) && silence < times_.probe_timeout) return false;
+  if (is_asked && silence >= context_->LinkPatience(source.node)) {
+    context_->PullUnanswered(source.node, SilentSince(pull), times_.probe_timeout,
+                             2 * times_.round_deadline);
+    return true;
+  }
+  if (!context_->HasPath(source)) return true;
+  if (context_->now() - context_->HeardFrom(source.node) >= times_.probe_timeout) {
+    context_->AskForLife(source.node, times_.probe_timeout);
+  }
+  return false;
+}
+
+// Learns from the round that has just ended.
+void ReplicaSink::MeasureUplink() {
+  if (view_ == nullptr || !traits().trains) return;
+  const bool has_sites = view_->SiteOf(own_, own_) != SourceSite::kNoSites;
+  site_size_ = has_sites ? view_->view().SiteSize(view_->RankOf(own_)) : 0;
+  const absl::Duration busy = window_.far_busy_time();
+  if (busy > absl::ZeroDuration() || !has_sites) {
+    uplink_time_ =
+        has_sites ? std::max(kUplinkFactor * busy, uplink_time_ * kUplinkTimeKept) : busy;
+  }
+}
+
+// With sites, a replica's own rate says little: its sources may need the uplink while it does not.
+absl::Duration ReplicaSink::TransferTime() const {
+  if (window_.rate() == 0) return absl::ZeroDuration();
+  const bool all_may_cross = traits().needs_every_source;
+  return std::max(absl::Seconds(static_cast<double>(round_bytes()) / window_.rate()),
+                  uplink_time_ * (all_may_cross ? site_size_ : 1));
+}
+
+// An agreement needs every segment from its source, so it has no stragglers.
+absl::Time ReplicaSink::StragglersBeginAt() const {
+  if (traits().needs_every_source) return absl::InfiniteFuture();
+  return began_at_ + kStragglerFactor * (window_.median_source_ended_at() - began_at_);
+}
+
+// If the model does not fit the deadline, all rounds are equally long. A replica that has fallen
+// behind would stay there, and the others could never read it. So it shortens its round to catch
+// up.
+absl::Time ReplicaSink::HardDeadline() const {
+  if (FollowsProgress()) return absl::InfiniteFuture();
+  const absl::Time full = began_at_ + times_.round_deadline;
+  if (!ran_out_of_time_ || !traits().is_in_step || run_->newest_round() < round_) return full;
+  const absl::Time half = began_at_ + times_.round_deadline / 2;
+  if (run_->newest_round() > round_) return half;
+  return std::clamp(run_->newest_round_at() + times_.round_deadline, half, full);
+}
+
+// When the open pulls are LATE, unless more data moves until then.
+absl::Time ReplicaSink::EndOfPatience() {
+  if (!FollowsProgress()) return hard_deadline_;
+  const absl::Time waits_since = std::max(collected_at_, awake_since_);
+  if (const auto end = rules_->EndOfWait(pulls_, waits_since, times_)) return *end;
+  absl::Duration patience = times_.round_deadline;
+  absl::Duration for_stragglers = times_.round_deadline;
+  for (uint32_t source : window_.sources()) {
+    if (!window_.HasPulls(source)) continue;
+    const NodeId node = run_->MemberAt(source).node;
+    patience = std::max(patience, context_->LinkPatience(node));
+    for_stragglers = std::max(for_stragglers, context_->CallTimeout(node));
+  }
+  patience += kTransfersBehindMax * TransferTime();
+  return std::min(std::max(waits_since, progress_at_) + patience,
+                  std::max(waits_since, StragglersBeginAt()) + for_stragglers);
+}
+
+// At the deadline every open pull is LATE. If a source was late for a whole round, the next pulls
+// do not wait for it, nor for others that have been at its round all that time. Otherwise each
+// replica that pauses would cost a deadline, in which the rest of the run leaves this one behind.
+void ReplicaSink::MeetDeadline() {
+  if (open_pulls_ == 0 || context_->now() < EndOfPatience()) return;
+  ran_out_of_time_ = bytes_landed_ > 0 && 2 * TransferTime() > times_.round_deadline;
+  std::optional<Round> late_round;
+  for (const SegmentPull& pull : pulls_) {
+    if (SourceWasLate(pull)) late_round = std::max(late_round, std::optional(pull.source_round));
+  }
+  for (uint32_t other = 0; other < run_->roster_size(); ++other) {
+    if (run_->MemberAt(other).info.published_round <= late_round) NoteLateSource(other);
+  }
+  for (const SegmentPull& pull : pulls_) {
+    if (SourceWasLate(pull)) late_sources_[pull.source] = pull.source_round;
+  }
+  AbandonAll(Outcome::kLate);
+}
+
+void ReplicaSink::NoteLateSource(uint32_t source) {
+  late_sources_.resize(run_->roster_size());
+  late_sources_[source] = run_->MemberAt(source).info.published_round;
+}
+
+// Whether the source had no snapshot that was new enough. In async, a source within
+// staleness_rounds_max has one; then the pull waited for this replica's other transfers from it.
+bool ReplicaSink::SourceWasLate(const SegmentPull& pull) const {
+  if (!AwaitsSnapshot(pull.state) || !traits().is_in_step) return false;
+  return run_->config().mode != Mode::kAsync ||
+         pull.source_round < OldestRound(run_->config(), round_);
+}
+
+// Overlap, async: whether the round is worth another step. If rounds take several steps, the
+// replicas begin them some steps apart, so a source that has not published yet gets that time.
+bool ReplicaSink::GoesOnAfterStep() {
+  if (!may_defer_) return false;
+  if (window_.has_pulls_in_flight()) return true;
+  if (training_->IsOpening() && context_->now() < StragglersBeginAt()) return true;
+  return std::any_of(window_.sources().begin(), window_.sources().end(), [this](uint32_t source) {
+    const NodeId node = run_->MemberAt(source).node;
+    // If the link takes most of a step here, it may take more than a step at the source.
+    const bool link_fills_step =
+        2 * (TransferTime() + context_->LeastRoundTrip(node)) > collected_at_ - began_at_;
+    if (!was_deferred_ && !last_was_deferred_ && !link_fills_step) return false;
+    const absl::Duration apart = TransferTime() + context_->CallTimeout(node);
+    return window_.HasPulls(source) &&
+           context_->now() < std::min(began_at_ + apart, StragglersBeginAt());
+  });
+}
+
+// next_deadline_ may belong to a pull that has ended since. Then Tick runs once too early, and this
+// sets the right time.
+void ReplicaSink::ScheduleTick() {
+  next_deadline_ = inbox_.NextStuck([this](NodeId peer) { return StuckAfter(peer); });
+  if (open_pulls_ == 0) return;
+  const absl::Time now = context_->now();
+  WakeBy(std::min({EndOfPatience(), grace_ends_at_, now + times_.probe_timeout}));
+  for (const SegmentPull& pull : pulls_) {
+    if (pull.state != PullState::kAsked) continue;
+    const absl::Duration patience = context_->LinkPatience(run_->MemberAt(pull.source).node);
+    WakeBy(SilentSince(pull) + std::max(times_.probe_timeout, patience));
+  }
+}
+
+}  // namespace weightmesh
