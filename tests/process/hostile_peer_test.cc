@@ -106,14 +106,17 @@ class HostilePeerTest : public ::testing::Test {
   // Expects that both trainers trained to the end, and that all their pulls arrived.
   void ExpectNothingLost() {
     EXPECT_TRUE(run_.AwaitRounds(20));
+    // Before the stop: one trainer may run any number of rounds after the other has left.
+    for (int k = 0; k < 2; ++k) {
+      const v1::ReplicaStats stats = run_.Stats(k);
+      for (const v1::OutcomeCount& pulls : stats.pulls())
+        EXPECT_EQ(pulls.count() > 0, pulls.outcome() == v1::OUTCOME_ARRIVED) << pulls.DebugString();
+    }
     run_.Stop();
     for (int k = 0; k < 2; ++k) {
       const TrainerResult result = run_.Result(k);
       EXPECT_EQ(result.exit_code, 0);
       EXPECT_EQ(result.alone, 0u);
-      // In the last round the other trainer may have left already.
-      const uint64_t all = 4 * result.steps;
-      EXPECT_GE(result.Pulls(Outcome::kArrived) + 4, all) << result.DescribePulls();
     }
   }
   size_t LinesWith(const std::string& text) const {
