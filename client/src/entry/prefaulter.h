@@ -5,11 +5,13 @@
 
 #include <pthread.h>
 #include <sys/mman.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <atomic>
 #include <csignal>
 #include <cstddef>
+#include <cstdint>
 #include <future>
 #include <vector>
 
@@ -17,7 +19,7 @@ namespace weightmesh::client {
 
 class Prefaulter {
  public:
-  // Each of `buffers` begins a page, and has `bytes`.
+  // Each of `buffers` has `bytes`.
   Prefaulter(const std::vector<const std::byte*>& buffers, size_t bytes) {
     if (bytes >= kPieceBytes) done_ = std::async(&Prefaulter::Run, this, buffers, bytes);
   }
@@ -32,10 +34,12 @@ class Prefaulter {
     sigfillset(&all);
     pthread_sigmask(SIG_BLOCK, &all, nullptr);
     for (const std::byte* buffer : buffers) {
-      for (size_t done = 0; done < bytes; done += kPieceBytes) {
-        auto* const piece = const_cast<std::byte*>(buffer + done);
-        if (stops_ || madvise(piece, std::min(kPieceBytes, bytes - done), kPopulateWrite) != 0)
-          return;
+      // An arena aligns to 4 KiB, and ARM has larger pages.
+      const size_t before = reinterpret_cast<uintptr_t>(buffer) % sysconf(_SC_PAGESIZE);
+      for (size_t done = 0; done < before + bytes; done += kPieceBytes) {
+        auto* const piece = const_cast<std::byte*>(buffer - before + done);
+        const size_t length = std::min(kPieceBytes, before + bytes - done);
+        if (stops_ || madvise(piece, length, kPopulateWrite) != 0) return;
       }
     }
   }
