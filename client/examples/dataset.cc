@@ -26,21 +26,33 @@ Bounds BoundsOf(ScoreOn score_on) {
   return score_on == ScoreOn::kTest ? Bounds{16000, kFileRows} : Bounds{14000, 16000};
 }
 
+// The fields between commas, semicolons or tabs, without the quotes and spaces around them.
+std::vector<std::string> FieldsOf(const std::string& line) {
+  constexpr char kPadding[] = " \"'\r";
+  std::vector<std::string> fields;
+  for (size_t begin = 0, end = 0; end != std::string::npos; begin = end + 1) {
+    end = line.find_first_of(",;\t", begin);
+    std::string& field = fields.emplace_back(line.substr(begin, end - begin));
+    field.erase(field.find_last_not_of(kPadding) + 1);
+    field.erase(0, field.find_first_not_of(kPadding));
+  }
+  return fields;
+}
+
 // Appends the row in a line "T,2,8,…" (a letter and kFeatures integers from 0 to 15). Returns false
 // if the line has another form; `rows` is then not usable.
 bool ParseLine(const std::string& line, Rows* rows) {
-  if (line.empty() || line[0] < 'A' || line[0] > 'Z') return false;
-  const char* position = line.c_str() + 1;
-  for (size_t feature = 0; feature < kFeatures; ++feature) {
-    if (*position++ != ',') return false;
+  const std::vector<std::string> fields = FieldsOf(line);
+  const std::string& label = fields[0];
+  if (fields.size() != 1 + kFeatures || label.size() != 1 || label < "A" || label > "Z")
+    return false;
+  for (size_t k = 1; k < fields.size(); ++k) {
     char* end = nullptr;
-    const long value = std::strtol(position, &end, 10);
-    if (end == position || value < 0 || value > kFeatureMax) return false;
+    const long value = std::strtol(fields[k].c_str(), &end, 10);
+    if (fields[k].empty() || *end != '\0' || value < 0 || value > kFeatureMax) return false;
     rows->inputs.push_back(static_cast<float>(value));
-    position = end;
   }
-  if (*position != '\0' && *position != '\r') return false;
-  rows->labels.push_back(line[0] - 'A');
+  rows->labels.push_back(label[0] - 'A');
   return true;
 }
 
@@ -57,6 +69,7 @@ Rows ReadFile(const std::string& path) {
   std::string line;
   bool has_blank_line = false;  // an error only if a row follows
   while (std::getline(file, line)) {
+    if (line.starts_with("\xEF\xBB\xBF")) line.erase(0, 3);  // a spreadsheet's byte order mark
     if (line.find_first_not_of(" \t\r") == std::string::npos) {
       has_blank_line = true;
     } else if (has_blank_line || !ParseLine(line, &rows)) {

@@ -71,6 +71,20 @@ TEST(LoadLetter, StandardisesByTheTrainingRows) {
   }
 }
 
+TEST(LoadLetter, ReadsWhatSpreadsheetsWrite) {
+  for (const auto& [quote, separator] : {std::pair("", "\t"), {"", ";"}, {"\"", "\",\""}}) {
+    std::ifstream plain(LetterFile());
+    std::string text = "\xEF\xBB\xBF";
+    for (std::string line; std::getline(plain, line); text.append(quote).append("\r\n")) {
+      text += quote;
+      for (const char c : line) c == ',' ? text += separator : text += c;
+    }
+    const Split split = LoadLetter(TextFile(text).path(), ScoreOn::kTest);
+    EXPECT_EQ(split.train.inputs, Letter().train.inputs);
+    EXPECT_EQ(split.score.labels, Letter().score.labels);
+  }
+}
+
 TEST(LoadLetter, NamesAMissingFileAndTheCure) {
   EXPECT_THAT(ErrorOf("/nowhere/letters"),
               AllOf(HasSubstr("/nowhere/letters"), HasSubstr("No such file"), HasSubstr("--data")));
