@@ -34,9 +34,20 @@ struct Counts {
 struct Context {
   Context(GlobalModel* global, PeerId self) : model(*global), roster(&model.layout(), self) {}
 
+  // How much longer everything may take, because the daemon finds its machine or link overloaded.
+  // A hasty verdict would move segments, and so add to the load. Every pair repeats its questions,
+  // so the time grows with the run.
+  double Slack() const {
+    return 2.5 * Backlog() * static_cast<double>(std::clamp<size_t>(roster.peers().size(), 16, 64));
+  }
+  // By this factor the threads look at their timers less often.
+  double TimerStretch() const { return 1 + 5 * Backlog(); }
+  double Backlog() const {
+    return roster.own() != nullptr ? std::min(1e-3 * roster.own()->member.round_trip_ms, 1.0) : 0;
+  }
   // After this time an answer is overdue. Over a slow link it may wait behind a copy of a segment.
   double Patience(bool is_slow = false) const {
-    return (is_slow || is_left_out() ? 60 : 2) + 4 * latency;
+    return (is_slow || is_left_out() ? 60 : 2) + 4 * latency + Slack();
   }
   // The latency is that of small messages. While large ones come, an answer may wait behind them.
   bool IsOverdue(double asked_at, double patience) const {

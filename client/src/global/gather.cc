@@ -144,8 +144,15 @@ Gather::Choice Gather::ChooseTraining(std::optional<uint64_t> site) {
 // A delegate does not know who of its site is a member. If more come, it sends a larger sum.
 Gather::Choice Gather::ChooseMeeting(std::optional<uint64_t> site) const {
   std::set<uint64_t, std::greater<>> meetings;
-  for (const auto& [key, held] : held_) meetings.insert(held.update.meeting);
-  meetings.erase(0);
+  size_t tags = 0;
+  uint64_t members_min = UINT64_MAX;
+  for (const auto& [key, held] : held_) {
+    if (held.update.meeting == 0) continue;
+    meetings.insert(held.update.meeting);
+    tags += held.update.tags.size();
+    members_min = std::min(members_min, held.update.detail);
+  }
+  if (!site.has_value() && tags < members_min) return {};
   for (const uint64_t meeting : meetings) {
     Choice chosen = Usable(meeting, /*takes_sums=*/!site.has_value());
     if (chosen.empty()) continue;

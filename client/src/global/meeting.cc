@@ -106,7 +106,7 @@ void Meeting::Count() {
 }
 
 void Meeting::Tick() {
-  const double pause = std::min(context_.Patience() / 2, kVotePauseMax);
+  const double pause = std::min(context_.Patience() / 2, kVotePauseMax + context_.Slack() / 4);
   if (state_ != State::kOpen || context_.now < repeated_at_ + pause) return;
   repeated_at_ = context_.now;
   for (auto& [id, peer] : context_.roster.peers()) {

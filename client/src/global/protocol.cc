@@ -22,7 +22,7 @@ constexpr size_t kHeldMessagesMax = 32;
 
 void Protocol::SetTime(double now) {
   context_.now += std::clamp(now - std::exchange(clock_, now), 0.0, kGapSecondsMax);
-  if (context_.now >= ticked_at_ + kTickSeconds / 2) Tick();
+  if (context_.now >= ticked_at_ + context_.TimerStretch() * kTickSeconds / 2) Tick();
 }
 
 void Protocol::Tick() {
@@ -38,6 +38,7 @@ void Protocol::Tick() {
 }
 
 void Protocol::WatchPeers() {
+  const double pause = 1 + context_.Slack() / 3;
   bool has_news = false;
   for (auto& [id, peer] : context_.roster.peers()) {
     if (id == context_.roster.self()) continue;
@@ -47,8 +48,8 @@ void Protocol::WatchPeers() {
       has_news = true;
       owner_.StopServing(id);
     }
-    const bool is_doubted = context_.now > peer.asked_at + 1;
-    if (context_.now < peer.greeted_at + (is_doubted ? 1 : kGreetingSeconds) ||
+    const bool is_doubted = context_.now > peer.asked_at + pause;
+    if (context_.now < peer.greeted_at + (is_doubted ? pause : kGreetingSeconds) ||
         !context_.outbox.IsEmpty(id))
       continue;
     context_.outbox.Post(id, {.flags = static_cast<uint8_t>(is_doubted ? 0 : Message::kIsAnswer)});
