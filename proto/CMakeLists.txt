@@ -15,7 +15,7 @@ file(MAKE_DIRECTORY ${generated})
 # Delete an old precompiled header before it is built again: otherwise the compiler, or its cache,
 # uses the old one, since it finds it beside the header.
 set(precompiled ${CMAKE_CURRENT_BINARY_DIR}/CMakeFiles/weightmesh_grpc_pch.dir/cmake_pch.hxx)
-set(messages run_config daemon_config doctor attendance collective global_part job link_share schema steering steering_record transfer peer trace links mesh perfetto)
+set(messages run_config daemon_config doctor attendance collective global_part job link_share pace progress schema steering steering_record transfer peer trace links mesh perfetto)
 set(services peer mesh)
 list(TRANSFORM messages REPLACE ".+" "${CMAKE_CURRENT_SOURCE_DIR}/weightmesh/v1/\\0.proto" OUTPUT_VARIABLE protos)
 list(TRANSFORM services APPEND .grpc)

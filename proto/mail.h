@@ -24,9 +24,6 @@ constexpr uint32_t kSlotsMax = 3 * 4096;
 constexpr uint32_t kSlotBytesMax = 1 << 20;
 constexpr uint32_t kNotesMax = 1024;  // in one message
 
-// The settings of a run with a global model begin so.
-constexpr std::string_view kGlobalSettings = "local_steps=auto (global";
-
 // All these structs are sent as they lie in memory.
 struct Request {
   uint64_t replica_high = 0;  // of a replica that is attached to this daemon
@@ -54,9 +51,9 @@ struct Note {
 
 // A roster has the mailbox's own replica, too.
 struct Member {
-  uint64_t id = 0;    // as Note::peer
-  uint64_t site = 0;  // a hash of its name, or else of its machine; 0: none
-  uint32_t round_trip_ms = 0;
+  uint64_t id = 0;             // as Note::peer
+  uint64_t site = 0;           // a hash of its name, or else of its machine; 0: none
+  uint32_t round_trip_ms = 0;  // of the own replica: what overload adds to every message
   uint16_t is_joining = 0;
   uint16_t is_ahead = 0;  // see daemon/core/consensus/head_start.h
 

@@ -13,6 +13,7 @@
 
 #include "proto/byte_codec.h"
 #include "proto/control_page.h"
+#include "proto/effort.h"
 
 namespace weightmesh::steering {
 
@@ -70,6 +71,7 @@ struct Report {
   uint64_t step = 0;
   uint64_t age_ms = 0;
   std::string error = {};  // of the last write; empty: it has succeeded
+  Effort effort = {};
 };
 
 inline std::string Encode(const Report& report) {
@@ -82,6 +84,7 @@ inline std::string Encode(const Report& report) {
   out.U64(report.step);
   out.U64(report.age_ms);
   out.Text(report.error);
+  out.Text({reinterpret_cast<const char*>(&report.effort), sizeof report.effort});
   return out.Take();
 }
 
@@ -96,6 +99,8 @@ inline bool Decode(std::string_view payload, Report* report) {
   report->step = in.U64();
   report->age_ms = in.U64();
   report->error = in.Text();
+  // That of another release may be missing, or longer.
+  if (!in.AtEnd()) in.Text().copy(reinterpret_cast<char*>(&report->effort), sizeof report->effort);
   return in.ok();
 }
 

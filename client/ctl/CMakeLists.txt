@@ -9,6 +9,7 @@ add_library(weightmesh_ctl STATIC
   render.cc
   render_doctor.cc
   render_owners.cc
+  render_progress.cc
   render_schedule.cc
   render_sites.cc
   render_stats.cc

@@ -164,6 +164,9 @@ void AddCommands(CLI::App* app, CommandLine* line, Raw* raw) {
     added->callback([line, command] { line->command = command; });
     return added;
   };
+  AddRun(add("status", Command::kStatus,
+             "How far each run is, what limits it, and each machine's part"),
+         line, "Only this run");
   CLI::App* topology = add("topology", Command::kTopology, "All daemons and replicas of the mesh");
   AddRun(topology, line, "Only this run's replicas");
   topology->add_flag("--rounds", line->rounds,
@@ -199,14 +202,18 @@ void AddCommands(CLI::App* app, CommandLine* line, Raw* raw) {
                         "Make this daemon's replicas leave their runs in order, and wait until "
                         "they have. The daemon then accepts no trainer until `undrain`");
   drain
+      ->add_option("machine", line->machine,
+                   "Another machine to drain, as for evict. Its port must be reachable from here")
+      ->type_name("MACHINE");
+  drain
       ->add_option("--deadline-ms", line->deadline_ms,
                    "How long a trainer may need to reach its last round; 0: the daemon's "
                    "drain_deadline_ms")
       ->check(CLI::Range(int64_t{0}, int64_t{3600000}));
   AddSteering(app, line);
   add("doctor", Command::kDoctor,
-      "Look for what usually goes wrong: ports, clocks, devices, limits of the machine. Pulls 64 "
-      "MiB of test data. Exit code 0 only if all is well");
+      "Look for what usually goes wrong: ports, clocks, devices, limits of the machine. Pulls "
+      "test data for 3 s. Exit code 0 only if all is well");
   AddNewCertificates(app, line);
 }
 
@@ -221,6 +228,7 @@ std::variant<CommandLine, ExitCode> ParseCommandLine(int argc, const char* const
   app.footer(
       "Examples:\n"
       "  weightmeshctl doctor\n"
+      "  weightmeshctl status\n"
       "  weightmeshctl topology\n"
       "  weightmeshctl stats --watch\n"
       "  weightmeshctl topology --watch --output json\n"
@@ -228,7 +236,7 @@ std::variant<CommandLine, ExitCode> ParseCommandLine(int argc, const char* const
       "  weightmeshctl trace --seconds 5\n"
       "  weightmeshctl schedule --run letters --round 7 --all-segments\n"
       "  weightmeshctl --daemon 10.0.0.2:7473 --output json links\n"
-      "  weightmeshctl --daemon 10.0.0.2:7473 drain\n"
+      "  weightmeshctl drain node-b\n"
       "  weightmeshctl checkpoint --run letters\n"
       "  weightmeshctl evict node-c\n"
       "  weightmeshctl --tls ./certificates/operator/me topology\n"

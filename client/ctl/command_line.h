@@ -12,6 +12,7 @@
 namespace weightmesh::ctl {
 
 enum class Command {
+  kStatus,
   kTopology,
   kStats,
   kLinks,
@@ -50,8 +51,8 @@ struct CommandLine {
   absl::Duration trace_length;
   std::string output_file;   // trace
   uint64_t deadline_ms = 0;  // drain; 0: the daemon's default
-  std::string machine;       // evict, admit, undrain
-  uint64_t wait_ms = 60000;  // those, checkpoint and stop
+  std::string machine;       // drain, evict, admit, undrain
+  uint64_t wait_ms = 60000;  // the last three, checkpoint and stop
   NewCertificates new_certificates;
 };
 

@@ -1,6 +1,7 @@
 // Starts the drain, then polls the topology until all replicas have left.
 #include "client/ctl/drain.h"
 
+#include <algorithm>
 #include <cstdio>
 #include <map>
 #include <set>
@@ -10,6 +11,7 @@
 #include "absl/strings/str_cat.h"
 #include "absl/time/clock.h"
 #include "daemon/control/base/json.h"
+#include "daemon/core/steering/machine_names.h"
 
 namespace weightmesh::ctl {
 namespace {
@@ -26,7 +28,45 @@ void Say(const CommandLine& line, const std::string& text) {
   std::fflush(stdout);
 }
 
+std::vector<NamedNode> NamedNodesOf(const v1::Topology& topology) {
+  std::vector<NamedNode> nodes;
+  for (const v1::Node& node : topology.nodes()) {
+    nodes.push_back({.node = ParseNodeId(node.info().node_id()).value_or(NodeId{}),
+                     .host_name = node.host_name(),
+                     .control_address = node.info().control_address(),
+                     .answers = node.reachable()});
+    for (const v1::Replica& replica : topology.replicas()) {
+      if (replica.node_id() == node.info().node_id())
+        nodes.back().replica_names.push_back(replica.info().name());
+    }
+  }
+  return nodes;
+}
+
 }  // namespace
+
+absl::Status DrainMachine(const CommandLine& line, const std::shared_ptr<const TlsMaterial>& tls,
+                          MeshClient* client) {
+  const absl::StatusOr<v1::Topology> topology = client->GetTopology({});
+  if (!topology.ok()) return topology.status();
+  const auto found = FindMachine(line.machine, NamedNodesOf(*topology));
+  if (!found.ok()) return found.status();
+  for (const NamedNode& node : *found) {
+    if (!node.answers && std::ranges::any_of(*found, &NamedNode::answers)) continue;
+    CommandLine there = line;
+    if (node.node.ToString() != topology->self()) there.daemon = node.control_address;
+    absl::StatusOr<MeshClient> other = MeshClient::Create(there.daemon, line.timeout, tls);
+    if (!other.ok()) return other.status();
+    // Behind NAT, its address may be another daemon's here.
+    if (other->GetTopology({}).value_or(v1::Topology()).self() != node.node.ToString()) {
+      return absl::UnavailableError(
+          absl::StrCat(DescribeMachine(node.node, node.host_name, node.control_address),
+                       " cannot be reached from here: run `drain` on that machine, or `evict` it"));
+    }
+    if (absl::Status drained = Drain(there, &*other); !drained.ok()) return drained;
+  }
+  return absl::OkStatus();
+}
 
 absl::Status Drain(const CommandLine& line, MeshClient* client) {
   v1::DrainRequest request;

@@ -10,5 +10,8 @@ namespace weightmesh::ctl {
 // Returns when all replicas of the daemon have left or died. Prints each of them, with its last
 // round, and then that it has left. With line.json prints the DrainReply alone.
 absl::Status Drain(const CommandLine& line, MeshClient* client);
+// The same for the daemons of line.machine, which `client` knows.
+absl::Status DrainMachine(const CommandLine& line, const std::shared_ptr<const TlsMaterial>& tls,
+                          MeshClient* client);
 
 }  // namespace weightmesh::ctl

@@ -6,6 +6,7 @@
 
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_join.h"
+#include "absl/time/clock.h"
 #include "client/ctl/render.h"
 #include "daemon/control/base/json.h"
 
@@ -94,6 +95,14 @@ absl::StatusOr<std::string> ShowSchedule(const CommandLine& line, MeshClient* cl
 
 absl::StatusOr<std::string> Look(const CommandLine& line, MeshClient* client) {
   switch (line.command) {
+    case Command::kStatus: {
+      v1::GetProgressRequest request;
+      request.set_run_id(line.run);
+      // The first call makes the daemon renew what it knows of the others.
+      if (!line.watch && !line.json && client->GetProgress(request).ok())
+        absl::SleepFor(absl::Seconds(1));
+      return Show(line, client->GetProgress(request), RenderProgress);
+    }
     case Command::kTopology: {
       v1::GetTopologyRequest request;
       request.set_run_id(line.run);

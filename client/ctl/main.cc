@@ -84,9 +84,10 @@ int Run(const CommandLine& line) {
   }
   if (line.watch) return Watch(line, &*client, &*interrupt);
   if (line.command == Command::kDrain || line.command == Command::kTrace) {
-    const absl::Status done = line.command == Command::kDrain
-                                  ? Drain(line, &*client)
-                                  : Trace(line, tls, &*client, &*interrupt);
+    const absl::Status done = line.command == Command::kTrace
+                                  ? Trace(line, tls, &*client, &*interrupt)
+                              : line.machine.empty() ? Drain(line, &*client)
+                                                     : DrainMachine(line, tls, &*client);
     if (!done.ok()) PrintError(done);
     return done.ok() ? 0 : kMeshSaysNo;
   }

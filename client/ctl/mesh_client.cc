@@ -200,6 +200,10 @@ absl::StatusOr<v1::EffectiveConfig> MeshClient::GetConfig() {
   return impl_->Ask(&v1::MeshService::Stub::GetConfig, v1::GetConfigRequest());
 }
 
+absl::StatusOr<v1::Progress> MeshClient::GetProgress(const v1::GetProgressRequest& request) {
+  return impl_->Ask(&v1::MeshService::Stub::GetProgress, request);
+}
+
 absl::StatusOr<v1::RunList> MeshClient::ListRuns() {
   return impl_->Ask(&v1::MeshService::Stub::ListRuns, v1::ListRunsRequest());
 }

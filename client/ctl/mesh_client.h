@@ -25,6 +25,7 @@ class MeshClient {
   MeshClient& operator=(MeshClient&&) noexcept;
 
   absl::StatusOr<v1::Topology> GetTopology(const v1::GetTopologyRequest& request);
+  absl::StatusOr<v1::Progress> GetProgress(const v1::GetProgressRequest& request);
   absl::StatusOr<v1::Stats> GetStats(const v1::GetStatsRequest& request);
   absl::StatusOr<v1::ScheduleTable> GetSchedule(const v1::GetScheduleRequest& request);
   absl::StatusOr<v1::EffectiveConfig> GetConfig();

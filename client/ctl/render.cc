@@ -51,6 +51,8 @@ std::string StateWord(const v1::Replica& replica) {
 }
 
 std::string RunStateWord(const v1::Run& run) {
+  if (run.phase() > v1::RUN_PHASE_TRAINING)
+    return EnumWord(v1::RunPhase_Name(run.phase()), "RUN_PHASE_");
   if (run.started()) return "started";
   return absl::StrCat("waiting: ", run.replicas(), " of ", run.founding().config().replicas_min());
 }
@@ -104,7 +106,8 @@ std::string RenderTopology(const v1::Topology& topology) {
   return absl::StrCat(Counted(topology.nodes_size(), "daemon", "daemons"), ", ",
                       Counted(topology.replicas_size(), "replica", "replicas"), ", as seen by ",
                       ShortId(topology.self()), "\n\n", nodes.ToText(), "\n", replicas.ToText(),
-                      reasons, RenderOwners(topology), RenderSites(topology));
+                      reasons, RenderOwners(topology), RenderTraffic(topology),
+                      RenderSites(topology));
 }
 
 std::string RenderLinks(const v1::LinkList& links) {
@@ -136,12 +139,18 @@ std::string RenderLinks(const v1::LinkList& links) {
                   absl::StrCat(link.failures()),
                   absl::StrCat(link.frames_refused() + link.requests_refused()), link.reason()});
   }
-  if (links.snapshots().empty()) return table.ToText();
+  std::string text = table.ToText();
+  if (links.control_calls() != 0) {
+    absl::StrAppend(&text, "\ncontrol traffic: ", links.control_calls(), " calls, ",
+                    FormatBytes(static_cast<double>(links.control_bytes_received())), " received, ",
+                    FormatBytes(static_cast<double>(links.control_bytes_sent())), " sent\n");
+  }
+  if (links.snapshots().empty()) return text;
   Table snapshots({{"RUN"}, {"REPLICA"}, {"SNAPSHOTS IN"}, {"WHY"}});
   for (const v1::SnapshotPlace& place : links.snapshots()) {
     snapshots.AddRow({place.run_id(), place.replica_name(), place.memory(), place.reason()});
   }
-  return absl::StrCat(table.ToText(), "\n", snapshots.ToText());
+  return absl::StrCat(text, "\n", snapshots.ToText());
 }
 
 // "lockstep", or with staleness_rounds_max "async 8".

@@ -8,7 +8,10 @@
 
 namespace weightmesh::ctl {
 
+std::string RenderProgress(const v1::Progress& progress);
 std::string RenderTopology(const v1::Topology& topology);
+// A part of that; empty if no daemon reports traffic.
+std::string RenderTraffic(const v1::Topology& topology);
 
 struct StatsParts {
   bool sources = false;   // also a row for each replica that was pulled from

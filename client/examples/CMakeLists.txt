@@ -5,6 +5,7 @@ pkg_check_modules(OPENBLAS REQUIRED IMPORTED_TARGET openblas)
 # Everything but main(), for the tests.
 add_library(letter_training STATIC
   adamw.cc
+  checkpoint.cc
   dataset.cc
   group.cc
   json.cc

@@ -192,20 +192,24 @@ class WritersTurn {
   const int descriptor_;
 };
 
-void TrainOne(const Options& options, const Split& split) {
+// Returns the exit code.
+int TrainOne(const Options& options, const Split& split) {
   const TrainingResult result = Train(options, split);
   std::printf("%saccuracy %.2f %% after %zu rounds in %.1f s%s\n",
               LineHead(options.training).c_str(), 100 * result.accuracy, result.rounds,
               result.seconds,
-              result.drained ? ", drained"
-              : result.alone ? ", alone"
-                             : "");
+              result.stopped   ? ", stopped"
+              : result.drained ? ", drained"
+              : result.alone   ? ", alone"
+                               : "");
+  if (result.stopped) return WEIGHTMESH_EXIT_STOPPED;
   std::optional<WritersTurn> turn;
   if (!options.training.name.empty()) {
     turn.emplace(options.weights_file.empty() ? options.result_file : options.weights_file);
   }
   if (!options.weights_file.empty()) WriteWeights(options.weights_file, result.weights);
   WriteResult(options.result_file, ResultJson(options, result));
+  return 0;
 }
 
 void PrintEvaluation(const Options& options, const Split& split) {
@@ -227,7 +231,7 @@ void PrintEvaluation(const Options& options, const Split& split) {
             << '\n';
 }
 
-void Run(Options options) {
+int Run(Options options) {
   const size_t rounds = options.training.rounds;
   options.mesh.requires_daemon = options.training.replicas > 1;
   options.training.on_progress = [rounds,
@@ -250,8 +254,9 @@ void Run(Options options) {
     options.training.on_progress = [](const Progress&) {};
     TrainEachAlone(options, split);
   } else {
-    TrainOne(options, split);
+    return TrainOne(options, split);
   }
+  return 0;
 }
 
 std::string Variable(const char* name, const char* fallback = "") {
@@ -274,7 +279,7 @@ int main(int argc, char** argv) {
       letter::ParseCommandLine(argc, argv, &exit_code, letter::ReadJobVariables());
   if (!options) return exit_code;
   try {
-    letter::Run(*options);
+    return letter::Run(*options);
   } catch (const weightmesh::Error& error) {
     std::fprintf(stderr, "letter_trainer: %s\n", error.what());
     return options->mesh.join && error.status() == WEIGHTMESH_START_TIMEOUT
@@ -284,5 +289,4 @@ int main(int argc, char** argv) {
     std::fprintf(stderr, "letter_trainer: %s\n", error.what());
     return letter::kExitFailed;
   }
-  return 0;
 }

@@ -126,6 +126,10 @@ void AddMeshOptions(CLI::App& app, Options* options, Words* words) {
       "--count-steps", mesh.counts_steps,
       "Tell the mesh the round, so that the run goes on after all its daemons were gone. "
       "Give it to all replicas. A replica of `weightmesh run` without --replica always does");
+  app.add_option("--checkpoint", mesh.checkpoint,
+                 "Where to save when an operator asks for a checkpoint or a stop. A start resumes "
+                 "from this file, and the last round removes it")
+      ->capture_default_str();
   app.add_flag("--keep-up", mesh.keep_up,
                "With --mode overlap or async: if this trainer was held up, skip the rounds that it "
                "missed, so that it ends with the others. Not for a trainer that is always slower");

@@ -2,12 +2,14 @@
 #include "client/examples/training.h"
 
 #include <algorithm>
+#include <cstdio>
 #include <deque>
 #include <random>
 #include <span>
 #include <thread>
 #include <utility>
 
+#include "client/examples/checkpoint.h"
 #include "client/examples/group.h"
 #include "client/examples/lars.h"
 #include "client/examples/unfair_gossip.h"
@@ -63,6 +65,12 @@ class RoundLog {
     result_.accuracy = model.Accuracy(score);
     result_.weights.assign(model.parameters().begin(), model.parameters().end());
     return std::move(result_);
+  }
+
+  TrainingResult Stop(Mlp& model, const Rows& score, weightmesh::Replica* replica) {
+    replica->Leave();
+    result_.stopped = true;
+    return Finish(model, score);
   }
 
  private:
@@ -132,6 +140,35 @@ void Report(const Progress& progress, weightmesh::Replica* replica, RoundLog* lo
   log->Report(progress);
 }
 
+// Takes the weights and the step of the checkpoint, if there is one.
+void Resume(const TrainingOptions& options, Mlp* model, MeshOptions* mesh) {
+  CheckpointHead head = {options.seed, options.rounds};
+  if (mesh->join || !ReadCheckpoint(mesh->checkpoint, &head, model->parameters())) return;
+  (mesh->counts_steps || mesh->course.local_steps != 0 ? mesh->start_step : mesh->start_round) =
+      head.step;
+  if (head.record.struct_size != 0) mesh->course.record = head.record;
+  options.on_notice("resumes from round " + std::to_string(head.step) + " in " + mesh->checkpoint);
+}
+
+// Saves if an operator asks for it. Returns whether the trainer is to stop.
+bool FollowOperator(const TrainingOptions& options, const MeshOptions& mesh,
+                    const std::vector<weightmesh::Tensor>& tensors, Mlp& model,
+                    weightmesh::Replica* replica) {
+  const weightmesh::Requests requests = replica->PollRequests();
+  if (requests.checkpoint == 0) return false;
+  const bool has_course = mesh.course.local_steps != 0;
+  if (requests.stop)
+    has_course ? replica->ConsensusAt(tensors, 0, 0) : replica->Consensus(tensors, 0);
+  CheckpointHead head = {options.seed, options.rounds};
+  head.step = has_course          ? replica->Plan().step
+              : mesh.counts_steps ? replica->RunStep()
+                                  : replica->Stats().last_round;
+  if (has_course) head.record = replica->Record();
+  const std::string error = WriteCheckpoint(mesh.checkpoint, head, model.parameters());
+  replica->ReportCheckpoint(requests.checkpoint, head.step, mesh.checkpoint, error);
+  return requests.stop && error.empty();
+}
+
 // The number of the next round. A replica that joins, or joins again, takes the number of the run.
 class RoundCount {
  public:
@@ -173,6 +210,7 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
 
   // Enter waits until all replicas of a new run are there, or copies the weights of a run that has
   // started. Join does only the latter.
+  Resume(options, &group.model(), &mesh);
   NameReplica(options, &mesh);
   weightmesh::Replica replica = mesh.join ? weightmesh::Replica::Join(mesh, tensors)
                                           : weightmesh::Replica::Enter(mesh, tensors);
@@ -182,8 +220,9 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
   NoticeAlone(replica, exchanged, options, &log.result());
   const bool lockstep = mesh.mode == WEIGHTMESH_LOCKSTEP;
   // Continue with the learning rate and the data of the run's current round.
-  log.result().first_round =
-      mesh.counts_steps ? replica.RunStep() + 1 : std::max<size_t>(1, replica.first_round());
+  log.result().first_round = mesh.counts_steps            ? replica.RunStep() + 1
+                             : replica.first_round() != 0 ? replica.first_round()
+                                                          : mesh.start_round + 1;
   RoundCount rounds(log.result().first_round - 1, lockstep || mesh.keep_up, mesh.counts_steps);
   group.SkipBatches(rounds.next());
   while (rounds.next() < options.rounds) {
@@ -207,7 +246,10 @@ TrainingResult TrainOnMesh(const Split& split, const TrainingOptions& options, M
     log.End(round, loss);
     // The machine is needed for something else; the result so far counts.
     if (replica.drained() && !mesh.outlives_drain) break;
+    if (FollowOperator(options, mesh, tensors, group.model(), &replica))
+      return log.Stop(group.model(), split.score, &replica);
   }
+  if (rounds.next() >= options.rounds) std::remove(mesh.checkpoint.c_str());
   // In overlap and async the pulls of the last step are not mixed yet. Consensus or Mix does that.
   if (mesh.consensus.has_value() && !replica.alone()) {
     log.result().agreement = replica.Consensus(tensors, *mesh.consensus);
@@ -227,6 +269,7 @@ TrainingResult TrainWithLocalSteps(const Split& split, const TrainingOptions& op
                                    MeshOptions mesh) {
   Group group(&split.train, GroupOf(options, options.replica));
   std::vector<weightmesh::Tensor> tensors = TensorsOf(group.model());
+  Resume(options, &group.model(), &mesh);
   NameReplica(options, &mesh);
   weightmesh::Replica replica = weightmesh::Replica::Enter(mesh, mesh.course, tensors);
 
@@ -257,7 +300,10 @@ TrainingResult TrainWithLocalSteps(const Split& split, const TrainingOptions& op
     NoticeAlone(replica, exchanged, options, &log.result());
     log.result().rounds_alone += replica.alone() ? 1 : 0;
     log.End(step - 1, loss);
+    if (FollowOperator(options, mesh, tensors, group.model(), &replica))
+      return log.Stop(group.model(), split.score, &replica);
   }
+  if (step >= options.rounds) std::remove(mesh.checkpoint.c_str());
   if (mesh.consensus.has_value() && !replica.alone()) {
     log.result().agreement = replica.ConsensusAt(tensors, options.rounds, *mesh.consensus);
     if (!log.result().agreement.agreed) options.on_notice(replica.message());

@@ -56,6 +56,8 @@ struct MeshOptions : weightmesh::Options {
   // If set, the replicas exchange without training after the last round, until the consensus
   // distance is at most this. Then the weights of any replica are the common model.
   std::optional<double> consensus;
+  // Written when an operator asks. A start resumes from it, and the last round removes it.
+  std::string checkpoint = "letter.checkpoint";
   weightmesh::CourseOptions course;  // of TrainWithLocalSteps
 };
 
@@ -73,6 +75,7 @@ struct TrainingResult {
   size_t rounds_alone = 0;          // rounds without a daemon
   bool alone = false;               // there was no daemon at the end
   bool drained = false;             // the daemon was drained, and did not come back
+  bool stopped = false;             // by an operator
   weightmesh::Agreement agreement;  // if MeshOptions::consensus is set
   size_t rounds_published = 0;
   size_t rounds_mixed = 0;

@@ -28,9 +28,11 @@ add_library(weightmesh_control STATIC
   access/tls_port.cc
   base/bind_failure.cc
   mesh/convert_mesh.cc
+  mesh/convert_progress.cc
   mesh/convert_statistics.cc
   peer/convert_attendance.cc
   peer/convert_global_part.cc
+  peer/convert_pace.cc
   peer/convert_job.cc
   peer/convert_steering.cc
   peer/convert_transfer.cc

@@ -62,8 +62,20 @@ class MeshServiceImpl final : public Service {
     source_->Topology(request->run_id(), [this, reply, run_id = request->run_id()](
                                              absl::StatusOr<TopologySnapshot> topology) {
       if (!topology.ok()) return Fail(reply, run_id, topology.status());
-      reply->Send(ToProto(*topology));
+      reply->Send(ToProtoWithTraffic(*topology));
     });
+    return reply->reactor();
+  }
+
+  grpc::ServerUnaryReactor* GetProgress(grpc::CallbackServerContext*,
+                                        const v1::GetProgressRequest* request,
+                                        v1::Progress* response) override {
+    const Reply<v1::Progress> reply = MakeReply(response);
+    source_->Progress(request->run_id(), /*is_watched=*/true,
+                      [this, reply, asked = *request](const auto& runs) {
+                        if (!runs.ok()) return Fail(reply, asked.run_id(), runs.status());
+                        reply->Send(ToProto(*runs, asked.with_curve()));
+                      });
     return reply->reactor();
   }
 

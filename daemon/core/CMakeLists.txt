@@ -34,6 +34,7 @@ add_library(weightmesh_core STATIC
   mesh/membership_links.cc
   mesh/membership_lost.cc
   mesh/membership_seeds.cc
+  mesh/membership_times.cc
   mesh/mesh.cc
   mesh/mesh_claims.cc
   mesh/mesh_gossip.cc
@@ -57,6 +58,10 @@ add_library(weightmesh_core STATIC
   paths/path_choice.cc
   paths/relay_pace.cc
   paths/routes.cc
+  progress/bottleneck.cc
+  progress/pace_meter.cc
+  progress/progress_watch.cc
+  progress/progress_watch_views.cc
   replica/awaited_arenas.cc
   replica/first_copy.cc
   replica/local_replica.cc

@@ -202,7 +202,8 @@ absl::Status Node::Impl::Open() {
   http_ = *std::move(http);
   v1::DaemonConfig effective = config_;
   effective.set_http_address(http_address());
-  service_ = std::make_unique<NodeService>(std::move(effective), self_.version, executor_.get());
+  service_ = std::make_unique<NodeService>(std::move(effective), self_.version, executor_.get(),
+                                           certificate_);
   if (http_ != nullptr) {
     curves_ = std::make_unique<CurveRecorder>(service_.get());
     ServeSite(service_.get(), curves_.get(), self_.version, http_.get());

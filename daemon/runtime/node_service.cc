@@ -7,6 +7,7 @@
 #include "absl/status/status.h"
 #include "absl/strings/str_cat.h"
 #include "absl/time/clock.h"
+#include "daemon/control/peer/control_traffic.h"
 #include "daemon/core/messages/letter.h"
 #include "daemon/runtime/trace_reply.h"
 
@@ -20,10 +21,12 @@ absl::Status TooManyQuestions() {
 
 }  // namespace
 
-NodeService::NodeService(v1::DaemonConfig config, std::string version, Executor* executor)
+NodeService::NodeService(v1::DaemonConfig config, std::string version, Executor* executor,
+                         std::shared_ptr<const OwnCertificate> certificate)
     : config_(std::move(config)),
       version_(std::move(version)),
       executor_(executor),
+      certificate_(std::move(certificate)),
       started_at_(Executor::Now()) {}
 
 void NodeService::Serve(CoreLoop* loop, DataPlane* data_plane, Trainers* trainers, Doctor* doctor,
@@ -72,6 +75,7 @@ void NodeService::Stats(std::string run_id, bool with_segments, Done<StatsReport
     StatsReport report;
     report.node = loop_->core().self().node_id;
     report.uptime = Executor::Now() - started_at_;
+    if (certificate_ != nullptr) report.certificate_ends = certificate_->Get()->valid_until;
     report.answers_unasked = data_plane_->answers_unasked();
     report.nodes_lost = loop_->core().nodes_lost();
     for (const auto& [peer, counts] : data_plane_->frames_refused()) {
@@ -110,10 +114,22 @@ void NodeService::Runs(Done<std::vector<RunSnapshot>> done) {
   Ask<std::vector<RunSnapshot>>(std::move(done), [this] { return loop_->core().Runs(); });
 }
 
+void NodeService::Progress(std::string run_id, bool is_watched,
+                           Done<std::vector<RunProgress>> done) {
+  using Answer = std::vector<RunProgress>;
+  Ask<Answer>(std::move(done), [=, this]() -> absl::StatusOr<Answer> {
+    if (absl::Status known = CheckRun(run_id); !known.ok()) return known;
+    if (is_watched) loop_->Feed(ProgressWatched{});
+    return loop_->core().Progress(run_id);
+  });
+}
+
 void NodeService::Links(Done<LinksReport> done) {
   Ask<LinksReport>(std::move(done), [this] {
+    const ControlTraffic& control = ControlTraffic::OfProcess();
     LinksReport report{
-        loop_->core().Links(), data_plane_->Paths(), data_plane_->frames_refused(), {}};
+        loop_->core().Links(), data_plane_->Paths(), data_plane_->frames_refused(), {},
+        control.calls,         control.bytes_sent,   control.bytes_received};
     for (const ReplicaStatsSnapshot& replica : loop_->core().Stats("")) {
       Trainers::SnapshotPlace place = trainers_->SnapshotsOf(replica.attach);
       if (place.memory.empty()) continue;

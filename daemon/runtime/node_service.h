@@ -10,6 +10,7 @@
 #include "absl/time/time.h"
 #include "daemon/control/mesh/mesh_source.h"
 #include "daemon/control/peer/peer_handler.h"
+#include "daemon/control/tls/own_certificate.h"
 #include "daemon/runtime/attach/trainers.h"
 #include "daemon/runtime/doctor/doctor.h"
 #include "daemon/runtime/log/journal.h"
@@ -27,8 +28,9 @@ class NodeService final : public MeshSource, public PeerHandler, public PipeHand
   template <typename T>
   using Done = std::function<void(absl::StatusOr<T>)>;
 
-  // `executor` must outlive this.
-  NodeService(v1::DaemonConfig config, std::string version, Executor* executor);
+  // `executor` must outlive this. `certificate` is null without TLS.
+  NodeService(v1::DaemonConfig config, std::string version, Executor* executor,
+              std::shared_ptr<const OwnCertificate> certificate = nullptr);
 
   // Sets that reason. Call it on the thread that runs the executor.
   void set_not_serving_reason(std::string why) { not_serving_reason_ = std::move(why); }
@@ -45,6 +47,7 @@ class NodeService final : public MeshSource, public PeerHandler, public PipeHand
   void Schedule(std::string run_id, Round round, SegmentId segment,
                 Done<ScheduleSnapshot> done) override;
   void Runs(Done<std::vector<RunSnapshot>> done) override;
+  void Progress(std::string run_id, bool is_watched, Done<std::vector<RunProgress>> done) override;
   void Links(Done<LinksReport> done) override;
   void Config(Done<ConfigReport> done) override;
   void Events(uint64_t after, Done<EventsReport> done) override;
@@ -88,6 +91,7 @@ class NodeService final : public MeshSource, public PeerHandler, public PipeHand
   const v1::DaemonConfig config_;
   const std::string version_;
   Executor* const executor_;
+  const std::shared_ptr<const OwnCertificate> certificate_;
   const absl::Time started_at_;
   std::string not_serving_reason_ = "the daemon did not start";
   CoreLoop* loop_ = nullptr;

@@ -28,13 +28,14 @@ set(page
   layout.css
   line_chart.js
   links.js
+  machine_table.js
   main.js
   memory.js
   mesh.js
   names.js
   outcomes.js
-  owner_table.js
   pictures.css
+  progress.js
   pulls.js
   pulls_chart.js
   questions.js
@@ -49,6 +50,7 @@ set(page
   site_table.js
   summary.js
   tables.css
+  traffic.js
   units.js
   view.js
   watch.js
@@ -71,6 +73,7 @@ add_library(weightmesh_web STATIC
   curve_recorder.cc
   http_port.cc
   mesh_metrics.cc
+  progress_metrics.cc
   metrics.cc
   metrics_text.cc
   process_usage.cc

@@ -50,7 +50,18 @@ absl::StatusOr<std::string> Topology(const Parameters& parameters, MeshSource* s
                                                     source->Topology(run_id, std::move(done));
                                                   }).Await();
   if (!answer.ok()) return Explain(answer.status(), run_id, source);
-  return Json(answer);
+  return ToJson(ToProtoWithTraffic(*answer), /*one_line=*/false);
+}
+
+absl::StatusOr<std::string> Progress(const Parameters& parameters, MeshSource* source) {
+  const std::string run_id = Text(parameters, "run");
+  const absl::StatusOr<uint32_t> with_curve = NumberOf<uint32_t>(parameters, "curve");
+  if (!with_curve.ok()) return with_curve.status();
+  const auto runs = Question<std::vector<RunProgress>>([&](auto done) {
+                      source->Progress(run_id, /*is_watched=*/true, std::move(done));
+                    }).Await();
+  if (!runs.ok()) return Explain(runs.status(), run_id, source);
+  return ToJson(ToProto(*runs, *with_curve > 0), /*one_line=*/false);
 }
 
 absl::StatusOr<std::string> Stats(const Parameters& parameters, MeshSource* source) {
@@ -96,6 +107,7 @@ absl::StatusOr<std::string> Schedule(const Parameters& parameters, MeshSource* s
 absl::StatusOr<std::string> AnswerApi(absl::string_view command, const Parameters& parameters,
                                       MeshSource* source) {
   if (command == "topology") return Topology(parameters, source);
+  if (command == "status") return Progress(parameters, source);
   if (command == "stats") return Stats(parameters, source);
   if (command == "events") return Events(parameters, source);
   if (command == "schedule") return Schedule(parameters, source);
@@ -113,7 +125,7 @@ absl::StatusOr<std::string> AnswerApi(absl::string_view command, const Parameter
   }
   return absl::NotFoundError(absl::StrCat(
       "there is no /api/", command,
-      "; there are topology, stats, links, runs, config, events, schedule and curves"));
+      "; there are topology, stats, links, runs, status, config, events, schedule and curves"));
 }
 
 }  // namespace weightmesh

@@ -8,6 +8,7 @@
 
 #include "daemon/web/mesh_metrics.h"
 #include "daemon/web/metrics_text.h"
+#include "daemon/web/progress_metrics.h"
 
 namespace weightmesh {
 namespace {
@@ -54,6 +55,18 @@ void AddDaemon(const MeshReports& reports, MetricsText* text) {
   AddOne("weightmesh_answers_unasked_total", "counter",
          "Answers that came when no pull waited for them any more.",
          static_cast<double>(reports.stats.answers_unasked), text);
+  AddOne("weightmesh_control_calls_total", "counter", "Answered calls to and from other daemons.",
+         static_cast<double>(reports.links.control_calls), text);
+  AddOne("weightmesh_control_sent_bytes_total", "counter",
+         "Sent bytes of their messages, without headers.",
+         static_cast<double>(reports.links.control_bytes_sent), text);
+  AddOne("weightmesh_control_received_bytes_total", "counter",
+         "Received bytes of their messages, without headers.",
+         static_cast<double>(reports.links.control_bytes_received), text);
+  if (reports.stats.certificate_ends == absl::InfiniteFuture()) return;
+  AddOne("weightmesh_certificate_expiry_timestamp_seconds", "gauge",
+         "When this daemon's certificate expires, in Unix time.",
+         static_cast<double>(absl::ToUnixSeconds(reports.stats.certificate_ends)), text);
 }
 
 void AddRuns(const std::vector<RunSnapshot>& runs, MetricsText* text) {
@@ -101,6 +114,7 @@ std::string Metrics(absl::string_view version, bool ready, const MeshReports* re
   if (reports != nullptr) {
     AddDaemon(*reports, &text);
     AddRuns(reports->runs, &text);
+    AddProgress(reports->progress, reports->topology.self, &text);
     AddRunScalars(reports->stats, &text);
     AddReplicas(reports->stats.replicas, &text);
     AddLinks(reports->links, reports->topology, &text);

@@ -20,6 +20,7 @@ struct MeshReports {
   StatsReport stats;
   std::vector<RunSnapshot> runs;
   LinksReport links;
+  std::vector<RunProgress> progress = {};
 };
 
 // `reports`: null while the daemon does not serve yet.

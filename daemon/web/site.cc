@@ -108,7 +108,7 @@ absl::StatusOr<Site::Content> Site::Find(const std::string& path,
   }
   return absl::NotFoundError(
       "nothing is here; there are /, /metrics, /livez, /readyz, and /api/topology, stats, links, "
-      "runs, config, events, schedule and curves");
+      "runs, status, config, events, schedule and curves");
 }
 
 // Any answer shows that the loop turns, except for that to a full queue.
@@ -137,6 +137,8 @@ absl::StatusOr<Site::Content> Site::ShowMetrics() const {
   Question<StatsReport> stats(
       [this](auto done) { source_->Stats("", /*with_segments=*/false, std::move(done)); });
   Question<std::vector<RunSnapshot>> runs([this](auto done) { source_->Runs(std::move(done)); });
+  Question<std::vector<RunProgress>> progress(
+      [this](auto done) { source_->Progress("", /*is_watched=*/false, std::move(done)); });
   Question<LinksReport> links([this](auto done) { source_->Links(std::move(done)); });
 
   const absl::StatusOr<std::string> reason = why_not_ready.Await();
@@ -147,12 +149,14 @@ absl::StatusOr<Site::Content> Site::ShowMetrics() const {
   absl::StatusOr<StatsReport> stats_now = stats.Await();
   absl::StatusOr<std::vector<RunSnapshot>> runs_now = runs.Await();
   absl::StatusOr<LinksReport> links_now = links.Await();
-  for (const absl::Status& status : {reason.status(), topology_now.status(), stats_now.status(),
-                                     runs_now.status(), links_now.status()}) {
+  absl::StatusOr<std::vector<RunProgress>> progress_now = progress.Await();
+  for (const absl::Status& status :
+       {reason.status(), topology_now.status(), stats_now.status(), runs_now.status(),
+        links_now.status(), progress_now.status()}) {
     if (!status.ok()) return status;
   }
   const MeshReports reports{*std::move(topology_now), *std::move(stats_now), *std::move(runs_now),
-                            *std::move(links_now)};
+                            *std::move(links_now), *std::move(progress_now)};
   return Content{kType, Metrics(version_, reason->empty(), &reports, MeasureProcess())};
 }
 

@@ -58,6 +58,11 @@ void FakeMeshSource::Runs(Done<std::vector<RunSnapshot>> done) {
   Answer(std::vector<RunSnapshot>{SampleRun()}, done);
 }
 
+void FakeMeshSource::Progress(std::string run_id, bool, Done<std::vector<RunProgress>> done) {
+  if (absl::Status known = CheckRun(run_id); !known.ok()) return done(known);
+  Answer(std::vector<RunProgress>{{.run_id = "letters"}}, done);
+}
+
 void FakeMeshSource::Links(Done<LinksReport> done) { Answer(SampleLinks(), done); }
 
 void FakeMeshSource::Config(Done<ConfigReport> done) { Answer(SampleConfig(), done); }

@@ -22,6 +22,7 @@ class FakeMeshSource : public MeshSource {
   void Schedule(std::string run_id, Round round, SegmentId segment,
                 Done<ScheduleSnapshot> done) override;
   void Runs(Done<std::vector<RunSnapshot>> done) override;
+  void Progress(std::string run_id, bool is_watched, Done<std::vector<RunProgress>> done) override;
   void Links(Done<LinksReport> done) override;
   void Config(Done<ConfigReport> done) override;
   // Answers with SampleEvents, without those up to `after`.

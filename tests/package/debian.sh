@@ -51,9 +51,9 @@ completes() {
     [ "$offered" = "$* " ] || complain "$shell completes '$line' with: $offered"
   done
 }
-completes "weightmeshctl sta" stats
+completes "weightmeshctl sta" stats status
 completes "weightmeshctl --output " json table
-completes "weightmeshctl --output json sta" stats
+completes "weightmeshctl --output json sta" stats status
 completes "weightmeshctl stats --s" --segments --sources
 completes "weightmeshctl certificates " new
 completes "weightmeshctl certificates new --d" --daemon --days --domain

@@ -3,8 +3,8 @@ weightmesh_python_tests(QUICK curves folder launched_example library)
 weightmesh_python_tests(
   QUICK checkpoint_file counting course epochs exact_mean global_model keeper launcher local_steps mesh own_checkpoint
         progress recorded reports restart signals steering streaming transfer trees writes
-  CI daemon_name global_daemons job join_faults launched_slow_link launcher_checkpoint launcher_job launcher_networks
-     launcher_output launcher_steering launcher_supervisor launcher_words meeting outer_step same_data sites slow_link
+  CI daemon_name global_daemons job join_faults launched_slow_link launcher_bottleneck launcher_checkpoint launcher_job launcher_networks
+     launcher_output launcher_steering launcher_supervisor launcher_words meeting outer_step phases same_data sites slow_link
      whose_model
   ALL grpc_clients huge_state shares sites_timing
   NEEDS module:numpy)

@@ -79,7 +79,7 @@ struct Side {
       EXPECT_TRUE(source->data_plane->Link(data_plane->OfferTo(source->id)).ok());
     }
     std::string answer = "none yet";
-    pulls->Pull(source->id, *TestMemory::Make(devices->host(), data_plane.get()),
+    pulls->Pull(source->id, /*halvings=*/0, *TestMemory::Make(devices->host(), data_plane.get()),
                 [&answer](std::string problem) { answer = std::move(problem); });
     while (answer == "none yet") {
       executor->RunPostedSoFar();

@@ -342,7 +342,7 @@ TEST(Founding, ALateAttachIsRefused) {
   late.Start();
   ASSERT_TRUE(simulator.RunToEnd());
   EXPECT_EQ(late.refusal(), attach::ReplyCode::kTooLate);
-  EXPECT_NE(late.refusal_message().find("3 founders"), std::string::npos) << late.refusal_message();
+  EXPECT_NE(late.refusal_message().find("3 replicas"), std::string::npos) << late.refusal_message();
   EXPECT_EQ(simulator.Audit(), "");
 }
 

@@ -22,7 +22,7 @@ SimOptions Machines(uint32_t count) {
   SimOptions options = OptionsOf({.replicas = count, .model_bytes = 4, .mode = Mode::kOverlap});
   options.links.assign(count, LinkOf(kRate));
   options.run.counts_steps = options.copies_first = true;
-  options.run.settings = mail::kGlobalSettings;
+  options.run.settings = kGlobalSettings;
   options.step = absl::Seconds(1);
   return options;
 }

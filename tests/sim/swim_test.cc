@@ -40,7 +40,7 @@ struct Detection {
 };
 
 // Crashes one node after the other. Restarts each when all others know of its death.
-Detection Detect(SwimWorldOptions options, size_t crashes) {
+Detection Detect(SwimWorldOptions options, size_t crashes, absl::Duration calm = {}) {
   SwimWorld world(options);
   world.Run(absl::Seconds(5));
   world.TakeBytes();
@@ -48,7 +48,7 @@ Detection Detect(SwimWorldOptions options, size_t crashes) {
   Detection detection;
   for (size_t crash = 0; crash < crashes; ++crash) {
     const size_t victim = 1 + world.rng().Below(options.nodes - 1);
-    world.Run(options.swim.probe_interval * world.rng().Unit());
+    world.Run(calm * (1 + 0.01 * crash) + options.swim.probe_interval * world.rng().Unit());
     world.ForgetSightings();
     const absl::Time crashed_at = world.now();
     world.Crash(victim);
@@ -105,6 +105,25 @@ TEST(SwimSim, DeathIsKnownInTimeAmong8) { CheckDetection({8, Crashes(300), 3, 5,
 TEST(SwimSim, DeathIsKnownInTimeAmong64) { CheckDetection({64, Crashes(100), 3, 5, 10e3}); }
 TEST(SwimSim, DeathIsKnownInTimeAmongMany) {
   CheckDetection({FromEnvironment("WEIGHTMESH_SWIM_NODES", 128), Crashes(10), 6, 9, 20e3});
+}
+
+TEST(SwimSim, ASettledMeshFindsADeathAsSoonWithFewerProbes) {
+  const SwimWorldOptions settled = {.nodes = 16, .seed = Seed()};
+  const SwimWorldOptions random = {.nodes = 16, .seed = Seed(), .is_mixed = true};
+  const std::vector<double> ours = Detect(settled, 200, absl::Seconds(15)).seconds;
+  const std::vector<double> theirs = Detect(random, 200, absl::Seconds(15)).seconds;
+  EXPECT_NEAR(Quantile(ours, 0.5), Quantile(theirs, 0.5), 0.05);
+  for (const double q : {0.75, 0.9, 0.99}) {
+    std::printf("quantile %.2f: %.2f s settled, %.2f s with random probes\n", q, Quantile(ours, q),
+                Quantile(theirs, q));
+    EXPECT_LE(Quantile(ours, q), Quantile(theirs, q));
+  }
+  const auto calls_of = [](const SwimWorldOptions& options) {
+    SwimWorld world(options);
+    world.Run(absl::Minutes(10));
+    return static_cast<double>(world.calls());
+  };
+  EXPECT_NEAR(calls_of(settled) / calls_of(random), 0.68, 0.02);
 }
 
 TEST(SwimSim, AQuietMeshHasLittleTraffic) {

@@ -32,6 +32,16 @@ std::string SampleMetrics() {
   reports.stats.run_scalars["letters"] = {{"loss", 0.625, 3}};
   reports.stats.replicas[0].snapshot.trainer.is_steerable = true;
   reports.stats.replicas[0].checkpoint_at = absl::FromUnixSeconds(1'795'867'800);
+  reports.stats.certificate_ends = absl::FromUnixSeconds(1'800'000'000);
+  reports.progress = {
+      {.run_id = "letters",
+       .phase = RunPhase::kTraining,
+       .step = 70,
+       .run_steps = 280,
+       .seconds_left = 42,
+       .loss = 0.625,
+       .bottleneck = {.kind = Bottleneck::kLink, .machine = "node-c"},
+       .machines = {{.node = reports.topology.self, .training_share = 0.25, .wait_share = 0.5}}}};
   return Metrics("0.1.0", true, &reports, kUsage);
 }
 

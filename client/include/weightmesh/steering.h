@@ -51,6 +51,15 @@ WEIGHTMESH_API weightmesh_status weightmesh_report_checkpoint(weightmesh_handle*
                                                               uint64_t request, uint64_t step,
                                                               const char* path, const char* error);
 
+/* What only the trainer knows of its progress. It is shown to operators, and changes nothing. */
+#define WEIGHTMESH_TELL_LOSS 1 /* `value` is the loss of a step */
+#define WEIGHTMESH_TELL_COLLECTIVE                                                            \
+  2                               /* it has waited `value` seconds in a collective of its own \
+                                   */
+#define WEIGHTMESH_TELL_FAILURE 3 /* it is about to leave because of an error */
+WEIGHTMESH_API weightmesh_status weightmesh_tell(weightmesh_handle* handle, uint32_t fact,
+                                                 double value);
+
 /* Sets weightmesh_requests.stop on all replicas that follow a course: here at once, and elsewhere
  * by the next exchanges or the next consensus. It is for early stopping. */
 WEIGHTMESH_API weightmesh_status weightmesh_course_request_stop(weightmesh_handle* handle);

@@ -267,7 +267,8 @@ class Mesh:
 
         With local_steps most calls do nothing, and return Round 0. So do calls in overlap and async
         while the last round is still on its way. `loss` is the step's training loss, a number or a
-        tensor with one element. It tells when local steps can begin.
+        tensor with one element. `weightmesh status` and the page show it, and it tells when local
+        steps can begin.
 
         Raises ValueError if the model has changed so that it does not fit the run any more.
         """

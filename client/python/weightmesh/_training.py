@@ -1,9 +1,11 @@
 """What happens at the entry, in a step and in a consensus. The library's course says when."""
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 from time import monotonic
+from typing import Any
 
 from ._checkpoint.global_copy import GlobalCopy
 from ._model.samples import are_equal
@@ -27,6 +29,7 @@ _NO_EXCHANGE = Result(True)
 _SHARE_SECONDS = 0.5
 # After two steps the state knows which schedulers count steps. So these are always shared.
 _FIRST_SHARES = 3
+_LOSS_SECONDS = 0.5
 # This many elements of each tensor show whether an entry has replaced the weights.
 _SAMPLES = 4096
 
@@ -59,7 +62,7 @@ class Training:
         self._counted_from = 0  # the step before the trainer's last one
         self._own_steps = 0  # of the trainer, since its shadows were those of all replicas
         self._shares = 0
-        self._share_at = 0.0
+        self._share_at = self._show_loss_at = 0.0
         options = replica.options
         self._by_touch = bool(options.touch)
         self._is_replaced = False  # the weights, and no outer buffer knows that yet
@@ -106,7 +109,7 @@ class Training:
             except TransferError as error:  # a founder was lost
                 self._replica.leave()
                 if not tries.await_next():
-                    raise RuntimeError(f"the founders could not copy their state: {error}") from None
+                    raise RuntimeError(f"the replicas could not copy their state: {error}") from None
         most_taken = (record or {}).get(TAKEN, 0)
         if most_taken:
             result, record, self._is_replaced = result._replace(step=0), None, True
@@ -172,6 +175,7 @@ class Training:
         """One step of the trainer. On a slow replica it may stand for several steps of the run."""
         course, results, self._counted_from = self.course, [], self.course.step
         self._own_steps += 1
+        self._show_loss(loss)
         fields = {"run_steps": int(min(max(self.run_steps, 0), STEP_MAX)), **self._read_loss(loss)}
         self._drive(Kind.STEP, self._round_stages(results, in_step=True), stop, **fields)
         if not results:
@@ -328,6 +332,14 @@ class Training:
         self._replica.report(name, float(value.item() if hasattr(value, "item") else value))
         if name == "loss" and (fields := self._read_loss(value)):
             self._drive(Kind.MARKS, **fields)
+
+    def _show_loss(self, loss: Any) -> None:
+        """To read a tensor may wait for the GPU, so operators get only samples of those."""
+        if loss is None or (not isinstance(loss, float) and monotonic() < self._show_loss_at):
+            return
+        self._show_loss_at = monotonic() + _LOSS_SECONDS
+        with contextlib.suppress(TypeError, ValueError, RuntimeError):  # it is no single number
+            self._replica.tell(_library.TELL_LOSS, float(loss.item() if hasattr(loss, "item") else loss))
 
     def _read_loss(self, loss) -> dict:
         """Fields of an event. To read a loss waits for the GPU, so it is read only while it matters."""

@@ -125,7 +125,8 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
 Status CourseCalls::Step(const weightmesh_weights* weights, uint64_t stop,
                          weightmesh_round* result) {
   const SyncPlanner before = planner_;
-  (void)attachment_->SetPlan(stop, stop < MaxRegisters::kStepEnd ? stop : 0, plan_.local_steps);
+  (void)attachment_->SetPlan(stop, plan_.step + 1, stop < MaxRegisters::kStepEnd ? stop : 0,
+                             plan_.local_steps);
   Status status = Drive(EventOf(WEIGHTMESH_EVENT_STEP, stop), weights, result);
   if (status.ok() && plan_.steps_taken != 0) status = attachment_->Serve(weights);  // no round
   if (status.code == WEIGHTMESH_INVALID) {  // such a call does nothing

@@ -108,7 +108,8 @@ class StageCallbacks final : public CourseDriver::Trainer {
     if (status.ok() && event.kind == WEIGHTMESH_EVENT_STEP && drive_.handle != nullptr) {
       const uint64_t stop = event.has_stop != 0 ? event.stop : 0;
       const uint64_t end = std::max(stop, event.run_steps);
-      SetPlanOf(drive_.handle, stop, end < MaxRegisters::kStepEnd ? end : 0, plan_.local_steps);
+      SetPlanOf(drive_.handle, stop, plan_.step + 1, end < MaxRegisters::kStepEnd ? end : 0,
+                plan_.local_steps);
     }
     if (status.ok()) status = CourseDriver(&planner_, &plan_, this).Drive(event);
     if (drive_.handle != nullptr) weightmesh_stats(drive_.handle, drive_.totals);

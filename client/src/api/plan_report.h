@@ -8,6 +8,7 @@
 namespace weightmesh::client {
 
 // Attachment::SetPlan. A handle that cannot be used is ignored.
-void SetPlanOf(weightmesh_handle* handle, uint64_t stop, uint64_t run_steps, uint64_t local_steps);
+void SetPlanOf(weightmesh_handle* handle, uint64_t stop, uint64_t step, uint64_t run_steps,
+               uint64_t local_steps);
 
 }  // namespace weightmesh::client

@@ -200,10 +200,11 @@ weightmesh_status OnCourse(weightmesh_handle* handle, const char* waits_for, con
 
 }  // namespace
 
-void client::SetPlanOf(weightmesh_handle* handle, uint64_t stop, uint64_t run_steps,
+void client::SetPlanOf(weightmesh_handle* handle, uint64_t stop, uint64_t step, uint64_t run_steps,
                        uint64_t local_steps) {
-  Guarded(handle, kForDaemon,
-          [&](Attachment& attachment) { return attachment.SetPlan(stop, run_steps, local_steps); });
+  Guarded(handle, kForDaemon, [&](Attachment& attachment) {
+    return attachment.SetPlan(stop, step, run_steps, local_steps);
+  });
 }
 
 weightmesh_status client::RefuseWithoutHandle(Status status) {
@@ -402,6 +403,12 @@ weightmesh_status weightmesh_report_checkpoint(weightmesh_handle* handle, uint64
                                                uint64_t step, const char* path, const char* error) {
   return Guarded(handle, kForDaemon, [&](client::Attachment& attachment) {
     return attachment.operators().ReportCheckpoint(request, step, path, error);
+  });
+}
+
+weightmesh_status weightmesh_tell(weightmesh_handle* handle, uint32_t fact, double value) {
+  return Guarded(handle, kForDaemon, [&](client::Attachment& attachment) {
+    return attachment.operators().Tell(fact, value);
   });
 }
 

@@ -74,6 +74,8 @@ Status Consensus::Run(const weightmesh_weights* given, double epsilon, uint64_t 
     return Invalid("timeout_ms is " + std::to_string(timeout_ms) + ": at most " +
                    std::to_string(kTimeoutMsMax) + ", a day");
   }
+  replica_.operators().ReportEffort();  // the calls to the meeting take it to all daemons
+  const EffortMeter::Call call(&replica_.operators().meter(), nullptr);
   WaitLimit limit(Clock::now(),
                   std::chrono::milliseconds(timeout_ms != 0 ? timeout_ms : kConsensusPatienceMs),
                   /*is_hard=*/timeout_ms != 0);

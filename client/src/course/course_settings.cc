@@ -6,6 +6,7 @@
 #include <string_view>
 
 #include "client/src/course/max_registers.h"
+#include "proto/global_settings.h"
 #include "proto/step_record.h"
 
 namespace weightmesh::client {
@@ -35,11 +36,11 @@ std::string SettingText(std::optional<double> value, bool is_short) {
 }
 
 std::string DescribeCourse(const CourseSettings& settings) {
-  // The entry knows a global model by this text (attach_plan.cc).
-  const std::string steps = settings.is_auto() ? "auto (global 3; all trainers need one release)"
-                                               : std::to_string(settings.local_steps);
+  const std::string steps = settings.is_auto()
+                                ? std::string(kGlobalSettings)
+                                : "local_steps=" + std::to_string(settings.local_steps);
   const bool is_short = settings.fragments == 0;
-  return "local_steps=" + steps + ", local_steps_from=" +
+  return steps + ", local_steps_from=" +
          (settings.warm_up_end.has_value() ? std::to_string(*settings.warm_up_end) : "None") +
          ", outer_momentum=" + SettingText(settings.outer_momentum, is_short) +
          ", outer_rate=" + SettingText(settings.outer_rate, is_short);

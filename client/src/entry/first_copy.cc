@@ -16,7 +16,7 @@ using control_page::CopyTask;
 
 // The daemon pulls damaged segments again. After this many tries the damage is no accident.
 constexpr int kTakesMax = 32;
-constexpr char kForFirstWeights[] = "waits until all founders have the first weights";
+constexpr char kForFirstWeights[] = "waits until all replicas have the first weights";
 
 // The checksums of the copy name the weights, and not the replica that has offered them.
 SealKey FirstWeightsKey(const control_page::ControlPage& page, size_t segment) {
@@ -79,8 +79,8 @@ Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& wei
     if (moving_pulses != before) limit.NoteProgress();
     if (limit.IsOver()) {
       return {WEIGHTMESH_START_TIMEOUT,
-              "the first weights did not reach all founders in time. If start_timeout_ms is set, "
-              "leave it 0, which waits as long as data arrives. Otherwise a founder hangs or "
+              "the first weights did not reach all replicas in time. If start_timeout_ms is set, "
+              "leave it 0, which waits as long as data arrives. Otherwise a replica hangs or "
               "cannot be reached: "
               "see weightmeshctl topology and weightmeshctl doctor"};
     }

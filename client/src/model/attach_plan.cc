@@ -17,6 +17,7 @@
 #include "client/src/weights/kernels.h"
 #include "proto/automatic_segments.h"
 #include "proto/control_page.h"
+#include "proto/global_settings.h"
 #include "proto/transfer.h"
 
 namespace weightmesh::client {
@@ -119,10 +120,8 @@ Status PlanRejoin(const weightmesh_options& options, AttachPlan* plan) {
                 kRejoinTimeoutDefaultMs, &plan->rejoin_timeout_ms);
 }
 
-// The options of a trainer that was compiled for an earlier release have no field to say so.
 Status PlanGlobalModel(const weightmesh_options& options, AttachPlan* plan) {
-  plan->has_global_model =
-      Text(options.settings).starts_with("local_steps=auto (global") && options.fragments != 0;
+  plan->has_global_model = NamesGlobalModel(Text(options.settings)) && options.fragments != 0;
   plan->bytes_a_second_max = options.bandwidth_mbit * 1e6 / 8;
   plan->requires_daemon = options.requires_daemon != 0;
   if (options.bandwidth_mbit != 0 && !(options.bandwidth_mbit > 0 && plan->has_global_model))

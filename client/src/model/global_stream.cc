@@ -10,7 +10,7 @@ namespace {
 
 using Seconds = std::chrono::duration<double>;
 
-constexpr std::chrono::milliseconds kGlobalLook{20};
+constexpr double kLookSeconds = 0.02;
 constexpr std::chrono::seconds kFlushTime{3};
 // A wait is worth its time if the allowance is at least this share of the real step. The allowance
 // of so many steps can be saved up.
@@ -80,7 +80,8 @@ Status GlobalStream::Open(GlobalWorker::Options options) {
 bool GlobalStream::Await(std::unique_lock<std::mutex>& lock, Clock::time_point end,
                          const EndsWait& ends_wait) {
   if (Clock::now() >= end || !worker_->status().ok()) return false;
-  worker_->Await(lock, std::min(end, Clock::now() + kGlobalLook));
+  const double pause = kLookSeconds * worker_->protocol().context().TimerStretch();
+  worker_->Await(lock, std::min(end, After(Clock::now(), pause)));
   lock.unlock();
   const bool goes_on = !ends_wait();
   lock = worker_->Lock();
@@ -283,6 +284,15 @@ void GlobalStream::Describe(weightmesh_totals* totals) {
   totals->dropped_updates = worker_->protocol().context().counts.dropped_updates;
   totals->repairs = report.repairs;
   totals->owned_parameters = report.owned_parameters;
+}
+
+void GlobalStream::Describe(steering::Effort* effort) {
+  const global::Schedule& schedule = updater_->schedule();
+  effort->local_steps = schedule.local_steps();
+  effort->encoding_steps = schedule.encoding_steps();
+  effort->cap_steps = schedule.cap_steps();
+  const auto lock = LockIfOpen();
+  if (worker_ != nullptr) effort->owner_seconds = worker_->owner_seconds();
 }
 
 bool GlobalStream::TakeSameBatches() {

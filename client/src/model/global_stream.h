@@ -13,6 +13,7 @@
 #include "client/src/model/flat_weights.h"
 #include "client/src/model/global_worker.h"
 #include "client/src/updater/updater.h"
+#include "proto/effort.h"
 
 namespace weightmesh::client {
 
@@ -77,6 +78,7 @@ class GlobalStream {
   Status Show(const Weights& weights, bool is_shown);
   bool is_shown() const { return !hidden_.empty(); }
   void Describe(weightmesh_totals* totals);
+  void Describe(steering::Effort* effort);
   double Distance() const { return updater_->Distance(); }
   bool TakeSameBatches();
 

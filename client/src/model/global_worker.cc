@@ -132,7 +132,7 @@ void GlobalWorker::ServeMailbox() {
   Status status;
   while (status.ok()) {
     pollfd watched[] = {{mailbox_.fd(), POLLIN, 0}, {doorbell_.get(), POLLIN, 0}};
-    poll(watched, 2, static_cast<int>(1000 * global::Protocol::kTickSeconds));
+    poll(watched, 2, static_cast<int>(1000 * tick_seconds_));
     eventfd_t rings = 0;
     if (watched[1].revents != 0) (void)eventfd_read(doorbell_.get(), &rings);
     Mailbox::News news;
@@ -173,6 +173,7 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
   const std::chrono::duration<double> pause = now - std::exchange(served_at_, now);
   protocol_.SetTime(std::chrono::duration<double>(now - begun_).count());
   if (news.roster.has_value()) protocol_.SetRoster(*news.roster);
+  tick_seconds_ = global::Protocol::kTickSeconds * protocol_.context().TimerStretch();
   if (free_slots_.size() < sent_bytes_.size()) unmeasured_seconds_ += pause.count();
   for (const mail::Note& note : news.notes) {
     if (note.kind != Kind::kSent) continue;

@@ -61,6 +61,7 @@ class GlobalWorker {
   const Traffic& traffic() const { return traffic_; }
   // For operators. The worker passes it to the daemon.
   mail::Report Describe();
+  double owner_seconds() const { return reducers_.busy_seconds() / options_.reducers; }
   void set_bits(uint32_t bits) { bits_ = bits; }
   void set_rate_max(double rate) { rate_max_ = rate; }
   // Not OK once the mailbox has closed.
@@ -100,6 +101,7 @@ class GlobalWorker {
   global::RateCap outbound_;
   global::RateCap inbound_;
   std::deque<mail::Note> arrived_;  // parcels that wait for the cap
+  double tick_seconds_ = global::Protocol::kTickSeconds;
   double unmeasured_seconds_ = 0;
   Clock::time_point served_at_ = begun_;
   Clock::time_point report_due_ = begun_;

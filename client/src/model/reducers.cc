@@ -5,6 +5,8 @@
 #include <sched.h>
 #include <sys/resource.h>
 
+#include <chrono>
+
 #include "client/src/base/spare_cores.h"
 
 namespace weightmesh::client {
@@ -47,11 +49,14 @@ void Reducers::Run(const std::function<void()>& on_result) {
       has_work_.wait(lock);
       continue;
     }
+    const auto begun = std::chrono::steady_clock::now();
     Wake();
     lock.unlock();
     reduction->Compute(&scratch);
     lock.lock();
     --busy_;
+    busy_seconds_ +=
+        std::chrono::duration<double>(std::chrono::steady_clock::now() - begun).count();
     on_reduced_(*reduction);
     protocol_.Finish(&*reduction);
   }

@@ -29,6 +29,8 @@ class Reducers {
   void Stop();
   // Whether more results are about to come.
   bool is_busy() const { return busy_ != 0; }
+  // Of all threads, with their waits for a core.
+  double busy_seconds() const { return busy_seconds_; }
 
  private:
   global::Protocol& protocol_;
@@ -36,6 +38,7 @@ class Reducers {
   const std::function<void(const global::Reduction&)> on_reduced_;
   std::condition_variable has_work_;
   uint32_t busy_ = 0;
+  double busy_seconds_ = 0;
   bool is_stopped_ = false;
 };
 

@@ -93,6 +93,7 @@ Status Attachment::CheckMode(bool waits, const char* call) const {
 }
 
 Status Attachment::PublishRound(const Weights& weights, RingDaemon ring, weightmesh_round* result) {
+  const EffortMeter::Call call(&operators_.meter(), result);
   watches_->BeforePublish(weights);
   Status status = rounds()->Publish(weights, ring, result);
   if (status.ok()) status = ServeJoiner(weights);
@@ -106,6 +107,7 @@ Status Attachment::PublishRound(const Weights& weights, RingDaemon ring, weightm
 
 Status Attachment::MixRound(const Weights& weights, weightmesh_round* result,
                             OpenPulls open_pulls) {
+  const EffortMeter::Call call(&operators_.meter(), result);
   watches_->BeforeMix(weights);
   (void)IsApart();  // the mix must know it
   Status status = rounds()->Mix(weights, open_pulls, result);
@@ -118,7 +120,17 @@ Status Attachment::MixRound(const Weights& weights, weightmesh_round* result,
   return status;
 }
 
+void Attachment::ReportRound() {
+  operators_.ReportRound(plan_.counts_steps() ? model_.steps.own().step : totals_.last_round + 1);
+}
+
+Status Attachment::Leave() {
+  operators_.ReportEffort();
+  return participation_.Leave();
+}
+
 Status Attachment::Exchange(const weightmesh_weights* given, weightmesh_round* result) {
+  ReportRound();
   Weights weights;
   Status status = EnterRound(given, &weights, result);
   if (status.ok()) status = CheckMode(true, "weightmesh_exchange");
@@ -144,6 +156,7 @@ Status Attachment::ExchangeOnce(const Weights& weights, weightmesh_round* result
 }
 
 Status Attachment::Step(const weightmesh_weights* given, weightmesh_round* result) {
+  ReportRound();
   const weightmesh_streaming terms = std::exchange(next_step_, {});
   Weights weights;
   Status status = (terms.chosen & WEIGHTMESH_KEEP_ROUND) != 0 ? CheckRoundCall(given, &weights)
@@ -156,6 +169,7 @@ Status Attachment::Step(const weightmesh_weights* given, weightmesh_round* resul
 // A mailbox closes with its session, and the next round finds out why.
 Status Attachment::StepGlobal(const Weights& weights, const weightmesh_streaming& terms,
                               weightmesh_round* result) {
+  const EffortMeter::Call call(&operators_.meter(), result);
   global::Progress found;
   Status status = model_.global->Step(
       weights,
@@ -222,6 +236,7 @@ Status Attachment::TurnRound(const weightmesh_weights* given, Weights* taken,
 }
 
 Status Attachment::Publish(const weightmesh_weights* given, weightmesh_round* result) {
+  ReportRound();
   Weights weights;
   if (Status status = CheckRoundCall(given, &weights); !status.ok()) return status;
   if (rounds()->HasPendingRound()) {
@@ -262,9 +277,9 @@ Status Attachment::SetStop(uint64_t stop) {
   return {};
 }
 
-Status Attachment::SetPlan(uint64_t stop, uint64_t run_steps, uint64_t local_steps) {
+Status Attachment::SetPlan(uint64_t stop, uint64_t step, uint64_t run_steps, uint64_t local_steps) {
   Status status = SetStop(stop);
-  if (status.ok()) operators_.ReportPlan(run_steps, local_steps);
+  if (status.ok()) operators_.ReportStep(step, run_steps, local_steps);
   return status;
 }
 

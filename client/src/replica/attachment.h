@@ -44,10 +44,10 @@ class Attachment {
   Status Report(const char* name, double value);
   Status Reported(const char* name, double* mean, uint32_t* replicas);
   Status Stats(weightmesh_totals* totals);
-  Status Leave() { return participation_.Leave(); }
+  Status Leave();
 
-  // SetStop, and tells operators how long the run is (0: unknown) and its local steps.
-  Status SetPlan(uint64_t stop, uint64_t run_steps, uint64_t local_steps);
+  // SetStop, and OperatorLink::ReportStep.
+  Status SetPlan(uint64_t stop, uint64_t step, uint64_t run_steps, uint64_t local_steps);
   OperatorLink& operators() { return operators_; }
   // weightmesh_data_seed. A course may know a later step of the entry than Enter does.
   Status DataSeed(uint64_t* seed) const;
@@ -89,6 +89,7 @@ class Attachment {
   bool IsApart();
   // The transfer in which a joiner waits for the state of options.open_state; 0: none.
   uint64_t StateInvitation() const;
+  void ReportRound();
   Status ServeJoiner(const Weights& weights);
   RoundDriver* rounds() const { return participation_.rounds(); }
 
@@ -96,7 +97,7 @@ class Attachment {
   const AttachPlan& plan_ = model_.plan;
   Session session_;
   Participation participation_{&model_, &session_};
-  OperatorLink operators_{&participation_, &session_};
+  OperatorLink operators_{&participation_, &session_, &model_};
   uint64_t entry_step_ = 0;
   std::optional<Watches> watches_;  // unless the entry was refused
   std::unique_ptr<Donor> weights_donor_ = std::make_unique<Donor>();

@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <chrono>
+#include <cmath>
 #include <cstring>
 #include <string>
 #include <utility>
@@ -12,6 +13,8 @@ namespace {
 
 // A daemon that reads nothing for so long counts as lost.
 constexpr std::chrono::seconds kReportWait{3};
+// The first steps are reported more often, so that a short run has a speed, too.
+constexpr double kEffortSecondsMax = 1;
 
 std::string AtMost(const char* text, size_t bytes_max) { return {text, strnlen(text, bytes_max)}; }
 
@@ -69,9 +72,46 @@ Status OperatorLink::ReportCheckpoint(uint64_t request, uint64_t step, const cha
   return {};
 }
 
-void OperatorLink::ReportPlan(uint64_t run_steps, uint64_t local_steps) {
+Status OperatorLink::Tell(uint32_t fact, double value) {
+  if (fact == WEIGHTMESH_TELL_LOSS) {
+    meter_.AddLoss(value);
+  } else if (fact == WEIGHTMESH_TELL_COLLECTIVE && std::isfinite(value) && value >= 0) {
+    meter_.AddCollective(value);
+  } else if (fact == WEIGHTMESH_TELL_FAILURE) {
+    meter_.NoteFailure();
+  } else {
+    return Invalid(
+        "fact is unknown, or its value is no time: see WEIGHTMESH_TELL_LOSS in steering.h");
+  }
+  return {};
+}
+
+void OperatorLink::ReportStep(uint64_t run_step, uint64_t run_steps, uint64_t local_steps) {
+  if (!std::exchange(follows_course_, true)) meter_.Restart();  // rounds of the entry are no steps
   has_changed_ |= std::exchange(report_.run_steps, run_steps) != run_steps;
   has_changed_ |= std::exchange(report_.local_steps, local_steps) != local_steps;
+  CountStep(run_step);
+}
+
+void OperatorLink::ReportRound(uint64_t run_step) {
+  if (!follows_course_) CountStep(run_step);
+}
+
+void OperatorLink::CountStep(uint64_t run_step) {
+  if (!IsHeard()) return;
+  Send();  // a new attachment begins without steps
+  meter_.CountStep(run_step);
+  if (Clock::now() < effort_due_) return;
+  ReportEffort();
+  const std::chrono::duration<double> pause(std::min(report_.effort.seconds, kEffortSecondsMax));
+  effort_due_ = Clock::now() + std::chrono::duration_cast<Clock::duration>(pause);
+}
+
+void OperatorLink::ReportEffort() {
+  if (!IsHeard()) return;
+  report_.effort = meter_.Take();
+  if (model_.global != nullptr) model_.global->Describe(&report_.effort);
+  has_changed_ = true;
   Send();
 }
 
@@ -79,7 +119,11 @@ void OperatorLink::Send() {
   if (!IsHeard()) return;
   steering::RequestWords words(&session_.page());
   if (words.has_report() && !has_changed_) return;
-  if (!words.has_report()) report_.answered = 0;
+  if (!words.has_report()) {
+    report_.answered = 0;
+    report_.effort = {.has_failed = report_.effort.has_failed};
+    meter_.Restart();
+  }
   words.NoteReport();
   has_changed_ = false;
   const Clock::time_point now = Clock::now();

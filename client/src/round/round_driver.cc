@@ -79,8 +79,8 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
   if (leaves_at != 0 && next.round >= leaves_at) {
     return {WEIGHTMESH_DRAINED,
             "weightmeshd at " + session_.channel().socket_path() +
-                " drains, and this replica has left the run: it joins again when "
-                "the daemon is back, or attach it to another one"};
+                " drains or was evicted, and this replica has left the run: it joins again when "
+                "that daemon is back, or after `undrain` or `admit`"};
   }
   if (!session_.commands().HasRoomForRound()) {
     pending_ = next;

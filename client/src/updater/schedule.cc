@@ -93,12 +93,13 @@ void Schedule::BeginStep(const StepTerms& terms, Context* context) {
   const double passes = Cost() * static_cast<double>(layout_.parameters) / allowance_;
   interval_ = std::max(std::min({passes, kIntervalOfPassesMax, std::floor(run / kRunExchanges)}),
                        kIntervalMin);
+  encoding_steps_ = interval_;
   const bool has_room =
       ExchangeBytes(4, roster) <= RateFor(0) * judged * std::max(interval_, kFourBitStepsMax);
   bits_ = replicas < 2 ? 32 : terms.bits != 0 ? terms.bits : has_room ? 4 : 2;
-  const double rate = RateAllowed(roster);
-  interval_ =
-      std::max(interval_, ExchangeBytes(bits_, roster) / rate / std::max(terms.step_seconds, 1e-6));
+  const double bytes_a_second = ExchangeBytes(bits_, roster) / std::max(terms.step_seconds, 1e-6);
+  cap_steps_ = terms.rate_max > 0 ? bytes_a_second / terms.rate_max : 0;
+  interval_ = std::max(interval_, bytes_a_second / RateAllowed(roster));
   interval_ = std::min(std::ceil(interval_), steps_max_);
   if (sent_ == 0) local_steps_ = std::max(interval_, now_);
   ChooseWindow(roster);

@@ -59,6 +59,9 @@ class Schedule {
   }
   double interval() const { return interval_; }
   double local_steps() const { return local_steps_; }
+  // The intervals that the passes and the user's rate ask for.
+  double encoding_steps() const { return encoding_steps_; }
+  double cap_steps() const { return cap_steps_; }
 
  private:
   // Brings the turns up to date.
@@ -81,6 +84,8 @@ class Schedule {
   StepTerms terms_;
   double now_ = 0;
   double interval_ = 0;
+  double encoding_steps_ = 0;
+  double cap_steps_ = 0;
   double steps_max_ = 0;
   double allowance_ = 0;
   uint32_t bits_ = 2;

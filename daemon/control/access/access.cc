@@ -23,6 +23,7 @@ WEIGHTMESH_DEMAND(Access::kView, MeshService, GetTopology);
 WEIGHTMESH_DEMAND(Access::kView, MeshService, GetStats);
 WEIGHTMESH_DEMAND(Access::kView, MeshService, GetSchedule);
 WEIGHTMESH_DEMAND(Access::kView, MeshService, GetConfig);
+WEIGHTMESH_DEMAND(Access::kView, MeshService, GetProgress);
 WEIGHTMESH_DEMAND(Access::kView, MeshService, ListRuns);
 WEIGHTMESH_DEMAND(Access::kView, MeshService, ListLinks);
 WEIGHTMESH_DEMAND(Access::kView, MeshService, ListEvents);

@@ -180,6 +180,7 @@ v1::RunList ToProto(const std::vector<RunSnapshot>& runs) {
     *row->mutable_founding() = Details(run.founding);
     row->set_has_global_model(run.founding.config.has_global_model());
     row->set_started(run.started);
+    row->set_phase(static_cast<v1::RunPhase>(run.phase));
     row->set_newest_round(Value(run.newest_round));
     row->set_replicas(run.replicas);
     row->set_local_replicas(run.local_replicas);
@@ -192,6 +193,9 @@ v1::LinkList ToProto(const LinksReport& report) {
   absl::flat_hash_map<NodeId, const PathReport*> paths;
   for (const PathReport& path : report.paths) paths[path.peer] = &path;
   v1::LinkList proto;
+  proto.set_control_calls(report.control_calls);
+  proto.set_control_bytes_sent(report.control_bytes_sent);
+  proto.set_control_bytes_received(report.control_bytes_received);
   for (const LinkSnapshot& link : report.links) {
     v1::Link* row = proto.add_links();
     *row = LinkToProto(link);

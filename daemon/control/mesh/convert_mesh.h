@@ -21,6 +21,8 @@ std::string IdText(const Id128<Tag>& id) {
 }
 
 v1::Topology ToProto(const TopologySnapshot& topology);
+v1::Topology ToProtoWithTraffic(const TopologySnapshot& topology);
+v1::Progress ToProto(const std::vector<RunProgress>& runs, bool with_curve);
 v1::TopologyChange ToProto(const TopologyChange& change);
 // Leaves out trailing empty buckets.
 v1::Histogram ToProto(const Histogram& histogram);

@@ -35,6 +35,7 @@ struct StatsReport {
   std::vector<ReplicaStatsReport> replicas;
   uint64_t nodes_lost = 0;                                         // NodeCore::nodes_lost()
   std::map<std::string, std::vector<RunScalar>> run_scalars = {};  // by run_id
+  absl::Time certificate_ends = absl::InfiniteFuture();            // infinite: there is none
 };
 
 // Where the snapshots of a replica of this daemon lie, and why.
@@ -50,6 +51,10 @@ struct LinksReport {
   std::vector<PathReport> paths;  // joined by PathReport::peer
   std::map<NodeId, FrameRefusals> frames_refused;
   std::vector<SnapshotPlaceReport> snapshots;
+  // As in links.proto.
+  uint64_t control_calls = 0;
+  uint64_t control_bytes_sent = 0;
+  uint64_t control_bytes_received = 0;
 };
 
 struct ConfigReport {
@@ -94,6 +99,9 @@ class MeshSource {
   virtual void Schedule(std::string run_id, Round round, SegmentId segment,
                         Done<ScheduleSnapshot> done) = 0;
   virtual void Runs(Done<std::vector<RunSnapshot>> done) = 0;
+  // `is_watched`: a person looks, so the daemon renews its figures more often for a while.
+  virtual void Progress(std::string run_id, bool is_watched,
+                        Done<std::vector<RunProgress>> done) = 0;
   virtual void Links(Done<LinksReport> done) = 0;
   virtual void Config(Done<ConfigReport> done) = 0;
   // Events with a sequence higher than `after`.

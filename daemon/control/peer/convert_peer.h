@@ -23,6 +23,8 @@ v1::Id ToProto(const Id128<Tag>& id) {
   return proto;
 }
 
+v1::Pace ToProto(const Pace& pace);
+Pace FromProto(const v1::Pace& proto);
 v1::GlobalPart ToProto(const mail::Report& part);
 mail::Report FromProto(const v1::GlobalPart& proto);
 

@@ -317,6 +317,7 @@ absl::StatusOr<ReplicaInfo> FromProto(const v1::ReplicaInfo& proto, absl::string
   replica.share = *share;
   replica.knows_meetings = proto.has_attendance();
   replica.attendance = *attendance;
+  replica.pace = FromProto(proto.pace());
   replica.global_part = FromProto(proto.global_part());
   replica.uniform_from = Round{proto.uniform_from()};
   replica.site_traffic = {proto.bytes_from_own_site(), proto.bytes_from_other_sites(),

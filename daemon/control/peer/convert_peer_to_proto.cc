@@ -113,6 +113,7 @@ v1::ReplicaInfo ToProto(const ReplicaInfo& replica) {
   proto.set_is_foreign(replica.is_foreign);
   proto.set_is_outdated(replica.is_outdated);
   if (replica.knows_meetings) *proto.mutable_attendance() = ToProto(replica.attendance);
+  if (replica.pace != Pace{}) *proto.mutable_pace() = ToProto(replica.pace);
   proto.set_knows_sites(replica.knows_sites);
   if (replica.knows_shares) *proto.mutable_share() = ToProto(replica.share);
   proto.set_uniform_from(Value(replica.uniform_from));

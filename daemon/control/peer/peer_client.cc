@@ -21,6 +21,7 @@
 #include "daemon/control/base/address.h"
 #include "daemon/control/base/message_limits.h"
 #include "daemon/control/channel/channel.h"
+#include "daemon/control/peer/control_traffic.h"
 #include "daemon/control/peer/convert_links.h"
 #include "daemon/control/peer/convert_peer.h"
 #include "daemon/control/peer/dialed_pipe.h"
@@ -190,6 +191,9 @@ class PeerClient::Impl {
         [this, calls = calls_, started, read, name = std::string(name),
          address = std::string(address), done = std::move(done)](const grpc::Status& status) {
           std::unique_ptr<Call<Request, Response>> ended(started);
+          if (status.ok())
+            ControlTraffic::OfProcess().Count(ended->request.ByteSizeLong(),
+                                              ended->response.ByteSizeLong());
           absl::StatusOr<T> result =
               status.ok() ? read(ended->response)
                           : absl::Status(static_cast<absl::StatusCode>(status.error_code()),

@@ -16,6 +16,7 @@
 #include "daemon/control/base/address.h"
 #include "daemon/control/base/message_limits.h"
 #include "daemon/control/base/unary_reply.h"
+#include "daemon/control/peer/control_traffic.h"
 #include "daemon/control/peer/convert_letter.h"
 #include "daemon/control/peer/convert_links.h"
 #include "daemon/control/peer/convert_peer.h"
@@ -101,9 +102,11 @@ class PeerServiceImpl final : public Rpc::WithRawCallbackMethod_OpenPipe<UnaryMe
       answer.set_caller_host(HostOfCaller(context->peer()));
       answer.mutable_padding()->resize(
           std::min<size_t>(request->padding_bytes(), kProbePaddingBytesMax));
-      handler_->OnProbe(*std::move(peer), [reply, answer](absl::StatusOr<NodeInfo> self) mutable {
+      handler_->OnProbe(*std::move(peer), [reply, answer, asked = request->ByteSizeLong()](
+                                              absl::StatusOr<NodeInfo> self) mutable {
         if (!self.ok()) return reply->Fail(self.status());
         *answer.mutable_self() = ToProto(*self);
+        ControlTraffic::OfProcess().Count(answer.ByteSizeLong(), asked);
         reply->Send(std::move(answer));
       });
     }
@@ -195,10 +198,13 @@ class PeerServiceImpl final : public Rpc::WithRawCallbackMethod_OpenPipe<UnaryMe
     } else if (auto query = read(request); !query.ok()) {
       reply->Fail(query.status());
     } else {
-      (handler_->*handle)(*std::move(query), [reply, write](auto answer) {
-        if (!answer.ok()) return reply->Fail(answer.status());
-        reply->Send(write(*std::move(answer)));
-      });
+      (handler_->*handle)(*std::move(query),
+                          [reply, write, asked = request.ByteSizeLong()](auto answer) {
+                            if (!answer.ok()) return reply->Fail(answer.status());
+                            Response written = write(*std::move(answer));
+                            ControlTraffic::OfProcess().Count(written.ByteSizeLong(), asked);
+                            reply->Send(std::move(written));
+                          });
     }
     return reply->reactor();
   }

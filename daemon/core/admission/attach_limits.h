@@ -14,7 +14,8 @@
 namespace weightmesh {
 
 // While all replicas of the daemon are to leave, nobody may attach.
-constexpr char kDaemonDrains[] = "this daemon drains: attach to another one";
+constexpr char kDaemonDrains[] =
+    "this daemon drains or was evicted: attach to another, or use `undrain` or `admit`";
 
 // `replicas` hold an arena on this daemon.
 std::string DescribeReplicaLimit(const NodeCoreOptions& options, size_t replicas);

@@ -164,7 +164,7 @@ void Attaching::AttachFounder(const AttachRequested& event, bool arena_is_ready)
     return Refuse(
         event, attach::ReplyCode::kTooLate,
         absl::StrCat("run ", event.run_id, " has started with its ", run->founders().size(),
-                     " founders; join it (weightmesh_join), which brings the weights of "
+                     " replicas; join it (weightmesh_join), which brings the weights of "
                      "the others, or use a new run_id"));
   }
   if (run != nullptr && context_->now() < run->too_many_until) {

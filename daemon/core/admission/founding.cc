@@ -83,7 +83,7 @@ void Founding::Start(Run* run, const std::vector<ReplicaId>& founders, uint64_t 
   for (AttachId attach : late) {
     Refuse({attach, attach::ReplyCode::kTooLate,
             absl::StrCat("run ", run->run_id(), " has started with its ", run->founders().size(),
-                         " founders; join it (weightmesh_join), or use a new run_id")});
+                         " replicas; join it (weightmesh_join), or use a new run_id")});
   }
   if (replicas_->HasArenaOf(*run)) context_->SpreadNews();
   gate_->StartWhenLinked(run);
@@ -197,7 +197,7 @@ void Founding::TellProgress(const Run& run) {
   if (run.started()) return;
   const size_t waiting = context_->ReachableWaiting(run).size();
   told_.clear();
-  Tell(run, absl::StrCat("run ", run.run_id(), " waits for its founders: ", waiting, " of ",
+  Tell(run, absl::StrCat("run ", run.run_id(), " waits for its replicas: ", waiting, " of ",
                          run.config().replicas_min));
 }
 

@@ -49,7 +49,7 @@ RefuseAttach RefuseLosingRecord(const Run& run, const NodeInfo& from,
   RefuseAttach refusal;
   refusal.code = attach::ReplyCode::kMismatch;
   refusal.message =
-      absl::StrCat("run ", run.run_id(), " was founded otherwise through ", from.control_address,
+      absl::StrCat("run ", run.run_id(), " was started otherwise through ", from.control_address,
                    ": ", DescribeDifference(run.founding(), founding),
                    "; make it equal on all replicas, or use another run_id");
   if (run.founding().schema_digest != founding.schema_digest) {

@@ -24,6 +24,10 @@ class StartGate {
   void StartWhenLinked(Run* run);
   // Something has changed: starts the replicas that Open let in, if the links are there now.
   void TryStartReplicas(Run* run);
+  // The same after a new link. On busy machines the wait goes on as long as links come.
+  void LinkCame(Run* run) {
+    context_->mesh().CallsAreSlow() ? StartWhenLinked(run) : TryStartReplicas(run);
+  }
   // Makes links anew that are missing, because a daemon came back or an attempt failed.
   void Reconnect(const Run& run);
 

@@ -47,6 +47,8 @@ class Job {
   void Steer(JobOrders orders);
   // Whether an operator has asked the whole job to stop. That concerns later trainers, too.
   bool is_told_to_stop() const { return !orders_.stopped_runs.empty() && !outlasts_stop_; }
+  // Whether a trainer of the job has finished.
+  bool ends() const { return record_.ends_at != 0; }
   // Whether a daemon that has drained must stay, for others that do not know how its launch
   // ended.
   bool MustStay();

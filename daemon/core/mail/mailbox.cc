@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <array>
+#include <bit>
 #include <cstdlib>
 #include <set>
 #include <utility>
@@ -20,6 +21,14 @@ constexpr absl::Duration kMailPause = absl::Seconds(1);
 // A parcel hangs if it takes this much longer than at the least rate, in bytes a second.
 constexpr absl::Duration kParcelHangTime = absl::Seconds(15);
 constexpr double kParcelRateMin = 4000;
+
+// The first pulls are spread over at most this time, for which the trainers' patience suffices.
+constexpr absl::Duration kFirstPullsSpread = absl::Seconds(64);
+
+uint32_t BacklogToTell(absl::Duration backlog) {
+  constexpr uint32_t kUnitMs = 125;
+  return kUnitMs * std::bit_floor(static_cast<uint32_t>(backlog / absl::Milliseconds(kUnitMs)));
+}
 
 // Each change sends the trainer the whole roster, so small ones are left out.
 uint32_t RoundTripToTell(absl::Duration round_trip, int64_t told_ms) {
@@ -72,7 +81,10 @@ void Mailbox::FollowMembers() {
     ++replicas[place];
     roster.push_back({id.low, info.site.empty() ? member.node.low : Hash64(info.site), 0,
                       info.state == ReplicaState::kJoining, info.attendance.is_ahead});
-    if (id == replica_->replica()) continue;
+    if (id == replica_->replica()) {
+      roster.back().round_trip_ms = BacklogToTell(context_->mesh().Backlog());
+      continue;
+    }
     if (!peers_.contains(id.low)) peers_[id.low] = {member.number, member.node, member.session};
     Correspondent& peer = *Find(id.low);
     peer.way.place = place;
@@ -141,7 +153,10 @@ bool Mailbox::On(const mail::Note& note) {
 
 void Mailbox::Advance() {
   if (replica_ == nullptr) return;
-  for (auto& [peer, source] : peers_) Ask(peer, &source);
+  // Each replica begins with another source, so that none gets all first pulls at once.
+  const auto first = peers_.upper_bound(replica_->replica().low);
+  for (auto at = first; at != peers_.end(); ++at) Ask(at->first, &at->second);
+  for (auto at = peers_.begin(); at != first; ++at) Ask(at->first, &at->second);
   SendQueued();
 }
 
@@ -152,6 +167,14 @@ void Mailbox::Ask(uint64_t peer, Correspondent* source) {
   Mesh& mesh = context_->mesh();
   if (!mesh.Answers(source->node, source->session)) return;
   if (source->node != context_->self().node_id && !mesh.IsLinked(source->node)) return;
+  // The first pull opens a connection. On a busy machine calls would wait behind all handshakes.
+  if (!source->was_asked) {
+    if (context_->now() < next_first_pull_) return;
+    source->was_asked = true;
+    const absl::Duration backlog = absl::Milliseconds(BacklogToTell(mesh.Backlog()));
+    next_first_pull_ =
+        context_->now() + std::min({backlog, absl::Seconds(1), kFirstPullsSpread / peers_.size()});
+  }
   for (; source->pulls < depth && !free_slots_.empty(); ++source->pulls) {
     PullRequest request;
     request.peer = source->node;

@@ -57,6 +57,7 @@ class Mailbox {
     std::deque<PullRequest> held = {};
     Lanes::Reader way = {};
     uint32_t told_round_trip_ms = 0;
+    bool was_asked = false;
   };
   // An open pull or send.
   struct Move {
@@ -86,6 +87,7 @@ class Mailbox {
   std::map<RequestId, Move> pulls_;
   std::map<SendId, Move> sends_;
   Lanes lanes_;
+  absl::Time next_first_pull_ = absl::InfinitePast();
 };
 
 }  // namespace weightmesh

@@ -15,17 +15,20 @@ constexpr absl::Duration kSyncTimeoutMin = absl::Seconds(2);
 // Syncs that may be open at once with nodes that do not answer. A liar may tell of nodes that do
 // not exist; syncs with them must not delay those with real ones.
 constexpr size_t kUnheardSyncsMax = 128;
-// A call may take so many times as long as an earlier one has been open.
-constexpr int kOverdueFactor = 3;
-// No round trip on earth is longer, unless something waits.
-constexpr absl::Duration kFarthestTrip = absl::Milliseconds(300);
-// The busiest daemon may take so many times as long as the usual one.
-constexpr int kBacklogsOfACall = 16;
-// A call may lose packets, or have to open a connection.
-constexpr int kParcelDelaysOfACall = 4;
+// Routine syncs can wait longest. But they measure the backlog, so they must not cease.
+constexpr int kBacklogsBetweenSyncs = 4;
+constexpr absl::Duration kBusySyncPauseMax = absl::Seconds(2);
 // The first sync with a node opens a connection, which costs as much as ten calls. About so many
 // are open at a time.
 constexpr int kFirstSyncsAtOnce = 2;
+// Among so many, it costs much to tell news twice, and a newcomer drowns in handshakes.
+constexpr size_t kCrowdPeersMin = 12;
+// A run with a global model tells its steps in parcels, so its quiet syncs serve only operators.
+// They are so many times rarer, up to this spacing in intervals.
+constexpr size_t kParcelsSlowdown = 3;
+constexpr size_t kParcelsSpacingMax = 48;
+constexpr absl::Duration kWatchedFor = absl::Seconds(15);
+constexpr size_t kWatchedSyncsPerInterval = 2;
 // Swim is told that a node lives at most this often.
 constexpr absl::Duration kSwimNewsInterval = absl::Milliseconds(100);
 
@@ -117,11 +120,11 @@ Peer* Membership::AddPeer(absl::Time now, const NodeInfo& info) {
   by_address_.emplace(Hash64(info.control_address), info.node_id);
   peer->info = info;
   peer->next_sync = stirred_at_ = now;
-  peer->excused_until = now + kFirstSilenceExcused;
-  if (is_large()) {
-    const absl::Duration spacing = SyncSpacing(options_.sync_interval, peers_not_lost());
-    peer->next_sync += spacing * InTurn(info.node_id, now);
-  }
+  absl::Duration spread = Backlog() * peers_not_lost() / kFirstSyncsAtOnce;
+  peer->excused_until = now + kFirstSilenceExcused + 4 * spread;
+  if (is_large()) spread += SyncSpacing(options_.sync_interval, peers_not_lost());
+  // All daemons learn of a new one at once, and each costs it a handshake.
+  peer->next_sync += spread * InTurn(info.node_id, now);
   SetDue(peer);
   return peer;
 }
@@ -295,7 +298,9 @@ std::vector<NodeId> Membership::SyncAnswered(absl::Time now, absl::string_view a
     peer->sync_is_unanswered = false;
     EndSync(peer);
     if (peer->info.node_id == from.node_id) {
-      peer->excused_until = absl::InfinitePast();
+      const bool may_be_swamped =
+          peers_not_lost() >= kCrowdPeersMin && Backlog() > absl::ZeroDuration();
+      if (!may_be_swamped) peer->excused_until = absl::InfinitePast();
     } else {
       displaced.push_back(peer->info.node_id);
     }
@@ -316,40 +321,14 @@ std::vector<NodeId> Membership::SyncFailed(absl::Time now, absl::string_view add
     if (!peer->sync_open) continue;
     EndSync(peer);
     peer->sync_has_failed = true;
+    // The backlog has grown since this sync got its timeout, so the next one decides.
+    const absl::Duration waited = now - peer->synced_at;
+    const bool was_hasty =
+        waited >= kSyncTimeoutMin && 2 * waited < CallTimeout(peer->info.node_id);
+    if (was_hasty && CallsAreSlow() && peers_not_lost() >= kCrowdPeersMin) continue;
     if (peer->heard_at <= peer->synced_at) unheard.push_back(peer->info.node_id);
   }
   return unheard;
-}
-
-// In a large mesh it takes minutes to sync with everybody. Until then the others stand in.
-const RoundTrip& Membership::RoundTripTo(const Peer& peer) const {
-  return peer.round_trip.is_measured() ? peer.round_trip : usual_round_trip_;
-}
-
-absl::Duration Membership::CallTimeout(NodeId node) const {
-  const Peer* peer = Find(node);
-  if (peer == nullptr) return absl::ZeroDuration();
-  const bool is_first = !peer->round_trip.is_measured() && !peer->sync_has_failed && !is_large();
-  // The node's own round trip may be from a time when all was quick.
-  const absl::Duration busy =
-      std::min(std::max(kBacklogsOfACall * Backlog(), kParcelDelaysOfACall * parcel_delay_),
-               RoundTrip::kTimeoutMax);
-  if (is_first) return std::max(kFirstCallTimeout, busy);
-  // Messages of the node still come, but not the answer to the last sync. So a queue has filled.
-  const absl::Duration overdue = peer->sync_is_unanswered && peer->heard_at > peer->synced_at
-                                     ? peer->heard_at - peer->synced_at
-                                     : absl::ZeroDuration();
-  return std::clamp(kOverdueFactor * overdue, std::max(RoundTripTo(*peer).timeout(), busy),
-                    RoundTrip::kTimeoutMax);
-}
-
-absl::Duration Membership::Backlog() const {
-  return std::max(absl::ZeroDuration(), usual_round_trip_.mean() - kFarthestTrip);
-}
-
-absl::Duration Membership::LeastRoundTrip(NodeId node) const {
-  const Peer* peer = Find(node);
-  return peer == nullptr ? absl::ZeroDuration() : RoundTripTo(*peer).least();
 }
 
 void Membership::ProbeEnded(NodeId node) {
@@ -372,15 +351,27 @@ void Membership::ProbeNow(absl::Time now, NodeId node, absl::Duration timeout, A
       Probe{node, peer->info.control_address, std::max(timeout, CallTimeout(node)), follows_loss});
 }
 
-void Membership::SyncSoon(absl::Time now, absl::FunctionRef<std::set<NodeId>()> concerned) {
+bool Membership::SyncSoon(absl::Time now, absl::FunctionRef<std::set<NodeId>()> concerned) {
   stirred_at_ = now;
-  if (!is_large()) {
-    for (auto& [node, peer] : peers_) SyncPeerBy(now, &peer);
-    return;
+  size_t told = 0;
+  const auto tell = [&](Peer* peer) {
+    SyncPeerBy(now, peer);
+    told += peer->silent() ? 0 : 1;
+  };
+  if (is_large()) {
+    for (NodeId node : concerned()) {
+      if (Peer* peer = PeerOf(node)) tell(peer);
+    }
+  } else {
+    for (auto& [node, peer] : peers_) tell(&peer);
   }
-  for (NodeId node : concerned()) {
-    if (Peer* peer = PeerOf(node)) SyncPeerBy(now, peer);
-  }
+  return told >= kCrowdPeersMin && told == peers_not_lost();
+}
+
+void Membership::Watch(absl::Time now) {
+  if (now < std::exchange(watched_until_, now + kWatchedFor)) return;
+  const absl::Duration spacing = SyncSpacing(options_.sync_interval, answering_) / 2;
+  for (auto& [node, peer] : peers_) SyncPeerBy(now + spacing * InTurn(node, now), &peer);
 }
 
 void Membership::SyncAgain(absl::Time now, NodeId node) {
@@ -450,14 +441,25 @@ void Membership::EndSync(Peer* peer) {
   SetDue(peer);
 }
 
+// The mean time between two syncs with one peer that no news has caused.
+absl::Duration Membership::RoutineSpacing(absl::Time now) const {
+  const absl::Duration interval = options_.sync_interval;
+  if (answering_ <= kQuietPeersMin || now < stirred_at_ + kQuietAfterIntervals * interval)
+    return SyncSpacing(interval, answering_);
+  if (now < watched_until_) return Spread(interval, answering_, kWatchedSyncsPerInterval);
+  const size_t with_parcels = parcel_delay_ > absl::ZeroDuration()
+                                  ? std::min(kParcelsSlowdown * answering_, kParcelsSpacingMax)
+                                  : 0;
+  return interval * std::max(answering_, with_parcels);
+}
+
 void Membership::Tick(absl::Time now, Actions* actions) {
   if (now < next_deadline()) return;
-  const bool is_quiet = answering_ > kQuietPeersMin &&
-                        now >= stirred_at_ + kQuietAfterIntervals * options_.sync_interval;
-  const absl::Duration spacing =
-      Spread(options_.sync_interval, answering_, is_quiet ? 1 : kSyncsPerInterval) +
-      Backlog() * answering_;
-  const bool many = spacing > options_.sync_interval;
+  const absl::Duration spacing = RoutineSpacing(now);
+  const absl::Duration in_queues =
+      std::max(Backlog(), std::min(kBacklogsBetweenSyncs * Backlog(), kBusySyncPauseMax)) *
+      answering_;
+  const bool many = spacing + in_queues > options_.sync_interval;
   std::vector<Peer*> due;
   for (auto next = due_.begin(); next != due_.end() && next->first <= now; ++next) {
     due.push_back(PeerOf(next->second));
@@ -468,7 +470,8 @@ void Membership::Tick(absl::Time now, Actions* actions) {
     peer->next_sync = now + options_.sync_interval;
     if (peer->Answers()) {
       // The random part spreads the syncs of a large mesh.
-      if (many) peer->next_sync = now + spacing * (0.5 + InTurn(peer->info.node_id, now));
+      const double turn = InTurn(peer->info.node_id, now);
+      if (many) peer->next_sync = now + spacing * (0.5 + turn) + 2 * turn * in_queues;
       BeginSync(now, peer, actions);
     } else {
       SetDue(peer);

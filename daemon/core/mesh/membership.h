@@ -24,6 +24,7 @@
 #include "absl/time/time.h"
 #include "daemon/core/base/ids.h"
 #include "daemon/core/base/round_trip.h"
+#include "daemon/core/mesh/lateness.h"
 #include "daemon/core/mesh/tenure.h"
 #include "daemon/core/messages/actions.h"
 #include "daemon/core/messages/sync_message.h"
@@ -238,6 +239,10 @@ class Membership {
   // What calls take beyond any distance: time in the queues of busy machines or full links. Calls
   // that can wait pause for it, so that slow calls do not cause more calls.
   absl::Duration Backlog() const;
+  // Whether calls are so late that a missing answer says nothing about their route.
+  bool CallsAreSlow() const;
+  // To be called several times a second.
+  void TimerWasLate(absl::Duration late) { lateness_.Add(late); }
   // How long the slowest parcels take. Calls wait in the same queues, which fill between two syncs.
   void set_parcel_delay(absl::Duration delay) { parcel_delay_ = delay; }
   // The round trip to the node with empty queues; zero if it is not known.
@@ -284,8 +289,10 @@ class Membership {
   // --- news and time ---
 
   // There is news: syncs with all that answer, without waiting for the interval; in a large mesh
-  // only with the nodes `concerned`.
-  void SyncSoon(absl::Time now, absl::FunctionRef<std::set<NodeId>()> concerned);
+  // only with the nodes `concerned`. True: many nodes get a sync, and none that lives is left out.
+  bool SyncSoon(absl::Time now, absl::FunctionRef<std::set<NodeId>()> concerned);
+  // An operator looks at this node: renews what it knows of all others, and more often for a while.
+  void Watch(absl::Time now);
   // The node knows something that it has not told. It is synced with at once, or when the interval
   // since the last sync is over.
   void SyncAgain(absl::Time now, NodeId node);
@@ -332,6 +339,7 @@ class Membership {
   void SetSilence(Peer* peer, std::unique_ptr<Silence> silence);
   void SetLost(Peer* peer, bool is_lost);
   void SetHeard(Peer* peer, absl::Time now);
+  absl::Duration RoutineSpacing(absl::Time now) const;
   bool TakeTurnToConnect(absl::Time now, Peer* peer);
   void BeginSync(absl::Time now, Peer* peer, Actions* actions);
   void EndSync(Peer* peer);
@@ -351,11 +359,13 @@ class Membership {
   size_t unheard_syncs_ = 0;    // open syncs with peers that did not answer when they began
   RoundTrip usual_round_trip_;  // of the syncs with all peers
   absl::Duration parcel_delay_;
+  Lateness lateness_;
   std::vector<Seed> seeds_;
   absl::Time next_seed_;
   absl::Time next_lost_sync_ = absl::InfinitePast();
   absl::Time next_first_sync_ = absl::InfinitePast();
-  absl::Time stirred_at_;            // by news, a new peer, or a silence
+  absl::Time stirred_at_;  // by news, a new peer, or a silence
+  absl::Time watched_until_ = absl::InfinitePast();
   std::vector<NodeInfo> displaced_;  // by MakeRoom, since the last ForgetSilent
 };
 

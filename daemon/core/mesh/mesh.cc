@@ -35,6 +35,10 @@ void Mesh::Inform(std::string text) {
   host_->actions()->push_back(Log{LogLevel::kInfo, std::move(text)});
 }
 
+void Mesh::WarnOfLoss(std::string text) {
+  host_->JobEnds() ? Inform(std::move(text)) : Warn(std::move(text));
+}
+
 absl::Duration Mesh::detection_time() const {
   return swim::ExpectedDetection(swim_options_, swim_.living());
 }
@@ -56,6 +60,11 @@ void Mesh::Tick() {
   swim_.Tick(now(), &actions);
   Perform(std::move(actions));
   identity_.Tick(now(), host_->actions());
+}
+
+void Mesh::TimerWasLate(absl::Duration late) {
+  if (late >= absl::Seconds(1)) identity_.StoodStill();
+  membership_.TimerWasLate(late);
 }
 
 absl::Time Mesh::next_deadline() const {
@@ -163,8 +172,10 @@ void Mesh::FillSender(const SyncMessage* asked, SyncMessage* message) {
 // --- news ---
 
 void Mesh::SpreadNews(absl::FunctionRef<std::set<NodeId>()> concerned) {
-  swim_.SetRecord(now(), absl::StrCat(++news_));
-  SyncSoon(concerned);
+  // Swim takes a dozen calls of every node to spread a record. The first shows that this node has
+  // replicas; later ones are only for nodes that get no sync.
+  const bool tells_all = membership_.SyncSoon(now(), concerned);
+  if (news_ == 0 || !tells_all) swim_.SetRecord(now(), absl::StrCat(++news_));
 }
 
 void Mesh::SyncSoon(absl::FunctionRef<std::set<NodeId>()> concerned) {

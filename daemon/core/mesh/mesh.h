@@ -49,6 +49,8 @@ class MeshHost {
   virtual bool HostsReplicas() const = 0;
   // Whether a trainer here takes part in a run.
   virtual bool Trains() const = 0;
+  // Whether the job is at its end, so that other daemons are expected to go.
+  virtual bool JobEnds() const = 0;
 
   // Another node reports its runs and transfers. Never called with outdated news.
   virtual void Synced(const SyncMessage& message) = 0;
@@ -88,6 +90,7 @@ class Mesh {
   absl::Duration CallTimeout(NodeId node) const { return membership_.CallTimeout(node); }
   absl::Duration LeastRoundTrip(NodeId node) const { return membership_.LeastRoundTrip(node); }
   absl::Duration Backlog() const { return membership_.Backlog(); }
+  bool CallsAreSlow() const { return membership_.CallsAreSlow(); }
   void set_parcel_delay(absl::Duration delay) { membership_.set_parcel_delay(delay); }
   // The longest CallTimeout among the nodes that answer.
   absl::Duration LongestCallTimeout() const;
@@ -112,8 +115,8 @@ class Mesh {
 
   void Tick();
   absl::Time next_deadline() const;
-  // This process did not run for a second or more.
-  void StoodStill() { identity_.StoodStill(); }
+  // To be called several times a second.
+  void TimerWasLate(absl::Duration late);
   // To be called several times a second. Forgets nodes that have been silent for long, unless
   // `is_needed` keeps them. Looks for the members that an earlier process knew, and keeps the
   // present ones for the next process. Looks for lost nodes.
@@ -152,6 +155,7 @@ class Mesh {
   void SpreadNews(absl::FunctionRef<std::set<NodeId>()> concerned);
   // The first half of that.
   void SyncSoon(absl::FunctionRef<std::set<NodeId>()> concerned);
+  void On(const ProgressWatched&) { membership_.Watch(now()); }
   // `node` knows something that it has not told: it is asked soon.
   void SyncAgain(NodeId node) { membership_.SyncAgain(now(), node); }
 
@@ -183,7 +187,8 @@ class Mesh {
   // Breaks the link by force; it is made anew.
   void CutLink(NodeId node, absl::string_view reason);
   LinkStatistics& link(NodeId node) { return links_[node]; }
-  std::vector<LinkSnapshot> Links() const;  // in the order of their nodes
+  const LinkStatistics* FindLink(NodeId node) const;  // null: nothing has crossed it
+  std::vector<LinkSnapshot> Links() const;            // in the order of their nodes
 
   const UnreadReports& unread_reports() const { return unread_reports_; }
 
@@ -191,6 +196,7 @@ class Mesh {
   absl::Time now() const { return host_->now(); }
   void Warn(std::string text);
   void Inform(std::string text);
+  void WarnOfLoss(std::string text);
 
   // mesh.cc
   void LookForLost();
@@ -236,7 +242,7 @@ class Mesh {
   absl::node_hash_map<NodeId, LinkStatistics> links_;
   NodeId always_called_;
   uint64_t last_sync_ = 0;
-  uint64_t news_ = 0;                         // how often SpreadNews was called
+  uint64_t news_ = 0;                         // counts this node's records
   std::multiset<std::string> told_of_leave_;  // addresses that have not answered yet
 };
 

@@ -192,8 +192,8 @@ void Mesh::OnReturned(const NodeInfo& node) {
 void Mesh::OnGone(const NodeInfo& node, const std::string& how) {
   const Peer* peer = Find(node.node_id);
   if (peer == nullptr || peer->info.session != node.session) return;
-  Warn(absl::StrCat("node ", node.node_id.ToString(), " at ", peer->info.control_address, " ", how,
-                    "; ", swim_.living(), " daemons are left"));
+  WarnOfLoss(absl::StrCat("node ", node.node_id.ToString(), " at ", peer->info.control_address, " ",
+                          how, "; ", swim_.living(), " daemons are left"));
   membership_.ForgetPathLoss(node.node_id);
   membership_.MarkSilent(now(), node.node_id, how);
   membership_.Explain(node.node_id, how);

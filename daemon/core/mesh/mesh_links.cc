@@ -120,7 +120,8 @@ void Mesh::MarkSilent(NodeId node, absl::string_view reason) {
   if (Find(node)->silence->is_excused) {
     Inform(absl::StrCat(Describe(node), " has not been reached yet: ", reason));
   } else {
-    Warn(absl::StrCat(Describe(node), " is silent: ", reason, "; pulls are redirected around it"));
+    WarnOfLoss(
+        absl::StrCat(Describe(node), " is silent: ", reason, "; pulls are redirected around it"));
   }
   if (is_new) ProbeBySwim(node);
 }
@@ -185,6 +186,11 @@ void Mesh::RequestRefused(NodeId peer, RequestRefusal reason) {
   if (!IsPowerOfTen(count)) return;
   Warn(absl::StrCat(Describe(peer), " asks for ", RequestRefusalName(reason), ": refused, ", count,
                     " so far"));
+}
+
+const LinkStatistics* Mesh::FindLink(NodeId node) const {
+  const auto found = links_.find(node);
+  return found == links_.end() ? nullptr : &found->second;
 }
 
 std::vector<LinkSnapshot> Mesh::Links() const {

@@ -5,6 +5,10 @@
 // others is suspected, and held for dead unless it refutes the suspicion in time. News of all this
 // travels with the probes.
 //
+// Random probes reach some nodes twice before they reach another. So in a *settled* mesh, which has
+// had no news for a while, each node probes only its successor in the order of ids. Half as many
+// probes then find a death as soon, over one connection.
+//
 // A pure state machine: each input takes the time, and appends to `actions` what the caller must
 // do. Its parts: swim_policy (the numbers), member_table (what this node believes), suspicion,
 // local_health, probe_order, broadcast_queue. This class is split over swim.cc (time, calls, what
@@ -154,6 +158,10 @@ class Swim {
 
   // swim_probe.cc
   void ProbeTick(absl::Time now, SwimActions* actions);
+  void JudgeSettled(absl::Time now);
+  const Member& SuccessorOf(NodeId node) const;
+  void ProbeSuccessor(absl::Time now, SwimActions* actions);
+  void Unsettle(absl::Time now, const Member& suspect, SwimActions* actions);
   void StartProbe(absl::Time now, const Member& member, SwimActions* actions);
   void AskOthers(absl::Time now, ProbeId id, OpenProbe* probe, SwimActions* actions);
   void EndRelay(ProbeId id, NodeId answered_by, SwimActions* actions);
@@ -177,6 +185,10 @@ class Swim {
   bool told_of_self_ = false;
   uint64_t updates_refused_ = 0;
   std::map<NodeId, absl::Time> told_its_state_;  // when a suspect or dead node was last told so
+
+  bool is_settled_ = false;
+  uint64_t settling_digest_ = 0;
+  absl::Time settles_at_ = absl::InfiniteFuture();
 
   absl::Time next_probe_;
   absl::Time next_gossip_;

@@ -223,6 +223,7 @@ bool Swim::Suspect(absl::Time now, Member* member, const std::vector<NodeId>& ac
                                          ConfirmationsWanted(options_, living())))
                 .first;
     Append(NoticeKind::kSuspected, *member, accusers[0], actions);
+    Unsettle(now, *member, actions);
     is_news = true;
   }
   for (NodeId accuser : accusers) is_news |= found->second.Confirm(accuser);

@@ -1,9 +1,19 @@
 // Swim: probes, directly and by way of others, and probes that others ask for.
 #include <algorithm>
+#include <utility>
 
 #include "daemon/core/mesh/swim.h"
 
 namespace weightmesh::swim {
+namespace {
+
+// Both in probe intervals.
+constexpr int kSettlesAfter = 25;
+constexpr double kSettledInterval = 1.5;
+// Among fewer nodes, random probes are nearly as even.
+constexpr size_t kSettledNodesMin = 8;
+
+}  // namespace
 
 void Swim::ProbeTick(absl::Time now, SwimActions* actions) {
   if (has_left()) return;
@@ -14,8 +24,55 @@ void Swim::ProbeTick(absl::Time now, SwimActions* actions) {
   for (ProbeId id : overdue) Fail(now, id, actions);
 
   if (now < next_probe_ || order_.size() == 0) return;
-  next_probe_ = now + ScaledByHealth(options_.probe_interval, health_.score()) + backlog_;
+  JudgeSettled(now);
+  if (is_settled_) return ProbeSuccessor(now, actions);
+  next_probe_ = now + ScaledByHealth(options_.probe_interval, health_.score()) + 2 * backlog_;
   StartProbe(now, *Find(order_.Next()), actions);
+}
+
+// A node of another release might leave its successor to chance.
+void Swim::JudgeSettled(absl::Time now) {
+  if (std::exchange(settling_digest_, digest()) != digest() || !suspicions_.empty()) {
+    is_settled_ = false;
+    settles_at_ = now + kSettlesAfter * options_.probe_interval;
+  }
+  if (now < settles_at_) return;
+  settles_at_ = absl::InfiniteFuture();
+  is_settled_ =
+      living() >= kSettledNodesMin && std::ranges::all_of(members(), [this](const auto& each) {
+        return !each.second.MayLive() || each.second.info.version == self().info.version;
+      });
+}
+
+const Member& Swim::SuccessorOf(NodeId node) const {
+  for (auto next = members().upper_bound(node);; ++next) {
+    if (next == members().end()) next = members().begin();
+    if (next->second.MayLive()) return next->second;
+  }
+}
+
+// While data comes from the successor, the probe waits for the first gap.
+void Swim::ProbeSuccessor(absl::Time now, SwimActions* actions) {
+  const Member& successor = SuccessorOf(self_);
+  next_probe_ = successor.heard_at + options_.probe_timeout;
+  if (now < next_probe_) return;
+  next_probe_ = now + kSettledInterval * ScaledByHealth(options_.probe_interval, health_.score()) +
+                2 * backlog_;
+  StartProbe(now, successor, actions);
+}
+
+// Only one node has probed the suspect, so those just before that one confirm it. Nobody has probed
+// the suspect's own successor, which may have died with it.
+void Swim::Unsettle(absl::Time now, const Member& suspect, SwimActions* actions) {
+  if (!std::exchange(is_settled_, false) || has_left()) return;
+  next_probe_ = now;
+  const Member* near = &self();
+  for (uint32_t k = 0; k <= options_.confirmations && near != &suspect; ++k)
+    near = &SuccessorOf(near->info.node_id);
+  if (near != &suspect) return;
+  for (const Member* member : {near, &SuccessorOf(near->info.node_id)}) {
+    if (member != &self()) StartProbe(now, *member, actions);
+  }
 }
 
 void Swim::StartProbe(absl::Time now, const Member& member, SwimActions* actions) {

@@ -337,6 +337,9 @@ struct LaunchChanged {
   Launch launch;
 };
 
+// Somebody looks at the progress of the runs, and will probably look again.
+struct ProgressWatched {};
+
 // NodeCore::next_deadline() has come.
 struct TimerFired {};
 
@@ -350,6 +353,6 @@ using Event =
                  DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
                  LaunchChanged, PullAgainRequested, TransferRequested, TransferReported,
                  ScalarsRead, MailboxRequested, MailNoted, MailReported, TrainerReported,
-                 SteerRequested, SeatRequested, LetterReceived, LetterEnded>;
+                 SteerRequested, SeatRequested, LetterReceived, LetterEnded, ProgressWatched>;
 
 }  // namespace weightmesh

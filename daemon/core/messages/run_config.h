@@ -10,7 +10,7 @@
 #include "daemon/core/base/ids.h"
 #include "proto/arena_layout.h"
 #include "proto/attach.h"
-#include "proto/mail.h"
+#include "proto/global_settings.h"
 
 namespace weightmesh {
 
@@ -46,7 +46,7 @@ struct RunConfig {
 
   // The rounds in which every parameter has one turn.
   uint32_t cycle_rounds() const { return fragments == 0 ? 1 : fragments; }
-  bool has_global_model() const { return settings.starts_with(mail::kGlobalSettings); }
+  bool has_global_model() const { return NamesGlobalModel(settings); }
 };
 
 // InvalidArgument names the first field out of range, its value and its range.

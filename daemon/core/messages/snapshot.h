@@ -1,11 +1,13 @@
 // Snapshots of a node's state for operators: what the MeshService shows; plain data.
 #pragma once
 
+#include <map>
 #include <string>
 #include <vector>
 
 #include "absl/time/time.h"
 #include "daemon/core/base/ids.h"
+#include "daemon/core/messages/progress.h"
 #include "daemon/core/messages/run_config.h"
 #include "daemon/core/messages/statistics.h"
 #include "daemon/core/messages/sync_message.h"
@@ -34,10 +36,14 @@ struct ReplicaSnapshot {
   TrainerStatus trainer = {};
 };
 
+// Bytes a second, by the node that receives them and the one that sends them.
+using TrafficSnapshot = std::map<NodeId, std::map<NodeId, double>>;
+
 struct TopologySnapshot {
   NodeId self;
   std::vector<NodeSnapshot> nodes;
   std::vector<ReplicaSnapshot> replicas;
+  TrafficSnapshot traffic = {};
 };
 
 struct ReplicaStatsSnapshot {
@@ -64,6 +70,7 @@ struct RunSnapshot {
   uint32_t live_replicas = 0;
   DerivedTimes times;
   std::vector<RunScalar> scalars = {};
+  RunPhase phase = RunPhase::kWaiting;
 };
 
 struct AssignmentSnapshot {

@@ -11,6 +11,7 @@
 #include "daemon/core/messages/attendance.h"
 #include "daemon/core/messages/job_record.h"
 #include "daemon/core/messages/link_share.h"
+#include "daemon/core/messages/pace.h"
 #include "daemon/core/messages/run_config.h"
 #include "daemon/core/messages/scalars.h"
 #include "daemon/core/messages/steering.h"
@@ -107,6 +108,7 @@ struct ReplicaInfo {
   bool knows_meetings = true;  // false: its daemon is of a release whose consensus needs all
   Attendance attendance = {};
   mail::Report global_part = {};
+  Pace pace = {};
 };
 
 // Whether a joiner may take the replica's weights, step and state.

@@ -39,10 +39,13 @@ std::vector<ReplicaStatsSnapshot> NodeCore::Stats(absl::string_view run_id) cons
   return impl_->operator_view().Stats(run_id);
 }
 std::vector<RunSnapshot> NodeCore::Runs() const { return impl_->operator_view().Runs(); }
+std::vector<RunProgress> NodeCore::Progress(absl::string_view run_id) const {
+  return impl_->progress().Describe(run_id);
+}
 std::vector<LinkSnapshot> NodeCore::Links() const { return impl_->mesh().Links(); }
 absl::Duration NodeCore::detection_time() const { return impl_->mesh().detection_time(); }
 absl::Duration NodeCore::LongestCallTimeout() const { return impl_->mesh().LongestCallTimeout(); }
-bool NodeCore::CallsAreSlow() const { return impl_->mesh().Backlog() > absl::ZeroDuration(); }
+bool NodeCore::CallsAreSlow() const { return impl_->mesh().CallsAreSlow(); }
 uint64_t NodeCore::nodes_lost() const { return impl_->mesh().nodes_lost(); }
 bool NodeCore::is_draining() const { return impl_->is_draining(); }
 bool NodeCore::is_evicted() const { return impl_->is_evicted(); }
@@ -100,6 +103,7 @@ void NodeCore::Impl::On(const CaughtUp& event) {
 }
 void NodeCore::Impl::On(const TrainerReported& event) {
   steering_.On(event);
+  progress_.On(event);
   steer_calls_.AnswerFinished();
 }
 void NodeCore::Impl::On(const DrainRequested& event) { draining_.Begin(event); }
@@ -249,7 +253,9 @@ void NodeCore::Impl::On(const LinkOffered& event) {
 
 void NodeCore::Impl::On(const LinkReady& event) {
   if (!mesh_.LinkReady(event.node, event.session)) return;
-  for (auto& [run_id, run] : runs_) start_gate_.TryStartReplicas(run.get());
+  for (auto& [run_id, run] : runs_) {
+    if (run->awaits_links_until.has_value()) start_gate_.LinkCame(run.get());
+  }
   transfers_.Follow();
   mailboxes_.Follow();
 }
@@ -274,7 +280,7 @@ void NodeCore::Impl::On(const SyncFailed& event) {
 // --- time ---
 
 void NodeCore::Impl::On(const TimerFired&) {
-  if (now_ >= next_run_tick_ + absl::Seconds(1)) mesh_.StoodStill();
+  if (now_ >= next_run_tick_) mesh_.TimerWasLate(now_ - next_run_tick_);
   mesh_.Tick();
   replicas_.Tick();
   if (now_ >= next_run_tick_) TickRuns();
@@ -299,6 +305,7 @@ void NodeCore::Impl::TickRuns() {
   steering_.Tick();
   steer_calls_.AnswerFinished();
   ended_runs_.ForgetOld();
+  progress_.Tick();
   mesh_.ForgetAndRemember([this](NodeId node) { return runs_.HasMemberOn(node); });
 }
 

@@ -71,6 +71,7 @@ class NodeCore {
   TopologySnapshot Topology(absl::Time now, absl::string_view run_id) const;
   std::vector<ReplicaStatsSnapshot> Stats(absl::string_view run_id) const;
   std::vector<RunSnapshot> Runs() const;
+  std::vector<RunProgress> Progress(absl::string_view run_id) const;
   std::vector<LinkSnapshot> Links() const;
   bool HasRun(absl::string_view run_id) const;
   // How long it takes until all nodes know that one has died (swim::ExpectedDetection).

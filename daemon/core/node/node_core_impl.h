@@ -19,6 +19,7 @@
 #include "daemon/core/node/node_context.h"
 #include "daemon/core/node/node_core.h"
 #include "daemon/core/node/operator_view.h"
+#include "daemon/core/progress/progress_watch.h"
 #include "daemon/core/replica/local_replicas.h"
 #include "daemon/core/run/run_table.h"
 #include "daemon/core/steering/steer_calls.h"
@@ -41,6 +42,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   absl::Time next_deadline() const;
   SyncMessage MakeSync(const SyncMessage* asked);
   const OperatorView& operator_view() const { return operator_view_; }
+  const ProgressWatch& progress() const { return progress_; }
   bool HasRun(absl::string_view run_id) const { return runs_.Find(run_id) != nullptr; }
   bool is_evicted() const { return steering_.IsEvicted(self().node_id); }
 
@@ -88,6 +90,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   // MeshHost.
   bool HostsReplicas() const override { return replicas_.has_sources(); }
   bool Trains() const override { return replicas_.Train(); }
+  bool JobEnds() const override { return job_.ends(); }
   void Synced(const SyncMessage& message) override;
   void NodeGone(NodeId node) override { lost_nodes_.Died(node); }
   void NodeReturned(NodeId node) override { lost_nodes_.Returned(node); }
@@ -182,7 +185,8 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
 
   // What this node tells others, and operators.
   RunReporting run_reporting_{this, &runs_, &replicas_, &ended_runs_};
-  OperatorView operator_view_{this, &runs_, &replicas_, &steering_};
+  ProgressWatch progress_{this, &runs_, &replicas_, &steering_};
+  OperatorView operator_view_{this, &runs_, &replicas_, &steering_, &progress_};
 };
 
 }  // namespace weightmesh

@@ -33,6 +33,7 @@ TopologySnapshot OperatorView::Topology(absl::Time now, absl::string_view run_id
   }
   for (const auto& [name, run] : runs_) {
     if (!run_id.empty() && name != run_id) continue;
+    progress_.AddTraffic(*run, &topology.traffic);
     const std::string reason =
         run->started() ? WhySitesAreIgnored(*run, *run->ViewOf(Next(run->newest_round()))) : "";
     for (const auto& [replica, member] : run->members()) {
@@ -132,6 +133,7 @@ RunSnapshot OperatorView::SnapshotOf(const Run& run) const {
   snapshot.run_id = run.run_id();
   snapshot.founding = run.founding();
   snapshot.started = run.started();
+  snapshot.phase = progress_.PhaseOf(run);
   snapshot.newest_round = run.newest_round();
   snapshot.times = DeriveTimes(run.config(), absl::ZeroDuration());
   snapshot.scalars = MeanScalars(context_, run);

@@ -9,6 +9,7 @@
 #include "absl/time/time.h"
 #include "daemon/core/messages/snapshot.h"
 #include "daemon/core/node/node_context.h"
+#include "daemon/core/progress/progress_watch.h"
 #include "daemon/core/replica/local_replicas.h"
 #include "daemon/core/run/run_table.h"
 #include "daemon/core/steering/steering.h"
@@ -19,8 +20,12 @@ class OperatorView {
  public:
   // All must outlive this.
   OperatorView(const NodeContext* context, const RunTable* runs, const LocalReplicas* replicas,
-               const Steering* steering)
-      : context_(*context), runs_(*runs), replicas_(*replicas), steering_(*steering) {}
+               const Steering* steering, const ProgressWatch* progress)
+      : context_(*context),
+        runs_(*runs),
+        replicas_(*replicas),
+        steering_(*steering),
+        progress_(*progress) {}
 
   // As the methods of NodeCore with these names say.
   TopologySnapshot Topology(absl::Time now, absl::string_view run_id) const;
@@ -38,6 +43,7 @@ class OperatorView {
   const RunTable& runs_;
   const LocalReplicas& replicas_;
   const Steering& steering_;
+  const ProgressWatch& progress_;
 };
 
 }  // namespace weightmesh

@@ -131,6 +131,11 @@ void Run::Put(const Member& member) {
   if (added) index_.emplace(entry->first, &entry->second);
   const Member former = std::exchange(entry->second, member);
   entry->second.number = added ? roster_size() : former.number;
+  const bool is_successor =
+      former.session != member.session || former.info.life != member.info.life;
+  entry->second.earlier_steps = former.earlier_steps + (is_successor ? former.info.pace.steps : 0);
+  entry->second.earlier_bytes_sent =
+      former.earlier_bytes_sent + (is_successor ? former.info.pace.bytes_sent : 0);
   if (started_ && added) roster_.push_back(&entry->second);
   const auto decides = [](const Member& m) {
     return std::tie(m.info.state, m.info.active_from, m.info.left_at, m.host_gone, m.info.site,

@@ -48,6 +48,9 @@ struct Member {
   // That process is dead, or has left the mesh, as the failure detector has found out.
   bool host_gone = false;
   absl::Time gone_at = absl::InfinitePast();  // with host_gone: when this node has found that out
+  // Of earlier trainers with its name, as far as this node has heard.
+  uint64_t earlier_steps = 0;
+  uint64_t earlier_bytes_sent = 0;
 };
 
 // Of a run that has started. A founder's record may still be from before the start.

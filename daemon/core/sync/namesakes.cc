@@ -44,8 +44,8 @@ bool Namesakes::MustStayApart(Run* run, const NodeInfo& from, const RunState& st
   }
   const bool stays_apart = replicas_max != 0 && founders.size() > replicas_max;
   Warn(run, from, state,
-       stays_apart ? "it has other founders, more than replicas_max allows together"
-                   : "it has other founders; from now on the two are one run");
+       stays_apart ? "it began with other replicas, more than replicas_max allows together"
+                   : "it began with other replicas; from now on the two are one run");
   return stays_apart;
 }
 

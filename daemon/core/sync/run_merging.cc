@@ -151,6 +151,7 @@ void RunMerging::MergeMember(Run* run, const NodeInfo& from, const RunState& sta
     // One trainer's replica does not come back after its end.
     const bool has_ended = info.life == known->info.life && !IsLive(known->info.state);
     if (has_ended) member.info.state = known->info.state;
+    if (TakesPart(known->info.state) && info.state != known->info.state) LogEnd(*run, from, info);
     member.host_gone = known->host_gone;
     member.gone_at = known->gone_at;
     // A frame may have overtaken the report.
@@ -159,6 +160,14 @@ void RunMerging::MergeMember(Run* run, const NodeInfo& from, const RunState& sta
     }
   }
   run->Put(member);
+}
+
+// Its own daemon warns. The events of any daemon should tell the whole story.
+void RunMerging::LogEnd(const Run& run, const NodeInfo& from, const ReplicaInfo& info) {
+  if (info.state != ReplicaState::kDraining && info.state != ReplicaState::kDead) return;
+  context_->Inform(absl::StrCat(
+      "replica ", info.name, " of run ", run.run_id(), " at ", from.control_address,
+      info.state == ReplicaState::kDead ? " has lost its trainer" : " is being drained"));
 }
 
 // Whether another daemon than `from`, or this one, hosts the replica `known`. A replica that has

@@ -40,6 +40,7 @@ class RunMerging {
   void MergeMembers(Run* run, const NodeInfo& from, const RunState& state);
   void MergeMember(Run* run, const NodeInfo& from, const RunState& state, const ReplicaInfo& info,
                    bool is_founder);
+  void LogEnd(const Run& run, const NodeInfo& from, const ReplicaInfo& info);
   bool IsClaimedByAnother(const Run& run, const Member& known, const NodeInfo& from, bool joined,
                           bool is_live) const;
   bool ResolveNameClash(Run* run, const NodeInfo& from, const RunState& state,

@@ -44,7 +44,7 @@ bool SplitBrain::Resolve(Run* run, const NodeInfo& from, const RunState& state) 
     if (!Yields(run, from, state)) return false;
     run->yielded_at = context_->now();
     const std::string reason =
-        absl::StrCat("run ", run->run_id(), " was also founded through ", from.control_address,
+        absl::StrCat("run ", run->run_id(), " was also started through ", from.control_address,
                      ": the replicas here go over to it, and the most trained weights win");
     for (auto& [attach, replica] : *replicas_) {
       if (&replica->run() != run) continue;

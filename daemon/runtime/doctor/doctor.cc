@@ -35,6 +35,9 @@ constexpr uint32_t kLargeReplyBytes = 10000;
 constexpr size_t kPortsExaminedMax = 8;
 // A slow link is measured with fewer pieces.
 constexpr absl::Duration kMeasuringMax = absl::Seconds(3);
+// Training waits behind a piece. So pieces grow fourfold only while their bytes take less than
+// this.
+constexpr absl::Duration kQuickPiece = absl::Milliseconds(100);
 
 // Why a call to `address` has failed, in a few words.
 std::string Reason(const absl::Status& status, const std::string& address) {
@@ -70,7 +73,8 @@ bool CanBePulledFrom(const v1::CalledPeer& peer) {
 Doctor::Source Doctor::ChooseSource(const v1::Examination& found, bool needs_gpu) {
   for (const v1::CalledPeer& peer : found.peers()) {
     if (!CanBePulledFrom(peer) || (needs_gpu && !peer.has_gpu_memory())) continue;
-    return {*ParseNodeId(peer.node_id()), peer.control_address()};
+    return {*ParseNodeId(peer.node_id()), peer.control_address(),
+            peer.sizes_test_data() ? kTestHalvingsMax : 0};
   }
   return {*ParseNodeId(found.node_id()), ""};
 }
@@ -97,6 +101,7 @@ void Doctor::TryBack(const v1::TryBackRequest& request, Done<v1::TryBackReply> d
   reply.set_received_unix_us(static_cast<uint64_t>(absl::ToUnixMicros(absl::Now())));
   *reply.mutable_node_id() = ToProto(options_.core->self().node_id);
   for (const std::string& address : DataAddresses()) reply.add_data_addresses(address);
+  reply.set_sizes_test_data(true);
   reply.set_is_translated(options_.is_translated);
   const Callee known{NodeIdOf(request.self().node_id()), request.self().control_address()};
   reply.set_calls_by_tunnel(options_.router->RouteOf(known).kind != Route::kDirect);
@@ -194,6 +199,7 @@ void Doctor::CallPeer(const NodeInfo& called, std::function<void(v1::CalledPeer)
       peer.set_data_back_problem(CleanText(reply->data_problem(), kReasonBytesMax));
       peer.set_clock_ahead_ms(ClockAheadMs(asked_at, *reply));
       peer.set_has_gpu_memory(reply->has_gpu_memory());
+      peer.set_sizes_test_data(reply->sizes_test_data());
       peer.set_is_translated(reply->is_translated());
       peer.set_calls_by_tunnel(reply->calls_by_tunnel());
       data_addresses.assign(reply->data_addresses().begin(), reply->data_addresses().end());
@@ -342,7 +348,7 @@ void Doctor::LookForLostReplies(const v1::TestPull& pull, v1::Examination* found
 }
 
 v1::TestPull Doctor::Measure(const Source& source, Device* device) {
-  const auto& [node, address] = source;
+  const std::string& address = source.address;
   v1::TestPull pull;
   pull.set_source(address);
   absl::StatusOr<std::shared_ptr<TestMemory>> landing =
@@ -360,11 +366,11 @@ v1::TestPull Doctor::Measure(const Source& source, Device* device) {
       return pull;
     }
   }
-  pull.set_problem(PullPieces(node, *std::move(landing), &pull));
+  pull.set_problem(PullPieces(source, *std::move(landing), &pull));
   using Paths = std::vector<PathReport>;
   const auto ask = [this](auto done) { done(options_.data_plane->Paths()); };
   for (const PathReport& path : Await<Paths>(kCallPatience, ask).value_or(Paths{})) {
-    if (path.peer != node || device->kind() != MemoryKind::kHost) continue;
+    if (path.peer != source.node || device->kind() != MemoryKind::kHost) continue;
     pull.set_transport(path.transport);
     pull.set_device(path.device);
     pull.set_encrypted(path.encrypted);
@@ -372,28 +378,34 @@ v1::TestPull Doctor::Measure(const Source& source, Device* device) {
   return pull;
 }
 
-std::string Doctor::PullPieces(NodeId source, std::shared_ptr<TestMemory> landing,
+std::string Doctor::PullPieces(const Source& source, std::shared_ptr<TestMemory> landing,
                                v1::TestPull* pull) {
-  const absl::Time began = Executor::Now();
-  absl::Time measured_from = began;
-  for (int piece = 0; piece <= kPieces && Executor::Now() - began < kMeasuringMax; ++piece) {
-    // The first piece opens the connection and touches the memory, so it does not count.
-    if (piece == 1) {
-      measured_from = Executor::Now();
-      pull->set_bytes(0);
-    }
+  const absl::Time end = Executor::Now() + kMeasuringMax;
+  uint32_t halvings = source.halvings;
+  absl::Duration round_trip = absl::InfiniteDuration();
+  for (int piece = 0; piece <= kPieces && Executor::Now() < end; ++piece) {
+    const uint64_t bytes = kTestPieceBytes >> halvings;
+    const absl::Time asked_at = Executor::Now();
     const std::optional<std::string> problem = Await<std::string>(
-        kAnswerPatience, [=, this](auto done) { pulls_->Pull(source, landing, std::move(done)); },
+        kAnswerPatience,
+        [=, this](auto done) { pulls_->Pull(source.node, halvings, landing, std::move(done)); },
         [this] { return pulls_->is_receiving(); });
     if (!problem.has_value()) {
       options_.executor->Post([this] { pulls_->Cancel(); });
       const absl::Duration waited = pulls_->is_receiving() ? kPiecePatience : kAnswerPatience;
-      return absl::StrCat("8 MiB did not come within ", absl::FormatDuration(waited));
+      return absl::StrCat(bytes >> 10, " KiB did not come within ", absl::FormatDuration(waited));
     }
     if (!problem->empty()) return *problem;
-    pull->set_bytes(pull->bytes() + kTestPieceBytes);
-    pull->set_time_us(
-        static_cast<uint64_t>(absl::ToInt64Microseconds(Executor::Now() - measured_from)));
+    const absl::Duration time = Executor::Now() - asked_at;
+    // The first piece of a size touches new memory, so it counts only until the second has come.
+    pull->set_bytes((piece > 1 ? pull->bytes() : 0) + bytes);
+    pull->set_time_us((piece > 1 ? pull->time_us() : 0) + absl::ToInt64Microseconds(time));
+    // The very first one opens the connection, too.
+    if (piece == 0 && halvings == source.halvings) continue;
+    round_trip = std::min(round_trip, time);
+    if (halvings == 0 || time > round_trip + kQuickPiece) continue;
+    halvings -= std::min(halvings, 2U);
+    piece = -1;
   }
   return "";
 }

@@ -93,11 +93,13 @@ class Doctor {
   void LookForLostReplies(const v1::TestPull& pull, v1::Examination* found);
   struct Source {
     NodeId node;
-    std::string address;  // empty: this daemon itself
+    std::string address;    // empty: this daemon itself
+    uint32_t halvings = 0;  // of the first piece
   };
   static Source ChooseSource(const v1::Examination& found, bool needs_gpu);
   v1::TestPull Measure(const Source& source, Device* device);
-  std::string PullPieces(NodeId source, std::shared_ptr<TestMemory> landing, v1::TestPull* pull);
+  std::string PullPieces(const Source& source, std::shared_ptr<TestMemory> landing,
+                         v1::TestPull* pull);
   // Runs `start` on the executor's thread, and waits until it has called `done`. nullopt if the
   // daemon stops, or after `limit`; then `start` may still run, so it must own what it uses.
   // While `goes_on` returns true, the limit is kPiecePatience.

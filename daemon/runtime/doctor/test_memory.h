@@ -11,9 +11,11 @@
 
 namespace weightmesh {
 
-// Test data moves in pieces of this size, one after the other. So it takes little memory, and a run
-// that trains meanwhile hardly notices it.
+// Test data moves in pieces of up to this size, one after the other. So it takes little memory, and
+// a run that trains meanwhile hardly notices it.
 constexpr uint64_t kTestPieceBytes = uint64_t{8} << 20;
+// The smallest piece has 16 KiB.
+constexpr uint32_t kTestHalvingsMax = 9;
 
 // Shared by those who use the memory: the last one frees it.
 class TestMemory {

@@ -1,6 +1,7 @@
 // Test data is asked for like a segment, but of a run and a replica that cannot exist.
 #include "daemon/runtime/doctor/test_pulls.h"
 
+#include <algorithm>
 #include <utility>
 #include <variant>
 
@@ -48,14 +49,16 @@ void TestPulls::Observe(const Event& event) {
 
 // --- the reader ---
 
-void TestPulls::Pull(NodeId source, std::shared_ptr<TestMemory> landing, Done done) {
+void TestPulls::Pull(NodeId source, uint32_t halvings, std::shared_ptr<TestMemory> landing,
+                     Done done) {
   PullRequest request;
   request.peer = source;
   request.request_id = RequestId{++last_request_};
   request.run_key = kTestRun;
   request.source = landing->region().kind == MemoryKind::kHost ? kHostData : kGpuData;
   request.round = kTestRound;
-  const MemoryRegion region = landing->region();
+  request.segment = SegmentId{halvings};
+  const MemoryRegion region = PartOf(landing->region(), 0, kTestPieceBytes >> halvings);
   open_[request.request_id] = OpenPull{std::move(landing), std::move(done)};
   is_receiving_ = false;
   data_plane_->Pull(request, region);
@@ -87,7 +90,8 @@ void TestPulls::Serve(const PullRequest& request) {
   reader_ = request.peer;
   sending_ = true;
   end_of_turn_->Set(absl::InfiniteFuture());
-  data_plane_->Send(answer, memory_->region(), SendId{++last_send_});
+  const uint64_t bytes = kTestPieceBytes >> std::min(Value(request.segment), kTestHalvingsMax);
+  data_plane_->Send(answer, PartOf(memory_->region(), 0, bytes), SendId{++last_send_});
 }
 
 void TestPulls::EndTurn() {

@@ -33,8 +33,9 @@ class TestPulls {
                                                            Executor* executor);
 
   // Pulls one piece from `source`, out of memory of the same kind as `landing`. Calls `done` once,
-  // unless the data plane stops before. A silent source may never answer.
-  void Pull(NodeId source, std::shared_ptr<TestMemory> landing, Done done);
+  // unless the data plane stops before. A silent source may never answer. The piece has
+  // kTestPieceBytes >> halvings; a source before release 0.6 knows only 0.
+  void Pull(NodeId source, uint32_t halvings, std::shared_ptr<TestMemory> landing, Done done);
   // Whether the data of the last pull has begun to come. Any thread.
   bool is_receiving() const { return is_receiving_; }
   // Cancels all pulls. Their memory lives on until no data can land there any more.

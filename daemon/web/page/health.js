@@ -1,4 +1,5 @@
 // Says in words how a run fares, and what needs attention.
+import {enumWord} from './names.js';
 import {formatCounted} from './units.js';
 
 // Below this share of arrived pulls the page says so.
@@ -23,7 +24,8 @@ export function headlineOf(run, replicas) {
   const training = present.filter(({reachable}) => reachable).length;
   if (training > 0)
     return `${formatCounted(training, 'replica')} ${training === 1 ? 'is' : 'are'} training`;
-  return present.length > 0 ? 'No replica can be reached' : 'This run has ended';
+  if (present.length > 0) return 'No replica can be reached';
+  return `This run has ${run.phase ? enumWord(run.phase, 'RUN_PHASE_') : 'ended'}`;
 }
 
 function replicaNotes(replicas) {

@@ -1,9 +1,8 @@
-// Draws curves over rounds into an SVG.
+// Draws curves over rounds or steps into an SVG.
 import {shape} from './elements.js';
 import {scale, ticks} from './scale.js';
 import {formatCount, formatNumber} from './units.js';
 
-const HEIGHT = 170;
 const LEFT = 46;
 const RIGHT = 8;
 const TOP = 8;
@@ -24,8 +23,8 @@ function withRoom([low, high]) {
   return [low >= 0 ? Math.max(0, low - room) : low - room, high + room];
 }
 
-// Lines at round values, and the first and the last round.
-function drawAxes(width, x, y, xRange, yTicks) {
+// Lines at round values, and the two ends of the curves.
+function drawAxes({width, height, unit}, x, y, xRange, yTicks) {
   const right = width - RIGHT;
   const rows = yTicks.flatMap(
       (value) =>
@@ -33,24 +32,24 @@ function drawAxes(width, x, y, xRange, yTicks) {
            shape('text', {x: LEFT - 6, y: y(value) + 4, 'text-anchor': 'end'}, formatNumber(value)),
   ]);
   const under = (place, anchor, text) =>
-      shape('text', {x: place, y: HEIGHT - 5, 'text-anchor': anchor}, text);
-  const first = under(LEFT, 'start', `round ${formatCount(xRange[0])}`);
+      shape('text', {x: place, y: height - 5, 'text-anchor': anchor}, text);
+  const first = under(LEFT, 'start', `${unit} ${formatCount(xRange[0])}`);
   return xRange[0] === xRange[1] ? [...rows, first] :
                                    [...rows, first, under(right, 'end', formatCount(xRange[1]))];
 }
 
 // `curves`: [{points: [{x, y}], selected}].
-export function drawLines(svg, curves) {
+export function drawLines(svg, curves, {height = 170, unit = 'round'} = {}) {
   const width = svg.parentElement.clientWidth;
   const points = curves.flatMap((curve) => curve.points);
-  svg.setAttribute('viewBox', `0 0 ${width} ${HEIGHT}`);
+  svg.setAttribute('viewBox', `0 0 ${width} ${height}`);
   if (points.length === 0) return svg.replaceChildren();
   const xRange = rangeOf(points.map((point) => point.x));
   const [low, high] = rangeOf(points.map((point) => point.y));
   const yRange = withRoom([low, high]);
   const yTicks = low === high ? [low] : ticks(...yRange, 4);
   const x = scale(...xRange, LEFT, width - RIGHT);
-  const y = scale(...yRange, HEIGHT - BOTTOM, TOP);
+  const y = scale(...yRange, height - BOTTOM, TOP);
   const place = (point) => `${x(point.x).toFixed(1)} ${y(point.y).toFixed(1)}`;
   const lines = curves.filter((curve) => curve.points.length > 0)
                     .sort((a, b) => a.selected - b.selected)
@@ -60,5 +59,5 @@ export function drawLines(svg, curves) {
                           d: `M${points.map(place).join('L')}h0`
                         }),
                     );
-  return svg.replaceChildren(...drawAxes(width, x, y, xRange, yTicks), ...lines);
+  return svg.replaceChildren(...drawAxes({width, height, unit}, x, y, xRange, yTicks), ...lines);
 }

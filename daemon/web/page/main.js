@@ -3,13 +3,15 @@ import {Alarm} from './alarm.js';
 import {showDaemonTable} from './daemon_table.js';
 import {find, setText} from './elements.js';
 import {showEvents} from './event_list.js';
-import {showOwnerTable} from './owner_table.js';
+import {showMachineTable} from './machine_table.js';
+import {showProgress} from './progress.js';
 import {showPulls} from './pulls.js';
 import {scrollToReplica, showReplicaList, showReplicaTable} from './replica_table.js';
 import {showReports} from './reports.js';
 import {showRing} from './ring.js';
 import {showSiteTable} from './site_table.js';
 import {showSummary} from './summary.js';
+import {showTraffic} from './traffic.js';
 import {Viewer} from './view.js';
 import {watch} from './watch.js';
 
@@ -26,7 +28,6 @@ let answers = null;
 let view = null;
 
 function showSegments({run}) {
-  find('segment').parentElement.hidden = find('segments').hidden = Boolean(run?.has_global_model);
   const last = Math.max(0, (run?.founding.segments ?? 0) - 1);
   find('segment').max = last;
   setText(find('segments'), `0 to ${last}`);
@@ -35,20 +36,33 @@ function showSegments({run}) {
   find('segment').value = 0;
 }
 
-function show() {
-  view = viewer.view(answers, choice.run);
-  if (!view.replicas.some((replica) => replica.id === choice.replica)) choice.replica = null;
-  find('mesh').hidden = false;
-  find('replicas').hidden = view.run === null;
-  showSummary(view);
+function showGossip() {
   showSegments(view);
   showReplicaList(view, choice.replica);
   showReplicaTable(view, choice.replica);
   showRing(view, choice.replica);
-  showOwnerTable(view);
+  showPulls(view);
+}
+
+// Its rounds carry no weights, so their pulls say nothing.
+function showGlobalModel() {
+  find('pulls').hidden = true;
+  showMachineTable(view);
+  showTraffic(view);
+}
+
+function show() {
+  view = viewer.view(answers, choice.run);
+  if (!view.replicas.some((replica) => replica.id === choice.replica)) choice.replica = null;
+  find('mesh').hidden = false;
+  const isGlobal = Boolean(view.run?.has_global_model);
+  find('replicas').hidden = view.run === null || isGlobal;
+  find('machines').hidden = !isGlobal;
+  showSummary(view);
+  showProgress(view);
+  (isGlobal ? showGlobalModel : showGossip)();
   showSiteTable(view);
   showReports(view, choice.replica);
-  showPulls(view);
   showDaemonTable(view);
   showEvents(view);
 }

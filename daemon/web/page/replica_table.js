@@ -37,7 +37,7 @@ function showShares(replicas) {
   });
 }
 
-export function showReplicaTable({run, replicas}, selected) {
+export function showReplicaTable({replicas}, selected) {
   showShares(replicas);
   const nameOf = new Map(replicas.map((replica) => [replica.id, replica.name]));
   showRows(find('replica-rows'), byAttention(replicas), {
@@ -53,7 +53,7 @@ export function showReplicaTable({run, replicas}, selected) {
       setText(round, replica.round > 0 ? formatCount(replica.round) : '–');
       setText(step, replica.step > 0 ? formatCount(replica.step) : '–');
       const names = replica.sources.map((id) => nameOf.get(id) ?? '–').join(', ');
-      setText(source, run.has_global_model && replica.site.inView ? 'the owners' : names || '–');
+      setText(source, names || '–');
       setText(given, givenText(replica.given));
       setClass(row, replica.id === selected ? 'selected' : '');
     },

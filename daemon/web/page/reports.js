@@ -36,7 +36,11 @@ function emptyText({run, local, attachSocket}) {
 }
 
 export function showReports(view, selected) {
-  const charts = view.history?.charts() ?? [];
+  // The loss has its own chart, and the empty rounds of a global model measure no distance.
+  const isGlobal = Boolean(view.run?.has_global_model);
+  const charts = (view.history?.charts() ??
+                  []).filter(({name}) => !isGlobal || (name !== 'loss' && name !== DISTANCE));
+  find('reports').hidden = isGlobal && charts.length === 0;
   const empty = charts.length === 0 ? emptyText(view) : '';
   find('reports-empty').hidden = empty === '';
   setText(find('reports-empty'), empty);

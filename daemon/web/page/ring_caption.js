@@ -6,8 +6,6 @@ export function captionOf({schedule, run}, replicas, selected) {
   if (replicas.length === 0) return 'All replicas have left.';
   if (replicas.length === 1) return 'One replica alone has nobody to pull from.';
   if (!run.started) return 'Pulls begin when the run has started.';
-  if (run.has_global_model)
-    return 'The owners of the global model pull updates, and all replicas pull their steps.';
   if (schedule?.run_id !== run.run_id) return '';
   const when = `Round ${formatCount(Number(schedule.round))}, segment ${schedule.segment}: `;
   const namesOf = (some) => some.map((replica) => replica.name).join(' and ') || 'nobody';

@@ -43,15 +43,37 @@ function showHealth({run, headline, notes}) {
 
 const mean = (values) => values.reduce((sum, value) => sum + value, 0) / values.length;
 
-function updatesInTime(local) {
-  const sumOf = (name) => local.reduce((sum, row) => sum + Number(row.global_part?.[name] ?? 0), 0);
-  const all = sumOf('updates');
-  return ['Updates in time', formatShare(all - sumOf('late_updates'), all), 'of this daemon'];
+function checkpointFigure({run, topology}) {
+  const [last] =
+      topology.replicas.filter((row) => row.run_id === run.run_id && row.trainer?.checkpoint_path)
+          .map((row) => row.trainer)
+          .sort((a, b) => a.checkpoint_age_ms - b.checkpoint_age_ms);
+  return last && [
+    'Checkpoint', `${formatSpan(Number(last.checkpoint_age_ms))} ago`,
+    `step ${formatCount(Number(last.checkpoint_step))}`
+  ];
 }
 
-// [name, value, unit or addition]
-function figuresOf({run, local, lastMinute, history, time}) {
-  if (run === null || !run.started) return [];
+// Each figure is [name, value, unit or addition].
+function progressFigures(view) {
+  const {
+    step,
+    run_steps: end,
+    steps_per_second: speed,
+    seconds,
+    seconds_left: left,
+    local_steps: localSteps
+  } = view.progress;
+  return [
+    ['Step', formatCount(Number(step)), end > 0 ? `of ${formatCount(Number(end))}` : ''],
+    left > 0 && ['Time left', formatSpan(1e3 * left), `after ${formatSpan(1e3 * seconds)}`],
+    speed > 0 && ['Speed', formatNumber(speed), 'steps a second'],
+    localSteps > 1 && ['Local steps', formatCount(localSteps), 'between syncs'],
+    checkpointFigure(view),
+  ].filter(Boolean);
+}
+
+function gossipFigures({run, local, lastMinute, history, time}) {
   const now = history.activity.after(time - 10_000);
   const perSecond = (count) => (now.seconds > 0 ? (count ?? 0) / now.seconds : 0);
   const figures = [[
@@ -63,13 +85,20 @@ function figuresOf({run, local, lastMinute, history, time}) {
   const ended = Object.values(pulls).reduce((sum, count) => sum + count, 0);
   const distance = mean(local.map((row) => row.consensus_distance));
   figures.push(
-      run.has_global_model ?
-          updatesInTime(local) :
-          ['Pulls that arrived', formatShare(pulls.arrived ?? 0, ended), 'in the last minute'],
+      ['Pulls that arrived', formatShare(pulls.arrived ?? 0, ended), 'in the last minute'],
       ['Received', `${formatBytes(perSecond(now.grown.received))}/s`, 'by this daemon'],
       ['Distance between replicas', formatNumber(distance), 'consensus distance'],
   );
   return figures;
+}
+
+function figuresOf(view) {
+  const {run, progress} = view;
+  if (!run?.started) return [];
+  const hasSteps = progress !== null && (run.has_global_model || run.founding.config.counts_steps);
+  return [
+    ...(hasSteps ? progressFigures(view) : []), ...(run.has_global_model ? [] : gossipFigures(view))
+  ];
 }
 
 function showFigures(view) {

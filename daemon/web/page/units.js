@@ -13,6 +13,8 @@ export function formatBytes(bytes) {
   return `${threeDigits(bytes)} ${units[unit]}`;
 }
 
+export const formatMbit = (bytesASecond) => threeDigits(8e-6 * bytesASecond);
+
 export function formatMicroseconds(time) {
   if (time < 1e3) return `${Math.round(time)} µs`;
   if (time < 1e6) return `${threeDigits(time / 1e3)} ms`;

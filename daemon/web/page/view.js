@@ -51,6 +51,8 @@ export class Viewer {
       attachSocket: answers.config.config.attach_socket,
       runs: answers.runs.runs,
       run,
+      progress: answers.status.runs.find((row) => row.run_id === run?.run_id) ?? null,
+      topology: answers.topology,
       nodes,
       replicas,
       local,

@@ -46,19 +46,21 @@ async function askForCurves(turn, before) {
 async function askAll(turn, before, choice) {
   const again = (question) =>
       before[question] && turn % TURNS[question] !== 0 ? before[question] : ask(question);
-  const [topology, stats, runs, links, config, events, schedule, curves] = await Promise.all([
-    ask('topology'),
-    ask('stats'),
-    ask('runs'),
-    again('links'),
-    again('config'),
-    askForEvents(before.events),
-    askForSchedule(choice()),
-    askForCurves(turn, before),
-  ]);
+  const [status, topology, stats, runs, links, config, events, schedule, curves] =
+      await Promise.all([
+        ask('status', {curve: 1}),
+        ask('topology'),
+        ask('stats'),
+        ask('runs'),
+        again('links'),
+        again('config'),
+        askForEvents(before.events),
+        askForSchedule(choice()),
+        askForCurves(turn, before),
+      ]);
   const time = Date.now();
   const hasCurves = before.hasCurves || curves !== null;
-  return {time, topology, stats, runs, links, config, events, schedule, curves, hasCurves};
+  return {time, status, topology, stats, runs, links, config, events, schedule, curves, hasCurves};
 }
 
 const sleep = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));

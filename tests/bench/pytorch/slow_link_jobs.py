@@ -20,7 +20,7 @@ _TRAINER = Path(__file__).resolve().with_name("slow_link_trainer.py")
 START_SECONDS_MAX = 300
 # What a healthy job prints. Every other line counts as a warning.
 _NEWS = re.compile(
-    r"^\s*$|starts when it has|shows the mesh|to ask the daemon|waits for its founders"
+    r"^\s*$|starts when it has|shows the mesh|to ask the daemon|waits for its|summary: "
     r"|waits until all (replicas|founders)|--join |on each other machine|Trying for"
     r"|training begins|training goes on from|saved the model of"
 )

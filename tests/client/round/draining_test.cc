@@ -60,7 +60,8 @@ TEST_P(DrainingTest, TheTrainerTakesPartUntilItsLastRoundAndThenLeaves) {
   EXPECT_EQ(Exchange(), WEIGHTMESH_OK) << "round 2 is its last";
   EXPECT_EQ(left_, 0);
   EXPECT_EQ(Exchange(), WEIGHTMESH_DRAINED);
-  EXPECT_NE(message().find("drains, and this replica has left the run"), std::string::npos);
+  EXPECT_NE(message().find("drains or was evicted, and this replica has left the run"),
+            std::string::npos);
   EXPECT_EQ(result_.published, 0u);
   EXPECT_EQ(result_.round, IsLockstep() ? 0u : 2u) << "what was pulled before is mixed";
   EXPECT_EQ(left_, 1);

@@ -169,7 +169,7 @@ TEST_F(FoundingTest, ANodeThatDoesNotGetTheFoundersAsksForThem) {
 TEST_F(FoundingTest, AReplicaThatIsNotAmongTheFoundersIsTooLate) {
   harness_.Step(harness_.AttachEvent());
   harness_.Step(SyncReceived{harness_.MessageOf(1, ReplicaState::kActive, {1, 2, 3}, true)});
-  ExpectRefused(ReplyCode::kTooLate, "3 founders");
+  ExpectRefused(ReplyCode::kTooLate, "its 3 replicas");
   harness_.Step(harness_.AttachEvent(AttachId{2}));
   ExpectRefused(ReplyCode::kTooLate, "use a new run_id");
 }

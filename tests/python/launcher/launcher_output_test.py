@@ -84,7 +84,7 @@ class News(OutputTest):
             launch = self.run_here("--local=2", *python(code))
             self.assert_ends(launch, 0)
             self.assertEqual(
-                launch.errors().splitlines()[-2:],
+                launch.errors().partition("weightmesh: summary: ")[0].splitlines()[-2:],
                 [
                     f"weightmesh: {start}",
                     f"weightmesh: saved the model of step {stop} to model.npz",
@@ -104,7 +104,8 @@ class News(OutputTest):
         terminal.shows(r"^x\nweightmesh: step 1 of 2 .*\Z")
         (self.folder / "b").touch()
         self.assertEqual(launch.wait(), 0)
-        terminal.shows(r"training begins\nx\nx\nweightmesh: saved .* step 2 to model.npz\n\Z")
+        end = r"weightmesh: saved .* step 2 to model.npz\n(weightmesh: summary: .*\n)+\Z"
+        terminal.shows(r"training begins\nx\nx\n" + end)
 
     def test_the_progress_line_has_what_is_known(self):
         self.assertEqual(
@@ -146,12 +147,12 @@ sys.exit(k == 1 and os.environ["WEIGHTMESH_RESTART_COUNT"] == "0")"""
         self.assertEqual(launch.wait(), 0)
         terminal.shows(NO_MESH)
         lines = [each for each in terminal.screen().splitlines() if "weightmesh: " not in each]
-        self.assertCountEqual(lines, [f"[replica {k}] {k} True 200" for k in (0, 1, 1)])
+        self.assertCountEqual(lines, [f"[replica {k}] {k} True 188" for k in (0, 1, 1)])
 
     def test_a_prompt_shows_and_gets_its_answer_and_the_windows_size(self):
         code = f"""{TURNS}if k == 0:
     print("name?", end=" ", flush=True), print("hello", input())
-    while os.get_terminal_size().columns != 99: time.sleep(0.01)"""
+    while os.get_terminal_size().columns != 99 - len("[rank 0] "): time.sleep(0.01)"""
         launch, terminal = self.on_terminal("--local=2", "--ranks", *python(code))
         terminal.shows(r"^\[rank 0\] name\? $")
         terminal.type("you\n")

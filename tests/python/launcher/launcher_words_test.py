@@ -4,6 +4,7 @@ import codecs
 import json
 import os
 import re
+import secrets
 import socket
 import ssl
 import subprocess
@@ -17,6 +18,7 @@ from machine import needs
 
 from weightmesh.launcher import command_line
 from weightmesh.launcher.environments import trainer_environments
+from weightmesh.launcher.repeats import Repeats
 from weightmesh.launcher.slurm import SlurmTask
 
 
@@ -69,6 +71,15 @@ class Launches(JobTest):
         machine = rf"127.0.0.\d:{self.port} +{re.escape(socket.gethostname())} +[0-9a-f]{{8}}"
         self.assertRegex(jobs[0], rf"{machine} +\S+ +\d+ +stream, direct, encrypted")
         self.assertIn(launches[0].says(r"(http://\S+) shows")[1], status.output())
+
+    def test_warnings_of_one_kind_become_one_line(self):
+        repeats = Repeats()
+        deaths = [f"node {secrets.token_hex(16)} at 10.0.0.{k}:7473 is dead" for k in range(40)]
+        shown = [each for each in (*deaths, "disk 1 is full") if repeats.is_first(each, 0)]
+        self.assertEqual(shown, [deaths[0], "disk 1 is full"])
+        lines = [list(repeats.take_due(now)) for now in (9, 10, 20)]
+        self.assertEqual(lines, [[], [f"{deaths[-1]} (and 38 more of this kind)"], []])
+        self.assertTrue(repeats.is_first(deaths[1], 21))
 
     def test_the_daemon_gets_the_site(self):
         launch = self.launch("--site=office", TRAINER)

@@ -41,6 +41,16 @@ absl::Duration ControlPlane::TimeToConnect(uint32_t from, uint32_t to) {
   return std::max(entry->second, now) - now;
 }
 
+// Call it before TimeToConnect.
+absl::Duration ControlPlane::TimeToServe(uint32_t from, uint32_t to) {
+  const SimOptions& options = world_->options;
+  if (options.call_work == absl::ZeroDuration()) return absl::ZeroDuration();
+  absl::Time& end = busy_until_[to];
+  end = std::max(end, world_->queue.now()) + options.call_work;
+  if (!connected_at_.contains({from, to})) end += options.handshake_work;
+  return end - world_->queue.now();
+}
+
 // Frees the messages of a call when it has ended and no node will serve it any more, and not only
 // at its timeout. With thousands of nodes there are many calls within a timeout.
 void ControlPlane::Start(Call new_call) {
@@ -83,8 +93,9 @@ void ControlPlane::Start(Call new_call) {
   };
   call->unserved = world_->Chance(world_->options.control_duplicate) ? 2 : 1;
   for (int copy = 0, copies = call->unserved; copy < copies; ++copy) {
+    const absl::Duration work = TimeToServe(call->caller, *call->callee);
     const absl::Duration delay =
-        TimeToConnect(call->caller, *call->callee) + Delay(call->caller, *call->callee);
+        work + TimeToConnect(call->caller, *call->callee) + Delay(call->caller, *call->callee);
     callee->process().PostToSelf(delay, [call, reply, let_go] {
       call->serve(reply);
       --call->unserved;

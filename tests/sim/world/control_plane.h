@@ -54,6 +54,7 @@ class ControlPlane {
            world_->Draw(world_->options.control_delay, world_->options.control_jitter);
   }
   absl::Duration TimeToConnect(uint32_t from, uint32_t to);
+  absl::Duration TimeToServe(uint32_t from, uint32_t to);
   bool Passes(uint32_t from, uint32_t to) {
     return !world_->Chance(world_->options.control_loss) && !(blocked_ && blocked_(from, to));
   }
@@ -66,6 +67,7 @@ class ControlPlane {
   std::map<swim::CallId, std::function<void(const absl::StatusOr<swim::Message>&, bool ack)>> fed_;
   // By caller and callee: when their connection is open, if the simulation has links.
   std::map<std::pair<uint32_t, uint32_t>, absl::Time> connected_at_;
+  std::map<uint32_t, absl::Time> busy_until_;  // by callee
   uint64_t last_call_ = 0;
 };
 

@@ -89,6 +89,9 @@ struct SimOptions {
   // --- the control plane ---
   absl::Duration control_delay = absl::Microseconds(300);
   absl::Duration control_jitter = absl::Microseconds(500);  // random extra delay; changes the order
+  // A daemon serves one call at a time, each for this long, and a caller's first for both times.
+  absl::Duration call_work;
+  absl::Duration handshake_work;
   double control_loss = 0;       // probability that a request or an answer is lost
   double control_duplicate = 0;  // probability that a request arrives twice
 

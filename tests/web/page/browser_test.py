@@ -81,15 +81,17 @@ class PageTest(DaemonTest):
             expect(page.locator("#daemon-rows")).to_contain_text("UCX found no RDMA path")
             expect(page.locator("#event-list li")).to_have_count(3)
             expect(page.locator("#sites")).to_be_hidden()
-            expect(page.locator("#owners")).to_be_hidden()
+            expect(page.locator("#machines")).to_be_hidden()
 
-    def test_shows_the_owners_of_a_global_model(self):
+    def test_shows_the_progress_and_the_machines_of_a_global_model(self):
         with self.open(self.serve(STATES["global"]()).url) as page:
-            rows = page.locator("#owner-rows tr")
-            expect(rows.first.locator("td")).to_have_text(["25.0 %", "16", "2", "4,000", "40", "3"])
-            expect(rows.last).to_contain_text("too slow")
-            expect(page.locator("#run-facts")).to_contain_text("one global model")
-            expect(page.locator("#figures")).to_contain_text("Updates in time99.0 %")
+            expect(page.locator("#figures")).to_contain_text("of 36,000Time left60 min")
+            expect(page.locator("#bottleneck")).to_have_text("Limited by the link of node4/0. Evict it.")
+            expect(page.locator("#loss-chart")).to_contain_text("step 1")
+            rows = page.locator("#machine-rows tr")
+            expect(rows.first.locator("td")).to_have_text(["training", "20.0 %", "5", "2.0 %", "25.0 %", "4.00"])
+            expect(rows.last).to_contain_text("bottleneck")
+            expect(page.locator("#traffic rect").last).to_have_text("node4/0 to node3/0: 0.10 Mbit/s")
             expect(page.locator("#segment")).to_be_hidden()
 
     def test_shows_sites_and_the_bytes_between_them(self):

@@ -56,7 +56,26 @@ class FakeMesh:
             }
             for k, address in enumerate(self.addresses)
         ]
-        return {"self": nodes[0]["info"]["node_id"], "nodes": nodes, "replicas": self.replicas()}
+        traffic = [{"node_id": node["info"]["node_id"], "bytes_per_second": [self.rate(j, k) for j in range(self.nodes)]}
+                   for k, node in enumerate(nodes if self.is_global else [])]
+        return {"self": nodes[0]["info"]["node_id"], "nodes": nodes, "replicas": self.replicas(), "traffic": traffic}
+
+    def rate(self, source, reader):
+        return 12500 if self.slow & {source, reader} else 125000
+
+    def status(self):
+        machines = [{"node_id": identity(address), "name": self.names[k * self.per_node], "live_replicas": self.per_node,
+                     "training_share": 1 / self.nodes, "steps_per_second": 5, "wait_share": 0.02,
+                     "owned_share": (k not in self.slow) / (self.nodes - len(self.slow)), "send_bytes_per_second": 5e5}
+                    for k, address in enumerate(self.addresses)]
+        slow = machines[max(self.slow, default=0)]
+        bottleneck = {"kind": "BOTTLENECK_KIND_LINK", "node_id": slow["node_id"], "cure": "Evict it",
+                      "finding": f"limited by the link of {slow['name']}"}
+        curve = [{"step": x, "loss": 4 * x**-0.1} for x in range(1, self.round(), 100)]
+        run = {"run_id": RUN, "step": str(self.round()), "run_steps": "36000", "steps_per_second": 5, "seconds": 3600,
+               "seconds_left": 3600, "local_steps": 16, "loss": 1.5, "bottleneck": bottleneck, "machines": machines,
+               "curve": curve}
+        return {"runs": [run] if self.trainers and self.started else []}
 
     def replicas(self):
         rows = []

@@ -121,6 +121,7 @@ class Course:
             outer_momentum=float(momentum or 0),
         )
         self.has_local_steps, self.is_auto = steps is not None, steps == AUTO
+        options.has_global_model = self.is_auto
         self.fetch_records: Callable[[], Iterable[Saved | None]] = list
         self.show_notice: Callable[[str], None] = _log.warning
         self._course = (c_uint64 * 512)()

@@ -37,6 +37,7 @@ NEVER_REJOIN = 0xFFFFFFFF
 SEGMENTS_AUTO = 2**64 - 1
 COPY_FIRST = 3
 CHOOSE_RATE, CHOOSE_MOMENTUM = 1, 2  # weightmesh_choice
+TELL_LOSS, TELL_COLLECTIVE, TELL_FAILURE = 1, 2, 3
 
 ARRIVED = 1
 LATE = 2
@@ -127,10 +128,7 @@ class Options(Sized):
         ("requires_daemon global_memory", c_uint64),
     )
 
-    @property
-    def has_global_model(self) -> bool:
-        """Once a Course has completed the options."""
-        return bool((self.settings or b"").startswith(b"local_steps=auto"))
+    has_global_model = False  # a Course sets it
 
 
 class Streaming(Sized):
@@ -239,6 +237,7 @@ _FUNCTIONS = {
     "weightmesh_fetch_blob": [_HANDLE, POINTER(c_void_p), POINTER(c_size_t)],
     "weightmesh_report": [_HANDLE, c_char_p, c_double],
     "weightmesh_reported": [_HANDLE, c_char_p, POINTER(c_double), POINTER(c_uint32)],
+    "weightmesh_tell": [_HANDLE, c_uint32, c_double],
     "weightmesh_poll_requests": [_HANDLE, POINTER(Requests)],
     "weightmesh_report_checkpoint": [_HANDLE, c_uint64, c_uint64, c_char_p, c_char_p],
     "weightmesh_stats": [_HANDLE, POINTER(Totals)],

@@ -9,6 +9,7 @@ import ctypes
 import logging
 import os
 import time
+import sys
 import weakref
 from typing import Any, Collection, NamedTuple, Sequence
 
@@ -298,6 +299,11 @@ class Replica:
         if status == _library.INVALID and self._holders.rank == 0:
             raise ValueError(_library.message(self._handle))
 
+    def tell(self, fact: int, value: float) -> None:
+        """For operators: see weightmesh_tell."""
+        if self._handle is not None:
+            library().weightmesh_tell(self._handle, fact, value)
+
     def reported(self, name: str) -> float | None:
         mean, replicas = ctypes.c_double(), ctypes.c_uint32()
         if self._handle is not None:
@@ -388,5 +394,7 @@ def _leave(handle, process, waiting):
     if os.getpid() != process:
         return
     with waiting:
+        if isinstance(sys.exc_info()[1] or getattr(sys, "last_value", None), Exception):
+            library().weightmesh_tell(handle, _library.TELL_FAILURE, 0)
         library().weightmesh_leave(handle)
     library().weightmesh_detach(handle)

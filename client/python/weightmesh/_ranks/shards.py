@@ -22,6 +22,7 @@ _ALONE = Result(False)
 
 def options_of_shard(options, weights):
     own = type(options).from_buffer_copy(options)
+    own.has_global_model = options.has_global_model
     own.run_id = b"%s#%d" % (options.run_id, weights.shard)
     own.rejoin_timeout_ms = _library.NEVER_REJOIN  # no shard may do that by itself
     own.original = options  # keeps alive what the copy points to

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from multiprocessing.connection import Connection
 from typing import Callable
 
@@ -34,6 +35,7 @@ class Link:
         self.present = tuple(range(self.machines))
         self.collectives = self.runs = 0  # so far
         self.patience_ms = 0
+        self.waited_seconds = 0.0  # for other machines, until the owner resets it
         self.is_away = bool(self.memo)  # a late machine, until it is at the others' step
         self.is_waiting = False  # and for good if an exception has ended a wait
 
@@ -52,7 +54,7 @@ class Link:
             raise RuntimeError("a signal or another thread has interrupted the last collective")
         step, step_us = self.passes.step, int(1e6 * self.passes.step_seconds)
         key = key or Key(self.collectives, MEETING, step)
-        self.is_waiting = True
+        self.is_waiting, began = True, time.monotonic()
         try:
             self._connection.send(Request(ask, key, step, source, step_us, self.patience_ms, value))
             while ask != Ask.PEEK and not self._connection.poll(_SERVE_SECONDS):
@@ -61,6 +63,7 @@ class Link:
         except (EOFError, ConnectionError):
             raise SystemExit(1) from None  # the agent says why
         self.is_waiting = False
+        self.waited_seconds += (time.monotonic() - began) * (ask != Ask.PEEK)
         self.present = answer.present or self.present
         return answer
 

@@ -171,6 +171,8 @@ class Rank:
         if not self.link.ask(Ask.GATE).present:
             return False
         self._account.note_absent(self.link.absent_ranks())
+        replica.tell_wait(self.link.waited_seconds)
+        self.link.waited_seconds = 0
         replica.reach(step)
         return True
 

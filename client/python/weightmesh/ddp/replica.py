@@ -9,6 +9,7 @@ from typing import Any, Callable, Iterator, NamedTuple, cast
 import torch
 
 from .._mesh import Mesh
+from .._native.library import TELL_COLLECTIVE
 from .._native.replica import Request
 from .models import Models
 from .words import tell
@@ -99,6 +100,9 @@ class Replica(Mesh):
         if result.heard:
             self._lags_round = result.heard >= cast(Any, self._training).course.step
         return result
+
+    def tell_wait(self, seconds: float) -> None:
+        cast(Any, self._replica).tell(TELL_COLLECTIVE, seconds)
 
     def agree(self) -> None:
         with self._keeping_rates():

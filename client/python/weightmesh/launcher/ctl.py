@@ -48,6 +48,13 @@ class DaemonClient(NamedTuple):
             raise RuntimeError(done.stderr.strip())
         return json.loads(done.stdout)
 
+    def progress(self) -> dict[str, Any]:
+        """By run. Empty if the daemon does not answer, or is too old for it."""
+        try:
+            return {run["run_id"]: run for run in self.ask("status")["runs"]}
+        except (RuntimeError, OSError):
+            return {}
+
     def show(self, *words: str) -> int:
         """Runs a command with this process's output, and returns its exit code."""
         line = [str(self.program), *self._options(), *words]

@@ -29,6 +29,7 @@ from .messages import JOB_IS_OVER, Stop, report_error, say
 from .narrator import Narrator
 from .node import Node
 from .programs import Programs
+from .progress import summarize
 from .rendezvous import Rendezvous
 from .signals import ENDING, Signals
 from .trainers import Trainers
@@ -77,6 +78,8 @@ class Launch:
         self._job = JobLink()
         self._node: Node | None = None
         self._watch: Watch | None = None
+        self._client: DaemonClient | None = None  # unless another task speaks for the job
+        self._summary: list[str] = []
         self._console: Console | None = None
         self._narrator: Narrator | None = None
         host = re.sub(r"[^A-Za-z0-9_-]", "_", socket.gethostname().partition(".")[0]) or "machine"
@@ -166,6 +169,7 @@ class Launch:
         if node.page is not None:
             say(f"{node.page} shows the mesh, and so does `weightmesh status`")
         client = DaemonClient(self._programs.ctl, node.inner_address, ctl.user_certificate)
+        self._client = client
         say(f"to ask the daemon: {client.line_for_user()} topology")
         if not request.is_open:
             if request.task is None and (unused := slurm.describe_unused_nodes(os.environ)):
@@ -251,6 +255,9 @@ class Launch:
             self._join_files.acknowledge()
         if self._node is not None:
             end_children(spared=[self._node.daemon.pid])
+            self._node.show_repeats()
+            if watch and code in (0, JOB_IS_OVER) and job.has_trained:
+                self._summary = self._summarize(self._node)
             job.update(trainers=0, has_finished=has_finished, leaves=True)
             self._await_daemon(self._node, signals)
         # Only the daemon's last state is sure to show a run that has just started.
@@ -268,6 +275,13 @@ class Launch:
             start_over.conclude(self._request, code)
         self._conclude(code == 0 and not is_stopped, signals)
 
+    def _summarize(self, node: Node) -> list[str]:
+        """Of the longest run: a script may train several models, and FSDP2 has one for a shard."""
+        if self._client is None:
+            return []
+        runs = self._client._replace(address=node.inner_address).progress().values()
+        return list(summarize(max(runs, key=lambda run: run["seconds"]))) if runs else []
+
     def _conclude(self, has_succeeded: bool, signals: Signals) -> None:
         """Says the last words, and waits until the trainers' output is written."""
         if self._narrator is None or self._console is None or self._node is None:
@@ -276,6 +290,8 @@ class Launch:
         asks_for_help = not {"-h", "--help"}.isdisjoint(self._request.command)
         should_have_trained = has_succeeded and knows_all and not asks_for_help
         self._narrator.conclude(self._job.has_trained, should_have_trained, bool(self._request.ddp))
+        for line in self._summary:
+            say(line)
         while not self._console.finish(_PAUSE_SECONDS):
             if any(number in ENDING for number in signals.wait(0)):
                 break

@@ -15,6 +15,7 @@ from .._folder import read_note
 from ..ddp.plan import FLAG_ADVICE
 from .console import Console
 from .messages import say
+from .progress import count
 
 # Each replica writes the same checkpoint, and a script may save in every step.
 _SAVE_LINE_SECONDS = 60.0
@@ -30,10 +31,6 @@ _NO_MESH = (
 _NO_DDP = "the script has trained no DistributedDataParallel model, so no weights were shared"
 
 
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
-
-
 def describe_progress(step: int, total: int, replicas: int, steps_per_second: float) -> str:
     """`total` and `steps_per_second` may be 0."""
     has_end = step <= total < _STEPS_MAX and total > 0
@@ -44,7 +41,7 @@ def describe_progress(step: int, total: int, replicas: int, steps_per_second: fl
     if steps_per_second > 0 and has_end:
         minutes, seconds = divmod(math.ceil((total - step) / steps_per_second), 60)
         parts.append(f"{minutes // 60}:{minutes % 60:02}:{seconds:02} left")
-    return ", ".join([*parts, _count(replicas, "replica") if replicas else "alone"])
+    return ", ".join([*parts, count(replicas, "replica") if replicas else "alone"])
 
 
 class Narrator:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import math
 import re
 import signal
 import time
@@ -18,6 +19,7 @@ from .daemon import Daemon
 from .job_link import JobLink
 from .messages import describe_end, say
 from .ports import Hosts
+from .repeats import Repeats
 
 _STARTS_MAX = 5  # another launcher may take a port between its choice and the daemon's start
 _RESTART_PAUSE_SECONDS_MAX = 30.0
@@ -58,6 +60,7 @@ class Node:
         self._pause_seconds = 0.0
         self._restart_at: float | None = None
         self._logged_at: dict[str, float] = {}
+        self._repeats = Repeats()
         self._own_host = OwnHost(hosts.advertised, may_change_interface=request.address is None)
         self._unmoved_at = time.monotonic()
         self.page: str | None = None
@@ -143,6 +146,11 @@ class Node:
                 continue
             if found := re.fullmatch(r"\S+ ((?:warning|error) .*)|weightmeshd: (.*)", line):
                 self._show(found[1] or found[2])
+        self.show_repeats(time.monotonic())
+
+    def show_repeats(self, now: float = math.inf) -> None:
+        for line in self._repeats.take_due(now):
+            say(line, speaker="weightmeshd")
 
     def _show(self, warning: str) -> None:
         if re.match(rf"warning node \w+ at {re.escape(str(self.address))} ", warning):
@@ -159,7 +167,8 @@ class Node:
                     "first machine a --token-file"
                 )
         elif self._request.local == 1 or "replica " not in warning:
-            say(warning, speaker="weightmeshd")
+            if self._repeats.is_first(warning, time.monotonic()):
+                say(warning, speaker="weightmeshd")
             return
         now = time.monotonic()
         self._logged_at = {

@@ -7,6 +7,7 @@ import errno
 import fcntl
 import os
 import select
+import struct
 import termios
 import threading
 import time
@@ -18,7 +19,7 @@ _READ_BYTES = 1 << 16
 _TICK_SECONDS = 0.1
 # A line that stays unfinished for this long is a prompt or a progress bar.
 _PROMPT_SECONDS = 0.3
-_WINDOW_SIZE_BYTES = 8
+_WINDOW_SIZE = struct.Struct("4H")  # rows, columns, and two sizes in pixels
 # What the kernel holds for one source takes no more reads than this.
 _CATCH_UP_READS_MAX = 32
 _OUTPUT_FLAGS = 1  # the index in termios.tcgetattr
@@ -41,6 +42,7 @@ class Relay:
         self._is_terminal = os.isatty(target)
         self._interactive = interactive
         self._lines = Lines(prefixes)
+        self._indent = max(map(len, prefixes))
         self._lock = threading.Lock()  # guards all that follows, and the writes to `target`
         self._readers: dict[int, int] = {}  # the source of each descriptor
         self._held_since: dict[int, float] = {}
@@ -101,8 +103,10 @@ class Relay:
 
     def _copy_window_size(self, reader: int) -> None:
         with contextlib.suppress(OSError):
-            size = fcntl.ioctl(self._target, termios.TIOCGWINSZ, bytes(_WINDOW_SIZE_BYTES))
-            fcntl.ioctl(reader, termios.TIOCSWINSZ, size)
+            size = fcntl.ioctl(self._target, termios.TIOCGWINSZ, bytes(_WINDOW_SIZE.size))
+            rows, columns, *pixels = _WINDOW_SIZE.unpack(size)
+            columns -= self._indent * (columns > self._indent)  # a progress bar fills its line
+            fcntl.ioctl(reader, termios.TIOCSWINSZ, _WINDOW_SIZE.pack(rows, columns, *pixels))
 
     def _run(self) -> None:
         while not self._is_ending:

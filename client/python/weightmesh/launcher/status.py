@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import os
 import re
@@ -14,10 +13,13 @@ from typing import Any, Iterator
 from .addresses import CONTROL_PORT, Address, parse_address
 from .ctl import USER_CERTIFICATE, DaemonClient
 from .ports import Hosts
+from .progress import count, describe_bottleneck, describe_pace, describe_time
 
-NO_JOB = "no job of yours runs on this machine; `weightmesh run` starts one"
-_SPEED_SECONDS = 1.0
-_LOOKS_MAX = 60  # with --watch the speed is the mean over so many looks
+NO_JOB = (
+    "no job of yours runs on this machine; `weightmesh run` starts one. Ask other daemons with "
+    "`weightmeshctl status`"
+)
+_RENEWAL_SECONDS = 1.0
 _CLEAR_SCREEN = "\x1b[H\x1b[2J"
 _STATES = {f"READINESS_{word.upper()}": word for word in ("draining", "drained", "ending")}
 _PART_COLUMNS = "OWNS", "LOCAL STEPS", "LATE UPDATES", "REPAIRS"
@@ -45,21 +47,11 @@ def whole_run_id(run_id: str) -> str:
     return re.sub(r"(?<=.)#[0-9]+$", "", run_id)
 
 
-def _describe_time(seconds: float) -> str:
-    if seconds < 100:
-        return f"{seconds:.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
-
-
-def _step(replicas: list[Any]) -> tuple[str, int]:
+def _step(replicas: list[Any]) -> int:
     """Trainers in C may report no steps."""
     step = max((int(each["info"]["step"]) for each in replicas), default=0)
     rounds = max((int(each["info"]["published_round"]) for each in replicas), default=0)
-    return ("round", rounds) if rounds and not step else ("step", step)
+    return step or rounds
 
 
 def _trainers(topology: Any, run_id: str) -> list[Any]:
@@ -68,45 +60,43 @@ def _trainers(topology: Any, run_id: str) -> list[Any]:
     return [each["trainer"] for each in own if each["reachable"] and "trainer" in each]
 
 
-def _describe_run(run: Any, before: Any, now: Any, seconds: float) -> str:
-    name, live = run["run_id"], _count(int(run["live_replicas"]), "replica")
+def _describe_run(run: Any, progress: Any, topology: Any, stats: Any) -> Iterator[str]:
+    name, live = run["run_id"], count(int(run["live_replicas"]), "replica")
     if not run["started"]:
-        return f"run {name} waits: {live} of {run['founding']['config']['replicas_min']}"
-    earlier, (unit, step) = (
-        _step([each for each in topology["replicas"] if each["run_id"] == name])
-        for topology in (before, now)
-    )
-    speed = max(0, step - earlier[1]) / seconds
-    pace = f"{speed:.3g} {unit}s a second" if speed else f"no exchange in the last {seconds:.0f} s"
-    trainers = _trainers(now, name)
-    end = max((int(each["run_steps"]) for each in trainers), default=0) if unit == "step" else 0
-    local_steps = max((int(each["local_steps"]) for each in trainers), default=0)
-    parts = [live, f"{unit} {step}" + f" of {end}" * (end > 0), pace]
-    if speed and end > step:
-        parts.append(f"{_describe_time((end - step) / speed)} left")
-    parts += [_count(local_steps, "local step")] * (local_steps > 1)
+        yield f"run {name} waits: {live} of {run['founding']['config']['replicas_min']}"
+        return
+    trainers = _trainers(topology, name)
+    parts = [live, describe_pace(progress)] if progress else [live]
     parts += ["stopping"] * any(each["stops"] for each in trainers)
-    return f"run {name}: {', '.join(parts)}"
+    yield f"run {name}: {', '.join(parts)}"
+    reports = list(_describe_reports(stats, name))
+    if progress:
+        yield f"  {describe_bottleneck(progress)}"
+        if "loss" in progress and not any(each.startswith("  loss ") for each in reports):
+            yield f"  loss {float(progress['loss']):.5g}"
+    yield from reports
+    yield from _describe_checkpoints(trainers)
+    yield from _describe_shares(topology, name)
 
 
 def _describe_checkpoints(trainers: list[Any]) -> Iterator[str]:
     saved = [each for each in trainers if each["checkpoint_path"]]
     if saved:
         last = min(saved, key=lambda each: int(each["checkpoint_age_ms"]))
-        age = _describe_time(int(last["checkpoint_age_ms"]) / 1000)
+        age = describe_time(int(last["checkpoint_age_ms"]) / 1000)
         step, path = last["checkpoint_step"], last["checkpoint_path"]
         yield f"  last checkpoint: step {step}, {age} ago, in {path}"
     elif any(each["is_steerable"] for each in trainers):
         yield "  no checkpoint yet"
     errors = [each["checkpoint_error"] for each in trainers if each["checkpoint_error"]]
     if errors:
-        yield f"  {_count(len(errors), 'replica')} cannot save: {errors[0]}"
+        yield f"  {count(len(errors), 'replica')} cannot save: {errors[0]}"
 
 
 def _describe_reports(stats: Any, run_id: str) -> Iterator[str]:
     for each in stats.get("run_scalars", []):  # an older daemon has none
         if each["run_id"] == run_id:
-            replicas = _count(int(each["replicas"]), "replica")
+            replicas = count(int(each["replicas"]), "replica")
             yield f"  {each['name']} {float(each['mean']):.5g}, the mean of {replicas}"
 
 
@@ -157,7 +147,7 @@ def _describe_machines(topology: Any, links: Any, run_ids: set[str]) -> Iterator
             parts = link.get("transport"), link.get("device"), link.get("encrypted") and "encrypted"
             path = ", ".join(filter(None, parts)) or "not used yet"
         names = " ".join(sorted({each["info"]["name"] for each in own})) or "none"
-        step = str(_step(own)[1]) if own else ""
+        step = str(_step(own)) if own else ""
         parts_cells = _describe_parts(own) if has_parts else []
         state = "evicted" if node.get("is_evicted") else _STATES.get(node.get("readiness"))
         path = f"{state}; {path}" if state and (node["reachable"] or state == "evicted") else path
@@ -165,30 +155,20 @@ def _describe_machines(topology: Any, links: Any, run_ids: set[str]) -> Iterator
         yield [*place, names, step, *parts_cells, path]
 
 
-def _describe(daemon: DaemonClient, looks: collections.deque[tuple[Any, float]]) -> str:
-    """Adds to `looks`, the daemon's earlier topologies and their times."""
-    if not looks:
-        looks.append((daemon.ask("topology"), time.monotonic()))
-    time.sleep(_SPEED_SECONDS)
-    before, asked_at = looks[0]
-    now = daemon.ask("topology")
-    seconds = time.monotonic() - asked_at
-    if _step(before["replicas"])[1] == 0:  # the run may have begun at the step of a checkpoint
-        looks.clear()
-    looks.append((now, time.monotonic()))
+def _describe(daemon: DaemonClient) -> str:
+    daemon.progress()  # it renews what it knows of the others
+    time.sleep(_RENEWAL_SECONDS)
+    progress, now = daemon.progress(), daemon.ask("topology")
     runs = [
         run
         for run in daemon.ask("runs")["runs"]
         if not run["founding"]["config"].get("is_transfer") and int(run["live_replicas"])
     ]
-    machines = _count(sum(node["reachable"] for node in now["nodes"]), "machine")
+    machines = count(sum(node["reachable"] for node in now["nodes"]), "machine")
     lines = [f"a job of {machines}"]
     stats = daemon.ask("stats")
     for run in runs:
-        lines += [_describe_run(run, before, now, seconds)]
-        lines += _describe_reports(stats, run["run_id"])
-        lines += _describe_checkpoints(_trainers(now, run["run_id"]))
-        lines += _describe_shares(now, run["run_id"])
+        lines += _describe_run(run, progress.get(run["run_id"]), now, stats)
     lines += [] if runs else ["no trainer has come"]
     page = daemon.ask("config")["config"].get("http_address", "")
     lines += [f"the page: http://{page}"] if page not in ("", "none") else []
@@ -200,16 +180,11 @@ def _describe(daemon: DaemonClient, looks: collections.deque[tuple[Any, float]])
 
 def _describe_jobs(ctl: Path) -> Iterator[str]:
     """Yields the text of all jobs again and again. Raises as show_status does."""
-    earlier: dict[DaemonClient, collections.deque[tuple[Any, float]]] = {}
     while True:
         problem, texts = NO_JOB, []
-        earlier = {
-            daemon: earlier.get(daemon, collections.deque(maxlen=_LOOKS_MAX))
-            for daemon in find_daemons(ctl)
-        }
-        for daemon, looks in earlier.items():
+        for daemon in find_daemons(ctl):
             try:
-                texts.append(_describe(daemon, looks))
+                texts.append(_describe(daemon))
             except RuntimeError as error:  # it may be starting, or ending
                 problem = f"the daemon at {daemon.address} does not answer: {error}"
         if not texts:

@@ -1,0 +1,95 @@
+// The progress of runs, and the traffic between daemons, as text.
+#include <algorithm>
+#include <string>
+
+#include "absl/strings/str_cat.h"
+#include "absl/strings/str_format.h"
+#include "client/ctl/render.h"
+#include "client/ctl/table.h"
+#include "client/ctl/units.h"
+#include "daemon/core/base/clean_text.h"
+
+namespace weightmesh::ctl {
+namespace {
+
+// With more daemons, a column for each source does not fit on a screen.
+constexpr int kTrafficColumnsMax = 8;
+
+std::string Percent(double share) { return absl::StrFormat("%.1f %%", 100 * share); }
+std::string Mbit(double bytes_a_second) { return absl::StrFormat("%.2f", 8e-6 * bytes_a_second); }
+std::string AsLine(const std::string& text) { return CleanText(text, text.size()) + "\n"; }
+
+std::string Headline(const v1::RunProgress& run) {
+  std::string text = absl::StrCat("run ", run.run_id(), ": ",
+                                  EnumWord(v1::RunPhase_Name(run.phase()), "RUN_PHASE_"));
+  if (run.phase() == v1::RUN_PHASE_WAITING) return text;
+  absl::StrAppend(&text, ", step ", run.step());
+  if (run.run_steps() != 0) absl::StrAppend(&text, " of ", run.run_steps());
+  absl::StrAppend(&text, " after ", FormatMicroseconds(1e6 * run.seconds()));
+  if (run.steps_per_second() > 0)
+    absl::StrAppend(&text, ", ", FormatNumber(run.steps_per_second()), " steps a second");
+  if (run.seconds_left() > 0)
+    absl::StrAppend(&text, ", ", FormatMicroseconds(1e6 * run.seconds_left()), " left");
+  if (run.local_steps() > 1) absl::StrAppend(&text, ", ", run.local_steps(), " local steps");
+  if (run.has_loss()) absl::StrAppend(&text, ", loss ", FormatNumber(run.loss()));
+  return text;
+}
+
+std::string MachineTable(const v1::RunProgress& run) {
+  std::vector<Column> columns = {{"MACHINE"}};
+  for (const char* title : {"REPLICAS", "STEPS", "SHARE", "STEPS/S", "WAITS", "OWNS", "MBIT/S OUT",
+                            "MBIT/S IN", "SENT"})
+    columns.push_back({title, Align::kRight, /*is_optional=*/true});
+  Table table(columns);
+  for (const v1::MachineProgress& machine : run.machines()) {
+    const auto if_steps = [&machine](const std::string& text) {
+      return machine.steps_per_second() > 0 ? text : "-";
+    };
+    table.AddRow({machine.name(), absl::StrCat(machine.live_replicas()),
+                  absl::StrCat(machine.steps()), Percent(machine.training_share()),
+                  if_steps(FormatNumber(machine.steps_per_second())),
+                  if_steps(Percent(machine.wait_share())),
+                  machine.owned_share() > 0 ? Percent(machine.owned_share()) : "-",
+                  if_steps(Mbit(machine.send_bytes_per_second())),
+                  if_steps(Mbit(machine.receive_bytes_per_second())),
+                  FormatBytes(static_cast<double>(machine.bytes_sent()))});
+  }
+  return table.ToText();
+}
+
+}  // namespace
+
+std::string RenderProgress(const v1::Progress& progress) {
+  std::string text;
+  for (const v1::RunProgress& run : progress.runs()) {
+    absl::StrAppend(&text, text.empty() ? "" : "\n", AsLine(Headline(run)));
+    for (const std::string& line : {run.bottleneck().finding(), run.bottleneck().cure()}) {
+      if (!line.empty()) text += AsLine("  " + line);
+    }
+    absl::StrAppend(&text, "\n", MachineTable(run));
+  }
+  return text.empty() ? "no trainer has come\n" : text;
+}
+
+std::string RenderTraffic(const v1::Topology& topology) {
+  if (topology.traffic().empty() || topology.nodes_size() < 2) return "";
+  const int sources = topology.nodes_size() <= kTrafficColumnsMax ? topology.nodes_size() : 0;
+  std::vector<Column> columns = {{"MBIT/S TO"}, {"FROM ALL", Align::kRight}};
+  for (int k = 0; k < sources; ++k)
+    columns.push_back({CleanText(ShortId(topology.nodes(k).info().node_id()), 8), Align::kRight});
+  Table table(columns);
+  for (const v1::Traffic& row : topology.traffic()) {
+    std::vector<std::string> cells = {ShortId(row.node_id()), ""};
+    double sum = 0;
+    for (int k = 0; k < std::min(topology.nodes_size(), row.bytes_per_second_size()); ++k) {
+      const bool is_own = topology.nodes(k).info().node_id() == row.node_id();
+      sum += is_own ? 0 : row.bytes_per_second(k);
+      cells.push_back(is_own ? "-" : Mbit(row.bytes_per_second(k)));
+    }
+    cells[1] = Mbit(sum);
+    table.AddRow(cells);
+  }
+  return "\n" + table.ToText();
+}
+
+}  // namespace weightmesh::ctl

@@ -1,0 +1,72 @@
+// Converts the progress of runs, and the traffic between daemons.
+#include "daemon/control/mesh/convert_mesh.h"
+
+namespace weightmesh {
+namespace {
+
+static_assert(v1::RUN_PHASE_CRASHED == static_cast<int>(RunPhase::kCrashed));
+static_assert(v1::BottleneckKind_ARRAYSIZE == Bottleneck::kKinds);
+
+void FillBottleneck(const Bottleneck& bottleneck, v1::Bottleneck* proto) {
+  proto->set_kind(static_cast<v1::BottleneckKind>(bottleneck.kind));
+  proto->set_node_id(IdText(bottleneck.node));
+  proto->set_machine(bottleneck.machine);
+  proto->set_finding(bottleneck.finding);
+  proto->set_cure(bottleneck.cure);
+}
+
+void FillMachine(const MachineProgress& machine, v1::MachineProgress* row) {
+  row->set_node_id(IdText(machine.node));
+  row->set_name(machine.name);
+  row->set_live_replicas(machine.live_replicas);
+  row->set_steps(machine.steps);
+  row->set_training_share(machine.training_share);
+  row->set_steps_per_second(machine.steps_per_second);
+  row->set_wait_share(machine.wait_share);
+  row->set_owned_share(machine.owned_share);
+  row->set_bytes_sent(machine.bytes_sent);
+  row->set_send_bytes_per_second(machine.send_rate);
+  row->set_receive_bytes_per_second(machine.receive_rate);
+}
+
+}  // namespace
+
+v1::Progress ToProto(const std::vector<RunProgress>& runs, bool with_curve) {
+  v1::Progress proto;
+  for (const RunProgress& run : runs) {
+    v1::RunProgress& row = *proto.add_runs();
+    row.set_run_id(run.run_id);
+    row.set_phase(static_cast<v1::RunPhase>(run.phase));
+    row.set_step(run.step);
+    row.set_run_steps(run.run_steps);
+    row.set_steps_per_second(run.steps_per_second);
+    row.set_seconds_left(run.seconds_left);
+    row.set_local_steps(run.local_steps);
+    row.set_seconds(run.seconds);
+    if (run.loss.has_value()) row.set_loss(*run.loss);
+    FillBottleneck(run.bottleneck, row.mutable_bottleneck());
+    for (const MachineProgress& machine : run.machines) FillMachine(machine, row.add_machines());
+    if (!with_curve) continue;
+    for (const LossPoint& point : run.curve) {
+      v1::LossPoint& added = *row.add_curve();
+      added.set_step(point.step);
+      added.set_loss(point.loss);
+    }
+  }
+  return proto;
+}
+
+v1::Topology ToProtoWithTraffic(const TopologySnapshot& topology) {
+  v1::Topology proto = ToProto(topology);
+  for (const auto& [reader, rates] : topology.traffic) {
+    v1::Traffic& row = *proto.add_traffic();
+    row.set_node_id(IdText(reader));
+    for (const NodeSnapshot& node : topology.nodes) {
+      const auto rate = rates.find(node.info.node_id);
+      row.add_bytes_per_second(rate == rates.end() ? 0 : static_cast<float>(rate->second));
+    }
+  }
+  return proto;
+}
+
+}  // namespace weightmesh

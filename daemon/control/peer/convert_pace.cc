@@ -1,0 +1,58 @@
+// Converts a replica's Pace. It is only shown, so a value beyond its range is clamped.
+#include <cmath>
+
+#include "daemon/control/peer/convert_peer.h"
+
+namespace weightmesh {
+
+v1::Pace ToProto(const Pace& pace) {
+  v1::Pace proto;
+  proto.set_steps(pace.steps);
+  proto.set_bytes_sent(pace.bytes_sent);
+  proto.set_run_step(pace.run_step);
+  proto.set_has_failed(pace.has_failed);
+  proto.set_idle_seconds(pace.idle_seconds);
+  proto.set_steps_per_second(pace.steps_per_second);
+  proto.set_wait_percent(std::lround(100 * pace.wait_share));
+  proto.set_encoding_percent(std::lround(100 * pace.encoding_share));
+  proto.set_collective_percent(std::lround(100 * pace.collective_share));
+  proto.set_owner_percent(std::lround(100 * pace.owner_share));
+  proto.set_local_steps(pace.local_steps);
+  proto.set_encoding_steps(pace.encoding_steps);
+  proto.set_cap_steps(pace.cap_steps);
+  if (pace.loss.has_value()) proto.set_loss(*pace.loss);
+  proto.set_send_rate(pace.send_rate);
+  proto.set_receive_rate(pace.receive_rate);
+  proto.set_best_link_rate(pace.best_link_rate);
+  proto.set_slow_node(pace.slow_node);
+  proto.set_sources(pace.sources);
+  proto.set_view(pace.view);
+  return proto;
+}
+
+Pace FromProto(const v1::Pace& proto) {
+  const auto share = [](uint32_t percent) { return UpTo(1, percent / 100.0); };
+  const auto number = [](float given) { return UpTo(kPaceNumberMax, given); };
+  return {.steps = proto.steps(),
+          .bytes_sent = proto.bytes_sent(),
+          .run_step = proto.run_step(),
+          .has_failed = proto.has_failed(),
+          .idle_seconds = proto.idle_seconds(),
+          .steps_per_second = number(proto.steps_per_second()),
+          .wait_share = share(proto.wait_percent()),
+          .encoding_share = share(proto.encoding_percent()),
+          .collective_share = share(proto.collective_percent()),
+          .owner_share = share(proto.owner_percent()),
+          .local_steps = number(proto.local_steps()),
+          .encoding_steps = number(proto.encoding_steps()),
+          .cap_steps = number(proto.cap_steps()),
+          .loss = proto.has_loss() ? std::optional(proto.loss()) : std::nullopt,
+          .send_rate = number(proto.send_rate()),
+          .receive_rate = number(proto.receive_rate()),
+          .best_link_rate = number(proto.best_link_rate()),
+          .slow_node = proto.slow_node(),
+          .sources = proto.sources().substr(0, kPaceSourcesMax),
+          .view = proto.view()};
+}
+
+}  // namespace weightmesh

@@ -1,0 +1,57 @@
+// Membership: how long calls take, and may take.
+#include <algorithm>
+
+#include "daemon/core/mesh/membership.h"
+
+namespace weightmesh {
+namespace {
+
+// A call may take so many times as long as an earlier one has been open.
+constexpr int kOverdueFactor = 3;
+// No round trip on earth is longer, unless something waits.
+constexpr absl::Duration kFarthestTrip = absl::Milliseconds(300);
+// The busiest daemon may take so many times as long as the usual one.
+constexpr int kBacklogsOfACall = 16;
+// A call may lose packets, or have to open a connection.
+constexpr int kParcelDelaysOfACall = 4;
+// In a larger mesh most calls are first ones, so their long timeout would hide every death.
+constexpr size_t kPatientPeersMax = 256;
+
+}  // namespace
+
+// In a large mesh it takes minutes to sync with everybody. Until then the others stand in.
+const RoundTrip& Membership::RoundTripTo(const Peer& peer) const {
+  return peer.round_trip.is_measured() ? peer.round_trip : usual_round_trip_;
+}
+
+absl::Duration Membership::CallTimeout(NodeId node) const {
+  const Peer* peer = Find(node);
+  if (peer == nullptr) return absl::ZeroDuration();
+  // A newcomer that has answered once may still be busy with the others' handshakes.
+  const bool is_new = !peer->round_trip.is_measured() || peer->synced_at < peer->excused_until;
+  const bool is_first = is_new && !peer->sync_has_failed && peers_not_lost() <= kPatientPeersMax;
+  // The node's own round trip may be from a time when all was quick.
+  const absl::Duration busy =
+      std::min(std::max(kBacklogsOfACall * Backlog(), kParcelDelaysOfACall * parcel_delay_),
+               RoundTrip::kTimeoutMax);
+  if (is_first) return std::min(kFirstCallTimeout + busy, RoundTrip::kTimeoutMax);
+  // Messages of the node still come, but not the answer to the last sync. So a queue has filled.
+  const absl::Duration overdue = peer->sync_is_unanswered && peer->heard_at > peer->synced_at
+                                     ? peer->heard_at - peer->synced_at
+                                     : absl::ZeroDuration();
+  return std::clamp(kOverdueFactor * overdue, std::max(RoundTripTo(*peer).timeout(), busy),
+                    RoundTrip::kTimeoutMax);
+}
+
+absl::Duration Membership::Backlog() const {
+  return std::max(lateness_.OfACall(), usual_round_trip_.mean() - kFarthestTrip);
+}
+
+bool Membership::CallsAreSlow() const { return usual_round_trip_.mean() > kFarthestTrip; }
+
+absl::Duration Membership::LeastRoundTrip(NodeId node) const {
+  const Peer* peer = Find(node);
+  return peer == nullptr ? absl::ZeroDuration() : RoundTripTo(*peer).least();
+}
+
+}  // namespace weightmesh

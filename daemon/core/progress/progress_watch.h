@@ -1,0 +1,73 @@
+// ProgressWatch: measures the local replicas, and follows the progress of all runs. Core thread.
+// Nothing here influences a run.
+#pragma once
+
+#include <array>
+#include <cstdint>
+#include <map>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "daemon/core/messages/progress.h"
+#include "daemon/core/messages/snapshot.h"
+#include "daemon/core/node/node_context.h"
+#include "daemon/core/progress/loss_history.h"
+#include "daemon/core/progress/pace_meter.h"
+#include "daemon/core/replica/local_replicas.h"
+#include "daemon/core/run/run_table.h"
+#include "daemon/core/steering/steering.h"
+
+namespace weightmesh {
+
+class ProgressWatch {
+ public:
+  // All must outlive this.
+  ProgressWatch(NodeContext* context, const RunTable* runs, const LocalReplicas* replicas,
+                const Steering* steering)
+      : context_(*context), runs_(*runs), replicas_(*replicas), steering_(*steering) {}
+
+  void On(const TrainerReported& event);
+  // To be called several times a second.
+  void Tick();
+
+  // An empty run_id means all runs.
+  std::vector<RunProgress> Describe(absl::string_view run_id) const;
+  RunPhase PhaseOf(const Run& run) const;
+  // Adds what the replicas of `run` have received.
+  void AddTraffic(const Run& run, TrafficSnapshot* traffic) const;
+
+ private:
+  struct History {
+    absl::Time started_at;  // tells runs of one name apart
+    LossHistory losses = {};
+    // By kind: how often it was found, and the last finding.
+    std::array<std::pair<uint64_t, Bottleneck>, Bottleneck::kKinds> bottlenecks = {};
+  };
+
+  // progress_watch.cc
+  void Measure(const LocalReplica& replica, const PaceMeter& meter);
+  void CompareLinks(const Run& run, Pace* pace);
+  void Remember(const Run& run);
+
+  // progress_watch_views.cc
+  RunProgress Describe(const Run& run) const;
+  std::map<NodeId, std::string> MachineNames(const Run& run) const;
+  std::vector<MachineProgress> MachinesOf(const Run& run) const;
+  Bottleneck BottleneckOf(const Run& run) const;
+  // The means of the replicas that train.
+  std::optional<LossPoint> LossOf(const Run& run) const;
+  bool Trains(const Member& member) const {
+    return TakesPart(member.info.state) && context_.IsReachable(member);
+  }
+
+  NodeContext& context_;
+  const RunTable& runs_;
+  const LocalReplicas& replicas_;
+  const Steering& steering_;
+  std::map<AttachId, PaceMeter> meters_;
+  std::map<std::string, History> histories_;  // by run_id
+  absl::Time next_look_ = absl::InfinitePast();
+};
+
+}  // namespace weightmesh

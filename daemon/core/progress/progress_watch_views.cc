@@ -1,0 +1,197 @@
+// ProgressWatch: what operators are shown.
+#include <algorithm>
+
+#include "daemon/core/progress/bottleneck.h"
+#include "daemon/core/progress/progress_watch.h"
+
+namespace weightmesh {
+namespace {
+
+// A trainer that has died so few rounds after the last one left has ended with it.
+constexpr uint64_t kEndingRounds = 2;
+
+uint64_t StepReachedBy(const Run& run, const ReplicaInfo& info) {
+  return std::max(info.pace.run_step,
+                  run.config().counts_steps ? info.record.step : Value(info.published_round));
+}
+
+// A framework may pass its step the loss of a part of the batch, and report that of the whole.
+std::optional<double> LossToldBy(const ReplicaInfo& info) {
+  const auto reported = std::ranges::find(info.scalars, "loss", &ReportedScalar::name);
+  if (reported != info.scalars.end()) return reported->value;
+  return info.pace.loss;
+}
+
+}  // namespace
+
+std::vector<RunProgress> ProgressWatch::Describe(absl::string_view run_id) const {
+  std::vector<RunProgress> all;
+  for (const auto& [name, run] : runs_) {
+    if (run_id.empty() ? !run->config().is_transfer : name == run_id) all.push_back(Describe(*run));
+  }
+  return all;
+}
+
+RunProgress ProgressWatch::Describe(const Run& run) const {
+  RunProgress progress = {
+      .run_id = run.run_id(), .phase = PhaseOf(run), .machines = MachinesOf(run)};
+  if (!run.started()) return progress;
+  const bool goes_on = progress.phase == RunPhase::kTraining;
+  std::vector<double> local_steps;
+  for (const auto& [replica, member] : run.members()) {
+    if (goes_on && !Trains(member)) continue;
+    const Pace& pace = member.info.pace;
+    const TrainerStatus trainer = steering_.RowOf(member).value_or(TrainerRow{}).status;
+    progress.step = std::max(progress.step, StepReachedBy(run, member.info));
+    progress.run_steps = std::max(progress.run_steps, trainer.run_steps);
+    // The fastest replica takes every step.
+    if (goes_on)
+      progress.steps_per_second =
+          std::max<double>(progress.steps_per_second, pace.steps_per_second);
+    if (trainer.local_steps != 0) local_steps.push_back(static_cast<double>(trainer.local_steps));
+  }
+  std::ranges::sort(local_steps);
+  if (!local_steps.empty()) progress.local_steps = local_steps[(local_steps.size() - 1) / 2];
+  if (progress.steps_per_second > 0 && progress.run_steps > progress.step)
+    progress.seconds_left =
+        static_cast<double>(progress.run_steps - progress.step) / progress.steps_per_second;
+  progress.seconds = absl::ToDoubleSeconds(run.Age(run.ended_at.value_or(context_.now())));
+  if (const std::optional<LossPoint> loss = LossOf(run)) progress.loss = loss->loss;
+  progress.bottleneck = BottleneckOf(run);
+
+  const auto found = histories_.find(run.run_id());
+  if (found == histories_.end() || found->second.started_at != run.started_at) return progress;
+  progress.curve = found->second.losses.points();
+  // At the last step the others may still save.
+  if (!goes_on || (progress.run_steps != 0 && progress.step >= progress.run_steps))
+    progress.bottleneck = std::ranges::max(found->second.bottlenecks, {}, [](const auto& each) {
+                            return each.first;
+                          }).second;
+  return progress;
+}
+
+RunPhase ProgressWatch::PhaseOf(const Run& run) const {
+  if (!run.started()) return RunPhase::kWaiting;
+  if (context_.HasReachableMember(run)) return RunPhase::kTraining;
+  const Member* last = nullptr;  // of those that have left in order
+  bool has_losses = false;
+  const auto reach = [&run](const Member& member) { return StepReachedBy(run, member.info); };
+  for (const auto& [replica, member] : run.members()) {
+    if (steering_.RowOf(member).value_or(TrainerRow{}).has_stopped) return RunPhase::kStopped;
+    const bool is_lost = member.info.state != ReplicaState::kLeft || member.info.pace.has_failed;
+    has_losses |= is_lost;
+    if (!is_lost && (last == nullptr || reach(member) > reach(*last))) last = &member;
+  }
+  if (last == nullptr) return RunPhase::kCrashed;
+  const uint64_t end = steering_.RowOf(*last).value_or(TrainerRow{}).status.run_steps;
+  if (end != 0 && reach(*last) >= end) return RunPhase::kFinished;
+  // A replica that has died was last heard of in some sync, but its rounds have raised the run's.
+  const auto ends_with_run = [&run](const auto& each) {
+    const ReplicaInfo& info = each.second.info;
+    return info.state == ReplicaState::kLeft && !info.pace.has_failed &&
+           Value(std::max(info.left_at, info.published_round)) + kEndingRounds >=
+               Value(run.newest_round());
+  };
+  if (has_losses && !std::ranges::any_of(run.members(), ends_with_run)) return RunPhase::kCrashed;
+  return end != 0 ? RunPhase::kStopped : RunPhase::kFinished;
+}
+
+std::map<NodeId, std::string> ProgressWatch::MachineNames(const Run& run) const {
+  std::map<NodeId, std::string> names;
+  std::map<std::string, size_t> uses;
+  for (const auto& [replica, member] : run.members()) {
+    if (member.node.IsZero() || names.contains(member.node)) continue;
+    ++uses[names[member.node] = steering_.StandingOf(member.node).host_name];
+  }
+  for (auto& [node, name] : names) {
+    if (!name.empty() && uses[name] == 1) continue;
+    const Peer* peer = context_.mesh().Find(node);
+    name = node == context_.self().node_id ? context_.self().control_address
+           : peer != nullptr               ? peer->info.control_address
+                                           : node.ToString();
+  }
+  return names;
+}
+
+std::vector<MachineProgress> ProgressWatch::MachinesOf(const Run& run) const {
+  std::map<NodeId, MachineProgress> sums;
+  double all_steps = 0;
+  for (const auto& [replica, member] : run.members()) {
+    const Pace& pace = member.info.pace;
+    MachineProgress& machine = sums[member.node];
+    machine.steps += member.earlier_steps + pace.steps;
+    machine.bytes_sent += member.earlier_bytes_sent + pace.bytes_sent;
+    all_steps += static_cast<double>(member.earlier_steps + pace.steps);
+    if (!context_.IsReachable(member)) continue;
+    ++machine.live_replicas;
+    machine.steps_per_second += pace.steps_per_second;
+    machine.wait_share += std::min(pace.wait_share + pace.collective_share, 1.0F);
+    machine.send_rate += pace.send_rate;
+    machine.receive_rate += pace.receive_rate;
+    if (const mail::Report& part = member.info.global_part; part.parameters != 0)
+      machine.owned_share +=
+          static_cast<double>(part.owned_parameters) / static_cast<double>(part.parameters);
+  }
+  std::vector<MachineProgress> machines;
+  for (auto& [node, name] : MachineNames(run)) {
+    MachineProgress& machine = machines.emplace_back(sums[node]);
+    machine.node = node;
+    machine.name = std::move(name);
+    machine.training_share = static_cast<double>(machine.steps) / std::max(all_steps, 1.0);
+    machine.steps_per_second /= std::max(machine.live_replicas, 1U);
+    machine.wait_share /= std::max(machine.live_replicas, 1U);
+  }
+  // So "node-9" comes before "node-10".
+  std::ranges::stable_sort(machines, {}, [](const MachineProgress& each) {
+    return std::pair(each.name.size(), absl::string_view(each.name));
+  });
+  return machines;
+}
+
+Bottleneck ProgressWatch::BottleneckOf(const Run& run) const {
+  std::map<NodeId, std::string> names = MachineNames(run);
+  std::vector<PacedReplica> replicas;
+  for (const auto& [replica, member] : run.members()) {
+    const ReplicaInfo& info = member.info;
+    const bool is_left_out = info.global_part.is_left_out != 0 || info.share.halvings != 0;
+    if (Trains(member))
+      replicas.push_back({member.node, names[member.node], info.pace, is_left_out});
+  }
+  return FindBottleneck(std::move(replicas));
+}
+
+std::optional<LossPoint> ProgressWatch::LossOf(const Run& run) const {
+  LossPoint sum;
+  double count = 0;
+  for (const auto& [replica, member] : run.members()) {
+    const std::optional<double> loss = LossToldBy(member.info);
+    if (!loss.has_value() || !Trains(member)) continue;
+    // Frames bring newer steps than the sync that has brought the loss.
+    const uint64_t step = member.info.pace.run_step;
+    sum.step += static_cast<double>(step != 0 ? step : StepReachedBy(run, member.info));
+    sum.loss += *loss;
+    ++count;
+  }
+  if (count == 0) return std::nullopt;
+  return LossPoint{sum.step / count, sum.loss / count};
+}
+
+void ProgressWatch::AddTraffic(const Run& run, TrafficSnapshot* traffic) const {
+  if (!run.started()) return;
+  const std::shared_ptr<const RoundView> view = run.ViewOf(Next(run.newest_round()));
+  for (const auto& [replica, member] : run.members()) {
+    const Pace& pace = member.info.pace;
+    if (pace.sources.size() != view->size() ||
+        pace.view != static_cast<uint32_t>(view->view().digest()) || !Trains(member))
+      continue;
+    double sum = 0;
+    for (const char part : pace.sources) sum += static_cast<uint8_t>(part);
+    for (uint32_t rank = 0; sum > 0 && rank < view->size(); ++rank) {
+      const NodeId source = run.MemberAt(view->NumberOf(rank)).node;
+      (*traffic)[member.node][source] +=
+          pace.receive_rate / sum * static_cast<uint8_t>(pace.sources[rank]);
+    }
+  }
+}
+
+}  // namespace weightmesh

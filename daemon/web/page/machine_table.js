@@ -1,0 +1,45 @@
+// The table of the run's machines, and each one's part in the training.
+import {element, find, setClass, setText} from './elements.js';
+import {showRows} from './rows.js';
+import {formatMbit, formatNumber, formatShare} from './units.js';
+
+const CELLS = ['', 'number', 'number wide', 'number', 'number wide', 'number wide'];
+const TONES = ['bad', 'warn', 'good', 'idle'];
+
+const makeRow = () => element(
+    'tr', {}, element('th', {scope: 'row'}), ...CELLS.map((kind) => element('td', {class: kind})));
+
+// That of its replica which needs attention most.
+function conditionOf(machine, {replicas, progress}) {
+  const own = replicas.filter((replica) => replica.node?.id === machine.node_id);
+  const [worst] = own.map((replica) => replica.condition)
+                      .sort((a, b) => TONES.indexOf(a.tone) - TONES.indexOf(b.tone));
+  if (worst?.tone !== 'good') return worst ?? {word: 'gone', tone: 'idle'};
+  if (progress.bottleneck.node_id === machine.node_id) return {word: 'bottleneck', tone: 'warn'};
+  return own.some((replica) => replica.part?.is_left_out) ? {word: 'too slow', tone: 'warn'} :
+                                                            worst;
+}
+
+function update(row, machine, view) {
+  const {word, tone} = conditionOf(machine, view);
+  const ifSteps = (text) => (machine.steps_per_second > 0 ? text : '–');
+  const texts = [
+    machine.name,
+    word,
+    formatShare(machine.training_share, 1),
+    ifSteps(formatNumber(machine.steps_per_second)),
+    ifSteps(formatShare(machine.wait_share, 1)),
+    formatShare(machine.owned_share, 1),
+    ifSteps(formatMbit(machine.send_bytes_per_second)),
+  ];
+  texts.forEach((text, k) => setText(row.children[k], text));
+  setClass(row.children[1], `state ${tone}`);
+}
+
+export function showMachineTable(view) {
+  showRows(find('machine-rows'), view.progress?.machines ?? [], {
+    keyOf: (machine) => machine.node_id,
+    make: makeRow,
+    update: (row, machine) => update(row, machine, view),
+  });
+}

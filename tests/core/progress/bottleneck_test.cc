@@ -1,0 +1,145 @@
+// Which bottleneck the replicas' figures show, and how a loss curve is kept.
+#include "daemon/core/progress/bottleneck.h"
+
+#include <gtest/gtest.h>
+
+#include <cmath>
+
+#include "daemon/core/progress/loss_history.h"
+
+namespace weightmesh {
+namespace {
+
+// Three machines that make four steps a second, and sync a global model every second step.
+class BottleneckTest : public ::testing::Test {
+ protected:
+  BottleneckTest() {
+    for (const char* name : {"a", "b", "c"}) {
+      replicas_.push_back({NodeId{1, replicas_.size() + 1},
+                           name,
+                           {.steps = 40,
+                            .steps_per_second = 4,
+                            .local_steps = 2,
+                            .encoding_steps = 2,
+                            .best_link_rate = 1e5}});
+    }
+  }
+  void SetAll(float Pace::*field, float value) {
+    for (PacedReplica& each : replicas_) each.pace.*field = value;
+  }
+  Pace& c() { return replicas_[2].pace; }
+  std::string Found(Bottleneck::Kind kind, const std::string& machine) {
+    const Bottleneck found = FindBottleneck(replicas_);
+    EXPECT_EQ(found.kind, kind) << found.finding;
+    EXPECT_EQ(found.machine, machine) << found.finding;
+    EXPECT_TRUE(kind <= Bottleneck::kNone || !found.cure.empty());
+    return found.finding;
+  }
+
+  std::vector<PacedReplica> replicas_;
+};
+
+TEST_F(BottleneckTest, AHealthyRunHasNoneAndAnUnmeasuredOneIsUnknown) {
+  Found(Bottleneck::kNone, "");
+  c() = {};  // of an earlier release
+  Found(Bottleneck::kNone, "");
+  SetAll(&Pace::steps_per_second, 0);
+  Found(Bottleneck::kUnknown, "");
+}
+
+TEST_F(BottleneckTest, OldFiguresOfTheOthersDoNotBlameATrainerThatPausesWithThem) {
+  c() = {.run_step = 60};
+  c().idle_seconds = 20;
+  replicas_[0].pace.run_step = 62;
+  Found(Bottleneck::kUnknown, "");
+  replicas_[0].pace.run_step = 140;
+  Found(Bottleneck::kSlowTrainer, "c");
+}
+
+TEST_F(BottleneckTest, ATrainerForWhichOthersWaitGoesBeforeRareSyncs) {
+  SetAll(&Pace::local_steps, 20);
+  SetAll(&Pace::wait_share, 0.6);
+  Found(Bottleneck::kLink, "");
+  c().wait_share = 0;
+  constexpr char kText[] =
+      "limited by a slow trainer on c: its step takes 250 ms instead of 100, and the others wait "
+      "60 % of the time";
+  EXPECT_EQ(Found(Bottleneck::kSlowTrainer, "c"), kText);
+  replicas_.erase(replicas_.begin());
+  EXPECT_EQ(Found(Bottleneck::kSlowTrainer, "c"), kText) << "of two";
+}
+
+TEST_F(BottleneckTest, ATrainerThatSkipsStepsComesAfterThem) {
+  c().steps_per_second = 1;
+  Found(Bottleneck::kSlowTrainer, "c");
+  SetAll(&Pace::local_steps, 8);  // the owners wait for its updates
+  Found(Bottleneck::kSlowTrainer, "c");
+  SetAll(&Pace::local_steps, 30);
+  Found(Bottleneck::kLink, "");
+}
+
+TEST_F(BottleneckTest, OneTrainerHangsOrAllPause) {
+  c() = {.steps = 40, .idle_seconds = 30};
+  Found(Bottleneck::kSlowTrainer, "c");
+  replicas_[1].pace = c();
+  EXPECT_EQ(Found(Bottleneck::kUnknown, ""), "most trainers have made no step for 30 s");
+}
+
+TEST_F(BottleneckTest, CollectivesAreToBlameOnlyIfAllWaitInThem) {
+  SetAll(&Pace::collective_share, 0.5);
+  Found(Bottleneck::kCollectives, "");
+  c().collective_share = 0.01;
+  Found(Bottleneck::kSlowTrainer, "c");
+  SetAll(&Pace::steps_per_second, 1000);  // half a millisecond is not worth a line
+  Found(Bottleneck::kNone, "");
+}
+
+TEST_F(BottleneckTest, RareSyncsHaveTheCauseThatExplainsThem) {
+  SetAll(&Pace::local_steps, 20);
+  SetAll(&Pace::cap_steps, 5);
+  SetAll(&Pace::encoding_steps, 6);
+  EXPECT_EQ(Found(Bottleneck::kLink, ""), "limited by the links: a weight syncs every 20 steps");
+  c().owner_share = 0.9;
+  Found(Bottleneck::kOwner, "c");
+  c().encoding_steps = 18;
+  Found(Bottleneck::kEncoding, "c");
+  SetAll(&Pace::cap_steps, 19);
+  Found(Bottleneck::kBandwidthCap, "");
+}
+
+TEST_F(BottleneckTest, NamesALinkThatIsSlowInEitherDirection) {
+  replicas_[0].is_left_out = true;
+  Found(Bottleneck::kLink, "a");
+  SetAll(&Pace::local_steps, 20);
+  c().best_link_rate = 1e4;
+  c().slow_node = 2;
+  Found(Bottleneck::kLink, "c");
+  replicas_[0].pace.slow_node = 2;
+  Found(Bottleneck::kLink, "b");
+}
+
+TEST_F(BottleneckTest, GossipLosesTimeToWaitsOrToPasses) {
+  SetAll(&Pace::local_steps, 0);
+  Found(Bottleneck::kNone, "");
+  SetAll(&Pace::wait_share, 0.2);
+  Found(Bottleneck::kLink, "");
+  SetAll(&Pace::encoding_share, 0.3);
+  Found(Bottleneck::kEncoding, "");
+}
+
+TEST(LossHistory, KeepsMeansOfEqualStretches) {
+  LossHistory history;
+  for (int step = 1; step <= 1024; ++step) {
+    for (const double loss : {std::nan(""), step % 2 == 0 ? 3.0 : 1.0, 99.0})
+      history.Add({static_cast<double>(step), loss});
+  }
+  ASSERT_EQ(history.points().size(), 256U);
+  double step = -1.5;
+  for (const LossPoint& point : history.points()) {
+    EXPECT_DOUBLE_EQ(point.step, step += 4);
+    EXPECT_DOUBLE_EQ(point.loss, 2);
+  }
+}
+
+}  // namespace
+}  // namespace weightmesh

@@ -1,0 +1,39 @@
+"""A trainer whose one argument is JSON: what makes it slow. It ends when the file `end` exists."""
+
+import json
+import os
+import subprocess
+import sys
+import time
+
+import numpy
+
+import weightmesh
+
+
+def starve_owner():
+    """Its arithmetic has the lowest priority, on a core that another process keeps busy."""
+    core = {min(os.sched_getaffinity(0))}
+    os.sched_setaffinity(subprocess.Popen(["sh", "-c", "while :; do :; done"]).pid, core)
+    for thread in map(int, os.listdir("/proc/self/task")):
+        if os.sched_getscheduler(thread) == os.SCHED_BATCH:
+            os.sched_setaffinity(thread, core)
+            os.setpriority(os.PRIO_PROCESS, thread, 19)
+
+
+def train(shape=(64, 64), seconds=0.1, starves=False, agrees=False, **options):
+    weights = numpy.ones(shape, "f")
+    noise = 1e-3 * numpy.random.default_rng().standard_normal(min(weights.size, 2**21) + 999, "f")
+    moved = weights.reshape(-1)[: len(noise) - 999]
+    with weightmesh.Mesh({"w": weights}, **{"local_steps": "auto", **options}) as mesh:
+        while not os.path.exists("end"):
+            moved += noise[mesh.steps % 999 :][: len(moved)]
+            time.sleep(seconds)
+            mesh.step(0.25)
+            if starves and mesh.steps == 3:
+                starve_owner()
+            if agrees:
+                mesh.consensus()
+
+
+train(**json.loads(sys.argv[1]))
