@@ -85,10 +85,11 @@ groups:
         expr: >-
           weightmesh_reported_value{name="loss"} - weightmesh_reported_value{name="loss"} != 0
           and on (run, replica) weightmesh_replica_info{state="active"}
+          or on (run) max by (run) (weightmesh_run_loss - weightmesh_run_loss != 0)
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "The loss of replica {{ $labels.replica }} of run {{ $labels.run }} is not finite"
+          summary: "The loss {{ with $labels.replica }}of replica {{ . }} {{ end }}of run {{ $labels.run }} is not finite"
           description: >-
             If this holds for one replica, check its data and its GPU, or `weightmeshctl evict` its machine. If it
             holds for all, resume from a checkpoint with a lower learning rate.
@@ -105,3 +106,21 @@ groups:
           description: >-
             If all of its machines fail, the training since then is lost. `weightmeshctl checkpoint` writes one,
             or says why it cannot.
+
+      # A daemon remembers an ended run for ten minutes. One that is only cut off must not raise this.
+      - alert: WeightmeshRunCrashed
+        expr: >-
+          max by (run) (weightmesh_run_phase{phase="crashed"})
+          unless on (run) weightmesh_run_phase{phase=~"training|finished|stopped"}
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "All trainers of run {{ $labels.run }} have died"
+          description: Their logs say why. Start them again to resume from the checkpoint.
+
+      - alert: WeightmeshCertificateExpiring
+        expr: weightmesh_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within two weeks"
+          description: Then no daemon talks to it. Replace its files; it needs no restart.

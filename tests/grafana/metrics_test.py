@@ -2,6 +2,7 @@
 
 import pathlib
 import re
+import subprocess
 import sys
 import time
 import urllib.request
@@ -11,15 +12,17 @@ import numpy
 CHECKOUT = pathlib.Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(CHECKOUT / "tests/python"))
 
-from daemons import DaemonTest  # noqa: E402
+from daemons import BUILD, DaemonTest  # noqa: E402
 
 import weightmesh  # noqa: E402
 
 
 class Metrics(DaemonTest):
     def start_trainer_with_checkpoint(self):
-        """Returns the URL of its daemon's page. The letter trainer writes no checkpoints."""
-        daemon, path = self.start_daemon(http="127.0.0.1:0"), self.new_folder() / "run.npz"
+        """Returns the URL of its daemon's page. That daemon has a certificate."""
+        folder = self.new_folder()
+        subprocess.check_output([BUILD / "bin/weightmeshctl", "certificates", "new", folder, "--peer=a"])
+        daemon, path = self.start_daemon(f"--tls={folder}/peer/a", http="127.0.0.1:0"), folder / "run.npz"
         model = [numpy.zeros(100, "f4")]
         self.enterContext(weightmesh.Mesh(model, "run", socket_path=daemon.socket, checkpoint=path))
         return re.search(r"(http://\S+) shows the mesh", daemon.log.read_text())[1] + "/"
