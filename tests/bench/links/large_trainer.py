@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -17,6 +19,7 @@ from resident import daemon_of
 
 _FIRST_SIZE, _STEP_SIZE = 0.02, 0.001  # of a weight and its move, as in training from scratch
 _STRETCH = 1 << 17  # weights that take one piece of the noise
+_HEADER_BYTES = 66  # of Ethernet, IPv4 and TCP
 _LONG_RUN = 10**6  # steps, of which only the first are taken
 
 
@@ -58,6 +61,22 @@ class Meter:
         }
 
 
+def _connections() -> dict[str, Any]:
+    """The bytes that each has sent, with headers, and received."""
+    counts = {}
+    for line in subprocess.check_output(["ss", "-HOitn"], text=True).splitlines():
+        told = {name: int(value) for name, value in re.findall(r"(\w+):(\d+)", line)}
+        sent = told.get("bytes_sent", 0) + _HEADER_BYTES * told.get("segs_out", 0)
+        counts[" ".join(line.split()[3:5])] = numpy.array([sent, told.get("bytes_received", 0)])
+    return counts
+
+
+def _call_bytes(before: dict[str, Any], peers: int) -> int:
+    """The busiest connections carry the updates: one to each peer, and one from it."""
+    moved = [now - before.get(name, 0) for name, now in _connections().items()]
+    return sum(int(sent) for sent, _ in sorted(moved, key=sum)[: -2 * peers])
+
+
 def _with_adam(arrays: list[Any], has_moments: bool) -> tuple[Any, dict[str, Any]]:
     import torch
 
@@ -71,11 +90,12 @@ def _with_adam(arrays: list[Any], has_moments: bool) -> tuple[Any, dict[str, Any
 
 
 def _train(mesh: Any, arrays: list[Any], load: Workload, meter: Meter, begun: Path) -> Any:
-    """Returns the meter's seconds for a step in the second half."""
+    """Returns the meter's seconds, and the bytes of calls, for a step in the second half."""
     dice = numpy.random.default_rng(mesh.seed)
     noise = _STEP_SIZE * dice.standard_normal(4 * _STRETCH, numpy.float32)
     parts = [x.reshape(-1)[k : k + _STRETCH] for x in arrays for k in range(0, x.size, _STRETCH)]
     before, steps = meter.seconds(), 0
+    connections = None
     for step in mesh.until(_LONG_RUN):
         if step >= load.steps:
             break
@@ -83,13 +103,17 @@ def _train(mesh: Any, arrays: list[Any], load: Workload, meter: Meter, begun: Pa
             begun.touch()
         if step <= load.steps // 2:
             before, steps = meter.seconds(), 0
+        if step >= load.steps // 2 and connections is None:
+            connections = _connections()
         end = time.monotonic() + load.step_seconds
         for part in parts:
             part += noise[dice.integers(3 * _STRETCH) :][: part.size]
         time.sleep(max(end - time.monotonic(), 0))
         mesh.step()
         steps += 1
-    return {name: (now - before[name]) / max(steps, 1) for name, now in meter.seconds().items()}
+    used = {name: now - before[name] for name, now in meter.seconds().items()}
+    used["call_bytes"] = _call_bytes(connections or {}, mesh.replicas() - 1)
+    return {name: each / max(steps, 1) for name, each in used.items()}
 
 
 def main(joins: bool, begun: Path, load: Workload) -> None:

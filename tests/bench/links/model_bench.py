@@ -4,9 +4,9 @@
 The rows size-* compare the start and a round with the time of one model on the link. The rows far-*
 compare rounds with iperf3 at a round trip of 150 ms; they need iperf3, vde-switch and
 vde-wirefilter. stream_scenarios.py has the rows stream-* and dead-path, and
-streaming_scenarios.py the rows fragments-*. job_scenarios.py, join_scenarios.py and
-large_scenarios.py have the rows job-*, and example_scenarios.py the rows example-*.
-job-auto-536m runs only if --only names it.
+streaming_scenarios.py the rows fragments-*. job_scenarios.py, join_scenarios.py,
+crowd_scenarios.py and large_scenarios.py have the rows job-*, and example_scenarios.py the rows
+example-*. job-auto-536m runs only if --only names it.
 Exit status: 0 everything ran, whatever the figures; 1 a scenario failed.
 """
 
@@ -25,6 +25,7 @@ import numpy
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "client/python/examples"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "testing"))
 
+from crowd_scenarios import CROWDS, Crowd
 from example_scenarios import EXAMPLES, LetterTrainer
 from far_machines import FAR_NEEDS, FarMachines, iperf_mbit
 from job_scenarios import JOBS, Job
@@ -181,6 +182,7 @@ AnyScenario = (
     Scenario
     | Job
     | Large
+    | Crowd
     | StreamOverLink
     | StreamWithSmallBuffers
     | StreamOnLoopback
@@ -214,6 +216,7 @@ SCENARIOS: tuple[AnyScenario, ...] = (
     *JOBS,
     *JOINS,
     *LARGE,
+    *CROWDS,
     *SHARES,
     *EXAMPLES,
 )

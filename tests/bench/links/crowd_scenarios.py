@@ -1,0 +1,49 @@
+"""Many machines with "auto" on slow links and few cores, by the launcher. For model_bench.py."""
+
+from __future__ import annotations
+
+import json
+import statistics
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from job_scenarios import SiteMachines, outputs_of
+from large_trainer import Workload
+from machines import address
+from rows import Row
+
+_LOAD = Workload(layers=2, width=192, words=1000, step_seconds=1, steps=60)
+_MBIT = 2
+
+
+@dataclass(frozen=True)
+class Crowd:
+    name: str
+    count: int
+
+    needs = ("networks",)
+
+    def measure(self, build: Path) -> list[Row]:
+        launcher = sys.executable, "-B", "-m", "weightmesh", "run"
+        trainer = Path(__file__).resolve().with_name("large_trainer.py")
+        roles = [f"--replicas={self.count}", *(self.count - 1) * [f"--join={address(0)}"]]
+        with SiteMachines([self.count], _MBIT, uplink_mbit=0) as machines:
+            script = trainer, "founder", machines.folder / "begun", json.dumps(_LOAD)
+            outputs = outputs_of(machines, [[*launcher, role, *script] for role in roles], build)
+            errors = "".join(path.read_text() for path in machines.folder.glob("errors-*"))
+        results = list(map(json.loads, outputs))
+        calls = statistics.mean(each["call_bytes"] / each["clock"] / 1000 for each in results)
+        figures = [
+            ("start", max(each["entry"] for each in results), "s", None, "the longest `Mesh()`"),
+            ("warnings", errors.count("weightmeshd: warning"), "", 0, "with false deaths"),
+            ("control", calls, "kB/s", None, "a daemon's calls and answers, with all headers"),
+        ]
+        what = f'"auto", {self.count} machines, {_MBIT} Mbit/s'
+        return [
+            Row(f"{self.name}-{name}", what, figure, "less", bar, detail, unit=unit)
+            for name, figure, unit, bar, detail in figures
+        ]
+
+
+CROWDS = [Crowd(f"job-crowd-{count}", count) for count in (16, 32, 64)]
