@@ -14,6 +14,7 @@ from launcher.terminal import Terminal, screen_of
 from weightmesh.launcher import own_files
 from weightmesh.launcher.lines import LINE_BYTES_MAX, Lines
 from weightmesh.launcher.narrator import describe_progress
+from weightmesh.launcher.progress import describe_losses
 
 NO_MESH = "It must make a weightmesh.Mesh"
 # after(name) waits until the test or another trainer has made that file.
@@ -106,6 +107,14 @@ class News(OutputTest):
         self.assertEqual(launch.wait(), 0)
         end = r"weightmesh: saved .* step 2 to model.npz\n(weightmesh: summary: .*\n)+\Z"
         terminal.shows(r"training begins\nx\nx\n" + end)
+
+    def test_the_summary_tells_a_cut_off_half_from_one_that_has_left(self):
+        run = {"run_id": "r", "machines": [{"node_id": name, "steps": "5"} for name in "ab"]}
+        nodes = [{"info": {"node_id": name}, "reachable": name == "a"} for name in "ab"]
+        for state, said in ("ACTIVE", "1 of 2 machines ended alone"), ("LEFT", "^$"):
+            other = {"run_id": "r", "node_id": "b", "info": {"state": f"REPLICA_STATE_{state}"}}
+            lines = describe_losses(run, {"nodes": nodes, "replicas": [other]})
+            self.assertRegex("".join(lines), said)
 
     def test_the_progress_line_has_what_is_known(self):
         self.assertEqual(

@@ -29,7 +29,7 @@ from .messages import JOB_IS_OVER, Stop, report_error, say
 from .narrator import Narrator
 from .node import Node
 from .programs import Programs
-from .progress import summarize
+from .progress import describe_losses, summarize
 from .rendezvous import Rendezvous
 from .signals import ENDING, Signals
 from .trainers import Trainers
@@ -279,8 +279,12 @@ class Launch:
         """Of the longest run: a script may train several models, and FSDP2 has one for a shard."""
         if self._client is None:
             return []
-        runs = self._client._replace(address=node.inner_address).progress().values()
-        return list(summarize(max(runs, key=lambda run: run["seconds"]))) if runs else []
+        client = self._client._replace(address=node.inner_address)
+        run = max(client.progress().values(), key=lambda each: each["seconds"], default=None)
+        try:
+            return [*summarize(run), *describe_losses(run, client.ask("topology"))] if run else []
+        except (RuntimeError, OSError):  # the daemon has ended meanwhile
+            return []
 
     def _conclude(self, has_succeeded: bool, signals: Signals) -> None:
         """Says the last words, and waits until the trainers' output is written."""

@@ -51,3 +51,19 @@ def summarize(run: Any) -> Iterator[str]:
     shares = [f"{each['name']} {100 * each['training_share']:.1f} %" for each in machines]
     for first in range(0, len(shares) if len(shares) > 1 else 0, _MACHINES_A_LINE):
         yield f"summary: trained by {', '.join(shares[first : first + _MACHINES_A_LINE])}"
+
+
+def describe_losses(run: Any, topology: Any) -> Iterator[str]:
+    """The summary's last line, because its shares would hide that machines were cut off."""
+    present = {node["info"]["node_id"] for node in topology["nodes"] if node["reachable"]}
+    present |= {
+        replica["node_id"]
+        for replica in topology["replicas"]
+        if replica["run_id"] == run["run_id"] and replica["info"]["state"] == "REPLICA_STATE_LEFT"
+    }
+    machines = {each["node_id"] for each in run["machines"] if int(each["steps"])}
+    if machines - present and 2 * len(machines & present) <= len(machines):
+        yield (
+            f"summary: {len(machines & present)} of {len(machines)} machines ended alone; the rest "
+            "died or were cut off, and their later steps are not in this model"
+        )
