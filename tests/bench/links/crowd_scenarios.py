@@ -33,9 +33,12 @@ class Crowd:
             outputs = outputs_of(machines, [[*launcher, role, *script] for role in roles], build)
             errors = "".join(path.read_text() for path in machines.folder.glob("errors-*"))
         results = list(map(json.loads, outputs))
-        calls = statistics.mean(each["call_bytes"] / each["clock"] / 1000 for each in results)
+        mean = {key: statistics.mean(each[key] for each in results) for key in results[0]}
+        calls = mean["call_bytes"] / mean["clock"] / 1000
         figures = [
-            ("start", max(each["entry"] for each in results), "s", None, "the longest `Mesh()`"),
+            ("start", mean["entry"], "s", None, "in `Mesh()`"),
+            ("local-steps", mean["local_steps"], "steps", None, "from one exchange to the next"),
+            ("consensus", mean["consensus"], "s", None, "a global average"),
             ("warnings", errors.count("weightmeshd: warning"), "", 0, "with false deaths"),
             ("control", calls, "kB/s", None, "a daemon's calls and answers, with all headers"),
         ]
