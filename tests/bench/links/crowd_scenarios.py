@@ -35,11 +35,13 @@ class Crowd:
         results = list(map(json.loads, outputs))
         mean = {key: statistics.mean(each[key] for each in results) for key in results[0]}
         calls = mean["call_bytes"] / mean["clock"] / 1000
+        # The trainer's meter finds its daemon by a connection that it closes at once.
+        warnings = errors.count("weightmeshd: warning") - errors.count("closed its attach socket")
         figures = [
             ("start", mean["entry"], "s", None, "in `Mesh()`"),
             ("local-steps", mean["local_steps"], "steps", None, "from one exchange to the next"),
             ("consensus", mean["consensus"], "s", None, "a global average"),
-            ("warnings", errors.count("weightmeshd: warning"), "", 0, "with false deaths"),
+            ("warnings", warnings, "", 0, "with false deaths"),
             ("control", calls, "kB/s", None, "a daemon's calls and answers, with all headers"),
         ]
         what = f'"auto", {self.count} machines, {_MBIT} Mbit/s'
