@@ -174,7 +174,7 @@ std::string LineHead(const TrainingOptions& training) {
   return training.name.empty() ? "" : training.name + ": ";
 }
 
-// The replicas of one launch have the same command line. A lock on a file lets them write one after
+// Replicas may be given the same paths. A lock on a file lets them write one after
 // the other, so the files are whole and from one replica. The writes report a wrong path.
 class WritersTurn {
  public:
@@ -203,10 +203,7 @@ int TrainOne(const Options& options, const Split& split) {
               : result.alone   ? ", alone"
                                : "");
   if (result.stopped) return WEIGHTMESH_EXIT_STOPPED;
-  std::optional<WritersTurn> turn;
-  if (!options.training.name.empty()) {
-    turn.emplace(options.weights_file.empty() ? options.result_file : options.weights_file);
-  }
+  const WritersTurn turn(options.weights_file.empty() ? options.result_file : options.weights_file);
   if (!options.weights_file.empty()) WriteWeights(options.weights_file, result.weights);
   WriteResult(options.result_file, ResultJson(options, result));
   return 0;

@@ -75,9 +75,7 @@ class Phases(MeshTest):
         self.assertEqual(self.await_end(run_id)["phase"], "RUN_PHASE_STOPPED")
         self.assertEqual([each.wait() for each in list(start("--seed=2"))], [1, 1])
         self.assertEqual([each.wait() for each in list(start())], [0, 0])
-        first_round = json.JSONDecoder().raw_decode((folder / "result").read_text())[0][
-            "first_round"
-        ]
+        first_round = json.loads((folder / "result").read_text())["first_round"]
         self.assertIn(first_round - 1, [int(each["step"]) for each in saves])
         self.assertFalse((folder / "letter.checkpoint").exists())
 
