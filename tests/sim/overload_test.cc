@@ -31,5 +31,27 @@ TEST(SimOverload, AJobOf64StartsWithoutAWarningAndStillFindsADeath) {
               ::testing::Contains(::testing::HasSubstr("node7:7070 is dead")).Times(63));
 }
 
+// Three trainers that report rare syncs.
+Bottleneck::Kind BottleneckWith(absl::Duration timer_delay) {
+  SimOptions options = OptionsOf({.replicas = 3, .model_bytes = 4, .mode = Mode::kOverlap});
+  options.timer_delay = timer_delay;
+  Simulator sim(options);
+  sim.StartAll();
+  EXPECT_TRUE(RunUntilAll(&sim, absl::Minutes(1), Trains));
+  for (uint32_t step = 1; step <= 20; ++step) {
+    steering::Report report;
+    report.effort = {.steps = step, .seconds = 1.0 * step, .local_steps = 50};
+    for (uint32_t k = 0; k < sim.nodes(); ++k)
+      sim.node(k).Post(absl::ZeroDuration(), TrainerReported{sim.trainer(k).attach(), report});
+    sim.RunFor(absl::Seconds(1));
+  }
+  return sim.node(0).core().Progress("").at(0).bottleneck.kind;
+}
+
+TEST(SimOverload, IsToldFromASlowLink) {
+  EXPECT_EQ(BottleneckWith(absl::Milliseconds(4)), Bottleneck::kLink);
+  EXPECT_EQ(BottleneckWith(absl::Milliseconds(12)), Bottleneck::kOwner);
+}
+
 }  // namespace
 }  // namespace weightmesh::sim

@@ -27,6 +27,7 @@ v1::Pace ToProto(const Pace& pace) {
   proto.set_slow_node(pace.slow_node);
   proto.set_sources(pace.sources);
   proto.set_view(pace.view);
+  proto.set_is_starved(pace.is_starved);
   return proto;
 }
 
@@ -52,7 +53,8 @@ Pace FromProto(const v1::Pace& proto) {
           .best_link_rate = number(proto.best_link_rate()),
           .slow_node = proto.slow_node(),
           .sources = proto.sources().substr(0, kPaceSourcesMax),
-          .view = proto.view()};
+          .view = proto.view(),
+          .is_starved = proto.is_starved()};
 }
 
 }  // namespace weightmesh

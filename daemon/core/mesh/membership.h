@@ -241,6 +241,8 @@ class Membership {
   absl::Duration Backlog() const;
   // Whether calls are so late that a missing answer says nothing about their route.
   bool CallsAreSlow() const;
+  // Whether waits for this machine's processor delay a call as much as a long distance does.
+  bool IsStarved() const;
   // To be called several times a second.
   void TimerWasLate(absl::Duration late) { lateness_.Add(late); }
   // How long the slowest parcels take. Calls wait in the same queues, which fill between two syncs.

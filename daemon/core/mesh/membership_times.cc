@@ -49,6 +49,8 @@ absl::Duration Membership::Backlog() const {
 
 bool Membership::CallsAreSlow() const { return usual_round_trip_.mean() > kFarthestTrip; }
 
+bool Membership::IsStarved() const { return lateness_.OfACall() > kFarthestTrip / 3; }
+
 absl::Duration Membership::LeastRoundTrip(NodeId node) const {
   const Peer* peer = Find(node);
   return peer == nullptr ? absl::ZeroDuration() : RoundTripTo(*peer).least();

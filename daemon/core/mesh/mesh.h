@@ -91,6 +91,7 @@ class Mesh {
   absl::Duration LeastRoundTrip(NodeId node) const { return membership_.LeastRoundTrip(node); }
   absl::Duration Backlog() const { return membership_.Backlog(); }
   bool CallsAreSlow() const { return membership_.CallsAreSlow(); }
+  bool IsStarved() const { return membership_.IsStarved(); }
   void set_parcel_delay(absl::Duration delay) { membership_.set_parcel_delay(delay); }
   // The longest CallTimeout among the nodes that answer.
   absl::Duration LongestCallTimeout() const;

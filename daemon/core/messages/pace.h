@@ -32,6 +32,7 @@ struct Pace {
   uint64_t slow_node = 0;
   std::string sources = {};
   uint32_t view = 0;
+  bool is_starved = false;
 
   friend bool operator==(const Pace&, const Pace&) = default;
 };

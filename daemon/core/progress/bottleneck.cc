@@ -97,6 +97,16 @@ const PacedReplica* WithSlowestLink(const PacedReplicas& replicas) {
       replicas, [](const Pace& pace) { return 1 / pace.best_link_rate; }, kLinkStandsOut);
 }
 
+// Messages wait in the network, or in daemons that get no processor.
+Bottleneck BlameTransport(const PacedReplicas& replicas, const std::string& evidence,
+                          const char* cure_for_links) {
+  const auto starved = std::ranges::count_if(replicas, &Pace::is_starved, &PacedReplica::pace);
+  if (starved == 0) return BlameLink(WithSlowestLink(replicas), evidence, cure_for_links);
+  const bool are_most = 2 * starved > std::ssize(replicas);
+  return Blame(Bottleneck::kOwner, are_most ? nullptr : &WithMost(replicas, &Pace::is_starved),
+               "the processor of ", "the processors", evidence, "Leave a core free for the daemon");
+}
+
 // Null if no trainer's own work takes clearly longer than the others'.
 const PacedReplica* SlowestTrainer(const PacedReplicas& replicas) {
   const PacedReplica* slowest = Outlier(replicas, OwnStepSeconds);
@@ -168,7 +178,7 @@ Finding RareSyncs(const PacedReplicas& replicas) {
   if (slowest != nullptr && !waits &&
       explains(2 * OwnStepSeconds(slowest->pace) * MedianOf(replicas, &Pace::steps_per_second)))
     return std::nullopt;
-  return BlameLink(WithSlowestLink(replicas), evidence, "Take larger batches, or use faster links");
+  return BlameTransport(replicas, evidence, "Take larger batches, or use faster links");
 }
 
 Finding CostlyGossip(const PacedReplicas& replicas) {
@@ -179,8 +189,8 @@ Finding CostlyGossip(const PacedReplicas& replicas) {
     return std::nullopt;
   constexpr char kCure[] = R"(Exchange less often, with local_steps="auto")";
   if (wait >= passes)
-    return BlameLink(WithSlowestLink(replicas),
-                     absl::StrCat("the trainers wait ", InPercent(wait), " of the time"), kCure);
+    return BlameTransport(
+        replicas, absl::StrCat("the trainers wait ", InPercent(wait), " of the time"), kCure);
   return Blame(
       Bottleneck::kEncoding, Outlier(replicas, &Pace::encoding_share), "encoding on ", "encoding",
       absl::StrCat("passes over the weights take ", InPercent(passes), " of the time"), kCure);

@@ -41,6 +41,7 @@ void ProgressWatch::Measure(const LocalReplica& replica, const PaceMeter& meter)
     return;
   Pace& pace = own->info.pace = meter.Read(context_.now(), *run.ViewOf(Next(run.newest_round())));
   pace.bytes_sent = replica.statistics().bytes_sent;
+  pace.is_starved = context_.mesh().IsStarved();
   CompareLinks(run, &pace);
 }
 

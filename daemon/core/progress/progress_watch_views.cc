@@ -109,6 +109,11 @@ std::map<NodeId, std::string> ProgressWatch::MachineNames(const Run& run) const 
     name = node == context_.self().node_id ? context_.self().control_address
            : peer != nullptr               ? peer->info.control_address
                                            : node.ToString();
+    ++uses[name];
+  }
+  // Machines in two private networks can have one address.
+  for (auto& [node, name] : names) {
+    if (uses[name] > 1) name += " (" + node.ToString().substr(0, 8) + ")";
   }
   return names;
 }

@@ -107,6 +107,16 @@ TEST_F(BottleneckTest, RareSyncsHaveTheCauseThatExplainsThem) {
   Found(Bottleneck::kBandwidthCap, "");
 }
 
+TEST_F(BottleneckTest, AStarvedDaemonIsNoSlowLink) {
+  c().is_starved = true;
+  Found(Bottleneck::kNone, "");
+  SetAll(&Pace::local_steps, 20);
+  Found(Bottleneck::kOwner, "c");
+  replicas_[0].pace.is_starved = true;
+  EXPECT_EQ(Found(Bottleneck::kOwner, ""),
+            "limited by the processors: a weight syncs every 20 steps");
+}
+
 TEST_F(BottleneckTest, NamesALinkThatIsSlowInEitherDirection) {
   replicas_[0].is_left_out = true;
   Found(Bottleneck::kLink, "a");
