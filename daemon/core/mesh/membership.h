@@ -93,6 +93,7 @@ struct Peer {
   bool sync_unheard = false;  // the open sync began while it did not answer
   bool probe_open = false;
   bool connect_open = false;
+  bool connect_has_failed = false;
   bool sync_is_unanswered = false;              // the last one is open, or has failed
   bool sync_has_begun = false;                  // ever
   bool sync_has_failed = false;                 // ever
@@ -269,7 +270,8 @@ class Membership {
   // Emits Connect, unless the link exists, or an attempt is open or has just failed.
   void ConnectNow(absl::Time now, NodeId node, Actions* actions);
   void LinkReady(NodeId node, SessionId session);
-  void LinkFailed(absl::Time now, NodeId node);
+  // Returns whether the attempt before has failed, too.
+  bool LinkFailed(absl::Time now, NodeId node);
   void LinkCut(absl::Time now, NodeId node);
   // Whether the data plane is connected to the node's present process.
   bool IsLinked(NodeId node) const;

@@ -18,22 +18,25 @@ void Membership::ConnectNow(absl::Time now, NodeId node, Actions* actions) {
   if (peer == nullptr || peer->linked_session == peer->info.session) return;
   if (peer->connect_open || now < peer->next_connect) return;
   peer->connect_open = true;
+  const absl::Duration timeout = (peer->connect_has_failed ? 2 : 1) * CallTimeout(node);
   actions->push_back(
-      Connect{node, peer->info.control_address, std::max(kConnectTimeoutMin, CallTimeout(node))});
+      Connect{node, peer->info.control_address, std::max(kConnectTimeoutMin, timeout)});
 }
 
 void Membership::LinkReady(NodeId node, SessionId session) {
   Peer* peer = PeerOf(node);
   if (peer == nullptr) return;
   peer->connect_open = false;
+  peer->connect_has_failed = false;
   peer->linked_session = session;
 }
 
-void Membership::LinkFailed(absl::Time now, NodeId node) {
+bool Membership::LinkFailed(absl::Time now, NodeId node) {
   Peer* peer = PeerOf(node);
-  if (peer == nullptr) return;
+  if (peer == nullptr) return false;
   peer->connect_open = false;
   peer->next_connect = now + kConnectRetry;
+  return std::exchange(peer->connect_has_failed, true);
 }
 
 void Membership::LinkCut(absl::Time now, NodeId node) {

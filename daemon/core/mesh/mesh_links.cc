@@ -145,12 +145,12 @@ void Mesh::On(const LinkDown& event) {
 
 void Mesh::On(const LinkDoubted& event) { membership_.LinkCut(now(), event.node); }
 
+// At a run's start all daemons connect at once, so a single late answer is no fault.
 void Mesh::On(const LinkFailed& event) {
-  membership_.LinkFailed(now(), event.node);
+  const bool is_repeated = membership_.LinkFailed(now(), event.node);
   std::string text =
       absl::StrCat("no data link to node ", event.node.ToString(), ": ", event.reason);
-  const Peer* peer = Find(event.node);
-  if (peer != nullptr && now() < peer->excused_until) return Inform(std::move(text));
+  if (!is_repeated || now() < Find(event.node)->excused_until) return Inform(std::move(text));
   Warn(std::move(text));
 }
 

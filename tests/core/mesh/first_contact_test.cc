@@ -57,10 +57,23 @@ TEST_F(FirstContactTest, ANodeThatHasAnsweredIsReportedAtOnce) {
 TEST_F(FirstContactTest, AFailedLinkToANewNodeIsAWarningOnlyLater) {
   const LinkFailed failure{CoreHarness::NodeOf(1), "no route"};
   harness_.Step(failure);
+  harness_.Step(failure);
   EXPECT_THAT(harness_.All<Log>(), ElementsAre(Field(&Log::level, LogLevel::kInfo)));
   harness_.Advance(kFirstSilenceExcused);
   harness_.Step(failure);
   EXPECT_THAT(harness_.All<Log>(), ElementsAre(Field(&Log::level, LogLevel::kWarning)));
+}
+
+TEST_F(FirstContactTest, ALinkIsAWarningOnlyIfItFailsTwiceInARow) {
+  const auto fail = [this] {
+    harness_.Step(LinkFailed{CoreHarness::NodeOf(1), "Deadline Exceeded"});
+    return harness_.All<Log>().at(0).level;
+  };
+  harness_.Advance(kFirstSilenceExcused);
+  EXPECT_EQ(fail(), LogLevel::kInfo);
+  harness_.Step(LinkReady{CoreHarness::NodeOf(1), 101});
+  EXPECT_EQ(fail(), LogLevel::kInfo);
+  EXPECT_EQ(fail(), LogLevel::kWarning);
 }
 
 }  // namespace
