@@ -31,7 +31,7 @@ TEST(SimOverload, AJobOf64StartsWithoutAWarningAndStillFindsADeath) {
               ::testing::Contains(::testing::HasSubstr("node7:7070 is dead")).Times(63));
 }
 
-// Three trainers that report rare syncs.
+// Three trainers that report rare syncs, and then pause as for a last save.
 Bottleneck::Kind BottleneckWith(absl::Duration timer_delay) {
   SimOptions options = OptionsOf({.replicas = 3, .model_bytes = 4, .mode = Mode::kOverlap});
   options.timer_delay = timer_delay;
@@ -45,7 +45,10 @@ Bottleneck::Kind BottleneckWith(absl::Duration timer_delay) {
       sim.node(k).Post(absl::ZeroDuration(), TrainerReported{sim.trainer(k).attach(), report});
     sim.RunFor(absl::Seconds(1));
   }
-  return sim.node(0).core().Progress("").at(0).bottleneck.kind;
+  sim.RunFor(absl::Minutes(1));
+  const RunProgress run = sim.node(0).core().Progress("").at(0);
+  EXPECT_EQ(run.bottleneck.kind, Bottleneck::kUnknown);
+  return run.usual_bottleneck.kind;
 }
 
 TEST(SimOverload, IsToldFromASlowLink) {

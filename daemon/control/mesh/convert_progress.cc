@@ -45,6 +45,7 @@ v1::Progress ToProto(const std::vector<RunProgress>& runs, bool with_curve) {
     row.set_seconds(run.seconds);
     if (run.loss.has_value()) row.set_loss(*run.loss);
     FillBottleneck(run.bottleneck, row.mutable_bottleneck());
+    FillBottleneck(run.usual_bottleneck, row.mutable_usual_bottleneck());
     for (const MachineProgress& machine : run.machines) FillMachine(machine, row.add_machines());
     if (!with_curve) continue;
     for (const LossPoint& point : run.curve) {

@@ -64,6 +64,7 @@ struct RunProgress {
   double seconds = 0;
   std::optional<double> loss = {};
   Bottleneck bottleneck = {};
+  Bottleneck usual_bottleneck = {};
   std::vector<MachineProgress> machines = {};
   std::vector<LossPoint> curve = {};
 };

@@ -1,5 +1,6 @@
 // ProgressWatch: what operators are shown.
 #include <algorithm>
+#include <set>
 
 #include "daemon/core/progress/bottleneck.h"
 #include "daemon/core/progress/progress_watch.h"
@@ -62,11 +63,11 @@ RunProgress ProgressWatch::Describe(const Run& run) const {
   const auto found = histories_.find(run.run_id());
   if (found == histories_.end() || found->second.started_at != run.started_at) return progress;
   progress.curve = found->second.losses.points();
+  const auto seconds = [](const auto& each) { return each.first; };
+  progress.usual_bottleneck = std::ranges::max(found->second.bottlenecks, {}, seconds).second;
   // At the last step the others may still save.
   if (!goes_on || (progress.run_steps != 0 && progress.step >= progress.run_steps))
-    progress.bottleneck = std::ranges::max(found->second.bottlenecks, {}, [](const auto& each) {
-                            return each.first;
-                          }).second;
+    progress.bottleneck = progress.usual_bottleneck;
   return progress;
 }
 
@@ -97,21 +98,24 @@ RunPhase ProgressWatch::PhaseOf(const Run& run) const {
 }
 
 std::map<NodeId, std::string> ProgressWatch::MachineNames(const Run& run) const {
+  const auto address_of = [this](NodeId node) {
+    if (node == context_.self().node_id) return context_.self().control_address;
+    const Peer* peer = context_.mesh().Find(node);
+    return peer != nullptr ? peer->info.control_address : node.ToString();
+  };
   std::map<NodeId, std::string> names;
-  std::map<std::string, size_t> uses;
+  std::map<std::string, std::set<std::string>> addresses;  // by host name
   for (const auto& [replica, member] : run.members()) {
     if (member.node.IsZero() || names.contains(member.node)) continue;
-    ++uses[names[member.node] = steering_.StandingOf(member.node).host_name];
+    names[member.node] = steering_.StandingOf(member.node).host_name;
+    addresses[names[member.node]].insert(address_of(member.node));
   }
+  std::map<std::string, size_t> uses;
   for (auto& [node, name] : names) {
-    if (!name.empty() && uses[name] == 1) continue;
-    const Peer* peer = context_.mesh().Find(node);
-    name = node == context_.self().node_id ? context_.self().control_address
-           : peer != nullptr               ? peer->info.control_address
-                                           : node.ToString();
+    if (name.empty() || addresses[name].size() > 1) name = address_of(node);
     ++uses[name];
   }
-  // Machines in two private networks can have one address.
+  // Two launches on one machine have one address, and so can machines in two private networks.
   for (auto& [node, name] : names) {
     if (uses[name] > 1) name += " (" + node.ToString().substr(0, 8) + ")";
   }

@@ -43,8 +43,11 @@ function replicaNotes(replicas) {
                          }));
 }
 
+// A machine that is launched again comes back as another daemon.
 function nodeNotes(nodes) {
-  const lost = [...nodes.values()].filter((node) => !node.reachable);
+  const machineOf = (node) => `${node.host} ${node.address}`;
+  const present = new Set([...nodes.values()].filter((node) => node.reachable).map(machineOf));
+  const lost = [...nodes.values()].filter((node) => !present.has(machineOf(node)));
   if (lost.length === 0) return [];
   const names = listed(lost.map((node) => node.address));
   return [{tone: 'bad', text: `${formatCounted(lost.length, 'daemon')} not reachable: ${names}`}];

@@ -184,6 +184,7 @@ class Steering(LauncherTest):
         text = self.steer(3, "stop")
         for launch in launches:
             self.assert_ends(launch, JOB_IS_OVER, "an operator has stopped the job")
+        self.assertEqual(len(re.findall(r"host-5 \(\w{8}\) [\d.]+ %", launches[0].errors())), 2)
         step, weights = self.stored(0)
         self.assertIn(f"6 of 6 replicas have stopped and saved step {step};", text)
         self.assertGreater(step, before)

@@ -130,6 +130,14 @@ class PageTest(DaemonTest):
             expect(page.locator("#replica-rows tr").first).to_contain_text("dead")
             expect(page.locator("#daemon-rows .warn")).to_contain_text("slow: the others reach")
 
+    def test_a_machine_that_is_back_as_another_daemon_is_not_missed(self):
+        mesh = FakeMesh(4, lost=[1, 2])
+        topology = mesh.topology()
+        topology["nodes"][3]["info"]["control_address"] = mesh.addresses[2]
+        mesh.topology = lambda: topology
+        with self.open(self.serve(mesh).url) as page:
+            expect(page.locator("#notes")).to_contain_text("1 daemon not reachable: 10.0.0.2")
+
     def test_no_finding_of_axe_and_no_sideways_scrolling(self):
         for name, make in STATES.items():
             server = self.serve(make())

@@ -34,8 +34,8 @@ def describe_pace(run: Any) -> str:
     return ", ".join(parts + _local_steps(run))
 
 
-def describe_bottleneck(run: Any) -> str:
-    return ". ".join(filter(None, (run["bottleneck"]["finding"], run["bottleneck"]["cure"])))
+def describe_bottleneck(found: Any) -> str:
+    return ". ".join(filter(None, (found["finding"], found["cure"])))
 
 
 def summarize(run: Any) -> Iterator[str]:
@@ -46,8 +46,8 @@ def summarize(run: Any) -> Iterator[str]:
     sent = _describe_bytes(sum(int(each["bytes_sent"]) for each in machines))
     parts = [f"step {run['step']} after {describe_time(run['seconds'])}", *_local_steps(run)]
     yield f"summary: {', '.join(parts)}, {sent} exchanged"
-    if run["bottleneck"]["kind"] != "BOTTLENECK_KIND_UNSPECIFIED":
-        yield f"summary: {describe_bottleneck(run)}"
+    if run["usual_bottleneck"]["kind"] != "BOTTLENECK_KIND_UNSPECIFIED":
+        yield f"summary: {describe_bottleneck(run['usual_bottleneck'])}"
     shares = [f"{each['name']} {100 * each['training_share']:.1f} %" for each in machines]
     for first in range(0, len(shares) if len(shares) > 1 else 0, _MACHINES_A_LINE):
         yield f"summary: trained by {', '.join(shares[first : first + _MACHINES_A_LINE])}"

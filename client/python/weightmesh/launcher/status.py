@@ -71,7 +71,7 @@ def _describe_run(run: Any, progress: Any, topology: Any, stats: Any) -> Iterato
     yield f"run {name}: {', '.join(parts)}"
     reports = list(_describe_reports(stats, name))
     if progress:
-        yield f"  {describe_bottleneck(progress)}"
+        yield f"  {describe_bottleneck(progress['bottleneck'])}"
         if "loss" in progress and not any(each.startswith("  loss ") for each in reports):
             yield f"  loss {float(progress['loss']):.5g}"
     yield from reports
