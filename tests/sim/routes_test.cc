@@ -290,6 +290,40 @@ TEST(Routes, WhileAllCallsAreSlowOnlyARefusalStartsASearch) {
   EXPECT_TRUE(tries());
 }
 
+TEST(Routes, LateTunnelsCauseNoFurtherOnes) {
+  for (const auto& [are_slow, expected] : {std::pair(false, 8 * 4U), std::pair(true, 2U)}) {
+    Routes routes({1, 1}, /*relays=*/true);
+    routes.set_calls_are_slow(are_slow);
+    absl::Time now = absl::UnixEpoch();
+    RouteActions actions;
+    for (uint64_t k = 0; k < 16; ++k) {
+      routes.Hinted(now, {{2, k}, "open:1"}, {.relays = true}, &actions);
+      routes.Answered({{2, k}, "open:1"}, {}, &actions);
+    }
+    // Eight daemons refuse ten calls each.
+    const auto new_tunnels = [&] {
+      for (uint64_t k = 0; k < 80; ++k, now += absl::Milliseconds(100)) {
+        const Callee callee{{3, k % 8}, "private:1"};
+        const Route route = routes.Use(now, callee);
+        routes.Refused(callee);
+        routes.Failed(now, callee, route, &actions);
+        routes.Tick(now, &actions);
+      }
+      std::vector<TryRoute> tunnels;
+      for (const RouteAction& action : std::exchange(actions, {})) {
+        const auto* trial = std::get_if<TryRoute>(&action);
+        if (trial != nullptr && !trial->route.dials()) tunnels.push_back(*trial);
+      }
+      return tunnels;
+    };
+    const std::vector<TryRoute> open = new_tunnels();
+    ASSERT_EQ(open.size(), expected);
+    EXPECT_EQ(open[0].is_patient, are_slow);
+    routes.TrialEnded(now, open[0].callee, open[0].route, /*answered=*/false, &actions);
+    EXPECT_EQ(new_tunnels().size(), 1);
+  }
+}
+
 TEST(Routes, TheNumberOfCalleesIsLimitedAndUnusedOnesAreForgotten) {
   Routes routes({1, 1}, /*relays=*/true);
   const absl::Time now = absl::UnixEpoch();

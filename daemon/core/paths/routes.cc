@@ -17,6 +17,7 @@ constexpr absl::Duration kSearchDelay = absl::Milliseconds(200);
 constexpr absl::Duration kDetourPauseMin = absl::Seconds(1);
 constexpr absl::Duration kDetourPauseMax = absl::Seconds(60);
 constexpr size_t kRelaysPerSearch = 3;
+constexpr size_t kSlowTunnelTrialsMax = 2;
 constexpr absl::Duration kRouteSweepInterval = absl::Minutes(1);
 
 }  // namespace
@@ -84,6 +85,7 @@ void Routes::TrialEnded(absl::Time now, const Callee& callee, const Route& route
                         RouteActions* actions) {
   Entry* entry = Find(callee);
   if (entry == nullptr || entry->trials.erase(route) == 0) return;
+  if (!route.dials()) tunnel_trials_.erase(tunnel_trials_.find(callee));
   if (answered && (!entry->works || route.kind < entry->route.kind)) {
     Works(callee, entry, route, actions);
   }
@@ -160,9 +162,18 @@ std::vector<Route> Routes::Candidates(absl::Time now, const Callee& callee, cons
   return routes;
 }
 
+// A tunnel costs up to three daemons a handshake. If those are late, more would only delay them.
+bool Routes::HasRoomForTunnel(const Callee& callee) const {
+  if (!calls_are_slow_) return tunnel_trials_.count(callee) <= kRelaysPerSearch;
+  return !tunnel_trials_.contains(callee) && tunnel_trials_.size() < kSlowTunnelTrialsMax;
+}
+
 void Routes::Search(absl::Time now, const Callee& callee, Entry* entry, RouteActions* actions) {
   for (const Route& route : Candidates(now, callee, *entry)) {
-    if (entry->trials.insert(route).second) actions->push_back(TryRoute{callee, route});
+    const bool is_tunnel = !route.dials();
+    if ((is_tunnel && !HasRoomForTunnel(callee)) || !entry->trials.insert(route).second) continue;
+    if (is_tunnel) tunnel_trials_.insert(callee);
+    actions->push_back(TryRoute{callee, route, is_tunnel && calls_are_slow_});
   }
 }
 
@@ -277,6 +288,7 @@ void Routes::Forget(const Callee& callee, RouteActions* actions) {
   actions->push_back(CalleeForgotten{callee});
   searches_.erase({entry->search_at, callee});
   relays_known_.erase(callee);
+  tunnel_trials_.erase(callee);
   guests_.erase(callee);
   entries_.erase(callee);
 }

@@ -53,6 +53,7 @@ std::string Describe(const Route& route);
 struct TryRoute {
   Callee callee;
   Route route;
+  bool is_patient = false;  // the answer may take as long as any call
 };
 // Calls take another route from now on. Open calls should be repeated over it.
 struct RouteChanged {
@@ -97,6 +98,7 @@ class Routes {
   void Answered(const Callee& callee, const Route& route, RouteActions* actions);
   // While all calls are slow, a late answer starts no search: each detour costs further handshakes.
   // Then only Refused does, which says that no connection came about. Failed follows it.
+  // Tunnels are then tried a few at a time.
   void set_calls_are_slow(bool are_slow) { calls_are_slow_ = are_slow; }
   void Refused(const Callee& callee);
   // A call has not reached the daemon. True: hold it, until RouteChanged or SearchEnded.
@@ -159,6 +161,7 @@ class Routes {
   Entry* FindOrAdd(absl::Time now, const Callee& callee);
   void SearchAt(absl::Time time, const Callee& callee, Entry* entry);
   std::vector<Route> Candidates(absl::Time now, const Callee& callee, const Entry& entry);
+  bool HasRoomForTunnel(const Callee& callee) const;
   void Search(absl::Time now, const Callee& callee, Entry* entry, RouteActions* actions);
   void SearchIsOver(absl::Time now, const Callee& callee, Entry* entry, RouteActions* actions);
   void Works(const Callee& callee, Entry* entry, const Route& route, RouteActions* actions);
@@ -172,6 +175,7 @@ class Routes {
   std::set<Callee> relays_known_;
   std::set<Callee> guests_;  // whose route is kGuest
   std::set<Callee> hosts_;   // at which this daemon waits
+  std::multiset<Callee> tunnel_trials_;
   bool calls_are_slow_ = false;
   uint64_t searches_begun_ = 0;
   absl::Time next_sweep_ = absl::InfiniteFuture();

@@ -164,7 +164,8 @@ void Router::Run(const TryRoute& action) {
     WarnOnce(opened);
     return ended(opened);
   }
-  options_.peers->Probe(AddressOf(action.callee, action.route), options_.self, kFirstCallTimeout,
+  const absl::Duration timeout = action.is_patient ? RoundTrip::kTimeoutMax : kFirstCallTimeout;
+  options_.peers->Probe(AddressOf(action.callee, action.route), options_.self, timeout,
                         [ended, node = action.callee.node](const absl::StatusOr<NodeInfo>& answer) {
                           const bool is_another =
                               answer.ok() && !node.IsZero() && answer->node_id != node;
@@ -173,7 +174,7 @@ void Router::Run(const TryRoute& action) {
 }
 
 void Router::TrialEnded(const TryRoute& trial, const absl::Status& result) {
-  const auto& [callee, route] = trial;
+  const auto& [callee, route, is_patient] = trial;
   const bool answered = result.ok();
   if (!answered && route.kind == Route::kProxy && callee.node.IsZero()) {
     const std::string why = WhyNotConnected(result.message());
