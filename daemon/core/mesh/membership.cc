@@ -23,18 +23,14 @@ constexpr absl::Duration kBusySyncPauseMax = absl::Seconds(2);
 constexpr int kFirstSyncsAtOnce = 2;
 // Among so many, it costs much to tell news twice, and a newcomer drowns in handshakes.
 constexpr size_t kCrowdPeersMin = 12;
-// A run with a global model tells its steps in parcels, so its quiet syncs serve only operators.
-// They are so many times rarer, up to this spacing in intervals.
-constexpr size_t kParcelsSlowdown = 3;
-constexpr size_t kParcelsSpacingMax = 48;
+constexpr absl::Duration kSwampedSilenceExcused = absl::Minutes(2);
 constexpr absl::Duration kWatchedFor = absl::Seconds(15);
-constexpr size_t kWatchedSyncsPerInterval = 2;
 // Swim is told that a node lives at most this often.
 constexpr absl::Duration kSwimNewsInterval = absl::Milliseconds(100);
 
-// Time in which `peers` have their turn, with `each` of them in an interval.
-absl::Duration Spread(absl::Duration interval, size_t peers, size_t each) {
-  return interval * std::max(1.0, static_cast<double>(peers) / static_cast<double>(each));
+// In a busy crowd a late answer says little about its daemon.
+bool IsSwamped(size_t peers, absl::Duration backlog) {
+  return peers >= kCrowdPeersMin && backlog > absl::ZeroDuration();
 }
 
 // In [0, 1): a random number that differs for each node and time.
@@ -58,14 +54,6 @@ Peer* Membership::PeerOf(NodeId node) const {
 
 absl::Duration SyncTimeout(absl::Duration sync_interval) {
   return std::max(kSyncTimeoutMin, 2 * sync_interval);
-}
-
-absl::Duration SyncSpacing(absl::Duration sync_interval, size_t peers) {
-  return Spread(sync_interval, peers, kSyncsPerInterval);
-}
-
-absl::Duration FollowSpread(absl::Duration sync_interval, size_t peers) {
-  return Spread(sync_interval, peers, kFollowersPerInterval);
 }
 
 bool Membership::Learn(absl::Time now, const SyncMessage& message) {
@@ -236,7 +224,7 @@ SignOfLife Membership::Heard(absl::Time now, Peer* peer) {
 bool Membership::MarkSilent(absl::Time now, NodeId node, absl::string_view reason) {
   Peer* peer = PeerOf(node);
   if (peer == nullptr || peer->silent()) return false;
-  const bool is_excused = now < peer->excused_until;
+  const bool is_excused = now < peer->excused_until || IsSwamped(peers_not_lost(), Backlog());
   SetSilence(peer, std::make_unique<Silence>(Silence{std::string(reason), now, is_excused}));
   ++nodes_lost_;
   stirred_at_ = now;
@@ -245,8 +233,10 @@ bool Membership::MarkSilent(absl::Time now, NodeId node, absl::string_view reaso
 
 bool Membership::EndExcuse(absl::Time now, NodeId node) {
   Peer* peer = PeerOf(node);
-  return peer != nullptr && peer->silent() && !peer->HasLeft() && now >= peer->excused_until &&
-         std::exchange(peer->silence->is_excused, false);
+  if (peer == nullptr || !peer->silent() || peer->HasLeft()) return false;
+  if (IsSwamped(peers_not_lost(), Backlog()) && now < peer->silence->since + kSwampedSilenceExcused)
+    return false;
+  return now >= peer->excused_until && std::exchange(peer->silence->is_excused, false);
 }
 
 void Membership::Explain(NodeId node, absl::string_view reason) {
@@ -298,9 +288,7 @@ std::vector<NodeId> Membership::SyncAnswered(absl::Time now, absl::string_view a
     peer->sync_is_unanswered = false;
     EndSync(peer);
     if (peer->info.node_id == from.node_id) {
-      const bool may_be_swamped =
-          peers_not_lost() >= kCrowdPeersMin && Backlog() > absl::ZeroDuration();
-      if (!may_be_swamped) peer->excused_until = absl::InfinitePast();
+      if (!IsSwamped(peers_not_lost(), Backlog())) peer->excused_until = absl::InfinitePast();
     } else {
       displaced.push_back(peer->info.node_id);
     }
@@ -439,18 +427,6 @@ void Membership::EndSync(Peer* peer) {
   unheard_syncs_ -= peer->sync_unheard;
   peer->sync_unheard = false;
   SetDue(peer);
-}
-
-// The mean time between two syncs with one peer that no news has caused.
-absl::Duration Membership::RoutineSpacing(absl::Time now) const {
-  const absl::Duration interval = options_.sync_interval;
-  if (answering_ <= kQuietPeersMin || now < stirred_at_ + kQuietAfterIntervals * interval)
-    return SyncSpacing(interval, answering_);
-  if (now < watched_until_) return Spread(interval, answering_, kWatchedSyncsPerInterval);
-  const size_t with_parcels = parcel_delay_ > absl::ZeroDuration()
-                                  ? std::min(kParcelsSlowdown * answering_, kParcelsSpacingMax)
-                                  : 0;
-  return interval * std::max(answering_, with_parcels);
 }
 
 void Membership::Tick(absl::Time now, Actions* actions) {

@@ -1,4 +1,4 @@
-// Membership: how long calls take, and may take.
+// Membership: how long calls take and may take, and how far syncs are apart.
 #include <algorithm>
 
 #include "daemon/core/mesh/membership.h"
@@ -16,8 +16,38 @@ constexpr int kBacklogsOfACall = 16;
 constexpr int kParcelDelaysOfACall = 4;
 // In a larger mesh most calls are first ones, so their long timeout would hide every death.
 constexpr size_t kPatientPeersMax = 256;
+// A run with a global model tells its steps in parcels, so its quiet syncs serve only operators.
+// They are so many times rarer, up to this spacing in intervals.
+constexpr size_t kParcelsSlowdown = 3;
+constexpr size_t kParcelsSpacingMax = 48;
+constexpr size_t kWatchedSyncsPerInterval = 2;
+
+// Time in which `peers` have their turn, with `each` of them in an interval.
+absl::Duration Spread(absl::Duration interval, size_t peers, size_t each) {
+  return interval * std::max(1.0, static_cast<double>(peers) / static_cast<double>(each));
+}
 
 }  // namespace
+
+absl::Duration SyncSpacing(absl::Duration sync_interval, size_t peers) {
+  return Spread(sync_interval, peers, kSyncsPerInterval);
+}
+
+absl::Duration FollowSpread(absl::Duration sync_interval, size_t peers) {
+  return Spread(sync_interval, peers, kFollowersPerInterval);
+}
+
+// The mean time between two syncs with one peer that no news has caused.
+absl::Duration Membership::RoutineSpacing(absl::Time now) const {
+  const absl::Duration interval = options_.sync_interval;
+  if (answering_ <= kQuietPeersMin || now < stirred_at_ + kQuietAfterIntervals * interval)
+    return SyncSpacing(interval, answering_);
+  if (now < watched_until_) return Spread(interval, answering_, kWatchedSyncsPerInterval);
+  const size_t with_parcels = parcel_delay_ > absl::ZeroDuration()
+                                  ? std::min(kParcelsSlowdown * answering_, kParcelsSpacingMax)
+                                  : 0;
+  return interval * std::max(answering_, with_parcels);
+}
 
 // In a large mesh it takes minutes to sync with everybody. Until then the others stand in.
 const RoundTrip& Membership::RoundTripTo(const Peer& peer) const {
@@ -47,7 +77,9 @@ absl::Duration Membership::Backlog() const {
   return std::max(lateness_.OfACall(), usual_round_trip_.mean() - kFarthestTrip);
 }
 
-bool Membership::CallsAreSlow() const { return usual_round_trip_.mean() > kFarthestTrip; }
+bool Membership::CallsAreSlow() const {
+  return IsStarved() || usual_round_trip_.mean() > kFarthestTrip;
+}
 
 bool Membership::IsStarved() const { return lateness_.OfACall() > kFarthestTrip / 3; }
 

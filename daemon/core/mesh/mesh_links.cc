@@ -150,8 +150,10 @@ void Mesh::On(const LinkFailed& event) {
   const bool is_repeated = membership_.LinkFailed(now(), event.node);
   std::string text =
       absl::StrCat("no data link to node ", event.node.ToString(), ": ", event.reason);
-  if (!is_repeated || now() < Find(event.node)->excused_until) return Inform(std::move(text));
-  Warn(std::move(text));
+  if (!is_repeated) return Inform(std::move(text));
+  const Peer& peer = *Find(event.node);
+  const bool is_excused = now() < peer.excused_until || (peer.silent() && peer.silence->is_excused);
+  is_excused ? Inform(std::move(text)) : Warn(std::move(text));
 }
 
 bool Mesh::LinkReady(NodeId node, SessionId session) {

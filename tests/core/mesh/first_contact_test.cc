@@ -7,6 +7,7 @@
 
 #include "absl/strings/match.h"
 #include "daemon/core/mesh/membership.h"
+#include "tests/core/sample_nodes.h"
 #include "tests/testing/core_harness.h"
 
 namespace weightmesh {
@@ -74,6 +75,21 @@ TEST_F(FirstContactTest, ALinkIsAWarningOnlyIfItFailsTwiceInARow) {
   harness_.Step(LinkReady{CoreHarness::NodeOf(1), 101});
   EXPECT_EQ(fail(), LogLevel::kInfo);
   EXPECT_EQ(fail(), LogLevel::kWarning);
+}
+
+TEST(Silence, IsExcusedForTwoMinutesOnlyInABusyCrowd) {
+  using testing_support::From;
+  for (const auto& [peers, late_ms] : {std::pair(12, 20), std::pair(11, 20), std::pair(12, 0)}) {
+    absl::Time now = absl::UnixEpoch();
+    Membership membership({testing_support::Info(0), {}, absl::Seconds(1), 100}, now);
+    for (int k = 1; k <= peers; ++k) membership.Learn(now, From(k));
+    for (int k = 0; k < 20; ++k) membership.TimerWasLate(absl::Milliseconds(late_ms));
+    now += absl::Hours(1);
+    const NodeId node = From(1).self.node_id;
+    ASSERT_TRUE(membership.MarkSilent(now, node, "Deadline Exceeded"));
+    EXPECT_FALSE(membership.EndExcuse(now + absl::Seconds(119), node));
+    EXPECT_EQ(membership.EndExcuse(now + absl::Seconds(120), node), peers == 12 && late_ms != 0);
+  }
 }
 
 }  // namespace
