@@ -1,7 +1,7 @@
-# How a folder declares its tests. Each test belongs to a tier: QUICK, CI or ALL (README.md).
+# How a folder declares its tests. Each test belongs to a tier: QUICK, CI, LONG or ALL (README.md).
 #
 # A test has the labels of its folder and of its tier, and "builds:TARGET" for what must be built before it runs.
-set(tiers QUICK CI ALL)
+set(tiers QUICK CI LONG ALL)
 # These begin first, so that no long test runs alone at the end.
 set(long_tests "^python_(undoing|ddp_scripts|ddp_faults|launcher|launcher_job|integrations_lightning)_test$")
 
@@ -24,7 +24,7 @@ function(weightmesh_script_test)
   list(PREPEND arg_ENVIRONMENT ${sanitizer_environment})
   # The limit only ends a test that hangs.
   set(seconds 600)
-  if(WEIGHTMESH_SANITIZER OR arg_TIER STREQUAL "ALL")
+  if(WEIGHTMESH_SANITIZER OR arg_TIER MATCHES "LONG|ALL")
     set(seconds 3600)
   endif()
   add_test(NAME ${arg_NAME} COMMAND ${arg_COMMAND} WORKING_DIRECTORY ${CMAKE_CURRENT_SOURCE_DIR})
@@ -55,7 +55,7 @@ function(weightmesh_find_test variable file)
   set(${variable} ${found} PARENT_SCOPE)
 endfunction()
 
-# weightmesh_python_tests([QUICK <stem>...] [CI <stem>...] [ALL <stem>...] [NEEDS <need>...] [PYTHON <program>])
+# weightmesh_python_tests([<tier> <stem>...]... [NEEDS <need>...] [PYTHON <program>])
 #
 # The file STEM_test.py is the test FOLDER_STEM_test.
 function(weightmesh_python_tests)
@@ -91,7 +91,7 @@ function(weightmesh_compile_as_test target)
   target_precompile_headers(${target} REUSE_FROM ${pch})
 endfunction()
 
-# weightmesh_tests(<name> [QUICK <stem>...] [CI <stem>...] [ALL <stem>...] [SOURCES <file>...]
+# weightmesh_tests(<name> [<tier> <stem>...]... [SOURCES <file>...]
 #                  [LIBRARIES <target>...] [RUNS <target>...] [LABELS <label>...] [ENVIRONMENT <NAME=value>...]
 #                  [OPTIMIZED] [GPU | GPU_DOUBLE] [UCX_WITH_CUDA] [OBJECTS_OF <name>])
 #
@@ -126,7 +126,7 @@ function(weightmesh_tests name)
   endif()
 
   set(files "")
-  foreach(stem IN LISTS arg_QUICK arg_CI arg_ALL)
+  foreach(stem IN LISTS arg_QUICK arg_CI arg_LONG arg_ALL)
     weightmesh_find_test(file ${stem}_test.cc)
     list(APPEND files ${file})
   endforeach()

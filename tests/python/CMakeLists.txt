@@ -1,24 +1,25 @@
 # Tests of the Python package, most with a real daemon.
 weightmesh_python_tests(QUICK curves folder launched_example library)
 weightmesh_python_tests(
-  QUICK checkpoint_file counting course epochs exact_mean global_model keeper launcher local_steps mesh own_checkpoint
-        progress recorded reports restart signals steering streaming transfer trees writes
-  CI daemon_name global_daemons job join_faults launched_slow_link launcher_bottleneck launcher_checkpoint launcher_job launcher_networks
-     launcher_output launcher_steering launcher_supervisor launcher_words meeting outer_step phases same_data sites slow_link
-     whose_model
+  QUICK checkpoint_file counting course epochs exact_mean global_model keeper local_steps mesh own_checkpoint
+        progress recorded reports restart steering streaming transfer trees writes
+  CI daemon_name global_daemons job launched_slow_link launcher launcher_checkpoint launcher_networks launcher_output
+     launcher_words meeting outer_step phases same_data signals slow_link whose_model
+  LONG join_faults launcher_bottleneck launcher_job launcher_steering launcher_supervisor sites
   ALL grpc_clients huge_state shares sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
-  CI chaos checkpoint_module ddp_faults ddp_scripts edits encoding examples getting_started global_step global_torch group keeper_torch launcher_torchrun loops master_weights module order outer_step_torch outside pitfalls
-     readme replaced_weights resume_model resume_state several_models shadows sickness slowness streaming_torch training undoing updates
-     whole_state
+  CI checkpoint_module ddp_scripts edits encoding getting_started global_step global_torch group keeper_torch loops
+     master_weights module order outer_step_torch outside pitfalls readme replaced_weights resume_model resume_state
+     several_models shadows sickness slowness streaming_torch training updates whole_state
+  LONG chaos ddp_faults examples launcher_torchrun undoing
   ALL chaos_accuracy libtorch
   NEEDS module:numpy module:torch)
-weightmesh_python_tests(CI notebook NEEDS module:numpy module:ipykernel)
+weightmesh_python_tests(LONG notebook NEEDS module:numpy module:ipykernel)
 weightmesh_python_tests(CI bucket NEEDS module:numpy module:s3fs module:moto)
 # FSDP2
-weightmesh_python_tests(CI brief checkpoint_shards global_ranks shards NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
-weightmesh_python_tests(CI integrations_lightning NEEDS module:lightning)
+weightmesh_python_tests(CI brief checkpoint_shards shards LONG global_ranks NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
+weightmesh_python_tests(LONG integrations_lightning NEEDS module:lightning)
 weightmesh_python_tests(CI integrations_transformers mapped_weights NEEDS module:torch module:transformers module:accelerate)
 weightmesh_python_tests(ALL ddp_frameworks NEEDS module:lightning module:transformers module:accelerate)
 # CUDA tensors
