@@ -111,7 +111,7 @@ done
 allow "daemon/control" daemon/control -- "$standard" '<[a-z_]+\.h>' '<(arpa|netinet|sys)/[a-z_]+\.h>' \
   '<(grpc|grpcpp|google/protobuf|openssl)/[a-z_0-9/]+\.h>' '"absl/[a-z_/]+\.h"' "$core" \
   '"daemon/control/([a-z]+/)?[a-z_0-9]+\.h"' \
-  '"daemon/transport/(transport|stream/pipe)\.h"' '"proto/weightmesh/v1/[a-z_]+(\.grpc)?\.pb\.h"' "$contract"
+  '"daemon/transport/(transport|stream/pipe|stream/kernel_keepalive)\.h"' '"proto/weightmesh/v1/[a-z_]+(\.grpc)?\.pb\.h"' "$contract"
 
 control_room base
 control_room tls base

@@ -127,20 +127,28 @@ TEST_F(TcpGuardTest, OnlyAReadLearnsThatAConnectionHasBroken) {
   });
 }
 
+// An option of a socket that has connected with gRPC's `timeout_ms`.
+int OptionAfterConnect(int timeout_ms, int level, int option) {
+  const int connection = socket(AF_INET, SOCK_STREAM, 0);
+  setsockopt(connection, IPPROTO_TCP, TCP_USER_TIMEOUT, &timeout_ms, sizeof timeout_ms);
+  const sockaddr nowhere = {.sa_family = AF_UNSPEC, .sa_data = {}};
+  EXPECT_EQ(connect(connection, &nowhere, sizeof nowhere), 0);
+  int value = 0;
+  socklen_t bytes = sizeof value;
+  getsockopt(connection, level, option, &value, &bytes);
+  close(connection);
+  return value;
+}
+
 TEST_F(TcpGuardTest, OnlyTheConnectionsOfPipesGetTheKernelsKeepalive) {
-  const auto is_kept_alive = [](int timeout_ms) {
-    const int connection = socket(AF_INET, SOCK_STREAM, 0);
-    setsockopt(connection, IPPROTO_TCP, TCP_USER_TIMEOUT, &timeout_ms, sizeof timeout_ms);
-    const sockaddr nowhere = {.sa_family = AF_UNSPEC, .sa_data = {}};
-    EXPECT_EQ(connect(connection, &nowhere, sizeof nowhere), 0);
-    int is_on = 0;
-    socklen_t bytes = sizeof is_on;
-    getsockopt(connection, SOL_SOCKET, SO_KEEPALIVE, &is_on, &bytes);
-    close(connection);
-    return is_on != 0;
-  };
-  EXPECT_TRUE(is_kept_alive(kPipeTimeoutMs));
-  EXPECT_FALSE(is_kept_alive(5000)) << "one lost packet would end such a connection";
+  EXPECT_TRUE(OptionAfterConnect(kPipeTimeoutMs, SOL_SOCKET, SO_KEEPALIVE));
+  EXPECT_FALSE(OptionAfterConnect(kCallPingTimeoutMs, SOL_SOCKET, SO_KEEPALIVE))
+      << "one lost packet would end such a connection";
+}
+
+TEST_F(TcpGuardTest, CallsWaitLongerForABusyDaemonThanForItsKernel) {
+  EXPECT_EQ(OptionAfterConnect(kCallPingTimeoutMs, IPPROTO_TCP, TCP_USER_TIMEOUT), 5000);
+  EXPECT_EQ(OptionAfterConnect(kPipeTimeoutMs, IPPROTO_TCP, TCP_USER_TIMEOUT), kPipeTimeoutMs);
 }
 
 TEST_F(TcpGuardTest, ASocketIsReadyForOneDirectionAtATime) {

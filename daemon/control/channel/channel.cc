@@ -11,7 +11,7 @@
 #include "absl/strings/str_replace.h"
 #include "daemon/control/channel/proxy.h"
 #include "daemon/control/channel/tls_channel.h"
-#include "daemon/transport/stream/pipe.h"
+#include "daemon/transport/stream/kernel_keepalive.h"
 
 namespace weightmesh {
 namespace {
@@ -19,13 +19,11 @@ namespace {
 constexpr int kBackoffFirstMs = 100;
 constexpr int kBackoffMaxMs = 1000;
 // A handshake that is given up has cost a busy daemon as much as one that ends, and another
-// follows. Packets that nobody acknowledges end it earlier: the kernel gets the keepalive's
-// timeout, too.
+// follows. Packets that nobody acknowledges end it earlier.
 constexpr int kConnectTimeoutMs = 60000;
-// If the network drops all packets, the channel opens a new connection after the sum of both. TCP
-// alone would wait longer and longer between its own attempts.
+// If the network drops all packets, the channel opens a new connection after this and
+// kCallAckTimeoutMs. TCP alone would wait longer and longer between its own attempts.
 constexpr int kKeepaliveIntervalMs = 5000;
-constexpr int kKeepaliveTimeoutMs = 5000;
 // A daemon has an open pipe to every source, so the kernel watches those (kernel_keepalive.h).
 constexpr int kBulkKeepaliveIntervalMs = 60000;
 // Of a connection for calls. To fit the window to the link, gRPC would add a ping to every call.
@@ -57,7 +55,7 @@ std::shared_ptr<grpc::Channel> OpenChannel(absl::string_view address, int answer
   arguments.SetInt(GRPC_ARG_DNS_MIN_TIME_BETWEEN_RESOLUTIONS_MS, kBackoffMaxMs);
   arguments.SetInt(GRPC_ARG_KEEPALIVE_TIME_MS,
                    is_bulk ? kBulkKeepaliveIntervalMs : kKeepaliveIntervalMs);
-  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIMEOUT_MS, is_bulk ? kPipeTimeoutMs : kKeepaliveTimeoutMs);
+  arguments.SetInt(GRPC_ARG_KEEPALIVE_TIMEOUT_MS, is_bulk ? kPipeTimeoutMs : kCallPingTimeoutMs);
   if (is_bulk) {
     arguments.SetInt(GRPC_ARG_USE_LOCAL_SUBCHANNEL_POOL, 1);
     arguments.SetInt(GRPC_ARG_ENABLE_RETRIES, 0);  // their filter costs time for every message

@@ -1,4 +1,4 @@
-// Lets the kernel watch the idle connections of pipes. Any thread.
+// Lets the kernel watch the connections to other daemons. Any thread.
 //
 // A packet every few seconds keeps routers from forgetting a connection, and shows when they have.
 // A ping of gRPC would wake several threads on both sides, for every peer. gRPC has no setting for
@@ -13,14 +13,22 @@
 
 namespace weightmesh {
 
-// For the program's connect (ucx/tcp_guard.cc). Changes only sockets that have kPipeTimeoutMs.
-inline void KeepPipeAlive(int socket) {
+// A busy daemon answers a ping as late as a call, and a new handshake would add to its load. Its
+// kernel acknowledges at once, so a network that drops all packets shows sooner.
+constexpr int kCallPingTimeoutMs = 20'000;
+constexpr int kCallAckTimeoutMs = 5'000;
+
+// For the program's connect (ucx/tcp_guard.cc). Changes only sockets that have kPipeTimeoutMs or
+// kCallPingTimeoutMs.
+inline void LetKernelWatch(int socket) {
   constexpr int kYes = 1;
   constexpr int kIdleSeconds = 5;
   constexpr int kRepeatSeconds = 2;
   int timeout_ms = 0;
   socklen_t bytes = sizeof timeout_ms;
   getsockopt(socket, IPPROTO_TCP, TCP_USER_TIMEOUT, &timeout_ms, &bytes);
+  if (timeout_ms == kCallPingTimeoutMs)
+    setsockopt(socket, IPPROTO_TCP, TCP_USER_TIMEOUT, &kCallAckTimeoutMs, sizeof kCallAckTimeoutMs);
   if (timeout_ms != kPipeTimeoutMs) return;
   setsockopt(socket, IPPROTO_TCP, TCP_KEEPIDLE, &kIdleSeconds, sizeof kIdleSeconds);
   setsockopt(socket, IPPROTO_TCP, TCP_KEEPINTVL, &kRepeatSeconds, sizeof kRepeatSeconds);

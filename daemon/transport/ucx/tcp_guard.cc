@@ -74,7 +74,7 @@ extern "C" int connect(int socket, const sockaddr* address, socklen_t size) {
   if (weightmesh::guard.on) {
     weightmesh::SetTcpTimeout(socket);
   } else {
-    weightmesh::KeepPipeAlive(socket);
+    weightmesh::LetKernelWatch(socket);
   }
   return next(socket, address, size);
 }
