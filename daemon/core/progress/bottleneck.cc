@@ -144,9 +144,18 @@ Finding CostlyCollectives(const PacedReplicas& replicas) {
                "Log, evaluate or save less often");
 }
 
+// The figure grows with the steps until the first sync is over. In a large run most replicas may
+// not have told theirs since its beginning.
+double LocalStepsOf(const PacedReplicas& replicas) {
+  const Pace& newest = WithMost(replicas, &Pace::run_step).pace;
+  const auto step = [](const Pace& pace) { return static_cast<double>(pace.run_step); };
+  const bool are_outdated = 2 * MedianOf(replicas, step) < step(newest);
+  return are_outdated ? newest.local_steps : MedianOf(replicas, &Pace::local_steps);
+}
+
 // A global model syncs more rarely instead of waiting, unless the run is short.
 Finding RareSyncs(const PacedReplicas& replicas) {
-  const double steps = MedianOf(replicas, &Pace::local_steps);
+  const double steps = LocalStepsOf(replicas);
   const double wait = MedianOf(replicas, &Pace::wait_share);
   const bool waits = IsWorthACure(replicas, wait);
   if (steps == 0 || (steps <= kHarmlessLocalSteps && !waits)) return std::nullopt;

@@ -107,6 +107,15 @@ TEST_F(BottleneckTest, RareSyncsHaveTheCauseThatExplainsThem) {
   Found(Bottleneck::kBandwidthCap, "");
 }
 
+TEST_F(BottleneckTest, FiguresOfTheFirstStepsDoNotHideRareSyncs) {
+  replicas_[0].pace.run_step = replicas_[1].pace.run_step = 3;
+  c().local_steps = 40;
+  c().run_step = 40;
+  Found(Bottleneck::kLink, "");
+  replicas_[0].pace.run_step = 38;
+  Found(Bottleneck::kNone, "");
+}
+
 TEST_F(BottleneckTest, AStarvedDaemonIsNoSlowLink) {
   c().is_starved = true;
   Found(Bottleneck::kNone, "");
