@@ -6,7 +6,7 @@
 #                           fails, unless tests/gate/allowed_skips.txt names it
 #   --all                   every check that there is: the gate with whole-asan, and the steps whole-tsan, wheels, long,
 #                           new-seeds, bare-wheels, clang, fuzz, old-pytorch, old-transformers, released, slurm, rdma,
-#                           kubelet and debian-13. The step tsan is the threaded part of whole-tsan
+#                           kubelet, arm and debian-13. The step tsan is the threaded part of whole-tsan
 #   --step NAME             only this step, as strict as in CI; may be given several times
 #   --quick                 the quick tests, as without options
 #   --minutes N             has no effect
@@ -33,7 +33,7 @@ usage_error() { printf 'tests/run.sh: %s; see --help\n' "$1" >&2; exit 2; }
 
 gate=(manifests release lint asan)
 everything=(lint manifests release long new-seeds wheels bare-wheels clang whole-asan whole-tsan fuzz old-pytorch
-            old-transformers released slurm rdma kubelet debian-13)
+            old-transformers released slurm rdma kubelet arm debian-13)
 
 install=yes
 all=no
@@ -143,6 +143,7 @@ has_step() { [[ " ${chosen[*]} " =~ \ ($1)\  ]]; }
 install_packages() {
   local sections=("build and run" "test")
   has_step 'rdma|kubelet' && sections+=(rdma)
+  has_step arm && sections+=(arm)
   has_step slurm && sections+=(slurm)
   has_step kubelet && sections+=(containers)
   has_step 'debian-13|bare-wheels' && sections+=("bare root")
@@ -316,6 +317,7 @@ if [ "$gpu" = yes ]; then
 fi
 
 up_to_ci=(-L '^tier:(quick|ci)$')
+up_to_long=(-L '^tier:(quick|ci|long)$')
 if [ "${#chosen[@]}" -eq 0 ]; then
   selection=(-L '^tier:quick$')
   [ -z "$preset" ] || selection=("${up_to_ci[@]}")
@@ -388,7 +390,7 @@ for name in "${chosen[@]}"; do
     manifests) check "Kubernetes manifests" tests/kubernetes/check.sh ;;
     release)
       step "build: release" build_tests release "${up_to_ci[@]}" && work_ahead && run_tests release "${up_to_ci[@]}" ;;
-    long) step "build: release" build release && run=long run_tests release -L '^tier:all$' -LE '^(released|slurm)$' ;;
+    long) step "build: release" build release && run=long run_tests release -L '^tier:(long|all)$' -LE '^(released|slurm)$' ;;
     new-seeds)
       seed=${WEIGHTMESH_TEST_SEED:-$((RANDOM + 2))}
       echo "To repeat this: WEIGHTMESH_TEST_SEED=$seed tests/run.sh --step new-seeds"
@@ -405,14 +407,14 @@ for name in "${chosen[@]}"; do
       check "wheels: from git" tests/wheel/installed.sh --git ;;
     asan) build_and_test asan-gate -R "$asan_tests" -E "$sweeps" ;;
     tsan) build_and_test tsan -E "$unthreaded_tests" ;;
-    whole-asan) build_and_test asan "${up_to_ci[@]}" -LE '^netns$' -E "$slow_tests" ;;
+    whole-asan) build_and_test asan "${up_to_long[@]}" -LE '^netns$' -E "$slow_tests" ;;
     whole-tsan) build_and_test tsan ;;
     clang)
       build_and_test clang -LE '^sim$'
       check "clang-tidy: daemon/core, daemon/mem" build clang all tidy ;;
     fuzz) step "build: fuzz" build fuzz && check "fuzz: 30 s each" fuzz 30 ;;
     old-pytorch)
-      WEIGHTMESH_TEST_PYTHON=/usr/bin/python3 run=old-pytorch build_and_test release -L '^python$' "${up_to_ci[@]}" ;;
+      WEIGHTMESH_TEST_PYTHON=/usr/bin/python3 run=old-pytorch build_and_test release -L '^python$' "${up_to_long[@]}" ;;
     old-transformers)
       step "build: release" build release "${programs[@]}" && check "tests: older transformers" test_old_transformers ;;
     slurm) run=slurm build_and_test release -L '^slurm$' ;;
@@ -421,6 +423,9 @@ for name in "${chosen[@]}"; do
       step "build: release" build release "${programs[@]}" manual_of_weightmeshd manual_of_weightmeshctl &&
         step "build: images" env CONTAINER_TOOL=podman deploy/docker/build.sh --binaries build/release &&
         check "tests: kubelet" /usr/bin/python3 -B -u tests/kubernetes/kubelet_test.py --verbose ;;
+    arm)
+      step "build: release" build release "${programs[@]}" && step "build: arm" tests/arm/build.sh "$jobs" &&
+        check "tests: arm" python3 -B tests/arm/mixed_job_test.py ;;
     debian-13) check "Debian 13" tests/package/debian_13.sh --jobs "$jobs" ;;
     released) CMAKE_BUILD_PARALLEL_LEVEL=$jobs run=released build_and_test release -L '^released$' ;;
   esac

@@ -14,7 +14,8 @@ jobs:
     strategy:
       matrix:
         wheel: [package, daemon]
-    runs-on: ubuntu-24.04
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
@@ -28,12 +29,15 @@ jobs:
           WEIGHTMESH_PROJECT_URL: ${{ github.server_url }}/${{ github.repository }}
       - uses: actions/upload-artifact@v4
         with:
-          name: release-${{ matrix.wheel }}
+          name: release-${{ matrix.wheel }}-${{ runner.arch }}
           path: build/wheels/*.whl
           if-no-files-found: error
   train:
     needs: build
-    runs-on: ubuntu-24.04
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
@@ -59,7 +63,8 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
         with:
-          name: release-daemon
+          pattern: release-daemon-*
+          merge-multiple: true
           path: dist
       - uses: pypa/gh-action-pypi-publish@release/v1
   publish-package:
@@ -71,20 +76,7 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
         with:
-          name: release-package
+          pattern: release-package-*
+          merge-multiple: true
           path: dist
       - uses: pypa/gh-action-pypi-publish@release/v1
-  # No trainer has run this wheel, and it has no daemon. So it is not published, and no other job waits for it.
-  aarch64:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          persist-credentials: false
-      - run: deploy/wheel/build.sh aarch64
-      - uses: actions/upload-artifact@v4
-        with:
-          name: package-aarch64
-          path: build/wheels/*.whl
-          if-no-files-found: error
