@@ -38,13 +38,22 @@ class Large:
     def needs(self) -> tuple[str, ...]:
         return ("networks", "module:torch") if self.load.has_joiner else ("networks",)
 
-    def measure(self, build: Path) -> list[Row]:
+    def run(self, build: Path) -> tuple[dict[str, float], float]:
+        """Returns the means of the founders' figures, and the last machine's seconds to enter."""
         with _BurstMachines(self.founders + self.load.has_joiner, self.mbit, _QUEUE_MS) as machines:
             outputs = outputs_of(machines, list(self._launches(machines)), build)
-        results, weights = list(map(json.loads, outputs)), self.load.weights()
+        results = list(map(json.loads, outputs))
         mean = {k: statistics.mean(x[k] for x in results[: self.founders]) for k in results[0]}
+        return mean, results[-1]["entry"]
+
+    def describe(self) -> str:
+        millions, count = self.load.weights() / 1e6, self.founders + self.load.has_joiner
+        return f'"auto", {millions:.0f}M weights, {count} machines, {self.mbit} Mbit/s'
+
+    def measure(self, build: Path) -> list[Row]:
+        (mean, join), weights = self.run(build), self.load.weights()
         to_ns, each = 1e9 * mean["local_steps"] / weights, "for a weight and exchange"
-        join, link = results[-1]["entry"], 32e-6 * weights / self.mbit
+        link = 32e-6 * weights / self.mbit
         figures = {
             "threads": (mean["threads"] * to_ns, "ns", f"the library's threads, {each}"),
             "daemon": (mean["daemon"] * to_ns, "ns", f"the daemon's processor time, {each}"),
@@ -54,8 +63,7 @@ class Large:
             "consensus": (mean["consensus"], "s", "a global average"),
             "time": (join / link, "models", f"to the first step: {join:.1f} against {link:.1f} s"),
         }
-        what = f'"auto", {weights / 1e6:.0f}M weights, {len(results)} machines, {self.mbit} Mbit/s'
-        rows = []
+        what, rows = self.describe(), []
         for name, bar in self.rows.items():
             figure, unit, detail = figures[name]
             rows.append(Row(f"{self.name}-{name}", what, figure, "less", bar, detail, unit=unit))

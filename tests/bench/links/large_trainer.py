@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Iterator, NamedTuple
 
 import numpy
 from resident import daemon_of
@@ -32,6 +32,7 @@ class Workload(NamedTuple):
     step_seconds: float
     steps: int
     has_joiner: bool = False  # then AdamW is in the state
+    joins_last: bool = False  # the joiner comes after the steps, and its entry ends the job
 
     def shapes(self) -> list[tuple[int, int]]:
         width = self.width
@@ -52,12 +53,13 @@ class Meter:
         texts = [(each / "status").read_text() for each in (Path("/proc/self"), self._daemon)]
         return sum(1024 * int(text.partition("VmHWM:")[2].split()[0]) for text in texts)
 
-    def seconds(self) -> dict[str, float]:
+    def totals(self) -> dict[str, float]:
         ticks = (self._daemon / "stat").read_text().rpartition(")")[2].split()[11:13]
         return {
             "clock": time.monotonic(),
             "threads": time.process_time() - time.thread_time(),
             "daemon": sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK"),
+            "sent": int(Path("/sys/class/net/wire/statistics/tx_bytes").read_text()),
         }
 
 
@@ -89,31 +91,44 @@ def _with_adam(arrays: list[Any], has_moments: bool) -> tuple[Any, dict[str, Any
     return model, {"optimizer": optimizer}
 
 
-def _train(mesh: Any, arrays: list[Any], load: Workload, meter: Meter, begun: Path) -> Any:
-    """Returns the meter's seconds, and the bytes of calls, for a step in the second half."""
+def _steps(mesh: Any, arrays: list[Any], load: Workload) -> Iterator[int]:
+    """Yields the number of each step, and then takes it."""
     dice = numpy.random.default_rng(mesh.seed)
     noise = _STEP_SIZE * dice.standard_normal(4 * _STRETCH, numpy.float32)
     parts = [x.reshape(-1)[k : k + _STRETCH] for x in arrays for k in range(0, x.size, _STRETCH)]
-    before, steps = meter.seconds(), 0
-    connections = None
     for step in mesh.until(_LONG_RUN):
-        if step >= load.steps:
-            break
-        if step >= load.steps // 10:
-            begun.touch()
-        if step <= load.steps // 2:
-            before, steps = meter.seconds(), 0
-        if step >= load.steps // 2 and connections is None:
-            connections = _connections()
+        yield step
         end = time.monotonic() + load.step_seconds
         for part in parts:
             part += noise[dice.integers(3 * _STRETCH) :][: part.size]
         time.sleep(max(end - time.monotonic(), 0))
         mesh.step()
+
+
+def _train(mesh: Any, arrays: list[Any], load: Workload, meter: Meter, begun: Path) -> Any:
+    """Returns the meter's totals, and the bytes of calls, for a step in the second half."""
+    before, steps = meter.totals(), 0
+    connections = None
+    for step in _steps(mesh, arrays, load):
+        if step >= (load.steps if load.joins_last else load.steps // 10):
+            begun.touch()
+        if step >= load.steps:
+            break
+        if step <= load.steps // 2:
+            before, steps = meter.totals(), 0
+        if step >= load.steps // 2 and connections is None:
+            connections = _connections()
         steps += 1
-    used = {name: now - before[name] for name, now in meter.seconds().items()}
+    used = {name: now - before[name] for name, now in meter.totals().items()}
     used["call_bytes"] = _call_bytes(connections or {}, mesh.replicas() - 1)
     return {name: each / max(steps, 1) for name, each in used.items()}
+
+
+def _train_until_joined(steps: Iterator[int], joins: bool, joined: Path) -> None:
+    if joins:
+        joined.touch()
+    while not joined.exists():
+        next(steps)
 
 
 def main(joins: bool, begun: Path, load: Workload) -> None:
@@ -127,10 +142,14 @@ def main(joins: bool, begun: Path, load: Workload) -> None:
     model, state = _with_adam(arrays, not joins) if load.has_joiner else (named, None)
     meter = Meter()
     own_bytes, began = meter.peak_bytes(), time.monotonic()
-    with weightmesh.Mesh(model, local_steps="auto", state=state) as mesh:
+    # Without a step the moments make the model look trained, and its first sync takes 32 bits.
+    step = 0 if load.joins_last else None
+    with weightmesh.Mesh(model, local_steps="auto", state=state, start_step=step) as mesh:
         figures = {"entry": time.monotonic() - began, **_train(mesh, arrays, load, meter, begun)}
         figures["local_steps"], began = mesh.local_steps, time.monotonic()
-        if not mesh.consensus():
+        if load.joins_last:
+            _train_until_joined(_steps(mesh, arrays, load), joins, begun.with_name("joined"))
+        elif not mesh.consensus():
             raise RuntimeError("the replicas have not agreed")
         figures.update(consensus=time.monotonic() - began, bytes=meter.peak_bytes() - own_bytes)
     print(json.dumps(figures))

@@ -5,8 +5,8 @@ The rows size-* compare the start and a round with the time of one model on the 
 compare rounds with iperf3 at a round trip of 150 ms; they need iperf3, vde-switch and
 vde-wirefilter. stream_scenarios.py has the rows stream-* and dead-path, and
 streaming_scenarios.py the rows fragments-*. job_scenarios.py, join_scenarios.py,
-crowd_scenarios.py and large_scenarios.py have the rows job-*, and example_scenarios.py the rows
-example-*. job-auto-536m runs only if --only names it.
+crowd_scenarios.py, large_scenarios.py and sizing_scenarios.py have the rows job-*, and
+example_scenarios.py the rows example-*. job-auto-536m runs only if --only names it.
 Exit status: 0 everything ran, whatever the figures; 1 a scenario failed.
 """
 
@@ -36,6 +36,7 @@ from machines import BUILD, CHECKOUT, Machines
 from replicas import run_replicas
 from rows import Row
 from share_scenarios import SHARES, ShareScenario
+from sizing_scenarios import SIZINGS
 from stream_scenarios import DeadPath, StreamOnLoopback, StreamOverLink, StreamWithSmallBuffers
 from streaming_scenarios import AUTO, HiddenTransfer, StreamingMemory
 
@@ -217,6 +218,7 @@ SCENARIOS: tuple[AnyScenario, ...] = (
     *JOINS,
     *LARGE,
     *CROWDS,
+    *SIZINGS,
     *SHARES,
     *EXAMPLES,
 )

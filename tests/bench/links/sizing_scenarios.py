@@ -1,0 +1,48 @@
+"""The formulas of client/docs/sizing.md against real jobs. For model_bench.py."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from large_scenarios import Large
+from large_trainer import Workload
+from rows import Row
+
+_ERRORS_MAX = dict.fromkeys(["local-steps", "memory-mb", "join-seconds", "gb-an-hour"], 0.3)
+
+
+def calculate(millions: float, step_seconds: float, mbit: float, machines: int) -> list[float]:
+    return [
+        5 * millions / (mbit * step_seconds) * (machines - 1) / machines,
+        8 * millions + 30,
+        16 * millions / mbit,
+        0.4 * mbit,
+    ]
+
+
+class Sizing(Large):
+    """Each row is the relative error of a formula."""
+
+    def measure(self, build: Path) -> list[Row]:
+        mean, join = self.run(build)
+        traffic = 3600e-9 * mean["sent"] / mean["clock"]
+        measured = mean["local_steps"], mean["bytes"] / 1e6, join, traffic
+        millions = self.load.weights() / 1e6
+        calculated = calculate(millions, self.load.step_seconds, self.mbit, self.founders)
+        rows = []
+        for (name, bar), real, guess in zip(self.rows.items(), measured, calculated):
+            error, detail = abs(guess / real - 1), f"{guess:.1f} calculated, {real:.1f} measured"
+            rows.append(Row(f"{self.name}-{name}", self.describe(), error, "less", bar, detail))
+        return rows
+
+
+def _sizing(load: Workload, machines: int, mbit: int) -> Sizing:
+    joined = load._replace(has_joiner=True, joins_last=True)
+    return Sizing(f"job-sizing-{load.weights() / 1e6:.0f}m", joined, _ERRORS_MAX, machines, mbit)
+
+
+SIZINGS = (
+    _sizing(Workload(12, 768, 50257, step_seconds=1, steps=70), machines=3, mbit=40),
+    _sizing(Workload(6, 512, 16000, step_seconds=0.5, steps=130), machines=4, mbit=10),
+    _sizing(Workload(4, 384, 8000, step_seconds=0.25, steps=240), machines=8, mbit=5),
+)
