@@ -7,7 +7,7 @@ import json
 from pathlib import Path
 from typing import Any, Dict
 
-from slow_link_task import Workload
+from slow_link_task import Task, Workload
 
 Run = Dict[str, Any]
 
@@ -38,16 +38,15 @@ def report() -> None:
     runs = [json.loads(line) for line in _RUNS.read_text().splitlines()]
     runs = sorted((run for run in runs if "curve" in run), key=lambda run: run["loss"])
     best = []
-    print("| arguments | loss | steps | seconds | link in use |\n|---|---|---|---|---|")
+    print("| arguments | settings tried | loss | steps | seconds | link in use |")
+    print("|---" * 6 + "|")
     for line in _LINES:
-        own = [run for run in runs if _line(run) == line]
-        best += [run for run in own if run["seed"] == Workload.seed][:1]
-        for run in own:
-            seed = "" if run["seed"] == Workload.seed else f" --seed {run['seed']}"
-            loss = f"**{run['loss']:.3f}**" if run in best else f"{run['loss']:.3f}"
+        own = [run for run in runs if _line(run) == line and run["seed"] == Workload.seed]
+        for run in own[:1]:
+            best.append(run)
             busy = f"{100 * run['link_busy']:.0f} %" if "link_busy" in run else ""
-            counts = f"{run['steps']:.0f} | {run['seconds']:.0f}"
-            print(f"| `{_command(run)}{seed}` | {loss} | {counts} | {busy} |")
+            figures = f"{run['loss']:.3f} | {run['steps']:.0f} | {run['seconds']:.0f}"
+            print(f"| `{_command(run)}` | {len(own)} | {figures} | {busy} |")
     _draw(sorted(best, key=lambda run: -run["loss"]))
 
 
@@ -71,8 +70,8 @@ def _draw(runs: list[Run]) -> None:
         axes.plot(*zip(*run["curve"]), label=f"{run['loss']:.2f}  {title}", **style)
     axes.set(xlabel="seconds", ylabel="test loss", xlim=(0, None), ylim=(1.5, 3.5))
     figure.suptitle(
-        f"{Workload.machines} machines whose links carry {Workload.bits} bits a weight and step\n"
-        "A model of 1.3 million weights; each rival with the best of its settings",
+        f"{Workload.machines} machines with links of {Task(Workload()).mbit:.2f} Mbit/s\n"
+        "A model of 1.3 million weights; each rival with the best of two or three settings",
         fontsize=11,
     )
     axes.legend(frameon=False, loc="center left", bbox_to_anchor=(1, 0.5))
