@@ -31,13 +31,18 @@ def spread(ratios):
     return ordered[outliers], ordered[-1 - outliers]
 
 
+def ratio_of(new: float, old: float) -> float:
+    """A count, as of warnings, may be 0. JSON has no infinity."""
+    return new / old if old else 1 + new
+
+
 def compare(name, old, new):
     """One row of the comparison.
 
     Each ratio is of one turn, so that a minute in which the machine is slow affects both revisions.
     """
     turns = sorted(old.keys() & new.keys())
-    ratios = [new[turn]["figure"] / old[turn]["figure"] for turn in turns]
+    ratios = [ratio_of(new[turn]["figure"], old[turn]["figure"]) for turn in turns]
     low, high = spread(ratios)
     row = new[turns[0]]
     verdict = ""
