@@ -25,7 +25,9 @@ uint32_t Reducers::CountFor(const global::Layout& layout) {
 }
 
 void Reducers::Wake() {
-  if (protocol_.MayReduce()) has_work_.notify_one();
+  if (!protocol_.MayReduce()) return;
+  if (!woken_at_.has_value()) woken_at_ = std::chrono::steady_clock::now();
+  has_work_.notify_one();
 }
 
 void Reducers::Stop() {
@@ -41,22 +43,24 @@ void Reducers::Run(const std::function<void()>& on_result) {
   (void)setpriority(PRIO_PROCESS, 0, getpriority(PRIO_PROCESS, 0) + kReducerNiceness);
   global::Scratch scratch;
   bool has_result = false;
+  auto busy_since = std::chrono::steady_clock::now();
   for (std::unique_lock lock(mutex_); !is_stopped_;) {
     std::optional<global::Reduction> reduction = protocol_.TakeReduction();
     busy_ += reduction.has_value() ? 1 : 0;
     if (std::exchange(has_result, reduction.has_value())) on_result();
+    const auto now = std::chrono::steady_clock::now();
+    busy_seconds_ += std::chrono::duration<double>(now - std::exchange(busy_since, now)).count();
     if (!reduction.has_value()) {
+      woken_at_.reset();
       has_work_.wait(lock);
+      busy_since = std::exchange(woken_at_, {}).value_or(std::chrono::steady_clock::now());
       continue;
     }
-    const auto begun = std::chrono::steady_clock::now();
     Wake();
     lock.unlock();
     reduction->Compute(&scratch);
     lock.lock();
     --busy_;
-    busy_seconds_ +=
-        std::chrono::duration<double>(std::chrono::steady_clock::now() - begun).count();
     on_reduced_(*reduction);
     protocol_.Finish(&*reduction);
   }

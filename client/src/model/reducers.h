@@ -1,10 +1,12 @@
 // Reducers: the loop of the threads that do an owner's arithmetic, at low priority.
 #pragma once
 
+#include <chrono>
 #include <condition_variable>
 #include <cstdint>
 #include <functional>
 #include <mutex>
+#include <optional>
 
 #include "client/src/global/protocol.h"
 
@@ -39,6 +41,7 @@ class Reducers {
   std::condition_variable has_work_;
   uint32_t busy_ = 0;
   double busy_seconds_ = 0;
+  std::optional<std::chrono::steady_clock::time_point> woken_at_;  // until a thread gets a core
   bool is_stopped_ = false;
 };
 

@@ -108,8 +108,8 @@ Bottleneck BlameTransport(const PacedReplicas& replicas, const std::string& evid
 }
 
 // Null if no trainer's own work takes clearly longer than the others'.
-const PacedReplica* SlowestTrainer(const PacedReplicas& replicas) {
-  const PacedReplica* slowest = Outlier(replicas, OwnStepSeconds);
+const PacedReplica* SlowestTrainer(const PacedReplicas& replicas, double factor = kStandsOut) {
+  const PacedReplica* slowest = Outlier(replicas, OwnStepSeconds, factor);
   const bool matters =
       slowest != nullptr &&
       OwnStepSeconds(slowest->pace) > MedianOf(replicas, OwnStepSeconds) + kLostSecondsMin;
@@ -121,10 +121,10 @@ std::string CompareSteps(const PacedReplicas& replicas, const PacedReplica& slow
                       " ms instead of ", std::lround(1e3 * MedianOf(replicas, OwnStepSeconds)));
 }
 
-// What the slowest trainer waits as well has another cause.
+// What the slowest trainer waits as well has another cause. A busy owner holds its trainer up.
 Finding AwaitedTrainer(const PacedReplicas& replicas) {
-  const PacedReplica* slowest = SlowestTrainer(replicas);
-  if (slowest == nullptr) return std::nullopt;
+  const PacedReplica* slowest = SlowestTrainer(replicas, 1 + kLostShareMin);
+  if (slowest == nullptr || slowest->pace.owner_share >= kBusyOwnerShare) return std::nullopt;
   const double others =
       1 - MedianOf(replicas, [](const Pace& pace) { return 1 - IdleShare(pace); });
   if (others - IdleShare(slowest->pace) < std::max(kLostShareMin, others / 2)) return std::nullopt;

@@ -69,6 +69,13 @@ TEST_F(BottleneckTest, ATrainerForWhichOthersWaitGoesBeforeRareSyncs) {
   EXPECT_EQ(Found(Bottleneck::kSlowTrainer, "c"), kText) << "of two";
 }
 
+TEST_F(BottleneckTest, ASlightlySlowTrainerIsNoSlowLink) {
+  replicas_[0].pace.wait_share = replicas_[1].pace.wait_share = 0.15;
+  Found(Bottleneck::kSlowTrainer, "c");
+  c().owner_share = 0.9;
+  Found(Bottleneck::kOwner, "c");
+}
+
 TEST_F(BottleneckTest, ATrainerThatSkipsStepsComesAfterThem) {
   c().steps_per_second = 1;
   Found(Bottleneck::kSlowTrainer, "c");

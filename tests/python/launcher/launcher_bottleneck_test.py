@@ -121,7 +121,7 @@ class Bottlenecks(DaemonTest):
         self.await_bottleneck("LINK", LAST)
 
     def test_an_owner(self):
-        self.train(shape=(1400, 1400), seconds=0.2, last={"starves": True})
+        self.train(shape=(2400, 2400), seconds=0.2, last={"starves": True})
         self.await_bottleneck("OWNER", LAST)
 
     def test_encoding(self):

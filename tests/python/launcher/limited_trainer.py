@@ -12,13 +12,17 @@ import weightmesh
 
 
 def starve_owner():
-    """Its arithmetic has the lowest priority, on a core that another process keeps busy."""
+    """Its arithmetic has the lowest priority, on a core that other processes keep busy."""
     core = {min(os.sched_getaffinity(0))}
-    os.sched_setaffinity(subprocess.Popen(["sh", "-c", "while :; do :; done"]).pid, core)
+    others = os.sched_getaffinity(0) - core or core
+    for _ in range(4):  # they leave each of its threads 0.4 %
+        os.sched_setaffinity(subprocess.Popen(["sh", "-c", "while :; do :; done"]).pid, core)
     for thread in map(int, os.listdir("/proc/self/task")):
         if os.sched_getscheduler(thread) == os.SCHED_BATCH:
             os.sched_setaffinity(thread, core)
             os.setpriority(os.PRIO_PROCESS, thread, 19)
+        else:
+            os.sched_setaffinity(thread, others)
 
 
 def train(shape=(64, 64), seconds=0.1, starves=False, agrees=False, **options):
@@ -30,7 +34,8 @@ def train(shape=(64, 64), seconds=0.1, starves=False, agrees=False, **options):
             moved += noise[mesh.steps % 999 :][: len(moved)]
             time.sleep(seconds)
             mesh.step(0.25)
-            if starves and mesh.steps == 3:
+            if starves and mesh.steps >= 3:
+                starves = False
                 starve_owner()
             if agrees:
                 mesh.consensus()
