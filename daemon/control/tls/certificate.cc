@@ -7,9 +7,11 @@
 #include <ctime>
 #include <utility>
 
+#include "absl/container/flat_hash_map.h"
 #include "absl/strings/match.h"
 #include "absl/strings/str_cat.h"
 #include "daemon/core/base/clean_text.h"
+#include "daemon/core/base/mutex.h"
 
 namespace weightmesh {
 namespace {
@@ -65,9 +67,7 @@ std::string IssuerOf(const X509& certificate) {
   return CleanText(text, sizeof text);
 }
 
-}  // namespace
-
-absl::StatusOr<CertificateList> ParseCertificates(absl::string_view pem) {
+absl::StatusOr<CertificateList> ParseAnew(absl::string_view pem) {
   const OpensslPtr<BIO> reader = Reader(pem);
   CertificateList certificates;
   ERR_clear_error();
@@ -87,6 +87,44 @@ absl::StatusOr<CertificateList> ParseCertificates(absl::string_view pem) {
         "it holds no certificate in PEM format (-----BEGIN CERTIFICATE-----)");
   }
   return certificates;
+}
+
+CertificateList Share(const CertificateList& certificates) {
+  CertificateList shared;
+  for (const CertificatePtr& one : certificates) {
+    X509_up_ref(one.get());
+    shared.emplace_back(one.get());
+  }
+  return shared;
+}
+
+// OpenSSL 3.0 needs longer to parse a certificate than to verify it, and each of a peer's
+// connections shows the same one.
+class ParsedCertificates {
+ public:
+  absl::StatusOr<CertificateList> Get(absl::string_view pem) {
+    if (pem.size() > kPemBytesMax) return ParseAnew(pem);
+    const MutexLock lock(&mutex_);
+    if (const auto found = known_.find(pem); found != known_.end()) return Share(found->second);
+    if (known_.size() >= kKnownMax) known_.clear();
+    absl::StatusOr<CertificateList> parsed = ParseAnew(pem);
+    if (parsed.ok()) known_.emplace(pem, Share(*parsed));
+    return parsed;
+  }
+
+ private:
+  static constexpr size_t kKnownMax = 256;
+  static constexpr size_t kPemBytesMax = 8 << 10;
+
+  Mutex mutex_;
+  absl::flat_hash_map<std::string, CertificateList> known_ ABSL_GUARDED_BY(mutex_);
+};
+
+}  // namespace
+
+absl::StatusOr<CertificateList> ParseCertificates(absl::string_view pem) {
+  static auto* const parsed = new ParsedCertificates;
+  return parsed->Get(pem);
 }
 
 std::string ToPem(const CertificateList& certificates) {

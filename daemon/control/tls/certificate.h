@@ -18,6 +18,7 @@ using CertificatePtr = OpensslPtr<X509>;
 using CertificateList = std::vector<CertificatePtr>;
 
 // All certificates of a PEM text, in order. InvalidArgument: there is none, or one is damaged.
+// They are shared between callers, and must not be changed.
 absl::StatusOr<CertificateList> ParseCertificates(absl::string_view pem);
 std::string ToPem(const CertificateList& certificates);
 std::string ToPem(EVP_PKEY& private_key);
