@@ -48,6 +48,7 @@ class Relay:
         self._held_since: dict[int, float] = {}
         self._is_broken = False
         self._is_ending = False
+        self._woken, self._waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
@@ -57,6 +58,7 @@ class Relay:
         os.set_blocking(reader, False)
         with self._lock:
             self._readers[reader] = source
+        self._wake()
         return writer
 
     def say(self, line: bytes) -> None:
@@ -64,6 +66,7 @@ class Relay:
         with self._lock:
             self._catch_up()
             self._write(self._lines.say(line))
+        self._wake()
 
     def show_status(self, status: bytes | None) -> None:
         """As in Lines; None forgets it. Does not wait for a terminal that is paused."""
@@ -84,8 +87,13 @@ class Relay:
     def finish(self, seconds: float) -> bool:
         """Passes on the rest. False: that takes longer, because the stream's reader is slow."""
         self._is_ending = True
+        self._wake()
         self._thread.join(seconds)
         return not self._thread.is_alive()
+
+    def _wake(self) -> None:
+        with contextlib.suppress(BlockingIOError):
+            os.write(self._waker, b"x")
 
     def _open_terminal(self) -> tuple[int, int] | None:
         """None for other targets, and in a container without pseudo-terminals."""
@@ -109,12 +117,16 @@ class Relay:
             fcntl.ioctl(reader, termios.TIOCSWINSZ, _WINDOW_SIZE.pack(rows, columns, *pixels))
 
     def _run(self) -> None:
+        seconds: float | None = None
         while not self._is_ending:
-            ready = _await(select.POLLIN, tuple(self._readers), _TICK_SECONDS)
+            ready = _await(select.POLLIN, (self._woken, *self._readers), seconds)
+            if self._woken in ready:
+                os.read(self._woken, _READ_BYTES)
             with self._lock:
                 for reader in ready:
                     self._copy(reader)
                 self._release_prompts()
+                seconds = _TICK_SECONDS if self._lines.held() else None
         with self._lock:
             self._catch_up()
             for reader in tuple(self._readers):
@@ -168,8 +180,8 @@ class Relay:
                 return
 
 
-def _await(event: int, descriptors: Collection[int], seconds: float) -> list[int]:
+def _await(event: int, descriptors: Collection[int], seconds: float | None) -> list[int]:
     poll = select.poll()
     for each in descriptors:
         poll.register(each, event)
-    return [each for each, _ in poll.poll(1000 * seconds)]
+    return [each for each, _ in poll.poll(None if seconds is None else 1000 * seconds)]
