@@ -137,6 +137,24 @@ TEST(SimMail, AReplicaThatIsLeftOutDoesNotRunAheadOfOthersThatWaitForTheirLinks)
   EXPECT_LE(post.sim.trainer(0).steps() - before, 2);
 }
 
+TEST(SimMail, InAnOverloadedCrowdNobodyRunsAheadOfALateReplica) {
+  for (const bool is_overloaded : {false, true}) {
+    SimOptions options = Machines(13);
+    options.run.mode = Mode::kLockstep;
+    options.step = absl::Milliseconds(100);
+    options.timer_delay = absl::Milliseconds(is_overloaded ? 50 : 0);
+    Simulator sim(options);
+    sim.StartAll();
+    ASSERT_TRUE(RunUntilAll(&sim, absl::Minutes(1), Trains));
+    sim.RunFor(absl::Seconds(20));
+    sim.trainer(0).Stop();
+    sim.RunFor(absl::Seconds(3));
+    const uint64_t before = sim.trainer(1).steps();
+    sim.RunFor(absl::Seconds(12));
+    EXPECT_EQ(sim.trainer(1).steps() == before, is_overloaded);
+  }
+}
+
 TEST(SimMail, NobodyKeepsASnapshotForAReplicaThatIsLeftOut) {
   SimOptions options = Machines(3);
   options.run.mode = Mode::kLockstep;

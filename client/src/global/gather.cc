@@ -87,9 +87,11 @@ std::map<PeerId, double> Gather::Arrivals() const {
   return arrivals;
 }
 
+// An overloaded daemon serves its peers one after another, and the last of them are not slow.
 double Gather::Grace() const {
+  const double turns = context_.Backlog() * static_cast<double>(context_.roster.peers().size() - 1);
   return std::max({kGraceSeconds, kGraceSteps * context_.tempo.step_seconds,
-                   kGraceLatencies * context_.latency});
+                   kGraceLatencies * context_.latency, turns});
 }
 
 bool Gather::HasWaitedEnough(std::optional<uint64_t> site) {

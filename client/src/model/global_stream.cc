@@ -220,7 +220,10 @@ Status GlobalStream::Meet(const Weights& weights, const MeetingTerms& terms, Wai
   Status status;
   const uint64_t& awaited = protocol.context().counts.awaited_messages;
   uint64_t seen = UINT64_MAX;
-  for (bool goes_on = true;; goes_on = Await(lock, limit->end(), ends_wait)) {
+  const auto end = [&] {
+    return std::min(After(limit->end(), protocol.context().Slack()), limit->hard_end());
+  };
+  for (bool goes_on = true;; goes_on = Await(lock, end(), ends_wait)) {
     status = Advance(lock, weights, &progress);
     if (!status.ok() || !goes_on || protocol.meeting().state() != State::kOpen) break;
     if (std::exchange(seen, awaited) != awaited) limit->NoteProgress();

@@ -21,17 +21,9 @@ constexpr absl::Duration kBusySyncPauseMax = absl::Seconds(2);
 // The first sync with a node opens a connection, which costs as much as ten calls. About so many
 // are open at a time.
 constexpr int kFirstSyncsAtOnce = 2;
-// Among so many, it costs much to tell news twice, and a newcomer drowns in handshakes.
-constexpr size_t kCrowdPeersMin = 12;
-constexpr absl::Duration kSwampedSilenceExcused = absl::Minutes(2);
 constexpr absl::Duration kWatchedFor = absl::Seconds(15);
 // Swim is told that a node lives at most this often.
 constexpr absl::Duration kSwimNewsInterval = absl::Milliseconds(100);
-
-// In a busy crowd a late answer says little about its daemon.
-bool IsSwamped(size_t peers, absl::Duration backlog) {
-  return peers >= kCrowdPeersMin && backlog > absl::ZeroDuration();
-}
 
 // In [0, 1): a random number that differs for each node and time.
 double InTurn(NodeId node, absl::Time now) {
@@ -224,7 +216,7 @@ SignOfLife Membership::Heard(absl::Time now, Peer* peer) {
 bool Membership::MarkSilent(absl::Time now, NodeId node, absl::string_view reason) {
   Peer* peer = PeerOf(node);
   if (peer == nullptr || peer->silent()) return false;
-  const bool is_excused = now < peer->excused_until || IsSwamped(peers_not_lost(), Backlog());
+  const bool is_excused = IsExcused(now, *peer, now);
   SetSilence(peer, std::make_unique<Silence>(Silence{std::string(reason), now, is_excused}));
   ++nodes_lost_;
   stirred_at_ = now;
@@ -234,9 +226,8 @@ bool Membership::MarkSilent(absl::Time now, NodeId node, absl::string_view reaso
 bool Membership::EndExcuse(absl::Time now, NodeId node) {
   Peer* peer = PeerOf(node);
   if (peer == nullptr || !peer->silent() || peer->HasLeft()) return false;
-  if (IsSwamped(peers_not_lost(), Backlog()) && now < peer->silence->since + kSwampedSilenceExcused)
-    return false;
-  return now >= peer->excused_until && std::exchange(peer->silence->is_excused, false);
+  return !IsExcused(now, *peer, peer->silence->since) &&
+         std::exchange(peer->silence->is_excused, false);
 }
 
 void Membership::Explain(NodeId node, absl::string_view reason) {
@@ -288,7 +279,7 @@ std::vector<NodeId> Membership::SyncAnswered(absl::Time now, absl::string_view a
     peer->sync_is_unanswered = false;
     EndSync(peer);
     if (peer->info.node_id == from.node_id) {
-      if (!IsSwamped(peers_not_lost(), Backlog())) peer->excused_until = absl::InfinitePast();
+      if (!IsSwamped()) peer->excused_until = absl::InfinitePast();
     } else {
       displaced.push_back(peer->info.node_id);
     }
@@ -313,7 +304,7 @@ std::vector<NodeId> Membership::SyncFailed(absl::Time now, absl::string_view add
     const absl::Duration waited = now - peer->synced_at;
     const bool was_hasty =
         waited >= kSyncTimeoutMin && 2 * waited < CallTimeout(peer->info.node_id);
-    if (was_hasty && CallsAreSlow() && peers_not_lost() >= kCrowdPeersMin) continue;
+    if (was_hasty && IsSwamped()) continue;
     if (peer->heard_at <= peer->synced_at) unheard.push_back(peer->info.node_id);
   }
   return unheard;

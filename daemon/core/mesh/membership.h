@@ -47,7 +47,7 @@ struct Claimant {
 struct Silence {
   std::string reason;
   absl::Time since;
-  bool is_excused = false;  // the first connection to the node may still come about
+  bool is_excused = false;  // nobody has been warned of it yet
 };
 
 // Of a node that answers no pulls. It may still answer calls.
@@ -93,7 +93,7 @@ struct Peer {
   bool sync_unheard = false;  // the open sync began while it did not answer
   bool probe_open = false;
   bool connect_open = false;
-  bool connect_has_failed = false;
+  std::optional<absl::Time> connects_fail_since;
   bool sync_is_unanswered = false;              // the last one is open, or has failed
   bool sync_has_begun = false;                  // ever
   bool sync_has_failed = false;                 // ever
@@ -128,6 +128,9 @@ struct SignOfLife {
 constexpr absl::Duration kFirstCallTimeout = absl::Seconds(5);
 // A new daemon behind NAT is silent until it has dialed this one and then a tunnel.
 constexpr absl::Duration kFirstSilenceExcused = absl::Seconds(10);
+
+// Among so many, it costs much to tell news twice, and a newcomer drowns in handshakes.
+constexpr size_t kCrowdPeersMin = 12;
 
 // A near daemon that takes longer to answer a sync is silent. Longer than every interval.
 absl::Duration SyncTimeout(absl::Duration sync_interval);
@@ -240,6 +243,8 @@ class Membership {
   // What calls take beyond any distance: time in the queues of busy machines or full links. Calls
   // that can wait pause for it, so that slow calls do not cause more calls.
   absl::Duration Backlog() const;
+  // In a crowd with a backlog, an answer that is so much later says nothing about its sender.
+  absl::Duration Slack() const;
   // Whether calls are so late that a missing answer says nothing about their route.
   bool CallsAreSlow() const;
   // Whether waits for this machine's processor delay a call as much as a long distance does.
@@ -270,7 +275,7 @@ class Membership {
   // Emits Connect, unless the link exists, or an attempt is open or has just failed.
   void ConnectNow(absl::Time now, NodeId node, Actions* actions);
   void LinkReady(NodeId node, SessionId session);
-  // Returns whether the attempt before has failed, too.
+  // Returns whether that is worth a warning.
   bool LinkFailed(absl::Time now, NodeId node);
   void LinkCut(absl::Time now, NodeId node);
   // Whether the data plane is connected to the node's present process.
@@ -330,6 +335,9 @@ class Membership {
   void AskSeeds(absl::Time now, Actions* actions);
   void WakeForSeed(absl::Time now, const Seed& seed);
   Peer* PeerOf(NodeId node) const;
+  // Whether calls that have failed from `since` on may be no fault of the peer.
+  bool IsExcused(absl::Time now, const Peer& peer, absl::Time since) const;
+  bool IsSwamped() const { return Slack() > absl::ZeroDuration(); }
   std::vector<Peer*> At(absl::string_view address, NodeId only = {});
   size_t peers_not_lost() const { return peers_.size() - lost_; }
   bool is_large() const { return peers_not_lost() > kAllSyncMax; }

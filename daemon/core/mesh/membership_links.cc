@@ -18,7 +18,8 @@ void Membership::ConnectNow(absl::Time now, NodeId node, Actions* actions) {
   if (peer == nullptr || peer->linked_session == peer->info.session) return;
   if (peer->connect_open || now < peer->next_connect) return;
   peer->connect_open = true;
-  const absl::Duration timeout = (peer->connect_has_failed ? 2 : 1) * CallTimeout(node);
+  const absl::Duration timeout =
+      (peer->connects_fail_since.has_value() ? 2 : 1) * CallTimeout(node);
   actions->push_back(
       Connect{node, peer->info.control_address, std::max(kConnectTimeoutMin, timeout)});
 }
@@ -27,16 +28,20 @@ void Membership::LinkReady(NodeId node, SessionId session) {
   Peer* peer = PeerOf(node);
   if (peer == nullptr) return;
   peer->connect_open = false;
-  peer->connect_has_failed = false;
+  peer->connects_fail_since.reset();
   peer->linked_session = session;
 }
 
+// At a run's start all daemons connect at once, so a single late answer is no fault.
 bool Membership::LinkFailed(absl::Time now, NodeId node) {
   Peer* peer = PeerOf(node);
   if (peer == nullptr) return false;
   peer->connect_open = false;
   peer->next_connect = now + kConnectRetry;
-  return std::exchange(peer->connect_has_failed, true);
+  if (peer->connects_fail_since.has_value())
+    return !IsExcused(now, *peer, *peer->connects_fail_since);
+  peer->connects_fail_since = now;
+  return false;
 }
 
 void Membership::LinkCut(absl::Time now, NodeId node) {

@@ -12,6 +12,7 @@ constexpr int kOverdueFactor = 3;
 constexpr absl::Duration kFarthestTrip = absl::Milliseconds(300);
 // The busiest daemon may take so many times as long as the usual one.
 constexpr int kBacklogsOfACall = 16;
+constexpr absl::Duration kSwampedSilenceExcused = absl::Minutes(2);
 // A call may lose packets, or have to open a connection.
 constexpr int kParcelDelaysOfACall = 4;
 // In a larger mesh most calls are first ones, so their long timeout would hide every death.
@@ -75,6 +76,15 @@ absl::Duration Membership::CallTimeout(NodeId node) const {
 
 absl::Duration Membership::Backlog() const {
   return std::max(lateness_.OfACall(), usual_round_trip_.mean() - kFarthestTrip);
+}
+
+absl::Duration Membership::Slack() const {
+  if (peers_not_lost() < kCrowdPeersMin) return absl::ZeroDuration();
+  return std::min(kBacklogsOfACall * Backlog(), RoundTrip::kTimeoutMax);
+}
+
+bool Membership::IsExcused(absl::Time now, const Peer& peer, absl::Time since) const {
+  return now < peer.excused_until || (IsSwamped() && now < since + kSwampedSilenceExcused);
 }
 
 bool Membership::CallsAreSlow() const {

@@ -90,6 +90,7 @@ class Mesh {
   absl::Duration CallTimeout(NodeId node) const { return membership_.CallTimeout(node); }
   absl::Duration LeastRoundTrip(NodeId node) const { return membership_.LeastRoundTrip(node); }
   absl::Duration Backlog() const { return membership_.Backlog(); }
+  absl::Duration Slack() const { return membership_.Slack(); }
   bool CallsAreSlow() const { return membership_.CallsAreSlow(); }
   bool IsStarved() const { return membership_.IsStarved(); }
   void set_parcel_delay(absl::Duration delay) { membership_.set_parcel_delay(delay); }

@@ -145,15 +145,10 @@ void Mesh::On(const LinkDown& event) {
 
 void Mesh::On(const LinkDoubted& event) { membership_.LinkCut(now(), event.node); }
 
-// At a run's start all daemons connect at once, so a single late answer is no fault.
 void Mesh::On(const LinkFailed& event) {
-  const bool is_repeated = membership_.LinkFailed(now(), event.node);
   std::string text =
       absl::StrCat("no data link to node ", event.node.ToString(), ": ", event.reason);
-  if (!is_repeated) return Inform(std::move(text));
-  const Peer& peer = *Find(event.node);
-  const bool is_excused = now() < peer.excused_until || (peer.silent() && peer.silence->is_excused);
-  is_excused ? Inform(std::move(text)) : Warn(std::move(text));
+  membership_.LinkFailed(now(), event.node) ? Warn(std::move(text)) : Inform(std::move(text));
 }
 
 bool Mesh::LinkReady(NodeId node, SessionId session) {

@@ -68,6 +68,9 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   absl::Time HeardFrom(NodeId node) const override { return mesh_.HeardFrom(node); }
   absl::Duration CallTimeout(NodeId node) const override { return mesh_.CallTimeout(node); }
   absl::Duration LeastRoundTrip(NodeId node) const override { return mesh_.LeastRoundTrip(node); }
+  absl::Duration Slack(const Run& run) const override {
+    return run.config().has_global_model() ? mesh_.Slack() : absl::ZeroDuration();
+  }
   void AskForLife(NodeId node, absl::Duration timeout) override { mesh_.AskForLife(node, timeout); }
   void PullFailed(NodeId node, absl::Duration timeout) override { mesh_.PullFailed(node, timeout); }
   void PullUnanswered(NodeId node, absl::Time asked_at, absl::Duration timeout,

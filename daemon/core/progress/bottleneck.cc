@@ -123,7 +123,8 @@ std::string CompareSteps(const PacedReplicas& replicas, const PacedReplica& slow
 
 // What the slowest trainer waits as well has another cause. A busy owner holds its trainer up.
 Finding AwaitedTrainer(const PacedReplicas& replicas) {
-  const PacedReplica* slowest = SlowestTrainer(replicas, 1 + kLostShareMin);
+  const bool is_noisy = MedianOf(replicas, &Pace::is_starved) > 0;
+  const PacedReplica* slowest = SlowestTrainer(replicas, is_noisy ? kStandsOut : 1 + kLostShareMin);
   if (slowest == nullptr || slowest->pace.owner_share >= kBusyOwnerShare) return std::nullopt;
   const double others =
       1 - MedianOf(replicas, [](const Pace& pace) { return 1 - IdleShare(pace); });

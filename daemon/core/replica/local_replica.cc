@@ -174,6 +174,7 @@ bool LocalReplica::ComeTo(Round round, uint64_t step) {
   if (CutOffIfStoodStill(/*publishes=*/true)) return false;
   standstill_.RoundPublished(context_->now(), round);
   times_ = DeriveTimes(run_->config(), standstill_.round_time());
+  if (run_->config().mode == Mode::kLockstep) times_.publish_wait += context_->Slack(*run_);
   return true;
 }
 

@@ -45,6 +45,9 @@ class StepContext {
   // How long a call to the node may take, and the round trip to it with empty queues.
   virtual absl::Duration CallTimeout(NodeId node) const = 0;
   virtual absl::Duration LeastRoundTrip(NodeId node) const = 0;
+  // What overload adds to the waits that keep the replicas of `run` at one step. Without it some
+  // would go on, and the others skip steps. Rounds with weights follow their transfers instead.
+  virtual absl::Duration Slack(const Run& run) const = 0;
   // How long a working data link to the node may bring nothing. A frame waits behind the transfers
   // in both directions, and the first one opens a connection in each direction.
   absl::Duration LinkPatience(NodeId node) {

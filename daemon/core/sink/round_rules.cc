@@ -50,17 +50,21 @@ void TrainingRound::Landed(const SegmentPull& pull, Round round, uint64_t bytes)
 
 std::optional<absl::Time> EmptyRound::EndOfWait(Pulls pulls, absl::Time since,
                                                 const DerivedTimes& times) const {
-  if (is_early()) return since + times.round_deadline;
+  const absl::Duration slack = context().Slack(run());
+  if (is_early()) return since + times.round_deadline + slack;
   if (run().MemberAt(own()).info.global_part.is_left_out != 0) return since + kLeftOutWaitTime;
   absl::Time end = since;
   for (const SegmentPull& pull : pulls) {
     if (!IsOpen(pull.state)) continue;
     const Member& source = run().MemberAt(pull.source);
-    const bool awaits_step = AwaitsSnapshot(pull.state) && source.info.global_part.is_left_out == 0;
-    if (!awaits_step && congested_.contains(pull.source)) continue;
-    const absl::Duration way = kEmptyPullTime + 4 * context().LeastRoundTrip(source.node);
-    end = std::max(end, awaits_step ? since + times.round_deadline
-                                    : std::max(pull.asked_at, pull.waited_until) + way);
+    const bool keeps_up = source.info.global_part.is_left_out == 0;
+    absl::Time due = std::max(pull.asked_at, pull.waited_until);
+    if (AwaitsSnapshot(pull.state) && keeps_up) {
+      due = since + times.round_deadline;
+    } else if (!congested_.contains(pull.source)) {
+      due += kEmptyPullTime + 4 * context().LeastRoundTrip(source.node);
+    }
+    end = std::max(end, keeps_up ? due + slack : due);
   }
   return end;
 }

@@ -33,7 +33,7 @@ bool Claims::Open(SlotId slot, const RoundPlan& plan, uint32_t own) {
   SlotClaims& claims = slots_[Value(slot)];
   claims.round = plan.round;
   claims.view = plan.view;
-  claims.expires_at = context_->now() + times_.claim_time;
+  claims.expires_at = EndOfNewClaim();
   claims.open = 0;
   claims.sinks.resize(plan.partners.size());
   for (uint32_t row = 0; row < claims.sinks.size(); ++row) {
@@ -43,6 +43,10 @@ bool Claims::Open(SlotId slot, const RoundPlan& plan, uint32_t own) {
   if (claims.open == 0) return false;
   next_deadline_ = std::min(next_deadline_, context_->now() + times_.probe_timeout);
   return true;
+}
+
+absl::Time Claims::EndOfNewClaim() const {
+  return context_->now() + times_.claim_time + context_->Slack(*run_);
 }
 
 // Who gets the claim: `sink`, or if it is dead or idle, the replica that is redirected here in its
@@ -92,7 +96,7 @@ void Claims::SinkAsked(uint32_t sink, Round round) {
 // A reader without a claim was redirected here in the place of a sink. Among several sinks, that
 // can only be told of one that is out of reach.
 void Claims::SegmentRead(SlotId slot, SegmentId segment, uint32_t reader) {
-  if (follows_progress_) slots_[Value(slot)].expires_at = context_->now() + times_.claim_time;
+  if (follows_progress_) slots_[Value(slot)].expires_at = EndOfNewClaim();
   const std::vector<uint32_t>& sinks = slots_[Value(slot)].sinks;
   std::optional<uint32_t> replaced;
   for (uint32_t row = Value(segment); row < sinks.size(); row += segments_) {

@@ -61,6 +61,7 @@ class Claims {
   };
 
   uint32_t FindClaimant(const SlotClaims& claims, uint32_t row, uint32_t sink) const;
+  absl::Time EndOfNewClaim() const;
   bool IsIgnored(uint32_t sink) const;
   void End(uint32_t slot, uint32_t row);
   void Expire(uint32_t slot);
