@@ -69,6 +69,17 @@ TEST(SimTransfer, AllGetTheBytesInAboutTheTimeOfOneLink) {
   }
 }
 
+TEST(SimTransfer, TheHeadOfAChainEndsWithItsTail) {
+  Transfer transfer(OptionsOf({.replicas = 12}));
+  transfer.BeginAll(kBytes / 10, {0, 1});
+  ASSERT_TRUE(transfer.sim.RunUntil(
+      [&] { return std::ranges::any_of(transfer.members, &TransferTrainer::is_over); },
+      absl::Minutes(1)));
+  for (size_t k = 2; k < 12; ++k) EXPECT_EQ(transfer.members[k].bytes_taken(), kBytes / 10) << k;
+  transfer.Finish();
+  transfer.ExpectSuccess();
+}
+
 TEST(SimTransfer, APartEntersASiteOnceAndNotIfAReplicaThereHoldsIt) {
   SimOptions options = OptionsOf({.replicas = 9});
   options.sites = {"a", "b", "c", "a", "b", "c", "a", "b", "c"};

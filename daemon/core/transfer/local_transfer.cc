@@ -38,6 +38,11 @@ bool LocalTransfer::Follow(absl::Span<const TransferMember* const> reported) {
     heartbeat_at_ = context_->now();
     context_->Emit(ReportProgress{own_.attach, ""});
   }
+  if (has_ended_) {
+    if (std::ranges::none_of(reported, [this](const auto* one) { return IsFetching(*one); }))
+      End(attach::ReplyCode::kOk, "");
+    return false;
+  }
   const TransferStage before = own_.stage;
   before == TransferStage::kWaiting ? Meet(reported) : Refresh(reported);
   return has_ended_ || Advance() || own_.stage != before;
@@ -108,7 +113,7 @@ bool LocalTransfer::Advance() {
   if (window_.lost_source() != nullptr) {
     EndWithout(*window_.lost_source());
   } else if (all_have_planned_ && window_.is_empty()) {
-    End(attach::ReplyCode::kOk, "");
+    members_.size() > 2 ? Close() : End(attach::ReplyCode::kOk, "");
   } else if (context_->now() >= trainer_at_ + std::max(kTrainerSilenceMax, patience())) {
     End(attach::ReplyCode::kUnavailable, "this trainer stood still during the transfer");
   }
@@ -135,9 +140,20 @@ void LocalTransfer::EndWithout(const TransferMember& member) {
       absl::StrCat("replica ", member.name, " has left the transfer, or is out of reach"));
 }
 
+bool LocalTransfer::IsFetching(const TransferMember& reported) const {
+  const auto known =
+      std::ranges::find_if(members_, [&](const auto& one) { return one.Is(reported); });
+  return known != members_.end() && !known->differences.wanted.empty() &&
+         context_->mesh().Answers(reported.node, reported.session);
+}
+
+void LocalTransfer::Close() {
+  if (!std::exchange(has_ended_, true)) window_.Close();
+}
+
 void LocalTransfer::End(attach::ReplyCode code, std::string message) {
-  if (std::exchange(has_ended_, true)) return;
-  window_.Close();
+  if (std::exchange(has_replied_, true)) return;
+  Close();
   context_->Emit(EndTransfer{own_.attach, code, std::move(message)});
 }
 

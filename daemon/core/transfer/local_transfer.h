@@ -10,6 +10,9 @@
 // A member succeeds when its window is empty and all others have planned. So a member that ends
 // before this one has planned has failed, and this one fails, too. Later it fails only if it loses
 // the source of a chunk. All members that plan have the same members and differences.
+//
+// The end of a chain gets its last chunk seconds for each link later. So a trainer hears of its
+// success only when nobody fetches any more, and all begin their next transfer or step together.
 #pragma once
 
 #include <optional>
@@ -27,9 +30,10 @@ class LocalTransfer {
   LocalTransfer(const TransferRequested& event, absl::string_view site, NodeContext* context);
 
   // Looks at the time, and at all that daemons report with this key, this member included. Returns
-  // whether the stage has risen or the member has ended. REQUIRES of the next three: !has_ended().
+  // whether the stage has risen or the member has ended. REQUIRES: !has_replied().
   bool Follow(absl::Span<const TransferMember* const> reported);
   // After an event of the window. Returns whether the member has ended.
+  // REQUIRES of the next two: !has_ended().
   bool Advance();
   void On(const transfer::Report& report);
   // Gives the trainer this result, unless it has one.
@@ -39,11 +43,14 @@ class LocalTransfer {
   const transfer::Request& request() const { return request_; }
   ChunkWindow& window() { return window_; }
   bool has_ended() const { return has_ended_; }
+  bool has_replied() const { return has_replied_; }
 
  private:
   void Meet(absl::Span<const TransferMember* const> reported);
   void Refresh(absl::Span<const TransferMember* const> reported);
   void AddPart(uint32_t part, uint64_t bytes);
+  bool IsFetching(const TransferMember& reported) const;
+  void Close();
   void EndWithout(const TransferMember& member);
   absl::Duration patience() const {
     return absl::Milliseconds(static_cast<double>(request_.patience_ms));
@@ -60,6 +67,7 @@ class LocalTransfer {
   ChunkWindow window_;
   bool all_have_planned_ = false;
   bool has_ended_ = false;
+  bool has_replied_ = false;
 };
 
 }  // namespace weightmesh

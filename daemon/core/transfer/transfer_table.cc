@@ -77,14 +77,14 @@ std::vector<const TransferMember*> TransferTable::AllMembers() const {
 void TransferTable::Follow(bool has_news) {
   for (bool goes_on = true; std::exchange(goes_on, false); has_news |= goes_on) {
     for (auto& [attach, local] : locals_) {
-      if (local->has_ended()) continue;
+      if (local->has_replied()) continue;
       std::vector<const TransferMember*> members = AllMembers();
       std::erase_if(members, [key = local->own().key](const auto* one) { return one->key != key; });
       goes_on |= local->Follow(members);
     }
   }
   std::erase_if(locals_, [this](const auto& entry) {
-    const bool is_free = entry.second->has_ended() && entry.second->window().is_idle();
+    const bool is_free = entry.second->has_replied() && entry.second->window().is_idle();
     if (is_free) context_->Emit(FreeArena{entry.first});
     return is_free;
   });
