@@ -78,6 +78,7 @@ void MoveWatch::Learn(const Move& move) {
     history.typical = std::pow(history.typical, 1 - rate) * std::pow(length, rate);
     history.typical_steps += rate * (move.span.steps - history.typical_steps);
   }
+  if (move.is_rounded) return;
   history.bounds = FindBounds(move);
   history.last = move.measure;
 }

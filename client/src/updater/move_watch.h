@@ -34,6 +34,7 @@ class MoveWatch {
     uint32_t size = 0;
     Span span;
     update_code::Measure measure = {};
+    bool is_rounded = false;  // the global model is, so equal extremes show no clamp
   };
 
   explicit MoveWatch(uint32_t pieces) : pieces_(pieces), lengths_(pieces) {}

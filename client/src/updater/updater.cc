@@ -163,7 +163,8 @@ Status Updater::Encode(const Weights& weights, Passes* passes, std::span<Draft> 
   for (Draft& draft : drafts) {
     draft.moves.clear();
     for (const Piece& piece : layout_.segments[draft.segment].pieces) {
-      draft.moves.push_back({piece.number, piece.size(), SpanOf(draft.segment), *measure++});
+      draft.moves.push_back({piece.number, piece.size(), SpanOf(draft.segment), *measure++,
+                             model_.is_rounded(draft.segment)});
     }
   }
   return {};
