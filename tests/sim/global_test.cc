@@ -110,6 +110,36 @@ TEST(SimGlobal, OnAFullLinkAReplicaOwnsAgainAfterAHangAndAfterASlowSpell) {
   ExpectOneModel(&world);
 }
 
+// An exchange takes 7 s, and answers wait in the owners' queues.
+TEST(SimGlobal, WithManySegmentsALateStartOrASlowSpellLeavesNobodyOutForGood) {
+  constexpr double kRate = 16000;
+  for (const bool starts_late : {true, false}) {
+    GlobalWorld world(5, 1, 1 << 18, {0}, 1, /*owners=*/256);
+    world.parcel_bytes = 1000;
+    for (auto& [id, each] : world.replicas) each.downlink_rate = each.uplink_rate = kRate;
+    GlobalWorld::Replica& late = world.replicas.at(1);
+    const Context& context = late.protocol.context();
+    late.hangs_until = starts_late ? 4 : 0;
+    late.downlink_rate = late.uplink_rate = starts_late ? kRate : kRate / 3;
+    world.RunFor(starts_late ? 10 : 100);
+    ASSERT_TRUE(context.is_left_out());
+    late.downlink_rate = late.uplink_rate = kRate;
+    world.RunFor(starts_late ? 40 : 250);
+    EXPECT_GT(context.roster.owned_parameters(), 0) << starts_late;
+    ExpectOneModel(&world);
+  }
+}
+
+TEST(SimGlobal, OverloadedOwnersWaitForTheLastReplicas) {
+  for (const uint32_t backlog_ms : {0, 250}) {
+    GlobalWorld world(16, 1, 1 << 14);
+    for (auto& [id, each] : world.replicas) each.backlog_ms = backlog_ms, world.ShowRoster(&each);
+    world.replicas.at(1).delay = 3;
+    world.RunFor(30);
+    EXPECT_EQ(world.replicas.at(1).protocol.context().counts.late_updates == 0, backlog_ms != 0);
+  }
+}
+
 TEST(SimGlobal, ThePassesKeepToTheirShareOfAStepAlthoughOneWasQuick) {
   GlobalWorld world(2, 1);
   Schedule& schedule = world.replicas.at(1).updater.schedule();

@@ -53,6 +53,8 @@ struct Context {
   bool IsOverdue(double asked_at, double patience) const {
     return now > std::clamp(bulk_came_at, asked_at, asked_at + 2 * patience) + patience;
   }
+  // A message that takes longer shows a full link here, and not the queue of its other end.
+  double QuickSeconds() const { return 0.5 + std::min(others_latency, 2.0); }
   // A replica whose last exchange is more steps ago does not train.
   uint64_t StepsOfPause() const { return 8 + static_cast<uint64_t>(4 * tempo.local_steps); }
   bool is_left_out() const { return roster.own() != nullptr && roster.IsLeftOut(*roster.own()); }
@@ -63,8 +65,9 @@ struct Context {
   Roster roster;
   Outbox outbox{64 + size_t{32} * model.layout().count()};
   double now = 0;
-  double latency = 1;       // from an update to its step, in the mean
-  double bulk_came_at = 0;  // the last copy, or values of a consensus
+  double latency = 1;         // from an update to its step, in the mean
+  double others_latency = 0;  // as the last answer has told
+  double bulk_came_at = 0;    // the last copy, or values of a consensus
   Tempo tempo;
   Counts counts;
 };

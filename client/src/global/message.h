@@ -31,6 +31,7 @@ struct Message {
     kMayRound = 1,     // kAsk; in kCopy the values are rounded
     kNeedsCopy = 2,    // kAsk: the sender's values are rounded
     kIsMerge = 2,      // kUpdate: it leads from `version` to a branch that has lost
+    kHasRoom = 4,      // kAsk: the sender's link carries several answers at a time
     kWantsUpdate = 4,  // kTell, kCopy: that of `tags` is lost, so send it again
     kIsAnswer = 8,     // kHello, kTell, kVote: it needs none
   };
@@ -52,7 +53,8 @@ struct Message {
   Version version = {};
   std::vector<Tag> tags = {};
   uint64_t step = 0;     // kUpdate, kStep: of the run
-  uint64_t steps = 0;    // kUpdate, kStep: how many of a replica are in it, summed over `tags`
+  uint64_t steps = 0;    // kUpdate, kStep: how many of a replica are in it, summed over `tags`.
+                         // kTell, kCopy: the sender's Context::latency, in milliseconds
   uint64_t meeting = 0;  // the consensus that it belongs to; 0: none
   uint64_t detail = 0;   // kUpdate: how many replicas the meeting has
   uint64_t since = 0;    // kUpdate, kAsk: the Version::training at which the update has begun

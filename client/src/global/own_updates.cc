@@ -84,11 +84,14 @@ void OwnUpdates::Judge(bool is_late) {
 
 void OwnUpdates::FollowStep(const Message& step) {
   const auto found = open_.find(step.segment);
-  if (found == open_.end()) return Settle(step.segment);
-  Open& open = found->second;
-  const bool is_in = step.Has(open.update.tags.front());
+  const bool is_in = found != open_.end() && step.Has(found->second.update.tags.front());
   // Only a step of most replicas shows that this one is slower than they are.
   const bool is_of_most = 2 * step.tags.size() > context_.roster.peers().size();
+  // A slow replica sends only what its link carries, so an update that it has not made is late,
+  // too.
+  if (context_.is_left_out() && is_of_most && found == open_.end()) Judge(true);
+  if (found == open_.end()) return Settle(step.segment);
+  Open& open = found->second;
   const bool is_usual = open.update.meeting == 0 && open.update.flags == 0;
   if (is_usual && !open.is_late && (is_in || is_of_most) && !context_.roster.Owns(step.segment)) {
     open.is_late = !is_in;
@@ -102,6 +105,11 @@ void OwnUpdates::FollowStep(const Message& step) {
 
 void OwnUpdates::Detach() {
   for (auto& [segment, open] : open_) open.is_in_weights = false;
+}
+
+void OwnUpdates::EnterMeeting() {
+  const double end = context_.now + kProbePauseMax + context_.Slack();
+  for (auto& [segment, open] : open_) open.overdue_at = std::min(open.overdue_at, end);
 }
 
 void OwnUpdates::LeaveMeeting() {

@@ -32,6 +32,8 @@ class OwnUpdates {
   void FollowCopy(uint32_t segment, bool merges);
   // x has been replaced, and no longer holds the open updates.
   void Detach();
+  // A consensus has less patience than a slow replica, so the open updates are overdue sooner.
+  void EnterMeeting();
   // The open updates of a consensus become ordinary ones.
   void LeaveMeeting();
   // Some segments whose step is overdue. Each comes ever more rarely.

@@ -41,6 +41,7 @@ bool Owner::IsUseless(const Message& update) const {
 
 bool Owner::Hold(PeerId from, const Message& update) {
   if (context_.roster.Find(from) == nullptr) return false;
+  if (!update.is_sum()) context_.roster.Find(from)->sender = update.tags.front().sender;
   std::vector<PeerId> senders = SendersOf(*context_.roster.Find(from), update);
   for (const PeerId id : senders) {
     Peer& peer = *context_.roster.Find(id);
@@ -104,9 +105,13 @@ void Owner::Served(PeerId peer, uint32_t segment) {
 
 void Owner::StopServing(PeerId peer) {
   stopped_in_[peer] = epoch_++;
-  std::vector<Message> answers;  // in the place of copies, so that it need not wait to ask again
+  const uint32_t sender = context_.roster.Find(peer)->sender;
+  std::vector<Message> answers;  // in the place of what it awaits, so that it asks at once
   context_.outbox.Withdraw(peer, [&](const Message& message) {
-    if (message.kind != Message::Kind::kCopy) return message.kind == Message::Kind::kStep;
+    const bool is_step = message.kind == Message::Kind::kStep;
+    if (is_step && std::ranges::count(message.tags, sender, &Tag::sender) > 0)
+      answers.push_back({Message::Kind::kTell, 0, message.segment, After(message)});
+    if (message.kind != Message::Kind::kCopy) return is_step;
     answers.push_back({Message::Kind::kTell, Message::kIsAnswer, message.segment, message.version});
     return true;
   });

@@ -85,10 +85,10 @@ void Protocol::ChooseAim() {
   const bool is_brief = joining_.stage() == Joining::Stage::kBrief;
   const bool enters = joining_.stage() == Joining::Stage::kRounded ||
                       (is_brief && (own == nullptr || own->member.is_joining != 0));
-  const bool is_slow =
-      is_late_ && context_.is_left_out() && context_.roster.owned_parameters() == 0;
+  const bool is_slow = context_.is_left_out() && context_.roster.owned_parameters() == 0;
   if (meeting_.state() != Meeting::State::kNone) return repair_.SetAim(Aim::kExact);
-  repair_.SetAim(enters || is_slow ? Aim::kRounded : is_brief ? Aim::kRefined : Aim::kExact);
+  if (enters || (is_slow && is_late_)) return repair_.SetAim(Aim::kRounded);
+  repair_.SetAim(is_brief || is_slow ? Aim::kRefined : Aim::kExact);
 }
 
 void Protocol::GreetAll() {
@@ -240,8 +240,15 @@ std::optional<std::pair<PeerId, Parcel>> Protocol::TakeParcel(uint32_t ticket,
   if (!taken.has_value()) return taken;
   taken->second.is_slow = context_.roster.own() != nullptr && context_.roster.own()->is_slow;
   taken->second.is_rounded = joining_.stage() != Joining::Stage::kDone;
-  context_.roster.Find(taken->first)->greeted_at = context_.now;
+  Peer& to = *context_.roster.Find(taken->first);
+  to.greeted_at = context_.now;
+  slow_window_.Taken(ticket, to, taken->second);
   return taken;
+}
+
+void Protocol::Sent(uint32_t ticket) {
+  context_.outbox.Sent(ticket);
+  slow_window_.Sent(ticket, repair_.HasRoom());
 }
 
 bool Protocol::HasSentAll() const {
@@ -278,6 +285,7 @@ bool Protocol::HasCompany() const {
 
 void Protocol::BeginMeeting(uint64_t key, uint32_t members) {
   meeting_.Begin(key, members);
+  updates_.EnterMeeting();
   Tick();
 }
 

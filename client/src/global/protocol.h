@@ -23,6 +23,7 @@
 #include "client/src/global/own_updates.h"
 #include "client/src/global/owner.h"
 #include "client/src/global/repair.h"
+#include "client/src/global/slow_window.h"
 
 namespace weightmesh::client::global {
 
@@ -43,7 +44,7 @@ class Protocol {
   // As Outbox::Take.
   std::optional<std::pair<PeerId, Parcel>> TakeParcel(uint32_t ticket,
                                                       const Outbox::Limits& limits);
-  void Sent(uint32_t ticket) { context_.outbox.Sent(ticket); }
+  void Sent(uint32_t ticket);
   // Whether all replicas that answer have what this one has sent.
   bool HasSentAll() const;
 
@@ -55,6 +56,7 @@ class Protocol {
   // The side of the trainer.
   Context& context() { return context_; }
   OwnUpdates& updates() { return updates_; }
+  const SlowWindow& slow_window() const { return slow_window_; }
   Meeting& meeting() { return meeting_; }
   // Call it before the first roster. Without it a joiner copies the exact model at once.
   void BeginRoundedJoin() { joining_.Begin(); }
@@ -94,6 +96,7 @@ class Protocol {
   Repair repair_{&context_, &owner_, &updates_};
   Meeting meeting_{&context_};
   Joining joining_{&context_};
+  SlowWindow slow_window_{&context_};
 
   std::vector<bool> is_pinned_ = std::vector<bool>(context_.model.layout().count());
   std::vector<uint32_t> pinned_;

@@ -63,8 +63,22 @@ void Repair::Moved(uint32_t segment) {
   if (NeedsCopy(segment)) return (void)wants_.try_emplace(segment);
   const auto found = wants_.find(segment);
   if (found == wants_.end() || found->second.version > context_.model.VersionOf(segment)) return;
+  Answered(segment);
   wants_.erase(found);
-  asked_at_.erase(segment);
+}
+
+void Repair::Answered(uint32_t segment, bool is_copy) {
+  const auto asked = asked_at_.extract(segment);
+  if (asked.empty()) return;
+  const double quick = is_entering() ? kQuickFirstCopySeconds
+                       : is_joiner() ? kQuickCopySeconds
+                                     : context_.QuickSeconds();
+  const double seconds = context_.now - asked.mapped();
+  full_until_ = seconds < quick ? 0 : context_.now + std::min(2 * seconds, context_.Patience());
+  // A few steps say little of how many copies fit.
+  if (!is_copy && (is_joiner() || wants_.size() < Window())) return;
+  questions_max_ = std::clamp(seconds < quick ? questions_max_ + 1 : questions_max_ - 1,
+                              kQuestionsMin, kQuestionsMax);
 }
 
 void Repair::Ask(PeerId to, uint32_t segment) {
@@ -72,6 +86,7 @@ void Repair::Ask(PeerId to, uint32_t segment) {
   Message ask = {.kind = Kind::kAsk, .segment = segment, .version = model.VersionOf(segment)};
   if (may_round()) ask.flags = Message::kMayRound;
   if (!may_round() && model.is_rounded(segment)) ask.flags = Message::kNeedsCopy;
+  if (aim_ == Aim::kRefined || full_until_ == 0) ask.flags |= Message::kHasRoom;
   if (const Message* update = updates_.Find(segment))
     ask.tags = update->tags, ask.meeting = update->meeting, ask.since = update->since;
   Peer& peer = *context_.roster.Find(to);
@@ -105,14 +120,16 @@ void Repair::OnAsk(PeerId from, const Message& ask) {
                     .segment = segment,
                     .version = has_values ? model.VersionOf(segment) : Version{},
                     .tags = ask.tags};
+  answer.steps = std::llround(1e3 * context_.latency);
   if (ask.version > answer.version) Notice(from, segment, ask.version);
   if (!ask.tags.empty() && !ask.IsSettledBy(model.RecordOf(segment)) && !owner_.Holds(ask))
     answer.flags |= Message::kWantsUpdate;
   // Values that are on their way may be all that the asker lacks. If not, it asks again. A slow
-  // link carries one answer at a time.
+  // link carries one answer at a time, until it has shown that it has room.
   const bool is_slow = context_.roster.IsLeftOut(*context_.roster.Find(from));
-  const bool is_busy =
-      is_slow ? context_.outbox.HasValues(from) : context_.outbox.Unsent(from, segment) > 0;
+  const bool is_busy = is_slow && !ask.Is(Message::kHasRoom)
+                           ? context_.outbox.HasValues(from)
+                           : context_.outbox.Unsent(from, segment) > 0;
   if (!has_values || ask.version > answer.version || is_busy)
     return context_.outbox.Post(from, answer);
   const std::vector<Message>& steps = model.StepsOf(segment);
@@ -142,6 +159,7 @@ void Repair::OnAsk(PeerId from, const Message& ask) {
 void Repair::OnTell(PeerId from, const Message& tell) {
   const uint32_t segment = tell.segment;
   const auto want = wants_.find(segment);
+  if (tell.Is(Message::kIsAnswer)) context_.others_latency = 1e-3 * static_cast<double>(tell.steps);
   if (tell.Is(Message::kIsAnswer) && want != wants_.end() && want->second.source == from) {
     want->second = {.tries = want->second.tries + (tell.version.training == 0 ? 1 : 0)};
     asked_at_.erase(segment);
@@ -163,14 +181,10 @@ void Repair::SendAgainIfWanted(PeerId from, const Message& answer) {
 bool Repair::OnCopy(PeerId from, const Message& copy) {
   const uint32_t segment = copy.segment;
   const Version own = context_.model.VersionOf(segment);
-  if (wants_.contains(segment)) {
-    const auto asked = asked_at_.extract(segment);
-    const bool is_quick =
-        !asked.empty() && context_.now - asked.mapped() <
-                              (is_entering() ? kQuickFirstCopySeconds : kQuickCopySeconds);
-    questions_max_ = std::clamp(is_quick ? questions_max_ + 1 : questions_max_ - 1, kQuestionsMin,
-                                kQuestionsMax);
-  }
+  context_.others_latency = 1e-3 * static_cast<double>(copy.steps);
+  // A question that was given up counts as a slow one.
+  if (wants_.contains(segment)) asked_at_.try_emplace(segment, -INFINITY);
+  Answered(segment, /*is_copy=*/true);
   if (context_.model.Refine(copy)) {
     SendAgainIfWanted(from, copy);
     return true;
@@ -204,6 +218,7 @@ void Repair::TakeBackQuestions() {
   for (const PeerId id : context_.roster.Others())
     context_.outbox.Withdraw(id, [](const Message& message) { return message.kind == Kind::kAsk; });
   asked_at_.clear();
+  full_until_ = context_.now + context_.Patience();
   questions_max_ = kQuestionsMin;
 }
 
@@ -231,7 +246,11 @@ void Repair::FindSource(uint32_t segment) {
 }
 
 void Repair::SetAim(Aim aim) {
-  if (std::exchange(aim_, aim) != aim) Review();
+  if (aim == aim_) return;
+  // Exact copies are four times as large.
+  if (may_round() && context_.is_left_out()) questions_max_ = kQuestionsMin;
+  aim_ = aim;
+  Review();
 }
 
 void Repair::Review() {

@@ -48,6 +48,10 @@ class Repair {
   void Advance();
 
   bool IsBehind(uint32_t segment) const { return wants_.contains(segment) || NeedsCopy(segment); }
+  // Whether the link would carry more answers. Exact copies take only what is left.
+  bool HasRoom() const {
+    return !may_round() || (context_.now >= full_until_ && wants_.size() <= Window());
+  }
   bool IsBehindInAny() const { return !wants_.empty(); }
   bool IsBehindInMost() const { return 2 * wants_.size() > context_.model.layout().count(); }
 
@@ -61,6 +65,7 @@ class Repair {
   bool may_round() const { return aim_ == Aim::kRounded; }
   // Whether the replica fetches the model for its first step.
   bool is_entering() const { return may_round() && !context_.is_left_out(); }
+  bool is_joiner() const { return aim_ != Aim::kExact && !context_.is_left_out(); }
   bool NeedsCopy(uint32_t segment) const;
   void Ask(PeerId to, uint32_t segment);
   void SendAgainIfWanted(PeerId from, const Message& answer);
@@ -69,6 +74,8 @@ class Repair {
   void FindSource(uint32_t segment);
   // Of the questions that may be open.
   size_t Window() const;
+  // Ends the question, and fits the window to the time that its values have taken.
+  void Answered(uint32_t segment, bool is_copy = false);
   bool MayAdopt(uint32_t segment) const;
 
   Context& context_;
@@ -79,6 +86,7 @@ class Repair {
   Rota rota_;
   Rota question_rota_;
   size_t questions_max_ = 4;  // that are open
+  double full_until_ = 0;     // the link, as the last answer has shown; 0: that was quick
   uint32_t last_asked_ = 0;
   uint32_t last_refined_ = 0;
   Aim aim_ = Aim::kExact;

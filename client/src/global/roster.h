@@ -22,6 +22,7 @@ struct Peer {
   bool is_slow = false;        // as it says itself: see Parcel
   bool is_rounded = false;     // likewise
   bool is_silent = false;      // its process does not answer
+  uint32_t sender = 0;         // of its updates' tags
   bool is_absent = false;      // it has missed an exchange here, and has sent no update since
   double asked_at = INFINITY;  // of the oldest question since its last parcel
   double greeted_at = 0;
@@ -54,6 +55,7 @@ class Roster {
   // By segment; 0: there is none.
   const std::vector<PeerId>& owners() const { return owners_; }
   bool Owns(uint32_t segment) const { return owners_[segment] == self_; }
+  size_t owner_count() const { return able_.size(); }
   uint64_t owned_parameters() const { return owned_parameters_; }
   // By segment: who gets this replica's update. That is its site's delegate, or else the owner.
   const std::vector<PeerId>& targets() const { return targets_; }

@@ -28,7 +28,7 @@ constexpr double kMeetingSeconds = 2;
 constexpr double kMeetingSteps = 16;
 // Beyond this it is not worth 32 bits, because 8 carry the last local steps to within a hundredth.
 constexpr double kExactMeetingBytesMax = 256 << 20;
-// The window of a slow replica is so small a part of an owner's segments.
+// The window of a slow replica is at least this part of an owner's segments.
 constexpr size_t kSlowWindowParts = 64;
 // The momentum lasts this many steps, or fits this many times into the run.
 constexpr double kMomentumStepsMax = 60;
@@ -159,8 +159,9 @@ void Schedule::Follow(Protocol& protocol) {
   }
   for (const uint32_t segment : context.model.TakeMoved()) Follow(protocol, segment);
   for (const uint32_t segment : std::exchange(taken_, {})) Follow(protocol, segment);
-  const size_t owned = layout_.count() / context.roster.peers().size();
-  turns_.Fit(context.is_left_out() ? 1 + owned / kSlowWindowParts : window_);
+  const size_t slow_window = layout_.count() / kSlowWindowParts + protocol.slow_window().updates();
+  const size_t owners = std::max<size_t>(context.roster.owner_count(), 1);
+  turns_.Fit(context.is_left_out() ? 1 + slow_window / owners : window_);
 }
 
 std::vector<uint32_t> Schedule::TakeDue(Protocol& protocol) {

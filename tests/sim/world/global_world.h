@@ -39,6 +39,9 @@ struct GlobalWorld {
     double delay = 0;                 // of its parcels
     double downlink_rate = INFINITY;  // in bytes a second
     double downlink_free_at = 0;
+    double uplink_rate = INFINITY;
+    double uplink_free_at = 0;
+    uint32_t backlog_ms = 0;
     double roster_at = 0;
     uint32_t tickets = 0;
     std::multimap<double, std::function<void()>> events;
@@ -82,7 +85,10 @@ struct GlobalWorld {
     std::vector<mail::Member> members;
     for (const auto& [id, other] : replicas) {
       if (other.side == to->side)
-        members.push_back({.id = id, .site = SiteOf(id), .is_joining = other.is_joining});
+        members.push_back({.id = id,
+                           .site = SiteOf(id),
+                           .round_trip_ms = &other == to ? to->backlog_ms : 0,
+                           .is_joining = other.is_joining});
     }
     to->roster_at = INFINITY;
     to->protocol.SetRoster(members);
@@ -134,7 +140,7 @@ struct GlobalWorld {
     Reduce(protocol);
     while (const auto parcel =
                protocol.TakeParcel(++replica.tickets, {3, [this](auto) { return parcel_bytes; }})) {
-      const double arrival = PassDownlink(parcel->first, parcel->second) + replica.delay +
+      const double arrival = PassLinks(replica, parcel->first, parcel->second) + replica.delay +
                              (Uniform() < faults ? 3 : kTick) * Uniform();
       replica.events.emplace(arrival,
                              [&protocol, ticket = replica.tickets] { protocol.Sent(ticket); });
@@ -144,15 +150,17 @@ struct GlobalWorld {
   }
 
   // Returns when the parcel is through.
-  double PassDownlink(PeerId to, const Parcel& parcel) {
+  double PassLinks(Replica& sender, PeerId to, const Parcel& parcel) {
     if (!replicas.contains(to)) return now();
     Replica& reader = replicas.at(to);
-    double& time = reader.downlink_free_at = std::max(reader.downlink_free_at, now());
+    double& down = reader.downlink_free_at = std::max(reader.downlink_free_at, now());
+    double& up = sender.uplink_free_at = std::max(sender.uplink_free_at, now());
     for (const Message& message : parcel.messages) {
-      if (message.code != nullptr)
-        time += static_cast<double>(message.code->size()) / reader.downlink_rate;
+      if (message.code == nullptr) continue;
+      down += static_cast<double>(message.code->size()) / reader.downlink_rate;
+      up += static_cast<double>(message.code->size()) / sender.uplink_rate;
     }
-    return time;
+    return std::max(down, up);
   }
 
   void Carry(PeerId from, PeerId to, const Parcel& parcel, double arrival) {
@@ -184,6 +192,7 @@ struct GlobalWorld {
     if (trains) {
       learn(id, replica.x);
       terms.step = step;
+      if (std::isfinite(replica.uplink_rate)) terms.link_rate = replica.uplink_rate;
       replica.updater.BeginStep(terms, replica.protocol);
     }
     Progress progress;
