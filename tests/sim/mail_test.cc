@@ -137,6 +137,17 @@ TEST(SimMail, AReplicaThatIsLeftOutDoesNotRunAheadOfOthersThatWaitForTheirLinks)
   EXPECT_LE(post.sim.trainer(0).steps() - before, 2);
 }
 
+TEST(SimMail, AllGetTheMarksOfAReplicaWhosePullsAreLate) {
+  SimOptions options = Machines(4);
+  options.run.mode = Mode::kLockstep;
+  Post post(options);
+  post.sim.trainer(3).set_mark(42);
+  post.sim.RunFor(absl::Seconds(5));
+  post.sim.trainer(3).Stop();
+  post.sim.RunFor(absl::Seconds(30));
+  for (uint32_t k = 0; k < 3; ++k) EXPECT_EQ(post.sim.trainer(k).heard_mark(), 42U);
+}
+
 TEST(SimMail, InAnOverloadedCrowdNobodyRunsAheadOfALateReplica) {
   for (const bool is_overloaded : {false, true}) {
     SimOptions options = Machines(13);

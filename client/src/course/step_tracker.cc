@@ -64,13 +64,15 @@ void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uin
     step_ = event.step;
     if (settings_.founders_are_equal) equal_step_ = step_;
   } else if (is_round && event.heard_step != 0 && settings_.is_lockstep) {
-    const uint64_t target = StepToCatchUp(event, round_step, steps_taken);
+    const bool keeps_up =
+        settings_.is_auto() && event.has_stop != 0 && !has_joined_ && event.heard_step <= step_;
+    const uint64_t target = keeps_up ? step_ : StepToCatchUp(event, round_step, steps_taken);
     // The others may have begun a consensus, and have not exchanged since.
     decision->wants_record = event.has_asked == 0 && target > step_;
     if (decision->wants_record) return;
     decision->skipped = target - std::min(target, step_);
     step_ += decision->skipped;
-    if (has_joined_) known_round_step = round_step;
+    if (has_joined_ || keeps_up) known_round_step = round_step;
     has_joined_ = false;
   }
   if (event.kind == WEIGHTMESH_EVENT_AFTER_CONSENSUS && event.agreed_step != 0) {

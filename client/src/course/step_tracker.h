@@ -13,6 +13,8 @@
 // - Only a resume, a bootstrap, a join, a consensus and a Surplus can lower the step.
 // - A replica that cannot know the step of a round stays behind. Replicas take the highest step
 //   that they receive, so one that is ahead would make all others skip.
+// - With "auto" a replica can miss a change of the stride, and publish a round at another step than
+//   the others. One that nobody has passed then skips nothing, and trains up to their next round.
 #pragma once
 
 #include <cstdint>

@@ -69,11 +69,10 @@ class StepKeeper {
   // A round is mixed, for which this replica has published `published_step`.
   void Mixed(const StepRecord& received, uint64_t published_step) {
     received_step_ = received.step;
-    if (received.round == 0) return;
     const uint64_t step = own_.step;
     own_.Raise(received);
     own_.step = step;
-    if (is_apart_) return;
+    if (received.round == 0 || is_apart_) return;
     generation_ = received.lineage;
     shared_step_ = published_step;
   }

@@ -49,6 +49,7 @@ void ReplicaSink::Freeze() {
   phase_ = Phase::kCollected;
   grace_ends_at_ = absl::InfiniteFuture();
   ++statistics_->rounds_collected;
+  rules_->Overhear(*view_, round_, &heard_);
   for (uint32_t row = 0; row < pulls_.size(); ++row) {
     const SegmentPull& pull = pulls_[row];
     FrozenSegment& frozen = frozen_segments_[row];

@@ -71,6 +71,17 @@ std::optional<absl::Time> EmptyRound::EndOfWait(Pulls pulls, absl::Time since,
 
 absl::Duration EmptyRound::StuckTimeMin() const { return kEmptyPullStuckTime; }
 
+// Nobody waits for the answers of a slow replica, but its requests and syncs bring its marks, too.
+void EmptyRound::Overhear(const RoundView& view, Round round, StepRecord* heard) const {
+  for (uint32_t rank = 0; rank < view.size(); ++rank) {
+    const ReplicaInfo& other = run().MemberAt(view.NumberOf(rank)).info;
+    if (IsLive(other.state) && !AreParted(other, run().MemberAt(own()).info) &&
+        other.record.lineage == heard->lineage && other.record.round <= Value(round)) {
+      heard->Raise({.marks = other.record.marks});
+    }
+  }
+}
+
 void EmptyRound::Mixed(const RoundView& /*view*/, Pulls pulls, Results /*results*/,
                        MixSummary* /*summary*/) {
   for (const SegmentPull& pull : pulls) {

@@ -59,6 +59,8 @@ class RoundRules {
     return std::nullopt;
   }
   virtual void Landed(const SegmentPull& /*pull*/, Round /*round*/, uint64_t /*bytes*/) {}
+  // At the collect: adds to `heard` what has come in other ways than by the round's pulls.
+  virtual void Overhear(const RoundView& /*view*/, Round /*round*/, StepRecord* /*heard*/) const {}
   virtual void Mixed(const RoundView& /*view*/, Pulls /*pulls*/, Results /*results*/,
                      MixSummary* /*summary*/) {}
 
@@ -102,6 +104,7 @@ class EmptyRound final : public TrainingRound {
   std::optional<absl::Time> EndOfWait(Pulls pulls, absl::Time since,
                                       const DerivedTimes& times) const override;
   absl::Duration StuckTimeMin() const override;
+  void Overhear(const RoundView& view, Round round, StepRecord* heard) const override;
   void Mixed(const RoundView& view, Pulls pulls, Results results, MixSummary* summary) override;
 
  private:

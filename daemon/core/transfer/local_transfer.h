@@ -11,7 +11,7 @@
 // before this one has planned has failed, and this one fails, too. Later it fails only if it loses
 // the source of a chunk. All members that plan have the same members and differences.
 //
-// The end of a chain gets its last chunk seconds for each link later. So a trainer hears of its
+// Each link of a chain can delay the last chunk by some seconds. So a trainer hears of its
 // success only when nobody fetches any more, and all begin their next transfer or step together.
 #pragma once
 

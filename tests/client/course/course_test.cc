@@ -104,6 +104,27 @@ class CourseTest : public testing::Test {
   std::string notices_;
 };
 
+TEST_F(CourseTest, AutoSkipsOnlyIfAnotherReplicaHasPassedItsStep) {
+  for (const uint64_t heard : {38, 39}) {
+    transfer_seconds_ = 4.5;  // for rounds at the steps 8, 18, 28 and so on
+    run_steps_ = 1000;
+    plan_.step = 0;
+    Found();
+    TrainTo(37);
+    auto event = WEIGHTMESH_INIT(weightmesh_event);
+    event.has_stop = event.has_asked = 1;
+    event.stop = run_steps_;
+    Tell(WEIGHTMESH_EVENT_STEP, event);
+    std::copy_n(plan_.marks, WEIGHTMESH_MARKS, event.marks);
+    event.round = 1;
+    event.heard_step = heard;  // this replica has published that round at step 28
+    TellOutcome(WEIGHTMESH_EVENT_AFTER_ROUND, event);
+    EXPECT_EQ(plan_.step, heard == 38 ? 38 : 49);
+    EXPECT_EQ(TrainTo(heard + 19), 0);
+    EXPECT_EQ(TrainTo(heard + 20), 1);
+  }
+}
+
 TEST_F(CourseTest, TheRoundsOfAutoAreSoRareThatNobodyWaits) {
   transfer_seconds_ = 2.2;
   run_steps_ = 1100;

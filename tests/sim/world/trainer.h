@@ -56,6 +56,9 @@ class SimTrainer final : public AttachedTrainer {
   void Scatter() { scatters_ = true; }
   // Does weightmesh_consensus after the current step, and then leaves. Gives up after `timeout`.
   void Agree(double epsilon, absl::Duration timeout);
+  // The first mark of its next rounds, and what it has received with the last one.
+  void set_mark(uint64_t mark) { mark_ = mark; }
+  uint64_t heard_mark() const { return heard_mark_; }
   void Stop();
   void Resume();
 
@@ -195,6 +198,8 @@ class SimTrainer final : public AttachedTrainer {
   absl::Duration longest_exchange_;
   uint64_t rounds_;  // number of steps to take
   uint64_t steps_ = 0;
+  uint64_t mark_ = 0;
+  uint64_t heard_mark_ = 0;
   uint64_t skipped_ = 0;
   uint64_t abandoned_ = 0;
   uint64_t rejoins_ = 0;

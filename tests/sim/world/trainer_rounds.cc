@@ -108,7 +108,7 @@ void SimTrainer::WriteSnapshot() {
       Ring(AgreementWanted{attach_, pending_.round, gives_up ? INFINITY : agreement_->epsilon,
                            first});
     }
-    Ring(Published{attach_, pending_.round, SlotId{pending_.slot}});
+    Ring(Published{attach_, pending_.round, SlotId{pending_.slot}, {.marks = {mark_}}});
     AfterPublish();
   });
 }
@@ -165,6 +165,7 @@ bool SimTrainer::PullsCorruptAgain() {
 // Reads the inbox at the beginning and at the end, because nothing may land there meanwhile.
 void SimTrainer::Mix() {
   if (PullsCorruptAgain()) return;
+  heard_mark_ = arena_->page.heard.marks[0];
   std::vector<SimArena::InboxBuffer> seen(arena_->collected.size());
   for (uint32_t pull = 0; pull < seen.size(); ++pull) {
     const FrozenSegment& frozen = arena_->collected[pull];
