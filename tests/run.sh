@@ -2,11 +2,11 @@
 # Installs packages, builds, and runs the tests.
 #
 # Usage: tests/run.sh [OPTION]...
-#   --ci                    the gate of CI: the steps lint, manifests, release and asan. A skipped test
+#   --ci                    the gate of CI: the steps lint, manifests and release. A skipped test
 #                           fails, unless tests/gate/allowed_skips.txt names it
-#   --all                   every check that there is: the gate with whole-asan, and the steps whole-tsan, wheels, long,
+#   --all                   every check that there is: the gate, and the steps whole-asan, whole-tsan, wheels, long,
 #                           new-seeds, bare-wheels, clang, fuzz, old-pytorch, old-transformers, released, slurm, rdma,
-#                           kubelet, arm and debian-13. The step tsan is the threaded part of whole-tsan
+#                           kubelet, arm and debian-13. The steps asan and tsan are quicker parts of the whole ones
 #   --step NAME             only this step, as strict as in CI; may be given several times
 #   --quick                 the quick tests, as without options
 #   --minutes N             has no effect
@@ -31,7 +31,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 
 usage_error() { printf 'tests/run.sh: %s; see --help\n' "$1" >&2; exit 2; }
 
-gate=(manifests release lint asan)
+gate=(manifests release lint)
 everything=(lint manifests release long new-seeds wheels bare-wheels clang whole-asan whole-tsan fuzz old-pytorch
             old-transformers released slurm rdma kubelet arm debian-13)
 
@@ -346,9 +346,9 @@ test_old_transformers() {
   done
 }
 
-# The gate's tests under AddressSanitizer. Those of real daemons are left to whole-asan, because gRPC is slow to compile.
+# The tests of the step asan. Those of real daemons are left to whole-asan, because gRPC is slow to compile.
 asan_tests='^(core|mem|client)_.*_test$'
-# The gate leaves out these sweeps there, whose code other tests run, too.
+# It leaves out these sweeps, whose code other tests run, too.
 sweeps='^client_(calls_staged|course_simulation|outer_rule|same_data_watch|.*_reach)_test$'
 # Tests that take long under AddressSanitizer, and run the same code as others.
 slow_tests='^sim_(agreement|async|calls|contraction|draining|failures|founding|job|links|lockstep|overlap|partition|'
@@ -360,16 +360,14 @@ unthreaded_tests+='|client_(calls_staged|course_simulation|release|same_data_wat
 # The tests that take a seed from WEIGHTMESH_TEST_SEED.
 seeded_tests='^(sim_(calls|collective|global_books|global_join|swarm)|python_launcher_supervisor|client_handle|control_(bad_input|event_log))_test$'
 
-# Most tests wait for timers and sockets. So the sanitizer's build and the linters begin beside those of the release,
-# and get only the processor time that these leave idle. Their own steps do the rest, and report what fails.
+# Most tests wait for timers and sockets. So the linters begin beside them, and get only the processor time that they
+# leave idle. The step lint does the rest, and reports what fails.
 work_ahead() {
   [ "${chosen[*]}" = "${gate[*]}" ] || return 0
-  export -f configure build_tests
   # Linux may share the processor between sessions first. Then only the session's own priority counts.
   # shellcheck disable=SC2016 # the inner shell expands these
-  jobs=$jobs setsid chrt --idle 0 bash -c 'echo 19 >/proc/self/autogroup
-    "$0" -B tests/gate/lint.py --jobs "$jobs" & build_tests asan-gate -R "$1" -E "$2"; wait' \
-    "$environment/bin/python" "$asan_tests" "$sweeps" &>/dev/null &
+  setsid chrt --idle 0 bash -c 'echo 19 >/proc/self/autogroup; exec "$@"' - \
+    "$environment/bin/python" -B tests/gate/lint.py --jobs "$jobs" &>/dev/null &
   ahead=$!
   trap '[ -z "$ahead" ] || kill -- "-$ahead" 2>/dev/null' EXIT
 }
@@ -383,7 +381,7 @@ ahead=
 for name in "${chosen[@]}"; do
   case "$name" in
     lint)
-      [ -z "$ahead" ] || timed "linters and build: asan-gate, the rest" finish_work_ahead
+      [ -z "$ahead" ] || timed "linters, the rest" finish_work_ahead
       check "clang-format" check_format
       check "tests: the linter" /usr/bin/python3 -B tests/gate/clang_tidy_test.py
       check "ruff, mypy, clang-tidy" "$environment/bin/python" -B tests/gate/lint.py --jobs "$jobs" ;;
