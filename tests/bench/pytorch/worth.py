@@ -1,8 +1,8 @@
-"""What machines are worth: prints the tables of LOSS.md. All of it takes some hours of one core.
+"""What machines are worth: prints the tables that LOSS.md explains, in some hours of one core.
 
-loss    each task at a fixed total batch: one machine, DDP, and the mesh by `weightmesh run`
-worth   the GPT with 16 sequences on each machine: how many times as many steps one machine needs
-stress  a rate that is four times too high, SGD with momentum, and kills
+loss     each task at a fixed total batch: one machine, DDP, and the mesh by `weightmesh run`
+speedup  a fixed batch on each machine: how many times as many steps one tuned machine needs
+stress   a rate that is four times too high, SGD with momentum, and kills
 
 The fine-tuning needs `pip install peft timm scikit-learn transformers`, and downloads three models.
 """
@@ -29,20 +29,14 @@ import torch  # noqa: E402
 from worth_tasks import TASKS  # noqa: E402
 from worth_trainer import MESHES, Run  # noqa: E402
 
-SEQUENCES = 16  # of each machine, for the worth
-# DDP's best rate for that many sequences on 16 machines. Fewer keep the task's rate.
-RATE_OF_SIXTEEN = 0.012
+# One machine of the speedup. The search for the best rate begins at this one. The recipe's weight
+# decay would harm its long runs, and so flatter the others.
+ONE_MACHINE = Run("letters", "single", 1, batch=16, steps=4000, rate=0.005, seed=0, has_decay=False)
+LOCAL_STEPS = 5, 20, 100
 LONGER_MAX = 32  # one machine trains up to this many times as long as the others
 PRETRAINED_REPLICAS_MAX = 4  # more do not fit into the memory of a small machine
 SGD_RATE = 0.3
 SECONDS_MAX = 7200
-TITLES = {
-    "DDP": "DDP",
-    "default": "plain Mesh(model)",
-    "auto": '"auto", fast link',
-    "auto-slow": '"auto", slow link',
-    "auto-mod8": '"auto" with mod8, fast link',
-}
 
 
 class Runner:
@@ -135,55 +129,47 @@ def print_losses(runner: Runner, options: argparse.Namespace) -> None:
             print_row([name, count, *map(runner.loss, runs)])
 
 
-def worth_of(loss: float, alone: list[float]) -> float:
+def speedup_of(loss: float, alone: list[float]) -> float:
     """`alone` has the losses after 1, 2, 4, ... times the steps. Between them it is linear."""
     k = min(sum(loss < each for each in alone[1:]), len(alone) - 2)
     part = (alone[k] - loss) / (alone[k] - alone[k + 1])
     return math.pow(2, k + part)
 
 
-def print_worths(runner: Runner, options: argparse.Namespace) -> None:
-    one = usual_run("gpt")._replace(batch=SEQUENCES)
-    losses = []
+def tuned(runner: Runner, run: Run, accumulates: bool = False) -> Run:
+    """`run` with a rate, and perhaps a batch, that is better than half and twice as much."""
+    while True:
+        choices = [run._replace(rate=run.rate * by) for by in (1, 0.5, 2)]
+        for batch in (run.batch // 2, run.batch * 2):
+            if accumulates and batch >= ONE_MACHINE.batch:
+                choices.append(run._replace(batch=batch, steps=run.steps * run.batch // batch))
+        best = min(choices, key=runner.loss)
+        if best == run:
+            return run
+        run = best
+
+
+def with_local_steps(ddp: Run, count: int, local_steps: int) -> Run:
+    """The mesh on a link that allows about so many, at 2.5 bits a weight in both phases."""
+    bits = 5 / local_steps * (count - 1) / count
+    return ddp._replace(method="auto-slow", replicas=count, slow_link_bits=bits)
+
+
+def print_speedups(runner: Runner, options: argparse.Namespace) -> None:
+    rows, ddp = {}, ONE_MACHINE
     for count in options.replicas:
-        rate = RATE_OF_SIXTEEN if count == 16 else one.rate
-        ddp = one._replace(batch=count * SEQUENCES, rate=rate)
-        runs = [ddp, *(ddp._replace(method=each, replicas=count) for each in options.methods)]
-        losses.append(list(map(runner.loss, runs)))
-    alone: list[float] = []
-    while len(alone) < 2 or (alone[-1] > min(map(min, losses)) and 2 ** len(alone) <= LONGER_MAX):
-        alone.append(runner.loss(one._replace(steps=one.steps << len(alone))))
-    print_row(["steps of one machine", *(one.steps << k for k in range(len(alone)))], is_head=True)
-    print_row(["loss", *alone])
-    print_row(["machines", "DDP", *options.methods], is_head=True)
-    rows = [[worth_of(loss, alone) for loss in each] for each in losses]
-    for count, worths, each in zip(options.replicas, rows, losses):
-        print_row([count, *map("{:.1f} ({:.3f})".format, worths, each)])
-    if options.picture:
-        draw(options.replicas, dict(zip(["DDP", *options.methods], zip(*rows))), options.picture)
-
-
-def draw(counts: list[int], worths: dict[str, Any], path: Path) -> None:
-    import matplotlib
-    from matplotlib.figure import Figure
-
-    matplotlib.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "worth"})
-    figure = Figure(figsize=(7, 3.2), layout="constrained")
-    axes = figure.subplots()
-    width = 0.8 / len(worths)
-    for k, (method, heights) in enumerate(worths.items()):
-        places = [place + (k + 0.5) * width - 0.4 for place in range(len(counts))]
-        axes.bar_label(axes.bar(places, heights, width, label=TITLES[method]), fmt="%.1f")
-    axes.axhline(1, color="black", linestyle="--", linewidth=1, label="one machine")
-    axes.set_xticks(range(len(counts)), [f"{count} machines" for count in counts])
-    axes.set_ylabel("worth, in machines")
-    axes.set_title(
-        "How many times as many steps one machine needs for the same loss (a small GPT)",
-        fontsize=10,
-    )
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False)
-    figure.savefig(path, metadata={"Date": None})
+        ddp = tuned(runner, ddp._replace(batch=count * ONE_MACHINE.batch))
+        runs = [ddp, *(with_local_steps(ddp, count, each) for each in LOCAL_STEPS)]
+        rows[count] = list(map(runner.loss, runs))
+    best, alone = min(map(min, rows.values())), [tuned(runner, ONE_MACHINE, accumulates=True)]
+    while len(alone) < 2 or (runner.loss(alone[-1]) > best and 2 ** len(alone) <= LONGER_MAX):
+        alone.append(tuned(runner, alone[-1]._replace(batch=2 * alone[-1].batch), accumulates=True))
+    curve = list(map(runner.loss, alone))
+    print_row(["time of one machine", *(2**k for k in range(len(alone)))], is_head=True)
+    print_row(["loss", *curve])
+    print_row(["machines", "DDP", *(f"{each} local steps" for each in LOCAL_STEPS)], is_head=True)
+    for count, losses in rows.items():
+        print_row([count, *(f"{speedup_of(loss, curve):.1f} ({loss:.3f})" for loss in losses)])
 
 
 def print_stress(runner: Runner, options: argparse.Namespace) -> None:
@@ -201,7 +187,7 @@ def print_stress(runner: Runner, options: argparse.Namespace) -> None:
             print_row([name, trouble, *map(runner.loss, [run._replace(kill_every=0), *meshes])])
 
 
-TABLES = {"loss": print_losses, "worth": print_worths, "stress": print_stress}
+TABLES = {"loss": print_losses, "speedup": print_speedups, "stress": print_stress}
 
 
 def main() -> None:
@@ -217,7 +203,6 @@ def main() -> None:
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2])
     parser.add_argument("--checkout", type=Path, default=CHECKOUT, help="another one, with a build")
     parser.add_argument("--results", type=Path, help="a file that keeps losses, for a later call")
-    parser.add_argument("--picture", type=Path, help="draws the worth there, with matplotlib")
     options = parser.parse_args()
     torch.set_num_threads(1)
     runner = Runner(options)

@@ -20,8 +20,6 @@ from weightmesh._native import course
 # How long a step lasts by the trainer's clock. Beside it, the rounds of many replicas on few
 # cores are as short as those of separate machines on a fast link.
 GPU_SECONDS = 4.0
-# On the slow link the model in fp32 needs as long as this many steps.
-SLOW_LINK_STEPS = 100
 # With kills a step really lasts this long, so that the victim is back before the next one.
 SECONDS_WITH_KILLS = 0.2
 MESHES: dict[str, dict[str, Any]] = {
@@ -42,16 +40,20 @@ class Run(NamedTuple):
     seed: int
     has_sgd: bool = False
     kill_every: int = 0  # steps, for the last replica
+    slow_link_bits: float = 0.32  # a weight and step; the model in fp32 then takes 100 steps
+    has_decay: bool = True  # without it the optimizer is Adam with its defaults
 
 
 def options_of(run: Run, parameters: int) -> dict[str, Any]:
-    mbit = 32e-6 * parameters / SLOW_LINK_STEPS / GPU_SECONDS
+    mbit = 1e-6 * run.slow_link_bits * parameters / GPU_SECONDS
     return {**MESHES[run.method], "bandwidth_mbit": mbit if run.method == "auto-slow" else None}
 
 
 def make_optimizer(model: torch.nn.Module, run: Run, task: Task) -> torch.optim.Optimizer:
     if run.has_sgd:
         return torch.optim.SGD(model.parameters(), run.rate, momentum=0.9, weight_decay=1e-4)
+    if not run.has_decay:
+        return torch.optim.Adam(model.parameters(), run.rate, fused=True)
     if task.is_pretrained:
         return torch.optim.AdamW(model.parameters(), run.rate, fused=True)
     return torch.optim.AdamW(model.parameters(), run.rate, (0.9, 0.99), 1e-8, 0.1, fused=True)
@@ -105,5 +107,6 @@ def is_killed(run: Run, step: int) -> bool:
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # the moments of rare letters would make steps slow
     given = Path(sys.argv[1])
     train(Run(*json.loads((given / "run.json").read_text())), given)
