@@ -27,7 +27,7 @@ constexpr uint64_t kWarmUpRounds = 100;
 constexpr uint64_t kCountedRounds = 100;
 
 void Train(const MiniMesh& mesh, weightmesh_mode mode, int replica, std::barrier<>* all,
-           uint64_t* arrived) {
+           uint64_t* arrived, uint64_t* allocating_rounds) {
   std::vector<float> weights(kParameters, static_cast<float>(replica));
   const std::vector<Tensor> model = {{"weights", {kParameters}, weights.data()}};
   Options options;
@@ -45,6 +45,7 @@ void Train(const MiniMesh& mesh, weightmesh_mode mode, int replica, std::barrier
       if (replica == 0) CountAllocations(true);
       all->arrive_and_wait();
     }
+    const uint64_t before = AllocationsCounted();
     attached.Publish(model);
     if (mode == WEIGHTMESH_OVERLAP) {  // begin steps together, and leave time for the transfers
       all->arrive_and_wait();
@@ -52,6 +53,7 @@ void Train(const MiniMesh& mesh, weightmesh_mode mode, int replica, std::barrier
     }
     const RoundResult result = attached.Mix(model);
     if (round >= kWarmUpRounds) *arrived += result.pulls[WEIGHTMESH_ARRIVED];
+    if (replica == 0 && AllocationsCounted() != before) ++*allocating_rounds;
   }
   all->arrive_and_wait();
   if (replica == 0) CountAllocations(false);
@@ -68,18 +70,18 @@ TEST_P(Allocations, NoneForAPull) {
   });
   std::barrier all(kReplicas);
   std::array<uint64_t, kReplicas> arrived = {};
+  uint64_t allocating_rounds = 0;
   std::vector<std::thread> trainers;
   for (int k = 0; k < kReplicas; ++k) {
-    trainers.emplace_back([&, k] { Train(mesh, GetParam(), k, &all, &arrived[k]); });
+    trainers.emplace_back(
+        [&, k] { Train(mesh, GetParam(), k, &all, &arrived[k], &allocating_rounds); });
   }
   for (std::thread& trainer : trainers) trainer.join();
 
   EXPECT_GT(std::accumulate(arrived.begin(), arrived.end(), uint64_t{0}), 0u);
-  // A queue may still grow if threads are delayed in a new way. The first late round alone doubles
-  // six queues seven times each. But if a pull allocated, it would do so in every round.
-  constexpr uint64_t kPulls = kReplicas * kCountedRounds * kSegments;
-  EXPECT_LT(AllocationsCounted(), kCountedRounds) << "in " << kPulls << " pulls; the first:\n"
-                                                  << FirstAllocations();
+  // The reports of progress allocate once a second, and a queue may still grow if threads are
+  // delayed in a new way. But if a pull allocated, it would do so in every round.
+  EXPECT_LT(allocating_rounds, kCountedRounds / 2) << FirstAllocations();
 }
 
 INSTANTIATE_TEST_SUITE_P(Modes, Allocations,
