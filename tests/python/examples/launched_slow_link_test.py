@@ -26,8 +26,7 @@ MODEL_BYTES = 4 * 16_282
 @needs("networks")
 class LaunchedOverSlowLinks(DaemonTest):
     def test_three_machines_send_short_codes_and_end_with_one_model(self):
-        machines = self.enter_machines(Machines(3, mbit=2))
-        folder = self.new_folder()
+        folder, machines = self.new_folder(), self.enter_machines(Machines(3, mbit=2))
         environment = {
             **{k: v for k, v in os.environ.items() if not k.startswith(("SLURM", "LOCAL_RANK"))},
             "PYTHONPATH": str(pathlib.Path(weightmesh.__file__).parents[1]),

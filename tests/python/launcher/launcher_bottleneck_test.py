@@ -46,7 +46,8 @@ class Bottlenecks(DaemonTest):
         return Launch(self.folder, command, spawn, env=environment, cwd=self.folder)
 
     def launch(self, mbit, scripts):
-        self.machines, self.folder = self.enter_machines(Machines(3, mbit, 200)), self.new_folder()
+        self.folder = self.new_folder()  # first, so that it outlasts the job that writes into it
+        self.machines = self.enter_machines(Machines(3, mbit, 200))
         self.token = secrets.token_hex(32)
         (self.folder / "ddp.py").write_text(COLLECTIVES)
         roles = ["--replicas=3", *[f"--join={address(0)}"] * 2]

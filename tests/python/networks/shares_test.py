@@ -55,7 +55,7 @@ print(json.dumps({
 class SlowUplink(DaemonTest):
     def train(self, rows, steps, **options):
         """Returns the result of the slow machine."""
-        machines, folder = self.enter_machines(Machines(COUNT, mbit=0)), self.new_folder()
+        folder, machines = self.new_folder(), self.enter_machines(Machines(COUNT, mbit=0))
         machines.set_rates(COUNT - 1, receive_mbit=1000, send_mbit=8)
         (folder / "train.py").write_text(TRAINER)
         environment = {
