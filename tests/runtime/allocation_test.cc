@@ -25,6 +25,8 @@ constexpr uint64_t kParameters = kSegments * 4096;
 // Rounds until every table has its usual size.
 constexpr uint64_t kWarmUpRounds = 100;
 constexpr uint64_t kCountedRounds = 100;
+// What the reports of progress may allocate in a second, in all trainers and daemons together.
+constexpr uint64_t kReportAllocations = 50 * kReplicas;
 
 void Train(const MiniMesh& mesh, weightmesh_mode mode, int replica, std::barrier<>* all,
            uint64_t* arrived, uint64_t* allocating_rounds) {
@@ -72,6 +74,7 @@ TEST_P(Allocations, NoneForAPull) {
   std::array<uint64_t, kReplicas> arrived = {};
   uint64_t allocating_rounds = 0;
   std::vector<std::thread> trainers;
+  const auto began = std::chrono::steady_clock::now();
   for (int k = 0; k < kReplicas; ++k) {
     trainers.emplace_back(
         [&, k] { Train(mesh, GetParam(), k, &all, &arrived[k], &allocating_rounds); });
@@ -82,6 +85,11 @@ TEST_P(Allocations, NoneForAPull) {
   // The reports of progress allocate once a second, and a queue may still grow if threads are
   // delayed in a new way. But if a pull allocated, it would do so in every round.
   EXPECT_LT(allocating_rounds, kCountedRounds / 2) << FirstAllocations();
+  const auto took =
+      std::chrono::ceil<std::chrono::seconds>(std::chrono::steady_clock::now() - began);
+  EXPECT_LT(AllocationsCounted(),
+            kCountedRounds + kReportAllocations * static_cast<uint64_t>(took.count()))
+      << FirstAllocations();
 }
 
 INSTANTIATE_TEST_SUITE_P(Modes, Allocations,
