@@ -3,9 +3,7 @@
 It has a key, a configuration and host names of its own, and uses no service of the system.
 """
 
-import contextlib
 import os
-import signal
 import subprocess
 
 from launcher.launches import Launch, eventually
@@ -60,12 +58,7 @@ class Cluster:
         return asked.output()
 
     def cut_power(self, machine):
-        """Of that machine, or of all. Slurm's steps leave the process groups of their daemons."""
-        for name in self._machines._names if machine is None else [self._machines._names[machine]]:
-            while pids := subprocess.check_output(["ip", "netns", "pids", name]).split():
-                for pid in pids:
-                    with contextlib.suppress(ProcessLookupError):
-                        os.kill(int(pid), signal.SIGKILL)
+        self._machines.kill(machine)
 
     def _write(self, name, *lines):
         (self.folder / name).write_text("".join(f"{line}\n" for line in lines))

@@ -43,7 +43,6 @@ class Slurm(DaemonTest):
             "WEIGHTMESH_PROGRAMS": str(BUILD / "bin"),
         }
         self.slurm = Cluster(machines, environment)
-        self.addCleanup(self.slurm.cut_power, None)
 
     def srun(self, options, line):
         return self.slurm.start(f"{SRUN} {options} {line}")

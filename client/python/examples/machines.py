@@ -82,7 +82,7 @@ class Machines:
         for name in self._processes:
             self._kill_in(name)
             subprocess.run(["ip", "netns", "del", name], stderr=subprocess.DEVNULL, check=False)
-        shutil.rmtree(self.folder, ignore_errors=True)  # a launcher's guard removes its own part
+        shutil.rmtree(self.folder, ignore_errors=True)
         for number, handler in self._handlers.items():
             signal.signal(number, handler)
 
@@ -152,6 +152,11 @@ class Machines:
         while self._processes[name]:
             with self._processes[name].pop() as process, contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
+        # The children of a launcher or of Slurm have left those process groups.
+        while pids := _others_in(name):
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
 
     def _connect(self) -> None:
         hub = self._hub
@@ -184,6 +189,12 @@ def becomes_ready(process: subprocess.Popen[bytes], is_ready: Callable[[], bool]
             return False
         time.sleep(0.02)
     return True
+
+
+def _others_in(namespace: str) -> set[int]:
+    """The ids of its processes, without this one. Empty if there is no such namespace."""
+    listed = subprocess.run(["ip", "netns", "pids", namespace], capture_output=True, check=False)
+    return set(map(int, listed.stdout.split())) - {os.getpid()}
 
 
 def _exit_on_signal(number: int, _frame: object) -> None:
