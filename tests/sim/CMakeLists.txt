@@ -10,6 +10,11 @@ add_library(weightmesh_sim STATIC
   check/slots.cc
   check/views.cc
   check/waits.cc
+  trainers/step_trainer.cc
+  trainers/trainer.cc
+  trainers/trainer_first_copy.cc
+  trainers/trainer_joining.cc
+  trainers/trainer_rounds.cc
   world/chaos.cc
   world/chaos_options.cc
   world/control_plane.cc
@@ -21,12 +26,7 @@ add_library(weightmesh_sim STATIC
   world/network.cc
   world/node.cc
   world/simulator.cc
-  world/step_trainer.cc
   world/swim_world.cc
-  world/trainer.cc
-  world/trainer_first_copy.cc
-  world/trainer_joining.cc
-  world/trainer_rounds.cc
 )
 target_link_libraries(weightmesh_sim PUBLIC weightmesh_core)
 target_precompile_headers(weightmesh_sim REUSE_FROM weightmesh_pch)
@@ -36,10 +36,10 @@ weightmesh_tests(sim
   CI async check draining exact_agreement failures first_copy founding golden job job_setbacks links lost_machines mail
      overlap overload partition peers promises routes scale simulator sites steering steps streaming swarm transfer
   LONG agreement contraction lockstep shares standstill swim
-  SOURCES world/launched_machines.cc world/streaming_trainer.cc LIBRARIES weightmesh_sim LABELS core OPTIMIZED)
+  SOURCES world/launched_machines.cc trainers/streaming_trainer.cc LIBRARIES weightmesh_sim LABELS core OPTIMIZED)
 
 weightmesh_tests(sim_seats CI collective LIBRARIES weightmesh_sim LABELS core OPTIMIZED)
 
 # These also run the decisions of the client library.
-weightmesh_tests(sim_library CI calls global global_books global_join global_script SOURCES world/calling_trainer.cc
+weightmesh_tests(sim_library CI calls global global_books global_join global_script SOURCES trainers/calling_trainer.cc
   LIBRARIES weightmesh_sim weightmesh_client_objects LABELS core OPTIMIZED)

@@ -12,7 +12,7 @@
 
 #include "absl/strings/str_cat.h"
 #include "daemon/core/run/meeting.h"
-#include "tests/sim/world/calling_trainer.h"
+#include "tests/sim/trainers/calling_trainer.h"
 #include "tests/sim/world/simulator.h"
 
 namespace weightmesh::sim {

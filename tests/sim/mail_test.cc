@@ -5,7 +5,7 @@
 #include <deque>
 
 #include "tests/sim/linked_mesh.h"
-#include "tests/sim/world/mail_trainer.h"
+#include "tests/sim/trainers/mail_trainer.h"
 
 namespace weightmesh::sim::mail_test {
 namespace {

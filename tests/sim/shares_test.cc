@@ -10,7 +10,7 @@
 
 #include "absl/strings/str_cat.h"
 #include "tests/sim/linked_mesh.h"
-#include "tests/sim/world/streaming_trainer.h"
+#include "tests/sim/trainers/streaming_trainer.h"
 
 namespace weightmesh::sim::shares_test {
 namespace {

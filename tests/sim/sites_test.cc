@@ -15,7 +15,7 @@
 #include "absl/strings/str_join.h"
 #include "tests/sim/check/one_reader.h"
 #include "tests/sim/linked_mesh.h"
-#include "tests/sim/world/streaming_trainer.h"
+#include "tests/sim/trainers/streaming_trainer.h"
 
 namespace weightmesh::sim::sites_test {
 namespace {

@@ -13,8 +13,8 @@
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_join.h"
 #include "daemon/core/base/hash.h"
+#include "tests/sim/trainers/step_trainer.h"
 #include "tests/sim/world/simulator.h"
-#include "tests/sim/world/step_trainer.h"
 
 namespace weightmesh::sim {
 namespace {

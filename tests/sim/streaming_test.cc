@@ -8,8 +8,8 @@
 #include <vector>
 
 #include "absl/strings/str_cat.h"
+#include "tests/sim/trainers/streaming_trainer.h"
 #include "tests/sim/world/simulator.h"
-#include "tests/sim/world/streaming_trainer.h"
 
 namespace weightmesh::sim::streaming_test {
 namespace {

@@ -6,7 +6,7 @@
 #include <deque>
 
 #include "tests/sim/linked_mesh.h"
-#include "tests/sim/world/transfer_trainer.h"
+#include "tests/sim/trainers/transfer_trainer.h"
 
 namespace weightmesh::sim::transfer_test {
 namespace {

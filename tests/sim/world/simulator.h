@@ -14,10 +14,10 @@
 #include "tests/sim/check/pulls.h"
 #include "tests/sim/check/slots.h"
 #include "tests/sim/check/waits.h"
+#include "tests/sim/trainers/trainer.h"
 #include "tests/sim/world/control_plane.h"
 #include "tests/sim/world/data_plane.h"
 #include "tests/sim/world/node.h"
-#include "tests/sim/world/trainer.h"
 #include "tests/sim/world/world.h"
 
 namespace weightmesh::sim {

@@ -11,8 +11,8 @@
 #include <vector>
 
 #include "absl/strings/str_cat.h"
+#include "tests/sim/trainers/step_trainer.h"
 #include "tests/sim/world/simulator.h"
-#include "tests/sim/world/step_trainer.h"
 
 namespace weightmesh::sim {
 

@@ -1,5 +1,5 @@
 // One run under chaos, whose strikes do not depend on the speed of the machine.
-#include "tests/process/chaos.h"
+#include "tests/process/faults/chaos.h"
 
 namespace weightmesh {
 namespace {

@@ -5,7 +5,7 @@
 #include <limits>
 #include <utility>
 
-#include "tests/sim/world/trainer.h"
+#include "tests/sim/trainers/trainer.h"
 
 namespace weightmesh::sim {
 

@@ -1,5 +1,5 @@
 // The calls are those of weightmesh_step with fragments, without an outer step.
-#include "tests/sim/world/streaming_trainer.h"
+#include "tests/sim/trainers/streaming_trainer.h"
 
 #include <gtest/gtest.h>
 

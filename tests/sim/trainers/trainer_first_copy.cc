@@ -2,7 +2,7 @@
 #include <bit>
 #include <utility>
 
-#include "tests/sim/world/trainer.h"
+#include "tests/sim/trainers/trainer.h"
 
 namespace weightmesh::sim {
 

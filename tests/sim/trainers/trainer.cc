@@ -1,5 +1,5 @@
 // Start, end and waits of a trainer.
-#include "tests/sim/world/trainer.h"
+#include "tests/sim/trainers/trainer.h"
 
 #include <algorithm>
 #include <functional>

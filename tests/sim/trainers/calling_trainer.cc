@@ -1,5 +1,5 @@
 // The script, and the rounds of a call as in client/src/consensus/consensus.cc.
-#include "tests/sim/world/calling_trainer.h"
+#include "tests/sim/trainers/calling_trainer.h"
 
 #include <algorithm>
 #include <bit>

@@ -1,5 +1,5 @@
 // The phases of a StepTrainer.
-#include "tests/sim/world/step_trainer.h"
+#include "tests/sim/trainers/step_trainer.h"
 
 #include <algorithm>
 #include <bit>

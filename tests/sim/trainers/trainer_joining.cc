@@ -2,7 +2,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "tests/sim/world/trainer.h"
+#include "tests/sim/trainers/trainer.h"
 
 namespace weightmesh::sim {
 namespace {

@@ -1,6 +1,6 @@
 // Chaos in every mode, also while replicas join. The daemon that stays does not grow.
 #include "daemon/core/messages/run_config.h"
-#include "tests/process/chaos.h"
+#include "tests/process/faults/chaos.h"
 #include "tests/process/testing/footprint.h"
 
 namespace weightmesh {

@@ -8,7 +8,7 @@
 #include "client/src/consensus/call_rules.h"
 #include "client/src/course/course_driver.h"
 #include "daemon/core/base/hash.h"
-#include "tests/sim/world/step_trainer.h"
+#include "tests/sim/trainers/step_trainer.h"
 
 namespace weightmesh::sim {
 
