@@ -160,6 +160,8 @@ measure() {
 if [ -n "$against" ]; then
   other=build/against/${commit:0:12}
   [ -e "$other/.git" ] || git worktree add --quiet --force --detach "$other" "$commit" || exit 1
+  # Without a library that this tree no longer needs, that revision may build, but run slower.
+  [ "$install" = no ] || "$other/deploy/install_packages.sh" || exit 1
   build_benchmarks "$other" || exit 1
   for benchmark in "${benchmarks[@]}"; do
     for ((turn = 1; turn <= turns; ++turn)); do
