@@ -154,7 +154,7 @@ allow "the client library" client/src client/include -- "$standard" '<[a-z_]+\.h
   '"client/(src|src/[a-z]+|include/weightmesh)/[a-z_0-9]+\.(h|hpp)"' '"cuda/[a-z_]+\.h"' "$contract"
 
 allow "an example (the public face only)" client/examples -- "$standard" '<[a-z_]+\.h>' \
-  '<sys/[a-z_]+\.h>' '<CLI/CLI\.hpp>' '<Eigen/[A-Za-z]+>' '<torch/[a-z_/]+\.h>' '[<"](client/include/)?weightmesh/weightmesh\.(h|hpp)[>"]' \
+  '<sys/[a-z_]+\.h>' '<CLI/CLI\.hpp>' '<torch/[a-z_/]+\.h>' '[<"](client/include/)?weightmesh/weightmesh\.(h|hpp)[>"]' \
   '"client/examples/[a-z_]+\.h"'
 
 if [ "$looked_at" -lt 50 ]; then
