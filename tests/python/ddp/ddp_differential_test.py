@@ -1,0 +1,11 @@
+"""Compares `weightmesh run --ddp` with real DDP on a few generated scripts with every pattern."""
+
+import unittest
+
+from ddp.differential.generator import covering_scripts
+from ddp.differential.runner import FIRST_SEED, assert_all_pass
+
+
+class DifferentialTest(unittest.TestCase):
+    def test_every_pattern_has_its_outcome(self):
+        assert_all_pass(self, covering_scripts(FIRST_SEED))

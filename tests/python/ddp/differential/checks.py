@@ -1,0 +1,197 @@
+"""Compares a launch with the same launch under real DDP. Each check yields (kind, explanation).
+
+All comparisons are exact, except for the tally, and for the probe after a reset (see task.py).
+"""
+
+import collections
+import itertools
+import re
+
+from .failing_patterns import MISSED, REACHED
+
+RESCUE_FILE = "weightmesh-model.pt"
+REFUSAL = "cannot run this script"
+_REFUSAL_STEPS_MAX = 3
+# A healthy job prints these lines. The last row depends on the speed of the machine.
+_HARMLESS = re.compile(
+    r"^\s*$|starts when it has|shows the mesh|to ask the daemon|training begins|Gloo\]"
+    r"|Profiler record function|^weightmesh: summary: "
+    r"|% of the time|waits (for|until)|synced too rarely|sets the pace|slower than"
+)
+# Lost training leaves a tally near 0. The outer optimizer usually raises it above the plain mean.
+_TALLY_SHARE_MIN = 0.3
+# Training that a reset has discarded may leave this share of the largest tally.
+_DISCARDED_SHARE_MAX = 0.4
+# A reset moves the probe from 1 to 2, and that move may be quantized.
+_RESET_TOLERANCE = 0.05
+
+
+def check_right(script, job, reference):
+    if job.code != 0:
+        yield "hang" if job.code is None else "exit code", job.describe_end()
+        return
+    if differences := list(_check_sequence(job, reference, itertools.zip_longest)):
+        yield from differences
+        return
+    broadcasts = script.has("buffers", "broadcast")
+    first_step = next(_place(each) for each in job.events[0] if each["kind"] == "training")
+    for own, expected in zip(_by_place(job), _by_place(reference)):
+        yield from _check_equal_ranks(own, expected, job is not reference and broadcasts)
+        # Other ranks record a checkpoint without waiting for the average of rank 0.
+        if _place(own[0]) != first_step and own[0]["kind"] != "checkpoint":
+            yield from _check_center(script, own, expected)
+        for rank, event in own.items():
+            yield from _check_weights(script, event, expected[rank])
+        if own[0]["file"]:
+            yield from _check_file(script, own, job, reference)
+    usual = set(map(_without_numbers, reference.output.splitlines()))
+    for line in job.output.splitlines():
+        if not _HARMLESS.search(line) and _without_numbers(line) not in usual:
+            yield "warning", line
+
+
+def check_refused(script, job, reference):
+    steps = max(sum(event["kind"] == "step" for event in events) for events in job.events)
+    if job.code is None:
+        yield "hang", job.describe_end()
+    elif job.code == 0 or REFUSAL not in job.output or script.refusal not in job.output:
+        yield "not refused", f"expected '{script.refusal}', but {job.describe_end()}"
+    elif steps > _REFUSAL_STEPS_MAX:
+        yield "late refusal", f"a rank has begun {steps} steps"
+
+
+def check_stops(script, job, reference):
+    yield from _check_sequence(job, reference, zip)
+    if not job.code:
+        yield "hang" if job.code is None else "not stopped", job.describe_end()
+        return
+    named = set(map(int, re.findall(r"train\.py:(\d+)", job.output)))
+    # In the middle of an epoch, the machine's next collective is on the line that it has missed.
+    for lines in script.lines_with(MISSED), script.lines_with(REACHED):
+        if lines and not lines & named:
+            yield "unnamed line", f"expected line {max(lines)}, but {job.describe_end()}"
+    if RESCUE_FILE not in job.files:
+        yield "no model", f"{RESCUE_FILE} is missing"
+        return
+    common = reference.events[0][: min(map(len, job.events))]
+    for last in [each for each in common if each["kind"] == "training"][-1:]:
+        saved = {**last, **job.files[RESCUE_FILE], "kind": RESCUE_FILE}
+        yield from _check_weights(script, saved, last)
+
+
+def _without_numbers(line):
+    return re.sub(r"\d+", "", line)
+
+
+def _place(event):
+    return event and (event["kind"], event["line"], event["batch"])
+
+
+def _name(event):
+    if event is None:
+        return "the script's end"
+    return "{kind} on rank {rank} (line {line}, batch {batch})".format(**event)
+
+
+def _by_place(job):
+    """Returns the events with weights, as a dictionary by rank for each line and batch."""
+    places = collections.defaultdict(dict)
+    for event in itertools.chain(*job.events):
+        if "parameters" in event:
+            places[_place(event)][event["rank"]] = event
+    return places.values()
+
+
+def _check_sequence(job, reference, pair_up):
+    """Checks the steps, samples, rates, loss scales and the results of collectives."""
+    for events in zip(job.events, reference.events):
+        for own, expected in pair_up(*events):
+            if _place(own) != _place(expected):
+                yield "control flow", f"{_name(own)} comes in place of {_name(expected)}"
+                break
+            if own.get("value") != expected.get("value"):
+                yield own["kind"], f"{_name(own)} has {own['value']}, not {expected['value']}"
+                break
+
+
+def _check_equal_ranks(own, expected, average_broadcasts_buffers):
+    """After an average, ranks must agree on all that they agree on under DDP."""
+    first = own[0]
+    if first["kind"] in ("evaluation", "end") and not first["ema"]:
+        for part in "parameters", "buffers":
+            agree = [len({each[part] for each in x.values()}) == 1 for x in (own, expected)]
+            if agree == [False, True]:
+                yield f"unequal {part}", f"other ranks differ from {_name(first)}"
+        if average_broadcasts_buffers and len({each["center"] for each in own.values()}) > 1:
+            yield "buffer", f"other ranks do not have the buffer of {_name(first)}"
+
+
+def _check_center(script, own, expected):
+    """This buffer depends only on the data, and on which rank's value wins."""
+    for rank, event in own.items():
+        center = expected[rank]["center"]
+        is_defined = script.has("buffers", "own") or center == expected[0]["center"]
+        if is_defined and not event["ema"] and event["center"] != center:
+            yield "buffer", f"{_name(event)} has another buffer than under DDP"
+
+
+def _check_weights(script, event, expected):
+    if event["ema"]:
+        if event["parameters"] != event["ema"]:
+            yield "swap", f"{_name(event)} does not have the weights that were swapped in"
+        elif event["probe"] != expected["probe"] and not script.has("reset"):
+            yield "swap", f"the moving average was overwritten before {_name(event)}"
+        return
+    wanted = expected["probe"][0]
+    is_reset = wanted != 1
+    for probe in event["probe"]:
+        if not abs(probe - wanted) <= _RESET_TOLERANCE * is_reset:
+            kind = "reset" if is_reset else "leak"
+            yield kind, f"{_name(event)} has the probe {probe}, not {wanted}"
+    if event["kind"] not in ("training", "checkpoint"):
+        yield from _check_tally(script, event, expected)
+
+
+def _expected_share(script):
+    """Returns the share of DDP's tally that the plain mean of the machines' weights has."""
+    # Adam and clipping normalize a gradient before the mean over the machines, not after it.
+    is_linear = script.has("optimizer", "SGD") and not script.has("clipping")
+    share = 1 if is_linear else 1 / script.machines
+    # Slow weights are each machine's own, and may take back half of what the others have sent.
+    return share / 2 if script.has("Lookahead") else share
+
+
+def _check_tally(script, event, expected):
+    share_min = _TALLY_SHARE_MIN * _expected_share(script)
+    is_final = event["kind"] in ("final save", "end")
+    for entry in range(event["trained_entries"]):
+        own, wanted = event["tally"][entry], expected["tally"][entry]
+        if wanted > 0 and not own >= share_min * wanted:
+            kind = "lost training"
+        elif wanted == 0 and is_final and abs(own) > _DISCARDED_SHARE_MAX * max(event["tally"]):
+            kind = "reset"
+        else:
+            continue
+        window, rank = divmod(entry, script.machines * script.ranks)
+        whose = f"rank {rank}'s window {window}"
+        yield kind, f"{_name(event)} has the tally {own} for {whose}, and DDP has {wanted}"
+
+
+def _check_file(script, events, job, reference):
+    first, name = events[0], events[0]["file"]
+    if name not in job.files:
+        yield "file", f"{name} is missing"
+        return
+    saved = job.files[name]
+    if first["kind"] == "resume":
+        for event, part in itertools.product(events.values(), ["parameters", "moments"]):
+            if event[part] != saved[part]:
+                yield "resume", f"{_name(event)} does not have the {part} of {name}"
+        return
+    own, expected = {**first, **saved, "kind": name}, {**first, **reference.files[name]}
+    yield from _check_weights(script, own, expected)
+    yield from _check_center(script, {0: own}, {0: expected})
+    if saved["moments"] not in [each["moments"] for each in events.values()]:
+        yield "optimizer state", f"no single rank has the optimizer state of {name}"
+    if first["kind"] != "save" and saved["parameters"] != job.events[0][-1]["parameters"]:
+        yield "file", f"{name} does not hold the final model"

@@ -1,0 +1,86 @@
+"""The patterns that torchrun runs, but that weightmesh must refuse or stop with an error."""
+
+from .periodic_patterns import load_checkpoint, save_checkpoint
+from .script import EPOCH_BATCHES, when
+from .training_patterns import STEP_OPTIMIZERS
+
+# These comments mark the lines that the error must name.
+MISSED = "# One machine misses this call."
+REACHED = "# That machine arrives here instead."
+
+_CAUSES = {
+    "reduced gradients": "reduces gradients",
+    "reduced gradients without a wrapper": "reduces gradients",
+    "gathered features": "gathers features",
+    "gathered matrices": "into trained parameters",
+    "broadcast matrices": "into trained parameters",
+    "different checkpoints": "same checkpoint",
+}
+_SHARING_OPTIMIZER = """
+class OneMatrixEach(torch.optim.Optimizer):
+    @torch.no_grad()
+    def step(self):
+        (group,) = self.param_groups
+        weights = [p.data for p in group["params"]]
+        weights[rank].sub_(group["params"][rank].grad.sign(), alpha=group["lr"])
+        {share}
+
+optimizers.append(OneMatrixEach(net.body.parameters(), dict(lr=0.001)))
+"""
+_SHARES = {
+    "gathered matrices": "dist.all_gather(weights, weights[rank].clone())",
+    "broadcast matrices": """for owner, weight in enumerate(weights):
+            dist.broadcast(weight, owner)""",
+}
+
+
+def add_refused_training(script):
+    form = script.choose("refused", *_CAUSES)
+    script.refusal, script.launches = _CAUSES[form], [1]
+    model = "net" if "without a wrapper" in form else "DistributedDataParallel(net)"
+    script.add("model", "torch.manual_seed(0)", "net = Net(depth=world)", f"model = {model}")
+    trained = "[net.tally, *net.head.parameters()]" if form in _SHARES else "net.parameters()"
+    script.add("optimizers", f"optimizers = [torch.optim.Adam({trained}, lr=0.003)]")
+    script.add("backward", "loss = loss_of(model, inputs, batch)")
+    if form in _SHARES:
+        script.add("optimizers", _SHARING_OPTIMIZER.format(share=_SHARES[form]))
+    elif form == "gathered features":
+        script.add(
+            "backward",
+            "features = net.body(inputs)",
+            "negatives = [torch.empty_like(features) for _ in range(world)]",
+            "dist.all_gather(negatives, features.detach())",
+            "loss = loss + (features @ torch.cat(negatives).T).logsumexp(1).mean()",
+        )
+    elif form == "different checkpoints":
+        script.launches = [2, 3]
+        script.add("after_epoch", save_checkpoint('f"epoch-{epoch}.pt"'))
+        # The ranks agree on the weights and the epoch. Only Adam's state tells the difference.
+        load = load_checkpoint('"epoch-0.pt" if machine == 1 else "epoch-1.pt"')
+        weights = 'net.load_state_dict(torch.load("epoch-1.pt")["model"])'
+        script.add("resume", when("last_epoch == 3", load, weights, "first_epoch = 2"))
+    else:
+        script.add("gradients", "for p in net.parameters():\n    dist.all_reduce(p.grad)")
+    script.add("backward", "loss.backward()")
+    script.add("update", STEP_OPTIMIZERS, "step += 1")
+
+
+def add_missed_collective(script):
+    """Returns the bad batch, in which one machine skips the collective."""
+    script.choose("bad batch", "continue")
+    is_last = script.choose("missed collective", "middle", "last batch") == "last batch"
+    result = 'record.value("collective", batch, value.tolist())'
+    missed = f"dist.all_reduce(value)  {MISSED}"
+    script.add("after_step", "value = metric(0, batch)", missed, result)
+    reached = f"  {REACHED}" * is_last
+    switches_mode = script.random.random() < 0.5
+    script.add(
+        "after_epoch",
+        switches_mode and f"model.eval(){reached}",
+        "value = metric(1, batch)",
+        f"dist.all_reduce(value){reached}",
+        result,
+        switches_mode and "model.train()",
+    )
+    position = EPOCH_BATCHES - 1 if is_last else script.random.randint(2, 8)
+    return script.random.randint(1, 2) * EPOCH_BATCHES + position

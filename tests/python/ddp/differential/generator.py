@@ -1,0 +1,77 @@
+"""Combines patterns into the script of a seed. The patterns determine the expected outcome."""
+
+from . import failing_patterns, periodic_patterns, training_patterns
+from .script import Script
+
+# Each is a number of machines and their ranks. Small jobs are frequent, because they are cheap.
+_SHAPES = [(2, 1)] * 13 + [(2, 2)] * 7 + [(3, 1)] * 4 + [(3, 2)]
+_OUTCOMES = ["right"] * 17 + ["refused"] * 2 + ["stops"]
+_CANDIDATES = 2000
+
+
+def generate(seed):
+    script = Script(seed)
+    outcome = script.choose("outcome", *_OUTCOMES)
+    script.machines, script.ranks = script.choose("machines and ranks", *_SHAPES)
+    script.maybe("known length", 0.6)
+    if outcome == "refused":
+        failing_patterns.add_refused_training(script)
+    else:
+        training_patterns.add_model(script)
+        training_patterns.add_optimizers(script)
+    if outcome == "stops":
+        training_patterns.add_step(script, failing_patterns.add_missed_collective(script))
+    elif outcome == "right":
+        training_patterns.add_step(script, training_patterns.choose_bad_batch(script))
+        _add_periodic_patterns(script)
+        training_patterns.add_reset(script)
+        periodic_patterns.add_resume(script)
+    periodic_patterns.add_ending(script)
+    _add_header(script)
+    return script
+
+
+def _add_periodic_patterns(script):
+    periodic_patterns.add_ema(script)
+    adders = [periodic_patterns.add_evaluation] * 2
+    adders += periodic_patterns.add_periodic_save, periodic_patterns.add_collectives
+    script.random.shuffle(adders)
+    for add in adders:
+        add(script)
+
+
+def _add_header(script):
+    options = " ".join(script.launcher_options())
+    script.add(
+        "header",
+        f"# This is the script of seed {script.seed}. Run it in an empty subfolder:",
+        *(f"#   weightmesh run {options} ../train.py {each}" for each in script.launches),
+        "# It has these patterns:",
+        *sorted(f"#   {topic}: {option}" for topic, option in script.patterns),
+    )
+
+
+def _cost(script):
+    """Counts the ranks, the agents, the launcher and the daemon."""
+    return script.machines * (script.ranks + 1) + 2
+
+
+def covering_scripts(first_seed):
+    """Returns a few scripts in which every pattern occurs."""
+
+    def tested(script):
+        """A script that ends early does not test its other patterns."""
+        if script.has("outcome", "right"):
+            return script.patterns
+        return {x for x in script.patterns if x[0] in ("outcome", "refused", "missed collective")}
+
+    scripts = map(generate, range(first_seed, first_seed + _CANDIDATES))
+    candidates = {script: tested(script) for script in scripts}
+    missing = set().union(*(each.offered for each in candidates))
+    chosen = []
+    while missing:
+        best = max(candidates, key=lambda each: len(candidates[each] & missing) / _cost(each))
+        assert candidates[best] & missing, f"no script has {missing}"
+        missing -= candidates[best]
+        chosen.append(best)
+    return chosen

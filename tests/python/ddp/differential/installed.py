@@ -1,0 +1,8 @@
+"""Which patterns the installed packages support. It does not import PyTorch, which is slow."""
+
+import importlib.metadata
+import importlib.util
+
+_RELEASE = tuple(map(int, importlib.metadata.version("torch").split(".")[:2]))
+HAS_CPU_SCALER = HAS_DISTRIBUTED_CHECKPOINT = _RELEASE >= (2, 3)
+HAS_SAFETENSORS = importlib.util.find_spec("safetensors") is not None

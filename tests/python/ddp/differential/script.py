@@ -1,0 +1,127 @@
+"""Script: the outline of a torchrun script, whose slots the patterns fill with source text."""
+
+import collections
+import random
+import re
+import textwrap
+
+EPOCHS, EPOCH_BATCHES = 4, 12
+RESUME_EPOCH = 2
+
+# A line with only <name> is a slot.
+_OUTLINE = f"""\
+<header>
+import contextlib
+import copy
+import os
+import random
+import sys
+import time
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+<imports>
+
+import record
+from task import Net, dataset, loss_of, metric
+
+dist.init_process_group("gloo")
+rank, world = dist.get_rank(), dist.get_world_size()
+machine = int(os.environ["GROUP_RANK"])
+data, held_out = dataset({EPOCH_BATCHES} * 16 * world), dataset(8)
+sampler = torch.utils.data.DistributedSampler(data)
+<model>
+<optimizers>
+first_epoch, last_epoch = 0, int(sys.argv[1])
+<resume>
+batch = step = first_epoch * {EPOCH_BATCHES}
+<setup>
+<before_training>
+
+for epoch in range(first_epoch, last_epoch):
+    sampler.set_epoch(epoch)
+    <before_epoch>
+    for batch, rows in enumerate(torch.tensor(list(sampler)).split(16), epoch * {EPOCH_BATCHES}):
+        <skip>
+        <before_step>
+        inputs = data[rows]
+        <before_forward>
+        rates = [group["lr"] for optimizer in optimizers for group in optimizer.param_groups]
+        record.value("step", batch, [step, rates, rows.tolist()])
+        model.zero_grad()
+        <backward>
+        record.weights("training", batch, net)
+        <gradients>
+        <update>
+        <after_update>
+        <after_step>
+    batch += 1
+    <after_epoch>
+
+<after_training>
+"""
+
+
+def when(condition, *blocks):
+    """Returns the blocks under an `if`, or as they are if there is no condition."""
+    text = join(*blocks)
+    return f"if {condition}:\n{indent(text)}" if condition else text
+
+
+def indent(text):
+    return textwrap.indent(text, "    ")
+
+
+def join(*blocks):
+    return "\n".join(textwrap.dedent(each).strip() for each in blocks if each)
+
+
+class Script:
+    def __init__(self, seed):
+        self.seed = seed
+        self.random = random.Random(seed)
+        self.patterns = set()  # pairs of a topic and the chosen option
+        self.offered = set()  # also those that were not chosen
+        self.machines, self.ranks = 2, 1
+        self.launches = [EPOCHS]  # the argument of each launch, which is its last epoch
+        self.passes = 1  # backward passes outside no_sync, for each batch
+        self.refusal = None  # the cause for which the last launch must be refused
+        self._slots = collections.defaultdict(list)
+
+    def choose(self, topic, *options, chance=1.0):
+        """Returns one of the options with that chance, or else None. False options are left out."""
+        options = list(filter(None, options))
+        self.offered.update((topic, each) for each in options)
+        if not options or self.random.random() >= chance:
+            return None
+        option = self.random.choice(options)
+        self.patterns.add((topic, option))
+        return option
+
+    def maybe(self, topic, chance):
+        return bool(self.choose(topic, "yes", chance=chance))
+
+    def has(self, topic, *options):
+        return any(t == topic and (o in options or not options) for t, o in self.patterns)
+
+    def add(self, slot, *blocks):
+        assert f"<{slot}>" in _OUTLINE, slot
+        self._slots[slot].append(join(*blocks))
+
+    def launcher_options(self):
+        options = ["--ddp", f"--local={self.machines}", f"--nproc-per-node={self.ranks}"]
+        if self.has("known length"):
+            options.append(f"--steps={self.launches[0] * EPOCH_BATCHES * self.passes}")
+        return options
+
+    def source(self):
+        def fill(match):
+            text = join(*self._slots[match[2]])
+            return textwrap.indent(text, match[1]) + "\n" if text else ""
+
+        return re.sub(r"(?m)^( *)<(\w+)>\n", fill, _OUTLINE)
+
+    def lines_with(self, text):
+        return {k for k, line in enumerate(self.source().splitlines(), 1) if text in line}

@@ -1,0 +1,216 @@
+"""The patterns that make up the model and the training step. Each adds source text to a Script."""
+
+from .installed import HAS_CPU_SCALER
+from .script import EPOCH_BATCHES, EPOCHS, indent, join, when
+
+_OPTIMIZERS = {
+    "SGD": "lr=0.03, momentum=0.5",
+    "Adam": "lr=0.003, betas=(0.5, 0.99)",
+    "AdamW": "lr=0.003, betas=(0.5, 0.99), weight_decay=0",
+}
+_LOOKAHEAD = """
+class Lookahead(torch.optim.{base}):
+    updates = 0
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        super().step()
+        self.updates += 1
+        for p in self.param_groups[0]["params"]:
+            if "slow" not in self.state[p]:
+                self.state[p]["slow"] = p.detach().clone()
+            if self.updates % {interval} == 0:
+                p.copy_(self.state[p]["slow"].lerp_(p, 0.5))
+"""
+STEP_OPTIMIZERS = "for optimizer in optimizers:\n    optimizer.step()"
+
+
+def add_model(script):
+    arguments = ["batch_norm=True"] * script.maybe("BatchNorm", 0.25)
+    if center := script.choose("buffer", "fixed", "moving", chance=0.3):
+        arguments.append(f"center_rate={0.1 if center == 'moving' else 0.0}")
+    buffers = arguments and script.choose("buffers", "broadcast", "broadcast", "own")
+    script.add(
+        "model",
+        f"torch.manual_seed({script.choose('initial seed', '0', 'rank')})",
+        f"net = Net({', '.join(arguments)})",
+        f"model = DistributedDataParallel(net{', broadcast_buffers=False' * (buffers == 'own')})",
+    )
+
+
+def add_optimizers(script):
+    name = script.choose("optimizer", *_OPTIMIZERS)
+    kind, options = f"torch.optim.{name}", _OPTIMIZERS[name]
+    if script.choose("Lookahead", "optimizer", "loop", chance=0.2) == "optimizer":
+        kind = "Lookahead"
+        script.add("optimizers", _LOOKAHEAD.format(base=name, interval=script.random.randint(4, 6)))
+    if not script.maybe("two optimizers", 0.25):
+        script.add("optimizers", f"optimizers = [{kind}(net.parameters(), {options})]")
+        return
+    both = [f"{kind}(vectors, {options})", "torch.optim.AdamW(matrices, lr=0.002)"]
+    script.random.shuffle(both)
+    script.add(
+        "optimizers",
+        "vectors = [p for p in net.parameters() if p.dim() == 1]",
+        "matrices = [p for p in net.parameters() if p.dim() == 2]",
+        f"optimizers = [{', '.join(both)}]",
+    )
+
+
+def choose_bad_batch(script):
+    """Returns the batch in which one rank's gradient is not finite, or None."""
+    scalers = ["GradScaler", "GradScaler, counting updates"] * HAS_CPU_SCALER
+    if script.choose("bad batch", "continue", *scalers, chance=0.3):
+        return script.random.randrange(EPOCHS * EPOCH_BATCHES)
+    return None
+
+
+def add_step(script, bad_batch):
+    _add_pace(script)
+    if script.maybe("skipped batches", 0.2):
+        remainder = ((bad_batch or 0) + script.random.randint(1, 6)) % 7
+        script.add("skip", when(f"batch % 7 == {remainder}", "continue"))
+    _add_passes_without_gradients(script)
+    _add_backward(script, bad_batch)
+    _add_update(script)
+    _add_schedule(script)
+    _add_edits(script)
+
+
+def _has_scaler(script):
+    return script.has("bad batch") and not script.has("bad batch", "continue")
+
+
+def _add_pace(script):
+    seconds = "0.003"
+    if slow := script.choose("slow machine", "first", "second", chance=0.5):
+        seconds = f"0.012 if machine == {int(slow == 'second')} else 0.002"
+    script.add("gradients", f"time.sleep({seconds})  # This stands in for a larger model.")
+
+
+def _add_passes_without_gradients(script):
+    if callee := script.choose("pass without gradients", "model", "net", chance=0.2):
+        # The wrapper may broadcast buffers, so all ranks must call it together.
+        script.add("setup", f"coin = random.Random({script.seed}{' + rank' * (callee == 'net')})")
+        call = f"with torch.no_grad():\n    {callee}(inputs)"
+        script.add("before_forward", when("coin.random() < 0.5", call))
+
+
+def _add_backward(script, bad_batch):
+    bad_rank = script.random.randrange(script.machines * script.ranks)
+    spoil = when(f"(rank, batch) == ({bad_rank}, {bad_batch})", 'loss = loss * float("inf")')
+
+    def backward(loss):
+        return join(
+            f"loss = {loss}",
+            bad_batch is not None and spoil,
+            "scaler.scale(loss).backward()" if _has_scaler(script) else "loss.backward()",
+        )
+
+    text = backward("loss_of(model, inputs, batch)")
+    if form := script.choose("accumulation", "no_sync", "plain", chance=0.3):
+        text = backward("loss_of(model, part, batch) / 2")
+        if form == "no_sync":
+            text = f"with model.no_sync() if k == 0 else contextlib.nullcontext():\n{indent(text)}"
+        text = f"for k, part in enumerate(inputs.chunk(2)):\n{indent(text)}"
+    elif form := script.choose("SAM", "no_sync", "plain", chance=0.25):
+        ascent = "loss_of(model, inputs, batch).backward()"
+        restore = script.choose("SAM restores by", "p.data = old", "p.data.copy_(old)")
+        text = join(
+            f"with model.no_sync():\n    {ascent}" if form == "no_sync" else ascent,
+            """
+            unperturbed = [p.detach().clone() for p in net.parameters()]
+            with torch.no_grad():
+                for p in net.parameters():
+                    p.add_(p.grad, alpha=0.05)
+                net.probe.add_(0.05)
+            model.zero_grad()
+            """,
+            text,
+            f"for p, old in zip(net.parameters(), unperturbed):\n    {restore}",
+        )
+    script.passes = 2 if form == "plain" else 1
+    script.add("backward", text)
+
+
+def _add_update(script):
+    if script.has("bad batch", "continue"):
+        is_bad = "not nn.utils.clip_grad_norm_(model.parameters(), 100).isfinite()"
+        script.add("gradients", "step += 1", when(is_bad, "continue"))
+        script.add("update", STEP_OPTIMIZERS)
+        return
+    if script.maybe("clipping", 0.25):
+        script.add(
+            "gradients",
+            _has_scaler(script) and "for optimizer in optimizers:\n    scaler.unscale_(optimizer)",
+            "nn.utils.clip_grad_norm_(model.parameters(), 0.8)",
+        )
+    if not _has_scaler(script):
+        script.add("update", STEP_OPTIMIZERS, "step += 1")
+        return
+    counts_updates = script.has("bad batch", "GradScaler, counting updates")
+    script.add("setup", 'scaler = torch.amp.GradScaler("cpu", growth_interval=10)')
+    script.add(
+        "update",
+        """
+        scale, moments = scaler.get_scale(), record.moments(optimizers)
+        for optimizer in optimizers:
+            scaler.step(optimizer)
+        scaler.update()
+        has_updated = record.moments(optimizers) != moments
+        record.value("scaler", batch, [scaler.get_scale(), has_updated])
+        """,
+        counts_updates and when("scaler.get_scale() < scale", "continue"),
+        "step += 1",
+    )
+
+
+def _add_schedule(script):
+    # Only one machine sees a bad batch, so a scheduler after `continue` would fall behind there.
+    scheduler = not script.has("bad batch", "continue") and "scheduler"
+    form = script.choose("schedule", scheduler, "by hand", chance=0.6)
+    if form == "scheduler":
+        script.add("setup", "scheduler = torch.optim.lr_scheduler.StepLR(optimizers[0], 5, 0.95)")
+        script.add("after_update", "scheduler.step()")
+    elif form:
+        rate = 'optimizers[0].defaults["lr"] * (1 - step / 150)'
+        script.add("before_forward", f'optimizers[0].param_groups[0]["lr"] = {rate}')
+
+
+def _add_edits(script):
+    if script.maybe("clamping", 0.15):
+        script.add("after_update", "net.head.weight.data.clamp_(-0.25, 0.25)")
+    if script.has("Lookahead", "loop"):
+        script.add("setup", "slow_weights = [p.detach().clone() for p in net.parameters()]")
+        script.add(
+            "after_update",
+            f"""
+            if step % {script.random.randint(4, 6)} == 0:
+                for p, slow in zip(net.parameters(), slow_weights):
+                    p.data.copy_(slow.lerp_(p.data, 0.5))
+            """,
+        )
+
+
+def add_reset(script):
+    """Call this after the patterns that evaluate or save."""
+    form = script.choose("reset", "in place", "rollback", chance=0.2)
+    if not form:
+        return
+    epoch = script.random.choice([1, 3])
+    # Without a barrier, an average for rank 0 could include what faster machines do next.
+    reads_alone = script.has("evaluation", "rank 0") or script.has("periodic save")
+    barrier = reads_alone and "dist.barrier()"
+    reset = "torch.manual_seed(7)\nnet.reset_parameters()"
+    if form == "rollback":
+        keep = 'best = copy.deepcopy(net.state_dict())\nbest["probe"].fill_(2)'
+        script.add("before_epoch", when(f"epoch == {epoch - 1}", barrier, keep))
+        reset = "net.load_state_dict(best)"
+    restart_lookahead = "slow_weights = [p.detach().clone() for p in net.parameters()]"
+    text = join(
+        barrier,
+        reset,
+        "for optimizer in optimizers:\n    optimizer.state.clear()",
+        script.has("Lookahead", "loop") and restart_lookahead,
+    )
+    script.add("before_epoch", when(f"epoch == {epoch}", text))
