@@ -44,6 +44,16 @@ if(has_cuda_13)
   target_include_directories(gpu_double_runtime SYSTEM PRIVATE ${WEIGHTMESH_CUDA_INCLUDE})
   target_link_libraries(gpu_double_runtime PRIVATE gpu_double)
   set_target_properties(gpu_double_runtime PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${folder})
+
+  add_library(gpu_double_nccl SHARED
+    nccl.cc nccl_call.cc nccl_communicator.cc nccl_queue.cc nccl_reduce.cc nccl_streams.cc)
+  target_include_directories(gpu_double_nccl SYSTEM PRIVATE ${WEIGHTMESH_CUDA_INCLUDE})
+  target_link_libraries(gpu_double_nccl PRIVATE gpu_double_runtime gpu_double ${CMAKE_DL_LIBS})
+  set_target_properties(gpu_double_nccl PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${folder})
+  if("python" IN_LIST test_folders AND NOT WEIGHTMESH_TEST_ON_GPU)
+    weightmesh_python_tests(CI nccl)
+    set_property(TEST gpu_double_nccl_test APPEND PROPERTY LABELS builds:gpu_double_nccl)
+  endif()
 endif()
 
 weightmesh_tests(gpu_kernels CI kernels streamer LIBRARIES weightmesh_client_objects weightmesh_cuda_driver GPU)

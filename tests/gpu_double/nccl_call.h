@@ -1,0 +1,38 @@
+// Call: the arguments of a collective that must be equal on all ranks of the mock NCCL.
+#pragma once
+
+#include <cstddef>
+#include <string>
+
+#include "tests/gpu_double/nccl_types.h"
+
+namespace weightmesh::gpu_double::nccl {
+
+enum class Function {
+  kInit,
+  kSplit,
+  kBroadcast,
+  kReduce,
+  kAllReduce,
+  kReduceScatter,
+  kGather,
+  kAllGather,
+};
+
+struct Call {
+  Function function = Function::kInit;
+  DataType type = DataType::kUint8;
+  size_t count = 0;  // of the values in one rank's input
+  ReduceOp op = ReduceOp::kSum;
+  int root = 0;
+
+  bool operator==(const Call&) const = default;
+  size_t InputBytes() const;
+  std::string Describe() const;
+};
+
+// Prints the reason, and ends the process with kStrictExit. An error code would not be enough,
+// because a short script can end before PyTorch's watchdog sees it.
+[[noreturn]] void Fail(const std::string& reason);
+
+}  // namespace weightmesh::gpu_double::nccl

@@ -1,0 +1,14 @@
+// The arithmetic of the mock NCCL's reductions.
+#pragma once
+
+#include <string>
+
+#include "tests/gpu_double/nccl_call.h"
+#include "tests/gpu_double/nccl_communicator.h"
+
+namespace weightmesh::gpu_double::nccl {
+
+// Combines the inputs in the order of the ranks, so every rank gets the same bits.
+std::string Reduce(const Call& call, const Inputs& inputs);
+
+}  // namespace weightmesh::gpu_double::nccl

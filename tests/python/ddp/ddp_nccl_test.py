@@ -1,0 +1,113 @@
+"""`weightmesh run --ddp` with PyTorch's NCCL process group, on the mock NCCL or on real GPUs.
+
+ONLY_SCRIPTS="amp hooks" selects functions of nccl_scripts.py.
+"""
+
+import os
+import sys
+import unittest
+from unittest import mock
+
+from ddp.ddp_jobs import NEWS, PLAIN, DdpTest
+from launcher.launches import Launch
+
+from weightmesh.launcher import gpus
+
+SCRIPTS = PLAIN.with_name("nccl_scripts.py")
+IS_MOCK = "gpu_double_nccl" in os.environ.get("LD_PRELOAD", "")
+GPUS = gpus.visible(os.environ)
+TRAININGS = (
+    *("amp", "hooks", "two_models", "saves_on_cpu", "local_group", "mesh_alone", "mesh_2d"),
+    *("evaluates_alone", "evaluates_first", "evaluates_alone_large", "evaluates_alone_gloo"),
+)
+# A weight ends with an error of about 1 if the data of its rank were not learned.
+ERROR_MAX = 0.3
+
+
+def selected(*names):
+    return os.environ.get("ONLY_SCRIPTS", "").split() or names
+
+
+class NcclTest(DdpTest):
+    def setUp(self):
+        super().setUp()
+        self.assertTrue(GPUS, "there is no GPU: use tests/gpu_double/with_pytorch.sh BUILD --nccl")
+
+    def environment(self, **variables):
+        environment = super().environment(**variables)
+        environment["PYTHONPATH"] += f":{SCRIPTS.parents[1]}"
+        return environment
+
+    def assert_job_is_right(self, local_size, names):
+        """Runs two machines. They share the GPUs if there are too few."""
+        local_size = min(local_size, len(GPUS))
+        command = [sys.executable, SCRIPTS, *names]
+        if len(GPUS) < 2 * local_size:
+            command = ["env", f"CUDA_VISIBLE_DEVICES={','.join(GPUS)}", *command]
+        launch = self.ddp("--local=2", f"--nproc-per-node={local_size}", *command)
+        self.assert_results(launch, range(2 * local_size), names)
+        self.assert_ends(launch, 0)
+        lines = [x for x in launch.errors().splitlines() if not x.startswith("weightmesh: GPUs (")]
+        self.assertFalse([x for x in lines if not NEWS.search(x)], "the job has printed warnings")
+
+    def assert_results(self, launch, ranks, names):
+        for count, name in enumerate(names, 1):
+            for rank in ranks:
+                self.await_note(launch, rank, "ended", count)
+            with self.subTest(name):
+                self.assert_result(ranks, name)
+
+    def assert_result(self, ranks, name):
+        if name == "plain":
+            for event in "collectives", "first", "common", "last":
+                self.assert_equal_on(ranks, event)
+            self.assertLess(self.notes(0, "loss")[0], 0.01)
+        elif name == "captures_graph":
+            (refusal,) = self.assert_equal_on(ranks, "refusal")
+            self.assertIn("cannot run this script", refusal)
+            self.assertIn("CUDA graph", refusal)
+        elif name != "local_shards":  # That script checks its own results.
+            (model,) = self.assert_equal_on(ranks, name)
+            self.assertLess(model["error"], ERROR_MAX)
+            if name == "saves_on_cpu":
+                self.assertEqual(self.notes(0, "saved"), [model["checksum"]])
+
+
+class TwoRanks(NcclTest):
+    def test_two_machines_of_two_ranks(self):
+        self.assert_job_is_right(2, selected("plain", *TRAININGS, "local_shards", "captures_graph"))
+
+
+class EightRanks(NcclTest):
+    # On two cores, 16 ranks need minutes to import PyTorch.
+    @mock.patch("launcher.launches.PATIENCE_SECONDS", 900)
+    @mock.patch.dict(os.environ, TIMEOUT_SECONDS="300")
+    def test_two_machines_of_eight_ranks(self):
+        self.assert_job_is_right(8, selected(*TRAININGS, "local_shards", "captures_graph"))
+
+
+class Torchrun(NcclTest):
+    """Checks the scripts and the mock NCCL, without weightmesh."""
+
+    def torchrun(self, size, *names):
+        command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={size}"]
+        command += ["--master-addr=127.0.0.1", f"--master-port={self.port}", SCRIPTS, *names]
+        environment = self.environment(NOTES=str(self.folder), GLOO_SOCKET_IFNAME="lo")
+        launch = Launch(self.folder, command, env=environment, cwd=self.folder)
+        self.addCleanup(launch.kill)
+        return launch
+
+    def test_the_scripts_and_fsdp2_are_right(self):
+        size, names = min(2, len(GPUS)), selected(*TRAININGS, "local_shards", "fully_sharded")
+        self.assert_results(launch := self.torchrun(size, *names), range(size), names)
+        self.assert_ends(launch, 0)
+
+    @unittest.skipUnless(IS_MOCK, "the real NCCL may hang")
+    def test_different_calls_fail(self):
+        launch = self.torchrun(2, "different_calls")
+        self.assertNotEqual(launch.wait(), 0)
+        self.assertIn("mock NCCL: the ranks make different calls", launch.errors())
+
+
+if __name__ == "__main__":
+    unittest.main()
