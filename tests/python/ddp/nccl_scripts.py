@@ -159,7 +159,7 @@ def assert_sums_ranks(group):
 
 def local_group():
     """Rank 0 saves while the other ranks are in a collective of their machine."""
-    init()
+    dist.init_process_group("nccl")  # A short timeout here would resolve a deadlock, and hide it.
     model = DistributedDataParallel(Model())
     group, _ = dist.new_subgroups(LOCAL_SIZE, timeout=TIMEOUT)
 
