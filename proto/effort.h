@@ -25,6 +25,11 @@ struct Effort {
   double local_steps = 0;
   double encoding_steps = 0;
   double cap_steps = 0;
+
+  // Libraries up to release 0.6 leave the next three fields 0.
+  uint64_t reports_consensus = 0;
+  uint64_t is_in_consensus = 0;
+  double consensus_seconds = 0;  // a part of collective_seconds
 };
 
 }  // namespace weightmesh::steering

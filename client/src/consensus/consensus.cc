@@ -62,6 +62,24 @@ std::string MeanRunId(const std::string& run_id, uint64_t lineage, uint64_t roun
   return run_id.substr(0, kept) + "@" + std::string(digits.begin(), end) + "-mean";
 }
 
+// Tells the daemon when a consensus begins and ends. The daemon sees only the first barrier, and
+// could not otherwise tell a long average from a trainer that hangs.
+class ConsensusReport {
+ public:
+  explicit ConsensusReport(OperatorLink* link) : link_(*link) { Send(/*is_in_consensus=*/true); }
+  ConsensusReport(const ConsensusReport&) = delete;
+  ConsensusReport& operator=(const ConsensusReport&) = delete;
+  ~ConsensusReport() { Send(/*is_in_consensus=*/false); }
+
+ private:
+  void Send(bool is_in_consensus) {
+    link_.meter().set_is_in_consensus(is_in_consensus);
+    link_.ReportEffort();
+  }
+
+  OperatorLink& link_;
+};
+
 }  // namespace
 
 Status Consensus::Run(const weightmesh_weights* given, double epsilon, uint64_t timeout_ms,
@@ -74,7 +92,8 @@ Status Consensus::Run(const weightmesh_weights* given, double epsilon, uint64_t 
     return Invalid("timeout_ms is " + std::to_string(timeout_ms) + ": at most " +
                    std::to_string(kTimeoutMsMax) + ", a day");
   }
-  replica_.operators().ReportEffort();  // the calls to the meeting take it to all daemons
+  // The calls to the meeting take the first report to all daemons.
+  const ConsensusReport report(&replica_.operators());
   const EffortMeter::Call call(&replica_.operators().meter(), nullptr);
   WaitLimit limit(Clock::now(),
                   std::chrono::milliseconds(timeout_ms != 0 ? timeout_ms : kConsensusPatienceMs),

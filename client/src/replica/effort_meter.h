@@ -28,6 +28,7 @@ class EffortMeter {
       const double seconds = std::chrono::duration<double>(Clock::now() - begun_).count();
       if (round_ == nullptr) {
         meter_.AddCollective(seconds);
+        meter_.in_step_.consensus_seconds += seconds;
         return;
       }
       const double waited = round_->wait_seconds - waited_;
@@ -52,17 +53,21 @@ class EffortMeter {
     total_.wait_seconds += parts.wait_seconds;
     total_.encoding_seconds += parts.encoding_seconds;
     total_.collective_seconds += parts.collective_seconds;
+    total_.consensus_seconds += parts.consensus_seconds;
   }
   void AddCollective(double seconds) { in_step_.collective_seconds += seconds; }
   void AddLoss(double loss) {
     total_.loss += (loss - total_.loss) / static_cast<double>(++total_.losses);
   }
   void NoteFailure() { total_.has_failed = 1; }
+  void set_is_in_consensus(bool is_in_consensus) { is_in_consensus_ = is_in_consensus; }
   void Restart() { total_ = {}; }
 
   // Without the fields of a global model.
   steering::Effort Take() {
-    const steering::Effort taken = total_;
+    steering::Effort taken = total_;
+    taken.reports_consensus = 1;
+    taken.is_in_consensus = is_in_consensus_ ? 1 : 0;
     total_.losses = 0;
     total_.loss = 0;
     return taken;
@@ -73,6 +78,7 @@ class EffortMeter {
   steering::Effort in_step_;  // since the last step
   Clock::time_point stepped_at_;
   int depth_ = 0;
+  bool is_in_consensus_ = false;
 };
 
 }  // namespace weightmesh::client
