@@ -35,6 +35,20 @@ std::string Headline(const v1::RunProgress& run) {
   return text;
 }
 
+std::string OtherFindings(const v1::RunProgress& run) {
+  std::string text;
+  for (const v1::LostMachine& lost : run.lost_machines()) text += AsLine("  " + lost.finding());
+  const v1::Bottleneck& shown = run.bottleneck();
+  for (const v1::Incident& incident : run.incidents()) {
+    const v1::Bottleneck& found = incident.bottleneck();
+    if (found.kind() == shown.kind() && found.node_id() == shown.node_id() &&
+        found.is_stall() == shown.is_stall() && found.is_awaited() == shown.is_awaited())
+      continue;
+    text += AsLine((incident.is_current() ? "  also " : "  earlier ") + found.finding());
+  }
+  return text;
+}
+
 std::string MachineTable(const v1::RunProgress& run) {
   std::vector<Column> columns = {{"MACHINE"}};
   for (const char* title : {"REPLICAS", "STEPS", "SHARE", "STEPS/S", "WAITS", "OWNS", "MBIT/S OUT",
@@ -66,7 +80,7 @@ std::string RenderProgress(const v1::Progress& progress) {
     for (const std::string& line : {run.bottleneck().finding(), run.bottleneck().cure()}) {
       if (!line.empty()) text += AsLine("  " + line);
     }
-    absl::StrAppend(&text, "\n", MachineTable(run));
+    absl::StrAppend(&text, OtherFindings(run), "\n", MachineTable(run));
   }
   return text.empty() ? "no trainer has come\n" : text;
 }

@@ -59,6 +59,9 @@ add_library(weightmesh_core STATIC
   paths/relay_pace.cc
   paths/routes.cc
   progress/bottleneck.cc
+  progress/incident_log.cc
+  progress/link_load_meter.cc
+  progress/lost_machine_log.cc
   progress/pace_meter.cc
   progress/progress_watch.cc
   progress/progress_watch_views.cc

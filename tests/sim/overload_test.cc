@@ -32,8 +32,9 @@ TEST(SimOverload, AJobOf64StartsWithoutAWarningAndStillFindsADeath) {
 }
 
 // Three trainers that report rare syncs, and then pause as for a last save.
-Bottleneck::Kind BottleneckWith(absl::Duration timer_delay) {
-  SimOptions options = OptionsOf({.replicas = 3, .model_bytes = 4, .mode = Mode::kOverlap});
+Bottleneck::Kind BottleneckWith(absl::Duration timer_delay, double model_bytes = 2e6) {
+  SimOptions options =
+      OptionsOf({.replicas = 3, .model_bytes = model_bytes, .mode = Mode::kOverlap});
   options.timer_delay = timer_delay;
   Simulator sim(options);
   sim.StartAll();
@@ -54,6 +55,7 @@ Bottleneck::Kind BottleneckWith(absl::Duration timer_delay) {
 TEST(SimOverload, IsToldFromASlowLink) {
   EXPECT_EQ(BottleneckWith(absl::Milliseconds(4)), Bottleneck::kLink);
   EXPECT_EQ(BottleneckWith(absl::Milliseconds(12)), Bottleneck::kOwner);
+  EXPECT_EQ(BottleneckWith(absl::Milliseconds(4), 4), Bottleneck::kNone) << "the links are idle";
 }
 
 }  // namespace

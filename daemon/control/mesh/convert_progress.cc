@@ -13,6 +13,22 @@ void FillBottleneck(const Bottleneck& bottleneck, v1::Bottleneck* proto) {
   proto->set_machine(bottleneck.machine);
   proto->set_finding(bottleneck.finding);
   proto->set_cure(bottleneck.cure);
+  proto->set_is_stall(bottleneck.is_stall);
+  proto->set_is_awaited(bottleneck.is_awaited);
+}
+
+void FillIncident(const Incident& incident, v1::Incident* proto) {
+  FillBottleneck(incident.bottleneck, proto->mutable_bottleneck());
+  proto->set_seconds(incident.seconds);
+  proto->set_is_current(incident.is_current);
+}
+
+void FillLostMachine(const LostMachine& lost, v1::LostMachine* proto) {
+  proto->set_node_id(IdText(lost.node));
+  proto->set_machine(lost.machine);
+  proto->set_step(lost.step);
+  proto->set_is_back(lost.is_back);
+  proto->set_finding(lost.finding);
 }
 
 void FillMachine(const MachineProgress& machine, v1::MachineProgress* row) {
@@ -47,6 +63,9 @@ v1::Progress ToProto(const std::vector<RunProgress>& runs, bool with_curve) {
     FillBottleneck(run.bottleneck, row.mutable_bottleneck());
     FillBottleneck(run.usual_bottleneck, row.mutable_usual_bottleneck());
     for (const MachineProgress& machine : run.machines) FillMachine(machine, row.add_machines());
+    for (const Incident& incident : run.incidents) FillIncident(incident, row.add_incidents());
+    for (const LostMachine& lost : run.lost_machines)
+      FillLostMachine(lost, row.add_lost_machines());
     if (!with_curve) continue;
     for (const LossPoint& point : run.curve) {
       v1::LossPoint& added = *row.add_curve();

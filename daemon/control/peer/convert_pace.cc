@@ -28,12 +28,32 @@ v1::Pace ToProto(const Pace& pace) {
   proto.set_sources(pace.sources);
   proto.set_view(pace.view);
   proto.set_is_starved(pace.is_starved);
+  proto.set_activity(static_cast<v1::Pace::Activity>(pace.activity));
+  proto.set_activity_seconds(pace.activity_seconds);
+  if (pace.ranks.count != 0) {
+    v1::Pace::Ranks& ranks = *proto.mutable_ranks();
+    ranks.set_first(pace.ranks.first);
+    ranks.set_count(pace.ranks.count);
+    ranks.set_step_seconds(pace.ranks.step_seconds);
+    ranks.set_have_timed_out(pace.ranks.have_timed_out);
+  }
+  if (pace.link_load.has_value()) {
+    v1::Pace::LinkLoad& load = *proto.mutable_link_load();
+    load.set_busy_percent(std::lround(100 * pace.link_load->busy_share));
+    load.set_awaited_percent(std::lround(100 * pace.link_load->awaited_share));
+    load.set_best_rate(pace.link_load->best_rate);
+    load.set_slow_node(pace.link_load->slow_node);
+  }
   return proto;
 }
 
 Pace FromProto(const v1::Pace& proto) {
   const auto share = [](uint32_t percent) { return UpTo(1, percent / 100.0); };
   const auto number = [](float given) { return UpTo(kPaceNumberMax, given); };
+  const LinkLoad load = {.busy_share = share(proto.link_load().busy_percent()),
+                         .awaited_share = share(proto.link_load().awaited_percent()),
+                         .best_rate = number(proto.link_load().best_rate()),
+                         .slow_node = proto.link_load().slow_node()};
   return {.steps = proto.steps(),
           .bytes_sent = proto.bytes_sent(),
           .run_step = proto.run_step(),
@@ -54,7 +74,16 @@ Pace FromProto(const v1::Pace& proto) {
           .slow_node = proto.slow_node(),
           .sources = proto.sources().substr(0, kPaceSourcesMax),
           .view = proto.view(),
-          .is_starved = proto.is_starved()};
+          .is_starved = proto.is_starved(),
+          .activity = v1::Pace::Activity_IsValid(proto.activity())
+                          ? static_cast<TrainerActivity>(proto.activity())
+                          : TrainerActivity::kUnknown,
+          .activity_seconds = proto.activity_seconds(),
+          .ranks = {.first = proto.ranks().first(),
+                    .count = proto.ranks().count(),
+                    .step_seconds = number(proto.ranks().step_seconds()),
+                    .have_timed_out = proto.ranks().have_timed_out()},
+          .link_load = proto.has_link_load() ? std::optional(load) : std::nullopt};
 }
 
 }  // namespace weightmesh

@@ -10,6 +10,8 @@ constexpr uint32_t kLineCallsMax = 8;
 constexpr uint64_t kLetterBytesMax = 1 << 20;
 // A smaller note does not wait for the window.
 constexpr uint64_t kBulkBytesMin = 1 << 10;
+// The statistics count this much for the status and the small notes of a letter.
+constexpr uint64_t kEnvelopeBytes = 256;
 constexpr absl::Duration kLetterTimeoutMin = absl::Seconds(5);
 constexpr absl::Duration kRetryPause = absl::Milliseconds(200);
 constexpr absl::Duration kCountedDelayMax = absl::Seconds(1);
@@ -105,6 +107,7 @@ void Courier::Ended(uint64_t call, bool has_arrived) {
   Line& line = found->second;
   --line.calls;
   if (has_arrived) {
+    line.confirmed_bytes += bytes + kEnvelopeBytes;
     if (node != context_->self().node_id)
       delay_ += (std::min(delay, kCountedDelayMax) - delay_) / 8;
     return;
@@ -112,6 +115,16 @@ void Courier::Ended(uint64_t call, bool has_arrived) {
   line.notes.insert(line.notes.begin(), letter->notes.begin(), letter->notes.end());
   line.status = Due::kNow;
   line.paused_until = context_->now() + kRetryPause;
+}
+
+std::map<NodeId, Sends> Courier::SendsByNode() const {
+  std::map<NodeId, Sends> all;
+  for (const auto& [address, line] : lines_) {
+    Sends& sends = all[address.first];
+    sends.confirmed_bytes += line.confirmed_bytes;
+    sends.is_busy |= line.calls != 0;
+  }
+  return all;
 }
 
 bool Courier::IsDone() const {

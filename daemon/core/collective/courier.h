@@ -8,6 +8,7 @@
 #include <memory>
 #include <utility>
 
+#include "daemon/core/collective/script_state.h"
 #include "daemon/core/mail/send_window.h"
 #include "daemon/core/messages/letter.h"
 #include "daemon/core/node/node_context.h"
@@ -38,6 +39,7 @@ class Courier {
   bool IsDone() const;
   // The usual time of a call.
   absl::Duration delay() const { return delay_; }
+  std::map<NodeId, Sends> SendsByNode() const;
 
  private:
   enum class Due : uint8_t { kNo, kSoon, kNow };
@@ -47,6 +49,7 @@ class Courier {
     std::deque<Note> notes = {};
     uint32_t calls = 0;
     absl::Time paused_until = absl::InfinitePast();
+    uint64_t confirmed_bytes = 0;
   };
   struct Call {
     std::shared_ptr<const Letter> letter;

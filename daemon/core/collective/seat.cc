@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "absl/strings/str_cat.h"
+#include "absl/strings/str_format.h"
 #include "daemon/core/base/clean_text.h"
 
 namespace weightmesh::collective {
@@ -18,6 +19,8 @@ constexpr absl::Duration kSourceAwaited = absl::Seconds(30);
 constexpr absl::Duration kExitBarrierMax = absl::Minutes(5);  // as torchrun's
 constexpr absl::Duration kQuietWait = absl::Minutes(2);
 constexpr absl::Duration kJudgedStepMin = absl::Milliseconds(20);
+// A script that waits for weights within a step peeks once a second.
+constexpr absl::Duration kPeekPauseMax = absl::Seconds(3);
 // A machine is named if its steps are so much longer than usual, and have cost that time.
 constexpr double kSlowFactor = 1.5;
 constexpr absl::Duration kSlowLossMin = absl::Seconds(3);
@@ -60,6 +63,7 @@ void Seat::Take(const Request& request) {
     Say({.reply = Reply::kRefused, .text = std::move(fault)});
     return Leave();
   }
+  if (request.terms.ask != Ask::kPeek || !IsPeeking()) waits_since_ = context_->now();
   terms_ = request.terms;
   is_open_ = true;
   asked_at_ = unawaited_at_ = context_->now();
@@ -139,6 +143,9 @@ void Seat::Advance() {
     const bool is_refused = answer->reply >= Reply::kRefused;
     is_open_ = false;
     status_.awaited_gate = 0;
+    answered_at_ = context_->now();
+    waited_ += answered_at_ - asked_at_;
+    if (terms_.ask == Ask::kGate && answer->reply == Reply::kGo) waited_until_gate_ = waited_;
     Say(*std::move(answer));
     if (is_refused) return Leave();
   }
@@ -162,7 +169,29 @@ void Seat::Say(Answer answer) {
   context_->Emit(AnswerSeat{attach_, std::make_shared<const Answer>(std::move(answer))});
 }
 
+bool Seat::HasReplica(const std::string& name) const {
+  const int digits = static_cast<int>(absl::StrCat(place().machines - 1).size());
+  return place().is_seated() && !status_.has_left &&
+         name.starts_with(absl::StrFormat("%0*d-%s/", digits, place().seat, status_.name));
+}
+
+ScriptState Seat::DescribeScript() const {
+  const bool is_waiting = is_open_ || IsPeeking();
+  return {.ranks = {.first = static_cast<uint32_t>(place().seat * place().ranks),
+                    .count = static_cast<uint32_t>(place().ranks),
+                    .step_seconds = 1e-6F * static_cast<float>(status_.step_us),
+                    .have_timed_out = status_.hangs},
+          .is_waiting = is_waiting,
+          .since = is_waiting ? waits_since_ : answered_at_,
+          .waited = waited_until_gate_,
+          .letters = courier_.SendsByNode()};
+}
+
 // --- who waits for whom ---
+
+bool Seat::IsPeeking() const {
+  return terms_.ask == Ask::kPeek && context_->now() < asked_at_ + kPeekPauseMax;
+}
 
 bool Seat::Skips(const Wait& wait) const {
   if (!Trains(status_) || place().first_gate == kNone) return true;

@@ -36,6 +36,10 @@ class Seat {
   absl::Time left_at() const { return left_at_; }
   bool HasToldAll() const { return courier_.IsDone(); }
 
+  // Whether this seat's ranks form the replica of that name (proto/collective.h).
+  bool HasReplica(const std::string& name) const;
+  ScriptState DescribeScript() const;
+
  private:
   const Place& place() const { return status_.place; }
   std::string FindFault(const Request& request) const;
@@ -46,6 +50,7 @@ class Seat {
   bool Insists(const Key& key) const;
   std::optional<Key> FindSummons() const;
   bool IsAwaited() const;
+  bool IsPeeking() const;
   std::vector<const Other*> Awaited() const;
   bool IsBehindGate(const Other& other) const;
   uint64_t Lead() const;
@@ -69,6 +74,10 @@ class Seat {
   Terms terms_;  // of the last request
   bool is_open_ = true;
   absl::Time asked_at_ = context_->now();
+  absl::Time waits_since_ = asked_at_;  // a series of peeks is one wait
+  absl::Time answered_at_ = asked_at_;
+  absl::Duration waited_;
+  absl::Duration waited_until_gate_;
   bool has_named_awaited_ = false;
   absl::Time unawaited_at_ = context_->now();  // when the script last held nobody up
   absl::Time left_at_ = absl::InfiniteFuture();

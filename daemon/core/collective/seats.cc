@@ -69,6 +69,16 @@ void Seats::CarryLocalLetters() {
 
 bool Seats::GatherOften() const { return context_->now() < gathered_at_ + kOftenWithin; }
 
+std::optional<ScriptState> Seats::FindScript(const std::string& replica_name) const {
+  std::optional<ScriptState> found;
+  for (const auto& [attach, seat] : seats_) {
+    if (!seat->HasReplica(replica_name)) continue;
+    if (found.has_value()) return std::nullopt;
+    found = seat->DescribeScript();
+  }
+  return found;
+}
+
 bool Seats::HasLastWords() const {
   return std::ranges::any_of(seats_, [this](const auto& entry) {
     const Seat& seat = *entry.second;

@@ -5,7 +5,10 @@
 #include <deque>
 #include <map>
 #include <memory>
+#include <optional>
+#include <string>
 
+#include "daemon/core/collective/script_state.h"
 #include "daemon/core/messages/events.h"
 #include "daemon/core/node/node_context.h"
 
@@ -30,6 +33,8 @@ class Seats {
   // Whether the daemon must stay a moment, to tell others that a seat is left.
   bool HasLastWords() const;
   bool GatherOften() const;
+  // The script that trains a local replica. Empty unless exactly one seat matches the name.
+  std::optional<ScriptState> FindScript(const std::string& replica_name) const;
 
  private:
   void CarryLocalLetters();

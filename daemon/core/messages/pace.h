@@ -10,7 +10,27 @@ namespace weightmesh {
 
 constexpr size_t kPaceSourcesMax = 128;
 
-// Fields as in proto/weightmesh/v1/pace.proto, but shares are from 0 to 1.
+// The values and fields are those of proto/weightmesh/v1/pace.proto, but shares are from 0 to 1.
+enum class TrainerActivity : uint8_t { kUnknown, kWorking, kWaiting, kAveraging };
+
+struct DdpRanks {
+  uint32_t first = 0;
+  uint32_t count = 0;  // 0: the trainer does not run under --ddp
+  float step_seconds = 0;
+  bool have_timed_out = false;
+
+  friend bool operator==(const DdpRanks&, const DdpRanks&) = default;
+};
+
+struct LinkLoad {
+  float busy_share = 0;
+  float awaited_share = 0;
+  float best_rate = 0;
+  uint64_t slow_node = 0;
+
+  friend bool operator==(const LinkLoad&, const LinkLoad&) = default;
+};
+
 struct Pace {
   uint64_t steps = 0;  // 0: its trainer has told nothing
   uint64_t bytes_sent = 0;
@@ -33,6 +53,10 @@ struct Pace {
   std::string sources = {};
   uint32_t view = 0;
   bool is_starved = false;
+  TrainerActivity activity = TrainerActivity::kUnknown;
+  uint32_t activity_seconds = 0;
+  DdpRanks ranks = {};
+  std::optional<LinkLoad> link_load = {};
 
   friend bool operator==(const Pace&, const Pace&) = default;
 };

@@ -32,6 +32,22 @@ struct Bottleneck {
   std::string machine = {};
   std::string finding = {};
   std::string cure = {};
+  bool is_stall = false;
+  bool is_awaited = false;
+};
+
+struct Incident {
+  Bottleneck bottleneck = {};
+  double seconds = 0;
+  bool is_current = false;
+};
+
+struct LostMachine {
+  NodeId node = {};
+  std::string machine = {};
+  uint64_t step = 0;
+  bool is_back = false;
+  std::string finding = {};
 };
 
 struct MachineProgress {
@@ -67,6 +83,8 @@ struct RunProgress {
   Bottleneck usual_bottleneck = {};
   std::vector<MachineProgress> machines = {};
   std::vector<LossPoint> curve = {};
+  std::vector<Incident> incidents = {};
+  std::vector<LostMachine> lost_machines = {};
 };
 
 }  // namespace weightmesh

@@ -188,7 +188,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
 
   // What this node tells others, and operators.
   RunReporting run_reporting_{this, &runs_, &replicas_, &ended_runs_};
-  ProgressWatch progress_{this, &runs_, &replicas_, &steering_};
+  ProgressWatch progress_{this, &runs_, &replicas_, &steering_, &seats_};
   OperatorView operator_view_{this, &runs_, &replicas_, &steering_, &progress_};
 };
 

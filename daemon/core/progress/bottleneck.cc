@@ -1,4 +1,4 @@
-// One rule for each kind. The first that applies gives the answer.
+// One rule for each kind. The first that applies gives the main finding.
 #include "daemon/core/progress/bottleneck.h"
 
 #include <algorithm>
@@ -6,9 +6,11 @@
 #include <functional>
 #include <map>
 #include <optional>
+#include <set>
 #include <utility>
 
 #include "absl/strings/str_cat.h"
+#include "daemon/core/progress/link_load_meter.h"
 
 namespace weightmesh {
 namespace {
@@ -25,7 +27,16 @@ constexpr double kLinkStandsOut = 2;
 // More frequent exchanges hardly lower the loss.
 constexpr double kHarmlessLocalSteps = 4;
 constexpr double kBusyOwnerShare = 0.7;
+// Links that are busy for less of the time do not explain rare syncs.
+constexpr double kBusyLinkShare = 0.25;
+// A wait is a stall after the longer of these. Shorter ones show in the shares of the next steps.
+constexpr double kStallSecondsMin = 10;
+constexpr double kStallStepsMin = 3;
 
+constexpr char kStallCure[] = "If it does not evaluate or save, it hangs: read its log";
+constexpr char kCollectivesCure[] = "Log, evaluate or save less often";
+
+LinkLoad LinkLoadOf(const Pace& pace) { return pace.link_load.value_or(LinkLoad{}); }
 double IdleShare(const Pace& pace) { return pace.wait_share + pace.collective_share; }
 double OwnStepSeconds(const Pace& pace) {
   return std::max(0.0, 1 - IdleShare(pace)) / pace.steps_per_second;
@@ -69,8 +80,21 @@ Bottleneck Blame(Bottleneck::Kind kind, const PacedReplica* who, const char* of_
   Bottleneck found = {.kind = kind, .cure = std::move(cure)};
   if (who != nullptr) found.node = who->node;
   if (who != nullptr) found.machine = who->machine;
-  found.finding =
-      absl::StrCat("limited by ", who != nullptr ? of_one : of_all, found.machine, ": ", evidence);
+  const std::string culprit =
+      who != nullptr ? of_one + NameWithRanks(who->machine, who->pace.ranks) : of_all;
+  found.finding = absl::StrCat("limited by ", culprit, ": ", evidence);
+  return found;
+}
+
+Bottleneck MarkAwaited(Bottleneck found) {
+  found.is_awaited = true;
+  return found;
+}
+
+Bottleneck BlameStall(const PacedReplica& who, const std::string& evidence) {
+  Bottleneck found =
+      Blame(Bottleneck::kSlowTrainer, &who, "a stalled trainer on ", "", evidence, kStallCure);
+  found.is_stall = true;
   return found;
 }
 
@@ -97,6 +121,54 @@ const PacedReplica* WithSlowestLink(const PacedReplicas& replicas) {
       replicas, [](const Pace& pace) { return 1 / pace.best_link_rate; }, kLinkStandsOut);
 }
 
+// The machine whose link is both busy and slow while the trainers wait; null if there is none.
+// REQUIRES: one replica of each machine, and at least three.
+const PacedReplica* WithAwaitedLink(const PacedReplicas& machines) {
+  std::map<uint64_t, size_t> complaints;
+  for (const PacedReplica& each : machines) ++complaints[LinkLoadOf(each.pace).slow_node];
+  for (const PacedReplica& each : machines) {
+    if (each.node.low != 0 && 2 * complaints[each.node.low] >= machines.size()) return &each;
+  }
+  const auto best_rate = [](const Pace& pace) { return LinkLoadOf(pace).best_rate; };
+  double rate_max = MedianOf(machines, best_rate) / kAwaitedLinkSlowdown;
+  const PacedReplica* slowest = nullptr;
+  for (const PacedReplica& each : machines) {
+    const LinkLoad load = LinkLoadOf(each.pace);
+    if (load.awaited_share < kAwaitedLinkShareMin || load.best_rate >= rate_max) continue;
+    slowest = &each;
+    rate_max = load.best_rate;
+  }
+  return slowest;
+}
+
+// Finds the one link that explains the waits in collectives and global averages.
+Finding AwaitedLink(PacedReplicas replicas, const std::string& evidence) {
+  std::set<NodeId> seen;
+  std::erase_if(replicas,
+                [&seen](const PacedReplica& each) { return !seen.insert(each.node).second; });
+  if (replicas.size() < 2) return std::nullopt;
+  if (replicas.size() == 2) {  // nothing shows which end is slow
+    const Pace& one = replicas[0].pace;
+    const Pace& other = replicas[1].pace;
+    const double busy = std::max(LinkLoadOf(one).awaited_share, LinkLoadOf(other).awaited_share);
+    if (busy < kAwaitedLinkShareMin || one.is_starved || other.is_starved) return std::nullopt;
+    const auto [first, second] = std::minmax(replicas[0].machine, replicas[1].machine);
+    const std::string link = absl::StrCat("the link between ", first, " and ", second);
+    return MarkAwaited(Blame(Bottleneck::kCollectives, nullptr, "", link.c_str(), evidence,
+                             absl::StrCat(kCollectivesCure, ", or use a faster link")));
+  }
+  const PacedReplica* who = WithAwaitedLink(replicas);
+  if (who == nullptr) return std::nullopt;
+  // A daemon that alone gets no processor looks like a slow link.
+  if (who->pace.is_starved && MedianOf(replicas, &Pace::is_starved) == 0) {
+    return MarkAwaited(Blame(Bottleneck::kOwner, who, "the processor of ", "", evidence,
+                             "Leave a core free for the daemon"));
+  }
+  return MarkAwaited(
+      Blame(Bottleneck::kLink, who, "the link of ", "", evidence,
+            "Give that machine a faster link, or log, evaluate and save less often"));
+}
+
 // Messages wait in the network, or in daemons that get no processor.
 Bottleneck BlameTransport(const PacedReplicas& replicas, const std::string& evidence,
                           const char* cure_for_links) {
@@ -121,28 +193,43 @@ std::string CompareSteps(const PacedReplicas& replicas, const PacedReplica& slow
                       " ms instead of ", std::lround(1e3 * MedianOf(replicas, OwnStepSeconds)));
 }
 
+// The higher one of two, because the slowest trainer waits least.
+double UsualIdleShare(const PacedReplicas& replicas) {
+  return 1 - MedianOf(replicas, [](const Pace& pace) { return 1 - IdleShare(pace); });
+}
+
 // What the slowest trainer waits as well has another cause. A busy owner holds its trainer up.
 Finding AwaitedTrainer(const PacedReplicas& replicas) {
   const bool is_noisy = MedianOf(replicas, &Pace::is_starved) > 0;
   const PacedReplica* slowest = SlowestTrainer(replicas, is_noisy ? kStandsOut : 1 + kLostShareMin);
   if (slowest == nullptr || slowest->pace.owner_share >= kBusyOwnerShare) return std::nullopt;
-  const double others =
-      1 - MedianOf(replicas, [](const Pace& pace) { return 1 - IdleShare(pace); });
+  const double others = UsualIdleShare(replicas);
   if (others - IdleShare(slowest->pace) < std::max(kLostShareMin, others / 2)) return std::nullopt;
-  return BlameTrainer(
+  // After a pause of all, the figures of one machine may no longer include that pause.
+  const double explained = 1 - MedianOf(replicas, OwnStepSeconds) / OwnStepSeconds(slowest->pace);
+  if (2 * explained < others - IdleShare(slowest->pace)) return std::nullopt;
+  return MarkAwaited(BlameTrainer(
       *slowest,
       absl::StrCat(CompareSteps(replicas, *slowest), ", and the others wait ", InPercent(others),
                    " of the time"),
-      "Speed it up or evict it. With local steps, a loop over mesh.until lets it skip steps");
+      slowest->pace.ranks.count != 0 ? "Look at its GPUs and its data loaders, or replace it"
+                                     : "Speed it up or evict it. With local steps, a loop over "
+                                       "mesh.until lets it skip steps"));
 }
 
 Finding CostlyCollectives(const PacedReplicas& replicas) {
-  const double share = MedianOf(replicas, &Pace::collective_share);
+  // If the others wait for a slow trainer, only its own waits are the cost of the collectives.
+  const double share = AwaitedTrainer(replicas).has_value()
+                           ? WithMost(replicas, OwnStepSeconds).pace.collective_share
+                           : MedianOf(replicas, &Pace::collective_share);
   if (!IsWorthACure(replicas, share) || share < MedianOf(replicas, &Pace::wait_share))
     return std::nullopt;
+  const std::string time = InPercent(share) + " of the time";
+  if (Finding link = AwaitedLink(
+          replicas, "all machines wait for it in collectives and global averages, " + time))
+    return link;
   return Blame(Bottleneck::kCollectives, nullptr, "", "the script's collectives",
-               absl::StrCat("they take ", InPercent(share), " of the time"),
-               "Log, evaluate or save less often");
+               "they take " + time, kCollectivesCure);
 }
 
 // The figure grows with the steps until the first sync is over. In a large run most replicas may
@@ -188,7 +275,15 @@ Finding RareSyncs(const PacedReplicas& replicas) {
   if (slowest != nullptr && !waits &&
       explains(2 * OwnStepSeconds(slowest->pace) * MedianOf(replicas, &Pace::steps_per_second)))
     return std::nullopt;
-  return BlameTransport(replicas, evidence, "Take larger batches, or use faster links");
+  // An older daemon does not tell whether its links are busy.
+  const auto may_delay = [](const PacedReplica& each) {
+    const std::optional<LinkLoad>& load = each.pace.link_load;
+    return each.pace.is_starved || !load.has_value() || load->busy_share >= kBusyLinkShare;
+  };
+  if (std::ranges::any_of(replicas, may_delay))
+    return BlameTransport(replicas, evidence, "Take larger batches, or use faster links");
+  if (!waits) return std::nullopt;
+  return Bottleneck{.finding = evidence + ", though no link or processor is busy"};
 }
 
 Finding CostlyGossip(const PacedReplicas& replicas) {
@@ -214,39 +309,112 @@ bool HasRunGoneOn(const PacedReplicas& replicas, const Pace& idle) {
                                         double{lead.steps_per_second} * idle.idle_seconds / 4);
 }
 
-Finding WeakMachine(const PacedReplicas& replicas) {
-  if (const PacedReplica* slowest = SlowestTrainer(replicas)) {
-    return BlameTrainer(
-        *slowest, CompareSteps(replicas, *slowest) + ", so it trains less. Nobody waits for it",
-        "Look at its GPU and its data loader");
-  }
+Finding WeakTrainer(const PacedReplicas& replicas) {
+  const PacedReplica* slowest = SlowestTrainer(replicas);
+  if (slowest == nullptr) return std::nullopt;
+  const char* effect = UsualIdleShare(replicas) < kLostShareMin ? ", so it trains less" : "";
+  if (slowest->pace.ranks.count != 0) effect = ", so it sets the pace";
+  return BlameTrainer(*slowest, CompareSteps(replicas, *slowest) + effect,
+                      "Look at its GPU and its data loader");
+}
+
+Finding WeakLink(const PacedReplicas& replicas) {
   const auto left_out = std::ranges::find_if(replicas, &PacedReplica::is_left_out);
   if (left_out == replicas.end()) return std::nullopt;
-  return BlameLink(&*left_out, "it misses most exchanges, and nobody waits for it", "");
+  return BlameLink(&*left_out, "it misses most exchanges, and global averages wait for it", "");
+}
+
+// The replicas that have been in `activity` for unusually long, the longest first.
+PacedReplicas StuckIn(const PacedReplicas& replicas, TrainerActivity activity) {
+  PacedReplicas stuck;
+  for (const PacedReplica& each : replicas) {
+    const Pace& pace = each.pace;
+    const double usual = activity == TrainerActivity::kWorking ? pace.ranks.step_seconds : 0;
+    if (pace.activity == activity &&
+        pace.activity_seconds >= std::max(kStallSecondsMin, kStallStepsMin * usual))
+      stuck.push_back(each);
+  }
+  std::ranges::stable_sort(stuck, std::greater(),
+                           [](const PacedReplica& each) { return each.pace.activity_seconds; });
+  return stuck;
+}
+
+// Explains a long wait that still goes on. Steps cannot show its cause, because nobody makes any.
+std::vector<Bottleneck> ExplainLongWait(const PacedReplicas& replicas) {
+  const PacedReplicas waiting = StuckIn(replicas, TrainerActivity::kWaiting);
+  const PacedReplicas averaging = StuckIn(replicas, TrainerActivity::kAveraging);
+  if (waiting.empty() && averaging.empty()) return {};
+  std::vector<Bottleneck> stalls;
+  const auto blame = [&stalls](const PacedReplicas& stuck, const char* what) {
+    for (const PacedReplica& each : stuck) {
+      stalls.push_back(
+          MarkAwaited(BlameStall(each, absl::StrCat(what, " for ", each.pace.activity_seconds,
+                                                    " s, and the others wait for it"))));
+    }
+  };
+  // A machine that has ended its part of an average may evaluate while the others still receive.
+  if (!waiting.empty()) blame(StuckIn(replicas, TrainerActivity::kWorking), "it has made no step");
+  const auto may_work = [](const PacedReplica& each) {
+    return each.pace.activity <= TrainerActivity::kWorking;
+  };
+  if (!stalls.empty() || std::ranges::any_of(replicas, may_work)) return stalls;
+
+  const char* const place = averaging.empty() ? "a collective" : "a global average";
+  const uint32_t seconds = (averaging.empty() ? waiting : averaging).front().pace.activity_seconds;
+  const std::string wait = absl::StrCat(place, " has taken ", seconds, " s");
+  if (Finding link = AwaitedLink(replicas, "all machines wait for it, and " + wait))
+    return {*std::move(link)};
+  const auto is_sending = [](const PacedReplica& each) {
+    return LinkLoadOf(each.pace).busy_share >= kBusyLinkShare;
+  };
+  if (!waiting.empty() && std::ranges::none_of(replicas, is_sending))
+    blame(averaging, "it has been in a global average");
+  if (!stalls.empty()) return stalls;
+  return {Blame(Bottleneck::kCollectives, nullptr, "", "the script's collectives", wait,
+                kCollectivesCure)};
+}
+
+Finding IdleTrainer(const PacedReplicas& replicas) {
+  const PacedReplica& idle = WithMost(replicas, &Pace::idle_seconds);
+  if (idle.pace.idle_seconds == 0) return std::nullopt;
+  const std::string pause = absl::StrCat(" for ", idle.pace.idle_seconds, " s");
+  if (MedianOf(replicas, &Pace::idle_seconds) != 0 || !HasRunGoneOn(replicas, idle.pace))
+    return Bottleneck{.finding = "most trainers have made no step" + pause,
+                      .cure = "If they do not evaluate or save, read their logs"};
+  if (idle.pace.activity > TrainerActivity::kWorking)
+    return Bottleneck{.finding = "some trainers have waited for the others" + pause};
+  return BlameStall(idle, "it has made no step" + pause);
 }
 
 }  // namespace
 
-Bottleneck FindBottleneck(std::vector<PacedReplica> replicas) {
+std::vector<Bottleneck> FindBottlenecks(std::vector<PacedReplica> replicas) {
+  // Nobody waits for these any more. They count as lost machines.
+  std::erase_if(replicas, [](const PacedReplica& each) { return each.pace.ranks.have_timed_out; });
+  std::vector<Bottleneck> all = ExplainLongWait(replicas);
+  if (!all.empty()) return all;
   std::erase_if(replicas, [](const PacedReplica& each) {
     return each.pace.steps_per_second == 0 && each.pace.idle_seconds == 0;
   });
-  if (replicas.empty()) return {.finding = "too few steps were measured to name a bottleneck"};
-  if (const PacedReplica& idle = WithMost(replicas, &Pace::idle_seconds);
-      idle.pace.idle_seconds != 0) {
-    const std::string pause = absl::StrCat(" for ", idle.pace.idle_seconds, " s");
-    if (MedianOf(replicas, &Pace::idle_seconds) != 0 || !HasRunGoneOn(replicas, idle.pace))
-      return {.finding = "most trainers have made no step" + pause,
-              .cure = "If they do not evaluate or save, read their logs"};
-    return BlameTrainer(idle, "it has made no step" + pause,
-                        "If it does not evaluate or save, read its log");
-  }
+  if (replicas.empty()) return {{.finding = "too few steps were measured to name a bottleneck"}};
+  if (Finding idle = IdleTrainer(replicas)) return {*std::move(idle)};
   for (const auto rule :
-       {AwaitedTrainer, CostlyCollectives, RareSyncs, CostlyGossip, WeakMachine}) {
-    if (Finding found = replicas.size() > 1 ? rule(replicas) : std::nullopt)
-      return *std::move(found);
+       {AwaitedTrainer, CostlyCollectives, RareSyncs, CostlyGossip, WeakTrainer, WeakLink}) {
+    Finding found = replicas.size() > 1 ? rule(replicas) : std::nullopt;
+    if (!found.has_value()) continue;
+    // These two rules take any wait for their own, so they hold only if nothing else explains it.
+    const bool is_further = rule != RareSyncs && rule != CostlyGossip && !found->machine.empty() &&
+                            std::ranges::count(all, found->node, &Bottleneck::node) == 0;
+    if (all.empty() || is_further) all.push_back(*std::move(found));
   }
-  return {.kind = Bottleneck::kNone, .finding = "limited only by the trainers' own speed"};
+  if (!all.empty()) return all;
+  return {{.kind = Bottleneck::kNone, .finding = "limited only by the trainers' own speed"}};
+}
+
+std::string NameWithRanks(const std::string& machine, const DdpRanks& ranks) {
+  if (ranks.count == 0) return machine;
+  if (ranks.count == 1) return absl::StrCat(machine, " (rank ", ranks.first, ")");
+  return absl::StrCat(machine, " (ranks ", ranks.first, " to ", ranks.first + ranks.count - 1, ")");
 }
 
 }  // namespace weightmesh

@@ -1,7 +1,7 @@
-// Names what limits a run. Pure. Every view shows this one answer.
+// Names what limits a run. Pure. Every view shows this answer.
 //
-// What costs steps comes first: a trainer for which others wait, then collectives. Next comes what
-// makes exchanges rare, and last a machine that merely adds little.
+// What costs steps comes first: a stall, a trainer for which others wait, then collectives. Next
+// comes what makes exchanges rare, and last a machine that merely adds little.
 #pragma once
 
 #include <string>
@@ -20,6 +20,10 @@ struct PacedReplica {
   bool is_left_out = false;  // of most exchanges, for its slow link
 };
 
-Bottleneck FindBottleneck(std::vector<PacedReplica> replicas);
+// The first finding is the main one, and always exists. Any others name further machines.
+std::vector<Bottleneck> FindBottlenecks(std::vector<PacedReplica> replicas);
+
+// "node-b (ranks 8 to 15)" under --ddp, and otherwise "node-b".
+std::string NameWithRanks(const std::string& machine, const DdpRanks& ranks);
 
 }  // namespace weightmesh

@@ -20,11 +20,15 @@ constexpr double kIdleStepsMin = 3;
 void PaceMeter::Add(absl::Time now, const steering::Effort& effort,
                     const ReplicaStatistics& statistics) {
   if (effort.losses != 0) loss_ = static_cast<float>(effort.loss);
+  if (is_averaging_ != (effort.is_in_consensus != 0)) average_changed_at_ = now;
+  is_averaging_ = effort.is_in_consensus != 0;
+  if (effort.steps == 0 && effort.has_failed == 0) return;
   if (!samples_.empty() && effort.steps <= samples_.back().effort.steps) {
     samples_.back().effort.has_failed = effort.has_failed;
     return;
   }
-  samples_.push_back({now, effort, statistics.bytes_sent, statistics.bytes_received});
+  samples_.push_back(
+      {now, effort, statistics.bytes_sent, statistics.bytes_received, script_.waited});
   for (const SourceStatistics& source : statistics.sources)
     samples_.back().from.push_back(source.bytes);
   const auto is_needless = [&] {
@@ -36,6 +40,19 @@ void PaceMeter::Add(absl::Time now, const steering::Effort& effort,
 }
 
 Pace PaceMeter::Read(absl::Time now, const RoundView& view) const {
+  Pace pace = samples_.empty() ? Pace{} : ReadSteps(now, view);
+  pace.ranks = script_.ranks;
+  if (!is_averaging_ && pace.ranks.count == 0) return pace;
+  pace.activity = is_averaging_        ? TrainerActivity::kAveraging
+                  : script_.is_waiting ? TrainerActivity::kWaiting
+                                       : TrainerActivity::kWorking;
+  const absl::Time since =
+      is_averaging_ ? average_changed_at_ : std::max(average_changed_at_, script_.since);
+  pace.activity_seconds = static_cast<uint32_t>(absl::ToInt64Seconds(now - since));
+  return pace;
+}
+
+Pace PaceMeter::ReadSteps(absl::Time now, const RoundView& view) const {
   using steering::Effort;
   const Sample& first = samples_.front();
   const Sample& last = samples_.back();
@@ -64,6 +81,13 @@ Pace PaceMeter::Read(absl::Time now, const RoundView& view) const {
   pace.wait_share = share(&Effort::wait_seconds);
   pace.encoding_share = share(&Effort::encoding_seconds);
   pace.collective_share = share(&Effort::collective_seconds);
+  // The rank that reports also waits for a slow rank of its own machine. That time belongs to the
+  // machine's step. The seat sees only the waits for other machines.
+  if (script_.ranks.count > 1 && last.effort.reports_consensus != 0) {
+    const double waited = absl::ToDoubleSeconds(last.script_waited - first.script_waited);
+    pace.collective_share =
+        UpTo(pace.collective_share, waited / seconds + share(&Effort::consensus_seconds));
+  }
   pace.owner_share = share(&Effort::owner_seconds);
   pace.send_rate = rate(last.bytes_sent - first.bytes_sent);
   pace.receive_rate = rate(last.bytes_received - first.bytes_received);

@@ -2,6 +2,8 @@
 #include "daemon/core/progress/progress_watch.h"
 
 #include <algorithm>
+#include <optional>
+#include <utility>
 
 namespace weightmesh {
 namespace {
@@ -15,13 +17,17 @@ constexpr double kSlowLinkFactor = 2;
 void ProgressWatch::On(const TrainerReported& event) {
   const LocalReplica* replica = replicas_.FindStarted(event.attach);
   const steering::Effort& effort = event.report.effort;
-  if (replica == nullptr || (effort.steps == 0 && effort.has_failed == 0)) return;
-  PaceMeter& meter = meters_[event.attach];
-  meter.Add(context_.now(), effort, replica->statistics());
-  Measure(*replica, meter);
+  const Member* own = replica != nullptr ? MemberOf(*replica) : nullptr;
+  if (own == nullptr) return;
+  if (effort.steps == 0 && effort.has_failed == 0 && !meters_.contains(event.attach)) return;
+  Meters& meters = meters_[event.attach];
+  if (const auto script = seats_.FindScript(own->info.name)) meters.pace.Follow(*script);
+  meters.pace.Add(context_.now(), effort, replica->statistics());
+  Measure(*replica, meters);
 }
 
 void ProgressWatch::Tick() {
+  for (const auto& [attach, replica] : replicas_) SampleWaits(attach, *replica);
   if (context_.now() < next_look_) return;
   next_look_ = context_.now() + kProgressInterval;
   std::erase_if(meters_,
@@ -34,12 +40,42 @@ void ProgressWatch::Tick() {
   for (const auto& [run_id, run] : runs_) Remember(*run);
 }
 
-void ProgressWatch::Measure(const LocalReplica& replica, const PaceMeter& meter) {
-  Run& run = replica.run();
-  Member* const own = run.Find(replica.replica());
-  if (own == nullptr || !replicas_.IsNewestLife(replica) || own->node != context_.self().node_id)
-    return;
-  Pace& pace = own->info.pace = meter.Read(context_.now(), *run.ViewOf(Next(run.newest_round())));
+Member* ProgressWatch::MemberOf(const LocalReplica& replica) const {
+  Member* const own = replica.run().Find(replica.replica());
+  const bool is_own =
+      own != nullptr && replicas_.IsNewestLife(replica) && own->node == context_.self().node_id;
+  return is_own ? own : nullptr;
+}
+
+void ProgressWatch::SampleWaits(AttachId attach, const LocalReplica& replica) {
+  const Member* own = replica.started() && !replica.gone() ? MemberOf(replica) : nullptr;
+  if (own == nullptr || replica.run().config().is_transfer) return;
+  // A script under --ddp is measured before its first report, because it may hang in its first
+  // step.
+  std::optional<collective::ScriptState> script = seats_.FindScript(own->info.name);
+  if (!script.has_value() && !meters_.contains(attach)) return;
+  Meters& meters = meters_[attach];
+  if (script.has_value()) meters.pace.Follow(*script);
+  std::map<NodeId, collective::Sends> sends;
+  for (const auto& [id, member] : replica.run().members()) {
+    if (member.node == own->node || !TakesPart(member.info.state) || member.host_gone) continue;
+    collective::Sends sum = script.has_value() ? script->letters[member.node] : collective::Sends{};
+    if (const LinkStatistics* link = context_.mesh().FindLink(member.node)) {
+      sum.confirmed_bytes += link->bytes_sent;
+      sum.is_busy |= link->outbound.is_busy();
+    }
+    sends[member.node] = sum;
+  }
+  meters.links.Sample(context_.now(), meters.pace.is_waiting(), sends);
+}
+
+void ProgressWatch::Measure(const LocalReplica& replica, const Meters& meters) {
+  const Run& run = replica.run();
+  Member* const own = MemberOf(replica);
+  if (own == nullptr) return;
+  Pace& pace = own->info.pace =
+      meters.pace.Read(context_.now(), *run.ViewOf(Next(run.newest_round())));
+  pace.link_load = meters.links.Read();
   pace.bytes_sent = replica.statistics().bytes_sent;
   pace.is_starved = context_.mesh().IsStarved();
   CompareLinks(run, &pace);
@@ -67,10 +103,8 @@ void ProgressWatch::Remember(const Run& run) {
   if (!std::ranges::any_of(run.members(), reports)) return;
   History& history = histories_.try_emplace(run.run_id(), History{run.started_at}).first->second;
   if (const std::optional<LossPoint> loss = LossOf(run)) history.losses.Add(*loss);
-  Bottleneck found = BottleneckOf(run);
-  auto& [count, last] = history.bottlenecks[found.kind];
-  count += found.kind != Bottleneck::kUnknown ? 1 : 0;
-  last = std::move(found);
+  history.incidents.Add(BottlenecksOf(run), absl::ToDoubleSeconds(kProgressInterval));
+  history.lost_machines.Update(FatesOf(run));
 }
 
 }  // namespace weightmesh

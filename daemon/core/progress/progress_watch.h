@@ -2,17 +2,18 @@
 // Nothing here influences a run.
 #pragma once
 
-#include <array>
-#include <cstdint>
 #include <map>
 #include <string>
-#include <utility>
 #include <vector>
 
+#include "daemon/core/collective/seats.h"
 #include "daemon/core/messages/progress.h"
 #include "daemon/core/messages/snapshot.h"
 #include "daemon/core/node/node_context.h"
+#include "daemon/core/progress/incident_log.h"
+#include "daemon/core/progress/link_load_meter.h"
 #include "daemon/core/progress/loss_history.h"
+#include "daemon/core/progress/lost_machine_log.h"
 #include "daemon/core/progress/pace_meter.h"
 #include "daemon/core/replica/local_replicas.h"
 #include "daemon/core/run/run_table.h"
@@ -24,8 +25,12 @@ class ProgressWatch {
  public:
   // All must outlive this.
   ProgressWatch(NodeContext* context, const RunTable* runs, const LocalReplicas* replicas,
-                const Steering* steering)
-      : context_(*context), runs_(*runs), replicas_(*replicas), steering_(*steering) {}
+                const Steering* steering, const collective::Seats* seats)
+      : context_(*context),
+        runs_(*runs),
+        replicas_(*replicas),
+        steering_(*steering),
+        seats_(*seats) {}
 
   void On(const TrainerReported& event);
   // To be called several times a second.
@@ -38,15 +43,22 @@ class ProgressWatch {
   void AddTraffic(const Run& run, TrafficSnapshot* traffic) const;
 
  private:
+  struct Meters {
+    PaceMeter pace;
+    LinkLoadMeter links;
+  };
   struct History {
     absl::Time started_at;  // tells runs of one name apart
     LossHistory losses = {};
-    // By kind: how often it was found, and the last finding.
-    std::array<std::pair<uint64_t, Bottleneck>, Bottleneck::kKinds> bottlenecks = {};
+    IncidentLog incidents = {};
+    LostMachineLog lost_machines = {};
   };
 
   // progress_watch.cc
-  void Measure(const LocalReplica& replica, const PaceMeter& meter);
+  // Null if the replica has been replaced.
+  Member* MemberOf(const LocalReplica& replica) const;
+  void SampleWaits(AttachId attach, const LocalReplica& replica);
+  void Measure(const LocalReplica& replica, const Meters& meters);
   void CompareLinks(const Run& run, Pace* pace);
   void Remember(const Run& run);
 
@@ -54,7 +66,8 @@ class ProgressWatch {
   RunProgress Describe(const Run& run) const;
   std::map<NodeId, std::string> MachineNames(const Run& run) const;
   std::vector<MachineProgress> MachinesOf(const Run& run) const;
-  Bottleneck BottleneckOf(const Run& run) const;
+  std::vector<Bottleneck> BottlenecksOf(const Run& run) const;
+  std::vector<ReplicaFate> FatesOf(const Run& run) const;
   // The means of the replicas that train.
   std::optional<LossPoint> LossOf(const Run& run) const;
   bool Trains(const Member& member) const {
@@ -65,7 +78,8 @@ class ProgressWatch {
   const RunTable& runs_;
   const LocalReplicas& replicas_;
   const Steering& steering_;
-  std::map<AttachId, PaceMeter> meters_;
+  const collective::Seats& seats_;
+  std::map<AttachId, Meters> meters_;
   std::map<std::string, History> histories_;  // by run_id
   absl::Time next_look_ = absl::InfinitePast();
 };

@@ -58,15 +58,21 @@ RunProgress ProgressWatch::Describe(const Run& run) const {
         static_cast<double>(progress.run_steps - progress.step) / progress.steps_per_second;
   progress.seconds = absl::ToDoubleSeconds(run.Age(run.ended_at.value_or(context_.now())));
   if (const std::optional<LossPoint> loss = LossOf(run)) progress.loss = loss->loss;
-  progress.bottleneck = BottleneckOf(run);
+  progress.bottleneck = BottlenecksOf(run).front();
 
   const auto found = histories_.find(run.run_id());
   if (found == histories_.end() || found->second.started_at != run.started_at) return progress;
   progress.curve = found->second.losses.points();
-  const auto seconds = [](const auto& each) { return each.first; };
-  progress.usual_bottleneck = std::ranges::max(found->second.bottlenecks, {}, seconds).second;
+  progress.usual_bottleneck = found->second.incidents.Usual();
+  progress.incidents = found->second.incidents.List();
+  for (Incident& incident : progress.incidents) incident.is_current &= goes_on;
+  // The run may have ended within a second of a loss.
+  LostMachineLog lost_machines = found->second.lost_machines;
+  lost_machines.Update(FatesOf(run));
+  progress.lost_machines = lost_machines.List();
   // At the last step the others may still save.
-  if (!goes_on || (progress.run_steps != 0 && progress.step >= progress.run_steps))
+  const bool is_at_end = progress.run_steps != 0 && progress.step >= progress.run_steps;
+  if (!goes_on || (is_at_end && !progress.bottleneck.is_awaited))
     progress.bottleneck = progress.usual_bottleneck;
   return progress;
 }
@@ -157,7 +163,7 @@ std::vector<MachineProgress> ProgressWatch::MachinesOf(const Run& run) const {
   return machines;
 }
 
-Bottleneck ProgressWatch::BottleneckOf(const Run& run) const {
+std::vector<Bottleneck> ProgressWatch::BottlenecksOf(const Run& run) const {
   std::map<NodeId, std::string> names = MachineNames(run);
   std::vector<PacedReplica> replicas;
   for (const auto& [replica, member] : run.members()) {
@@ -166,7 +172,23 @@ Bottleneck ProgressWatch::BottleneckOf(const Run& run) const {
     if (Trains(member))
       replicas.push_back({member.node, names[member.node], info.pace, is_left_out});
   }
-  return FindBottleneck(std::move(replicas));
+  return FindBottlenecks(std::move(replicas));
+}
+
+std::vector<ReplicaFate> ProgressWatch::FatesOf(const Run& run) const {
+  std::map<NodeId, std::string> names = MachineNames(run);
+  std::vector<ReplicaFate> fates;
+  for (const auto& [replica, member] : run.members()) {
+    const ReplicaInfo& info = member.info;
+    if (member.node.IsZero() || info.state == ReplicaState::kJoining) continue;
+    ReplicaFate::State state = member.host_gone ? ReplicaFate::kUnreachable : ReplicaFate::kPresent;
+    if (info.state == ReplicaState::kLeft) state = ReplicaFate::kLeft;
+    if (info.pace.has_failed || (info.state == ReplicaState::kDead && !member.host_gone))
+      state = ReplicaFate::kFailed;
+    fates.push_back(
+        {member.node, names[member.node], info.pace.ranks, StepReachedBy(run, info), state});
+  }
+  return fates;
 }
 
 std::optional<LossPoint> ProgressWatch::LossOf(const Run& run) const {

@@ -1,6 +1,7 @@
 // Which bottleneck the replicas' figures show, and how a loss curve is kept.
 #include "daemon/core/progress/bottleneck.h"
 
+#include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include <cmath>
@@ -29,7 +30,7 @@ class BottleneckTest : public ::testing::Test {
   }
   Pace& c() { return replicas_[2].pace; }
   std::string Found(Bottleneck::Kind kind, const std::string& machine) {
-    const Bottleneck found = FindBottleneck(replicas_);
+    const Bottleneck found = FindBottlenecks(replicas_).front();
     EXPECT_EQ(found.kind, kind) << found.finding;
     EXPECT_EQ(found.machine, machine) << found.finding;
     EXPECT_TRUE(kind <= Bottleneck::kNone || !found.cure.empty());
@@ -151,6 +152,118 @@ TEST_F(BottleneckTest, GossipLosesTimeToWaitsOrToPasses) {
   Found(Bottleneck::kLink, "");
   SetAll(&Pace::encoding_share, 0.3);
   Found(Bottleneck::kEncoding, "");
+}
+
+TEST_F(BottleneckTest, IdleLinksAreNotBlamedForRareSyncs) {
+  SetAll(&Pace::local_steps, 20);
+  for (PacedReplica& each : replicas_) each.pace.link_load = {.busy_share = 0.1};
+  Found(Bottleneck::kNone, "");
+  SetAll(&Pace::wait_share, 0.3);
+  Found(Bottleneck::kUnknown, "");
+  c().link_load = {.busy_share = 0.9};
+  Found(Bottleneck::kLink, "");
+}
+
+// The same machines under --ddp, with two ranks each.
+class DdpBottleneckTest : public BottleneckTest {
+ protected:
+  DdpBottleneckTest() {
+    for (uint32_t k = 0; k < replicas_.size(); ++k) {
+      replicas_[k].pace.ranks = {.first = 2 * k, .count = 2, .step_seconds = 0.25};
+      replicas_[k].pace.activity = TrainerActivity::kWorking;
+    }
+  }
+  // For 30 s each machine has run its script (s), waited (w) or averaged (a).
+  void Pause(const std::string& letters) {
+    for (size_t k = 0; k < letters.size(); ++k) {
+      Pace& pace = replicas_[k].pace;
+      pace.activity = static_cast<TrainerActivity>(std::string("?swa").find(letters[k]));
+      pace.activity_seconds = pace.idle_seconds = 30;
+      pace.steps_per_second = 0;
+    }
+  }
+  std::string Blamed() const {
+    std::string machines;
+    for (const Bottleneck& found : FindBottlenecks(replicas_)) machines += found.machine;
+    return machines;
+  }
+  void SetLoads(LinkLoad of_others, LinkLoad of_c) {
+    for (PacedReplica& each : replicas_) each.pace.link_load = of_others;
+    c().link_load = of_c;
+  }
+
+  static constexpr LinkLoad kFast = {.awaited_share = 0.1, .best_rate = 1e6};
+  static constexpr LinkLoad kSlow = {.busy_share = 1, .awaited_share = 0.9, .best_rate = 1e4};
+  static constexpr LinkLoad kSlowToC = {.awaited_share = 0.9, .best_rate = 1e6, .slow_node = 3};
+};
+
+TEST_F(DdpBottleneckTest, NamesTheMachinesForWhichTheOthersWait) {
+  for (const auto& [activities, blamed] :
+       std::vector<std::pair<std::string, std::string>>{{"sww", "a"},
+                                                        {"wss", "bc"},
+                                                        {"waw", "b"},
+                                                        {"sss", ""},
+                                                        {"ssa", ""},
+                                                        {"aaa", ""},
+                                                        {"www", ""},
+                                                        {"ww?", ""},
+                                                        {"?ws", "c"}}) {
+    Pause(activities);
+    EXPECT_EQ(Blamed(), blamed) << activities;
+  }
+  EXPECT_EQ(Found(Bottleneck::kSlowTrainer, "c"),
+            "limited by a stalled trainer on c (ranks 4 to 5): it has made no step for 30 s, and "
+            "the others wait for it");
+}
+
+TEST_F(DdpBottleneckTest, ALongStepOrTheEndOfACommonEvaluationIsNoStall) {
+  Pause("wss");
+  replicas_[0].pace.activity_seconds = 3;
+  EXPECT_EQ(Blamed(), "");
+  Pause("wws");
+  c().ranks.step_seconds = 40;
+  EXPECT_EQ(Blamed(), "");
+}
+
+TEST_F(DdpBottleneckTest, AMachineThatHasTimedOutHidesNoOtherFinding) {
+  Pause("s");
+  replicas_[0].pace.ranks.have_timed_out = true;
+  c().collective_share = 0.5;
+  EXPECT_EQ(Blamed(), "b");
+}
+
+TEST_F(DdpBottleneckTest, BlamesALinkOnlyIfItIsBusyAndSlow) {
+  SetAll(&Pace::collective_share, 0.6);
+  for (const char* activities : {"", "aaa", "wwa", "www"}) {
+    SCOPED_TRACE(activities);
+    Pause(activities);
+    SetLoads(kFast, kSlow);
+    EXPECT_THAT(Found(Bottleneck::kLink, "c"), ::testing::HasSubstr("all machines wait for it"));
+    SetLoads(kSlowToC, kFast);
+    Found(Bottleneck::kLink, "c");
+    SetLoads(kSlow, kSlow);
+    Found(Bottleneck::kCollectives, "");
+    SetLoads(kFast, {.busy_share = 1, .awaited_share = 0.1, .best_rate = 1e4});
+    Found(Bottleneck::kCollectives, "");
+  }
+}
+
+TEST_F(DdpBottleneckTest, NamesBothEndsOfTheOnlyLink) {
+  SetAll(&Pace::collective_share, 0.6);
+  SetLoads(kFast, kSlow);
+  replicas_.erase(replicas_.begin());
+  EXPECT_THAT(Found(Bottleneck::kCollectives, ""), ::testing::HasSubstr("link between b and c"));
+}
+
+TEST_F(DdpBottleneckTest, FindsASlowLinkBesideASlowTrainer) {
+  SetAll(&Pace::collective_share, 0.8);
+  SetLoads(kSlowToC, kSlow);
+  replicas_[1].pace.collective_share = 0.3;
+  EXPECT_EQ(Blamed(), "bc");
+  replicas_[1].pace.collective_share = 0.6;
+  EXPECT_EQ(Blamed(), "cb");
+  replicas_[1].pace.collective_share = 0;
+  EXPECT_EQ(Blamed(), "b") << "the link is busy only in the background";
 }
 
 TEST(LossHistory, KeepsMeansOfEqualStretches) {

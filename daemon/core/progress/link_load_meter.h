@@ -1,0 +1,53 @@
+// LinkLoadMeter: finds the links on which data is under way while one trainer waits. Pure.
+//
+// A low rate alone proves nothing, because a link with little to carry has one, too. So the meter
+// also samples how often each link is busy.
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <optional>
+
+#include "absl/time/time.h"
+#include "daemon/core/collective/script_state.h"
+#include "daemon/core/messages/pace.h"
+
+namespace weightmesh {
+
+// A link that is busy for a smaller share of a wait does not explain it. An average sends and
+// receives in turn, so one half would be too much to ask.
+constexpr double kAwaitedLinkShareMin = 0.3;
+// An awaited link is slow if others are so many times as fast. Equal links can differ by two,
+// because several transfers share them.
+constexpr double kAwaitedLinkSlowdown = 3;
+
+class LinkLoadMeter {
+ public:
+  // To be called several times a second, with the sends to all other daemons of the run.
+  void Sample(absl::Time now, bool is_waiting, const std::map<NodeId, collective::Sends>& sends);
+  LinkLoad Read() const;
+
+ private:
+  // A fast link ends its part early in a long wait, and its rate must still be known at the end.
+  // So all of the present wait counts fully, and only earlier waits fade.
+  struct WaitSum {
+    double present = 0;
+    double earlier = 0;
+
+    double total() const { return present + earlier; }
+  };
+  struct Link {
+    uint64_t confirmed_bytes = 0;  // at the last sample
+    WaitSum bytes = {};
+    WaitSum busy_seconds = {};  // at most waited_seconds_
+  };
+
+  std::map<NodeId, Link> links_;
+  std::optional<absl::Time> sampled_at_;
+  WaitSum waited_seconds_;
+  // These two cover all time, and older samples count less.
+  double seconds_ = 0;
+  double busy_seconds_ = 0;
+};
+
+}  // namespace weightmesh

@@ -1,0 +1,127 @@
+// The meters and logs behind a run's findings.
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include "daemon/core/progress/incident_log.h"
+#include "daemon/core/progress/link_load_meter.h"
+#include "daemon/core/progress/lost_machine_log.h"
+#include "daemon/core/progress/pace_meter.h"
+
+namespace weightmesh {
+namespace {
+
+// A megabyte goes to each of two daemons. The second transfer takes all of five minutes.
+LinkLoad LoadAfterTransfers(uint64_t first_seconds, bool is_waiting) {
+  LinkLoadMeter meter;
+  for (uint64_t second = 0; second < 300; ++second) {
+    const auto sends = [second](uint64_t end) {
+      return collective::Sends{1'000'000 * std::min(second, end) / end, second < end};
+    };
+    meter.Sample(absl::UnixEpoch() + absl::Seconds(second), is_waiting,
+                 {{NodeId{1, 1}, sends(first_seconds)}, {NodeId{1, 2}, sends(300)}});
+  }
+  return meter.Read();
+}
+
+TEST(LinkLoadMeter, NamesOnlyALinkThatIsMuchSlowerDuringAWait) {
+  EXPECT_EQ(LoadAfterTransfers(1, true).slow_node, 2U);
+  EXPECT_EQ(LoadAfterTransfers(60, true).slow_node, 2U);
+  EXPECT_EQ(LoadAfterTransfers(150, true).slow_node, 0U);
+  EXPECT_EQ(LoadAfterTransfers(1, false), LinkLoad{.busy_share = 1});
+}
+
+TEST(LinkLoadMeter, ALongEarlierWaitDoesNotHideTheLinkThatIsSlowNow) {
+  LinkLoadMeter meter;
+  for (uint64_t second = 0; second <= 610; ++second) {
+    meter.Sample(absl::UnixEpoch() + absl::Seconds(second), /*is_waiting=*/second != 600,
+                 {{NodeId{1, 1}, {1000 * second, second < 600}},
+                  {NodeId{1, 2}, {1000 * second, second > 600}}});
+  }
+  EXPECT_EQ(meter.Read().slow_node, 2U);
+}
+
+TEST(PaceMeter, AWaitForARankOfTheSameMachineIsNoCollective) {
+  for (const uint64_t is_new_library : {0, 1}) {
+    PaceMeter meter;
+    absl::Time now = absl::UnixEpoch();
+    for (uint32_t step = 1; step <= 5; ++step) {
+      meter.Follow({.ranks = {.count = 2}, .waited = step * absl::Milliseconds(100)});
+      meter.Add(now += absl::Seconds(1),
+                {.steps = step,
+                 .seconds = 1.0 * step,
+                 .collective_seconds = 0.9 * step,
+                 .reports_consensus = is_new_library,
+                 .consensus_seconds = 0.2 * step},
+                {});
+    }
+    EXPECT_FLOAT_EQ(meter.Read(now, {}).collective_share, is_new_library != 0 ? 0.3 : 0.9);
+  }
+}
+
+TEST(IncidentLog, KeepsWhatHasLastedThoughTheRunWasMostlyHealthy) {
+  IncidentLog log;
+  log.Add({{.kind = Bottleneck::kLink, .node = {1, 1}, .machine = "a", .is_awaited = true}}, 20);
+  log.Add({{Bottleneck::kSlowTrainer, {1, 2}, "b"}, {Bottleneck::kLink, {1, 1}, "a"}}, 30);
+  log.Add({{Bottleneck::kSlowTrainer, {1, 3}, "one slow step"}}, 11);
+  log.Add({{Bottleneck::kNone}}, 100);
+  EXPECT_EQ(log.Usual().kind, Bottleneck::kNone);
+  const std::vector<Incident> listed = log.List();
+  ASSERT_EQ(listed.size(), 2U);
+  EXPECT_EQ(listed[0].seconds, 50);
+  EXPECT_TRUE(listed[0].bottleneck.is_awaited);
+  EXPECT_FALSE(listed[0].is_current);
+  EXPECT_EQ(listed[1].bottleneck.machine, "b");
+
+  for (uint64_t k = 0; k < 2 * kIncidentsKeptMax; ++k)
+    log.Add({{.kind = Bottleneck::kSlowTrainer,
+              .node = {2, k},
+              .machine = "c",
+              .is_stall = true,
+              .is_awaited = true}},
+            1);
+  ASSERT_EQ(log.List().size(), kIncidentsListedMax);
+  EXPECT_EQ(log.List()[0].bottleneck.machine, "a");
+}
+
+TEST(IncidentLog, KeepsTheFiguresFromBeforeTheyFaded) {
+  IncidentLog log;
+  for (int second = 0; second < 40; ++second)
+    log.Add({{Bottleneck::kLink, {1, 1}, "a", second < 30 ? "steady" : "fading"}}, 1);
+  log.Add({{Bottleneck::kNone}}, 1);
+  EXPECT_EQ(log.Usual().finding, "steady");
+}
+
+TEST(LostMachineLog, ListsAMachineOnlyIfTheRunHasGoneOnWithoutIt) {
+  constexpr DdpRanks kRank = {.first = 1, .count = 1};
+  const std::vector<std::pair<ReplicaFate, std::string>> rows = {
+      {{{1, 2}, "b", {}, 40, ReplicaFate::kUnreachable}, "^lost b after step 40: it died"},
+      {{{1, 2}, "b", {}, 40, ReplicaFate::kFailed}, "failed"},
+      {{{1, 2}, "b", kRank, 40, ReplicaFate::kLeft}, "rank 1.*ended early.*without its data"},
+      {{{1, 1}, "a", kRank, 40, ReplicaFate::kFailed}, "rank 1.*failed"},
+      {{{1, 2}, "b", {.first = 1, .count = 1, .have_timed_out = true}, 40}, "hung"},
+      {{{1, 1}, "a", {}, 40, ReplicaFate::kFailed}, "^$"},
+      {{{1, 2}, "b", {}, 40, ReplicaFate::kLeft}, "^$"},
+      {{{1, 2}, "b", kRank, 95, ReplicaFate::kLeft}, "^$"},
+      {{{1, 2}, "b", kRank, 99, ReplicaFate::kUnreachable}, "^$"}};
+  for (const auto& [replica, pattern] : rows) {
+    LostMachineLog log;
+    log.Update({{{1, 1}, "a", {.count = replica.ranks.count}, 100}, replica});
+    EXPECT_THAT(log.List().empty() ? "" : log.List()[0].finding, ::testing::ContainsRegex(pattern));
+  }
+}
+
+TEST(LostMachineLog, RemembersTheLastMachinesThatWereReplaced) {
+  LostMachineLog log;
+  for (uint64_t k = 0; k <= kLostMachinesMax; ++k) {
+    const ReplicaFate first = {{1, 1}, "a", {0, 1}, 10 * k + 5};
+    log.Update({first, {{2, k}, "b", {1, 1}, 10 * k, ReplicaFate::kUnreachable}});
+    EXPECT_FALSE(log.List().back().is_back);
+    log.Update({first, {{2, k + 1}, "b", {1, 1}, first.step}});
+    EXPECT_TRUE(log.List().back().is_back);
+  }
+  ASSERT_EQ(log.List().size(), kLostMachinesMax);
+  EXPECT_EQ(log.List().front().step, 10U);
+}
+
+}  // namespace
+}  // namespace weightmesh
