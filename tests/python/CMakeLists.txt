@@ -12,7 +12,7 @@ weightmesh_python_tests(
   CI checkpoint_module ddp_scripts edits encoding getting_started global_step global_torch group keeper_torch loops
      master_weights module order outer_step_torch outside pitfalls readme replaced_weights resume_model resume_state
      several_models shadows sickness slowness streaming_torch training updates whole_state
-  LONG chaos ddp_faults examples launcher_torchrun undoing
+  LONG chaos ddp_faults examples launcher_findings launcher_torchrun undoing
   ALL chaos_accuracy libtorch
   NEEDS module:numpy module:torch)
 weightmesh_python_tests(CI ddp_differential ALL ddp_differential_sweep NEEDS module:numpy module:torch)

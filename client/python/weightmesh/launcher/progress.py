@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Any, Iterator
 
 _MACHINES_A_LINE = 4
+_LOST_LINES_MAX = 8
+_UNKNOWN, _NONE = "BOTTLENECK_KIND_UNSPECIFIED", "BOTTLENECK_KIND_NONE"
 
 
 def count(number: int, noun: str) -> str:
@@ -38,6 +40,46 @@ def describe_bottleneck(found: Any) -> str:
     return ". ".join(filter(None, (found["finding"], found["cure"])))
 
 
+def _other_incidents(run: Any, shown: Any) -> list[Any]:
+    """Leaves out the incident that would repeat `shown`. An older daemon lists none."""
+    keys = "kind", "node_id", "is_stall", "is_awaited"
+    return [
+        each
+        for each in run.get("incidents", [])
+        if any(each["bottleneck"][key] != shown[key] for key in keys)
+    ]
+
+
+def _describe_lost(machines: list[Any]) -> list[str]:
+    lines = [each["finding"] for each in machines[-_LOST_LINES_MAX:]]
+    if earlier := len(machines) - len(lines):
+        lines.append(f"lost {count(earlier, 'more machine')} before these")
+    return lines
+
+
+def describe_findings(run: Any) -> list[str]:
+    """The status's lines on what limits the run, what it has lost, and what limited it earlier."""
+    main = run["bottleneck"]
+    lines = _describe_lost([each for each in run.get("lost_machines", []) if not each["is_back"]])
+    lines.insert(len(lines) if main["kind"] in (_UNKNOWN, _NONE) else 0, describe_bottleneck(main))
+    return lines + [
+        f"{'also' if each['is_current'] else 'earlier'} {each['bottleneck']['finding']}"
+        for each in _other_incidents(run, main)
+    ]
+
+
+def _summarize_findings(run: Any) -> list[str]:
+    usual = run["usual_bottleneck"]
+    lines = [
+        f"at times {describe_bottleneck(each['bottleneck'])}"
+        for each in _other_incidents(run, usual)
+    ]
+    lines += _describe_lost(run.get("lost_machines", []))
+    if usual["kind"] == _UNKNOWN or (usual["kind"] == _NONE and lines):
+        return lines
+    return [describe_bottleneck(usual), *lines]
+
+
 def summarize(run: Any) -> Iterator[str]:
     """The launcher's last lines. There are none if no trainer has reported a step."""
     machines = run["machines"]
@@ -46,8 +88,8 @@ def summarize(run: Any) -> Iterator[str]:
     sent = _describe_bytes(sum(int(each["bytes_sent"]) for each in machines))
     parts = [f"step {run['step']} after {describe_time(run['seconds'])}", *_local_steps(run)]
     yield f"summary: {', '.join(parts)}, {sent} exchanged"
-    if run["usual_bottleneck"]["kind"] != "BOTTLENECK_KIND_UNSPECIFIED":
-        yield f"summary: {describe_bottleneck(run['usual_bottleneck'])}"
+    for line in _summarize_findings(run):
+        yield f"summary: {line}"
     shares = [f"{each['name']} {100 * each['training_share']:.1f} %" for each in machines]
     for first in range(0, len(shares) if len(shares) > 1 else 0, _MACHINES_A_LINE):
         yield f"summary: trained by {', '.join(shares[first : first + _MACHINES_A_LINE])}"

@@ -13,7 +13,7 @@ from typing import Any, Iterator
 from .addresses import CONTROL_PORT, Address, parse_address
 from .ctl import USER_CERTIFICATE, DaemonClient
 from .ports import Hosts
-from .progress import count, describe_bottleneck, describe_pace, describe_time
+from .progress import count, describe_findings, describe_pace, describe_time
 
 NO_JOB = (
     "no job of yours runs on this machine; `weightmesh run` starts one. Ask other daemons with "
@@ -71,7 +71,7 @@ def _describe_run(run: Any, progress: Any, topology: Any, stats: Any) -> Iterato
     yield f"run {name}: {', '.join(parts)}"
     reports = list(_describe_reports(stats, name))
     if progress:
-        yield f"  {describe_bottleneck(progress['bottleneck'])}"
+        yield from (f"  {line}" for line in describe_findings(progress))
         if "loss" in progress and not any(each.startswith("  loss ") for each in reports):
             yield f"  loss {float(progress['loss']):.5g}"
     yield from reports
