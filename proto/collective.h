@@ -5,7 +5,7 @@
 //
 // The machines of a job form a *world*, and each has a *seat* there: torchrun's node rank. The only
 // collective is an all-gather of bytes. After kSummons, and after a new connection, the agent
-// repeats its request. client/python/weightmesh/ddp/seat.py mirrors this file.
+// repeats its request. client/python/weightmesh/ddp/daemon_client.py mirrors this file.
 //
 // The name of a machine's replica begins with "SEAT-NAME/". SEAT has as many digits as the highest
 // seat, and NAME is the value of kEnter. The daemon finds the replica's ranks and waits by that.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 
+from ._advice import ABOUT_MESH_CALLS
 from ._native.course import HAS_SHADOWS, Course, Mark
 
 _log = logging.getLogger("weightmesh")
@@ -34,10 +35,10 @@ class Rates:
         advice about it is no warning while the rate is constant, or has a scheduler in `state`.
         """
         if text.startswith(_SLOWNESS) and (has_scheduler or (rate and not self._has_changed)):
-            _log.info("%s", text)
+            _log.info("%s", text, extra=ABOUT_MESH_CALLS)
             self._advice = "" if has_scheduler else text
         else:
-            _log.warning("%s", text)
+            _log.warning("%s", text, extra=ABOUT_MESH_CALLS)
 
     def is_due(self, step: int) -> bool:
         return step % _EVERY_STEPS == 0 and self._times < _TIMES
@@ -48,7 +49,7 @@ class Rates:
         self._first_rate = self._first_rate or rate
         self._has_changed |= rate != self._first_rate
         if self._advice and self._has_changed:
-            _log.warning("%s", self._advice)
+            _log.warning("%s", self._advice, extra=ABOUT_MESH_CALLS)
             self._advice = ""
         level = round(_LEVELS // 2 + _LEVELS_A_DOUBLING * math.log2(rate))
         level = min(max(level, 0), _LEVELS - 1)

@@ -10,8 +10,8 @@ from ddp.ddp_jobs import PLAIN, DdpTest
 from ddp.plain_scripts import digest
 from launcher.launcher_test import python
 
-from weightmesh.ddp import account
-from weightmesh.ddp.replica import Replica, Terms
+from weightmesh.ddp import reports
+from weightmesh.ddp.replica import Replica, RunConfig
 
 
 class Scripts(DdpTest):
@@ -28,7 +28,8 @@ class Scripts(DdpTest):
 
     def test_two_machines_of_two_ranks(self):
         compiles = ["compiled"] * hasattr(torch, "compiler")
-        scripts = "collectives", "adversaries", *compiles, "compresses", "evaluates"
+        scripts = "collectives", "large_collectives", "adversaries", *compiles
+        scripts += "compresses", "evaluates"
         cache = {"TORCHINDUCTOR_CACHE_DIR": str(self.folder / "compiler")}
         launch = self.ddp("--local=2", "--nproc-per-node=2", PLAIN, *scripts, **cache)
         for event in ("collectives", "adversaries", *compiles, "compressed"):
@@ -39,8 +40,7 @@ class Scripts(DdpTest):
         self.assertEqual([self.notes(2, "variables")[0][name] for name in names], list("20142"))
         self.assertEqual(self.assert_equal_on(ranks, "collectives"), [["gloo", 4, 2]])
         for rank in ranks:
-            *too_large, unequal = self.notes(rank, "error")
-            self.assertEqual(["limit of 8 MiB" in each for each in too_large], [True, True])
+            (unequal,) = self.notes(rank, "error")
             self.assertRegex(unequal, r"plain_scripts.py:\d+, but rank . calls all_reduce")
         self.assert_equal_on(ranks, "adversaries")
         self.assert_equal_on(ranks, "compressed")
@@ -136,24 +136,24 @@ class Starts(DdpTest):
 
 class Reports(unittest.TestCase):
     def test_only_a_place_that_costs_over_a_tenth_is_named(self):
-        with mock.patch.object(account, "tell") as tell, mock.patch.object(
-            account, "time"
+        with mock.patch.object(reports, "log") as tell, mock.patch.object(
+            reports, "time"
         ) as clock:
-            books, clock.monotonic.return_value = account.Account(), 0
-            books.begin()
-            books.note_wait("all_reduce at a.py:1", 6, cost=6)
-            books.note_wait("barrier at a.py:2", 30, cost=4)  # it waits for a slow machine
+            books, clock.monotonic.return_value = reports.Reports(), 0
+            books.on_training_start()
+            books.on_wait("all_reduce at a.py:1", 6, cost=6)
+            books.on_wait("barrier at a.py:2", 30, cost=4)  # it waits for a slow machine
             clock.monotonic.return_value = 50
-            books.conclude()
+            books.on_exit()
         tell.assert_called_once()
         self.assertIn("all_reduce at a.py:1 has taken 12 %", tell.call_args[0][0])
 
     def test_a_job_of_unknown_length_that_synced_too_rarely_is_told_so(self):
         for local_steps, length, lines in (40, 0, 1), (12, 0, 0), (40, 100, 0):
-            terms = Terms("run", 2, 0, length, False)
-            replica = mock.Mock(steps=100, _first_step=0, local_steps=local_steps, terms=terms)
-            with mock.patch("weightmesh.ddp.replica.tell") as tell:
-                Replica.judge_length(replica)
+            config = RunConfig("run", 2, 0, length, False)
+            replica = mock.Mock(steps=100, _first_step=0, local_steps=local_steps, config=config)
+            with mock.patch("weightmesh.ddp.replica.log") as tell:
+                Replica.warn_of_rare_syncs(replica)
             self.assertEqual(tell.call_count, lines)
 
 

@@ -97,15 +97,31 @@ def collectives():
     machines = [dist.new_group(list(range(k, k + local))) for k in range(0, SIZE, local)]
     dist.all_reduce(count := torch.ones(1), group=machines[RANK // local])
     note("collectives", [dist.get_backend(), dist.get_world_size(), count.item()])
-    for call in (
-        lambda: dist.all_reduce(torch.empty(5 << 20)),
-        lambda: dist.broadcast_object_list([bytes(20 << 20 if RANK == 0 else 0)]),
-        lambda: dist.all_reduce(torch.empty(1 + RANK)),
-    ):
-        try:
-            call()
-        except RuntimeError as error:
-            note("error", str(error))
+    try:
+        dist.all_reduce(torch.empty(1 + RANK))
+    except RuntimeError as error:
+        note("error", str(error))
+
+
+def large_collectives():
+    """Each takes several pieces, whose bounds are not those of the ranks' parts."""
+
+    def own(rank=RANK):
+        return torch.arange(SIZE * 700_001, dtype=torch.int32).view(SIZE, -1) * (rank + 1)
+
+    everyones = torch.stack([own(k) for k in range(SIZE)])
+    dist.all_reduce(value := own())
+    assert value.equal(everyones.sum(0).int())
+    dist.all_gather(list(found := torch.zeros_like(everyones)), own())
+    assert found.equal(everyones)
+    dist.scatter(value, list(everyones) if RANK == 1 else None, 1)
+    assert value.equal(own())
+    dist.all_to_all_single(value, own())
+    assert value.equal(everyones[:, RANK])
+    texts = [b"", b"0123456789" * 2_000_000, *[b"short"] * (SIZE - 2)]
+    dist.all_gather_object(found := [None] * SIZE, texts[RANK])
+    assert found == texts
+    note("large_collectives", True)
 
 
 def evaluates():

@@ -16,24 +16,29 @@ _HABIT_EXCHANGES = 2
 class Loads:
     def __init__(self) -> None:
         self._modules: dict[int, torch.nn.Module] = {}  # that were loaded, by id
+        self._tensors: set[int] = set()  # the ids of those that were replaced in another way
         self._earlier: deque[frozenset[int]] = deque([frozenset()], _HABIT_EXCHANGES)  # those ids
         self._places: list[tuple[Any, Any]] = []  # a module's hooks, and the handle of this one
 
     def __call__(self, module: torch.nn.Module, *unused: Any) -> None:
         self._modules[id(module)] = module
 
+    def add(self, tensors: Sequence[torch.Tensor]) -> None:
+        self._tensors.update(map(id, tensors))
+
     def has_any(self) -> bool:
-        return bool(self._modules)
+        return bool(self._modules or self._tensors)
 
     def take(self, tensors: Sequence[torch.Tensor]) -> Load | None:
         """Those of the `tensors` that were loaded since the last call."""
         modules, self._modules = self._modules, {}
+        loaded, self._tensors = self._tensors, set()
         is_habit = all(modules.keys() <= each for each in self._earlier)
         self._earlier.append(frozenset(modules))
-        if not modules:
+        if not modules and not loaded:
             return None
         members = (each for one in modules.values() for each in (one._parameters, one._buffers))
-        loaded = {id(value) for each in members for value in each.values()}
+        loaded |= {id(value) for each in members for value in each.values()}
         return Load(
             frozenset(k for k, value in enumerate(tensors) if id(value) in loaded), is_habit
         )

@@ -325,6 +325,10 @@ class ModuleWeights(Weights):
     def watch_checkpoints(self):
         self._loads.watch(self._module)
 
+    def note_loaded(self, parameters):
+        """The script has replaced these without load_state_dict."""
+        self._loads.add(parameters)
+
     def has_loads(self):
         return self._loads.has_any()
 

@@ -9,6 +9,7 @@ from typing import Any, Iterable, Mapping
 
 import torch
 
+from .._advice import ABOUT_MESH_CALLS
 from .._state.values import local_part
 from . import step_calls
 from .followed import Followed
@@ -97,10 +98,7 @@ class Optimizers:
         return [value for optimizer in alive for value in _parameters(optimizer)]
 
     def steps_taken(self) -> int:
-        """The highest step count in the optimizers' state, or 0."""
-        found = self._present()
-        places = [x for each in found for x in (*_state(each).values(), *each.param_groups)]
-        return max((_count(x.get("step")) for x in places if isinstance(x, dict)), default=0)
+        return highest_step(self._present())
 
     def stepped(self) -> set[int]:
         """The ids of the parameters for which an optimizer has state."""
@@ -184,7 +182,8 @@ class Optimizers:
             _log.warning(
                 "mesh.step() follows each of several optimizers. Each call counts as a step, and "
                 "changes all weights, also between a forward pass and its backward pass. Call it "
-                "once, after the last optimizer"
+                "once, after the last optimizer",
+                extra=ABOUT_MESH_CALLS,
             )
 
     def _follows(self, optimizer: Any) -> bool:
@@ -215,6 +214,12 @@ class Optimizers:
     def _own(self, optimizers: list[Any]) -> list[Any]:
         own = self._master_ids.union(map(id, self._module.parameters()))
         return [each for each in optimizers if not own.isdisjoint(map(id, _parameters(each)))]
+
+
+def highest_step(optimizers: Iterable[torch.optim.Optimizer]) -> int:
+    """The highest step count in the optimizers' state, or 0."""
+    places = [x for each in optimizers for x in (*_state(each).values(), *each.param_groups)]
+    return max((_count(x.get("step")) for x in places if isinstance(x, dict)), default=0)
 
 
 def _alive(followed: Iterable[Followed]) -> list[Any]:

@@ -8,6 +8,7 @@ from typing import Any, Iterable, Mapping
 
 import torch
 
+from .._advice import ABOUT_MESH_CALLS
 from .._state.encoding import is_plain_tensor
 from .._state.packing import fingerprint
 from .._state.values import local_part
@@ -59,6 +60,7 @@ class Outside:
                 "of one. Call a running statistic running_mean or running_var. For a parameter "
                 "without a gradient pass frozen=True. Name in `local` what each replica is to keep",
                 list_names(changed),
+                extra=ABOUT_MESH_CALLS,
             )
 
     def look_at_optimizers(self, trained: Iterable[torch.Tensor]) -> None:
@@ -77,4 +79,5 @@ class Outside:
                 "list or a dict. If they are float32 copies of the model, give it master_weights",
                 len(changed),
                 tuple(changed[0].shape),
+                extra=ABOUT_MESH_CALLS,
             )

@@ -11,11 +11,16 @@ class Samples:
     """Of NumPy arrays or PyTorch tensors, as long as these keep their memory."""
 
     def __init__(self, values: Sequence[Any]) -> None:
-        kinds: dict[Any, list[Any]] = {}
-        for value in values:
+        kinds: dict[Any, dict[int, Any]] = {}
+        for k, value in enumerate(values):
             kind = value.dtype, getattr(value, "device", None)
-            kinds.setdefault(kind, []).append(_middle(value))
-        self._views = list(kinds.values())
+            kinds.setdefault(kind, {})[k] = _middle(value)
+        self._views = [list(views.values()) for views in kinds.values()]
+        self._sizes = {k: len(view) for views in kinds.values() for k, view in views.items()}
+
+    def owners(self) -> list[int]:
+        """For each element of `take`, the position of its tensor in `values`."""
+        return [k for k, size in self._sizes.items() for _ in range(size)]
 
     def take(self) -> list[Any]:
         """Copies that stay on their devices, so this waits for no GPU."""

@@ -97,7 +97,7 @@ def write_values(
                 module.get_submodule(path).set_extra_state(state)
         elif _describe(value) == _describe(own.get(name)):
             with torch.inference_mode(own[name].is_inference()):
-                own[name].copy_(value)
+                own[name].data.copy_(value)  # a backward pass may still need the tensor
         else:  # a buffer that has grown, or was None
             device = own.get(name, next(iter(parameters.values()), value)).device
             module.get_submodule(path)._buffers[leaf] = value.to(device)

@@ -6,6 +6,7 @@ import ctypes
 import logging
 from typing import Any, Sequence
 
+from .._advice import ABOUT_MESH_CALLS
 from .optimizers import Optimizers
 
 _log = logging.getLogger("weightmesh")
@@ -74,4 +75,5 @@ class Updates:
                 "call it only after optimizer.step()",
                 updates,
                 steps,
+                extra=ABOUT_MESH_CALLS,
             )

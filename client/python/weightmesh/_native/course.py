@@ -201,6 +201,9 @@ class Course:
         began, self._lap_began = self._lap_began, monotonic()
         return max(self._lap_began - began, 0)
 
+    def add_to_lap(self, seconds: float) -> None:
+        self._lap_began -= seconds
+
     def streaming(self) -> _library.Streaming:
         streaming = _library.Streaming()
         _check(_library.library().weightmesh_course_streaming(self._course, streaming))

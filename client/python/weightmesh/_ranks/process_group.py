@@ -140,6 +140,12 @@ def world_ranks(processes: int) -> Ranks:
     return ProcessGroupRanks(dist.group.WORLD) if processes > 1 else Ranks()
 
 
+def add_gloo_group(group: dist.ProcessGroup, ranks: list[int]) -> None:
+    """Prepares `group` for a ProcessGroupRanks. All processes of the world call it together, so
+    unlike the constructor it can make a gloo group before PyTorch 2.1, too."""
+    _gloo_groups[group] = dist.new_group(ranks, _TIMEOUT, "gloo")
+
+
 def _new_gloo_group(group: Any, count: int) -> Any:
     ranks = [dist.distributed_c10d.get_global_rank(group, k) for k in range(count)]
     options: Any = {} if count == dist.get_world_size() else {"use_local_synchronization": True}

@@ -1,5 +1,5 @@
-"""Agent: takes a seat, starts the machine's ranks with torchrun's variables, and ends them all when
-one fails."""
+"""Agent: takes a node rank, starts the machine's ranks with torchrun's variables, and ends them all
+when one fails."""
 
 from __future__ import annotations
 
@@ -12,18 +12,17 @@ import subprocess
 import tempfile
 import time
 from pathlib import Path
-from typing import Any, Sequence
+from typing import Sequence
 
-from .. import _names, _news
+from .. import _names, _news, _once
 from ..launcher import gpus
 from ..launcher.addresses import LOOPBACK
 from ..launcher.children import CHECKPOINT_GRACE_SECONDS, CHECKPOINT_MARK, ends_with_parent
 from ..launcher.messages import JOB_IS_OVER, Stop, describe_end, say
-from .hub import FOLDER_VARIABLE, Briefing, Hub
+from .daemon_client import NONE, POLL_SECONDS, DaemonClient, Op, Sockets
+from .hub import FOLDER_VARIABLE, Hub, NodeInfo
 from .plan import Plan
-from .seat import NONE, Ask, Seat
 
-_WATCH_SECONDS = 0.1
 _SAME_END_SECONDS = 2  # for ranks that fail for one reason to say it
 _GRACE_SECONDS = 30  # from SIGTERM to SIGKILL, as under torchrun
 # Other signals come to the whole process group.
@@ -47,7 +46,8 @@ class Agent:
     def __init__(self, plan: Plan, command: Sequence[str]) -> None:
         self._plan, self._command = plan, command
         self._name = os.environ.get("WEIGHTMESH_REPLICA_PREFIX") or socket.gethostname()
-        self._seat = Seat(os.environ["WEIGHTMESH_SOCKET"], _names.run_id(), self._name, self._wait)
+        path = os.environ["WEIGHTMESH_SOCKET"]
+        self._daemon = DaemonClient(path, _names.run_id(), self._name, self._poll)
         self._ranks: list[subprocess.Popen[bytes]] = []
         self._ended: set[int] = set()
         self._signal = 0
@@ -66,48 +66,51 @@ class Agent:
                 code: int = ended.args[0]
                 return code if code >= 0 else 128 - code
             finally:
-                self._seat.socket.close()  # the other machines go on at once
+                self._daemon.socket.close()  # the other machines go on at once
                 self._end_ranks()
         return 0
 
     def _serve(self, folder: str) -> None:
-        plan, machines = self._plan, _names.replicas_min()
-        if (plan.seat or 0) >= machines:
-            raise ValueError(f"the node rank is {plan.seat}: it must be below --nnodes {machines}")
-        ranks = _count_ranks(plan.ranks) if plan.ranks else int(plan.seat == 0)
-        self._seat.enter(machines, ranks, plan.seat)
-        place = self._seat.place
-        memo = self._seat.memo if place.first_gate == NONE else b""
-        briefing = Briefing(plan, place.seat, machines, place.ranks, place.generation, memo)
+        plan, nnodes = self._plan, _names.replicas_min()
+        if (plan.node_rank or 0) >= nnodes:
+            raise ValueError(
+                f"the node rank is {plan.node_rank}: it must be below --nnodes {nnodes}"
+            )
+        wanted = plan.nproc_per_node or ("1" if plan.node_rank == 0 else "0")
+        self._daemon.enter(nnodes, _count_ranks(wanted), plan.node_rank)
+        own = self._daemon.membership
+        run_info = self._daemon.run_info if own.first_step_barrier == NONE else b""
+        node = NodeInfo(plan, own.node_rank, nnodes, own.local_world_size, own.generation, run_info)
         with contextlib.suppress(AttributeError, OSError):  # the script may save after SIGTERM
             os.memfd_create(CHECKPOINT_MARK)
-        with contextlib.closing(Hub(folder, self._seat, briefing)) as hub:
-            for k in range(place.ranks):
-                self._start(k, self._environment(k, briefing, folder))
+        with contextlib.closing(Hub(folder, self._daemon, node)) as hub:
+            for k in range(node.local_world_size):
+                self._start(k, self._environment(k, node, folder))
             self._await_ranks(hub)
 
     def _await_ranks(self, hub: Hub) -> None:
         while len(self._ended) < len(self._ranks):
-            hub.serve(self._wait, self._ended)
+            hub.serve(self._poll, self._ended)
             if not hub.is_used and select.select([self._master], [], [], 0)[0]:
                 raise Stop(
                     "the script connects to MASTER_ADDR by itself, which --ddp does not serve. Use "
                     "init_process_group, keep PYTHONPATH, and start Python without -E or -I"
                 )
-        if hub.last is not None and hub.last.ask != Ask.FINISH and not self._signal:
-            self._seat.ask(hub.last._replace(ask=Ask.FINISH, value=b""))
+        last = hub.last_forwarded
+        if last is not None and last.op != Op.FINISH and not self._signal:
+            self._daemon.request(last._replace(op=Op.FINISH, value=b""))
 
-    def _environment(self, k: int, briefing: Briefing, folder: str) -> dict[str, str]:
-        rank, size = briefing.seat * briefing.ranks + k, briefing.machines * briefing.ranks
+    def _environment(self, k: int, node: NodeInfo, folder: str) -> dict[str, str]:
+        rank, size = node.node_rank * node.local_world_size + k, node.nnodes * node.local_world_size
         paths = str(Path(__file__).with_name("boot")), os.environ.get("PYTHONPATH")
-        digits = len(str(briefing.machines - 1))
+        digits = len(str(node.nnodes - 1))
         own = {
             **dict.fromkeys(["RANK", "ROLE_RANK"], rank),
             **dict.fromkeys(["WORLD_SIZE", "ROLE_WORLD_SIZE"], size),
             "LOCAL_RANK": k,
-            "LOCAL_WORLD_SIZE": briefing.ranks,
-            "GROUP_RANK": briefing.seat,
-            "GROUP_WORLD_SIZE": briefing.machines,
+            "LOCAL_WORLD_SIZE": node.local_world_size,
+            "GROUP_RANK": node.node_rank,
+            "GROUP_WORLD_SIZE": node.nnodes,
             "ROLE_NAME": "default",
             "MASTER_ADDR": LOOPBACK,
             "MASTER_PORT": self._master.getsockname()[1],
@@ -116,12 +119,12 @@ class Agent:
             "TORCHELASTIC_USE_AGENT_STORE": True,
             "PYTHONPATH": os.pathsep.join(filter(None, paths)),
             # Of replicas with different weights, the first by name wins.
-            "WEIGHTMESH_REPLICA_PREFIX": f"{briefing.seat:0{digits}}-{self._name}",
+            "WEIGHTMESH_REPLICA_PREFIX": f"{node.node_rank:0{digits}}-{self._name}",
             FOLDER_VARIABLE: folder,
         }
         usual = {"GLOO_SOCKET_IFNAME": "lo", "PYTHONUNBUFFERED": 1, "TORCHELASTIC_MAX_RESTARTS": 0}
-        if briefing.ranks > 1:
-            usual["OMP_NUM_THREADS"] = 1
+        if node.local_world_size > 1:
+            usual.update({"OMP_NUM_THREADS": 1, _once.VARIABLE: folder})
         return {name: str(value) for name, value in {**usual, **os.environ, **own}.items()}
 
     def _start(self, k: int, environment: dict[str, str]) -> None:
@@ -135,8 +138,8 @@ class Agent:
         for rank in self._ranks if number in _PASSED_ON else ():
             rank.send_signal(number)
 
-    def _wait(self, sources: list[Any], seconds: float = _WATCH_SECONDS) -> list[Any]:
-        ready = select.select(sources, [], [], seconds)[0]
+    def _poll(self, sockets: Sockets) -> Sockets:
+        ready = select.select(sockets, [], [], POLL_SECONDS)[0]
         for k, rank in enumerate(self._ranks):
             if code := rank.poll():
                 if len(self._ranks) > 1 and code != JOB_IS_OVER and not self._signal:

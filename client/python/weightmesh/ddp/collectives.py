@@ -1,169 +1,282 @@
-"""Collectives: all-gathers of bytes among all ranks, of which the script's calls are made."""
+"""Collectives: all-gathers and broadcasts of bytes, of which all the script's collectives are made.
+
+Data of any size travels in pieces, and each piece is one all-gather of the daemons.
+"""
 
 from __future__ import annotations
 
 import json
 import re
-import struct
 import time
 import zlib
-from typing import Any, Callable, NamedTuple
+from typing import Callable, Dict, Iterator, List, Mapping, NamedTuple, NoReturn, TypeVar, Union
 
-from .account import Account, name_ranks
-from .link import Link
-from .seat import NONE, Ask, Key
-from .words import Site
+from . import matching
+from .agent_client import AgentClient
+from .call_site import CallSite
+from .daemon_client import NONE, Op
+from .errors import refuse_other_release
+from .keys import PIECES_MAX, Key
+from .matching import Header
+from .reports import Progress, Reports, name_ranks
 
-MACHINE_BYTES_MAX, WORLD_BYTES_MAX = 16 << 20, 256 << 20
-_REPLAYED_BYTES_MAX = 32 << 10
+T = TypeVar("T")
+Buffer = Union[bytes, bytearray, memoryview]
+# By a hash of the call: the results of collectives before the training, each by rank.
+Recording = Dict[int, List[Dict[int, bytes]]]
+# From the first piece of a rank's data, the bytes of that data which the caller needs.
+Selector = Callable[[bytes], slice]
+
+# The pieces of all ranks together. The ranks, the agent and the daemon each hold a few copies of
+# them. With less, a distant link would idle for most of the time, waiting for the next piece.
+_PIECES_BYTES = 8 << 20
+_ELEMENT_BYTES_MAX = 16  # no element of a tensor is split between pieces
+_RECORDED_BYTES_MAX = 32 << 10  # it must fit collective::kMemoBytesMax as base64
 # In each step transformers counts tokens to scale its gradients, and Lightning looks for SIGTERM.
 # Both concern only the ranks that average gradients.
-_AT_HOME = {"_get_num_items_in_batch", "_broadcast_sigterm_tensor"}
-# The gather whose value Loop.foresee knows. It travels with the one before, and saves a wait.
-_FORESEEN = "store_flos"
-_HEAD = struct.Struct("<?QfQ")
+_MACHINE_LOCAL_CALLERS = {"_get_num_items_in_batch", "_broadcast_sigterm_tensor"}
+# The caller whose value Loop.predict_next_gather knows. That value travels with the gather before.
+_PREDICTED_CALLER = "store_flos"
 
 
-def _is_from_any(site: Site) -> bool:
+def _select_all(first_piece: bytes) -> slice:
+    return slice(None)
+
+
+def select_nothing(first_piece: bytes) -> slice:
+    return slice(0)
+
+
+def _any_rank_can_be_source(site: CallSite) -> bool:
     """In these broadcasts of accelerate and Lightning, each rank has a usable value."""
-    if site.functions[:1] == ["broadcast"] and len(site.calls) > 1:
-        return bool(re.search(r"(lightning/pytorch|pytorch_lightning)/", site.calls[1][0]))
+    if site.functions[:1] == ["broadcast"] and len(site.frames) > 1:
+        return bool(re.search(r"(lightning/pytorch|pytorch_lightning)/", site.frames[1].file))
     return "synchronize_rng_state" in site.functions
 
 
-class _Part(NamedTuple):
-    """What one rank sends."""
+class _Call(NamedTuple):
+    description: str  # equal on all ranks; its first word is the collective's name
+    site: CallSite
+    source: int | None = None  # the only rank that has data
 
-    is_late: bool
-    step: int
-    waited_seconds: float  # at this place so far
-    size: int  # of the data, which is left out if it is too large
-    call: str
-    data: bytes
+    @property
+    def place(self) -> str:
+        return f"{self.description.split()[0]} at {self.site}"
 
-    def encode(self) -> bytes:
-        return _HEAD.pack(*self[:4]) + self.call.encode() + b"\n" + self.data
+    @property
+    def is_machine_local(self) -> bool:
+        return not _MACHINE_LOCAL_CALLERS.isdisjoint(self.site.functions)
 
-    @staticmethod
-    def decode(value: bytes) -> _Part:
-        is_late, step, seconds, size = _HEAD.unpack_from(value)
-        call, _, data = value[_HEAD.size :].partition(b"\n")
-        return _Part(is_late, step, seconds, size, call.decode(), data)
+
+class _Pieces(NamedTuple):
+    offset: int
+    sizes: Mapping[int, int]  # of each rank's whole data
+    values: Mapping[int, bytes]  # of the ranks that have been present for all pieces so far
 
 
 class Collectives:
-    """A `call` describes a collective, is equal on all ranks, and begins with its name.
-    before_failure() runs on all ranks when an absent one makes a call fail."""
+    """If a rank is absent, the lowest present rank's data stands in, so that a mean stays a mean.
+    save_model() runs on all ranks before a collective raises an error."""
 
-    def __init__(self, link: Link, account: Account, before_failure: Callable[[], None]) -> None:
-        self._link, self._account, self._before_failure = link, account, before_failure
-        self.bytes_max = min(MACHINE_BYTES_MAX // link.ranks, WORLD_BYTES_MAX // link.size)
-        # The results before the training, which a late machine gets in place of its own calls.
-        self.replayed: dict[int, list[dict[int, bytes]]] = {}
-        self.replay_room = _REPLAYED_BYTES_MAX
-        self.foresee: Callable[[Site], bytes] = lambda site: b""
-        self._ahead: tuple[int, bytes, list[bytes]] = -1, b"", []  # count, own value, results
+    def __init__(self, agent: AgentClient, reports: Reports, save_model: Callable[[], None]):
+        self._agent, self._reports, self._save_model = agent, reports, save_model
+        self._common_sites: set[int] = set()
+        # A late machine gets these results in place of those of its own calls.
+        self.recording: Recording = {}
+        self._recording_room = _RECORDED_BYTES_MAX
+        self.predict_next_gather: Callable[[CallSite], bytes] = lambda site: b""
+        self._predicted: dict[tuple[int, bytes], list[Buffer]] = {}  # by number and own data
 
-    def gather(self, call: str, data: bytes) -> list[bytes]:
-        """By rank. The first present rank stands in for an absent one, so a mean stays a mean."""
-        link, site = self._link, Site()
-        if _AT_HOME.intersection(site.functions):
-            return [*self._exchange(Ask.AT_HOME, call, data, site).values()] * link.machines
-        (count, foreseen, results), self._ahead = self._ahead, (-1, b"", [])
-        if (count, foreseen) == (link.collectives, data) and _FORESEEN in site.functions:
-            return results
-        ahead = self.foresee(site)
-        values = self._collect(call, ahead + data, site)
-        if len(values) < link.size and data:
-            self._note_absence(call, site, [k for k in range(link.size) if k not in values])
-        stand_in = values[min(values)]
-        whole = [values.get(rank, stand_in) for rank in range(link.size)]
-        self._ahead = link.collectives, ahead, [each[: len(ahead)] for each in whole]
+    def stop_recording(self) -> None:
+        self._recording_room = 0
+
+    def all_gather(self, name: str, data: Buffer, select: Selector = _select_all) -> list[Buffer]:
+        """Returns the selected bytes of each rank."""
+        call = _Call(name, CallSite())
+        predicted, self._predicted = self._predicted, {}
+        is_predictable = _PREDICTED_CALLER in call.site.functions
+        if is_predictable and (key := (self._agent.collective_count, bytes(data))) in predicted:
+            return predicted[key]
+        ahead = self.predict_next_gather(call.site)
+        values = self._assemble(call, ahead + data if ahead else data, select)
+        if data:
+            self._report_absence(call, values)
+        whole = self._with_stand_ins(call, values)
+        if not ahead:
+            return whole
+        self._predicted[self._agent.collective_count, ahead] = [x[: len(ahead)] for x in whole]
         return [each[len(ahead) :] for each in whole]
 
-    def broadcast(self, call: str, read: Callable[[], bytes], source: int) -> bytes:
-        link, site = self._link, Site()
-        call += f" from rank {source}"
-        if not 0 <= source < link.size:
-            raise ValueError(f"{call}: the world has {link.size} ranks")
-        if _AT_HOME.intersection(site.functions):
-            return self._exchange(Ask.AT_HOME, call, read(), site)[link.seat * link.ranks]
-        if source == 0 and _is_from_any(site):
-            values = self._collect(call, b"" if link.local_rank else read(), site, is_of_one=True)
+    def all_gather_pieces(self, name: str, data: Buffer) -> Iterator[list[Buffer]]:
+        """For data of one size on all ranks. Yields each piece of all ranks, and keeps none."""
+        call = _Call(name, CallSite())
+        for pieces in self._stream(call, data):
+            yield self._with_stand_ins(call, pieces.values)
+        self._report_absence(call, pieces.values)
+
+    def broadcast(
+        self, name: str, read: Callable[[], Buffer], source: int, select: Selector = _select_all
+    ) -> Buffer:
+        """Returns the selected bytes of what read() returns on the rank `source`."""
+        agent, call = self._agent, _Call(f"{name} from rank {source}", CallSite())
+        if not 0 <= source < agent.world_size:
+            raise ValueError(f"{call.description}: the world has {agent.world_size} ranks")
+        if call.is_machine_local or (source == 0 and _any_rank_can_be_source(call.site)):
+            values = self._assemble(call, b"" if agent.local_rank else read(), select)
             return values[min(values)]
-        values = self._collect(call, read() if link.rank == source else b"", site, source, True)
+        data = read() if agent.rank == source else b""
+        values = self._assemble(call._replace(source=source), data, select)
         if source not in values:
-            self._before_failure()
-            raise RuntimeError(
-                f"{call} at {site} cannot be estimated, and that rank is absent. Start all "
-                "machines again, with the script's own option to resume"
+            self._fail(
+                f"{call.description} at {call.site} cannot be estimated, and that rank is absent. "
+                "Start all machines again, with the script's own option to resume"
             )
         return values[source]
 
-    def compare(self, name: str, value: Any) -> dict[int, Any]:
-        """For this package's own plain values. By seat, from each present machine's first rank."""
-        values = self._exchange(Ask.GATHER, name, json.dumps(value).encode(), Site())
-        ranks = self._link.ranks
-        return {k // ranks: json.loads(each) for k, each in values.items() if k % ranks == 0}
+    def gather_present(self, name: str, data: Buffer) -> dict[int, Buffer]:
+        """For this package's own data. Returns that of the present ranks, without stand-ins."""
+        call = _Call(name, CallSite())
+        return self._join_pieces(self._exchange(call, data), data, _select_all)
 
-    def check_size(self, call: str, size: int) -> None:
-        if size > self.bytes_max:
-            raise RuntimeError(
-                f"{call} at {Site()} has {size / 2**20:.1f} MiB, and --ddp has a limit of "
-                f"{self.bytes_max / 2**20:.3g} MiB a rank, because it crosses the slow link. Send "
-                "sums or smaller parts, and leave weights and gradients to DistributedDataParallel"
-            )
+    def gather_from_nodes(self, name: str, value: T) -> dict[int, T]:
+        """Returns the `value` of each present machine's first rank, by node rank, through JSON."""
+        values = self.gather_present(name, json.dumps(value).encode())
+        size = self._agent.local_world_size
+        return {k // size: json.loads(bytes(x)) for k, x in values.items() if k % size == 0}
 
-    def _collect(
-        self, call: str, data: bytes, site: Site, source: int = NONE, is_of_one: bool = False
-    ) -> dict[int, bytes]:
-        name = zlib.crc32(" ".join([call, *site.functions]).encode())
-        if self._link.is_away:
-            values = self._exchange(Ask.AT_HOME, call, data, site)
-            return self.replayed[name].pop(0) if self.replayed.get(name) else values
-        values = self._exchange(Ask.GATHER, call, data, site, source)
-        kept = [each for each in values.items() if each[1]][: 1 if is_of_one else None]
-        size = sum(len(value) + 32 for _, value in kept)
-        if 0 < size <= self.replay_room:
-            self.replay_room -= size
-            self.replayed.setdefault(name, []).append(dict(kept))
-        return values
+    def _assemble(self, call: _Call, data: Buffer, select: Selector) -> dict[int, Buffer]:
+        return self._join_pieces(self._stream(call, data), data, select)
 
-    def _exchange(
-        self, ask: Ask, call: str, data: bytes, site: Site, source: int = NONE
-    ) -> dict[int, bytes]:
-        """The values of the present ranks, or this rank's own if no other is known."""
-        link, place, began = self._link, f"{call.split()[0]} at {site}", time.monotonic()
-        sent = data if len(data) <= self.bytes_max else b""
-        waited = self._account.waited[place]
-        own = _Part(bool(link.memo), link.passes.step, waited, len(data), call, sent)
-        seat = NONE if source == NONE else source // link.ranks
-        answer = link.ask(ask, Key(link.collectives), own.encode(), seat)
-        link.collectives += ask == Ask.GATHER
-        parts = {k: _Part.decode(x) for k, x in link.by_rank(answer).items()} or {link.rank: own}
-        # A late machine that has gone astray must not end the others.
-        for rank, part in parts.items():
-            if part.call != call and part.is_late <= own.is_late:
-                raise RuntimeError(
-                    f"rank {link.rank} calls {call} at {site}, but rank {rank} calls {part.call}. "
-                    "All ranks must make the same calls in one order, as under torchrun"
-                )
-        parts = {k: part for k, part in parts.items() if part.call == call} or {link.rank: own}
-        self.check_size(call, max(part.size for part in parts.values()))
-        if ask == Ask.GATHER:
-            # With uneven inputs, ranks come to the same place after different numbers of steps.
-            link.passes.step = max(own.step, *(part.step for part in parts.values()))
-        if ask == Ask.GATHER and len(parts) == link.size:  # the wait for a dead rank is no cost
-            cost = min(part.waited_seconds for part in parts.values())
-            self._account.note_wait(place, time.monotonic() - began, cost)
-        return {rank: part.data for rank, part in parts.items()}
+    def _join_pieces(
+        self, stream: Iterator[_Pieces], data: Buffer, select: Selector
+    ) -> dict[int, Buffer]:
+        """Returns the selected bytes of the ranks that were present throughout."""
+        kept: dict[int, tuple[range, bytearray]] = {}
+        for offset, sizes, values in stream:
+            for rank, piece in values.items():
+                if offset == 0:
+                    wanted = range(sizes[rank])[select(piece)]
+                    kept[rank] = wanted, bytearray(len(wanted))
+                if rank in kept:
+                    wanted, buffer = kept[rank]
+                    part = piece[max(wanted.start - offset, 0) : max(wanted.stop - offset, 0)]
+                    start = max(offset - wanted.start, 0)
+                    buffer[start : start + len(part)] = part
+        whole: dict[int, Buffer] = {rank: kept[rank][1] for rank in values if rank in kept}
+        return whole or {self._agent.rank: data[select(bytes(data[:_PIECES_BYTES]))]}
 
-    def _note_absence(self, call: str, site: Site, absent: list[int]) -> None:
-        place = f"{call.split()[0]} at {site}"
-        if self._link.plan.is_exact:
-            self._before_failure()
-            raise RuntimeError(
-                f"{place} lacks {name_ranks(absent)}. Start all machines again, or omit "
+    def _stream(self, call: _Call, data: Buffer) -> Iterator[_Pieces]:
+        """As `_exchange`, but it records or replays the collectives before the training."""
+        name = zlib.crc32(" ".join([call.description, *call.site.functions]).encode())
+        if self._agent.is_joining and self.recording.get(name):
+            self._agent.request(Op.LOCAL_BARRIER)
+            values = self.recording[name].pop(0)
+            yield _Pieces(0, {rank: len(each) for rank, each in values.items()}, values)
+            return
+        for pieces in self._exchange(call, data):
+            yield pieces
+        if pieces.offset == 0 and self._recording_room and not self._stays_local(call):
+            kept = [(rank, value) for rank, value in pieces.values.items() if value]
+            kept = kept[:1] if call.description.startswith("broadcast") else kept
+            if 0 < (size := sum(len(value) + 32 for _, value in kept)) <= self._recording_room:
+                self._recording_room -= size
+                self.recording.setdefault(name, []).append(dict(kept))
+
+    def _stays_local(self, call: _Call) -> bool:
+        return self._agent.is_joining or call.is_machine_local
+
+    def _exchange(self, call: _Call, data: Buffer) -> Iterator[_Pieces]:
+        """Yields at least once, and always the value of some rank."""
+        agent, began, progress = self._agent, time.monotonic(), Progress(call.place)
+        op = Op.LOCAL_GATHER if self._stays_local(call) else Op.ALL_GATHER
+        # The daemons accept 1 / nnodes of their limit from a machine, also for a broadcast.
+        senders = agent.world_size if call.source is None else 1 + agent.nnodes // 32
+        step = _PIECES_BYTES // senders // _ELEMENT_BYTES_MAX * _ELEMENT_BYTES_MAX
+        source = NONE if call.source is None else call.source // agent.local_world_size
+        number = agent.collective_count
+
+        def gather(piece: int, value: bytes) -> dict[int, bytes]:
+            request = agent.make_request(op, Key.of_collective(number, piece), value)
+            return agent.values_by_rank(agent.complete(request._replace(source=source)))
+
+        own = self._header(call, len(data))
+        first = own.encode() + data[:step]
+        received = gather(0, first) or {agent.rank: first}
+        agent.collective_count += op == Op.ALL_GATHER
+        headers, values = self._match(own, received)
+        sizes = {rank: each.size for rank, each in headers.items()}
+        if (largest := max(sizes.values())) > PIECES_MAX * step:
+            self._fail(f"{call.place} exceeds {PIECES_MAX * step >> 20} MiB a rank. Split its data")
+        yield _Pieces(0, sizes, values)
+        for offset in range(step, largest, step):
+            progress.show(sum(min(offset, each) for each in sizes.values()), sum(sizes.values()))
+            piece = bytes(data[offset : offset + step])
+            received = gather(offset // step, piece)
+            values = {k: x for k, x in received.items() if k in values} or {agent.rank: piece}
+            yield _Pieces(offset, sizes, values)
+        if op == Op.ALL_GATHER:
+            agent.passes.on_collective(max(each.step for each in headers.values()))
+        if op == Op.ALL_GATHER and len(values) == agent.world_size:  # a dead rank is no cost
+            cost = min(each.waited_seconds for each in headers.values())
+            self._reports.on_wait(call.place, time.monotonic() - began, cost)
+
+    def _header(self, call: _Call, size: int) -> Header:
+        passes = self._agent.passes
+        return Header(
+            call.description,
+            call.site.with_callers(),
+            size,
+            passes.step,
+            call.site.id,
+            self._reports.waited[call.place],
+            is_common_site=call.site.id in self._common_sites,
+            has_updated=not passes.awaits_update,
+            may_be_uneven=passes.may_be_uneven,
+            is_late=self._agent.is_late,
+        )
+
+    def _match(
+        self, own: Header, received: Mapping[int, bytes]
+    ) -> tuple[dict[int, Header], dict[int, bytes]]:
+        """Returns the headers and the first pieces, or raises if the ranks have diverged."""
+        if any(value[0] != matching.FORMAT for value in received.values()):
+            refuse_other_release()
+        headers, values = {}, {}
+        for rank, value in received.items():
+            headers[rank], values[rank] = Header.decode(value)
+        if error := matching.find_mismatch({**headers, self._agent.rank: own}):
+            founders = {rank: each for rank, each in headers.items() if not each.is_late}
+            if self._agent.rank not in headers:
+                raise RuntimeError(error)  # the others have gone on, and keep the model
+            if not founders or matching.find_mismatch(founders):
+                self._agent.passes.on_collective(max(each.step for each in headers.values()))
+                self._fail(error)
+            # A late machine that has gone astray must not end the others.
+            first = founders[min(founders)]
+            headers = {k: x for k, x in headers.items() if matching.belong_together(x, first)}
+            if self._agent.rank not in headers:
+                raise RuntimeError(error)
+        if [each.site for each in headers.values()] == [own.site] * self._agent.world_size:
+            self._common_sites.add(own.site)
+        return headers, {rank: values[rank] for rank in headers}
+
+    def _with_stand_ins(self, call: _Call, values: Mapping[int, Buffer]) -> list[Buffer]:
+        if call.is_machine_local:
+            return [*values.values()] * self._agent.nnodes
+        stand_in = values[min(values)]
+        return [values.get(rank, stand_in) for rank in range(self._agent.world_size)]
+
+    def _report_absence(self, call: _Call, values: Mapping[int, Buffer]) -> None:
+        if len(values) == self._agent.world_size or call.is_machine_local:
+            return
+        absent = [rank for rank in range(self._agent.world_size) if rank not in values]
+        if self._agent.plan.is_exact:
+            self._fail(
+                f"{call.place} lacks {name_ranks(absent)}. Start all machines again, or omit "
                 "--exact-collectives to go on with an estimate"
             )
-        self._account.note_estimate(place, absent)
+        self._reports.on_estimate(call.place, absent)
+
+    def _fail(self, message: str) -> NoReturn:
+        self._save_model()
+        raise RuntimeError(message)

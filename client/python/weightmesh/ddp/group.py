@@ -1,22 +1,32 @@
-"""WorldGroup: the script's process group. Each rank computes a result from the values of all, in
-the order of the ranks, so all get the same bits."""
+"""WorldGroup: a process group that spans machines.
+
+Each rank computes a result from the values of all ranks, in their order, so all get the same bits.
+Every collective is complete when its call returns.
+"""
 
 from __future__ import annotations
 
 import ctypes
 import functools
-from typing import Any, NoReturn, Sequence
+import itertools
+import struct
+from typing import Any, Callable, NoReturn, Protocol, Sequence
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
+from torch._C._distributed_c10d import Work
 
+from .access_patterns import Access
+from .collectives import Buffer, select_nothing
+from .errors import PORT_ADVICE, refuse
 from .rank import Rank
-from .words import PORT_ADVICE, refuse
 
 BACKEND = "weightmesh"
-Tensors = Sequence[torch.Tensor]
-_FOLDS: dict[str, Any] = {
-    **dict.fromkeys(["SUM", "AVG"], torch.add),
+Tensors = Sequence[Tensor]
+_REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
+    "SUM": torch.add,
+    "AVG": torch.add,
     "PRODUCT": torch.mul,
     "MIN": torch.minimum,
     "MAX": torch.maximum,
@@ -26,27 +36,47 @@ _FOLDS: dict[str, Any] = {
 }
 
 
-def _to_bytes(tensor: torch.Tensor) -> bytes:
+class _Rooted(Protocol):
+    """The options of a collective with a source or a destination."""
+
+    rootRank: int
+
+
+def _bytes_of(tensor: Tensor) -> memoryview:
+    """Makes no copy of a contiguous tensor on the CPU."""
     dense = tensor.detach().cpu().resolve_conj().contiguous()
-    return ctypes.string_at(dense.data_ptr(), dense.numel() * dense.element_size())
+    if not dense.numel():
+        return memoryview(b"")
+    memory = (ctypes.c_char * (dense.numel() * dense.element_size())).from_address(dense.data_ptr())
+    vars(memory)["owner"] = dense
+    return memoryview(memory).cast("B")
 
 
-def _from_bytes(data: bytes, dtype: torch.dtype) -> torch.Tensor:
+def _concatenated(tensors: Tensors) -> Buffer:
+    return _bytes_of(tensors[0]) if len(tensors) == 1 else bytearray().join(map(_bytes_of, tensors))
+
+
+def _from_bytes(data: Buffer, dtype: torch.dtype) -> Tensor:
     if not data:
         return torch.empty(0, dtype=dtype, device="cpu")
-    return torch.frombuffer(bytearray(data), dtype=dtype)
+    return torch.frombuffer(data if isinstance(data, bytearray) else bytearray(data), dtype=dtype)
 
 
-def _joined(tensors: Tensors) -> torch.Tensor:
-    return _from_bytes(b"".join(map(_to_bytes, tensors)), tensors[0].dtype)
+def _write(output: Tensor, parts: Tensors) -> None:
+    """Fills `output` with the concatenation of the flat `parts`."""
+    with torch.inference_mode(output.is_inference()):
+        if not output.is_contiguous():
+            output.data.copy_(torch.cat(list(parts)).view(output.shape))
+            return
+        for target, part in zip(output.data.view(-1).split(list(map(len, parts))), parts):
+            target.copy_(part)
 
 
-def _filled(outputs: Tensors, values: Tensors) -> Any:
-    """A Work that is complete."""
+def _completed(outputs: Tensors, values: Tensors = ()) -> Work:
+    """Writes each value into its output."""
     for output, value in zip(outputs, values):
-        with torch.inference_mode(output.is_inference()):
-            output.data.copy_(value.view(output.shape))
-    future: Any = torch.futures.Future()
+        _write(output, [value])
+    future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
     future.set_result(list(outputs))
     return torch._C._distributed_c10d._create_work_from_future(future)
 
@@ -55,9 +85,9 @@ _Base: Any = dist.ProcessGroup  # the signatures differ between releases
 
 
 class WorldGroup(_Base):  # type: ignore[misc]
-    def __init__(self, own: Rank, rank: int, size: int) -> None:
+    def __init__(self, owner: Rank, rank: int, size: int) -> None:
         super().__init__(rank, size)
-        self._own = own
+        self._owner = owner
         self._name = ""
 
     def getBackendName(self) -> str:
@@ -73,58 +103,73 @@ class WorldGroup(_Base):  # type: ignore[misc]
     def _set_group_desc(self, description: str) -> None:
         pass
 
-    def allreduce(self, tensors: Tensors, opts: Any = None) -> Any:
-        tensors = [tensors] if isinstance(tensors, torch.Tensor) else tensors
-        return _filled(tensors, [self._reduce("all_reduce", each, opts) for each in tensors])
+    def allreduce(self, tensors: Tensors | Tensor, opts: object = None) -> Work:
+        tensors = [tensors] if isinstance(tensors, Tensor) else tensors
+        return _completed(tensors, [self._reduce("all_reduce", x, x, opts) for x in tensors])
 
-    def reduce(self, tensors: Tensors, opts: Any) -> Any:
-        total = self._reduce("reduce", tensors[0], opts)
-        return _filled(tensors, [total] * (self.rank() == opts.rootRank))
+    def reduce(self, tensors: Tensors, opts: _Rooted) -> Work:
+        total = self._reduce("reduce", tensors[0], tensors[0], opts)
+        return _completed(tensors, [total] if self.rank() == opts.rootRank else [])
 
-    def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any = None) -> Any:
-        total = self._reduce("reduce_scatter", _joined(inputs[0]), opts)
-        return _filled(outputs, [total.split([each.numel() for each in inputs[0]])[self.rank()]])
+    def reduce_scatter(
+        self, outputs: Tensors, inputs: Sequence[Tensors], opts: object = None
+    ) -> Work:
+        whole = _from_bytes(_concatenated(inputs[0]), outputs[0].dtype)
+        total = self._reduce("reduce_scatter", outputs[0], whole, opts)
+        return _completed(outputs, [total.split([each.numel() for each in inputs[0]])[self.rank()]])
 
-    def reduce_scatter_single(self, output: Any, tensor: torch.Tensor, opts: Any = None) -> Any:
-        total = self._reduce("reduce_scatter", tensor, opts)
-        return _filled([output], [total.tensor_split(self.size())[self.rank()]])
+    def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: object = None) -> Work:
+        total = self._reduce("reduce_scatter", output, tensor, opts)
+        return _completed([output], [total.tensor_split(self.size())[self.rank()]])
 
-    def allgather(self, outputs: Sequence[Tensors], tensors: Tensors, opts: Any = None) -> Any:
-        return _filled(outputs[0], self._gather_results("all_gather", tensors[0]))
+    def allgather(self, outputs: Sequence[Tensors], tensors: Tensors, opts: object = None) -> Work:
+        self._owner.guards.check_gathered(tensors[0])
+        return _completed(outputs[0], self._gather("all_gather", outputs[0], tensors[0]))
 
-    def all_gather_single(self, output: Any, tensor: torch.Tensor, opts: Any = None) -> Any:
-        return _filled([output], [_joined(self._gather_results("all_gather", tensor))])
+    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: object = None) -> Work:
+        self._owner.guards.check_gathered(tensor)
+        _write(output, self._gather("all_gather", [output], tensor))
+        return _completed([output])
 
-    def gather(self, outputs: Sequence[Tensors], tensors: Tensors, opts: Any) -> Any:
-        return _filled(outputs[0] if outputs else [], self._gather("gather", tensors[0]))
+    def gather(self, outputs: Sequence[Tensors], tensors: Tensors, opts: _Rooted) -> Work:
+        own = outputs[0] if outputs else []
+        return _completed(own, self._gather("gather", own, tensors[0]))
 
-    def gather_single(self, output: Any, tensor: torch.Tensor, opts: Any) -> Any:
-        values = _joined(self._gather("gather", tensor))
-        return _filled([output] * (self.rank() == opts.rootRank), [values])
+    def gather_single(self, output: Tensor, tensor: Tensor, opts: _Rooted) -> Work:
+        own = [output] if self.rank() == opts.rootRank else []
+        if values := self._gather("gather", own, tensor):
+            _write(output, values)
+        return _completed(own)
 
-    def broadcast(self, tensors: Tensors, opts: Any) -> Any:
-        return _filled(tensors, [self._broadcast("broadcast", tensors[0], tensors, opts.rootRank)])
+    def broadcast(self, tensors: Tensors, opts: _Rooted) -> Work:
+        return _completed(tensors, [self._broadcast("broadcast", tensors[0], tensors, opts, 0)])
 
-    def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> Any:
-        whole = self._broadcast("scatter", outputs[0], inputs[0] if inputs else [], opts.rootRank)
-        return _filled(outputs, [whole.tensor_split(self.size())[self.rank()]])
+    def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: _Rooted) -> Work:
+        own = self._broadcast("scatter", outputs[0], inputs[0] if inputs else [], opts, self.rank())
+        return _completed(outputs, [own])
 
-    def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Any:
-        return _filled(outputs, self._swap(inputs))
+    def alltoall(self, outputs: Tensors, inputs: Tensors, opts: object = None) -> Work:
+        return _completed(outputs, self._all_to_all(outputs, inputs))
 
     def all_to_all_single(
-        self, output: Any, tensor: Any, output_sizes: Any, input_sizes: Any, opts: Any = None
-    ) -> Any:
+        self,
+        output: Tensor,
+        tensor: Tensor,
+        output_sizes: list[int],
+        input_sizes: list[int],
+        opts: object = None,
+    ) -> Work:
         parts = tensor.split(input_sizes) if input_sizes else tensor.tensor_split(self.size())
-        return _filled([output], [_joined(self._swap(parts))])
+        _write(output, self._all_to_all([output], parts))
+        return _completed([output])
 
-    def barrier(self, opts: Any = None) -> Any:
-        with self._own.collective(self.size()) as collectives:
-            collectives.gather("barrier", b"")
-        self._own.look()
-        return _filled([], [])
+    def barrier(self, opts: object = None) -> Work:
+        with self._owner.collective(self.size()) as collectives:
+            collectives.all_gather("barrier", b"")
+        self._owner.on_access(Access.HINT)
+        return _completed([])
 
-    def send(self, *unused: Any) -> NoReturn:
+    def send(self, *unused: object) -> NoReturn:
         refuse(
             "it uses send or recv in a group of several machines",
             f"Use a collective, or keep the pipeline within a machine and {PORT_ADVICE}",
@@ -132,46 +177,60 @@ class WorldGroup(_Base):  # type: ignore[misc]
 
     recv = recv_anysource = send
     allreduce_coalesced = allreduce
-    # The names of earlier releases.
+    # The names in earlier releases of PyTorch.
     _allgather_base, _reduce_scatter_base = all_gather_single, reduce_scatter_single
     alltoall_base = all_to_all_single
 
-    def _gather(self, call: str, tensor: torch.Tensor) -> list[torch.Tensor]:
-        with self._own.collective(self.size()) as collectives:
-            collectives.check_size(call, tensor.numel() * tensor.element_size())
-            values = collectives.gather(f"{call} ({tensor.dtype})", _to_bytes(tensor))
+    def _gather(self, name: str, outputs: Tensors, tensor: Tensor) -> list[Tensor]:
+        """Returns the flat tensors of all ranks, or none if this rank has no `outputs`."""
+        call = f"{name} ({tensor.dtype})"
+        with self._owner.collective(self.size(), outputs) as collectives:
+            if not outputs:
+                collectives.all_gather(call, _bytes_of(tensor), select_nothing)
+                return []
+            values = collectives.all_gather(call, _bytes_of(tensor))
         return [_from_bytes(each, tensor.dtype) for each in values]
 
-    def _gather_results(self, call: str, tensor: torch.Tensor) -> list[torch.Tensor]:
-        self._own.guards.check_gathered(tensor)
-        return self._gather(call, tensor)
-
-    def _reduce(self, name: str, tensor: torch.Tensor, options: Any) -> torch.Tensor:
-        self._own.guards.check_reduced(tensor)
+    def _reduce(self, name: str, output: Tensor, tensor: Tensor, options: object) -> Tensor:
+        self._owner.guards.check_reduced(tensor)
         wanted = dist.ReduceOp.SUM if options is None else getattr(options, "reduceOp", options)
-        fold = next((each for each in _FOLDS if wanted == getattr(dist.ReduceOp, each)), None)
-        if fold is None or tensor.is_sparse:
+        op = next((each for each in _REDUCTIONS if wanted == getattr(dist.ReduceOp, each)), None)
+        if op is None or tensor.is_sparse:
             refuse("it reduces a sparse tensor, or with PREMUL_SUM", "Use SUM on a dense tensor")
-        values = self._gather(f"{name} with {fold} of {tensor.numel()} values", tensor)
-        if tensor.is_floating_point() and tensor.element_size() < 4:
-            values = [each.float() for each in values]
-        total: torch.Tensor = functools.reduce(_FOLDS[fold], values)
-        return total / self.size() if fold == "AVG" else total
+        call = f"{name} with {op} of {tensor.numel()} values ({tensor.dtype})"
+        with self._owner.collective(self.size(), [output]) as collectives:
+            rest = result = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu")
+            for pieces in collectives.all_gather_pieces(call, _bytes_of(tensor)):
+                values = [_from_bytes(each, tensor.dtype) for each in pieces]
+                if tensor.is_floating_point() and tensor.element_size() < 4:
+                    values = [each.float() for each in values]
+                total = functools.reduce(_REDUCTIONS[op], values)
+                rest[: len(total)] = total / self.size() if op == "AVG" else total
+                rest = rest[len(total) :]
+        return result
 
-    def _broadcast(self, name: str, output: Any, inputs: Tensors, source: int) -> torch.Tensor:
+    def _broadcast(
+        self, name: str, output: Tensor, inputs: Tensors, options: _Rooted, index: int
+    ) -> Tensor:
+        """Returns the source's inputs[index]."""
         call = f"{name} of {output.numel()} values ({output.dtype})"
-        with self._own.collective(self.size()) as collectives:
-            collectives.check_size(call, output.numel() * output.element_size())
-            data = collectives.broadcast(call, lambda: b"".join(map(_to_bytes, inputs)), source)
+        size = output.numel() * output.element_size()
+        own, read = slice(index * size, (index + 1) * size), lambda: _concatenated(inputs)
+        with self._owner.collective(self.size(), [output]) as collectives:
+            data = collectives.broadcast(call, read, options.rootRank, lambda first_piece: own)
         return _from_bytes(data, output.dtype)
 
-    def _swap(self, parts: Tensors) -> list[torch.Tensor]:
-        """The sizes travel with the values, so that a stand-in has its own."""
-        sizes = torch.tensor([each.numel() for each in parts], device="cpu")
-        with self._own.collective(self.size()) as collectives:
-            values = collectives.gather("all_to_all", b"".join(map(_to_bytes, [sizes, *parts])))
-        head, found = len(_to_bytes(sizes)), []
-        for value in values:
-            whole: Any = _from_bytes(value[head:], parts[0].dtype)
-            found.append(whole.split(_from_bytes(value[:head], sizes.dtype).tolist())[self.rank()])
-        return found
+    def _all_to_all(self, outputs: Tensors, inputs: Tensors) -> list[Tensor]:
+        """The bounds of the parts travel with them, so that a stand-in has its own."""
+        bounds = struct.Struct(f"<{len(inputs) + 1}Q")
+
+        def select_own(first_piece: bytes) -> slice:
+            if len(first_piece) < bounds.size:
+                refuse("it uses all_to_all among over 1,000 ranks", "Use all_gather")
+            return slice(*bounds.unpack_from(first_piece)[self.rank() : self.rank() + 2])
+
+        with self._owner.collective(self.size(), outputs) as collectives:
+            parts = list(map(_bytes_of, inputs))
+            head = bounds.pack(*itertools.accumulate([bounds.size, *map(len, parts)]))
+            values = collectives.all_gather("all_to_all", b"".join([head, *parts]), select_own)
+        return [_from_bytes(each, inputs[0].dtype) for each in values]

@@ -1,18 +1,35 @@
-"""Guards: refuses what cannot be right when the machines have different weights."""
+"""Guards: refuses what cannot be right when the machines have different weights and gradients."""
 
 from __future__ import annotations
 
-from typing import Any, Callable, NoReturn
+import sys
+import traceback
+from typing import Callable, NoReturn, Sequence
 
 import torch
+from torch.distributed import ProcessGroup
+from torch.optim import Optimizer
 
+from .errors import PORT_ADVICE, refuse
 from .models import Models, parameters_of
 from .passes import Passes
-from .words import PORT_ADVICE, refuse
 
 _WRAP = "Wrap the model in DistributedDataParallel, and let that average the gradients"
-# A smaller tensor may have the size of a model by chance.
-_FLAT_GRADIENT_MIN = 16
+# A smaller tensor may have the size of a model, or of one of its matrices, by chance.
+_WEIGHTS_MIN = 16
+
+
+def is_capturing() -> bool:
+    """Whether the current stream records a CUDA graph, so that nothing may wait for it."""
+    return bool(torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())
+
+
+def check_not_capturing() -> None:
+    if is_capturing():
+        refuse(
+            "it captures DistributedDataParallel in a CUDA graph, whose replays would never sync",
+            "Capture only the inner module, with torch.cuda.make_graphed_callables",
+        )
 
 
 def refuse_sharding(what: str) -> NoReturn:
@@ -23,7 +40,9 @@ def refuse_sharding(what: str) -> NoReturn:
     )
 
 
-def check_model(module: torch.nn.Module, spans_machines: Callable[[Any], bool]) -> None:
+def check_model(
+    module: torch.nn.Module, spans_machines: Callable[[ProcessGroup | None], bool]
+) -> None:
     for each in module.modules():
         if isinstance(each, torch.nn.SyncBatchNorm) and spans_machines(each.process_group):
             refuse(
@@ -32,13 +51,31 @@ def check_model(module: torch.nn.Module, spans_machines: Callable[[Any], bool]) 
             )
 
 
+def _stepping_optimizer() -> Optimizer | None:
+    """The optimizer whose own code has made the present call. Its closure does not count."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if "closure" in frame.f_code.co_name:
+            break
+        if frame.f_code.co_name == "step" and isinstance(
+            x := frame.f_locals.get("self"), Optimizer
+        ):
+            return x
+    return None
+
+
+def _has_gradients(optimizer: Optimizer) -> bool:
+    gradients = (each.grad for each in parameters_of(optimizer) if each.grad is not None)
+    return any(each.is_sparse or each.any() for each in gradients)
+
+
 class Guards:
     def __init__(self, models: Models, passes: Passes) -> None:
         self._models, self._passes = models, passes
+        self._spread_weights_at: int | None = None  # the count of updates at that time
 
-    def check_update(self, optimizer: Any) -> None:
-        """A script may step an optimizer without gradients, to set up its state."""
-        if self._passes.step or all(each.grad is None for each in parameters_of(optimizer)):
+    def check_update(self, optimizer: Optimizer) -> None:
+        """To set up its state, a script may step an optimizer with no gradients or with zeros."""
+        if self._passes.step or not _has_gradients(optimizer):
             return
         if not self._models:
             refuse(
@@ -52,6 +89,36 @@ class Guards:
                 "Call the wrapper and then backward(), with a step's last pass outside no_sync",
             )
 
+    def check_other_optimizer(self, optimizer: Optimizer) -> None:
+        """Of an optimizer that holds none of the models' parameters."""
+        own, trained = parameters_of(optimizer), self._models.trained()
+        has_same_size = sum(map(torch.numel, own)) == sum(map(torch.numel, trained))
+        if has_same_size and not self._models.optimizers():
+            refuse(
+                "its optimizer updates master copies of the weights, which would undo every sync",
+                "Give the optimizer the model's own parameters, and use torch.autocast",
+            )
+
+    def check_outputs(
+        self, outputs: Sequence[torch.Tensor], are_parameters: bool, updates: int
+    ) -> None:
+        """Some optimizers let each rank update a part of the weights, and then spread the new
+        weights or their changes. Each part would learn only from the data of one machine."""
+        size = max(map(torch.numel, outputs))
+        may_be_weights = are_parameters or (size >= _WEIGHTS_MIN and not self._passes.open)
+        optimizer = _stepping_optimizer() if may_be_weights else None
+        matrices = [x.numel() for x in parameters_of(optimizer) if x.dim() > 1] if optimizer else []
+        if not are_parameters and not any(size >= each for each in matrices):
+            return
+        earlier, self._spread_weights_at = self._spread_weights_at, updates or None
+        if earlier == updates - 1 or (optimizer is not None and updates == 0):
+            refuse(
+                "a collective brings the updates of other ranks into trained parameters in each "
+                "step, which relies on equal gradients on all machines",
+                "Let every rank update all parameters, as torch.optim.Muon does, or give the "
+                "optimizer a process group of one machine's ranks",
+            )
+
     def check_reduced(self, tensor: torch.Tensor) -> None:
         groups = list(map(parameters_of, self._models.all_optimizers()))
         for parameters in groups or [self._models.trained()]:
@@ -59,14 +126,16 @@ class Guards:
             is_one = not tensor.is_sparse and any(
                 not each.is_sparse and each.data_ptr() == tensor.data_ptr() for each in gradients
             )
-            is_flat = tensor.numel() >= _FLAT_GRADIENT_MIN and tensor.is_floating_point()
+            is_flat = tensor.numel() >= _WEIGHTS_MIN and tensor.is_floating_point()
             if is_one or (is_flat and tensor.shape == (sum(map(torch.numel, gradients)),)):
                 refuse("it reduces gradients by hand across machines", _WRAP)
 
     def check_gathered(self, tensor: torch.Tensor) -> None:
         has_rows = tensor.is_floating_point() and tensor.dim() > 1 and tensor.shape[-1] > 1
-        wrappers = self._models.wrappers()
-        if has_rows and any(x.module.training and id(x) in self._passes.open for x in wrappers):
+        training = {model for model, forward in self._passes.open.items() if forward.is_training}
+        if has_rows and any(
+            x.module.training and id(x) in training for x in self._models.wrappers()
+        ):
             refuse(
                 "it gathers features within a step, and other machines have other weights",
                 "Gather in a group of one machine's ranks, or after the backward pass",

@@ -5,11 +5,13 @@ from __future__ import annotations
 
 import functools
 import importlib
-import sys
-from typing import Any
+from types import ModuleType
 
 import torch
 
+from .imports import after_import
+
+_CHECKPOINT_SAVER = "torch.distributed.checkpoint.state_dict_saver"
 _RELEASE_MIN = 1, 13
 _NEEDED = (
     "distributed.Backend.register_backend",
@@ -35,23 +37,31 @@ def install() -> None:
         importlib.import_module("torch.distributed.utils")
         for path in _NEEDED:
             functools.reduce(getattr, path.split("."), torch)
-        from . import group_hooks, model_hooks
-        from .rank import Rank
-
-        rank = Rank()
-        group_hooks.install(rank, unfit)
-        model_hooks.install(rank)
+        _install_all()
     except (AttributeError, ImportError, TypeError) as error:
         raise unfit(error) from None
 
 
-def refuse_sharding() -> None:
+def _install_all() -> None:
+    """These imports need a release of PyTorch that fits."""
+    from . import access_hooks, group_hooks, model_hooks, optimizer_hooks, save_hooks
+    from . import distributed_checkpoint as checkpoint
+    from .rank import Rank
+
+    rank = Rank()
+    group_hooks.install(rank, unfit)
+    for each in model_hooks, access_hooks, optimizer_hooks, save_hooks:
+        each.install(rank)
+    after_import("torch.distributed.fsdp", _refuse_sharding)
+    after_import(_CHECKPOINT_SAVER, functools.partial(checkpoint.install, rank))
+    after_import("safetensors.torch", functools.partial(save_hooks.install_in_safetensors, rank))
+
+
+def _refuse_sharding(fsdp: ModuleType) -> None:
     from . import guards
     from .patching import around
 
-    fsdp = sys.modules["torch.distributed.fsdp"]
-
-    def refuse(*unused: Any, **unused_too: Any) -> None:
+    def refuse(*unused: object, **unused_too: object) -> None:
         guards.refuse_sharding("FSDP")
 
     around(fsdp.FullyShardedDataParallel, "__init__")(refuse)

@@ -1,6 +1,7 @@
-"""Hub: joins the requests of a machine's ranks into one, because they have one seat.
+"""Hub: merges the requests of a machine's ranks, because the daemon sees a machine as one member.
 
-A rank that waits for the others of its machine does so here, where a summons can reach it.
+Ranks also wait for each other here before they enter a collective on NCCL or gloo. Unlike those,
+the hub can interrupt a waiting rank when another rank needs it for an average.
 """
 
 from __future__ import annotations
@@ -10,33 +11,34 @@ import os
 import socket
 import time
 from multiprocessing.connection import Connection
-from typing import Any, Callable, Iterator, NamedTuple
+from typing import Iterator, NamedTuple
 
 from ..launcher.messages import Stop, say
+from .daemon_client import DaemonClient, Op, Poll, Reply, Request, pack_strings
 from .plan import Plan
-from .seat import Answer, Ask, Request, Seat, join_texts
+from .stragglers import Stragglers
 
 FOLDER_VARIABLE = "WEIGHTMESH_DDP_FOLDER"
-# Only the machine's first rank asks these.
-_OF_ONE = Ask.BEGIN, Ask.PEEK, Ask.FINISH
-# A rank goes on without these if the others do something else. The first ones yield first.
-_OPTIONAL = Ask.LOOK, Ask.GATE, Ask.SYNC
+# Only local rank 0 makes these requests.
+_OF_ONE_RANK = Op.BEGIN, Op.PEEK, Op.FINISH
+# If all ranks wait with different requests, the first of these gets an empty reply.
+_OPTIONAL = Op.AVERAGE, Op.LOCAL_STEP, Op.STEP_BARRIER, Op.LOCAL_BARRIER
 
 
-class Briefing(NamedTuple):
+class NodeInfo(NamedTuple):
     """The hub's first message to a rank."""
 
     plan: Plan
-    seat: int
-    machines: int
-    ranks: int  # of a machine
-    generation: int
-    memo: bytes  # empty unless the machine is late
+    node_rank: int
+    nnodes: int
+    local_world_size: int
+    generation: int  # a random number that identifies this start of the job
+    run_info: bytes  # empty unless the machine is late; see join_state.py
 
 
 @contextlib.contextmanager
 def address_in(folder: str) -> Iterator[str]:
-    """The folder's own path may be too long for a socket."""
+    """The hub's address. The folder's own path may be too long for a socket."""
     descriptor = os.open(folder, os.O_PATH)
     try:
         yield f"/proc/self/fd/{descriptor}/hub"
@@ -45,36 +47,46 @@ def address_in(folder: str) -> Iterator[str]:
 
 
 class Hub:
-    """Only this user may enter `folder`."""
+    """Messages are pickled, so only this user may enter `folder`. All ranks are local ranks."""
 
-    def __init__(self, folder: str, seat: Seat, briefing: Briefing) -> None:
-        self._seat, self._briefing = seat, briefing
+    def __init__(self, folder: str, daemon: DaemonClient, node: NodeInfo) -> None:
+        self._daemon, self._node = daemon, node
         self._listener = socket.socket(socket.AF_UNIX)
         with address_in(folder) as address:
             self._listener.bind(address)
-        self._listener.listen(briefing.ranks)
+        self._listener.listen(node.local_world_size)
         self._connections: dict[int, Connection] = {}
-        self._requests: dict[int, Request] = {}
-        self._asked_at: dict[int, float] = {}
-        self.last: Request | None = None  # that has gone to the daemon
-        self.is_used = False
+        self._requests: dict[int, Request] = {}  # that await their replies
+        self._requested_at: dict[int, float] = {}  # has each rank that has ever connected
+        self._stragglers = Stragglers(node.node_rank * node.local_world_size, say)
+        self.last_forwarded: Request | None = None
 
-    def serve(self, wait: Callable[[list[Any]], list[Any]], ended: set[int]) -> None:
-        """Waits once. `ended` has the ranks that have exited with 0."""
-        ready = wait([self._listener, self._seat.socket, *self._connections.values()])
-        if self._seat.socket in ready:  # a living daemon only answers
-            self._seat.connect()
+    @property
+    def is_used(self) -> bool:
+        return bool(self._requested_at)
+
+    def serve(self, poll: Poll, ended: set[int]) -> None:
+        """Polls once, and replies where it can. `ended` has the ranks that have exited with 0."""
+        ready = poll([self._listener, self._daemon.socket, *self._connections.values()])
+        if self._daemon.socket in ready:  # a living daemon sends only replies
+            self._daemon.connect()
         if self._listener in ready:
             self._accept()
         for rank, connection in list(self._connections.items()):
             if connection in ready:
                 self._receive(rank)
-        self._end_long_looks()
-        if self._requests and len(ended.union(self._requests)) == self._briefing.ranks:
+        self._expire_averages()
+        if not self._requests:
+            return
+        if missing := set(range(self._node.local_world_size)).difference(ended, self._requests):
+            last = max(self._requests, key=self._requested_at.__getitem__)
+            waited = time.monotonic() - self._requested_at[last]
+            self._stragglers.on_wait(min(missing), waited, self._requests[last].timeout_ms / 1e3)
+        else:
             self._decide()
 
     def close(self) -> None:
-        """Ranks that wait here exit."""
+        """Makes the ranks that wait here exit."""
         self._listener.close()
         for connection in self._connections.values():
             connection.close()
@@ -83,13 +95,13 @@ class Hub:
         connection = Connection(self._listener.accept()[0].detach())
         with contextlib.suppress(EOFError, OSError):
             rank = connection.recv()
-            if rank in self._asked_at:
+            if rank in self._requested_at:
                 raise Stop(
                     "a second process of one rank calls init_process_group. Let --nproc-per-node "
                     "start the ranks, and launch each script by itself"
                 )
-            connection.send(self._briefing)
-            self._connections[rank], self._asked_at[rank], self.is_used = connection, 0, True
+            connection.send(self._node)
+            self._connections[rank], self._requested_at[rank] = connection, 0
 
     def _receive(self, rank: int) -> None:
         try:
@@ -98,47 +110,50 @@ class Hub:
             self._requests.pop(rank, None)
             self._connections.pop(rank).close()
             return
-        self._asked_at[rank] = time.monotonic()
-        if request.ask in _OF_ONE:
-            self._answer([rank], self._ask_daemon(request))
+        self._requested_at[rank] = time.monotonic()
+        if request.op in _OF_ONE_RANK:
+            self._reply([rank], self._forward(request))
+        elif request.members:
+            arrived = [k for k, each in self._requests.items() if each.members == request.members]
+            if len(arrived) == len(request.members):
+                self._reply(arrived, Reply())
 
-    def _ask_daemon(self, request: Request) -> Answer:
-        self.last = request
-        return self._seat.ask(request)
+    def _forward(self, request: Request) -> Reply:
+        self.last_forwarded = request
+        return self._daemon.request(request)
 
-    def _answer(self, ranks: list[int], answer: Answer) -> None:
+    def _reply(self, ranks: list[int], reply: Reply) -> None:
         for rank in ranks:
             del self._requests[rank]
-            with contextlib.suppress(OSError):  # the agent finds out why it has ended
-                self._connections[rank].send(answer)
+            with contextlib.suppress(OSError):  # the agent finds out why the rank has ended
+                self._connections[rank].send(reply)
 
-    def _asking(self, ask: Ask) -> list[int]:
-        return sorted(rank for rank, each in self._requests.items() if each.ask == ask)
+    def _requesting(self, op: Op) -> list[int]:
+        return sorted(rank for rank, each in self._requests.items() if each.op == op)
 
-    def _end_long_looks(self) -> None:
-        """The other ranks may wait for the very file that this one is about to write."""
-        for rank in self._asking(Ask.LOOK):
-            if time.monotonic() > self._asked_at[rank] + self._requests[rank].patience_ms / 1e3:
-                say(
-                    f"local rank {rank} goes on with this machine's own weights, because the other "
-                    "ranks have not come to average them. Let them wait in dist.barrier()"
-                )
-                self._answer([rank], Answer())
+    def _expire_averages(self) -> None:
+        """The other ranks may wait where no hook sees it, perhaps for this rank's file."""
+        for rank in self._requesting(Op.AVERAGE):
+            if time.monotonic() > self._requested_at[rank] + self._requests[rank].timeout_ms / 1e3:
+                self._reply([rank], Reply())
 
     def _decide(self) -> None:
-        ranks, looking = sorted(self._requests), self._asking(Ask.LOOK)
-        first, is_whole = self._requests[ranks[0]], len(ranks) == self._briefing.ranks
-        if looking and is_whole:
-            return self._answer(ranks, Answer(True, self._requests[looking[0]].key))
-        if not is_whole or self._asking(first.ask) != ranks:
-            for some in filter(None, map(self._asking, _OPTIONAL)):
-                return self._answer(some, Answer())
+        """Every living rank waits, so at least one must get a reply."""
+        ranks, averaging = sorted(self._requests), self._requesting(Op.AVERAGE)
+        first, all_live = self._requests[ranks[0]], len(ranks) == self._node.local_world_size
+        if averaging and all_live:
+            self._stragglers.on_average()
+            return self._reply(ranks, Reply(True, self._requests[averaging[0]].key))
+        if not all_live or self._requesting(first.op) != ranks:
+            for some in filter(None, map(self._requesting, _OPTIONAL)):
+                return self._reply(some, Reply())
             raise Stop(
                 "some ranks of this machine call a collective, and the others have ended or call "
                 "another one. All ranks must make the same calls, as under torchrun"
             )
+        self._stragglers.on_arrivals(self._requested_at, first.op == Op.LOCAL_STEP)
         values = [self._requests[rank].value for rank in ranks]
-        value = join_texts(*values) if any(values) else b""
-        if first.ask in (Ask.SYNC, Ask.AT_HOME):
-            return self._answer(ranks, Answer(values={self._briefing.seat: value}))
-        self._answer(ranks, self._ask_daemon(first._replace(value=value)))
+        value = pack_strings(*values) if any(values) else b""
+        if first.op >= Op.LOCAL_STEP:
+            return self._reply(ranks, Reply(values={self._node.node_rank: value}))
+        self._reply(ranks, self._forward(first._replace(value=value)))

@@ -9,39 +9,45 @@ import sys
 import traceback
 from typing import Any, Callable
 
+from torch.optim import Optimizer
+
 from ..integrations import _lightning_position as positions
-from .words import Site
+from .call_site import CallSite
+
+# A tree of plain values and tensors, whose form each Loop chooses.
+Position = Any
 
 
 class Loop:
     """A script's own loop. The methods are called at a step's first forward pass."""
 
-    is_movable = False
+    is_framework = False
+    is_joinable = False  # a late machine can move it to the position of the others
 
-    def start(self) -> int:
+    def step(self) -> int:
         return 0
 
     def length(self) -> int:
-        """0: unknown."""
+        """The last step of the training, or 0 if that is unknown."""
         return 0
 
     def save(self) -> str:
         """All ranks call it. Returns the path of the checkpoint; empty if there is none."""
         return ""
 
-    def foresee(self, site: Site) -> bytes:
+    def predict_next_gather(self, site: CallSite) -> bytes:
         """The value of the gather that follows the one at `site`; empty if it is not known."""
         return b""
 
-    def position(self) -> Any:
+    def position(self) -> Position:
         """All that a late machine needs, beside the weights and the optimizers."""
 
-    def move_later(self, join: Callable[[], Any]) -> None:
+    def join_at_start(self, join: Callable[[], Position]) -> None:
         """Called before the training. When that begins, the loop goes to position join()."""
 
 
 def find_loop() -> Loop:
-    """By the callers, while the model is being wrapped."""
+    """Looks for a framework's Trainer among the callers, while the model is being wrapped."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         module = frame.f_globals.get("__name__", "")
         if module == "transformers.trainer" and "self" in frame.f_locals:
@@ -52,23 +58,24 @@ def find_loop() -> Loop:
     return Loop()
 
 
-def _rates(optimizers: list[Any]) -> list[Any]:
+def _rates(optimizers: list[Optimizer]) -> list[Any]:
     return [group.get("lr") for each in optimizers for group in each.param_groups]
 
 
-def _set_rates(optimizers: list[Any], rates: list[Any]) -> None:
+def _set_rates(optimizers: list[Optimizer], rates: list[Any]) -> None:
     for group, rate in zip((group for each in optimizers for group in each.param_groups), rates):
         group["lr"] = rate
 
 
 class _Transformers(Loop):
+    is_framework = True
     _SUMS = "_globalstep_last_logged", "_total_loss_scalar", "_initial_global_step"
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self.is_movable = hasattr(trainer, "_run_epoch")  # from 5.3 on
+        self.is_joinable = hasattr(trainer, "_run_epoch")  # from 5.3 on
 
-    def start(self) -> int:
+    def step(self) -> int:
         return int(self._trainer.state.global_step)
 
     def length(self) -> int:
@@ -76,11 +83,11 @@ class _Transformers(Loop):
 
     def save(self) -> str:
         self._trainer._save_checkpoint(self._trainer.model, None)
-        return os.path.join(self._trainer.args.output_dir, f"checkpoint-{self.start()}")
+        return os.path.join(self._trainer.args.output_dir, f"checkpoint-{self.step()}")
 
-    def foresee(self, site: Site) -> bytes:
+    def predict_next_gather(self, site: CallSite) -> bytes:
         """For each line of its log, the Trainer gathers the loss, and then its operations."""
-        own = [name for file, _, name in site.calls if file.endswith("transformers/trainer.py")]
+        own = [name for file, _, name in site.frames if file.endswith("transformers/trainer.py")]
         is_loss = own[:1] == ["_maybe_log_save_evaluate"] and "nested_gather" in str(site.functions)
         return struct.pack("f", self._trainer.current_flos) if is_loss else b""
 
@@ -88,7 +95,7 @@ class _Transformers(Loop):
         kind = sys.modules["transformers.trainer_callback"].ExportableState
         return [each for each in self._trainer.callback_handler.callbacks if isinstance(each, kind)]
 
-    def position(self) -> Any:
+    def position(self) -> Position:
         trainer = self._trainer
         return {
             "state": {k: x for k, x in vars(trainer.state).items() if "process_zero" not in k},
@@ -99,7 +106,7 @@ class _Transformers(Loop):
             "callbacks": [each.state().get("attributes", {}) for each in self._stateful()],
         }
 
-    def _take(self, position: Any) -> None:
+    def _take(self, position: Position) -> None:
         trainer = self._trainer
         vars(trainer.state).update(position["state"])
         if not os.path.isdir(trainer.state.best_model_checkpoint or ""):
@@ -111,7 +118,7 @@ class _Transformers(Loop):
         for callback, attributes in zip(self._stateful(), position["callbacks"]):
             vars(callback).update(attributes)
 
-    def move_later(self, join: Callable[[], Any]) -> None:
+    def join_at_start(self, join: Callable[[], Position]) -> None:
         """The Trainer skips epochs and batches as if it resumed, so it reads torchrun's samples."""
         trainer, run_epoch, has_joined = self._trainer, self._trainer._run_epoch, False
 
@@ -120,7 +127,7 @@ class _Transformers(Loop):
             if not has_joined:
                 has_joined = True
                 self._take(join())
-            epochs, steps = divmod(self.start(), given["num_update_steps_per_epoch"])
+            epochs, steps = divmod(self.step(), given["num_update_steps_per_epoch"])
             if epoch < epochs:
                 return
             del trainer._run_epoch
@@ -136,12 +143,12 @@ class _Transformers(Loop):
 
 
 class _Lightning(Loop):
-    is_movable = True
+    is_framework = is_joinable = True
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
 
-    def start(self) -> int:
+    def step(self) -> int:
         return positions.read_position(self._trainer).step
 
     def length(self) -> int:
@@ -159,11 +166,11 @@ class _Lightning(Loop):
         schedulers = enumerate(each.scheduler for each in self._trainer.lr_scheduler_configs)
         return {**{each.state_key: each for each in self._trainer.callbacks}, **dict(schedulers)}
 
-    def position(self) -> Any:
+    def position(self) -> Position:
         states = {name: part.state_dict() for name, part in self._parts().items()}
         return [*positions.read_position(self._trainer)], states, _rates(self._trainer.optimizers)
 
-    def move_later(self, join: Callable[[], Any]) -> None:
+    def join_at_start(self, join: Callable[[], Position]) -> None:
         trainer, strategy = self._trainer, self._trainer.strategy
 
         def move(*arguments: Any) -> None:

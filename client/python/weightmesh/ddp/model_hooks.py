@@ -1,8 +1,7 @@
-"""The replaced methods of DistributedDataParallel, modules and optimizers."""
+"""The replaced methods of DistributedDataParallel and autograd, which show the script's steps."""
 
 from __future__ import annotations
 
-import collections
 import functools
 import importlib
 from typing import Any
@@ -12,201 +11,150 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
 from .._mesh import Mesh
-from . import guards
-from .group_hooks import by_name, spans_machines
-from .patching import Function, around, is_compiling, untraced
+from . import access_hooks, guards
+from .errors import refuse
+from .group_hooks import spans_machines
+from .patching import Function, around, by_name, supported, untraced
 from .rank import Rank
 from .replica import Replica
-from .words import refuse
 
-_ddp: Any = torch.nn.parallel.distributed
+_ddp: Any = torch.nn.parallel.distributed  # for its private names
 
 
 def install(rank: Rank) -> None:
     _hook_wrapping(rank)
     _hook_passes(rank)
-    _hook_looks(rank)
-    _hook_optimizers(rank)
 
     @around(Mesh, "__init__")
-    def make_mesh(inner: Function, mesh: Mesh, /, *arguments: Any, **named: Any) -> None:
+    def make_mesh(inner: Function, mesh: Mesh, /, *arguments: object, **named: object) -> None:
         if not isinstance(mesh, Replica):
             refuse("it makes a Mesh of its own, or has a MeshCallback", "Omit --ddp")
         inner(mesh, *arguments, **named)
 
     @around(Join, "__enter__")
-    def join(inner: Function, context: Any) -> None:
-        if context._enable and rank.link.ranks > 1:
+    def enter_join(inner: Function, join: Join) -> None:
+        if join._enable and rank.agent.local_world_size > 1:
             refuse(
                 "it uses Join for uneven inputs", "Give each machine's ranks equally many batches"
             )
-        inner(context)
+        if join._enable:
+            rank.passes.is_in_join = rank.passes.may_be_uneven = True
+        inner(join)
+
+    @around(Join, "__exit__")
+    def exit_join(inner: Function, /, *arguments: object) -> object:
+        rank.passes.is_in_join = False
+        return inner(*arguments)
 
 
 def _hook_wrapping(rank: Rank) -> None:
     default_group = _ddp._get_default_group  # it raises if there is none
-    _ddp._get_default_group = lambda: default_group() and rank.machine
+    _ddp._get_default_group = lambda: default_group() and rank.machine_group
+    utils = importlib.import_module("torch.distributed.utils")
+
+    def copies_buffers(given: dict[str, Any]) -> bool:
+        """Older releases always copy them at the start, and so does the newer argument."""
+        asked = given.get("broadcast_buffers")
+        known = supported(utils._sync_module_states, broadcast_buffers=asked)
+        return all(known.values()) or given.get("forward_sync_buffers") is not None
 
     @around(DistributedDataParallel, "__init__")
-    def wrap(inner: Function, wrapper: Any, /, *arguments: Any, **named: Any) -> None:
+    def wrap(
+        inner: Function, wrapper: DistributedDataParallel, /, *arguments: object, **named: object
+    ) -> None:
         default_group()
         given = by_name(inner, (wrapper, *arguments), named)
         group, mesh = given.pop("process_group", None), given.pop("device_mesh", None)
-        if (mesh or group or default_group()).size() != rank.link.size:
+        if (mesh or group or default_group()).size() != rank.agent.world_size:
             refuse("it gives DistributedDataParallel only some ranks", "Give it the whole world")
         guards.check_model(given["module"], spans_machines)
         if not any(map(torch.nn.parameter.is_lazy, given["module"].parameters())):  # DDP refuses
-            rank.copy_weights(given["module"])
+            rank.copy_module(given["module"], copies_buffers(given))
         inner(**given)
-        rank.adopt(wrapper)
-        for module in wrapper.module, getattr(wrapper.module, "_orig_mod", None):
-            if module is not None and "ScriptModule" not in type(module).__name__:
-                _watch_calls(module, rank)
+        rank.on_new_model(wrapper)
+        access_hooks.watch_calls(wrapper, rank)
 
     @around(DistributedDataParallel, "register_comm_hook")
-    def register_comm_hook(inner: Function, wrapper: Any, state: Any, hook: Any) -> None:
+    def register_comm_hook(
+        inner: Function, wrapper: DistributedDataParallel, state: object, hook: Function
+    ) -> None:
         is_built_in = getattr(hook, "__module__", "").startswith("torch.")
         if spans_machines(state) and (state is not None or is_built_in):
             given = hook  # a group in the state could not be pickled with the model
-            hook = functools.wraps(given)(lambda _, bucket: given(rank.machine, bucket))
+            hook = functools.wraps(given)(lambda _, bucket: given(rank.machine_group, bucket))
         elif hasattr(state, "process_group") and spans_machines(state.process_group):
-            state.process_group = rank.machine
+            state.process_group = rank.machine_group
         inner(wrapper, state, hook)
 
     # Lightning broadcasts the whole model before it tests.
-    @around(importlib.import_module("torch.distributed.utils"), "_sync_module_states")
-    def sync_states(inner: Function, *arguments: Any, **named: Any) -> None:
+    @around(utils, "_sync_module_states")
+    def sync_states(inner: Function, *arguments: object, **named: object) -> None:
         given = by_name(inner, arguments, named)
         if spans_machines(given["process_group"]) and given["src"] == 0:
-            rank.copy_weights(given["module"])
-            given["process_group"] = rank.machine
+            rank.copy_module(given["module"], copies_buffers(given))
+            given["process_group"] = rank.machine_group
         inner(**given)
 
 
 def _hook_passes(rank: Rank) -> None:
     passes = rank.passes
-    traced: set[int] = set()  # models whose outputs tell of their backward pass
+    # With several models, hooks on their outputs show which of them a backward pass reaches.
+    hooked: set[int] = set()
 
     @untraced
-    def before_forward(wrapper: Any) -> None:
-        if wrapper in rank.models:
-            traced.discard(id(wrapper))
-            rank.before_forward(wrapper)
+    def before_forward(wrapper: DistributedDataParallel) -> bool:
+        """DDP broadcasts buffers in the first pass after a step. If this rank makes the pass alone,
+        the others would never receive them. Returns whether the broadcast is put off."""
+        hooked.discard(id(wrapper))
+        if wrapper not in rank.models or rank.before_forward(wrapper):
+            return False
+        is_due, wrapper.require_forward_param_sync = wrapper.require_forward_param_sync, False
+        return is_due
 
     @untraced
-    def after_forward(wrapper: Any, output: Any) -> None:
+    def after_forward(wrapper: DistributedDataParallel, output: object, is_put_off: bool) -> None:
+        wrapper.require_forward_param_sync |= is_put_off
         if len(rank.models) > 1 and (model := id(wrapper)) in passes.open:
             for tensor in _ddp._find_tensors(output):
                 if tensor.grad_fn is not None:
-                    traced.add(model)
-                    tensor.register_hook(lambda _: note_gradient(model))
+                    hooked.add(model)
+                    tensor.register_hook(lambda _: on_gradient(model))
 
-    def note_gradient(model: int) -> None:
+    def on_gradient(model: int) -> None:
         if passes.is_in_backward:  # and not in autograd.grad, as for a gradient penalty
-            passes.note_backward(model)
+            passes.on_backward(model)
 
     @untraced
-    def begin_backward() -> bool:
+    def before_backward() -> set[int] | None:
+        """Returns the models that may average gradients, or None if the pass is of no interest."""
         if passes.is_in_backward or not passes.open:
-            return False
-        if any(passes.open.values()):
-            rank.await_machine()
+            return None
+        if syncing := {model for model, each in passes.open.items() if each.syncs_gradients}:
+            rank.wait_for_local_ranks()
         passes.is_in_backward = True
-        return True
+        return syncing
 
     @untraced
-    def end_backward() -> None:
+    def after_backward(syncing: set[int]) -> None:
         passes.is_in_backward = False
-        for model in passes.open.keys() - traced:
-            passes.note_backward(model)
+        for model in passes.open.keys() - hooked:
+            passes.on_backward(model)
+        rank.after_backward(syncing.difference(passes.open))
 
     @around(DistributedDataParallel, "forward")
-    def forward(inner: Function, wrapper: Any, /, *arguments: Any, **named: Any) -> Any:
-        before_forward(wrapper)
+    def forward(
+        inner: Function, wrapper: DistributedDataParallel, /, *arguments: object, **named: object
+    ) -> object:
+        is_put_off = before_forward(wrapper)
         output = inner(wrapper, *arguments, **named)
-        after_forward(wrapper, output)
+        after_forward(wrapper, output, is_put_off)
         return output
 
     @around(torch.autograd, "backward")
-    def backward(inner: Function, /, *arguments: Any, **named: Any) -> None:
-        is_outermost = begin_backward()
+    def backward(inner: Function, /, *arguments: object, **named: object) -> None:
+        syncing = before_backward()
         try:
             inner(*arguments, **named)
         finally:
-            if is_outermost:
-                end_backward()
-
-
-def _hook_looks(rank: Rank) -> None:
-    look, is_nested = untraced(rank.look), False
-
-    def before(inner: Function, module: Any, /, *arguments: Any, **named: Any) -> Any:
-        nonlocal is_nested
-        if is_compiling() or is_nested or id(module) not in rank.models.parts:
-            return inner(module, *arguments, **named)
-        is_nested = True
-        try:
-            look()
-            return inner(module, *arguments, **named)
-        finally:
-            is_nested = False
-
-    # To pickle or copy a module reduces it, and `cpu` or `half` apply a function.
-    for name in "state_dict", "__reduce_ex__", "_apply":
-        around(torch.nn.Module, name)(before)
-
-    @around(torch, "save")
-    def save(inner: Function, /, *arguments: Any, **named: Any) -> None:
-        look()
-        inner(*arguments, **named)
-
-    @around(torch.nn.Module, "train")
-    def train(inner: Function, module: Any, mode: bool = True) -> Any:
-        return inner(module, mode) if mode else before(inner, module, mode)
-
-
-def _watch_calls(module: torch.nn.Module, rank: Rank) -> None:
-    """By a hook that copies and pickles of the module do not get."""
-    look = untraced(rank.look)
-
-    def before_call(*unused: Any) -> None:
-        if not is_compiling() and not torch.is_grad_enabled():
-            look()
-
-    def reduce_to_others(protocol: int) -> Any:
-        others = [item for item in hooks.items() if item[1] is not before_call]
-        return collections.OrderedDict, (), None, None, iter(others)
-
-    hooks: Any = module._forward_pre_hooks
-    if "__reduce_ex__" not in vars(hooks):
-        module.register_forward_pre_hook(before_call)
-        hooks.__reduce_ex__ = reduce_to_others
-
-
-def _hook_optimizers(rank: Rank) -> None:
-    module = importlib.import_module("torch.optim.optimizer")
-
-    def after_step(optimizer: Any, *unused: Any) -> None:
-        if not is_compiling():
-            rank.after_update(optimizer)
-
-    @functools.lru_cache(None)
-    def hook_class(kind: type) -> None:
-        @around(kind, "step")
-        def step(inner: Function, optimizer: Any, /, *arguments: Any, **named: Any) -> Any:
-            loss = inner(optimizer, *arguments, **named)
-            after_step(optimizer)
-            return loss
-
-    has_hooks = hasattr(module, "register_optimizer_step_post_hook")  # from 2.0 on
-    if has_hooks:
-        module.register_optimizer_step_post_hook(after_step)
-
-    @around(torch.optim.Optimizer, "__init__")
-    def make(inner: Function, optimizer: Any, /, *arguments: Any, **named: Any) -> None:
-        if hasattr(type(optimizer), "consolidate_state_dict"):
-            guards.refuse_sharding(f"ZeRO ({type(optimizer).__name__})")
-        inner(optimizer, *arguments, **named)
-        rank.models.add_optimizer(optimizer)
-        if not has_hooks:
-            hook_class(optimizer.__class__)
+            if syncing is not None:
+                after_backward(syncing)

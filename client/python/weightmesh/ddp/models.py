@@ -5,22 +5,46 @@ from __future__ import annotations
 import contextlib
 import gc
 import weakref
-from typing import Any, Iterator
+from typing import Container, Iterable, Iterator
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from .._state.encoding import is_plain_tensor
+
+# The Mesh averages the statistics of normalization layers, and copies their count.
+_STATISTICS = "running_mean", "running_var", "num_batches_tracked"
 
 
-def parameters_of(optimizer: Any) -> list[torch.Tensor]:
+def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
     return [x for group in vars(optimizer).get("param_groups", ()) for x in group["params"]]
+
+
+def ignored_names(module: torch.nn.Module) -> Container[str]:
+    """The parameters and buffers that the script has told DDP to leave alone."""
+    return getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+
+
+def _buffers_of(wrapper: DistributedDataParallel, are_broadcast: bool) -> dict[str, torch.Tensor]:
+    ignored = ignored_names(wrapper.module)
+    return {
+        name: buffer
+        for name, buffer in wrapper.module.named_buffers()
+        if name.rpartition(".")[2] not in _STATISTICS and is_plain_tensor(buffer)
+        if are_broadcast == bool(wrapper.broadcast_buffers and name not in ignored)
+    }
 
 
 class Models:
     """It keeps none of them alive. All lists have the same order on all ranks."""
 
     def __init__(self) -> None:
-        self._wrappers: list[tuple[weakref.ref[Any], set[int]]] = []  # with what each trains
-        self._optimizers: list[weakref.ref[Any]] = []
-        self.parts: set[int] = set()  # the ids of all wrappers and submodules in training
+        # Each wrapper, with the ids of the parameters whose gradients it averages.
+        self._wrappers: list[tuple[weakref.ref[DistributedDataParallel], set[int]]] = []
+        self._optimizers: list[weakref.ref[Optimizer]] = []
+        self.module_ids: set[int] = set()  # of all wrappers and submodules in training
+        self.root_ids: set[int] = set()  # of the wrappers, and the modules that they wrap
 
     def __len__(self) -> int:
         return len(self._wrappers)
@@ -28,41 +52,60 @@ class Models:
     def __contains__(self, wrapper: object) -> bool:
         return any(each() is wrapper for each, _ in self._wrappers)
 
-    def add(self, wrapper: torch.nn.Module) -> None:
-        trained = {id(each) for each in wrapper.parameters() if each.requires_grad}
+    def add(self, wrapper: DistributedDataParallel) -> None:
+        named, ignored = wrapper.module.named_parameters(), ignored_names(wrapper.module)
+        trained = {id(each) for name, each in named if each.requires_grad and name not in ignored}
         self._wrappers.append((weakref.ref(wrapper), trained))
 
-    def add_optimizer(self, optimizer: Any) -> None:
+    def add_optimizer(self, optimizer: Optimizer) -> None:
         self._optimizers = [x for x in self._optimizers if x() not in (None, optimizer)]
         self._optimizers.append(weakref.ref(optimizer))
 
-    def wrappers(self) -> list[Any]:
-        return [each() for each, _ in self._wrappers if each() is not None]
+    def wrappers(self) -> list[DistributedDataParallel]:
+        return [wrapper for each, _ in self._wrappers if (wrapper := each()) is not None]
 
-    def settle(self) -> list[torch.nn.Module]:
-        """The modules that are trained from now on. Ranks may free old ones at different times."""
+    def begin_run(self) -> list[torch.nn.Module]:
+        """Returns the modules that are trained from now on."""
         if len(self._wrappers) > 1:
-            gc.collect()
+            gc.collect()  # otherwise the ranks may free an old model at different times
         self._wrappers = [each for each in self._wrappers if each[0]() is not None]
-        self.parts = {id(part) for each in self.wrappers() for part in each.modules()}
-        return list({id(each.module): each.module for each in self.wrappers()}.values())
+        wrappers = self.wrappers()
+        self.module_ids = {id(part) for each in wrappers for part in each.modules()}
+        self.root_ids = {id(root) for each in wrappers for root in (each, *wrapped_modules(each))}
+        return list({id(each.module): each.module for each in wrappers}.values())
 
     def trained(self) -> list[torch.Tensor]:
         ids = {key for _, trained in self._wrappers for key in trained}
         return [x for each in self.wrappers() for x in each.parameters() if id(x) in ids]
 
-    def is_trained_by(self, optimizer: Any) -> bool:
+    def broadcast_buffers(self, only: Container[int] | None = None) -> dict[str, torch.Tensor]:
+        """The buffers that DDP takes from rank 0. `only` has ids of wrappers."""
+        return {
+            f"{k}.{name}": buffer.detach()
+            for k, wrapper in enumerate(self.wrappers())
+            if only is None or id(wrapper) in only
+            for name, buffer in _buffers_of(wrapper, are_broadcast=True).items()
+        }
+
+    def rank_local_tensors(self) -> Iterator[torch.Tensor]:
+        """The parameters and buffers that are each rank's own under DDP."""
+        for wrapper in self.wrappers():
+            yield from _buffers_of(wrapper, are_broadcast=False).values()
+            ignored = ignored_names(wrapper.module)
+            yield from (x for name, x in wrapper.module.named_parameters() if name in ignored)
+
+    def is_trained_by(self, optimizer: Optimizer) -> bool:
         own = set(map(id, parameters_of(optimizer)))
         return any(own & trained for _, trained in self._wrappers)
 
-    def all_optimizers(self) -> list[Any]:
-        return [each() for each in self._optimizers if each() is not None]
+    def all_optimizers(self) -> list[Optimizer]:
+        return [optimizer for each in self._optimizers if (optimizer := each()) is not None]
 
-    def optimizers(self) -> list[Any]:
+    def optimizers(self) -> list[Optimizer]:
         return list(filter(self.is_trained_by, self.all_optimizers()))
 
     @contextlib.contextmanager
-    def thawed(self) -> Iterator[None]:
+    def unfrozen(self) -> Iterator[None]:
         """A GAN may freeze each model while it trains the other."""
         frozen = [each.requires_grad_() for each in self.trained() if not each.requires_grad]
         try:
@@ -70,3 +113,18 @@ class Models:
         finally:
             for each in frozen:
                 each.requires_grad_(False)
+
+
+def wrapped_modules(wrapper: DistributedDataParallel) -> list[torch.nn.Module]:
+    """The wrapper's module, and the original one if that is compiled."""
+    original = getattr(wrapper.module, "_orig_mod", None)
+    return [wrapper.module] if original is None else [wrapper.module, original]
+
+
+def share_memory(tensors: Iterable[torch.Tensor], others: Iterable[torch.Tensor]) -> bool:
+    return not _storages(tensors).isdisjoint(_storages(others))
+
+
+def _storages(tensors: Iterable[torch.Tensor]) -> set[int]:
+    plain = (x for x in tensors if type(x) is torch.nn.Parameter or is_plain_tensor(x))
+    return {x.data_ptr() - int(x.storage_offset()) * x.element_size() for x in plain if x.numel()}

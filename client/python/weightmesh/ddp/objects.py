@@ -11,20 +11,26 @@ from typing import Any
 
 import torch
 
-from .collectives import Collectives
+from .collectives import Buffer, Collectives, select_nothing
 
 
-def _dump(value: Any, given: dict[str, Any]) -> bytes:
+def _dump(value: object, given: dict[str, Any]) -> bytes:
     if not given.get("weights_only"):
         return pickle.dumps(value)
     torch.save(value, file := io.BytesIO())
     return file.getvalue()
 
 
-def _load(data: bytes, given: dict[str, Any]) -> Any:
+def _load(data: Buffer, given: dict[str, Any]) -> Any:
     if given.get("weights_only"):
         return torch.load(io.BytesIO(data), weights_only=True)
     return pickle.loads(data)
+
+
+def _load_all(values: list[Buffer], outputs: list[object], given: dict[str, Any]) -> None:
+    """Frees the bytes of each object before it loads the next."""
+    for k in range(len(values)):
+        outputs[k] = _load(values.pop(0), given)
 
 
 def _root(name: str, given: dict[str, Any]) -> int:
@@ -32,14 +38,16 @@ def _root(name: str, given: dict[str, Any]) -> int:
 
 
 def all_gather_object(collectives: Collectives, rank: int, given: dict[str, Any]) -> None:
-    for k, data in enumerate(collectives.gather("all_gather_object", _dump(given["obj"], given))):
-        given["object_list"][k] = _load(data, given)
+    values = collectives.all_gather("all_gather_object", _dump(given["obj"], given))
+    _load_all(values, given["object_list"], given)
 
 
 def gather_object(collectives: Collectives, rank: int, given: dict[str, Any]) -> None:
-    values = collectives.gather("gather_object", _dump(given["obj"], given))
-    for k, data in enumerate(values if rank == _root("dst", given) else ()):
-        given["object_gather_list"][k] = _load(data, given)
+    if rank == _root("dst", given):
+        values = collectives.all_gather("gather_object", _dump(given["obj"], given))
+        _load_all(values, given["object_gather_list"], given)
+    else:
+        collectives.all_gather("gather_object", _dump(given["obj"], given), select_nothing)
 
 
 def broadcast_object_list(collectives: Collectives, rank: int, given: dict[str, Any]) -> None:

@@ -1,56 +1,100 @@
 """Passes: finds the steps in a script's forward and backward passes.
 
 A step ends with a backward pass in which DDP averages gradients, so all ranks count alike. Calls of
-optimizers cannot count, because a GradScaler may skip them on one machine. In a GAN one model's
+optimizers cannot count, because a script may skip them on one machine. In a GAN, one model's
 backward pass comes while the other's graph is open, and both belong to one step.
 """
 
 from __future__ import annotations
 
 import collections
+import contextlib
 import statistics
 import time
+from typing import Iterator, NamedTuple
 
+import torch
+
+# A graph that is still open after so many backward passes of other models was abandoned.
 _BACKWARDS_OF_STEP_MAX = 8
-_TIMED_STEPS = 9
+_TIMED_STEPS = 9  # their median ignores evaluations and the starts of epochs
+
+
+class Forward(NamedTuple):
+    """A forward pass that awaits its backward pass."""
+
+    syncs_gradients: bool  # it ran outside no_sync
+    is_training: bool  # the mode of the module
 
 
 class Passes:
-    """A model is any number that names it."""
+    """A `model` is the id of a DistributedDataParallel."""
 
     def __init__(self) -> None:
         self.step = 0
         self.step_seconds = 0.0
-        self.waited_seconds = 0.0  # the caller adds the time that is no training
         self.is_in_backward = False
-        self.open: dict[int, bool] = {}  # models that await a backward pass, and whether it syncs
-        self._trained: set[int] = set()
-        self._backwards = 0  # that have synced, since the last gate
-        self._needs_gate = True
+        self.is_internal = False  # see `internal`
+        self.awaits_update = False  # no optimizer has stepped since the last backward pass
+        self.is_in_join = False
+        self.may_be_uneven = False  # the script has used Join since the last collective
+        self.open: dict[int, Forward] = {}
+        self._trained_modes: dict[int, set[bool]] = {}  # of the passes that had a backward pass
+        self._backwards = 0  # that have synced gradients in this step
+        self._has_step_ended = True
+        self._internal_seconds = 0.0
         self._timed_from: float | None = None
         self._times: collections.deque[float] = collections.deque(maxlen=_TIMED_STEPS)
 
+    @contextlib.contextmanager
+    def internal(self) -> Iterator[None]:
+        """Surrounds this package's own work: no hook acts, and the time is not the script's."""
+        began, was_internal, self.is_internal = time.monotonic(), self.is_internal, True
+        try:
+            with torch.inference_mode(False), torch.no_grad():
+                yield
+        finally:
+            self.is_internal = was_internal
+            if not was_internal:
+                self._internal_seconds += time.monotonic() - began
+
+    def is_evaluation(self, model: int, is_training: bool) -> bool:
+        """Of a forward pass with gradients. Some scripts train in eval mode, to avoid dropout."""
+        return not is_training and self._trained_modes.get(model) == {True}
+
+    def has_open_graph(self) -> bool:
+        has_any = not self._trained_modes.keys().isdisjoint(self.open)
+        return has_any and self._backwards < _BACKWARDS_OF_STEP_MAX
+
     def begins_step(self, model: int) -> bool:
         """Of a forward pass with gradients."""
-        goes_on = self._trained.intersection(self.open) and model not in self.open
-        return self._needs_gate and (not goes_on or self._backwards >= _BACKWARDS_OF_STEP_MAX)
+        return self._has_step_ended and (model in self.open or not self.has_open_graph())
 
-    def note_new_model(self) -> None:
-        self._needs_gate = True
+    def on_new_model(self, model: int) -> None:
+        self._has_step_ended = True
+        self._trained_modes.pop(model, None)  # Python reuses the id of a deleted model
         self.open.clear()
 
-    def note_gate(self) -> None:
-        self._needs_gate, self._backwards = False, 0
+    def on_step_start(self) -> None:
+        self._has_step_ended, self._backwards = False, 0
         self.open.clear()
-        now = time.monotonic() - self.waited_seconds
+        now = time.monotonic() - self._internal_seconds
         if self._timed_from is not None:
             self._times.append(now - self._timed_from)
             self.step_seconds = max(statistics.median_low(self._times), 0)
         self._timed_from = now
 
-    def note_backward(self, model: int) -> None:
-        self._trained.add(model)
-        if self.open.pop(model, False):
+    def on_backward(self, model: int) -> None:
+        modes = self._trained_modes.setdefault(model, set())
+        if (forward := self.open.pop(model, None)) is None:
+            return
+        modes.add(forward.is_training)
+        self.awaits_update = True
+        if forward.syncs_gradients:
             self.step += not self._backwards
             self._backwards += 1
-            self._needs_gate = True
+            self._has_step_ended = True
+
+    def on_collective(self, highest_step: int) -> None:
+        """Ranks that had fewer batches count like the others from now on."""
+        self.step, self.may_be_uneven = max(self.step, highest_step), self.is_in_join

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import sys
-from typing import Any, Callable
+import types
+from typing import Any, Callable, Mapping
 
 import torch
 
 Function = Callable[..., Any]
+Named = Mapping[str, object]
 
+_signature = functools.lru_cache(None)(inspect.signature)
 is_compiling: Callable[[], bool] = getattr(
     getattr(torch, "compiler", None), "is_compiling", None
 ) or getattr(torch._utils, "is_compiling", bool)
@@ -21,19 +25,32 @@ def untraced(function: Function) -> Function:
     return disable(lambda *arguments: function(*arguments))  # it takes no bound method
 
 
-def around(owner: Any, name: str) -> Callable[[Function], None]:
-    """A decorator. Its function gets the replaced one as its first argument."""
+def around(owner: object, name: str) -> Callable[[Function], None]:
+    """A decorator that replaces a function of a module or class. The new function gets the
+    replaced one as its first argument."""
 
     def replace(outer: Function) -> None:
         inner = getattr(owner, name)
 
         @functools.wraps(inner)
-        def wrapper(*arguments: Any, **named: Any) -> Any:
+        def wrapper(*arguments: object, **named: object) -> object:
             return outer(inner, *arguments, **named)
 
         setattr(owner, name, wrapper)
-        home = sys.modules.get(getattr(inner, "__module__", ""))
-        if getattr(home, name, None) is inner:
-            setattr(home, name, wrapper)
+        if isinstance(owner, types.ModuleType):  # other modules have imported it by its name
+            for module in list(sys.modules.values()):
+                if type(module) is types.ModuleType and vars(module).get(name) is inner:
+                    setattr(module, name, wrapper)
 
     return replace
+
+
+def by_name(function: Function, arguments: tuple[object, ...], named: Named) -> dict[str, Any]:
+    """The arguments of a call, without the defaults."""
+    return dict(_signature(function).bind(*arguments, **named).arguments)
+
+
+def supported(function: Function, **named: object) -> dict[str, Any]:
+    """Those arguments that are not None, and that this release of PyTorch has."""
+    known = _signature(function).parameters
+    return {name: value for name, value in named.items() if value is not None and name in known}

@@ -18,8 +18,8 @@ FLAG_ADVICE = "A torchrun script runs unchanged with `weightmesh run --ddp`"
 
 
 class Plan(NamedTuple):
-    ranks: str  # of a machine: a number, one of _BY_DEVICES, or empty for the first machine's
-    seat: int | None  # the node rank; None: any
+    nproc_per_node: str  # a number, one of _BY_DEVICES, or empty for the first machine's
+    node_rank: int | None  # None takes any free one
     steps: int  # of the run; 0: unknown
     is_exact: bool  # a collective without some rank is an error
 
@@ -28,7 +28,7 @@ class Plan(NamedTuple):
 
     def options(self) -> list[str]:
         """For another machine."""
-        words = ["--ddp", *["--nproc-per-node", self.ranks] * bool(self.ranks)]
+        words = ["--ddp", *["--nproc-per-node", self.nproc_per_node] * bool(self.nproc_per_node)]
         words += ["--steps", str(self.steps)] * bool(self.steps)
         return words + ["--exact-collectives"] * self.is_exact
 

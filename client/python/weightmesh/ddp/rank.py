@@ -1,101 +1,100 @@
-"""Rank: what one process of the script does at each hook."""
+"""Rank: one process of the script. The hooks report to it, and it starts and ends the runs."""
 
 from __future__ import annotations
 
 import atexit
 import contextlib
-import json
 import os
 import sys
 import threading
-import time
-from typing import Any, Iterator, NamedTuple
+from typing import Iterator, Sequence
 
 import torch
+from torch.distributed import ProcessGroup
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 
-from ..launcher.messages import JOB_IS_OVER, say
-from . import start, welcome
-from .account import CONSENSUS, Account
+from .._model.optimizers import highest_step
+from ..launcher.messages import say
+from . import guards, join_state, keys, module_sync
+from .access_patterns import Access
+from .agent_client import AgentClient
+from .averaging import STILL_DIFFERENT
 from .collectives import Collectives
-from .guards import Guards
-from .habits import Habits
-from .link import Link
-from .loops import Loop, find_loop
-from .models import Models
-from .passes import Passes
-from .replica import Replica, Terms
+from .daemon_client import Op
+from .errors import Refusal, refuse
+from .loops import Loop, Position, find_loop
+from .models import Models, share_memory
+from .passes import Forward, Passes
+from .replica import Replica, RunConfig
+from .reports import Reports, log
 from .rescue import Rescue
-from .seat import MEETING, Ask, Key
-from .words import Refusal, Site, refuse, tell
+from .start import ResumePoint, Starter
+from .training_run import OperatorStop, TrainingRun
 
-_FOUNDING_PATIENCE_MS = 60_000
-
-
-class _Vote(NamedTuple):
-    """A rank's value in a meeting."""
-
-    step: int
-    run_step: int  # of its Mesh
-    has_replaced_weights: bool
-    is_asked_to_save: bool  # by an operator
-    is_asked_to_stop: bool
+_UNSAVED_STEPS_MAX = 3  # a refusal this early leaves no file, which could pass for a trained model
 
 
 class Rank:
-    """`link` exists from the first init_process_group on, and `_replica` while models train."""
+    """`agent` and the groups exist from init_process_group on, and `run` while models train."""
 
-    link: Link
-    machine: Any  # the process group of this machine's ranks, with the script's backend
+    agent: AgentClient
+    # Both have this machine's ranks and the script's backend. The Mesh has a group of its own, so
+    # that its broadcasts can never pair up with those of DDP.
+    machine_group: ProcessGroup | None = None
+    mesh_group: ProcessGroup | None = None  # also None if the machine has one rank
 
     def __init__(self) -> None:
-        self.models, self.passes = Models(), Passes()
-        self.guards = Guards(self.models, self.passes)
-        self._habits, self._account, self._rescue = Habits(), Account(), Rescue()
-        self._loop = Loop()
-        self._replica: Replica | None = None
-        self._last_model: tuple[torch.nn.Module, int] | None = None  # with its step
-        self._thread = 0, 0
-        self._depth = 0  # of `_inside`
-        self._met_at = 0  # the step of the last meeting that has made the weights common
-        self._tried = Key()  # the last meeting, also if it has not
-        self._saves_at: int | None = None  # for an operator
-        self._stops = False
+        self.models, self.passes, self.reports = Models(), Passes(), Reports()
+        self.guards = guards.Guards(self.models, self.passes)
+        self.loop = Loop()
+        self.run: TrainingRun | None = None
+        self._start_folder = os.getcwd()
+        self._thread = 0, 0  # the process and the thread of init_process_group
+        self._before_first_pass: set[int] = set()  # ids of wrappers
+        self._is_stopped = False
 
     def connect(self) -> None:
-        if not hasattr(self, "link"):
-            self.link = Link(self.passes, self._attend, self._serve)
-            self._collectives = Collectives(self.link, self._account, self._before_failure)
-            if self.link.is_away:
-                self._collectives.replayed = welcome.read_memo(self.link.memo)[1]
+        if not hasattr(self, "agent"):
+            self.agent = AgentClient(self.passes, self._on_interrupt, self._on_idle)
+            self._collectives = Collectives(self.agent, self.reports, self._save_before_error)
+            self._starter = Starter(self.agent, self._collectives)
+            self._rescue = Rescue(self.agent, self._start_folder)
+            Refusal.save_model = self._save_before_refusal
+            if self.agent.is_late:
+                self._collectives.recording = join_state.read_run_info(self.agent.run_info)[1]
         self._thread = os.getpid(), threading.get_ident()
-
-    def _serve(self) -> None:
-        if self._replica is not None:
-            with self._inside():
-                self._replica.serve()
 
     def _is_own_thread(self) -> bool:
         return self._thread == (os.getpid(), threading.get_ident())
 
-    @contextlib.contextmanager
-    def _inside(self) -> Iterator[None]:
-        """No hook acts meanwhile, and the time is not the script's."""
-        began = time.monotonic()
-        self._depth += 1
-        try:
-            with torch.inference_mode(False), torch.no_grad():
-                yield
-        finally:
-            self._depth -= 1
-            if not self._depth:
-                self.passes.waited_seconds += time.monotonic() - began
+    def is_in_script(self) -> bool:
+        """Whether a hook was reached from the script's main flow, where it may wait for others."""
+        return self._is_own_thread() and not (self.passes.is_internal or self.passes.is_in_backward)
+
+    def _on_idle(self) -> None:
+        if self.run is not None:
+            with self.passes.internal():
+                self.run.replica.serve_joiners()
+
+    def _on_interrupt(self, key: keys.Key) -> None:
+        with self.passes.internal():
+            if self.run is not None and key.is_vote:
+                return self.run.averager.on_interrupt(key)
+            is_joinable = self.run is not None and self.run.replica.config.is_joinable
+            value = b""
+            if key.purpose == keys.JOIN and is_joinable and self.agent.is_lowest:
+                value = join_state.write_position(self.agent, self.loop)
+            self.agent.request(Op.ALL_GATHER, key, value)
 
     # --- collectives ---
 
     @contextlib.contextmanager
-    def collective(self, size: int) -> Iterator[Collectives]:
-        """Of a group with so many ranks."""
-        if size != self.link.size:
+    def collective(
+        self, group_size: int, outputs: Sequence[torch.Tensor] = ()
+    ) -> Iterator[Collectives]:
+        """Surrounds a collective across machines, which is going to write into `outputs`."""
+        if group_size != self.agent.world_size:
             refuse(
                 "it uses a process group of some ranks on several machines",
                 "Use the whole world, or a group within one machine",
@@ -110,257 +109,234 @@ class Rank:
                 "it calls a collective on another thread, so the ranks may differ in their order",
                 "Call it on the thread of init_process_group",
             )
-        if self._is_at_last_step():  # the script may change the model next, as to merge adapters
-            self.look()
-        with self._inside():
+        if self.run is not None and outputs and self.agent.nnodes > 1:
+            watch = self.run.watch
+            writes_parameters = share_memory(outputs, watch.parameters)
+            self.guards.check_outputs(outputs, writes_parameters, watch.updates)
+            if writes_parameters:  # otherwise one machine's weights would replace all training
+                self.on_access(Access.COLLECTIVE)
+        if self.run is not None and self.run.averager.is_at_last_step():
+            self.on_access(Access.HINT)  # the script may change the model next, to merge adapters
+        with self.passes.internal():
             yield self._collectives
 
-    def await_machine(self) -> None:
-        """The script is about to wait for the other ranks of its machine."""
-        if self.link.ranks > 1 and not self._depth and self._is_own_thread():
-            self.link.ask(Ask.SYNC)
+    def wait_for_local_ranks(self, ranks: Sequence[int] | None = None) -> None:
+        """Call it before a collective within the machine. None stands for all its ranks."""
+        if self.run is None or not self.is_in_script():
+            return
+        agent = self.agent
+        ranks = agent.ranks_of(agent.node_rank) if ranks is None else ranks
+        if len(ranks) > 1 and agent.rank in ranks:
+            members = tuple(sorted(ranks)) if len(ranks) < agent.local_world_size else ()
+            agent.complete(agent.make_request(Op.LOCAL_BARRIER)._replace(members=members))
 
     # --- models and steps ---
 
-    def copy_weights(self, module: torch.nn.Module) -> None:
-        self._meet()
-        if not self.link.is_away:
-            with self._inside():
-                start.copy_weights(module, self.link, self._collectives)
+    def copy_module(self, module: torch.nn.Module, with_buffers: bool) -> None:
+        self.wait_for_local_ranks()
+        with self.passes.internal():
+            if self.run is not None:
+                self.run.averager.average()
+            if not self.agent.is_joining:
+                self._starter.copy_module(module, with_buffers)
 
-    def adopt(self, wrapper: Any) -> None:
+    def on_new_model(self, wrapper: DistributedDataParallel) -> None:
         """The next step begins a new run, with all models that are left by then."""
-        self.leave()
-        self._last_model = None
+        self.end_run()
+        self._rescue.watch(None)
         self.models.add(wrapper)
-        self.passes.note_new_model()
-        self._loop = find_loop()
-        self._collectives.foresee = self._loop.foresee
-        if self.link.is_away and self._loop.is_movable:
-            self._loop.move_later(self._join)
+        self.passes.on_new_model(id(wrapper))
+        self.loop = find_loop()
+        self._collectives.predict_next_gather = self.loop.predict_next_gather
+        if not self.agent.is_joining:
+            self._before_first_pass.add(id(wrapper))
+        elif self.loop.is_joinable:
+            self.loop.join_at_start(self._join_run)
 
-    def before_forward(self, wrapper: Any) -> None:
+    def on_access(self, access: Access) -> None:
+        if self.run is not None and self.is_in_script() and not guards.is_capturing():
+            with self.passes.internal():
+                self.run.averager.on_access(access)
+
+    def before_forward(self, wrapper: DistributedDataParallel) -> bool:
+        """Returns whether all ranks make this pass, because it is a part of the training."""
+        passes, is_training = self.passes, wrapper.module.training
         if not torch.is_grad_enabled():
-            return self.look()
-        if self._depth or self.passes.is_in_backward or not torch.distributed.is_initialized():
+            self.on_access(Access.HINT if is_training else Access.EVALUATION)
+            return False
+        if passes.is_internal or passes.is_in_backward or not torch.distributed.is_initialized():
+            return True
+        guards.check_not_capturing()
+        is_common = not passes.is_evaluation(id(wrapper), is_training)
+        if not is_common:
+            self.on_access(Access.EVALUATION)
+        elif passes.begins_step(id(wrapper)):
+            with self._in_step():
+                is_common = (self.run or self._found_run()).on_step_start()
+            if is_common:
+                passes.on_step_start()
+        elif wrapper.will_sync_module_buffers():
+            self.wait_for_local_ranks()
+        passes.open[id(wrapper)] = Forward(wrapper.require_backward_grad_sync, is_training)
+        return is_common
+
+    def after_backward(self, synced: set[int]) -> None:
+        """`synced` has the ids of the wrappers that have averaged gradients. A model may fill
+        buffers from its first batch, and DDP would give all ranks those of rank 0."""
+        if self.run is None or not (first := synced & self._before_first_pass):
             return
-        if self.passes.begins_step(id(wrapper)):
-            with self._inside():
-                has_passed = self._pass_gate(self._replica or self._found())
-            if has_passed:
-                self.passes.note_gate()
-        self.passes.open[id(wrapper)] = wrapper.require_backward_grad_sync
+        self._before_first_pass -= first
+        if self.run.replica.config.is_joinable:  # a late machine would miss a later collective
+            self._before_first_pass.clear()
+        if buffers := self.models.broadcast_buffers(only=first):
+            with self.passes.internal():
+                self._starter.copy_buffers(buffers)
 
-    def after_update(self, optimizer: Any) -> None:
+    def before_update(self, optimizer: Optimizer) -> None:
+        if self.run is None or not self.is_in_script() or not self.models.is_trained_by(optimizer):
+            return
+        if guards.is_capturing():
+            self.run.watch.expect_unseen_updates()
+        else:
+            self.run.watch.before_update()
+
+    def after_update(self, optimizer: Optimizer) -> None:
+        """Also for an update that a GradScaler has skipped."""
         self.guards.check_update(optimizer)
-        self._habits.note_update(optimizer)
-        if self._met_at == self.passes.step and self.models.is_trained_by(optimizer):
-            self._met_at = -1  # that was between the backward pass and this update
+        if self.run is None or not self.is_in_script() or guards.is_capturing():
+            return
+        if self.models.is_trained_by(optimizer):
+            with self._in_step():
+                self.run.after_update()
+        elif self.agent.nnodes > 1 and self.run.watch.updates == 0:
+            self.guards.check_other_optimizer(optimizer)
 
-    def _pass_gate(self, replica: Replica) -> bool:
-        """False if this rank alone calls the model."""
-        step, self.link.is_away = self.passes.step, False
-        self._habits.note_gate()
-        if self._saves_at is not None and step >= self._saves_at:
-            self._save_for_operator(replica)
-        elif self._saves_at is None and any(replica.poll_request()):
-            self._meet()
-        elif self._stands_in() and self._rescue.is_due():
-            self._meet()
-            self._keep_model()
-        if not self.link.ask(Ask.GATE).present:
-            return False
-        self._account.note_absent(self.link.absent_ranks())
-        replica.tell_wait(self.link.waited_seconds)
-        self.link.waited_seconds = 0
-        replica.reach(step)
-        return True
+    @contextlib.contextmanager
+    def _in_step(self) -> Iterator[None]:
+        try:
+            with self.passes.internal():
+                yield
+        except OperatorStop:
+            self._is_stopped = True
+            self.end_run()
+            raise
 
-    def _is_at_last_step(self) -> bool:
-        if self._replica is None or not self._habits.has_updated:
-            return False
-        return self._replica.terms.offset + self.passes.step == self._replica.terms.length
+    # --- the start of a run ---
 
-    # --- entering and leaving a run ---
+    def _make_replica(self, config: RunConfig, start_step: int | None) -> Replica:
+        def is_awaited() -> bool:
+            return self.agent.send(self.agent.make_request(Op.PEEK)).is_interrupt
 
-    def _enter(self, terms: Terms, **options: Any) -> Replica:
-        link = self.link
-        group = self.machine if link.ranks > 1 else None
-        return Replica(
-            self.models, terms, lambda: link.ask_once(Ask.PEEK).is_summons, group=group, **options
-        )
+        return Replica(self.models, config, self.mesh_group, start_step, is_awaited)
 
-    def _found(self) -> Replica:
-        link, loop = self.link, self._loop
-        if link.is_away:
+    def _found_run(self) -> TrainingRun:
+        agent, loop = self.agent, self.loop
+        if agent.is_joining:
             refuse("it trains in another loop than the other machines", "Give all the same script")
-        first, length = loop.start(), link.plan.steps or loop.length()
-        is_movable = loop.is_movable and not link.runs
+        point, length = ResumePoint(loop.step()), agent.plan.steps or loop.length()
+        is_first, optimizers = not agent.run_count, self.models.optimizers()
+        if is_first and any(each.state for each in optimizers):
+            weights = module_sync.parameter_checksum(self.models.trained())
+            point = ResumePoint(point.loop_step, True, highest_step(optimizers), weights)
 
-        def make(run_id: str, machines: int) -> Replica:
-            terms = Terms(run_id, machines, first - self.passes.step, length, is_movable)
-            return self._enter(terms, start_step=first, start_patience_ms=_FOUNDING_PATIENCE_MS)
+        def enter(run_id: str, nnodes: int) -> Replica:
+            offset = point.loop_step - self.passes.step
+            config = RunConfig(run_id, nnodes, offset, length, loop.is_joinable and is_first)
+            return self._make_replica(config, point.loop_step)
 
-        has_state = not link.runs and any(each.state for each in self.models.optimizers())
-        self._replica = start.found_run(link, self._collectives, [first, has_state], make)
-        memo = welcome.write_memo(self._replica.terms, self._collectives.replayed)
-        self._begin(memo if is_movable else b"")
-        return self._replica
+        run = self._open_run(self._starter.found_run(point, enter))
+        info = join_state.write_run_info(run.replica.config, self._collectives.recording)
+        self._begin_training(info if run.replica.config.is_joinable else b"")
+        return run
 
-    def _join(self) -> Any:
-        """Returns the others' position."""
-        link = self.link
-        with self._inside():
-            self._replica = self._enter(welcome.read_memo(link.memo)[0], start_step=0)
-            answer = link.ask(Ask.JOIN)
-            data = next(filter(None, link.by_rank(answer).values()))
-            position = welcome.read_position(data, link, self._loop)
-            self.passes.step = answer.key.step
-            self._begin(link.memo)
-        tell(f"this machine trains as node rank {link.seat}, from step {self._run_step()} on")
+    def _join_run(self) -> Position:
+        """For a late machine. Returns the position of the others' loop."""
+        agent = self.agent
+        with self.passes.internal():
+            config = join_state.read_run_info(agent.run_info)[0]
+            self._open_run(self._make_replica(config, None))
+            reply = agent.request(Op.JOIN)
+            data = next(filter(None, agent.values_by_rank(reply).values()))
+            position = join_state.read_position(data, agent, self.loop)
+            self.passes.step = reply.key.step
+            self._begin_training(agent.run_info)
+        step = config.step_offset + self.passes.step
+        log(f"this machine trains as node rank {agent.node_rank}, from step {step} on")
         return position
 
-    def _begin(self, memo: bytes) -> None:
-        if self.link.local_rank == 0:
-            self.link.ask_once(Ask.BEGIN, value=memo)
-        self._collectives.replay_room = 0
-        self._met_at = self.passes.step
-        self._habits.watch(self.models.trained())
-        self._account.begin()
-        atexit.unregister(self._at_exit)
-        atexit.register(self._at_exit)  # before the handlers of the Mesh and of the frameworks
+    def _open_run(self, replica: Replica) -> TrainingRun:
+        parts = self.agent, self._collectives, self.models, self.loop
+        self.run = TrainingRun(*parts, replica, self.reports, self._rescue)
+        self._rescue.watch(replica.model, replica.config.step_offset)
+        return self.run
 
-    def _run_step(self) -> int:
-        return self.passes.step + (self._replica.terms.offset if self._replica else 0)
+    def _begin_training(self, run_info: bytes) -> None:
+        if self.agent.local_rank == 0:
+            self.agent.send(self.agent.make_request(Op.BEGIN, value=run_info))
+        self._collectives.stop_recording()
+        self.reports.on_training_start()
+        atexit.unregister(self._at_exit)
+        atexit.register(self._at_exit)  # it runs before the handlers of the Mesh and of frameworks
+
+    # --- the end of a run ---
 
     def _has_failed(self) -> bool:
         error = sys.exc_info()[1] or getattr(sys, "last_value", None)
         is_error = bool(error.code) if isinstance(error, SystemExit) else error is not None
-        return is_error or Refusal.has_happened or self.link.is_waiting
+        return is_error or Refusal.has_happened or self.agent.is_waiting
 
-    def leave(self) -> None:
-        """The training has ended, and all keep the common model."""
-        if self._replica is None or not self._is_own_thread():
+    def end_run(self) -> None:
+        """Leaves all ranks with the average, or raises RuntimeError after saving the model."""
+        if self.run is None or not self._is_own_thread():
             return
-        if not self._has_failed():
-            self._meet()
-            self._replica.judge_length()
-        self._keep_model()
-        self._last_model = self._replica.model, self._run_step()
-        self._replica.leave()
-        self._replica = None
-        self._habits.watch(())
+        with self.passes.internal():
+            are_different = False
+            if not self._has_failed():
+                are_different = self.run.averager.on_access(Access.END) == STILL_DIFFERENT
+                self.run.replica.warn_of_rare_syncs()
+            if are_different:
+                self._rescue.save_before_error()
+                self.agent.request(Op.LOCAL_BARRIER)
+            self._rescue.stand_in_for_rank_0()
+            self.run.replica.leave()
+            self.run = None
+        if are_different:
+            raise RuntimeError(
+                "the last average has failed, so the model may lack the training of some machines. "
+                "The warnings above give the cause"
+            )
 
     def _at_exit(self) -> None:
-        """Rank 0 may yet die before it has saved, so the others hold the model until it ends."""
         if self._thread[0] != os.getpid():
             return
         self.connect()
-        with contextlib.suppress(SystemExit):
-            self.leave()
-            self._account.conclude()
-            if self.link.seat and not (self.link.local_rank or self._stops or self._has_failed()):
-                self.link.ask_once(Ask.FINISH)
-                self._keep_model()
+        try:
+            self.end_run()
+            self.reports.on_exit()
+            # Rank 0 may yet die before it has saved, so the others hold the model until it ends.
+            may_stand_in = self.agent.node_rank > 0 and self.agent.local_rank == 0
+            if may_stand_in and not (self._is_stopped or self._has_failed()):
+                self.agent.send(self.agent.make_request(Op.FINISH))
+                self._rescue.stand_in_for_rank_0()
+        except SystemExit:
+            pass  # the agent has ended, and says why
+        except Exception as error:  # Python would print it, and exit with 0
+            say(str(error))
+            sys.stdout.flush()
+            os._exit(1)
 
-    # --- the common model ---
+    def _save_before_refusal(self) -> None:
+        if self.passes.step > _UNSAVED_STEPS_MAX:
+            self._save_before_error()
 
-    def look(self) -> None:
-        """The script may be about to evaluate or to save."""
-        if self._replica is None or self._depth or self.passes.is_in_backward:
+    def _save_before_error(self) -> None:
+        is_blocked = self.passes.is_in_backward or self.agent.is_waiting
+        can_wait = self._is_own_thread() and not is_blocked
+        if guards.is_capturing():
             return
-        if not self._is_own_thread():
-            return
-        if self._habits.recurs(Site().calls, self.passes.step) and not self._is_at_last_step():
-            return
-        if self._met_at != self.passes.step and not self._habits.has_replaced_weights():
-            self._meet()
-
-    def _meet(self) -> None:
-        link = self.link
-        key = Key(link.collectives, MEETING, self.passes.step)
-        if not self._replica or self._met_at == key.step or self._tried == key or link.is_waiting:
-            return
-        with self._inside():
-            answer = link.ask_once(Ask.LOOK)
-            if answer.is_summons:
-                self._attend(answer.key, f"{CONSENSUS} at {Site()}")
-        self._tried = key
-
-    def _attend(self, key: Key, place: str = "") -> None:
-        with self._inside():
-            if key.purpose == MEETING:
-                self._average(key, place)
-            else:
-                self.link.ask(Ask.GATHER, key, self._position() if self.link.is_lowest else b"")
-
-    def _position(self) -> bytes:
-        if self._replica is None or not self._replica.terms.is_movable:
-            return b""
-        return welcome.write_position(self.link, self._loop, self._collectives.bytes_max)
-
-    def _average(self, key: Key, place: str) -> None:
-        link, replica, step = self.link, self._replica, self.passes.step
-        ticket, stops = replica.poll_request() if replica else (0, False)
-        run_step = replica.steps if replica else 0
-        own = _Vote(step, run_step, self._habits.has_replaced_weights(), bool(ticket), stops)
-        values = link.by_rank(link.ask(Ask.GATHER, key, json.dumps(own).encode()))
-        self._tried = key
-        if replica is None or link.rank not in values:
-            return
-        votes = [_Vote(*json.loads(each)) for each in values.values()]
-        self._stops |= any(each.is_asked_to_stop for each in votes)
-        if self._saves_at is None and (self._stops or any(x.is_asked_to_save for x in votes)):
-            self._saves_at = max(each.step for each in votes) + 1
-        if any(each.has_replaced_weights for each in votes):
-            return
-        began = time.monotonic()
-        # A machine that is ahead would wait for the others' next round.
-        if len({(each.step, each.run_step) for each in votes}) == 1:
-            replica.reach(step)
-        if key.step == step:
-            self._met_at = step
-        replica.agree()
-        self._habits.note_consensus()
-        if place:
-            self._account.note_wait(place, time.monotonic() - began, self._account.waited[place])
-        if self._rescue.is_cheap() or self._is_at_last_step():
-            self._keep_model()
-
-    def _stands_in(self) -> bool:
-        return self.link.rank != 0 and self.link.is_lowest and not self.link.is_away
-
-    def _keep_model(self) -> None:
-        kept = (self._replica.model, self._run_step()) if self._replica else self._last_model
-        if kept is not None and self._stands_in():
-            with self._inside():
-                self._rescue.stand_in(*kept)
-
-    def _before_failure(self) -> None:
-        self._meet()
-        self._keep_model()
-        self.link.ask(Ask.SYNC)  # the first rank that fails ends the others
-
-    def _save_for_operator(self, replica: Replica) -> None:
-        self._meet()
-        path = error = ""
-        if self.link.present[0] == 0:
-            path = self._loop.save()
-        is_checkpoint = bool(path)
-        if not path and self.link.is_lowest:
-            path = str(self._rescue.path)
-            error = self._rescue.write(replica.model, self._run_step())
-        path = path if "://" in path else os.path.abspath(path)
-        results = self._collectives.compare("an operator's checkpoint", [path, error])
-        path, error = results[min(results)]
-        replica.report_checkpoint(self.passes.step, path, error or None)
-        self._saves_at, self._stops = None, self._stops and not error
-        if error:
-            tell(error)
-        if not self._stops:
-            return
-        if self.link.is_lowest:
-            rest = "" if is_checkpoint else ". It has only the weights, as a state_dict"
-            say(f"the job stops after step {self._run_step()}: see {path}{rest}")
-        self.leave()
-        raise SystemExit(JOB_IS_OVER)
+        with self.passes.internal():
+            if self.run is not None and can_wait:
+                self.run.averager.average()
+            self._rescue.save_before_error()
+            if can_wait:  # the agent ends all ranks when the first one fails
+                self.agent.request(Op.LOCAL_BARRIER)

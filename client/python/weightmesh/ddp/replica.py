@@ -1,126 +1,182 @@
-"""Replica: the Mesh of a script's models. The script counts the steps and owns the rates."""
+"""Replica: the Mesh of a script's models. Unlike with a plain Mesh, the script counts the steps and
+sets the learning rates."""
 
 from __future__ import annotations
 
 import contextlib
+import glob
 import logging
-from typing import Any, Callable, Iterator, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Callable, Iterator, NamedTuple, TypeVar
 
 import torch
+from torch.distributed import ProcessGroup
 
+from .._advice import is_about_mesh_calls
+from .._checkpoint.global_copy import GlobalCopy
 from .._mesh import Mesh
+from .._model.module import ModuleWeights, unwrap
+from .._native import replica as native
 from .._native.library import TELL_COLLECTIVE
-from .._native.replica import Request
+from .._ranks.process_group import ProcessGroupRanks
+from .._training import Training
 from .models import Models
-from .words import tell
+from .reports import log
 
-# With fewer exchanges of each weight, a run that has not named its length is told so.
-_EXCHANGES_MIN, _FREQUENT_STEPS_MAX = 8, 10
+T = TypeVar("T")
+# A run of unknown length is told if it has synced each weight less often than the first number,
+# unless its local steps are as few as the second.
+_SYNCS_MIN, _FEW_LOCAL_STEPS = 8, 10
 _NO_STOP = 2**46
-# These warnings of a Mesh are about calls that the script does not make.
-_FOR_PORTED_SCRIPTS = (
-    "calls of mesh.step()",
-    "each of several optimizers",
-    "tensors that are in no Mesh",
-    "is too short for",
-    "that its loop still counts",
-    "this replica is slower than others",
-)
+_FOUNDING_TIMEOUT_MS = 60_000  # all machines have just met in a collective
 
 
-class Terms(NamedTuple):
+class RunConfig(NamedTuple):
     """Equal on all machines."""
 
     run_id: str
-    founders: int
-    offset: int  # the run's step, less the steps that the ranks have counted
-    length: int  # the run's last step; 0: unknown
-    is_movable: bool
+    founders: int  # the machines that start the run
+    step_offset: int  # the step of the Mesh, minus Passes.step
+    length: int  # the run's last step; 0 if it is unknown
+    is_joinable: bool  # a late machine can join, because its loop can be moved to the others' step
 
 
 def _concerns_script(record: logging.LogRecord) -> bool:
-    return not any(words in record.getMessage() for words in _FOR_PORTED_SCRIPTS)
+    return not is_about_mesh_calls(record)
 
 
 class Replica(Mesh):
-    """is_awaited() ends a step's wait, because that machine waits for this one in a meeting."""
+    """`group` has this machine's ranks, if there are several. `start_step` is None for a late
+    machine. is_awaited() ends a step's wait for a machine that itself waits for an average."""
+
+    if TYPE_CHECKING:
+        _weights: ModuleWeights
+        _replica: native.Replica  # type: ignore[assignment]
+        _training: Training  # type: ignore[assignment]
 
     def __init__(
-        self, models: Models, terms: Terms, is_awaited: Callable[[], bool], **options: Any
+        self,
+        models: Models,
+        config: RunConfig,
+        group: ProcessGroup | None,
+        start_step: int | None,
+        is_awaited: Callable[[], bool],
     ) -> None:
         logging.getLogger("weightmesh").addFilter(_concerns_script)
-        self.terms, self._is_awaited = terms, is_awaited
+        self.config, self._is_awaited = config, is_awaited
         self._lags_round = False
-        modules = models.settle()
-        self._optimizers = models.optimizers() if terms.is_movable else []  # for late machines
-        with models.thawed(), self._keeping_rates():
+        modules = models.begin_run()
+        self.model: torch.nn.Module = unwrap(modules if len(modules) > 1 else modules[0], True)
+        self._optimizers = models.optimizers() if config.is_joinable else []
+        local = {
+            id(each): (each, each.to("cpu", copy=True)) for each in models.rank_local_tensors()
+        }
+        named = [*self.model.named_parameters(), *self.model.named_buffers()]
+        with models.unfrozen(), self._keeping_rates():
             super().__init__(
-                modules if len(modules) > 1 else modules[0],
-                terms.run_id,
-                replicas_min=terms.founders,
+                self.model,
+                config.run_id,
+                replicas_min=config.founders,
                 local_steps="auto",
                 state={f"optimizer {k}": each for k, each in enumerate(self._optimizers)},
-                **options,
+                local=[glob.escape(name) for name, each in named if id(each) in local],
+                group=group,
+                start_step=start_step or 0,
+                start_patience_ms=None if start_step is None else _FOUNDING_TIMEOUT_MS,
             )
+        for tensor, own in local.values():  # a Mesh begins with the whole model of local rank 0
+            if not torch.equal(tensor.cpu(), own):
+                tensor.data.copy_(own)
         self._first_step = self.steps
-        self.model: torch.nn.Module = self._weights.model
-        # A summons may come between a forward and a backward pass.
+        # Another rank may request an average between a forward and a backward pass.
         self._weights.allows_open_graphs = True
-        cast(Any, self._training).run_steps = terms.length
-        self.poll_request()  # from now on operators may ask
+        self._training.run_steps = config.length
+        self.poll_request()  # from now on operators may ask for checkpoints
 
-    def reach(self, step: int) -> None:
-        """A consensus or a rejoin may have moved the run's step to either side of the script's."""
-        target = self.terms.offset + step
+    def advance_to(self, step: int) -> None:
+        """Runs the background syncs up to this Passes.step. An average or a rejoin may have moved
+        the step of the Mesh to either side of it."""
+        target, course = self.config.step_offset + step, self._training.course
+        if (count := target - self.steps) <= 0:
+            return
+        seconds = course.lap() / count  # the library paces its traffic by the time of a step
         self._waiting.ends_wait = lambda: self.status != "alone" and self._is_awaited()
         try:
             with self._keeping_rates():
-                for _ in range(target - self.steps):
+                for _ in range(count):
                     if self.steps < target:
+                        course.add_to_lap(seconds)
                         self.step()
         finally:
             self._waiting.ends_wait = bool
 
-    def serve(self) -> None:
-        """The machine for which this one waits may need its state, to join again."""
-        replica: Any = self._replica
-        replica.look()
-        replica.serve()
-
-    def _count_step(self, loss: Any) -> Any:
+    def _count_step(self, loss: object) -> Any:
         """After a pause a replica jumps to the others' round. Its step must follow, or it would
-        wait for their later steps in each round, and they for it in each collective. The course
-        does that only in a loop with a stop."""
+        wait for their later steps in each round, and they for it in each collective. The library
+        moves the step only in a loop with a stop."""
         if self._lags_round:
-            self._loops.stop = self.terms.length if self.terms.length > self.steps else _NO_STOP
+            self._loops.stop = self.config.length if self.config.length > self.steps else _NO_STOP
         try:
             result = super()._count_step(loss)  # type: ignore[no-untyped-call,unused-ignore]
         finally:
             self._loops.stop = None
         if result.heard:
-            self._lags_round = result.heard >= cast(Any, self._training).course.step
+            self._lags_round = result.heard >= self._training.course.step
         return result
 
-    def tell_wait(self, seconds: float) -> None:
-        cast(Any, self._replica).tell(TELL_COLLECTIVE, seconds)
-
-    def agree(self) -> None:
+    def average(self) -> None:
+        """The caller compares checksums. The result of `consensus` would not do, because it is also
+        False when fewer than half of the machines are left."""
         with self._keeping_rates():
             self.consensus()
 
-    def poll_request(self) -> Request:
-        request: Request = cast(Any, self._replica).poll_request()
-        return request
+    def fits_model(self) -> bool:
+        """False if the script has moved the model or changed its layers."""
+        try:
+            with self._weights.shown(by_touch=True):
+                return True
+        except (TypeError, ValueError):
+            return False
+
+    def note_replaced(self, parameters: list[torch.Tensor]) -> None:
+        self._weights.note_loaded(parameters)
+
+    def restore_global_model(self) -> None:
+        """Brings back the result of the last average, on local rank 0, which alone holds it."""
+        if self._weights.holders.rank > 0 or not self.fits_model():
+            return
+        for stretch in self._weights.stretches():
+            value = GlobalCopy([stretch], self._replica.read_global)(stretch.value)
+            if value is not None:
+                stretch.value.data.copy_(value)
+
+    def broadcast_within_machine(self, tensors: list[torch.Tensor]) -> None:
+        if isinstance(ranks := self._weights.holders, ProcessGroupRanks):
+            ranks.broadcast([each.data for each in tensors])
+
+    def from_first_rank(self, value: T) -> T:
+        """All ranks of the machine call it. Returns the `value` of local rank 0."""
+        return self._weights.holders.on_first(lambda: value)
+
+    def serve_joiners(self) -> None:
+        """The machine for which this one waits may need its state, to join again."""
+        self._replica.look()
+        self._replica.serve()
+
+    def report_wait(self, seconds: float) -> None:
+        self._replica.tell(TELL_COLLECTIVE, seconds)
+
+    def poll_request(self) -> native.Request:
+        return self._replica.poll_request()
 
     def report_checkpoint(self, step: int, path: str, error: str | None) -> None:
         ticket = self.poll_request().ticket
-        cast(Any, self._replica).report_checkpoint(ticket, self.terms.offset + step, path, error)
+        self._replica.report_checkpoint(ticket, self.config.step_offset + step, path, error)
 
-    def judge_length(self) -> None:
+    def warn_of_rare_syncs(self) -> None:
         steps = self.steps - self._first_step
-        is_rare = self.local_steps > max(_FREQUENT_STEPS_MAX, steps / _EXCHANGES_MIN)
-        if is_rare and self.terms.founders > 1 and not 0 < self.terms.length <= self.steps:
-            tell(
+        is_rare = self.local_steps > max(_FEW_LOCAL_STEPS, steps / _SYNCS_MIN)
+        if is_rare and self.config.founders > 1 and not 0 < self.config.length <= self.steps + 1:
+            log(
                 f"the job has synced too rarely, about every {self.local_steps} of its {steps} "
                 f"steps, so its model may be worse than one machine's. With --steps {steps} it "
                 "waits for the link"

@@ -1,4 +1,4 @@
-"""Rescue: keeps the common model in a file when the script does not, as without rank 0."""
+"""Rescue: saves the model when the script cannot, because rank 0 is lost or the job must stop."""
 
 from __future__ import annotations
 
@@ -15,39 +15,66 @@ import torch
 from .. import _news
 from .._checkpoint.draft import Draft
 from ..launcher.messages import say
+from .agent_client import AgentClient
 
 NAME = "weightmesh-model.pt"
-_EVERY_SECONDS = 300
-_PAUSE_OF_WRITES = 10  # times the last write, if the script asks for a consensus more often
+_INTERVAL_SECONDS = 300
+# After the script's own averages the file is renewed sooner, if that takes a tenth of the time.
+_PAUSE_PER_WRITE_SECOND = 10
 
 
 class Rescue:
-    def __init__(self) -> None:
-        self.path = Path(NAME).absolute()
-        self.step: int | None = None  # of the file
+    """All ranks call its methods, and the lowest present rank writes into `folder`."""
+
+    def __init__(self, agent: AgentClient, folder: str) -> None:
+        self._agent = agent
+        self.path = Path(folder, NAME)
+        self._model: torch.nn.Module | None = None
+        self._step_offset = 0
+        self._written_step: int | None = None
         self._written_at, self._write_seconds = -math.inf, 0.0
-        self._has_told = False
+        self._has_logged_loss = False
+
+    def watch(self, model: torch.nn.Module | None, step_offset: int = 0) -> None:
+        """The model stays here after its run has ended, because rank 0 may die in its last save."""
+        self._model, self._step_offset = model, step_offset
 
     def is_due(self) -> bool:
-        return time.monotonic() > self._written_at + _EVERY_SECONDS
+        return self._stands_in() and time.monotonic() > self._written_at + _INTERVAL_SECONDS
 
     def is_cheap(self) -> bool:
-        return time.monotonic() > self._written_at + _PAUSE_OF_WRITES * self._write_seconds
+        return time.monotonic() > self._written_at + _PAUSE_PER_WRITE_SECOND * self._write_seconds
 
-    def stand_in(self, model: torch.nn.Module, step: int) -> None:
-        """For rank 0."""
-        if not self._has_told:
-            self._has_told = True
+    def stand_in_for_rank_0(self) -> None:
+        """Does nothing while rank 0 is present."""
+        if not self._stands_in():
+            return
+        if not self._has_logged_loss:
+            self._has_logged_loss = True
             say(
                 "rank 0 is lost, so the script's own files will be missing. The others train on, "
                 f"and this machine keeps their model's state_dict in {self.path}"
             )
-        if step != self.step and (error := self.write(model, step)):
+        if self._step() != self._written_step and (error := self.write()):
             say(error)
 
-    def write(self, model: torch.nn.Module, step: int) -> str:
-        """Returns why it has failed, or nothing. The earlier file stays then."""
-        began, state = time.monotonic(), model.state_dict()
+    def save_before_error(self) -> None:
+        if self._is_writer() and self._agent.passes.step:
+            say(self.write() or f"the model's state_dict of step {self._step()} is in {self.path}")
+
+    def _step(self) -> int:
+        return self._step_offset + self._agent.passes.step
+
+    def _is_writer(self) -> bool:
+        return self._model is not None and self._agent.is_lowest and not self._agent.is_joining
+
+    def _stands_in(self) -> bool:
+        return self._agent.rank != 0 and self._is_writer()
+
+    def write(self) -> str:
+        """Returns why it has failed, or "". The earlier file stays then."""
+        assert self._model is not None
+        began, model, state = time.monotonic(), self._model, self._model.state_dict()
         try:
             if not all(x.isfinite().all() for x in model.parameters() if x.requires_grad):
                 return f"{self.path} is not written, because the weights hold NaN or infinity"
@@ -59,13 +86,13 @@ class Rescue:
             return f"{self.path} is not written: {error}. Check the disk"
         finally:
             self._written_at, self._write_seconds = time.monotonic(), time.monotonic() - began
-        self.step = step
-        _news.tell_save(str(self.path), step)
+        self._written_step = self._step()
+        _news.tell_save(str(self.path), self._written_step)
         return ""
 
     def _make_room(self) -> bool:
         """The file may be all that is left of another job."""
-        if self.step is None and self.path.exists():
+        if self._written_step is None and self.path.exists():
             names = (self.path.with_suffix(f".{k}.pt") for k in itertools.count(1))
             kept = self.path.rename(next(each for each in names if not each.exists()))
             say(f"the earlier {NAME} is kept as {kept.name}")

@@ -1,6 +1,7 @@
-"""What all present machines do together before they train: copy weights, and found a run.
+"""What all present machines do together when the training starts: they copy the weights and buffers
+of rank 0, check that they resume from one checkpoint, and found a run.
 
-Both need the number of machines beforehand, so both begin again if one dies meanwhile.
+Copies and runs need the number of machines beforehand, so they begin again if a machine dies.
 """
 
 from __future__ import annotations
@@ -8,89 +9,113 @@ from __future__ import annotations
 import contextlib
 import os
 import zlib
-from typing import Any, Callable
+from typing import Callable, NamedTuple
 
 import torch
 
-from .._native import library as _library
-from .._native.transfer import Transfer
-from .._native.waiting import Waiting
-from .._options import find_names, make_options
-from .._state.packing import Packed
+from . import module_sync
+from .agent_client import AgentClient
 from .collectives import Collectives
-from .link import Link
+from .errors import refuse
+from .keys import Key
+from .models import ignored_names
 from .replica import Replica
-from .words import refuse
 
 _TRIES_MAX = 3
 
 
-def _repeat(collectives: Collectives, machines: int, act: Callable[[int], None]) -> None:
-    """Until act(machines) has succeeded on all that are left."""
-    for _ in range(_TRIES_MAX):
-        failure = ""
-        try:
-            act(machines)
-        except RuntimeError as error:
-            failure = str(error)
-        failures = collectives.compare("the start", failure)
-        machines = len(failures)
-        if not any(failures.values()):
-            return
-    raise RuntimeError(f"the machines cannot start together: {max(failures.values())}")
+class ResumePoint(NamedTuple):
+    """From where a machine's script goes on."""
+
+    loop_step: int  # of the framework
+    has_optimizer_state: bool = False
+    optimizer_step: int = 0
+    weights: int = 0  # a checksum
 
 
-def copy_weights(module: torch.nn.Module, link: Link, collectives: Collectives) -> None:
-    """Gives each machine's first rank the values of the lowest rank. Equal ones are not sent."""
-    ignored = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
-    named = [*module.named_parameters(), *module.named_buffers()]
-    tensors = {name: value.detach() for name, value in named if name not in ignored}
-    shapes = str([(name, *value.shape, value.dtype) for name, value in tensors.items()])
-    kinds = collectives.compare("DistributedDataParallel", zlib.crc32(shapes.encode()))
-    for seat, kind in kinds.items():
-        if kind != kinds[min(kinds)]:
-            refuse(
-                f"rank {seat * link.ranks} has another model than rank {min(kinds) * link.ranks}",
-                "Give all machines the same script, arguments and versions",
-            )
+class Starter:
+    def __init__(self, agent: AgentClient, collectives: Collectives) -> None:
+        self._agent, self._collectives = agent, collectives
+        self._overwritten: set[int] = set()  # checksums of weights that have replaced other ones
 
-    def copy(machines: int) -> None:
-        if machines < 2 or link.local_rank > 0:
-            return
-        packed, meeting = Packed(tensors), link.generation + link.collectives
-        with Waiting() as waiting:
-            options = make_options(find_names({}), _library.HOST, waiting)
-            transfer = Transfer(meeting=meeting, replicas=machines, rank=link.machines - link.seat)
-            transfer.run(options, packed.parts())
-        for name, value in packed.received().items():
-            if not torch.equal(tensors[name].cpu(), value):  # an expanded buffer cannot be written
-                tensors[name].copy_(value)
+    def copy_module(self, module: torch.nn.Module, with_buffers: bool) -> None:
+        """Gives each local rank 0 the values of the lowest rank. DDP passes them on from there."""
+        named = [*module.named_parameters(), *(module.named_buffers() if with_buffers else ())]
+        tensors = {name: x.detach() for name, x in named if name not in ignored_names(module)}
+        shapes = str([(name, *value.shape, value.dtype) for name, value in tensors.items()])
+        trained = [each for each in module.parameters() if each.requires_grad]
+        own = zlib.crc32(shapes.encode()), module_sync.parameter_checksum(trained)
+        models = self._collectives.gather_from_nodes("DistributedDataParallel", own)
+        first_shapes, first_weights = models[min(models)]
+        for node, (other_shapes, weights) in models.items():
+            if other_shapes != first_shapes:
+                ranks = [self._agent.ranks_of(each)[0] for each in (node, min(models))]
+                refuse(
+                    f"rank {ranks[0]} has another model than rank {ranks[1]}",
+                    "Give all machines the same script, arguments and versions",
+                )
+            if weights != first_weights:
+                self._overwritten.add(first_weights)
+        self._copy(tensors, len(models))
 
-    _repeat(collectives, len(kinds), copy)
+    def copy_buffers(self, buffers: module_sync.NamedTensors) -> None:
+        own = module_sync.buffer_checksum(buffers)
+        checksums = self._collectives.gather_from_nodes("broadcast_buffers", own)
+        if len(set(checksums.values())) > 1:
+            self._copy(buffers, len(checksums))
 
+    def found_run(self, own: ResumePoint, enter: Callable[[str, int], Replica]) -> Replica:
+        """enter(run_id, nnodes) makes this machine's replica."""
+        agent, points = self._agent, self._collectives.gather_from_nodes("the first step", own)
+        self._check_resume({agent.ranks_of(k)[0]: ResumePoint(*x) for k, x in points.items()})
+        made: list[Replica] = []
 
-def found_run(
-    link: Link, collectives: Collectives, progress: Any, make: Callable[[str, int], Replica]
-) -> Replica:
-    """`progress` shows from where the script goes on. make(run_id, machines) enters a run."""
-    starts = collectives.compare("the first step", progress)
-    for seat, start in starts.items():
-        if start != starts[min(starts)]:
-            refuse(
-                f"ranks {min(starts) * link.ranks} and {seat * link.ranks} have not resumed from "
-                "the same checkpoint",
-                "Without a shared disk, copy rank 0's checkpoint to all machines",
-            )
-    made: list[Replica] = []
+        def try_to_enter(nnodes: int) -> None:
+            with contextlib.suppress(IndexError):
+                made.pop().leave()
+            if not agent.run_count and agent.present_nodes[0] != 0:
+                raise SystemExit(
+                    "weightmesh: rank 0 has ended before the first step: see its output"
+                )
+            agent.run_count += 1
+            suffix = f".{agent.run_count}" if agent.run_count > 1 else ""
+            made.append(enter(os.environ["TORCHELASTIC_RUN_ID"] + suffix, nnodes))
 
-    def enter(machines: int) -> None:
-        with contextlib.suppress(IndexError):
-            made.pop().leave()
-        if not link.runs and link.present[0] != 0:
-            raise SystemExit("weightmesh: rank 0 has ended before the first step: see its output")
-        link.runs += 1
-        name = os.environ["TORCHELASTIC_RUN_ID"] + f".{link.runs}" * (link.runs > 1)
-        made.append(make(name, machines))
+        self._retry(len(points), try_to_enter)
+        return made[0]
 
-    _repeat(collectives, len(starts), enter)
-    return made[0]
+    def _check_resume(self, points: dict[int, ResumePoint]) -> None:
+        first = points[min(points)]
+        for rank, point in points.items():
+            # Each machine may have saved for itself, after it had skipped other updates.
+            has_same_weights = {point.weights} == {first.weights} - self._overwritten
+            is_same_step = point.optimizer_step == first.optimizer_step or has_same_weights
+            if point[:2] != first[:2] or not is_same_step:
+                steps = [each.loop_step or each.optimizer_step for each in (first, point)]
+                detail = f", but from steps {steps[0]} and {steps[1]}" if any(steps) else ""
+                refuse(
+                    f"ranks {min(points)} and {rank} have not resumed from the same "
+                    f"checkpoint{detail}",
+                    "Without a shared disk, copy rank 0's checkpoint to all machines",
+                )
+
+    def _copy(self, tensors: module_sync.NamedTensors, nnodes: int) -> None:
+        def copy(present: int) -> None:
+            key = Key.of_collective(self._agent.collective_count)
+            module_sync.copy_across_nodes(tensors, self._agent, present, key)
+
+        self._retry(nnodes, copy)
+
+    def _retry(self, nnodes: int, act: Callable[[int], None]) -> None:
+        """Calls act(nnodes) until it has succeeded on all machines that are left."""
+        for _ in range(_TRIES_MAX):
+            failure = ""
+            try:
+                act(nnodes)
+            except RuntimeError as error:
+                failure = str(error)
+            failures = self._collectives.gather_from_nodes("the start", failure)
+            nnodes = len(failures)
+            if not any(failures.values()):
+                return
+        raise RuntimeError(f"the machines cannot start together: {max(failures.values())}")

@@ -222,15 +222,15 @@ def _read_ddp(
     if torchrun.is_in(command[:3]):
         raise ValueError("--ddp takes the place of torchrun: give it the script itself")
     task = SlurmTask.find(environment)
-    seat = task.number * options.local if task else 0
+    node_rank = task.number * options.local if task else 0
     if options.socket is None:
-        if options.join is None and ddp.seat not in (None, seat):
-            raise ValueError(f"this launch has node rank {seat}: other machines need --join")
-        return ddp if options.join is not None else ddp._replace(seat=seat)
-    index = environment.get("JOB_COMPLETION_INDEX", str(seat) if task else "")
-    if ddp.seat is None and index.isdecimal():
-        ddp = ddp._replace(seat=int(index))
-    if ddp.seat is None or not (options.replicas or task):
+        if options.join is None and ddp.node_rank not in (None, node_rank):
+            raise ValueError(f"this launch has node rank {node_rank}: other machines need --join")
+        return ddp if options.join is not None else ddp._replace(node_rank=node_rank)
+    index = environment.get("JOB_COMPLETION_INDEX", str(node_rank) if task else "")
+    if ddp.node_rank is None and index.isdecimal():
+        ddp = ddp._replace(node_rank=int(index))
+    if ddp.node_rank is None or not (options.replicas or task):
         raise ValueError("--socket needs --nnodes, and --node-rank or an indexed Job of Kubernetes")
     if options.join is not None or options.local > 1 or options.max_restarts:
         raise ValueError("--socket runs one machine once: omit --join, --local and --max-restarts")

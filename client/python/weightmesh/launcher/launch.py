@@ -222,7 +222,7 @@ class Launch:
         is_speaker = not (self._task and self._task.number)
         if request.ddp:
             common["TORCHELASTIC_MAX_RESTARTS"] = str(request.restarts_max)
-            if request.ddp.ranks not in ("", "1"):  # as torchrun does
+            if request.ddp.nproc_per_node not in ("", "1"):  # as torchrun does
                 common.setdefault("OMP_NUM_THREADS", "1")
         elif is_speaker and plan.looks_like_ddp(request.command):
             say(f"the script seems to make no Mesh, so it would share nothing. {plan.FLAG_ADVICE}")

@@ -144,8 +144,8 @@ class Trainers:
     def _command_of(self, k: int) -> list[str]:
         if self.ddp is None:
             return self._command
-        seat = None if self.ddp.seat is None else self.ddp.seat + k
-        return self.ddp._replace(seat=seat).agent(self._command)
+        node_rank = None if self.ddp.node_rank is None else self.ddp.node_rank + k
+        return self.ddp._replace(node_rank=node_rank).agent(self._command)
 
     def _start(self, k: int) -> None:
         environment = {**self._environments[k], "WEIGHTMESH_RESTART_COUNT": str(self._restarts[k])}

@@ -9,28 +9,24 @@ import importlib.machinery
 import importlib.util
 import os
 import sys
-from typing import Any
+from types import ModuleType
 
-# After the import of each of these modules, that function of weightmesh.ddp.hooks runs.
-_HOOKS = {"torch": "install", "torch.distributed.fsdp": "refuse_sharding"}
+_DDP_FOLDER = os.path.dirname(os.path.dirname(__file__))
 
 
-class _Finder:
-    def find_spec(self, name: str, *where: Any) -> Any:
-        if name not in _HOOKS:
-            return None
-        others = (each for each in sys.meta_path if each is not self and hasattr(each, "find_spec"))
-        spec: Any = next(filter(None, (each.find_spec(name, *where) for each in others)), None)
-        if spec is not None and spec.loader is not None:
-            execute = spec.loader.exec_module
+def _load(spec: importlib.machinery.ModuleSpec | None) -> ModuleType:
+    assert spec is not None and spec.loader is not None
+    module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
 
-            def execute_and_hook(module: Any) -> None:
-                execute(module)
-                if module.__name__ == name:
-                    getattr(importlib.import_module("weightmesh.ddp.hooks"), _HOOKS[name])()
 
-            spec.loader.exec_module = execute_and_hook
-        return spec
+def _install_hooks(torch: ModuleType) -> None:
+    """Takes the agent's own package. The script's Python may have another release, or none."""
+    if "weightmesh" not in sys.modules:
+        path = os.path.join(os.path.dirname(_DDP_FOLDER), "__init__.py")
+        _load(importlib.util.spec_from_file_location("weightmesh", path))
+    importlib.import_module("weightmesh.ddp.hooks").install()
 
 
 def _run_hidden_one() -> None:
@@ -38,10 +34,11 @@ def _run_hidden_one() -> None:
     sys.path[:] = [each for each in sys.path if each != os.path.dirname(__file__)]
     spec = importlib.machinery.PathFinder.find_spec(__name__)
     if spec is not None and spec.loader is not None:
-        sys.modules[__name__] = importlib.util.module_from_spec(spec)
-        spec.loader.exec_module(sys.modules[__name__])
+        _load(spec)
 
 
 if "WEIGHTMESH_DDP_FOLDER" in os.environ:
-    sys.meta_path.insert(0, _Finder())  # type: ignore[arg-type,unused-ignore]
+    _path = os.path.join(_DDP_FOLDER, "imports.py")
+    _imports = _load(importlib.util.spec_from_file_location("_weightmesh_imports", _path))
+    _imports.after_import("torch", _install_hooks)
 _run_hidden_one()

@@ -1,0 +1,71 @@
+"""The replaced methods of modules, which show that a script reads or evaluates its model."""
+
+from __future__ import annotations
+
+import collections
+import functools
+
+import torch
+from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
+
+from .access_patterns import Access
+from .models import wrapped_modules
+from .patching import Function, around, is_compiling, untraced
+from .rank import Rank
+
+
+def install(rank: Rank) -> None:
+    on_access, is_nested = untraced(rank.on_access), False
+
+    def call(
+        access: Access, inner: Function, module: Module, /, *arguments: object, **named: object
+    ) -> object:
+        """These methods recurse into submodules, and only the outermost call counts."""
+        nonlocal is_nested
+        if is_compiling() or is_nested or id(module) not in rank.models.module_ids:
+            return inner(module, *arguments, **named)
+        is_nested = True
+        try:
+            # A script may keep single layers in eval mode while it trains.
+            on_access(access if id(module) in rank.models.root_ids else Access.HINT)
+            return inner(module, *arguments, **named)
+        finally:
+            is_nested = False
+
+    # To pickle or copy a module reduces it, and `cpu` or `half` apply a function.
+    for name in "state_dict", "__reduce_ex__", "_apply":
+        around(Module, name)(functools.partial(call, Access.HINT))
+
+    # The script may go on to call submodules, or methods such as `encode`, which have no hook.
+    @around(Module, "train")
+    def train(inner: Function, module: Module, mode: bool = True) -> object:
+        return inner(module, mode) if mode else call(Access.EVALUATION, inner, module, mode)
+
+
+def watch_calls(wrapper: DistributedDataParallel, rank: Rank) -> None:
+    """Notices the passes that bypass the wrapper."""
+    on_access, model = untraced(rank.on_access), id(wrapper)
+
+    def before_call(module: Module, inputs: object) -> None:
+        if is_compiling():
+            return
+        if not torch.is_grad_enabled() or rank.passes.is_evaluation(model, module.training):
+            on_access(Access.HINT if module.training else Access.EVALUATION)
+
+    for module in wrapped_modules(wrapper):
+        if "ScriptModule" not in type(module).__name__:
+            _register_private_hook(module, before_call)
+
+
+def _register_private_hook(module: Module, hook: Function) -> None:
+    """Copies and pickles of the module do not get the hook, so they do not need this package."""
+    hooks = module._forward_pre_hooks
+
+    def reduce_to_others(protocol: int) -> tuple[object, ...]:
+        others = [item for item in hooks.items() if item[1] is not hook]
+        return collections.OrderedDict, (), None, None, iter(others)
+
+    if "__reduce_ex__" not in vars(hooks):
+        module.register_forward_pre_hook(hook)
+        vars(hooks)["__reduce_ex__"] = reduce_to_others

@@ -1,0 +1,95 @@
+"""AgentClient: a rank's connection to the hub of its agent, and its position in the job."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from multiprocessing.connection import Connection
+from typing import Callable
+
+from .daemon_client import NONE, Op, Reader, Reply, Request
+from .hub import FOLDER_VARIABLE, NodeInfo, address_in
+from .keys import Key
+from .passes import Passes
+
+_IDLE_SECONDS = 0.25
+
+
+class AgentClient:
+    """on_interrupt(key) takes part in an all-gather that another rank has begun. on_idle() runs
+    again and again during a long wait."""
+
+    def __init__(
+        self, passes: Passes, on_interrupt: Callable[[Key], None], on_idle: Callable[[], None]
+    ) -> None:
+        self.passes, self._on_interrupt, self._on_idle = passes, on_interrupt, on_idle
+        self.folder = os.environ.pop(FOLDER_VARIABLE)  # the script's children are no ranks
+        self.local_rank = int(os.environ["LOCAL_RANK"])
+        with socket.socket(socket.AF_UNIX) as plain, address_in(self.folder) as address:
+            plain.setblocking(True)
+            plain.connect(address)
+            self._connection = Connection(plain.detach())
+        self._connection.send(self.local_rank)
+        node: NodeInfo = self._connection.recv()
+        self.plan, self.generation, self.run_info = node.plan, node.generation, node.run_info
+        self.node_rank, self.nnodes = node.node_rank, node.nnodes
+        self.local_world_size = node.local_world_size
+        self.rank = self.ranks_of(self.node_rank)[self.local_rank]
+        self.world_size = self.nnodes * self.local_world_size
+        self.present_nodes = tuple(range(self.nnodes))
+        self.collective_count = self.run_count = 0  # so far; equal on all ranks
+        self.timeout_ms = 0  # of init_process_group
+        self.backend_timeout_ms = 0  # the shortest one of the process groups within this machine
+        self.waited_seconds = 0.0  # for other ranks, until the owner resets it
+        self.is_late = bool(self.run_info)  # the machine has started after the training began
+        self.is_joining = self.is_late  # it has yet to reach the step of the others
+        self.is_waiting = False  # stays true if an exception has ended a wait
+
+    @property
+    def is_lowest(self) -> bool:
+        """Whether this is the lowest of the ranks that are present."""
+        return self.rank == self.ranks_of(self.present_nodes[0])[0]
+
+    def ranks_of(self, node_rank: int) -> range:
+        return range(node_rank * self.local_world_size, (node_rank + 1) * self.local_world_size)
+
+    def absent_ranks(self) -> list[int]:
+        nodes = set(range(self.nnodes)).difference(self.present_nodes)
+        return [rank for node in sorted(nodes) for rank in self.ranks_of(node)]
+
+    def make_request(self, op: Op, key: Key | None = None, value: bytes = b"") -> Request:
+        key = key or Key.of_collective(self.collective_count)
+        step_us = int(1e6 * self.passes.step_seconds)
+        return Request(op, key, self.passes.step, NONE, step_us, self.timeout_ms, value)
+
+    def send(self, request: Request) -> Reply:
+        """Returns the first reply, which may be an interrupt."""
+        if self.is_waiting:
+            raise RuntimeError("a signal or another thread has interrupted the last collective")
+        self.is_waiting, began = True, time.monotonic()
+        may_block = request.op != Op.PEEK  # that one comes from within a call of the Mesh
+        try:
+            self._connection.send(request)
+            while may_block and not self._connection.poll(_IDLE_SECONDS):
+                self._on_idle()
+            reply: Reply = self._connection.recv()
+        except (EOFError, ConnectionError):
+            raise SystemExit(1) from None  # the agent says why
+        self.is_waiting = False
+        self.waited_seconds += (time.monotonic() - began) * may_block
+        self.present_nodes = reply.present or self.present_nodes
+        return reply
+
+    def complete(self, request: Request) -> Reply:
+        """Serves all interrupts, and returns the final reply."""
+        while (reply := self.send(request)).is_interrupt:
+            self._on_interrupt(reply.key)
+        return reply
+
+    def request(self, op: Op, key: Key | None = None, value: bytes = b"") -> Reply:
+        return self.complete(self.make_request(op, key, value))
+
+    def values_by_rank(self, reply: Reply) -> dict[int, bytes]:
+        readers = {node: Reader(value) for node, value in reply.values.items()}
+        return {k: each.string() for node, each in readers.items() for k in self.ranks_of(node)}

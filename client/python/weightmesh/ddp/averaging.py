@@ -1,0 +1,267 @@
+"""Averager: gives all ranks the same model before a script evaluates it, saves it or ends.
+
+Any rank may request an average alone. The others are interrupted where they next wait: at the start
+of a step, or in a collective. Then all ranks vote, average, and compare checksums.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from typing import NamedTuple
+
+from .._native.transfer import TransferError
+from . import module_sync
+from .access_patterns import Access, AccessPatterns, TimeBudget
+from .agent_client import AgentClient
+from .call_site import CallSite
+from .daemon_client import Op
+from .keys import ATTEMPTS_MAX, Key
+from .models import Models
+from .replica import Replica
+from .reports import AVERAGE, Reports
+from .rescue import Rescue
+from .votes import Vote, find_obstacle
+from .weight_sample import WeightSample
+from .weight_watch import WeightWatch
+
+# Reasons for which an access gets no average.
+STILL_DIFFERENT = "the machines' weights have different checksums after the average"
+_TOO_EXPENSIVE = (
+    "the script needs so many averages that they would take over 10 % of the time. Evaluate, "
+    "swap weights or save less often"
+)
+_RANKS_DO_NOT_COME = "the other ranks of this machine have not come. Let them wait in a barrier"
+_RANKS_HAVE_GONE_ON = "other ranks have gone on or ended"
+
+_TRIES_MAX = 3  # after different checksums, as when a machine dies during the average
+# A rank gives up its request before NCCL's watchdog aborts the ranks that wait for it.
+_BACKEND_TIMEOUT_SHARE = 0.8
+
+
+class _Request(NamedTuple):
+    access: Access
+    site: CallSite
+    is_budgeted: bool = False
+
+
+class _Outcome(NamedTuple):
+    """Of the last vote at this rank's own step."""
+
+    key: Key = Key()
+    obstacle: str = ""
+    has_final_voter: bool = False
+    has_other_requester: bool = False  # one that is not final, and so may request again
+
+
+class Averager:
+    """It lives as long as `replica`. Call its methods within Passes.internal."""
+
+    def __init__(
+        self, agent: AgentClient, models: Models, replica: Replica, reports: Reports, rescue: Rescue
+    ) -> None:
+        self._agent, self._models, self._replica = agent, models, replica
+        self._passes, self._reports, self._rescue = agent.passes, reports, rescue
+        trained = [each for each in models.trained() if each.numel()]
+        self.watch = WeightWatch(
+            trained, self._passes, bool(models.optimizers()), replica.note_replaced
+        )
+        self.watch.is_averaged = True  # the run begins with equal weights
+        self._averaged_step, self._averaged_ranks = self._passes.step, 0
+        self._first_step = self._passes.step
+        self._patterns, self._budget = AccessPatterns(), TimeBudget()
+        self._outcome = _Outcome()
+        self._newest_votes: dict[int, Key] = {}  # by step
+        # The last request without an average: its site, step and weights, and the obstacle.
+        self._refused: dict[tuple[int, int, str | None], str] = {}
+        self.checkpoint_step: int | None = None  # at which all ranks save for an operator
+        self.should_stop = False  # after that checkpoint
+
+    @property
+    def has_averaged(self) -> bool:
+        """Whether this step has had an average. The script may have edited the result."""
+        return self._averaged_step == self._passes.step and self.watch.is_averaged
+
+    def is_at_last_step(self) -> bool:
+        run = self._replica.config
+        return run.step_offset + self._passes.step == run.length and not self._passes.awaits_update
+
+    def on_access(self, access: Access) -> str:
+        """Averages if the access needs that. Returns why an explicit one gets no average, or ""."""
+        site = CallSite()
+        recurs = self._patterns.recurs(access, site.frames, self.watch.updates)
+        recurs = recurs and not self.is_at_last_step()
+        if recurs and access == Access.HINT:
+            return ""
+        now = self.watch.sample()
+        if access == Access.HINT and self.watch.is_perturbed(now):
+            return ""
+        # To average weights that the script has swapped in after an average is a second cost.
+        is_second = self.has_averaged and access not in (Access.SAVE, Access.END)
+        obstacle = self._obtain(_Request(access, site, recurs or is_second), now)
+        if access == Access.SAVE and obstacle != _TOO_EXPENSIVE:
+            self._patterns.on_save(self.watch.updates)
+        # What single ranks do with the averaged weights is the same as under torchrun.
+        if access == Access.HINT or (self.has_averaged and obstacle != _TOO_EXPENSIVE):
+            return ""
+        if obstacle:
+            place = f"{access.value} at {site}" if site.frames else access.value
+            self._reports.on_missed_average(place, obstacle)
+        return obstacle
+
+    def average(self) -> None:
+        """For this package's own saves and copies."""
+        self._obtain(_Request(Access.SAVE, CallSite()), self.watch.sample())
+
+    def on_interrupt(self, key: Key) -> None:
+        self._take_part(key, None)
+
+    def _obtain(self, request: _Request, now: WeightSample) -> str:
+        if self.has_averaged:
+            if self._passes.step == self._first_step or not self.watch.edit(now).share:
+                return ""
+            if self.watch.has_undone_average(now):
+                self._replica.restore_global_model()
+                if self._agent.local_world_size == 1:
+                    return ""
+                request = request._replace(is_budgeted=False)  # the other local ranks need it, too
+            if self._outcome.has_final_voter:
+                return _RANKS_HAVE_GONE_ON
+        if request.is_budgeted and self._budget.remaining(time.monotonic()) < 0:
+            return _TOO_EXPENSIVE
+        asked = request.site.id, self._passes.step, now.digest
+        if asked in self._refused:  # such as the next batch of an evaluation
+            return self._refused[asked]
+        obstacle = self._request_until_settled(request)
+        self._refused = {(*asked[:2], self.watch.sample().digest): obstacle} if obstacle else {}
+        return obstacle
+
+    def _request_until_settled(self, request: _Request) -> str:
+        failures = 0
+        while obstacle := self._request_once(request):
+            failures += obstacle == STILL_DIFFERENT
+            if obstacle == STILL_DIFFERENT:
+                tries_again = failures < _TRIES_MAX and request.access in (Access.SAVE, Access.END)
+            else:  # rank 0 may evaluate its moving average, swap back, and then save
+                tries_again = request.access == Access.END and self._outcome.has_other_requester
+            if not tries_again:
+                break
+        return obstacle
+
+    def _request_once(self, request: _Request) -> str:
+        agent, step = self._agent, self._passes.step
+        gave_up = self._outcome == _Outcome(Key(step=step), _RANKS_DO_NOT_COME)
+        self._outcome = _Outcome(Key(step=step), _RANKS_DO_NOT_COME)
+        key, newest = Key.of_vote(agent.collective_count, step, 0), self._newest_votes.get(step)
+        if newest is not None and newest >= key:
+            if newest.attempt + 1 == ATTEMPTS_MAX:
+                return _TOO_EXPENSIVE
+            key = Key.of_vote(agent.collective_count, step, newest.attempt + 1)
+        message = agent.make_request(Op.AVERAGE, key)
+        if request.access != Access.END:
+            timeout_ms = int(_BACKEND_TIMEOUT_SHARE * agent.backend_timeout_ms)
+            if gave_up:  # a second wait would outlast the backend's timeout
+                return _RANKS_DO_NOT_COME
+            message = message._replace(timeout_ms=timeout_ms)
+        if not agent.is_waiting and (reply := agent.send(message)).is_interrupt:
+            self._take_part(reply.key, request)
+        return self._outcome.obstacle
+
+    def _vote(self, key: Key, request: _Request | None) -> Vote:
+        watch, obstacle = self.watch, ""
+        watch.check_last_update()
+        now = watch.sample()
+        if not self._replica.fits_model():
+            obstacle = "has moved its model or changed its layers. Call model.eval() before that"
+        elif watch.is_perturbed(now) and (request is None or request.is_budgeted):
+            obstacle = "has perturbed its weights within an update"
+        checkpoint, stop = self._replica.poll_request()
+        vote = Vote(
+            self._passes.step,
+            edit_at_step=watch.accepted_edit(key.step),
+            last_edit=watch.last_accepted_edit(),
+            last_move=watch.last_move(),
+            obstacle=obstacle,
+            site=request.site.id if request else None,
+            is_final=request is not None and request.access == Access.END,
+            is_budgeted=request is not None and request.is_budgeted,
+            is_averaged=self.has_averaged,
+            digest=now.digest,
+            mesh_step=self._replica.steps,
+            wants_checkpoint=bool(checkpoint),
+            wants_stop=stop,
+        )
+        return vote if watch.has_undone_average(now) else vote._replace(edit=watch.edit(now))
+
+    def _all_gather(self, key: Key, value: bytes) -> dict[int, bytes]:
+        """Ranks that do not train give no value."""
+        values = self._agent.values_by_rank(self._agent.request(Op.ALL_GATHER, key, value))
+        return {rank: each for rank, each in values.items() if each}
+
+    def _take_part(self, key: Key, request: _Request | None) -> None:
+        step = self._passes.step
+        values = self._all_gather(key, self._vote(key, request).encode())
+        votes = {rank: Vote.decode(each) for rank, each in values.items()}
+        self._newest_votes = {k: x for k, x in self._newest_votes.items() if k >= step}
+        self._newest_votes[key.step] = key
+        obstacle = _RANKS_HAVE_GONE_ON
+        if self._agent.rank in votes:
+            self._note_operator_requests(list(votes.values()))
+            obstacle = self._act_on(key, votes, request)
+        if key.step == step:
+            requesters = {each.is_final for each in votes.values() if each.site is not None}
+            self._outcome = _Outcome(key, obstacle, True in requesters, False in requesters)
+
+    def _note_operator_requests(self, votes: list[Vote]) -> None:
+        self.should_stop |= any(each.wants_stop for each in votes)
+        is_wanted = self.should_stop or any(each.wants_checkpoint for each in votes)
+        if is_wanted and self.checkpoint_step is None:
+            self.checkpoint_step = max(each.step for each in votes) + 1
+
+    def _act_on(self, key: Key, votes: dict[int, Vote], request: _Request | None) -> str:
+        """Averages unless there is an obstacle, and returns that."""
+        if all(each.is_averaged for each in votes.values()):
+            if len(votes) < self._averaged_ranks:
+                return _RANKS_HAVE_GONE_ON
+            if len({each.digest for each in votes.values()}) == 1:
+                return "the weights are equal already"
+        if obstacle := find_obstacle(votes, key.step, key.attempt, self._agent.local_world_size):
+            return obstacle
+        began, step = time.monotonic(), self._passes.step
+        if self.watch.has_undone_average(now := self.watch.sample()):
+            self._replica.restore_global_model()
+        self.watch.before_average(now)
+        # A machine that is ahead would wait for the next round of the others.
+        is_in_step = len({(each.step, each.mesh_step) for each in votes.values()}) == 1
+        if is_in_step and not any(each.edit.is_rewrite for each in votes.values()):
+            self._replica.advance_to(step)
+        self._replica.average()
+        is_equal = self._verify(key.for_checksums())
+        self.watch.after_average(key.step)
+        self._averaged_step = key.step if is_equal and key.step == step else -1
+        self._averaged_ranks = len(votes)
+        if any(each.is_budgeted for each in votes.values()):
+            self._budget.spend(began, time.monotonic())
+        if request is not None:
+            place = f"{AVERAGE} at {request.site}"
+            self._reports.on_wait(place, time.monotonic() - began, self._reports.waited[place])
+        if self._rescue.is_cheap() or self.is_at_last_step():
+            self._rescue.stand_in_for_rank_0()
+        return "" if is_equal else STILL_DIFFERENT
+
+    def _verify(self, key: Key) -> bool:
+        """Returns whether all ranks have equal parameters. Makes their buffers equal."""
+        agent, buffers = self._agent, self._models.broadcast_buffers()
+        parameters = self.watch.parameters
+        own = module_sync.parameter_checksum(parameters), module_sync.buffer_checksum(buffers)
+        values = self._all_gather(key, json.dumps(own).encode())
+        if agent.rank not in values:
+            return False
+        of_parameters, of_buffers = zip(*map(json.loads, values.values()))
+        if len(set(of_nodes := of_buffers[:: agent.local_world_size])) > 1:
+            with contextlib.suppress(TransferError):  # a machine has died meanwhile
+                module_sync.copy_across_nodes(buffers, agent, len(of_nodes), key)
+        if len(set(of_buffers)) > 1:
+            module_sync.assign(buffers, self._replica.from_first_rank(buffers))
+        return len(set(of_parameters)) == 1

@@ -1,0 +1,71 @@
+"""CallSite: the place in the script from which a hook was reached."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import traceback
+import zlib
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+_HIDDEN = tuple(f"{each}/" for each in (Path(__file__).parents[1], Path(torch.__file__).parent))
+_LIBRARY_MARKS = "-packages/", os.path.dirname(os.__file__), "<frozen "
+
+
+class Frame(NamedTuple):
+    file: str
+    line: int
+    function: str
+
+    @property
+    def is_in_library(self) -> bool:
+        return any(mark in self.file for mark in _LIBRARY_MARKS)
+
+
+class CallSite:
+    """`frames` has the callers outside PyTorch and this package, the innermost first."""
+
+    def __init__(self) -> None:
+        self.frames = tuple(
+            Frame(frame.f_code.co_filename, line, frame.f_code.co_name)
+            for frame, line in traceback.walk_stack(sys._getframe())
+            if not frame.f_code.co_filename.startswith(_HIDDEN)
+        )
+
+    @property
+    def functions(self) -> list[str]:
+        return [each.function for each in self.frames]
+
+    @property
+    def id(self) -> int:
+        """Equal on all machines, also if their paths or the lines of their libraries differ."""
+        return _identify(self.frames)
+
+    def __str__(self) -> str:
+        return _describe(self.frames)
+
+    def with_callers(self) -> str:
+        """Tells apart two places that use one helper function."""
+        callers = [each for each in self.frames if not each.is_in_library][1:3]
+        return " from ".join([str(self), *(_describe((each,)) for each in callers)])
+
+
+@functools.lru_cache(1024)
+def _identify(frames: tuple[Frame, ...]) -> int:
+    places = [(each.function, 0 if each.is_in_library else each.line) for each in frames]
+    return zlib.crc32(repr(places).encode())
+
+
+@functools.lru_cache(1024)
+def _describe(frames: tuple[Frame, ...]) -> str:
+    """Names the script's line, and the framework's function if the call comes through one."""
+    if not frames:
+        return "the script's end"
+    depth = next((k for k, each in enumerate(frames) if not each.is_in_library), 0)
+    inner = [x.function for x in frames[:depth] if "util" not in x.file and x.function != "wrapper"]
+    line = f"{os.path.basename(frames[depth].file)}:{frames[depth].line}"
+    return f"{line}, in {inner[0]}" if inner else line

@@ -1,0 +1,193 @@
+"""DaemonClient: the agent's connection to its daemon, as proto/collective.h describes it."""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import io
+import secrets
+import socket
+import struct
+import time
+from multiprocessing.connection import Connection
+from typing import Callable, List, NamedTuple, Union
+
+from ..launcher.messages import JOB_IS_OVER, Stop, say
+from .keys import Key
+
+NONE = 2**64 - 1
+_HEADER = struct.Struct("<IHHIHH")
+_MAGIC, _VERSION, _REQUEST, _REPLY = 0x31414D57, 4, 19, 20
+_GO, _INTERRUPT, _NOTICE, _REFUSED, _NO_PLACE = range(5)  # collective::Reply
+_CONNECT_SECONDS_MAX = 600  # as long as the other machines wait for this one at the start
+_QUIET_SECONDS = 5  # a daemon restarts within this time, which is not worth a message
+POLL_SECONDS = 0.1
+
+Sockets = List[Union[socket.socket, Connection]]
+# Waits up to POLL_SECONDS, and returns the sockets that can be read. Raises if a rank has failed.
+Poll = Callable[[Sockets], Sockets]
+
+
+class Op(enum.IntEnum):
+    """The values below 100 are collective::Ask. The hub answers the others itself."""
+
+    ENTER = 0  # takes a node rank
+    BEGIN = 1  # the training begins
+    STEP_BARRIER = 2  # waits while this machine is too many steps ahead of another
+    ALL_GATHER = 3
+    PEEK = 4  # does another machine wait for this one to average?
+    JOIN = 5  # a late machine is ready to train
+    FINISH = 6  # the exit barrier
+    AVERAGE = 100  # interrupts the machine's other ranks, so that all take part in an average
+    LOCAL_STEP = 101  # an all-gather within the machine, before a step
+    LOCAL_BARRIER = 102  # precedes a collective on the script's own backend
+    LOCAL_GATHER = 103  # a collective of the script that stays within the machine
+
+
+class Request(NamedTuple):
+    op: Op
+    key: Key
+    step: int = 0
+    source: int = NONE  # the node rank without which an all-gather is useless
+    step_us: int = 0
+    timeout_ms: int = 0
+    value: bytes = b""
+    members: tuple[int, ...] = ()  # the ranks of a LOCAL_BARRIER; empty means the whole machine
+
+
+class Reply(NamedTuple):
+    is_interrupt: bool = False  # take part in the all-gather `key`, and then repeat the request
+    key: Key = Key()
+    present: tuple[int, ...] = ()  # node ranks; empty if the hub has answered
+    values: dict[int, bytes] = {}  # by node rank
+
+
+class Membership(NamedTuple):
+    """The first fields of collective::Place."""
+
+    world: int
+    id: int
+    connections: int
+    nnodes: int
+    local_world_size: int
+    node_rank: int
+    generation: int = 0
+    tenure: int = 0
+    first_step_barrier: int = 0  # NONE for a late machine that is not ready to train
+
+
+_MEMBERSHIP = struct.Struct(f"<{len(Membership._fields)}Q")
+
+
+def pack_strings(*strings: bytes) -> bytes:
+    """Puts its length before each string. Reader.string undoes that."""
+    return b"".join(part for each in strings for part in (struct.pack("<I", len(each)), each))
+
+
+class Reader(io.BytesIO):
+    def number(self, size: int) -> int:
+        return int.from_bytes(self.read(size), "little")
+
+    def string(self) -> bytes:
+        return self.read(self.number(4))
+
+
+class DaemonClient:
+    """Reconnects when the daemon restarts. A refusal by the daemon raises Stop."""
+
+    def __init__(self, path: str, run_id: str, name: str, poll: Poll) -> None:
+        self._path, self._name, self._poll = path, name, poll
+        self._world = int(hashlib.sha256(run_id.encode(errors="replace")).hexdigest()[:16], 16)
+        # A new daemon learns the state of the job from these three.
+        self._membership = b""
+        self._present: tuple[int, ...] = ()
+        self._begin: Request | None = None
+        self.socket = socket.socket(socket.AF_UNIX)
+        self.run_info = b""  # for a late machine; see join_state.py
+
+    @property
+    def membership(self) -> Membership:
+        return Membership(*_MEMBERSHIP.unpack_from(self._membership))
+
+    def enter(self, nnodes: int, local_world_size: int, node_rank: int | None) -> None:
+        """A size of 0 takes that of the other machines, and None takes any free node rank."""
+        wanted = nnodes, local_world_size, NONE if node_rank is None else node_rank
+        membership = Membership(self._world, secrets.randbits(63) + 1, 0, *wanted)
+        self._membership = _MEMBERSHIP.pack(*membership)
+        self.connect()
+
+    def request(self, request: Request) -> Reply:
+        if request.op == Op.BEGIN:
+            self._begin = request
+        while True:
+            try:
+                return self._exchange(request)
+            except ConnectionError:
+                self.connect()
+
+    def connect(self) -> None:
+        began, has_logged = time.monotonic(), False
+        while True:
+            try:
+                return self._connect_once()
+            except PermissionError:
+                raise Stop(f"this user may not use {self._path}: see --attach-group") from None
+            except (ConnectionError, FileNotFoundError):
+                waited = time.monotonic() - began
+            if waited > _CONNECT_SECONDS_MAX:
+                raise Stop(f"no daemon listens at {self._path}: start it, or correct --socket")
+            if waited > _QUIET_SECONDS and not has_logged:
+                has_logged = True
+                say(f"this machine waits for the daemon at {self._path}")
+            self._poll([])
+
+    def _connect_once(self) -> None:
+        self.socket.close()
+        self.socket = socket.socket(socket.AF_UNIX)
+        self.socket.connect(self._path)
+        counted = self.membership._replace(connections=self.membership.connections + 1)
+        self._membership = _MEMBERSHIP.pack(*counted) + self._membership[_MEMBERSHIP.size :]
+        self._exchange(Request(Op.ENTER, Key(), value=self._name.encode(errors="replace")))
+        if self._begin is not None:
+            self._exchange(self._begin)
+
+    def _exchange(self, request: Request) -> Reply:
+        numbers = request.step, request.source, request.step_us, request.timeout_ms
+        terms = struct.pack("<8Q", request.op, *request.key, *numbers)
+        present = struct.pack(f"<Q{len(self._present)}I", len(self._present), *self._present)
+        payload = pack_strings(terms, self._membership) + present + pack_strings(request.value)
+        header = _HEADER.pack(_MAGIC, _VERSION, _REQUEST, len(payload), _VERSION, 0)
+        self.socket.sendall(header + payload)
+        while True:
+            reader = self._receive()
+            kind, key = reader.number(8), Key(*struct.unpack_from("<3Q", reader.string()))
+            self._membership = reader.string()
+            self._present = tuple(reader.number(4) for _ in range(reader.number(8)))
+            text = reader.string()
+            if kind >= _REFUSED:
+                raise Stop(text.decode(errors="replace"), JOB_IS_OVER if kind == _NO_PLACE else 1)
+            if kind != _NOTICE:
+                self.run_info = text or self.run_info
+                values = {reader.number(4): reader.string() for _ in range(reader.number(8))}
+                return Reply(kind == _INTERRUPT, key, self._present, values)
+            say(text.decode(errors="replace"))
+
+    def _receive(self) -> Reader:
+        _, _, kind, size, _, _ = _HEADER.unpack(self._read(_HEADER.size))
+        reader = Reader(self._read(size))
+        if kind == _REPLY:
+            return reader
+        reader.number(4)  # the code of an AttachReply
+        reason = reader.string().decode(errors="replace")
+        if f"the type {_REQUEST}" in reason:
+            reason = "its release is too old for --ddp. Update the daemons"
+        raise Stop(f"the daemon at {self._path} refuses this machine: {reason}")
+
+    def _read(self, size: int) -> bytearray:
+        rest = memoryview(data := bytearray(size))
+        while rest:
+            if self._poll([self.socket]):
+                if not (count := self.socket.recv_into(rest)):
+                    raise ConnectionError
+                rest = rest[count:]
+        return data

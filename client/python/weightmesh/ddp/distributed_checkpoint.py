@@ -1,0 +1,125 @@
+"""Lets the lowest rank write a whole checkpoint of torch.distributed.checkpoint.
+
+PyTorch takes the tensors of all ranks for equal copies, and shares the writing out among them. But
+each machine has its own optimizer state, so Adam's two moments could come from different machines.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import hashlib
+import pickle
+import sys
+from types import ModuleType
+from typing import Any, Callable, Dict, Iterator, Mapping, Tuple, TypeVar
+
+from .group_hooks import spans_machines
+from .patching import Function, around, by_name
+from .rank import Rank
+from .save_hooks import before_save
+
+T = TypeVar("T")
+_Path = Tuple[object, ...]  # the keys that lead to an entry
+_Tree = Mapping[object, object]
+_Entries = Dict[_Path, object]
+
+
+def install(rank: Rank, saver: ModuleType) -> None:
+    """`saver` is torch.distributed.checkpoint.state_dict_saver."""
+    writer = _Writer(rank)
+
+    def is_across_machines(given: dict[str, Any]) -> bool:
+        return not given.get("no_dist") and spans_machines(given.get("process_group"))
+
+    @around(saver, "_save_state_dict" if hasattr(saver, "_save_state_dict") else "save_state_dict")
+    def save(inner: Function, *arguments: object, **named: object) -> object:
+        given = by_name(inner, arguments, named)
+        before_save(rank, given["state_dict"])
+        if not is_across_machines(given):
+            return inner(**given)
+        if any(map(_is_sharded, dict(_entries(given["state_dict"])).values())):
+            # Each rank must write its own shards, and the lowest one all the rest.
+            given["planner"] = given.get("planner") or saver.DefaultSavePlanner()
+            given["planner"].dedup_save_to_lowest_rank = True
+            return inner(**given)
+        given.update(no_dist=True, process_group=None, coordinator_rank=0)
+        return writer.save(given.pop("state_dict"), lambda whole: inner(whole, **given))
+
+    def async_save(inner: Function, *arguments: object, **named: object) -> object:
+        """It blocks, because collectives on another thread would have no order."""
+        given = by_name(inner, arguments, named)
+        if not is_across_machines(given):
+            before_save(rank, given["state_dict"])
+            return inner(**given)
+        given.pop("async_checkpointer_type", None)
+        stager = given.pop("async_stager", None)
+        done: concurrent.futures.Future[object] = concurrent.futures.Future()
+        done.set_result(saver.save(given.pop("state_dict"), **given))
+        stages_later = getattr(getattr(stager, "_config", None), "use_async_staging", False)
+        return saver.AsyncSaveResponse(done, done) if stages_later else done
+
+    if hasattr(saver, "async_save"):
+        around(saver, "async_save")(async_save)
+
+
+class _Writer:
+    def __init__(self, rank: Rank) -> None:
+        self._rank = rank
+        # By a kind of checkpoint and by rank: the entries that not all ranks have, such as a data
+        # loader's position. A resume also needs those of a rank that is absent now.
+        self._own_entries: dict[bytes, dict[int, _Entries]] = {}
+
+    def save(self, tree: _Tree, write: Callable[[_Tree], object]) -> object:
+        """All ranks call it, and all get the result or the error of write(tree)."""
+        entries = dict(_entries(tree))
+        common = set.intersection(*self._all_gather(set(map(_hash, entries))).values())
+        own = self._all_gather({k: x for k, x in entries.items() if _hash(k) not in common})
+        known = self._own_entries.setdefault(min(common, default=b""), {})
+        known.update(own)
+        whole = tree
+        for of_rank in known.values():
+            for path in of_rank.keys() - entries.keys():
+                whole = _with_entry(whole, path, of_rank[path])
+        writer, result = min(own), None
+        if writer == self._rank.agent.rank:
+            failure = sys.modules["torch.distributed.checkpoint.api"].CheckpointException
+            try:
+                with self._rank.passes.internal():
+                    result = write(whole)
+            except (Exception, failure) as error:
+                result = error
+        results = self._all_gather(result)
+        if writer not in results:  # it has died
+            return self.save(tree, write)
+        if isinstance(result := results[writer], BaseException):
+            raise result
+        return result
+
+    def _all_gather(self, value: T) -> dict[int, T]:
+        with self._rank.collective(self._rank.agent.world_size) as collectives:
+            values = collectives.gather_present("checkpoint.save", pickle.dumps(value))
+        return {rank: pickle.loads(each) for rank, each in values.items()}
+
+
+def _is_sharded(value: object) -> bool:
+    return hasattr(value, "placements") or hasattr(value, "local_shards")
+
+
+def _hash(path: _Path) -> bytes:
+    return hashlib.sha256(repr(path).encode()).digest()[:8]
+
+
+def _entries(tree: _Tree, path: _Path = ()) -> Iterator[tuple[_Path, object]]:
+    for key, value in tree.items():
+        if isinstance(value, Mapping):
+            yield from _entries(value, (*path, key))
+        else:
+            yield (*path, key), value
+
+
+def _with_entry(tree: _Tree, path: _Path, value: object) -> _Tree:
+    """Leaves the script's own dictionaries as they are."""
+    if len(path) > 1:
+        branch = tree.get(path[0])
+        value = _with_entry(branch if isinstance(branch, Mapping) else {}, path[1:], value)
+    return {**tree, path[0]: value}

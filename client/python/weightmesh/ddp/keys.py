@@ -1,0 +1,51 @@
+"""Key: the name of one all-gather of the daemons.
+
+The daemons serve keys in the order of their sequence numbers, which may have gaps. Each collective
+of the script has a block of numbers, so machines keep counting alike even if one of them has missed
+some pieces or averages. A block holds, in this order:
+
+1. the pieces of that collective;
+2. the checksums after the averages that precede the next collective;
+3. the votes before those averages.
+
+Checksums come before votes, so that no new average can interrupt one that has begun.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+# collective::Purpose of proto/collective.h
+AVERAGE, SCRIPT, JOIN = range(3)
+
+_BLOCK = 1 << 16  # sequence numbers end at 2**48, which leaves room for 2**32 collectives
+ATTEMPTS_MAX = 256  # of averages within one step, between two collectives
+PIECES_MAX = _BLOCK - 2 * ATTEMPTS_MAX
+
+
+class Key(NamedTuple):
+    sequence: int = 0
+    purpose: int = SCRIPT
+    step: int = 0  # 0 for SCRIPT
+
+    @staticmethod
+    def of_collective(number: int, piece: int = 0) -> Key:
+        assert 0 <= piece < PIECES_MAX
+        return Key(number * _BLOCK + piece)
+
+    @staticmethod
+    def of_vote(next_collective: int, step: int, attempt: int) -> Key:
+        assert next_collective > 0 and 0 <= attempt < ATTEMPTS_MAX
+        return Key(next_collective * _BLOCK - ATTEMPTS_MAX + attempt, AVERAGE, step)
+
+    @property
+    def is_vote(self) -> bool:
+        return self.purpose == AVERAGE and self.sequence % _BLOCK >= _BLOCK - ATTEMPTS_MAX
+
+    @property
+    def attempt(self) -> int:
+        return self.sequence % ATTEMPTS_MAX
+
+    def for_checksums(self) -> Key:
+        assert self.is_vote
+        return self._replace(sequence=self.sequence - ATTEMPTS_MAX)

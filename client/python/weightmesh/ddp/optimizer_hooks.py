@@ -1,0 +1,104 @@
+"""The replaced methods of optimizers and of GradScaler, which show where an update ends."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import math
+
+import torch
+from torch.optim import Optimizer
+
+from . import guards
+from .models import parameters_of
+from .patching import Function, around, is_compiling, untraced
+from .rank import Rank
+from .reports import OVERFLOW_CHECK
+
+
+def install(rank: Rank) -> None:
+    _hook_optimizers(rank)
+    _hook_grad_scaler(rank)
+
+
+def _hook_optimizers(rank: Rank) -> None:
+    module = importlib.import_module("torch.optim.optimizer")
+    before_update, after_update = untraced(rank.before_update), untraced(rank.after_update)
+
+    def before_step(optimizer: Optimizer, *unused: object) -> None:
+        if not is_compiling():
+            before_update(optimizer)
+
+    def after_step(optimizer: Optimizer, *unused: object) -> None:
+        if not is_compiling():
+            after_update(optimizer)
+
+    @functools.lru_cache(None)
+    def hook_class(kind: type) -> None:
+        @around(kind, "step")
+        def step(
+            inner: Function, optimizer: Optimizer, /, *rest: object, **named: object
+        ) -> object:
+            before_step(optimizer)
+            loss = inner(optimizer, *rest, **named)
+            after_step(optimizer)
+            return loss
+
+    has_hooks = hasattr(module, "register_optimizer_step_post_hook")  # from 2.0 on
+    if has_hooks:
+        module.register_optimizer_step_pre_hook(before_step)
+        module.register_optimizer_step_post_hook(after_step)
+
+    @around(Optimizer, "__init__")
+    def make(inner: Function, optimizer: Optimizer, /, *rest: object, **named: object) -> None:
+        if hasattr(type(optimizer), "consolidate_state_dict"):
+            guards.refuse_sharding(f"ZeRO ({type(optimizer).__name__})")
+        inner(optimizer, *rest, **named)
+        rank.models.add_optimizer(optimizer)
+        if not has_hooks:
+            hook_class(optimizer.__class__)
+
+
+def _hook_grad_scaler(rank: Rank) -> None:
+    scaler_class = getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler
+
+    @untraced
+    def share_overflow(optimizer: Optimizer, flags: dict[torch.device, torch.Tensor]) -> None:
+        """Under DDP an overflow reaches the gradients of all ranks, and scripts rely on that to
+        count their updates. transformers and Lightning do not, so they are spared the wait."""
+        if rank.run is None or rank.agent.nnodes == 1 or rank.loop.is_framework:
+            return
+        if not rank.is_in_script() or not rank.models.is_trained_by(optimizer):
+            return
+        if rank.passes.is_in_join or guards.is_capturing():  # other machines may not get here
+            return
+        own = any(each.item() for each in flags.values())
+        with rank.collective(rank.agent.world_size) as collectives:
+            if own == any(collectives.gather_from_nodes(OVERFLOW_CHECK, own).values()):
+                return
+            for flag in flags.values():
+                flag.fill_(1)
+            for parameter in parameters_of(optimizer):
+                if parameter.grad is not None:
+                    parameter.grad.mul_(math.nan)
+
+    @untraced
+    def end_skipped_update(optimizer: Optimizer) -> None:
+        if rank.passes.awaits_update and rank.models.is_trained_by(optimizer):
+            rank.before_update(optimizer)
+            rank.after_update(optimizer)
+
+    @around(scaler_class, "_unscale_grads_")
+    def unscale(
+        inner: Function, scaler: object, optimizer: Optimizer, *rest: object, **named: object
+    ) -> object:
+        share_overflow(optimizer, flags := inner(scaler, optimizer, *rest, **named))
+        return flags
+
+    @around(scaler_class, "step")
+    def step(
+        inner: Function, scaler: object, optimizer: Optimizer, *rest: object, **named: object
+    ) -> object:
+        loss = inner(scaler, optimizer, *rest, **named)
+        end_skipped_update(optimizer)
+        return loss

@@ -1,0 +1,105 @@
+"""Reports: names the lines of a script that cost much time, or get less than under torchrun."""
+
+from __future__ import annotations
+
+import collections
+import math
+import os
+import time
+from typing import Sequence
+
+from .. import _once
+
+_TIME_SHARE_MAX = 0.1
+_JUDGED_AFTER_SECONDS = 60  # the first waits include the warm-up of other machines
+# Less time is not worth a line. An average takes a few seconds on any link.
+_SECONDS_MIN, _AVERAGE_SECONDS_MIN = 1, 20
+_FIRST_PROGRESS_SECONDS, _NEXT_PROGRESS_SECONDS = 10, 30
+AVERAGE = "the average for an evaluation or a save"
+OVERFLOW_CHECK = "GradScaler"
+
+
+def log(text: str) -> None:
+    """Prints one line for each launcher. All ranks of the machine must have the same to say."""
+    if os.environ.get("LOCAL_RANK") == "0":
+        _once.say(text)
+
+
+class Reports:
+    """A *place* is the name of a call and its CallSite, as text."""
+
+    def __init__(self) -> None:
+        self.waited: dict[str, float] = collections.defaultdict(float)  # by this rank, by place
+        self._costs: dict[str, float] = {}
+        self._estimates: collections.Counter[str] = collections.Counter()
+        self._absent: set[int] = set()
+        self._began = math.inf
+        self._named: set[str] = set()
+
+    def on_training_start(self) -> None:
+        self._began = min(self._began, time.monotonic())
+
+    def on_wait(self, place: str, seconds: float, cost: float) -> None:
+        """`cost` is the least that any rank has waited there so far. The rest of a wait is due to
+        a slower machine, and not to the call."""
+        if self._began < math.inf:
+            self.waited[place] += seconds
+            self._costs[place] = cost
+            if time.monotonic() > self._began + _JUDGED_AFTER_SECONDS:
+                self._judge(place)
+
+    def on_estimate(self, place: str, absent: Sequence[int]) -> None:
+        self._estimates[place] += 1
+        if self._estimates[place] == 1:
+            log(
+                f"{place} is an estimate without {name_ranks(absent)}: a copy of another rank's "
+                "value stands in, so gathered results repeat a shard. --exact-collectives makes "
+                "this an error"
+            )
+
+    def on_missed_average(self, place: str, reason: str) -> None:
+        text = f"{place} uses this machine's own weights instead of the average, because {reason}"
+        if text not in self._named:
+            self._named.add(text)
+            _once.say(text)
+
+    def on_absent(self, ranks: Sequence[int]) -> None:
+        if new := sorted(set(ranks) - self._absent):
+            log(f"the others train on without {name_ranks(new)}, whose data nobody reads")
+        self._absent = set(ranks)
+
+    def on_exit(self) -> None:
+        for place in self._costs:
+            self._judge(place)
+        if self._estimates:
+            places = "; ".join(f"{place} ({count}x)" for place, count in self._estimates.items())
+            log(f"these results were estimates, because ranks were absent: {places}")
+
+    def _judge(self, place: str) -> None:
+        cost, seconds = self._costs[place], time.monotonic() - self._began
+        least = _AVERAGE_SECONDS_MIN if place.startswith(AVERAGE) else _SECONDS_MIN
+        if cost <= max(_TIME_SHARE_MAX * seconds, least) or place in self._named:
+            return
+        self._named.add(place)
+        advice = "each call crosses the link. Log, evaluate or save less often"
+        if place.startswith(OVERFLOW_CHECK):
+            advice = "all machines must learn of an overflow. bfloat16 needs no GradScaler"
+        log(f"{place} has taken {100 * cost / seconds:.0f} % of the time, because {advice}")
+
+
+class Progress:
+    """Shows that a large collective still moves."""
+
+    def __init__(self, place: str) -> None:
+        self._place = place
+        self._due_at = time.monotonic() + _FIRST_PROGRESS_SECONDS
+
+    def show(self, done: int, total: int) -> None:
+        if done < total and time.monotonic() >= self._due_at:
+            self._due_at = time.monotonic() + _NEXT_PROGRESS_SECONDS
+            log(f"{self._place} waits for the link: {done / 1e6:.0f} of {total / 1e6:.0f} MB done")
+
+
+def name_ranks(ranks: Sequence[int]) -> str:
+    shown = ", ".join(map(str, ranks[:8])) + f" and {len(ranks) - 8} more" * (len(ranks) > 8)
+    return f"rank{'s' * (len(ranks) > 1)} {shown}"

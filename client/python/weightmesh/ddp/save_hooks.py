@@ -1,0 +1,99 @@
+"""The replaced functions that write a model into a file."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+from pathlib import Path
+from types import ModuleType
+from typing import Iterator, Mapping
+
+import torch
+
+from .._state.encoding import is_plain_tensor
+from .access_patterns import Access
+from .call_site import CallSite
+from .models import share_memory
+from .patching import Function, around
+from .rank import Rank
+
+_DEPTH_MAX = 8  # of nested containers; this also ends a cycle
+
+
+def install(rank: Rank) -> None:
+    @around(torch, "save")
+    def save(inner: Function, obj: object, f: object, *rest: object, **named: object) -> None:
+        holds_model = before_save(rank, obj)
+        with contextlib.ExitStack() as stack:
+            if holds_model and isinstance(f, (str, os.PathLike)) and rank.agent.nnodes > 1:
+                with contextlib.suppress(OSError, ValueError):  # some file systems have no locks
+                    stack.enter_context(_only_writer(Path(f)))
+            inner(obj, f, *rest, **named)
+
+
+def install_in_safetensors(rank: Rank, module: ModuleType) -> None:
+    def save(inner: Function, tensors: object, *rest: object, **named: object) -> object:
+        before_save(rank, tensors)
+        return inner(tensors, *rest, **named)
+
+    for name in "save", "save_file":
+        around(module, name)(save)
+
+
+def before_save(rank: Rank, content: object) -> bool:
+    """Averages the model if `content` holds it, or a copy of it. Returns whether it does."""
+    if rank.run is None or not rank.is_in_script():
+        return False
+    parameters = rank.run.watch.parameters
+    shapes = {each.shape for each in parameters}
+    tensors = [each for each in _tensors_in(content, _DEPTH_MAX) if each.shape in shapes]
+    if not tensors:
+        rank.on_access(Access.HINT)  # the model may lie in an object of the script's own class
+        return False
+    largest, copies = max(parameters, key=torch.numel), []
+    if not rank.run.averager.has_averaged and not share_memory(tensors, parameters):
+        copies = [each for each in tensors if _is_copy(each, largest)]
+    rank.on_access(Access.SAVE)
+    if copies and not _is_copy(copies[0], largest):
+        reason = "the script has copied them earlier. Call model.eval() before that"
+        rank.reports.on_missed_average(f"{Access.SAVE.value} at {CallSite()}", reason)
+    return True
+
+
+def _is_copy(tensor: torch.Tensor, parameter: torch.Tensor) -> bool:
+    is_alike = tensor.shape == parameter.shape and is_plain_tensor(tensor)
+    return is_alike and torch.equal(tensor, parameter.detach().to(tensor))
+
+
+def _tensors_in(content: object, depth: int) -> Iterator[torch.Tensor]:
+    if isinstance(content, torch.Tensor):
+        if not content.is_nested and not torch.nn.parameter.is_lazy(content):  # they have no shape
+            yield content
+    elif isinstance(content, torch.nn.Module):
+        yield from _tensors_in(list(content.parameters()), 1)
+    elif depth and isinstance(content, (Mapping, list, tuple)):
+        for each in content.values() if isinstance(content, Mapping) else content:
+            yield from _tensors_in(each, depth - 1)
+
+
+@contextlib.contextmanager
+def _only_writer(path: Path) -> Iterator[None]:
+    """Some scripts let every machine write the same file on a shared disk. Under torchrun all write
+    the same bytes, but here a mix would pair the optimizer moments of different machines."""
+    lock = path.with_name(f".{path.name}.lock")
+    while True:
+        with lock.open("w") as file:
+            with contextlib.suppress(OSError):
+                fcntl.flock(file, fcntl.LOCK_EX)
+            try:
+                if not os.path.samestat(os.fstat(file.fileno()), lock.stat()):
+                    continue
+            except FileNotFoundError:  # the writer before has removed this file
+                continue
+            try:
+                yield
+            finally:
+                with contextlib.suppress(OSError):
+                    lock.unlink()
+            return

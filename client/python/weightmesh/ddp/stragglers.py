@@ -1,0 +1,64 @@
+"""Stragglers: names a rank for which the other ranks of its machine wait. The daemons cannot,
+because they see only whole machines."""
+
+from __future__ import annotations
+
+import collections
+from typing import Callable, Mapping
+
+_HANG_SECONDS = 120  # as for a whole machine; a data loader may need a minute to start
+# A rank is slow if the others wait for it during this share of each step, until they have lost
+# so many seconds in so many steps. Busy cores delay a rank, too, but not in every step.
+_SLOW_SHARE = 1 / 3
+_SLOW_SECONDS_MIN, _SLOW_STEPS_MIN = 3, 10
+
+
+class Stragglers:
+    """The methods take local ranks. `first_rank` is the global rank of local rank 0."""
+
+    def __init__(self, first_rank: int, log: Callable[[str], None]) -> None:
+        self._first_rank, self._log = first_rank, log
+        self._step_began = 0.0
+        self._delays: dict[int, float] = collections.defaultdict(float)  # in this step, by rank
+        self._streaks: dict[int, tuple[int, float]] = {}  # slow steps in a row, and their delay
+        self._named_slow: set[int] = set()
+        self._has_named_hang = False
+        self._is_training = False  # otherwise one rank may prepare data, evaluate or save
+
+    def on_average(self) -> None:
+        self._is_training = False
+
+    def on_wait(self, missing: int, seconds: float, timeout: float) -> None:
+        limit = min(_HANG_SECONDS, timeout) if self._is_training else timeout
+        if seconds > limit and not self._has_named_hang:
+            self._has_named_hang = True
+            self._log(f"this machine has waited {seconds:.0f} s for {self._name(missing)}")
+
+    def on_arrivals(self, times: Mapping[int, float], begins_step: bool) -> None:
+        """All ranks have come to one request, at these times."""
+        self._has_named_hang = False
+        order = sorted(times, key=times.__getitem__)
+        last, median = order[-1], order[(len(order) - 1) // 2]
+        if self._is_training:
+            self._delays[last] += times[last] - times[median]
+        if begins_step:
+            self._judge_step(times[last] - self._step_began)
+            self._step_began, self._is_training = times[last], True
+            self._delays.clear()
+
+    def _judge_step(self, seconds: float) -> None:
+        earlier, self._streaks = self._streaks, {}
+        for rank, delay in self._delays.items():
+            if delay <= _SLOW_SHARE * seconds or rank in self._named_slow:
+                continue
+            steps, lost = earlier.get(rank, (0, 0.0))
+            self._streaks[rank] = steps, lost = steps + 1, lost + delay
+            if steps >= _SLOW_STEPS_MIN and lost >= _SLOW_SECONDS_MIN:
+                self._named_slow.add(rank)
+                self._log(
+                    f"{self._name(rank)} is slow: the other ranks of its machine wait for it "
+                    f"{100 * delay / seconds:.0f} % of the time. Check its GPU and its data loader"
+                )
+
+    def _name(self, local_rank: int) -> str:
+        return f"rank {self._first_rank + local_rank} (local rank {local_rank})"

@@ -1,0 +1,139 @@
+"""TrainingRun: decides where in the script's steps the background syncs take place.
+
+A *sync point* is a moment at which the weights are the live ones. There a machine waits if it is
+too far ahead, serves requests for averages and checkpoints, and lets the library change the
+weights. Usually that is the first forward pass of a step. It is left out while the script has
+perturbed its weights, and it moves behind the optimizer's update for scripts that restore weights
+before that.
+"""
+
+from __future__ import annotations
+
+import os
+
+from ..launcher.messages import JOB_IS_OVER, say
+from .agent_client import AgentClient
+from .averaging import Averager
+from .collectives import Collectives
+from .daemon_client import Op
+from .loops import Loop
+from .models import Models
+from .replica import Replica
+from .reports import Reports, log
+from .rescue import Rescue
+
+
+class OperatorStop(SystemExit):
+    """`weightmesh stop` has ended the job, and the model is saved."""
+
+
+class TrainingRun:
+    """It lives as long as `replica`. Call its methods within Passes.internal."""
+
+    def __init__(
+        self,
+        agent: AgentClient,
+        collectives: Collectives,
+        models: Models,
+        loop: Loop,
+        replica: Replica,
+        reports: Reports,
+        rescue: Rescue,
+    ) -> None:
+        self._agent, self._collectives, self._passes = agent, collectives, agent.passes
+        self._loop, self._reports, self._rescue = loop, reports, rescue
+        self.replica = replica
+        self.averager = Averager(agent, models, replica, reports, rescue)
+        self.watch = self.averager.watch
+        self._syncs_after_updates = False  # equal on all ranks of the machine
+        self._synced_step = -1
+
+    def on_step_start(self) -> bool:
+        """Returns False if this rank alone calls the model, so that no step begins."""
+        watch = self.watch
+        watch.check_last_update()
+        now = watch.sample()
+        flags = self._any_local_rank(
+            watch.is_perturbed(now), watch.restores_before_updates, watch.has_undone_average(now)
+        )
+        if not flags:
+            return False
+        is_perturbed, self._syncs_after_updates, has_undone_average = flags
+        if has_undone_average:
+            self.replica.restore_global_model()
+            self.replica.broadcast_within_machine(watch.parameters)
+        if has_undone_average or (watch.is_averaged and self._agent.local_world_size > 1):
+            now = watch.sample()  # an average may have interrupted the wait
+        if not is_perturbed and not (self._syncs_after_updates and watch.may_defer_sync()):
+            watch.on_sync_point(now)
+            return self._pass_step_barrier() and self._sync()
+        watch.on_deferred_step(now)
+        # A framework can save, and give its position to a late machine, only at a step's start.
+        return is_perturbed or not self._loop.is_framework or self._pass_step_barrier()
+
+    def after_update(self) -> None:
+        self.watch.after_update()
+        self._passes.awaits_update = False
+        is_due = self._syncs_after_updates and self._synced_step != self._passes.step
+        if not is_due or self._passes.has_open_graph():
+            return
+        self.watch.check_last_update()
+        self.watch.on_sync_point(self.watch.sample())
+        if self._any_local_rank(True) if self._loop.is_framework else self._pass_step_barrier():
+            self._sync()
+
+    def _any_local_rank(self, *flags: bool) -> list[bool]:
+        """Whether each flag holds on any rank of this machine; empty if the others do not come."""
+        if self._agent.local_world_size == 1:
+            return list(flags)
+        reply = self._agent.request(Op.LOCAL_STEP, value=bytes(flags))
+        return list(map(any, zip(*self._agent.values_by_rank(reply).values())))
+
+    def _pass_step_barrier(self) -> bool:
+        agent, averager = self._agent, self.averager
+        agent.is_joining = False
+        if averager.checkpoint_step is not None and self._passes.step >= averager.checkpoint_step:
+            self._save_for_operator()
+        elif averager.checkpoint_step is None and any(self.replica.poll_request()):
+            averager.average()  # the votes carry the request to all ranks
+        elif self._rescue.is_due():
+            averager.average()
+            self._rescue.stand_in_for_rank_0()
+        if not agent.request(Op.STEP_BARRIER).present:
+            return False
+        self._reports.on_absent(agent.absent_ranks())
+        self.replica.report_wait(agent.waited_seconds)
+        agent.waited_seconds = 0
+        return True
+
+    def _sync(self) -> bool:
+        self._synced_step = self._passes.step
+        try:
+            self.replica.advance_to(self._passes.step)
+        except (RuntimeError, TypeError, ValueError):  # for example, the model has new layers
+            self._rescue.save_before_error()
+            raise
+        self.watch.after_sync()
+        return True
+
+    def _save_for_operator(self) -> None:
+        agent, averager = self._agent, self.averager
+        averager.average()
+        path, error = self._loop.save() if agent.present_nodes[0] == 0 else "", ""
+        is_checkpoint = bool(path)
+        if not path and agent.is_lowest:
+            path, error = str(self._rescue.path), self._rescue.write()
+        path = path if "://" in path else os.path.abspath(path)
+        results = self._collectives.gather_from_nodes("an operator's checkpoint", [path, error])
+        path, error = results[min(results)]
+        self.replica.report_checkpoint(self._passes.step, path, error or None)
+        averager.checkpoint_step = None
+        if error:
+            averager.should_stop = False
+            log(error)
+        if averager.should_stop:
+            if agent.is_lowest:
+                step = self.replica.config.step_offset + self._passes.step
+                rest = "" if is_checkpoint else ". It has only the weights, as a state_dict"
+                say(f"the job stops after step {step}: see {path}{rest}")
+            raise OperatorStop(JOB_IS_OVER)

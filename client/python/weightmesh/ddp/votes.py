@@ -1,0 +1,89 @@
+"""Decides whether the ranks' weights may be averaged. All ranks see the same votes, so they all
+reach the same verdict.
+
+Weights that one rank has swapped in must not be mixed with the live weights of others. But an edit
+that all ranks make, such as the move of Lookahead, is no obstacle. So edits are compared.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from typing import Mapping, NamedTuple
+
+# An edit of a larger share of the elements rewrites the weights. A clamp usually touches fewer,
+# and a swap more, even where bfloat16 rounds a moving average to the live values.
+_REWRITE_SHARE_MIN = 0.4
+# The same code moves the weights of two machines about equally far. Their data differs, so there
+# is some tolerance, and more if all ranks want the average at the same line.
+_DISTANCE_RATIO_MAX, _DISTANCE_RATIO_AT_ONE_LINE_MAX = 2, 8
+_DISTANCE_TOLERANCE_WITHIN_MACHINE = 0.05  # for optimizers that round stochastically
+
+
+class Edit(NamedTuple):
+    """How a script has changed the sampled weights, outside of its optimizers."""
+
+    share: float = 0  # of the elements
+    distance: float = 0
+    writes: int = 0  # the parameters with a new address, plus those with a new version counter
+
+    @property
+    def is_rewrite(self) -> bool:
+        return self.share > _REWRITE_SHARE_MIN
+
+
+class Vote(NamedTuple):
+    """The state of one rank. Machines may be some steps beyond the step of the average."""
+
+    step: int
+    edit: Edit = Edit()  # that the weights have now, and that may be temporary
+    edit_at_step: Edit = Edit()  # that the rank has accepted at the step of the average
+    last_edit: Edit = Edit()  # that it has accepted
+    last_move: float = 0  # the distance of its last update
+    obstacle: str = ""  # a reason for which its weights cannot be averaged at all
+    site: int | None = None  # CallSite.id of its request; None if it was interrupted
+    is_final: bool = False  # it leaves the run afterwards
+    is_budgeted: bool = False  # it has requested an average that counts against the TimeBudget
+    is_averaged: bool = False  # it has had an average at this step already
+    digest: str | None = None  # of its sampled weights
+    mesh_step: int = 0
+    wants_checkpoint: bool = False  # an operator has asked for that
+    wants_stop: bool = False
+
+    def encode(self) -> bytes:
+        return json.dumps(self, separators=(",", ":")).encode()
+
+    @staticmethod
+    def decode(value: bytes) -> Vote:
+        step, edit, edit_at_step, last_edit, *rest = json.loads(value)
+        return Vote(step, Edit(*edit), Edit(*edit_at_step), Edit(*last_edit), *rest)
+
+
+def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_world_size: int) -> str:
+    """Takes votes by rank. Returns why there is no average, or "" if there can be one."""
+    for rank, vote in votes.items():
+        if vote.obstacle:
+            return f"rank {rank} {vote.obstacle}"
+    edits = [
+        vote.edit if vote.step == step and vote.edit.share else vote.edit_at_step
+        for vote in votes.values()
+        if vote.step >= step
+    ]
+    common = Edit._make(map(min, zip(*edits))) if edits else Edit()
+    is_one_line = len({vote.site for vote in votes.values()}) == 1
+    ratio = _DISTANCE_RATIO_AT_ONE_LINE_MAX if is_one_line else _DISTANCE_RATIO_MAX
+    for rank, vote in votes.items():
+        edit, usual = vote.edit, common if vote.step == step else vote.last_edit
+        neighbour = votes.get(rank - rank % local_world_size, vote).edit
+        if (
+            edit.share > usual.share + _REWRITE_SHARE_MIN
+            or edit.distance > ratio * usual.distance + vote.last_move
+            # After the first attempt, more writes may also mean a swap that was undone.
+            or (edit.is_rewrite and edit.writes > usual.writes and attempt == 0 and not is_one_line)
+        ):
+            return f"rank {rank} has swapped in weights that the other ranks do not have"
+        if edit.is_rewrite and not math.isclose(
+            edit.distance, neighbour.distance, rel_tol=_DISTANCE_TOLERANCE_WITHIN_MACHINE
+        ):
+            return f"the ranks on the machine of rank {rank} have swapped in different weights"
+    return ""

@@ -1,0 +1,65 @@
+"""WeightSample: a few elements of each trained parameter, at one moment.
+
+Only values show every change, because a write through `.data` leaves no other trace.
+"""
+
+from __future__ import annotations
+
+import functools
+import operator
+from typing import Sequence
+
+import torch
+
+from .._model.samples import Samples
+from .._state.packing import checksum
+from .votes import Edit
+
+
+class WeightSample:
+    """To take a sample waits for no GPU, but to compare it does."""
+
+    def __init__(self, parts: list[torch.Tensor], owners: torch.Tensor, traces: list[int]) -> None:
+        self._parts = parts
+        self._owners = owners  # for each element, the number of its parameter
+        self._traces = traces  # the address and the version counter of each parameter
+
+    @functools.cached_property
+    def _values(self) -> torch.Tensor:
+        return torch.cat([each.cpu().double() for each in self._parts]).nan_to_num(0, 0, 0)
+
+    @property
+    def digest(self) -> str | None:
+        return checksum(self._values)
+
+    def equals(self, other: WeightSample) -> bool:
+        return other is self or torch.equal(self._values, other._values)
+
+    def distances(self, other: WeightSample) -> torch.Tensor:
+        """The Euclidean distance within each parameter."""
+        return torch.bincount(self._owners, self._difference(other).square()).sqrt()
+
+    def edit_since(self, earlier: WeightSample) -> Edit:
+        if self.equals(earlier):
+            return Edit()
+        difference = self._difference(earlier)
+        writes = sum(map(operator.ne, self._traces, earlier._traces))
+        return Edit(float(difference.ne(0).double().mean()), float(difference.norm()), writes)
+
+    def _difference(self, other: WeightSample) -> torch.Tensor:
+        is_comparable = len(self._values) == len(other._values)  # unless a parameter was resized
+        return self._values - other._values if is_comparable else self._values
+
+
+class WeightSampler:
+    def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
+        self._parameters = parameters
+        self._addresses: list[int] = []
+
+    def take(self) -> WeightSample:
+        addresses = list(map(torch.Tensor.data_ptr, self._parameters))
+        if addresses != self._addresses:  # the script has assigned to `.data`
+            self._addresses, self._samples = addresses, Samples(self._parameters)
+            self._owners = torch.tensor(self._samples.owners(), device="cpu")
+        versions = [each._version for each in self._parameters]
+        return WeightSample(self._samples.take(), self._owners, addresses + versions)

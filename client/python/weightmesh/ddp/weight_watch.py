@@ -1,0 +1,153 @@
+"""WeightWatch: observes what a script does to its weights outside of its optimizers.
+
+Such a change is an *edit*. It may be temporary, like the ascent of SAM or a moving average that is
+swapped in. A sync must not meet it, because the script would undo the sync when it restores the
+weights. An edit that is still there when the next update begins is *accepted* as a part of the
+training, like a clamp, the move of Lookahead or a reset.
+"""
+
+from __future__ import annotations
+
+import collections
+from typing import Callable
+
+import torch
+
+from .passes import Passes
+from .votes import Edit
+from .weight_sample import WeightSample, WeightSampler
+
+# Optimizers run no hooks under torch.compile or in a CUDA graph, so their updates look like edits.
+# Syncs wait for an update for at most so many steps: before the first one was seen, and afterwards.
+# L-BFGS takes 25 passes for an update.
+_FIRST_DEFERRED_STEPS_MAX, _DEFERRED_STEPS_MAX = 2, 64
+# An edit replaces a parameter if it moves it so many times as far as the last update has. The
+# library then treats it like load_state_dict. Lookahead moves back by about 3 updates.
+_REPLACEMENT_FACTOR = 8
+_REMEMBERED_EDITS = 256  # more than the steps by which one machine can lead another
+
+
+class WeightWatch:
+    """on_replaced(parameters) tells the library of edits that its guards must let through."""
+
+    def __init__(
+        self,
+        parameters: list[torch.Tensor],
+        passes: Passes,
+        has_optimizer: bool,
+        on_replaced: Callable[[list[torch.Tensor]], None],
+    ) -> None:
+        self.parameters, self._passes, self._on_replaced = parameters, passes, on_replaced
+        self._sampler = WeightSampler(parameters)
+        # The weights as an optimizer or the library has left them, and the step of that moment.
+        self._baseline, self._baseline_step = self._sampler.take(), passes.step
+        self._at_forward = self._baseline  # at the start of this step, before its sync
+        self._at_deferred_forward: WeightSample | None = None  # the same, if it had no sync
+        self._last_move: tuple[WeightSample, WeightSample] | None = None  # by a sync and an update
+        self._before_average: WeightSample | None = None
+        # The arguments of `_accept`, from the last update's start. To compare them there would
+        # make the script wait for its GPU before it can launch the optimizer's kernels.
+        self._unchecked: tuple[WeightSample, WeightSample, int] | None = None
+        self._accepted: collections.deque[tuple[int, Edit]] = collections.deque(
+            maxlen=_REMEMBERED_EDITS
+        )
+        self._deferred_steps_max = _FIRST_DEFERRED_STEPS_MAX * has_optimizer
+        self._deferred_steps = 0
+        self.updates = 0
+        self.is_averaged = False  # the baseline is the result of an average
+        # The script has changed its weights between a forward pass and the update, as with weight
+        # noise. So only the moment after an update is safe for a sync.
+        self.restores_before_updates = False
+
+    def sample(self) -> WeightSample:
+        return self._sampler.take()
+
+    def edit(self, now: WeightSample) -> Edit:
+        return now.edit_since(self._baseline)
+
+    def is_perturbed(self, now: WeightSample) -> bool:
+        """Whether the weights are edited between a backward pass and its update."""
+        expects_update = self._passes.awaits_update and self.may_defer_sync()
+        return expects_update and not now.equals(self._baseline)
+
+    def may_defer_sync(self) -> bool:
+        return self._deferred_steps < self._deferred_steps_max
+
+    def has_undone_average(self, now: WeightSample) -> bool:
+        """Whether the script has restored a backup that it had taken before the average."""
+        before = self._before_average if self.is_averaged else None
+        return before is not None and now.equals(before) and not now.equals(self._baseline)
+
+    def last_move(self) -> float:
+        return self._last_move[1].edit_since(self._last_move[0]).distance if self._last_move else 0
+
+    def accepted_edit(self, step: int) -> Edit:
+        return next((edit for at, edit in self._accepted if at == step), Edit())
+
+    def last_accepted_edit(self) -> Edit:
+        return self._accepted[-1][1] if self._accepted else Edit()
+
+    def on_deferred_step(self, now: WeightSample) -> None:
+        self._deferred_steps += 1
+        if self._passes.awaits_update:
+            self._at_deferred_forward = now
+
+    def on_sync_point(self, now: WeightSample) -> None:
+        """The script trains on with these weights."""
+        if not now.equals(self._baseline):
+            self._accept(self._baseline, now, self._passes.step)
+            if self._passes.awaits_update:  # no hook has seen the update
+                self.updates += 1
+                self._last_move = self._baseline, now
+            self.is_averaged = False
+        self._baseline = self._at_forward = now
+        self._at_deferred_forward = None
+
+    def after_sync(self) -> None:
+        self._baseline, self._baseline_step = self.sample(), self._passes.step
+
+    def before_update(self) -> None:
+        if self._passes.awaits_update and self._unchecked is None:
+            self._unchecked = self._baseline, self.sample(), self._baseline_step
+
+    def after_update(self) -> None:
+        self.after_sync()
+        self._last_move = self._at_forward, self._baseline
+        self.updates += self._passes.awaits_update
+        self._deferred_steps, self._deferred_steps_max = 0, _DEFERRED_STEPS_MAX
+        self.is_averaged = False
+
+    def expect_unseen_updates(self) -> None:
+        self._deferred_steps_max = 0
+
+    def check_last_update(self) -> None:
+        """Accepts the edit that the last update has found. Call it before any sync or average."""
+        unchecked, self._unchecked = self._unchecked, None
+        if unchecked is None or unchecked[0].equals(unchecked[1]):
+            return
+        self._accept(*unchecked)
+        forward = self._at_deferred_forward
+        self.restores_before_updates |= forward is None or not forward.equals(unchecked[1])
+
+    def before_average(self, now: WeightSample) -> None:
+        """The result must be the mean of these very weights, without the syncs in flight."""
+        is_rewritten = self.edit(now).is_rewrite and not self._passes.awaits_update
+        if not self.has_undone_average(now):
+            self._report_replaced(self._baseline, now, 0 if is_rewritten else _REPLACEMENT_FACTOR)
+        self._before_average = now
+
+    def after_average(self, step: int) -> None:
+        while self._accepted and self._accepted[0][0] <= step:
+            self._accepted.popleft()
+        self.after_sync()
+        self._at_forward, self.is_averaged = self._baseline, True
+
+    def _accept(self, before: WeightSample, after: WeightSample, step: int) -> None:
+        self._accepted.append((step, after.edit_since(before)))
+        may_be_swap_back = self.is_averaged and not self._passes.awaits_update
+        self._report_replaced(before, after, 0 if may_be_swap_back else _REPLACEMENT_FACTOR)
+
+    def _report_replaced(self, before: WeightSample, after: WeightSample, factor: float) -> None:
+        if self._last_move is not None:
+            is_far = after.distances(before) > factor * WeightSample.distances(*self._last_move)
+            self._on_replaced([x for x, far in zip(self.parameters, is_far.tolist()) if far])

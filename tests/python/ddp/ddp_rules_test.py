@@ -1,0 +1,145 @@
+"""The decisions of `--ddp` that need neither PyTorch nor a daemon."""
+
+import itertools
+import unittest
+
+import meshes  # noqa: F401
+
+from weightmesh.ddp import keys
+from weightmesh.ddp.access_patterns import Access, AccessPatterns, TimeBudget
+from weightmesh.ddp.keys import Key
+from weightmesh.ddp.matching import Header, find_mismatch
+from weightmesh.ddp.stragglers import Stragglers
+from weightmesh.ddp.votes import Edit, Vote, find_obstacle
+
+
+class Keys(unittest.TestCase):
+    def test_an_average_lies_between_two_collectives_and_its_checksums_precede_all_votes(self):
+        first, last = Key.of_vote(4, 9, 0), Key.of_vote(4, 2, keys.ATTEMPTS_MAX - 1)
+        before = Key.of_collective(3, keys.PIECES_MAX - 1)
+        order = before, first.for_checksums(), last.for_checksums(), first, last
+        order += (Key.of_collective(4),)
+        self.assertEqual(sorted({each.sequence for each in order}), [x.sequence for x in order])
+        self.assertEqual([each for each in order if each.is_vote], [first, last])
+        self.assertEqual((first.attempt, last.attempt), (0, keys.ATTEMPTS_MAX - 1))
+
+
+class Matching(unittest.TestCase):
+    def test_which_calls_are_one_collective(self):
+        loss = Header("all_reduce", "a.py:1", step=5, site=1, is_common_site=True, has_updated=True)
+        score = loss._replace(line="a.py:2", site=2)
+        new = score._replace(is_common_site=False)
+        send = new._replace(call="broadcast")
+        for name, first, second, matches in (
+            ("sizes of objects", loss, loss._replace(size=9), True),
+            ("a skipped update", loss, loss._replace(has_updated=False), True),
+            ("another call", loss, loss._replace(call="all_gather"), False),
+            ("another step", loss, loss._replace(step=6), False),
+            ("Join", loss, loss._replace(step=6, may_be_uneven=True), True),
+            ("two known lines", loss, score, False),
+            ("a branch for a rank without data", loss, new, True),
+            ("a skip in the first epoch's last batch", loss, new._replace(has_updated=False), False),
+            ("a branch for the source", send, send._replace(site=3, has_updated=False), True),
+            ("barriers", loss._replace(call="barrier"), score._replace(call="barrier"), True),
+        ):
+            for order in itertools.permutations([first, first, second]):
+                error = find_mismatch(dict(enumerate(order)))
+                self.assertEqual(not error, matches, name)
+                self.assertTrue(matches or (first.line in error and second.line in error), error)
+
+    def test_any_data_may_follow_a_header(self):
+        header = Header("gather", "größe\n.py:1", 3, 4, 5, 0.5, True, False, True, False)
+        self.assertEqual(Header.decode(header.encode() + b"\0\n\0"), (header, b"\0\n\0"))
+
+
+class Votes(unittest.TestCase):
+    def test_which_weights_may_be_averaged(self):
+        asks = Vote(5, last_move=1, site=7)
+        waits, ahead = asks._replace(site=None), asks._replace(site=None, step=8)
+        swap, lookahead, clamp = Edit(1, 20), Edit(1, 2.5), Edit(0.2, 0.5)
+        has_moved = ahead._replace(edit_at_step=Edit(1, 2), last_edit=lookahead)
+        for name, edit, other, may in (
+            ("live weights", Edit(), ahead, True),
+            ("a clamp that bites on one machine", clamp, waits, True),
+            ("a swap on one rank", swap, waits, False),
+            ("a swap on one rank, at one line", swap, asks, False),
+            ("a swap of nearly the same weights", Edit(1, 0.1), waits, False),
+            ("a swap of one of two models", Edit(0.1, 5), waits, False),
+            ("a swap on the other rank", Edit(), ahead._replace(edit=swap), False),
+            ("a swap on all ranks", swap, asks._replace(edit=Edit(1, 5)), True),
+            ("Lookahead", lookahead, has_moved, True),
+            ("Lookahead at a later step", Edit(), has_moved._replace(edit=lookahead), True),
+            ("Lookahead and a swap", swap, has_moved, False),
+            ("Lookahead and a small load", lookahead._replace(writes=4), has_moved, False),
+            ("an obstacle", Edit(), waits._replace(obstacle="has moved its model"), False),
+        ):
+            votes = [Vote.decode(each.encode()) for each in (asks._replace(edit=edit), other)]
+            self.assertEqual(not find_obstacle(dict(enumerate(votes)), 5, 0, 1), may, name)
+
+    def test_the_ranks_of_one_machine_must_have_made_the_same_edit(self):
+        votes = {k: Vote(5, Edit(1, 2 + k), last_move=1) for k in range(2)}
+        self.assertEqual(find_obstacle(votes, 5, 0, local_world_size=1), "")
+        self.assertIn("different weights", find_obstacle(votes, 5, 0, local_world_size=2))
+
+
+class Patterns(unittest.TestCase):
+    def averaged(self, access, updates, saves=()):
+        patterns, found = AccessPatterns(), []
+        for update in updates:
+            found += [] if patterns.recurs(access, "a.py:1", update) else [update]
+            if update in saves:
+                patterns.on_save(update)
+        return found
+
+    def test_a_hint_that_recurs_at_any_rhythm_is_free(self):
+        for updates in range(99), range(0, 999, 16), [1, 2, 5, 6, 9, 15, 40, 41, 44, 44, 70]:
+            self.assertEqual(self.averaged(Access.HINT, updates), list(updates[:2]))
+
+    def test_other_accesses_keep_their_average(self):
+        for access, updates in (
+            (Access.HINT, [17, 34, 51, 68, 69]),
+            (Access.EVALUATION, [2, 4, 6, 8, 9]),
+            (Access.EVALUATION, [5, 5, 5, 5]),
+        ):
+            self.assertEqual(self.averaged(access, updates), updates)
+
+    def test_only_a_hint_that_always_leads_to_a_save_keeps_its_average(self):
+        saves = [5, 10, 15, 20]
+        self.assertEqual(self.averaged(Access.HINT, saves, saves), saves)
+        self.assertEqual(self.averaged(Access.HINT, range(30), saves), [0, 1])
+
+    def test_averages_in_every_step_take_a_tenth_of_the_time_unless_they_are_cheap(self):
+        for seconds, wanted in (0.15, 1000), (10.1, 11):  # 100 s, and the first on credit
+            budget, now, count = TimeBudget(), 0, 0
+            for _ in range(1000):
+                if budget.remaining(now := now + 1) >= 0:
+                    budget.spend(now, now + seconds)
+                    now, count = now + seconds, count + 1
+            self.assertEqual(count, wanted)
+
+
+class SlowRanks(unittest.TestCase):
+    def test_only_a_rank_that_is_late_in_every_step_is_named(self):
+        for late, evaluates, count in ([2], False, 1), ([1, 2], False, 0), ([2], True, 0):
+            stragglers = Stragglers(8, (lines := []).append)
+            for step, rank in zip(range(1, 99), itertools.cycle(late)):
+                if evaluates:
+                    stragglers.on_average()
+                stragglers.on_arrivals({k: step - 0.6 * (k != rank) for k in range(4)}, True)
+            self.assertEqual(len(lines), count)
+            self.assertRegex("".join(lines), r"^$|^rank 10 \(local rank 2\) is slow.* 60 %")
+
+    def test_a_hung_rank_is_named_once_but_an_evaluation_may_take_long(self):
+        for evaluates, seconds in (False, 150), (True, 1850):
+            stragglers = Stragglers(8, (lines := []).append)
+            stragglers.on_arrivals({0: 1, 1: 1}, True)
+            if evaluates:
+                stragglers.on_average()
+            for waited in range(0, 3000, 50):
+                stragglers.on_wait(1, waited, 1800)
+            wanted = f"this machine has waited {seconds} s for rank 9 (local rank 1)"
+            self.assertEqual(lines, [wanted])
+
+
+if __name__ == "__main__":
+    unittest.main()
