@@ -71,6 +71,8 @@ class Votes(unittest.TestCase):
             ("Lookahead at a later step", Edit(), has_moved._replace(edit=lookahead), True),
             ("Lookahead and a swap", swap, has_moved, False),
             ("Lookahead and a small load", lookahead._replace(writes=4), has_moved, False),
+            ("a reset after the save", Edit(), waits._replace(edit_at_step=swap), False),
+            ("a reset before the save", swap, waits._replace(edit_at_step=swap), True),
             ("an obstacle", Edit(), waits._replace(obstacle="has moved its model"), False),
         ):
             votes = [Vote.decode(each.encode()) for each in (asks._replace(edit=edit), other)]

@@ -160,6 +160,8 @@ class Optimizers:
                         "master_weights. Otherwise give it the optimizer in `state`",
                         type(optimizer).__name__,
                         name,
+                        # A global average keeps copies of the same type in line by itself.
+                        extra=ABOUT_MESH_CALLS if value.dtype == parameter.dtype else None,
                     )
                     return
 

@@ -22,7 +22,7 @@ from .models import Models
 from .replica import Replica
 from .reports import AVERAGE, Reports
 from .rescue import Rescue
-from .votes import Vote, find_obstacle
+from .votes import HAS_JUMPED, Vote, find_obstacle
 from .weight_sample import WeightSample
 from .weight_watch import WeightWatch
 
@@ -72,6 +72,7 @@ class Averager:
         self._first_step = self._passes.step
         self._patterns, self._budget = AccessPatterns(), TimeBudget()
         self._outcome = _Outcome()
+        self._wants_buffers = False
         self._newest_votes: dict[int, Key] = {}  # by step
         # The last request without an average: its site, step and weights, and the obstacle.
         self._refused: dict[tuple[int, int, str | None], str] = {}
@@ -114,6 +115,17 @@ class Averager:
         """For this package's own saves and copies."""
         self._obtain(_Request(Access.SAVE, CallSite()), self.watch.sample())
 
+    def wait_for_slower_machines(self) -> None:
+        """Holds a vote without asking for an average. After any vote, the next step barrier waits
+        until all machines have reached it."""
+        self._request_once(None)
+
+    def broadcast_buffers(self) -> None:
+        """Gives all ranks the buffers of the lowest one, without an average."""
+        self._wants_buffers = True
+        self._request_once(None)
+        self._wants_buffers = False
+
     def on_interrupt(self, key: Key) -> None:
         self._take_part(key, None)
 
@@ -149,7 +161,7 @@ class Averager:
                 break
         return obstacle
 
-    def _request_once(self, request: _Request) -> str:
+    def _request_once(self, request: _Request | None) -> str:
         agent, step = self._agent, self._passes.step
         gave_up = self._outcome == _Outcome(Key(step=step), _RANKS_DO_NOT_COME)
         self._outcome = _Outcome(Key(step=step), _RANKS_DO_NOT_COME)
@@ -159,7 +171,7 @@ class Averager:
                 return _TOO_EXPENSIVE
             key = Key.of_vote(agent.collective_count, step, newest.attempt + 1)
         message = agent.make_request(Op.AVERAGE, key)
-        if request.access != Access.END:
+        if request is None or request.access != Access.END:
             timeout_ms = int(_BACKEND_TIMEOUT_SHARE * agent.backend_timeout_ms)
             if gave_up:  # a second wait would outlast the backend's timeout
                 return _RANKS_DO_NOT_COME
@@ -176,11 +188,13 @@ class Averager:
             obstacle = "has moved its model or changed its layers. Call model.eval() before that"
         elif watch.is_perturbed(now) and (request is None or request.is_budgeted):
             obstacle = "has perturbed its weights within an update"
+        elif watch.jump_step > key.step:
+            obstacle = HAS_JUMPED
         checkpoint, stop = self._replica.poll_request()
         vote = Vote(
             self._passes.step,
             edit_at_step=watch.accepted_edit(key.step),
-            last_edit=watch.last_accepted_edit(),
+            last_edit=watch.last_edit,
             last_move=watch.last_move(),
             obstacle=obstacle,
             site=request.site.id if request else None,
@@ -189,6 +203,7 @@ class Averager:
             is_averaged=self.has_averaged,
             digest=now.digest,
             mesh_step=self._replica.steps,
+            wants_buffers=self._wants_buffers,
             wants_checkpoint=bool(checkpoint),
             wants_stop=stop,
         )
@@ -221,6 +236,10 @@ class Averager:
 
     def _act_on(self, key: Key, votes: dict[int, Vote], request: _Request | None) -> str:
         """Averages unless there is an obstacle, and returns that."""
+        if all(each.site is None for each in votes.values()):
+            if any(each.wants_buffers for each in votes.values()):
+                self._verify(key.for_checksums())
+            return _RANKS_HAVE_GONE_ON
         if all(each.is_averaged for each in votes.values()):
             if len(votes) < self._averaged_ranks:
                 return _RANKS_HAVE_GONE_ON

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import importlib
 import math
 
@@ -33,8 +32,11 @@ def _hook_optimizers(rank: Rank) -> None:
         if not is_compiling():
             after_update(optimizer)
 
-    @functools.lru_cache(None)
+    hooked: set[type] = set()
+
     def hook_class(kind: type) -> None:
+        hooked.add(kind)
+
         @around(kind, "step")
         def step(
             inner: Function, optimizer: Optimizer, /, *rest: object, **named: object
@@ -55,8 +57,8 @@ def _hook_optimizers(rank: Rank) -> None:
             guards.refuse_sharding(f"ZeRO ({type(optimizer).__name__})")
         inner(optimizer, *rest, **named)
         rank.models.add_optimizer(optimizer)
-        if not has_hooks:
-            hook_class(optimizer.__class__)
+        if not has_hooks and type(optimizer) not in hooked:
+            hook_class(type(optimizer))
 
 
 def _hook_grad_scaler(rank: Rank) -> None:

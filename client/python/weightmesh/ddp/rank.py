@@ -51,7 +51,6 @@ class Rank:
         self.run: TrainingRun | None = None
         self._start_folder = os.getcwd()
         self._thread = 0, 0  # the process and the thread of init_process_group
-        self._before_first_pass: set[int] = set()  # ids of wrappers
         self._is_stopped = False
 
     def connect(self) -> None:
@@ -148,9 +147,7 @@ class Rank:
         self.passes.on_new_model(id(wrapper))
         self.loop = find_loop()
         self._collectives.predict_next_gather = self.loop.predict_next_gather
-        if not self.agent.is_joining:
-            self._before_first_pass.add(id(wrapper))
-        elif self.loop.is_joinable:
+        if self.agent.is_joining and self.loop.is_joinable:
             self.loop.join_at_start(self._join_run)
 
     def on_access(self, access: Access) -> None:
@@ -181,16 +178,10 @@ class Rank:
         return is_common
 
     def after_backward(self, synced: set[int]) -> None:
-        """`synced` has the ids of the wrappers that have averaged gradients. A model may fill
-        buffers from its first batch, and DDP would give all ranks those of rank 0."""
-        if self.run is None or not (first := synced & self._before_first_pass):
-            return
-        self._before_first_pass -= first
-        if self.run.replica.config.is_joinable:  # a late machine would miss a later collective
-            self._before_first_pass.clear()
-        if buffers := self.models.broadcast_buffers(only=first):
+        """`synced` has the ids of the wrappers that have averaged gradients."""
+        if self.run is not None and self.is_in_script():
             with self.passes.internal():
-                self._starter.copy_buffers(buffers)
+                self.run.after_backward(synced)
 
     def before_update(self, optimizer: Optimizer) -> None:
         if self.run is None or not self.is_in_script() or not self.models.is_trained_by(optimizer):

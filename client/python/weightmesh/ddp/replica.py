@@ -126,6 +126,10 @@ class Replica(Mesh):
     def average(self) -> None:
         """The caller compares checksums. The result of `consensus` would not do, because it is also
         False when fewer than half of the machines are left."""
+        # Without this, a machine that has not trained since the last average would take the call
+        # for a repetition, and return before the others have come.
+        with self._weights.shown(by_touch=True):
+            self._replica.reset_outer(replaced=())
         with self._keeping_rates():
             self.consensus()
 

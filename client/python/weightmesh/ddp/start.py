@@ -7,6 +7,7 @@ Copies and runs need the number of machines beforehand, so they begin again if a
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import zlib
 from typing import Callable, NamedTuple
@@ -22,6 +23,7 @@ from .models import ignored_names
 from .replica import Replica
 
 _TRIES_MAX = 3
+_SKIPPED_SHARE_MAX = 0.1  # of the updates; a GradScaler skips far fewer
 
 
 class ResumePoint(NamedTuple):
@@ -56,13 +58,12 @@ class Starter:
                 )
             if weights != first_weights:
                 self._overwritten.add(first_weights)
-        self._copy(tensors, len(models))
 
-    def copy_buffers(self, buffers: module_sync.NamedTensors) -> None:
-        own = module_sync.buffer_checksum(buffers)
-        checksums = self._collectives.gather_from_nodes("broadcast_buffers", own)
-        if len(set(checksums.values())) > 1:
-            self._copy(buffers, len(checksums))
+        def copy(nnodes: int) -> None:
+            key = Key.of_collective(self._agent.collective_count)
+            module_sync.copy_across_nodes(tensors, self._agent, nnodes, key)
+
+        self._retry(len(models), copy)
 
     def found_run(self, own: ResumePoint, enter: Callable[[str, int], Replica]) -> Replica:
         """enter(run_id, nnodes) makes this machine's replica."""
@@ -89,7 +90,8 @@ class Starter:
         for rank, point in points.items():
             # Each machine may have saved for itself, after it had skipped other updates.
             has_same_weights = {point.weights} == {first.weights} - self._overwritten
-            is_same_step = point.optimizer_step == first.optimizer_step or has_same_weights
+            tolerance = _SKIPPED_SHARE_MAX if has_same_weights else 0
+            is_same_step = math.isclose(point.optimizer_step, first.optimizer_step, rel_tol=tolerance)
             if point[:2] != first[:2] or not is_same_step:
                 steps = [each.loop_step or each.optimizer_step for each in (first, point)]
                 detail = f", but from steps {steps[0]} and {steps[1]}" if any(steps) else ""
@@ -98,13 +100,6 @@ class Starter:
                     f"checkpoint{detail}",
                     "Without a shared disk, copy rank 0's checkpoint to all machines",
                 )
-
-    def _copy(self, tensors: module_sync.NamedTensors, nnodes: int) -> None:
-        def copy(present: int) -> None:
-            key = Key.of_collective(self._agent.collective_count)
-            module_sync.copy_across_nodes(tensors, self._agent, present, key)
-
-        self._retry(nnodes, copy)
 
     def _retry(self, nnodes: int, act: Callable[[int], None]) -> None:
         """Calls act(nnodes) until it has succeeded on all machines that are left."""

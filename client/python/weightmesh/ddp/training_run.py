@@ -41,12 +41,13 @@ class TrainingRun:
         rescue: Rescue,
     ) -> None:
         self._agent, self._collectives, self._passes = agent, collectives, agent.passes
-        self._loop, self._reports, self._rescue = loop, reports, rescue
+        self._models, self._loop, self._reports, self._rescue = models, loop, reports, rescue
         self.replica = replica
         self.averager = Averager(agent, models, replica, reports, rescue)
         self.watch = self.averager.watch
         self._syncs_after_updates = False  # equal on all ranks of the machine
         self._synced_step = -1
+        self._has_common_buffers: set[int] = set()  # ids of wrappers
 
     def on_step_start(self) -> bool:
         """Returns False if this rank alone calls the model, so that no step begins."""
@@ -65,11 +66,21 @@ class TrainingRun:
         if has_undone_average or (watch.is_averaged and self._agent.local_world_size > 1):
             now = watch.sample()  # an average may have interrupted the wait
         if not is_perturbed and not (self._syncs_after_updates and watch.may_defer_sync()):
-            watch.on_sync_point(now)
+            if watch.on_sync_point(now):  # a reset must not reach a machine that has yet to save
+                self.averager.wait_for_slower_machines()
+                self._has_common_buffers.clear()
             return self._pass_step_barrier() and self._sync()
         watch.on_deferred_step(now)
         # A framework can save, and give its position to a late machine, only at a step's start.
         return is_perturbed or not self._loop.is_framework or self._pass_step_barrier()
+
+    def after_backward(self, synced: set[int]) -> None:
+        """A new or reset model may fill its buffers from the first batch. DDP would then give all
+        ranks those of rank 0."""
+        if new := synced - self._has_common_buffers:
+            self._has_common_buffers |= new
+            if self._models.broadcast_buffers(only=new):
+                self.averager.broadcast_buffers()
 
     def after_update(self) -> None:
         self.watch.after_update()
@@ -77,8 +88,10 @@ class TrainingRun:
         is_due = self._syncs_after_updates and self._synced_step != self._passes.step
         if not is_due or self._passes.has_open_graph():
             return
-        self.watch.check_last_update()
+        has_jumped = self.watch.check_last_update()
         self.watch.on_sync_point(self.watch.sample())
+        if has_jumped:
+            self.averager.broadcast_buffers()  # this also waits for slower machines
         if self._any_local_rank(True) if self._loop.is_framework else self._pass_step_barrier():
             self._sync()
 

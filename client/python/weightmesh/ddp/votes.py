@@ -18,6 +18,9 @@ _REWRITE_SHARE_MIN = 0.4
 # is some tolerance, and more if all ranks want the average at the same line.
 _DISTANCE_RATIO_MAX, _DISTANCE_RATIO_AT_ONE_LINE_MAX = 2, 8
 _DISTANCE_TOLERANCE_WITHIN_MACHINE = 0.05  # for optimizers that round stochastically
+# An edit is a jump if it goes so many times as far as an update, like a reset or a rollback.
+_JUMP_UPDATES_MIN = 4
+HAS_JUMPED = "has already replaced its weights. Put a barrier before that"
 
 
 class Edit(NamedTuple):
@@ -31,6 +34,9 @@ class Edit(NamedTuple):
     def is_rewrite(self) -> bool:
         return self.share > _REWRITE_SHARE_MIN
 
+    def is_jump(self, last_move: float) -> bool:
+        return self.distance > _JUMP_UPDATES_MIN * last_move
+
 
 class Vote(NamedTuple):
     """The state of one rank. Machines may be some steps beyond the step of the average."""
@@ -38,15 +44,16 @@ class Vote(NamedTuple):
     step: int
     edit: Edit = Edit()  # that the weights have now, and that may be temporary
     edit_at_step: Edit = Edit()  # that the rank has accepted at the step of the average
-    last_edit: Edit = Edit()  # that it has accepted
+    last_edit: Edit = Edit()  # that it has accepted, other than a jump
     last_move: float = 0  # the distance of its last update
     obstacle: str = ""  # a reason for which its weights cannot be averaged at all
-    site: int | None = None  # CallSite.id of its request; None if it was interrupted
+    site: int | None = None  # CallSite.id of its request; None if it does not need the average
     is_final: bool = False  # it leaves the run afterwards
     is_budgeted: bool = False  # it has requested an average that counts against the TimeBudget
     is_averaged: bool = False  # it has had an average at this step already
     digest: str | None = None  # of its sampled weights
     mesh_step: int = 0
+    wants_buffers: bool = False  # those of the lowest rank, also without an average
     wants_checkpoint: bool = False  # an operator has asked for that
     wants_stop: bool = False
 
@@ -82,6 +89,10 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
             or (edit.is_rewrite and edit.writes > usual.writes and attempt == 0 and not is_one_line)
         ):
             return f"rank {rank} has swapped in weights that the other ranks do not have"
+        # Rank 0 may still save its model while the others have reset theirs for the next fold.
+        beyond_common = Edit(distance=vote.edit_at_step.distance - ratio * common.distance)
+        if beyond_common.is_jump(vote.last_move):
+            return f"rank {rank} {HAS_JUMPED}"
         if edit.is_rewrite and not math.isclose(
             edit.distance, neighbour.distance, rel_tol=_DISTANCE_TOLERANCE_WITHIN_MACHINE
         ):

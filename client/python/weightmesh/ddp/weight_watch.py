@@ -54,6 +54,8 @@ class WeightWatch:
         self._deferred_steps_max = _FIRST_DEFERRED_STEPS_MAX * has_optimizer
         self._deferred_steps = 0
         self.updates = 0
+        self.jump_step = -1  # of the last accepted edit that was a jump
+        self.last_edit = Edit()  # that was accepted as a usual part of a step
         self.is_averaged = False  # the baseline is the result of an average
         # The script has changed its weights between a forward pass and the update, as with weight
         # noise. So only the moment after an update is safe for a sync.
@@ -84,24 +86,23 @@ class WeightWatch:
     def accepted_edit(self, step: int) -> Edit:
         return next((edit for at, edit in self._accepted if at == step), Edit())
 
-    def last_accepted_edit(self) -> Edit:
-        return self._accepted[-1][1] if self._accepted else Edit()
-
     def on_deferred_step(self, now: WeightSample) -> None:
         self._deferred_steps += 1
         if self._passes.awaits_update:
             self._at_deferred_forward = now
 
-    def on_sync_point(self, now: WeightSample) -> None:
-        """The script trains on with these weights."""
+    def on_sync_point(self, now: WeightSample) -> bool:
+        """The script trains on with these weights. Returns whether it has made them jump."""
+        has_jumped = False
         if not now.equals(self._baseline):
-            self._accept(self._baseline, now, self._passes.step)
+            has_jumped = self._accept(self._baseline, now, self._passes.step)
             if self._passes.awaits_update:  # no hook has seen the update
                 self.updates += 1
                 self._last_move = self._baseline, now
             self.is_averaged = False
         self._baseline = self._at_forward = now
         self._at_deferred_forward = None
+        return has_jumped
 
     def after_sync(self) -> None:
         self._baseline, self._baseline_step = self.sample(), self._passes.step
@@ -120,19 +121,23 @@ class WeightWatch:
     def expect_unseen_updates(self) -> None:
         self._deferred_steps_max = 0
 
-    def check_last_update(self) -> None:
-        """Accepts the edit that the last update has found. Call it before any sync or average."""
+    def check_last_update(self) -> bool:
+        """Accepts the edit that the last update has found, and returns whether that is a jump. Call
+        it before any sync or average."""
         unchecked, self._unchecked = self._unchecked, None
         if unchecked is None or unchecked[0].equals(unchecked[1]):
-            return
-        self._accept(*unchecked)
+            return False
+        self._last_move = unchecked[1], self._baseline
         forward = self._at_deferred_forward
         self.restores_before_updates |= forward is None or not forward.equals(unchecked[1])
+        return self._accept(*unchecked)
 
     def before_average(self, now: WeightSample) -> None:
         """The result must be the mean of these very weights, without the syncs in flight."""
-        is_rewritten = self.edit(now).is_rewrite and not self._passes.awaits_update
-        if not self.has_undone_average(now):
+        edit = self.edit(now)
+        if edit.share and not self.has_undone_average(now):
+            self._accepted.append((self._passes.step, edit))  # slower machines have yet to make it
+            is_rewritten = edit.is_rewrite and not self._passes.awaits_update
             self._report_replaced(self._baseline, now, 0 if is_rewritten else _REPLACEMENT_FACTOR)
         self._before_average = now
 
@@ -142,10 +147,16 @@ class WeightWatch:
         self.after_sync()
         self._at_forward, self.is_averaged = self._baseline, True
 
-    def _accept(self, before: WeightSample, after: WeightSample, step: int) -> None:
-        self._accepted.append((step, after.edit_since(before)))
+    def _accept(self, before: WeightSample, after: WeightSample, step: int) -> bool:
+        self._accepted.append((step, edit := after.edit_since(before)))
         may_be_swap_back = self.is_averaged and not self._passes.awaits_update
+        is_jump = self._last_move is not None and edit.is_jump(self.last_move())
+        if is_jump:
+            self.jump_step = step
+        elif not may_be_swap_back:
+            self.last_edit = edit
         self._report_replaced(before, after, 0 if may_be_swap_back else _REPLACEMENT_FACTOR)
+        return is_jump
 
     def _report_replaced(self, before: WeightSample, after: WeightSample, factor: float) -> None:
         if self._last_move is not None:

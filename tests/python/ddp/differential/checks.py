@@ -18,12 +18,15 @@ _HARMLESS = re.compile(
     r"|Profiler record function|^weightmesh: summary: "
     r"|% of the time|waits (for|until)|synced too rarely|sets the pace|slower than"
 )
+_MISSED_AVERAGE = re.compile(r".* at train\.py:(\d+) uses this machine's own weights (.*)")
 # Lost training leaves a tally near 0. The outer optimizer usually raises it above the plain mean.
 _TALLY_SHARE_MIN = 0.3
 # Training that a reset has discarded may leave this share of the largest tally.
 _DISCARDED_SHARE_MAX = 0.4
 # A reset moves the probe from 1 to 2, and that move may be quantized.
 _RESET_TOLERANCE = 0.05
+# The mean of three equal values may be rounded. A leak moves the probe by 0.01 or more.
+_MEAN_TOLERANCE = 1e-5
 
 
 def check_right(script, job, reference):
@@ -35,7 +38,11 @@ def check_right(script, job, reference):
         return
     broadcasts = script.has("buffers", "broadcast")
     first_step = next(_place(each) for each in job.events[0] if each["kind"] == "training")
+    missed = _allowed_missed_averages(script, job)
     for own, expected in zip(_by_place(job), _by_place(reference)):
+        for event in own.values():  # An access is recorded on the line after it.
+            event["is_averaged"] = event["line"] - 1 not in missed.values()
+            event["is_common"] = len(own) > 1 and _agree(own, "parameters")
         yield from _check_equal_ranks(own, expected, job is not reference and broadcasts)
         # Other ranks record a checkpoint without waiting for the average of rank 0.
         if _place(own[0]) != first_step and own[0]["kind"] != "checkpoint":
@@ -46,8 +53,30 @@ def check_right(script, job, reference):
             yield from _check_file(script, own, job, reference)
     usual = set(map(_without_numbers, reference.output.splitlines()))
     for line in job.output.splitlines():
-        if not _HARMLESS.search(line) and _without_numbers(line) not in usual:
+        is_harmless = _HARMLESS.search(line) and not _MISSED_AVERAGE.search(line)
+        if not is_harmless and line not in missed and _without_numbers(line) not in usual:
             yield "warning", line
+
+
+def _allowed_missed_averages(script, job):
+    """Returns the reports that the script's patterns allow, each with the line that it names."""
+    is_frequent = any(script.has(f"evaluation on {x} interval", 1) for x in ("rank 0", "all ranks"))
+    swaps_alone = script.has("swap on rank 0") or script.has("swap for a save")
+    swaps_alone |= script.has("weight noise") and script.ranks > 1  # the others add it meanwhile
+    allowed = {
+        "swapped in": swaps_alone or script.has("no barrier before a reset"),
+        "already replaced": script.has("no barrier before a reset"),
+        "of the time": is_frequent or script.has("swap on all ranks"),
+    }
+    return {
+        report[0]: int(report[1])
+        for report in _MISSED_AVERAGE.finditer(job.output)
+        if any(reason in report[2] for reason in allowed if allowed[reason])
+    }
+
+
+def _agree(events, part):
+    return len({each[part] for each in events.values()}) == 1
 
 
 def check_refused(script, job, reference):
@@ -117,12 +146,11 @@ def _check_sequence(job, reference, pair_up):
 def _check_equal_ranks(own, expected, average_broadcasts_buffers):
     """After an average, ranks must agree on all that they agree on under DDP."""
     first = own[0]
-    if first["kind"] in ("evaluation", "end") and not first["ema"]:
+    if first["kind"] in ("evaluation", "end") and all(x["is_averaged"] for x in own.values()):
         for part in "parameters", "buffers":
-            agree = [len({each[part] for each in x.values()}) == 1 for x in (own, expected)]
-            if agree == [False, True]:
+            if _agree(expected, part) and not _agree(own, part):
                 yield f"unequal {part}", f"other ranks differ from {_name(first)}"
-        if average_broadcasts_buffers and len({each["center"] for each in own.values()}) > 1:
+        if average_broadcasts_buffers and not _agree(own, "center"):
             yield "buffer", f"other ranks do not have the buffer of {_name(first)}"
 
 
@@ -137,18 +165,20 @@ def _check_center(script, own, expected):
 
 def _check_weights(script, event, expected):
     if event["ema"]:
-        if event["parameters"] != event["ema"]:
+        # If all ranks have swapped, they may have the mean of their moving averages.
+        probes = zip(event["probe"], expected["probe"])
+        if event["parameters"] != event["ema"] and not event["is_common"]:
             yield "swap", f"{_name(event)} does not have the weights that were swapped in"
-        elif event["probe"] != expected["probe"] and not script.has("reset"):
+        elif any(abs(x - y) > _MEAN_TOLERANCE for x, y in probes) and not script.has("reset"):
             yield "swap", f"the moving average was overwritten before {_name(event)}"
         return
     wanted = expected["probe"][0]
-    is_reset = wanted != 1
+    is_reset, rounding = wanted != 1, _MEAN_TOLERANCE * script.has("swap on all ranks")
     for probe in event["probe"]:
-        if not abs(probe - wanted) <= _RESET_TOLERANCE * is_reset:
+        if not abs(probe - wanted) <= (_RESET_TOLERANCE if is_reset else rounding):
             kind = "reset" if is_reset else "leak"
             yield kind, f"{_name(event)} has the probe {probe}, not {wanted}"
-    if event["kind"] not in ("training", "checkpoint"):
+    if event["kind"] not in ("training", "checkpoint") and event.get("is_averaged", True):
         yield from _check_tally(script, event, expected)
 
 

@@ -140,8 +140,7 @@ def add_periodic_save(script):
         else:
             text = when("rank == 0", backup, swap, save, restore)
         text = join(text, script.maybe("barrier after a save", 0.5) and "dist.barrier()")
-        # A frequent copy is only a hint, and the average at torch.save comes too late for it.
-        _repeat(script, "save", text, [20] if form == "deep copy" else [5, 20, "epoch"])
+        _repeat(script, "save", text, [5, 20, "epoch"])
 
 
 def add_collectives(script):

@@ -129,6 +129,10 @@ def _add_backward(script, bad_batch):
             text,
             f"for p, old in zip(net.parameters(), unperturbed):\n    {restore}",
         )
+    elif script.maybe("weight noise", 0.15):
+        noise = "for p in net.parameters():\n    p.data.add_(torch.randn_like(p), alpha=0.05)"
+        restore = "for p, old in zip(net.parameters(), clean):\n    p.data.copy_(old)"
+        text = join("clean = [p.detach().clone() for p in net.parameters()]", noise, text, restore)
     script.passes = 2 if form == "plain" else 1
     script.add("backward", text)
 
@@ -198,9 +202,9 @@ def add_reset(script):
     if not form:
         return
     epoch = script.random.choice([1, 3])
-    # Without a barrier, an average for rank 0 could include what faster machines do next.
+    # Without a barrier, faster machines reset their weights while rank 0 still needs the old ones.
     reads_alone = script.has("evaluation", "rank 0") or script.has("periodic save")
-    barrier = reads_alone and "dist.barrier()"
+    barrier = reads_alone and not script.maybe("no barrier before a reset", 0.5) and "dist.barrier()"
     reset = "torch.manual_seed(7)\nnet.reset_parameters()"
     if form == "rollback":
         keep = 'best = copy.deepcopy(net.state_dict())\nbest["probe"].fill_(2)'
