@@ -15,13 +15,15 @@ weightmesh_python_tests(
   LONG chaos ddp_faults examples launcher_findings launcher_torchrun undoing
   ALL chaos_accuracy libtorch
   NEEDS module:numpy module:torch)
-weightmesh_python_tests(CI ddp_differential ALL ddp_differential_sweep NEEDS module:numpy module:torch)
+weightmesh_python_tests(CI ddp_differential ddp_lost_machine LONG ddp_unusual ALL ddp_differential_sweep
+  NEEDS module:numpy module:torch)
 weightmesh_python_tests(LONG notebook NEEDS module:numpy module:ipykernel)
 weightmesh_python_tests(CI bucket NEEDS module:numpy module:s3fs module:moto)
 # FSDP2
 weightmesh_python_tests(CI brief checkpoint_shards shards LONG global_ranks NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
 weightmesh_python_tests(LONG integrations_lightning NEEDS module:lightning)
-weightmesh_python_tests(CI integrations_transformers mapped_weights NEEDS module:torch module:transformers module:accelerate)
+weightmesh_python_tests(CI ddp_transformers integrations_transformers mapped_weights
+  NEEDS module:torch module:transformers module:accelerate)
 weightmesh_python_tests(ALL ddp_frameworks NEEDS module:lightning module:transformers module:accelerate)
 # CUDA tensors
 if(WEIGHTMESH_TEST_ON_GPU OR has_cuda_13)

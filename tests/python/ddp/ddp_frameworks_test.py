@@ -3,43 +3,12 @@
 import re
 import unittest
 
-from ddp.ddp_jobs import FRAMEWORKS, DdpTest
+from ddp.ddp_jobs import FRAMEWORKS
+from ddp.framework_jobs import EPOCH_STEPS, STEPS, FrameworkTest
 from launcher.jobs import JOB_IS_OVER
 
-STEPS, EPOCH_STEPS = 320, 40
 
-
-class Frameworks(DdpTest):
-    def assert_has_learned(self):
-        ((_, step, loss),) = self.assert_equal_on([0, 1], "last")
-        self.assertEqual(step, STEPS)
-        self.assertLess(loss, 0.01)
-
-    def comes_back(self, framework, lost):
-        """Returns the samples of both ranks, by the steps since the return."""
-        launches = [self.machine(k, FRAMEWORKS, framework, count=2) for k in range(2)]
-        self.await_note(launches[lost], lost, "step", 3)
-        launches[lost].kill()
-        before = len(self.notes(lost, "step"))
-        launches[lost] = self.machine(lost, FRAMEWORKS, framework, count=2)
-        step = int(launches[lost].says(rf"as node rank {lost}, from step (\d+) on")[1])
-        (self.folder / "hurry").touch()
-        for launch in launches:
-            self.assert_ends(launch, 0)
-        self.assert_has_learned()
-        own, others = self.notes(lost, "step")[before:], self.notes(1 - lost, "step")
-        self.assertEqual([each[0] for each in others], list(range(STEPS)))
-        self.assertEqual([each[:2] for each in own], [each[:2] for each in others[step:]])
-        self.assertEqual(self.notes(lost, "name")[-1], self.notes(1 - lost, "name")[0])
-        return [first[2] + second[2] for first, second in zip(own, others[step:])]
-
-    def test_rank_0_of_transformers_comes_back(self):
-        samples = self.comes_back("transformers", lost=0)
-        for end in range(len(samples), 0, -EPOCH_STEPS):
-            of_epoch = sum(samples[max(end - EPOCH_STEPS, 0) : end], [])
-            self.assertEqual(len(set(of_epoch)), len(of_epoch))
-        self.assertTrue((self.folder / f"disk0/out/checkpoint-{STEPS}/model.safetensors").exists())
-
+class Frameworks(FrameworkTest):
     def test_rank_0_of_lightning_comes_back(self):
         samples = sum(self.comes_back("lightning", lost=0)[-EPOCH_STEPS:], [])
         self.assertEqual(sorted(samples), list(range(len(samples))))

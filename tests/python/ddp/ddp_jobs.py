@@ -9,6 +9,7 @@ from launcher.launches import eventually, read_text
 
 PLAIN = pathlib.Path(__file__).resolve().with_name("plain_scripts.py")
 FRAMEWORKS = PLAIN.with_name("framework_scripts.py")
+RESCUED = "weightmesh-model.pt"
 # What a healthy job prints. On busy cores, ranks may wait for each other.
 NEWS = re.compile(
     r"^\s*$|starts when it has|shows the mesh|to ask the daemon|training begins|Gloo\]"
@@ -35,6 +36,13 @@ class DdpTest(JobTest):
     def notes(self, rank, event):
         lines = read_text(self.folder / f"{rank}.notes").split("\n")[:-1]
         return [value for name, value in map(json.loads, lines) if name == event]
+
+    def saved(self, path):
+        """Returns the digest of a state_dict. Most tests are spared the import of PyTorch."""
+        import torch
+        from ddp.plain_scripts import digest
+
+        return digest(torch.load(self.folder / path).values())
 
     def await_note(self, launch, rank, event, count=1):
         def find():

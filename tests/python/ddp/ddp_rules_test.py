@@ -38,7 +38,12 @@ class Matching(unittest.TestCase):
             ("Join", loss, loss._replace(step=6, may_be_uneven=True), True),
             ("two known lines", loss, score, False),
             ("a branch for a rank without data", loss, new, True),
-            ("a skip in the first epoch's last batch", loss, new._replace(has_updated=False), False),
+            (
+                "a skip in the first epoch's last batch",
+                loss,
+                new._replace(has_updated=False),
+                False,
+            ),
             ("a branch for the source", send, send._replace(site=3, has_updated=False), True),
             ("barriers", loss._replace(call="barrier"), score._replace(call="barrier"), True),
         ):

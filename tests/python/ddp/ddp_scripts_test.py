@@ -136,9 +136,7 @@ class Starts(DdpTest):
 
 class Reports(unittest.TestCase):
     def test_only_a_place_that_costs_over_a_tenth_is_named(self):
-        with mock.patch.object(reports, "log") as tell, mock.patch.object(
-            reports, "time"
-        ) as clock:
+        with mock.patch.object(reports, "log") as tell, mock.patch.object(reports, "time") as clock:
             books, clock.monotonic.return_value = reports.Reports(), 0
             books.on_training_start()
             books.on_wait("all_reduce at a.py:1", 6, cost=6)

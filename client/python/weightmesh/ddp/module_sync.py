@@ -7,6 +7,7 @@ from typing import Iterable, Mapping
 
 import torch
 
+from .._model.samples import Samples
 from .._native import library as _library
 from .._native.transfer import Transfer
 from .._native.waiting import Waiting
@@ -22,13 +23,15 @@ _AS_INTEGERS = {torch.float32: torch.int32, torch.bfloat16: torch.int16, torch.h
 
 def parameter_checksum(parameters: Iterable[torch.Tensor]) -> int:
     """Sums the bits of each parameter on its own device, so that the model does not cross the bus.
-    Sums of integers do not depend on their order."""
+    Sums of integers are equal on any device. A few single elements reveal a permutation."""
     bits = [x.detach().view(_AS_INTEGERS[x.dtype]) for x in parameters if x.dtype in _AS_INTEGERS]
-    return zlib.crc32(repr([int(each.sum(dtype=each.dtype)) for each in bits]).encode())
+    sums = [int(each.sum(dtype=each.dtype)) for each in bits]
+    elements = [Samples([each]).take()[0].tolist() for each in bits]
+    return zlib.crc32(repr([sums, elements]).encode())
 
 
 def buffer_checksum(buffers: NamedTensors) -> str | None:
-    """Unlike a sum, it also tells two permutations apart."""
+    """Of all bytes."""
     return checksum(dict(buffers))
 
 

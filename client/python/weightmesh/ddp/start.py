@@ -91,7 +91,9 @@ class Starter:
             # Each machine may have saved for itself, after it had skipped other updates.
             has_same_weights = {point.weights} == {first.weights} - self._overwritten
             tolerance = _SKIPPED_SHARE_MAX if has_same_weights else 0
-            is_same_step = math.isclose(point.optimizer_step, first.optimizer_step, rel_tol=tolerance)
+            is_same_step = math.isclose(
+                point.optimizer_step, first.optimizer_step, rel_tol=tolerance
+            )
             if point[:2] != first[:2] or not is_same_step:
                 steps = [each.loop_step or each.optimizer_step for each in (first, point)]
                 detail = f", but from steps {steps[0]} and {steps[1]}" if any(steps) else ""

@@ -204,7 +204,9 @@ def add_reset(script):
     epoch = script.random.choice([1, 3])
     # Without a barrier, faster machines reset their weights while rank 0 still needs the old ones.
     reads_alone = script.has("evaluation", "rank 0") or script.has("periodic save")
-    barrier = reads_alone and not script.maybe("no barrier before a reset", 0.5) and "dist.barrier()"
+    barrier = (
+        reads_alone and not script.maybe("no barrier before a reset", 0.5) and "dist.barrier()"
+    )
     reset = "torch.manual_seed(7)\nnet.reset_parameters()"
     if form == "rollback":
         keep = 'best = copy.deepcopy(net.state_dict())\nbest["probe"].fill_(2)'

@@ -1,0 +1,18 @@
+"""`weightmesh run --ddp` with transformers. ddp_frameworks_test.py has the tests outside of CI."""
+
+import unittest
+
+from ddp.framework_jobs import EPOCH_STEPS, STEPS, FrameworkTest
+
+
+class Transformers(FrameworkTest):
+    def test_rank_0_of_transformers_comes_back(self):
+        samples = self.comes_back("transformers", lost=0)
+        for end in range(len(samples), 0, -EPOCH_STEPS):
+            of_epoch = sum(samples[max(end - EPOCH_STEPS, 0) : end], [])
+            self.assertEqual(len(set(of_epoch)), len(of_epoch))
+        self.assertTrue((self.folder / f"disk0/out/checkpoint-{STEPS}/model.safetensors").exists())
+
+
+if __name__ == "__main__":
+    unittest.main()

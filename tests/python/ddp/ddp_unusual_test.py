@@ -1,0 +1,49 @@
+"""`weightmesh run --ddp` with what the generated scripts do not cover."""
+
+import sys
+import unittest
+
+import torch
+from ddp.ddp_jobs import PLAIN, RESCUED, DdpTest
+from ddp.differential.installed import HAS_DISTRIBUTED_CHECKPOINT
+
+UNUSUAL = PLAIN.with_name("unusual_scripts.py")
+
+
+class Unusual(DdpTest):
+    def test_rare_habits_are_right_in_a_python_without_the_package(self):
+        names = ["updates_by_hand", "restores_on_one_machine", "broadcasts_its_weights"]
+        names += "keeps_tensors_of_its_own", "writes_one_file_everywhere"
+        names += ["saves_each_ranks_position"] * HAS_DISTRIBUTED_CHECKPOINT
+        only_hooks = "sh", "-c", 'PYTHONPATH=${PYTHONPATH%%:*} exec "$@"', "-"
+        self.assert_healthy(self.ddp("--local=2", *only_hooks, sys.executable, UNUSUAL, *names))
+        self.assertEqual(self.assert_equal_on([0, 1], "ended"), names)
+        self.assertEqual(list(self.folder.glob(".*.lock")), [])
+
+    def test_a_save_without_an_average_is_reported(self):
+        names = "saves_an_early_copy", "waits_for_a_file"
+        self.assert_ends(launch := self.ddp("--local=2", "--nproc-per-node=2", UNUSUAL, *names), 0)
+        for reason in "copied them earlier", "have not come":
+            self.assertRegex(launch.errors(), rf"the save at unusual_scripts.py:\d+ .*{reason}")
+
+    def test_master_copies_are_refused(self):
+        self.assert_ends(self.ddp("--local=2", UNUSUAL, "trains_master_copies"), 1, "master copies")
+        self.assertFalse((self.folder / RESCUED).exists())
+
+    def test_a_late_refusal_saves_the_average(self):
+        self.assert_ends(self.ddp("--local=2", UNUSUAL, "is_refused_late"), 1, "send or recv")
+        self.assertEqual(self.assert_equal_on([0, 1], "last"), [self.saved(RESCUED)])
+
+    def test_different_checksums_at_the_exit_fail_the_job(self):
+        launch = self.ddp("--local=2", UNUSUAL, "fails_to_average")
+        self.assert_ends(launch, 1, "the last average has failed")
+        self.assertEqual(torch.load(self.folder / RESCUED)["weight"].tolist(), [2, 1])
+
+    def test_a_rank_that_dies_between_two_pieces_is_replaced_as_a_whole(self):
+        launch = self.ddp("--local=3", UNUSUAL, "dies_within_a_gather")
+        self.assert_ends(launch, 9, "is an estimate without rank 1")
+        self.assertEqual(self.assert_equal_on([0, 2], "gathered"), [[[1], [1], [3]]])
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,30 @@
+"""FrameworkTest: runs framework_scripts.py by `weightmesh run --ddp`."""
+
+from ddp.ddp_jobs import FRAMEWORKS, DdpTest
+
+STEPS, EPOCH_STEPS = 320, 40
+
+
+class FrameworkTest(DdpTest):
+    def assert_has_learned(self):
+        ((_, step, loss),) = self.assert_equal_on([0, 1], "last")
+        self.assertEqual(step, STEPS)
+        self.assertLess(loss, 0.01)
+
+    def comes_back(self, framework, lost):
+        """Returns the samples of both ranks, by the steps since the return."""
+        launches = [self.machine(k, FRAMEWORKS, framework, count=2) for k in range(2)]
+        self.await_note(launches[lost], lost, "step", 3)
+        launches[lost].kill()
+        before = len(self.notes(lost, "step"))
+        launches[lost] = self.machine(lost, FRAMEWORKS, framework, count=2)
+        step = int(launches[lost].says(rf"as node rank {lost}, from step (\d+) on")[1])
+        (self.folder / "hurry").touch()
+        for launch in launches:
+            self.assert_ends(launch, 0)
+        self.assert_has_learned()
+        own, others = self.notes(lost, "step")[before:], self.notes(1 - lost, "step")
+        self.assertEqual([each[0] for each in others], list(range(STEPS)))
+        self.assertEqual([each[:2] for each in own], [each[:2] for each in others[step:]])
+        self.assertEqual(self.notes(lost, "name")[-1], self.notes(1 - lost, "name")[0])
+        return [first[2] + second[2] for first, second in zip(own, others[step:])]

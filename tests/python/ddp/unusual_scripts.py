@@ -1,0 +1,167 @@
+"""Rarer habits of torchrun scripts, and injected faults. The arguments name functions."""
+
+import datetime
+import os
+import sys
+import time
+
+import torch
+from plain_scripts import RANK, SIZE, Learner, digest, note
+from torch import distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+
+class Counter(torch.nn.Module):
+    """Only rank k's data raises weight[k], so that entry shows what has arrived from rank k."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.ones(SIZE))
+
+    def forward(self, rank):
+        return -self.weight[rank]
+
+    def has_all_ranks(self):
+        return bool(self.weight.min() > 1.1)
+
+
+def until_synced(net, step):
+    """Trains until background syncs alone have brought every rank's training to all ranks."""
+    model, is_done = DistributedDataParallel(net), torch.zeros(1)
+    for _ in range(2000):
+        model.zero_grad()
+        step(model)
+        dist.all_reduce(is_done.fill_(net.has_all_ranks()), dist.ReduceOp.MIN)
+        if is_done:
+            return
+    raise AssertionError(f"the syncs do not arrive: {net.weight}")
+
+
+def updates_by_hand():
+    """No hook sees such updates, as with a compiled optimizer."""
+    net = Counter()
+    idle = torch.optim.SGD(net.parameters(), 0.01)
+
+    def step(model):
+        model(RANK).backward()
+        net.weight.data.sub_(net.weight.grad, alpha=idle.defaults["lr"])
+
+    until_synced(net, step)
+
+
+def restores_on_one_machine():
+    """The backup is older than the forward pass, so the two machines sync at different places."""
+    net = Counter()
+    optimizer = torch.optim.SGD(net.parameters(), 0.01)
+
+    def step(model):
+        backup = net.weight.detach().clone()
+        model(RANK).backward()
+        if RANK == 0:
+            net.weight.data.copy_(backup)
+        optimizer.step()
+
+    until_synced(net, step)
+
+
+def trained_counter(net=None, steps=1):
+    """No background sync can have arrived after a single step."""
+    model = DistributedDataParallel(net or Counter())
+    optimizer = torch.optim.SGD(model.parameters(), 1)
+    for _ in range(steps):
+        optimizer.zero_grad()
+        model(RANK).backward()
+        optimizer.step()
+    return model
+
+
+def broadcasts_its_weights():
+    model = trained_counter()
+    dist.broadcast(model.module.weight.data, 0)
+    assert model.module.has_all_ranks()
+
+
+def keeps_tensors_of_its_own():
+    net = Counter()
+    net.expert = torch.nn.Parameter(torch.full([3], float(RANK)))
+    net.register_buffer("order", torch.zeros(2), persistent=False)
+    DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(net, ["expert", ".expert"])
+    model = trained_counter(net)
+    net.order[RANK] = 1
+    model.eval()
+    assert (net.expert.tolist(), net.order.tolist()) == ([RANK] * 3, [1, 0])
+
+
+def writes_one_file_everywhere():
+    class Alone:
+        def __reduce__(self):
+            os.mkdir("writing")  # it fails if another rank is here, too
+            time.sleep(0.3)
+            os.rmdir("writing")
+            return int, ()
+
+    model = trained_counter()
+    torch.save([model.state_dict(), Alone()], "shared.pt")
+
+
+def saves_each_ranks_position():
+    import torch.distributed.checkpoint as dcp
+
+    model = trained_counter()
+    state = {"model": model.module, "own": torch.tensor(RANK), "loader": {f"rank{RANK}": 7 + RANK}}
+    dcp.async_save(state, checkpoint_id="folder").result()
+    state.update(model=Counter(), loader={f"rank{RANK}": None})
+    dcp.load(state, checkpoint_id="folder")
+    assert state["model"].has_all_ranks()
+    assert (state["own"], state["loader"]) == (0, {f"rank{RANK}": 7 + RANK})
+
+
+def saves_an_early_copy():
+    model = trained_counter()
+    torch.save([each.detach().clone() for each in model.parameters()], f"copy{RANK}.pt")
+
+
+def waits_for_a_file():
+    model = trained_counter()
+    dist.new_subgroups(2, timeout=datetime.timedelta(seconds=10))
+    if RANK == 0:
+        torch.save(model.state_dict(), "awaited.pt")
+    while not os.path.exists("awaited.pt"):
+        time.sleep(0.1)
+
+
+def trains_master_copies():
+    learner = Learner()
+    masters = [each.detach().clone() for each in learner.net.parameters()]
+    learner.optimizer = torch.optim.SGD(masters, 0.1)
+    learner.train(1)
+
+
+def is_refused_late():
+    model = trained_counter(steps=5)
+    try:
+        dist.send(torch.ones(1), 1 - RANK)
+    finally:
+        note("last", digest(model.parameters()))
+
+
+def fails_to_average():
+    sys.modules["weightmesh.ddp.replica"].Replica.average = lambda replica: None
+    return trained_counter()
+
+
+def dies_within_a_gather():
+    if RANK == 1:
+        sys.modules["weightmesh.ddp.reports"].Progress.show = lambda *unused: os._exit(9)
+    own = torch.full([3_000_000], float(RANK + 1))
+    model = trained_counter()
+    dist.all_gather(parts := [torch.zeros_like(own) for _ in range(SIZE)], own)
+    note("gathered", [each.unique().tolist() for each in parts])
+    return model
+
+
+if __name__ == "__main__":
+    dist.init_process_group("gloo")
+    for name in sys.argv[1:]:
+        kept = globals()[name]()
+        note("ended", name)
