@@ -40,7 +40,7 @@ enum class Purpose : uint64_t {
 
 // Names an all-gather. Meetings come before the script's next collective.
 struct Key {
-  uint64_t count = 0;  // the script's collectives before it; 0 for a welcome
+  uint64_t count = 0;  // rises with the script's collectives, and may have gaps; 0 for a welcome
   Purpose purpose = Purpose::kScript;
   uint64_t step = 0;  // the steps before it; 0 for the script's
 

@@ -187,6 +187,17 @@ TEST(SimCollective, BothSidesOfAPartitionTrainOnAndAreExactAfterwards) {
   }
 }
 
+// A machine that has missed the first piece of another's value cannot know that more follow.
+TEST(SimCollective, NobodyWaitsForAPieceThatAMachineHasPassedOver) {
+  Job job({.machines = 3, .meets_every = 7, .block = 8, .pieces = 3});
+  job.agents[2].script.pieces = 1;
+  job.Finish();
+  job.ExpectAgreement();
+  EXPECT_EQ(job.agents[0].meetings.size(), 6);
+  for (const auto& [key, values] : job.agents[0].results)
+    EXPECT_EQ(values.size(), key.count % 8 == 0 ? 3 : 2) << key.count;
+}
+
 TEST(SimCollective, ABroadcastOutlastsAnOutageOfItsSource) {
   Job job({.source = 0});
   job.RunTo(5);

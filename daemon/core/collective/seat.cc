@@ -80,6 +80,7 @@ void Seat::Take(const Request& request) {
     status_.place.reached_gate = terms_.step + 1;
     has_news |= has_met_;
   } else if (terms_.ask == Ask::kGather) {
+    status_.place.count = std::max(place().count, terms_.key.count);  // it skips those between
     has_met_ |= terms_.key.purpose == Purpose::kMeeting;
     gathers_.Give(terms_.key, request.value);
   } else if (terms_.ask == Ask::kJoin) {

@@ -28,6 +28,9 @@ struct Script {
   uint64_t source = kNone;
   uint64_t patience_ms = 0;
   bool is_movable = false;
+  // Each collective has a block of counts, and uses the first ones for its pieces.
+  uint64_t block = 1;
+  uint64_t pieces = 1;
 };
 
 class ScriptedAgent {
@@ -116,7 +119,9 @@ class ScriptedAgent {
   void Gather(const Then& then) {
     Put({.ask = Ask::kGather, .key = {count_}, .source = script.source},
         ValueOf(place.seat, {count_}), [this, then, begun = sim_.elapsed()] {
-          ++count_;
+          if (++count_ % script.block != 0 && count_ % script.block < script.pieces)
+            return Gather(then);
+          count_ += script.block - script.pieces;
           waits.push_back(sim_.elapsed() - begun);
           then();
         });
