@@ -198,6 +198,13 @@ TEST(SimCollective, NobodyWaitsForAPieceThatAMachineHasPassedOver) {
     EXPECT_EQ(values.size(), key.count % 8 == 0 ? 3 : 2) << key.count;
 }
 
+TEST(SimCollective, NobodyWaitsAtAGateThatAMachineHasLeftOut) {
+  Job job({.machines = 3, .gathers_every = 0, .meets_every = 1});
+  job.agents[1].script.gates_every = 2;
+  job.Finish();
+  job.ExpectExact();
+}
+
 TEST(SimCollective, ABroadcastOutlastsAnOutageOfItsSource) {
   Job job({.source = 0});
   job.RunTo(5);

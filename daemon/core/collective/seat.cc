@@ -246,12 +246,13 @@ uint64_t Seat::Lead() const {
   return kLeadSteps + 2 * courier_.delay() / step;
 }
 
-// A machine with fewer batches in an epoch waits in the script's next collective.
+// A machine with fewer batches in an epoch waits in the script's next collective. A machine may
+// also leave a gate out, while its script has perturbed the weights.
 bool Seat::IsBehindGate(const Other& other) const {
   const auto is_ahead = [this](const Wait& wait) {
     return wait.key.purpose == Purpose::kScript && wait.key.count >= place().count;
   };
-  return other.place().reached_gate + Lead() < place().reached_gate &&
+  return std::max(other.place().reached_gate, other.place().step) + Lead() < place().reached_gate &&
          std::ranges::none_of(other.status.waits, is_ahead);
 }
 

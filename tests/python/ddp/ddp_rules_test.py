@@ -17,7 +17,14 @@ class Keys(unittest.TestCase):
     def test_an_average_lies_between_two_collectives_and_its_checksums_precede_all_votes(self):
         first, last = Key.of_vote(4, 9, 0), Key.of_vote(4, 2, keys.ATTEMPTS_MAX - 1)
         before = Key.of_collective(3, keys.PIECES_MAX - 1)
-        order = before, first.for_checksums(), last.for_checksums(), first, last
+        order = (
+            before,
+            first.for_tree_level(9),
+            first.for_checksums(),
+            last.for_checksums(),
+            first,
+            last,
+        )
         order += (Key.of_collective(4),)
         self.assertEqual(sorted({each.sequence for each in order}), [x.sequence for x in order])
         self.assertEqual([each for each in order if each.is_vote], [first, last])
@@ -72,6 +79,7 @@ class Votes(unittest.TestCase):
             ("a swap of one of two models", Edit(0.1, 5), waits, False),
             ("a swap on the other rank", Edit(), ahead._replace(edit=swap), False),
             ("a swap on all ranks", swap, asks._replace(edit=Edit(1, 5)), True),
+            ("swaps for two lines", swap, asks._replace(edit=swap, site=8), False),
             ("Lookahead", lookahead, has_moved, True),
             ("Lookahead at a later step", Edit(), has_moved._replace(edit=lookahead), True),
             ("Lookahead and a swap", swap, has_moved, False),

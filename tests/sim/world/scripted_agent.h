@@ -20,7 +20,8 @@ struct Script {
   uint64_t ranks = 1;
   uint64_t steps = 40;
   absl::Duration step_time = absl::Milliseconds(100);
-  uint64_t gathers_every = 1;           // steps; 0: never
+  uint64_t gathers_every = 1;  // steps; 0: never
+  uint64_t gates_every = 1;
   uint64_t meets_every = 0;             // and at the end
   absl::Duration evaluation_time = {};  // after each of its own meetings
   absl::Duration load_time = {};
@@ -102,12 +103,13 @@ class ScriptedAgent {
         Kill();
       });
     }
-    Put({Ask::kGate, {count_}}, "", [this] {
+    const Then train = [this] {
       Sleep(script.step_time, [this] {
         ++step;
         IsDue(script.gathers_every) ? Gather([this] { Evaluate(); }) : Evaluate();
       });
-    });
+    };
+    IsDue(script.gates_every) ? Put({Ask::kGate, {count_}}, "", train) : train();
   }
   void Evaluate() {
     const Key key{count_, Purpose::kMeeting, step};

@@ -22,7 +22,7 @@ from .models import Models
 from .replica import Replica
 from .reports import AVERAGE, Reports
 from .rescue import Rescue
-from .votes import HAS_JUMPED, Vote, find_obstacle
+from .votes import AT_DIFFERENT_LINES, HAS_JUMPED, Vote, find_obstacle
 from .weight_sample import WeightSample
 from .weight_watch import WeightWatch
 
@@ -51,7 +51,6 @@ class _Outcome(NamedTuple):
 
     key: Key = Key()
     obstacle: str = ""
-    has_final_voter: bool = False
     has_other_requester: bool = False  # one that is not final, and so may request again
 
 
@@ -72,6 +71,9 @@ class Averager:
         self._first_step = self._passes.step
         self._patterns, self._budget = AccessPatterns(), TimeBudget()
         self._outcome = _Outcome()
+        self._peer_has_left_at = -1  # a step at which no further average is possible
+        # The step and the digest of swapped weights that all ranks have in common.
+        self._common_edit: tuple[int, str | None] | None = None
         self._wants_buffers = False
         self._newest_votes: dict[int, Key] = {}  # by step
         # The last request without an average: its site, step and weights, and the obstacle.
@@ -98,13 +100,14 @@ class Averager:
         now = self.watch.sample()
         if access == Access.HINT and self.watch.is_perturbed(now):
             return ""
-        # To average weights that the script has swapped in after an average is a second cost.
-        is_second = self.has_averaged and access not in (Access.SAVE, Access.END)
-        obstacle = self._obtain(_Request(access, site, recurs or is_second), now)
+        # Swapped weights cross the link unquantized, and often after an average of the live ones.
+        is_costly = access in (Access.HINT, Access.EVALUATION) and self.watch.may_be_swapped(now)
+        obstacle = self._obtain(_Request(access, site, recurs or is_costly), now)
         if access == Access.SAVE and obstacle != _TOO_EXPENSIVE:
             self._patterns.on_save(self.watch.updates)
         # What single ranks do with the averaged weights is the same as under torchrun.
-        if access == Access.HINT or (self.has_averaged and obstacle != _TOO_EXPENSIVE):
+        is_own_matter = self.has_averaged and obstacle not in (_TOO_EXPENSIVE, AT_DIFFERENT_LINES)
+        if access == Access.HINT or is_own_matter:
             return ""
         if obstacle:
             place = f"{access.value} at {site}" if site.frames else access.value
@@ -138,8 +141,10 @@ class Averager:
                 if self._agent.local_world_size == 1:
                     return ""
                 request = request._replace(is_budgeted=False)  # the other local ranks need it, too
-            if self._outcome.has_final_voter:
-                return _RANKS_HAVE_GONE_ON
+        if self._common_edit == (self._passes.step, now.digest):
+            return ""
+        if self._peer_has_left_at == self._passes.step:
+            return _RANKS_HAVE_GONE_ON
         if request.is_budgeted and self._budget.remaining(time.monotonic()) < 0:
             return _TOO_EXPENSIVE
         asked = request.site.id, self._passes.step, now.digest
@@ -186,7 +191,7 @@ class Averager:
         now = watch.sample()
         if not self._replica.fits_model():
             obstacle = "has moved its model or changed its layers. Call model.eval() before that"
-        elif watch.is_perturbed(now) and (request is None or request.is_budgeted):
+        elif watch.is_perturbed(now) and request is None:
             obstacle = "has perturbed its weights within an update"
         elif watch.jump_step > key.step:
             obstacle = HAS_JUMPED
@@ -201,13 +206,16 @@ class Averager:
             is_final=request is not None and request.access == Access.END,
             is_budgeted=request is not None and request.is_budgeted,
             is_averaged=self.has_averaged,
-            digest=now.digest,
             mesh_step=self._replica.steps,
             wants_buffers=self._wants_buffers,
             wants_checkpoint=bool(checkpoint),
             wants_stop=stop,
         )
-        return vote if watch.has_undone_average(now) else vote._replace(edit=watch.edit(now))
+        if not watch.has_undone_average(now):
+            vote = vote._replace(edit=watch.edit(now))
+        if vote.may_be_swapped:
+            vote = vote._replace(checksum=module_sync.parameter_checksum(watch.parameters))
+        return vote
 
     def _all_gather(self, key: Key, value: bytes) -> dict[int, bytes]:
         """Ranks that do not train give no value."""
@@ -225,8 +233,10 @@ class Averager:
             self._note_operator_requests(list(votes.values()))
             obstacle = self._act_on(key, votes, request)
         if key.step == step:
-            requesters = {each.is_final for each in votes.values() if each.site is not None}
-            self._outcome = _Outcome(key, obstacle, True in requesters, False in requesters)
+            are_final = [each.is_final for each in votes.values() if each.site is not None]
+            self._outcome = _Outcome(key, obstacle, not all(are_final))
+            if any(are_final) and not obstacle:
+                self._peer_has_left_at = step
 
     def _note_operator_requests(self, votes: list[Vote]) -> None:
         self.should_stop |= any(each.wants_stop for each in votes)
@@ -238,40 +248,58 @@ class Averager:
         """Averages unless there is an obstacle, and returns that."""
         if all(each.site is None for each in votes.values()):
             if any(each.wants_buffers for each in votes.values()):
-                self._verify(key.for_checksums())
+                self._verify(key, self._models.broadcast_buffers())
             return _RANKS_HAVE_GONE_ON
-        if all(each.is_averaged for each in votes.values()):
-            if len(votes) < self._averaged_ranks:
-                return _RANKS_HAVE_GONE_ON
-            if len({each.digest for each in votes.values()}) == 1:
-                return "the weights are equal already"
+        if all(each.is_averaged for each in votes.values()) and len(votes) < self._averaged_ranks:
+            return _RANKS_HAVE_GONE_ON
         if obstacle := find_obstacle(votes, key.step, key.attempt, self._agent.local_world_size):
             return obstacle
-        began, step = time.monotonic(), self._passes.step
-        if self.watch.has_undone_average(now := self.watch.sample()):
-            self._replica.restore_global_model()
-        self.watch.before_average(now)
-        # A machine that is ahead would wait for the next round of the others.
-        is_in_step = len({(each.step, each.mesh_step) for each in votes.values()}) == 1
-        if is_in_step and not any(each.edit.is_rewrite for each in votes.values()):
-            self._replica.advance_to(step)
-        self._replica.average()
-        is_equal = self._verify(key.for_checksums())
-        self.watch.after_average(key.step)
-        self._averaged_step = key.step if is_equal and key.step == step else -1
-        self._averaged_ranks = len(votes)
+        began = time.monotonic()
+        if all(each.may_be_swapped and each.step == key.step for each in votes.values()):
+            is_equal = self._average_swapped_weights(key, votes)
+        else:
+            is_equal = self._average_live_weights(key, votes)
         if any(each.is_budgeted for each in votes.values()):
             self._budget.spend(began, time.monotonic())
         if request is not None:
             place = f"{AVERAGE} at {request.site}"
             self._reports.on_wait(place, time.monotonic() - began, self._reports.waited[place])
-        if self._rescue.is_cheap() or self.is_at_last_step():
-            self._rescue.stand_in_for_rank_0()
         return "" if is_equal else STILL_DIFFERENT
 
-    def _verify(self, key: Key) -> bool:
-        """Returns whether all ranks have equal parameters. Makes their buffers equal."""
-        agent, buffers = self._agent, self._models.broadcast_buffers()
+    def _average_live_weights(self, key: Key, votes: dict[int, Vote]) -> bool:
+        step, now = self._passes.step, self.watch.sample()
+        if self.watch.has_undone_average(now):
+            self._replica.restore_global_model()
+        self.watch.before_average(now)
+        # A machine that is ahead would wait for the next round of the others.
+        if len({(each.step, each.mesh_step) for each in votes.values()}) == 1:
+            self._replica.advance_to(step)
+        self._replica.average()
+        is_equal = self._verify(key, self._models.broadcast_buffers())
+        self.watch.after_average(key.step)
+        self._averaged_step = step if is_equal and key.step == step else -1
+        self._averaged_ranks = len(votes)
+        if self._rescue.is_cheap() or self.is_at_last_step():
+            self._rescue.stand_in_for_rank_0()
+        return is_equal
+
+    def _average_swapped_weights(self, key: Key, votes: dict[int, Vote]) -> bool:
+        """Bypasses the Mesh, which would take the swap and its reversal for two resets, and lose
+        its momentum. If the script keeps these weights after all, their mean is as good."""
+        agent, parameters = self._agent, self.watch.parameters
+        if len({each.checksum for each in votes.values()}) > 1:  # all may have loaded one file
+            nodes = sorted({rank // agent.local_world_size for rank in votes})
+            named = {str(k): each.detach() for k, each in enumerate(parameters)}
+            module_sync.average_across_nodes(named, agent, nodes, key)
+            self._replica.broadcast_within_machine(parameters)
+        buffers = {**self._models.broadcast_buffers(), **self._models.statistics()}
+        if is_equal := self._verify(key, buffers):
+            self._common_edit = key.step, self.watch.sample().digest
+        return is_equal
+
+    def _verify(self, vote_key: Key, buffers: module_sync.NamedTensors) -> bool:
+        """Returns whether all ranks have equal parameters. Makes their `buffers` equal."""
+        agent, key = self._agent, vote_key.for_checksums()
         parameters = self.watch.parameters
         own = module_sync.parameter_checksum(parameters), module_sync.buffer_checksum(buffers)
         values = self._all_gather(key, json.dumps(own).encode())

@@ -5,10 +5,10 @@ of the script has a block of numbers, so machines keep counting alike even if on
 some pieces or averages. A block holds, in this order:
 
 1. the pieces of that collective;
-2. the checksums after the averages that precede the next collective;
+2. the later phases of the averages that precede the next collective;
 3. the votes before those averages.
 
-Checksums come before votes, so that no new average can interrupt one that has begun.
+Later phases come before votes, so that no new average can interrupt one that has begun.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ AVERAGE, SCRIPT, JOIN = range(3)
 
 _BLOCK = 1 << 16  # sequence numbers end at 2**48, which leaves room for 2**32 collectives
 ATTEMPTS_MAX = 256  # of averages within one step, between two collectives
-PIECES_MAX = _BLOCK - 2 * ATTEMPTS_MAX
+PHASES_MAX = 12  # the vote, the checksums, and the 10 levels of a binary tree of 1024 machines
+PIECES_MAX = _BLOCK - PHASES_MAX * ATTEMPTS_MAX
 
 
 class Key(NamedTuple):
@@ -47,5 +48,11 @@ class Key(NamedTuple):
         return self.sequence % ATTEMPTS_MAX
 
     def for_checksums(self) -> Key:
-        assert self.is_vote
-        return self._replace(sequence=self.sequence - ATTEMPTS_MAX)
+        return self._phase(1)
+
+    def for_tree_level(self, level: int) -> Key:
+        return self._phase(2 + level)
+
+    def _phase(self, number: int) -> Key:
+        assert self.is_vote and number < PHASES_MAX
+        return self._replace(sequence=self.sequence - number * ATTEMPTS_MAX)

@@ -87,6 +87,14 @@ class Models:
             for name, buffer in _buffers_of(wrapper, are_broadcast=True).items()
         }
 
+    def statistics(self) -> dict[str, torch.Tensor]:
+        return {
+            f"{k}.{name}": buffer.detach()
+            for k, wrapper in enumerate(self.wrappers())
+            for name, buffer in wrapper.module.named_buffers()
+            if name.rpartition(".")[2] in _STATISTICS
+        }
+
     def rank_local_tensors(self) -> Iterator[torch.Tensor]:
         """The parameters and buffers that are each rank's own under DDP."""
         for wrapper in self.wrappers():

@@ -1,7 +1,8 @@
-"""Compares parameters and buffers across machines, and copies those of the lowest machine."""
+"""Compares parameters and buffers across machines, and makes them equal without the Mesh."""
 
 from __future__ import annotations
 
+import contextlib
 import zlib
 from typing import Iterable, Mapping
 
@@ -9,11 +10,12 @@ import torch
 
 from .._model.samples import Samples
 from .._native import library as _library
-from .._native.transfer import Transfer
+from .._native.transfer import Transfer, TransferError
 from .._native.waiting import Waiting
 from .._options import find_names, make_options
 from .._state.packing import Packed, checksum
 from .agent_client import AgentClient
+from .daemon_client import Op
 from .keys import Key
 
 NamedTensors = Mapping[str, torch.Tensor]
@@ -40,13 +42,54 @@ def copy_across_nodes(tensors: NamedTensors, agent: AgentClient, nnodes: int, ke
 
     `nnodes` machines call it with one `key`. It raises TransferError if one of them dies.
     """
-    if nnodes < 2 or agent.local_rank > 0:
-        return
-    packed, number = Packed(tensors), agent.generation + zlib.crc32(repr([*key]).encode())
+    if nnodes > 1 and agent.local_rank == 0:
+        assign(tensors, _transfer(tensors, agent, [*key], nnodes, agent.nnodes - agent.node_rank))
+
+
+def average_across_nodes(
+    parameters: NamedTensors, agent: AgentClient, nodes: list[int], key: Key
+) -> None:
+    """Gives local rank 0 of these machines the mean of their `parameters`. All their ranks call it.
+
+    The sum goes up a binary tree to the first machine. If a machine dies, the result is incomplete,
+    which the checksums show.
+    """
+    sums = {
+        name: each.to("cpu", torch.promote_types(each.dtype, torch.float32), copy=True)
+        for name, each in parameters.items()
+        if agent.local_rank == 0
+    }
+    own = nodes.index(agent.node_rank)
+    for level in range((len(nodes) - 1).bit_length()):
+        stride, outcome = 1 << level, b"done"
+        try:
+            if sums and own % stride == 0 and (sender := own | stride) < len(nodes):
+                received = _transfer(sums, agent, [*key, sender], 2, priority=1 + own)
+                for name, each in sums.items():
+                    each += received.pop(name, each)
+        except TransferError:
+            outcome = b"failed"
+        # A transfer does not wait long for its members, so all begin the next one together.
+        reply = agent.request(Op.ALL_GATHER, key.for_tree_level(level), outcome)
+        done = list(agent.values_by_rank(reply).values()).count(b"done")
+        if done < len(nodes) * agent.local_world_size:
+            return
+    if own == 0:
+        assign(parameters, {k: x.div_(len(nodes)).to(parameters[k].dtype) for k, x in sums.items()})
+    sums.clear()
+    with contextlib.suppress(TransferError):
+        copy_across_nodes(parameters, agent, len(nodes), key)
+
+
+def _transfer(
+    tensors: NamedTensors, agent: AgentClient, name: list[int], nnodes: int, priority: int
+) -> dict[str, torch.Tensor]:
+    """Returns the tensors of the machine with the highest priority, where they may differ."""
+    packed, number = Packed(tensors), agent.generation + zlib.crc32(repr(name).encode())
     with Waiting() as waiting:
-        transfer = Transfer(meeting=number, replicas=nnodes, rank=agent.nnodes - agent.node_rank)
+        transfer = Transfer(meeting=number, replicas=nnodes, rank=priority)
         transfer.run(make_options(find_names({}), _library.HOST, waiting), packed.parts())
-    assign(tensors, packed.received())
+    return packed.received()
 
 
 def assign(tensors: NamedTensors, values: Mapping[str, torch.Tensor | None]) -> None:

@@ -155,6 +155,7 @@ class Replica(Mesh):
 
     def broadcast_within_machine(self, tensors: list[torch.Tensor]) -> None:
         if isinstance(ranks := self._weights.holders, ProcessGroupRanks):
+            ranks.on_all(bool)  # they wait for local rank 0 on gloo, because NCCL would time out
             ranks.broadcast([each.data for each in tensors])
 
     def from_first_rank(self, value: T) -> T:
@@ -179,7 +180,7 @@ class Replica(Mesh):
     def warn_of_rare_syncs(self) -> None:
         steps = self.steps - self._first_step
         is_rare = self.local_steps > max(_FEW_LOCAL_STEPS, steps / _SYNCS_MIN)
-        if is_rare and self.config.founders > 1 and not 0 < self.config.length <= self.steps + 1:
+        if is_rare and self.config.founders > 1 and not 0 < self.config.length <= self.steps:
             log(
                 f"the job has synced too rarely, about every {self.local_steps} of its {steps} "
                 f"steps, so its model may be worse than one machine's. With --steps {steps} it "

@@ -20,6 +20,7 @@ _DISTANCE_RATIO_MAX, _DISTANCE_RATIO_AT_ONE_LINE_MAX = 2, 8
 _DISTANCE_TOLERANCE_WITHIN_MACHINE = 0.05  # for optimizers that round stochastically
 # An edit is a jump if it goes so many times as far as an update, like a reset or a rollback.
 _JUMP_UPDATES_MIN = 4
+AT_DIFFERENT_LINES = "the ranks have swapped in weights for different lines. Put a barrier between"
 HAS_JUMPED = "has already replaced its weights. Put a barrier before that"
 
 
@@ -37,6 +38,10 @@ class Edit(NamedTuple):
     def is_jump(self, last_move: float) -> bool:
         return self.distance > _JUMP_UPDATES_MIN * last_move
 
+    def may_be_swap(self, last_edit: Edit, last_move: float) -> bool:
+        """False for the kind of edit that the script is known to keep."""
+        return self.is_jump(last_move) or (self.is_rewrite and not last_edit.is_rewrite)
+
 
 class Vote(NamedTuple):
     """The state of one rank. Machines may be some steps beyond the step of the average."""
@@ -51,11 +56,15 @@ class Vote(NamedTuple):
     is_final: bool = False  # it leaves the run afterwards
     is_budgeted: bool = False  # it has requested an average that counts against the TimeBudget
     is_averaged: bool = False  # it has had an average at this step already
-    digest: str | None = None  # of its sampled weights
+    checksum: int = 0  # of its parameters, if they may be swapped
     mesh_step: int = 0
     wants_buffers: bool = False  # those of the lowest rank, also without an average
     wants_checkpoint: bool = False  # an operator has asked for that
     wants_stop: bool = False
+
+    @property
+    def may_be_swapped(self) -> bool:
+        return self.edit.may_be_swap(self.last_edit, self.last_move)
 
     def encode(self) -> bytes:
         return json.dumps(self, separators=(",", ":")).encode()
@@ -97,4 +106,5 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
             edit.distance, neighbour.distance, rel_tol=_DISTANCE_TOLERANCE_WITHIN_MACHINE
         ):
             return f"the ranks on the machine of rank {rank} have swapped in different weights"
-    return ""
+    lines = {x.site for x in votes.values() if x.may_be_swapped and not x.is_final} - {None}
+    return AT_DIFFERENT_LINES if len(lines) > 1 else ""

@@ -70,7 +70,11 @@ class WeightWatch:
     def is_perturbed(self, now: WeightSample) -> bool:
         """Whether the weights are edited between a backward pass and its update."""
         expects_update = self._passes.awaits_update and self.may_defer_sync()
-        return expects_update and not now.equals(self._baseline)
+        return expects_update and not (now.equals(self._baseline) or self.has_undone_average(now))
+
+    def may_be_swapped(self, now: WeightSample) -> bool:
+        edit = self.edit(now)
+        return bool(edit.share) and edit.may_be_swap(self.last_edit, self.last_move())
 
     def may_defer_sync(self) -> bool:
         return self._deferred_steps < self._deferred_steps_max
@@ -133,12 +137,10 @@ class WeightWatch:
         return self._accept(*unchecked)
 
     def before_average(self, now: WeightSample) -> None:
-        """The result must be the mean of these very weights, without the syncs in flight."""
         edit = self.edit(now)
         if edit.share and not self.has_undone_average(now):
             self._accepted.append((self._passes.step, edit))  # slower machines have yet to make it
-            is_rewritten = edit.is_rewrite and not self._passes.awaits_update
-            self._report_replaced(self._baseline, now, 0 if is_rewritten else _REPLACEMENT_FACTOR)
+            self._report_replaced(self._baseline, now)
         self._before_average = now
 
     def after_average(self, step: int) -> None:
@@ -149,16 +151,16 @@ class WeightWatch:
 
     def _accept(self, before: WeightSample, after: WeightSample, step: int) -> bool:
         self._accepted.append((step, edit := after.edit_since(before)))
-        may_be_swap_back = self.is_averaged and not self._passes.awaits_update
         is_jump = self._last_move is not None and edit.is_jump(self.last_move())
         if is_jump:
             self.jump_step = step
-        elif not may_be_swap_back:
+        else:
             self.last_edit = edit
-        self._report_replaced(before, after, 0 if may_be_swap_back else _REPLACEMENT_FACTOR)
+        self._report_replaced(before, after)
         return is_jump
 
-    def _report_replaced(self, before: WeightSample, after: WeightSample, factor: float) -> None:
+    def _report_replaced(self, before: WeightSample, after: WeightSample) -> None:
         if self._last_move is not None:
-            is_far = after.distances(before) > factor * WeightSample.distances(*self._last_move)
+            usual = WeightSample.distances(*self._last_move)
+            is_far = after.distances(before) > _REPLACEMENT_FACTOR * usual
             self._on_replaced([x for x, far in zip(self.parameters, is_far.tolist()) if far])

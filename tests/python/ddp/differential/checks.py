@@ -63,6 +63,8 @@ def _allowed_missed_averages(script, job):
     is_frequent = any(script.has(f"evaluation on {x} interval", 1) for x in ("rank 0", "all ranks"))
     swaps_alone = script.has("swap on rank 0") or script.has("swap for a save")
     swaps_alone |= script.has("weight noise") and script.ranks > 1  # the others add it meanwhile
+    reads_alone = script.has("evaluation", "rank 0") or script.has("periodic save")
+    swaps_alone |= reads_alone and script.has("swap on all ranks")  # the others get there first
     allowed = {
         "swapped in": swaps_alone or script.has("no barrier before a reset"),
         "already replaced": script.has("no barrier before a reset"),
@@ -173,9 +175,9 @@ def _check_weights(script, event, expected):
             yield "swap", f"the moving average was overwritten before {_name(event)}"
         return
     wanted = expected["probe"][0]
-    is_reset, rounding = wanted != 1, _MEAN_TOLERANCE * script.has("swap on all ranks")
+    is_reset = wanted != 1
     for probe in event["probe"]:
-        if not abs(probe - wanted) <= (_RESET_TOLERANCE if is_reset else rounding):
+        if not abs(probe - wanted) <= _RESET_TOLERANCE * is_reset:
             kind = "reset" if is_reset else "leak"
             yield kind, f"{_name(event)} has the probe {probe}, not {wanted}"
     if event["kind"] not in ("training", "checkpoint") and event.get("is_averaged", True):
