@@ -21,9 +21,9 @@ class Unusual(DdpTest):
         self.assertEqual(list(self.folder.glob(".*.lock")), [])
 
     def test_a_save_without_an_average_is_reported(self):
-        names = "saves_an_early_copy", "waits_for_a_file"
+        names = "saves_an_early_copy", "saves_on_a_thread", "waits_for_a_file"
         self.assert_ends(launch := self.ddp("--local=2", "--nproc-per-node=2", UNUSUAL, *names), 0)
-        for reason in "copied them earlier", "have not come":
+        for reason in "copied them earlier", "another thread", "have not come":
             self.assertRegex(launch.errors(), rf"the save at unusual_scripts.py:\d+ .*{reason}")
 
     def test_master_copies_are_refused(self):

@@ -3,6 +3,7 @@
 import datetime
 import os
 import sys
+import threading
 import time
 
 import torch
@@ -119,6 +120,13 @@ def saves_each_ranks_position():
 def saves_an_early_copy():
     model = trained_counter()
     torch.save([each.detach().clone() for each in model.parameters()], f"copy{RANK}.pt")
+
+
+def saves_on_a_thread():
+    model = trained_counter()
+    writer = threading.Thread(target=lambda: torch.save(model.state_dict(), f"thread{RANK}.pt"))
+    writer.start()
+    writer.join()
 
 
 def waits_for_a_file():

@@ -50,11 +50,11 @@ class AccessPatterns:
             history.repeats >>= max(gap // _NEAR_UPDATES, 1)
         return history.repeats >= _REPEATS_MIN
 
-    def on_save(self, update: int) -> None:
+    def on_save(self, since_update: int) -> None:
         """A hint that always leads to a save must keep its average, because the script may copy
         the weights between the two."""
-        for (access, _), history in self._histories.items():
-            is_new = history.last_update == update and history.repeats < _REPEATS_MIN
+        for (access, _), history in self._histories.copy().items():  # the caller may be any thread
+            is_new = history.last_update >= since_update and history.repeats < _REPEATS_MIN
             if access == Access.HINT and is_new:
                 history.repeats = 0
 

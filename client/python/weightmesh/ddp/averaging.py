@@ -34,6 +34,7 @@ _TOO_EXPENSIVE = (
 )
 _RANKS_DO_NOT_COME = "the other ranks of this machine have not come. Let them wait in a barrier"
 _RANKS_HAVE_GONE_ON = "other ranks have gone on or ended"
+_OTHER_THREAD = "it runs on another thread. Give that thread a copy of the state_dict"
 
 _TRIES_MAX = 3  # after different checksums, as when a machine dies during the average
 # A rank gives up its request before NCCL's watchdog aborts the ranks that wait for it.
@@ -49,7 +50,6 @@ class _Request(NamedTuple):
 class _Outcome(NamedTuple):
     """Of the last vote at this rank's own step."""
 
-    key: Key = Key()
     obstacle: str = ""
     has_other_requester: bool = False  # one that is not final, and so may request again
 
@@ -72,6 +72,7 @@ class Averager:
         self._patterns, self._budget = AccessPatterns(), TimeBudget()
         self._outcome = _Outcome()
         self._peer_has_left_at = -1  # a step at which no further average is possible
+        self._gave_up_at = -1  # a step at which the other local ranks have not come
         # The step and the digest of swapped weights that all ranks have in common.
         self._common_edit: tuple[int, str | None] | None = None
         self._wants_buffers = False
@@ -113,6 +114,13 @@ class Averager:
             place = f"{access.value} at {site}" if site.frames else access.value
             self._reports.on_missed_average(place, obstacle)
         return obstacle
+
+    def on_background_save(self, holds_live_weights: bool) -> None:
+        """Another thread saves, and so cannot wait for the other ranks. Usually it writes a copy,
+        which a hint on the main thread has preceded at some earlier update."""
+        self._patterns.on_save(since_update=0)
+        if holds_live_weights and self._averaged_step != self._passes.step:
+            self._reports.on_missed_average(f"{Access.SAVE.value} at {CallSite()}", _OTHER_THREAD)
 
     def average(self) -> None:
         """For this package's own saves and copies."""
@@ -168,8 +176,7 @@ class Averager:
 
     def _request_once(self, request: _Request | None) -> str:
         agent, step = self._agent, self._passes.step
-        gave_up = self._outcome == _Outcome(Key(step=step), _RANKS_DO_NOT_COME)
-        self._outcome = _Outcome(Key(step=step), _RANKS_DO_NOT_COME)
+        self._outcome = _Outcome(_RANKS_DO_NOT_COME)
         key, newest = Key.of_vote(agent.collective_count, step, 0), self._newest_votes.get(step)
         if newest is not None and newest >= key:
             if newest.attempt + 1 == ATTEMPTS_MAX:
@@ -178,11 +185,13 @@ class Averager:
         message = agent.make_request(Op.AVERAGE, key)
         if request is None or request.access != Access.END:
             timeout_ms = int(_BACKEND_TIMEOUT_SHARE * agent.backend_timeout_ms)
-            if gave_up:  # a second wait would outlast the backend's timeout
+            if self._gave_up_at == step:  # a second wait would outlast the backend's timeout
                 return _RANKS_DO_NOT_COME
             message = message._replace(timeout_ms=timeout_ms)
         if not agent.is_waiting and (reply := agent.send(message)).is_interrupt:
             self._take_part(reply.key, request)
+        else:
+            self._gave_up_at = step
         return self._outcome.obstacle
 
     def _vote(self, key: Key, request: _Request | None) -> Vote:
@@ -234,7 +243,7 @@ class Averager:
             obstacle = self._act_on(key, votes, request)
         if key.step == step:
             are_final = [each.is_final for each in votes.values() if each.site is not None]
-            self._outcome = _Outcome(key, obstacle, not all(are_final))
+            self._outcome = _Outcome(obstacle, not all(are_final))
             if any(are_final) and not obstacle:
                 self._peer_has_left_at = step
 

@@ -64,12 +64,12 @@ class Rank:
                 self._collectives.recording = join_state.read_run_info(self.agent.run_info)[1]
         self._thread = os.getpid(), threading.get_ident()
 
-    def _is_own_thread(self) -> bool:
+    def is_own_thread(self) -> bool:
         return self._thread == (os.getpid(), threading.get_ident())
 
     def is_in_script(self) -> bool:
         """Whether a hook was reached from the script's main flow, where it may wait for others."""
-        return self._is_own_thread() and not (self.passes.is_internal or self.passes.is_in_backward)
+        return self.is_own_thread() and not (self.passes.is_internal or self.passes.is_in_backward)
 
     def _on_idle(self) -> None:
         if self.run is not None:
@@ -103,7 +103,7 @@ class Rank:
                 "it sends gradients across machines within the backward pass",
                 "Leave gradients to DistributedDataParallel, and give a hook its process_group",
             )
-        if not self._is_own_thread():
+        if not self.is_own_thread():
             refuse(
                 "it calls a collective on another thread, so the ranks may differ in their order",
                 "Call it on the thread of init_process_group",
@@ -278,7 +278,7 @@ class Rank:
 
     def end_run(self) -> None:
         """Leaves all ranks with the average, or raises RuntimeError after saving the model."""
-        if self.run is None or not self._is_own_thread():
+        if self.run is None or not self.is_own_thread():
             return
         with self.passes.internal():
             are_different = False
@@ -322,7 +322,7 @@ class Rank:
 
     def _save_before_error(self) -> None:
         is_blocked = self.passes.is_in_backward or self.agent.is_waiting
-        can_wait = self._is_own_thread() and not is_blocked
+        can_wait = self.is_own_thread() and not is_blocked
         if guards.is_capturing():
             return
         with self.passes.internal():

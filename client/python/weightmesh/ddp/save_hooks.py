@@ -43,16 +43,19 @@ def install_in_safetensors(rank: Rank, module: ModuleType) -> None:
 
 def before_save(rank: Rank, content: object) -> bool:
     """Averages the model if `content` holds it, or a copy of it. Returns whether it does."""
-    if rank.run is None or not rank.is_in_script():
+    if (run := rank.run) is None or (rank.is_own_thread() and not rank.is_in_script()):
         return False
-    parameters = rank.run.watch.parameters
+    parameters = run.watch.parameters
     shapes = {each.shape for each in parameters}
     tensors = [each for each in _tensors_in(content, _DEPTH_MAX) if each.shape in shapes]
     if not tensors:
         rank.on_access(Access.HINT)  # the model may lie in an object of the script's own class
         return False
+    if not rank.is_own_thread():
+        run.averager.on_background_save(share_memory(tensors, parameters))
+        return True
     largest, copies = max(parameters, key=torch.numel), []
-    if not rank.run.averager.has_averaged and not share_memory(tensors, parameters):
+    if not run.averager.has_averaged and not share_memory(tensors, parameters):
         copies = [each for each in tensors if _is_copy(each, largest)]
     rank.on_access(Access.SAVE)
     if copies and not _is_copy(copies[0], largest):

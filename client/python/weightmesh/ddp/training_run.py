@@ -125,6 +125,7 @@ class TrainingRun:
             self.replica.advance_to(self._passes.step)
         except (RuntimeError, TypeError, ValueError):  # for example, the model has new layers
             self._rescue.save_before_error()
+            self._agent.request(Op.LOCAL_BARRIER)  # the first rank that fails ends the others
             raise
         self.watch.after_sync()
         return True
