@@ -27,14 +27,25 @@ def say(text: str) -> None:
         messages.say(text)
 
 
+def say_exactly(text: str) -> None:
+    """As `say`, for a text whose numbers matter, such as the line of a script."""
+    if _claim(hashlib.sha256(text.encode(errors="replace")).hexdigest()):
+        messages.say(text)
+
+
 def is_news(record: logging.LogRecord) -> bool:
-    """A filter for the logger. A file for each kind of text names the trainer that has said it."""
+    """A filter for the logger."""
+    return not os.environ.get(VARIABLE) or _claim(kind_of(record.getMessage()))
+
+
+def _claim(kind: str) -> bool:
+    """A file for each kind of text names the trainer that has said it."""
     folder = os.environ.get(VARIABLE)
     if not folder:
         return True
     own = str(os.getpid())
     try:
-        with open(os.path.join(folder, kind_of(record.getMessage())), "a+") as file:
+        with open(os.path.join(folder, kind), "a+") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             file.seek(0)
             speaker, _, said_at = file.read().partition(" ")

@@ -61,7 +61,15 @@ class Reports:
         text = f"{place} uses this machine's own weights instead of the average, because {reason}"
         if text not in self._named:
             self._named.add(text)
-            _once.say(text)
+            _once.say_exactly(text)
+
+    def on_uneven_steps(self, place: str, fewest: int, most: int) -> None:
+        if (start := f"the ranks have reached {place}") not in self._named:
+            self._named.add(start)
+            log(
+                f"{start} after {fewest} and {most} steps, which torchrun would not allow. That is "
+                "right if their inputs are uneven: use Join to say so"
+            )
 
     def on_absent(self, ranks: Sequence[int]) -> None:
         if new := sorted(set(ranks) - self._absent):
