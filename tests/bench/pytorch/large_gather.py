@@ -8,8 +8,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import socket
-import struct
 import time
 from pathlib import Path
 from typing import Iterator
@@ -20,15 +18,22 @@ import torch.distributed as dist
 RESULT_BYTES = 500_000_000
 
 
+def status(pid: int, field: str) -> str:
+    """Returns "" if the process has ended."""
+    with contextlib.suppress(OSError):
+        return str(re.findall(rf"{field}:\s*(\S+)", Path(f"/proc/{pid}/status").read_text())[0])
+    return ""
+
+
 def daemon_pid() -> int:
-    with socket.socket(socket.AF_UNIX) as connection:
-        connection.connect(os.environ["WEIGHTMESH_SOCKET"])
-        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
-    return int(struct.unpack("3i", credentials)[0])
+    """The launcher is the parent of the agent and of the daemon."""
+    wanted = "weightmeshd", status(os.getppid(), "PPid")
+    pids = map(int, filter(str.isdigit, os.listdir("/proc")))
+    return next(pid for pid in pids if (status(pid, "Name"), status(pid, "PPid")) == wanted)
 
 
 def peak_bytes(pid: int) -> int:
-    return 1024 * int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0])
+    return 1024 * int(status(pid, "VmHWM"))
 
 
 @contextlib.contextmanager
