@@ -34,6 +34,7 @@ class Keys(unittest.TestCase):
 class Matching(unittest.TestCase):
     def test_which_calls_are_one_collective(self):
         loss = Header("all_reduce", "a.py:1", step=5, site=1, is_common_site=True, has_updated=True)
+        epoch, loss = loss, loss._replace(previous_step=4)
         score = loss._replace(line="a.py:2", site=2)
         new = score._replace(is_common_site=False)
         send = new._replace(call="broadcast")
@@ -42,6 +43,9 @@ class Matching(unittest.TestCase):
             ("a skipped update", loss, loss._replace(has_updated=False), True),
             ("another call", loss, loss._replace(call="all_gather"), False),
             ("another step", loss, loss._replace(step=6), False),
+            ("uneven epochs", epoch, epoch._replace(step=9), True),
+            ("a missed epoch", epoch, epoch._replace(step=10), False),
+            ("a branch on the gradient", epoch, epoch._replace(step=6, has_updated=False), False),
             ("Join", loss, loss._replace(step=6, may_be_uneven=True), True),
             ("two known lines", loss, score, False),
             ("a branch for a rank without data", loss, new, True),

@@ -14,9 +14,10 @@ class Unusual(DdpTest):
     def test_rare_habits_are_right_in_a_python_without_the_package(self):
         names = ["updates_by_hand", "restores_on_one_machine", "broadcasts_its_weights"]
         names += "keeps_tensors_of_its_own", "writes_one_file_everywhere"
+        names += ["swaps_float64_everywhere"]
         names += ["saves_each_ranks_position"] * HAS_DISTRIBUTED_CHECKPOINT
         only_hooks = "sh", "-c", 'PYTHONPATH=${PYTHONPATH%%:*} exec "$@"', "-"
-        self.assert_healthy(self.ddp("--local=2", *only_hooks, sys.executable, UNUSUAL, *names))
+        self.assert_healthy(self.ddp("--local=3", *only_hooks, sys.executable, UNUSUAL, *names))
         self.assertEqual(self.assert_equal_on([0, 1], "ended"), names)
         self.assertEqual(list(self.folder.glob(".*.lock")), [])
 
@@ -25,6 +26,10 @@ class Unusual(DdpTest):
         self.assert_ends(launch := self.ddp("--local=2", "--nproc-per-node=2", UNUSUAL, *names), 0)
         for reason in "copied them earlier", "another thread", "have not come":
             self.assertRegex(launch.errors(), rf"the save at unusual_scripts.py:\d+ .*{reason}")
+
+    def test_uneven_inputs_without_join_run_with_a_warning(self):
+        self.assert_ends(self.ddp("--local=2", UNUSUAL, "has_uneven_inputs"), 0, "10 and 13 steps")
+        self.assertEqual(self.assert_equal_on([0, 1], "last")[0][0], 3)
 
     def test_master_copies_are_refused(self):
         self.assert_ends(self.ddp("--local=2", UNUSUAL, "trains_master_copies"), 1, "master copies")

@@ -82,13 +82,22 @@ def broadcasts_its_weights():
     assert model.module.has_all_ranks()
 
 
+def swaps_float64_everywhere():
+    model = trained_counter(Counter().double())
+    weight = model.module.weight
+    live, weight.data = weight.data, torch.full_like(weight, 50 + RANK)
+    model.eval()
+    assert weight.tolist() == [50 + (SIZE - 1) / 2] * SIZE
+    weight.data = live
+
+
 def keeps_tensors_of_its_own():
     net = Counter()
     net.expert = torch.nn.Parameter(torch.full([3], float(RANK)))
     net.register_buffer("order", torch.zeros(2), persistent=False)
     DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(net, ["expert", ".expert"])
     model = trained_counter(net)
-    net.order[RANK] = 1
+    net.order[RANK % 2] = 1
     model.eval()
     assert (net.expert.tolist(), net.order.tolist()) == ([RANK] * 3, [1, 0])
 
@@ -136,6 +145,12 @@ def waits_for_a_file():
         torch.save(model.state_dict(), "awaited.pt")
     while not os.path.exists("awaited.pt"):
         time.sleep(0.1)
+
+
+def has_uneven_inputs():
+    model = trained_counter(steps=10 + 3 * RANK)
+    dist.all_reduce(total := torch.tensor(RANK + 1))
+    note("last", [int(total), digest(model.eval().parameters())])
 
 
 def trains_master_copies():

@@ -223,7 +223,8 @@ class Averager:
         if not watch.has_undone_average(now):
             vote = vote._replace(edit=watch.edit(now))
         if vote.may_be_swapped:
-            vote = vote._replace(checksum=module_sync.parameter_checksum(watch.parameters))
+            checksum = module_sync.parameter_checksum(watch.parameters)  # it leaves out float64
+            vote = vote._replace(checksum=f"{checksum} {now.digest}")
         return vote
 
     def _all_gather(self, key: Key, value: bytes) -> dict[int, bytes]:

@@ -215,7 +215,10 @@ class Collectives:
             values = {k: x for k, x in received.items() if k in values} or {agent.rank: piece}
             yield _Pieces(offset, sizes, values)
         if op == Op.ALL_GATHER:
-            agent.passes.on_collective(max(each.step for each in headers.values()))
+            steps = {each.step for each in headers.values()}
+            if len(steps) > 1 and not own.may_be_uneven:
+                self._reports.on_uneven_steps(call.place, min(steps), max(steps))
+            agent.passes.on_collective(max(steps))
         if op == Op.ALL_GATHER and len(values) == agent.world_size:  # a dead rank is no cost
             cost = min(each.waited_seconds for each in headers.values())
             self._reports.on_wait(call.place, time.monotonic() - began, cost)
@@ -233,6 +236,7 @@ class Collectives:
             has_updated=not passes.awaits_update,
             may_be_uneven=passes.may_be_uneven,
             is_late=self._agent.is_late,
+            previous_step=passes.collective_step,
         )
 
     def _match(

@@ -11,7 +11,7 @@ import struct
 from typing import Mapping, NamedTuple
 
 FORMAT = 2  # the first byte of a header; it is 0 or 1 in release 0.6
-_NUMBERS = struct.Struct("<BQQIf????")
+_NUMBERS = struct.Struct("<BQQIf????Q")
 
 
 class Header(NamedTuple):
@@ -27,6 +27,7 @@ class Header(NamedTuple):
     has_updated: bool = False  # an optimizer has stepped since the last backward pass
     may_be_uneven: bool = False  # the script has used Join, so ranks may differ in their steps
     is_late: bool = False  # AgentClient.is_late
+    previous_step: int = 0  # of the collective before
 
     def encode(self) -> bytes:
         texts = f"{self.call}\0{self.line}\0".encode(errors="replace")
@@ -39,10 +40,21 @@ class Header(NamedTuple):
         return Header(call.decode(), line.decode(), *_NUMBERS.unpack_from(value)[1:]), data
 
 
+def _have_uneven_inputs(first: Header, second: Header) -> bool:
+    """Without Join they would hang under torchrun, but release 0.6 has run such scripts. A rank
+    that has missed a periodic call instead comes to that line after twice the steps, or more."""
+    if first.may_be_uneven or second.may_be_uneven:
+        return True
+    previous = max(first.previous_step, second.previous_step)
+    fewer, more = sorted(each.step - previous for each in (first, second))
+    are_between_updates = first.has_updated and second.has_updated
+    return first.site == second.site and are_between_updates and more < 2 * fewer
+
+
 def belong_together(first: Header, second: Header) -> bool:
     if first.call != second.call:
         return False
-    if first.step != second.step and not (first.may_be_uneven or second.may_be_uneven):
+    if first.step != second.step and not _have_uneven_inputs(first, second):
         return False  # DDP forces the same backward passes on all ranks
     # Ranks may use different lines, as in `if rank == 0: broadcast(x) else: broadcast(y)`.
     if first.site == second.site or first.call == "barrier":

@@ -32,6 +32,7 @@ class Passes:
 
     def __init__(self) -> None:
         self.step = 0
+        self.collective_step = 0  # the step of the last collective across machines
         self.step_seconds = 0.0
         self.is_in_backward = False
         self.is_internal = False  # see `internal`
@@ -97,4 +98,5 @@ class Passes:
 
     def on_collective(self, highest_step: int) -> None:
         """Ranks that had fewer batches count like the others from now on."""
-        self.step, self.may_be_uneven = max(self.step, highest_step), self.is_in_join
+        self.step = self.collective_step = max(self.step, highest_step)
+        self.may_be_uneven = self.is_in_join

@@ -56,7 +56,7 @@ class Vote(NamedTuple):
     is_final: bool = False  # it leaves the run afterwards
     is_budgeted: bool = False  # it has requested an average that counts against the TimeBudget
     is_averaged: bool = False  # it has had an average at this step already
-    checksum: int = 0  # of its parameters, if they may be swapped
+    checksum: str = ""  # of its parameters, if they may be swapped
     mesh_step: int = 0
     wants_buffers: bool = False  # those of the lowest rank, also without an average
     wants_checkpoint: bool = False  # an operator has asked for that
