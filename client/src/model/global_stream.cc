@@ -298,8 +298,19 @@ void GlobalStream::Describe(steering::Effort* effort) {
   if (worker_ != nullptr) effort->owner_seconds = worker_->owner_seconds();
 }
 
+// A call that names no tensor tells of a smaller edit, such as the move of Lookahead. That is alike
+// on all replicas with any batches. Scripts repeat such moves within 5 to 20 steps.
+void GlobalStream::NoteSet(const uint8_t* tensors) {
+  constexpr uint32_t kQuietSteps = 32;
+  updater_->NoteSet(tensors);
+  if (tensors != nullptr && std::all_of(tensors, tensors + plan_.request.tensors.size(),
+                                        [](uint8_t is_named) { return is_named == 0; }))
+    quiet_steps_ = kQuietSteps;
+}
+
 bool GlobalStream::TakeSameBatches() {
-  if (worker_ == nullptr) return false;
+  if (quiet_steps_ > 0) --quiet_steps_;
+  if (worker_ == nullptr || quiet_steps_ > 0) return false;
   const auto lock = worker_->Lock();
   return batch_watch_.TakeFinding();
 }

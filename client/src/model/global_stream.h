@@ -53,7 +53,7 @@ class GlobalStream {
   Status Step(const Weights& weights, global::StepTerms terms,
               const std::function<bool()>& is_behind, const EndsWait& ends_wait,
               global::Progress* found, weightmesh_round* result);
-  void NoteSet(const uint8_t* tensors) { updater_->NoteSet(tensors); }
+  void NoteSet(const uint8_t* tensors);
   // The trainer begins a consensus, so no exchange should wait for it.
   void Rest();
 
@@ -97,6 +97,7 @@ class GlobalStream {
   const global::Layout layout_;
   global::GlobalModel model_{&layout_};
   global::BatchWatch batch_watch_;
+  uint32_t quiet_steps_ = 0;  // for which its finding is held back
   std::unique_ptr<Coder> coder_;
   std::unique_ptr<global::Updater> updater_;
   std::vector<float> hidden_;  // x, while g is shown
