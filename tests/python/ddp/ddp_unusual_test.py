@@ -14,7 +14,7 @@ class Unusual(DdpTest):
     def test_rare_habits_are_right_in_a_python_without_the_package(self):
         names = ["updates_by_hand", "restores_on_one_machine", "broadcasts_its_weights"]
         names += "keeps_tensors_of_its_own", "writes_one_file_everywhere"
-        names += ["swaps_float64_everywhere"]
+        names += "swaps_float64_everywhere", "restores_a_part_of_an_old_backup"
         names += ["saves_each_ranks_position"] * HAS_DISTRIBUTED_CHECKPOINT
         only_hooks = "sh", "-c", 'PYTHONPATH=${PYTHONPATH%%:*} exec "$@"', "-"
         self.assert_healthy(self.ddp("--local=3", *only_hooks, sys.executable, UNUSUAL, *names))

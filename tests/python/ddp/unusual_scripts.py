@@ -91,6 +91,18 @@ def swaps_float64_everywhere():
     weight.data = live
 
 
+def restores_a_part_of_an_old_backup():
+    net = Counter()
+    net.other = Counter()
+    net.register_forward_hook(lambda module, inputs, loss: loss + module.other(*inputs))
+    model = trained_counter(net)
+    backup = net.weight.detach().clone()
+    model.eval()
+    net.weight.data.copy_(backup)
+    model.train()(RANK).backward()
+    assert net.has_all_ranks()
+
+
 def keeps_tensors_of_its_own():
     net = Counter()
     net.expert = torch.nn.Parameter(torch.full([3], float(RANK)))

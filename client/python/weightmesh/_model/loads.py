@@ -16,7 +16,7 @@ _HABIT_EXCHANGES = 2
 class Loads:
     def __init__(self) -> None:
         self._modules: dict[int, torch.nn.Module] = {}  # that were loaded, by id
-        self._tensors: set[int] = set()  # the ids of those that were replaced in another way
+        self._tensors: set[int] | None = None  # the ids of those from `add`
         self._earlier: deque[frozenset[int]] = deque([frozenset()], _HABIT_EXCHANGES)  # those ids
         self._places: list[tuple[Any, Any]] = []  # a module's hooks, and the handle of this one
 
@@ -24,7 +24,8 @@ class Loads:
         self._modules[id(module)] = module
 
     def add(self, tensors: Sequence[torch.Tensor]) -> None:
-        self._tensors.update(map(id, tensors))
+        """Counts as a load of these tensors, even if there are none."""
+        self._tensors = {*(self._tensors or ()), *map(id, tensors)}
 
     def has_any(self) -> bool:
         return bool(self._modules or self._tensors)
@@ -32,13 +33,13 @@ class Loads:
     def take(self, tensors: Sequence[torch.Tensor]) -> Load | None:
         """Those of the `tensors` that were loaded since the last call."""
         modules, self._modules = self._modules, {}
-        loaded, self._tensors = self._tensors, set()
+        added, self._tensors = self._tensors, None
         is_habit = all(modules.keys() <= each for each in self._earlier)
         self._earlier.append(frozenset(modules))
-        if not modules and not loaded:
+        if not modules and added is None:
             return None
         members = (each for one in modules.values() for each in (one._parameters, one._buffers))
-        loaded |= {id(value) for each in members for value in each.values()}
+        loaded = {id(value) for each in members for value in each.values()}.union(added or ())
         return Load(
             frozenset(k for k, value in enumerate(tensors) if id(value) in loaded), is_habit
         )

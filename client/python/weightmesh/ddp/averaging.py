@@ -64,7 +64,7 @@ class Averager:
         self._passes, self._reports, self._rescue = agent.passes, reports, rescue
         trained = [each for each in models.trained() if each.numel()]
         self.watch = WeightWatch(
-            trained, self._passes, bool(models.optimizers()), replica.note_replaced
+            trained, self._passes, bool(models.optimizers()), replica.on_large_edit
         )
         self.watch.is_averaged = True  # the run begins with equal weights
         self._averaged_step, self._averaged_ranks = self._passes.step, 0
@@ -145,7 +145,7 @@ class Averager:
             if self._passes.step == self._first_step or not self.watch.edit(now).share:
                 return ""
             if self.watch.has_undone_average(now):
-                self._replica.restore_global_model()
+                self._replica.restore_global_model(self.watch.outdated_parameters(now))
                 if self._agent.local_world_size == 1:
                     return ""
                 request = request._replace(is_budgeted=False)  # the other local ranks need it, too
@@ -165,9 +165,12 @@ class Averager:
     def _request_until_settled(self, request: _Request) -> str:
         failures = 0
         while obstacle := self._request_once(request):
-            failures += obstacle == STILL_DIFFERENT
+            failures += obstacle in (STILL_DIFFERENT, AT_DIFFERENT_LINES)
             if obstacle == STILL_DIFFERENT:
                 tries_again = failures < _TRIES_MAX and request.access in (Access.SAVE, Access.END)
+            elif obstacle == AT_DIFFERENT_LINES and request.access != Access.END:
+                # The other line may be a hint, from which its rank goes on.
+                tries_again = failures < _TRIES_MAX and request.access != Access.HINT
             else:  # rank 0 may evaluate its moving average, swap back, and then save
                 tries_again = request.access == Access.END and self._outcome.has_other_requester
             if not tries_again:
@@ -279,7 +282,7 @@ class Averager:
     def _average_live_weights(self, key: Key, votes: dict[int, Vote]) -> bool:
         step, now = self._passes.step, self.watch.sample()
         if self.watch.has_undone_average(now):
-            self._replica.restore_global_model()
+            self._replica.restore_global_model(self.watch.outdated_parameters(now))
         self.watch.before_average(now)
         # A machine that is ahead would wait for the next round of the others.
         if len({(each.step, each.mesh_step) for each in votes.values()}) == 1:

@@ -189,7 +189,8 @@ class Rank:
         if guards.is_capturing():
             self.run.watch.expect_unseen_updates()
         else:
-            self.run.watch.before_update()
+            with self.passes.internal():
+                self.run.before_update()
 
     def after_update(self, optimizer: Optimizer) -> None:
         """Also for an update that a GradScaler has skipped."""

@@ -128,8 +128,7 @@ class Replica(Mesh):
         False when fewer than half of the machines are left."""
         # Without this, a machine that has not trained since the last average would take the call
         # for a repetition, and return before the others have come.
-        with self._weights.shown(by_touch=True):
-            self._replica.reset_outer(replaced=())
+        self._weights.note_loaded([])
         with self._keeping_rates():
             self.consensus()
 
@@ -141,14 +140,17 @@ class Replica(Mesh):
         except (TypeError, ValueError):
             return False
 
-    def note_replaced(self, parameters: list[torch.Tensor]) -> None:
-        self._weights.note_loaded(parameters)
+    def on_large_edit(self, replaced: list[torch.Tensor]) -> None:
+        """Otherwise the library would take a reset for divergence, and a move that is alike on all
+        machines for a sign of equal batches."""
+        self._weights.note_loaded(replaced)
 
-    def restore_global_model(self) -> None:
+    def restore_global_model(self, parameters: list[torch.Tensor]) -> None:
         """Brings back the result of the last average, on local rank 0, which alone holds it."""
         if self._weights.holders.rank > 0 or not self.fits_model():
             return
-        for stretch in self._weights.stretches():
+        wanted = set(map(id, parameters))
+        for stretch in (each for each in self._weights.stretches() if id(each.value) in wanted):
             value = GlobalCopy([stretch], self._replica.read_global)(stretch.value)
             if value is not None:
                 stretch.value.data.copy_(value)

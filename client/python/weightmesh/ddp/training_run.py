@@ -21,6 +21,7 @@ from .models import Models
 from .replica import Replica
 from .reports import Reports, log
 from .rescue import Rescue
+from .weight_sample import WeightSample
 
 
 class OperatorStop(SystemExit):
@@ -47,6 +48,7 @@ class TrainingRun:
         self.watch = self.averager.watch
         self._syncs_after_updates = False  # equal on all ranks of the machine
         self._synced_step = -1
+        self._has_restored = False  # before this update, so the local ranks differ
         self._has_common_buffers: set[int] = set()  # ids of wrappers
 
     def on_step_start(self) -> bool:
@@ -54,17 +56,18 @@ class TrainingRun:
         watch = self.watch
         watch.check_last_update()
         now = watch.sample()
+        has_restored = self._restore_average(now)
+        now = watch.sample() if has_restored else now
         flags = self._any_local_rank(
-            watch.is_perturbed(now), watch.restores_before_updates, watch.has_undone_average(now)
+            watch.is_perturbed(now), watch.restores_before_updates, has_restored
         )
         if not flags:
             return False
-        is_perturbed, self._syncs_after_updates, has_undone_average = flags
-        if has_undone_average:
-            self.replica.restore_global_model()
+        is_perturbed, self._syncs_after_updates, has_restored = flags
+        if has_restored:
             self.replica.broadcast_within_machine(watch.parameters)
-        if has_undone_average or (watch.is_averaged and self._agent.local_world_size > 1):
-            now = watch.sample()  # an average may have interrupted the wait
+        if watch.is_averaged and self._agent.local_world_size > 1:
+            now = watch.sample()  # the broadcast or an average may have changed the weights
         if not is_perturbed and not (self._syncs_after_updates and watch.may_defer_sync()):
             if watch.on_sync_point(now):  # a reset must not reach a machine that has yet to save
                 self.averager.wait_for_slower_machines()
@@ -82,18 +85,35 @@ class TrainingRun:
             if self._models.broadcast_buffers(only=new):
                 self.averager.broadcast_buffers()
 
+    def before_update(self) -> None:
+        if self._syncs_after_updates and self.watch.is_averaged:  # the forward pass saw an edit
+            self._has_restored |= self._restore_average(self.watch.sample())
+        self.watch.before_update()
+
     def after_update(self) -> None:
         self.watch.after_update()
         self._passes.awaits_update = False
         is_due = self._syncs_after_updates and self._synced_step != self._passes.step
         if not is_due or self._passes.has_open_graph():
             return
-        has_jumped = self.watch.check_last_update()
+        if not (flags := self._any_local_rank(self._has_restored)):
+            return
+        if flags[0]:
+            self.replica.broadcast_within_machine(self.watch.parameters)
+            self.watch.after_sync()
+        self._has_restored, has_jumped = False, self.watch.check_last_update()
         self.watch.on_sync_point(self.watch.sample())
         if has_jumped:
             self.averager.broadcast_buffers()  # this also waits for slower machines
-        if self._any_local_rank(True) if self._loop.is_framework else self._pass_step_barrier():
+        if self._loop.is_framework or self._pass_step_barrier():
             self._sync()
+
+    def _restore_average(self, now: WeightSample) -> bool:
+        """A backup from before the average lacks the other machines' training. Returns whether
+        the script has restored one. The other local ranks then need a broadcast."""
+        if outdated := self.watch.outdated_parameters(now):
+            self.replica.restore_global_model(outdated)
+        return bool(outdated)
 
     def _any_local_rank(self, *flags: bool) -> list[bool]:
         """Whether each flag holds on any rank of this machine; empty if the others do not come."""

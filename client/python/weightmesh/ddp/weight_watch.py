@@ -28,16 +28,16 @@ _REMEMBERED_EDITS = 256  # more than the steps by which one machine can lead ano
 
 
 class WeightWatch:
-    """on_replaced(parameters) tells the library of edits that its guards must let through."""
+    """on_large_edit(replaced) tells the library of an edit, and of the parameters it replaces."""
 
     def __init__(
         self,
         parameters: list[torch.Tensor],
         passes: Passes,
         has_optimizer: bool,
-        on_replaced: Callable[[list[torch.Tensor]], None],
+        on_large_edit: Callable[[list[torch.Tensor]], None],
     ) -> None:
-        self.parameters, self._passes, self._on_replaced = parameters, passes, on_replaced
+        self.parameters, self._passes, self._on_large_edit = parameters, passes, on_large_edit
         self._sampler = WeightSampler(parameters)
         # The weights as an optimizer or the library has left them, and the step of that moment.
         self._baseline, self._baseline_step = self._sampler.take(), passes.step
@@ -79,10 +79,17 @@ class WeightWatch:
     def may_defer_sync(self) -> bool:
         return self._deferred_steps < self._deferred_steps_max
 
+    def outdated_parameters(self, now: WeightSample) -> list[torch.Tensor]:
+        """Those that the script has restored from a backup which it took before the average."""
+        if not self.is_averaged or self._before_average is None or now.equals(self._baseline):
+            return []
+        is_old = (now.distances(self._before_average) == 0) & (now.distances(self._baseline) > 0)
+        return [each for each, old in zip(self.parameters, is_old.tolist()) if old]
+
     def has_undone_average(self, now: WeightSample) -> bool:
-        """Whether the script has restored a backup that it had taken before the average."""
-        before = self._before_average if self.is_averaged else None
-        return before is not None and now.equals(before) and not now.equals(self._baseline)
+        """Whether there are outdated parameters, and no other edits."""
+        outdated = len(self.outdated_parameters(now))
+        return outdated > 0 and outdated == int(now.distances(self._baseline).count_nonzero())
 
     def last_move(self) -> float:
         return self._last_move[1].edit_since(self._last_move[0]).distance if self._last_move else 0
@@ -140,7 +147,7 @@ class WeightWatch:
         edit = self.edit(now)
         if edit.share and not self.has_undone_average(now):
             self._accepted.append((self._passes.step, edit))  # slower machines have yet to make it
-            self._report_replaced(self._baseline, now)
+            self._report(edit, self._baseline, now)
         self._before_average = now
 
     def after_average(self, step: int) -> None:
@@ -156,11 +163,13 @@ class WeightWatch:
             self.jump_step = step
         else:
             self.last_edit = edit
-        self._report_replaced(before, after)
+        self._report(edit, before, after)
         return is_jump
 
-    def _report_replaced(self, before: WeightSample, after: WeightSample) -> None:
+    def _report(self, edit: Edit, before: WeightSample, after: WeightSample) -> None:
         if self._last_move is not None:
             usual = WeightSample.distances(*self._last_move)
             is_far = after.distances(before) > _REPLACEMENT_FACTOR * usual
-            self._on_replaced([x for x, far in zip(self.parameters, is_far.tolist()) if far])
+            replaced = [each for each, far in zip(self.parameters, is_far.tolist()) if far]
+            if replaced or (edit.is_rewrite and not self._passes.awaits_update):
+                self._on_large_edit(replaced)
