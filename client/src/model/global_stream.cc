@@ -1,6 +1,7 @@
 // The waits of a step, of a join and of a consensus.
 #include "client/src/model/global_stream.h"
 
+#include <algorithm>
 #include <cmath>
 
 #include "client/src/weights/outer_rule.h"

@@ -72,6 +72,7 @@ class Averager:
         self._patterns, self._budget = AccessPatterns(), TimeBudget()
         self._outcome = _Outcome()
         self._peer_has_left_at = -1  # a step at which no further average is possible
+        self._reset_step = -1  # at which the script has replaced weights, until their average
         self._gave_up_at = -1  # a step at which the other local ranks have not come
         # The step and the digest of swapped weights that all ranks have in common.
         self._common_edit: tuple[int, str | None] | None = None
@@ -126,9 +127,12 @@ class Averager:
         """For this package's own saves and copies."""
         self._obtain(_Request(Access.SAVE, CallSite()), self.watch.sample())
 
-    def wait_for_slower_machines(self) -> None:
-        """Holds a vote without asking for an average. After any vote, the next step barrier waits
-        until all machines have reached it."""
+    def on_jump(self) -> None:
+        """Holds a vote, after which the step barrier waits until all machines have reached it. So a
+        reset cannot reach a machine that has yet to save its model."""
+        recurs = self._patterns.recurs(Access.HINT, "a jump", self.watch.updates)
+        if self._replica.has_replaced_weights() and not recurs:
+            self._reset_step = self._passes.step
         self._request_once(None)
 
     def broadcast_buffers(self) -> None:
@@ -219,6 +223,7 @@ class Averager:
             is_budgeted=request is not None and request.is_budgeted,
             is_averaged=self.has_averaged,
             mesh_step=self._replica.steps,
+            has_reset=self._reset_step == key.step,
             wants_buffers=self._wants_buffers,
             wants_checkpoint=bool(checkpoint),
             wants_stop=stop,
@@ -260,7 +265,10 @@ class Averager:
     def _act_on(self, key: Key, votes: dict[int, Vote], request: _Request | None) -> str:
         """Averages unless there is an obstacle, and returns that."""
         if all(each.site is None for each in votes.values()):
-            if any(each.wants_buffers for each in votes.values()):
+            # Background syncs might pair one machine's reset with an older update of another.
+            if all(each.has_reset and not each.obstacle for each in votes.values()):
+                self._average_live_weights(key, votes)
+            elif any(each.wants_buffers for each in votes.values()):
                 self._verify(key, self._models.broadcast_buffers())
             return _RANKS_HAVE_GONE_ON
         if all(each.is_averaged for each in votes.values()) and len(votes) < self._averaged_ranks:
@@ -285,13 +293,14 @@ class Averager:
             self._replica.restore_global_model(self.watch.outdated_parameters(now))
         self.watch.before_average(now)
         # A machine that is ahead would wait for the next round of the others.
-        if len({(each.step, each.mesh_step) for each in votes.values()}) == 1:
+        is_in_step = len({(each.step, each.mesh_step) for each in votes.values()}) == 1
+        if is_in_step and not any(each.has_reset for each in votes.values()):
             self._replica.advance_to(step)
         self._replica.average()
         is_equal = self._verify(key, self._models.broadcast_buffers())
         self.watch.after_average(key.step)
         self._averaged_step = step if is_equal and key.step == step else -1
-        self._averaged_ranks = len(votes)
+        self._averaged_ranks, self._reset_step = len(votes), -1
         if self._rescue.is_cheap() or self.is_at_last_step():
             self._rescue.stand_in_for_rank_0()
         return is_equal

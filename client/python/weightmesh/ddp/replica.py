@@ -145,6 +145,10 @@ class Replica(Mesh):
         machines for a sign of equal batches."""
         self._weights.note_loaded(replaced)
 
+    def has_replaced_weights(self) -> bool:
+        """Since the last sync, by load_state_dict or by a large edit."""
+        return bool(self._weights.has_loads())
+
     def restore_global_model(self, parameters: list[torch.Tensor]) -> None:
         """Brings back the result of the last average, on local rank 0, which alone holds it."""
         if self._weights.holders.rank > 0 or not self.fits_model():

@@ -69,8 +69,8 @@ class TrainingRun:
         if watch.is_averaged and self._agent.local_world_size > 1:
             now = watch.sample()  # the broadcast or an average may have changed the weights
         if not is_perturbed and not (self._syncs_after_updates and watch.may_defer_sync()):
-            if watch.on_sync_point(now):  # a reset must not reach a machine that has yet to save
-                self.averager.wait_for_slower_machines()
+            if watch.on_sync_point(now):
+                self.averager.on_jump()
                 self._has_common_buffers.clear()
             return self._pass_step_barrier() and self._sync()
         watch.on_deferred_step(now)
@@ -104,7 +104,8 @@ class TrainingRun:
         self._has_restored, has_jumped = False, self.watch.check_last_update()
         self.watch.on_sync_point(self.watch.sample())
         if has_jumped:
-            self.averager.broadcast_buffers()  # this also waits for slower machines
+            self.averager.on_jump()
+            self.averager.broadcast_buffers()
         if self._loop.is_framework or self._pass_step_barrier():
             self._sync()
 

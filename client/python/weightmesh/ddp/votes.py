@@ -58,6 +58,7 @@ class Vote(NamedTuple):
     is_averaged: bool = False  # it has had an average at this step already
     checksum: str = ""  # of its parameters, if they may be swapped
     mesh_step: int = 0
+    has_reset: bool = False  # it has replaced its weights for good, at the step of the average
     wants_buffers: bool = False  # those of the lowest rank, also without an average
     wants_checkpoint: bool = False  # an operator has asked for that
     wants_stop: bool = False
