@@ -160,7 +160,8 @@ def _check_center(script, own, expected):
     """This buffer depends only on the data, and on which rank's value wins."""
     for rank, event in own.items():
         center = expected[rank]["center"]
-        is_defined = script.has("buffers", "own") or center == expected[0]["center"]
+        follows_rank_0 = center == expected[0]["center"] and (rank == 0 or event["is_averaged"])
+        is_defined = script.has("buffers", "own") or follows_rank_0
         if is_defined and not event["ema"] and event["center"] != center:
             yield "buffer", f"{_name(event)} has another buffer than under DDP"
 
