@@ -40,7 +40,9 @@ class Edit(NamedTuple):
 
     def may_be_swap(self, last_edit: Edit, last_move: float) -> bool:
         """False for the kind of edit that the script is known to keep."""
-        return self.is_jump(last_move) or (self.is_rewrite and not last_edit.is_rewrite)
+        if not last_edit.is_rewrite:
+            return self.is_rewrite or self.is_jump(last_move)
+        return self.is_jump(last_move) and self.distance > _DISTANCE_RATIO_MAX * last_edit.distance
 
 
 class Vote(NamedTuple):
@@ -49,7 +51,7 @@ class Vote(NamedTuple):
     step: int
     edit: Edit = Edit()  # that the weights have now, and that may be temporary
     edit_at_step: Edit = Edit()  # that the rank has accepted at the step of the average
-    last_edit: Edit = Edit()  # that it has accepted, other than a jump
+    last_edit: Edit = Edit()  # WeightWatch.last_edit
     last_move: float = 0  # the distance of its last update
     obstacle: str = ""  # a reason for which its weights cannot be averaged at all
     site: int | None = None  # CallSite.id of its request; None if it does not need the average

@@ -9,6 +9,7 @@ training, like a clamp, the move of Lookahead or a reset.
 from __future__ import annotations
 
 import collections
+import math
 from typing import Callable
 
 import torch
@@ -158,10 +159,13 @@ class WeightWatch:
 
     def _accept(self, before: WeightSample, after: WeightSample, step: int) -> bool:
         self._accepted.append((step, edit := after.edit_since(before)))
-        is_jump = self._last_move is not None and edit.is_jump(self.last_move())
+        move = self.last_move() if self._last_move else math.inf
+        is_jump = edit.is_jump(move) and edit.may_be_swap(self.last_edit, move)
         if is_jump:
             self.jump_step = step
-        else:
+        is_usual = edit.distance <= _REPLACEMENT_FACTOR * move
+        # A clamp in every step must not hide the move of Lookahead in every fifth.
+        if is_usual and (edit.is_rewrite or not self.last_edit.is_rewrite):
             self.last_edit = edit
         self._report(edit, before, after)
         return is_jump
