@@ -108,8 +108,8 @@ class Averager:
         if access == Access.SAVE and obstacle != _TOO_EXPENSIVE:
             self._patterns.on_save(self.watch.updates)
         # What single ranks do with the averaged weights is the same as under torchrun.
-        is_own_matter = self.has_averaged and obstacle not in (_TOO_EXPENSIVE, AT_DIFFERENT_LINES)
-        if access == Access.HINT or is_own_matter:
+        concerns_all = obstacle in (_TOO_EXPENSIVE, AT_DIFFERENT_LINES, STILL_DIFFERENT)
+        if access == Access.HINT or (self.has_averaged and not concerns_all):
             return ""
         if obstacle:
             place = f"{access.value} at {site}" if site.frames else access.value
