@@ -7,6 +7,8 @@ import meshes  # noqa: F401
 
 from weightmesh.ddp import keys
 from weightmesh.ddp.access_patterns import Access, AccessPatterns, TimeBudget
+from weightmesh.ddp.agent_client import AgentClient
+from weightmesh.ddp.daemon_client import Op, Reply, Request
 from weightmesh.ddp.keys import Key
 from weightmesh.ddp.matching import Header, find_mismatch
 from weightmesh.ddp.stragglers import Stragglers
@@ -19,7 +21,7 @@ class Keys(unittest.TestCase):
         before = Key.of_collective(3, keys.PIECES_MAX - 1)
         order = (
             before,
-            first.for_tree_level(9),
+            *map(first.for_tree_level, range(10)),
             first.for_checksums(),
             last.for_checksums(),
             first,
@@ -29,6 +31,16 @@ class Keys(unittest.TestCase):
         self.assertEqual(sorted({each.sequence for each in order}), [x.sequence for x in order])
         self.assertEqual([each for each in order if each.is_vote], [first, last])
         self.assertEqual((first.attempt, last.attempt), (0, keys.ATTEMPTS_MAX - 1))
+
+    def test_a_machine_awaits_the_result_of_a_vote_that_a_faster_one_already_has(self):
+        vote, earlier = Key.of_vote(4, 9, 1), Key.of_vote(4, 8, 1)
+        others = [earlier, earlier.for_checksums()]
+        interrupts = [vote.for_checksums(), vote.for_tree_level(0), *others]
+        client, served = AgentClient.__new__(AgentClient), []
+        client._on_interrupt = served.append
+        client.send = lambda _: Reply(True, interrupts.pop(0)) if interrupts else Reply(key=vote)
+        self.assertEqual(client.complete(Request(Op.ALL_GATHER, vote)).key, vote)
+        self.assertEqual(served, others)
 
 
 class Matching(unittest.TestCase):

@@ -14,6 +14,9 @@ from .keys import Key
 from .passes import Passes
 
 _IDLE_SECONDS = 0.25
+# Only a partly broken network holds a result back for a minute. The limit is a count and no time,
+# so that all ranks of a machine give up together.
+_RESULT_POLL_SECONDS, _RESULT_POLLS_MAX = 0.01, 6000
 
 
 class AgentClient:
@@ -83,8 +86,13 @@ class AgentClient:
 
     def complete(self, request: Request) -> Reply:
         """Serves all interrupts, and returns the final reply."""
+        polls = 0
         while (reply := self.send(request)).is_interrupt:
-            self._on_interrupt(reply.key)
+            if reply.key.is_later_phase_of(request.key) and polls < _RESULT_POLLS_MAX:
+                polls += 1  # a faster machine has the vote's result, so ours is on its way
+                time.sleep(_RESULT_POLL_SECONDS)
+            else:
+                self._on_interrupt(reply.key)
         return reply
 
     def request(self, op: Op, key: Key | None = None, value: bytes = b"") -> Reply:

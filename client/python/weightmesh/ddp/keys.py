@@ -8,7 +8,8 @@ some pieces or averages. A block holds, in this order:
 2. the later phases of the averages that precede the next collective;
 3. the votes before those averages.
 
-Later phases come before votes, so that no new average can interrupt one that has begun.
+Later phases come before votes, so that no new average can interrupt one that has begun. Among
+themselves they ascend, because a lower key interrupts a machine that still awaits a higher one.
 """
 
 from __future__ import annotations
@@ -51,8 +52,12 @@ class Key(NamedTuple):
         return self._phase(1)
 
     def for_tree_level(self, level: int) -> Key:
-        return self._phase(2 + level)
+        return self._phase(PHASES_MAX - 1 - level)
+
+    def is_later_phase_of(self, vote: Key) -> bool:
+        return vote.is_vote and self in map(vote._phase, range(1, PHASES_MAX))
 
     def _phase(self, number: int) -> Key:
-        assert self.is_vote and number < PHASES_MAX
+        """`number` counts backward from the vote."""
+        assert self.is_vote and 0 < number < PHASES_MAX
         return self._replace(sequence=self.sequence - number * ATTEMPTS_MAX)
