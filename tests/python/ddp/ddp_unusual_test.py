@@ -15,6 +15,7 @@ class Unusual(DdpTest):
         names = ["updates_by_hand", "restores_on_one_machine", "broadcasts_its_weights"]
         names += "keeps_tensors_of_its_own", "writes_one_file_everywhere"
         names += "swaps_float64_everywhere", "restores_a_part_of_an_old_backup"
+        names += ["edits_an_old_backup"]
         names += ["saves_each_ranks_position"] * HAS_DISTRIBUTED_CHECKPOINT
         only_hooks = "sh", "-c", 'PYTHONPATH=${PYTHONPATH%%:*} exec "$@"', "-"
         self.assert_healthy(self.ddp("--local=3", *only_hooks, sys.executable, UNUSUAL, *names))

@@ -103,6 +103,22 @@ def restores_a_part_of_an_old_backup():
     assert net.has_all_ranks()
 
 
+def edits_an_old_backup():
+    mask = torch.arange(32) % 8 == 0
+    for edit in lambda x: x * mask, lambda x: x.clamp(max=28), lambda x: x + 1e-3:
+        net = torch.nn.Linear(32, 1, bias=False)
+        net.weight.data[0] = torch.arange(32.0)
+        model, sgd = DistributedDataParallel(net), torch.optim.SGD(net.parameters(), 0.1)
+        model(torch.full([32], 3.0**RANK)).backward()
+        sgd.step()
+        backup = net.weight.detach().clone()
+        averaged = model.eval().module.weight.detach().clone()
+        assert not torch.equal(backup, averaged)
+        net.weight.data.copy_(edit(backup))
+        model.train()(torch.ones(32)).backward()
+        torch.testing.assert_close(net.weight.data, edit(averaged))
+
+
 def keeps_tensors_of_its_own():
     net = Counter()
     net.expert = torch.nn.Parameter(torch.full([3], float(RANK)))

@@ -15,6 +15,7 @@ from .._native.transfer import TransferError
 from . import module_sync
 from .access_patterns import Access, AccessPatterns, TimeBudget
 from .agent_client import AgentClient
+from .backups import Backups
 from .call_site import CallSite
 from .daemon_client import Op
 from .keys import ATTEMPTS_MAX, Key
@@ -67,6 +68,7 @@ class Averager:
             trained, self._passes, bool(models.optimizers()), replica.on_large_edit
         )
         self.watch.is_averaged = True  # the run begins with equal weights
+        self.backups = Backups(self.watch, replica, agent.local_rank)
         self._averaged_step, self._averaged_ranks = self._passes.step, 0
         self._first_step = self._passes.step
         self._patterns, self._budget = AccessPatterns(), TimeBudget()
@@ -149,7 +151,7 @@ class Averager:
             if self._passes.step == self._first_step or not self.watch.edit(now).share:
                 return ""
             if self.watch.has_undone_average(now):
-                self._replica.restore_global_model(self.watch.outdated_parameters(now))
+                self.backups.redo_average(now)
                 if self._agent.local_world_size == 1:
                     return ""
                 request = request._replace(is_budgeted=False)  # the other local ranks need it, too
@@ -289,8 +291,7 @@ class Averager:
 
     def _average_live_weights(self, key: Key, votes: dict[int, Vote]) -> bool:
         step, now = self._passes.step, self.watch.sample()
-        if self.watch.has_undone_average(now):
-            self._replica.restore_global_model(self.watch.outdated_parameters(now))
+        self.backups.before_average(now)
         self.watch.before_average(now)
         # A machine that is ahead would wait for the next round of the others.
         is_in_step = len({(each.step, each.mesh_step) for each in votes.values()}) == 1

@@ -149,15 +149,17 @@ class Replica(Mesh):
         """Since the last sync, by load_state_dict or by a large edit."""
         return bool(self._weights.has_loads())
 
-    def restore_global_model(self, parameters: list[torch.Tensor]) -> None:
-        """Brings back the result of the last average, on local rank 0, which alone holds it."""
-        if self._weights.holders.rank > 0 or not self.fits_model():
+    def global_values(
+        self, parameters: list[torch.Tensor]
+    ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        """Pairs each with its value in the global model, which only local rank 0 holds."""
+        if not parameters or self._weights.holders.rank > 0 or not self.fits_model():
             return
         wanted = set(map(id, parameters))
         for stretch in (each for each in self._weights.stretches() if id(each.value) in wanted):
             value = GlobalCopy([stretch], self._replica.read_global)(stretch.value)
             if value is not None:
-                stretch.value.data.copy_(value)
+                yield stretch.value, value
 
     def broadcast_within_machine(self, tensors: list[torch.Tensor]) -> None:
         if isinstance(ranks := self._weights.holders, ProcessGroupRanks):

@@ -56,7 +56,7 @@ class TrainingRun:
         watch = self.watch
         watch.check_last_update()
         now = watch.sample()
-        has_restored = self._restore_average(now)
+        has_restored = self.averager.backups.redo_average(now)
         now = watch.sample() if has_restored else now
         flags = self._any_local_rank(
             watch.is_perturbed(now), watch.restores_before_updates, has_restored
@@ -87,11 +87,12 @@ class TrainingRun:
 
     def before_update(self) -> None:
         if self._syncs_after_updates and self.watch.is_averaged:  # the forward pass saw an edit
-            self._has_restored |= self._restore_average(self.watch.sample())
+            self._has_restored |= self.averager.backups.redo_average(self.watch.sample())
         self.watch.before_update()
 
     def after_update(self) -> None:
         self.watch.after_update()
+        self.averager.backups.free()
         self._passes.awaits_update = False
         is_due = self._syncs_after_updates and self._synced_step != self._passes.step
         if not is_due or self._passes.has_open_graph():
@@ -108,13 +109,6 @@ class TrainingRun:
             self.averager.broadcast_buffers()
         if self._loop.is_framework or self._pass_step_barrier():
             self._sync()
-
-    def _restore_average(self, now: WeightSample) -> bool:
-        """A backup from before the average lacks the other machines' training. Returns whether
-        the script has restored one. The other local ranks then need a broadcast."""
-        if outdated := self.watch.outdated_parameters(now):
-            self.replica.restore_global_model(outdated)
-        return bool(outdated)
 
     def _any_local_rank(self, *flags: bool) -> list[bool]:
         """Whether each flag holds on any rank of this machine; empty if the others do not come."""

@@ -46,6 +46,13 @@ class WeightSample:
         writes = sum(map(operator.ne, self._traces, earlier._traces))
         return Edit(float(difference.ne(0).double().mean()), float(difference.norm()), writes)
 
+    def undone_share(self, before: WeightSample, after: WeightSample) -> float:
+        """Of the elements that are not equal in all three, the share with the value of `before`.
+        Zeros do not count, because a pruning mask may have set them."""
+        is_old, is_new = self._difference(before) == 0, self._difference(after) == 0
+        counts = ~(is_old & is_new) & (self._values != 0)
+        return int((is_old & counts).sum()) / max(int(counts.sum()), 1)
+
     def _difference(self, other: WeightSample) -> torch.Tensor:
         is_comparable = len(self._values) == len(other._values)  # unless a parameter was resized
         return self._values - other._values if is_comparable else self._values

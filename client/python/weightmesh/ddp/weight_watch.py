@@ -82,15 +82,36 @@ class WeightWatch:
 
     def outdated_parameters(self, now: WeightSample) -> list[torch.Tensor]:
         """Those that the script has restored from a backup which it took before the average."""
-        if not self.is_averaged or self._before_average is None or now.equals(self._baseline):
+        if (before := self._old_weights(now)) is None:
             return []
-        is_old = (now.distances(self._before_average) == 0) & (now.distances(self._baseline) > 0)
+        is_old = (now.distances(before) == 0) & (now.distances(self._baseline) > 0)
         return [each for each, old in zip(self.parameters, is_old.tolist()) if old]
 
+    def has_other_edits(self, now: WeightSample) -> bool:
+        """Whether a parameter is neither averaged nor outdated."""
+        edited = int(now.distances(self._baseline).count_nonzero())
+        return edited > len(self.outdated_parameters(now))
+
+    def has_mostly_old_elements(self, now: WeightSample) -> bool:
+        """True for a restored backup, also after a clamp or a mask."""
+        before = self._old_weights(now)
+        return before is not None and now.undone_share(before, self._baseline) > 0.5
+
+    def is_near_old_weights(self, now: WeightSample) -> bool:
+        """True for a restored backup, also after a small edit of all elements, such as a decay."""
+        if (before := self._old_weights(now)) is None:
+            return False
+        return _REPLACEMENT_FACTOR * now.edit_since(before).distance < self.edit(now).distance
+
     def has_undone_average(self, now: WeightSample) -> bool:
-        """Whether there are outdated parameters, and no other edits."""
-        outdated = len(self.outdated_parameters(now))
-        return outdated > 0 and outdated == int(now.distances(self._baseline).count_nonzero())
+        """Whether the weights are a restored backup for certain. What is only near to the old
+        weights may be a moving average."""
+        is_restored = bool(self.outdated_parameters(now)) and not self.has_other_edits(now)
+        return is_restored or self.has_mostly_old_elements(now)
+
+    def _old_weights(self, now: WeightSample) -> WeightSample | None:
+        """Those from before the last average, if the script has edited its result."""
+        return self._before_average if self.is_averaged and not now.equals(self._baseline) else None
 
     def last_move(self) -> float:
         return self._last_move[1].edit_since(self._last_move[0]).distance if self._last_move else 0
@@ -145,8 +166,9 @@ class WeightWatch:
         return self._accept(*unchecked)
 
     def before_average(self, now: WeightSample) -> None:
-        edit = self.edit(now)
-        if edit.share and not self.has_undone_average(now):
+        if self.has_undone_average(now):
+            return  # the script may restore the same backup again
+        if (edit := self.edit(now)).share:
             self._accepted.append((self._passes.step, edit))  # slower machines have yet to make it
             self._report(edit, self._baseline, now)
         self._before_average = now

@@ -1,0 +1,59 @@
+"""Backups: brings an average back after the script has restored a backup from before it.
+
+Under torchrun a backup from before `eval()` equals the weights after it. Here it lacks the other
+machines' latest training. The script may also edit what it has restored, for example with a clamp.
+To keep that edit, we need our own copy of the weights from before the average.
+"""
+
+from __future__ import annotations
+
+import torch
+
+from .replica import Replica
+from .reports import log
+from .weight_sample import WeightSample
+from .weight_watch import WeightWatch
+
+# Few scripts need the copy. A larger model gets it only after the script has needed it once.
+_PRECAUTION_BYTES_MAX = 1 << 30
+
+
+class Backups:
+    """Only local rank 0 holds the global model, so the other ranks need its broadcast."""
+
+    def __init__(self, watch: WeightWatch, replica: Replica, local_rank: int) -> None:
+        self._watch, self._replica, self._has_global_model = watch, replica, local_rank == 0
+        size = sum(each.numel() * each.element_size() for each in watch.parameters)
+        self._keeps_copy = size <= _PRECAUTION_BYTES_MAX
+        self._copy: dict[int, torch.Tensor] = {}  # by the id of the parameter
+
+    def before_average(self, now: WeightSample) -> None:
+        if self._watch.has_undone_average(now):
+            self.redo_average(now)
+        elif self._keeps_copy and self._has_global_model:
+            self._copy.clear()
+            self._copy = {id(x): x.detach().to("cpu", copy=True) for x in self._watch.parameters}
+
+    def free(self) -> None:
+        self._copy.clear()
+
+    def redo_average(self, now: WeightSample) -> bool:
+        """Returns whether the script has undone the last average, or a part of it."""
+        watch, outdated = self._watch, self._watch.outdated_parameters(now)
+        is_sparse_edit = watch.has_mostly_old_elements(now)
+        is_old = is_sparse_edit or watch.is_near_old_weights(now)
+        if is_old and self._copy:
+            for own, averaged in self._replica.global_values(watch.parameters):
+                value, old = own.detach().cpu(), self._copy[id(own)]
+                edited = value if is_sparse_edit else value - old + averaged
+                own.data.copy_(torch.where(value == old, averaged, edited))
+            return True
+        for own, averaged in self._replica.global_values(outdated):
+            own.data.copy_(averaged)
+        if is_old and watch.has_other_edits(now) and not self._keeps_copy:
+            self._keeps_copy = True
+            log(
+                "the script has restored and changed a backup from before the last average, so "
+                "this machine has lost that one average. Take the backup after model.eval()"
+            )
+        return is_old or bool(outdated)
