@@ -22,6 +22,7 @@ add_library(weightmesh_client_objects OBJECT
   src/course/interval_choice.cc
   src/course/loss_curve.cc
   src/course/pace.cc
+  src/course/save_policy.cc
   src/course/step_pace.cc
   src/course/step_times.cc
   src/course/step_tracker.cc
@@ -169,7 +170,8 @@ install(TARGETS weightmesh EXPORT weightmesh
         LIBRARY COMPONENT library NAMELINK_COMPONENT development)
 install(FILES include/weightmesh/arguments.h include/weightmesh/constants.h include/weightmesh/course.h
               include/weightmesh/outer.h include/weightmesh/retry.h include/weightmesh/transfer.h
-              include/weightmesh/resume.h include/weightmesh/steering.h include/weightmesh/types.hpp
+              include/weightmesh/resume.h include/weightmesh/saving.h
+              include/weightmesh/steering.h include/weightmesh/types.hpp
               include/weightmesh/weightmesh.h include/weightmesh/weightmesh.hpp
         DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/weightmesh COMPONENT development)
 set(cmake_folder ${CMAKE_INSTALL_LIBDIR}/cmake/weightmesh)

@@ -41,6 +41,7 @@ typedef struct weightmesh_holder {
   uint64_t starts_over;    /* the number of the user's present request to start over */
   uint64_t is_first;       /* the user has started the job on this machine */
   uint64_t entered_step;   /* the start_step of its entry */
+  uint64_t is_quantized;   /* as weightmesh_is_quantized, when the file was written */
 } weightmesh_holder;
 
 typedef enum weightmesh_start_verdict {

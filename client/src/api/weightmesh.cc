@@ -12,6 +12,7 @@
 
 #include "client/include/weightmesh/course.h"
 #include "client/include/weightmesh/resume.h"
+#include "client/include/weightmesh/saving.h"
 #include "client/include/weightmesh/steering.h"
 #include "client/src/api/handle_table.h"
 #include "client/src/api/plan_report.h"
@@ -297,6 +298,13 @@ weightmesh_status weightmesh_awaits_exact(weightmesh_handle* handle, int* awaits
   if (awaits != nullptr) *awaits = 0;
   return Guarded(handle, kForDaemon,
                  [&](client::Attachment& attachment) { return attachment.AwaitsExact(awaits); });
+}
+
+weightmesh_status weightmesh_is_quantized(weightmesh_handle* handle, int* is_quantized) {
+  if (is_quantized != nullptr) *is_quantized = 0;
+  return Guarded(handle, kForDaemon, [&](client::Attachment& attachment) {
+    return attachment.IsQuantized(is_quantized);
+  });
 }
 
 weightmesh_status weightmesh_set_step(weightmesh_handle* handle, uint64_t step,

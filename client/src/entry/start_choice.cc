@@ -13,6 +13,13 @@ using Holders = std::vector<const Holder*>;
 // A replica that was cut off steps faster, and learns less in a step. But it may also be the only
 // survivor, so its steps must count for something.
 constexpr uint64_t kLoneStepsPerSharedStep = 4;
+// The noise of 8-bit weights can exceed a whole fine-tuning. So they win only against an exact file
+// that lacks most of the training, such as that of a machine which was lost long ago.
+constexpr uint64_t kQuantizedStepsPerExactStep = 2;
+
+uint64_t Discounted(const Holder& one, uint64_t steps) {
+  return one.is_quantized != 0 ? steps / kQuantizedStepsPerExactStep : steps;
+}
 
 template <typename Predicate>
 Holders Those(Holders holders, Predicate holds) {
@@ -36,7 +43,7 @@ bool HasFirst(const Holders& holders) {
 
 std::pair<uint64_t, uint64_t> Worth(const Holder* one) {
   const uint64_t shared = std::min(one->shared_step, one->step);
-  return {kLoneStepsPerSharedStep * shared + (one->step - shared), shared};
+  return {Discounted(*one, kLoneStepsPerSharedStep * shared + (one->step - shared)), shared};
 }
 
 // A resume of release 0.5 or older has left no trace but a later file with a higher step.
@@ -186,7 +193,9 @@ uint64_t CountSteps(const weightmesh_holder& joiner, const weightmesh_holder& ru
   // A machine that has lost its file may have begun the run again before the others were back.
   const bool was_begun_again = joiner.is_of_run != 0 && run.holds == WEIGHTMESH_HOLDS_NOTHING &&
                                (run.started_over == 0 || run.started_over == joiner.started_over);
-  return continues || was_begun_again ? std::min(joiner.step, joiner.shared_step) : 0;
+  return continues || was_begun_again
+             ? Discounted(joiner, std::min(joiner.step, joiner.shared_step))
+             : 0;
 }
 
 }  // namespace weightmesh::client

@@ -28,6 +28,7 @@ struct Counts {
   uint64_t dropped_updates = 0;   // the model is without them, also if their branch has lost
   uint64_t repairs = 0;           // segments that it has copied, other than to join
   uint64_t adoptions = 0;         // rounded segments whose exact values are lost
+  double adopted_at = 0;          // the time of the last of those
   uint64_t awaited_messages = 0;  // those that show the progress of a consensus, and all copies
 };
 

@@ -239,6 +239,7 @@ void Repair::FindSource(uint32_t segment) {
   if (has_asked_all && MayAdopt(segment)) {
     context_.model.Adopt(segment);
     ++context_.counts.adoptions;
+    context_.counts.adopted_at = context_.now;
   }
   want = {.source = chosen, .tries = want.tries};
   asked_at_.erase(segment);

@@ -255,6 +255,18 @@ bool GlobalStream::AwaitsExact() {
   return worker_ != nullptr && worker_->protocol().joining().AwaitsExact();
 }
 
+bool GlobalStream::IsQuantized() {
+  // Replicas that are preempted together end within this time, and their exact checkpoint stays.
+  // One that trains on for longer has become the run.
+  constexpr double kSurvivorSeconds = 120;
+  const auto lock = LockIfOpen();
+  if (!model_.rounded().empty()) return true;
+  if (worker_ == nullptr) return false;
+  const global::Context& context = worker_->protocol().context();
+  return context.counts.adoptions != 0 &&
+         context.now < context.counts.adopted_at + kSurvivorSeconds;
+}
+
 void GlobalStream::Read(uint64_t first, std::span<float> to) {
   for (const global::Layout::Place place : layout_.PlacesIn(first, to.size())) {
     const auto lock = LockIfOpen();

@@ -72,6 +72,8 @@ class GlobalStream {
   bool IsWorthSaving();
   // As Joining::AwaitsExact.
   bool AwaitsExact();
+  // As weightmesh_is_quantized.
+  bool IsQuantized();
   // That stretch of the flattened g. Steps go on meanwhile. REQUIRES: it is within the model.
   void Read(uint64_t first, std::span<float> to);
   // weightmesh_show_global.

@@ -220,6 +220,12 @@ Status Attachment::AwaitsExact(int* awaits) {
   return status;
 }
 
+Status Attachment::IsQuantized(int* is_quantized) {
+  if (is_quantized == nullptr) return Invalid("`is_quantized` is null: pass the address of an int");
+  *is_quantized = model_.global != nullptr && model_.global->IsQuantized() ? 1 : 0;
+  return {};
+}
+
 Status Attachment::TurnRound(const weightmesh_weights* given, Weights* taken,
                              weightmesh_round* result) {
   Status status = EnterRound(given, taken, result);

@@ -3,6 +3,7 @@
 #include "weightmesh/outer.h"
 #include "weightmesh/resume.h"
 #include "weightmesh/retry.h"
+#include "weightmesh/saving.h"
 #include "weightmesh/steering.h"
 #include "weightmesh/transfer.h"
 #include "weightmesh/weightmesh.h"

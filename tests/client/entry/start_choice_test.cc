@@ -31,6 +31,7 @@ struct Disk : weightmesh_holder {
   Disk OfRun() const { return With(&Disk::is_of_run); }
   Disk OfOldRelease() const { return With(&Disk::job_is_guessed); }
   Disk AloneFrom(uint64_t from) const { return With(&Disk::shared_step, from); }
+  Disk Quantized() const { return With(&Disk::is_quantized); }
   Disk Named() const { return With(&Disk::holds, WEIGHTMESH_HOLDS_NAMED_FILE); }
   Disk Unusable() const { return With(&Disk::holds, WEIGHTMESH_HOLDS_UNUSABLE); }
   Disk StartedOver() const { return With(&Disk::started_over, kRequest); }
@@ -66,6 +67,9 @@ std::vector<Row> Endings() {
       {"finished or stopped, or one shared path", {end.First(), end, end}, resumes, "BBB"},
       {"SIGTERM or Ctrl-C", {File(kJob, 298).First(), end, File(kJob, 299)}, resumes, "kBk"},
       {"a crash before one has written", {Empty().First(), File(kJob, 90), end}, resumes, "ykB"},
+      {"a slow machine ended last", {end.First(), File(kJob, 320).Quantized()}, resumes, "By"},
+      {"only it has a file", {Empty().First(), end.Quantized()}, resumes, "yB"},
+      {"or the other is far behind", {File(kJob, 50).First(), end.Quantized()}, resumes, "kB"},
       {"a crash before any write", {Empty().First(), Empty()}, WEIGHTMESH_BEGIN, "yy"},
       {"one ended earlier", {File(kJob, 50, kEarlier).First(), end, end}, resumes, "kBB"},
       {"the earlier one's clock is ahead", {File(kJob, 50, kLater), end}, resumes, "kB"},

@@ -1,0 +1,96 @@
+// The reasons to save, from the most urgent one down.
+#include "client/src/course/save_policy.h"
+
+#include <algorithm>
+#include <new>
+
+#include "client/src/base/caller_struct.h"
+
+namespace weightmesh::client {
+namespace {
+
+using Facts = weightmesh_save_facts;
+
+// An upload shares the link with the syncs, so it may take one of this many equal parts of the
+// time.
+constexpr uint64_t kIntervalsPerWrite = 5;
+// After a failure, and before an evaluation that SIGKILL may cut short, at most this much training
+// is left unsaved. With less, short epochs would each cost a copy of the model.
+constexpr uint64_t kAtRiskMs = 60'000;
+
+bool IsDue(const Facts& facts) {
+  if (facts.is_periodic == 0) return false;
+  if (facts.has_interval != 0 && facts.age_ms >= facts.interval_ms) return true;
+  const bool is_at_risk = facts.has_failed != 0 || facts.boundary == WEIGHTMESH_EPOCH_END;
+  return facts.age_ms >= std::min(facts.interval_ms, is_at_risk ? kAtRiskMs : UINT64_MAX) &&
+         facts.age_ms / kIntervalsPerWrite >= facts.write_ms;
+}
+
+SavePlan SaveAtOnce(weightmesh_sequel sequel) { return {false, WEIGHTMESH_LAST_WRITE, sequel}; }
+SavePlan SaveAverage(weightmesh_sequel sequel) { return {true, WEIGHTMESH_LAST_WRITE, sequel}; }
+
+SavePlan PlanStep(const Facts& facts) {
+  if (facts.signal != 0) {
+    return SaveAtOnce(facts.has_handler != 0 ? WEIGHTMESH_CALL_HANDLER : WEIGHTMESH_EXIT);
+  }
+  const bool stop_waits = facts.at_next_save != 0 && facts.script_saves != 0;
+  if (facts.stop != 0 && !stop_waits) return SaveAverage(WEIGHTMESH_STOP);
+  if (facts.is_interrupted != 0 && facts.boundary == WEIGHTMESH_AFTER_STEP) {
+    return SaveAtOnce(WEIGHTMESH_INTERRUPT);
+  }
+  if (facts.is_time_up != 0) return SaveAverage(WEIGHTMESH_RETURN);
+  if (facts.script_has_saved != 0 && (facts.stop != 0 || facts.may_restart != 0)) {
+    return {.sequel = facts.stop != 0 ? WEIGHTMESH_STOP : WEIGHTMESH_RESTART};
+  }
+  // Without its writer the script saves no more, so waiting would only add steps to repeat.
+  const bool has_just_failed = facts.has_failed != 0 && facts.age_ms < kAtRiskMs;
+  if (facts.may_restart != 0 && facts.script_saves == 0 && !has_just_failed) {
+    return SaveAverage(WEIGHTMESH_RESTART);
+  }
+  if (facts.is_writing != 0) return {};
+  if ((facts.checkpoint != 0 && facts.stop == 0) || facts.is_outdated != 0) {
+    return {.write = WEIGHTMESH_OWN_WRITE};
+  }
+  return {.write = IsDue(facts) ? WEIGHTMESH_PERIODIC_WRITE : WEIGHTMESH_NO_WRITE};
+}
+
+}  // namespace
+
+SavePlan PlanSave(const Facts& facts) {
+  const bool must_hurry = facts.signal != 0 || facts.is_interrupted != 0;
+  switch (facts.boundary) {
+    case WEIGHTMESH_EPOCH_END:
+      if (must_hurry) return SaveAtOnce(WEIGHTMESH_CONTINUE);
+      if (facts.is_writing != 0 || !IsDue(facts)) return {};
+      return {.write = WEIGHTMESH_OWN_WRITE};
+    case WEIGHTMESH_RUN_END:
+      return must_hurry ? SaveAtOnce(WEIGHTMESH_CONTINUE) : SaveAverage(WEIGHTMESH_CONTINUE);
+    case WEIGHTMESH_AFTER_RUN:
+      if (!must_hurry) return {};
+      return SaveAtOnce(facts.signal != 0 ? WEIGHTMESH_EXIT : WEIGHTMESH_INTERRUPT);
+    default:
+      return PlanStep(facts);
+  }
+}
+
+}  // namespace weightmesh::client
+
+weightmesh_status weightmesh_plan_save(const weightmesh_save_facts* facts,
+                                       weightmesh_save_plan* plan) {
+  namespace client = weightmesh::client;
+  if (facts == nullptr || plan == nullptr) return WEIGHTMESH_INVALID;
+  try {
+    client::ResultStruct<weightmesh_save_plan> result("plan", plan);
+    weightmesh_save_facts own = {};
+    if (!client::ReadStruct("facts", facts, &own).ok() || own.boundary > WEIGHTMESH_AFTER_RUN) {
+      return WEIGHTMESH_INVALID;
+    }
+    const client::SavePlan made = client::PlanSave(own);
+    result.get()->averages = made.averages ? 1 : 0;
+    result.get()->write = made.write;
+    result.get()->sequel = made.sequel;
+    return result.status().code;
+  } catch (const std::bad_alloc&) {  // for the message about a wrong size
+    return WEIGHTMESH_INVALID;
+  }
+}

@@ -1,0 +1,18 @@
+// When a trainer averages, saves and ends. Pure; weightmesh/saving.h states the rules.
+#pragma once
+
+#include "client/include/weightmesh/saving.h"
+
+namespace weightmesh::client {
+
+struct SavePlan {
+  bool averages = false;
+  weightmesh_write write = WEIGHTMESH_NO_WRITE;
+  weightmesh_sequel sequel = WEIGHTMESH_CONTINUE;
+
+  friend bool operator==(const SavePlan&, const SavePlan&) = default;
+};
+
+SavePlan PlanSave(const weightmesh_save_facts& facts);
+
+}  // namespace weightmesh::client
