@@ -7,6 +7,9 @@
 // collective is an all-gather of bytes. After kSummons, and after a new connection, the agent
 // repeats its request. client/python/weightmesh/ddp/daemon_client.py mirrors this file.
 //
+// No machine can join a *restartable* loop. One that returns waits in kEnter, until the others
+// close their connections and enter again, with new ids and with their seats as wishes.
+//
 // The name of a machine's replica begins with "SEAT-NAME/". SEAT has as many digits as the highest
 // seat, and NAME is the value of kEnter. The daemon finds the replica's ranks and waits by that.
 #pragma once
@@ -92,6 +95,9 @@ struct Terms {
   uint64_t source = kNone;   // the seat without which the gather is of no use
   uint64_t step_us = 0;      // the usual time of a step, without waits
   uint64_t patience_ms = 0;  // how long the others wait for this script; 0: for ever
+  uint64_t restarts = 0;     // of kBegin without a memo; not 0: the loop is restartable
+  // Of the script's last checkpoint; 0: none is known. With kEnter: of the one on this machine.
+  uint64_t saved_step = 0;
 };
 
 struct Request {
@@ -116,6 +122,8 @@ struct Answer {
   std::vector<uint32_t> present = {};  // the seats that train, or have finished at this step
   std::string text = {};
   std::map<uint32_t, std::string> values = {};  // by seat
+  // The loop is restartable, and a new world could begin if all present machines entered again.
+  bool may_restart = false;
 };
 
 // Each struct is a text, so that it can grow at its end.
@@ -146,6 +154,7 @@ inline std::string Encode(const Answer& answer) {
     writer.U32(seat);
     writer.Text(value);
   }
+  writer.U64(answer.may_restart ? 1 : 0);
   return writer.Take();
 }
 

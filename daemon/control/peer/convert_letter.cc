@@ -40,6 +40,8 @@ void Write(const SeatStatus& status, v1::SeatStatus* proto) {
   proto->set_hangs(status.hangs);
   proto->set_has_finished(status.has_finished);
   proto->set_has_left(status.has_left);
+  proto->set_saved_step(status.saved_step);
+  proto->set_volunteers(status.volunteers);
   for (const Wait& wait : status.waits) {
     v1::SeatStatus::Wait& row = *proto->add_waits();
     Write(wait.key, row.mutable_key());
@@ -109,7 +111,9 @@ bool Read(const v1::SeatStatus& proto, SeatStatus* status) {
              .awaited_gate = proto.awaited_gate(),
              .hangs = proto.hangs(),
              .has_finished = proto.has_finished(),
-             .has_left = proto.has_left()};
+             .has_left = proto.has_left(),
+             .saved_step = proto.saved_step(),
+             .volunteers = proto.volunteers()};
   for (const v1::SeatStatus::Wait& row : proto.waits()) {
     if (status->waits.size() == kWaitsMax) return false;
     Wait& wait = status->waits.emplace_back(Wait{{}, row.passed_gate(), row.arbiter() - 1});

@@ -39,7 +39,9 @@ Seat::Seat(AttachId attach, const Request& entry, NodeContext* context,
            std::deque<SendLetter>* local)
     : attach_(attach),
       context_(context),
-      status_{.place = entry.place, .name = CleanText(entry.value, kNameBytesMax)},
+      status_{.place = entry.place,
+              .name = CleanText(entry.value, kNameBytesMax),
+              .saved_step = entry.terms.saved_step},
       courier_(attach, context, local),
       terms_(entry.terms) {
   if (place().is_seated()) roster_.Expect(entry.present);
@@ -71,9 +73,11 @@ void Seat::Take(const Request& request) {
   status_.place.step = terms_.step;
   status_.step_us = terms_.step_us;
   bool has_news = std::exchange(status_.hangs, false);
+  has_news |= std::exchange(status_.saved_step, terms_.saved_step) != terms_.saved_step;
   if (terms_.ask == Ask::kBegin) {
     seating_.memo = request.value;
-    status_.loop = request.value.empty() ? Loop::kPlain : Loop::kMovable;
+    const Loop unmovable = terms_.restarts != 0 ? Loop::kRestartable : Loop::kPlain;
+    status_.loop = request.value.empty() ? unmovable : Loop::kMovable;
     has_news = true;
   } else if (terms_.ask == Ask::kGate) {
     status_.place.count = terms_.key.count;
@@ -135,7 +139,7 @@ void Seat::Leave() {
 
 void Seat::Advance() {
   if (!status_.has_left) {
-    seating_.Advance();
+    seating_.Advance(context_->now());
     gathers_.Advance([this](const Wait& wait) { return Skips(wait); },
                      [this](const Key& key) { return Insists(key); });
     ReportGate();
@@ -166,6 +170,9 @@ void Seat::Say(Answer answer) {
     if (is_there && has_begun) present.insert(theirs.seat);
   }
   answer.place = place();
+  // After a new connection, the wish would count as the agent's own.
+  if (status_.volunteers) answer.place.seat = kNone;
+  answer.may_restart = seating_.MayRestart();
   answer.present.assign(present.begin(), present.end());
   context_->Emit(AnswerSeat{attach_, std::make_shared<const Answer>(std::move(answer))});
 }
@@ -318,11 +325,17 @@ std::optional<Answer> Seat::Conclude() {
 }
 
 std::optional<Answer> Seat::ConcludeEntry() {
-  const absl::Duration waited = context_->now() - asked_at_;
+  const absl::Time now = context_->now();
   if (terms_.ask == Ask::kEnter) {
     if (place().is_seated()) return Answer{.text = seating_.memo};
-    if (auto refusal = seating_.Refusal(waited)) return refusal;
+    if (auto refusal = seating_.Refusal(now)) return refusal;
+    if (seating_.IsRestartable() || seating_.IsLoading()) others_ran_at_ = now;
+    if (std::string notice = seating_.TakeNotice(now); !notice.empty()) {
+      has_named_awaited_ = true;
+      Say({.reply = Reply::kNotice, .text = std::move(notice)});
+    }
   }
+  const absl::Duration waited = now - std::max(asked_at_, others_ran_at_);
   const bool all_load = place().is_seated() && seating_.Count() >= place().machines;
   if (waited < kStartPatience || all_load) return std::nullopt;
   return Answer{

@@ -68,7 +68,7 @@ class Seat {
   SeatStatus status_;
   Courier courier_;
   Roster roster_{&status_, context_, &courier_};
-  Seating seating_{&status_, &roster_, &courier_};
+  Seating seating_{&status_, &roster_, &courier_, context_->now()};
   Gathers gathers_{&status_, &roster_, &courier_};
 
   Terms terms_;  // of the last request
@@ -76,6 +76,7 @@ class Seat {
   absl::Time asked_at_ = context_->now();
   absl::Time waits_since_ = asked_at_;  // a series of peeks is one wait
   absl::Time answered_at_ = asked_at_;
+  absl::Time others_ran_at_ = asked_at_;  // a wait for a seat has no limit while their scripts run
   absl::Duration waited_;
   absl::Duration waited_until_gate_;
   bool has_named_awaited_ = false;

@@ -29,7 +29,7 @@ struct Wait {
   std::vector<uint32_t> lacks = {};  // the seats of those values, ascending
 };
 
-enum class Loop : uint32_t { kNotBegun = 0, kPlain = 1, kMovable = 2 };
+enum class Loop : uint32_t { kNotBegun = 0, kPlain = 1, kMovable = 2, kRestartable = 3 };
 
 // Each letter has its sender's.
 struct SeatStatus {
@@ -43,6 +43,9 @@ struct SeatStatus {
   bool has_finished = false;
   bool has_left = false;
   std::vector<Wait> waits = {};
+  uint64_t saved_step = 0;  // as in Terms
+  bool volunteers =
+      false;  // it has entered without a wish, and wishes for seat 0 as nobody else does
 };
 
 struct Piece {
